@@ -9,16 +9,16 @@ use bytes::Bytes;
 use crate::error::BenchError;
 use crate::jetstream::{self, JetStream};
 use crate::kafka::{self, Kafka};
-use crate::meridian::{self, Calls, Messages, Sdk, World};
-use crate::plan::{Place, Shape, System};
+use crate::meridian::{self, UnaryPublisher, StreamingPublisher, SdkPublisher, MeridianCluster};
+use crate::plan::{Topology, BatchMode, System};
 use crate::site::Site;
-use crate::tally::Tally;
+use crate::tally::AckTracker;
 use crate::tools::Tools;
-use crate::usage::Watched;
+use crate::usage::NodeProcess;
 
 /// The running servers of one system. They are killed on drop.
 pub enum Cluster {
-    Meridian(World),
+    Meridian(MeridianCluster),
     JetStream(JetStream),
     /// Kafka brokers and MirrorMaker 2.
     Kafka(Box<Kafka>),
@@ -27,11 +27,11 @@ pub enum Cluster {
 /// A publishing client of any of the systems.
 pub enum Sender {
     /// Meridian's SDK.
-    Sdk(Sdk),
+    Sdk(SdkPublisher),
     /// Meridian's `PublishBatches` RPC, with one event per message.
-    Messages(Messages),
+    Messages(StreamingPublisher),
     /// Meridian's unary `Publish` RPC.
-    Calls(Calls),
+    Calls(UnaryPublisher),
     JetStream(jetstream::Publisher),
     Kafka(kafka::Publisher),
 }
@@ -50,24 +50,24 @@ impl Cluster {
     /// Fails if a server does not start, or if only Meridian supports the topology.
     pub async fn start(
         system: System,
-        place: Place,
+        topology: Topology,
         sites: &[Site],
         tools: &Tools,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        if place == Place::Trio && !matches!(system, System::Meridian(_)) {
-            return Err(BenchError::wrong("peers are measured with one node a region"));
+        if topology == Topology::ThreeNodes && !matches!(system, System::Meridian(_)) {
+            return Err(BenchError::other("peers are measured with one node a region"));
         }
         Ok(match system {
             System::Meridian(security) => {
-                Self::Meridian(World::start(tools.meridian(), security, place, sites, dir).await?)
+                Self::Meridian(MeridianCluster::start(tools.meridian(), security, topology, sites, dir).await?)
             }
             System::JetStream(sync) => {
                 let options = jetstream::Options { sync };
                 Self::JetStream(JetStream::start(tools.jetstream()?, options, sites, dir).await?)
             }
-            System::Kafka(flush, tuned) => {
-                let options = kafka::Options { flush, tuned };
+            System::Kafka(flush, tuning) => {
+                let options = kafka::Options { flush, tuning };
                 let servers = Kafka::start(tools.kafka()?, options, sites, dir).await?;
                 Self::Kafka(Box::new(servers))
             }
@@ -78,26 +78,26 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if this is JetStream or Kafka.
-    pub fn meridian(&mut self) -> Result<&mut World, BenchError> {
+    pub fn meridian(&mut self) -> Result<&mut MeridianCluster, BenchError> {
         match self {
-            Self::Meridian(world) => Ok(world),
-            Self::JetStream(_) | Self::Kafka(_) => Err(BenchError::wrong("only Meridian is measured so")),
+            Self::Meridian(cluster) => Ok(cluster),
+            Self::JetStream(_) | Self::Kafka(_) => Err(BenchError::other("only Meridian is measured so")),
         }
     }
 
     /// Returns the server processes.
-    pub fn nodes(&self) -> Vec<Watched> {
+    pub fn nodes(&self) -> Vec<NodeProcess> {
         match self {
-            Self::Meridian(world) => world.nodes(),
+            Self::Meridian(cluster) => cluster.nodes(),
             Self::JetStream(servers) => servers.nodes(),
             Self::Kafka(servers) => servers.nodes(),
         }
     }
 
     /// Returns the I/O mode that Meridian uses for large write rounds.
-    pub fn way(&self) -> Option<String> {
+    pub fn io_mode(&self) -> Option<String> {
         match self {
-            Self::Meridian(world) => world.way(),
+            Self::Meridian(cluster) => cluster.io_mode(),
             Self::JetStream(_) | Self::Kafka(_) => None,
         }
     }
@@ -106,11 +106,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Not supported for Kafka.
-    pub fn keep(&mut self, bytes: u64) -> Result<(), BenchError> {
+    pub fn set_retention_bytes(&mut self, bytes: u64) -> Result<(), BenchError> {
         match self {
-            Self::Meridian(world) => world.keep(bytes),
-            Self::JetStream(servers) => servers.keep(bytes),
-            Self::Kafka(_) => return Err(BenchError::wrong("Kafka is not measured with a retention")),
+            Self::Meridian(cluster) => cluster.set_retention_bytes(bytes),
+            Self::JetStream(servers) => servers.set_retention_bytes(bytes),
+            Self::Kafka(_) => return Err(BenchError::other("Kafka is not measured with a retention")),
         }
         Ok(())
     }
@@ -119,9 +119,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the server rejects the request.
-    pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
+    pub async fn create_stream(&self, stream: &str) -> Result<(), BenchError> {
         match self {
-            Self::Meridian(world) => world.create(stream).await,
+            Self::Meridian(cluster) => cluster.create_stream(stream).await,
             Self::JetStream(servers) => servers.create(stream).await,
             Self::Kafka(servers) => servers.create(stream).await,
         }
@@ -144,9 +144,9 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a process cannot be paused.
-    pub fn hold(&self) -> Result<(), BenchError> {
+    pub fn pause_mirroring(&self) -> Result<(), BenchError> {
         match self {
-            Self::Meridian(world) => world.pause_second(),
+            Self::Meridian(cluster) => cluster.pause_second_region(),
             Self::JetStream(_) | Self::Kafka(_) => Ok(()),
         }
     }
@@ -155,11 +155,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a process cannot be resumed or the mirror is rejected.
-    pub async fn let_go(&self, stream: &str) -> Result<u64, BenchError> {
+    pub async fn resume_mirroring(&self, stream: &str) -> Result<u64, BenchError> {
         match self {
-            Self::Meridian(world) => {
-                world.resume_second()?;
-                world.stored(1, stream).await
+            Self::Meridian(cluster) => {
+                cluster.resume_second_region()?;
+                cluster.stored_count(1, stream).await
             }
             Self::JetStream(servers) => servers.mirror(stream).await.map(|()| 0),
             Self::Kafka(servers) => servers.mirror(stream).await.map(|()| 0),
@@ -170,34 +170,34 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if it cannot connect or the system does not support the batch mode.
-    pub async fn sender(&self, stream: &str, shape: Shape, tally: Arc<Tally>) -> Result<Sender, BenchError> {
-        let no_shape = || Err(BenchError::wrong("only Meridian is measured in this shape"));
+    pub async fn sender(&self, stream: &str, batching: BatchMode, tracker: Arc<AckTracker>) -> Result<Sender, BenchError> {
+        let unsupported = || Err(BenchError::other("only Meridian is measured in this shape"));
         Ok(match self {
-            Self::Meridian(world) => {
-                let first = &world.regions()[0];
-                match shape {
-                    Shape::Batched => Sender::Sdk(Sdk::new(first, stream, None, tally).await?),
-                    Shape::Batches(bytes) => Sender::Sdk(Sdk::new(first, stream, Some(bytes), tally).await?),
-                    Shape::Single => Sender::Messages(Messages::new(first, stream, tally).await?),
-                    Shape::Call => Sender::Calls(Calls::new(first, stream, tally).await?),
+            Self::Meridian(cluster) => {
+                let first = &cluster.regions()[0];
+                match batching {
+                    BatchMode::Batched => Sender::Sdk(SdkPublisher::new(first, stream, None, tracker).await?),
+                    BatchMode::Batches(bytes) => Sender::Sdk(SdkPublisher::new(first, stream, Some(bytes), tracker).await?),
+                    BatchMode::Single => Sender::Messages(StreamingPublisher::new(first, stream, tracker).await?),
+                    BatchMode::Call => Sender::Calls(UnaryPublisher::new(first, stream, tracker).await?),
                 }
             }
             Self::JetStream(servers) => {
-                let mode = match shape {
-                    Shape::Single => jetstream::Mode::Single,
-                    Shape::Batched => jetstream::Mode::Batched,
-                    Shape::Call | Shape::Batches(_) => return no_shape(),
+                let mode = match batching {
+                    BatchMode::Single => jetstream::Mode::Single,
+                    BatchMode::Batched => jetstream::Mode::Batched,
+                    BatchMode::Call | BatchMode::Batches(_) => return unsupported(),
                 };
-                Sender::JetStream(servers.publisher(stream, mode, tally).await?)
+                Sender::JetStream(servers.publisher(stream, mode, tracker).await?)
             }
             Self::Kafka(servers) => {
-                let mode = match shape {
-                    Shape::Single => kafka::Mode::Single,
-                    Shape::Batched => kafka::Mode::Batched,
-                    Shape::Batches(bytes) => kafka::Mode::Batches(bytes),
-                    Shape::Call => return no_shape(),
+                let mode = match batching {
+                    BatchMode::Single => kafka::Mode::Single,
+                    BatchMode::Batched => kafka::Mode::Batched,
+                    BatchMode::Batches(bytes) => kafka::Mode::Batches(bytes),
+                    BatchMode::Call => return unsupported(),
                 };
-                Sender::Kafka(servers.publisher(stream, mode, tally).await?)
+                Sender::Kafka(servers.publisher(stream, mode, tracker).await?)
             }
         })
     }
@@ -208,8 +208,8 @@ impl Cluster {
     /// Fails if it cannot connect.
     pub async fn reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
         Ok(match self {
-            Self::Meridian(world) => {
-                let reader = meridian::Reader::new(&world.regions()[region], stream).await?;
+            Self::Meridian(cluster) => {
+                let reader = meridian::Reader::new(&cluster.regions()[region], stream).await?;
                 Reader::Meridian(Box::new(reader))
             }
             Self::JetStream(servers) => Reader::JetStream(servers.reader(region, stream).await?),
@@ -221,11 +221,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the query fails or the mirror can no longer receive all events.
-    pub async fn mirrored(&self, stream: &str) -> Result<u64, BenchError> {
+    pub async fn mirrored_count(&self, stream: &str) -> Result<u64, BenchError> {
         match self {
-            Self::Meridian(world) => world.mirrored(stream).await,
-            Self::JetStream(servers) => servers.mirrored(stream).await,
-            Self::Kafka(servers) => servers.stored(1, stream).await,
+            Self::Meridian(cluster) => cluster.mirrored_count(stream).await,
+            Self::JetStream(servers) => servers.mirrored_count(stream).await,
+            Self::Kafka(servers) => servers.stored_count(1, stream).await,
         }
     }
 
@@ -236,7 +236,7 @@ impl Cluster {
     /// Fails if the regions do not converge.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         match self {
-            Self::Meridian(world) => world.verify(stream, events).await,
+            Self::Meridian(cluster) => cluster.verify(stream, events).await,
             Self::JetStream(servers) => servers.verify(stream, events).await,
             Self::Kafka(servers) => servers.verify(stream, events).await,
         }
@@ -246,11 +246,11 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a server does not stop.
-    pub async fn end(self) -> Result<(), BenchError> {
+    pub async fn shutdown(self) -> Result<(), BenchError> {
         match self {
-            Self::Meridian(world) => world.end().await,
-            Self::JetStream(servers) => servers.end().await,
-            Self::Kafka(servers) => servers.end().await,
+            Self::Meridian(cluster) => cluster.shutdown().await,
+            Self::JetStream(servers) => servers.shutdown().await,
+            Self::Kafka(servers) => servers.shutdown().await,
         }
     }
 }
@@ -308,76 +308,76 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::PATIENCE;
+    use crate::DEFAULT_TIMEOUT;
     use crate::latency::Latencies;
-    use crate::pace::{Events, Stamp};
-    use crate::plan::{Security, Spans};
+    use crate::pace::{EventGenerator, Stamp};
+    use crate::plan::{Security, Timings};
 
     const STREAM: &str = "orders";
-    const EACH: u64 = 100;
+    const EVENTS_PER_LOAD: u64 = 100;
 
-    async fn publish(cluster: &Cluster, shape: Shape, numbers: Range<u64>) {
-        let (events, count) = (Events::new(100), numbers.end - numbers.start);
-        let tally = Arc::new(Tally::new(Spans::QUICK, None));
-        let mut sender = cluster.sender(STREAM, shape, Arc::clone(&tally)).await.unwrap();
+    async fn publish(cluster: &Cluster, batching: BatchMode, numbers: Range<u64>) {
+        let (events, count) = (EventGenerator::new(100), numbers.end - numbers.start);
+        let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
+        let mut sender = cluster.sender(STREAM, batching, Arc::clone(&tracker)).await.unwrap();
         for index in numbers {
-            let due = tally.clock().now();
+            let due = tracker.clock().now();
             sender.send(events.key(index), events.value(Stamp { index, due }), due).await.unwrap();
         }
         sender.finish().await.unwrap();
-        assert_eq!(tally.end(Latencies::new(), Duration::ZERO).unwrap().total, count, "{shape:?}");
+        assert_eq!(tracker.finish(Latencies::new(), Duration::ZERO).unwrap().total, count, "{batching:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn events_that_a_region_is_not_to_keep_are_not_missed() {
+    async fn verify_ignores_events_removed_by_retention() {
         let dir = tempfile::tempdir().unwrap();
         let binary = meridian_chaos_live::binary::meridian().unwrap();
-        let (sites, folder) = (crate::site::loopback(Place::Two), dir.path().join("world"));
-        let soon = "\n[storage]\nretention_check_every = \"100ms\"\n";
-        let world =
-            World::start_with(&binary, Security::Off, Place::Two, &sites, folder, soon).await.unwrap();
-        let mut cluster = Cluster::Meridian(world);
+        let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("world"));
+        let settings = "\n[storage]\nretention_check_every = \"100ms\"\n";
+        let meridian =
+            MeridianCluster::start_with(&binary, Security::Off, Topology::TwoRegions, &sites, data_dir, settings).await.unwrap();
+        let mut cluster = Cluster::Meridian(meridian);
         // The test publishes about 18 KB.
-        cluster.keep(4 << 10).unwrap();
-        cluster.create(STREAM).await.unwrap();
-        publish(&cluster, Shape::Single, 0..EACH).await;
-        let world = cluster.meridian().unwrap();
-        let begun = Instant::now();
-        while world.mirrored(STREAM).await.unwrap() < EACH || world.stored(1, STREAM).await.unwrap() == EACH {
-            assert!(begun.elapsed() < PATIENCE, "nothing goes");
+        cluster.set_retention_bytes(4 << 10).unwrap();
+        cluster.create_stream(STREAM).await.unwrap();
+        publish(&cluster, BatchMode::Single, 0..EVENTS_PER_LOAD).await;
+        let meridian = cluster.meridian().unwrap();
+        let started = Instant::now();
+        while meridian.mirrored_count(STREAM).await.unwrap() < EVENTS_PER_LOAD || meridian.stored_count(1, STREAM).await.unwrap() == EVENTS_PER_LOAD {
+            assert!(started.elapsed() < DEFAULT_TIMEOUT, "nothing goes");
             sleep(Duration::from_millis(20)).await;
         }
-        cluster.verify(STREAM, EACH).await.unwrap();
-        cluster.end().await.unwrap();
+        cluster.verify(STREAM, EVENTS_PER_LOAD).await.unwrap();
+        cluster.shutdown().await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_secure_world_takes_the_events_of_each_client_and_nobody_without_a_key() {
+    async fn secure_cluster_accepts_all_senders_and_rejects_missing_key() {
         let dir = tempfile::tempdir().unwrap();
         let binary = meridian_chaos_live::binary::meridian().unwrap();
-        let (sites, folder) = (crate::site::loopback(Place::Two), dir.path().join("world"));
-        let world = World::start(&binary, Security::On, Place::Two, &sites, folder).await.unwrap();
-        let region = &world.regions()[0];
+        let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("world"));
+        let meridian = MeridianCluster::start(&binary, Security::On, Topology::TwoRegions, &sites, data_dir).await.unwrap();
+        let region = &meridian.regions()[0];
         let tls = TlsOptions::default().with_ca(&region.credentials.as_ref().unwrap().ca);
-        let stranger = Client::connect(vec![region.endpoint.clone()], ClientOptions::default()).unwrap();
-        let refused = stranger.with_tls(&tls).unwrap().admin().get_stream(STREAM).await.unwrap_err();
+        let anonymous = Client::connect(vec![region.endpoint.clone()], ClientOptions::default()).unwrap();
+        let rejection = anonymous.with_tls(&tls).unwrap().admin().get_stream(STREAM).await.unwrap_err();
         assert!(
-            matches!(&refused, SdkError::Refused(error) if error.reason == Reason::Unauthenticated),
-            "{refused}"
+            matches!(&rejection, SdkError::Refused(error) if error.reason == Reason::Unauthenticated),
+            "{rejection}"
         );
 
-        let cluster = Cluster::Meridian(world);
-        cluster.create(STREAM).await.unwrap();
+        let cluster = Cluster::Meridian(meridian);
+        cluster.create_stream(STREAM).await.unwrap();
         let mut reader = cluster.reader(1, STREAM).await.unwrap();
         let mut sent = 0;
-        for shape in [Shape::Batched, Shape::Single, Shape::Call] {
-            publish(&cluster, shape, sent..sent + EACH).await;
-            sent += EACH;
+        for batching in [BatchMode::Batched, BatchMode::Single, BatchMode::Call] {
+            publish(&cluster, batching, sent..sent + EVENTS_PER_LOAD).await;
+            sent += EVENTS_PER_LOAD;
         }
         for _ in 0..sent {
             reader.next().await.unwrap();
         }
         cluster.verify(STREAM, sent).await.unwrap();
-        cluster.end().await.unwrap();
+        cluster.shutdown().await.unwrap();
     }
 }

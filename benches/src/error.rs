@@ -8,10 +8,10 @@ use meridian_sdk::{ConsumeError, GroupError, PublishError, SdkError};
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
     /// An I/O operation failed.
-    #[error("cannot {doing}: {source}")]
+    #[error("cannot {action}: {source}")]
     Io {
         /// The operation that failed, phrased to follow "cannot".
-        doing: String,
+        action: String,
         source: io::Error,
     },
     /// An SDK call failed.
@@ -37,12 +37,12 @@ pub enum BenchError {
     Task(#[from] tokio::task::JoinError),
     /// Any other failure, such as an unexpected result.
     #[error("{0}")]
-    Wrong(String),
+    Other(String),
 }
 
 impl BenchError {
-    pub fn wrong(what: impl Into<String>) -> Self {
-        Self::Wrong(what.into())
+    pub fn other(message: impl Into<String>) -> Self {
+        Self::Other(message.into())
     }
 }
 
@@ -53,7 +53,7 @@ impl From<tonic::Status> for BenchError {
 }
 
 /// Returns a function that wraps an I/O error with the operation that failed.
-pub fn io(doing: impl Into<String>) -> impl FnOnce(io::Error) -> BenchError {
-    let doing = doing.into();
-    move |source| BenchError::Io { doing, source }
+pub fn io(action: impl Into<String>) -> impl FnOnce(io::Error) -> BenchError {
+    let action = action.into();
+    move |source| BenchError::Io { action, source }
 }

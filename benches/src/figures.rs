@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::error::{BenchError, io};
 use crate::measure::Bench;
-use crate::plan::{Bound, Spans, System};
+use crate::plan::{Bound, Timings, System};
 use crate::text::Table;
 use crate::tools::Tools;
 
@@ -13,21 +13,21 @@ const GIB: f64 = (1_u64 << 30) as f64;
 
 /// The fraction of the full workload size to run, in (0, 1].
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Part(pub f64);
+pub struct Scale(pub f64);
 
-impl Part {
+impl Scale {
     /// Scales `gib` GiB and returns the result in bytes.
     pub fn bytes(self, gib: f64) -> u64 {
         (gib * GIB * self.0) as u64
     }
 
     /// Scales a count, to a minimum of one.
-    pub fn count(self, whole: u64) -> u64 {
-        ((whole as f64 * self.0) as u64).max(1)
+    pub fn count(self, full: u64) -> u64 {
+        ((full as f64 * self.0) as u64).max(1)
     }
 
     /// Scales a duration, to a minimum of one second because clocks and counters are too coarse below that.
-    pub fn time(self, seconds: f64) -> Duration {
+    pub fn duration(self, seconds: f64) -> Duration {
         Duration::from_secs_f64((seconds * self.0).max(1.0))
     }
 }
@@ -35,11 +35,11 @@ impl Part {
 /// One measured result and its baseline.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Figure {
-    pub what: String,
+    pub label: String,
     /// The measured value, formatted with its unit.
     pub ours: String,
     /// The formatted baseline, such as the raw machine or the same node without the feature.
-    pub beside: String,
+    pub baseline: String,
     /// The number checked against `bound`, usually the ratio of `ours` to `baseline`.
     pub value: f64,
     /// The target for `value`, if there is one.
@@ -52,79 +52,79 @@ impl Figure {
         let (value, bound) = match self.bound {
             None => (value, String::new()),
             Some(bound) => {
-                let (Bound::AtLeast(to_be) | Bound::AtMost(to_be) | Bound::Above(to_be)) = bound;
+                let (Bound::AtLeast(limit) | Bound::AtMost(limit) | Bound::Above(limit)) = bound;
                 let sign = if matches!(bound, Bound::AtLeast(_)) { "≥" } else { "≤" };
                 (
-                    if bound.holds(self.value) { value } else { format!("**{value}**") },
-                    format!("{sign} {to_be}"),
+                    if bound.is_met(self.value) { value } else { format!("**{value}**") },
+                    format!("{sign} {limit}"),
                 )
             }
         };
-        vec![self.what, self.ours, self.beside, value, bound]
+        vec![self.label, self.ours, self.baseline, value, bound]
     }
 }
 
 /// The selected benchmarks of a suite and their results so far.
-pub struct Figures {
+pub struct FigureSet {
     /// Names of the selected benchmarks.
     pub names: Vec<&'static str>,
-    pub part: Part,
+    pub scale: Scale,
     tools: Tools,
-    spans: Spans,
+    timings: Timings,
     dir: PathBuf,
-    world: PathBuf,
+    cluster_dir: PathBuf,
     table: Table,
 }
 
-impl Figures {
+impl FigureSet {
     /// Selects the benchmarks in `only` (or `all` if it is empty), fetches the binaries for `systems` and creates
     /// `dir`.
     ///
     /// # Errors
     /// Fails if a name is unknown or the scale is out of range.
-    pub async fn begin(
-        part: f64,
+    pub async fn new(
+        scale: f64,
         only: &[String],
         all: &[&'static str],
         systems: &[System],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        if !(part > 0.0 && part <= 1.0) {
-            return Err(BenchError::wrong(format!("{part} is no part of the sizes: name one up to 1")));
+        if !(scale > 0.0 && scale <= 1.0) {
+            return Err(BenchError::other(format!("{scale} is no part of the sizes: name one up to 1")));
         }
         if let Some(unknown) = only.iter().find(|name| !all.contains(&name.as_str())) {
-            let what = format!("there is no figure {unknown}; there are {}", all.join(", "));
-            return Err(BenchError::wrong(what));
+            let message = format!("there is no figure {unknown}; there are {}", all.join(", "));
+            return Err(BenchError::other(message));
         }
-        let is_wanted = |name: &&'static str| only.is_empty() || only.iter().any(|only| only == *name);
-        let names = all.iter().copied().filter(is_wanted).collect();
+        let is_selected = |name: &&'static str| only.is_empty() || only.iter().any(|only| only == *name);
+        let names = all.iter().copied().filter(is_selected).collect();
         let systems = systems.to_vec();
         let tools = tokio::task::spawn_blocking(move || Tools::fetch(&systems)).await??;
         std::fs::create_dir_all(&dir).map_err(io(format!("make the folder {}", dir.display())))?;
         let dir = dir.canonicalize().map_err(io("find the folder"))?;
-        let part = Part(part);
-        let spans = Spans { warm: part.time(3.0), counted: part.time(30.0), limit: part.time(2.0), turns: 1 };
-        let (world, table) =
+        let scale = Scale(scale);
+        let timings = Timings { warm_up: scale.duration(3.0), measured: scale.duration(30.0), limit_probe: scale.duration(2.0), turns: 1 };
+        let (cluster_dir, table) =
             (dir.join("world"), Table::new(&["figure", "measured", "beside", "compared", "to be"]));
-        Ok(Self { names, part, tools, spans, dir, world, table })
+        Ok(Self { names, scale, tools, timings, dir, cluster_dir, table })
     }
 
     pub fn bench(&self) -> Bench<'_> {
-        Bench { tools: &self.tools, spans: self.spans, dir: &self.world }
+        Bench { tools: &self.tools, timings: self.timings, dir: &self.cluster_dir }
     }
 
     /// Logs the figures and appends them to the table.
     pub fn add(&mut self, figures: Vec<Figure>) {
         for figure in figures {
-            eprintln!("  {}: {} beside {}", figure.what, figure.ours, figure.beside);
-            self.table.row(figure.cells());
+            eprintln!("  {}: {} beside {}", figure.label, figure.ours, figure.baseline);
+            self.table.add_row(figure.cells());
         }
     }
 
     /// Returns the table as Markdown.
-    pub fn end(self) -> String {
+    pub fn finish(self) -> String {
         let _ = std::fs::remove_dir(self.dir);
-        self.table.end()
+        self.table.finish()
     }
 }
 
@@ -133,16 +133,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_is_small_in_everything() {
-        assert_eq!((Part(0.5).bytes(1.0), Part(0.001).count(100)), (1 << 29, 1));
+    fn scale_applies_to_bytes_and_counts() {
+        assert_eq!((Scale(0.5).bytes(1.0), Scale(0.001).count(100)), (1 << 29, 1));
     }
 
     #[test]
-    fn what_misses_its_bound_is_bold() {
+    fn missed_bound_is_bold() {
         let figure = |value| Figure {
-            what: "w".into(),
+            label: "w".into(),
             ours: "1".into(),
-            beside: "2".into(),
+            baseline: "2".into(),
             value,
             bound: Some(Bound::AtMost(1.3)),
         };

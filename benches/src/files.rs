@@ -13,29 +13,29 @@ use crate::error::{BenchError, io};
 use crate::plan::VALUE_BYTES;
 use crate::record::Outcome;
 
-const NAME: &str = "file";
-const PIECE: usize = 1 << 20;
+const FILE_NAME: &str = "file";
+const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes per read and write when copying.
-const COPY_PIECE: usize = 4 << 20;
+const COPY_CHUNK_BYTES: usize = 4 << 20;
 /// Size of the file that `append` fills with zeros and then overwrites repeatedly.
-const APPENDED: usize = 256 << 20;
+const APPEND_FILE_BYTES: usize = 256 << 20;
 
 /// Writes blocks of `bytes` bytes sequentially over a zero-filled file, with an fdatasync after each.
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn append(dir: &Path, bytes: usize, span: Duration) -> Result<Outcome, BenchError> {
-    on_a_thread(dir, move |path| {
-        write_file(path, APPENDED as u64, false)?;
+pub async fn append(dir: &Path, bytes: usize, duration: Duration) -> Result<Outcome, BenchError> {
+    with_temp_file(dir, move |path| {
+        write_file(path, APPEND_FILE_BYTES as u64, false)?;
         let file = OpenOptions::new().write(true).open(path)?;
-        let block = noise(bytes);
-        let (begun, mut blocks) = (Instant::now(), 0_usize);
-        while begun.elapsed() < span {
-            file.write_all_at(&block, (blocks * bytes % APPENDED) as u64)?;
+        let block = random_bytes(bytes);
+        let (started, mut blocks) = (Instant::now(), 0_usize);
+        while started.elapsed() < duration {
+            file.write_all_at(&block, (blocks * bytes % APPEND_FILE_BYTES) as u64)?;
             file.sync_data()?;
             blocks += 1;
         }
-        let rate = blocks as f64 / begun.elapsed().as_secs_f64();
+        let rate = blocks as f64 / started.elapsed().as_secs_f64();
         let events = blocks as u64;
         Ok(Outcome { events, rate, bytes: rate * bytes as f64, ..Outcome::default() })
     })
@@ -48,13 +48,13 @@ pub async fn append(dir: &Path, bytes: usize, span: Duration) -> Result<Outcome,
 /// # Errors
 /// Fails on an I/O error.
 pub async fn read_once(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
-    on_a_thread(dir, move |path| {
+    with_temp_file(dir, move |path| {
         write_file(path, bytes, true)?;
-        let note = forget_cached();
+        let note = drop_page_cache();
         let mut file = File::open(path)?;
-        let (mut buffer, begun) = (vec![0; PIECE], Instant::now());
+        let (mut buffer, started) = (vec![0; CHUNK_BYTES], Instant::now());
         while file.read(&mut buffer)? > 0 {}
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let (bytes, read) = (bytes as f64 / seconds, Some(bytes));
         Ok(Outcome { bytes, seconds: Some(seconds), read, note, ..Outcome::default() })
     })
@@ -67,31 +67,31 @@ pub async fn read_once(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
 /// # Errors
 /// Fails on an I/O error.
 pub async fn copy(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
-    on_a_thread(dir, move |path| {
+    with_temp_file(dir, move |path| {
         let to = path.with_extension("copy");
         write_file(path, bytes, true)?;
         write_file(&to, bytes, false)?;
-        let note = forget_cached();
-        let begun = Instant::now();
-        let (filled, full) = std::sync::mpsc::sync_channel::<Vec<u8>>(2);
+        let note = drop_page_cache();
+        let started = Instant::now();
+        let (sender, receiver) = std::sync::mpsc::sync_channel::<Vec<u8>>(2);
         let mut from = File::open(path)?;
         let reader = std::thread::spawn(move || -> std::io::Result<()> {
             loop {
-                let mut piece = vec![0; COPY_PIECE];
-                let len = from.read(&mut piece)?;
-                piece.truncate(len);
-                if len == 0 || filled.send(piece).is_err() {
+                let mut chunk = vec![0; COPY_CHUNK_BYTES];
+                let len = from.read(&mut chunk)?;
+                chunk.truncate(len);
+                if len == 0 || sender.send(chunk).is_err() {
                     return Ok(());
                 }
             }
         });
         let mut file = OpenOptions::new().write(true).open(&to)?;
-        for piece in full {
-            file.write_all(&piece)?;
+        for chunk in receiver {
+            file.write_all(&chunk)?;
             file.sync_data()?;
         }
         reader.join().unwrap_or_else(|_| Err(std::io::ErrorKind::Other.into()))?;
-        let seconds = begun.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         std::fs::remove_file(&to)?;
         let events = bytes / VALUE_BYTES as u64;
         let rate = events as f64 / seconds;
@@ -101,11 +101,11 @@ pub async fn copy(dir: &Path, bytes: u64) -> Result<Outcome, BenchError> {
 }
 
 /// Drops the page cache, which requires root. Returns a note for the report if that fails.
-pub fn forget_cached() -> Option<String> {
-    let asked = std::process::Command::new("sync")
+pub fn drop_page_cache() -> Option<String> {
+    let result = std::process::Command::new("sync")
         .status()
         .and_then(|_| std::fs::write("/proc/sys/vm/drop_caches", "1"));
-    asked.is_err().then(|| "read from the page cache: the system was not told to forget it".to_owned())
+    result.is_err().then(|| "read from the page cache: the system was not told to forget it".to_owned())
 }
 
 /// Writes and deletes a large file, so that the first system measured does not get a colder page cache than the others.
@@ -113,17 +113,17 @@ pub fn forget_cached() -> Option<String> {
 /// # Errors
 /// Fails on an I/O error.
 pub async fn warm_up(dir: &Path, bytes: u64) -> Result<(), BenchError> {
-    on_a_thread(dir, move |path| write_file(path, bytes, true)).await
+    with_temp_file(dir, move |path| write_file(path, bytes, true)).await
 }
 
-async fn on_a_thread<T: Send + 'static>(
+async fn with_temp_file<T: Send + 'static>(
     dir: &Path,
     work: impl FnOnce(&PathBuf) -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, BenchError> {
     let dir = dir.to_owned();
     let outcome = tokio::task::spawn_blocking(move || {
         std::fs::create_dir_all(&dir)?;
-        let path = dir.join(NAME);
+        let path = dir.join(FILE_NAME);
         let outcome = work(&path);
         std::fs::remove_file(&path)?;
         outcome
@@ -131,16 +131,16 @@ async fn on_a_thread<T: Send + 'static>(
     outcome.await?.map_err(io("measure the disk"))
 }
 
-fn write_file(path: &Path, bytes: u64, with_noise: bool) -> std::io::Result<()> {
+fn write_file(path: &Path, bytes: u64, is_random: bool) -> std::io::Result<()> {
     let mut file = File::create(path)?;
-    let piece = if with_noise { noise(PIECE) } else { vec![0; PIECE] };
-    for _ in 0..bytes / PIECE as u64 {
-        file.write_all(&piece)?;
+    let chunk = if is_random { random_bytes(CHUNK_BYTES) } else { vec![0; CHUNK_BYTES] };
+    for _ in 0..bytes / CHUNK_BYTES as u64 {
+        file.write_all(&chunk)?;
     }
     file.sync_all()
 }
 
-fn noise(bytes: usize) -> Vec<u8> {
+fn random_bytes(bytes: usize) -> Vec<u8> {
     let mut data = vec![0; bytes];
     StdRng::seed_from_u64(2).fill_bytes(&mut data);
     data
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_disk_is_measured_and_nothing_is_left_behind() {
+    async fn measures_disk_and_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
         let appended = append(dir.path(), 1 << 16, Duration::from_millis(20)).await.unwrap();
         assert!(appended.bytes > 0.0 && appended.events > 0);

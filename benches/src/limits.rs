@@ -15,13 +15,13 @@ use crate::error::{BenchError, io};
 use crate::latency::{Latencies, Quantiles};
 
 const FILE_BYTES: usize = 256 << 20;
-const SIZES: [usize; 3] = [4 << 10, 64 << 10, 1 << 20];
-const COPIED: usize = 1 << 30;
-const TCP_CHUNK: usize = 64 << 10;
+const WRITE_SIZES: [usize; 3] = [4 << 10, 64 << 10, 1 << 20];
+const COPY_BYTES: usize = 1 << 30;
+const TCP_CHUNK_BYTES: usize = 64 << 10;
 
 /// The machine's raw performance at one point in time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Limits {
+pub struct MachineLimits {
     /// Sequential write plus fdatasync over a zero-filled file, for each write size.
     pub disk: [SyncRate; 3],
     /// Throughput of one loopback TCP connection, in bytes per second.
@@ -43,26 +43,26 @@ pub struct SyncRate {
     pub rate: f64,
 }
 
-impl Limits {
+impl MachineLimits {
     /// Measures each limit in turn for `duration`, using `dir` for the disk.
-    pub fn measure(dir: &Path, span: Duration) -> Result<Self, BenchError> {
-        let disk = disk(dir, span)?;
-        let tcp = tcp_rate(span).map_err(io("measure the loopback"))?;
-        Ok(Self { disk, tcp, copy: copy_rate(span), crc: crc_rate(span) })
+    pub fn measure(dir: &Path, duration: Duration) -> Result<Self, BenchError> {
+        let disk = disk(dir, duration)?;
+        let tcp = tcp_rate(duration).map_err(io("measure the loopback"))?;
+        Ok(Self { disk, tcp, copy: copy_rate(duration), crc: crc_rate(duration) })
     }
 }
 
 /// Measures only [`MachineLimits::disk`], smallest writes first.
-pub fn disk(dir: &Path, span: Duration) -> Result<[SyncRate; 3], BenchError> {
+pub fn disk(dir: &Path, duration: Duration) -> Result<[SyncRate; 3], BenchError> {
     let path = dir.join("limits");
-    let file = zeroed(&path).map_err(io("write the file for measuring the disk"))?;
-    let disk = |bytes| sync_rate(&file, bytes, span).map_err(io("measure the disk"));
-    let disk = [disk(SIZES[0])?, disk(SIZES[1])?, disk(SIZES[2])?];
+    let file = create_zeroed(&path).map_err(io("write the file for measuring the disk"))?;
+    let disk = |bytes| sync_rate(&file, bytes, duration).map_err(io("measure the disk"));
+    let disk = [disk(WRITE_SIZES[0])?, disk(WRITE_SIZES[1])?, disk(WRITE_SIZES[2])?];
     std::fs::remove_file(&path).map_err(io("remove the file for measuring the disk"))?;
     Ok(disk)
 }
 
-fn zeroed(path: &Path) -> std::io::Result<File> {
+fn create_zeroed(path: &Path) -> std::io::Result<File> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).open(path)?;
     let zeros = vec![0; 1 << 20];
     for _ in 0..FILE_BYTES / zeros.len() {
@@ -72,81 +72,81 @@ fn zeroed(path: &Path) -> std::io::Result<File> {
     Ok(file)
 }
 
-fn sync_rate(file: &File, bytes: usize, span: Duration) -> std::io::Result<SyncRate> {
+fn sync_rate(file: &File, bytes: usize, duration: Duration) -> std::io::Result<SyncRate> {
     let mut data = vec![0; bytes];
     StdRng::seed_from_u64(2).fill_bytes(&mut data);
-    let mut took = Latencies::new();
-    let mut at = 0;
-    let begun = Instant::now();
+    let mut latencies = Latencies::new();
+    let mut offset = 0;
+    let started = Instant::now();
     // Write at least once, because on a slow disk one write may take longer than `duration`.
     loop {
-        let one = Instant::now();
-        file.write_all_at(&data, at as u64)?;
+        let write_started = Instant::now();
+        file.write_all_at(&data, offset as u64)?;
         file.sync_data()?;
-        took.record(one.elapsed());
-        at = (at + bytes) % FILE_BYTES;
-        if begun.elapsed() >= span {
+        latencies.record(write_started.elapsed());
+        offset = (offset + bytes) % FILE_BYTES;
+        if started.elapsed() >= duration {
             break;
         }
     }
-    let rate = took.count() as f64 * bytes as f64 / begun.elapsed().as_secs_f64();
-    let none = || std::io::Error::other("not one write was done in time");
-    Ok(SyncRate { bytes, took: took.quantiles().ok_or_else(none)?, rate })
+    let rate = latencies.count() as f64 * bytes as f64 / started.elapsed().as_secs_f64();
+    let no_samples = || std::io::Error::other("not one write was done in time");
+    Ok(SyncRate { bytes, took: latencies.quantiles().ok_or_else(no_samples)?, rate })
 }
 
-fn tcp_rate(span: Duration) -> std::io::Result<f64> {
+fn tcp_rate(duration: Duration) -> std::io::Result<f64> {
     let listener = TcpListener::bind(("127.0.0.1", 0))?;
     let address = listener.local_addr()?;
     let sender = std::thread::spawn(move || -> std::io::Result<()> {
         let mut stream = TcpStream::connect(address)?;
-        let data = vec![7; TCP_CHUNK];
-        let begun = Instant::now();
+        let data = vec![7; TCP_CHUNK_BYTES];
+        let started = Instant::now();
         loop {
             stream.write_all(&data)?;
-            if begun.elapsed() >= span {
+            if started.elapsed() >= duration {
                 return Ok(());
             }
         }
     });
     let (mut stream, _) = listener.accept()?;
-    let mut buffer = vec![0; 4 * TCP_CHUNK];
-    let (begun, mut total) = (Instant::now(), 0);
+    let mut buffer = vec![0; 4 * TCP_CHUNK_BYTES];
+    let (started, mut total) = (Instant::now(), 0);
     loop {
         match stream.read(&mut buffer)? {
             0 => break,
             n => total += n,
         }
     }
-    let rate = total as f64 / begun.elapsed().as_secs_f64();
+    let rate = total as f64 / started.elapsed().as_secs_f64();
     sender.join().map_err(|_| std::io::Error::other("the sender ended"))??;
     Ok(rate)
 }
 
-fn copy_rate(span: Duration) -> f64 {
-    let from = vec![7_u8; COPIED];
+fn copy_rate(duration: Duration) -> f64 {
+    let from = vec![7_u8; COPY_BYTES];
     // Fill with ones: zeroed pages are allocated on first write, and the page faults would be measured.
-    let mut to = vec![1_u8; COPIED];
-    let (begun, mut total) = (Instant::now(), 0);
+    let mut to = vec![1_u8; COPY_BYTES];
+    let (started, mut total) = (Instant::now(), 0);
     loop {
         to.copy_from_slice(std::hint::black_box(&from));
         std::hint::black_box(&mut to);
-        total += COPIED;
-        if begun.elapsed() >= span {
-            return total as f64 / begun.elapsed().as_secs_f64();
+        total += COPY_BYTES;
+        if started.elapsed() >= duration {
+            return total as f64 / started.elapsed().as_secs_f64();
         }
     }
 }
 
-fn crc_rate(span: Duration) -> f64 {
+fn crc_rate(duration: Duration) -> f64 {
     let data = vec![7_u8; 1 << 20];
-    let (begun, mut total) = (Instant::now(), 0);
+    let (started, mut total) = (Instant::now(), 0);
     loop {
-        for part in data.chunks(1024) {
-            std::hint::black_box(crc32c::crc32c(std::hint::black_box(part)));
+        for chunk in data.chunks(1024) {
+            std::hint::black_box(crc32c::crc32c(std::hint::black_box(chunk)));
         }
         total += data.len();
-        if begun.elapsed() >= span {
-            return total as f64 / begun.elapsed().as_secs_f64();
+        if started.elapsed() >= duration {
+            return total as f64 / started.elapsed().as_secs_f64();
         }
     }
 }
@@ -156,10 +156,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_limit_is_measured_and_nothing_is_left_behind() {
+    fn measures_all_limits_and_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
-        let limits = Limits::measure(dir.path(), Duration::from_millis(20)).unwrap();
-        assert_eq!(limits.disk.each_ref().map(|sync| sync.bytes), SIZES);
+        let limits = MachineLimits::measure(dir.path(), Duration::from_millis(20)).unwrap();
+        assert_eq!(limits.disk.each_ref().map(|sync| sync.bytes), WRITE_SIZES);
         assert!(limits.disk.iter().all(|sync| sync.rate > 0.0) && limits.tcp > 0.0);
         assert!(limits.copy > 0.0 && limits.crc > 0.0);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);

@@ -11,13 +11,13 @@ use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Sender;
 use crate::error::BenchError;
 use crate::latency::Latencies;
-use crate::pace::{Events, Pace, Stamp};
-use crate::plan::{Publish, Spans};
-use crate::tally::{Published, Tally};
+use crate::pace::{EventGenerator, Pace, Stamp};
+use crate::plan::{PublishLoad, Timings};
+use crate::tally::{PublishStats, AckTracker};
 
 /// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if
 /// the user may not raise priorities.
@@ -29,57 +29,57 @@ const SENDER_NICE: i32 = -10;
 /// Fails if an event is rejected or not acknowledged in time.
 pub async fn publish(
     sender: Sender,
-    load: Publish,
-    spans: Spans,
-    tally: Arc<Tally>,
-) -> Result<Published, BenchError> {
+    load: PublishLoad,
+    timings: Timings,
+    tracker: Arc<AckTracker>,
+) -> Result<PublishStats, BenchError> {
     let handle = Handle::current();
-    let sending = Arc::clone(&tally);
+    let sender_tracker = Arc::clone(&tracker);
     // Use a dedicated thread: the runtime's timers are too coarse for due times, and other tasks must not delay the
     // sender.
-    let sent = spawn_blocking(move || {
+    let stats = spawn_blocking(move || {
         let mut sender = sender;
-        if load.pace.is_some() {
+        if load.target_rate.is_some() {
             let _ = setpriority_process(None, SENDER_NICE);
         }
-        let sent = handle.block_on(send_all(&mut sender, load, spans, &sending));
+        let stats = handle.block_on(send_all(&mut sender, load, timings, &sender_tracker));
         // Restore the priority, because the thread returns to the blocking pool.
         let _ = setpriority_process(None, 0);
-        sent.map(|sent| (sender, sent))
+        stats.map(|stats| (sender, stats))
     });
-    let (sender, Sent { late, last }) = sent.await??;
+    let (sender, SendStats { send_delay, last_sent }) = stats.await??;
     let mut finished = std::pin::pin!(sender.finish());
     loop {
-        let before = tally.total();
-        match timeout(PATIENCE, &mut finished).await {
+        let before = tracker.total();
+        match timeout(DEFAULT_TIMEOUT, &mut finished).await {
             Ok(finished) => {
                 finished?;
-                return tally.end(late, last);
+                return tracker.finish(send_delay, last_sent);
             }
             // Keep waiting as long as acks are still arriving.
-            Err(_) if tally.total() > before => {}
-            Err(_) => return Err(BenchError::wrong("events were not acknowledged in time")),
+            Err(_) if tracker.total() > before => {}
+            Err(_) => return Err(BenchError::other("events were not acknowledged in time")),
         }
     }
 }
 
 /// Timing statistics collected by the sender.
-struct Sent {
-    late: Latencies,
-    last: Duration,
+struct SendStats {
+    send_delay: Latencies,
+    last_sent: Duration,
 }
 
 async fn send_all(
     sender: &mut Sender,
-    load: Publish,
-    spans: Spans,
-    tally: &Tally,
-) -> Result<Sent, BenchError> {
-    let events = Events::new(load.size);
-    let pace = load.pace.map(Pace::new);
-    let clock = tally.clock();
-    let end = spans.warm + spans.counted;
-    let mut sent = Sent { late: Latencies::new(), last: Duration::ZERO };
+    load: PublishLoad,
+    timings: Timings,
+    tracker: &AckTracker,
+) -> Result<SendStats, BenchError> {
+    let events = EventGenerator::new(load.value_bytes);
+    let pace = load.target_rate.map(Pace::new);
+    let clock = tracker.clock();
+    let end = timings.warm_up + timings.measured;
+    let mut stats = SendStats { send_delay: Latencies::new(), last_sent: Duration::ZERO };
     for index in 0.. {
         let due = match pace {
             Some(pace) => {
@@ -88,21 +88,21 @@ async fn send_all(
                 due
             }
             None => {
-                tally.room().await;
+                tracker.acquire_slot().await;
                 clock.now()
             }
         };
-        let is_over = load.most.map_or(due >= end, |most| index >= most);
-        if is_over || tally.has_failed() {
+        let is_over = load.max_events.map_or(due >= end, |max_events| index >= max_events);
+        if is_over || tracker.has_failed() {
             break;
         }
         if pace.is_some() {
-            sent.last = clock.now();
-            if due >= spans.warm {
-                sent.late.record(sent.last.saturating_sub(due));
+            stats.last_sent = clock.now();
+            if due >= timings.warm_up {
+                stats.send_delay.record(stats.last_sent.saturating_sub(due));
             }
         }
         sender.send(events.key(index), events.value(Stamp { index, due }), due).await?;
     }
-    Ok(sent)
+    Ok(stats)
 }

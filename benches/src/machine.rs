@@ -31,7 +31,7 @@ const UNKNOWN: &str = "not known";
 
 impl Machine {
     /// Inspects the machine. Values that cannot be determined are reported as "not known".
-    pub fn ask(dir: &Path) -> Self {
+    pub fn detect(dir: &Path) -> Self {
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf());
         let load = read("/proc/loadavg");
@@ -44,7 +44,7 @@ impl Machine {
             kernel: or_unknown(read("/proc/sys/kernel/osrelease").trim()),
             file_system: or_unknown(file_system(&read("/proc/mounts"), &dir).unwrap_or_default()),
             load: or_unknown(load.splitn(4, ' ').take(3).collect::<Vec<_>>().join(" ").trim()),
-            rustc: said("rustc", &["--version"]).unwrap_or_else(|| UNKNOWN.to_owned()),
+            rustc: first_output_line("rustc", &["--version"]).unwrap_or_else(|| UNKNOWN.to_owned()),
             commit: commit(),
             date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
         }
@@ -56,22 +56,22 @@ fn or_unknown(text: &str) -> String {
 }
 
 /// Runs `program` and returns the first line of its output, or `None` if it fails.
-fn said(program: &str, arguments: &[&str]) -> Option<String> {
+fn first_output_line(program: &str, arguments: &[&str]) -> Option<String> {
     let output = Command::new(program).args(arguments).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
     output.status.success().then(|| text.lines().next().unwrap_or_default().to_owned())
 }
 
 fn commit() -> String {
-    let Some(commit) = said("git", &["rev-parse", "--short=12", "HEAD"]) else {
+    let Some(commit) = first_output_line("git", &["rev-parse", "--short=12", "HEAD"]) else {
         return UNKNOWN.to_owned();
     };
     // Ignore changes to the files that this program generates.
-    let written = ["RESULTS.md", "pictures"];
-    let written = written.map(|name| format!(":(top,exclude)benches/{name}"));
-    let mut changed = vec!["status", "--porcelain", "--untracked-files=no", "--", ":/"];
-    changed.extend(written.iter().map(String::as_str));
-    match said("git", &changed) {
+    let generated = ["RESULTS.md", "pictures"];
+    let generated = generated.map(|name| format!(":(top,exclude)benches/{name}"));
+    let mut status_args = vec!["status", "--porcelain", "--untracked-files=no", "--", ":/"];
+    status_args.extend(generated.iter().map(String::as_str));
+    match first_output_line("git", &status_args) {
         Some(first) if first.is_empty() => commit,
         Some(_) => format!("{commit}, with uncommitted changes"),
         None => format!("{commit}, with uncommitted changes or not"),
@@ -81,8 +81,8 @@ fn commit() -> String {
 /// Returns the value of a `name : value` line.
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.lines().find_map(|line| {
-        let (found, value) = line.split_once(':')?;
-        (found.trim() == name).then(|| value.trim())
+        let (key, value) = line.split_once(':')?;
+        (key.trim() == name).then(|| value.trim())
     })
 }
 
@@ -93,8 +93,8 @@ fn file_system<'a>(mounts: &'a str, dir: &Path) -> Option<&'a str> {
         let mut fields = line.split_whitespace().skip(1);
         Some((Path::new(fields.next()?), fields.next()?))
     });
-    let above = mounts.filter(|(point, _)| dir.starts_with(point));
-    above.max_by_key(|(point, _)| point.components().count()).map(|(_, kind)| kind)
+    let ancestors = mounts.filter(|(point, _)| dir.starts_with(point));
+    ancestors.max_by_key(|(point, _)| point.components().count()).map(|(_, kind)| kind)
 }
 
 #[cfg(test)]
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_the_kernel_writes() {
+    fn parses_proc_files() {
         let cpuinfo = "processor\t: 0\nmodel name\t: A Processor @ 2.50GHz\nmodel\t: 7\n";
         assert_eq!(field(cpuinfo, "model name"), Some("A Processor @ 2.50GHz"));
         assert_eq!(field(cpuinfo, "MemTotal"), None);

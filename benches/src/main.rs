@@ -46,12 +46,12 @@ use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{BenchError, io};
-use crate::plan::{Row, Spans};
+use crate::plan::{Row, Timings};
 
 /// Timeout for operations that normally take a few seconds.
-const PATIENCE: Duration = Duration::from_secs(60);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait for blocking threads at exit.
-const LAST_WAIT: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Measures Meridian beside NATS JetStream and Kafka with MirrorMaker 2.
 ///
@@ -113,56 +113,56 @@ impl Args {
         let mut rows = rows::all();
         let names: Vec<_> = rows.iter().map(|row| row.name).collect();
         if let Some(unknown) = self.only.iter().find(|name| !names.contains(&name.as_str())) {
-            let what = format!("there is no row {unknown}; there are {}", names.join(", "));
-            return Err(BenchError::wrong(what));
+            let message = format!("there is no row {unknown}; there are {}", names.join(", "));
+            return Err(BenchError::other(message));
         }
-        let is_wanted = |row: &Row| match self.only.is_empty() {
+        let is_selected = |row: &Row| match self.only.is_empty() {
             true => row.quick || self.full,
             false => self.only.iter().any(|name| name == row.name),
         };
-        rows.retain(is_wanted);
+        rows.retain(is_selected);
         for row in &mut rows {
             row.retain(|case| self.case.is_empty() || self.case.contains(&case.name));
         }
         rows.retain(|row| !row.cases.is_empty());
         if rows.is_empty() {
-            return Err(BenchError::wrong("no case has such a name; --list shows them"));
+            return Err(BenchError::other("no case has such a name; --list shows them"));
         }
         Ok(rows)
     }
 
-    fn spans(&self) -> Spans {
-        let spans = match (self.full, self.quick) {
-            (true, _) => Spans::FULL,
-            (false, true) => Spans::QUICK,
-            (false, false) => Spans::SHORT,
+    fn timings(&self) -> Timings {
+        let timings = match (self.full, self.quick) {
+            (true, _) => Timings::FULL,
+            (false, true) => Timings::QUICK,
+            (false, false) => Timings::SHORT,
         };
-        Spans { turns: self.turns.unwrap_or(spans.turns), ..spans }
+        Timings { turns: self.turns.unwrap_or(timings.turns), ..timings }
     }
 
     /// Returns the path of the report, or `None` to print it to stdout.
-    fn out(&self) -> Option<PathBuf> {
-        let is_whole = !self.quick && self.only.is_empty() && self.case.is_empty();
-        self.out.clone().or_else(|| is_whole.then(|| tools::folder().join("RESULTS.md")))
+    fn output_path(&self) -> Option<PathBuf> {
+        let is_complete = !self.quick && self.only.is_empty() && self.case.is_empty();
+        self.out.clone().or_else(|| is_complete.then(|| tools::crate_dir().join("RESULTS.md")))
     }
 
     /// Returns the path of the records file, or `None` to use the data directory.
-    fn records(&self) -> Option<PathBuf> {
-        let kept =
+    fn records_path(&self) -> Option<PathBuf> {
+        let default_path =
             || std::env::var_os("MERIDIAN_BUILD").map(|build| PathBuf::from(build).join("bench.jsonl"));
-        self.records.clone().or_else(|| if self.full { kept() } else { None })
+        self.records.clone().or_else(|| if self.full { default_path() } else { None })
     }
 }
 
 fn main() -> std::io::Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let code = runtime.block_on(until_done());
+    let code = runtime.block_on(async_main());
     // A sender on a blocking thread would wait forever for servers that have stopped.
-    runtime.shutdown_timeout(LAST_WAIT);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     Ok(code)
 }
 
-async fn until_done() -> ExitCode {
+async fn async_main() -> ExitCode {
     let args = Args::parse();
     if args.list {
         for row in rows::all() {
@@ -176,7 +176,7 @@ async fn until_done() -> ExitCode {
     let outcome = tokio::select! {
         outcome = run(&args, dir.clone()) => outcome,
         // Dropping the `run` future kills its servers.
-        error = told_to_end() => Err(error),
+        error = shutdown_signal() => Err(error),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -190,13 +190,13 @@ async fn until_done() -> ExitCode {
 }
 
 async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
-    if let Some(part) = args.retention.or(args.groups).or(args.queues).or(args.kafka).or(args.billing) {
+    if let Some(scale) = args.retention.or(args.groups).or(args.queues).or(args.kafka).or(args.billing) {
         let page = match (args.groups, args.queues, args.kafka) {
-            (Some(_), ..) => groups::measure(part, &args.only, dir).await?,
-            (_, Some(_), _) => queues::measure(part, &args.only, dir).await?,
-            (.., Some(_)) => Box::pin(listener::measure(part, &args.only, dir)).await?,
-            _ if args.billing.is_some() => Box::pin(billing::measure(part, &args.only, dir)).await?,
-            (None, None, None) => retention::measure(part, &args.only, dir).await?,
+            (Some(_), ..) => groups::measure(scale, &args.only, dir).await?,
+            (_, Some(_), _) => queues::measure(scale, &args.only, dir).await?,
+            (.., Some(_)) => Box::pin(listener::measure(scale, &args.only, dir)).await?,
+            _ if args.billing.is_some() => Box::pin(billing::measure(scale, &args.only, dir)).await?,
+            (None, None, None) => retention::measure(scale, &args.only, dir).await?,
         };
         match &args.out {
             Some(path) => std::fs::write(path, page).map_err(io(format!("write {}", path.display())))?,
@@ -204,13 +204,13 @@ async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
         }
         return Ok(true);
     }
-    let plan = run::Plan { rows: args.rows()?, spans: args.spans(), dir, records: args.records() };
+    let plan = run::Plan { rows: args.rows()?, timings: args.timings(), dir, records: args.records_path() };
     let run = plan.run().await?;
-    let page = run.page();
-    match args.out() {
+    let page = run.report();
+    match args.output_path() {
         Some(path) => {
             std::fs::write(&path, page).map_err(io(format!("write {}", path.display())))?;
-            run.write_beside(&path)?;
+            run.write_artifacts(&path)?;
             eprintln!("written to {}", path.display());
         }
         None => print!("{page}"),
@@ -222,7 +222,7 @@ async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
 }
 
 /// Waits for Ctrl-C or SIGTERM.
-async fn told_to_end() -> BenchError {
+async fn shutdown_signal() -> BenchError {
     let mut terminate = match signal(SignalKind::terminate()) {
         Ok(terminate) => terminate,
         Err(error) => return io("listen for SIGTERM")(error),
@@ -231,7 +231,7 @@ async fn told_to_end() -> BenchError {
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
     }
-    BenchError::wrong("told to end")
+    BenchError::other("told to end")
 }
 
 #[cfg(test)]
@@ -243,18 +243,18 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_kept_only_if_it_is_whole_or_asked_for() {
-        assert!(args(&[]).out().unwrap().ends_with("RESULTS.md"));
-        assert_eq!(args(&["--quick"]).out(), None);
-        assert_eq!(args(&["--only", "lag-5000"]).out(), None);
-        assert_eq!(args(&["--quick", "--out", "page"]).out(), Some("page".into()));
+    fn writes_report_only_for_complete_run_or_explicit_out() {
+        assert!(args(&[]).output_path().unwrap().ends_with("RESULTS.md"));
+        assert_eq!(args(&["--quick"]).output_path(), None);
+        assert_eq!(args(&["--only", "lag-5000"]).output_path(), None);
+        assert_eq!(args(&["--quick", "--out", "page"]).output_path(), Some("page".into()));
     }
 
     #[test]
-    fn retention_groups_queues_and_kafka_are_measured_whole_or_in_part() {
+    fn parses_suite_flags_with_optional_scale() {
         assert_eq!(args(&["--retention"]).retention, Some(1.0));
-        let part = args(&["--retention", "0.01", "--only", "settling"]);
-        assert_eq!((part.retention, part.only), (Some(0.01), vec!["settling".to_owned()]));
+        let scale = args(&["--retention", "0.01", "--only", "settling"]);
+        assert_eq!((scale.retention, scale.only), (Some(0.01), vec!["settling".to_owned()]));
         assert!(Args::try_parse_from(["x", "--retention", "--full"]).is_err());
         assert_eq!(args(&["--groups", "0.1", "--only", "commits"]).groups, Some(0.1));
         assert!(Args::try_parse_from(["x", "--retention", "--groups"]).is_err());
@@ -265,13 +265,13 @@ mod tests {
     }
 
     #[test]
-    fn rows_and_cases_are_chosen_by_name_and_figures_go_with_their_cases() {
+    fn filters_rows_cases_and_targets_by_name() {
         assert!(args(&["--only", "nosuch"]).rows().is_err());
         assert!(args(&["--only", "lag-5000", "--case", "nosuch"]).rows().is_err());
         let one = args(&["--only", "lag-5000", "--case", "meridian", "--case", "jetstream-lazy"]);
         let rows = one.rows().unwrap();
         assert_eq!((rows.len(), rows[0].cases.len()), (1, 2));
-        assert!(rows[0].figures.iter().all(|figure| figure.theirs == Some("jetstream-lazy")));
+        assert!(rows[0].targets.iter().all(|figure| figure.theirs == Some("jetstream-lazy")));
         assert!(args(&["--full"]).rows().unwrap().len() > args(&[]).rows().unwrap().len());
     }
 }

@@ -72,7 +72,7 @@ impl Stamp {
     pub const BYTES: usize = 16;
 
     /// Reads the stamp from a value, or returns `None` if the value is too short.
-    pub fn of(value: &[u8]) -> Option<Self> {
+    pub fn parse(value: &[u8]) -> Option<Self> {
         let (index, rest) = value.split_first_chunk::<8>()?;
         let (nanos, _) = rest.split_first_chunk::<8>()?;
         Some(Self {
@@ -84,13 +84,13 @@ impl Stamp {
 
 /// Generates the keys and values of events.
 #[derive(Clone, Debug)]
-pub struct Events {
+pub struct EventGenerator {
     pool: Bytes,
     keys: Vec<Bytes>,
     size: usize,
 }
 
-impl Events {
+impl EventGenerator {
     /// Creates a deterministic generator of values of `size` bytes, and at least [`Stamp::BYTES`].
     pub fn new(size: usize) -> Self {
         let size = size.max(Stamp::BYTES);
@@ -107,8 +107,8 @@ impl Events {
         value.extend_from_slice(&(stamp.due.as_nanos() as u64).to_le_bytes());
         let rest = self.size - Stamp::BYTES;
         // A prime stride gives each event a different, unaligned slice of the pool.
-        let at = (stamp.index.wrapping_mul(7919) % POOL_BYTES as u64) as usize;
-        value.extend_from_slice(&self.pool[at..at + rest]);
+        let offset = (stamp.index.wrapping_mul(7919) % POOL_BYTES as u64) as usize;
+        value.extend_from_slice(&self.pool[offset..offset + rest]);
         value.into()
     }
 
@@ -131,14 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn an_event_says_when_it_was_due() {
-        let events = Events::new(1024);
+    fn value_carries_its_stamp() {
+        let events = EventGenerator::new(1024);
         let stamp = Stamp { index: 77, due: Duration::from_micros(1_234_567) };
         let value = events.value(stamp);
         assert_eq!(value.len(), 1024);
-        assert_eq!(Stamp::of(&value), Some(stamp));
-        assert_eq!(Stamp::of(&value[..Stamp::BYTES - 1]), None);
-        assert_eq!(Events::new(0).value(stamp).len(), Stamp::BYTES);
+        assert_eq!(Stamp::parse(&value), Some(stamp));
+        assert_eq!(Stamp::parse(&value[..Stamp::BYTES - 1]), None);
+        assert_eq!(EventGenerator::new(0).value(stamp).len(), Stamp::BYTES);
         let other = events.value(Stamp { index: 78, ..stamp });
         assert_ne!(value[Stamp::BYTES..], other[Stamp::BYTES..]);
     }

@@ -20,7 +20,7 @@ pub enum System {
     /// NATS JetStream.
     JetStream(Sync),
     /// Apache Kafka with MirrorMaker 2.
-    Kafka(Flush, Tuned),
+    Kafka(Flush, Tuning),
 }
 
 /// Whether Meridian uses TLS and authentication.
@@ -52,7 +52,7 @@ pub enum Flush {
 
 /// The tuning goal of MirrorMaker and the Kafka clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Tuned {
+pub enum Tuning {
     /// Small batches, sent immediately.
     Latency,
     /// Large batches.
@@ -67,66 +67,66 @@ impl System {
             Self::Meridian(Security::On) => "meridian-secure",
             Self::JetStream(Sync::Lazy) => "jetstream-lazy",
             Self::JetStream(Sync::Always) => "jetstream-always",
-            Self::Kafka(Flush::Default, Tuned::Latency) => "kafka-latency",
-            Self::Kafka(Flush::Default, Tuned::Throughput) => "kafka-throughput",
-            Self::Kafka(Flush::EachMessage, Tuned::Latency) => "kafka-latency-flush",
-            Self::Kafka(Flush::EachMessage, Tuned::Throughput) => "kafka-throughput-flush",
+            Self::Kafka(Flush::Default, Tuning::Latency) => "kafka-latency",
+            Self::Kafka(Flush::Default, Tuning::Throughput) => "kafka-throughput",
+            Self::Kafka(Flush::EachMessage, Tuning::Latency) => "kafka-latency-flush",
+            Self::Kafka(Flush::EachMessage, Tuning::Throughput) => "kafka-throughput-flush",
         }
     }
 }
 
 /// The layout of regions and nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Topology {
     /// One region with one node, without mirroring.
-    Alone,
+    SingleNode,
     /// One region with three nodes. An event is acknowledged once two of them have it.
-    Trio,
+    ThreeNodes,
     /// Two single-node regions on loopback, where the second mirrors the first.
-    Two,
+    TwoRegions,
     /// Two regions in separate network namespaces, connected by the WAN relay.
-    Wan(Line),
+    Wan(WanLink),
 }
 
 /// The simulated network link between two regions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct WanLink {
     pub round_trip_ms: u64,
     /// Packet loss in each direction, in parts per million.
-    pub lost_of_million: u32,
+    pub loss_ppm: u32,
 }
 
-impl Line {
+impl WanLink {
     pub const fn round_trip(self) -> Duration {
         Duration::from_millis(self.round_trip_ms)
     }
 }
 
-impl Place {
+impl Topology {
     /// Returns the region names. Events are published in the first and mirrored to the second, if there is one.
     pub const fn regions(self) -> &'static [&'static str] {
         match self {
-            Self::Alone | Self::Trio => &["us"],
-            Self::Two | Self::Wan(_) => &["us", "eu"],
+            Self::SingleNode | Self::ThreeNodes => &["us"],
+            Self::TwoRegions | Self::Wan(_) => &["us", "eu"],
         }
     }
 
-    pub const fn mirrors(self) -> bool {
+    pub const fn has_mirror(self) -> bool {
         self.regions().len() > 1
     }
 
     /// Returns the minimum network delay between the regions.
-    pub fn one_way(self) -> Duration {
+    pub fn one_way_delay(self) -> Duration {
         match self {
-            Self::Wan(line) => line.round_trip() / 2,
-            Self::Alone | Self::Trio | Self::Two => Duration::ZERO,
+            Self::Wan(link) => link.round_trip() / 2,
+            Self::SingleNode | Self::ThreeNodes | Self::TwoRegions => Duration::ZERO,
         }
     }
 }
 
 /// How a client groups events into requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Shape {
+pub enum BatchMode {
     /// One individually acknowledged message per event. Meridian uses `PublishBatches` with single-event batches.
     Single,
     /// One unary `Publish` call per event. Only Meridian supports this.
@@ -139,9 +139,9 @@ pub enum Shape {
 
 /// The work that a case measures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum Workload {
     /// Publishes events, and reads them if the load has readers.
-    Publish(Publish),
+    Publish(PublishLoad),
     /// Mirrors a backlog of this many events.
     CatchUp(u64),
     /// Restarts after SIGKILL on a volume of this many bytes.
@@ -157,23 +157,23 @@ pub enum Work {
 
 /// The parameters of a publish load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Publish {
-    pub shape: Shape,
-    pub size: usize,
+pub struct PublishLoad {
+    pub batching: BatchMode,
+    pub value_bytes: usize,
     /// Events per second in an open loop. `None` sends as fast as acks allow.
-    pub pace: Option<u64>,
+    pub target_rate: Option<u64>,
     /// Maximum number of unacknowledged events. `None` leaves it to the client's limits.
     pub window: Option<usize>,
     /// Number of events after which to stop. `None` stops when the measured period ends.
-    pub most: Option<u64>,
+    pub max_events: Option<u64>,
     /// Number of consumers in the last region, each of which reads every event.
     pub readers: usize,
-    pub before: Before,
+    pub preload: Preload,
 }
 
 /// Streams or data created before a load starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Before {
+pub enum Preload {
     Nothing,
     /// This many idle streams.
     Streams(u64),
@@ -181,15 +181,15 @@ pub enum Before {
     Bytes(u64),
 }
 
-impl Publish {
+impl PublishLoad {
     /// Returns a full-speed load without readers.
-    pub const fn max(shape: Shape, window: Option<usize>) -> Self {
-        Self { shape, size: VALUE_BYTES, pace: None, window, most: None, readers: 0, before: Before::Nothing }
+    pub const fn max_rate(batching: BatchMode, window: Option<usize>) -> Self {
+        Self { batching, value_bytes: VALUE_BYTES, target_rate: None, window, max_events: None, readers: 0, preload: Preload::Nothing }
     }
 
     /// Returns a fixed-rate load of single events with one reader.
     pub const fn paced(rate: u64) -> Self {
-        Self { pace: Some(rate), readers: 1, ..Self::max(Shape::Single, None) }
+        Self { target_rate: Some(rate), readers: 1, ..Self::max_rate(BatchMode::Single, None) }
     }
 }
 
@@ -199,8 +199,8 @@ pub struct Case {
     /// Name that is unique within the row.
     pub name: String,
     pub system: System,
-    pub place: Place,
-    pub work: Work,
+    pub topology: Topology,
+    pub workload: Workload,
 }
 
 /// A named benchmark: cases that are measured in alternation, and their targets.
@@ -212,26 +212,26 @@ pub struct Row {
     pub title: &'static str,
     /// The cases, in the order in which each turn runs them.
     pub cases: Vec<Case>,
-    pub figures: Vec<Figure>,
+    pub targets: Vec<Target>,
     /// Whether `make bench` includes this row. `make bench-full` runs all rows.
     pub quick: bool,
 }
 
 impl Row {
     /// Keeps only the selected cases, and the targets that refer only to them.
-    pub fn retain(&mut self, is_wanted: impl Fn(&Case) -> bool) {
-        self.cases.retain(is_wanted);
+    pub fn retain(&mut self, is_selected: impl Fn(&Case) -> bool) {
+        self.cases.retain(is_selected);
         let names: Vec<&str> = self.cases.iter().map(|case| case.name.as_str()).collect();
-        self.figures.retain(|figure| {
-            names.contains(&figure.ours) && figure.theirs.is_none_or(|theirs| names.contains(&theirs))
+        self.targets.retain(|target| {
+            names.contains(&target.ours) && target.theirs.is_none_or(|theirs| names.contains(&theirs))
         });
     }
 }
 
 /// A performance target for one case, usually relative to another.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Figure {
-    pub measure: Measure,
+pub struct Target {
+    pub metric: Metric,
     /// Name of the case that is evaluated.
     pub ours: &'static str,
     /// Name of the baseline case, or `None` if the bound is absolute.
@@ -241,7 +241,7 @@ pub struct Figure {
 
 /// The quantity that a target compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Measure {
+pub enum Metric {
     /// Events per second.
     Rate,
     /// Bytes per second.
@@ -286,7 +286,7 @@ impl Bound {
         }
     }
 
-    pub fn holds(self, value: f64) -> bool {
+    pub fn is_met(self, value: f64) -> bool {
         match self {
             Self::AtLeast(bound) => value >= bound,
             Self::AtMost(bound) | Self::Above(bound) => value <= bound,
@@ -296,37 +296,37 @@ impl Bound {
 
 /// The durations and repetitions of a run.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Spans {
+pub struct Timings {
     /// Unmeasured time at the start of each load.
-    pub warm: Duration,
+    pub warm_up: Duration,
     /// Measured time of each load.
-    pub counted: Duration,
+    pub measured: Duration,
     /// Time spent measuring each machine limit.
-    pub limit: Duration,
+    pub limit_probe: Duration,
     /// Number of times that each case is run.
     pub turns: usize,
 }
 
-impl Spans {
+impl Timings {
     /// Timings of `make bench-full`.
     pub const FULL: Self = Self {
-        warm: Duration::from_secs(3),
-        counted: Duration::from_secs(10),
-        limit: Duration::from_secs(2),
+        warm_up: Duration::from_secs(3),
+        measured: Duration::from_secs(10),
+        limit_probe: Duration::from_secs(2),
         turns: 5,
     };
     /// Timings of `make bench`.
     pub const SHORT: Self = Self {
-        warm: Duration::from_secs(1),
-        counted: Duration::from_secs(4),
-        limit: Duration::from_secs(1),
+        warm_up: Duration::from_secs(1),
+        measured: Duration::from_secs(4),
+        limit_probe: Duration::from_secs(1),
         turns: 3,
     };
     /// Timings of `--quick`, for a smoke test.
     pub const QUICK: Self = Self {
-        warm: Duration::from_millis(500),
-        counted: Duration::from_secs(2),
-        limit: Duration::from_millis(400),
+        warm_up: Duration::from_millis(500),
+        measured: Duration::from_secs(2),
+        limit_probe: Duration::from_millis(400),
         turns: 1,
     };
 }

@@ -7,18 +7,18 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Reader;
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::{Clock, Stamp};
 
 /// Upper bound on event indexes, above what any row publishes.
-const MOST_EVENTS: u64 = 1 << 28;
+const MAX_EVENTS: u64 = 1 << 28;
 
 /// Timing statistics of a reader.
 #[derive(Debug)]
-pub struct Read {
+pub struct ReadStats {
     /// Time from an event's due time until it was read, excluding the warm-up.
     pub lag: Latencies,
     /// Arrival time of the first event, on the load's clock.
@@ -27,10 +27,10 @@ pub struct Read {
     pub last: Duration,
 }
 
-impl Read {
+impl ReadStats {
     /// Adds the statistics of another reader.
     #[must_use]
-    pub fn and(mut self, other: &Self) -> Self {
+    pub fn merge(mut self, other: &Self) -> Self {
         self.lag.merge(&other.lag);
         self.first = self.first.min(other.first);
         self.last = self.last.max(other.last);
@@ -40,31 +40,31 @@ impl Read {
 
 /// The set of event indexes received so far.
 #[derive(Debug, Default)]
-struct Seen {
-    came: Vec<bool>,
+struct ReceivedSet {
+    flags: Vec<bool>,
     events: u64,
 }
 
-impl Seen {
+impl ReceivedSet {
     fn add(&mut self, index: u64) -> Result<(), BenchError> {
-        if index >= MOST_EVENTS {
-            return Err(BenchError::wrong(format!("event {index} was read, and never published")));
+        if index >= MAX_EVENTS {
+            return Err(BenchError::other(format!("event {index} was read, and never published")));
         }
-        let at = index as usize;
-        if at >= self.came.len() {
-            self.came.resize(at + 1, false);
+        let slot = index as usize;
+        if slot >= self.flags.len() {
+            self.flags.resize(slot + 1, false);
         }
-        if std::mem::replace(&mut self.came[at], true) {
-            return Err(BenchError::wrong(format!("event {index} was read twice")));
+        if std::mem::replace(&mut self.flags[slot], true) {
+            return Err(BenchError::other(format!("event {index} was read twice")));
         }
         self.events += 1;
         Ok(())
     }
 
     /// Returns whether exactly the events `0..total` were received.
-    fn is_all_of(&self, total: u64) -> Result<bool, BenchError> {
-        if self.came.len() as u64 > total {
-            return Err(BenchError::wrong(format!("more was read than the {total} events published")));
+    fn is_complete(&self, total: u64) -> Result<bool, BenchError> {
+        if self.flags.len() as u64 > total {
+            return Err(BenchError::other(format!("more was read than the {total} events published")));
         }
         Ok(self.events == total)
     }
@@ -75,14 +75,14 @@ impl Seen {
 ///
 /// # Errors
 /// Fails if the runtime cannot be created.
-pub fn runtime_for(many: bool) -> Result<Handle, BenchError> {
-    static APART: LazyLock<std::io::Result<Runtime>> = LazyLock::new(Runtime::new);
-    if !many {
+pub fn runtime_for(has_many_readers: bool) -> Result<Handle, BenchError> {
+    static READER_RUNTIME: LazyLock<std::io::Result<Runtime>> = LazyLock::new(Runtime::new);
+    if !has_many_readers {
         return Ok(Handle::current());
     }
-    let apart =
-        APART.as_ref().map_err(|error| BenchError::wrong(format!("no threads for readers: {error}")))?;
-    Ok(apart.handle().clone())
+    let runtime =
+        READER_RUNTIME.as_ref().map_err(|error| BenchError::other(format!("no threads for readers: {error}")))?;
+    Ok(runtime.handle().clone())
 }
 
 /// Reads until all published events have arrived. `total` is set when publishing has finished.
@@ -91,51 +91,51 @@ pub fn runtime_for(many: bool) -> Result<Handle, BenchError> {
 /// Fails on a duplicate or unknown event, or if no event arrives in time.
 pub async fn read(
     mut reader: Reader,
-    warm: Duration,
+    warm_up: Duration,
     mut clock: watch::Receiver<Option<Clock>>,
     mut total: watch::Receiver<Option<u64>>,
-) -> Result<Read, BenchError> {
-    let ended = |_| BenchError::wrong("the row ended before its reader");
-    let clock = clock.wait_for(Option::is_some).await.map_err(ended)?.unwrap_or_else(Clock::start);
-    let mut seen = Seen::default();
-    let mut read = Read { lag: Latencies::new(), first: Duration::MAX, last: Duration::ZERO };
+) -> Result<ReadStats, BenchError> {
+    let closed_error = |_| BenchError::other("the row ended before its reader");
+    let clock = clock.wait_for(Option::is_some).await.map_err(closed_error)?.unwrap_or_else(Clock::start);
+    let mut received = ReceivedSet::default();
+    let mut stats = ReadStats { lag: Latencies::new(), first: Duration::MAX, last: Duration::ZERO };
     loop {
-        let known = *total.borrow_and_update();
-        if let Some(known) = known
-            && seen.is_all_of(known)?
+        let expected = *total.borrow_and_update();
+        if let Some(expected) = expected
+            && received.is_complete(expected)?
         {
-            return Ok(read);
+            return Ok(stats);
         }
         tokio::select! {
             // Prefer available events to checking `total`.
             biased;
-            some = timeout(PATIENCE, reader.next()) => match some {
-                Ok(value) => take(&value?, warm, clock, &mut seen, &mut read)?,
+            result = timeout(DEFAULT_TIMEOUT, reader.next()) => match result {
+                Ok(value) => record_event(&value?, warm_up, clock, &mut received, &mut stats)?,
                 Err(_) => {
-                    let what = format!("{} events of {known:?} were read, then none", seen.events);
-                    return Err(BenchError::wrong(what));
+                    let message = format!("{} events of {expected:?} were read, then none", received.events);
+                    return Err(BenchError::other(message));
                 }
             },
-            changed = total.changed(), if known.is_none() => changed.map_err(ended)?,
+            changed = total.changed(), if expected.is_none() => changed.map_err(closed_error)?,
         }
     }
 }
 
-fn take(
+fn record_event(
     value: &[u8],
-    warm: Duration,
+    warm_up: Duration,
     clock: Clock,
-    seen: &mut Seen,
-    read: &mut Read,
+    received: &mut ReceivedSet,
+    stats: &mut ReadStats,
 ) -> Result<(), BenchError> {
     let now = clock.now();
-    let stamp = Stamp::of(value);
-    let stamp = stamp.ok_or_else(|| BenchError::wrong("an event was read that is none of ours"))?;
-    seen.add(stamp.index)?;
-    read.first = read.first.min(now);
-    read.last = now;
-    if stamp.due >= warm {
-        read.lag.record(now.saturating_sub(stamp.due));
+    let stamp = Stamp::parse(value);
+    let stamp = stamp.ok_or_else(|| BenchError::other("an event was read that is none of ours"))?;
+    received.add(stamp.index)?;
+    stats.first = stats.first.min(now);
+    stats.last = now;
+    if stamp.due >= warm_up {
+        stats.lag.record(now.saturating_sub(stamp.due));
     }
     Ok(())
 }
@@ -145,14 +145,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_event_is_to_come_once_and_none_besides() {
-        let mut seen = Seen::default();
-        seen.add(1).unwrap();
-        assert!(!seen.is_all_of(2).unwrap());
-        seen.add(0).unwrap();
-        assert!(seen.is_all_of(2).unwrap());
-        assert!(seen.is_all_of(1).is_err());
-        assert!(seen.add(1).is_err());
-        assert!(seen.add(MOST_EVENTS).is_err());
+    fn rejects_duplicate_and_unpublished_events() {
+        let mut received = ReceivedSet::default();
+        received.add(1).unwrap();
+        assert!(!received.is_complete(2).unwrap());
+        received.add(0).unwrap();
+        assert!(received.is_complete(2).unwrap());
+        assert!(received.is_complete(1).is_err());
+        assert!(received.add(1).is_err());
+        assert!(received.add(MAX_EVENTS).is_err());
     }
 }

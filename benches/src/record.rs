@@ -72,51 +72,51 @@ pub struct Outcome {
 
 impl Outcome {
     /// Returns the sustained events per second: the lower of the ack rate and the mirror rate.
-    pub fn sustained(&self) -> f64 {
+    pub fn sustained_rate(&self) -> f64 {
         self.mirrored.map_or(self.rate, |mirrored| self.rate.min(mirrored))
     }
 }
 
 /// A JSON Lines file of records.
 #[derive(Debug)]
-pub struct Records {
+pub struct RecordFile {
     path: PathBuf,
-    all: Vec<Record>,
+    records: Vec<Record>,
 }
 
-impl Records {
+impl RecordFile {
     /// Opens or creates the file. A truncated last line is discarded, so that its case is measured again.
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed.
     pub fn open(path: &Path) -> Result<Self, BenchError> {
-        let mut all = Vec::new();
+        let mut parsed = Vec::new();
         if let Ok(file) = File::open(path) {
             let lines: Vec<String> =
                 BufReader::new(file).lines().collect::<Result<_, _>>().map_err(io("read the records"))?;
-            for (at, line) in lines.iter().enumerate() {
+            for (index, line) in lines.iter().enumerate() {
                 match serde_json::from_str(line) {
-                    Ok(record) => all.push(record),
-                    Err(_) if at + 1 == lines.len() => {}
+                    Ok(record) => parsed.push(record),
+                    Err(_) if index + 1 == lines.len() => {}
                     Err(error) => {
-                        let what = format!("{} line {}: {error}; remove it", path.display(), at + 1);
-                        return Err(BenchError::wrong(what));
+                        let message = format!("{} line {}: {error}; remove it", path.display(), index + 1);
+                        return Err(BenchError::other(message));
                     }
                 }
             }
         }
-        let records = Self { path: path.to_owned(), all };
+        let records = Self { path: path.to_owned(), records: parsed };
         records.write_all()?;
         Ok(records)
     }
 
     pub fn all(&self) -> &[Record] {
-        &self.all
+        &self.records
     }
 
     /// Returns whether this turn of a case has a record, successful or not, for the same commit and duration.
-    pub fn has(&self, commit: &str, row: &str, case: &str, turn: usize, counted: f64) -> bool {
-        self.all.iter().any(|record| {
+    pub fn contains(&self, commit: &str, row: &str, case: &str, turn: usize, counted: f64) -> bool {
+        self.records.iter().any(|record| {
             (record.commit.as_str(), record.row.as_str(), record.case.as_str(), record.turn, record.counted)
                 == (commit, row, case, turn, counted)
         })
@@ -129,23 +129,23 @@ impl Records {
     pub fn add(&mut self, record: Record) -> Result<(), BenchError> {
         let mut file =
             OpenOptions::new().append(true).open(&self.path).map_err(io("open the file of records"))?;
-        writeln!(file, "{}", line(&record)?).map_err(io("write a record"))?;
-        self.all.push(record);
+        writeln!(file, "{}", to_json_line(&record)?).map_err(io("write a record"))?;
+        self.records.push(record);
         Ok(())
     }
 
     fn write_all(&self) -> Result<(), BenchError> {
-        if let Some(folder) = self.path.parent() {
-            std::fs::create_dir_all(folder).map_err(io("make the folder of the records"))?;
+        if let Some(dir) = self.path.parent() {
+            std::fs::create_dir_all(dir).map_err(io("make the folder of the records"))?;
         }
-        let lines: Vec<String> = self.all.iter().map(line).collect::<Result<_, _>>()?;
+        let lines: Vec<String> = self.records.iter().map(to_json_line).collect::<Result<_, _>>()?;
         let text: String = lines.into_iter().map(|line| line + "\n").collect();
         std::fs::write(&self.path, text).map_err(io(format!("write {}", self.path.display())))
     }
 }
 
-fn line(record: &Record) -> Result<String, BenchError> {
-    serde_json::to_string(record).map_err(|error| BenchError::wrong(format!("a record has no text: {error}")))
+fn to_json_line(record: &Record) -> Result<String, BenchError> {
+    serde_json::to_string(record).map_err(|error| BenchError::other(format!("a record has no text: {error}")))
 }
 
 #[cfg(test)]
@@ -159,23 +159,23 @@ mod tests {
     }
 
     #[test]
-    fn a_run_goes_on_after_what_it_wrote_whole() {
+    fn resumes_after_last_complete_record() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new/records.jsonl");
-        let mut records = Records::open(&path).unwrap();
+        let mut records = RecordFile::open(&path).unwrap();
         records.add(record(1)).unwrap();
         records.add(Record { result: Err("refused".to_owned()), ..record(2) }).unwrap();
         let mut text = std::fs::read_to_string(&path).unwrap();
         text += "{\"commit\":\"c\",";
         std::fs::write(&path, text).unwrap();
-        let mut again = Records::open(&path).unwrap();
-        assert_eq!(again.all(), records.all());
-        assert!(again.has("c", "r", "meridian", 2, 1.0) && !again.has("c", "r", "meridian", 3, 1.0));
-        assert!(!again.has("d", "r", "meridian", 1, 1.0), "of other code");
-        assert!(!again.has("c", "r", "meridian", 1, 2.0), "for another time");
-        again.add(record(3)).unwrap();
-        assert_eq!(Records::open(&path).unwrap().all().len(), 3);
+        let mut reopened = RecordFile::open(&path).unwrap();
+        assert_eq!(reopened.all(), records.all());
+        assert!(reopened.contains("c", "r", "meridian", 2, 1.0) && !reopened.contains("c", "r", "meridian", 3, 1.0));
+        assert!(!reopened.contains("d", "r", "meridian", 1, 1.0), "of other code");
+        assert!(!reopened.contains("c", "r", "meridian", 1, 2.0), "for another time");
+        reopened.add(record(3)).unwrap();
+        assert_eq!(RecordFile::open(&path).unwrap().all().len(), 3);
         std::fs::write(&path, "x\ny\n").unwrap();
-        assert!(Records::open(&path).is_err());
+        assert!(RecordFile::open(&path).is_err());
     }
 }

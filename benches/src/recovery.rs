@@ -4,12 +4,12 @@ use std::time::Instant;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::files::forget_cached;
+use crate::files::drop_page_cache;
 use crate::measure::Bench;
-use crate::plan::{Place, Security, System, VALUE_BYTES};
+use crate::plan::{Topology, Security, System, VALUE_BYTES};
 use crate::record::Outcome;
 use crate::site::Site;
-use crate::usage::{Snapshot, read_of_disk};
+use crate::usage::{CpuSnapshot, disk_bytes_read};
 
 const STREAM: &str = "stored";
 
@@ -20,24 +20,24 @@ const STREAM: &str = "stored";
 pub async fn recover(bench: &Bench<'_>, bytes: u64) -> Result<Outcome, BenchError> {
     let dir = bench.dir.to_path_buf();
     let (system, sites) = (System::Meridian(Security::Off), [Site::loopback("us")]);
-    let cluster = Cluster::start(system, Place::Alone, &sites, bench.tools, dir).await?;
+    let cluster = Cluster::start(system, Topology::SingleNode, &sites, bench.tools, dir).await?;
     let events = bytes / VALUE_BYTES as u64;
-    cluster.create(STREAM).await?;
+    cluster.create_stream(STREAM).await?;
     bench.fill(&cluster, STREAM, events).await?;
-    let Cluster::Meridian(mut world) = cluster else {
-        return Err(BenchError::wrong("only Meridian's recovery is measured"));
+    let Cluster::Meridian(mut meridian) = cluster else {
+        return Err(BenchError::other("only Meridian's recovery is measured"));
     };
-    world.first().kill().await?;
-    let note = tokio::task::spawn_blocking(forget_cached).await?;
-    let begun = Instant::now();
-    world.first().start_again(bench.tools.meridian())?;
-    world.first().until_ready().await?;
-    let seconds = begun.elapsed().as_secs_f64();
-    let node = [world.first().watched()];
-    let usage = Snapshot::before_start(&node)?.usage(&node)?;
-    let read = Some(read_of_disk(node[0].pid)?);
-    world.verify(STREAM, events).await?;
-    world.end().await?;
+    meridian.first_node().kill().await?;
+    let note = tokio::task::spawn_blocking(drop_page_cache).await?;
+    let started = Instant::now();
+    meridian.first_node().restart(bench.tools.meridian())?;
+    meridian.first_node().wait_until_ready().await?;
+    let seconds = started.elapsed().as_secs_f64();
+    let node = [meridian.first_node().node_process()];
+    let usage = CpuSnapshot::before_start(&node)?.usage(&node)?;
+    let read = Some(disk_bytes_read(node[0].pid)?);
+    meridian.verify(STREAM, events).await?;
+    meridian.shutdown().await?;
     let bytes = bytes as f64 / seconds;
     Ok(Outcome { events, bytes, seconds: Some(seconds), read, usage, note, ..Outcome::default() })
 }

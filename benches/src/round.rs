@@ -6,56 +6,56 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
 use crate::pace::Stamp;
 
 /// Number of queue workers, each with its own connection.
 pub const WORKERS: usize = 16;
 /// Maximum number of events that a worker receives at a time.
-pub const TAKEN: usize = 100;
+pub const MAX_BATCH_EVENTS: usize = 100;
 /// Time that a worker waits for events before checking whether the round is over.
-pub const WAIT: Duration = Duration::from_millis(100);
+pub const RECEIVE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Delivery and ack progress for a set of events, whose stamps are numbered from 0.
 #[derive(Debug)]
-pub struct Round {
-    begun: Instant,
+pub struct QueueRound {
+    started: Instant,
     /// One flag per event index.
-    taken: Vec<AtomicBool>,
-    acknowledged: Mutex<Acknowledged>,
+    delivered: Vec<AtomicBool>,
+    acknowledged: Mutex<AckProgress>,
 }
 
 #[derive(Debug)]
-struct Acknowledged {
+struct AckProgress {
     events: usize,
     last: Instant,
 }
 
-impl Round {
+impl QueueRound {
     /// Starts a round of `events` events.
-    pub fn of(events: u64) -> Self {
-        let begun = Instant::now();
-        let taken = (0..events).map(|_| AtomicBool::new(false)).collect();
-        Self { begun, taken, acknowledged: Mutex::new(Acknowledged { events: 0, last: begun }) }
+    pub fn new(events: u64) -> Self {
+        let started = Instant::now();
+        let delivered = (0..events).map(|_| AtomicBool::new(false)).collect();
+        Self { started, delivered, acknowledged: Mutex::new(AckProgress { events: 0, last: started }) }
     }
 
     /// Records that a worker received an event.
     ///
     /// # Errors
     /// Fails if the event is a duplicate or not part of this round.
-    pub fn taken(&self, value: &[u8]) -> Result<(), BenchError> {
-        let number = Stamp::of(value).and_then(|stamp| usize::try_from(stamp.index).ok());
-        let mark = number.and_then(|number| self.taken.get(number));
-        if mark.is_some_and(|mark| !mark.swap(true, Ordering::Relaxed)) {
+    pub fn record_delivery(&self, value: &[u8]) -> Result<(), BenchError> {
+        let number = Stamp::parse(value).and_then(|stamp| usize::try_from(stamp.index).ok());
+        let flag = number.and_then(|number| self.delivered.get(number));
+        if flag.is_some_and(|flag| !flag.swap(true, Ordering::Relaxed)) {
             return Ok(());
         }
-        let events = self.taken.len();
-        Err(BenchError::wrong(format!("event {number:?} of {events} came twice, or is none of them")))
+        let events = self.delivered.len();
+        Err(BenchError::other(format!("event {number:?} of {events} came twice, or is none of them")))
     }
 
     /// Records that the server confirmed `events` more acks.
-    pub fn acknowledged(&self, events: usize) {
+    pub fn record_acks(&self, events: usize) {
         let mut acknowledged = self.acknowledged.lock();
         acknowledged.events += events;
         acknowledged.last = Instant::now();
@@ -65,39 +65,39 @@ impl Round {
     ///
     /// # Errors
     /// Fails if no ack has arrived within the timeout.
-    pub fn is_on(&self) -> Result<bool, BenchError> {
-        let Acknowledged { events, last } = *self.acknowledged.lock();
-        let all = self.taken.len();
-        if events < all && last.elapsed() > PATIENCE {
-            let what = format!("{events} events of {all} were acknowledged, and no more");
-            return Err(BenchError::wrong(what));
+    pub fn is_running(&self) -> Result<bool, BenchError> {
+        let AckProgress { events, last } = *self.acknowledged.lock();
+        let total = self.delivered.len();
+        if events < total && last.elapsed() > DEFAULT_TIMEOUT {
+            let message = format!("{events} events of {total} were acknowledged, and no more");
+            return Err(BenchError::other(message));
         }
-        Ok(events < all)
+        Ok(events < total)
     }
 
     /// Returns the time from the start to the last ack.
-    pub fn took(&self) -> Duration {
-        self.acknowledged.lock().last - self.begun
+    pub fn elapsed(&self) -> Duration {
+        self.acknowledged.lock().last - self.started
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pace::Events;
+    use crate::pace::EventGenerator;
 
     #[test]
-    fn each_event_comes_once_and_the_round_ends_with_the_last_acknowledgement() {
-        let (round, events) = (Round::of(2), Events::new(0));
+    fn rejects_duplicates_and_ends_after_last_ack() {
+        let (round, events) = (QueueRound::new(2), EventGenerator::new(0));
         let value = |index| events.value(Stamp { index, due: Duration::ZERO });
         for index in 0..2 {
-            assert!(round.is_on().unwrap());
-            round.taken(&value(index)).unwrap();
-            round.acknowledged(1);
+            assert!(round.is_running().unwrap());
+            round.record_delivery(&value(index)).unwrap();
+            round.record_acks(1);
         }
-        assert!(!round.is_on().unwrap());
-        for wrong in [value(1), value(2), "".into()] {
-            assert!(round.taken(&wrong).is_err(), "{wrong:?}");
+        assert!(!round.is_running().unwrap());
+        for invalid in [value(1), value(2), "".into()] {
+            assert!(round.record_delivery(&invalid).is_err(), "{invalid:?}");
         }
     }
 }

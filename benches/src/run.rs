@@ -7,12 +7,12 @@ use serde_json::json;
 
 use crate::error::{BenchError, io};
 use crate::files;
-use crate::limits::Limits;
+use crate::limits::MachineLimits;
 use crate::machine::Machine;
 use crate::measure::Bench;
-use crate::plan::{Case, Row, Spans, System};
-use crate::record::{Outcome, Record, Records};
-use crate::results::{self, Page};
+use crate::plan::{Case, Row, Timings, System};
+use crate::record::{Outcome, Record, RecordFile};
+use crate::results::{self, Report};
 use crate::text;
 use crate::tools::Tools;
 
@@ -23,7 +23,7 @@ pub const WARM_UP_BYTES: u64 = 3 << 30;
 #[derive(Debug)]
 pub struct Plan {
     pub rows: Vec<Row>,
-    pub spans: Spans,
+    pub timings: Timings,
     /// Data directory, which must be new or empty.
     pub dir: PathBuf,
     /// Records file to resume from, or `None` to start afresh.
@@ -32,13 +32,13 @@ pub struct Plan {
 
 /// The results of a completed run.
 #[derive(Debug)]
-pub struct Run {
+pub struct RunResults {
     rows: Vec<Row>,
-    spans: Spans,
+    timings: Timings,
     machine: Machine,
-    built: crate::server::Profile,
-    servers: Option<crate::server::Profile>,
-    limits: [Limits; 2],
+    bench_profile: crate::server::Profile,
+    server_profile: Option<crate::server::Profile>,
+    limits: [MachineLimits; 2],
     records: Vec<Record>,
     seconds: f64,
 }
@@ -48,71 +48,71 @@ impl Plan {
     ///
     /// # Errors
     /// Fails on set-up or I/O errors. The failure of a case is stored in its record instead.
-    pub async fn run(self) -> Result<Run, BenchError> {
-        let begun = Instant::now();
-        let Self { rows, spans, dir, records } = self;
+    pub async fn run(self) -> Result<RunResults, BenchError> {
+        let started = Instant::now();
+        let Self { rows, timings, dir, records } = self;
         let systems: Vec<System> = rows.iter().flat_map(|row| &row.cases).map(|case| case.system).collect();
         let tools = tokio::task::spawn_blocking(move || Tools::fetch(&systems)).await??;
         std::fs::create_dir_all(&dir).map_err(io(format!("make the folder {}", dir.display())))?;
         if std::fs::read_dir(&dir).map_err(io("read the folder"))?.next().is_some() {
-            return Err(BenchError::wrong(format!("{} is not empty: name a new folder", dir.display())));
+            return Err(BenchError::other(format!("{} is not empty: name a new folder", dir.display())));
         }
         // Servers need absolute paths, because their working directory may differ.
         let dir = dir.canonicalize().map_err(io("find the folder"))?;
-        let machine = Machine::ask(&dir);
-        let kept = records.unwrap_or_else(|| dir.join("records.jsonl"));
-        let mut records = Records::open(&kept)?;
+        let machine = Machine::detect(&dir);
+        let records_path = records.unwrap_or_else(|| dir.join("records.jsonl"));
+        let mut records = RecordFile::open(&records_path)?;
         eprintln!("warming up, and measuring what the machine can do");
         files::warm_up(&dir.join("warm"), WARM_UP_BYTES).await?;
-        let before = limits(&dir, spans).await?;
+        let before = measure_limits(&dir, timings).await?;
         for row in &rows {
             eprintln!("{}: {}", row.name, row.title);
-            for turn in 1..=spans.turns {
+            for turn in 1..=timings.turns {
                 for case in &row.cases {
-                    let counted = spans.counted.as_secs_f64();
-                    if records.has(&machine.commit, row.name, &case.name, turn, counted) {
+                    let counted = timings.measured.as_secs_f64();
+                    if records.contains(&machine.commit, row.name, &case.name, turn, counted) {
                         continue;
                     }
-                    let bench = Bench { tools: &tools, spans, dir: &dir.join("case") };
+                    let bench = Bench { tools: &tools, timings, dir: &dir.join("case") };
                     let result = Box::pin(bench.measure(case)).await.map_err(|error| error.to_string());
-                    eprintln!("  {turn} {}: {}", case.name, line(&result));
-                    records.add(record(&machine, row, case, turn, spans, result))?;
+                    eprintln!("  {turn} {}: {}", case.name, progress_line(&result));
+                    records.add(record(&machine, row, case, turn, timings, result))?;
                 }
             }
         }
-        let limits = [before, limits(&dir, spans).await?];
-        let of_these = |record: &&Record| {
+        let limits = [before, measure_limits(&dir, timings).await?];
+        let is_current = |record: &&Record| {
             record.commit == machine.commit
-                && record.counted == spans.counted.as_secs_f64()
+                && record.counted == timings.measured.as_secs_f64()
                 && rows.iter().any(|row| row.name == record.row)
         };
-        let records = records.all().iter().filter(of_these).cloned().collect();
-        if kept.starts_with(&dir) {
-            std::fs::remove_file(&kept).map_err(io("remove the records"))?;
+        let records = records.all().iter().filter(is_current).cloned().collect();
+        if records_path.starts_with(&dir) {
+            std::fs::remove_file(&records_path).map_err(io("remove the records"))?;
         }
         // The directories are empty, and so can be removed, unless something failed.
-        for folder in [dir.join("warm"), dir] {
-            let _ = std::fs::remove_dir(folder);
+        for subdir in [dir.join("warm"), dir] {
+            let _ = std::fs::remove_dir(subdir);
         }
-        let (built, servers) = (crate::server::PROFILE, tools.profile());
-        let seconds = begun.elapsed().as_secs_f64();
-        Ok(Run { rows, spans, machine, built, servers, limits, records, seconds })
+        let (bench_profile, server_profile) = (crate::server::PROFILE, tools.profile());
+        let seconds = started.elapsed().as_secs_f64();
+        Ok(RunResults { rows, timings, machine, bench_profile, server_profile, limits, records, seconds })
     }
 }
 
-impl Run {
+impl RunResults {
     /// Renders the Markdown report.
-    pub fn page(&self) -> String {
-        self.as_page().render()
+    pub fn report(&self) -> String {
+        self.as_report().render()
     }
 
-    fn as_page(&self) -> Page<'_> {
-        Page {
+    fn as_report(&self) -> Report<'_> {
+        Report {
             rows: &self.rows,
-            spans: self.spans,
+            timings: self.timings,
             machine: &self.machine,
-            built: self.built,
-            servers: self.servers,
+            bench_profile: self.bench_profile,
+            server_profile: self.server_profile,
             limits: &self.limits,
             records: &self.records,
             seconds: self.seconds,
@@ -123,17 +123,17 @@ impl Run {
     ///
     /// # Errors
     /// Fails if a file cannot be written.
-    pub fn write_beside(&self, page: &Path) -> Result<(), BenchError> {
+    pub fn write_artifacts(&self, report_path: &Path) -> Result<(), BenchError> {
         let all = json!({ "machine": self.machine, "limits": self.limits, "records": self.records });
         let text = serde_json::to_string_pretty(&all)
-            .map_err(|error| BenchError::wrong(format!("the records have no text: {error}")))?;
-        let path = page.with_extension("json");
+            .map_err(|error| BenchError::other(format!("the records have no text: {error}")))?;
+        let path = report_path.with_extension("json");
         std::fs::write(&path, text + "\n").map_err(io(format!("write {}", path.display())))?;
-        let folder = page.with_file_name(results::FOLDER);
-        std::fs::create_dir_all(&folder).map_err(io("make the folder of the pictures"))?;
-        for picture in self.as_page().pictures()? {
-            let path = folder.join(picture.name);
-            std::fs::write(&path, picture.text).map_err(io(format!("write {}", path.display())))?;
+        let subdir = report_path.with_file_name(results::CHART_DIR);
+        std::fs::create_dir_all(&subdir).map_err(io("make the folder of the pictures"))?;
+        for chart in self.as_report().charts()? {
+            let path = subdir.join(chart.name);
+            std::fs::write(&path, chart.svg).map_err(io(format!("write {}", path.display())))?;
         }
         Ok(())
     }
@@ -153,7 +153,7 @@ fn record(
     row: &Row,
     case: &Case,
     turn: usize,
-    spans: Spans,
+    timings: Timings,
     result: Result<Outcome, String>,
 ) -> Record {
     Record {
@@ -162,27 +162,27 @@ fn record(
         row: row.name.to_owned(),
         case: case.name.clone(),
         turn,
-        counted: spans.counted.as_secs_f64(),
+        counted: timings.measured.as_secs_f64(),
         result,
     }
 }
 
-async fn limits(dir: &Path, spans: Spans) -> Result<Limits, BenchError> {
+async fn measure_limits(dir: &Path, timings: Timings) -> Result<MachineLimits, BenchError> {
     let dir = dir.to_path_buf();
-    tokio::task::spawn_blocking(move || Limits::measure(&dir, spans.limit)).await?
+    tokio::task::spawn_blocking(move || MachineLimits::measure(&dir, timings.limit_probe)).await?
 }
 
 /// Formats a case's result as one line of progress output.
-fn line(result: &Result<Outcome, String>) -> String {
+fn progress_line(result: &Result<Outcome, String>) -> String {
     let outcome = match result {
         Ok(outcome) => outcome,
         Err(error) => return format!("FAILED: {error}"),
     };
     let mut line =
         format!("{} events/s, {} MiB/s", text::count(outcome.rate.round() as u64), text::mib(outcome.bytes));
-    for (name, times) in [("ack", &outcome.ack), ("lag", &outcome.lag)] {
-        if let Some(times) = times {
-            line += &format!(", {name} ms {}", text::quantiles(times));
+    for (name, latencies) in [("ack", &outcome.ack), ("lag", &outcome.lag)] {
+        if let Some(latencies) = latencies {
+            line += &format!(", {name} ms {}", text::quantiles(latencies));
         }
     }
     if let Some(seconds) = outcome.seconds {
@@ -190,14 +190,14 @@ fn line(result: &Result<Outcome, String>) -> String {
     }
     line += &format!(
         ", server CPU {:.2} µs an event, own {:.2}",
-        outcome.usage.servers() * 1e6 / outcome.events.max(1) as f64,
+        outcome.usage.server_cpu_secs() * 1e6 / outcome.events.max(1) as f64,
         outcome.usage.own * 1e6 / outcome.events.max(1) as f64
     );
-    if let Some(way) = &outcome.way {
-        line += &format!(", large rounds {way}");
+    if let Some(io_mode) = &outcome.way {
+        line += &format!(", large rounds {io_mode}");
     }
-    if let Some(why) = &outcome.invalid {
-        line += &format!(" INVALID: {why}");
+    if let Some(reason) = &outcome.invalid {
+        line += &format!(" INVALID: {reason}");
     }
     line
 }

@@ -27,13 +27,13 @@ impl Profile {
 
 /// A `meridian` executable.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Server {
+pub struct ServerBinary {
     pub path: PathBuf,
     /// The build profile, or `None` if the binary came from `MERIDIAN_BIN`.
     pub profile: Option<Profile>,
 }
 
-impl Server {
+impl ServerBinary {
     /// Returns the binary that `MERIDIAN_BIN` names, or builds one.
     pub fn find() -> Result<Self, BenchError> {
         if let Some(path) = std::env::var_os("MERIDIAN_BIN") {
@@ -47,13 +47,13 @@ impl Server {
         build.args(["build", "--locked", "-p", "meridian-cli", "--bin", "meridian"]).args(PROFILE.flag());
         let status = build.status().map_err(io("run cargo; name a binary by MERIDIAN_BIN instead"))?;
         if !status.success() {
-            return Err(BenchError::wrong("cargo could not build `meridian`: see above"));
+            return Err(BenchError::other("cargo could not build `meridian`: see above"));
         }
         // Cargo puts both executables in the same directory.
-        let own = std::env::current_exe().map_err(io("find this program's own file"))?;
-        let path = own.with_file_name("meridian");
+        let current_exe = std::env::current_exe().map_err(io("find this program's own file"))?;
+        let path = current_exe.with_file_name("meridian");
         if !path.is_file() {
-            return Err(BenchError::wrong(
+            return Err(BenchError::other(
                 "there is no `meridian` beside this program: run it by `make bench` or `cargo run`, or set MERIDIAN_BIN",
             ));
         }

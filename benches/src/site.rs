@@ -12,9 +12,9 @@ use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
 use crate::error::{BenchError, io};
-use crate::plan::Place;
+use crate::plan::Topology;
 
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A region's network location on this machine.
 #[derive(Clone, Debug)]
@@ -75,28 +75,28 @@ impl Site {
 }
 
 /// Returns a loopback site for each region of `topology`.
-pub fn loopback(place: Place) -> Vec<Site> {
-    place.regions().iter().map(|region| Site::loopback(region)).collect()
+pub fn loopback(topology: Topology) -> Vec<Site> {
+    topology.regions().iter().map(|region| Site::loopback(region)).collect()
 }
 
 /// Waits until `address` accepts connections.
 ///
 /// # Errors
 /// Fails with the server's log if it exits or the wait times out.
-pub async fn until_listening(
+pub async fn wait_until_listening(
     address: (IpAddr, u16),
     server: &mut Child,
     log: &Path,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), BenchError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     while TcpStream::connect(address).await.is_err() {
-        let ended = server.try_wait().map_err(io("ask after a server"))?;
-        if ended.is_some() || begun.elapsed() > patience {
-            let said = std::fs::read_to_string(log).unwrap_or_default();
-            return Err(BenchError::wrong(format!("a server did not come up; it said:\n{said}")));
+        let exit_status = server.try_wait().map_err(io("ask after a server"))?;
+        if exit_status.is_some() || started.elapsed() > timeout {
+            let output = std::fs::read_to_string(log).unwrap_or_default();
+            return Err(BenchError::other(format!("a server did not come up; it said:\n{output}")));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

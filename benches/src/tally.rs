@@ -9,30 +9,30 @@ use tokio::sync::Semaphore;
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::Clock;
-use crate::plan::Spans;
+use crate::plan::Timings;
 
 /// The statistics of a publish load.
 #[derive(Debug)]
-pub struct Published {
+pub struct PublishStats {
     /// Number of acknowledged events, including the warm-up.
     pub total: u64,
     /// Number of events acknowledged during the measured period.
-    pub counted: u64,
+    pub measured: u64,
     /// Time from an event's due time to its ack, excluding the warm-up.
     pub ack: Latencies,
     /// Time of the last ack, on the load's clock.
     pub last_ack: Duration,
     /// Delay between due time and send time, in an open loop.
-    pub late: Latencies,
+    pub send_delay: Latencies,
     /// Time at which the last event was sent, on the load's clock.
     pub last_sent: Duration,
 }
 
 /// Receives the acks and failures of one load, and limits its unacknowledged events.
 #[derive(Debug)]
-pub struct Tally {
+pub struct AckTracker {
     clock: OnceLock<Clock>,
-    spans: Spans,
+    timings: Timings,
     /// One permit per unacknowledged event. `None` leaves the limit to the client.
     window: Option<Semaphore>,
     inner: Mutex<Inner>,
@@ -40,15 +40,15 @@ pub struct Tally {
 
 #[derive(Debug)]
 struct Inner {
-    published: Published,
-    failed: Option<BenchError>,
+    stats: PublishStats,
+    error: Option<BenchError>,
 }
 
-impl Tally {
+impl AckTracker {
     /// Creates a tracker that allows up to `window` unacknowledged events.
-    pub fn new(spans: Spans, window: Option<usize>) -> Self {
-        let inner = Mutex::new(Inner { published: Published::new(), failed: None });
-        Self { clock: OnceLock::new(), spans, window: window.map(Semaphore::new), inner }
+    pub fn new(timings: Timings, window: Option<usize>) -> Self {
+        let inner = Mutex::new(Inner { stats: PublishStats::new(), error: None });
+        Self { clock: OnceLock::new(), timings, window: window.map(Semaphore::new), inner }
     }
 
     /// Returns the load's clock. It starts on first use, after all clients have connected.
@@ -57,28 +57,28 @@ impl Tally {
     }
 
     /// Records the ack of the event that was sent with `due`.
-    pub fn acked(&self, due: Duration) {
-        self.acked_at(due, self.clock().now());
+    pub fn record_ack(&self, due: Duration) {
+        self.record_ack_at(due, self.clock().now());
     }
 
     /// Records an ack that arrived at time `at`.
-    pub fn acked_at(&self, due: Duration, at: Duration) {
-        self.inner.lock().published.add(&self.spans, due, at);
+    pub fn record_ack_at(&self, due: Duration, at: Duration) {
+        self.inner.lock().stats.add(&self.timings, due, at);
         if let Some(window) = &self.window {
             window.add_permits(1);
         }
     }
 
     /// Records a failed event, which fails the whole load.
-    pub fn failed(&self, error: BenchError) {
-        self.inner.lock().failed.get_or_insert(error);
+    pub fn record_failure(&self, error: BenchError) {
+        self.inner.lock().error.get_or_insert(error);
         if let Some(window) = &self.window {
             window.close();
         }
     }
 
     /// Waits for a free slot in the window. Returns immediately if there is no window or the load has failed.
-    pub async fn room(&self) {
+    pub async fn acquire_slot(&self) {
         if let Some(window) = &self.window
             && let Ok(permit) = window.acquire().await
         {
@@ -87,46 +87,46 @@ impl Tally {
     }
 
     pub fn has_failed(&self) -> bool {
-        self.inner.lock().failed.is_some()
+        self.inner.lock().error.is_some()
     }
 
     /// Returns the number of events acknowledged so far.
     pub fn total(&self) -> u64 {
-        self.inner.lock().published.total
+        self.inner.lock().stats.total
     }
 
     /// Returns the final statistics, combined with the sender's timings.
     ///
     /// # Errors
     /// Returns the first recorded failure.
-    pub fn end(&self, late: Latencies, last_sent: Duration) -> Result<Published, BenchError> {
+    pub fn finish(&self, send_delay: Latencies, last_sent: Duration) -> Result<PublishStats, BenchError> {
         let mut inner = self.inner.lock();
-        if let Some(error) = inner.failed.take() {
+        if let Some(error) = inner.error.take() {
             return Err(error);
         }
-        let published = std::mem::replace(&mut inner.published, Published::new());
-        Ok(Published { late, last_sent, ..published })
+        let stats = std::mem::replace(&mut inner.stats, PublishStats::new());
+        Ok(PublishStats { send_delay, last_sent, ..stats })
     }
 }
 
-impl Published {
+impl PublishStats {
     fn new() -> Self {
         Self {
             total: 0,
-            counted: 0,
+            measured: 0,
             ack: Latencies::new(),
             last_ack: Duration::ZERO,
-            late: Latencies::new(),
+            send_delay: Latencies::new(),
             last_sent: Duration::ZERO,
         }
     }
 
-    fn add(&mut self, spans: &Spans, due: Duration, acked: Duration) {
+    fn add(&mut self, timings: &Timings, due: Duration, acked: Duration) {
         self.total += 1;
         self.last_ack = self.last_ack.max(acked);
-        let end = spans.warm + spans.counted;
-        self.counted += u64::from(acked >= spans.warm && acked < end);
-        if due >= spans.warm {
+        let end = timings.warm_up + timings.measured;
+        self.measured += u64::from(acked >= timings.warm_up && acked < end);
+        if due >= timings.warm_up {
             self.ack.record(acked.saturating_sub(due));
         }
     }
@@ -140,37 +140,37 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn tally(window: Option<usize>) -> Tally {
-        let spans = Spans { warm: ms(100), counted: ms(100), ..Spans::QUICK };
-        Tally::new(spans, window)
+    fn tracker(window: Option<usize>) -> AckTracker {
+        let timings = Timings { warm_up: ms(100), measured: ms(100), ..Timings::QUICK };
+        AckTracker::new(timings, window)
     }
 
     #[test]
-    fn the_warm_up_is_published_and_not_counted() {
-        let tally = tally(None);
+    fn excludes_warm_up_from_measurement() {
+        let tracker = tracker(None);
         // In order: entirely in the warm-up; due in the warm-up and acked after it; measured; acked after the measured
         // period.
         for (due, acked) in [(0, 50), (90, 110), (110, 150), (190, 230)] {
-            tally.acked_at(ms(due), ms(acked));
+            tracker.record_ack_at(ms(due), ms(acked));
         }
-        let published = tally.end(Latencies::new(), ms(190)).unwrap();
-        assert_eq!((published.total, published.counted, published.ack.count()), (4, 2, 2));
-        assert_eq!((published.last_ack, published.last_sent), (ms(230), ms(190)));
-        let worst = published.ack.quantiles().unwrap().max;
+        let stats = tracker.finish(Latencies::new(), ms(190)).unwrap();
+        assert_eq!((stats.total, stats.measured, stats.ack.count()), (4, 2, 2));
+        assert_eq!((stats.last_ack, stats.last_sent), (ms(230), ms(190)));
+        let worst = stats.ack.quantiles().unwrap().max;
         assert!(worst.abs_diff(40_000) <= 40, "counted from when it was due: {worst}");
     }
 
     #[tokio::test]
-    async fn a_place_is_free_again_with_an_acknowledgement_and_nobody_waits_after_a_failure() {
-        let tally = tally(Some(1));
-        tally.room().await;
-        let second = tally.room();
+    async fn ack_frees_slot_and_failure_unblocks_waiters() {
+        let tracker = tracker(Some(1));
+        tracker.acquire_slot().await;
+        let second = tracker.acquire_slot();
         tokio::pin!(second);
         assert!(futures::poll!(second.as_mut()).is_pending());
-        tally.acked(ms(0));
+        tracker.record_ack(ms(0));
         second.await;
-        tally.failed(BenchError::wrong("refused"));
-        tally.room().await;
-        assert!(tally.has_failed() && tally.end(Latencies::new(), ms(0)).is_err());
+        tracker.record_failure(BenchError::other("refused"));
+        tracker.acquire_slot().await;
+        assert!(tracker.has_failed() && tracker.finish(Latencies::new(), ms(0)).is_err());
     }
 }

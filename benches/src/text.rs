@@ -6,8 +6,8 @@ use crate::latency::Quantiles;
 pub fn count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -26,8 +26,8 @@ pub fn ms(micros: u64) -> String {
 }
 
 /// Formats latencies as `p50 / p99 / max` in milliseconds.
-pub fn quantiles(times: &Quantiles) -> String {
-    format!("{} / {} / {}", ms(times.p50), ms(times.p99), ms(times.max))
+pub fn quantiles(latencies: &Quantiles) -> String {
+    format!("{} / {} / {}", ms(latencies.p50), ms(latencies.p99), ms(latencies.max))
 }
 
 /// Formats bytes (or bytes per second) as MiB.
@@ -44,17 +44,17 @@ pub struct Table {
 
 impl Table {
     /// Creates a table. The first column is left-aligned and the others are right-aligned.
-    pub fn new(heads: &[&str]) -> Self {
-        let mut table = Self { text: String::new(), columns: heads.len() };
-        table.row(heads.iter().map(|head| (*head).to_owned()).collect());
-        let rules = (0..heads.len()).map(|at| if at == 0 { " --- |" } else { " ---: |" });
+    pub fn new(headers: &[&str]) -> Self {
+        let mut table = Self { text: String::new(), columns: headers.len() };
+        table.add_row(headers.iter().map(|header| (*header).to_owned()).collect());
+        let rules = (0..headers.len()).map(|index| if index == 0 { " --- |" } else { " ---: |" });
         table.text.push('|');
         table.text.extend(rules);
         table.text.push('\n');
         table
     }
 
-    pub fn row(&mut self, cells: Vec<String>) {
+    pub fn add_row(&mut self, cells: Vec<String>) {
         assert_eq!(cells.len(), self.columns, "a row has a cell for each column");
         self.text.push('|');
         for cell in cells {
@@ -66,7 +66,7 @@ impl Table {
     }
 
     /// Returns the table's text, followed by a blank line.
-    pub fn end(mut self) -> String {
+    pub fn finish(mut self) -> String {
         self.text.push('\n');
         self.text
     }
@@ -77,18 +77,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_read_at_a_glance() {
+    fn formats_numbers() {
         assert_eq!([0, 999, 1000, 1_234_567].map(count), ["0", "999", "1,000", "1,234,567"]);
         assert_eq!([7, 1_234, 45_678, 1_234_567].map(ms), ["0.01", "1.23", "45.7", "1,235"]);
         assert_eq!([mib(1.5 * 1048576.0), mib(123.4 * 1048576.0)], ["1.5", "123"]);
-        let times = Quantiles { p50: 1_000, p99: 20_000, max: 300_000, curve: vec![] };
-        assert_eq!(quantiles(&times), "1.00 / 20.0 / 300");
+        let latencies = Quantiles { p50: 1_000, p99: 20_000, max: 300_000, curve: vec![] };
+        assert_eq!(quantiles(&latencies), "1.00 / 20.0 / 300");
     }
 
     #[test]
-    fn a_table_is_markdown() {
+    fn renders_markdown_table() {
         let mut table = Table::new(&["a", "b"]);
-        table.row(vec!["x".to_owned(), "1".to_owned()]);
-        assert_eq!(table.end(), "| a | b |\n| --- | ---: |\n| x | 1 |\n\n");
+        table.add_row(vec!["x".to_owned(), "1".to_owned()]);
+        assert_eq!(table.finish(), "| a | b |\n| --- | ---: |\n| x | 1 |\n\n");
     }
 }

@@ -5,12 +5,12 @@ use std::process::{Command, Stdio};
 
 use crate::error::{BenchError, io};
 use crate::plan::System;
-use crate::server::{Profile, Server};
+use crate::server::{Profile, ServerBinary};
 
 /// Paths of the binaries under test.
 #[derive(Clone, Debug)]
 pub struct Tools {
-    server: Server,
+    server: ServerBinary,
     jetstream: Option<PathBuf>,
     kafka: Option<PathBuf>,
 }
@@ -21,14 +21,14 @@ impl Tools {
     /// # Errors
     /// Fails if a build or fetch fails.
     pub fn fetch(systems: &[System]) -> Result<Self, BenchError> {
-        let wanted = |is: fn(&System) -> bool, name: &str| {
-            let fetch = || run(&folder().join("peers").join(name).join("fetch.sh"));
-            systems.iter().any(is).then(fetch).transpose()
+        let fetch_if_needed = |predicate: fn(&System) -> bool, name: &str| {
+            let fetch = || run_fetch_script(&crate_dir().join("peers").join(name).join("fetch.sh"));
+            systems.iter().any(predicate).then(fetch).transpose()
         };
         Ok(Self {
-            jetstream: wanted(|system| matches!(system, System::JetStream(_)), "jetstream")?,
-            kafka: wanted(|system| matches!(system, System::Kafka(..)), "kafka")?,
-            server: Server::find()?,
+            jetstream: fetch_if_needed(|system| matches!(system, System::JetStream(_)), "jetstream")?,
+            kafka: fetch_if_needed(|system| matches!(system, System::Kafka(..)), "kafka")?,
+            server: ServerBinary::find()?,
         })
     }
 
@@ -47,7 +47,7 @@ impl Tools {
     /// # Errors
     /// Fails if it was not fetched.
     pub fn jetstream(&self) -> Result<&Path, BenchError> {
-        self.jetstream.as_deref().ok_or_else(|| BenchError::wrong("JetStream was not fetched"))
+        self.jetstream.as_deref().ok_or_else(|| BenchError::other("JetStream was not fetched"))
     }
 
     /// Returns the directory of Kafka's jars.
@@ -55,26 +55,26 @@ impl Tools {
     /// # Errors
     /// Fails if they were not fetched.
     pub fn kafka(&self) -> Result<&Path, BenchError> {
-        self.kafka.as_deref().ok_or_else(|| BenchError::wrong("Kafka was not fetched"))
+        self.kafka.as_deref().ok_or_else(|| BenchError::other("Kafka was not fetched"))
     }
 }
 
 /// Returns this crate's source directory, regardless of the working directory.
-pub fn folder() -> PathBuf {
+pub fn crate_dir() -> PathBuf {
     // Cargo sets this variable for the programs that it runs.
     std::env::var_os("CARGO_MANIFEST_DIR").map_or_else(|| "benches".into(), PathBuf::from)
 }
 
 /// Runs a fetch script, whose last line of output is the path of what it fetched.
-fn run(script: &Path) -> Result<PathBuf, BenchError> {
+fn run_fetch_script(script: &Path) -> Result<PathBuf, BenchError> {
     eprintln!("fetching by {}", script.display());
     let output = Command::new(script)
         .stderr(Stdio::inherit())
         .output()
         .map_err(io(format!("run {}", script.display())))?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    match said.lines().last() {
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    match stdout.lines().last() {
         Some(path) if output.status.success() => Ok(path.trim().into()),
-        _ => Err(BenchError::wrong(format!("{} failed: see above", script.display()))),
+        _ => Err(BenchError::other(format!("{} failed: see above", script.display()))),
     }
 }

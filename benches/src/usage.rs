@@ -7,11 +7,11 @@ use serde::{Deserialize, Serialize};
 use crate::error::{BenchError, io};
 
 /// Linux reports CPU time in hundredths of a second, regardless of the kernel's tick rate.
-const TICKS_A_SECOND: f64 = 100.0;
+const TICKS_PER_SECOND: f64 = 100.0;
 
 /// A server process whose resource usage is measured.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Watched {
+pub struct NodeProcess {
     /// The node's name.
     pub name: String,
     pub pid: u32,
@@ -19,10 +19,10 @@ pub struct Watched {
 
 /// Cumulative CPU counters at one point in time.
 #[derive(Clone, Debug)]
-pub struct Snapshot {
+pub struct CpuSnapshot {
     at: Instant,
-    machine: Machine,
-    own: u64,
+    machine: MachineTicks,
+    own_ticks: u64,
     nodes: Vec<(String, u64)>,
 }
 
@@ -45,30 +45,30 @@ pub struct Usage {
 
 impl Usage {
     /// Returns the total CPU seconds of all nodes.
-    pub fn servers(&self) -> f64 {
+    pub fn server_cpu_secs(&self) -> f64 {
         self.nodes.iter().map(|(_, seconds)| seconds).sum()
     }
 
     /// Returns the highest peak memory of any node, in bytes.
-    pub fn most_memory(&self) -> u64 {
+    pub fn max_peak_rss(&self) -> u64 {
         self.peak_rss.iter().copied().max().unwrap_or(0)
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Machine {
+struct MachineTicks {
     busy: u64,
     stolen: u64,
 }
 
-impl Snapshot {
+impl CpuSnapshot {
     /// Reads the current counters.
-    pub fn take(nodes: &[Watched]) -> Result<Self, BenchError> {
+    pub fn take(nodes: &[NodeProcess]) -> Result<Self, BenchError> {
         let ticks = |pid: &str| process_ticks(&read(&format!("/proc/{pid}/stat"))?);
         Ok(Self {
             at: Instant::now(),
             machine: machine_ticks(&read("/proc/stat")?)?,
-            own: ticks("self")?,
+            own_ticks: ticks("self")?,
             nodes: nodes
                 .iter()
                 .map(|node| Ok((node.name.clone(), ticks(&node.pid.to_string())?)))
@@ -80,37 +80,37 @@ impl Snapshot {
     ///
     /// # Errors
     /// Fails if /proc cannot be read.
-    pub fn before_start(nodes: &[Watched]) -> Result<Self, BenchError> {
+    pub fn before_start(nodes: &[NodeProcess]) -> Result<Self, BenchError> {
         let now = Self::take(nodes)?;
         let nodes = now.nodes.iter().map(|(name, _)| (name.clone(), 0)).collect();
         Ok(Self { nodes, ..now })
     }
 
     /// Returns the usage since this snapshot.
-    pub fn usage(&self, nodes: &[Watched]) -> Result<Usage, BenchError> {
+    pub fn usage(&self, nodes: &[NodeProcess]) -> Result<Usage, BenchError> {
         let now = Self::take(nodes)?;
-        let peak = |node: &Watched| peak_rss(&read(&format!("/proc/{}/status", node.pid))?);
+        let peak = |node: &NodeProcess| peak_rss(&read(&format!("/proc/{}/status", node.pid))?);
         let peak_rss = nodes.iter().map(peak).collect::<Result<_, _>>()?;
-        Ok(Usage { peak_rss, ..self.until(&now) })
+        Ok(Usage { peak_rss, ..self.usage_until(&now) })
     }
 
-    fn until(&self, now: &Self) -> Usage {
+    fn usage_until(&self, now: &Self) -> Usage {
         let elapsed = now.at.duration_since(self.at).as_secs_f64().max(0.001);
-        let seconds = |before: u64, after: u64| after.saturating_sub(before) as f64 / TICKS_A_SECOND;
+        let seconds = |before: u64, after: u64| after.saturating_sub(before) as f64 / TICKS_PER_SECOND;
         let nodes: Vec<(String, f64)> = self
             .nodes
             .iter()
             .zip(&now.nodes)
             .map(|((name, before), (_, after))| (name.clone(), seconds(*before, *after)))
             .collect();
-        let own = seconds(self.own, now.own);
-        let known = own + nodes.iter().map(|(_, seconds)| seconds).sum::<f64>();
+        let own = seconds(self.own_ticks, now.own_ticks);
+        let attributed = own + nodes.iter().map(|(_, seconds)| seconds).sum::<f64>();
         let busy = seconds(self.machine.busy, now.machine.busy);
         Usage {
             nodes,
             peak_rss: Vec::new(),
             own,
-            others: ((busy - known) / elapsed).max(0.0),
+            others: ((busy - attributed) / elapsed).max(0.0),
             stolen: seconds(self.machine.stolen, now.machine.stolen) / elapsed,
             took: now.at.duration_since(self.at),
         }
@@ -121,7 +121,7 @@ impl Snapshot {
 ///
 /// # Errors
 /// Fails if /proc cannot be written.
-pub fn forget_peaks(nodes: &[Watched]) -> Result<(), BenchError> {
+pub fn reset_peak_rss(nodes: &[NodeProcess]) -> Result<(), BenchError> {
     nodes.iter().try_for_each(|node| {
         let path = format!("/proc/{}/clear_refs", node.pid);
         std::fs::write(&path, "5").map_err(io(format!("write {path}")))
@@ -132,7 +132,7 @@ pub fn forget_peaks(nodes: &[Watched]) -> Result<(), BenchError> {
 ///
 /// # Errors
 /// Fails if /proc cannot be read.
-pub fn resident(pid: u32) -> Result<u64, BenchError> {
+pub fn resident_bytes(pid: u32) -> Result<u64, BenchError> {
     memory(&read(&format!("/proc/{pid}/status"))?, "VmRSS")
 }
 
@@ -140,7 +140,7 @@ pub fn resident(pid: u32) -> Result<u64, BenchError> {
 ///
 /// # Errors
 /// Fails if /proc cannot be read.
-pub fn read_of_disk(pid: u32) -> Result<u64, BenchError> {
+pub fn disk_bytes_read(pid: u32) -> Result<u64, BenchError> {
     disk_bytes(pid, "read_bytes: ")
 }
 
@@ -148,14 +148,14 @@ pub fn read_of_disk(pid: u32) -> Result<u64, BenchError> {
 ///
 /// # Errors
 /// Fails if /proc cannot be read.
-pub fn written_to_disk(pid: u32) -> Result<u64, BenchError> {
+pub fn disk_bytes_written(pid: u32) -> Result<u64, BenchError> {
     disk_bytes(pid, "write_bytes: ")
 }
 
 fn disk_bytes(pid: u32, name: &str) -> Result<u64, BenchError> {
     let text = read(&format!("/proc/{pid}/io"))?;
     let bytes = text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
-    bytes.ok_or_else(|| BenchError::wrong(format!("/proc/PID/io has no {name}")))
+    bytes.ok_or_else(|| BenchError::other(format!("/proc/PID/io has no {name}")))
 }
 
 fn read(path: &str) -> Result<String, BenchError> {
@@ -168,19 +168,19 @@ fn process_ticks(stat: &str) -> Result<u64, BenchError> {
     // Fields 14 and 15 of the whole line; the third is the first after the name.
     let field = |index: usize| fields.as_ref()?.get(index)?.parse::<u64>().ok();
     let ticks = field(11).zip(field(12)).map(|(user, system)| user + system);
-    ticks.ok_or_else(|| BenchError::wrong(format!("/proc/PID/stat has no times in it: {stat}")))
+    ticks.ok_or_else(|| BenchError::other(format!("/proc/PID/stat has no times in it: {stat}")))
 }
 
-fn machine_ticks(stat: &str) -> Result<Machine, BenchError> {
+fn machine_ticks(stat: &str) -> Result<MachineTicks, BenchError> {
     let line = stat.lines().find_map(|line| line.strip_prefix("cpu "));
     let fields: Vec<u64> =
         line.into_iter().flat_map(str::split_whitespace).filter_map(|field| field.parse().ok()).collect();
     // The fields are user, nice, system, idle, iowait, irq, softirq and steal. Guest time is included in user.
     match fields[..] {
         [user, nice, system, _, _, irq, softirq, stolen, ..] => {
-            Ok(Machine { busy: user + nice + system + irq + softirq, stolen })
+            Ok(MachineTicks { busy: user + nice + system + irq + softirq, stolen })
         }
-        _ => Err(BenchError::wrong("/proc/stat has no line of all CPUs")),
+        _ => Err(BenchError::other("/proc/stat has no line of all CPUs")),
     }
 }
 
@@ -192,7 +192,7 @@ fn memory(status: &str, name: &str) -> Result<u64, BenchError> {
     let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")).and_then(|kib| kib.trim().parse().ok());
     kib.map(|kib: u64| kib * 1024)
-        .ok_or_else(|| BenchError::wrong(format!("/proc/PID/status has no {name}; did a node end?")))
+        .ok_or_else(|| BenchError::other(format!("/proc/PID/status has no {name}; did a node end?")))
 }
 
 #[cfg(test)]
@@ -202,37 +202,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_the_kernel_writes() {
+    fn parses_proc_files() {
         let stat = "17 (a ) b) S 1 17 17 0 -1 4194304 8 0 0 0 250 31 7 7 20 0 9 0 5 6 7";
         assert_eq!(process_ticks(stat).unwrap(), 281);
         assert!(process_ticks("17 (x) S 1").is_err());
         let machine = machine_ticks("cpu  10 2 30 400 5 6 7 8 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n").unwrap();
-        assert_eq!(machine, Machine { busy: 55, stolen: 8 });
+        assert_eq!(machine, MachineTicks { busy: 55, stolen: 8 });
         assert!(machine_ticks("intr 1").is_err());
         assert_eq!(peak_rss("VmPeak:\t 9 kB\nVmHWM:\t    1024 kB\n").unwrap(), 1 << 20);
         assert!(peak_rss("VmPeak:\t 9 kB\n").is_err());
     }
 
     #[test]
-    fn what_is_nobodys_is_the_others() {
+    fn attributes_remaining_cpu_to_others() {
         let at = Instant::now();
-        let snapshot = |seconds, busy, stolen, own, node| Snapshot {
+        let snapshot = |seconds, busy, stolen, own_ticks, node| CpuSnapshot {
             at: at + Duration::from_secs(seconds),
-            machine: Machine { busy, stolen },
-            own,
+            machine: MachineTicks { busy, stolen },
+            own_ticks,
             nodes: vec![("us-1".to_owned(), node)],
         };
-        let usage = snapshot(0, 1000, 0, 50, 70).until(&snapshot(10, 2500, 100, 250, 1070));
+        let usage = snapshot(0, 1000, 0, 50, 70).usage_until(&snapshot(10, 2500, 100, 250, 1070));
         assert_eq!(usage.nodes, [("us-1".to_owned(), 10.0)]);
         assert_eq!((usage.own, usage.others, usage.stolen), (2.0, 0.3, 0.1));
     }
 
     #[test]
-    fn this_process_can_be_watched() {
-        let own = [Watched { name: "own".to_owned(), pid: std::process::id() }];
-        let usage = Snapshot::take(&own).unwrap().usage(&own).unwrap();
+    fn reads_usage_of_own_process() {
+        let own = [NodeProcess { name: "own".to_owned(), pid: std::process::id() }];
+        let usage = CpuSnapshot::take(&own).unwrap().usage(&own).unwrap();
         assert!(usage.peak_rss[0] > 0 && usage.nodes.len() == 1);
-        assert!(resident(std::process::id()).unwrap() > 1 << 20);
-        assert!(read_of_disk(std::process::id()).unwrap() < 1 << 40);
+        assert!(resident_bytes(std::process::id()).unwrap() > 1 << 20);
+        assert!(disk_bytes_read(std::process::id()).unwrap() < 1 << 40);
     }
 }

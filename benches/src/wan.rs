@@ -4,17 +4,17 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use meridian_chaos_live::Alone;
-use meridian_chaos_live::net::{self, Namespaces, enter_for_good};
-use meridian_chaos_live::trouble::Trouble;
-use meridian_chaos_live::wan::{Profile, Relay};
+use meridian_chaos_live::HostLock;
+use meridian_chaos_live::net::{self, Namespaces, enter_namespace};
+use meridian_chaos_live::trouble::ChaosError;
+use meridian_chaos_live::wan::{LinkProfile, Relay};
 
 use crate::error::BenchError;
-use crate::plan::{Line, Place};
+use crate::plan::{WanLink, Topology};
 use crate::site::Site;
 
 const SEED: u64 = 7;
-const NODES: [u8; 2] = [1, 1];
+const NODES_PER_REGION: [u8; 2] = [1, 1];
 const MILLION: f64 = 1_000_000.0;
 
 /// The simulated network, which is removed on drop.
@@ -24,8 +24,8 @@ pub struct Wan {
     pub sites: Vec<Site>,
     // Drop order matters: the relay's devices live in the namespaces.
     _relay: Relay,
-    _spaces: Namespaces,
-    _alone: Alone,
+    _namespaces: Namespaces,
+    _lock: HostLock,
 }
 
 impl Wan {
@@ -33,24 +33,24 @@ impl Wan {
     ///
     /// # Errors
     /// Fails if namespaces or TUN devices are unavailable.
-    pub fn make(line: Line) -> Result<Self, BenchError> {
-        let alone = Alone::wait().map_err(wrong)?;
-        let spaces = Namespaces::make(&alone, &NODES).map_err(wrong)?;
-        let profile = Profile {
-            loss: f64::from(line.lost_of_million) / MILLION,
+    pub fn create(link: WanLink) -> Result<Self, BenchError> {
+        let lock = HostLock::acquire().map_err(to_error)?;
+        let namespaces = Namespaces::create(&lock, &NODES_PER_REGION).map_err(to_error)?;
+        let profile = LinkProfile {
+            loss: f64::from(link.loss_ppm) / MILLION,
             // The queue must exceed the link delay, so that the configured loss is the only loss.
-            queue: Duration::from_secs(2),
-            ..Profile::with_delay(line.round_trip() / 2)
+            max_queue_delay: Duration::from_secs(2),
+            ..LinkProfile::with_delay(link.round_trip() / 2)
         };
-        let relay = Relay::start(&spaces, SEED, |_, _| profile).map_err(wrong)?;
-        let regions = Place::Wan(line).regions();
+        let relay = Relay::start(&namespaces, SEED, |_, _| profile).map_err(to_error)?;
+        let regions = Topology::Wan(link).regions();
         let site = |(number, region): (u8, &&'static str)| Site {
             region,
-            address: IpAddr::V4(net::Place::of_node(number, 1)),
-            namespace: Some(net::Place::Node(number, 1).namespace()),
+            address: IpAddr::V4(net::NetHost::node_address(number, 1)),
+            namespace: Some(net::NetHost::Node(number, 1).namespace()),
         };
         let sites = (1..).zip(regions).map(site).collect();
-        Ok(Self { sites, _relay: relay, _spaces: spaces, _alone: alone })
+        Ok(Self { sites, _relay: relay, _namespaces: namespaces, _lock: lock })
     }
 
     /// Runs `work` to completion in the clients' namespace.
@@ -63,13 +63,13 @@ impl Wan {
     ) -> Result<T, BenchError> {
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| {
-                enter_for_good(net::Place::Clients).map_err(wrong)?;
+                enter_namespace(net::NetHost::Clients).map_err(to_error)?;
                 let runtime = tokio::runtime::Builder::new_multi_thread()
                     .enable_all()
                     .on_thread_start(|| {
-                        if let Err(trouble) = enter_for_good(net::Place::Clients) {
+                        if let Err(error) = enter_namespace(net::NetHost::Clients) {
                             // Abort, because this thread's sockets would otherwise use the host's network.
-                            eprintln!("a client's thread cannot enter its namespace: {trouble}");
+                            eprintln!("a client's thread cannot enter its namespace: {error}");
                             std::process::abort();
                         }
                     })
@@ -77,11 +77,11 @@ impl Wan {
                     .map_err(crate::error::io("start a runtime"))?;
                 runtime.block_on(work())
             });
-            thread.join().unwrap_or_else(|_| Err(BenchError::wrong("a thread within a namespace panicked")))
+            thread.join().unwrap_or_else(|_| Err(BenchError::other("a thread within a namespace panicked")))
         })
     }
 }
 
-fn wrong(trouble: Trouble) -> BenchError {
-    BenchError::wrong(format!("no WAN can be simulated here: {trouble}"))
+fn to_error(error: ChaosError) -> BenchError {
+    BenchError::other(format!("no WAN can be simulated here: {error}"))
 }

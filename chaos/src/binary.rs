@@ -15,20 +15,20 @@ pub fn meridian() -> &'static Path {
 
 /// Builds the binary in this test's profile. Cargo builds a binary automatically only for its own package's tests.
 fn build() -> PathBuf {
-    let test = std::env::current_exe().expect("the test executable has a path");
+    let test_exe = std::env::current_exe().expect("the test executable has a path");
     // TARGET/PROFILE/deps/NAME-HASH
-    let folder = test.ancestors().nth(2).expect("the test executable is in the target directory").to_owned();
-    let profile = folder.file_name().and_then(|name| name.to_str()).unwrap_or("debug");
+    let profile_dir = test_exe.ancestors().nth(2).expect("the test executable is in the target directory").to_owned();
+    let profile = profile_dir.file_name().and_then(|name| name.to_str()).unwrap_or("debug");
     let profile = if profile == "debug" { "dev" } else { profile };
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = Command::new(cargo)
+    let status = Command::new(cargo)
         .args(["build", "--quiet", "--locked", "--bin", "meridian", "--profile", profile])
         // The second package selects the dependency features of a workspace build, so that nothing is rebuilt.
         .args(["-p", "meridian-cli", "-p", "meridian-workspace-hack"])
         .status();
     assert!(
-        built.as_ref().is_ok_and(std::process::ExitStatus::success),
-        "the binary cannot be built: {built:?}"
+        status.as_ref().is_ok_and(std::process::ExitStatus::success),
+        "the binary cannot be built: {status:?}"
     );
-    folder.join("meridian")
+    profile_dir.join("meridian")
 }

@@ -9,23 +9,23 @@ use serde::de::DeserializeOwned;
 
 /// The exit code and output of a finished command.
 #[derive(Clone, Debug)]
-pub struct Ended {
+pub struct CommandOutput {
     /// The command line, for failure messages.
-    pub what: String,
+    pub command_line: String,
     /// Exit code, or `None` if a signal ended the process.
     pub code: Option<i32>,
     pub stdout: Vec<u8>,
     pub stderr: String,
 }
 
-impl Ended {
+impl CommandOutput {
     /// Asserts that the command succeeded.
     ///
     /// # Panics
     /// The exit code is not 0.
     #[must_use]
     pub fn ok(self) -> Self {
-        assert_eq!(self.code, Some(0), "{} failed:\n{}", self.what, self.stderr);
+        assert_eq!(self.code, Some(0), "{} failed:\n{}", self.command_line, self.stderr);
         self
     }
 
@@ -36,7 +36,7 @@ impl Ended {
     pub fn json<T: DeserializeOwned>(&self) -> T {
         serde_json::from_slice(&self.stdout).unwrap_or_else(|error| {
             let text = String::from_utf8_lossy(&self.stdout);
-            panic!("{} printed unexpected output: {error}\n{text}\n{}", self.what, self.stderr)
+            panic!("{} printed unexpected output: {error}\n{text}\n{}", self.command_line, self.stderr)
         })
     }
 
@@ -45,10 +45,10 @@ impl Ended {
     /// # Panics
     /// The command did not fail, or a part is missing.
     #[must_use]
-    pub fn failed_saying(self, parts: &[&str]) -> Self {
-        assert!(self.code.is_some_and(|code| code != 0), "{} should fail: {:?}", self.what, self.code);
+    pub fn failed_with(self, parts: &[&str]) -> Self {
+        assert!(self.code.is_some_and(|code| code != 0), "{} should fail: {:?}", self.command_line, self.code);
         for part in parts {
-            assert!(self.stderr.contains(part), "{} should say {part:?}:\n{}", self.what, self.stderr);
+            assert!(self.stderr.contains(part), "{} should say {part:?}:\n{}", self.command_line, self.stderr);
         }
         self
     }
@@ -56,42 +56,42 @@ impl Ended {
 
 /// A running command. It is killed on drop.
 #[derive(Debug)]
-pub struct Background {
-    what: String,
+pub struct RunningCommand {
+    command_line: String,
     child: Child,
     stdout: Option<JoinHandle<Vec<u8>>>,
     stderr: Option<JoinHandle<Vec<u8>>>,
 }
 
-impl Background {
+impl RunningCommand {
     /// Starts a command and captures its output.
     ///
     /// # Panics
     /// The process cannot be spawned.
     pub fn start(command: Command) -> Self {
-        let (mut this, stdout) = Self::start_reading(command);
-        this.stdout = Some(collect(stdout));
-        this
+        let (mut running, stdout) = Self::start_piped(command);
+        running.stdout = Some(spawn_reader(stdout));
+        running
     }
 
     /// Starts a command and returns its stdout, which the caller must read to the end.
     ///
     /// # Panics
     /// The process cannot be spawned.
-    pub fn start_reading(mut command: Command) -> (Self, ChildStdout) {
-        let what = describe(&command);
+    pub fn start_piped(mut command: Command) -> (Self, ChildStdout) {
+        let command_line = describe(&command);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot start {what}: {error}"));
+        let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot start {command_line}: {error}"));
         let stdout: ChildStdout = child.stdout.take().expect("stdout is piped");
         let stderr: ChildStderr = child.stderr.take().expect("stderr is piped");
-        (Self { what, child, stdout: None, stderr: Some(collect(stderr)) }, stdout)
+        (Self { command_line, child, stdout: None, stderr: Some(spawn_reader(stderr)) }, stdout)
     }
 
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    pub fn has_ended(&mut self) -> bool {
+    pub fn has_exited(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(Some(_)))
     }
 
@@ -99,53 +99,53 @@ impl Background {
     ///
     /// # Panics
     /// The timeout expires. The process is killed first.
-    pub fn finish(mut self, within: Duration) -> Ended {
-        let until = Instant::now() + within;
+    pub fn finish(mut self, timeout: Duration) -> CommandOutput {
+        let deadline = Instant::now() + timeout;
         let status: ExitStatus = loop {
             match self.child.try_wait() {
                 Ok(Some(status)) => break status,
-                Ok(None) if Instant::now() < until => std::thread::sleep(Duration::from_millis(5)),
+                Ok(None) if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(5)),
                 other => {
                     let _ = self.child.kill();
-                    let said = self.stderr.take().map(text).unwrap_or_default();
-                    panic!("{} did not exit within {within:?} ({other:?}):\n{said}", self.what);
+                    let stderr = self.stderr.take().map(join_text).unwrap_or_default();
+                    panic!("{} did not exit within {timeout:?} ({other:?}):\n{stderr}", self.command_line);
                 }
             }
         };
-        Ended {
-            what: self.what.clone(),
+        CommandOutput {
+            command_line: self.command_line.clone(),
             code: status.code(),
-            stdout: self.stdout.take().map(bytes).unwrap_or_default(),
-            stderr: self.stderr.take().map(text).unwrap_or_default(),
+            stdout: self.stdout.take().map(join_bytes).unwrap_or_default(),
+            stderr: self.stderr.take().map(join_text).unwrap_or_default(),
         }
     }
 }
 
-impl Drop for Background {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
-        if !self.has_ended() {
+        if !self.has_exited() {
             let _ = self.child.kill();
             let _ = self.child.wait();
         }
     }
 }
 
-fn collect(mut from: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
+fn spawn_reader(mut source: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
     std::thread::spawn(move || {
-        let mut all = Vec::new();
-        if let Err(error) = from.read_to_end(&mut all) {
-            let _ = write!(all, "\n(the rest cannot be read: {error})");
+        let mut output = Vec::new();
+        if let Err(error) = source.read_to_end(&mut output) {
+            let _ = write!(output, "\n(the rest cannot be read: {error})");
         }
-        all
+        output
     })
 }
 
-fn bytes(reader: JoinHandle<Vec<u8>>) -> Vec<u8> {
+fn join_bytes(reader: JoinHandle<Vec<u8>>) -> Vec<u8> {
     reader.join().unwrap_or_default()
 }
 
-fn text(reader: JoinHandle<Vec<u8>>) -> String {
-    String::from_utf8_lossy(&bytes(reader)).into_owned()
+fn join_text(reader: JoinHandle<Vec<u8>>) -> String {
+    String::from_utf8_lossy(&join_bytes(reader)).into_owned()
 }
 
 fn describe(command: &Command) -> String {

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use crate::{Background, World};
+use crate::{RunningCommand, TestCluster};
 
 /// An event as printed by `meridian consume`.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
-pub struct Row {
+pub struct EventRow {
     pub partition: u32,
     /// Name of the origin region.
     pub origin: String,
@@ -29,28 +29,28 @@ pub struct Row {
 ///
 /// # Panics
 /// The command fails or prints anything other than events, such as a gap.
-pub fn consume(world: &World, region: &str, stream: &str, within: Duration, take: impl FnMut(Row)) {
-    next_rows(world, region, stream, &["--from", "start", "--until-caught-up"], within, take);
+pub fn consume(cluster: &TestCluster, region: &str, stream: &str, timeout: Duration, on_event: impl FnMut(EventRow)) {
+    consume_with(cluster, region, stream, &["--from", "start", "--until-caught-up"], timeout, on_event);
 }
 
 /// Like [`consume`], but with the given command-line options.
 ///
 /// # Panics
 /// See [`consume`].
-pub fn next_rows(
-    world: &World,
+pub fn consume_with(
+    cluster: &TestCluster,
     region: &str,
     stream: &str,
     options: &[&str],
-    within: Duration,
-    mut take: impl FnMut(Row),
+    timeout: Duration,
+    mut on_event: impl FnMut(EventRow),
 ) {
     let mut arguments = vec!["consume", stream, "--with-metadata", "--region", region];
     arguments.extend(options);
-    let (running, stdout) = Background::start_reading(world.command(&arguments));
+    let (running, stdout) = RunningCommand::start_piped(cluster.command(&arguments));
     for line in BufReader::with_capacity(1 << 20, stdout).lines() {
         let line = line.expect("the child's stdout is readable");
-        take(serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error} in {line}")));
+        on_event(serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error} in {line}")));
     }
-    let _ = running.finish(within).ok();
+    let _ = running.finish(timeout).ok();
 }

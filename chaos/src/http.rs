@@ -4,14 +4,14 @@ use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends `GET path` and returns the status and body.
 ///
 /// # Errors
 /// The connection fails, or the response is not HTTP.
 pub fn get(base: &str, path: &str) -> io::Result<(u16, String)> {
-    ask("GET", base, path, ANSWER_WITHIN)
+    send_request("GET", base, path, RESPONSE_TIMEOUT)
 }
 
 /// Sends `POST path` without a body, with a longer timeout than [`get`].
@@ -19,22 +19,22 @@ pub fn get(base: &str, path: &str) -> io::Result<(u16, String)> {
 /// # Errors
 /// See [`get`].
 pub fn post(base: &str, path: &str) -> io::Result<(u16, String)> {
-    ask("POST", base, path, 3 * ANSWER_WITHIN)
+    send_request("POST", base, path, 3 * RESPONSE_TIMEOUT)
 }
 
-fn ask(method: &str, base: &str, path: &str, within: Duration) -> io::Result<(u16, String)> {
+fn send_request(method: &str, base: &str, path: &str, timeout: Duration) -> io::Result<(u16, String)> {
     let host = base.trim_start_matches("http://").trim_end_matches('/');
     let mut stream = TcpStream::connect(host)?;
-    stream.set_read_timeout(Some(within))?;
+    stream.set_read_timeout(Some(timeout))?;
     write!(
         stream,
         "{method} {path} HTTP/1.0\r\nhost: {host}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
     )?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    let answer = String::from_utf8_lossy(&answer);
-    let status = answer.strip_prefix("HTTP/1.").and_then(|rest| rest.get(2..5)?.parse().ok());
-    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    let response = String::from_utf8_lossy(&response);
+    let status = response.strip_prefix("HTTP/1.").and_then(|rest| rest.get(2..5)?.parse().ok());
+    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     let status = status.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
     Ok((status, body.to_owned()))
 }

@@ -10,85 +10,85 @@ use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::{World, consume};
+use crate::{TestCluster, consume};
 
 /// Time for which a publisher or call waits without a response. Generous, so that tests detect data loss rather than a
 /// slow machine.
-const PATIENCE: Duration = Duration::from_secs(90);
-const TICK: Duration = Duration::from_millis(10);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
+const TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An acknowledged event.
-pub struct Acked {
+pub struct AckedEvent {
     pub value: String,
     pub partition: u32,
     pub offset: u64,
     /// Time at which the acknowledgement arrived.
-    pub at: Instant,
+    pub acked_at: Instant,
 }
 
 /// A background publisher that runs until it is stopped or runs out of events.
-pub struct Load {
+pub struct LoadGenerator {
     stop: Arc<AtomicBool>,
-    answered: watch::Receiver<Option<Instant>>,
-    task: JoinHandle<Vec<Acked>>,
+    last_acked_send: watch::Receiver<Option<Instant>>,
+    task: JoinHandle<Vec<AckedEvent>>,
 }
 
-impl Load {
+impl LoadGenerator {
     /// Starts publishing `rate` events per second through any node of `region`.
     pub fn start(
         runtime: &Runtime,
-        world: &World,
+        cluster: &TestCluster,
         region: &str,
         stream: &str,
         rate: u32,
         events: impl Iterator<Item = (String, Event)> + Send + 'static,
     ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (answer, answered) = watch::channel(None);
-        let (endpoints, stream, told) = (world.endpoints(region), stream.to_owned(), Arc::clone(&stop));
+        let (ack_sender, last_acked_send) = watch::channel(None);
+        let (endpoints, stream, stop_flag) = (cluster.endpoints(region), stream.to_owned(), Arc::clone(&stop));
         let task = runtime.spawn(async move {
-            let options = ClientOptions { retry_for: PATIENCE, ..ClientOptions::default() };
+            let options = ClientOptions { retry_for: PROGRESS_TIMEOUT, ..ClientOptions::default() };
             let client = Client::connect(endpoints, options).expect("endpoints");
             let options = PublisherOptions {
                 // Use small batches, so that many are in flight when a node dies.
                 batch_bytes: 4096,
-                progress_timeout: PATIENCE,
+                progress_timeout: PROGRESS_TIMEOUT,
                 ..PublisherOptions::default()
             };
             let publisher = client.publisher(&stream, options).await.expect("the stream exists");
-            let (sent, mut deliveries) = mpsc::unbounded_channel();
-            let counting = tokio::spawn(async move {
+            let (delivery_sender, mut deliveries) = mpsc::unbounded_channel();
+            let collector = tokio::spawn(async move {
                 let mut acked = Vec::new();
-                while let Some((begun, value, delivery)) = deliveries.recv().await {
+                while let Some((started, value, delivery)) = deliveries.recv().await {
                     let delivery: meridian_sdk::Delivery = delivery;
-                    let begun: Instant = begun;
+                    let started: Instant = started;
                     let ack = delivery.await.expect("every event is acknowledged");
                     // Compute the time from the latency: partitions are acknowledged independently, but deliveries are
                     // awaited in order.
-                    let at = begun + ack.latency;
-                    acked.push(Acked { value, partition: ack.lane.partition.0, offset: ack.offset.0, at });
-                    answer.send_replace(Some(begun));
+                    let acked_at = started + ack.latency;
+                    acked.push(AckedEvent { value, partition: ack.lane.partition.0, offset: ack.offset.0, acked_at });
+                    ack_sender.send_replace(Some(started));
                 }
                 acked
             });
             let mut events = events;
-            let mut ticks = tokio::time::interval(TICK);
-            let (begun, mut count) = (Instant::now(), 0.0);
-            'all: while !told.load(Ordering::Relaxed) {
+            let mut ticks = tokio::time::interval(TICK_INTERVAL);
+            let (started, mut count) = (Instant::now(), 0.0);
+            'all: while !stop_flag.load(Ordering::Relaxed) {
                 ticks.tick().await;
-                while count < begun.elapsed().as_secs_f64() * f64::from(rate) {
+                while count < started.elapsed().as_secs_f64() * f64::from(rate) {
                     let Some((value, event)) = events.next() else { break 'all };
                     let now = Instant::now();
                     let delivery = publisher.send(event).await.expect("the publisher accepts the event");
-                    sent.send((now, value, delivery)).expect("the collector task is running");
+                    delivery_sender.send((now, value, delivery)).expect("the collector task is running");
                     count += 1.0;
                 }
             }
             publisher.flush().await.expect("the flush succeeds");
-            drop(sent);
-            counting.await.expect("every event is acknowledged")
+            drop(delivery_sender);
+            collector.await.expect("every event is acknowledged")
         });
-        Self { stop, answered, task }
+        Self { stop, last_acked_send, task }
     }
 
     /// Returns whether the publisher has finished or failed.
@@ -100,21 +100,21 @@ impl Load {
     ///
     /// # Panics
     /// No such event is acknowledged in time.
-    pub fn next_answer(&mut self, runtime: &Runtime) -> Duration {
-        let asked = Instant::now();
-        let answered = self.answered.wait_for(|sent| sent.is_some_and(|sent| sent > asked));
+    pub fn wait_for_ack(&mut self, runtime: &Runtime) -> Duration {
+        let started = Instant::now();
+        let acked = self.last_acked_send.wait_for(|sent_at| sent_at.is_some_and(|sent_at| sent_at > started));
         runtime.block_on(async {
-            let answered = tokio::time::timeout(PATIENCE, answered).await.expect("an acknowledgement arrives in time");
-            answered.expect("the publisher is running");
+            let acked = tokio::time::timeout(PROGRESS_TIMEOUT, acked).await.expect("an acknowledgement arrives in time");
+            acked.expect("the publisher is running");
         });
-        asked.elapsed()
+        started.elapsed()
     }
 
     /// Stops publishing and returns every event sent, in order.
     ///
     /// # Panics
     /// An event was not acknowledged.
-    pub fn finish(self, runtime: &Runtime) -> Vec<Acked> {
+    pub fn finish(self, runtime: &Runtime) -> Vec<AckedEvent> {
         self.stop.store(true, Ordering::Relaxed);
         runtime.block_on(self.task).expect("every event is acknowledged")
     }
@@ -123,13 +123,13 @@ impl Load {
     ///
     /// # Panics
     /// An event was not acknowledged.
-    pub fn finish_all(self, runtime: &Runtime) -> Vec<Acked> {
+    pub fn finish_all(self, runtime: &Runtime) -> Vec<AckedEvent> {
         runtime.block_on(self.task).expect("every event is acknowledged")
     }
 }
 
 /// Returns an endless sequence of numbered events, spread over 64 keys.
-pub fn numbers() -> impl Iterator<Item = (String, Event)> + Send {
+pub fn numbered_events() -> impl Iterator<Item = (String, Event)> + Send {
     (0..).map(|number: u64| {
         let value = format!(r#"{{"number":{number}}}"#);
         (value.clone(), Event::new(value).with_key(format!("key-{}", number % 64)))
@@ -137,14 +137,14 @@ pub fn numbers() -> impl Iterator<Item = (String, Event)> + Send {
 }
 
 /// Returns the longest interval between consecutive acknowledgements in any partition.
-pub fn longest_silence(acked: &[Acked]) -> Duration {
+pub fn longest_ack_gap(acked: &[AckedEvent]) -> Duration {
     let mut partitions: BTreeMap<u32, Vec<Instant>> = BTreeMap::new();
     for event in acked {
-        partitions.entry(event.partition).or_default().push(event.at);
+        partitions.entry(event.partition).or_default().push(event.acked_at);
     }
-    let longest = partitions.into_values().filter_map(|mut answers| {
-        answers.sort_unstable();
-        answers.windows(2).map(|pair| pair[1] - pair[0]).max()
+    let longest = partitions.into_values().filter_map(|mut ack_times| {
+        ack_times.sort_unstable();
+        ack_times.windows(2).map(|pair| pair[1] - pair[0]).max()
     });
     longest.max().unwrap_or_default()
 }
@@ -154,7 +154,7 @@ pub fn longest_silence(acked: &[Acked]) -> Duration {
 ///
 /// # Panics
 /// The stored events differ.
-pub fn holds_exactly(world: &World, region: &str, stream: &str, acked: &[Acked]) {
+pub fn assert_stored_exactly(cluster: &TestCluster, region: &str, stream: &str, acked: &[AckedEvent]) {
     let mut lanes: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
     for event in acked {
         let lane = lanes.entry(event.partition).or_default();
@@ -162,7 +162,7 @@ pub fn holds_exactly(world: &World, region: &str, stream: &str, acked: &[Acked])
         lane.push(&event.value);
     }
     let mut read: BTreeMap<u32, Vec<String>> = BTreeMap::new();
-    consume(world, region, stream, PATIENCE, |row| {
+    consume(cluster, region, stream, PROGRESS_TIMEOUT, |row| {
         assert_eq!(row.origin, region, "{row:?}");
         let lane = read.entry(row.partition).or_default();
         assert_eq!(row.offset, lane.len() as u64, "{row:?}");

@@ -3,8 +3,8 @@
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
 /// Below the ephemeral range, so that no outgoing connection takes a port while its node is down.
-const FIRST: u16 = 16_000;
-const COUNT: u16 = 14_000;
+const FIRST_PORT: u16 = 16_000;
+const PORT_COUNT: u16 = 14_000;
 
 /// Returns free TCP ports, reserved until this process exits.
 ///
@@ -12,8 +12,8 @@ const COUNT: u16 = 14_000;
 /// Too few ports are free.
 #[must_use]
 pub fn free_ports(count: usize) -> Vec<u16> {
-    let start = rand::random_range(0..COUNT);
-    let candidates = (0..COUNT).map(|step| FIRST + (start + step) % COUNT);
+    let start = rand::random_range(0..PORT_COUNT);
+    let candidates = (0..PORT_COUNT).map(|step| FIRST_PORT + (start + step) % PORT_COUNT);
     let ports: Vec<u16> = candidates.filter(|port| reserve(*port)).take(count).collect();
     assert_eq!(ports.len(), count, "too few free ports");
     ports

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 /// Writes a line to stderr, bypassing the test harness's output capture.
-pub fn say(line: &str) {
+pub fn print_line(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
@@ -17,7 +17,7 @@ pub fn say(line: &str) {
 pub fn skip(test: &str, reason: &str) {
     let in_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
     assert!(!in_ci, "{test} cannot run, and in CI nothing is skipped: {reason}");
-    say(&format!("SKIPPED: {test}: {reason}"));
+    print_line(&format!("SKIPPED: {test}: {reason}"));
 }
 
 /// The seed of a randomised test. The same seed repeats the test's choices, but not the scheduling of its processes.
@@ -29,12 +29,12 @@ impl Seed {
     ///
     /// # Panics
     /// `MERIDIAN_SEED` is not a number.
-    pub fn of(test: &str) -> Self {
+    pub fn for_test(test: &str) -> Self {
         let seed = match std::env::var("MERIDIAN_SEED") {
             Ok(text) => text.parse().unwrap_or_else(|_| panic!("MERIDIAN_SEED={text} is not a number")),
             Err(_) => rand::rng().random_range(0..1_000_000_000),
         };
-        say(&format!("{test}: MERIDIAN_SEED={seed}"));
+        print_line(&format!("{test}: MERIDIAN_SEED={seed}"));
         Self(seed)
     }
 

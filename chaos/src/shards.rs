@@ -6,10 +6,10 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Background, World, meridian, until};
+use crate::{RunningCommand, TestCluster, meridian, wait_until};
 
-const SETTLED_WITHIN: Duration = Duration::from_secs(60);
-const REPLICATED_WITHIN: Duration = Duration::from_secs(120);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A shard as listed by a node of the region that hosts it.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub struct ShardRow {
 
 impl ShardRow {
     /// Returns whether `node` is a member or the learner.
-    pub fn uses(&self, node: u32) -> bool {
+    pub fn involves(&self, node: u32) -> bool {
         self.members.contains(&node) || self.learner == Some(node)
     }
 
@@ -61,28 +61,28 @@ pub struct NodeRow {
     pub endpoint: String,
 }
 
-impl World {
+impl TestCluster {
     /// Lists a region's own shards and its mirrors of other regions' shards.
     pub fn shards(&self, region: &str) -> Vec<ShardRow> {
-        self.listed("shard", region)
+        self.run_list("shard", region)
     }
 
     /// Lists a region's nodes.
-    pub fn nodes_listed(&self, region: &str) -> Vec<NodeRow> {
-        let mut rows: Vec<NodeRow> = self.listed("node", region);
+    pub fn list_nodes(&self, region: &str) -> Vec<NodeRow> {
+        let mut rows: Vec<NodeRow> = self.run_list("node", region);
         rows.retain(|row| row.region == region);
         rows
     }
 
     /// Runs a list command against running nodes only, because tests use listings to observe and not to exercise
     /// failover.
-    fn listed<T: DeserializeOwned>(&self, what: &str, region: &str) -> T {
+    fn run_list<T: DeserializeOwned>(&self, resource: &str, region: &str) -> T {
         let nodes = self.nodes_of(region);
-        let running = nodes.iter().filter(|node| self.runs(node));
+        let running = nodes.iter().filter(|node| self.is_running(node));
         let endpoints: Vec<&str> = running.map(|node| self.endpoint(node)).collect();
         let mut command = Command::new(meridian());
-        command.args([what, "list", "--json", "--endpoint", &endpoints.join(",")]);
-        Background::start(command).finish(SETTLED_WITHIN).ok().json()
+        command.args([resource, "list", "--json", "--endpoint", &endpoints.join(",")]);
+        RunningCommand::start(command).finish(SETTLE_TIMEOUT).ok().json()
     }
 
     /// Waits until every shard of a region has a live leader and no membership change, and returns the shards.
@@ -90,12 +90,12 @@ impl World {
     /// # Panics
     /// The shards do not settle in time.
     pub fn settled_shards(&self, region: &str) -> Vec<ShardRow> {
-        until(&format!("the shards of {region} are settled"), SETTLED_WITHIN, || {
+        wait_until(&format!("the shards of {region} are settled"), SETTLE_TIMEOUT, || {
             let rows = self.shards(region);
-            let nodes = self.nodes_listed(region);
-            let lives = |id: u32| nodes.iter().any(|node| node.node == id && node.live == Some(true));
-            let odd = rows.iter().find(|row| row.changing || !row.leader.is_some_and(lives));
-            match odd {
+            let nodes = self.list_nodes(region);
+            let is_live = |id: u32| nodes.iter().any(|node| node.node == id && node.live == Some(true));
+            let unsettled = rows.iter().find(|row| row.changing || !row.leader.is_some_and(is_live));
+            match unsettled {
                 Some(row) => Err(format!("{row:?}")),
                 // Require two equal listings, because the first node queried may have been out of date.
                 None if self.shards(region) == rows => Ok(rows),
@@ -110,7 +110,7 @@ impl World {
     /// The change does not complete in time.
     pub fn set_replication(&self, region: &str, replicas: usize) {
         let _ = self.cli(&["region", "set-replication", &replicas.to_string(), "--region", region]).ok();
-        until(&format!("the shards of {region} have {replicas} replicas"), REPLICATED_WITHIN, || {
+        wait_until(&format!("the shards of {region} have {replicas} replicas"), REPLICATION_TIMEOUT, || {
             let rows = self.settled_shards(region);
             match rows.iter().find(|row| row.members.len() != replicas) {
                 Some(row) => Err(format!("{row:?}")),

@@ -7,12 +7,12 @@ use nix::unistd::Pid;
 
 /// Returns whether a process exists, even as a zombie. A killed process is a zombie while its threads still hold its
 /// files, so it counts as gone only once its parent has reaped it.
-pub(crate) fn is_there(pid: u32) -> bool {
+pub(crate) fn exists(pid: u32) -> bool {
     Path::new(&format!("/proc/{pid}")).exists()
 }
 
 /// Whether every thread of a process is stopped.
-pub(crate) fn stands_still(pid: u32) -> bool {
+pub(crate) fn is_stopped(pid: u32) -> bool {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     threads.flatten().all(|thread| match std::fs::read_to_string(thread.path().join("stat")) {
         // The state follows the command name, which may contain any character.
@@ -24,20 +24,20 @@ pub(crate) fn stands_still(pid: u32) -> bool {
 
 /// Returns whether `pid` is the node with this configuration file. The PID alone may have been reused.
 fn is_node(pid: u32, config: &Path) -> bool {
-    let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let cmdline = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let config = config.as_os_str().as_encoded_bytes();
-    line.split(|byte| *byte == 0).any(|argument| argument == config)
+    cmdline.split(|byte| *byte == 0).any(|argument| argument == config)
 }
 
 /// Sends a signal to the node with this configuration file, if it is still running.
-pub(crate) fn to_node(pid: u32, config: &Path, signal: Signal) {
+pub(crate) fn send_to_node(pid: u32, config: &Path, signal: Signal) {
     if is_node(pid, config) {
-        to(pid, signal);
+        send(pid, signal);
     }
 }
 
 /// Sends a signal to a process that the test started.
-pub(crate) fn to(pid: u32, signal: Signal) {
+pub(crate) fn send(pid: u32, signal: Signal) {
     if let Ok(pid) = i32::try_from(pid) {
         // The process may have just exited.
         let _ = kill(Pid::from_raw(pid), signal);

@@ -4,7 +4,7 @@ use serde::Deserialize;
 
 /// The output of `meridian verify`.
 #[derive(Clone, Debug, Deserialize)]
-pub struct Report {
+pub struct VerifyReport {
     /// Whether all regions hold complete, identical data.
     pub agree: bool,
     /// Number of events that all regions hold.
@@ -35,12 +35,12 @@ pub struct LaneReport {
     /// Whether the lane is identical in all regions.
     pub agree: bool,
     /// State of the lane in each region.
-    pub copies: Vec<CopyReport>,
+    pub copies: Vec<LaneRegionReport>,
 }
 
 /// The state of a lane in one region.
 #[derive(Clone, Debug, Deserialize)]
-pub struct CopyReport {
+pub struct LaneRegionReport {
     pub region: String,
     /// First stored offset.
     pub start: Option<u64>,
@@ -56,13 +56,13 @@ pub struct CopyReport {
     pub damaged_at: Option<u64>,
 }
 
-impl Report {
+impl VerifyReport {
     /// Describes each lane that differs or is damaged in some region, which waiting will not fix.
-    pub fn broken(&self) -> Vec<String> {
-        let copies = self.lanes.iter().flat_map(|lane| lane.copies.iter().map(move |copy| (lane, copy)));
-        copies
-            .filter(|(_, copy)| matches!(copy.status.as_str(), "differs" | "damaged"))
-            .map(|(lane, copy)| format!("partition {} of {}: {copy:?}", lane.partition, lane.origin))
+    pub fn mismatches(&self) -> Vec<String> {
+        let entries = self.lanes.iter().flat_map(|lane| lane.copies.iter().map(move |entry| (lane, entry)));
+        entries
+            .filter(|(_, entry)| matches!(entry.status.as_str(), "differs" | "damaged"))
+            .map(|(lane, entry)| format!("partition {} of {}: {entry:?}", lane.partition, lane.origin))
             .collect()
     }
 
@@ -70,9 +70,9 @@ impl Report {
     ///
     /// # Panics
     /// The report has no such entry.
-    pub fn copy(&self, partition: u32, origin: &str, region: &str) -> &CopyReport {
+    pub fn lane_in(&self, partition: u32, origin: &str, region: &str) -> &LaneRegionReport {
         let lane = self.lanes.iter().find(|lane| lane.partition == partition && lane.origin == origin);
-        lane.and_then(|lane| lane.copies.iter().find(|copy| copy.region == region))
+        lane.and_then(|lane| lane.copies.iter().find(|entry| entry.region == region))
             .unwrap_or_else(|| panic!("no entry for partition {partition} of {origin} in {region}: {self:#?}"))
     }
 }

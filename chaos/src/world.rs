@@ -12,22 +12,22 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 use tempfile::TempDir;
 
-use crate::{Background, Ended, Report, free_ports, get, meridian, say, signals, until};
+use crate::{RunningCommand, CommandOutput, VerifyReport, free_ports, get, meridian, print_line, signals, wait_until};
 
 /// Time allowed for a cluster or node to become ready.
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for a process to stop after a signal.
-const GONE_WITHIN: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Default timeout for a command.
-const COMMAND_WITHIN: Duration = Duration::from_secs(90);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 const LOG_TAIL_LINES: usize = 12;
 
 /// Limits `cargo test`, which runs tests as threads, to one cluster at a time. Under nextest, test groups set the limit.
-static ONE_WORLD: Mutex<()> = Mutex::new(());
+static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// The configuration of a test cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Setup<'a> {
+pub struct ClusterSetup<'a> {
     /// Region names.
     pub regions: &'a [&'a str],
     /// Round-trip times between regions, in the format of `--wan`.
@@ -36,7 +36,7 @@ pub struct Setup<'a> {
     pub settings: Option<fn(&mut toml::Table)>,
 }
 
-impl Default for Setup<'_> {
+impl Default for ClusterSetup<'_> {
     fn default() -> Self {
         Self { regions: &["us", "eu", "ap"], wan: "us-eu=10ms,us-ap=10ms,eu-ap=10ms", settings: None }
     }
@@ -46,15 +46,15 @@ impl Default for Setup<'_> {
 ///
 /// Dropping the cluster stops every process that it started, and removes its directory unless the test failed.
 #[derive(Debug)]
-pub struct World {
-    folder: TempDir,
-    dev: Child,
+pub struct TestCluster {
+    dir: TempDir,
+    dev_process: Child,
     nodes: BTreeMap<String, Node>,
-    order: Vec<String>,
+    region_names: Vec<String>,
     /// Variables for nodes that have no entry in `environments`.
     environment: Vec<(&'static str, PathBuf)>,
-    environments: BTreeMap<String, Vec<(&'static str, PathBuf)>>,
-    _one: MutexGuard<'static, ()>,
+    node_environments: BTreeMap<String, Vec<(&'static str, PathBuf)>>,
+    _lock: MutexGuard<'static, ()>,
 }
 
 #[derive(Debug)]
@@ -63,7 +63,7 @@ struct Node {
     region: String,
     endpoint: String,
     admin: String,
-    folder: PathBuf,
+    dir: PathBuf,
     /// PID of the running process, or `None` while the node is down.
     pid: Option<u32>,
     /// The process handle, if the test started the process itself.
@@ -91,12 +91,12 @@ struct ClusterNode {
     dir: PathBuf,
 }
 
-impl World {
+impl TestCluster {
     /// Starts a cluster with one node per region and waits until it is ready.
     ///
     /// # Panics
     /// The cluster does not start.
-    pub fn start(setup: Setup<'_>) -> Self {
+    pub fn start(setup: ClusterSetup<'_>) -> Self {
         Self::start_with(setup, 1)
     }
 
@@ -104,7 +104,7 @@ impl World {
     ///
     /// # Panics
     /// The cluster does not start.
-    pub fn start_with(setup: Setup<'_>, nodes: u32) -> Self {
+    pub fn start_with(setup: ClusterSetup<'_>, nodes: u32) -> Self {
         Self::start_with_environment(setup, nodes, Vec::new())
     }
 
@@ -113,29 +113,29 @@ impl World {
     /// # Panics
     /// The cluster does not start.
     pub fn start_with_environment(
-        setup: Setup<'_>,
+        setup: ClusterSetup<'_>,
         nodes: u32,
         environment: Vec<(&'static str, PathBuf)>,
     ) -> Self {
         let (nodes, regions) = (nodes.to_string(), setup.regions.join(","));
-        let mut world = Self::run(
-            new_folder(),
+        let mut cluster = Self::run(
+            new_temp_dir(),
             &["--nodes", &nodes, "--regions", &regions, "--wan", setup.wan],
             environment,
         );
         if let Some(settings) = setup.settings {
-            for node in world.names() {
-                world.terminate(&node);
-                world.edit_config(&node, settings);
+            for node in cluster.node_names() {
+                cluster.terminate(&node);
+                cluster.edit_config(&node, settings);
             }
-            for node in world.names() {
-                world.launch(&node);
+            for node in cluster.node_names() {
+                cluster.launch(&node);
             }
-            for node in world.names() {
-                world.wait_ready(&node);
+            for node in cluster.node_names() {
+                cluster.wait_ready(&node);
             }
         }
-        world
+        cluster
     }
 
     /// Starts a cluster from existing data, on free ports. `unpack` writes the data into an empty directory.
@@ -143,24 +143,24 @@ impl World {
     /// # Panics
     /// The cluster does not start.
     pub fn open(unpack: impl FnOnce(&Path)) -> Self {
-        let folder = new_folder();
-        unpack(folder.path());
+        let dir = new_temp_dir();
+        unpack(dir.path());
         // The file describes the previous run. It reappears when this run is ready.
-        std::fs::remove_file(folder.path().join("cluster.json")).expect("the data includes cluster.json");
-        move_ports(folder.path());
-        Self::run(folder, &[], Vec::new())
+        std::fs::remove_file(dir.path().join("cluster.json")).expect("the data includes cluster.json");
+        reassign_all_ports(dir.path());
+        Self::run(dir, &[], Vec::new())
     }
 
-    fn run(folder: TempDir, options: &[&str], environment: Vec<(&'static str, PathBuf)>) -> Self {
-        let one = ONE_WORLD.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    fn run(dir: TempDir, options: &[&str], environment: Vec<(&'static str, PathBuf)>) -> Self {
+        let lock = CLUSTER_LOCK.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         let binary = meridian();
-        let log = File::create(folder.path().join("dev.log")).expect("dev.log can be created");
-        let mut dev = Command::new(binary)
+        let log = File::create(dir.path().join("dev.log")).expect("dev.log can be created");
+        let mut dev_process = Command::new(binary)
             .envs(environment.clone())
             .args(["dev", "--processes"])
             .args(options)
             .arg("--data")
-            .arg(folder.path())
+            .arg(dir.path())
             // The process exits when its stdin closes, which happens however the test process ends.
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
@@ -169,40 +169,40 @@ impl World {
             .process_group(0)
             .spawn()
             .unwrap_or_else(|error| panic!("cannot start {}: {error}", binary.display()));
-        let path = folder.path().join("cluster.json");
-        let deadline = Instant::now() + READY_WITHIN;
+        let path = dir.path().join("cluster.json");
+        let deadline = Instant::now() + READY_TIMEOUT;
         let file: ClusterFile = loop {
             if let Ok(text) = std::fs::read(&path) {
                 break serde_json::from_slice(&text).expect("cluster.json is written atomically");
             }
-            let ended = dev.try_wait().ok().flatten();
-            if ended.is_some() || Instant::now() > deadline {
-                let _ = dev.kill();
-                let _ = dev.wait();
-                let said = std::fs::read_to_string(folder.path().join("dev.log")).unwrap_or_default();
-                let kept = folder.keep();
-                panic!("the cluster in {} did not start ({ended:?}):\n{said}", kept.display());
+            let exit_status = dev_process.try_wait().ok().flatten();
+            if exit_status.is_some() || Instant::now() > deadline {
+                let _ = dev_process.kill();
+                let _ = dev_process.wait();
+                let log_text = std::fs::read_to_string(dir.path().join("dev.log")).unwrap_or_default();
+                let kept_dir = dir.keep();
+                panic!("the cluster in {} did not start ({exit_status:?}):\n{log_text}", kept_dir.display());
             }
             std::thread::sleep(Duration::from_millis(20));
         };
-        let order = file.regions.iter().map(|region| region.name.clone()).collect();
+        let region_names = file.regions.iter().map(|region| region.name.clone()).collect();
         let nodes = file.regions.into_iter().flat_map(|region| {
-            let alone = region.nodes.len() == 1;
+            let is_single_node = region.nodes.len() == 1;
             region.nodes.into_iter().map(move |node| {
                 let region = region.name.clone();
-                let name = if alone { region.clone() } else { node.name };
-                let ClusterNode { id, endpoint, admin, pid, dir: folder, .. } = node;
-                (name, Node { id, region, endpoint, admin, folder, pid: Some(pid), child: None })
+                let name = if is_single_node { region.clone() } else { node.name };
+                let ClusterNode { id, endpoint, admin, pid,  dir, .. } = node;
+                (name, Node { id, region, endpoint, admin, dir, pid: Some(pid), child: None })
             })
         });
         Self {
-            folder,
-            dev,
+            dir,
+            dev_process,
             nodes: nodes.collect(),
-            order,
+            region_names,
             environment,
-            environments: BTreeMap::new(),
-            _one: one,
+            node_environments: BTreeMap::new(),
+            _lock: lock,
         }
     }
 
@@ -211,26 +211,26 @@ impl World {
     /// # Panics
     /// The files cannot be written.
     pub fn prepare_node(&mut self, region: &str) -> String {
-        let like = self.nodes_of(region).into_iter().next().expect("the region has a node");
+        let template = self.nodes_of(region).into_iter().next().expect("the region has a node");
         let id = self.nodes.values().map(|node| node.id).max().unwrap_or(0) + 1;
         let name = format!("{region}-{id}");
-        let folder = self.folder.path().join(&name);
-        std::fs::create_dir(&folder).expect("the node directory can be created");
-        edit_config(&self.config(&like), &folder.join("node.toml"), |table| {
-            let own = table["node"].as_table_mut().expect("a section");
-            own.insert("id".to_owned(), i64::from(id).into());
+        let dir = self.dir.path().join(&name);
+        std::fs::create_dir(&dir).expect("the node directory can be created");
+        edit_config(&self.config_path(&template), &dir.join("node.toml"), |table| {
+            let node_section = table["node"].as_table_mut().expect("a section");
+            node_section.insert("id".to_owned(), i64::from(id).into());
         });
         let node = Node {
             id,
             region: region.to_owned(),
             endpoint: String::new(),
             admin: String::new(),
-            folder,
+            dir,
             pid: None,
             child: None,
         };
         self.nodes.insert(name.clone(), node);
-        self.move_node(&name);
+        self.reassign_ports(&name);
         name
     }
 
@@ -238,14 +238,14 @@ impl World {
     ///
     /// # Panics
     /// No ports are free, or the configuration cannot be written.
-    pub fn move_node(&mut self, name: &str) {
+    pub fn reassign_ports(&mut self, name: &str) {
         let addresses: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let [client, peer, admin] = addresses.try_into().expect("three ports were allocated");
         let url = |address: &str| format!("http://{address}");
         self.edit_config(name, |table| {
-            let own = table["node"].as_table_mut().expect("a section");
-            own.insert("advertise_peer".to_owned(), url(&peer).into());
-            own.insert("advertise_client".to_owned(), url(&client).into());
+            let node_section = table["node"].as_table_mut().expect("a section");
+            node_section.insert("advertise_peer".to_owned(), url(&peer).into());
+            node_section.insert("advertise_client".to_owned(), url(&client).into());
             let listen = table["listen"].as_table_mut().expect("a section");
             for (listener, address) in [("client", &client), ("peer", &peer), ("admin", &admin)] {
                 listen.insert(listener.to_owned(), address.clone().into());
@@ -256,18 +256,18 @@ impl World {
     }
 
     /// Runs `meridian COMMAND --config` with a node's configuration.
-    pub fn with_config(&self, command: &[&str], node: &str) -> Ended {
+    pub fn run_with_config(&self, command: &[&str], node: &str) -> CommandOutput {
         let mut process = Command::new(meridian());
-        process.args(command).arg("--config").arg(self.config(node));
-        Background::start(process).finish(COMMAND_WITHIN)
+        process.args(command).arg("--config").arg(self.config_path(node));
+        RunningCommand::start(process).finish(COMMAND_TIMEOUT)
     }
 
     /// Returns the region names in order.
     pub fn regions(&self) -> Vec<String> {
-        self.order.clone()
+        self.region_names.clone()
     }
 
-    pub fn names(&self) -> Vec<String> {
+    pub fn node_names(&self) -> Vec<String> {
         self.nodes.keys().cloned().collect()
     }
 
@@ -292,114 +292,114 @@ impl World {
     /// # Panics
     /// There is no such node.
     pub fn name_of(&self, id: u32) -> String {
-        let named = self.nodes.iter().find(|(_, node)| node.id == id);
-        named.map(|(name, _)| name.clone()).unwrap_or_else(|| panic!("there is no node {id}"))
+        let entry = self.nodes.iter().find(|(_, node)| node.id == id);
+        entry.map(|(name, _)| name.clone()).unwrap_or_else(|| panic!("there is no node {id}"))
     }
 
     /// Returns a node's client endpoint.
-    pub fn endpoint(&self, region: &str) -> &str {
-        &self.node(region).endpoint
+    pub fn endpoint(&self, name: &str) -> &str {
+        &self.node(name).endpoint
     }
 
     /// Returns the URL of a node's admin listener.
-    pub fn admin(&self, region: &str) -> &str {
-        &self.node(region).admin
+    pub fn admin_url(&self, name: &str) -> &str {
+        &self.node(name).admin
     }
 
     /// Returns the PID of a node's process.
     ///
     /// # Panics
     /// The node is down.
-    pub fn pid(&self, region: &str) -> u32 {
-        self.node(region).pid.unwrap_or_else(|| panic!("{region} is down"))
+    pub fn pid(&self, name: &str) -> u32 {
+        self.node(name).pid.unwrap_or_else(|| panic!("{name} is down"))
     }
 
     /// Returns whether a node's process is started and not paused.
-    pub fn runs(&self, node: &str) -> bool {
-        self.node(node).pid.is_some_and(|pid| !signals::stands_still(pid))
+    pub fn is_running(&self, node: &str) -> bool {
+        self.node(node).pid.is_some_and(|pid| !signals::is_stopped(pid))
     }
 
-    pub fn node_folder(&self, region: &str) -> &Path {
-        &self.node(region).folder
+    pub fn node_dir(&self, name: &str) -> &Path {
+        &self.node(name).dir
     }
 
     /// Returns the path of a node's `node.toml`.
-    pub fn config(&self, region: &str) -> PathBuf {
-        self.node(region).folder.join("node.toml")
+    pub fn config_path(&self, name: &str) -> PathBuf {
+        self.node(name).dir.join("node.toml")
     }
 
     /// Returns a path in the cluster's directory for the test's own files.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    fn node(&self, region: &str) -> &Node {
-        self.nodes.get(region).unwrap_or_else(|| panic!("there is no node {region}"))
+    fn node(&self, name: &str) -> &Node {
+        self.nodes.get(name).unwrap_or_else(|| panic!("there is no node {name}"))
     }
 
-    fn node_mut(&mut self, region: &str) -> &mut Node {
-        self.nodes.get_mut(region).unwrap_or_else(|| panic!("there is no node {region}"))
+    fn node_mut(&mut self, name: &str) -> &mut Node {
+        self.nodes.get_mut(name).unwrap_or_else(|| panic!("there is no node {name}"))
     }
 
     /// Sends SIGKILL and waits until the process is gone.
-    pub fn kill9(&mut self, region: &str) {
-        self.signal(region, Signal::SIGKILL);
-        self.wait_gone(region);
+    pub fn kill9(&mut self, name: &str) {
+        self.signal(name, Signal::SIGKILL);
+        self.wait_exit(name);
     }
 
     /// Sends SIGTERM and waits until the process has drained and exited.
-    pub fn terminate(&mut self, region: &str) {
-        self.signal(region, Signal::SIGTERM);
-        self.wait_gone(region);
+    pub fn terminate(&mut self, name: &str) {
+        self.signal(name, Signal::SIGTERM);
+        self.wait_exit(name);
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped.
     ///
     /// # Panics
     /// The node is down, or does not stop in time.
-    pub fn pause(&self, region: &str) {
-        self.signal(region, Signal::SIGSTOP);
+    pub fn pause(&self, name: &str) {
+        self.signal(name, Signal::SIGSTOP);
         // A thread that is in a write finishes the write before it stops.
-        let pid = self.pid(region);
-        until(&format!("{region} stands still"), GONE_WITHIN, || {
-            if signals::stands_still(pid) { Ok(()) } else { Err(format!("a thread of {pid} goes on")) }
+        let pid = self.pid(name);
+        wait_until(&format!("{name} stands still"), EXIT_TIMEOUT, || {
+            if signals::is_stopped(pid) { Ok(()) } else { Err(format!("a thread of {pid} goes on")) }
         });
     }
 
     /// Sends SIGCONT.
-    pub fn resume(&self, region: &str) {
-        self.signal(region, Signal::SIGCONT);
+    pub fn resume(&self, name: &str) {
+        self.signal(name, Signal::SIGCONT);
     }
 
-    fn signal(&self, region: &str, signal: Signal) {
-        if let Some(pid) = self.node(region).pid {
-            signals::to_node(pid, &self.config(region), signal);
+    fn signal(&self, name: &str, signal: Signal) {
+        if let Some(pid) = self.node(name).pid {
+            signals::send_to_node(pid, &self.config_path(name), signal);
         }
     }
 
     /// Returns whether a node started by this test has exited on its own.
-    pub fn has_ended(&mut self, node: &str) -> bool {
+    pub fn has_exited(&mut self, node: &str) -> bool {
         let node = self.node_mut(node);
-        let ended = node.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(Some(_))));
-        if ended {
+        let exited = node.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(Some(_))));
+        if exited {
             (node.pid, node.child) = (None, None);
         }
-        ended
+        exited
     }
 
     /// Waits until a node's process has exited.
     ///
     /// # Panics
     /// The process does not exit in time.
-    pub fn wait_gone(&mut self, region: &str) {
-        let node = self.node_mut(region);
+    pub fn wait_exit(&mut self, name: &str) {
+        let node = self.node_mut(name);
         let Some(pid) = node.pid else { return };
-        until(&format!("the end of {region}'s process"), GONE_WITHIN, || {
-            let gone = match &mut node.child {
+        wait_until(&format!("the end of {name}'s process"), EXIT_TIMEOUT, || {
+            let exited = match &mut node.child {
                 Some(child) => matches!(child.try_wait(), Ok(Some(_))),
-                None => !signals::is_there(pid),
+                None => !signals::exists(pid),
             };
-            if gone { Ok(()) } else { Err(format!("process {pid} is there")) }
+            if exited { Ok(()) } else { Err(format!("process {pid} is there")) }
         });
         (node.pid, node.child) = (None, None);
     }
@@ -408,12 +408,12 @@ impl World {
     ///
     /// # Panics
     /// The node is already running, or cannot be spawned.
-    pub fn launch(&mut self, region: &str) {
-        let config = self.config(region);
-        let environment = self.environments.get(region).unwrap_or(&self.environment).clone();
-        let node = self.node_mut(region);
-        assert!(node.pid.is_none(), "{region} runs already");
-        let log = OpenOptions::new().create(true).append(true).open(node.folder.join("log"));
+    pub fn launch(&mut self, name: &str) {
+        let config = self.config_path(name);
+        let environment = self.node_environments.get(name).unwrap_or(&self.environment).clone();
+        let node = self.node_mut(name);
+        assert!(node.pid.is_none(), "{name} runs already");
+        let log = OpenOptions::new().create(true).append(true).open(node.dir.join("log"));
         let log = log.expect("the node's log can be opened");
         let child = Command::new(meridian())
             .envs(environment)
@@ -432,38 +432,38 @@ impl World {
     }
 
     /// Starts a stopped node and waits until it is ready.
-    pub fn start_again(&mut self, region: &str) {
-        self.launch(region);
-        self.wait_ready(region);
+    pub fn start_node(&mut self, name: &str) {
+        self.launch(name);
+        self.wait_ready(name);
     }
 
     /// Returns whether a node's `/readyz` reports success.
-    pub fn is_ready(&self, region: &str) -> bool {
-        matches!(get(self.admin(region), "/readyz"), Ok((200, _)))
+    pub fn is_ready(&self, name: &str) -> bool {
+        matches!(get(self.admin_url(name), "/readyz"), Ok((200, _)))
     }
 
     /// Waits until a node is ready.
     ///
     /// # Panics
     /// The node exits, or is not ready in time.
-    pub fn wait_ready(&mut self, region: &str) {
-        let deadline = Instant::now() + READY_WITHIN;
-        while !self.is_ready(region) {
-            let ended = match &mut self.node_mut(region).child {
+    pub fn wait_ready(&mut self, name: &str) {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while !self.is_ready(name) {
+            let exit_status = match &mut self.node_mut(name).child {
                 Some(child) => child.try_wait().ok().flatten(),
                 None => None,
             };
-            if let Some(status) = ended {
-                panic!("{region} exited ({status}) before it was ready:\n{}", self.log_tail(region));
+            if let Some(status) = exit_status {
+                panic!("{name} exited ({status}) before it was ready:\n{}", self.log_tail(name));
             }
-            assert!(Instant::now() < deadline, "{region} is not ready in time:\n{}", self.log_tail(region));
+            assert!(Instant::now() < deadline, "{name} is not ready in time:\n{}", self.log_tail(name));
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
     /// Returns the last lines of a node's log.
-    pub fn log_tail(&self, region: &str) -> String {
-        let text = std::fs::read_to_string(self.node_folder(region).join("log")).unwrap_or_default();
+    pub fn log_tail(&self, name: &str) -> String {
+        let text = std::fs::read_to_string(self.node_dir(name).join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
     }
@@ -472,22 +472,22 @@ impl World {
     ///
     /// # Panics
     /// The file cannot be read or written.
-    pub fn edit_config(&self, region: &str, change: impl FnOnce(&mut toml::Table)) {
-        edit_config(&self.config(region), &self.config(region), change);
+    pub fn edit_config(&self, name: &str, change: impl FnOnce(&mut toml::Table)) {
+        edit_config(&self.config_path(name), &self.config_path(name), change);
     }
 
     /// Sets a node's environment variables from its next start on.
     pub fn set_environment(&mut self, node: &str, variables: Vec<(&'static str, PathBuf)>) {
-        self.environments.insert(node.to_owned(), variables);
+        self.node_environments.insert(node.to_owned(), variables);
     }
 
     /// Writes an edited copy of a node's configuration to the file `name` in the node's directory.
     ///
     /// # Panics
     /// A file cannot be read or written.
-    pub fn other_config(&self, region: &str, name: &str, change: impl FnOnce(&mut toml::Table)) -> PathBuf {
-        let other = self.node(region).folder.join(name);
-        edit_config(&self.config(region), &other, change);
+    pub fn write_config_variant(&self, node: &str, name: &str, change: impl FnOnce(&mut toml::Table)) -> PathBuf {
+        let other = self.node(node).dir.join(name);
+        edit_config(&self.config_path(node), &other, change);
         other
     }
 
@@ -499,34 +499,34 @@ impl World {
     }
 
     /// Runs a client command against this cluster and waits for it.
-    pub fn cli(&self, arguments: &[&str]) -> Ended {
-        Background::start(self.command(arguments)).finish(COMMAND_WITHIN)
+    pub fn cli(&self, arguments: &[&str]) -> CommandOutput {
+        RunningCommand::start(self.command(arguments)).finish(COMMAND_TIMEOUT)
     }
 
     /// Starts a client command in the background.
-    pub fn begin(&self, arguments: &[&str]) -> Background {
-        Background::start(self.command(arguments))
+    pub fn spawn_cli(&self, arguments: &[&str]) -> RunningCommand {
+        RunningCommand::start(self.command(arguments))
     }
 
     /// Starts a node with a configuration that must make it exit with an error, and returns its output.
     ///
     /// # Panics
     /// The node keeps running or exits successfully.
-    pub fn refused(&self, config: &Path) -> String {
+    pub fn expect_startup_failure(&self, config: &Path) -> String {
         let mut command = Command::new(meridian());
         command.arg("serve").arg("--config").arg(config);
-        let ended = Background::start(command).finish(Duration::from_secs(30));
-        assert!(ended.code.is_some_and(|code| code != 0), "{} should be refused: {ended:?}", ended.what);
-        format!("{}{}", ended.stderr, String::from_utf8_lossy(&ended.stdout))
+        let output = RunningCommand::start(command).finish(Duration::from_secs(30));
+        assert!(output.code.is_some_and(|code| code != 0), "{} should be refused: {output:?}", output.command_line);
+        format!("{}{}", output.stderr, String::from_utf8_lossy(&output.stdout))
     }
 
     /// Creates a stream and waits until every region knows it.
     pub fn create_stream(&self, stream: &str, partitions: u32) {
         let _ = self.cli(&["stream", "create", stream, "--partitions", &partitions.to_string()]).ok();
-        for region in &self.order {
-            until(&format!("{region} knows {stream}"), READY_WITHIN, || {
-                let ended = self.cli(&["stream", "get", stream, "--region", region]);
-                if ended.code == Some(0) { Ok(()) } else { Err(ended.stderr) }
+        for region in &self.region_names {
+            wait_until(&format!("{region} knows {stream}"), READY_TIMEOUT, || {
+                let output = self.cli(&["stream", "get", stream, "--region", region]);
+                if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }
             });
         }
     }
@@ -546,39 +546,39 @@ impl World {
     }
 
     /// Runs `meridian verify` once and returns its exit code and report.
-    pub fn verify(&self, stream: &str) -> (Option<i32>, Report) {
+    pub fn verify(&self, stream: &str) -> (Option<i32>, VerifyReport) {
         self.verify_with(stream, &[])
     }
 
     /// Like [`TestCluster::verify`], with additional options.
-    pub fn verify_with(&self, stream: &str, options: &[&str]) -> (Option<i32>, Report) {
-        let ended = self.cli(&[&["verify", stream, "--json"][..], options].concat());
-        let report: Report = ended.json();
-        assert_eq!(ended.code == Some(0), report.agree, "the exit code says what the report says: {ended:?}");
-        (ended.code, report)
+    pub fn verify_with(&self, stream: &str, options: &[&str]) -> (Option<i32>, VerifyReport) {
+        let output = self.cli(&[&["verify", stream, "--json"][..], options].concat());
+        let report: VerifyReport = output.json();
+        assert_eq!(output.code == Some(0), report.agree, "the exit code says what the report says: {output:?}");
+        (output.code, report)
     }
 
     /// Runs `meridian verify` until all regions agree.
     ///
     /// # Panics
     /// On timeout, or immediately if a lane differs or is damaged.
-    pub fn agree(&self, stream: &str, within: Duration) -> Report {
-        until(&format!("the copies of {stream} agree"), within, || {
+    pub fn wait_converged(&self, stream: &str, timeout: Duration) -> VerifyReport {
+        wait_until(&format!("the copies of {stream} agree"), timeout, || {
             let (_, report) = self.verify(stream);
-            let broken = report.broken();
-            assert!(broken.is_empty(), "the copies of {stream} do not agree, and never will: {broken:#?}");
+            let mismatches = report.mismatches();
+            assert!(mismatches.is_empty(), "the copies of {stream} do not agree, and never will: {mismatches:#?}");
             if report.agree { Ok(report) } else { Err(format!("{report:?}")) }
         })
     }
 }
 
-fn new_folder() -> TempDir {
+fn new_temp_dir() -> TempDir {
     tempfile::Builder::new().prefix("meridian-chaos-").tempdir().expect("a temporary directory")
 }
 
 /// Assigns free ports to the nodes of a stopped cluster, in `dev.json` and every `node.toml`.
-fn move_ports(world: &Path) {
-    let file = world.join("dev.json");
+fn reassign_all_ports(cluster_dir: &Path) {
+    let file = cluster_dir.join("dev.json");
     let text = std::fs::read_to_string(&file).expect("dev.json is readable");
     let mut plan: serde_json::Value = serde_json::from_str(&text).expect("dev.json is valid JSON");
     let nodes = plan["nodes"].as_array_mut().expect("dev.json lists nodes");
@@ -595,9 +595,9 @@ fn move_ports(world: &Path) {
     }
     std::fs::write(&file, plan.to_string()).expect("dev.json is writable");
     for name in names {
-        let file = world.join(name).join("node.toml");
+        let file = cluster_dir.join(name).join("node.toml");
         let text = std::fs::read_to_string(&file).expect("node.toml is readable");
-        let text = moved.iter().fold(text, |text, (before, now)| text.replace(before, now));
+        let text = moved.iter().fold(text, |text, (old_port, new_port)| text.replace(old_port, new_port));
         std::fs::write(&file, text.replace(":@", ":")).expect("node.toml is writable");
     }
 }
@@ -610,31 +610,31 @@ fn edit_config(from: &Path, to: &Path, change: impl FnOnce(&mut toml::Table)) {
     std::fs::write(to, table.to_string()).expect("a node's configuration can be written");
 }
 
-impl Drop for World {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         let failed = std::thread::panicking();
         if failed {
-            for node in self.names() {
-                say(&format!("--- the end of {node}'s log:\n{}", self.log_tail(&node)));
+            for node in self.node_names() {
+                print_line(&format!("--- the end of {node}'s log:\n{}", self.log_tail(&node)));
             }
         }
-        for node in self.names() {
+        for node in self.node_names() {
             self.signal(&node, Signal::SIGKILL);
             if let Some(mut child) = self.node_mut(&node).child.take() {
                 let _ = child.kill();
                 let _ = child.wait();
             }
         }
-        signals::to(self.dev.id(), Signal::SIGTERM);
-        let deadline = Instant::now() + GONE_WITHIN;
-        while matches!(self.dev.try_wait(), Ok(None)) && Instant::now() < deadline {
+        signals::send(self.dev_process.id(), Signal::SIGTERM);
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        while matches!(self.dev_process.try_wait(), Ok(None)) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(10));
         }
-        let _ = self.dev.kill();
-        let _ = self.dev.wait();
+        let _ = self.dev_process.kill();
+        let _ = self.dev_process.wait();
         if failed {
-            self.folder.disable_cleanup(true);
-            say(&format!("--- the world is kept in {}", self.folder.path().display()));
+            self.dir.disable_cleanup(true);
+            print_line(&format!("--- the world is kept in {}", self.dir.path().display()));
         }
     }
 }

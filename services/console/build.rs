@@ -19,41 +19,41 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let (web, dist) = (root.join("web"), root.join("web/dist"));
     // Cargo reruns the script on every build if a watched path is missing, so watch the nearest directory that exists.
-    let watched = [&dist, &web, &root].into_iter().find(|folder| folder.is_dir()).unwrap_or(&root);
-    println!("cargo:rerun-if-changed={}", watched.display());
+    let watched_dir = [&dist, &web, &root].into_iter().find(|dir| dir.is_dir()).unwrap_or(&root);
+    println!("cargo:rerun-if-changed={}", watched_dir.display());
 
-    let folder = if dist.join("index.html").is_file() { dist } else { root.join("without") };
+    let dir = if dist.join("index.html").is_file() { dist } else { root.join("without") };
     let mut files = Vec::new();
-    collect(&folder, &mut files)?;
+    collect_files(&dir, &mut files)?;
     files.sort();
     let mut table = "&[\n".to_owned();
-    for (number, file) in files.iter().enumerate() {
+    for (index, file) in files.iter().enumerate() {
         let bytes = fs::read(file)?;
         let mut gzip = GzEncoder::new(Vec::new(), Compression::best());
         gzip.write_all(&bytes)?;
         let gzip = gzip.finish()?;
-        fs::write(out.join(format!("{number}")), &bytes)?;
+        fs::write(out.join(format!("{index}")), &bytes)?;
         let include = |name: String| format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}\"))");
         let compressed = if gzip.len() < bytes.len() {
-            fs::write(out.join(format!("{number}.gz")), &gzip)?;
-            format!("Some({})", include(format!("{number}.gz")))
+            fs::write(out.join(format!("{index}.gz")), &gzip)?;
+            format!("Some({})", include(format!("{index}.gz")))
         } else {
             "None".to_owned()
         };
-        let name = file.strip_prefix(&folder)?.to_str().ok_or("a file's name is not UTF-8")?;
+        let name = file.strip_prefix(&dir)?.to_str().ok_or("a file's name is not UTF-8")?;
         let (path, hash) = (format!("/{name}"), format!("{:032x}", xxh3_128(&bytes)));
-        let plain = include(number.to_string());
-        writeln!(table, "File {{ path: {path:?}, hash: {hash:?}, plain: {plain}, gzip: {compressed} }},")?;
+        let uncompressed = include(index.to_string());
+        writeln!(table, "File {{ path: {path:?}, hash: {hash:?}, plain: {uncompressed}, gzip: {compressed} }},")?;
     }
     fs::write(out.join("files.rs"), table + "]")?;
     Ok(())
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn collect_files(dir: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            collect(&path, files)?;
+            collect_files(&path, files)?;
         } else {
             files.push(path);
         }

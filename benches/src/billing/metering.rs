@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use super::{Figure, Part, cluster, median, order, turn};
+use super::{Figure, Scale, start_cluster, median, run_order, turn_timings};
 use crate::error::BenchError;
 use crate::measure::Bench;
-use crate::plan::{Bound, Place, Publish, Shape, WINDOW};
+use crate::plan::{Bound, Topology, PublishLoad, BatchMode, WINDOW};
 use crate::text::count;
-use crate::usage::Snapshot;
+use crate::usage::CpuSnapshot;
 
 const STREAM: &str = "orders";
 const TURNS: u64 = 12;
@@ -18,52 +18,52 @@ const VALUE_BYTES: usize = 100;
 const USAGE_WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Default)]
-struct Turn {
+struct TurnResult {
     rate: f64,
     /// Node CPU time per event, in microseconds.
-    micros: f64,
+    cpu_micros: f64,
 }
 
-pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, BenchError> {
-    let mut metered = cluster(bench, Place::Alone, "metered").await?;
+pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+    let mut metered = start_cluster(bench, Topology::SingleNode, "metered").await?;
     metered.meridian()?.regions()[0].client.admin().start_metering(USAGE_WINDOW).await?;
-    let clusters = [metered, cluster(bench, Place::Alone, "plain").await?];
-    let load = Publish { size: VALUE_BYTES, ..Publish::max(Shape::Single, Some(WINDOW)) };
-    let spans = turn(bench, part, 0.3, 2.5);
+    let clusters = [metered, start_cluster(bench, Topology::SingleNode, "plain").await?];
+    let load = PublishLoad { value_bytes: VALUE_BYTES, ..PublishLoad::max_rate(BatchMode::Single, Some(WINDOW)) };
+    let timings = turn_timings(bench, scale, 0.3, 2.5);
     for cluster in &clusters {
-        cluster.create(STREAM).await?;
-        bench.send(cluster, STREAM, load, spans).await?;
+        cluster.create_stream(STREAM).await?;
+        bench.send(cluster, STREAM, load, timings).await?;
     }
     let mut turns = Vec::new();
-    for number in 0..part.count(TURNS) {
-        let mut both = [Turn::default(); 2];
-        for at in order(number) {
-            let nodes = clusters[at].nodes();
-            let before = Snapshot::take(&nodes)?;
-            let published = bench.send(&clusters[at], STREAM, load, spans).await?;
-            let micros = before.usage(&nodes)?.servers() * 1e6 / published.total.max(1) as f64;
-            both[at] = Turn { rate: published.counted as f64 / spans.counted.as_secs_f64(), micros };
+    for number in 0..scale.count(TURNS) {
+        let mut pair = [TurnResult::default(); 2];
+        for index in run_order(number) {
+            let nodes = clusters[index].nodes();
+            let before = CpuSnapshot::take(&nodes)?;
+            let published = bench.send(&clusters[index], STREAM, load, timings).await?;
+            let cpu_micros = before.usage(&nodes)?.server_cpu_secs() * 1e6 / published.total.max(1) as f64;
+            pair[index] = TurnResult { rate: published.measured as f64 / timings.measured.as_secs_f64(), cpu_micros };
         }
-        turns.push(both);
+        turns.push(pair);
     }
     for cluster in clusters {
-        cluster.end().await?;
+        cluster.shutdown().await?;
     }
-    let of = |value: fn(&[Turn; 2]) -> f64| median(turns.iter().map(value));
+    let median_of = |value: fn(&[TurnResult; 2]) -> f64| median(turns.iter().map(value));
     Ok(vec![
         Figure {
-            what: "events a second with metering, each in a batch of its own; beside a node without"
+            label: "events a second with metering, each in a batch of its own; beside a node without"
                 .to_owned(),
-            ours: count(of(|both| both[0].rate) as u64),
-            beside: count(of(|both| both[1].rate) as u64),
-            value: of(|both| both[0].rate / both[1].rate),
+            ours: count(median_of(|pair| pair[0].rate) as u64),
+            baseline: count(median_of(|pair| pair[1].rate) as u64),
+            value: median_of(|pair| pair[0].rate / pair[1].rate),
             bound: Some(Bound::AtLeast(0.99)),
         },
         Figure {
-            what: "the node's CPU time for such an event".to_owned(),
-            ours: format!("{:.2} µs", of(|both| both[0].micros)),
-            beside: format!("{:.2} µs", of(|both| both[1].micros)),
-            value: of(|both| both[0].micros / both[1].micros),
+            label: "the node's CPU time for such an event".to_owned(),
+            ours: format!("{:.2} µs", median_of(|pair| pair[0].cpu_micros)),
+            baseline: format!("{:.2} µs", median_of(|pair| pair[1].cpu_micros)),
+            value: median_of(|pair| pair[0].cpu_micros / pair[1].cpu_micros),
             bound: None,
         },
     ])

@@ -12,9 +12,9 @@ use std::path::PathBuf;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::figures::{Figure, Figures, Part};
+use crate::figures::{Figure, FigureSet, Scale};
 use crate::measure::Bench;
-use crate::plan::{Place, Security, Spans, System};
+use crate::plan::{Topology, Security, Timings, System};
 use crate::site;
 
 const NAMES: [&str; 5] = ["metering", "neighbour", "region", "decision", "rating"];
@@ -23,36 +23,36 @@ const NAMES: [&str; 5] = ["metering", "neighbour", "region", "decision", "rating
 ///
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
-pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let mut figures = Figures::begin(part, only, &NAMES, &[], dir).await?;
+pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
+    let mut figures = FigureSet::new(scale, only, &NAMES, &[], dir).await?;
     for name in figures.names.clone() {
         eprintln!("{name}");
-        let (bench, part) = (figures.bench(), figures.part);
+        let (bench, scale) = (figures.bench(), figures.scale);
         let measured = match name {
-            "metering" => Box::pin(metering::measure(&bench, part)).await?,
-            "neighbour" => Box::pin(neighbour::measure(&bench, part)).await?,
-            "region" => Box::pin(region::measure(&bench, part)).await?,
-            "decision" => tokio::task::spawn_blocking(move || decision::measure(part)).await?,
-            _ => tokio::task::spawn_blocking(move || rating::measure(part)).await??,
+            "metering" => Box::pin(metering::measure(&bench, scale)).await?,
+            "neighbour" => Box::pin(neighbour::measure(&bench, scale)).await?,
+            "region" => Box::pin(region::measure(&bench, scale)).await?,
+            "decision" => tokio::task::spawn_blocking(move || decision::measure(scale)).await?,
+            _ => tokio::task::spawn_blocking(move || rating::measure(scale)).await??,
         };
         figures.add(measured);
     }
-    Ok(figures.end())
+    Ok(figures.finish())
 }
 
 /// Starts a single-region cluster in its own directory.
-async fn cluster(bench: &Bench<'_>, place: Place, name: &str) -> Result<Cluster, BenchError> {
+async fn start_cluster(bench: &Bench<'_>, topology: Topology, name: &str) -> Result<Cluster, BenchError> {
     let (system, dir) = (System::Meridian(Security::Off), bench.dir.with_extension(name));
-    Cluster::start(system, place, &site::loopback(place), bench.tools, dir).await
+    Cluster::start(system, topology, &site::loopback(topology), bench.tools, dir).await
 }
 
 /// Returns the timings of one turn. Only the measured period is scaled.
-fn turn(bench: &Bench<'_>, part: Part, warm: f64, counted: f64) -> Spans {
-    Spans { warm: std::time::Duration::from_secs_f64(warm), counted: part.time(counted), ..bench.spans }
+fn turn_timings(bench: &Bench<'_>, scale: Scale, warm_up_secs: f64, measured_secs: f64) -> Timings {
+    Timings { warm_up: std::time::Duration::from_secs_f64(warm_up_secs), measured: scale.duration(measured_secs), ..bench.timings }
 }
 
 /// Returns the order of two variants in a turn. The order alternates so that drift affects both equally.
-fn order(turn: u64) -> [usize; 2] {
+fn run_order(turn: u64) -> [usize; 2] {
     if turn.is_multiple_of(2) { [0, 1] } else { [1, 0] }
 }
 

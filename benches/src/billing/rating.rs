@@ -7,24 +7,24 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use meridian_ledger::Books;
+use meridian_ledger::Ledger;
 use meridian_rating::Month;
 use meridian_types::{Incarnation, Offset, Origin, RegionId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use super::{Figure, Part};
+use super::{Figure, Scale};
 use crate::error::BenchError;
 use crate::plan::Bound;
 
 const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
-const HOUR: u64 = 3_600_000;
-const STREAMS_EACH: u64 = 10;
+const HOUR_MS: u64 = 3_600_000;
+const STREAMS_PER_TENANT: u64 = 10;
 /// Maximum number of rows that a node puts into one frame.
-const ROWS: usize = 2_000;
+const ROWS_PER_FRAME: usize = 2_000;
 
-const CARD: &str = r#"
+const RATE_CARD: &str = r#"
 currency = "USD"
 credit = [{ name = "welcome", from = 2026-01-01, amount = 5 }]
 [[period]]
@@ -41,17 +41,17 @@ price = [
 
 /// Folds usage frames into a ledger and times it, excluding the time to generate the frames.
 #[derive(Default)]
-struct Folding {
-    books: Books,
+struct LedgerBuilder {
+    ledger: Ledger,
     frames: u64,
     bytes: usize,
     reports: u64,
-    folded: Duration,
-    decoded: Duration,
+    fold_time: Duration,
+    decode_time: Duration,
 }
 
 fn tenant_of(stream: u64) -> u32 {
-    ((stream - 1) / STREAMS_EACH + 1) as u32
+    ((stream - 1) / STREAMS_PER_TENANT + 1) as u32
 }
 
 /// Returns the bytes that `stream` ingests per day.
@@ -59,15 +59,15 @@ fn daily_bytes(stream: u64) -> u64 {
     (1 + stream % 997) << 20
 }
 
-impl Folding {
-    fn frame(&mut self, frame: Frame) -> Result<(), BenchError> {
+impl LedgerBuilder {
+    fn apply_frame(&mut self, frame: Frame) -> Result<(), BenchError> {
         let value = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
-        let began = Instant::now();
-        black_box(v1::UsageFrame::decode(&value[..])).map_err(wrong)?;
-        self.decoded += began.elapsed();
-        let began = Instant::now();
-        self.books.apply(ORIGIN, Offset(self.frames), &value).map_err(wrong)?;
-        self.folded += began.elapsed();
+        let started = Instant::now();
+        black_box(v1::UsageFrame::decode(&value[..])).map_err(to_error)?;
+        self.decode_time += started.elapsed();
+        let started = Instant::now();
+        self.ledger.apply(ORIGIN, Offset(self.frames), &value).map_err(to_error)?;
+        self.fold_time += started.elapsed();
         (self.frames, self.bytes) = (self.frames + 1, self.bytes + value.len());
         Ok(())
     }
@@ -76,16 +76,16 @@ impl Folding {
         let seal = v1::WindowSeal {
             through_ms,
             present_ms: through_ms,
-            window_length_ms: HOUR,
+            window_length_ms: HOUR_MS,
             ..Default::default()
         };
-        self.frame(Frame::Seal(seal))
+        self.apply_frame(Frame::Seal(seal))
     }
 
-    fn begin(&mut self, at_ms: u64, streams: u64) -> Result<(), BenchError> {
-        let card = v1::RateCard { name: "list".into(), text: CARD.into(), version: 1, ..Default::default() };
+    fn apply_initial_facts(&mut self, at_ms: u64, streams: u64) -> Result<(), BenchError> {
+        let card = v1::RateCard { name: "list".into(), text: RATE_CARD.into(), version: 1, ..Default::default() };
         let mut facts = vec![
-            Fact::Metering(v1::Metering { since_ms: at_ms, window_ms: HOUR }),
+            Fact::Metering(v1::Metering { since_ms: at_ms, window_ms: HOUR_MS }),
             Fact::Region(v1::RegionFact { id: 1, name: "us".into() }),
             Fact::RateCard(card),
         ];
@@ -113,22 +113,22 @@ impl Folding {
             fact: Some(fact),
         }));
         self.seal(at_ms)?;
-        for some in facts.chunks(ROWS) {
-            self.frame(Frame::Facts(v1::BillingFacts { facts: some.to_vec() }))?;
+        for chunk in facts.chunks(ROWS_PER_FRAME) {
+            self.apply_frame(Frame::Facts(v1::BillingFacts { facts: chunk.to_vec() }))?;
         }
         let life = |stream| v1::StreamLife { tenant: tenant_of(stream), stream, at_ms, deleted: false };
         let mut after_fact = 0;
-        for some in Vec::from_iter(1..=streams).chunks(ROWS) {
-            let through_fact = before_streams + some[some.len() - 1];
-            let lives = some.iter().copied().map(life).collect();
-            self.frame(Frame::Lives(v1::StreamLives { after_fact, through_fact, lives }))?;
+        for chunk in Vec::from_iter(1..=streams).chunks(ROWS_PER_FRAME) {
+            let through_fact = before_streams + chunk[chunk.len() - 1];
+            let lives = chunk.iter().copied().map(life).collect();
+            self.apply_frame(Frame::Lives(v1::StreamLives { after_fact, through_fact, lives }))?;
             after_fact = through_fact;
         }
         Ok(())
     }
 
-    fn hour(&mut self, start: Timestamp, hour: u64, streams: u64) -> Result<(), BenchError> {
-        let (window_ms, days) = (start.0 + hour * HOUR, hour / 24 + 1);
+    fn apply_hour(&mut self, start: Timestamp, hour: u64, streams: u64) -> Result<(), BenchError> {
+        let (window_ms, days) = (start.0 + hour * HOUR_MS, hour / 24 + 1);
         let at_ms = window_ms + 60_000;
         let lane = |&stream: &u64| v1::LaneReading {
             tenant: tenant_of(stream),
@@ -147,9 +147,9 @@ impl Folding {
             requests: 10_000,
             ..Default::default()
         };
-        for busy in Vec::from_iter((1 + hour % 24..=streams).step_by(24)).chunks(ROWS) {
+        for busy in Vec::from_iter((1 + hour % 24..=streams).step_by(24)).chunks(ROWS_PER_FRAME) {
             self.reports += 1;
-            self.frame(Frame::Counts(v1::NodeCounts {
+            self.apply_frame(Frame::Counts(v1::NodeCounts {
                 node: 1,
                 boot: 1,
                 number: self.reports,
@@ -160,7 +160,7 @@ impl Folding {
                 principals: vec!["key:service".into()],
                 ..Default::default()
             }))?;
-            self.frame(Frame::Readings(v1::ShardReadings {
+            self.apply_frame(Frame::Readings(v1::ShardReadings {
                 origin: Some(ORIGIN.into()),
                 node: 1,
                 seq: self.reports,
@@ -171,65 +171,65 @@ impl Folding {
                 ..Default::default()
             }))?;
         }
-        self.seal(window_ms + HOUR)
+        self.seal(window_ms + HOUR_MS)
     }
 }
 
-fn wrong(error: impl ToString) -> BenchError {
-    BenchError::wrong(error.to_string())
+fn to_error(error: impl ToString) -> BenchError {
+    BenchError::other(error.to_string())
 }
 
 /// Times folding and rating, with a decode-only pass over the same frames as the baseline.
 ///
 /// # Errors
 /// Fails if the invoices do not match the frames.
-pub fn measure(part: Part) -> Result<Vec<Figure>, BenchError> {
-    let month: Month = "2026-01".parse().map_err(wrong)?;
-    let tenants = part.count(10_000);
-    let (streams, days, mut folding) = (tenants * STREAMS_EACH, month.length() as u64, Folding::default());
-    folding.begin(month.start().0, streams)?;
+pub fn measure(scale: Scale) -> Result<Vec<Figure>, BenchError> {
+    let month: Month = "2026-01".parse().map_err(to_error)?;
+    let tenants = scale.count(10_000);
+    let (streams, days, mut builder) = (tenants * STREAMS_PER_TENANT, month.length() as u64, LedgerBuilder::default());
+    builder.apply_initial_facts(month.start().0, streams)?;
     for hour in 0..days * 24 {
-        folding.hour(month.start(), hour, streams)?;
+        builder.apply_hour(month.start(), hour, streams)?;
     }
 
-    let (began, mut ingress) = (Instant::now(), 0);
+    let (started, mut ingress) = (Instant::now(), 0);
     for id in 1..=tenants {
-        meridian_invoice::is_due(&folding.books, id, month).map_err(wrong)?;
-        let draft = meridian_invoice::draft(&folding.books, id, month).map_err(wrong)?;
+        meridian_invoice::check_sealable(&builder.ledger, id, month).map_err(to_error)?;
+        let draft = meridian_invoice::draft(&builder.ledger, id, month).map_err(to_error)?;
         let invoice = meridian_invoice::seal(draft, month.end(), false);
         let [first, _, _, _, _, ..] = &invoice.lines[..] else {
-            return Err(wrong(format!("the invoice of {} lacks one of five meters", invoice.organisation)));
+            return Err(to_error(format!("the invoice of {} lacks one of five meters", invoice.organisation)));
         };
-        ingress += first.counted.parse::<u64>().map_err(wrong)?;
+        ingress += first.counted.parse::<u64>().map_err(to_error)?;
     }
-    let rated = began.elapsed().as_secs_f64();
+    let rating_secs = started.elapsed().as_secs_f64();
     let published = days * (1..=streams).map(daily_bytes).sum::<u64>();
     if ingress != published {
-        return Err(wrong(format!("{published} bytes were published, and {ingress} are billed")));
+        return Err(to_error(format!("{published} bytes were published, and {ingress} are billed")));
     }
 
-    let (folded, decoded) = (folding.folded.as_secs_f64(), folding.decoded.as_secs_f64());
+    let (folded, decoded) = (builder.fold_time.as_secs_f64(), builder.decode_time.as_secs_f64());
     let frames = format!(
         "{} frames of {} MB, each stream busy in one hour a day",
-        folding.frames,
-        folding.bytes / 1_000_000
+        builder.frames,
+        builder.bytes / 1_000_000
     );
     Ok(vec![
         Figure {
-            what: format!("folding a month: {frames}"),
+            label: format!("folding a month: {frames}"),
             ours: format!("{folded:.2} s"),
-            beside: format!("{decoded:.2} s to decode them"),
+            baseline: format!("{decoded:.2} s to decode them"),
             value: folded / decoded,
             bound: None,
         },
         Figure {
-            what: format!(
+            label: format!(
                 "seconds to fold it, and to rate and seal {tenants} tenants with {streams} streams"
             ),
-            ours: format!("{:.2} s", folded + rated),
-            beside: format!("{rated:.2} s of that to rate and seal"),
-            value: folded + rated,
-            bound: Some(Bound::AtMost(10.0 * part.0)),
+            ours: format!("{:.2} s", folded + rating_secs),
+            baseline: format!("{rating_secs:.2} s of that to rate and seal"),
+            value: folded + rating_secs,
+            bound: Some(Bound::AtMost(10.0 * scale.0)),
         },
     ])
 }
@@ -239,8 +239,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_month_is_billed_as_its_frames_say() {
-        let figures = measure(Part(0.002)).unwrap();
-        assert!(figures[1].what.ends_with("20 tenants with 200 streams"), "{figures:?}");
+    fn bills_small_month_according_to_frames() {
+        let figures = measure(Scale(0.002)).unwrap();
+        assert!(figures[1].label.ends_with("20 tenants with 200 streams"), "{figures:?}");
     }
 }

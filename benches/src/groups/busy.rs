@@ -8,20 +8,20 @@ use meridian_sdk::v1::{QueueSettings, StreamSettings};
 use meridian_sdk::{Event, PublisherOptions, StartFrom, WorkerOptions};
 use tokio::task::JoinSet;
 
-use super::members::until;
-use super::{Figure, cluster, seconds};
+use super::members::wait_until;
+use super::{Figure, start_cluster, duration_figure};
 use crate::error::BenchError;
 use crate::measure::Bench;
-use crate::plan::Place;
+use crate::plan::Topology;
 
 const STREAM: &str = "jobs";
 const QUEUE: &str = "slow";
 const JOBS: usize = 120;
 const WORKERS: usize = 6;
-const JOB: Duration = Duration::from_millis(50);
+const JOB_DURATION: Duration = Duration::from_millis(50);
 
 pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
-    let mut cluster = cluster(bench, Place::Alone).await?;
+    let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     let client = cluster.meridian()?.regions()[0].client.clone();
     client
         .admin()
@@ -35,7 +35,7 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
     }
     futures::future::try_join_all(deliveries).await?;
 
-    let (done, begun) = (Arc::new(AtomicUsize::new(0)), Instant::now());
+    let (done, started) = (Arc::new(AtomicUsize::new(0)), Instant::now());
     let (mut workers, mut stoppers) = (JoinSet::new(), Vec::new());
     for _ in 0..WORKERS {
         let (worker, done) =
@@ -44,22 +44,22 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
         let work = move |_| {
             let done = done.clone();
             async move {
-                tokio::time::sleep(JOB).await;
+                tokio::time::sleep(JOB_DURATION).await;
                 done.fetch_add(1, Ordering::Relaxed);
                 Ok(())
             }
         };
         workers.spawn(async move { worker.run(work).await });
     }
-    let took = until("all jobs are done", begun, || done.load(Ordering::Relaxed) == JOBS).await?;
+    let elapsed = wait_until("all jobs are done", started, || done.load(Ordering::Relaxed) == JOBS).await?;
     stoppers.iter().for_each(|stopper| stopper.stop());
-    while let Some(ended) = workers.join_next().await {
-        ended??;
+    while let Some(result) = workers.join_next().await {
+        result??;
     }
-    cluster.end().await?;
-    Ok(vec![seconds(
-        format!("{JOBS} jobs of {JOB:?} on 3 partitions, by {WORKERS} workers; 1 s is the least"),
-        took,
+    cluster.shutdown().await?;
+    Ok(vec![duration_figure(
+        format!("{JOBS} jobs of {JOB_DURATION:?} on 3 partitions, by {WORKERS} workers; 1 s is the least"),
+        elapsed,
         1.1,
     )])
 }

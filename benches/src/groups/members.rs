@@ -9,16 +9,16 @@ use meridian_sdk::{Client, ClientOptions, GroupConsumer, GroupOptions, Stopper};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
 
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A set of group members and the total number of partitions they report as assigned. Dropping it aborts them without
 /// leaving the group.
 #[derive(Default)]
 pub struct Members {
-    held: Arc<AtomicUsize>,
+    assigned: Arc<AtomicUsize>,
     stoppers: Vec<Stopper>,
     tasks: JoinSet<Result<(), BenchError>>,
 }
@@ -31,11 +31,11 @@ impl Members {
         (stream, group): (&str, &str),
         options: GroupOptions,
     ) -> Result<(), BenchError> {
-        let held = [(); 3].map(|()| Arc::clone(&self.held));
-        let [more, revoked, lost] = held;
+        let counters = [(); 3].map(|()| Arc::clone(&self.assigned));
+        let [gained, revoked, lost] = counters;
         let options = options
             .on_assigned(move |partitions| {
-                more.fetch_add(partitions.len(), Ordering::Relaxed);
+                gained.fetch_add(partitions.len(), Ordering::Relaxed);
             })
             .on_revoked(move |partitions| {
                 revoked.fetch_sub(partitions.len(), Ordering::Relaxed);
@@ -46,12 +46,12 @@ impl Members {
         let client = Client::connect(vec![endpoint.to_owned()], ClientOptions::default())?;
         let consumer = client.group_consumer(stream, group, options).await?;
         self.stoppers.push(consumer.stopper());
-        self.tasks.spawn(handle(consumer));
+        self.tasks.spawn(consume(consumer));
         Ok(())
     }
 
-    pub fn held(&self) -> usize {
-        self.held.load(Ordering::Relaxed)
+    pub fn assigned_partitions(&self) -> usize {
+        self.assigned.load(Ordering::Relaxed)
     }
 
     /// Asks all members to leave, without waiting.
@@ -63,15 +63,15 @@ impl Members {
     ///
     /// # Errors
     /// Returns the first error of any member.
-    pub async fn left(mut self) -> Result<(), BenchError> {
-        while let Some(ended) = self.tasks.join_next().await {
-            ended??;
+    pub async fn wait_until_left(mut self) -> Result<(), BenchError> {
+        while let Some(result) = self.tasks.join_next().await {
+            result??;
         }
         Ok(())
     }
 }
 
-async fn handle(mut consumer: GroupConsumer) -> Result<(), BenchError> {
+async fn consume(mut consumer: GroupConsumer) -> Result<(), BenchError> {
     while consumer.next().await?.is_some() {}
     Ok(consumer.close().await?)
 }
@@ -80,12 +80,12 @@ async fn handle(mut consumer: GroupConsumer) -> Result<(), BenchError> {
 ///
 /// # Errors
 /// Fails on timeout.
-pub async fn until(what: &str, begun: Instant, is_so: impl Fn() -> bool) -> Result<Duration, BenchError> {
-    while !is_so() {
-        if begun.elapsed() > PATIENCE {
-            return Err(BenchError::wrong(format!("{what}: not within {PATIENCE:?}")));
+pub async fn wait_until(description: &str, started: Instant, condition: impl Fn() -> bool) -> Result<Duration, BenchError> {
+    while !condition() {
+        if started.elapsed() > DEFAULT_TIMEOUT {
+            return Err(BenchError::other(format!("{description}: not within {DEFAULT_TIMEOUT:?}")));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
-    Ok(begun.elapsed())
+    Ok(started.elapsed())
 }

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::figures::{Figure, Figures, Part};
+use crate::figures::{Figure, FigureSet, Scale};
 use crate::measure::Bench;
-use crate::plan::{Bound, Place, Security, System};
+use crate::plan::{Bound, Topology, Security, System};
 use crate::site;
 
 const NAMES: [&str; 5] = ["commits", "rebalance", "takeover", "idle", "busy"];
@@ -25,37 +25,37 @@ const NAMES: [&str; 5] = ["commits", "rebalance", "takeover", "idle", "busy"];
 ///
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
-pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let mut figures = Figures::begin(part, only, &NAMES, &[], dir).await?;
+pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
+    let mut figures = FigureSet::new(scale, only, &NAMES, &[], dir).await?;
     for name in figures.names.clone() {
         eprintln!("{name}");
-        let (bench, part) = (figures.bench(), figures.part);
+        let (bench, scale) = (figures.bench(), figures.scale);
         let measured = match name {
-            "commits" => Box::pin(commits::measure(&bench, part)).await?,
-            "rebalance" => Box::pin(rebalance::measure(&bench, part)).await?,
+            "commits" => Box::pin(commits::measure(&bench, scale)).await?,
+            "rebalance" => Box::pin(rebalance::measure(&bench, scale)).await?,
             "takeover" => Box::pin(takeover::measure(&bench)).await?,
             "busy" => Box::pin(busy::measure(&bench)).await?,
-            _ => Box::pin(idle::measure(&bench, part)).await?,
+            _ => Box::pin(idle::measure(&bench, scale)).await?,
         };
         figures.add(measured);
     }
-    Ok(figures.end())
+    Ok(figures.finish())
 }
 
 /// Starts a Meridian cluster with one node per region.
-async fn cluster(bench: &Bench<'_>, place: Place) -> Result<Cluster, BenchError> {
+async fn start_cluster(bench: &Bench<'_>, topology: Topology) -> Result<Cluster, BenchError> {
     let system = System::Meridian(Security::Off);
-    Cluster::start(system, place, &site::loopback(place), bench.tools, bench.dir.to_path_buf()).await
+    Cluster::start(system, topology, &site::loopback(topology), bench.tools, bench.dir.to_path_buf()).await
 }
 
 /// Builds a figure for a duration in seconds that has no baseline.
-fn seconds(what: String, took: Duration, most: f64) -> Figure {
-    let took = took.as_secs_f64();
+fn duration_figure(label: String, elapsed: Duration, max_secs: f64) -> Figure {
+    let elapsed = elapsed.as_secs_f64();
     Figure {
-        what,
-        ours: format!("{took:.2} s"),
-        beside: "–".to_owned(),
-        value: took,
-        bound: Some(Bound::AtMost(most)),
+        label,
+        ours: format!("{elapsed:.2} s"),
+        baseline: "–".to_owned(),
+        value: elapsed,
+        bound: Some(Bound::AtMost(max_secs)),
     }
 }

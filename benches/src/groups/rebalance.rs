@@ -6,65 +6,65 @@ use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::{Client, GroupOptions};
 use tokio::time::sleep;
 
-use super::members::{Members, until};
-use super::{Figure, Part, cluster, seconds};
-use crate::PATIENCE;
+use super::members::{Members, wait_until};
+use super::{Figure, Scale, start_cluster, duration_figure};
+use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
 use crate::measure::Bench;
-use crate::plan::Place;
+use crate::plan::Topology;
 
 const STREAM: &str = "shared";
 const GROUP: &str = "workers";
 const MEMBERS: u64 = 100;
-const EACH: usize = 2;
-const POLL: Duration = Duration::from_millis(50);
+const PARTITIONS_PER_MEMBER: usize = 2;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, BenchError> {
-    let mut cluster = cluster(bench, Place::Alone).await?;
+pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+    let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
     let region = &cluster.meridian()?.regions()[0];
     let (client, endpoint) = (region.client.clone(), region.endpoint.clone());
-    let all = part.count(MEMBERS).max(2) as usize;
-    let partitions = all * EACH;
+    let member_count = scale.count(MEMBERS).max(2) as usize;
+    let partitions = member_count * PARTITIONS_PER_MEMBER;
     let settings = StreamSettings { partitions: partitions as u32, ..StreamSettings::default() };
     client.admin().create_stream(STREAM, settings).await?;
     let mut members = Members::default();
-    for _ in 1..all {
+    for _ in 1..member_count {
         members.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
     }
-    until_even(&client, partitions / (all - 1)).await?;
-    until("all partitions are read", Instant::now(), || members.held() == partitions).await?;
+    wait_until_balanced(&client, partitions / (member_count - 1)).await?;
+    wait_until("all partitions are read", Instant::now(), || members.assigned_partitions() == partitions).await?;
 
     let mut last = Members::default();
-    let begun = Instant::now();
+    let started = Instant::now();
     last.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
-    let is_shared = || last.held() == EACH && members.held() == partitions - EACH;
-    let joined = until("the last member has its share", begun, is_shared).await?;
-    let begun = Instant::now();
+    let is_shared = || last.assigned_partitions() == PARTITIONS_PER_MEMBER && members.assigned_partitions() == partitions - PARTITIONS_PER_MEMBER;
+    let join_time = wait_until("the last member has its share", started, is_shared).await?;
+    let started = Instant::now();
     last.stop();
-    let left =
-        until("others have what it had", begun, || members.held() == partitions && last.held() == 0).await?;
-    last.left().await?;
+    let leave_time =
+        wait_until("others have what it had", started, || members.assigned_partitions() == partitions && last.assigned_partitions() == 0).await?;
+    last.wait_until_left().await?;
     members.stop();
-    members.left().await?;
-    cluster.end().await?;
+    members.wait_until_left().await?;
+    cluster.shutdown().await?;
     Ok(vec![
-        seconds(format!("until all {partitions} partitions are read again, member {all} joins"), joined, 1.0),
-        seconds("the same when it leaves".to_owned(), left, 1.0),
+        duration_figure(format!("until all {partitions} partitions are read again, member {member_count} joins"), join_time, 1.0),
+        duration_figure("the same when it leaves".to_owned(), leave_time, 1.0),
     ])
 }
 
 /// Waits until each member is assigned `per_member` partitions, or one more.
-async fn until_even(client: &Client, each: usize) -> Result<(), BenchError> {
-    let begun = Instant::now();
+async fn wait_until_balanced(client: &Client, per_member: usize) -> Result<(), BenchError> {
+    let started = Instant::now();
     loop {
         let group = client.admin().get_group(STREAM, GROUP).await?;
-        let is_even = |partitions: u32| [each, each + 1].contains(&(partitions as usize));
+        let is_even = |partitions: u32| [per_member, per_member + 1].contains(&(partitions as usize));
         if group.members.iter().all(|member| is_even(member.partitions)) {
             return Ok(());
         }
-        if begun.elapsed() > PATIENCE {
-            return Err(BenchError::wrong("the members do not come to equal shares"));
+        if started.elapsed() > DEFAULT_TIMEOUT {
+            return Err(BenchError::other("the members do not come to equal shares"));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

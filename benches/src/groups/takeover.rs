@@ -5,51 +5,51 @@ use std::time::{Duration, Instant};
 use meridian_sdk::{GroupOptions, GroupScope};
 use tokio::time::sleep;
 
-use super::members::{Members, until};
-use super::{Figure, cluster, seconds};
-use crate::PATIENCE;
+use super::members::{Members, wait_until};
+use super::{Figure, start_cluster, duration_figure};
+use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
 use crate::measure::Bench;
-use crate::plan::{PARTITIONS, Place};
+use crate::plan::{PARTITIONS, Topology};
 
 const STREAM: &str = "bills";
 const GROUP: &str = "billing";
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Long enough for the standby region to be notified more than once that the other region is active.
-const QUIET: Duration = Duration::from_secs(3);
+const STANDBY_WAIT: Duration = Duration::from_secs(3);
 
 pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
-    let mut cluster = cluster(bench, Place::Two).await?;
-    cluster.create(STREAM).await?;
-    let world = cluster.meridian()?;
-    let [active, other] = [0, 1].map(|region| world.regions()[region].endpoint.clone());
-    let admin = world.regions()[1].client.admin();
+    let mut cluster = start_cluster(bench, Topology::TwoRegions).await?;
+    cluster.create_stream(STREAM).await?;
+    let meridian = cluster.meridian()?;
+    let [active, other] = [0, 1].map(|region| meridian.regions()[region].endpoint.clone());
+    let admin = meridian.regions()[1].client.admin();
     let options = || GroupOptions::default().scope(GroupScope::Global);
-    let (mut at_work, mut stands_by) = (Members::default(), Members::default());
-    at_work.join(&active, (STREAM, GROUP), options()).await?;
-    let begun = Instant::now();
-    until("the first region is active", begun, || at_work.held() == PARTITIONS as usize).await?;
+    let (mut active_members, mut standby_members) = (Members::default(), Members::default());
+    active_members.join(&active, (STREAM, GROUP), options()).await?;
+    let started = Instant::now();
+    wait_until("the first region is active", started, || active_members.assigned_partitions() == PARTITIONS as usize).await?;
     // Joining before this region knows the group would create a second group.
     while admin.list_groups(Some(STREAM)).await?.is_empty() {
-        if begun.elapsed() > PATIENCE {
-            return Err(BenchError::wrong("the other region does not hear of the group"));
+        if started.elapsed() > DEFAULT_TIMEOUT {
+            return Err(BenchError::other("the other region does not hear of the group"));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
-    stands_by.join(&other, (STREAM, GROUP), options()).await?;
-    sleep(QUIET).await;
-    if stands_by.held() > 0 {
-        return Err(BenchError::wrong("two regions are active"));
+    standby_members.join(&other, (STREAM, GROUP), options()).await?;
+    sleep(STANDBY_WAIT).await;
+    if standby_members.assigned_partitions() > 0 {
+        return Err(BenchError::other("two regions are active"));
     }
 
-    let begun = Instant::now();
-    world.first().kill().await?;
-    let took = until("the other region goes on", begun, || stands_by.held() == PARTITIONS as usize).await?;
-    drop(at_work);
-    stands_by.stop();
-    stands_by.left().await?;
-    world.first().start_again(bench.tools.meridian())?;
-    world.first().until_ready().await?;
-    cluster.end().await?;
-    Ok(vec![seconds("until another region is active, after the active one is killed".to_owned(), took, 5.0)])
+    let started = Instant::now();
+    meridian.first_node().kill().await?;
+    let elapsed = wait_until("the other region goes on", started, || standby_members.assigned_partitions() == PARTITIONS as usize).await?;
+    drop(active_members);
+    standby_members.stop();
+    standby_members.wait_until_left().await?;
+    meridian.first_node().restart(bench.tools.meridian())?;
+    meridian.first_node().wait_until_ready().await?;
+    cluster.shutdown().await?;
+    Ok(vec![duration_figure("until another region is active, after the active one is killed".to_owned(), elapsed, 5.0)])
 }

@@ -32,7 +32,7 @@ pub enum Ack {
 }
 
 #[derive(Deserialize)]
-struct Wire<'a> {
+struct RawAck<'a> {
     #[serde(borrow, rename = "type")]
     kind: Option<&'a str>,
     seq: Option<u64>,
@@ -50,37 +50,37 @@ impl Ack {
     /// # Errors
     /// Fails if the payload reports a failure or is not an ack.
     pub fn parse(payload: &[u8]) -> Result<Self, BenchError> {
-        let refused = || {
-            let said = String::from_utf8_lossy(payload);
-            BenchError::wrong(format!("JetStream did not take a message: {said}"))
+        let rejected = || {
+            let text = String::from_utf8_lossy(payload);
+            BenchError::other(format!("JetStream did not take a message: {text}"))
         };
-        let wire: Wire<'_> = serde_json::from_slice(payload).map_err(|_| refused())?;
+        let wire: RawAck<'_> = serde_json::from_slice(payload).map_err(|_| rejected())?;
         if wire.error.is_some() || wire.duplicate {
-            return Err(refused());
+            return Err(rejected());
         }
         match (wire.kind, wire.seq, wire.count) {
             (None, Some(1..), None) => Ok(Self::Stored),
             (None, Some(_), Some(count)) => Ok(Self::Upto(count)),
             (Some("ack"), Some(seq), None) => Ok(Self::Upto(seq)),
             // Includes {"type":"gap"}, which means that messages of a batch were lost.
-            _ => Err(refused()),
+            _ => Err(rejected()),
         }
     }
 }
 
 /// Returns the reply subject for a single message.
-pub fn reply(prefix: &str, due: Duration) -> String {
+pub fn reply_subject(prefix: &str, due: Duration) -> String {
     format!("{prefix}.{}", due.as_nanos())
 }
 
 /// Extracts the due time from a single message's reply subject.
-pub fn due(subject: &str) -> Option<Duration> {
+pub fn parse_due(subject: &str) -> Option<Duration> {
     let (_, nanos) = subject.rsplit_once('.')?;
     nanos.parse().ok().map(Duration::from_nanos)
 }
 
 /// Returns the reply subject for a batched message. `number` starts at 1.
-pub fn batch_reply(prefix: &str, ack_every: u16, number: u64, operation: Operation) -> String {
+pub fn batch_reply_subject(prefix: &str, ack_every: u16, number: u64, operation: Operation) -> String {
     format!("{prefix}.{ack_every}.fail.{number}.{}.$FI", operation as u8)
 }
 
@@ -89,28 +89,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn acknowledgements_are_read() {
+    fn parses_acks() {
         let parse = |text: &str| Ack::parse(text.as_bytes()).ok();
         assert_eq!(parse(r#"{"stream":"s","domain":"us","seq":7}"#), Some(Ack::Stored));
         assert_eq!(parse(r#"{"type":"ack","seq":0,"msgs":64}"#), Some(Ack::Upto(0)));
         assert_eq!(parse(r#"{"stream":"s","seq":9,"batch":"b","count":4}"#), Some(Ack::Upto(4)));
-        for refused in [
+        for rejected in [
             r#"{"stream":"s","seq":7,"duplicate":true}"#,
             r#"{"error":{"code":503,"description":"busy"},"stream":"s","seq":0}"#,
             r#"{"type":"gap","last_seq":3,"seq":5}"#,
             r#"{"type":"err","seq":3,"error":{"code":503}}"#,
             "",
         ] {
-            assert_eq!(parse(refused), None, "{refused}");
+            assert_eq!(parse(rejected), None, "{rejected}");
         }
     }
 
     #[test]
-    fn a_reply_subject_brings_back_when_its_message_was_due() {
+    fn reply_subject_round_trips_due_time() {
         let late = Duration::from_nanos(1_234_567_890_123);
-        assert_eq!(due(&reply("_INBOX.x", late)), Some(late));
-        assert_eq!(due("_INBOX.x.y"), None);
-        assert_eq!(batch_reply("p", 64, 5, Operation::Append), "p.64.fail.5.1.$FI");
-        assert_eq!(batch_reply("p", 64, 6, Operation::End), "p.64.fail.6.3.$FI");
+        assert_eq!(parse_due(&reply_subject("_INBOX.x", late)), Some(late));
+        assert_eq!(parse_due("_INBOX.x.y"), None);
+        assert_eq!(batch_reply_subject("p", 64, 5, Operation::Append), "p.64.fail.5.1.$FI");
+        assert_eq!(batch_reply_subject("p", 64, 6, Operation::End), "p.64.fail.6.3.$FI");
     }
 }

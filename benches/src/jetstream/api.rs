@@ -10,11 +10,11 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{POLL, patient};
+use super::{POLL_INTERVAL, check_timeout};
 use crate::error::BenchError;
 
 /// Timeout of a management call, far above any round trip that is measured.
-const CALL: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection for management calls.
 #[derive(Clone, Debug)]
@@ -24,14 +24,14 @@ pub struct Api {
 
 /// The server's response to a stream info request.
 #[derive(Debug, Deserialize)]
-pub struct Stream {
-    pub state: State,
+pub struct StreamInfo {
+    pub state: StreamState,
     mirror: Option<Mirror>,
 }
 
 /// The message counts and sequence range of a stream.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-pub struct State {
+pub struct StreamState {
     pub messages: u64,
     bytes: u64,
     /// Sequence number of the oldest stored message. Numbers start at 1.
@@ -46,35 +46,35 @@ struct Mirror {
     active: i64,
 }
 
-impl Stream {
+impl StreamInfo {
     /// Returns whether this is a mirror that has contacted its origin.
     pub fn is_mirroring(&self) -> bool {
         self.mirror.as_ref().is_some_and(|mirror| mirror.active >= 0)
     }
 }
 
-impl State {
+impl StreamState {
     /// Returns whether the stream received exactly `events` messages and still has them all. With `has_retention`, the
     /// oldest may be missing.
-    pub fn is_all_of(&self, events: u64, dropped: bool) -> bool {
+    pub fn is_complete(&self, events: u64, has_retention: bool) -> bool {
         let is_whole = self.messages == events && (events == 0 || self.first_seq == 1);
-        let is_rest = dropped && self.messages + self.first_seq == events + 1;
-        self.last_seq == events && (is_whole || is_rest)
+        let is_suffix = has_retention && self.messages + self.first_seq == events + 1;
+        self.last_seq == events && (is_whole || is_suffix)
     }
 }
 
 impl Api {
     pub async fn connect(address: SocketAddr) -> Result<Self, BenchError> {
-        let client = connect(ConnectOptions::new().request_timeout(Some(CALL)), address).await?;
+        let client = connect(ConnectOptions::new().request_timeout(Some(CALL_TIMEOUT)), address).await?;
         Ok(Self { client })
     }
 
     /// Waits until the JetStream `domain` responds, directly or through other servers.
-    pub async fn until_reached(&self, domain: &str) -> Result<(), BenchError> {
-        let begun = Instant::now();
+    pub async fn wait_until_reachable(&self, domain: &str) -> Result<(), BenchError> {
+        let started = Instant::now();
         while let Err(error) = self.call::<Value>(&format!("$JS.{domain}.API.INFO"), &json!({})).await {
-            patient(begun, || format!("the region {domain} is out of reach: {error}"))?;
-            sleep(POLL).await;
+            check_timeout(started, || format!("the region {domain} is out of reach: {error}"))?;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl Api {
         &self,
         stream: &str,
         retention: &str,
-        most: Option<u64>,
+        limit: Option<u64>,
     ) -> Result<(), BenchError> {
         let config = json!({
             "name": stream,
@@ -93,11 +93,11 @@ impl Api {
             "retention": retention,
             "storage": "file",
             "num_replicas": 1,
-            "max_bytes": max_bytes(most),
+            "max_bytes": max_bytes(limit),
             "discard": "old",
             "allow_batched": true,
         });
-        self.call::<Stream>(&format!("$JS.API.STREAM.CREATE.{stream}"), &config).await.map(drop)
+        self.call::<StreamInfo>(&format!("$JS.API.STREAM.CREATE.{stream}"), &config).await.map(drop)
     }
 
     /// Creates a mirror of the same-named stream in domain `origin`, with its own size limit.
@@ -105,21 +105,21 @@ impl Api {
         &self,
         stream: &str,
         origin: &str,
-        most: Option<u64>,
+        limit: Option<u64>,
     ) -> Result<(), BenchError> {
         let config = json!({
             "name": stream,
             "retention": "limits",
             "storage": "file",
             "num_replicas": 1,
-            "max_bytes": max_bytes(most),
+            "max_bytes": max_bytes(limit),
             "discard": "old",
             "mirror": { "name": stream, "external": { "api": format!("$JS.{origin}.API"), "deliver": "" } },
         });
-        self.call::<Stream>(&format!("$JS.API.STREAM.CREATE.{stream}"), &config).await.map(drop)
+        self.call::<StreamInfo>(&format!("$JS.API.STREAM.CREATE.{stream}"), &config).await.map(drop)
     }
 
-    pub async fn stream(&self, stream: &str) -> Result<Stream, BenchError> {
+    pub async fn stream_info(&self, stream: &str) -> Result<StreamInfo, BenchError> {
         self.call(&format!("$JS.API.STREAM.INFO.{stream}"), &json!({})).await
     }
 
@@ -144,21 +144,21 @@ impl Api {
     }
 
     async fn call<T: DeserializeOwned>(&self, subject: &str, request: &Value) -> Result<T, BenchError> {
-        let wrong = |what: String| BenchError::wrong(format!("JetStream, {subject}: {what}"));
-        let answer = self.client.request(subject.to_owned(), request.to_string().into()).await;
-        let answer = answer.map_err(|error| wrong(error.to_string()))?;
-        let answer: Value =
-            serde_json::from_slice(&answer.payload).map_err(|error| wrong(error.to_string()))?;
-        match answer.get("error") {
-            Some(error) => Err(wrong(error.to_string())),
-            None => serde_json::from_value(answer).map_err(|error| wrong(error.to_string())),
+        let to_error = |message: String| BenchError::other(format!("JetStream, {subject}: {message}"));
+        let response = self.client.request(subject.to_owned(), request.to_string().into()).await;
+        let response = response.map_err(|error| to_error(error.to_string()))?;
+        let response: Value =
+            serde_json::from_slice(&response.payload).map_err(|error| to_error(error.to_string()))?;
+        match response.get("error") {
+            Some(error) => Err(to_error(error.to_string())),
+            None => serde_json::from_value(response).map_err(|error| to_error(error.to_string())),
         }
     }
 }
 
 /// Encodes a size limit for the stream config, where -1 means unlimited.
-fn max_bytes(most: Option<u64>) -> Value {
-    most.map_or_else(|| json!(-1), Value::from)
+fn max_bytes(limit: Option<u64>) -> Value {
+    limit.map_or_else(|| json!(-1), Value::from)
 }
 
 /// Connects to the NATS server at `address`.
@@ -166,7 +166,7 @@ pub async fn connect(options: ConnectOptions, address: SocketAddr) -> Result<Cli
     // The subjects are generated here, so validating them would only add overhead.
     let options = options.skip_subject_validation(true);
     let client = options.connect(format!("nats://{address}")).await;
-    client.map_err(|error| BenchError::wrong(format!("cannot connect to nats-server at {address}: {error}")))
+    client.map_err(|error| BenchError::other(format!("cannot connect to nats-server at {address}: {error}")))
 }
 
 #[cfg(test)]
@@ -174,13 +174,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_oldest_may_be_missing_and_only_where_they_are_dropped() {
-        let state = |messages, first_seq, last_seq| State { messages, bytes: 0, first_seq, last_seq };
-        for dropped in [false, true] {
-            assert!(state(9, 1, 9).is_all_of(9, dropped) && state(0, 0, 0).is_all_of(0, dropped));
-            assert!(!state(9, 1, 9).is_all_of(10, dropped) && !state(10, 1, 10).is_all_of(9, dropped));
-            assert!(!state(3, 6, 9).is_all_of(9, dropped), "one is missing between others");
-            assert_eq!(state(4, 6, 9).is_all_of(9, dropped), dropped);
+    fn only_oldest_messages_may_be_missing_with_retention() {
+        let state = |messages, first_seq, last_seq| StreamState { messages, bytes: 0, first_seq, last_seq };
+        for has_retention in [false, true] {
+            assert!(state(9, 1, 9).is_complete(9, has_retention) && state(0, 0, 0).is_complete(0, has_retention));
+            assert!(!state(9, 1, 9).is_complete(10, has_retention) && !state(10, 1, 10).is_complete(9, has_retention));
+            assert!(!state(3, 6, 9).is_complete(9, has_retention), "one is missing between others");
+            assert_eq!(state(4, 6, 9).is_complete(9, has_retention), has_retention);
         }
     }
 }

@@ -18,19 +18,19 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use self::api::State;
+use self::api::StreamState;
 pub use self::publisher::{Mode, Publisher};
 pub use self::reader::Reader;
 use self::servers::Server;
 pub use self::worker::Worker;
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
 use crate::plan::Sync;
 use crate::site::Site;
-use crate::tally::Tally;
-use crate::usage::Watched;
+use crate::tally::AckTracker;
+use crate::usage::NodeProcess;
 
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// JetStream server options.
 #[derive(Clone, Copy, Debug)]
@@ -44,7 +44,7 @@ pub struct JetStream {
     dir: PathBuf,
     servers: Vec<Server>,
     /// Bytes of each stream that a region retains. `None` means unlimited.
-    kept: Option<u64>,
+    retention_bytes: Option<u64>,
 }
 
 impl JetStream {
@@ -65,19 +65,19 @@ impl JetStream {
             servers.push(server);
         }
         for (from, to) in servers.iter().flat_map(|from| servers.iter().map(move |to| (from, to))) {
-            from.api.until_reached(to.region()).await?;
+            from.api.wait_until_reachable(to.region()).await?;
         }
-        Ok(Self { dir, servers, kept: None })
+        Ok(Self { dir, servers, retention_bytes: None })
     }
 
     /// Limits the streams and mirrors created from now on to their newest `bytes` bytes.
-    pub fn keep(&mut self, bytes: u64) {
-        self.kept = Some(bytes);
+    pub fn set_retention_bytes(&mut self, bytes: u64) {
+        self.retention_bytes = Some(bytes);
     }
 
     /// Returns the server processes, named after their regions.
-    pub fn nodes(&self) -> Vec<Watched> {
-        self.servers.iter().filter_map(Server::watched).collect()
+    pub fn nodes(&self) -> Vec<NodeProcess> {
+        self.servers.iter().filter_map(Server::node_process).collect()
     }
 
     /// Creates a file-backed stream with one replica in the first region.
@@ -85,7 +85,7 @@ impl JetStream {
     /// # Errors
     /// Returns the server's error.
     pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
-        self.server(0)?.api.create_stream(stream, "limits", self.kept).await
+        self.server(0)?.api.create_stream(stream, "limits", self.retention_bytes).await
     }
 
     /// Creates the mirror of `stream` in the second region and waits until it is active.
@@ -94,11 +94,11 @@ impl JetStream {
     /// Returns the server's error.
     pub async fn mirror(&self, stream: &str) -> Result<(), BenchError> {
         let (origin, api) = (self.server(0)?.region(), &self.server(1)?.api);
-        api.create_mirror(stream, origin, self.kept).await?;
-        let begun = Instant::now();
-        while !api.stream(stream).await?.is_mirroring() {
-            patient(begun, || format!("the mirror of {stream} does not begin"))?;
-            sleep(POLL).await;
+        api.create_mirror(stream, origin, self.retention_bytes).await?;
+        let started = Instant::now();
+        while !api.stream_info(stream).await?.is_mirroring() {
+            check_timeout(started, || format!("the mirror of {stream} does not begin"))?;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -111,9 +111,9 @@ impl JetStream {
         &self,
         stream: &str,
         mode: Mode,
-        tally: Arc<Tally>,
+        tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
-        Publisher::new(self.server(0)?.address, stream, mode, tally).await
+        Publisher::new(self.server(0)?.address, stream, mode, tracker).await
     }
 
     /// Connects a reader that starts at the first message, on its own connection.
@@ -150,14 +150,14 @@ impl JetStream {
     /// # Errors
     /// Fails if the origin discarded messages that the mirror never received. The mirror skips them, and the gap
     /// becomes undetectable once it has discarded as many itself.
-    pub async fn mirrored(&self, stream: &str) -> Result<u64, BenchError> {
+    pub async fn mirrored_count(&self, stream: &str) -> Result<u64, BenchError> {
         let first = self.state(0, stream).await?.first_seq;
-        let got = self.state(1, stream).await?.last_seq;
-        if first <= got + 1 {
-            return Ok(got);
+        let last_seq = self.state(1, stream).await?.last_seq;
+        if first <= last_seq + 1 {
+            return Ok(last_seq);
         }
-        let what = format!("the mirror of {stream} has {got} messages, and its origin none before {first}");
-        Err(BenchError::wrong(what))
+        let message = format!("the mirror of {stream} has {last_seq} messages, and its origin none before {first}");
+        Err(BenchError::other(message))
     }
 
     /// Waits until every region has exactly `events` messages, with equal sequence numbers and byte counts. Messages
@@ -166,20 +166,20 @@ impl JetStream {
     /// # Errors
     /// Fails on timeout.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let mut states = Vec::new();
             for server in &self.servers {
-                states.push(server.api.stream(stream).await?.state);
+                states.push(server.api.stream_info(stream).await?.state);
             }
-            let is_all = |state: &State| state.is_all_of(events, self.kept.is_some());
-            if states.iter().all(|state| *state == states[0] && is_all(state)) {
+            let is_complete = |state: &StreamState| state.is_complete(events, self.retention_bytes.is_some());
+            if states.iter().all(|state| *state == states[0] && is_complete(state)) {
                 return Ok(());
             }
-            patient(begun, || {
+            check_timeout(started, || {
                 format!("stream {stream}: {events} acknowledged, and the regions have {states:?}")
             })?;
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -187,24 +187,24 @@ impl JetStream {
     ///
     /// # Errors
     /// Fails if a server does not stop.
-    pub async fn end(self) -> Result<(), BenchError> {
+    pub async fn shutdown(self) -> Result<(), BenchError> {
         // Stop the dialling server first, so that it does not reconnect to a stopped one.
         for server in self.servers.into_iter().rev() {
-            server.end().await?;
+            server.shutdown().await?;
         }
         std::fs::remove_dir_all(&self.dir).map_err(io("remove what the servers stored"))
     }
 
-    async fn state(&self, region: usize, stream: &str) -> Result<State, BenchError> {
-        Ok(self.server(region)?.api.stream(stream).await?.state)
+    async fn state(&self, region: usize, stream: &str) -> Result<StreamState, BenchError> {
+        Ok(self.server(region)?.api.stream_info(stream).await?.state)
     }
 
     fn server(&self, region: usize) -> Result<&Server, BenchError> {
-        self.servers.get(region).ok_or_else(|| BenchError::wrong(format!("there is no region {region}")))
+        self.servers.get(region).ok_or_else(|| BenchError::other(format!("there is no region {region}")))
     }
 }
 
 /// Returns an error once `DEFAULT_TIMEOUT` has passed since `started`.
-fn patient(begun: Instant, what: impl FnOnce() -> String) -> Result<(), BenchError> {
-    if begun.elapsed() > PATIENCE { Err(BenchError::wrong(what())) } else { Ok(()) }
+fn check_timeout(started: Instant, message: impl FnOnce() -> String) -> Result<(), BenchError> {
+    if started.elapsed() > DEFAULT_TIMEOUT { Err(BenchError::other(message())) } else { Ok(()) }
 }

@@ -14,9 +14,9 @@ use tokio::time::timeout;
 
 use super::ack::{self, Ack, Operation};
 use super::api::connect;
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::tally::Tally;
+use crate::tally::AckTracker;
 
 /// Messages per ack in batched mode. A window smaller than twice this value would stall between acks.
 pub const ACK_EVERY: u16 = 64;
@@ -39,12 +39,12 @@ pub struct Publisher {
     prefix: String,
     mode: Mode,
     sent: u64,
-    tally: Arc<Tally>,
+    tracker: Arc<AckTracker>,
     /// Due times of the batched messages, in order. In single mode the reply subject carries the due time.
-    dues: mpsc::UnboundedSender<Duration>,
+    due_times: mpsc::UnboundedSender<Duration>,
     /// Sends the total message count to the ack task once publishing is done.
-    all: oneshot::Sender<u64>,
-    acks: JoinHandle<()>,
+    total_tx: oneshot::Sender<u64>,
+    ack_task: JoinHandle<()>,
 }
 
 impl Publisher {
@@ -52,25 +52,25 @@ impl Publisher {
         address: SocketAddr,
         stream: &str,
         mode: Mode,
-        tally: Arc<Tally>,
+        tracker: Arc<AckTracker>,
     ) -> Result<Self, BenchError> {
-        let failing = Arc::clone(&tally);
+        let callback_tracker = Arc::clone(&tracker);
         let options = ConnectOptions::new().event_callback(move |event| {
             // The client would reconnect, and in-flight messages would never be acknowledged.
             if !matches!(event, Event::Connected | Event::Draining | Event::Closed) {
-                failing.failed(BenchError::wrong(format!("the publisher's connection: {event}")));
+                callback_tracker.record_failure(BenchError::other(format!("the publisher's connection: {event}")));
             }
             std::future::ready(())
         });
         let client = connect(options, address).await?;
         let prefix = client.new_inbox();
-        let replies = client.subscribe(format!("{prefix}.>")).await.map_err(wrong)?;
-        let (dues, batch) = mpsc::unbounded_channel();
-        let (all, total) = oneshot::channel();
-        let taker = Taker { tally: Arc::clone(&tally), batch, acked: 0 };
-        let acks = tokio::spawn(take(taker, replies, total));
+        let replies = client.subscribe(format!("{prefix}.>")).await.map_err(to_error)?;
+        let (dues, due_times) = mpsc::unbounded_channel();
+        let (total_tx, total) = oneshot::channel();
+        let receiver = AckReceiver { tracker: Arc::clone(&tracker), due_times, acked: 0 };
+        let ack_task = tokio::spawn(receive_acks(receiver, replies, total));
         let subject = Subject::from(stream);
-        Ok(Self { client, subject, prefix, mode, sent: 0, tally, dues, all, acks })
+        Ok(Self { client, subject, prefix, mode, sent: 0, tracker, due_times: dues, total_tx, ack_task })
     }
 
     /// Sends a message, waiting while the client's write queue is full.
@@ -80,15 +80,15 @@ impl Publisher {
     pub async fn send(&mut self, value: Bytes, due: Duration) -> Result<(), BenchError> {
         self.sent += 1;
         let reply = match self.mode {
-            Mode::Single => ack::reply(&self.prefix, due),
+            Mode::Single => ack::reply_subject(&self.prefix, due),
             Mode::Batched => {
                 let operation = if self.sent == 1 { Operation::Start } else { Operation::Append };
                 // Record the due time first, because the ack may arrive immediately.
-                let _ = self.dues.send(due);
-                ack::batch_reply(&self.prefix, ACK_EVERY, self.sent, operation)
+                let _ = self.due_times.send(due);
+                ack::batch_reply_subject(&self.prefix, ACK_EVERY, self.sent, operation)
             }
         };
-        self.client.publish_with_reply(self.subject.clone(), reply, value).await.map_err(wrong)
+        self.client.publish_with_reply(self.subject.clone(), reply, value).await.map_err(to_error)
     }
 
     /// Waits until all messages are acknowledged or one has failed. Failures are recorded in the tracker.
@@ -96,63 +96,63 @@ impl Publisher {
     /// # Errors
     /// Fails if the connection is closed.
     pub async fn finish(self) -> Result<(), BenchError> {
-        if self.tally.has_failed() {
+        if self.tracker.has_failed() {
             return Ok(());
         }
         if self.mode == Mode::Batched && self.sent > 0 {
-            let reply = ack::batch_reply(&self.prefix, ACK_EVERY, self.sent + 1, Operation::End);
-            self.client.publish_with_reply(self.subject, reply, Bytes::new()).await.map_err(wrong)?;
+            let reply = ack::batch_reply_subject(&self.prefix, ACK_EVERY, self.sent + 1, Operation::End);
+            self.client.publish_with_reply(self.subject, reply, Bytes::new()).await.map_err(to_error)?;
         }
         // The ack task has already exited if something failed.
-        let _ = self.all.send(self.sent);
-        if timeout(PATIENCE, self.acks).await.is_err() {
-            self.tally.failed(BenchError::wrong("not every message was acknowledged in time"));
+        let _ = self.total_tx.send(self.sent);
+        if timeout(DEFAULT_TIMEOUT, self.ack_task).await.is_err() {
+            self.tracker.record_failure(BenchError::other("not every message was acknowledged in time"));
         }
         Ok(())
     }
 }
 
 /// Reports incoming acks to the tracker.
-struct Taker {
-    tally: Arc<Tally>,
-    batch: mpsc::UnboundedReceiver<Duration>,
+struct AckReceiver {
+    tracker: Arc<AckTracker>,
+    due_times: mpsc::UnboundedReceiver<Duration>,
     acked: u64,
 }
 
 /// Receives acks until all messages are acknowledged or one has failed.
-async fn take(mut taker: Taker, mut replies: Subscriber, mut total: oneshot::Receiver<u64>) {
-    let mut known = None;
-    while known != Some(taker.acked) && !taker.tally.has_failed() {
+async fn receive_acks(mut receiver: AckReceiver, mut replies: Subscriber, mut total: oneshot::Receiver<u64>) {
+    let mut expected = None;
+    while expected != Some(receiver.acked) && !receiver.tracker.has_failed() {
         tokio::select! {
             biased;
             reply = replies.next() => {
-                let took = reply.as_ref().ok_or_else(|| BenchError::wrong("the publisher's connection is gone"));
-                if let Err(error) = took.and_then(|reply| taker.take(reply)) {
-                    taker.tally.failed(error);
+                let result = reply.as_ref().ok_or_else(|| BenchError::other("the publisher's connection is gone"));
+                if let Err(error) = result.and_then(|reply| receiver.receive_acks(reply)) {
+                    receiver.tracker.record_failure(error);
                 }
             }
-            all = &mut total, if known.is_none() => match all {
-                Ok(all) => known = Some(all),
+            count = &mut total, if expected.is_none() => match count {
+                Ok(count) => expected = Some(count),
                 Err(_) => return,
             },
         }
     }
 }
 
-impl Taker {
-    fn take(&mut self, reply: &Message) -> Result<(), BenchError> {
+impl AckReceiver {
+    fn receive_acks(&mut self, reply: &Message) -> Result<(), BenchError> {
         // The payload is empty if no stream listens on the subject.
         match Ack::parse(&reply.payload)? {
             Ack::Stored => {
-                let due = ack::due(&reply.subject);
-                self.tally
-                    .acked(due.ok_or_else(|| BenchError::wrong("an answer came that nobody asked for"))?);
+                let due = ack::parse_due(&reply.subject);
+                self.tracker
+                    .record_ack(due.ok_or_else(|| BenchError::other("an answer came that nobody asked for"))?);
                 self.acked += 1;
             }
             Ack::Upto(number) => {
                 while self.acked < number {
-                    let due = self.batch.try_recv();
-                    self.tally.acked(due.map_err(|_| BenchError::wrong("more was acknowledged than sent"))?);
+                    let due = self.due_times.try_recv();
+                    self.tracker.record_ack(due.map_err(|_| BenchError::other("more was acknowledged than sent"))?);
                     self.acked += 1;
                 }
             }
@@ -161,6 +161,6 @@ impl Taker {
     }
 }
 
-fn wrong(error: impl std::error::Error) -> BenchError {
-    BenchError::wrong(format!("the publisher's connection: {error}"))
+fn to_error(error: impl std::error::Error) -> BenchError {
+    BenchError::other(format!("the publisher's connection: {error}"))
 }

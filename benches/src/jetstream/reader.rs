@@ -13,40 +13,40 @@ use crate::error::BenchError;
 
 /// Enough slots for JetStream's 32 MiB window even with very small messages. The client drops messages when the
 /// subscription is full.
-const ROOM: usize = 1 << 20;
+const SUBSCRIPTION_CAPACITY: usize = 1 << 20;
 /// Idle heartbeat interval. Heartbeats are required, because JetStream detects a lost flow control reply only when it
 /// sends one.
-const HEARTBEAT: u64 = 5_000_000_000;
-const STALLED: &str = "Nats-Consumer-Stalled";
+const HEARTBEAT_INTERVAL_NS: u64 = 5_000_000_000;
+const STALLED_HEADER: &str = "Nats-Consumer-Stalled";
 
 /// Reads one stream.
 #[derive(Debug)]
 pub struct Reader {
     client: Client,
     messages: Subscriber,
-    read: u64,
+    received: u64,
 }
 
 impl Reader {
     /// Connects and creates the consumer.
     pub async fn new(address: SocketAddr, api: &Api, stream: &str) -> Result<Self, BenchError> {
-        let client = connect(ConnectOptions::new().subscription_capacity(ROOM), address).await?;
+        let client = connect(ConnectOptions::new().subscription_capacity(SUBSCRIPTION_CAPACITY), address).await?;
         let inbox = client.new_inbox();
-        let messages = client.subscribe(inbox.clone()).await.map_err(wrong)?;
+        let messages = client.subscribe(inbox.clone()).await.map_err(to_error)?;
         // The consumer is created on another connection, so the server must know this subscription first.
-        client.flush().await.map_err(wrong)?;
+        client.flush().await.map_err(to_error)?;
         let config = json!({
             "deliver_subject": inbox,
             "deliver_policy": "all",
             "ack_policy": "none",
             "max_deliver": 1,
             "flow_control": true,
-            "idle_heartbeat": HEARTBEAT,
+            "idle_heartbeat": HEARTBEAT_INTERVAL_NS,
             "mem_storage": true,
             "num_replicas": 1,
         });
         api.create_consumer(stream, &config).await?;
-        Ok(Self { client, messages, read: 0 })
+        Ok(Self { client, messages, received: 0 })
     }
 
     /// Returns the payload of the next message.
@@ -56,16 +56,16 @@ impl Reader {
     pub async fn next(&mut self) -> Result<Bytes, BenchError> {
         loop {
             let message = self.messages.next().await;
-            let message = message.ok_or_else(|| BenchError::wrong("the reader's connection is gone"))?;
+            let message = message.ok_or_else(|| BenchError::other("the reader's connection is gone"))?;
             if message.status.is_some() {
-                self.answer(message).await?;
+                self.reply_to_flow_control(message).await?;
                 continue;
             }
-            self.read += 1;
-            let number = message.reply.as_deref().and_then(number);
-            if number != Some(self.read) {
-                let (read, reply) = (self.read, message.reply);
-                return Err(BenchError::wrong(format!(
+            self.received += 1;
+            let seq = message.reply.as_deref().and_then(consumer_seq);
+            if seq != Some(self.received) {
+                let (read, reply) = (self.received, message.reply);
+                return Err(BenchError::other(format!(
                     "message {read} was due to be read, and {reply:?} came"
                 )));
             }
@@ -74,23 +74,23 @@ impl Reader {
     }
 
     /// Advances the window if a flow control message or heartbeat requests it.
-    async fn answer(&self, message: Message) -> Result<(), BenchError> {
-        let stalled = message.headers.as_ref().and_then(|headers| headers.get(STALLED));
+    async fn reply_to_flow_control(&self, message: Message) -> Result<(), BenchError> {
+        let stalled = message.headers.as_ref().and_then(|headers| headers.get(STALLED_HEADER));
         let window = message.reply.or_else(|| stalled.map(|subject| subject.as_str().into()));
         match window {
-            Some(subject) => self.client.publish(subject, Bytes::new()).await.map_err(wrong),
+            Some(subject) => self.client.publish(subject, Bytes::new()).await.map_err(to_error),
             None => Ok(()),
         }
     }
 }
 
 /// Extracts the consumer sequence number from a reply subject, which ends in `SEQ.TIMESTAMP.PENDING`.
-fn number(reply: &str) -> Option<u64> {
+fn consumer_seq(reply: &str) -> Option<u64> {
     reply.rsplit('.').nth(2)?.parse().ok()
 }
 
-fn wrong(error: impl std::error::Error) -> BenchError {
-    BenchError::wrong(format!("the reader's connection: {error}"))
+fn to_error(error: impl std::error::Error) -> BenchError {
+    BenchError::other(format!("the reader's connection: {error}"))
 }
 
 #[cfg(test)]
@@ -98,8 +98,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_says_its_number() {
-        assert_eq!(number("$JS.ACK.stream.consumer.1.900.17.1790000000000000000.3"), Some(17));
-        assert_eq!(number("$JS.ACK"), None);
+    fn parses_consumer_seq_from_reply_subject() {
+        assert_eq!(consumer_seq("$JS.ACK.stream.consumer.1.900.17.1790000000000000000.3"), Some(17));
+        assert_eq!(consumer_seq("$JS.ACK"), None);
     }
 }

@@ -10,16 +10,16 @@ use tokio::time::timeout;
 
 use super::Options;
 use super::api::Api;
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
 use crate::plan::Sync;
-use crate::site::{Site, until_listening};
-use crate::usage::Watched;
+use crate::site::{Site, wait_until_listening};
+use crate::usage::NodeProcess;
 
 /// Config of the first region, which accepts leaf node connections.
-const FIRST: &str = include_str!("../../peers/jetstream/us.conf");
+const HUB_CONFIG: &str = include_str!("../../peers/jetstream/us.conf");
 /// Config of the other regions, which connect to the first.
-const OTHER: &str = include_str!("../../peers/jetstream/eu.conf");
+const LEAF_CONFIG: &str = include_str!("../../peers/jetstream/eu.conf");
 
 /// A running server.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl Server {
         let store = dir.join(site.region);
         let (config, log) =
             (dir.join(format!("{}.conf", site.region)), dir.join(format!("{}.log", site.region)));
-        let text = if first.is_none() { FIRST } else { OTHER };
+        let text = if first.is_none() { HUB_CONFIG } else { LEAF_CONFIG };
         std::fs::write(&config, text).map_err(io("write a server's configuration"))?;
         let address = SocketAddr::new(site.address, site.free_port()?);
         let leaf = SocketAddr::new(site.address, site.free_port()?);
@@ -58,8 +58,8 @@ impl Server {
             &store,
         ));
         let mut process = command.spawn().map_err(io("start nats-server"))?;
-        let listens: (IpAddr, u16) = (address.ip(), address.port());
-        until_listening(listens, &mut process, &log, PATIENCE).await?;
+        let listen_address: (IpAddr, u16) = (address.ip(), address.port());
+        wait_until_listening(listen_address, &mut process, &log, DEFAULT_TIMEOUT).await?;
         let api = Api::connect(address).await?;
         Ok(Self { address, api, site: site.clone(), leaf, process })
     }
@@ -70,18 +70,18 @@ impl Server {
     }
 
     /// Returns the process, or `None` if it has exited.
-    pub fn watched(&self) -> Option<Watched> {
-        self.process.id().map(|pid| Watched { name: self.region().to_owned(), pid })
+    pub fn node_process(&self) -> Option<NodeProcess> {
+        self.process.id().map(|pid| NodeProcess { name: self.region().to_owned(), pid })
     }
 
     /// Sends SIGTERM and waits for the process to exit.
-    pub async fn end(mut self) -> Result<(), BenchError> {
+    pub async fn shutdown(mut self) -> Result<(), BenchError> {
         if let Some(pid) = self.process.id().and_then(|pid| i32::try_from(pid).ok()) {
             kill(Pid::from_raw(pid), Signal::SIGTERM).map_err(|e| io("end a server")(e.into()))?;
         }
-        let ended = timeout(PATIENCE, self.process.wait()).await;
-        let ended = ended.map_err(|_| BenchError::wrong("nats-server does not end when told to"))?;
-        ended.map(drop).map_err(io("wait for nats-server"))
+        let status = timeout(DEFAULT_TIMEOUT, self.process.wait()).await;
+        let status = status.map_err(|_| BenchError::other("nats-server does not end when told to"))?;
+        status.map(drop).map_err(io("wait for nats-server"))
     }
 }
 
@@ -112,15 +112,15 @@ mod tests {
     use crate::site::Site;
 
     #[test]
-    fn every_variable_of_the_configurations_is_given_and_strings_are_quoted() {
+    fn defines_all_config_variables_and_quotes_strings() {
         let address = SocketAddr::new(Site::loopback("us").address, 4222);
-        let given = environment(Options { sync: Sync::Lazy }, address, address, Path::new("/store"));
-        let asked = FIRST.split(['$', '\n']).chain(OTHER.split(['$', '\n']));
-        for name in asked.filter(|part| part.starts_with("PEER_")) {
+        let variables = environment(Options { sync: Sync::Lazy }, address, address, Path::new("/store"));
+        let tokens = HUB_CONFIG.split(['$', '\n']).chain(LEAF_CONFIG.split(['$', '\n']));
+        for name in tokens.filter(|part| part.starts_with("PEER_")) {
             let name = name.trim_end_matches(']');
-            assert!(given.iter().any(|(known, _)| *known == name), "{name}");
+            assert!(variables.iter().any(|(defined, _)| *defined == name), "{name}");
         }
-        for (name, value) in given {
+        for (name, value) in variables {
             assert!(value.parse::<u16>().is_ok() || value.starts_with('"') && value.ends_with('"'), "{name}");
         }
     }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::*;
 use crate::latency::Latencies;
-use crate::pace::{Events, Stamp};
-use crate::plan::Spans;
-use crate::round::Round;
+use crate::pace::{EventGenerator, Stamp};
+use crate::plan::Timings;
+use crate::round::QueueRound;
 
 const MESSAGES: u64 = 2_000;
 const WINDOW: usize = 256;
@@ -26,23 +26,23 @@ fn binary() -> Option<PathBuf> {
 fn binary_or_skip(test: &str) -> Option<PathBuf> {
     let binary = binary();
     if binary.is_none() {
-        let why = "there is no nats-server; build it by benches/peers/jetstream/fetch.sh";
-        writeln!(std::io::stderr(), "SKIPPED: {test}: {why}").ok();
+        let reason = "there is no nats-server; build it by benches/peers/jetstream/fetch.sh";
+        writeln!(std::io::stderr(), "SKIPPED: {test}: {reason}").ok();
     }
     binary
 }
 
 async fn publish(jetstream: &JetStream, stream: &str, mode: Mode) {
-    let tally = Arc::new(Tally::new(Spans::QUICK, Some(WINDOW)));
-    let mut publisher = jetstream.publisher(stream, mode, Arc::clone(&tally)).await.unwrap();
-    let events = Events::new(1024);
+    let tracker = Arc::new(AckTracker::new(Timings::QUICK, Some(WINDOW)));
+    let mut publisher = jetstream.publisher(stream, mode, Arc::clone(&tracker)).await.unwrap();
+    let events = EventGenerator::new(1024);
     for index in 0..MESSAGES {
-        tally.room().await;
-        let due = tally.clock().now();
+        tracker.acquire_slot().await;
+        let due = tracker.clock().now();
         publisher.send(events.value(Stamp { index, due }), due).await.unwrap();
     }
     publisher.finish().await.unwrap();
-    let published = tally.end(Latencies::new(), Duration::ZERO).unwrap();
+    let published = tracker.finish(Latencies::new(), Duration::ZERO).unwrap();
     assert_eq!(published.total, MESSAGES);
 }
 
@@ -50,12 +50,12 @@ async fn read(jetstream: &JetStream, region: usize, stream: &str) {
     let mut reader = jetstream.reader(region, stream).await.unwrap();
     for index in 0..MESSAGES {
         let value = reader.next().await.unwrap();
-        assert_eq!(Stamp::of(&value).unwrap().index, index);
+        assert_eq!(Stamp::parse(&value).unwrap().index, index);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_published_is_mirrored_and_read_in_both_regions() {
+async fn mirrors_and_reads_in_both_regions() {
     let Some(binary) = binary_or_skip("what_is_published_is_mirrored_and_read_in_both_regions") else {
         return;
     };
@@ -81,13 +81,13 @@ async fn what_is_published_is_mirrored_and_read_in_both_regions() {
             read(&jetstream, 1, stream).await;
         }
         let pids: Vec<u32> = jetstream.nodes().iter().map(|node| node.pid).collect();
-        jetstream.end().await.unwrap();
+        jetstream.shutdown().await.unwrap();
         assert!(!dir.exists() && pids.iter().all(|pid| !Path::new(&format!("/proc/{pid}")).exists()));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_dropped_is_missed_only_where_the_mirror_never_got_it() {
+async fn detects_messages_discarded_before_mirroring() {
     let Some(binary) = binary_or_skip("what_is_dropped_is_missed_only_where_the_mirror_never_got_it") else {
         return;
     };
@@ -96,24 +96,24 @@ async fn what_is_dropped_is_missed_only_where_the_mirror_never_got_it() {
     let dir = dir.path().join("jetstream");
     let mut jetstream = JetStream::start(&binary, options, &sites, dir).await.unwrap();
     // Retain about a quarter of the messages.
-    jetstream.keep(MESSAGES * 1024 / 4);
+    jetstream.set_retention_bytes(MESSAGES * 1024 / 4);
     jetstream.create("live").await.unwrap();
     jetstream.mirror("live").await.unwrap();
     publish(&jetstream, "live", Mode::Batched).await;
     jetstream.verify("live", MESSAGES).await.unwrap();
-    assert_eq!(jetstream.mirrored("live").await.unwrap(), MESSAGES);
+    assert_eq!(jetstream.mirrored_count("live").await.unwrap(), MESSAGES);
     assert!(jetstream.state(1, "live").await.unwrap().messages < MESSAGES / 2);
 
     jetstream.create("late").await.unwrap();
     publish(&jetstream, "late", Mode::Single).await;
     // An empty stream stands in for a mirror that has not started.
     jetstream.server(1).unwrap().api.create_stream("late", "limits", None).await.unwrap();
-    assert!(jetstream.mirrored("late").await.is_err());
-    jetstream.end().await.unwrap();
+    assert!(jetstream.mirrored_count("late").await.is_err());
+    jetstream.shutdown().await.unwrap();
 }
 
 #[tokio::test]
-async fn one_region_needs_no_other_and_an_unknown_stream_is_an_error() {
+async fn single_region_works_and_rejects_unknown_stream() {
     let Some(binary) = binary_or_skip("one_region_needs_no_other_and_an_unknown_stream_is_an_error") else {
         return;
     };
@@ -124,18 +124,18 @@ async fn one_region_needs_no_other_and_an_unknown_stream_is_an_error() {
     assert!(jetstream.reader(0, "nosuch").await.is_err());
     assert!(jetstream.mirror("nosuch").await.is_err());
     // Publishing to a subject without a stream must fail instead of hanging.
-    let tally = Arc::new(Tally::new(Spans::QUICK, Some(1)));
-    let mut publisher = jetstream.publisher("nosuch", Mode::Single, Arc::clone(&tally)).await.unwrap();
+    let tracker = Arc::new(AckTracker::new(Timings::QUICK, Some(1)));
+    let mut publisher = jetstream.publisher("nosuch", Mode::Single, Arc::clone(&tracker)).await.unwrap();
     publisher.send(Bytes::from_static(b"x"), Duration::ZERO).await.unwrap();
     publisher.finish().await.unwrap();
-    assert!(tally.has_failed());
+    assert!(tracker.has_failed());
     jetstream.create("empty").await.unwrap();
     jetstream.verify("empty", 0).await.unwrap();
-    jetstream.end().await.unwrap();
+    jetstream.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_of_a_queue_get_each_message_once_and_leave_none() {
+async fn workers_drain_queue_exactly_once() {
     let Some(binary) = binary_or_skip("workers_of_a_queue_get_each_message_once_and_leave_none") else {
         return;
     };
@@ -144,10 +144,10 @@ async fn workers_of_a_queue_get_each_message_once_and_leave_none() {
     let jetstream = JetStream::start(&binary, options, &sites, dir.path().join("jetstream")).await.unwrap();
     let workers = jetstream.workers("jobs", "workers", 2).await.unwrap();
     publish(&jetstream, "jobs", Mode::Single).await;
-    let round = Arc::new(Round::of(MESSAGES));
-    let working = workers.into_iter().map(|worker| worker.handle(Arc::clone(&round)));
-    futures::future::try_join_all(working).await.unwrap();
-    assert!(!round.is_on().unwrap());
+    let round = Arc::new(QueueRound::new(MESSAGES));
+    let tasks = workers.into_iter().map(|worker| worker.run(Arc::clone(&round)));
+    futures::future::try_join_all(tasks).await.unwrap();
+    assert!(!round.is_running().unwrap());
     assert_eq!(jetstream.state(0, "jobs").await.unwrap().messages, 0);
-    jetstream.end().await.unwrap();
+    jetstream.shutdown().await.unwrap();
 }

@@ -11,13 +11,13 @@ use rdkafka::types::RDKafkaErrorCode;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::server::PATIENCE;
-use super::{Mode, Publisher, Reader, Tuned, settings};
+use super::server::JVM_TIMEOUT;
+use super::{Mode, Publisher, Reader, Tuning, settings};
 use crate::error::BenchError;
 use crate::plan::PARTITIONS;
-use crate::tally::Tally;
+use crate::tally::AckTracker;
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A Kafka broker, or the Kafka listener of a Meridian node.
 pub struct Broker {
@@ -27,7 +27,7 @@ pub struct Broker {
 }
 
 impl Broker {
-    pub fn at(address: SocketAddr) -> Result<Self, BenchError> {
+    pub fn new(address: SocketAddr) -> Result<Self, BenchError> {
         Ok(Self { address, admin: settings::client(address).create()? })
     }
 
@@ -35,49 +35,49 @@ impl Broker {
     pub async fn publisher(
         &self,
         topic: &str,
-        tuned: Tuned,
+        tuning: Tuning,
         mode: Mode,
-        tally: Arc<Tally>,
+        tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
-        Publisher::new(settings::publisher(tuned, mode, self.address), topic, tally).await
+        Publisher::new(settings::publisher(tuning, mode, self.address), topic, tracker).await
     }
 
     /// Connects a reader of all partitions, from the beginning.
-    pub fn reader(&self, topic: &str, tuned: Tuned) -> Result<Reader, BenchError> {
-        Reader::new(&settings::reader(tuned, self.address), topic)
+    pub fn reader(&self, topic: &str, tuning: Tuning) -> Result<Reader, BenchError> {
+        Reader::new(&settings::reader(tuning, self.address), topic)
     }
 
     /// Creates a topic and waits until its partitions have leaders.
-    pub async fn create(&self, topic: &str) -> Result<(), BenchError> {
-        let new = NewTopic::new(topic, PARTITIONS as i32, TopicReplication::Fixed(1));
-        let results = self.admin.create_topics(&[new], &options()).await?;
-        results.into_iter().try_for_each(|result| result.map(drop).map_err(refused))?;
+    pub async fn create_topic(&self, topic: &str) -> Result<(), BenchError> {
+        let new_topic = NewTopic::new(topic, PARTITIONS as i32, TopicReplication::Fixed(1));
+        let results = self.admin.create_topics(&[new_topic], &options()).await?;
+        results.into_iter().try_for_each(|result| result.map(drop).map_err(topic_error))?;
         // Creation is confirmed before the partitions have leaders.
-        let begun = Instant::now();
-        while let Err(error) = self.stored(topic).await {
-            if begun.elapsed() > PATIENCE {
+        let started = Instant::now();
+        while let Err(error) = self.stored_count(topic).await {
+            if started.elapsed() > JVM_TIMEOUT {
                 return Err(error);
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    pub async fn remove(&self, topic: &str) -> Result<(), BenchError> {
+    pub async fn delete_topic(&self, topic: &str) -> Result<(), BenchError> {
         let results = self.admin.delete_topics(&[topic], &options()).await?;
-        results.into_iter().try_for_each(|result| result.map(drop).map_err(refused))
+        results.into_iter().try_for_each(|result| result.map(drop).map_err(topic_error))
     }
 
     /// Returns the number of events in a topic. The count is exact, because without transactions and compaction every
     /// offset is an event.
-    pub async fn stored(&self, topic: &str) -> Result<u64, BenchError> {
-        let (config, topic) = (settings::reader(Tuned::Latency, self.address), topic.to_owned());
+    pub async fn stored_count(&self, topic: &str) -> Result<u64, BenchError> {
+        let (config, topic) = (settings::reader(Tuning::Latency, self.address), topic.to_owned());
         spawn_blocking(move || {
             // Use a new client each time: one that queried the topic too early caches that it does not exist.
-            let asking: BaseConsumer = config.create()?;
+            let consumer: BaseConsumer = config.create()?;
             let mut events = 0;
             for partition in 0..PARTITIONS {
-                let (low, high) = asking.fetch_watermarks(&topic, partition as i32, PATIENCE)?;
+                let (low, high) = consumer.fetch_watermarks(&topic, partition as i32, JVM_TIMEOUT)?;
                 events += high.abs_diff(low);
             }
             Ok(events)
@@ -87,9 +87,9 @@ impl Broker {
 }
 
 fn options() -> AdminOptions {
-    AdminOptions::new().request_timeout(Some(PATIENCE)).operation_timeout(Some(PATIENCE))
+    AdminOptions::new().request_timeout(Some(JVM_TIMEOUT)).operation_timeout(Some(JVM_TIMEOUT))
 }
 
-fn refused((topic, code): (String, RDKafkaErrorCode)) -> BenchError {
-    BenchError::wrong(format!("Kafka refuses topic {topic}: {code}"))
+fn topic_error((topic, code): (String, RDKafkaErrorCode)) -> BenchError {
+    BenchError::other(format!("Kafka refuses topic {topic}: {code}"))
 }

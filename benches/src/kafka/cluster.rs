@@ -5,10 +5,10 @@ use std::path::Path;
 
 use super::Flush;
 use super::broker::Broker;
-use super::server::{PATIENCE, Server};
-use super::settings::{self, BROKER_HEAP, TOOL_HEAP, jvm};
+use super::server::{JVM_TIMEOUT, Server};
+use super::settings::{self, BROKER_HEAP, TOOL_HEAP, jvm_args};
 use crate::error::{BenchError, io};
-use crate::site::{Site, until_listening};
+use crate::site::{Site, wait_until_listening};
 
 /// A running cluster.
 pub struct Cluster {
@@ -26,20 +26,20 @@ impl Cluster {
         let text = settings::broker(flush, address, controller, &dir.join(site.region));
         std::fs::write(&file, text).map_err(io("write a broker's settings"))?;
 
-        let said = dir.join(format!("{}-format.log", site.region));
-        let mut format = site.command("java", &said)?;
+        let log = dir.join(format!("{}-format.log", site.region));
+        let mut format = site.command("java", &log)?;
         // A cluster ID is 16 bytes in base64.
         let id = format!("MeridianBenchmark{}AAA", site.region);
-        format.args(jvm(&TOOL_HEAP, dir, jars, "kafka.tools.StorageTool"));
+        format.args(jvm_args(&TOOL_HEAP, dir, jars, "kafka.tools.StorageTool"));
         format.args(["format", "--standalone", "--cluster-id", &id, "--config"]).arg(&file);
         let status = format.status().await.map_err(io("start java; is a Java 17 or later installed?"))?;
         if !status.success() {
-            let said = std::fs::read_to_string(&said).unwrap_or_default();
-            return Err(BenchError::wrong(format!("Kafka's storage was not formatted:\n{said}")));
+            let log = std::fs::read_to_string(&log).unwrap_or_default();
+            return Err(BenchError::other(format!("Kafka's storage was not formatted:\n{log}")));
         }
 
         let mut server = Server::start(site.region, site, dir, jars, &BROKER_HEAP, "kafka.Kafka", &file)?;
-        until_listening((site.address, address.port()), &mut server.child, &server.log, PATIENCE).await?;
-        Ok(Self { server, broker: Broker::at(address)? })
+        wait_until_listening((site.address, address.port()), &mut server.child, &server.log, JVM_TIMEOUT).await?;
+        Ok(Self { server, broker: Broker::new(address)? })
     }
 }

@@ -9,129 +9,129 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use super::server::{PATIENCE, Server};
+use super::server::{JVM_TIMEOUT, Server};
 use super::settings::{self, MIRROR_HEAP};
 use crate::error::{BenchError, io};
 use crate::site::Site;
 
-const POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running Kafka Connect worker.
 #[derive(Debug)]
 pub struct Connect {
     pub server: Server,
-    rest: SocketAddr,
+    rest_address: SocketAddr,
 }
 
 impl Connect {
     /// Starts the worker at the target cluster's site and waits until it accepts requests.
     pub async fn start(site: &Site, target: SocketAddr, jars: &Path, dir: &Path) -> Result<Self, BenchError> {
-        let rest = SocketAddr::new(site.address, site.free_port()?);
+        let rest_address = SocketAddr::new(site.address, site.free_port()?);
         let file = dir.join("mm2.properties");
-        std::fs::write(&file, settings::connect(target, rest)).map_err(io("write Connect's settings"))?;
+        std::fs::write(&file, settings::connect(target, rest_address)).map_err(io("write Connect's settings"))?;
         let main = "org.apache.kafka.connect.cli.ConnectDistributed";
         let server = Server::start("mm2", site, dir, jars, &MIRROR_HEAP, main, &file)?;
-        let mut connect = Self { server, rest };
-        let begun = Instant::now();
+        let mut connect = Self { server, rest_address };
+        let started = Instant::now();
         // The worker listens before it has read its internal topics, and returns 404 or 503 until then.
-        while !matches!(connect.ask("GET", "/connectors", None).await, Ok((200, _))) {
-            let ended = connect.server.child.try_wait().map_err(io("ask after Connect"))?;
-            if ended.is_some() || begun.elapsed() > PATIENCE {
-                let said = connect.server.said();
-                return Err(BenchError::wrong(format!("Connect did not come up; it said:\n{said}")));
+        while !matches!(connect.request("GET", "/connectors", None).await, Ok((200, _))) {
+            let exit_status = connect.server.child.try_wait().map_err(io("ask after Connect"))?;
+            if exit_status.is_some() || started.elapsed() > JVM_TIMEOUT {
+                let output = connect.server.log_tail();
+                return Err(BenchError::other(format!("Connect did not come up; it said:\n{output}")));
             }
-            sleep(POLL * 10).await;
+            sleep(POLL_INTERVAL * 10).await;
         }
         Ok(connect)
     }
 
     /// Creates a connector that mirrors `topic` and leaves its tasks started but paused.
     pub async fn prepare(&self, topic: &str, config: &Value) -> Result<(), BenchError> {
-        self.order("PUT", &format!("/connectors/{topic}/config"), Some(config)).await?;
-        self.until(topic, "RUNNING").await?;
-        self.order("PUT", &format!("/connectors/{topic}/pause"), None).await?;
-        self.until(topic, "PAUSED").await
+        self.request_with_retry("PUT", &format!("/connectors/{topic}/config"), Some(config)).await?;
+        self.wait_for_state(topic, "RUNNING").await?;
+        self.request_with_retry("PUT", &format!("/connectors/{topic}/pause"), None).await?;
+        self.wait_for_state(topic, "PAUSED").await
     }
 
     /// Resumes the connector and waits until all its tasks are running.
-    pub async fn release(&self, topic: &str) -> Result<(), BenchError> {
-        self.order("PUT", &format!("/connectors/{topic}/resume"), None).await?;
-        self.until(topic, "RUNNING").await
+    pub async fn resume(&self, topic: &str) -> Result<(), BenchError> {
+        self.request_with_retry("PUT", &format!("/connectors/{topic}/resume"), None).await?;
+        self.wait_for_state(topic, "RUNNING").await
     }
 
     /// Deletes the connector and waits until its tasks have stopped.
     pub async fn remove(&self, topic: &str) -> Result<(), BenchError> {
-        self.order("DELETE", &format!("/connectors/{topic}"), None).await?;
-        let begun = Instant::now();
-        while self.ask("GET", &format!("/connectors/{topic}/status"), None).await?.0 != 404 {
-            if begun.elapsed() > PATIENCE {
-                return Err(BenchError::wrong(format!("MirrorMaker 2 does not let go of {topic}")));
+        self.request_with_retry("DELETE", &format!("/connectors/{topic}"), None).await?;
+        let started = Instant::now();
+        while self.request("GET", &format!("/connectors/{topic}/status"), None).await?.0 != 404 {
+            if started.elapsed() > JVM_TIMEOUT {
+                return Err(BenchError::other(format!("MirrorMaker 2 does not let go of {topic}")));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Waits until the connector and all its tasks are in `state`.
-    async fn until(&self, topic: &str, state: &str) -> Result<(), BenchError> {
-        let begun = Instant::now();
+    async fn wait_for_state(&self, topic: &str, state: &str) -> Result<(), BenchError> {
+        let started = Instant::now();
         loop {
-            let (code, status) = self.ask("GET", &format!("/connectors/{topic}/status"), None).await?;
-            if code == 200 && all_are(&status, state) {
+            let (code, status) = self.request("GET", &format!("/connectors/{topic}/status"), None).await?;
+            if code == 200 && all_in_state(&status, state) {
                 return Ok(());
             }
-            if status.to_string().contains("FAILED") || begun.elapsed() > PATIENCE {
-                let said = self.server.said();
-                let what = format!("MirrorMaker 2 should be {state} for {topic} and says {status}:\n{said}");
-                return Err(BenchError::wrong(what));
+            if status.to_string().contains("FAILED") || started.elapsed() > JVM_TIMEOUT {
+                let output = self.server.log_tail();
+                let message = format!("MirrorMaker 2 should be {state} for {topic} and says {status}:\n{output}");
+                return Err(BenchError::other(message));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Sends a request and retries on 409 (the worker is rebalancing) or 503.
-    async fn order(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(), BenchError> {
-        let begun = Instant::now();
+    async fn request_with_retry(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(), BenchError> {
+        let started = Instant::now();
         loop {
-            let (code, said) = self.ask(method, path, body).await?;
+            let (code, response) = self.request(method, path, body).await?;
             match code {
                 200..=299 => return Ok(()),
-                409 | 503 if begun.elapsed() < PATIENCE => sleep(POLL * 10).await,
+                409 | 503 if started.elapsed() < JVM_TIMEOUT => sleep(POLL_INTERVAL * 10).await,
                 _ => {
-                    return Err(BenchError::wrong(format!("Connect answers {method} {path}: {code} {said}")));
+                    return Err(BenchError::other(format!("Connect answers {method} {path}: {code} {response}")));
                 }
             }
         }
     }
 
     /// Sends one request on a new connection. Uses HTTP/1.0 so that the response ends when the connection closes.
-    async fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(u16, Value), BenchError> {
+    async fn request(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(u16, Value), BenchError> {
         let body = body.map(Value::to_string).unwrap_or_default();
         let request = format!(
             "{method} {path} HTTP/1.0\r\nHost: {}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
-            self.rest,
+            self.rest_address,
             body.len()
         );
-        let doing = || format!("ask Connect {method} {path}");
-        let mut stream = TcpStream::connect(self.rest).await.map_err(io(doing()))?;
-        stream.write_all(request.as_bytes()).await.map_err(io(doing()))?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.map_err(io(doing()))?;
-        parse(&String::from_utf8_lossy(&answer))
-            .ok_or_else(|| BenchError::wrong(format!("Connect gives no answer to {method} {path}")))
+        let action = || format!("ask Connect {method} {path}");
+        let mut stream = TcpStream::connect(self.rest_address).await.map_err(io(action()))?;
+        stream.write_all(request.as_bytes()).await.map_err(io(action()))?;
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.map_err(io(action()))?;
+        parse_response(&String::from_utf8_lossy(&response))
+            .ok_or_else(|| BenchError::other(format!("Connect gives no answer to {method} {path}")))
     }
 }
 
-fn parse(answer: &str) -> Option<(u16, Value)> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn parse_response(response: &str) -> Option<(u16, Value)> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let code = head.split(' ').nth(1)?.parse().ok()?;
     Some((code, serde_json::from_str(body).unwrap_or_default()))
 }
 
-fn all_are(status: &Value, state: &str) -> bool {
-    let is = |part: &Value| part["state"] == state;
+fn all_in_state(status: &Value, state: &str) -> bool {
+    let is_in_state = |part: &Value| part["state"] == state;
     let tasks = status["tasks"].as_array();
-    is(&status["connector"]) && tasks.is_some_and(|tasks| !tasks.is_empty() && tasks.iter().all(is))
+    is_in_state(&status["connector"]) && tasks.is_some_and(|tasks| !tasks.is_empty() && tasks.iter().all(is_in_state))
 }
 
 #[cfg(test)]
@@ -139,23 +139,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_an_answer() {
-        let answer =
+    fn parses_http_response() {
+        let response =
             "HTTP/1.1 200 OK\r\nServer: x\r\n\r\n{\"connector\":{\"state\":\"RUNNING\"},\"tasks\":[]}";
-        let (code, status) = parse(answer).unwrap();
-        assert_eq!((code, all_are(&status, "RUNNING")), (200, false), "no task yet");
-        assert_eq!(parse("HTTP/1.1 204 No Content\r\n\r\n"), Some((204, Value::Null)));
-        assert_eq!(parse(""), None);
+        let (code, status) = parse_response(response).unwrap();
+        assert_eq!((code, all_in_state(&status, "RUNNING")), (200, false), "no task yet");
+        assert_eq!(parse_response("HTTP/1.1 204 No Content\r\n\r\n"), Some((204, Value::Null)));
+        assert_eq!(parse_response(""), None);
     }
 
     #[test]
-    fn every_task_counts() {
+    fn state_check_includes_every_task() {
         let status = |second: &str| {
             serde_json::json!({
                 "connector": {"state": "PAUSED"},
                 "tasks": [{"state": "PAUSED"}, {"state": second}],
             })
         };
-        assert!(all_are(&status("PAUSED"), "PAUSED") && !all_are(&status("RUNNING"), "PAUSED"));
+        assert!(all_in_state(&status("PAUSED"), "PAUSED") && !all_in_state(&status("RUNNING"), "PAUSED"));
     }
 }

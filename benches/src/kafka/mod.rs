@@ -25,15 +25,15 @@ pub use self::workers::Workers;
 
 use self::cluster::Cluster;
 use self::connect::Connect;
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
-use crate::pace::{Events, Stamp};
-use crate::plan::{Flush, Spans, Tuned, VALUE_BYTES};
+use crate::pace::{EventGenerator, Stamp};
+use crate::plan::{Flush, Timings, Tuning, VALUE_BYTES};
 use crate::site::Site;
-use crate::tally::Tally;
-use crate::usage::Watched;
+use crate::tally::AckTracker;
+use crate::usage::NodeProcess;
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Topic and event count of the warm-up, which lets the JIT compile the code before measurement.
 const WARM_UP: (&str, u64) = ("warm-up", 50_000);
 
@@ -43,7 +43,7 @@ pub struct Options {
     /// Flush policy of every broker.
     pub flush: Flush,
     /// Tuning of the clients and MirrorMaker 2.
-    pub tuned: Tuned,
+    pub tuning: Tuning,
 }
 
 /// One running Kafka cluster, or two with MirrorMaker 2. The processes are killed on drop.
@@ -75,7 +75,7 @@ impl Kafka {
         let mirror = match (sites, &clusters[..]) {
             ([_, site], [_, target]) => Some(Connect::start(site, target.broker.address, jars, &dir).await?),
             ([_], _) => None,
-            _ => return Err(BenchError::wrong("Kafka is run in one region or in two")),
+            _ => return Err(BenchError::other("Kafka is run in one region or in two")),
         };
         let kafka = Self { options, dir, clusters, mirror };
         kafka.warm_up().await?;
@@ -86,13 +86,13 @@ impl Kafka {
         let (stream, events) = WARM_UP;
         self.create(stream).await?;
         self.mirror(stream).await?;
-        let made = Events::new(VALUE_BYTES);
+        let generator = EventGenerator::new(VALUE_BYTES);
         for (mode, from, to) in [(Mode::Single, 0, events / 25), (Mode::Batched, events / 25, events)] {
-            let tally = Arc::new(Tally::new(Spans::QUICK, None));
-            let mut publisher = self.publisher(stream, mode, Arc::clone(&tally)).await?;
+            let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
+            let mut publisher = self.publisher(stream, mode, Arc::clone(&tracker)).await?;
             for index in from..to {
-                let due = tally.clock().now();
-                publisher.send(made.key(index), made.value(Stamp { index, due }), due).await?;
+                let due = tracker.clock().now();
+                publisher.send(generator.key(index), generator.value(Stamp { index, due }), due).await?;
             }
             publisher.finish().await?;
         }
@@ -101,11 +101,11 @@ impl Kafka {
     }
 
     /// Returns the processes, named us, eu and mm2.
-    pub fn nodes(&self) -> Vec<Watched> {
+    pub fn nodes(&self) -> Vec<NodeProcess> {
         let servers = self.clusters.iter().map(|cluster| &cluster.server);
         servers
             .chain(self.mirror.iter().map(|mirror| &mirror.server))
-            .filter_map(|one| one.watched())
+            .filter_map(|server| server.node_process())
             .collect()
     }
 
@@ -115,11 +115,11 @@ impl Kafka {
     /// Returns the error of a cluster or MirrorMaker 2.
     pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
         for cluster in &self.clusters {
-            cluster.broker.create(stream).await?;
+            cluster.broker.create_topic(stream).await?;
         }
         let (Some(mirror), [source, target]) = (&self.mirror, &self.clusters[..]) else { return Ok(()) };
         let config =
-            settings::mirror(self.options.tuned, source.broker.address, target.broker.address, stream);
+            settings::mirror(self.options.tuning, source.broker.address, target.broker.address, stream);
         mirror.prepare(stream, &config).await
     }
 
@@ -130,7 +130,7 @@ impl Kafka {
     /// Returns the error of MirrorMaker 2.
     pub async fn mirror(&self, stream: &str) -> Result<(), BenchError> {
         match &self.mirror {
-            Some(mirror) => mirror.release(stream).await,
+            Some(mirror) => mirror.resume(stream).await,
             None => Ok(()),
         }
     }
@@ -144,7 +144,7 @@ impl Kafka {
             mirror.remove(stream).await?;
         }
         for cluster in &self.clusters {
-            cluster.broker.remove(stream).await?;
+            cluster.broker.delete_topic(stream).await?;
         }
         Ok(())
     }
@@ -157,9 +157,9 @@ impl Kafka {
         &self,
         stream: &str,
         mode: Mode,
-        tally: Arc<Tally>,
+        tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
-        self.broker(0)?.publisher(stream, self.options.tuned, mode, tally).await
+        self.broker(0)?.publisher(stream, self.options.tuning, mode, tracker).await
     }
 
     /// Connects a reader of all partitions, from the beginning.
@@ -167,7 +167,7 @@ impl Kafka {
     /// # Errors
     /// Returns the client's error.
     pub async fn reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
-        self.broker(region)?.reader(stream, self.options.tuned)
+        self.broker(region)?.reader(stream, self.options.tuning)
     }
 
     /// Starts share group workers for the first cluster, which runs at `site`. `jars` is as in [`Kafka::start`].
@@ -178,15 +178,15 @@ impl Kafka {
         &self,
         site: &Site,
         jars: &Path,
-        of: (&str, &str),
+        queue: (&str, &str),
         workers: usize,
     ) -> Result<Workers, BenchError> {
-        let acquire = match self.options.tuned {
-            Tuned::Latency => "record_limit",
-            Tuned::Throughput => "batch_optimized",
+        let acquire = match self.options.tuning {
+            Tuning::Latency => "record_limit",
+            Tuning::Throughput => "batch_optimized",
         };
         let settings = (workers, acquire);
-        Workers::start(site, self.broker(0)?.address, of, settings, jars, &self.dir)
+        Workers::start(site, self.broker(0)?.address, queue, settings, jars, &self.dir)
     }
 
     /// Returns a runner for Kafka's performance tools at `site`. `jars` is as in [`Kafka::start`].
@@ -198,8 +198,8 @@ impl Kafka {
     ///
     /// # Errors
     /// Returns the client's error.
-    pub async fn stored(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
-        self.broker(region)?.stored(stream).await
+    pub async fn stored_count(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
+        self.broker(region)?.stored_count(stream).await
     }
 
     /// Waits until every cluster has exactly `events` events.
@@ -208,19 +208,19 @@ impl Kafka {
     /// Fails if a cluster has more, or has fewer and makes no progress.
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         for (region, cluster) in self.clusters.iter().enumerate() {
-            let (mut last, mut since) = (0, Instant::now());
+            let (mut last, mut last_progress) = (0, Instant::now());
             loop {
-                let stored = self.stored(region, stream).await?;
+                let stored = self.stored_count(region, stream).await?;
                 if stored == events {
                     break;
                 }
                 if stored > last {
-                    (last, since) = (stored, Instant::now());
+                    (last, last_progress) = (stored, Instant::now());
                 }
-                if stored > events || since.elapsed() > PATIENCE {
-                    return Err(BenchError::wrong(differs(cluster.server.name, stream, events, stored)));
+                if stored > events || last_progress.elapsed() > DEFAULT_TIMEOUT {
+                    return Err(BenchError::other(mismatch_message(cluster.server.name, stream, events, stored)));
                 }
-                sleep(POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
@@ -230,12 +230,12 @@ impl Kafka {
     ///
     /// # Errors
     /// Fails if a process does not stop.
-    pub async fn end(self) -> Result<(), BenchError> {
+    pub async fn shutdown(self) -> Result<(), BenchError> {
         if let Some(mirror) = self.mirror {
-            mirror.server.end().await?;
+            mirror.server.shutdown().await?;
         }
         for cluster in self.clusters {
-            cluster.server.end().await?;
+            cluster.server.shutdown().await?;
         }
         std::fs::remove_dir_all(&self.dir).map_err(io("remove Kafka's folder"))
     }
@@ -246,18 +246,18 @@ impl Kafka {
     /// Fails if the region does not exist.
     pub fn broker(&self, region: usize) -> Result<&Broker, BenchError> {
         let broker = self.clusters.get(region).map(|cluster| &cluster.broker);
-        broker.ok_or_else(|| BenchError::wrong(format!("there is no region {region}")))
+        broker.ok_or_else(|| BenchError::other(format!("there is no region {region}")))
     }
 }
 
-fn differs(region: &str, stream: &str, events: u64, stored: u64) -> String {
+fn mismatch_message(region: &str, stream: &str, events: u64, stored: u64) -> String {
     let difference = stored.abs_diff(events);
-    let how = if stored > events {
+    let detail = if stored > events {
         format!("{difference} more than that: MirrorMaker 2 writes again what it did not see acknowledged")
     } else {
         format!("{difference} fewer, and none came any more")
     };
-    format!("topic {stream}: {events} acknowledged, and {region} holds {stored}, {how}")
+    format!("topic {stream}: {events} acknowledged, and {region} holds {stored}, {detail}")
 }
 
 #[cfg(test)]
@@ -265,8 +265,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_how_many_more_or_fewer() {
-        assert!(differs("eu", "row", 10, 12).contains("eu holds 12, 2 more"));
-        assert!(differs("eu", "row", 10, 7).contains("eu holds 7, 3 fewer"));
+    fn mismatch_message_reports_difference() {
+        assert!(mismatch_message("eu", "row", 10, 12).contains("eu holds 12, 2 more"));
+        assert!(mismatch_message("eu", "row", 10, 7).contains("eu holds 7, 3 fewer"));
     }
 }

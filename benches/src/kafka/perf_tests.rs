@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 use tokio::time::timeout;
 
-use super::server::{PATIENCE, Server};
-use super::settings::{PERF_TEST, jvm};
+use super::server::{JVM_TIMEOUT, Server};
+use super::settings::{PERF_TEST_OPTIONS, jvm_args};
 use crate::error::{BenchError, io};
 use crate::plan::VALUE_BYTES;
 use crate::site::Site;
 
 /// The first 1/N of the events is excluded from the producer's rate, because its JVM is still compiling.
-const UNCOUNTED: u64 = 4;
+const WARM_UP_DIVISOR: u64 = 4;
 
 /// Runs Kafka's performance tools.
 pub struct PerfTests {
@@ -34,9 +34,9 @@ impl PerfTests {
     /// # Errors
     /// Fails with the tool's output if not all events were acknowledged.
     pub async fn produce(&self, broker: SocketAddr, topic: &str, events: u64) -> Result<f64, BenchError> {
-        let more =
-            format!("--record-size {VALUE_BYTES} --throughput -1 --warmup-records {}", events / UNCOUNTED);
-        self.run("ProducerPerformance", (broker, topic, events), &more, produced).await
+        let extra_args =
+            format!("--record-size {VALUE_BYTES} --throughput -1 --warmup-records {}", events / WARM_UP_DIVISOR);
+        self.run("ProducerPerformance", (broker, topic, events), &extra_args, parse_producer_rate).await
     }
 
     /// Consumes `events` events in a new group and returns the events per second, excluding the time to join.
@@ -44,31 +44,31 @@ impl PerfTests {
     /// # Errors
     /// Fails with the tool's output if the event count differs.
     pub async fn consume(&self, broker: SocketAddr, topic: &str, events: u64) -> Result<f64, BenchError> {
-        self.run("ConsumerPerformance", (broker, topic, events), &format!("--group {topic}"), consumed).await
+        self.run("ConsumerPerformance", (broker, topic, events), &format!("--group {topic}"), parse_consumer_rate).await
     }
 
     async fn run(
         &self,
         class: &'static str,
         (broker, topic, events): (SocketAddr, &str, u64),
-        more: &str,
+        extra_args: &str,
         rate: fn(&str, u64) -> Option<f64>,
     ) -> Result<f64, BenchError> {
         let log = self.dir.join(format!("{class}.log"));
         let mut command = self.site.command("java", &log)?;
-        command.args(jvm(&PERF_TEST, &self.dir, &self.jars, &format!("org.apache.kafka.tools.{class}")));
+        command.args(jvm_args(&PERF_TEST_OPTIONS, &self.dir, &self.jars, &format!("org.apache.kafka.tools.{class}")));
         command.args(
-            format!("--bootstrap-server {broker} --topic {topic} --num-records {events} {more}").split(' '),
+            format!("--bootstrap-server {broker} --topic {topic} --num-records {events} {extra_args}").split(' '),
         );
         let child = command.spawn().map_err(io("start java; is a Java 17 or later installed?"))?;
         let mut tool = Server { name: class, child, log };
-        let ended = timeout(PATIENCE, tool.child.wait()).await;
-        let is_through = matches!(ended, Ok(Ok(status)) if status.success());
-        let said = std::fs::read_to_string(&tool.log).map_err(io("read what Kafka's tool said"))?;
-        rate(&said, events).filter(|_| is_through).ok_or_else(|| {
-            BenchError::wrong(format!(
+        let exit = timeout(JVM_TIMEOUT, tool.child.wait()).await;
+        let succeeded = matches!(exit, Ok(Ok(status)) if status.success());
+        let output = std::fs::read_to_string(&tool.log).map_err(io("read what Kafka's tool said"))?;
+        rate(&output, events).filter(|_| succeeded).ok_or_else(|| {
+            BenchError::other(format!(
                 "{class} did not handle {events} events at {broker}; it said:\n{}",
-                tool.said()
+                tool.log_tail()
             ))
         })
     }
@@ -76,16 +76,16 @@ impl PerfTests {
 
 /// Returns the rate in the last summary line, provided that the first covers all events. If there are two, the last
 /// excludes the warm-up.
-fn produced(said: &str, events: u64) -> Option<f64> {
-    let mut summaries = said.lines().filter(|line| line.ends_with(" ms 99.9th."));
-    let whole = summaries.next().filter(|line| line.starts_with(&format!("{events} records sent, ")))?;
-    let (_, rest) = summaries.next_back().unwrap_or(whole).split_once(" records sent, ")?;
+fn parse_producer_rate(output: &str, events: u64) -> Option<f64> {
+    let mut summaries = output.lines().filter(|line| line.ends_with(" ms 99.9th."));
+    let total = summaries.next().filter(|line| line.starts_with(&format!("{events} records sent, ")))?;
+    let (_, rest) = summaries.next_back().unwrap_or(total).split_once(" records sent, ")?;
     rest.split_once(" records/sec")?.0.parse().ok()
 }
 
 /// Returns `fetch.nMsg.sec` from the line whose `data.consumed.in.nMsg` equals `events`.
-fn consumed(said: &str, events: u64) -> Option<f64> {
-    said.lines().find_map(|line| match line.split(", ").collect::<Vec<_>>()[..] {
+fn parse_consumer_rate(output: &str, events: u64) -> Option<f64> {
+    output.lines().find_map(|line| match line.split(", ").collect::<Vec<_>>()[..] {
         [_, _, _, _, read, _, _, _, _, rate] if read.parse() == Ok(events) => rate.parse().ok(),
         _ => None,
     })
@@ -96,22 +96,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_producers_rate_is_that_after_its_warm_up_and_only_of_all_events() {
+    fn producer_rate_excludes_warm_up_and_requires_all_events() {
         let times = "1.00 ms avg latency, 9.00 ms max latency, 1 ms 50th, 2 ms 95th, 3 ms 99th, 9 ms 99.9th.";
-        let meanwhile =
+        let progress =
             "400 records sent, 10.0 records/sec (0.01 MB/sec), 1.0 ms avg latency, 9.0 ms max latency.";
-        let whole = format!("{meanwhile}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {times}\n");
+        let total = format!("{progress}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {times}\n");
         let both =
-            format!("{whole}300 steady state records sent, 30.250000 records/sec (0.03 MB/sec), {times}\n");
-        assert_eq!((produced(&whole, 400), produced(&both, 400)), (Some(20.5), Some(30.25)));
-        assert_eq!([produced(&both, 401), produced(&both, 300), produced(meanwhile, 400)], [None; 3]);
+            format!("{total}300 steady state records sent, 30.250000 records/sec (0.03 MB/sec), {times}\n");
+        assert_eq!((parse_producer_rate(&total, 400), parse_producer_rate(&both, 400)), (Some(20.5), Some(30.25)));
+        assert_eq!([parse_producer_rate(&both, 401), parse_producer_rate(&both, 300), parse_producer_rate(progress, 400)], [None; 3]);
     }
 
     #[test]
-    fn a_consumers_rate_leaves_out_its_joining_and_is_only_of_all_events() {
-        let said = "start.time, end.time, data.consumed.in.MB, MB.sec, data.consumed.in.nMsg, nMsg.sec, \
+    fn consumer_rate_excludes_join_and_requires_all_events() {
+        let output = "start.time, end.time, data.consumed.in.MB, MB.sec, data.consumed.in.nMsg, nMsg.sec, \
                     rebalance.time.ms, fetch.time.ms, fetch.MB.sec, fetch.nMsg.sec\n\
                     2026-01-01 00:00:00:000, 2026-01-01 00:00:02:000, 0.3906, 0.1953, 400, 200.0000, 1500, 500, 0.7813, 800.0000\n";
-        assert_eq!([400, 399, 401].map(|events| consumed(said, events)), [Some(800.0), None, None]);
+        assert_eq!([400, 399, 401].map(|events| parse_consumer_rate(output, events)), [Some(800.0), None, None]);
     }
 }

@@ -12,12 +12,12 @@ use rdkafka::producer::{BaseRecord, Producer as _, ProducerContext, ThreadedProd
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::server::PATIENCE;
+use super::server::JVM_TIMEOUT;
 use crate::error::BenchError;
-use crate::tally::Tally;
+use crate::tally::AckTracker;
 
 /// Wait before retrying when the client's queue is full. The queue holds many times what is sent in this time.
-const FULL: Duration = Duration::from_micros(500);
+const QUEUE_FULL_BACKOFF: Duration = Duration::from_micros(500);
 
 /// How events are grouped into requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,39 +32,39 @@ pub enum Mode {
 
 /// Publishes into one topic.
 pub struct Publisher {
-    producer: ThreadedProducer<Reports>,
+    producer: ThreadedProducer<DeliveryContext>,
     topic: String,
-    tally: Arc<Tally>,
+    tracker: Arc<AckTracker>,
 }
 
 /// Receives delivery reports. An event's due time is passed as the pointer-sized opaque tag, which avoids an
 /// allocation.
-struct Reports {
-    tally: Arc<Tally>,
+struct DeliveryContext {
+    tracker: Arc<AckTracker>,
 }
 
-impl ClientContext for Reports {}
+impl ClientContext for DeliveryContext {}
 
-impl ProducerContext for Reports {
+impl ProducerContext for DeliveryContext {
     type DeliveryOpaque = usize;
 
     fn delivery(&self, result: &DeliveryResult<'_>, due: usize) {
         match result {
-            Ok(_) => self.tally.acked(Duration::from_nanos(due as u64)),
-            Err((error, _)) => self.tally.failed(BenchError::Kafka(error.clone())),
+            Ok(_) => self.tracker.record_ack(Duration::from_nanos(due as u64)),
+            Err((error, _)) => self.tracker.record_failure(BenchError::Kafka(error.clone())),
         }
     }
 }
 
 impl Publisher {
     /// Connects and fetches the topic's metadata before measurement starts.
-    pub async fn new(config: ClientConfig, topic: &str, tally: Arc<Tally>) -> Result<Self, BenchError> {
+    pub async fn new(config: ClientConfig, topic: &str, tracker: Arc<AckTracker>) -> Result<Self, BenchError> {
         let topic = topic.to_owned();
         spawn_blocking(move || {
-            let reports = Reports { tally: Arc::clone(&tally) };
-            let producer: ThreadedProducer<Reports> = config.create_with_context(reports)?;
-            producer.client().fetch_metadata(Some(&topic), PATIENCE)?;
-            Ok(Self { producer, topic, tally })
+            let context = DeliveryContext { tracker: Arc::clone(&tracker) };
+            let producer: ThreadedProducer<DeliveryContext> = config.create_with_context(context)?;
+            producer.client().fetch_metadata(Some(&topic), JVM_TIMEOUT)?;
+            Ok(Self { producer, topic, tracker })
         })
         .await?
     }
@@ -81,13 +81,13 @@ impl Publisher {
         let Err((mut error, mut record)) = self.producer.send(record) else { return Ok(()) };
         while error == KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull) {
             // The tracker already has the error.
-            if self.tally.has_failed() {
+            if self.tracker.has_failed() {
                 return Ok(());
             }
-            sleep(FULL).await;
+            sleep(QUEUE_FULL_BACKOFF).await;
             match self.producer.send(record) {
                 Ok(()) => return Ok(()),
-                Err(again) => (error, record) = again,
+                Err(rejected) => (error, record) = rejected,
             }
         }
         Err(error.into())
@@ -99,15 +99,15 @@ impl Publisher {
     /// Fails if no ack arrives within the timeout.
     pub async fn finish(self) -> Result<(), BenchError> {
         spawn_blocking(move || {
-            let mut left = self.producer.in_flight_count();
-            while left > 0 {
+            let mut in_flight = self.producer.in_flight_count();
+            while in_flight > 0 {
                 // A flush timeout is an error only if there was no progress.
-                let flushed = self.producer.flush(PATIENCE);
-                let now = self.producer.in_flight_count();
-                if now >= left {
+                let flushed = self.producer.flush(JVM_TIMEOUT);
+                let remaining = self.producer.in_flight_count();
+                if remaining >= in_flight {
                     flushed?;
                 }
-                left = now;
+                in_flight = remaining;
             }
             Ok(())
         })

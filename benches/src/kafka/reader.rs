@@ -32,6 +32,6 @@ impl Reader {
     pub async fn next(&mut self) -> Result<Bytes, BenchError> {
         let message = self.consumer.recv().await?;
         let value = message.payload().map(Bytes::copy_from_slice);
-        value.ok_or_else(|| BenchError::wrong("an event was read that has no value"))
+        value.ok_or_else(|| BenchError::other("an event was read that has no value"))
     }
 }

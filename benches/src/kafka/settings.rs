@@ -6,7 +6,7 @@ use std::path::Path;
 use rdkafka::ClientConfig;
 use serde_json::{Map, Value};
 
-use super::{Flush, Mode, Tuned};
+use super::{Flush, Mode, Tuning};
 
 const BROKER: &str = include_str!("../../peers/kafka/broker.properties");
 const CONNECT: &str = include_str!("../../peers/kafka/connect.properties");
@@ -15,7 +15,7 @@ const MIRROR_LATENCY: &str = include_str!("../../peers/kafka/mm2-latency.propert
 const MIRROR_THROUGHPUT: &str = include_str!("../../peers/kafka/mm2-throughput.properties");
 
 /// The options that `kafka-run-class.sh` passes to every JVM.
-const JVM: [&str; 6] = [
+const JVM_OPTIONS: [&str; 6] = [
     "-server",
     "-XX:+UseG1GC",
     "-XX:MaxGCPauseMillis=20",
@@ -31,7 +31,7 @@ pub const MIRROR_HEAP: [&str; 2] = ["-Xms256m", "-Xmx2g"];
 /// The heap of a share group's workers.
 pub const WORKERS_HEAP: [&str; 1] = ["-Xmx512m"];
 /// The heap of the performance tools, as their scripts set it, and a fixed locale so that their output can be parsed.
-pub const PERF_TEST: [&str; 3] = ["-Xmx512m", "-Duser.language=en", "-Duser.country=US"];
+pub const PERF_TEST_OPTIONS: [&str; 3] = ["-Xmx512m", "-Duser.language=en", "-Duser.country=US"];
 /// The heap of short-lived tools.
 pub const TOOL_HEAP: [&str; 1] = ["-Xmx256m"];
 
@@ -39,8 +39,8 @@ pub const TOOL_HEAP: [&str; 1] = ["-Xmx256m"];
 pub const LOG4J: (&str, &str) = ("log4j2.properties", include_str!("../../peers/kafka/log4j2.properties"));
 
 /// Returns the JVM arguments up to and including the main class. `dir` must contain the [`LOG4J`] file.
-pub fn jvm(heap: &[&str], dir: &Path, jars: &Path, main: &str) -> Vec<String> {
-    let mut arguments: Vec<String> = heap.iter().chain(&JVM).map(|argument| (*argument).to_owned()).collect();
+pub fn jvm_args(heap: &[&str], dir: &Path, jars: &Path, main: &str) -> Vec<String> {
+    let mut arguments: Vec<String> = heap.iter().chain(&JVM_OPTIONS).map(|argument| (*argument).to_owned()).collect();
     arguments.push(format!("-Dlog4j2.configurationFile={}", dir.join(LOG4J.0).display()));
     arguments.extend(["-cp".to_owned(), format!("{}/*", jars.display()), main.to_owned()]);
     arguments
@@ -52,7 +52,7 @@ pub fn broker(flush: Flush, broker: SocketAddr, controller: SocketAddr, data: &P
         Flush::Default => "",
         Flush::EachMessage => "log.flush.interval.messages=1",
     };
-    fill(
+    fill_template(
         BROKER,
         &[
             ("BROKER", &broker.to_string()),
@@ -65,28 +65,28 @@ pub fn broker(flush: Flush, broker: SocketAddr, controller: SocketAddr, data: &P
 
 /// Returns the content of the Connect worker's properties file.
 pub fn connect(target: SocketAddr, rest: SocketAddr) -> String {
-    fill(CONNECT, &[("TARGET", &target.to_string()), ("REST", &rest.to_string())])
+    fill_template(CONNECT, &[("TARGET", &target.to_string()), ("REST", &rest.to_string())])
 }
 
 /// Returns the config of the connector that mirrors `topic`.
-pub fn mirror(tuned: Tuned, source: SocketAddr, target: SocketAddr, topic: &str) -> Value {
-    let tuning = match tuned {
-        Tuned::Latency => MIRROR_LATENCY,
-        Tuned::Throughput => MIRROR_THROUGHPUT,
+pub fn mirror(tuning: Tuning, source: SocketAddr, target: SocketAddr, topic: &str) -> Value {
+    let overrides = match tuning {
+        Tuning::Latency => MIRROR_LATENCY,
+        Tuning::Throughput => MIRROR_THROUGHPUT,
     };
-    let texts = [("SOURCE", &*source.to_string()), ("TARGET", &*target.to_string()), ("TOPIC", topic)];
-    entries(&[fill(MIRROR, &texts), tuning.to_owned()].join("\n"))
+    let substitutions = [("SOURCE", &*source.to_string()), ("TARGET", &*target.to_string()), ("TOPIC", topic)];
+    parse_properties(&[fill_template(MIRROR, &substitutions), overrides.to_owned()].join("\n"))
 }
 
 /// Returns the producer config.
-pub fn publisher(tuned: Tuned, mode: Mode, broker: SocketAddr) -> ClientConfig {
-    let (linger, events, queue) = match (mode, tuned) {
+pub fn publisher(tuning: Tuning, mode: Mode, broker: SocketAddr) -> ClientConfig {
+    let (linger, events, queue) = match (mode, tuning) {
         // The queue holds 200 times the in-flight limit. A longer one would only add queueing delay.
         (Mode::Single, _) => ("0", "1", "1000"),
         // Events that arrive while a request is in flight form the next request.
-        (Mode::Batched | Mode::Batches(_), Tuned::Latency) => ("0", "10000", "100000"),
+        (Mode::Batched | Mode::Batches(_), Tuning::Latency) => ("0", "10000", "100000"),
         // These are librdkafka's defaults. The Java client has used the same linger since Kafka 4.0.
-        (Mode::Batched | Mode::Batches(_), Tuned::Throughput) => ("5", "10000", "100000"),
+        (Mode::Batched | Mode::Batches(_), Tuning::Throughput) => ("5", "10000", "100000"),
     };
     let batch = match mode {
         Mode::Batches(bytes) => bytes,
@@ -111,7 +111,7 @@ pub fn publisher(tuned: Tuned, mode: Mode, broker: SocketAddr) -> ClientConfig {
 }
 
 /// Returns the consumer config.
-pub fn reader(tuned: Tuned, broker: SocketAddr) -> ClientConfig {
+pub fn reader(tuning: Tuning, broker: SocketAddr) -> ClientConfig {
     let mut config = client(broker);
     config
         // The client requires a group ID but never uses it: partitions are assigned manually and nothing is committed.
@@ -123,7 +123,7 @@ pub fn reader(tuned: Tuned, broker: SocketAddr) -> ClientConfig {
         // By default the client backs off for a whole second when its queue is full.
         .set("fetch.queue.backoff.ms", "1")
         .set("queued.max.messages.kbytes", "131072");
-    if tuned == Tuned::Throughput {
+    if tuning == Tuning::Throughput {
         config.set("max.partition.fetch.bytes", "8388608");
     }
     config
@@ -136,12 +136,12 @@ pub fn client(broker: SocketAddr) -> ClientConfig {
     config
 }
 
-fn fill(template: &str, texts: &[(&str, &str)]) -> String {
+fn fill_template(template: &str, substitutions: &[(&str, &str)]) -> String {
     let replace = |text: String, (name, value): &(&str, &str)| text.replace(&format!("@{name}@"), value);
-    texts.iter().fold(template.to_owned(), replace)
+    substitutions.iter().fold(template.to_owned(), replace)
 }
 
-fn entries(properties: &str) -> Value {
+fn parse_properties(properties: &str) -> Value {
     let lines = properties.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     let entry = |(name, value): (&str, &str)| (name.trim().to_owned(), Value::from(value.trim()));
     Value::Object(lines.filter_map(|line| line.split_once('=')).map(entry).collect::<Map<_, _>>())
@@ -151,32 +151,32 @@ fn entries(properties: &str) -> Value {
 mod tests {
     use super::*;
 
-    fn at(address: &str) -> SocketAddr {
+    fn addr(address: &str) -> SocketAddr {
         address.parse().unwrap()
     }
 
     #[test]
-    fn a_broker_listens_at_its_site_and_flushes_as_asked() {
-        let text = |flush| broker(flush, at("10.0.0.1:9092"), at("10.0.0.1:9093"), Path::new("/d"));
-        let (lazy, each) = (text(Flush::Default), text(Flush::EachMessage));
+    fn broker_config_has_listeners_and_flush_policy() {
+        let text = |flush| broker(flush, addr("10.0.0.1:9092"), addr("10.0.0.1:9093"), Path::new("/d"));
+        let (lazy, each_message) = (text(Flush::Default), text(Flush::EachMessage));
         for line in [
             "listeners=PLAINTEXT://10.0.0.1:9092,CONTROLLER://10.0.0.1:9093",
             "advertised.listeners=PLAINTEXT://10.0.0.1:9092",
             "controller.quorum.bootstrap.servers=10.0.0.1:9093",
             "log.dirs=/d",
         ] {
-            assert!(lazy.lines().any(|given| given == line), "{line}");
+            assert!(lazy.lines().any(|actual| actual == line), "{line}");
         }
-        assert!(!lazy.contains("log.flush") && each.ends_with("log.flush.interval.messages=1\n"));
-        let nothing_left =
+        assert!(!lazy.contains("log.flush") && each_message.ends_with("log.flush.interval.messages=1\n"));
+        let is_filled =
             |text: &str| !text.lines().any(|line| !line.starts_with('#') && line.contains('@'));
-        assert!(nothing_left(&lazy) && nothing_left(&connect(at("[::1]:1"), at("[::1]:2"))));
+        assert!(is_filled(&lazy) && is_filled(&connect(addr("[::1]:1"), addr("[::1]:2"))));
     }
 
     #[test]
-    fn the_mirror_takes_one_topic_from_us_to_eu() {
-        let asked = |tuned| mirror(tuned, at("10.0.0.1:1"), at("10.0.0.2:2"), "row-1");
-        let (latency, throughput) = (asked(Tuned::Latency), asked(Tuned::Throughput));
+    fn connector_config_mirrors_one_topic() {
+        let config_for = |tuning| mirror(tuning, addr("10.0.0.1:1"), addr("10.0.0.2:2"), "row-1");
+        let (latency, throughput) = (config_for(Tuning::Latency), config_for(Tuning::Throughput));
         assert_eq!(latency["topics"], "row-1");
         assert_eq!(latency["source.cluster.bootstrap.servers"], "10.0.0.1:1");
         assert_eq!(latency["target.cluster.bootstrap.servers"], "10.0.0.2:2");
@@ -186,15 +186,15 @@ mod tests {
     }
 
     #[test]
-    fn a_single_event_is_a_request() {
-        let config = publisher(Tuned::Throughput, Mode::Single, at("127.0.0.1:1"));
+    fn single_mode_sends_one_event_per_request() {
+        let config = publisher(Tuning::Throughput, Mode::Single, addr("127.0.0.1:1"));
         assert_eq!((config.get("batch.num.messages"), config.get("linger.ms")), (Some("1"), Some("0")));
         assert_eq!((config.get("acks"), config.get("enable.idempotence")), (Some("all"), Some("true")));
     }
 
     #[test]
-    fn a_jvm_is_bounded() {
-        let arguments = jvm(&BROKER_HEAP, Path::new("/dir"), Path::new("/jars"), "kafka.Kafka");
+    fn jvm_args_limit_heap() {
+        let arguments = jvm_args(&BROKER_HEAP, Path::new("/dir"), Path::new("/jars"), "kafka.Kafka");
         assert!(arguments.starts_with(&["-Xmx1g".to_owned(), "-Xms1g".to_owned()]));
         assert_eq!(arguments[arguments.len() - 3..], ["-cp", "/jars/*", "kafka.Kafka"]);
     }

@@ -10,57 +10,57 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use super::turns::Rate;
+use super::turns::Throughput;
 use crate::cluster::{Reader, Sender};
 use crate::error::{BenchError, io};
 use crate::kafka::{Broker, Mode};
-use crate::measure::outcome;
+use crate::measure::build_outcome;
 use crate::pace::Clock;
-use crate::plan::{Place, Publish, Shape, Spans, Tuned};
+use crate::plan::{Topology, PublishLoad, BatchMode, Timings, Tuning};
 use crate::record::Outcome;
-use crate::tally::Tally;
-use crate::usage::{Snapshot, Usage, Watched};
+use crate::tally::AckTracker;
+use crate::usage::{CpuSnapshot, Usage, NodeProcess};
 use crate::warm::WarmUp;
 use crate::{load, read};
 
 /// Unmeasured time at the start of each load. librdkafka may need half of it to obtain its producer ID.
-const UNCOUNTED: Duration = Duration::from_secs(1);
+const LOAD_WARM_UP: Duration = Duration::from_secs(1);
 /// The warm-up covers every kind of request that is measured. Kafka's Java producer sends 16 KiB batches.
-const WARMING: [Mode; 3] = [Mode::Single, Mode::Batches(16 << 10), Mode::Batched];
+const WARM_UP_MODES: [Mode; 3] = [Mode::Single, Mode::Batches(16 << 10), Mode::Batched];
 /// Measured time for each warm-up mode.
-const WARMING_COUNTED: Duration = Duration::from_millis(250);
+const WARM_UP_SAMPLE_DURATION: Duration = Duration::from_millis(250);
 
 /// A server that speaks Kafka's protocol.
-pub struct Side<'a> {
+pub struct TestServer<'a> {
     /// Meridian or Kafka.
     pub name: &'static str,
     pub broker: &'a Broker,
     /// The server's processes.
-    pub nodes: Vec<Watched>,
+    pub nodes: Vec<NodeProcess>,
     /// A directory on the disk that the server writes to.
     dir: &'a Path,
-    topics: Cell<u32>,
+    next_topic: Cell<u32>,
 }
 
-impl<'a> Side<'a> {
-    pub fn new(name: &'static str, broker: &'a Broker, nodes: Vec<Watched>, dir: &'a Path) -> Self {
-        Self { name, broker, nodes, dir, topics: Cell::new(0) }
+impl<'a> TestServer<'a> {
+    pub fn new(name: &'static str, broker: &'a Broker, nodes: Vec<NodeProcess>, dir: &'a Path) -> Self {
+        Self { name, broker, nodes, dir, next_topic: Cell::new(0) }
     }
 
     /// Creates a topic. Topics are never deleted, because the clean-up would run during a later measurement.
     pub async fn new_topic(&self) -> Result<String, BenchError> {
-        let topic = format!("load-{}", self.topics.replace(self.topics.get() + 1));
-        self.broker.create(&topic).await?;
+        let topic = format!("load-{}", self.next_topic.replace(self.next_topic.get() + 1));
+        self.broker.create_topic(&topic).await?;
         Ok(topic)
     }
 
     /// Produces and consumes until the rate stops rising or `max_duration` has passed.
-    pub async fn warm_up(&self, most: Duration) -> Result<(), BenchError> {
-        let (begun, mut warm_up) = (Instant::now(), WarmUp::default());
+    pub async fn warm_up(&self, max_duration: Duration) -> Result<(), BenchError> {
+        let (started, mut warm_up) = (Instant::now(), WarmUp::default());
         loop {
             let mut rates = Vec::new();
-            for mode in WARMING {
-                let (produced, consumed) = self.round_trip(mode, None, WARMING_COUNTED).await?;
+            for mode in WARM_UP_MODES {
+                let (produced, consumed) = self.round_trip(mode, None, WARM_UP_SAMPLE_DURATION).await?;
                 rates.extend([produced.rate, consumed.events]);
             }
             // Use the geometric mean, because the single-event rates would vanish in a sum.
@@ -68,9 +68,9 @@ impl<'a> Side<'a> {
             eprintln!(
                 "  {} after {:.0} s: {rate:.0} events a second",
                 self.name,
-                begun.elapsed().as_secs_f64()
+                started.elapsed().as_secs_f64()
             );
-            if warm_up.is_over(rate) || begun.elapsed() >= most {
+            if warm_up.is_over(rate) || started.elapsed() >= max_duration {
                 return Ok(());
             }
         }
@@ -83,40 +83,40 @@ impl<'a> Side<'a> {
     pub async fn round_trip(
         &self,
         mode: Mode,
-        pace: Option<u64>,
-        counted: Duration,
-    ) -> Result<(Outcome, Rate), BenchError> {
+        target_rate: Option<u64>,
+        measured: Duration,
+    ) -> Result<(Outcome, Throughput), BenchError> {
         let topic = self.new_topic().await?;
-        let spans = Spans { warm: UNCOUNTED, counted, ..Spans::QUICK };
+        let timings = Timings { warm_up: LOAD_WARM_UP, measured, ..Timings::QUICK };
         // The batch mode of `load` is unused here, because the publisher is created with `mode`.
-        let load = Publish { pace, ..Publish::max(Shape::Batched, None) };
-        let tally = Arc::new(Tally::new(spans, None));
-        let publisher = self.broker.publisher(&topic, Tuned::Throughput, mode, Arc::clone(&tally)).await?;
+        let load = PublishLoad { target_rate, ..PublishLoad::max_rate(BatchMode::Batched, None) };
+        let tracker = Arc::new(AckTracker::new(timings, None));
+        let publisher = self.broker.publisher(&topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
         let (published, usage) =
-            self.watch(load::publish(Sender::Kafka(publisher), load, spans, tally)).await?;
-        self.end_load(&topic, published.total).await?;
+            self.with_usage(load::publish(Sender::Kafka(publisher), load, timings, tracker)).await?;
+        self.verify_and_sync(&topic, published.total).await?;
         let consumed = self.consume(&topic, published.total).await?;
-        Ok((outcome(&spans, Place::Alone, load, &published, None, usage), consumed))
+        Ok((build_outcome(&timings, Topology::SingleNode, load, &published, None, usage), consumed))
     }
 
     /// Measures the consume rate from the first event to the last, which excludes the client's start-up timers.
-    async fn consume(&self, topic: &str, events: u64) -> Result<Rate, BenchError> {
+    async fn consume(&self, topic: &str, events: u64) -> Result<Throughput, BenchError> {
         let ((_start, clock), (_publish, total)) =
             (watch::channel(Some(Clock::start())), watch::channel(Some(events)));
         // The latency tuning keeps the client's default fetch size.
-        let reader = Reader::Kafka(self.broker.reader(topic, Tuned::Latency)?);
-        let (read, usage) = self.watch(read::read(reader, Duration::MAX, clock, total)).await?;
-        Ok(Rate::new(events as f64 / read.last.saturating_sub(read.first).as_secs_f64(), events, &usage))
+        let reader = Reader::Kafka(self.broker.reader(topic, Tuning::Latency)?);
+        let (read, usage) = self.with_usage(read::read(reader, Duration::MAX, clock, total)).await?;
+        Ok(Throughput::new(events as f64 / read.last.saturating_sub(read.first).as_secs_f64(), events, &usage))
     }
 
     /// Runs `work` and also returns the server's resource usage during it.
-    pub async fn watch<T>(
+    pub async fn with_usage<T>(
         &self,
         work: impl Future<Output = Result<T, BenchError>>,
     ) -> Result<(T, Usage), BenchError> {
-        let before = Snapshot::take(&self.nodes)?;
-        let done = work.await?;
-        Ok((done, before.usage(&self.nodes)?))
+        let before = CpuSnapshot::take(&self.nodes)?;
+        let result = work.await?;
+        Ok((result, before.usage(&self.nodes)?))
     }
 
     /// Checks that the topic has exactly `events` events. Then flushes the page cache, so that Kafka's dirty pages do
@@ -124,10 +124,10 @@ impl<'a> Side<'a> {
     ///
     /// # Errors
     /// Fails if the event count differs.
-    pub async fn end_load(&self, topic: &str, events: u64) -> Result<(), BenchError> {
-        let stored = self.broker.stored(topic).await?;
+    pub async fn verify_and_sync(&self, topic: &str, events: u64) -> Result<(), BenchError> {
+        let stored = self.broker.stored_count(topic).await?;
         if stored != events {
-            return Err(BenchError::wrong(format!(
+            return Err(BenchError::other(format!(
                 "topic {topic}: {events} acknowledged, and {} holds {stored}",
                 self.name
             )));

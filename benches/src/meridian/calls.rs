@@ -11,22 +11,22 @@ use tokio::time::timeout;
 
 use super::Region;
 use super::connection::{EventClient, connect};
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::tally::Tally;
+use crate::tally::AckTracker;
 
 /// A publisher that runs each call in its own task.
-pub struct Calls {
+pub struct UnaryPublisher {
     client: EventClient,
     stream: StreamRef,
-    tally: Arc<Tally>,
-    under_way: JoinSet<()>,
+    tracker: Arc<AckTracker>,
+    in_flight: JoinSet<()>,
 }
 
-impl Calls {
-    pub async fn new(region: &Region, stream: &str, tally: Arc<Tally>) -> Result<Self, BenchError> {
+impl UnaryPublisher {
+    pub async fn new(region: &Region, stream: &str, tracker: Arc<AckTracker>) -> Result<Self, BenchError> {
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
-        Ok(Self { client: connect(region).await?, stream, tally, under_way: JoinSet::new() })
+        Ok(Self { client: connect(region).await?, stream, tracker, in_flight: JoinSet::new() })
     }
 
     /// Starts the call for one event, without waiting for its response.
@@ -37,31 +37,31 @@ impl Calls {
             events: vec![event],
             ..PublishRequest::default()
         };
-        let (mut client, tally) = (self.client.clone(), Arc::clone(&self.tally));
+        let (mut client, tracker) = (self.client.clone(), Arc::clone(&self.tracker));
         // The call is never retried.
-        self.under_way.spawn(async move {
-            let late = || BenchError::wrong("a unary publish was not answered in time");
-            let answer = match timeout(PATIENCE, client.publish(request)).await {
-                Ok(Ok(answer)) => answer.into_inner(),
-                Ok(Err(status)) => return tally.failed(status.into()),
-                Err(_) => return tally.failed(late()),
+        self.in_flight.spawn(async move {
+            let timeout_error = || BenchError::other("a unary publish was not answered in time");
+            let response = match timeout(DEFAULT_TIMEOUT, client.publish(request)).await {
+                Ok(Ok(response)) => response.into_inner(),
+                Ok(Err(status)) => return tracker.record_failure(status.into()),
+                Err(_) => return tracker.record_failure(timeout_error()),
             };
-            match answer.results.into_iter().next().and_then(|result| result.result) {
-                Some(EventResult::Position(_)) => tally.acked(due),
+            match response.results.into_iter().next().and_then(|result| result.result) {
+                Some(EventResult::Position(_)) => tracker.record_ack(due),
                 Some(EventResult::Error(error)) => {
-                    tally.failed(BenchError::wrong(format!("refused: {}", error.message)));
+                    tracker.record_failure(BenchError::other(format!("refused: {}", error.message)));
                 }
-                None => tally.failed(BenchError::wrong("an answer says nothing of its event")),
+                None => tracker.record_failure(BenchError::other("an answer says nothing of its event")),
             }
         });
-        while self.under_way.try_join_next().is_some() {}
+        while self.in_flight.try_join_next().is_some() {}
         Ok(())
     }
 
     /// Waits until all calls have completed.
     pub async fn finish(mut self) -> Result<(), BenchError> {
-        while let Some(ended) = self.under_way.join_next().await {
-            ended?;
+        while let Some(result) = self.in_flight.join_next().await {
+            result?;
         }
         Ok(())
     }

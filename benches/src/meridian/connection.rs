@@ -7,7 +7,7 @@ use hyper_util::rt::TokioIo;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::v1::group_service_client::GroupServiceClient;
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
-use meridian_tls::{ClientTls, MaybeTlsStream, TlsFiles, Whom};
+use meridian_tls::{ClientTls, MaybeTlsStream, TlsFiles, ServerIdentity};
 use tokio::net::TcpStream;
 use tonic::codegen::InterceptedService;
 use tonic::codegen::http::Uri;
@@ -26,13 +26,13 @@ pub type GroupClient = GroupServiceClient<Service>;
 /// A raw gRPC client of the work queue service.
 pub type QueueClient = QueueServiceClient<Service>;
 /// A channel that adds the API key to each call.
-type Service = InterceptedService<Channel, Shown>;
+type Service = InterceptedService<Channel, ApiKeyInterceptor>;
 
 /// Adds the `authorization` header to each call if there is an API key.
 #[derive(Clone)]
-pub struct Shown(Option<MetadataValue<Ascii>>);
+pub struct ApiKeyInterceptor(Option<MetadataValue<Ascii>>);
 
-impl Interceptor for Shown {
+impl Interceptor for ApiKeyInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(key) = &self.0 {
             request.metadata_mut().insert("authorization", key.clone());
@@ -57,17 +57,17 @@ pub async fn connect_queues(region: &Region) -> Result<QueueClient, BenchError> 
 }
 
 async fn open(region: &Region) -> Result<Service, BenchError> {
-    let wrong = |error: &dyn Display| BenchError::wrong(format!("{}: {error}", region.endpoint));
+    let to_error = |error: &dyn Display| BenchError::other(format!("{}: {error}", region.endpoint));
     let (mut tls, mut key) = (None, None);
     if let Some(credentials) = &region.credentials {
         let files = TlsFiles { ca: Some(credentials.ca.clone()), ..TlsFiles::default() };
-        tls = Some(ClientTls::read(files).map_err(|error| wrong(&error))?);
-        key = Some(format!("Bearer {}", credentials.key.reveal()).parse().map_err(|error| wrong(&error))?);
+        tls = Some(ClientTls::read(files).map_err(|error| to_error(&error))?);
+        key = Some(format!("Bearer {}", credentials.key.reveal()).parse().map_err(|error| to_error(&error))?);
     }
-    let endpoint = Endpoint::from_shared(region.endpoint.clone()).map_err(|error| wrong(&error))?;
+    let endpoint = Endpoint::from_shared(region.endpoint.clone()).map_err(|error| to_error(&error))?;
     let connector = tower::service_fn(move |address| dial(address, tls.clone()));
-    let channel = endpoint.connect_with_connector(connector).await.map_err(|error| wrong(&error))?;
-    Ok(InterceptedService::new(channel, Shown(key)))
+    let channel = endpoint.connect_with_connector(connector).await.map_err(|error| to_error(&error))?;
+    Ok(InterceptedService::new(channel, ApiKeyInterceptor(key)))
 }
 
 async fn dial(address: Uri, tls: Option<ClientTls>) -> io::Result<TokioIo<MaybeTlsStream<TcpStream>>> {
@@ -75,7 +75,7 @@ async fn dial(address: Uri, tls: Option<ClientTls>) -> io::Result<TokioIo<MaybeT
     let tcp = TcpStream::connect((host.as_str(), address.port_u16().unwrap_or_default())).await?;
     tcp.set_nodelay(true)?;
     let stream = match tls {
-        Some(tls) => tls.connect(tcp, &Whom::Host(host)).await.map_err(io::Error::other)?,
+        Some(tls) => tls.connect(tcp, &ServerIdentity::Host(host)).await.map_err(io::Error::other)?,
         None => MaybeTlsStream::plain(tcp),
     };
     Ok(TokioIo::new(stream))

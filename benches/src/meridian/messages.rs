@@ -21,29 +21,29 @@ use super::Region;
 use super::connection::connect;
 use crate::error::BenchError;
 use crate::plan::PARTITIONS;
-use crate::tally::Tally;
+use crate::tally::AckTracker;
 
 /// Due times of the unacknowledged events, by request ID.
-type UnderWay = Arc<Mutex<HashMap<u64, Duration>>>;
+type InFlight = Arc<Mutex<HashMap<u64, Duration>>>;
 
 /// A request stream and the task that receives its responses.
-pub struct Messages {
+pub struct StreamingPublisher {
     stream: StreamRef,
-    next: u64,
+    next_request_id: u64,
     requests: mpsc::UnboundedSender<PublishBatchesRequest>,
-    under_way: UnderWay,
-    answered: JoinHandle<()>,
+    in_flight: InFlight,
+    response_task: JoinHandle<()>,
 }
 
-impl Messages {
-    pub async fn new(region: &Region, stream: &str, tally: Arc<Tally>) -> Result<Self, BenchError> {
+impl StreamingPublisher {
+    pub async fn new(region: &Region, stream: &str, tracker: Arc<AckTracker>) -> Result<Self, BenchError> {
         let mut client = connect(region).await?;
-        let (requests, taken) = mpsc::unbounded_channel();
-        let answers = client.publish_batches(UnboundedReceiverStream::new(taken)).await?.into_inner();
-        let under_way = UnderWay::default();
-        let answered = tokio::spawn(take_answers(answers, Arc::clone(&under_way), tally));
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let responses = client.publish_batches(UnboundedReceiverStream::new(receiver)).await?.into_inner();
+        let in_flight = InFlight::default();
+        let response_task = tokio::spawn(receive_responses(responses, Arc::clone(&in_flight), tracker));
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
-        Ok(Self { stream, next: 0, requests, under_way, answered })
+        Ok(Self { stream, next_request_id: 0, requests, in_flight, response_task })
     }
 
     /// Enqueues one event as its own batch.
@@ -51,17 +51,17 @@ impl Messages {
         let partition = partition_for_key(&key, PARTITIONS);
         let event = Event { key: Some(key), value: Some(value), timestamp: Timestamp(0), ..Event::default() };
         let mut batch = BatchBuilder::new(Codec::None);
-        let wrong = |error| BenchError::wrong(format!("an event makes no batch: {error}"));
-        batch.push(&event).map_err(wrong)?;
+        let to_error = |error| BenchError::other(format!("an event makes no batch: {error}"));
+        batch.push(&event).map_err(to_error)?;
         let request = PublishBatchesRequest {
-            request_id: self.next,
+            request_id: self.next_request_id,
             stream: Some(self.stream.clone()),
             partition: partition.0,
-            batch: batch.build().map_err(wrong)?,
+            batch: batch.build().map_err(to_error)?,
             ..PublishBatchesRequest::default()
         };
-        self.under_way.lock().insert(self.next, due);
-        self.next += 1;
+        self.in_flight.lock().insert(self.next_request_id, due);
+        self.next_request_id += 1;
         // The receiver is closed after a failure, and the tracker already has the error.
         let _ = self.requests.send(request);
         Ok(())
@@ -70,29 +70,29 @@ impl Messages {
     /// Waits until all events are acknowledged.
     pub async fn finish(self) -> Result<(), BenchError> {
         drop(self.requests);
-        Ok(self.answered.await?)
+        Ok(self.response_task.await?)
     }
 }
 
-async fn take_answers(
-    mut answers: Streaming<PublishBatchesResponse>,
-    under_way: UnderWay,
-    tally: Arc<Tally>,
+async fn receive_responses(
+    mut responses: Streaming<PublishBatchesResponse>,
+    in_flight: InFlight,
+    tracker: Arc<AckTracker>,
 ) {
     loop {
-        let answer = match answers.message().await {
-            Ok(Some(answer)) => answer,
-            Ok(None) if under_way.lock().is_empty() => return,
-            Ok(None) => return tally.failed(BenchError::wrong("the stream ended before all was answered")),
-            Err(status) => return tally.failed(status.into()),
+        let response = match responses.message().await {
+            Ok(Some(response)) => response,
+            Ok(None) if in_flight.lock().is_empty() => return,
+            Ok(None) => return tracker.record_failure(BenchError::other("the stream ended before all was answered")),
+            Err(status) => return tracker.record_failure(status.into()),
         };
-        let due = under_way.lock().remove(&answer.request_id);
-        match (answer.result, due) {
-            (Some(Answer::Published(_)), Some(due)) => tally.acked(due),
+        let due = in_flight.lock().remove(&response.request_id);
+        match (response.result, due) {
+            (Some(Answer::Published(_)), Some(due)) => tracker.record_ack(due),
             (Some(Answer::Error(error)), _) => {
-                return tally.failed(BenchError::wrong(format!("refused: {}", error.message)));
+                return tracker.record_failure(BenchError::other(format!("refused: {}", error.message)));
             }
-            _ => return tally.failed(BenchError::wrong("an answer says nothing, or of no request of ours")),
+            _ => return tracker.record_failure(BenchError::other("an answer says nothing, or of no request of ours")),
         }
     }
 }

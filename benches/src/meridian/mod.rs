@@ -10,10 +10,10 @@ mod security;
 mod worker;
 mod world;
 
-pub use calls::Calls;
+pub use calls::UnaryPublisher;
 pub use connection::{GroupClient, connect, connect_groups};
-pub use messages::Messages;
+pub use messages::StreamingPublisher;
 pub use reader::Reader;
-pub use sdk::Sdk;
+pub use sdk::SdkPublisher;
 pub use worker::Worker;
-pub use world::{Region, World, idle};
+pub use world::{Region, MeridianCluster, idle_stream_name};

@@ -10,20 +10,20 @@ use tokio::net::TcpStream;
 use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
 use crate::plan::Security;
 use crate::site::Site;
-use crate::usage::Watched;
+use crate::usage::NodeProcess;
 
-const POLL: Duration = Duration::from_millis(5);
-pub const CLUSTER: &str = "6d657269-6469-416e-8062-656e63686573";
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub const CLUSTER_UUID: &str = "6d657269-6469-416e-8062-656e63686573";
 /// Directory, next to the nodes' directories, that holds a secure cluster's certificates.
-pub const AUTHORITY: &str = "pki";
+pub const PKI_DIR: &str = "pki";
 
 /// The identity, ports and settings of a node.
 #[derive(Clone, Debug)]
-pub struct Seat {
+pub struct NodeSpec {
     /// Site of the node's region.
     pub site: Site,
     /// Node ID, starting at 1.
@@ -34,14 +34,14 @@ pub struct Seat {
     ports: [u16; 3],
 }
 
-impl Seat {
+impl NodeSpec {
     /// Creates a spec with free client, peer and admin ports.
     pub fn new(site: &Site, id: usize, security: Security) -> Result<Self, BenchError> {
         let ports = [site.free_port()?, site.free_port()?, site.free_port()?];
         Ok(Self { site: site.clone(), id, settings: String::new(), security, ports })
     }
 
-    pub fn client(&self) -> String {
+    pub fn client_url(&self) -> String {
         self.url(0)
     }
 
@@ -50,17 +50,17 @@ impl Seat {
             Security::Off => "http",
             Security::On => "https",
         };
-        format!("{scheme}://{}", self.at(port))
+        format!("{scheme}://{}", self.address(port))
     }
 
-    fn at(&self, port: usize) -> String {
+    fn address(&self, port: usize) -> String {
         format!("{}:{}", self.site.address, self.ports[port])
     }
 }
 
 /// A running node.
 pub struct Node {
-    pub seat: Seat,
+    pub spec: NodeSpec,
     dir: PathBuf,
     process: Child,
 }
@@ -70,55 +70,55 @@ impl Node {
     ///
     /// # Errors
     /// Fails if formatting or spawning fails.
-    pub async fn start(binary: &Path, seat: Seat, all: &[Seat], dir: PathBuf) -> Result<Self, BenchError> {
+    pub async fn start(binary: &Path, spec: NodeSpec, all_specs: &[NodeSpec], dir: PathBuf) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(io("make a node's folder"))?;
-        std::fs::write(dir.join("node.toml"), config(&seat, all)).map_err(io("write a node.toml"))?;
-        let mut format = command(binary, "format", &seat, &dir)?;
+        std::fs::write(dir.join("node.toml"), config(&spec, all_specs)).map_err(io("write a node.toml"))?;
+        let mut format = command(binary, "format", &spec, &dir)?;
         if !format.status().await.map_err(io("format a node"))?.success() {
-            return Err(BenchError::wrong(format!("a node cannot be formatted; it said:\n{}", said(&dir))));
+            return Err(BenchError::other(format!("a node cannot be formatted; it said:\n{}", read_logs(&dir))));
         }
-        let process = command(binary, "serve", &seat, &dir)?.spawn().map_err(io("start a node"))?;
-        Ok(Self { seat, dir, process })
+        let process = command(binary, "serve", &spec, &dir)?.spawn().map_err(io("start a node"))?;
+        Ok(Self { spec, dir, process })
     }
 
     /// Waits until the node reports that it is ready.
     ///
     /// # Errors
     /// Fails if the node exits or the wait times out.
-    pub async fn until_ready(&mut self) -> Result<(), BenchError> {
-        self.until_ready_within(PATIENCE).await
+    pub async fn wait_until_ready(&mut self) -> Result<(), BenchError> {
+        self.wait_until_ready_timeout(DEFAULT_TIMEOUT).await
     }
 
     /// Waits up to `max_wait` until the node is ready.
     ///
     /// # Errors
     /// See [`Node::wait_until_ready`].
-    pub async fn until_ready_within(&mut self, patience: Duration) -> Result<(), BenchError> {
-        let begun = Instant::now();
-        while !is_ready(&self.seat.at(2)).await {
-            let ended = self.process.try_wait().map_err(io("ask after a node"))?;
-            if ended.is_some() || begun.elapsed() > patience {
-                return Err(BenchError::wrong(format!(
+    pub async fn wait_until_ready_timeout(&mut self, max_wait: Duration) -> Result<(), BenchError> {
+        let started = Instant::now();
+        while !is_ready(&self.spec.address(2)).await {
+            let status = self.process.try_wait().map_err(io("ask after a node"))?;
+            if status.is_some() || started.elapsed() > max_wait {
+                return Err(BenchError::other(format!(
                     "a node did not come up; it said:\n{}",
-                    said(&self.dir)
+                    read_logs(&self.dir)
                 )));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    pub fn watched(&self) -> Watched {
-        let name = format!("{}-{}", self.seat.site.region, self.seat.id);
-        Watched { name, pid: self.process.id().unwrap_or_default() }
+    pub fn node_process(&self) -> NodeProcess {
+        let name = format!("{}-{}", self.spec.site.region, self.spec.id);
+        NodeProcess { name, pid: self.process.id().unwrap_or_default() }
     }
 
     /// Returns the path of the owner's API key, which formatting creates if authentication is enabled.
-    pub fn owner_key(&self) -> PathBuf {
-        self.data().join("owner.key")
+    pub fn owner_key_path(&self) -> PathBuf {
+        self.data_dir().join("owner.key")
     }
 
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.dir.join("data")
     }
 
@@ -127,14 +127,14 @@ impl Node {
     /// # Errors
     /// Fails if the node is unreachable or has no such metric.
     pub async fn metric(&self, name: &str) -> Result<f64, BenchError> {
-        let text = get(&self.seat.at(2), "/metrics").await.map_err(io("read a node's metrics"))?;
+        let text = get(&self.spec.address(2), "/metrics").await.map_err(io("read a node's metrics"))?;
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-        value.ok_or_else(|| BenchError::wrong(format!("a node has no metric {name}")))
+        value.ok_or_else(|| BenchError::other(format!("a node has no metric {name}")))
     }
 
     /// Returns the I/O mode for large write rounds, or `None` if the node has not logged one yet.
-    pub fn way(&self) -> Option<String> {
-        way(&said(&self.dir))
+    pub fn parse_io_mode(&self) -> Option<String> {
+        parse_io_mode(&read_logs(&self.dir))
     }
 
     /// Sends a signal to the process.
@@ -143,7 +143,7 @@ impl Node {
     /// Fails if the signal cannot be sent.
     pub fn signal(&self, signal: Signal) -> Result<(), BenchError> {
         let pid = self.process.id().and_then(|pid| i32::try_from(pid).ok());
-        let pid = pid.ok_or_else(|| BenchError::wrong("a node has ended"))?;
+        let pid = pid.ok_or_else(|| BenchError::other("a node has ended"))?;
         kill(Pid::from_raw(pid), signal).map_err(|e| io(format!("send {signal} to a node"))(e.into()))
     }
 
@@ -159,8 +159,8 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the process cannot be spawned.
-    pub fn start_again(&mut self, binary: &Path) -> Result<(), BenchError> {
-        let mut serve = command(binary, "serve", &self.seat, &self.dir)?;
+    pub fn restart(&mut self, binary: &Path) -> Result<(), BenchError> {
+        let mut serve = command(binary, "serve", &self.spec, &self.dir)?;
         self.process = serve.spawn().map_err(io("start a node"))?;
         Ok(())
     }
@@ -169,11 +169,11 @@ impl Node {
     ///
     /// # Errors
     /// Fails if it does not exit in time.
-    pub async fn end(mut self) -> Result<(), BenchError> {
+    pub async fn shutdown(mut self) -> Result<(), BenchError> {
         self.signal(Signal::SIGTERM)?;
-        let ended = timeout(PATIENCE, self.process.wait()).await;
-        ended
-            .map_err(|_| BenchError::wrong("a node does not end when told to"))?
+        let status = timeout(DEFAULT_TIMEOUT, self.process.wait()).await;
+        status
+            .map_err(|_| BenchError::other("a node does not end when told to"))?
             .map_err(io("wait for a node"))?;
         Ok(())
     }
@@ -181,71 +181,71 @@ impl Node {
 
 fn command(
     binary: &Path,
-    what: &str,
-    seat: &Seat,
+    subcommand: &str,
+    spec: &NodeSpec,
     dir: &Path,
 ) -> Result<tokio::process::Command, BenchError> {
-    let mut command = seat.site.command(binary, &dir.join(format!("{what}.log")))?;
-    command.arg(what).arg("--config").arg(dir.join("node.toml"));
+    let mut command = spec.site.command(binary, &dir.join(format!("{subcommand}.log")))?;
+    command.arg(subcommand).arg("--config").arg(dir.join("node.toml"));
     Ok(command)
 }
 
-fn said(dir: &Path) -> String {
+fn read_logs(dir: &Path) -> String {
     ["format.log", "serve.log"].map(|log| std::fs::read_to_string(dir.join(log)).unwrap_or_default()).concat()
 }
 
 /// Returns the last I/O mode that the log reports for large rounds.
-fn way(log: &str) -> Option<String> {
+fn parse_io_mode(log: &str) -> Option<String> {
     let line = log.lines().rfind(|line| {
         line.contains(" the faster I/O mode for this disk") && line.contains("rounds=\"large\"")
     })?;
     let (_, rest) = line.split_once("way=\"")?;
-    rest.split_once('"').map(|(way, _)| way.to_owned())
+    rest.split_once('"').map(|(mode, _)| mode.to_owned())
 }
 
 /// Builds `node.toml`, with defaults for everything except names, addresses and security.
-fn config(seat: &Seat, all: &[Seat]) -> String {
-    let mut regions: Vec<&str> = all.iter().map(|seat| seat.site.region).collect();
+fn config(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
+    let mut regions: Vec<&str> = all_specs.iter().map(|spec| spec.site.region).collect();
     regions.dedup();
     let regions: Vec<_> =
         (1..).zip(regions).map(|(id, name)| format!("{{ id = {id}, name = \"{name}\" }}")).collect();
-    let nodes = all.iter().map(|node| {
+    let nodes = all_specs.iter().map(|node| {
         let (region, id) = (node.site.region, node.id);
-        let (peer, client) = (node.url(1), node.client());
+        let (peer, client) = (node.url(1), node.client_url());
         format!("{{ id = {id}, region = \"{region}\", peer = \"{peer}\", client = \"{client}\" }}")
     });
     let nodes: Vec<_> = nodes.collect();
-    let (id, region) = (seat.id, seat.site.region);
-    let [client, peer, admin] = [0, 1, 2].map(|port| seat.at(port));
-    let beyond = !seat.site.address.is_loopback();
-    let security = match seat.security {
+    let (id, region) = (spec.id, spec.site.region);
+    let [client, peer, admin] = [0, 1, 2].map(|port| spec.address(port));
+    let non_loopback = !spec.site.address.is_loopback();
+    let security = match spec.security {
         Security::Off => String::new(),
-        Security::On => security(seat.id),
+        Security::On => security_config(spec.id),
     };
     format!(
         "[node]\nid = {id}\nregion = \"{region}\"\ndata = \"data\"\n\n\
-         [cluster]\nuuid = \"{CLUSTER}\"\n\
+         [cluster]\nuuid = \"{CLUSTER_UUID}\"\n\
          regions = [{}]\nnodes = [{}]\n\n\
-         [listen]\nclient = \"{client}\"\npeer = \"{peer}\"\nadmin = \"{admin}\"\ninsecure_non_loopback = {beyond}\n{security}{}",
+         [listen]\nclient = \"{client}\"\npeer = \"{peer}\"\nadmin = \"{admin}\"\ninsecure_non_loopback = {non_loopback}\n{security}{}",
         regions.join(", "),
         nodes.join(", "),
-        seat.settings
+        spec.settings
     )
 }
 
 /// Returns the TLS and auth settings that `meridian dev --secure` writes, using the files from `meridian pki issue
 /// node`.
-fn security(id: usize) -> String {
+fn security_config(id: usize) -> String {
     let listener = |name: &str| {
         let (certificate, key) = (format!("{name}.crt"), format!("{name}.key"));
         let files = [("cert", certificate.as_str()), ("key", &key), ("ca", "ca.crt"), ("crl", "ca.crl")];
-        files.map(|(what, file)| format!("{name}_{what} = \"../{AUTHORITY}/node-{id}/{file}\"\n")).concat()
+        files.map(|(kind, file)| format!("{name}_{kind} = \"../{PKI_DIR}/node-{id}/{file}\"\n")).concat()
     };
     format!("\n[tls]\n{}{}\n[auth]\nrequired = true\n", listener("client"), listener("peer"))
 }
 
 async fn is_ready(admin: &str) -> bool {
-    get(admin, "/readyz").await.is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"))
+    get(admin, "/readyz").await.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
 }
 
 /// Sends a GET request and returns the whole response, including headers.
@@ -253,9 +253,9 @@ async fn get(admin: &str, path: &str) -> std::io::Result<String> {
     let mut connection = TcpStream::connect(admin).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n");
     connection.write_all(request.as_bytes()).await?;
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+    Ok(response)
 }
 
 #[cfg(test)]
@@ -263,32 +263,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_of_large_rounds_is_read_from_the_log() {
-        let line = |rounds: &str, way: &str| {
+    fn parses_io_mode_of_large_rounds() {
+        let line = |rounds: &str, mode: &str| {
             format!(
                 "2026-01-01T00:00:00Z  INFO meridian_storage::disk::real: switched to the faster I/O mode for this disk (rates in MB/s) \
-                 rounds=\"{rounds}\" way=\"{way} the page cache\" rate=900.0 other_rate=400.0\n"
+                 rounds=\"{rounds}\" way=\"{mode} the page cache\" rate=900.0 other_rate=400.0\n"
             )
         };
-        assert_eq!(way(&line("small", "past")), None);
+        assert_eq!(parse_io_mode(&line("small", "past")), None);
         let log = [line("large", "past"), line("large", "through"), line("small", "past")].concat();
-        assert_eq!(way(&log).as_deref(), Some("through the page cache"));
+        assert_eq!(parse_io_mode(&log).as_deref(), Some("through the page cache"));
     }
 
     #[test]
-    fn a_node_knows_itself_and_the_others() {
+    fn config_lists_all_nodes_and_security_settings() {
         let sites = [Site::loopback("us"), Site::loopback("eu")];
-        let seats = |security| [1, 2].map(|id| Seat::new(&sites[id - 1], id, security).unwrap());
-        let all = seats(Security::Off);
-        let text = config(&all[1], &all);
+        let specs = |security| [1, 2].map(|id| NodeSpec::new(&sites[id - 1], id, security).unwrap());
+        let all_specs = specs(Security::Off);
+        let text = config(&all_specs[1], &all_specs);
         assert!(text.contains("id = 2\nregion = \"eu\""), "{text}");
         assert!(text.contains("regions = [{ id = 1, name = \"us\" }, { id = 2, name = \"eu\" }]"), "{text}");
-        assert!(text.contains(&format!("client = \"{}\" }}]", all[1].client())), "{text}");
+        assert!(text.contains(&format!("client = \"{}\" }}]", all_specs[1].client_url())), "{text}");
         assert!(text.contains("insecure_non_loopback = false"), "{text}");
         assert!(!text.contains("https") && !text.contains("[tls]") && !text.contains("[auth]"), "{text}");
 
-        let all = seats(Security::On);
-        let text = config(&all[1], &all);
+        let all_specs = specs(Security::On);
+        let text = config(&all_specs[1], &all_specs);
         assert!(!text.contains("http:") && text.contains("[auth]\nrequired = true"), "{text}");
         assert!(text.contains("client_cert = \"../pki/node-2/client.crt\"\n"), "{text}");
         assert!(text.contains("peer_ca = \"../pki/node-2/ca.crt\"\n"), "{text}");

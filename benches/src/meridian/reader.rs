@@ -5,7 +5,7 @@ use meridian_sdk::{Consumer, ConsumerOptions, Item, StartFrom};
 use tokio::time::timeout;
 
 use super::Region;
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
 
 /// Reads a stream from its beginning.
@@ -19,23 +19,23 @@ impl Reader {
         let options = ConsumerOptions { from: StartFrom::Start, ..ConsumerOptions::default() };
         let mut consumer = region.client.consumer(stream, options)?;
         // On an empty stream, the first item is a caught-up mark.
-        let first = timeout(PATIENCE, consumer.next()).await;
-        match first.map_err(|_| BenchError::wrong(format!("reading {stream} does not begin")))?? {
+        let first = timeout(DEFAULT_TIMEOUT, consumer.next()).await;
+        match first.map_err(|_| BenchError::other(format!("reading {stream} does not begin")))?? {
             Item::Mark(mark) if mark.caught_up => Ok(Self { consumer }),
-            item => Err(BenchError::wrong(format!("stream {stream} should be empty, and has {item:?}"))),
+            item => Err(BenchError::other(format!("stream {stream} should be empty, and has {item:?}"))),
         }
     }
 
     /// Returns the value of the next event.
     pub async fn next(&mut self) -> Result<Bytes, BenchError> {
-        let none = || BenchError::wrong("an event was read that is none of ours");
+        let foreign_event = || BenchError::other("an event was read that is none of ours");
         loop {
             if let Some(event) = self.consumer.try_next() {
-                return event.value.ok_or_else(none);
+                return event.value.ok_or_else(foreign_event);
             }
             match self.consumer.next().await? {
-                Item::Event(event) => return event.value.ok_or_else(none),
-                Item::Gap(gap) => return Err(BenchError::wrong(format!("offsets are missing: {gap:?}"))),
+                Item::Event(event) => return event.value.ok_or_else(foreign_event),
+                Item::Gap(gap) => return Err(BenchError::other(format!("offsets are missing: {gap:?}"))),
                 Item::Mark(_) => {}
             }
         }

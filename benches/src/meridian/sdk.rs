@@ -10,76 +10,76 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::Region;
-use crate::PATIENCE;
+use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::tally::Tally;
+use crate::tally::AckTracker;
 
 /// An SDK publisher and the task that receives its acks.
-pub struct Sdk {
+pub struct SdkPublisher {
     publisher: Publisher,
-    tally: Arc<Tally>,
-    deliveries: mpsc::UnboundedSender<Sent>,
-    acknowledged: JoinHandle<()>,
+    tracker: Arc<AckTracker>,
+    deliveries: mpsc::UnboundedSender<PendingEvent>,
+    ack_task: JoinHandle<()>,
 }
 
 /// An event that awaits its ack.
-struct Sent {
+struct PendingEvent {
     due: Duration,
     /// Time at which the SDK accepted the event, on the load's clock.
-    taken: Duration,
+    enqueued_at: Duration,
     delivery: Delivery,
 }
 
-impl Sdk {
+impl SdkPublisher {
     /// Connects. `batch_bytes` overrides the SDK's default batch size.
     pub async fn new(
         region: &Region,
         stream: &str,
         batch_bytes: Option<usize>,
-        tally: Arc<Tally>,
+        tracker: Arc<AckTracker>,
     ) -> Result<Self, BenchError> {
         let mut options = PublisherOptions::default();
         options.batch_bytes = batch_bytes.unwrap_or(options.batch_bytes);
         let publisher = region.client.publisher(stream, options).await?;
-        let (deliveries, taken) = mpsc::unbounded_channel();
-        let acknowledged = tokio::spawn(acknowledge(taken, Arc::clone(&tally)));
-        Ok(Self { publisher, tally, deliveries, acknowledged })
+        let (deliveries, receiver) = mpsc::unbounded_channel();
+        let ack_task = tokio::spawn(receive_acks(receiver, Arc::clone(&tracker)));
+        Ok(Self { publisher, tracker, deliveries, ack_task })
     }
 
     /// Enqueues one event.
     pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
         let delivery = self.publisher.send(Event::new(value).with_key(key)).await?;
         // The receiver is closed after a failure, and the tracker already has the error.
-        let _ = self.deliveries.send(Sent { due, taken: self.tally.clock().now(), delivery });
+        let _ = self.deliveries.send(PendingEvent { due, enqueued_at: self.tracker.clock().now(), delivery });
         Ok(())
     }
 
     /// Waits until all events are acknowledged.
     pub async fn finish(self) -> Result<(), BenchError> {
         drop(self.deliveries);
-        Ok(self.acknowledged.await?)
+        Ok(self.ack_task.await?)
     }
 }
 
 /// Awaits deliveries in send order. Each ack carries its own latency, so queueing here does not distort the result.
-async fn acknowledge(mut taken: mpsc::UnboundedReceiver<Sent>, tally: Arc<Tally>) {
-    let mut some = Vec::new();
-    while taken.recv_many(&mut some, 1024).await > 0 {
-        for Sent { due, taken, mut delivery } in some.drain(..) {
+async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<PendingEvent>, tracker: Arc<AckTracker>) {
+    let mut pending = Vec::new();
+    while receiver.recv_many(&mut pending, 1024).await > 0 {
+        for PendingEvent { due, enqueued_at: receiver, mut delivery } in pending.drain(..) {
             // Poll first, because a timer per event would cost more than the event itself.
-            let answer = match futures::poll!(&mut delivery) {
-                std::task::Poll::Ready(answer) => Ok(answer),
-                std::task::Poll::Pending => timeout(PATIENCE, delivery).await,
+            let result = match futures::poll!(&mut delivery) {
+                std::task::Poll::Ready(result) => Ok(result),
+                std::task::Poll::Pending => timeout(DEFAULT_TIMEOUT, delivery).await,
             };
-            match answer {
+            match result {
                 Ok(Ok(ack)) if ack.duplicate => {
-                    let what = "an event was sent twice: a connection broke, so this is no figure";
-                    return tally.failed(BenchError::wrong(what));
+                    let message = "an event was sent twice: a connection broke, so this is no figure";
+                    return tracker.record_failure(BenchError::other(message));
                 }
-                Ok(Ok(ack)) => tally.acked_at(due, taken + ack.latency),
-                Ok(Err(error)) => return tally.failed(error.into()),
+                Ok(Ok(ack)) => tracker.record_ack_at(due, receiver + ack.latency),
+                Ok(Err(error)) => return tracker.record_failure(error.into()),
                 Err(_) => {
-                    return tally.failed(BenchError::wrong("an event was not acknowledged in time"));
+                    return tracker.record_failure(BenchError::other("an event was not acknowledged in time"));
                 }
             }
         }

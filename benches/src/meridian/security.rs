@@ -7,7 +7,7 @@ use std::process::Stdio;
 use meridian_sdk::{ApiKey, read_api_key};
 use tokio::process::Command;
 
-use super::node::{AUTHORITY, CLUSTER, Node, Seat};
+use super::node::{PKI_DIR, CLUSTER_UUID, Node, NodeSpec};
 use crate::error::{BenchError, io};
 
 /// Client credentials for a secure cluster.
@@ -24,9 +24,9 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if the node has no owner key.
-    pub fn find(world: &Path, founder: &Node) -> Result<Self, BenchError> {
-        let key = read_api_key(&founder.owner_key()).map_err(|error| BenchError::wrong(error.to_string()))?;
-        Ok(Self { ca: world.join(AUTHORITY).join("ca.crt"), key })
+    pub fn load(cluster_dir: &Path, founder: &Node) -> Result<Self, BenchError> {
+        let key = read_api_key(&founder.owner_key_path()).map_err(|error| BenchError::other(error.to_string()))?;
+        Ok(Self { ca: cluster_dir.join(PKI_DIR).join("ca.crt"), key })
     }
 }
 
@@ -34,19 +34,19 @@ impl Credentials {
 ///
 /// # Errors
 /// Fails if `meridian pki` fails.
-pub async fn certify(binary: &Path, world: &Path, seats: &[Seat]) -> Result<(), BenchError> {
-    let hosts: BTreeSet<String> = seats.iter().map(|seat| seat.site.address.to_string()).collect();
+pub async fn issue_certificates(binary: &Path, cluster_dir: &Path, specs: &[NodeSpec]) -> Result<(), BenchError> {
+    let hosts: BTreeSet<String> = specs.iter().map(|spec| spec.site.address.to_string()).collect();
     let hosts = Vec::from_iter(hosts).join(",");
     let (mut init, mut issue) = (Command::new(binary), Command::new(binary));
     init.args(["pki", "init"]);
-    issue.args(["pki", "issue", "node"]).args(seats.iter().map(|seat| seat.id.to_string()));
-    issue.args(["--cluster-uuid", CLUSTER, "--host", &hosts]);
+    issue.args(["pki", "issue", "node"]).args(specs.iter().map(|spec| spec.id.to_string()));
+    issue.args(["--cluster-uuid", CLUSTER_UUID, "--host", &hosts]);
     for mut command in [init, issue] {
-        command.arg("--dir").arg(world.join(AUTHORITY)).stdin(Stdio::null()).kill_on_drop(true);
+        command.arg("--dir").arg(cluster_dir.join(PKI_DIR)).stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.map_err(io("run `meridian pki`"))?;
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr);
-            return Err(BenchError::wrong(format!("`meridian pki` makes no certificates; it said:\n{said}")));
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            return Err(BenchError::other(format!("`meridian pki` makes no certificates; it said:\n{stderr}")));
         }
     }
     Ok(())

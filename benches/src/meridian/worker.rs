@@ -9,7 +9,7 @@ use meridian_sdk::v1::{QueueSettings, ReceiveRequest, SettleRequest, Settlement,
 use super::Region;
 use super::connection::{QueueClient, connect_queues};
 use crate::error::BenchError;
-use crate::round::{Round, TAKEN, WAIT};
+use crate::round::{QueueRound, MAX_BATCH_EVENTS, RECEIVE_TIMEOUT};
 
 pub struct Worker {
     client: QueueClient,
@@ -31,30 +31,30 @@ impl Worker {
         let settings = QueueSettings::default();
         region.client.admin().put_queue(stream, queue, settings, StartFrom::Start).await?;
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
-        let mut all = Vec::new();
+        let mut connected = Vec::new();
         for number in 0..workers {
-            all.push(Self {
+            connected.push(Self {
                 client: connect_queues(region).await?,
                 stream: stream.clone(),
                 queue: queue.to_owned(),
                 name: format!("worker-{number}"),
             });
         }
-        Ok(all)
+        Ok(connected)
     }
 
     /// Processes events until the round is complete.
     ///
     /// # Errors
     /// Fails if a lease is lost or an event is delivered twice.
-    pub async fn handle(mut self, round: Arc<Round>) -> Result<Self, BenchError> {
-        while round.is_on()? {
+    pub async fn run(mut self, round: Arc<QueueRound>) -> Result<Self, BenchError> {
+        while round.is_running()? {
             let request = ReceiveRequest {
                 stream: Some(self.stream.clone()),
                 group: self.queue.clone(),
                 worker: self.name.clone(),
-                max_events: TAKEN as u32,
-                wait_ms: WAIT.as_millis() as u64,
+                max_events: MAX_BATCH_EVENTS as u32,
+                wait_ms: RECEIVE_TIMEOUT.as_millis() as u64,
                 ..ReceiveRequest::default()
             };
             let leased = self.client.receive(request).await?.into_inner().events;
@@ -62,9 +62,9 @@ impl Worker {
                 continue;
             }
             let mut settlements = Vec::with_capacity(leased.len());
-            for one in leased {
-                round.taken(&one.event.and_then(|event| event.value).unwrap_or_default())?;
-                settlements.push(Settlement { lease: one.lease, outcome: Some(Outcome::Done(true)) });
+            for leased_event in leased {
+                round.record_delivery(&leased_event.event.and_then(|event| event.value).unwrap_or_default())?;
+                settlements.push(Settlement { lease: leased_event.lease, outcome: Some(Outcome::Done(true)) });
             }
             let events = settlements.len();
             let (stream, group) = (Some(self.stream.clone()), self.queue.clone());
@@ -72,11 +72,11 @@ impl Worker {
             let settled = self.client.settle(request).await?.into_inner().leases;
             let lost = settled.iter().find_map(|lease| lease.error.as_ref());
             if lost.is_some() || settled.len() != events {
-                let what =
+                let message =
                     format!("{} leases of {events} are settled; one was lost: {lost:?}", settled.len());
-                return Err(BenchError::wrong(what));
+                return Err(BenchError::other(message));
             }
-            round.acknowledged(events);
+            round.record_acks(events);
         }
         Ok(self)
     }
@@ -87,35 +87,35 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::meridian::{Sdk, World};
-    use crate::pace::{Events, Stamp};
-    use crate::plan::{Place, Security, Spans};
+    use crate::meridian::{SdkPublisher, MeridianCluster};
+    use crate::pace::{EventGenerator, Stamp};
+    use crate::plan::{Topology, Security, Timings};
     use crate::site;
-    use crate::tally::Tally;
+    use crate::tally::AckTracker;
 
     const EVENTS: u64 = 500;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn workers_of_a_queue_get_each_event_once() {
+    async fn workers_receive_each_event_once() {
         let dir = tempfile::tempdir().unwrap();
         let binary = meridian_chaos_live::binary::meridian().unwrap();
-        let (place, folder) = (Place::Alone, dir.path().join("world"));
-        let world =
-            World::start(&binary, Security::Off, place, &site::loopback(place), folder).await.unwrap();
-        world.create("jobs").await.unwrap();
-        let region = &world.regions()[0];
+        let (topology, data_dir) = (Topology::SingleNode, dir.path().join("world"));
+        let cluster =
+            MeridianCluster::start(&binary, Security::Off, topology, &site::loopback(topology), data_dir).await.unwrap();
+        cluster.create_stream("jobs").await.unwrap();
+        let region = &cluster.regions()[0];
         let workers = Worker::join(region, ("jobs", "workers"), 2).await.unwrap();
-        let tally = Arc::new(Tally::new(Spans::QUICK, None));
-        let mut sender = Sdk::new(region, "jobs", None, tally).await.unwrap();
-        let (events, due) = (Events::new(100), Duration::ZERO);
+        let tracker = Arc::new(AckTracker::new(Timings::QUICK, None));
+        let mut sender = SdkPublisher::new(region, "jobs", None, tracker).await.unwrap();
+        let (events, due) = (EventGenerator::new(100), Duration::ZERO);
         for index in 0..EVENTS {
             sender.send(events.key(index), events.value(Stamp { index, due }), due).await.unwrap();
         }
         sender.finish().await.unwrap();
-        let round = Arc::new(Round::of(EVENTS));
-        let working = workers.into_iter().map(|worker| worker.handle(Arc::clone(&round)));
-        futures::future::try_join_all(working).await.unwrap();
-        assert!(!round.is_on().unwrap());
-        world.end().await.unwrap();
+        let round = Arc::new(QueueRound::new(EVENTS));
+        let tasks = workers.into_iter().map(|worker| worker.run(Arc::clone(&round)));
+        futures::future::try_join_all(tasks).await.unwrap();
+        assert!(!round.is_running().unwrap());
+        cluster.shutdown().await.unwrap();
     }
 }

@@ -10,26 +10,26 @@ use meridian_sdk::{Client, ClientOptions, SdkError, TlsOptions};
 use nix::sys::signal::Signal;
 use tokio::time::sleep;
 
-use super::node::{Node, Seat};
-use super::security::{Credentials, certify};
-use crate::PATIENCE;
+use super::node::{Node, NodeSpec};
+use super::security::{Credentials, issue_certificates};
+use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
-use crate::plan::{PARTITIONS, Place, Security};
+use crate::plan::{PARTITIONS, Topology, Security};
 use crate::site::Site;
-use crate::usage::Watched;
+use crate::usage::NodeProcess;
 
-const CREATED_AT_ONCE: usize = 64;
-const POLL: Duration = Duration::from_millis(50);
+const CREATE_CONCURRENCY: usize = 64;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of nodes in the `ThreeNodes` topology.
-const TRIO: usize = 3;
+const REPLICATED_REGION_NODES: usize = 3;
 
 /// A running Meridian cluster.
-pub struct World {
+pub struct MeridianCluster {
     dir: PathBuf,
     nodes: Vec<Node>,
     regions: Vec<Region>,
     /// Bytes of each stream that a region retains. `None` means unlimited.
-    kept: Option<u64>,
+    retention_bytes: Option<u64>,
 }
 
 /// Connection details of one region.
@@ -42,7 +42,7 @@ pub struct Region {
     pub credentials: Option<Credentials>,
 }
 
-impl World {
+impl MeridianCluster {
     /// Starts the cluster in a new directory and waits until it is ready.
     ///
     /// # Errors
@@ -50,11 +50,11 @@ impl World {
     pub async fn start(
         binary: &Path,
         security: Security,
-        place: Place,
+        topology: Topology,
         sites: &[Site],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        Self::start_with(binary, security, place, sites, dir, "").await
+        Self::start_with(binary, security, topology, sites, dir, "").await
     }
 
     /// Like `start`, but appends `settings` to each `node.toml`.
@@ -64,45 +64,45 @@ impl World {
     pub async fn start_with(
         binary: &Path,
         security: Security,
-        place: Place,
+        topology: Topology,
         sites: &[Site],
         dir: PathBuf,
         settings: &str,
     ) -> Result<Self, BenchError> {
-        let each = if place == Place::Trio { TRIO } else { 1 };
-        let seats = sites.iter().flat_map(|site| std::iter::repeat_n(site, each));
-        let mut seats: Vec<Seat> =
-            (1..).zip(seats).map(|(id, site)| Seat::new(site, id, security)).collect::<Result<_, _>>()?;
-        seats.iter_mut().for_each(|seat| settings.clone_into(&mut seat.settings));
+        let nodes_per_region = if topology == Topology::ThreeNodes { REPLICATED_REGION_NODES } else { 1 };
+        let specs = sites.iter().flat_map(|site| std::iter::repeat_n(site, nodes_per_region));
+        let mut specs: Vec<NodeSpec> =
+            (1..).zip(specs).map(|(id, site)| NodeSpec::new(site, id, security)).collect::<Result<_, _>>()?;
+        specs.iter_mut().for_each(|spec| settings.clone_into(&mut spec.settings));
         if security == Security::On {
-            certify(binary, &dir, &seats).await?;
+            issue_certificates(binary, &dir, &specs).await?;
         }
         let mut nodes = Vec::new();
-        for seat in &seats {
-            let folder = dir.join(format!("node-{}", seat.id));
-            nodes.push(Node::start(binary, seat.clone(), &seats, folder).await?);
+        for spec in &specs {
+            let node_dir = dir.join(format!("node-{}", spec.id));
+            nodes.push(Node::start(binary, spec.clone(), &specs, node_dir).await?);
         }
         for node in &mut nodes {
-            node.until_ready().await?;
+            node.wait_until_ready().await?;
         }
         let credentials = match security {
             Security::Off => None,
-            Security::On => Some(Credentials::find(&dir, &nodes[0])?),
+            Security::On => Some(Credentials::load(&dir, &nodes[0])?),
         };
-        let region = |site| Region::new(site, &seats, credentials.clone());
+        let region = |site| Region::new(site, &specs, credentials.clone());
         let regions: Vec<Region> = sites.iter().map(region).collect::<Result<_, _>>()?;
         if security == Security::On {
             // The owner's key is added to the catalog when the first node starts.
             for region in &regions {
-                until_taken(async || region.client.admin().who_am_i().await).await?;
+                retry_while_rejected(async || region.client.admin().who_am_i().await).await?;
             }
         }
-        Ok(Self { dir, nodes, regions, kept: None })
+        Ok(Self { dir, nodes, regions, retention_bytes: None })
     }
 
     /// Limits the streams that [`MeridianCluster::create_stream`] creates from now on to `bytes` bytes.
-    pub fn keep(&mut self, bytes: u64) {
-        self.kept = Some(bytes);
+    pub fn set_retention_bytes(&mut self, bytes: u64) {
+        self.retention_bytes = Some(bytes);
     }
 
     /// Returns the regions. Events are published in the first and read in the last.
@@ -111,35 +111,35 @@ impl World {
     }
 
     /// Returns the node processes.
-    pub fn nodes(&self) -> Vec<Watched> {
-        self.nodes.iter().map(Node::watched).collect()
+    pub fn nodes(&self) -> Vec<NodeProcess> {
+        self.nodes.iter().map(Node::node_process).collect()
     }
 
     /// Sums an unlabelled metric over all nodes.
     ///
     /// # Errors
     /// Fails if a node is unreachable or has no such metric.
-    pub async fn metric_of_all(&self, name: &str) -> Result<f64, BenchError> {
+    pub async fn metric_sum(&self, name: &str) -> Result<f64, BenchError> {
         let all = futures::future::try_join_all(self.nodes.iter().map(|node| node.metric(name))).await?;
         Ok(all.into_iter().sum())
     }
 
     /// Returns the I/O mode that the first region uses for large write rounds.
-    pub fn way(&self) -> Option<String> {
-        self.nodes.iter().find_map(Node::way)
+    pub fn io_mode(&self) -> Option<String> {
+        self.nodes.iter().find_map(Node::parse_io_mode)
     }
 
     /// Creates a stream and waits until every region knows it.
     ///
     /// # Errors
     /// Fails if the request is rejected.
-    pub async fn create(&self, stream: &str) -> Result<(), BenchError> {
-        let retention_bytes = self.kept.map(|bytes| bytes / u64::from(PARTITIONS));
+    pub async fn create_stream(&self, stream: &str) -> Result<(), BenchError> {
+        let retention_bytes = self.retention_bytes.map(|bytes| bytes / u64::from(PARTITIONS));
         let settings =
             StreamSettings { partitions: PARTITIONS, retention_bytes, ..StreamSettings::default() };
         self.regions[0].client.admin().create_stream(stream, settings).await?;
         for region in &self.regions {
-            until_taken(async || region.client.admin().get_stream(stream).await).await?;
+            retry_while_rejected(async || region.client.admin().get_stream(stream).await).await?;
         }
         Ok(())
     }
@@ -148,15 +148,15 @@ impl World {
     ///
     /// # Errors
     /// Fails if a request is rejected.
-    pub async fn create_many(&self, streams: u64, retention: Option<Duration>) -> Result<(), BenchError> {
+    pub async fn create_idle_streams(&self, streams: u64, retention: Option<Duration>) -> Result<(), BenchError> {
         let client = &self.regions[0].client;
         let retention_ms = retention.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let settings = StreamSettings { partitions: PARTITIONS, retention_ms, ..StreamSettings::default() };
         let creating = futures::stream::iter(0..streams).map(|number| {
             let (admin, settings) = (client.admin(), settings.clone());
-            async move { admin.create_stream(&idle(number), settings).await }
+            async move { admin.create_stream(&idle_stream_name(number), settings).await }
         });
-        creating.buffer_unordered(CREATED_AT_ONCE).try_for_each(|_| async { Ok(()) }).await?;
+        creating.buffer_unordered(CREATE_CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
         Ok(())
     }
 
@@ -164,7 +164,7 @@ impl World {
     ///
     /// # Errors
     /// Fails if the query fails.
-    pub async fn stored(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
+    pub async fn stored_count(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
         let lanes = self.regions[region].client.admin().list_lanes(stream).await?;
         Ok(lanes.iter().map(|lane| lane.end.0 - lane.start.0).sum())
     }
@@ -173,7 +173,7 @@ impl World {
     ///
     /// # Errors
     /// Fails if the query fails.
-    pub async fn mirrored(&self, stream: &str) -> Result<u64, BenchError> {
+    pub async fn mirrored_count(&self, stream: &str) -> Result<u64, BenchError> {
         let lanes = self.regions[1].client.admin().list_lanes(stream).await?;
         Ok(lanes.iter().map(|lane| lane.end.0).sum())
     }
@@ -185,40 +185,40 @@ impl World {
     pub async fn verify(&self, stream: &str, events: u64) -> Result<(), BenchError> {
         let copy = |region: &Region| RemoteCopy::new(region.name, stream, &region.client);
         let copies: Vec<RemoteCopy> = self.regions.iter().map(copy).collect();
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let report: Report = verify(stream, &copies).await;
-            let had: u64 = match self.kept {
+            let received: u64 = match self.retention_bytes {
                 None => report.events,
                 // Lanes start at 0, and all regions have the same end once they agree.
                 Some(_) => report.lanes.iter().filter_map(|lane| lane.copies.first()?.end).sum(),
             };
-            if report.agree && had == events {
-                return self.check_kept(stream).await;
+            if report.agree && received == events {
+                return self.check_retention(stream).await;
             }
-            if begun.elapsed() > PATIENCE {
-                let what = format!(
-                    "stream {stream}: {events} acknowledged, {had} held alike, {} lanes disagree; the first: {:?}",
+            if started.elapsed() > DEFAULT_TIMEOUT {
+                let message = format!(
+                    "stream {stream}: {events} acknowledged, {received} held alike, {} lanes disagree; the first: {:?}",
                     report.disagreeing().count(),
                     report.disagreeing().next()
                 );
-                return Err(BenchError::wrong(what));
+                return Err(BenchError::other(message));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Checks that retention did not remove too much: each region has no gaps and stores at least the retention size.
-    async fn check_kept(&self, stream: &str) -> Result<(), BenchError> {
-        let Some(kept) = self.kept else { return Ok(()) };
+    async fn check_retention(&self, stream: &str) -> Result<(), BenchError> {
+        let Some(retention_bytes) = self.retention_bytes else { return Ok(()) };
         for Region { name, client, .. } in &self.regions {
             let admin = client.admin();
-            let held: u64 = admin.list_lanes(stream).await?.iter().map(|lane| lane.bytes).sum();
-            let missed = admin.list_gaps().await?;
-            if held < kept || !missed.is_empty() {
-                let what =
-                    format!("region {name} has {held} bytes of {kept} of {stream}, and missed {missed:?}");
-                return Err(BenchError::wrong(what));
+            let stored_bytes: u64 = admin.list_lanes(stream).await?.iter().map(|lane| lane.bytes).sum();
+            let gaps = admin.list_gaps().await?;
+            if stored_bytes < retention_bytes || !gaps.is_empty() {
+                let message =
+                    format!("region {name} has {stored_bytes} bytes of {retention_bytes} of {stream}, and missed {gaps:?}");
+                return Err(BenchError::other(message));
             }
         }
         Ok(())
@@ -228,29 +228,29 @@ impl World {
     ///
     /// # Errors
     /// Fails if the signal cannot be sent.
-    pub fn pause_second(&self) -> Result<(), BenchError> {
-        self.signal_second(Signal::SIGSTOP)
+    pub fn pause_second_region(&self) -> Result<(), BenchError> {
+        self.signal_second_region(Signal::SIGSTOP)
     }
 
     /// Resumes the second region's processes with SIGCONT.
     ///
     /// # Errors
     /// Fails if the signal cannot be sent.
-    pub fn resume_second(&self) -> Result<(), BenchError> {
-        self.signal_second(Signal::SIGCONT)
+    pub fn resume_second_region(&self) -> Result<(), BenchError> {
+        self.signal_second_region(Signal::SIGCONT)
     }
 
-    fn signal_second(&self, signal: Signal) -> Result<(), BenchError> {
+    fn signal_second_region(&self, signal: Signal) -> Result<(), BenchError> {
         let first = self.regions[0].name;
-        let mut others = self.nodes.iter().filter(|node| node.seat.site.region != first);
+        let mut others = self.nodes.iter().filter(|node| node.spec.site.region != first);
         others.try_for_each(|node| node.signal(signal))
     }
 
-    pub fn all(&self) -> &[Node] {
+    pub fn all_nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    pub fn first(&mut self) -> &mut Node {
+    pub fn first_node(&mut self) -> &mut Node {
         &mut self.nodes[0]
     }
 
@@ -258,43 +258,43 @@ impl World {
     ///
     /// # Errors
     /// Fails if a node does not stop.
-    pub async fn end(self) -> Result<(), BenchError> {
+    pub async fn shutdown(self) -> Result<(), BenchError> {
         for node in self.nodes {
-            node.end().await?;
+            node.shutdown().await?;
         }
         std::fs::remove_dir_all(&self.dir).map_err(io("remove the world's folder"))
     }
 }
 
 impl Region {
-    fn new(site: &Site, seats: &[Seat], credentials: Option<Credentials>) -> Result<Self, BenchError> {
-        let ours = seats.iter().filter(|seat| seat.site.region == site.region);
-        let endpoints: Vec<String> = ours.map(Seat::client).collect();
+    fn new(site: &Site, specs: &[NodeSpec], credentials: Option<Credentials>) -> Result<Self, BenchError> {
+        let region_specs = specs.iter().filter(|spec| spec.site.region == site.region);
+        let endpoints: Vec<String> = region_specs.map(NodeSpec::client_url).collect();
         let Some(endpoint) = endpoints.first().cloned() else {
-            return Err(BenchError::wrong(format!("region {} has no node", site.region)));
+            return Err(BenchError::other(format!("region {} has no node", site.region)));
         };
-        let options = ClientOptions { retry_for: PATIENCE, ..ClientOptions::default() };
+        let options = ClientOptions { retry_for: DEFAULT_TIMEOUT, ..ClientOptions::default() };
         let mut client = Client::connect(endpoints, options)?;
         if let Some(Credentials { ca, key }) = &credentials {
             let tls = client.with_tls(&TlsOptions::default().with_ca(ca));
-            client = tls.map_err(|error| BenchError::wrong(error.to_string()))?.with_api_key(key);
+            client = tls.map_err(|error| BenchError::other(error.to_string()))?.with_api_key(key);
         }
         Ok(Self { client, endpoint, credentials, name: site.region })
     }
 }
 
 /// Returns the name of a stream created by [`MeridianCluster::create_idle_streams`].
-pub fn idle(number: u64) -> String {
+pub fn idle_stream_name(number: u64) -> String {
     format!("idle-{number}")
 }
 
 /// Retries `request` while it is rejected, because changes take a moment to reach other regions.
-async fn until_taken<T>(ask: impl AsyncFn() -> Result<T, SdkError>) -> Result<T, BenchError> {
-    let begun = Instant::now();
+async fn retry_while_rejected<T>(request: impl AsyncFn() -> Result<T, SdkError>) -> Result<T, BenchError> {
+    let started = Instant::now();
     loop {
-        match ask().await {
-            Err(SdkError::Refused(_)) if begun.elapsed() <= PATIENCE => sleep(POLL).await,
-            answer => return Ok(answer?),
+        match request().await {
+            Err(SdkError::Refused(_)) if started.elapsed() <= DEFAULT_TIMEOUT => sleep(POLL_INTERVAL).await,
+            result => return Ok(result?),
         }
     }
 }

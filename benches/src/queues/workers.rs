@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::round::{Round, WORKERS};
+use crate::round::{QueueRound, WORKERS};
 use crate::site::Site;
 use crate::tools::Tools;
 use crate::{jetstream, kafka, meridian};
@@ -37,9 +37,9 @@ impl Workers {
         stream: &str,
     ) -> Result<Self, BenchError> {
         Ok(match cluster {
-            Cluster::Meridian(world) => {
-                world.create(stream).await?;
-                let region = &world.regions()[0];
+            Cluster::Meridian(meridian) => {
+                meridian.create_stream(stream).await?;
+                let region = &meridian.regions()[0];
                 Self::Meridian(meridian::Worker::join(region, (stream, QUEUE), WORKERS).await?)
             }
             Cluster::JetStream(servers) => Self::JetStream(servers.workers(stream, QUEUE, WORKERS).await?),
@@ -55,41 +55,41 @@ impl Workers {
     ///
     /// # Errors
     /// Fails if an event is lost or duplicated.
-    pub async fn handle(&mut self, events: u64) -> Result<Duration, BenchError> {
-        let round = Arc::new(Round::of(events));
+    pub async fn run_round(&mut self, events: u64) -> Result<Duration, BenchError> {
+        let round = Arc::new(QueueRound::new(events));
         match self {
             Self::Meridian(workers) => {
-                let working = std::mem::take(workers).into_iter();
-                *workers = all(working.map(|worker| worker.handle(Arc::clone(&round)))).await?;
+                let tasks = std::mem::take(workers).into_iter();
+                *workers = run_all(tasks.map(|worker| worker.run(Arc::clone(&round)))).await?;
             }
             Self::JetStream(workers) => {
-                let working = std::mem::take(workers).into_iter();
-                *workers = all(working.map(|worker| worker.handle(Arc::clone(&round)))).await?;
+                let tasks = std::mem::take(workers).into_iter();
+                *workers = run_all(tasks.map(|worker| worker.run(Arc::clone(&round)))).await?;
             }
-            Self::Kafka(workers) => return workers.handle(events).await,
+            Self::Kafka(workers) => return workers.run_round(events).await,
         }
-        Ok(round.took())
+        Ok(round.elapsed())
     }
 
     /// Stops the workers.
     ///
     /// # Errors
     /// Fails if their process does not exit.
-    pub async fn end(self) -> Result<(), BenchError> {
+    pub async fn shutdown(self) -> Result<(), BenchError> {
         match self {
             Self::Meridian(_) | Self::JetStream(_) => Ok(()),
-            Self::Kafka(workers) => workers.end().await,
+            Self::Kafka(workers) => workers.shutdown().await,
         }
     }
 }
 
 /// Runs each future on its own task. The first failure aborts the others.
-async fn all<T: Send + 'static>(
-    working: impl Iterator<Item = impl Future<Output = Result<T, BenchError>> + Send + 'static>,
+async fn run_all<T: Send + 'static>(
+    tasks: impl Iterator<Item = impl Future<Output = Result<T, BenchError>> + Send + 'static>,
 ) -> Result<Vec<T>, BenchError> {
-    let mut working: JoinSet<_> = working.collect();
+    let mut tasks: JoinSet<_> = tasks.collect();
     let mut workers = Vec::new();
-    while let Some(worker) = working.join_next().await {
+    while let Some(worker) = tasks.join_next().await {
         workers.push(worker??);
     }
     Ok(workers)

@@ -7,40 +7,40 @@ mod tests;
 
 use crate::error::BenchError;
 use crate::latency::Quantiles;
-use crate::limits::{Limits, SyncRate};
+use crate::limits::{MachineLimits, SyncRate};
 use crate::machine::Machine;
-use crate::plan::{Bound, Measure, Row, Spans, Sync, System, VALUE_BYTES};
+use crate::plan::{Bound, Metric, Row, Timings, Sync, System, VALUE_BYTES};
 use crate::record::{Outcome, Record};
 use crate::server::Profile;
 use crate::text::{Table, count, mib, quantiles};
 pub use judged::median;
-pub use pictures::Picture;
+pub use pictures::Chart;
 
-use judged::{Judged, valid, value, words};
+use judged::{Evaluation, valid_outcomes, metric_value, metric_label};
 
 /// Directory of the charts, relative to the report.
-pub const FOLDER: &str = "pictures";
+pub const CHART_DIR: &str = "pictures";
 /// A run is flagged as noisy if other processes used more than this many cores.
 const NOISY_CORES: f64 = 0.25;
 
 /// The inputs of the Markdown report.
 #[derive(Clone, Copy, Debug)]
-pub struct Page<'a> {
+pub struct Report<'a> {
     pub rows: &'a [Row],
-    pub spans: Spans,
+    pub timings: Timings,
     pub machine: &'a Machine,
     /// Cargo profile of this program.
-    pub built: Profile,
+    pub bench_profile: Profile,
     /// Cargo profile of the server binary, if known.
-    pub servers: Option<Profile>,
+    pub server_profile: Option<Profile>,
     /// Machine limits measured before and after the rows.
-    pub limits: &'a [Limits; 2],
+    pub limits: &'a [MachineLimits; 2],
     pub records: &'a [Record],
     /// Duration of this invocation, excluding earlier parts of a resumed run.
     pub seconds: f64,
 }
 
-impl Page<'_> {
+impl Report<'_> {
     /// Renders the report as Markdown.
     pub fn render(&self) -> String {
         let mut text = String::from("# Meridian beside its peers\n\n");
@@ -51,14 +51,14 @@ impl Page<'_> {
         text += "compared. Events a second are those acknowledged in the counted span, or those mirrored over the whole load, if that is\n";
         text +=
             "less. In the rows' tables the median is followed by the least and the most of all turns.\n\n";
-        text += &self.profiles();
-        text += &self.noise();
-        text += &self.figures();
+        text += &self.profile_warning();
+        text += &self.noise_warning();
+        text += &self.targets_section();
         text += &self.gallery();
-        text += &self.about();
-        text += &self.limits();
+        text += &self.environment_table();
+        text += &self.limits_section();
         for row in self.rows {
-            text += &self.row(row);
+            text += &self.row_section(row);
         }
         text += "## Settings\n\n";
         text +=
@@ -69,8 +69,8 @@ impl Page<'_> {
     }
 
     /// Returns a warning unless both binaries are known to be release builds.
-    fn profiles(&self) -> String {
-        match (self.built, self.servers) {
+    fn profile_warning(&self) -> String {
+        match (self.bench_profile, self.server_profile) {
             (Profile::Release, Some(Profile::Release)) => String::new(),
             (_, None) => {
                 "**The servers' binary was named by MERIDIAN_BIN: this program does not know its profile.**\n\n"
@@ -83,7 +83,7 @@ impl Page<'_> {
     }
 
     /// Returns a warning if the machine was shared, because that inflates tail latencies. It precedes all results.
-    fn noise(&self) -> String {
+    fn noise_warning(&self) -> String {
         let outcomes = self.records.iter().filter_map(|record| record.result.as_ref().ok());
         let noisy = outcomes.filter(|outcome| outcome.usage.others > NOISY_CORES).count();
         match noisy {
@@ -96,65 +96,65 @@ impl Page<'_> {
         }
     }
 
-    fn figures(&self) -> String {
+    fn targets_section(&self) -> String {
         let mut text = String::from("## Figures to reach\n\n");
-        let heads =
+        let headers =
             ["row", "what", "ours", "against", "theirs", "compared", "turn by turn", "to reach", "verdict"];
-        let mut table = Table::new(&heads);
+        let mut table = Table::new(&headers);
         for row in self.rows {
-            for figure in &row.figures {
-                let judged = Judged::of(row, figure, self.records);
-                let number = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), number);
-                let is_compared = figure.theirs.is_some();
-                let range = judged.range.filter(|_| is_compared);
-                let compared = |value| compared(figure.bound, value);
-                table.row(vec![
+            for target in &row.targets {
+                let evaluation = Evaluation::new(row, target, self.records);
+                let number = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), format_number);
+                let is_compared = target.theirs.is_some();
+                let range = evaluation.range.filter(|_| is_compared);
+                let compared = |value| format_comparison(target.bound, value);
+                table.add_row(vec![
                     row.name.to_owned(),
-                    words(figure.measure).to_owned(),
-                    number(judged.ours),
-                    figure.theirs.unwrap_or("–").to_owned(),
-                    number(judged.theirs),
-                    judged.value.filter(|_| is_compared).map_or_else(|| "–".to_owned(), compared),
+                    metric_label(target.metric).to_owned(),
+                    number(evaluation.ours),
+                    target.theirs.unwrap_or("–").to_owned(),
+                    number(evaluation.theirs),
+                    evaluation.value.filter(|_| is_compared).map_or_else(|| "–".to_owned(), compared),
                     range.map_or_else(
                         || "–".to_owned(),
-                        |(least, most)| format!("{} to {}", compared(least), compared(most)),
+                        |(min, max)| format!("{} to {}", compared(min), compared(max)),
                     ),
-                    to_reach(figure.bound, is_compared),
-                    judged.verdict().to_owned(),
+                    format_bound(target.bound, is_compared),
+                    evaluation.verdict().to_owned(),
                 ]);
             }
         }
-        if let Some(cells) = self.memory_of_all() {
-            table.row(cells);
+        if let Some(cells) = self.peak_memory_row() {
+            table.add_row(cells);
         }
-        text += &table.end();
+        text += &table.finish();
         text
     }
 
     /// Compares the highest peak memory of any Meridian node in any row with that of JetStream at its defaults.
-    fn memory_of_all(&self) -> Option<Vec<String>> {
-        let most = |is_of: fn(System) -> bool| {
+    fn peak_memory_row(&self) -> Option<Vec<String>> {
+        let peak_memory = |matches_system: fn(System) -> bool| {
             let cases = self.rows.iter().flat_map(|row| row.cases.iter().map(move |case| (row.name, case)));
-            let of_system = cases.filter(|(_, case)| is_of(case.system));
-            let outcomes = of_system.flat_map(|(row, case)| valid(row, &case.name, self.records));
-            outcomes.filter_map(|(_, outcome)| value(Measure::Memory, outcome)).max_by(f64::total_cmp)
+            let system_cases = cases.filter(|(_, case)| matches_system(case.system));
+            let outcomes = system_cases.flat_map(|(row, case)| valid_outcomes(row, &case.name, self.records));
+            outcomes.filter_map(|(_, outcome)| metric_value(Metric::Memory, outcome)).max_by(f64::total_cmp)
         };
-        let ours = most(|system| matches!(system, System::Meridian(_)))?;
-        let theirs = most(|system| system == System::JetStream(Sync::Lazy))?;
+        let ours = peak_memory(|system| matches!(system, System::Meridian(_)))?;
+        let theirs = peak_memory(|system| system == System::JetStream(Sync::Lazy))?;
         let (ratio, bound) = (ours / theirs, Bound::AtMost(0.5));
-        let judged =
-            Judged { ours: Some(ours), theirs: Some(theirs), value: Some(ratio), range: None, bound };
+        let evaluation =
+            Evaluation { ours: Some(ours), theirs: Some(theirs), value: Some(ratio), range: None, bound };
         Some(
             [
                 "all of these",
-                words(Measure::Memory),
-                &number(ours),
+                metric_label(Metric::Memory),
+                &format_number(ours),
                 "jetstream-lazy",
-                &number(theirs),
-                &number(ratio),
+                &format_number(theirs),
+                &format_number(ratio),
                 "–",
-                &to_reach(bound, true),
-                judged.verdict(),
+                &format_bound(bound, true),
+                evaluation.verdict(),
             ]
             .map(str::to_owned)
             .to_vec(),
@@ -165,20 +165,20 @@ impl Page<'_> {
     ///
     /// # Errors
     /// Fails if drawing fails.
-    pub fn pictures(&self) -> Result<Vec<Picture>, BenchError> {
+    pub fn charts(&self) -> Result<Vec<Chart>, BenchError> {
         pictures::draw(self.rows, self.records)
     }
 
     fn gallery(&self) -> String {
-        let pictures = self.pictures().unwrap_or_default();
-        let shown = |picture: &Picture| format!("![{}]({FOLDER}/{})\n\n", picture.title, picture.name);
-        pictures.iter().map(shown).collect()
+        let charts = self.charts().unwrap_or_default();
+        let image_link = |chart: &Chart| format!("![{}]({CHART_DIR}/{})\n\n", chart.title, chart.name);
+        charts.iter().map(image_link).collect()
     }
 
-    fn about(&self) -> String {
+    fn environment_table(&self) -> String {
         let machine = self.machine;
         let mut table = Table::new(&["", "this run"]);
-        let mut row = |name: &str, value: String| table.row(vec![name.to_owned(), value]);
+        let mut row = |name: &str, value: String| table.add_row(vec![name.to_owned(), value]);
         row("when", machine.date.clone());
         row("commit", machine.commit.clone());
         row("processor", format!("{}, {} cores", machine.cpu, machine.cores));
@@ -187,45 +187,45 @@ impl Page<'_> {
         row("file system", machine.file_system.clone());
         row("compiler", machine.rustc.clone());
         row("load average before", machine.load.clone());
-        let spans = self.spans;
-        let (warm, counted) = (spans.warm.as_secs_f64(), spans.counted.as_secs_f64());
-        row("each load", format!("{warm} s warm-up, {counted} s counted, {} turns", spans.turns));
+        let timings = self.timings;
+        let (warm_up, measured) = (timings.warm_up.as_secs_f64(), timings.measured.as_secs_f64());
+        row("each load", format!("{warm_up} s warm-up, {measured} s counted, {} turns", timings.turns));
         row("values", format!("{VALUE_BYTES} bytes that do not compress, unless the row says otherwise"));
         row("whole run", format!("{:.0} s", self.seconds));
-        table.end()
+        table.finish()
     }
 
-    fn limits(&self) -> String {
+    fn limits_section(&self) -> String {
         let mut text = String::from("## What this machine can do\n\n");
         text += "Measured before the rows and after them.\n\n";
         let mut table = Table::new(&["limit", "before", "after"]);
         let [before, after] = self.limits;
-        for (one, two) in before.disk.iter().zip(&after.disk) {
+        for (first, second) in before.disk.iter().zip(&after.disk) {
             let cell = |sync: &SyncRate| format!("{} ms, {} MiB/s", quantiles(&sync.took), mib(sync.rate));
-            let kib = one.bytes / 1024;
+            let kib = first.bytes / 1024;
             let name = format!("write {kib} KiB + fdatasync, p50 / p99 / max, sequential over written zeros");
-            table.row(vec![name, cell(one), cell(two)]);
+            table.add_row(vec![name, cell(first), cell(second)]);
         }
         for (name, rate) in [
             ("loopback TCP, one connection", [before.tcp, after.tcp]),
             ("memory copy, 1 GiB", [before.copy, after.copy]),
             ("CRC-32C of 1 KiB", [before.crc, after.crc]),
         ] {
-            table.row(vec![
+            table.add_row(vec![
                 name.to_owned(),
                 format!("{} MiB/s", mib(rate[0])),
                 format!("{} MiB/s", mib(rate[1])),
             ]);
         }
-        text + &table.end() + &self.ways()
+        text + &table.finish() + &self.io_modes_note()
     }
 
     /// Summarises the I/O modes that Meridian chose. It picks whichever is faster on the disk.
-    fn ways(&self) -> String {
+    fn io_modes_note(&self) -> String {
         let outcomes = self.records.iter().filter_map(|record| record.result.as_ref().ok());
-        let mut ways: Vec<&str> = outcomes.filter_map(|outcome| outcome.way.as_deref()).collect();
-        ways.sort_unstable();
-        let parts = ways.chunk_by(|one, two| one == two);
+        let mut modes: Vec<&str> = outcomes.filter_map(|outcome| outcome.way.as_deref()).collect();
+        modes.sort_unstable();
+        let parts = modes.chunk_by(|first, second| first == second);
         let parts: Vec<String> = parts.map(|part| format!("{} in {} runs", part[0], part.len())).collect();
         if parts.is_empty() {
             return String::new();
@@ -233,9 +233,9 @@ impl Page<'_> {
         format!("Meridian wrote its large rounds {}.\n\n", parts.join(", "))
     }
 
-    fn row(&self, row: &Row) -> String {
+    fn row_section(&self, row: &Row) -> String {
         let mut text = format!("## {}: {}\n\n", row.name, row.title);
-        let heads = [
+        let headers = [
             "case",
             "turns",
             "events/s",
@@ -248,37 +248,37 @@ impl Page<'_> {
             "peak MiB of a node",
             "s to warm up",
         ];
-        let mut table = Table::new(&heads);
+        let mut table = Table::new(&headers);
         for case in &row.cases {
             let outcomes: Vec<&Outcome> =
-                valid(row.name, &case.name, self.records).map(|(_, outcome)| outcome).collect();
-            let cell = |measure| spread(outcomes.iter().filter_map(|o| value(measure, o)).collect());
-            let own = |o: &&Outcome| (o.events > 0).then(|| o.usage.own * 1e6 / o.events as f64);
-            table.row(vec![
+                valid_outcomes(row.name, &case.name, self.records).map(|(_, outcome)| outcome).collect();
+            let cell = |metric| format_spread(outcomes.iter().filter_map(|o| metric_value(metric, o)).collect());
+            let client_cpu = |o: &&Outcome| (o.events > 0).then(|| o.usage.own * 1e6 / o.events as f64);
+            table.add_row(vec![
                 case.name.clone(),
                 outcomes.len().to_string(),
-                cell(Measure::Rate),
-                cell(Measure::Bytes),
-                times_cell(outcomes.iter().filter_map(|outcome| outcome.ack.as_ref())),
-                times_cell(outcomes.iter().filter_map(|outcome| outcome.lag.as_ref())),
-                cell(Measure::Seconds),
-                cell(Measure::Cpu),
-                spread(outcomes.iter().filter_map(own).collect()),
-                cell(Measure::Memory),
-                spread(outcomes.iter().filter_map(|outcome| outcome.warmed).collect()),
+                cell(Metric::Rate),
+                cell(Metric::Bytes),
+                latency_cell(outcomes.iter().filter_map(|outcome| outcome.ack.as_ref())),
+                latency_cell(outcomes.iter().filter_map(|outcome| outcome.lag.as_ref())),
+                cell(Metric::Seconds),
+                cell(Metric::Cpu),
+                format_spread(outcomes.iter().filter_map(client_cpu).collect()),
+                cell(Metric::Memory),
+                format_spread(outcomes.iter().filter_map(|outcome| outcome.warmed).collect()),
             ]);
         }
-        text += &table.end();
+        text += &table.finish();
         text += &format!("`cargo run --locked --release -p meridian-benches -- --only {}`\n\n", row.name);
-        text += &self.troubles(row);
+        text += &self.problems(row);
         text
     }
 
     /// Lists the row's failed and invalid turns and its notes.
-    fn troubles(&self, row: &Row) -> String {
-        let of_row = self.records.iter().filter(|record| record.row == row.name);
-        let trouble = |record: &Record| {
-            let (why, what) = match &record.result {
+    fn problems(&self, row: &Row) -> String {
+        let row_records = self.records.iter().filter(|record| record.row == row.name);
+        let describe = |record: &Record| {
+            let (kind, message) = match &record.result {
                 Err(error) => ("failed", error.as_str()),
                 Ok(outcome) => match (&outcome.invalid, &outcome.note) {
                     (Some(invalid), _) => ("no figure", invalid.as_str()),
@@ -286,15 +286,15 @@ impl Page<'_> {
                     (None, None) => return None,
                 },
             };
-            let what = what.lines().next().unwrap_or_default();
-            Some(format!("- {} turn {}: {why}: {what}\n", record.case, record.turn))
+            let message = message.lines().next().unwrap_or_default();
+            Some(format!("- {} turn {}: {kind}: {message}\n", record.case, record.turn))
         };
-        let lines: String = of_row.filter_map(trouble).collect();
+        let lines: String = row_records.filter_map(describe).collect();
         if lines.is_empty() { lines } else { lines + "\n" }
     }
 }
 
-fn to_reach(bound: Bound, is_ratio: bool) -> String {
+fn format_bound(bound: Bound, is_ratio: bool) -> String {
     let unit = if is_ratio { "×" } else { "" };
     match bound {
         Bound::AtLeast(0.0) => "shown".to_owned(),
@@ -305,15 +305,15 @@ fn to_reach(bound: Bound, is_ratio: bool) -> String {
 }
 
 /// Formats a ratio, or a difference with its sign.
-fn compared(bound: Bound, value: f64) -> String {
+fn format_comparison(bound: Bound, value: f64) -> String {
     match bound {
         Bound::Above(_) => format!("{value:+.2}"),
-        Bound::AtLeast(_) | Bound::AtMost(_) => number(value),
+        Bound::AtLeast(_) | Bound::AtMost(_) => format_number(value),
     }
 }
 
 /// Formats about three significant digits, or all digits of a large number.
-fn number(value: f64) -> String {
+fn format_number(value: f64) -> String {
     match value.abs() {
         size if size >= 1000.0 => count(value.round() as u64),
         size if size >= 100.0 => format!("{value:.0}"),
@@ -323,24 +323,24 @@ fn number(value: f64) -> String {
 }
 
 /// Formats the median, followed by the range if there are several values.
-fn spread(values: Vec<f64>) -> String {
-    let least = values.iter().copied().fold(f64::INFINITY, f64::min);
-    let most = values.iter().copied().fold(0.0, f64::max);
+fn format_spread(values: Vec<f64>) -> String {
+    let min = values.iter().copied().fold(f64::INFINITY, f64::min);
+    let max = values.iter().copied().fold(0.0, f64::max);
     let several = values.len() > 1;
     match median(values) {
         None => "–".to_owned(),
-        Some(median) if several => format!("{} ({} to {})", number(median), number(least), number(most)),
-        Some(median) => number(median),
+        Some(median) if several => format!("{} ({} to {})", format_number(median), format_number(min), format_number(max)),
+        Some(median) => format_number(median),
     }
 }
 
 /// Formats p50, p99 and max, each aggregated over the turns.
-fn times_cell<'a>(times: impl Iterator<Item = &'a Quantiles>) -> String {
-    let times: Vec<_> = times.collect();
-    if times.is_empty() {
+fn latency_cell<'a>(latencies: impl Iterator<Item = &'a Quantiles>) -> String {
+    let latencies: Vec<_> = latencies.collect();
+    if latencies.is_empty() {
         return "–".to_owned();
     }
-    let of =
-        |pick: fn(&Quantiles) -> u64| spread(times.iter().map(|one| pick(one) as f64 / 1000.0).collect());
-    format!("{} / {} / {}", of(|one| one.p50), of(|one| one.p99), of(|one| one.max))
+    let format_quantile =
+        |pick: fn(&Quantiles) -> u64| format_spread(latencies.iter().map(|turn| pick(turn) as f64 / 1000.0).collect());
+    format!("{} / {} / {}", format_quantile(|turn| turn.p50), format_quantile(|turn| turn.p99), format_quantile(|turn| turn.max))
 }

@@ -1,14 +1,14 @@
 //! Tests the report with synthetic records.
 
 use super::*;
-use crate::plan::{Case, Figure, Place, Publish, Security, Shape, Sync, System, Work};
+use crate::plan::{Case, Target, Topology, PublishLoad, Security, BatchMode, Sync, System, Workload};
 
 fn row() -> Row {
     let case = |name: &str, system| {
-        let work = Work::Publish(Publish::max(Shape::Single, Some(1)));
-        Case { name: name.to_owned(), system, place: Place::Alone, work }
+        let workload = Workload::Publish(PublishLoad::max_rate(BatchMode::Single, Some(1)));
+        Case { name: name.to_owned(), system, topology: Topology::SingleNode, workload }
     };
-    let figure = |measure, bound| Figure { measure, ours: "meridian", theirs: Some("jetstream-lazy"), bound };
+    let target = |metric, bound| Target { metric, ours: "meridian", theirs: Some("jetstream-lazy"), bound };
     Row {
         name: "made-up",
         title: "A row",
@@ -16,11 +16,11 @@ fn row() -> Row {
             case("meridian", System::Meridian(Security::Off)),
             case("jetstream-lazy", System::JetStream(Sync::Lazy)),
         ],
-        figures: vec![
-            figure(Measure::Rate, Bound::AtLeast(2.0)),
-            figure(Measure::Cpu, Bound::AtMost(0.25)),
-            figure(Measure::LagP99, Bound::AtMost(1.0)),
-            figure(Measure::AckP50, Bound::Above(0.2)),
+        targets: vec![
+            target(Metric::Rate, Bound::AtLeast(2.0)),
+            target(Metric::Cpu, Bound::AtMost(0.25)),
+            target(Metric::LagP99, Bound::AtMost(1.0)),
+            target(Metric::AckP50, Bound::Above(0.2)),
         ],
         quick: true,
     }
@@ -39,18 +39,18 @@ fn outcome(rate: f64, cpu: f64) -> Outcome {
     outcome
 }
 
-fn page(records: &[Record], built: Profile) -> String {
-    let machine = Machine::ask(std::path::Path::new("."));
+fn render_report(records: &[Record], bench_profile: Profile) -> String {
+    let machine = Machine::detect(std::path::Path::new("."));
     let disk = || SyncRate { bytes: 4096, took: crate::latency::Quantiles::default(), rate: 1e6 };
-    let limits = || Limits { disk: [disk(), disk(), disk()], tcp: 1e9, copy: 1e9, crc: 1e9 };
+    let limits = || MachineLimits { disk: [disk(), disk(), disk()], tcp: 1e9, copy: 1e9, crc: 1e9 };
     let (rows, limits) = ([row()], [limits(), limits()]);
-    let (spans, servers) = (Spans::FULL, Some(built));
+    let (timings, server_profile) = (Timings::FULL, Some(bench_profile));
     let machine = &machine;
-    Page { rows: &rows, spans, machine, built, servers, limits: &limits, records, seconds: 7.0 }.render()
+    Report { rows: &rows, timings, machine, bench_profile, server_profile, limits: &limits, records, seconds: 7.0 }.render()
 }
 
 #[test]
-fn a_figure_is_reached_or_missed_or_none_and_no_row_is_left_out() {
+fn reports_verdict_for_every_target() {
     let records = [
         record(
             "meridian",
@@ -59,8 +59,8 @@ fn a_figure_is_reached_or_missed_or_none_and_no_row_is_left_out() {
         ),
         record("jetstream-lazy", 1, Ok(outcome(1000.0, 4.0))),
     ];
-    let page = page(&records, Profile::Release);
-    let line = |what: &str| page.lines().find(|line| line.contains(what)).unwrap().to_owned();
+    let report = render_report(&records, Profile::Release);
+    let line = |needle: &str| report.lines().find(|line| line.contains(needle)).unwrap().to_owned();
     assert_eq!(
         line("| events/s |"),
         "| made-up | events/s | 3,000 | jetstream-lazy | 1,000 | 3.00 | 3.00 to 3.00 | at least 2× | reached |"
@@ -68,23 +68,23 @@ fn a_figure_is_reached_or_missed_or_none_and_no_row_is_left_out() {
     assert!(line("µs an event | 2.00").ends_with("| 0.50 | 0.50 to 0.50 | at most 0.25× | MISSED |"));
     assert!(line("lag p99").ends_with("| NO FIGURE |"));
     assert!(line("ack p50").ends_with("| 0.40 | -0.20 | -0.20 to -0.20 | at most 0.2 more | reached |"));
-    assert!(page.contains("| meridian | 1 | 3,000 | 2.93 |"));
-    assert!(page.contains("Meridian wrote its large rounds past the page cache in 1 runs.\n"));
-    assert!(!page.contains("Dev profile"));
+    assert!(report.contains("| meridian | 1 | 3,000 | 2.93 |"));
+    assert!(report.contains("Meridian wrote its large rounds past the page cache in 1 runs.\n"));
+    assert!(!report.contains("Dev profile"));
     assert!(
         line("all of these").ends_with("| 100 | jetstream-lazy | 100 | 1.00 | – | at most 0.5× | MISSED |")
     );
 }
 
 #[test]
-fn what_failed_and_what_is_no_figure_is_said() {
+fn lists_failed_and_invalid_turns() {
     let late = Outcome { invalid: Some("sent at 50 % of the rate".to_owned()), ..outcome(500.0, 1.0) };
     let records = [
         record("meridian", 1, Ok(late)),
         record("jetstream-lazy", 1, Err("it ended\nwith many words".to_owned())),
     ];
-    let page = page(&records, Profile::Dev);
-    assert!(page.contains("- meridian turn 1: no figure: sent at 50 % of the rate\n"));
-    assert!(page.contains("- jetstream-lazy turn 1: failed: it ended\n") && !page.contains("many words"));
-    assert!(page.contains("| meridian | 0 | – |") && page.contains("**Dev profile"));
+    let report = render_report(&records, Profile::Dev);
+    assert!(report.contains("- meridian turn 1: no figure: sent at 50 % of the rate\n"));
+    assert!(report.contains("- jetstream-lazy turn 1: failed: it ended\n") && !report.contains("many words"));
+    assert!(report.contains("| meridian | 0 | – |") && report.contains("**Dev profile"));
 }

@@ -7,49 +7,49 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_sdk::v1::{Event, PublishRequest, StreamRef};
 use tokio::time::sleep;
 
-use super::{Figure, Part, world};
+use super::{Figure, Scale, start_cluster};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::measure::Bench;
-use crate::meridian::{connect, idle};
+use crate::meridian::{connect, idle_stream_name};
 use crate::plan::Bound;
-use crate::usage::Snapshot;
+use crate::usage::CpuSnapshot;
 
 const STREAMS: u64 = 100_000;
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
-const AT_ONCE: usize = 64;
+const CONCURRENCY: usize = 64;
 
-pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, BenchError> {
-    let mut cluster = Cluster::Meridian(world(bench, part).await?);
-    bench.settle(&cluster).await?;
-    let without = cores(&cluster, part).await?;
-    let streams = part.count(STREAMS);
-    let world = cluster.meridian()?;
-    world.create_many(streams, Some(WEEK)).await?;
-    let client = connect(&world.regions()[0]).await?;
+pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+    let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
+    bench.wait_until_idle(&cluster).await?;
+    let baseline_cores = idle_cores(&cluster, scale).await?;
+    let streams = scale.count(STREAMS);
+    let meridian = cluster.meridian()?;
+    meridian.create_idle_streams(streams, Some(WEEK)).await?;
+    let client = connect(&meridian.regions()[0]).await?;
     let publishing = futures::stream::iter(0..streams).map(|number| {
         let mut client = client.clone();
-        let stream = Some(StreamRef { tenant: "default".to_owned(), stream: idle(number) });
+        let stream = Some(StreamRef { tenant: "default".to_owned(), stream: idle_stream_name(number) });
         let event = Event { value: Some(Bytes::from_static(b"one")), ..Event::default() };
         let request = PublishRequest { stream, events: vec![event], ..PublishRequest::default() };
         async move { client.publish(request).await.map(drop) }
     });
-    publishing.buffer_unordered(AT_ONCE).try_for_each(|()| async { Ok(()) }).await?;
-    bench.settle(&cluster).await?;
-    let with = cores(&cluster, part).await?;
-    cluster.end().await?;
+    publishing.buffer_unordered(CONCURRENCY).try_for_each(|()| async { Ok(()) }).await?;
+    bench.wait_until_idle(&cluster).await?;
+    let retention_cores = idle_cores(&cluster, scale).await?;
+    cluster.shutdown().await?;
     Ok(vec![Figure {
-        what: format!("cores in the background, {streams} streams with retention; beside none"),
-        ours: format!("{:.2} %", with * 100.0),
-        beside: format!("{:.2} %", without * 100.0),
-        value: with,
+        label: format!("cores in the background, {streams} streams with retention; beside none"),
+        ours: format!("{:.2} %", retention_cores * 100.0),
+        baseline: format!("{:.2} %", baseline_cores * 100.0),
+        value: retention_cores,
         bound: Some(Bound::AtMost(0.02)),
     }])
 }
 
-async fn cores(cluster: &Cluster, part: Part) -> Result<f64, BenchError> {
-    let before = Snapshot::take(&cluster.nodes())?;
-    sleep(part.time(60.0)).await;
+async fn idle_cores(cluster: &Cluster, scale: Scale) -> Result<f64, BenchError> {
+    let before = CpuSnapshot::take(&cluster.nodes())?;
+    sleep(scale.duration(60.0)).await;
     let usage = before.usage(&cluster.nodes())?;
-    Ok(usage.servers() / usage.took.as_secs_f64())
+    Ok(usage.server_cpu_secs() / usage.took.as_secs_f64())
 }

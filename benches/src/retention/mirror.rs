@@ -8,12 +8,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::{Figure, Part, REUSED};
+use super::{Figure, Scale, REUSED_FILES_METRIC};
 use crate::cluster::Cluster;
 use crate::error::{BenchError, io};
 use crate::files;
 use crate::measure::Bench;
-use crate::plan::{Case, Measure, Place, Publish, Row, Security, Spans, System, VALUE_BYTES, Work};
+use crate::plan::{Case, Metric, Topology, PublishLoad, Row, Security, Timings, System, VALUE_BYTES, Workload};
 use crate::results::median;
 use crate::rows;
 use crate::site;
@@ -21,34 +21,34 @@ use crate::text::{count, mib};
 
 const ROW: &str = "mirror-batched";
 const STREAM: &str = "turned-over";
-const OURS: System = System::Meridian(Security::Off);
+const MERIDIAN: System = System::Meridian(Security::Off);
 /// Bytes of the stream that each region retains.
-const KEPT: u64 = 512 << 20;
+const RETENTION_BYTES: u64 = 512 << 20;
 /// The default of `storage.file_bytes`.
 const FILE_BYTES: f64 = (64 << 20) as f64;
 /// Long enough for every system to discard as much as it ingests. A node recycles at most as many files as it recently
 /// filled, so a shorter period may leave too few.
-const AT_FULL_SPEED: Duration = Duration::from_secs(32);
+const FULL_SPEED_DURATION: Duration = Duration::from_secs(32);
 /// Events per second that fill a file every three seconds. Recycled files are deleted after five seconds without a
 /// filled file.
-const SLOW: u64 = 20_000;
+const SLOW_RATE: u64 = 20_000;
 /// Files are usually recycled within 30 seconds, but a busy node checks only once a minute.
-const WITHIN: Duration = Duration::from_secs(90);
-const TRIES: usize = 3;
+const RECYCLE_TIMEOUT: Duration = Duration::from_secs(90);
+const MAX_ATTEMPTS: usize = 3;
 
 /// The result of one case in one turn.
-struct Turn {
+struct TurnResult {
     /// Events per second.
     rate: f64,
     /// Number of files that both regions started writing during the load.
-    begun: u64,
+    files_started: u64,
     /// Number of started files that were recycled ones.
     reused: u64,
 }
 
 /// File counts of a node's volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Files {
+struct VolumeFiles {
     /// Sequence number of the active file, which rises by one per file.
     last: u64,
     /// Files that are recycled but not yet reused.
@@ -57,43 +57,43 @@ struct Files {
     reused: u64,
 }
 
-pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, BenchError> {
+pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
     // Use the same timings as `make bench`.
-    let bench = &Bench { spans: Spans::SHORT, ..*bench };
+    let bench = &Bench { timings: Timings::SHORT, ..*bench };
     let row = row()?;
     let (mut disks, mut turns) = (Vec::new(), Vec::new());
-    for turn in 1..=part.count(bench.spans.turns as u64) {
-        disks.push(files::append(bench.dir, 1 << 20, bench.spans.limit).await?.bytes);
+    for turn in 1..=scale.count(bench.timings.turns as u64) {
+        disks.push(files::append(bench.dir, 1 << 20, bench.timings.limit_probe).await?.bytes);
         for case in &row.cases {
-            let one = Box::pin(measure_case(bench, case)).await?;
-            eprintln!("  {turn} {}: {} events/s", case.name, count(one.rate.round() as u64));
-            turns.push((case.name.as_str(), one));
+            let result = Box::pin(measure_case(bench, case)).await?;
+            eprintln!("  {turn} {}: {} events/s", case.name, count(result.rate.round() as u64));
+            turns.push((case.name.as_str(), result));
         }
     }
-    let of = |name: &str| {
+    let median_rate = |name: &str| {
         let rates = turns.iter().filter(|(case, _)| *case == name).map(|(_, turn)| turn.rate);
         median(rates.collect()).unwrap_or_default()
     };
-    let begun: u64 = turns.iter().map(|(_, turn)| turn.begun).sum();
+    let files_started: u64 = turns.iter().map(|(_, turn)| turn.files_started).sum();
     let reused: u64 = turns.iter().map(|(_, turn)| turn.reused).sum();
     let mut figures = Vec::new();
-    for figure in &row.figures {
+    for figure in &row.targets {
         let theirs = figure.theirs.unwrap_or_default();
-        let (ours, beside) = (of(figure.ours), of(theirs));
+        let (ours, baseline) = (median_rate(figure.ours), median_rate(theirs));
         figures.push(Figure {
-            what: format!("{ROW}, events a second, {reused} of {begun} files used again; beside {theirs}"),
+            label: format!("{ROW}, events a second, {reused} of {files_started} files used again; beside {theirs}"),
             ours: count(ours.round() as u64),
-            beside: count(beside.round() as u64),
-            value: ours / beside,
+            baseline: count(baseline.round() as u64),
+            value: ours / baseline,
             bound: Some(figure.bound),
         });
     }
-    let stored = 2.0 * of(OURS.name()) * VALUE_BYTES as f64;
+    let stored = 2.0 * median_rate(MERIDIAN.name()) * VALUE_BYTES as f64;
     let disk = median(disks).unwrap_or_default();
     figures.push(Figure {
-        what: "what both regions stored of that a second, beside what the disk writes and syncs".to_owned(),
+        label: "what both regions stored of that a second, beside what the disk writes and syncs".to_owned(),
         ours: format!("{} MiB", mib(stored)),
-        beside: format!("{} MiB", mib(disk)),
+        baseline: format!("{} MiB", mib(disk)),
         value: stored / disk,
         bound: None,
     });
@@ -103,33 +103,33 @@ pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, Bench
 /// Returns the row, reduced to the event rates of Meridian and JetStream.
 fn row() -> Result<Row, BenchError> {
     let row = rows::all().into_iter().find(|row| row.name == ROW);
-    let mut row = row.ok_or_else(|| BenchError::wrong(format!("there is no row {ROW}")))?;
-    row.retain(|case| case.system == OURS || matches!(case.system, System::JetStream(_)));
-    row.figures.retain(|figure| figure.measure == Measure::Rate);
+    let mut row = row.ok_or_else(|| BenchError::other(format!("there is no row {ROW}")))?;
+    row.retain(|case| case.system == MERIDIAN || matches!(case.system, System::JetStream(_)));
+    row.targets.retain(|figure| figure.metric == Metric::Rate);
     Ok(row)
 }
 
-async fn measure_case(bench: &Bench<'_>, case: &Case) -> Result<Turn, BenchError> {
-    let Work::Publish(load) = case.work else {
-        return Err(BenchError::wrong(format!("{} of {ROW} publishes nothing", case.name)));
+async fn measure_case(bench: &Bench<'_>, case: &Case) -> Result<TurnResult, BenchError> {
+    let Workload::Publish(load) = case.workload else {
+        return Err(BenchError::other(format!("{} of {ROW} publishes nothing", case.name)));
     };
-    let mut cluster = bench.start(case, &site::loopback(case.place)).await?;
-    cluster.keep(KEPT)?;
-    cluster.create(STREAM).await?;
+    let mut cluster = bench.start(case, &site::loopback(case.topology)).await?;
+    cluster.set_retention_bytes(RETENTION_BYTES)?;
+    cluster.create_stream(STREAM).await?;
     cluster.mirror(STREAM).await?;
-    let had = turn_over(bench, &cluster, case.place, load).await?;
+    let total_events = fill_recycle_pool(bench, &cluster, case.topology, load).await?;
     let before = volumes(&cluster).await?;
-    let outcome = bench.publish(&cluster, case.place, load, (STREAM, had)).await?;
+    let outcome = bench.publish(&cluster, case.topology, load, (STREAM, total_events)).await?;
     let after = volumes(&cluster).await?;
-    cluster.verify(STREAM, had + outcome.events).await?;
-    cluster.end().await?;
-    let mut turn = Turn { rate: outcome.sustained(), begun: 0, reused: 0 };
+    cluster.verify(STREAM, total_events + outcome.events).await?;
+    cluster.shutdown().await?;
+    let mut turn = TurnResult { rate: outcome.sustained_rate(), files_started: 0, reused: 0 };
     for (before, after) in before.iter().zip(&after) {
         let reused = after.reused.saturating_sub(before.reused);
         if reused == 0 {
-            return Err(BenchError::wrong("a region wrote to no file that had been emptied before"));
+            return Err(BenchError::other("a region wrote to no file that had been emptied before"));
         }
-        turn.begun += after.last - before.last;
+        turn.files_started += after.last - before.last;
         turn.reused += reused;
     }
     Ok(turn)
@@ -137,62 +137,62 @@ async fn measure_case(bench: &Bench<'_>, case: &Case) -> Result<Turn, BenchError
 
 /// Publishes until the system is warm, retention is in a steady state and each Meridian region has enough recycled
 /// files. Returns the stream's total event count.
-async fn turn_over(
+async fn fill_recycle_pool(
     bench: &Bench<'_>,
     cluster: &Cluster,
-    place: Place,
-    load: Publish,
+    topology: Topology,
+    load: PublishLoad,
 ) -> Result<u64, BenchError> {
-    let (mut had, mut found) = (0, Vec::new());
-    for _ in 0..TRIES {
-        let begun = Instant::now();
-        let (warm, rate) = bench.until_warm(cluster, place, load, (STREAM, had)).await?;
-        had = warm;
-        while begun.elapsed() < AT_FULL_SPEED {
-            had += bench.send_some(cluster, place, load, (STREAM, had)).await?;
+    let (mut total_events, mut volume_files) = (0, Vec::new());
+    for _ in 0..MAX_ATTEMPTS {
+        let started = Instant::now();
+        let (warmed_events, rate) = bench.publish_until_warm(cluster, topology, load, (STREAM, total_events)).await?;
+        total_events = warmed_events;
+        while started.elapsed() < FULL_SPEED_DURATION {
+            total_events += bench.send_burst(cluster, topology, load, (STREAM, total_events)).await?;
         }
         if !matches!(cluster, Cluster::Meridian(_)) {
-            bench.settle(cluster).await?;
-            return Ok(had);
+            bench.wait_until_idle(cluster).await?;
+            return Ok(total_events);
         }
         // Enough files for the whole load plus one second.
-        let seconds = (bench.spans.warm + bench.spans.counted).as_secs_f64() + 1.0;
+        let seconds = (bench.timings.warm_up + bench.timings.measured).as_secs_f64() + 1.0;
         let needed = (rate * VALUE_BYTES as f64 * seconds / FILE_BYTES).ceil() as u64;
-        let (slowly, begun) = (Publish { pace: Some(SLOW), ..load }, Instant::now());
-        while begun.elapsed() < WITHIN {
-            had += bench.send_some(cluster, place, slowly, (STREAM, had)).await?;
-            found = volumes(cluster).await?;
-            if found.iter().all(|files| files.waiting >= needed) {
-                return Ok(had);
+        let (slow_load, started) = (PublishLoad { target_rate: Some(SLOW_RATE), ..load }, Instant::now());
+        while started.elapsed() < RECYCLE_TIMEOUT {
+            total_events += bench.send_burst(cluster, topology, slow_load, (STREAM, total_events)).await?;
+            volume_files = volumes(cluster).await?;
+            if volume_files.iter().all(|files| files.waiting >= needed) {
+                return Ok(total_events);
             }
         }
     }
-    Err(BenchError::wrong(format!("too few files wait to be used again: {found:?}")))
+    Err(BenchError::other(format!("too few files wait to be used again: {volume_files:?}")))
 }
 
 /// Returns the file counts of each Meridian node, or nothing for other systems.
-async fn volumes(cluster: &Cluster) -> Result<Vec<Files>, BenchError> {
-    let Cluster::Meridian(world) = cluster else { return Ok(Vec::new()) };
+async fn volumes(cluster: &Cluster) -> Result<Vec<VolumeFiles>, BenchError> {
+    let Cluster::Meridian(meridian) = cluster else { return Ok(Vec::new()) };
     let mut volumes = Vec::new();
-    for node in world.all() {
-        let emptied = node.metric(REUSED).await? as u64;
-        volumes.push(Files::of(&node.data().join("volume"), emptied)?);
+    for node in meridian.all_nodes() {
+        let recycled = node.metric(REUSED_FILES_METRIC).await? as u64;
+        volumes.push(VolumeFiles::scan(&node.data_dir().join("volume"), recycled)?);
     }
     Ok(volumes)
 }
 
-impl Files {
+impl VolumeFiles {
     /// `recycled` is the total number of recycled files, both reused and waiting.
-    fn of(folder: &Path, emptied: u64) -> Result<Self, BenchError> {
+    fn scan(dir: &Path, recycled: u64) -> Result<Self, BenchError> {
         let (mut last, mut waiting) = (0_u64, 0);
-        for entry in std::fs::read_dir(folder).map_err(io("read the volume's folder"))? {
+        for entry in std::fs::read_dir(dir).map_err(io("read the volume's folder"))? {
             let name = entry.map_err(io("read the volume's folder"))?.file_name();
             let name = name.to_string_lossy();
             let number = name.strip_prefix("volume-").and_then(|name| name.strip_suffix(".rounds"));
             last = last.max(number.and_then(|number| u64::from_str_radix(number, 16).ok()).unwrap_or(0));
             waiting += u64::from(name.ends_with("-used"));
         }
-        Ok(Self { last, waiting, reused: emptied.saturating_sub(waiting) })
+        Ok(Self { last, waiting, reused: recycled.saturating_sub(waiting) })
     }
 }
 
@@ -202,16 +202,16 @@ mod tests {
     use crate::plan::Bound;
 
     #[test]
-    fn it_is_the_row_with_its_targets_beside_jetstream_alone() {
+    fn row_keeps_only_jetstream_rate_targets() {
         let row = row().unwrap();
-        let theirs: Vec<_> = row.figures.iter().map(|figure| (figure.theirs, figure.bound)).collect();
+        let theirs: Vec<_> = row.targets.iter().map(|figure| (figure.theirs, figure.bound)).collect();
         let six = |name| (Some(name), Bound::AtLeast(6.0));
         assert_eq!(theirs, ["jetstream-lazy", "jetstream-lazy-batched"].map(six));
-        assert_eq!((row.cases.len(), row.cases[0].system), (3, OURS));
+        assert_eq!((row.cases.len(), row.cases[0].system), (3, MERIDIAN));
     }
 
     #[test]
-    fn a_volume_tells_which_of_its_files_are_used_again() {
+    fn counts_waiting_and_reused_files() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["volume-000000000000000f.rounds", "volume-0000000000000010.rounds", "volume.meta"] {
             std::fs::write(dir.path().join(name), "").unwrap();
@@ -219,7 +219,7 @@ mod tests {
         for name in ["stock-0000000007", "stock-0000000008-used", "stock-0000000009.part"] {
             std::fs::write(dir.path().join(name), "").unwrap();
         }
-        let files = Files::of(dir.path(), 5).unwrap();
-        assert_eq!(files, Files { last: 16, waiting: 1, reused: 4 });
+        let files = VolumeFiles::scan(dir.path(), 5).unwrap();
+        assert_eq!(files, VolumeFiles { last: 16, waiting: 1, reused: 4 });
     }
 }

@@ -11,56 +11,56 @@ mod turnover;
 use std::path::{Path, PathBuf};
 
 use crate::error::{BenchError, io};
-use crate::figures::{Figure, Figures, Part};
+use crate::figures::{Figure, FigureSet, Scale};
 use crate::measure::Bench;
-use crate::meridian::World;
-use crate::plan::{Place, Security, Sync, System};
+use crate::meridian::MeridianCluster;
+use crate::plan::{Topology, Security, Sync, System};
 use crate::site::Site;
 
 const MIRROR: &str = "mirror";
 const NAMES: [&str; 5] = ["turnover", "settling", MIRROR, "idle", "start"];
 /// Counts the volume files that were recycled, whether already reused or still waiting.
-const REUSED: &str = "meridian_volume_reused_files_total";
+const REUSED_FILES_METRIC: &str = "meridian_volume_reused_files_total";
 /// Smallest `storage.file_bytes` that a node accepts.
-const LEAST_FILE: f64 = 16.0;
+const MIN_FILE_MIB: f64 = 16.0;
 
 /// Returns storage settings that scale the file size and retention check interval with the workload.
-fn settings(part: Part) -> String {
-    if part.0 >= 1.0 {
+fn settings(scale: Scale) -> String {
+    if scale.0 >= 1.0 {
         return String::new();
     }
-    let (file, every) = ((64.0 * part.0).max(LEAST_FILE) as u64, part.time(10.0).as_millis());
-    format!("\n[storage]\nfile_bytes = \"{file}MiB\"\nretention_check_every = \"{every}ms\"\n")
+    let (file_mib, interval_ms) = ((64.0 * scale.0).max(MIN_FILE_MIB) as u64, scale.duration(10.0).as_millis());
+    format!("\n[storage]\nfile_bytes = \"{file_mib}MiB\"\nretention_check_every = \"{interval_ms}ms\"\n")
 }
 
 /// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 ///
 /// # Errors
 /// Fails if a name is unknown or a node misbehaves.
-pub async fn measure(part: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
-    let is_beside_a_peer = only.is_empty() || only.iter().any(|name| name == MIRROR);
-    let peers: &[System] = if is_beside_a_peer { &[System::JetStream(Sync::Lazy)] } else { &[] };
-    let mut figures = Figures::begin(part, only, &NAMES, peers, dir).await?;
+pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {
+    let needs_peer = only.is_empty() || only.iter().any(|name| name == MIRROR);
+    let peers: &[System] = if needs_peer { &[System::JetStream(Sync::Lazy)] } else { &[] };
+    let mut figures = FigureSet::new(scale, only, &NAMES, peers, dir).await?;
     for name in figures.names.clone() {
         eprintln!("{name}");
-        let (bench, part) = (figures.bench(), figures.part);
+        let (bench, scale) = (figures.bench(), figures.scale);
         let measured = match name {
-            "turnover" => Box::pin(turnover::measure(&bench, part)).await?,
-            "settling" => Box::pin(settling::measure(&bench, part)).await?,
-            MIRROR => Box::pin(mirror::measure(&bench, part)).await?,
-            "idle" => Box::pin(idle::measure(&bench, part)).await?,
-            _ => Box::pin(start::measure(&bench, part)).await?,
+            "turnover" => Box::pin(turnover::measure(&bench, scale)).await?,
+            "settling" => Box::pin(settling::measure(&bench, scale)).await?,
+            MIRROR => Box::pin(mirror::measure(&bench, scale)).await?,
+            "idle" => Box::pin(idle::measure(&bench, scale)).await?,
+            _ => Box::pin(start::measure(&bench, scale)).await?,
         };
         figures.add(measured);
     }
-    Ok(figures.end())
+    Ok(figures.finish())
 }
 
 /// Starts a single-node cluster.
-async fn world(bench: &Bench<'_>, part: Part) -> Result<World, BenchError> {
+async fn start_cluster(bench: &Bench<'_>, scale: Scale) -> Result<MeridianCluster, BenchError> {
     let (sites, dir) = ([Site::loopback("us")], bench.dir.to_path_buf());
-    let settings = settings(part);
-    World::start_with(bench.tools.meridian(), Security::Off, Place::Alone, &sites, dir, &settings).await
+    let settings = settings(scale);
+    MeridianCluster::start_with(bench.tools.meridian(), Security::Off, Topology::SingleNode, &sites, dir, &settings).await
 }
 
 /// Returns the disk space used by the volume's files, excluding preallocated ones.
@@ -71,9 +71,9 @@ fn volume_bytes(data: &Path) -> Result<u64, BenchError> {
         let entry = entry.map_err(io("read the volume's folder"))?;
         // Skip a file that is deleted concurrently.
         if entry.file_name().to_string_lossy().ends_with(".rounds")
-            && let Ok(found) = entry.metadata()
+            && let Ok(metadata) = entry.metadata()
         {
-            bytes += found.blocks() * 512;
+            bytes += metadata.blocks() * 512;
         }
     }
     Ok(bytes)
@@ -84,9 +84,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_has_small_files_and_the_whole_has_the_defaults() {
-        assert_eq!(settings(Part(1.0)), "");
-        let settings = settings(Part(0.05));
+    fn only_scaled_run_overrides_storage_settings() {
+        assert_eq!(settings(Scale(1.0)), "");
+        let settings = settings(Scale(0.05));
         assert!(settings.contains("\"16MiB\"") && settings.contains("\"1000ms\""), "{settings}");
     }
 }

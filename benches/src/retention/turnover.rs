@@ -5,71 +5,71 @@ use std::time::{Duration, Instant};
 use meridian_sdk::v1::StreamSettings;
 use tokio::time::sleep;
 
-use super::{Figure, Part, REUSED, volume_bytes, world};
-use crate::PATIENCE;
+use super::{Figure, Scale, REUSED_FILES_METRIC, volume_bytes, start_cluster};
+use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::files;
 use crate::measure::Bench;
-use crate::plan::{Bound, PARTITIONS, Publish, Shape, VALUE_BYTES};
+use crate::plan::{Bound, PARTITIONS, PublishLoad, BatchMode, VALUE_BYTES};
 use crate::text::mib;
-use crate::usage::written_to_disk;
+use crate::usage::disk_bytes_written;
 
 const STREAM: &str = "turned-over";
 const LIVE_GIB: f64 = 1.0;
-const TURNS: u64 = 10;
-const BATCH: usize = 1_000_000;
+const TURNOVERS: u64 = 10;
+const BATCH_BYTES: usize = 1_000_000;
 /// Time for which a released file stays on disk for readers.
-const GRACE: Duration = Duration::from_secs(10);
+const RELEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-pub async fn measure(bench: &Bench<'_>, part: Part) -> Result<Vec<Figure>, BenchError> {
-    let disk = files::append(bench.dir, 1 << 20, bench.spans.limit).await?;
-    let mut cluster = Cluster::Meridian(world(bench, part).await?);
-    let live = part.bytes(LIVE_GIB);
+pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
+    let disk = files::append(bench.dir, 1 << 20, bench.timings.limit_probe).await?;
+    let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
+    let live = scale.bytes(LIVE_GIB);
     let settings = StreamSettings {
         partitions: PARTITIONS,
         retention_bytes: Some(live / u64::from(PARTITIONS)),
         ..StreamSettings::default()
     };
     cluster.meridian()?.regions()[0].client.admin().create_stream(STREAM, settings).await?;
-    let node = cluster.meridian()?.first().watched();
-    let before = written_to_disk(node.pid)?;
-    let events = TURNS * live / VALUE_BYTES as u64;
-    let load = Publish { most: Some(events), ..Publish::max(Shape::Batches(BATCH), None) };
-    let published = bench.send(&cluster, STREAM, load, bench.spans).await?;
+    let node = cluster.meridian()?.first_node().node_process();
+    let before = disk_bytes_written(node.pid)?;
+    let events = TURNOVERS * live / VALUE_BYTES as u64;
+    let load = PublishLoad { max_events: Some(events), ..PublishLoad::max_rate(BatchMode::Batches(BATCH_BYTES), None) };
+    let published = bench.send(&cluster, STREAM, load, bench.timings).await?;
     let bytes = (published.total * VALUE_BYTES as u64) as f64;
     let rate = bytes / published.last_ack.as_secs_f64();
 
     // Wait until the volume has not shrunk for three retention checks and their grace periods.
-    let world = cluster.meridian()?;
-    let (quiet, begun) = ((part.time(10.0) + GRACE) * 3, Instant::now());
-    let (mut held, mut since) = (u64::MAX, Instant::now());
-    while since.elapsed() < quiet && begun.elapsed() < 10 * PATIENCE {
-        sleep(quiet / 30).await;
-        let now = volume_bytes(&world.first().data())?;
-        if now < held {
-            (held, since) = (now, Instant::now());
+    let meridian = cluster.meridian()?;
+    let (quiet_period, started) = ((scale.duration(10.0) + RELEASE_GRACE_PERIOD) * 3, Instant::now());
+    let (mut disk_bytes, mut last_shrink) = (u64::MAX, Instant::now());
+    while last_shrink.elapsed() < quiet_period && started.elapsed() < 10 * DEFAULT_TIMEOUT {
+        sleep(quiet_period / 30).await;
+        let current = volume_bytes(&meridian.first_node().data_dir())?;
+        if current < disk_bytes {
+            (disk_bytes, last_shrink) = (current, Instant::now());
         }
     }
-    let held = volume_bytes(&world.first().data())?;
-    let written = (written_to_disk(node.pid)? - before) as f64;
-    let lanes = world.regions()[0].client.admin().list_lanes(STREAM).await?;
+    let disk_bytes = volume_bytes(&meridian.first_node().data_dir())?;
+    let written = (disk_bytes_written(node.pid)? - before) as f64;
+    let lanes = meridian.regions()[0].client.admin().list_lanes(STREAM).await?;
     let live: u64 = lanes.iter().map(|lane| lane.bytes).sum();
-    let reused = world.first().metric(REUSED).await?;
-    cluster.end().await?;
+    let reused = meridian.first_node().metric(REUSED_FILES_METRIC).await?;
+    cluster.shutdown().await?;
 
-    let figure = |what: &str, ours: f64, beside: f64, bound| Figure {
-        what: what.to_owned(),
+    let figure = |label: &str, ours: f64, baseline: f64, bound| Figure {
+        label: label.to_owned(),
         ours: format!("{} MiB", mib(ours)),
-        beside: format!("{} MiB", mib(beside)),
-        value: ours / beside.max(1.0),
+        baseline: format!("{} MiB", mib(baseline)),
+        value: ours / baseline.max(1.0),
         bound: Some(bound),
     };
-    let to_the_disk =
+    let rate_label =
         format!("published a second, beside what the disk writes and syncs; {reused} files reused");
     Ok(vec![
-        figure("volume, beside its live bytes", held as f64, live as f64, Bound::AtMost(1.3)),
+        figure("volume, beside its live bytes", disk_bytes as f64, live as f64, Bound::AtMost(1.3)),
         figure("written, beside what was published", written, bytes, Bound::AtMost(2.0)),
-        figure(&to_the_disk, rate, disk.bytes, Bound::AtLeast(0.6)),
+        figure(&rate_label, rate, disk.bytes, Bound::AtLeast(0.6)),
     ])
 }

@@ -9,24 +9,24 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::disk::{PowerFs, SmallDisk};
 use crate::net::Namespaces;
-use crate::trouble::{Context as _, Trouble};
-use crate::world::World;
+use crate::trouble::{Context as _, ChaosError};
+use crate::world::LiveCluster;
 
 /// Prevents other live clusters from starting. The kernel releases the lock when the process exits, even after a crash.
 #[derive(Debug)]
-pub struct Alone {
+pub struct HostLock {
     _file: File,
 }
 
-impl Alone {
+impl HostLock {
     /// Acquires the lock and removes the namespaces, mounts, loop devices and directories of an interrupted run. That
     /// run's nodes have already exited, because they watch a pipe to it.
     ///
     /// # Errors
     /// Returns [`ChaosError::Skip`] without root. Also fails if a leftover cannot be removed.
-    pub fn wait() -> Result<Self, Trouble> {
+    pub fn acquire() -> Result<Self, ChaosError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(Trouble::Skip("namespaces, mounts and loop devices need root".to_owned()));
+            return Err(ChaosError::Skip("namespaces, mounts and loop devices need root".to_owned()));
         }
         let path: PathBuf = std::env::temp_dir().join("meridian-chaos-live.lock");
         let file = OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
@@ -34,7 +34,7 @@ impl Alone {
         Namespaces::remove_leftovers()?;
         PowerFs::remove_leftovers()?;
         SmallDisk::remove_leftovers()?;
-        World::remove_leftovers()?;
+        LiveCluster::remove_leftovers()?;
         Ok(Self { _file: file })
     }
 }

@@ -19,5 +19,5 @@ pub mod trouble;
 pub mod wan;
 pub mod world;
 
-pub use alone::Alone;
-pub use skipped::{or_skip, say};
+pub use alone::HostLock;
+pub use skipped::{or_skip, print_line};

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use meridian_chaos_live::runner::{Ended, State, run_once, table};
-use meridian_chaos_live::say;
-use meridian_chaos_live::scenario::{Run, Scenario, all};
-use meridian_chaos_live::trouble::Trouble;
+use meridian_chaos_live::runner::{RunStatus, RunLog, run_once, table};
+use meridian_chaos_live::print_line;
+use meridian_chaos_live::scenario::{RunOptions, Scenario, all};
+use meridian_chaos_live::trouble::ChaosError;
 use rand::RngExt as _;
 
 /// Faults of the network, the disk and the clock on real processes.
@@ -48,18 +48,18 @@ fn main() -> ExitCode {
     match Arguments::parse().command {
         Command::List => {
             for scenario in all() {
-                say(&format!("{:<26} {}", scenario.name, scenario.promise));
+                print_line(&format!("{:<26} {}", scenario.name, scenario.guarantee));
             }
             ExitCode::SUCCESS
         }
         Command::Run { names, resume, times, seed, short, state } => {
-            let done = chosen(&names)
-                .and_then(|scenarios| run(&scenarios, State::open(&state, resume)?, times, seed, short));
-            match done {
+            let outcome = select_scenarios(&names)
+                .and_then(|scenarios| run(&scenarios, RunLog::open(&state, resume)?, times, seed, short));
+            match outcome {
                 Ok(true) => ExitCode::SUCCESS,
                 Ok(false) => ExitCode::from(1),
-                Err(trouble) => {
-                    say(&format!("meridian-chaos-live: {trouble}"));
+                Err(error) => {
+                    print_line(&format!("meridian-chaos-live: {error}"));
                     ExitCode::from(2)
                 }
             }
@@ -67,46 +67,46 @@ fn main() -> ExitCode {
     }
 }
 
-fn chosen(names: &[String]) -> Result<Vec<Scenario>, Trouble> {
+fn select_scenarios(names: &[String]) -> Result<Vec<Scenario>, ChaosError> {
     let all = all();
     if let Some(unknown) =
         names.iter().find(|name| !all.iter().any(|scenario| scenario.name.starts_with(*name)))
     {
-        return Err(Trouble::tool(format!("there is no scenario {unknown}; `list` names them")));
+        return Err(ChaosError::tool(format!("there is no scenario {unknown}; `list` names them")));
     }
-    let wanted =
+    let is_selected =
         |scenario: &Scenario| names.is_empty() || names.iter().any(|name| scenario.name.starts_with(name));
-    Ok(all.into_iter().filter(wanted).collect())
+    Ok(all.into_iter().filter(is_selected).collect())
 }
 
 /// Runs each scenario `times` times and returns whether none failed.
 fn run(
     scenarios: &[Scenario],
-    mut state: State,
+    mut state: RunLog,
     times: u32,
     seed: Option<u64>,
     short: bool,
-) -> Result<bool, Trouble> {
-    if (1..=times).all(|time| scenarios.iter().all(|scenario| state.has(scenario.name, time))) {
+) -> Result<bool, ChaosError> {
+    if (1..=times).all(|repetition| scenarios.iter().all(|scenario| state.contains(scenario.name, repetition))) {
         // The previous run is complete, so start a new one.
-        state = state.anew()?;
+        state = state.reset()?;
     }
-    for time in 1..=times {
+    for repetition in 1..=times {
         for scenario in scenarios {
-            if state.has(scenario.name, time) {
+            if state.contains(scenario.name, repetition) {
                 continue;
             }
             let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
-            say(&format!("== {} (run {time} of {times}, MERIDIAN_SEED={seed})", scenario.name));
-            let result = run_once(scenario, Run { seed, short }, time);
+            print_line(&format!("== {} (run {repetition} of {times}, MERIDIAN_SEED={seed})", scenario.name));
+            let result = run_once(scenario, RunOptions { seed, short }, repetition);
             match &result.ended {
-                Ended::Ok => say(&format!("   OK after {:.0} s", result.seconds)),
-                Ended::Failed(why) => say(&format!("   FAILED after {:.0} s:\n{why}", result.seconds)),
-                Ended::Skipped(reason) => say(&format!("SKIPPED: {}: {reason}", scenario.name)),
+                RunStatus::Ok => print_line(&format!("   OK after {:.0} s", result.seconds)),
+                RunStatus::Failed(message) => print_line(&format!("   FAILED after {:.0} s:\n{message}", result.seconds)),
+                RunStatus::Skipped(reason) => print_line(&format!("SKIPPED: {}: {reason}", scenario.name)),
             }
             state.add(result)?;
         }
     }
-    say(&format!("\n{}", table(&state.done)));
-    Ok(!state.done.iter().any(|run| matches!(run.ended, Ended::Failed(_))))
+    print_line(&format!("\n{}", table(&state.completed)));
+    Ok(!state.completed.iter().any(|run| matches!(run.ended, RunStatus::Failed(_))))
 }

@@ -4,21 +4,21 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::trouble::{Context as _, Trouble};
+use crate::trouble::{Context as _, ChaosError};
 
 /// Searched instead of `PATH`, which may lack the sbin directories.
-const FOLDERS: [&str; 6] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/local/bin"];
+const SEARCH_DIRS: [&str; 6] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/local/bin"];
 
 /// Returns the path of a program, if it is installed.
-pub fn program(name: &str) -> Option<PathBuf> {
-    FOLDERS.iter().map(|folder| Path::new(folder).join(name)).find(|path| path.exists())
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    SEARCH_DIRS.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.exists())
 }
 
 /// Runs a program to completion and returns its stdout.
 ///
 /// # Errors
 /// Returns [`ChaosError::Skip`] if the program is not installed, and an error if it fails.
-pub fn run(name: &str, arguments: &[&str]) -> Result<String, Trouble> {
+pub fn run(name: &str, arguments: &[&str]) -> Result<String, ChaosError> {
     run_with_input(name, arguments, "")
 }
 
@@ -26,25 +26,25 @@ pub fn run(name: &str, arguments: &[&str]) -> Result<String, Trouble> {
 ///
 /// # Errors
 /// See [`run`].
-pub fn run_with_input(name: &str, arguments: &[&str], input: &str) -> Result<String, Trouble> {
-    let path = program(name).ok_or_else(|| Trouble::Skip(format!("this machine has no `{name}`")))?;
-    let what = || format!("{name} {}", arguments.join(" "));
+pub fn run_with_input(name: &str, arguments: &[&str], input: &str) -> Result<String, ChaosError> {
+    let path = find_program(name).ok_or_else(|| ChaosError::Skip(format!("this machine has no `{name}`")))?;
+    let command_line = || format!("{name} {}", arguments.join(" "));
     let mut child = Command::new(path)
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .context(what())?;
+        .context(command_line())?;
     if let Some(mut stdin) = child.stdin.take() {
         // The program may have exited without reading. Its exit status reports any problem.
         let _ = stdin.write_all(input.as_bytes());
     }
-    let ended = child.wait_with_output().context(what())?;
-    if ended.status.success() {
-        Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+    let output = child.wait_with_output().context(command_line())?;
+    if output.status.success() {
+        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
-        let said = String::from_utf8_lossy(&ended.stderr);
-        Err(Trouble::Tool(format!("{} failed ({}): {}", what(), ended.status, said.trim())))
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        Err(ChaosError::Tool(format!("{} failed ({}): {}", command_line(), output.status, stderr.trim())))
     }
 }

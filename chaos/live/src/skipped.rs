@@ -2,10 +2,10 @@
 
 use std::io::Write as _;
 
-use crate::trouble::Trouble;
+use crate::trouble::ChaosError;
 
 /// Prints a line to stderr, bypassing the test harness's output capture.
-pub fn say(line: &str) {
+pub fn print_line(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
@@ -13,15 +13,15 @@ pub fn say(line: &str) {
 ///
 /// # Panics
 /// Panics on any other error, and on a skip when `CI=true`.
-pub fn or_skip<T>(test: &str, result: Result<T, Trouble>) -> Option<T> {
+pub fn or_skip<T>(test: &str, result: Result<T, ChaosError>) -> Option<T> {
     match result {
         Ok(value) => Some(value),
-        Err(Trouble::Skip(reason)) => {
+        Err(ChaosError::Skip(reason)) => {
             let in_ci = std::env::var("CI").is_ok_and(|ci| ci == "true");
             assert!(!in_ci, "{test} cannot run, and in CI nothing is skipped: {reason}");
-            say(&format!("SKIPPED: {test}: {reason}"));
+            print_line(&format!("SKIPPED: {test}: {reason}"));
             None
         }
-        Err(trouble) => panic!("{test}: {trouble}"),
+        Err(error) => panic!("{test}: {error}"),
     }
 }

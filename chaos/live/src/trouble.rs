@@ -5,7 +5,7 @@ use std::io;
 
 /// An error that ends a scenario early.
 #[derive(Debug, thiserror::Error)]
-pub enum Trouble {
+pub enum ChaosError {
     /// The host lacks root, a program or a kernel feature. Skips are always reported.
     #[error("{0}")]
     Skip(String),
@@ -14,16 +14,16 @@ pub enum Trouble {
     Tool(String),
     /// Meridian violated a guarantee.
     #[error("{0}")]
-    Broken(String),
+    Violation(String),
 }
 
-impl Trouble {
-    pub fn tool(what: impl fmt::Display) -> Self {
-        Self::Tool(what.to_string())
+impl ChaosError {
+    pub fn tool(message: impl fmt::Display) -> Self {
+        Self::Tool(message.to_string())
     }
 
-    pub fn broken(what: impl fmt::Display) -> Self {
-        Self::Broken(what.to_string())
+    pub fn violation(message: impl fmt::Display) -> Self {
+        Self::Violation(message.to_string())
     }
 }
 
@@ -33,16 +33,16 @@ pub trait Context<T> {
     ///
     /// # Errors
     /// Returns [`ChaosError::Tool`].
-    fn context(self, what: impl fmt::Display) -> Result<T, Trouble>;
+    fn context(self, action: impl fmt::Display) -> Result<T, ChaosError>;
 }
 
 impl<T, E: fmt::Display> Context<T> for Result<T, E> {
-    fn context(self, what: impl fmt::Display) -> Result<T, Trouble> {
-        self.map_err(|error| Trouble::Tool(format!("{what}: {error}")))
+    fn context(self, action: impl fmt::Display) -> Result<T, ChaosError> {
+        self.map_err(|error| ChaosError::Tool(format!("{action}: {error}")))
     }
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for ChaosError {
     fn from(error: io::Error) -> Self {
         Self::Tool(error.to_string())
     }

@@ -11,29 +11,29 @@ pub struct Coverage {
 
 impl Coverage {
     /// Increments a counter.
-    pub fn met(&mut self, what: impl Into<Cow<'static, str>>) {
-        self.add(what, 1);
+    pub fn hit(&mut self, name: impl Into<Cow<'static, str>>) {
+        self.add(name, 1);
     }
 
-    pub fn add(&mut self, what: impl Into<Cow<'static, str>>, times: u64) {
-        if times > 0 {
-            *self.counts.entry(what.into()).or_default() += times;
+    pub fn add(&mut self, name: impl Into<Cow<'static, str>>, count: u64) {
+        if count > 0 {
+            *self.counts.entry(name.into()).or_default() += count;
         }
     }
 
-    pub fn of(&self, what: &str) -> u64 {
-        self.counts.get(what).copied().unwrap_or(0)
+    pub fn count(&self, name: &str) -> u64 {
+        self.counts.get(name).copied().unwrap_or(0)
     }
 
     /// Adds the counters of another history.
     pub fn merge(&mut self, other: &Self) {
-        for (what, times) in &other.counts {
-            self.add(what.clone(), *times);
+        for (name, count) in &other.counts {
+            self.add(name.clone(), *count);
         }
     }
 
     /// Iterates over the counters in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.counts.iter().map(|(name, times)| (name.as_ref(), *times))
+        self.counts.iter().map(|(name, count)| (name.as_ref(), *count))
     }
 }

@@ -28,7 +28,7 @@ enum Command {
         #[arg(long)]
         from: Option<u64>,
         /// On how many threads; as many as there are cores.
-        #[arg(long, default_value_t = cores())]
+        #[arg(long, default_value_t = cpu_count())]
         jobs: usize,
         /// Stops after so many minutes.
         #[arg(long)]
@@ -57,7 +57,7 @@ enum Command {
         #[arg(long, default_value_t = 0)]
         from: u64,
         /// On how many threads; as many as there are cores.
-        #[arg(long, default_value_t = cores())]
+        #[arg(long, default_value_t = cpu_count())]
         jobs: usize,
         /// This one alone.
         #[arg(long)]
@@ -70,7 +70,7 @@ fn random_seed() -> u64 {
     RandomState::new().hash_one(()) >> 16
 }
 
-fn cores() -> usize {
+fn cpu_count() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
@@ -78,53 +78,53 @@ fn main() -> ExitCode {
     match Args::parse().command {
         Command::Run { seeds, from, jobs, minutes, mutant } => {
             let seed = std::env::var("MERIDIAN_SEED").ok().and_then(|text| text.parse().ok());
-            many(
+            run_seeds(
                 seeds,
                 from.or(seed).unwrap_or_else(random_seed),
                 jobs,
                 minutes,
-                mutant_of(mutant.as_deref()),
+                parse_mutant(mutant.as_deref()),
             )
         }
-        Command::Replay { seed, trace, mutant } => replay(seed, trace, mutant_of(mutant.as_deref())),
-        Command::Mutants { seeds, from, jobs, only } => table(seeds, from, jobs, mutant_of(only.as_deref())),
+        Command::Replay { seed, trace, mutant } => replay(seed, trace, parse_mutant(mutant.as_deref())),
+        Command::Mutants { seeds, from, jobs, only } => run_mutants(seeds, from, jobs, parse_mutant(only.as_deref())),
     }
 }
 
-fn mutant_of(name: Option<&str>) -> Option<Mutant> {
+fn parse_mutant(name: Option<&str>) -> Option<Mutant> {
     let name = name?;
-    let found = Mutant::ALL.into_iter().find(|mutant| format!("{mutant:?}") == name);
-    Some(found.unwrap_or_else(|| panic!("unknown mutant {name}, expected one of {:?}", Mutant::ALL)))
+    let matched = Mutant::ALL.into_iter().find(|mutant| format!("{mutant:?}") == name);
+    Some(matched.unwrap_or_else(|| panic!("unknown mutant {name}, expected one of {:?}", Mutant::ALL)))
 }
 
-fn many(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: Option<Mutant>) -> ExitCode {
+fn run_seeds(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: Option<Mutant>) -> ExitCode {
     println!("running {seeds} seeds from {from}; to repeat them: make sim SEEDS={seeds} FROM={from}");
-    let began = Instant::now();
+    let started = Instant::now();
     let limit = minutes.map(|minutes| Duration::from_secs(60 * minutes));
     let (mut histories, mut events, mut operations, mut faults, mut simulated) =
         (0u64, 0u64, 0u64, 0u64, 0u64);
-    let mut met = Coverage::default();
-    let (mut broken, mut thin) = (Vec::new(), Vec::new());
+    let mut coverage = Coverage::default();
+    let (mut failed_seeds, mut short_seeds) = (Vec::new(), Vec::new());
     run::histories(from..from.saturating_add(seeds), jobs, mutant, |outcome| {
         histories += 1;
         events += outcome.events;
         operations += outcome.operations;
         faults += outcome.faults;
-        simulated += outcome.lasted;
-        met.merge(&outcome.met);
-        if outcome.is_thin() {
-            thin.push(outcome.seed);
+        simulated += outcome.duration_us;
+        coverage.merge(&outcome.coverage);
+        if outcome.is_too_short() {
+            short_seeds.push(outcome.seed);
         }
-        if let Some(breach) = outcome.breach {
-            println!("seed {}: {}: {}", outcome.seed, breach.law, breach.what);
-            broken.push(outcome.seed);
+        if let Some(violation) = outcome.violation {
+            println!("seed {}: {}: {}", outcome.seed, violation.invariant, violation.message);
+            failed_seeds.push(outcome.seed);
         }
-        limit.is_none_or(|limit| began.elapsed() < limit)
+        limit.is_none_or(|limit| started.elapsed() < limit)
     });
-    let minutes = began.elapsed().as_secs_f64() / 60.0;
+    let minutes = started.elapsed().as_secs_f64() / 60.0;
     println!("what was met, over {histories} histories:");
-    for (what, times) in met.iter() {
-        println!("  {times:>12}  {what}");
+    for (name, count) in coverage.iter() {
+        println!("  {count:>12}  {name}");
     }
     println!(
         "{histories} histories in {:.1} s: {:.0} seeds and {:.0} events a minute; {} events, {} operations and {} faults a history; {} s simulated",
@@ -136,16 +136,16 @@ fn many(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: Option
         faults / histories.max(1),
         simulated / 1_000_000,
     );
-    if !thin.is_empty() {
-        println!("too little happened in {} seeds: {thin:?}", thin.len());
+    if !short_seeds.is_empty() {
+        println!("too little happened in {} seeds: {short_seeds:?}", short_seeds.len());
         return ExitCode::FAILURE;
     }
-    if broken.is_empty() {
+    if failed_seeds.is_empty() {
         println!("no law was broken");
         return ExitCode::SUCCESS;
     }
-    broken.sort_unstable();
-    println!("{} seeds broke a law: {broken:?}; see `replay SEED --trace`", broken.len());
+    failed_seeds.sort_unstable();
+    println!("{} seeds broke a law: {failed_seeds:?}; see `replay SEED --trace`", failed_seeds.len());
     ExitCode::FAILURE
 }
 
@@ -160,37 +160,37 @@ fn replay(seed: u64, trace: bool, mutant: Option<Mutant>) -> ExitCode {
     }
     drop(out);
     println!("seed {seed}: {} events, trace {:032x}", outcome.events, outcome.hash);
-    match outcome.breach {
+    match outcome.violation {
         None => {
             println!("no law was broken");
             ExitCode::SUCCESS
         }
-        Some(breach) => {
-            println!("{}: {}", breach.law, breach.what);
+        Some(violation) => {
+            println!("{}: {}", violation.invariant, violation.message);
             ExitCode::FAILURE
         }
     }
 }
 
-fn table(seeds: u64, from: u64, jobs: usize, only: Option<Mutant>) -> ExitCode {
-    let (mut caught_all, mut count) = (0, 0);
+fn run_mutants(seeds: u64, from: u64, jobs: usize, only: Option<Mutant>) -> ExitCode {
+    let (mut caught_count, mut count) = (0, 0);
     println!(
         "| mutant | breaks, and is caught by the checker of | seeds it took | the seed, which passes unmutated | seeds before in which another checker was first |"
     );
     println!("| --- | --- | --- | --- | --- |");
     for mutant in Mutant::ALL.into_iter().filter(|mutant| only.is_none_or(|only| only == *mutant)) {
-        let caught = mutants::catch(mutant, from, seeds, jobs);
-        let (law, tried, others) = (mutants::law(mutant), caught.tried, caught.others);
+        let result = mutants::catch(mutant, from, seeds, jobs);
+        let (invariant, tried, other_violations) = (mutants::violated_invariant(mutant), result.seeds_tried, result.other_violations);
         count += 1;
-        match caught.by {
-            Some((seed, breach)) => {
-                caught_all += 1;
-                println!("| {mutant:?} | {law} | {tried} | {seed} | {others} |");
-                eprintln!("  {mutant:?}: {}", breach.what);
+        match result.caught_by {
+            Some((seed, violation)) => {
+                caught_count += 1;
+                println!("| {mutant:?} | {invariant} | {tried} | {seed} | {other_violations} |");
+                eprintln!("  {mutant:?}: {}", violation.message);
             }
-            None => println!("| {mutant:?} | {law}: NOT CAUGHT | {tried} | – | {others} |"),
+            None => println!("| {mutant:?} | {invariant}: NOT CAUGHT | {tried} | – | {other_violations} |"),
         }
     }
-    println!("{caught_all} of {count} mutants were caught by the checker of the law that they break");
-    if caught_all == count { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    println!("{caught_count} of {count} mutants were caught by the checker of the law that they break");
+    if caught_count == count { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -11,7 +11,7 @@ pub struct Network {
     cuts: BTreeMap<(NodeId, NodeId), u32>,
     /// Current connection ID of each pair, lower node first.
     connections: BTreeMap<(NodeId, NodeId), u64>,
-    next: u64,
+    last_connection_id: u64,
     /// Arrival time of the last ordered message in each direction.
     arrivals: BTreeMap<(NodeId, NodeId, bool), u64>,
     /// Pairs that were reset and have not reconnected.
@@ -41,37 +41,37 @@ impl Network {
 
     /// Closes a pair's connection and returns the ID of its replacement.
     pub fn reset(&mut self, a: NodeId, b: NodeId) -> u64 {
-        self.next += 1;
-        self.connections.insert(pair(a, b), self.next);
+        self.last_connection_id += 1;
+        self.connections.insert(pair(a, b), self.last_connection_id);
         self.arrivals.retain(|&(from, to, _), _| pair(from, to) != pair(a, b));
-        self.next
+        self.last_connection_id
     }
 
     pub fn cut(&mut self, from: NodeId, to: NodeId) {
         *self.cuts.entry((from, to)).or_default() += 1;
     }
 
-    pub fn mend(&mut self, from: NodeId, to: NodeId) {
-        if let Some(times) = self.cuts.get_mut(&(from, to)) {
-            *times -= 1;
-            if *times == 0 {
+    pub fn heal(&mut self, from: NodeId, to: NodeId) {
+        if let Some(count) = self.cuts.get_mut(&(from, to)) {
+            *count -= 1;
+            if *count == 0 {
                 self.cuts.remove(&(from, to));
             }
         }
     }
 
-    pub fn mend_all(&mut self) -> Vec<(NodeId, NodeId)> {
+    pub fn heal_all(&mut self) -> Vec<(NodeId, NodeId)> {
         std::mem::take(&mut self.cuts).into_keys().collect()
     }
 
     /// Returns a message's arrival time: `earliest`, or later if needed to preserve order. With `reorder`, control
     /// messages may overtake each other, while replication uses its own ordered stream.
-    pub fn arrival(&mut self, from: NodeId, to: NodeId, at: u64, reorder: bool, fed: bool) -> u64 {
-        if reorder && !fed {
-            return at;
+    pub fn arrival_time(&mut self, from: NodeId, to: NodeId, earliest: u64, reorder: bool, is_replication: bool) -> u64 {
+        if reorder && !is_replication {
+            return earliest;
         }
         let last = self.arrivals.entry((from, to, reorder)).or_default();
-        *last = (*last).max(at);
+        *last = (*last).max(earliest);
         *last
     }
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use meridian_metadata::catalog::Catalog;
 use meridian_metadata::driver::Heartbeat;
 use meridian_metadata::placement::Placement;
-use meridian_mirror::{ConnectionId, Connections, DurableBoard, Feed};
-use meridian_shard::behind::Behind;
-use meridian_shard::{Home, LogPoint, Opening, ReadError, Reader, Recovery, Replica, Totals, frame_effects};
+use meridian_mirror::{ConnectionId, Connections, DurableMarks, Feed};
+use meridian_shard::behind::CheckpointQueue;
+use meridian_shard::{ShardKind, LogPoint, OpenPlan, ReadError, Reader, Recovery, Replica, Totals, frame_effects};
 use meridian_storage::index::{FrameEffects, Index, IndexError, MemoryKeyValue};
 use meridian_storage::{
-    Disk, DiskIdentity, Dropped, Entry, Frame, FrameKind, Place, Recovered, RecoveredShard, ReplayPoint,
+    Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameKind, FrameLocation, Recovered, RecoveredShard, ReplayPoint,
     SimDisk, Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::mutant::{self, Mutant};
@@ -21,15 +21,15 @@ use meridian_types::{
 };
 use uuid::Uuid;
 
-use crate::check::Laws;
+use crate::check::Checkers;
 use crate::check::stored::StoredLog;
-use crate::host::{Host, Unapplied};
-use crate::queue::Queue;
+use crate::host::{ShardHost, UnappliedFrame};
+use crate::queue::WriteQueue;
 use crate::settler::Settler;
 
 /// Number of idempotent producers that a shard caches. Small, so that lookups reach the index.
-const PRODUCERS: usize = 3;
-pub const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(7));
+const MAX_CACHED_PRODUCERS: usize = 3;
+pub const CLUSTER_UUID: ClusterUuid = ClusterUuid(Uuid::from_u128(7));
 
 /// The state of a node that survives process restarts.
 pub struct Node {
@@ -40,17 +40,17 @@ pub struct Node {
     pub kv: Arc<MemoryKeyValue>,
     pub boot: u64,
     /// Clock skew in milliseconds.
-    pub skew: i64,
+    pub clock_skew_ms: i64,
     /// Model of the logs synced to this node's disk, for the checkers.
     pub stored: BTreeMap<ShardId, StoredLog>,
     /// The node's view of its region's placement, after `placement_applied` commands.
     pub placement: Placement,
-    pub applied: usize,
+    pub placement_applied: usize,
     /// The node's view of the catalog, after `catalog_applied` commands.
     pub catalog: Catalog,
-    pub learnt: usize,
+    pub catalog_applied: usize,
     /// Origin under which the node's process writes.
-    pub home: Origin,
+    pub origin: Origin,
     pub group: usize,
     pub process: Option<Process>,
     /// Like `stored`, but including the round that was being written when the process stopped.
@@ -58,43 +58,43 @@ pub struct Node {
     /// Time until which the process is paused.
     pub frozen_until: u64,
     /// Whether the disk has no space for another file.
-    pub full: bool,
+    pub disk_full: bool,
     /// Whether bits have been flipped on the disk.
-    pub flipped: bool,
+    pub bits_flipped: bool,
     /// Last synced round. Its intact header proves that all earlier rounds were synced.
-    pub proven: u64,
+    pub last_synced_round: u64,
 }
 
 /// The state of a node that is lost when its process stops.
 pub struct Process {
-    pub life: u64,
+    pub generation: u64,
     pub boot: Boot,
     pub volume: Volume,
     pub index: Arc<Index>,
     pub reader: Reader,
-    pub hosts: BTreeMap<ShardId, Host>,
-    pub queue: Queue,
-    pub round_due: bool,
+    pub hosts: BTreeMap<ShardId, ShardHost>,
+    pub queue: WriteQueue,
+    pub round_scheduled: bool,
     /// Progress of file settling, used when retention is enabled.
     pub settler: Settler,
     /// An entry being written outside the queue.
-    pub aside: Option<Entry>,
+    pub direct_write: Option<Entry>,
     pub next_request: u64,
     /// Incoming links, by source region index.
-    pub links: BTreeMap<usize, SinkLink>,
+    pub links: BTreeMap<usize, MirrorLink>,
     /// Sessions of mirrors that read from this node, by connection ID.
-    pub sessions: BTreeMap<u64, Session>,
-    pub board: DurableBoard,
+    pub sessions: BTreeMap<u64, SourceSession>,
+    pub durable_marks: DurableMarks,
     /// Each node's last heartbeat and its arrival time, used to initialise a driver that starts here.
-    pub heard: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
+    pub heartbeats: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
     /// Delivery time of the latest sync notification, which keeps notifications in order.
     pub synced_at: u64,
     /// Whether damage hides part of the volume, so that a shard with no recovered frames may have had some.
-    pub hidden: bool,
+    pub has_hidden_data: bool,
 }
 
 /// The mirror's end of a link.
-pub struct SinkLink {
+pub struct MirrorLink {
     pub core: Connections,
     /// Open connections, with their simulated connection IDs.
     pub open: BTreeMap<ConnectionId, u64>,
@@ -105,38 +105,38 @@ pub struct SinkLink {
 }
 
 /// The source's end of a link.
-pub struct Session {
+pub struct SourceSession {
     pub feed: Feed,
-    pub to: NodeId,
-    pub to_region: usize,
+    pub mirror_node: NodeId,
+    pub mirror_region: usize,
 }
 
 impl Node {
     /// Creates a node with an empty disk.
-    pub fn new(id: NodeId, region: usize, seed: u64, (catalog, learnt): (Catalog, usize)) -> Self {
+    pub fn new(id: NodeId, region: usize, seed: u64, (catalog, catalog_applied): (Catalog, usize)) -> Self {
         let disk = SimDisk::new(seed ^ (u64::from(id.0) << 40));
         let uuid = disk_uuid(id);
-        DiskIdentity::format_as(&disk, CLUSTER, id, uuid, [7; 16]).expect("an empty disk can be formatted");
+        DiskIdentity::format_with(&disk, CLUSTER_UUID, id, uuid, [7; 16]).expect("an empty disk can be formatted");
         Self {
             id,
             region,
             disk,
             kv: Arc::new(MemoryKeyValue::new()),
             boot: 0,
-            skew: 0,
+            clock_skew_ms: 0,
             stored: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             placement: Placement::default(),
-            applied: 0,
+            placement_applied: 0,
             catalog,
-            learnt,
-            home: Origin::default(),
+            catalog_applied,
+            origin: Origin::default(),
             group: 0,
             process: None,
             frozen_until: 0,
-            full: false,
-            flipped: false,
-            proven: 0,
+            disk_full: false,
+            bits_flipped: false,
+            last_synced_round: 0,
         }
     }
 
@@ -150,41 +150,41 @@ impl Node {
     /// The reason why startup failed. On an undamaged disk this is a violation.
     pub(crate) fn start(
         &mut self,
-        life: u64,
+        generation: u64,
         config: VolumeConfig,
         shards: &[ShardId],
-        laws: &Laws,
-    ) -> Result<Started, String> {
+        checkers: &Checkers,
+    ) -> Result<StartupReport, String> {
         self.boot += 1;
-        let home = self.home;
+        let local_origin = self.origin;
         let index = Arc::new(Index::open(self.kv.clone()).map_err(|e| e.to_string())?);
         let applied = |shard| index.applied(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq);
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         // Damage in skipped files is only detected on read, and the simulation does not read everything, so a damaged
         // disk is replayed in full.
-        let replay_point = ReplayPoint::of(&index).map_err(|e| e.to_string())?.filter(|_| !self.flipped);
+        let replay_point = ReplayPoint::load(&index).map_err(|e| e.to_string())?.filter(|_| !self.bits_flipped);
         let (volume, recovered) = Volume::open_at(disk, config, replay_point.as_ref(), &applied)
             .map_err(|e: VolumeError| e.to_string())?;
-        self.proven = volume.next_round() - 1;
+        self.last_synced_round = volume.next_round() - 1;
         let reader = Reader::new(index.clone(), volume.reader());
         let mut process = Process {
-            life,
+            generation,
             boot: Boot(self.boot),
             volume,
             index,
             reader,
             hosts: BTreeMap::new(),
-            queue: Queue::default(),
-            round_due: false,
+            queue: WriteQueue::default(),
+            round_scheduled: false,
             settler: Settler::default(),
-            aside: None,
+            direct_write: None,
             next_request: 0,
             links: BTreeMap::new(),
             sessions: BTreeMap::new(),
-            board: DurableBoard::default(),
-            heard: BTreeMap::new(),
+            durable_marks: DurableMarks::default(),
+            heartbeats: BTreeMap::new(),
             synced_at: 0,
-            hidden: recovered.hidden,
+            has_hidden_data: recovered.has_hidden_entries,
         };
         let mut ids: Vec<ShardId> =
             recovered.shards.keys().chain(recovered.promises.keys()).chain(shards).copied().collect();
@@ -194,20 +194,20 @@ impl Node {
         let mut replayed = 0;
         for id in ids {
             let (host, count) =
-                process.recover(self.id, id, home, &recovered, (self.stored.get(&id), laws))?;
+                process.recover(self.id, id, local_origin, &recovered, (self.stored.get(&id), checkers))?;
             replayed += count;
-            if let Some(from) = host.gives_up {
-                process.queue.give_up(id, from);
+            if let Some(from) = host.discard_from {
+                process.queue.discard(id, from);
             }
             process.hosts.insert(id, host);
         }
         self.process = Some(process);
-        Ok(Started { recovered, replayed })
+        Ok(StartupReport { recovered, replayed })
     }
 }
 
 /// The result of recovery at startup.
-pub struct Started {
+pub struct StartupReport {
     pub recovered: Recovered,
     pub replayed: u64,
 }
@@ -219,82 +219,82 @@ pub fn disk_uuid(id: NodeId) -> DiskUuid {
 
 impl Process {
     /// Returns a shard's host, creating an empty one if needed.
-    pub fn ensure(&mut self, me: NodeId, id: ShardId, home: Origin) -> &mut Host {
-        let (boot, hidden) = (self.boot, self.hidden);
+    pub fn ensure_host(&mut self, local_node: NodeId, id: ShardId, local_origin: Origin) -> &mut ShardHost {
+        let (boot, hidden) = (self.boot, self.has_hidden_data);
         self.hosts.entry(id).or_insert_with(|| {
             let mut replica =
-                Replica::recover(id, me, boot, home_of(id, home), Recovery::default(), PRODUCERS);
-            if let Some(from) = Opening::of(None, Seq::ZERO, hidden, false).unsure {
-                replica.set_unsure(from);
+                Replica::recover(id, local_node, boot, home_of(id, local_origin), Recovery::default(), MAX_CACHED_PRODUCERS);
+            if let Some(from) = OpenPlan::new(None, Seq::ZERO, hidden, false).doubt_from {
+                replica.set_doubt(from);
             }
-            host(id, home, replica)
+            new_host(id, local_origin, replica)
         })
     }
 
     fn recover(
         &self,
-        me: NodeId,
+        local_node: NodeId,
         id: ShardId,
-        home: Origin,
+        local_origin: Origin,
         recovered: &Recovered,
-        (stored, laws): (Option<&StoredLog>, &Laws),
-    ) -> Result<(Host, u64), String> {
+        (stored, checkers): (Option<&StoredLog>, &Checkers),
+    ) -> Result<(ShardHost, u64), String> {
         let error = |e: &dyn std::fmt::Display| format!("shard {id}: {e}");
         let promised = recovered.promises.get(&id).map_or(LeaderEpoch(0), |promise| promise.epoch);
-        let mut host = self.indexed(me, id, home, promised).map_err(|e| error(&e))?;
+        let mut host = self.host_from_index(local_node, id, local_origin, promised).map_err(|e| error(&e))?;
         let applied_seq = host.replica.marks().applied;
-        let found = recovered.shards.get(&id).cloned().map(|found| match mutant::is(Mutant::MarkForgotten) {
-            true => RecoveredShard { applied: Seq::ZERO, ..found },
-            false => found,
+        let recovered_shard = recovered.shards.get(&id).cloned().map(|recovered_shard| match mutant::is(Mutant::MarkForgotten) {
+            true => RecoveredShard { applied: Seq::ZERO, ..recovered_shard },
+            false => recovered_shard,
         });
-        let found = found.as_ref();
-        if let Some(found) = found {
-            self.reader.relocate(id, &found.moved).map_err(|e| error(&e))?;
+        let recovered_shard = recovered_shard.as_ref();
+        if let Some(recovered_shard) = recovered_shard {
+            self.reader.relocate(id, &recovered_shard.moved).map_err(|e| error(&e))?;
         }
-        if laws.kept.lanes().next().is_some() {
+        if checkers.retention.lanes().next().is_some() {
             self.check_lanes(id).map_err(|e| error(&e))?;
         }
-        let is_past = Opening::is_past(id, home, promised);
+        let is_past = OpenPlan::is_past_incarnation(id, local_origin, promised);
         let mut opening =
-            Opening::of(found, applied_seq, recovered.hidden, is_past && !mutant::is(Mutant::PastIsReplayed));
+            OpenPlan::new(recovered_shard, applied_seq, recovered.has_hidden_entries, is_past && !mutant::is(Mutant::PastIsReplayed));
         host.is_past = is_past;
-        (host.view, host.has_dropped) = self.applied_log(id, applied_seq, &opening, (stored, laws))?;
+        (host.log, host.has_dropped) = self.applied_log(id, applied_seq, &opening, (stored, checkers))?;
         let mut replayed = 0;
-        for (seq, place) in std::mem::take(&mut opening.replay) {
-            let frame = self.volume.reader().read_expecting(place, id, seq).map_err(|e| error(&e))?;
+        for (seq, location) in std::mem::take(&mut opening.replay) {
+            let frame = self.volume.reader().read_expecting(location, id, seq).map_err(|e| error(&e))?;
             if frame.header.kind == FrameKind::Checkpoint {
                 // As in production startup: all earlier frames had been applied when the checkpoint was accepted.
                 let before: Vec<FrameEffects> = host.unapplied.drain(..).map(|frame| frame.effects).collect();
                 self.index.apply(id, &before).map_err(|e| error(&e))?;
-                let run = Dropped::of(&frame).map_err(|e| error(&e))?;
-                self.index.skip(id, &run, place).map_err(|e| error(&e))?;
-                laws.kept.stands_for(&laws.truth, &format!("node {me}"), id, &run)?;
-                let mut view = std::mem::take(&mut host.view);
-                view.extend_from_slice(laws.truth.between(id, run.first(), run.last()));
-                let anew = self.indexed(me, id, home, promised).map_err(|e| error(&e))?;
-                host = Host { view, is_past, has_dropped: true, skipped: run.last(), ..anew };
+                let dropped = DroppedRun::from_checkpoint(&frame).map_err(|e| error(&e))?;
+                self.index.skip(id, &dropped, location).map_err(|e| error(&e))?;
+                checkers.retention.check_checkpoint(&checkers.reference, &format!("node {local_node}"), id, &dropped)?;
+                let mut log = std::mem::take(&mut host.log);
+                log.extend_from_slice(checkers.reference.between(id, dropped.first(), dropped.last()));
+                let reopened = self.host_from_index(local_node, id, local_origin, promised).map_err(|e| error(&e))?;
+                host = ShardHost { log, is_past, has_dropped: true, last_skipped: dropped.last(), ..reopened };
                 continue;
             }
-            let effects = frame_effects(&frame, place);
+            let effects = frame_effects(&frame, location);
             if let Err(fault) = host.replica.replay(&frame) {
                 if recovered.damage.is_empty() {
                     return Err(error(&fault));
                 }
-                opening.breaks_at(seq);
+                opening.mark_broken_at(seq);
                 break;
             }
-            host.unapplied.push_back(Unapplied { effects, flushed: true });
-            host.view.push(frame);
+            host.unapplied.push_back(UnappliedFrame { effects, flushed: true });
+            host.log.push(frame);
             replayed += 1;
         }
-        if let Some(from) = opening.unsure {
-            host.replica.set_unsure(from);
+        if let Some(from) = opening.doubt_from {
+            host.replica.set_doubt(from);
         }
-        host.gives_up = opening.give_up;
-        if opening.promise_hidden {
-            host.replica.set_promise_hidden();
+        host.discard_from = opening.discard_from;
+        if opening.promise_maybe_lost {
+            host.replica.set_promise_maybe_lost();
         }
-        host.was_applied = found.map_or(Seq::ZERO, |found| found.applied);
+        host.recovered_applied = recovered_shard.map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied);
         for range in opening.damaged.iter() {
             self.reader.quarantine().add(id, range);
         }
@@ -303,15 +303,15 @@ impl Process {
 
     /// Checks that the lane index and the log index agree on each frame's location. Used when retention deletes events.
     fn check_lanes(&self, id: ShardId) -> Result<(), Box<dyn std::error::Error>> {
-        let places: BTreeMap<Seq, Place> = self.index.places(id, Seq(1), usize::MAX)?.into_iter().collect();
+        let locations: BTreeMap<Seq, FrameLocation> = self.index.locations(id, Seq(1), usize::MAX)?.into_iter().collect();
         for (lane, state) in self.index.all_lanes()?.into_iter().filter(|(_, state)| state.shard == id) {
             for frame in self.index.read_lane(lane, state.start, usize::MAX)? {
-                if places.get(&frame.seq) != Some(&frame.place) {
-                    let what = format!(
+                if locations.get(&frame.seq) != Some(&frame.location) {
+                    let message = format!(
                         "{lane} offers {} at {:?}, which its log has not",
-                        frame.base_offset, frame.place
+                        frame.base_offset, frame.location
                     );
-                    return Err(what.into());
+                    return Err(message.into());
                 }
             }
         }
@@ -319,13 +319,13 @@ impl Process {
     }
 
     /// Builds a shard's host from the index alone.
-    fn indexed(
+    fn host_from_index(
         &self,
-        me: NodeId,
+        local_node: NodeId,
         id: ShardId,
-        home: Origin,
+        local_origin: Origin,
         promised: LeaderEpoch,
-    ) -> Result<Host, IndexError> {
+    ) -> Result<ShardHost, IndexError> {
         let applied = self.index.applied(id)?;
         let mut lanes: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
         let mut totals = Totals::default();
@@ -337,9 +337,9 @@ impl Process {
             }
         }
         let recovery = Recovery { applied, lanes, promised };
-        let replica = Replica::recover(id, me, self.boot, home_of(id, home), recovery, PRODUCERS);
+        let replica = Replica::recover(id, local_node, self.boot, home_of(id, local_origin), recovery, MAX_CACHED_PRODUCERS);
         let applied_hlc = applied.map_or(Hlc::ZERO, |mark| mark.hlc);
-        Ok(Host { totals, applied_hlc, ..host(id, home, replica) })
+        Ok(ShardHost { totals, applied_hlc, ..new_host(id, local_origin, replica) })
     }
 
     /// Reads the applied part of a log for the checkers, and returns whether any frames were deleted. Only frames that
@@ -348,17 +348,17 @@ impl Process {
         &self,
         id: ShardId,
         applied: Seq,
-        opening: &Opening,
-        (stored, laws): (Option<&StoredLog>, &Laws),
+        opening: &OpenPlan,
+        (stored, checkers): (Option<&StoredLog>, &Checkers),
     ) -> Result<(Vec<Frame>, bool), String> {
         // Use a separate reader, so that damage found here stays unknown to the process.
         let reader = Reader::new(self.index.clone(), self.volume.reader());
-        let (mut view, mut has_dropped, mut from) = (Vec::new(), false, Seq(1));
+        let (mut applied_frames, mut has_dropped, mut from) = (Vec::new(), false, Seq(1));
         while from <= applied {
             let frames = match reader.frames(id, from, 1 << 20) {
                 Err(ReadError::Volume(_)) if opening.damaged.contains(from) => {
-                    let at = usize::try_from(from.0 - 1).unwrap_or(usize::MAX);
-                    stored.and_then(|log| log.frames.get(at)).cloned().into_iter().collect()
+                    let position = usize::try_from(from.0 - 1).unwrap_or(usize::MAX);
+                    stored.and_then(|log| log.frames.get(position)).cloned().into_iter().collect()
                 }
                 read => read.map_err(|e| format!("shard {id}: frame {from} cannot be read: {e}"))?,
             };
@@ -368,31 +368,31 @@ impl Process {
             from = last.header.last_seq().next();
             for frame in frames {
                 if frame.header.kind == FrameKind::Checkpoint {
-                    let run = Dropped::of(&frame)?;
-                    laws.kept.stands_for(&laws.truth, "this node", id, &run)?;
+                    let dropped = DroppedRun::from_checkpoint(&frame)?;
+                    checkers.retention.check_checkpoint(&checkers.reference, "this node", id, &dropped)?;
                     has_dropped = true;
-                    let first = Seq(view.len() as u64 + 1);
-                    view.extend_from_slice(laws.truth.between(id, first, run.last()));
+                    let first = Seq(applied_frames.len() as u64 + 1);
+                    applied_frames.extend_from_slice(checkers.reference.between(id, first, dropped.last()));
                 } else {
-                    view.push(frame);
+                    applied_frames.push(frame);
                 }
             }
         }
-        Ok((view, has_dropped))
+        Ok((applied_frames, has_dropped))
     }
 
     /// Moves the replica's pending entries to the write queue.
     pub fn submit(&mut self, shard: ShardId) {
         let Some(host) = self.hosts.get_mut(&shard) else { return };
         if !host.to_submit.is_empty() {
-            host.mark(shard);
+            host.queue_applied_mark(shard);
             let mut entries: Vec<Entry> = std::mem::take(&mut host.to_submit);
             if let from @ Some(_) = host.replica.doubt_to_write()
                 && !mutant::is(Mutant::DoubtNotWritten)
             {
                 entries.insert(0, Entry::Doubt { shard, from });
             }
-            self.queue.frames(shard, entries);
+            self.queue.append(shard, entries);
         }
     }
 
@@ -411,47 +411,47 @@ impl Process {
     /// Returns the newest applied frame at or below `seq` whose epoch is at most `epoch`, or `None` if it cannot be
     /// read.
     pub fn newest(&self, shard: ShardId, seq: Seq, epoch: meridian_types::LogEpoch) -> Option<LogPoint> {
-        self.reader.newest(shard, seq, epoch).ok()
+        self.reader.newest_point(shard, seq, epoch).ok()
     }
 
     /// Returns whether the process knows of no damaged frames and no log is in doubt.
-    pub fn is_sound(&self) -> bool {
-        self.reader.quarantine().first_of_each().is_empty()
-            && self.hosts.values().all(|host| host.replica.unsure_from().is_none())
+    pub fn is_intact(&self) -> bool {
+        self.reader.quarantine().first_per_shard().is_empty()
+            && self.hosts.values().all(|host| host.replica.doubt_from().is_none())
     }
 }
 
-fn home_of(id: ShardId, home: Origin) -> Home {
-    if id.origin == home { Home::Origin } else { Home::Copy }
+fn home_of(id: ShardId, local_origin: Origin) -> ShardKind {
+    if id.origin == local_origin { ShardKind::Origin } else { ShardKind::Mirror }
 }
 
-fn host(id: ShardId, home: Origin, replica: Replica) -> Host {
-    let (seen, marked) = (replica.marks().committed, replica.marks().applied);
-    Host {
-        home: home_of(id, home),
+fn new_host(id: ShardId, local_origin: Origin, replica: Replica) -> ShardHost {
+    let (committed, applied) = (replica.marks().committed, replica.marks().applied);
+    ShardHost {
+        home: home_of(id, local_origin),
         replica,
         unapplied: VecDeque::new(),
-        view: Vec::<Frame>::new(),
+        log: Vec::<Frame>::new(),
         to_submit: Vec::new(),
-        marked,
-        marking: false,
+        written_mark: applied,
+        mark_scheduled: false,
         totals: Totals::default(),
         applied_hlc: Hlc::ZERO,
         fault: None,
         fences: Vec::new(),
-        answers: BTreeMap::new(),
-        pumps: BTreeMap::new(),
-        set: None,
-        counted: Default::default(),
-        seen,
-        showing: false,
-        asking: false,
-        gives_up: None,
-        was_applied: Seq::ZERO,
+        pending_requests: BTreeMap::new(),
+        feeds: BTreeMap::new(),
+        replica_set: None,
+        counted_flushes: Default::default(),
+        checked_committed: committed,
+        report_scheduled: false,
+        querying_placement: false,
+        discard_from: None,
+        recovered_applied: Seq::ZERO,
         is_past: false,
-        behind: Behind::default(),
-        going_on: false,
+        skip_buffer: CheckpointQueue::default(),
+        skip_scheduled: false,
         has_dropped: false,
-        skipped: Seq::ZERO,
+        last_skipped: Seq::ZERO,
     }
 }

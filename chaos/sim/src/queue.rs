@@ -2,20 +2,20 @@
 
 use std::collections::VecDeque;
 
-use meridian_shard::{LogPoint, Proven};
-use meridian_storage::{Entry, Place};
+use meridian_shard::{LogPoint, VerifiedFrames};
+use meridian_storage::{Entry, FrameLocation};
 use meridian_types::{LeaderEpoch, Seq, ShardId};
 
 /// The notification that a shard receives once its whole submission is synced.
 #[derive(Clone, Debug)]
-pub enum Synced {
-    Frames(Vec<(LogPoint, Place)>),
+pub enum Completion {
+    Frames(Vec<(LogPoint, FrameLocation)>),
     Truncation(LogPoint),
     Promise(LeaderEpoch),
     Doubt(Option<Seq>),
-    Repaired(Proven, Vec<Option<Place>>),
-    Settled(Vec<Option<Place>>),
-    GivenUp,
+    Repaired(VerifiedFrames, Vec<Option<FrameLocation>>),
+    Settled(Vec<Option<FrameLocation>>),
+    Discarded,
 }
 
 /// Entries of one shard, written in order.
@@ -23,17 +23,17 @@ pub enum Synced {
 pub struct Submission {
     shard: ShardId,
     entries: Vec<Entry>,
-    done: Synced,
+    completion: Completion,
     next: usize,
-    answered: usize,
+    synced_count: usize,
     skipped: Vec<bool>,
-    places: Vec<Option<Place>>,
+    locations: Vec<Option<FrameLocation>>,
 }
 
 /// The write queue of one volume.
 #[derive(Debug, Default)]
-pub struct Queue {
-    arrived: VecDeque<Submission>,
+pub struct WriteQueue {
+    incoming: VecDeque<Submission>,
     pending: VecDeque<Submission>,
     /// The round that is being written.
     round: Option<Vec<Entry>>,
@@ -41,53 +41,53 @@ pub struct Queue {
     pub skipped: u64,
 }
 
-impl Queue {
-    pub fn frames(&mut self, shard: ShardId, entries: Vec<Entry>) {
-        self.push(shard, entries, Synced::Frames(Vec::new()));
+impl WriteQueue {
+    pub fn append(&mut self, shard: ShardId, entries: Vec<Entry>) {
+        self.push(shard, entries, Completion::Frames(Vec::new()));
     }
 
     pub fn truncate(&mut self, shard: ShardId, after: LogPoint) {
         self.push(
             shard,
             vec![Entry::Truncation { shard, from: after.seq.next() }],
-            Synced::Truncation(after),
+            Completion::Truncation(after),
         );
     }
 
-    pub fn give_up(&mut self, shard: ShardId, from: Seq) {
-        self.push(shard, vec![Entry::Truncation { shard, from }], Synced::GivenUp);
+    pub fn discard(&mut self, shard: ShardId, from: Seq) {
+        self.push(shard, vec![Entry::Truncation { shard, from }], Completion::Discarded);
     }
 
     pub fn promise(&mut self, promise: meridian_storage::Promise) {
-        self.push(promise.shard, vec![Entry::Promise(promise)], Synced::Promise(promise.epoch));
+        self.push(promise.shard, vec![Entry::Promise(promise)], Completion::Promise(promise.epoch));
     }
 
     pub fn doubt(&mut self, shard: ShardId, from: Option<Seq>) {
-        self.push(shard, vec![Entry::Doubt { shard, from }], Synced::Doubt(from));
+        self.push(shard, vec![Entry::Doubt { shard, from }], Completion::Doubt(from));
     }
 
-    pub fn repair(&mut self, shard: ShardId, proven: Proven) {
-        self.push(shard, proven.entries(), Synced::Repaired(proven, Vec::new()));
+    pub fn repair(&mut self, shard: ShardId, proven: VerifiedFrames) {
+        self.push(shard, proven.entries(), Completion::Repaired(proven, Vec::new()));
     }
 
     pub fn settle(&mut self, shard: ShardId, entries: Vec<Entry>) {
-        self.push(shard, entries, Synced::Settled(Vec::new()));
+        self.push(shard, entries, Completion::Settled(Vec::new()));
     }
 
-    fn push(&mut self, shard: ShardId, entries: Vec<Entry>, done: Synced) {
-        let (skipped, places) = (vec![false; entries.len()], vec![None; entries.len()]);
-        self.arrived.push_back(Submission { shard, entries, done, next: 0, answered: 0, skipped, places });
+    fn push(&mut self, shard: ShardId, entries: Vec<Entry>, completion: Completion) {
+        let (skipped, locations) = (vec![false; entries.len()], vec![None; entries.len()]);
+        self.incoming.push_back(Submission { shard, entries, completion, next: 0, synced_count: 0, skipped, locations });
     }
 
     /// Returns whether nothing is queued or being written.
     pub fn is_idle(&self) -> bool {
-        self.arrived.is_empty() && self.pending.is_empty() && self.round.is_none()
+        self.incoming.is_empty() && self.pending.is_empty() && self.round.is_none()
     }
 
     /// Returns whether no round is being written and nothing is queued for `shard`.
-    pub fn is_clear_of(&self, shard: ShardId) -> bool {
-        let others = |queue: &VecDeque<Submission>| queue.iter().all(|one| one.shard != shard);
-        self.round.is_none() && others(&self.arrived) && others(&self.pending)
+    pub fn is_idle_for(&self, shard: ShardId) -> bool {
+        let lacks_shard = |queue: &VecDeque<Submission>| queue.iter().all(|queued| queued.shard != shard);
+        self.round.is_none() && lacks_shard(&self.incoming) && lacks_shard(&self.pending)
     }
 
     pub fn is_writing(&self) -> bool {
@@ -95,13 +95,13 @@ impl Queue {
     }
 
     /// Assembles the next round. Returns false if there is nothing to write.
-    pub fn begin(&mut self, max_bytes: usize) -> bool {
-        for mut submission in std::mem::take(&mut self.arrived) {
-            for at in 0..submission.entries.len() {
-                if let Entry::Truncation { shard, from } = submission.entries[at] {
+    pub fn start_round(&mut self, max_bytes: usize) -> bool {
+        for mut submission in std::mem::take(&mut self.incoming) {
+            for index in 0..submission.entries.len() {
+                if let Entry::Truncation { shard, from } = submission.entries[index] {
                     self.skipped +=
-                        self.pending.iter_mut().map(|one| one.skip(shard, from, usize::MAX)).sum::<u64>();
-                    self.skipped += submission.skip(shard, from, at);
+                        self.pending.iter_mut().map(|queued| queued.skip(shard, from, usize::MAX)).sum::<u64>();
+                    self.skipped += submission.skip(shard, from, index);
                 }
             }
             self.pending.push_back(submission);
@@ -119,9 +119,9 @@ impl Queue {
                 submission.next += 1;
             }
         }
-        let any = !self.pending.is_empty();
-        self.round = any.then_some(round);
-        any
+        let has_work = !self.pending.is_empty();
+        self.round = has_work.then_some(round);
+        has_work
     }
 
     /// Returns the entries of the round being written.
@@ -130,34 +130,34 @@ impl Queue {
     }
 
     /// Marks the round as synced and returns the completed submissions.
-    pub fn end(&mut self, places: Vec<Option<Place>>) -> Vec<(ShardId, Synced)> {
+    pub fn finish_round(&mut self, locations: Vec<Option<FrameLocation>>) -> Vec<(ShardId, Completion)> {
         self.round = None;
-        let mut places = places.into_iter();
+        let mut locations = locations.into_iter();
         for submission in &mut self.pending {
-            for at in submission.answered..submission.next {
-                if !submission.skipped[at] {
-                    submission.places[at] = places.next().flatten();
+            for index in submission.synced_count..submission.next {
+                if !submission.skipped[index] {
+                    submission.locations[index] = locations.next().flatten();
                 }
             }
-            submission.answered = submission.next;
+            submission.synced_count = submission.next;
             if submission.next < submission.entries.len() {
                 break;
             }
         }
         let mut complete = Vec::new();
-        while let Some(done) = self.pending.pop_front_if(|one| one.next == one.entries.len()) {
-            let synced = match done.done {
-                Synced::Frames(_) => {
-                    let placed = done.entries.iter().zip(done.places);
-                    Synced::Frames(
-                        placed.filter_map(|(entry, place)| Some((point(entry)?, place?))).collect(),
+        while let Some(finished) = self.pending.pop_front_if(|queued| queued.next == queued.entries.len()) {
+            let synced = match finished.completion {
+                Completion::Frames(_) => {
+                    let located = finished.entries.iter().zip(finished.locations);
+                    Completion::Frames(
+                        located.filter_map(|(entry, location)| Some((log_point(entry)?, location?))).collect(),
                     )
                 }
-                Synced::Repaired(proven, _) => Synced::Repaired(proven, done.places),
-                Synced::Settled(_) => Synced::Settled(done.places),
+                Completion::Repaired(proven, _) => Completion::Repaired(proven, finished.locations),
+                Completion::Settled(_) => Completion::Settled(finished.locations),
                 other => other,
             };
-            complete.push((done.shard, synced));
+            complete.push((finished.shard, synced));
         }
         complete
     }
@@ -166,12 +166,12 @@ impl Queue {
 impl Submission {
     fn skip(&mut self, shard: ShardId, from: Seq, until: usize) -> u64 {
         let mut count = 0;
-        for at in self.next..until.min(self.entries.len()) {
-            if let Entry::Frame(frame) = &self.entries[at]
+        for index in self.next..until.min(self.entries.len()) {
+            if let Entry::Frame(frame) = &self.entries[index]
                 && frame.header.shard_id() == shard
                 && frame.header.seq >= from
             {
-                self.skipped[at] = true;
+                self.skipped[index] = true;
                 count += 1;
             }
         }
@@ -179,7 +179,7 @@ impl Submission {
     }
 }
 
-fn point(entry: &Entry) -> Option<LogPoint> {
+fn log_point(entry: &Entry) -> Option<LogPoint> {
     let Entry::Frame(frame) = entry else { return None };
     let header = &frame.header;
     Some(LogPoint { seq: header.seq, epoch: header.log_epoch, chain: header.chain })

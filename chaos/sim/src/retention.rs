@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_shard::Keeping;
+use meridian_shard::LaneRetention;
 use meridian_types::Cursor;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -11,37 +11,37 @@ use rand::{RngExt as _, SeedableRng as _};
 #[derive(Clone, Debug)]
 pub struct Retention {
     /// Policy of each region, by region index.
-    keeping: Vec<Keeping>,
+    policies: Vec<LaneRetention>,
     /// Interval between retention passes, in µs.
-    pub every: u64,
+    pub interval: u64,
     /// Time for which a released file stays readable, in µs.
-    pub grace: u64,
+    pub grace_period: u64,
 }
 
 impl Retention {
     /// Chooses random settings. Uses a separate generator, so that the rest of the history draws the same numbers as
     /// without retention.
-    pub fn draw(seed: u64, regions: usize) -> Self {
+    pub fn random(seed: u64, regions: usize) -> Self {
         let mut rng = Rng::seed_from_u64(!seed);
-        let keeping = |_| Keeping {
-            age: [None, None, Some(300), Some(2_000)][rng.random_range(0..4)].map(Duration::from_millis),
-            bytes: [None, Some(500), Some(2_000), Some(8_000)][rng.random_range(0..4)],
-            ..Keeping::default()
+        let policies = |_| LaneRetention {
+            max_age: [None, None, Some(300), Some(2_000)][rng.random_range(0..4)].map(Duration::from_millis),
+            retained_bytes: [None, Some(500), Some(2_000), Some(8_000)][rng.random_range(0..4)],
+            ..LaneRetention::default()
         };
-        let keeping = (0..regions).map(keeping).collect();
-        let every = [100_000, 400_000, 1_200_000][rng.random_range(0..3)];
-        let grace = [1_000, 300_000][rng.random_range(0..2)];
-        Self { keeping, every, grace }
+        let policies = (0..regions).map(policies).collect();
+        let interval = [100_000, 400_000, 1_200_000][rng.random_range(0..3)];
+        let grace_period = [1_000, 300_000][rng.random_range(0..2)];
+        Self { policies, interval, grace_period }
     }
 
-    pub fn of(&self, region: usize) -> Keeping {
-        self.keeping.get(region).cloned().unwrap_or_default()
+    pub fn policy(&self, region: usize) -> LaneRetention {
+        self.policies.get(region).cloned().unwrap_or_default()
     }
 
     /// Applies an operator's trim of the stream to every region.
     pub fn trim(&mut self, cursor: &Cursor) {
-        for keeping in &mut self.keeping {
-            keeping.trimmed = Some(cursor.clone());
+        for policy in &mut self.policies {
+            policy.trimmed_to = Some(cursor.clone());
         }
     }
 }

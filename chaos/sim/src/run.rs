@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use meridian_types::mutant::{self, Mutant};
 
-use crate::check::{Breach, Law};
+use crate::check::{Violation, Invariant};
 use crate::coverage::Coverage;
 use crate::delivery;
-use crate::world::World;
+use crate::world::SimCluster;
 
 /// Minimum number of client operations in a history.
 pub const MIN_OPERATIONS: u64 = 100;
@@ -25,8 +25,8 @@ pub struct Outcome {
     /// Hash of the whole trace.
     pub hash: u128,
     /// The first violation, if any.
-    pub breach: Option<Breach>,
-    pub met: Coverage,
+    pub violation: Option<Violation>,
+    pub coverage: Coverage,
     /// Number of simulation events processed.
     pub events: u64,
     /// Number of client operations.
@@ -34,27 +34,27 @@ pub struct Outcome {
     /// Number of faults and operator actions.
     pub faults: u64,
     /// Simulated duration in µs.
-    pub lasted: u64,
+    pub duration_us: u64,
     /// Trace lines, if they were requested.
     pub lines: Vec<String>,
 }
 
 impl Outcome {
     /// Returns whether the history passed with too few operations or faults to be meaningful.
-    pub fn is_thin(&self) -> bool {
-        self.breach.is_none() && (self.operations < MIN_OPERATIONS || self.faults < MIN_FAULT_COUNT)
+    pub fn is_too_short(&self) -> bool {
+        self.violation.is_none() && (self.operations < MIN_OPERATIONS || self.faults < MIN_FAULT_COUNT)
     }
 }
 
-thread_local!(static PANIC: RefCell<Option<String>> = const { RefCell::new(None) });
-static QUIET: Once = Once::new();
+thread_local!(static PANIC_MESSAGE: RefCell<Option<String>> = const { RefCell::new(None) });
+static PANIC_HOOK: Once = Once::new();
 
 /// Installs a panic hook that captures the message while a history runs. Other panics go to the previous hook.
-fn catch_panics() {
-    QUIET.call_once(|| {
-        let usual = panic::take_hook();
+fn install_panic_hook() {
+    PANIC_HOOK.call_once(|| {
+        let previous_hook = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            let caught = PANIC.with_borrow_mut(|slot| match slot {
+            let caught = PANIC_MESSAGE.with_borrow_mut(|slot| match slot {
                 Some(text) => {
                     *text = info.to_string();
                     true
@@ -62,7 +62,7 @@ fn catch_panics() {
                 None => false,
             });
             if !caught {
-                usual(info);
+                previous_hook(info);
             }
         }));
     });
@@ -70,37 +70,37 @@ fn catch_panics() {
 
 /// Runs one history, with `mutant` enabled in the cores if given.
 pub fn history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> Outcome {
-    catch_panics();
-    PANIC.set(Some(String::new()));
-    let mut world = World::new(seed, keep_trace);
-    let both = || {
-        world.laws.breach = delivery::history(seed, &mut world.trace, &mut world.met);
-        if !world.is_over() {
-            world.run();
+    install_panic_hook();
+    PANIC_MESSAGE.set(Some(String::new()));
+    let mut cluster = SimCluster::new(seed, keep_trace);
+    let run_both = || {
+        cluster.checkers.violation = delivery::run_history(seed, &mut cluster.trace, &mut cluster.coverage);
+        if !cluster.has_violation() {
+            cluster.run();
         }
     };
-    let result = with(mutant, || panic::catch_unwind(AssertUnwindSafe(both)));
-    let said = PANIC.take().unwrap_or_default();
+    let result = with_mutant(mutant, || panic::catch_unwind(AssertUnwindSafe(run_both)));
+    let panic_message = PANIC_MESSAGE.take().unwrap_or_default();
     if result.is_err() {
-        let verdict = Err(said.replace('\n', " "));
-        world.judge(Law::OwnChecks, verdict);
+        let failure = Err(panic_message.replace('\n', " "));
+        cluster.record_result(Invariant::CoreAssertions, failure);
     }
-    let (hash, lasted) = (world.trace.hash(), world.now);
+    let (hash, duration_us) = (cluster.trace.hash(), cluster.now);
     Outcome {
         seed,
         hash,
-        breach: world.laws.breach.take(),
-        events: world.steps,
-        operations: world.operations,
-        faults: world.faults,
-        lasted,
-        met: std::mem::take(&mut world.met),
-        lines: world.trace.into_lines(),
+        violation: cluster.checkers.violation.take(),
+        events: cluster.steps,
+        operations: cluster.operations,
+        faults: cluster.faults,
+        duration_us,
+        coverage: std::mem::take(&mut cluster.coverage),
+        lines: cluster.trace.into_lines(),
     }
 }
 
 #[cfg(debug_assertions)]
-fn with<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
+fn with_mutant<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
     mutant::with(mutant, work)
 }
 
@@ -117,22 +117,22 @@ pub fn histories(
     seeds: std::ops::Range<u64>,
     jobs: usize,
     mutant: Option<Mutant>,
-    done: impl FnMut(Outcome) -> bool + Send,
+    on_outcome: impl FnMut(Outcome) -> bool + Send,
 ) {
-    let (next, go_on) = (AtomicU64::new(seeds.start), AtomicBool::new(true));
-    let done = Mutex::new(done);
+    let (next, running) = (AtomicU64::new(seeds.start), AtomicBool::new(true));
+    let on_outcome = Mutex::new(on_outcome);
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
-                while go_on.load(Ordering::Relaxed) {
+                while running.load(Ordering::Relaxed) {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     if seed >= seeds.end {
                         return;
                     }
                     let outcome = history(seed, mutant, false);
-                    let mut done = done.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-                    if !done(outcome) {
-                        go_on.store(false, Ordering::Relaxed);
+                    let mut on_outcome = on_outcome.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+                    if !on_outcome(outcome) {
+                        running.store(false, Ordering::Relaxed);
                     }
                 }
             });

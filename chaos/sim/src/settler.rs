@@ -1,25 +1,25 @@
 //! Settles the files of a process's volume in the same order as the production retention thread, but one step at a
 //! time.
 
-use meridian_storage::index::{Index, Settled};
-use meridian_storage::settling::{SettleError, Settling, Step};
-use meridian_storage::{Entry, Place, Volume};
+use meridian_storage::index::{Index, CompactionResult};
+use meridian_storage::settling::{CompactionError, Compaction, CompactionStep};
+use meridian_storage::{Entry, FrameLocation, Volume};
 use meridian_types::ShardId;
 
 /// Maximum bytes written in one step.
-const STEP_BYTES: usize = 6_000;
+const MAX_STEP_BYTES: usize = 6_000;
 
 /// Moves live frames out of files, so that the files can be released.
 #[derive(Debug, Default)]
 pub struct Settler {
     /// Files to settle in this pass.
-    pub due: Vec<u64>,
+    pub pending_files: Vec<u64>,
     /// The file being settled.
-    settling: Option<(u64, Settling)>,
+    settling: Option<(u64, Compaction)>,
     /// The current step, which is written to the volume and then recorded in the index.
-    step: Option<Step>,
+    step: Option<CompactionStep>,
     /// Files that are settled but not yet released, each with its last round.
-    pub empty: Vec<(u64, u64)>,
+    pub settled_files: Vec<(u64, u64)>,
 }
 
 impl Settler {
@@ -31,27 +31,27 @@ impl Settler {
         &mut self,
         index: &Index,
         volume: &Volume,
-    ) -> Result<Option<(ShardId, Vec<Entry>)>, SettleError> {
+    ) -> Result<Option<(ShardId, Vec<Entry>)>, CompactionError> {
         let reader = volume.reader();
         loop {
             if let Some((file, mut settling)) = self.settling.take() {
-                if let Some(mut step) = settling.next(&reader, STEP_BYTES)? {
+                if let Some(mut step) = settling.next_step(&reader, MAX_STEP_BYTES)? {
                     let next = (step.shard, std::mem::take(&mut step.entries));
                     (self.settling, self.step) = (Some((file, settling)), Some(step));
                     return Ok(Some(next));
                 }
-                self.empty.push((file, settling.last_round()));
+                self.settled_files.push((file, settling.last_round()));
             }
-            let Some(file) = self.due.pop() else { return Ok(None) };
+            let Some(file) = self.pending_files.pop() else { return Ok(None) };
             if let Ok(Some(scanned)) = reader.scan(file) {
                 self.settling =
-                    Settling::of(&scanned, &volume.ends(), index, &reader)?.map(|settling| (file, settling));
+                    Compaction::plan(&scanned, &volume.log_ends(), index, &reader)?.map(|settling| (file, settling));
             }
         }
     }
 
     /// Completes the current step, whose entries were synced at `locations`, and returns the update for the index.
-    pub fn written(&mut self, places: &[Option<Place>]) -> Option<Settled> {
-        Some(self.step.take()?.settled(places))
+    pub fn finish_step(&mut self, locations: &[Option<FrameLocation>]) -> Option<CompactionResult> {
+        Some(self.step.take()?.into_result(locations))
     }
 }

@@ -8,26 +8,26 @@ use xxhash_rust::xxh3::Xxh3;
 pub struct Trace {
     hasher: Xxh3,
     line: String,
-    kept: Option<Vec<String>>,
-    lines: u64,
+    stored_lines: Option<Vec<String>>,
+    line_count: u64,
 }
 
 impl Trace {
     /// Creates an empty trace, which stores its lines if `store_lines` is set.
-    pub fn new(keep: bool) -> Self {
-        Self { hasher: Xxh3::new(), line: String::new(), kept: keep.then(Vec::new), lines: 0 }
+    pub fn new(store_lines: bool) -> Self {
+        Self { hasher: Xxh3::new(), line: String::new(), stored_lines: store_lines.then(Vec::new), line_count: 0 }
     }
 
     /// Adds a line; `now` in microseconds.
-    pub fn line(&mut self, now: u64, what: fmt::Arguments<'_>) {
+    pub fn line(&mut self, now: u64, message: fmt::Arguments<'_>) {
         self.line.clear();
         let _ = write!(self.line, "{:>5}.{:06} ", now / 1_000_000, now % 1_000_000);
-        let _ = self.line.write_fmt(what);
+        let _ = self.line.write_fmt(message);
         self.hasher.update(self.line.as_bytes());
         self.hasher.update(b"\n");
-        self.lines += 1;
-        if let Some(kept) = &mut self.kept {
-            kept.push(self.line.clone());
+        self.line_count += 1;
+        if let Some(lines) = &mut self.stored_lines {
+            lines.push(self.line.clone());
         }
     }
 
@@ -36,12 +36,12 @@ impl Trace {
         self.hasher.digest128()
     }
 
-    pub fn lines(&self) -> u64 {
-        self.lines
+    pub fn line_count(&self) -> u64 {
+        self.line_count
     }
 
     /// Returns the stored lines, or nothing if storing was disabled.
     pub fn into_lines(self) -> Vec<String> {
-        self.kept.unwrap_or_default()
+        self.stored_lines.unwrap_or_default()
     }
 }

@@ -12,51 +12,51 @@ use meridian_types::mutant::Mutant;
 fn seeds(base: u64) -> Range<u64> {
     let number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
     match number("MERIDIAN_SEED") {
-        Some(one) => one..one + 1,
+        Some(seed) => seed..seed + 1,
         None => 0..base * number("MERIDIAN_SEEDS").unwrap_or(1),
     }
 }
 
 #[test]
-fn a_seed_run_twice_is_the_same_to_the_byte() {
+fn same_seed_gives_identical_trace() {
     for seed in seeds(12) {
-        let (one, other) = (run::history(seed, None, true), run::history(seed, None, true));
-        assert!(one.lines == other.lines, "seed {seed}");
-        assert_eq!((one.hash, one.events), (other.hash, other.events), "seed {seed}");
-        assert_eq!(run::history(seed, None, false).hash, one.hash, "seed {seed}: kept or not");
+        let (first, second) = (run::history(seed, None, true), run::history(seed, None, true));
+        assert!(first.lines == second.lines, "seed {seed}");
+        assert_eq!((first.hash, first.events), (second.hash, second.events), "seed {seed}");
+        assert_eq!(run::history(seed, None, false).hash, first.hash, "seed {seed}: kept or not");
     }
     let hashes: BTreeSet<u128> = (0..12).map(|seed| run::history(seed, None, false).hash).collect();
     assert_eq!(hashes.len(), 12, "each seed is another history");
 }
 
 #[test]
-fn no_law_is_broken_and_everything_is_met() {
+fn invariants_hold_and_coverage_is_complete() {
     let seeds = seeds(400);
-    let whole = seeds.end - seeds.start >= 400;
-    let mut met = Coverage::default();
+    let is_full_run = seeds.end - seeds.start >= 400;
+    let mut coverage = Coverage::default();
     run::histories(seeds, 2, None, |outcome| {
         let seed = outcome.seed;
-        assert!(outcome.breach.is_none(), "MERIDIAN_SEED={seed}: {:?}", outcome.breach);
-        assert!(!outcome.is_thin(), "MERIDIAN_SEED={seed}: too little happens");
-        met.merge(&outcome.met);
+        assert!(outcome.violation.is_none(), "MERIDIAN_SEED={seed}: {:?}", outcome.violation);
+        assert!(!outcome.is_too_short(), "MERIDIAN_SEED={seed}: too little happens");
+        coverage.merge(&outcome.coverage);
         true
     });
-    let missing: Vec<&str> = EXPECTED.iter().copied().filter(|what| met.of(what) == 0).collect();
-    assert!(!whole || missing.is_empty(), "never met: {missing:?}");
+    let missing: Vec<&str> = EXPECTED_COVERAGE.iter().copied().filter(|label| coverage.count(label) == 0).collect();
+    assert!(!is_full_run || missing.is_empty(), "never met: {missing:?}");
 }
 
 #[test]
-fn the_checkers_bite() {
+fn checkers_catch_mutants() {
     // These three need hundreds of histories or more, so only `make sim-mutants` runs them.
     let rare = [Mutant::OneMajority, Mutant::DoubtCounts, Mutant::DoubtFollowsAtOnce];
     for mutant in Mutant::ALL.into_iter().filter(|mutant| !rare.contains(mutant)) {
-        let (caught, law) = (mutants::catch(mutant, 0, 600, 2), mutants::law(mutant));
-        assert!(caught.by.is_some(), "{mutant:?} is not caught by the checker of {law}");
+        let (result, invariant) = (mutants::catch(mutant, 0, 600, 2), mutants::violated_invariant(mutant));
+        assert!(result.caught_by.is_some(), "{mutant:?} is not caught by the checker of {invariant}");
     }
 }
 
 /// Coverage labels that a full run must reach.
-const EXPECTED: &[&str] = &[
+const EXPECTED_COVERAGE: &[&str] = &[
     "delivery: a coordinator ends between two frames",
     "delivery: the clock jumps",
     "delivery: the stream gets a partition",

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use meridian_batch::{Limits, decode};
-use meridian_chaos::{Acked, Load, Setup, ShardRow, World, numbers, say, until};
+use meridian_chaos::{AckedEvent, LoadGenerator, ClusterSetup, ShardRow, TestCluster, numbered_events, print_line, wait_until};
 use meridian_sdk::types::Cursor;
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
@@ -24,17 +24,17 @@ const STREAM: &str = "any-node";
 /// More partitions than shards, so that every node has to fetch some lanes from other nodes.
 const PARTITIONS: u32 = 24;
 const RATE: u32 = 400;
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// A small credit window, so that every source has to be polled repeatedly.
-const CREDIT: u64 = 64 * 1024;
+const CREDIT_BYTES: u64 = 64 * 1024;
 
 fn runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all().build().expect("a runtime")
 }
 
-fn one_region() -> Setup<'static> {
-    Setup { regions: &["us"], wan: "", settings: None }
+fn one_region() -> ClusterSetup<'static> {
+    ClusterSetup { regions: &["us"], wan: "", settings: None }
 }
 
 fn stream() -> Option<v1::StreamRef> {
@@ -42,7 +42,7 @@ fn stream() -> Option<v1::StreamRef> {
 }
 
 fn channel(runtime: &Runtime, endpoint: &str) -> Channel {
-    let _inside = runtime.enter();
+    let _guard = runtime.enter();
     Endpoint::from_shared(endpoint.to_owned()).expect("an endpoint").connect_lazy()
 }
 
@@ -51,67 +51,67 @@ type Lanes = BTreeMap<u32, Vec<String>>;
 
 /// A reader's progress.
 #[derive(Clone, Debug, Default)]
-struct Given {
+struct ReaderProgress {
     events: u64,
     /// Event count at the latest mark, if that mark said the reader was caught up.
     caught_up: Option<u64>,
 }
 
 /// A subscription on one node from the start of the stream. Only the test may end it.
-struct Reading {
-    given: watch::Receiver<Given>,
+struct Subscriber {
+    progress: watch::Receiver<ReaderProgress>,
     task: JoinHandle<Lanes>,
     total: watch::Sender<Option<u64>>,
 }
 
-impl Reading {
-    fn start(runtime: &Runtime, world: &World, node: &str) -> Self {
-        let channel = channel(runtime, world.endpoint(node));
-        let (total, until) = watch::channel(None);
-        let (show, given) = watch::channel(Given::default());
-        let task = runtime.spawn(read(node.to_owned(), channel, until, show));
-        Self { given, task, total }
+impl Subscriber {
+    fn start(runtime: &Runtime, cluster: &TestCluster, node: &str) -> Self {
+        let channel = channel(runtime, cluster.endpoint(node));
+        let (total, target) = watch::channel(None);
+        let (progress_sender, progress) = watch::channel(ReaderProgress::default());
+        let task = runtime.spawn(read(node.to_owned(), channel, target, progress_sender));
+        Self { progress, task, total }
     }
 
-    fn given(&self) -> Given {
-        self.given.borrow().clone()
+    fn progress(&self) -> ReaderProgress {
+        self.progress.borrow().clone()
     }
 
     /// Waits until the reader has `events` events and is caught up, and returns them.
     fn finish(self, runtime: &Runtime, events: u64) -> Lanes {
         self.total.send_replace(Some(events));
-        let within = runtime.block_on(async { tokio::time::timeout(WITHIN, self.task).await });
-        let given = self.given.borrow().clone();
-        within.unwrap_or_else(|_| panic!("timed out at {given:?} of {events} events")).expect("the reader task succeeds")
+        let result = runtime.block_on(async { tokio::time::timeout(TIMEOUT, self.task).await });
+        let progress = self.progress.borrow().clone();
+        result.unwrap_or_else(|_| panic!("timed out at {progress:?} of {events} events")).expect("the reader task succeeds")
     }
 }
 
 async fn read(
     node: String,
     channel: Channel,
-    mut until: watch::Receiver<Option<u64>>,
-    show: watch::Sender<Given>,
+    mut target: watch::Receiver<Option<u64>>,
+    progress_sender: watch::Sender<ReaderProgress>,
 ) -> Lanes {
     let (requests, queued) = mpsc::channel(16);
     let start = v1::SubscribeStart {
         stream: stream(),
         from: Some(From::Earliest(v1::Earliest {})),
-        credit_bytes: CREDIT,
+        credit_bytes: CREDIT_BYTES,
         ..v1::SubscribeStart::default()
     };
     let send = |request| v1::SubscribeRequest { request: Some(request) };
     requests.send(send(Request::Start(start))).await.expect("the request channel is open");
-    let answer = EventServiceClient::new(channel).subscribe(ReceiverStream::new(queued)).await;
-    let mut answers = answer.unwrap_or_else(|status| panic!("{node}: {status}")).into_inner();
-    let (mut lanes, mut given) = (Lanes::new(), Given::default());
+    let response = EventServiceClient::new(channel).subscribe(ReceiverStream::new(queued)).await;
+    let mut responses = response.unwrap_or_else(|status| panic!("{node}: {status}")).into_inner();
+    let (mut lanes, mut progress) = (Lanes::new(), ReaderProgress::default());
     loop {
-        let total = *until.borrow();
-        if total.is_some_and(|total| given.events >= total && given.caught_up == Some(given.events)) {
+        let total = *target.borrow();
+        if total.is_some_and(|total| progress.events >= total && progress.caught_up == Some(progress.events)) {
             return lanes;
         }
         let message = tokio::select! {
-            message = answers.message() => message,
-            _ = until.changed(), if total.is_none() => continue,
+            message = responses.message() => message,
+            _ = target.changed(), if total.is_none() => continue,
         };
         let message = message.unwrap_or_else(|status| panic!("{node} ended a subscription: {status:?}"));
         match message.and_then(|message| message.response).unwrap_or_else(|| panic!("{node} closed the subscription"))
@@ -127,7 +127,7 @@ async fn read(
                         assert_eq!(record.offset.0, lane.len() as u64, "{node}, partition {partition}");
                         let value = record.event.value.expect("every event has a value");
                         lane.push(String::from_utf8(value.to_vec()).expect("text"));
-                        given.events += 1;
+                        progress.events += 1;
                     }
                 }
                 let credit = send(Request::Credit(v1::Credit { bytes }));
@@ -136,17 +136,17 @@ async fn read(
             Response::Mark(mark) => {
                 let cursor = Cursor::from_bytes(&mark.cursor).expect("a cursor");
                 let marked: u64 = cursor.lanes().map(|(_, next)| next.0).sum();
-                assert_eq!(marked, given.events, "{node}: a mark is behind what it marks");
-                given.caught_up = mark.caught_up.then_some(given.events);
+                assert_eq!(marked, progress.events, "{node}: a mark is behind what it marks");
+                progress.caught_up = mark.caught_up.then_some(progress.events);
             }
             other => panic!("{node} sent a gap or an unexpected response: {other:?}"),
         }
-        show.send_replace(given.clone());
+        progress_sender.send_replace(progress.clone());
     }
 }
 
 /// Groups acknowledged values by partition.
-fn lanes_of(acked: &[Acked]) -> Lanes {
+fn lanes_of(acked: &[AckedEvent]) -> Lanes {
     let mut lanes = Lanes::new();
     for event in acked {
         let lane = lanes.entry(event.partition).or_default();
@@ -156,22 +156,22 @@ fn lanes_of(acked: &[Acked]) -> Lanes {
     lanes
 }
 
-fn list(runtime: &Runtime, channel: &Channel) -> Result<v1::ListLanesResponse, Status> {
+fn list_lanes(runtime: &Runtime, channel: &Channel) -> Result<v1::ListLanesResponse, Status> {
     let mut client = ClusterServiceClient::new(channel.clone());
     let request = v1::ListLanesRequest { stream: stream() };
     runtime.block_on(async { Ok(client.list_lanes(request).await?.into_inner()) })
 }
 
 /// Asserts that all nodes list the same lanes, with every acknowledged event and identical digests.
-fn all_list_and_digest_the_same(runtime: &Runtime, world: &World, lanes: &Lanes) {
+fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &Lanes) {
     let mut first: Option<(v1::ListLanesResponse, Vec<v1::DigestLaneResponse>)> = None;
-    for node in world.names() {
-        let channel = channel(runtime, world.endpoint(&node));
-        let listed = until(&format!("{node} lists everything"), WITHIN, || {
+    for node in cluster.node_names() {
+        let channel = channel(runtime, cluster.endpoint(&node));
+        let listed = wait_until(&format!("{node} lists everything"), TIMEOUT, || {
             // A follower applies events shortly after its leader acknowledges them.
-            let listed = list(runtime, &channel).map_err(|status| format!("{status:?}"))?;
+            let listed = list_lanes(runtime, &channel).map_err(|status| format!("{status:?}"))?;
             let ends: BTreeMap<u32, u64> =
-                listed.lanes.iter().map(|held| (held.lane.expect("a lane").partition, held.end)).collect();
+                listed.lanes.iter().map(|extent| (extent.lane.expect("a lane").partition, extent.end)).collect();
             let all = lanes.iter().all(|(partition, lane)| ends.get(partition) == Some(&(lane.len() as u64)));
             if all && ends.len() == lanes.len() { Ok(listed) } else { Err(format!("{ends:?}")) }
         });
@@ -179,15 +179,15 @@ fn all_list_and_digest_the_same(runtime: &Runtime, world: &World, lanes: &Lanes)
         let digests: Vec<v1::DigestLaneResponse> = listed
             .lanes
             .iter()
-            .map(|held| {
-                let (lane, start, end) = (held.lane, held.start, held.end);
+            .map(|extent| {
+                let (lane, start, end) = (extent.lane, extent.start, extent.end);
                 let request = v1::DigestLaneRequest { stream: stream(), lane, start, end };
                 let digest = runtime.block_on(client.digest_lane(request));
                 digest.unwrap_or_else(|status| panic!("{node}: {status:?}")).into_inner()
             })
             .collect();
-        for (held, digest) in listed.lanes.iter().zip(&digests) {
-            assert_eq!((digest.events, digest.damaged_at), (held.end - held.start, None), "{node}: {held:?}");
+        for (extent, digest) in listed.lanes.iter().zip(&digests) {
+            assert_eq!((digest.events, digest.damaged_at), (extent.end - extent.start, None), "{node}: {extent:?}");
         }
         match &first {
             None => first = Some((listed, digests)),
@@ -200,9 +200,9 @@ fn all_list_and_digest_the_same(runtime: &Runtime, world: &World, lanes: &Lanes)
 
 /// Asserts that every node immediately reports a stream end that covers all acknowledged events, although followers
 /// apply them later and nodes without replicas never do.
-fn every_node_knows_the_latest(runtime: &Runtime, world: &World, lanes: &Lanes) {
-    for node in world.names() {
-        let mut client = EventServiceClient::new(channel(runtime, world.endpoint(&node)));
+fn assert_latest_on_all_nodes(runtime: &Runtime, cluster: &TestCluster, lanes: &Lanes) {
+    for node in cluster.node_names() {
+        let mut client = EventServiceClient::new(channel(runtime, cluster.endpoint(&node)));
         let latest = runtime.block_on(client.latest(v1::LatestRequest { stream: stream() }));
         let latest = latest.unwrap_or_else(|status| panic!("{node}: {status:?}")).into_inner();
         let cursor = Cursor::from_bytes(&latest.cursor).expect("a cursor");
@@ -215,148 +215,148 @@ fn every_node_knows_the_latest(runtime: &Runtime, world: &World, lanes: &Lanes) 
 }
 
 /// Waits for a new acknowledgement and for the reader to advance. Returns how long that took.
-fn goes_on(runtime: &Runtime, what: &str, load: &mut Load, reading: &Reading) -> Duration {
-    let begun = Instant::now();
-    let before = reading.given().events;
-    let _ = load.next_answer(runtime);
-    until(what, WITHIN, || {
-        let events = reading.given().events;
+fn wait_for_progress(runtime: &Runtime, description: &str, load: &mut LoadGenerator, subscriber: &Subscriber) -> Duration {
+    let started = Instant::now();
+    let before = subscriber.progress().events;
+    let _ = load.wait_for_ack(runtime);
+    wait_until(description, TIMEOUT, || {
+        let events = subscriber.progress().events;
         if events > before { Ok(()) } else { Err(format!("{events} events")) }
     });
-    begun.elapsed()
+    started.elapsed()
 }
 
-fn replicas(world: &World, node: &str) -> Vec<ShardRow> {
-    let id = world.id_of(node);
-    world.shards("us").into_iter().filter(|row| row.uses(id)).collect()
+fn replicas(cluster: &TestCluster, node: &str) -> Vec<ShardRow> {
+    let id = cluster.id_of(node);
+    cluster.shards("us").into_iter().filter(|row| row.involves(id)).collect()
 }
 
 #[test]
-fn every_node_gives_every_lane_while_replicas_move_and_holders_die() {
+fn every_node_serves_all_lanes_during_moves_and_kills() {
     let runtime = runtime();
-    let mut world = World::start_with(one_region(), 5);
-    let rows = world.settled_shards("us");
+    let mut cluster = TestCluster::start_with(one_region(), 5);
+    let rows = cluster.settled_shards("us");
     assert!(rows.iter().all(|row| row.members.len() == 3), "nobody has all: {rows:?}");
-    world.create_stream(STREAM, PARTITIONS);
-    let mut load = Load::start(&runtime, &world, "us", STREAM, RATE, numbers());
-    let _ = load.next_answer(&runtime);
+    cluster.create_stream(STREAM, PARTITIONS);
+    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, RATE, numbered_events());
+    let _ = load.wait_for_ack(&runtime);
 
     // Drain the fifth node while it serves a subscription.
-    let empty = Reading::start(&runtime, &world, "us-5");
-    let _ = goes_on(&runtime, "the subscription at us-5 begins", &mut load, &empty);
-    let drain = world.id_of("us-5").to_string();
-    let _ = world.cli(&["node", "drain", &drain]).ok();
-    until("us-5 is empty", WITHIN, || {
-        let used = replicas(&world, "us-5");
+    let drained_reader = Subscriber::start(&runtime, &cluster, "us-5");
+    let _ = wait_for_progress(&runtime, "the subscription at us-5 begins", &mut load, &drained_reader);
+    let drain = cluster.id_of("us-5").to_string();
+    let _ = cluster.cli(&["node", "drain", &drain]).ok();
+    wait_until("us-5 is empty", TIMEOUT, || {
+        let used = replicas(&cluster, "us-5");
         if used.is_empty() { Ok(()) } else { Err(format!("{used:?}")) }
     });
-    let _ = goes_on(&runtime, "the subscription goes on as us-5 holds nothing", &mut load, &empty);
+    let _ = wait_for_progress(&runtime, "the subscription goes on as us-5 holds nothing", &mut load, &drained_reader);
     // Open another subscription on the empty node, and some on other nodes. None may be interrupted.
-    let others: Vec<(String, Reading)> = ["us-1", "us-3", "us-4", "us-5"]
-        .map(|node| (node.to_owned(), Reading::start(&runtime, &world, node)))
+    let others: Vec<(String, Subscriber)> = ["us-1", "us-3", "us-4", "us-5"]
+        .map(|node| (node.to_owned(), Subscriber::start(&runtime, &cluster, node)))
         .into();
 
     // Kill a node that leads some of the shards that are read through other nodes.
-    world.kill9("us-2");
-    let killed = goes_on(&runtime, "the subscription goes on without us-2", &mut load, &empty);
-    world.start_again("us-2");
-    let rows = world.settled_shards("us");
-    let _ = goes_on(&runtime, "the subscription goes on with us-2", &mut load, &empty);
+    cluster.kill9("us-2");
+    let kill_delay = wait_for_progress(&runtime, "the subscription goes on without us-2", &mut load, &drained_reader);
+    cluster.start_node("us-2");
+    let rows = cluster.settled_shards("us");
+    let _ = wait_for_progress(&runtime, "the subscription goes on with us-2", &mut load, &drained_reader);
 
     // Move a shard's replica away from its leader.
-    let id = |node: &str| world.id_of(node);
+    let id = |node: &str| cluster.id_of(node);
     let row = rows.iter().find(|row| row.leader.is_some_and(|leader| leader != id("us-5")));
     let row = row.expect("a shard has a leader").clone();
     let from = row.leader.expect("the shard has a leader");
     let to = ["us-1", "us-2", "us-3", "us-4"].map(id).into_iter().find(|node| !row.members.contains(node));
     let to = to.expect("one of the four nodes has no replica");
     let (shard, from_text, to_text) = (row.name(), from.to_string(), to.to_string());
-    let _ = world.cli(&["shard", "move", "--shard", &shard, "--from", &from_text, "--to", &to_text]).ok();
-    until("the replica is moved", WITHIN, || {
-        let row = world.shards("us").into_iter().find(|row| row.name() == shard).expect("the shard is listed");
-        let done = row.members.contains(&to) && !row.uses(from) && !row.changing;
+    let _ = cluster.cli(&["shard", "move", "--shard", &shard, "--from", &from_text, "--to", &to_text]).ok();
+    wait_until("the replica is moved", TIMEOUT, || {
+        let row = cluster.shards("us").into_iter().find(|row| row.name() == shard).expect("the shard is listed");
+        let done = row.members.contains(&to) && !row.involves(from) && !row.changing;
         if done { Ok(()) } else { Err(format!("{row:?}")) }
     });
-    let moved = goes_on(&runtime, "the subscription goes on as a leader has moved", &mut load, &empty);
+    let move_delay = wait_for_progress(&runtime, "the subscription goes on as a leader has moved", &mut load, &drained_reader);
 
     let acked = load.finish(&runtime);
     let (lanes, events) = (lanes_of(&acked), acked.len() as u64);
-    every_node_knows_the_latest(&runtime, &world, &lanes);
+    assert_latest_on_all_nodes(&runtime, &cluster, &lanes);
     assert!(lanes.len() > 16, "not all of 64 keys are in few partitions: {}", lanes.len());
-    assert!(empty.finish(&runtime, events) == lanes, "the long reader at us-5 got others");
-    for (node, reading) in others {
-        assert!(reading.finish(&runtime, events) == lanes, "the reader at {node} got others");
+    assert!(drained_reader.finish(&runtime, events) == lanes, "the long reader at us-5 got others");
+    for (node, subscriber) in others {
+        assert!(subscriber.finish(&runtime, events) == lanes, "the reader at {node} got others");
     }
     // Read from the start on each node while the cluster is idle.
-    for node in world.names() {
-        let reading = Reading::start(&runtime, &world, &node);
-        assert!(reading.finish(&runtime, events) == lanes, "{node} gives others");
+    for node in cluster.node_names() {
+        let subscriber = Subscriber::start(&runtime, &cluster, &node);
+        assert!(subscriber.finish(&runtime, events) == lanes, "{node} gives others");
     }
-    all_list_and_digest_the_same(&runtime, &world, &lanes);
-    say(&format!(
-        "any_node: {events} events at each of 5 nodes; a reader at one without replicas had its next event {killed:.2?} after \
-         a kill, {moved:.2?} after a move"
+    assert_nodes_agree(&runtime, &cluster, &lanes);
+    print_line(&format!(
+        "any_node: {events} events at each of 5 nodes; a reader at one without replicas had its next event {kill_delay:.2?} after \
+         a kill, {move_delay:.2?} after a move"
     ));
 }
 
 #[test]
-fn a_lane_that_nobody_has_is_waited_for_and_never_passed_over() {
+fn reader_waits_for_unavailable_lane() {
     let runtime = runtime();
-    let mut world = World::start_with(one_region(), 4);
-    let _ = world.settled_shards("us");
-    let _ = world.cli(&["region", "set-replication", "1", "--region", "us"]).ok();
-    until("each shard has one replica", WITHIN, || {
-        let rows = world.shards("us");
-        let odd = rows.iter().find(|row| row.members.len() != 1 || row.changing);
-        odd.map_or(Ok(()), |row| Err(format!("{row:?}")))
+    let mut cluster = TestCluster::start_with(one_region(), 4);
+    let _ = cluster.settled_shards("us");
+    let _ = cluster.cli(&["region", "set-replication", "1", "--region", "us"]).ok();
+    wait_until("each shard has one replica", TIMEOUT, || {
+        let rows = cluster.shards("us");
+        let unsettled = rows.iter().find(|row| row.members.len() != 1 || row.changing);
+        unsettled.map_or(Ok(()), |row| Err(format!("{row:?}")))
     });
-    world.create_stream(STREAM, PARTITIONS);
-    let load = Load::start(&runtime, &world, "us", STREAM, 4 * RATE, numbers().take(3000));
+    cluster.create_stream(STREAM, PARTITIONS);
+    let load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, 4 * RATE, numbered_events().take(3000));
     let acked = load.finish_all(&runtime);
     let (lanes, events) = (lanes_of(&acked), acked.len() as u64);
-    for node in world.names() {
-        let reading = Reading::start(&runtime, &world, &node);
-        assert!(reading.finish(&runtime, events) == lanes, "{node} gives others");
+    for node in cluster.node_names() {
+        let subscriber = Subscriber::start(&runtime, &cluster, &node);
+        assert!(subscriber.finish(&runtime, events) == lanes, "{node} gives others");
     }
-    all_list_and_digest_the_same(&runtime, &world, &lanes);
+    assert_nodes_agree(&runtime, &cluster, &lanes);
 
     // Kill the only replica of some lanes.
-    let rows = world.settled_shards("us");
-    let asked = "us-1";
+    let rows = cluster.settled_shards("us");
+    let queried_node = "us-1";
     let holder =
-        rows.iter().map(|row| row.members[0]).find(|id| *id != world.id_of(asked)).expect("another node holds a shard");
-    let gone = world.name_of(holder);
-    world.kill9(&gone);
-    let reading = Reading::start(&runtime, &world, asked);
-    let channel = channel(&runtime, world.endpoint(asked));
-    let refused = list(&runtime, &channel).expect_err("a part of the lanes is no answer");
-    let error = ApiError::from_status(&refused).expect("a Meridian API error");
+        rows.iter().map(|row| row.members[0]).find(|id| *id != cluster.id_of(queried_node)).expect("another node holds a shard");
+    let victim = cluster.name_of(holder);
+    cluster.kill9(&victim);
+    let subscriber = Subscriber::start(&runtime, &cluster, queried_node);
+    let channel = channel(&runtime, cluster.endpoint(queried_node));
+    let status = list_lanes(&runtime, &channel).expect_err("a part of the lanes is no answer");
+    let error = ApiError::from_status(&status).expect("a Meridian API error");
     assert_eq!(error.reason, Reason::ShardUnreachable, "{error}");
     assert!(error.message.contains(&format!("stored on node {holder}")), "{error}");
     assert!(error.retry_after.is_some(), "{error}");
-    let rest = until("the reader has what is there", WITHIN, || {
-        let given = reading.given();
-        assert_eq!(given.caught_up, None, "it was told that this is all: {given:?}");
-        if given.events > 0 { Ok(given.events) } else { Err(format!("{given:?}")) }
+    let partial_count = wait_until("the reader has what is there", TIMEOUT, || {
+        let progress = subscriber.progress();
+        assert_eq!(progress.caught_up, None, "it was told that this is all: {progress:?}");
+        if progress.events > 0 { Ok(progress.events) } else { Err(format!("{progress:?}")) }
     });
     // Wait longer than a caught-up mark would take to arrive.
-    let quiet = Instant::now();
-    until("some time passes", WITHIN, || {
-        let given = reading.given();
-        assert!(given.caught_up.is_none() && given.events < events, "{given:?} of {events}");
-        if quiet.elapsed() > Duration::from_secs(3) { Ok(()) } else { Err("not yet".to_owned()) }
+    let wait_start = Instant::now();
+    wait_until("some time passes", TIMEOUT, || {
+        let progress = subscriber.progress();
+        assert!(progress.caught_up.is_none() && progress.events < events, "{progress:?} of {events}");
+        if wait_start.elapsed() > Duration::from_secs(3) { Ok(()) } else { Err("not yet".to_owned()) }
     });
-    world.start_again(&gone);
-    let begun = Instant::now();
-    assert!(reading.finish(&runtime, events) == lanes, "it got others");
-    say(&format!(
-        "any_node: {events} events of single replicas; {rest} while one was gone, all {:.2?} after it was ready again",
-        begun.elapsed()
+    cluster.start_node(&victim);
+    let started = Instant::now();
+    assert!(subscriber.finish(&runtime, events) == lanes, "it got others");
+    print_line(&format!(
+        "any_node: {events} events of single replicas; {partial_count} while one was gone, all {:.2?} after it was ready again",
+        started.elapsed()
     ));
 }
 
 /// Returns the number of events that a node delivers before its first caught-up mark.
-async fn until_caught_up(channel: Channel) -> u64 {
+async fn count_until_caught_up(channel: Channel) -> u64 {
     let start = v1::SubscribeStart {
         stream: stream(),
         from: Some(From::Earliest(v1::Earliest {})),
@@ -366,11 +366,11 @@ async fn until_caught_up(channel: Channel) -> u64 {
     let (requests, queued) = mpsc::channel(1);
     let start = v1::SubscribeRequest { request: Some(Request::Start(start)) };
     requests.send(start).await.expect("the request channel is open");
-    let answer = EventServiceClient::new(channel).subscribe(ReceiverStream::new(queued)).await;
-    let mut answers = answer.expect("the node is ready").into_inner();
+    let response = EventServiceClient::new(channel).subscribe(ReceiverStream::new(queued)).await;
+    let mut responses = response.expect("the node is ready").into_inner();
     let mut events = 0;
     loop {
-        match answers.message().await.expect("the subscription stays open").and_then(|message| message.response) {
+        match responses.message().await.expect("the subscription stays open").and_then(|message| message.response) {
             Some(Response::Batch(batch)) => events += u64::from(batch.events),
             Some(Response::Mark(mark)) if mark.caught_up => return events,
             Some(_) => {}
@@ -380,19 +380,19 @@ async fn until_caught_up(channel: Channel) -> u64 {
 }
 
 #[test]
-fn a_node_that_is_ready_again_has_what_was_acknowledged_without_it() {
+fn restarted_node_serves_missed_events_once_ready() {
     let runtime = runtime();
-    let mut world = World::start_with(one_region(), 3);
-    world.create_stream(STREAM, PARTITIONS);
-    let _ = world.settled_shards("us");
+    let mut cluster = TestCluster::start_with(one_region(), 3);
+    cluster.create_stream(STREAM, PARTITIONS);
+    let _ = cluster.settled_shards("us");
     let mut total = 0;
-    for node in world.nodes_of("us") {
-        world.kill9(&node);
+    for node in cluster.nodes_of("us") {
+        cluster.kill9(&node);
         let lines: Vec<String> = (total..total + 3_000).map(|number| number.to_string()).collect();
-        world.publish("us", STREAM, &lines, &[]);
+        cluster.publish("us", STREAM, &lines, &[]);
         total += lines.len() as u64;
-        world.start_again(&node);
-        let given = runtime.block_on(until_caught_up(channel(&runtime, world.endpoint(&node))));
-        assert_eq!(given, total, "{node}");
+        cluster.start_node(&node);
+        let delivered = runtime.block_on(count_until_caught_up(channel(&runtime, cluster.endpoint(&node))));
+        assert_eq!(delivered, total, "{node}");
     }
 }

@@ -5,173 +5,173 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use meridian_chaos::{say, until};
+use meridian_chaos::{print_line, wait_until};
 use meridian_chaos_live::or_skip;
-use meridian_chaos_live::world::{DiskKind, Plan, World, client_runtime};
+use meridian_chaos_live::world::{DiskKind, ClusterSpec, LiveCluster, client_runtime};
 use meridian_sdk::{GroupOptions, GroupScope, Job, JobError, WorkerOptions, v1};
 use meridian_types::Cursor;
 use tokio::runtime::Runtime;
 
-use crate::support::members::{Group, Handled, owners};
+use crate::support::members::{GroupClient, HandledLog, owners};
 
 const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
-const SOME: usize = 50;
-const WITHIN: Duration = Duration::from_secs(60);
-const STAYS: Duration = Duration::from_secs(15);
+const BATCH_EVENTS: usize = 50;
+const TIMEOUT: Duration = Duration::from_secs(60);
+const NO_FAILOVER_WAIT: Duration = Duration::from_secs(15);
 /// Tolerance when comparing a node's clock with the expected time.
-const ABOUT_MS: u64 = 60_000;
-const HOUR: u64 = 3600;
+const CLOCK_TOLERANCE_MS: u64 = 60_000;
+const HOUR_SECS: u64 = 3600;
 /// Longer than the test, but shorter than the clock jump.
-const LONG: Duration = Duration::from_secs(600);
+const LONG_DELAY: Duration = Duration::from_secs(600);
 
 /// Returns a plan for two regions with one node each.
-fn two() -> Plan {
-    Plan::quorum(1, DiskKind::Plain)
+fn two_regions() -> ClusterSpec {
+    ClusterSpec::quorum(1, DiskKind::Plain)
 }
 
 /// Starts a cluster with a stream, and a client runtime. Returns `None` if this machine cannot run the test.
-fn start(test: &str, plan: &Plan) -> Option<(World, Runtime)> {
-    let world = or_skip(test, World::start(plan))?;
-    let (partitions, endpoint) = (PARTITIONS.to_string(), world.endpoint(0));
+fn start(test: &str, plan: &ClusterSpec) -> Option<(LiveCluster, Runtime)> {
+    let cluster = or_skip(test, LiveCluster::start(plan))?;
+    let (partitions, endpoint) = (PARTITIONS.to_string(), cluster.endpoint(0));
     let create = ["stream", "create", STREAM, "--partitions", &partitions, "--endpoint", &endpoint];
-    let created = world.operate(&create).expect("the command runs");
-    assert!(created.done && !created.text.contains("not yet confirmed"), "{}", created.text);
-    Some((world, client_runtime().expect("a runtime")))
+    let created = cluster.run_cli(&create).expect("the command runs");
+    assert!(created.success && !created.text.contains("not yet confirmed"), "{}", created.text);
+    Some((cluster, client_runtime().expect("a runtime")))
 }
 
 fn options() -> GroupOptions {
     GroupOptions::default().commit_every(Duration::from_millis(200))
 }
 
-fn place(group: &v1::Group) -> Cursor {
+fn group_cursor(group: &v1::Group) -> Cursor {
     Cursor::from_bytes(&group.cursor).expect("the group's cursor is valid")
 }
 
 #[test]
-fn regions_that_are_cut_off_from_each_other_both_work_until_one_stands_by() {
-    let Some((world, runtime)) = start("groups of regions that are cut off", &two()) else { return };
-    let of = |number, region| Group::of(&runtime, world.endpoints(number), region, (STREAM, "billing"));
-    let (us, eu) = (of(1, "us"), of(2, "eu"));
-    let (by_us, by_eu) = (Handled::default(), Handled::default());
-    let has = Arc::new(AtomicUsize::new(0));
-    let (more, fewer) = (Arc::clone(&has), Arc::clone(&has));
+fn partitioned_regions_both_consume_until_healed() {
+    let Some((cluster, runtime)) = start("groups of regions that are cut off", &two_regions()) else { return };
+    let new_client = |number, region| GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"));
+    let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
+    let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
+    let assigned_count = Arc::new(AtomicUsize::new(0));
+    let (on_assign, on_loss) = (Arc::clone(&assigned_count), Arc::clone(&assigned_count));
     let global = options().scope(GroupScope::Global);
     let counted = global.clone().on_assigned(move |partitions| {
-        more.fetch_add(partitions.len(), Ordering::Relaxed);
+        on_assign.fetch_add(partitions.len(), Ordering::Relaxed);
     });
     let counted = counted.on_lost(move |partitions| {
-        fewer.fetch_sub(partitions.len(), Ordering::Relaxed);
+        on_loss.fetch_sub(partitions.len(), Ordering::Relaxed);
     });
-    let _active = us.join(counted, &by_us);
-    eu.until_listed();
-    let _stands_by = eu.join(global, &by_eu);
-    let publish = |what: &str| (us.publish(what, SOME), eu.publish(what, SOME));
-    let (of_us, of_eu) = publish("before");
-    let mut known_to_us = [of_us, of_eu].concat();
-    by_us.until_all(&known_to_us);
+    let _active = us.join(counted, &handled_in_us);
+    eu.wait_listed();
+    let _standby = eu.join(global, &handled_in_eu);
+    let publish = |label: &str| (us.publish(label, BATCH_EVENTS), eu.publish(label, BATCH_EVENTS));
+    let (us_events, eu_events) = publish("before");
+    let mut known_to_us = [us_events, eu_events].concat();
+    handled_in_us.wait_for_all(&known_to_us);
 
-    world.relay.change_all(|profile| profile.up = false);
-    let cut = Instant::now();
-    eu.until("eu goes on", |group| group.active_region == "eu");
-    say(&format!("apart: eu goes on {:.1?} after it was cut off", cut.elapsed()));
-    let (of_us, of_eu) = publish("meanwhile");
-    by_us.until_all(&of_us);
-    by_eu.until_all(&of_eu);
-    let before = place(&eu.until_committed());
+    cluster.relay.update_all(|profile| profile.up = false);
+    let cut_at = Instant::now();
+    eu.wait_for("eu goes on", |group| group.active_region == "eu");
+    print_line(&format!("apart: eu goes on {:.1?} after it was cut off", cut_at.elapsed()));
+    let (us_events, eu_events) = publish("meanwhile");
+    handled_in_us.wait_for_all(&us_events);
+    handled_in_eu.wait_for_all(&eu_events);
+    let before = group_cursor(&eu.wait_committed());
 
-    world.relay.change_all(|profile| profile.up = true);
-    us.until("us stands by", |group| group.active_region == "eu");
-    until("the member in us knows that it has nothing", WITHIN, || match has.load(Ordering::Relaxed) {
+    cluster.relay.update_all(|profile| profile.up = true);
+    us.wait_for("us stands by", |group| group.active_region == "eu");
+    wait_until("the member in us knows that it has nothing", TIMEOUT, || match assigned_count.load(Ordering::Relaxed) {
         0 => Ok(()),
-        has => Err(format!("it has {has} partitions")),
+        assigned_count => Err(format!("it has {assigned_count} partitions")),
     });
-    let now = eu.until("eu has the group still", |group| group.active_region == "eu");
-    assert!(place(&now).has_reached(&before), "eu went back: {now:?}");
-    by_eu.until_all(&of_us);
-    known_to_us.extend(of_us);
+    let now = eu.wait_for("eu has the group still", |group| group.active_region == "eu");
+    assert!(group_cursor(&now).has_reached(&before), "eu went back: {now:?}");
+    handled_in_eu.wait_for_all(&us_events);
+    known_to_us.extend(us_events);
     // Until us learns which region is active, it may receive events that eu has already handled.
-    for (rows, known_before) in [(by_eu.rows(), known_to_us), (by_us.rows(), of_eu)] {
+    for (rows, known_before) in [(handled_in_eu.events(), known_to_us), (handled_in_us.events(), eu_events)] {
         let unmarked = rows.iter().find(|row| !row.may_be_repeated && known_before.contains(&row.value));
         assert!(unmarked.is_none(), "the other region has handled it before: {unmarked:?}");
     }
 
-    let (of_us, of_eu) = publish("after");
-    let last = [of_us, of_eu].concat();
-    by_eu.until_all(&last);
-    let twice = by_us.rows().into_iter().find(|row| last.contains(&row.value));
-    assert!(twice.is_none(), "us is to stand by: {twice:?}");
+    let (us_events, eu_events) = publish("after");
+    let last = [us_events, eu_events].concat();
+    handled_in_eu.wait_for_all(&last);
+    let duplicate = handled_in_us.events().into_iter().find(|row| last.contains(&row.value));
+    assert!(duplicate.is_none(), "us is to stand by: {duplicate:?}");
 }
 
 #[test]
-fn a_group_stays_in_its_region_while_a_third_one_reaches_both() {
-    let Some((world, runtime)) = start("groups around a link that is cut", &Plan::default()) else { return };
-    let of = |number, region| Group::of(&runtime, world.endpoints(number), region, (STREAM, "billing"));
-    let (us, eu) = (of(1, "us"), of(2, "eu"));
-    let (by_us, by_eu) = (Handled::default(), Handled::default());
+fn group_does_not_fail_over_while_third_region_relays() {
+    let Some((cluster, runtime)) = start("groups around a link that is cut", &ClusterSpec::default()) else { return };
+    let new_client = |number, region| GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"));
+    let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
+    let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
     let global = options().scope(GroupScope::Global);
-    let _active = us.join(global.clone(), &by_us);
-    let _stands_by = eu.join(global, &by_eu);
-    let publish = |what: &str| [us.publish(what, SOME), eu.publish(what, SOME)].concat();
+    let _active = us.join(global.clone(), &handled_in_us);
+    let _standby = eu.join(global, &handled_in_eu);
+    let publish = |label: &str| [us.publish(label, BATCH_EVENTS), eu.publish(label, BATCH_EVENTS)].concat();
     let mut published = publish("before");
-    by_us.until_all(&published);
+    handled_in_us.wait_for_all(&published);
 
     for (from, to) in [(1, 2), (2, 1)] {
-        world.relay.change(from, to, |profile| profile.up = false);
+        cluster.relay.update(from, to, |profile| profile.up = false);
     }
-    let cut = Instant::now();
+    let cut_at = Instant::now();
     published.extend(publish("meanwhile"));
-    by_us.until_all(&published);
+    handled_in_us.wait_for_all(&published);
     // Wait for several times the failover timeout.
-    std::thread::sleep(STAYS.saturating_sub(cut.elapsed()));
-    by_us.is_exactly(&published);
-    assert!(by_eu.rows().is_empty(), "eu has had the group: {:?}", by_eu.rows());
+    std::thread::sleep(NO_FAILOVER_WAIT.saturating_sub(cut_at.elapsed()));
+    handled_in_us.assert_exactly(&published);
+    assert!(handled_in_eu.events().is_empty(), "eu has had the group: {:?}", handled_in_eu.events());
 }
 
 /// Handles a job. The first attempt hangs for `long` events, and requests a long retry delay for `fails` events.
-fn work(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
-    let says =
-        |what: &[u8]| job.tries == 1 && job.value.as_ref().is_some_and(|value| value.starts_with(what));
-    let (is_long, fails) = (says(b"long"), says(b"fails"));
+fn handle_job(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
+    let is_first_try_of =
+        |prefix: &[u8]| job.tries == 1 && job.value.as_ref().is_some_and(|value| value.starts_with(prefix));
+    let (is_long, fails) = (is_first_try_of(b"long"), is_first_try_of(b"fails"));
     async move {
         if is_long {
             std::future::pending::<()>().await;
         }
-        if fails { Err(JobError::retry("not now").after(LONG)) } else { Ok(()) }
+        if fails { Err(JobError::retry("not now").after(LONG_DELAY)) } else { Ok(()) }
     }
 }
 
 #[test]
-fn a_clock_that_jumps_ends_no_session_no_lease_and_no_delay_while_the_node_runs() {
-    let plan = Plan { clocks: true, ..two() };
-    let Some((mut world, runtime)) = start("groups under a clock that jumps", &plan) else { return };
-    let of = |name| Group::of(&runtime, world.endpoints(1), "us", (STREAM, name));
-    let (group, queue) = (of("billing"), of("mails"));
-    let (by_group, by_queue) = (Handled::default(), Handled::default());
+fn clock_jump_expires_no_session_lease_or_delay() {
+    let plan = ClusterSpec { fake_clocks: true, ..two_regions() };
+    let Some((mut cluster, runtime)) = start("groups under a clock that jumps", &plan) else { return };
+    let new_client = |name| GroupClient::connect(&runtime, cluster.endpoints(1), "us", (STREAM, name));
+    let (group, queue) = (new_client("billing"), new_client("mails"));
+    let (by_group, by_queue) = (HandledLog::default(), HandledLog::default());
     let members = [group.join(options(), &by_group), group.join(options(), &by_group)];
-    let _worker = queue.work("worker", WorkerOptions::default().lease(LONG), &by_queue, work);
-    let shared = group.until("both have their share", |group| {
+    let _worker = queue.spawn_worker("worker", WorkerOptions::default().lease(LONG_DELAY), &by_queue, handle_job);
+    let balanced = group.wait_for("both have their share", |group| {
         group.members.len() == 2 && group.members.iter().all(|member| member.partitions == PARTITIONS / 2)
     });
     let unfinished = [group.publish("long", 1), group.publish("fails", 1)].concat();
-    queue.until("one is leased, and one delayed", |queue| {
+    queue.wait_for("one is leased, and one delayed", |queue| {
         queue.queue_counts.as_ref().is_some_and(|counts| (counts.leased, counts.delayed) == (1, 1))
     });
 
     let mut published = unfinished.clone();
-    for ahead in [HOUR, 0] {
-        set_clock(&world, &group, ahead);
-        published.extend(group.publish(&format!("{ahead} s ahead"), SOME));
-        by_group.until_all(&published);
+    for ahead in [HOUR_SECS, 0] {
+        set_clock(&cluster, &group, ahead);
+        published.extend(group.publish(&format!("{ahead} s ahead"), BATCH_EVENTS));
+        by_group.wait_for_all(&published);
         // Any redelivered jobs would arrive before the new ones.
-        by_queue.until_all(&published);
+        by_queue.wait_for_all(&published);
     }
-    by_group.is_exactly(&published);
-    by_queue.is_exactly(&published);
-    let after = group.until_committed();
+    by_group.assert_exactly(&published);
+    by_queue.assert_exactly(&published);
+    let after = group.wait_committed();
     assert_eq!(
         (after.generation, owners(&after)),
-        (shared.generation, owners(&shared)),
+        (balanced.generation, owners(&balanced)),
         "nobody was given up"
     );
     for member in members {
@@ -179,24 +179,24 @@ fn a_clock_that_jumps_ends_no_session_no_lease_and_no_delay_while_the_node_runs(
     }
 
     // A restarted process can measure elapsed time only by the wall clock.
-    world.kill(&[0]).expect("the node can be killed");
-    world.node(0).clock().and_then(|clock| clock.step(HOUR as i64)).expect("the node has a fake clock");
-    world.launch(0).expect("the node starts");
-    world.wait_ready(0).expect("the node becomes ready");
-    until("both are tried again", WITHIN, || {
-        let rows = by_queue.rows();
-        let again: Vec<&String> =
+    cluster.kill(&[0]).expect("the node can be killed");
+    cluster.node(0).clock().and_then(|clock| clock.set_offset(HOUR_SECS as i64)).expect("the node has a fake clock");
+    cluster.launch(0).expect("the node starts");
+    cluster.wait_ready(0).expect("the node becomes ready");
+    wait_until("both are tried again", TIMEOUT, || {
+        let rows = by_queue.events();
+        let retried: Vec<&String> =
             rows.iter().filter(|row| row.may_be_repeated).map(|row| &row.value).collect();
-        if unfinished.iter().all(|value| again.contains(&value)) { Ok(()) } else { Err(format!("{again:?}")) }
+        if unfinished.iter().all(|value| retried.contains(&value)) { Ok(()) } else { Err(format!("{retried:?}")) }
     });
 }
 
 /// Sets the clock of the node in us `ahead` seconds ahead, and waits until the node uses it.
-fn set_clock(world: &World, us: &Group<'_>, ahead: u64) {
-    world.node(0).clock().and_then(|clock| clock.step(ahead as i64)).expect("the node has a fake clock");
-    until("the node lives by its clock", WITHIN, || {
+fn set_clock(cluster: &LiveCluster, us: &GroupClient<'_>, ahead: u64) {
+    cluster.node(0).clock().and_then(|clock| clock.set_offset(ahead as i64)).expect("the node has a fake clock");
+    wait_until("the node lives by its clock", TIMEOUT, || {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is after 1970");
-        let (wanted, shown) = (now.as_millis() as u64 + ahead * 1000, us.clock_ms());
-        if shown.abs_diff(wanted) < ABOUT_MS { Ok(()) } else { Err(format!("{shown}, not {wanted}")) }
+        let (expected, actual) = (now.as_millis() as u64 + ahead * 1000, us.clock_ms());
+        if actual.abs_diff(expected) < CLOCK_TOLERANCE_MS { Ok(()) } else { Err(format!("{actual}, not {expected}")) }
     });
 }

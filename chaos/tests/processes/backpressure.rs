@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec};
-use meridian_chaos::{Setup, World, get, say};
+use meridian_chaos::{ClusterSetup, TestCluster, get, print_line};
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::{
     ApiError, Client, ClientOptions, ConsumerOptions, Event, Item, PublisherOptions, Reason, v1,
@@ -24,13 +24,13 @@ use tonic::transport::{Channel, Endpoint};
 
 const STREAM: &str = "flood";
 const MIB: usize = 1 << 20;
-const FLOOD: Duration = Duration::from_secs(6);
+const FLOOD_DURATION: Duration = Duration::from_secs(6);
 /// Must match `slow_reader` in `settings`.
-const SLOW_READER: Duration = Duration::from_secs(2);
+const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of flooding connections. Each has `PUBLISHES_IN_FLIGHT` publishes of 4 MiB outstanding, 1 GiB in total.
-const FLOODERS: usize = 32;
-const AT_ONCE: usize = 8;
-const READERS: usize = 8;
+const FLOOD_CONNECTIONS: usize = 32;
+const PUBLISHES_IN_FLIGHT: usize = 8;
+const STALLED_READERS: usize = 8;
 
 fn settings(table: &mut toml::Table) {
     let limits: toml::Table = r#"
@@ -61,15 +61,15 @@ fn stream() -> Option<v1::StreamRef> {
 }
 
 /// Returns a field of `/proc/PID/status`, in bytes.
-fn memory(pid: u32, line: &str) -> u64 {
+fn memory(pid: u32, field: &str) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the node is running");
-    let found = status.lines().find_map(|l| l.strip_prefix(line)?.strip_prefix(':')).expect(line);
-    found.trim().trim_end_matches(" kB").trim().parse::<u64>().expect("a number") << 10
+    let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).expect(field);
+    value.trim().trim_end_matches(" kB").trim().parse::<u64>().expect("a number") << 10
 }
 
 /// Returns a metric's value, or 0 for a labelled series that does not exist yet.
-fn metric(world: &World, name: &str) -> u64 {
-    let (status, text) = get(world.admin("us"), "/metrics").expect("metrics");
+fn metric(cluster: &TestCluster, name: &str) -> u64 {
+    let (status, text) = get(cluster.admin_url("us"), "/metrics").expect("metrics");
     assert_eq!(status, 200);
     match text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')) {
         Some(value) => value.parse().unwrap_or_else(|_| panic!("{name}: {value}")),
@@ -82,22 +82,22 @@ fn metric(world: &World, name: &str) -> u64 {
 
 /// The outcome of a publish flood.
 #[derive(Default)]
-struct Flood {
+struct FloodResult {
     /// Event numbers by partition and acknowledged offset.
     acknowledged: BTreeMap<u32, BTreeMap<u64, u64>>,
-    refused: u64,
+    rejected: u64,
 }
 
 /// Sends concurrent 4 MiB publishes until the deadline, without backing off.
-async fn flood(endpoint: String, numbers: Arc<AtomicU64>, until: Instant) -> Flood {
+async fn flood(endpoint: String, numbers: Arc<AtomicU64>, deadline: Instant) -> FloodResult {
     let mut tasks = Vec::new();
     let client = connect(&endpoint);
     let payload = Bytes::from(vec![b'x'; MIB - 1024]);
-    for _ in 0..AT_ONCE {
+    for _ in 0..PUBLISHES_IN_FLIGHT {
         let (mut client, payload, numbers) = (client.clone(), payload.clone(), numbers.clone());
         tasks.push(tokio::spawn(async move {
-            let mut flood = Flood::default();
-            while Instant::now() < until {
+            let mut flood = FloodResult::default();
+            while Instant::now() < deadline {
                 let first = numbers.fetch_add(4, Ordering::Relaxed);
                 let events = (first..first + 4).map(|number| v1::Event {
                     key: Some(Bytes::from(number.to_string())),
@@ -111,8 +111,8 @@ async fn flood(endpoint: String, numbers: Arc<AtomicU64>, until: Instant) -> Flo
                     ..v1::PublishRequest::default()
                 };
                 match client.publish(request).await {
-                    Ok(answer) => {
-                        for (number, result) in (first..).zip(answer.into_inner().results) {
+                    Ok(response) => {
+                        for (number, result) in (first..).zip(response.into_inner().results) {
                             let Some(v1::event_result::Result::Position(position)) = result.result else {
                                 panic!("{result:?}")
                             };
@@ -126,26 +126,26 @@ async fn flood(endpoint: String, numbers: Arc<AtomicU64>, until: Instant) -> Flo
                         assert_eq!(error.reason, Reason::Overloaded, "{error}");
                         assert_eq!(status.code(), tonic::Code::ResourceExhausted);
                         assert!(error.retry_after.is_some_and(|wait| wait > Duration::ZERO), "{error:?}");
-                        flood.refused += 1;
+                        flood.rejected += 1;
                     }
                 }
             }
             flood
         }));
     }
-    let mut all = Flood::default();
+    let mut total = FloodResult::default();
     for task in tasks {
-        let one = task.await.expect("a flooder");
-        all.refused += one.refused;
-        for (partition, lane) in one.acknowledged {
-            all.acknowledged.entry(partition).or_default().extend(lane);
+        let partial = task.await.expect("a flooder");
+        total.rejected += partial.rejected;
+        for (partition, lane) in partial.acknowledged {
+            total.acknowledged.entry(partition).or_default().extend(lane);
         }
     }
-    all
+    total
 }
 
 /// Opens a subscription with a huge credit. The caller holds the returned stream without reading it.
-async fn never_reads(endpoint: &str) -> tonic::Streaming<v1::SubscribeResponse> {
+async fn open_stalled_reader(endpoint: &str) -> tonic::Streaming<v1::SubscribeResponse> {
     let start =
         v1::SubscribeStart { stream: stream(), credit_bytes: 1 << 40, ..v1::SubscribeStart::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
@@ -157,23 +157,23 @@ async fn never_reads(endpoint: &str) -> tonic::Streaming<v1::SubscribeResponse> 
 }
 
 /// The request and response streams of a `PublishBatches` call.
-struct Batches {
+struct BatchCall {
     requests: mpsc::Sender<v1::PublishBatchesRequest>,
-    answers: tonic::Streaming<v1::PublishBatchesResponse>,
+    responses: tonic::Streaming<v1::PublishBatchesResponse>,
 }
 
-impl Batches {
+impl BatchCall {
     async fn open(endpoint: &str) -> Self {
         let (requests, outgoing) = mpsc::channel(16);
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-        let answers = connect(endpoint).publish_batches(outgoing).await.expect("a place").into_inner();
-        Self { requests, answers }
+        let responses = connect(endpoint).publish_batches(outgoing).await.expect("a place").into_inner();
+        Self { requests, responses }
     }
 }
 
 /// Sends batches without reading responses until the node closes the call. On timeout, returns the number sent as an
 /// error.
-async fn never_fetches(Batches { requests, answers }: Batches, until: Instant) -> Result<(), u64> {
+async fn publish_without_reading(BatchCall { requests, responses }: BatchCall, deadline: Instant) -> Result<(), u64> {
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&meridian_batch::Event::default()).expect("an event");
     let batch = builder.build().expect("a batch");
@@ -188,11 +188,11 @@ async fn never_fetches(Batches { requests, answers }: Batches, until: Instant) -
             ..v1::PublishBatchesRequest::default()
         };
         request_id += 1;
-        match tokio::time::timeout_at(until.into(), requests.send(request)).await {
+        match tokio::time::timeout_at(deadline.into(), requests.send(request)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => break Ok(()),
             Err(_) => {
-                drop(answers);
+                drop(responses);
                 break Err(request_id);
             }
         }
@@ -200,9 +200,9 @@ async fn never_fetches(Batches { requests, answers }: Batches, until: Instant) -
 }
 
 /// A request body that announces an 8 MiB message but sends only its start.
-struct Half(Option<Bytes>);
+struct PartialBody(Option<Bytes>);
 
-impl http_body::Body for Half {
+impl http_body::Body for PartialBody {
     type Data = Bytes;
     type Error = tonic::Status;
 
@@ -211,21 +211,21 @@ impl http_body::Body for Half {
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, tonic::Status>>> {
         match self.0.take() {
-            Some(begin) => Poll::Ready(Some(Ok(http_body::Frame::data(begin)))),
+            Some(prefix) => Poll::Ready(Some(Ok(http_body::Frame::data(prefix)))),
             None => Poll::Pending,
         }
     }
 }
 
 /// Sends incomplete messages until the deadline. Returns how many the node aborted.
-async fn never_comes_whole(endpoint: String, until: Instant) -> u64 {
-    let mut given_up = 0;
+async fn send_partial_messages(endpoint: String, deadline: Instant) -> u64 {
+    let mut aborted = 0;
     let endpoint = Endpoint::from_shared(endpoint).expect("an endpoint");
-    let mut begin = vec![0];
-    begin.extend_from_slice(&(8 * MIB as u32).to_be_bytes());
-    begin.resize(100_000, 7);
-    let begin = Bytes::from(begin);
-    while Instant::now() < until {
+    let mut prefix = vec![0];
+    prefix.extend_from_slice(&(8 * MIB as u32).to_be_bytes());
+    prefix.resize(100_000, 7);
+    let prefix = Bytes::from(prefix);
+    while Instant::now() < deadline {
         // The node may reject connections during the flood.
         let Ok(mut channel) = endpoint.connect().await else {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -234,87 +234,87 @@ async fn never_comes_whole(endpoint: String, until: Instant) -> u64 {
         let request = http::Request::post("/meridian.v1.EventService/Publish")
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            .body(tonic::body::Body::new(Half(Some(begin.clone()))))
+            .body(tonic::body::Body::new(PartialBody(Some(prefix.clone()))))
             .expect("a request");
         if std::future::poll_fn(|context| channel.poll_ready(context)).await.is_err() {
             continue;
         }
-        if let Ok(Ok(answer)) = tokio::time::timeout_at(until.into(), channel.call(request)).await {
-            let code = answer.headers().get("grpc-status").and_then(|code| code.to_str().ok());
-            assert_eq!(code, Some("8"), "RESOURCE_EXHAUSTED: {:?}", answer.headers());
-            given_up += 1;
+        if let Ok(Ok(response)) = tokio::time::timeout_at(deadline.into(), channel.call(request)).await {
+            let code = response.headers().get("grpc-status").and_then(|code| code.to_str().ok());
+            assert_eq!(code, Some("8"), "RESOURCE_EXHAUSTED: {:?}", response.headers());
+            aborted += 1;
         }
     }
-    given_up
+    aborted
 }
 
 /// Samples a process's peak memory use on a background thread.
-struct Watch(Arc<AtomicBool>, Option<std::thread::JoinHandle<u64>>);
+struct MemorySampler(Arc<AtomicBool>, Option<std::thread::JoinHandle<u64>>);
 
-impl Watch {
+impl MemorySampler {
     /// Starts sampling the resident set size every 10 ms.
     fn start(pid: u32) -> Self {
-        let over = Arc::new(AtomicBool::new(false));
-        let ended = over.clone();
-        let looking = std::thread::spawn(move || {
-            let mut most = 0;
-            while !ended.load(Ordering::Relaxed) {
-                most = memory(pid, "VmRSS").max(most);
+        let stop = Arc::new(AtomicBool::new(false));
+        let stop_flag = stop.clone();
+        let sampler = std::thread::spawn(move || {
+            let mut peak = 0;
+            while !stop_flag.load(Ordering::Relaxed) {
+                peak = memory(pid, "VmRSS").max(peak);
                 std::thread::sleep(Duration::from_millis(10));
             }
-            most
+            peak
         });
-        Self(over, Some(looking))
+        Self(stop, Some(sampler))
     }
 
-    fn most(mut self) -> u64 {
+    fn peak(mut self) -> u64 {
         self.0.store(true, Ordering::Relaxed);
         self.1.take().expect("once").join().expect("the node is running")
     }
 }
 
 #[test]
-fn memory_stays_within_what_is_configured_whatever_clients_do() {
-    let world = World::start(Setup { regions: &["us"], wan: "", settings: Some(settings) });
-    world.create_stream(STREAM, 5);
-    let bound = metric(&world, "meridian_memory_bound_bytes");
-    let pid = world.pid("us");
+fn memory_stays_bounded_under_abusive_clients() {
+    let cluster = TestCluster::start(ClusterSetup { regions: &["us"], wan: "", settings: Some(settings) });
+    cluster.create_stream(STREAM, 5);
+    let bound = metric(&cluster, "meridian_memory_bound_bytes");
+    let pid = cluster.pid("us");
     let idle = memory(pid, "VmRSS");
     assert!(bound > 0 && idle < bound / 2, "{} MiB of {} when idle", idle >> 20, bound >> 20);
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
-    let watch = Watch::start(pid);
-    let flood = runtime.block_on(attack(world.endpoint("us").to_owned()));
-    let (most, high) = (watch.most(), memory(pid, "VmHWM"));
+    let sampler = MemorySampler::start(pid);
+    let flood = runtime.block_on(run_abusive_clients(cluster.endpoint("us").to_owned()));
+    let (peak, high_water) = (sampler.peak(), memory(pid, "VmHWM"));
     let acknowledged: usize = flood.acknowledged.values().map(BTreeMap::len).sum();
-    say(&format!(
+    print_line(&format!(
         "backpressure: {acknowledged} events of 1 MiB taken, {} publishes refused; memory {} MiB idle, {} MiB at most, {} MiB allowed",
-        flood.refused,
+        flood.rejected,
         idle >> 20,
-        high >> 20,
+        high_water >> 20,
         bound >> 20
     ));
-    assert!(most.max(high) <= bound, "{} MiB of {} MiB", high >> 20, bound >> 20);
-    assert!(flood.refused > 0, "nobody had to wait: the flood was none");
+    assert!(peak.max(high_water) <= bound, "{} MiB of {} MiB", high_water >> 20, bound >> 20);
+    assert!(flood.rejected > 0, "nobody had to wait: the flood was none");
     assert!(acknowledged > 0, "nothing was taken");
 
     // All memory is released, and other clients are served immediately.
-    meridian_chaos::until("all room is given back", Duration::from_secs(30), || {
+    meridian_chaos::wait_until("all room is given back", Duration::from_secs(30), || {
         let (bytes, readers) =
-            (metric(&world, "meridian_request_bytes_in_hand"), metric(&world, "meridian_subscribers"));
+            (metric(&cluster, "meridian_request_bytes_in_hand"), metric(&cluster, "meridian_subscribers"));
         if (bytes, readers) == (0, 0) { Ok(()) } else { Err(format!("{bytes} bytes, {readers} readers")) }
     });
-    runtime.block_on(others_go_on(world.endpoint("us")));
+    runtime.block_on(assert_publishing_works(cluster.endpoint("us")));
     let slow = r#"meridian_refused_requests_total{reason="SLOW_READER"}"#;
-    assert!(metric(&world, slow) > 0, "nobody was cut off");
-    runtime.block_on(nothing_acknowledged_is_lost(world.endpoint("us"), &flood));
-    let high = memory(pid, "VmHWM");
-    assert!(high <= bound, "{} MiB of {} MiB after reading it all", high >> 20, bound >> 20);
+    assert!(metric(&cluster, slow) > 0, "nobody was cut off");
+    runtime.block_on(assert_acked_events_stored(cluster.endpoint("us"), &flood));
+    let high_water = memory(pid, "VmHWM");
+    assert!(high_water <= bound, "{} MiB of {} MiB after reading it all", high_water >> 20, bound >> 20);
 }
 
 /// Runs all abusive clients concurrently.
-async fn attack(endpoint: String) -> Flood {
+async fn run_abusive_clients(endpoint: String) -> FloodResult {
     // Publish a backlog for the stalled readers.
     let client = Client::connect(vec![endpoint.clone()], ClientOptions::default()).expect("a client");
     let publisher = client.publisher(STREAM, PublisherOptions::default()).await.expect("a publisher");
@@ -325,48 +325,48 @@ async fn attack(endpoint: String) -> Flood {
     }
     publisher.flush().await.expect("the flush succeeds");
     drop(publisher);
-    let mut deaf = Vec::new();
-    for _ in 0..READERS {
-        deaf.push(never_reads(&endpoint).await);
+    let mut stalled_readers = Vec::new();
+    for _ in 0..STALLED_READERS {
+        stalled_readers.push(open_stalled_reader(&endpoint).await);
     }
     // Open these before the flood uses up all request slots.
     let mut batches = Vec::new();
     for _ in 0..4 {
-        batches.push(Batches::open(&endpoint).await);
+        batches.push(BatchCall::open(&endpoint).await);
     }
-    let until = Instant::now() + FLOOD;
-    let mute: Vec<JoinHandle<Result<(), u64>>> = batches
+    let deadline = Instant::now() + FLOOD_DURATION;
+    let non_reading: Vec<JoinHandle<Result<(), u64>>> = batches
         .into_iter()
-        .map(|batches| tokio::spawn(never_fetches(batches, until + 20 * SLOW_READER)))
+        .map(|batches| tokio::spawn(publish_without_reading(batches, deadline + 20 * SLOW_READER_TIMEOUT)))
         .collect();
-    let halves = tokio::spawn(never_comes_whole(endpoint.clone(), until));
+    let partial_sender = tokio::spawn(send_partial_messages(endpoint.clone(), deadline));
     let numbers = Arc::new(AtomicU64::new(0));
-    let floods: Vec<JoinHandle<Flood>> =
-        (0..FLOODERS).map(|_| tokio::spawn(flood(endpoint.clone(), numbers.clone(), until))).collect();
-    let mut all = Flood::default();
+    let floods: Vec<JoinHandle<FloodResult>> =
+        (0..FLOOD_CONNECTIONS).map(|_| tokio::spawn(flood(endpoint.clone(), numbers.clone(), deadline))).collect();
+    let mut total = FloodResult::default();
     for flood in floods {
-        let one = flood.await.expect("a flooder");
-        all.refused += one.refused;
-        for (partition, lane) in one.acknowledged {
-            all.acknowledged.entry(partition).or_default().extend(lane);
+        let partial = flood.await.expect("a flooder");
+        total.rejected += partial.rejected;
+        for (partition, lane) in partial.acknowledged {
+            total.acknowledged.entry(partition).or_default().extend(lane);
         }
     }
-    for mute in mute {
-        let cut_off = mute.await.expect("a publisher");
+    for non_reading in non_reading {
+        let cut_off = non_reading.await.expect("a publisher");
         assert_eq!(
             cut_off,
             Ok(()),
             "one that never fetches an answer was never cut off, after so many batches"
         );
     }
-    let given_up = halves.await.expect("a client");
-    say(&format!("backpressure: {given_up} messages that never came whole were given up"));
+    let aborted = partial_sender.await.expect("a client");
+    print_line(&format!("backpressure: {aborted} messages that never came whole were given up"));
     // The stalled readers were disconnected long ago, with any error.
-    for mut answers in deaf {
+    for mut responses in stalled_readers {
         let read = async {
             let mut bytes = 0;
             loop {
-                match answers.message().await {
+                match responses.message().await {
                     Ok(Some(message)) => {
                         if let Some(v1::subscribe_response::Response::Batch(batch)) = message.response {
                             bytes += batch.batch.len();
@@ -380,11 +380,11 @@ async fn attack(endpoint: String) -> Flood {
         let bytes = tokio::time::timeout(Duration::from_secs(20), read).await.expect("the stalled reader was disconnected");
         assert!(bytes < 32 * MIB, "{bytes}");
     }
-    all
+    total
 }
 
 /// Asserts that a well-behaved publisher is served.
-async fn others_go_on(endpoint: &str) {
+async fn assert_publishing_works(endpoint: &str) {
     let client = Client::connect(vec![endpoint.to_owned()], ClientOptions::default()).expect("a client");
     let publisher = client.publisher(STREAM, PublisherOptions::default()).await.expect("a publisher");
     let mut deliveries = Vec::new();
@@ -401,7 +401,7 @@ async fn others_go_on(endpoint: &str) {
 }
 
 /// Asserts that every acknowledged event is at its acknowledged offset, with no gaps.
-async fn nothing_acknowledged_is_lost(endpoint: &str, flood: &Flood) {
+async fn assert_acked_events_stored(endpoint: &str, flood: &FloodResult) {
     let client = Client::connect(vec![endpoint.to_owned()], ClientOptions::default()).expect("a client");
     let mut consumer = client.consumer(STREAM, ConsumerOptions::default()).expect("a consumer");
     let mut missing = flood.acknowledged.clone();

@@ -7,24 +7,24 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use meridian_chaos::{Report, Setup, World, get, until};
+use meridian_chaos::{VerifyReport, ClusterSetup, TestCluster, get, wait_until};
 use meridian_sdk::{Client, ClientOptions, LaneExtent};
 use meridian_types::Lane;
 use tokio::runtime::Runtime;
 
 const STREAM: &str = "flipped";
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const EVENTS: u64 = 400;
-const HIT: u64 = 250;
+const DAMAGED_EVENT: u64 = 250;
 
 fn line(number: u64) -> String {
     format!(r#"{{"number":{number},"marker":"event-{number}-of-the-damage-test"}}"#)
 }
 
 /// Returns the file and offset of every occurrence of `bytes` in a volume.
-fn places(folder: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder.join("volume")).expect("a node has a volume") {
+fn find_in_volume(dir: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
+    let mut locations = Vec::new();
+    for entry in std::fs::read_dir(dir.join("volume")).expect("a node has a volume") {
         let path = entry.expect("an entry").path();
         let content = match std::fs::read(&path) {
             Ok(content) => content,
@@ -33,37 +33,37 @@ fn places(folder: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
             Err(error) => panic!("{} cannot be read: {error}", path.display()),
         };
         let hits = content.windows(bytes.len()).enumerate().filter(|(_, window)| *window == bytes);
-        found.extend(hits.map(|(at, _)| (path.clone(), at as u64)));
+        locations.extend(hits.map(|(offset, _)| (path.clone(), offset as u64)));
     }
-    found
+    locations
 }
 
 /// Returns the single location of an event in a node's volume.
-fn place_of(world: &World, node: &str, number: u64) -> (PathBuf, u64) {
-    let found = places(world.node_folder(node), line(number).as_bytes());
-    let [place] = &found[..] else {
-        panic!("event {number} should occur once in {node}'s volume: {found:?}")
+fn event_location(cluster: &TestCluster, node: &str, number: u64) -> (PathBuf, u64) {
+    let locations = find_in_volume(cluster.node_dir(node), line(number).as_bytes());
+    let [location] = &locations[..] else {
+        panic!("event {number} should occur once in {node}'s volume: {locations:?}")
     };
-    place.clone()
+    location.clone()
 }
 
-fn flip(place: &(PathBuf, u64)) {
-    let file = OpenOptions::new().read(true).write(true).open(&place.0).expect("the volume file opens");
+fn flip_bit(location: &(PathBuf, u64)) {
+    let file = OpenOptions::new().read(true).write(true).open(&location.0).expect("the volume file opens");
     let mut byte = [0];
-    file.read_exact_at(&mut byte, place.1).expect("the byte is readable");
-    file.write_all_at(&[byte[0] ^ 0x20], place.1).expect("the byte is writable");
+    file.read_exact_at(&mut byte, location.1).expect("the byte is readable");
+    file.write_all_at(&[byte[0] ^ 0x20], location.1).expect("the byte is writable");
     file.sync_all().expect("the file syncs");
 }
 
 /// Asserts that the report names the damaged mirror and frame, and that all other regions agree.
-fn names_the_damage(report: &Report) {
+fn assert_damage_reported(report: &VerifyReport) {
     assert!(!report.agree);
-    let damaged = report.copy(0, "us", "eu");
+    let damaged = report.lane_in(0, "us", "eu");
     assert!(matches!(damaged.status.as_str(), "damaged" | "differs"), "{report:#?}");
-    let at = damaged.damaged_at.or(damaged.differs_at).expect("the report includes the offset");
+    let offset = damaged.damaged_at.or(damaged.differs_at).expect("the report includes the offset");
     // A frame holds a few dozen events at most, and the report gives the damaged frame's first offset.
-    assert!(at <= HIT && HIT < at + 50, "offset {at} is named, {HIT} was hit: {report:#?}");
-    let (us, ap) = (report.copy(0, "us", "us"), report.copy(0, "us", "ap"));
+    assert!(offset <= DAMAGED_EVENT && DAMAGED_EVENT < offset + 50, "offset {offset} is named, {DAMAGED_EVENT} was hit: {report:#?}");
+    let (us, ap) = (report.lane_in(0, "us", "us"), report.lane_in(0, "us", "ap"));
     assert!(us.status == "ok" && ap.status == "ok" && us.digest == ap.digest, "{report:#?}");
     for lane in report.lanes.iter().filter(|lane| lane.partition != 0 || lane.origin != "us") {
         assert!(lane.agree, "{lane:?}");
@@ -71,18 +71,18 @@ fn names_the_damage(report: &Report) {
 }
 
 /// Returns the value of a node's metric.
-fn metric(world: &World, node: &str, name: &str) -> u64 {
-    let (_, text) = get(world.admin(node), "/metrics").expect("the node is running");
+fn metric(cluster: &TestCluster, node: &str, name: &str) -> u64 {
+    let (_, text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
     let value = text.lines().find_map(|line| line.strip_prefix(&format!("meridian_{name} ")));
     value.and_then(|value| value.trim().parse().ok()).unwrap_or_else(|| panic!("{name} of {node}: {text}"))
 }
 
 /// Waits until a node has no damage left, and returns the number of frames that it repaired.
-fn repaired(world: &World, node: &str) -> u64 {
-    until(&format!("what is damaged on {node} is repaired"), WITHIN, || {
+fn wait_repaired(cluster: &TestCluster, node: &str) -> u64 {
+    wait_until(&format!("what is damaged on {node} is repaired"), TIMEOUT, || {
         let [damaged, quarantined] =
-            ["damaged_shards", "quarantined_frames"].map(|name| metric(world, node, name));
-        match metric(world, node, "repaired_frames") {
+            ["damaged_shards", "quarantined_frames"].map(|name| metric(cluster, node, name));
+        match metric(cluster, node, "repaired_frames") {
             repaired if (damaged, quarantined) == (0, 0) => Ok(repaired),
             _ => Err(format!("{damaged} damaged shards, {quarantined} frames in quarantine")),
         }
@@ -90,20 +90,20 @@ fn repaired(world: &World, node: &str) -> u64 {
 }
 
 /// Returns the end offset and digest of each lane on a node's own disk.
-fn digests(runtime: &Runtime, world: &World, node: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
-    digests_or_damage(runtime, world, node).unwrap_or_else(|at| panic!("{node} is damaged at offset {at}"))
+fn digests(runtime: &Runtime, cluster: &TestCluster, node: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
+    digests_or_damage(runtime, cluster, node).unwrap_or_else(|offset| panic!("{node} is damaged at offset {offset}"))
 }
 
 /// Like `digests`, but returns the first damaged offset as an error.
 fn digests_or_damage(
     runtime: &Runtime,
-    world: &World,
+    cluster: &TestCluster,
     node: &str,
 ) -> Result<BTreeMap<Lane, (u64, [u8; 32])>, u64> {
     let client = {
-        let _inside = runtime.enter();
+        let _guard = runtime.enter();
         let options = ClientOptions { discover: false, ..ClientOptions::default() };
-        Client::connect(vec![world.endpoint(node).to_owned()], options).expect("an endpoint")
+        Client::connect(vec![cluster.endpoint(node).to_owned()], options).expect("an endpoint")
     };
     let lanes = runtime.block_on(client.admin().list_lanes(STREAM)).expect("the node is running");
     let digest = |LaneExtent { lane, start, end, .. }: LaneExtent| {
@@ -118,64 +118,64 @@ fn digests_or_damage(
 }
 
 /// Publishes `EVENTS` events in `us`, numbered from `after`.
-fn publish(world: &World, after: u64) {
+fn publish(cluster: &TestCluster, after: u64) {
     let lines: Vec<String> = (after..after + EVENTS).map(line).collect();
     // No compression, so that the bytes can be found. Small batches, so that the damage is confined to one of many
     // frames.
-    world.publish("us", STREAM, &lines, &["--codec", "none", "--batch-bytes", "1KiB"]);
+    cluster.publish("us", STREAM, &lines, &["--codec", "none", "--batch-bytes", "1KiB"]);
 }
 
 #[test]
-fn verify_says_where_a_byte_is_flipped_and_the_frame_is_fetched_from_another_region() {
-    let mut world = World::start(Setup::default());
-    world.create_stream(STREAM, 1);
-    publish(&world, 0);
+fn verify_locates_damage_and_another_region_repairs_it() {
+    let mut cluster = TestCluster::start(ClusterSetup::default());
+    cluster.create_stream(STREAM, 1);
+    publish(&cluster, 0);
     let more: Vec<String> = (0..10).map(line).collect();
-    world.publish("eu", STREAM, &more, &[]);
-    assert_eq!(world.agree(STREAM, WITHIN).events, EVENTS + 10);
+    cluster.publish("eu", STREAM, &more, &[]);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS + 10);
 
-    let place = place_of(&world, "eu", HIT);
-    flip(&place);
-    let (code, report) = world.verify(STREAM);
+    let location = event_location(&cluster, "eu", DAMAGED_EVENT);
+    flip_bit(&location);
+    let (code, report) = cluster.verify(STREAM);
     assert_eq!(code, Some(1));
-    names_the_damage(&report);
-    assert_eq!(repaired(&world, "eu"), 1);
-    assert_eq!(world.agree(STREAM, WITHIN).events, EVENTS + 10);
+    assert_damage_reported(&report);
+    assert_eq!(wait_repaired(&cluster, "eu"), 1);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS + 10);
 
     // Damage the repaired frame too, and this time check the human-readable output.
-    let again = place_of(&world, "eu", HIT);
-    assert_ne!(again, place);
-    flip(&again);
-    let said = world.cli(&["verify", STREAM]);
-    assert_eq!(said.code, Some(1));
-    let said = String::from_utf8_lossy(&said.stdout).into_owned();
-    assert!(said.contains("region eu") && said.contains("offset"), "it is said for people too:\n{said}");
-    assert_eq!(repaired(&world, "eu"), 2);
+    let current = event_location(&cluster, "eu", DAMAGED_EVENT);
+    assert_ne!(current, location);
+    flip_bit(&current);
+    let output = cluster.cli(&["verify", STREAM]);
+    assert_eq!(output.code, Some(1));
+    let output = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.contains("region eu") && output.contains("offset"), "it is said for people too:\n{output}");
+    assert_eq!(wait_repaired(&cluster, "eu"), 2);
 
     // The repair survives a graceful restart and a kill.
-    for ending in [World::terminate, World::kill9] {
-        ending(&mut world, "eu");
-        world.start_again("eu");
-        repaired(&world, "eu");
-        assert_eq!(world.agree(STREAM, WITHIN).events, EVENTS + 10);
+    for stop in [TestCluster::terminate, TestCluster::kill9] {
+        stop(&mut cluster, "eu");
+        cluster.start_node("eu");
+        wait_repaired(&cluster, "eu");
+        assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, EVENTS + 10);
     }
 
     // A single-replica mirror that loses its tail refetches it from the origin, whether or not it was indexed.
-    publish(&world, EVENTS);
-    assert_eq!(world.agree(STREAM, WITHIN).events, 2 * EVENTS + 10);
-    world.kill9("eu");
-    flip(&place_of(&world, "eu", 2 * EVENTS - 1));
-    world.start_again("eu");
-    repaired(&world, "eu");
-    assert_eq!(world.agree(STREAM, WITHIN).events, 2 * EVENTS + 10);
+    publish(&cluster, EVENTS);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 2 * EVENTS + 10);
+    cluster.kill9("eu");
+    flip_bit(&event_location(&cluster, "eu", 2 * EVENTS - 1));
+    cluster.start_node("eu");
+    wait_repaired(&cluster, "eu");
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 2 * EVENTS + 10);
 }
 
 /// Starts two regions of three nodes each, and a runtime for querying single nodes.
-fn two_regions() -> (World, Runtime) {
-    let setup = Setup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
-    let world = World::start_with(setup, 3);
-    world.create_stream(STREAM, 1);
-    (world, runtime())
+fn two_regions() -> (TestCluster, Runtime) {
+    let setup = ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
+    let cluster = TestCluster::start_with(setup, 3);
+    cluster.create_stream(STREAM, 1);
+    (cluster, runtime())
 }
 
 fn runtime() -> Runtime {
@@ -184,90 +184,90 @@ fn runtime() -> Runtime {
 }
 
 /// Returns the node of `us` that leads the fewest shards, and one other node.
-fn follower(world: &World) -> (String, String) {
-    let leaders: Vec<u32> = world.settled_shards("us").iter().filter_map(|row| row.leader).collect();
-    let mut nodes = world.nodes_of("us");
-    nodes.sort_by_key(|node| leaders.iter().filter(|id| **id == world.id_of(node)).count());
+fn pick_follower(cluster: &TestCluster) -> (String, String) {
+    let leaders: Vec<u32> = cluster.settled_shards("us").iter().filter_map(|row| row.leader).collect();
+    let mut nodes = cluster.nodes_of("us");
+    nodes.sort_by_key(|node| leaders.iter().filter(|id| **id == cluster.id_of(node)).count());
     (nodes[0].clone(), nodes[2].clone())
 }
 
 #[test]
-fn a_follower_whose_disk_was_damaged_while_it_was_down_is_repaired_by_its_region() {
-    let (mut world, runtime) = two_regions();
-    publish(&world, 0);
-    let (victim, other) = follower(&world);
-    let whole = digests(&runtime, &world, &other);
+fn follower_damaged_while_down_is_repaired_locally() {
+    let (mut cluster, runtime) = two_regions();
+    publish(&cluster, 0);
+    let (victim, other) = pick_follower(&cluster);
+    let intact = digests(&runtime, &cluster, &other);
 
     // After a graceful shutdown everything is applied, so only the frame is damaged.
-    world.terminate(&victim);
-    flip(&place_of(&world, &victim, HIT));
-    world.start_again(&victim);
-    assert_eq!(repaired(&world, &victim), 1);
-    assert_eq!(digests(&runtime, &world, &victim), whole);
-    let log = std::fs::read_to_string(world.node_folder(&victim).join("log")).expect("a log");
+    cluster.terminate(&victim);
+    flip_bit(&event_location(&cluster, &victim, DAMAGED_EVENT));
+    cluster.start_node(&victim);
+    assert_eq!(wait_repaired(&cluster, &victim), 1);
+    assert_eq!(digests(&runtime, &cluster, &victim), intact);
+    let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
     let line = log.lines().find(|line| line.contains("repaired damaged frames")).expect("the repair is logged");
     assert!(line.contains("region=us"), "its own region is nearest: {line}");
 }
 
 #[test]
-fn a_replica_that_has_left_its_set_still_repairs_what_it_holds_alone() {
+fn former_replica_supplies_frames_for_repair() {
     let runtime = runtime();
-    let world = World::start_with(Setup { regions: &["us"], wan: "", settings: None }, 2);
-    world.create_stream(STREAM, 1);
-    publish(&world, 0);
-    let nodes = world.nodes_of("us");
-    let whole = until("both nodes hold it", WITHIN, || {
-        let (one, two) = (digests(&runtime, &world, &nodes[0]), digests(&runtime, &world, &nodes[1]));
-        if one == two { Ok(one) } else { Err(format!("{one:?}, {two:?}")) }
+    let cluster = TestCluster::start_with(ClusterSetup { regions: &["us"], wan: "", settings: None }, 2);
+    cluster.create_stream(STREAM, 1);
+    publish(&cluster, 0);
+    let nodes = cluster.nodes_of("us");
+    let intact = wait_until("both nodes hold it", TIMEOUT, || {
+        let (first, second) = (digests(&runtime, &cluster, &nodes[0]), digests(&runtime, &cluster, &nodes[1]));
+        if first == second { Ok(first) } else { Err(format!("{first:?}, {second:?}")) }
     });
-    world.set_replication("us", 1);
+    cluster.set_replication("us", 1);
     // Only one node receives the following events.
-    publish(&world, EVENTS);
+    publish(&cluster, EVENTS);
     let has_all =
-        |node: &String| !places(world.node_folder(node), line(2 * EVENTS - 1).as_bytes()).is_empty();
+        |node: &String| !find_in_volume(cluster.node_dir(node), line(2 * EVENTS - 1).as_bytes()).is_empty();
     let holders: Vec<&String> = nodes.iter().filter(|node| has_all(node)).collect();
     let [holder] = holders[..] else { panic!("one node holds the shard: {holders:?}") };
 
-    flip(&place_of(&world, holder, HIT));
-    let report = digests_or_damage(&runtime, &world, holder);
-    assert!(report.is_err_and(|at| at <= HIT), "the digest reads what is on the disk");
-    assert_eq!(repaired(&world, holder), 1);
-    let after = digests(&runtime, &world, holder);
-    for (lane, (end, _)) in whole {
+    flip_bit(&event_location(&cluster, holder, DAMAGED_EVENT));
+    let report = digests_or_damage(&runtime, &cluster, holder);
+    assert!(report.is_err_and(|offset| offset <= DAMAGED_EVENT), "the digest reads what is on the disk");
+    assert_eq!(wait_repaired(&cluster, holder), 1);
+    let after = digests(&runtime, &cluster, holder);
+    for (lane, (end, _)) in intact {
         assert_eq!(after[&lane].0, end + EVENTS, "all of it is whole again");
     }
 }
 
 #[test]
-fn a_replica_that_lost_the_end_of_its_log_catches_up_and_is_in_doubt_until_then() {
-    let (mut world, runtime) = two_regions();
+fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
+    let (mut cluster, runtime) = two_regions();
     let mut published = 0;
     // If the index was flushed before the kill, the flip does not put the log in doubt. Retry in that case.
     for _ in 0..5 {
-        let (victim, other) = follower(&world);
-        publish(&world, published);
+        let (victim, other) = pick_follower(&cluster);
+        publish(&cluster, published);
         published += EVENTS;
-        let whole = until("the replicas agree", WITHIN, || {
-            let (one, two) = (digests(&runtime, &world, &victim), digests(&runtime, &world, &other));
-            if one == two { Ok(one) } else { Err(format!("{one:?}, {two:?}")) }
+        let intact = wait_until("the replicas agree", TIMEOUT, || {
+            let (first, second) = (digests(&runtime, &cluster, &victim), digests(&runtime, &cluster, &other));
+            if first == second { Ok(first) } else { Err(format!("{first:?}, {second:?}")) }
         });
-        world.kill9(&victim);
-        flip(&place_of(&world, &victim, published - EVENTS / 2));
-        world.start_again(&victim);
-        repaired(&world, &victim);
-        until("the replicas agree again", WITHIN, || {
-            let again = digests(&runtime, &world, &victim);
-            if again == whole { Ok(()) } else { Err(format!("{again:?}, not {whole:?}")) }
+        cluster.kill9(&victim);
+        flip_bit(&event_location(&cluster, &victim, published - EVENTS / 2));
+        cluster.start_node(&victim);
+        wait_repaired(&cluster, &victim);
+        wait_until("the replicas agree again", TIMEOUT, || {
+            let current = digests(&runtime, &cluster, &victim);
+            if current == intact { Ok(()) } else { Err(format!("{current:?}, not {intact:?}")) }
         });
-        let log = std::fs::read_to_string(world.node_folder(&victim).join("log")).expect("a log");
+        let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
         if log.contains("is no longer in doubt") {
             // The doubt does not return at the next start.
-            world.kill9(&victim);
-            world.start_again(&victim);
-            repaired(&world, &victim);
-            let log = std::fs::read_to_string(world.node_folder(&victim).join("log")).expect("a log");
+            cluster.kill9(&victim);
+            cluster.start_node(&victim);
+            wait_repaired(&cluster, &victim);
+            let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
             assert_eq!(log.matches("is no longer in doubt").count(), 1, "it was not in doubt again");
-            assert_eq!(world.agree(STREAM, WITHIN).events, published);
+            assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, published);
             return;
         }
     }

@@ -3,37 +3,37 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::cable::Cable;
-use meridian_chaos::{Setup, World, until};
+use crate::support::cable::PeerProxy;
+use meridian_chaos::{ClusterSetup, TestCluster, wait_until};
 use meridian_sdk::{Ack, Client, ClientOptions, Event, Publisher, PublisherOptions};
 use tokio::runtime::Runtime;
 
 const STREAM: &str = "orders";
 /// A stream that requires two regions, whatever the publisher requests.
-const SAFE: &str = "payments";
-const SHORTLY: Duration = Duration::from_millis(500);
+const TWO_REGION_STREAM: &str = "payments";
+const SHORT_WAIT: Duration = Duration::from_millis(500);
 /// The longest wait that a publisher may request.
-const IN_TIME: Duration = Duration::from_secs(30);
-const WITHIN: Duration = Duration::from_secs(60);
+const MAX_WAIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Us {
+struct UsClient {
     runtime: Runtime,
     client: Client,
 }
 
-impl Us {
-    fn of(world: &World) -> Self {
+impl UsClient {
+    fn connect(cluster: &TestCluster) -> Self {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(2).enable_all().build().expect("a runtime");
-        let inside = runtime.enter();
-        let client = Client::connect(world.endpoints("us"), ClientOptions::default()).expect("endpoints");
-        drop(inside);
+        let guard = runtime.enter();
+        let client = Client::connect(cluster.endpoints("us"), ClientOptions::default()).expect("endpoints");
+        drop(guard);
         Self { runtime, client }
     }
 
-    fn publisher(&self, stream: &str, regions: u32, within: Duration) -> Publisher {
+    fn publisher(&self, stream: &str, regions: u32, timeout: Duration) -> Publisher {
         let opening = self.client.publisher(stream, PublisherOptions::default());
-        self.runtime.block_on(opening).expect("the stream exists").in_regions(regions, within)
+        self.runtime.block_on(opening).expect("the stream exists").in_regions(regions, timeout)
     }
 
     /// Publishes an event. Returns its acknowledgement and the number of regions still missing.
@@ -45,61 +45,61 @@ impl Us {
         })
     }
 
-    fn await_durable(&self, stream: &str, ack: &Ack, within: Duration) -> Vec<String> {
-        let waiting = self.client.await_durable(stream, ack, 2, within);
+    fn await_durable(&self, stream: &str, ack: &Ack, timeout: Duration) -> Vec<String> {
+        let waiting = self.client.await_durable(stream, ack, 2, timeout);
         self.runtime.block_on(waiting).expect("the durability query succeeds")
     }
 }
 
 #[test]
-fn what_a_cut_link_holds_up_is_stored_here_and_told_of_there_once_it_heals() {
-    let mut world = World::start(Setup { regions: &["us", "eu"], wan: "", settings: None });
-    let cable = Cable::lay(&mut world);
-    world.create_stream(STREAM, 1);
-    world.create_stream(SAFE, 1);
-    let _ = world.cli(&["stream", "update", SAFE, "--min-regions", "2"]).ok();
-    until("us knows of the floor", WITHIN, || {
-        let row = world.cli(&["stream", "get", SAFE, "--region", "us", "--json"]);
+fn events_become_durable_remotely_after_link_heals() {
+    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan: "", settings: None });
+    let proxy = PeerProxy::install(&mut cluster);
+    cluster.create_stream(STREAM, 1);
+    cluster.create_stream(TWO_REGION_STREAM, 1);
+    let _ = cluster.cli(&["stream", "update", TWO_REGION_STREAM, "--min-regions", "2"]).ok();
+    wait_until("us knows of the floor", TIMEOUT, || {
+        let row = cluster.cli(&["stream", "get", TWO_REGION_STREAM, "--region", "us", "--json"]);
         let row: serde_json::Value = row.ok().json();
         if row["min_regions"] == 2 { Ok(()) } else { Err(row.to_string()) }
     });
-    let us = Us::of(&world);
-    let (patient, hasty) = (us.publisher(STREAM, 2, IN_TIME), us.publisher(STREAM, 2, SHORTLY));
+    let us = UsClient::connect(&cluster);
+    let (long_wait, short_wait) = (us.publisher(STREAM, 2, MAX_WAIT), us.publisher(STREAM, 2, SHORT_WAIT));
     // These publishers request fewer regions than their stream requires.
-    let (safe, safe_and_hasty) = (us.publisher(SAFE, 1, IN_TIME), us.publisher(SAFE, 1, SHORTLY));
-    for publisher in [&patient, &safe] {
+    let (strict_long_wait, strict_short_wait) = (us.publisher(TWO_REGION_STREAM, 1, MAX_WAIT), us.publisher(TWO_REGION_STREAM, 1, SHORT_WAIT));
+    for publisher in [&long_wait, &strict_long_wait] {
         let (ack, missing) = us.publish(publisher);
         assert_eq!((ack.regions.to_vec(), missing), (vec!["us".to_owned(), "eu".to_owned()], 0));
     }
 
-    cable.cut();
-    let begun = Instant::now();
-    let mut late = Vec::new();
-    for (stream, publisher) in [(STREAM, &hasty), (SAFE, &safe_and_hasty)] {
+    proxy.cut();
+    let started = Instant::now();
+    let mut pending = Vec::new();
+    for (stream, publisher) in [(STREAM, &short_wait), (TWO_REGION_STREAM, &strict_short_wait)] {
         let (ack, missing) = us.publish(publisher);
         assert_eq!((ack.regions.to_vec(), missing, ack.offset.0), (vec!["us".to_owned()], 1, 1), "{stream}");
-        assert_eq!(us.await_durable(stream, &ack, SHORTLY), ["us"], "the time has passed");
-        late.push((stream, ack));
+        assert_eq!(us.await_durable(stream, &ack, SHORT_WAIT), ["us"], "the time has passed");
+        pending.push((stream, ack));
     }
-    assert!(begun.elapsed() >= 4 * SHORTLY, "nobody waited: {:?}", begun.elapsed());
+    assert!(started.elapsed() >= 4 * SHORT_WAIT, "nobody waited: {:?}", started.elapsed());
     // The command prints the same warning whether the publisher or the stream set the requirement.
-    let file = world.path("one.ndjson");
+    let file = cluster.path("one.ndjson");
     std::fs::write(&file, "\"paid\"\n").expect("the input file can be written");
     let name = file.to_str().expect("the temporary path is UTF-8");
-    for (stream, regions) in [(STREAM, "2"), (SAFE, "1")] {
+    for (stream, regions) in [(STREAM, "2"), (TWO_REGION_STREAM, "1")] {
         let wait = ["--regions", regions, "--regions-within", "500ms"];
         let file = ["publish", stream, "--region", "us", "--file", name];
-        let said = world.cli(&[&file[..], &wait[..]].concat()).ok().stderr;
-        assert!(said.contains("1 event stored in this region, but not confirmed in 2 regions"), "{said}");
+        let stderr = cluster.cli(&[&file[..], &wait[..]].concat()).ok().stderr;
+        assert!(stderr.contains("1 event stored in this region, but not confirmed in 2 regions"), "{stderr}");
     }
 
-    cable.heal();
-    for (stream, ack) in &late {
-        assert_eq!(us.await_durable(stream, ack, WITHIN), ["us", "eu"], "{stream}");
+    proxy.heal();
+    for (stream, ack) in &pending {
+        assert_eq!(us.await_durable(stream, ack, TIMEOUT), ["us", "eu"], "{stream}");
     }
-    let (ack, missing) = us.publish(&safe);
+    let (ack, missing) = us.publish(&strict_long_wait);
     assert_eq!((ack.regions.len(), missing), (2, 0), "the floor holds for who asks for one region");
-    for (stream, events) in [(STREAM, 3), (SAFE, 4)] {
-        assert_eq!(world.agree(stream, WITHIN).events, events);
+    for (stream, events) in [(STREAM, 3), (TWO_REGION_STREAM, 4)] {
+        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, events);
     }
 }

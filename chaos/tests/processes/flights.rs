@@ -13,69 +13,69 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{Background, Seed, Setup, World, say, until};
+use meridian_chaos::{RunningCommand, Seed, ClusterSetup, TestCluster, print_line, wait_until};
 use meridian_sdk::{Client, ClientOptions};
 use rand::RngExt as _;
 
-use crate::support::airports::{Airport, PARTITIONS, airports, read_back};
+use crate::support::airports::{Airport, PARTITIONS, load_airports, read_back};
 
 const STREAM: &str = "flights";
 const EVENTS: u64 = 336_776;
 /// Events per second for each airport. Low enough that each region is killed while it is still publishing.
 const RATE: &str = "12000";
-const AGREE_WITHIN: Duration = Duration::from_secs(120);
-const PUBLISH_WITHIN: Duration = Duration::from_secs(300);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(120);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the number of its own events that a region has stored, or `None` if it is unreachable.
-fn stored(runtime: &tokio::runtime::Runtime, client: &Client, region: &str) -> Option<u64> {
+fn stored_count(runtime: &tokio::runtime::Runtime, client: &Client, region: &str) -> Option<u64> {
     let lanes = runtime.block_on(async { client.admin().list_lanes(STREAM).await }).ok()?;
     Some(lanes.iter().filter(|lane| lane.origin == region).map(|lane| lane.end.0).sum())
 }
 
 #[test]
-fn every_region_gives_back_the_lines_of_all_airports() {
-    let Some(airports) = airports("flights") else { return };
-    let mut rng = Seed::of("flights").rng();
-    let mut world = World::start(Setup { wan: "us-eu=80ms,us-ap=150ms,eu-ap=120ms", ..Setup::default() });
-    world.create_stream(STREAM, PARTITIONS);
+fn every_region_returns_all_flights_after_kills() {
+    let Some(airports) = load_airports("flights") else { return };
+    let mut rng = Seed::for_test("flights").rng();
+    let mut cluster = TestCluster::start(ClusterSetup { wan: "us-eu=80ms,us-ap=150ms,eu-ap=120ms", ..ClusterSetup::default() });
+    cluster.create_stream(STREAM, PARTITIONS);
 
-    let begun = Instant::now();
-    let mut publishers: Vec<Background> = airports
+    let started = Instant::now();
+    let mut publishers: Vec<RunningCommand> = airports
         .iter()
         .map(|airport| {
             let file = airport.file.to_str().expect("the path is UTF-8");
             let options = ["--key-field", "tailnum", "--json", "--rate", RATE];
-            world.begin(
+            cluster.spawn_cli(
                 &[&["publish", STREAM, "--region", airport.region, "--file", file], &options[..]].concat(),
             )
         })
         .collect();
-    kill_each_once(&mut world, &airports, &mut publishers, &mut rng);
+    kill_each_once(&mut cluster, &airports, &mut publishers, &mut rng);
     for (publisher, airport) in publishers.into_iter().zip(&airports) {
-        let summary: serde_json::Value = publisher.finish(PUBLISH_WITHIN).ok().json();
+        let summary: serde_json::Value = publisher.finish(PUBLISH_TIMEOUT).ok().json();
         assert_eq!(summary["events"], airport.lines.len(), "{summary}");
         assert_eq!(summary["not_published"], 0, "{summary}");
         assert_eq!(summary["unanswered"], 0, "{summary}");
     }
-    let published = begun.elapsed();
-    let report = world.agree(STREAM, AGREE_WITHIN);
-    say(&format!("flights: published after {published:.1?}, all copies agree after {:.1?}", begun.elapsed()));
+    let published = started.elapsed();
+    let report = cluster.wait_converged(STREAM, CONVERGE_TIMEOUT);
+    print_line(&format!("flights: published after {published:.1?}, all copies agree after {:.1?}", started.elapsed()));
     assert_eq!((report.events, report.lanes.len()), (EVENTS, 12), "{report:#?}");
     for lane in &report.lanes {
         assert!(lane.agree && lane.copies.len() == 3, "{lane:?}");
     }
 
-    let first = read_back(&world, "us", STREAM, &airports);
+    let first = read_back(&cluster, "us", STREAM, &airports);
     for region in ["eu", "ap"] {
-        assert!(read_back(&world, region, STREAM, &airports) == first, "{region} gives other lanes than us");
+        assert!(read_back(&cluster, region, STREAM, &airports) == first, "{region} gives other lanes than us");
     }
 }
 
 /// Kills each region's process partway through its file, and restarts it.
 fn kill_each_once(
-    world: &mut World,
+    cluster: &mut TestCluster,
     airports: &[Airport],
-    publishers: &mut [Background],
+    publishers: &mut [RunningCommand],
     rng: &mut rand::rngs::StdRng,
 ) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -84,43 +84,43 @@ fn kill_each_once(
         .iter()
         .map(|airport| {
             let share = rng.random_range(0.1..0.5);
-            let dead = Duration::from_millis(rng.random_range(100..2000));
-            (airport.region, ((airport.lines.len() as f64 * share) as u64, dead))
+            let downtime = Duration::from_millis(rng.random_range(100..2000));
+            (airport.region, ((airport.lines.len() as f64 * share) as u64, downtime))
         })
         .collect();
     let clients: BTreeMap<&str, Client> = airports
         .iter()
         .map(|airport| {
-            let _inside = runtime.enter();
+            let _guard = runtime.enter();
             let options = ClientOptions { retry_for: Duration::from_secs(1), ..ClientOptions::default() };
-            let endpoint = world.endpoint(airport.region).to_owned();
+            let endpoint = cluster.endpoint(airport.region).to_owned();
             (airport.region, Client::connect(vec![endpoint], options).expect("an endpoint"))
         })
         .collect();
     let mut down: Vec<(&str, Instant)> = Vec::new();
-    until("each region's process was killed and started again", PUBLISH_WITHIN, || {
+    wait_until("each region's process was killed and started again", PUBLISH_TIMEOUT, || {
         for (airport, publisher) in airports.iter().zip(publishers.iter_mut()) {
             let region = airport.region;
-            if let Some((at, dead)) = plan.get(region).copied()
-                && let Some(events) = stored(&runtime, &clients[region], region)
-                && events >= at
+            if let Some((threshold, downtime)) = plan.get(region).copied()
+                && let Some(events) = stored_count(&runtime, &clients[region], region)
+                && events >= threshold
             {
                 assert!(
-                    !publisher.has_ended(),
+                    !publisher.has_exited(),
                     "{region} was too fast to be killed on the way ({events} events)"
                 );
-                world.kill9(region);
-                say(&format!("flights: {region} killed at {events} events, for {dead:.1?}"));
+                cluster.kill9(region);
+                print_line(&format!("flights: {region} killed at {events} events, for {downtime:.1?}"));
                 plan.remove(region);
-                down.push((region, Instant::now() + dead));
+                down.push((region, Instant::now() + downtime));
             }
         }
-        down.retain(|(region, until)| {
-            let again = Instant::now() >= *until;
-            if again {
-                world.launch(region);
+        down.retain(|(region, restart_at)| {
+            let is_due = Instant::now() >= *restart_at;
+            if is_due {
+                cluster.launch(region);
             }
-            !again
+            !is_due
         });
         if plan.is_empty() && down.is_empty() {
             Ok(())
@@ -129,6 +129,6 @@ fn kill_each_once(
         }
     });
     for airport in airports {
-        world.wait_ready(airport.region);
+        cluster.wait_ready(airport.region);
     }
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_chaos::{Setup, World, get, say, skip, until};
+use meridian_chaos::{ClusterSetup, TestCluster, get, print_line, skip, wait_until};
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::{ApiError, Client, ClientOptions, ConsumerOptions, Item, Reason, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset};
@@ -16,40 +16,40 @@ use tonic::transport::{Channel, Endpoint};
 
 const STREAM: &str = "orders";
 const MIB: usize = 1 << 20;
-const EARLY: &str = "meridian_dropped_early_events_total";
-const WITHIN: Duration = Duration::from_secs(120);
+const DROPPED_EARLY_METRIC: &str = "meridian_dropped_early_events_total";
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A small tmpfs mount. It is lazily unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    fn mount(at: PathBuf, mebibytes: u32) -> Result<Self, String> {
-        std::fs::create_dir(&at).expect("the mount point can be created");
+    fn mount(mount_point: PathBuf, mebibytes: u32) -> Result<Self, String> {
+        std::fs::create_dir(&mount_point).expect("the mount point can be created");
         let mut mount = Command::new("mount");
         let options = format!("size={mebibytes}m,mode=700");
-        let said = mount.args(["-t", "tmpfs", "-o", &options, "meridian-chaos"]).arg(&at).output();
-        match said {
-            Ok(said) if said.status.success() => Ok(Self(at)),
-            Ok(said) => Err(String::from_utf8_lossy(&said.stderr).trim().to_owned()),
+        let output = mount.args(["-t", "tmpfs", "-o", &options, "meridian-chaos"]).arg(&mount_point).output();
+        match output {
+            Ok(output) if output.status.success() => Ok(Self(mount_point)),
+            Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
             Err(error) => Err(format!("mount: {error}")),
         }
     }
 
-    fn ballast(&self) -> PathBuf {
+    fn filler_path(&self) -> PathBuf {
         self.0.join("somebody-elses")
     }
 
     /// Fills the disk to the last byte from another process.
     fn fill(&self) {
-        let mut other = Command::new("dd");
-        other.args(["if=/dev/zero", "bs=1M"]).arg(format!("of={}", self.ballast().display()));
-        let ended = other.output().expect("dd");
-        let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-        assert!(said.contains("No space left on device"), "{said}");
+        let mut filler = Command::new("dd");
+        filler.args(["if=/dev/zero", "bs=1M"]).arg(format!("of={}", self.filler_path().display()));
+        let output = filler.output().expect("dd");
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(stderr.contains("No space left on device"), "{stderr}");
     }
 
-    fn relieve(&self) {
-        std::fs::remove_file(self.ballast()).expect("its file");
+    fn remove_filler(&self) {
+        std::fs::remove_file(self.filler_path()).expect("its file");
     }
 }
 
@@ -59,24 +59,24 @@ impl Drop for SmallDisk {
     }
 }
 
-fn connect(runtime: &Runtime, world: &World) -> EventServiceClient<Channel> {
-    let endpoint = Endpoint::from_shared(world.endpoint("us").to_owned()).expect("an endpoint");
-    let _inside = runtime.enter();
+fn connect(runtime: &Runtime, cluster: &TestCluster) -> EventServiceClient<Channel> {
+    let endpoint = Endpoint::from_shared(cluster.endpoint("us").to_owned()).expect("an endpoint");
+    let _guard = runtime.enter();
     EventServiceClient::new(endpoint.connect_lazy()).max_encoding_message_size(16 * MIB)
 }
 
 /// A cluster whose region us has one node on a small disk. `disk` is dropped first, while the node still uses it.
-struct Bus {
+struct Fixture {
     disk: SmallDisk,
     client: EventServiceClient<Channel>,
     /// Event numbers by stream and acknowledged offset.
     stored: BTreeMap<&'static str, BTreeMap<u64, u64>>,
     lanes: BTreeMap<&'static str, Lane>,
     runtime: Runtime,
-    world: World,
+    cluster: TestCluster,
 }
 
-impl Bus {
+impl Fixture {
     /// Starts the cluster. The volume reserves 256 MiB of the disk for other uses. Returns `None` if mounting is not
     /// permitted.
     fn start(
@@ -85,23 +85,23 @@ impl Bus {
         when_full: &'static str,
         regions: &'static [&'static str],
     ) -> Option<Self> {
-        let mut world = World::start(Setup { regions, wan: "", settings: None });
-        let disk = match SmallDisk::mount(world.path("small"), mebibytes) {
+        let mut cluster = TestCluster::start(ClusterSetup { regions, wan: "", settings: None });
+        let disk = match SmallDisk::mount(cluster.path("small"), mebibytes) {
             Ok(disk) => disk,
-            Err(why) => {
-                skip(test, &why);
+            Err(reason) => {
+                skip(test, &reason);
                 return None;
             }
         };
         // Give all nodes new data directories, with that of us on the small disk.
         for region in regions {
-            world.terminate(region);
-            world.edit_config(region, |table| {
+            cluster.terminate(region);
+            cluster.edit_config(region, |table| {
                 table["node"].as_table_mut().expect("a section").insert("data".to_owned(), "anew".into());
             });
         }
         let data = disk.0.to_str().expect("the temporary path is UTF-8").to_owned();
-        world.edit_config("us", |table| {
+        cluster.edit_config("us", |table| {
             table["node"].as_table_mut().expect("a section").insert("data".to_owned(), data.into());
             let storage = format!(
                 "file_bytes = \"16MiB\"\nstock = 1\nretention_check_every = \"200ms\"\nwhen_full = \"{when_full}\""
@@ -109,28 +109,28 @@ impl Bus {
             table.insert("storage".to_owned(), storage.parse::<toml::Table>().expect("settings").into());
         });
         for region in regions {
-            let _ = world.with_config(&["format"], region).ok();
-            world.launch(region);
+            let _ = cluster.run_with_config(&["format"], region).ok();
+            cluster.launch(region);
         }
         for region in regions {
-            world.wait_ready(region);
+            cluster.wait_ready(region);
         }
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("a runtime");
-        let client = connect(&runtime, &world);
-        Some(Self { disk, client, stored: BTreeMap::new(), lanes: BTreeMap::new(), runtime, world })
+        let client = connect(&runtime, &cluster);
+        Some(Self { disk, client, stored: BTreeMap::new(), lanes: BTreeMap::new(), runtime, cluster })
     }
 
     /// Kills the node, restarts it and reconnects.
     fn kill_and_start(&mut self) {
-        self.world.kill9("us");
-        self.world.start_again("us");
-        self.client = connect(&self.runtime, &self.world);
+        self.cluster.kill9("us");
+        self.cluster.start_node("us");
+        self.client = connect(&self.runtime, &self.cluster);
     }
 
     fn create(&self, stream: &str, options: &[&str]) {
         let create = [&["stream", "create", stream, "--partitions", "1"][..], options].concat();
-        let _ = self.world.cli(&create).ok();
+        let _ = self.cluster.cli(&create).ok();
     }
 
     /// Publishes an event of about 1 MiB.
@@ -147,10 +147,10 @@ impl Bus {
             events: vec![event],
             ..v1::PublishRequest::default()
         };
-        let answer = self.runtime.block_on(self.client.publish(request));
-        let answer = answer
+        let response = self.runtime.block_on(self.client.publish(request));
+        let response = response
             .map_err(|status| ApiError::from_status(&status).unwrap_or_else(|| panic!("{status:?}")))?;
-        let [result] = &answer.get_ref().results[..] else { panic!("{answer:?}") };
+        let [result] = &response.get_ref().results[..] else { panic!("{response:?}") };
         let Some(v1::event_result::Result::Position(position)) = &result.result else { panic!("{result:?}") };
         assert!(stored.insert(position.offset, number).is_none(), "an offset given twice");
         let lane = position.lane.as_ref().expect("a lane");
@@ -159,33 +159,33 @@ impl Bus {
     }
 
     /// Publishes until a publish is rejected, and asserts that the reason is a full disk.
-    fn publish_until_refused(&mut self) {
+    fn publish_until_rejected(&mut self) {
         // A publish that is in flight when the disk fills up times out.
-        let refused = (0..200).find_map(|_| {
+        let rejection = (0..200).find_map(|_| {
             self.publish(STREAM).err().filter(|error| error.reason != Reason::DeadlineExceeded)
         });
-        let refused = refused.expect("the disk eventually fills up");
-        assert_eq!(refused.reason, Reason::DiskFull, "{refused}");
-        assert!(refused.message.contains("publishing resumes automatically"), "{refused}");
-        assert!(self.world.runs("us"));
+        let rejection = rejection.expect("the disk eventually fills up");
+        assert_eq!(rejection.reason, Reason::DiskFull, "{rejection}");
+        assert!(rejection.message.contains("publishing resumes automatically"), "{rejection}");
+        assert!(self.cluster.is_running("us"));
     }
 
     /// Retries a publish until it succeeds.
-    fn publish_in_time(&mut self, stream: &'static str) {
-        until("publishing goes on", WITHIN, || self.publish(stream).map_err(|error| error.to_string()));
+    fn publish_with_retry(&mut self, stream: &'static str) {
+        wait_until("publishing goes on", TIMEOUT, || self.publish(stream).map_err(|error| error.to_string()));
     }
 
     /// Waits until publishing resumes, and prints how long that took.
-    fn goes_on(&mut self, why: &str) {
-        let begun = Instant::now();
-        self.publish_in_time(STREAM);
-        say(&format!("full disk: publishing goes on after {:.1?}: {why}", begun.elapsed()));
+    fn wait_for_resume(&mut self, reason: &str) {
+        let started = Instant::now();
+        self.publish_with_retry(STREAM);
+        print_line(&format!("full disk: publishing goes on after {:.1?}: {reason}", started.elapsed()));
     }
 
     /// Reads from offset 1 and asserts that every acknowledged event is at its offset, except for reported gaps.
     /// Returns the first available offset.
-    fn check(&self, stream: &str) -> u64 {
-        let (lane, endpoint) = (self.lanes[stream], vec![self.world.endpoint("us").to_owned()]);
+    fn check_stored(&self, stream: &str) -> u64 {
+        let (lane, endpoint) = (self.lanes[stream], vec![self.cluster.endpoint("us").to_owned()]);
         let mut cursor = Cursor::start(lane.stream);
         cursor.set(lane.origin, lane.partition, Offset(1));
         let mut missing = self.stored[stream].clone();
@@ -217,8 +217,8 @@ impl Bus {
     }
 
     /// Reads from the start. Returns the offset of the first event and the end of any gap reported before it.
-    fn first_from_the_start(&self, stream: &str) -> (u64, u64) {
-        let endpoint = vec![self.world.endpoint("us").to_owned()];
+    fn first_event_and_gap(&self, stream: &str) -> (u64, u64) {
+        let endpoint = vec![self.cluster.endpoint("us").to_owned()];
         self.runtime.block_on(async {
             let client = Client::connect(endpoint, ClientOptions::default()).expect("a client");
             let mut consumer = client.consumer(stream, ConsumerOptions::default()).expect("a consumer");
@@ -237,75 +237,75 @@ impl Bus {
     }
 
     fn metric(&self, name: &str) -> u64 {
-        let (_, text) = get(self.world.admin("us"), "/metrics").expect("metrics");
+        let (_, text) = get(self.cluster.admin_url("us"), "/metrics").expect("metrics");
         let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         value.and_then(|value| value.parse().ok()).unwrap_or_else(|| panic!("{name} in {text}"))
     }
 }
 
 #[test]
-fn a_full_disk_refuses_publishes_until_there_is_room() {
+fn full_disk_rejects_publishes_until_space_is_freed() {
     let test = "a_full_disk_refuses_publishes_until_there_is_room";
-    let Some(mut bus) = Bus::start(test, 900, "refuse", &["us"]) else { return };
-    bus.create(STREAM, &[]);
+    let Some(mut fixture) = Fixture::start(test, 900, "refuse", &["us"]) else { return };
+    fixture.create(STREAM, &[]);
     // Publish more than the space that must be free before the node accepts publishes again.
     for _ in 0..320 {
-        bus.publish(STREAM).expect("the disk has space");
+        fixture.publish(STREAM).expect("the disk has space");
     }
-    bus.disk.fill();
-    bus.publish_until_refused();
-    assert_eq!(bus.check(STREAM), 1, "reading goes on");
-    bus.kill_and_start();
-    assert_eq!(bus.check(STREAM), 1);
-    bus.disk.relieve();
-    bus.goes_on("the other program's file is gone");
+    fixture.disk.fill();
+    fixture.publish_until_rejected();
+    assert_eq!(fixture.check_stored(STREAM), 1, "reading goes on");
+    fixture.kill_and_start();
+    assert_eq!(fixture.check_stored(STREAM), 1);
+    fixture.disk.remove_filler();
+    fixture.wait_for_resume("the other program's file is gone");
 
-    bus.disk.fill();
-    bus.publish_until_refused();
-    let _ = bus.world.cli(&["stream", "trim", STREAM, "--before", "now", "--yes"]).ok();
-    bus.goes_on("something was trimmed, and no byte was free");
-    assert!(bus.check(STREAM) > 320);
-    assert_eq!(bus.metric(EARLY), 0);
+    fixture.disk.fill();
+    fixture.publish_until_rejected();
+    let _ = fixture.cluster.cli(&["stream", "trim", STREAM, "--before", "now", "--yes"]).ok();
+    fixture.wait_for_resume("something was trimmed, and no byte was free");
+    assert!(fixture.check_stored(STREAM) > 320);
+    assert_eq!(fixture.metric(DROPPED_EARLY_METRIC), 0);
 }
 
 #[test]
-fn where_the_oldest_events_may_go_publishing_goes_on() {
+fn drop_oldest_keeps_publishing_on_full_disk() {
     const ARCHIVE: &str = "archive";
     let test = "where_the_oldest_events_may_go_publishing_goes_on";
-    let Some(mut bus) = Bus::start(test, 800, "drop-oldest", &["us", "eu"]) else { return };
-    bus.create(STREAM, &["--retention", "30d"]);
-    bus.create(ARCHIVE, &[]);
+    let Some(mut fixture) = Fixture::start(test, 800, "drop-oldest", &["us", "eu"]) else { return };
+    fixture.create(STREAM, &["--retention", "30d"]);
+    fixture.create(ARCHIVE, &[]);
     let mut published = 0;
-    while bus.metric(EARLY) == 0 {
+    while fixture.metric(DROPPED_EARLY_METRIC) == 0 {
         assert!(published < 800, "more came than there is room for");
         if published % 100 == 0 {
-            bus.publish_in_time(ARCHIVE);
+            fixture.publish_with_retry(ARCHIVE);
         }
         for _ in 0..10 {
-            bus.publish_in_time(STREAM);
+            fixture.publish_with_retry(STREAM);
         }
         published += 10;
     }
-    bus.disk.fill();
+    fixture.disk.fill();
     for _ in 0..60 {
-        bus.publish_in_time(STREAM);
+        fixture.publish_with_retry(STREAM);
     }
     assert_eq!(
-        (bus.first_from_the_start(STREAM), bus.check(STREAM)),
+        (fixture.first_event_and_gap(STREAM), fixture.check_stored(STREAM)),
         ((0, 0), 1),
         "eu has what is gone here"
     );
     let gaps: Vec<serde_json::Value> =
-        bus.world.cli(&["gap", "list", "--json", "--region", "us"]).ok().json();
+        fixture.cluster.cli(&["gap", "list", "--json", "--region", "us"]).ok().json();
     assert!(gaps.iter().all(|gap| gap["dropped_early"] == true && gap["stream"] == STREAM), "{gaps:?}");
     assert_eq!(gaps.first().map(|gap| &gap["first"]), Some(&0.into()), "{gaps:?}");
-    bus.world.kill9("eu");
-    let first = bus.check(STREAM);
-    assert!(bus.metric(EARLY) >= first && first > 1, "they are counted");
-    let (from_the_start, missing) = bus.first_from_the_start(STREAM);
+    fixture.cluster.kill9("eu");
+    let first = fixture.check_stored(STREAM);
+    assert!(fixture.metric(DROPPED_EARLY_METRIC) >= first && first > 1, "they are counted");
+    let (first_offset, missing) = fixture.first_event_and_gap(STREAM);
     assert!(
-        from_the_start >= first && missing == from_the_start,
-        "he is told of {missing} of {from_the_start}"
+        first_offset >= first && missing == first_offset,
+        "he is told of {missing} of {first_offset}"
     );
-    assert_eq!(bus.check(ARCHIVE), 1, "what is kept for ever stays");
+    assert_eq!(fixture.check_stored(ARCHIVE), 1, "what is kept for ever stays");
 }

@@ -7,25 +7,25 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use meridian_chaos::{Row, Setup, World, get, until};
+use meridian_chaos::{EventRow, ClusterSetup, TestCluster, get, wait_until};
 use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::{Client, ClientOptions};
 use serde_json::Value;
 
 /// Region ap retains all of `ARCHIVED_STREAM`, but no more of `EXPIRED_STREAM` than the origin. Region eu is configured
 /// to retain all of both.
-const KEPT: &str = "kept";
-const GONE: &str = "gone";
-const WITHIN: Duration = Duration::from_secs(120);
+const ARCHIVED_STREAM: &str = "kept";
+const EXPIRED_STREAM: &str = "gone";
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Retention per lane. Smaller than the final batch of events, so that all earlier events are deleted.
-const LEFT: u64 = 20 << 10;
+const RETENTION_BYTES: u64 = 20 << 10;
 /// Event counts: before eu goes down, while it is down, and in the final batch.
-const BEFORE: u64 = 300;
-const MEANWHILE: u64 = 700;
-const AT_LAST: u64 = 500;
-const ALL: u64 = BEFORE + MEANWHILE + AT_LAST;
+const EVENTS_BEFORE: u64 = 300;
+const EVENTS_DURING: u64 = 700;
+const FINAL_EVENTS: u64 = 500;
+const TOTAL_EVENTS: u64 = EVENTS_BEFORE + EVENTS_DURING + FINAL_EVENTS;
 
-fn soon(table: &mut toml::Table) {
+fn fast_retention(table: &mut toml::Table) {
     let storage = table.entry("storage").or_insert_with(|| toml::Table::new().into());
     let storage = storage.as_table_mut().expect("a section");
     storage.insert("retention_check_every".to_owned(), "200ms".into());
@@ -35,17 +35,17 @@ fn soon(table: &mut toml::Table) {
 }
 
 /// Returns the marker to search for on disk.
-fn mark(stream: &str) -> String {
+fn marker(stream: &str) -> String {
     format!(r#"{{"meanwhile":"{stream}""#)
 }
 
 fn event(stream: &str, number: u64) -> String {
-    let begin = if (BEFORE..BEFORE + MEANWHILE).contains(&number) {
-        mark(stream)
+    let prefix = if (EVENTS_BEFORE..EVENTS_BEFORE + EVENTS_DURING).contains(&number) {
+        marker(stream)
     } else {
         format!(r#"{{"stream":"{stream}""#)
     };
-    format!(r#"{begin},"number":{number},"address":"some street in some town, and so on, and so on"}}"#)
+    format!(r#"{prefix},"number":{number},"address":"some street in some town, and so on, and so on"}}"#)
 }
 
 /// Returns events keyed by offset. Offsets equal event numbers, because there is one partition and one publishing
@@ -55,41 +55,41 @@ fn events(stream: &str, numbers: impl Iterator<Item = u64>) -> BTreeMap<u64, Str
 }
 
 /// Publishes without compression, so that the marker can be found on disk.
-fn publish(world: &World, stream: &str, numbers: Range<u64>) {
+fn publish(cluster: &TestCluster, stream: &str, numbers: Range<u64>) {
     let lines: Vec<String> = numbers.map(|number| event(stream, number)).collect();
-    world.publish("us", stream, &lines, &["--codec", "none"]);
+    cluster.publish("us", stream, &lines, &["--codec", "none"]);
 }
 
 /// Lowers the retention of `streams` in all regions without an override. Uses the SDK, because the command line would
 /// first wait for eu.
-fn keep_little(world: &World, streams: &[&str]) {
+fn lower_retention(cluster: &TestCluster, streams: &[&str]) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     runtime.expect("a runtime").block_on(async {
-        let options = ClientOptions { retry_for: WITHIN, ..ClientOptions::default() };
-        let admin = Client::connect(world.endpoints("us"), options).expect("endpoints").admin();
+        let options = ClientOptions { retry_for: TIMEOUT, ..ClientOptions::default() };
+        let admin = Client::connect(cluster.endpoints("us"), options).expect("endpoints").admin();
         for stream in streams {
-            let now = admin.get_stream(stream).await.expect("the stream exists");
+            let current = admin.get_stream(stream).await.expect("the stream exists");
             let settings =
-                StreamSettings { retention_bytes: Some(LEFT), ..now.settings.expect("the stream has settings") };
-            admin.update_stream(stream, settings, now.version).await.expect("a change");
+                StreamSettings { retention_bytes: Some(RETENTION_BYTES), ..current.settings.expect("the stream has settings") };
+            admin.update_stream(stream, settings, current.version).await.expect("a change");
         }
     });
 }
 
 /// Returns whether a node's disk has events published while eu was down.
-fn has_marked(folder: &Path, stream: &str) -> bool {
+fn has_marker(dir: &Path, stream: &str) -> bool {
     let mut search = Command::new("grep");
-    search.args(["--recursive", "--quiet", "--fixed-strings", "--no-messages", &mark(stream)]);
-    let ended = search.arg(folder.join("volume")).status().expect("a grep");
+    search.args(["--recursive", "--quiet", "--fixed-strings", "--no-messages", &marker(stream)]);
+    let status = search.arg(dir.join("volume")).status().expect("a grep");
     // grep fails if a file is deleted during the search, so only exit code 1 means no match.
-    ended.code() != Some(1)
+    status.code() != Some(1)
 }
 
 /// Reads from the start, and returns the events by offset and the reported gaps.
-fn read(world: &World, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
+fn read(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
     let consume =
         ["consume", stream, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
-    let printed = String::from_utf8(world.cli(&consume).ok().stdout).expect("UTF-8");
+    let printed = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
     let (mut events, mut gaps) = (BTreeMap::new(), Vec::new());
     for line in printed.lines() {
         let row: Value = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line}"));
@@ -97,7 +97,7 @@ fn read(world: &World, region: &str, stream: &str) -> (BTreeMap<u64, String>, Ve
             let offset = |name: &str| row[name].as_u64().unwrap_or_else(|| panic!("{name} in {line}"));
             gaps.push(offset("first")..offset("next"));
         } else {
-            let row: Row = serde_json::from_value(row).unwrap_or_else(|error| panic!("{error} in {line}"));
+            let row: EventRow = serde_json::from_value(row).unwrap_or_else(|error| panic!("{error} in {line}"));
             assert!(events.insert(row.offset, row.value).is_none(), "twice: {line}");
         }
     }
@@ -105,10 +105,10 @@ fn read(world: &World, region: &str, stream: &str) -> (BTreeMap<u64, String>, Ve
 }
 
 /// Waits until a region has the last event, and returns its events and gaps.
-fn read_all(world: &World, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
-    until(&format!("{region} has the end of {stream}"), WITHIN, || {
-        let (events, gaps) = read(world, region, stream);
-        if events.contains_key(&(ALL - 1)) {
+fn read_all(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, String>, Vec<Range<u64>>) {
+    wait_until(&format!("{region} has the end of {stream}"), TIMEOUT, || {
+        let (events, gaps) = read(cluster, region, stream);
+        if events.contains_key(&(TOTAL_EVENTS - 1)) {
             Ok((events, gaps))
         } else {
             Err(format!("{} events, without {gaps:?}", events.len()))
@@ -117,104 +117,104 @@ fn read_all(world: &World, region: &str, stream: &str) -> (BTreeMap<u64, String>
 }
 
 /// Returns the only gap in `meridian gap list`, which must be in region eu and in the expired stream.
-fn listed(world: &World) -> Range<u64> {
-    let gaps: Vec<Value> = world.cli(&["gap", "list", "--json"]).ok().json();
+fn listed_gap(cluster: &TestCluster) -> Range<u64> {
+    let gaps: Vec<Value> = cluster.cli(&["gap", "list", "--json"]).ok().json();
     let [gap] = &gaps[..] else { panic!("one gap is expected: {gaps:?}") };
-    let of = ["region", "stream", "origin"].map(|name| gap[name].as_str().unwrap_or_default());
-    assert_eq!((of, &gap["partition"]), (["eu", GONE, "us"], &0.into()), "{gap}");
+    let fields = ["region", "stream", "origin"].map(|name| gap[name].as_str().unwrap_or_default());
+    assert_eq!((fields, &gap["partition"]), (["eu", EXPIRED_STREAM, "us"], &0.into()), "{gap}");
     assert!(gap["expired"] == false && gap["unasked"] == serde_json::json!([]), "{gap}");
     let offset = |name: &str| gap[name].as_u64().unwrap_or_else(|| panic!("{name} in {gap}"));
     offset("first")..offset("last") + 1
 }
 
 #[test]
-fn who_was_away_gets_what_anybody_has_and_lists_the_rest() {
-    let mut world = World::start(Setup { settings: Some(soon), ..Setup::default() });
-    for (stream, archives) in [(KEPT, &["eu=all", "ap=all"][..]), (GONE, &["eu=all"][..])] {
+fn returning_region_fetches_retained_events_and_lists_gaps() {
+    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
+    for (stream, archives) in [(ARCHIVED_STREAM, &["eu=all", "ap=all"][..]), (EXPIRED_STREAM, &["eu=all"][..])] {
         let mut create = vec!["stream", "create", stream, "--partitions", "1", "--retention-bytes", "1GiB"];
         for archive in archives {
             create.extend(["--region-retention-bytes", *archive]);
         }
-        let _ = world.cli(&create).ok();
-        publish(&world, stream, 0..BEFORE);
+        let _ = cluster.cli(&create).ok();
+        publish(&cluster, stream, 0..EVENTS_BEFORE);
     }
-    for stream in [KEPT, GONE] {
-        assert_eq!(world.agree(stream, WITHIN).events, BEFORE);
+    for stream in [ARCHIVED_STREAM, EXPIRED_STREAM] {
+        assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, EVENTS_BEFORE);
     }
 
-    world.kill9("eu");
-    for stream in [KEPT, GONE] {
-        publish(&world, stream, BEFORE..BEFORE + MEANWHILE);
-        publish(&world, stream, BEFORE + MEANWHILE..ALL);
-        assert_eq!(read_all(&world, "ap", stream), (events(stream, 0..ALL), vec![]));
+    cluster.kill9("eu");
+    for stream in [ARCHIVED_STREAM, EXPIRED_STREAM] {
+        publish(&cluster, stream, EVENTS_BEFORE..EVENTS_BEFORE + EVENTS_DURING);
+        publish(&cluster, stream, EVENTS_BEFORE + EVENTS_DURING..TOTAL_EVENTS);
+        assert_eq!(read_all(&cluster, "ap", stream), (events(stream, 0..TOTAL_EVENTS), vec![]));
     }
-    keep_little(&world, &[KEPT, GONE]);
-    for (region, stream) in [("us", KEPT), ("us", GONE), ("ap", GONE)] {
-        until(&format!("{region} has dropped the beginning of {stream}"), WITHIN, || {
-            if has_marked(world.node_folder(region), stream) { Err("it is there".to_owned()) } else { Ok(()) }
+    lower_retention(&cluster, &[ARCHIVED_STREAM, EXPIRED_STREAM]);
+    for (region, stream) in [("us", ARCHIVED_STREAM), ("us", EXPIRED_STREAM), ("ap", EXPIRED_STREAM)] {
+        wait_until(&format!("{region} has dropped the beginning of {stream}"), TIMEOUT, || {
+            if has_marker(cluster.node_dir(region), stream) { Err("it is there".to_owned()) } else { Ok(()) }
         });
     }
     // Restart them, because recent events are also cached in memory.
     for region in ["us", "ap"] {
-        world.kill9(region);
-        world.start_again(region);
+        cluster.kill9(region);
+        cluster.start_node(region);
     }
 
-    world.start_again("eu");
-    assert_eq!(read_all(&world, "eu", KEPT), (events(KEPT, 0..ALL), vec![]), "ap has them");
-    let (got, told) = read_all(&world, "eu", GONE);
-    let [gap] = &told[..] else { panic!("one gap is expected: {told:?}") };
-    assert!(gap.start == BEFORE && gap.end >= BEFORE + MEANWHILE, "{gap:?}");
-    assert_eq!(got, events(GONE, (0..gap.start).chain(gap.end..ALL)), "all but {gap:?}");
-    assert_eq!(listed(&world), *gap);
-    let (_, metrics) = get(world.admin("eu"), "/metrics").expect("metrics");
-    let counted = format!("meridian_gap_events{{region=\"eu\"}} {}", gap.end - gap.start);
-    assert!(metrics.lines().any(|line| line == counted), "{counted} in {metrics}");
+    cluster.start_node("eu");
+    assert_eq!(read_all(&cluster, "eu", ARCHIVED_STREAM), (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]), "ap has them");
+    let (received, reported_gaps) = read_all(&cluster, "eu", EXPIRED_STREAM);
+    let [gap] = &reported_gaps[..] else { panic!("one gap is expected: {reported_gaps:?}") };
+    assert!(gap.start == EVENTS_BEFORE && gap.end >= EVENTS_BEFORE + EVENTS_DURING, "{gap:?}");
+    assert_eq!(received, events(EXPIRED_STREAM, (0..gap.start).chain(gap.end..TOTAL_EVENTS)), "all but {gap:?}");
+    assert_eq!(listed_gap(&cluster), *gap);
+    let (_, metrics) = get(cluster.admin_url("eu"), "/metrics").expect("metrics");
+    let expected_line = format!("meridian_gap_events{{region=\"eu\"}} {}", gap.end - gap.start);
+    assert!(metrics.lines().any(|line| line == expected_line), "{expected_line} in {metrics}");
 
-    world.kill9("eu");
-    world.start_again("eu");
-    assert_eq!(listed(&world), *gap, "it is known after a restart");
+    cluster.kill9("eu");
+    cluster.start_node("eu");
+    assert_eq!(listed_gap(&cluster), *gap, "it is known after a restart");
     // Stop the other regions, so that readers cannot fetch missing events from them.
-    world.kill9("us");
-    world.kill9("ap");
-    assert_eq!(read(&world, "eu", KEPT), (events(KEPT, 0..ALL), vec![]));
-    assert_eq!(read(&world, "eu", GONE), (got, told));
+    cluster.kill9("us");
+    cluster.kill9("ap");
+    assert_eq!(read(&cluster, "eu", ARCHIVED_STREAM), (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
+    assert_eq!(read(&cluster, "eu", EXPIRED_STREAM), (received, reported_gaps));
 }
 
 #[test]
-fn a_gap_heals_when_a_region_comes_back_that_has_the_events() {
-    let mut world = World::start(Setup { settings: Some(soon), ..Setup::default() });
-    let create = ["stream", "create", KEPT, "--partitions", "1", "--retention-bytes", "1GiB"];
+fn gap_closes_when_region_with_events_returns() {
+    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
+    let create = ["stream", "create", ARCHIVED_STREAM, "--partitions", "1", "--retention-bytes", "1GiB"];
     let archives = ["--region-retention-bytes", "eu=all", "--region-retention-bytes", "ap=all"];
-    let _ = world.cli(&[&create[..], &archives].concat()).ok();
-    publish(&world, KEPT, 0..BEFORE);
-    assert_eq!(world.agree(KEPT, WITHIN).events, BEFORE);
-    world.kill9("eu");
-    publish(&world, KEPT, BEFORE..BEFORE + MEANWHILE);
-    publish(&world, KEPT, BEFORE + MEANWHILE..ALL);
-    assert_eq!(read_all(&world, "ap", KEPT), (events(KEPT, 0..ALL), vec![]));
-    keep_little(&world, &[KEPT]);
-    until("us has dropped the beginning", WITHIN, || {
-        if has_marked(world.node_folder("us"), KEPT) { Err("it is there".to_owned()) } else { Ok(()) }
+    let _ = cluster.cli(&[&create[..], &archives].concat()).ok();
+    publish(&cluster, ARCHIVED_STREAM, 0..EVENTS_BEFORE);
+    assert_eq!(cluster.wait_converged(ARCHIVED_STREAM, TIMEOUT).events, EVENTS_BEFORE);
+    cluster.kill9("eu");
+    publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE..EVENTS_BEFORE + EVENTS_DURING);
+    publish(&cluster, ARCHIVED_STREAM, EVENTS_BEFORE + EVENTS_DURING..TOTAL_EVENTS);
+    assert_eq!(read_all(&cluster, "ap", ARCHIVED_STREAM), (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
+    lower_retention(&cluster, &[ARCHIVED_STREAM]);
+    wait_until("us has dropped the beginning", TIMEOUT, || {
+        if has_marker(cluster.node_dir("us"), ARCHIVED_STREAM) { Err("it is there".to_owned()) } else { Ok(()) }
     });
-    world.kill9("ap");
-    world.kill9("us");
-    world.launch("us");
-    world.start_again("eu");
-    world.wait_ready("us");
+    cluster.kill9("ap");
+    cluster.kill9("us");
+    cluster.launch("us");
+    cluster.start_node("eu");
+    cluster.wait_ready("us");
 
     let listed =
-        |world: &World| -> Vec<Value> { world.cli(&["gap", "list", "--json", "--region", "eu"]).ok().json() };
-    let (_, told) = read_all(&world, "eu", KEPT);
-    assert_eq!(told.first().map(|gap| gap.start), Some(BEFORE), "nobody in reach has them");
-    assert_eq!(listed(&world)[0]["unasked"], serde_json::json!(["ap"]));
+        |cluster: &TestCluster| -> Vec<Value> { cluster.cli(&["gap", "list", "--json", "--region", "eu"]).ok().json() };
+    let (_, reported_gaps) = read_all(&cluster, "eu", ARCHIVED_STREAM);
+    assert_eq!(reported_gaps.first().map(|gap| gap.start), Some(EVENTS_BEFORE), "nobody in reach has them");
+    assert_eq!(listed(&cluster)[0]["unasked"], serde_json::json!(["ap"]));
 
-    world.start_again("ap");
-    until("eu knows that ap has them", WITHIN, || {
-        let gaps = listed(&world);
+    cluster.start_node("ap");
+    wait_until("eu knows that ap has them", TIMEOUT, || {
+        let gaps = listed(&cluster);
         if gaps[0]["held_by"] == serde_json::json!(["ap"]) { Ok(()) } else { Err(format!("{gaps:?}")) }
     });
-    assert_eq!(read(&world, "eu", KEPT), (events(KEPT, 0..ALL), vec![]));
-    let (_, metrics) = get(world.admin("eu"), "/metrics").expect("metrics");
+    assert_eq!(read(&cluster, "eu", ARCHIVED_STREAM), (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
+    let (_, metrics) = get(cluster.admin_url("eu"), "/metrics").expect("metrics");
     assert!(metrics.lines().any(|line| line == "meridian_gap_events{region=\"eu\"} 0"), "{metrics}");
 }

@@ -6,179 +6,179 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{Background, Setup, World, get, meridian, until};
+use meridian_chaos::{RunningCommand, ClusterSetup, TestCluster, get, meridian, wait_until};
 
 const STREAM: &str = "kept";
-const WITHIN: Duration = Duration::from_secs(30);
-const BLOCK: usize = 4096;
+const TIMEOUT: Duration = Duration::from_secs(30);
+const BLOCK_BYTES: usize = 4096;
 
-fn world() -> World {
-    let world = World::start(Setup::default());
-    world.create_stream(STREAM, 4);
-    for region in world.regions() {
+fn start_cluster() -> TestCluster {
+    let cluster = TestCluster::start(ClusterSetup::default());
+    cluster.create_stream(STREAM, 4);
+    for region in cluster.regions() {
         let lines: Vec<String> = (0..200).map(|number| format!(r#"{{"{region}":{number}}}"#)).collect();
-        world.publish(&region, STREAM, &lines, &[]);
+        cluster.publish(&region, STREAM, &lines, &[]);
     }
-    assert_eq!(world.agree(STREAM, WITHIN).events, 600);
-    world
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 600);
+    cluster
 }
 
-fn says(said: &str, parts: &[&str]) {
+fn assert_contains_all(output: &str, parts: &[&str]) {
     for part in parts {
-        assert!(said.contains(part), "it should say {part:?}:\n{said}");
+        assert!(output.contains(part), "it should say {part:?}:\n{output}");
     }
 }
 
 /// Reads every file under a directory, except locks and logs.
-fn content(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut all = BTreeMap::new();
-    for entry in std::fs::read_dir(folder).expect("a folder") {
+fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in std::fs::read_dir(dir).expect("a folder") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
-            all.extend(content(&path));
+            files.extend(read_files(&path));
         } else if !path.ends_with("node.lock") && !path.ends_with("log") {
             let bytes = std::fs::read(&path).expect("a file");
-            all.insert(path, bytes);
+            files.insert(path, bytes);
         }
     }
-    all
+    files
 }
 
 /// Simulates a lost disk by deleting a node's data but not its `node.toml`.
-fn wipe(world: &World, region: &str) {
+fn wipe(cluster: &TestCluster, region: &str) {
     for part in ["volume", "index", "catalog", "placement"] {
-        std::fs::remove_dir_all(world.node_folder(region).join(part)).expect("the data directory exists");
+        std::fs::remove_dir_all(cluster.node_dir(region).join(part)).expect("the data directory exists");
     }
 }
 
 /// A node with invalid settings or the wrong directory exits with an explanation before it writes anything.
 #[test]
-fn a_wrong_setting_or_folder_is_refused_and_written_to_by_nobody() {
-    let mut world = world();
-    world.terminate("us");
-    world.terminate("eu");
-    let before = (content(world.node_folder("us")), content(world.node_folder("eu")));
+fn rejects_wrong_settings_or_directory_without_writing() {
+    let mut cluster = start_cluster();
+    cluster.terminate("us");
+    cluster.terminate("eu");
+    let before = (read_files(cluster.node_dir("us")), read_files(cluster.node_dir("eu")));
 
-    let others = world.other_config("us", "others.toml", |table| {
+    let wrong_dir_config = cluster.write_config_variant("us", "others.toml", |table| {
         table["node"]["data"] = "../eu-1".into();
     });
-    says(&world.refused(&others), &["belongs to node 2, not to node 1"]);
+    assert_contains_all(&cluster.expect_startup_failure(&wrong_dir_config), &["belongs to node 2, not to node 1"]);
 
-    let unknown = world.other_config("us", "unknown.toml", |table| {
+    let unknown_key_config = cluster.write_config_variant("us", "unknown.toml", |table| {
         table["node"].as_table_mut().expect("a section").insert("colour".to_owned(), "red".into());
     });
-    says(&world.refused(&unknown), &["colour", "unknown.toml"]);
+    assert_contains_all(&cluster.expect_startup_failure(&unknown_key_config), &["colour", "unknown.toml"]);
 
-    let port = world.endpoint("us").rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
-    let taken = TcpListener::bind(("127.0.0.1", port)).expect("the node is down");
-    says(&world.refused(&world.config("us")), &["client listener", &port.to_string(), "in use"]);
-    drop(taken);
+    let port = cluster.endpoint("us").rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
+    let listener = TcpListener::bind(("127.0.0.1", port)).expect("the node is down");
+    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("us")), &["client listener", &port.to_string(), "in use"]);
+    drop(listener);
 
-    let meta = world.node_folder("us").join("volume/volume.meta");
-    let ours = std::fs::read(&meta).expect("the volume has an identity");
-    let mut newer = ours.clone();
-    for block in newer.chunks_exact_mut(BLOCK) {
+    let meta = cluster.node_dir("us").join("volume/volume.meta");
+    let original = std::fs::read(&meta).expect("the volume has an identity");
+    let mut newer = original.clone();
+    for block in newer.chunks_exact_mut(BLOCK_BYTES) {
         block[8..12].copy_from_slice(&2u32.to_le_bytes());
-        let crc = crc32c::crc32c(&block[..BLOCK - 4]);
-        block[BLOCK - 4..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32c::crc32c(&block[..BLOCK_BYTES - 4]);
+        block[BLOCK_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
     }
     std::fs::write(&meta, &newer).expect("volume.meta is writable");
-    says(&world.refused(&world.config("us")), &["on-disk format 2", "upgrade"]);
+    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("us")), &["on-disk format 2", "upgrade"]);
     assert_eq!(std::fs::read(&meta).expect("volume.meta is readable"), newer, "not written to");
-    std::fs::write(&meta, &ours).expect("volume.meta is writable");
+    std::fs::write(&meta, &original).expect("volume.meta is writable");
 
-    for file in [others, unknown] {
+    for file in [wrong_dir_config, unknown_key_config] {
         std::fs::remove_file(file).expect("the file exists");
     }
-    assert!(content(world.node_folder("eu")) == before.1, "the other node's folder was written to");
+    assert!(read_files(cluster.node_dir("eu")) == before.1, "the other node's folder was written to");
     assert!(
-        content(&world.node_folder("us").join("volume"))
+        read_files(&cluster.node_dir("us").join("volume"))
             .into_iter()
             .eq(before.0.into_iter().filter(|(path, _)| path.to_string_lossy().contains("/volume/"))),
         "the volume was written to"
     );
-    let other_world = world.other_config("us", "other-world.toml", |table| {
+    let other_cluster_config = cluster.write_config_variant("us", "other-world.toml", |table| {
         table["cluster"]["regions"][1]["shards"] = 4.into();
     });
-    says(&world.refused(&other_world), &["cluster.regions differs", "with 4 shards", "with 16 shards"]);
-    std::fs::remove_file(other_world).expect("the file exists");
-    world.start_again("us");
-    let running = world.refused(&world.config("us"));
-    says(&running, &["in use by process"]);
-    world.start_again("eu");
-    assert_eq!(world.agree(STREAM, WITHIN).events, 600);
+    assert_contains_all(&cluster.expect_startup_failure(&other_cluster_config), &["cluster.regions differs", "with 4 shards", "with 16 shards"]);
+    std::fs::remove_file(other_cluster_config).expect("the file exists");
+    cluster.start_node("us");
+    let running = cluster.expect_startup_failure(&cluster.config_path("us"));
+    assert_contains_all(&running, &["in use by process"]);
+    cluster.start_node("eu");
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 600);
 }
 
 /// A node that lost its disk must not start a new log under its old ID, whether or not its peers are reachable.
 #[test]
-fn an_empty_folder_under_a_known_id_is_refused_with_the_wan_up_and_with_it_cut() {
-    let mut world = world();
-    world.kill9("us");
-    wipe(&world, "us");
-    says(&world.refused(&world.config("us")), &["no node data", "rejoin as a new node", "new id"]);
+fn rejects_wiped_node_with_known_id() {
+    let mut cluster = start_cluster();
+    cluster.kill9("us");
+    wipe(&cluster, "us");
+    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("us")), &["no node data", "rejoin as a new node", "new id"]);
 
     // Format the node anyway. Its peers know it by its old disk and reject it.
     let mut format = std::process::Command::new(meridian());
-    format.arg("format").arg("--config").arg(world.config("us"));
-    let _ = Background::start(format).finish(WITHIN).ok();
-    says(&world.refused(&world.config("us")), &["PEER_REFUSED", "rejoin as a new node", "new id"]);
+    format.arg("format").arg("--config").arg(cluster.config_path("us"));
+    let _ = RunningCommand::start(format).finish(TIMEOUT).ok();
+    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("us")), &["PEER_REFUSED", "rejoin as a new node", "new id"]);
 
     // With no peer reachable, the node waits and serves nothing.
-    world.kill9("eu");
-    world.kill9("ap");
-    world.launch("us");
-    let long_enough = Instant::now() + Duration::from_secs(6);
-    while Instant::now() < long_enough {
-        assert!(!world.is_ready("us"), "it serves alone:\n{}", world.log_tail("us"));
+    cluster.kill9("eu");
+    cluster.kill9("ap");
+    cluster.launch("us");
+    let deadline = Instant::now() + Duration::from_secs(6);
+    while Instant::now() < deadline {
+        assert!(!cluster.is_ready("us"), "it serves alone:\n{}", cluster.log_tail("us"));
         std::thread::sleep(Duration::from_millis(100));
     }
-    until("it waits, it has not ended", WITHIN, || match get(world.admin("us"), "/healthz") {
+    wait_until("it waits, it has not ended", TIMEOUT, || match get(cluster.admin_url("us"), "/healthz") {
         Ok(_) => Ok(()),
-        Err(error) => Err(format!("{error}:\n{}", world.log_tail("us"))),
+        Err(error) => Err(format!("{error}:\n{}", cluster.log_tail("us"))),
     });
     for command in [
         &["stream", "create", "second-history", "--region", "us", "--timeout", "2s"][..],
         &["stream", "get", STREAM, "--region", "us", "--timeout", "2s"],
         &["consume", STREAM, "--region", "us", "--until-caught-up", "--timeout", "2s"],
     ] {
-        let begun = Instant::now();
-        let ended = world.cli(command);
-        assert!(begun.elapsed() < Duration::from_secs(30), "{command:?} took {:?}", begun.elapsed());
-        assert_eq!(ended.code, Some(4), "nobody answers {command:?}: {}", ended.stderr);
+        let started = Instant::now();
+        let output = cluster.cli(command);
+        assert!(started.elapsed() < Duration::from_secs(30), "{command:?} took {:?}", started.elapsed());
+        assert_eq!(output.code, Some(4), "nobody answers {command:?}: {}", output.stderr);
     }
     // The first peer that starts rejects the node, which exits.
-    world.start_again("eu");
-    world.wait_gone("us");
-    says(&world.log_tail("us"), &["rejoin as a new node", "new id"]);
+    cluster.start_node("eu");
+    cluster.wait_exit("us");
+    assert_contains_all(&cluster.log_tail("us"), &["rejoin as a new node", "new id"]);
 
     // The other regions hold everything that was mirrored. The lost region is only reported as unreachable.
-    world.start_again("ap");
-    let (code, report) = world.verify(STREAM);
+    cluster.start_node("ap");
+    let (code, report) = cluster.verify(STREAM);
     assert_eq!((code, report.events), (Some(1), 600), "{report:#?}");
     for lane in &report.lanes {
-        for copy in &lane.copies {
-            let wanted = if copy.region == "us" { "unreachable" } else { "ok" };
-            assert_eq!(copy.status, wanted, "{lane:?}");
+        for entry in &lane.copies {
+            let expected = if entry.region == "us" { "unreachable" } else { "ok" };
+            assert_eq!(entry.status, expected, "{lane:?}");
         }
     }
 }
 
 /// A wiped, unformatted node refuses to start even when no peer is running.
 #[test]
-fn an_empty_folder_alone_is_refused_too() {
-    let mut world = world();
-    for region in world.regions() {
-        world.terminate(&region);
+fn rejects_wiped_node_without_peers() {
+    let mut cluster = start_cluster();
+    for region in cluster.regions() {
+        cluster.terminate(&region);
     }
-    wipe(&world, "ap");
-    says(&world.refused(&world.config("ap")), &["no node data", "rejoin as a new node", "new id"]);
-    assert!(!world.node_folder("ap").join("volume").exists(), "a refusal writes nothing");
+    wipe(&cluster, "ap");
+    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("ap")), &["no node data", "rejoin as a new node", "new id"]);
+    assert!(!cluster.node_dir("ap").join("volume").exists(), "a refusal writes nothing");
     for region in ["us", "eu"] {
-        world.start_again(region);
+        cluster.start_node(region);
     }
     for region in ["us", "eu"] {
         let mut read = 0;
-        meridian_chaos::consume(&world, region, STREAM, WITHIN, |_| read += 1);
+        meridian_chaos::consume(&cluster, region, STREAM, TIMEOUT, |_| read += 1);
         assert_eq!(read, 600, "{region} still has everything");
     }
 }

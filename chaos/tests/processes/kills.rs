@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{Seed, Setup, World, consume, say};
+use meridian_chaos::{Seed, ClusterSetup, TestCluster, consume, print_line};
 use meridian_sdk::{Client, ClientOptions, Delivery, Event, PublisherOptions};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -18,13 +18,13 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 /// Each kill takes almost a second, including the restart and verification.
-const KILLS: u32 = 30;
+const DEFAULT_KILLS: u32 = 30;
 /// Number of kills after which the publishers stop, all events are checked and a new stream is created.
-const KILLS_AN_ERA: u32 = 15;
+const KILLS_PER_ROUND: u32 = 15;
 const PARTITIONS: u32 = 4;
-const AGREE_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn small(table: &mut toml::Table) {
+fn small_files(table: &mut toml::Table) {
     // Use small files, so that a volume spans many of them.
     let storage = toml::Table::from_iter([
         ("file_bytes".to_owned(), "16MiB".into()),
@@ -36,18 +36,18 @@ fn small(table: &mut toml::Table) {
 
 /// The position at which an event was acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct AckPosition {
     partition: u32,
     offset: u64,
 }
 
 /// A task that publishes continuously until it is stopped.
-struct Publishing {
+struct PublisherTask {
     stop: Arc<AtomicBool>,
-    task: JoinHandle<Vec<(String, Place)>>,
+    task: JoinHandle<Vec<(String, AckPosition)>>,
 }
 
-impl Publishing {
+impl PublisherTask {
     fn start(runtime: &Runtime, endpoint: &str, region: &str, stream: &str) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (endpoint, region, stream) = (endpoint.to_owned(), region.to_owned(), stream.to_owned());
@@ -56,7 +56,7 @@ impl Publishing {
     }
 
     /// Stops publishing and returns every event sent, in order, with its acknowledged position.
-    fn pause(self, runtime: &Runtime) -> Vec<(String, Place)> {
+    fn finish(self, runtime: &Runtime) -> Vec<(String, AckPosition)> {
         self.stop.store(true, Ordering::Relaxed);
         runtime.block_on(self.task).expect("every event is acknowledged")
     }
@@ -67,7 +67,7 @@ async fn publish(
     region: String,
     stream: String,
     stop: Arc<AtomicBool>,
-) -> Vec<(String, Place)> {
+) -> Vec<(String, AckPosition)> {
     let options = ClientOptions { retry_for: Duration::from_secs(60), ..ClientOptions::default() };
     let client = Client::connect(vec![endpoint], options).expect("an endpoint");
     // Use small batches, so that many are in flight when the process dies.
@@ -92,59 +92,59 @@ async fn publish(
     let mut acknowledged = Vec::with_capacity(sent.len());
     for (value, delivery) in sent {
         let ack = delivery.await.expect("a flushed event is acknowledged");
-        acknowledged.push((value, Place { partition: ack.lane.partition.0, offset: ack.offset.0 }));
+        acknowledged.push((value, AckPosition { partition: ack.lane.partition.0, offset: ack.offset.0 }));
     }
     acknowledged
 }
 
 #[test]
-fn acknowledged_events_survive_every_kill_once() {
+fn acknowledged_events_survive_kills_exactly_once() {
     let kills: u32 = std::env::var("MERIDIAN_KILLS")
-        .map_or(KILLS, |text| text.parse().unwrap_or_else(|_| panic!("MERIDIAN_KILLS={text} is not a number")));
-    let mut rng = Seed::of("kills").rng();
+        .map_or(DEFAULT_KILLS, |text| text.parse().unwrap_or_else(|_| panic!("MERIDIAN_KILLS={text} is not a number")));
+    let mut rng = Seed::for_test("kills").rng();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .expect("a runtime");
-    let mut world = World::start(Setup { settings: Some(small), ..Setup::default() });
-    let begun = Instant::now();
-    let (mut done, mut events, mut era) = (0, 0, 0);
+    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(small_files), ..ClusterSetup::default() });
+    let started = Instant::now();
+    let (mut done, mut events, mut round) = (0, 0, 0);
     while done < kills {
-        let stream = format!("kills-{era}");
-        world.create_stream(&stream, PARTITIONS);
-        let publishing: BTreeMap<String, Publishing> = world
+        let stream = format!("kills-{round}");
+        cluster.create_stream(&stream, PARTITIONS);
+        let publishing: BTreeMap<String, PublisherTask> = cluster
             .regions()
             .into_iter()
             .map(|region| {
-                let publishing = Publishing::start(&runtime, world.endpoint(&region), &region, &stream);
+                let publishing = PublisherTask::start(&runtime, cluster.endpoint(&region), &region, &stream);
                 (region, publishing)
             })
             .collect();
-        let end = kills.min(done + KILLS_AN_ERA);
+        let end = kills.min(done + KILLS_PER_ROUND);
         while done < end {
-            done += strike(&mut world, &mut rng);
-            let (_, report) = world.verify_with(&stream, &["--timeout", "60s"]);
-            let broken = report.broken();
-            assert!(broken.is_empty(), "after kill {done}: {broken:#?}");
+            done += kill_random_regions(&mut cluster, &mut rng);
+            let (_, report) = cluster.verify_with(&stream, &["--timeout", "60s"]);
+            let mismatches = report.mismatches();
+            assert!(mismatches.is_empty(), "after kill {done}: {mismatches:#?}");
             for region in &report.regions {
                 assert_eq!(region.status, "answered", "after kill {done}: {region:?}");
             }
         }
-        events += settle(&world, &runtime, &stream, publishing);
-        say(&format!("kills: {done} kills, {events} events, {:.0?}", begun.elapsed()));
-        era += 1;
+        events += verify_round(&cluster, &runtime, &stream, publishing);
+        print_line(&format!("kills: {done} kills, {events} events, {:.0?}", started.elapsed()));
+        round += 1;
     }
 }
 
 /// Kills one or two regions, restarts them, sometimes kills one again during startup, and waits until all are ready.
 /// Returns the number of kills.
-fn strike(world: &mut World, rng: &mut StdRng) -> u32 {
-    let pause = |rng: &mut StdRng, most: u64| {
-        std::thread::sleep(Duration::from_millis(rng.random_range(0..most)));
+fn kill_random_regions(cluster: &mut TestCluster, rng: &mut StdRng) -> u32 {
+    let pause = |rng: &mut StdRng, max_ms: u64| {
+        std::thread::sleep(Duration::from_millis(rng.random_range(0..max_ms)));
     };
     pause(rng, 400);
-    let regions = world.regions();
+    let regions = cluster.regions();
     let first = rng.random_range(0..regions.len());
     let mut victims = vec![&regions[first]];
     if rng.random_bool(0.15) {
@@ -152,47 +152,47 @@ fn strike(world: &mut World, rng: &mut StdRng) -> u32 {
     }
     let mut killed = 0;
     for victim in &victims {
-        world.kill9(victim);
+        cluster.kill9(victim);
         killed += 1;
     }
     pause(rng, 300);
     for victim in &victims {
-        world.launch(victim);
+        cluster.launch(victim);
     }
     if rng.random_bool(0.2) {
         pause(rng, 300);
-        world.kill9(victims[0]);
+        cluster.kill9(victims[0]);
         killed += 1;
-        world.launch(victims[0]);
+        cluster.launch(victims[0]);
     }
     for victim in &victims {
-        world.wait_ready(victim);
+        cluster.wait_ready(victim);
     }
     killed
 }
 
 /// Stops the publishers, waits for convergence and checks each region against the acknowledged events. Returns their
 /// count.
-fn settle(world: &World, runtime: &Runtime, stream: &str, publishing: BTreeMap<String, Publishing>) -> u64 {
+fn verify_round(cluster: &TestCluster, runtime: &Runtime, stream: &str, publishing: BTreeMap<String, PublisherTask>) -> u64 {
     let mut lanes: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
     for (region, publishing) in publishing {
-        for (value, place) in publishing.pause(runtime) {
-            let lane = lanes.entry((region.clone(), place.partition)).or_default();
+        for (value, position) in publishing.finish(runtime) {
+            let lane = lanes.entry((region.clone(), position.partition)).or_default();
             assert_eq!(
-                place.offset,
+                position.offset,
                 lane.len() as u64,
                 "{value} of {region} in partition {}",
-                place.partition
+                position.partition
             );
             lane.push(value);
         }
     }
     let acknowledged: u64 = lanes.values().map(|lane| lane.len() as u64).sum();
-    let report = world.agree(stream, AGREE_WITHIN);
+    let report = cluster.wait_converged(stream, CONVERGE_TIMEOUT);
     assert_eq!(report.events, acknowledged, "exactly what was acknowledged is stored: {report:#?}");
-    for region in world.regions() {
+    for region in cluster.regions() {
         let mut read: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
-        consume(world, &region, stream, Duration::from_secs(60), |row| {
+        consume(cluster, &region, stream, Duration::from_secs(60), |row| {
             let lane = read.entry((row.origin.clone(), row.partition)).or_default();
             assert_eq!(row.offset, lane.len() as u64, "{region}: {row:?}");
             lane.push(row.value);

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use meridian_chaos::{Setup, World, until};
+use meridian_chaos::{ClusterSetup, TestCluster, wait_until};
 use serde_json::Value;
 
 const STREAM: &str = "lag";
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn lag(world: &World, region: &str) -> Value {
-    world.cli(&["lag", "--json", "--region", region, "--timeout", "2s"]).ok().json()
+fn lag(cluster: &TestCluster, region: &str) -> Value {
+    cluster.cli(&["lag", "--json", "--region", region, "--timeout", "2s"]).ok().json()
 }
 
 /// Returns the lag that `region` reports for its mirror of `origin`.
-fn link(world: &World, origin: &str, region: &str) -> Value {
-    let look = lag(world, region);
-    let links = look["links"].as_array().expect("links");
+fn link_status(cluster: &TestCluster, origin: &str, region: &str) -> Value {
+    let report = lag(cluster, region);
+    let links = report["links"].as_array().expect("links");
     let row = links.iter().find(|link| link["origin"] == origin && link["region"] == region);
-    row.unwrap_or_else(|| panic!("no link {origin} -> {region} in {look}")).clone()
+    row.unwrap_or_else(|| panic!("no link {origin} -> {region} in {report}")).clone()
 }
 
 fn lines(count: u64) -> Vec<String> {
@@ -25,46 +25,46 @@ fn lines(count: u64) -> Vec<String> {
 }
 
 #[test]
-fn after_a_restart_nothing_is_called_lost_that_other_regions_have() {
-    let mut world = World::start(Setup { regions: &["us", "eu"], wan: "", settings: None });
-    world.create_stream(STREAM, 4);
-    world.publish("us", STREAM, &lines(5_000), &[]);
-    let _ = world.agree(STREAM, WITHIN);
-    world.kill9("us");
-    world.start_again("us");
-    until("us knows that eu has all", WITHIN, || {
-        let risk = lag(&world, "us")["at_risk"][0].clone();
+fn mirrored_events_are_not_at_risk_after_restart() {
+    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan: "", settings: None });
+    cluster.create_stream(STREAM, 4);
+    cluster.publish("us", STREAM, &lines(5_000), &[]);
+    let _ = cluster.wait_converged(STREAM, TIMEOUT);
+    cluster.kill9("us");
+    cluster.start_node("us");
+    wait_until("us knows that eu has all", TIMEOUT, || {
+        let risk = lag(&cluster, "us")["at_risk"][0].clone();
         assert_eq!(risk["events"], 0, "{risk}");
         if risk["state"] == "known" { Ok(()) } else { Err(risk.to_string()) }
     });
     // With eu down, us reports its data at risk as unknown.
-    world.kill9("eu");
-    world.kill9("us");
-    world.start_again("us");
-    let risk = lag(&world, "us")["at_risk"][0].clone();
+    cluster.kill9("eu");
+    cluster.kill9("us");
+    cluster.start_node("us");
+    let risk = lag(&cluster, "us")["at_risk"][0].clone();
     assert!(risk["state"] == "unknown" && risk["events"] == 0, "{risk}");
-    let link = link(&world, "eu", "us");
+    let link = link_status(&cluster, "eu", "us");
     assert!(link["backlog"] == "unknown" && link["events"].is_null(), "{link}");
 }
 
 #[test]
-fn through_a_relay_it_is_not_known_what_a_silent_origin_has() {
-    let mut world = World::start(Setup { regions: &["us", "eu", "ap"], wan: "", settings: None });
-    world.create_stream(STREAM, 4);
-    world.publish("eu", STREAM, &lines(1_000), &[]);
-    let _ = world.agree(STREAM, WITHIN);
-    world.kill9("eu");
-    until("us and ap ask each other, and that is no source", WITHIN, || {
-        let link = link(&world, "eu", "us");
+fn backlog_of_unreachable_origin_is_unknown_via_relay() {
+    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu", "ap"], wan: "", settings: None });
+    cluster.create_stream(STREAM, 4);
+    cluster.publish("eu", STREAM, &lines(1_000), &[]);
+    let _ = cluster.wait_converged(STREAM, TIMEOUT);
+    cluster.kill9("eu");
+    wait_until("us and ap ask each other, and that is no source", TIMEOUT, || {
+        let link = link_status(&cluster, "eu", "us");
         if link["relay"] == "ap" && link["state"] == "unreachable" { Ok(()) } else { Err(link.to_string()) }
     });
-    until("nobody speaks for eu", WITHIN, || {
-        let link = link(&world, "eu", "us");
+    wait_until("nobody speaks for eu", TIMEOUT, || {
+        let link = link_status(&cluster, "eu", "us");
         if link["events"].is_null() { Ok(()) } else { Err(link.to_string()) }
     });
-    world.start_again("eu");
-    until("us is level again, and knows it", WITHIN, || {
-        let link = link(&world, "eu", "us");
+    cluster.start_node("eu");
+    wait_until("us is level again, and knows it", TIMEOUT, || {
+        let link = link_status(&cluster, "eu", "us");
         if link["backlog"] == "known" && link["events"] == 0 { Ok(()) } else { Err(link.to_string()) }
     });
 }

@@ -5,19 +5,19 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
-use meridian_chaos::{Load, Setup, World, consume, get, numbers, until};
-use meridian_chaos_live::clock::Clock;
+use meridian_chaos::{LoadGenerator, ClusterSetup, TestCluster, consume, get, numbered_events, wait_until};
+use meridian_chaos_live::clock::FakeClock;
 use meridian_sdk::{Admin, Client, ClientOptions, ConsumerOptions, Item, Reason, SdkError, v1};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
 const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const WINDOW: Duration = Duration::from_secs(1);
 /// Events per second in each region.
 const RATE: u32 = 200;
-const CARD: &str = r#"
+const RATE_CARD: &str = r#"
 currency = "USD"
 
 [[period]]
@@ -42,20 +42,20 @@ const TEN_YEARS: i64 = 3652 * 24 * 3600;
 
 /// A fake wall clock for all nodes of a cluster.
 struct ClusterClock {
-    clock: Clock,
+    clock: FakeClock,
     /// Seconds from the machine's clock to this one.
     offset: i64,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl ClusterClock {
     /// A running clock that starts at `time`, in seconds since 1970.
     fn starting_at(time: i64) -> Self {
-        let folder = TempDir::new().expect("a temporary directory");
-        let clock = Clock::new(&folder.path().join("clock")).expect("infra/setup.sh installs libfaketime");
-        let mut this = Self { clock, offset: 0, _folder: folder };
+        let dir = TempDir::new().expect("a temporary directory");
+        let clock = FakeClock::new(&dir.path().join("clock")).expect("infra/setup.sh installs libfaketime");
+        let mut this = Self { clock, offset: 0, _dir: dir };
         this.offset = this.offset_to(time);
-        this.clock.step(this.offset).expect("a file");
+        this.clock.set_offset(this.offset).expect("a file");
         this
     }
 
@@ -70,83 +70,83 @@ impl ClusterClock {
         self.offset + time - (self.now_ms() / 1000).cast_signed()
     }
 
-    fn start_world(&self, setup: Setup<'_>, nodes: u32) -> World {
-        World::start_with_environment(setup, nodes, self.clock.environment())
+    fn start_cluster(&self, setup: ClusterSetup<'_>, nodes: u32) -> TestCluster {
+        TestCluster::start_with_environment(setup, nodes, self.clock.environment())
     }
 }
 
 /// A cluster with metering enabled, and a runtime for its clients.
-struct Billed {
-    world: World,
+struct MeteredCluster {
+    cluster: TestCluster,
     runtime: Runtime,
 }
 
-impl Billed {
+impl MeteredCluster {
     /// Enables metering and creates a rate card, an organisation and a stream.
-    fn begin(world: World) -> Self {
+    fn start(cluster: TestCluster) -> Self {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let billed =
-            Self { world, runtime: builder.worker_threads(1).enable_all().build().expect("a runtime") };
+        let metered =
+            Self { cluster, runtime: builder.worker_threads(1).enable_all().build().expect("a runtime") };
         let tenants = vec![v1::OrganisationTenant { name: "default".into(), ..Default::default() }];
         let acme =
             v1::Organisation { name: "acme".into(), tenants, rate_card: "list".into(), ..Default::default() };
         // Retry until every node has reported its feature level.
-        until("metering begins", WITHIN, || {
-            billed.ask("us", async |admin| admin.start_metering(WINDOW).await).map_err(text)
+        wait_until("metering begins", TIMEOUT, || {
+            metered.with_admin("us", async |admin| admin.start_metering(WINDOW).await).map_err(error_text)
         });
-        billed.ask("us", async |admin| admin.put_rate_card("list", CARD, false).await).expect("a card");
-        billed.ask("us", async |admin| admin.put_organisation(acme, None).await).expect("an organisation");
-        billed.world.create_stream(STREAM, PARTITIONS);
-        billed
+        metered.with_admin("us", async |admin| admin.put_rate_card("list", RATE_CARD, false).await).expect("a card");
+        metered.with_admin("us", async |admin| admin.put_organisation(acme, None).await).expect("an organisation");
+        metered.cluster.create_stream(STREAM, PARTITIONS);
+        metered
     }
 
-    fn running(&self, region: &str) -> Vec<String> {
-        self.world.nodes_of(region).into_iter().filter(|node| self.world.runs(node)).collect()
+    fn running_nodes(&self, region: &str) -> Vec<String> {
+        self.cluster.nodes_of(region).into_iter().filter(|node| self.cluster.is_running(node)).collect()
     }
 
     fn client(&self, nodes: &[String]) -> Client {
-        let endpoints = nodes.iter().map(|node| self.world.endpoint(node).to_owned()).collect::<Vec<_>>();
+        let endpoints = nodes.iter().map(|node| self.cluster.endpoint(node).to_owned()).collect::<Vec<_>>();
         let options = ClientOptions { discover: false, ..ClientOptions::default() };
         Client::connect(endpoints, options).expect("endpoints")
     }
 
-    fn ask<T>(&self, region: &str, call: impl AsyncFnOnce(Admin) -> T) -> T {
-        self.runtime.block_on(async { call(self.client(&self.running(region)).admin()).await })
+    fn with_admin<T>(&self, region: &str, call: impl AsyncFnOnce(Admin) -> T) -> T {
+        self.runtime.block_on(async { call(self.client(&self.running_nodes(region)).admin()).await })
     }
 
-    fn load(&self, region: &str) -> Load {
-        Load::start(&self.runtime, &self.world, region, STREAM, RATE, numbers())
+    fn start_load(&self, region: &str) -> LoadGenerator {
+        LoadGenerator::start(&self.runtime, &self.cluster, region, STREAM, RATE, numbered_events())
     }
 
     /// Returns the node that seals a region's windows. Only that node exports the unsealed-time metric.
-    fn clerk(&self, region: &str) -> String {
+    fn usage_writer_node(&self, region: &str) -> String {
         let seals = |node: &String| {
-            let shown = get(self.world.admin(node), "/metrics").map(|(_, text)| text).unwrap_or_default();
-            shown.lines().any(|line| line.starts_with("meridian_usage_unsealed_seconds "))
+            let metrics = get(self.cluster.admin_url(node), "/metrics").map(|(_, text)| text).unwrap_or_default();
+            metrics.lines().any(|line| line.starts_with("meridian_usage_unsealed_seconds "))
         };
-        until("a node is the clerk", WITHIN, || {
-            self.running(region).into_iter().find(seals).ok_or("none".into())
+        wait_until("a node is the clerk", TIMEOUT, || {
+            self.running_nodes(region).into_iter().find(seals).ok_or("none".into())
         })
     }
 
     /// Returns the time up to which all regions have sealed their windows, according to `region`.
     fn sealed_through(&self, region: &str) -> Result<u64, String> {
-        let metering = self.ask(region, async |admin| admin.metering().await).map_err(text)?;
+        let metering = self.with_admin(region, async |admin| admin.metering().await).map_err(error_text)?;
         metering.regions.iter().map(|region| region.through_ms).min().ok_or("no regions".to_owned())
     }
 
     /// Waits until all regions have sealed the windows before `time_ms`.
-    fn until_sealed(&self, region: &str, time_ms: u64) {
-        until("windows are sealed", WITHIN, || match self.sealed_through(region)? {
+    fn wait_sealed(&self, region: &str, time_ms: u64) {
+        wait_until("windows are sealed", TIMEOUT, || match self.sealed_through(region)? {
             through if through >= time_ms => Ok(()),
             through => Err(format!("through {through}, not {time_ms}")),
         });
     }
 
     /// Queries a region for a stream's usage of a meter, grouped by the region where it occurred.
-    fn used(
+    fn usage(
         &self,
-        asked: &str,
+        queried_region: &str,
         month: &str,
         stream: &str,
         meter: &str,
@@ -154,32 +154,32 @@ impl Billed {
         let (month, stream, by) = (month.to_owned(), stream.to_owned(), vec!["region".to_owned()]);
         let request =
             v1::GetUsageRequest { month, tenant: "default".into(), stream, by, ..Default::default() };
-        let rows = self.ask(asked, async |admin| admin.usage(request).await).map_err(text)?.rows;
+        let rows = self.with_admin(queried_region, async |admin| admin.usage(request).await).map_err(error_text)?.rows;
         let counted = |row: v1::UsageRow| Some((row.keys[0].clone(), row.counted.get(meter)?.parse().ok()?));
         Ok(rows.into_iter().filter_map(counted).collect())
     }
 
     /// Returns the bytes in a stream's lanes, by origin region.
-    fn logged(&self, stream: &str) -> BTreeMap<String, u64> {
-        self.world.agree(stream, WITHIN);
+    fn log_bytes(&self, stream: &str) -> BTreeMap<String, u64> {
+        self.cluster.wait_converged(stream, TIMEOUT);
         let mut bytes = BTreeMap::new();
-        for lane in self.ask("us", async |admin| admin.list_lanes(stream).await).expect("its lanes") {
+        for lane in self.with_admin("us", async |admin| admin.list_lanes(stream).await).expect("its lanes") {
             *bytes.entry(lane.origin).or_default() += lane.bytes;
         }
         bytes.retain(|_, bytes| *bytes > 0);
         bytes
     }
 
-    fn until_used(
+    fn wait_for_usage(
         &self,
-        asked: &str,
+        queried_region: &str,
         month: &str,
         (stream, meter): (&str, &str),
-        wanted: &BTreeMap<String, u64>,
+        expected: &BTreeMap<String, u64>,
     ) {
-        until(&format!("{asked} knows the {meter} of {stream}"), WITHIN, || {
-            let used = self.used(asked, month, stream, meter)?;
-            if used == *wanted { Ok(()) } else { Err(format!("{used:?}, not {wanted:?}")) }
+        wait_until(&format!("{queried_region} knows the {meter} of {stream}"), TIMEOUT, || {
+            let used = self.usage(queried_region, month, stream, meter)?;
+            if used == *expected { Ok(()) } else { Err(format!("{used:?}, not {expected:?}")) }
         });
     }
 
@@ -190,39 +190,39 @@ impl Billed {
             early,
             ..Default::default()
         };
-        self.ask("us", async |admin| admin.seal_invoices(request).await)
+        self.with_admin("us", async |admin| admin.seal_invoices(request).await)
     }
 
-    fn has_no_alarm(&self, region: &str, month: &str) {
-        until("reconciliation has no alarm", WITHIN, || {
-            let found = self.ask(region, async |admin| admin.reconciliation(month).await).map_err(text)?;
-            assert!(!found.sums.is_empty(), "nothing is compared");
-            if found.differences.iter().any(|odd| odd.alarm) { Err(format!("{found:#?}")) } else { Ok(()) }
+    fn assert_no_alarm(&self, region: &str, month: &str) {
+        wait_until("reconciliation has no alarm", TIMEOUT, || {
+            let report = self.with_admin(region, async |admin| admin.reconciliation(month).await).map_err(error_text)?;
+            assert!(!report.sums.is_empty(), "nothing is compared");
+            if report.differences.iter().any(|difference| difference.alarm) { Err(format!("{report:#?}")) } else { Ok(()) }
         });
     }
 
     /// Asserts that `region` recomputes an identical invoice and finds no unexplained differences. Returns the invoice.
-    fn proves(&self, region: &str, month: &str) -> v1::Invoice {
-        let named = || v1::InvoiceRef { number: "INV-000001".into(), ..Default::default() };
-        let checked = until("the invoice is replayed", WITHIN, || {
-            self.ask(region, async |admin| admin.check_invoice(named()).await).map_err(text)
+    fn verify_invoice(&self, region: &str, month: &str) -> v1::Invoice {
+        let invoice_ref = || v1::InvoiceRef { number: "INV-000001".into(), ..Default::default() };
+        let checked = wait_until("the invoice is replayed", TIMEOUT, || {
+            self.with_admin(region, async |admin| admin.check_invoice(invoice_ref()).await).map_err(error_text)
         });
         assert!(checked.differences.is_empty() && checked.frames > 0, "{region}: {checked:#?}");
         assert_eq!(checked.replayed_digest, checked.sealed_digest);
-        self.has_no_alarm(region, month);
+        self.assert_no_alarm(region, month);
         let format = v1::get_invoice_request::Format::Unspecified;
         let invoice =
-            self.ask(region, async |admin| admin.invoice(named(), format).await).expect("the invoice exists");
+            self.with_admin(region, async |admin| admin.invoice(invoice_ref(), format).await).expect("the invoice exists");
         invoice.invoice.expect("an invoice")
     }
 }
 
-fn text(error: SdkError) -> String {
+fn error_text(error: SdkError) -> String {
     error.to_string()
 }
 
 /// Returns the quantity of a meter that an invoice bills.
-fn billed_of(invoice: &v1::Invoice, meter: &str) -> u64 {
+fn billed_quantity(invoice: &v1::Invoice, meter: &str) -> u64 {
     let lines = invoice.lines.iter().filter(|line| line.meter == meter);
     lines.map(|line| line.counted.parse::<u64>().expect("a number")).sum()
 }
@@ -232,92 +232,92 @@ fn lines(count: usize) -> Vec<String> {
 }
 
 /// Kills each region's usage writer and another leader in turn, while both regions publish and read.
-fn kill_under_load(billed: &mut Billed) {
-    let mut loads = ["us", "eu"].map(|region| billed.load(region));
+fn kill_under_load(metered: &mut MeteredCluster) {
+    let mut loads = ["us", "eu"].map(|region| metered.start_load(region));
     for region in ["us", "eu"] {
-        let clerk = billed.clerk(region);
-        let shards = billed.world.settled_shards(region);
-        let mut leaders = shards.iter().filter_map(|shard| shard.leader).map(|id| billed.world.name_of(id));
-        let other = leaders.find(|leader| *leader != clerk);
-        for victim in [clerk].into_iter().chain(other) {
-            billed.world.kill9(&victim);
-            loads.iter_mut().for_each(|load| _ = load.next_answer(&billed.runtime));
-            consume(&billed.world, region, STREAM, WITHIN, drop);
-            billed.world.start_again(&victim);
+        let usage_writer = metered.usage_writer_node(region);
+        let shards = metered.cluster.settled_shards(region);
+        let mut leaders = shards.iter().filter_map(|shard| shard.leader).map(|id| metered.cluster.name_of(id));
+        let other = leaders.find(|leader| *leader != usage_writer);
+        for victim in [usage_writer].into_iter().chain(other) {
+            metered.cluster.kill9(&victim);
+            loads.iter_mut().for_each(|load| _ = load.wait_for_ack(&metered.runtime));
+            consume(&metered.cluster, region, STREAM, TIMEOUT, drop);
+            metered.cluster.start_node(&victim);
         }
     }
     for load in loads {
-        assert!(!load.finish(&billed.runtime).is_empty());
+        assert!(!load.finish(&metered.runtime).is_empty());
     }
 }
 
 /// Loses two of the three disks of us and restores the region. Before the restore, the surviving node serves a read
 /// whose usage it cannot report.
-fn restore_after_a_read(billed: &mut Billed, stream: &str) {
+fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
     let lost = ["us-1", "us-2"];
-    lost.iter().for_each(|node| billed.world.kill9(node));
-    billed.runtime.block_on(async {
-        let client = billed.client(&["us-3".to_owned()]);
+    lost.iter().for_each(|node| metered.cluster.kill9(node));
+    metered.runtime.block_on(async {
+        let client = metered.client(&["us-3".to_owned()]);
         let mut reader = client.consumer(stream, ConsumerOptions::default()).expect("a reader");
         while !matches!(reader.next().await.expect("the survivor serves its stored events"), Item::Event(_)) {}
     });
-    let world = &mut billed.world;
+    let cluster = &mut metered.cluster;
     let mut nodes = vec!["us-3".to_owned()];
     for old in lost {
-        let (fresh, old) = (world.prepare_node("us"), world.id_of(old).to_string());
-        let _ = world.with_config(&["format"], &fresh).ok();
-        let _ = world.with_config(&["node", "add", "--replaces", &old], &fresh).ok();
-        world.launch(&fresh);
-        nodes.insert(0, fresh);
+        let (replacement, old) = (cluster.prepare_node("us"), cluster.id_of(old).to_string());
+        let _ = cluster.run_with_config(&["format"], &replacement).ok();
+        let _ = cluster.run_with_config(&["node", "add", "--replaces", &old], &replacement).ok();
+        cluster.launch(&replacement);
+        nodes.insert(0, replacement);
     }
-    nodes.iter().for_each(|node| world.wait_ready(node));
+    nodes.iter().for_each(|node| cluster.wait_ready(node));
 }
 
 #[test]
-fn what_is_billed_is_what_the_logs_hold_after_kills_and_a_restore() {
-    let setup = Setup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
+fn billing_matches_logs_after_kills_and_restore() {
+    let setup = ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
     let clock = ClusterClock::starting_at(MID_MONTH);
-    let mut billed = Billed::begin(clock.start_world(setup, 3));
-    billed.world.create_stream("read-once", 1);
-    billed.world.publish("us", "read-once", &lines(1), &[]);
-    kill_under_load(&mut billed);
+    let mut metered = MeteredCluster::start(clock.start_cluster(setup, 3));
+    metered.cluster.create_stream("read-once", 1);
+    metered.cluster.publish("us", "read-once", &lines(1), &[]);
+    kill_under_load(&mut metered);
     // Wait for mirroring first. Events held only on the lost disks would be billed but missing from the log.
-    let (before, read_once) = (billed.logged(STREAM), billed.logged("read-once"));
-    restore_after_a_read(&mut billed, "read-once");
+    let (before, read_once) = (metered.log_bytes(STREAM), metered.log_bytes("read-once"));
+    restore_after_a_read(&mut metered, "read-once");
     for region in ["us", "eu"] {
-        let mut load = billed.load(region);
-        load.next_answer(&billed.runtime);
-        load.finish(&billed.runtime);
+        let mut load = metered.start_load(region);
+        load.wait_for_ack(&metered.runtime);
+        load.finish(&metered.runtime);
     }
 
-    let ingress = billed.logged(STREAM);
+    let ingress = metered.log_bytes(STREAM);
     assert!(ingress["us"] > before["us"] && ingress["eu"] > before["eu"], "{before:?}, then {ingress:?}");
     let transfer = [("us".to_owned(), ingress["eu"]), ("eu".to_owned(), ingress["us"])].into();
     let now = clock.now_ms();
     for region in ["us", "eu"] {
-        billed.until_sealed(region, now);
-        billed.until_used(region, "", (STREAM, "ingress"), &ingress);
-        billed.until_used(region, "", (STREAM, "transfer"), &transfer);
-        billed.until_used(region, "", ("read-once", "egress"), &read_once);
+        metered.wait_sealed(region, now);
+        metered.wait_for_usage(region, "", (STREAM, "ingress"), &ingress);
+        metered.wait_for_usage(region, "", (STREAM, "transfer"), &transfer);
+        metered.wait_for_usage(region, "", ("read-once", "egress"), &read_once);
     }
     for meter in ["egress", "requests"] {
-        until("both regions say the same", WITHIN, || {
-            let (us, eu) = (billed.used("us", "", STREAM, meter)?, billed.used("eu", "", STREAM, meter)?);
+        wait_until("both regions say the same", TIMEOUT, || {
+            let (us, eu) = (metered.usage("us", "", STREAM, meter)?, metered.usage("eu", "", STREAM, meter)?);
             if us == eu && us.len() == 2 { Ok(()) } else { Err(format!("{meter}: {us:?} and {eu:?}")) }
         });
     }
 
-    let month = billed.ask("us", async |admin| admin.usage(Default::default()).await).expect("usage").month;
+    let month = metered.with_admin("us", async |admin| admin.usage(Default::default()).await).expect("usage").month;
     assert_eq!(month, MONTH.0);
-    billed.seal(&month, true).expect("the month is sealed");
-    let invoice = billed.proves("us", &month);
-    assert_eq!(billed.proves("eu", &month), invoice);
-    let all = ingress.values().chain(read_once.values()).sum::<u64>();
-    assert_eq!((billed_of(&invoice, "ingress"), billed_of(&invoice, "transfer")), (all, all));
+    metered.seal(&month, true).expect("the month is sealed");
+    let invoice = metered.verify_invoice("us", &month);
+    assert_eq!(metered.verify_invoice("eu", &month), invoice);
+    let total = ingress.values().chain(read_once.values()).sum::<u64>();
+    assert_eq!((billed_quantity(&invoice, "ingress"), billed_quantity(&invoice, "transfer")), (total, total));
 }
 
 /// Configures nodes to delete expired events immediately, even if another region has not read them.
-fn drop_at_once(table: &mut toml::Table) {
+fn fast_retention(table: &mut toml::Table) {
     let storage = table.entry("storage").or_insert_with(|| toml::Table::new().into());
     let settings =
         [("retention_check_every", "200ms"), ("dropped_leaves_within", "0s"), ("held_for_regions", "0B")];
@@ -328,95 +328,95 @@ fn drop_at_once(table: &mut toml::Table) {
 }
 
 #[test]
-fn a_region_that_was_away_pays_no_transfer_for_what_it_never_fetched() {
-    const GONE: &str = "gone-before-eu-is-back";
-    let setup = Setup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: Some(drop_at_once) };
+fn unfetched_events_are_not_billed_as_transfer() {
+    const EXPIRED_MARKER: &str = "gone-before-eu-is-back";
+    let setup = ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: Some(fast_retention) };
     let clock = ClusterClock::starting_at(MID_MONTH);
-    let mut billed = Billed::begin(clock.start_world(setup, 1));
-    let _ = billed
-        .world
+    let mut metered = MeteredCluster::start(clock.start_cluster(setup, 1));
+    let _ = metered
+        .cluster
         .cli(&["stream", "create", "short", "--partitions", "1", "--retention-bytes", "4KiB"])
         .ok();
-    billed.world.publish("us", "short", &lines(1), &[]);
-    let before = billed.logged("short")["us"];
-    billed.until_used("us", "", ("short", "transfer"), &[("eu".to_owned(), before)].into());
+    metered.cluster.publish("us", "short", &lines(1), &[]);
+    let before = metered.log_bytes("short")["us"];
+    metered.wait_for_usage("us", "", ("short", "transfer"), &[("eu".to_owned(), before)].into());
 
-    billed.world.kill9("eu");
-    let gone = vec![format!(r#"{{"text":"{GONE}"}}"#); 700];
-    for lines in [&gone, &lines(1000)] {
-        billed.world.publish("us", "short", lines, &["--codec", "none"]);
+    metered.cluster.kill9("eu");
+    let expired_lines = vec![format!(r#"{{"text":"{EXPIRED_MARKER}"}}"#); 700];
+    for lines in [&expired_lines, &lines(1000)] {
+        metered.cluster.publish("us", "short", lines, &["--codec", "none"]);
     }
-    until("us has dropped them", WITHIN, || {
+    wait_until("us has dropped them", TIMEOUT, || {
         let mut search = Command::new("grep");
-        search.args(["--recursive", "--quiet", "--no-messages", GONE]);
-        let ended = search.arg(billed.world.node_folder("us").join("volume")).status().expect("a grep");
-        if ended.code() == Some(1) { Ok(()) } else { Err("they are there".to_owned()) }
+        search.args(["--recursive", "--quiet", "--no-messages", EXPIRED_MARKER]);
+        let status = search.arg(metered.cluster.node_dir("us").join("volume")).status().expect("a grep");
+        if status.code() == Some(1) { Ok(()) } else { Err("they are there".to_owned()) }
     });
     // Restart us, because recent events are also cached in memory.
-    billed.world.terminate("us");
-    billed.world.launch("us");
-    billed.world.start_again("eu");
-    billed.world.wait_ready("us");
+    metered.cluster.terminate("us");
+    metered.cluster.launch("us");
+    metered.cluster.start_node("eu");
+    metered.cluster.wait_ready("us");
 
-    let kept = until("eu has the end", WITHIN, || {
-        let lanes = |region| billed.ask(region, async |admin| admin.list_lanes("short").await).map_err(text);
+    let retained_bytes = wait_until("eu has the end", TIMEOUT, || {
+        let lanes = |region| metered.with_admin(region, async |admin| admin.list_lanes("short").await).map_err(error_text);
         let (us, eu) = (lanes("us")?, lanes("eu")?);
         let written = us.iter().find(|lane| lane.origin == "us").ok_or("no lane")?;
         if eu.iter().any(|lane| lane.end == written.end) { Ok(written.bytes) } else { Err(format!("{eu:?}")) }
     });
-    billed.until_sealed("us", clock.now_ms() + 2000);
-    let used = |meter| billed.used("us", "", "short", meter).expect("usage");
+    metered.wait_sealed("us", clock.now_ms() + 2000);
+    let used = |meter| metered.usage("us", "", "short", meter).expect("usage");
     let (ingress, transfer) = (used("ingress")["us"], used("transfer")["eu"]);
-    let unfetched = gone.concat().len() as u64;
+    let unfetched = expired_lines.concat().len() as u64;
     assert!(
-        (before + kept..=ingress - unfetched).contains(&transfer),
-        "{transfer} of {ingress}, {kept} are kept"
+        (before + retained_bytes..=ingress - unfetched).contains(&transfer),
+        "{transfer} of {ingress}, {retained_bytes} are kept"
     );
-    billed.has_no_alarm("us", "");
+    metered.assert_no_alarm("us", "");
 }
 
 #[test]
-fn a_clock_that_is_years_ahead_seals_nothing_and_a_month_is_sealed_once_it_is_over() {
+fn month_seals_on_time_despite_clock_years_ahead() {
     let (month, end) = MONTH;
     // Start far enough from the month's end for a slow machine.
     let reference = ClusterClock::starting_at(end - 900);
-    let mut world = reference.start_world(Setup { regions: &["us"], wan: "", settings: None }, 3);
-    let off = reference.offset;
+    let mut cluster = reference.start_cluster(ClusterSetup { regions: &["us"], wan: "", settings: None }, 3);
+    let offset = reference.offset;
     let mut clocks = BTreeMap::new();
-    for node in world.names() {
-        let clock = Clock::new(&world.path(&format!("{node}.clock"))).expect("a clock");
-        clock.step(off).expect("a file");
-        world.terminate(&node);
-        world.set_environment(&node, clock.environment());
+    for node in cluster.node_names() {
+        let clock = FakeClock::new(&cluster.path(&format!("{node}.clock"))).expect("a clock");
+        clock.set_offset(offset).expect("a file");
+        cluster.terminate(&node);
+        cluster.set_environment(&node, clock.environment());
         clocks.insert(node, clock);
     }
-    clocks.keys().for_each(|node| world.launch(node));
-    clocks.keys().for_each(|node| world.wait_ready(node));
-    let billed = Billed::begin(world);
+    clocks.keys().for_each(|node| cluster.launch(node));
+    clocks.keys().for_each(|node| cluster.wait_ready(node));
+    let metered = MeteredCluster::start(cluster);
     let end_ms = end.cast_unsigned() * 1000;
 
-    let mut load = billed.load("us");
-    load.next_answer(&billed.runtime);
-    let ahead = &clocks[&billed.clerk("us")];
-    ahead.step(off + TEN_YEARS).expect("a file");
+    let mut load = metered.start_load("us");
+    load.wait_for_ack(&metered.runtime);
+    let ahead = &clocks[&metered.usage_writer_node("us")];
+    ahead.set_offset(offset + TEN_YEARS).expect("a file");
     // The process sees the jump within a second. Windows are still sealed by the other nodes' clocks.
-    billed.until_sealed("us", reference.now_ms() + 4000);
-    load.finish(&billed.runtime);
-    let june = billed.logged(STREAM);
-    billed.until_used("us", month, (STREAM, "ingress"), &june);
-    ahead.step(off).expect("a file");
-    billed.until_sealed("us", reference.now_ms() + 2000);
-    assert!(billed.sealed_through("us").is_ok_and(|through| through < end_ms));
-    let refused = billed.seal(month, false).expect_err("the month goes on");
-    assert!(matches!(&refused, SdkError::Refused(error) if error.reason == Reason::MonthOpen), "{refused}");
+    metered.wait_sealed("us", reference.now_ms() + 4000);
+    load.finish(&metered.runtime);
+    let june = metered.log_bytes(STREAM);
+    metered.wait_for_usage("us", month, (STREAM, "ingress"), &june);
+    ahead.set_offset(offset).expect("a file");
+    metered.wait_sealed("us", reference.now_ms() + 2000);
+    assert!(metered.sealed_through("us").is_ok_and(|through| through < end_ms));
+    let rejection = metered.seal(month, false).expect_err("the month goes on");
+    assert!(matches!(&rejection, SdkError::Refused(error) if error.reason == Reason::MonthOpen), "{rejection}");
 
-    let off = reference.offset_to(end - 2);
-    clocks.values().for_each(|clock| clock.step(off).expect("a file"));
-    billed.until_sealed("us", end_ms);
-    billed.world.publish("us", STREAM, &lines(50), &[]);
-    let july = [("us".to_owned(), billed.logged(STREAM)["us"] - june["us"])].into();
-    billed.until_used("us", "2026-07", (STREAM, "ingress"), &july);
-    billed.seal(month, false).expect("the finished month is sealed");
-    let invoice = billed.proves("us", month);
-    assert_eq!((invoice.early, billed_of(&invoice, "ingress")), (false, june["us"]));
+    let offset = reference.offset_to(end - 2);
+    clocks.values().for_each(|clock| clock.set_offset(offset).expect("a file"));
+    metered.wait_sealed("us", end_ms);
+    metered.cluster.publish("us", STREAM, &lines(50), &[]);
+    let july = [("us".to_owned(), metered.log_bytes(STREAM)["us"] - june["us"])].into();
+    metered.wait_for_usage("us", "2026-07", (STREAM, "ingress"), &july);
+    metered.seal(month, false).expect("the finished month is sealed");
+    let invoice = metered.verify_invoice("us", month);
+    assert_eq!((invoice.early, billed_quantity(&invoice, "ingress")), (false, june["us"]));
 }

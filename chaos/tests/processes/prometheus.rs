@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use meridian_chaos::{Background, Ended, Setup, World, free_ports, get, skip, until};
+use meridian_chaos::{RunningCommand, CommandOutput, ClusterSetup, TestCluster, free_ports, get, skip, wait_until};
 use serde_json::{Value, json};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const ALERT: &str = "MeridianRegionOutOfReach";
 /// Labels that Prometheus adds to every scraped series.
-const TARGET: [&str; 2] = ["job", "instance"];
+const TARGET_LABELS: [&str; 2] = ["job", "instance"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -23,7 +23,7 @@ fn read(name: &str) -> String {
 }
 
 /// Returns the path of a tool downloaded by `infra/observability/fetch.sh`, or skips the test if it is missing.
-fn program(name: &str, test: &str) -> Option<PathBuf> {
+fn find_tool(name: &str, test: &str) -> Option<PathBuf> {
     let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from);
     let build = build.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian")));
     let program = build.map(|build| build.join("prometheus").join(name)).filter(|program| program.is_file());
@@ -33,12 +33,12 @@ fn program(name: &str, test: &str) -> Option<PathBuf> {
     program
 }
 
-fn run(program: &Path, arguments: &[&str], folder: &Path) -> Ended {
+fn run(program: &Path, arguments: &[&str], dir: &Path) -> CommandOutput {
     let mut command = Command::new(program);
-    command.args(arguments).current_dir(folder);
-    let ended = Background::start(command).finish(WITHIN);
-    assert_eq!(ended.code, Some(0), "{arguments:?}: {}", String::from_utf8_lossy(&ended.stdout));
-    ended
+    command.args(arguments).current_dir(dir);
+    let output = RunningCommand::start(command).finish(TIMEOUT);
+    assert_eq!(output.code, Some(0), "{arguments:?}: {}", String::from_utf8_lossy(&output.stdout));
+    output
 }
 
 /// A row of the metrics reference, which is generated from the code.
@@ -64,7 +64,7 @@ fn metrics() -> Vec<Metric> {
 }
 
 #[test]
-fn each_alert_has_a_place_in_the_runbook_and_a_test_with_series_that_exist() {
+fn every_alert_has_runbook_entry_and_valid_test() {
     let (rules, tests) =
         (read("infra/observability/alerts.yml"), read("infra/observability/alerts.test.yml"));
     let alerts: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
@@ -85,54 +85,54 @@ fn each_alert_has_a_place_in_the_runbook_and_a_test_with_series_that_exist() {
         let (name, labels) = series.trim_end_matches('}').split_once('{').expect("labels");
         let metric = metrics.iter().find(|metric| metric.name == name);
         assert!(metric.is_some() || name == "up", "no node has {name}");
-        let own = metric.map(|metric| metric.labels.as_slice()).unwrap_or_default();
+        let metric_labels = metric.map(|metric| metric.labels.as_slice()).unwrap_or_default();
         for label in labels.split(',').filter_map(|label| Some(label.split_once('=')?.0)) {
-            assert!(TARGET.contains(&label) || own.iter().any(|own| own == label), "{name} has no {label}");
+            assert!(TARGET_LABELS.contains(&label) || metric_labels.iter().any(|metric_labels| metric_labels == label), "{name} has no {label}");
         }
     }
 }
 
 #[test]
-fn each_rule_raises_its_alert_in_time_and_not_before() {
-    let Some(promtool) = program("promtool", "each_rule_raises_its_alert_in_time_and_not_before") else {
+fn alert_rules_fire_on_time() {
+    let Some(promtool) = find_tool("promtool", "each_rule_raises_its_alert_in_time_and_not_before") else {
         return;
     };
-    let folder = root().join("infra/observability");
-    run(&promtool, &["test", "rules", "alerts.test.yml"], &folder);
-    run(&promtool, &["check", "config", "--syntax-only", "prometheus.yml"], &folder);
+    let dir = root().join("infra/observability");
+    run(&promtool, &["test", "rules", "alerts.test.yml"], &dir);
+    run(&promtool, &["check", "config", "--syntax-only", "prometheus.yml"], &dir);
 }
 
 struct Prometheus {
     address: String,
-    _process: Background,
+    _process: RunningCommand,
 }
 
 impl Prometheus {
     /// Starts Prometheus with the `prometheus.yml` and data in `dir`.
-    fn start(program: &Path, folder: &Path) -> Self {
+    fn start(program: &Path, dir: &Path) -> Self {
         let address = format!("127.0.0.1:{}", free_ports(1)[0]);
         let mut command = Command::new(program);
         command
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
             .arg(format!("--web.listen-address={address}"))
-            .current_dir(folder);
-        Self { address, _process: Background::start(command) }
+            .current_dir(dir);
+        Self { address, _process: RunningCommand::start(command) }
     }
 
-    fn ask(&self, path: &str) -> Result<Value, String> {
+    fn api_get(&self, path: &str) -> Result<Value, String> {
         let (_, text) = get(&self.address, path).map_err(|error| error.to_string())?;
-        let answer: Value = serde_json::from_str(&text).map_err(|error| format!("{error}: {text}"))?;
-        if answer["status"] == "success" { Ok(answer["data"].clone()) } else { Err(text) }
+        let response: Value = serde_json::from_str(&text).map_err(|error| format!("{error}: {text}"))?;
+        if response["status"] == "success" { Ok(response["data"].clone()) } else { Err(text) }
     }
 
-    fn list(&self, path: &str, of: &str) -> Result<Vec<Value>, String> {
-        let data = self.ask(path)?;
-        data[of].as_array().cloned().ok_or_else(|| data.to_string())
+    fn list(&self, path: &str, field: &str) -> Result<Vec<Value>, String> {
+        let data = self.api_get(path)?;
+        data[field].as_array().cloned().ok_or_else(|| data.to_string())
     }
 
     /// Runs an instant query and returns its series.
-    fn query(&self, query: &str, at: u64) -> Result<Vec<Value>, String> {
-        let mut path = format!("/api/v1/query?time={at}&query=");
+    fn query(&self, query: &str, time: u64) -> Result<Vec<Value>, String> {
+        let mut path = format!("/api/v1/query?time={time}&query=");
         for byte in query.bytes() {
             let _ = write!(path, "%{byte:02X}");
         }
@@ -146,7 +146,7 @@ impl Prometheus {
     }
 
     /// Checks that every rule has been evaluated without errors.
-    fn rules_work(&self) -> Result<(), String> {
+    fn check_rules_healthy(&self) -> Result<(), String> {
         let groups = self.list("/api/v1/rules", "groups")?;
         let mut rules = groups.iter().filter_map(|group| group["rules"].as_array()).flatten();
         match rules.find(|rule| rule["health"] != "ok") {
@@ -156,7 +156,7 @@ impl Prometheus {
     }
 
     /// Checks that `nodes` targets are up, which requires that all their metrics parse.
-    fn reads(&self, nodes: usize) -> Result<(), String> {
+    fn check_targets_up(&self, nodes: usize) -> Result<(), String> {
         let targets = self.list("/api/v1/targets?state=active", "activeTargets")?;
         let up = targets.iter().filter(|target| target["health"] == "up").count();
         if up == nodes { Ok(()) } else { Err(format!("{targets:?}")) }
@@ -164,13 +164,13 @@ impl Prometheus {
 }
 
 /// Generates ten minutes of samples for every node metric, in OpenMetrics format. Every label has the value `x`.
-fn every_series(until: u64) -> String {
+fn sample_all_series(end_time: u64) -> String {
     let mut text = String::new();
-    let mut add = |name: &str, labels: &[String], more: &str| {
-        let own = labels.iter().map(|label| format!(",{label}=\"x\"")).collect::<String>();
+    let mut add = |name: &str, labels: &[String], extra_labels: &str| {
+        let metric_labels = labels.iter().map(|label| format!(",{label}=\"x\"")).collect::<String>();
         for step in 0..=40 {
-            let at = until - 600 + 15 * step;
-            let _ = writeln!(text, "{name}{{job=\"x\",instance=\"x\"{own}{more}}} {} {at}", step + 1);
+            let time = end_time - 600 + 15 * step;
+            let _ = writeln!(text, "{name}{{job=\"x\",instance=\"x\"{metric_labels}{extra_labels}}} {} {time}", step + 1);
         }
     };
     for Metric { name, is_histogram, labels } in metrics() {
@@ -188,7 +188,7 @@ fn every_series(until: u64) -> String {
 }
 
 /// Replaces dashboard variables with `x`, and Grafana's built-in intervals with five minutes.
-fn filled_in(query: &str) -> String {
+fn substitute_variables(query: &str) -> String {
     let mut parts = query.split('$');
     let mut filled = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -200,18 +200,18 @@ fn filled_in(query: &str) -> String {
 }
 
 #[test]
-fn dashboards_name_metrics_and_labels_that_nodes_have() {
+fn dashboards_use_existing_metrics_and_labels() {
     let test = "dashboards_name_metrics_and_labels_that_nodes_have";
-    let (Some(promtool), Some(server)) = (program("promtool", test), program("prometheus", test)) else {
+    let (Some(promtool), Some(server)) = (find_tool("promtool", test), find_tool("prometheus", test)) else {
         return;
     };
-    let folder = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().expect("a temporary directory");
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970").as_secs();
-    std::fs::write(folder.path().join("all"), every_series(now)).expect("the samples can be written");
-    std::fs::write(folder.path().join("prometheus.yml"), "{}").expect("prometheus.yml can be written");
-    run(&promtool, &["tsdb", "create-blocks-from", "openmetrics", "all", "data"], folder.path());
-    let prometheus = Prometheus::start(&server, folder.path());
-    until("Prometheus has the series", WITHIN, || match prometheus.query("meridian_node_info", now)?.len() {
+    std::fs::write(dir.path().join("all"), sample_all_series(now)).expect("the samples can be written");
+    std::fs::write(dir.path().join("prometheus.yml"), "{}").expect("prometheus.yml can be written");
+    run(&promtool, &["tsdb", "create-blocks-from", "openmetrics", "all", "data"], dir.path());
+    let prometheus = Prometheus::start(&server, dir.path());
+    wait_until("Prometheus has the series", TIMEOUT, || match prometheus.query("meridian_node_info", now)?.len() {
         1 => Ok(()),
         other => Err(format!("{other} series")),
     });
@@ -222,60 +222,60 @@ fn dashboards_name_metrics_and_labels_that_nodes_have() {
         let dashboard: Value = serde_json::from_str(&text).expect(name);
         let panels = dashboard["panels"].as_array().expect(name);
         for target in panels.iter().flat_map(|panel| panel["targets"].as_array().expect(name)) {
-            let query = filled_in(target["expr"].as_str().expect(name));
-            let found = prometheus.query(&query, now).unwrap_or_else(|why| panic!("{name}: {query}: {why}"));
-            assert!(!found.is_empty(), "{name}: {query} finds nothing: a metric or label does not exist");
+            let query = substitute_variables(target["expr"].as_str().expect(name));
+            let series = prometheus.query(&query, now).unwrap_or_else(|error| panic!("{name}: {query}: {error}"));
+            assert!(!series.is_empty(), "{name}: {query} finds nothing: a metric or label does not exist");
             let legend = target["legendFormat"].as_str().unwrap_or_default();
             for label in legend.split("{{").skip(1).filter_map(|rest| rest.split("}}").next()) {
-                assert!(found[0]["metric"][label].is_string(), "{name}: {query} has no label {label}");
+                assert!(series[0]["metric"][label].is_string(), "{name}: {query} has no label {label}");
             }
         }
     }
 }
 
 /// Starts Prometheus on a cluster's nodes, with a shortened delay for one alert.
-fn watch(world: &World, program: &Path) -> Prometheus {
-    let folder = world.path("prometheus");
-    std::fs::create_dir(&folder).expect("the directory can be created");
+fn monitor_cluster(cluster: &TestCluster, program: &Path) -> Prometheus {
+    let dir = cluster.path("prometheus");
+    std::fs::create_dir(&dir).expect("the directory can be created");
     let rules = read("infra/observability/alerts.yml");
     let (before, rule) = rules.split_once(&format!("alert: {ALERT}\n")).expect("the alert exists");
-    let sooner = format!("{before}alert: {ALERT}\n{}", rule.replacen("for: 2m", "for: 2s", 1));
-    std::fs::write(folder.join("alerts.yml"), sooner).expect("alerts.yml can be written");
-    let names = world.names();
+    let patched_rules = format!("{before}alert: {ALERT}\n{}", rule.replacen("for: 2m", "for: 2s", 1));
+    std::fs::write(dir.join("alerts.yml"), patched_rules).expect("alerts.yml can be written");
+    let names = cluster.node_names();
     let targets: Vec<&str> =
-        names.iter().map(|node| world.admin(node).trim_start_matches("http://")).collect();
+        names.iter().map(|node| cluster.admin_url(node).trim_start_matches("http://")).collect();
     // JSON is valid YAML.
     let config = json!({
         "global": {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"},
         "rule_files": ["alerts.yml"],
         "scrape_configs": [{"job_name": "meridian", "static_configs": [{"targets": targets}]}],
     });
-    std::fs::write(folder.join("prometheus.yml"), config.to_string()).expect("prometheus.yml can be written");
-    Prometheus::start(program, &folder)
+    std::fs::write(dir.join("prometheus.yml"), config.to_string()).expect("prometheus.yml can be written");
+    Prometheus::start(program, &dir)
 }
 
 #[test]
-fn a_killed_region_is_heard_of_until_it_is_back() {
-    let Some(program) = program("prometheus", "a_killed_region_is_heard_of_until_it_is_back") else { return };
-    let mut world = World::start(Setup { wan: "", ..Setup::default() });
-    world.create_stream("orders", 4);
+fn killed_region_raises_alert_until_restarted() {
+    let Some(program) = find_tool("prometheus", "a_killed_region_is_heard_of_until_it_is_back") else { return };
+    let mut cluster = TestCluster::start(ClusterSetup { wan: "", ..ClusterSetup::default() });
+    cluster.create_stream("orders", 4);
     let lines: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
-    world.publish("eu", "orders", &lines, &[]);
-    let prometheus = watch(&world, &program);
-    until("Prometheus reads all nodes", WITHIN, || prometheus.reads(3));
-    until("all rules work", WITHIN, || prometheus.rules_work());
-    let quiet = || match prometheus.firing()? {
+    cluster.publish("eu", "orders", &lines, &[]);
+    let prometheus = monitor_cluster(&cluster, &program);
+    wait_until("Prometheus reads all nodes", TIMEOUT, || prometheus.check_targets_up(3));
+    wait_until("all rules work", TIMEOUT, || prometheus.check_rules_healthy());
+    let no_alerts = || match prometheus.firing()? {
         alerts if alerts.is_empty() => Ok(()),
         alerts => Err(format!("{alerts:?}")),
     };
-    until("nothing is wrong", WITHIN, quiet);
+    wait_until("nothing is wrong", TIMEOUT, no_alerts);
 
-    world.kill9("eu");
-    let alert = until("the others miss eu", WITHIN, || {
+    cluster.kill9("eu");
+    let alert = wait_until("the others miss eu", TIMEOUT, || {
         prometheus.firing()?.pop().ok_or_else(|| "no alert".to_owned())
     });
     assert_eq!((&alert["labels"]["alertname"], &alert["labels"]["source"]), (&json!(ALERT), &json!("eu")));
 
-    world.start_again("eu");
-    until("eu is heard again", WITHIN, quiet);
+    cluster.start_node("eu");
+    wait_until("eu is heard again", TIMEOUT, no_alerts);
 }

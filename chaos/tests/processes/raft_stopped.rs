@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use meridian_chaos::{Setup, World, consume, post, until};
+use meridian_chaos::{ClusterSetup, TestCluster, consume, post, wait_until};
 
 const STREAM: &str = "on-the-way";
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn test_switch(table: &mut toml::Table) {
+fn enable_raft_switch(table: &mut toml::Table) {
     let raft = table.entry("raft").or_insert_with(|| toml::Table::new().into());
     let raft = raft.as_table_mut().expect("a section");
     raft.insert("test_switch".to_owned(), true.into());
@@ -19,67 +19,67 @@ fn lines(round: &str, region: &str) -> Vec<String> {
 }
 
 /// Publishes in every region, then asserts that every region serves `events` events.
-fn everything_goes_on(world: &World, round: &str, events: u64) {
-    for region in world.regions() {
-        world.publish(&region, STREAM, &lines(round, &region), &[]);
+fn assert_data_path_works(cluster: &TestCluster, round: &str, events: u64) {
+    for region in cluster.regions() {
+        cluster.publish(&region, STREAM, &lines(round, &region), &[]);
     }
-    assert_eq!(world.agree(STREAM, WITHIN).events, events, "after {round}");
-    for region in world.regions() {
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, events, "after {round}");
+    for region in cluster.regions() {
         let mut read = 0;
-        consume(world, &region, STREAM, WITHIN, |_| read += 1);
+        consume(cluster, &region, STREAM, TIMEOUT, |_| read += 1);
         assert_eq!(read, events, "{region} after {round}");
     }
 }
 
-fn raft(world: &World, region: &str, what: &str) {
-    let (status, said) = post(world.admin(region), what).expect("the admin listener responds");
-    assert_eq!(status, 200, "{what} in {region}: {said}");
+fn switch_raft(cluster: &TestCluster, region: &str, path: &str) {
+    let (status, body) = post(cluster.admin_url(region), path).expect("the admin listener responds");
+    assert_eq!(status, 200, "{path} in {region}: {body}");
 }
 
 #[test]
-fn without_raft_in_two_of_three_everything_but_the_catalog_goes_on() {
-    let mut world = World::start(Setup { settings: Some(test_switch), ..Setup::default() });
-    world.create_stream(STREAM, 4);
-    everything_goes_on(&world, "before", 1500);
+fn data_path_works_without_catalog_quorum() {
+    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(enable_raft_switch), ..ClusterSetup::default() });
+    cluster.create_stream(STREAM, 4);
+    assert_data_path_works(&cluster, "before", 1500);
 
     for region in ["us", "eu"] {
-        raft(&world, region, "/raft/stop");
+        switch_raft(&cluster, region, "/raft/stop");
     }
-    everything_goes_on(&world, "stopped", 3000);
-    world.kill9("ap");
-    everything_goes_on_without(&world, "ap");
-    world.start_again("ap");
-    everything_goes_on(&world, "restarted", 5500);
+    assert_data_path_works(&cluster, "stopped", 3000);
+    cluster.kill9("ap");
+    assert_data_path_works_without(&cluster, "ap");
+    cluster.start_node("ap");
+    assert_data_path_works(&cluster, "restarted", 5500);
 
-    for region in world.regions() {
+    for region in cluster.regions() {
         let create = ["stream", "create", "not-now", "--region", &region, "--timeout", "15s"];
-        let _ = world.cli(&create).failed_saying(&["CATALOG_UNAVAILABLE"]);
+        let _ = cluster.cli(&create).failed_with(&["CATALOG_UNAVAILABLE"]);
     }
 
     let disk = "00000000-0000-4000-8000-000000000009";
     let mut add = vec!["node", "add", "9", "--region", "us", "--disk", disk, "--timeout", "4s"];
     add.extend(["--peer", "http://127.0.0.1:1", "--client", "http://127.0.0.1:2"]);
-    let _ = world.cli(&add).failed_saying(&["CATALOG_UNAVAILABLE"]);
+    let _ = cluster.cli(&add).failed_with(&["CATALOG_UNAVAILABLE"]);
 
     for region in ["us", "eu"] {
-        raft(&world, region, "/raft/start");
+        switch_raft(&cluster, region, "/raft/start");
     }
-    until("the catalog takes commands again", WITHIN, || {
-        let ended = world.cli(&["stream", "create", "again", "--timeout", "5s"]);
-        if ended.code == Some(0) { Ok(()) } else { Err(ended.stderr) }
+    wait_until("the catalog takes commands again", TIMEOUT, || {
+        let output = cluster.cli(&["stream", "create", "again", "--timeout", "5s"]);
+        if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }
     });
-    everything_goes_on(&world, "started", 7000);
+    assert_data_path_works(&cluster, "started", 7000);
 }
 
 /// Publishes and reads 1,000 more events in the two remaining regions. They are verified once the third is back.
-fn everything_goes_on_without(world: &World, gone: &str) {
-    for region in world.regions().iter().filter(|region| *region != gone) {
-        world.publish(region, STREAM, &lines("without", region), &[]);
+fn assert_data_path_works_without(cluster: &TestCluster, down_region: &str) {
+    for region in cluster.regions().iter().filter(|region| *region != down_region) {
+        cluster.publish(region, STREAM, &lines("without", region), &[]);
     }
-    for region in world.regions().iter().filter(|region| *region != gone) {
-        until(&format!("{region} reads both"), WITHIN, || {
+    for region in cluster.regions().iter().filter(|region| *region != down_region) {
+        wait_until(&format!("{region} reads both"), TIMEOUT, || {
             let mut read = 0;
-            consume(world, region, STREAM, WITHIN, |_| read += 1);
+            consume(cluster, region, STREAM, TIMEOUT, |_| read += 1);
             if read == 4000 { Ok(()) } else { Err(format!("{read} events")) }
         });
     }

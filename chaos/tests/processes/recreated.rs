@@ -3,102 +3,102 @@
 
 use std::time::Duration;
 
-use meridian_chaos::{Setup, World, consume, post, until};
+use meridian_chaos::{ClusterSetup, TestCluster, consume, post, wait_until};
 use serde_json::Value;
 
 const STREAM: &str = "orders";
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn test_switch(table: &mut toml::Table) {
+fn enable_raft_switch(table: &mut toml::Table) {
     let raft = table.entry("raft").or_insert_with(|| toml::Table::new().into());
     let raft = raft.as_table_mut().expect("a section");
     raft.insert("test_switch".to_owned(), true.into());
 }
 
-fn lines(what: &str, count: u32) -> Vec<String> {
-    (0..count).map(|number| format!(r#"{{"{what}":{number}}}"#)).collect()
+fn lines(label: &str, count: u32) -> Vec<String> {
+    (0..count).map(|number| format!(r#"{{"{label}":{number}}}"#)).collect()
 }
 
-fn create(world: &World) -> String {
-    world.cli(&["stream", "create", STREAM, "--partitions", "2", "--region", "us"]).ok().stderr
+fn create(cluster: &TestCluster) -> String {
+    cluster.cli(&["stream", "create", STREAM, "--partitions", "2", "--region", "us"]).ok().stderr
 }
 
-fn delete(world: &World) -> String {
-    world.cli(&["stream", "delete", STREAM, "--region", "us"]).ok().stderr
+fn delete(cluster: &TestCluster) -> String {
+    cluster.cli(&["stream", "delete", STREAM, "--region", "us"]).ok().stderr
 }
 
-fn values(world: &World, region: &str) -> Vec<String> {
+fn values(cluster: &TestCluster, region: &str) -> Vec<String> {
     let mut values = Vec::new();
-    consume(world, region, STREAM, WITHIN, |row| values.push(row.value));
+    consume(cluster, region, STREAM, TIMEOUT, |row| values.push(row.value));
     values.sort_unstable();
     values
 }
 
-fn deletions(world: &World, region: &str) -> Vec<Value> {
-    world.cli(&["stream", "list", "--deleted", "--json", "--region", region]).ok().json()
+fn deletions(cluster: &TestCluster, region: &str) -> Vec<Value> {
+    cluster.cli(&["stream", "list", "--deleted", "--json", "--region", region]).ok().json()
 }
 
 #[test]
-fn every_region_in_reach_knows_it_before_the_command_ends() {
+fn reachable_regions_see_recreation_before_command_returns() {
     let wan = "us-eu=70ms,us-ap=220ms,eu-ap=180ms";
-    let world = World::start(Setup { wan, ..Setup::default() });
+    let cluster = TestCluster::start(ClusterSetup { wan, ..ClusterSetup::default() });
     for round in 0..5 {
-        assert!(!create(&world).contains("not yet confirmed"));
-        world.publish("ap", STREAM, &lines("old", 50), &[]);
-        assert!(!delete(&world).contains("not yet confirmed"));
-        assert!(!create(&world).contains("not yet confirmed"));
+        assert!(!create(&cluster).contains("not yet confirmed"));
+        cluster.publish("ap", STREAM, &lines("old", 50), &[]);
+        assert!(!delete(&cluster).contains("not yet confirmed"));
+        assert!(!create(&cluster).contains("not yet confirmed"));
         let new = lines("new", 50);
-        world.publish("ap", STREAM, &new, &[]);
-        assert_eq!(values(&world, "ap").len(), new.len(), "round {round}");
-        delete(&world);
+        cluster.publish("ap", STREAM, &new, &[]);
+        assert_eq!(values(&cluster, "ap").len(), new.len(), "round {round}");
+        delete(&cluster);
     }
-    until("nothing is left to decide", WITHIN, || {
-        let left = deletions(&world, "us");
-        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+    wait_until("nothing is left to decide", TIMEOUT, || {
+        let pending = deletions(&cluster, "us");
+        if pending.is_empty() { Ok(()) } else { Err(format!("{pending:?}")) }
     });
 }
 
 #[test]
-fn what_a_region_takes_that_has_no_word_of_it_is_kept_until_somebody_decides() {
-    let world = World::start(Setup { settings: Some(test_switch), ..Setup::default() });
-    create(&world);
-    world.publish("ap", STREAM, &lines("old", 50), &[]);
-    assert_eq!(world.agree(STREAM, WITHIN).events, 50);
+fn stray_events_are_retained_until_recovered() {
+    let cluster = TestCluster::start(ClusterSetup { settings: Some(enable_raft_switch), ..ClusterSetup::default() });
+    create(&cluster);
+    cluster.publish("ap", STREAM, &lines("old", 50), &[]);
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 50);
 
-    let raft = |what| assert_eq!(post(world.admin("ap"), what).expect("the admin listener responds").0, 200);
+    let raft = |path| assert_eq!(post(cluster.admin_url("ap"), path).expect("the admin listener responds").0, 200);
     raft("/raft/stop");
-    for said in [delete(&world), create(&world)] {
-        assert!(said.contains("not yet confirmed") && said.contains("ap"), "{said}");
+    for stderr in [delete(&cluster), create(&cluster)] {
+        assert!(stderr.contains("not yet confirmed") && stderr.contains("ap"), "{stderr}");
     }
     let stray = lines("stray", 100);
-    world.publish("ap", STREAM, &stray, &[]);
-    assert!(values(&world, "us").is_empty(), "it is another stream");
+    cluster.publish("ap", STREAM, &stray, &[]);
+    assert!(values(&cluster, "us").is_empty(), "it is another stream");
     raft("/raft/start");
 
-    let row = until("the events are counted", WITHIN, || match &deletions(&world, "us")[..] {
+    let row = wait_until("the events are counted", TIMEOUT, || match &deletions(&cluster, "us")[..] {
         [row] if row["events"] == 100 => Ok(row.clone()),
         rows => Err(format!("{rows:?}")),
     });
     assert_eq!((&row["name"], &row["regions"]["ap"]), (&STREAM.into(), &100.into()));
-    until("the region counts them", WITHIN, || {
-        let (_, text) = meridian_chaos::get(world.admin("ap"), "/metrics").expect("the admin listener responds");
+    wait_until("the region counts them", TIMEOUT, || {
+        let (_, text) = meridian_chaos::get(cluster.admin_url("ap"), "/metrics").expect("the admin listener responds");
         if text.contains("meridian_stray_events 100") { Ok(()) } else { Err("not yet".to_owned()) }
     });
     let id = row["id"].to_string();
     let read = ["consume", STREAM, "--deleted", &id, "--until-caught-up", "--region", "us"];
-    assert_eq!(String::from_utf8(world.cli(&read).ok().stdout).expect("text").lines().count(), 100);
-    let mistaken = ["consume", "ordres", "--deleted", &id, "--until-caught-up", "--region", "us"];
-    let _ = world.cli(&mistaken).failed_saying(&["was named orders, not ordres"]);
+    assert_eq!(String::from_utf8(cluster.cli(&read).ok().stdout).expect("text").lines().count(), 100);
+    let misspelt = ["consume", "ordres", "--deleted", &id, "--until-caught-up", "--region", "us"];
+    let _ = cluster.cli(&misspelt).failed_with(&["was named orders, not ordres"]);
 
-    let _ = world.cli(&["stream", "recover", &id, "--region", "us"]).ok();
+    let _ = cluster.cli(&["stream", "recover", &id, "--region", "us"]).ok();
     let mut expected = stray;
     expected.sort_unstable();
-    assert_eq!(values(&world, "us"), expected, "they are in the stream that has the name");
-    until("nothing is left to decide", WITHIN, || {
-        let left = deletions(&world, "us");
-        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+    assert_eq!(values(&cluster, "us"), expected, "they are in the stream that has the name");
+    wait_until("nothing is left to decide", TIMEOUT, || {
+        let pending = deletions(&cluster, "us");
+        if pending.is_empty() { Ok(()) } else { Err(format!("{pending:?}")) }
     });
-    let _ = world
+    let _ = cluster
         .cli(&["stream", "forget", &id, "--region", "us"])
-        .failed_saying(&["cannot find a deleted stream with id"]);
+        .failed_with(&["cannot find a deleted stream with id"]);
 }

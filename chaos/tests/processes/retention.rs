@@ -6,15 +6,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use meridian_chaos::{Setup, World, until};
+use meridian_chaos::{ClusterSetup, TestCluster, wait_until};
 
 const STREAM: &str = "short";
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Disables compression, so that the marker can be found on disk.
-const PLAIN: &[&str] = &["--codec", "none"];
+const NO_COMPRESSION: &[&str] = &["--codec", "none"];
 const SECRET: &str = "a customer's address that must go";
 
-fn soon(table: &mut toml::Table) {
+fn fast_retention(table: &mut toml::Table) {
     let storage = table.entry("storage").or_insert_with(|| toml::Table::new().into());
     let storage = storage.as_table_mut().expect("a section");
     storage.insert("retention_check_every".to_owned(), "200ms".into());
@@ -30,41 +30,41 @@ fn lines(round: u32) -> Vec<String> {
 }
 
 /// Reads a stream's events, ignoring gaps caused by deletion during the read.
-fn read(world: &World, region: &str) -> BTreeSet<String> {
+fn read(cluster: &TestCluster, region: &str) -> BTreeSet<String> {
     let consume =
         ["consume", STREAM, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
-    let read = String::from_utf8(world.cli(&consume).ok().stdout).expect("UTF-8");
+    let read = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
     read.lines().filter(|line| !line.starts_with("{\"gap\"")).map(str::to_owned).collect()
 }
 
 /// Returns whether any file of a node's volume contains `SECRET`.
-fn has_secret(folder: &Path) -> bool {
+fn has_secret(dir: &Path) -> bool {
     let mut search = Command::new("grep");
-    search.args(["--recursive", "--quiet", "--fixed-strings", SECRET]).arg(folder.join("volume"));
+    search.args(["--recursive", "--quiet", "--fixed-strings", SECRET]).arg(dir.join("volume"));
     search.status().expect("a grep").success()
 }
 
 #[test]
-fn what_is_not_kept_leaves_every_disk_and_who_was_away_goes_on_behind_it() {
-    let mut world = World::start(Setup { settings: Some(soon), ..Setup::default() });
+fn expired_events_leave_all_disks_and_returning_node_skips_them() {
+    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
     let create =
         ["stream", "create", STREAM, "--partitions", "2", "--retention-bytes", "20KiB", "--region", "us"];
-    let _ = world.cli(&create).ok();
-    world.publish("us", STREAM, &lines(0), PLAIN);
-    let _ = world.agree(STREAM, WITHIN);
-    world.kill9("ap");
+    let _ = cluster.cli(&create).ok();
+    cluster.publish("us", STREAM, &lines(0), NO_COMPRESSION);
+    let _ = cluster.wait_converged(STREAM, TIMEOUT);
+    cluster.kill9("ap");
     for round in 1..8 {
-        world.publish("us", STREAM, &lines(round), PLAIN);
+        cluster.publish("us", STREAM, &lines(round), NO_COMPRESSION);
     }
-    let kept = until("us keeps what it is to keep", WITHIN, || {
-        let rows = read(&world, "us");
+    let retained = wait_until("us keeps what it is to keep", TIMEOUT, || {
+        let rows = read(&cluster, "us");
         if rows.len() < 1500 { Ok(rows) } else { Err(format!("{} events", rows.len())) }
     });
-    assert!(!kept.is_empty());
-    world.start_again("ap");
-    let _ = world.agree(STREAM, WITHIN);
-    until("all regions keep the same", WITHIN, || {
-        let read = ["us", "eu", "ap"].map(|region| read(&world, region));
+    assert!(!retained.is_empty());
+    cluster.start_node("ap");
+    let _ = cluster.wait_converged(STREAM, TIMEOUT);
+    wait_until("all regions keep the same", TIMEOUT, || {
+        let read = ["us", "eu", "ap"].map(|region| read(&cluster, region));
         if read[0] == read[1] && read[1] == read[2] {
             Ok(())
         } else {
@@ -73,28 +73,28 @@ fn what_is_not_kept_leaves_every_disk_and_who_was_away_goes_on_behind_it() {
     });
 
     // Group progress and retained events are unchanged after an index rebuild.
-    let member = ["consume", STREAM, "--group", "nightly", "--until-caught-up", "--region", "us"];
-    assert!(!world.cli(&member).ok().stdout.is_empty());
-    let kept = read(&world, "us");
+    let group_consume = ["consume", STREAM, "--group", "nightly", "--until-caught-up", "--region", "us"];
+    assert!(!cluster.cli(&group_consume).ok().stdout.is_empty());
+    let retained = read(&cluster, "us");
     let rebuild = ["node", "rebuild-index"];
-    let _ = world.with_config(&rebuild, "us").failed_saying(&["is in use"]);
-    world.terminate("us");
-    let _ = world.with_config(&rebuild, "us").ok();
-    assert!(!world.node_folder("us").join("index").exists());
-    world.start_again("us");
-    until("us keeps what it kept before", WITHIN, || {
-        let now = read(&world, "us");
-        if now == kept { Ok(()) } else { Err(format!("{} events, before {}", now.len(), kept.len())) }
+    let _ = cluster.run_with_config(&rebuild, "us").failed_with(&["is in use"]);
+    cluster.terminate("us");
+    let _ = cluster.run_with_config(&rebuild, "us").ok();
+    assert!(!cluster.node_dir("us").join("index").exists());
+    cluster.start_node("us");
+    wait_until("us keeps what it kept before", TIMEOUT, || {
+        let current = read(&cluster, "us");
+        if current == retained { Ok(()) } else { Err(format!("{} events, before {}", current.len(), retained.len())) }
     });
-    assert!(world.cli(&member).ok().stdout.is_empty(), "the group has handled all of them");
+    assert!(cluster.cli(&group_consume).ok().stdout.is_empty(), "the group has handled all of them");
 
     let delete = ["stream", "delete", STREAM, "--yes", "--region", "us"];
-    let _ = world.cli(&delete).ok();
+    let _ = cluster.cli(&delete).ok();
     for region in ["us", "eu", "ap"] {
-        until("nothing is left of a deleted stream", WITHIN, || {
-            if has_secret(world.node_folder(region)) { Err(region.to_owned()) } else { Ok(()) }
+        wait_until("nothing is left of a deleted stream", TIMEOUT, || {
+            if has_secret(cluster.node_dir(region)) { Err(region.to_owned()) } else { Ok(()) }
         });
     }
-    world.kill9("us");
-    world.start_again("us");
+    cluster.kill9("us");
+    cluster.start_node("us");
 }

@@ -4,18 +4,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_chaos::{Acked, Load, Row, Seed, Setup, World, get, holds_exactly, numbers, say, until};
+use meridian_chaos::{AckedEvent, LoadGenerator, EventRow, Seed, ClusterSetup, TestCluster, get, assert_stored_exactly, numbered_events, print_line, wait_until};
 use rand::RngExt as _;
 
 /// After each restart, a node immediately settles any eligible files.
 const KILLS: u32 = 12;
 const REGIONS: [&str; 2] = ["us", "eu"];
 /// One stream is retained for ever and the other only briefly. They share volume files.
-const KEPT: &str = "kept";
-const SHORT: &str = "short";
-const WITHIN: Duration = Duration::from_secs(60);
+const PERMANENT_STREAM: &str = "kept";
+const SHORT_STREAM: &str = "short";
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn soon(table: &mut toml::Table) {
+fn fast_retention(table: &mut toml::Table) {
     let storage = toml::Table::from_iter([
         ("file_bytes".to_owned(), "16MiB".into()),
         ("max_round_bytes".to_owned(), "1MiB".into()),
@@ -27,8 +27,8 @@ fn soon(table: &mut toml::Table) {
 }
 
 /// Returns the number of files that a node's current process has settled.
-fn settled(world: &World, node: &str) -> u64 {
-    let (_, text) = get(world.admin(node), "/metrics").expect("the node is running");
+fn settled_files(cluster: &TestCluster, node: &str) -> u64 {
+    let (_, text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
     let line = text.lines().find(|line| line.starts_with("meridian_settled_files_total"));
     let count =
         line.and_then(|line| line.rsplit(' ').next()).unwrap_or_else(|| panic!("the metric is missing: {text}"));
@@ -36,72 +36,72 @@ fn settled(world: &World, node: &str) -> u64 {
 }
 
 /// Returns the retained events of the short-retention stream in a region, by partition.
-fn rest(world: &World, region: &str) -> BTreeMap<u32, Vec<(u64, String)>> {
+fn retained_events(cluster: &TestCluster, region: &str) -> BTreeMap<u32, Vec<(u64, String)>> {
     let consume =
-        ["consume", SHORT, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
-    let read = String::from_utf8(world.cli(&consume).ok().stdout).expect("UTF-8");
+        ["consume", SHORT_STREAM, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
+    let read = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
     let mut lanes: BTreeMap<u32, Vec<(u64, String)>> = BTreeMap::new();
     for line in read.lines().filter(|line| !line.starts_with("{\"gap\"")) {
-        let row: Row = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line}"));
+        let row: EventRow = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line}"));
         lanes.entry(row.partition).or_default().push((row.offset, row.value));
     }
     lanes
 }
 
 /// Asserts that the retained events of each lane are a suffix of the acknowledged ones.
-fn is_the_end_of(acked: &[Acked], kept: &BTreeMap<u32, Vec<(u64, String)>>) {
+fn assert_is_suffix(acked: &[AckedEvent], retained: &BTreeMap<u32, Vec<(u64, String)>>) {
     let mut lanes: BTreeMap<u32, Vec<(u64, String)>> = BTreeMap::new();
     for event in acked {
         lanes.entry(event.partition).or_default().push((event.offset, event.value.clone()));
     }
-    assert!(lanes.keys().eq(kept.keys()), "a lane is empty: {:?} of {:?}", kept.keys(), lanes.keys());
+    assert!(lanes.keys().eq(retained.keys()), "a lane is empty: {:?} of {:?}", retained.keys(), lanes.keys());
     for (partition, lane) in lanes {
-        let (kept, last) = (&kept[&partition], lane.last());
+        let (retained, last) = (&retained[&partition], lane.last());
         assert!(
-            lane.ends_with(kept),
+            lane.ends_with(retained),
             "partition {partition} keeps {:?} to {:?} of {last:?}",
-            kept.first(),
-            kept.last()
+            retained.first(),
+            retained.last()
         );
     }
 }
 
 #[test]
-fn what_is_kept_outlives_kills_while_files_are_settled() {
-    let mut rng = Seed::of("settling_kills").rng();
+fn retained_events_survive_kills_during_settling() {
+    let mut rng = Seed::for_test("settling_kills").rng();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a runtime");
-    let mut world = World::start(Setup { regions: &REGIONS, wan: "us-eu=5ms", settings: Some(soon) });
-    for stream in [KEPT, SHORT] {
-        world.create_stream(stream, 2);
+    let mut cluster = TestCluster::start(ClusterSetup { regions: &REGIONS, wan: "us-eu=5ms", settings: Some(fast_retention) });
+    for stream in [PERMANENT_STREAM, SHORT_STREAM] {
+        cluster.create_stream(stream, 2);
     }
-    let _ = world.cli(&["stream", "update", SHORT, "--retention-bytes", "20KiB", "--yes"]).ok();
-    let load = |stream, rate| Load::start(&runtime, &world, "us", stream, rate, numbers());
-    let (kept, short) = (load(KEPT, 200), load(SHORT, 2_000));
+    let _ = cluster.cli(&["stream", "update", SHORT_STREAM, "--retention-bytes", "20KiB", "--yes"]).ok();
+    let load = |stream, rate| LoadGenerator::start(&runtime, &cluster, "us", stream, rate, numbered_events());
+    let (permanent, short) = (load(PERMANENT_STREAM, 200), load(SHORT_STREAM, 2_000));
     let mut files = 0;
     for _ in 0..KILLS {
         std::thread::sleep(Duration::from_millis(rng.random_range(50..700)));
         let victim = REGIONS[rng.random_range(0..REGIONS.len())];
-        files += settled(&world, victim);
-        world.kill9(victim);
-        world.launch(victim);
+        files += settled_files(&cluster, victim);
+        cluster.kill9(victim);
+        cluster.launch(victim);
         if rng.random_bool(0.2) {
             std::thread::sleep(Duration::from_millis(rng.random_range(0..300)));
-            world.kill9(victim);
-            world.launch(victim);
+            cluster.kill9(victim);
+            cluster.launch(victim);
         }
-        world.wait_ready(victim);
+        cluster.wait_ready(victim);
     }
-    say(&format!("settling_kills: {KILLS} kills, {files} files were emptied"));
+    print_line(&format!("settling_kills: {KILLS} kills, {files} files were emptied"));
     assert!(files > 0, "no file was emptied in any life");
 
-    let (kept, short) = (kept.finish(&runtime), short.finish(&runtime));
-    assert_eq!(world.agree(KEPT, WITHIN).events, kept.len() as u64);
-    holds_exactly(&world, "us", KEPT, &kept);
-    let _ = world.agree(SHORT, WITHIN);
-    until("both regions keep the same of the other", WITHIN, || {
-        let read = REGIONS.map(|region| rest(&world, region));
-        read.iter().for_each(|read| is_the_end_of(&short, read));
+    let (permanent, short) = (permanent.finish(&runtime), short.finish(&runtime));
+    assert_eq!(cluster.wait_converged(PERMANENT_STREAM, TIMEOUT).events, permanent.len() as u64);
+    assert_stored_exactly(&cluster, "us", PERMANENT_STREAM, &permanent);
+    let _ = cluster.wait_converged(SHORT_STREAM, TIMEOUT);
+    wait_until("both regions keep the same of the other", TIMEOUT, || {
+        let read = REGIONS.map(|region| retained_events(&cluster, region));
+        read.iter().for_each(|read| assert_is_suffix(&short, read));
         if read[0] == read[1] { Ok(()) } else { Err(format!("{read:?}")) }
     });
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_chaos::{Acked, Load, Setup, World, get, numbers, say, until};
+use meridian_chaos::{AckedEvent, LoadGenerator, ClusterSetup, TestCluster, get, numbered_events, print_line, wait_until};
 use meridian_sdk::{Client, ClientOptions};
 use meridian_types::Lane;
 use tokio::runtime::Runtime;
@@ -12,9 +12,9 @@ use tokio::runtime::Runtime;
 const STREAM: &str = "spread";
 const PARTITIONS: u32 = 12;
 const RATE: u32 = 300;
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of events per region before a node is killed.
-const SOME: usize = 2_000;
+const EVENTS_PER_REGION: usize = 2_000;
 
 fn runtime() -> Runtime {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -22,28 +22,28 @@ fn runtime() -> Runtime {
 }
 
 /// Returns the sum of a link metric over all of a node's links.
-fn links(world: &World, node: &str, name: &str) -> u64 {
-    let (_, text) = get(world.admin(node), "/metrics").expect("the node is running");
+fn link_metric(cluster: &TestCluster, node: &str, name: &str) -> u64 {
+    let (_, text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
     let name = format!("meridian_link_{name}{{");
     let values = text.lines().filter(|line| line.starts_with(&name));
     values.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
 }
 
 /// Returns how often a node's links were lost, according to its log, and how often they stalled.
-fn turns(world: &World, node: &str) -> (usize, u64) {
-    let log = std::fs::read_to_string(world.node_folder(node).join("log")).expect("a node has a log");
-    (log.matches("the link is lost").count(), links(world, node, "stalls"))
+fn link_interruptions(cluster: &TestCluster, node: &str) -> (usize, u64) {
+    let log = std::fs::read_to_string(cluster.node_dir(node).join("log")).expect("a node has a log");
+    (log.matches("the link is lost").count(), link_metric(cluster, node, "stalls"))
 }
 
 /// Returns the highest end offset of each lane in a region, with its digest. Queries every node, because none has all
 /// lanes.
-fn held(runtime: &Runtime, world: &World, region: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
+fn region_digests(runtime: &Runtime, cluster: &TestCluster, region: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
     let mut longest: BTreeMap<Lane, (u64, [u8; 32])> = BTreeMap::new();
-    for node in world.nodes_of(region) {
+    for node in cluster.nodes_of(region) {
         let client = {
-            let _inside = runtime.enter();
+            let _guard = runtime.enter();
             let options = ClientOptions { discover: false, ..ClientOptions::default() };
-            Client::connect(vec![world.endpoint(&node).to_owned()], options).expect("an endpoint")
+            Client::connect(vec![cluster.endpoint(&node).to_owned()], options).expect("an endpoint")
         };
         for lane in runtime.block_on(client.admin().list_lanes(STREAM)).expect("the node is running") {
             if longest.get(&lane.lane).is_some_and(|(end, _)| *end >= lane.end.0) {
@@ -59,9 +59,9 @@ fn held(runtime: &Runtime, world: &World, region: &str) -> BTreeMap<Lane, (u64, 
 }
 
 /// Waits until both regions hold all acknowledged events, with identical digests.
-fn arrives(runtime: &Runtime, world: &World, acked: u64) {
-    until("everything is in both regions", WITHIN, || {
-        let (us, eu) = (held(runtime, world, "us"), held(runtime, world, "eu"));
+fn wait_mirrored(runtime: &Runtime, cluster: &TestCluster, acked: u64) {
+    wait_until("everything is in both regions", TIMEOUT, || {
+        let (us, eu) = (region_digests(runtime, cluster, "us"), region_digests(runtime, cluster, "eu"));
         let events =
             |lanes: &BTreeMap<Lane, (u64, [u8; 32])>| lanes.values().map(|(end, _)| end).sum::<u64>();
         if events(&us) == acked && events(&eu) == acked {
@@ -73,52 +73,52 @@ fn arrives(runtime: &Runtime, world: &World, acked: u64) {
 }
 
 #[test]
-fn what_no_node_holds_whole_reaches_the_others_without_a_turn() {
+fn spread_shards_are_mirrored_without_reconnects() {
     let runtime = runtime();
-    let setup = Setup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
-    let mut world = World::start_with(setup, 4);
-    world.create_stream(STREAM, PARTITIONS);
+    let setup = ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None };
+    let mut cluster = TestCluster::start_with(setup, 4);
+    cluster.create_stream(STREAM, PARTITIONS);
     // Each region has four nodes. Shards have one replica in us and three in eu.
-    world.set_replication("us", 1);
-    world.set_replication("eu", 3);
+    cluster.set_replication("us", 1);
+    cluster.set_replication("eu", 3);
     let leaders: std::collections::BTreeSet<u32> =
-        world.settled_shards("us").iter().filter_map(|row| row.leader).collect();
+        cluster.settled_shards("us").iter().filter_map(|row| row.leader).collect();
     assert!(leaders.len() > 1, "the shards are spread: {leaders:?}");
-    let nodes: Vec<String> = world.names();
-    until("every link has its connections and has caught up", WITHIN, || {
-        match nodes.iter().find(|node| links(&world, node, "live") != 1) {
+    let nodes: Vec<String> = cluster.node_names();
+    wait_until("every link has its connections and has caught up", TIMEOUT, || {
+        match nodes.iter().find(|node| link_metric(&cluster, node, "live") != 1) {
             Some(node) => Err(format!("{node}'s link is not live")),
             None => Ok(()),
         }
     });
-    let extra: u64 = nodes.iter().map(|node| links(&world, node, "legs")).sum();
-    assert!(extra > 0, "no node of us has everything");
-    let before: Vec<_> = nodes.iter().map(|node| turns(&world, node)).collect();
+    let extra_connections: u64 = nodes.iter().map(|node| link_metric(&cluster, node, "legs")).sum();
+    assert!(extra_connections > 0, "no node of us has everything");
+    let before: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
 
     let load =
-        |world: &World, region| Load::start(&runtime, world, region, STREAM, RATE, numbers().take(SOME));
-    let loads = ["us", "eu"].map(|region| load(&world, region));
-    let acked: Vec<Acked> = loads.into_iter().flat_map(|load| load.finish_all(&runtime)).collect();
-    arrives(&runtime, &world, acked.len() as u64);
-    let after: Vec<_> = nodes.iter().map(|node| turns(&world, node)).collect();
+        |cluster: &TestCluster, region| LoadGenerator::start(&runtime, cluster, region, STREAM, RATE, numbered_events().take(EVENTS_PER_REGION));
+    let loads = ["us", "eu"].map(|region| load(&cluster, region));
+    let acked: Vec<AckedEvent> = loads.into_iter().flat_map(|load| load.finish_all(&runtime)).collect();
+    wait_mirrored(&runtime, &cluster, acked.len() as u64);
+    let after: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
     assert_eq!(before, after, "(lost, stalls) of the links of {nodes:?}: nobody turned to another node");
 
     // Kill and restart a node with the only replica of some shards, under load.
-    let victim = world.name_of(*leaders.last().expect("there is a leader"));
-    let mut loads = ["us", "eu"].map(|region| Load::start(&runtime, &world, region, STREAM, RATE, numbers()));
+    let victim = cluster.name_of(*leaders.last().expect("there is a leader"));
+    let mut loads = ["us", "eu"].map(|region| LoadGenerator::start(&runtime, &cluster, region, STREAM, RATE, numbered_events()));
     for load in &mut loads {
-        load.next_answer(&runtime);
+        load.wait_for_ack(&runtime);
     }
-    world.kill9(&victim);
-    loads[1].next_answer(&runtime);
-    world.start_again(&victim);
+    cluster.kill9(&victim);
+    loads[1].wait_for_ack(&runtime);
+    cluster.start_node(&victim);
     for load in &mut loads {
-        load.next_answer(&runtime);
+        load.wait_for_ack(&runtime);
     }
-    let more: usize = loads.into_iter().map(|load| load.finish(&runtime).len()).sum();
-    arrives(&runtime, &world, (acked.len() + more) as u64);
-    say(&format!(
-        "spread: {} events in both regions over {extra} extra connections, {more} of them around a kill",
-        acked.len() + more
+    let extra_events: usize = loads.into_iter().map(|load| load.finish(&runtime).len()).sum();
+    wait_mirrored(&runtime, &cluster, (acked.len() + extra_events) as u64);
+    print_line(&format!(
+        "spread: {} events in both regions over {extra_connections} extra connections, {extra_events} of them around a kill",
+        acked.len() + extra_events
     ));
 }

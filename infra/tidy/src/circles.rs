@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::Breach;
-use crate::modules::Modules;
+use crate::Violation;
+use crate::modules::ModuleTree;
 
 /// Modules in cycles that predate this check. The list may only shrink.
-pub const KNOWN: &[&str] = &[
+pub const KNOWN_CYCLES: &[&str] = &[
     "benches/src/kafka/publisher",
     "benches/src/kafka/server",
     "benches/src/kafka/settings",
@@ -36,7 +36,7 @@ pub const KNOWN: &[&str] = &[
 
 /// A set of modules that all import each other, directly or indirectly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Circle {
+pub struct Cycle {
     /// Module paths from the repository root: a file without `.rs`, or a directory.
     pub modules: BTreeSet<String>,
     /// The file-level imports that form the cycle.
@@ -48,84 +48,84 @@ pub struct Circle {
 ///
 /// # Errors
 /// A file cannot be tokenised.
-pub fn circles(folder: &str, texts: &BTreeMap<String, String>) -> Result<Vec<Circle>, String> {
-    let mut circles = Vec::new();
+pub fn find_cycles(dir: &str, sources: &BTreeMap<String, String>) -> Result<Vec<Cycle>, String> {
+    let mut cycles = Vec::new();
     for root in ["lib.rs", "main.rs"] {
-        let modules = Modules::read(root, texts).map_err(|why| format!("{folder}/{why}"))?;
-        let mut between: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
+        let modules = ModuleTree::read(root, sources).map_err(|error| format!("{dir}/{error}"))?;
+        let mut imports_by_pair: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
         for (from, to) in modules.imports() {
-            let shared = from.iter().zip(to).take_while(|(one, other)| one == other).count();
-            let beside = [from, to].map(|path| format!("{folder}/{}", path[..=shared].join("/")));
+            let shared = from.iter().zip(to).take_while(|(left, right)| left == right).count();
+            let siblings = [from, to].map(|path| format!("{dir}/{}", path[..=shared].join("/")));
             let import = format!("{} imports {}", modules.file(from), modules.file(to));
-            between.entry(beside.into()).or_default().push(import);
+            imports_by_pair.entry(siblings.into()).or_default().push(import);
         }
-        for modules in in_circles(between.keys()) {
-            let is_in = |(from, to): &(String, String)| modules.contains(from) && modules.contains(to);
-            let imports = between.iter().filter(|(pair, _)| is_in(pair)).flat_map(|(_, imports)| imports);
-            circles.push(Circle { imports: imports.cloned().collect(), modules });
+        for modules in cyclic_components(imports_by_pair.keys()) {
+            let is_in_cycle = |(from, to): &(String, String)| modules.contains(from) && modules.contains(to);
+            let imports = imports_by_pair.iter().filter(|(pair, _)| is_in_cycle(pair)).flat_map(|(_, imports)| imports);
+            cycles.push(Cycle { imports: imports.cloned().collect(), modules });
         }
     }
-    Ok(circles)
+    Ok(cycles)
 }
 
 type Edges<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Returns the strongly connected components that contain a cycle.
-fn in_circles<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> BTreeSet<BTreeSet<String>> {
+fn cyclic_components<'a>(pairs: impl Iterator<Item = &'a (String, String)>) -> BTreeSet<BTreeSet<String>> {
     let mut edges = Edges::new();
     for (from, to) in pairs {
         edges.entry(from).or_default().insert(to);
     }
-    let circle = |start: &&str| -> BTreeSet<String> {
-        let there = reached(&edges, start).into_iter();
-        there.filter(|other| reached(&edges, other).contains(start)).map(str::to_owned).collect()
+    let cycle = |start: &&str| -> BTreeSet<String> {
+        let descendants = reachable(&edges, start).into_iter();
+        descendants.filter(|other| reachable(&edges, other).contains(start)).map(str::to_owned).collect()
     };
-    edges.keys().map(circle).filter(|circle| !circle.is_empty()).collect()
+    edges.keys().map(cycle).filter(|cycle| !cycle.is_empty()).collect()
 }
 
-fn reached<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
-    let mut reached = BTreeSet::new();
-    let mut waiting: Vec<&'a str> = edges.get(start).into_iter().flatten().copied().collect();
-    while let Some(at) = waiting.pop() {
-        if reached.insert(at) {
-            waiting.extend(edges.get(at).into_iter().flatten());
+fn reachable<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
+    let mut visited = BTreeSet::new();
+    let mut stack: Vec<&'a str> = edges.get(start).into_iter().flatten().copied().collect();
+    while let Some(node) = stack.pop() {
+        if visited.insert(node) {
+            stack.extend(edges.get(node).into_iter().flatten());
         }
     }
-    reached
+    visited
 }
 
 /// Reports new cycles, and entries of `known` that are no longer in a cycle.
-pub fn check_circles(circles: &[Circle], known: &[&str]) -> Vec<Breach> {
-    let mut breaches = Vec::new();
-    for circle in circles {
-        if let Some(new) = circle.modules.iter().find(|module| !known.contains(&module.as_str())) {
-            let what = format!(
+pub fn check_cycles(cycles: &[Cycle], known: &[&str]) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for cycle in cycles {
+        if let Some(new) = cycle.modules.iter().find(|module| !known.contains(&module.as_str())) {
+            let message = format!(
                 "leads back to itself; move what these share into a module below them:\n    {}",
-                circle.imports.join("\n    ")
+                cycle.imports.join("\n    ")
             );
-            breaches.push(Breach { place: new.clone(), what });
+            violations.push(Violation { location: new.clone(), message });
         }
     }
-    let is_left = |module: &str| circles.iter().any(|circle| circle.modules.contains(module));
-    for module in known.iter().filter(|module| !is_left(module)) {
-        let what = "is in no circle any more: take it off KNOWN in infra/tidy/src/circles.rs".to_owned();
-        breaches.push(Breach { place: (*module).to_owned(), what });
+    let is_still_cyclic = |module: &str| cycles.iter().any(|cycle| cycle.modules.contains(module));
+    for module in known.iter().filter(|module| !is_still_cyclic(module)) {
+        let message = "is in no circle any more: take it off KNOWN in infra/tidy/src/circles.rs".to_owned();
+        violations.push(Violation { location: (*module).to_owned(), message });
     }
-    breaches
+    violations
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn found(files: &[(&str, &str)]) -> Vec<Vec<String>> {
-        let texts = files.iter().map(|(file, text)| ((*file).to_owned(), (*text).to_owned())).collect();
-        let circles = circles("x", &texts).unwrap();
-        circles.into_iter().map(|circle| circle.modules.into_iter().collect()).collect()
+    fn cycles_in(files: &[(&str, &str)]) -> Vec<Vec<String>> {
+        let sources = files.iter().map(|(file, text)| ((*file).to_owned(), (*text).to_owned())).collect();
+        let cycles = find_cycles("x", &sources).unwrap();
+        cycles.into_iter().map(|cycle| cycle.modules.into_iter().collect()).collect()
     }
 
     #[test]
-    fn files_that_import_each_other_are_found_however_they_say_it() {
+    fn detects_cycles_in_every_import_form() {
         let root = ("lib.rs", "mod a; mod b; mod c; pub use c::C;");
         for (a, b) in [
             ("use crate::b::B;", "use crate::a::{self, A};"),
@@ -133,15 +133,15 @@ mod tests {
             ("use crate::b::B;", "mod inner { use super::super::a::*; }"),
             ("macro_rules! m { () => { $crate::b::f() } }", "fn b() { assert!(crate::a::f()); }"),
         ] {
-            assert_eq!(found(&[root, ("a.rs", a), ("b.rs", b)]), [["x/a", "x/b"]], "{a} {b}");
+            assert_eq!(cycles_in(&[root, ("a.rs", a), ("b.rs", b)]), [["x/a", "x/b"]], "{a} {b}");
         }
         let three =
             [root, ("a.rs", "use crate::b::B;"), ("b.rs", "use crate::C;"), ("c.rs", "use crate::a::A;")];
-        assert_eq!(found(&three), [["x/a", "x/b", "x/c"]], "also by what the root gives on");
+        assert_eq!(cycles_in(&three), [["x/a", "x/b", "x/c"]], "also by what the root gives on");
     }
 
     #[test]
-    fn one_way_tests_texts_and_a_module_with_its_own_are_no_circle() {
+    fn ignores_tests_strings_and_parent_child_imports() {
         let root = ("lib.rs", "mod a; mod b; pub const N: u8 = 1; use b::B;");
         let a = ("a.rs", "mod part; use crate::b::B; struct A;");
         let part = ("a/part.rs", "use super::A; use crate::b::B;");
@@ -153,13 +153,13 @@ mod tests {
             "#[cfg(test)] use crate::a::A; struct B;",
         ] {
             let tests = ("b_tests.rs", "use crate::a::A;");
-            assert!(found(&[root, a, part, tests, ("b.rs", b)]).is_empty(), "{b}");
+            assert!(cycles_in(&[root, a, part, tests, ("b.rs", b)]).is_empty(), "{b}");
         }
     }
 
     #[test]
-    fn folders_import_one_way_whichever_of_their_files_do() {
-        let folders = [
+    fn detects_cycles_between_directories() {
+        let files = [
             ("lib.rs", "mod a; mod b;"),
             ("a/mod.rs", "mod one; mod two;"),
             ("a/one.rs", "use crate::b::one::X;"),
@@ -168,15 +168,15 @@ mod tests {
             ("b/one.rs", ""),
             ("b/two.rs", "use crate::a::two::X;"),
         ];
-        assert_eq!(found(&folders), [["x/a", "x/b"]]);
+        assert_eq!(cycles_in(&files), [["x/a", "x/b"]]);
     }
 
     #[test]
-    fn known_circles_may_only_shrink() {
-        let circle = [Circle { modules: ["a".to_owned(), "b".to_owned()].into(), imports: Vec::new() }];
-        assert_eq!(check_circles(&circle, &[]).len(), 1);
-        assert_eq!(check_circles(&circle, &["a", "b"]), []);
-        assert_eq!(check_circles(&circle, &["a"]).len(), 1, "it has grown");
-        assert_eq!(check_circles(&[], &["a"]).len(), 1, "it is gone");
+    fn known_cycles_may_only_shrink() {
+        let cycle = [Cycle { modules: ["a".to_owned(), "b".to_owned()].into(), imports: Vec::new() }];
+        assert_eq!(check_cycles(&cycle, &[]).len(), 1);
+        assert_eq!(check_cycles(&cycle, &["a", "b"]), []);
+        assert_eq!(check_cycles(&cycle, &["a"]).len(), 1, "it has grown");
+        assert_eq!(check_cycles(&[], &["a"]).len(), 1, "it is gone");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::Breach;
+use crate::Violation;
 use crate::manifest::{HACK, Manifest};
 
 const HACK_MANIFEST: &str = "infra/workspace-hack/Cargo.toml";
@@ -36,38 +36,38 @@ pub fn check_features(
     hack: &FeatureTree,
     workspace: &FeatureTree,
     without_benches: &FeatureTree,
-) -> Vec<Breach> {
-    let mut breaches = Vec::new();
-    for (package, wanted) in &workspace.0 {
-        let fault = match hack.0.get(package) {
+) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for (package, expected) in &workspace.0 {
+        let problem = match hack.0.get(package) {
             None if without_benches.0.contains_key(package) => {
                 format!("{package} is missing: add it, or the crate that pulls it in,")
             }
-            Some(found) if found != wanted => {
+            Some(actual) if actual != expected => {
                 format!(
-                    "{package} has the features {found:?} here but {wanted:?} in the workspace: add it with the missing features"
+                    "{package} has the features {actual:?} here but {expected:?} in the workspace: add it with the missing features"
                 )
             }
             _ => continue,
         };
-        let what = format!(
-            "{fault} to [dependencies], or to [build-dependencies] if a build script or procedural macro uses it"
+        let message = format!(
+            "{problem} to [dependencies], or to [build-dependencies] if a build script or procedural macro uses it"
         );
-        breaches.push(Breach { place: HACK_MANIFEST.to_owned(), what });
+        violations.push(Violation { location: HACK_MANIFEST.to_owned(), message });
     }
-    breaches
+    violations
 }
 
 /// Reports the members that do not depend on the hack.
-pub fn check_hack_dependents(manifest: &Manifest) -> Vec<Breach> {
+pub fn check_hack_dependents(manifest: &Manifest) -> Vec<Violation> {
     manifest
         .packages
         .iter()
         .filter(|package| !WITHOUT_HACK.contains(&package.name.as_str()))
         .filter(|package| package.dependencies.iter().all(|dependency| dependency.name != HACK))
-        .map(|package| Breach {
-            place: package.name.clone(),
-            what: format!("add `{HACK}.workspace = true` to [dev-dependencies], so that its tests share the workspace's build"),
+        .map(|package| Violation {
+            location: package.name.clone(),
+            message: format!("add `{HACK}.workspace = true` to [dev-dependencies], so that its tests share the workspace's build"),
         })
         .collect()
 }
@@ -79,8 +79,8 @@ mod tests {
     fn findings(hack: &str, workspace: &str, without_benches: &str) -> String {
         let manifest = Manifest::single("member", HACK, Some("dev"));
         let tree = |output| FeatureTree::parse(output, &manifest);
-        let breaches = check_features(&tree(hack), &tree(workspace), &tree(without_benches));
-        breaches.iter().map(Breach::to_string).collect()
+        let violations = check_features(&tree(hack), &tree(workspace), &tree(without_benches));
+        violations.iter().map(Violation::to_string).collect()
     }
 
     #[test]
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_feature_that_the_hack_lacks_is_reported() {
+    fn reports_feature_missing_from_hack() {
         let hack = "a v1.0.0 (proc-macro) std";
         assert!(findings(hack, "a v1.0.0 (proc-macro) serde,std", hack).contains("serde,std"));
         assert!(
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn only_packages_of_the_benchmarks_may_be_missing() {
+    fn only_benchmark_packages_may_be_missing() {
         let (hack, all) = ("a v1.0.0 ", "a v1.0.0 \na v2.0.0 ");
         assert!(findings(hack, all, all).contains("a v2.0.0 is missing"));
         assert_eq!(findings(hack, all, hack), "");

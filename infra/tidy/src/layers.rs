@@ -1,67 +1,67 @@
 //! Checks that crates depend only on lower layers and avoid their forbidden libraries.
 
-use crate::Breach;
+use crate::Violation;
 use crate::manifest::{HACK, Manifest};
 
 /// The dependency rule of one crate.
 #[derive(Clone, Copy, Debug)]
-pub struct Rule {
+pub struct LayerRule {
     /// Name of the crate.
     pub name: &'static str,
     /// Workspace crates that this crate may depend on.
     pub may_import: &'static [&'static str],
     /// Libraries that this crate may use only in tests.
-    pub never: &'static [&'static str],
+    pub forbidden: &'static [&'static str],
 }
 
 const ASYNC_AND_NET: [&str; 6] = ["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower"];
 
 /// Libraries forbidden in crates that contain only pure logic.
-const NOT_IN_RULES: &[&str] =
+const FORBIDDEN_IN_PURE_CRATES: &[&str] =
     &["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower", "rocksdb", "prost", "nix", "rand"];
 
 /// The complete layering table of docs/architecture.md.
-pub const RULES: &[Rule] = &[
-    Rule { name: "meridian-types", may_import: &[], never: NOT_IN_RULES },
-    Rule { name: "meridian-files", may_import: &[], never: NOT_IN_RULES },
-    Rule { name: "meridian-access", may_import: &["meridian-types", "meridian-wire"], never: NOT_IN_RULES },
-    Rule { name: "meridian-console", may_import: &[], never: NOT_IN_RULES },
-    Rule {
+pub const LAYER_RULES: &[LayerRule] = &[
+    LayerRule { name: "meridian-types", may_import: &[], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule { name: "meridian-files", may_import: &[], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule { name: "meridian-access", may_import: &["meridian-types", "meridian-wire"], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule { name: "meridian-console", may_import: &[], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule {
         name: "meridian-tls",
         may_import: &["meridian-types", "meridian-files"],
-        never: &["tonic", "rocksdb", "openraft", "axum"],
+        forbidden: &["tonic", "rocksdb", "openraft", "axum"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-batch",
         may_import: &["meridian-types"],
-        never: &["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower", "rocksdb", "prost", "nix"],
+        forbidden: &["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower", "rocksdb", "prost", "nix"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-wire",
         may_import: &["meridian-types", "meridian-batch"],
-        never: &["rocksdb", "openraft", "axum", "nix"],
+        forbidden: &["rocksdb", "openraft", "axum", "nix"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-storage",
         may_import: &["meridian-types", "meridian-files", "meridian-batch"],
-        never: &["tonic", "prost", "openraft", "axum", "hyper-util", "tower"],
+        forbidden: &["tonic", "prost", "openraft", "axum", "hyper-util", "tower"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-metadata",
         may_import: &["meridian-types", "meridian-files", "meridian-access", "meridian-wire"],
-        never: &["axum", "meridian-storage", "meridian-batch"],
+        forbidden: &["axum", "meridian-storage", "meridian-batch"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-shard",
         may_import: &["meridian-types", "meridian-batch", "meridian-storage"],
-        never: &["tonic", "prost", "rocksdb", "openraft", "axum", "hyper-util", "tower"],
+        forbidden: &["tonic", "prost", "rocksdb", "openraft", "axum", "hyper-util", "tower"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-mirror",
         may_import: &["meridian-types", "meridian-wire", "meridian-storage", "meridian-shard"],
-        never: &["rocksdb", "openraft", "axum"],
+        forbidden: &["rocksdb", "openraft", "axum"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-region",
         may_import: &[
             "meridian-types",
@@ -73,26 +73,26 @@ pub const RULES: &[Rule] = &[
             "meridian-shard",
             "meridian-mirror",
         ],
-        never: &["rocksdb", "openraft", "axum"],
+        forbidden: &["rocksdb", "openraft", "axum"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-coordination",
         may_import: &["meridian-types", "meridian-batch", "meridian-wire", "meridian-storage"],
-        never: &["tokio", "rocksdb", "openraft", "tonic"],
+        forbidden: &["tokio", "rocksdb", "openraft", "tonic"],
     },
-    Rule { name: "meridian-quota", may_import: &["meridian-types"], never: NOT_IN_RULES },
-    Rule { name: "meridian-rating", may_import: &["meridian-types"], never: NOT_IN_RULES },
-    Rule {
+    LayerRule { name: "meridian-quota", may_import: &["meridian-types"], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule { name: "meridian-rating", may_import: &["meridian-types"], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule {
         name: "meridian-ledger",
         may_import: &["meridian-types", "meridian-wire", "meridian-rating"],
-        never: NOT_IN_RULES,
+        forbidden: FORBIDDEN_IN_PURE_CRATES,
     },
-    Rule {
+    LayerRule {
         name: "meridian-invoice",
         may_import: &["meridian-types", "meridian-wire", "meridian-rating", "meridian-ledger"],
-        never: NOT_IN_RULES,
+        forbidden: FORBIDDEN_IN_PURE_CRATES,
     },
-    Rule {
+    LayerRule {
         name: "meridian-transport",
         may_import: &[
             "meridian-metadata",
@@ -101,9 +101,9 @@ pub const RULES: &[Rule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        never: &["rocksdb", "openraft"],
+        forbidden: &["rocksdb", "openraft"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-overview",
         may_import: &[
             "meridian-metadata",
@@ -112,9 +112,9 @@ pub const RULES: &[Rule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        never: NOT_IN_RULES,
+        forbidden: FORBIDDEN_IN_PURE_CRATES,
     },
-    Rule {
+    LayerRule {
         name: "meridian-reads",
         may_import: &[
             "meridian-batch",
@@ -128,9 +128,9 @@ pub const RULES: &[Rule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        never: &["rocksdb", "openraft"],
+        forbidden: &["rocksdb", "openraft"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-gateway",
         may_import: &[
             "meridian-access",
@@ -149,9 +149,9 @@ pub const RULES: &[Rule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        never: &["rocksdb", "openraft"],
+        forbidden: &["rocksdb", "openraft"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-groups",
         may_import: &[
             "meridian-access",
@@ -166,9 +166,9 @@ pub const RULES: &[Rule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        never: &["rocksdb", "openraft"],
+        forbidden: &["rocksdb", "openraft"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-metering",
         may_import: &[
             "meridian-access",
@@ -187,9 +187,9 @@ pub const RULES: &[Rule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        never: &["rocksdb", "openraft"],
+        forbidden: &["rocksdb", "openraft"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-sessions",
         may_import: &[
             "meridian-access",
@@ -207,9 +207,9 @@ pub const RULES: &[Rule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        never: &["rocksdb", "openraft"],
+        forbidden: &["rocksdb", "openraft"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-admin",
         may_import: &[
             "meridian-access",
@@ -229,9 +229,9 @@ pub const RULES: &[Rule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        never: &["rocksdb", "openraft"],
+        forbidden: &["rocksdb", "openraft"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-kafka",
         may_import: &[
             "meridian-types",
@@ -240,9 +240,9 @@ pub const RULES: &[Rule] = &[
             "meridian-wire",
             "meridian-coordination",
         ],
-        never: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-node",
         may_import: &[
             "meridian-types",
@@ -268,9 +268,9 @@ pub const RULES: &[Rule] = &[
             "meridian-console",
             "meridian-wan",
         ],
-        never: &["rocksdb", "openraft", "prost"],
+        forbidden: &["rocksdb", "openraft", "prost"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-sdk",
         may_import: &[
             "meridian-types",
@@ -280,9 +280,9 @@ pub const RULES: &[Rule] = &[
             "meridian-batch",
             "meridian-wire",
         ],
-        never: &["rocksdb", "openraft", "axum", "nix"],
+        forbidden: &["rocksdb", "openraft", "axum", "nix"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-backup",
         may_import: &[
             "meridian-types",
@@ -292,14 +292,14 @@ pub const RULES: &[Rule] = &[
             "meridian-sdk",
             "meridian-invoice",
         ],
-        never: &["rocksdb", "openraft", "axum", "nix", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-import",
         may_import: &["meridian-types", "meridian-files", "meridian-tls", "meridian-batch", "meridian-sdk"],
-        never: &["rocksdb", "openraft", "axum", "nix", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-sinks",
         may_import: &[
             "meridian-types",
@@ -310,25 +310,25 @@ pub const RULES: &[Rule] = &[
             "meridian-rating",
             "meridian-ledger",
         ],
-        never: &["rocksdb", "openraft", "axum", "nix", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
-    Rule { name: "meridian-wan", may_import: &[], never: &["rocksdb", "openraft", "axum", "tonic"] },
-    Rule {
+    LayerRule { name: "meridian-wan", may_import: &[], forbidden: &["rocksdb", "openraft", "axum", "tonic"] },
+    LayerRule {
         name: "meridian-terminal",
         may_import: &["meridian-files", "meridian-sdk", "meridian-tls", "meridian-types"],
-        never: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-connect",
         may_import: &["meridian-files", "meridian-sdk", "meridian-terminal", "meridian-types"],
-        never: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-ingest",
         may_import: &["meridian-sdk", "meridian-terminal", "meridian-types"],
-        never: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-check",
         may_import: &[
             "meridian-connect",
@@ -337,9 +337,9 @@ pub const RULES: &[Rule] = &[
             "meridian-terminal",
             "meridian-types",
         ],
-        never: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-disk",
         may_import: &[
             "meridian-metadata",
@@ -349,14 +349,14 @@ pub const RULES: &[Rule] = &[
             "meridian-terminal",
             "meridian-types",
         ],
-        never: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-dev",
         may_import: &["meridian-files", "meridian-node", "meridian-tls", "meridian-types"],
-        never: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-billing-cli",
         may_import: &[
             "meridian-access",
@@ -370,9 +370,9 @@ pub const RULES: &[Rule] = &[
             "meridian-terminal",
             "meridian-types",
         ],
-        never: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-security-cli",
         may_import: &[
             "meridian-access",
@@ -385,9 +385,9 @@ pub const RULES: &[Rule] = &[
             "meridian-types",
             "meridian-wire",
         ],
-        never: &["rocksdb", "openraft", "axum", "tonic"],
+        forbidden: &["rocksdb", "openraft", "axum", "tonic"],
     },
-    Rule {
+    LayerRule {
         name: "meridian-cli",
         may_import: &[
             "meridian-access",
@@ -409,14 +409,14 @@ pub const RULES: &[Rule] = &[
             "meridian-tls",
             "meridian-types",
         ],
-        never: &["rocksdb", "openraft", "axum"],
+        forbidden: &["rocksdb", "openraft", "axum"],
     },
     // Test and simulation crates may depend on all other crates.
-    Rule { name: "meridian-chaos", may_import: ALL, never: &[] },
-    Rule { name: "meridian-chaos-live", may_import: ALL, never: &[] },
-    Rule { name: "meridian-sim", may_import: ALL, never: &[] },
+    LayerRule { name: "meridian-chaos", may_import: ALL_CRATES, forbidden: &[] },
+    LayerRule { name: "meridian-chaos-live", may_import: ALL_CRATES, forbidden: &[] },
+    LayerRule { name: "meridian-sim", may_import: ALL_CRATES, forbidden: &[] },
     // The benchmarks use the networks and WAN emulation of chaos-live.
-    Rule {
+    LayerRule {
         name: "meridian-benches",
         may_import: &[
             "meridian-types",
@@ -430,14 +430,14 @@ pub const RULES: &[Rule] = &[
             "meridian-ledger",
             "meridian-invoice",
         ],
-        never: &["rocksdb", "openraft"],
+        forbidden: &["rocksdb", "openraft"],
     },
-    Rule { name: "meridian-tidy", may_import: &[], never: &ASYNC_AND_NET },
-    Rule { name: HACK, may_import: &[], never: &[] },
-    Rule { name: "base2histogram", may_import: &[], never: &ASYNC_AND_NET },
+    LayerRule { name: "meridian-tidy", may_import: &[], forbidden: &ASYNC_AND_NET },
+    LayerRule { name: HACK, may_import: &[], forbidden: &[] },
+    LayerRule { name: "base2histogram", may_import: &[], forbidden: &ASYNC_AND_NET },
 ];
 
-const ALL: &[&str] = &[
+const ALL_CRATES: &[&str] = &[
     "meridian-quota",
     "meridian-rating",
     "meridian-ledger",
@@ -477,79 +477,79 @@ const UNSHIPPED: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
 
 /// Checks each workspace crate against its rule. Dev-dependencies are unrestricted, except that they must not include a
 /// higher layer.
-pub fn check_layers(manifest: &Manifest) -> Vec<Breach> {
-    let mut breaches = Vec::new();
+pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
+    let mut violations = Vec::new();
     for package in &manifest.packages {
-        let mut breach = |what: String| breaches.push(Breach { place: package.name.clone(), what });
-        let Some(rule) = RULES.iter().find(|rule| rule.name == package.name) else {
-            breach("has no rule: give it one in infra/tidy/src/layers.rs".to_owned());
+        let mut report = |message: String| violations.push(Violation { location: package.name.clone(), message });
+        let Some(rule) = LAYER_RULES.iter().find(|rule| rule.name == package.name) else {
+            report("has no rule: give it one in infra/tidy/src/layers.rs".to_owned());
             continue;
         };
         for dependency in &package.dependencies {
             let name = dependency.name.as_str();
-            let of_tests = dependency.kind.as_deref() == Some("dev");
+            let is_dev = dependency.kind.as_deref() == Some("dev");
             if name == HACK {
-                if !of_tests && !UNSHIPPED.contains(&rule.name) {
-                    breach(format!("move {HACK} to [dev-dependencies]: shipped code must not depend on it"));
+                if !is_dev && !UNSHIPPED.contains(&rule.name) {
+                    report(format!("move {HACK} to [dev-dependencies]: shipped code must not depend on it"));
                 }
             } else if name.starts_with("meridian-") {
                 let allowed = rule.may_import.contains(&name)
-                    || (of_tests && (name == package.name || !is_above(name, rule)));
+                    || (is_dev && (name == package.name || !is_above(name, rule)));
                 if !allowed {
-                    breach(format!("may not import {name}: imports point down only (docs/architecture.md)"));
+                    report(format!("may not import {name}: imports point down only (docs/architecture.md)"));
                 }
-            } else if rule.never.contains(&name) && !of_tests && dependency.kind.is_none() {
-                breach(format!("may not depend on {name} (docs/architecture.md)"));
+            } else if rule.forbidden.contains(&name) && !is_dev && dependency.kind.is_none() {
+                report(format!("may not depend on {name} (docs/architecture.md)"));
             }
         }
     }
-    breaches
+    violations
 }
 
 /// Returns whether `name` may import the crate of `rule`, and is therefore a higher layer.
-fn is_above(name: &str, rule: &Rule) -> bool {
-    RULES.iter().any(|other| other.name == name && other.may_import.contains(&rule.name))
+fn is_above(name: &str, rule: &LayerRule) -> bool {
+    LAYER_RULES.iter().any(|other| other.name == name && other.may_import.contains(&rule.name))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn breaches(package: &str, dependency: &str, kind: Option<&str>) -> usize {
+    fn violation_count(package: &str, dependency: &str, kind: Option<&str>) -> usize {
         check_layers(&Manifest::single(package, dependency, kind)).len()
     }
 
     #[test]
-    fn imports_point_down_only() {
-        assert_eq!(breaches("meridian-shard", "meridian-storage", None), 0);
-        assert_eq!(breaches("meridian-storage", "meridian-shard", None), 1);
-        assert_eq!(breaches("meridian-sdk", "meridian-gateway", None), 1);
-        assert_eq!(breaches("meridian-cli", "meridian-shard", None), 1);
-        assert_eq!(breaches("meridian-storage", "meridian-shard", Some("dev")), 1, "nor for tests");
-        assert_eq!(breaches("meridian-new", "serde", None), 1, "a crate without a rule");
+    fn rejects_upward_dependencies() {
+        assert_eq!(violation_count("meridian-shard", "meridian-storage", None), 0);
+        assert_eq!(violation_count("meridian-storage", "meridian-shard", None), 1);
+        assert_eq!(violation_count("meridian-sdk", "meridian-gateway", None), 1);
+        assert_eq!(violation_count("meridian-cli", "meridian-shard", None), 1);
+        assert_eq!(violation_count("meridian-storage", "meridian-shard", Some("dev")), 1, "nor for tests");
+        assert_eq!(violation_count("meridian-new", "serde", None), 1, "a crate without a rule");
     }
 
     #[test]
-    fn some_libraries_are_not_for_some_crates() {
-        assert_eq!(breaches("meridian-types", "tokio", None), 1);
-        assert_eq!(breaches("meridian-types", "tokio", Some("dev")), 0);
-        assert_eq!(breaches("meridian-gateway", "rocksdb", None), 1);
-        assert_eq!(breaches("meridian-storage", "rocksdb", None), 0);
+    fn rejects_forbidden_libraries() {
+        assert_eq!(violation_count("meridian-types", "tokio", None), 1);
+        assert_eq!(violation_count("meridian-types", "tokio", Some("dev")), 0);
+        assert_eq!(violation_count("meridian-gateway", "rocksdb", None), 1);
+        assert_eq!(violation_count("meridian-storage", "rocksdb", None), 0);
     }
 
     #[test]
     fn shipped_crates_have_the_hack_only_for_tests() {
-        assert_eq!(breaches("meridian-sdk", HACK, Some("dev")), 0);
-        assert_eq!(breaches("meridian-sdk", HACK, None), 1);
-        assert_eq!(breaches("meridian-sdk", HACK, Some("build")), 1);
-        assert_eq!(breaches("meridian-sim", HACK, None), 0);
+        assert_eq!(violation_count("meridian-sdk", HACK, Some("dev")), 0);
+        assert_eq!(violation_count("meridian-sdk", HACK, None), 1);
+        assert_eq!(violation_count("meridian-sdk", HACK, Some("build")), 1);
+        assert_eq!(violation_count("meridian-sim", HACK, None), 0);
     }
 
     #[test]
-    fn every_rule_points_at_crates_that_point_not_back() {
-        for rule in RULES {
+    fn rules_have_no_mutual_imports() {
+        for rule in LAYER_RULES {
             for name in rule.may_import {
-                let below = RULES.iter().find(|other| other.name == *name).expect(name);
+                let below = LAYER_RULES.iter().find(|other| other.name == *name).expect(name);
                 assert!(!below.may_import.contains(&rule.name), "{} and {name} import each other", rule.name);
             }
         }

@@ -14,25 +14,25 @@ mod sizes;
 mod sources;
 mod unused;
 
-pub use circles::{Circle, KNOWN, check_circles, circles};
+pub use circles::{Cycle, KNOWN_CYCLES, check_cycles, find_cycles};
 pub use features::{FeatureTree, check_features, check_hack_dependents};
-pub use layers::{RULES, Rule, check_layers};
+pub use layers::{LAYER_RULES, LayerRule, check_layers};
 pub use manifest::Manifest;
 pub use sizes::check_sizes;
-pub use sources::{CORES, check_source};
+pub use sources::{PURE_CORES, check_source};
 pub use unused::{check_unused, check_workspace_dependencies};
 
 /// A violation of a repository rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Breach {
+pub struct Violation {
     /// The crate or file that violates the rule.
-    pub place: String,
+    pub location: String,
     /// Description of the problem and the rule.
-    pub what: String,
+    pub message: String,
 }
 
-impl std::fmt::Display for Breach {
+impl std::fmt::Display for Violation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.place, self.what)
+        write!(f, "{}: {}", self.location, self.message)
     }
 }

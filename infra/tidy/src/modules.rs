@@ -22,7 +22,7 @@ pub(crate) struct Module {
 #[derive(Debug)]
 struct Use {
     /// Module in which the path appears, which may be an inline module.
-    within: ModulePath,
+    scope: ModulePath,
     segments: Vec<String>,
     /// Name under which the item is re-exported, for a `pub use`.
     exported_as: Option<String>,
@@ -30,25 +30,25 @@ struct Use {
 
 /// All files that are reachable from a crate's root.
 #[derive(Debug, Default)]
-pub(crate) struct Modules(BTreeMap<ModulePath, Module>);
+pub(crate) struct ModuleTree(BTreeMap<ModulePath, Module>);
 
-impl Modules {
+impl ModuleTree {
     /// Parses a crate from its file contents. `root` is `lib.rs` or `main.rs`.
     ///
     /// # Errors
     /// A file cannot be tokenised.
-    pub fn read(root: &str, texts: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn read(root: &str, sources: &BTreeMap<String, String>) -> Result<Self, String> {
         let mut modules = BTreeMap::new();
-        let mut waiting = vec![(ModulePath::new(), root.to_owned())];
-        while let Some((path, file)) = waiting.pop() {
-            let Some(text) = texts.get(&file) else { continue };
+        let mut stack = vec![(ModulePath::new(), root.to_owned())];
+        while let Some((path, file)) = stack.pop() {
+            let Some(text) = sources.get(&file) else { continue };
             let tokens: TokenStream = text.parse().map_err(|error| format!("{file}: {error}"))?;
             let mut module = Module { file, ..Module::default() };
             module.scan(&tokens.into_iter().collect::<Vec<_>>(), &path);
             for child in &module.children {
                 let stem = child.join("/");
                 let files = [format!("{stem}.rs"), format!("{stem}/mod.rs")];
-                waiting.extend(files.into_iter().map(|file| (child.clone(), file)));
+                stack.extend(files.into_iter().map(|file| (child.clone(), file)));
             }
             modules.insert(path, module);
         }
@@ -59,9 +59,9 @@ impl Modules {
     pub fn imports(&self) -> BTreeSet<(&ModulePath, &ModulePath)> {
         let mut imports = BTreeSet::new();
         for (from, module) in &self.0 {
-            let named = module.uses.iter().filter_map(|named| self.target(&self.absolute(named)?, 0));
+            let used = module.uses.iter().filter_map(|used| self.defining_module(&self.absolute(used)?, 0));
             imports.extend(
-                named.filter(|to| !from.starts_with(to) && !to.starts_with(from)).map(|to| (from, to)),
+                used.filter(|to| !from.starts_with(to) && !to.starts_with(from)).map(|to| (from, to)),
             );
         }
         imports
@@ -73,9 +73,9 @@ impl Modules {
     }
 
     /// Resolves a path against the crate root. Returns `None` if it refers to another crate.
-    fn absolute(&self, named: &Use) -> Option<ModulePath> {
-        let mut path = named.within.clone();
-        let mut segments = &named.segments[..];
+    fn absolute(&self, import: &Use) -> Option<ModulePath> {
+        let mut path = import.scope.clone();
+        let mut segments = &import.segments[..];
         match segments.split_first()? {
             (first, rest) if first == "crate" => (path, segments) = (ModulePath::new(), rest),
             (first, rest) if first == "self" => segments = rest,
@@ -96,65 +96,65 @@ impl Modules {
     }
 
     /// Returns the module that defines the item at `path`, following re-exports.
-    fn target(&self, path: &[String], depth: usize) -> Option<&ModulePath> {
-        const DEEPEST: usize = 8;
-        let known = (0..=path.len()).rev().find_map(|len| self.0.get_key_value(&path[..len]));
-        let (at, module) = known?;
-        let given_on = path.get(at.len()).filter(|_| depth < DEEPEST).and_then(|name| {
+    fn defining_module(&self, path: &[String], depth: usize) -> Option<&ModulePath> {
+        const MAX_DEPTH: usize = 8;
+        let longest_prefix = (0..=path.len()).rev().find_map(|len| self.0.get_key_value(&path[..len]));
+        let (module_path, module) = longest_prefix?;
+        let reexported = path.get(module_path.len()).filter(|_| depth < MAX_DEPTH).and_then(|name| {
             let export = module.uses.iter().find(|export| export.exported_as.as_ref() == Some(name))?;
-            self.target(&self.absolute(export)?, depth + 1)
+            self.defining_module(&self.absolute(export)?, depth + 1)
         });
-        Some(given_on.unwrap_or(at))
+        Some(reexported.unwrap_or(module_path))
     }
 }
 
 impl Module {
     /// Collects the imports and child modules in the tokens of module `scope`.
-    fn scan(&mut self, tokens: &[TokenTree], within: &ModulePath) {
-        let mut at = 0;
-        while let Some(token) = tokens.get(at) {
-            at += 1;
+    fn scan(&mut self, tokens: &[TokenTree], scope: &ModulePath) {
+        let mut pos = 0;
+        while let Some(token) = tokens.get(pos) {
+            pos += 1;
             match token {
                 TokenTree::Punct(punct) if punct.as_char() == '#' => {
-                    let Some(attribute) = tokens.get(at) else { return };
-                    at += 1;
+                    let Some(attribute) = tokens.get(pos) else { return };
+                    pos += 1;
                     if attribute.to_string().replace(' ', "") == "[cfg(test)]" {
-                        at += item_len(&tokens[at..]);
+                        pos += item_len(&tokens[pos..]);
                     }
                 }
                 TokenTree::Group(group) => {
-                    self.scan(&group.stream().into_iter().collect::<Vec<_>>(), within);
+                    self.scan(&group.stream().into_iter().collect::<Vec<_>>(), scope);
                 }
                 TokenTree::Ident(ident) if ident == "mod" => {
-                    let Some(TokenTree::Ident(name)) = tokens.get(at) else { continue };
-                    let child = [&within[..], &[name.to_string()]].concat();
-                    if let Some(TokenTree::Group(body)) = tokens.get(at + 1) {
+                    let Some(TokenTree::Ident(name)) = tokens.get(pos) else { continue };
+                    let child = [&scope[..], &[name.to_string()]].concat();
+                    if let Some(TokenTree::Group(body)) = tokens.get(pos + 1) {
                         self.scan(&body.stream().into_iter().collect::<Vec<_>>(), &child);
-                        at += 2;
+                        pos += 2;
                     } else {
                         self.children.push(child);
                     }
                 }
                 TokenTree::Ident(ident) if ident == "use" => {
                     let is_exported =
-                        tokens[..at - 1].iter().rev().take(2).any(|token| token.to_string() == "pub");
-                    let (leaves, len) = leaves(&tokens[at..], &[]);
-                    at += len;
+                        tokens[..pos - 1].iter().rev().take(2).any(|token| token.to_string() == "pub");
+                    let (leaves, len) = expand_use_tree(&tokens[pos..], &[]);
+                    pos += len;
                     self.uses.extend(leaves.into_iter().map(|(segments, name)| Use {
-                        within: within.clone(),
+                        scope: scope.clone(),
                         segments,
                         exported_as: is_exported.then_some(name),
                     }));
                 }
                 TokenTree::Ident(ident)
                     if ["crate", "self", "super"].iter().any(|root| ident == root)
-                        && is_separator(&tokens[at..]) =>
+                        && is_separator(&tokens[pos..]) =>
                 {
-                    let (leaves, len) = leaves(&tokens[at - 1..], &[]);
-                    at += len - 1;
-                    let named = leaves.into_iter().map(|(segments, _)| segments);
-                    self.uses.extend(named.map(|segments| Use {
-                        within: within.clone(),
+                    let (leaves, len) = expand_use_tree(&tokens[pos - 1..], &[]);
+                    pos += len - 1;
+                    let paths = leaves.into_iter().map(|(segments, _)| segments);
+                    self.uses.extend(paths.map(|segments| Use {
+                        scope: scope.clone(),
                         segments,
                         exported_as: None,
                     }));
@@ -183,10 +183,10 @@ pub(crate) fn is_separator(tokens: &[TokenTree]) -> bool {
 
 /// Expands a use tree such as `a::{b, c::d as e}`. Returns each path with its local name, and the number of tokens
 /// consumed.
-pub(crate) fn leaves(tokens: &[TokenTree], before: &[String]) -> (Vec<(Vec<String>, String)>, usize) {
-    let (mut path, mut at) = (before.to_vec(), 0);
+pub(crate) fn expand_use_tree(tokens: &[TokenTree], prefix: &[String]) -> (Vec<(Vec<String>, String)>, usize) {
+    let (mut path, mut pos) = (prefix.to_vec(), 0);
     loop {
-        match tokens.get(at) {
+        match tokens.get(pos) {
             // `a::{self}` is `a`.
             Some(TokenTree::Ident(ident)) if ident == "self" && !path.is_empty() => {}
             Some(TokenTree::Ident(ident)) => path.push(ident.to_string()),
@@ -194,22 +194,22 @@ pub(crate) fn leaves(tokens: &[TokenTree], before: &[String]) -> (Vec<(Vec<Strin
                 let tokens: Vec<TokenTree> = group.stream().into_iter().collect();
                 let parts = tokens.split(|token| matches!(token, TokenTree::Punct(p) if p.as_char() == ','));
                 let parts = parts.filter(|part| !part.is_empty());
-                return (parts.flat_map(|part| leaves(part, &path).0).collect(), at + 1);
+                return (parts.flat_map(|part| expand_use_tree(part, &path).0).collect(), pos + 1);
             }
             _ => break,
         }
-        at += 1;
-        if !is_separator(&tokens[at..]) {
+        pos += 1;
+        if !is_separator(&tokens[pos..]) {
             break;
         }
-        at += 2;
+        pos += 2;
     }
     let mut name = path.last().cloned().unwrap_or_default();
-    if let [TokenTree::Ident(word), TokenTree::Ident(other), ..] = &tokens[at.min(tokens.len())..]
-        && word == "as"
+    if let [TokenTree::Ident(keyword), TokenTree::Ident(alias), ..] = &tokens[pos.min(tokens.len())..]
+        && keyword == "as"
     {
-        name = other.to_string();
-        at += 2;
+        name = alias.to_string();
+        pos += 2;
     }
-    (vec![(path, name)], at)
+    (vec![(path, name)], pos)
 }

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::Breach;
+use crate::Violation;
 
 const MAX_CRATE_LINES: usize = 15_000;
 const MAX_IMPL_FILES: usize = 10;
 
 /// Checks the crate whose `src` directory is `dir`. `files` maps paths below that directory to their text.
-pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Breach> {
+pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Violation> {
     let mut lines = 0;
     let mut impl_files: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (path, text) in files.iter().filter(|(path, _)| !is_test_file(path)) {
@@ -30,7 +30,7 @@ pub fn check_sizes(dir: &str, files: &BTreeMap<String, String>) -> Vec<Breach> {
             paths.len()
         ));
     }
-    messages.into_iter().map(|what| Breach { place: dir.to_owned(), what }).collect()
+    messages.into_iter().map(|message| Violation { location: dir.to_owned(), message }).collect()
 }
 
 fn is_test_file(path: &str) -> bool {

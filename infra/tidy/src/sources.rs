@@ -1,11 +1,11 @@
 //! Checks single source files: header, length, log fields, test seeds and the purity of cores.
 
-use crate::Breach;
+use crate::Violation;
 
 /// A longer file needs a justification in a line `// Long because …`.
-const LINES: usize = 800;
+const MAX_LINES: usize = 800;
 /// APIs forbidden in a pure core, which receives time, randomness and I/O as inputs.
-const NOT_IN_A_CORE: [&str; 9] = [
+const FORBIDDEN_IN_CORES: [&str; 9] = [
     "Instant::now",
     "SystemTime::now",
     "tokio::",
@@ -17,9 +17,9 @@ const NOT_IN_A_CORE: [&str; 9] = [
     "rocksdb::",
 ];
 /// Log macros whose output operators read.
-const LOGGED: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "tracing::error!("];
+const OPERATOR_LOG_MACROS: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "tracing::error!("];
 /// Paths of the pure cores. Each covers the `.rs` file and the directory of that name.
-pub const CORES: &[&str] = &[
+pub const PURE_CORES: &[&str] = &[
     "services/log/shard/src/replica",
     "services/log/shard/src/rules",
     "services/log/shard/src/opening",
@@ -72,21 +72,21 @@ pub const CORES: &[&str] = &[
 ];
 
 /// Checks one Rust file; `path` is relative to the repository.
-pub fn check_source(path: &str, text: &str) -> Vec<Breach> {
-    let mut breaches = Vec::new();
-    let mut breach = |what: String| breaches.push(Breach { place: path.to_owned(), what });
+pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    let mut report = |message: String| violations.push(Violation { location: path.to_owned(), message });
     let lines = text.lines().count();
-    if lines > LINES && !text.contains("// Long because ") {
-        breach(format!("{lines} lines: split it, or say why in a line `// Long because …`"));
+    if lines > MAX_LINES && !text.contains("// Long because ") {
+        report(format!("{lines} lines: split it, or say why in a line `// Long because …`"));
     }
     if !text.starts_with("//!") && !path.contains("/fuzz/") {
-        breach("starts without `//!`: say what flows in, what flows out, what it must never do".to_owned());
+        report("starts without `//!`: say what flows in, what flows out, what it must never do".to_owned());
     }
     for line in debug_fields(text) {
-        breach(format!("line {line}: operators read no Rust: log the field by `%`, or as a number or text"));
+        report(format!("line {line}: operators read no Rust: log the field by `%`, or as a number or text"));
     }
     if text.contains("rng_seed") && !path.starts_with("infra/tidy/") {
-        breach(
+        report(
             "remove `rng_seed`: PROPTEST_RNG_SEED in .cargo/config.toml seeds all property tests".to_owned(),
         );
     }
@@ -95,12 +95,12 @@ pub fn check_source(path: &str, text: &str) -> Vec<Breach> {
         let pure = text.split("#[cfg(test)]").next().unwrap_or(text);
         for (number, line) in pure.lines().enumerate() {
             let code = line.split("//").next().unwrap_or(line);
-            if let Some(name) = NOT_IN_A_CORE.iter().find(|name| code.contains(**name)) {
-                breach(format!("line {}: a pure core may not name {name}", number + 1));
+            if let Some(name) = FORBIDDEN_IN_CORES.iter().find(|name| code.contains(**name)) {
+                report(format!("line {}: a pure core may not name {name}", number + 1));
             }
         }
     }
-    breaches
+    violations
 }
 
 /// Returns the line numbers of operator-facing log calls that have a `Debug` field, such as `?limit`.
@@ -109,26 +109,26 @@ fn debug_fields(text: &str) -> Vec<usize> {
         let mut fields = fields.split('?');
         let mut before = fields.next().unwrap_or_default();
         fields.any(|after| {
-            let begins = before.is_empty() || before.ends_with([' ', '=', '\n']);
+            let starts_field = before.is_empty() || before.ends_with([' ', '=', '\n']);
             before = after;
-            begins && after.starts_with(|first: char| first.is_alphabetic() || first == '_')
+            starts_field && after.starts_with(|first: char| first.is_alphabetic() || first == '_')
         })
     };
-    let mut lines: Vec<usize> = LOGGED
+    let mut lines: Vec<usize> = OPERATOR_LOG_MACROS
         .iter()
-        .flat_map(|call| text.match_indices(call).map(|(at, call)| at + call.len()))
+        .flat_map(|call| text.match_indices(call).map(|(offset, call)| offset + call.len()))
         // Fields come before the message.
-        .filter(|at| is_debug(text[*at..].split('"').next().unwrap_or_default()))
-        .map(|at| text[..at].lines().count())
+        .filter(|offset| is_debug(text[*offset..].split('"').next().unwrap_or_default()))
+        .map(|offset| text[..offset].lines().count())
         .collect();
     lines.sort_unstable();
     lines
 }
 
 fn is_core(path: &str) -> bool {
-    let tests = path.contains("test");
-    !tests
-        && CORES
+    let is_test = path.contains("test");
+    !is_test
+        && PURE_CORES
             .iter()
             .any(|core| path.strip_prefix(core).is_some_and(|rest| rest == ".rs" || rest.starts_with('/')))
 }
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_core_has_no_clock() {
+    fn rejects_clock_in_pure_core() {
         let text = "//! A core.\nfn step() { let now = Instant::now(); }\n";
         assert_eq!(check_source("services/log/shard/src/replica.rs", text).len(), 1);
         assert_eq!(check_source("services/log/shard/src/replica/append.rs", text).len(), 1);
@@ -146,12 +146,12 @@ mod tests {
         assert_eq!(check_source("services/log/shard/src/replica_tests.rs", text).len(), 0);
         let tests = "//! A core.\n#[cfg(test)]\nmod tests { use tokio::time; }\n";
         assert_eq!(check_source("services/log/shard/src/replica.rs", tests).len(), 0);
-        let said = "//! A core.\n// never tokio::spawn\n";
-        assert_eq!(check_source("services/log/shard/src/replica.rs", said).len(), 0);
+        let commented = "//! A core.\n// never tokio::spawn\n";
+        assert_eq!(check_source("services/log/shard/src/replica.rs", commented).len(), 0);
     }
 
     #[test]
-    fn operators_are_shown_no_debug_text() {
+    fn rejects_debug_fields_in_operator_logs() {
         // The `tracing::` prefix is added separately, because this file is checked too.
         let check = |line: &str| {
             let text = format!("//! A.\ntracing::{line}\n");
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_property_test_does_not_set_its_own_seed() {
+    fn rejects_fixed_property_test_seed() {
         let check = |fields: &str| {
             check_source("services/x/tests/x/a.rs", &format!("//! A.\nProptestConfig {{ {fields} }}\n")).len()
         };
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_says_what_it_is_and_is_not_endless() {
+    fn requires_header_and_limits_length() {
         assert_eq!(check_source("services/x/src/a.rs", "fn a() {}\n").len(), 1);
         let long = format!("//! Long.\n{}", "fn a() {}\n".repeat(900));
         assert_eq!(check_source("services/x/src/a.rs", &long).len(), 1);

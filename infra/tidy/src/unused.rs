@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proc_macro2::{TokenStream, TokenTree};
 
-use crate::Breach;
+use crate::Violation;
 use crate::manifest::{HACK, Manifest};
-use crate::modules::{is_separator, leaves};
+use crate::modules::{is_separator, expand_use_tree};
 
 /// Dependencies that only generated code names, as (crate, dependency).
 const USED_BY_GENERATED_CODE: &[(&str, &str)] = &[("meridian-wire", "prost-types")];
@@ -17,8 +17,8 @@ const USED_BY_GENERATED_CODE: &[(&str, &str)] = &[("meridian-wire", "prost-types
 ///
 /// # Errors
 /// A file cannot be tokenised, or a crate is outside the workspace root.
-pub fn check_unused(manifest: &Manifest, sources: &BTreeMap<String, String>) -> Result<Vec<Breach>, String> {
-    let mut breaches = Vec::new();
+pub fn check_unused(manifest: &Manifest, sources: &BTreeMap<String, String>) -> Result<Vec<Violation>, String> {
+    let mut violations = Vec::new();
     for package in manifest.packages.iter().filter(|package| package.name != HACK) {
         let file = package.manifest_path.strip_prefix(&manifest.workspace_root);
         let file = file.map_err(|error| format!("{}: {error}", package.name))?.to_string_lossy();
@@ -44,22 +44,22 @@ pub fn check_unused(manifest: &Manifest, sources: &BTreeMap<String, String>) -> 
                     "is unused: remove it from [dependencies] (if generated code uses it, list it in infra/tidy/src/unused.rs)"
                 }
             };
-            breaches.push(Breach { place: file.to_string(), what: format!("{key} {remedy}") });
+            violations.push(Violation { location: file.to_string(), message: format!("{key} {remedy}") });
         }
     }
-    Ok(breaches)
+    Ok(violations)
 }
 
 /// Reports the keys of `[workspace.dependencies]` that no crate other than the workspace hack depends on.
-pub fn check_workspace_dependencies(manifest: &Manifest, keys: &[&str]) -> Vec<Breach> {
+pub fn check_workspace_dependencies(manifest: &Manifest, keys: &[&str]) -> Vec<Violation> {
     let members = manifest.packages.iter().filter(|package| package.name != HACK);
     let used: BTreeSet<&str> =
         members.flat_map(|package| &package.dependencies).map(|dependency| dependency.key()).collect();
     keys.iter()
         .filter(|key| !used.contains(**key))
-        .map(|key| Breach {
-            place: "Cargo.toml".to_owned(),
-            what: format!(
+        .map(|key| Violation {
+            location: "Cargo.toml".to_owned(),
+            message: format!(
                 "{key} is unused: remove it from [workspace.dependencies] and from infra/workspace-hack/Cargo.toml"
             ),
         })
@@ -83,7 +83,7 @@ fn path_roots(
                 let path = relative_to(file, &path);
                 // A `mod.rs` brings its whole directory.
                 prefixes
-                    .push(path.strip_suffix("/mod.rs").map(|folder| format!("{folder}/")).unwrap_or(path));
+                    .push(path.strip_suffix("/mod.rs").map(|dir| format!("{dir}/")).unwrap_or(path));
             }
         }
     }
@@ -99,18 +99,18 @@ fn scan(tokens: TokenStream, roots: &mut BTreeSet<String>, included: &mut Vec<St
     {
         included.push(value.to_string().trim_matches('"').to_owned());
     }
-    let mut at = 0;
-    while let Some(token) = tokens.get(at) {
-        let continues_path = at >= 2 && is_separator(&tokens[at - 2..]);
-        at += 1;
+    let mut pos = 0;
+    while let Some(token) = tokens.get(pos) {
+        let continues_path = pos >= 2 && is_separator(&tokens[pos - 2..]);
+        pos += 1;
         match token {
             TokenTree::Group(group) => scan(group.stream(), roots, included),
             TokenTree::Ident(ident) if ident == "use" => {
-                let (paths, len) = leaves(&tokens[at..], &[]);
-                at += len;
+                let (paths, len) = expand_use_tree(&tokens[pos..], &[]);
+                pos += len;
                 roots.extend(paths.into_iter().filter_map(|(segments, _)| segments.into_iter().next()));
             }
-            TokenTree::Ident(ident) if !continues_path && is_separator(&tokens[at..]) => {
+            TokenTree::Ident(ident) if !continues_path && is_separator(&tokens[pos..]) => {
                 roots.insert(ident.to_string());
             }
             _ => {}
@@ -140,12 +140,12 @@ mod tests {
     fn findings(kind: Option<&str>, files: &[(&str, &str)]) -> String {
         let sources: BTreeMap<_, _> =
             files.iter().map(|(file, text)| (file.to_string(), text.to_string())).collect();
-        let breaches = check_unused(&Manifest::single("a", "tokio-util", kind), &sources).unwrap();
-        breaches.iter().map(Breach::to_string).collect()
+        let violations = check_unused(&Manifest::single("a", "tokio-util", kind), &sources).unwrap();
+        violations.iter().map(Violation::to_string).collect()
     }
 
     #[test]
-    fn a_dependency_is_used_if_a_path_starts_with_it() {
+    fn dependency_is_used_if_path_starts_with_it() {
         for text in [
             "use tokio_util::{a, b};",
             "pub use tokio_util as util;",
@@ -161,8 +161,8 @@ mod tests {
             "fn a(tokio_util: u8) { other::tokio_util::b(); }",
             "use other::{tokio_util::A, B};",
         ] {
-            let found = findings(None, &[("member/src/lib.rs", text)]);
-            assert!(found.starts_with("member/Cargo.toml: tokio-util is unused"), "{text}: {found}");
+            let report = findings(None, &[("member/src/lib.rs", text)]);
+            assert!(report.starts_with("member/Cargo.toml: tokio-util is unused"), "{text}: {report}");
         }
     }
 

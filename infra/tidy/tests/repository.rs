@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use meridian_tidy::{
-    Breach, CORES, FeatureTree, KNOWN, Manifest, RULES, check_circles, check_features, check_hack_dependents,
+    Violation, PURE_CORES, FeatureTree, KNOWN_CYCLES, Manifest, LAYER_RULES, check_cycles, check_features, check_hack_dependents,
     check_layers, check_sizes, check_source, check_unused, check_workspace_dependencies, circles,
 };
 
@@ -15,9 +15,9 @@ fn root() -> PathBuf {
     Path::new("../..").canonicalize().unwrap()
 }
 
-fn none(breaches: &[Breach]) {
-    let lines: Vec<_> = breaches.iter().map(Breach::to_string).collect();
-    assert!(breaches.is_empty(), "\n{}\n", lines.join("\n"));
+fn assert_no_violations(violations: &[Violation]) {
+    let lines: Vec<_> = violations.iter().map(Violation::to_string).collect();
+    assert!(violations.is_empty(), "\n{}\n", lines.join("\n"));
 }
 
 /// Runs Cargo with arguments that contain no spaces, followed by `more`, and returns its output.
@@ -43,9 +43,9 @@ fn dependencies_are_used() {
     let workspace: toml::Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let keys: Vec<&str> =
         workspace["workspace"]["dependencies"].as_table().unwrap().keys().map(String::as_str).collect();
-    let mut breaches = check_unused(&manifest, &sources()).unwrap();
-    breaches.extend(check_workspace_dependencies(&manifest, &keys));
-    none(&breaches);
+    let mut violations = check_unused(&manifest, &sources()).unwrap();
+    violations.extend(check_workspace_dependencies(&manifest, &keys));
+    assert_no_violations(&violations);
 }
 
 #[test]
@@ -56,20 +56,20 @@ fn features_are_unified() {
             format!("tree --offline --locked --color never --prefix none -e normal,build,dev {selection}");
         FeatureTree::parse(&cargo(&arguments, &["--format", "{p} {f}"]), &manifest)
     };
-    let mut breaches = check_features(
+    let mut violations = check_features(
         &tree("-p meridian-workspace-hack"),
         &tree("--workspace"),
         &tree("--workspace --exclude meridian-benches"),
     );
-    breaches.extend(check_hack_dependents(&manifest));
-    none(&breaches);
+    violations.extend(check_hack_dependents(&manifest));
+    assert_no_violations(&violations);
 }
 
 #[test]
-fn crates_keep_to_their_layers() {
-    none(&check_layers(&manifest()));
+fn crates_respect_layers() {
+    assert_no_violations(&check_layers(&manifest()));
     let text = metadata();
-    for rule in RULES {
+    for rule in LAYER_RULES {
         assert!(
             text.contains(&format!("\"name\":\"{}\"", rule.name)),
             "the rule of {} is of no crate",
@@ -81,14 +81,14 @@ fn crates_keep_to_their_layers() {
 /// Returns the contents of every Rust file in the repository, by path from the root.
 fn sources() -> BTreeMap<String, String> {
     let mut sources = BTreeMap::new();
-    let mut folders: Vec<PathBuf> =
+    let mut dirs: Vec<PathBuf> =
         ["services", "chaos", "benches", "infra"].iter().map(|f| root().join(f)).collect();
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(&folder).unwrap().flatten() {
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(&dir).unwrap().flatten() {
             let path = entry.path();
             if path.is_dir() {
                 if !path.ends_with("target") && !path.ends_with("node_modules") {
-                    folders.push(path);
+                    dirs.push(path);
                 }
             } else if path.extension().is_some_and(|e| e == "rs") {
                 let name = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
@@ -101,9 +101,9 @@ fn sources() -> BTreeMap<String, String> {
 }
 
 #[test]
-fn sources_keep_to_their_form() {
-    let breaches: Vec<Breach> = sources().iter().flat_map(|(name, text)| check_source(name, text)).collect();
-    none(&breaches);
+fn sources_follow_file_rules() {
+    let violations: Vec<Violation> = sources().iter().flat_map(|(name, text)| check_source(name, text)).collect();
+    assert_no_violations(&violations);
 }
 
 /// The files of each crate, by its `src` directory.
@@ -119,18 +119,18 @@ fn crates() -> BTreeMap<String, BTreeMap<String, String>> {
 
 #[test]
 fn crates_and_types_stay_within_their_size_limits() {
-    none(&crates().iter().flat_map(|(dir, files)| check_sizes(dir, files)).collect::<Vec<_>>());
+    assert_no_violations(&crates().iter().flat_map(|(dir, files)| check_sizes(dir, files)).collect::<Vec<_>>());
 }
 
 #[test]
 fn every_listed_core_exists() {
-    for core in CORES {
+    for core in PURE_CORES {
         assert!(root().join(core).is_dir() || root().join(format!("{core}.rs")).is_file(), "{core}");
     }
 }
 
 #[test]
-fn files_import_one_way() {
-    let found: Vec<_> = crates().iter().flat_map(|(folder, texts)| circles(folder, texts).unwrap()).collect();
-    none(&check_circles(&found, KNOWN));
+fn modules_have_no_new_cycles() {
+    let cycles: Vec<_> = crates().iter().flat_map(|(dir, files)| find_cycles(dir, files).unwrap()).collect();
+    assert_no_violations(&check_cycles(&cycles, KNOWN_CYCLES));
 }

@@ -14,14 +14,14 @@ use crate::{
 
 /// Meridian, a multi-region event bus: publish in any region and read the same events in every region.
 #[derive(Debug, Parser)]
-#[command(name = "meridian", version, after_help = exit::TABLE, after_long_help = exit::TABLE)]
+#[command(name = "meridian", version, after_help = exit::EXIT_CODES_HELP, after_long_help = exit::EXIT_CODES_HELP)]
 pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-const COMPLETIONS: &str = "\
+const COMPLETIONS_HELP: &str = "\
 The script requires `meridian` on the PATH. To enable completion in every new shell:
   bash  echo 'source <(meridian completions bash)' >> ~/.bashrc
   zsh   echo 'source <(meridian completions zsh)' >> ~/.zshrc      (after compinit)
@@ -31,133 +31,133 @@ The script requires `meridian` on the PATH. To enable completion in every new sh
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Manage streams: create, list, update, trim and delete.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Stream(stream::Command),
     /// Publish events from a file or standard input. Retries do not create duplicates, and events with the same key
     /// stay in order.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Publish(publish::Args),
     /// Read a stream's events. Connects to one region and receives the events published in all regions.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Consume(consume::Args),
     /// Manage consumer groups: list members, show consumer lag and reset positions.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Group(group::Command),
     /// Manage work queues, which deliver events individually to workers and retry failures.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Queue(queue::Command),
     /// Read a stream from disk in every region, and verify that all regions store the same bytes.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Verify(verify::Args),
     /// Show the replication lag between regions and each region's data at risk (RPO).
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Lag(lag::Args),
     /// List gaps: events that were deleted everywhere before a region could mirror them.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Gap(gap::Command),
     /// List and skip stalled Kafka transactions, which block readers while the producer's region is unreachable.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Transaction(transaction::Command),
     /// Show a live view of all regions: nodes, links and data at risk (RPO).
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Top(top::Args),
     /// Check production readiness (disks, clocks, certificates, fault tolerance and more) and suggest fixes.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Check(meridian_check::Args),
     /// Create, verify and restore backups of streams and the catalog.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Backup(backup::Command),
     /// Import data from another system while that system keeps running.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Import(import::Command),
     /// Export the cluster's existing resources as Terraform configuration.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Export(export::Args),
     /// Write a diagnostics archive with the versions, settings, metrics and recent errors of all nodes. The archive
     /// contains no events, keys or secrets.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     SupportBundle(support_bundle::Args),
     /// Manage nodes: list, add, drain and remove.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Node(node::Command),
     /// Inspect a node's data directory and check it for corruption, for example if the node does not start. Read-only.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Disk(meridian_disk::Command),
     /// List shards with their leaders, replicas and progress, or move a replica.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Shard(shard::Command),
     /// Set a region's replication factor, or restore a region that lost its quorum.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Region(region::Command),
     /// Show your identity, check permissions, or create a new owner API key.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Auth(auth::Command),
     /// Manage tenants. Each tenant has its own streams.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Tenant(tenant::Command),
     /// Manage service accounts, which are identities for applications.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     ServiceAccount(service_account::Command),
     /// Manage the API keys that authenticate users and service accounts. To rotate a key, create a new one, deploy it,
     /// then revoke the old one.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     ApiKey(api_key::Command),
     /// Manage role-based access control (RBAC): grant roles on resources to principals.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Grant(grant::Command),
     /// Read the audit log, which records changes and denied requests from all regions.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Audit(audit::Args),
     /// Start usage metering, show its status and reconcile its counts.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Billing(metering::Command),
     /// Manage organisations. An organisation is billed for one or more tenants.
-    #[command(subcommand, visible_alias = "org", alias = "organization", after_help = exit::TABLE)]
+    #[command(subcommand, visible_alias = "org", alias = "organization", after_help = exit::EXIT_CODES_HELP)]
     Organisation(organisation::Command),
     /// Manage the quotas of tenants and principals.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Quota(quota::Command),
     /// Manage an organisation's monthly budgets and show its spending against them.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Budget(budget::Command),
     /// Manage rate cards, which are files that define prices.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     RateCard(rate_card::Command),
     /// Show a month's usage by tenant, stream, region, principal or day.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Usage(usage::Args),
     /// Show a month's cost by organisation, team, project or any other label.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Cost(cost::Args),
     /// Preview, seal and recompute invoices, or trace an invoice line to its events.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Invoice(invoice::Command),
     /// Export usage and invoices to other systems.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Sink(sink::Command),
     /// Manage contexts: named connection settings and credentials for clusters.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Context(context::Command),
     /// Create a CA and issue node, server, user and service certificates, for test setups and small clusters.
-    #[command(subcommand, after_help = exit::TABLE)]
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Pki(pki::Command),
     /// Run a local multi-region cluster on this machine, with a simulated WAN between the regions.
-    #[command(after_help = exit::SERVER_TABLE)]
+    #[command(after_help = exit::SERVER_EXIT_CODES_HELP)]
     Dev(dev::Args),
     /// Run a node.
-    #[command(after_help = exit::SERVER_TABLE)]
+    #[command(after_help = exit::SERVER_EXIT_CODES_HELP)]
     Serve(serve::Args),
     /// Initialise a new node's data directory before its first start.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Format(format::Args),
     /// Run a demo: start three regions, kill one region while publishing, and verify that no event was lost.
-    #[command(after_help = exit::TABLE)]
+    #[command(after_help = exit::EXIT_CODES_HELP)]
     Demo(demo::Args),
     /// Print an example node.toml, or validate configuration files.
     #[command(subcommand)]
     Config(config::Command),
     /// Print a shell completion script for commands, options, and the names of streams, regions and nodes.
-    #[command(after_help = COMPLETIONS)]
+    #[command(after_help = COMPLETIONS_HELP)]
     Completions(completions::Args),
     /// Generate man pages.
     #[command(hide = true)]
@@ -235,12 +235,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn the_commands_of_the_tour_parse() {
+    fn example_commands_parse() {
         for line in [
             "meridian stream create flights --partitions 4 --cluster c.json --region us",
             "meridian stream list --endpoint http://127.0.0.1:7401 --json",
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_one_thing() {
+    fn rejects_conflicting_target_options() {
         let both = "meridian stream list --endpoint a:1 --cluster c.json";
         assert!(Cli::try_parse_from(both.split(' ')).is_err());
         let region_alone = "meridian stream list --endpoint a:1 --region us";

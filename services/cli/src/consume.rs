@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use meridian_connect::target::Target;
-use meridian_ingest::row::{EventRow, GapRow, Regions};
+use meridian_ingest::row::{EventRow, GapRow, RegionNames};
 use meridian_sdk::v1::Stream;
 use meridian_sdk::{
     Admin, Client, ConsumeError, ConsumedEvent, ConsumerOptions, Gap, Item, Reason, StartFrom,
 };
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::near::{self, MayBeRefusal as _};
+use meridian_terminal::near::{self, HasReason as _};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::{human, moment, output};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId, Timestamp};
@@ -24,7 +24,7 @@ use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId, Timestamp};
 use crate::scope::Scope;
 use crate::transaction::reporting_stalls;
 
-const BUFFER: usize = 1024 * 1024;
+const OUTPUT_BUFFER_BYTES: usize = 1024 * 1024;
 
 /// Arguments for `meridian consume`.
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,7 @@ pub struct Args {
     from: StartFrom,
     /// Skip events older than this time, regardless of the start position. Use this option to combine a cursor with a
     /// time.
-    #[arg(long, value_name = "TIME", value_parser = parse_moment, allow_hyphen_values = true)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp, allow_hyphen_values = true)]
     not_before: Option<Timestamp>,
     /// Print the latest stored event for each key, like a compacted topic, and then print new events as they arrive. An
     /// event without a value deletes its key. `--from` must be `start` or the cursor of an earlier `--latest-by-key`
@@ -100,19 +100,19 @@ pub fn parse_from(text: &str) -> Result<StartFrom, String> {
     }
     match text.parse::<Cursor>() {
         Ok(cursor) => Ok(StartFrom::Cursor(cursor)),
-        Err(error) if is_like_a_cursor(text) => Err(error.to_string()),
-        Err(_) => parse_moment(text)
+        Err(error) if looks_like_cursor(text) => Err(error.to_string()),
+        Err(_) => parse_timestamp(text)
             .map(StartFrom::Time)
             .map_err(|error| format!("{error}. You can also use start, end or a cursor")),
     }
 }
 
-fn parse_moment(text: &str) -> Result<Timestamp, String> {
+fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
     moment::parse(text, jiff::Timestamp::now())
 }
 
 /// Guesses whether `text` is a cursor. Cursors are long and start with a small number, which is `A` in base64.
-pub fn is_like_a_cursor(text: &str) -> bool {
+pub fn looks_like_cursor(text: &str) -> bool {
     text.len() > 20 && text.starts_with('A') && !text.contains(' ')
 }
 
@@ -140,21 +140,21 @@ pub async fn run(args: Args) -> Outcome {
     let mut printer = Printer::new(client.clone(), args.with_metadata).await?;
     let signals = Signals::listen()?;
     let stalls = consumer.stalled_transactions();
-    let reading = Box::pin(read(&args, end.as_ref().map(Goal::new), &mut consumer, &mut printer, &signals));
-    let ended =
-        held_up::telling(&client, &args.stream, end.as_ref(), reporting_stalls(stalls, reading)).await;
-    let outcome = match ended {
-        Err(Stop::Refused(error)) => Err(explain(&printer.client.admin(), &args, error).await),
-        Err(Stop::Failed(failure)) => Err(failure),
+    let reading = Box::pin(read(&args, end.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
+    let result =
+        held_up::with_reporting(&client, &args.stream, end.as_ref(), reporting_stalls(stalls, reading)).await;
+    let outcome = match result {
+        Err(ReadError::Consume(error)) => Err(explain_error(&printer.client.admin(), &args, error).await),
+        Err(ReadError::Other(failure)) => Err(failure),
         Ok(exit) => Ok(exit),
     };
     // Flush the events read so far, regardless of why reading ended.
-    let flushed = printer.out.flush().map_err(output::failed);
-    if flushed.is_ok() && !printer.has_failed {
-        printer.written = consumer.cursor().cloned();
+    let flushed = printer.out.flush().map_err(output::write_failure);
+    if flushed.is_ok() && !printer.write_failed {
+        printer.written_cursor = consumer.cursor().cloned();
     }
     if args.print_cursor
-        && let Some(cursor) = &printer.written
+        && let Some(cursor) = &printer.written_cursor
     {
         eprintln!("{cursor}");
     }
@@ -164,116 +164,116 @@ pub async fn run(args: Args) -> Outcome {
 }
 
 /// The reason why reading stopped early.
-enum Stop {
+enum ReadError {
     /// The consumer could not read the stream.
-    Refused(ConsumeError),
-    Failed(Failure),
+    Consume(ConsumeError),
+    Other(Failure),
 }
 
-impl From<ConsumeError> for Stop {
+impl From<ConsumeError> for ReadError {
     fn from(error: ConsumeError) -> Self {
-        Self::Refused(error)
+        Self::Consume(error)
     }
 }
 
-impl From<Failure> for Stop {
+impl From<Failure> for ReadError {
     fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
+        Self::Other(failure)
     }
 }
 
 /// Adds advice to a consumer error: the cursor may belong to another stream, or the name may be mistyped.
-async fn explain(admin: &Admin, args: &Args, error: ConsumeError) -> Failure {
-    let is_of_another = match error.reason() {
+async fn explain_error(admin: &Admin, args: &Args, error: ConsumeError) -> Failure {
+    let is_stream_mismatch = match error.reason() {
         Some(reason) => {
             [Reason::StreamNotFound, Reason::StreamRecreated, Reason::BadCursor].contains(&reason)
         }
         None => matches!(error, ConsumeError::OtherStream { .. }),
     };
     if let StartFrom::Cursor(cursor) = &args.from
-        && is_of_another
+        && is_stream_mismatch
         && let Ok(streams) = admin.list_streams().await
-        && let Some(advice) = foreign(cursor, &args.stream, &streams)
+        && let Some(advice) = cursor_mismatch_advice(cursor, &args.stream, &streams)
     {
         return Failure::input(advice);
     }
-    near::refused(admin, &args.stream, error).await
+    near::stream_failure(admin, &args.stream, error).await
 }
 
 /// Returns advice for a cursor that does not belong to stream `name`. Returns `None` if it does, or if the stream does
 /// not exist.
-fn foreign(cursor: &Cursor, name: &str, streams: &[Stream]) -> Option<String> {
+fn cursor_mismatch_advice(cursor: &Cursor, name: &str, streams: &[Stream]) -> Option<String> {
     let name_of = |stream: &Stream| stream.name.as_ref().map(|name| name.stream.clone());
-    let named = streams.iter().find(|stream| name_of(stream).as_deref() == Some(name))?;
-    if named.id == cursor.stream.0 {
+    let requested = streams.iter().find(|stream| name_of(stream).as_deref() == Some(name))?;
+    if requested.id == cursor.stream.0 {
         return None;
     }
-    let own = streams.iter().find(|stream| stream.id == cursor.stream.0).and_then(name_of);
-    let what_to_do = match own {
-        Some(own) => format!("belongs to stream {own} and is valid only for that stream"),
+    let owner = streams.iter().find(|stream| stream.id == cursor.stream.0).and_then(name_of);
+    let explanation = match owner {
+        Some(owner) => format!("belongs to stream {owner} and is valid only for that stream"),
         None => format!(
             "belongs to a deleted stream (id {}). Stream {name} has id {} and may have been recreated",
-            cursor.stream, named.id
+            cursor.stream, requested.id
         ),
     };
-    Some(format!("this cursor {what_to_do}. To read stream {name}, pass --from with start, end or a time"))
+    Some(format!("this cursor {explanation}. To read stream {name}, pass --from with start, end or a time"))
 }
 
 async fn read(
     args: &Args,
-    mut goal: Option<Goal>,
+    mut end_offsets: Option<EndOffsets>,
     consumer: &mut meridian_sdk::Consumer,
     printer: &mut Printer,
     signals: &Signals,
-) -> Result<Exit, Stop> {
-    let mut left = args.limit.unwrap_or(u64::MAX);
-    let mut last_came = Instant::now();
-    let mut reader_gone = std::pin::pin!(output::reader_gone());
-    while left > 0 && !goal.as_ref().is_some_and(Goal::is_reached) {
-        if let Some(exit) = signals.came() {
+) -> Result<Exit, ReadError> {
+    let mut remaining = args.limit.unwrap_or(u64::MAX);
+    let mut last_event_at = Instant::now();
+    let mut stdout_closed = std::pin::pin!(output::stdout_closed());
+    while remaining > 0 && !end_offsets.as_ref().is_some_and(EndOffsets::is_reached) {
+        if let Some(exit) = signals.received() {
             return Ok(exit);
         }
         // Buffer output while events are ready, and flush before waiting for more.
         let item = match consumer.next().now_or_never() {
             Some(item) => item?,
             None => {
-                printer.out.flush().map_err(output::failed)?;
+                printer.out.flush().map_err(output::write_failure)?;
                 if args.print_cursor {
-                    printer.written = consumer.cursor().cloned();
+                    printer.written_cursor = consumer.cursor().cloned();
                 }
                 tokio::select! {
                     item = consumer.next() => item?,
                     exit = signals.wait() => return Ok(exit),
-                    () = &mut reader_gone => return Ok(Exit::Ok),
-                    () = tokio::time::sleep_until((last_came + args.timeout).into()), if args.until_caught_up => {
-                        return Err(Box::pin(silence::why(&printer.client, args.timeout)).await.into());
+                    () = &mut stdout_closed => return Ok(Exit::Ok),
+                    () = tokio::time::sleep_until((last_event_at + args.timeout).into()), if args.until_caught_up => {
+                        return Err(Box::pin(silence::diagnose(&printer.client, args.timeout)).await.into());
                     }
                 }
             }
         };
         match item {
             Item::Event(event) => {
-                last_came = Instant::now();
+                last_event_at = Instant::now();
                 // Set the flag first, so that it stays set if the write fails.
-                printer.has_failed = true;
-                printer.event(&event, false).await?;
-                printer.has_failed = false;
-                left -= 1;
-                if let Some(goal) = &mut goal {
-                    goal.pass(event.lane, event.offset.plus(1));
+                printer.write_failed = true;
+                printer.write_event(&event, false).await?;
+                printer.write_failed = false;
+                remaining -= 1;
+                if let Some(end_offsets) = &mut end_offsets {
+                    end_offsets.advance(event.lane, event.offset.plus(1));
                 }
             }
             Item::Gap(gap) => {
-                printer.gap(&gap).await?;
-                if let Some(goal) = &mut goal {
-                    goal.pass(gap.lane, gap.next);
+                printer.write_gap(&gap).await?;
+                if let Some(end_offsets) = &mut end_offsets {
+                    end_offsets.advance(gap.lane, gap.next);
                 }
             }
             Item::Mark(mark) if mark.caught_up && args.until_caught_up => return Ok(Exit::Ok),
             // A lane whose reading started at or past its end offset yields no events, so only marks can complete it.
             Item::Mark(mark) => {
-                if let Some(goal) = &mut goal {
-                    mark.cursor.lanes().for_each(|(lane, next)| goal.pass(lane, next));
+                if let Some(end_offsets) = &mut end_offsets {
+                    mark.cursor.lanes().for_each(|(lane, next)| end_offsets.advance(lane, next));
                 }
             }
         }
@@ -282,16 +282,16 @@ async fn read(
 }
 
 /// The end offset of each lane that has not been fully read yet.
-struct Goal(HashMap<Lane, Offset>);
+struct EndOffsets(HashMap<Lane, Offset>);
 
-impl Goal {
+impl EndOffsets {
     fn new(cursor: &Cursor) -> Self {
         Self(cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).collect())
     }
 
     /// Records that `lane` was read up to `next`.
-    fn pass(&mut self, lane: Lane, next: Offset) {
-        if self.0.get(&lane).is_some_and(|goal| next >= *goal) {
+    fn advance(&mut self, lane: Lane, next: Offset) {
+        if self.0.get(&lane).is_some_and(|end| next >= *end) {
             self.0.remove(&lane);
         }
     }
@@ -305,57 +305,57 @@ struct Printer {
     client: Client,
     with_metadata: bool,
     /// Region names, fetched only when they need to be printed.
-    regions: Regions,
+    regions: RegionNames,
     out: BufWriter<StdoutLock<'static>>,
     /// Position of the last flushed output. Resuming here does not skip events that were read but not written, for
     /// example on a full disk.
-    written: Option<Cursor>,
-    has_failed: bool,
+    written_cursor: Option<Cursor>,
+    write_failed: bool,
 }
 
 impl Printer {
     async fn new(client: Client, with_metadata: bool) -> Result<Self, Failure> {
-        let out = BufWriter::with_capacity(BUFFER, io::stdout().lock());
+        let out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock());
         let mut printer =
-            Self { client, with_metadata, regions: Regions::new(), out, written: None, has_failed: false };
+            Self { client, with_metadata, regions: RegionNames::new(), out, written_cursor: None, write_failed: false };
         if with_metadata {
-            printer.learn_regions().await?;
+            printer.refresh_regions().await?;
         }
         Ok(printer)
     }
 
-    async fn learn_regions(&mut self) -> Result<(), Failure> {
+    async fn refresh_regions(&mut self) -> Result<(), Failure> {
         let topology = self.client.admin().topology().await?;
-        let named = topology.regions.into_iter();
+        let regions = topology.regions.into_iter();
         self.regions
-            .extend(named.filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name))));
+            .extend(regions.filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name))));
         Ok(())
     }
 
     /// Looks up the name of an unknown region, such as one added after the command started. Each region is looked up
     /// only once.
-    async fn know(&mut self, region: RegionId) -> Result<(), Failure> {
+    async fn resolve_region(&mut self, region: RegionId) -> Result<(), Failure> {
         if !self.regions.contains_key(&region) {
-            self.learn_regions().await?;
+            self.refresh_regions().await?;
             self.regions.entry(region).or_insert_with(|| format!("r{region}"));
         }
         Ok(())
     }
 
-    async fn event(&mut self, event: &ConsumedEvent, may_be_repeated: bool) -> Result<(), Failure> {
+    async fn write_event(&mut self, event: &ConsumedEvent, may_be_repeated: bool) -> Result<(), Failure> {
         if self.with_metadata {
-            self.know(event.lane.origin.region).await?;
+            self.resolve_region(event.lane.origin.region).await?;
             let mut row = EventRow::new(event, &self.regions);
             row.may_be_repeated = may_be_repeated;
-            serde_json::to_writer(&mut self.out, &row).map_err(|error| output::failed(error.into()))?;
+            serde_json::to_writer(&mut self.out, &row).map_err(|error| output::write_failure(error.into()))?;
         } else {
-            self.out.write_all(event.value.as_deref().unwrap_or_default()).map_err(output::failed)?;
+            self.out.write_all(event.value.as_deref().unwrap_or_default()).map_err(output::write_failure)?;
         }
-        self.out.write_all(b"\n").map_err(output::failed)
+        self.out.write_all(b"\n").map_err(output::write_failure)
     }
 
-    async fn gap(&mut self, gap: &Gap) -> Result<(), Failure> {
-        let known = self.know(gap.lane.origin.region).await;
+    async fn write_gap(&mut self, gap: &Gap) -> Result<(), Failure> {
+        let resolved = self.resolve_region(gap.lane.origin.region).await;
         let Lane { partition, origin, .. } = gap.lane;
         let region = self.regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
         eprintln!(
@@ -367,10 +367,10 @@ impl Printer {
         if !self.with_metadata {
             return Ok(());
         }
-        known?;
+        resolved?;
         let row = GapRow::new(gap, &self.regions);
-        serde_json::to_writer(&mut self.out, &row).map_err(|error| output::failed(error.into()))?;
-        self.out.write_all(b"\n").map_err(output::failed)
+        serde_json::to_writer(&mut self.out, &row).map_err(|error| output::write_failure(error.into()))?;
+        self.out.write_all(b"\n").map_err(output::write_failure)
     }
 }
 
@@ -382,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_to_begin_is_read_in_each_form() {
+    fn parses_all_start_positions() {
         assert_eq!(parse_from("start"), Ok(StartFrom::Start));
         assert_eq!(parse_from("end"), Ok(StartFrom::End));
         assert_eq!(parse_from("1357034400"), Ok(StartFrom::Time(Timestamp(1_357_034_400_000))));
@@ -392,52 +392,52 @@ mod tests {
         let mut cursor = Cursor::start(StreamId(7));
         cursor.set(Origin::first(RegionId(1)), Partition(2), Offset(3));
         assert_eq!(parse_from(&cursor.to_string()), Ok(StartFrom::Cursor(cursor.clone())));
-        let mut cut = cursor.to_string();
-        cut.pop();
-        assert!(parse_from(&cut).unwrap_err().contains("invalid or corrupted cursor"));
+        let mut truncated = cursor.to_string();
+        truncated.pop();
+        assert!(parse_from(&truncated).unwrap_err().contains("invalid or corrupted cursor"));
         for bad in ["", "yesterday", "1969-12-31T00:00:00Z", "99999999999999999999999"] {
-            let said = parse_from(bad).unwrap_err();
-            assert!(said.contains("time"), "{bad:?}: {said}");
+            let message = parse_from(bad).unwrap_err();
+            assert!(message.contains("time"), "{bad:?}: {message}");
         }
     }
 
     #[test]
-    fn a_cursor_of_another_stream_says_of_which() {
+    fn names_the_stream_of_a_mismatched_cursor() {
         let stream = |id, name: &str| Stream {
             id,
             name: Some(StreamRef { tenant: "default".into(), stream: name.into() }),
             ..Stream::default()
         };
         let streams = [stream(7, "orders"), stream(9, "flights")];
-        let of = |id| foreign(&Cursor::start(StreamId(id)), "orders", &streams);
-        assert_eq!(of(7), None);
-        assert!(of(9).unwrap().contains("belongs to stream flights and is valid only for that stream"));
-        let gone = of(4).unwrap();
+        let advice = |id| cursor_mismatch_advice(&Cursor::start(StreamId(id)), "orders", &streams);
+        assert_eq!(advice(7), None);
+        assert!(advice(9).unwrap().contains("belongs to stream flights and is valid only for that stream"));
+        let deleted = advice(4).unwrap();
         assert!(
-            gone.contains("(id 4)") && gone.contains("has id 7") && gone.contains("pass --from with start"),
-            "{gone}"
+            deleted.contains("(id 4)") && deleted.contains("has id 7") && deleted.contains("pass --from with start"),
+            "{deleted}"
         );
-        assert_eq!(foreign(&Cursor::start(StreamId(9)), "order", &streams), None, "there is no such stream");
+        assert_eq!(cursor_mismatch_advice(&Cursor::start(StreamId(9)), "order", &streams), None, "there is no such stream");
     }
 
     #[test]
-    fn a_goal_is_reached_once_every_lane_was_read_as_far() {
+    fn end_is_reached_when_all_lanes_are_read() {
         let lane = |partition| Lane {
             stream: StreamId(7),
             partition: Partition(partition),
             origin: Origin::first(RegionId(1)),
         };
         let mut cursor = Cursor::start(StreamId(7));
-        assert!(Goal::new(&cursor).is_reached(), "an empty stream");
+        assert!(EndOffsets::new(&cursor).is_reached(), "an empty stream");
         for (partition, next) in [(0, 3), (1, 5), (2, 0)] {
             cursor.set(lane(partition).origin, Partition(partition), Offset(next));
         }
-        let mut goal = Goal::new(&cursor);
-        goal.pass(lane(0), Offset(2));
-        goal.pass(lane(1), Offset(9));
-        goal.pass(lane(7), Offset(9));
-        assert!(!goal.is_reached(), "lane 0 is one short");
-        goal.pass(lane(0), Offset(3));
-        assert!(goal.is_reached());
+        let mut end_offsets = EndOffsets::new(&cursor);
+        end_offsets.advance(lane(0), Offset(2));
+        end_offsets.advance(lane(1), Offset(9));
+        end_offsets.advance(lane(7), Offset(9));
+        assert!(!end_offsets.is_reached(), "lane 0 is one short");
+        end_offsets.advance(lane(0), Offset(3));
+        assert!(end_offsets.is_reached());
     }
 }

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use meridian_connect::contexts::change;
-use meridian_connect::options::Options;
+use meridian_connect::contexts::update;
+use meridian_connect::options::ConnectionOptions;
 use meridian_sdk::settings::cluster_file::ClusterFile;
 use meridian_sdk::settings::contexts::{self, Context};
 use meridian_sdk::settings::credentials::Credentials;
-use meridian_sdk::settings::{context_in_use, variable, variables_before_context};
+use meridian_sdk::settings::{current_context, env_var, overriding_env_vars};
 use meridian_sdk::{Client, ClientOptions, ContextName, CredentialFiles};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
@@ -22,7 +22,7 @@ pub enum Command {
     /// context.
     Add(Add),
     /// Set the current context, which commands use when you do not specify a cluster.
-    Use(Named),
+    Use(NameArgs),
     /// List all contexts. An asterisk marks the current context.
     List(List),
     /// Show a context's settings.
@@ -30,7 +30,7 @@ pub enum Command {
     /// Rename a context.
     Rename(Rename),
     /// Delete a context. The files that it refers to are not deleted.
-    Delete(Named),
+    Delete(NameArgs),
 }
 
 /// Arguments for `context add`.
@@ -43,12 +43,12 @@ pub struct Add {
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
-    options: Options,
+    options: ConnectionOptions,
 }
 
 /// Arguments of the subcommands that take only a context name.
 #[derive(Debug, Args)]
-pub struct Named {
+pub struct NameArgs {
     /// Name of the context.
     #[arg(value_name = "CONTEXT")]
     name: ContextName,
@@ -87,20 +87,20 @@ pub struct Rename {
 pub fn run(command: Command) -> Outcome {
     match command {
         Command::Add(args) => add(args),
-        Command::Use(Named { name }) => {
-            change(&variable, |contexts| contexts.select(&name))?;
-            say_in_use(&name);
+        Command::Use(NameArgs { name }) => {
+            update(&env_var, |contexts| contexts.select(&name))?;
+            print_current(&name);
             Ok(Exit::Ok)
         }
         Command::List(List { json }) => list(json),
         Command::Show(args) => show(&args),
         Command::Rename(Rename { name, to }) => {
-            change(&variable, |contexts| contexts.rename(&name, to.clone()))?;
+            update(&env_var, |contexts| contexts.rename(&name, to.clone()))?;
             eprintln!("renamed context {name} to {to}");
             Ok(Exit::Ok)
         }
-        Command::Delete(Named { name }) => {
-            let was_in_use = change(&variable, |contexts| contexts.delete(&name))?;
+        Command::Delete(NameArgs { name }) => {
+            let was_in_use = update(&env_var, |contexts| contexts.delete(&name))?;
             eprintln!(
                 "deleted context {name}{}",
                 if was_in_use { "; there is no current context" } else { "" }
@@ -110,36 +110,36 @@ pub fn run(command: Command) -> Outcome {
     }
 }
 
-fn say_in_use(name: &ContextName) {
+fn print_current(name: &ContextName) {
     eprintln!("current context is {name}");
-    if let [first, ..] = variables_before_context()[..] {
+    if let [first, ..] = overriding_env_vars()[..] {
         eprintln!("note: the environment variable {first} overrides the current context");
     }
 }
 
 fn add(Add { name, replace, options }: Add) -> Outcome {
-    let like =
-        options.context.as_ref().map(|name| contexts::load(&variable)?.get(name).cloned()).transpose()?;
-    let context = of_options(options, like.unwrap_or_default())?;
-    check(&context)?;
-    let current = change(&variable, |contexts| {
+    let base =
+        options.context.as_ref().map(|name| contexts::load(&env_var)?.get(name).cloned()).transpose()?;
+    let context = context_from_options(options, base.unwrap_or_default())?;
+    validate(&context)?;
+    let current = update(&env_var, |contexts| {
         contexts.add(name.clone(), context, replace)?;
         // Treat a current context that no longer exists as unset.
         Ok(contexts.current().ok().flatten().cloned())
     })?;
     match current {
-        Some(current) if current == name => say_in_use(&name),
+        Some(current) if current == name => print_current(&name),
         _ => eprintln!("added context {name}; to use it: meridian context use {name}"),
     }
     Ok(Exit::Ok)
 }
 
 /// Builds a context from `options`, taking unset values from `base`.
-fn of_options(options: Options, like: Context) -> Result<Context, Failure> {
-    let is_elsewhere = options.cluster.is_some() || !options.endpoint.is_empty();
-    let (cluster, endpoints, region) = match is_elsewhere {
+fn context_from_options(options: ConnectionOptions, base: Context) -> Result<Context, Failure> {
+    let has_new_target = options.cluster.is_some() || !options.endpoint.is_empty();
+    let (cluster, endpoints, region) = match has_new_target {
         true => (options.cluster, options.endpoint, None),
-        false => (like.cluster, like.endpoints, like.region),
+        false => (base.cluster, base.endpoints, base.region),
     };
     if cluster.is_none() && endpoints.is_empty() {
         return Err(Failure::input(
@@ -148,7 +148,7 @@ fn of_options(options: Options, like: Context) -> Result<Context, Failure> {
         ));
     }
     let files =
-        Credentials::from(CredentialFiles::from(options.credentials)).or(like.credentials.into()).files;
+        Credentials::from(CredentialFiles::from(options.credentials)).or(base.credentials.into()).files;
     let credentials = CredentialFiles {
         tls_ca: absolute(files.tls_ca)?,
         tls_cert: absolute(files.tls_cert)?,
@@ -159,7 +159,7 @@ fn of_options(options: Options, like: Context) -> Result<Context, Failure> {
         cluster: absolute(cluster)?,
         endpoints,
         region: options.region.or(region),
-        tenant: options.tenant.or(like.tenant),
+        tenant: options.tenant.or(base.tenant),
         credentials,
     })
 }
@@ -173,7 +173,7 @@ fn absolute(path: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
 }
 
 /// Checks that a client can be built from the context. Does not contact the cluster.
-fn check(context: &Context) -> Result<(), Failure> {
+fn validate(context: &Context) -> Result<(), Failure> {
     let endpoints = match &context.cluster {
         None => context.endpoints.clone(),
         Some(path) => {
@@ -185,68 +185,68 @@ fn check(context: &Context) -> Result<(), Failure> {
         }
     };
     let plain = endpoints.iter().find(|url| url.starts_with("http://"));
-    if let Some(url) = plain.filter(|_| context.credentials.are_for_tls()) {
+    if let Some(url) = plain.filter(|_| context.credentials.requires_tls()) {
         return Err(Failure::input(format!("{url} is a plaintext URL, but certificates require https://")));
     }
-    let patience = ClientOptions { retry_for: Duration::ZERO, ..ClientOptions::default() };
-    Credentials::from(context.credentials.clone()).apply(Client::connect(endpoints, patience)?)?;
+    let options = ClientOptions { retry_for: Duration::ZERO, ..ClientOptions::default() };
+    Credentials::from(context.credentials.clone()).apply(Client::connect(endpoints, options)?)?;
     Ok(())
 }
 
 fn list(json: bool) -> Outcome {
-    let contexts = contexts::load(&variable)?;
-    let in_use = context_in_use(&variable, &contexts).map_err(Failure::from);
+    let contexts = contexts::load(&env_var)?;
+    let current = current_context(&env_var, &contexts).map_err(Failure::from);
     for (name, context) in contexts.iter() {
-        let is_current = is(&in_use, name);
+        let is_current = is_current_context(&current, name);
         if json {
-            output::json(&object(name, context, is_current)?)?;
+            output::json(&to_json(name, context, is_current)?)?;
         } else {
             let mark = if is_current { '*' } else { ' ' };
-            output::line(format_args!("{mark} {name:<16} {}", place(context)))?;
+            output::line(format_args!("{mark} {name:<16} {}", describe_target(context)))?;
         }
     }
-    if !json && let Some(note) = note(&in_use, variables_before_context().first()) {
+    if !json && let Some(note) = selection_note(&current, overriding_env_vars().first()) {
         eprintln!("{note}");
     }
     Ok(Exit::Ok)
 }
 
 /// The name of the current context, or the error from determining it.
-type InUse = Result<Option<ContextName>, Failure>;
+type CurrentContext = Result<Option<ContextName>, Failure>;
 
-fn is(in_use: &InUse, name: &ContextName) -> bool {
-    in_use.as_ref().is_ok_and(|in_use| in_use.as_ref() == Some(name))
+fn is_current_context(current: &CurrentContext, name: &ContextName) -> bool {
+    current.as_ref().is_ok_and(|current| current.as_ref() == Some(name))
 }
 
 /// Explains why there is no current context, or which environment variable selected it.
-fn note(in_use: &InUse, set: Option<&&str>) -> Option<String> {
-    match (in_use, set) {
+fn selection_note(current: &CurrentContext, env_override: Option<&&str>) -> Option<String> {
+    match (current, env_override) {
         (Err(failure), _) => Some(format!("no current context: {}", failure.message)),
-        (Ok(None), Some(set)) => {
-            Some(format!("no current context: the environment variable {set} overrides all contexts"))
+        (Ok(None), Some(env_override)) => {
+            Some(format!("no current context: the environment variable {env_override} overrides all contexts"))
         }
         (Ok(None), None) => Some(
             "no current context; create one with `meridian context add`, or select one with `meridian \
              context use`"
                 .to_owned(),
         ),
-        (Ok(Some(name)), Some(set)) => Some(format!("current context is {name}, selected by {set}")),
+        (Ok(Some(name)), Some(env_override)) => Some(format!("current context is {name}, selected by {env_override}")),
         (Ok(Some(_)), None) => None,
     }
 }
 
 fn show(args: &Show) -> Outcome {
-    let contexts = contexts::load(&variable)?;
-    let in_use = context_in_use(&variable, &contexts).map_err(Failure::from);
+    let contexts = contexts::load(&env_var)?;
+    let current = current_context(&env_var, &contexts).map_err(Failure::from);
     let (name, is_current) = match &args.name {
-        Some(name) => (name.clone(), is(&in_use, name)),
+        Some(name) => (name.clone(), is_current_context(&current, name)),
         None => {
-            let set = variables_before_context();
-            let why = note(&Ok(None), set.first()).unwrap_or_default();
-            (in_use?.ok_or_else(|| Failure::input(why))?, true)
+            let env_override = overriding_env_vars();
+            let reason = selection_note(&Ok(None), env_override.first()).unwrap_or_default();
+            (current?.ok_or_else(|| Failure::input(reason))?, true)
         }
     };
-    let object = object(&name, contexts.get(&name)?, is_current)?;
+    let object = to_json(&name, contexts.get(&name)?, is_current)?;
     if args.json {
         output::json(&object)?;
         return Ok(Exit::Ok);
@@ -254,8 +254,8 @@ fn show(args: &Show) -> Outcome {
     for (key, value) in object.as_object().into_iter().flatten() {
         let value = match value {
             Value::String(text) => text.clone(),
-            Value::Array(all) => all.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
-            Value::Bool(is_so) => if *is_so { "yes" } else { "no" }.to_owned(),
+            Value::Array(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
+            Value::Bool(flag) => if *flag { "yes" } else { "no" }.to_owned(),
             other => other.to_string(),
         };
         output::line(format_args!("{key:<14} {value}"))?;
@@ -263,16 +263,16 @@ fn show(args: &Show) -> Outcome {
     Ok(Exit::Ok)
 }
 
-fn object(name: &ContextName, context: &Context, is_current: bool) -> Result<Value, Failure> {
+fn to_json(name: &ContextName, context: &Context, is_current: bool) -> Result<Value, Failure> {
     let mut object = json!({ "name": name, "in_use": is_current });
-    let said = serde_json::to_value(context).map_err(|error| Failure::input(error.to_string()))?;
-    if let (Value::Object(object), Value::Object(said)) = (&mut object, said) {
-        object.extend(said);
+    let fields = serde_json::to_value(context).map_err(|error| Failure::input(error.to_string()))?;
+    if let (Value::Object(object), Value::Object(fields)) = (&mut object, fields) {
+        object.extend(fields);
     }
     Ok(object)
 }
 
-fn place(context: &Context) -> String {
+fn describe_target(context: &Context) -> String {
     let region = context.region.as_ref().map(|region| format!(" region {region}")).unwrap_or_default();
     let tenant = context.tenant.as_ref().map(|tenant| format!(" tenant {tenant}")).unwrap_or_default();
     let cluster = context.cluster.as_deref().map(Path::display).map(|path| path.to_string());
@@ -283,25 +283,25 @@ fn place(context: &Context) -> String {
 mod tests {
     use super::*;
 
-    fn at(url: &str) -> Options {
-        Options { endpoint: vec![url.to_owned()], ..Options::default() }
+    fn endpoint_options(url: &str) -> ConnectionOptions {
+        ConnectionOptions { endpoint: vec![url.to_owned()], ..ConnectionOptions::default() }
     }
 
     #[test]
-    fn one_can_be_made_like_another() {
-        let mut first = at("https://a:1");
+    fn context_inherits_from_base() {
+        let mut first = endpoint_options("https://a:1");
         first.credentials.tls_ca = Some("ca.pem".into());
         first.credentials.api_key_file = Some("/ada.key".into());
-        let first = of_options(first, Context::default()).unwrap();
+        let first = context_from_options(first, Context::default()).unwrap();
         let ca = first.credentials.tls_ca.clone().unwrap();
         assert!(ca.is_absolute() && ca.ends_with("ca.pem"), "{}", ca.display());
-        let mut billing = Options::default();
+        let mut billing = ConnectionOptions::default();
         billing.credentials.api_key_file = Some("/billing.key".into());
-        let second = of_options(billing, first.clone()).unwrap();
+        let second = context_from_options(billing, first.clone()).unwrap();
         assert_eq!((&second.endpoints, second.credentials.tls_ca), (&first.endpoints, Some(ca)));
         assert_eq!(second.credentials.api_key_file, Some("/billing.key".into()));
         assert!(
-            of_options(Options::default(), Context::default())
+            context_from_options(ConnectionOptions::default(), Context::default())
                 .unwrap_err()
                 .message
                 .contains("no cluster specified")
@@ -309,33 +309,33 @@ mod tests {
     }
 
     #[test]
-    fn a_list_says_why_another_than_the_chosen_one_is_in_use() {
-        let said = |in_use: InUse, set: Option<&str>| note(&in_use, set.as_ref()).unwrap_or_default();
+    fn list_explains_environment_override() {
+        let note_for = |current: CurrentContext, env_override: Option<&str>| selection_note(&current, env_override.as_ref()).unwrap_or_default();
         let prod = || Ok(Some("prod".parse().unwrap()));
-        assert_eq!(said(prod(), None), "");
+        assert_eq!(note_for(prod(), None), "");
         assert_eq!(
-            said(prod(), Some("MERIDIAN_CONTEXT")),
+            note_for(prod(), Some("MERIDIAN_CONTEXT")),
             "current context is prod, selected by MERIDIAN_CONTEXT"
         );
-        assert!(said(Ok(None), None).contains("`meridian context use`"));
-        assert!(said(Ok(None), Some("MERIDIAN_ENDPOINT")).contains("MERIDIAN_ENDPOINT overrides"));
-        assert_eq!(said(Err(Failure::input("no such context")), None), "no current context: no such context");
+        assert!(note_for(Ok(None), None).contains("`meridian context use`"));
+        assert!(note_for(Ok(None), Some("MERIDIAN_ENDPOINT")).contains("MERIDIAN_ENDPOINT overrides"));
+        assert_eq!(note_for(Err(Failure::input("no such context")), None), "no current context: no such context");
     }
 
     #[test]
-    fn what_no_command_could_begin_with_is_not_taken() {
-        let refused = |options: Options| {
-            let context = of_options(options, Context::default()).unwrap();
-            check(&context).unwrap_err().message
+    fn rejects_unusable_context() {
+        let error_for = |options: ConnectionOptions| {
+            let context = context_from_options(options, Context::default()).unwrap();
+            validate(&context).unwrap_err().message
         };
-        assert!(refused(at("https://a")).contains("no port"));
-        let mut plain = at("http://a:1");
+        assert!(error_for(endpoint_options("https://a")).contains("no port"));
+        let mut plain = endpoint_options("http://a:1");
         plain.credentials.tls_ca = Some("/nowhere/ca.pem".into());
-        assert!(refused(plain.clone()).contains("https://"));
+        assert!(error_for(plain.clone()).contains("https://"));
         plain.endpoint = vec!["https://a:1".into()];
-        assert!(refused(plain).contains("/nowhere/ca.pem"));
+        assert!(error_for(plain).contains("/nowhere/ca.pem"));
         assert_eq!(
-            check(&of_options(at("https://a:1"), Context::default()).unwrap()).map_err(|f| f.message),
+            validate(&context_from_options(endpoint_options("https://a:1"), Context::default()).unwrap()).map_err(|f| f.message),
             Ok(())
         );
     }

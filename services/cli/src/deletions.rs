@@ -14,7 +14,7 @@ use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
 /// Number of events between checkpoints. An interrupted recovery republishes at most this many.
-const NOTED: u64 = 10_000;
+const CHECKPOINT_EVENTS: u64 = 10_000;
 
 /// Arguments for `stream recover`.
 #[derive(Debug, Args)]
@@ -45,7 +45,7 @@ pub struct Forget {
 
 /// A deleted stream in the output of `stream list --deleted`.
 #[derive(Debug, Serialize)]
-struct Row {
+struct DeletionRow {
     name: String,
     id: u64,
     deleted_at_ms: u64,
@@ -56,7 +56,7 @@ struct Row {
     events: u64,
 }
 
-impl From<&Deletion> for Row {
+impl From<&Deletion> for DeletionRow {
     fn from(deletion: &Deletion) -> Self {
         let mut regions: BTreeMap<String, u64> =
             deletion.unheard.iter().map(|node| (node.region.clone(), 0)).collect();
@@ -86,27 +86,27 @@ fn id_of(deletion: &Deletion) -> StreamId {
 
 /// Runs `stream list --deleted`.
 pub async fn list(admin: &Admin, as_json: bool) -> Outcome {
-    let rows: Vec<Row> = admin.list_deletions().await?.iter().map(Row::from).collect();
+    let rows: Vec<DeletionRow> = admin.list_deletions().await?.iter().map(DeletionRow::from).collect();
     if as_json {
         output::json(&rows)?;
         return Ok(Exit::Ok);
     }
-    let columns = |name: &str, id: &str, now: &str, region: &str, events: &str| {
-        output::line(format_args!("{name:<32} {id:>8} {now:>8}  {region:<16} {events:>12}"))
+    let print_row = |name: &str, id: &str, new_id: &str, region: &str, events: &str| {
+        output::line(format_args!("{name:<32} {id:>8} {new_id:>8}  {region:<16} {events:>12}"))
     };
-    columns("DELETED STREAM", "ID", "NEW ID", "REGION", "EVENTS SINCE")?;
+    print_row("DELETED STREAM", "ID", "NEW ID", "REGION", "EVENTS SINCE")?;
     for row in &rows {
-        let now = row.recreated_as.map_or_else(|| "-".to_owned(), |id| id.to_string());
+        let new_id = row.recreated_as.map_or_else(|| "-".to_owned(), |id| id.to_string());
         for (region, events) in &row.regions {
-            columns(&row.name, &row.id.to_string(), &now, region, &human::count(*events))?;
+            print_row(&row.name, &row.id.to_string(), &new_id, region, &human::count(*events))?;
         }
     }
     Ok(Exit::Ok)
 }
 
-async fn find(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
-    let all = admin.list_deletions().await?;
-    all.into_iter().find(|deletion| id_of(deletion).0 == id).ok_or_else(|| {
+async fn find_deletion(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
+    let deletions = admin.list_deletions().await?;
+    deletions.into_iter().find(|deletion| id_of(deletion).0 == id).ok_or_else(|| {
         Failure::input(format!(
             "cannot find a deleted stream with id {id} and remaining events; see `meridian stream list --deleted`"
         ))
@@ -115,9 +115,9 @@ async fn find(admin: &Admin, id: u64) -> Result<Deletion, Failure> {
 
 /// Runs `stream forget`.
 pub async fn forget(args: Forget) -> Outcome {
-    let admin = args.target.any(args.timeout)?.admin();
-    let deletion = find(&admin, args.id).await?;
-    let row = Row::from(&deletion);
+    let admin = args.target.any_region(args.timeout)?.admin();
+    let deletion = find_deletion(&admin, args.id).await?;
+    let row = DeletionRow::from(&deletion);
     admin.settle_deletion(StreamId(args.id), deletion.strays).await?;
     eprintln!("discarded {} of deleted stream {} (id {})", human::events(row.events), row.name, row.id);
     Ok(Exit::Ok)
@@ -125,31 +125,31 @@ pub async fn forget(args: Forget) -> Outcome {
 
 /// Runs `stream recover`.
 pub async fn recover(args: Recover) -> Outcome {
-    let client = args.target.any(args.timeout)?;
+    let client = args.target.any_region(args.timeout)?;
     let admin = client.admin();
-    let deletion = find(&admin, args.id).await?;
+    let deletion = find_deletion(&admin, args.id).await?;
     let (name, id) = (name_of(&deletion), StreamId(args.id));
     let into = args.into.as_ref().unwrap_or(&name);
-    let mut left = Left::new(&deletion.strays)?;
+    let mut progress = RecoveryProgress::new(&deletion.strays)?;
     let options = PublisherOptions { progress_timeout: args.timeout, ..PublisherOptions::default() };
-    let publisher = near::stream(&admin, into, client.publisher(into, options).await).await?;
+    let publisher = near::for_stream(&admin, into, client.publisher(into, options).await).await?;
     let options = ConsumerOptions { timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer_of_deleted(&name, id, options)?;
     let mut events = 0;
-    while !left.is_empty() {
+    while !progress.is_empty() {
         match consumer.next().await? {
-            Item::Event(event) if left.take(event.lane, event.offset, event.offset.plus(1)) => {
-                let again = Event {
+            Item::Event(event) if progress.accept(event.lane, event.offset, event.offset.plus(1)) => {
+                let republished = Event {
                     key: event.key,
                     value: event.value,
                     headers: event.headers,
                     timestamp: Some(event.timestamp),
                     partition: None,
                 };
-                publisher.send(again).await?;
+                publisher.send(republished).await?;
                 events += 1;
-                if events % NOTED == 0 {
-                    note(&admin, id, &publisher, &mut left).await?;
+                if events % CHECKPOINT_EVENTS == 0 {
+                    checkpoint(&admin, id, &publisher, &mut progress).await?;
                 }
             }
             Item::Gap(gap) => {
@@ -163,62 +163,62 @@ pub async fn recover(args: Recover) -> Outcome {
                     next.0.saturating_sub(1),
                     gap.reason
                 );
-                left.take(lane, first, next);
+                progress.accept(lane, first, next);
             }
             Item::Event(_) | Item::Mark(_) => {}
         }
     }
-    note(&admin, id, &publisher, &mut left).await?;
+    checkpoint(&admin, id, &publisher, &mut progress).await?;
     eprintln!("recovered {} of deleted stream {name} (id {id}) into stream {into}", human::events(events));
     Ok(Exit::Ok)
 }
 
 /// Waits until all published events are stored, then records them as settled.
-async fn note(admin: &Admin, id: StreamId, publisher: &Publisher, left: &mut Left) -> Result<(), Failure> {
+async fn checkpoint(admin: &Admin, id: StreamId, publisher: &Publisher, progress: &mut RecoveryProgress) -> Result<(), Failure> {
     publisher.flush().await?;
-    Ok(admin.settle_deletion(id, left.taken()).await?)
+    Ok(admin.settle_deletion(id, progress.take_unsettled()).await?)
 }
 
 /// Tracks which stray events still have to be republished.
-struct Left {
+struct RecoveryProgress {
     /// End offset of each lane that has stray events left.
-    until: BTreeMap<Lane, Offset>,
+    ends: BTreeMap<Lane, Offset>,
     /// Next offset of each lane that advanced since the last checkpoint.
-    taken: BTreeMap<Lane, Offset>,
+    unsettled: BTreeMap<Lane, Offset>,
 }
 
-impl Left {
+impl RecoveryProgress {
     fn new(strays: &[StrayEvents]) -> Result<Self, Failure> {
-        let mut until = BTreeMap::new();
+        let mut ends = BTreeMap::new();
         for stray in strays.iter().filter(|stray| stray.first < stray.next) {
             let lane = stray.lane.as_ref().map(Lane::try_from).and_then(Result::ok);
             let lane = lane.ok_or_else(|| {
                 Failure::input("invalid response from the node: an event range has no lane")
             })?;
-            until.insert(lane, Offset(stray.next));
+            ends.insert(lane, Offset(stray.next));
         }
-        Ok(Self { until, taken: BTreeMap::new() })
+        Ok(Self { ends, unsettled: BTreeMap::new() })
     }
 
     fn is_empty(&self) -> bool {
-        self.until.is_empty()
+        self.ends.is_empty()
     }
 
     /// Records a range of a lane as handled. Returns `false` if the range contains no stray events to recover.
-    fn take(&mut self, lane: Lane, first: Offset, next: Offset) -> bool {
-        let Some(&until) = self.until.get(&lane) else { return false };
-        if next >= until {
-            self.until.remove(&lane);
+    fn accept(&mut self, lane: Lane, first: Offset, next: Offset) -> bool {
+        let Some(&end) = self.ends.get(&lane) else { return false };
+        if next >= end {
+            self.ends.remove(&lane);
         }
-        if first < until {
-            self.taken.insert(lane, next.min(until));
+        if first < end {
+            self.unsettled.insert(lane, next.min(end));
         }
-        first < until
+        first < end
     }
 
-    fn taken(&mut self) -> Vec<StrayEvents> {
-        let taken = std::mem::take(&mut self.taken).into_iter();
-        taken
+    fn take_unsettled(&mut self) -> Vec<StrayEvents> {
+        let unsettled = std::mem::take(&mut self.unsettled).into_iter();
+        unsettled
             .map(|(lane, next)| StrayEvents {
                 lane: Some(lane.into()),
                 next: next.0,
@@ -240,28 +240,28 @@ mod tests {
     }
 
     #[test]
-    fn only_what_came_after_the_deletion_is_taken_and_each_once_noted() {
+    fn accepts_only_stray_events_and_settles_each_once() {
         let stray = |region, first, next| StrayEvents {
             lane: Some(lane(region).into()),
             origin_region: String::new(),
             first,
             next,
         };
-        let mut left = Left::new(&[stray(1, 5, 7), stray(2, 0, 9), stray(3, 4, 4)]).unwrap();
-        let take =
-            |left: &mut Left, region, offset| left.take(lane(region), Offset(offset), Offset(offset + 1));
-        assert!(take(&mut left, 1, 5) && !take(&mut left, 4, 0) && !take(&mut left, 3, 4));
-        assert_eq!(left.taken().iter().map(|stray| stray.next).collect::<Vec<_>>(), [6]);
-        assert_eq!(left.taken(), []);
-        assert!(take(&mut left, 1, 6));
-        assert!(!take(&mut left, 1, 7), "it came later than what was asked for");
+        let mut progress = RecoveryProgress::new(&[stray(1, 5, 7), stray(2, 0, 9), stray(3, 4, 4)]).unwrap();
+        let accept =
+            |progress: &mut RecoveryProgress, region, offset| progress.accept(lane(region), Offset(offset), Offset(offset + 1));
+        assert!(accept(&mut progress, 1, 5) && !accept(&mut progress, 4, 0) && !accept(&mut progress, 3, 4));
+        assert_eq!(progress.take_unsettled().iter().map(|stray| stray.next).collect::<Vec<_>>(), [6]);
+        assert_eq!(progress.take_unsettled(), []);
+        assert!(accept(&mut progress, 1, 6));
+        assert!(!accept(&mut progress, 1, 7), "it came later than what was asked for");
         // The gap extends past the lane's end offset.
-        assert!(left.take(lane(2), Offset(0), Offset(20)) && left.is_empty());
-        assert_eq!(left.taken().iter().map(|stray| stray.next).collect::<Vec<_>>(), [7, 9]);
+        assert!(progress.accept(lane(2), Offset(0), Offset(20)) && progress.is_empty());
+        assert_eq!(progress.take_unsettled().iter().map(|stray| stray.next).collect::<Vec<_>>(), [7, 9]);
     }
 
     #[test]
-    fn a_row_counts_by_region() {
+    fn row_counts_events_by_region() {
         let stray = |region: &str, first, next| StrayEvents {
             lane: None,
             origin_region: region.to_owned(),
@@ -274,7 +274,7 @@ mod tests {
             strays: vec![stray("ap", 5, 7), stray("ap", 0, 9)],
             ..Deletion::default()
         };
-        let row = Row::from(&deletion);
+        let row = DeletionRow::from(&deletion);
         assert_eq!(row.regions, [("ap".to_owned(), 11), ("eu".to_owned(), 0)].into());
         assert_eq!((row.events, row.recreated_as), (11, None));
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_connect::target::Target;
-use meridian_dev::{DevError, DevOptions, Launcher, NodeError, World};
+use meridian_dev::{DevError, DevOptions, Launcher, NodeError, LocalCluster};
 use meridian_node::config::{LogFormat, LogSection, WanTable};
 use meridian_node::{abort_on_panic, log, serve as serve_node};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -15,11 +15,11 @@ use meridian_types::RegionName;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::node::of_config;
+use crate::node::request_from_config;
 use crate::serve;
 
 /// Maximum time for a newly started cluster to respond.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments for `meridian dev`.
 #[derive(Debug, clap::Args)]
@@ -70,11 +70,11 @@ pub fn to_failure(error: DevError) -> Failure {
 
 pub async fn run(args: Args) -> Outcome {
     let stop = CancellationToken::new();
-    Signals::stopping(stop.clone())?;
+    Signals::cancel_on_signal(stop.clone())?;
     if args.until_stdin_ends {
-        serve::end_with_stdin(stop.clone());
+        serve::cancel_on_stdin_eof(stop.clone());
     }
-    let launcher = if args.processes { processes()? } else { in_process()? };
+    let launcher = if args.processes { process_launcher()? } else { in_process_launcher()? };
     let options = DevOptions {
         regions: args.regions,
         nodes: args.nodes,
@@ -85,52 +85,52 @@ pub async fn run(args: Args) -> Outcome {
         respawn: args.respawn,
         ..DevOptions::new(args.data)
     };
-    let (tell, mut events) = mpsc::unbounded_channel();
+    let (event_tx, mut events) = mpsc::unbounded_channel();
     let printer = tokio::spawn(async move {
         while let Some(event) = events.recv().await {
             eprintln!("{event}");
         }
     });
-    let world = tokio::select! {
-        world = World::start(options, launcher, tell) => world.map_err(to_failure)?,
+    let cluster = tokio::select! {
+        cluster = LocalCluster::start(options, launcher, event_tx) => cluster.map_err(to_failure)?,
         // Dropping the cluster stops in-process nodes. Child processes exit when their stdin closes.
         () = stop.cancelled() => return Ok(Exit::Interrupted),
     };
     if args.secure
-        && let Err(failure) = correct_addresses(&world).await
+        && let Err(failure) = update_node_addresses(&cluster).await
     {
         eprintln!(
             "failed to update the node addresses in the catalog from http:// to https://: {}",
             failure.message
         );
     }
-    show(&world)?;
+    print_summary(&cluster)?;
     stop.cancelled().await;
     eprintln!("shutting down");
-    world.end().await;
+    cluster.stop().await;
     let _ = printer.await;
     Ok(Exit::Ok)
 }
 
 /// Updates the catalog of a cluster that previously ran without TLS and still lists `http://` node addresses.
-async fn correct_addresses(world: &World) -> Result<(), Failure> {
-    let admin = Target::of_file(world.cluster_path()).any(PATIENCE)?.admin();
-    let known = admin.topology().await?.nodes;
-    for node in world.cluster().regions.iter().flat_map(|region| &region.nodes) {
-        if known.iter().any(|row| row.id == node.id.0 && row.endpoint != node.endpoint) {
-            let (request, _) = of_config(&Path::new(&node.dir).join("node.toml"))?;
+async fn update_node_addresses(cluster: &LocalCluster) -> Result<(), Failure> {
+    let admin = Target::from_cluster_file(cluster.cluster_file_path()).any_region(STARTUP_TIMEOUT)?.admin();
+    let registered = admin.topology().await?.nodes;
+    for node in cluster.cluster_file().regions.iter().flat_map(|region| &region.nodes) {
+        if registered.iter().any(|row| row.id == node.id.0 && row.endpoint != node.endpoint) {
+            let (request, _) = request_from_config(&Path::new(&node.dir).join("node.toml"))?;
             admin.add_node(request).await?;
         }
     }
     Ok(())
 }
 
-fn show(world: &World) -> Result<(), Failure> {
+fn print_summary(cluster: &LocalCluster) -> Result<(), Failure> {
     output::line(format_args!(
         "{:<12} {:<14} {:<26} {:<26} {:>8}  DIRECTORY",
         "REGION", "NODE", "CLIENTS", "ADMIN", "PID"
     ))?;
-    for region in &world.cluster().regions {
+    for region in &cluster.cluster_file().regions {
         for node in &region.nodes {
             output::line(format_args!(
                 "{:<12} {:<14} {:<26} {:<26} {:>8}  {}",
@@ -143,42 +143,42 @@ fn show(world: &World) -> Result<(), Failure> {
             ))?;
         }
     }
-    for (pair, span) in &world.plan().wan.0 {
+    for (pair, span) in &cluster.plan().wan.0 {
         output::line(format_args!("round trip {pair}: {span} (simulated)"))?;
     }
-    for region in world.cluster().regions {
+    for region in cluster.cluster_file().regions {
         let addresses: Vec<String> = region.nodes.into_iter().filter_map(|node| node.kafka).collect();
         if !addresses.is_empty() {
             output::line(format_args!("Kafka in {}: {}", region.name, addresses.join(",")))?;
         }
     }
-    let files = world.cluster();
-    for (what, file) in [("CA", files.tls_ca), ("owner's API key", files.api_key_file)] {
+    let files = cluster.cluster_file();
+    for (label, file) in [("CA", files.tls_ca), ("owner's API key", files.api_key_file)] {
         if let Some(file) = file {
-            output::line(format_args!("{what}: {}", world.folder().join(file).display()))?;
+            output::line(format_args!("{label}: {}", cluster.dir().join(file).display()))?;
         }
     }
-    if let Some(address) = console(world) {
+    if let Some(address) = console_address(cluster) {
         output::line(format_args!("console: {address}"))?;
     }
-    output::line(format_args!("cluster: {}", world.cluster_path().display()))
+    output::line(format_args!("cluster: {}", cluster.cluster_file_path().display()))
 }
 
 /// Returns the address of the web console.
-pub fn console(world: &World) -> Option<String> {
-    let node = world.cluster().regions.into_iter().flat_map(|region| region.nodes).next()?;
+pub fn console_address(cluster: &LocalCluster) -> Option<String> {
+    let node = cluster.cluster_file().regions.into_iter().flat_map(|region| region.nodes).next()?;
     Some(node.admin)
 }
 
 /// Returns a launcher that runs each node as a child process of this binary.
-pub fn processes() -> Result<Launcher, Failure> {
+pub fn process_launcher() -> Result<Launcher, Failure> {
     let exe = std::env::current_exe().map_err(|error| {
         Failure::input(format!("cannot find the path of the meridian executable: {error}"))
     })?;
     Ok(Launcher::Processes { exe })
 }
 
-fn in_process() -> Result<Launcher, Failure> {
+fn in_process_launcher() -> Result<Launcher, Failure> {
     abort_on_panic();
     let level = std::env::var("MERIDIAN_LOG").unwrap_or_else(|_| "warn".to_owned());
     let section = LogSection { level, format: LogFormat::Text };

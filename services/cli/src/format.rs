@@ -19,14 +19,14 @@ pub struct Args {
 
 pub fn run(args: &Args) -> Outcome {
     let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
-    become_owner(&config.data_dir());
-    let made = folder::format(&config).map_err(|error| Failure::input(error.to_string()))?;
+    reexec_as_owner(&config.data_dir());
+    let identity = folder::format(&config).map_err(|error| Failure::input(error.to_string()))?;
     output::line(format_args!(
         "{}: formatted for node {} of cluster {}, disk {}",
         config.data_dir().display(),
-        made.node,
-        made.cluster,
-        made.disk
+        identity.node,
+        identity.cluster,
+        identity.disk
     ))?;
     let key = owner_key::path(&config);
     if key.exists() {
@@ -41,12 +41,12 @@ pub fn run(args: &Args) -> Outcome {
 
 /// If run as root, re-executes the command as the owner of `dir`, who could not open the new files otherwise. Returns
 /// if that is unnecessary or not permitted.
-fn become_owner(folder: &Path) {
-    let Ok(owner) = folder.metadata() else { return };
-    let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
+fn reexec_as_owner(dir: &Path) {
+    let Ok(owner) = dir.metadata() else { return };
+    let is_root = std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0);
     if is_root && owner.uid() != 0 {
-        let mut again = std::process::Command::new("/proc/self/exe");
-        again.args(std::env::args_os().skip(1)).uid(owner.uid()).gid(owner.gid());
-        let _ = again.exec();
+        let mut command = std::process::Command::new("/proc/self/exe");
+        command.args(std::env::args_os().skip(1)).uid(owner.uid()).gid(owner.gid());
+        let _ = command.exec();
     }
 }

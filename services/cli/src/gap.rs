@@ -10,7 +10,7 @@ use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{human, moment, near, output};
 use serde::Serialize;
 
-use crate::answers::{OTHERS_WITHIN, hear, regions_shown};
+use crate::answers::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
 
 /// Subcommands of `meridian gap`.
 #[derive(Debug, Subcommand)]
@@ -36,7 +36,7 @@ pub struct List {
 
 /// A gap in the command's output.
 #[derive(Debug, Serialize)]
-struct Row {
+struct GapRow {
     /// The region that is missing the events.
     region: String,
     stream: String,
@@ -59,7 +59,7 @@ struct Row {
     dropped_early: bool,
 }
 
-impl Row {
+impl GapRow {
     fn new(region: &str, gap: RegionGap) -> Self {
         Self {
             region: region.to_owned(),
@@ -78,20 +78,20 @@ impl Row {
         }
     }
 
-    fn why(&self) -> String {
-        let mut why = match self.dropped_early {
+    fn reason(&self) -> String {
+        let mut reason = match self.dropped_early {
             true => format!("deleted early: a disk in {} was full", self.region),
             false => format!("deleted before {} had mirrored them", self.region),
         };
         if !self.unasked.is_empty() {
-            why += &format!(", and {} could not be reached", self.unasked.join(" and "));
+            reason += &format!(", and {} could not be reached", self.unasked.join(" and "));
         }
         if !self.held_by.is_empty() {
-            why += &format!("; readers fetch them from {}", self.held_by.join(" or "));
+            reason += &format!("; readers fetch them from {}", self.held_by.join(" or "));
         } else if self.expired {
-            why += "; would have expired here by now";
+            reason += "; would have expired here by now";
         }
-        why
+        reason
     }
 }
 
@@ -99,23 +99,23 @@ pub async fn run(command: Command) -> Outcome {
     let Command::List(args) = command;
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no gaps.
-        let admin = args.target.any(args.timeout)?.admin();
-        near::stream(&admin, stream, admin.get_stream(stream).await).await?;
+        let admin = args.target.any_region(args.timeout)?.admin();
+        near::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     }
-    let regions = regions_shown(&args.target, args.timeout).await?;
-    let heard = hear(&regions, OTHERS_WITHIN, |region| region.admin.list_gaps());
-    let heard = heard.await.map_err(|(_, error)| error)?;
+    let regions = selected_regions(&args.target, args.timeout).await?;
+    let responses = query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_gaps());
+    let responses = responses.await.map_err(|(_, error)| error)?;
     let mut rows = Vec::new();
-    for (region, gaps) in heard.answers {
-        rows.extend(gaps.into_iter().map(|gap| Row::new(&region.name, gap)));
+    for (region, gaps) in responses.responses {
+        rows.extend(gaps.into_iter().map(|gap| GapRow::new(&region.name, gap)));
     }
     rows.retain(|row| args.stream.as_ref().is_none_or(|stream| row.stream == *stream));
-    for region in &heard.silent {
+    for region in &responses.unreachable {
         eprintln!("meridian: region {region} is unreachable; its gaps are not listed");
     }
     if args.json {
         output::json(&rows)?;
-    } else if rows.is_empty() && heard.silent.is_empty() {
+    } else if rows.is_empty() && responses.unreachable.is_empty() {
         eprintln!("no events are missing");
     } else if rows.is_empty() {
         eprintln!("no events are missing in the other regions");
@@ -125,12 +125,12 @@ pub async fn run(command: Command) -> Outcome {
     Ok(Exit::Ok)
 }
 
-fn page(rows: &[Row]) -> output::Page {
+fn page(rows: &[GapRow]) -> output::Page {
     let mut page = output::Page::default();
     let mut line =
-        |region: &str, stream: &str, partition: &str, by: &str, offsets: &str, since: &str, why: &str| {
+        |region: &str, stream: &str, partition: &str, origin: &str, offsets: &str, since: &str, reason: &str| {
             page.line(format_args!(
-                "{region:<10} {stream:<24} {partition:>9}  {by:<10} {offsets:>25}  {since:<20}  {why}"
+                "{region:<10} {stream:<24} {partition:>9}  {origin:<10} {offsets:>25}  {since:<20}  {reason}"
             ));
         };
     line("REGION", "STREAM", "PARTITION", "ORIGIN", "MISSING", "SINCE", "REASON");
@@ -139,8 +139,8 @@ fn page(rows: &[Row]) -> output::Page {
             1 => human::count(row.first),
             _ => format!("{} to {}", human::count(row.first), human::count(row.last)),
         };
-        let (partition, since) = (row.partition.to_string(), moment::text(row.since_ms));
-        line(&row.region, &row.stream, &partition, &row.origin, &offsets, &since, &row.why());
+        let (partition, since) = (row.partition.to_string(), moment::format_utc(row.since_ms));
+        line(&row.region, &row.stream, &partition, &row.origin, &offsets, &since, &row.reason());
     }
     page
 }
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_says_which_offsets_are_missing_and_why() {
+    fn lists_missing_offsets_and_reason() {
         let gap = |first, next, unasked: &[&str], is_expired| RegionGap {
             stream: "orders".into(),
             origin_region: "us".into(),
@@ -161,14 +161,14 @@ mod tests {
             is_expired,
             ..RegionGap::default()
         };
-        let held = RegionGap { held_by: vec!["ap".into()], ..gap(7, 8, &["ap"], true) };
+        let recoverable = RegionGap { held_by: vec!["ap".into()], ..gap(7, 8, &["ap"], true) };
         let early = RegionGap { dropped_early: true, ..gap(0, 7, &[], false) };
-        let rows = [gap(1_000, 23_292, &[], true), gap(7, 8, &["ap"], false), held, early];
-        let rows = rows.map(|gap| Row::new("eu", gap));
+        let rows = [gap(1_000, 23_292, &[], true), gap(7, 8, &["ap"], false), recoverable, early];
+        let rows = rows.map(|gap| GapRow::new("eu", gap));
         let page = page(&rows);
         let lines: Vec<Vec<&str>> =
             page.text().lines().map(|line| line.split_whitespace().collect()).collect();
-        let line = |at: usize| lines[at].join(" ");
+        let line = |index: usize| lines[index].join(" ");
         assert_eq!(
             line(1),
             "eu orders 0 us 1,000 to 23,291 2025-12-24T03:31:42Z deleted before eu had mirrored them; would have expired here by now"

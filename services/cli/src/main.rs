@@ -43,7 +43,7 @@ use clap::{CommandFactory as _, Parser as _};
 use meridian_terminal::exit;
 
 fn main() {
-    completions::answer(commands::Cli::command);
+    completions::complete_if_requested(commands::Cli::command);
     let outcome = commands::Cli::parse().command.run();
     exit::finish(outcome)
 }

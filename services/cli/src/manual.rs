@@ -15,9 +15,9 @@ pub struct Args {
 
 /// Writes the man pages to the output directory.
 pub fn run(args: &Args, command: Command) -> Outcome {
-    let written =
+    let result =
         std::fs::create_dir_all(&args.out).and_then(|()| clap_mangen::generate_to(command, &args.out));
-    written.map_err(|error| {
+    result.map_err(|error| {
         Failure::input(format!("cannot write the pages to {}: {error}", args.out.display()))
     })?;
     Ok(Exit::Ok)

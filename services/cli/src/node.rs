@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use futures::future::join_all;
-use meridian_connect::names::{Names, NodeArg};
-use meridian_connect::target::{Anywhere, Node, Target};
+use meridian_connect::names::{NodeNames, NodeArg};
+use meridian_connect::target::{ClusterTarget, ResolvedNode, Target};
 use meridian_node::config::NodeConfig;
 use meridian_node::folder;
 use meridian_sdk::v1::unreached_address::Listener;
@@ -24,7 +24,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::settling;
-use crate::settling::Look;
+use crate::settling::WaitStatus;
 
 /// Node commands.
 #[derive(Debug, Subcommand)]
@@ -35,7 +35,7 @@ pub enum Command {
     #[command(visible_alias = "describe")]
     Show(show::Show),
     /// Add a node to the cluster, or update the addresses of an existing node. Safe to repeat.
-    #[command(long_about = ADD)]
+    #[command(long_about = ADD_HELP)]
     Add(Add),
     /// Prepare a node for removal by moving its replicas and leader roles to other nodes in the region. Safe to repeat.
     Drain(Drain),
@@ -46,7 +46,7 @@ pub enum Command {
     RebuildIndex(RebuildIndex),
 }
 
-const ADD: &str = "Add a node to the cluster, or update the addresses of an existing node. Safe to repeat.
+const ADD_HELP: &str = "Add a node to the cluster, or update the addresses of an existing node. Safe to repeat.
 
 On the new machine, write a node.toml with the cluster's [cluster] section. Under [node], set a new id, the region, \
 advertise_peer and advertise_client. Then run `meridian format`, followed by `meridian node add` and `meridian serve` in \
@@ -85,7 +85,7 @@ pub struct Add {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
     timeout: Duration,
     #[command(flatten)]
-    target: Anywhere,
+    target: ClusterTarget,
 }
 
 /// Arguments for `node list`.
@@ -141,7 +141,7 @@ pub struct RebuildIndex {
 
 /// A node as reported by its own region, or by another region if its own is unreachable.
 #[derive(Debug, PartialEq, Serialize)]
-struct Row {
+struct NodeRow {
     node: u32,
     /// `None` if the node has no name.
     name: Option<String>,
@@ -156,11 +156,11 @@ struct Row {
     /// `Some(false)` if the node was added but has not joined yet.
     joined: Option<bool>,
     /// Advertised addresses at which the node cannot be reached.
-    unreached: Vec<Unreached>,
+    unreached: Vec<UnreachableAddress>,
 }
 
 #[derive(Debug, PartialEq, Serialize)]
-struct Unreached {
+struct UnreachableAddress {
     /// The listener that the address is for: `peer` or `client`.
     listener: &'static str,
     address: String,
@@ -175,11 +175,11 @@ pub async fn run(command: Command) -> Outcome {
         Command::Drain(args) => drain(args).await,
         Command::RebuildIndex(args) => rebuild_index(&args.config),
         Command::Remove(args) => {
-            let Node { id, region, names } = args.target.node(&args.node, args.timeout).await?;
+            let ResolvedNode { id, region, names } = args.target.resolve_node(&args.node, args.timeout).await?;
             region.admin.remove_node(id).await?;
             eprintln!(
                 "removed node {} from region {}; stop its process and delete its data directory",
-                names.both(id.0),
+                names.label(id.0),
                 region.name
             );
             Ok(Exit::Ok)
@@ -188,9 +188,9 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn drain(args: Drain) -> Outcome {
-    let Node { id, region, names } = args.target.node(&args.node, args.timeout).await?;
+    let ResolvedNode { id, region, names } = args.target.resolve_node(&args.node, args.timeout).await?;
     region.admin.drain_node(id, args.undo).await?;
-    let (node, region_name) = (names.both(id.0), &region.name);
+    let (node, region_name) = (names.label(id.0), &region.name);
     if args.undo {
         eprintln!("node {node} of region {region_name} is back in service");
         return Ok(Exit::Ok);
@@ -201,7 +201,7 @@ async fn drain(args: Drain) -> Outcome {
         );
         return Ok(Exit::Ok);
     }
-    let exit = settling::wait(&region.admin, |shards| left_on(id, &node, shards)).await?;
+    let exit = settling::wait(&region.admin, |shards| drain_status(id, &node, shards)).await?;
     if exit == Exit::Ok {
         eprintln!("node {node} of region {region_name} is empty and can be removed");
     }
@@ -210,24 +210,24 @@ async fn drain(args: Drain) -> Outcome {
 
 /// Reports what a draining node still holds. A replica set that is still changing may depend on the node, so the drain
 /// waits for it too.
-fn left_on(id: NodeId, node: &str, shards: &[Shard]) -> Look {
-    let has = |shard: &&Shard| shard.members.contains(&id.0) || shard.learner == Some(id.0);
-    let replicas = shards.iter().filter(has).count() as u64;
+fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> WaitStatus {
+    let has_replica = |shard: &&Shard| shard.members.contains(&id.0) || shard.learner == Some(id.0);
+    let replicas = shards.iter().filter(has_replica).count() as u64;
     let changing = shards.iter().filter(|shard| shard.changing).count() as u64;
     match (replicas, changing) {
-        (0, 0) => Look::Settled,
+        (0, 0) => WaitStatus::Settled,
         (0, changing) => {
-            Look::Waiting(format!("{} still changing replicas", human::counted(changing, "shard")))
+            WaitStatus::Waiting(format!("{} still changing replicas", human::pluralise(changing, "shard")))
         }
         (replicas, _) => {
-            Look::Waiting(format!("{} left on node {node}", human::counted(replicas, "replica")))
+            WaitStatus::Waiting(format!("{} left on node {node}", human::pluralise(replicas, "replica")))
         }
     }
 }
 
 async fn add(args: Add) -> Outcome {
     let (request, seeds) = match &args.config {
-        Some(file) => of_config(file)?,
+        Some(file) => request_from_config(file)?,
         None => {
             // clap guarantees that all of these arguments are present.
             let text = |value: &Option<String>| value.clone().unwrap_or_default();
@@ -251,7 +251,7 @@ async fn add(args: Add) -> Outcome {
     let (node, region) = (request.node, request.region.clone());
     let replaces = match &args.replaces {
         Some(NodeArg::Id(id)) => id.0,
-        Some(name) => args.target.names(&client.admin().topology().await?)?.id(name)?.0,
+        Some(name) => args.target.node_names(&client.admin().topology().await?)?.resolve(name)?.0,
         None => 0,
     };
     let request = AddNodeRequest { replaces, ..request };
@@ -269,12 +269,12 @@ async fn add(args: Add) -> Outcome {
 }
 
 fn rebuild_index(file: &Path) -> Outcome {
-    let bad = |error: &dyn std::error::Error| Failure::input(error.to_string());
-    let config = NodeConfig::load(file).map_err(|error| bad(&error))?;
-    let had_one = folder::Folder::take(&config).and_then(|folder| folder.discard_index());
-    let done = if had_one.map_err(|error| bad(&error))? { "deleted the index" } else { "there is no index" };
+    let input_error = |error: &dyn std::error::Error| Failure::input(error.to_string());
+    let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
+    let had_index = folder::DataDir::open(&config).and_then(|folder| folder.discard_index());
+    let summary = if had_index.map_err(|error| input_error(&error))? { "deleted the index" } else { "there is no index" };
     eprintln!(
-        "{done}; start node {} to rebuild the index (the rebuild reads the whole volume)",
+        "{summary}; start node {} to rebuild the index (the rebuild reads the whole volume)",
         config.node.id
     );
     Ok(Exit::Ok)
@@ -282,12 +282,12 @@ fn rebuild_index(file: &Path) -> Outcome {
 
 /// Builds an add-node request from the node's configuration and data directory, and returns it with the endpoints to
 /// send it to.
-pub fn of_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> {
-    let bad = |error: &dyn std::error::Error| Failure::input(error.to_string());
-    let config = NodeConfig::load(file).map_err(|error| bad(&error))?;
-    let identity = folder::identity(&config).map_err(|error| bad(&error))?;
-    let (peer, client) = config.own_addresses();
-    let seeds = seeds(&config);
+pub fn request_from_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> {
+    let input_error = |error: &dyn std::error::Error| Failure::input(error.to_string());
+    let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
+    let identity = folder::read_identity(&config).map_err(|error| input_error(&error))?;
+    let (peer, client) = config.advertised_addresses();
+    let seeds = seed_endpoints(&config);
     let request = AddNodeRequest {
         cluster_uuid: config.cluster.uuid.to_string(),
         node: config.node.id.0,
@@ -302,79 +302,79 @@ pub fn of_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> 
 
 /// Returns the client addresses of the other nodes. A single-node cluster uses its own listen address, because the
 /// advertised address may be the one being corrected.
-fn seeds(config: &NodeConfig) -> Vec<String> {
+fn seed_endpoints(config: &NodeConfig) -> Vec<String> {
     let others = config.cluster.nodes.iter().filter(|other| other.id != config.node.id);
     let seeds: Vec<String> = others.map(|other| other.client.clone()).collect();
     if !seeds.is_empty() {
         return seeds;
     }
-    let mut own = config.listen.client;
-    match own.ip() {
-        IpAddr::V4(ip) if ip.is_unspecified() => own.set_ip(Ipv4Addr::LOCALHOST.into()),
-        IpAddr::V6(ip) if ip.is_unspecified() => own.set_ip(Ipv6Addr::LOCALHOST.into()),
+    let mut address = config.listen.client;
+    match address.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),
         _ => {}
     }
-    let scheme = if config.tls.clients().is_some() { "https" } else { "http" };
-    vec![format!("{scheme}://{own}")]
+    let scheme = if config.tls.effective_client_mode().is_some() { "https" } else { "http" };
+    vec![format!("{scheme}://{address}")]
 }
 
 async fn list(args: List) -> Outcome {
     // Only a region's own nodes know their state. If not all regions can be addressed yet, query only the one that was
     // named.
-    let regions = match args.target.all(args.timeout).await {
+    let regions = match args.target.all_regions(args.timeout).await {
         Ok(regions) => regions,
-        Err(_) => args.target.named_or_all(args.timeout).await?,
+        Err(_) => args.target.selected_regions(args.timeout).await?,
     };
-    let asked = regions.iter().map(|region| async {
-        let answer = region.admin.topology().await;
-        answer.map_err(|error| (exit::of_client(&error), format!("region {}: {error}", region.name)))
+    let requests = regions.iter().map(|region| async {
+        let result = region.admin.topology().await;
+        result.map_err(|error| (exit::client_exit_code(&error), format!("region {}: {error}", region.name)))
     });
-    let (mut topologies, mut silent) = (Vec::new(), Vec::new());
-    for answer in join_all(asked).await {
-        match answer {
+    let (mut topologies, mut errors) = (Vec::new(), Vec::new());
+    for result in join_all(requests).await {
+        match result {
             Ok(topology) => topologies.push(topology),
-            Err(error) => silent.push(error),
+            Err(error) => errors.push(error),
         }
     }
     if topologies.is_empty() {
-        let exit = silent.first().map_or(Exit::Unreachable, |(exit, _)| *exit);
-        let lines: Vec<String> = silent.into_iter().map(|(_, text)| text).collect();
+        let exit = errors.first().map_or(Exit::Unreachable, |(exit, _)| *exit);
+        let lines: Vec<String> = errors.into_iter().map(|(_, text)| text).collect();
         return Err(Failure { exit, message: lines.join("\n") });
     }
-    let names = args.target.names(&topologies[0])?;
-    let rows = merge(&topologies, &names);
+    let names = args.target.node_names(&topologies[0])?;
+    let rows = merge_topologies(&topologies, &names);
     if args.json {
         output::json(&rows)?;
         return Ok(Exit::Ok);
     }
     output::text(page(&rows, &names).text())?;
-    for (_, text) in silent {
+    for (_, text) in errors {
         output::line(format_args!("cannot get the state of the nodes in {text}"))?;
     }
     Ok(Exit::Ok)
 }
 
 /// Renders the node list as JSON and as text.
-pub fn shown(topologies: &[GetTopologyResponse], names: &Names) -> (Value, Page) {
-    let rows = merge(topologies, names);
+pub fn render(topologies: &[GetTopologyResponse], names: &NodeNames) -> (Value, Page) {
+    let rows = merge_topologies(topologies, names);
     (json!(rows), page(&rows, names))
 }
 
-fn page(rows: &[Row], names: &Names) -> Page {
+fn page(rows: &[NodeRow], names: &NodeNames) -> Page {
     let mut page = Page::default();
-    let mut columns = |node: &str, region: &str, state: &str, endpoint: &str, disk: &str, name: &str| {
+    let mut add_row = |node: &str, region: &str, state: &str, endpoint: &str, disk: &str, name: &str| {
         page.line(format_args!("{node:>5} {region:<10} {state} {endpoint:<28} {disk:<36} {name}"))
     };
-    columns("NODE", "REGION", "STATE     ", "ENDPOINT", "DISK", "NAME");
+    add_row("NODE", "REGION", "STATE     ", "ENDPOINT", "DISK", "NAME");
     for row in rows {
         let name = row.name.as_deref().unwrap_or("-");
-        columns(&row.node.to_string(), &row.region, &row.shown(), &row.endpoint, &row.disk, name);
+        add_row(&row.node.to_string(), &row.region, &row.render(), &row.endpoint, &row.disk, name);
     }
     for row in rows {
-        for Unreached { listener, address, why } in &row.unreached {
-            page.line(Tone::Bad.paint(format_args!(
+        for UnreachableAddress { listener, address, why } in &row.unreached {
+            page.line(Tone::Error.paint(format_args!(
                 "node {} is running but unreachable at its advertised {listener} address {address}: {why}",
-                names.both(row.node)
+                names.label(row.node)
             )));
         }
     }
@@ -382,48 +382,48 @@ fn page(rows: &[Row], names: &Names) -> Page {
 }
 
 /// Returns one row per node, preferring the report of the node's own region.
-fn merge(topologies: &[GetTopologyResponse], names: &Names) -> Vec<Row> {
-    let mut rows: BTreeMap<(String, u32), Row> = BTreeMap::new();
+fn merge_topologies(topologies: &[GetTopologyResponse], names: &NodeNames) -> Vec<NodeRow> {
+    let mut rows: BTreeMap<(String, u32), NodeRow> = BTreeMap::new();
     for topology in topologies {
         for node in &topology.nodes {
             let key = (node.region.clone(), node.id);
             if node.region == topology.region || !rows.contains_key(&key) {
-                rows.insert(key, Row::new(node, names));
+                rows.insert(key, NodeRow::new(node, names));
             }
         }
     }
     rows.into_values().collect()
 }
 
-impl Row {
-    fn new(node: &v1::Node, names: &Names) -> Self {
+impl NodeRow {
+    fn new(node: &v1::Node, names: &NodeNames) -> Self {
         Self {
             node: node.id,
             name: names.get(node.id).map(str::to_owned),
             region: node.region.clone(),
             endpoint: node.endpoint.clone(),
             disk: node.disk_uuid.clone(),
-            state: state(node),
+            state: state_name(node),
             live: node.live,
             draining: node.draining,
             joined: node.joined,
-            unreached: node.unreached.iter().map(Unreached::from).collect(),
+            unreached: node.unreached.iter().map(UnreachableAddress::from).collect(),
         }
     }
 
     /// Returns the state, coloured and padded to the column width.
-    fn shown(&self) -> String {
+    fn render(&self) -> String {
         let (text, tone) = match self.state {
-            "live" => ("live", Tone::Well),
-            bad @ ("dead" | "cut off") => (bad, Tone::Bad),
-            "unknown" => ("?", Tone::Unsettled),
-            other => (other, Tone::Unsettled),
+            "live" => ("live", Tone::Normal),
+            state @ ("dead" | "cut off") => (state, Tone::Error),
+            "unknown" => ("?", Tone::Warning),
+            other => (other, Tone::Warning),
         };
         tone.paint(format_args!("{text:<10}"))
     }
 }
 
-impl From<&UnreachedAddress> for Unreached {
+impl From<&UnreachedAddress> for UnreachableAddress {
     fn from(unreached: &UnreachedAddress) -> Self {
         let listener = match unreached.listener() {
             Listener::Peer => "peer",
@@ -434,7 +434,7 @@ impl From<&UnreachedAddress> for Unreached {
 }
 
 /// Returns the node's state as a short label.
-pub fn state(node: &v1::Node) -> &'static str {
+pub fn state_name(node: &v1::Node) -> &'static str {
     match (node.live, node.draining) {
         _ if node.joining => "joining",
         _ if node.joined == Some(false) => "not joined",
@@ -459,51 +459,51 @@ mod tests {
     }
 
     #[test]
-    fn the_only_node_of_a_cluster_is_asked_itself() {
-        let file = |more: &str| {
+    fn single_node_is_its_own_seed() {
+        let file = |extra_nodes: &str| {
             format!(
                 "[node]\nid = 1\nregion = \"us\"\n[cluster]\nuuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"\n\
                  regions = [{{ id = 1, name = \"us\" }}]\nnodes = [\n\
-                 {{ id = 1, region = \"us\", peer = \"http://us.example:1\", client = \"http://us.example:2\" }},\n{more}]\n\
+                 {{ id = 1, region = \"us\", peer = \"http://us.example:1\", client = \"http://us.example:2\" }},\n{extra_nodes}]\n\
                  [listen]\nclient = \"0.0.0.0:9\"\ninsecure_non_loopback = true\n"
             )
         };
-        let of = |more: &str| seeds(&NodeConfig::parse(Path::new("node.toml"), &file(more)).unwrap());
-        assert_eq!(of(""), ["http://127.0.0.1:9"]);
+        let seeds_for = |extra_nodes: &str| seed_endpoints(&NodeConfig::parse(Path::new("node.toml"), &file(extra_nodes)).unwrap());
+        assert_eq!(seeds_for(""), ["http://127.0.0.1:9"]);
         let other =
             r#"{ id = 2, region = "us", peer = "http://b.example:1", client = "http://b.example:2" },"#;
-        assert_eq!(of(other), ["http://b.example:2"]);
+        assert_eq!(seeds_for(other), ["http://b.example:2"]);
     }
 
     #[test]
-    fn a_regions_own_word_on_its_nodes_counts() {
+    fn prefers_state_from_nodes_own_region() {
         let eu = topology("eu", vec![node(1, "us", None), node(2, "eu", Some(false)), node(3, "ap", None)]);
         let us = topology("us", vec![node(1, "us", Some(true)), node(2, "eu", None), node(3, "ap", None)]);
-        let rows = merge(&[eu, us], &Names::default());
+        let rows = merge_topologies(&[eu, us], &NodeNames::default());
         let states: Vec<(u32, &str)> = rows.iter().map(|row| (row.node, row.state)).collect();
         assert_eq!(states, [(3, "unknown"), (2, "dead"), (1, "live")]);
 
-        let waits = v1::Node { joined: Some(false), ..node(4, "us", Some(false)) };
-        let joins = v1::Node { joining: true, ..node(5, "us", None) };
-        let alone = v1::Node { cut_off: true, ..node(6, "us", Some(true)) };
-        assert_eq!(state(&alone), "cut off", "it lives by its own word alone");
-        let rows = merge(&[topology("us", vec![waits, joins])], &Names::default());
+        let not_joined = v1::Node { joined: Some(false), ..node(4, "us", Some(false)) };
+        let joining = v1::Node { joining: true, ..node(5, "us", None) };
+        let isolated = v1::Node { cut_off: true, ..node(6, "us", Some(true)) };
+        assert_eq!(state_name(&isolated), "cut off", "it lives by its own word alone");
+        let rows = merge_topologies(&[topology("us", vec![not_joined, joining])], &NodeNames::default());
         assert_eq!((rows[0].state, rows[1].state), ("not joined", "joining"));
     }
 
     #[test]
-    fn a_node_is_empty_once_it_has_no_replica_and_no_set_changes() {
+    fn drain_completes_without_replicas_or_pending_changes() {
         let shard = |members: &[u32], learner, changing| Shard {
             members: members.to_vec(),
             learner,
             changing,
             ..Shard::default()
         };
-        let look = |shards: &[Shard]| left_on(NodeId(2), "us-2 (2)", shards);
-        let waiting = |text: &str| Look::Waiting(text.to_owned());
-        let all = [shard(&[1, 2], None, true), shard(&[1], Some(2), false), shard(&[1, 3], None, false)];
-        assert_eq!(look(&all), waiting("2 replicas left on node us-2 (2)"));
-        assert_eq!(look(&[shard(&[1, 3], None, true)]), waiting("1 shard still changing replicas"));
-        assert_eq!(look(&all[2..]), Look::Settled);
+        let status = |shards: &[Shard]| drain_status(NodeId(2), "us-2 (2)", shards);
+        let waiting = |text: &str| WaitStatus::Waiting(text.to_owned());
+        let all_shards = [shard(&[1, 2], None, true), shard(&[1], Some(2), false), shard(&[1, 3], None, false)];
+        assert_eq!(status(&all_shards), waiting("2 replicas left on node us-2 (2)"));
+        assert_eq!(status(&[shard(&[1, 3], None, true)]), waiting("1 shard still changing replicas"));
+        assert_eq!(status(&all_shards[2..]), WaitStatus::Settled);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use meridian_connect::target::{Region, Target};
+use meridian_connect::target::{RegionClient, Target};
 use meridian_sdk::v1::get_retention_request::WhatIf;
 use meridian_sdk::v1::{GetRetentionResponse, KeptLane, StreamSettings};
 use meridian_sdk::{Admin, SdkError};
@@ -13,50 +13,50 @@ use meridian_terminal::{human, moment, near, output, question};
 use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp, writer_name};
 use serde::Serialize;
 
-use crate::answers::{OTHERS_WITHIN, hear, regions_shown};
+use crate::answers::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
 use crate::consume;
 
 /// The value that means "no limit" in a region's retention override. Users write `forever` or `all`.
-const NO_BOUND: u64 = u64::MAX;
+const UNLIMITED: u64 = u64::MAX;
 const FOREVER: &str = "forever";
 const ALL: &str = "all";
 /// Shortest retention time that a stream accepts.
-const SHORTEST: Duration = Duration::from_secs(60);
+const MIN_RETENTION: Duration = Duration::from_secs(60);
 /// Minimum time that late events from another region are retained, unless the retention itself is shorter.
-const AT_LEAST_THERE_MS: u64 = 3_600_000;
+const LATE_EVENT_RETENTION_MS: u64 = 3_600_000;
 /// A smaller size without a unit is rejected, because the unit was probably forgotten.
-const SMALLEST: u64 = 1 << 20;
+const MIN_UNITLESS_BYTES: u64 = 1 << 20;
 /// A region that does not respond within this time is left out of the preview.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const PREVIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options that set a stream's retention time and size.
 #[derive(Debug, Default, Args)]
-pub struct Keep {
+pub struct RetentionArgs {
     /// How long to retain an event after the cluster receives it, such as 7d or `forever`. Default for a new stream:
     /// `forever`.
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| bound(text, FOREVER, parse_age))]
+    #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_limit(text, FOREVER, parse_age))]
     pub retention: Option<u64>,
     /// How much data to retain per lane, such as 10GiB or `all`. A lane holds one region's writes to one partition.
     /// Default for a new stream: `all`.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| bound(text, ALL, parse_size))]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, ALL, parse_size))]
     pub retention_bytes: Option<u64>,
     /// Override the retention time in one region, such as eu=1d or eu=forever. Can be repeated.
-    #[arg(long, value_name = "REGION=TIME", value_parser = |text: &str| of_region(text, FOREVER, parse_age))]
+    #[arg(long, value_name = "REGION=TIME", value_parser = |text: &str| parse_region_limit(text, FOREVER, parse_age))]
     pub region_retention: Vec<(String, u64)>,
     /// Override the retention size in one region, such as eu=1GiB or eu=all. Can be repeated.
-    #[arg(long, value_name = "REGION=SIZE", value_parser = |text: &str| of_region(text, ALL, parse_size))]
+    #[arg(long, value_name = "REGION=SIZE", value_parser = |text: &str| parse_region_limit(text, ALL, parse_size))]
     pub region_retention_bytes: Vec<(String, u64)>,
 }
 
-impl Keep {
+impl RetentionArgs {
     /// Applies the options that were given to `settings`, and leaves the other settings unchanged.
-    pub fn put_into(&self, settings: &mut StreamSettings) {
-        let changed = |given: Option<u64>, was: Option<u64>| match given {
-            Some(NO_BOUND) => None,
-            given => given.or(was),
+    pub fn apply_to(&self, settings: &mut StreamSettings) {
+        let merge = |requested: Option<u64>, current: Option<u64>| match requested {
+            Some(UNLIMITED) => None,
+            requested => requested.or(current),
         };
-        settings.retention_ms = changed(self.retention, settings.retention_ms);
-        settings.retention_bytes = changed(self.retention_bytes, settings.retention_bytes);
+        settings.retention_ms = merge(self.retention, settings.retention_ms);
+        settings.retention_bytes = merge(self.retention_bytes, settings.retention_bytes);
         for (region, ms) in &self.region_retention {
             settings.region_retention.entry(region.clone()).or_default().retention_ms = Some(*ms);
         }
@@ -68,19 +68,19 @@ impl Keep {
 
 fn parse_age(text: &str) -> Result<u64, String> {
     let age = human::parse_time(text)?;
-    if age < SHORTEST {
+    if age < MIN_RETENTION {
         return Err(format!(
             "{text} is too short: the minimum retention is 1m; to delete existing events, use `meridian \
              stream trim`"
         ));
     }
-    Ok(u64::try_from(age.as_millis()).unwrap_or(NO_BOUND))
+    Ok(u64::try_from(age.as_millis()).unwrap_or(UNLIMITED))
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
     match human::parse_bytes(text)? {
         0 => Err("a size of 0 would retain nothing: expected a size such as 10GiB".to_owned()),
-        bytes if bytes < SMALLEST && text.trim().ends_with(|last: char| last.is_ascii_digit()) => {
+        bytes if bytes < MIN_UNITLESS_BYTES && text.trim().ends_with(|last: char| last.is_ascii_digit()) => {
             Err(format!(
                 "{text} means only {bytes} bytes: add a unit, such as 10GiB, or write {bytes}B if you mean bytes"
             ))
@@ -89,109 +89,109 @@ fn parse_size(text: &str) -> Result<u64, String> {
     }
 }
 
-fn bound(text: &str, none: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
-    if text == none { Ok(NO_BOUND) } else { parse(text) }
+fn parse_limit(text: &str, unlimited_word: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
+    if text == unlimited_word { Ok(UNLIMITED) } else { parse(text) }
 }
 
-fn of_region(
+fn parse_region_limit(
     text: &str,
-    no_bound: &str,
+    unlimited_word: &str,
     parse: fn(&str) -> Result<u64, String>,
 ) -> Result<(String, u64), String> {
-    match text.split_once('=').map(|(region, bound)| (region.trim(), bound.trim())) {
-        Some((region, bound)) if !region.is_empty() => {
-            Ok((region.to_owned(), self::bound(bound, no_bound, parse)?))
+    match text.split_once('=').map(|(region, limit)| (region.trim(), limit.trim())) {
+        Some((region, limit)) if !region.is_empty() => {
+            Ok((region.to_owned(), self::parse_limit(limit, unlimited_word, parse)?))
         }
         _ => {
-            Err(format!("missing region in {text:?}: expected REGION=TIME, REGION=SIZE or REGION={no_bound}"))
+            Err(format!("missing region in {text:?}: expected REGION=TIME, REGION=SIZE or REGION={unlimited_word}"))
         }
     }
 }
 
 /// Formats a retention time, such as `7d` or `for ever`.
-pub fn for_how_long(ms: Option<u64>) -> String {
-    match ms.filter(|ms| *ms < NO_BOUND) {
+pub fn format_time_limit(ms: Option<u64>) -> String {
+    match ms.filter(|ms| *ms < UNLIMITED) {
         Some(ms) => human::exact_time(Duration::from_millis(ms)),
         None => "for ever".to_owned(),
     }
 }
 
 /// Formats a retention size, such as `10.0 GiB` or `none`.
-pub fn size_limit(bytes: Option<u64>) -> String {
-    bytes.filter(|bytes| *bytes < NO_BOUND).map_or_else(|| "none".to_owned(), human::bytes)
+pub fn format_size_limit(bytes: Option<u64>) -> String {
+    bytes.filter(|bytes| *bytes < UNLIMITED).map_or_else(|| "none".to_owned(), human::bytes)
 }
 
 /// Returns the command-line options that reproduce a stream's retention.
-pub fn options(settings: &StreamSettings) -> String {
-    let age = |ms: u64| if ms == NO_BOUND { FOREVER.to_owned() } else { for_how_long(Some(ms)) };
-    let size = |bytes: u64| if bytes == NO_BOUND { ALL.to_owned() } else { bytes.to_string() };
+pub fn to_options(settings: &StreamSettings) -> String {
+    let age = |ms: u64| if ms == UNLIMITED { FOREVER.to_owned() } else { format_time_limit(Some(ms)) };
+    let size = |bytes: u64| if bytes == UNLIMITED { ALL.to_owned() } else { bytes.to_string() };
     let mut options: Vec<String> = Vec::new();
     options.extend(settings.retention_ms.map(|ms| format!("--retention {}", age(ms))));
     options.extend(settings.retention_bytes.map(|bytes| format!("--retention-bytes {}", size(bytes))));
-    for (region, own) in settings.region_retention.iter().collect::<BTreeMap<_, _>>() {
-        options.extend(own.retention_ms.map(|ms| format!("--region-retention {region}={}", age(ms))));
+    for (region, overrides) in settings.region_retention.iter().collect::<BTreeMap<_, _>>() {
+        options.extend(overrides.retention_ms.map(|ms| format!("--region-retention {region}={}", age(ms))));
         let bytes =
-            own.retention_bytes.map(|bytes| format!("--region-retention-bytes {region}={}", size(bytes)));
+            overrides.retention_bytes.map(|bytes| format!("--region-retention-bytes {region}={}", size(bytes)));
         options.extend(bytes);
     }
     options.join(" ")
 }
 
 /// The retention reports of the queried regions.
-struct Asked {
-    answers: Vec<GetRetentionResponse>,
+struct RegionResponses {
+    responses: Vec<GetRetentionResponse>,
     /// Names of the regions that did not respond.
-    silent: Vec<String>,
+    unreachable: Vec<String>,
 }
 
 /// Queries each region's retention. After the first response, the others have `others_timeout`. Unreachable regions are
 /// also reported on stderr.
-async fn ask(
-    regions: &[Region],
+async fn query_retention(
+    regions: &[RegionClient],
     stream: &str,
     what_if: Option<&WhatIf>,
-    others_within: Duration,
-) -> Result<Asked, Failure> {
-    let heard = hear(regions, others_within, |region| region.admin.retention(stream, what_if.cloned()));
-    let heard = match heard.await {
-        Ok(heard) => heard,
+    others_timeout: Duration,
+) -> Result<RegionResponses, Failure> {
+    let collected = query_regions(regions, others_timeout, |region| region.admin.retention(stream, what_if.cloned()));
+    let collected = match collected.await {
+        Ok(collected) => collected,
         Err((region, error @ SdkError::Refused(_))) => {
-            return Err(near::refused(&region.admin, stream, error).await);
+            return Err(near::stream_failure(&region.admin, stream, error).await);
         }
         Err((_, error)) => return Err(error.into()),
     };
-    for region in &heard.silent {
+    for region in &collected.unreachable {
         eprintln!("meridian: region {region} is unreachable; its events are not included");
     }
-    let answers = heard.answers.into_iter().map(|(_, answer)| answer).collect();
-    Ok(Asked { answers, silent: heard.silent.into_iter().map(str::to_owned).collect() })
+    let responses = collected.responses.into_iter().map(|(_, response)| response).collect();
+    Ok(RegionResponses { responses, unreachable: collected.unreachable.into_iter().map(str::to_owned).collect() })
 }
 
-fn going(lane: &KeptLane) -> u64 {
+fn expiring_events(lane: &KeptLane) -> u64 {
     lane.kept_from.saturating_sub(lane.first)
 }
 
 /// Describes the events that would be deleted, such as `1,234 events in us, 200 events in eu`. Returns `None` if there
 /// are none.
-fn losses(Asked { answers, silent }: &Asked) -> Option<String> {
-    let unknown = silent.iter().map(|region| format!("an unknown number in {region} (unreachable)"));
-    let losses = answers.iter().filter_map(|answer| {
-        let events: u64 = answer.lanes.iter().map(going).sum();
-        (events > 0).then(|| format!("{} in {}", human::events(events), answer.region))
+fn describe_losses(RegionResponses { responses, unreachable }: &RegionResponses) -> Option<String> {
+    let unknown = unreachable.iter().map(|region| format!("an unknown number in {region} (unreachable)"));
+    let losses = responses.iter().filter_map(|response| {
+        let events: u64 = response.lanes.iter().map(expiring_events).sum();
+        (events > 0).then(|| format!("{} in {}", human::events(events), response.region))
     });
     let losses: Vec<String> = losses.chain(unknown).collect();
     (!losses.is_empty()).then(|| losses.join(", "))
 }
 
 /// Asks for confirmation of `effect`, or only prints it with `--yes` or without a terminal.
-fn confirm(what: &str, yes: bool) -> Result<(), Failure> {
-    if !yes && question::can_ask() {
-        return question::confirm(&format!("{what}. This cannot be undone. Continue?"));
+fn confirm(effect: &str, yes: bool) -> Result<(), Failure> {
+    if !yes && question::is_interactive() {
+        return question::confirm(&format!("{effect}. This cannot be undone. Continue?"));
     }
     if !yes {
-        question::heed_no()?;
+        question::abort_on_piped_no()?;
     }
-    eprintln!("{what}");
+    eprintln!("{effect}");
     Ok(())
 }
 
@@ -201,34 +201,34 @@ pub async fn confirm_settings(
     target: &Target,
     stream: &str,
     settings: &StreamSettings,
-    keeps_less: bool,
+    is_shorter: bool,
     yes: bool,
 ) -> Result<(), Failure> {
     let what_if = WhatIf::Settings(settings.clone());
-    let asked = async {
-        let regions = target.all(ANSWER_WITHIN).await?;
-        ask(&regions, stream, Some(&what_if), ANSWER_WITHIN).await
+    let preview = async {
+        let regions = target.all_regions(PREVIEW_TIMEOUT).await?;
+        query_retention(&regions, stream, Some(&what_if), PREVIEW_TIMEOUT).await
     };
-    let asked = match asked.await {
-        Ok(asked) => asked,
-        Err(failure) if keeps_less => return Err(failure),
+    let preview = match preview.await {
+        Ok(preview) => preview,
+        Err(failure) if is_shorter => return Err(failure),
         // No events are deleted, and the disk forecast is only informational.
         Err(_) => return Ok(()),
     };
-    for answer in &asked.answers {
-        if let Some(at_ms) = answer.disk_full_at_ms {
-            eprintln!("meridian: warning: {}", full_before(&answer.region, at_ms));
+    for response in &preview.responses {
+        if let Some(at_ms) = response.disk_full_at_ms {
+            eprintln!("meridian: warning: {}", disk_full_warning(&response.region, at_ms));
         }
     }
-    match losses(&asked).filter(|_| keeps_less) {
+    match describe_losses(&preview).filter(|_| is_shorter) {
         Some(losses) => confirm(&format!("the new retention of stream {stream} will delete {losses}"), yes),
         None => Ok(()),
     }
 }
 
 /// Formats the warning that a disk will fill up before retention deletes anything.
-fn full_before(region: &str, at_ms: u64) -> String {
-    let at = moment::text(at_ms);
+fn disk_full_warning(region: &str, at_ms: u64) -> String {
+    let at = moment::format_utc(at_ms);
     let day = at.split('T').next().unwrap_or_default();
     format!(
         "a disk in region {region} will be full on {day} at the current growth rate. This retention \
@@ -238,15 +238,15 @@ fn full_before(region: &str, at_ms: u64) -> String {
 
 /// The position before which events are deleted.
 #[derive(Clone, Debug)]
-enum Before {
+enum TrimPoint {
     Time(Timestamp),
     Cursor(Cursor),
 }
 
-fn parse_before(text: &str) -> Result<Before, String> {
+fn parse_trim_point(text: &str) -> Result<TrimPoint, String> {
     match text.parse::<Cursor>() {
-        Ok(cursor) => Ok(Before::Cursor(cursor)),
-        Err(error) if consume::is_like_a_cursor(text) => Err(error.to_string()),
+        Ok(cursor) => Ok(TrimPoint::Cursor(cursor)),
+        Err(error) if consume::looks_like_cursor(text) => Err(error.to_string()),
         Err(_) => {
             let now = jiff::Timestamp::now();
             let time = moment::parse(text, now).map_err(|error| {
@@ -255,7 +255,7 @@ fn parse_before(text: &str) -> Result<Before, String> {
             if i128::from(time.0) > i128::from(now.as_millisecond()) {
                 return Err(format!("{text} is in the future; only existing events can be trimmed"));
             }
-            Ok(Before::Time(time))
+            Ok(TrimPoint::Time(time))
         }
     }
 }
@@ -267,8 +267,8 @@ pub struct Trim {
     stream: String,
     /// Delete all events before this time or cursor. A time, such as -7d, 2024-03-04 or 2024-03-04T12:00:00Z, refers to
     /// when the cluster received the event. Times without a zone offset are UTC.
-    #[arg(long, value_name = "TIME|CURSOR", value_parser = parse_before, allow_hyphen_values = true)]
-    before: Before,
+    #[arg(long, value_name = "TIME|CURSOR", value_parser = parse_trim_point, allow_hyphen_values = true)]
+    before: TrimPoint,
     /// Report how many events would be deleted, without deleting them.
     #[arg(long)]
     dry_run: bool,
@@ -285,31 +285,31 @@ pub struct Trim {
 /// Deletes the start of a stream in every region.
 pub async fn trim(args: Trim) -> Outcome {
     let what_if = match &args.before {
-        Before::Time(time) => WhatIf::ReceivedBeforeMs(time.0),
-        Before::Cursor(cursor) => WhatIf::TrimmedBefore(cursor.to_bytes().into()),
+        TrimPoint::Time(time) => WhatIf::ReceivedBeforeMs(time.0),
+        TrimPoint::Cursor(cursor) => WhatIf::TrimmedBefore(cursor.to_bytes().into()),
     };
     // A real trim needs a response from every region.
-    let others_within = if args.dry_run { OTHERS_WITHIN } else { args.timeout };
-    let regions = args.target.all(args.timeout).await?;
-    let asked = ask(&regions, &args.stream, Some(&what_if), others_within).await?;
-    let answers = &asked.answers;
-    match (&args.before, &asked.silent[..]) {
-        (Before::Time(_), [region, ..]) if !args.dry_run => {
+    let others_timeout = if args.dry_run { STRAGGLER_TIMEOUT } else { args.timeout };
+    let regions = args.target.all_regions(args.timeout).await?;
+    let preview = query_retention(&regions, &args.stream, Some(&what_if), others_timeout).await?;
+    let responses = &preview.responses;
+    match (&args.before, &preview.unreachable[..]) {
+        (TrimPoint::Time(_), [region, ..]) if !args.dry_run => {
             let message = format!(
                 "cannot trim by time: region {region} is unreachable. Retry when the region is \
                  reachable, or trim by cursor; nothing was deleted"
             );
             return Err(Failure { exit: Exit::Unreachable, message });
         }
-        (Before::Cursor(cursor), []) => check_held(cursor, answers)?,
+        (TrimPoint::Cursor(cursor), []) => check_cursor_in_range(cursor, responses)?,
         _ => {}
     }
     // Echo the time as parsed, because a time without an offset is treated as UTC.
     let before = match &args.before {
-        Before::Time(time) => format!("received before {}", moment::text(time.0)),
-        Before::Cursor(_) => "before that cursor".to_owned(),
+        TrimPoint::Time(time) => format!("received before {}", moment::format_utc(time.0)),
+        TrimPoint::Cursor(_) => "before that cursor".to_owned(),
     };
-    let Some(losses) = losses(&asked) else {
+    let Some(losses) = describe_losses(&preview) else {
         eprintln!("stream {} has no complete batch {before}, so there is nothing to trim", args.stream);
         return Ok(Exit::Ok);
     };
@@ -319,21 +319,21 @@ pub async fn trim(args: Trim) -> Outcome {
     }
     confirm(&format!("trimming stream {} will delete {losses} ({before})", args.stream), args.yes)?;
     let cursor = match args.before {
-        Before::Cursor(cursor) => cursor,
-        Before::Time(_) => furthest(answers)?,
+        TrimPoint::Cursor(cursor) => cursor,
+        TrimPoint::Time(_) => trim_cursor(responses)?,
     };
-    let admin: Admin = args.target.any(args.timeout)?.admin();
-    near::stream(&admin, &args.stream, admin.trim_stream(&args.stream, &cursor).await).await?;
+    let admin: Admin = args.target.any_region(args.timeout)?.admin();
+    near::for_stream(&admin, &args.stream, admin.trim_stream(&args.stream, &cursor).await).await?;
     eprintln!("trimmed stream {}", args.stream);
     Ok(Exit::Ok)
 }
 
 /// Rejects a cursor beyond the end of the stream. A node would reject it too, but only after the user has confirmed.
-fn check_held(cursor: &Cursor, answers: &[GetRetentionResponse]) -> Result<(), Failure> {
+fn check_cursor_in_range(cursor: &Cursor, responses: &[GetRetentionResponse]) -> Result<(), Failure> {
     let mut ends = Cursor::start(cursor.stream);
-    for kept in answers.iter().flat_map(|answer| &answer.lanes) {
-        let lane = lane_of(kept)?;
-        ends.advance(lane.origin, lane.partition, Offset(kept.next));
+    for retained in responses.iter().flat_map(|response| &response.lanes) {
+        let lane = lane_of(retained)?;
+        ends.advance(lane.origin, lane.partition, Offset(retained.next));
     }
     match cursor.lanes().find(|(lane, next)| *next > ends.next(lane.origin, lane.partition)) {
         Some((lane, next)) => Err(Failure::input(format!(
@@ -346,17 +346,17 @@ fn check_held(cursor: &Cursor, answers: &[GetRetentionResponse]) -> Result<(), F
 
 /// Returns the furthest trim position of any region. A region that still stores events that others deleted knows best
 /// where a time falls.
-fn furthest(answers: &[GetRetentionResponse]) -> Result<Cursor, Failure> {
-    let mut cursor = Cursor::start(StreamId(answers.first().map_or(0, |answer| answer.stream_id)));
-    for kept in answers.iter().flat_map(|answer| &answer.lanes).filter(|kept| going(kept) > 0) {
-        let lane = lane_of(kept)?;
-        cursor.advance(lane.origin, lane.partition, Offset(kept.kept_from));
+fn trim_cursor(responses: &[GetRetentionResponse]) -> Result<Cursor, Failure> {
+    let mut cursor = Cursor::start(StreamId(responses.first().map_or(0, |response| response.stream_id)));
+    for retained in responses.iter().flat_map(|response| &response.lanes).filter(|retained| expiring_events(retained) > 0) {
+        let lane = lane_of(retained)?;
+        cursor.advance(lane.origin, lane.partition, Offset(retained.kept_from));
     }
     Ok(cursor)
 }
 
-fn lane_of(kept: &KeptLane) -> Result<Lane, Failure> {
-    let lane = kept.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
+fn lane_of(retained: &KeptLane) -> Result<Lane, Failure> {
+    let lane = retained.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     lane.ok_or_else(|| {
         Failure::input("invalid response from a node: missing lane; upgrade the `meridian` CLI")
     })
@@ -412,58 +412,58 @@ struct LaneRow {
 }
 
 impl RegionRow {
-    fn new(answer: &GetRetentionResponse) -> Result<Self, Failure> {
-        let mut last: BTreeMap<&str, u16> = BTreeMap::new();
-        for kept in &answer.lanes {
-            let incarnation = last.entry(&kept.origin_region).or_default();
-            *incarnation = lane_of(kept)?.origin.incarnation.0.max(*incarnation);
+    fn new(response: &GetRetentionResponse) -> Result<Self, Failure> {
+        let mut latest_incarnations: BTreeMap<&str, u16> = BTreeMap::new();
+        for retained in &response.lanes {
+            let incarnation = latest_incarnations.entry(&retained.origin_region).or_default();
+            *incarnation = lane_of(retained)?.origin.incarnation.0.max(*incarnation);
         }
-        let row = |kept: &KeptLane| {
-            let lane = lane_of(kept)?;
-            let now = last.get(kept.origin_region.as_str()).copied().unwrap_or_default();
+        let row = |retained: &KeptLane| {
+            let lane = lane_of(retained)?;
+            let current = latest_incarnations.get(retained.origin_region.as_str()).copied().unwrap_or_default();
             Ok(LaneRow {
                 partition: lane.partition.0,
-                origin: writer_name(&kept.origin_region, lane.origin.incarnation.0, now),
-                first: kept.first,
-                last: (kept.first < kept.next).then(|| kept.next - 1),
-                bytes: kept.bytes,
-                oldest_ms: kept.oldest_ms,
-                goes_at_ms: kept
+                origin: writer_name(&retained.origin_region, lane.origin.incarnation.0, current),
+                first: retained.first,
+                last: (retained.first < retained.next).then(|| retained.next - 1),
+                bytes: retained.bytes,
+                oldest_ms: retained.oldest_ms,
+                goes_at_ms: retained
                     .oldest_ms
-                    .zip(answer.retention_ms)
+                    .zip(response.retention_ms)
                     .and_then(|(oldest, age)| oldest.checked_add(age)),
-                going: going(kept),
-                unread_by: kept.unread_by.clone(),
-                held: kept.is_held,
+                going: expiring_events(retained),
+                unread_by: retained.unread_by.clone(),
+                held: retained.is_held,
             })
         };
         Ok(Self {
-            region: answer.region.clone(),
-            retention_ms: answer.retention_ms,
-            retention_bytes: answer.retention_bytes,
-            disk_full_at_ms: answer.disk_full_at_ms,
-            lanes: answer.lanes.iter().map(row).collect::<Result<_, Failure>>()?,
+            region: response.region.clone(),
+            retention_ms: response.retention_ms,
+            retention_bytes: response.retention_bytes,
+            disk_full_at_ms: response.disk_full_at_ms,
+            lanes: response.lanes.iter().map(row).collect::<Result<_, Failure>>()?,
         })
     }
 }
 
 impl LaneRow {
     /// Returns whether expired events may be retained longer because they were mirrored after they expired.
-    fn may_have_come_late(&self, region: &RegionRow, now_ms: u64) -> bool {
-        let is_own = self.origin.split('@').next() == Some(region.region.as_str());
-        let is_old = self.goes_at_ms.is_some_and(|at| at <= now_ms);
-        !is_own && is_old && region.retention_ms.is_some_and(|age| age > AT_LEAST_THERE_MS)
+    fn may_have_arrived_late(&self, region: &RegionRow, now_ms: u64) -> bool {
+        let is_local = self.origin.split('@').next() == Some(region.region.as_str());
+        let is_expired = self.goes_at_ms.is_some_and(|at| at <= now_ms);
+        !is_local && is_expired && region.retention_ms.is_some_and(|age| age > LATE_EVENT_RETENTION_MS)
     }
 
     /// Describes when the oldest event is deleted, or why it is still stored.
-    fn goes(&self, region: &RegionRow, now_ms: u64) -> String {
+    fn describe_expiry(&self, region: &RegionRow, now_ms: u64) -> String {
         if self.last.is_none() {
             return "-".to_owned();
         }
         if self.going > 0 {
             let (events, regions) = (human::events(self.going), self.unread_by.join(" and "));
             return match self.unread_by.len() {
-                0 if self.may_have_come_late(region, now_ms) => {
+                0 if self.may_have_arrived_late(region, now_ms) => {
                     format!("now, or one hour after arrival in {}: {events}", region.region)
                 }
                 0 => format!("now: {events}"),
@@ -473,26 +473,26 @@ impl LaneRow {
             };
         }
         let by_age = self.goes_at_ms.map(|at| {
-            let left = Duration::from_millis(at.saturating_sub(now_ms));
-            format!("in {}", human::about(left))
+            let remaining = Duration::from_millis(at.saturating_sub(now_ms));
+            format!("in {}", human::approx_time(remaining))
         });
-        let by_size = region.retention_bytes.map(|most| format!("at {}", human::bytes(most)));
-        let when: Vec<String> = by_age.into_iter().chain(by_size).collect();
-        if when.is_empty() { "never".to_owned() } else { when.join(", or ") }
+        let by_size = region.retention_bytes.map(|limit| format!("at {}", human::bytes(limit)));
+        let conditions: Vec<String> = by_age.into_iter().chain(by_size).collect();
+        if conditions.is_empty() { "never".to_owned() } else { conditions.join(", or ") }
     }
 }
 
 /// Runs `stream explain`, which shows each region's retained events and when they expire.
 pub async fn explain(args: Explain) -> Outcome {
-    let regions = regions_shown(&args.target, args.timeout).await?;
-    let answers = ask(&regions, &args.stream, None, OTHERS_WITHIN).await?.answers;
-    let rows: Vec<RegionRow> = answers.iter().map(RegionRow::new).collect::<Result<_, _>>()?;
+    let regions = selected_regions(&args.target, args.timeout).await?;
+    let responses = query_retention(&regions, &args.stream, None, STRAGGLER_TIMEOUT).await?.responses;
+    let rows: Vec<RegionRow> = responses.iter().map(RegionRow::new).collect::<Result<_, _>>()?;
     if args.json {
         output::json(&rows)?;
         return Ok(Exit::Ok);
     }
-    for (row, answer) in rows.iter().zip(&answers) {
-        output::text(page(row, answer.now_ms).text())?;
+    for (row, response) in rows.iter().zip(&responses) {
+        output::text(page(row, response.now_ms).text())?;
     }
     Ok(Exit::Ok)
 }
@@ -503,29 +503,29 @@ fn page(row: &RegionRow, now_ms: u64) -> output::Page {
         "region {} retains events {}; size limit per lane: {}",
         row.region,
         row.retention_ms
-            .map_or_else(|| "for ever".to_owned(), |ms| format!("for {}", for_how_long(Some(ms)))),
-        size_limit(row.retention_bytes)
+            .map_or_else(|| "for ever".to_owned(), |ms| format!("for {}", format_time_limit(Some(ms)))),
+        format_size_limit(row.retention_bytes)
     ));
     if let Some(at_ms) = row.disk_full_at_ms {
-        page.line(format_args!("WARNING: {}", full_before(&row.region, at_ms)));
+        page.line(format_args!("WARNING: {}", disk_full_warning(&row.region, at_ms)));
     }
-    let mut columns =
-        |partition: &str, origin: &str, first: &str, last: &str, size: &str, oldest: &str, goes: &str| {
+    let mut add_row =
+        |partition: &str, origin: &str, first: &str, last: &str, size: &str, oldest: &str, expiry: &str| {
             page.line(format_args!(
-                "  {partition:>9}  {origin:<10} {first:>13} {last:>13} {size:>11}  {oldest:<20}  {goes}"
+                "  {partition:>9}  {origin:<10} {first:>13} {last:>13} {size:>11}  {oldest:<20}  {expiry}"
             ));
         };
-    columns("PARTITION", "ORIGIN", "FIRST", "LAST", "SIZE", "OLDEST EVENT", "EXPIRES");
+    add_row("PARTITION", "ORIGIN", "FIRST", "LAST", "SIZE", "OLDEST EVENT", "EXPIRES");
     for lane in &row.lanes {
-        let none = || "-".to_owned();
-        columns(
+        let dash = || "-".to_owned();
+        add_row(
             &lane.partition.to_string(),
             &lane.origin,
             &human::count(lane.first),
-            &lane.last.map_or_else(none, human::count),
+            &lane.last.map_or_else(dash, human::count),
             &human::bytes(lane.bytes),
-            &lane.oldest_ms.map_or_else(none, moment::text),
-            &lane.goes(row, now_ms),
+            &lane.oldest_ms.map_or_else(dash, moment::format_utc),
+            &lane.describe_expiry(row, now_ms),
         );
     }
     page
@@ -536,43 +536,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_is_trimmed_before_a_time_that_has_come_or_a_cursor() {
+    fn trim_accepts_past_time_or_cursor() {
         let cursor = Cursor::start(StreamId(7));
-        assert!(matches!(parse_before(&cursor.to_string()), Ok(Before::Cursor(read)) if read == cursor));
+        assert!(matches!(parse_trim_point(&cursor.to_string()), Ok(TrimPoint::Cursor(read)) if read == cursor));
         for time in ["now", "-30d", "2024-03-04"] {
-            assert!(matches!(parse_before(time), Ok(Before::Time(_))), "{time}");
+            assert!(matches!(parse_trim_point(time), Ok(TrimPoint::Time(_))), "{time}");
         }
         let damaged = cursor.to_string().replace('A', "B");
         for bad in ["+1h", "2999-01-01", "30d", "start", &damaged] {
-            assert!(parse_before(bad).is_err(), "{bad}");
+            assert!(parse_trim_point(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn a_region_has_a_retention_of_its_own() {
-        let keep = Keep {
+    fn applies_region_overrides() {
+        let args = RetentionArgs {
             retention: Some(7),
-            region_retention: vec![of_region("eu=forever", FOREVER, parse_age).unwrap()],
-            region_retention_bytes: vec![of_region("eu = 1KiB", ALL, parse_size).unwrap()],
-            ..Keep::default()
+            region_retention: vec![parse_region_limit("eu=forever", FOREVER, parse_age).unwrap()],
+            region_retention_bytes: vec![parse_region_limit("eu = 1KiB", ALL, parse_size).unwrap()],
+            ..RetentionArgs::default()
         };
         let mut settings = StreamSettings { retention_bytes: Some(5), ..StreamSettings::default() };
-        keep.put_into(&mut settings);
+        args.apply_to(&mut settings);
         assert_eq!((settings.retention_ms, settings.retention_bytes), (Some(7), Some(5)));
-        let own = settings.region_retention["eu"];
-        assert_eq!((own.retention_ms, own.retention_bytes), (Some(NO_BOUND), Some(1024)));
+        let overrides = settings.region_retention["eu"];
+        assert_eq!((overrides.retention_ms, overrides.retention_bytes), (Some(UNLIMITED), Some(1024)));
         for bad in ["eu", "=1d", "eu=", "eu=0s", "eu=59s", "eu=1", "eu=all"] {
-            assert!(of_region(bad, FOREVER, parse_age).is_err(), "{bad}");
+            assert!(parse_region_limit(bad, FOREVER, parse_age).is_err(), "{bad}");
         }
-        let free = Keep { retention: Some(bound("forever", FOREVER, parse_age).unwrap()), ..Keep::default() };
-        free.put_into(&mut settings);
+        let unlimited = RetentionArgs { retention: Some(parse_limit("forever", FOREVER, parse_age).unwrap()), ..RetentionArgs::default() };
+        unlimited.apply_to(&mut settings);
         assert_eq!((settings.retention_ms, settings.retention_bytes), (None, Some(5)));
         assert!(parse_age("0s").unwrap_err().contains("minimum retention is 1m"));
         assert!(parse_size("0").unwrap_err().contains("10GiB"));
     }
 
     #[test]
-    fn what_goes_when_is_said_with_the_reason_why_it_is_there() {
+    fn describes_expiry_and_why_events_remain() {
         let region = |retention_ms, retention_bytes| RegionRow {
             region: "us".into(),
             retention_ms,
@@ -594,20 +594,20 @@ mod tests {
         };
         let day = 86_400_000;
         let (none, both) = (region(None, None), region(Some(day), Some(1 << 30)));
-        assert_eq!(lane(None, 0, &[]).goes(&none, 5), "never");
-        assert_eq!(lane(Some(3 * day), 0, &[]).goes(&both, day / 2), "in 2 d, or at 1.0 GiB");
-        assert_eq!(lane(Some(3), 1234, &[]).goes(&both, 5), "now: 1,234 events");
+        assert_eq!(lane(None, 0, &[]).describe_expiry(&none, 5), "never");
+        assert_eq!(lane(Some(3 * day), 0, &[]).describe_expiry(&both, day / 2), "in 2 d, or at 1.0 GiB");
+        assert_eq!(lane(Some(3), 1234, &[]).describe_expiry(&both, 5), "now: 1,234 events");
         assert_eq!(
-            lane(Some(3), 1, &["eu", "ap"]).goes(&both, 5),
+            lane(Some(3), 1, &["eu", "ap"]).describe_expiry(&both, 5),
             "now: 1 event, not yet mirrored by eu and ap"
         );
-        let held = |unread_by| LaneRow { held: true, ..lane(Some(3), 12, unread_by) }.goes(&both, 5);
+        let held = |unread_by| LaneRow { held: true, ..lane(Some(3), 12, unread_by) }.describe_expiry(&both, 5);
         assert_eq!(held(&["eu"]), "retained until eu has mirrored them: 12 events");
         assert_eq!(held(&["eu", "ap"]), "retained until eu and ap have mirrored them: 12 events");
         let late = LaneRow { origin: "eu".into(), ..lane(Some(3), 12, &[]) };
-        assert_eq!(late.goes(&both, 5), "now, or one hour after arrival in us: 12 events");
+        assert_eq!(late.describe_expiry(&both, 5), "now, or one hour after arrival in us: 12 events");
         let by_size = LaneRow { goes_at_ms: Some(9), ..late };
-        assert_eq!(by_size.goes(&both, 5), "now: 12 events", "a size limit holds at once");
-        assert_eq!(LaneRow { last: None, ..lane(None, 0, &[]) }.goes(&none, 5), "-");
+        assert_eq!(by_size.describe_expiry(&both, 5), "now: 12 events", "a size limit holds at once");
+        assert_eq!(LaneRow { last: None, ..lane(None, 0, &[]) }.describe_expiry(&none, 5), "-");
     }
 }

@@ -30,16 +30,16 @@ pub fn run(args: &Args) -> Outcome {
     })?;
     let stop = CancellationToken::new();
     if args.until_stdin_ends {
-        end_with_stdin(stop.clone());
+        cancel_on_stdin_eof(stop.clone());
     }
     // SIGTERM and Ctrl-C start a graceful shutdown.
-    runtime.block_on(async { Signals::stopping(stop.clone()) })?;
-    let served = runtime.block_on(serve(config, stop));
-    if matches!(served, Err(ServeError::Restored { .. })) {
+    runtime.block_on(async { Signals::cancel_on_signal(stop.clone()) })?;
+    let result = runtime.block_on(serve(config, stop));
+    if matches!(result, Err(ServeError::Restored { .. })) {
         // Restart with `exec`, which keeps the process ID, stdin and supervisor.
         let error = std::process::Command::new("/proc/self/exe").args(std::env::args_os().skip(1)).exec();
         return Err(Failure {
-            exit: Exit::Refused,
+            exit: Exit::Rejected,
             message: format!(
                 "cannot restart after the region was restored: {error}; start the node manually"
             ),
@@ -47,11 +47,11 @@ pub fn run(args: &Args) -> Outcome {
     }
     // Everything acknowledged is on disk, so there is no need to wait for the remaining tasks.
     runtime.shutdown_background();
-    served.map_err(refused).map(|()| Exit::Ok)
+    result.map_err(serve_failure).map(|()| Exit::Ok)
 }
 
 /// Starts a graceful shutdown when stdin closes, which means that the parent process has exited.
-pub fn end_with_stdin(stop: CancellationToken) {
+pub fn cancel_on_stdin_eof(stop: CancellationToken) {
     // Use a dedicated thread, because a read from stdin cannot be cancelled.
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
@@ -60,17 +60,17 @@ pub fn end_with_stdin(stop: CancellationToken) {
 }
 
 /// Converts a node error to a `Failure`. Configuration errors count as bad input, because a restart would not fix them.
-fn refused(error: ServeError) -> Failure {
+fn serve_failure(error: ServeError) -> Failure {
     let exit = match &error {
         // The address may become available, so the service manager should restart the node.
         ServeError::Listen { source, .. } if source.kind() == std::io::ErrorKind::AddrNotAvailable => {
-            Exit::Refused
+            Exit::Rejected
         }
-        ServeError::Folder(_)
+        ServeError::DataDir(_)
         | ServeError::Listen { .. }
-        | ServeError::Descriptors(_)
-        | ServeError::Founding(_) => Exit::BadInput,
-        _ => Exit::Refused,
+        | ServeError::FdLimit(_)
+        | ServeError::Bootstrap(_) => Exit::BadInput,
+        _ => Exit::Rejected,
     };
     Failure { exit, message: error.to_string() }
 }

@@ -7,41 +7,41 @@ use meridian_sdk::v1::Shard;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const SAY_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The result of checking the shards once.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Look {
+pub enum WaitStatus {
     /// The intended placement is reached.
     Settled,
     /// Still in progress; the message describes what remains.
     Waiting(String),
     /// The intended placement will not be reached.
-    GivenUp(String),
+    Failed(String),
 }
 
 /// Polls the shards until `check` reports that they have settled, and prints progress periodically. Ctrl-C stops only
 /// the waiting, not the operation.
-pub async fn wait(admin: &Admin, mut look: impl FnMut(&[Shard]) -> Look) -> Outcome {
+pub async fn wait(admin: &Admin, mut check: impl FnMut(&[Shard]) -> WaitStatus) -> Outcome {
     let signals = Signals::listen()?;
-    let mut said: Option<Instant> = None;
+    let mut last_report: Option<Instant> = None;
     loop {
         let shards = tokio::select! {
-            listed = admin.list_shards() => listed?.shards,
+            response = admin.list_shards() => response?.shards,
             exit = signals.wait() => return Ok(exit),
         };
-        match look(&shards) {
-            Look::Settled => return Ok(Exit::Ok),
-            Look::GivenUp(message) => return Err(Failure { exit: Exit::Refused, message }),
-            Look::Waiting(left) if said.is_none_or(|said| said.elapsed() >= SAY_EVERY) => {
-                eprintln!("{left}");
-                said = Some(Instant::now());
+        match check(&shards) {
+            WaitStatus::Settled => return Ok(Exit::Ok),
+            WaitStatus::Failed(message) => return Err(Failure { exit: Exit::Rejected, message }),
+            WaitStatus::Waiting(progress) if last_report.is_none_or(|last_report| last_report.elapsed() >= REPORT_INTERVAL) => {
+                eprintln!("{progress}");
+                last_report = Some(Instant::now());
             }
-            Look::Waiting(_) => {}
+            WaitStatus::Waiting(_) => {}
         }
         tokio::select! {
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             exit = signals.wait() => return Ok(exit),
         }
     }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use futures::future::try_join_all;
-use meridian_connect::names::{Names, NodeArg};
-use meridian_connect::target::{Node, Region, Target};
+use meridian_connect::names::{NodeNames, NodeArg};
+use meridian_connect::target::{ResolvedNode, RegionClient, Target};
 use meridian_sdk::v1::{self, GetTopologyResponse, ListShardsResponse, Shard, shard::Role};
 use meridian_sdk::{Reason, SdkError};
 use meridian_terminal::colour::Tone;
@@ -18,10 +18,10 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::settling;
-use crate::settling::Look;
+use crate::settling::WaitStatus;
 
 /// Time that a region's nodes may take to learn of a scheduled move.
-const HEARD_WITHIN: Duration = Duration::from_secs(15);
+const MOVE_START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Shard commands.
 #[derive(Debug, Subcommand)]
@@ -72,7 +72,7 @@ pub struct Move {
 
 /// A shard as reported by one node of the region that stores it.
 #[derive(Debug, PartialEq, Serialize)]
-struct Row {
+struct ShardRow {
     /// The region that writes the shard.
     origin: String,
     incarnation: u32,
@@ -105,53 +105,53 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn move_replica(args: Move) -> Outcome {
-    let Node { id: from, region, names } = args.target.node(&args.from, args.timeout).await?;
-    let to = names.id(&args.to)?;
+    let ResolvedNode { id: from, region, names } = args.target.resolve_node(&args.from, args.timeout).await?;
+    let to = names.resolve(&args.to)?;
     let (origin, number) = &args.shard;
-    let moving = Moving { shard: find(&region.admin.topology().await?, origin, *number)?, from, to };
-    let what = format!("region {}'s replica of shard {origin}/{number}", region.name);
-    match region.admin.move_shard(moving.shard, from, to).await {
+    let replica_move = ReplicaMove { shard: resolve_shard(&region.admin.topology().await?, origin, *number)?, from, to };
+    let replica = format!("region {}'s replica of shard {origin}/{number}", region.name);
+    match region.admin.move_shard(replica_move.shard, from, to).await {
         Ok(()) => {}
         Err(SdkError::Refused(error)) if error.reason == Reason::PlacementRefused => {
             // The move may have been rejected because it is already complete.
-            if moving.stage(&region.admin.list_shards().await?.shards) != Stage::Done {
+            if replica_move.stage(&region.admin.list_shards().await?.shards) != MoveStage::Done {
                 return Err(SdkError::Refused(error).into());
             }
-            eprintln!("{what} is already on node {}", names.both(to.0));
+            eprintln!("{replica} is already on node {}", names.label(to.0));
             return Ok(Exit::Ok);
         }
         Err(error) => return Err(error.into()),
     }
-    let (from, to) = (names.both(from.0), names.both(to.0));
+    let (from, to) = (names.label(from.0), names.label(to.0));
     if !args.wait {
-        eprintln!("{what} is moving from node {from} to node {to}; `meridian shard list` shows the progress");
+        eprintln!("{replica} is moving from node {from} to node {to}; `meridian shard list` shows the progress");
         return Ok(Exit::Ok);
     }
-    let mut still = None;
-    let exit = settling::wait(&region.admin, |shards| match moving.stage(shards) {
-        Stage::Done => Look::Settled,
-        Stage::UnderWay => {
-            still = None;
-            Look::Waiting(format!("{what} is moving from node {from} to node {to}"))
+    let mut idle_since = None;
+    let exit = settling::wait(&region.admin, |shards| match replica_move.stage(shards) {
+        MoveStage::Done => WaitStatus::Settled,
+        MoveStage::InProgress => {
+            idle_since = None;
+            WaitStatus::Waiting(format!("{replica} is moving from node {from} to node {to}"))
         }
         // The responding node may not know of the move yet.
-        Stage::Still if still.get_or_insert_with(Instant::now).elapsed() < HEARD_WITHIN => {
-            Look::Waiting(format!("{what} is scheduled to move from node {from} to node {to}"))
+        MoveStage::Idle if idle_since.get_or_insert_with(Instant::now).elapsed() < MOVE_START_TIMEOUT => {
+            WaitStatus::Waiting(format!("{replica} is scheduled to move from node {from} to node {to}"))
         }
-        Stage::Still => Look::GivenUp(format!(
-            "{what} is still on node {from}: the region cancelled the move; check that node {to} is \
+        MoveStage::Idle => WaitStatus::Failed(format!(
+            "{replica} is still on node {from}: the region cancelled the move; check that node {to} is \
              running and try again"
         )),
     })
     .await?;
     if exit == Exit::Ok {
-        eprintln!("{what} is now on node {to}");
+        eprintln!("{replica} is now on node {to}");
     }
     Ok(exit)
 }
 
 /// A requested move of one replica between two nodes.
-struct Moving {
+struct ReplicaMove {
     shard: ShardId,
     from: NodeId,
     to: NodeId,
@@ -159,30 +159,30 @@ struct Moving {
 
 /// The progress of a replica move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum MoveStage {
     /// The replica has not moved, and the replica set is not changing.
-    Still,
-    UnderWay,
+    Idle,
+    InProgress,
     Done,
 }
 
-impl Moving {
-    fn stage(&self, shards: &[Shard]) -> Stage {
+impl ReplicaMove {
+    fn stage(&self, shards: &[Shard]) -> MoveStage {
         let (origin, number) = (v1::Origin::from(self.shard.origin), u32::from(self.shard.no.0));
         let Some(shard) = shards.iter().find(|row| (row.origin, row.number) == (Some(origin), number)) else {
-            return Stage::Still;
+            return MoveStage::Idle;
         };
         let [from, to] = [self.from, self.to].map(|node| shard.members.contains(&node.0));
         match (shard.changing, from, to) {
-            (true, _, _) => Stage::UnderWay,
-            (false, false, true) => Stage::Done,
-            (false, _, _) => Stage::Still,
+            (true, _, _) => MoveStage::InProgress,
+            (false, false, true) => MoveStage::Done,
+            (false, _, _) => MoveStage::Idle,
         }
     }
 }
 
 /// Resolves an origin given as `us`, as `us@1` for a past incarnation, or numerically as `r1.1`.
-fn writer<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option<(&'a v1::Region, u32)> {
+fn resolve_origin<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option<(&'a v1::Region, u32)> {
     let region = |name: &str| topology.regions.iter().find(|row| row.name == name);
     if let Some(row) = region(origin) {
         return Some((row, row.incarnation));
@@ -199,10 +199,10 @@ fn writer<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option<(&'a v1
 }
 
 /// Resolves an origin and a shard number to a shard ID.
-fn find(topology: &GetTopologyResponse, origin: &str, number: u16) -> Result<ShardId, Failure> {
-    let Some((row, incarnation)) = writer(topology, origin) else {
+fn resolve_shard(topology: &GetTopologyResponse, origin: &str, number: u16) -> Result<ShardId, Failure> {
+    let Some((row, incarnation)) = resolve_origin(topology, origin) else {
         let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
-        return Err(near::no_region(origin, &names));
+        return Err(near::unknown_region(origin, &names));
     };
     if u32::from(number) >= row.shards {
         return Err(Failure::input(format!(
@@ -216,69 +216,69 @@ fn find(topology: &GetTopologyResponse, origin: &str, number: u16) -> Result<Sha
             no: ShardNo(number),
         }),
         _ => Err(Failure {
-            exit: Exit::Refused,
+            exit: Exit::Rejected,
             message: format!("region {origin} has an ID ({}) or incarnation that is out of range", row.id),
         }),
     }
 }
 
 fn parse_shard(text: &str) -> Result<(String, u16), String> {
-    let wrong = || format!("invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3");
+    let invalid = || format!("invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3");
     let (origin, number) =
-        text.rsplit_once('/').filter(|(origin, _)| !origin.is_empty()).ok_or_else(wrong)?;
-    Ok((origin.to_owned(), number.parse().map_err(|_| wrong())?))
+        text.rsplit_once('/').filter(|(origin, _)| !origin.is_empty()).ok_or_else(invalid)?;
+    Ok((origin.to_owned(), number.parse().map_err(|_| invalid())?))
 }
 
 async fn list(args: List) -> Outcome {
-    let regions = args.target.named_or_all(args.timeout).await?;
+    let regions = args.target.selected_regions(args.timeout).await?;
     let (topologies, rows): (Vec<_>, Vec<_>) =
-        try_join_all(regions.iter().map(ask)).await?.into_iter().unzip();
-    let rows: Vec<Row> = rows.into_iter().flatten().collect();
+        try_join_all(regions.iter().map(query_region)).await?.into_iter().unzip();
+    let rows: Vec<ShardRow> = rows.into_iter().flatten().collect();
     if args.json {
         output::json(&rows)?;
         return Ok(Exit::Ok);
     }
-    let names = topologies.first().map(|topology| args.target.names(topology)).transpose()?;
+    let names = topologies.first().map(|topology| args.target.node_names(topology)).transpose()?;
     output::text(page(&rows, &names.unwrap_or_default()).text())?;
     Ok(Exit::Ok)
 }
 
 /// Renders the shard lists of several regions as JSON and as text.
-pub fn shown<'a>(
+pub fn render<'a>(
     regions: impl IntoIterator<Item = (&'a GetTopologyResponse, &'a ListShardsResponse)>,
-    names: &Names,
+    names: &NodeNames,
 ) -> (Value, Page) {
-    let rows: Vec<Row> = regions.into_iter().flat_map(|(topology, listed)| rows(topology, listed)).collect();
+    let rows: Vec<ShardRow> = regions.into_iter().flat_map(|(topology, response)| shard_rows(topology, response)).collect();
     (json!(rows), page(&rows, names))
 }
 
-async fn ask(region: &Region) -> Result<(GetTopologyResponse, Vec<Row>), Failure> {
+async fn query_region(region: &RegionClient) -> Result<(GetTopologyResponse, Vec<ShardRow>), Failure> {
     let topology = region.admin.topology().await?;
-    let rows = rows(&topology, &region.admin.list_shards().await?);
+    let rows = shard_rows(&topology, &region.admin.list_shards().await?);
     Ok((topology, rows))
 }
 
-fn rows(topology: &GetTopologyResponse, listed: &ListShardsResponse) -> Vec<Row> {
+fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> Vec<ShardRow> {
     let regions: BTreeMap<u32, &v1::Region> = topology.regions.iter().map(|row| (row.id, row)).collect();
     let row = |shard: &Shard| {
         let v1::Origin { region, incarnation } = shard.origin.unwrap_or_default();
-        let (origin, writer) = match regions.get(&region) {
+        let (origin, origin_label) = match regions.get(&region) {
             Some(row) => (row.name.clone(), writer_name(&row.name, incarnation, row.incarnation)),
             None => (format!("r{region}"), format!("r{region}.{incarnation}")),
         };
-        Row {
+        ShardRow {
             origin,
             incarnation,
             number: shard.number,
-            name: format!("{writer}/{}", shard.number),
-            region: listed.region.clone(),
+            name: format!("{origin_label}/{}", shard.number),
+            region: response.region.clone(),
             leader: shard.leader,
             epoch: shard.epoch,
             members: shard.members.clone(),
             learner: shard.learner,
             version: shard.version,
             changing: shard.changing,
-            node: listed.node,
+            node: response.node,
             role: match shard.role() {
                 Role::Unspecified => "unknown",
                 Role::Leader => "leader",
@@ -292,21 +292,21 @@ fn rows(topology: &GetTopologyResponse, listed: &ListShardsResponse) -> Vec<Row>
             damaged: shard.damaged,
         }
     };
-    let mut rows: Vec<Row> = listed.shards.iter().map(row).collect();
+    let mut rows: Vec<ShardRow> = response.shards.iter().map(row).collect();
     // List a region's own shards before mirrored ones.
     rows.sort_by(|a, b| {
-        let key = |row: &Row| (row.origin != row.region, row.origin.clone(), row.incarnation, row.number);
+        let key = |row: &ShardRow| (row.origin != row.region, row.origin.clone(), row.incarnation, row.number);
         key(a).cmp(&key(b))
     });
     rows
 }
 
-fn page(rows: &[Row], names: &Names) -> Page {
+fn page(rows: &[ShardRow], names: &NodeNames) -> Page {
     let mut page = Page::default();
-    let mut said = None;
+    let mut last_heading = None;
     for row in rows {
-        if said.replace((&row.region, row.node)) != Some((&row.region, row.node)) {
-            page.line(format_args!("region {}, as reported by node {}:", row.region, names.both(row.node)));
+        if last_heading.replace((&row.region, row.node)) != Some((&row.region, row.node)) {
+            page.line(format_args!("region {}, as reported by node {}:", row.region, names.label(row.node)));
             page.line(format_args!(
                 "{:<12} {:>6} {:>6} {:<16} {:>7} {:<9} {:>12} {:>12} {:>12}  {}",
                 "SHARD",
@@ -321,53 +321,53 @@ fn page(rows: &[Row], names: &Names) -> Page {
                 "NAMES, LEADER FIRST"
             ));
         }
-        let is_here = row.role != "not here";
-        let mark = |seq: u64| if is_here { human::count(seq) } else { "-".to_owned() };
+        let is_local = row.role != "not here";
+        let mark = |seq: u64| if is_local { human::count(seq) } else { "-".to_owned() };
         let leader = row.leader.map_or_else(|| "none".to_owned(), |node| node.to_string());
-        let tone = if row.leader.is_none() { Tone::Bad } else { Tone::Well };
+        let tone = if row.leader.is_none() { Tone::Error } else { Tone::Normal };
         page.line(format_args!(
             "{:<12} {} {:>6} {:<16} {:>7} {:<9} {:>12} {:>12} {:>12}  {}{}",
             row.name,
             tone.paint(format_args!("{leader:>6}")),
             row.epoch,
-            row.nodes(),
+            row.member_ids(),
             row.version,
             row.role,
             mark(row.appended),
             mark(row.committed),
             mark(row.applied),
-            row.names(names),
-            row.remark(),
+            row.member_names(names),
+            row.flags(),
         ));
     }
     page
 }
 
-impl Row {
+impl ShardRow {
     /// Formats the member IDs. A learner is prefixed with `+`.
-    fn nodes(&self) -> String {
+    fn member_ids(&self) -> String {
         let mut nodes: Vec<String> = self.members.iter().map(ToString::to_string).collect();
         nodes.extend(self.learner.map(|node| format!("+{node}")));
         if nodes.is_empty() { "?".to_owned() } else { nodes.join(",") }
     }
 
     /// Formats the member names, leader first.
-    fn names(&self, names: &Names) -> String {
+    fn member_names(&self, names: &NodeNames) -> String {
         let mut members = self.members.clone();
         members.sort_by_key(|node| Some(*node) != self.leader);
-        let called = |node: &u32| names.get(*node).map_or_else(|| node.to_string(), str::to_owned);
-        members.iter().map(called).collect::<Vec<_>>().join(",")
+        let display_name = |node: &u32| names.get(*node).map_or_else(|| node.to_string(), str::to_owned);
+        members.iter().map(display_name).collect::<Vec<_>>().join(",")
     }
 
-    fn remark(&self) -> String {
-        let mut remark = String::new();
+    fn flags(&self) -> String {
+        let mut flags = String::new();
         if self.changing {
-            remark += &Tone::Unsettled.paint("  changing");
+            flags += &Tone::Warning.paint("  changing");
         }
         if self.damaged {
-            remark += &Tone::Bad.paint("  DAMAGED");
+            flags += &Tone::Error.paint("  DAMAGED");
         }
-        remark
+        flags
     }
 }
 
@@ -382,23 +382,23 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_is_named_by_its_origin_and_number() {
+    fn resolves_shard_by_origin_and_number() {
         assert_eq!(parse_shard("us/3"), Ok(("us".to_owned(), 3)));
         for bad in ["", "us", "us/", "/3", "us/-1", "us/x", "us/70000"] {
             assert!(parse_shard(bad).is_err(), "{bad:?}");
         }
-        for (origin, found) in [("us", "r2.2/3"), ("r2.2", "r2.2/3"), ("us@1", "r2.1/3"), ("r1.1", "r1.1/3")]
+        for (origin, expected) in [("us", "r2.2/3"), ("r2.2", "r2.2/3"), ("us@1", "r2.1/3"), ("r1.1", "r1.1/3")]
         {
-            assert_eq!(find(&topology(), origin, 3).unwrap().to_string(), found);
+            assert_eq!(resolve_shard(&topology(), origin, 3).unwrap().to_string(), expected);
         }
         for (origin, number) in [("sa", 0), ("us", 4), ("us@3", 0), ("us@0", 0), ("r2.3", 0), ("r3.1", 0)] {
-            assert_eq!(find(&topology(), origin, number).unwrap_err().exit, Exit::BadInput);
+            assert_eq!(resolve_shard(&topology(), origin, number).unwrap_err().exit, Exit::BadInput);
         }
     }
 
     #[test]
-    fn a_regions_own_shards_come_first() {
-        let of = |region, incarnation, number| Shard {
+    fn lists_own_shards_first() {
+        let shard = |region, incarnation, number| Shard {
             origin: Some(v1::Origin { region, incarnation }),
             number,
             members: vec![1, 2],
@@ -406,22 +406,22 @@ mod tests {
             role: Role::Leader.into(),
             ..Shard::default()
         };
-        let shards = vec![of(1, 2, 0), of(2, 2, 1), of(1, 1, 0), of(2, 2, 0), of(9, 2, 0)];
-        let listed = ListShardsResponse { node: 1, region: "us".into(), shards };
-        let rows = rows(&topology(), &listed);
+        let shards = vec![shard(1, 2, 0), shard(2, 2, 1), shard(1, 1, 0), shard(2, 2, 0), shard(9, 2, 0)];
+        let response = ListShardsResponse { node: 1, region: "us".into(), shards };
+        let rows = shard_rows(&topology(), &response);
         let names: Vec<&str> = rows.iter().map(|row| row.name.as_str()).collect();
         assert_eq!(names, ["us/0", "us/1", "eu@1/0", "eu/0", "r9.2/0"]);
-        assert_eq!((rows[0].nodes().as_str(), rows[0].role), ("1,2,+3", "leader"));
-        let row = Row { leader: Some(2), ..rows.into_iter().next().unwrap() };
-        assert_eq!(row.names(&Names::default()), "2,1");
+        assert_eq!((rows[0].member_ids().as_str(), rows[0].role), ("1,2,+3", "leader"));
+        let row = ShardRow { leader: Some(2), ..rows.into_iter().next().unwrap() };
+        assert_eq!(row.member_names(&NodeNames::default()), "2,1");
     }
 
     #[test]
-    fn a_move_is_done_once_the_replica_is_there_and_nothing_changes() {
-        let moving = Moving { shard: find(&topology(), "us", 3).unwrap(), from: NodeId(1), to: NodeId(4) };
+    fn move_completes_when_replica_set_settles() {
+        let replica_move = ReplicaMove { shard: resolve_shard(&topology(), "us", 3).unwrap(), from: NodeId(1), to: NodeId(4) };
         let stage = |members: &[u32], changing| {
             let origin = Some(v1::Origin { region: 2, incarnation: 2 });
-            moving.stage(&[Shard {
+            replica_move.stage(&[Shard {
                 origin,
                 number: 3,
                 members: members.to_vec(),
@@ -429,11 +429,11 @@ mod tests {
                 ..Shard::default()
             }])
         };
-        assert_eq!(stage(&[1, 2], false), Stage::Still);
-        assert_eq!(stage(&[1, 2], true), Stage::UnderWay);
-        assert_eq!(stage(&[2, 4], true), Stage::UnderWay, "the old set may still count");
-        assert_eq!(stage(&[2, 4], false), Stage::Done);
-        assert_eq!(stage(&[1, 4], false), Stage::Still, "it was at both before");
-        assert_eq!(moving.stage(&[]), Stage::Still);
+        assert_eq!(stage(&[1, 2], false), MoveStage::Idle);
+        assert_eq!(stage(&[1, 2], true), MoveStage::InProgress);
+        assert_eq!(stage(&[2, 4], true), MoveStage::InProgress, "the old set may still count");
+        assert_eq!(stage(&[2, 4], false), MoveStage::Done);
+        assert_eq!(stage(&[1, 4], false), MoveStage::Idle, "it was at both before");
+        assert_eq!(replica_move.stage(&[]), MoveStage::Idle);
     }
 }

@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use meridian_connect::names::Names;
+use meridian_connect::names::NodeNames;
 use meridian_connect::target::Target;
 use meridian_sdk::v1::{DeleteStreamResponse, Stream, StreamSettings, UnheardNode};
 use meridian_sdk::{Admin, Reason, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::near::{self, MayBeRefusal as _};
+use meridian_terminal::near::{self, HasReason as _};
 use meridian_terminal::{human, output, question};
 use meridian_types::StreamId;
 use serde::Serialize;
 
 use crate::deletions;
-use crate::retention::{self, Keep};
+use crate::retention::{self, RetentionArgs};
 use crate::topic_settings::TopicSettings;
 use crate::transaction::SkipSetting;
 
 /// The permission to change and delete streams.
-const MANAGE: &str = "manage-streams";
+const MANAGE_PERMISSION: &str = "manage-streams";
 
 /// Subcommands of `meridian stream`.
 #[derive(Debug, Subcommand)]
@@ -53,7 +53,7 @@ pub enum Command {
 
 /// The `--timeout` option of the stream commands.
 #[derive(Debug, Args)]
-struct Patience {
+struct TimeoutArgs {
     /// Fail if no node responds within this time.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
     timeout: Duration,
@@ -68,7 +68,7 @@ pub struct Create {
     #[arg(long, short, value_name = "N", default_value_t = 4)]
     partitions: u32,
     #[command(flatten)]
-    keep: Keep,
+    keep: RetentionArgs,
     /// Acknowledge events only after at least N regions have them on disk, even if the publisher requests fewer
     /// regions.
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
@@ -87,7 +87,7 @@ pub struct Create {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    patience: Patience,
+    patience: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
@@ -101,7 +101,7 @@ pub struct Get {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    patience: Patience,
+    patience: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
@@ -117,7 +117,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    patience: Patience,
+    patience: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
@@ -131,7 +131,7 @@ pub struct Update {
     #[arg(long, short, value_name = "N")]
     partitions: Option<u32>,
     #[command(flatten)]
-    keep: Keep,
+    keep: RetentionArgs,
     /// Remove all retention limits, so that events are retained forever.
     #[arg(long, conflicts_with_all = ["retention", "retention_bytes"])]
     no_retention: bool,
@@ -163,7 +163,7 @@ pub struct Update {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    patience: Patience,
+    patience: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
@@ -180,14 +180,14 @@ pub struct Delete {
     #[arg(long)]
     ignore_not_found: bool,
     #[command(flatten)]
-    patience: Patience,
+    patience: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
 
 /// A stream as shown in text and JSON output.
 #[derive(Debug, Serialize)]
-struct Row {
+struct StreamRow {
     name: String,
     tenant: String,
     id: u64,
@@ -195,7 +195,7 @@ struct Row {
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
     /// Retention overrides by region. `u64::MAX` means no limit.
-    region_retention: BTreeMap<String, RegionRow>,
+    region_retention: BTreeMap<String, RegionRetentionRow>,
     /// Number of regions that must store an event before it is acknowledged. With 0, the publisher decides.
     min_regions: u32,
     deletion_protection: bool,
@@ -208,7 +208,7 @@ struct Row {
 
 /// One region's retention override.
 #[derive(Debug, Serialize)]
-struct RegionRow {
+struct RegionRetentionRow {
     retention_ms: Option<u64>,
     retention_bytes: Option<u64>,
 }
@@ -217,9 +217,9 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
         Command::Get(args) => {
-            let admin = args.target.any(args.patience.timeout)?.admin();
-            let stream = near::stream(&admin, &args.stream, admin.get_stream(&args.stream).await).await?;
-            print(&Row::from(stream), args.json)
+            let admin = args.target.any_region(args.patience.timeout)?.admin();
+            let stream = near::for_stream(&admin, &args.stream, admin.get_stream(&args.stream).await).await?;
+            print(&StreamRow::from(stream), args.json)
         }
         Command::List(args) => list(args).await,
         Command::Update(args) => update(args).await,
@@ -232,18 +232,18 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn delete(args: Delete) -> Outcome {
-    let admin = args.target.any(args.patience.timeout)?.admin();
+    let admin = args.target.any_region(args.patience.timeout)?.admin();
     let deleted = match confirm_and_delete(&args, &admin).await? {
         Err(error) if args.ignore_not_found && error.reason() == Some(Reason::StreamNotFound) => {
             eprintln!("stream {} does not exist", args.stream);
             return Ok(Exit::Ok);
         }
-        deleted => near::stream(&admin, &args.stream, deleted).await?,
+        deleted => near::for_stream(&admin, &args.stream, deleted).await?,
     };
     eprintln!("deleted stream {}", args.stream);
-    let meanwhile = "until a node confirms the change, that node still accepts events for the stream and retains them \
+    let consequence = "until a node confirms the change, that node still accepts events for the stream and retains them \
      separately (see `meridian stream list --deleted`)";
-    warn_of(&deleted.unheard, meanwhile, &args.target, &admin).await;
+    warn_unconfirmed(&deleted.unheard, consequence, &args.target, &admin).await;
     Ok(Exit::Ok)
 }
 
@@ -253,14 +253,14 @@ async fn confirm_and_delete(
     args: &Delete,
     admin: &Admin,
 ) -> Result<Result<DeleteStreamResponse, SdkError>, Failure> {
-    if args.yes || !question::can_ask() {
+    if args.yes || !question::is_interactive() {
         if !args.yes {
-            question::heed_no()?;
+            question::abort_on_piped_no()?;
         }
         return Ok(admin.delete(&args.stream).await);
     }
     // A stream that does not exist needs no confirmation.
-    let stream = match admin.get_stream_to(MANAGE, &args.stream).await {
+    let stream = match admin.get_stream_to(MANAGE_PERMISSION, &args.stream).await {
         Ok(stream) => stream,
         Err(error) => return Ok(Err(error)),
     };
@@ -272,7 +272,7 @@ async fn confirm_and_delete(
 }
 
 async fn create(args: Create) -> Outcome {
-    let client = args.target.any(args.patience.timeout)?;
+    let client = args.target.any_region(args.patience.timeout)?;
     let mut settings = StreamSettings {
         partitions: args.partitions,
         labels: args.label.into_iter().collect(),
@@ -280,22 +280,22 @@ async fn create(args: Create) -> Outcome {
         deletion_protection: args.deletion_protection.then_some(true),
         ..StreamSettings::default()
     };
-    args.keep.put_into(&mut settings);
-    args.skip.put_into(&mut settings);
+    args.keep.apply_to(&mut settings);
+    args.skip.apply_to(&mut settings);
     args.topic.apply(&mut settings);
     let admin = client.admin();
-    let answer = admin.create(&args.stream, settings).await?;
-    warn_of(
-        &answer.unheard,
+    let response = admin.create(&args.stream, settings).await?;
+    warn_unconfirmed(
+        &response.unheard,
         "until a node confirms the change, that node may reject events for the stream",
         &args.target,
         &admin,
     )
     .await;
-    let row = Row { created: Some(answer.created), ..Row::from(answer.stream.unwrap_or_default()) };
+    let row = StreamRow { created: Some(response.created), ..StreamRow::from(response.stream.unwrap_or_default()) };
     if !args.json {
-        let what = if answer.created { "created" } else { "already exists with these settings:" };
-        eprintln!("stream {} {what}", row.name);
+        let status = if response.created { "created" } else { "already exists with these settings:" };
+        eprintln!("stream {} {status}", row.name);
     }
     if args.stream.contains('.')
         && let Ok(topology) = admin.topology().await
@@ -319,59 +319,59 @@ fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
 }
 
 /// Warns about nodes that have not confirmed a change, and explains the consequence.
-async fn warn_of(unheard: &[UnheardNode], meanwhile: &str, target: &Target, admin: &Admin) {
-    if unheard.is_empty() {
+async fn warn_unconfirmed(unconfirmed: &[UnheardNode], consequence: &str, target: &Target, admin: &Admin) {
+    if unconfirmed.is_empty() {
         return;
     }
     let names = match admin.topology().await {
-        Ok(topology) => target.names(&topology).unwrap_or_default(),
-        Err(_) => Names::default(),
+        Ok(topology) => target.node_names(&topology).unwrap_or_default(),
+        Err(_) => NodeNames::default(),
     };
     let nodes: Vec<String> =
-        unheard.iter().map(|node| format!("{} in {}", names.both(node.id), node.region)).collect();
-    eprintln!("meridian: the change is not yet confirmed by node {}; {meanwhile}", nodes.join(", node "));
+        unconfirmed.iter().map(|node| format!("{} in {}", names.label(node.id), node.region)).collect();
+    eprintln!("meridian: the change is not yet confirmed by node {}; {consequence}", nodes.join(", node "));
 }
 
 async fn list(args: List) -> Outcome {
-    let client = args.target.any(args.patience.timeout)?;
+    let client = args.target.any_region(args.patience.timeout)?;
     if args.deleted {
         return deletions::list(&client.admin(), args.json).await;
     }
-    let rows: Vec<Row> = client.admin().list_streams().await?.into_iter().map(Row::from).collect();
+    let rows: Vec<StreamRow> = client.admin().list_streams().await?.into_iter().map(StreamRow::from).collect();
     if args.json {
         output::json(&rows)?;
         return Ok(Exit::Ok);
     }
-    let columns = |name: &str, partitions: &str, time: &str, size: &str, id: &str| {
+    let print_row = |name: &str, partitions: &str, time: &str, size: &str, id: &str| {
         output::line(format_args!("{name:<32} {partitions:>10} {time:>12} {size:>12} {id:>11}"))
     };
-    columns("STREAM", "PARTITIONS", "RETENTION", "SIZE LIMIT", "ID")?;
+    print_row("STREAM", "PARTITIONS", "RETENTION", "SIZE LIMIT", "ID")?;
     for row in rows {
-        let (time, size) = row.keeps();
-        columns(&row.name, &row.partitions.to_string(), &time, &size, &row.id.to_string())?;
+        let (time, size) = row.retention_text();
+        print_row(&row.name, &row.partitions.to_string(), &time, &size, &row.id.to_string())?;
     }
     Ok(Exit::Ok)
 }
 
 async fn update(args: Update) -> Outcome {
-    let client = args.target.any(args.patience.timeout)?;
+    let client = args.target.any_region(args.patience.timeout)?;
     let admin = client.admin();
-    let now = admin.get_stream_to(MANAGE, &args.stream).await;
-    let now = near::stream(&admin, &args.stream, now).await?;
-    let before = now.settings.unwrap_or_default();
+    let current = admin.get_stream_to(MANAGE_PERMISSION, &args.stream).await;
+    let current = near::for_stream(&admin, &args.stream, current).await?;
+    let before = current.settings.unwrap_or_default();
     for region in
         args.remove_region_retention.iter().filter(|region| !before.region_retention.contains_key(*region))
     {
         eprintln!("meridian: stream {} has no retention override for region {region}", args.stream);
     }
-    let settings = changed(before.clone(), &args);
-    let kept = |of: &StreamSettings| (of.retention_ms, of.retention_bytes, of.region_retention.clone());
-    if kept(&before) != kept(&settings) {
-        let less = keeps_less(&before, &settings);
-        retention::confirm_settings(&args.target, &args.stream, &settings, less, args.yes).await?;
+    let settings = apply_update(before.clone(), &args);
+    let retention_of = |source: &StreamSettings| (source.retention_ms, source.retention_bytes, source.region_retention.clone());
+    if retention_of(&before) != retention_of(&settings) {
+        let is_shorter = shortens_retention(&before, &settings);
+        retention::confirm_settings(&args.target, &args.stream, &settings, is_shorter, args.yes).await?;
     }
     // Passing the version keeps a concurrent change from being overwritten.
-    let row = Row::from(admin.update_stream(&args.stream, settings, now.version).await?);
+    let row = StreamRow::from(admin.update_stream(&args.stream, settings, current.version).await?);
     if !args.json {
         eprintln!("stream {} is now at version {}", row.name, row.version);
     }
@@ -380,21 +380,21 @@ async fn update(args: Update) -> Outcome {
 }
 
 /// Returns whether `after` lowers a retention limit in any region.
-pub fn keeps_less(before: &StreamSettings, after: &StreamSettings) -> bool {
-    let bounds = |settings: &StreamSettings, region: Option<&String>| {
-        let own =
+pub fn shortens_retention(before: &StreamSettings, after: &StreamSettings) -> bool {
+    let limits = |settings: &StreamSettings, region: Option<&String>| {
+        let overrides =
             region.and_then(|region| settings.region_retention.get(region)).copied().unwrap_or_default();
-        let bound = |own: Option<u64>, all: Option<u64>| own.or(all).unwrap_or(u64::MAX);
-        [bound(own.retention_ms, settings.retention_ms), bound(own.retention_bytes, settings.retention_bytes)]
+        let limit = |overrides: Option<u64>, default: Option<u64>| overrides.or(default).unwrap_or(u64::MAX);
+        [limit(overrides.retention_ms, settings.retention_ms), limit(overrides.retention_bytes, settings.retention_bytes)]
     };
-    let named = before.region_retention.keys().chain(after.region_retention.keys()).map(Some);
-    named.chain([None]).any(|region| {
-        let (before, after) = (bounds(before, region), bounds(after, region));
+    let regions = before.region_retention.keys().chain(after.region_retention.keys()).map(Some);
+    regions.chain([None]).any(|region| {
+        let (before, after) = (limits(before, region), limits(after, region));
         before.iter().zip(after).any(|(before, after)| after < *before)
     })
 }
 
-fn changed(mut settings: StreamSettings, args: &Update) -> StreamSettings {
+fn apply_update(mut settings: StreamSettings, args: &Update) -> StreamSettings {
     settings.partitions = args.partitions.unwrap_or(settings.partitions);
     settings.min_regions = args.min_regions.unwrap_or(settings.min_regions);
     settings.deletion_protection = args.deletion_protection.or(settings.deletion_protection);
@@ -405,8 +405,8 @@ fn changed(mut settings: StreamSettings, args: &Update) -> StreamSettings {
     for region in &args.remove_region_retention {
         settings.region_retention.remove(region);
     }
-    args.keep.put_into(&mut settings);
-    args.skip.put_into(&mut settings);
+    args.keep.apply_to(&mut settings);
+    args.skip.apply_to(&mut settings);
     args.topic.apply(&mut settings);
     for key in &args.remove_label {
         settings.labels.remove(key);
@@ -415,7 +415,7 @@ fn changed(mut settings: StreamSettings, args: &Update) -> StreamSettings {
     settings
 }
 
-impl From<Stream> for Row {
+impl From<Stream> for StreamRow {
     fn from(stream: Stream) -> Self {
         let name = stream.name.unwrap_or_default();
         let settings = stream.settings.unwrap_or_default();
@@ -429,9 +429,9 @@ impl From<Stream> for Row {
             region_retention: settings
                 .region_retention
                 .into_iter()
-                .map(|(region, own)| {
-                    let (retention_ms, retention_bytes) = (own.retention_ms, own.retention_bytes);
-                    (region, RegionRow { retention_ms, retention_bytes })
+                .map(|(region, overrides)| {
+                    let (retention_ms, retention_bytes) = (overrides.retention_ms, overrides.retention_bytes);
+                    (region, RegionRetentionRow { retention_ms, retention_bytes })
                 })
                 .collect(),
             min_regions: settings.min_regions,
@@ -444,7 +444,7 @@ impl From<Stream> for Row {
     }
 }
 
-impl Row {
+impl StreamRow {
     /// Fails if protection was requested and is not in effect: an older node ignores the setting.
     fn check_protection(&self, requested: bool) -> Result<(), Failure> {
         if self.deletion_protection || !requested {
@@ -454,31 +454,31 @@ impl Row {
             "stream {} is not protected: the node is too old for deletion protection; upgrade the cluster",
             self.name
         );
-        Err(Failure { exit: Exit::Refused, message })
+        Err(Failure { exit: Exit::Rejected, message })
     }
 
-    fn keeps(&self) -> (String, String) {
-        (retention::for_how_long(self.retention_ms), retention::size_limit(self.retention_bytes))
+    fn retention_text(&self) -> (String, String) {
+        (retention::format_time_limit(self.retention_ms), retention::format_size_limit(self.retention_bytes))
     }
 }
 
-fn print(row: &Row, as_json: bool) -> Outcome {
+fn print(row: &StreamRow, as_json: bool) -> Outcome {
     if as_json {
         output::json(row)?;
         return Ok(Exit::Ok);
     }
-    let (time, size) = row.keeps();
+    let (time, size) = row.retention_text();
     output::line(format_args!("stream:      {} (id {}, tenant {})", row.name, row.id, row.tenant))?;
     output::line(format_args!("partitions:  {}", row.partitions))?;
     output::line(format_args!("retention:   {time}, size limit per lane: {size}"))?;
-    for (region, own) in &row.region_retention {
+    for (region, overrides) in &row.region_retention {
         // Print only the overridden limits; the others are the stream's.
-        let time = own.retention_ms.map(|ms| retention::for_how_long(Some(ms)));
-        let size = own
+        let time = overrides.retention_ms.map(|ms| retention::format_time_limit(Some(ms)));
+        let size = overrides
             .retention_bytes
-            .map(|size| format!("size limit per lane: {}", retention::size_limit(Some(size))));
-        let own: Vec<String> = time.into_iter().chain(size).collect();
-        output::line(format_args!("  in {region}: {}", own.join(", ")))?;
+            .map(|size| format!("size limit per lane: {}", retention::format_size_limit(Some(size))));
+        let overrides: Vec<String> = time.into_iter().chain(size).collect();
+        output::line(format_args!("  in {region}: {}", overrides.join(", ")))?;
     }
     if row.min_regions > 1 {
         output::line(format_args!("min regions: {} before an event is acknowledged", row.min_regions))?;
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_hides_a_regional_topic_causes_a_warning() {
+    fn warns_if_name_hides_regional_topic() {
         let warning = hidden_topic_warning("eu.orders", "eu").unwrap();
         assert!(warning.contains("stream eu.orders hides the Kafka topic"), "{warning}");
         for name in ["orders", "eu", "eu.", "europe.orders", "us.orders"] {
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn an_update_changes_only_what_it_names() {
+    fn update_changes_only_given_settings() {
         let before = StreamSettings {
             partitions: 4,
             retention_ms: Some(5),
@@ -526,39 +526,39 @@ mod tests {
             labels: [("a".to_owned(), "1".to_owned()), ("b".to_owned(), "2".to_owned())].into(),
             ..StreamSettings::default()
         };
-        assert_eq!(changed(before.clone(), &update("")), before);
-        let after = changed(before.clone(), &update("--partitions 8 --label a=3 --remove-label b"));
+        assert_eq!(apply_update(before.clone(), &update("")), before);
+        let after = apply_update(before.clone(), &update("--partitions 8 --label a=3 --remove-label b"));
         assert_eq!(after.partitions, 8);
-        let protection = |options| changed(before.clone(), &update(options)).deletion_protection;
+        let protection = |options| apply_update(before.clone(), &update(options)).deletion_protection;
         assert_eq!(protection("--deletion-protection"), Some(true));
         assert_eq!(protection("--deletion-protection=false"), Some(false));
         assert_eq!(after.labels, [("a".to_owned(), "3".to_owned())].into());
         assert_eq!((after.retention_ms, after.retention_bytes), (Some(5), Some(6)));
-        let own = changed(before.clone(), &update("--region-retention eu=1d --region-retention ap=2d"));
-        assert_eq!(own.region_retention["eu"].retention_ms, Some(86_400_000));
-        let less = changed(own.clone(), &update("--remove-region-retention eu"));
-        assert_eq!(less.region_retention.keys().collect::<Vec<_>>(), ["ap"]);
-        let free = changed(own, &update("--no-retention"));
-        assert_eq!(free, StreamSettings { retention_ms: None, retention_bytes: None, ..before });
+        let overrides = apply_update(before.clone(), &update("--region-retention eu=1d --region-retention ap=2d"));
+        assert_eq!(overrides.region_retention["eu"].retention_ms, Some(86_400_000));
+        let without_eu = apply_update(overrides.clone(), &update("--remove-region-retention eu"));
+        assert_eq!(without_eu.region_retention.keys().collect::<Vec<_>>(), ["ap"]);
+        let unlimited = apply_update(overrides, &update("--no-retention"));
+        assert_eq!(unlimited, StreamSettings { retention_ms: None, retention_bytes: None, ..before });
     }
 
     #[test]
     fn topic_settings_are_sent_as_labels() {
         let options = update("--max-message-bytes 5MiB --cleanup-policy compact");
-        let labels = changed(StreamSettings::default(), &options).labels;
+        let labels = apply_update(StreamSettings::default(), &options).labels;
         assert_eq!(labels["kafka.max.message.bytes"], "5242880");
         assert_eq!(labels["kafka.cleanup.policy"], "compact");
     }
 
     #[test]
-    fn what_keeps_less_in_any_region_is_known() {
-        let settings = |options: &str| changed(StreamSettings::default(), &update(options));
-        let keeps_less = |before: &str, after: &str| keeps_less(&settings(before), &settings(after));
-        assert!(keeps_less("", "--retention 7d") && !keeps_less("--retention 7d", ""));
-        assert!(!keeps_less("--retention 7d", "--retention 8d --partitions 9"));
-        assert!(keeps_less("--retention 7d", "--retention 8d --retention-bytes 1GiB"));
-        assert!(keeps_less("--retention 7d", "--retention 7d --region-retention eu=1d"));
-        assert!(!keeps_less("--retention 7d --region-retention eu=1d", "--retention 7d"));
-        assert!(keeps_less("--retention 7d --region-retention eu=forever", "--retention 7d"));
+    fn detects_shorter_retention_in_any_region() {
+        let settings = |options: &str| apply_update(StreamSettings::default(), &update(options));
+        let shortens = |before: &str, after: &str| shortens_retention(&settings(before), &settings(after));
+        assert!(shortens("", "--retention 7d") && !shortens("--retention 7d", ""));
+        assert!(!shortens("--retention 7d", "--retention 8d --partitions 9"));
+        assert!(shortens("--retention 7d", "--retention 8d --retention-bytes 1GiB"));
+        assert!(shortens("--retention 7d", "--retention 7d --region-retention eu=1d"));
+        assert!(!shortens("--retention 7d --region-retention eu=1d", "--retention 7d"));
+        assert!(shortens("--retention 7d --region-retention eu=forever", "--retention 7d"));
     }
 }

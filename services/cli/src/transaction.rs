@@ -15,7 +15,7 @@ use meridian_terminal::{human, near, output, question, table};
 use meridian_types::stall_setting::SKIP_STALLED_LABEL;
 use serde::Serialize;
 
-use crate::overview::Overview;
+use crate::overview::OverviewClient;
 
 /// Subcommands of `meridian transaction`.
 #[derive(Debug, Subcommand)]
@@ -86,7 +86,7 @@ fn parse_skip_after(text: &str) -> Result<Duration, String> {
 
 impl SkipSetting {
     /// Sets or removes the label, if the option was given.
-    pub fn put_into(&self, settings: &mut StreamSettings) {
+    pub fn apply_to(&self, settings: &mut StreamSettings) {
         let Some(after) = self.skip_stalled_transactions_after else { return };
         if after == Duration::MAX {
             settings.labels.remove(SKIP_STALLED_LABEL);
@@ -145,11 +145,11 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn list(args: List) -> Outcome {
-    let (world, _) = Overview::new(&args.target, args.timeout, args.timeout)?.by_all().await?;
+    let (overview, _) = OverviewClient::new(&args.target, args.timeout, args.timeout)?.fetch_with_fallback().await?;
     let mut rows = Vec::new();
-    let named = args.target.region_named();
+    let selected = args.target.region_name();
     let regions: Vec<_> =
-        world.regions.iter().filter(|region| named.is_none_or(|name| region.name == name)).collect();
+        overview.regions.iter().filter(|region| selected.is_none_or(|name| region.name == name)).collect();
     for region in &regions {
         if !region.unreachable.is_empty() {
             eprintln!(
@@ -159,7 +159,7 @@ async fn list(args: List) -> Outcome {
             continue;
         }
         let inbound =
-            world.links.iter().filter(|link| link.region == region.name).flat_map(|link| &link.link);
+            overview.links.iter().filter(|link| link.region == region.name).flat_map(|link| &link.link);
         let transactions = inbound.flat_map(|link| &link.transactions);
         rows.extend(transactions.map(|transaction| TransactionRow::new(&region.name, transaction)));
     }
@@ -173,47 +173,47 @@ async fn list(args: List) -> Outcome {
 async fn skip(args: Skip) -> Outcome {
     let admin = args.target.region(args.timeout)?.admin();
     let (admin, args) = (&admin, &args);
-    let ask = |dry_run: bool| async move {
+    let send_skip = |dry_run: bool| async move {
         let request = SkipTransactionsRequest {
             stream: None,
             origin_region: args.origin.clone().unwrap_or_default(),
             partitions: args.partition.clone(),
             dry_run,
         };
-        let answer = admin.skip_transactions(&args.stream, request).await;
-        let answer = near::stream(admin, &args.stream, answer).await?;
+        let response = admin.skip_transactions(&args.stream, request).await;
+        let response = near::for_stream(admin, &args.stream, response).await?;
         let rows =
-            answer.transactions.iter().map(|transaction| TransactionRow::new(&answer.region, transaction));
+            response.transactions.iter().map(|transaction| TransactionRow::new(&response.region, transaction));
         Ok::<Vec<_>, Failure>(rows.collect())
     };
-    let none = format!("stream {} has no matching stalled transaction in this region", args.stream);
+    let empty_message = format!("stream {} has no matching stalled transaction in this region", args.stream);
     if args.dry_run {
-        return print(&ask(true).await?, args.json, &none);
+        return print(&send_skip(true).await?, args.json, &empty_message);
     }
-    if !args.yes && question::can_ask() {
-        let rows = ask(true).await?;
+    if !args.yes && question::is_interactive() {
+        let rows = send_skip(true).await?;
         if rows.is_empty() {
-            return print(&rows, args.json, &none);
+            return print(&rows, args.json, &empty_message);
         }
         eprint!("{}", page(&rows).text());
         question::confirm(
             "skip these transactions? If they were committed, readers will miss their events.",
         )?;
     } else if !args.yes {
-        question::heed_no()?;
+        question::abort_on_piped_no()?;
     }
-    let mut rows = ask(false).await?;
+    let mut rows = send_skip(false).await?;
     for row in &mut rows {
         (row.state, row.age_ms) = ("skipped", 0);
     }
-    print(&rows, args.json, &none)
+    print(&rows, args.json, &empty_message)
 }
 
-fn print(rows: &[TransactionRow], as_json: bool, if_none: &str) -> Outcome {
+fn print(rows: &[TransactionRow], as_json: bool, empty_message: &str) -> Outcome {
     if as_json {
         output::json(&rows)?;
     } else if rows.is_empty() {
-        eprintln!("{if_none}");
+        eprintln!("{empty_message}");
     } else {
         output::text(page(rows).text())?;
     }
@@ -251,9 +251,9 @@ pub async fn reporting_stalls<T>(mut stalls: StalledTransactions, reading: impl 
     let mut reading = std::pin::pin!(reading);
     let mut printed: Vec<StalledTransaction> = Vec::new();
     loop {
-        let ended = tokio::select! {
+        let result = tokio::select! {
             biased;
-            ended = &mut reading => Some(ended),
+            result = &mut reading => Some(result),
             Ok(()) = stalls.changed() => None,
         };
         // Check after the reader ends too, because the mark that ends `--until-caught-up` may be the first to report a
@@ -263,8 +263,8 @@ pub async fn reporting_stalls<T>(mut stalls: StalledTransactions, reading: impl 
             eprintln!("meridian: {}", new.message);
         }
         printed = stalled;
-        if let Some(ended) = ended {
-            return ended;
+        if let Some(result) = result {
+            return result;
         }
     }
 }

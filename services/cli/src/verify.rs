@@ -11,12 +11,12 @@ use meridian_sdk::verify::{
 };
 use meridian_terminal::colour::Tone;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::reading::Reading;
+use meridian_terminal::reading::ReadProgress;
 use meridian_terminal::{human, near, output};
 use meridian_types::{Lane, Offset, writer_name};
 use tokio::time::Instant;
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments for `meridian verify`.
 #[derive(Debug, clap::Args)]
@@ -38,24 +38,24 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let regions = args.target.all(args.timeout).await?;
+    let regions = args.target.all_regions(args.timeout).await?;
     let copies: Vec<RemoteCopy> = regions
         .iter()
         .map(|region| RemoteCopy::at(&region.name, &args.stream, region.admin.clone()))
         .collect();
-    let until = Instant::now() + args.wait;
-    let reading = Reading::new();
+    let deadline = Instant::now() + args.wait;
+    let read_progress = ReadProgress::new();
     let report = loop {
-        let report = verify_telling(&args.stream, &copies, &|progress| reading.show(progress)).await;
-        if report.agree || Instant::now() >= until || !may_heal(&report) {
+        let report = verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await;
+        if report.agree || Instant::now() >= deadline || !may_converge(&report) {
             break report;
         }
-        until_alike(&copies, until).await;
+        wait_for_equal_ends(&copies, deadline).await;
     };
-    reading.finish();
-    if let Some(failure) = nothing_to_compare(&report) {
-        if let Some(region) = regions.first().filter(|_| failure.exit == Exit::Refused) {
-            near::stream(&region.admin, &args.stream, region.admin.get_stream(&args.stream).await).await?;
+    read_progress.finish();
+    if let Some(failure) = no_response_failure(&report) {
+        if let Some(region) = regions.first().filter(|_| failure.exit == Exit::Rejected) {
+            near::for_stream(&region.admin, &args.stream, region.admin.get_stream(&args.stream).await).await?;
         }
         return Err(failure);
     }
@@ -64,30 +64,30 @@ pub async fn run(args: Args) -> Outcome {
     } else {
         print(&report)?;
     }
-    Ok(if report.agree { Exit::Ok } else { Exit::NotSo })
+    Ok(if report.agree { Exit::Ok } else { Exit::CheckFailed })
 }
 
 /// Waits until all regions report the same end offsets, or until the deadline. Reading them earlier would prove nothing
 /// new.
-async fn until_alike(copies: &[RemoteCopy], until: Instant) {
+async fn wait_for_equal_ends(copies: &[RemoteCopy], deadline: Instant) {
     loop {
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let lanes = join_all(copies.iter().map(Copies::lanes)).await;
-        let ends: Vec<_> = lanes.into_iter().map(|lanes| lanes.map(ends)).collect();
-        if Instant::now() >= until || ends.iter().all(|copy| copy.is_ok() && *copy == ends[0]) {
+        let ends: Vec<_> = lanes.into_iter().map(|lanes| lanes.map(lane_ends)).collect();
+        if Instant::now() >= deadline || ends.iter().all(|copy| copy.is_ok() && *copy == ends[0]) {
             return;
         }
     }
 }
 
-fn ends(lanes: Vec<LaneExtent>) -> BTreeMap<Lane, Offset> {
+fn lane_ends(lanes: Vec<LaneExtent>) -> BTreeMap<Lane, Offset> {
     // A region may omit a lane for which it stores nothing.
-    let held = lanes.into_iter().filter(|extent| extent.end > Offset::ZERO);
-    held.map(|extent| (extent.lane, extent.end)).collect()
+    let non_empty = lanes.into_iter().filter(|extent| extent.end > Offset::ZERO);
+    non_empty.map(|extent| (extent.lane, extent.end)).collect()
 }
 
 /// Returns whether waiting could make the regions agree, that is, whether no data differs or is damaged.
-fn may_heal(report: &Report) -> bool {
+fn may_converge(report: &Report) -> bool {
     report
         .lanes
         .iter()
@@ -96,7 +96,7 @@ fn may_heal(report: &Report) -> bool {
 }
 
 /// Returns an error if no region responded, since that is not a failed verification.
-fn nothing_to_compare(report: &Report) -> Option<Failure> {
+fn no_response_failure(report: &Report) -> Option<Failure> {
     if report.silent_regions() < report.regions.len() {
         return None;
     }
@@ -105,7 +105,7 @@ fn nothing_to_compare(report: &Report) -> Option<Failure> {
     for region in &report.regions {
         match &region.status {
             RegionStatus::Refused { error } => {
-                exit = Exit::Refused;
+                exit = Exit::Rejected;
                 lines.push(format!("region {}: {error}", region.region));
             }
             RegionStatus::Unreachable { error } => lines.push(format!("region {}: {error}", region.region)),
@@ -118,16 +118,16 @@ fn nothing_to_compare(report: &Report) -> Option<Failure> {
 /// Prints a report as text.
 pub fn print(report: &Report) -> Result<(), Failure> {
     let regions: Vec<&str> = report.regions.iter().map(|region| region.region.as_str()).collect();
-    let writers = Writers::of(report);
+    let origins = OriginNames::from_report(report);
     let mut header = format!("{:>9} {:<10}", "PARTITION", "ORIGIN");
     for region in &regions {
         header += &format!(" {region:>16}");
     }
     output::line(format_args!("{header}  BLAKE3"))?;
     for lane in &report.lanes {
-        let mut row = format!("{:>9} {:<10}", lane.partition, writers.name(lane));
+        let mut row = format!("{:>9} {:<10}", lane.partition, origins.name(lane));
         for copy in &lane.copies {
-            row += &format!(" {}", tone(copy).paint(format_args!("{:>16}", cell(copy))));
+            row += &format!(" {}", status_tone(copy).paint(format_args!("{:>16}", status_cell(copy))));
         }
         let digest = lane.copies.iter().find_map(|copy| copy.digest.as_deref()).unwrap_or_default();
         let digest = if lane.agree { digest.get(..16).unwrap_or_default() } else { "-" };
@@ -145,67 +145,67 @@ pub fn print(report: &Report) -> Result<(), Failure> {
         }
     }
     for lane in report.disagreeing() {
-        for complaint in lane.copies.iter().filter_map(|copy| complaint(lane, &writers.name(lane), copy)) {
-            output::line(complaint)?;
+        for problem in lane.copies.iter().filter_map(|copy| describe_problem(lane, &origins.name(lane), copy)) {
+            output::line(problem)?;
         }
     }
-    output::line(format_args!("{}: {}", report.stream, verdict(report)))
+    output::line(format_args!("{}: {}", report.stream, summary(report)))
 }
 
 /// The latest incarnation of each origin in a report, used to label lanes written before a restore.
-struct Writers<'a>(BTreeMap<&'a str, u16>);
+struct OriginNames<'a>(BTreeMap<&'a str, u16>);
 
-impl<'a> Writers<'a> {
-    fn of(report: &'a Report) -> Self {
-        let mut last = BTreeMap::new();
+impl<'a> OriginNames<'a> {
+    fn from_report(report: &'a Report) -> Self {
+        let mut latest = BTreeMap::new();
         for lane in &report.lanes {
-            let known: &mut u16 = last.entry(lane.origin.as_str()).or_default();
-            *known = lane.incarnation.max(*known);
+            let incarnation: &mut u16 = latest.entry(lane.origin.as_str()).or_default();
+            *incarnation = lane.incarnation.max(*incarnation);
         }
-        Self(last)
+        Self(latest)
     }
 
     fn name(&self, lane: &LaneReport) -> String {
-        let last = self.0.get(lane.origin.as_str()).copied().unwrap_or(lane.incarnation);
-        writer_name(&lane.origin, lane.incarnation, last)
+        let latest = self.0.get(lane.origin.as_str()).copied().unwrap_or(lane.incarnation);
+        writer_name(&lane.origin, lane.incarnation, latest)
     }
 }
 
 /// Summarises the report, distinguishing data that differs from mirrors that are only behind.
-fn verdict(report: &Report) -> String {
+fn summary(report: &Report) -> String {
     if report.agree {
         let names: Vec<&str> = report.regions.iter().map(|region| region.region.as_str()).collect();
-        let regions = format!("{} ({})", human::counted(names.len() as u64, "region"), names.join(", "));
-        let lanes = human::counted(report.lanes.len() as u64, "lane");
-        let (events, dropped) = (human::events(report.events), dropped(report));
+        let regions = format!("{} ({})", human::pluralise(names.len() as u64, "region"), names.join(", "));
+        let lanes = human::pluralise(report.lanes.len() as u64, "lane");
+        let (events, notes) = (human::events(report.events), retention_notes(report));
         return match report.events {
             _ if report.lanes.is_empty() => format!("no events yet in {regions}"),
-            _ if dropped.is_empty() => format!("{events} in {lanes}, byte-identical in {regions}"),
-            0 => format!("0 events compared{dropped}"),
-            _ => format!("{events} in {lanes}, byte-identical in the regions that retain them{dropped}"),
+            _ if notes.is_empty() => format!("{events} in {lanes}, byte-identical in {regions}"),
+            0 => format!("0 events compared{notes}"),
+            _ => format!("{events} in {lanes}, byte-identical in the regions that retain them{notes}"),
         };
     }
-    if !may_heal(report) {
+    if !may_converge(report) {
         return "the data DIFFERS between regions".to_owned();
     }
     let copies = || report.lanes.iter().flat_map(|lane| &lane.copies);
     let some_behind = copies().any(|copy| matches!(copy.status, CopyStatus::Behind { .. }));
-    let some_silent = report.silent_regions() > 0
+    let some_unavailable = report.silent_regions() > 0
         || copies().any(|copy| matches!(copy.status, CopyStatus::Unreachable | CopyStatus::Refused { .. }));
-    let why = match (some_behind, some_silent) {
+    let reason = match (some_behind, some_unavailable) {
         (true, true) => "some mirrors are behind and some regions are unavailable",
         (true, false) => "some mirrors are behind (use `--wait 30s` to wait for them)",
         _ => "some regions are unavailable",
     };
-    format!("cannot complete the verification: {why}; the data compared so far is identical")
+    format!("cannot complete the verification: {reason}; the data compared so far is identical")
 }
 
 /// Describes the events that only some regions still retain. Empty if all regions retain the same events.
-fn dropped(report: &Report) -> String {
-    let (mut by_region, mut kept) = (BTreeMap::<&str, u64>::new(), 0);
+fn retention_notes(report: &Report) -> String {
+    let (mut by_region, mut retained) = (BTreeMap::<&str, u64>::new(), 0);
     for lane in &report.lanes {
         let first = lane.copies.iter().filter_map(|copy| copy.start).min().unwrap_or_default();
-        kept += lane.copies.iter().filter_map(|copy| copy.end).max().unwrap_or(first).saturating_sub(first);
+        retained += lane.copies.iter().filter_map(|copy| copy.end).max().unwrap_or(first).saturating_sub(first);
         for copy in lane.copies.iter().filter(|copy| copy.start > Some(first)) {
             *by_region.entry(copy.region.as_str()).or_default() += copy.start.unwrap_or(first) - first;
         }
@@ -214,22 +214,22 @@ fn dropped(report: &Report) -> String {
         format!("; region {region} no longer stores {} (deleted by retention)", human::events(events))
     };
     let mut clauses: Vec<String> = by_region.into_iter().map(clause).collect();
-    if kept > report.events && !clauses.is_empty() {
-        clauses.push(format!("; only one region retains {}", human::events(kept - report.events)));
+    if retained > report.events && !clauses.is_empty() {
+        clauses.push(format!("; only one region retains {}", human::events(retained - report.events)));
     }
     clauses.concat()
 }
 
 /// Shows differing or damaged data as an error, and lag or unavailability as a warning.
-fn tone(copy: &CopyReport) -> Tone {
+fn status_tone(copy: &CopyReport) -> Tone {
     match copy.status {
-        CopyStatus::Ok => Tone::Well,
-        CopyStatus::Differs { .. } | CopyStatus::Damaged { .. } => Tone::Bad,
-        CopyStatus::Behind { .. } | CopyStatus::Unreachable | CopyStatus::Refused { .. } => Tone::Unsettled,
+        CopyStatus::Ok => Tone::Normal,
+        CopyStatus::Differs { .. } | CopyStatus::Damaged { .. } => Tone::Error,
+        CopyStatus::Behind { .. } | CopyStatus::Unreachable | CopyStatus::Refused { .. } => Tone::Warning,
     }
 }
 
-fn cell(copy: &CopyReport) -> String {
+fn status_cell(copy: &CopyReport) -> String {
     let range = match (copy.start, copy.end) {
         (Some(0), Some(end)) => end.to_string(),
         (Some(start), Some(end)) => format!("{start}..{end}"),
@@ -247,25 +247,25 @@ fn cell(copy: &CopyReport) -> String {
 
 /// Describes the problem with one region's data for a lane. Returns `None` if there is none or the whole region is
 /// unreachable.
-fn complaint(lane: &LaneReport, writer: &str, copy: &CopyReport) -> Option<String> {
-    let place = format!("partition {} from {writer}: region {}", lane.partition, copy.region);
+fn describe_problem(lane: &LaneReport, origin: &str, copy: &CopyReport) -> Option<String> {
+    let location = format!("partition {} from {origin}: region {}", lane.partition, copy.region);
     let range = || format!("{}..{}", copy.start.unwrap_or_default(), copy.end.unwrap_or_default());
     match &copy.status {
         CopyStatus::Ok | CopyStatus::Unreachable => None,
         CopyStatus::Behind { behind_by } if copy.start == copy.end => {
-            Some(format!("{place} is behind by {behind_by} (it has no events yet)"))
+            Some(format!("{location} is behind by {behind_by} (it has no events yet)"))
         }
         CopyStatus::Behind { behind_by } => {
-            Some(format!("{place} is behind by {behind_by} (it has offsets {})", range()))
+            Some(format!("{location} is behind by {behind_by} (it has offsets {})", range()))
         }
         CopyStatus::Differs { differs_at, from } => {
-            Some(format!("{place} differs from {from} at offset {differs_at}"))
+            Some(format!("{location} differs from {from} at offset {differs_at}"))
         }
         CopyStatus::Damaged { damaged_at: Some(at), damage } => {
-            Some(format!("{place} is damaged at offset {at}: {damage}"))
+            Some(format!("{location} is damaged at offset {at}: {damage}"))
         }
-        CopyStatus::Damaged { damaged_at: None, damage } => Some(format!("{place} is damaged: {damage}")),
-        CopyStatus::Refused { error } => Some(format!("{place} rejected the request: {error}")),
+        CopyStatus::Damaged { damaged_at: None, damage } => Some(format!("{location} is damaged: {damage}")),
+        CopyStatus::Refused { error } => Some(format!("{location} rejected the request: {error}")),
     }
 }
 
@@ -294,15 +294,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_region_wrote_before_it_was_restored_is_told_apart() {
+    fn labels_past_incarnations() {
         let report = report(&["us"], vec![lane("us", 1), lane("us", 2), lane("eu", 2)]);
-        let writers = Writers::of(&report);
-        let names: Vec<String> = report.lanes.iter().map(|lane| writers.name(lane)).collect();
+        let origins = OriginNames::from_report(&report);
+        let names: Vec<String> = report.lanes.iter().map(|lane| origins.name(lane)).collect();
         assert_eq!(names, ["us@1", "us", "eu"]);
     }
 
     #[test]
-    fn a_region_with_a_shorter_retention_is_named() {
+    fn names_region_with_shorter_retention() {
         let verdict = |regions: &[&str], events| {
             let copy = |region: &&str| CopyReport {
                 region: (*region).to_owned(),
@@ -312,7 +312,7 @@ mod tests {
                 status: CopyStatus::Ok,
             };
             let lane = LaneReport { copies: regions.iter().map(copy).collect(), ..lane("us", 1) };
-            verdict(&Report { events, ..report(regions, vec![lane]) })
+            summary(&Report { events, ..report(regions, vec![lane]) })
         };
         assert_eq!(
             verdict(&["us", "eu", "ap"], 50),
@@ -325,9 +325,9 @@ mod tests {
     }
 
     #[test]
-    fn one_region_is_no_plural() {
-        assert_eq!(verdict(&report(&["us"], vec![])), "no events yet in 1 region (us)");
+    fn uses_singular_for_one_region() {
+        assert_eq!(summary(&report(&["us"], vec![])), "no events yet in 1 region (us)");
         let both = report(&["us", "eu"], vec![lane("us", 1)]);
-        assert_eq!(verdict(&both), "1 event in 1 lane, byte-identical in 2 regions (us, eu)");
+        assert_eq!(summary(&both), "1 event in 1 lane, byte-identical in 2 regions (us, eu)");
     }
 }

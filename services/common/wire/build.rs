@@ -8,7 +8,7 @@ use prost::Message as _;
 mod codegen;
 
 /// The files with the services of the client listener, in the order of docs/reference/permissions.md.
-const CLIENTS: [&str; 8] = [
+const CLIENT_PROTOS: [&str; 8] = [
     "events.proto",
     "streams.proto",
     "groups.proto",
@@ -23,34 +23,34 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Read the variable at run time: a target directory shared by several checkouts may contain a build script
     // compiled in another one.
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
-    let folder = root.join("meridian/v1");
+    let proto_dir = root.join("meridian/v1");
     let mut files: Vec<PathBuf> =
-        std::fs::read_dir(&folder)?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;
+        std::fs::read_dir(&proto_dir)?.map(|entry| entry.map(|e| e.path())).collect::<Result<_, _>>()?;
     files.retain(|path| path.extension().is_some_and(|e| e == "proto"));
     files.sort();
-    println!("cargo:rerun-if-changed={}", folder.display());
+    println!("cargo:rerun-if-changed={}", proto_dir.display());
 
     let descriptors = protox::compile(&files, [&root])?;
-    let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    let mut clients = protox::Compiler::new([&root])?;
-    clients
+    let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
+    std::fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    let mut client_descriptors = protox::Compiler::new([&root])?;
+    client_descriptors
         .include_source_info(true)
         .include_imports(true)
-        .open_files(CLIENTS.map(|file| folder.join(file)))?;
-    std::fs::write(out.join("client_descriptors.bin"), clients.file_descriptor_set().encode_to_vec())?;
+        .open_files(CLIENT_PROTOS.map(|file| proto_dir.join(file)))?;
+    std::fs::write(out_dir.join("client_descriptors.bin"), client_descriptors.file_descriptor_set().encode_to_vec())?;
 
     // Only the pool has the method options: a `FileDescriptorSet` drops extensions.
-    let pool = clients.descriptor_pool();
+    let pool = client_descriptors.descriptor_pool();
     let mut methods = Vec::new();
-    for name in CLIENTS {
+    for name in CLIENT_PROTOS {
         let file = pool.get_file_by_name(&format!("meridian/v1/{name}")).ok_or(name)?;
         for service in file.services() {
             methods.extend(service.methods());
         }
     }
-    std::fs::write(out.join("call_tables.rs"), codegen::call_tables(&methods))?;
-    std::fs::write(out.join("audit.rs"), codegen::audit_functions(&methods)?)?;
+    std::fs::write(out_dir.join("call_tables.rs"), codegen::call_tables(&methods))?;
+    std::fs::write(out_dir.join("audit.rs"), codegen::audit_functions(&methods)?)?;
 
     // Implements `Rpc` for the request of each unary method.
     let mut rpcs = Vec::new();
@@ -64,7 +64,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             response.name()
         ));
     }
-    std::fs::write(out.join("rpcs.rs"), rpcs.join("\n"))?;
+    std::fs::write(out_dir.join("rpcs.rs"), rpcs.join("\n"))?;
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")

@@ -21,9 +21,9 @@ pub const PAGE_HEADERS: [(HeaderName, HeaderValue); 4] = [
     (HeaderName::from_static("cross-origin-resource-policy"), HeaderValue::from_static("same-origin")),
 ];
 
-const INDEX: &str = "/index.html";
+const INDEX_PATH: &str = "/index.html";
 /// Path prefix of the assets whose file names contain a content hash from Vite.
-const HASHED: &str = "/assets/";
+const HASHED_ASSETS_PREFIX: &str = "/assets/";
 
 /// An embedded console asset.
 #[derive(Debug)]
@@ -39,49 +39,49 @@ struct File {
 static FILES: &[File] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// Returns the response to a GET request for `path`.
-pub fn page(path: &str, headers: &HeaderMap) -> Response<Bytes> {
-    let mut answer = find(FILES, path, headers).map_or_else(missing, |file| file.give(headers));
-    answer.headers_mut().extend(PAGE_HEADERS);
-    answer
+pub fn serve_page(path: &str, headers: &HeaderMap) -> Response<Bytes> {
+    let mut response = find(FILES, path, headers).map_or_else(not_found, |file| file.respond(headers));
+    response.headers_mut().extend(PAGE_HEADERS);
+    response
 }
 
 /// Returns the asset at `path`. Client-side routes have no asset of their own and fall back to `index.html`.
 fn find(files: &'static [File], path: &str, headers: &HeaderMap) -> Option<&'static File> {
-    let named = |path: &str| files.iter().find(|file| file.path == path);
+    let by_path = |path: &str| files.iter().find(|file| file.path == path);
     let has_dot = path.rsplit('/').next().is_some_and(|name| name.contains('.'));
     // Stream names can contain dots too, so also treat a request that accepts HTML as a page request.
-    let is_page = !has_dot || lists(headers, ACCEPT).any(|kind| kind.starts_with("text/html"));
-    named(path).or_else(|| named(INDEX).filter(|_| is_page && !path.starts_with(HASHED)))
+    let is_page = !has_dot || header_values(headers, ACCEPT).any(|kind| kind.starts_with("text/html"));
+    by_path(path).or_else(|| by_path(INDEX_PATH).filter(|_| is_page && !path.starts_with(HASHED_ASSETS_PREFIX)))
 }
 
-fn missing() -> Response<Bytes> {
-    let mut answer = Response::new(Bytes::from_static(b"file not found\n"));
-    *answer.status_mut() = StatusCode::NOT_FOUND;
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
-    answer
+fn not_found() -> Response<Bytes> {
+    let mut response = Response::new(Bytes::from_static(b"file not found\n"));
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    response
 }
 
 impl File {
-    fn give(&self, headers: &HeaderMap) -> Response<Bytes> {
-        let gzip = self.gzip.filter(|_| takes_gzip(headers));
+    fn respond(&self, headers: &HeaderMap) -> Response<Bytes> {
+        let gzip = self.gzip.filter(|_| accepts_gzip(headers));
         // Each encoding has its own ETag.
         let etag = format!("\"{}{}\"", self.hash, if gzip.is_some() { "-gzip" } else { "" });
-        let is_known = lists(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
-        let body = if is_known { &[][..] } else { gzip.unwrap_or(self.plain) };
-        let mut answer = Response::new(Bytes::from_static(body));
+        let is_cached = header_values(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
+        let body = if is_cached { &[][..] } else { gzip.unwrap_or(self.plain) };
+        let mut response = Response::new(Bytes::from_static(body));
         let cache =
-            if self.path.starts_with(HASHED) { "public, max-age=31536000, immutable" } else { "no-cache" };
-        let out = answer.headers_mut();
-        out.insert(CACHE_CONTROL, HeaderValue::from_static(cache));
-        out.insert(VARY, HeaderValue::from_static("accept-encoding"));
-        out.extend(HeaderValue::try_from(etag).map(|etag| (ETAG, etag)));
-        if is_known {
-            *answer.status_mut() = StatusCode::NOT_MODIFIED;
-            return answer;
+            if self.path.starts_with(HASHED_ASSETS_PREFIX) { "public, max-age=31536000, immutable" } else { "no-cache" };
+        let response_headers = response.headers_mut();
+        response_headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache));
+        response_headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
+        response_headers.extend(HeaderValue::try_from(etag).map(|etag| (ETAG, etag)));
+        if is_cached {
+            *response.status_mut() = StatusCode::NOT_MODIFIED;
+            return response;
         }
-        out.insert(CONTENT_TYPE, HeaderValue::from_static(self.media_type()));
-        out.extend(gzip.map(|_| (CONTENT_ENCODING, HeaderValue::from_static("gzip"))));
-        answer
+        response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.media_type()));
+        response_headers.extend(gzip.map(|_| (CONTENT_ENCODING, HeaderValue::from_static("gzip"))));
+        response
     }
 
     fn media_type(&self) -> &'static str {
@@ -101,13 +101,13 @@ impl File {
 }
 
 /// Returns the comma-separated values of all headers called `name`.
-fn lists(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+fn header_values(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
     let lines = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
     lines.flat_map(|line| line.split(',')).map(str::trim)
 }
 
-fn takes_gzip(headers: &HeaderMap) -> bool {
-    lists(headers, ACCEPT_ENCODING).any(|coding| {
+fn accepts_gzip(headers: &HeaderMap) -> bool {
+    header_values(headers, ACCEPT_ENCODING).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
         let weight = weight.trim().strip_prefix("q=").and_then(|weight| weight.parse::<f32>().ok());
         name.trim().eq_ignore_ascii_case("gzip") && weight != Some(0.0)
@@ -118,7 +118,7 @@ fn takes_gzip(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
 
-    static SOME: &[File] = &[
+    static TEST_FILES: &[File] = &[
         File { path: "/assets/app-1.js", hash: "abc", plain: b"let a = 1", gzip: Some(b"zipped") },
         File { path: "/index.html", hash: "def", plain: b"<html>", gzip: None },
     ];
@@ -128,41 +128,41 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_file_is_a_page_of_the_console() {
-        let found = |path, accepted| find(SOME, path, &headers(&[(ACCEPT, accepted)])).map(|file| file.path);
+    fn client_side_routes_fall_back_to_index() {
+        let resolve = |path, accepted| find(TEST_FILES, path, &headers(&[(ACCEPT, accepted)])).map(|file| file.path);
         for path in ["/", "/index.html", "/streams/orders", "/streams/", ""] {
-            assert_eq!(found(path, "*/*"), Some("/index.html"), "{path}");
+            assert_eq!(resolve(path, "*/*"), Some("/index.html"), "{path}");
         }
-        assert_eq!(found("/streams/orders.eu", "text/html,*/*;q=0.8"), Some("/index.html"));
-        assert_eq!(found("/assets/app-1.js", "*/*"), Some("/assets/app-1.js"));
+        assert_eq!(resolve("/streams/orders.eu", "text/html,*/*;q=0.8"), Some("/index.html"));
+        assert_eq!(resolve("/assets/app-1.js", "*/*"), Some("/assets/app-1.js"));
         for path in ["/assets/app-2.js", "/favicon.ico", "/../Cargo.toml"] {
-            assert_eq!(found(path, "image/*"), None, "{path}");
+            assert_eq!(resolve(path, "image/*"), None, "{path}");
         }
-        assert_eq!(found("/assets/app-2.js", "text/html"), None, "a browser would keep it for ever");
+        assert_eq!(resolve("/assets/app-2.js", "text/html"), None, "a browser would keep it for ever");
     }
 
     #[test]
-    fn a_file_comes_as_the_browser_takes_it_and_only_once() {
-        let script = &SOME[0];
+    fn negotiates_encoding_and_honours_etag() {
+        let script = &TEST_FILES[0];
         for (accepted, encoding, body) in [
             ("gzip, br", Some("gzip"), &b"zipped"[..]),
             ("br;q=1.0, gzip;q=0.8", Some("gzip"), b"zipped"),
             ("gzip;q=0", None, b"let a = 1"),
             ("br", None, b"let a = 1"),
         ] {
-            let asked = headers(&[(ACCEPT_ENCODING, accepted)]);
-            let answer = script.give(&asked);
-            let given = answer.headers();
-            let of = |name: HeaderName| given.get(name).map(|value| value.to_str().unwrap());
-            assert_eq!((answer.body().as_ref(), of(CONTENT_ENCODING)), (body, encoding), "{accepted}");
-            assert!(of(CACHE_CONTROL).unwrap().contains("immutable"));
+            let request_headers = headers(&[(ACCEPT_ENCODING, accepted)]);
+            let response = script.respond(&request_headers);
+            let response_headers = response.headers();
+            let header = |name: HeaderName| response_headers.get(name).map(|value| value.to_str().unwrap());
+            assert_eq!((response.body().as_ref(), header(CONTENT_ENCODING)), (body, encoding), "{accepted}");
+            assert!(header(CACHE_CONTROL).unwrap().contains("immutable"));
             // A proxy that does its own compression turns the ETag into a weak one.
-            let etag = format!("\"other\", W/{}", of(ETAG).unwrap());
-            let again = script.give(&headers(&[(ACCEPT_ENCODING, accepted), (IF_NONE_MATCH, &etag)]));
-            assert_eq!((again.status(), again.body().len()), (StatusCode::NOT_MODIFIED, 0));
-            assert_eq!(again.headers().get(ETAG), given.get(ETAG));
+            let etag = format!("\"other\", W/{}", header(ETAG).unwrap());
+            let revalidated = script.respond(&headers(&[(ACCEPT_ENCODING, accepted), (IF_NONE_MATCH, &etag)]));
+            assert_eq!((revalidated.status(), revalidated.body().len()), (StatusCode::NOT_MODIFIED, 0));
+            assert_eq!(revalidated.headers().get(ETAG), response_headers.get(ETAG));
         }
-        let page = SOME[1].give(&headers(&[(ACCEPT_ENCODING, "gzip"), (IF_NONE_MATCH, "\"abc\"")]));
+        let page = TEST_FILES[1].respond(&headers(&[(ACCEPT_ENCODING, "gzip"), (IF_NONE_MATCH, "\"abc\"")]));
         assert_eq!(
             (page.status(), page.headers()[CACHE_CONTROL].to_str().unwrap()),
             (StatusCode::OK, "no-cache")
@@ -170,12 +170,12 @@ mod tests {
     }
 
     #[test]
-    fn this_build_has_a_page_and_lets_it_load_nothing_from_elsewhere() {
-        let answer = page("/world", &HeaderMap::new());
-        assert_eq!(answer.status(), StatusCode::OK);
-        assert!(String::from_utf8_lossy(answer.body()).contains("<title>"));
-        for answer in [answer, page("/no-such.file", &HeaderMap::new())] {
-            let policy = answer.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap();
+    fn serves_embedded_index_with_strict_csp() {
+        let response = serve_page("/world", &HeaderMap::new());
+        assert_eq!(response.status(), StatusCode::OK);
+        assert!(String::from_utf8_lossy(response.body()).contains("<title>"));
+        for response in [response, serve_page("/no-such.file", &HeaderMap::new())] {
+            let policy = response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap();
             assert!(policy.starts_with("default-src 'none';") && !policy.contains("unsafe"), "{policy}");
         }
     }

@@ -5,5 +5,5 @@
 mod files;
 mod own_requests;
 
-pub use files::{PAGE_HEADERS, page};
-pub use own_requests::{Cookies, OwnRequests, is_loopback};
+pub use files::{PAGE_HEADERS, serve_page};
+pub use own_requests::{CookieMode, RequestGuard, is_loopback};

@@ -11,26 +11,26 @@ use http::{HeaderMap, Request};
 
 /// Decides which browser requests a node accepts.
 #[derive(Clone, Debug)]
-pub struct OwnRequests {
+pub struct RequestGuard {
     /// Whether authentication is enabled. If it is, the API key or session decides access, and a page under another
     /// host name has neither.
-    pub asks_who_calls: bool,
+    pub auth_required: bool,
     /// Trusted host names of this node, in lower case.
     pub hosts: Vec<String>,
 }
 
-impl OwnRequests {
+impl RequestGuard {
     /// Returns the reason to reject a request before it is routed, or `None` if it is allowed. Pages reveal nothing
     /// about the node, so they are exempt from the cross-site check.
-    pub fn refusal<B>(&self, request: &Request<B>, from: IpAddr, is_page: bool) -> Option<String> {
-        if !self.asks_who_calls && !from.to_canonical().is_loopback() {
-            let why = "authentication is disabled on this node, so its console accepts only local connections: set \
+    pub fn rejection_reason<B>(&self, request: &Request<B>, peer_ip: IpAddr, is_page: bool) -> Option<String> {
+        if !self.auth_required && !peer_ip.to_canonical().is_loopback() {
+            let reason = "authentication is disabled on this node, so its console accepts only local connections: set \
              `auth.required` in node.toml, or use an SSH tunnel";
-            return Some(why.to_owned());
+            return Some(reason.to_owned());
         }
-        let is_ours = |name: &str| self.hosts.iter().any(|host| host == name);
-        if !self.asks_who_calls
-            && let Some(host) = host(request).filter(|host| !is_known_host(host, is_ours))
+        let is_configured = |name: &str| self.hosts.iter().any(|host| host == name);
+        if !self.auth_required
+            && let Some(host) = host(request).filter(|host| !is_trusted_host(host, is_configured))
         {
             return Some(format!(
                 "authentication is disabled on this node, so its console accepts only trusted host \
@@ -38,40 +38,40 @@ impl OwnRequests {
                  node.toml, or open the console at http://127.0.0.1"
             ));
         }
-        (!is_page && is_of_another_site(request)).then(|| "cross-site requests are not allowed".to_owned())
+        (!is_page && is_cross_site(request)).then(|| "cross-site requests are not allowed".to_owned())
     }
 }
 
 /// Returns the host that a request was sent to, including the port if present.
 fn host<B>(request: &Request<B>) -> Option<&str> {
-    let named = request.headers().get(HOST).and_then(|host| host.to_str().ok());
-    named.or_else(|| request.uri().authority().map(Authority::as_str))
+    let host_header = request.headers().get(HOST).and_then(|host| host.to_str().ok());
+    host_header.or_else(|| request.uri().authority().map(Authority::as_str))
 }
 
 /// Returns whether a page of another site sent the request. Non-browser clients send no site headers, so they pass.
-fn is_of_another_site<B>(request: &Request<B>) -> bool {
-    let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
+fn is_cross_site<B>(request: &Request<B>) -> bool {
+    let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
     // Over TLS and on loopback, browsers set `Sec-Fetch-Site`, which proxies do not change.
-    if let Some(site) = text("sec-fetch-site") {
+    if let Some(site) = header("sec-fetch-site") {
         return !matches!(site, "same-origin" | "none");
     }
-    let Some(origin) = text(ORIGIN.as_str()) else { return false };
-    let from = origin.split_once("://").map(|(_, from)| from);
-    from.is_none() || from != host(request)
+    let Some(origin) = header(ORIGIN.as_str()) else { return false };
+    let origin_host = origin.split_once("://").map(|(_, origin_host)| origin_host);
+    origin_host.is_none() || origin_host != host(request)
 }
 
 /// Returns whether `host` is safe from DNS rebinding.
 ///
 /// The owner of a domain can point it at 127.0.0.1 just after its page has loaded, and the browser then treats both as
 /// one site. `is_configured` receives names in lower case.
-fn is_known_host(host: &str, is_ours: impl Fn(&str) -> bool) -> bool {
-    let Some(name) = name_of(host) else { return false };
-    is_local(&name) || name.parse::<IpAddr>().is_ok() || is_ours(&name)
+fn is_trusted_host(host: &str, is_configured: impl Fn(&str) -> bool) -> bool {
+    let Some(name) = host_name(host) else { return false };
+    is_local(&name) || name.parse::<IpAddr>().is_ok() || is_configured(&name)
 }
 
 /// The kind of session cookie that is safe for a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cookies {
+pub enum CookieMode {
     /// `Secure` cookies, which browsers never send in plain text.
     Encrypted,
     /// Cookies without `Secure`, for a page served over plain HTTP on loopback. Some browsers reject `Secure` cookies
@@ -81,9 +81,9 @@ pub enum Cookies {
     Unsafe,
 }
 
-impl Cookies {
+impl CookieMode {
     /// Chooses the mode from the request's `Origin` header.
-    pub fn of(headers: &HeaderMap) -> Self {
+    pub fn from_headers(headers: &HeaderMap) -> Self {
         let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
         match origin.and_then(|origin| origin.strip_prefix("http://")) {
             None => Self::Encrypted,
@@ -95,11 +95,11 @@ impl Cookies {
 
 /// Returns whether `host` is `localhost` or a loopback address.
 pub fn is_loopback(host: &str) -> bool {
-    name_of(host).is_some_and(|name| is_local(&name))
+    host_name(host).is_some_and(|name| is_local(&name))
 }
 
 /// Returns the name or address in `host`, in lower case and without the port.
-fn name_of(host: &str) -> Option<String> {
+fn host_name(host: &str) -> Option<String> {
     let authority: Authority = host.parse().ok()?;
     Some(authority.host().trim_matches(['[', ']']).to_ascii_lowercase())
 }
@@ -121,9 +121,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_console_and_what_is_no_browser_may_ask() {
+    fn allows_only_same_origin_and_non_browser_requests() {
         let host = ("host", "127.0.0.1:7601");
-        for (headers, other) in [
+        for (headers, expected) in [
             (vec![host], false),
             (vec![host, ("origin", "http://127.0.0.1:7601")], false),
             (vec![host, ("origin", "http://127.0.0.1:7602")], true),
@@ -136,70 +136,70 @@ mod tests {
             (vec![host, ("sec-fetch-site", "same-site")], true),
             (vec![host, ("origin", "http://127.0.0.1:7601"), ("sec-fetch-site", "cross-site")], true),
         ] {
-            assert_eq!(is_of_another_site(&request(&headers)), other, "{headers:?}");
+            assert_eq!(is_cross_site(&request(&headers)), expected, "{headers:?}");
         }
         let http2 =
             Request::get("https://eu-1.example:7601/session").header("origin", "https://eu-1.example:7601");
-        assert!(!is_of_another_site(&http2.body(()).unwrap()));
+        assert!(!is_cross_site(&http2.body(()).unwrap()));
     }
 
     #[test]
-    fn a_node_that_asks_nobody_is_for_its_own_machine() {
-        let (here, there) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
-        let refusal = |asks_who_calls, host, origin, from, is_page| {
-            let own = OwnRequests { asks_who_calls, hosts: vec!["console.example".to_owned()] };
-            own.refusal(&request(&[("host", host), ("origin", origin)]), from, is_page).unwrap_or_default()
+    fn node_without_auth_accepts_only_local_requests() {
+        let (loopback, remote) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
+        let rejection = |auth_required, host, origin, from, is_page| {
+            let guard = RequestGuard { auth_required, hosts: vec!["console.example".to_owned()] };
+            guard.rejection_reason(&request(&[("host", host), ("origin", origin)]), from, is_page).unwrap_or_default()
         };
-        let (local, named, evil) = ("127.0.0.1:7601", "console.example", "evil.example");
-        for (asks, host, origin, from, is_page, says) in [
-            (false, local, "http://127.0.0.1:7601", here, false, ""),
-            (false, named, "https://console.example", here, false, ""),
-            (false, local, "http://127.0.0.1:7601", there, true, "auth.required"),
-            (false, evil, "http://evil.example", here, false, "console.hosts"),
-            (false, evil, "http://evil.example", here, true, "console.hosts"),
-            (false, local, "http://evil.example", here, false, "cross-site"),
-            (true, evil, "https://evil.example", there, false, ""),
-            (true, named, "https://evil.example", there, false, "cross-site"),
-            (true, named, "https://evil.example", there, true, ""),
+        let (local, configured, evil) = ("127.0.0.1:7601", "console.example", "evil.example");
+        for (requires_auth, host, origin, from, is_page, expected) in [
+            (false, local, "http://127.0.0.1:7601", loopback, false, ""),
+            (false, configured, "https://console.example", loopback, false, ""),
+            (false, local, "http://127.0.0.1:7601", remote, true, "auth.required"),
+            (false, evil, "http://evil.example", loopback, false, "console.hosts"),
+            (false, evil, "http://evil.example", loopback, true, "console.hosts"),
+            (false, local, "http://evil.example", loopback, false, "cross-site"),
+            (true, evil, "https://evil.example", remote, false, ""),
+            (true, configured, "https://evil.example", remote, false, "cross-site"),
+            (true, configured, "https://evil.example", remote, true, ""),
         ] {
-            let refused = refusal(asks, host, origin, from, is_page);
+            let reason = rejection(requires_auth, host, origin, from, is_page);
             assert!(
-                refused.is_empty() == says.is_empty() && refused.contains(says),
-                "{asks} {host} {origin}: {refused}"
+                reason.is_empty() == expected.is_empty() && reason.contains(expected),
+                "{requires_auth} {host} {origin}: {reason}"
             );
         }
         let mapped = "::ffff:127.0.0.1".parse().unwrap();
-        assert_eq!(refusal(false, local, "http://127.0.0.1:7601", mapped, false), "");
+        assert_eq!(rejection(false, local, "http://127.0.0.1:7601", mapped, false), "");
     }
 
     #[test]
-    fn a_name_that_others_may_own_is_not_known() {
-        let known = |host: &str| is_known_host(host, |name| name == "console.example");
+    fn does_not_trust_third_party_host_names() {
+        let is_trusted = |host: &str| is_trusted_host(host, |name| name == "console.example");
         for host in
             ["127.0.0.1:7601", "10.0.0.1", "[::1]:7601", "localhost:7601", "LOCALHOST", "Console.Example:443"]
         {
-            assert!(known(host), "{host}");
+            assert!(is_trusted(host), "{host}");
         }
         for host in ["evil.example", "console.example.evil.example", "127.0.0.1.evil.example:7601", "", "a b"]
         {
-            assert!(!known(host), "{host}");
+            assert!(!is_trusted(host), "{host}");
         }
     }
 
     #[test]
-    fn a_session_is_kept_where_nobody_listens() {
-        let of = |origin: &str| Cookies::of(request(&[("origin", origin)]).headers());
+    fn allows_cookies_only_over_tls_or_loopback() {
+        let mode_for = |origin: &str| CookieMode::from_headers(request(&[("origin", origin)]).headers());
         for (origin, expected) in [
-            ("https://eu-1.example", Cookies::Encrypted),
-            ("https://localhost:7601", Cookies::Encrypted),
-            ("http://127.0.0.1:7601", Cookies::Local),
-            ("http://localhost:1", Cookies::Local),
-            ("http://[::1]:7601", Cookies::Local),
-            ("http://10.0.0.1:7601", Cookies::Unsafe),
-            ("http://localhost.evil.example", Cookies::Unsafe),
+            ("https://eu-1.example", CookieMode::Encrypted),
+            ("https://localhost:7601", CookieMode::Encrypted),
+            ("http://127.0.0.1:7601", CookieMode::Local),
+            ("http://localhost:1", CookieMode::Local),
+            ("http://[::1]:7601", CookieMode::Local),
+            ("http://10.0.0.1:7601", CookieMode::Unsafe),
+            ("http://localhost.evil.example", CookieMode::Unsafe),
         ] {
-            assert_eq!(of(origin), expected, "{origin}");
+            assert_eq!(mode_for(origin), expected, "{origin}");
         }
-        assert_eq!(Cookies::of(&HeaderMap::new()), Cookies::Encrypted, "no browser");
+        assert_eq!(CookieMode::from_headers(&HeaderMap::new()), CookieMode::Encrypted, "no browser");
     }
 }

@@ -13,85 +13,85 @@ use meridian_tls::{Authority, CertificateNames, NodeName, Subject, TlsError, Tls
 use crate::config::TlsSection;
 
 /// File stems (before `.crt` and `.key`) of the client listener's, the peer listener's and the CA's certificates.
-const CLIENT: &str = "client";
-const PEER: &str = "peer";
-const AUTHORITY: &str = "ca";
+const CLIENT_STEM: &str = "client";
+const PEER_STEM: &str = "peer";
+const CA_STEM: &str = "ca";
 /// Subdirectory with a copy of every issued certificate.
-const ISSUED: &str = "issued";
+const ISSUED_DIR: &str = "issued";
 
 /// The result of issuing a certificate.
 #[derive(Clone, Debug)]
-pub struct Made {
+pub struct IssuedCertificate {
     /// Paths of the certificate and its key.
     pub files: TlsFiles,
     /// The certificate that was overwritten, if it is still valid.
     pub replaced: Option<CertificateNames>,
     /// The CA's expiry time, if it shortened the requested lifetime.
-    pub cut_at: Option<SystemTime>,
+    pub capped_expiry: Option<SystemTime>,
 }
 
 /// A CA directory: `ca.crt`, its key, and the revocation list `ca.crl`.
-pub struct AuthorityFolder {
-    folder: PathBuf,
+pub struct AuthorityDir {
+    dir: PathBuf,
     authority: Authority,
 }
 
 /// Whether a `ca.crl` in the certificate's directory, or in its parent, lists the certificate as revoked.
 pub fn is_revoked(file: &Path, certificate: &CertificateNames) -> bool {
-    let lists = file.ancestors().skip(1).take(2).map(|folder| folder.join(AUTHORITY).with_extension("crl"));
+    let lists = file.ancestors().skip(1).take(2).map(|dir| dir.join(CA_STEM).with_extension("crl"));
     let mut lists = lists.filter_map(|list| std::fs::read_to_string(list).ok());
     lists.any(|list| Authority::has_revoked(&list, certificate).unwrap_or(false))
 }
 
-impl AuthorityFolder {
+impl AuthorityDir {
     /// Creates a CA for `trust_domain`, with an empty revocation list.
     ///
     /// # Errors
     /// The trust domain is invalid, or the files cannot be written.
-    pub fn found(folder: &Path, trust_domain: &str, lasting: Duration) -> Result<Self, TlsError> {
-        let authority = Authority::new(trust_domain, Validity::lasting(lasting))?;
-        std::fs::create_dir_all(folder).map_err(failed(folder))?;
-        let made = Self { folder: folder.to_owned(), authority };
-        made.write_list(&made.authority.revocation_list(None, &[])?)?;
-        made.authority.issued().write(folder, AUTHORITY)?;
-        Ok(made)
+    pub fn create(dir: &Path, trust_domain: &str, lifetime: Duration) -> Result<Self, TlsError> {
+        let authority = Authority::new(trust_domain, Validity::lasting(lifetime))?;
+        std::fs::create_dir_all(dir).map_err(io_error(dir))?;
+        let ca = Self { dir: dir.to_owned(), authority };
+        ca.write_crl(&ca.authority.revocation_list(None, &[])?)?;
+        ca.authority.issued().write(dir, CA_STEM)?;
+        Ok(ca)
     }
 
     /// Opens an existing CA.
     ///
     /// # Errors
     /// A file is missing, readable by other users, or malformed.
-    pub fn open(folder: &Path) -> Result<Self, TlsError> {
-        let file = |kind: &str| folder.join(AUTHORITY).with_extension(kind);
-        Ok(Self { folder: folder.to_owned(), authority: Authority::read(&file("crt"), &file("key"))? })
+    pub fn open(dir: &Path) -> Result<Self, TlsError> {
+        let file = |extension: &str| dir.join(CA_STEM).with_extension(extension);
+        Ok(Self { dir: dir.to_owned(), authority: Authority::read(&file("crt"), &file("key"))? })
     }
 
     /// Whether `dir` contains a CA.
-    pub fn is_there(folder: &Path) -> bool {
-        folder.join(AUTHORITY).with_extension("crt").exists()
+    pub fn exists(dir: &Path) -> bool {
+        dir.join(CA_STEM).with_extension("crt").exists()
     }
 
     /// Path of the CA certificate, which nodes and clients must trust.
-    pub fn certificate(&self) -> PathBuf {
-        self.folder.join(AUTHORITY).with_extension("crt")
+    pub fn certificate_path(&self) -> PathBuf {
+        self.dir.join(CA_STEM).with_extension("crt")
     }
 
     /// Path of the revocation list, which all nodes need.
-    pub fn revoked(&self) -> PathBuf {
-        self.folder.join(AUTHORITY).with_extension("crl")
+    pub fn crl_path(&self) -> PathBuf {
+        self.dir.join(CA_STEM).with_extension("crl")
     }
 
     /// Directory with a copy of every issued certificate.
-    pub fn issued(&self) -> PathBuf {
-        self.folder.join(ISSUED)
+    pub fn issued_dir(&self) -> PathBuf {
+        self.dir.join(ISSUED_DIR)
     }
 
     /// Issues a certificate and key as `NAME.crt` and `NAME.key` in the CA's directory, overwriting existing files.
     ///
     /// # Errors
     /// The CA has expired, the subject is invalid, or the files cannot be written.
-    pub fn issue(&self, subject: &Subject, lasting: Duration, name: &str) -> Result<Made, TlsError> {
-        self.issue_into(subject, lasting, &self.folder, name, name)
+    pub fn issue(&self, subject: &Subject, lifetime: Duration, name: &str) -> Result<IssuedCertificate, TlsError> {
+        self.issue_into(subject, lifetime, &self.dir, name, name)
     }
 
     /// Issues a node's client and peer certificates into `target_dir`, and archives both as `node-ID`. `hosts` are the
@@ -103,57 +103,57 @@ impl AuthorityFolder {
         &self,
         node: NodeName,
         hosts: Vec<String>,
-        lasting: Duration,
-        into: &Path,
-    ) -> Result<[Made; 2], TlsError> {
+        lifetime: Duration,
+        target_dir: &Path,
+    ) -> Result<[IssuedCertificate; 2], TlsError> {
         let name = format!("node-{}", node.node);
-        let make = |subject: Subject, file| self.issue_into(&subject, lasting, into, file, &name);
-        Ok([make(Subject::Server(hosts), CLIENT)?, make(Subject::Node(node), PEER)?])
+        let issue = |subject: Subject, file| self.issue_into(&subject, lifetime, target_dir, file, &name);
+        Ok([issue(Subject::Server(hosts), CLIENT_STEM)?, issue(Subject::Node(node), PEER_STEM)?])
     }
 
     fn issue_into(
         &self,
         subject: &Subject,
-        lasting: Duration,
-        into: &Path,
+        lifetime: Duration,
+        target_dir: &Path,
         file: &str,
         name: &str,
-    ) -> Result<Made, TlsError> {
-        std::fs::create_dir_all(into).map_err(failed(into))?;
-        let wanted = Validity::lasting(lasting);
-        let issued = self.authority.issue(subject, wanted)?;
+    ) -> Result<IssuedCertificate, TlsError> {
+        std::fs::create_dir_all(target_dir).map_err(io_error(target_dir))?;
+        let validity = Validity::lasting(lifetime);
+        let issued = self.authority.issue(subject, validity)?;
         // Archive the existing certificate first, because older releases did not.
-        let before = into.join(format!("{file}.crt"));
-        let replaced = match before.exists() && self.authority.has_issued(&before).unwrap_or(false) {
-            true => Some(self.keep(&before, name)?),
+        let path = target_dir.join(format!("{file}.crt"));
+        let replaced = match path.exists() && self.authority.has_issued(&path).unwrap_or(false) {
+            true => Some(self.archive(&path, name)?),
             false => None,
         };
-        let files = issued.write(into, file)?;
-        self.keep(&before, name)?;
-        let ends = self.authority.validity().until;
-        Ok(Made {
+        let files = issued.write(target_dir, file)?;
+        self.archive(&path, name)?;
+        let ca_expiry = self.authority.validity().until;
+        Ok(IssuedCertificate {
             files,
-            replaced: replaced.filter(|names| self.is_good(names)),
-            cut_at: (ends < wanted.until).then_some(ends),
+            replaced: replaced.filter(|names| self.is_valid(names)),
+            capped_expiry: (ca_expiry < validity.until).then_some(ca_expiry),
         })
     }
 
     /// Copies a certificate to `issued/NAME.SERIAL.crt`.
-    fn keep(&self, certificate: &Path, name: &str) -> Result<CertificateNames, TlsError> {
-        let names = CertificateNames::of_file(certificate)?;
-        let (folder, serial) = (self.issued(), bare(&names.serial_text()));
-        let copy = folder.join(format!("{name}.{serial}.crt"));
-        let copied = || {
-            std::fs::create_dir_all(&folder)?;
+    fn archive(&self, certificate: &Path, name: &str) -> Result<CertificateNames, TlsError> {
+        let names = CertificateNames::from_file(certificate)?;
+        let (dir, serial) = (self.issued_dir(), normalise_serial(&names.serial_text()));
+        let copy = dir.join(format!("{name}.{serial}.crt"));
+        let write_copy = || {
+            std::fs::create_dir_all(&dir)?;
             replace(&copy, &std::fs::read(certificate)?, Readers::All)
         };
-        copied().map_err(failed(&copy))?;
+        write_copy().map_err(io_error(&copy))?;
         Ok(names)
     }
 
     /// Whether a certificate has neither expired nor been revoked.
-    fn is_good(&self, certificate: &CertificateNames) -> bool {
-        let list = std::fs::read_to_string(self.revoked()).unwrap_or_default();
+    fn is_valid(&self, certificate: &CertificateNames) -> bool {
+        let list = std::fs::read_to_string(self.crl_path()).unwrap_or_default();
         certificate.not_after > SystemTime::now()
             && !Authority::has_revoked(&list, certificate).unwrap_or(false)
     }
@@ -163,51 +163,51 @@ impl AuthorityFolder {
     ///
     /// # Errors
     /// A certificate is unknown or was issued by another CA, or a file cannot be read or written.
-    pub fn revoke(&self, which: &[PathBuf]) -> Result<Vec<CertificateNames>, TlsError> {
+    pub fn revoke(&self, selectors: &[PathBuf]) -> Result<Vec<CertificateNames>, TlsError> {
         let mut certificates = Vec::new();
-        for which in which {
-            if which.is_file() {
-                certificates.push(self.own(which)?);
+        for selectors in selectors {
+            if selectors.is_file() {
+                certificates.push(self.read_issued(selectors)?);
             } else {
-                certificates.extend(self.find(which)?);
+                certificates.extend(self.find(selectors)?);
             }
         }
-        let before = match std::fs::read_to_string(self.revoked()) {
+        let previous_crl = match std::fs::read_to_string(self.crl_path()) {
             Ok(text) => Some(text),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => return Err(failed(&self.revoked())(error)),
+            Err(error) => return Err(io_error(&self.crl_path())(error)),
         };
-        self.write_list(&self.authority.revocation_list(before.as_deref(), &certificates)?)?;
+        self.write_crl(&self.authority.revocation_list(previous_crl.as_deref(), &certificates)?)?;
         Ok(certificates)
     }
 
-    fn own(&self, file: &Path) -> Result<CertificateNames, TlsError> {
+    fn read_issued(&self, file: &Path) -> Result<CertificateNames, TlsError> {
         if self.authority.has_issued(file)? {
-            return CertificateNames::of_file(file);
+            return CertificateNames::from_file(file);
         }
-        let why = format!(
+        let reason = format!(
             "was not issued by the CA in {}; revoke it with the CA that issued it",
-            self.certificate().display()
+            self.certificate_path().display()
         );
-        Err(TlsError::Malformed { file: file.to_owned(), why })
+        Err(TlsError::Malformed { file: file.to_owned(), reason })
     }
 
     /// Finds the archived certificates that match a serial number or name.
-    fn find(&self, which: &Path) -> Result<Vec<CertificateNames>, TlsError> {
-        let text = which.to_string_lossy();
-        let (serial, name) = (bare(&text), text.replacen(':', "-", 1));
-        let copies: Vec<String> = match std::fs::read_dir(self.issued()) {
+    fn find(&self, selector: &Path) -> Result<Vec<CertificateNames>, TlsError> {
+        let text = selector.to_string_lossy();
+        let (serial, name) = (normalise_serial(&text), text.replacen(':', "-", 1));
+        let copies: Vec<String> = match std::fs::read_dir(self.issued_dir()) {
             Ok(copies) => copies.filter_map(|copy| copy.ok()?.file_name().into_string().ok()).collect(),
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(failed(&self.issued())(error)),
+            Err(error) => return Err(io_error(&self.issued_dir())(error)),
         };
         let (mut found, now) = (None, SystemTime::now());
         for copy in &copies {
-            let Some((of, number)) = copy.strip_suffix(".crt").and_then(|stem| stem.rsplit_once('.')) else {
+            let Some((issued_name, number)) = copy.strip_suffix(".crt").and_then(|stem| stem.rsplit_once('.')) else {
                 continue;
             };
-            if number == serial || [&*text, &*name].contains(&of) {
-                let certificate = self.own(&self.issued().join(copy))?;
+            if number == serial || [&*text, &*name].contains(&issued_name) {
+                let certificate = self.read_issued(&self.issued_dir().join(copy))?;
                 let found = found.get_or_insert_with(Vec::new);
                 if number == serial || certificate.not_after > now {
                     found.push(certificate);
@@ -215,41 +215,41 @@ impl AuthorityFolder {
             }
         }
         found.ok_or_else(|| {
-            let why = format!(
+            let reason = format!(
                 "is not a file, and does not match the serial number or name of any certificate in {}",
-                self.issued().display()
+                self.issued_dir().display()
             );
-            TlsError::Malformed { file: which.to_owned(), why }
+            TlsError::Malformed { file: selector.to_owned(), reason }
         })
     }
 
-    fn write_list(&self, list: &str) -> Result<(), TlsError> {
-        replace(&self.revoked(), list.as_bytes(), Readers::All).map_err(failed(&self.revoked()))
+    fn write_crl(&self, list: &str) -> Result<(), TlsError> {
+        replace(&self.crl_path(), list.as_bytes(), Readers::All).map_err(io_error(&self.crl_path()))
     }
 }
 
 /// Converts a serial number to lower case and removes its colons.
-fn bare(serial: &str) -> String {
+fn normalise_serial(serial: &str) -> String {
     serial.replace(':', "").to_ascii_lowercase()
 }
 
-fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> TlsError {
+fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> TlsError {
     let path = path.display().to_string();
     move |error| TlsError::Other(format!("{path}: {error}"))
 }
 
 /// Builds the `[tls]` section for a node whose certificates are in `node_dir` and whose CA files are in `ca_dir`.
-pub fn section(own: &Path, authority: &Path) -> TlsSection {
-    let file = |folder: &Path, name: &str, kind: &str| Some(folder.join(name).with_extension(kind));
+pub fn tls_section(node_dir: &Path, ca_dir: &Path) -> TlsSection {
+    let file = |dir: &Path, name: &str, extension: &str| Some(dir.join(name).with_extension(extension));
     TlsSection {
-        client_cert: file(own, CLIENT, "crt"),
-        client_key: file(own, CLIENT, "key"),
-        client_ca: file(authority, AUTHORITY, "crt"),
-        client_crl: file(authority, AUTHORITY, "crl"),
-        peer_cert: file(own, PEER, "crt"),
-        peer_key: file(own, PEER, "key"),
-        peer_ca: file(authority, AUTHORITY, "crt"),
-        peer_crl: file(authority, AUTHORITY, "crl"),
+        client_cert: file(node_dir, CLIENT_STEM, "crt"),
+        client_key: file(node_dir, CLIENT_STEM, "key"),
+        client_ca: file(ca_dir, CA_STEM, "crt"),
+        client_crl: file(ca_dir, CA_STEM, "crl"),
+        peer_cert: file(node_dir, PEER_STEM, "crt"),
+        peer_key: file(node_dir, PEER_STEM, "key"),
+        peer_ca: file(ca_dir, CA_STEM, "crt"),
+        peer_crl: file(ca_dir, CA_STEM, "crl"),
         ..TlsSection::default()
     }
 }
@@ -263,24 +263,24 @@ mod tests {
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
     /// Revokes the matching certificates and returns their sorted serial numbers.
-    fn revoked(ca: &AuthorityFolder, which: &str) -> Vec<String> {
+    fn revoked(ca: &AuthorityDir, selector: &str) -> Vec<String> {
         let mut serials: Vec<String> =
-            ca.revoke(&[which.into()]).unwrap().iter().map(CertificateNames::serial_text).collect();
+            ca.revoke(&[selector.into()]).unwrap().iter().map(CertificateNames::serial_text).collect();
         serials.sort();
         serials
     }
 
     #[test]
-    fn what_was_replaced_can_still_be_taken_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let ca = AuthorityFolder::found(folder.path(), "example.com", 10 * DAY).unwrap();
+    fn revokes_replaced_certificates() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = AuthorityDir::create(dir.path(), "example.com", 10 * DAY).unwrap();
         let billing = Subject::Service("billing".into());
         // Returns the serial numbers of the new and the replaced certificate.
         let issue = || {
-            let made = ca.issue(&billing, DAY, "service-billing").unwrap();
-            assert!(made.cut_at.is_none());
-            let new = CertificateNames::of_file(&made.files.certificate.unwrap()).unwrap();
-            (new.serial_text(), made.replaced.map(|names| names.serial_text()))
+            let issued = ca.issue(&billing, DAY, "service-billing").unwrap();
+            assert!(issued.capped_expiry.is_none());
+            let new = CertificateNames::from_file(&issued.files.certificate.unwrap()).unwrap();
+            (new.serial_text(), issued.replaced.map(|names| names.serial_text()))
         };
         let (first, none) = issue();
         assert_eq!(none, None);
@@ -292,12 +292,12 @@ mod tests {
             "as other tools print it"
         );
 
-        let copies = std::fs::read_dir(ca.issued()).unwrap().map(|copy| copy.unwrap().path());
-        let mut counted = copies.map(|copy| is_revoked(&copy, &CertificateNames::of_file(&copy).unwrap()));
-        assert_eq!(counted.by_ref().filter(|revoked| *revoked).count(), 1, "whoever looks at one is told");
+        let copies = std::fs::read_dir(ca.issued_dir()).unwrap().map(|copy| copy.unwrap().path());
+        let mut revoked_flags = copies.map(|copy| is_revoked(&copy, &CertificateNames::from_file(&copy).unwrap()));
+        assert_eq!(revoked_flags.by_ref().filter(|revoked| *revoked).count(), 1, "whoever looks at one is told");
 
         // Revoking by name also covers a certificate that an older release did not archive.
-        std::fs::remove_dir_all(ca.issued()).unwrap();
+        std::fs::remove_dir_all(ca.issued_dir()).unwrap();
         let (third, replaced) = issue();
         assert_eq!(replaced.as_ref(), Some(&second));
         let mut both = [second, third];
@@ -306,10 +306,10 @@ mod tests {
         assert_eq!(issue().1, None, "it is good no more");
 
         let node = NodeName { cluster: ClusterUuid::default(), node: NodeId(3) };
-        let made = ca.issue_node(node, vec!["a.example".into()], 20 * DAY, &folder.path().join("n")).unwrap();
-        assert!(made.iter().all(|made| made.cut_at.is_some()), "they end with their CA");
+        let issued = ca.issue_node(node, vec!["a.example".into()], 20 * DAY, &dir.path().join("n")).unwrap();
+        assert!(issued.iter().all(|issued| issued.capped_expiry.is_some()), "they end with their CA");
         assert_eq!(revoked(&ca, "node-3").len(), 2);
-        let refused = ca.revoke(&["node-4".into()]).unwrap_err().to_string();
-        assert!(refused.contains("node-4: is not a file, and does not match"), "{refused}");
+        let error = ca.revoke(&["node-4".into()]).unwrap_err().to_string();
+        assert!(error.contains("node-4: is not a file, and does not match"), "{error}");
     }
 }

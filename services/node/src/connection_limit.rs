@@ -26,18 +26,18 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A plaintext connection, or one that has completed its TLS handshake.
-pub(crate) type Accepted = MaybeTlsStream<LimitedStream>;
+pub(crate) type AcceptedStream = MaybeTlsStream<LimitedStream>;
 
 /// Keeps at most `limit` of the incoming connections open, and runs their TLS handshakes concurrently. `tls` logs the failed ones.
 /// Timeouts are enforced as long as the stream is polled.
-pub(crate) fn limited(
+pub(crate) fn limit_connections(
     incoming: impl Stream<Item = io::Result<TcpStream>> + Send + 'static,
     listener: &'static str,
     limit: usize,
     tls: ServerTls,
-) -> impl Stream<Item = (Accepted, SocketAddr)> + Send + 'static {
+) -> impl Stream<Item = (AcceptedStream, SocketAddr)> + Send + 'static {
     let mut incoming = incoming.boxed();
-    let mut table = Table { listener, limit, open: Vec::new(), warned_at: None };
+    let mut table = ConnectionTable { listener, limit, open: Vec::new(), warned_at: None };
     let mut sweeps = interval(SWEEP_INTERVAL);
     sweeps.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let admitted = futures::stream::poll_fn(move |context| {
@@ -61,7 +61,7 @@ pub(crate) fn limited(
 }
 
 /// The open connections of one listener.
-struct Table {
+struct ConnectionTable {
     listener: &'static str,
     limit: usize,
     open: Vec<Weak<Mutex<Slot>>>,
@@ -89,7 +89,7 @@ impl Slot {
     }
 }
 
-impl Table {
+impl ConnectionTable {
     fn admit(&mut self, tcp: TcpStream) -> LimitedStream {
         let now = Instant::now();
         if self.open.len() >= self.limit {
@@ -143,16 +143,16 @@ pub(crate) struct Activity(Arc<Mutex<Slot>>);
 
 impl Activity {
     /// Suspends the connection's timeout until the guard is dropped.
-    pub fn begin(&self) -> InUse {
+    pub fn begin(&self) -> InUseGuard {
         self.0.lock().in_use += 1;
-        InUse(self.clone())
+        InUseGuard(self.clone())
     }
 }
 
 /// Marks a connection as in use until dropped. See [`Activity::begin`].
-pub(crate) struct InUse(Activity);
+pub(crate) struct InUseGuard(Activity);
 
-impl Drop for InUse {
+impl Drop for InUseGuard {
     fn drop(&mut self) {
         let mut slot = self.0.0.lock();
         slot.in_use -= 1;
@@ -234,12 +234,12 @@ mod tests {
 
     use super::*;
 
-    fn table(limit: usize) -> Table {
-        Table { listener: "test", limit, open: Vec::new(), warned_at: None }
+    fn table(limit: usize) -> ConnectionTable {
+        ConnectionTable { listener: "test", limit, open: Vec::new(), warned_at: None }
     }
 
     /// The server's and the client's end of a new connection.
-    async fn connect(table: &mut Table) -> (LimitedStream, TcpStream) {
+    async fn connect(table: &mut ConnectionTable) -> (LimitedStream, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         (table.admit(listener.accept().await.unwrap().0), client)
@@ -270,14 +270,14 @@ mod tests {
     #[tokio::test]
     async fn timeouts_apply_only_between_requests() {
         let mut table = table(9);
-        let (silent, _client) = connect(&mut table).await;
+        let (unused, _client) = connect(&mut table).await;
         let (served, _client) = connect(&mut table).await;
         let (streaming, _client) = connect(&mut table).await;
         drop(served.activity().begin());
         let _request = streaming.activity().begin();
         let mut open_after = |time| {
             table.close_expired(Instant::now() + time);
-            [&silent, &served, &streaming].map(is_open)
+            [&unused, &served, &streaming].map(is_open)
         };
         assert_eq!(open_after(Duration::ZERO), [true, true, true]);
         assert_eq!(open_after(HEADER_TIMEOUT), [false, true, true]);

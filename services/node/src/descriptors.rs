@@ -7,9 +7,9 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Descriptors needed besides client connections: volume files, the index's tables, links, and the minimum of [`admin_connections`]
 /// and [`peer_connections`].
-const OWN: u64 = 512;
+const RESERVED_FDS: u64 = 512;
 /// Cap on the requested limit, because some systems allow a billion.
-const MOST: u64 = 1 << 20;
+const MAX_FDS: u64 = 1 << 20;
 
 /// The open file limit is too low for the configuration.
 #[derive(Debug, thiserror::Error)]
@@ -17,7 +17,7 @@ const MOST: u64 = 1 << 20;
     "the open file limit is {allowed}, but this node needs {needed}: raise the limit (`ulimit -n`, or \
      `LimitNOFILE=` in systemd), or lower `limits.connections`"
 )]
-pub struct DescriptorsError {
+pub struct FdLimitError {
     allowed: u64,
     needed: u64,
 }
@@ -26,30 +26,30 @@ pub struct DescriptorsError {
 ///
 /// # Errors
 /// The limit is still too low for `connections` plus the node's own files.
-pub fn reserve(connections: usize) -> Result<(), DescriptorsError> {
-    let needed = OWN + connections as u64;
+pub fn reserve(connections: usize) -> Result<(), FdLimitError> {
+    let needed = RESERVED_FDS + connections as u64;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return Ok(()) };
-    let wanted = hard.min(MOST).max(soft);
-    let raised = wanted > soft && setrlimit(Resource::RLIMIT_NOFILE, wanted, hard).is_ok();
-    let allowed = if raised { wanted } else { soft };
+    let target = hard.min(MAX_FDS).max(soft);
+    let raised = target > soft && setrlimit(Resource::RLIMIT_NOFILE, target, hard).is_ok();
+    let allowed = if raised { target } else { soft };
     tracing::debug!(allowed, needed, "open file limit");
-    if allowed < needed { Err(DescriptorsError { allowed, needed }) } else { Ok(()) }
+    if allowed < needed { Err(FdLimitError { allowed, needed }) } else { Ok(()) }
 }
 
 /// The admin listener's connection limit, on a node that allows `clients` client connections.
 pub fn admin_connections(clients: usize) -> usize {
-    (spare(clients) / 4).clamp(64, 256)
+    (spare_fds(clients) / 4).clamp(64, 256)
 }
 
 /// The peer listener's connection limit, on a node that allows `clients` client connections.
 pub fn peer_connections(clients: usize) -> usize {
-    (spare(clients) / 4).clamp(128, 4096)
+    (spare_fds(clients) / 4).clamp(128, 4096)
 }
 
 /// Number of file descriptors beyond those that [`reserve`] requires.
-fn spare(clients: usize) -> usize {
-    let allowed = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft.min(MOST));
-    allowed.saturating_sub(OWN + clients as u64) as usize
+fn spare_fds(clients: usize) -> usize {
+    let allowed = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft.min(MAX_FDS));
+    allowed.saturating_sub(RESERVED_FDS + clients as u64) as usize
 }
 
 #[cfg(test)]
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_connections_than_files_are_refused() {
+    fn rejects_connection_limit_above_fd_limit() {
         let error = reserve(usize::MAX / 2).unwrap_err().to_string();
         assert!(error.contains("limits.connections"), "{error}");
         reserve(16).unwrap();

@@ -14,89 +14,89 @@ use meridian_wire::v1;
 use parking_lot::Mutex;
 
 /// Samples older than twice this interval are discarded.
-const TURNED_AFTER: Duration = Duration::from_secs(5 * 60);
+const ROTATION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// With fewer samples, the 99th percentile is not meaningful.
-const ENOUGH: u64 = 50;
-const MEASURED_WITHIN: Duration = Duration::from_secs(2);
+const MIN_SAMPLES: u64 = 50;
+const MAX_PROBE_DURATION: Duration = Duration::from_secs(2);
 /// Bytes written before each probe sync.
-const BLOCK: usize = 4096;
+const PROBE_BYTES: usize = 4096;
 /// Longer syncs are recorded as this value.
-const LONGEST: u64 = 60_000_000;
+const MAX_LATENCY_US: u64 = 60_000_000;
 
 /// Recent disk sync latencies.
 #[derive(Default)]
 pub(crate) struct DiskSyncs {
-    looks: Mutex<Looks>,
-    measuring: Mutex<()>,
+    samples: Mutex<RollingSamples>,
+    probe_lock: Mutex<()>,
 }
 
 /// The samples of the current and the previous period.
-struct Looks {
-    turned: Instant,
-    now: Stretch,
-    before: Stretch,
+struct RollingSamples {
+    rotated_at: Instant,
+    current: Period,
+    previous: Period,
 }
 
 #[derive(Clone)]
-struct Stretch {
-    took: Histogram<u32>,
-    is_measured: bool,
+struct Period {
+    latencies: Histogram<u32>,
+    is_probed: bool,
 }
 
-impl Default for Stretch {
+impl Default for Period {
     fn default() -> Self {
         // Two significant digits are precise enough, and use 10 KiB.
-        let took = Histogram::new_with_bounds(1, LONGEST, 2);
-        Self { took: took.unwrap_or_else(|_| unreachable!("the histogram bounds are valid")), is_measured: false }
+        let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 2);
+        Self { latencies: latencies.unwrap_or_else(|_| unreachable!("the histogram bounds are valid")), is_probed: false }
     }
 }
 
-impl Default for Looks {
+impl Default for RollingSamples {
     fn default() -> Self {
-        Self { turned: Instant::now(), now: Stretch::default(), before: Stretch::default() }
+        Self { rotated_at: Instant::now(), current: Period::default(), previous: Period::default() }
     }
 }
 
-impl Looks {
-    fn turn(&mut self, now: Instant) {
-        let passed = now.saturating_duration_since(self.turned);
-        if passed < TURNED_AFTER {
+impl RollingSamples {
+    fn rotate(&mut self, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.rotated_at);
+        if elapsed < ROTATION_INTERVAL {
             return;
         }
-        let ended = std::mem::take(&mut self.now);
-        self.before = if passed < 2 * TURNED_AFTER { ended } else { Stretch::default() };
-        self.turned = now;
+        let finished = std::mem::take(&mut self.current);
+        self.previous = if elapsed < 2 * ROTATION_INTERVAL { finished } else { Period::default() };
+        self.rotated_at = now;
     }
 
-    fn note(&mut self, now: Instant, took: Duration, is_measured: bool) {
-        self.turn(now);
-        self.now.took.saturating_record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1));
-        self.now.is_measured |= is_measured;
+    fn record(&mut self, now: Instant, latency: Duration, is_probed: bool) {
+        self.rotate(now);
+        self.current.latencies.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1));
+        self.current.is_probed |= is_probed;
     }
 
-    fn tell(&mut self, now: Instant) -> Option<v1::DiskSyncs> {
-        self.turn(now);
-        let mut all = self.now.took.clone();
+    fn summary(&mut self, now: Instant) -> Option<v1::DiskSyncs> {
+        self.rotate(now);
+        let mut merged = self.current.latencies.clone();
         // This cannot fail, because both histograms have the same bounds.
-        let _ = all.add(&self.before.took);
-        (!all.is_empty()).then(|| v1::DiskSyncs {
-            count: all.len(),
-            median_us: all.value_at_quantile(0.5),
-            p99_us: all.value_at_quantile(0.99),
-            measured: self.now.is_measured || self.before.is_measured,
+        let _ = merged.add(&self.previous.latencies);
+        (!merged.is_empty()).then(|| v1::DiskSyncs {
+            count: merged.len(),
+            median_us: merged.value_at_quantile(0.5),
+            p99_us: merged.value_at_quantile(0.99),
+            measured: self.current.is_probed || self.previous.is_probed,
         })
     }
 }
 
 impl DiskSyncs {
     /// Records the latency of one volume sync.
-    pub fn note(&self, took: Duration) {
-        self.looks.lock().note(Instant::now(), took, false);
+    pub fn record(&self, latency: Duration) {
+        self.samples.lock().record(Instant::now(), latency, false);
     }
 
     /// Returns the median and 99th percentile, or `None` if there were no recent syncs.
-    pub fn tell(&self) -> Option<v1::DiskSyncs> {
-        self.looks.lock().tell(Instant::now())
+    pub fn summary(&self) -> Option<v1::DiskSyncs> {
+        self.samples.lock().summary(Instant::now())
     }
 
     /// Probes the disk with small synced writes in `dir`, unless there are enough samples. Blocks for a few seconds at
@@ -104,21 +104,21 @@ impl DiskSyncs {
     ///
     /// # Errors
     /// A write or sync fails.
-    pub fn measure(&self, folder: &Path) -> io::Result<()> {
+    pub fn measure(&self, dir: &Path) -> io::Result<()> {
         // Concurrent callers wait, and then reuse this probe's samples.
-        let _alone = self.measuring.lock();
-        let known = self.tell().map_or(0, |known| known.count);
-        if known >= ENOUGH {
+        let _guard = self.probe_lock.lock();
+        let recorded = self.summary().map_or(0, |recorded| recorded.count);
+        if recorded >= MIN_SAMPLES {
             return Ok(());
         }
         // The file is unnamed, so nothing is left behind even after a crash.
-        let file = tempfile::tempfile_in(folder)?;
-        sync(&file)?;
-        let begun = Instant::now();
-        for _ in known..ENOUGH {
-            let took = sync(&file)?;
-            self.looks.lock().note(Instant::now(), took, true);
-            if begun.elapsed() > MEASURED_WITHIN {
+        let file = tempfile::tempfile_in(dir)?;
+        timed_sync(&file)?;
+        let start = Instant::now();
+        for _ in recorded..MIN_SAMPLES {
+            let latency = timed_sync(&file)?;
+            self.samples.lock().record(Instant::now(), latency, true);
+            if start.elapsed() > MAX_PROBE_DURATION {
                 break;
             }
         }
@@ -127,11 +127,11 @@ impl DiskSyncs {
 }
 
 /// Overwrites one block and times the sync. Overwriting matches the volume, whose files are preallocated.
-fn sync(file: &File) -> io::Result<Duration> {
-    file.write_all_at(&[0x5a; BLOCK], 0)?;
-    let begun = Instant::now();
+fn timed_sync(file: &File) -> io::Result<Duration> {
+    file.write_all_at(&[0x5a; PROBE_BYTES], 0)?;
+    let start = Instant::now();
     file.sync_data()?;
-    Ok(begun.elapsed())
+    Ok(start.elapsed())
 }
 
 #[cfg(test)]
@@ -139,37 +139,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_long_ago_is_forgotten() {
-        let (mut looks, begun) = (Looks::default(), Instant::now());
-        let minute = |minute: u32| begun + Duration::from_secs(60) * minute;
+    fn old_samples_expire() {
+        let (mut samples, start) = (RollingSamples::default(), Instant::now());
+        let minute = |minute: u32| start + Duration::from_secs(60) * minute;
         for _ in 0..98 {
-            looks.note(minute(1), Duration::from_millis(1), false);
+            samples.record(minute(1), Duration::from_millis(1), false);
         }
-        looks.note(minute(6), Duration::from_millis(70), false);
-        looks.note(minute(6), Duration::from_millis(70), false);
-        let told = looks.tell(minute(7)).unwrap();
-        assert_eq!((told.count, told.measured), (100, false));
-        assert!((990..=1_010).contains(&told.median_us) && told.p99_us > 69_000, "{told:?}");
-        assert_eq!(looks.tell(minute(12)).unwrap().count, 2, "the first minute is over");
-        assert_eq!(looks.tell(minute(30)), None);
-        looks.note(minute(31), Duration::from_secs(3_600), false);
-        assert!(looks.tell(minute(31)).unwrap().p99_us >= LONGEST, "no longer than that, and not lost");
+        samples.record(minute(6), Duration::from_millis(70), false);
+        samples.record(minute(6), Duration::from_millis(70), false);
+        let summary = samples.summary(minute(7)).unwrap();
+        assert_eq!((summary.count, summary.measured), (100, false));
+        assert!((990..=1_010).contains(&summary.median_us) && summary.p99_us > 69_000, "{summary:?}");
+        assert_eq!(samples.summary(minute(12)).unwrap().count, 2, "the first minute is over");
+        assert_eq!(samples.summary(minute(30)), None);
+        samples.record(minute(31), Duration::from_secs(3_600), false);
+        assert!(samples.summary(minute(31)).unwrap().p99_us >= MAX_LATENCY_US, "no longer than that, and not lost");
     }
 
     #[test]
-    fn a_quiet_disk_is_measured_once_and_nothing_is_left_there() {
-        let folder = tempfile::tempdir().unwrap();
+    fn probes_idle_disk_and_leaves_no_files() {
+        let dir = tempfile::tempdir().unwrap();
         let syncs = DiskSyncs::default();
-        assert_eq!(syncs.tell(), None);
-        syncs.measure(folder.path()).unwrap();
-        let told = syncs.tell().unwrap();
-        assert!(told.measured && told.count > 0 && told.p99_us >= told.median_us, "{told:?}");
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(syncs.summary(), None);
+        syncs.measure(dir.path()).unwrap();
+        let summary = syncs.summary().unwrap();
+        assert!(summary.measured && summary.count > 0 && summary.p99_us >= summary.median_us, "{summary:?}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 
         let busy = DiskSyncs::default();
-        (0..ENOUGH).for_each(|_| busy.note(Duration::from_millis(1)));
+        (0..MIN_SAMPLES).for_each(|_| busy.record(Duration::from_millis(1)));
         busy.measure(Path::new("nowhere")).expect("no probe is needed with enough samples");
-        assert!(!busy.tell().unwrap().measured);
+        assert!(!busy.summary().unwrap().measured);
         assert!(DiskSyncs::default().measure(Path::new("nowhere")).is_err());
     }
 }

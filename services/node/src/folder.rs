@@ -14,11 +14,11 @@ use meridian_storage::volume::file_number;
 use meridian_types::{Incarnation, NodeId};
 
 use crate::config::NodeConfig;
-use crate::lock::{FolderLock, LockError};
+use crate::lock::{DirLock, LockError};
 use crate::owner_key;
 
 /// Recovery advice for a Raft group whose directory is missing.
-const WITHOUT_GROUP: &str = "Restore the directory exactly as it was when the node last stopped; an older backup is not safe. If you \
+const LOST_RAFT_GROUP_ADVICE: &str = "Restore the directory exactly as it was when the node last stopped; an older backup is not safe. If you \
  cannot restore it, add a node with a new id, and keep this data directory until the new node has all \
  events";
 
@@ -35,20 +35,20 @@ pub enum LostPart {
     /// The catalog's Raft group.
     #[error(
         "the `catalog` directory is missing or empty. It stores the cluster's identity and this node's \
-         Raft votes. {WITHOUT_GROUP}"
+         Raft votes. {LOST_RAFT_GROUP_ADVICE}"
     )]
     Catalog,
     /// The placement's Raft group.
     #[error(
         "the `placement` directory is missing or empty. It stores the region's shard leaders and this \
-         node's Raft votes. {WITHOUT_GROUP}"
+         node's Raft votes. {LOST_RAFT_GROUP_ADVICE}"
     )]
     Placement,
 }
 
 /// An error from opening or formatting a data directory.
 #[derive(Debug, thiserror::Error)]
-pub enum FolderError {
+pub enum DataDirError {
     /// The directory contains no node data.
     #[error(
         "{}: this directory contains no node data. If this is the cluster's first start, run `meridian \
@@ -58,7 +58,7 @@ pub enum FolderError {
         config.display()
     )]
     Unformatted {
-        folder: PathBuf,
+        dir: PathBuf,
         /// Path of the node's configuration file.
         config: PathBuf,
         node: NodeId,
@@ -66,13 +66,13 @@ pub enum FolderError {
     /// A required subdirectory is missing.
     #[error("{}: {part}", folder.display())]
     Lost {
-        folder: PathBuf,
+        dir: PathBuf,
         part: LostPart,
     },
     /// The disk identity is unreadable or does not match the configuration.
     #[error("{}: {source}", folder.display())]
     Identity {
-        folder: PathBuf,
+        dir: PathBuf,
         source: IdentityError,
     },
     /// The node was removed from its cluster.
@@ -82,7 +82,7 @@ pub enum FolderError {
         folder.display()
     )]
     Removed {
-        folder: PathBuf,
+        dir: PathBuf,
         node: NodeId,
     },
     /// The node belongs to a second bootstrap of its cluster (split brain).
@@ -90,22 +90,22 @@ pub enum FolderError {
         "{}: split brain: this node stopped because an earlier cluster with the same UUID exists. To \
          start this node anyway, stop or isolate all nodes of the earlier cluster, and delete {}",
         folder.display(),
-        folder.join(SUPERSEDED).display()
+        folder.join(SUPERSEDED_MARKER).display()
     )]
     Superseded {
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// The directory to be formatted is not empty.
     #[error("{} is not empty and may contain another node's data; use an empty directory for a new node", folder.display())]
     NotEmpty {
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// The directory cannot be locked.
     #[error(transparent)]
     Lock(#[from] LockError),
     #[error("{}: {source}", folder.display())]
     Io {
-        folder: PathBuf,
+        dir: PathBuf,
         source: io::Error,
     },
 }
@@ -126,24 +126,24 @@ pub struct Layout {
 }
 
 impl Layout {
-    pub fn of(config: &NodeConfig) -> Self {
-        Self::at(config.data_dir())
+    pub fn from_config(config: &NodeConfig) -> Self {
+        Self::new(config.data_dir())
     }
 
-    pub fn at(root: PathBuf) -> Self {
-        let at = |name| root.join(name);
+    pub fn new(root: PathBuf) -> Self {
+        let subdir = |name| root.join(name);
         Self {
-            volume: at("volume"),
-            index: at("index"),
-            catalog: at("catalog"),
-            placement: at("placement"),
+            volume: subdir("volume"),
+            index: subdir("index"),
+            catalog: subdir("catalog"),
+            placement: subdir("placement"),
             root,
         }
     }
 
     /// The placement directory for one incarnation of the region. Each has its own, so that earlier ones stay
     /// unchanged.
-    pub fn placement_of(&self, incarnation: Incarnation) -> PathBuf {
+    pub fn placement_dir(&self, incarnation: Incarnation) -> PathBuf {
         match incarnation.0 {
             1 => self.placement.clone(),
             later => self.root.join(format!("placement-{later}")),
@@ -151,70 +151,70 @@ impl Layout {
     }
 }
 
-const LOCK: &str = "node.lock";
+const LOCK_FILE: &str = "node.lock";
 /// Marker file that exists once the node has learnt of its removal.
-const REMOVED: &str = "removed";
+const REMOVED_MARKER: &str = "removed";
 /// Marker file that exists once the node has discovered an earlier bootstrap of its cluster.
-const SUPERSEDED: &str = "superseded";
+const SUPERSEDED_MARKER: &str = "superseded";
 /// Temporary name of an index that is being deleted.
-const DISCARDED: &str = "index.discarded";
+const DISCARDED_INDEX_DIR: &str = "index.discarded";
 
 /// A node's data directory, exclusively locked until this value is dropped.
-pub struct Folder {
+pub struct DataDir {
     pub layout: Layout,
     /// The cluster, node and disk that the directory belongs to.
     pub identity: DiskIdentity,
     /// Access to the volume's directory.
     pub disk: Arc<dyn Disk>,
-    _lock: FolderLock,
+    _lock: DirLock,
 }
 
-impl Folder {
+impl DataDir {
     /// Locks and validates the data directory of a node that is about to start. Writes only lock files.
     ///
     /// # Errors
     /// The directory is unformatted, incomplete, another node's, from a newer release, or locked by another process.
-    pub fn take(config: &NodeConfig) -> Result<Self, FolderError> {
-        let layout = Layout::of(config);
+    pub fn open(config: &NodeConfig) -> Result<Self, DataDirError> {
+        let layout = Layout::from_config(config);
         if is_removed(&layout.root) {
-            return Err(FolderError::Removed { folder: layout.root, node: config.node.id });
+            return Err(DataDirError::Removed { dir: layout.root, node: config.node.id });
         }
         if !layout.volume.is_dir() {
-            return Err(without_volume(config, &layout));
+            return Err(missing_volume_error(config, &layout));
         }
-        let (lock, disk) = take(&layout)?;
+        let (lock, disk) = lock_and_open(&layout)?;
         let identity = match DiskIdentity::load(&disk, config.cluster.uuid, config.node.id) {
             Ok(identity) => identity,
-            Err(IdentityError::Absent) => return Err(without_volume(config, &layout)),
-            Err(source) => return Err(FolderError::Identity { folder: layout.root, source }),
+            Err(IdentityError::NotFormatted) => return Err(missing_volume_error(config, &layout)),
+            Err(source) => return Err(DataDirError::Identity { dir: layout.root, source }),
         };
-        let lost = lost_groups(&layout.root, &disk).map_err(io(&layout.root))?;
+        let lost = lost_raft_groups(&layout.root, &disk).map_err(io_error(&layout.root))?;
         if let Some(part) = lost.first() {
-            return Err(FolderError::Lost { folder: layout.root, part: *part });
+            return Err(DataDirError::Lost { dir: layout.root, part: *part });
         }
         Ok(Self { layout, identity, disk: Arc::new(disk), _lock: lock })
     }
 }
 
-impl Folder {
+impl DataDir {
     /// Deletes the index so that the next start rebuilds it. Returns whether there was an index.
     ///
     /// # Errors
     /// An I/O operation fails.
-    pub fn discard_index(&self) -> Result<bool, FolderError> {
-        let (index, aside) = (&self.layout.index, self.layout.root.join(DISCARDED));
-        if aside.exists() {
-            std::fs::remove_dir_all(&aside).map_err(io(&aside))?;
+    pub fn discard_index(&self) -> Result<bool, DataDirError> {
+        let (index, discarded) = (&self.layout.index, self.layout.root.join(DISCARDED_INDEX_DIR));
+        if discarded.exists() {
+            std::fs::remove_dir_all(&discarded).map_err(io_error(&discarded))?;
         }
         if !index.exists() {
             return Ok(false);
         }
         // Rename first, because a partly deleted index would look damaged.
-        std::fs::rename(index, &aside).map_err(io(index))?;
+        std::fs::rename(index, &discarded).map_err(io_error(index))?;
         std::fs::File::open(&self.layout.root)
             .and_then(|root| root.sync_all())
-            .map_err(io(&self.layout.root))?;
-        std::fs::remove_dir_all(&aside).map_err(io(&aside))?;
+            .map_err(io_error(&self.layout.root))?;
+        std::fs::remove_dir_all(&discarded).map_err(io_error(&discarded))?;
         Ok(true)
     }
 
@@ -222,58 +222,58 @@ impl Folder {
     ///
     /// # Errors
     /// The marker file cannot be written.
-    pub fn note_removed(&self) -> io::Result<()> {
+    pub fn mark_removed(&self) -> io::Result<()> {
         let text = format!(
             "Node {} was removed from its cluster. This directory can be deleted.\n",
             self.identity.node
         );
-        replace(&self.layout.root.join(REMOVED), text.as_bytes(), Readers::All)
+        replace(&self.layout.root.join(REMOVED_MARKER), text.as_bytes(), Readers::All)
     }
 
     /// Records that the node discovered an earlier bootstrap of its cluster, so that it does not serve after a restart.
     ///
     /// # Errors
     /// The marker file cannot be written.
-    pub fn note_superseded(&self) -> io::Result<()> {
+    pub fn mark_superseded(&self) -> io::Result<()> {
         let text = "An earlier cluster with the same UUID exists. This node will not start while this file exists.\n";
-        replace(&self.layout.root.join(SUPERSEDED), text.as_bytes(), Readers::All)
+        replace(&self.layout.root.join(SUPERSEDED_MARKER), text.as_bytes(), Readers::All)
     }
 
     /// Rejects a directory on which [`DataDir::mark_superseded`] was called.
     ///
     /// # Errors
     /// [`DataDirError::Superseded`].
-    pub fn check_not_superseded(&self) -> Result<(), FolderError> {
-        if self.layout.root.join(SUPERSEDED).exists() {
-            return Err(FolderError::Superseded { folder: self.layout.root.clone() });
+    pub fn check_not_superseded(&self) -> Result<(), DataDirError> {
+        if self.layout.root.join(SUPERSEDED_MARKER).exists() {
+            return Err(DataDirError::Superseded { dir: self.layout.root.clone() });
         }
         Ok(())
     }
 }
 
 /// Whether the data directory is marked as belonging to a removed node.
-pub fn is_removed(folder: &Path) -> bool {
-    folder.join(REMOVED).exists()
+pub fn is_removed(dir: &Path) -> bool {
+    dir.join(REMOVED_MARKER).exists()
 }
 
 /// Describes the process that has locked the data directory, if any. Writes nothing.
 ///
 /// # Errors
 /// The lock file cannot be read.
-pub fn holder(folder: &Path) -> Result<Option<String>, LockError> {
-    FolderLock::holder(folder, LOCK)
+pub fn lock_holder(dir: &Path) -> Result<Option<String>, LockError> {
+    DirLock::holder(dir, LOCK_FILE)
 }
 
 /// Whether `dir` contains a node's configuration, lock file or volume.
-pub fn is_of_node(folder: &Path) -> bool {
-    ["node.toml", LOCK, "volume"].iter().any(|name| folder.join(name).exists())
+pub fn is_node_dir(dir: &Path) -> bool {
+    ["node.toml", LOCK_FILE, "volume"].iter().any(|name| dir.join(name).exists())
 }
 
 /// The sorted names of the non-empty index, catalog and placement directories.
 ///
 /// # Errors
 /// The directories cannot be read.
-pub fn parts_beside_volume(root: &Path) -> io::Result<Vec<String>> {
+pub fn non_volume_parts(root: &Path) -> io::Result<Vec<String>> {
     let entries = match std::fs::read_dir(root) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,
@@ -306,11 +306,11 @@ pub fn has_joined(volume: &dyn Disk) -> io::Result<bool> {
 ///
 /// # Errors
 /// The directories cannot be read.
-pub fn lost_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostPart>> {
+pub fn lost_raft_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostPart>> {
     if !has_joined(volume)? {
         return Ok(Vec::new());
     }
-    let parts = parts_beside_volume(root)?;
+    let parts = non_volume_parts(root)?;
     let mut groups = vec![(LostPart::Catalog, "catalog"), (LostPart::Placement, "placement")];
     groups.retain(|(_, name)| !parts.iter().any(|part| part.starts_with(name)));
     Ok(groups.into_iter().map(|(group, _)| group).collect())
@@ -320,14 +320,14 @@ pub fn lost_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostPart>> 
 ///
 /// # Errors
 /// The directory is unformatted, has lost its volume, or belongs to another node.
-pub fn identity(config: &NodeConfig) -> Result<DiskIdentity, FolderError> {
-    let layout = Layout::of(config);
+pub fn read_identity(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> {
+    let layout = Layout::from_config(config);
     let found =
-        DiskIdentity::peek(&layout.volume).and_then(|found| found.of(config.cluster.uuid, config.node.id));
+        DiskIdentity::peek(&layout.volume).and_then(|found| found.check_owner(config.cluster.uuid, config.node.id));
     match found {
         Ok(identity) => Ok(identity),
-        Err(IdentityError::Absent) => Err(without_volume(config, &layout)),
-        Err(source) => Err(FolderError::Identity { folder: layout.root, source }),
+        Err(IdentityError::NotFormatted) => Err(missing_volume_error(config, &layout)),
+        Err(source) => Err(DataDirError::Identity { dir: layout.root, source }),
     }
 }
 
@@ -336,21 +336,21 @@ pub fn identity(config: &NodeConfig) -> Result<DiskIdentity, FolderError> {
 ///
 /// # Errors
 /// The directory already contains node data, or an I/O operation fails.
-pub fn format(config: &NodeConfig) -> Result<DiskIdentity, FolderError> {
-    let layout = Layout::of(config);
-    let parts = parts_beside_volume(&layout.root).map_err(io(&layout.root))?;
+pub fn format(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> {
+    let layout = Layout::from_config(config);
+    let parts = non_volume_parts(&layout.root).map_err(io_error(&layout.root))?;
     if let Some(part) = parts.first() {
-        return Err(FolderError::NotEmpty { folder: layout.root.join(part) });
+        return Err(DataDirError::NotEmpty { dir: layout.root.join(part) });
     }
     if is_removed(&layout.root) {
-        return Err(FolderError::NotEmpty { folder: layout.root });
+        return Err(DataDirError::NotEmpty { dir: layout.root });
     }
-    std::fs::create_dir_all(&layout.root).map_err(io(&layout.root))?;
-    let (_lock, disk) = take(&layout)?;
+    std::fs::create_dir_all(&layout.root).map_err(io_error(&layout.root))?;
+    let (_lock, disk) = lock_and_open(&layout)?;
     let identity = DiskIdentity::format(&disk, config.cluster.uuid, config.node.id)
-        .map_err(|source| FolderError::Identity { folder: layout.root.clone(), source })?;
+        .map_err(|source| DataDirError::Identity { dir: layout.root.clone(), source })?;
     if config.auth.required && config.is_founder() {
-        owner_key::make(config).map_err(io(&layout.root))?;
+        owner_key::create(config).map_err(io_error(&layout.root))?;
     }
     Ok(identity)
 }
@@ -359,161 +359,161 @@ pub fn format(config: &NodeConfig) -> Result<DiskIdentity, FolderError> {
 ///
 /// # Errors
 /// The directory is another node's, damaged, in use or incomplete, or an I/O operation fails.
-pub fn is_formatted(config: &NodeConfig) -> Result<bool, FolderError> {
-    match Folder::take(config) {
+pub fn is_formatted(config: &NodeConfig) -> Result<bool, DataDirError> {
+    match DataDir::open(config) {
         Ok(_) => Ok(true),
-        Err(FolderError::Unformatted { .. }) => Ok(false),
+        Err(DataDirError::Unformatted { .. }) => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-fn take(layout: &Layout) -> Result<(FolderLock, RealDisk), FolderError> {
-    let lock = FolderLock::acquire(&layout.root, LOCK)?;
-    let disk = RealDisk::open(&layout.volume).map_err(io(&layout.volume))?;
+fn lock_and_open(layout: &Layout) -> Result<(DirLock, RealDisk), DataDirError> {
+    let lock = DirLock::acquire(&layout.root, LOCK_FILE)?;
+    let disk = RealDisk::open(&layout.volume).map_err(io_error(&layout.volume))?;
     Ok((lock, disk))
 }
 
 /// The error for a directory without a volume, which distinguishes an unformatted directory from a lost volume.
-fn without_volume(config: &NodeConfig, layout: &Layout) -> FolderError {
-    let folder = layout.root.clone();
-    match parts_beside_volume(&folder) {
+fn missing_volume_error(config: &NodeConfig, layout: &Layout) -> DataDirError {
+    let dir = layout.root.clone();
+    match non_volume_parts(&dir) {
         Ok(parts) if parts.is_empty() => {
-            FolderError::Unformatted { folder, config: config.file.clone(), node: config.node.id }
+            DataDirError::Unformatted { dir, config: config.file.clone(), node: config.node.id }
         }
-        Ok(_) => FolderError::Lost { folder, part: LostPart::Volume },
-        Err(source) => FolderError::Io { folder, source },
+        Ok(_) => DataDirError::Lost { dir, part: LostPart::Volume },
+        Err(source) => DataDirError::Io { dir, source },
     }
 }
 
-fn is_empty(folder: &Path) -> io::Result<bool> {
-    Ok(std::fs::read_dir(folder)?.next().is_none())
+fn is_empty(dir: &Path) -> io::Result<bool> {
+    Ok(std::fs::read_dir(dir)?.next().is_none())
 }
 
-fn io(folder: &Path) -> impl FnOnce(io::Error) -> FolderError {
-    let folder = folder.to_owned();
-    move |source| FolderError::Io { folder, source }
+fn io_error(dir: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+    let dir = dir.to_owned();
+    move |source| DataDirError::Io { dir, source }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests_support::config_of_node;
+    use crate::config::tests_support::node_config;
 
     #[test]
-    fn a_folder_is_formatted_once_and_then_taken_by_its_node_alone() {
+    fn formats_once_and_opens_only_for_its_node() {
         let dir = tempfile::tempdir().unwrap();
-        let config = config_of_node(1, &dir.path().join("us-1"));
-        let error = Folder::take(&config).err().unwrap().to_string();
+        let config = node_config(1, &dir.path().join("us-1"));
+        let error = DataDir::open(&config).err().unwrap().to_string();
         assert!(error.contains("no node data") && error.contains("meridian format"), "{error}");
         assert!(!dir.path().join("us-1").exists(), "a refusal writes nothing");
 
-        assert!(matches!(identity(&config), Err(FolderError::Unformatted { .. })));
+        assert!(matches!(read_identity(&config), Err(DataDirError::Unformatted { .. })));
         assert!(!is_formatted(&config).unwrap());
-        let made = format(&config).unwrap();
+        let formatted = format(&config).unwrap();
         assert!(is_formatted(&config).unwrap());
-        assert!(matches!(format(&config), Err(FolderError::Identity { .. })), "never a second time");
+        assert!(matches!(format(&config), Err(DataDirError::Identity { .. })), "never a second time");
 
-        let folder = Folder::take(&config).unwrap();
-        assert_eq!(folder.identity, made);
-        assert!(matches!(Folder::take(&config), Err(FolderError::Lock(LockError::InUse { .. }))));
-        assert_eq!(identity(&config).unwrap(), made, "also while its node runs");
-        drop(folder);
+        let data_dir = DataDir::open(&config).unwrap();
+        assert_eq!(data_dir.identity, formatted);
+        assert!(matches!(DataDir::open(&config), Err(DataDirError::Lock(LockError::InUse { .. }))));
+        assert_eq!(read_identity(&config).unwrap(), formatted, "also while its node runs");
+        drop(data_dir);
 
         let mut other = config.clone();
         other.node.id = NodeId(2);
-        let error = Folder::take(&other).err().unwrap().to_string();
+        let error = DataDir::open(&other).err().unwrap().to_string();
         assert!(error.contains("belongs to node 1"), "{error}");
-        assert!(identity(&other).unwrap_err().to_string().contains("belongs to node 1"));
+        assert!(read_identity(&other).unwrap_err().to_string().contains("belongs to node 1"));
         other = config.clone();
         other.cluster.uuid = meridian_types::ClusterUuid(uuid::Uuid::from_u128(9));
-        let error = Folder::take(&other).err().unwrap().to_string();
+        let error = DataDir::open(&other).err().unwrap().to_string();
         assert!(error.contains("belongs to cluster"), "{error}");
-        assert!(Folder::take(&config).is_ok(), "refusals left it as it was");
+        assert!(DataDir::open(&config).is_ok(), "refusals left it as it was");
     }
 
     #[test]
-    fn a_removed_node_is_refused_without_asking_anybody() {
+    fn rejects_directory_of_removed_node() {
         let dir = tempfile::tempdir().unwrap();
-        let config = config_of_node(1, dir.path());
+        let config = node_config(1, dir.path());
         format(&config).unwrap();
-        let folder = Folder::take(&config).unwrap();
+        let data_dir = DataDir::open(&config).unwrap();
         assert!(!is_removed(dir.path()));
-        folder.note_removed().unwrap();
-        drop(folder);
+        data_dir.mark_removed().unwrap();
+        drop(data_dir);
         assert!(is_removed(dir.path()));
-        assert!(matches!(Folder::take(&config), Err(FolderError::Removed { .. })));
-        std::fs::remove_dir_all(Layout::of(&config).volume).unwrap();
-        assert!(matches!(Folder::take(&config), Err(FolderError::Removed { .. })));
-        assert!(matches!(format(&config), Err(FolderError::NotEmpty { .. })), "it would never start");
+        assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
+        std::fs::remove_dir_all(Layout::from_config(&config).volume).unwrap();
+        assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
+        assert!(matches!(format(&config), Err(DataDirError::NotEmpty { .. })), "it would never start");
     }
 
     /// Creates the data directory of a node that has served, with a file in each subdirectory.
-    fn used(config: &NodeConfig) -> Layout {
+    fn populated_layout(config: &NodeConfig) -> Layout {
         format(config).unwrap();
-        let layout = Layout::of(config);
+        let layout = Layout::from_config(config);
         std::fs::write(layout.volume.join(meridian_storage::volume::file_name(1)), "x").unwrap();
         for part in [&layout.index, &layout.catalog, &layout.placement] {
             std::fs::create_dir_all(part).unwrap();
             std::fs::write(part.join("CURRENT"), "x").unwrap();
         }
-        assert!(Folder::take(config).is_ok());
+        assert!(DataDir::open(config).is_ok());
         layout
     }
 
     #[test]
-    fn a_lost_volume_is_not_made_anew_beside_any_other_part() {
-        for kept in ["index", "catalog", "placement", "placement-2"] {
+    fn does_not_recreate_lost_volume() {
+        for remaining in ["index", "catalog", "placement", "placement-2"] {
             let dir = tempfile::tempdir().unwrap();
-            let config = config_of_node(1, dir.path());
-            let layout = used(&config);
-            std::fs::rename(&layout.placement, layout.placement_of(Incarnation(2))).unwrap();
+            let config = node_config(1, dir.path());
+            let layout = populated_layout(&config);
+            std::fs::rename(&layout.placement, layout.placement_dir(Incarnation(2))).unwrap();
             std::fs::create_dir(&layout.placement).unwrap();
             std::fs::write(layout.placement.join("anchor"), "x").unwrap();
             for part in ["volume", "index", "catalog", "placement", "placement-2"] {
-                if part != kept {
+                if part != remaining {
                     std::fs::remove_dir_all(dir.path().join(part)).unwrap();
                 }
             }
             // An empty `volume` directory simulates an unmounted disk.
-            for is_there in [false, true] {
-                if is_there {
+            for volume_dir_exists in [false, true] {
+                if volume_dir_exists {
                     std::fs::create_dir(&layout.volume).unwrap();
                 }
-                for error in [Folder::take(&config).err().unwrap(), identity(&config).unwrap_err()] {
+                for error in [DataDir::open(&config).err().unwrap(), read_identity(&config).unwrap_err()] {
                     assert!(
-                        matches!(error, FolderError::Lost { part: LostPart::Volume, .. }),
-                        "{kept}: {error}"
+                        matches!(error, DataDirError::Lost { part: LostPart::Volume, .. }),
+                        "{remaining}: {error}"
                     );
                 }
-                assert!(is_formatted(&config).is_err(), "{kept}");
-                assert!(matches!(format(&config), Err(FolderError::NotEmpty { .. })), "{kept}");
+                assert!(is_formatted(&config).is_err(), "{remaining}");
+                assert!(matches!(format(&config), Err(DataDirError::NotEmpty { .. })), "{remaining}");
             }
         }
     }
 
     #[test]
-    fn a_volume_without_its_identity_is_not_called_empty() {
+    fn reports_missing_identity_file() {
         let dir = tempfile::tempdir().unwrap();
-        let config = config_of_node(1, dir.path());
-        std::fs::remove_file(used(&config).volume.join("volume.meta")).unwrap();
-        for error in [Folder::take(&config).err().unwrap(), identity(&config).unwrap_err()] {
+        let config = node_config(1, dir.path());
+        std::fs::remove_file(populated_layout(&config).volume.join("volume.meta")).unwrap();
+        for error in [DataDir::open(&config).err().unwrap(), read_identity(&config).unwrap_err()] {
             assert!(error.to_string().contains("volume.meta is missing"), "{error}");
         }
     }
 
     #[test]
-    fn a_lost_raft_group_is_not_made_anew() {
+    fn does_not_recreate_lost_raft_group() {
         for (part, name) in [(LostPart::Catalog, "catalog"), (LostPart::Placement, "placement")] {
             let dir = tempfile::tempdir().unwrap();
-            let config = config_of_node(1, dir.path());
-            let layout = used(&config);
+            let config = node_config(1, dir.path());
+            let layout = populated_layout(&config);
             std::fs::remove_dir_all(dir.path().join(name)).unwrap();
-            let error = Folder::take(&config).err().unwrap();
-            assert!(matches!(error, FolderError::Lost { part: found, .. } if found == part), "{error}");
+            let error = DataDir::open(&config).err().unwrap();
+            assert!(matches!(error, DataDirError::Lost { part: found, .. } if found == part), "{error}");
             assert!(error.to_string().contains(name), "{error}");
             // A node that has not joined its cluster yet has no Raft data to lose.
             std::fs::remove_file(layout.volume.join(meridian_storage::volume::file_name(1))).unwrap();
-            assert!(Folder::take(&config).is_ok());
+            assert!(DataDir::open(&config).is_ok());
         }
     }
 }

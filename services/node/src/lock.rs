@@ -13,38 +13,38 @@ pub enum LockError {
     /// Another process holds the lock.
     #[error("{} is in use by {holder}: stop that process first, or use another directory", folder.display())]
     InUse {
-        folder: PathBuf,
+        dir: PathBuf,
         /// A description of the holder, with its process id if known.
         holder: String,
     },
     #[error("cannot lock {}: {source}", folder.display())]
     Io {
-        folder: PathBuf,
+        dir: PathBuf,
         source: io::Error,
     },
 }
 
 /// Locks a directory until dropped.
 #[derive(Debug)]
-pub struct FolderLock {
+pub struct DirLock {
     // Kept open only to hold the lock.
     file: File,
 }
 
-impl FolderLock {
+impl DirLock {
     /// Locks the existing directory `dir`, using the lock file `name`.
     ///
     /// # Errors
     /// The lock is already held, possibly by this process, or an I/O operation fails.
-    pub fn acquire(folder: &Path, name: &str) -> Result<Self, LockError> {
-        let io = |source| LockError::Io { folder: folder.to_owned(), source };
-        let path = folder.join(name);
+    pub fn acquire(dir: &Path, name: &str) -> Result<Self, LockError> {
+        let io = |source| LockError::Io { dir: dir.to_owned(), source };
+        let path = dir.join(name);
         let mut file =
             OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path).map_err(io)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                return Err(LockError::InUse { folder: folder.to_owned(), holder: named(file) });
+                return Err(LockError::InUse { dir: dir.to_owned(), holder: describe_holder(file) });
             }
             Err(TryLockError::Error(error)) => return Err(io(error)),
         }
@@ -58,9 +58,9 @@ impl FolderLock {
     ///
     /// # Errors
     /// An I/O operation fails.
-    pub fn holder(folder: &Path, name: &str) -> Result<Option<String>, LockError> {
-        let io = |source| LockError::Io { folder: folder.to_owned(), source };
-        let file = match File::open(folder.join(name)) {
+    pub fn holder(dir: &Path, name: &str) -> Result<Option<String>, LockError> {
+        let io = |source| LockError::Io { dir: dir.to_owned(), source };
+        let file = match File::open(dir.join(name)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(io(error)),
@@ -68,20 +68,20 @@ impl FolderLock {
         match file.try_lock_shared() {
             // Unlock immediately, because a concurrent `acquire` fails while this shared lock is held.
             Ok(()) => file.unlock().map(|()| None).map_err(io),
-            Err(TryLockError::WouldBlock) => Ok(Some(named(file))),
+            Err(TryLockError::WouldBlock) => Ok(Some(describe_holder(file))),
             Err(TryLockError::Error(error)) => Err(io(error)),
         }
     }
 }
 
 /// Describes the holder from the process id in the lock file.
-fn named(file: File) -> String {
+fn describe_holder(file: File) -> String {
     let mut pid = String::new();
-    let is_named = file.take(32).read_to_string(&mut pid).is_ok() && !pid.trim().is_empty();
-    if is_named { format!("process {}", pid.trim()) } else { "another process".to_owned() }
+    let has_pid = file.take(32).read_to_string(&mut pid).is_ok() && !pid.trim().is_empty();
+    if has_pid { format!("process {}", pid.trim()) } else { "another process".to_owned() }
 }
 
-impl Drop for FolderLock {
+impl Drop for DirLock {
     fn drop(&mut self) {
         // Closing the file is not enough, because a forked child shares it until it calls `exec`.
         let _ = self.file.unlock();
@@ -93,15 +93,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_has_one_holder_and_the_next_is_told_who() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = FolderLock::acquire(folder.path(), "x.lock").unwrap();
-        let error = FolderLock::acquire(folder.path(), "x.lock").unwrap_err().to_string();
+    fn lock_is_exclusive_and_reports_holder() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DirLock::acquire(dir.path(), "x.lock").unwrap();
+        let error = DirLock::acquire(dir.path(), "x.lock").unwrap_err().to_string();
         assert!(error.contains(&format!("in use by process {}", std::process::id())), "{error}");
-        let holder = || FolderLock::holder(folder.path(), "x.lock").unwrap();
+        let holder = || DirLock::holder(dir.path(), "x.lock").unwrap();
         assert_eq!(holder(), Some(format!("process {}", std::process::id())));
         drop(first);
         assert_eq!(holder(), None);
-        FolderLock::acquire(folder.path(), "x.lock").unwrap();
+        DirLock::acquire(dir.path(), "x.lock").unwrap();
     }
 }

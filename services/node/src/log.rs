@@ -4,16 +4,16 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::config::{LogFormat, LogSection, check_level, known_parts, unknown_targets};
-use crate::recent_trouble::RecentTrouble;
+use crate::config::{LogFormat, LogSection, check_level, known_targets, unknown_targets};
+use crate::recent_trouble::RecentWarningsLayer;
 
 /// An error from initialising logging.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     #[error("log.level: {0}")]
-    Level(String),
+    InvalidLevel(String),
     #[error("logging is already initialised: {0}")]
-    Twice(String),
+    AlreadyInitialised(String),
 }
 
 /// Initialises logging. Call this once per process.
@@ -21,7 +21,7 @@ pub enum LogError {
 /// # Errors
 /// The level is invalid, or logging is already initialised.
 pub fn init(log: &LogSection) -> Result<(), LogError> {
-    check_level(&log.level).map_err(LogError::Level)?;
+    check_level(&log.level).map_err(LogError::InvalidLevel)?;
     // Limit openraft to errors unless `log.level` names it. It logs each failed heartbeat twice a second, and the node
     // reports unreachable regions itself.
     let directives = if log.level.contains("openraft") {
@@ -33,20 +33,20 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
     // Make sure that the warning about unknown targets is not filtered out.
     let directives =
         if unknown.is_empty() { directives } else { format!("{directives},{}=warn", module_path!()) };
-    let filter = EnvFilter::try_new(&directives).map_err(|error| LogError::Level(error.to_string()))?;
+    let filter = EnvFilter::try_new(&directives).map_err(|error| LogError::InvalidLevel(error.to_string()))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    let begun = match log.format {
+    let result = match log.format {
         LogFormat::Text => {
             let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
-            builder.with_ansi(is_terminal).finish().with(RecentTrouble).try_init()
+            builder.with_ansi(is_terminal).finish().with(RecentWarningsLayer).try_init()
         }
-        LogFormat::Json => builder.json().flatten_event(true).finish().with(RecentTrouble).try_init(),
+        LogFormat::Json => builder.json().flatten_event(true).finish().with(RecentWarningsLayer).try_init(),
     };
-    begun.map_err(|error| LogError::Twice(error.to_string()))?;
+    result.map_err(|error| LogError::AlreadyInitialised(error.to_string()))?;
     for target in unknown {
         tracing::warn!(
             "log.level contains the unknown log target {target:?}; known targets: {}",
-            known_parts()
+            known_targets()
         );
     }
     Ok(())

@@ -21,13 +21,13 @@ use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use meridian_metadata::catalog::Catalog;
-use meridian_metadata::{CatalogHandle, NoChannel, PeerChannels};
+use meridian_metadata::{CatalogHandle, ConnectError, PeerChannels};
 use meridian_mirror::{Dialer, NodeIdentity};
-use meridian_tls::{ClientTls, MaybeTlsStream, NodeName, Whom};
+use meridian_tls::{ClientTls, MaybeTlsStream, NodeName, ServerIdentity};
 use meridian_types::{NodeId, RegionName};
 use meridian_wan::{WanConnector, WanStream};
 use meridian_wire::v1::peer_service_client::PeerServiceClient;
-use meridian_wire::{HTTP_FRAME, v1};
+use meridian_wire::{MAX_HTTP_FRAME_BYTES, v1};
 use parking_lot::{Mutex, RwLock};
 use rand::RngExt as _;
 use tokio::time::{Instant, timeout};
@@ -37,26 +37,26 @@ use crate::config::{NodeConfig, WanTable};
 use crate::tls::PeerTls;
 
 /// Connect timeout for connections that no client is waiting for.
-const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connect timeout when another address remains to be tried. A host that is gone does not refuse the connection.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between connecting and verifying the peer. It limits how often an address that leads to the wrong node is
 /// redialled.
 const IDENTITY_CHECK_DELAY: Duration = Duration::from_millis(500);
 /// HTTP/2's maximum flow-control window.
-const MOST_WINDOW: usize = (1 << 31) - 1;
+const MAX_WINDOW_BYTES: usize = (1 << 31) - 1;
 /// Bytes by which the connection window exceeds the stream window, to leave capacity for other streams.
-const BESIDE: usize = 8 * 1024 * 1024;
+const CONNECTION_WINDOW_HEADROOM: usize = 8 * 1024 * 1024;
 /// Window for connections within the region, which carry messages and repair frames.
-const NEAR_WINDOW: usize = 4 * 1024 * 1024;
+const LOCAL_WINDOW_BYTES: usize = 4 * 1024 * 1024;
 
 /// The addresses of a node.
 struct PeerAddress {
     /// Whether the node is in another region.
-    is_far: bool,
+    is_remote: bool,
     connector: WanConnector,
     seed: Option<String>,
-    known: RwLock<Option<String>>,
+    catalog_address: RwLock<Option<String>>,
     /// The address that last failed an identity check.
     suspect: RwLock<Option<String>>,
 }
@@ -64,7 +64,7 @@ struct PeerAddress {
 impl PeerAddress {
     /// Returns the addresses in the order in which to try them.
     fn addresses(&self) -> Vec<String> {
-        let mut addresses: Vec<String> = self.known.read().iter().cloned().collect();
+        let mut addresses: Vec<String> = self.catalog_address.read().iter().cloned().collect();
         addresses
             .extend(self.seed.iter().filter(|seed| !addresses.contains(seed)).cloned().collect::<Vec<_>>());
         let suspect = self.suspect.read();
@@ -75,23 +75,23 @@ impl PeerAddress {
     /// Greets `node` on a channel that was connected to `address`, and records the result. Returns whether that node answered.
     async fn verify(&self, address: String, channel: Channel, node: NodeId, hello: v1::Hello) -> bool {
         let mut client = PeerServiceClient::new(channel);
-        let answer = timeout(CONNECT_WITHIN, client.greet(hello)).await;
+        let response = timeout(CONNECT_TIMEOUT, client.greet(hello)).await;
         // A rejection does not identify the peer. A false alarm is cheap: the address is still tried, after the other
         // one.
-        let is_node = matches!(&answer, Ok(Ok(hello)) if hello.get_ref().node == node.0);
+        let is_expected_node = matches!(&response, Ok(Ok(hello)) if hello.get_ref().node == node.0);
         let mut suspect = self.suspect.write();
-        if is_node {
+        if is_expected_node {
             suspect.take_if(|suspect| *suspect == address);
         } else {
             tracing::debug!(%node, %address, "the node did not respond on its connection");
             *suspect = Some(address);
         }
-        is_node
+        is_expected_node
     }
 }
 
 /// A channel for Raft or reads, and the time at which to renew it.
-struct Cached {
+struct CachedChannel {
     channel: Channel,
     renew_at: Option<Instant>,
 }
@@ -101,7 +101,7 @@ struct Cached {
 struct IdentityCheck {
     node: NodeId,
     hello: v1::Hello,
-    channels: Weak<Mutex<BTreeMap<NodeId, Cached>>>,
+    channels: Weak<Mutex<BTreeMap<NodeId, CachedChannel>>>,
 }
 
 impl IdentityCheck {
@@ -121,66 +121,66 @@ impl IdentityCheck {
 pub struct PeerDialer {
     /// This node's greeting, for identity checks.
     hello: v1::Hello,
-    home: RegionName,
+    local_region: RegionName,
     wan: WanTable,
     /// `None` if peers are dialled in plaintext.
     tls: Option<PeerTls>,
     peers: RwLock<BTreeMap<NodeId, Arc<PeerAddress>>>,
-    channels: Arc<Mutex<BTreeMap<NodeId, Cached>>>,
+    channels: Arc<Mutex<BTreeMap<NodeId, CachedChannel>>>,
     /// Bytes that may be in flight over a link.
     credit: usize,
-    connect_within: Duration,
+    connect_timeout: Duration,
 }
 
 impl PeerDialer {
-    pub fn new(config: &NodeConfig, me: &NodeIdentity, tls: Option<PeerTls>) -> Arc<Self> {
-        Self::within(config, me, tls, CONNECT_WITHIN)
+    pub fn new(config: &NodeConfig, local_node: &NodeIdentity, tls: Option<PeerTls>) -> Arc<Self> {
+        Self::with_timeout(config, local_node, tls, CONNECT_TIMEOUT)
     }
 
     /// Creates a dialer with a custom connect timeout, for calls that clients wait for.
-    pub fn within(
+    pub fn with_timeout(
         config: &NodeConfig,
-        me: &NodeIdentity,
+        local_node: &NodeIdentity,
         tls: Option<PeerTls>,
-        connect_within: Duration,
+        connect_timeout: Duration,
     ) -> Arc<Self> {
-        let (home, wan) = (config.node.region.clone(), config.wan.clone());
+        let (local_region, wan) = (config.node.region.clone(), config.wan.clone());
         let peer = |region: &RegionName, seed: &str| PeerAddress {
-            is_far: *region != home,
-            connector: WanConnector::new(wan.round_trip(&home, region)),
+            is_remote: *region != local_region,
+            connector: WanConnector::new(wan.round_trip(&local_region, region)),
             seed: Some(seed.to_owned()),
-            known: RwLock::default(),
+            catalog_address: RwLock::default(),
             suspect: RwLock::default(),
         };
         let nodes = config.cluster.nodes.iter();
         let peers = nodes.map(|node| (node.id, Arc::new(peer(&node.region, &node.peer)))).collect();
         let credit = config.limits.link_credit();
         Arc::new(Self {
-            hello: me.to_hello(),
+            hello: local_node.to_hello(),
             peers: RwLock::new(peers),
-            home,
+            local_region,
             wan,
             tls,
             channels: Arc::default(),
             credit,
-            connect_within,
+            connect_timeout,
         })
     }
 
     /// Updates the addresses from the catalog.
-    pub fn learn(&self, catalog: &Catalog) {
+    pub fn update_addresses(&self, catalog: &Catalog) {
         for node in catalog.nodes() {
             let Some(region) = catalog.region(node.region) else { continue };
-            let known = self.peers.read().get(&node.id).cloned();
-            let peer = known.unwrap_or_else(|| {
-                let connector = WanConnector::new(self.wan.round_trip(&self.home, &region.name));
-                let is_far = region.name != self.home;
-                let (known, suspect) = (RwLock::default(), RwLock::default());
-                let peer = Arc::new(PeerAddress { is_far, connector, seed: None, known, suspect });
+            let existing = self.peers.read().get(&node.id).cloned();
+            let peer = existing.unwrap_or_else(|| {
+                let connector = WanConnector::new(self.wan.round_trip(&self.local_region, &region.name));
+                let is_remote = region.name != self.local_region;
+                let (existing, suspect) = (RwLock::default(), RwLock::default());
+                let peer = Arc::new(PeerAddress { is_remote, connector, seed: None, catalog_address: existing, suspect });
                 self.peers.write().entry(node.id).or_insert(peer).clone()
             });
-            let before = peer.known.write().replace(node.peer_address.clone());
-            if before.is_some_and(|before| before != node.peer_address) {
+            let previous = peer.catalog_address.write().replace(node.peer_address.clone());
+            if previous.is_some_and(|previous| previous != node.peer_address) {
                 // Drop the channel, because the old address may now belong to another node and still accept
                 // connections.
                 self.channels.lock().remove(&node.id);
@@ -189,22 +189,22 @@ impl PeerDialer {
     }
 
     /// Updates the addresses whenever the catalog changes, until the catalog is closed.
-    pub async fn follow(self: Arc<Self>, catalog: CatalogHandle) {
-        let mut changed = catalog.changed();
+    pub async fn follow_catalog(self: Arc<Self>, catalog: CatalogHandle) {
+        let mut changed = catalog.watch_applied();
         loop {
-            self.learn(&catalog.state());
+            self.update_addresses(&catalog.state());
             if changed.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    fn endpoint(&self, node: NodeId) -> Result<(Endpoint, Connector), NoChannel> {
-        let no = |why: String| NoChannel { node, why };
+    fn endpoint(&self, node: NodeId) -> Result<(Endpoint, Connector), ConnectError> {
+        let no_channel = |reason: String| ConnectError { node, reason };
         let peer = self.peers.read().get(&node).cloned();
-        let peer = peer.ok_or_else(|| no("its address is unknown".to_owned()))?;
+        let peer = peer.ok_or_else(|| no_channel("its address is unknown".to_owned()))?;
         let address = peer.addresses().into_iter().next().unwrap_or_default();
-        self.endpoint_at(node, &address, peer).map_err(no)
+        self.endpoint_at(node, &address, peer).map_err(no_channel)
     }
 
     fn endpoint_at(
@@ -215,14 +215,14 @@ impl PeerDialer {
     ) -> Result<(Endpoint, Connector), String> {
         let endpoint = Endpoint::from_shared(address.to_owned())
             .map_err(|error| format!("{address}: {error}"))?
-            .connect_timeout(self.connect_within)
+            .connect_timeout(self.connect_timeout)
             .http2_keep_alive_interval(Duration::from_secs(5))
             .keep_alive_timeout(Duration::from_secs(10))
             .keep_alive_while_idle(true)
             .tcp_nodelay(true);
         let tls = self.tls.as_ref();
-        let tls = tls.map(|tls| (tls.tls.clone(), Whom::Node(NodeName { cluster: tls.cluster, node })));
-        Ok((endpoint, Connector { peer, tls, bulk: None, check: None }))
+        let tls = tls.map(|tls| (tls.tls.clone(), ServerIdentity::Node(NodeName { cluster: tls.cluster, node })));
+        Ok((endpoint, Connector { peer, tls, receive_buffer_bytes: None, check: None }))
     }
 
     /// The renewal time for a connection established now.
@@ -249,9 +249,9 @@ impl PeerDialer {
 #[derive(Clone)]
 struct Connector {
     peer: Arc<PeerAddress>,
-    tls: Option<(ClientTls, Whom)>,
+    tls: Option<(ClientTls, ServerIdentity)>,
     /// Socket receive buffer size for bulk transfers, or `None` for the system default.
-    bulk: Option<usize>,
+    receive_buffer_bytes: Option<usize>,
     /// Runs after each connect.
     check: Option<IdentityCheck>,
 }
@@ -276,42 +276,42 @@ impl tower::Service<Uri> for Connector {
 impl Connector {
     /// Tries each address in order.
     async fn connect(self) -> io::Result<TokioIo<MaybeTlsStream<WanStream>>> {
-        let mut last = io::Error::new(io::ErrorKind::InvalidInput, "its address is unknown");
+        let mut last_error = io::Error::new(io::ErrorKind::InvalidInput, "its address is unknown");
         let addresses = self.peer.addresses();
-        for (at, address) in addresses.iter().enumerate() {
-            match self.connect_to(address, at + 1 == addresses.len()).await {
+        for (index, address) in addresses.iter().enumerate() {
+            match self.connect_to(address, index + 1 == addresses.len()).await {
                 Ok(stream) => {
                     if let Some(check) = self.check.clone() {
                         tokio::spawn(check.run(self.peer.clone(), address.clone()));
                     }
                     return Ok(TokioIo::new(stream));
                 }
-                Err(error) => last = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     async fn connect_to(&self, address: &str, is_last: bool) -> io::Result<MaybeTlsStream<WanStream>> {
-        let connecting = self.peer.connector.connect_to(address, self.bulk);
+        let connecting = self.peer.connector.connect_to(address, self.receive_buffer_bytes);
         let stream = if is_last {
             connecting.await?
         } else {
-            let silent = || io::Error::new(io::ErrorKind::TimedOut, "the connection timed out");
-            timeout(PATIENCE, connecting).await.map_err(|_| silent())??
+            let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "the connection timed out");
+            timeout(FALLBACK_TIMEOUT, connecting).await.map_err(|_| timed_out())??
         };
         match &self.tls {
-            Some((tls, whom)) => tls.connect(stream, whom).await.map_err(io::Error::other),
+            Some((tls, server_identity)) => tls.connect(stream, server_identity).await.map_err(io::Error::other),
             None => Ok(MaybeTlsStream::plain(stream)),
         }
     }
 }
 
 impl PeerChannels for PeerDialer {
-    fn channel(&self, node: NodeId) -> Result<Channel, NoChannel> {
+    fn channel(&self, node: NodeId) -> Result<Channel, ConnectError> {
         let mut channels = self.channels.lock();
         if let Some(cached) = channels.get_mut(&node) {
-            if cached.renew_at.is_some_and(|at| at <= Instant::now()) {
+            if cached.renew_at.is_some_and(|deadline| deadline <= Instant::now()) {
                 cached.renew_at = self.renew_at();
                 self.renew(node, cached.renew_at);
             }
@@ -324,32 +324,32 @@ impl PeerChannels for PeerDialer {
             connector.check = Some(IdentityCheck { node, hello, channels });
         }
         let channel = endpoint.connect_with_connector_lazy(connector);
-        channels.insert(node, Cached { channel: channel.clone(), renew_at: self.renew_at() });
+        channels.insert(node, CachedChannel { channel: channel.clone(), renew_at: self.renew_at() });
         Ok(channel)
     }
 
-    fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, NoChannel>> {
+    fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, ConnectError>> {
         // Use only this address, but keep the node's simulated latency.
-        let known = self.peers.read().get(&node).cloned();
+        let existing = self.peers.read().get(&node).cloned();
         let peer = PeerAddress {
-            is_far: known.as_ref().is_some_and(|peer| peer.is_far),
-            connector: known.map_or_else(|| WanConnector::new(Duration::ZERO), |peer| peer.connector.clone()),
+            is_remote: existing.as_ref().is_some_and(|peer| peer.is_remote),
+            connector: existing.map_or_else(|| WanConnector::new(Duration::ZERO), |peer| peer.connector.clone()),
             seed: Some(address.to_owned()),
-            known: RwLock::default(),
+            catalog_address: RwLock::default(),
             suspect: RwLock::default(),
         };
         let endpoint = self.endpoint_at(node, address, Arc::new(peer));
         async move {
-            let no = |why: String| NoChannel { node, why };
-            let (endpoint, connector) = endpoint.map_err(no)?;
-            endpoint.connect_with_connector(connector).await.map_err(|error| no(innermost(&error)))
+            let no_channel = |reason: String| ConnectError { node, reason };
+            let (endpoint, connector) = endpoint.map_err(no_channel)?;
+            endpoint.connect_with_connector(connector).await.map_err(|error| no_channel(root_cause(&error)))
         }
         .boxed()
     }
 }
 
 /// Formats an error and its causes on one line.
-pub fn with_causes(error: &dyn std::error::Error) -> String {
+pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -360,16 +360,16 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
 }
 
 /// Returns the innermost cause's message, because transport errors themselves are uninformative.
-fn innermost(error: &dyn std::error::Error) -> String {
-    let mut last = error;
-    while let Some(cause) = last.source() {
-        last = cause;
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut last_error = error;
+    while let Some(cause) = last_error.source() {
+        last_error = cause;
     }
-    last.to_string()
+    last_error.to_string()
 }
 
-fn window(bytes: usize) -> u32 {
-    bytes.min(MOST_WINDOW) as u32
+fn clamp_window(bytes: usize) -> u32 {
+    bytes.min(MAX_WINDOW_BYTES) as u32
 }
 
 impl Dialer for PeerDialer {
@@ -383,20 +383,20 @@ impl Dialer for PeerDialer {
         let endpoint = self.endpoint(node).map_err(|error| error.to_string());
         async move {
             let (endpoint, mut connector) = endpoint?;
-            connector.bulk = connector.peer.is_far.then_some(credit);
-            let bytes = connector.bulk.unwrap_or(NEAR_WINDOW);
-            let (peer, is_plain) = (connector.peer.clone(), connector.tls.is_none());
+            connector.receive_buffer_bytes = connector.peer.is_remote.then_some(credit);
+            let bytes = connector.receive_buffer_bytes.unwrap_or(LOCAL_WINDOW_BYTES);
+            let (peer, is_plaintext) = (connector.peer.clone(), connector.tls.is_none());
             let addresses = peer.addresses();
             let channel = endpoint
-                .initial_stream_window_size(window(bytes))
-                .initial_connection_window_size(window(bytes.saturating_add(BESIDE)))
-                .max_frame_size(HTTP_FRAME)
+                .initial_stream_window_size(clamp_window(bytes))
+                .initial_connection_window_size(clamp_window(bytes.saturating_add(CONNECTION_WINDOW_HEADROOM)))
+                .max_frame_size(MAX_HTTP_FRAME_BYTES)
                 .connect_with_connector(connector)
                 .await
-                .map_err(|error| with_causes(&error))?;
+                .map_err(|error| error_chain(&error))?;
             // The caller's own greeting fails at a wrong node. This check makes its next attempt start with the other
             // address.
-            if is_plain && let [first, _] = &addresses[..] {
+            if is_plaintext && let [first, _] = &addresses[..] {
                 let (first, channel) = (first.clone(), channel.clone());
                 tokio::spawn(async move { peer.verify(first, channel, node, hello).await });
             }
@@ -417,10 +417,10 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::config::tests_support::config_of_node;
+    use crate::config::tests_support::node_config;
 
     fn dialer(config: &NodeConfig) -> Arc<PeerDialer> {
-        let me = NodeIdentity {
+        let local_node = NodeIdentity {
             cluster: config.cluster.uuid,
             region: config.node.region.clone(),
             node: config.node.id,
@@ -428,7 +428,7 @@ mod tests {
             boot: Boot(1),
             incarnation: Incarnation(1),
         };
-        PeerDialer::new(config, &me, None)
+        PeerDialer::new(config, &local_node, None)
     }
 
     /// Responds to greetings as the node with this id. Id 0 rejects them, like a node of another cluster.
@@ -462,36 +462,36 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_leads_to_another_node_is_replaced() {
-        let dialer = dialer(&config_of_node(1, std::path::Path::new("x")));
+    async fn replaces_connection_to_wrong_node() {
+        let dialer = dialer(&node_config(1, std::path::Path::new("x")));
         // Simulates a DNS change, which redirects new connections but not open ones.
-        let resolve_to = |address: String| *dialer.peers.read()[&NodeId(2)].known.write() = Some(address);
-        let who_answers = async || {
+        let resolve_to = |address: String| *dialer.peers.read()[&NodeId(2)].catalog_address.write() = Some(address);
+        let responding_node = async || {
             let mut client = PeerServiceClient::new(dialer.channel(NodeId(2)).unwrap());
             client.greet(v1::Hello::default()).await.unwrap().into_inner().node
         };
         let (stale, current) = (start_greeter(3).await, start_greeter(2).await);
         resolve_to(stale.clone());
-        assert_eq!(who_answers().await, 3);
+        assert_eq!(responding_node().await, 3);
         resolve_to(current);
         let deadline = Instant::now() + Duration::from_secs(20);
-        while who_answers().await != 2 {
+        while responding_node().await != 2 {
             assert!(Instant::now() < deadline, "the channel stays at the wrong node");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         resolve_to(stale);
         tokio::time::sleep(2 * IDENTITY_CHECK_DELAY).await;
-        assert_eq!(who_answers().await, 2, "a connection to the right node is kept");
+        assert_eq!(responding_node().await, 2, "a connection to the right node is kept");
     }
 
     #[tokio::test]
     async fn a_foreign_node_at_the_old_address_does_not_block_the_configured_one() {
-        let mut config = config_of_node(1, std::path::Path::new("x"));
+        let mut config = node_config(1, std::path::Path::new("x"));
         let (foreign, configured) = (start_greeter(0).await, start_greeter(2).await);
         config.cluster.nodes.iter_mut().find(|node| node.id == NodeId(2)).unwrap().peer = configured;
         for is_link in [false, true] {
             let dialer = dialer(&config);
-            *dialer.peers.read()[&NodeId(2)].known.write() = Some(foreign.clone());
+            *dialer.peers.read()[&NodeId(2)].catalog_address.write() = Some(foreign.clone());
             let deadline = Instant::now() + Duration::from_secs(20);
             loop {
                 let channel = if is_link {
@@ -508,7 +508,7 @@ mod tests {
         }
     }
 
-    fn row(id: u32, peer: &str) -> NodeRow {
+    fn node_row(id: u32, peer: &str) -> NodeRow {
         NodeRow {
             id: NodeId(id),
             region: RegionId(if id == 2 { 2 } else { 1 }),
@@ -516,14 +516,14 @@ mod tests {
             peer_address: peer.to_owned(),
             client_address: format!("http://127.0.0.1:{}", 9000 + id),
             max_feature_level: 2,
-            added: false,
+            added_after_genesis: false,
             replaces: None,
         }
     }
 
     #[test]
-    fn the_catalog_says_where_nodes_are_and_the_configuration_comes_second() {
-        let config = config_of_node(1, std::path::Path::new("x"));
+    fn prefers_catalog_address_over_configured() {
+        let config = node_config(1, std::path::Path::new("x"));
         let dialer = dialer(&config);
         let addresses = |id| dialer.peers.read().get(&NodeId(id)).map(|peer| peer.addresses());
         assert_eq!(addresses(2), Some(vec!["http://127.0.0.1:7502".to_owned()]));
@@ -539,47 +539,47 @@ mod tests {
             cluster: config.cluster.uuid,
             feature_level: 2,
             regions: regions.collect(),
-            nodes: vec![row(1, "http://127.0.0.1:7501"), row(2, "http://127.0.0.1:7502")],
+            nodes: vec![node_row(1, "http://127.0.0.1:7501"), node_row(2, "http://127.0.0.1:7502")],
         };
         let mut catalog = Catalog::default();
         let mut apply = |change| {
             catalog.apply(Command::new(Timestamp(1), change)).unwrap();
-            dialer.learn(&catalog);
+            dialer.update_addresses(&catalog);
         };
         apply(Change::Genesis(genesis));
-        apply(Change::RegisterNode(row(2, "http://127.0.0.1:8502")));
-        apply(Change::RegisterNode(row(3, "http://127.0.0.1:8503")));
+        apply(Change::RegisterNode(node_row(2, "http://127.0.0.1:8502")));
+        apply(Change::RegisterNode(node_row(3, "http://127.0.0.1:8503")));
         assert_eq!(addresses(2).unwrap(), ["http://127.0.0.1:8502", "http://127.0.0.1:7502"]);
         assert_eq!(addresses(3).unwrap(), ["http://127.0.0.1:8503"]);
-        apply(Change::RegisterNode(row(3, "http://127.0.0.1:9503")));
+        apply(Change::RegisterNode(node_row(3, "http://127.0.0.1:9503")));
         apply(Change::RemoveNode(NodeId(2)));
         assert_eq!(addresses(3).unwrap(), ["http://127.0.0.1:9503"]);
         assert!(addresses(2).is_some(), "until Raft can do without it");
     }
 
     #[tokio::test]
-    async fn where_an_address_swallows_what_is_sent_the_next_one_is_tried() {
+    async fn falls_back_when_address_times_out() {
         use tower::Service as _;
 
-        let hole = tokio::net::TcpSocket::new_v4().unwrap();
-        hole.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let hole = hole.listen(1).unwrap();
-        let swallowing = hole.local_addr().unwrap();
+        let black_hole = tokio::net::TcpSocket::new_v4().unwrap();
+        black_hole.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let black_hole = black_hole.listen(1).unwrap();
+        let black_hole_address = black_hole.local_addr().unwrap();
         // Nothing accepts on this socket, so connections time out once its backlog is full.
-        let mut waiting = Vec::new();
-        while let Ok(Ok(one)) = timeout(PATIENCE / 4, tokio::net::TcpStream::connect(swallowing)).await {
-            waiting.push(one);
+        let mut backlog = Vec::new();
+        while let Ok(Ok(connection)) = timeout(FALLBACK_TIMEOUT / 4, tokio::net::TcpStream::connect(black_hole_address)).await {
+            backlog.push(connection);
         }
-        let there = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let reachable = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = PeerAddress {
-            is_far: false,
+            is_remote: false,
             connector: WanConnector::new(Duration::ZERO),
-            seed: Some(format!("http://{}", there.local_addr().unwrap())),
-            known: RwLock::new(Some(format!("http://{swallowing}"))),
+            seed: Some(format!("http://{}", reachable.local_addr().unwrap())),
+            catalog_address: RwLock::new(Some(format!("http://{black_hole_address}"))),
             suspect: RwLock::default(),
         };
-        let mut connector = Connector { peer: Arc::new(peer), tls: None, bulk: None, check: None };
+        let mut connector = Connector { peer: Arc::new(peer), tls: None, receive_buffer_bytes: None, check: None };
         connector.call(Uri::from_static("http://node")).await.unwrap();
-        there.accept().await.unwrap();
+        reachable.accept().await.unwrap();
     }
 }

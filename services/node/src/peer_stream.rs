@@ -8,22 +8,22 @@ use meridian_wire::ConnectedNode;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use crate::connection_limit::{Accepted, InUse};
+use crate::connection_limit::{AcceptedStream, InUseGuard};
 
 /// Length of HTTP/2's connection preface. The server sends no keepalive pings before it has read this much.
 const PREFACE_BYTES: usize = 24;
 
 /// An inbound connection, identified by the peer's certificate if it has one.
 pub(crate) struct PeerStream {
-    stream: Accepted,
+    stream: AcceptedStream,
     /// Bytes received, counted until the preface is complete.
     received: usize,
     /// Held from the end of the preface: keepalive pings then replace the listener's timeouts.
-    established: Option<InUse>,
+    established: Option<InUseGuard>,
 }
 
 impl PeerStream {
-    pub fn new(stream: Accepted) -> Self {
+    pub fn new(stream: AcceptedStream) -> Self {
         Self { stream, received: 0, established: None }
     }
 }

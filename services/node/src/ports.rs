@@ -4,11 +4,11 @@ use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
 /// The range to search for free ports. It is shortened if it overlaps the ephemeral port range.
-const FIRST: u16 = 15_000;
-const LAST: u16 = 32_000;
+const FIRST_PORT: u16 = 15_000;
+const LAST_PORT: u16 = 32_000;
 
 /// Checks that `port` can be bound now.
-pub fn check(port: u16) -> io::Result<()> {
+pub fn check_free(port: u16) -> io::Result<()> {
     TcpListener::bind((Ipv4Addr::LOCALHOST, port)).map(drop)
 }
 
@@ -16,26 +16,26 @@ pub fn check(port: u16) -> io::Result<()> {
 ///
 /// The ports are below the ephemeral range, so that an outgoing connection cannot take the port of a killed node before
 /// that node restarts.
-pub fn free(count: usize) -> Option<Vec<u16>> {
-    let last = outgoing_range_start().map_or(LAST, |start| start.saturating_sub(1).min(LAST));
-    let (first, last) = if last > FIRST + 1000 { (FIRST, last) } else { (1025, u16::MAX) };
+pub fn reserve_free(count: usize) -> Option<Vec<u16>> {
+    let last = ephemeral_range_start().map_or(LAST_PORT, |start| start.saturating_sub(1).min(LAST_PORT));
+    let (first, last) = if last > FIRST_PORT + 1000 { (FIRST_PORT, last) } else { (1025, u16::MAX) };
     let span = u32::from(last - first) + 1;
     // Start at a random port, so that clusters that start concurrently rarely collide.
     let start = u32::from_le_bytes(first_bytes(uuid::Uuid::new_v4())) % span;
-    let mut held = Vec::with_capacity(count);
+    let mut reserved = Vec::with_capacity(count);
     for step in 0..span {
-        if held.len() == count {
+        if reserved.len() == count {
             break;
         }
         let port = first + ((start + step) % span) as u16;
         // The UDP port of the same number is a lock between processes, which leaves the TCP port free for a node.
         if let Ok(lock) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))
-            && check(port).is_ok()
+            && check_free(port).is_ok()
         {
-            held.push((port, lock));
+            reserved.push((port, lock));
         }
     }
-    let (ports, locks): (Vec<u16>, Vec<UdpSocket>) = held.into_iter().unzip();
+    let (ports, locks): (Vec<u16>, Vec<UdpSocket>) = reserved.into_iter().unzip();
     (ports.len() == count).then(|| {
         std::mem::forget(locks);
         ports
@@ -47,7 +47,7 @@ fn first_bytes(uuid: uuid::Uuid) -> [u8; 4] {
     [a, b, c, d]
 }
 
-fn outgoing_range_start() -> Option<u16> {
+fn ephemeral_range_start() -> Option<u16> {
     let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok()?;
     text.split_whitespace().next()?.parse().ok()
 }
@@ -57,24 +57,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_ports_are_distinct_and_free_and_not_the_systems_to_give() {
-        let ports = free(30).unwrap();
+    fn reserves_distinct_ports_below_ephemeral_range() {
+        let ports = reserve_free(30).unwrap();
         let mut distinct = ports.clone();
         distinct.sort_unstable();
         distinct.dedup();
         assert_eq!(distinct.len(), 30);
         assert!(ports.iter().all(|port| UdpSocket::bind((Ipv4Addr::LOCALHOST, *port)).is_err()), "reserved");
-        if let Some(start) = outgoing_range_start().filter(|start| *start > FIRST + 1001) {
+        if let Some(start) = ephemeral_range_start().filter(|start| *start > FIRST_PORT + 1001) {
             assert!(ports.iter().all(|port| *port < start), "{ports:?}");
         }
     }
 
     #[test]
-    fn a_port_in_use_is_noticed() {
+    fn detects_port_in_use() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
-        assert_eq!(check(port).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+        assert_eq!(check_free(port).unwrap_err().kind(), io::ErrorKind::AddrInUse);
         drop(listener);
-        check(port).unwrap();
+        check_free(port).unwrap();
     }
 }

@@ -9,7 +9,7 @@ use nix::sys::statvfs::statvfs;
 use nix::sys::time::TimeValLike as _;
 
 /// Linux reports times to user space in hundredths of a second, regardless of the kernel's tick rate.
-const TICKS_A_SECOND: u64 = 100;
+const TICKS_PER_SECOND: u64 = 100;
 
 /// Updates the metrics for the process and for the disk that contains `data`.
 pub fn collect(metrics: &Metrics, data: &Path) {
@@ -18,12 +18,12 @@ pub fn collect(metrics: &Metrics, data: &Path) {
         metrics.process_cpu_seconds.set(micros as f64 / 1e6);
     }
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    metrics.process_resident_memory_bytes.set(bytes_of(&status, "VmRSS:"));
-    metrics.process_virtual_memory_bytes.set(bytes_of(&status, "VmSize:"));
+    metrics.process_resident_memory_bytes.set(parse_kb_field(&status, "VmRSS:"));
+    metrics.process_virtual_memory_bytes.set(parse_kb_field(&status, "VmSize:"));
     metrics.process_open_fds.set(open_files());
-    metrics.process_max_fds.set(most_open_files());
+    metrics.process_max_fds.set(max_open_files());
     let read = |file| fs::read_to_string(file).unwrap_or_default();
-    metrics.process_start_time_seconds.set(started(&read("/proc/self/stat"), &read("/proc/stat")));
+    metrics.process_start_time_seconds.set(start_time(&read("/proc/self/stat"), &read("/proc/stat")));
 
     let disk = statvfs(data).ok();
     metrics.disk_size_bytes.set(disk.map(|disk| disk.blocks() * disk.fragment_size()));
@@ -37,23 +37,23 @@ pub fn open_files() -> Option<u64> {
 }
 
 /// The soft limit on open files.
-pub fn most_open_files() -> Option<u64> {
+pub fn max_open_files() -> Option<u64> {
     getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft)
 }
 
 /// Parses a `kB` field from a file such as `/proc/self/status`, and returns it in bytes.
-pub fn bytes_of(status: &str, what: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix(what))?;
+pub fn parse_kb_field(status: &str, key: &str) -> Option<u64> {
+    let line = status.lines().find_map(|line| line.strip_prefix(key))?;
     line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| kib * 1024)
 }
 
 /// The process start time in Unix seconds, from the contents of `/proc/self/stat` and `/proc/stat`.
-fn started(process: &str, machine: &str) -> Option<u64> {
-    let booted: u64 = machine.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+fn start_time(process_stat: &str, system_stat: &str) -> Option<u64> {
+    let boot_time: u64 = system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
     // The start time is field 22. Field 2, the command name, is in brackets and may contain spaces.
-    let (_, values) = process.rsplit_once(')')?;
+    let (_, values) = process_stat.rsplit_once(')')?;
     let ticks: u64 = values.split_whitespace().nth(19)?.parse().ok()?;
-    Some(booted + ticks / TICKS_A_SECOND)
+    Some(boot_time + ticks / TICKS_PER_SECOND)
 }
 
 #[cfg(test)]
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_system_tells_all_of_it() {
+    fn collects_process_and_disk_metrics() {
         let metrics = Metrics::default();
         collect(&metrics, Path::new("."));
         let text = metrics.encode();
@@ -73,9 +73,9 @@ mod tests {
         };
         assert!(value("process_cpu_seconds_total") >= 0.0);
         assert!(value("process_open_fds") >= 3.0 && value("process_max_fds") > value("process_open_fds"));
-        let (resident, virtually) =
+        let (resident, virtual_bytes) =
             (value("process_resident_memory_bytes"), value("process_virtual_memory_bytes"));
-        assert!(resident > 100_000.0 && virtually > resident);
+        assert!(resident > 100_000.0 && virtual_bytes > resident);
         assert!(value("meridian_disk_size_bytes") > value("meridian_disk_free_bytes"));
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
         let age = now.as_secs_f64() - value("process_start_time_seconds");
@@ -83,10 +83,10 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_brackets_and_spaces_is_no_matter() {
+    fn parses_process_name_with_brackets_and_spaces() {
         let process = format!("7 (a ) b) S {}12345 0 0", "1 ".repeat(18));
-        assert_eq!(started(&process, "cpu 1\nbtime 1000\n"), Some(1_123));
-        assert_eq!(started("", "btime 1000"), None);
-        assert_eq!(bytes_of("VmSize:\t  12 kB\nVmRSS:\t  3 kB\n", "VmRSS:"), Some(3_072));
+        assert_eq!(start_time(&process, "cpu 1\nbtime 1000\n"), Some(1_123));
+        assert_eq!(start_time("", "btime 1000"), None);
+        assert_eq!(parse_kb_field("VmSize:\t  12 kB\nVmRSS:\t  3 kB\n", "VmRSS:"), Some(3_072));
     }
 }

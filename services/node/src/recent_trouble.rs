@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::fmt::{Debug, Write as _};
 
-use meridian_access::without_secrets;
+use meridian_access::redact_secrets;
 use meridian_types::{Clock as _, SystemClock};
 use meridian_wire::v1::LogLine;
 use parking_lot::Mutex;
@@ -16,53 +16,53 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
 /// Together with `MAX_LINE_BYTES`, this limits the buffer to 512 KiB.
-const LINES: usize = 512;
-const LINE_BYTES: usize = 1024;
+const MAX_LINES: usize = 512;
+const MAX_LINE_BYTES: usize = 1024;
 /// Prefix of the log targets of Meridian's own crates.
-const OURS: &str = "meridian";
+const TARGET_PREFIX: &str = "meridian";
 
-static LAST: Mutex<VecDeque<LogLine>> = Mutex::new(VecDeque::new());
+static RECENT_LINES: Mutex<VecDeque<LogLine>> = Mutex::new(VecDeque::new());
 
 /// Returns up to `limit` of the most recent lines, oldest first.
-pub(crate) fn last(most: usize) -> Vec<LogLine> {
-    let last = LAST.lock();
-    last.range(last.len().saturating_sub(most)..).cloned().collect()
+pub(crate) fn last(limit: usize) -> Vec<LogLine> {
+    let lines = RECENT_LINES.lock();
+    lines.range(lines.len().saturating_sub(limit)..).cloned().collect()
 }
 
 /// A `tracing` layer that records warnings and errors in the buffer.
-pub(crate) struct RecentTrouble;
+pub(crate) struct RecentWarningsLayer;
 
-impl<S: Subscriber> Layer<S> for RecentTrouble {
+impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let about = event.metadata();
+        let metadata = event.metadata();
         // More severe levels compare as smaller.
-        if *about.level() > Level::WARN || !about.target().starts_with(OURS) {
+        if *metadata.level() > Level::WARN || !metadata.target().starts_with(TARGET_PREFIX) {
             return;
         }
-        let mut text = Text::default();
-        event.record(&mut text);
+        let mut visitor = LineVisitor::default();
+        event.record(&mut visitor);
         let line = LogLine {
             at_ms: SystemClock.now().0,
-            level: about.level().to_string(),
-            target: about.target().to_owned(),
-            message: text.line(),
+            level: metadata.level().to_string(),
+            target: metadata.target().to_owned(),
+            message: visitor.into_line(),
         };
-        let mut last = LAST.lock();
-        if last.len() == LINES {
-            last.pop_front();
+        let mut lines = RECENT_LINES.lock();
+        if lines.len() == MAX_LINES {
+            lines.pop_front();
         }
-        last.push_back(line);
+        lines.push_back(line);
     }
 }
 
 /// Formats an event as its message followed by its fields.
 #[derive(Default)]
-struct Text {
+struct LineVisitor {
     message: String,
     fields: String,
 }
 
-impl Visit for Text {
+impl Visit for LineVisitor {
     fn record_str(&mut self, field: &Field, value: &str) {
         self.record_debug(field, &format_args!("{value}"));
     }
@@ -76,11 +76,11 @@ impl Visit for Text {
     }
 }
 
-impl Text {
-    fn line(self) -> String {
-        let mut line = without_secrets(&(self.message + &self.fields));
-        if line.len() > LINE_BYTES {
-            line.truncate(line.floor_char_boundary(LINE_BYTES));
+impl LineVisitor {
+    fn into_line(self) -> String {
+        let mut line = redact_secrets(&(self.message + &self.fields));
+        if line.len() > MAX_LINE_BYTES {
+            line.truncate(line.floor_char_boundary(MAX_LINE_BYTES));
             line.push('…');
         }
         line
@@ -94,19 +94,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_lines_of_trouble_are_kept_without_secrets() {
+    fn retains_recent_warnings_without_secrets() {
         let key = format!("mk_{}_{}", "0".repeat(16), "7".repeat(64));
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(RecentTrouble), || {
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(RecentWarningsLayer), || {
             tracing::info!("all is well");
             tracing::warn!(target: "h2::codec", "somebody else's");
-            for number in 0..LINES {
+            for number in 0..MAX_LINES {
                 tracing::warn!(number, "again");
             }
             tracing::error!(why = "gone", error = %key, "the disk is {}", "full");
-            tracing::warn!("{}", "é".repeat(LINE_BYTES));
+            tracing::warn!("{}", "é".repeat(MAX_LINE_BYTES));
         });
         let all = last(usize::MAX);
-        assert_eq!(all.len(), LINES);
+        assert_eq!(all.len(), MAX_LINES);
         assert!(all[0].message.starts_with("again number="), "{:?}", all[0]);
         let [full, long] = &last(2)[..] else { panic!("{all:?}") };
         assert_eq!(
@@ -114,6 +114,6 @@ mod tests {
             ("ERROR", "the disk is full why=gone error=mk_0000000000000000_…")
         );
         assert!(full.target.starts_with("meridian_node") && full.at_ms > 0);
-        assert!(long.message.len() < LINE_BYTES + 4 && long.message.ends_with("é…"));
+        assert!(long.message.len() < MAX_LINE_BYTES + 4 && long.message.ends_with("é…"));
     }
 }

@@ -23,14 +23,14 @@ use std::sync::{Arc, OnceLock};
 
 use meridian_admin::admin::Admin;
 use meridian_batch::MaybeTraces;
-use meridian_gateway::browser_calls::BrowserCalls;
+use meridian_gateway::browser_calls::GrpcWebHandler;
 use meridian_metadata::CatalogHandle;
-use meridian_mirror::{DurableBoard, NodeIdentity, Vetting};
-use meridian_region::{Agent, FoundingError, Region, until_restored};
+use meridian_mirror::{DurableMarks, NodeIdentity, PeerValidator};
+use meridian_region::{RegionAgent, BootstrapError, Region, until_restored};
 use meridian_shard::ShardHost;
 use meridian_storage::DiskIdentity;
 use meridian_storage::disk::Disk;
-use meridian_transport::connections::REFUSED_AT_ONCE;
+use meridian_transport::connections::MAX_REJECTED_CONNECTIONS;
 use meridian_transport::metrics::Metrics;
 use meridian_types::{Clock, Incarnation, Origin, SystemClock, Timestamp};
 use parking_lot::RwLock;
@@ -39,17 +39,17 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::ServeError;
 
-use self::admin::show_memory_bound;
-use self::gateway::{Clients, services};
-use self::groups::{Groups, excluded};
-use self::listeners::{ForClients, Listeners, ended};
+use self::admin::report_memory_bound;
+use self::gateway::{ClientServers, services};
+use self::groups::{RaftGroups, wait_for_exclusion};
+use self::listeners::{ClientListeners, Listeners, wait_for_failure};
 use self::mirror::Mirror;
 use self::storage::Storage;
 use self::waiting::WaitReason;
 use crate::config::NodeConfig;
 use crate::descriptors;
 use crate::disk_syncs::DiskSyncs;
-use crate::folder::Folder;
+use crate::folder::DataDir;
 use crate::peer_dialer::PeerDialer;
 use crate::telemetry::{self, Telemetry};
 use crate::tls::NodeTls;
@@ -57,21 +57,21 @@ use crate::tls::NodeTls;
 /// State shared by all components of a node.
 struct Node {
     config: NodeConfig,
-    me: NodeIdentity,
+    local_node: NodeIdentity,
     /// The origin under which this process writes.
     home: Origin,
     clock: Arc<dyn Clock>,
-    started: Timestamp,
+    started_at: Timestamp,
     catalog: CatalogHandle,
     region: Region,
     /// Checks peers against the catalog.
-    vetting: Vetting,
+    vetting: PeerValidator,
     /// Tracks which of this region's events other regions have stored.
-    board: Arc<DurableBoard>,
+    durable_board: Arc<DurableMarks>,
     /// Connections for links, and for repairs.
-    links: Arc<PeerDialer>,
+    link_dialer: Arc<PeerDialer>,
     /// Connections for requests that clients wait for.
-    reads: Arc<PeerDialer>,
+    read_dialer: Arc<PeerDialer>,
     tls: NodeTls,
     metrics: Arc<Metrics>,
     /// Recent sync latencies of the volume's disk.
@@ -81,15 +81,15 @@ struct Node {
 }
 
 /// The gateway and the services for browsers. `None` until the node has opened its shards.
-type Serving = Arc<RwLock<Option<(Admin, BrowserCalls)>>>;
+type ServingSlot = Arc<RwLock<Option<(Admin, GrpcWebHandler)>>>;
 
 /// Services that the peer and admin listeners use, and that become available only after those have started.
 #[derive(Default)]
-struct Opened {
+struct LateServices {
     host: Arc<OnceLock<Arc<ShardHost>>>,
     admin: Arc<OnceLock<Admin>>,
-    serving: Serving,
-    waiting: WaitReason,
+    serving: ServingSlot,
+    wait_reason: WaitReason,
 }
 
 /// Runs a node until `stop` is cancelled, then drains it.
@@ -112,23 +112,23 @@ pub async fn serve_on(
     config: NodeConfig,
     stop: CancellationToken,
     clock: Arc<dyn Clock>,
-    over: impl FnOnce(Arc<dyn Disk>) -> Arc<dyn Disk>,
+    wrap_disk: impl FnOnce(Arc<dyn Disk>) -> Arc<dyn Disk>,
 ) -> Result<(), ServeError> {
-    let config = telemetry::with_environment(config);
-    descriptors::reserve(config.limits.connections + REFUSED_AT_ONCE)?;
+    let config = telemetry::apply_env_overrides(config);
+    descriptors::reserve(config.limits.connections + MAX_REJECTED_CONNECTIONS)?;
     let tls = NodeTls::read(&config).map_err(|(listener, source)| ServeError::Tls { listener, source })?;
-    let mut folder = Folder::take(&config)?;
-    folder.check_not_superseded()?;
-    folder.disk = over(folder.disk);
+    let mut data_dir = DataDir::open(&config)?;
+    data_dir.check_not_superseded()?;
+    data_dir.disk = wrap_disk(data_dir.disk);
     let stop = stop.child_token();
     let _stop_on_drop = stop.clone().drop_guard();
-    let served = tokio::task::spawn_blocking(move || {
+    let node_task = tokio::task::spawn_blocking(move || {
         let workers = config.runtime.workers;
-        runtime::run(workers, folder, async move |folder: &Folder| {
-            Box::pin(run_roles(config, tls, clock, folder, stop)).await
+        runtime::run(workers, data_dir, async move |data_dir: &DataDir| {
+            Box::pin(run_roles(config, tls, clock, data_dir, stop)).await
         })
     });
-    match served.await.map_err(JoinError::try_into_panic) {
+    match node_task.await.map_err(JoinError::try_into_panic) {
         Ok(outcome) => outcome,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
         // The caller's runtime shut down before the node started.
@@ -141,91 +141,91 @@ async fn run_roles(
     config: NodeConfig,
     tls: NodeTls,
     clock: Arc<dyn Clock>,
-    folder: &Folder,
+    data_dir: &DataDir,
     stop: CancellationToken,
 ) -> Result<(), ServeError> {
-    tokio::spawn(tls.clone().keep_fresh());
+    tokio::spawn(tls.clone().run_reload_loop());
     let listeners = Listeners::bind(&config).await?;
-    let me = NodeIdentity {
+    let local_node = NodeIdentity {
         cluster: config.cluster.uuid,
         region: config.node.region.clone(),
         node: config.node.id,
-        disk: folder.identity.disk,
-        boot: DiskIdentity::next_boot(&*folder.disk)?,
+        disk: data_dir.identity.disk,
+        boot: DiskIdentity::next_boot(&*data_dir.disk)?,
         incarnation: Incarnation(1),
     };
-    tracing::info!(node = %me.node, region = %me.region, disk = %me.disk, boot = %me.boot, "starting");
-    let (mut groups, mut node, agent) = Groups::start(config, me, folder, tls, clock).await?;
-    let telemetry = Telemetry::start(&node.config, &node.me, &node.catalog, &node.metrics);
+    tracing::info!(node = %local_node.node, region = %local_node.region, disk = %local_node.disk, boot = %local_node.boot, "starting");
+    let (mut groups, mut node, agent) = RaftGroups::start(config, local_node, data_dir, tls, clock).await?;
+    let telemetry = Telemetry::start(&node.config, &node.local_node, &node.catalog, &node.metrics);
     node.traces = telemetry.traces();
 
-    let opened = Opened::default();
+    let services = LateServices::default();
     // This token closes the peer and admin listeners after the node has drained.
     let close = CancellationToken::new();
-    let mut peers = peers::serve(listeners.peer, &node, groups.servers(), &opened, close.clone());
-    let mut admin = admin::serve(listeners.admin, &node, &opened, close.clone());
+    let mut peers = peers::serve(listeners.peer, &node, groups.servers(), &services, close.clone());
+    let mut admin = admin::serve(listeners.admin, &node, &services, close.clone());
     let (tls, metrics) = (node.tls.client.clone(), node.metrics.clone());
     let joined = tokio::select! {
-        joined = groups.join(&node, &opened.waiting) => Some(joined.map_err(ServeError::from)),
-        never = Box::pin(opened.waiting.refuse_clients(&listeners.clients.client, &node.config, tls, metrics)) => match never {},
-        why = restored(&node) => Some(Err(why)),
+        joined = groups.join(&node, &services.wait_reason) => Some(joined.map_err(ServeError::from)),
+        never = Box::pin(services.wait_reason.reject_clients(&listeners.clients.client, &node.config, tls, metrics)) => match never {},
+        cause = wait_for_restore(&node) => Some(Err(cause)),
         () = stop.cancelled() => None,
     };
     let outcome = match joined {
         Some(Ok(())) => {
-            let fault = async {
+            let failure = async {
                 tokio::select! {
-                    why = ended("peer", &mut peers) => why,
-                    why = ended("admin", &mut admin) => why,
-                    why = excluded(&node) => why.into(),
-                    why = restored(&node) => why,
+                    cause = wait_for_failure("peer", &mut peers) => cause,
+                    cause = wait_for_failure("admin", &mut admin) => cause,
+                    cause = wait_for_exclusion(&node) => cause.into(),
+                    cause = wait_for_restore(&node) => cause,
                 }
             };
-            run(&node, folder, agent, &opened, listeners.clients, fault, &stop).await
+            run_with_storage(&node, data_dir, agent, &services, listeners.clients, failure, &stop).await
         }
         Some(Err(error)) => Err(error),
         None => Ok(()),
     };
     telemetry.stop().await;
-    groups.leave_members().await;
+    groups.stop_tasks().await;
     close.cancel();
     peers.abort();
     admin.abort();
     groups.close().await;
-    let noted = match &outcome {
-        Err(ServeError::Founding(FoundingError::Superseded(_))) => folder.note_superseded(),
-        Err(ServeError::Founding(error)) if error.is_removal() => folder.note_removed(),
+    let marked = match &outcome {
+        Err(ServeError::Bootstrap(BootstrapError::Superseded(_))) => data_dir.mark_superseded(),
+        Err(ServeError::Bootstrap(error)) if error.is_removal() => data_dir.mark_removed(),
         _ => Ok(()),
     };
-    if let Err(error) = noted {
+    if let Err(error) = marked {
         tracing::warn!(%error, "cannot write the file that prevents this node from restarting");
     }
     outcome
 }
 
 /// Waits until the region is restored under a new incarnation, after which this process must not write.
-async fn restored(node: &Node) -> ServeError {
-    ServeError::Restored { now: until_restored(&node.catalog, &node.me.region, node.home).await }
+async fn wait_for_restore(node: &Node) -> ServeError {
+    ServeError::Restored { origin: until_restored(&node.catalog, &node.local_node.region, node.home).await }
 }
 
 /// Opens the storage, serves until the node stops or fails, and closes the storage.
-async fn run(
+async fn run_with_storage(
     node: &Node,
-    folder: &Folder,
-    agent: Agent,
-    opened: &Opened,
-    listeners: ForClients,
-    fault: impl Future<Output = ServeError>,
+    data_dir: &DataDir,
+    agent: RegionAgent,
+    services: &LateServices,
+    listeners: ClientListeners,
+    failure: impl Future<Output = ServeError>,
     stop: &CancellationToken,
 ) -> Result<(), ServeError> {
-    gaps::open(node.region.gaps(), &folder.layout.root);
-    let storage = Storage::open(node, folder)?;
-    let outcome = serve_shards(node, &storage.host, agent, opened, listeners, fault, stop).await;
+    gaps::open(node.region.gaps(), &data_dir.layout.root);
+    let storage = Storage::open(node, data_dir)?;
+    let outcome = serve_shards(node, &storage.host, agent, services, listeners, failure, stop).await;
     // Always close in order. RocksDB aborts a process that exits with its files open. Also, a node keeps only the
     // applied frames of a past incarnation, so those must reach the disk.
     node.region.close();
     storage.close().await;
-    *opened.serving.write() = None;
+    *services.serving.write() = None;
     tracing::info!("stopped");
     outcome
 }
@@ -235,31 +235,31 @@ async fn run(
 async fn serve_shards(
     node: &Node,
     host: &Arc<ShardHost>,
-    agent: Agent,
-    opened: &Opened,
-    listeners: ForClients,
-    fault: impl Future<Output = ServeError>,
+    agent: RegionAgent,
+    opened: &LateServices,
+    listeners: ClientListeners,
+    failure: impl Future<Output = ServeError>,
     stop: &CancellationToken,
 ) -> Result<(), ServeError> {
     let _ = opened.host.set(host.clone());
     node.region.set_host(host.clone());
-    let mut beside = JoinSet::new();
-    beside.spawn(agent.run());
+    let mut tasks = JoinSet::new();
+    tasks.spawn(agent.run());
     let mirror = Mirror::start(node, host)?;
     let admin = services(node, host, &mirror.links, &opened.serving);
     let _ = opened.admin.set(admin.clone());
     let (config, metrics) = (node.config.clone(), node.metrics.clone());
-    beside.spawn(show_memory_bound(config, node.region.clone(), node.catalog.clone(), metrics));
-    let mut clients = Clients::start(node, admin.clone(), listeners).await?;
+    tasks.spawn(report_memory_bound(config, node.region.clone(), node.catalog.clone(), metrics));
+    let mut clients = ClientServers::start(node, admin.clone(), listeners).await?;
     *opened.serving.write() = Some((admin, clients.browsers()));
-    let fault = tokio::select! {
-        why = clients.serve(node, host) => Some(why),
-        Err(why) = mirror.follow_catalog(node, host) => Some(why),
-        why = fault => Some(why),
+    let failure = tokio::select! {
+        error = clients.serve(node, host) => Some(error),
+        Err(error) = mirror.follow_catalog(node, host) => Some(error),
+        error = failure => Some(error),
         () = stop.cancelled() => None,
     };
     tracing::info!("draining");
     clients.drain().await;
     mirror.stop();
-    fault.map_or(Ok(()), Err)
+    failure.map_or(Ok(()), Err)
 }

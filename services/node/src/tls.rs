@@ -17,7 +17,7 @@ pub(crate) struct NodeTls {
     pub client: ServerTls,
     pub peer: ServerTls,
     pub admin: ServerTls,
-    peers: Option<PeerTls>,
+    outbound: Option<PeerTls>,
 }
 
 /// TLS settings for outbound connections to other nodes.
@@ -36,17 +36,17 @@ type ListenerFiles = (&'static str, Audience, TlsFiles);
 fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
     let tls = &config.tls;
     let files = |paths: [&Option<PathBuf>; 4]| {
-        let [certificate, key, ca, crl] = paths.map(|path| path.as_ref().map(|path| config.beside(path)));
+        let [certificate, key, ca, crl] = paths.map(|path| path.as_ref().map(|path| config.resolve_path(path)));
         TlsFiles { certificate, key, ca, crl }
     };
-    let me = NodeName { cluster: config.cluster.uuid, node: config.node.id };
+    let local_node = NodeName { cluster: config.cluster.uuid, node: config.node.id };
     [
         (
             "client",
             Audience::Clients,
             files([&tls.client_cert, &tls.client_key, &tls.client_ca, &tls.client_crl]),
         ),
-        ("peer", Audience::Nodes(me), files([&tls.peer_cert, &tls.peer_key, &tls.peer_ca, &tls.peer_crl])),
+        ("peer", Audience::Nodes(local_node), files([&tls.peer_cert, &tls.peer_key, &tls.peer_ca, &tls.peer_crl])),
         ("admin", Audience::Operators, files([&tls.admin_cert, &tls.admin_key, &None, &None])),
     ]
 }
@@ -67,17 +67,17 @@ impl NodeTls {
     /// node.
     pub fn read(config: &NodeConfig) -> Result<Self, (&'static str, TlsError)> {
         let tls = &config.tls;
-        let listen = |(listener, audience, files): ListenerFiles, takes_plain| match files.certificate {
-            Some(_) => ServerTls::read(audience, files, takes_plain).map_err(|error| (listener, error)),
-            None => Ok(ServerTls::off(audience)),
+        let listen = |(listener, audience, files): ListenerFiles, allows_plaintext| match files.certificate {
+            Some(_) => ServerTls::read(audience, files, allows_plaintext).map_err(|error| (listener, error)),
+            None => Ok(ServerTls::disabled(audience)),
         };
         let [client, peer, admin] = listener_files(config);
-        let peer = listen(peer, tls.peers() != Some(PeerMode::Require))?;
-        let dials_tls = matches!(tls.peers(), Some(PeerMode::Prefer | PeerMode::Require));
+        let peer = listen(peer, tls.effective_peer_mode() != Some(PeerMode::Require))?;
+        let dials_tls = matches!(tls.effective_peer_mode(), Some(PeerMode::Prefer | PeerMode::Require));
         Ok(Self {
-            client: listen(client, tls.clients() == Some(ClientMode::Allow))?,
+            client: listen(client, tls.effective_client_mode() == Some(ClientMode::Allow))?,
             admin: listen(admin, false)?,
-            peers: dials_tls.then(|| PeerTls {
+            outbound: dials_tls.then(|| PeerTls {
                 tls: peer.dialer(),
                 cluster: config.cluster.uuid,
                 renew_after: tls.connection_age.into(),
@@ -87,33 +87,33 @@ impl NodeTls {
     }
 
     /// TLS settings for dialling peers, or `None` for plaintext.
-    pub fn peers(&self) -> Option<PeerTls> {
-        self.peers.clone()
+    pub fn outbound(&self) -> Option<PeerTls> {
+        self.outbound.clone()
     }
 
-    fn all(&self) -> [(&'static str, &ServerTls); 3] {
+    fn listeners(&self) -> [(&'static str, &ServerTls); 3] {
         [("client", &self.client), ("peer", &self.peer), ("admin", &self.admin)]
     }
 
     /// Reloads files when they change, and warns about certificates that expire soon. Never returns.
-    pub async fn keep_fresh(self) {
-        tokio::join!(self.client.keep_fresh(), self.peer.keep_fresh(), self.admin.keep_fresh());
+    pub async fn run_reload_loop(self) {
+        tokio::join!(self.client.run_reload_loop(), self.peer.run_reload_loop(), self.admin.run_reload_loop());
     }
 
     /// The state of each listener's own certificate, and of the last of its CAs to expire.
     pub fn certificates(&self) -> Vec<v1::CertificateEnd> {
         let mut certificates = Vec::new();
-        for (listener, tls) in self.all().into_iter().filter(|(_, tls)| tls.is_on()) {
+        for (listener, tls) in self.listeners().into_iter().filter(|(_, tls)| tls.is_enabled()) {
             let status = tls.status();
-            for (is_ca, expires, refusal) in
-                [(false, status.own_expires, tls.refusal()), (true, status.ca_expires, None)]
+            for (is_ca, expires, rejection) in
+                [(false, status.certificate_expires, tls.rejection_reason()), (true, status.ca_expires, None)]
             {
                 certificates.extend(expires.map(|expires| v1::CertificateEnd {
                     listener: listener.to_owned(),
                     is_ca,
                     expires_at_ms:
                         expires.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64),
-                    refusal: refusal.unwrap_or_default(),
+                    refusal: rejection.unwrap_or_default(),
                 }));
             }
         }
@@ -123,26 +123,26 @@ impl NodeTls {
     /// Updates the certificate and handshake metrics.
     pub fn collect(&self, metrics: &Metrics) {
         let seconds_until = |at: SystemTime| match at.duration_since(SystemTime::now()) {
-            Ok(left) => i64::try_from(left.as_secs()).unwrap_or(i64::MAX),
+            Ok(remaining) => i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX),
             Err(past) => -i64::try_from(past.duration().as_secs()).unwrap_or(i64::MAX),
         };
-        for (listener, tls) in self.all().into_iter().filter(|(_, tls)| tls.is_on()) {
+        for (listener, tls) in self.listeners().into_iter().filter(|(_, tls)| tls.is_enabled()) {
             let status = tls.status();
-            for (certificate, expires) in [("own", status.own_expires), ("ca", status.ca_expires)] {
+            for (certificate, expires) in [("own", status.certificate_expires), ("ca", status.ca_expires)] {
                 if let Some(expires) = expires {
                     let label = CertificateLabel { listener, certificate };
                     metrics.certificate_expires_seconds.get_or_create(&label).set(seconds_until(expires));
                 }
             }
             let label = ListenerLabel { listener };
-            for (counter, old, counted) in [
+            for (counter, legacy_gauge, count) in [
                 (&metrics.tls_reloads, &metrics.certificate_reloads, status.reloads),
                 (&metrics.tls_failed_reloads, &metrics.certificate_failed_reloads, status.failed_reloads),
                 (&metrics.tls_handshakes, &metrics.handshakes, status.accepted),
                 (&metrics.tls_refused_handshakes, &metrics.refused_handshakes, status.refused),
             ] {
-                counter.get_or_create(&label).set(counted);
-                old.get_or_create(&label).set(i64::try_from(counted).unwrap_or(i64::MAX));
+                counter.get_or_create(&label).set(count);
+                legacy_gauge.get_or_create(&label).set(i64::try_from(count).unwrap_or(i64::MAX));
             }
         }
     }

@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 
 use rand::{Rng, RngExt as _};
 
-use crate::trouble::{Context as _, Trouble};
+use crate::trouble::{Context as _, ChaosError};
 
 /// Flips one bit of the byte at `offset`.
 ///
 /// # Errors
 /// Fails if the offset is out of range or the file cannot be written.
-pub fn flip_bit_at(path: &Path, at: u64, bit: u8) -> Result<(), Trouble> {
+pub fn flip_bit_at(path: &Path, offset: u64, bit: u8) -> Result<(), ChaosError> {
     let file = open(path)?;
     let mut byte = [0];
-    file.read_exact_at(&mut byte, at).context(path.display())?;
-    file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], at).context(path.display())?;
+    file.read_exact_at(&mut byte, offset).context(path.display())?;
+    file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], offset).context(path.display())?;
     file.sync_all().context(path.display())
 }
 
@@ -25,21 +25,21 @@ pub fn flip_bit_at(path: &Path, at: u64, bit: u8) -> Result<(), Trouble> {
 ///
 /// # Errors
 /// See [`flip_bit_at`].
-pub fn flip_bit(path: &Path, rng: &mut impl Rng) -> Result<u64, Trouble> {
+pub fn flip_bit(path: &Path, rng: &mut impl Rng) -> Result<u64, ChaosError> {
     let len = open(path)?.metadata().context(path.display())?.len();
     if len == 0 {
-        return Err(Trouble::tool(format!("{} is empty: it has no bit to flip", path.display())));
+        return Err(ChaosError::tool(format!("{} is empty: it has no bit to flip", path.display())));
     }
-    let at = rng.random_range(0..len);
-    flip_bit_at(path, at, rng.random_range(0..8))?;
-    Ok(at)
+    let offset = rng.random_range(0..len);
+    flip_bit_at(path, offset, rng.random_range(0..8))?;
+    Ok(offset)
 }
 
 /// Removes the last `bytes` bytes of the file.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn cut_end(path: &Path, bytes: u64) -> Result<(), Trouble> {
+pub fn truncate_tail(path: &Path, bytes: u64) -> Result<(), ChaosError> {
     let file = open(path)?;
     let len = file.metadata().context(path.display())?.len();
     file.set_len(len.saturating_sub(bytes)).context(path.display())?;
@@ -50,41 +50,41 @@ pub fn cut_end(path: &Path, bytes: u64) -> Result<(), Trouble> {
 ///
 /// # Errors
 /// Fails if the directory cannot be read.
-pub fn find_words(folder: &Path, beginning: &[u8]) -> Result<Words, Trouble> {
-    let mut found = Words::new();
-    for entry in std::fs::read_dir(folder).context(folder.display())? {
-        let path = entry.context(folder.display())?.path();
+pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError> {
+    let mut words = WordLocations::new();
+    for entry in std::fs::read_dir(dir).context(dir.display())? {
+        let path = entry.context(dir.display())?.path();
         // Skip a newly created file that was renamed since the listing.
         let Ok(content) = std::fs::read(&path) else { continue };
-        for (at, _) in content.windows(beginning.len()).enumerate().filter(|(_, window)| *window == beginning)
+        for (offset, _) in content.windows(prefix.len()).enumerate().filter(|(_, window)| *window == prefix)
         {
-            let rest = content[at..].split(|byte| *byte == b' ').next().unwrap_or_default();
-            let word = rest.get(..LONGEST_WORD.min(rest.len())).map(String::from_utf8_lossy);
-            let places = found.entry(word.unwrap_or_default().into_owned()).or_default();
-            places.push((path.clone(), at as u64));
+            let rest = content[offset..].split(|byte| *byte == b' ').next().unwrap_or_default();
+            let word = rest.get(..MAX_WORD_BYTES.min(rest.len())).map(String::from_utf8_lossy);
+            let locations = words.entry(word.unwrap_or_default().into_owned()).or_default();
+            locations.push((path.clone(), offset as u64));
         }
     }
-    Ok(found)
+    Ok(words)
 }
 
 /// The file and offset of each occurrence, by word.
-pub type Words = BTreeMap<String, Vec<(PathBuf, u64)>>;
+pub type WordLocations = BTreeMap<String, Vec<(PathBuf, u64)>>;
 
-const LONGEST_WORD: usize = 64;
+const MAX_WORD_BYTES: usize = 64;
 
 /// Overwrites `bytes` bytes at `offset` with random data.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn garble(path: &Path, at: u64, bytes: usize, rng: &mut impl Rng) -> Result<(), Trouble> {
+pub fn overwrite_random(path: &Path, offset: u64, bytes: usize, rng: &mut impl Rng) -> Result<(), ChaosError> {
     let file = open(path)?;
-    let mut other = vec![0; bytes];
-    rng.fill(&mut other[..]);
-    file.write_all_at(&other, at).context(path.display())?;
+    let mut random = vec![0; bytes];
+    rng.fill(&mut random[..]);
+    file.write_all_at(&random, offset).context(path.display())?;
     file.sync_all().context(path.display())
 }
 
-fn open(path: &Path) -> Result<File, Trouble> {
+fn open(path: &Path) -> Result<File, ChaosError> {
     OpenOptions::new().read(true).write(true).open(path).context(path.display())
 }
 
@@ -96,23 +96,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_bit_changes_and_flips_back_and_an_end_goes() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("file");
+    fn flips_truncates_finds_and_overwrites() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
         std::fs::write(&path, b"some bytes of a frame").unwrap();
-        let at = flip_bit(&path, &mut StdRng::seed_from_u64(3)).unwrap();
+        let offset = flip_bit(&path, &mut StdRng::seed_from_u64(3)).unwrap();
         let flipped = std::fs::read(&path).unwrap();
         let changed =
             flipped.iter().zip(b"some bytes of a frame").map(|(a, b)| (a ^ b).count_ones()).sum::<u32>();
-        assert!(changed == 1 && at < 21);
-        cut_end(&path, 6).unwrap();
+        assert!(changed == 1 && offset < 21);
+        truncate_tail(&path, 6).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 15);
         std::fs::write(&path, b"xx us/0/1 us/0/22 us/1/3 us/0/1 us/0/").unwrap();
-        let words = find_words(folder.path(), b"us/0/").unwrap();
-        let places = |word: &str| words[word].iter().map(|(_, at)| *at).collect::<Vec<_>>();
-        assert_eq!((places("us/0/1"), places("us/0/22"), words.len()), (vec![3, 25], vec![10], 3));
-        garble(&path, 4, 9, &mut StdRng::seed_from_u64(3)).unwrap();
-        let garbled = std::fs::read(&path).unwrap();
-        assert_eq!((&garbled[..4], &garbled[13..17]), (&b"xx u"[..], &b"0/22"[..]));
+        let words = find_words(dir.path(), b"us/0/").unwrap();
+        let locations = |word: &str| words[word].iter().map(|(_, offset)| *offset).collect::<Vec<_>>();
+        assert_eq!((locations("us/0/1"), locations("us/0/22"), words.len()), (vec![3, 25], vec![10], 3));
+        overwrite_random(&path, 4, 9, &mut StdRng::seed_from_u64(3)).unwrap();
+        let corrupted = std::fs::read(&path).unwrap();
+        assert_eq!((&corrupted[..4], &corrupted[13..17]), (&b"xx u"[..], &b"0/22"[..]));
     }
 }

@@ -4,6 +4,6 @@ mod flip;
 mod power;
 mod small;
 
-pub use flip::{Words, cut_end, find_words, flip_bit, flip_bit_at, garble};
-pub use power::{Loss, PowerFs, Release};
+pub use flip::{WordLocations, truncate_tail, find_words, flip_bit, flip_bit_at, overwrite_random};
+pub use power::{PowerLoss, PowerFs, ReleaseMode};
 pub use small::SmallDisk;

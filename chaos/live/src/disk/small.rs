@@ -4,11 +4,11 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use crate::shell::run;
-use crate::trouble::{Context as _, Trouble};
+use crate::trouble::{Context as _, ChaosError};
 
 /// Name of the loop devices' backing files, used to find leftovers.
-const IMAGE: &str = "mlive-small.ext4";
-const BALLAST: &str = "ballast";
+const IMAGE_NAME: &str = "mlive-small.ext4";
+const BALLAST_NAME: &str = "ballast";
 
 /// A small file system, which is unmounted and detached on drop.
 #[derive(Debug)]
@@ -22,35 +22,35 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Returns [`ChaosError::Skip`] without root, loop devices or the ext4 tools.
-    pub fn make(folder: &Path, mount: &Path, mebibytes: u64) -> Result<Self, Trouble> {
+    pub fn create(dir: &Path, mount: &Path, mebibytes: u64) -> Result<Self, ChaosError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(Trouble::Skip("a loop device needs root".to_owned()));
+            return Err(ChaosError::Skip("a loop device needs root".to_owned()));
         }
-        std::fs::create_dir_all(folder).context(folder.display())?;
+        std::fs::create_dir_all(dir).context(dir.display())?;
         std::fs::create_dir_all(mount).context(mount.display())?;
-        let image = folder.join(IMAGE);
+        let image = dir.join(IMAGE_NAME);
         let file = File::create(&image).context(image.display())?;
         file.set_len(mebibytes << 20).context(image.display())?;
-        let (image, at) = (image.to_string_lossy().into_owned(), mount.to_string_lossy().into_owned());
+        let (image, mount_point) = (image.to_string_lossy().into_owned(), mount.to_string_lossy().into_owned());
         // Reserve no blocks for root, because these tests run as root.
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
         let device = run("losetup", &["--find", "--show", &image])
-            .map_err(|trouble| Trouble::Skip(format!("no loop device: {trouble}")))?;
+            .map_err(|error| ChaosError::Skip(format!("no loop device: {error}")))?;
         let device = device.trim().to_owned();
-        let this = Self { mount: mount.to_owned(), device };
-        run("mount", &["-t", "ext4", &this.device, &at])?;
-        Ok(this)
+        let disk = Self { mount: mount.to_owned(), device };
+        run("mount", &["-t", "ext4", &disk.device, &mount_point])?;
+        Ok(disk)
     }
 
     /// Unmounts and detaches the loop devices of an interrupted run.
     ///
     /// # Errors
     /// Fails if a device cannot be detached.
-    pub fn remove_leftovers() -> Result<(), Trouble> {
-        let listed = run("losetup", &["--list", "--noheadings", "--output", "NAME,BACK-FILE"])?;
-        for device in listed
+    pub fn remove_leftovers() -> Result<(), ChaosError> {
+        let devices = run("losetup", &["--list", "--noheadings", "--output", "NAME,BACK-FILE"])?;
+        for device in devices
             .lines()
-            .filter(|line| line.contains(IMAGE))
+            .filter(|line| line.contains(IMAGE_NAME))
             .filter_map(|line| line.split_whitespace().next())
         {
             // The device may not be mounted, so ignore errors.
@@ -69,7 +69,7 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Fails if the file system cannot be queried.
-    pub fn free(&self) -> Result<u64, Trouble> {
+    pub fn free_bytes(&self) -> Result<u64, ChaosError> {
         let stat = rustix::fs::statvfs(&self.mount).context(self.mount.display())?;
         Ok(stat.f_bavail * stat.f_frsize)
     }
@@ -78,10 +78,10 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Fails if the file cannot be allocated.
-    pub fn fill(&self, leave: u64) -> Result<(), Trouble> {
-        let path = self.mount.join(BALLAST);
+    pub fn fill(&self, remaining: u64) -> Result<(), ChaosError> {
+        let path = self.mount.join(BALLAST_NAME);
         let file = File::create(&path).context(path.display())?;
-        let bytes = self.free()?.saturating_sub(leave);
+        let bytes = self.free_bytes()?.saturating_sub(remaining);
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes.max(1))
             .context(path.display())
     }
@@ -90,8 +90,8 @@ impl SmallDisk {
     ///
     /// # Errors
     /// Fails if the ballast file cannot be removed.
-    pub fn relieve(&self) -> Result<(), Trouble> {
-        let path = self.mount.join(BALLAST);
+    pub fn remove_ballast(&self) -> Result<(), ChaosError> {
+        let path = self.mount.join(BALLAST_NAME);
         std::fs::remove_file(&path).context(path.display())
     }
 }

@@ -4,36 +4,36 @@
 use std::collections::BTreeMap;
 
 use super::Evidence;
-use crate::record::What;
+use crate::record::EntryKind;
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
-    let mut breaches = Vec::new();
+    let mut violations = Vec::new();
     let mut next: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for entry in &evidence.entries {
         match &entry.what {
-            What::Seen { consumer, lane, offset, id } => {
-                let wanted = next.entry((consumer, lane)).or_default();
-                if offset != wanted {
-                    breaches.push(format!(
-                        "consumer {consumer} was given {offset} of {lane} where {wanted} should come"
+            EntryKind::Seen { consumer, lane, offset, id } => {
+                let expected = next.entry((consumer, lane)).or_default();
+                if offset != expected {
+                    violations.push(format!(
+                        "consumer {consumer} was given {offset} of {lane} where {expected} should come"
                     ));
                 }
-                *wanted = offset + 1;
-                if evidence.was_given_up_in(consumer, lane, *offset) {
+                *expected = offset + 1;
+                if evidence.is_accepted_loss_in(consumer, lane, *offset) {
                     continue;
                 }
-                for (region, lanes) in &evidence.finals.regions {
+                for (region, lanes) in &evidence.final_state.regions {
                     let rows = lanes.get(lane).map_or(&[][..], Vec::as_slice);
                     if rows.get(*offset as usize).is_none_or(|row| row.id != *id) {
-                        breaches.push(format!(
+                        violations.push(format!(
                             "consumer {consumer} was given {id} at {offset} of {lane}, and {region} does not hold it there"
                         ));
                     }
                 }
             }
-            What::Missing { consumer, reason } => breaches.push(format!("consumer {consumer}: {reason}")),
+            EntryKind::Missing { consumer, reason } => violations.push(format!("consumer {consumer}: {reason}")),
             _ => {}
         }
     }
-    breaches
+    violations
 }

@@ -3,17 +3,17 @@
 use super::Evidence;
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
-    let mut breaches = Vec::new();
-    for (region, lanes) in &evidence.finals.regions {
+    let mut violations = Vec::new();
+    for (region, lanes) in &evidence.final_state.regions {
         for (lane, rows) in lanes {
-            let hole = rows.iter().zip(0..).find(|(row, wanted)| row.offset != *wanted);
-            if let Some((row, wanted)) = hole {
-                breaches.push(format!(
-                    "hole: {lane} in {region} goes on at {} where {wanted} should come",
+            let gap = rows.iter().zip(0..).find(|(row, expected)| row.offset != *expected);
+            if let Some((row, expected)) = gap {
+                violations.push(format!(
+                    "hole: {lane} in {region} goes on at {} where {expected} should come",
                     row.offset
                 ));
             }
         }
     }
-    breaches
+    violations
 }

@@ -5,21 +5,21 @@ use std::collections::HashSet;
 use super::Evidence;
 
 /// An event's ID, lane and offset.
-type Place<'a> = (&'a str, &'a str, u64);
+type EventPosition<'a> = (&'a str, &'a str, u64);
 
 /// Acknowledged events that are missing from their offsets.
 #[derive(Debug, Default)]
-pub(super) struct Missing {
+pub(super) struct MissingEvents {
     /// A description of each lost event.
     pub lost: Vec<String>,
     /// Number of missing events that are covered by an accepted loss.
-    pub given_up: u64,
+    pub accepted: u64,
 }
 
-pub(super) fn check(evidence: &Evidence) -> Missing {
-    let mut found = Missing::default();
-    let places: Vec<(&str, HashSet<Place<'_>>)> = evidence
-        .finals
+pub(super) fn check(evidence: &Evidence) -> MissingEvents {
+    let mut result = MissingEvents::default();
+    let positions: Vec<(&str, HashSet<EventPosition<'_>>)> = evidence
+        .final_state
         .regions
         .iter()
         .map(|(region, lanes)| {
@@ -31,15 +31,15 @@ pub(super) fn check(evidence: &Evidence) -> Missing {
         .collect();
     for ack in evidence.acks() {
         let missing: Vec<&str> =
-            places.iter().filter(|(_, places)| !places.contains(&ack)).map(|(region, _)| *region).collect();
+            positions.iter().filter(|(_, positions)| !positions.contains(&ack)).map(|(region, _)| *region).collect();
         let (id, lane, offset) = ack;
-        if missing.len() == places.len() && evidence.is_given_up(lane, offset) {
-            found.given_up += 1;
+        if missing.len() == positions.len() && evidence.is_accepted_loss(lane, offset) {
+            result.accepted += 1;
         } else if !missing.is_empty() {
-            found
+            result
                 .lost
                 .push(format!("lost: {id}, acknowledged at {offset} of {lane}, is not there in {missing:?}"));
         }
     }
-    found
+    result
 }

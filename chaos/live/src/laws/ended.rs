@@ -1,34 +1,34 @@
 //! Checks that an ended incarnation keeps every event that a surviving node had, and acknowledges no new ones.
 
-use super::{Evidence, GivenUp};
-use crate::record::What;
+use super::{Evidence, AcceptedLoss};
+use crate::record::EntryKind;
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
-    evidence.given_up.iter().flat_map(|gone| check_one(evidence, gone)).collect()
+    evidence.accepted_losses.iter().flat_map(|loss| check_one(evidence, loss)).collect()
 }
 
-fn check_one(evidence: &Evidence, gone: &GivenUp) -> Vec<String> {
-    let mut breaches = Vec::new();
-    for (region, lanes) in &evidence.finals.regions {
-        for (lane, held) in &gone.held {
-            if !lanes.get(lane).is_some_and(|rows| rows.starts_with(held)) {
-                breaches.push(format!(
+fn check_one(evidence: &Evidence, loss: &AcceptedLoss) -> Vec<String> {
+    let mut violations = Vec::new();
+    for (region, lanes) in &evidence.final_state.regions {
+        for (lane, surviving) in &loss.surviving {
+            if !lanes.get(lane).is_some_and(|rows| rows.starts_with(surviving)) {
+                violations.push(format!(
                     "ended: {region} does not hold what was left of {lane} when {} ended, {} events",
-                    gone.origin,
-                    held.len()
+                    loss.origin,
+                    surviving.len()
                 ));
             }
         }
     }
     for entry in &evidence.entries {
-        let What::Ack { id, lane, offset, duplicate, .. } = &entry.what else { continue };
+        let EntryKind::Ack { id, lane, offset, duplicate, .. } = &entry.what else { continue };
         // Duplicate acks are allowed, because a retry reports where the event was already stored.
-        if entry.at > gone.at && !duplicate && gone.is_of(lane) {
-            breaches.push(format!(
+        if entry.at > loss.ended_at && !duplicate && loss.covers_lane(lane) {
+            violations.push(format!(
                 "ended: {id} was acknowledged at {offset} of {lane}, {:.1} s after that was over",
-                (entry.at - gone.at) as f64 / 1e6
+                (entry.at - loss.ended_at) as f64 / 1e6
             ));
         }
     }
-    breaches
+    violations
 }

@@ -19,9 +19,9 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use crate::record::{Entry, Finals, Row, What};
+use crate::record::{Entry, FinalState, StoredEvent, EntryKind};
 
-pub use silence::{longest_silence, longest_stall};
+pub use silence::{longest_ack_gap, longest_stall};
 
 /// The recorded history and final state against which invariants are checked.
 #[derive(Debug)]
@@ -29,28 +29,28 @@ pub struct Evidence {
     /// The history of client requests and responses.
     pub entries: Vec<Entry>,
     /// The final content of every lane.
-    pub finals: Finals,
+    pub final_state: FinalState,
     /// Whether publish errors are acceptable. Set by scenarios that make all storage unavailable.
     pub errors_allowed: bool,
     /// One entry for each incarnation that ended because its disks were lost.
-    pub given_up: Vec<GivenUp>,
+    pub accepted_losses: Vec<AcceptedLoss>,
 }
 
 /// The data loss that is accepted when a region loses a majority of its disks: only the events that no other node had.
 #[derive(Clone, Debug)]
-pub struct GivenUp {
+pub struct AcceptedLoss {
     /// The incarnation that ended, as written in lane names.
     pub origin: String,
     /// The affected region. Only its consumer may have received the lost events.
     pub region: String,
     /// The events that any surviving node had, by lane.
-    pub held: BTreeMap<String, Vec<Row>>,
+    pub surviving: BTreeMap<String, Vec<StoredEvent>>,
     /// Time at which the incarnation ended, in microseconds since the history started.
-    pub at: u64,
+    pub ended_at: u64,
 }
 
-impl GivenUp {
-    fn is_of(&self, lane: &str) -> bool {
+impl AcceptedLoss {
+    fn covers_lane(&self, lane: &str) -> bool {
         lane.split_once('@').is_some_and(|(_, origin)| origin == self.origin)
     }
 }
@@ -82,38 +82,38 @@ impl Evidence {
     /// Returns the ID, lane and offset of each acknowledged event, in ack order.
     fn acks(&self) -> impl Iterator<Item = (&str, &str, u64)> {
         self.entries.iter().filter_map(|entry| match &entry.what {
-            What::Ack { id, lane, offset, .. } => Some((id.as_str(), lane.as_str(), *offset)),
+            EntryKind::Ack { id, lane, offset, .. } => Some((id.as_str(), lane.as_str(), *offset)),
             _ => None,
         })
     }
 
     /// Returns whether an offset may be missing: no surviving node had it, and it is past the lane's end in every
     /// region.
-    fn is_given_up(&self, lane: &str, offset: u64) -> bool {
-        let held = |gone: &GivenUp| gone.held.get(lane).map_or(0, Vec::len) as u64;
-        let ends = |lanes: &BTreeMap<String, Vec<Row>>| lanes.get(lane).map_or(0, Vec::len) as u64;
-        self.given_up.iter().any(|gone| gone.is_of(lane) && offset >= held(gone))
-            && self.finals.regions.values().all(|lanes| offset >= ends(lanes))
+    fn is_accepted_loss(&self, lane: &str, offset: u64) -> bool {
+        let surviving_len = |loss: &AcceptedLoss| loss.surviving.get(lane).map_or(0, Vec::len) as u64;
+        let final_len = |lanes: &BTreeMap<String, Vec<StoredEvent>>| lanes.get(lane).map_or(0, Vec::len) as u64;
+        self.accepted_losses.iter().any(|loss| loss.covers_lane(lane) && offset >= surviving_len(loss))
+            && self.final_state.regions.values().all(|lanes| offset >= final_len(lanes))
     }
 
     /// Returns whether the consumer in `region` may have received this event although it was later lost.
-    fn was_given_up_in(&self, region: &str, lane: &str, offset: u64) -> bool {
-        self.given_up.iter().any(|gone| gone.region == region && gone.is_of(lane))
-            && self.is_given_up(lane, offset)
+    fn is_accepted_loss_in(&self, region: &str, lane: &str, offset: u64) -> bool {
+        self.accepted_losses.iter().any(|loss| loss.region == region && loss.covers_lane(lane))
+            && self.is_accepted_loss(lane, offset)
     }
 
     /// Counts the events that consumers received, excluding accepted losses.
-    pub fn seen(&self) -> u64 {
-        let seen = self.entries.iter().filter(|entry| match &entry.what {
-            What::Seen { consumer, lane, offset, .. } => !self.was_given_up_in(consumer, lane, *offset),
+    pub fn consumed_count(&self) -> u64 {
+        let consumed = self.entries.iter().filter(|entry| match &entry.what {
+            EntryKind::Seen { consumer, lane, offset, .. } => !self.is_accepted_loss_in(consumer, lane, *offset),
             _ => false,
         });
-        seen.count() as u64
+        consumed.count() as u64
     }
 
     /// Checks all invariants.
-    pub fn judge(&self) -> Verdict {
-        let (durable::Missing { lost, given_up }, doubled) = (durable::check(self), doubled::check(self));
+    pub fn evaluate(&self) -> Verdict {
+        let (durable::MissingEvents { lost, accepted }, duplicates) = (durable::check(self), doubled::check(self));
         let (stale, reads) = fresh::check(self);
         let others = [
             stale,
@@ -126,22 +126,22 @@ impl Evidence {
             ended::check(self),
         ];
         let injected =
-            self.entries.iter().filter(|entry| matches!(entry.what, What::Fault { counts: true, .. }));
+            self.entries.iter().filter(|entry| matches!(entry.what, EntryKind::Fault { counts: true, .. }));
         Verdict {
             injected: injected.count() as u64,
             acknowledged: self.acks().count() as u64,
             lost: lost.len() as u64,
-            given_up,
-            doubled: doubled.len() as u64,
+            given_up: accepted,
+            doubled: duplicates.len() as u64,
             reads,
-            silence_ms: longest_silence(&self.entries).as_millis() as u64,
-            breaches: lost.into_iter().chain(doubled).chain(others.into_iter().flatten()).collect(),
+            silence_ms: longest_ack_gap(&self.entries).as_millis() as u64,
+            breaches: lost.into_iter().chain(duplicates).chain(others.into_iter().flatten()).collect(),
         }
     }
 }
 
 /// Splits an event ID into the publisher's name and the event number.
-fn parts(id: &str) -> Option<(&str, u64)> {
+fn parse_event_id(id: &str) -> Option<(&str, u64)> {
     let (publisher, number) = id.rsplit_once('/')?;
     Some((publisher, number.parse().ok()?))
 }

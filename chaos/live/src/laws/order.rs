@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use super::{Evidence, parts};
+use super::{Evidence, parse_event_id};
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
-    let mut breaches = Vec::new();
-    for (region, lanes) in &evidence.finals.regions {
+    let mut violations = Vec::new();
+    for (region, lanes) in &evidence.final_state.regions {
         for (lane, rows) in lanes {
             let mut last: BTreeMap<&str, u64> = BTreeMap::new();
             for row in rows {
-                let Some((publisher, number)) = parts(&row.id) else { continue };
-                let before = last.insert(publisher, number);
-                if let Some(before) = before.filter(|before| *before >= number) {
-                    breaches.push(format!(
-                        "order: {} at {} of {lane} in {region} after {before}",
+                let Some((publisher, number)) = parse_event_id(&row.id) else { continue };
+                let previous = last.insert(publisher, number);
+                if let Some(previous) = previous.filter(|previous| *previous >= number) {
+                    violations.push(format!(
+                        "order: {} at {} of {lane} in {region} after {previous}",
                         row.id, row.offset
                     ));
                 }
             }
         }
     }
-    breaches
+    violations
 }

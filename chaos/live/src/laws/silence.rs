@@ -3,46 +3,46 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use super::parts;
-use crate::record::{Entry, What};
+use super::parse_event_id;
+use crate::record::{Entry, EntryKind};
 
 /// Name suffix of SDK publishers. Raw publishers are excluded, because they send requests and wait in ways that the SDK
 /// does not.
-const OF_THE_SDK: &str = "/0";
+const SDK_PUBLISHER_SUFFIX: &str = "/0";
 
 /// Returns the longest time that an SDK publisher had a pending event in a lane without getting a response there. Lanes
 /// are measured separately, because other leaders keep acknowledging while one is down.
-pub fn longest_silence(entries: &[Entry]) -> Duration {
+pub fn longest_ack_gap(entries: &[Entry]) -> Duration {
     let lanes: HashMap<&str, &str> = entries
         .iter()
         .filter_map(|entry| match &entry.what {
-            What::Ack { id, lane, .. } => Some((id.as_str(), lane.as_str())),
+            EntryKind::Ack { id, lane, .. } => Some((id.as_str(), lane.as_str())),
             _ => None,
         })
         .collect();
     let mut longest = 0;
     // By publisher and lane: the number of pending events and the time of the last progress.
-    let mut waiting: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
+    let mut pending: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     for Entry { at, what } in entries {
-        let (id, answered) = match what {
-            What::Call { id, .. } => (id, false),
-            What::Ack { id, .. } | What::Error { id, .. } => (id, true),
+        let (id, is_response) = match what {
+            EntryKind::Call { id, .. } => (id, false),
+            EntryKind::Ack { id, .. } | EntryKind::Error { id, .. } => (id, true),
             _ => continue,
         };
-        let publisher = parts(id).map(|(publisher, _)| publisher).filter(|name| name.ends_with(OF_THE_SDK));
+        let publisher = parse_event_id(id).map(|(publisher, _)| publisher).filter(|name| name.ends_with(SDK_PUBLISHER_SUFFIX));
         let Some(publisher) = publisher else { continue };
         // Events that were never acknowledged have no lane, and are grouped under the empty name.
         let lane = lanes.get(id.as_str()).copied().unwrap_or_default();
-        let (open, since) = waiting.entry((publisher, lane)).or_insert((0, *at));
-        if answered {
+        let (outstanding, since) = pending.entry((publisher, lane)).or_insert((0, *at));
+        if is_response {
             longest = longest.max(at - *since);
-            *open = open.saturating_sub(1);
+            *outstanding = outstanding.saturating_sub(1);
             *since = *at;
         } else {
-            if *open == 0 {
+            if *outstanding == 0 {
                 *since = *at;
             }
-            *open += 1;
+            *outstanding += 1;
         }
     }
     Duration::from_micros(longest)
@@ -56,15 +56,15 @@ pub fn longest_stall(entries: &[Entry], publisher: &str, since: Duration, now: D
     let mut last: BTreeMap<&str, u64> = BTreeMap::new();
     let mut longest = 0;
     for Entry { at, what } in entries {
-        let What::Ack { id, lane, .. } = what else { continue };
-        if parts(id).is_none_or(|(name, _)| name != publisher) {
+        let EntryKind::Ack { id, lane, .. } = what else { continue };
+        if parse_event_id(id).is_none_or(|(name, _)| name != publisher) {
             continue;
         }
-        let before = last.insert(lane, *at);
-        if let Some(before) = before.filter(|_| *at > since) {
-            longest = longest.max(at - before);
+        let previous = last.insert(lane, *at);
+        if let Some(previous) = previous.filter(|_| *at > since) {
+            longest = longest.max(at - previous);
         }
     }
-    let open = last.values().map(|last| now.saturating_sub(*last)).max();
-    Duration::from_micros(longest.max(open.unwrap_or_default()))
+    let ongoing = last.values().map(|last| now.saturating_sub(*last)).max();
+    Duration::from_micros(longest.max(ongoing.unwrap_or_default()))
 }

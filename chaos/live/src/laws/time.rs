@@ -3,17 +3,17 @@
 use super::Evidence;
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {
-    let mut breaches = Vec::new();
-    for (region, lanes) in &evidence.finals.regions {
+    let mut violations = Vec::new();
+    for (region, lanes) in &evidence.final_state.regions {
         for (lane, rows) in lanes {
-            let fall = rows.windows(2).find(|pair| pair[1].hlc < pair[0].hlc);
-            if let Some([before, after]) = fall {
-                breaches.push(format!(
+            let decrease = rows.windows(2).find(|pair| pair[1].hlc < pair[0].hlc);
+            if let Some([before, after]) = decrease {
+                violations.push(format!(
                     "time: {lane} in {region} falls from {} at {} to {} at {}",
                     before.hlc, before.offset, after.hlc, after.offset
                 ));
             }
         }
     }
-    breaches
+    violations
 }

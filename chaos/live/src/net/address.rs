@@ -3,14 +3,14 @@
 use std::net::Ipv4Addr;
 
 /// Prefix of all namespace names, used to find the leftovers of an interrupted run.
-pub const PREFIX: &str = "mlive-";
+pub const NAMESPACE_PREFIX: &str = "mlive-";
 /// The clients' host number in each region's network.
 pub const CLIENT_HOST: u8 = 200;
 const FIRST_NODE_HOST: u8 = 10;
 
 /// A host in the simulated network, with its own namespace. Regions and nodes are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Place {
+pub enum NetHost {
     /// A region's router, which has the bridge and the WAN endpoint.
     Router(u8),
     /// A node, by region and number within the region.
@@ -19,13 +19,13 @@ pub enum Place {
     Clients,
 }
 
-impl Place {
+impl NetHost {
     /// Returns the name of the host's network namespace.
     pub fn namespace(self) -> String {
         match self {
-            Self::Router(region) => format!("{PREFIX}r{region}"),
-            Self::Node(region, node) => format!("{PREFIX}n{region}-{node}"),
-            Self::Clients => format!("{PREFIX}clients"),
+            Self::Router(region) => format!("{NAMESPACE_PREFIX}r{region}"),
+            Self::Node(region, node) => format!("{NAMESPACE_PREFIX}n{region}-{node}"),
+            Self::Clients => format!("{NAMESPACE_PREFIX}clients"),
         }
     }
 
@@ -39,13 +39,13 @@ impl Place {
         Ipv4Addr::new(10, 77, region, host)
     }
 
-    pub fn of_node(region: u8, node: u8) -> Ipv4Addr {
+    pub fn node_address(region: u8, node: u8) -> Ipv4Addr {
         Self::Node(region, node).address(region)
     }
 }
 
 /// The address range that covers all regions.
-pub const ALL: &str = "10.77.0.0/16";
+pub const CLUSTER_CIDR: &str = "10.77.0.0/16";
 
 /// Returns the region that `address` belongs to, if any.
 pub fn region_of(address: Ipv4Addr) -> Option<u8> {

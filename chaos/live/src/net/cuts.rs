@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use crate::net::{Place, enter};
+use crate::net::{NetHost, enter};
 use crate::shell::run_with_input;
-use crate::trouble::Trouble;
+use crate::trouble::ChaosError;
 
 /// The way in which traffic is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cut {
+pub enum BlockMode {
     /// Packets are dropped silently.
     Drop,
     /// TCP packets are rejected with a reset, as by a firewall or a host whose process has exited.
@@ -21,36 +21,36 @@ pub enum Cut {
 /// All blocked directions of a cluster. Each change rewrites the receiver's whole table, so the rules cannot drift from
 /// this state.
 #[derive(Debug, Default)]
-pub struct Cuts {
-    by_receiver: BTreeMap<Place, BTreeSet<(Ipv4Addr, Cut)>>,
+pub struct Firewall {
+    by_receiver: BTreeMap<NetHost, BTreeSet<(Ipv4Addr, BlockMode)>>,
 }
 
-impl Cuts {
+impl Firewall {
     /// Blocks traffic from `from` to `to`, in that direction only. `from` is the source address as `to` sees it.
     ///
     /// # Errors
     /// Returns [`ChaosError::Skip`] without `nft`.
-    pub fn cut(&mut self, from: Ipv4Addr, to: Place, how: Cut) -> Result<(), Trouble> {
-        let cuts = self.by_receiver.entry(to).or_default();
-        cuts.insert((from, how));
-        apply(to, cuts)
+    pub fn block(&mut self, from: Ipv4Addr, to: NetHost, mode: BlockMode) -> Result<(), ChaosError> {
+        let blocks = self.by_receiver.entry(to).or_default();
+        blocks.insert((from, mode));
+        apply(to, blocks)
     }
 
     /// Unblocks traffic from `from` to `to`.
     ///
     /// # Errors
     /// See [`Firewall::block`].
-    pub fn heal(&mut self, from: Ipv4Addr, to: Place) -> Result<(), Trouble> {
-        let cuts = self.by_receiver.entry(to).or_default();
-        cuts.retain(|(address, _)| *address != from);
-        apply(to, cuts)
+    pub fn unblock(&mut self, from: Ipv4Addr, to: NetHost) -> Result<(), ChaosError> {
+        let blocks = self.by_receiver.entry(to).or_default();
+        blocks.retain(|(address, _)| *address != from);
+        apply(to, blocks)
     }
 
     /// Removes all rules.
     ///
     /// # Errors
     /// See [`Firewall::block`].
-    pub fn heal_all(&mut self) -> Result<(), Trouble> {
+    pub fn unblock_all(&mut self) -> Result<(), ChaosError> {
         for (to, _) in std::mem::take(&mut self.by_receiver) {
             apply(to, &BTreeSet::new())?;
         }
@@ -58,24 +58,24 @@ impl Cuts {
     }
 }
 
-fn apply(to: Place, cuts: &BTreeSet<(Ipv4Addr, Cut)>) -> Result<(), Trouble> {
-    let rules = table(cuts);
-    enter(to, || run_with_input("nft", &["-f", "-"], &rules).map(|_| ()))
+fn apply(to: NetHost, blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> Result<(), ChaosError> {
+    let rules = nft_table(blocks);
+    in_namespace(to, || run_with_input("nft", &["-f", "-"], &rules).map(|_| ()))
 }
 
 /// Renders the whole table, which `nft -f` applies atomically.
-fn table(cuts: &BTreeSet<(Ipv4Addr, Cut)>) -> String {
+fn nft_table(blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> String {
     let mut text = String::from("table ip mlive {}\ndelete table ip mlive\n");
-    if cuts.is_empty() {
+    if blocks.is_empty() {
         return text;
     }
     text.push_str("table ip mlive {\n chain in {\n  type filter hook input priority 0; policy accept;\n");
-    for (from, how) in cuts {
-        let _ = match how {
-            Cut::Drop => writeln!(text, "  ip saddr {from} drop"),
+    for (from, mode) in blocks {
+        let _ = match mode {
+            BlockMode::Drop => writeln!(text, "  ip saddr {from} drop"),
             // Let incoming resets through: a reset is never answered with another, and those sent for the opposite
             // direction must arrive.
-            Cut::Reset => writeln!(
+            BlockMode::Reset => writeln!(
                 text,
                 "  ip saddr {from} tcp flags & rst == 0 reject with tcp reset\n  ip saddr {from} meta l4proto != tcp drop"
             ),

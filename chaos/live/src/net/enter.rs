@@ -7,15 +7,15 @@ use std::path::Path;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::net::Place;
-use crate::trouble::{Context as _, Trouble};
+use crate::net::NetHost;
+use crate::trouble::{Context as _, ChaosError};
 
 /// Moves the current thread into the host's network namespace permanently.
 ///
 /// # Errors
 /// Fails if the namespace does not exist or cannot be entered.
-pub fn enter_for_good(place: Place) -> Result<(), Trouble> {
-    let path = Path::new("/run/netns").join(place.namespace());
+pub fn enter_namespace(host: NetHost) -> Result<(), ChaosError> {
+    let path = Path::new("/run/netns").join(host.namespace());
     let file = File::open(&path).context(path.display())?;
     move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).context(path.display())
 }
@@ -24,12 +24,12 @@ pub fn enter_for_good(place: Place) -> Result<(), Trouble> {
 ///
 /// # Errors
 /// Fails as [`enter_namespace`] does, or with the error of `work`.
-pub fn enter<T: Send>(place: Place, work: impl FnOnce() -> Result<T, Trouble> + Send) -> Result<T, Trouble> {
+pub fn in_namespace<T: Send>(host: NetHost, work: impl FnOnce() -> Result<T, ChaosError> + Send) -> Result<T, ChaosError> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
-            enter_for_good(place)?;
+            enter_namespace(host)?;
             work()
         });
-        thread.join().unwrap_or_else(|_| Err(Trouble::tool("a thread within a namespace panicked")))
+        thread.join().unwrap_or_else(|_| Err(ChaosError::tool("a thread within a namespace panicked")))
     })
 }

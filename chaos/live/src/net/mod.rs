@@ -10,8 +10,8 @@ mod enter;
 mod namespaces;
 
 pub(crate) use address::region_of;
-pub use address::{CLIENT_HOST, PREFIX, Place};
-pub use cuts::{Cut, Cuts};
-pub use enter::{enter, enter_for_good};
+pub use address::{CLIENT_HOST, NAMESPACE_PREFIX, NetHost};
+pub use cuts::{BlockMode, Firewall};
+pub use enter::{in_namespace, enter_namespace};
 pub use namespaces::Namespaces;
 pub(crate) use namespaces::route_wan;

@@ -1,10 +1,10 @@
 //! Creates and removes the network namespaces of a cluster.
 
-use crate::alone::Alone;
-use crate::net::address::{ALL, PREFIX};
-use crate::net::{Place, enter};
+use crate::alone::HostLock;
+use crate::net::address::{CLUSTER_CIDR, NAMESPACE_PREFIX};
+use crate::net::{NetHost, enter};
 use crate::shell::run;
-use crate::trouble::{Context as _, Trouble};
+use crate::trouble::{Context as _, ChaosError};
 
 const BRIDGE: &str = "br0";
 
@@ -12,7 +12,7 @@ const BRIDGE: &str = "br0";
 /// [`Relay`](crate::wan::Relay) runs. The namespaces are removed on drop.
 #[derive(Debug)]
 pub struct Namespaces {
-    nodes: Vec<u8>,
+    nodes_per_region: Vec<u8>,
 }
 
 impl Namespaces {
@@ -20,26 +20,26 @@ impl Namespaces {
     ///
     /// # Errors
     /// Returns [`ChaosError::Skip`] without root or kernel support.
-    pub fn make(_: &Alone, nodes: &[u8]) -> Result<Self, Trouble> {
+    pub fn create(_: &HostLock, nodes: &[u8]) -> Result<Self, ChaosError> {
         if !rustix::process::geteuid().is_root() {
-            return Err(Trouble::Skip("network namespaces need root".to_owned()));
+            return Err(ChaosError::Skip("network namespaces need root".to_owned()));
         }
-        let this = Self { nodes: nodes.to_vec() };
-        add(Place::Clients)?;
-        for region in this.regions() {
-            this.make_region(region)?;
+        let namespaces = Self { nodes_per_region: nodes.to_vec() };
+        add_namespace(NetHost::Clients)?;
+        for region in namespaces.regions() {
+            namespaces.create_region(region)?;
         }
-        Ok(this)
+        Ok(namespaces)
     }
 
     /// Removes the namespaces of an interrupted run, whose processes exited with it.
     ///
     /// # Errors
     /// Fails if a namespace cannot be removed.
-    pub fn remove_leftovers() -> Result<(), Trouble> {
+    pub fn remove_leftovers() -> Result<(), ChaosError> {
         for line in run("ip", &["netns", "list"])?.lines() {
             // Lines have the form `NAME (id: 0)`.
-            if let Some(name) = line.split_whitespace().next().filter(|name| name.starts_with(PREFIX)) {
+            if let Some(name) = line.split_whitespace().next().filter(|name| name.starts_with(NAMESPACE_PREFIX)) {
                 run("ip", &["netns", "delete", name])?;
             }
         }
@@ -48,29 +48,29 @@ impl Namespaces {
 
     /// Returns the region numbers.
     pub fn regions(&self) -> impl Iterator<Item = u8> + use<> {
-        (1..).take(self.nodes.len())
+        (1..).take(self.nodes_per_region.len())
     }
 
-    fn make_region(&self, region: u8) -> Result<(), Trouble> {
-        let router = Place::Router(region);
-        add(router)?;
-        let space = router.namespace();
+    fn create_region(&self, region: u8) -> Result<(), ChaosError> {
+        let router = NetHost::Router(region);
+        add_namespace(router)?;
+        let namespace = router.namespace();
         let router_address = format!("{}/24", router.address(region));
-        run("ip", &["-n", &space, "link", "add", BRIDGE, "type", "bridge"])?;
-        run("ip", &["-n", &space, "addr", "add", &router_address, "dev", BRIDGE])?;
-        run("ip", &["-n", &space, "link", "set", BRIDGE, "up"])?;
-        enter(router, || {
+        run("ip", &["-n", &namespace, "link", "add", BRIDGE, "type", "bridge"])?;
+        run("ip", &["-n", &namespace, "addr", "add", &router_address, "dev", BRIDGE])?;
+        run("ip", &["-n", &namespace, "link", "set", BRIDGE, "up"])?;
+        in_namespace(router, || {
             std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("forwarding in a router")
         })?;
         let gateway = router.address(region).to_string();
-        for node in 1..=self.nodes[usize::from(region) - 1] {
-            let place = Place::Node(region, node);
-            add(place)?;
-            connect(region, place, "eth0", &format!("n{node}"))?;
-            run("ip", &["-n", &place.namespace(), "route", "add", "default", "via", &gateway])?;
+        for node in 1..=self.nodes_per_region[usize::from(region) - 1] {
+            let host = NetHost::Node(region, node);
+            add_namespace(host)?;
+            connect_to_bridge(region, host, "eth0", &format!("n{node}"))?;
+            run("ip", &["-n", &host.namespace(), "route", "add", "default", "via", &gateway])?;
         }
         // This client interface reaches only this region.
-        connect(region, Place::Clients, &format!("eth{region}"), "clients")
+        connect_to_bridge(region, NetHost::Clients, &format!("eth{region}"), "clients")
     }
 }
 
@@ -81,32 +81,32 @@ impl Drop for Namespaces {
     }
 }
 
-fn add(place: Place) -> Result<(), Trouble> {
-    let name = place.namespace();
+fn add_namespace(host: NetHost) -> Result<(), ChaosError> {
+    let name = host.namespace();
     run("ip", &["netns", "add", &name])
-        .map_err(|trouble| Trouble::Skip(format!("no namespaces: {trouble}")))?;
+        .map_err(|error| ChaosError::Skip(format!("no namespaces: {error}")))?;
     run("ip", &["-n", &name, "link", "set", "lo", "up"])?;
     Ok(())
 }
 
 /// Connects a host to its region's bridge with a veth pair.
-fn connect(region: u8, place: Place, inner: &str, outer: &str) -> Result<(), Trouble> {
-    let (space, router) = (place.namespace(), Place::Router(region).namespace());
+fn connect_to_bridge(region: u8, host: NetHost, host_device: &str, bridge_device: &str) -> Result<(), ChaosError> {
+    let (namespace, router) = (host.namespace(), NetHost::Router(region).namespace());
     run(
         "ip",
-        &["link", "add", inner, "netns", &space, "type", "veth", "peer", "name", outer, "netns", &router],
+        &["link", "add", host_device, "netns", &namespace, "type", "veth", "peer", "name", bridge_device, "netns", &router],
     )?;
-    run("ip", &["-n", &router, "link", "set", outer, "master", BRIDGE, "up"])?;
-    let address = format!("{}/24", place.address(region));
-    run("ip", &["-n", &space, "addr", "add", &address, "dev", inner])?;
-    run("ip", &["-n", &space, "link", "set", inner, "up"])?;
+    run("ip", &["-n", &router, "link", "set", bridge_device, "master", BRIDGE, "up"])?;
+    let address = format!("{}/24", host.address(region));
+    run("ip", &["-n", &namespace, "addr", "add", &address, "dev", host_device])?;
+    run("ip", &["-n", &namespace, "link", "set", host_device, "up"])?;
     Ok(())
 }
 
 /// Routes the router's traffic for other regions through `device`.
-pub(crate) fn route_wan(region: u8, device: &str) -> Result<(), Trouble> {
-    let space = Place::Router(region).namespace();
-    run("ip", &["-n", &space, "link", "set", device, "up"])?;
-    run("ip", &["-n", &space, "route", "add", ALL, "dev", device])?;
+pub(crate) fn route_wan(region: u8, device: &str) -> Result<(), ChaosError> {
+    let namespace = NetHost::Router(region).namespace();
+    run("ip", &["-n", &namespace, "link", "set", device, "up"])?;
+    run("ip", &["-n", &namespace, "route", "add", CLUSTER_CIDR, "dev", device])?;
     Ok(())
 }

@@ -9,9 +9,9 @@ use meridian_types::Lane;
 use tokio::task::JoinHandle;
 
 use crate::record::value::event_id;
-use crate::record::{Recorder, What};
-use crate::trouble::Trouble;
-use crate::world::World;
+use crate::record::{Recorder, EntryKind};
+use crate::trouble::ChaosError;
+use crate::world::LiveCluster;
 
 /// Returns the lane's name in the history: `PARTITION@ORIGIN`.
 pub(crate) fn lane_name(lane: &Lane) -> String {
@@ -20,31 +20,31 @@ pub(crate) fn lane_name(lane: &Lane) -> String {
 
 /// A background task that reads all lanes in one region from the start.
 #[derive(Debug)]
-pub struct Consuming {
+pub struct RecordingConsumer {
     stop: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
-impl Consuming {
+impl RecordingConsumer {
     /// Starts consuming in `region`.
     ///
     /// # Errors
     /// Fails if the cluster has shut down.
-    pub fn start(world: &World, recorder: &Recorder, region: u8, stream: &str) -> Result<Self, Trouble> {
+    pub fn start(cluster: &LiveCluster, recorder: &Recorder, region: u8, stream: &str) -> Result<Self, ChaosError> {
         let stop = Arc::new(AtomicBool::new(false));
-        let name = world.regions()[usize::from(region) - 1].clone();
+        let name = cluster.regions()[usize::from(region) - 1].clone();
         let work =
-            consume(world.endpoints(region), stream.to_owned(), name, recorder.clone(), Arc::clone(&stop));
-        Ok(Self { stop, task: world.clients.spawn(work)? })
+            consume(cluster.endpoints(region), stream.to_owned(), name, recorder.clone(), Arc::clone(&stop));
+        Ok(Self { stop, task: cluster.clients.spawn(work)? })
     }
 
     /// Stops the task and waits for it.
     ///
     /// # Errors
     /// Fails if the task panicked.
-    pub fn stop(self, world: &World) -> Result<(), Trouble> {
+    pub fn stop(self, cluster: &LiveCluster) -> Result<(), ChaosError> {
         self.stop.store(true, Ordering::Release);
-        world.clients.join(self.task)
+        cluster.clients.join(self.task)
     }
 }
 
@@ -55,22 +55,22 @@ async fn consume(
     recorder: Recorder,
     stop: Arc<AtomicBool>,
 ) {
-    let patience = Duration::from_secs(300);
-    let client = match crate::world::client(endpoints, patience) {
+    let timeout = Duration::from_secs(300);
+    let client = match crate::world::client(endpoints, timeout) {
         Ok(client) => client,
-        Err(trouble) => return recorder.note(What::Missing { consumer: name, reason: trouble.to_string() }),
+        Err(connect_error) => return recorder.record(EntryKind::Missing { consumer: name, reason: connect_error.to_string() }),
     };
-    let options = ConsumerOptions { timeout: patience, ..ConsumerOptions::default() };
+    let options = ConsumerOptions {  timeout, ..ConsumerOptions::default() };
     let mut consumer = match client.consumer(&stream, options) {
         Ok(consumer) => consumer,
-        Err(error) => return recorder.note(What::Missing { consumer: name, reason: error.to_string() }),
+        Err(error) => return recorder.record(EntryKind::Missing { consumer: name, reason: error.to_string() }),
     };
     while !stop.load(Ordering::Acquire) {
         let Ok(item) = tokio::time::timeout(Duration::from_millis(200), consumer.next()).await else {
             continue;
         };
         match item {
-            Ok(Item::Event(event)) => recorder.note(What::Seen {
+            Ok(Item::Event(event)) => recorder.record(EntryKind::Seen {
                 consumer: name.clone(),
                 lane: lane_name(&event.lane),
                 offset: event.offset.0,
@@ -78,10 +78,10 @@ async fn consume(
             }),
             Ok(Item::Gap(gap)) => {
                 let reason = format!("gap {}..{} of {}: {}", gap.first, gap.next, gap.lane, gap.reason);
-                recorder.note(What::Missing { consumer: name.clone(), reason });
+                recorder.record(EntryKind::Missing { consumer: name.clone(), reason });
             }
             Ok(Item::Mark(_)) => {}
-            Err(error) => return recorder.note(What::Missing { consumer: name, reason: error.to_string() }),
+            Err(error) => return recorder.record(EntryKind::Missing { consumer: name, reason: error.to_string() }),
         }
     }
 }

@@ -10,13 +10,13 @@ pub struct Entry {
     /// Microseconds since the history started, on a monotonic clock.
     pub at: u64,
     #[serde(flatten)]
-    pub what: What,
+    pub what: EntryKind,
 }
 
 /// A client request, a response or an injected fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum What {
+pub enum EntryKind {
     /// An event was passed to a publisher.
     Call {
         /// Unique event ID of the form `REGION/PUBLISHER/NUMBER`, where numbers rise in send order.

@@ -11,12 +11,12 @@ mod publisher;
 mod recorder;
 mod value;
 
-pub use asker::Asking;
-pub use consumer::Consuming;
-pub use entry::{Entry, What};
-pub use finals::{Finals, Reading, Row, read_finals, read_lanes, read_node};
-pub use publisher::{Load, Publishing};
+pub use asker::ReadProbe;
+pub use consumer::RecordingConsumer;
+pub use entry::{Entry, EntryKind};
+pub use finals::{FinalState, NodeRead, StoredEvent, read_final_state, read_lanes, read_node};
+pub use publisher::{Load, RecordingPublisher};
 pub use recorder::Recorder;
 
 pub(crate) use consumer::lane_name;
-pub(crate) use value::RAW;
+pub(crate) use value::RAW_PADDING;

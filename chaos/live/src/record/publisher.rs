@@ -8,10 +8,10 @@ use meridian_sdk::{Codec, Event, PublisherOptions};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::record::value::value;
-use crate::record::{Recorder, What};
-use crate::trouble::Trouble;
-use crate::world::World;
+use crate::record::value::event_value;
+use crate::record::{Recorder, EntryKind};
+use crate::trouble::ChaosError;
+use crate::world::LiveCluster;
 
 /// The workload of one publisher.
 #[derive(Clone, Copy, Debug)]
@@ -25,59 +25,59 @@ pub struct Load {
     /// Compression codec. Scenarios that search the disk for event bytes use `None`.
     pub codec: Codec,
     /// Time without an ack after which the publisher gives up.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl Default for Load {
     fn default() -> Self {
-        Self { rate: 200, keys: 16, padding: 64, codec: Codec::Lz4, patience: Duration::from_secs(180) }
+        Self { rate: 200, keys: 16, padding: 64, codec: Codec::Lz4, timeout: Duration::from_secs(180) }
     }
 }
 
 /// A background task that publishes and records events.
 #[derive(Debug)]
-pub struct Publishing {
+pub struct RecordingPublisher {
     stop: Arc<AtomicBool>,
     task: JoinHandle<()>,
 }
 
-impl Publishing {
+impl RecordingPublisher {
     /// Starts publishing in `region` under the name `REGION/NUMBER`.
     ///
     /// # Errors
     /// Fails if the cluster has shut down.
     pub fn start(
-        world: &World,
+        cluster: &LiveCluster,
         recorder: &Recorder,
         region: u8,
         number: u32,
         stream: &str,
         load: Load,
-    ) -> Result<Self, Trouble> {
-        let name = format!("{}/{number}", world.regions()[usize::from(region) - 1]);
+    ) -> Result<Self, ChaosError> {
+        let name = format!("{}/{number}", cluster.regions()[usize::from(region) - 1]);
         let stop = Arc::new(AtomicBool::new(false));
-        let publishes = Publishes {
-            endpoints: world.endpoints(region),
+        let publisher = PublishTask {
+            endpoints: cluster.endpoints(region),
             stream: stream.to_owned(),
             name,
             load,
             recorder: recorder.clone(),
             stop: Arc::clone(&stop),
         };
-        Ok(Self { stop, task: world.clients.spawn(publishes.run())? })
+        Ok(Self { stop, task: cluster.clients.spawn(publisher.run())? })
     }
 
     /// Stops sending and waits for the in-flight events.
     ///
     /// # Errors
     /// Fails if the task panicked.
-    pub fn stop(self, world: &World) -> Result<(), Trouble> {
+    pub fn stop(self, cluster: &LiveCluster) -> Result<(), ChaosError> {
         self.stop.store(true, Ordering::Release);
-        world.clients.join(self.task)
+        cluster.clients.join(self.task)
     }
 }
 
-struct Publishes {
+struct PublishTask {
     endpoints: Vec<String>,
     stream: String,
     name: String,
@@ -86,14 +86,14 @@ struct Publishes {
     stop: Arc<AtomicBool>,
 }
 
-impl Publishes {
+impl PublishTask {
     async fn run(self) {
         let mut next = 0;
         // Replace a failed publisher with a new one. Each failure is recorded as an error entry.
         while !self.stop.load(Ordering::Acquire) {
             if let Err(error) = self.publish(&mut next).await {
                 let id = format!("{}/-", self.name);
-                self.recorder.note(What::Error { id, error });
+                self.recorder.record(EntryKind::Error { id, error });
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
         }
@@ -101,58 +101,58 @@ impl Publishes {
 
     async fn publish(&self, next: &mut u64) -> Result<(), String> {
         let client =
-            crate::world::client(self.endpoints.clone(), self.load.patience).map_err(|t| t.to_string())?;
+            crate::world::client(self.endpoints.clone(), self.load.timeout).map_err(|connect_error| connect_error.to_string())?;
         let options =
             // Use small batches, so that many are in flight when a fault occurs.
             PublisherOptions {
                 batch_bytes: 2048,
                 codec: self.load.codec,
-                progress_timeout: self.load.patience,
+                progress_timeout: self.load.timeout,
                 ..PublisherOptions::default()
             };
         let publisher = client.publisher(&self.stream, options).await.map_err(|error| error.to_string())?;
         let mut ticks = interval(Duration::from_secs_f64(1.0 / f64::from(self.load.rate.max(1))));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut answers = JoinSet::new();
-        let mut failed = None;
-        while !self.stop.load(Ordering::Acquire) && failed.is_none() {
+        let mut deliveries = JoinSet::new();
+        let mut failure = None;
+        while !self.stop.load(Ordering::Acquire) && failure.is_none() {
             ticks.tick().await;
             let (id, key) = (format!("{}/{next}", self.name), format!("key-{}", *next % self.load.keys));
             *next += 1;
-            self.recorder.note(What::Call { id: id.clone(), key: key.clone() });
-            let value = value(&id, self.load.padding);
+            self.recorder.record(EntryKind::Call { id: id.clone(), key: key.clone() });
+            let value = event_value(&id, self.load.padding);
             // `send` blocks while the publisher's buffer is full, and must not delay `stop` forever.
-            let sent = timeout(self.load.patience, publisher.send(Event::new(value).with_key(key))).await;
+            let sent = timeout(self.load.timeout, publisher.send(Event::new(value).with_key(key))).await;
             match sent {
                 Ok(Ok(delivery)) => {
                     let recorder = self.recorder.clone();
-                    answers.spawn(async move { recorder.note(answer(id, delivery.await)) });
+                    deliveries.spawn(async move { recorder.record(delivery_entry(id, delivery.await)) });
                 }
-                Ok(Err(error)) => failed = Some((id, error.to_string())),
-                Err(_) => failed = Some((id, "send did not return".to_owned())),
+                Ok(Err(error)) => failure = Some((id, error.to_string())),
+                Err(_) => failure = Some((id, "send did not return".to_owned())),
             }
         }
-        if let Some((id, error)) = failed {
-            self.recorder.note(What::Error { id, error });
+        if let Some((id, error)) = failure {
+            self.recorder.record(EntryKind::Error { id, error });
         }
-        if timeout(self.load.patience, publisher.flush()).await.is_err() {
+        if timeout(self.load.timeout, publisher.flush()).await.is_err() {
             // Dropping the publisher resolves all remaining deliveries.
             drop(publisher);
         }
-        while answers.join_next().await.is_some() {}
+        while deliveries.join_next().await.is_some() {}
         Ok(())
     }
 }
 
-fn answer(id: String, answer: Result<meridian_sdk::Ack, meridian_sdk::PublishError>) -> What {
-    match answer {
-        Ok(ack) => What::Ack {
+fn delivery_entry(id: String, result: Result<meridian_sdk::Ack, meridian_sdk::PublishError>) -> EntryKind {
+    match result {
+        Ok(ack) => EntryKind::Ack {
             id,
             lane: crate::record::lane_name(&ack.lane),
             offset: ack.offset.0,
             hlc: ack.hlc.0,
             duplicate: ack.duplicate,
         },
-        Err(error) => What::Error { id, error: error.to_string() },
+        Err(error) => EntryKind::Error { id, error: error.to_string() },
     }
 }

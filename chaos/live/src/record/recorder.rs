@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::record::{Entry, What};
-use crate::trouble::{Context as _, Trouble};
+use crate::record::{Entry, EntryKind};
+use crate::trouble::{Context as _, ChaosError};
 
 /// A shared handle to the history, which is cheap to clone.
 #[derive(Clone, Debug)]
@@ -20,18 +20,18 @@ pub struct Recorder {
 
 #[derive(Debug)]
 struct Inner {
-    begun: Instant,
+    started: Instant,
     path: PathBuf,
-    written: Mutex<Written>,
+    history: Mutex<History>,
     acks: AtomicU64,
 }
 
 #[derive(Debug)]
-struct Written {
+struct History {
     file: BufWriter<File>,
     entries: Vec<Entry>,
     /// The first error from writing the file.
-    failed: Option<String>,
+    write_error: Option<String>,
 }
 
 impl Recorder {
@@ -39,34 +39,34 @@ impl Recorder {
     ///
     /// # Errors
     /// Fails if the file cannot be created.
-    pub fn begin(path: &Path) -> Result<Self, Trouble> {
+    pub fn create(path: &Path) -> Result<Self, ChaosError> {
         let file = BufWriter::new(File::create(path).context(path.display())?);
-        let written = Mutex::new(Written { file, entries: Vec::new(), failed: None });
+        let history = Mutex::new(History { file, entries: Vec::new(), write_error: None });
         let acks = AtomicU64::new(0);
-        Ok(Self { inner: Arc::new(Inner { begun: Instant::now(), path: path.to_owned(), written, acks }) })
+        Ok(Self { inner: Arc::new(Inner { started: Instant::now(), path: path.to_owned(), history, acks }) })
     }
 
     /// Appends an entry with the current time.
-    pub fn note(&self, what: What) {
-        let mut written = self.inner.written.lock();
+    pub fn record(&self, kind: EntryKind) {
+        let mut history = self.inner.history.lock();
         // Read the time under the lock, so that timestamps never decrease.
-        let at = self.inner.begun.elapsed().as_micros() as u64;
-        if matches!(what, What::Ack { .. }) {
+        let at = self.inner.started.elapsed().as_micros() as u64;
+        if matches!(kind, EntryKind::Ack { .. }) {
             self.inner.acks.fetch_add(1, Ordering::Relaxed);
         }
-        let entry = Entry { at, what };
+        let entry = Entry { at, what: kind };
         let line = serde_json::to_vec(&entry).map_err(std::io::Error::from);
-        let done =
-            line.and_then(|line| written.file.write_all(&line).and_then(|()| written.file.write_all(b"\n")));
-        if let Err(error) = done {
-            written.failed.get_or_insert_with(|| error.to_string());
+        let result =
+            line.and_then(|line| history.file.write_all(&line).and_then(|()| history.file.write_all(b"\n")));
+        if let Err(error) = result {
+            history.write_error.get_or_insert_with(|| error.to_string());
         }
-        written.entries.push(entry);
+        history.entries.push(entry);
     }
 
     /// Returns the time since the history started.
     pub fn elapsed(&self) -> Duration {
-        self.inner.begun.elapsed()
+        self.inner.started.elapsed()
     }
 
     /// Returns the number of acks so far, over all publishers.
@@ -75,20 +75,20 @@ impl Recorder {
     }
 
     /// Counts the entries that match `predicate`.
-    pub fn count(&self, wanted: impl Fn(&What) -> bool) -> u64 {
-        self.inner.written.lock().entries.iter().filter(|entry| wanted(&entry.what)).count() as u64
+    pub fn count(&self, predicate: impl Fn(&EntryKind) -> bool) -> u64 {
+        self.inner.history.lock().entries.iter().filter(|entry| predicate(&entry.what)).count() as u64
     }
 
     /// Flushes the file and returns all entries so far.
     ///
     /// # Errors
     /// Fails if any write to the file failed.
-    pub fn entries(&self) -> Result<Vec<Entry>, Trouble> {
-        let mut written = self.inner.written.lock();
-        written.file.flush().context(self.inner.path.display())?;
-        match &written.failed {
-            None => Ok(written.entries.clone()),
-            Some(failed) => Err(Trouble::tool(format!("{}: {failed}", self.inner.path.display()))),
+    pub fn entries(&self) -> Result<Vec<Entry>, ChaosError> {
+        let mut history = self.inner.history.lock();
+        history.file.flush().context(self.inner.path.display())?;
+        match &history.write_error {
+            None => Ok(history.entries.clone()),
+            Some(error) => Err(ChaosError::tool(format!("{}: {error}", self.inner.path.display()))),
         }
     }
 }

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 
 /// Prefix of the ID under which a corrupt event is recorded.
-const GARBLED: &str = "garbled";
+const CORRUPT_ID_PREFIX: &str = "garbled";
 /// The fixed padding that raw publishers use.
-pub(crate) const RAW: &str = "raw";
+pub(crate) const RAW_PADDING: &str = "raw";
 
 /// Returns the value for event `id`, with `bytes` bytes of padding.
-pub(crate) fn value(id: &str, bytes: usize) -> String {
+pub(crate) fn event_value(id: &str, bytes: usize) -> String {
     format!("{id} {}", padding(id, bytes))
 }
 
@@ -16,8 +16,8 @@ pub(crate) fn value(id: &str, bytes: usize) -> String {
 pub(crate) fn event_id(value: Option<&Bytes>) -> String {
     let text = String::from_utf8_lossy(value.map_or(&[][..], |value| value));
     match text.split_once(' ') {
-        Some((id, rest)) if rest == RAW || rest == padding(id, rest.len()) => id.to_owned(),
-        _ => format!("{GARBLED} {:.80}", text.escape_debug()),
+        Some((id, rest)) if rest == RAW_PADDING || rest == padding(id, rest.len()) => id.to_owned(),
+        _ => format!("{CORRUPT_ID_PREFIX} {:.80}", text.escape_debug()),
     }
 }
 
@@ -41,8 +41,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_bit_that_flips_is_seen() {
-        for value in [value("us/0/7", 20), format!("us/1-4/3 {RAW}")] {
+    fn detects_every_single_bit_flip() {
+        for value in [event_value("us/0/7", 20), format!("us/1-4/3 {RAW_PADDING}")] {
             let id = event_id(Some(&Bytes::from(value.clone())));
             assert!(!id.is_empty() && value.starts_with(&id), "{id}");
             for bit in 0..value.len() * 8 {
@@ -51,6 +51,6 @@ mod tests {
                 assert_ne!(event_id(Some(&flipped.into())), id, "bit {bit} of {value}");
             }
         }
-        assert!(event_id(None).starts_with(GARBLED));
+        assert!(event_id(None).starts_with(CORRUPT_ID_PREFIX));
     }
 }

@@ -7,36 +7,36 @@ mod table;
 
 use std::time::Instant;
 
-pub use result::{Ended, RunResult};
-pub use state::State;
+pub use result::{RunStatus, RunResult};
+pub use state::RunLog;
 pub use table::table;
 
-use crate::scenario::{Run, Scenario};
-use crate::trouble::Trouble;
+use crate::scenario::{RunOptions, Scenario};
+use crate::trouble::ChaosError;
 
-const SHOWN: usize = 12;
+const MAX_PRINTED_VIOLATIONS: usize = 12;
 
 /// Runs one scenario once.
-pub fn run_once(scenario: &Scenario, run: Run, time: u32) -> RunResult {
-    let begun = Instant::now();
-    let (verdict, ended) = match (scenario.run)(run) {
-        Ok(verdict) if verdict.breaches.is_empty() => (verdict, Ended::Ok),
+pub fn run_once(scenario: &Scenario, run: RunOptions, repetition: u32) -> RunResult {
+    let started = Instant::now();
+    let (verdict, status) = match (scenario.run)(run) {
+        Ok(verdict) if verdict.breaches.is_empty() => (verdict, RunStatus::Ok),
         Ok(verdict) => {
-            let why = some_of(&verdict.breaches);
-            (verdict, Ended::Failed(why))
+            let summary = summarise_violations(&verdict.breaches);
+            (verdict, RunStatus::Failed(summary))
         }
-        Err(Trouble::Skip(reason)) => (Default::default(), Ended::Skipped(reason)),
-        Err(trouble) => (Default::default(), Ended::Failed(trouble.to_string())),
+        Err(ChaosError::Skip(reason)) => (Default::default(), RunStatus::Skipped(reason)),
+        Err(error) => (Default::default(), RunStatus::Failed(error.to_string())),
     };
-    let seconds = begun.elapsed().as_secs_f64();
-    RunResult { scenario: scenario.name.to_owned(), time, seed: run.seed, seconds, verdict, ended }
+    let seconds = started.elapsed().as_secs_f64();
+    RunResult { scenario: scenario.name.to_owned(), time: repetition, seed: run.seed, seconds, verdict, ended: status }
 }
 
 /// Returns only the first violations, because a missing lane causes one per event. The history has the full data.
-fn some_of(breaches: &[String]) -> String {
-    let mut lines: Vec<String> = breaches.iter().take(SHOWN).cloned().collect();
-    if breaches.len() > SHOWN {
-        lines.push(format!("and {} more", breaches.len() - SHOWN));
+fn summarise_violations(violations: &[String]) -> String {
+    let mut lines: Vec<String> = violations.iter().take(MAX_PRINTED_VIOLATIONS).cloned().collect();
+    if violations.len() > MAX_PRINTED_VIOLATIONS {
+        lines.push(format!("and {} more", violations.len() - MAX_PRINTED_VIOLATIONS));
     }
     lines.join("\n")
 }

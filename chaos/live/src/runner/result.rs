@@ -7,7 +7,7 @@ use crate::laws::Verdict;
 /// Whether a run passed, failed or was skipped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Ended {
+pub enum RunStatus {
     /// Every invariant held.
     Ok,
     /// An invariant was violated or the run failed with an error.
@@ -28,5 +28,5 @@ pub struct RunResult {
     /// Duration of the run.
     pub seconds: f64,
     pub verdict: Verdict,
-    pub ended: Ended,
+    pub ended: RunStatus,
 }

@@ -2,10 +2,10 @@
 
 use std::fmt::Write as _;
 
-use crate::runner::{Ended, RunResult};
+use crate::runner::{RunStatus, RunResult};
 
 /// Failure reasons are truncated to this length. The run has already printed them in full.
-const WHY: usize = 120;
+const MAX_REASON_CHARS: usize = 120;
 
 /// Returns one row per run, followed by the totals.
 pub fn table(runs: &[RunResult]) -> String {
@@ -16,21 +16,21 @@ pub fn table(runs: &[RunResult]) -> String {
     let (mut ok, mut failed, mut skipped) = (0, 0, 0);
     for run in runs {
         let result = match &run.ended {
-            Ended::Ok => {
+            RunStatus::Ok => {
                 ok += 1;
                 match run.verdict.given_up {
                     0 => "OK".to_owned(),
-                    gone => format!("OK, {gone} given up with the disks"),
+                    accepted => format!("OK, {accepted} given up with the disks"),
                 }
             }
-            Ended::Failed(why) => {
+            RunStatus::Failed(message) => {
                 failed += 1;
                 format!(
                     "FAILED: {}",
-                    why.lines().next().unwrap_or_default().chars().take(WHY).collect::<String>()
+                    message.lines().next().unwrap_or_default().chars().take(MAX_REASON_CHARS).collect::<String>()
                 )
             }
-            Ended::Skipped(reason) => {
+            RunStatus::Skipped(reason) => {
                 skipped += 1;
                 format!("SKIPPED: {reason}")
             }

@@ -2,11 +2,11 @@
 
 use crate::laws::Verdict;
 use crate::scenario::{
-    Run, clocks, cut_off, deposed, failover, fenced, figures, flipped, full_disk, last_tail, lost_region,
+    RunOptions, clocks, cut_off, deposed, failover, fenced, figures, flipped, full_disk, last_tail, lost_region,
     middle, no_progress, one_way, own_flush, power, producers, raft_files, relayed, restored, sets, settling,
     stopped, sync_error, two_claim, wan_down, wiped_disk,
 };
-use crate::trouble::Trouble;
+use crate::trouble::ChaosError;
 
 /// A named fault scenario.
 #[derive(Clone, Copy, Debug)]
@@ -14,134 +14,134 @@ pub struct Scenario {
     /// The fault's number in docs/internals/invariants.md, followed by a short description.
     pub name: &'static str,
     /// The behaviour that the scenario checks in addition to the common invariants.
-    pub promise: &'static str,
-    pub run: fn(Run) -> Result<Verdict, Trouble>,
+    pub guarantee: &'static str,
+    pub run: fn(RunOptions) -> Result<Verdict, ChaosError>,
 }
 
 /// Returns all scenarios, ordered by fault number.
 pub fn all() -> Vec<Scenario> {
-    let row = |name, promise, run| Scenario { name, promise, run };
+    let scenario = |name, guarantee, run| Scenario { name, guarantee, run };
     vec![
-        row("01-power-loss-after-ack", "0 acknowledged events lost, same offsets", power::after_acks),
-        row("01-power-loss-of-three", "the same with three replicas a shard", power::after_acks_of_three),
-        row("02-last-without-tail", "not electable until it has caught up; one history", cut_off::run),
-        row(
+        scenario("01-power-loss-after-ack", "0 acknowledged events lost, same offsets", power::after_acks),
+        scenario("01-power-loss-of-three", "the same with three replicas a shard", power::after_acks_replicated),
+        scenario("02-last-without-tail", "not electable until it has caught up; one history", cut_off::run),
+        scenario(
             "03-last-replica-tail",
             "unavailable, nothing truncated; all is there once enough are back",
             last_tail::run,
         ),
-        row(
+        scenario(
             "04-bit-flip",
             "never served; repaired from a peer or a mirror; a metric counts it",
             flipped::run,
         ),
-        row(
+        scenario(
             "05-raft-file",
             "that node refuses to start, the others serve, nothing is deleted",
             raft_files::run,
         ),
-        row(
+        scenario(
             "06-middle",
             "garbled, with good frames after it: quarantined and repaired, nothing cut",
             middle::run,
         ),
-        row(
+        scenario(
             "07-torn-tail",
             "cut to the last whole frame, never below what was acknowledged",
             power::torn_tail,
         ),
-        row(
+        scenario(
             "08-power-while-settling",
             "what is kept is there, also of a stream that loses its beginning all the time",
             settling::run,
         ),
-        row(
+        scenario(
             "09-sync-error",
             "the process ends by itself, and acknowledges nothing after it",
             sync_error::run,
         ),
-        row("10-disk-full", "refused before an offset is given, reading goes on, no restart", full_disk::run),
-        row(
+        scenario("10-disk-full", "refused before an offset is given, reading goes on, no restart", full_disk::run),
+        scenario(
             "10-one-disk-full",
             "of several nodes': others lead, publishing goes on, nothing is placed there",
             full_disk::one_of_several,
         ),
-        row(
+        scenario(
             "11-leader-stopped",
             "0 acks and 0 stale reads from it once it is fenced; others acknowledge soon",
             stopped::run,
         ),
-        row(
+        scenario(
             "12-one-way",
             "acks stop or go on elsewhere; a new leader soon; no storm of epochs",
             one_way::run,
         ),
-        row("13-clock", "a clock ten minutes off, and back: no law broken", clocks::run),
-        row(
+        scenario("13-clock", "a clock ten minutes off, and back: no law broken", clocks::run),
+        scenario(
             "13-clock-ten-years-ahead",
             "no region drops what is young, over restarts and once the clock is right again",
             clocks::ten_years_ahead,
         ),
-        row(
+        scenario(
             "14-two-claim",
             "one leads in each epoch; how a breach ends a node: by simulation",
             two_claim::run,
         ),
-        row("15-sets-change", "0 lost, no set stays between two", sets::run),
-        row("15-three-to-five", "three replicas, five, three, …: the same", sets::three_to_five),
-        row("16-wiped-disk", "refused under the old id", wiped_disk::run),
-        row(
+        scenario("15-sets-change", "0 lost, no set stays between two", sets::run),
+        scenario("15-three-to-five", "three replicas, five, three, …: the same", sets::three_to_five),
+        scenario("16-wiped-disk", "refused under the old id", wiped_disk::run),
+        scenario(
             "17-retry",
             "over a restart, and of what is under way: one copy, at its first offset",
             producers::retry,
         ),
-        row(
+        scenario(
             "17-leader-change",
             "retries over leader after leader: one copy, at its first offset",
             failover::run,
         ),
-        row("18-older-epoch", "FENCED, nothing appended", producers::older_epoch),
-        row("20-wan-down", "local acks go on; then a byte-identical prefix, bounded memory", wan_down::run),
-        row("21-region-lost", "its unmirrored tail arrives late and whole", lost_region::run),
-        row(
+        scenario("18-older-epoch", "FENCED, nothing appended", producers::older_epoch),
+        scenario("20-wan-down", "local acks go on; then a byte-identical prefix, bounded memory", wan_down::run),
+        scenario("21-region-lost", "its unmirrored tail arrives late and whole", lost_region::run),
+        scenario(
             "22-majority-lost",
             "under load: what anyone has comes back as a copy; a new incarnation writes",
             restored::under_load,
         ),
-        row(
+        scenario(
             "22-majority-lost-no-wan",
             "only reads, whatever is tried by hand, until there is a catalog; then the same",
             restored::without_wan,
         ),
-        row("28-no-progress", "noticed: a metric, a reconnect", no_progress::run),
-        row("30-relay", "events flow through a third region; healed, nothing is doubled", relayed::run),
-        row(
+        scenario("28-no-progress", "noticed: a metric, a reconnect", no_progress::run),
+        scenario("30-relay", "events flow through a third region; healed, nothing is doubled", relayed::run),
+        scenario(
             "32-stale-frames",
             "not counted as the new epoch's: 0 acknowledged events lost",
             deposed::stale_frames,
         ),
-        row(
+        scenario(
             "35-cut-then-stored",
             "replay yields what was stored last, at no time a cut frame",
             deposed::cut_then_stored,
         ),
-        row(
+        scenario(
             "36-own-flush",
             "it leads nothing before a new election; what was acknowledged stands",
             own_flush::run,
         ),
-        row(
+        scenario(
             "37-kill-before-sync",
             "nothing served or acknowledged that the page cache held alone",
             power::before_sync,
         ),
-        row(
+        scenario(
             "37-kill-majority-before-sync",
             "the same of a majority, then of all replicas",
-            power::before_sync_of_three,
+            power::before_sync_replicated,
         ),
-        row("38-fenced-leader", "it acknowledges nothing with a follower that is not fenced", fenced::run),
-        row("figure-kill", "leaders killed 20 times: the time without an ack", figures::kill),
-        row("figure-stop", "leaders stopped 20 times: the time without an ack", figures::stop),
+        scenario("38-fenced-leader", "it acknowledges nothing with a follower that is not fenced", fenced::run),
+        scenario("figure-kill", "leaders killed 20 times: the time without an ack", figures::kill),
+        scenario("figure-stop", "leaders stopped 20 times: the time without an ack", figures::stop),
     ]
 }

@@ -6,61 +6,61 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rustix::process::Signal;
 
-use crate::disk::Release;
+use crate::disk::ReleaseMode;
 use crate::record::Load;
-use crate::scenario::producers::hold;
-use crate::scenario::quorum::{US, plan};
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::scenario::producers::block_volume_sync;
+use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
-const ALONE: Duration = Duration::from_secs(4);
-const BACK_WITHIN: Duration = Duration::from_secs(40);
+const NO_ACK_PERIOD: Duration = Duration::from_secs(4);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
-        for round in 0..run.rounds(6, 2) {
-            let leader = stage.leader()?;
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+        for round in 0..options.rounds(6, 2) {
+            let leader = harness.leader()?;
             // Alternate between the leader and a follower.
-            let a = if round % 2 == 0 { leader } else { stage.others(leader)[stage.rng.random_range(0..2)] };
-            let (b, c) = match stage.others(a)[..] {
-                [one, two] if stage.rng.random_bool(0.5) => (two, one),
+            let a = if round % 2 == 0 { leader } else { harness.other_nodes(leader)[harness.rng.random_range(0..2)] };
+            let (b, c) = match harness.other_nodes(a)[..] {
+                [one, two] if harness.rng.random_bool(0.5) => (two, one),
                 [one, two] => (one, two),
-                _ => return Err(Trouble::tool("the region has three nodes")),
+                _ => return Err(ChaosError::tool("the region has three nodes")),
             };
-            hold(stage, a)?;
+            block_volume_sync(harness, a)?;
             // These events are acknowledged without A.
-            stage.wait_acks_of("us", 60, Duration::from_secs(30))?;
-            stage.pause(600);
-            stage.world.node_mut(b).signal(Signal::STOP);
-            stage.world.node_mut(a).signal(Signal::KILL);
-            stage.world.node(a).power()?.release_syncs(Release::Abandon);
-            stage.world.isolate(c)?;
-            stage.world.node_mut(a).wait_gone(Duration::from_secs(30))?;
-            stage.cut_power(&[a])?;
-            stage.step(format!("{} is paused, {} is cut off", stage.name(b), stage.name(c)));
-            stage.world.launch(a)?;
+            harness.wait_region_acks("us", 60, Duration::from_secs(30))?;
+            harness.sleep_random(600);
+            harness.cluster.node_mut(b).signal(Signal::STOP);
+            harness.cluster.node_mut(a).signal(Signal::KILL);
+            harness.cluster.node(a).power_fs()?.release_syncs(ReleaseMode::Abandon);
+            harness.cluster.isolate(c)?;
+            harness.cluster.node_mut(a).wait_exit(Duration::from_secs(30))?;
+            harness.cut_power(&[a])?;
+            harness.log_step(format!("{} is paused, {} is cut off", harness.node_name(b), harness.node_name(c)));
+            harness.cluster.launch(a)?;
             // Let in-flight acks arrive.
             std::thread::sleep(Duration::from_millis(500));
-            stage.no_acks(ALONE)?;
-            let leads = stage.world.leading(US)?.led_by(a);
-            if !leads.is_empty() {
-                return Err(Trouble::broken(format!("alone and behind, {} leads {leads:?}", stage.name(a))));
+            harness.expect_no_acks(NO_ACK_PERIOD)?;
+            let led_shards = harness.cluster.leadership(US)?.led_by(a);
+            if !led_shards.is_empty() {
+                return Err(ChaosError::violation(format!("alone and behind, {} leads {led_shards:?}", harness.node_name(a))));
             }
-            let healed = stage.recorder.elapsed();
+            let healed_at = harness.recorder.elapsed();
             let (first, paused_first) = if (round / 2) % 2 == 0 { (b, true) } else { (c, false) };
             if paused_first {
-                stage.world.node_mut(b).signal(Signal::CONT);
+                harness.cluster.node_mut(b).signal(Signal::CONT);
             } else {
-                stage.world.cuts.heal_all()?;
+                harness.cluster.firewall.unblock_all()?;
             }
-            stage.step(format!("{} is back", stage.world.node(first).name));
-            stage.wait_flows(healed, BACK_WITHIN)?;
-            stage.step(format!("acks after {:.2?}", stage.recorder.elapsed().saturating_sub(healed)));
-            stage.world.node_mut(b).signal(Signal::CONT);
-            stage.world.cuts.heal_all()?;
-            stage.world.wait_all_ready()?;
-            stage.wait_well()?;
+            harness.log_step(format!("{} is back", harness.cluster.node(first).name));
+            harness.wait_acks_resume(healed_at, RECOVERY_TIMEOUT)?;
+            harness.log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(healed_at)));
+            harness.cluster.node_mut(b).signal(Signal::CONT);
+            harness.cluster.firewall.unblock_all()?;
+            harness.cluster.wait_all_ready()?;
+            harness.wait_healthy()?;
         }
         Ok(())
     })

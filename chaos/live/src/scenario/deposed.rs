@@ -7,72 +7,72 @@ use rand::RngExt as _;
 use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
-use crate::disk::Loss;
+use crate::disk::PowerLoss;
 use crate::record::Load;
-use crate::scenario::power::VOLUME;
-use crate::scenario::quorum::{US, plan};
-use crate::scenario::raw::Raw;
+use crate::scenario::power::VOLUME_FILES;
+use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::raw::RawClient;
 use crate::scenario::stage::PARTITIONS;
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
 /// Frames sent to each partition on the isolated leader, more than the others write in the meantime.
-const STALE: u64 = 300;
-const BACK_WITHIN: Duration = Duration::from_secs(40);
-const ON_THEIR_WAY: Duration = Duration::from_millis(300);
+const STALE_FRAMES: u64 = 300;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
+const IN_FLIGHT_WAIT: Duration = Duration::from_millis(300);
 /// Sync delay that makes the gap between receiving a frame and persisting it observable.
-const SLOW: Duration = Duration::from_millis(250);
+const SLOW_SYNC_DELAY: Duration = Duration::from_millis(250);
 /// Sync delay that keeps a write in progress at all times.
-const BUSY: Duration = Duration::from_millis(25);
+const BUSY_SYNC_DELAY: Duration = Duration::from_millis(25);
 
 /// A deposed leader and the publishes it accepted that never reached a majority.
-struct Deposed {
-    old: usize,
-    taken: Vec<JoinHandle<Result<bool, Trouble>>>,
+struct DeposedLeader {
+    old_leader: usize,
+    pending: Vec<JoinHandle<Result<bool, ChaosError>>>,
 }
 
-impl Deposed {
+impl DeposedLeader {
     /// Partitions the leader from the other nodes but not from clients. Returns once other nodes acknowledge in all
     /// lanes.
-    fn make(stage: &mut Stage) -> Result<Self, Trouble> {
-        let leading = stage.wait_well()?;
-        let old = leading.most().ok_or_else(|| Trouble::broken("nobody leads"))?;
-        for other in (0..stage.world.nodes()).filter(|other| *other != old) {
-            stage.world.cut(old, other)?;
-            stage.world.cut(other, old)?;
+    fn depose(harness: &mut Harness) -> Result<Self, ChaosError> {
+        let leadership = harness.wait_healthy()?;
+        let old_leader = leadership.top_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
+        for other in (0..harness.cluster.node_count()).filter(|other| *other != old_leader) {
+            harness.cluster.block_traffic(old_leader, other)?;
+            harness.cluster.block_traffic(other, old_leader)?;
         }
         // Wait out in-flight acks, so that they are not attributed to the new leaders.
-        std::thread::sleep(ON_THEIR_WAY);
-        let since = stage.recorder.elapsed();
-        let raw = Raw::of_node(stage, old)?;
-        let mut taken = Vec::new();
+        std::thread::sleep(IN_FLIGHT_WAIT);
+        let since = harness.recorder.elapsed();
+        let raw = RawClient::for_node(harness, old_leader)?;
+        let mut pending = Vec::new();
         for partition in 0..PARTITIONS {
-            taken.extend(raw.flood(stage, partition, STALE)?);
+            pending.extend(raw.flood(harness, partition, STALE_FRAMES)?);
         }
-        stage.fault(format!(
+        harness.log_fault(format!(
             "{}, which leads {} shards, is cut off from its region and is given {} events",
-            stage.name(old),
-            leading.led_by(old).len(),
-            taken.len()
+            harness.node_name(old_leader),
+            leadership.led_by(old_leader).len(),
+            pending.len()
         ));
-        let stall = stage.wait_flows(since, BACK_WITHIN)?;
-        stage.figure("others lead", stall);
-        Ok(Self { old, taken })
+        let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+        harness.log_stall("others lead", stall);
+        Ok(Self { old_leader, pending })
     }
 
     /// Awaits the pending publishes. The old leader must not acknowledge any on its own; the invariants verify those
     /// that were acknowledged.
-    fn settle(self, stage: &Stage) -> Result<(), Trouble> {
-        let (mut acked, mut refused) = (0, 0);
-        for taken in self.taken {
-            if stage.world.clients.join(taken)?? { acked += 1 } else { refused += 1 }
+    fn check_pending(self, harness: &Harness) -> Result<(), ChaosError> {
+        let (mut acked, mut rejected) = (0, 0);
+        for publish in self.pending {
+            if harness.cluster.clients.join(publish)?? { acked += 1 } else { rejected += 1 }
         }
-        stage.step(format!(
-            "of what it took while it was cut off, {acked} were acknowledged, {refused} were not"
+        harness.log_step(format!(
+            "of what it took while it was cut off, {acked} were acknowledged, {rejected} were not"
         ));
-        if refused == 0 {
-            return Err(Trouble::tool("a node that was cut off had nothing that was never committed"));
+        if rejected == 0 {
+            return Err(ChaosError::tool("a node that was cut off had nothing that was never committed"));
         }
         Ok(())
     }
@@ -80,81 +80,81 @@ impl Deposed {
 
 /// Fault 32: frames from the old epoch must not count as the new epoch's frames at the same positions. The new leader
 /// needs the deposed node for its majority, and both lose power at the first ack.
-pub fn stale_frames(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
-        for _ in 0..run.rounds(5, 1) {
-            let deposed = Deposed::make(stage)?;
-            let old = deposed.old;
-            let leading = stage.world.leading(US)?;
-            let others = stage.others(old);
-            let led = |index: &usize| leading.led_by(*index).len();
-            let new = others.iter().copied().max_by_key(led).ok_or_else(|| Trouble::tool("no other node"))?;
-            let third = others.iter().copied().find(|index| *index != new);
-            let third = third.ok_or_else(|| Trouble::tool("no third node"))?;
-            stage.world.node_mut(third).signal(Signal::STOP);
+pub fn stale_frames(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+        for _ in 0..options.rounds(5, 1) {
+            let deposed = DeposedLeader::depose(harness)?;
+            let old = deposed.old_leader;
+            let leadership = harness.cluster.leadership(US)?;
+            let others = harness.other_nodes(old);
+            let led_count = |index: &usize| leadership.led_by(*index).len();
+            let new_leader = others.iter().copied().max_by_key(led_count).ok_or_else(|| ChaosError::tool("no other node"))?;
+            let third = others.iter().copied().find(|index| *index != new_leader);
+            let third = third.ok_or_else(|| ChaosError::tool("no third node"))?;
+            harness.cluster.node_mut(third).signal(Signal::STOP);
             // Let in-flight messages arrive.
             std::thread::sleep(Duration::from_millis(700));
-            stage.world.node(old).power()?.slow_syncs(Some((VOLUME, SLOW)));
-            stage.world.cuts.heal_all()?;
-            stage.fault(format!(
+            harness.cluster.node(old).power_fs()?.slow_syncs(Some((VOLUME_FILES, SLOW_SYNC_DELAY)));
+            harness.cluster.firewall.unblock_all()?;
+            harness.log_fault(format!(
                 "{} stands still: {}, which was cut off, is back as the one that {} needs",
-                stage.name(third),
-                stage.name(old),
-                stage.name(new)
+                harness.node_name(third),
+                harness.node_name(old),
+                harness.node_name(new_leader)
             ));
-            stage.wait_acks_of_any("us", BACK_WITHIN)?;
-            stage.kill_within_syncs(&[new, old])?;
-            let lost = stage.world.node(old).power()?.unsynced_bytes(VOLUME);
-            stage.world.node(old).power()?.slow_syncs(None);
-            let some = Loss::Some(stage.rng.random());
-            stage.world.node(new).power()?.lose_power(some)?;
-            stage.world.node(old).power()?.lose_power(Loss::All)?;
-            let gone = stage.recorder.elapsed();
-            stage.fault(format!(
+            harness.wait_next_ack("us", RECOVERY_TIMEOUT)?;
+            harness.kill_abandoning_syncs(&[new_leader, old])?;
+            let lost = harness.cluster.node(old).power_fs()?.unsynced_bytes(VOLUME_FILES);
+            harness.cluster.node(old).power_fs()?.slow_syncs(None);
+            let partial_loss = PowerLoss::Some(harness.rng.random());
+            harness.cluster.node(new_leader).power_fs()?.lose_power(partial_loss)?;
+            harness.cluster.node(old).power_fs()?.lose_power(PowerLoss::All)?;
+            let lost_at = harness.recorder.elapsed();
+            harness.log_fault(format!(
                 "with the first ack both are gone, and {} has lost {lost} bytes",
-                stage.name(old)
+                harness.node_name(old)
             ));
-            stage.world.node_mut(third).signal(Signal::CONT);
-            stage.world.launch(old)?;
-            stage.wait_flows(gone, BACK_WITHIN)?;
-            stage.step(format!("acks after {:.2?}", stage.recorder.elapsed().saturating_sub(gone)));
-            stage.start_again(&[new])?;
-            deposed.settle(stage)?;
+            harness.cluster.node_mut(third).signal(Signal::CONT);
+            harness.cluster.launch(old)?;
+            harness.wait_acks_resume(lost_at, RECOVERY_TIMEOUT)?;
+            harness.log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(lost_at)));
+            harness.restart(&[new_leader])?;
+            deposed.check_pending(harness)?;
         }
         Ok(())
     })
 }
 
 /// Fault 35: replay after a power loss must yield the frames that were stored last, and never a truncated one.
-pub fn cut_then_stored(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
-        for round in 0..run.rounds(6, 1) {
-            let deposed = Deposed::make(stage)?;
-            let old = deposed.old;
-            stage.world.node(old).power()?.slow_syncs(Some((VOLUME, BUSY)));
-            stage.world.cuts.heal_all()?;
-            let most = if stage.rng.random_bool(0.5) { 400 } else { 2500 };
-            stage.pause(most);
+pub fn cut_then_stored(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+        for round in 0..options.rounds(6, 1) {
+            let deposed = DeposedLeader::depose(harness)?;
+            let old = deposed.old_leader;
+            harness.cluster.node(old).power_fs()?.slow_syncs(Some((VOLUME_FILES, BUSY_SYNC_DELAY)));
+            harness.cluster.firewall.unblock_all()?;
+            let max_pause_ms = if harness.rng.random_bool(0.5) { 400 } else { 2500 };
+            harness.sleep_random(max_pause_ms);
             // In every other round, the whole region loses power.
-            let victims = if round % 2 == 0 { vec![old] } else { stage.world.nodes_of(US) };
-            stage.cut_power(&victims)?;
-            stage.world.node(old).power()?.slow_syncs(None);
-            let gone = stage.recorder.elapsed();
-            stage.start_again(&victims)?;
-            stage.wait_flows(gone, BACK_WITHIN)?;
-            deposed.settle(stage)?;
+            let victims = if round % 2 == 0 { vec![old] } else { harness.cluster.nodes_of(US) };
+            harness.cut_power(&victims)?;
+            harness.cluster.node(old).power_fs()?.slow_syncs(None);
+            let lost_at = harness.recorder.elapsed();
+            harness.restart(&victims)?;
+            harness.wait_acks_resume(lost_at, RECOVERY_TIMEOUT)?;
+            deposed.check_pending(harness)?;
         }
         Ok(())
     })
 }
 
-impl Stage {
+impl Harness {
     /// Waits for the next ack of the region's publisher, polling at a short interval.
-    fn wait_acks_of_any(&self, region: &str, within: Duration) -> Result<(), Trouble> {
-        let (before, until) = (self.acks_of(region), std::time::Instant::now() + within);
-        while self.acks_of(region) == before {
-            if std::time::Instant::now() > until {
-                return Err(Trouble::broken(format!("{region} acknowledges nothing within {within:?}")));
+    fn wait_next_ack(&self, region: &str, timeout: Duration) -> Result<(), ChaosError> {
+        let (before, deadline) = (self.region_acks(region), std::time::Instant::now() + timeout);
+        while self.region_acks(region) == before {
+            if std::time::Instant::now() > deadline {
+                return Err(ChaosError::violation(format!("{region} acknowledges nothing within {timeout:?}")));
             }
             std::thread::sleep(Duration::from_millis(2));
         }

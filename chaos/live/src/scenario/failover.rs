@@ -7,67 +7,67 @@ use meridian_sdk::v1::Producer;
 use rand::RngExt as _;
 
 use crate::record::Load;
-use crate::scenario::producers::{acknowledged, same};
-use crate::scenario::quorum::plan;
-use crate::scenario::raw::Raw;
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::scenario::producers::{expect_acked, check_same_positions};
+use crate::scenario::quorum::three_node_spec;
+use crate::scenario::raw::RawClient;
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
-const EVENTS: u64 = 3;
-const BACK_WITHIN: Duration = Duration::from_secs(30);
-const TRIES: usize = 40;
+const EVENTS_PER_BATCH: u64 = 3;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_ATTEMPTS: usize = 40;
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
-        let mut raw = Raw::of_node(stage, 0)?;
-        let (id, epoch) = raw.init_producer(stage)?;
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
+        let mut raw = RawClient::for_node(harness, 0)?;
+        let (id, epoch) = raw.init_producer(harness)?;
         let mut sequence = 0;
-        for _ in 0..run.rounds(12, 3) {
-            let victim = stage.leader()?;
-            let others = stage.others(victim);
-            let batch = raw.batch(&stage.recorder, Some(Producer { id, epoch, sequence }), EVENTS);
-            sequence += EVENTS as i32;
-            raw.turn_to(stage, victim);
-            let first = acknowledged(raw.publish(stage, &batch)?)?;
+        for _ in 0..options.rounds(12, 3) {
+            let victim = harness.leader()?;
+            let others = harness.other_nodes(victim);
+            let batch = raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+            sequence += EVENTS_PER_BATCH as i32;
+            raw.switch_to(harness, victim);
+            let first = expect_acked(raw.publish(harness, &batch)?)?;
             // Kill the leader at a random point while another batch is in flight.
-            let under_way = raw.batch(&stage.recorder, Some(Producer { id, epoch, sequence }), EVENTS);
-            sequence += EVENTS as i32;
-            let sent = raw.send(stage, &under_way)?;
-            stage.pause(12);
-            let since = stage.recorder.elapsed();
-            stage.world.kill(&[victim])?;
-            stage.fault(format!("{} is killed", stage.world.node(victim).name));
-            let early = stage.world.clients.join(sent)?.ok().and_then(Result::ok);
-            let other = others[stage.rng.random_range(0..others.len())];
-            raw.turn_to(stage, other);
-            same("a retry at another node", &first, &until_acknowledged(stage, &raw, &batch)?)?;
-            let again = until_acknowledged(stage, &raw, &under_way)?;
+            let in_flight = raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+            sequence += EVENTS_PER_BATCH as i32;
+            let sent = raw.send(harness, &in_flight)?;
+            harness.sleep_random(12);
+            let since = harness.recorder.elapsed();
+            harness.cluster.kill(&[victim])?;
+            harness.log_fault(format!("{} is killed", harness.cluster.node(victim).name));
+            let early = harness.cluster.clients.join(sent)?.ok().and_then(Result::ok);
+            let other = others[harness.rng.random_range(0..others.len())];
+            raw.switch_to(harness, other);
+            check_same_positions("a retry at another node", &first, &retry_until_acked(harness, &raw, &batch)?)?;
+            let retried = retry_until_acked(harness, &raw, &in_flight)?;
             if let Some(early) = early {
-                same("a retry of what was answered while its leader died", &early, &again)?;
+                check_same_positions("a retry of what was answered while its leader died", &early, &retried)?;
             }
-            let stall = stage.wait_flows(since, BACK_WITHIN)?;
-            stage.figure("killed", stall);
-            stage.pause(1500);
-            stage.start_again(&[victim])?;
+            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            harness.log_stall("killed", stall);
+            harness.sleep_random(1500);
+            harness.restart(&[victim])?;
         }
         Ok(())
     })
 }
 
 /// Retries a batch while it is rejected for lack of a leader, as a client would.
-fn until_acknowledged(
-    stage: &Stage,
-    raw: &Raw,
+fn retry_until_acked(
+    harness: &Harness,
+    raw: &RawClient,
     batch: &crate::scenario::raw::Batch,
-) -> Result<Vec<crate::scenario::raw::At>, Trouble> {
-    let mut last = String::new();
-    for _ in 0..TRIES {
-        match raw.publish(stage, batch)? {
-            Ok(places) => return Ok(places),
-            Err(refused) => last = refused,
+) -> Result<Vec<crate::scenario::raw::LaneOffset>, ChaosError> {
+    let mut last_error = String::new();
+    for _ in 0..MAX_ATTEMPTS {
+        match raw.publish(harness, batch)? {
+            Ok(positions) => return Ok(positions),
+            Err(rejection) => last_error = rejection,
         }
         std::thread::sleep(Duration::from_millis(250));
     }
-    Err(Trouble::broken(format!("a retry is refused for ever: {last}")))
+    Err(ChaosError::violation(format!("a retry is refused for ever: {last_error}")))
 }

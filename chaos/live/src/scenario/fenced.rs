@@ -9,57 +9,57 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use crate::record::Load;
-use crate::scenario::quorum::{US, plan};
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
-const STOPPED: Duration = Duration::from_millis(2500);
-const BACK_WITHIN: Duration = Duration::from_secs(20);
+const PAUSE_DURATION: Duration = Duration::from_millis(2500);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
-        for _ in 0..run.rounds(6, 2) {
-            let leading = stage.wait_well()?;
-            let driver = stage.world.driver(US)?;
-            let others = stage.others(driver);
-            let leads = |index: &usize| leading.led_by(*index).len();
-            let l = others.iter().copied().max_by_key(leads).ok_or_else(|| Trouble::tool("no other node"))?;
-            let f =
-                others.iter().copied().find(|index| *index != l).ok_or_else(|| Trouble::tool("no third"))?;
-            let before = leading.led_by(l);
-            stage.world.cut(driver, f)?;
-            stage.world.cut(f, driver)?;
-            let since = stage.recorder.elapsed();
-            stage.world.node_mut(l).signal(Signal::STOP);
-            stage.fault(format!(
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
+        for _ in 0..options.rounds(6, 2) {
+            let leadership = harness.wait_healthy()?;
+            let driver = harness.cluster.driver(US)?;
+            let others = harness.other_nodes(driver);
+            let led_count = |index: &usize| leadership.led_by(*index).len();
+            let leader = others.iter().copied().max_by_key(led_count).ok_or_else(|| ChaosError::tool("no other node"))?;
+            let follower =
+                others.iter().copied().find(|index| *index != leader).ok_or_else(|| ChaosError::tool("no third"))?;
+            let before = leadership.led_by(leader);
+            harness.cluster.block_traffic(driver, follower)?;
+            harness.cluster.block_traffic(follower, driver)?;
+            let since = harness.recorder.elapsed();
+            harness.cluster.node_mut(leader).signal(Signal::STOP);
+            harness.log_fault(format!(
                 "{}, which leads {} shards, stands still; {} cannot reach {}, which drives placement",
-                stage.name(l),
+                harness.node_name(leader),
                 before.len(),
-                stage.name(f),
-                stage.name(driver)
+                harness.node_name(follower),
+                harness.node_name(driver)
             ));
-            std::thread::sleep(STOPPED);
-            stage.world.node_mut(l).signal(Signal::CONT);
-            let resumed = stage.recorder.elapsed();
-            stage.step(format!("{} goes on", stage.name(l)));
-            stage.wait_flows(resumed, BACK_WITHIN)?;
-            let now = stage.world.leading(US)?;
-            let epochs = now.epochs();
+            std::thread::sleep(PAUSE_DURATION);
+            harness.cluster.node_mut(leader).signal(Signal::CONT);
+            let resumed = harness.recorder.elapsed();
+            harness.log_step(format!("{} goes on", harness.node_name(leader)));
+            harness.wait_acks_resume(resumed, RECOVERY_TIMEOUT)?;
+            let current = harness.cluster.leadership(US)?;
+            let epochs = current.epochs();
             let moved =
-                before.iter().filter(|(shard, epoch)| epochs.get(shard).is_some_and(|now| now > epoch));
-            stage.step(format!(
+                before.iter().filter(|(shard, epoch)| epochs.get(shard).is_some_and(|current| current > epoch));
+            harness.log_step(format!(
                 "acks in all lanes {:.2} s after that; {} of its {} shards in newer epochs, {} of them led by it; driven by {}",
-                stage.recorder.elapsed().saturating_sub(resumed).as_secs_f64(),
+                harness.recorder.elapsed().saturating_sub(resumed).as_secs_f64(),
                 moved.count(),
                 before.len(),
-                now.led_by(l).len(),
-                stage.name(stage.world.driver(US)?),
+                current.led_by(leader).len(),
+                harness.node_name(harness.cluster.driver(US)?),
             ));
-            stage.pause(1500);
-            stage.world.cuts.heal_all()?;
-            let stall = stage.wait_flows(since, BACK_WITHIN)?;
-            stage.figure("in all", stall);
+            harness.sleep_random(1500);
+            harness.cluster.firewall.unblock_all()?;
+            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            harness.log_stall("in all", stall);
         }
         Ok(())
     })

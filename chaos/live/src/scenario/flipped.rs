@@ -7,108 +7,108 @@ use rand::RngExt as _;
 use rustix::process::Signal;
 
 use crate::disk::flip_bit_at;
-use crate::scenario::damaged::{Lying, plain};
-use crate::scenario::quorum::plan;
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::scenario::damaged::{EventOnDisk, uncompressed_load};
+use crate::scenario::quorum::three_node_spec;
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
 /// Number of frames corrupted in each round.
-const FLIPS: usize = 4;
+const FLIPS_PER_ROUND: usize = 4;
 /// Events whose numbers differ by this much are never in the same frame, because batches close at 2 KiB.
-const APART: u64 = 150;
-const ALONE_WITHIN: Duration = Duration::from_secs(6);
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
+const MIN_EVENT_DISTANCE: u64 = 150;
+const ISOLATED_READ_TIMEOUT: Duration = Duration::from_secs(6);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Plain), plain(), |stage| {
-        for round in 0..run.rounds(9, 3) {
-            let victim = stage.victim(round % 3)?;
-            let name = stage.name(victim);
-            let settled = stage.settle(2 * FLIPS as u64 * APART)?;
-            stage.pause(500);
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Plain), uncompressed_load(), |harness| {
+        for round in 0..options.rounds(9, 3) {
+            let victim = harness.pick_victim(round % 3)?;
+            let name = harness.node_name(victim);
+            let acked_at = harness.wait_applied(2 * FLIPS_PER_ROUND as u64 * MIN_EVENT_DISTANCE)?;
+            harness.sleep_random(500);
             match (round / 3) % 3 {
-                0 => under_it(stage, victim, settled)?,
-                1 => while_down(stage, victim, settled, Signal::TERM)?,
-                _ => while_down(stage, victim, settled, Signal::KILL)?,
+                0 => flip_while_running(harness, victim, acked_at)?,
+                1 => flip_while_stopped(harness, victim, acked_at, Signal::TERM)?,
+                _ => flip_while_stopped(harness, victim, acked_at, Signal::KILL)?,
             }
-            stage.wait_well()?;
-            stage.step(format!("{name} gives everything as it was published"));
+            harness.wait_healthy()?;
+            harness.log_step(format!("{name} gives everything as it was published"));
         }
         Ok(())
     })
 }
 
 /// Corrupts a running node's disk while the node is isolated, then reconnects it for repair.
-fn under_it(stage: &mut Stage, victim: usize, settled: Duration) -> Result<(), Trouble> {
-    let name = stage.name(victim);
+fn flip_while_running(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<(), ChaosError> {
+    let name = harness.node_name(victim);
     // Restart first, because a node may serve events received since its start from memory.
-    stop(stage, victim, Signal::TERM)?;
-    stage.start_again(&[victim])?;
-    stage.wait_well()?;
-    stage.world.leave_alone(victim)?;
-    let before = stage.counts(victim).ok_or_else(|| Trouble::tool(format!("{name} does not answer")))?;
-    let hit = flip(stage, victim, settled)?;
-    let alone = stage.gives(victim, ALONE_WITHIN)?;
-    let given = |event: &Lying| alone.lanes.values().flatten().any(|row| row.id == event.id);
-    if let Some(event) = hit.iter().find(|event| given(event)) {
-        return Err(Trouble::broken(format!("{name} gives {}, which is damaged on its disk", event.id)));
+    stop(harness, victim, Signal::TERM)?;
+    harness.restart(&[victim])?;
+    harness.wait_healthy()?;
+    harness.cluster.isolate_from_nodes(victim)?;
+    let before = harness.damage_metrics(victim).ok_or_else(|| ChaosError::tool(format!("{name} does not answer")))?;
+    let corrupted = flip(harness, victim, acked_at)?;
+    let isolated_read = harness.read_checked(victim, ISOLATED_READ_TIMEOUT)?;
+    let was_served = |event: &EventOnDisk| isolated_read.lanes.values().flatten().any(|row| row.id == event.id);
+    if let Some(event) = corrupted.iter().find(|event| was_served(event)) {
+        return Err(ChaosError::violation(format!("{name} gives {}, which is damaged on its disk", event.id)));
     }
-    let quarantined = stage.counts(victim).unwrap_or_default().quarantined;
-    if alone.ended.is_none() || quarantined == 0 {
-        return Err(Trouble::broken(format!(
+    let quarantined = harness.damage_metrics(victim).unwrap_or_default().quarantined;
+    if isolated_read.error.is_none() || quarantined == 0 {
+        return Err(ChaosError::violation(format!(
             "{name} has read over what is damaged: {:?}, {quarantined} frames in quarantine",
-            alone.ended
+            isolated_read.error
         )));
     }
-    stage.step(format!("alone it holds back {quarantined}: {}", alone.ended.unwrap_or_default()));
-    stage.world.cuts.heal_all()?;
-    let repaired = stage.wait_repaired(victim)?.repaired - before.repaired;
-    stage.step(format!("it is among the others again; {repaired} frames are repaired"));
-    if repaired < hit.len() as u64 {
-        return Err(Trouble::broken(format!("{} frames were hit, {repaired} are counted", hit.len())));
+    harness.log_step(format!("alone it holds back {quarantined}: {}", isolated_read.error.unwrap_or_default()));
+    harness.cluster.firewall.unblock_all()?;
+    let repaired = harness.wait_repaired(victim)?.repaired - before.repaired;
+    harness.log_step(format!("it is among the others again; {repaired} frames are repaired"));
+    if repaired < corrupted.len() as u64 {
+        return Err(ChaosError::violation(format!("{} frames were hit, {repaired} are counted", corrupted.len())));
     }
     Ok(())
 }
 
 /// Corrupts a stopped node's disk. The damage is detected at start-up or on read.
-fn while_down(stage: &mut Stage, victim: usize, settled: Duration, signal: Signal) -> Result<(), Trouble> {
-    stop(stage, victim, signal)?;
-    let hit = flip(stage, victim, settled)?;
-    stage.start_again(&[victim])?;
-    let repaired = stage.wait_repaired(victim)?.repaired;
-    let how = if signal == Signal::TERM { "its end in order" } else { "a kill" };
-    stage.step(format!("it is back after {how}; {repaired} frames are repaired"));
+fn flip_while_stopped(harness: &mut Harness, victim: usize, acked_at: Duration, signal: Signal) -> Result<(), ChaosError> {
+    stop(harness, victim, signal)?;
+    let corrupted = flip(harness, victim, acked_at)?;
+    harness.restart(&[victim])?;
+    let repaired = harness.wait_repaired(victim)?.repaired;
+    let stop_kind = if signal == Signal::TERM { "its end in order" } else { "a kill" };
+    harness.log_step(format!("it is back after {stop_kind}; {repaired} frames are repaired"));
     // After a kill, the index may lack some applied frames, and those are fetched again instead of counted as
     // repaired.
-    if signal == Signal::TERM && repaired < hit.len() as u64 {
-        return Err(Trouble::broken(format!("{} frames were hit, {repaired} are counted", hit.len())));
+    if signal == Signal::TERM && repaired < corrupted.len() as u64 {
+        return Err(ChaosError::violation(format!("{} frames were hit, {repaired} are counted", corrupted.len())));
     }
     Ok(())
 }
 
-fn stop(stage: &mut Stage, victim: usize, signal: Signal) -> Result<(), Trouble> {
-    stage.world.node_mut(victim).signal(signal);
-    stage.world.node_mut(victim).wait_gone(ENDS_WITHIN)
+fn stop(harness: &mut Harness, victim: usize, signal: Signal) -> Result<(), ChaosError> {
+    harness.cluster.node_mut(victim).signal(signal);
+    harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT)
 }
 
 /// Flips one bit inside an event in each of several frames.
-fn flip(stage: &mut Stage, victim: usize, settled: Duration) -> Result<Vec<Lying>, Trouble> {
-    let mut left = stage.lying(victim, settled)?;
-    let mut hit: Vec<Lying> = Vec::new();
-    while hit.len() < FLIPS && !left.is_empty() {
-        let event = left.swap_remove(stage.rng.random_range(0..left.len()));
-        left.retain(|other| other.number.abs_diff(event.number) > APART);
-        hit.push(event);
+fn flip(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<Vec<EventOnDisk>, ChaosError> {
+    let mut candidates = harness.locate_events(victim, acked_at)?;
+    let mut corrupted: Vec<EventOnDisk> = Vec::new();
+    while corrupted.len() < FLIPS_PER_ROUND && !candidates.is_empty() {
+        let event = candidates.swap_remove(harness.rng.random_range(0..candidates.len()));
+        candidates.retain(|other| other.number.abs_diff(event.number) > MIN_EVENT_DISTANCE);
+        corrupted.push(event);
     }
-    if hit.len() < FLIPS {
-        return Err(Trouble::tool("too few events lie on that disk"));
+    if corrupted.len() < FLIPS_PER_ROUND {
+        return Err(ChaosError::tool("too few events lie on that disk"));
     }
-    for event in &hit {
-        let within = stage.rng.random_range(0..event.id.len() as u64 + 1 + plain().padding as u64);
-        flip_bit_at(&event.file, event.at + within, stage.rng.random_range(0..8))?;
+    for event in &corrupted {
+        let byte_offset = harness.rng.random_range(0..event.id.len() as u64 + 1 + uncompressed_load().padding as u64);
+        flip_bit_at(&event.file, event.file_offset + byte_offset, harness.rng.random_range(0..8))?;
     }
-    let ids: Vec<&str> = hit.iter().map(|event| event.id.as_str()).collect();
-    stage.fault(format!("on {}: a bit flips in the frames of {}", stage.name(victim), ids.join(", ")));
-    Ok(hit)
+    let ids: Vec<&str> = corrupted.iter().map(|event| event.id.as_str()).collect();
+    harness.log_fault(format!("on {}: a bit flips in the frames of {}", harness.node_name(victim), ids.join(", ")));
+    Ok(corrupted)
 }

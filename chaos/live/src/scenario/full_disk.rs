@@ -6,120 +6,120 @@ use std::time::{Duration, Instant};
 
 use crate::record::{Load, read_lanes};
 use crate::scenario::quorum::US;
-use crate::scenario::raw::Raw;
+use crate::scenario::raw::RawClient;
 use crate::scenario::sets::{retire_one, wait_for};
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
-use crate::world::{DiskKind, Plan};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
+use crate::world::{DiskKind, ClusterSpec};
 
 /// Disk size: the 256 MiB that the volume reserves for index and catalog, plus everything that the scenario publishes.
-const MEBIBYTES: u64 = 1200;
+const DISK_MIB: u64 = 1200;
 /// Space left after filling, in addition to what the node has preallocated.
-const LEFT: u64 = 8 << 20;
+const FREE_BYTES_AFTER_FILL: u64 = 8 << 20;
 /// Free space needed to resume: the rest of the volume's reserve plus two files.
-const ENOUGH: u64 = 200 << 20;
-const FULL_WITHIN: Duration = Duration::from_secs(120);
-const WHILE_FULL: Duration = Duration::from_secs(5);
+const MIN_FREE_BYTES: u64 = 200 << 20;
+const FILL_TIMEOUT: Duration = Duration::from_secs(120);
+const FULL_DURATION: Duration = Duration::from_secs(5);
 /// One more than the replication factor, so that a move to the full node can be attempted.
 const NODES: u8 = 4;
 
 /// Fills the disk of a single-node region.
-pub fn run(run: Run) -> Outcome {
-    let plan = Plan { disk: DiskKind::Small(MEBIBYTES), ..Plan::default() };
+pub fn run(options: RunOptions) -> ScenarioResult {
+    let plan = ClusterSpec { disk: DiskKind::Small(DISK_MIB), ..ClusterSpec::default() };
     let load = Load { padding: 10_000, rate: 100, ..Load::default() };
-    Stage::play(run, plan, load, |stage| {
-        let us = stage.world.first_of("us")?;
-        for _ in 0..run.rounds(2, 1) {
-            stage.world.node(us).small()?.fill(LEFT)?;
-            stage.fault("the disk of us is filled");
-            let raw = Raw::new(stage, 1)?;
-            let until = Instant::now() + FULL_WITHIN;
-            let refused = loop {
+    Harness::run(options, plan, load, |harness| {
+        let us = harness.cluster.first_node_of("us")?;
+        for _ in 0..options.rounds(2, 1) {
+            harness.cluster.node(us).small_disk()?.fill(FREE_BYTES_AFTER_FILL)?;
+            harness.log_fault("the disk of us is filled");
+            let raw = RawClient::new(harness, 1)?;
+            let deadline = Instant::now() + FILL_TIMEOUT;
+            let rejection = loop {
                 // Publish single events in sequence, so that each call has exactly one result.
-                match raw.publish_plain(stage)? {
-                    Ok(_) if Instant::now() > until => {
-                        return Err(Trouble::tool("the disk is not full in time"));
+                match raw.publish_without_producer(harness)? {
+                    Ok(_) if Instant::now() > deadline => {
+                        return Err(ChaosError::tool("the disk is not full in time"));
                     }
                     Ok(_) => std::thread::sleep(Duration::from_millis(100)),
-                    Err(refused) => break refused,
+                    Err(rejection) => break rejection,
                 }
             };
-            if !refused.contains("DISK_FULL") {
-                return Err(Trouble::broken(format!("a full disk is answered by {refused}")));
+            if !rejection.contains("DISK_FULL") {
+                return Err(ChaosError::violation(format!("a full disk is answered by {rejection}")));
             }
-            stage.step(format!("refused: {refused}"));
+            harness.log_step(format!("refused: {rejection}"));
             // The whole stream must remain readable.
             let events: usize =
-                read_lanes(&stage.world, 1, super::stage::STREAM)?.values().map(Vec::len).sum();
-            stage.step(format!("{events} events are read in us meanwhile"));
-            std::thread::sleep(WHILE_FULL);
-            if !stage.world.node_mut(us).runs() {
-                return Err(Trouble::broken(format!("us ended: {}", stage.world.node(us).log_tail())));
+                read_lanes(&harness.cluster, 1, super::stage::STREAM)?.values().map(Vec::len).sum();
+            harness.log_step(format!("{events} events are read in us meanwhile"));
+            std::thread::sleep(FULL_DURATION);
+            if !harness.cluster.node_mut(us).is_running() {
+                return Err(ChaosError::violation(format!("us ended: {}", harness.cluster.node(us).log_tail())));
             }
-            relieve(stage, us)?;
-            stage.wait_acks_of("us", 100, Duration::from_secs(60))?;
+            free_disk_space(harness, us)?;
+            harness.wait_region_acks("us", 100, Duration::from_secs(60))?;
         }
         Ok(())
     })
 }
 
 /// Fills the disk of one node in a larger region. That node must lose all leaderships and receive no new replicas.
-pub fn one_of_several(run: Run) -> Outcome {
-    let plan = Plan::quorum(NODES, DiskKind::Small(MEBIBYTES));
+pub fn one_of_several(options: RunOptions) -> ScenarioResult {
+    let plan = ClusterSpec::quorum(NODES, DiskKind::Small(DISK_MIB));
     let load = Load { padding: 10_000, rate: 100, ..Load::default() };
-    Stage::play(run, plan, load, |stage| {
-        for _ in 0..run.rounds(2, 1) {
-            let full = stage.leader()?;
-            let name = stage.name(full);
-            stage.world.node(full).small()?.fill(LEFT)?;
-            stage.fault(format!("the disk of {name}, which leads most, is filled"));
-            let filled = stage.recorder.elapsed();
-            wait_for(stage, "a node whose disk is full still leads", |leading| {
-                leading.leaders().values().all(|(_, leader)| *leader != full)
+    Harness::run(options, plan, load, |harness| {
+        for _ in 0..options.rounds(2, 1) {
+            let full_node = harness.leader()?;
+            let name = harness.node_name(full_node);
+            harness.cluster.node(full_node).small_disk()?.fill(FREE_BYTES_AFTER_FILL)?;
+            harness.log_fault(format!("the disk of {name}, which leads most, is filled"));
+            let filled = harness.recorder.elapsed();
+            wait_for(harness, "a node whose disk is full still leads", |leadership| {
+                leadership.leaders().values().all(|(_, leader)| *leader != full_node)
             })?;
-            let stall = stage.wait_flows(filled, Duration::from_secs(30))?;
-            stage.figure("it leads nothing any more", stall);
-            is_given_nothing(stage, full)?;
-            if !stage.world.node_mut(full).runs() {
-                return Err(Trouble::broken(format!("{name} ended: {}", stage.world.node(full).log_tail())));
+            let stall = harness.wait_acks_resume(filled, Duration::from_secs(30))?;
+            harness.log_stall("it leads nothing any more", stall);
+            check_move_rejected(harness, full_node)?;
+            if !harness.cluster.node_mut(full_node).is_running() {
+                return Err(ChaosError::violation(format!("{name} ended: {}", harness.cluster.node(full_node).log_tail())));
             }
-            let since = stage.recorder.elapsed();
-            std::thread::sleep(WHILE_FULL);
-            let stall = stage.wait_flows(since, Duration::from_secs(30))?;
-            stage.figure("while it is full", stall);
-            relieve(stage, full)?;
-            stage.wait_well()?;
+            let since = harness.recorder.elapsed();
+            std::thread::sleep(FULL_DURATION);
+            let stall = harness.wait_acks_resume(since, Duration::from_secs(30))?;
+            harness.log_stall("while it is full", stall);
+            free_disk_space(harness, full_node)?;
+            harness.wait_healthy()?;
         }
-        retire_one(stage)
+        retire_one(harness)
     })
 }
 
 /// Checks that moving a shard to the full node is rejected.
-fn is_given_nothing(stage: &Stage, full: usize) -> Result<(), Trouble> {
-    let leading = stage.wait_well()?;
-    let node = full as u32 + 1;
-    let shards = leading.said.values().next().into_iter().flatten();
+fn check_move_rejected(harness: &Harness, full_node: usize) -> Result<(), ChaosError> {
+    let leadership = harness.wait_healthy()?;
+    let node = full_node as u32 + 1;
+    let shards = leadership.reports.values().next().into_iter().flatten();
     let other = shards.into_iter().find(|shard| !shard.members.contains(&node));
-    let other = other.ok_or_else(|| Trouble::tool("it has a replica of every shard"))?;
+    let other = other.ok_or_else(|| ChaosError::tool("it has a replica of every shard"))?;
     let (shard, from) = (format!("us/{}", other.number), other.members[0].to_string());
-    let asked: Vec<String> =
-        stage.world.nodes_of(US).into_iter().map(|index| stage.world.endpoint(index)).collect();
-    let (to, asked) = (node.to_string(), asked.join(","));
-    let arguments = ["shard", "move", "--shard", &shard, "--from", &from, "--to", &to, "--endpoint", &asked];
-    let said = stage.world.operate(&arguments)?;
-    if said.done || !said.text.contains("at its reserve") {
-        return Err(Trouble::broken(format!("a move to a full disk is answered by {}", said.text)));
+    let endpoints: Vec<String> =
+        harness.cluster.nodes_of(US).into_iter().map(|index| harness.cluster.endpoint(index)).collect();
+    let (to, endpoints) = (node.to_string(), endpoints.join(","));
+    let arguments = ["shard", "move", "--shard", &shard, "--from", &from, "--to", &to, "--endpoint", &endpoints];
+    let output = harness.cluster.run_cli(&arguments)?;
+    if output.success || !output.text.contains("at its reserve") {
+        return Err(ChaosError::violation(format!("a move to a full disk is answered by {}", output.text)));
     }
-    stage.step(format!("a move to it is refused: {}", said.text.trim()));
+    harness.log_step(format!("a move to it is refused: {}", output.text.trim()));
     Ok(())
 }
 
-fn relieve(stage: &Stage, index: usize) -> Result<(), Trouble> {
-    stage.world.node(index).small()?.relieve()?;
-    let free = stage.world.node(index).small()?.free()?;
-    if free < ENOUGH {
-        return Err(Trouble::tool(format!("the disk is too small for this load: {free} bytes are free")));
+fn free_disk_space(harness: &Harness, index: usize) -> Result<(), ChaosError> {
+    harness.cluster.node(index).small_disk()?.remove_ballast()?;
+    let free = harness.cluster.node(index).small_disk()?.free_bytes()?;
+    if free < MIN_FREE_BYTES {
+        return Err(ChaosError::tool(format!("the disk is too small for this load: {free} bytes are free")));
     }
-    stage.step(format!("there is room again: {} MiB", free >> 20));
+    harness.log_step(format!("there is room again: {} MiB", free >> 20));
     Ok(())
 }

@@ -7,86 +7,86 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 
-use crate::disk::Loss;
+use crate::disk::PowerLoss;
 use crate::record::{Load, read_lanes};
-use crate::scenario::power::VOLUME;
-use crate::scenario::quorum::{US, plan};
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::scenario::power::VOLUME_FILES;
+use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
 /// Number of the mirror region.
 const EU: u8 = 2;
-const ALONE: Duration = Duration::from_secs(4);
-const BACK_WITHIN: Duration = Duration::from_secs(40);
+const NO_ACK_PERIOD: Duration = Duration::from_secs(4);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
-        for round in 0..run.rounds(6, 1) {
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+        for round in 0..options.rounds(6, 1) {
             // Alternate between the leader and a follower.
-            let leader = stage.leader()?;
-            let last = if round % 2 == 0 { leader } else { stage.others(leader)[0] };
-            let others = stage.others(last);
-            stage.world.node(last).power()?.lie_about_syncs(VOLUME);
-            stage.wait_acks_of("us", 60, Duration::from_secs(30))?;
+            let leader = harness.leader()?;
+            let survivor = if round % 2 == 0 { leader } else { harness.other_nodes(leader)[0] };
+            let others = harness.other_nodes(survivor);
+            harness.cluster.node(survivor).power_fs()?.ignore_syncs(VOLUME_FILES);
+            harness.wait_region_acks("us", 60, Duration::from_secs(30))?;
             // Let the other replicas get everything that this node helped to acknowledge. Losing it on a majority is a
             // different fault.
-            stage.world.isolate(last)?;
-            stage.step(format!("the disk of {} lies; it is cut off", stage.name(last)));
-            let cut_off = stage.recorder.elapsed();
-            stage.wait_flows(cut_off, BACK_WITHIN)?;
-            stage.world.kill(&[last, others[0], others[1]])?;
-            stage.world.cuts.heal_all()?;
-            let lost = stage.world.node(last).power()?.unsynced_bytes(VOLUME);
+            harness.cluster.isolate(survivor)?;
+            harness.log_step(format!("the disk of {} lies; it is cut off", harness.node_name(survivor)));
+            let isolated_at = harness.recorder.elapsed();
+            harness.wait_acks_resume(isolated_at, RECOVERY_TIMEOUT)?;
+            harness.cluster.kill(&[survivor, others[0], others[1]])?;
+            harness.cluster.firewall.unblock_all()?;
+            let lost = harness.cluster.node(survivor).power_fs()?.unsynced_bytes(VOLUME_FILES);
             if lost == 0 {
-                return Err(Trouble::tool("a disk that lies has nothing to lose"));
+                return Err(ChaosError::tool("a disk that lies has nothing to lose"));
             }
-            stage.world.node(last).power()?.lose_power(Loss::All)?;
-            stage.world.node(last).power()?.tell_the_truth();
-            let mirrored = read_lanes(&stage.world, EU, super::stage::STREAM)?;
-            stage.fault(format!(
+            harness.cluster.node(survivor).power_fs()?.lose_power(PowerLoss::All)?;
+            harness.cluster.node(survivor).power_fs()?.stop_ignoring_syncs();
+            let mirrored = read_lanes(&harness.cluster, EU, super::stage::STREAM)?;
+            harness.log_fault(format!(
                 "{} and {} are gone; {}, the last one, has lost {lost} bytes of its tail",
-                stage.name(others[0]),
-                stage.name(others[1]),
-                stage.name(last)
+                harness.node_name(others[0]),
+                harness.node_name(others[1]),
+                harness.node_name(survivor)
             ));
-            stage.world.launch(last)?;
+            harness.cluster.launch(survivor)?;
             // Let in-flight acks arrive.
             std::thread::sleep(Duration::from_millis(500));
-            stage.no_acks(ALONE)?;
-            if !stage.world.node_mut(last).runs() {
-                return Err(Trouble::broken(format!("it ended:\n{}", stage.world.node(last).log_tail())));
+            harness.expect_no_acks(NO_ACK_PERIOD)?;
+            if !harness.cluster.node_mut(survivor).is_running() {
+                return Err(ChaosError::violation(format!("it ended:\n{}", harness.cluster.node(survivor).log_tail())));
             }
-            let leads = stage.world.leading(US)?.led_by(last);
-            if !leads.is_empty() {
-                return Err(Trouble::broken(format!("alone and without its tail it leads {leads:?}")));
+            let led_shards = harness.cluster.leadership(US)?.led_by(survivor);
+            if !led_shards.is_empty() {
+                return Err(ChaosError::violation(format!("alone and without its tail it leads {led_shards:?}")));
             }
-            let still = read_lanes(&stage.world, EU, super::stage::STREAM)?;
+            let mirrored_after = read_lanes(&harness.cluster, EU, super::stage::STREAM)?;
             for (lane, rows) in &mirrored {
-                if !still.get(lane).is_some_and(|now| now.starts_with(rows)) {
-                    return Err(Trouble::broken(format!("eu does not hold what it held of {lane}")));
+                if !mirrored_after.get(lane).is_some_and(|current| current.starts_with(rows)) {
+                    return Err(ChaosError::violation(format!("eu does not hold what it held of {lane}")));
                 }
             }
             // If the index was flushed while syncs were ignored, the node knows that it lost data. It then does not
             // count in elections until a leader has repaired it, so one other node is not a majority.
-            let counts = stage.counts(last).ok_or_else(|| Trouble::broken("it tells no metrics"))?;
-            let first = stage.rng.random_range(0..2);
-            stage.world.launch(others[first])?;
-            let mut back = stage.recorder.elapsed();
-            stage.step(format!("{} is back", stage.name(others[first])));
-            if counts.shards > 0 {
-                stage.pause(2_000);
-                stage.world.launch(others[1 - first])?;
-                back = stage.recorder.elapsed();
-                stage.step("the last one knows that it lost something, so the third is started too");
+            let metrics = harness.damage_metrics(survivor).ok_or_else(|| ChaosError::violation("it tells no metrics"))?;
+            let first = harness.rng.random_range(0..2);
+            harness.cluster.launch(others[first])?;
+            let mut restarted_at = harness.recorder.elapsed();
+            harness.log_step(format!("{} is back", harness.node_name(others[first])));
+            if metrics.damaged_shards > 0 {
+                harness.sleep_random(2_000);
+                harness.cluster.launch(others[1 - first])?;
+                restarted_at = harness.recorder.elapsed();
+                harness.log_step("the last one knows that it lost something, so the third is started too");
             }
-            stage.wait_flows(back, BACK_WITHIN)?;
-            stage.step(format!("acks after {:.2?}", stage.recorder.elapsed().saturating_sub(back)));
-            if counts.shards == 0 {
-                stage.world.launch(others[1 - first])?;
+            harness.wait_acks_resume(restarted_at, RECOVERY_TIMEOUT)?;
+            harness.log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(restarted_at)));
+            if metrics.damaged_shards == 0 {
+                harness.cluster.launch(others[1 - first])?;
             }
-            stage.world.wait_all_ready()?;
-            stage.wait_well()?;
+            harness.cluster.wait_all_ready()?;
+            harness.wait_healthy()?;
         }
         Ok(())
     })

@@ -8,70 +8,70 @@ use meridian_sdk::LaneExtent;
 use rand::RngExt as _;
 use rustix::process::Signal;
 
-use crate::disk::garble;
-use crate::scenario::damaged::{Lying, plain};
-use crate::scenario::quorum::plan;
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::disk::overwrite_random;
+use crate::scenario::damaged::{EventOnDisk, uncompressed_load};
+use crate::scenario::quorum::three_node_spec;
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
 /// Large enough for the range to include round headers.
-const MOST: usize = 96 << 10;
-const LEAST: usize = 512;
+const MAX_CORRUPT_BYTES: usize = 96 << 10;
+const MIN_CORRUPT_BYTES: usize = 512;
 /// Minimum number of intact events after the damage.
-const AFTER: usize = 60;
-const ALONE_WITHIN: Duration = Duration::from_secs(5);
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
+const MIN_EVENTS_AFTER: usize = 60;
+const ISOLATED_READ_TIMEOUT: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Plain), plain(), |stage| {
-        for round in 0..run.rounds(6, 3) {
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Plain), uncompressed_load(), |harness| {
+        for round in 0..options.rounds(6, 3) {
             // The first three rounds stop each kind of victim gracefully. Later rounds kill nodes of the three-node
             // region.
-            let in_order = round < 3;
-            let victim = stage.victim(if in_order { round } else { round % 2 })?;
-            let name = stage.name(victim);
-            let settled = stage.settle(8 * AFTER as u64)?;
-            stage.pause(500);
-            let before = stage.extents(victim)?;
-            stage.world.node_mut(victim).signal(if in_order { Signal::TERM } else { Signal::KILL });
-            stage.world.node_mut(victim).wait_gone(ENDS_WITHIN)?;
-            let behind = garble_middle(stage, victim, settled)?;
+            let graceful = round < 3;
+            let victim = harness.pick_victim(if graceful { round } else { round % 2 })?;
+            let name = harness.node_name(victim);
+            let acked_at = harness.wait_applied(8 * MIN_EVENTS_AFTER as u64)?;
+            harness.sleep_random(500);
+            let before = harness.extents(victim)?;
+            harness.cluster.node_mut(victim).signal(if graceful { Signal::TERM } else { Signal::KILL });
+            harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT)?;
+            let later_event = corrupt_middle(harness, victim, acked_at)?;
             // A single-node region can serve by itself, so isolate it at first to prevent repair.
-            let alone = in_order && stage.is_single(victim);
-            if alone {
-                stage.world.leave_alone(victim)?;
+            let is_isolated = graceful && harness.is_only_node(victim);
+            if is_isolated {
+                harness.cluster.isolate_from_nodes(victim)?;
             }
-            stage.world.launch(victim)?;
-            if in_order {
+            harness.cluster.launch(victim)?;
+            if graceful {
                 // After a graceful stop, the index covers everything that the node had.
-                cut_nothing(stage, victim, &before)?;
+                check_not_truncated(harness, victim, &before)?;
             }
-            if alone {
-                reads_behind(stage, victim, &behind)?;
-                stage.world.cuts.heal_all()?;
+            if is_isolated {
+                check_reads_past_damage(harness, victim, &later_event)?;
+                harness.cluster.firewall.unblock_all()?;
             }
-            stage.world.wait_all_ready()?;
-            let repaired = stage.wait_repaired(victim)?.repaired;
-            stage
-                .step(format!("{name} gives everything as it was published; {repaired} frames are repaired"));
-            if in_order && repaired == 0 {
-                return Err(Trouble::broken("what was damaged is not counted as repaired"));
+            harness.cluster.wait_all_ready()?;
+            let repaired = harness.wait_repaired(victim)?.repaired;
+            harness
+                .log_step(format!("{name} gives everything as it was published; {repaired} frames are repaired"));
+            if graceful && repaired == 0 {
+                return Err(ChaosError::violation("what was damaged is not counted as repaired"));
             }
-            stage.wait_well()?;
+            harness.wait_healthy()?;
         }
         Ok(())
     })
 }
 
 /// Checks that the node's lanes still cover the ranges in `before`.
-fn cut_nothing(stage: &Stage, victim: usize, before: &BTreeMap<String, LaneExtent>) -> Result<(), Trouble> {
-    let now = stage.extents(victim)?;
-    for (lane, held) in before {
-        if now.get(lane).is_none_or(|now| now.end < held.end || now.start > held.start) {
-            let (name, now) = (stage.name(victim), now.get(lane));
-            return Err(Trouble::broken(format!(
-                "{name} held {held:?} of {lane}, and after the damage {now:?}"
+fn check_not_truncated(harness: &Harness, victim: usize, before: &BTreeMap<String, LaneExtent>) -> Result<(), ChaosError> {
+    let current = harness.extents(victim)?;
+    for (lane, previous) in before {
+        if current.get(lane).is_none_or(|current| current.end < previous.end || current.start > previous.start) {
+            let (name, current) = (harness.node_name(victim), current.get(lane));
+            return Err(ChaosError::violation(format!(
+                "{name} held {previous:?} of {lane}, and after the damage {current:?}"
             )));
         }
     }
@@ -79,27 +79,27 @@ fn cut_nothing(stage: &Stage, victim: usize, before: &BTreeMap<String, LaneExten
 }
 
 /// Checks that the node reads the events after the damage and withholds the damaged ones.
-fn reads_behind(stage: &Stage, victim: usize, behind: &Lying) -> Result<(), Trouble> {
-    let name = stage.name(victim);
-    let extents = stage.extents(victim)?;
+fn check_reads_past_damage(harness: &Harness, victim: usize, later_event: &EventOnDisk) -> Result<(), ChaosError> {
+    let name = harness.node_name(victim);
+    let extents = harness.extents(victim)?;
     let extent =
-        extents.get(&behind.lane).ok_or_else(|| Trouble::broken(format!("{name} has no such lane")))?;
-    let read = stage.digest(victim, extent.lane, behind.offset + 1, extent.end)?;
+        extents.get(&later_event.lane).ok_or_else(|| ChaosError::violation(format!("{name} has no such lane")))?;
+    let read = harness.digest(victim, extent.lane, later_event.offset + 1, extent.end)?;
     if read.damaged.is_some() || read.events == 0 {
-        return Err(Trouble::broken(format!(
+        return Err(ChaosError::violation(format!(
             "{name} does not read what lies behind the damage, from {} of {} on: {read:?}",
-            behind.offset + 1,
-            behind.lane
+            later_event.offset + 1,
+            later_event.lane
         )));
     }
-    let given = stage.gives(victim, ALONE_WITHIN)?;
-    let quarantined = stage.counts(victim).unwrap_or_default().quarantined;
-    if given.ended.is_none() || quarantined == 0 {
-        return Err(Trouble::broken(format!(
+    let served = harness.read_checked(victim, ISOLATED_READ_TIMEOUT)?;
+    let quarantined = harness.damage_metrics(victim).unwrap_or_default().quarantined;
+    if served.error.is_none() || quarantined == 0 {
+        return Err(ChaosError::violation(format!(
             "{name} has read over what is damaged: {quarantined} in quarantine"
         )));
     }
-    stage.step(format!(
+    harness.log_step(format!(
         "alone it holds back {quarantined} frames, and reads {} events behind them",
         read.events
     ));
@@ -107,27 +107,27 @@ fn reads_behind(stage: &Stage, victim: usize, behind: &Lying) -> Result<(), Trou
 }
 
 /// Corrupts a range that starts at an event, and returns an intact event after it.
-fn garble_middle(stage: &mut Stage, victim: usize, settled: Duration) -> Result<Lying, Trouble> {
-    let lying = stage.lying(victim, settled)?;
+fn corrupt_middle(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<EventOnDisk, ChaosError> {
+    let located = harness.locate_events(victim, acked_at)?;
     // Pick the file with the most events, or the newest on a tie.
-    let mut files: Vec<&[Lying]> = lying.chunk_by(|a, b| a.file == b.file).collect();
+    let mut files: Vec<&[EventOnDisk]> = located.chunk_by(|a, b| a.file == b.file).collect();
     files.sort_by_key(|events| events.len());
     let events = files.pop().unwrap_or_default();
-    if events.len() < 4 * AFTER {
-        return Err(Trouble::tool(format!("only {} events lie in one file of that disk", events.len())));
+    if events.len() < 4 * MIN_EVENTS_AFTER {
+        return Err(ChaosError::tool(format!("only {} events lie in one file of that disk", events.len())));
     }
-    let first = &events[stage.rng.random_range(events.len() / 8..events.len() / 2)];
-    let last = &events[events.len() - AFTER];
-    let room = usize::try_from(last.at - first.at).unwrap_or(usize::MAX);
-    let bytes = stage.rng.random_range(LEAST..=MOST).min(room);
-    garble(&first.file, first.at, bytes, &mut stage.rng)?;
-    let end = first.at + bytes as u64;
-    let hit = events.iter().filter(|event| (first.at..end).contains(&event.at)).count();
-    stage.fault(format!(
-        "on {}: {bytes} bytes are garbled in the middle of {}, with {hit} events of us in them and {} after them",
-        stage.name(victim),
+    let first = &events[harness.rng.random_range(events.len() / 8..events.len() / 2)];
+    let last = &events[events.len() - MIN_EVENTS_AFTER];
+    let max_bytes = usize::try_from(last.file_offset - first.file_offset).unwrap_or(usize::MAX);
+    let bytes = harness.rng.random_range(MIN_CORRUPT_BYTES..=MAX_CORRUPT_BYTES).min(max_bytes);
+    overwrite_random(&first.file, first.file_offset, bytes, &mut harness.rng)?;
+    let end = first.file_offset + bytes as u64;
+    let corrupted_events = events.iter().filter(|event| (first.file_offset..end).contains(&event.file_offset)).count();
+    harness.log_fault(format!(
+        "on {}: {bytes} bytes are garbled in the middle of {}, with {corrupted_events} events of us in them and {} after them",
+        harness.node_name(victim),
         first.file.file_name().unwrap_or_default().to_string_lossy(),
-        events.iter().filter(|event| event.at >= end).count()
+        events.iter().filter(|event| event.file_offset >= end).count()
     ));
     Ok(last.clone())
 }

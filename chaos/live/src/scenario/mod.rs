@@ -36,25 +36,25 @@ mod wan_down;
 mod wiped_disk;
 
 pub use catalogue::{Scenario, all};
-pub use stage::Stage;
+pub use stage::Harness;
 
 use crate::laws::Verdict;
-use crate::trouble::Trouble;
+use crate::trouble::ChaosError;
 
 /// The options of one scenario run.
 #[derive(Clone, Copy, Debug)]
-pub struct Run {
+pub struct RunOptions {
     /// Seed of all random choices.
     pub seed: u64,
     /// Runs fewer rounds, as the regular test suite does.
     pub short: bool,
 }
 
-impl Run {
+impl RunOptions {
     /// Returns the number of rounds for this run.
-    fn rounds(self, all: u32, few: u32) -> u32 {
-        if self.short { few } else { all }
+    fn rounds(self, full: u32, short: u32) -> u32 {
+        if self.short { short } else { full }
     }
 }
 
-type Outcome = Result<Verdict, Trouble>;
+type ScenarioResult = Result<Verdict, ChaosError>;

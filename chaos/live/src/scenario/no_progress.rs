@@ -7,45 +7,45 @@
 use std::time::{Duration, Instant};
 
 use crate::record::Load;
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
-use crate::world::Plan;
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
+use crate::world::ClusterSpec;
 
 /// Large enough for handshakes, acks and pings, but not for batches.
-const LARGEST: usize = 250;
+const MAX_PACKET_BYTES: usize = 250;
 /// Ten seconds for detection, plus time for data to become pending and for the metric to be polled.
-const NOTICED_WITHIN: Duration = Duration::from_secs(12);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(12);
 /// Allows time to mirror the backlog from the previous stall.
-const LIVE_WITHIN: Duration = Duration::from_secs(90);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(90);
 
-pub fn run(run: Run) -> Outcome {
+pub fn run(options: RunOptions) -> ScenarioResult {
     let load = Load { padding: 1500, ..Load::default() };
-    Stage::play(run, Plan::default(), load, |stage| {
-        let eu = stage.world.first_of("eu")?;
-        for _ in 0..run.rounds(2, 1) {
-            is_live(stage, eu)?;
-            let before = noticed(stage, eu);
-            stage.world.relay.change(1, 2, |profile| profile.largest = Some(LARGEST));
-            stage.fault("large packets from us to eu vanish");
-            let begun = Instant::now();
-            while !noticed(stage, eu).is_more_than(&before) {
-                if begun.elapsed() > NOTICED_WITHIN {
-                    return Err(Trouble::broken(format!(
-                        "no metric says within {NOTICED_WITHIN:?} that a link makes no progress: \
+    Harness::run(options, ClusterSpec::default(), load, |harness| {
+        let eu = harness.cluster.first_node_of("eu")?;
+        for _ in 0..options.rounds(2, 1) {
+            wait_links_live(harness, eu)?;
+            let before = stall_stats(harness, eu);
+            harness.cluster.relay.update(1, 2, |profile| profile.max_packet_bytes = Some(MAX_PACKET_BYTES));
+            harness.log_fault("large packets from us to eu vanish");
+            let started = Instant::now();
+            while !stall_stats(harness, eu).has_risen_since(&before) {
+                if started.elapsed() > DETECTION_TIMEOUT {
+                    return Err(ChaosError::violation(format!(
+                        "no metric says within {DETECTION_TIMEOUT:?} that a link makes no progress: \
                          {before:?} -> {:?}",
-                        noticed(stage, eu)
+                        stall_stats(harness, eu)
                     )));
                 }
                 std::thread::sleep(Duration::from_millis(100));
             }
-            stage.step(format!(
+            harness.log_step(format!(
                 "noticed after {:.1?}: {before:?} -> {:?}",
-                begun.elapsed(),
-                noticed(stage, eu)
+                started.elapsed(),
+                stall_stats(harness, eu)
             ));
-            std::thread::sleep(Duration::from_secs(if run.short { 2 } else { 25 }));
-            stage.world.relay.change(1, 2, |profile| profile.largest = None);
-            stage.step(format!("large packets pass again: {:?}", noticed(stage, eu)));
+            std::thread::sleep(Duration::from_secs(if options.short { 2 } else { 25 }));
+            harness.cluster.relay.update(1, 2, |profile| profile.max_packet_bytes = None);
+            harness.log_step(format!("large packets pass again: {:?}", stall_stats(harness, eu)));
         }
         Ok(())
     })
@@ -53,39 +53,39 @@ pub fn run(run: Run) -> Outcome {
 
 /// The stalled time and stall count from eu's metrics, and the number of lost links from its log.
 #[derive(Debug)]
-struct Noticed {
+struct StallStats {
     stalled_ms: u64,
     stalls: u64,
     #[expect(dead_code, reason = "shown")]
     lost: usize,
 }
 
-impl Noticed {
+impl StallStats {
     /// Returns whether either metric has risen. Which rises first depends on what closes the connection.
-    fn is_more_than(&self, before: &Self) -> bool {
+    fn has_risen_since(&self, before: &Self) -> bool {
         self.stalled_ms > before.stalled_ms || self.stalls > before.stalls
     }
 }
 
-fn noticed(stage: &Stage, eu: usize) -> Noticed {
-    let metric = |name| stage.world.metric(eu, name, "").unwrap_or(0.0) as u64;
-    Noticed {
+fn stall_stats(harness: &Harness, eu: usize) -> StallStats {
+    let metric = |name| harness.cluster.metric(eu, name, "").unwrap_or(0.0) as u64;
+    StallStats {
         stalled_ms: metric("meridian_link_stalled_ms"),
         stalls: metric("meridian_link_stalls"),
-        lost: stage.world.node(eu).log().matches("the link is lost").count(),
+        lost: harness.cluster.node(eu).log().matches("the link is lost").count(),
     }
 }
 
 /// Waits until both links of eu have caught up and eu reads from us directly. A stall needs pending progress, and
 /// traffic relayed through a third region (possible right after start-up) bypasses the faulty link.
-fn is_live(stage: &Stage, eu: usize) -> Result<(), Trouble> {
-    let links = stage.world.nodes() as u64 - 1;
-    let until = Instant::now() + LIVE_WITHIN;
-    while stage.world.metric(eu, "meridian_link_live", "").unwrap_or(0.0) as u64 != links
-        || is_relayed(stage, eu)
+fn wait_links_live(harness: &Harness, eu: usize) -> Result<(), ChaosError> {
+    let links = harness.cluster.node_count() as u64 - 1;
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    while harness.cluster.metric(eu, "meridian_link_live", "").unwrap_or(0.0) as u64 != links
+        || is_relayed(harness, eu)
     {
-        if Instant::now() > until {
-            return Err(Trouble::broken(format!("the links of eu are not live within {LIVE_WITHIN:?}")));
+        if Instant::now() > deadline {
+            return Err(ChaosError::violation(format!("the links of eu are not live within {CATCH_UP_TIMEOUT:?}")));
         }
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -93,11 +93,11 @@ fn is_live(stage: &Stage, eu: usize) -> Result<(), Trouble> {
 }
 
 /// Returns whether eu receives the events of us through another region, according to its latest log line for that link.
-fn is_relayed(stage: &Stage, eu: usize) -> bool {
-    let log = stage.world.node(eu).log();
-    let said = |line: &&str| {
+fn is_relayed(harness: &Harness, eu: usize) -> bool {
+    let log = harness.cluster.node(eu).log();
+    let is_link_event = |line: &&str| {
         line.contains("region=us")
             && (line.contains("the link is connected") || line.contains("the origin is reachable again"))
     };
-    log.lines().rfind(said).is_none_or(|line| line.contains("through=") && !line.contains("through=us"))
+    log.lines().rfind(is_link_event).is_none_or(|line| line.contains("through=") && !line.contains("through=us"))
 }

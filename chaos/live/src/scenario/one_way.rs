@@ -4,25 +4,25 @@
 use std::time::Duration;
 
 use crate::record::Load;
-use crate::scenario::quorum::{US, plan};
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
-const CUT: Duration = Duration::from_secs(10);
-const CUT_SHORT: Duration = Duration::from_secs(6);
+const PARTITION_DURATION: Duration = Duration::from_secs(10);
+const SHORT_PARTITION_DURATION: Duration = Duration::from_secs(6);
 /// Time for detection, an election and a retry, with a margin for slow machines.
-const RESUMES_WITHIN: Duration = Duration::from_secs(5);
+const MAX_STALL: Duration = Duration::from_secs(5);
 /// Epochs that one partition and its healing may cost a shard. More indicates an election storm.
-const EPOCHS: u32 = 4;
+const MAX_EPOCH_INCREASE: u32 = 4;
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
-        let (cut, mut broken) = (if run.short { CUT_SHORT } else { CUT }, Vec::new());
-        for round in 0..run.rounds(6, 2) as usize {
-            let leading = stage.wait_well()?;
-            let leader = leading.most().ok_or_else(|| Trouble::broken("nobody leads"))?;
-            let others = stage.others(leader);
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
+        let (duration, mut violations) = (if options.short { SHORT_PARTITION_DURATION } else { PARTITION_DURATION }, Vec::new());
+        for round in 0..options.rounds(6, 2) as usize {
+            let leadership = harness.wait_healthy()?;
+            let leader = leadership.top_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
+            let others = harness.other_nodes(leader);
             let (from, to) = [
                 (leader, others[0]),
                 (others[0], leader),
@@ -31,37 +31,37 @@ pub fn run(run: Run) -> Outcome {
                 (others[1], leader),
                 (others[0], others[1]),
             ][round];
-            let what = format!(
+            let description = format!(
                 "{} to {} (most led by {}, placement driven by {})",
-                stage.name(from),
-                stage.name(to),
-                stage.name(leader),
-                stage.name(stage.world.driver(US)?)
+                harness.node_name(from),
+                harness.node_name(to),
+                harness.node_name(leader),
+                harness.node_name(harness.cluster.driver(US)?)
             );
-            let before = leading.epochs();
-            stage.world.cut(from, to)?;
-            let since = stage.recorder.elapsed();
-            stage.fault(format!("cut: {what}"));
-            std::thread::sleep(cut);
-            let stall = stage.stall(since)?;
-            stage.figure("while it was cut", stall);
-            stage.world.cuts.heal_all()?;
-            let healed = stage.recorder.elapsed();
-            let after = stage.wait_well()?.epochs();
-            let flows = stage.wait_flows(healed, Duration::from_secs(30))?;
-            let risen = after.iter().map(|(shard, epoch)| epoch - before.get(shard).unwrap_or(epoch));
-            let (most, changed) = (risen.clone().max().unwrap_or(0), risen.filter(|by| *by > 0).count());
-            stage.step(format!(
-                "healed: {:.2} s without an ack; {changed} shards in new epochs, at most {most} further",
-                flows.as_secs_f64()
+            let before = leadership.epochs();
+            harness.cluster.block_traffic(from, to)?;
+            let since = harness.recorder.elapsed();
+            harness.log_fault(format!("cut: {description}"));
+            std::thread::sleep(duration);
+            let stall = harness.stall_since(since)?;
+            harness.log_stall("while it was cut", stall);
+            harness.cluster.firewall.unblock_all()?;
+            let healed = harness.recorder.elapsed();
+            let after = harness.wait_healthy()?.epochs();
+            let recovery_stall = harness.wait_acks_resume(healed, Duration::from_secs(30))?;
+            let increases = after.iter().map(|(shard, epoch)| epoch - before.get(shard).unwrap_or(epoch));
+            let (max_increase, changed) = (increases.clone().max().unwrap_or(0), increases.filter(|increase| *increase > 0).count());
+            harness.log_step(format!(
+                "healed: {:.2} s without an ack; {changed} shards in new epochs, at most {max_increase} further",
+                recovery_stall.as_secs_f64()
             ));
-            if stall > RESUMES_WITHIN {
-                broken.push(format!("no ack in some lane for {stall:.1?} while cut: {what}"));
+            if stall > MAX_STALL {
+                violations.push(format!("no ack in some lane for {stall:.1?} while cut: {description}"));
             }
-            if most > EPOCHS {
-                broken.push(format!("{most} epochs of one shard: {what}"));
+            if max_increase > MAX_EPOCH_INCREASE {
+                violations.push(format!("{max_increase} epochs of one shard: {description}"));
             }
         }
-        if broken.is_empty() { Ok(()) } else { Err(Trouble::broken(broken.join("\n"))) }
+        if violations.is_empty() { Ok(()) } else { Err(ChaosError::violation(violations.join("\n"))) }
     })
 }

@@ -3,56 +3,56 @@
 
 use std::time::{Duration, Instant};
 
-use crate::disk::{Loss, Release};
+use crate::disk::{PowerLoss, ReleaseMode};
 use crate::record::Load;
-use crate::scenario::power::VOLUME;
-use crate::scenario::producers::hold;
-use crate::scenario::quorum::{US, plan};
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::scenario::power::VOLUME_FILES;
+use crate::scenario::producers::block_volume_sync;
+use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
-const HELD: Duration = Duration::from_millis(600);
-const BACK_WITHIN: Duration = Duration::from_secs(30);
+const SYNC_BLOCK_DURATION: Duration = Duration::from_millis(600);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Power), Load::default(), |stage| {
-        for round in 0..run.rounds(6, 2) {
-            let leading = stage.wait_well()?;
-            let leader = leading.most().ok_or_else(|| Trouble::broken("nobody leads"))?;
-            let (name, led) = (stage.world.node(leader).name.clone(), leading.led_by(leader));
-            hold(stage, leader)?;
-            let before = stage.acks_of("us");
-            std::thread::sleep(HELD);
-            let acks = stage.acks_of("us") - before;
-            let lost = stage.world.node(leader).power()?.unsynced_bytes(VOLUME);
-            let since = stage.recorder.elapsed();
-            stage.world.node_mut(leader).signal(rustix::process::Signal::KILL);
-            stage.world.node(leader).power()?.release_syncs(Release::Abandon);
-            stage.world.node_mut(leader).wait_gone(Duration::from_secs(30))?;
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Power), Load::default(), |harness| {
+        for round in 0..options.rounds(6, 2) {
+            let leadership = harness.wait_healthy()?;
+            let leader = leadership.top_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
+            let (name, led_before) = (harness.cluster.node(leader).name.clone(), leadership.led_by(leader));
+            block_volume_sync(harness, leader)?;
+            let before = harness.region_acks("us");
+            std::thread::sleep(SYNC_BLOCK_DURATION);
+            let acks = harness.region_acks("us") - before;
+            let lost = harness.cluster.node(leader).power_fs()?.unsynced_bytes(VOLUME_FILES);
+            let since = harness.recorder.elapsed();
+            harness.cluster.node_mut(leader).signal(rustix::process::Signal::KILL);
+            harness.cluster.node(leader).power_fs()?.release_syncs(ReleaseMode::Abandon);
+            harness.cluster.node_mut(leader).wait_exit(Duration::from_secs(30))?;
             // In odd rounds, the unsynced writes are still in the page cache at restart.
             if round % 2 == 0 {
-                stage.world.node(leader).power()?.lose_power(Loss::All)?;
+                harness.cluster.node(leader).power_fs()?.lose_power(PowerLoss::All)?;
             }
-            stage.fault(format!(
+            harness.log_fault(format!(
                 "{name} leads {} shards and dies before its own sync of {lost} bytes; {acks} acks came meanwhile",
-                led.len()
+                led_before.len()
             ));
-            stage.world.launch(leader)?;
-            let until = Instant::now() + Duration::from_secs(4);
-            while Instant::now() < until {
-                let now = stage.world.leading(US)?.led_by(leader);
-                let old = now.iter().find(|(shard, epoch)| led.get(shard).is_some_and(|old| old >= epoch));
+            harness.cluster.launch(leader)?;
+            let deadline = Instant::now() + Duration::from_secs(4);
+            while Instant::now() < deadline {
+                let led_now = harness.cluster.leadership(US)?.led_by(leader);
+                let old = led_now.iter().find(|(shard, epoch)| led_before.get(shard).is_some_and(|old| old >= epoch));
                 if let Some((shard, epoch)) = old {
-                    return Err(Trouble::broken(format!(
+                    return Err(ChaosError::violation(format!(
                         "{name} leads shard {shard} in epoch {epoch} again, as before it died"
                     )));
                 }
                 std::thread::sleep(Duration::from_millis(100));
             }
-            let stall = stage.wait_flows(since, BACK_WITHIN)?;
-            stage.figure("the leader died", stall);
-            stage.world.wait_all_ready()?;
+            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            harness.log_stall("the leader died", stall);
+            harness.cluster.wait_all_ready()?;
         }
         Ok(())
     })

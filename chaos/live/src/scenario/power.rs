@@ -5,136 +5,136 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 
-use crate::disk::{Loss, Release};
+use crate::disk::{PowerLoss, ReleaseMode};
 use crate::record::Load;
 use crate::scenario::quorum::US;
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
-use crate::world::{DiskKind, Plan};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
+use crate::world::{DiskKind, ClusterSpec};
 
 /// Path pattern that matches the volume's data files.
-pub(super) const VOLUME: &str = "volume/volume-";
-pub(super) const SLOW: Duration = Duration::from_millis(120);
+pub(super) const VOLUME_FILES: &str = "volume/volume-";
+pub(super) const SLOW_SYNC_DELAY: Duration = Duration::from_millis(120);
 /// Duration of a sync on an ordinary disk.
-const FAST: Duration = Duration::from_millis(15);
+const NORMAL_SYNC_DELAY: Duration = Duration::from_millis(15);
 /// Time that the kernel may need to stop a killed process's threads.
-const KILLED: Duration = Duration::from_millis(3);
-const HELD_WITHIN: Duration = Duration::from_secs(60);
+const KILL_GRACE: Duration = Duration::from_millis(3);
+const SYNC_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn plan() -> Plan {
-    Plan { disk: DiskKind::Power, ..Plan::default() }
+fn plan() -> ClusterSpec {
+    ClusterSpec { disk: DiskKind::Power, ..ClusterSpec::default() }
 }
 
-impl Stage {
+impl Harness {
     /// Randomly chooses between losing all unsynced data and losing part of it.
-    pub(super) fn loss(&mut self) -> Loss {
-        if self.rng.random_bool(0.4) { Loss::All } else { Loss::Some(self.rng.random()) }
+    pub(super) fn random_loss(&mut self) -> PowerLoss {
+        if self.rng.random_bool(0.4) { PowerLoss::All } else { PowerLoss::Some(self.rng.random()) }
     }
 
     /// Simulates a simultaneous power loss on the given nodes.
-    pub(super) fn cut_power(&mut self, indices: &[usize]) -> Result<(), Trouble> {
-        self.kill_within_syncs(indices)?;
+    pub(super) fn cut_power(&mut self, indices: &[usize]) -> Result<(), ChaosError> {
+        self.kill_abandoning_syncs(indices)?;
         for index in indices {
-            let loss = self.loss();
-            let power = self.world.node(*index).power()?;
-            let (volume, all) = (power.unsynced_bytes(VOLUME), power.unsynced_bytes(""));
+            let loss = self.random_loss();
+            let power = self.cluster.node(*index).power_fs()?;
+            let (volume, total) = (power.unsynced_bytes(VOLUME_FILES), power.unsynced_bytes(""));
             power.lose_power(loss)?;
-            let name = &self.world.node(*index).name;
-            self.fault(format!("power lost on {name}: {all} bytes, {volume} of the volume, {loss:?}"));
+            let name = &self.cluster.node(*index).name;
+            self.log_fault(format!("power lost on {name}: {total} bytes, {volume} of the volume, {loss:?}"));
         }
         Ok(())
     }
 
     /// Kills the given nodes simultaneously and abandons their in-progress syncs.
-    pub(super) fn kill_within_syncs(&mut self, indices: &[usize]) -> Result<(), Trouble> {
+    pub(super) fn kill_abandoning_syncs(&mut self, indices: &[usize]) -> Result<(), ChaosError> {
         for index in indices {
-            self.world.node_mut(*index).signal(rustix::process::Signal::KILL);
+            self.cluster.node_mut(*index).signal(rustix::process::Signal::KILL);
         }
         // Wait until their threads have stopped, so that none sees an abandoned sync succeed.
-        std::thread::sleep(KILLED);
+        std::thread::sleep(KILL_GRACE);
         for index in indices {
-            self.world.node(*index).power()?.power_goes();
+            self.cluster.node(*index).power_fs()?.begin_power_loss();
         }
         for index in indices {
-            self.world.node_mut(*index).wait_gone(Duration::from_secs(30))?;
+            self.cluster.node_mut(*index).wait_exit(Duration::from_secs(30))?;
         }
         Ok(())
     }
 
     /// Kills the node while it is blocked in a volume sync, with a round written but not synced.
-    pub(super) fn kill_within_sync(&mut self, index: usize) -> Result<(), Trouble> {
+    pub(super) fn kill_during_volume_sync(&mut self, index: usize) -> Result<(), ChaosError> {
         // Slow the disk down first, so that writes accumulate into a large round.
-        self.world.node(index).power()?.slow_syncs(Some((VOLUME, SLOW)));
-        std::thread::sleep(2 * SLOW);
-        self.world.node(index).power()?.slow_syncs(None);
-        self.kill_within_next_sync(index, VOLUME)
+        self.cluster.node(index).power_fs()?.slow_syncs(Some((VOLUME_FILES, SLOW_SYNC_DELAY)));
+        std::thread::sleep(2 * SLOW_SYNC_DELAY);
+        self.cluster.node(index).power_fs()?.slow_syncs(None);
+        self.kill_during_next_sync(index, VOLUME_FILES)
     }
 
     /// Kills the node while it is blocked in a sync of a path that contains `pattern`.
-    pub(super) fn kill_within_next_sync(&mut self, index: usize, part: &str) -> Result<(), Trouble> {
-        self.world.node(index).power()?.hold_syncs(part);
-        let until = Instant::now() + HELD_WITHIN;
-        while self.world.node(index).power()?.held_syncs() == 0 {
-            if Instant::now() > until {
-                return Err(Trouble::tool(format!("no sync of {part} comes that could be held")));
+    pub(super) fn kill_during_next_sync(&mut self, index: usize, pattern: &str) -> Result<(), ChaosError> {
+        self.cluster.node(index).power_fs()?.block_syncs(pattern);
+        let deadline = Instant::now() + SYNC_WAIT_TIMEOUT;
+        while self.cluster.node(index).power_fs()?.blocked_syncs() == 0 {
+            if Instant::now() > deadline {
+                return Err(ChaosError::tool(format!("no sync of {pattern} comes that could be held")));
             }
             std::thread::sleep(Duration::from_millis(1));
         }
         // Let more events arrive, none of which may be acknowledged.
-        self.pause(60);
-        self.world.node_mut(index).signal(rustix::process::Signal::KILL);
-        self.world.node(index).power()?.release_syncs(Release::Abandon);
-        self.world.node_mut(index).wait_gone(Duration::from_secs(30))
+        self.sleep_random(60);
+        self.cluster.node_mut(index).signal(rustix::process::Signal::KILL);
+        self.cluster.node(index).power_fs()?.release_syncs(ReleaseMode::Abandon);
+        self.cluster.node_mut(index).wait_exit(Duration::from_secs(30))
     }
 }
 
 /// Fault 1: all nodes of all regions lose power simultaneously, right after an ack.
-pub fn after_acks(run: Run) -> Outcome {
-    after_acks_in(run, plan())
+pub fn after_acks(options: RunOptions) -> ScenarioResult {
+    after_acks_with(options, plan())
 }
 
 /// Fault 1 with a region of three replicas.
-pub fn after_acks_of_three(run: Run) -> Outcome {
-    after_acks_in(run, Plan::quorum(3, DiskKind::Power))
+pub fn after_acks_replicated(options: RunOptions) -> ScenarioResult {
+    after_acks_with(options, ClusterSpec::quorum(3, DiskKind::Power))
 }
 
-fn after_acks_in(run: Run, plan: Plan) -> Outcome {
-    Stage::play(run, plan, Load::default(), |stage| {
-        let all: Vec<usize> = (0..stage.world.nodes()).collect();
-        for _ in 0..run.rounds(8, 2) {
+fn after_acks_with(options: RunOptions, plan: ClusterSpec) -> ScenarioResult {
+    Harness::run(options, plan, Load::default(), |harness| {
+        let all: Vec<usize> = (0..harness.cluster.node_count()).collect();
+        for _ in 0..options.rounds(8, 2) {
             // Delay syncs, because a disk with no write in progress has nothing to lose.
             for index in &all {
-                stage.world.node(*index).power()?.slow_syncs(Some((VOLUME, FAST)));
+                harness.cluster.node(*index).power_fs()?.slow_syncs(Some((VOLUME_FILES, NORMAL_SYNC_DELAY)));
             }
-            stage.pause(700);
-            stage.wait_acks(1)?;
-            stage.cut_power(&all)?;
+            harness.sleep_random(700);
+            harness.wait_acks(1)?;
+            harness.cut_power(&all)?;
             for index in &all {
-                stage.world.node(*index).power()?.slow_syncs(None);
+                harness.cluster.node(*index).power_fs()?.slow_syncs(None);
             }
-            stage.start_again(&all)?;
-            stage.wait_acks(30)?;
-            stage.wait_acks_of("us", 10, Duration::from_secs(60))?;
+            harness.restart(&all)?;
+            harness.wait_acks(30)?;
+            harness.wait_region_acks("us", 10, Duration::from_secs(60))?;
         }
         Ok(())
     })
 }
 
 /// Fault 7: one node loses power during a sync, which tears its last round.
-pub fn torn_tail(run: Run) -> Outcome {
+pub fn torn_tail(options: RunOptions) -> ScenarioResult {
     let load = Load { padding: 3000, ..Load::default() };
-    Stage::play(run, plan(), load, |stage| {
-        for round in 0..run.rounds(10, 2) as usize {
-            let victim = round % stage.world.nodes();
-            stage.pause(300);
-            stage.kill_within_sync(victim)?;
-            let seed = stage.rng.random();
-            let power = stage.world.node(victim).power()?;
-            let unsynced = power.unsynced_bytes(VOLUME);
-            power.lose_power(Loss::Some(seed))?;
-            stage.fault(format!("{} torn within a round of {unsynced} bytes", stage.world.node(victim).name));
-            stage.start_again(&[victim])?;
-            stage.wait_acks(30)?;
+    Harness::run(options, plan(), load, |harness| {
+        for round in 0..options.rounds(10, 2) as usize {
+            let victim = round % harness.cluster.node_count();
+            harness.sleep_random(300);
+            harness.kill_during_volume_sync(victim)?;
+            let seed = harness.rng.random();
+            let power = harness.cluster.node(victim).power_fs()?;
+            let unsynced = power.unsynced_bytes(VOLUME_FILES);
+            power.lose_power(PowerLoss::Some(seed))?;
+            harness.log_fault(format!("{} torn within a round of {unsynced} bytes", harness.cluster.node(victim).name));
+            harness.restart(&[victim])?;
+            harness.wait_acks(30)?;
         }
         Ok(())
     })
@@ -142,25 +142,25 @@ pub fn torn_tail(run: Run) -> Outcome {
 
 /// Fault 37: a node is killed between a write and its sync, finds the write in the page cache on restart, and then
 /// loses power.
-pub fn before_sync(run: Run) -> Outcome {
-    Stage::play(run, plan(), Load::default(), |stage| {
-        for round in 0..run.rounds(6, 2) as usize {
-            let victim = round % stage.world.nodes();
-            let region = stage.world.regions()[victim].clone();
-            stage.pause(300);
-            stage.kill_within_sync(victim)?;
-            let left = stage.world.node(victim).power()?.unsynced_bytes(VOLUME);
-            if left == 0 {
-                return Err(Trouble::tool("a node that was killed within a sync left nothing unsynced"));
+pub fn before_sync(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, plan(), Load::default(), |harness| {
+        for round in 0..options.rounds(6, 2) as usize {
+            let victim = round % harness.cluster.node_count();
+            let region = harness.cluster.regions()[victim].clone();
+            harness.sleep_random(300);
+            harness.kill_during_volume_sync(victim)?;
+            let unsynced = harness.cluster.node(victim).power_fs()?.unsynced_bytes(VOLUME_FILES);
+            if unsynced == 0 {
+                return Err(ChaosError::tool("a node that was killed within a sync left nothing unsynced"));
             }
-            stage.fault(format!("{} killed before its sync: {left} bytes in the page cache", region));
-            stage.start_again(&[victim])?;
+            harness.log_fault(format!("{} killed before its sync: {unsynced} bytes in the page cache", region));
+            harness.restart(&[victim])?;
             // Everything that the node serves and acknowledges now must survive losing the page cache.
-            stage.wait_acks_of(&region, 5, Duration::from_secs(60))?;
-            stage.world.kill(&[victim])?;
-            stage.world.node(victim).power()?.lose_power(Loss::All)?;
-            stage.fault(format!("{region} loses power after its restart"));
-            stage.start_again(&[victim])?;
+            harness.wait_region_acks(&region, 5, Duration::from_secs(60))?;
+            harness.cluster.kill(&[victim])?;
+            harness.cluster.node(victim).power_fs()?.lose_power(PowerLoss::All)?;
+            harness.log_fault(format!("{region} loses power after its restart"));
+            harness.restart(&[victim])?;
         }
         Ok(())
     })
@@ -168,32 +168,32 @@ pub fn before_sync(run: Run) -> Outcome {
 
 /// Fault 37 on a majority: two of three replicas are killed between a write and its sync, start again and find it in their
 /// page caches; then all three lose power.
-pub fn before_sync_of_three(run: Run) -> Outcome {
-    Stage::play(run, Plan::quorum(3, DiskKind::Power), Load::default(), |stage| {
-        let us = stage.world.nodes_of(US);
-        for round in 0..run.rounds(4, 1) as usize {
-            stage.wait_well()?;
+pub fn before_sync_replicated(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, ClusterSpec::quorum(3, DiskKind::Power), Load::default(), |harness| {
+        let us = harness.cluster.nodes_of(US);
+        for round in 0..options.rounds(4, 1) as usize {
+            harness.wait_healthy()?;
             let spared = us[round % us.len()];
             let victims: Vec<usize> = us.iter().copied().filter(|index| *index != spared).collect();
-            stage.pause(300);
+            harness.sleep_random(300);
             for victim in &victims {
-                stage.kill_within_sync(*victim)?;
+                harness.kill_during_volume_sync(*victim)?;
             }
-            let mut left = 0;
+            let mut unsynced = 0;
             for victim in &victims {
-                left += stage.world.node(*victim).power()?.unsynced_bytes(VOLUME);
+                unsynced += harness.cluster.node(*victim).power_fs()?.unsynced_bytes(VOLUME_FILES);
             }
-            stage.fault(format!("two of three killed before their sync: {left} bytes in the page caches"));
-            stage.start_again(&victims)?;
+            harness.log_fault(format!("two of three killed before their sync: {unsynced} bytes in the page caches"));
+            harness.restart(&victims)?;
             // Everything served and acknowledged now must survive losing the page cache.
-            stage.wait_acks_of("us", 20, Duration::from_secs(60))?;
-            stage.world.kill(&us)?;
+            harness.wait_region_acks("us", 20, Duration::from_secs(60))?;
+            harness.cluster.kill(&us)?;
             for index in &us {
-                stage.world.node(*index).power()?.lose_power(Loss::All)?;
+                harness.cluster.node(*index).power_fs()?.lose_power(PowerLoss::All)?;
             }
-            stage.fault("all three lose power after their restart");
-            stage.start_again(&us)?;
-            stage.wait_acks_of("us", 20, Duration::from_secs(60))?;
+            harness.log_fault("all three lose power after their restart");
+            harness.restart(&us)?;
+            harness.wait_region_acks("us", 20, Duration::from_secs(60))?;
         }
         Ok(())
     })

@@ -5,95 +5,95 @@ use std::time::{Duration, Instant};
 
 use meridian_sdk::v1::Producer;
 
-use crate::disk::{Loss, Release};
+use crate::disk::{PowerLoss, ReleaseMode};
 use crate::record::Load;
-use crate::scenario::raw::{Answered, At, Raw};
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
-use crate::world::{DiskKind, Plan};
+use crate::scenario::raw::{BatchResult, LaneOffset, RawClient};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
+use crate::world::{DiskKind, ClusterSpec};
 
-const EVENTS: u64 = 3;
-const VOLUME: &str = "volume/volume-";
+const EVENTS_PER_BATCH: u64 = 3;
+const VOLUME_FILES: &str = "volume/volume-";
 
-pub(super) fn acknowledged(answered: Answered) -> Result<Vec<At>, Trouble> {
-    answered.map_err(|refused| Trouble::broken(format!("a producer in order is refused: {refused}")))
+pub(super) fn expect_acked(result: BatchResult) -> Result<Vec<LaneOffset>, ChaosError> {
+    result.map_err(|rejection| ChaosError::violation(format!("a producer in order is refused: {rejection}")))
 }
 
-pub(super) fn same(what: &str, first: &[At], again: &[At]) -> Result<(), Trouble> {
-    if first == again {
+pub(super) fn check_same_positions(label: &str, first: &[LaneOffset], retried: &[LaneOffset]) -> Result<(), ChaosError> {
+    if first == retried {
         Ok(())
     } else {
-        Err(Trouble::broken(format!("{what}: first at {first:?}, then at {again:?}")))
+        Err(ChaosError::violation(format!("{label}: first at {first:?}, then at {retried:?}")))
     }
 }
 
 /// Fault 17: a retried batch must be stored once, at its original offsets.
-pub fn retry(run: Run) -> Outcome {
-    let plan = Plan { disk: DiskKind::Power, ..Plan::default() };
-    Stage::play(run, plan, Load::default(), |stage| {
-        let us = stage.world.first_of("us")?;
-        let raw = Raw::new(stage, 1)?;
-        let (id, epoch) = raw.init_producer(stage)?;
+pub fn retry(options: RunOptions) -> ScenarioResult {
+    let plan = ClusterSpec { disk: DiskKind::Power, ..ClusterSpec::default() };
+    Harness::run(options, plan, Load::default(), |harness| {
+        let us = harness.cluster.first_node_of("us")?;
+        let raw = RawClient::new(harness, 1)?;
+        let (id, epoch) = raw.init_producer(harness)?;
         let mut sequence = 0;
-        for round in 0..run.rounds(4, 1) {
+        for round in 0..options.rounds(4, 1) {
             let producer = |sequence| Some(Producer { id, epoch, sequence });
             // Retry an acknowledged batch across a restart, with power loss in every other round.
-            let batch = raw.batch(&stage.recorder, producer(sequence), EVENTS);
-            sequence += EVENTS as i32;
-            let first = acknowledged(raw.publish(stage, &batch)?)?;
-            same("a retry at once", &first, &acknowledged(raw.publish(stage, &batch)?)?)?;
-            stage.world.kill(&[us])?;
+            let batch = raw.batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
+            sequence += EVENTS_PER_BATCH as i32;
+            let first = expect_acked(raw.publish(harness, &batch)?)?;
+            check_same_positions("a retry at once", &first, &expect_acked(raw.publish(harness, &batch)?)?)?;
+            harness.cluster.kill(&[us])?;
             if round % 2 == 1 {
-                stage.world.node(us).power()?.lose_power(Loss::All)?;
+                harness.cluster.node(us).power_fs()?.lose_power(PowerLoss::All)?;
             }
-            stage.fault("us restarts between a batch and its retry");
-            stage.start_again(&[us])?;
-            same("a retry over a restart", &first, &acknowledged(raw.publish(stage, &batch)?)?)?;
+            harness.log_fault("us restarts between a batch and its retry");
+            harness.restart(&[us])?;
+            check_same_positions("a retry over a restart", &first, &expect_acked(raw.publish(harness, &batch)?)?)?;
 
             // Send a retry while the original is still uncommitted.
-            let batch = raw.batch(&stage.recorder, producer(sequence), EVENTS);
-            sequence += EVENTS as i32;
-            hold(stage, us)?;
-            let (one, two) = (raw.send(stage, &batch)?, raw.send(stage, &batch)?);
-            stage.fault("a retry meets its original");
+            let batch = raw.batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
+            sequence += EVENTS_PER_BATCH as i32;
+            block_volume_sync(harness, us)?;
+            let (original, duplicate) = (raw.send(harness, &batch)?, raw.send(harness, &batch)?);
+            harness.log_fault("a retry meets its original");
             std::thread::sleep(Duration::from_secs(1));
-            if one.is_finished() || two.is_finished() {
-                return Err(Trouble::broken("a batch is answered before it is synced"));
+            if original.is_finished() || duplicate.is_finished() {
+                return Err(ChaosError::violation("a batch is answered before it is synced"));
             }
-            stage.world.node(us).power()?.release_syncs(Release::Sync);
-            let one = acknowledged(stage.world.clients.join(one)??)?;
-            same("both tries", &one, &acknowledged(stage.world.clients.join(two)??)?)?;
+            harness.cluster.node(us).power_fs()?.release_syncs(ReleaseMode::Sync);
+            let original = expect_acked(harness.cluster.clients.join(original)??)?;
+            check_same_positions("both tries", &original, &expect_acked(harness.cluster.clients.join(duplicate)??)?)?;
 
             // Lose power while a batch is in flight, so that its outcome is unknown, then retry it.
-            let batch = raw.batch(&stage.recorder, producer(sequence), EVENTS);
-            sequence += EVENTS as i32;
-            hold(stage, us)?;
-            let lost = raw.send(stage, &batch)?;
+            let batch = raw.batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
+            sequence += EVENTS_PER_BATCH as i32;
+            block_volume_sync(harness, us)?;
+            let lost = raw.send(harness, &batch)?;
             std::thread::sleep(Duration::from_millis(300));
-            stage.world.node_mut(us).signal(rustix::process::Signal::KILL);
-            stage.world.node(us).power()?.release_syncs(Release::Abandon);
-            stage.world.node_mut(us).wait_gone(Duration::from_secs(30))?;
-            if let Ok(Ok(Ok(places))) = stage.world.clients.join(lost) {
-                return Err(Trouble::broken(format!("acknowledged without a sync: {places:?}")));
+            harness.cluster.node_mut(us).signal(rustix::process::Signal::KILL);
+            harness.cluster.node(us).power_fs()?.release_syncs(ReleaseMode::Abandon);
+            harness.cluster.node_mut(us).wait_exit(Duration::from_secs(30))?;
+            if let Ok(Ok(Ok(positions))) = harness.cluster.clients.join(lost) {
+                return Err(ChaosError::violation(format!("acknowledged without a sync: {positions:?}")));
             }
-            stage.world.node(us).power()?.lose_power(Loss::All)?;
-            stage.fault("power is lost under a batch");
-            stage.start_again(&[us])?;
-            let first = acknowledged(raw.publish(stage, &batch)?)?;
-            same("a retry of what was lost", &first, &acknowledged(raw.publish(stage, &batch)?)?)?;
+            harness.cluster.node(us).power_fs()?.lose_power(PowerLoss::All)?;
+            harness.log_fault("power is lost under a batch");
+            harness.restart(&[us])?;
+            let first = expect_acked(raw.publish(harness, &batch)?)?;
+            check_same_positions("a retry of what was lost", &first, &expect_acked(raw.publish(harness, &batch)?)?)?;
         }
         Ok(())
     })
 }
 
 /// Blocks the node's volume syncs and waits until one is blocked.
-pub(super) fn hold(stage: &Stage, index: usize) -> Result<(), Trouble> {
-    let power = stage.world.node(index).power()?;
-    power.hold_syncs(VOLUME);
-    let until = Instant::now() + Duration::from_secs(20);
-    while power.held_syncs() == 0 {
-        if Instant::now() > until {
-            return Err(Trouble::tool("no sync comes that could be held"));
+pub(super) fn block_volume_sync(harness: &Harness, index: usize) -> Result<(), ChaosError> {
+    let power = harness.cluster.node(index).power_fs()?;
+    power.block_syncs(VOLUME_FILES);
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while power.blocked_syncs() == 0 {
+        if Instant::now() > deadline {
+            return Err(ChaosError::tool("no sync comes that could be held"));
         }
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -101,30 +101,30 @@ pub(super) fn hold(stage: &Stage, index: usize) -> Result<(), Trouble> {
 }
 
 /// Fault 18: a producer with an outdated epoch must be rejected with FENCED.
-pub fn older_epoch(run: Run) -> Outcome {
-    Stage::play(run, Plan::default(), Load::default(), |stage| {
-        let us = stage.world.first_of("us")?;
-        let raw = Raw::new(stage, 1)?;
-        for round in 0..run.rounds(4, 1) {
-            let (id, epoch) = raw.init_producer(stage)?;
-            let send = |stage: &Stage, epoch, sequence| {
-                let batch = raw.batch(&stage.recorder, Some(Producer { id, epoch, sequence }), EVENTS);
-                raw.publish(stage, &batch)
+pub fn older_epoch(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, ClusterSpec::default(), Load::default(), |harness| {
+        let us = harness.cluster.first_node_of("us")?;
+        let raw = RawClient::new(harness, 1)?;
+        for round in 0..options.rounds(4, 1) {
+            let (id, epoch) = raw.init_producer(harness)?;
+            let send = |harness: &Harness, epoch, sequence| {
+                let batch = raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+                raw.publish(harness, &batch)
             };
-            acknowledged(send(stage, epoch, 0)?)?;
-            acknowledged(send(stage, epoch + 1, 0)?)?;
-            for (restart, sequence) in [(false, EVENTS as i32), (true, EVENTS as i32), (false, 0)] {
+            expect_acked(send(harness, epoch, 0)?)?;
+            expect_acked(send(harness, epoch + 1, 0)?)?;
+            for (restart, sequence) in [(false, EVENTS_PER_BATCH as i32), (true, EVENTS_PER_BATCH as i32), (false, 0)] {
                 if restart && round % 2 == 0 {
-                    stage.world.kill(&[us])?;
-                    stage.start_again(&[us])?;
+                    harness.cluster.kill(&[us])?;
+                    harness.restart(&[us])?;
                 }
-                stage.fault(format!("a producer of epoch {epoch} where {} is at work", epoch + 1));
-                match send(stage, epoch, sequence)? {
-                    Err(refused) if refused.contains("FENCED") => {}
-                    other => return Err(Trouble::broken(format!("an older epoch is answered by {other:?}"))),
+                harness.log_fault(format!("a producer of epoch {epoch} where {} is at work", epoch + 1));
+                match send(harness, epoch, sequence)? {
+                    Err(rejection) if rejection.contains("FENCED") => {}
+                    other => return Err(ChaosError::violation(format!("an older epoch is answered by {other:?}"))),
                 }
             }
-            acknowledged(send(stage, epoch + 1, EVENTS as i32)?)?;
+            expect_acked(send(harness, epoch + 1, EVENTS_PER_BATCH as i32)?)?;
         }
         Ok(())
     })

@@ -12,25 +12,25 @@ use meridian_types::Lane;
 use tokio::task::JoinHandle;
 use tonic::transport::Endpoint;
 
-use crate::record::{RAW, Recorder, What, lane_name};
-use crate::scenario::Stage;
+use crate::record::{RAW_PADDING, Recorder, EntryKind, lane_name};
+use crate::scenario::Harness;
 use crate::scenario::stage::STREAM;
-use crate::trouble::{Context as _, Trouble};
+use crate::trouble::{Context as _, ChaosError};
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(40);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 /// Publisher number in event IDs. The SDK publisher uses 0.
-const NUMBER: u32 = 1;
+const RAW_PUBLISHER_NUMBER: u32 = 1;
 
 /// An event's lane name and offset.
-pub type At = (String, u64);
+pub type LaneOffset = (String, u64);
 /// The positions of a batch's events, or the error that rejected it.
-pub type Answered = Result<Vec<At>, String>;
+pub type BatchResult = Result<Vec<LaneOffset>, String>;
 
 /// A client that sends hand-built requests to one node.
-pub struct Raw {
+pub struct RawClient {
     endpoint: String,
     name: String,
-    next: AtomicU64,
+    next_event: AtomicU64,
 }
 
 /// A publish request with unique event IDs, which can be sent repeatedly.
@@ -40,59 +40,59 @@ pub struct Batch {
     request: PublishRequest,
 }
 
-impl Raw {
+impl RawClient {
     /// Creates a client for the first node of `region`.
-    pub fn new(stage: &Stage, region: u8) -> Result<Self, Trouble> {
-        let endpoint = stage.world.endpoints(region).into_iter().next();
-        let endpoint = endpoint.ok_or_else(|| Trouble::tool("a region without nodes"))?;
-        let at = stage.recorder.entries()?.len();
-        let name = format!("{}/{NUMBER}-{at}", stage.world.regions()[usize::from(region) - 1]);
-        Ok(Self { endpoint, name, next: AtomicU64::new(0) })
+    pub fn new(harness: &Harness, region: u8) -> Result<Self, ChaosError> {
+        let endpoint = harness.cluster.endpoints(region).into_iter().next();
+        let endpoint = endpoint.ok_or_else(|| ChaosError::tool("a region without nodes"))?;
+        let history_len = harness.recorder.entries()?.len();
+        let name = format!("{}/{RAW_PUBLISHER_NUMBER}-{history_len}", harness.cluster.regions()[usize::from(region) - 1]);
+        Ok(Self { endpoint, name, next_event: AtomicU64::new(0) })
     }
 
     /// Creates a client for the node at `index`.
-    pub fn of_node(stage: &Stage, index: usize) -> Result<Self, Trouble> {
-        let raw = Self::new(stage, stage.world.node(index).place().0)?;
-        Ok(Self { endpoint: stage.world.endpoint(index), ..raw })
+    pub fn for_node(harness: &Harness, index: usize) -> Result<Self, ChaosError> {
+        let raw = Self::new(harness, harness.cluster.node(index).location().0)?;
+        Ok(Self { endpoint: harness.cluster.endpoint(index), ..raw })
     }
 
     /// Sends all further requests to the node at `index`.
-    pub fn turn_to(&mut self, stage: &Stage, index: usize) {
-        self.endpoint = stage.world.endpoint(index);
+    pub fn switch_to(&mut self, harness: &Harness, index: usize) {
+        self.endpoint = harness.cluster.endpoint(index);
     }
 
     /// Registers a new producer and returns its ID and epoch.
-    pub fn init_producer(&self, stage: &Stage) -> Result<(i64, i32), Trouble> {
+    pub fn init_producer(&self, harness: &Harness) -> Result<(i64, i32), ChaosError> {
         let endpoint = self.endpoint.clone();
-        stage.world.clients.run(async move {
+        harness.cluster.clients.run(async move {
             let mut client = connect(endpoint).await?;
             let request = InitProducerRequest { tenant: "default".to_owned() };
-            let answer = client.init_producer(request).await.context("init producer")?.into_inner();
-            Ok((answer.id, answer.epoch))
+            let response = client.init_producer(request).await.context("init producer")?.into_inner();
+            Ok((response.id, response.epoch))
         })?
     }
 
     /// Builds a batch for partition 0 and records its events as sent.
     pub fn batch(&self, recorder: &Recorder, producer: Option<Producer>, events: u64) -> Batch {
-        self.batch_in(recorder, 0, producer, events)
+        self.batch_for_partition(recorder, 0, producer, events)
     }
 
     /// Builds a batch for `partition` and records its events as sent.
-    pub fn batch_in(
+    pub fn batch_for_partition(
         &self,
         recorder: &Recorder,
         partition: u32,
         producer: Option<Producer>,
         events: u64,
     ) -> Batch {
-        let first = self.next.fetch_add(events, Ordering::Relaxed);
+        let first = self.next_event.fetch_add(events, Ordering::Relaxed);
         let ids: Vec<String> =
             (first..first + events).map(|number| format!("{}/{number}", self.name)).collect();
         for id in &ids {
-            recorder.note(What::Call { id: id.clone(), key: String::new() });
+            recorder.record(EntryKind::Call { id: id.clone(), key: String::new() });
         }
         let events = ids.iter().map(|id| Event {
-            value: Some(format!("{id} {RAW}").into()),
+            value: Some(format!("{id} {RAW_PADDING}").into()),
             partition: Some(partition),
             ..Event::default()
         });
@@ -100,7 +100,7 @@ impl Raw {
         let request = PublishRequest {
             stream: Some(stream),
             events: events.collect(),
-            deadline_ms: ANSWER_WITHIN.as_millis() as u64,
+            deadline_ms: REQUEST_TIMEOUT.as_millis() as u64,
             producer,
             ..PublishRequest::default()
         };
@@ -110,11 +110,11 @@ impl Raw {
     /// Sends a batch in the background and returns the task.
     pub fn send(
         &self,
-        stage: &Stage,
+        harness: &Harness,
         batch: &Batch,
-    ) -> Result<JoinHandle<Result<Answered, Trouble>>, Trouble> {
-        let (endpoint, batch, recorder) = (self.endpoint.clone(), batch.clone(), stage.recorder.clone());
-        stage.world.clients.spawn(async move {
+    ) -> Result<JoinHandle<Result<BatchResult, ChaosError>>, ChaosError> {
+        let (endpoint, batch, recorder) = (self.endpoint.clone(), batch.clone(), harness.recorder.clone());
+        harness.cluster.clients.spawn(async move {
             let client = connect(endpoint).await?;
             Ok(publish(client, batch, recorder).await)
         })
@@ -124,40 +124,40 @@ impl Raw {
     /// whether its event was acknowledged.
     pub fn flood(
         &self,
-        stage: &Stage,
+        harness: &Harness,
         partition: u32,
         events: u64,
-    ) -> Result<Vec<JoinHandle<Result<bool, Trouble>>>, Trouble> {
+    ) -> Result<Vec<JoinHandle<Result<bool, ChaosError>>>, ChaosError> {
         let endpoint = Endpoint::from_shared(self.endpoint.clone()).context("an endpoint")?;
-        let channel = stage
-            .world
+        let channel = harness
+            .cluster
             .clients
-            .run(async move { endpoint.timeout(ANSWER_WITHIN).connect().await.context("connecting") })??;
-        let mut sent = Vec::new();
+            .run(async move { endpoint.timeout(REQUEST_TIMEOUT).connect().await.context("connecting") })??;
+        let mut tasks = Vec::new();
         for number in 0..events {
             let name = format!("{}-{partition}-{number}", self.name);
-            let one = Self { endpoint: self.endpoint.clone(), name, next: AtomicU64::new(0) };
-            let batch = one.batch_in(&stage.recorder, partition, None, 1);
-            let (client, recorder) = (EventServiceClient::new(channel.clone()), stage.recorder.clone());
-            sent.push(
-                stage
-                    .world
+            let publisher = Self { endpoint: self.endpoint.clone(), name, next_event: AtomicU64::new(0) };
+            let batch = publisher.batch_for_partition(&harness.recorder, partition, None, 1);
+            let (client, recorder) = (EventServiceClient::new(channel.clone()), harness.recorder.clone());
+            tasks.push(
+                harness
+                    .cluster
                     .clients
                     .spawn(async move { Ok(publish(client, batch, recorder).await.is_ok()) })?,
             );
         }
-        Ok(sent)
+        Ok(tasks)
     }
 
     /// Sends a batch and waits for the response.
-    pub fn publish(&self, stage: &Stage, batch: &Batch) -> Result<Answered, Trouble> {
-        stage.world.clients.join(self.send(stage, batch)?)?
+    pub fn publish(&self, harness: &Harness, batch: &Batch) -> Result<BatchResult, ChaosError> {
+        harness.cluster.clients.join(self.send(harness, batch)?)?
     }
 
     /// Publishes one event without a producer ID.
-    pub fn publish_plain(&self, stage: &Stage) -> Result<Answered, Trouble> {
-        let batch = self.batch(&stage.recorder, None, 1);
-        self.publish(stage, &batch)
+    pub fn publish_without_producer(&self, harness: &Harness) -> Result<BatchResult, ChaosError> {
+        let batch = self.batch(&harness.recorder, None, 1);
+        self.publish(harness, &batch)
     }
 }
 
@@ -165,29 +165,29 @@ async fn publish(
     mut client: EventServiceClient<tonic::transport::Channel>,
     batch: Batch,
     recorder: Recorder,
-) -> Answered {
-    let answered: Answered = match client.publish(batch.request).await {
-        Ok(answer) => answer.into_inner().results.into_iter().map(|result| place(result.result)).collect(),
+) -> BatchResult {
+    let outcome: BatchResult = match client.publish(batch.request).await {
+        Ok(response) => response.into_inner().results.into_iter().map(|result| to_lane_offset(result.result)).collect(),
         Err(status) => {
             Err(ApiError::from_status(&status).map_or_else(|| status.to_string(), |error| error.to_string()))
         }
     };
-    if let Ok(places) = &answered {
-        for (id, (lane, offset)) in batch.ids.into_iter().zip(places.clone()) {
-            recorder.note(What::Ack { id, lane, offset, hlc: 0, duplicate: false });
+    if let Ok(positions) = &outcome {
+        for (id, (lane, offset)) in batch.ids.into_iter().zip(positions.clone()) {
+            recorder.record(EntryKind::Ack { id, lane, offset, hlc: 0, duplicate: false });
         }
     }
-    answered
+    outcome
 }
 
-async fn connect(endpoint: String) -> Result<EventServiceClient<tonic::transport::Channel>, Trouble> {
+async fn connect(endpoint: String) -> Result<EventServiceClient<tonic::transport::Channel>, ChaosError> {
     let endpoint = Endpoint::from_shared(endpoint).context("an endpoint")?;
-    let channel = endpoint.timeout(ANSWER_WITHIN).connect().await.context("connecting")?;
+    let channel = endpoint.timeout(REQUEST_TIMEOUT).connect().await.context("connecting")?;
     Ok(EventServiceClient::new(channel))
 }
 
-fn place(answer: Option<EventAnswer>) -> Result<At, String> {
-    match answer {
+fn to_lane_offset(response: Option<EventAnswer>) -> Result<LaneOffset, String> {
+    match response {
         Some(EventAnswer::Position(position)) => {
             let lane = position.lane.as_ref().map(Lane::try_from);
             match lane {

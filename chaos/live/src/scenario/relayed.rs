@@ -3,102 +3,102 @@
 
 use std::time::{Duration, Instant};
 
-use crate::record::{Load, What};
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
-use crate::world::Plan;
+use crate::record::{Load, EntryKind};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
+use crate::world::ClusterSpec;
 
 /// Time to detect the dead connection, fail to reach the origin and switch to another region.
-const FLOWS_WITHIN: Duration = Duration::from_secs(45);
-const DIRECT_WITHIN: Duration = Duration::from_secs(60);
-const STAYS: Duration = Duration::from_secs(10);
-const STAYS_SHORT: Duration = Duration::from_secs(2);
+const RELAY_TIMEOUT: Duration = Duration::from_secs(45);
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(60);
+const PARTITION_DURATION: Duration = Duration::from_secs(10);
+const SHORT_PARTITION_DURATION: Duration = Duration::from_secs(2);
 /// Message that a node logs when it stops using a relay.
-const DIRECT: &str = "the origin is reachable again";
+const DIRECT_LINK_LOG: &str = "the origin is reachable again";
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, Plan::default(), Load::default(), |stage| {
-        for (a, b) in [(1, 2), (2, 3), (3, 1)].into_iter().take(run.rounds(3, 1) as usize) {
-            let names = [stage.region_name(a), stage.region_name(b)];
-            let direct = [stage.direct_again(b), stage.direct_again(a)];
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, ClusterSpec::default(), Load::default(), |harness| {
+        for (a, b) in [(1, 2), (2, 3), (3, 1)].into_iter().take(options.rounds(3, 1) as usize) {
+            let names = [harness.region_name(a), harness.region_name(b)];
+            let direct = [harness.direct_reconnects(b), harness.direct_reconnects(a)];
             for (from, to) in [(a, b), (b, a)] {
-                stage.world.relay.change(from, to, |profile| profile.up = false);
+                harness.cluster.relay.update(from, to, |profile| profile.up = false);
             }
-            stage.fault(format!("nothing passes between {} and {}", names[0], names[1]));
-            let begun = Instant::now();
-            let passed = stage.world.relay.counted(a, b).passed + stage.world.relay.counted(b, a).passed;
+            harness.log_fault(format!("nothing passes between {} and {}", names[0], names[1]));
+            let started = Instant::now();
+            let passed = harness.cluster.relay.stats(a, b).passed + harness.cluster.relay.stats(b, a).passed;
             // Only events published from now on prove that relaying works.
-            let since = [stage.calls_of(&names[0]), stage.calls_of(&names[1])];
-            for (index, number) in since.into_iter().enumerate() {
-                stage.wait_seen(&names[1 - index], &names[index], number, begun + FLOWS_WITHIN)?;
+            let first_numbers = [harness.sent_count(&names[0]), harness.sent_count(&names[1])];
+            for (index, number) in first_numbers.into_iter().enumerate() {
+                harness.wait_consumed(&names[1 - index], &names[index], number, started + RELAY_TIMEOUT)?;
             }
-            stage.step(format!("events flow through the third after {:.1?}", begun.elapsed()));
-            std::thread::sleep(if run.short { STAYS_SHORT } else { STAYS });
+            harness.log_step(format!("events flow through the third after {:.1?}", started.elapsed()));
+            std::thread::sleep(if options.short { SHORT_PARTITION_DURATION } else { PARTITION_DURATION });
             for index in 0..2 {
-                let number = stage.calls_of(&names[index]);
-                let within = Instant::now() + Duration::from_secs(5);
-                stage.wait_seen(&names[1 - index], &names[index], number, within)?;
+                let number = harness.sent_count(&names[index]);
+                let deadline = Instant::now() + Duration::from_secs(5);
+                harness.wait_consumed(&names[1 - index], &names[index], number, deadline)?;
             }
-            let still = stage.world.relay.counted(a, b).passed + stage.world.relay.counted(b, a).passed;
-            if still != passed {
-                return Err(Trouble::tool("packets passed a link that is cut"));
+            let passed_after = harness.cluster.relay.stats(a, b).passed + harness.cluster.relay.stats(b, a).passed;
+            if passed_after != passed {
+                return Err(ChaosError::tool("packets passed a link that is cut"));
             }
             for (from, to) in [(a, b), (b, a)] {
-                stage.world.relay.change(from, to, |profile| profile.up = true);
+                harness.cluster.relay.update(from, to, |profile| profile.up = true);
             }
-            stage.step("healed");
+            harness.log_step("healed");
             let healed = Instant::now();
             for (region, before) in [(b, direct[0]), (a, direct[1])] {
-                while stage.direct_again(region) == before {
-                    if healed.elapsed() > DIRECT_WITHIN {
-                        return Err(Trouble::broken(format!(
-                            "{} takes a relay {DIRECT_WITHIN:?} after the link was healed",
-                            stage.region_name(region)
+                while harness.direct_reconnects(region) == before {
+                    if healed.elapsed() > DIRECT_TIMEOUT {
+                        return Err(ChaosError::violation(format!(
+                            "{} takes a relay {DIRECT_TIMEOUT:?} after the link was healed",
+                            harness.region_name(region)
                         )));
                     }
                     std::thread::sleep(Duration::from_millis(100));
                 }
             }
-            stage.step(format!("both have them from their origins again after {:.1?}", healed.elapsed()));
+            harness.log_step(format!("both have them from their origins again after {:.1?}", healed.elapsed()));
         }
         Ok(())
     })
 }
 
-impl Stage {
+impl Harness {
     fn region_name(&self, number: u8) -> String {
-        self.world.regions()[usize::from(number) - 1].clone()
+        self.cluster.regions()[usize::from(number) - 1].clone()
     }
 
     /// Counts how often the region's nodes have switched from a relay back to the origin.
-    fn direct_again(&self, region: u8) -> usize {
-        self.world
+    fn direct_reconnects(&self, region: u8) -> usize {
+        self.cluster
             .nodes_of(region)
             .into_iter()
-            .map(|index| self.world.node(index).log().matches(DIRECT).count())
+            .map(|index| self.cluster.node(index).log().matches(DIRECT_LINK_LOG).count())
             .sum()
     }
 
     /// Counts the events passed to the region's SDK publisher so far.
-    fn calls_of(&self, region: &str) -> u64 {
+    fn sent_count(&self, region: &str) -> u64 {
         let prefix = format!("{region}/0/");
-        self.recorder.count(|what| matches!(what, What::Call { id, .. } if id.starts_with(&prefix)))
+        self.recorder.count(|kind| matches!(kind, EntryKind::Call { id, .. } if id.starts_with(&prefix)))
     }
 
     /// Waits until the consumer in `consumer_region` receives event `number`, or a later one, from the publisher in
     /// `origin_region`.
-    fn wait_seen(&self, by: &str, of: &str, number: u64, until: Instant) -> Result<(), Trouble> {
-        let prefix = format!("{of}/0/");
-        let is_one = |what: &What| match what {
-            What::Seen { consumer, id, .. } if consumer == by => id
+    fn wait_consumed(&self, consumer_region: &str, origin_region: &str, number: u64, deadline: Instant) -> Result<(), ChaosError> {
+        let prefix = format!("{origin_region}/0/");
+        let is_match = |kind: &EntryKind| match kind {
+            EntryKind::Seen { consumer, id, .. } if consumer == consumer_region => id
                 .strip_prefix(&prefix)
                 .and_then(|rest| rest.parse().ok())
-                .is_some_and(|seen: u64| seen >= number),
+                .is_some_and(|received: u64| received >= number),
             _ => false,
         };
-        while self.recorder.count(is_one) == 0 {
-            if Instant::now() > until {
-                return Err(Trouble::broken(format!("{by} is given nothing new of {of}")));
+        while self.recorder.count(is_match) == 0 {
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!("{consumer_region} is given nothing new of {origin_region}")));
             }
             std::thread::sleep(Duration::from_millis(100));
         }

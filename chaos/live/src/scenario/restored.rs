@@ -12,329 +12,329 @@ use meridian_sdk::v1::GetTopologyRequest;
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
 use rand::seq::SliceRandom as _;
 
-use crate::laws::GivenUp;
-use crate::record::{Load, Row, What, read_node};
+use crate::laws::AcceptedLoss;
+use crate::record::{Load, StoredEvent, EntryKind, read_node};
 use crate::scenario::quorum::US;
-use crate::scenario::raw::Raw;
+use crate::scenario::raw::RawClient;
 use crate::scenario::stage::{PARTITIONS, STREAM};
-use crate::scenario::{Outcome, Run, Stage};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
 use crate::shell::run as shell;
-use crate::trouble::{Context as _, Trouble};
-use crate::world::{Plan, Said};
+use crate::trouble::{Context as _, ChaosError};
+use crate::world::{ClusterSpec, CommandOutput};
 
 /// Number of the region's nodes that lose their disks.
-const LOST: usize = 2;
+const LOST_DISKS: usize = 2;
 const ROUNDS: u8 = 2;
 /// Error reason when the catalog has no majority.
-const NO_CATALOG: &str = "CATALOG_UNAVAILABLE";
-const READ_WITHIN: Duration = Duration::from_secs(30);
-const QUIET: Duration = Duration::from_secs(3);
+const CATALOG_UNAVAILABLE: &str = "CATALOG_UNAVAILABLE";
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+const NO_ACK_PERIOD: Duration = Duration::from_secs(3);
 /// Time for which a manual workaround is watched to confirm that it fails.
-const WATCHED: Duration = Duration::from_secs(12);
-const WRITES_WITHIN: Duration = Duration::from_secs(90);
-const REFUSED_WITHIN: Duration = Duration::from_secs(40);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-const SEND_EVERY: Duration = Duration::from_millis(300);
+const OBSERVE_DURATION: Duration = Duration::from_secs(12);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(90);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SEND_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The loss of two disks.
-struct Gone {
+struct DiskLoss {
     /// Indexes of the affected nodes.
     nodes: Vec<usize>,
     /// The incarnation in which the disks were lost.
     incarnation: u32,
     /// The events that the region's surviving node serves.
-    left: BTreeMap<String, Vec<Row>>,
+    surviving: BTreeMap<String, Vec<StoredEvent>>,
 }
 
 /// Returns a cluster with five catalog voters, so that the catalog keeps its majority after losing two disks.
-fn plan(spares: u8) -> Plan {
-    Plan { nodes_each: vec![3, 1], spares, ..Plan::default() }
+fn plan(spares: u8) -> ClusterSpec {
+    ClusterSpec { nodes_per_region: vec![3, 1], spares, ..ClusterSpec::default() }
 }
 
 /// Variant a: restores under load, then repeats it in the next incarnation.
-pub fn under_load(run: Run) -> Outcome {
-    Stage::play(run, plan(ROUNDS * LOST as u8), Load::default(), |stage| {
-        let mut old = Vec::new();
-        for round in 0..run.rounds(ROUNDS.into(), 1) {
-            let mut nodes = stage.world.nodes_of(US);
+pub fn under_load(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, plan(ROUNDS * LOST_DISKS as u8), Load::default(), |harness| {
+        let mut lost_nodes = Vec::new();
+        for round in 0..options.rounds(ROUNDS.into(), 1) {
+            let mut nodes = harness.cluster.nodes_of(US);
             if round == 0 {
-                nodes.shuffle(&mut stage.rng);
+                nodes.shuffle(&mut harness.rng);
             }
             // Later rounds lose the nodes that were added in the previous one.
-            let gone = lose(stage, nodes.split_off(nodes.len() - LOST))?;
-            admit(stage)?;
-            let begun = Instant::now();
-            let (one, other) = twice(stage, &gone)?;
-            if !one.done && !other.done {
-                return Err(Trouble::broken(format!("it is not restored: {}\n{}", one.text, other.text)));
+            let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISKS))?;
+            add_spares(harness)?;
+            let started = Instant::now();
+            let (first, second) = restore_concurrently(harness, &loss)?;
+            if !first.success && !second.success {
+                return Err(ChaosError::violation(format!("it is not restored: {}\n{}", first.text, second.text)));
             }
-            writes_anew(stage, &gone, begun)?;
-            old.extend(gone.nodes.iter().copied());
+            check_new_incarnation(harness, &loss, started)?;
+            lost_nodes.extend(loss.nodes.iter().copied());
             // Include the disks lost in earlier rounds.
-            is_refused(stage, &old)?;
+            check_old_disks_rejected(harness, &lost_nodes)?;
         }
         Ok(())
     })
 }
 
 /// Variant b: the disks are lost while the WAN is down.
-pub fn without_wan(run: Run) -> Outcome {
-    Stage::play(run, plan(LOST as u8), Load::default(), |stage| {
-        let mut nodes = stage.world.nodes_of(US);
-        nodes.shuffle(&mut stage.rng);
-        stage.world.relay.change_all(|profile| profile.up = false);
-        stage.fault("the WAN is down");
+pub fn without_wan(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, plan(LOST_DISKS as u8), Load::default(), |harness| {
+        let mut nodes = harness.cluster.nodes_of(US);
+        nodes.shuffle(&mut harness.rng);
+        harness.cluster.relay.update_all(|profile| profile.up = false);
+        harness.log_fault("the WAN is down");
         // No other region has these events.
-        stage.wait_acks_of("us", 200, Duration::from_secs(20))?;
-        let gone = lose(stage, nodes.split_off(nodes.len() - LOST))?;
-        let acks = stage.acks_of("us");
-        let said = restore(stage, &gone)?;
-        refused("a restore without a majority of the catalog", &said, NO_CATALOG)?;
-        stage.step(format!("refused: {}", said.text.lines().last().unwrap_or_default()));
-        for way in [ByHand::FreshDisks, ByHand::CopiedDisk, ByHand::NewNodes] {
-            by_hand(stage, &gone, way)?;
-            only_reads(stage, &gone)?;
+        harness.wait_region_acks("us", 200, Duration::from_secs(20))?;
+        let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISKS))?;
+        let acks = harness.region_acks("us");
+        let output = restore(harness, &loss)?;
+        expect_rejected("a restore without a majority of the catalog", &output, CATALOG_UNAVAILABLE)?;
+        harness.log_step(format!("refused: {}", output.text.lines().last().unwrap_or_default()));
+        for workaround in [Workaround::FreshDisks, Workaround::CopiedDisk, Workaround::NewNodes] {
+            try_workaround(harness, &loss, workaround)?;
+            check_read_only(harness, &loss)?;
         }
-        if stage.acks_of("us") > acks {
-            return Err(Trouble::broken("a region without its majority and without a catalog acknowledges"));
+        if harness.region_acks("us") > acks {
+            return Err(ChaosError::violation("a region without its majority and without a catalog acknowledges"));
         }
-        stage.world.relay.change_all(|profile| profile.up = true);
-        stage.step("the WAN is back");
-        admit(stage)?;
-        let begun = Instant::now();
-        until_done("the restore", REFUSED_WITHIN, || restore(stage, &gone))?;
-        writes_anew(stage, &gone, begun)?;
-        is_refused(stage, &gone.nodes)
+        harness.cluster.relay.update_all(|profile| profile.up = true);
+        harness.log_step("the WAN is back");
+        add_spares(harness)?;
+        let started = Instant::now();
+        retry_until_success("the restore", REJECTION_TIMEOUT, || restore(harness, &loss))?;
+        check_new_incarnation(harness, &loss, started)?;
+        check_old_disks_rejected(harness, &loss.nodes)
     })
 }
 
 /// Removes two disks simultaneously under load, and records what the surviving nodes have.
-fn lose(stage: &mut Stage, nodes: Vec<usize>) -> Result<Gone, Trouble> {
-    stage.wait_well()?;
-    stage.wait_acks_of("us", 100, Duration::from_secs(30))?;
-    stage.pause(700);
-    let incarnation = incarnation(stage)?;
-    stage.world.kill(&nodes)?;
-    let names: Vec<String> = nodes.iter().map(|index| stage.name(*index)).collect();
+fn lose_disks(harness: &mut Harness, nodes: Vec<usize>) -> Result<DiskLoss, ChaosError> {
+    harness.wait_healthy()?;
+    harness.wait_region_acks("us", 100, Duration::from_secs(30))?;
+    harness.sleep_random(700);
+    let incarnation = incarnation(harness)?;
+    harness.cluster.kill(&nodes)?;
+    let names: Vec<String> = nodes.iter().map(|index| harness.node_name(*index)).collect();
     for index in &nodes {
-        stage.world.retire(*index)?;
-        let (data, aside) = (stage.world.node(*index).data(), aside(stage, *index));
-        std::fs::rename(&data, &aside).context(data.display())?;
+        harness.cluster.retire(*index)?;
+        let (data, backup) = (harness.cluster.node(*index).data_dir(), backup_path(harness, *index));
+        std::fs::rename(&data, &backup).context(data.display())?;
     }
-    stage.fault(format!("the disks of {} are gone", names.join(" and ")));
+    harness.log_fault(format!("the disks of {} are gone", names.join(" and ")));
     // Let in-flight acks and frames arrive.
     std::thread::sleep(Duration::from_millis(500));
-    let at = stage.recorder.elapsed().as_micros() as u64;
-    stage.no_acks(QUIET)?;
-    let (origin, mut held, mut left) = (format!("r{US}.{incarnation}"), BTreeMap::new(), BTreeMap::new());
-    for index in stage.world.in_use() {
-        let reading = read_node(&stage.world, index, STREAM, READ_WITHIN)?;
-        if let Some(why) = reading.ended {
-            return Err(Trouble::broken(format!("{} is not read to its end: {why}", stage.name(index))));
+    let ended_at = harness.recorder.elapsed().as_micros() as u64;
+    harness.expect_no_acks(NO_ACK_PERIOD)?;
+    let (origin, mut surviving, mut left) = (format!("r{US}.{incarnation}"), BTreeMap::new(), BTreeMap::new());
+    for index in harness.cluster.active_nodes() {
+        let read = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
+        if let Some(error) = read.error {
+            return Err(ChaosError::violation(format!("{} is not read to its end: {error}", harness.node_name(index))));
         }
-        if stage.world.node(index).place().0 == US {
-            left.clone_from(&reading.lanes);
+        if harness.cluster.node(index).location().0 == US {
+            left.clone_from(&read.lanes);
         }
         for (lane, rows) in
-            reading.lanes.into_iter().filter(|(lane, _)| lane.ends_with(&format!("@{origin}")))
+            read.lanes.into_iter().filter(|(lane, _)| lane.ends_with(&format!("@{origin}")))
         {
-            let most: &mut Vec<Row> = held.entry(lane).or_default();
-            if rows.len() > most.len() {
-                *most = rows;
+            let longest: &mut Vec<StoredEvent> = surviving.entry(lane).or_default();
+            if rows.len() > longest.len() {
+                *longest = rows;
             }
         }
     }
-    let events: usize = held.values().map(Vec::len).sum();
-    stage.step(format!("{events} events of {origin} are held by somebody who is left"));
-    stage.given_up.push(GivenUp { origin, region: "us".to_owned(), held, at });
-    Ok(Gone { nodes, incarnation, left })
+    let events: usize = surviving.values().map(Vec::len).sum();
+    harness.log_step(format!("{events} events of {origin} are held by somebody who is left"));
+    harness.accepted_losses.push(AcceptedLoss { origin, region: "us".to_owned(), surviving, ended_at });
+    Ok(DiskLoss { nodes, incarnation, surviving: left })
 }
 
-fn aside(stage: &Stage, index: usize) -> PathBuf {
-    stage.world.node(index).data().with_extension("aside")
+fn backup_path(harness: &Harness, index: usize) -> PathBuf {
+    harness.cluster.node(index).data_dir().with_extension("aside")
 }
 
 /// Returns the region's incarnation as reported by one of its nodes.
-fn incarnation(stage: &Stage) -> Result<u32, Trouble> {
-    let endpoint = stage.world.endpoints(US).into_iter().next();
-    let endpoint = endpoint.ok_or_else(|| Trouble::tool("no node is in use"))?;
-    stage.world.clients.run(async move {
+fn incarnation(harness: &Harness) -> Result<u32, ChaosError> {
+    let endpoint = harness.cluster.endpoints(US).into_iter().next();
+    let endpoint = endpoint.ok_or_else(|| ChaosError::tool("no node is in use"))?;
+    harness.cluster.clients.run(async move {
         let mut client = ClusterServiceClient::connect(endpoint).await.context("connecting")?;
         let topology = client.get_topology(GetTopologyRequest {}).await.context("topology")?.into_inner();
         let row = topology.regions.iter().find(|row| row.id == u32::from(US));
-        row.map(|row| row.incarnation).ok_or_else(|| Trouble::broken("the region is not known"))
+        row.map(|row| row.incarnation).ok_or_else(|| ChaosError::violation("the region is not known"))
     })?
 }
 
 /// Returns the IDs of `nodes` and the endpoints of all active nodes, both comma-separated.
-fn operator(stage: &Stage, nodes: &[usize]) -> (String, String) {
+fn cli_args(harness: &Harness, nodes: &[usize]) -> (String, String) {
     let ids: Vec<String> = nodes.iter().map(|index| (index + 1).to_string()).collect();
-    let asked: Vec<String> =
-        stage.world.in_use().into_iter().map(|index| stage.world.endpoint(index)).collect();
-    (ids.join(","), asked.join(","))
+    let endpoints: Vec<String> =
+        harness.cluster.active_nodes().into_iter().map(|index| harness.cluster.endpoint(index)).collect();
+    (ids.join(","), endpoints.join(","))
 }
 
-fn restore(stage: &Stage, gone: &Gone) -> Result<Said, Trouble> {
-    let (lost, asked) = operator(stage, &gone.nodes);
-    stage.world.operate(&["region", "restore", "us", "--lost", &lost, "--endpoint", &asked])
+fn restore(harness: &Harness, loss: &DiskLoss) -> Result<CommandOutput, ChaosError> {
+    let (lost, endpoints) = cli_args(harness, &loss.nodes);
+    harness.cluster.run_cli(&["region", "restore", "us", "--lost", &lost, "--endpoint", &endpoints])
 }
 
 /// Runs two restores concurrently. Only one new incarnation may result, whatever the second command reports.
-fn twice(stage: &Stage, gone: &Gone) -> Result<(Said, Said), Trouble> {
+fn restore_concurrently(harness: &Harness, loss: &DiskLoss) -> Result<(CommandOutput, CommandOutput), ChaosError> {
     std::thread::scope(|scope| {
-        let other = scope.spawn(|| restore(stage, gone));
-        let one = restore(stage, gone);
-        let other = other.join().map_err(|_| Trouble::tool("a thread panicked"))?;
-        Ok((one?, other?))
+        let second = scope.spawn(|| restore(harness, loss));
+        let first = restore(harness, loss);
+        let second = second.join().map_err(|_| ChaosError::tool("a thread panicked"))?;
+        Ok((first?, second?))
     })
 }
 
-fn refused(what: &str, said: &Said, because: &str) -> Result<(), Trouble> {
-    if said.done || !said.text.contains(because) {
-        return Err(Trouble::broken(format!("{what} should be refused with {because}:\n{}", said.text)));
+fn expect_rejected(label: &str, output: &CommandOutput, reason: &str) -> Result<(), ChaosError> {
+    if output.success || !output.text.contains(reason) {
+        return Err(ChaosError::violation(format!("{label} should be refused with {reason}:\n{}", output.text)));
     }
     Ok(())
 }
 
 /// Retries a command until it succeeds, as an operator would while the catalog elects a leader.
-fn until_done(
-    what: &str,
-    within: Duration,
-    command: impl Fn() -> Result<Said, Trouble>,
-) -> Result<(), Trouble> {
-    let until = Instant::now() + within;
+fn retry_until_success(
+    label: &str,
+    timeout: Duration,
+    command: impl Fn() -> Result<CommandOutput, ChaosError>,
+) -> Result<(), ChaosError> {
+    let deadline = Instant::now() + timeout;
     loop {
-        let said = command()?;
-        if said.done {
+        let output = command()?;
+        if output.success {
             return Ok(());
         }
-        if Instant::now() > until {
-            return Err(Trouble::broken(format!("{what} is refused: {}", said.text)));
+        if Instant::now() > deadline {
+            return Err(ChaosError::violation(format!("{label} is refused: {}", output.text)));
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Formats, starts and adds one spare for each lost node. The spares then wait for the restore.
-fn admit(stage: &mut Stage) -> Result<Vec<usize>, Trouble> {
-    let spares = never_started(stage);
+fn add_spares(harness: &mut Harness) -> Result<Vec<usize>, ChaosError> {
+    let spares = unused_spares(harness);
     for spare in &spares {
-        if !stage.world.node_mut(*spare).runs() {
-            stage.world.format(*spare)?;
-            stage.world.launch(*spare)?;
+        if !harness.cluster.node_mut(*spare).is_running() {
+            harness.cluster.format(*spare)?;
+            harness.cluster.launch(*spare)?;
         }
-        let (_, asked) = operator(stage, &[]);
-        let config = stage.world.node(*spare).config().to_string_lossy().into_owned();
-        until_done("adding a node", REFUSED_WITHIN, || {
-            stage.world.operate(&["node", "add", "--config", &config, "--endpoint", &asked])
+        let (_, endpoints) = cli_args(harness, &[]);
+        let config = harness.cluster.node(*spare).config_path().to_string_lossy().into_owned();
+        retry_until_success("adding a node", REJECTION_TIMEOUT, || {
+            harness.cluster.run_cli(&["node", "add", "--config", &config, "--endpoint", &endpoints])
         })?;
     }
-    let names: Vec<String> = spares.iter().map(|index| stage.name(*index)).collect();
-    stage.step(format!("{} are admitted", names.join(" and ")));
+    let names: Vec<String> = spares.iter().map(|index| harness.node_name(*index)).collect();
+    harness.log_step(format!("{} are admitted", names.join(" and ")));
     Ok(spares)
 }
 
 /// Returns the next spares that have not been part of any incarnation.
-fn never_started(stage: &Stage) -> Vec<usize> {
-    let idle = stage.world.idle_of(US).into_iter();
-    idle.filter(|index| !aside(stage, *index).exists()).take(LOST).collect()
+fn unused_spares(harness: &Harness) -> Vec<usize> {
+    let idle = harness.cluster.inactive_nodes_of(US).into_iter();
+    idle.filter(|index| !backup_path(harness, *index).exists()).take(LOST_DISKS).collect()
 }
 
 /// Checks that the region writes to all lanes under its next incarnation and becomes healthy.
-fn writes_anew(stage: &mut Stage, gone: &Gone, begun: Instant) -> Result<(), Trouble> {
-    let before = stage.recorder.elapsed();
-    for index in never_started(stage) {
-        stage.world.take_into_use(index);
+fn check_new_incarnation(harness: &mut Harness, loss: &DiskLoss, started: Instant) -> Result<(), ChaosError> {
+    let before = harness.recorder.elapsed();
+    for index in unused_spares(harness) {
+        harness.cluster.activate(index);
     }
-    stage.world.wait_all_ready()?;
-    let origin = format!("r{US}.{}", gone.incarnation + 1);
-    let until = Instant::now() + WRITES_WITHIN;
+    harness.cluster.wait_all_ready()?;
+    let origin = format!("r{US}.{}", loss.incarnation + 1);
+    let deadline = Instant::now() + RESUME_TIMEOUT;
     for partition in 0..PARTITIONS {
         let lane = format!("{partition}@{origin}");
-        let is_one =
-            |what: &What| matches!(what, What::Ack { lane: of, duplicate: false, .. } if *of == lane);
-        while stage.recorder.count(is_one) < 20 {
-            if Instant::now() > until {
-                return Err(Trouble::broken(format!("nothing is acknowledged in {lane}")));
+        let is_new_ack =
+            |kind: &EntryKind| matches!(kind, EntryKind::Ack { lane: acked_lane, duplicate: false, .. } if *acked_lane == lane);
+        while harness.recorder.count(is_new_ack) < 20 {
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!("nothing is acknowledged in {lane}")));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
-    stage.step(format!(
+    harness.log_step(format!(
         "us writes as {origin} in all lanes {:.1?} after it was restored, {:.1?} after its nodes were ready",
-        begun.elapsed(),
-        stage.recorder.elapsed().saturating_sub(before)
+        started.elapsed(),
+        harness.recorder.elapsed().saturating_sub(before)
     ));
-    stage.wait_well()?;
-    match incarnation(stage)? {
-        now if now == gone.incarnation + 1 => Ok(()),
-        now => Err(Trouble::broken(format!("incarnation {now} follows {}", gone.incarnation))),
+    harness.wait_healthy()?;
+    match incarnation(harness)? {
+        current if current == loss.incarnation + 1 => Ok(()),
+        current => Err(ChaosError::violation(format!("incarnation {current} follows {}", loss.incarnation))),
     }
 }
 
 /// Restarts the old nodes together on their old disks, where they form a majority. They must acknowledge nothing, learn
 /// that they were removed and exit.
-fn is_refused(stage: &mut Stage, nodes: &[usize]) -> Result<(), Trouble> {
+fn check_old_disks_rejected(harness: &mut Harness, nodes: &[usize]) -> Result<(), ChaosError> {
     for index in nodes {
-        let data = stage.world.node(*index).data();
-        std::fs::rename(aside(stage, *index), &data).context(data.display())?;
-        stage.world.launch(*index)?;
+        let data = harness.cluster.node(*index).data_dir();
+        std::fs::rename(backup_path(harness, *index), &data).context(data.display())?;
+        harness.cluster.launch(*index)?;
     }
-    stage.fault("the disks that were given up are back");
-    let begun = Instant::now();
-    take_nothing_until(stage, nodes, begun + REFUSED_WITHIN)?;
+    harness.log_fault("the disks that were given up are back");
+    let started = Instant::now();
+    expect_no_acks_until(harness, nodes, started + REJECTION_TIMEOUT)?;
     for index in nodes {
-        let (name, said) = (stage.name(*index), stage.world.node(*index).log_tail());
-        if stage.world.node_mut(*index).runs() || !said.contains("was permanently removed") {
-            return Err(Trouble::broken(format!(
-                "{name} was given up, and goes on or does not say why:\n{said}"
+        let (name, output) = (harness.node_name(*index), harness.cluster.node(*index).log_tail());
+        if harness.cluster.node_mut(*index).is_running() || !output.contains("was permanently removed") {
+            return Err(ChaosError::violation(format!(
+                "{name} was given up, and goes on or does not say why:\n{output}"
             )));
         }
-        let data = stage.world.node(*index).data();
-        std::fs::rename(&data, aside(stage, *index)).context(data.display())?;
+        let data = harness.cluster.node(*index).data_dir();
+        std::fs::rename(&data, backup_path(harness, *index)).context(data.display())?;
     }
-    stage.step(format!("they were refused, and have ended after {:.1?}", begun.elapsed()));
+    harness.log_step(format!("they were refused, and have ended after {:.1?}", started.elapsed()));
     Ok(())
 }
 
 /// Publishes to `nodes` until they exit or `deadline` passes, and fails if any event is acknowledged.
-fn take_nothing_until(stage: &mut Stage, nodes: &[usize], until: Instant) -> Result<(), Trouble> {
-    let (mut raw, mut sent) = (Raw::new(stage, US)?, Vec::new());
-    while Instant::now() < until {
-        let mut any = false;
+fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instant) -> Result<(), ChaosError> {
+    let (mut raw, mut sent) = (RawClient::new(harness, US)?, Vec::new());
+    while Instant::now() < deadline {
+        let mut any_running = false;
         for index in nodes {
-            if !stage.world.node_mut(*index).runs() {
+            if !harness.cluster.node_mut(*index).is_running() {
                 continue;
             }
-            any = true;
-            raw.turn_to(stage, *index);
+            any_running = true;
+            raw.switch_to(harness, *index);
             for partition in 0..PARTITIONS {
-                let batch = raw.batch_in(&stage.recorder, partition, None, 1);
-                sent.push((*index, raw.send(stage, &batch)?));
+                let batch = raw.batch_for_partition(&harness.recorder, partition, None, 1);
+                sent.push((*index, raw.send(harness, &batch)?));
             }
         }
-        if !any {
+        if !any_running {
             break;
         }
-        std::thread::sleep(SEND_EVERY);
+        std::thread::sleep(SEND_INTERVAL);
     }
-    let (mut took, mut first) = (0, None);
-    for (index, answer) in sent {
+    let (mut acked, mut first) = (0, None);
+    for (index, task) in sent {
         // Errors are expected, because the node may have exited before the request arrived.
-        if let Ok(Ok(places)) = stage.world.clients.join(answer)? {
-            took += 1;
-            first.get_or_insert_with(|| format!("{}: {places:?}", stage.name(index)));
+        if let Ok(Ok(positions)) = harness.cluster.clients.join(task)? {
+            acked += 1;
+            first.get_or_insert_with(|| format!("{}: {positions:?}", harness.node_name(index)));
         }
     }
     match first {
         None => Ok(()),
-        Some(first) => Err(Trouble::broken(format!("{took} events are acknowledged, the first by {first}"))),
+        Some(first) => Err(ChaosError::violation(format!("{acked} events are acknowledged, the first by {first}"))),
     }
 }
 
 /// A manual workaround that an operator might try when a restore is rejected.
 #[derive(Clone, Copy, Debug)]
-enum ByHand {
+enum Workaround {
     /// Freshly formatted disks under the lost nodes' IDs, which would form a majority.
     FreshDisks,
     /// Copies of the surviving node's disk under the lost nodes' IDs.
@@ -343,45 +343,45 @@ enum ByHand {
     NewNodes,
 }
 
-fn by_hand(stage: &mut Stage, gone: &Gone, way: ByHand) -> Result<(), Trouble> {
-    stage.fault(format!("the operator tries {way:?}"));
-    let tried = if matches!(way, ByHand::NewNodes) { never_started(stage) } else { gone.nodes.clone() };
-    for index in &tried {
-        let data = stage.world.node(*index).data();
-        match way {
-            ByHand::FreshDisks => {
+fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround) -> Result<(), ChaosError> {
+    harness.log_fault(format!("the operator tries {workaround:?}"));
+    let nodes = if matches!(workaround, Workaround::NewNodes) { unused_spares(harness) } else { loss.nodes.clone() };
+    for index in &nodes {
+        let data = harness.cluster.node(*index).data_dir();
+        match workaround {
+            Workaround::FreshDisks => {
                 std::fs::create_dir_all(&data).context(data.display())?;
-                stage.world.format(*index)?;
+                harness.cluster.format(*index)?;
             }
-            ByHand::CopiedDisk => {
-                let left = stage.world.nodes_of(US).into_iter().next();
-                let left = left.ok_or_else(|| Trouble::tool("nobody is left"))?;
-                let from = stage.world.node(left).data();
+            Workaround::CopiedDisk => {
+                let survivor = harness.cluster.nodes_of(US).into_iter().next();
+                let survivor = survivor.ok_or_else(|| ChaosError::tool("nobody is left"))?;
+                let from = harness.cluster.node(survivor).data_dir();
                 // Ignore errors, because the running node creates and deletes files during the copy.
                 let _ = shell("cp", &["-a", &from.to_string_lossy(), &data.to_string_lossy()]);
             }
-            ByHand::NewNodes => stage.world.format(*index)?,
+            Workaround::NewNodes => harness.cluster.format(*index)?,
         }
-        stage.world.launch(*index)?;
+        harness.cluster.launch(*index)?;
     }
-    let until = Instant::now() + WATCHED;
-    if let (ByHand::NewNodes, Some(spare)) = (way, tried.first()) {
-        let (_, asked) = operator(stage, &[]);
-        let config = stage.world.node(*spare).config().to_string_lossy().into_owned();
-        let line = ["node", "add", "--config", &config, "--endpoint", &asked];
-        refused("adding a node without a majority of the catalog", &stage.world.operate(&line)?, NO_CATALOG)?;
+    let deadline = Instant::now() + OBSERVE_DURATION;
+    if let (Workaround::NewNodes, Some(spare)) = (workaround, nodes.first()) {
+        let (_, endpoints) = cli_args(harness, &[]);
+        let config = harness.cluster.node(*spare).config_path().to_string_lossy().into_owned();
+        let arguments = ["node", "add", "--config", &config, "--endpoint", &endpoints];
+        expect_rejected("adding a node without a majority of the catalog", &harness.cluster.run_cli(&arguments)?, CATALOG_UNAVAILABLE)?;
     }
-    take_nothing_until(stage, &tried, until)?;
-    for index in &tried {
-        let how = if stage.world.node_mut(*index).runs() { "and waits" } else { "and has ended" };
-        let said = stage.world.node(*index).log_tail();
-        let last = said.lines().last().unwrap_or_default();
-        stage.step(format!("{} takes nothing, {how}: {last}", stage.name(*index)));
+    expect_no_acks_until(harness, &nodes, deadline)?;
+    for index in &nodes {
+        let state = if harness.cluster.node_mut(*index).is_running() { "and waits" } else { "and has ended" };
+        let output = harness.cluster.node(*index).log_tail();
+        let last = output.lines().last().unwrap_or_default();
+        harness.log_step(format!("{} takes nothing, {state}: {last}", harness.node_name(*index)));
     }
-    if !matches!(way, ByHand::NewNodes) {
-        stage.world.kill(&tried)?;
-        for index in &tried {
-            let data = stage.world.node(*index).data();
+    if !matches!(workaround, Workaround::NewNodes) {
+        harness.cluster.kill(&nodes)?;
+        for index in &nodes {
+            let data = harness.cluster.node(*index).data_dir();
             std::fs::remove_dir_all(&data).context(data.display())?;
         }
     }
@@ -390,14 +390,14 @@ fn by_hand(stage: &mut Stage, gone: &Gone, way: ByHand) -> Result<(), Trouble> {
 
 /// Checks that the surviving node still serves the same events. The publisher, which keeps retrying, shows that it
 /// accepts no writes.
-fn only_reads(stage: &Stage, gone: &Gone) -> Result<(), Trouble> {
-    for index in stage.world.nodes_of(US) {
-        let reading = read_node(&stage.world, index, STREAM, READ_WITHIN)?;
-        if reading.ended.is_some() || reading.lanes != gone.left {
-            return Err(Trouble::broken(format!(
+fn check_read_only(harness: &Harness, loss: &DiskLoss) -> Result<(), ChaosError> {
+    for index in harness.cluster.nodes_of(US) {
+        let read = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
+        if read.error.is_some() || read.lanes != loss.surviving {
+            return Err(ChaosError::violation(format!(
                 "{} does not give what it gave: {:?}",
-                stage.name(index),
-                reading.ended
+                harness.node_name(index),
+                read.error
             )));
         }
     }

@@ -9,128 +9,128 @@ use std::time::{Duration, Instant};
 
 use meridian_sdk::v1::StreamSettings;
 
-use crate::record::{Load, Publishing, Recorder, Row, What, read_lanes};
-use crate::scenario::power::{SLOW, VOLUME};
+use crate::record::{Load, RecordingPublisher, Recorder, StoredEvent, EntryKind, read_lanes};
+use crate::scenario::power::{SLOW_SYNC_DELAY, VOLUME_FILES};
 use crate::scenario::quorum::US;
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::{Context as _, Trouble};
-use crate::world::{DiskKind, Plan};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::{Context as _, ChaosError};
+use crate::world::{DiskKind, ClusterSpec};
 
 /// Path patterns of the syncs during which the node crashes, in turn. `None` is a random point.
-const STEPS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME), None];
+const CRASH_POINTS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILES), None];
 /// Storage settings that settle a file as soon as any of its data is deleted.
-const AT_ONCE: &[(&str, &str)] = &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
+const IMMEDIATE_SETTLING: &[(&str, &str)] = &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
 /// The stream that retention trims to `RETENTION_BYTES` per lane. It shares files with the main stream.
-const SHORT: &str = "short";
-const LEFT: u64 = 20 << 10;
-const WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const TRIMMED_STREAM: &str = "short";
+const RETENTION_BYTES: u64 = 20 << 10;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Shorter than a slow sync, so that the syncs after settling are not missed.
-const WATCH_EVERY: Duration = Duration::from_millis(5);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-pub fn run(run: Run) -> Outcome {
-    let plan = Plan { storage: AT_ONCE, ..Plan::quorum(1, DiskKind::Power) };
-    Stage::play(run, plan, Load::default(), |stage| {
-        let short = Short::begin(stage)?;
-        for round in 0..run.rounds(16, 6) as usize {
+pub fn run(options: RunOptions) -> ScenarioResult {
+    let plan = ClusterSpec { storage: IMMEDIATE_SETTLING, ..ClusterSpec::quorum(1, DiskKind::Power) };
+    Harness::run(options, plan, Load::default(), |harness| {
+        let trimmed = TrimmedStream::start(harness)?;
+        for round in 0..options.rounds(16, 6) as usize {
             // Run each crash point twice, because after a plain kill the OS still writes unsynced data.
-            let (turn, loses_power) = (round / 2, round % 2 == 1);
+            let (iteration, loses_power) = (round / 2, round % 2 == 1);
             // Rotate so that every node gets every crash point.
-            let victim = (turn + turn / STEPS.len()) % stage.world.nodes();
-            let step = STEPS[turn % STEPS.len()];
+            let victim = (iteration + iteration / CRASH_POINTS.len()) % harness.cluster.node_count();
+            let crash_point = CRASH_POINTS[iteration % CRASH_POINTS.len()];
             // Restart the node, because it pauses after settling files but settles immediately at start-up.
-            stage.world.kill(&[victim])?;
-            stage.world.node(victim).power()?.slow_syncs(step.map(|part| (part, SLOW)));
-            stage.world.launch(victim)?;
-            wait_settled(stage, victim)?;
-            match step {
-                Some(part) if !loses_power => {
-                    stage.kill_within_next_sync(victim, part)?;
-                    stage.world.node(victim).power()?.slow_syncs(None);
-                    let name = stage.name(victim);
-                    stage.fault(format!("{name} is killed in a sync of {part}"));
+            harness.cluster.kill(&[victim])?;
+            harness.cluster.node(victim).power_fs()?.slow_syncs(crash_point.map(|pattern| (pattern, SLOW_SYNC_DELAY)));
+            harness.cluster.launch(victim)?;
+            wait_settled(harness, victim)?;
+            match crash_point {
+                Some(pattern) if !loses_power => {
+                    harness.kill_during_next_sync(victim, pattern)?;
+                    harness.cluster.node(victim).power_fs()?.slow_syncs(None);
+                    let name = harness.node_name(victim);
+                    harness.log_fault(format!("{name} is killed in a sync of {pattern}"));
                 }
-                Some(part) => {
-                    stage.kill_within_next_sync(victim, part)?;
-                    let loss = stage.loss();
-                    let power = stage.world.node(victim).power()?;
+                Some(pattern) => {
+                    harness.kill_during_next_sync(victim, pattern)?;
+                    let loss = harness.random_loss();
+                    let power = harness.cluster.node(victim).power_fs()?;
                     let unsynced = power.unsynced_bytes("");
                     power.slow_syncs(None);
                     power.lose_power(loss)?;
-                    let name = stage.name(victim);
-                    stage.fault(format!(
-                        "power lost on {name} in a sync of {part}: {unsynced} bytes, {loss:?}"
+                    let name = harness.node_name(victim);
+                    harness.log_fault(format!(
+                        "power lost on {name} in a sync of {pattern}: {unsynced} bytes, {loss:?}"
                     ));
                 }
                 None => {
-                    stage.pause(100);
-                    if loses_power { stage.cut_power(&[victim])? } else { stage.world.kill(&[victim])? }
+                    harness.sleep_random(100);
+                    if loses_power { harness.cut_power(&[victim])? } else { harness.cluster.kill(&[victim])? }
                 }
             }
-            stage.start_again(&[victim])?;
-            stage.wait_acks_of(&stage.world.regions()[victim], 20, WITHIN)?;
+            harness.restart(&[victim])?;
+            harness.wait_region_acks(&harness.cluster.regions()[victim], 20, WAIT_TIMEOUT)?;
         }
-        short.end(stage)?;
-        stage.nothing_was_dropped()
+        trimmed.stop_and_verify(harness)?;
+        harness.check_nothing_trimmed()
     })
 }
 
 /// Waits until a newly started node has settled a file.
-fn wait_settled(stage: &Stage, index: usize) -> Result<(), Trouble> {
-    let until = Instant::now() + WITHIN;
-    while stage.world.metric(index, "meridian_settled_files_total", "").is_none_or(|files| files < 1.0) {
-        if Instant::now() > until {
-            let node = stage.world.node(index);
-            return Err(Trouble::tool(format!("{} settles no file:\n{}", node.name, node.log_tail())));
+fn wait_settled(harness: &Harness, index: usize) -> Result<(), ChaosError> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while harness.cluster.metric(index, "meridian_settled_files_total", "").is_none_or(|files| files < 1.0) {
+        if Instant::now() > deadline {
+            let node = harness.cluster.node(index);
+            return Err(ChaosError::tool(format!("{} settles no file:\n{}", node.name, node.log_tail())));
         }
-        std::thread::sleep(WATCH_EVERY);
+        std::thread::sleep(SETTLE_POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// The continuously trimmed stream and its publisher.
-struct Short {
-    publishing: Publishing,
+struct TrimmedStream {
+    publisher: RecordingPublisher,
     /// A separate history, because the common invariants assume that no event is deleted.
     recorder: Recorder,
 }
 
-impl Short {
-    fn begin(stage: &Stage) -> Result<Self, Trouble> {
-        let endpoints = stage.world.endpoints(US);
-        stage.world.clients.run(async move {
+impl TrimmedStream {
+    fn start(harness: &Harness) -> Result<Self, ChaosError> {
+        let endpoints = harness.cluster.endpoints(US);
+        harness.cluster.clients.run(async move {
             let settings =
-                StreamSettings { partitions: 2, retention_bytes: Some(LEFT), ..StreamSettings::default() };
-            let admin = crate::world::client(endpoints, WITHIN)?.admin();
-            admin.create_stream(SHORT, settings).await.context("creating a stream")
+                StreamSettings { partitions: 2, retention_bytes: Some(RETENTION_BYTES), ..StreamSettings::default() };
+            let admin = crate::world::client(endpoints, WAIT_TIMEOUT)?.admin();
+            admin.create_stream(TRIMMED_STREAM, settings).await.context("creating a stream")
         })??;
-        let recorder = Recorder::begin(&stage.world.path("short.jsonl"))?;
+        let recorder = Recorder::create(&harness.cluster.path("short.jsonl"))?;
         let load = Load { rate: 400, padding: 500, ..Load::default() };
-        let publishing = Publishing::start(&stage.world, &recorder, US, 0, SHORT, load)?;
-        Ok(Self { publishing, recorder })
+        let publisher = RecordingPublisher::start(&harness.cluster, &recorder, US, 0, TRIMMED_STREAM, load)?;
+        Ok(Self { publisher, recorder })
     }
 
     /// Stops publishing and checks that every region has each lane's newest events at their acknowledged offsets.
-    fn end(self, stage: &Stage) -> Result<(), Trouble> {
-        self.publishing.stop(&stage.world)?;
+    fn stop_and_verify(self, harness: &Harness) -> Result<(), ChaosError> {
+        self.publisher.stop(&harness.cluster)?;
         let mut acked: BTreeMap<String, BTreeMap<u64, String>> = BTreeMap::new();
         for entry in self.recorder.entries()? {
-            if let What::Ack { id, lane, offset, .. } = entry.what {
+            if let EntryKind::Ack { id, lane, offset, .. } = entry.what {
                 acked.entry(lane).or_default().insert(offset, id);
             }
         }
         if acked.is_empty() {
-            return Err(Trouble::broken(format!("nothing was acknowledged in {SHORT}")));
+            return Err(ChaosError::violation(format!("nothing was acknowledged in {TRIMMED_STREAM}")));
         }
-        for region in 1..=stage.regions() {
-            let until = Instant::now() + WITHIN;
-            let look = || read_lanes(&stage.world, region, SHORT).and_then(|held| has_newest(&held, &acked));
+        for region in 1..=harness.region_count() {
+            let deadline = Instant::now() + WAIT_TIMEOUT;
+            let check = || read_lanes(&harness.cluster, region, TRIMMED_STREAM).and_then(|stored| check_newest_present(&stored, &acked));
             // Retry, because a mirror may lag, and trimming during a read causes a gap.
-            while let Err(trouble) = look() {
-                if Instant::now() > until {
-                    return Err(trouble);
+            while let Err(error) = check() {
+                if Instant::now() > deadline {
+                    return Err(error);
                 }
-                std::thread::sleep(LOOK_EVERY);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
         Ok(())
@@ -138,23 +138,23 @@ impl Short {
 }
 
 /// Checks that each lane has lost a prefix and nothing else.
-fn has_newest(
-    held: &BTreeMap<String, Vec<Row>>,
+fn check_newest_present(
+    stored: &BTreeMap<String, Vec<StoredEvent>>,
     acked: &BTreeMap<String, BTreeMap<u64, String>>,
-) -> Result<(), Trouble> {
+) -> Result<(), ChaosError> {
     for (lane, acked) in acked {
-        let held: BTreeMap<u64, &str> =
-            held.get(lane).into_iter().flatten().map(|row| (row.offset, row.id.as_str())).collect();
-        let first = held.first_key_value().map(|(first, _)| *first);
+        let stored: BTreeMap<u64, &str> =
+            stored.get(lane).into_iter().flatten().map(|row| (row.offset, row.id.as_str())).collect();
+        let first = stored.first_key_value().map(|(first, _)| *first);
         let Some(first) = first.filter(|first| *first > 0) else {
-            return Err(Trouble::broken(format!("{lane} of {SHORT} begins at {first:?}")));
+            return Err(ChaosError::violation(format!("{lane} of {TRIMMED_STREAM} begins at {first:?}")));
         };
-        let is_missing = |(offset, id): &(&u64, &String)| held.get(*offset) != Some(&id.as_str());
+        let is_missing = |(offset, id): &(&u64, &String)| stored.get(*offset) != Some(&id.as_str());
         // The last acknowledged event must always be present.
         let mut newest = acked.range(first..).chain(acked.last_key_value());
         if let Some((offset, id)) = newest.find(is_missing) {
-            return Err(Trouble::broken(format!(
-                "lost: {id}, acknowledged at {offset} of {lane} of {SHORT}, which begins at {first}"
+            return Err(ChaosError::violation(format!(
+                "lost: {id}, acknowledged at {offset} of {lane} of {TRIMMED_STREAM}, which begins at {first}"
             )));
         }
     }

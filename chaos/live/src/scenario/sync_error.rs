@@ -2,45 +2,45 @@
 
 use std::time::Duration;
 
-use crate::disk::Loss;
+use crate::disk::PowerLoss;
 use crate::record::Load;
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
-use crate::world::{DiskKind, Plan};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
+use crate::world::{DiskKind, ClusterSpec};
 
 /// Paths whose syncs fail: the event log and the catalog's log.
-const PARTS: [&str; 2] = ["volume/volume-", "catalog/"];
-const ENDS_WITHIN: Duration = Duration::from_secs(20);
+const SYNC_PATTERNS: [&str; 2] = ["volume/volume-", "catalog/"];
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub fn run(run: Run) -> Outcome {
-    let plan = Plan { disk: DiskKind::Power, ..Plan::default() };
-    Stage::play(run, plan, Load::default(), |stage| {
-        for round in 0..run.rounds(6, 1) as usize {
-            let victim = round % stage.world.nodes();
-            let name = stage.world.node(victim).name.clone();
-            stage.wait_acks(20)?;
-            let failed = stage.world.node(victim).power()?.failed_syncs();
-            let part = PARTS[(round / stage.world.nodes()) % PARTS.len()];
-            stage.world.node(victim).power()?.fail_syncs(part, 1);
-            stage.fault(format!("the next sync of {part} of {name} fails"));
+pub fn run(options: RunOptions) -> ScenarioResult {
+    let plan = ClusterSpec { disk: DiskKind::Power, ..ClusterSpec::default() };
+    Harness::run(options, plan, Load::default(), |harness| {
+        for round in 0..options.rounds(6, 1) as usize {
+            let victim = round % harness.cluster.node_count();
+            let name = harness.cluster.node(victim).name.clone();
+            harness.wait_acks(20)?;
+            let failed_before = harness.cluster.node(victim).power_fs()?.failed_syncs();
+            let pattern = SYNC_PATTERNS[(round / harness.cluster.node_count()) % SYNC_PATTERNS.len()];
+            harness.cluster.node(victim).power_fs()?.fail_syncs(pattern, 1);
+            harness.log_fault(format!("the next sync of {pattern} of {name} fails"));
             // Create a stream so that the catalog has something to write.
-            let other = (victim + 1) % stage.world.nodes();
-            stage.create_stream_somewhere(other, &format!("probe-{round}"))?;
-            let gone = stage.world.node_mut(victim).wait_gone(ENDS_WITHIN);
-            if stage.world.node(victim).power()?.failed_syncs() == failed {
-                return Err(Trouble::tool("no sync came that could fail"));
+            let other = (victim + 1) % harness.cluster.node_count();
+            harness.spawn_create_stream(other, &format!("probe-{round}"))?;
+            let exited = harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT);
+            if harness.cluster.node(victim).power_fs()?.failed_syncs() == failed_before {
+                return Err(ChaosError::tool("no sync came that could fail"));
             }
-            if let Err(trouble) = gone {
-                stage.step(format!(
-                    "it goes on after a sync of {part} failed:\n{}",
-                    stage.world.node(victim).log_tail()
+            if let Err(error) = exited {
+                harness.log_step(format!(
+                    "it goes on after a sync of {pattern} failed:\n{}",
+                    harness.cluster.node(victim).log_tail()
                 ));
-                return Err(trouble);
+                return Err(error);
             }
-            stage.step(format!("{name} ended: {:?}", stage.world.node(victim).last_exit()));
+            harness.log_step(format!("{name} ended: {:?}", harness.cluster.node(victim).last_exit()));
             // The blocks of a failed sync exist only in the page cache, so drop them.
-            stage.world.node(victim).power()?.lose_power(Loss::All)?;
-            stage.start_again(&[victim])?;
+            harness.cluster.node(victim).power_fs()?.lose_power(PowerLoss::All)?;
+            harness.restart(&[victim])?;
         }
         Ok(())
     })

@@ -11,69 +11,69 @@ use rand::RngExt as _;
 use rustix::process::Signal;
 
 use crate::record::Load;
-use crate::scenario::quorum::{US, plan};
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::Trouble;
+use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::ChaosError;
 use crate::world::DiskKind;
 
 /// A node is declared dead after one second without contact, so the election runs at about this time.
-const MIDST: std::ops::Range<u64> = 930..1150;
-const BACK_WITHIN: Duration = Duration::from_secs(40);
-const LOOK_EVERY: Duration = Duration::from_millis(30);
+const ELECTION_WINDOW_MS: std::ops::Range<u64> = 930..1150;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// The nodes that claimed leadership, by shard and epoch.
 type Claims = BTreeMap<(u32, u32), BTreeSet<usize>>;
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, plan(DiskKind::Plain), Load::default(), |stage| {
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
         let mut claims = Claims::new();
-        for _ in 0..run.rounds(10, 2) {
-            let leading = stage.wait_well()?;
-            let driver = stage.world.driver(US)?;
-            let led = |index: &usize| leading.led_by(*index).len();
-            let leader = stage.others(driver).into_iter().max_by_key(led);
-            let leader = leader.ok_or_else(|| Trouble::tool("the region has three nodes"))?;
-            let since = stage.recorder.elapsed();
-            stage.world.node_mut(leader).signal(Signal::STOP);
-            let midst = Duration::from_millis(stage.rng.random_range(MIDST));
-            std::thread::sleep(midst);
-            stage.world.node_mut(driver).signal(Signal::STOP);
-            stage.world.node_mut(leader).signal(Signal::CONT);
-            stage.fault(format!(
-                "{}, which leads {} shards, stands still for {midst:?}, and then {}, which drives placement",
-                stage.name(leader),
-                led(&leader),
-                stage.name(driver)
+        for _ in 0..options.rounds(10, 2) {
+            let leadership = harness.wait_healthy()?;
+            let driver = harness.cluster.driver(US)?;
+            let led_count = |index: &usize| leadership.led_by(*index).len();
+            let leader = harness.other_nodes(driver).into_iter().max_by_key(led_count);
+            let leader = leader.ok_or_else(|| ChaosError::tool("the region has three nodes"))?;
+            let since = harness.recorder.elapsed();
+            harness.cluster.node_mut(leader).signal(Signal::STOP);
+            let leader_pause = Duration::from_millis(harness.rng.random_range(ELECTION_WINDOW_MS));
+            std::thread::sleep(leader_pause);
+            harness.cluster.node_mut(driver).signal(Signal::STOP);
+            harness.cluster.node_mut(leader).signal(Signal::CONT);
+            harness.log_fault(format!(
+                "{}, which leads {} shards, stands still for {leader_pause:?}, and then {}, which drives placement",
+                harness.node_name(leader),
+                led_count(&leader),
+                harness.node_name(driver)
             ));
-            let stands = Duration::from_millis(stage.rng.random_range(1500..4000));
-            stage.watch(&mut claims, stands)?;
-            stage.world.node_mut(driver).signal(Signal::CONT);
-            stage.step(format!("{} goes on", stage.name(driver)));
-            stage.watch(&mut claims, Duration::from_millis(1500))?;
-            let stall = stage.wait_flows(since, BACK_WITHIN)?;
-            stage.figure("in all", stall);
+            let driver_pause = Duration::from_millis(harness.rng.random_range(1500..4000));
+            harness.collect_claims(&mut claims, driver_pause)?;
+            harness.cluster.node_mut(driver).signal(Signal::CONT);
+            harness.log_step(format!("{} goes on", harness.node_name(driver)));
+            harness.collect_claims(&mut claims, Duration::from_millis(1500))?;
+            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            harness.log_stall("in all", stall);
         }
-        stage.step(format!("{} epochs of shards were claimed, each by one", claims.len()));
+        harness.log_step(format!("{} epochs of shards were claimed, each by one", claims.len()));
         Ok(())
     })
 }
 
-impl Stage {
+impl Harness {
     /// Polls all nodes' leadership claims for `duration`, and fails if two claim the same epoch of a shard.
-    fn watch(&self, claims: &mut Claims, during: Duration) -> Result<(), Trouble> {
-        let until = Instant::now() + during;
-        while Instant::now() < until {
-            let leading = self.world.leading(US)?;
-            for index in leading.said.keys() {
-                for claim in leading.led_by(*index) {
-                    let by = claims.entry(claim).or_default();
-                    by.insert(*index);
-                    if by.len() > 1 {
-                        return Err(Trouble::broken(format!("of shard and epoch {claim:?}, {by:?} lead")));
+    fn collect_claims(&self, claims: &mut Claims, duration: Duration) -> Result<(), ChaosError> {
+        let deadline = Instant::now() + duration;
+        while Instant::now() < deadline {
+            let leadership = self.cluster.leadership(US)?;
+            for index in leadership.reports.keys() {
+                for claim in leadership.led_by(*index) {
+                    let claimants = claims.entry(claim).or_default();
+                    claimants.insert(*index);
+                    if claimants.len() > 1 {
+                        return Err(ChaosError::violation(format!("of shard and epoch {claim:?}, {claimants:?} lead")));
                     }
                 }
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }

@@ -4,53 +4,53 @@
 use std::time::{Duration, Instant};
 
 use crate::record::Load;
-use crate::scenario::{Outcome, Run, Stage};
-use crate::trouble::{Context as _, Trouble};
-use crate::world::Plan;
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::trouble::{Context as _, ChaosError};
+use crate::world::ClusterSpec;
 
 /// Time for which the rejected node is watched to confirm that it does not serve.
-const WATCHED: Duration = Duration::from_secs(12);
+const OBSERVE_DURATION: Duration = Duration::from_secs(12);
 
-pub fn run(run: Run) -> Outcome {
-    Stage::play(run, Plan::default(), Load::default(), |stage| {
-        for victim in 0..run.rounds(3, 1) as usize {
-            stage.wait_acks(30)?;
-            stage.world.kill(&[victim])?;
-            let (data, name) = (stage.world.node(victim).data(), stage.world.node(victim).name.clone());
-            let aside = data.with_extension("aside");
-            std::fs::rename(&data, &aside).context(data.display())?;
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, ClusterSpec::default(), Load::default(), |harness| {
+        for victim in 0..options.rounds(3, 1) as usize {
+            harness.wait_acks(30)?;
+            harness.cluster.kill(&[victim])?;
+            let (data, name) = (harness.cluster.node(victim).data_dir(), harness.cluster.node(victim).name.clone());
+            let backup = data.with_extension("aside");
+            std::fs::rename(&data, &backup).context(data.display())?;
             for formatted in [false, true] {
                 std::fs::create_dir_all(&data).context(data.display())?;
                 if formatted {
-                    stage.world.format(victim)?;
+                    harness.cluster.format(victim)?;
                 }
-                stage.fault(format!("{name} starts on a disk that is wiped, formatted: {formatted}"));
-                is_refused(stage, victim)?;
+                harness.log_fault(format!("{name} starts on a disk that is wiped, formatted: {formatted}"));
+                check_rejected(harness, victim)?;
                 std::fs::remove_dir_all(&data).context(data.display())?;
             }
-            std::fs::rename(&aside, &data).context(data.display())?;
-            stage.step(format!("{name} has its own disk again"));
-            stage.start_again(&[victim])?;
+            std::fs::rename(&backup, &data).context(data.display())?;
+            harness.log_step(format!("{name} has its own disk again"));
+            harness.restart(&[victim])?;
         }
         Ok(())
     })
 }
 
 /// Starts the node and checks that it either exits or never becomes ready.
-fn is_refused(stage: &mut Stage, victim: usize) -> Result<(), Trouble> {
-    stage.world.launch(victim)?;
-    let until = Instant::now() + WATCHED;
-    while Instant::now() < until && stage.world.node_mut(victim).runs() {
-        if matches!(stage.world.get(victim, "/readyz"), Ok((200, _))) {
-            let name = &stage.world.node(victim).name;
-            return Err(Trouble::broken(format!("{name} serves under its old id with another disk")));
+fn check_rejected(harness: &mut Harness, victim: usize) -> Result<(), ChaosError> {
+    harness.cluster.launch(victim)?;
+    let deadline = Instant::now() + OBSERVE_DURATION;
+    while Instant::now() < deadline && harness.cluster.node_mut(victim).is_running() {
+        if matches!(harness.cluster.admin_get(victim, "/readyz"), Ok((200, _))) {
+            let name = &harness.cluster.node(victim).name;
+            return Err(ChaosError::violation(format!("{name} serves under its old id with another disk")));
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    stage.step(format!(
+    harness.log_step(format!(
         "it was refused ({:?}): {}",
-        stage.world.node(victim).last_exit(),
-        stage.world.node(victim).log_tail().lines().last().unwrap_or_default()
+        harness.cluster.node(victim).last_exit(),
+        harness.cluster.node(victim).log_tail().lines().last().unwrap_or_default()
     ));
-    stage.world.kill(&[victim])
+    harness.cluster.kill(&[victim])
 }

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use rand::{Rng, RngExt as _};
 
-use crate::wan::Profile;
+use crate::wan::LinkProfile;
 
 /// Packet counters of one link direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counted {
+pub struct LinkStats {
     /// Packets that were or will be delivered.
     pub passed: u64,
     /// Total size of the passed packets.
@@ -20,52 +20,52 @@ pub struct Counted {
 
 /// The state of one link direction.
 #[derive(Debug)]
-pub struct Line {
-    pub profile: Profile,
-    pub counted: Counted,
+pub struct Link {
+    pub profile: LinkProfile,
+    pub stats: LinkStats,
     /// Time at which all queued packets have been transmitted.
-    free_at: Instant,
+    idle_at: Instant,
     /// Delivery time of the previous packet, which no later packet may precede.
     last_due: Instant,
 }
 
-impl Line {
-    pub fn new(profile: Profile, now: Instant) -> Self {
-        Self { profile, counted: Counted::default(), free_at: now, last_due: now }
+impl Link {
+    pub fn new(profile: LinkProfile, now: Instant) -> Self {
+        Self { profile, stats: LinkStats::default(), idle_at: now, last_due: now }
     }
 
     /// Returns the delivery time of a packet of `bytes` bytes, or `None` if it is dropped.
-    pub fn offer(&mut self, now: Instant, bytes: usize, rng: &mut impl Rng) -> Option<Instant> {
-        let due = self.due(now, bytes, rng);
+    pub fn enqueue(&mut self, now: Instant, bytes: usize, rng: &mut impl Rng) -> Option<Instant> {
+        let due = self.delivery_time(now, bytes, rng);
         match due {
             Some(_) => {
-                self.counted.passed += 1;
-                self.counted.bytes += bytes as u64;
+                self.stats.passed += 1;
+                self.stats.bytes += bytes as u64;
             }
-            None => self.counted.lost += 1,
+            None => self.stats.lost += 1,
         }
         due
     }
 
-    fn due(&mut self, now: Instant, bytes: usize, rng: &mut impl Rng) -> Option<Instant> {
+    fn delivery_time(&mut self, now: Instant, bytes: usize, rng: &mut impl Rng) -> Option<Instant> {
         let profile = &self.profile;
-        if !profile.up || profile.largest.is_some_and(|largest| bytes > largest) {
+        if !profile.up || profile.max_packet_bytes.is_some_and(|max_bytes| bytes > max_bytes) {
             return None;
         }
         if profile.loss > 0.0 && rng.random_bool(profile.loss.min(1.0)) {
             return None;
         }
-        let start = self.free_at.max(now);
-        if start.duration_since(now) > profile.queue {
+        let start = self.idle_at.max(now);
+        if start.duration_since(now) > profile.max_queue_delay {
             return None;
         }
-        let sending = match profile.bandwidth {
+        let transmit_time = match profile.bandwidth {
             Some(bits) => Duration::from_secs_f64(bytes as f64 * 8.0 / bits.max(1) as f64),
             None => Duration::ZERO,
         };
-        self.free_at = start + sending;
+        self.idle_at = start + transmit_time;
         let jitter = profile.jitter.mul_f64(rng.random_range(0.0..=1.0));
-        self.last_due = self.last_due.max(self.free_at + profile.delay + jitter);
+        self.last_due = self.last_due.max(self.idle_at + profile.delay + jitter);
         Some(self.last_due)
     }
 }
@@ -77,52 +77,52 @@ mod tests {
 
     use super::*;
 
-    fn line(change: impl FnOnce(&mut Profile)) -> (Line, Instant, StdRng) {
+    fn link(change: impl FnOnce(&mut LinkProfile)) -> (Link, Instant, StdRng) {
         let now = Instant::now();
-        let mut profile = Profile::with_delay(Duration::from_millis(40));
+        let mut profile = LinkProfile::with_delay(Duration::from_millis(40));
         change(&mut profile);
-        (Line::new(profile, now), now, StdRng::seed_from_u64(7))
+        (Link::new(profile, now), now, StdRng::seed_from_u64(7))
     }
 
     #[test]
-    fn a_packet_takes_the_delay() {
-        let (mut line, now, mut rng) = line(|_| {});
-        assert_eq!(line.offer(now, 1500, &mut rng), Some(now + Duration::from_millis(40)));
+    fn delays_packet() {
+        let (mut link, now, mut rng) = link(|_| {});
+        assert_eq!(link.enqueue(now, 1500, &mut rng), Some(now + Duration::from_millis(40)));
     }
 
     #[test]
-    fn bandwidth_spaces_packets_and_a_full_queue_drops() {
+    fn limits_bandwidth_and_drops_when_queue_is_full() {
         // 1500 bytes at 1.2 Mbit/s take 10 ms.
-        let (mut line, now, mut rng) = line(|p| {
-            p.bandwidth = Some(1_200_000);
-            p.queue = Duration::from_millis(25);
+        let (mut link, now, mut rng) = link(|profile| {
+            profile.bandwidth = Some(1_200_000);
+            profile.max_queue_delay = Duration::from_millis(25);
         });
-        let dues: Vec<_> = (0..5).map(|_| line.offer(now, 1500, &mut rng)).collect();
+        let delivery_times: Vec<_> = (0..5).map(|_| link.enqueue(now, 1500, &mut rng)).collect();
         let ms = |ms| Some(now + Duration::from_millis(ms));
-        assert_eq!(dues, [ms(50), ms(60), ms(70), None, None]);
-        assert_eq!(line.counted, Counted { passed: 3, bytes: 4500, lost: 2 });
+        assert_eq!(delivery_times, [ms(50), ms(60), ms(70), None, None]);
+        assert_eq!(link.stats, LinkStats { passed: 3, bytes: 4500, lost: 2 });
     }
 
     #[test]
     fn jitter_never_reorders() {
-        let (mut line, now, mut rng) = line(|p| p.jitter = Duration::from_millis(30));
-        let dues: Vec<_> = (0..200).filter_map(|_| line.offer(now, 100, &mut rng)).collect();
-        assert!(dues.is_sorted() && dues.len() == 200);
-        assert!(dues[0] >= now + Duration::from_millis(40) && dues[199] <= now + Duration::from_millis(70));
+        let (mut link, now, mut rng) = link(|profile| profile.jitter = Duration::from_millis(30));
+        let delivery_times: Vec<_> = (0..200).filter_map(|_| link.enqueue(now, 100, &mut rng)).collect();
+        assert!(delivery_times.is_sorted() && delivery_times.len() == 200);
+        assert!(delivery_times[0] >= now + Duration::from_millis(40) && delivery_times[199] <= now + Duration::from_millis(70));
     }
 
     #[test]
-    fn loss_takes_its_share_and_a_cut_everything() {
-        let (mut line, now, mut rng) = line(|p| p.loss = 0.25);
-        let passed = (0..10_000).filter(|_| line.offer(now, 100, &mut rng).is_some()).count();
+    fn applies_loss_rate_and_drops_all_when_down() {
+        let (mut link, now, mut rng) = link(|profile| profile.loss = 0.25);
+        let passed = (0..10_000).filter(|_| link.enqueue(now, 100, &mut rng).is_some()).count();
         assert!((7_300..7_700).contains(&passed), "{passed}");
-        line.profile = line.profile.down();
-        assert_eq!(line.offer(now, 100, &mut rng), None);
+        link.profile = link.profile.down();
+        assert_eq!(link.enqueue(now, 100, &mut rng), None);
     }
 
     #[test]
-    fn small_ones_pass_where_large_ones_vanish() {
-        let (mut line, now, mut rng) = line(|p| p.largest = Some(200));
-        assert!(line.offer(now, 200, &mut rng).is_some() && line.offer(now, 201, &mut rng).is_none());
+    fn drops_only_oversized_packets() {
+        let (mut link, now, mut rng) = link(|profile| profile.max_packet_bytes = Some(200));
+        assert!(link.enqueue(now, 200, &mut rng).is_some() && link.enqueue(now, 201, &mut rng).is_none());
     }
 }

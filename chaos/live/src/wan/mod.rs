@@ -8,6 +8,6 @@ mod line;
 mod profile;
 mod relay;
 
-pub use line::{Counted, Line};
-pub use profile::Profile;
+pub use line::{LinkStats, Link};
+pub use profile::LinkProfile;
 pub use relay::Relay;

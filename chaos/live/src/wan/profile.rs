@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// The settings of one direction of a link between two regions.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Profile {
+pub struct LinkProfile {
     /// One-way delay.
     pub delay: Duration,
     /// Maximum extra delay, uniformly distributed. Packets still keep their order.
@@ -14,14 +14,14 @@ pub struct Profile {
     /// Bits per second, or `None` for unlimited.
     pub bandwidth: Option<u64>,
     /// A packet is dropped if it would have to queue for longer than this.
-    pub queue: Duration,
+    pub max_queue_delay: Duration,
     /// Larger packets are dropped, so that a connection stays up without making progress.
-    pub largest: Option<usize>,
+    pub max_packet_bytes: Option<usize>,
     /// If false, all packets are dropped.
     pub up: bool,
 }
 
-impl Profile {
+impl LinkProfile {
     /// Returns a lossless profile with the given one-way delay.
     pub fn with_delay(delay: Duration) -> Self {
         Self {
@@ -29,8 +29,8 @@ impl Profile {
             jitter: Duration::ZERO,
             loss: 0.0,
             bandwidth: None,
-            queue: Duration::from_millis(200),
-            largest: None,
+            max_queue_delay: Duration::from_millis(200),
+            max_packet_bytes: None,
             up: true,
         }
     }

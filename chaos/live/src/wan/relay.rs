@@ -13,50 +13,50 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tun_rs::{DeviceBuilder, InterruptEvent, SyncDevice};
 
-use crate::net::{Namespaces, Place, enter, region_of, route_wan};
-use crate::trouble::{Context as _, Trouble};
-use crate::wan::{Counted, Line, Profile};
+use crate::net::{Namespaces, NetHost, in_namespace, region_of, route_wan};
+use crate::trouble::{Context as _, ChaosError};
+use crate::wan::{LinkStats, Link, LinkProfile};
 
 const DEVICE: &str = "wan0";
 const MTU: u16 = 1500;
 /// Transmit queue length of each device: the Linux maximum, which exceeds what a connection has in flight. The default
 /// of 500 drops packets in bursts, regardless of the profile.
-const DEVICE_QUEUE: u32 = 32 * 1024 - 1;
+const DEVICE_QUEUE_LEN: u32 = 32 * 1024 - 1;
 /// Maximum time until a thread notices the stop signal.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first 20 bytes of an IPv4 packet contain its TTL and addresses.
-const HEADER: usize = 20;
+const IPV4_HEADER_BYTES: usize = 20;
 
 /// The WAN between a cluster's regions. Its threads stop on drop, and the devices are removed with their namespaces.
 #[derive(Debug)]
 pub struct Relay {
-    lines: Lines,
-    ends: BTreeMap<u8, Arc<End>>,
-    stop: Arc<Stop>,
+    links: Links,
+    endpoints: BTreeMap<u8, Arc<RegionEndpoint>>,
+    stop: Arc<StopSignal>,
     threads: Vec<JoinHandle<()>>,
 }
 
-type Lines = Arc<BTreeMap<(u8, u8), Mutex<Line>>>;
+type Links = Arc<BTreeMap<(u8, u8), Mutex<Link>>>;
 
-struct Stop {
-    asked: AtomicBool,
-    wakes: InterruptEvent,
+struct StopSignal {
+    requested: AtomicBool,
+    interrupt: InterruptEvent,
 }
 
-impl std::fmt::Debug for Stop {
+impl std::fmt::Debug for StopSignal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Stop").field("asked", &self.asked).finish_non_exhaustive()
+        f.debug_struct("Stop").field("asked", &self.requested).finish_non_exhaustive()
     }
 }
 
 /// A region's TUN device and the packets waiting to be delivered to it.
-struct End {
+struct RegionEndpoint {
     device: SyncDevice,
-    waiting: Mutex<Waiting>,
-    earlier: Condvar,
+    queue: Mutex<DeliveryQueue>,
+    wakeup: Condvar,
 }
 
-impl std::fmt::Debug for End {
+impl std::fmt::Debug for RegionEndpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("End").finish_non_exhaustive()
     }
@@ -64,26 +64,26 @@ impl std::fmt::Debug for End {
 
 /// The packets in flight to one region, in one FIFO queue per source region.
 #[derive(Default)]
-struct Waiting {
-    lines: BTreeMap<u8, VecDeque<(Instant, Vec<u8>)>>,
+struct DeliveryQueue {
+    by_source: BTreeMap<u8, VecDeque<(Instant, Vec<u8>)>>,
     /// Reusable buffers, because allocating one per packet costs more than forwarding it.
-    spare: Vec<Vec<u8>>,
+    buffer_pool: Vec<Vec<u8>>,
 }
 
-impl Waiting {
+impl DeliveryQueue {
     /// Queues a packet and returns whether it may be the next one due.
     fn push(&mut self, from: u8, due: Instant, packet: &[u8]) -> bool {
-        let mut buffer = self.spare.pop().unwrap_or_default();
+        let mut buffer = self.buffer_pool.pop().unwrap_or_default();
         buffer.clear();
         buffer.extend_from_slice(packet);
-        let line = self.lines.entry(from).or_default();
-        line.push_back((due, buffer));
-        line.len() == 1
+        let packets = self.by_source.entry(from).or_default();
+        packets.push_back((due, buffer));
+        packets.len() == 1
     }
 
     /// Returns the delivery time and source region of the next packet.
-    fn next(&self) -> Option<(Instant, u8)> {
-        self.lines.iter().filter_map(|(from, line)| Some((line.front()?.0, *from))).min()
+    fn next_due(&self) -> Option<(Instant, u8)> {
+        self.by_source.iter().filter_map(|(from, packets)| Some((packets.front()?.0, *from))).min()
     }
 }
 
@@ -93,43 +93,43 @@ impl Relay {
     /// # Errors
     /// Returns [`ChaosError::Skip`] without TUN support.
     pub fn start(
-        spaces: &Namespaces,
+        namespaces: &Namespaces,
         seed: u64,
-        profile: impl Fn(u8, u8) -> Profile,
-    ) -> Result<Self, Trouble> {
-        let regions: Vec<u8> = spaces.regions().collect();
+        profile: impl Fn(u8, u8) -> LinkProfile,
+    ) -> Result<Self, ChaosError> {
+        let regions: Vec<u8> = namespaces.regions().collect();
         let now = Instant::now();
         let pairs = regions.iter().flat_map(|from| regions.iter().map(move |to| (*from, *to)));
-        let lines = pairs.filter(|(from, to)| from != to);
-        let lines: Lines = Arc::new(
-            lines.map(|(from, to)| ((from, to), Mutex::new(Line::new(profile(from, to), now)))).collect(),
+        let links = pairs.filter(|(from, to)| from != to);
+        let links: Links = Arc::new(
+            links.map(|(from, to)| ((from, to), Mutex::new(Link::new(profile(from, to), now)))).collect(),
         );
-        let mut ends = BTreeMap::new();
+        let mut endpoints = BTreeMap::new();
         for region in &regions {
-            let device = enter(Place::Router(*region), open_device)?;
+            let device = in_namespace(NetHost::Router(*region), open_device)?;
             route_wan(*region, DEVICE)?;
-            ends.insert(
+            endpoints.insert(
                 *region,
-                Arc::new(End { device, waiting: Mutex::default(), earlier: Condvar::new() }),
+                Arc::new(RegionEndpoint { device, queue: Mutex::default(), wakeup: Condvar::new() }),
             );
         }
-        let wakes = InterruptEvent::new().context("an event for the relay")?;
-        let stop = Arc::new(Stop { asked: AtomicBool::new(false), wakes });
-        let mut this = Self { lines, ends, stop, threads: Vec::new() };
+        let interrupt = InterruptEvent::new().context("an event for the relay")?;
+        let stop = Arc::new(StopSignal { requested: AtomicBool::new(false), interrupt });
+        let mut relay = Self { links, endpoints, stop, threads: Vec::new() };
         for region in regions {
-            this.spawn(region, seed)?;
+            relay.spawn(region, seed)?;
         }
-        Ok(this)
+        Ok(relay)
     }
 
-    fn spawn(&mut self, region: u8, seed: u64) -> Result<(), Trouble> {
-        let (lines, ends, stop) = (Arc::clone(&self.lines), self.ends.clone(), Arc::clone(&self.stop));
+    fn spawn(&mut self, region: u8, seed: u64) -> Result<(), ChaosError> {
+        let (links, endpoints, stop) = (Arc::clone(&self.links), self.endpoints.clone(), Arc::clone(&self.stop));
         let rng = StdRng::seed_from_u64(seed ^ u64::from(region));
-        let reads = move || read(region, &lines, &ends, &stop, rng);
-        let (end, stop) = (Arc::clone(&self.ends[&region]), Arc::clone(&self.stop));
-        let writes = move || write(&end, &stop);
+        let reader = move || read_loop(region, &links, &endpoints, &stop, rng);
+        let (endpoint, stop) = (Arc::clone(&self.endpoints[&region]), Arc::clone(&self.stop));
+        let writer = move || write_loop(&endpoint, &stop);
         for (name, work) in
-            [("reads", Box::new(reads) as Box<dyn FnOnce() + Send>), ("writes", Box::new(writes))]
+            [("reads", Box::new(reader) as Box<dyn FnOnce() + Send>), ("writes", Box::new(writer))]
         {
             let thread = std::thread::Builder::new().name(format!("wan-{region}-{name}")).spawn(work);
             self.threads.push(thread.context("a thread of the relay")?);
@@ -138,40 +138,40 @@ impl Relay {
     }
 
     /// Updates the profile of one direction.
-    pub fn change(&self, from: u8, to: u8, change: impl FnOnce(&mut Profile)) {
-        if let Some(line) = self.lines.get(&(from, to)) {
-            change(&mut line.lock().profile);
+    pub fn update(&self, from: u8, to: u8, change: impl FnOnce(&mut LinkProfile)) {
+        if let Some(link) = self.links.get(&(from, to)) {
+            change(&mut link.lock().profile);
         }
     }
 
     /// Updates the profiles of all links in both directions.
-    pub fn change_all(&self, change: impl Fn(&mut Profile)) {
-        for line in self.lines.values() {
-            change(&mut line.lock().profile);
+    pub fn update_all(&self, change: impl Fn(&mut LinkProfile)) {
+        for link in self.links.values() {
+            change(&mut link.lock().profile);
         }
     }
 
     /// Updates the profiles of all links to and from `region`.
-    pub fn change_region(&self, region: u8, change: impl Fn(&mut Profile)) {
-        for ((from, to), line) in self.lines.iter() {
+    pub fn update_region(&self, region: u8, change: impl Fn(&mut LinkProfile)) {
+        for ((from, to), link) in self.links.iter() {
             if *from == region || *to == region {
-                change(&mut line.lock().profile);
+                change(&mut link.lock().profile);
             }
         }
     }
 
     /// Returns the counters of one direction.
-    pub fn counted(&self, from: u8, to: u8) -> Counted {
-        self.lines.get(&(from, to)).map(|line| line.lock().counted).unwrap_or_default()
+    pub fn stats(&self, from: u8, to: u8) -> LinkStats {
+        self.links.get(&(from, to)).map(|link| link.lock().stats).unwrap_or_default()
     }
 }
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        self.stop.asked.store(true, Ordering::Release);
-        let _ = self.stop.wakes.trigger();
-        for end in self.ends.values() {
-            end.earlier.notify_all();
+        self.stop.requested.store(true, Ordering::Release);
+        let _ = self.stop.interrupt.trigger();
+        for endpoint in self.endpoints.values() {
+            endpoint.wakeup.notify_all();
         }
         for thread in self.threads.drain(..) {
             let _ = thread.join();
@@ -180,57 +180,57 @@ impl Drop for Relay {
 }
 
 /// Creates the TUN device. It must be called in the router's namespace, but the device then works from any thread.
-fn open_device() -> Result<SyncDevice, Trouble> {
+fn open_device() -> Result<SyncDevice, ChaosError> {
     DeviceBuilder::new()
         .name(DEVICE)
         .mtu(MTU)
-        .tx_queue_len(DEVICE_QUEUE)
+        .tx_queue_len(DEVICE_QUEUE_LEN)
         .enable(true)
         .build_sync()
-        .map_err(|error| Trouble::Skip(format!("no TUN device: {error}")))
+        .map_err(|error| ChaosError::Skip(format!("no TUN device: {error}")))
 }
 
-fn read(from: u8, lines: &Lines, ends: &BTreeMap<u8, Arc<End>>, stop: &Stop, mut rng: StdRng) {
+fn read_loop(from: u8, links: &Links, endpoints: &BTreeMap<u8, Arc<RegionEndpoint>>, stop: &StopSignal, mut rng: StdRng) {
     let mut buffer = vec![0; usize::from(MTU) + 64];
-    while !stop.asked.load(Ordering::Acquire) {
+    while !stop.requested.load(Ordering::Acquire) {
         // On an interrupted read or a removed device, loop to check the stop signal.
-        let read = ends[&from].device.recv_intr_timeout(&mut buffer, &stop.wakes, Some(LOOK_EVERY));
+        let read = endpoints[&from].device.recv_intr_timeout(&mut buffer, &stop.interrupt, Some(STOP_POLL_INTERVAL));
         let Ok(length) = read else { continue };
         let Some(to) = destination(&buffer[..length]).filter(|to| *to != from) else { continue };
-        let (Some(line), Some(end)) = (lines.get(&(from, to)), ends.get(&to)) else { continue };
-        let Some(due) = line.lock().offer(Instant::now(), length, &mut rng) else { continue };
+        let (Some(link), Some(endpoint)) = (links.get(&(from, to)), endpoints.get(&to)) else { continue };
+        let Some(due) = link.lock().enqueue(Instant::now(), length, &mut rng) else { continue };
         // Wake the writer only if this packet may be due before the one it is waiting for.
-        if end.waiting.lock().push(from, due, &buffer[..length]) {
-            end.earlier.notify_one();
+        if endpoint.queue.lock().push(from, due, &buffer[..length]) {
+            endpoint.wakeup.notify_one();
         }
     }
 }
 
 fn destination(packet: &[u8]) -> Option<u8> {
-    let header = packet.get(..HEADER).filter(|header| header[0] >> 4 == 4)?;
+    let header = packet.get(..IPV4_HEADER_BYTES).filter(|header| header[0] >> 4 == 4)?;
     region_of(Ipv4Addr::new(header[16], header[17], header[18], header[19]))
 }
 
-fn write(end: &End, stop: &Stop) {
-    let mut waiting = end.waiting.lock();
-    while !stop.asked.load(Ordering::Acquire) {
+fn write_loop(endpoint: &RegionEndpoint, stop: &StopSignal) {
+    let mut queue = endpoint.queue.lock();
+    while !stop.requested.load(Ordering::Acquire) {
         let now = Instant::now();
-        match waiting.next() {
+        match queue.next_due() {
             Some((due, from)) if due <= now => {
-                let first = waiting.lines.get_mut(&from).and_then(VecDeque::pop_front);
+                let first = queue.by_source.get_mut(&from).and_then(VecDeque::pop_front);
                 if let Some((_, packet)) = first {
-                    parking_lot::MutexGuard::unlocked(&mut waiting, || {
+                    parking_lot::MutexGuard::unlocked(&mut queue, || {
                         // A packet that the device rejects is lost, as on a real network.
-                        let _ = end.device.send(&packet);
+                        let _ = endpoint.device.send(&packet);
                     });
-                    waiting.spare.push(packet);
+                    queue.buffer_pool.push(packet);
                 }
             }
             Some((due, _)) => {
-                end.earlier.wait_until(&mut waiting, due.min(now + LOOK_EVERY));
+                endpoint.wakeup.wait_until(&mut queue, due.min(now + STOP_POLL_INTERVAL));
             }
             None => {
-                end.earlier.wait_for(&mut waiting, LOOK_EVERY);
+                endpoint.wakeup.wait_for(&mut queue, STOP_POLL_INTERVAL);
             }
         }
     }

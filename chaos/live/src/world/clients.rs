@@ -7,14 +7,14 @@ use std::time::Duration;
 use meridian_sdk::{Client, ClientOptions};
 use tokio::runtime::Runtime;
 
-use crate::net::{Place, enter, enter_for_good};
-use crate::trouble::{Context as _, Trouble};
+use crate::net::{NetHost, in_namespace, enter_namespace};
+use crate::trouble::{Context as _, ChaosError};
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A runtime whose sockets are in the clients' namespace.
 #[derive(Debug)]
-pub struct Clients {
+pub struct ClientRuntime {
     runtime: Option<Runtime>,
 }
 
@@ -22,14 +22,14 @@ pub struct Clients {
 ///
 /// # Errors
 /// Fails if the runtime cannot be created.
-pub fn client_runtime() -> Result<Runtime, Trouble> {
+pub fn client_runtime() -> Result<Runtime, ChaosError> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .on_thread_start(|| {
-            if let Err(trouble) = enter_for_good(Place::Clients) {
+            if let Err(error) = enter_namespace(NetHost::Clients) {
                 // Abort, because this thread's sockets would otherwise use the host's network.
-                crate::say(&format!("a client's thread cannot enter its namespace: {trouble}"));
+                crate::print_line(&format!("a client's thread cannot enter its namespace: {error}"));
                 std::process::abort();
             }
         })
@@ -37,8 +37,8 @@ pub fn client_runtime() -> Result<Runtime, Trouble> {
         .context("a runtime")
 }
 
-impl Clients {
-    pub(super) fn new() -> Result<Self, Trouble> {
+impl ClientRuntime {
+    pub(super) fn new() -> Result<Self, ChaosError> {
         Ok(Self { runtime: Some(client_runtime()?) })
     }
 
@@ -49,7 +49,7 @@ impl Clients {
     pub fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> Result<T, Trouble> {
+    ) -> Result<T, ChaosError> {
         let runtime = self.runtime()?;
         runtime.block_on(runtime.spawn(work)).context("a client")
     }
@@ -61,7 +61,7 @@ impl Clients {
     pub fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
-    ) -> Result<tokio::task::JoinHandle<T>, Trouble> {
+    ) -> Result<tokio::task::JoinHandle<T>, ChaosError> {
         Ok(self.runtime()?.spawn(work))
     }
 
@@ -69,16 +69,16 @@ impl Clients {
     ///
     /// # Errors
     /// Fails if the task panicked.
-    pub fn join<T>(&self, task: tokio::task::JoinHandle<T>) -> Result<T, Trouble> {
+    pub fn join<T>(&self, task: tokio::task::JoinHandle<T>) -> Result<T, ChaosError> {
         self.runtime()?.block_on(task).context("a client")
     }
 
-    fn runtime(&self) -> Result<&Runtime, Trouble> {
-        self.runtime.as_ref().ok_or_else(|| Trouble::tool("the clients have ended"))
+    fn runtime(&self) -> Result<&Runtime, ChaosError> {
+        self.runtime.as_ref().ok_or_else(|| ChaosError::tool("the clients have ended"))
     }
 }
 
-impl Drop for Clients {
+impl Drop for ClientRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_timeout(Duration::from_secs(2));
@@ -90,7 +90,7 @@ impl Drop for Clients {
 ///
 /// # Errors
 /// Fails if an endpoint is invalid.
-pub(crate) fn client(endpoints: Vec<String>, retry_for: Duration) -> Result<Client, Trouble> {
+pub(crate) fn client(endpoints: Vec<String>, retry_for: Duration) -> Result<Client, ChaosError> {
     let options = ClientOptions {
         retry_for,
         connect_timeout: Duration::from_secs(2),
@@ -104,7 +104,7 @@ pub(crate) fn client(endpoints: Vec<String>, retry_for: Duration) -> Result<Clie
 ///
 /// # Errors
 /// See [`client`].
-pub(crate) fn client_of_one(endpoint: String, retry_for: Duration) -> Result<Client, Trouble> {
+pub(crate) fn single_node_client(endpoint: String, retry_for: Duration) -> Result<Client, ChaosError> {
     let options = ClientOptions {
         discover: false,
         retry_for,
@@ -116,17 +116,17 @@ pub(crate) fn client_of_one(endpoint: String, retry_for: Duration) -> Result<Cli
 }
 
 /// Sends a minimal HTTP GET request and returns the status and body.
-pub(super) fn get(address: SocketAddr, path: &str) -> Result<(u16, String), Trouble> {
-    enter(Place::Clients, || {
-        let mut stream = TcpStream::connect_timeout(&address, ANSWER_WITHIN)?;
-        stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+pub(super) fn http_get(address: SocketAddr, path: &str) -> Result<(u16, String), ChaosError> {
+    in_namespace(NetHost::Clients, || {
+        let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
+        stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
         write!(stream, "GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n")?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer)?;
-        let answer = String::from_utf8_lossy(&answer);
-        let status = answer.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
-        let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-        let status = status.ok_or_else(|| Trouble::tool("what answers does not speak HTTP"))?;
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response)?;
+        let response = String::from_utf8_lossy(&response);
+        let status = response.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
+        let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+        let status = status.ok_or_else(|| ChaosError::tool("what answers does not speak HTTP"))?;
         Ok((status, body.to_owned()))
     })
 }

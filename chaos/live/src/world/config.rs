@@ -4,24 +4,24 @@ use std::net::{SocketAddr, SocketAddrV4};
 
 use toml::{Table, Value};
 
-use crate::net::Place;
-use crate::trouble::{Context as _, Trouble};
-use crate::world::Plan;
+use crate::net::NetHost;
+use crate::trouble::{Context as _, ChaosError};
+use crate::world::ClusterSpec;
 
 const CLIENT_PORT: u16 = 7401;
 const PEER_PORT: u16 = 7501;
 const ADMIN_PORT: u16 = 7601;
 
-fn address(place: (u8, u8), port: u16) -> SocketAddr {
-    SocketAddrV4::new(Place::of_node(place.0, place.1), port).into()
+fn address(location: (u8, u8), port: u16) -> SocketAddr {
+    SocketAddrV4::new(NetHost::node_address(location.0, location.1), port).into()
 }
 
-pub fn client_url(place: (u8, u8)) -> String {
-    format!("http://{}", address(place, CLIENT_PORT))
+pub fn client_url(location: (u8, u8)) -> String {
+    format!("http://{}", address(location, CLIENT_PORT))
 }
 
-pub fn admin_address(place: (u8, u8)) -> SocketAddr {
-    address(place, ADMIN_PORT)
+pub fn admin_address(location: (u8, u8)) -> SocketAddr {
+    address(location, ADMIN_PORT)
 }
 
 fn table<const N: usize>(rows: [(&str, Value); N]) -> Table {
@@ -29,19 +29,19 @@ fn table<const N: usize>(rows: [(&str, Value); N]) -> Table {
 }
 
 /// Returns the config of every node, in the order of [`ClusterSpec::locations`].
-pub fn texts(plan: &Plan) -> Result<Vec<String>, Trouble> {
+pub fn node_configs(plan: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
     let name = |region: u8| plan.regions[usize::from(region) - 1].clone();
-    let peer_url = |place| format!("http://{}", address(place, PEER_PORT));
+    let peer_url = |location| format!("http://{}", address(location, PEER_PORT));
     let region_rows = (1u8..)
         .zip(&plan.regions)
         .map(|(id, name)| Value::Table(table([("id", i64::from(id).into()), ("name", name.clone().into())])));
-    let founders = plan.nodes().into_iter().map(usize::from).sum();
-    let node_rows = plan.places().into_iter().zip(1i64..).take(founders).map(|(place, id)| {
+    let founders = plan.founders_per_region().into_iter().map(usize::from).sum();
+    let node_rows = plan.locations().into_iter().zip(1i64..).take(founders).map(|(location, id)| {
         Value::Table(table([
             ("id", id.into()),
-            ("region", name(place.0).into()),
-            ("peer", peer_url(place).into()),
-            ("client", client_url(place).into()),
+            ("region", name(location.0).into()),
+            ("peer", peer_url(location).into()),
+            ("client", client_url(location).into()),
         ]))
     });
     let cluster = table([
@@ -49,19 +49,19 @@ pub fn texts(plan: &Plan) -> Result<Vec<String>, Trouble> {
         ("regions", region_rows.collect::<Vec<_>>().into()),
         ("nodes", node_rows.collect::<Vec<_>>().into()),
     ]);
-    let each = plan.places().into_iter().zip(1i64..).enumerate().map(|(index, (place, id))| {
-        let listen = |port| Value::from(address(place, port).to_string());
-        let mut own = table([("id", id.into()), ("region", name(place.0).into()), ("data", "data".into())]);
+    let configs = plan.locations().into_iter().zip(1i64..).enumerate().map(|(index, (location, id))| {
+        let listen = |port| Value::from(address(location, port).to_string());
+        let mut node = table([("id", id.into()), ("region", name(location.0).into()), ("data", "data".into())]);
         if index >= founders {
-            own.insert("advertise_peer".to_owned(), peer_url(place).into());
-            own.insert("advertise_client".to_owned(), client_url(place).into());
+            node.insert("advertise_peer".to_owned(), peer_url(location).into());
+            node.insert("advertise_client".to_owned(), client_url(location).into());
         }
         // Use small files, so that a volume spans many of them.
         let mut storage =
             table([("file_bytes", "16MiB".into()), ("max_round_bytes", "1MiB".into()), ("stock", 1.into())]);
         storage.extend(plan.storage.iter().map(|(key, value)| ((*key).to_owned(), Value::from(*value))));
-        let text = table([
-            ("node", own.into()),
+        let config = table([
+            ("node", node.into()),
             ("cluster", cluster.clone().into()),
             (
                 "listen",
@@ -76,7 +76,7 @@ pub fn texts(plan: &Plan) -> Result<Vec<String>, Trouble> {
             ),
             ("storage", storage.into()),
         ]);
-        toml::to_string(&text).context("a node.toml")
+        toml::to_string(&config).context("a node.toml")
     });
-    each.collect()
+    configs.collect()
 }

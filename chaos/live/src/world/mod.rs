@@ -13,30 +13,30 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::alone::Alone;
+use crate::alone::HostLock;
 use crate::binary;
 use crate::disk::{PowerFs, SmallDisk};
-use crate::net::{Cut, Cuts, Namespaces, Place, enter};
-use crate::trouble::{Context as _, Trouble};
-use crate::wan::{Profile, Relay};
+use crate::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
+use crate::trouble::{Context as _, ChaosError};
+use crate::wan::{LinkProfile, Relay};
 
-pub use clients::{Clients, client_runtime};
-pub(crate) use clients::{client, client_of_one};
+pub use clients::{ClientRuntime, client_runtime};
+pub(crate) use clients::{client, single_node_client};
 pub use node::{Disk, Node};
-pub use plan::{DiskKind, Plan};
-pub use shards::Leading;
+pub use plan::{DiskKind, ClusterSpec};
+pub use shards::Leadership;
 
 /// Time allowed for a node to become ready.
-const READY_WITHIN: Duration = Duration::from_secs(90);
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Prefix of cluster directories, used to find leftovers.
-const FOLDER: &str = "mlive-world-";
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const DIR_PREFIX: &str = "mlive-world-";
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of a CLI command.
 #[derive(Clone, Debug)]
-pub struct Said {
+pub struct CommandOutput {
     /// Whether the command exited successfully.
-    pub done: bool,
+    pub success: bool,
     /// Stdout followed by stderr.
     pub text: String,
 }
@@ -44,79 +44,79 @@ pub struct Said {
 /// A running cluster. Dropping it removes the processes, relay, mounts and namespaces, in that order. Logs are kept
 /// after a panic.
 #[derive(Debug)]
-pub struct World {
+pub struct LiveCluster {
     nodes: Vec<Node>,
     /// Runtime for client tasks.
-    pub clients: Clients,
+    pub clients: ClientRuntime,
     /// The simulated WAN between the regions.
     pub relay: Relay,
     /// Blocks traffic between any two hosts.
-    pub cuts: Cuts,
+    pub firewall: Firewall,
     regions: Vec<String>,
     /// Indexes of the spare and retired nodes.
-    idle: BTreeSet<usize>,
-    folder: TempDir,
+    inactive: BTreeSet<usize>,
+    dir: TempDir,
     binary: PathBuf,
-    _spaces: Namespaces,
-    _alone: Alone,
+    _namespaces: Namespaces,
+    _lock: HostLock,
 }
 
-impl World {
+impl LiveCluster {
     /// Starts a cluster and waits until all nodes are ready.
     ///
     /// # Errors
     /// Returns [`ChaosError::Skip`] if the host lacks a prerequisite. Also fails if a node does not start.
-    pub fn start(plan: &Plan) -> Result<Self, Trouble> {
-        let alone = Alone::wait()?;
-        let spaces = Namespaces::make(&alone, &plan.room())?;
-        let relay = Relay::start(&spaces, plan.seed, |_, _| Profile::with_delay(plan.delay))?;
-        let folder = tempfile::Builder::new().prefix(FOLDER).tempdir().context("a folder")?;
-        let binary = binary::pinned(folder.path())?;
-        let texts = config::texts(plan)?;
+    pub fn start(plan: &ClusterSpec) -> Result<Self, ChaosError> {
+        let lock = HostLock::acquire()?;
+        let namespaces = Namespaces::create(&lock, &plan.total_per_region())?;
+        let relay = Relay::start(&namespaces, plan.seed, |_, _| LinkProfile::with_delay(plan.wan_delay))?;
+        let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir().context("a folder")?;
+        let binary = binary::pin_binary(dir.path())?;
+        let configs = config::node_configs(plan)?;
         let mut nodes = Vec::new();
-        for ((region, number), text) in plan.places().into_iter().zip(texts) {
+        for ((region, number), node_config) in plan.locations().into_iter().zip(configs) {
             let name = format!("{}-{number}", plan.regions[usize::from(region) - 1]);
-            nodes.push(Node::lay_out(name, (region, number), folder.path(), &text, plan)?);
+            nodes.push(Node::create(name, (region, number), dir.path(), &node_config, plan)?);
         }
-        let clients = Clients::new()?;
+        let clients = ClientRuntime::new()?;
         let regions = plan.regions.clone();
-        let cuts = Cuts::default();
-        let founders: usize = plan.nodes().into_iter().map(usize::from).sum();
-        let idle = (founders..nodes.len()).collect();
-        let mut world = Self {
+        let firewall = Firewall::default();
+        let founders: usize = plan.founders_per_region().into_iter().map(usize::from).sum();
+        let inactive = (founders..nodes.len()).collect();
+        let mut cluster = Self {
             nodes,
             clients,
             relay,
-            cuts,
+            firewall,
             regions,
-            idle,
-            folder,
+            inactive,
+            dir,
             binary,
-            _spaces: spaces,
-            _alone: alone,
+            _namespaces: namespaces,
+            _lock: lock,
         };
         for index in 0..founders {
-            world.nodes[index].format(&world.binary)?;
-            world.launch(index)?;
+            cluster.nodes[index].format(&cluster.binary)?;
+            cluster.launch(index)?;
         }
-        world.wait_all_ready()?;
-        Ok(world)
+        cluster.wait_all_ready()?;
+        Ok(cluster)
     }
 
     /// Removes the directories of interrupted runs. Those kept for their logs contain no data and are left in place.
     ///
     /// # Errors
     /// Fails if the temporary directory cannot be read.
-    pub(crate) fn remove_leftovers() -> Result<(), Trouble> {
+    pub(crate) fn remove_leftovers() -> Result<(), ChaosError> {
         for entry in
             std::fs::read_dir(std::env::temp_dir()).context("the folder for temporary files")?.flatten()
         {
-            let is_ours = entry.file_name().to_string_lossy().starts_with(FOLDER);
-            let holds_data = || {
+            let is_ours = entry.file_name().to_string_lossy().starts_with(DIR_PREFIX);
+            let has_data = || {
                 let nodes = std::fs::read_dir(entry.path()).into_iter().flatten().flatten();
                 nodes.into_iter().any(|node| node.path().join("data").exists())
             };
-            if is_ours && holds_data() {
+            if is_ours && has_data() {
                 // An exiting node may still be writing here, in which case the next run removes the directory.
                 let _ = std::fs::remove_dir_all(entry.path());
             }
@@ -130,7 +130,7 @@ impl World {
     }
 
     /// Returns the number of nodes in all regions, including inactive ones.
-    pub fn nodes(&self) -> usize {
+    pub fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
@@ -147,11 +147,11 @@ impl World {
     ///
     /// # Errors
     /// Fails if the region does not exist.
-    pub fn first_of(&self, region: &str) -> Result<usize, Trouble> {
+    pub fn first_node_of(&self, region: &str) -> Result<usize, ChaosError> {
         let number = self.regions.iter().position(|name| name == region);
-        let number = number.ok_or_else(|| Trouble::tool(format!("there is no region {region}")))?;
-        let found = self.nodes.iter().position(|node| usize::from(node.place().0) == number + 1);
-        found.ok_or_else(|| Trouble::tool(format!("region {region} has no node")))
+        let number = number.ok_or_else(|| ChaosError::tool(format!("there is no region {region}")))?;
+        let index = self.nodes.iter().position(|node| usize::from(node.location().0) == number + 1);
+        index.ok_or_else(|| ChaosError::tool(format!("region {region} has no node")))
     }
 
     /// Returns the client URLs of the region's active nodes.
@@ -160,57 +160,57 @@ impl World {
     }
 
     /// Returns the indexes of all active nodes: founders that are not retired, and activated spares.
-    pub fn in_use(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|index| !self.idle.contains(index)).collect()
+    pub fn active_nodes(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|index| !self.inactive.contains(index)).collect()
     }
 
     /// Kills a node and retires it permanently, so that its data no longer counts as a replica.
     ///
     /// # Errors
     /// Fails if the process does not exit.
-    pub fn retire(&mut self, index: usize) -> Result<(), Trouble> {
-        self.idle.insert(index);
+    pub fn retire(&mut self, index: usize) -> Result<(), ChaosError> {
+        self.inactive.insert(index);
         self.kill(&[index])
     }
 
     /// Marks a spare as active.
-    pub fn take_into_use(&mut self, index: usize) {
-        self.idle.remove(&index);
+    pub fn activate(&mut self, index: usize) {
+        self.inactive.remove(&index);
     }
 
     /// Returns the indexes of the region's active nodes.
     pub fn nodes_of(&self, region: u8) -> Vec<usize> {
-        self.in_use().into_iter().filter(|index| self.nodes[*index].place().0 == region).collect()
+        self.active_nodes().into_iter().filter(|index| self.nodes[*index].location().0 == region).collect()
     }
 
     /// Returns the indexes of the region's spare and retired nodes.
-    pub fn idle_of(&self, region: u8) -> Vec<usize> {
-        self.idle.iter().copied().filter(|index| self.nodes[*index].place().0 == region).collect()
+    pub fn inactive_nodes_of(&self, region: u8) -> Vec<usize> {
+        self.inactive.iter().copied().filter(|index| self.nodes[*index].location().0 == region).collect()
     }
 
     /// Returns the node's client URL.
     pub fn endpoint(&self, index: usize) -> String {
-        config::client_url(self.nodes[index].place())
+        config::client_url(self.nodes[index].location())
     }
 
     /// Drops the packets that node `from` sends to node `to`.
     ///
     /// # Errors
     /// Returns [`ChaosError::Skip`] without `nft`.
-    pub fn cut(&mut self, from: usize, to: usize) -> Result<(), Trouble> {
-        let (region, node) = self.nodes[to].place();
+    pub fn block_traffic(&mut self, from: usize, to: usize) -> Result<(), ChaosError> {
+        let (region, node) = self.nodes[to].location();
         let from = self.address(from);
-        self.cuts.cut(from, Place::Node(region, node), Cut::Drop)
+        self.firewall.block(from, NetHost::Node(region, node), BlockMode::Drop)
     }
 
     /// Partitions a node from all other nodes in both directions. Clients can still reach it.
     ///
     /// # Errors
     /// See [`LiveCluster::block_traffic`].
-    pub fn leave_alone(&mut self, index: usize) -> Result<(), Trouble> {
+    pub fn isolate_from_nodes(&mut self, index: usize) -> Result<(), ChaosError> {
         for other in (0..self.nodes.len()).filter(|other| *other != index) {
-            self.cut(other, index)?;
-            self.cut(index, other)?;
+            self.block_traffic(other, index)?;
+            self.block_traffic(index, other)?;
         }
         Ok(())
     }
@@ -219,19 +219,19 @@ impl World {
     ///
     /// # Errors
     /// See [`LiveCluster::block_traffic`].
-    pub fn isolate(&mut self, index: usize) -> Result<(), Trouble> {
-        self.leave_alone(index)?;
-        let (region, node) = self.nodes[index].place();
-        self.cuts.cut(Place::Clients.address(region), Place::Node(region, node), Cut::Drop)?;
+    pub fn isolate(&mut self, index: usize) -> Result<(), ChaosError> {
+        self.isolate_from_nodes(index)?;
+        let (region, node) = self.nodes[index].location();
+        self.firewall.block(NetHost::Clients.address(region), NetHost::Node(region, node), BlockMode::Drop)?;
         let from = self.address(index);
-        self.cuts.cut(from, Place::Clients, Cut::Drop)
+        self.firewall.block(from, NetHost::Clients, BlockMode::Drop)
     }
 
     /// Starts a node without waiting for it to be ready.
     ///
     /// # Errors
     /// Fails if it is already running or cannot be spawned.
-    pub fn launch(&mut self, index: usize) -> Result<(), Trouble> {
+    pub fn launch(&mut self, index: usize) -> Result<(), ChaosError> {
         let binary = self.binary.clone();
         self.nodes[index].launch(&binary)
     }
@@ -240,7 +240,7 @@ impl World {
     ///
     /// # Errors
     /// Fails if the command fails.
-    pub fn format(&mut self, index: usize) -> Result<(), Trouble> {
+    pub fn format(&mut self, index: usize) -> Result<(), ChaosError> {
         let binary = self.binary.clone();
         self.nodes[index].format(&binary)
     }
@@ -249,12 +249,12 @@ impl World {
     ///
     /// # Errors
     /// Fails only if the command cannot be spawned. Its exit status is in [`CommandOutput`].
-    pub fn operate(&self, arguments: &[&str]) -> Result<Said, Trouble> {
-        enter(Place::Clients, || {
-            let ended = Command::new(&self.binary).args(arguments).stdin(Stdio::null()).output();
-            let ended = ended.context("an operator's command")?;
-            let text = [ended.stdout, ended.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-            Ok(Said { done: ended.status.success(), text: text.concat() })
+    pub fn run_cli(&self, arguments: &[&str]) -> Result<CommandOutput, ChaosError> {
+        in_namespace(NetHost::Clients, || {
+            let output = Command::new(&self.binary).args(arguments).stdin(Stdio::null()).output();
+            let output = output.context("an operator's command")?;
+            let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+            Ok(CommandOutput { success: output.status.success(), text: text.concat() })
         })
     }
 
@@ -262,12 +262,12 @@ impl World {
     ///
     /// # Errors
     /// Fails if a process does not exit.
-    pub fn kill(&mut self, indices: &[usize]) -> Result<(), Trouble> {
+    pub fn kill(&mut self, indices: &[usize]) -> Result<(), ChaosError> {
         for index in indices {
             self.nodes[*index].signal(rustix::process::Signal::KILL);
         }
         for index in indices {
-            self.nodes[*index].wait_gone(Duration::from_secs(30))?;
+            self.nodes[*index].wait_exit(Duration::from_secs(30))?;
         }
         Ok(())
     }
@@ -276,9 +276,9 @@ impl World {
     ///
     /// # Errors
     /// Fails if a node exits or the wait times out.
-    pub fn wait_all_ready(&mut self) -> Result<(), Trouble> {
-        for index in self.in_use() {
-            if self.nodes[index].runs() {
+    pub fn wait_all_ready(&mut self) -> Result<(), ChaosError> {
+        for index in self.active_nodes() {
+            if self.nodes[index].is_running() {
                 self.wait_ready(index)?;
             }
         }
@@ -289,28 +289,28 @@ impl World {
     ///
     /// # Errors
     /// Fails if it exits or the wait times out.
-    pub fn wait_ready(&mut self, index: usize) -> Result<(), Trouble> {
-        let until = Instant::now() + READY_WITHIN;
+    pub fn wait_ready(&mut self, index: usize) -> Result<(), ChaosError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
-            if matches!(self.get(index, "/readyz"), Ok((200, _))) {
+            if matches!(self.admin_get(index, "/readyz"), Ok((200, _))) {
                 return Ok(());
             }
             let node = &mut self.nodes[index];
-            if !node.runs() {
-                return Err(Trouble::broken(format!(
+            if !node.is_running() {
+                return Err(ChaosError::violation(format!(
                     "{} ended before it was ready:\n{}",
                     node.name,
                     node.log_tail()
                 )));
             }
-            if Instant::now() > until {
-                return Err(Trouble::broken(format!(
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!(
                     "{} is not ready in time:\n{}",
                     node.name,
                     node.log_tail()
                 )));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -318,14 +318,14 @@ impl World {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
-    pub fn get(&self, index: usize, path: &str) -> Result<(u16, String), Trouble> {
-        clients::get(config::admin_address(self.nodes[index].place()), path)
+    pub fn admin_get(&self, index: usize, path: &str) -> Result<(u16, String), ChaosError> {
+        clients::http_get(config::admin_address(self.nodes[index].location()), path)
     }
 
     /// Sums the series of a metric whose line contains `labels`. Returns `None` if the node is unreachable or has no
     /// such series.
     pub fn metric(&self, index: usize, name: &str, labels: &str) -> Option<f64> {
-        let (_, text) = self.get(index, "/metrics").ok()?;
+        let (_, text) = self.admin_get(index, "/metrics").ok()?;
         let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(labels));
         let values: Vec<f64> = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect();
         (!values.is_empty()).then(|| values.iter().sum())
@@ -333,35 +333,35 @@ impl World {
 
     /// Returns the path of `name` in the cluster's directory.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// Kills all nodes and deletes their data, but keeps configs, logs and histories when the cluster is dropped.
-    pub fn keep(&mut self) {
+    pub fn keep_logs(&mut self) {
         for node in &mut self.nodes {
             node.signal(rustix::process::Signal::KILL);
-            let _ = node.wait_gone(Duration::from_secs(30));
-            node.discard();
+            let _ = node.wait_exit(Duration::from_secs(30));
+            node.delete_data();
         }
-        self.folder.disable_cleanup(true);
+        self.dir.disable_cleanup(true);
     }
 
     /// Returns the node's IP address.
     pub fn address(&self, index: usize) -> std::net::Ipv4Addr {
-        let (region, node) = self.nodes[index].place();
-        Place::of_node(region, node)
+        let (region, node) = self.nodes[index].location();
+        NetHost::node_address(region, node)
     }
 }
 
-impl Drop for World {
+impl Drop for LiveCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.keep();
-            crate::say(&format!("--- configurations and logs are in {}", self.folder().display()));
+            self.keep_logs();
+            crate::print_line(&format!("--- configurations and logs are in {}", self.dir().display()));
         }
     }
 }
@@ -371,10 +371,10 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node has another kind of disk.
-    pub fn power(&self) -> Result<&PowerFs, Trouble> {
+    pub fn power_fs(&self) -> Result<&PowerFs, ChaosError> {
         match self.disk() {
             Some(Disk::Power(power)) => Ok(power),
-            _ => Err(Trouble::tool(format!("{} is not on a disk that loses power", self.name))),
+            _ => Err(ChaosError::tool(format!("{} is not on a disk that loses power", self.name))),
         }
     }
 
@@ -382,10 +382,10 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node has another kind of disk.
-    pub fn small(&self) -> Result<&SmallDisk, Trouble> {
+    pub fn small_disk(&self) -> Result<&SmallDisk, ChaosError> {
         match self.disk() {
             Some(Disk::Small(small)) => Ok(small),
-            _ => Err(Trouble::tool(format!("{} is not on a small disk", self.name))),
+            _ => Err(ChaosError::tool(format!("{} is not on a small disk", self.name))),
         }
     }
 }

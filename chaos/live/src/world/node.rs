@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::clock::Clock;
+use crate::clock::FakeClock;
 use crate::disk::{PowerFs, SmallDisk};
-use crate::net::{Place, enter};
-use crate::trouble::{Context as _, Trouble};
-use crate::world::{DiskKind, Plan};
+use crate::net::{NetHost, in_namespace};
+use crate::trouble::{Context as _, ChaosError};
+use crate::world::{DiskKind, ClusterSpec};
 
 const LOG_TAIL_LINES: usize = 15;
 
@@ -32,31 +32,31 @@ pub enum Disk {
 pub struct Node {
     /// Name used for the node's directory and in reports, such as `us-1`.
     pub name: String,
-    place: (u8, u8),
-    folder: PathBuf,
+    location: (u8, u8),
+    dir: PathBuf,
     child: Option<Child>,
-    last: Option<ExitStatus>,
-    clock: Option<Clock>,
+    last_exit: Option<ExitStatus>,
+    clock: Option<FakeClock>,
     disk: Option<Disk>,
 }
 
 impl Node {
     /// Creates the node's directory, disk and config file.
-    pub(super) fn lay_out(
+    pub(super) fn create(
         name: String,
-        place: (u8, u8),
-        world: &Path,
+        location: (u8, u8),
+        cluster_dir: &Path,
         config: &str,
-        plan: &Plan,
-    ) -> Result<Self, Trouble> {
-        let folder = world.join(&name);
-        let data = folder.join("data");
+        plan: &ClusterSpec,
+    ) -> Result<Self, ChaosError> {
+        let dir = cluster_dir.join(&name);
+        let data = dir.join("data");
         std::fs::create_dir_all(&data).context(data.display())?;
-        std::fs::write(folder.join("node.toml"), config).context(folder.display())?;
+        std::fs::write(dir.join("node.toml"), config).context(dir.display())?;
         let disk = match plan.disk {
-            DiskKind::Power => Disk::Power(PowerFs::mount(&folder.join("backing"), &data)?),
-            DiskKind::Small(mebibytes) if place.0 == 1 => {
-                Disk::Small(SmallDisk::make(&folder, &data, mebibytes)?)
+            DiskKind::Power => Disk::Power(PowerFs::mount(&dir.join("backing"), &data)?),
+            DiskKind::Small(mebibytes) if location.0 == 1 => {
+                Disk::Small(SmallDisk::create(&dir, &data, mebibytes)?)
             }
             DiskKind::Plain | DiskKind::Small(_) => Disk::Plain,
         };
@@ -64,22 +64,22 @@ impl Node {
         if matches!(disk, Disk::Small(_)) {
             let _ = std::fs::remove_dir(data.join("lost+found"));
         }
-        let clock = if plan.clocks { Some(Clock::new(&folder.join("clock"))?) } else { None };
-        Ok(Self { name, place, folder, child: None, last: None, clock, disk: Some(disk) })
+        let clock = if plan.fake_clocks { Some(FakeClock::new(&dir.join("clock"))?) } else { None };
+        Ok(Self { name, location, dir, child: None, last_exit: None, clock, disk: Some(disk) })
     }
 
     /// Returns the region number and the node's number within the region.
-    pub fn place(&self) -> (u8, u8) {
-        self.place
+    pub fn location(&self) -> (u8, u8) {
+        self.location
     }
 
     /// Returns the data directory as the node sees it.
-    pub fn data(&self) -> PathBuf {
-        self.folder.join("data")
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir.join("data")
     }
 
-    pub fn config(&self) -> PathBuf {
-        self.folder.join("node.toml")
+    pub fn config_path(&self) -> PathBuf {
+        self.dir.join("node.toml")
     }
 
     pub fn disk(&self) -> Option<&Disk> {
@@ -90,57 +90,57 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the cluster spec did not enable fake clocks.
-    pub fn clock(&self) -> Result<&Clock, Trouble> {
-        self.clock.as_ref().ok_or_else(|| Trouble::tool(format!("{} has no clock of its own", self.name)))
+    pub fn clock(&self) -> Result<&FakeClock, ChaosError> {
+        self.clock.as_ref().ok_or_else(|| ChaosError::tool(format!("{} has no clock of its own", self.name)))
     }
 
     fn command(&self, binary: &Path, command: &str) -> Command {
-        let mut line = Command::new(binary);
-        line.arg(command).arg("--config").arg(self.config()).stdin(Stdio::null());
-        line
+        let mut process = Command::new(binary);
+        process.arg(command).arg("--config").arg(self.config_path()).stdin(Stdio::null());
+        process
     }
 
-    pub(super) fn format(&mut self, binary: &Path) -> Result<(), Trouble> {
-        let made = self.command(binary, "format").output().context("meridian format")?;
-        if made.status.success() {
+    pub(super) fn format(&mut self, binary: &Path) -> Result<(), ChaosError> {
+        let output = self.command(binary, "format").output().context("meridian format")?;
+        if output.status.success() {
             Ok(())
         } else {
-            let said = String::from_utf8_lossy(&made.stderr).into_owned();
-            Err(Trouble::tool(format!("{} cannot be formatted: {said}", self.name)))
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+            Err(ChaosError::tool(format!("{} cannot be formatted: {stderr}", self.name)))
         }
     }
 
-    pub(super) fn launch(&mut self, binary: &Path) -> Result<(), Trouble> {
-        if self.runs() {
-            return Err(Trouble::tool(format!("{} runs already", self.name)));
+    pub(super) fn launch(&mut self, binary: &Path) -> Result<(), ChaosError> {
+        if self.is_running() {
+            return Err(ChaosError::tool(format!("{} runs already", self.name)));
         }
-        let path = self.folder.join("log");
+        let path = self.dir.join("log");
         let log = OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
-        let same = log.try_clone().context(path.display())?;
-        let mut line = self.command(binary, "serve");
+        let stderr_log = log.try_clone().context(path.display())?;
+        let mut process = self.command(binary, "serve");
         // The node exits when its stdin closes, so it cannot outlive this process.
-        line.arg("--until-stdin-ends").stdin(Stdio::piped()).stdout(log).stderr(same).process_group(0);
+        process.arg("--until-stdin-ends").stdin(Stdio::piped()).stdout(log).stderr(stderr_log).process_group(0);
         if let Some(clock) = &self.clock {
-            line.envs(clock.environment());
+            process.envs(clock.environment());
         }
-        let (region, node) = self.place;
-        let child = enter(Place::Node(region, node), move || line.spawn().context("meridian serve"))?;
+        let (region, node) = self.location;
+        let child = in_namespace(NetHost::Node(region, node), move || process.spawn().context("meridian serve"))?;
         self.child = Some(child);
         Ok(())
     }
 
-    pub fn runs(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         if let Some(child) = &mut self.child
             && let Ok(Some(status)) = child.try_wait()
         {
-            (self.child, self.last) = (None, Some(status));
+            (self.child, self.last_exit) = (None, Some(status));
         }
         self.child.is_some()
     }
 
     /// Returns the exit status of the most recent process.
     pub fn last_exit(&self) -> Option<ExitStatus> {
-        self.last
+        self.last_exit
     }
 
     /// Sends a signal if the node is running.
@@ -156,11 +156,11 @@ impl Node {
     ///
     /// # Errors
     /// Fails on timeout.
-    pub fn wait_gone(&mut self, within: Duration) -> Result<(), Trouble> {
-        let until = Instant::now() + within;
-        while self.runs() {
-            if Instant::now() > until {
-                return Err(Trouble::broken(format!("{} does not end within {within:?}", self.name)));
+    pub fn wait_exit(&mut self, timeout: Duration) -> Result<(), ChaosError> {
+        let deadline = Instant::now() + timeout;
+        while self.is_running() {
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!("{} does not end within {timeout:?}", self.name)));
             }
             std::thread::sleep(Duration::from_millis(5));
         }
@@ -170,8 +170,8 @@ impl Node {
     /// Returns the process's resident memory, or `None` if it is not running.
     pub fn resident_bytes(&self) -> Option<u64> {
         let text = std::fs::read_to_string(format!("/proc/{}/status", self.child.as_ref()?.id())).ok()?;
-        let line = text.lines().find(|line| line.starts_with("VmRSS:"))?;
-        line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|kib| kib << 10)
+        let rss_line = text.lines().find(|rss_line| rss_line.starts_with("VmRSS:"))?;
+        rss_line.split_whitespace().nth(1)?.parse::<u64>().ok().map(|kib| kib << 10)
     }
 
     /// Returns the last lines of the log.
@@ -183,15 +183,15 @@ impl Node {
 
     /// Returns the whole log.
     pub fn log(&self) -> String {
-        std::fs::read_to_string(self.folder.join("log")).unwrap_or_default()
+        std::fs::read_to_string(self.dir.join("log")).unwrap_or_default()
     }
 
     /// Unmounts the disk and deletes the stored data, for a cluster whose logs are kept.
-    pub(super) fn discard(&mut self) {
+    pub(super) fn delete_data(&mut self) {
         self.disk = None;
         for name in ["data", "data.aside", "backing"] {
             // Ignore errors, because anything left is in the temporary directory.
-            let _ = std::fs::remove_dir_all(self.folder.join(name));
+            let _ = std::fs::remove_dir_all(self.dir.join(name));
         }
     }
 }
@@ -200,7 +200,7 @@ impl Drop for Node {
     fn drop(&mut self) {
         if let Some(Disk::Power(power)) = &self.disk {
             // Release blocked syncs first, because a process waiting in one cannot be killed.
-            power.release_syncs(crate::disk::Release::Abandon);
+            power.release_syncs(crate::disk::ReleaseMode::Abandon);
         }
         self.signal(Signal::KILL);
         if let Some(child) = &mut self.child {

@@ -15,59 +15,59 @@ pub enum DiskKind {
 
 /// The regions, nodes and fault injection features of a cluster.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct ClusterSpec {
     /// Region names.
     pub regions: Vec<String>,
     /// Number of founders in each region. The last value also applies to all remaining regions.
-    pub nodes_each: Vec<u8>,
+    pub nodes_per_region: Vec<u8>,
     /// Extra nodes in the first region, which stay unformatted and inactive until a scenario adds them.
     pub spares: u8,
     /// One-way delay between any two regions.
-    pub delay: Duration,
+    pub wan_delay: Duration,
     pub disk: DiskKind,
     /// Whether each node has a clock that can be stepped.
-    pub clocks: bool,
+    pub fake_clocks: bool,
     /// Extra settings for the `[storage]` table.
     pub storage: &'static [(&'static str, &'static str)],
     /// Seed for the WAN's loss and jitter.
     pub seed: u64,
 }
 
-impl Default for Plan {
+impl Default for ClusterSpec {
     fn default() -> Self {
         Self {
             regions: ["us", "eu", "ap"].map(str::to_owned).into(),
-            nodes_each: vec![1],
+            nodes_per_region: vec![1],
             spares: 0,
-            delay: Duration::from_millis(10),
+            wan_delay: Duration::from_millis(10),
             disk: DiskKind::Plain,
-            clocks: false,
+            fake_clocks: false,
             storage: &[],
             seed: 1,
         }
     }
 }
 
-impl Plan {
+impl ClusterSpec {
     /// Returns a spec with a region of `nodes` nodes and a single-node region that mirrors it.
     pub fn quorum(nodes: u8, disk: DiskKind) -> Self {
         Self {
             regions: ["us", "eu"].map(str::to_owned).into(),
-            nodes_each: vec![nodes, 1],
+            nodes_per_region: vec![nodes, 1],
             disk,
             ..Self::default()
         }
     }
 
-    pub fn nodes(&self) -> Vec<u8> {
-        let last = self.nodes_each.last().copied().unwrap_or(1);
-        let each = self.nodes_each.iter().copied().chain(std::iter::repeat(last));
-        each.take(self.regions.len()).collect()
+    pub fn founders_per_region(&self) -> Vec<u8> {
+        let last = self.nodes_per_region.last().copied().unwrap_or(1);
+        let counts = self.nodes_per_region.iter().copied().chain(std::iter::repeat(last));
+        counts.take(self.regions.len()).collect()
     }
 
     /// Returns the region and node number of every node in ID order, founders first.
-    pub(super) fn places(&self) -> Vec<(u8, u8)> {
-        let nodes = self.nodes();
+    pub(super) fn locations(&self) -> Vec<(u8, u8)> {
+        let nodes = self.founders_per_region();
         let founders =
             (1..).zip(&nodes).flat_map(|(region, nodes)| (1..=*nodes).map(move |node| (region, node)));
         let first = nodes.first().copied().unwrap_or(0);
@@ -75,8 +75,8 @@ impl Plan {
     }
 
     /// Returns the number of nodes in each region, including spares.
-    pub(super) fn room(&self) -> Vec<u8> {
-        let mut nodes = self.nodes();
+    pub(super) fn total_per_region(&self) -> Vec<u8> {
+        let mut nodes = self.founders_per_region();
         if let Some(first) = nodes.first_mut() {
             *first += self.spares;
         }

@@ -8,26 +8,26 @@ use meridian_sdk::v1::shard::Role;
 use meridian_sdk::v1::{ListShardsRequest, Shard};
 use tonic::transport::Endpoint;
 
-use crate::trouble::{Context as _, Trouble};
-use crate::world::World;
+use crate::trouble::{Context as _, ChaosError};
+use crate::world::LiveCluster;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Message that a node logs when it becomes the placement driver.
-const DRIVES: &str = "is now the region's placement driver";
+const DRIVER_LOG: &str = "is now the region's placement driver";
 
 /// The state of a region's home shards, as reported by each node.
 #[derive(Clone, Debug, Default)]
-pub struct Leading {
+pub struct Leadership {
     /// The shards that each node reports, by node index. Unreachable nodes are absent.
-    pub said: BTreeMap<usize, Vec<Shard>>,
+    pub reports: BTreeMap<usize, Vec<Shard>>,
 }
 
-impl Leading {
+impl Leadership {
     /// Returns, for each shard, the latest epoch with a self-reported leader and that leader's index.
     pub fn leaders(&self) -> BTreeMap<u32, (u32, usize)> {
         let mut leaders: BTreeMap<u32, (u32, usize)> = BTreeMap::new();
-        for (index, shards) in &self.said {
+        for (index, shards) in &self.reports {
             for shard in shards.iter().filter(|shard| shard.role() == Role::Leader) {
                 let latest = leaders.entry(shard.number).or_default();
                 *latest = (*latest).max((shard.epoch, *index));
@@ -39,7 +39,7 @@ impl Leading {
     /// Returns the latest epoch that any node reports for each shard.
     pub fn epochs(&self) -> BTreeMap<u32, u32> {
         let mut epochs = BTreeMap::new();
-        for shard in self.said.values().flatten() {
+        for shard in self.reports.values().flatten() {
             let latest: &mut u32 = epochs.entry(shard.number).or_default();
             *latest = shard.epoch.max(*latest);
         }
@@ -47,7 +47,7 @@ impl Leading {
     }
 
     /// Returns the node that leads the most shards.
-    pub fn most(&self) -> Option<usize> {
+    pub fn top_leader(&self) -> Option<usize> {
         let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
         for (_, index) in self.leaders().into_values() {
             *counts.entry(index).or_default() += 1;
@@ -57,19 +57,19 @@ impl Leading {
 
     /// Returns the shards that the node claims to lead, with their epochs.
     pub fn led_by(&self, index: usize) -> BTreeMap<u32, u32> {
-        let shards = self.said.get(&index).into_iter().flatten();
+        let shards = self.reports.get(&index).into_iter().flatten();
         let led = shards.filter(|shard| shard.role() == Role::Leader);
         led.map(|shard| (shard.number, shard.epoch)).collect()
     }
 
     /// Returns why the region is unhealthy, or `None` if each shard has one leader that all other members know and
     /// follow.
-    fn lacks(&self, nodes: &[usize]) -> Option<String> {
-        if let Some(silent) = nodes.iter().find(|index| !self.said.contains_key(index)) {
-            return Some(format!("node {} does not answer", silent + 1));
+    fn health_problem(&self, nodes: &[usize]) -> Option<String> {
+        if let Some(unreachable) = nodes.iter().find(|index| !self.reports.contains_key(index)) {
+            return Some(format!("node {} does not answer", unreachable + 1));
         }
         let leaders = self.leaders();
-        for (index, shards) in &self.said {
+        for (index, shards) in &self.reports {
             if shards.is_empty() {
                 return Some(format!("node {} knows no shards", index + 1));
             }
@@ -79,13 +79,13 @@ impl Leading {
                 };
                 let node = index + 1;
                 let is_member = shard.members.iter().any(|member| *member as usize == node);
-                let wanted = match (index == leader, is_member) {
+                let expected_role = match (index == leader, is_member) {
                     (true, _) => Role::Leader,
                     (_, true) => Role::Follower,
                     _ => shard.role(),
                 };
-                let told = shard.epoch == *epoch && shard.leader.is_some_and(|id| id as usize == leader + 1);
-                if !told || shard.role() != wanted || shard.damaged || shard.changing {
+                let knows_leader = shard.epoch == *epoch && shard.leader.is_some_and(|id| id as usize == leader + 1);
+                if !knows_leader || shard.role() != expected_role || shard.damaged || shard.changing {
                     return Some(format!(
                         "node {node} says of shard {}: {:?} in epoch {} under {:?}, changing: {}, damaged: {}; node {} \
                          leads in {epoch}",
@@ -104,46 +104,46 @@ impl Leading {
     }
 }
 
-impl World {
+impl LiveCluster {
     /// Queries all nodes of a region concurrently for its home shards.
     ///
     /// # Errors
     /// Fails if the cluster has shut down.
-    pub fn leading(&self, region: u8) -> Result<Leading, Trouble> {
+    pub fn leadership(&self, region: u8) -> Result<Leadership, ChaosError> {
         let nodes: Vec<(usize, String)> =
             self.nodes_of(region).into_iter().map(|index| (index, self.endpoint(index))).collect();
-        let said = self.clients.run(async move {
-            let mut asked = tokio::task::JoinSet::new();
+        let reports = self.clients.run(async move {
+            let mut requests = tokio::task::JoinSet::new();
             for (index, endpoint) in nodes {
-                asked.spawn(async move { Some((index, ask(endpoint).await?)) });
+                requests.spawn(async move { Some((index, list_shards(endpoint).await?)) });
             }
-            asked.join_all().await
+            requests.join_all().await
         })?;
-        let said: Vec<(usize, Vec<Shard>)> = said.into_iter().flatten().collect();
-        let own = |shard: &Shard| shard.origin.filter(|origin| origin.region == u32::from(region));
+        let reports: Vec<(usize, Vec<Shard>)> = reports.into_iter().flatten().collect();
+        let home_origin = |shard: &Shard| shard.origin.filter(|origin| origin.region == u32::from(region));
         // Ignore the shards of past incarnations, which are now mirrors.
         let latest =
-            said.iter().flat_map(|(_, shards)| shards).filter_map(own).map(|own| own.incarnation).max();
-        let said = said.into_iter().map(|(index, mut shards)| {
-            shards.retain(|shard| own(shard).map(|own| own.incarnation) == latest);
+            reports.iter().flat_map(|(_, shards)| shards).filter_map(home_origin).map(|home_origin| home_origin.incarnation).max();
+        let reports = reports.into_iter().map(|(index, mut shards)| {
+            shards.retain(|shard| home_origin(shard).map(|home_origin| home_origin.incarnation) == latest);
             (index, shards)
         });
-        Ok(Leading { said: said.collect() })
+        Ok(Leadership { reports: reports.collect() })
     }
 
     /// Waits until all nodes of a region agree on each shard's leader and follow it.
     ///
     /// # Errors
     /// Fails on timeout.
-    pub fn wait_well(&self, region: u8, within: Duration) -> Result<Leading, Trouble> {
-        let (nodes, until) = (self.nodes_of(region), Instant::now() + within);
+    pub fn wait_healthy(&self, region: u8, timeout: Duration) -> Result<Leadership, ChaosError> {
+        let (nodes, deadline) = (self.nodes_of(region), Instant::now() + timeout);
         loop {
-            let leading = self.leading(region)?;
-            let Some(lacks) = leading.lacks(&nodes) else { return Ok(leading) };
-            if Instant::now() > until {
-                return Err(Trouble::broken(format!("the region is not well within {within:?}: {lacks}")));
+            let leadership = self.leadership(region)?;
+            let Some(problem) = leadership.health_problem(&nodes) else { return Ok(leadership) };
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!("the region is not well within {timeout:?}: {problem}")));
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -151,24 +151,24 @@ impl World {
     ///
     /// # Errors
     /// Fails if no node has logged it.
-    pub fn driver(&self, region: u8) -> Result<usize, Trouble> {
-        let said = self.nodes_of(region).into_iter().filter_map(|index| {
+    pub fn driver(&self, region: u8) -> Result<usize, ChaosError> {
+        let announcements = self.nodes_of(region).into_iter().filter_map(|index| {
             let log = self.node(index).log();
-            let line = log.lines().rfind(|line| line.contains(DRIVES))?;
+            let line = log.lines().rfind(|line| line.contains(DRIVER_LOG))?;
             Some((line.split_whitespace().next()?.to_owned(), index))
         });
-        said.max()
+        announcements.max()
             .map(|(_, index)| index)
-            .ok_or_else(|| Trouble::tool("no node says that it drives placement"))
+            .ok_or_else(|| ChaosError::tool("no node says that it drives placement"))
     }
 }
 
-async fn ask(endpoint: String) -> Option<Vec<Shard>> {
-    let asked = async {
+async fn list_shards(endpoint: String) -> Option<Vec<Shard>> {
+    let request = async {
         let channel = Endpoint::from_shared(endpoint).context("an endpoint")?.connect().await;
         let mut client = ClusterServiceClient::new(channel.context("connecting")?);
-        let answer = client.list_shards(ListShardsRequest::default()).await.context("list shards")?;
-        Ok::<_, Trouble>(answer.into_inner().shards)
+        let response = client.list_shards(ListShardsRequest::default()).await.context("list shards")?;
+        Ok::<_, ChaosError>(response.into_inner().shards)
     };
-    tokio::time::timeout(ANSWER_WITHIN, asked).await.ok()?.ok()
+    tokio::time::timeout(REQUEST_TIMEOUT, request).await.ok()?.ok()
 }

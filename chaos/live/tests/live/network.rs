@@ -4,22 +4,22 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use meridian_chaos_live::net::{Cut, Cuts, Namespaces, Place, enter};
-use meridian_chaos_live::trouble::Trouble;
-use meridian_chaos_live::wan::{Profile, Relay};
-use meridian_chaos_live::{Alone, or_skip, say};
+use meridian_chaos_live::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
+use meridian_chaos_live::trouble::ChaosError;
+use meridian_chaos_live::wan::{LinkProfile, Relay};
+use meridian_chaos_live::{HostLock, or_skip, print_line};
 
 const PORT: u16 = 9000;
-const A: Place = Place::Node(1, 1);
-const B: Place = Place::Node(2, 1);
+const A: NetHost = NetHost::Node(1, 1);
+const B: NetHost = NetHost::Node(2, 1);
 
-fn address(place: Place, region: u8) -> SocketAddrV4 {
-    SocketAddrV4::new(place.address(region), PORT)
+fn address(host: NetHost, region: u8) -> SocketAddrV4 {
+    SocketAddrV4::new(host.address(region), PORT)
 }
 
 /// Echoes UDP datagrams until none arrives for 1.5 s.
-fn echo(place: Place, region: u8) -> std::thread::JoinHandle<()> {
-    let socket = enter(place, || Ok(UdpSocket::bind(address(place, region))?)).unwrap();
+fn echo(host: NetHost, region: u8) -> std::thread::JoinHandle<()> {
+    let socket = in_namespace(host, || Ok(UdpSocket::bind(address(host, region))?)).unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(1500))).unwrap();
     std::thread::spawn(move || {
         let mut buffer = [0; 2048];
@@ -30,28 +30,28 @@ fn echo(place: Place, region: u8) -> std::thread::JoinHandle<()> {
 }
 
 /// Sends `count` datagrams 1 ms apart and returns the round-trip times of those that came back.
-fn round_trips(from: Place, to: SocketAddrV4, count: u32) -> Vec<Duration> {
-    let socket = enter(from, || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?)).unwrap();
+fn round_trips(from: NetHost, to: SocketAddrV4, count: u32) -> Vec<Duration> {
+    let socket = in_namespace(from, || Ok(UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?)).unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(600))).unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     let sender = socket.try_clone().unwrap();
-    let sends = std::thread::spawn(move || {
+    let send_thread = std::thread::spawn(move || {
         let mut sent = Vec::new();
         for number in 0..count {
-            sent.push(begun.elapsed());
+            sent.push(started.elapsed());
             sender.send_to(&number.to_le_bytes(), to).unwrap();
             std::thread::sleep(Duration::from_millis(1));
         }
         sent
     });
-    let mut came = Vec::new();
+    let mut received = Vec::new();
     let mut buffer = [0; 64];
     while let Ok(length) = socket.recv(&mut buffer) {
         assert_eq!(length, 4);
-        came.push((u32::from_le_bytes(buffer[..4].try_into().unwrap()), begun.elapsed()));
+        received.push((u32::from_le_bytes(buffer[..4].try_into().unwrap()), started.elapsed()));
     }
-    let sent = sends.join().unwrap();
-    came.into_iter().map(|(number, at)| at - sent[number as usize]).collect()
+    let sent = send_thread.join().unwrap();
+    received.into_iter().map(|(number, at)| at - sent[number as usize]).collect()
 }
 
 fn median(mut times: Vec<Duration>) -> Duration {
@@ -60,68 +60,68 @@ fn median(mut times: Vec<Duration>) -> Duration {
 }
 
 /// Measures TCP throughput in bits per second.
-fn throughput(from: Place, to: Place, region: u8, within: Duration) -> f64 {
-    let listener = enter(to, || Ok(TcpListener::bind(address(to, region))?)).unwrap();
-    let receives = std::thread::spawn(move || {
+fn throughput(from: NetHost, to: NetHost, region: u8, duration: Duration) -> f64 {
+    let listener = in_namespace(to, || Ok(TcpListener::bind(address(to, region))?)).unwrap();
+    let receive_thread = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         let (mut total, mut buffer) = (0u64, vec![0; 1 << 16]);
-        let begun = Instant::now();
+        let started = Instant::now();
         while let Ok(length @ 1..) = stream.read(&mut buffer) {
             total += length as u64;
         }
-        total as f64 * 8.0 / begun.elapsed().as_secs_f64()
+        total as f64 * 8.0 / started.elapsed().as_secs_f64()
     });
-    let mut stream = enter(from, || Ok(TcpStream::connect(address(to, region))?)).unwrap();
-    let (block, until) = (vec![7; 1 << 16], Instant::now() + within);
-    while Instant::now() < until {
+    let mut stream = in_namespace(from, || Ok(TcpStream::connect(address(to, region))?)).unwrap();
+    let (block, deadline) = (vec![7; 1 << 16], Instant::now() + duration);
+    while Instant::now() < deadline {
         stream.write_all(&block).unwrap();
     }
     drop(stream);
-    receives.join().unwrap()
+    receive_thread.join().unwrap()
 }
 
-fn world() -> Result<(Alone, Namespaces, Relay), Trouble> {
-    let alone = Alone::wait()?;
-    let spaces = Namespaces::make(&alone, &[2, 1])?;
-    let relay = Relay::start(&spaces, 1, |_, _| Profile::with_delay(Duration::from_millis(20)))?;
-    Ok((alone, spaces, relay))
+fn start_network() -> Result<(HostLock, Namespaces, Relay), ChaosError> {
+    let lock = HostLock::acquire()?;
+    let namespaces = Namespaces::create(&lock, &[2, 1])?;
+    let relay = Relay::start(&namespaces, 1, |_, _| LinkProfile::with_delay(Duration::from_millis(20)))?;
+    Ok((lock, namespaces, relay))
 }
 
 #[test]
 fn the_wan_is_as_slow_as_it_was_told() {
-    let Some((_alone, _spaces, relay)) = or_skip("network", world()) else { return };
-    let echoing = echo(B, 2);
+    let Some((_lock, _namespaces, relay)) = or_skip("network", start_network()) else { return };
+    let server = echo(B, 2);
     let to = address(B, 2);
-    let near = median({
-        let neighbour = echo(Place::Node(1, 2), 1);
-        let times = round_trips(A, address(Place::Node(1, 2), 1), 100);
+    let local_rtt = median({
+        let neighbour = echo(NetHost::Node(1, 2), 1);
+        let times = round_trips(A, address(NetHost::Node(1, 2), 1), 100);
         neighbour.join().unwrap();
         times
     });
-    assert!(near < Duration::from_millis(5), "within a region: {near:?}");
-    echoing.join().unwrap();
+    assert!(local_rtt < Duration::from_millis(5), "within a region: {local_rtt:?}");
+    server.join().unwrap();
 
-    let echoing = echo(B, 2);
-    let far = round_trips(A, to, 200);
-    assert_eq!(far.len(), 200, "nothing is lost on a sound line");
-    let far = median(far);
-    assert!((40..55).contains(&far.as_millis()), "40 ms of delay give {far:?}");
+    let server = echo(B, 2);
+    let wan_rtt = round_trips(A, to, 200);
+    assert_eq!(wan_rtt.len(), 200, "nothing is lost on a sound line");
+    let wan_rtt = median(wan_rtt);
+    assert!((40..55).contains(&wan_rtt.as_millis()), "40 ms of delay give {wan_rtt:?}");
 
-    relay.change(1, 2, |profile| profile.loss = 0.3);
-    let came = round_trips(A, to, 1000).len();
-    assert!((600..800).contains(&came), "of 1000 with a loss of 0.3 came {came}");
-    relay.change(1, 2, |profile| (profile.loss, profile.delay) = (0.0, Duration::from_millis(80)));
+    relay.update(1, 2, |profile| profile.loss = 0.3);
+    let received = round_trips(A, to, 1000).len();
+    assert!((600..800).contains(&received), "of 1000 with a loss of 0.3 came {received}");
+    relay.update(1, 2, |profile| (profile.loss, profile.delay) = (0.0, Duration::from_millis(80)));
     let slower = median(round_trips(A, to, 100));
     assert!((100..115).contains(&slower.as_millis()), "a direction is its own: {slower:?}");
-    echoing.join().unwrap();
+    server.join().unwrap();
 
-    relay.change_all(|profile| profile.delay = Duration::from_millis(2));
+    relay.update_all(|profile| profile.delay = Duration::from_millis(2));
     let fast = throughput(A, B, 2, Duration::from_secs(2));
-    relay.change(1, 2, |profile| profile.bandwidth = Some(10_000_000));
+    relay.update(1, 2, |profile| profile.bandwidth = Some(10_000_000));
     let slow = throughput(A, B, 2, Duration::from_secs(3));
     assert!((7.0e6..10.1e6).contains(&slow), "10 Mbit/s give {slow:.0}");
-    say(&format!(
-        "network: round trip near {near:.1?}, far {far:.1?} (40 ms asked), {came} of 1000 at loss 0.3, \
+    print_line(&format!(
+        "network: round trip near {local_rtt:.1?}, far {wan_rtt:.1?} (40 ms asked), {received} of 1000 at loss 0.3, \
          {:.0} Mbit/s unbounded, {:.1} of 10 Mbit/s",
         fast / 1e6,
         slow / 1e6
@@ -129,45 +129,45 @@ fn the_wan_is_as_slow_as_it_was_told() {
 }
 
 #[test]
-fn a_cut_has_one_direction_and_heals() {
-    let Some((_alone, _spaces, relay)) = or_skip("cuts", world()) else { return };
-    let mut cuts = Cuts::default();
-    let one = |from: Place, region: u8, to: Place, at: u8| {
-        let echoing = enter(to, || Ok(UdpSocket::bind(address(to, at))?)).unwrap();
-        echoing.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-        let socket = enter(from, || Ok(UdpSocket::bind(address(from, region))?)).unwrap();
-        let _ = socket.send_to(b"x", address(to, at));
-        echoing.recv(&mut [0; 8]).is_ok()
+fn partition_is_one_way_and_heals() {
+    let Some((_lock, _namespaces, relay)) = or_skip("cuts", start_network()) else { return };
+    let mut firewall = Firewall::default();
+    let is_delivered = |from: NetHost, region: u8, to: NetHost, to_region: u8| {
+        let server = in_namespace(to, || Ok(UdpSocket::bind(address(to, to_region))?)).unwrap();
+        server.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
+        let socket = in_namespace(from, || Ok(UdpSocket::bind(address(from, region))?)).unwrap();
+        let _ = socket.send_to(b"x", address(to, to_region));
+        server.recv(&mut [0; 8]).is_ok()
     };
-    let cut = cuts.cut(Place::of_node(1, 1), B, Cut::Drop);
-    if or_skip("cuts", cut).is_none() {
+    let result = firewall.block(NetHost::node_address(1, 1), B, BlockMode::Drop);
+    if or_skip("cuts", result).is_none() {
         return;
     }
-    assert!(!one(A, 1, B, 2), "cut");
-    assert!(one(B, 2, A, 1), "the other direction");
-    assert!(one(Place::Node(1, 2), 1, B, 2), "another's packets");
-    cuts.heal(Place::of_node(1, 1), B).unwrap();
-    assert!(one(A, 1, B, 2), "healed");
+    assert!(!is_delivered(A, 1, B, 2), "cut");
+    assert!(is_delivered(B, 2, A, 1), "the other direction");
+    assert!(is_delivered(NetHost::Node(1, 2), 1, B, 2), "another's packets");
+    firewall.unblock(NetHost::node_address(1, 1), B).unwrap();
+    assert!(is_delivered(A, 1, B, 2), "healed");
 
-    let _listener = enter(B, || Ok(TcpListener::bind(address(B, 2))?)).unwrap();
-    let mut open = enter(A, || Ok(TcpStream::connect(address(B, 2))?)).unwrap();
+    let _listener = in_namespace(B, || Ok(TcpListener::bind(address(B, 2))?)).unwrap();
+    let mut established = in_namespace(A, || Ok(TcpStream::connect(address(B, 2))?)).unwrap();
     // Wait for the last handshake packet to arrive.
     std::thread::sleep(Duration::from_millis(100));
-    cuts.cut(Place::of_node(1, 1), B, Cut::Reset).unwrap();
-    let begun = Instant::now();
-    let refused = enter(A, || Ok(TcpStream::connect(address(B, 2)).map(drop)));
-    let refused = refused.unwrap().unwrap_err().kind();
-    assert_eq!(refused, ErrorKind::ConnectionRefused);
-    assert!(begun.elapsed() < Duration::from_secs(1), "a reset is heard at once");
-    let _ = open.write_all(b"x");
-    assert_eq!(open.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset, "open ones too");
-    cuts.heal_all().unwrap();
-    assert!(enter(A, || Ok(TcpStream::connect(address(B, 2))?)).is_ok());
+    firewall.block(NetHost::node_address(1, 1), B, BlockMode::Reset).unwrap();
+    let started = Instant::now();
+    let connect_result = in_namespace(A, || Ok(TcpStream::connect(address(B, 2)).map(drop)));
+    let connect_result = connect_result.unwrap().unwrap_err().kind();
+    assert_eq!(connect_result, ErrorKind::ConnectionRefused);
+    assert!(started.elapsed() < Duration::from_secs(1), "a reset is heard at once");
+    let _ = established.write_all(b"x");
+    assert_eq!(established.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset, "open ones too");
+    firewall.unblock_all().unwrap();
+    assert!(in_namespace(A, || Ok(TcpStream::connect(address(B, 2))?)).is_ok());
 
     // A WAN outage blocks both directions and can be healed.
-    relay.change_all(|profile| profile.up = false);
-    assert!(!one(A, 1, B, 2) && !one(B, 2, A, 1));
-    relay.change_all(|profile| profile.up = true);
-    assert!(one(A, 1, B, 2));
-    assert!(relay.counted(1, 2).lost > 0 && relay.counted(1, 2).passed > 0);
+    relay.update_all(|profile| profile.up = false);
+    assert!(!is_delivered(A, 1, B, 2) && !is_delivered(B, 2, A, 1));
+    relay.update_all(|profile| profile.up = true);
+    assert!(is_delivered(A, 1, B, 2));
+    assert!(relay.stats(1, 2).lost > 0 && relay.stats(1, 2).passed > 0);
 }

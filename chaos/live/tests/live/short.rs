@@ -2,25 +2,25 @@
 
 use std::time::Instant;
 
-use meridian_chaos_live::disk::Loss;
+use meridian_chaos_live::disk::PowerLoss;
 use meridian_chaos_live::record::Load;
-use meridian_chaos_live::runner::{Ended, run_once};
-use meridian_chaos_live::scenario::{Run, Stage, all};
-use meridian_chaos_live::trouble::Trouble;
-use meridian_chaos_live::world::{DiskKind, Plan};
-use meridian_chaos_live::{or_skip, say};
+use meridian_chaos_live::runner::{RunStatus, run_once};
+use meridian_chaos_live::scenario::{RunOptions, Harness, all};
+use meridian_chaos_live::trouble::ChaosError;
+use meridian_chaos_live::world::{DiskKind, ClusterSpec};
+use meridian_chaos_live::{or_skip, print_line};
 use rand::RngExt as _;
 
-fn holds(name: &str) {
+fn assert_scenario_passes(name: &str) {
     let scenario = all().into_iter().find(|scenario| scenario.name == name).expect("the scenario is in the catalogue");
     let seed = std::env::var("MERIDIAN_SEED").ok().and_then(|text| text.parse().ok());
     let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
-    say(&format!("{name}: MERIDIAN_SEED={seed}"));
-    let result = run_once(&scenario, Run { seed, short: true }, 1);
+    print_line(&format!("{name}: MERIDIAN_SEED={seed}"));
+    let result = run_once(&scenario, RunOptions { seed, short: true }, 1);
     let verdict = match result.ended {
-        Ended::Ok => Ok(result.verdict),
-        Ended::Skipped(reason) => Err(Trouble::Skip(reason)),
-        Ended::Failed(why) => Err(Trouble::Broken(why)),
+        RunStatus::Ok => Ok(result.verdict),
+        RunStatus::Skipped(reason) => Err(ChaosError::Skip(reason)),
+        RunStatus::Failed(message) => Err(ChaosError::Violation(message)),
     };
     let Some(verdict) = or_skip(name, verdict) else { return };
     assert!(verdict.injected > 0 && verdict.acknowledged > 0, "{verdict:?}");
@@ -29,82 +29,82 @@ fn holds(name: &str) {
 
 #[test]
 fn power_loss_after_acks() {
-    holds("01-power-loss-after-ack");
+    assert_scenario_passes("01-power-loss-after-ack");
 }
 
 #[test]
-fn a_torn_tail() {
-    holds("07-torn-tail");
+fn torn_tail() {
+    assert_scenario_passes("07-torn-tail");
 }
 
 #[test]
 fn power_loss_while_files_are_settled() {
-    holds("08-power-while-settling");
+    assert_scenario_passes("08-power-while-settling");
 }
 
 #[test]
-fn a_sync_that_fails() {
-    holds("09-sync-error");
+fn sync_failure() {
+    assert_scenario_passes("09-sync-error");
 }
 
 #[test]
-fn clocks_that_step() {
-    holds("13-clock");
+fn clock_steps() {
+    assert_scenario_passes("13-clock");
 }
 
 #[test]
-fn a_clock_ten_years_ahead() {
-    holds("13-clock-ten-years-ahead");
+fn clock_ten_years_ahead() {
+    assert_scenario_passes("13-clock-ten-years-ahead");
 }
 
 #[test]
-fn retries() {
-    holds("17-retry");
+fn producer_retries() {
+    assert_scenario_passes("17-retry");
 }
 
 #[test]
-fn a_region_that_is_lost() {
-    holds("21-region-lost");
+fn region_loss() {
+    assert_scenario_passes("21-region-lost");
 }
 
 #[test]
-fn a_kill_before_a_sync() {
-    holds("37-kill-before-sync");
+fn kill_before_sync() {
+    assert_scenario_passes("37-kill-before-sync");
 }
 
 /// A disk that ignores syncs loses acknowledged events whatever Meridian does, so the harness must report a failure.
 #[test]
-fn a_disk_that_lies_is_found_out() {
-    let plan = Plan { disk: DiskKind::Power, ..Plan::default() };
-    let begun = Instant::now();
-    let played = Stage::play(Run { seed: 1, short: true }, plan, Load::default(), |stage| {
-        stage.keep_when_broken = false;
-        let all: Vec<usize> = (0..stage.world.nodes()).collect();
+fn detects_disk_that_ignores_syncs() {
+    let plan = ClusterSpec { disk: DiskKind::Power, ..ClusterSpec::default() };
+    let started = Instant::now();
+    let result = Harness::run(RunOptions { seed: 1, short: true }, plan, Load::default(), |harness| {
+        harness.keep_logs_on_failure = false;
+        let all: Vec<usize> = (0..harness.cluster.node_count()).collect();
         for index in &all {
-            stage.world.node(*index).power()?.lie_about_syncs("volume/volume-");
+            harness.cluster.node(*index).power_fs()?.ignore_syncs("volume/volume-");
         }
-        stage.wait_acks(300)?;
-        stage.world.kill(&all)?;
+        harness.wait_acks(300)?;
+        harness.cluster.kill(&all)?;
         for index in &all {
-            stage.world.node(*index).power()?.lose_power(Loss::All)?;
+            harness.cluster.node(*index).power_fs()?.lose_power(PowerLoss::All)?;
         }
-        stage.fault("every disk lied, and lost power");
-        stage.start_again(&all)?;
+        harness.log_fault("every disk lied, and lost power");
+        harness.restart(&all)?;
         Ok(())
     });
-    let found = match played {
+    let summary = match result {
         Ok(verdict) => format!(
             "{} lost, first of {} breaches: {:?}",
             verdict.lost,
             verdict.breaches.len(),
             verdict.breaches.first()
         ),
-        Err(Trouble::Broken(why)) => format!("refused: {why}"),
-        Err(trouble) => {
-            or_skip::<()>("a disk that lies", Err(trouble));
+        Err(ChaosError::Violation(message)) => format!("refused: {message}"),
+        Err(error) => {
+            or_skip::<()>("a disk that lies", Err(error));
             return;
         }
     };
-    assert!(!found.starts_with("0 lost"), "nothing was found: {found}");
-    say(&format!("a disk that lies, after {:.1?}: {found}", begun.elapsed()));
+    assert!(!summary.starts_with("0 lost"), "nothing was found: {summary}");
+    print_line(&format!("a disk that lies, after {:.1?}: {summary}", started.elapsed()));
 }

@@ -1,14 +1,14 @@
 //! Tests that a cluster starts on the power-loss file system.
 
-use meridian_chaos_live::world::{DiskKind, Plan, World};
-use meridian_chaos_live::{or_skip, say};
+use meridian_chaos_live::world::{DiskKind, ClusterSpec, LiveCluster};
+use meridian_chaos_live::{or_skip, print_line};
 
 #[test]
-fn a_world_runs_on_a_disk_that_can_lose_power() {
-    let plan = Plan { disk: DiskKind::Power, clocks: false, ..Plan::default() };
-    let begun = std::time::Instant::now();
-    let Some(world) = or_skip("world", World::start(&plan)) else { return };
-    let syncs: u64 = (0..world.nodes()).map(|index| world.node(index).power().unwrap().syncs()).sum();
-    assert!(syncs > 0 && world.metric(0, "meridian_memory_bound_bytes", "").is_some());
-    say(&format!("world: three regions ready after {:.1?}, {syncs} syncs", begun.elapsed()));
+fn cluster_starts_on_power_loss_disk() {
+    let plan = ClusterSpec { disk: DiskKind::Power, fake_clocks: false, ..ClusterSpec::default() };
+    let started = std::time::Instant::now();
+    let Some(cluster) = or_skip("world", LiveCluster::start(&plan)) else { return };
+    let syncs: u64 = (0..cluster.node_count()).map(|index| cluster.node(index).power_fs().unwrap().sync_count()).sum();
+    assert!(syncs > 0 && cluster.metric(0, "meridian_memory_bound_bytes", "").is_some());
+    print_line(&format!("world: three regions ready after {:.1?}, {syncs} syncs", started.elapsed()));
 }

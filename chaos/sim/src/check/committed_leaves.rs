@@ -3,24 +3,24 @@
 use meridian_storage::Frame;
 use meridian_types::NodeId;
 
-use super::truth::Truth;
+use super::truth::ReferenceLog;
 
 /// Checks frames that `node` sends to a mirror or consumer.
-pub fn leave(truth: &Truth, node: NodeId, to: &str, frames: &[Frame]) -> Result<(), String> {
+pub fn check_sent(reference: &ReferenceLog, node: NodeId, recipient: &str, frames: &[Frame]) -> Result<(), String> {
     for frame in frames {
         // Deleted frames are sent as a checkpoint, which carries the chain hash of the last one.
         let (shard, seq) = (frame.header.shard_id(), frame.header.last_seq());
-        match truth.chain(shard, seq) {
+        match reference.chain(shard, seq) {
             Some(chain) if chain == frame.header.chain => {}
             Some(_) => {
                 return Err(format!(
-                    "node {node} shows {to} another frame {seq} of shard {shard} than is committed"
+                    "node {node} shows {recipient} another frame {seq} of shard {shard} than is committed"
                 ));
             }
             None => {
                 return Err(format!(
-                    "node {node} shows {to} frame {seq} of shard {shard}, which is committed up to {}",
-                    truth.end(shard)
+                    "node {node} shows {recipient} frame {seq} of shard {shard}, which is committed up to {}",
+                    reference.end(shard)
                 ));
             }
         }

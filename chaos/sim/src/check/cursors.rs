@@ -9,29 +9,29 @@ use meridian_types::{Lane, Offset};
 /// Tracks each consumer's position in each lane.
 #[derive(Debug, Default)]
 pub struct Cursors {
-    at: BTreeMap<(usize, Lane), Offset>,
+    positions: BTreeMap<(usize, Lane), Offset>,
     pub delivered: u64,
 }
 
 impl Cursors {
-    pub fn of(&self, consumer: usize, lane: Lane) -> Offset {
-        self.at.get(&(consumer, lane)).copied().unwrap_or_default()
+    pub fn position(&self, consumer: usize, lane: Lane) -> Offset {
+        self.positions.get(&(consumer, lane)).copied().unwrap_or_default()
     }
 
     /// Advances a consumer after a node reported that it has no events before `next`.
-    pub fn told_of_gap(&mut self, consumer: usize, lane: Lane, next: Offset) {
-        self.at.insert((consumer, lane), next);
+    pub fn skip_gap(&mut self, consumer: usize, lane: Lane, next: Offset) {
+        self.positions.insert((consumer, lane), next);
     }
 
     /// Checks the frames that a node returned for a consumer's cursor, and advances the cursor.
-    pub fn given(
+    pub fn check_delivery(
         &mut self,
         consumer: usize,
         lane: Lane,
         frames: &[Frame],
         end: Offset,
     ) -> Result<(), String> {
-        let next = self.at.entry((consumer, lane)).or_default();
+        let next = self.positions.entry((consumer, lane)).or_default();
         for frame in frames {
             let header = &frame.header;
             // Consumers stop at batch boundaries, but a gap reported by another node may end inside a batch.

@@ -9,51 +9,51 @@ use meridian_storage::{Chain, Frame};
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 use super::stored::StoredLog;
-use super::truth::Truth;
+use super::truth::ReferenceLog;
 
 /// Tracks acknowledged publishes.
 #[derive(Debug, Default)]
 pub struct DurableAck {
     /// Highest acknowledged seq of each shard.
     highest: BTreeMap<ShardId, Seq>,
-    pub acks: u64,
+    pub ack_count: u64,
 }
 
 impl DurableAck {
     /// Checks that the frame with this chain hash, and therefore every earlier frame, is synced at a majority of `set`.
-    pub fn at_majority<'a>(
-        what: &str,
+    pub fn check_majority<'a>(
+        status: &str,
         shard: ShardId,
         (seq, chain): (Seq, Chain),
         set: &ReplicaSet,
         stored: impl Fn(NodeId) -> Option<&'a StoredLog>,
     ) -> Result<(), String> {
-        let have: Vec<NodeId> = set
+        let holders: Vec<NodeId> = set
             .members
             .iter()
             .copied()
-            .filter(|node| stored(*node).is_some_and(|log| log.had(seq, chain)))
+            .filter(|node| stored(*node).is_some_and(|log| log.ever_had(seq, chain)))
             .collect();
-        if 2 * have.len() > set.members.len() {
+        if 2 * holders.len() > set.members.len() {
             return Ok(());
         }
         Err(format!(
-            "frame {seq} of shard {shard} is {what}, and of {:?} only {have:?} have it on stable storage",
+            "frame {seq} of shard {shard} is {status}, and of {:?} only {holders:?} have it on stable storage",
             set.members
         ))
     }
 
     /// Checks that a frame which the leader counts as flushed at `node` is on that node's disk (fault 32). A node that
     /// has since promised a later epoch may have truncated it.
-    pub fn counted(
+    pub fn check_flushed(
         leader: NodeId,
         (shard, epoch): (ShardId, LeaderEpoch),
         node: NodeId,
         (seq, chain): (Seq, Chain),
         stored: Option<&StoredLog>,
     ) -> Result<(), String> {
-        let has = |log: &StoredLog| log.promised > epoch || log.had(seq, chain);
-        if stored.is_some_and(has) {
+        let has_frame = |log: &StoredLog| log.promised > epoch || log.ever_had(seq, chain);
+        if stored.is_some_and(has_frame) {
             return Ok(());
         }
         Err(format!(
@@ -64,7 +64,7 @@ impl DurableAck {
 
     /// Checks that a leader commits only up to a frame of its own epoch. A later leader may lack frames of earlier
     /// epochs even if a majority flushed them (Ongaro and Ousterhout 2014, figure 8).
-    pub fn counts(node: NodeId, epoch: LeaderEpoch, last: &Frame) -> Result<(), String> {
+    pub fn check_commit_epoch(node: NodeId, epoch: LeaderEpoch, last: &Frame) -> Result<(), String> {
         let header = &last.header;
         if header.log_epoch == epoch.in_origin() {
             return Ok(());
@@ -79,11 +79,11 @@ impl DurableAck {
 
     /// Checks that a leader does not append at a seq that an earlier leader committed, which would mean that it lacks
     /// committed frames.
-    pub fn appended(truth: &Truth, node: NodeId, frame: &Frame) -> Result<(), String> {
+    pub fn check_append(reference: &ReferenceLog, node: NodeId, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
         let shard = header.shard_id();
         // A deposed leader may keep appending until it finds out. None of those frames will commit.
-        let committed_in = truth.committed_in(shard, header.seq);
+        let committed_in = reference.commit_epoch(shard, header.seq);
         if committed_in.is_none_or(|epoch| epoch.in_origin() >= header.log_epoch) {
             return Ok(());
         }
@@ -91,16 +91,16 @@ impl DurableAck {
             "node {node} leads shard {shard} in epoch {} and writes frame {}, where another is committed up to {}",
             header.log_epoch,
             header.seq,
-            truth.end(shard)
+            reference.end(shard)
         ))
     }
 
     /// Checks that an acknowledgement matches the committed frame and the published batch.
-    pub fn acked(&mut self, truth: &Truth, shard: ShardId, ack: &Ack, batch: &Bytes) -> Result<(), String> {
-        self.acks += 1;
+    pub fn check_ack(&mut self, reference: &ReferenceLog, shard: ShardId, ack: &Ack, batch: &Bytes) -> Result<(), String> {
+        self.ack_count += 1;
         let highest = self.highest.entry(shard).or_default();
         *highest = (*highest).max(ack.seq);
-        let Some(frame) = truth.frame(shard, ack.seq) else {
+        let Some(frame) = reference.frame(shard, ack.seq) else {
             return Err(format!("frame {} of shard {shard} is acknowledged and not committed", ack.seq));
         };
         let header = &frame.header;

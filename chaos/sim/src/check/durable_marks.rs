@@ -7,25 +7,25 @@ use meridian_mirror::DurableMark;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 /// Identifies a mark by source node, process, shard and mirror region.
-type To = (NodeId, u64, ShardId, usize);
+type MarkKey = (NodeId, u64, ShardId, usize);
 
 /// Tracks the newest durable mark that each source process has received.
 #[derive(Debug, Default)]
 pub struct DurableMarks {
-    newest: BTreeMap<To, ((u32, LeaderEpoch), Seq)>,
+    newest: BTreeMap<MarkKey, ((u32, LeaderEpoch), Seq)>,
 }
 
 impl DurableMarks {
     /// Records that a source received `mark`, and checks that `reported` is the newest mark so far.
-    pub fn told(&mut self, to: To, mark: DurableMark, shown: DurableMark) -> Result<(), String> {
-        let newest = self.newest.entry(to).or_default();
+    pub fn check_mark(&mut self, key: MarkKey, mark: DurableMark, reported: DurableMark) -> Result<(), String> {
+        let newest = self.newest.entry(key).or_default();
         *newest = (*newest).max((mark.hosting, mark.seq));
-        if (shown.hosting, shown.seq) == *newest {
+        if (reported.hosting, reported.seq) == *newest {
             return Ok(());
         }
         Err(format!(
             "node {} shows shard {} as durable in region {} up to {} under {:?}, and was told {} under {:?}",
-            to.0, to.2, to.3, shown.seq, shown.hosting, newest.1, newest.0
+            key.0, key.2, key.3, reported.seq, reported.hosting, newest.1, newest.0
         ))
     }
 }

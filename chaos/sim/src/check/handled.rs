@@ -3,45 +3,45 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_coordination::queue::jobs::Place;
+use meridian_coordination::queue::jobs::EventPosition;
 use meridian_types::{Cursor, Lane, Offset};
 
 /// Tracks handled events and acknowledged commits.
 #[derive(Debug, Default)]
-pub struct Handled {
-    events: BTreeSet<Place>,
+pub struct HandledEvents {
+    events: BTreeSet<EventPosition>,
     /// Highest acknowledged commit of each lane.
     acknowledged: BTreeMap<Lane, Offset>,
 }
 
-impl Handled {
+impl HandledEvents {
     /// Records that a member or worker has handled an event.
-    pub fn add(&mut self, place: Place) {
-        self.events.insert(place);
+    pub fn add(&mut self, position: EventPosition) {
+        self.events.insert(position);
     }
 
     /// Checks that every event before `cursor` was handled or is exempt.
-    pub fn all_before(&self, cursor: &Cursor, is_excused: impl Fn(Place) -> bool) -> Result<(), String> {
-        let mut before = cursor
+    pub fn check_handled_before(&self, cursor: &Cursor, is_exempt: impl Fn(EventPosition) -> bool) -> Result<(), String> {
+        let mut positions = cursor
             .lanes()
-            .flat_map(|(lane, next)| (0..next.0).map(move |at| Place { lane, offset: Offset(at) }));
-        match before.find(|place| !self.events.contains(place) && !is_excused(*place)) {
-            Some(Place { lane, offset }) => Err(format!("nobody has handled {offset} of {lane}")),
+            .flat_map(|(lane, next)| (0..next.0).map(move |value| EventPosition { lane, offset: Offset(value) }));
+        match positions.find(|position| !self.events.contains(position) && !is_exempt(*position)) {
+            Some(EventPosition { lane, offset }) => Err(format!("nobody has handled {offset} of {lane}")),
             None => Ok(()),
         }
     }
 
     /// Records that a commit of `cursor` was acknowledged to a member.
-    pub fn acknowledged(&mut self, cursor: &Cursor) {
+    pub fn record_ack(&mut self, cursor: &Cursor) {
         for (lane, next) in cursor.lanes() {
-            let known = self.acknowledged.entry(lane).or_default();
-            *known = next.max(*known);
+            let highest = self.acknowledged.entry(lane).or_default();
+            *highest = next.max(*highest);
         }
     }
 
     /// Checks the group's cursor as stored in the log.
-    pub fn kept(&self, cursor: &Cursor) -> Result<(), String> {
-        self.all_before(cursor, |_| false).map_err(|what| format!("{what}, which is committed"))?;
+    pub fn check_stored_cursor(&self, cursor: &Cursor) -> Result<(), String> {
+        self.check_handled_before(cursor, |_| false).map_err(|reason| format!("{reason}, which is committed"))?;
         let is_behind = |(lane, next): &(&Lane, &Offset)| cursor.next(lane.origin, lane.partition) < **next;
         match self.acknowledged.iter().find(is_behind) {
             Some((lane, next)) => Err(format!("{next} of {lane} was acknowledged, and the log has less")),

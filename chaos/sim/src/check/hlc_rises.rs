@@ -7,14 +7,14 @@ use meridian_types::{Hlc, ShardId};
 
 /// Tracks the HLC of each shard's last committed frame.
 #[derive(Debug, Default)]
-pub struct HlcRises {
+pub struct MonotonicHlc {
     last: BTreeMap<ShardId, Hlc>,
 }
 
-impl HlcRises {
+impl MonotonicHlc {
     /// Checks a frame that a leader appends after `previous`.
-    pub fn appended(before: Option<&Frame>, frame: &Frame) -> Result<(), String> {
-        let (header, last) = (&frame.header, before.map_or(Hlc::ZERO, |frame| frame.header.hlc));
+    pub fn check_append(previous: Option<&Frame>, frame: &Frame) -> Result<(), String> {
+        let (header, last) = (&frame.header, previous.map_or(Hlc::ZERO, |frame| frame.header.hlc));
         if header.hlc > last {
             return Ok(());
         }
@@ -27,7 +27,7 @@ impl HlcRises {
     }
 
     /// Checks and records the next committed frame.
-    pub fn committed(&mut self, frame: &Frame) -> Result<(), String> {
+    pub fn check_commit(&mut self, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
         let last = self.last.entry(header.shard_id()).or_default();
         if header.hlc <= *last {

@@ -7,25 +7,25 @@ use meridian_batch::{BatchView, Producer};
 use meridian_storage::FrameKind;
 use meridian_types::{Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardId};
 
-use super::truth::Truth;
+use super::truth::ReferenceLog;
 
 /// Checks, after recovery, that the shard's final `end` covers everything that a survivor had applied.
-pub fn survives(shard: ShardId, kept: Seq, end: Seq) -> Result<(), String> {
-    if end >= kept {
+pub fn check_survived(shard: ShardId, survivor_applied: Seq, end: Seq) -> Result<(), String> {
+    if end >= survivor_applied {
         return Ok(());
     }
-    Err(format!("shard {shard} ends at {end} in every region, and a survivor had applied it up to {kept}"))
+    Err(format!("shard {shard} ends at {end} in every region, and a survivor had applied it up to {survivor_applied}"))
 }
 
 /// Identifies a batch of an idempotent producer.
-type Batch = (RegionId, Partition, ProducerId, ProducerEpoch, i32);
+type BatchKey = (RegionId, Partition, ProducerId, ProducerEpoch, i32);
 
 /// Checks that no batch is stored in two incarnations. `logs` lists, in incarnation order, each shard, its end, and the
 /// seq that reachable nodes reported when its incarnation ended.
-pub fn no_twin(truth: &Truth, logs: &[(ShardId, Seq, Seq)]) -> Result<(), String> {
-    let mut seen: BTreeMap<Batch, (ShardId, Seq)> = BTreeMap::new();
-    for (shard, end, told) in logs {
-        let log = truth.log(*shard).iter().take(usize::try_from(end.0).unwrap_or(usize::MAX));
+pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)]) -> Result<(), String> {
+    let mut seen: BTreeMap<BatchKey, (ShardId, Seq)> = BTreeMap::new();
+    for (shard, end, reported) in logs {
+        let log = reference.log(*shard).iter().take(usize::try_from(end.0).unwrap_or(usize::MAX));
         for frame in log.filter(|frame| frame.header.kind == FrameKind::Events) {
             let header = &frame.header;
             let Ok(view) = BatchView::new(&frame.payload) else { continue };
@@ -34,14 +34,14 @@ pub fn no_twin(truth: &Truth, logs: &[(ShardId, Seq, Seq)]) -> Result<(), String
             }
             let (id, epoch, first) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
             let batch = (shard.origin.region, header.partition, id, epoch, first);
-            if let Some((before, seq)) = seen.get(&batch).filter(|(before, _)| before.origin != shard.origin)
+            if let Some((earlier_shard, seq)) = seen.get(&batch).filter(|(earlier_shard, _)| earlier_shard.origin != shard.origin)
             {
                 return Err(format!(
-                    "the batch of producer {id} in epoch {epoch} with sequence {first} is frame {seq} of shard {before}, and frame {} of shard {shard}: a twin",
+                    "the batch of producer {id} in epoch {epoch} with sequence {first} is frame {seq} of shard {earlier_shard}, and frame {} of shard {shard}: a twin",
                     header.seq
                 ));
             }
-            if header.seq <= *told {
+            if header.seq <= *reported {
                 seen.insert(batch, (*shard, header.seq));
             }
         }
@@ -51,8 +51,8 @@ pub fn no_twin(truth: &Truth, logs: &[(ShardId, Seq, Seq)]) -> Result<(), String
 
 /// Checks a producer that restarts its sequence after being rejected as unknown. Its batch must not be among the frames
 /// reported to the new incarnation, or resending it would create a duplicate.
-pub fn unknown(truth: &Truth, shard: ShardId, told: Seq, producer: Producer) -> Result<(), String> {
-    let log = truth.log(shard).iter().take(usize::try_from(told.0).unwrap_or(usize::MAX));
+pub fn check_unknown_producer(reference: &ReferenceLog, shard: ShardId, reported: Seq, producer: Producer) -> Result<(), String> {
+    let log = reference.log(shard).iter().take(usize::try_from(reported.0).unwrap_or(usize::MAX));
     for frame in log.filter(|frame| frame.header.kind == FrameKind::Events) {
         let Ok(view) = BatchView::new(&frame.payload) else { continue };
         if (view.producer_id(), view.producer_epoch()) == (producer.id, producer.epoch)

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use meridian_shard::Keeping;
-use meridian_storage::{Dropped, Frame, FrameKind};
+use meridian_shard::LaneRetention;
+use meridian_storage::{DroppedRun, Frame, FrameKind};
 use meridian_types::{Lane, Offset, Partition, ShardId, StreamId, Timestamp};
 
-use super::truth::Truth;
+use super::truth::ReferenceLog;
 
 /// A committed batch.
 #[derive(Debug)]
@@ -15,54 +15,54 @@ struct Batch {
     base: Offset,
     next: Offset,
     bytes: u64,
-    came: Timestamp,
+    appended_at: Timestamp,
 }
 
 /// Tracks which events of each lane may have been deleted.
 #[derive(Debug, Default)]
-pub struct Kept {
+pub struct RetentionChecker {
     lanes: BTreeMap<Lane, Vec<Batch>>,
     /// Highest retention start of each lane in any region. Earlier events may be missing anywhere, because a replica
     /// may have copied from that region since.
-    from: BTreeMap<Lane, Offset>,
+    retained_from: BTreeMap<Lane, Offset>,
 }
 
-impl Kept {
+impl RetentionChecker {
     /// Records the next committed frame.
-    pub fn committed(&mut self, frame: &Frame) {
+    pub fn record_commit(&mut self, frame: &Frame) {
         let header = &frame.header;
         if header.kind == FrameKind::Events {
             self.lanes.entry(header.lane()).or_default().push(Batch {
                 base: header.base_offset,
                 next: header.next_offset(),
                 bytes: u64::from(header.payload_len),
-                came: header.hlc.time(),
+                appended_at: header.hlc.time(),
             });
         }
     }
 
     /// Computes what a node may delete when it applies retention to a lane that ends at `end`. `now` is the node's
     /// clock.
-    pub fn looked_at(&mut self, lane: Lane, keeping: &Keeping, end: Offset, now: Timestamp) {
-        let (mut start, mut newer) = (end, 0);
+    pub fn apply_policy(&mut self, lane: Lane, policy: &LaneRetention, end: Offset, now: Timestamp) {
+        let (mut start, mut newer_bytes) = (end, 0);
         let batches = self.lanes.get(&lane).map(Vec::as_slice).unwrap_or_default();
         for batch in batches.iter().rev().filter(|batch| batch.next <= end) {
-            let is_young =
-                keeping.age.is_none_or(|age| u128::from(batch.came.0) + age.as_millis() > u128::from(now.0));
-            let is_within = keeping.bytes.is_none_or(|most| newer < most);
-            let trimmed = keeping.trimmed.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
-            if !is_young || !is_within || trimmed.is_some_and(|trimmed| batch.next <= trimmed) {
+            let within_age =
+                policy.max_age.is_none_or(|age| u128::from(batch.appended_at.0) + age.as_millis() > u128::from(now.0));
+            let within_size = policy.retained_bytes.is_none_or(|max_bytes| newer_bytes < max_bytes);
+            let trimmed = policy.trimmed_to.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
+            if !within_age || !within_size || trimmed.is_some_and(|trimmed| batch.next <= trimmed) {
                 break;
             }
-            (start, newer) = (batch.base, newer + batch.bytes);
+            (start, newer_bytes) = (batch.base, newer_bytes + batch.bytes);
         }
-        let from = self.from.entry(lane).or_default();
+        let from = self.retained_from.entry(lane).or_default();
         *from = start.max(*from);
     }
 
     /// Returns the offset from which every replica must have the lane's events.
-    pub fn from(&self, lane: Lane) -> Offset {
-        self.from.get(&lane).copied().unwrap_or_default()
+    pub fn retained_from(&self, lane: Lane) -> Offset {
+        self.retained_from.get(&lane).copied().unwrap_or_default()
     }
 
     /// Returns each non-empty lane with its end offset.
@@ -71,39 +71,39 @@ impl Kept {
     }
 
     /// Checks that retention allows `holder` to lack the events in `first..next`.
-    pub fn lacks(&self, who: &str, lane: Lane, first: Offset, next: Offset) -> Result<(), String> {
-        let from = self.from(lane);
+    pub fn check_gap(&self, holder: &str, lane: Lane, first: Offset, next: Offset) -> Result<(), String> {
+        let from = self.retained_from(lane);
         if next <= from {
             return Ok(());
         }
-        Err(format!("{who} has no offsets {first} to {next} of {lane}, which is kept from {from} on"))
+        Err(format!("{holder} has no offsets {first} to {next} of {lane}, which is kept from {from} on"))
     }
 
     /// Checks a checkpoint that replaces deleted frames against the committed log.
-    pub fn stands_for(&self, truth: &Truth, node: &str, shard: ShardId, run: &Dropped) -> Result<(), String> {
-        let what =
-            format!("{node} has a checkpoint for frames {} to {} of shard {shard}", run.first(), run.last());
-        let Some(last) = truth.frame(shard, run.last()).map(|frame| frame.header) else {
-            return Err(format!("{what}, which are not committed"));
+    pub fn check_checkpoint(&self, reference: &ReferenceLog, node: &str, shard: ShardId, dropped: &DroppedRun) -> Result<(), String> {
+        let context =
+            format!("{node} has a checkpoint for frames {} to {} of shard {shard}", dropped.first(), dropped.last());
+        let Some(last) = reference.frame(shard, dropped.last()).map(|frame| frame.header) else {
+            return Err(format!("{context}, which are not committed"));
         };
-        let end = run.end();
+        let end = dropped.end();
         if (end.log_epoch, end.hlc, end.chain) != (last.log_epoch, last.hlc, last.chain) {
-            return Err(format!("{what}, and the last of them was another"));
+            return Err(format!("{context}, and the last of them was another"));
         }
         let mut ends: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
-        for header in truth.between(shard, run.first(), run.last()).iter().map(|frame| frame.header) {
+        for header in reference.between(shard, dropped.first(), dropped.last()).iter().map(|frame| frame.header) {
             if header.kind == FrameKind::Events {
                 ends.insert((header.stream, header.partition), header.next_offset());
             }
         }
-        let told: BTreeMap<_, _> =
-            run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end)).collect();
+        let checkpoint_ends: BTreeMap<_, _> =
+            dropped.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end)).collect();
         for ((stream, partition), end) in ends {
             let lane = Lane { stream, partition, origin: shard.origin };
-            if told.get(&(stream, partition)) != Some(&end) {
-                return Err(format!("{what}, after which {lane} ends at {end}, and not at {told:?}"));
+            if checkpoint_ends.get(&(stream, partition)) != Some(&end) {
+                return Err(format!("{context}, after which {lane} ends at {end}, and not at {checkpoint_ends:?}"));
             }
-            self.lacks(&what, lane, Offset::ZERO, end)?;
+            self.check_gap(&context, lane, Offset::ZERO, end)?;
         }
         Ok(())
     }

@@ -6,47 +6,47 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_storage::{Frame, FrameKind, KeptRow};
+use meridian_storage::{Frame, FrameKind, StateRow};
 use meridian_types::{Seq, ShardId};
 
 /// Tracks the values written under each key, in log order.
 #[derive(Debug, Default)]
-pub struct KeptRows {
+pub struct RowChecker {
     written: BTreeMap<ShardId, BTreeMap<Bytes, Vec<(Seq, Bytes)>>>,
 }
 
-impl KeptRows {
+impl RowChecker {
     /// Records the rows of the next committed frame.
-    pub fn committed(&mut self, frame: &Frame) {
+    pub fn record_commit(&mut self, frame: &Frame) {
         let (shard, seq) = (frame.header.shard_id(), frame.header.seq);
-        for KeptRow { key, value } in rows_of(frame) {
+        for StateRow { key, value } in rows_of(frame) {
             self.written.entry(shard).or_default().entry(key).or_default().push((seq, value));
         }
     }
 
     /// Checks the rows of a replica that has applied its log up to `through`. `has_dropped` means that it lacks some
     /// deleted frames.
-    pub fn has(
+    pub fn check_rows(
         &self,
-        who: &str,
+        holder: &str,
         (shard, through): (ShardId, Seq),
-        rows: &[KeptRow],
+        rows: &[StateRow],
         has_dropped: bool,
     ) -> Result<(), String> {
-        let none = BTreeMap::new();
-        let written = self.written.get(&shard).unwrap_or(&none);
+        let empty = BTreeMap::new();
+        let written = self.written.get(&shard).unwrap_or(&empty);
         if let Some(row) = rows.iter().find(|row| !written.contains_key(&row.key)) {
-            return Err(format!("{who} has {row:?} of shard {shard}, which nobody has written"));
+            return Err(format!("{holder} has {row:?} of shard {shard}, which nobody has written"));
         }
         let rows: BTreeMap<&Bytes, &Bytes> = rows.iter().map(|row| (&row.key, &row.value)).collect();
         for (key, values) in written {
             let (before, later) = values.split_at(values.partition_point(|(seq, _)| *seq <= through));
-            let (last, has) = (before.last(), rows.get(key).copied());
-            let is_earlier = has.is_none_or(|has| before.iter().any(|(_, value)| value == has));
-            let comes_again = has_dropped && !later.is_empty() && is_earlier;
-            if has != last.map(|(_, value)| value) && !comes_again {
+            let (last, actual) = (before.last(), rows.get(key).copied());
+            let is_earlier = actual.is_none_or(|actual| before.iter().any(|(_, value)| value == actual));
+            let is_rewritten_later = has_dropped && !later.is_empty() && is_earlier;
+            if actual != last.map(|(_, value)| value) && !is_rewritten_later {
                 return Err(format!(
-                    "{who} has shard {shard} up to {through} and {has:?} under {key:?}, where its log said {last:?}"
+                    "{holder} has shard {shard} up to {through} and {actual:?} under {key:?}, where its log said {last:?}"
                 ));
             }
         }
@@ -55,12 +55,12 @@ impl KeptRows {
 }
 
 /// Returns the rows that an index rebuilt from `log` would contain.
-pub fn said_by(log: &[Frame]) -> Vec<KeptRow> {
+pub fn latest_rows(log: &[Frame]) -> Vec<StateRow> {
     let last: BTreeMap<Bytes, Bytes> = log.iter().flat_map(rows_of).map(|row| (row.key, row.value)).collect();
-    last.into_iter().map(|(key, value)| KeptRow { key, value }).collect()
+    last.into_iter().map(|(key, value)| StateRow { key, value }).collect()
 }
 
-fn rows_of(frame: &Frame) -> Vec<KeptRow> {
-    let keeps = frame.header.kind == FrameKind::CursorCommit;
-    keeps.then(|| KeptRow::read(&frame.payload)).flatten().unwrap_or_default()
+fn rows_of(frame: &Frame) -> Vec<StateRow> {
+    let has_rows = frame.header.kind == FrameKind::CursorCommit;
+    has_rows.then(|| StateRow::decode_all(&frame.payload)).flatten().unwrap_or_default()
 }

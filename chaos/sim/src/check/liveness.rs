@@ -1,9 +1,9 @@
 //! Checks liveness: once faults stop, every shard has a leader, publishing works, and replicas and mirrors converge.
 
 /// Fails if any problems remain at the recovery deadline. `waited` is in µs.
-pub fn well(missing: &[String], waited: u64) -> Result<(), String> {
-    if missing.is_empty() {
+pub fn check_recovered(problems: &[String], waited: u64) -> Result<(), String> {
+    if problems.is_empty() {
         return Ok(());
     }
-    Err(format!("{} s after all faults ended: {}", waited / 1_000_000, missing.join("; ")))
+    Err(format!("{} s after all faults ended: {}", waited / 1_000_000, problems.join("; ")))
 }

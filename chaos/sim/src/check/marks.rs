@@ -9,7 +9,7 @@ use meridian_types::{NodeId, Seq, ShardId};
 
 /// Checks a replica's marks across one step. `stored` is how far the disk has actually synced the log, and `indexed` is
 /// the index's applied mark.
-pub fn stepped(
+pub fn check_step(
     node: NodeId,
     shard: ShardId,
     before: Marks,
@@ -17,25 +17,25 @@ pub fn stepped(
     stored: Seq,
     indexed: Seq,
 ) -> Result<(), String> {
-    let wrong = |what: &str| {
+    let fail = |rule: &str| {
         Err(format!(
-            "node {node}, shard {shard}: {what}: {before:?} then {after:?}, stored {stored}, indexed {indexed}"
+            "node {node}, shard {shard}: {rule}: {before:?} then {after:?}, stored {stored}, indexed {indexed}"
         ))
     };
     if after.applied > after.committed.min(after.flushed) {
-        return wrong("applied ≤ min(committed, flushed)");
+        return fail("applied ≤ min(committed, flushed)");
     }
     if after.committed.max(after.flushed) > after.appended {
-        return wrong("max(committed, flushed) ≤ appended");
+        return fail("max(committed, flushed) ≤ appended");
     }
     if after.committed < before.committed || after.applied < before.applied {
-        return wrong("committed and applied never go back");
+        return fail("committed and applied never go back");
     }
     if after.flushed > stored {
-        return wrong("flushed is what the disk has synced");
+        return fail("flushed is what the disk has synced");
     }
     if after.applied != indexed {
-        return wrong("applied is what the index holds");
+        return fail("applied is what the index holds");
     }
     Ok(())
 }

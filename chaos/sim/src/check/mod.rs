@@ -29,7 +29,7 @@ use std::fmt;
 
 /// An invariant that the simulation checks. Numbers refer to docs/internals/invariants.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Law {
+pub enum Invariant {
     /// Invariant 1: acknowledged frames are on stable storage at a majority of replicas.
     DurableAck,
     /// Invariant 2: each epoch of a shard has a single writer.
@@ -37,13 +37,13 @@ pub enum Law {
     /// Invariant 3: replicas agree on every offset that both have committed.
     SameBytes,
     /// Invariant 4: mirrors and consumers see only committed frames.
-    OnlyCommittedLeaves,
+    OnlyCommittedVisible,
     /// Invariant 5: the committed log has no gaps and no duplicate batches.
-    NoHoleNoTwin,
+    NoGapOrDuplicate,
     /// Invariant 6, as far as the cores handle cursors: consumers receive each event once and in order.
     NoCursorAhead,
     /// Invariant 7: the HLC increases within a shard.
-    HlcRises,
+    MonotonicHlc,
     /// Invariant 9: an event, key or partition belongs to one worker or member at a time.
     OneHolder,
     /// Invariant 9: a group or queue skips no event.
@@ -55,84 +55,84 @@ pub enum Law {
     /// A read misses nothing that was acknowledged before it.
     LinearizableReads,
     /// A recovered log matches the last state written to disk.
-    StoredLast,
+    RecoveryMatchesDisk,
     /// A replica's marks keep their required order.
     MarksInOrder,
     /// A promise is synced before it is sent, and is never broken.
     PromisesHold,
     /// A log that may have lost frames to damage stays in doubt until it is repaired.
-    InDoubt,
+    DoubtUntilRepaired,
     /// Retained events stay readable, and checkpoints describe deleted frames correctly.
-    Kept,
+    Retention,
     /// Each replica's rows match its log.
-    KeptRows,
+    RowsMatchLog,
     /// Frames that a surviving node applied in a past incarnation are never lost.
-    Survives,
+    SurvivorDataRetained,
     /// No shard is faulted unless a disk was damaged.
     NoFault,
     /// The cluster recovers once faults stop.
-    GetsWell,
+    Liveness,
     /// The cores' own assertions hold.
-    OwnChecks,
+    CoreAssertions,
 }
 
-impl fmt::Display for Law {
+impl fmt::Display for Invariant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::DurableAck => "durable ack",
             Self::OneWriter => "one writer",
             Self::SameBytes => "same bytes",
-            Self::OnlyCommittedLeaves => "only committed leaves",
-            Self::NoHoleNoTwin => "no hole, no twin",
+            Self::OnlyCommittedVisible => "only committed leaves",
+            Self::NoGapOrDuplicate => "no hole, no twin",
             Self::NoCursorAhead => "no cursor ahead",
-            Self::HlcRises => "time goes forward",
+            Self::MonotonicHlc => "time goes forward",
             Self::OneHolder => "one holder at a time",
             Self::NoEventLost => "no event lost to a group",
             Self::CommittedWasHandled => "what is committed was handled",
             Self::SettledOnce => "settled once",
             Self::LinearizableReads => "linearizable reads",
-            Self::StoredLast => "what was stored last",
+            Self::RecoveryMatchesDisk => "what was stored last",
             Self::MarksInOrder => "marks in order",
             Self::PromisesHold => "promises hold",
-            Self::InDoubt => "in doubt until it is made good",
-            Self::Kept => "what is kept stays",
-            Self::KeptRows => "rows are as the log says",
-            Self::Survives => "what survives stays",
+            Self::DoubtUntilRepaired => "in doubt until it is made good",
+            Self::Retention => "what is kept stays",
+            Self::RowsMatchLog => "rows are as the log says",
+            Self::SurvivorDataRetained => "what survives stays",
             Self::NoFault => "no fault without damage",
-            Self::GetsWell => "gets well again",
-            Self::OwnChecks => "the cores' own checks",
+            Self::Liveness => "gets well again",
+            Self::CoreAssertions => "the cores' own checks",
         })
     }
 }
 
 /// A violated invariant and a description of the violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Breach {
-    pub law: Law,
+pub struct Violation {
+    pub invariant: Invariant,
     /// One sentence that describes the violation.
-    pub what: String,
+    pub message: String,
 }
 
 /// All checkers of a history.
 #[derive(Default)]
-pub(crate) struct Laws {
-    pub truth: truth::Truth,
+pub(crate) struct Checkers {
+    pub reference: truth::ReferenceLog,
     pub one_writer: one_writer::OneWriter,
-    pub durable: durable_ack::DurableAck,
-    pub lanes: no_hole_no_twin::NoHoleNoTwin,
-    pub kept: kept::Kept,
-    pub rows: kept_rows::KeptRows,
+    pub durable_ack: durable_ack::DurableAck,
+    pub contiguity: no_hole_no_twin::ContiguityChecker,
+    pub retention: kept::RetentionChecker,
+    pub rows: kept_rows::RowChecker,
     pub cursors: cursors::Cursors,
-    pub hlc: hlc_rises::HlcRises,
-    pub marks: durable_marks::DurableMarks,
-    pub breach: Option<Breach>,
+    pub hlc: hlc_rises::MonotonicHlc,
+    pub durable_marks: durable_marks::DurableMarks,
+    pub violation: Option<Violation>,
 }
 
-impl Laws {
+impl Checkers {
     /// Records a failed check, unless an earlier violation is already recorded.
-    pub fn judge(&mut self, law: Law, verdict: Result<(), String>) {
-        if let Err(what) = verdict {
-            self.breach.get_or_insert(Breach { law, what });
+    pub fn record_result(&mut self, invariant: Invariant, result: Result<(), String>) {
+        if let Err(message) = result {
+            self.violation.get_or_insert(Violation { invariant, message });
         }
     }
 }

@@ -9,17 +9,17 @@ use meridian_types::{Lane, NodeId, Offset, ProducerEpoch, ProducerId, Seq, Shard
 
 /// Tracks the end of each log and lane, and each producer's next sequence.
 #[derive(Debug, Default)]
-pub struct NoHoleNoTwin {
+pub struct ContiguityChecker {
     ends: BTreeMap<ShardId, (Seq, Chain)>,
     lanes: BTreeMap<Lane, Offset>,
     producers: BTreeMap<(Lane, ProducerId), (ProducerEpoch, i32)>,
 }
 
-impl NoHoleNoTwin {
+impl ContiguityChecker {
     /// Checks a frame that any replica appends after `previous`.
-    pub fn appended(node: NodeId, before: Option<&Frame>, frame: &Frame) -> Result<(), String> {
+    pub fn check_append(node: NodeId, previous: Option<&Frame>, frame: &Frame) -> Result<(), String> {
         let (last, chain) =
-            before.map_or((Seq::ZERO, Chain::GENESIS), |frame| (frame.header.seq, frame.header.chain));
+            previous.map_or((Seq::ZERO, Chain::GENESIS), |frame| (frame.header.seq, frame.header.chain));
         if frame.header.seq == last.next() && frame.follows(chain) {
             return Ok(());
         }
@@ -30,7 +30,7 @@ impl NoHoleNoTwin {
     }
 
     /// Checks and records the next committed frame.
-    pub fn committed(&mut self, frame: &Frame) -> Result<(), String> {
+    pub fn check_commit(&mut self, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
         let shard = header.shard_id();
         let (last, chain) = self.ends.entry(shard).or_insert((Seq::ZERO, Chain::GENESIS));
@@ -55,21 +55,21 @@ impl NoHoleNoTwin {
         let (id, epoch, first) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
         // In a later incarnation a producer continues its earlier sequence. `incarnations.rs` checks across
         // incarnations.
-        let begins_at = if lane.origin.incarnation.0 > 1 { first } else { 0 };
-        let known = self.producers.entry((lane, id)).or_insert((epoch, begins_at));
-        if epoch < known.0 {
-            return Err(format!("producer {id} of epoch {epoch} writes to {lane} after epoch {}", known.0));
+        let first_sequence = if lane.origin.incarnation.0 > 1 { first } else { 0 };
+        let expected = self.producers.entry((lane, id)).or_insert((epoch, first_sequence));
+        if epoch < expected.0 {
+            return Err(format!("producer {id} of epoch {epoch} writes to {lane} after epoch {}", expected.0));
         }
-        if epoch > known.0 {
-            *known = (epoch, 0);
+        if epoch > expected.0 {
+            *expected = (epoch, 0);
         }
-        if first != known.1 {
+        if first != expected.1 {
             return Err(format!(
                 "producer {id} in epoch {epoch} has sequence {first} in {lane}, where {} comes next: a hole or a twin",
-                known.1
+                expected.1
             ));
         }
-        known.1 = first + i32::try_from(header.events).unwrap_or(0);
+        expected.1 = first + i32::try_from(header.events).unwrap_or(0);
         Ok(())
     }
 }

@@ -13,24 +13,24 @@ pub struct OneWriter {
 
 impl OneWriter {
     /// Checks a frame that a leader created.
-    pub fn wrote(
+    pub fn check_write(
         &mut self,
         (node, boot): (NodeId, Boot),
-        at_home: bool,
-        leads: Option<LeaderEpoch>,
+        is_origin: bool,
+        leader_epoch: Option<LeaderEpoch>,
         frame: &Frame,
     ) -> Result<(), String> {
         let header = &frame.header;
         let (shard, epoch) = (header.shard_id(), header.log_epoch);
-        if !at_home {
+        if !is_origin {
             return Err(format!(
                 "node {node} writes frame {} of shard {shard}, which is at home elsewhere",
                 header.seq
             ));
         }
-        if leads.map(LeaderEpoch::in_origin) != Some(epoch) {
+        if leader_epoch.map(LeaderEpoch::in_origin) != Some(epoch) {
             return Err(format!(
-                "node {node} writes frame {} in epoch {epoch} and leads {leads:?}",
+                "node {node} writes frame {} in epoch {epoch} and leads {leader_epoch:?}",
                 header.seq
             ));
         }

@@ -1,19 +1,19 @@
 //! Checks promises (faults 2, 11 and 38). A replica answers a fence with its synced log end, only after syncing the
 //! promise, and never acts in a lower epoch afterwards.
 
-use meridian_shard::FenceAnswer;
+use meridian_shard::FenceResponse;
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, ShardId};
 
 use super::stored::StoredLog;
 
 /// Checks a replica's response to a fence against its disk.
-pub fn answered(
+pub fn check_fence_response(
     node: NodeId,
     shard: ShardId,
-    answer: &FenceAnswer,
+    response: &FenceResponse,
     stored: Option<&StoredLog>,
 ) -> Result<(), String> {
-    let FenceAnswer::Promised { epoch, end, unsure_from } = answer else { return Ok(()) };
+    let FenceResponse::Promised { epoch, end, doubt_from } = response else { return Ok(()) };
     let (promised, stored_end) =
         stored.map_or((LeaderEpoch(0), LogEnd::default()), |log| (log.promised, log.end()));
     if promised < *epoch {
@@ -21,7 +21,7 @@ pub fn answered(
             "node {node} says that it has promised epoch {epoch} of shard {shard}, and its disk has synced {promised}"
         ));
     }
-    if unsure_from.is_none() && stored_end != *end {
+    if doubt_from.is_none() && stored_end != *end {
         return Err(format!(
             "node {node} says that shard {shard} ends at {end}, and its disk has synced {stored_end}"
         ));
@@ -30,15 +30,15 @@ pub fn answered(
 }
 
 /// Checks that a replica does not act in an epoch below its promise.
-pub fn acts(
+pub fn check_epoch(
     node: NodeId,
     shard: ShardId,
-    what: &str,
+    action: &str,
     epoch: LeaderEpoch,
     promised: LeaderEpoch,
 ) -> Result<(), String> {
     if epoch >= promised {
         return Ok(());
     }
-    Err(format!("node {node} {what} in epoch {epoch} of shard {shard} after it has promised {promised}"))
+    Err(format!("node {node} {action} in epoch {epoch} of shard {shard} after it has promised {promised}"))
 }

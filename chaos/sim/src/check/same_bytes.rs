@@ -1,14 +1,14 @@
 //! Checks invariant 3: any two replicas, in any region, agree on every offset that both have committed.
 
-use meridian_storage::{Dropped, Frame, FrameKind};
+use meridian_storage::{DroppedRun, Frame, FrameKind};
 use meridian_types::{NodeId, Seq, ShardId};
 
-use super::kept::Kept;
-use super::truth::Truth;
+use super::kept::RetentionChecker;
+use super::truth::ReferenceLog;
 
 /// Checks the `frame` at a replica's committed mark `seq` against the reference log.
-pub fn committed(
-    truth: &Truth,
+pub fn check_commit(
+    reference: &ReferenceLog,
     node: NodeId,
     shard: ShardId,
     seq: Seq,
@@ -19,31 +19,31 @@ pub fn committed(
             "node {node} takes frame {seq} of shard {shard} for committed and does not have it"
         ));
     };
-    match truth.chain(shard, seq) {
+    match reference.chain(shard, seq) {
         None => Err(format!(
             "node {node} takes frame {seq} of shard {shard} for committed, which its leaders do only up to {}",
-            truth.end(shard)
+            reference.end(shard)
         )),
         Some(chain) if chain != frame.header.chain => Err(format!(
             "node {node} has another frame {seq} of shard {shard} than is committed: of epoch {}, not {}",
             frame.header.log_epoch,
-            truth.frame(shard, seq).map_or(0, |frame| frame.header.log_epoch.0)
+            reference.frame(shard, seq).map_or(0, |frame| frame.header.log_epoch.0)
         )),
         Some(_) => Ok(()),
     }
 }
 
 /// Checks that a replica's final log equals the committed log byte for byte up to `end`, except for deleted frames.
-pub fn whole(
-    (truth, kept): (&Truth, &Kept),
+pub fn check_full_log(
+    (reference, retention): (&ReferenceLog, &RetentionChecker),
     node: NodeId,
     shard: ShardId,
     end: Seq,
-    read: &[Frame],
+    frames: &[Frame],
 ) -> Result<(), String> {
-    let end = truth.end(shard).min(end);
+    let end = reference.end(shard).min(end);
     let mut next = Seq(1);
-    for frame in read {
+    for frame in frames {
         let seq = frame.header.seq;
         if seq != next {
             return Err(format!(
@@ -51,9 +51,9 @@ pub fn whole(
             ));
         }
         if frame.header.kind == FrameKind::Checkpoint {
-            let run = Dropped::of(frame).map_err(str::to_owned)?;
-            kept.stands_for(truth, &format!("node {node}"), shard, &run)?;
-        } else if truth.frame(shard, seq).is_none_or(|written| written.to_bytes() != frame.to_bytes()) {
+            let dropped = DroppedRun::from_checkpoint(frame).map_err(str::to_owned)?;
+            retention.check_checkpoint(reference, &format!("node {node}"), shard, &dropped)?;
+        } else if reference.frame(shard, seq).is_none_or(|written| written.to_bytes() != frame.to_bytes()) {
             return Err(format!("node {node} holds other bytes in frame {seq} of shard {shard}"));
         }
         next = frame.header.last_seq().next();

@@ -3,52 +3,52 @@
 
 use std::collections::BTreeMap;
 
-use meridian_coordination::queue::jobs::Place;
+use meridian_coordination::queue::jobs::EventPosition;
 
 /// The delivery history of one event. Steps are simulation steps.
 #[derive(Debug, Default)]
-struct Lives {
-    letters: u32,
+struct EventHistory {
+    dead_letters: u32,
     redrives: u32,
-    driven_in: u64,
-    done_in: u64,
+    redrive_step: u64,
+    done_step: u64,
 }
 
 /// Tracks the delivery history of each queue event.
 #[derive(Debug, Default)]
-pub struct Settled(BTreeMap<Place, Lives>);
+pub struct SettledEvents(BTreeMap<EventPosition, EventHistory>);
 
-impl Settled {
+impl SettledEvents {
     /// Records that the event's completion was acknowledged, effective from `step`.
-    pub fn done(&mut self, place: Place, step: u64) {
-        self.0.entry(place).or_default().done_in = step;
+    pub fn record_done(&mut self, position: EventPosition, step: u64) {
+        self.0.entry(position).or_default().done_step = step;
     }
 
     /// Records that the event's dead letter was redriven at `step`.
-    pub fn driven(&mut self, place: Place, step: u64) {
-        let lives = self.0.entry(place).or_default();
-        (lives.redrives, lives.driven_in) = (lives.redrives + 1, step);
+    pub fn record_redrive(&mut self, position: EventPosition, step: u64) {
+        let history = self.0.entry(position).or_default();
+        (history.redrives, history.redrive_step) = (history.redrives + 1, step);
     }
 
     /// Checks that a newly leased event has not already been completed.
-    pub fn leased(&self, place: Place) -> Result<(), String> {
-        match self.0.get(&place) {
-            Some(lives) if lives.done_in > lives.driven_in => {
-                Err(format!("{place:?} is done, and is leased"))
+    pub fn check_lease(&self, position: EventPosition) -> Result<(), String> {
+        match self.0.get(&position) {
+            Some(history) if history.done_step > history.redrive_step => {
+                Err(format!("{position:?} is done, and is leased"))
             }
             _ => Ok(()),
         }
     }
 
     /// Records a dead letter and checks that there is at most one per delivery cycle.
-    pub fn buried(&mut self, place: Place) -> Result<(), String> {
-        let lives = self.0.entry(place).or_default();
-        lives.letters += 1;
-        if lives.letters > lives.redrives + 1 { Err(format!("{place:?} has {lives:?}")) } else { Ok(()) }
+    pub fn check_dead_letter(&mut self, position: EventPosition) -> Result<(), String> {
+        let history = self.0.entry(position).or_default();
+        history.dead_letters += 1;
+        if history.dead_letters > history.redrives + 1 { Err(format!("{position:?} has {history:?}")) } else { Ok(()) }
     }
 
     /// Returns whether the event was ever dead-lettered.
-    pub fn has_died(&self, place: Place) -> bool {
-        self.0.get(&place).is_some_and(|lives| lives.letters > 0)
+    pub fn was_dead_lettered(&self, position: EventPosition) -> bool {
+        self.0.get(&position).is_some_and(|history| history.dead_letters > 0)
     }
 }

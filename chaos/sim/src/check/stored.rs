@@ -4,7 +4,7 @@
 use meridian_storage::{Chain, Entry, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
-use super::truth::Truth;
+use super::truth::ReferenceLog;
 
 /// A model of a shard's log on one disk, built only from the synced volume entries.
 #[derive(Clone, Debug, Default)]
@@ -14,9 +14,9 @@ pub struct StoredLog {
     /// Applied mark recorded in the volume.
     pub applied: Seq,
     /// Seq from which the volume records that frames may be lost.
-    pub doubt: Option<Seq>,
+    pub doubt_from: Option<Seq>,
     /// States of the log before bits flipped, retained until it is repaired. See `doubt.rs`.
-    pub before: Vec<Self>,
+    pub before_damage: Vec<Self>,
 }
 
 impl StoredLog {
@@ -28,13 +28,13 @@ impl StoredLog {
     }
 
     /// Returns whether the log has the frame, or had it before bits flipped.
-    pub fn had(&self, seq: Seq, chain: Chain) -> bool {
-        self.chain(seq) == Some(chain) || self.before.iter().any(|before| before.had(seq, chain))
+    pub fn ever_had(&self, seq: Seq, chain: Chain) -> bool {
+        self.chain(seq) == Some(chain) || self.before_damage.iter().any(|earlier| earlier.ever_had(seq, chain))
     }
 
     /// The highest promise that was ever synced.
     pub fn ever_promised(&self) -> LeaderEpoch {
-        self.before.iter().map(Self::ever_promised).fold(self.promised, LeaderEpoch::max)
+        self.before_damage.iter().map(Self::ever_promised).fold(self.promised, LeaderEpoch::max)
     }
 
     pub fn last(&self) -> Seq {
@@ -48,12 +48,12 @@ impl StoredLog {
     }
 
     /// Applies a synced entry to the model.
-    pub fn take(&mut self, entry: &Entry, truth: &Truth) {
+    pub fn apply(&mut self, entry: &Entry, reference: &ReferenceLog) {
         match entry {
             // A replica that skips deleted frames is modelled as if it had them.
             Entry::Frame(frame) if frame.header.kind == FrameKind::Checkpoint => {
                 let (shard, from) = (frame.header.shard_id(), self.last().next());
-                self.frames.extend_from_slice(truth.between(shard, from, frame.header.last_seq()));
+                self.frames.extend_from_slice(reference.between(shard, from, frame.header.last_seq()));
             }
             Entry::Frame(frame) => self.frames.push(frame.clone()),
             Entry::Truncation { from, .. } => {
@@ -61,16 +61,16 @@ impl StoredLog {
             }
             Entry::Promise(promise) => {
                 self.promised = promise.epoch;
-                if self.doubt.is_none() && promise.epoch >= self.ever_promised() {
-                    self.before.clear();
+                if self.doubt_from.is_none() && promise.epoch >= self.ever_promised() {
+                    self.before_damage.clear();
                 }
             }
             Entry::Doubt { from: Some(from), .. } => {
-                self.doubt = Some(self.doubt.map_or(*from, |known| known.min(*from)));
+                self.doubt_from = Some(self.doubt_from.map_or(*from, |current| current.min(*from)));
             }
             Entry::Doubt { from: None, .. } => {
-                self.doubt = None;
-                self.before.clear();
+                self.doubt_from = None;
+                self.before_damage.clear();
             }
             // Relocating frames does not change the log's contents.
             Entry::Moved(_) => {}
@@ -78,71 +78,71 @@ impl StoredLog {
         }
     }
 
-    pub(super) fn is(&self, view: &[Frame], promised: LeaderEpoch) -> bool {
-        let ends = (self.frames.last(), view.last());
-        let same = self.frames.len() == view.len()
-            && ends.0.map(|f| f.header.chain) == ends.1.map(|f| f.header.chain);
+    pub(super) fn matches(&self, frames: &[Frame], promised: LeaderEpoch) -> bool {
+        let ends = (self.frames.last(), frames.last());
+        let same = self.frames.len() == frames.len()
+            && ends.0.map(|frame| frame.header.chain) == ends.1.map(|frame| frame.header.chain);
         same && self.promised == promised
     }
 }
 
 /// Checks that a replica's log equals the log on disk when no writes are queued.
-pub fn settled(node: NodeId, shard: ShardId, stored: &StoredLog, view: &[Frame]) -> Result<(), String> {
-    if stored.is(view, stored.promised) {
+pub fn check_idle(node: NodeId, shard: ShardId, stored: &StoredLog, replica_log: &[Frame]) -> Result<(), String> {
+    if stored.matches(replica_log, stored.promised) {
         return Ok(());
     }
     let end = |frames: &[Frame]| {
-        frames.last().map_or(LogEnd::default(), |l| LogEnd { epoch: l.header.log_epoch, seq: l.header.seq })
+        frames.last().map_or(LogEnd::default(), |frame| LogEnd { epoch: frame.header.log_epoch, seq: frame.header.seq })
     };
     Err(format!(
         "node {node} holds shard {shard} up to {}, and its disk has it up to {}",
-        end(view),
+        end(replica_log),
         stored.end()
     ))
 }
 
 /// Checks the recovery of a past incarnation's shard. The log must hold exactly the synced frames that were applied,
 /// according to the index or the volume's applied mark.
-pub fn kept(
+pub fn check_past_recovery(
     node: NodeId,
     shard: ShardId,
     synced: &StoredLog,
     in_flight: &StoredLog,
-    view: &[Frame],
+    frames: &[Frame],
     applied: Seq,
 ) -> Result<(), String> {
-    let chain = view.last().map_or(Chain::GENESIS, |last| last.header.chain);
-    let is = |log: &&StoredLog| {
+    let chain = frames.last().map_or(Chain::GENESIS, |last| last.header.chain);
+    let matches_log = |log: &&StoredLog| {
         let through = log.applied.max(applied);
-        log.chain(through) == Some(chain) && view.len() as u64 == through.0
+        log.chain(through) == Some(chain) && frames.len() as u64 == through.0
     };
-    if [synced, in_flight].iter().any(is) {
+    if [synced, in_flight].iter().any(matches_log) {
         return Ok(());
     }
     Err(format!(
         "node {node} keeps {} frames of shard {shard}, applied up to {applied} by its index and to {} by its volume, which is not what was synced: {}",
-        view.len(),
+        frames.len(),
         synced.applied,
         synced.end()
     ))
 }
 
 /// Checks that a recovered log equals the synced log, with or without the round that was in flight.
-pub fn recovered(
+pub fn check_recovery(
     node: NodeId,
     shard: ShardId,
     synced: &StoredLog,
     in_flight: &StoredLog,
-    view: &[Frame],
+    frames: &[Frame],
     promised: LeaderEpoch,
 ) -> Result<(), String> {
-    if synced.is(view, promised) || in_flight.is(view, promised) {
+    if synced.matches(frames, promised) || in_flight.matches(frames, promised) {
         return Ok(());
     }
     Err(format!(
         "node {node} recovers {} frames of shard {shard} up to {:?} with promise {promised}; synced were {} up to {} with promise {}, with the last round {} up to {} with {}",
-        view.len(),
-        view.last().map(|l| (l.header.log_epoch, l.header.seq)),
+        frames.len(),
+        frames.last().map(|frame| (frame.header.log_epoch, frame.header.seq)),
         synced.frames.len(),
         synced.end(),
         synced.promised,

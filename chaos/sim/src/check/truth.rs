@@ -7,13 +7,13 @@ use meridian_types::{LeaderEpoch, Seq, ShardId};
 
 /// The committed log of each shard. Frame n is at index n − 1.
 #[derive(Debug, Default)]
-pub struct Truth {
+pub struct ReferenceLog {
     logs: BTreeMap<ShardId, Vec<Frame>>,
     /// Leader epoch in which each frame was committed.
-    committed_in: BTreeMap<ShardId, Vec<LeaderEpoch>>,
+    commit_epochs: BTreeMap<ShardId, Vec<LeaderEpoch>>,
 }
 
-impl Truth {
+impl ReferenceLog {
     pub fn log(&self, shard: ShardId) -> &[Frame] {
         self.logs.get(&shard).map(Vec::as_slice).unwrap_or_default()
     }
@@ -39,14 +39,14 @@ impl Truth {
     }
 
     /// Returns the epoch in which a frame was committed, or `None` if it is not committed.
-    pub fn committed_in(&self, shard: ShardId, seq: Seq) -> Option<LeaderEpoch> {
-        let at = usize::try_from(seq.0.checked_sub(1)?).ok()?;
-        self.committed_in.get(&shard)?.get(at).copied()
+    pub fn commit_epoch(&self, shard: ShardId, seq: Seq) -> Option<LeaderEpoch> {
+        let index = usize::try_from(seq.0.checked_sub(1)?).ok()?;
+        self.commit_epochs.get(&shard)?.get(index).copied()
     }
 
     /// Appends the next committed frame.
-    pub fn push(&mut self, shard: ShardId, frame: Frame, by: LeaderEpoch) {
-        self.committed_in.entry(shard).or_default().push(by);
+    pub fn push(&mut self, shard: ShardId, frame: Frame, epoch: LeaderEpoch) {
+        self.commit_epochs.entry(shard).or_default().push(epoch);
         self.logs.entry(shard).or_default().push(frame);
     }
 }

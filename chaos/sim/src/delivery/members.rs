@@ -5,45 +5,45 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_coordination::departed::Departed;
-use meridian_coordination::group::{Assigned, Commit, Group, Moment, Sign};
-use meridian_coordination::queue::jobs::Place;
-use meridian_coordination::stored::{GroupId, read_group};
+use meridian_coordination::departed::DepartedMembers;
+use meridian_coordination::group::{AssignedPartition, Commit, Group, LogTime, Heartbeat};
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Cursor, Hlc, Partition, Timestamp};
 use rand::RngExt as _;
 
-use super::log::Log;
-use super::post::Post;
-use super::scene::{STREAM, Scene, group_id, lanes_of};
-use crate::check::Law;
-use crate::check::handled::Handled;
+use super::log::CoordinatorLog;
+use super::post::LossyNetwork;
+use super::scene::{STREAM, Environment, group_id, lanes_of};
+use crate::check::Invariant;
+use crate::check::handled::HandledEvents;
 use crate::check::holders::Holders;
 
-const SESSION: Duration = Duration::from_millis(1_500);
+const SESSION_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Number of events that a member has read but not yet handled.
 const READ_AHEAD: u64 = 2;
 
-type Holds = Vec<(Partition, u64)>;
+type OwnedPartitions = Vec<(Partition, u64)>;
 
 #[derive(Clone)]
 enum Message {
-    Sign(Sign),
+    Heartbeat(Heartbeat),
     Commit {
         member: Arc<str>,
-        holds: Holds,
+        owned: OwnedPartitions,
         cursor: Cursor,
     },
-    Told {
+    Assignment {
         member: Arc<str>,
         generation: u64,
-        has: Vec<Assigned>,
+        assigned: Vec<AssignedPartition>,
         cursor: Cursor,
     },
     /// Acknowledges a commit of these partitions up to `cursor`.
     Committed {
         member: Arc<str>,
-        holds: Holds,
+        owned: OwnedPartitions,
         cursor: Cursor,
     },
     Fenced(Arc<str>),
@@ -53,30 +53,30 @@ enum Message {
 struct Member {
     id: Arc<str>,
     instance: String,
-    knows: u64,
-    has: BTreeMap<Partition, Assigned>,
+    generation: u64,
+    assigned: BTreeMap<Partition, AssignedPartition>,
     /// Last epoch in which the member owned each partition.
-    had: BTreeMap<Partition, u64>,
+    last_epochs: BTreeMap<Partition, u64>,
     handled: Cursor,
-    stands_until: u64,
+    stalled_until: u64,
 }
 
 impl Member {
-    fn sign(&self, leaves: bool) -> Message {
-        Message::Sign(Sign {
+    fn heartbeat(&self, is_leaving: bool) -> Message {
+        Message::Heartbeat(Heartbeat {
             member: self.id.clone(),
             instance: self.instance.clone(),
             host: String::new(),
-            session_timeout: SESSION,
-            holds: self.has.keys().copied().collect(),
-            knows: self.knows,
-            leaves,
+            session_timeout: SESSION_TIMEOUT,
+            partitions_held: self.assigned.keys().copied().collect(),
+            generation: self.generation,
+            is_leaving,
         })
     }
 
     fn commit(&self, end: &Cursor) -> Message {
         let mut cursor = Cursor::start(STREAM);
-        for lane in self.has.keys().flat_map(|partition| lanes_of(*partition)) {
+        for lane in self.assigned.keys().flat_map(|partition| lanes_of(*partition)) {
             let handled = self.handled.next(lane.origin, lane.partition);
             let read = handled.plus(READ_AHEAD).min(end.next(lane.origin, lane.partition));
             cursor.set(
@@ -85,244 +85,244 @@ impl Member {
                 if mutant::is(Mutant::CommitsWhatWasRead) { read } else { handled },
             );
         }
-        let holds = self.has.values().map(|its| (its.partition, its.epoch)).collect();
-        Message::Commit { member: self.id.clone(), holds, cursor }
+        let owned = self.assigned.values().map(|assignment| (assignment.partition, assignment.epoch)).collect();
+        Message::Commit { member: self.id.clone(), owned, cursor }
     }
 
-    fn hear(&mut self, generation: u64, has: Vec<Assigned>, cursor: &Cursor) {
-        if generation < self.knows {
+    fn apply_assignment(&mut self, generation: u64, assigned: Vec<AssignedPartition>, cursor: &Cursor) {
+        if generation < self.generation {
             return;
         }
-        let before = std::mem::take(&mut self.has);
-        for its in has {
-            let is_new = self.had.insert(its.partition, its.epoch) != Some(its.epoch);
+        let before = std::mem::take(&mut self.assigned);
+        for assignment in assigned {
+            let is_new = self.last_epochs.insert(assignment.partition, assignment.epoch) != Some(assignment.epoch);
             // A partition that the member gave up returns to it if no other member needs it any more.
-            if is_new || !its.give_up && !before.contains_key(&its.partition) {
-                for lane in lanes_of(its.partition) {
+            if is_new || !assignment.is_revoked && !before.contains_key(&assignment.partition) {
+                for lane in lanes_of(assignment.partition) {
                     self.handled.set(lane.origin, lane.partition, cursor.next(lane.origin, lane.partition));
                 }
-            } else if !before.contains_key(&its.partition) {
+            } else if !before.contains_key(&assignment.partition) {
                 continue;
             }
-            self.has.insert(its.partition, its);
+            self.assigned.insert(assignment.partition, assignment);
         }
-        self.knows = generation;
+        self.generation = generation;
     }
 }
 
 /// The simulated group: coordinator, members and checkers.
-pub struct Members {
+pub struct GroupSim {
     id: GroupId,
     group: Group,
-    departed: Departed,
-    log: Log<Message>,
-    post: Post<Message>,
+    departed: DepartedMembers,
+    log: CoordinatorLog<Message>,
+    network: LossyNetwork<Message>,
     members: Vec<Member>,
-    lives: u64,
+    session_count: u64,
     holders: Holders,
-    handled: Handled,
+    handled: HandledEvents,
 }
 
-impl Members {
-    pub fn new(scene: &mut Scene<'_>) -> Self {
-        let mut all = Self {
+impl GroupSim {
+    pub fn new(env: &mut Environment<'_>) -> Self {
+        let mut sim = Self {
             id: group_id("billing"),
-            group: first_group(),
-            departed: Departed::default(),
-            log: Log::new(scene),
-            post: Post::new(),
+            group: initial_group(),
+            departed: DepartedMembers::default(),
+            log: CoordinatorLog::new(env),
+            network: LossyNetwork::new(),
             members: Vec::new(),
-            lives: 0,
+            session_count: 0,
             holders: Holders::default(),
-            handled: Handled::default(),
+            handled: HandledEvents::default(),
         };
-        all.log.keep(vec![all.group.row(&all.id)]);
-        for number in 0..scene.rng.random_range(1..5) {
-            let instance = if scene.chance(2) { format!("pod-{number}") } else { String::new() };
-            let member = all.born(instance);
-            all.members.push(member);
+        sim.log.append(vec![sim.group.row(&sim.id)]);
+        for number in 0..env.rng.random_range(1..5) {
+            let instance = if env.chance(2) { format!("pod-{number}") } else { String::new() };
+            let member = sim.new_member(instance);
+            sim.members.push(member);
         }
-        all
+        sim
     }
 
-    fn born(&mut self, instance: String) -> Member {
-        self.lives += 1;
-        let (id, handled) = (format!("member-{}", self.lives).into(), Cursor::start(STREAM));
+    fn new_member(&mut self, instance: String) -> Member {
+        self.session_count += 1;
+        let (id, handled) = (format!("member-{}", self.session_count).into(), Cursor::start(STREAM));
         Member {
             id,
             instance,
-            knows: 0,
-            has: BTreeMap::new(),
-            had: BTreeMap::new(),
+            generation: 0,
+            assigned: BTreeMap::new(),
+            last_epochs: BTreeMap::new(),
             handled,
-            stands_until: 0,
+            stalled_until: 0,
         }
     }
 
-    fn begin_anew(&mut self, at: usize) {
-        self.members[at] = self.born(self.members[at].instance.clone());
+    fn restart_member(&mut self, index: usize) {
+        self.members[index] = self.new_member(self.members[index].instance.clone());
     }
 
-    pub fn step(&mut self, scene: &mut Scene<'_>) {
-        let at = scene.rng.random_range(0..self.members.len());
-        if self.members[at].stands_until <= scene.now {
-            self.act(scene, at);
+    pub fn step(&mut self, env: &mut Environment<'_>) {
+        let index = env.rng.random_range(0..self.members.len());
+        if self.members[index].stalled_until <= env.now {
+            self.step_member(env, index);
         }
-        while let Some(message) = self.post.arrived(scene.now) {
-            self.take(scene, message);
+        while let Some(message) = self.network.receive(env.now) {
+            self.on_message(env, message);
         }
-        if self.group.pass(scene.partitions, Moment { now: scene.clocks(), last: &|_| Hlc::ZERO }) {
-            scene.met.met("group: changed without a member's word");
-            self.log.keep(vec![self.group.row(&self.id)]);
+        if self.group.tick(env.partitions, LogTime { now: env.clocks(), last_hlc: &|_| Hlc::ZERO }) {
+            env.coverage.hit("group: changed without a member's word");
+            self.log.append(vec![self.group.row(&self.id)]);
         }
-        for answer in self.log.step(scene) {
-            self.leaves(scene, &answer);
-            self.post.send(scene, answer);
+        for response in self.log.step(env) {
+            self.check_response(env, &response);
+            self.network.send(env, response);
         }
     }
 
-    fn act(&mut self, scene: &mut Scene<'_>, at: usize) {
-        let (member, lane) = (&mut self.members[at], scene.some_lane());
+    fn step_member(&mut self, env: &mut Environment<'_>, index: usize) {
+        let (member, lane) = (&mut self.members[index], env.random_lane());
         let offset = member.handled.next(lane.origin, lane.partition);
-        let reads = member.has.get(&lane.partition).is_some_and(|its| !its.give_up);
-        if reads && offset < scene.end.next(lane.origin, lane.partition) {
-            self.handled.add(Place { lane, offset });
+        let is_reading = member.assigned.get(&lane.partition).is_some_and(|assignment| !assignment.is_revoked);
+        if is_reading && offset < env.end.next(lane.origin, lane.partition) {
+            self.handled.add(EventPosition { lane, offset });
             member.handled.set(lane.origin, lane.partition, offset.plus(1));
         }
-        if scene.chance(3) {
-            self.post.send(scene, member.sign(false));
+        if env.chance(3) {
+            self.network.send(env, member.heartbeat(false));
         }
-        if scene.chance(6) && !member.has.is_empty() {
-            let commit = member.commit(&scene.end);
-            self.post.send(scene, commit);
+        if env.chance(6) && !member.assigned.is_empty() {
+            let commit = member.commit(&env.end);
+            self.network.send(env, commit);
         }
-        if scene.fault(200) {
-            member.stands_until = scene.now + scene.rng.random_range(0..4_000);
-        } else if scene.fault(150) {
-            if scene.chance(2) {
-                self.post.send(scene, member.sign(true));
+        if env.fault_chance(200) {
+            member.stalled_until = env.now + env.rng.random_range(0..4_000);
+        } else if env.fault_chance(150) {
+            if env.chance(2) {
+                self.network.send(env, member.heartbeat(true));
             }
-            self.begin_anew(at);
+            self.restart_member(index);
         }
     }
 
-    fn take(&mut self, scene: &mut Scene<'_>, message: Message) {
-        let at = |id: &Arc<str>| self.members.iter().position(|member| member.id == *id);
+    fn on_message(&mut self, env: &mut Environment<'_>, message: Message) {
+        let index = |id: &Arc<str>| self.members.iter().position(|member| member.id == *id);
         match message {
-            Message::Sign(sign) => self.hear(scene, sign),
-            Message::Commit { member, holds, cursor } => self.commit(scene, member, holds, &cursor),
-            Message::Told { member, generation, has, cursor } => {
-                if let Some(at) = at(&member) {
-                    self.members[at].hear(generation, has, &cursor);
+            Message::Heartbeat(heartbeat) => self.on_heartbeat(env, heartbeat),
+            Message::Commit { member, owned, cursor } => self.on_commit(env, member, owned, &cursor),
+            Message::Assignment { member, generation, assigned, cursor } => {
+                if let Some(index) = index(&member) {
+                    self.members[index].apply_assignment(generation, assigned, &cursor);
                 }
             }
-            Message::Committed { member, holds, cursor } => {
-                let Some(at) = at(&member) else { return };
-                let Member { has, handled, .. } = &mut self.members[at];
+            Message::Committed { member, owned, cursor } => {
+                let Some(index) = index(&member) else { return };
+                let Member { assigned, handled, .. } = &mut self.members[index];
                 let is_committed = |partition| {
-                    let next = |of: &Cursor| lanes_of(partition).map(|lane| of.next(lane.origin, partition));
+                    let next = |positions: &Cursor| lanes_of(partition).map(|lane| positions.next(lane.origin, partition));
                     next(handled) == next(&cursor)
                 };
-                let before = has.len();
-                has.retain(|partition, its| {
-                    !(its.give_up && holds.contains(&(*partition, its.epoch)) && is_committed(*partition))
+                let before = assigned.len();
+                assigned.retain(|partition, assignment| {
+                    !(assignment.is_revoked && owned.contains(&(*partition, assignment.epoch)) && is_committed(*partition))
                 });
-                scene.met.add("group: a partition is handed over", (before - has.len()) as u64);
+                env.coverage.add("group: a partition is handed over", (before - assigned.len()) as u64);
             }
             Message::Fenced(member) => {
-                if let Some(at) = at(&member) {
-                    self.begin_anew(at);
+                if let Some(index) = index(&member) {
+                    self.restart_member(index);
                 }
             }
         }
     }
 
-    fn hear(&mut self, scene: &mut Scene<'_>, sign: Sign) {
-        let (member, now) = (sign.member.clone(), scene.clocks());
-        if !self.departed.hear(&sign, now.instant) {
+    fn on_heartbeat(&mut self, env: &mut Environment<'_>, heartbeat: Heartbeat) {
+        let (member, now) = (heartbeat.member.clone(), env.clocks());
+        if !self.departed.accept_heartbeat(&heartbeat, now.instant) {
             return;
         }
-        let Ok(heard) = self.group.hear(sign, scene.partitions, Moment { now, last: &|_| Hlc::ZERO }) else {
-            scene.met.met("group: a member is fenced");
-            return self.post.send(scene, Message::Fenced(member));
+        let Ok(outcome) = self.group.on_heartbeat(heartbeat, env.partitions, LogTime { now, last_hlc: &|_| Hlc::ZERO }) else {
+            env.coverage.hit("group: a member is fenced");
+            return self.network.send(env, Message::Fenced(member));
         };
-        if heard.changed {
-            self.log.keep(vec![self.group.row(&self.id)]);
+        if outcome.changed {
+            self.log.append(vec![self.group.row(&self.id)]);
         }
-        let (generation, has, cursor) =
-            (self.group.generation, self.group.of(&member), self.group.cursor(|_| true));
-        self.log.answer(Message::Told { member, generation, has, cursor });
+        let (generation, assigned, cursor) =
+            (self.group.generation, self.group.assignment(&member), self.group.cursor(|_| true));
+        self.log.queue_response(Message::Assignment { member, generation, assigned, cursor });
     }
 
-    fn commit(&mut self, scene: &mut Scene<'_>, member: Arc<str>, mut holds: Holds, cursor: &Cursor) {
-        let (mut by, mut shown) = (member.clone(), holds.clone());
+    fn on_commit(&mut self, env: &mut Environment<'_>, member: Arc<str>, mut partitions: OwnedPartitions, cursor: &Cursor) {
+        let (mut committer, mut claimed) = (member.clone(), partitions.clone());
         if mutant::is(Mutant::CommitNotFenced)
-            && let Some(owned) = holds.first().and_then(|(first, _)| self.group.owned.get(first.0 as usize))
+            && let Some(owned) = partitions.first().and_then(|(first, _)| self.group.ownership.get(first.0 as usize))
         {
-            (by, shown[0].1) = (owned.by.clone().unwrap_or(by), owned.epoch);
+            (committer, claimed[0].1) = (owned.owner.clone().unwrap_or(committer), owned.epoch);
         }
-        let commit = Commit { holds: &shown, cursor, notes: &BTreeMap::new(), may_go_back: false };
-        let (lost, changed) = self.group.commit(&by, commit, scene.partitions, scene.clocks().time);
-        scene.met.add("group: a commit is refused", lost.len() as u64);
-        holds.retain(|(partition, _)| !lost.contains(partition));
-        for (partition, epoch) in &holds {
-            scene.judge(Law::OneHolder, self.holders.committed(&member, *partition, *epoch));
+        let commit = Commit { owned_epochs: &claimed, cursor, notes: &BTreeMap::new(), allow_rewind: false };
+        let (lost, changed) = self.group.commit(&committer, commit, env.partitions, env.clocks().time);
+        env.coverage.add("group: a commit is refused", lost.len() as u64);
+        partitions.retain(|(partition, _)| !lost.contains(partition));
+        for (partition, epoch) in &partitions {
+            env.record_result(Invariant::OneHolder, self.holders.check_commit(&member, *partition, *epoch));
         }
-        self.log.keep(
+        self.log.append(
             changed.iter().filter_map(|partition| self.group.positions_row(&self.id, *partition)).collect(),
         );
-        let mut kept = Cursor::start(STREAM);
+        let mut accepted = Cursor::start(STREAM);
         for (lane, next) in cursor.lanes().filter(|(lane, _)| !lost.contains(&lane.partition)) {
-            kept.set(lane.origin, lane.partition, next);
+            accepted.set(lane.origin, lane.partition, next);
         }
-        self.log.answer(Message::Committed { member, holds, cursor: kept });
+        self.log.queue_response(Message::Committed { member, owned: partitions, cursor: accepted });
     }
 
     /// Checks a response at the moment that the coordinator sends it.
-    fn leaves(&mut self, scene: &mut Scene<'_>, answer: &Message) {
-        match answer {
-            Message::Told { member, generation, has, .. } => {
-                scene.say(format_args!("{member} has in generation {generation}: {has:?}"));
-                for its in has {
-                    scene.judge(Law::OneHolder, self.holders.assigned(member, its.partition, its.epoch));
+    fn check_response(&mut self, env: &mut Environment<'_>, response: &Message) {
+        match response {
+            Message::Assignment { member, generation, assigned, .. } => {
+                env.log(format_args!("{member} has in generation {generation}: {assigned:?}"));
+                for assignment in assigned {
+                    env.record_result(Invariant::OneHolder, self.holders.check_assignment(member, assignment.partition, assignment.epoch));
                 }
             }
             Message::Committed { member, cursor, .. } => {
-                scene.say(format_args!("{member} has committed {cursor:?}"));
-                self.handled.acknowledged(cursor);
+                env.log(format_args!("{member} has committed {cursor:?}"));
+                self.handled.record_ack(cursor);
             }
-            Message::Sign(_) | Message::Commit { .. } | Message::Fenced(_) => {}
+            Message::Heartbeat(_) | Message::Commit { .. } | Message::Fenced(_) => {}
         }
     }
 
     /// Restores the group from the log.
-    fn kept(&self, scene: &Scene<'_>) -> Group {
-        let stored = self.log.rows(&self.id.group_key()).pop().and_then(|row| read_group(&row.value));
-        let positions = self.log.rows(&self.id.positions_key());
+    fn stored_group(&self, env: &Environment<'_>) -> Group {
+        let stored = self.log.rows(&self.id.group_key()).pop().and_then(|row| decode_group(&row.value));
+        let positions = self.log.rows(&self.id.positions_prefix());
         stored
-            .and_then(|stored| Group::of_rows(&stored, &positions, scene.clocks().instant))
-            .unwrap_or_else(first_group)
+            .and_then(|stored| Group::from_rows(&stored, &positions, env.clocks().instant))
+            .unwrap_or_else(initial_group)
     }
 
-    pub fn change_coordinator(&mut self, scene: &mut Scene<'_>) {
-        scene.say(format_args!("another node coordinates"));
-        self.log.change_coordinator(scene);
-        (self.group, self.departed) = (self.kept(scene), Departed::default());
-        scene.judge(Law::CommittedWasHandled, self.handled.kept(&self.group.cursor(|_| true)));
-        self.group.resume(scene.partitions, scene.clocks());
-        self.log.keep(vec![self.group.row(&self.id)]);
+    pub fn change_coordinator(&mut self, env: &mut Environment<'_>) {
+        env.log(format_args!("another node coordinates"));
+        self.log.change_coordinator(env);
+        (self.group, self.departed) = (self.stored_group(env), DepartedMembers::default());
+        env.record_result(Invariant::CommittedWasHandled, self.handled.check_stored_cursor(&self.group.cursor(|_| true)));
+        self.group.resume(env.partitions, env.clocks());
+        self.log.append(vec![self.group.row(&self.id)]);
     }
 
-    pub fn is_through(&self, scene: &Scene<'_>) -> bool {
-        self.kept(scene).cursor(|_| true).has_reached(&scene.end)
+    pub fn is_finished(&self, env: &Environment<'_>) -> bool {
+        self.stored_group(env).cursor(|_| true).has_reached(&env.end)
     }
 
-    pub fn last_checks(&self, scene: &mut Scene<'_>) {
-        scene.judge(Law::NoEventLost, self.handled.all_before(&scene.end, |_| false));
-        scene.judge(Law::CommittedWasHandled, self.handled.kept(&self.kept(scene).cursor(|_| true)));
+    pub fn run_final_checks(&self, env: &mut Environment<'_>) {
+        env.record_result(Invariant::NoEventLost, self.handled.check_handled_before(&env.end, |_| false));
+        env.record_result(Invariant::CommittedWasHandled, self.handled.check_stored_cursor(&self.stored_group(env).cursor(|_| true)));
     }
 }
 
-fn first_group() -> Group {
+fn initial_group() -> Group {
     Group::new(1, false, Timestamp(1), Cursor::start(STREAM))
 }

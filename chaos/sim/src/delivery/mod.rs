@@ -12,40 +12,40 @@ mod workers;
 
 use rand::RngExt as _;
 
-use self::members::Members;
-use self::scene::Scene;
-use self::workers::Workers;
-use crate::check::{Breach, Law};
+use self::members::GroupSim;
+use self::scene::Environment;
+use self::workers::QueueSim;
+use crate::check::{Violation, Invariant};
 use crate::coverage::Coverage;
 use crate::trace::Trace;
 
 /// Number of steps during which faults are injected.
-const STEPS: u64 = 2_000;
+const FAULT_STEPS: u64 = 2_000;
 /// Number of further steps within which every event must be handled.
-const CALM_STEPS: u64 = 50_000;
+const MAX_RECOVERY_STEPS: u64 = 50_000;
 
 /// Runs the delivery history of `seed` and returns the first violation, if any.
-pub fn history(seed: u64, trace: &mut Trace, met: &mut Coverage) -> Option<Breach> {
-    let mut scene = Scene::new(seed, trace, met);
-    let (mut members, mut workers) = (Members::new(&mut scene), Workers::new(&mut scene));
-    let dies_in = scene.rng.random_range(20..400);
-    while scene.laws.breach.is_none() {
-        scene.tick(scene.step >= STEPS);
-        if scene.fault(dies_in) {
-            members.change_coordinator(&mut scene);
-            workers.change_coordinator(&mut scene);
+pub fn run_history(seed: u64, trace: &mut Trace, coverage: &mut Coverage) -> Option<Violation> {
+    let mut env = Environment::new(seed, trace, coverage);
+    let (mut members, mut workers) = (GroupSim::new(&mut env), QueueSim::new(&mut env));
+    let failover_one_in = env.rng.random_range(20..400);
+    while env.checkers.violation.is_none() {
+        env.tick(env.step >= FAULT_STEPS);
+        if env.fault_chance(failover_one_in) {
+            members.change_coordinator(&mut env);
+            workers.change_coordinator(&mut env);
         }
-        members.step(&mut scene);
-        workers.step(&mut scene);
-        if scene.is_calm && members.is_through(&scene) && workers.is_through(&scene) {
-            members.last_checks(&mut scene);
-            workers.last_checks(&mut scene);
+        members.step(&mut env);
+        workers.step(&mut env);
+        if env.faults_stopped && members.is_finished(&env) && workers.is_finished(&env) {
+            members.run_final_checks(&mut env);
+            workers.run_final_checks(&mut env);
             break;
         }
-        if scene.step > STEPS + CALM_STEPS {
-            let (group, queue) = (members.is_through(&scene), workers.is_through(&scene));
-            scene.judge(Law::GetsWell, Err(format!("the group is through: {group}; the queue: {queue}")));
+        if env.step > FAULT_STEPS + MAX_RECOVERY_STEPS {
+            let (group, queue) = (members.is_finished(&env), workers.is_finished(&env));
+            env.record_result(Invariant::Liveness, Err(format!("the group is through: {group}; the queue: {queue}")));
         }
     }
-    scene.laws.breach
+    env.checkers.violation
 }

@@ -9,40 +9,40 @@ use meridian_types::{Cursor, Lane, Origin, Partition, RegionId, StreamId, Tenant
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::check::{Law, Laws};
+use crate::check::{Invariant, Checkers};
 use crate::coverage::Coverage;
 use crate::trace::Trace;
 
 pub const STREAM: StreamId = StreamId(1);
 /// Wall-clock time at the start of a history, in Unix milliseconds.
-const BEGINS: u64 = 1_800_000_000_000;
-const MOST_PARTITIONS: u32 = 6;
+const START_TIME_MS: u64 = 1_800_000_000_000;
+const MAX_PARTITIONS: u32 = 6;
 
 /// The environment in which the group and the queue run.
-pub struct Scene<'a> {
+pub struct Environment<'a> {
     pub rng: Rng,
     pub step: u64,
     pub now: u64,
     /// Whether fault injection has stopped.
-    pub is_calm: bool,
+    pub faults_stopped: bool,
     pub partitions: u32,
     /// Current end of the stream.
     pub end: Cursor,
     /// Time at which the coordinator's clock last jumped forward.
-    pub set_ahead: Option<u64>,
+    pub last_forward_jump: Option<u64>,
     /// The coordinator's wall-clock time at simulated time 0.
-    clock: u64,
+    clock_base: u64,
     has_jumping_clock: bool,
     /// Instant that represents simulated time 0. Its value is arbitrary, because the cores only use differences between
     /// instants.
-    zero: Instant,
-    pub laws: Laws,
-    pub met: &'a mut Coverage,
+    base_instant: Instant,
+    pub checkers: Checkers,
+    pub coverage: &'a mut Coverage,
     trace: &'a mut Trace,
 }
 
-impl<'a> Scene<'a> {
-    pub fn new(seed: u64, trace: &'a mut Trace, met: &'a mut Coverage) -> Self {
+impl<'a> Environment<'a> {
+    pub fn new(seed: u64, trace: &'a mut Trace, coverage: &'a mut Coverage) -> Self {
         let mut rng = Rng::seed_from_u64(!seed);
         Self {
             partitions: rng.random_range(1..4),
@@ -50,72 +50,72 @@ impl<'a> Scene<'a> {
             rng,
             step: 0,
             now: 0,
-            is_calm: false,
+            faults_stopped: false,
             end: Cursor::start(STREAM),
-            set_ahead: None,
-            clock: BEGINS,
-            zero: Instant::now() + Duration::from_secs(24 * 3600),
-            laws: Laws::default(),
-            met,
+            last_forward_jump: None,
+            clock_base: START_TIME_MS,
+            base_instant: Instant::now() + Duration::from_secs(24 * 3600),
+            checkers: Checkers::default(),
+            coverage,
             trace,
         }
     }
 
     /// Advances time. May also add events or a partition, or make the clock jump.
-    pub fn tick(&mut self, is_calm: bool) {
-        (self.step, self.is_calm) = (self.step + 1, is_calm);
+    pub fn tick(&mut self, faults_stopped: bool) {
+        (self.step, self.faults_stopped) = (self.step + 1, faults_stopped);
         self.now += self.rng.random_range(1..30);
-        if self.partitions < MOST_PARTITIONS && self.fault(800) {
+        if self.partitions < MAX_PARTITIONS && self.fault_chance(800) {
             self.partitions += 1;
-            self.met.met("delivery: the stream gets a partition");
+            self.coverage.hit("delivery: the stream gets a partition");
         }
-        if self.fault(15) {
-            let Lane { origin, partition, .. } = self.some_lane();
+        if self.fault_chance(15) {
+            let Lane { origin, partition, .. } = self.random_lane();
             let events = self.rng.random_range(1..4);
             self.end.set(origin, partition, self.end.next(origin, partition).plus(events));
         }
-        if self.has_jumping_clock && self.fault(500) {
-            let before = self.clock;
-            self.clock = BEGINS + self.rng.random_range(0..20_000);
-            self.set_ahead = (self.clock > before).then_some(self.now).or(self.set_ahead);
-            self.met.met("delivery: the clock jumps");
+        if self.has_jumping_clock && self.fault_chance(500) {
+            let before = self.clock_base;
+            self.clock_base = START_TIME_MS + self.rng.random_range(0..20_000);
+            self.last_forward_jump = (self.clock_base > before).then_some(self.now).or(self.last_forward_jump);
+            self.coverage.hit("delivery: the clock jumps");
         }
     }
 
     /// Returns true with probability 1 / `one_in`.
-    pub fn chance(&mut self, times: u32) -> bool {
-        self.rng.random_ratio(1, times)
+    pub fn chance(&mut self, one_in: u32) -> bool {
+        self.rng.random_ratio(1, one_in)
     }
 
     /// Like `chance`, but always false once faults have stopped.
-    pub fn fault(&mut self, times: u32) -> bool {
-        !self.is_calm && self.chance(times)
+    pub fn fault_chance(&mut self, one_in: u32) -> bool {
+        !self.faults_stopped && self.chance(one_in)
     }
 
-    pub fn some_lane(&mut self) -> Lane {
+    pub fn random_lane(&mut self) -> Lane {
         let partition = Partition(self.rng.random_range(0..self.partitions));
         lanes_of(partition)[self.rng.random_range(0..2)]
     }
 
     /// The coordinator's clocks.
     pub fn clocks(&self) -> Now {
-        Now { instant: self.zero + Duration::from_millis(self.now), time: Timestamp(self.clock + self.now) }
+        Now { instant: self.base_instant + Duration::from_millis(self.now), time: Timestamp(self.clock_base + self.now) }
     }
 
     /// Converts an instant to simulated milliseconds.
     pub fn time_of(&self, instant: Instant) -> u64 {
-        u64::try_from((instant - self.zero).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from((instant - self.base_instant).as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub fn say(&mut self, what: fmt::Arguments<'_>) {
-        self.trace.line(self.now * 1000, what);
+    pub fn log(&mut self, message: fmt::Arguments<'_>) {
+        self.trace.line(self.now * 1000, message);
     }
 
-    pub fn judge(&mut self, law: Law, verdict: Result<(), String>) {
-        if let Err(what) = &verdict {
-            self.say(format_args!("BREACH of {law}: {what}"));
+    pub fn record_result(&mut self, invariant: Invariant, result: Result<(), String>) {
+        if let Err(message) = &result {
+            self.log(format_args!("BREACH of {invariant}: {message}"));
         }
-        self.laws.judge(law, verdict);
+        self.checkers.record_result(invariant, result);
     }
 }
 

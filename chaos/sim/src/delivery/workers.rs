@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::Sequence;
-use meridian_coordination::queue::jobs::Place;
-use meridian_coordination::queue::lanes::Lanes;
-use meridian_coordination::queue::letters::LetterBatch;
-use meridian_coordination::queue::redrive::{Driven, Part};
-use meridian_coordination::queue::rows::Restoring;
-use meridian_coordination::queue::{Outcome, Queue, Wants, Wish, hash_of};
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_coordination::queue::lanes::LaneFilter;
+use meridian_coordination::queue::letters::DeadLetterBatch;
+use meridian_coordination::queue::redrive::{RedriveEntry, RedriveBatch};
+use meridian_coordination::queue::rows::QueueLoader;
+use meridian_coordination::queue::{Outcome, Queue, ReadAction, LeaseRequest, key_hash};
 use meridian_coordination::queue_settings::Settings;
 use meridian_coordination::stored::GroupId;
 use meridian_types::mutant::{self, Mutant};
@@ -19,297 +19,297 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerId, StreamId}
 use meridian_wire::v1;
 use rand::RngExt as _;
 
-use super::log::Log;
-use super::post::Post;
-use super::scene::{STREAM, Scene, group_id, lanes_of};
-use crate::check::Law;
-use crate::check::handled::Handled;
+use super::log::CoordinatorLog;
+use super::post::LossyNetwork;
+use super::scene::{STREAM, Environment, group_id, lanes_of};
+use crate::check::Invariant;
+use crate::check::handled::HandledEvents;
 use crate::check::holders::{Holders, Lease};
-use crate::check::settled::Settled;
+use crate::check::settled::SettledEvents;
 
-const LEASE: u64 = 1_000;
-const DEAD: StreamId = StreamId(2);
+const LEASE_MS: u64 = 1_000;
+const DEAD_LETTER_STREAM: StreamId = StreamId(2);
 /// Time after which an unacknowledged dead-letter batch is published again.
-const BURIED_WITHIN: u64 = 500;
+const DEAD_LETTER_RETRY_MS: u64 = 500;
 
 #[derive(Clone)]
 enum Message {
     Leased(Lease),
-    Settle(Place, u64, Outcome),
+    Settle(EventPosition, u64, Outcome),
     /// The event's completion is committed, effective from the given step.
-    Done(Place, u64),
+    Done(EventPosition, u64),
     /// A lease extension is committed. Carries the lease number and the new expiry.
-    Extended(Place, u64, u64),
+    Extended(EventPosition, u64, u64),
     /// A dead-letter batch, with the number of the coordinator that publishes it.
-    Publish(LetterBatch, u64),
+    Publish(DeadLetterBatch, u64),
     /// Acknowledges a dead-letter batch with its end offset.
-    Published(LetterBatch, u64, Offset),
+    Published(DeadLetterBatch, u64, Offset),
 }
 
 /// The simulated queue: coordinator, workers and checkers.
-pub struct Workers {
+pub struct QueueSim {
     id: GroupId,
     queue: Queue,
     /// Number of the current coordinator, starting at 0.
     coordinator: u64,
-    buries_after: u64,
-    log: Log<Message>,
-    post: Post<Message>,
+    dead_letter_retry_at: u64,
+    log: CoordinatorLog<Message>,
+    network: LossyNetwork<Message>,
     /// Leases that workers currently hold.
-    at_work: Vec<Lease>,
-    letters: Vec<Place>,
+    active_leases: Vec<Lease>,
+    dead_letters: Vec<EventPosition>,
     /// End offset of each batch in the dead-letter stream.
-    batches: BTreeMap<(ProducerId, i32), Offset>,
+    batch_ends: BTreeMap<(ProducerId, i32), Offset>,
     holders: Holders,
-    handled: Handled,
-    settled: Settled,
+    handled: HandledEvents,
+    settled: SettledEvents,
 }
 
-impl Workers {
-    pub fn new(scene: &mut Scene<'_>) -> Self {
+impl QueueSim {
+    pub fn new(env: &mut Environment<'_>) -> Self {
         let settings = Settings {
-            lease: Duration::from_millis(LEASE),
-            max_tries: scene.rng.random_range(1..4),
-            dead_letters: "dead".to_owned(),
-            ordered_by_key: scene.chance(2),
+            lease: Duration::from_millis(LEASE_MS),
+            max_tries: env.rng.random_range(1..4),
+            dead_letter_stream: "dead".to_owned(),
+            ordered_by_key: env.chance(2),
             retry_after: Duration::from_millis(100),
-            delay: Duration::from_millis(if scene.chance(4) { 300 } else { 0 }),
+            delay: Duration::from_millis(if env.chance(4) { 300 } else { 0 }),
         };
         Self {
             id: group_id("mails"),
             queue: Queue::new(settings, 1, Cursor::start(STREAM)),
             coordinator: 0,
-            buries_after: 0,
-            log: Log::new(scene),
-            post: Post::new(),
-            at_work: Vec::new(),
-            letters: Vec::new(),
-            batches: BTreeMap::new(),
+            dead_letter_retry_at: 0,
+            log: CoordinatorLog::new(env),
+            network: LossyNetwork::new(),
+            active_leases: Vec::new(),
+            dead_letters: Vec::new(),
+            batch_ends: BTreeMap::new(),
             holders: Holders::default(),
-            handled: Handled::default(),
-            settled: Settled::default(),
+            handled: HandledEvents::default(),
+            settled: SettledEvents::default(),
         }
     }
 
-    pub fn step(&mut self, scene: &mut Scene<'_>) {
-        self.queue.pass(scene.clocks());
-        self.read(scene);
-        if scene.chance(3) && self.at_work.len() < 10 {
-            self.lease(scene);
+    pub fn step(&mut self, env: &mut Environment<'_>) {
+        self.queue.tick(env.clocks());
+        self.read(env);
+        if env.chance(3) && self.active_leases.len() < 10 {
+            self.lease(env);
         }
-        self.work(scene);
-        self.bury(scene);
-        if scene.chance(if scene.is_calm { 10 } else { 60 }) {
-            self.redrive(scene);
+        self.step_worker(env);
+        self.publish_dead_letters(env);
+        if env.chance(if env.faults_stopped { 10 } else { 60 }) {
+            self.redrive(env);
         }
-        while let Some(message) = self.post.arrived(scene.now) {
-            self.take(scene, message);
+        while let Some(message) = self.network.receive(env.now) {
+            self.on_message(env, message);
         }
-        self.keep();
-        for answer in self.log.step(scene) {
-            self.leaves(scene, answer);
+        self.log_changes();
+        for response in self.log.step(env) {
+            self.send_response(env, response);
         }
     }
 
-    fn keep(&mut self) {
-        self.log.keep(self.queue.take_rows(&self.id));
+    fn log_changes(&mut self) {
+        self.log.append(self.queue.take_rows(&self.id));
     }
 
-    fn answer(&mut self, answer: Message) {
-        self.keep();
-        self.log.answer(answer);
+    fn queue_response(&mut self, response: Message) {
+        self.log_changes();
+        self.log.queue_response(response);
     }
 
-    fn read(&mut self, scene: &mut Scene<'_>) {
-        if scene.fault(200) {
-            self.queue.rest();
+    fn read(&mut self, env: &mut Environment<'_>) {
+        if env.fault_chance(200) {
+            self.queue.clear_buffers();
         }
-        if self.queue.wants(scene.clocks()) == Wants::Nothing {
+        if self.queue.read_action(env.clocks()) == ReadAction::Pause {
             return;
         }
-        let lane = scene.some_lane();
-        let from = self.queue.reading().next(lane.origin, lane.partition);
-        let offsets = from.0..scene.end.next(lane.origin, lane.partition).0.min(from.0 + 4);
+        let lane = env.random_lane();
+        let from = self.queue.read_cursor().next(lane.origin, lane.partition);
+        let offsets = from.0..env.end.next(lane.origin, lane.partition).0.min(from.0 + 4);
         let event =
             |offset| v1::StoredEvent { offset, key: Some(key_bytes(offset)), ..v1::StoredEvent::default() };
-        self.queue.arrive(lane, Hlc::at(scene.clocks().time), offsets.map(event).collect(), scene.clocks());
+        self.queue.on_events(lane, Hlc::at(env.clocks().time), offsets.map(event).collect(), env.clocks());
     }
 
-    fn lease(&mut self, scene: &mut Scene<'_>) {
-        let wish = Wish {
+    fn lease(&mut self, env: &mut Environment<'_>) {
+        let request = LeaseRequest {
             worker: "worker".into(),
-            events: scene.rng.random_range(1..4),
-            bytes: 1 << 20,
+            max_events: env.rng.random_range(1..4),
+            max_bytes: 1 << 20,
             lease: None,
-            lanes: Lanes::default(),
+            lanes: LaneFilter::default(),
         };
-        for leased in self.queue.take(&wish, scene.clocks()).0 {
-            let (place, number, until) = (leased.place, leased.number, scene.time_of(leased.until));
-            let key = self.queue.settings.ordered_by_key.then(|| key_of(place.offset.0));
-            let leased = Message::Leased(Lease { place, number, key, from: scene.now, until });
+        for leased in self.queue.lease_events(&request, env.clocks()).0 {
+            let (position, number, expires_at) = (leased.position, leased.lease_id, env.time_of(leased.expires_at));
+            let key = self.queue.settings.ordered_by_key.then(|| key_of(position.offset.0));
+            let leased = Message::Leased(Lease { position, number, key, granted_at: env.now, expires_at });
             if mutant::is(Mutant::LeasedBeforeKept) {
-                self.leaves(scene, leased)
+                self.send_response(env, leased)
             } else {
-                self.answer(leased)
+                self.queue_response(leased)
             }
         }
     }
 
     /// Lets a random worker complete, release, reject or extend its lease, or crash.
-    fn work(&mut self, scene: &mut Scene<'_>) {
-        if self.at_work.is_empty() || scene.fault(2) {
+    fn step_worker(&mut self, env: &mut Environment<'_>) {
+        if self.active_leases.is_empty() || env.fault_chance(2) {
             return;
         }
-        let lease = self.at_work.swap_remove(scene.rng.random_range(0..self.at_work.len()));
-        let outcome = match if scene.is_calm { 0 } else { scene.rng.random_range(0..10) } {
+        let lease = self.active_leases.swap_remove(env.rng.random_range(0..self.active_leases.len()));
+        let outcome = match if env.faults_stopped { 0 } else { env.rng.random_range(0..10) } {
             0..4 => {
-                self.handled.add(lease.place);
+                self.handled.add(lease.position);
                 Outcome::Done
             }
             4 | 5 => {
-                Outcome::GiveBack { delay: None, reason: "it fails".to_owned(), untried: scene.chance(3) }
+                Outcome::Retry { delay: None, reason: "it fails".to_owned(), untried: env.chance(3) }
             }
             6 => Outcome::Reject("poison".to_owned()),
             7 | 8 => {
-                self.at_work.push(lease);
-                Outcome::Extend(Duration::from_millis(LEASE))
+                self.active_leases.push(lease);
+                Outcome::Extend(Duration::from_millis(LEASE_MS))
             }
-            _ => return scene.met.met("queue: a worker dies"),
+            _ => return env.coverage.hit("queue: a worker dies"),
         };
-        self.post.send(scene, Message::Settle(lease.place, lease.number, outcome));
+        self.network.send(env, Message::Settle(lease.position, lease.number, outcome));
     }
 
     /// Publishes dead letters as the gateway does: a batch is logged before it is published, and is identical on every
     /// retry.
-    fn bury(&mut self, scene: &mut Scene<'_>) {
-        let Some((letters, before)) = self.queue.dying(3).filter(|_| scene.now >= self.buries_after) else {
+    fn publish_dead_letters(&mut self, env: &mut Environment<'_>) {
+        let Some((letters, pending_batch)) = self.queue.pending_dead_letters(3).filter(|_| env.now >= self.dead_letter_retry_at) else {
             return;
         };
-        self.buries_after = scene.now + BURIED_WITHIN;
-        let batch = before.unwrap_or_else(|| {
-            let (producer, sequence) = match self.queue.last_letters() {
+        self.dead_letter_retry_at = env.now + DEAD_LETTER_RETRY_MS;
+        let batch = pending_batch.unwrap_or_else(|| {
+            let (producer, sequence) = match self.queue.last_dead_letter_batch() {
                 Some(last) => (last.producer, last.sequence.plus(last.letters.len() as u32)),
-                None => (ProducerId(scene.step as i64), Sequence::ZERO),
+                None => (ProducerId(env.step as i64), Sequence::ZERO),
             };
-            let letters = letters.iter().map(|letter| (letter.place, letter.number)).collect();
-            let batch = LetterBatch { stream: DEAD, producer, sequence, letters };
+            let letters = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
+            let batch = DeadLetterBatch { stream: DEAD_LETTER_STREAM, producer, sequence, letters };
             if !mutant::is(Mutant::LettersNotNoted) {
-                self.queue.bury(Some(batch.clone()));
+                self.queue.set_dead_letter_batch(Some(batch.clone()));
             }
             batch
         });
-        self.answer(Message::Publish(batch, self.coordinator));
+        self.queue_response(Message::Publish(batch, self.coordinator));
     }
 
     /// Returns the offset up to which dead letters have been redriven.
-    fn driven(&self) -> Offset {
-        self.queue.driven(DEAD).next(dead_lane().origin, dead_lane().partition)
+    fn redriven_offset(&self) -> Offset {
+        self.queue.redrive_cursor(DEAD_LETTER_STREAM).next(dead_letter_lane().origin, dead_letter_lane().partition)
     }
 
-    fn redrive(&mut self, scene: &mut Scene<'_>) {
-        let (from, call) = (self.driven(), Bytes::from(scene.step.to_string()));
-        let letter = |(at, place): (u64, &Place)| {
-            let key = hash_of(Some(&key_bytes(place.offset.0)));
-            (Offset(at + 1), Some(Driven { place: *place, key, is_gone: false }))
+    fn redrive(&mut self, env: &mut Environment<'_>) {
+        let (from, request_id) = (self.redriven_offset(), Bytes::from(env.step.to_string()));
+        let letter = |(index, position): (u64, &EventPosition)| {
+            let key = key_hash(Some(&key_bytes(position.offset.0)));
+            (Offset(index + 1), Some(RedriveEntry { position: *position, key, is_lost: false }))
         };
-        let letters: Vec<_> = (0..).zip(&self.letters).skip(from.0 as usize).take(5).map(letter).collect();
+        let letters: Vec<_> = (0..).zip(&self.dead_letters).skip(from.0 as usize).take(5).map(letter).collect();
         if letters.is_empty() {
             return;
         }
-        self.queue.drive(Part { lane: dead_lane(), from, letters }, u32::MAX, &call);
-        for place in &self.letters[from.0 as usize..self.driven().0 as usize] {
-            scene.met.met("queue: a dead letter is tried anew");
-            self.settled.driven(*place, scene.step);
+        self.queue.redrive(RedriveBatch { lane: dead_letter_lane(), from, letters }, u32::MAX, &request_id);
+        for position in &self.dead_letters[from.0 as usize..self.redriven_offset().0 as usize] {
+            env.coverage.hit("queue: a dead letter is tried anew");
+            self.settled.record_redrive(*position, env.step);
         }
     }
 
-    fn take(&mut self, scene: &mut Scene<'_>, message: Message) {
+    fn on_message(&mut self, env: &mut Environment<'_>, message: Message) {
         match message {
-            Message::Leased(lease) => self.at_work.push(lease),
-            Message::Settle(place, number, outcome) => {
-                scene.say(format_args!("a worker says of {place:?}, lease {number}: {outcome:?}"));
-                if self.queue.settle(place, number, outcome.clone(), scene.clocks()).is_err() {
-                    return scene.met.met("queue: a lease is lost");
+            Message::Leased(lease) => self.active_leases.push(lease),
+            Message::Settle(position, number, outcome) => {
+                env.log(format_args!("a worker says of {position:?}, lease {number}: {outcome:?}"));
+                if self.queue.settle(position, number, outcome.clone(), env.clocks()).is_err() {
+                    return env.coverage.hit("queue: a lease is lost");
                 }
                 match outcome {
                     Outcome::Extend(_) => {
-                        return self.answer(Message::Extended(place, number, scene.now + LEASE));
+                        return self.queue_response(Message::Extended(position, number, env.now + LEASE_MS));
                     }
                     // Effective from the next step, because any redrive in this step came first.
-                    Outcome::Done => self.answer(Message::Done(place, scene.step + 1)),
-                    Outcome::GiveBack { .. } | Outcome::Reject(_) => {}
+                    Outcome::Done => self.queue_response(Message::Done(position, env.step + 1)),
+                    Outcome::Retry { .. } | Outcome::Reject(_) => {}
                 }
-                self.holders.ended(place, number);
+                self.holders.end_lease(position, number);
             }
             Message::Publish(batch, coordinator) => {
-                let end = self.store(scene, &batch);
-                self.post.send(scene, Message::Published(batch, coordinator, end));
+                let end = self.store_dead_letters(env, &batch);
+                self.network.send(env, Message::Published(batch, coordinator, end));
             }
             Message::Published(batch, coordinator, end) if coordinator == self.coordinator => {
-                self.queue.buried(&batch, (dead_lane(), end));
-                self.buries_after = 0;
+                self.queue.on_dead_letters_stored(&batch, (dead_letter_lane(), end));
+                self.dead_letter_retry_at = 0;
             }
             Message::Published(..) | Message::Done(..) | Message::Extended(..) => {}
         }
     }
 
     /// Appends a batch to the dead-letter stream, which deduplicates retries by producer and sequence.
-    fn store(&mut self, scene: &mut Scene<'_>, batch: &LetterBatch) -> Offset {
-        let known = (batch.producer, batch.sequence.get());
-        if let Some(end) = self.batches.get(&known) {
-            scene.met.met("queue: dead letters are published again");
+    fn store_dead_letters(&mut self, env: &mut Environment<'_>, batch: &DeadLetterBatch) -> Offset {
+        let batch_key = (batch.producer, batch.sequence.get());
+        if let Some(end) = self.batch_ends.get(&batch_key) {
+            env.coverage.hit("queue: dead letters are published again");
             return *end;
         }
-        for (place, _) in &batch.letters {
-            scene.say(format_args!("{place:?} is in the dead letters"));
-            scene.judge(Law::SettledOnce, self.settled.buried(*place));
-            self.letters.push(*place);
+        for (position, _) in &batch.letters {
+            env.log(format_args!("{position:?} is in the dead letters"));
+            env.record_result(Invariant::SettledOnce, self.settled.check_dead_letter(*position));
+            self.dead_letters.push(*position);
         }
-        *self.batches.entry(known).or_insert(Offset(self.letters.len() as u64))
+        *self.batch_ends.entry(batch_key).or_insert(Offset(self.dead_letters.len() as u64))
     }
 
     /// Checks a committed response and sends it.
-    fn leaves(&mut self, scene: &mut Scene<'_>, answer: Message) {
-        match answer {
+    fn send_response(&mut self, env: &mut Environment<'_>, response: Message) {
+        match response {
             Message::Leased(lease) => {
-                scene.say(format_args!("{lease:?}"));
-                scene.judge(Law::OneHolder, self.holders.leased(lease));
-                scene.judge(Law::SettledOnce, self.settled.leased(lease.place));
+                env.log(format_args!("{lease:?}"));
+                env.record_result(Invariant::OneHolder, self.holders.check_lease(lease));
+                env.record_result(Invariant::SettledOnce, self.settled.check_lease(lease.position));
             }
-            Message::Done(place, step) => return self.settled.done(place, step),
-            Message::Extended(place, number, until) => return self.holders.extended(place, number, until),
+            Message::Done(position, step) => return self.settled.record_done(position, step),
+            Message::Extended(position, number, until) => return self.holders.extend_lease(position, number, until),
             Message::Publish(..) | Message::Settle(..) | Message::Published(..) => {}
         }
-        self.post.send(scene, answer);
+        self.network.send(env, response);
     }
 
-    pub fn change_coordinator(&mut self, scene: &mut Scene<'_>) {
-        self.log.change_coordinator(scene);
-        let begins = (self.queue.settings.clone(), 1, Cursor::start(STREAM));
-        let mut restoring = Restoring::new(begins, &self.id, scene.clocks());
-        for prefix in restoring.keys.clone() {
-            self.log.rows(&prefix).iter().for_each(|row| restoring.take(row));
+    pub fn change_coordinator(&mut self, env: &mut Environment<'_>) {
+        self.log.change_coordinator(env);
+        let initial = (self.queue.settings.clone(), 1, Cursor::start(STREAM));
+        let mut restoring = QueueLoader::new(initial, &self.id, env.clocks());
+        for prefix in restoring.key_prefixes.clone() {
+            self.log.rows(&prefix).iter().for_each(|row| restoring.load_row(row));
         }
-        let before = std::mem::replace(&mut self.queue, restoring.finish());
+        let old_queue = std::mem::replace(&mut self.queue, restoring.finish());
         if mutant::is(Mutant::QueueReadsOn) {
-            before.reading().lanes().for_each(|(lane, next)| self.queue.pass_over(lane, next));
+            old_queue.read_cursor().lanes().for_each(|(lane, next)| self.queue.skip_to(lane, next));
         }
-        (self.coordinator, self.buries_after) = (self.coordinator + 1, 0);
-        if let Some(at) = scene.set_ahead {
-            self.holders.clock_was_set_ahead(at);
+        (self.coordinator, self.dead_letter_retry_at) = (self.coordinator + 1, 0);
+        if let Some(jump_time) = env.last_forward_jump {
+            self.holders.forget_leases_before(jump_time);
         }
-        let verdict = self.handled.all_before(&self.queue.cursor(), |place| self.settled.has_died(place));
-        scene.judge(Law::NoEventLost, verdict);
+        let result = self.handled.check_handled_before(&self.queue.cursor(), |position| self.settled.was_dead_lettered(position));
+        env.record_result(Invariant::NoEventLost, result);
     }
 
-    pub fn is_through(&self, scene: &Scene<'_>) -> bool {
-        let has_letters = self.driven().0 < self.letters.len() as u64;
-        self.queue.is_idle() && !has_letters && self.queue.cursor().has_reached(&scene.end)
+    pub fn is_finished(&self, env: &Environment<'_>) -> bool {
+        let has_letters = self.redriven_offset().0 < self.dead_letters.len() as u64;
+        self.queue.is_idle() && !has_letters && self.queue.cursor().has_reached(&env.end)
     }
 
     /// Checks that every event was handled. By now all dead letters were redriven to workers that no longer fail.
-    pub fn last_checks(&self, scene: &mut Scene<'_>) {
-        scene.judge(Law::NoEventLost, self.handled.all_before(&scene.end, |_| false));
+    pub fn run_final_checks(&self, env: &mut Environment<'_>) {
+        env.record_result(Invariant::NoEventLost, self.handled.check_handled_before(&env.end, |_| false));
     }
 }
 
@@ -321,6 +321,6 @@ fn key_bytes(offset: u64) -> Bytes {
     key_of(offset).to_string().into()
 }
 
-fn dead_lane() -> Lane {
-    Lane { stream: DEAD, ..lanes_of(Partition(0))[0] }
+fn dead_letter_lane() -> Lane {
+    Lane { stream: DEAD_LETTER_STREAM, ..lanes_of(Partition(0))[0] }
 }

@@ -19,7 +19,7 @@ pub fn node_row(id: NodeId, region: usize) -> NodeRow {
         peer_address: format!("n{id}:1"),
         client_address: format!("n{id}:2"),
         max_feature_level: MAX_FEATURE_LEVEL,
-        added: false,
+        added_after_genesis: false,
         replaces: None,
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use meridian_metadata::placement::ShardRow;
-use meridian_shard::{DamagedRange, Input, Proof, Proven};
+use meridian_shard::{DamagedRange, Input, RepairVerifier, VerifiedFrames};
 use meridian_storage::record::{RECORD_BYTES, RECORD_KIND_MIN};
 use meridian_storage::round::{ROUND_HEADER_BYTES, RoundHeader};
 use meridian_storage::volume::{file_name, file_number};
@@ -13,39 +13,39 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, Seq, ShardId};
 use rand::RngExt as _;
 
-use super::{At, Event, World};
+use super::{ProcessId, Event, SimCluster};
 use crate::node::Node;
 
 /// The location and header of a round on disk.
-struct Lies {
+struct RoundLocation {
     file: u64,
-    at: u64,
+    offset: u64,
     header: RoundHeader,
 }
 
 /// Flips bits on a disk in `region`, usually after crashing its process. Returns false if no disk could be damaged.
-pub(super) fn flip_bits(world: &mut World, region: usize) -> bool {
-    forget_mended(world);
+pub(super) fn flip_bits(world: &mut SimCluster, region: usize) -> bool {
+    clear_repaired_nodes(world);
     // After a region loss, another region may hold the only replica. Damaging it would be a double fault.
-    if world.current.len() < world.groups.len() || !world.lost.is_empty() {
+    if world.current_groups.len() < world.groups.len() || !world.lost_regions.is_empty() {
         return false;
     }
     let ids: Vec<NodeId> = world.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
-    let ours: Vec<NodeId> = ids.into_iter().filter(|id| World::region_of(*id) == region).collect();
-    let Some(id) = world.pick(&ours) else { return false };
-    let whole = may_damage(world, id, |_| true);
-    let copies: BTreeSet<ShardId> =
+    let region_nodes: Vec<NodeId> = ids.into_iter().filter(|id| SimCluster::region_of(*id) == region).collect();
+    let Some(id) = world.pick(&region_nodes) else { return false };
+    let can_damage_all = may_damage(world, id, |_| true);
+    let damageable_shards: BTreeSet<ShardId> =
         world.shards().into_iter().filter(|shard| may_damage(world, id, |other| other == *shard)).collect();
-    if !whole && copies.is_empty() {
+    if !can_damage_all && damageable_shards.is_empty() {
         return false;
     }
     if world.chance(80) {
-        let power = world.chance(50);
-        world.crash(id, power);
+        let power_loss = world.chance(50);
+        world.crash(id, power_loss);
     }
     let flips = world.rng.random_range(1..4);
     let Some(node) = world.nodes.get(&id) else { return false };
-    let rounds = lie(node);
+    let rounds = damageable_rounds(node);
     let Some(last) = rounds.len().checked_sub(1) else { return false };
     let mut flipped = 0;
     for _ in 0..flips {
@@ -55,109 +55,109 @@ pub(super) fn flip_bits(world: &mut World, region: usize) -> bool {
         let mask = 1u8 << world.rng.random_range(0..8);
         let Some(node) = world.nodes.get(&id) else { return false };
         let body = u64::from(round.header.body_len);
-        let at = if !whole {
-            let payloads = payloads(node, round, &copies);
-            let Some((at, len)) = world.pick(&payloads) else { continue };
-            at + world.rng.random_range(0..len)
+        let offset = if !can_damage_all {
+            let payloads = payload_ranges(node, round, &damageable_shards);
+            let Some((offset, len)) = world.pick(&payloads) else { continue };
+            offset + world.rng.random_range(0..len)
         } else if world.chance(4) {
             world.rng.random_range(0..64)
         } else if body == 0 || world.chance(20) {
-            round.at + world.rng.random_range(0..ROUND_HEADER_BYTES as u64)
+            round.offset + world.rng.random_range(0..ROUND_HEADER_BYTES as u64)
         } else {
-            round.at + ROUND_HEADER_BYTES as u64 + world.rng.random_range(0..body)
+            round.offset + ROUND_HEADER_BYTES as u64 + world.rng.random_range(0..body)
         };
         let Some(node) = world.nodes.get(&id) else { return false };
-        flipped += u64::from(node.disk.flip(&file_name(round.file), at, mask));
+        flipped += u64::from(node.disk.flip_bits(&file_name(round.file), offset, mask));
     }
     if flipped == 0 {
         return false;
     }
-    world.met.met(if whole { "fault: bits flip" } else { "fault: bits flip in the only copy" });
+    world.coverage.hit(if can_damage_all { "fault: bits flip" } else { "fault: bits flip in the only copy" });
     world.trace.line(world.now, format_args!("bits flip on the disk of {id}"));
-    let life = world.next_number;
+    let last_id = world.last_id;
     if let Some(node) = world.nodes.get_mut(&id) {
-        node.flipped = true;
+        node.bits_flipped = true;
     }
-    world.damaged.insert(id, life);
+    world.damaged_nodes.insert(id, last_id);
     true
 }
 
 /// Returns whether damaging the selected shards on this node leaves each an undamaged majority. A mirror's only replica
 /// may also be damaged, because its origin has the data.
-fn may_damage(world: &World, id: NodeId, of: impl Fn(ShardId) -> bool) -> bool {
-    let home = world.home(id);
-    let placed = &world.groups[world.group_of(id)].state;
+fn may_damage(world: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) -> bool) -> bool {
+    let local_origin = world.node_origin(id);
+    let placement = &world.groups[world.group_of(id)].state;
     let leaves_a_majority = |set: &Vec<NodeId>, shard: ShardId| {
-        let others = set.iter().filter(|node| **node != id && world.damaged.contains_key(*node)).count();
-        let alone = set.len() == 1 && shard.origin != home;
-        !set.contains(&id) || alone || 2 * (others + 1) < set.len()
+        let others = set.iter().filter(|node| **node != id && world.damaged_nodes.contains_key(*node)).count();
+        let is_sole_mirror = set.len() == 1 && shard.origin != local_origin;
+        !set.contains(&id) || is_sole_mirror || 2 * (others + 1) < set.len()
     };
-    world.shards().into_iter().filter(|shard| of(*shard)).all(|shard| {
-        placed.shard(shard).is_some_and(|row: &ShardRow| {
+    world.shards().into_iter().filter(|shard| is_selected(*shard)).all(|shard| {
+        placement.shard(shard).is_some_and(|row: &ShardRow| {
             leaves_a_majority(&row.members, shard)
-                && row.previous.as_ref().is_none_or(|set| leaves_a_majority(set, shard))
+                && row.previous_members.as_ref().is_none_or(|set| leaves_a_majority(set, shard))
                 // A learner could become the whole replica set before it restarts and detects the damage.
-                && (shard.origin != home || row.learner != Some(id))
+                && (shard.origin != local_origin || row.learner != Some(id))
         })
     })
 }
 
 /// Stops counting a node as damaged once it has restarted and has no damaged frames and no log in doubt.
-pub(super) fn forget_mended(world: &mut World) {
+pub(super) fn clear_repaired_nodes(world: &mut SimCluster) {
     let nodes = &world.nodes;
-    world.damaged.retain(|id, since| {
+    world.damaged_nodes.retain(|id, since| {
         let process = nodes.get(id).and_then(|node| node.process.as_ref());
-        !process.is_some_and(|process| process.life > *since && process.is_sound())
+        !process.is_some_and(|process| process.generation > *since && process.is_intact())
     });
 }
 
 /// Starts a linearizable read of the latest epoch that placement has started, as a damaged replica does in production.
-pub(super) fn ask_placement(world: &mut World, at: At, shard: ShardId) {
-    let group = world.group_of(at.node);
-    let Some(host) = world.process(at).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+pub(super) fn query_placement(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let group = world.group_of(pid.node);
+    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if mutant::is(Mutant::DoubtFollowsAtOnce) {
         let epoch = host.replica.promised();
-        return world.step(at.node, shard, Input::Begun { epoch, untouched: false });
+        return world.step_replica(pid.node, shard, Input::LatestEpoch { epoch, never_led: false });
     }
-    if std::mem::replace(&mut host.asking, true) {
+    if std::mem::replace(&mut host.querying_placement, true) {
         return;
     }
-    let upto = world.groups[group].log.len();
+    let read_index = world.groups[group].log.len();
     let leader = world.groups[group].leader.map(|(leader, _)| leader);
-    let answered = leader.is_some_and(|leader| {
-        world.network.is_connected(leader, at.node) && world.reaches_majority(group, leader)
+    let is_reachable = leader.is_some_and(|leader| {
+        world.network.is_connected(leader, pid.node) && world.reaches_majority(group, leader)
     });
-    let delay = if answered { 500 + world.some(2 * world.swarm.way) } else { 1_000_000 };
-    let upto = answered.then_some(upto);
-    world.after(delay, Event::Begun { at, shard, upto });
+    let delay = if is_reachable { 500 + world.random_up_to(2 * world.swarm.max_lan_delay) } else { 1_000_000 };
+    let read_index = is_reachable.then_some(read_index);
+    world.schedule_after(delay, Event::PlacementResponse { pid, shard, read_index });
 }
 
 /// Handles the result of a placement query. `read_index` is the number of commands to apply first, or `None` if the
 /// query failed.
-pub(super) fn begun(world: &mut World, at: At, shard: ShardId, upto: Option<usize>) {
-    world.apply_placement(at.node);
-    let Some(host) = world.process(at).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-    host.asking = false;
-    if !host.replica.awaits_begun() {
+pub(super) fn on_placement_response(world: &mut SimCluster, pid: ProcessId, shard: ShardId, read_index: Option<usize>) {
+    world.apply_placement(pid.node);
+    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+    host.querying_placement = false;
+    if !host.replica.awaits_latest_epoch() {
         return;
     }
-    let Some(node) = world.nodes.get(&at.node) else { return };
-    if upto.is_none_or(|upto| node.applied < upto) {
-        return ask_placement(world, at, shard);
+    let Some(node) = world.nodes.get(&pid.node) else { return };
+    if read_index.is_none_or(|read_index| node.placement_applied < read_index) {
+        return query_placement(world, pid, shard);
     }
     let Some(row) = node.placement.shard(shard).cloned() else { return };
-    world.met.met("replica: asked placement what it has begun");
-    world.step(at.node, shard, Input::Begun { epoch: row.begun, untouched: row.elected.is_none() });
+    world.coverage.hit("replica: asked placement what it has begun");
+    world.step_replica(pid.node, shard, Input::LatestEpoch { epoch: row.latest_epoch, never_led: row.elected.is_none() });
     if let Some(elected) = row.leader() {
-        world.elected(at.node, shard, elected, row.version, &row.members, row.learner);
+        world.on_elected(pid.node, shard, elected, row.version, &row.members, row.learner);
     }
 }
 
 /// Requests each damaged range from the other local replicas, then from other regions, like the production repair task.
-pub(super) fn look_for_repairs(world: &mut World, at: At) {
-    let Some(process) = world.process(at) else { return };
+pub(super) fn start_repairs(world: &mut SimCluster, pid: ProcessId) {
+    let Some(process) = world.process(pid) else { return };
     let mut ranges = Vec::new();
-    for (shard, first) in process.reader.quarantine().first_of_each() {
+    for (shard, first) in process.reader.quarantine().first_per_shard() {
         let mut next = Some(first);
         while let Some(seq) = next {
             let range = process.reader.damaged_range(shard, seq).ok().flatten();
@@ -167,79 +167,79 @@ pub(super) fn look_for_repairs(world: &mut World, at: At) {
         }
     }
     for range in ranges {
-        if world.process(at).is_some_and(|process| process.reader.reread(&range)) {
-            world.met.met("repair: the frames are whole");
+        if world.process(pid).is_some_and(|process| process.reader.recheck(&range)) {
+            world.coverage.hit("repair: the frames are whole");
             continue;
         }
-        let sources = repair_sources(world, at.node, range.shard);
-        ask_for_repair(world, at, sources, Box::new(range));
+        let sources = repair_sources(world, pid.node, range.shard);
+        request_repair(world, pid, sources, Box::new(range));
     }
-    let delay = 200_000 + world.some(500_000);
-    world.after(delay, Event::Repair(at));
+    let delay = 200_000 + world.random_up_to(500_000);
+    world.schedule_after(delay, Event::Repair(pid));
 }
 
 /// Returns repair sources in production order: the shard's other local replicas, other local nodes, the origin's nodes,
 /// then the rest.
-fn repair_sources(world: &World, id: NodeId, shard: ShardId) -> VecDeque<NodeId> {
+fn repair_sources(world: &SimCluster, id: NodeId, shard: ShardId) -> VecDeque<NodeId> {
     let Some(node) = world.nodes.get(&id) else { return VecDeque::new() };
     let voters = node.placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
     let origin = |region: usize| super::catalog_rows::region_id(region) == shard.origin.region;
     let mut others: Vec<&Node> = world.nodes.values().filter(|other| other.id != id).collect();
     others.sort_by_key(|other| {
-        let is_here = other.region == node.region;
-        (!is_here, is_here && !voters.contains(&other.id), !origin(other.region), other.region, other.id)
+        let is_local = other.region == node.region;
+        (!is_local, is_local && !voters.contains(&other.id), !origin(other.region), other.region, other.id)
     });
     others.into_iter().map(|other| other.id).collect()
 }
 
-fn ask_for_repair(world: &mut World, at: At, sources: VecDeque<NodeId>, range: Box<DamagedRange>) {
+fn request_repair(world: &mut SimCluster, pid: ProcessId, sources: VecDeque<NodeId>, range: Box<DamagedRange>) {
     let Some(source) = sources.front() else { return };
     world.trace.line(
         world.now,
-        format_args!("{} asks {source} for {} to {} of {}", at.node, range.first, range.last, range.shard),
+        format_args!("{} asks {source} for {} to {} of {}", pid.node, range.first, range.last, range.shard),
     );
-    let delay = 500 + world.some(2 * world.swarm.wan);
-    world.after(delay, Event::RepairFrom(at, sources, range));
+    let delay = 500 + world.random_up_to(2 * world.swarm.max_wan_delay);
+    world.schedule_after(delay, Event::RepairFrom(pid, sources, range));
 }
 
 /// Fetches the range from the first source, which serves only applied frames with a matching chain hash. Tries the next
 /// source on failure.
 pub(super) fn repair_from(
-    world: &mut World,
-    at: At,
+    world: &mut SimCluster,
+    pid: ProcessId,
     mut sources: VecDeque<NodeId>,
     range: Box<DamagedRange>,
 ) {
     let Some(source) = sources.pop_front() else { return };
-    let DamagedRange { shard, first, last, before, .. } = *range;
-    let is_connected = world.network.is_connected(at.node, source);
-    let process = world.here(source).filter(|_| is_connected).and_then(|source| world.process(source));
+    let DamagedRange { shard, first, last, chain_before, .. } = *range;
+    let is_connected = world.network.is_connected(pid.node, source);
+    let process = world.running_process(source).filter(|_| is_connected).and_then(|source| world.process(source));
     let proven = process.and_then(|process| {
         let applied = process.hosts.get(&shard).map_or(Seq::ZERO, |host| host.replica.marks().applied);
         let chain = process.reader.chain_at(shard, first.prev());
-        let agrees = matches!(chain, Ok(Some(chain)) if chain == before);
-        if applied < last || !agrees { None } else { prove(process, &range) }
+        let agrees = matches!(chain, Ok(Some(chain)) if chain == chain_before);
+        if applied < last || !agrees { None } else { fetch_verified(process, &range) }
     });
     let Some(proven) = proven else {
-        world.met.met("repair: the source cannot help");
-        let what = format_args!("{source} cannot help with {first} to {last} of {shard}");
-        world.trace.line(world.now, what);
-        return ask_for_repair(world, at, sources, range);
+        world.coverage.hit("repair: the source cannot help");
+        let message = format_args!("{source} cannot help with {first} to {last} of {shard}");
+        world.trace.line(world.now, message);
+        return request_repair(world, pid, sources, range);
     };
-    let Some(process) = world.process(at) else { return };
+    let Some(process) = world.process(pid) else { return };
     process.queue.repair(shard, proven);
-    world.met.met("repair: frames are stored again");
-    world.wake_disk(at);
+    world.coverage.hit("repair: frames are stored again");
+    world.wake_writer(pid);
 }
 
-fn prove(source: &crate::node::Process, range: &DamagedRange) -> Option<Proven> {
-    let mut proof = Proof::of(range.clone());
+fn fetch_verified(source: &crate::node::Process, range: &DamagedRange) -> Option<VerifiedFrames> {
+    let mut proof = RepairVerifier::new(range.clone());
     let mut next = range.first;
     loop {
         for frame in source.reader.frames(range.shard, next, 2_000).ok()? {
             next = frame.header.seq.next();
-            if proof.take(frame).ok()? {
-                return proof.meet().ok();
+            if proof.push(frame).ok()? {
+                return proof.finish().ok();
             }
         }
     }
@@ -247,18 +247,18 @@ fn prove(source: &crate::node::Process, range: &DamagedRange) -> Option<Proven> 
 
 /// Returns the rounds that may be damaged: those that a later round's header proves were synced. Damage in the last
 /// round is indistinguishable from a torn write.
-fn lie(node: &Node) -> Vec<Lies> {
+fn damageable_rounds(node: &Node) -> Vec<RoundLocation> {
     let Ok(DiskIdentity { secret, .. }) = DiskIdentity::read(&node.disk) else { return Vec::new() };
     let running = node.process.as_ref().map(|process| process.volume.next_round() - 1);
-    let proven = running.unwrap_or(node.proven);
+    let proven = running.unwrap_or(node.last_synced_round);
     let mut rounds = Vec::new();
     for name in node.disk.list().unwrap_or_default() {
         let (Some(file), Some(bytes)) = (file_number(&name), node.disk.contents(&name)) else { continue };
         for (block, i) in bytes.chunks_exact(BLOCK).zip(0u64..) {
-            let at = i * BLOCK as u64;
-            let header = RoundHeader::decode_any(block, &secret, at).ok();
+            let offset = i * BLOCK as u64;
+            let header = RoundHeader::decode_any(block, &secret, offset).ok();
             if let Some(header) = header.filter(|header| header.number < proven) {
-                rounds.push(Lies { file, at, header });
+                rounds.push(RoundLocation { file, offset, header });
             }
         }
     }
@@ -267,21 +267,21 @@ fn lie(node: &Node) -> Vec<Lies> {
 }
 
 /// Returns the file offset and length of each payload of `shards` in a round.
-fn payloads(node: &Node, round: &Lies, of: &BTreeSet<ShardId>) -> Vec<(u64, u64)> {
+fn payload_ranges(node: &Node, round: &RoundLocation, shards: &BTreeSet<ShardId>) -> Vec<(u64, u64)> {
     let Some(bytes) = node.disk.contents(&file_name(round.file)) else { return Vec::new() };
-    let from = round.at as usize + ROUND_HEADER_BYTES;
+    let from = round.offset as usize + ROUND_HEADER_BYTES;
     let body = bytes.get(from..from + round.header.body_len as usize).unwrap_or_default();
-    let (mut at, mut found) = (0, Vec::new());
-    while let Some(kind) = body.get(at) {
+    let (mut offset, mut ranges) = (0, Vec::new());
+    while let Some(kind) = body.get(offset) {
         if *kind >= RECORD_KIND_MIN {
-            at += RECORD_BYTES;
+            offset += RECORD_BYTES;
             continue;
         }
-        let Ok(header) = FrameHeader::decode(&body[at..]) else { break };
-        if of.contains(&header.shard_id()) && header.payload_len > 0 {
-            found.push(((from + at + FRAME_HEADER_BYTES) as u64, u64::from(header.payload_len)));
+        let Ok(header) = FrameHeader::decode(&body[offset..]) else { break };
+        if shards.contains(&header.shard_id()) && header.payload_len > 0 {
+            ranges.push(((from + offset + FRAME_HEADER_BYTES) as u64, u64::from(header.payload_len)));
         }
-        at += header.frame_len();
+        offset += header.frame_len();
     }
-    found
+    ranges
 }

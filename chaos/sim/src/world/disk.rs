@@ -5,130 +5,130 @@ use meridian_storage::{Entry, WriteError};
 use meridian_types::{NodeId, ShardId};
 use rand::RngExt as _;
 
-use super::{At, Event, World, dropping};
-use crate::check::{Law, doubt, stored};
-use crate::queue::Synced;
+use super::{ProcessId, Event, SimCluster, dropping};
+use crate::check::{Invariant, doubt, stored};
+use crate::queue::Completion;
 
-impl World {
+impl SimCluster {
     /// Schedules a round if writes are queued and none is in progress.
-    pub(super) fn wake_disk(&mut self, at: At) {
-        let Some(process) = self.process(at) else { return };
-        if process.queue.is_idle() || process.queue.is_writing() || process.round_due {
+    pub(super) fn wake_writer(&mut self, pid: ProcessId) {
+        let Some(process) = self.process(pid) else { return };
+        if process.queue.is_idle() || process.queue.is_writing() || process.round_scheduled {
             return;
         }
-        process.round_due = true;
-        let delay = self.some(self.swarm.sync / 4);
-        self.after(delay, Event::RoundBegins(at));
+        process.round_scheduled = true;
+        let delay = self.random_up_to(self.swarm.max_sync_delay / 4);
+        self.schedule_after(delay, Event::StartRound(pid));
     }
 
-    pub(super) fn round_begins(&mut self, at: At) {
-        let max = self.swarm.max_round;
-        let Some(process) = self.process(at) else { return };
-        process.round_due = false;
-        if !process.queue.is_writing() && process.queue.begin(max) {
+    pub(super) fn start_round(&mut self, pid: ProcessId) {
+        let max = self.swarm.max_round_bytes;
+        let Some(process) = self.process(pid) else { return };
+        process.round_scheduled = false;
+        if !process.queue.is_writing() && process.queue.start_round(max) {
             let slow = self.chance(3);
-            let delay = self.some(self.swarm.sync * if slow { 8 } else { 1 });
-            self.after(delay, Event::RoundEnds(at));
+            let delay = self.random_up_to(self.swarm.max_sync_delay * if slow { 8 } else { 1 });
+            self.schedule_after(delay, Event::FinishRound(pid));
         }
     }
 
-    pub(super) fn round_ends(&mut self, at: At) {
-        let Some(node) = self.nodes.get_mut(&at.node) else { return };
-        let Some(process) = node.process.as_mut().filter(|process| process.life == at.life) else { return };
+    pub(super) fn finish_round(&mut self, pid: ProcessId) {
+        let Some(node) = self.nodes.get_mut(&pid.node) else { return };
+        let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else { return };
         let round = process.queue.round().to_vec();
         let written = if round.is_empty() { Ok(Vec::new()) } else { process.volume.write_round(&round) };
-        let places = match written {
-            Ok(places) => places,
+        let locations = match written {
+            Ok(locations) => locations,
             // The injected crash may hit during the cleanup after a full disk.
-            Err(_) if node.disk.crashed() => return self.crash(at.node, true),
+            Err(_) if node.disk.crashed() => return self.crash(pid.node, true),
             Err(WriteError::Fatal(_)) => {
                 // Only an injected fault fails here. A failed fsync stops the process.
-                self.met.met("fault: the disk fails");
-                return self.crash(at.node, true);
+                self.coverage.hit("fault: the disk fails");
+                return self.crash(pid.node, true);
             }
-            Err(WriteError::NoSpace) if node.full => {
+            Err(WriteError::NoSpace) if node.disk_full => {
                 // The writer retries until there is space.
-                self.met.met("disk: a round waits for room");
-                return self.after(100_000, Event::RoundEnds(at));
+                self.coverage.hit("disk: a round waits for room");
+                return self.schedule_after(100_000, Event::FinishRound(pid));
             }
             Err(error) => {
-                return self.judge(
-                    Law::StoredLast,
-                    Err(format!("node {}: the volume takes nothing: {error}", at.node)),
+                return self.record_result(
+                    Invariant::RecoveryMatchesDisk,
+                    Err(format!("node {}: the volume takes nothing: {error}", pid.node)),
                 );
             }
         };
-        self.met.met("disk: round");
-        let mut sure = Ok(());
+        self.coverage.hit("disk: round");
+        let mut doubt_result = Ok(());
         for entry in &round {
             let log = node.stored.entry(entry.shard()).or_default();
             if let Entry::Doubt { shard, from: None } = entry
-                && shard.origin == node.home
+                && shard.origin == node.origin
             {
-                self.met.met("disk: a doubt is over");
-                sure = sure.and(doubt::ends(at.node, *shard, log, &self.laws.truth));
+                self.coverage.hit("disk: a doubt is over");
+                doubt_result = doubt_result.and(doubt::check_resolved(pid.node, *shard, log, &self.checkers.reference));
             }
-            log.take(entry, &self.laws.truth);
+            log.apply(entry, &self.checkers.reference);
         }
         let skipped = process.queue.skipped;
-        let complete = process.queue.end(places);
-        let mut settled = Ok(());
+        let complete = process.queue.finish_round(locations);
+        let mut idle_result = Ok(());
         for entry in &round {
             let shard = entry.shard();
             if let Some(host) = process.hosts.get(&shard)
                 && host.to_submit.is_empty()
-                && process.queue.is_clear_of(shard)
+                && process.queue.is_idle_for(shard)
                 && let Some(log) = node.stored.get(&shard)
             {
-                settled = settled.and(stored::settled(at.node, shard, log, &host.view));
+                idle_result = idle_result.and(stored::check_idle(pid.node, shard, log, &host.log));
             }
         }
-        self.met.add("disk: frame skipped that was truncated in the queue", skipped);
-        if let Some(process) = self.process(at) {
+        self.coverage.add("disk: frame skipped that was truncated in the queue", skipped);
+        if let Some(process) = self.process(pid) {
             process.queue.skipped = 0;
         }
-        self.trace.line(self.now, format_args!("{} synced a round of {}", at.node, round.len()));
-        self.judge(Law::StoredLast, settled);
-        self.judge(Law::InDoubt, sure);
-        for (shard, synced) in complete {
+        self.trace.line(self.now, format_args!("{} synced a round of {}", pid.node, round.len()));
+        self.record_result(Invariant::RecoveryMatchesDisk, idle_result);
+        self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
+        for (shard, completion) in complete {
             let delay = self.rng.random_range(0..200);
             let earliest = self.now + delay;
-            let Some(process) = self.process(at) else { return };
+            let Some(process) = self.process(pid) else { return };
             let time = process.synced_at.max(earliest);
             process.synced_at = time;
-            self.at(time, Event::Synced(at, shard, synced));
+            self.schedule_at(time, Event::Synced(pid, shard, completion));
         }
-        self.wake_disk(at);
+        self.wake_writer(pid);
     }
 
     /// Delivers a completed submission to its shard, as the shard task does.
-    pub(super) fn synced(&mut self, at: At, shard: ShardId, synced: Synced) {
-        if let Synced::Settled(places) = synced {
-            return dropping::stored_again(self, at, shard, &places);
+    pub(super) fn on_synced(&mut self, pid: ProcessId, shard: ShardId, completion: Completion) {
+        if let Completion::Settled(locations) = completion {
+            return dropping::on_frames_rewritten(self, pid, shard, &locations);
         }
-        let Some(process) = self.process(at) else { return };
+        let Some(process) = self.process(pid) else { return };
         let Some(host) = process.hosts.get_mut(&shard) else { return };
-        let input = match synced {
-            Synced::Promise(epoch) => Some(Input::Promised { epoch }),
-            Synced::Doubt(from) => from.is_none().then_some(Input::Sure),
-            Synced::Truncation(LogPoint { seq, chain, .. }) => Some(Input::Flushed { seq, chain }),
-            Synced::GivenUp | Synced::Settled(_) => None,
-            Synced::Repaired(proven, places) => {
-                let stored = process.reader.stored_again(&proven, places);
+        let input = match completion {
+            Completion::Promise(epoch) => Some(Input::Promised { epoch }),
+            Completion::Doubt(from) => from.is_none().then_some(Input::DoubtCleared),
+            Completion::Truncation(LogPoint { seq, chain, .. }) => Some(Input::Flushed { seq, chain }),
+            Completion::Discarded | Completion::Settled(_) => None,
+            Completion::Repaired(proven, locations) => {
+                let stored = process.reader.record_repaired(&proven, locations);
                 if let Err(error) = stored {
-                    self.judge(Law::OwnChecks, Err(error.to_string()));
+                    self.record_result(Invariant::CoreAssertions, Err(error.to_string()));
                 }
                 return;
             }
-            Synced::Frames(places) => {
+            Completion::Frames(locations) => {
                 let first = host.unapplied.front().map(|frame| frame.effects.header.seq);
                 let mut last = None;
-                for (point, place) in places {
+                for (point, location) in locations {
                     let index = first.and_then(|first| point.seq.0.checked_sub(first.0));
                     if let Some(frame) = index.and_then(|index| host.unapplied.get_mut(index as usize))
                         && frame.effects.header.chain == point.chain
                     {
-                        frame.effects.place = place;
+                        frame.effects.location = location;
                         frame.flushed = true;
                         last = Some(point);
                     }
@@ -137,55 +137,55 @@ impl World {
             }
         };
         if let Some(input) = input {
-            self.step(at.node, shard, input);
+            self.step_replica(pid.node, shard, input);
         }
     }
 
-    pub(super) fn flush_index(&mut self, at: At) {
+    pub(super) fn flush_index(&mut self, pid: ProcessId) {
         let idle = self.chance(30);
-        if !self.make_index_durable(at) {
+        if !self.make_index_durable(pid) {
             return;
         }
-        let Some(process) = self.process(at) else { return };
+        let Some(process) = self.process(pid) else { return };
         if idle && process.queue.is_idle() && process.volume.write_idle_round().is_err() {
-            return self.crash(at.node, true);
+            return self.crash(pid.node, true);
         }
-        self.met.met("disk: index flushed");
-        self.prepare(at);
-        let delay = self.swarm.checkpoint / 2 + self.some(self.swarm.checkpoint);
-        self.after(delay, Event::FlushIndex(at));
+        self.coverage.hit("disk: index flushed");
+        self.preallocate(pid);
+        let delay = self.swarm.index_flush_interval / 2 + self.random_up_to(self.swarm.index_flush_interval);
+        self.schedule_after(delay, Event::FlushIndex(pid));
     }
 
     /// Saves the volume's replay point in the index and flushes the index. Returns whether that succeeded.
-    pub(super) fn make_index_durable(&mut self, at: At) -> bool {
-        let Some(process) = self.process(at) else { return false };
-        let is_damaged = !process.reader.quarantine().first_of_each().is_empty();
-        let kept = process.volume.replay_points().keep_in(&process.index, is_damaged);
-        let flushed = kept.and_then(|()| process.index.flush());
+    pub(super) fn make_index_durable(&mut self, pid: ProcessId) -> bool {
+        let Some(process) = self.process(pid) else { return false };
+        let is_damaged = !process.reader.quarantine().first_per_shard().is_empty();
+        let saved = process.volume.replay_points().save_to(&process.index, is_damaged);
+        let flushed = saved.and_then(|()| process.index.flush());
         let is_durable = flushed.is_ok();
-        self.judge(Law::OwnChecks, flushed.map_err(|error| error.to_string()));
+        self.record_result(Invariant::CoreAssertions, flushed.map_err(|error| error.to_string()));
         is_durable
     }
 
     /// Preallocates volume files, as the production background thread does.
-    fn prepare(&mut self, at: At) {
-        let Some(process) = self.process(at) else { return };
-        let prepared = process.volume.prepare();
-        let gone = self.nodes.get(&at.node).is_some_and(|node| node.disk.crashed());
+    fn preallocate(&mut self, pid: ProcessId) {
+        let Some(process) = self.process(pid) else { return };
+        let prepared = process.volume.fill_pool();
+        let crashed = self.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed());
         match prepared {
             Ok(()) => {}
-            Err(WriteError::NoSpace) if !gone => self.met.met("disk: no room for a file ahead"),
-            Err(_) => self.crash(at.node, true),
+            Err(WriteError::NoSpace) if !crashed => self.coverage.hit("disk: no room for a file ahead"),
+            Err(_) => self.crash(pid.node, true),
         }
     }
 
     /// Ends a disk-full fault.
-    pub(super) fn disk_freed(&mut self, id: NodeId) {
+    pub(super) fn free_disk_space(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
-        node.full = false;
+        node.disk_full = false;
         node.disk.set_capacity(u64::MAX);
-        if let Some(at) = self.here(id) {
-            self.prepare(at);
+        if let Some(pid) = self.running_process(id) {
+            self.preallocate(pid);
         }
     }
 

@@ -3,79 +3,79 @@
 //! Production code decides what is retained, where a file's frames go and which files are released. The simulation
 //! chooses which files to settle.
 
-use meridian_shard::{Keeping, ReadError};
-use meridian_storage::{Place, WriteError};
+use meridian_shard::{LaneRetention, ReadError};
+use meridian_storage::{FrameLocation, WriteError};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Cursor, Lane, Offset, Seq, ShardId};
 
-use super::{At, Event, World};
-use crate::check::Law;
+use super::{ProcessId, Event, SimCluster};
+use crate::check::Invariant;
 
 /// Maximum number of files settled in one pass.
-const AT_ONCE: usize = 4;
+const MAX_FILES_PER_PASS: usize = 4;
 
 /// Trims all lanes and chooses the files to settle.
-pub(super) fn drop_events(world: &mut World, at: At) {
-    if !world.calm && world.chance(2) {
-        trim_by_hand(world);
+pub(super) fn run_retention(world: &mut SimCluster, pid: ProcessId) {
+    if !world.faults_stopped && world.chance(2) {
+        trim_as_operator(world);
     }
-    let keeping = world.retention.as_ref().map(|retention| retention.of(World::region_of(at.node)));
-    let Some(keeping) = keeping else { return };
-    if let Err(what) = trim_lanes(world, at, &keeping) {
-        if world.nodes.get(&at.node).is_some_and(|node| node.disk.crashed()) {
-            return world.crash(at.node, true);
+    let policy = world.retention.as_ref().map(|retention| retention.policy(SimCluster::region_of(pid.node)));
+    let Some(policy) = policy else { return };
+    if let Err(error) = trim_lanes(world, pid, &policy) {
+        if world.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) {
+            return world.crash(pid.node, true);
         }
-        return world.judge(Law::OwnChecks, Err(format!("node {} trims nothing: {what}", at.node)));
+        return world.record_result(Invariant::CoreAssertions, Err(format!("node {} trims nothing: {error}", pid.node)));
     }
-    let rolls = world.chance(20);
-    let Some(process) = world.process(at) else { return };
+    let roll_file = world.chance(20);
+    let Some(process) = world.process(pid) else { return };
     let (last, _) = process.volume.reader().end();
     let mut dead: Vec<(u64, u64)> =
-        process.index.dead_files().into_iter().map(|(file, dead)| (dead.bytes, file)).collect();
-    dead.retain(|(_, file)| *file < last && process.settler.empty.iter().all(|(empty, _)| empty != file));
+        process.index.dead_bytes_by_file().into_iter().map(|(file, dead)| (dead.bytes, file)).collect();
+    dead.retain(|(_, file)| *file < last && process.settler.settled_files.iter().all(|(empty, _)| empty != file));
     dead.sort_unstable();
-    process.settler.due = dead.into_iter().rev().take(AT_ONCE).map(|(_, file)| file).collect();
-    if rolls && matches!(process.volume.release(&[], &[]), Err(WriteError::Fatal(_))) {
-        return world.crash(at.node, true);
+    process.settler.pending_files = dead.into_iter().rev().take(MAX_FILES_PER_PASS).map(|(_, file)| file).collect();
+    if roll_file && matches!(process.volume.release(&[], &[]), Err(WriteError::Fatal(_))) {
+        return world.crash(pid.node, true);
     }
-    if mutant::is(Mutant::ReleasedTooEarly) || world.make_index_durable(at) {
-        settle(world, at);
+    if mutant::is(Mutant::ReleasedTooEarly) || world.make_index_durable(pid) {
+        settle(world, pid);
     }
 }
 
 /// Simulates an operator trimming the stream at random offsets.
-fn trim_by_hand(world: &mut World) {
-    let lanes: Vec<(Lane, Offset)> = world.laws.kept.lanes().collect();
+fn trim_as_operator(world: &mut SimCluster) {
+    let lanes: Vec<(Lane, Offset)> = world.checkers.retention.lanes().collect();
     let Some((Lane { stream, .. }, _)) = lanes.first() else { return };
     let mut cursor = Cursor::start(*stream);
     for (lane, end) in lanes {
-        let next = Offset(world.some(end.0));
+        let next = Offset(world.random_up_to(end.0));
         cursor.set(lane.origin, lane.partition, next);
     }
     if let Some(retention) = &mut world.retention {
-        world.met.met("operator: trim");
+        world.coverage.hit("operator: trim");
         retention.trim(&cursor);
     }
 }
 
-fn trim_lanes(world: &mut World, at: At, keeping: &Keeping) -> Result<(), ReadError> {
-    let now = world.clock(at.node);
-    let Some(process) = world.process(at) else { return Ok(()) };
+fn trim_lanes(world: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) -> Result<(), ReadError> {
+    let now = world.clock(pid.node);
+    let Some(process) = world.process(pid) else { return Ok(()) };
     let (index, reader) = (process.index.clone(), process.reader.clone());
     for (lane, state) in index.all_lanes()? {
         if state.start == state.end {
             continue;
         }
-        world.laws.kept.looked_at(lane, keeping, state.end, now);
-        let mut start = keeping.start(&reader, lane, &state, now)?;
+        world.checkers.retention.apply_policy(lane, policy, state.end, now);
+        let mut start = policy.retained_start(&reader, lane, &state, now)?;
         if mutant::is(Mutant::TrimmedPastReader) {
-            let kept = index.read_lane(lane, start, 1)?.pop();
-            start = kept.map_or(start, |frame| frame.next_offset());
+            let first_retained = index.read_lane(lane, start, 1)?.pop();
+            start = first_retained.map_or(start, |frame| frame.next_offset());
         }
         loop {
             let trimmed = index.trim(lane, start, now)?;
-            world.met.add("dropping: event", trimmed.events);
-            if !trimmed.more {
+            world.coverage.add("dropping: event", trimmed.events);
+            if !trimmed.has_more {
                 break;
             }
         }
@@ -84,93 +84,93 @@ fn trim_lanes(world: &mut World, at: At, keeping: &Keeping) -> Result<(), ReadEr
 }
 
 /// Queues a rewrite of the next live frames in a file that is being settled.
-pub(super) fn settle(world: &mut World, at: At) {
-    let Some(process) = world.process(at) else { return };
+pub(super) fn settle(world: &mut SimCluster, pid: ProcessId) {
+    let Some(process) = world.process(pid) else { return };
     match process.settler.next(&process.index, &process.volume) {
         Ok(Some((shard, entries))) => {
             process.queue.settle(shard, entries);
-            world.met.met("dropping: frames are stored again");
-            world.wake_disk(at);
+            world.coverage.hit("dropping: frames are stored again");
+            world.wake_writer(pid);
         }
         Ok(None) => {
-            let delay = world.some(20_000);
-            world.after(delay, Event::Release(at));
+            let delay = world.random_up_to(20_000);
+            world.schedule_after(delay, Event::ReleaseFiles(pid));
         }
-        Err(_) if world.nodes.get(&at.node).is_some_and(|node| node.disk.crashed()) => {
-            world.crash(at.node, true);
+        Err(_) if world.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) => {
+            world.crash(pid.node, true);
         }
         Err(error) => {
-            world.judge(Law::StoredLast, Err(format!("node {} cannot settle a file: {error}", at.node)));
+            world.record_result(Invariant::RecoveryMatchesDisk, Err(format!("node {} cannot settle a file: {error}", pid.node)));
         }
     }
 }
 
 /// Updates the index once the rewritten frames are synced.
-pub(super) fn stored_again(world: &mut World, at: At, shard: ShardId, places: &[Option<Place>]) {
-    let now = world.clock(at.node);
-    let Some(process) = world.process(at) else { return };
-    let settled = process.settler.written(places);
+pub(super) fn on_frames_rewritten(world: &mut SimCluster, pid: ProcessId, shard: ShardId, locations: &[Option<FrameLocation>]) {
+    let now = world.clock(pid.node);
+    let Some(process) = world.process(pid) else { return };
+    let settled = process.settler.finish_step(locations);
     if let Some(host) = process.hosts.get_mut(&shard) {
         host.has_dropped = true;
     }
-    let told = settled.map_or(Ok(()), |settled| process.index.settle(shard, &settled, now));
-    world.judge(Law::OwnChecks, told.map_err(|error| error.to_string()));
-    let delay = world.some(5_000);
-    world.after(delay, Event::Settle(at));
+    let result = settled.map_or(Ok(()), |settled| process.index.apply_compaction(shard, &settled, now));
+    world.record_result(Invariant::CoreAssertions, result.map_err(|error| error.to_string()));
+    let delay = world.random_up_to(5_000);
+    world.schedule_after(delay, Event::Settle(pid));
 }
 
 /// Releases the settled files.
-pub(super) fn release(world: &mut World, at: At) {
+pub(super) fn release_files(world: &mut SimCluster, pid: ProcessId) {
     let is_early = mutant::is(Mutant::ReleasedTooEarly);
-    if !is_early && !world.make_index_durable(at) {
+    if !is_early && !world.make_index_durable(pid) {
         return;
     }
-    let ends_here = !world.calm && world.chance(10);
-    let ops = 1 + world.some(12);
-    let Some(node) = world.nodes.get_mut(&at.node) else { return };
-    let Some(process) = node.process.as_mut().filter(|process| process.life == at.life) else { return };
+    let inject_crash = !world.faults_stopped && world.chance(10);
+    let ops = 1 + world.random_up_to(12);
+    let Some(node) = world.nodes.get_mut(&pid.node) else { return };
+    let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else { return };
     let marks = match process.index.shards() {
         Ok(marks) => marks,
-        Err(error) => return world.judge(Law::OwnChecks, Err(error.to_string())),
+        Err(error) => return world.record_result(Invariant::CoreAssertions, Err(error.to_string())),
     };
     let applied: Vec<(ShardId, Seq)> = marks.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let empty = std::mem::take(&mut process.settler.empty);
-    let mut gone = Vec::new();
-    if !empty.is_empty() {
-        if ends_here {
+    let settled_files = std::mem::take(&mut process.settler.settled_files);
+    let mut released_files = Vec::new();
+    if !settled_files.is_empty() {
+        if inject_crash {
             node.disk.crash_at(node.disk.ops() + ops);
-            world.met.met("fault: crash while files are released");
+            world.coverage.hit("fault: crash while files are released");
         }
-        match process.volume.release(&empty, &applied) {
-            Ok(released) => gone = released,
-            Err(WriteError::NoSpace) => world.met.met("dropping: no room to release files"),
-            Err(_) => return world.crash(at.node, true),
+        match process.volume.release(&settled_files, &applied) {
+            Ok(released) => released_files = released,
+            Err(WriteError::NoSpace) => world.coverage.hit("dropping: no room to release files"),
+            Err(_) => return world.crash(pid.node, true),
         }
-        world.met.add("dropping: file released", gone.len() as u64);
-        world.trace.line(world.now, format_args!("{} releases {gone:?} of {empty:?}", at.node));
+        world.coverage.add("dropping: file released", released_files.len() as u64);
+        world.trace.line(world.now, format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node));
     }
-    process.settler.empty = empty.into_iter().filter(|(file, _)| !gone.contains(file)).collect();
+    process.settler.settled_files = settled_files.into_iter().filter(|(file, _)| !released_files.contains(file)).collect();
     // Flush again, so that the next startup replays from after the released files.
-    if !is_early && !gone.is_empty() && !world.make_index_durable(at) {
+    if !is_early && !released_files.is_empty() && !world.make_index_durable(pid) {
         return;
     }
-    let grace = world.retention.as_ref().map_or(0, |retention| retention.grace);
-    world.after(grace, Event::Remove(at, gone));
+    let grace = world.retention.as_ref().map_or(0, |retention| retention.grace_period);
+    world.schedule_after(grace, Event::RemoveFiles(pid, released_files));
 }
 
 /// Deletes released files after their grace period.
-pub(super) fn remove_files(world: &mut World, at: At, files: &[u64]) {
-    let Some(node) = world.nodes.get_mut(&at.node) else { return };
-    let Some(process) = node.process.as_mut().filter(|process| process.life == at.life) else { return };
+pub(super) fn remove_files(world: &mut SimCluster, pid: ProcessId, files: &[u64]) {
+    let Some(node) = world.nodes.get_mut(&pid.node) else { return };
+    let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else { return };
     for &file in files {
-        if process.volume.give_back(file).is_err() {
-            return world.crash(at.node, true);
+        if process.volume.recycle(file).is_err() {
+            return world.crash(pid.node, true);
         }
-        if let Err(error) = process.index.forget_file(file) {
-            return world.judge(Law::OwnChecks, Err(error.to_string()));
+        if let Err(error) = process.index.remove_file(file) {
+            return world.record_result(Invariant::CoreAssertions, Err(error.to_string()));
         }
     }
-    let every = world.retention.as_ref().map_or(0, |retention| retention.every);
-    let delay = every / 2 + world.some(every);
-    world.after(delay, Event::Drop(at));
+    let interval = world.retention.as_ref().map_or(0, |retention| retention.interval);
+    let delay = interval / 2 + world.random_up_to(interval);
+    world.schedule_after(delay, Event::RunRetention(pid));
 }

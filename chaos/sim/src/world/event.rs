@@ -4,17 +4,17 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use meridian_metadata::driver;
-use meridian_mirror::{FeedEffect, FeedInput, LinkEffect, RefusedReason};
-use meridian_shard::{Ack, DamagedRange, Message, Publish, Reject, RequestId};
+use meridian_mirror::{FeedEffect, FeedInput, LinkEffect, RejectReason};
+use meridian_shard::{Ack, DamagedRange, Message, Publish, Rejection, RequestId};
 use meridian_types::{Boot, LeaderEpoch, NodeId, Seq, ShardId};
 
-use crate::queue::Synced;
+use crate::queue::Completion;
 
 /// Identifies one run of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct At {
+pub struct ProcessId {
     pub node: NodeId,
-    pub life: u64,
+    pub generation: u64,
 }
 
 /// A message between nodes of one region.
@@ -23,96 +23,96 @@ pub enum Packet {
     Replica(ShardId, Message),
     Heartbeat(driver::Heartbeat),
     Fence(Vec<(ShardId, LeaderEpoch)>),
-    Fenced(Boot, Vec<driver::FenceAnswer>),
-    Tell(Vec<driver::Election>),
+    Fenced(Boot, Vec<driver::FenceResponse>),
+    Elections(Vec<driver::Election>),
 }
 
 /// A message from a source to a mirror.
 #[derive(Clone, Debug)]
-pub enum Reply {
+pub enum SourceMessage {
     Feed(FeedEffect),
-    Refused { shard: ShardId, reason: RefusedReason, last: Seq, message: String, holders: Vec<NodeId> },
+    Rejected { shard: ShardId, reason: RejectReason, last: Seq, message: String, holders: Vec<NodeId> },
     Pong,
 }
 
 /// A scheduled simulation event.
 #[derive(Clone, Debug)]
 pub enum Event {
-    RoundBegins(At),
-    RoundEnds(At),
-    Synced(At, ShardId, Synced),
-    FlushIndex(At),
-    Drop(At),
-    Settle(At),
-    Release(At),
-    Remove(At, Vec<u64>),
-    GoOnBehind(At, ShardId),
+    StartRound(ProcessId),
+    FinishRound(ProcessId),
+    Synced(ProcessId, ShardId, Completion),
+    FlushIndex(ProcessId),
+    RunRetention(ProcessId),
+    Settle(ProcessId),
+    ReleaseFiles(ProcessId),
+    RemoveFiles(ProcessId, Vec<u64>),
+    SkipToCheckpoint(ProcessId, ShardId),
     Start(NodeId),
-    Packet { from: NodeId, to: At, connection: u64, packet: Box<Packet> },
-    Connected { node: At, peer: NodeId, connection: u64 },
-    Pump { at: At, shard: ShardId, to: NodeId },
-    Heartbeat(At),
-    ConfirmEnds(At, ShardId, RequestId),
+    Packet { from: NodeId, to: ProcessId, connection: u64, packet: Box<Packet> },
+    Connected { node: ProcessId, peer: NodeId, connection: u64 },
+    FeedFollower { pid: ProcessId, shard: ShardId, to: NodeId },
+    Heartbeat(ProcessId),
+    ConfirmTimeout(ProcessId, ShardId, RequestId),
     GroupTick(usize),
     LeadershipTick(usize, u64),
-    LeadershipEnds(usize, u64),
-    Ordered { group: usize, command: Bytes },
-    NotOrdered { group: usize, leadership: u64 },
+    EndLeadership(usize, u64),
+    ProposalCommitted { group: usize, command: Bytes },
+    ProposalLost { group: usize, leadership: u64 },
     ApplyPlacement(NodeId),
     ApplyCatalog(NodeId),
     LoseDisks(usize),
     Restore(usize),
-    LinkTick(At),
-    LinkConnect(At, usize),
-    LinkOpened(At, usize, NodeId, u64),
+    LinkTick(ProcessId),
+    LinkConnect(ProcessId, usize),
+    LinkOpened(ProcessId, usize, NodeId, u64),
     LinkConnected(u64),
     LinkRequest(u64, Box<LinkEffect>),
-    LinkReply(u64, Box<Reply>),
+    LinkReply(u64, Box<SourceMessage>),
     SessionTick(u64, u64),
-    SessionLooks(u64, Box<FeedInput>),
-    ShowCopy(At, ShardId),
-    Mark(At, ShardId),
-    Begun { at: At, shard: ShardId, upto: Option<usize> },
-    Repair(At),
-    RepairFrom(At, VecDeque<NodeId>, Box<DamagedRange>),
-    Said { from: NodeId, to: At, shard: ShardId, message: Box<Message> },
+    SessionInput(u64, Box<FeedInput>),
+    ReportMirror(ProcessId, ShardId),
+    WriteAppliedMark(ProcessId, ShardId),
+    PlacementResponse { pid: ProcessId, shard: ShardId, read_index: Option<usize> },
+    Repair(ProcessId),
+    RepairFrom(ProcessId, VecDeque<NodeId>, Box<DamagedRange>),
+    ReplicaMessage { from: NodeId, to: ProcessId, shard: ShardId, message: Box<Message> },
     Operation,
     Publish { node: NodeId, client: usize, ticket: u64, publish: Box<Publish> },
-    Answer { client: usize, batch: u64, answer: Result<Ack, Reject> },
+    PublishResponse { client: usize, batch: u64, response: Result<Ack, Rejection> },
     TimedOut { client: usize, ticket: u64 },
-    Kick(usize),
+    SendPending(usize),
     Fault,
     DiskFreed(NodeId),
-    Mend(Vec<(NodeId, NodeId)>),
+    HealCuts(Vec<(NodeId, NodeId)>),
 }
 
 impl Event {
     /// Returns the node on which the event runs. The event is delayed while that node is paused.
     pub fn node(&self) -> Option<NodeId> {
         match self {
-            Self::RoundBegins(at)
-            | Self::RoundEnds(at)
-            | Self::Synced(at, ..)
-            | Self::FlushIndex(at)
-            | Self::Drop(at)
-            | Self::Settle(at)
-            | Self::Release(at)
-            | Self::Remove(at, _)
-            | Self::GoOnBehind(at, _)
-            | Self::Pump { at, .. }
-            | Self::Heartbeat(at)
-            | Self::ConfirmEnds(at, ..)
-            | Self::LinkTick(at)
-            | Self::LinkConnect(at, _)
-            | Self::LinkOpened(at, ..)
-            | Self::ShowCopy(at, _)
-            | Self::Mark(at, _)
-            | Self::Begun { at, .. }
-            | Self::Repair(at)
-            | Self::RepairFrom(at, ..)
-            | Self::Said { to: at, .. }
-            | Self::Packet { to: at, .. }
-            | Self::Connected { node: at, .. } => Some(at.node),
+            Self::StartRound(pid)
+            | Self::FinishRound(pid)
+            | Self::Synced(pid, ..)
+            | Self::FlushIndex(pid)
+            | Self::RunRetention(pid)
+            | Self::Settle(pid)
+            | Self::ReleaseFiles(pid)
+            | Self::RemoveFiles(pid, _)
+            | Self::SkipToCheckpoint(pid, _)
+            | Self::FeedFollower { pid, .. }
+            | Self::Heartbeat(pid)
+            | Self::ConfirmTimeout(pid, ..)
+            | Self::LinkTick(pid)
+            | Self::LinkConnect(pid, _)
+            | Self::LinkOpened(pid, ..)
+            | Self::ReportMirror(pid, _)
+            | Self::WriteAppliedMark(pid, _)
+            | Self::PlacementResponse { pid, .. }
+            | Self::Repair(pid)
+            | Self::RepairFrom(pid, ..)
+            | Self::ReplicaMessage { to: pid, .. }
+            | Self::Packet { to: pid, .. }
+            | Self::Connected { node: pid, .. } => Some(pid.node),
             Self::ApplyPlacement(node) | Self::ApplyCatalog(node) | Self::Publish { node, .. } => Some(*node),
             _ => None,
         }

@@ -1,54 +1,54 @@
 //! Writes random key-value rows to logs, and checks them on the replicas that applied them.
 
 use bytes::Bytes;
-use meridian_shard::{Input, Keep, RequestId};
-use meridian_storage::KeptRow;
+use meridian_shard::{Input, StoreRows, RequestId};
+use meridian_storage::StateRow;
 use meridian_types::{Seq, ShardId, TenantId};
 use rand::RngExt as _;
 
-use super::{At, World};
-use crate::check::Law;
+use super::{ProcessId, SimCluster};
+use crate::check::Invariant;
 
 /// Number of distinct keys. Small, so that most frames are soon superseded.
-const KEYS: u8 = 6;
+const KEY_COUNT: u8 = 6;
 /// Maximum number of rows in a frame.
-const ROWS: u64 = 3;
+const MAX_ROWS: u64 = 3;
 
 /// Writes random rows through a random shard's leader.
-pub(super) fn keep(world: &mut World) -> Option<()> {
-    let (at, shard) = world.some_leader()?;
-    let number = world.number();
-    let count = world.some(ROWS);
+pub(super) fn write_rows(world: &mut SimCluster) -> Option<()> {
+    let (pid, shard) = world.random_leader()?;
+    let number = world.next_id();
+    let count = world.random_up_to(MAX_ROWS);
     let mut rows = Vec::new();
     for _ in 0..count {
-        let key = vec![world.rng.random_range(0..KEYS)].into();
+        let key = vec![world.rng.random_range(0..KEY_COUNT)].into();
         // An empty value is a tombstone.
         let value = if world.chance(20) { Bytes::new() } else { number.to_string().into() };
-        rows.push(KeptRow { key, value });
+        rows.push(StateRow { key, value });
     }
-    let process = world.process(at)?;
+    let process = world.process(pid)?;
     process.next_request += 1;
     let request = RequestId(process.next_request);
-    world.met.met("operation: keep rows");
-    let keep = Keep { request, tenant: TenantId(0), payload: KeptRow::payload(&rows) };
-    world.step(at.node, shard, Input::Keep(keep));
+    world.coverage.hit("operation: keep rows");
+    let write = StoreRows { request, tenant: TenantId(0), payload: StateRow::encode_all(&rows) };
+    world.step_replica(pid.node, shard, Input::StoreRows(write));
     Some(())
 }
 
 /// Checks a node's rows for `shard` against the log up to its applied mark.
-pub(super) fn look_at_rows(world: &mut World, at: At, shard: ShardId) {
-    let Some(process) = world.process(at) else { return };
+pub(super) fn check_rows(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let Some(process) = world.process(pid) else { return };
     let has_dropped = process.hosts.get(&shard).is_some_and(|host| host.has_dropped);
     let index = process.index.clone();
     let read = index.applied(shard).and_then(|mark| {
         let applied = mark.map_or(Seq::ZERO, |mark| mark.seq);
-        Ok((applied, index.kept(shard, &[], None, usize::MAX)?))
+        Ok((applied, index.state_rows(shard, &[], None, usize::MAX)?))
     });
     let (applied, rows) = match read {
         Ok(read) => read,
-        Err(error) => return world.judge(Law::OwnChecks, Err(error.to_string())),
+        Err(error) => return world.record_result(Invariant::CoreAssertions, Err(error.to_string())),
     };
-    let who = format!("node {}", at.node);
-    let verdict = world.laws.rows.has(&who, (shard, applied), &rows, has_dropped);
-    world.judge(Law::KeptRows, verdict);
+    let holder = format!("node {}", pid.node);
+    let result = world.checkers.rows.check_rows(&holder, (shard, applied), &rows, has_dropped);
+    world.record_result(Invariant::RowsMatchLog, result);
 }

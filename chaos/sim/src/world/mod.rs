@@ -35,31 +35,31 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::check::stored::StoredLog;
-use crate::check::{Law, Laws};
+use crate::check::{Invariant, Checkers};
 use crate::coverage::Coverage;
 use crate::network::Network;
 use crate::node::Node;
 use crate::retention::Retention;
 use crate::run::{MIN_FAULT_COUNT, MIN_OPERATIONS};
-use crate::swarm::Swarm;
+use crate::swarm::SwarmConfig;
 use crate::trace::Trace;
 use catalog::CatalogLog;
 use clients::Clients;
-pub use event::{At, Event, Packet, Reply};
+pub use event::{ProcessId, Event, Packet, SourceMessage};
 use links::Connection;
-use placement::Group;
-use restore::Past;
+use placement::PlacementGroup;
+use restore::PastIncarnations;
 
 /// Initial wall-clock time in milliseconds. Large enough for clocks to jump back.
-const EPOCH: u64 = 10_000_000_000;
+const CLOCK_START_MS: u64 = 10_000_000_000;
 /// Time allowed for recovery after faults stop, in µs.
-const HEALING: u64 = 120_000_000;
+const RECOVERY_TIMEOUT_US: u64 = 120_000_000;
 
 /// The state of a running history.
-pub struct World {
+pub struct SimCluster {
     pub seed: u64,
     pub rng: Rng,
-    pub swarm: Swarm,
+    pub swarm: SwarmConfig,
     /// Retention settings, or `None` if everything is retained.
     retention: Option<Retention>,
     /// Simulated time in µs.
@@ -67,44 +67,44 @@ pub struct World {
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
     pub nodes: BTreeMap<NodeId, Node>,
-    pub groups: Vec<Group>,
+    pub groups: Vec<PlacementGroup>,
     /// Index of each region's newest placement group.
-    pub current: Vec<usize>,
+    pub current_groups: Vec<usize>,
     pub catalog: CatalogLog,
     /// Regions that permanently lost a majority of their disks and are not yet restored, with the lost nodes.
-    lost: BTreeMap<usize, Vec<NodeId>>,
+    lost_regions: BTreeMap<usize, Vec<NodeId>>,
     /// Regions about to lose their disks, each with an optional node to spare. Their clients receive no more responses.
-    doomed: BTreeMap<usize, Option<NodeId>>,
+    failing_regions: BTreeMap<usize, Option<NodeId>>,
     /// Logs that were synced on permanently lost disks.
-    graves: BTreeMap<NodeId, BTreeMap<ShardId, StoredLog>>,
-    past: Past,
+    lost_disks: BTreeMap<NodeId, BTreeMap<ShardId, StoredLog>>,
+    past: PastIncarnations,
     pub network: Network,
     connections: BTreeMap<u64, Connection>,
     /// Replica set of each leadership, by placement group, shard and epoch.
-    sets: BTreeMap<(usize, ShardId, LeaderEpoch), ReplicaSet>,
+    replica_sets: BTreeMap<(usize, ShardId, LeaderEpoch), ReplicaSet>,
     pub clients: Clients,
-    pub laws: Laws,
+    pub checkers: Checkers,
     /// Nodes with unrepaired disk damage, each with the last ID allocated before the damage.
-    damaged: BTreeMap<NodeId, u64>,
+    damaged_nodes: BTreeMap<NodeId, u64>,
     pub trace: Trace,
-    pub met: Coverage,
-    next_number: u64,
+    pub coverage: Coverage,
+    last_id: u64,
     /// Whether fault injection has stopped.
-    pub calm: bool,
+    pub faults_stopped: bool,
     pub faults: u64,
     pub operations: u64,
     pub steps: u64,
 }
 
-impl World {
+impl SimCluster {
     /// Creates a cluster and schedules its first events.
     pub fn new(seed: u64, keep_trace: bool) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
-        let swarm = Swarm::draw(&mut rng);
+        let swarm = SwarmConfig::random(&mut rng);
         // Retention and bit flips are exclusive: a frame damaged on one node and deleted on all others cannot be
         // repaired.
-        let retention = (swarm.weights.flip == 0).then(|| Retention::draw(seed, swarm.regions));
-        let mut world = Self {
+        let retention = (swarm.weights.bit_flip == 0).then(|| Retention::random(seed, swarm.regions));
+        let mut cluster = Self {
             seed,
             clients: Clients::new(&swarm, &mut rng),
             retention,
@@ -114,140 +114,140 @@ impl World {
             next_event: 0,
             nodes: BTreeMap::new(),
             groups: Vec::new(),
-            current: Vec::new(),
+            current_groups: Vec::new(),
             catalog: CatalogLog::default(),
-            lost: BTreeMap::new(),
-            doomed: BTreeMap::new(),
-            graves: BTreeMap::new(),
-            past: Past::default(),
+            lost_regions: BTreeMap::new(),
+            failing_regions: BTreeMap::new(),
+            lost_disks: BTreeMap::new(),
+            past: PastIncarnations::default(),
             network: Network::default(),
             connections: BTreeMap::new(),
-            sets: BTreeMap::new(),
-            laws: Laws::default(),
-            damaged: BTreeMap::new(),
+            replica_sets: BTreeMap::new(),
+            checkers: Checkers::default(),
+            damaged_nodes: BTreeMap::new(),
             trace: Trace::new(keep_trace),
-            met: Coverage::default(),
-            next_number: 0,
-            calm: false,
+            coverage: Coverage::default(),
+            last_id: 0,
+            faults_stopped: false,
             faults: 0,
             operations: 0,
             steps: 0,
             swarm,
         };
-        let swarm = world.swarm.clone();
-        world.trace.line(0, format_args!("{swarm:?}"));
-        if let Some(retention) = &world.retention {
-            world.trace.line(0, format_args!("{retention:?}"));
+        let swarm = cluster.swarm.clone();
+        cluster.trace.line(0, format_args!("{swarm:?}"));
+        if let Some(retention) = &cluster.retention {
+            cluster.trace.line(0, format_args!("{retention:?}"));
         }
-        world.genesis();
+        cluster.bootstrap_catalog();
         for region in 0..swarm.regions {
-            world.found(region);
+            cluster.bootstrap_region(region);
         }
-        let ids: Vec<NodeId> = world.nodes.keys().copied().collect();
+        let ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
         for id in ids {
-            world.start(id);
+            cluster.start_node(id);
         }
         for region in 0..swarm.regions {
-            world.after(0, Event::GroupTick(world.current[region]));
+            cluster.schedule_after(0, Event::GroupTick(cluster.current_groups[region]));
         }
-        world.after(1_000_000, Event::Operation);
-        world.after(1_200_000, Event::Fault);
-        world
+        cluster.schedule_after(1_000_000, Event::Operation);
+        cluster.schedule_after(1_200_000, Event::Fault);
+        cluster
     }
 
     /// Runs the history: the fault phase, recovery, then the final checks.
     pub fn run(&mut self) {
-        let thin = |world: &Self| world.operations < MIN_OPERATIONS || world.faults < MIN_FAULT_COUNT;
-        while !self.is_over() && (self.now < self.swarm.chaos || thin(self)) {
-            self.next();
+        let is_too_short = |cluster: &Self| cluster.operations < MIN_OPERATIONS || cluster.faults < MIN_FAULT_COUNT;
+        while !self.has_violation() && (self.now < self.swarm.fault_duration || is_too_short(self)) {
+            self.run_next_event();
         }
-        healing::heal(self);
-        let deadline = self.now + HEALING;
-        while !self.is_over() {
-            let missing = healing::missing(self);
-            if missing.is_empty() {
+        healing::stop_faults(self);
+        let deadline = self.now + RECOVERY_TIMEOUT_US;
+        while !self.has_violation() {
+            let problems = healing::remaining_problems(self);
+            if problems.is_empty() {
                 break;
             }
             if self.now > deadline {
-                let verdict = crate::check::liveness::well(&missing, HEALING);
-                return self.laws.judge(Law::GetsWell, verdict);
+                let result = crate::check::liveness::check_recovered(&problems, RECOVERY_TIMEOUT_US);
+                return self.checkers.record_result(Invariant::Liveness, result);
             }
             let until = self.now + 200_000;
-            while self.now < until && !self.is_over() {
-                self.next();
+            while self.now < until && !self.has_violation() {
+                self.run_next_event();
             }
         }
-        if !self.is_over() {
-            healing::last_checks(self);
+        if !self.has_violation() {
+            healing::run_final_checks(self);
         }
-        if !self.is_over() {
-            truncation::release_a_truncation(self);
+        if !self.has_violation() {
+            truncation::check_released_truncation(self);
         }
     }
 
     /// Returns whether an invariant has been violated.
-    pub fn is_over(&self) -> bool {
-        self.laws.breach.is_some()
+    pub fn has_violation(&self) -> bool {
+        self.checkers.violation.is_some()
     }
 
-    pub fn judge(&mut self, law: Law, verdict: Result<(), String>) {
-        if let Err(what) = &verdict {
-            self.trace.line(self.now, format_args!("BREACH of {law}: {what}"));
+    pub fn record_result(&mut self, invariant: Invariant, result: Result<(), String>) {
+        if let Err(message) = &result {
+            self.trace.line(self.now, format_args!("BREACH of {invariant}: {message}"));
         }
-        self.laws.judge(law, verdict);
+        self.checkers.record_result(invariant, result);
     }
 
     /// Allocates a unique ID.
-    fn number(&mut self) -> u64 {
-        self.next_number += 1;
-        self.next_number
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
     }
 
-    fn at(&mut self, time: u64, event: Event) {
+    fn schedule_at(&mut self, time: u64, event: Event) {
         self.events.insert((time.max(self.now), self.next_event), event);
         self.next_event += 1;
     }
 
-    fn after(&mut self, delay: u64, event: Event) {
-        self.at(self.now + delay, event);
+    fn schedule_after(&mut self, delay: u64, event: Event) {
+        self.schedule_at(self.now + delay, event);
     }
 
-    fn some(&mut self, most: u64) -> u64 {
-        self.rng.random_range(0..=most)
+    fn random_up_to(&mut self, max: u64) -> u64 {
+        self.rng.random_range(0..=max)
     }
 
     fn chance(&mut self, percent: u32) -> bool {
         self.rng.random_range(0..100) < percent
     }
 
-    fn pick<T: Clone>(&mut self, of: &[T]) -> Option<T> {
-        if of.is_empty() { None } else { Some(of[self.rng.random_range(0..of.len())].clone()) }
+    fn pick<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+        if items.is_empty() { None } else { Some(items[self.rng.random_range(0..items.len())].clone()) }
     }
 
     /// Returns the monotonic time in milliseconds.
-    fn steady(&self) -> Timestamp {
+    fn monotonic_time(&self) -> Timestamp {
         Timestamp(self.now / 1000)
     }
 
     /// Returns a node's wall-clock time, including its skew.
     fn clock(&self, id: NodeId) -> Timestamp {
-        let skew = self.nodes.get(&id).map_or(0, |node| node.skew);
-        Timestamp((EPOCH + self.now / 1000).saturating_add_signed(skew))
+        let skew = self.nodes.get(&id).map_or(0, |node| node.clock_skew_ms);
+        Timestamp((CLOCK_START_MS + self.now / 1000).saturating_add_signed(skew))
     }
 
     /// Returns a region's current origin, which its nodes may not know yet.
     fn origin(&self, region: usize) -> Origin {
-        self.groups[self.current[region]].origin
+        self.groups[self.current_groups[region]].origin
     }
 
     /// Returns the origin under which a node's process writes.
-    fn home(&self, id: NodeId) -> Origin {
-        self.nodes.get(&id).map(|node| node.home).unwrap_or_default()
+    fn node_origin(&self, id: NodeId) -> Origin {
+        self.nodes.get(&id).map(|node| node.origin).unwrap_or_default()
     }
 
     /// Returns the log synced on a node's disk, even if the disk has since been lost.
-    fn stored(&self, id: NodeId, shard: ShardId) -> Option<&StoredLog> {
-        let logs = self.nodes.get(&id).map(|node| &node.stored).or_else(|| self.graves.get(&id))?;
+    fn stored_log(&self, id: NodeId, shard: ShardId) -> Option<&StoredLog> {
+        let logs = self.nodes.get(&id).map(|node| &node.stored).or_else(|| self.lost_disks.get(&id))?;
         logs.get(&shard)
     }
 
@@ -264,81 +264,81 @@ impl World {
         VolumeConfig {
             file_bytes: self.swarm.file_bytes,
             max_round_bytes: 16 << 10,
-            stock: 1,
+            spare_files: 1,
             reserve_bytes: 0,
         }
     }
 
     /// Returns the process if it is still running.
-    fn process(&mut self, at: At) -> Option<&mut crate::node::Process> {
-        self.nodes.get_mut(&at.node)?.process.as_mut().filter(|process| process.life == at.life)
+    fn process(&mut self, pid: ProcessId) -> Option<&mut crate::node::Process> {
+        self.nodes.get_mut(&pid.node)?.process.as_mut().filter(|process| process.generation == pid.generation)
     }
 
-    fn here(&self, node: NodeId) -> Option<At> {
-        let life = self.nodes.get(&node)?.process.as_ref()?.life;
-        Some(At { node, life })
+    fn running_process(&self, node: NodeId) -> Option<ProcessId> {
+        let generation = self.nodes.get(&node)?.process.as_ref()?.generation;
+        Some(ProcessId { node, generation })
     }
 
-    fn next(&mut self) {
+    fn run_next_event(&mut self) {
         let Some(((time, _), event)) = self.events.pop_first() else { return };
         self.now = time;
         if let Some(until) = event.node().and_then(|id| self.nodes.get(&id)).map(|node| node.frozen_until)
             && until > self.now
         {
-            return self.at(until, event);
+            return self.schedule_at(until, event);
         }
         self.steps += 1;
         match event {
-            Event::RoundBegins(at) => self.round_begins(at),
-            Event::RoundEnds(at) => self.round_ends(at),
-            Event::Synced(at, shard, synced) => self.synced(at, shard, synced),
-            Event::FlushIndex(at) => self.flush_index(at),
-            Event::Drop(at) => dropping::drop_events(self, at),
-            Event::Settle(at) => dropping::settle(self, at),
-            Event::Release(at) => dropping::release(self, at),
-            Event::Remove(at, files) => dropping::remove_files(self, at, &files),
-            Event::GoOnBehind(at, shard) => skipping::go_on_behind(self, at, shard),
-            Event::Start(id) => self.start(id),
-            Event::Packet { from, to, connection, packet } => self.arrives(from, to, connection, *packet),
-            Event::Connected { node, peer, connection } => self.connected(node, peer, connection),
-            Event::Pump { at, shard, to } => self.pump(at, shard, to),
-            Event::Heartbeat(at) => self.heartbeat(at),
-            Event::ConfirmEnds(at, shard, request) => sessions::confirmed(self, at, shard, request, None),
+            Event::StartRound(pid) => self.start_round(pid),
+            Event::FinishRound(pid) => self.finish_round(pid),
+            Event::Synced(pid, shard, synced) => self.on_synced(pid, shard, synced),
+            Event::FlushIndex(pid) => self.flush_index(pid),
+            Event::RunRetention(pid) => dropping::run_retention(self, pid),
+            Event::Settle(pid) => dropping::settle(self, pid),
+            Event::ReleaseFiles(pid) => dropping::release_files(self, pid),
+            Event::RemoveFiles(pid, files) => dropping::remove_files(self, pid, &files),
+            Event::SkipToCheckpoint(pid, shard) => skipping::drain_skip_buffer(self, pid, shard),
+            Event::Start(id) => self.start_node(id),
+            Event::Packet { from, to, connection, packet } => self.on_packet(from, to, connection, *packet),
+            Event::Connected { node, peer, connection } => self.on_connected(node, peer, connection),
+            Event::FeedFollower { pid, shard, to } => self.feed_follower(pid, shard, to),
+            Event::Heartbeat(pid) => self.send_heartbeat(pid),
+            Event::ConfirmTimeout(pid, shard, request) => sessions::on_leadership_confirmed(self, pid, shard, request, None),
             Event::GroupTick(group) => self.group_tick(group),
             Event::LeadershipTick(group, leadership) => self.leadership_tick(group, leadership),
-            Event::LeadershipEnds(group, leadership) => self.leadership_ends(group, leadership),
-            Event::Ordered { group, command } => self.ordered(group, command),
-            Event::NotOrdered { group, leadership } => {
-                self.drive(group, leadership, meridian_metadata::driver::Input::Refused);
+            Event::EndLeadership(group, leadership) => self.end_leadership(group, leadership),
+            Event::ProposalCommitted { group, command } => self.commit_proposal(group, command),
+            Event::ProposalLost { group, leadership } => {
+                self.step_driver(group, leadership, meridian_metadata::driver::Input::ProposalFailed);
             }
             Event::ApplyPlacement(id) => self.apply_placement(id),
             Event::ApplyCatalog(id) => self.apply_catalog(id),
             Event::LoseDisks(region) => restore::lose_disks(self, region),
             Event::Restore(region) => restore::restore(self, region),
-            Event::LinkTick(at) => self.link_tick(at),
-            Event::LinkConnect(at, region) => self.link_connect(at, region),
-            Event::LinkOpened(at, region, node, attempt) => self.open_another(at, region, node, attempt),
-            Event::LinkConnected(connection) => self.link_connected(connection),
-            Event::LinkRequest(connection, request) => sessions::link_request(self, connection, *request),
-            Event::LinkReply(connection, reply) => self.link_reply(connection, *reply),
+            Event::LinkTick(pid) => self.link_tick(pid),
+            Event::LinkConnect(pid, region) => self.link_connect(pid, region),
+            Event::LinkOpened(pid, region, node, attempt) => self.open_extra_connection(pid, region, node, attempt),
+            Event::LinkConnected(connection) => self.on_link_connected(connection),
+            Event::LinkRequest(connection, request) => sessions::on_link_request(self, connection, *request),
+            Event::LinkReply(connection, reply) => self.on_link_reply(connection, *reply),
             Event::SessionTick(connection, count) => sessions::session_tick(self, connection, count),
-            Event::SessionLooks(connection, input) => sessions::step_session(self, connection, *input),
-            Event::ShowCopy(at, shard) => self.show_copy(at, shard),
-            Event::Mark(at, shard) => self.mark(at, shard),
-            Event::Begun { at, shard, upto } => damage::begun(self, at, shard, upto),
-            Event::Repair(at) => damage::look_for_repairs(self, at),
-            Event::RepairFrom(at, sources, range) => damage::repair_from(self, at, sources, range),
-            Event::Said { from, to, shard, message } => self.replica_says(from, to, shard, *message),
-            Event::Operation => self.operation(),
+            Event::SessionInput(connection, input) => sessions::step_session(self, connection, *input),
+            Event::ReportMirror(pid, shard) => self.report_mirror(pid, shard),
+            Event::WriteAppliedMark(pid, shard) => self.write_applied_mark(pid, shard),
+            Event::PlacementResponse { pid, shard, read_index } => damage::on_placement_response(self, pid, shard, read_index),
+            Event::Repair(pid) => damage::start_repairs(self, pid),
+            Event::RepairFrom(pid, sources, range) => damage::repair_from(self, pid, sources, range),
+            Event::ReplicaMessage { from, to, shard, message } => self.on_replica_message(from, to, shard, *message),
+            Event::Operation => self.run_operation(),
             Event::Publish { node, client, ticket, publish } => {
-                self.publish_arrives(node, client, ticket, *publish)
+                self.on_publish(node, client, ticket, *publish)
             }
-            Event::Answer { client, batch, answer } => self.answered(client, batch, answer),
-            Event::TimedOut { client, ticket } => self.timed_out(client, ticket),
-            Event::Kick(client) => self.kick(client),
-            Event::Fault => self.fault(),
-            Event::DiskFreed(id) => self.disk_freed(id),
-            Event::Mend(ways) => self.mend(&ways),
+            Event::PublishResponse { client, batch, response } => self.on_publish_response(client, batch, response),
+            Event::TimedOut { client, ticket } => self.on_timeout(client, ticket),
+            Event::SendPending(client) => self.send_pending(client),
+            Event::Fault => self.inject_random_fault(),
+            Event::DiskFreed(id) => self.free_disk_space(id),
+            Event::HealCuts(directions) => self.heal_cuts(&directions),
         }
         // A crash injected into a disk operation ends the process, even if the product tolerates that operation's error.
         let crashed = self.nodes.values().filter(|node| node.is_up() && node.disk.crashed());

@@ -1,28 +1,28 @@
 //! Coverage labels for the branches of the cores: replica roles, inputs and effects.
 
 use meridian_metadata::driver;
-use meridian_metadata::placement::Change;
-use meridian_mirror::{ConnectionsInput, FeedInput, LinkEffect, LinkInput, RefusedReason};
-use meridian_shard::{Effect, FenceAnswer, Home, Input, Message};
+use meridian_metadata::placement::ChangeMembers;
+use meridian_mirror::{ConnectionsInput, FeedInput, LinkEffect, LinkInput, RejectReason};
+use meridian_shard::{Effect, FenceResponse, ShardKind, Input, Message};
 
 use meridian_storage::{Damage, DamageKind};
 
-use crate::host::Host;
+use crate::host::ShardHost;
 
 /// Label for an input to a driver that does not know it was deposed.
 pub const DEPOSED: &str = "deposed driver takes something";
 
 /// Returns the label of a replica's role.
-pub fn role(host: &Host) -> &'static str {
+pub fn role(host: &ShardHost) -> &'static str {
     let replica = &host.replica;
-    match (host.home, replica.leads().is_some(), replica.follows().is_some()) {
-        (Home::Origin, true, _) if replica.is_ready() => "leader",
-        (Home::Origin, true, _) => "leader, not ready,",
-        (Home::Origin, false, true) => "follower",
-        (Home::Origin, false, false) => "idle",
-        (Home::Copy, true, _) => "copy's leader",
-        (Home::Copy, false, true) => "copy's follower",
-        (Home::Copy, false, false) => "idle copy",
+    match (host.home, replica.leader_epoch().is_some(), replica.following().is_some()) {
+        (ShardKind::Origin, true, _) if replica.is_ready() => "leader",
+        (ShardKind::Origin, true, _) => "leader, not ready,",
+        (ShardKind::Origin, false, true) => "follower",
+        (ShardKind::Origin, false, false) => "idle",
+        (ShardKind::Mirror, true, _) => "copy's leader",
+        (ShardKind::Mirror, false, true) => "copy's follower",
+        (ShardKind::Mirror, false, false) => "idle copy",
     }
 }
 
@@ -33,16 +33,16 @@ pub fn replica_input(input: &Input) -> &'static str {
         Input::Elected(_) => "Elected",
         Input::Removed { .. } => "Removed",
         Input::Connected => "Connected",
-        Input::From { message, .. } => self::message(message),
+        Input::PeerMessage { message, .. } => self::message(message),
         Input::Publish(_) => "Publish",
-        Input::Keep(_) => "Keep",
+        Input::StoreRows(_) => "Keep",
         Input::Read { .. } => "Read",
-        Input::Copy { .. } => "Copy",
+        Input::Mirror { .. } => "Copy",
         Input::Flushed { .. } => "what it has flushed",
         Input::Applied(_) => "Applied",
-        Input::Begun { .. } => "Begun",
-        Input::Sure => "Sure",
-        Input::WasApplied(_) => "WasApplied",
+        Input::LatestEpoch { .. } => "Begun",
+        Input::DoubtCleared => "Sure",
+        Input::RecoveredAppliedMark(_) => "WasApplied",
         Input::Skipped(_) => "Skipped",
     }
 }
@@ -51,20 +51,20 @@ pub fn connections_input(input: &ConnectionsInput) -> &'static str {
     match input {
         ConnectionsInput::Connected(_) => "link takes Connected",
         ConnectionsInput::Lost(_) => "link takes Lost",
-        ConnectionsInput::Copy(..) => "link takes Copy",
-        ConnectionsInput::Heard(_, LinkInput::Frames { .. }) => "link takes Frames",
-        ConnectionsInput::Heard(_, LinkInput::Mark(..)) => "link takes Mark",
-        ConnectionsInput::Heard(_, LinkInput::Withdrawn(_)) => "link takes Withdrawn",
-        ConnectionsInput::Heard(_, LinkInput::Pong(_)) => "link takes Pong",
-        ConnectionsInput::Refused { reason, .. } => match reason {
-            RefusedReason::Behind => "link takes Refused: behind",
-            RefusedReason::UnknownShard => "link takes Refused: unknown shard",
-            RefusedReason::ChainDiffers => "link takes Refused: chain differs",
-            RefusedReason::OriginShorter => "link takes Refused: origin shorter",
-            RefusedReason::Damaged => "link takes Refused: damaged",
+        ConnectionsInput::MirrorChanged(..) => "link takes Copy",
+        ConnectionsInput::Received(_, LinkInput::Frames { .. }) => "link takes Frames",
+        ConnectionsInput::Received(_, LinkInput::Mark(..)) => "link takes Mark",
+        ConnectionsInput::Received(_, LinkInput::Withdrawn(_)) => "link takes Withdrawn",
+        ConnectionsInput::Received(_, LinkInput::Pong(_)) => "link takes Pong",
+        ConnectionsInput::Rejected { reason, .. } => match reason {
+            RejectReason::Behind => "link takes Refused: behind",
+            RejectReason::UnknownShard => "link takes Refused: unknown shard",
+            RejectReason::ChainDiffers => "link takes Refused: chain differs",
+            RejectReason::OriginShorter => "link takes Refused: origin shorter",
+            RejectReason::Damaged => "link takes Refused: damaged",
         },
         ConnectionsInput::Tick => "link takes Tick",
-        ConnectionsInput::Heard(..) | ConnectionsInput::Retire(_) => "link takes other",
+        ConnectionsInput::Received(..) | ConnectionsInput::Retire(_) => "link takes other",
     }
 }
 
@@ -73,32 +73,32 @@ pub fn feed_input(input: &FeedInput) -> &'static str {
         FeedInput::Fetch { mark: None, .. } => "feed takes Fetch of what is not there",
         FeedInput::Fetch { .. } => "feed takes Fetch",
         FeedInput::Stop(_) => "feed takes Stop",
-        FeedInput::Left(_) => "feed takes Left",
+        FeedInput::ReplicaRemoved(_) => "feed takes Left",
         FeedInput::Credit(_) => "feed takes Credit",
         FeedInput::Withdraw(_) => "feed takes Withdraw",
         FeedInput::Advanced(..) => "feed takes Advanced",
         FeedInput::LookedUp { chain: Ok(Some(_)), .. } => "feed takes LookedUp",
         FeedInput::LookedUp { .. } => "feed takes LookedUp, not found",
         FeedInput::Read { .. } => "feed takes Read",
-        FeedInput::TellMarks { .. } => "feed takes TellMarks",
+        FeedInput::SendMarks { .. } => "feed takes TellMarks",
     }
 }
 
 pub fn driver_input(input: &driver::Input) -> &'static str {
     match input {
         driver::Input::Tick => "driver takes Tick",
-        driver::Input::Heard(_) => "driver takes Heard",
+        driver::Input::Heartbeat(_) => "driver takes Heard",
         driver::Input::Suspect { .. } => "driver takes Suspect",
         driver::Input::Fenced { .. } => "driver takes Fenced",
-        driver::Input::Changed => "driver takes Changed",
-        driver::Input::Refused => "driver takes Refused",
-        driver::Input::Wanted(_) => "driver takes Wanted",
+        driver::Input::StateChanged => "driver takes Changed",
+        driver::Input::ProposalFailed => "driver takes Refused",
+        driver::Input::DesiredShards(_) => "driver takes Wanted",
     }
 }
 
 pub fn message(message: &Message) -> &'static str {
     match message {
-        Message::Leads { .. } => "Leads",
+        Message::NewLeader { .. } => "Leads",
         Message::Probe { .. } => "Probe",
         Message::Mismatch { .. } => "Mismatch",
         Message::Match { .. } => "Match",
@@ -112,7 +112,7 @@ pub fn message(message: &Message) -> &'static str {
 }
 
 pub fn damage(damage: &Damage) -> &'static str {
-    match &damage.what {
+    match &damage.kind {
         DamageKind::FileHeader => "damage: a file's header",
         DamageKind::Rounds { .. } => "damage: rounds of which nothing is known",
         DamageKind::Round { hidden: true, .. } => "damage: a round in parts",
@@ -132,16 +132,16 @@ pub fn request(request: &LinkEffect) -> &'static str {
     }
 }
 
-pub fn change(change: &Change) -> &'static str {
+pub fn change(change: &ChangeMembers) -> &'static str {
     match change {
-        Change::Begin { .. } => "change: Begin",
-        Change::Elect { .. } => "change: Elect",
-        Change::Create { .. } => "change: Create",
-        Change::Learner { node: Some(_), .. } => "change: Learner named",
-        Change::Learner { node: None, .. } => "change: Learner dropped",
-        Change::Change { .. } => "change: Change",
-        Change::Settle { .. } => "change: Settle",
-        Change::CancelMove { .. } => "change: CancelMove",
+        ChangeMembers::BeginEpoch { .. } => "change: Begin",
+        ChangeMembers::Elect { .. } => "change: Elect",
+        ChangeMembers::CreateShard { .. } => "change: Create",
+        ChangeMembers::SetLearner { node: Some(_), .. } => "change: Learner named",
+        ChangeMembers::SetLearner { node: None, .. } => "change: Learner dropped",
+        ChangeMembers::ChangeMembers { .. } => "change: Change",
+        ChangeMembers::Settle { .. } => "change: Settle",
+        ChangeMembers::CancelMove { .. } => "change: CancelMove",
         _ => "change: other",
     }
 }
@@ -151,9 +151,9 @@ pub fn effect(effect: &Effect) -> &'static str {
         Effect::Append(_) => "effect: Append",
         Effect::Truncate { .. } => "effect: Truncate",
         Effect::Promise(_) => "effect: Promise",
-        Effect::Doubt { .. } => "effect: Doubt",
-        Effect::Answer(FenceAnswer::Promised { .. }) => "effect: Answer promised",
-        Effect::Answer(FenceAnswer::Refused { .. }) => "effect: Answer refused",
+        Effect::WriteDoubt { .. } => "effect: Doubt",
+        Effect::RespondToFence(FenceResponse::Promised { .. }) => "effect: Answer promised",
+        Effect::RespondToFence(FenceResponse::Rejected { .. }) => "effect: Answer refused",
         Effect::Apply { .. } => "effect: Apply",
         Effect::Send { .. } => "effect: Send",
         Effect::Feed { .. } => "effect: Feed",
@@ -161,7 +161,7 @@ pub fn effect(effect: &Effect) -> &'static str {
         Effect::Ack { ack, .. } if ack.duplicate => "effect: Ack of a duplicate",
         Effect::Ack { .. } => "effect: Ack",
         Effect::Reject { .. } => "effect: Reject",
-        Effect::Readable { .. } => "effect: Readable",
+        Effect::ReadConfirmed { .. } => "effect: Readable",
         Effect::Fault(_) => "effect: Fault",
     }
 }

@@ -1,74 +1,74 @@
 //! Simulates a replica that skips to a checkpoint because its source has deleted the frames, using the production skip
 //! buffer. A shard does nothing else while it writes a checkpoint, so that is a single event here.
 
-use meridian_shard::behind::{Next, Sender};
+use meridian_shard::behind::{QueueItem, FrameSource};
 use meridian_shard::{Input, Message};
-use meridian_storage::{Dropped, Entry, Frame, WriteError};
+use meridian_storage::{DroppedRun, Entry, Frame, WriteError};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Lane, LeaderEpoch, Seq, ShardId, Timestamp};
 
-use super::{At, Event, World, keeping, sessions};
-use crate::check::Law;
+use super::{ProcessId, Event, SimCluster, keeping, sessions};
+use crate::check::Invariant;
 
 /// Buffers frames that must wait for an earlier checkpoint. Otherwise returns them.
-pub(super) fn wait_behind(
-    world: &mut World,
-    at: At,
+pub(super) fn buffer_if_skipping(
+    world: &mut SimCluster,
+    pid: ProcessId,
     shard: ShardId,
     epoch: LeaderEpoch,
-    sender: Sender,
+    sender: FrameSource,
     frames: Vec<Frame>,
 ) -> Option<Vec<Frame>> {
-    let host = world.process(at)?.hosts.get(&shard)?;
-    if !host.behind.must_take(&frames) {
+    let host = world.process(pid)?.hosts.get(&shard)?;
+    if !host.skip_buffer.must_queue(&frames) {
         return Some(frames);
     }
-    if let Sender::Leader(node, seq) = sender {
+    if let FrameSource::Leader(node, seq) = sender {
         // Frames already in the log may be committed by now, and must be applied before a checkpoint is accepted.
         let message = Message::Committed { epoch, seq };
-        world.step(at.node, shard, Input::From { node, message, held: None });
+        world.step_replica(pid.node, shard, Input::PeerMessage { node, message, applied_point: None });
     }
-    world.process(at)?.hosts.get_mut(&shard)?.behind.take(epoch, sender, frames);
-    go_on_soon(world, at, shard);
+    world.process(pid)?.hosts.get_mut(&shard)?.skip_buffer.enqueue(epoch, sender, frames);
+    schedule_skip(world, pid, shard);
     None
 }
 
 /// Schedules processing of the skip buffer, if it is not empty.
-pub(super) fn go_on_soon(world: &mut World, at: At, shard: ShardId) {
-    let Some(host) = world.process(at).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-    if host.behind.must_take(&[]) && !std::mem::replace(&mut host.going_on, true) {
-        let delay = world.some(1_000);
-        world.after(delay, Event::GoOnBehind(at, shard));
+pub(super) fn schedule_skip(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+    if host.skip_buffer.must_queue(&[]) && !std::mem::replace(&mut host.skip_scheduled, true) {
+        let delay = world.random_up_to(1_000);
+        world.schedule_after(delay, Event::SkipToCheckpoint(pid, shard));
     }
 }
 
 /// Processes buffered frames and checkpoints as far as currently possible.
-pub(super) fn go_on_behind(world: &mut World, at: At, shard: ShardId) {
-    let me = at.node;
+pub(super) fn drain_skip_buffer(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let local_node = pid.node;
     loop {
-        if world.is_over() {
+        if world.has_violation() {
             return;
         }
-        let Some(host) = world.process(at).and_then(|process| process.hosts.get_mut(&shard)) else {
+        let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
             return;
         };
-        host.going_on = false;
-        let Some(next) = host.behind.take_next() else { return };
+        host.skip_scheduled = false;
+        let Some(next) = host.skip_buffer.next_item() else { return };
         let (epoch, checkpoint) = match next {
-            Next::Frames(epoch, Sender::Link, frames) => {
-                frames.into_iter().for_each(|frame| world.step(me, shard, Input::Copy { epoch, frame }));
+            QueueItem::Frames(epoch, FrameSource::Link, frames) => {
+                frames.into_iter().for_each(|frame| world.step_replica(local_node, shard, Input::Mirror { epoch, frame }));
                 continue;
             }
-            Next::Frames(epoch, Sender::Leader(node, committed), frames) => {
+            QueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {
                 let message = Message::Frames { epoch, frames, committed };
-                world.step(me, shard, Input::From { node, message, held: None });
+                world.step_replica(local_node, shard, Input::PeerMessage { node, message, applied_point: None });
                 continue;
             }
-            Next::Checkpoint(epoch, frame) => (epoch, frame),
+            QueueItem::Checkpoint(epoch, frame) => (epoch, frame),
         };
         let next = host.replica.end().seq.next();
         if checkpoint.header.last_seq() < next {
-            host.behind.is_taken();
+            host.skip_buffer.pop_checkpoint();
             continue;
         }
         match host.replica.may_skip(epoch) {
@@ -76,86 +76,86 @@ pub(super) fn go_on_behind(world: &mut World, at: At, shard: ShardId) {
             Some(true) if checkpoint.header.seq <= next => {}
             None => return,
             Some(_) => {
-                host.behind.forget();
-                return world.step(me, shard, Input::Connected);
+                host.skip_buffer.clear();
+                return world.step_replica(local_node, shard, Input::Connected);
             }
         }
-        if !skip(world, at, shard, &checkpoint, next) {
+        if !skip_to_checkpoint(world, pid, shard, &checkpoint, next) {
             return;
         }
     }
 }
 
 /// Writes a checkpoint and skips the frames that it replaces. Returns false if that is not possible now.
-fn skip(world: &mut World, at: At, shard: ShardId, checkpoint: &Frame, next: Seq) -> bool {
-    let again = world.swarm.sync / 2 + 500;
-    let Some(process) = world.process(at) else { return false };
-    if !process.queue.is_clear_of(shard) {
+fn skip_to_checkpoint(world: &mut SimCluster, pid: ProcessId, shard: ShardId, checkpoint: &Frame, next: Seq) -> bool {
+    let retry_delay = world.swarm.max_sync_delay / 2 + 500;
+    let Some(process) = world.process(pid) else { return false };
+    if !process.queue.is_idle_for(shard) {
         // Earlier queued entries must be written first.
-        let delay = world.some(again);
-        world.after(delay, Event::GoOnBehind(at, shard));
+        let delay = world.random_up_to(retry_delay);
+        world.schedule_after(delay, Event::SkipToCheckpoint(pid, shard));
         return false;
     }
     let index = process.index.clone();
-    let run = match Dropped::of(checkpoint) {
-        Ok(run) => run,
-        Err(what) => {
-            world.judge(Law::OwnChecks, Err(what.to_owned()));
+    let dropped = match DroppedRun::from_checkpoint(checkpoint) {
+        Ok(dropped) => dropped,
+        Err(error) => {
+            world.record_result(Invariant::CoreAssertions, Err(error.to_owned()));
             return false;
         }
     };
-    let run = run.for_copy(next, |stream, partition| {
+    let dropped = dropped.for_replica(next, |stream, partition| {
         let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
         (lane.start < lane.end).then_some(lane.start)
     });
-    let entry = Entry::Frame(run.frame());
-    process.aside = Some(entry.clone());
-    let place = match process.volume.write_round(std::slice::from_ref(&entry)) {
-        Ok(places) => places.first().copied().flatten(),
+    let entry = Entry::Frame(dropped.frame());
+    process.direct_write = Some(entry.clone());
+    let location = match process.volume.write_round(std::slice::from_ref(&entry)) {
+        Ok(locations) => locations.first().copied().flatten(),
         Err(WriteError::NoSpace) => {
-            process.aside = None;
-            world.met.met("disk: a checkpoint waits for room");
-            world.after(100_000, Event::GoOnBehind(at, shard));
+            process.direct_write = None;
+            world.coverage.hit("disk: a checkpoint waits for room");
+            world.schedule_after(100_000, Event::SkipToCheckpoint(pid, shard));
             return false;
         }
         Err(_) => {
-            world.crash(at.node, true);
+            world.crash(pid.node, true);
             return false;
         }
     };
-    process.aside = None;
-    let Some(node) = world.nodes.get_mut(&at.node) else { return false };
-    node.stored.entry(shard).or_default().take(&entry, &world.laws.truth);
-    let verdict = world.laws.kept.stands_for(&world.laws.truth, &format!("node {}", at.node), shard, &run);
-    world.judge(Law::Kept, verdict);
-    let skipped = place.map(|place| index.skip(shard, &run, place));
+    process.direct_write = None;
+    let Some(node) = world.nodes.get_mut(&pid.node) else { return false };
+    node.stored.entry(shard).or_default().apply(&entry, &world.checkers.reference);
+    let result = world.checkers.retention.check_checkpoint(&world.checkers.reference, &format!("node {}", pid.node), shard, &dropped);
+    world.record_result(Invariant::Retention, result);
+    let skipped = location.map(|location| index.skip(shard, &dropped, location));
     let Some(Ok(skipped)) = skipped else {
-        world.judge(Law::OwnChecks, Err(format!("node {}: the index skips nothing: {skipped:?}", at.node)));
+        world.record_result(Invariant::CoreAssertions, Err(format!("node {}: the index skips nothing: {skipped:?}", pid.node)));
         return false;
     };
-    let missed = world.laws.truth.between(shard, next, run.last()).to_vec();
-    let Some(host) = world.process(at).and_then(|process| process.hosts.get_mut(&shard)) else {
+    let missed = world.checkers.reference.between(shard, next, dropped.last()).to_vec();
+    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
         return false;
     };
     host.totals.events += skipped.events;
     host.totals.bytes += skipped.bytes;
-    host.applied_hlc = run.end().hlc;
-    host.marked = host.marked.max(run.last());
-    (host.has_dropped, host.skipped) = (true, run.last());
-    host.behind.is_taken();
+    host.applied_hlc = dropped.end().hlc;
+    host.written_mark = host.written_mark.max(dropped.last());
+    (host.has_dropped, host.last_skipped) = (true, dropped.last());
+    host.skip_buffer.pop_checkpoint();
     let last = missed.last().map(|frame| frame.header);
-    host.view.extend(missed);
-    world.met.met("dropping: a log goes on behind a checkpoint");
+    host.log.extend(missed);
+    world.coverage.hit("dropping: a log goes on behind a checkpoint");
     world.trace.line(
         world.now,
-        format_args!("{} goes on in {shard} behind {} to {}", at.node, run.first(), run.last()),
+        format_args!("{} goes on in {shard} behind {} to {}", pid.node, dropped.first(), dropped.last()),
     );
-    keeping::look_at_rows(world, at, shard);
-    let told = match last.filter(|_| mutant::is(Mutant::SliceSkipped)) {
-        Some(last) => Dropped::new(&last, Timestamp(0)),
-        None => run,
+    keeping::check_rows(world, pid, shard);
+    let reported = match last.filter(|_| mutant::is(Mutant::SliceSkipped)) {
+        Some(last) => DroppedRun::new(&last, Timestamp(0)),
+        None => dropped,
     };
-    world.step(at.node, shard, Input::Skipped(told));
-    sessions::tell_sessions(world, at, shard);
+    world.step_replica(pid.node, shard, Input::Skipped(reported));
+    sessions::notify_sessions(world, pid, shard);
     true
 }

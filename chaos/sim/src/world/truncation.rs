@@ -8,57 +8,57 @@ use bytes::Bytes;
 use meridian_storage::{Entry, Frame, FrameHeader, FrameKind};
 use meridian_types::{Hlc, NodeId, Seq, ShardId, Timestamp};
 
-use super::World;
-use crate::check::Law;
+use super::SimCluster;
+use crate::check::Invariant;
 use crate::node::Process;
 use crate::settler::Settler;
 
 /// Number of frames that are written and then truncated.
-const FRAMES: usize = 3;
+const TRUNCATED_FRAMES: usize = 3;
 
-pub(super) fn release_a_truncation(world: &mut World) {
-    let up: Vec<NodeId> = world.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
-    let Some(id) = world.pick(&up).filter(|_| world.retention.is_some()) else { return };
+pub(super) fn check_released_truncation(world: &mut SimCluster) {
+    let running: Vec<NodeId> = world.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+    let Some(id) = world.pick(&running).filter(|_| world.retention.is_some()) else { return };
     let Some(process) = world.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
     // This bypasses the write queue, so it needs a shard whose log is already on disk.
-    let mut written = process.hosts.iter().filter(|(shard, _)| process.queue.is_clear_of(**shard));
-    let end = written.find_map(|(shard, host)| Some((*shard, host.view.last()?.header)));
+    let mut idle_hosts = process.hosts.iter().filter(|(shard, _)| process.queue.is_idle_for(**shard));
+    let end = idle_hosts.find_map(|(shard, host)| Some((*shard, host.log.last()?.header)));
     let Some((shard, last)) = end else { return };
-    if let Err(error) = truncate(process, shard, last) {
-        return world.judge(Law::OwnChecks, Err(format!("node {id} releases no truncation: {error}")));
+    if let Err(error) = truncate_and_release(process, shard, last) {
+        return world.record_result(Invariant::CoreAssertions, Err(format!("node {id} releases no truncation: {error}")));
     }
-    world.met.met("end: a truncation's file released");
+    world.coverage.hit("end: a truncation's file released");
     world.crash(id, false);
-    world.start(id);
+    world.start_node(id);
 }
 
-fn truncate(process: &mut Process, shard: ShardId, mut last: FrameHeader) -> Result<(), Box<dyn Error>> {
+fn truncate_and_release(process: &mut Process, shard: ShardId, mut last: FrameHeader) -> Result<(), Box<dyn Error>> {
     let (volume, index) = (&mut process.volume, &process.index);
     let from = last.seq.next();
-    let mut in_vain = Vec::new();
-    for _ in 0..FRAMES {
+    let mut extra_frames = Vec::new();
+    for _ in 0..TRUNCATED_FRAMES {
         let (seq, hlc) = (last.seq.next(), Hlc(last.hlc.0 + 1));
         let fields = FrameHeader { kind: FrameKind::Tick, seq, hlc, events: 0, ..last };
         let frame = Frame::build(fields, last.chain, Bytes::new());
         last = frame.header;
-        in_vain.push(Entry::Frame(frame));
+        extra_frames.push(Entry::Frame(frame));
     }
-    volume.write_round(&in_vain)?;
+    volume.write_round(&extra_frames)?;
     volume.release(&[], &[])?;
     volume.write_round(&[Entry::Truncation { shard, from }])?;
     let (file, _) = volume.reader().end();
     volume.release(&[], &[])?;
     let mut settler = Settler::default();
-    settler.due.push(file);
+    settler.pending_files.push(file);
     while let Some((shard, entries)) = settler.next(index, volume)? {
-        let places = volume.write_round(&entries)?;
-        if let Some(settled) = settler.written(&places) {
-            index.settle(shard, &settled, Timestamp(0))?;
+        let locations = volume.write_round(&entries)?;
+        if let Some(settled) = settler.finish_step(&locations) {
+            index.apply_compaction(shard, &settled, Timestamp(0))?;
         }
     }
     index.flush()?;
     let applied: Vec<(ShardId, Seq)> =
         index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let gone = volume.release(&settler.empty, &applied)?;
-    if gone == [file] { Ok(()) } else { Err(format!("file {file} stays").into()) }
+    let released = volume.release(&settler.settled_files, &applied)?;
+    if released == [file] { Ok(()) } else { Err(format!("file {file} stays").into()) }
 }

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use meridian_chaos::{World, consume, skip};
+use meridian_chaos::{TestCluster, consume, skip};
 use meridian_types::partition_for_key;
 
 /// Number of partitions in a flights stream.
@@ -32,24 +32,24 @@ impl Airport {
 }
 
 /// Loads all airports. Reports a skipped test and returns `None` if the data is missing.
-pub fn airports(test: &str) -> Option<Vec<Airport>> {
+pub fn load_airports(test: &str) -> Option<Vec<Airport>> {
     // Cargo runs tests in their crate's directory.
-    let here = || PathBuf::from("../../shared/data");
-    let folder = std::env::var_os("MERIDIAN_DATA").map_or_else(here, PathBuf::from);
+    let default_dir = || PathBuf::from("../../shared/data");
+    let dir = std::env::var_os("MERIDIAN_DATA").map_or_else(default_dir, PathBuf::from);
     AIRPORTS
         .iter()
         .map(|(region, code, events)| {
-            let file = folder.join(format!("flights-{code}.ndjson.gz"));
-            let packed = match std::fs::File::open(&file) {
-                Ok(packed) => packed,
+            let file = dir.join(format!("flights-{code}.ndjson.gz"));
+            let compressed = match std::fs::File::open(&file) {
+                Ok(compressed) => compressed,
                 Err(error) => {
                     skip(test, &format!("no data at {}: {error}", file.display()));
                     return None;
                 }
             };
             let mut text = String::new();
-            let mut unpacked = flate2::read::MultiGzDecoder::new(packed);
-            unpacked.read_to_string(&mut text).expect("the data can be unpacked");
+            let mut decoder = flate2::read::MultiGzDecoder::new(compressed);
+            decoder.read_to_string(&mut text).expect("the data can be unpacked");
             let lines: Vec<String> = text.lines().map(str::to_owned).collect();
             assert_eq!(lines.len() as u64, *events, "{} is not the file this test knows", file.display());
             Some(Airport { region, file, lines })
@@ -59,7 +59,7 @@ pub fn airports(test: &str) -> Option<Vec<Airport>> {
 
 /// Reads the whole stream in one region and checks it against the files. Returns each lane as line numbers.
 pub fn read_back(
-    world: &World,
+    cluster: &TestCluster,
     region: &str,
     stream: &str,
     airports: &[Airport],
@@ -74,7 +74,7 @@ pub fn read_back(
         })
         .collect();
     let mut lanes: BTreeMap<(String, u32), Vec<u32>> = BTreeMap::new();
-    consume(world, region, stream, Duration::from_secs(120), |row| {
+    consume(cluster, region, stream, Duration::from_secs(120), |row| {
         let lane = lanes.entry((row.origin.clone(), row.partition)).or_default();
         assert_eq!(
             row.offset,
@@ -95,13 +95,13 @@ pub fn read_back(
         lane.push(number);
     });
     for airport in airports {
-        let of_airport = lanes.iter().filter(|((origin, _), _)| origin == airport.region);
-        let mut all: Vec<u32> = of_airport.flat_map(|(_, lane)| lane.iter().copied()).collect();
-        all.sort_unstable();
+        let airport_lanes = lanes.iter().filter(|((origin, _), _)| origin == airport.region);
+        let mut line_numbers: Vec<u32> = airport_lanes.flat_map(|(_, lane)| lane.iter().copied()).collect();
+        line_numbers.sort_unstable();
         assert!(
-            all.iter().copied().eq(0..airport.lines.len() as u32),
+            line_numbers.iter().copied().eq(0..airport.lines.len() as u32),
             "{region} has {} of {} lines of {}, or one twice",
-            all.len(),
+            line_numbers.len(),
             airport.lines.len(),
             airport.region
         );

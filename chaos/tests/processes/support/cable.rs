@@ -4,49 +4,49 @@ use std::io;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-use meridian_chaos::{World, free_ports};
+use meridian_chaos::{TestCluster, free_ports};
 
 /// A handle to the proxy. The proxy keeps running after a drop, until the test process exits.
-pub struct Cable(Arc<Mutex<State>>);
+pub struct PeerProxy(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     is_cut: bool,
     /// Both ends of each connection.
-    ends: Vec<TcpStream>,
+    sockets: Vec<TcpStream>,
 }
 
-impl Cable {
+impl PeerProxy {
     /// Restarts each node of a running cluster behind the proxy, which takes over its peer address.
-    pub fn lay(world: &mut World) -> Self {
-        let cable = Self(Arc::default());
-        let nodes = world.names();
-        nodes.iter().for_each(|node| world.terminate(node));
+    pub fn install(cluster: &mut TestCluster) -> Self {
+        let proxy = Self(Arc::default());
+        let nodes = cluster.node_names();
+        nodes.iter().for_each(|node| cluster.terminate(node));
         for (node, port) in nodes.iter().zip(free_ports(nodes.len())) {
-            let behind = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            let id = i64::from(world.id_of(node));
-            let mut known = String::new();
-            world.edit_config(node, |config| {
+            let backend = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            let id = i64::from(cluster.id_of(node));
+            let mut advertised = String::new();
+            cluster.edit_config(node, |config| {
                 let rows = config["cluster"]["nodes"].as_array().expect("the founders");
-                let own = rows.iter().find(|row| row["id"].as_integer() == Some(id)).expect("the node is a founder");
-                known = own["peer"].as_str().expect("an address").replace("http://", "");
+                let own_row = rows.iter().find(|row| row["id"].as_integer() == Some(id)).expect("the node is a founder");
+                advertised = own_row["peer"].as_str().expect("an address").replace("http://", "");
                 let listen = config["listen"].as_table_mut().expect("a section");
-                listen.insert("peer".to_owned(), behind.to_string().into());
+                listen.insert("peer".to_owned(), backend.to_string().into());
             });
-            cable.forward(&known, behind);
+            proxy.forward(&advertised, backend);
         }
-        nodes.iter().for_each(|node| world.launch(node));
-        nodes.iter().for_each(|node| world.wait_ready(node));
-        cable
+        nodes.iter().for_each(|node| cluster.launch(node));
+        nodes.iter().for_each(|node| cluster.wait_ready(node));
+        proxy
     }
 
     fn forward(&self, from: &str, to: SocketAddr) {
         let listener = TcpListener::bind(from).expect("the node has released its port");
         let state = Arc::clone(&self.0);
         std::thread::spawn(move || {
-            for near in listener.incoming().flatten() {
-                let Ok(far) = TcpStream::connect(to) else { continue };
-                let _ = connect(&near, &far, &state);
+            for inbound in listener.incoming().flatten() {
+                let Ok(outbound) = TcpStream::connect(to) else { continue };
+                let _ = relay(&inbound, &outbound, &state);
             }
         });
     }
@@ -55,9 +55,9 @@ impl Cable {
     pub fn cut(&self) {
         let mut state = self.0.lock().expect("the lock is not poisoned");
         state.is_cut = true;
-        for end in state.ends.drain(..) {
+        for socket in state.sockets.drain(..) {
             // The connection may already be closed.
-            let _ = end.shutdown(Shutdown::Both);
+            let _ = socket.shutdown(Shutdown::Both);
         }
     }
 
@@ -68,14 +68,14 @@ impl Cable {
 }
 
 /// Copies bytes in both directions until one side closes. Does nothing while the proxy is cut.
-fn connect(near: &TcpStream, far: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
+fn relay(inbound: &TcpStream, outbound: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
     let mut state = state.lock().expect("the lock is not poisoned");
     if state.is_cut {
         return Ok(());
     }
-    for (from, to) in [(near, far), (far, near)] {
+    for (from, to) in [(inbound, outbound), (outbound, inbound)] {
         from.set_nodelay(true)?;
-        state.ends.push(from.try_clone()?);
+        state.sockets.push(from.try_clone()?);
         let (mut from, mut to) = (from.try_clone()?, to.try_clone()?);
         std::thread::spawn(move || {
             let _ = io::copy(&mut from, &mut to);

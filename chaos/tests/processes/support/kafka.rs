@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use meridian_batch::{BatchBuilder, Codec, Event, Producer, Sequence, within_transaction};
-use meridian_chaos::until;
+use meridian_chaos::wait_until;
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// API key and version of each request.
 const PRODUCE: (i16, i16) = (0, 3);
 const FETCH: (i16, i16) = (1, 4);
@@ -18,7 +18,7 @@ const END_TXN: (i16, i16) = (26, 0);
 const TRANSACTIONAL_ID: &str = "stored";
 
 /// Commits an empty transaction in partition 0 of a topic, which writes a marker.
-pub fn commit_nothing(address: &str, topic: &str) {
+pub fn commit_empty_transaction(address: &str, topic: &str) {
     Transaction::begin(address, topic).end(true);
 }
 
@@ -32,11 +32,11 @@ pub struct Transaction {
 impl Transaction {
     /// Starts a transaction in partition 0 of a topic, with a timeout of ten minutes.
     pub fn begin(address: &str, topic: &str) -> Self {
-        let id = string(TRANSACTIONAL_ID);
+        let id = encode_string(TRANSACTIONAL_ID);
         // Response layout: throttle i32, error i16, producer.
-        let begun = ask(address, INIT_PRODUCER_ID, &[&id, &600_000_i32.to_be_bytes()], |_| 4);
-        let producer: [u8; 10] = begun[6..16].try_into().expect("ten bytes");
-        ask(address, ADD_PARTITIONS_TO_TXN, &[&id, &producer, &partition_0(topic)], |bytes| bytes - 2);
+        let response = request_until_ok(address, INIT_PRODUCER_ID, &[&id, &600_000_i32.to_be_bytes()], |_| 4);
+        let producer: [u8; 10] = response[6..16].try_into().expect("ten bytes");
+        request_until_ok(address, ADD_PARTITIONS_TO_TXN, &[&id, &producer, &partition_0(topic)], |bytes| bytes - 2);
         Self { address: address.to_owned(), producer }
     }
 
@@ -53,15 +53,15 @@ impl Transaction {
         let length = i32::try_from(batch.len()).expect("a small batch").to_be_bytes();
         let (acks, timeout) = ((-1_i16).to_be_bytes(), 30_000_i32.to_be_bytes());
         let fields: [&[u8]; 6] =
-            [&string(TRANSACTIONAL_ID), &acks, &timeout, &partition_0(topic), &length, &batch];
+            [&encode_string(TRANSACTIONAL_ID), &acks, &timeout, &partition_0(topic), &length, &batch];
         // After the error: offset i64, time i64, throttle i32.
-        ask(&self.address, PRODUCE, &fields, |bytes| bytes - 22);
+        request_until_ok(&self.address, PRODUCE, &fields, |bytes| bytes - 22);
     }
 
     /// Commits or aborts the transaction.
     pub fn end(self, commit: bool) {
-        let fields: [&[u8]; 3] = [&string(TRANSACTIONAL_ID), &self.producer, &[u8::from(commit)]];
-        ask(&self.address, END_TXN, &fields, |bytes| bytes - 2);
+        let fields: [&[u8]; 3] = [&encode_string(TRANSACTIONAL_ID), &self.producer, &[u8::from(commit)]];
+        request_until_ok(&self.address, END_TXN, &fields, |bytes| bytes - 2);
     }
 }
 
@@ -73,44 +73,44 @@ pub fn committed_view(address: &str, topic: &str) -> (i64, i32) {
     // Response layout: throttle i32, the partition, error i16, high watermark i64, last stable offset i64, aborted
     // transactions.
     let error_at = 4 + partition_0(topic).len();
-    let answer = ask(address, FETCH, &fields, |_| error_at);
-    let stable = answer[error_at + 10..][..8].try_into().expect("eight bytes");
-    let aborted = answer[error_at + 18..][..4].try_into().expect("four bytes");
+    let response = request_until_ok(address, FETCH, &fields, |_| error_at);
+    let stable = response[error_at + 10..][..8].try_into().expect("eight bytes");
+    let aborted = response[error_at + 18..][..4].try_into().expect("four bytes");
     (i64::from_be_bytes(stable), i32::from_be_bytes(aborted))
 }
 
 /// Returns the error code of partition 0 in one `read_committed` fetch of version 12, which has compact strings and tagged fields.
 pub fn fetch_error(address: &str, topic: &str, from: i64) -> i16 {
-    let (none, limit) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
+    let (unset, limit) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
     let header =
-        [&FETCH.0.to_be_bytes()[..], &12_i16.to_be_bytes(), &[0; 4], &string("chaos"), &[0]].concat();
+        [&FETCH.0.to_be_bytes()[..], &12_i16.to_be_bytes(), &[0; 4], &encode_string("chaos"), &[0]].concat();
     // One topic with one partition, up to the partition's index.
     let name_length = u8::try_from(topic.len() + 1).expect("a short name");
-    let place = [&[2, name_length][..], topic.as_bytes(), &[2], &[0; 4]].concat();
+    let topic_prefix = [&[2, name_length][..], topic.as_bytes(), &[2], &[0; 4]].concat();
     // Replica, no wait and no minimum, the limit, the isolation level, and no session.
-    let terms = [&none[..], &[0; 8], &limit, &[1], &[0; 4], &none].concat();
+    let fetch_options = [&unset[..], &[0; 8], &limit, &[1], &[0; 4], &unset].concat();
     // Leader epoch, offset, last fetched epoch, log start offset and limit.
-    let partition = [&none[..], &from.to_be_bytes(), &none, &(-1_i64).to_be_bytes(), &limit].concat();
+    let partition = [&unset[..], &from.to_be_bytes(), &unset, &(-1_i64).to_be_bytes(), &limit].concat();
     // Tags of the partition and the topic, no forgotten topics, no rack, and tags of the request.
-    let request = [&header[..], &terms, &place, &partition, &[0, 0, 1, 1, 0]].concat();
-    let answer = exchange(address, &request).expect("an answer");
+    let request = [&header[..], &fetch_options, &topic_prefix, &partition, &[0, 0, 1, 1, 0]].concat();
+    let response = exchange(address, &request).expect("an answer");
     // Tags of the header, throttle i32, error i16 and session i32 come first.
-    let at = 11 + place.len();
-    i16::from_be_bytes([answer[at], answer[at + 1]])
+    let error_offset = 11 + topic_prefix.len();
+    i16::from_be_bytes([response[error_offset], response[error_offset + 1]])
 }
 
 /// Encodes a list of one topic with partition 0, up to the partition index.
 fn partition_0(topic: &str) -> Vec<u8> {
     let one = 1_i32.to_be_bytes();
-    [&one[..], &string(topic), &one, &[0; 4]].concat()
+    [&one[..], &encode_string(topic), &one, &[0; 4]].concat()
 }
 
-fn string(text: &str) -> Vec<u8> {
+fn encode_string(text: &str) -> Vec<u8> {
     [&i16::try_from(text.len()).expect("a short string").to_be_bytes()[..], text.as_bytes()].concat()
 }
 
 /// Retries a request until its error code is 0. `error_at` maps the response length to the offset of the error code.
-fn ask(
+fn request_until_ok(
     address: &str,
     (key, version): (i16, i16),
     fields: &[&[u8]],
@@ -118,13 +118,13 @@ fn ask(
 ) -> Vec<u8> {
     // Correlation id 0.
     let request =
-        [&key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 4], &string("chaos"), &fields.concat()]
+        [&key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 4], &encode_string("chaos"), &fields.concat()]
             .concat();
-    until(&format!("request {key} of Kafka is done"), WITHIN, || {
-        let answer = exchange(address, &request).map_err(|error| error.to_string())?;
-        let at = error_at(answer.len());
-        match i16::from_be_bytes([answer[at], answer[at + 1]]) {
-            0 => Ok(answer),
+    wait_until(&format!("request {key} of Kafka is done"), TIMEOUT, || {
+        let response = exchange(address, &request).map_err(|error| error.to_string())?;
+        let error_offset = error_at(response.len());
+        match i16::from_be_bytes([response[error_offset], response[error_offset + 1]]) {
+            0 => Ok(response),
             error => Err(format!("error {error}")),
         }
     })
@@ -133,12 +133,12 @@ fn ask(
 /// Sends a request and returns the response without its length and correlation ID.
 fn exchange(address: &str, request: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut connection = TcpStream::connect(address)?;
-    connection.set_read_timeout(Some(WITHIN))?;
+    connection.set_read_timeout(Some(TIMEOUT))?;
     connection.write_all(&u32::try_from(request.len()).expect("a short request").to_be_bytes())?;
     connection.write_all(request)?;
     let mut length = [0; 4];
     connection.read_exact(&mut length)?;
-    let mut answer = vec![0; u32::from_be_bytes(length) as usize];
-    connection.read_exact(&mut answer)?;
-    Ok(answer.split_off(4))
+    let mut response = vec![0; u32::from_be_bytes(length) as usize];
+    connection.read_exact(&mut response)?;
+    Ok(response.split_off(4))
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use meridian_chaos::{say, until};
+use meridian_chaos::{print_line, wait_until};
 use meridian_sdk::{
     Client, ClientOptions, ConsumedEvent, Event, GroupConsumer, GroupOptions, Job, JobError,
     PublisherOptions, Stopper, WorkerOptions, v1,
@@ -13,9 +13,9 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
 /// Longer than it takes to detect a dead connection and reconnect.
-const WITHIN: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before polling again after an error.
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Builds the runtime on which members run.
 pub fn runtime() -> Runtime {
@@ -25,9 +25,9 @@ pub fn runtime() -> Runtime {
 
 /// An event that was handled.
 #[derive(Clone, Debug)]
-pub struct Row {
+pub struct HandledEvent {
     /// The member's region or the worker's name.
-    pub by: String,
+    pub handler: String,
     pub value: String,
     /// Whether the event was marked as a possible redelivery. For a queue, whether this was a retry.
     pub may_be_repeated: bool,
@@ -35,37 +35,37 @@ pub struct Row {
 
 /// The handled events, in order. For a queue, an event is recorded when its job starts.
 #[derive(Clone, Default)]
-pub struct Handled(Arc<Mutex<Vec<Row>>>);
+pub struct HandledLog(Arc<Mutex<Vec<HandledEvent>>>);
 
-impl Handled {
-    fn note(&self, by: &str, event: &ConsumedEvent, may_be_repeated: bool) {
+impl HandledLog {
+    fn record(&self, handler: &str, event: &ConsumedEvent, may_be_repeated: bool) {
         let value = String::from_utf8_lossy(event.value.as_deref().unwrap_or_default()).into_owned();
-        self.0.lock().expect("no member panics").push(Row { by: by.to_owned(), value, may_be_repeated });
+        self.0.lock().expect("no member panics").push(HandledEvent { handler: handler.to_owned(), value, may_be_repeated });
     }
 
     /// Returns the events handled so far.
-    pub fn rows(&self) -> Vec<Row> {
+    pub fn events(&self) -> Vec<HandledEvent> {
         self.0.lock().expect("no member panics").clone()
     }
 
     /// Waits until all of `values` have been handled.
-    pub fn until_all(&self, values: &[String]) {
-        let mut left: BTreeSet<&str> = values.iter().map(String::as_str).collect();
-        until("every event is handled", WITHIN, || {
-            for row in self.rows() {
-                left.remove(row.value.as_str());
+    pub fn wait_for_all(&self, values: &[String]) {
+        let mut remaining: BTreeSet<&str> = values.iter().map(String::as_str).collect();
+        wait_until("every event is handled", TIMEOUT, || {
+            for row in self.events() {
+                remaining.remove(row.value.as_str());
             }
-            match left.first() {
+            match remaining.first() {
                 None => Ok(()),
-                Some(value) => Err(format!("{} are not; the first: {value}", left.len())),
+                Some(value) => Err(format!("{} are not; the first: {value}", remaining.len())),
             }
         });
     }
 
     /// Asserts that every duplicate was marked as a possible redelivery.
-    pub fn only_marked_came_twice(&self) {
+    pub fn assert_duplicates_marked(&self) {
         let mut unmarked = BTreeSet::new();
-        for row in self.rows() {
+        for row in self.events() {
             assert!(
                 row.may_be_repeated || unmarked.insert(row.value.clone()),
                 "twice, and not marked: {row:?}"
@@ -74,18 +74,18 @@ impl Handled {
     }
 
     /// Asserts that exactly `values` were handled, each once.
-    pub fn is_exactly(&self, values: &[String]) {
-        let mut handled: Vec<String> = self.rows().into_iter().map(|row| row.value).collect();
+    pub fn assert_exactly(&self, values: &[String]) {
+        let mut handled: Vec<String> = self.events().into_iter().map(|row| row.value).collect();
         let mut values = values.to_vec();
         handled.sort_unstable();
         values.sort_unstable();
-        let twice = handled.windows(2).find(|two| two[0] == two[1]);
-        assert!(handled == values, "{} of {} events, twice: {twice:?}", handled.len(), values.len());
+        let duplicate = handled.windows(2).find(|pair| pair[0] == pair[1]);
+        assert!(handled == values, "{} of {} events, twice: {duplicate:?}", handled.len(), values.len());
     }
 }
 
 /// A client for one consumer group or work queue in one region.
-pub struct Group<'a> {
+pub struct GroupClient<'a> {
     runtime: &'a Runtime,
     client: Client,
     region: String,
@@ -93,24 +93,24 @@ pub struct Group<'a> {
     name: &'a str,
 }
 
-impl<'a> Group<'a> {
+impl<'a> GroupClient<'a> {
     /// Connects to the region's `endpoints`. The group need not exist yet.
-    pub fn of(
+    pub fn connect(
         runtime: &'a Runtime,
         endpoints: Vec<String>,
         region: &str,
         (stream, name): (&'a str, &'a str),
     ) -> Self {
-        let _inside = runtime.enter();
+        let _guard = runtime.enter();
         let client = Client::connect(endpoints, ClientOptions::default()).expect("endpoints");
         Self { runtime, client, region: region.to_owned(), stream, name }
     }
 
     /// Publishes events in this region and waits for their acknowledgement. Returns their values, each made of `label`,
     /// the region and a number.
-    pub fn publish(&self, what: &str, events: usize) -> Vec<String> {
+    pub fn publish(&self, label: &str, events: usize) -> Vec<String> {
         let values: Vec<String> =
-            (0..events).map(|number| format!("{what} of {}, {number}", self.region)).collect();
+            (0..events).map(|number| format!("{label} of {}, {number}", self.region)).collect();
         self.runtime.block_on(async {
             let publisher = self.client.publisher(self.stream, PublisherOptions::default()).await;
             let publisher = publisher.expect("the stream exists");
@@ -127,32 +127,32 @@ impl<'a> Group<'a> {
     }
 
     /// Adds a member that handles events until it is told to leave.
-    pub fn join(&self, options: GroupOptions, handled: &Handled) -> Member {
+    pub fn join(&self, options: GroupOptions, handled: &HandledLog) -> Member {
         let joining = self.client.group_consumer(self.stream, self.name, options);
         let consumer = self.runtime.block_on(joining).expect("the member joins the group");
         let stopper = consumer.stopper();
-        let task = self.runtime.spawn(handle(consumer, self.region.clone(), handled.clone()));
+        let task = self.runtime.spawn(run_member(consumer, self.region.clone(), handled.clone()));
         Member { stopper, task }
     }
 
     /// Adds a queue worker that handles each job with `work`.
-    pub fn work<R>(
+    pub fn spawn_worker<R>(
         &self,
         name: &str,
         options: WorkerOptions,
-        handled: &Handled,
+        handled: &HandledLog,
         work: impl Fn(&Job) -> R + Send + Sync + 'static,
     ) -> Member
     where
         R: Future<Output = Result<(), JobError>> + Send + 'static,
     {
         let worker = self.client.queue_worker(self.stream, self.name, options);
-        let (stopper, by, handled) = (worker.stopper(), name.to_owned(), handled.clone());
-        let each = move |job: Job| {
-            handled.note(&by, &job, job.tries > 1);
+        let (stopper, handler, handled) = (worker.stopper(), name.to_owned(), handled.clone());
+        let on_job = move |job: Job| {
+            handled.record(&handler, &job, job.tries > 1);
             work(&job)
         };
-        let task = self.runtime.spawn(async move { worker.run(each).await.expect("the worker does not fail") });
+        let task = self.runtime.spawn(async move { worker.run(on_job).await.expect("the worker does not fail") });
         Member { stopper, task }
     }
 
@@ -163,19 +163,19 @@ impl<'a> Group<'a> {
     }
 
     /// Waits until the region lists the group. Listing never creates the group.
-    pub fn until_listed(&self) {
-        until(&format!("{} knows the group", self.region), WITHIN, || {
-            let listing = self.client.admin();
-            let groups = self.runtime.block_on(listing.list_groups(Some(self.stream)));
+    pub fn wait_listed(&self) {
+        wait_until(&format!("{} knows the group", self.region), TIMEOUT, || {
+            let admin = self.client.admin();
+            let groups = self.runtime.block_on(admin.list_groups(Some(self.stream)));
             let groups = groups.map_err(|error| error.to_string())?;
-            let is_there = groups.iter().any(|group| group.group == self.name);
-            if is_there { Ok(()) } else { Err(format!("{groups:?}")) }
+            let is_listed = groups.iter().any(|group| group.group == self.name);
+            if is_listed { Ok(()) } else { Err(format!("{groups:?}")) }
         });
     }
 
     /// Waits until this region's mirror of a queue that is active in `origin` has `settled` settled events.
-    pub fn until_mirrored(&self, origin: &str, settled: usize) {
-        until(&format!("{} has the state of the queue in {origin}", self.region), WITHIN, || {
+    pub fn wait_mirrored(&self, origin: &str, settled: usize) {
+        wait_until(&format!("{} has the state of the queue in {origin}", self.region), TIMEOUT, || {
             let admin = self.client.admin();
             let state = self.runtime.block_on(admin.group_state(self.stream, self.name, origin));
             let state = state.map_err(|error| error.to_string())?;
@@ -189,18 +189,18 @@ impl<'a> Group<'a> {
     }
 
     /// Waits until the group satisfies `predicate`, and returns it.
-    pub fn until(&self, what: &str, is_so: impl Fn(&v1::Group) -> bool) -> v1::Group {
-        until(what, WITHIN, || {
-            let asking = self.client.admin();
-            let group = self.runtime.block_on(asking.get_group(self.stream, self.name));
+    pub fn wait_for(&self, description: &str, predicate: impl Fn(&v1::Group) -> bool) -> v1::Group {
+        wait_until(description, TIMEOUT, || {
+            let admin = self.client.admin();
+            let group = self.runtime.block_on(admin.get_group(self.stream, self.name));
             let group = group.map_err(|error| error.to_string())?;
-            if is_so(&group) { Ok(group) } else { Err(format!("{group:?}")) }
+            if predicate(&group) { Ok(group) } else { Err(format!("{group:?}")) }
         })
     }
 
     /// Waits until the group has committed every event in this region.
-    pub fn until_committed(&self) -> v1::Group {
-        self.until("all is committed", |group| group.lag.as_ref().is_some_and(|lag| lag.events == 0))
+    pub fn wait_committed(&self) -> v1::Group {
+        self.wait_for("all is committed", |group| group.lag.as_ref().is_some_and(|lag| lag.events == 0))
     }
 }
 
@@ -223,15 +223,15 @@ impl Member {
     }
 }
 
-async fn handle(mut consumer: GroupConsumer, region: String, handled: Handled) {
+async fn run_member(mut consumer: GroupConsumer, region: String, handled: HandledLog) {
     loop {
         match consumer.next().await {
-            Ok(Some(event)) => handled.note(&region, &event, event.may_be_repeated),
+            Ok(Some(event)) => handled.record(&region, &event, event.may_be_repeated),
             Ok(None) => break,
             // Polling again rejoins the group, as a service would after a region outage.
             Err(error) => {
-                say(&format!("groups: a member in {region}: {error}"));
-                tokio::time::sleep(AGAIN_AFTER).await;
+                print_line(&format!("groups: a member in {region}: {error}"));
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }

@@ -10,12 +10,12 @@ use meridian_reads::context::NodeContext;
 use meridian_reads::reads::Reads;
 
 use crate::gap_holders::GapHolders;
-use crate::unreached_addresses::UnreachedAddresses;
+use crate::unreached_addresses::UnreachableAddresses;
 
 #[derive(Default)]
 struct State {
     gap_holders: GapHolders,
-    addresses: UnreachedAddresses,
+    addresses: UnreachableAddresses,
 }
 
 /// Manages streams, nodes and shards, and reports the state of the cluster. Cheap to clone.
@@ -57,7 +57,7 @@ impl Admin {
         &self.state.gap_holders
     }
 
-    pub fn addresses(&self) -> &UnreachedAddresses {
+    pub fn unreachable_addresses(&self) -> &UnreachableAddresses {
         &self.state.addresses
     }
 }

@@ -7,7 +7,7 @@ use v1::ask_group_response::Answer;
 
 use crate::admin::Admin;
 use meridian_groups::export::export_group;
-use meridian_groups::group_service::{Groups, Named, unexpected};
+use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_response};
 use meridian_groups::refusals::invalid;
 
 /// Limits of one RestoreQueue request, which is applied under the queue's lock.
@@ -15,22 +15,22 @@ const MAX_DONE_EVENTS: u64 = 1 << 20;
 const MAX_JOBS: usize = 1000;
 
 /// Implements BackupService.
-pub struct Backups(pub Admin);
+pub struct BackupApi(pub Admin);
 
-impl Backups {
-    async fn named(&self, stream: Option<&v1::StreamRef>, group: &str) -> Result<Named, ApiError> {
+impl BackupApi {
+    async fn resolve_group(&self, stream: Option<&v1::StreamRef>, group: &str) -> Result<ResolvedGroup, ApiError> {
         self.0.check_ready()?;
-        Groups(self.0.groups().clone()).named(stream, group).await
+        GroupApi(self.0.groups().clone()).resolve(stream, group).await
     }
 
     async fn export(&self, request: v1::GetGroupStateRequest) -> Result<v1::GetGroupStateResponse, ApiError> {
-        let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
-        let region = self.0.groups().region_or_own(&request.region)?;
+        let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
+        let region = self.0.groups().region_or_local(&request.region)?;
         Box::pin(export_group(self.0.groups(), &id, &region, request.page.unwrap_or_default())).await
     }
 
     async fn restore(&self, request: v1::RestoreQueueRequest) -> Result<v1::RestoreQueueResponse, ApiError> {
-        let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let lengths = request.done.iter().map(|range| range.next.saturating_sub(range.first));
         let (events, jobs) = (lengths.fold(0, u64::saturating_add), request.jobs.len());
         if events > MAX_DONE_EVENTS || jobs > MAX_JOBS {
@@ -39,34 +39,34 @@ impl Backups {
                  {jobs} (limit {MAX_JOBS})"
             )));
         }
-        self.0.gateway().check_room(self.0.groups().shard_of_group(&id))?;
-        match self.0.groups().ask_group(&id, Vec::new(), Ask::RestoreQueue(request)).await? {
-            Answer::QueueRestored(answer) => Ok(answer),
-            other => Err(unexpected(&other)),
+        self.0.gateway().check_disk_space(self.0.groups().shard_of_group(&id))?;
+        match self.0.groups().call_coordinator(&id, Vec::new(), Ask::RestoreQueue(request)).await? {
+            Answer::QueueRestored(response) => Ok(response),
+            other => Err(unexpected_response(&other)),
         }
     }
 }
 
 #[tonic::async_trait]
-impl v1::backup_service_server::BackupService for Backups {
+impl v1::backup_service_server::BackupService for BackupApi {
     async fn get_group_state(
         &self,
         request: Request<v1::GetGroupStateRequest>,
     ) -> Result<Response<v1::GetGroupStateResponse>, Status> {
-        self.0.gateway().answer(self.export(request.into_inner()).await)
+        self.0.gateway().respond(self.export(request.into_inner()).await)
     }
 
     async fn restore_queue(
         &self,
         request: Request<v1::RestoreQueueRequest>,
     ) -> Result<Response<v1::RestoreQueueResponse>, Status> {
-        self.0.gateway().answer(self.restore(request.into_inner()).await)
+        self.0.gateway().respond(self.restore(request.into_inner()).await)
     }
 
     async fn restore_invoice_numbers(
         &self,
         request: Request<v1::RestoreInvoiceNumbersRequest>,
     ) -> Result<Response<v1::RestoreInvoiceNumbersResponse>, Status> {
-        self.0.gateway().answer(self.0.billing().restore_invoice_numbers(request.into_inner()).await)
+        self.0.gateway().respond(self.0.billing().restore_invoice_numbers(request.into_inner()).await)
     }
 }

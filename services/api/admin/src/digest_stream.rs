@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use meridian_reads::digest_progress::{DigestProgress, TELL_EVERY};
-use meridian_shard::Digested;
+use meridian_reads::digest_progress::{DigestProgress, REPORT_INTERVAL};
+use meridian_shard::DigestTotals;
 use meridian_wire::{ApiError, v1};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,64 +12,64 @@ use tonic::Status;
 use crate::admin::Admin;
 
 /// This many digests make a message of about 100 KiB.
-const DIGESTS_OF_A_MESSAGE: usize = 1024;
+const DIGESTS_PER_MESSAGE: usize = 1024;
 
 /// The response stream of DigestLanes.
-pub type DigestAnswers = ReceiverStream<Result<v1::DigestLanesResponse, Status>>;
+pub type DigestResponses = ReceiverStream<Result<v1::DigestLanesResponse, Status>>;
 
-fn answer(read: Digested, digests: Vec<v1::RangeDigest>) -> v1::DigestLanesResponse {
+fn heartbeat_response(read: DigestTotals, digests: Vec<v1::RangeDigest>) -> v1::DigestLanesResponse {
     v1::DigestLanesResponse { events: read.events, bytes: read.bytes, digests }
 }
 
 /// Streams the progress of `work` and then its result. The work is cancelled if the client disconnects.
-pub(crate) fn tell_digests(
+pub(crate) fn stream_digests(
     admin: &Admin,
-    tally: Arc<DigestProgress>,
+    progress: Arc<DigestProgress>,
     work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>> + Send + 'static,
-) -> DigestAnswers {
-    let (answers, queued) = mpsc::channel(1);
+) -> DigestResponses {
+    let (responses, receiver) = mpsc::channel(1);
     let admin = admin.clone();
     tokio::spawn(async move {
         tokio::select! {
-            () = answers.closed() => {}
-            () = tell(&admin, &tally, work, &answers) => {}
+            () = responses.closed() => {}
+            () = send_digest_progress(&admin, &progress, work, &responses) => {}
         }
     });
-    ReceiverStream::new(queued)
+    ReceiverStream::new(receiver)
 }
 
-async fn tell(
+async fn send_digest_progress(
     admin: &Admin,
-    tally: &DigestProgress,
+    progress: &DigestProgress,
     work: impl Future<Output = Result<Vec<v1::RangeDigest>, ApiError>>,
-    answers: &mpsc::Sender<Result<v1::DigestLanesResponse, Status>>,
+    responses: &mpsc::Sender<Result<v1::DigestLanesResponse, Status>>,
 ) {
     let draining = admin.until_draining();
-    let refused = admin.gateway().until_refused();
-    tokio::pin!(work, draining, refused);
-    let mut ticks = tokio::time::interval(TELL_EVERY);
+    let rejected = admin.gateway().until_access_revoked();
+    tokio::pin!(work, draining, rejected);
+    let mut ticks = tokio::time::interval(REPORT_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let digests = loop {
         tokio::select! {
             digests = &mut work => break digests,
             () = &mut draining => break Err(admin.not_ready()),
-            error = &mut refused => break Err(error),
-            _ = ticks.tick() => if let Some(read) = tally.news() {
+            error = &mut rejected => break Err(error),
+            _ = ticks.tick() => if let Some(read) = progress.take_update() {
                 // Skip this report if the client has not read the previous one.
-                let _ = answers.try_send(Ok(answer(read, Vec::new())));
+                let _ = responses.try_send(Ok(heartbeat_response(read, Vec::new())));
             },
         }
     };
     let digests = match digests {
         Ok(digests) => digests,
         Err(error) => {
-            admin.gateway().refused(&error);
-            let _ = answers.send(Err(error.into())).await;
+            admin.gateway().record_rejection(&error);
+            let _ = responses.send(Err(error.into())).await;
             return;
         }
     };
-    for digests in digests.chunks(DIGESTS_OF_A_MESSAGE) {
-        if answers.send(Ok(answer(tally.sum(), digests.to_vec()))).await.is_err() {
+    for digests in digests.chunks(DIGESTS_PER_MESSAGE) {
+        if responses.send(Ok(heartbeat_response(progress.sum(), digests.to_vec()))).await.is_err() {
             return;
         }
     }

@@ -7,20 +7,20 @@ use meridian_types::{Lane, Offset, RegionName};
 use parking_lot::Mutex;
 
 /// Regions that hold each gap, keyed by the gap's lane and first offset.
-type Holders = BTreeMap<(Lane, Offset), BTreeSet<RegionName>>;
+type HoldersByGap = BTreeMap<(Lane, Offset), BTreeSet<RegionName>>;
 
 /// The latest known holders of this region's gaps.
 #[derive(Default)]
-pub struct GapHolders(Mutex<Holders>);
+pub struct GapHolders(Mutex<HoldersByGap>);
 
 impl GapHolders {
     /// Returns the regions that hold the whole gap.
-    pub fn of(&self, gap: &Gap) -> BTreeSet<RegionName> {
+    pub fn regions_for(&self, gap: &Gap) -> BTreeSet<RegionName> {
         self.0.lock().get(&(gap.lane, gap.first)).cloned().unwrap_or_default()
     }
 
     /// Replaces the table with the regions' latest reports.
-    pub fn know(&self, holders: Holders) {
+    pub fn replace(&self, holders: HoldersByGap) {
         *self.0.lock() = holders;
     }
 }

@@ -9,45 +9,45 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A probe result expires after this long if the node requests no new probe.
-const COUNTS_FOR: Duration = Duration::from_secs(3 * 60);
+const RESULT_TTL: Duration = Duration::from_secs(3 * 60);
 
 /// The latest failed probes, by node.
 #[derive(Debug, Default)]
-pub struct UnreachedAddresses(Mutex<BTreeMap<NodeId, Found>>);
+pub struct UnreachableAddresses(Mutex<BTreeMap<NodeId, ProbeResult>>);
 
 #[derive(Debug)]
-struct Found {
-    unreached: Vec<UnreachedAddress>,
-    at: Instant,
+struct ProbeResult {
+    unreachable: Vec<UnreachedAddress>,
+    probed_at: Instant,
 }
 
-impl UnreachedAddresses {
+impl UnreachableAddresses {
     /// Returns the addresses at which `node` is unreachable.
-    pub fn unreached(&self, node: NodeId, now: Instant) -> Vec<UnreachedAddress> {
-        let known = self.0.lock();
-        let known = known.get(&node).filter(|found| now.saturating_duration_since(found.at) < COUNTS_FOR);
-        known.map(|found| found.unreached.clone()).unwrap_or_default()
+    pub fn failed_address(&self, node: NodeId, now: Instant) -> Vec<UnreachedAddress> {
+        let results = self.0.lock();
+        let results = results.get(&node).filter(|result| now.saturating_duration_since(result.probed_at) < RESULT_TTL);
+        results.map(|result| result.unreachable.clone()).unwrap_or_default()
     }
 
     /// Stores the result of probing a node's addresses. Returns the addresses that became unreachable and those that
     /// recovered.
-    pub fn note(
+    pub fn record(
         &self,
         node: NodeId,
-        unreached: Vec<UnreachedAddress>,
+        unreachable: Vec<UnreachedAddress>,
         now: Instant,
     ) -> (Vec<UnreachedAddress>, Vec<UnreachedAddress>) {
-        let mut known = self.0.lock();
-        let before = known.remove(&node).map(|found| found.unreached).unwrap_or_default();
-        let lacks = |all: &[UnreachedAddress], one: &UnreachedAddress| {
-            !all.iter().any(|other| (other.listener, &other.address) == (one.listener, &one.address))
+        let mut results = self.0.lock();
+        let previous = results.remove(&node).map(|result| result.unreachable).unwrap_or_default();
+        let is_absent = |list: &[UnreachedAddress], address: &UnreachedAddress| {
+            !list.iter().any(|other| (other.listener, &other.address) == (address.listener, &address.address))
         };
-        let lost = unreached.iter().filter(|one| lacks(&before, one)).cloned().collect();
-        let back = before.into_iter().filter(|one| lacks(&unreached, one)).collect();
-        if !unreached.is_empty() {
-            known.insert(node, Found { unreached, at: now });
+        let newly_unreachable = unreachable.iter().filter(|address| is_absent(&previous, address)).cloned().collect();
+        let recovered = previous.into_iter().filter(|address| is_absent(&unreachable, address)).collect();
+        if !unreachable.is_empty() {
+            results.insert(node, ProbeResult { unreachable, probed_at: now });
         }
-        (lost, back)
+        (newly_unreachable, recovered)
     }
 }
 
@@ -57,21 +57,21 @@ mod tests {
 
     use super::*;
 
-    fn unreached(listener: Listener, address: &str) -> UnreachedAddress {
+    fn failed_address(listener: Listener, address: &str) -> UnreachedAddress {
         UnreachedAddress { listener: listener.into(), address: address.into(), why: "refused".into() }
     }
 
     #[test]
-    fn an_address_is_news_once_each_way() {
-        let (addresses, node, now) = (UnreachedAddresses::default(), NodeId(2), Instant::now());
-        let (old, new) = (unreached(Listener::Client, "old"), unreached(Listener::Client, "new"));
-        assert_eq!(addresses.note(node, vec![old.clone()], now), (vec![old.clone()], vec![]));
-        assert_eq!(addresses.note(node, vec![old.clone()], now), (vec![], vec![]));
-        assert_eq!(addresses.unreached(node, now), std::slice::from_ref(&old));
-        assert_eq!(addresses.unreached(NodeId(3), now), []);
-        assert_eq!(addresses.note(node, vec![new.clone()], now), (vec![new.clone()], vec![old]));
-        assert_eq!(addresses.unreached(node, now + COUNTS_FOR), [], "it runs no more, or is cut off");
-        assert_eq!(addresses.note(node, vec![], now), (vec![], vec![new]));
-        assert_eq!(addresses.unreached(node, now), []);
+    fn reports_each_transition_once() {
+        let (addresses, node, now) = (UnreachableAddresses::default(), NodeId(2), Instant::now());
+        let (old, new) = (failed_address(Listener::Client, "old"), failed_address(Listener::Client, "new"));
+        assert_eq!(addresses.record(node, vec![old.clone()], now), (vec![old.clone()], vec![]));
+        assert_eq!(addresses.record(node, vec![old.clone()], now), (vec![], vec![]));
+        assert_eq!(addresses.failed_address(node, now), std::slice::from_ref(&old));
+        assert_eq!(addresses.failed_address(NodeId(3), now), []);
+        assert_eq!(addresses.record(node, vec![new.clone()], now), (vec![new.clone()], vec![old]));
+        assert_eq!(addresses.failed_address(node, now + RESULT_TTL), [], "it runs no more, or is cut off");
+        assert_eq!(addresses.record(node, vec![], now), (vec![], vec![new]));
+        assert_eq!(addresses.failed_address(node, now), []);
     }
 }

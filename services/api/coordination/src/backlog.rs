@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use meridian_storage::{KEPT_ROWS_MAX, KeptRow};
+use meridian_storage::{MAX_STATE_ROWS, StateRow};
 
 /// The rows of a frame, by key.
 #[derive(Debug, Default)]
@@ -17,50 +17,50 @@ struct Frame {
 
 impl Frame {
     /// Returns the number of bytes by which `row` would enlarge the frame.
-    fn growth(&self, row: &KeptRow) -> usize {
+    fn added_bytes(&self, row: &StateRow) -> usize {
         let replaced = self.rows.get(&row.key);
         replaced.map_or(row.encoded_len(), |value| row.value.len().saturating_sub(value.len()))
     }
 
-    fn has_room(&self, rows: &[KeptRow], most_bytes: usize) -> bool {
-        let growth: usize = rows.iter().map(|row| self.growth(row)).sum();
-        self.bytes + growth <= most_bytes && self.rows.len() + rows.len() <= KEPT_ROWS_MAX
+    fn has_capacity(&self, rows: &[StateRow], max_bytes: usize) -> bool {
+        let added_bytes: usize = rows.iter().map(|row| self.added_bytes(row)).sum();
+        self.bytes + added_bytes <= max_bytes && self.rows.len() + rows.len() <= MAX_STATE_ROWS
     }
 
-    fn put(&mut self, row: KeptRow) {
+    fn put(&mut self, row: StateRow) {
         self.bytes += row.encoded_len();
         if let Some(value) = self.rows.insert(row.key.clone(), row.value) {
-            self.bytes -= KeptRow { key: row.key, value }.encoded_len();
+            self.bytes -= StateRow { key: row.key, value }.encoded_len();
         }
     }
 }
 
 /// Rows that are not yet in the log, grouped into frames.
 #[derive(Debug)]
-pub struct Backlog {
+pub struct RowBacklog {
     frames: VecDeque<Frame>,
-    frame_bytes: usize,
+    max_frame_bytes: usize,
 }
 
-impl Backlog {
+impl RowBacklog {
     /// Creates an empty backlog. A frame exceeds `max_frame_bytes` only if a single row does.
-    pub fn new(frame_bytes: usize) -> Self {
-        Self { frames: VecDeque::new(), frame_bytes }
+    pub fn new(max_frame_bytes: usize) -> Self {
+        Self { frames: VecDeque::new(), max_frame_bytes }
     }
 
     /// Adds the rows of a change.
-    pub fn add(&mut self, change: Vec<KeptRow>) {
+    pub fn add(&mut self, change: Vec<StateRow>) {
         if change.is_empty() {
             return;
         }
-        let most = self.frame_bytes;
-        if let Some(last) = self.frames.back_mut().filter(|last| last.has_room(&change, most)) {
+        let max_bytes = self.max_frame_bytes;
+        if let Some(last) = self.frames.back_mut().filter(|last| last.has_capacity(&change, max_bytes)) {
             change.into_iter().for_each(|row| last.put(row));
             return;
         }
         let mut frame = Frame::default();
         for row in change {
-            if !frame.rows.is_empty() && !frame.has_room(std::slice::from_ref(&row), most) {
+            if !frame.rows.is_empty() && !frame.has_capacity(std::slice::from_ref(&row), max_bytes) {
                 self.frames.push_back(std::mem::take(&mut frame));
             }
             frame.put(row);
@@ -74,8 +74,8 @@ impl Backlog {
     }
 
     /// Removes all pending frames and returns their rows, oldest frame first.
-    pub fn take(&mut self) -> Vec<Vec<KeptRow>> {
-        let rows = |frame: Frame| frame.rows.into_iter().map(|(key, value)| KeptRow { key, value }).collect();
+    pub fn take(&mut self) -> Vec<Vec<StateRow>> {
+        let rows = |frame: Frame| frame.rows.into_iter().map(|(key, value)| StateRow { key, value }).collect();
         self.frames.drain(..).map(rows).collect()
     }
 }
@@ -86,27 +86,27 @@ mod tests {
 
     use super::*;
 
-    fn row(no: u32, len: usize) -> KeptRow {
-        KeptRow { key: Bytes::copy_from_slice(&no.to_be_bytes()), value: vec![1; len].into() }
+    fn row(index: u32, len: usize) -> StateRow {
+        StateRow { key: Bytes::copy_from_slice(&index.to_be_bytes()), value: vec![1; len].into() }
     }
 
     #[test]
-    fn a_row_that_changes_again_waits_once() {
-        let mut backlog = Backlog::new(100);
+    fn coalesces_updates_to_same_row() {
+        let mut backlog = RowBacklog::new(100);
         backlog.add(vec![row(9, 3), row(5, 1)]);
         (0..1000).for_each(|_| backlog.add(vec![row(7, 50), row(9, 2)]));
         let rows = vec![row(5, 1), row(7, 50), row(9, 2)];
-        assert_eq!(backlog.bytes(), rows.iter().map(KeptRow::encoded_len).sum::<usize>());
+        assert_eq!(backlog.bytes(), rows.iter().map(StateRow::encoded_len).sum::<usize>());
         assert_eq!(backlog.take(), [rows]);
         assert_eq!((backlog.take().len(), backlog.bytes()), (0, 0));
     }
 
     #[test]
-    fn a_change_that_no_frame_holds_is_cut_in_its_order() {
-        let mut backlog = Backlog::new(4 << 20);
-        backlog.add((0..70_000).map(|no| row(no, 1)).collect());
+    fn splits_oversized_change_in_row_order() {
+        let mut backlog = RowBacklog::new(4 << 20);
+        backlog.add((0..70_000).map(|index| row(index, 1)).collect());
         let counts: Vec<usize> = backlog.take().iter().map(Vec::len).collect();
-        assert_eq!(counts, [KEPT_ROWS_MAX, 70_000 - KEPT_ROWS_MAX]);
+        assert_eq!(counts, [MAX_STATE_ROWS, 70_000 - MAX_STATE_ROWS]);
         let (large, last) = (row(9, 5 << 20), row(1, 2 << 20));
         backlog.add(vec![large.clone(), last.clone()]);
         assert_eq!(backlog.take(), [vec![large], vec![last]]);
@@ -114,23 +114,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn after_each_frame_the_rows_are_as_after_some_change(
+        fn every_frame_ends_at_change_boundary(
             changes in prop::collection::vec(prop::collection::vec((0_u32..12, 0_usize..20), 1..4), 1..40),
         ) {
-            let (mut backlog, mut rows, mut states) = (Backlog::new(100), BTreeMap::new(), Vec::new());
+            let (mut backlog, mut rows, mut states) = (RowBacklog::new(100), BTreeMap::new(), Vec::new());
             for change in changes {
-                let change: Vec<KeptRow> = change.into_iter().map(|(no, len)| row(no, len)).collect();
+                let change: Vec<StateRow> = change.into_iter().map(|(index, len)| row(index, len)).collect();
                 rows.extend(change.iter().map(|row| (row.key.clone(), row.value.clone())));
                 states.push(rows.clone());
                 backlog.add(change);
             }
-            let mut kept = BTreeMap::new();
+            let mut stored = BTreeMap::new();
             for frame in backlog.take() {
-                prop_assert!(frame.iter().map(KeptRow::encoded_len).sum::<usize>() <= 100);
-                kept.extend(frame.into_iter().map(|row| (row.key, row.value)));
-                prop_assert!(states.contains(&kept));
+                prop_assert!(frame.iter().map(StateRow::encoded_len).sum::<usize>() <= 100);
+                stored.extend(frame.into_iter().map(|row| (row.key, row.value)));
+                prop_assert!(states.contains(&stored));
             }
-            prop_assert_eq!(kept, rows);
+            prop_assert_eq!(stored, rows);
         }
     }
 }

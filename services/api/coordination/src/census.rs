@@ -5,38 +5,38 @@
 
 use std::collections::BTreeSet;
 
-use meridian_storage::KeptRow;
+use meridian_storage::StateRow;
 use meridian_types::StreamId;
 
-use super::stored::{GROUP, GroupId, read_group};
+use super::stored::{KIND_GROUP, GroupId, decode_group};
 
 /// Minimum number of obsolete rows for a compaction, which rewrites all retained rows.
-const WORTH: usize = 1000;
+const MIN_OBSOLETE_ROWS: usize = 1000;
 /// A compaction also requires that at least one in this many rows is obsolete.
-const PART: usize = 3;
+const OBSOLETE_SHARE_DIVISOR: usize = 3;
 
 /// The live groups, tombstones and row counts found by a scan of all rows.
 #[derive(Debug, Default)]
-pub struct Census {
-    there: BTreeSet<GroupId>,
+pub struct CompactionPlan {
+    live: BTreeSet<GroupId>,
     deleted: BTreeSet<GroupId>,
-    rows: usize,
-    stay: usize,
+    total_rows: usize,
+    retained_rows: usize,
 }
 
-impl Census {
+impl CompactionPlan {
     /// Counts the next row.
-    pub fn add(&mut self, row: &KeptRow, is_gone: impl Fn(StreamId) -> bool) {
-        self.rows += 1;
+    pub fn add(&mut self, row: &StateRow, is_stream_deleted: impl Fn(StreamId) -> bool) {
+        self.total_rows += 1;
         // A group's main row sorts before its other rows.
-        if let Some((GROUP, id)) = GroupId::of_row(&row.key)
-            && !is_gone(id.stream)
+        if let Some((KIND_GROUP, id)) = GroupId::parse_row_key(&row.key)
+            && !is_stream_deleted(id.stream)
         {
-            let is_deleted = read_group(&row.value).is_some_and(|group| group.deleted);
-            let groups = if is_deleted { &mut self.deleted } else { &mut self.there };
+            let is_deleted = decode_group(&row.value).is_some_and(|group| group.deleted);
+            let groups = if is_deleted { &mut self.deleted } else { &mut self.live };
             groups.insert(id);
         }
-        self.stay += usize::from(self.stays(row));
+        self.retained_rows += usize::from(self.retains(row));
     }
 
     /// Returns the groups that have a tombstone.
@@ -45,23 +45,23 @@ impl Census {
     }
 
     /// Marks a group's tombstone as obsolete. Call it once no other log has the group.
-    pub fn forget(&mut self, id: &GroupId) {
-        self.stay -= usize::from(self.deleted.remove(id));
+    pub fn drop_tombstone(&mut self, id: &GroupId) {
+        self.retained_rows -= usize::from(self.deleted.remove(id));
     }
 
     /// Whether enough rows are obsolete to justify rewriting the rest.
-    pub fn is_worth_it(&self) -> bool {
-        let goes = self.rows - self.stay;
-        goes >= WORTH && goes * PART >= self.rows
+    pub fn should_compact(&self) -> bool {
+        let obsolete = self.total_rows - self.retained_rows;
+        obsolete >= MIN_OBSOLETE_ROWS && obsolete * OBSOLETE_SHARE_DIVISOR >= self.total_rows
     }
 
     /// Whether a row survives compaction. Rows written after the scan started always survive, whatever this returns.
-    pub fn stays(&self, row: &KeptRow) -> bool {
-        if row.value.is_empty() || row.forgets().is_some() {
+    pub fn retains(&self, row: &StateRow) -> bool {
+        if row.value.is_empty() || row.purges_through().is_some() {
             return false;
         }
-        match GroupId::of_row(&row.key) {
-            Some((kind, id)) => self.there.contains(&id) || (kind == GROUP && self.deleted.contains(&id)),
+        match GroupId::parse_row_key(&row.key) {
+            Some((kind, id)) => self.live.contains(&id) || (kind == KIND_GROUP && self.deleted.contains(&id)),
             None => true,
         }
     }
@@ -72,64 +72,64 @@ mod tests {
     use meridian_types::{Cursor, Partition, Seq, TenantId, Timestamp};
 
     use super::super::group::{Group, Positions};
-    use super::super::stored::deleted;
+    use super::super::stored::tombstone;
     use super::*;
 
-    const GONE: StreamId = StreamId(9);
+    const DELETED_STREAM: StreamId = StreamId(9);
 
     fn id(name: &str, stream: StreamId) -> GroupId {
         GroupId { tenant: TenantId(1), name: name.into(), stream }
     }
 
-    fn rows_of(id: &GroupId) -> Vec<KeptRow> {
+    fn group_rows(id: &GroupId) -> Vec<StateRow> {
         let mut group = Group::new(1, false, Timestamp(1), Cursor::start(id.stream));
         group.positions.insert(Partition(0), Positions::default());
         vec![group.row(id), group.positions_row(id, Partition(0)).unwrap()]
     }
 
-    fn census(rows: &mut [KeptRow]) -> Census {
+    fn build_plan(rows: &mut [StateRow]) -> CompactionPlan {
         rows.sort();
-        let mut census = Census::default();
-        rows.iter().for_each(|row| census.add(row, |stream| stream == GONE));
-        census
+        let mut plan = CompactionPlan::default();
+        rows.iter().for_each(|row| plan.add(row, |stream| stream == DELETED_STREAM));
+        plan
     }
 
     #[test]
-    fn groups_that_are_there_stay_and_deletions_as_long_as_they_must_be_known() {
-        let [there, gone, known, forgotten] =
-            [("a", StreamId(1)), ("b", GONE), ("c", StreamId(1)), ("d", StreamId(1))].map(|(n, s)| id(n, s));
-        let later = KeptRow { key: vec![200, 1].into(), value: vec![1].into() };
-        let mut stay = [rows_of(&there), vec![deleted(&known, 1, true), later]].concat();
-        let positions = |id: &GroupId| rows_of(id).remove(1);
-        let key = [&there.positions_key()[..], &[0, 0, 0, 1]].concat();
-        let emptied = KeptRow { key: key.into(), value: Default::default() };
-        let go = [
-            rows_of(&gone),
-            vec![positions(&known), deleted(&forgotten, 1, true), positions(&forgotten), emptied],
-            vec![deleted(&id("e", GONE), 1, false), KeptRow::forget(Seq(7))],
+    fn retains_live_groups_and_needed_tombstones() {
+        let [live, orphaned, tombstoned, purged] =
+            [("a", StreamId(1)), ("b", DELETED_STREAM), ("c", StreamId(1)), ("d", StreamId(1))].map(|(n, s)| id(n, s));
+        let unknown_kind = StateRow { key: vec![200, 1].into(), value: vec![1].into() };
+        let mut retained = [group_rows(&live), vec![tombstone(&tombstoned, 1, true), unknown_kind]].concat();
+        let positions = |id: &GroupId| group_rows(id).remove(1);
+        let key = [&live.positions_prefix()[..], &[0, 0, 0, 1]].concat();
+        let emptied = StateRow { key: key.into(), value: Default::default() };
+        let obsolete = [
+            group_rows(&orphaned),
+            vec![positions(&tombstoned), tombstone(&purged, 1, true), positions(&purged), emptied],
+            vec![tombstone(&id("e", DELETED_STREAM), 1, false), StateRow::purge_marker(Seq(7))],
         ]
         .concat();
-        let mut rows = [&stay[..], &go].concat();
-        let mut census = census(&mut rows);
-        assert_eq!(census.deleted(), [known, forgotten.clone()]);
-        census.forget(&forgotten);
-        rows.retain(|row| census.stays(row));
-        stay.sort();
-        assert_eq!(rows, stay);
-        assert_eq!((census.rows, census.stay), (stay.len() + go.len(), stay.len()));
+        let mut rows = [&retained[..], &obsolete].concat();
+        let mut plan = build_plan(&mut rows);
+        assert_eq!(plan.deleted(), [tombstoned, purged.clone()]);
+        plan.drop_tombstone(&purged);
+        rows.retain(|row| plan.retains(row));
+        retained.sort();
+        assert_eq!(rows, retained);
+        assert_eq!((plan.total_rows, plan.retained_rows), (retained.len() + obsolete.len(), retained.len()));
     }
 
     #[test]
-    fn what_stays_is_written_again_only_for_much_that_goes() {
-        let is_worth_it = |there: usize, gone: usize| {
-            let there = (0..there).map(|no| id(&format!("there-{no}"), StreamId(1)));
-            let gone = (0..gone).map(|no| id(&format!("gone-{no}"), GONE));
-            let mut rows: Vec<KeptRow> = there.chain(gone).flat_map(|id| rows_of(&id)).collect();
-            census(&mut rows).is_worth_it()
+    fn compacts_only_above_thresholds() {
+        let should_compact = |live: usize, orphaned: usize| {
+            let live = (0..live).map(|index| id(&format!("there-{index}"), StreamId(1)));
+            let orphaned = (0..orphaned).map(|index| id(&format!("gone-{index}"), DELETED_STREAM));
+            let mut rows: Vec<StateRow> = live.chain(orphaned).flat_map(|id| group_rows(&id)).collect();
+            build_plan(&mut rows).should_compact()
         };
-        assert!(!is_worth_it(0, 499));
-        assert!(is_worth_it(0, 500));
-        assert!(is_worth_it(1000, 500));
-        assert!(!is_worth_it(1001, 500));
+        assert!(!should_compact(0, 499));
+        assert!(should_compact(0, 500));
+        assert!(should_compact(1000, 500));
+        assert!(!should_compact(1001, 500));
     }
 }

@@ -7,15 +7,15 @@
 use meridian_types::Timestamp;
 
 /// The catalog keeps only this many earlier partition counts.
-const KEPT_GROWTHS: usize = 16;
+const MAX_COUNT_HISTORY: usize = 16;
 
 /// A partition increase that the group has not yet committed past.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Growth {
+pub struct PartitionIncrease {
     /// The partition count before the increase.
-    pub from: u32,
+    pub old_count: u32,
     /// Time at which the coordinator discovered the increase.
-    pub noticed: Timestamp,
+    pub observed_at: Timestamp,
 }
 
 /// A group's pending partition increases. Only [`Colocation::oldest_count`] is stored: the next coordinator derives the
@@ -25,7 +25,7 @@ pub struct Colocation {
     /// The last recorded partition count, or 0 if there is none.
     partitions: u32,
     /// Increases that the group has not committed past, oldest first.
-    pending: Vec<Growth>,
+    pending: Vec<PartitionIncrease>,
     /// The catalog may have forgotten partition counts below this one.
     forgotten_below: u32,
     /// Whether a task is checking if the group has committed past the oldest increase.
@@ -34,44 +34,44 @@ pub struct Colocation {
 
 impl Colocation {
     /// Creates the state of a group that has committed past all increases up to this partition count.
-    pub(crate) fn since(partitions: u32) -> Self {
+    pub(crate) fn starting_at(partitions: u32) -> Self {
         Self { partitions, ..Self::default() }
     }
 
     /// Returns the lowest partition count under which uncommitted events may have been published, or 0 if unknown.
     pub(crate) fn oldest_count(&self) -> u32 {
-        self.oldest().map_or(self.partitions, |growth| growth.from)
+        self.oldest().map_or(self.partitions, |increase| increase.old_count)
     }
 
     /// Records the increases since the last call.
-    pub(crate) fn follow(&mut self, partitions: u32, grown_from: &[u32], now: Timestamp) {
+    pub(crate) fn record_increases(&mut self, partitions: u32, previous_counts: &[u32], now: Timestamp) {
         if partitions <= self.partitions {
             return;
         }
-        let known = std::mem::replace(&mut self.partitions, partitions);
-        if grown_from.len() >= KEPT_GROWTHS {
-            self.forgotten_below = grown_from[0];
+        let last_count = std::mem::replace(&mut self.partitions, partitions);
+        if previous_counts.len() >= MAX_COUNT_HISTORY {
+            self.forgotten_below = previous_counts[0];
         }
-        let new = grown_from.iter().filter(|from| **from >= known.max(1));
-        self.pending.extend(new.map(|&from| Growth { from, noticed: now }));
+        let new_counts = previous_counts.iter().filter(|old_count| **old_count >= last_count.max(1));
+        self.pending.extend(new_counts.map(|&old_count| PartitionIncrease { old_count, observed_at: now }));
     }
 
     /// Returns the number of units, or `None` if each partition is assigned separately.
     pub(crate) fn units(&self) -> Option<u32> {
-        if self.oldest()?.from <= self.forgotten_below {
+        if self.oldest()?.old_count <= self.forgotten_below {
             return Some(1);
         }
-        Some(self.pending.iter().map(|growth| growth.from).fold(self.partitions, gcd))
+        Some(self.pending.iter().map(|increase| increase.old_count).fold(self.partitions, gcd))
     }
 
     /// Returns the oldest pending increase.
-    pub fn oldest(&self) -> Option<Growth> {
+    pub fn oldest(&self) -> Option<PartitionIncrease> {
         self.pending.first().copied()
     }
 
     /// Removes an increase that the group has committed past.
-    pub fn pass(&mut self, growth: Growth) {
-        self.pending.retain(|pending| *pending != growth);
+    pub fn complete(&mut self, increase: PartitionIncrease) {
+        self.pending.retain(|pending| *pending != increase);
     }
 }
 
@@ -85,19 +85,19 @@ mod tests {
 
     /// Returns the number of units before the first increase completes, and after each one.
     fn units(counts: &[u32]) -> Vec<Option<u32>> {
-        let (partitions, grown_from) = counts.split_last().unwrap();
+        let (partitions, previous_counts) = counts.split_last().unwrap();
         let mut colocation = Colocation::default();
-        colocation.follow(*partitions, grown_from, Timestamp(1));
+        colocation.record_increases(*partitions, previous_counts, Timestamp(1));
         let mut units = vec![colocation.units()];
-        while let Some(growth) = colocation.oldest() {
-            colocation.pass(growth);
+        while let Some(increase) = colocation.oldest() {
+            colocation.complete(increase);
             units.push(colocation.units());
         }
         units
     }
 
     #[test]
-    fn units_get_smaller_with_each_growth_that_is_passed() {
+    fn units_shrink_as_increases_complete() {
         assert_eq!(units(&[4, 8]), [Some(4), None]);
         assert_eq!(units(&[4, 6]), [Some(2), None]);
         assert_eq!(units(&[3, 5]), [Some(1), None]);
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn all_partitions_are_one_unit_while_earlier_counts_may_be_forgotten() {
+    fn uses_one_unit_while_history_may_be_truncated() {
         let even: Vec<u32> = (1..=17).map(|half| half * 2).collect();
         assert_eq!(units(&even)[..2], [Some(1), Some(2)]);
         assert_eq!(units(&even[1..])[0], Some(2));

@@ -5,29 +5,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::group::Sign;
+use super::group::Heartbeat;
 
 /// Maximum number of remembered members. The entry that expires first is evicted first.
-const MOST: usize = 1000;
+const MAX_MEMBERS: usize = 1000;
 
 /// Maps each departed member to the latest time at which its session would have expired. A member that rejoins uses a
 /// new id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Departed(BTreeMap<Arc<str>, Instant>);
+pub struct DepartedMembers(BTreeMap<Arc<str>, Instant>);
 
-impl Departed {
+impl DepartedMembers {
     /// Records the member if it is leaving. Returns `false` for a late heartbeat from a member that has already left.
-    pub fn hear(&mut self, sign: &Sign, now: Instant) -> bool {
-        if !sign.leaves {
-            return self.0.get(&sign.member).is_none_or(|until| *until <= now);
+    pub fn accept_heartbeat(&mut self, heartbeat: &Heartbeat, now: Instant) -> bool {
+        if !heartbeat.is_leaving {
+            return self.0.get(&heartbeat.member).is_none_or(|expires_at| *expires_at <= now);
         }
-        self.0.retain(|_, until| *until > now);
-        self.0.insert(sign.member.clone(), now + sign.session_timeout);
-        if self.0.len() > MOST
-            && let Some((first, _)) = self.0.iter().min_by_key(|(_, until)| **until)
+        self.0.retain(|_, expires_at| *expires_at > now);
+        self.0.insert(heartbeat.member.clone(), now + heartbeat.session_timeout);
+        if self.0.len() > MAX_MEMBERS
+            && let Some((earliest, _)) = self.0.iter().min_by_key(|(_, expires_at)| **expires_at)
         {
-            let first = first.clone();
-            self.0.remove(&first);
+            let earliest = earliest.clone();
+            self.0.remove(&earliest);
         }
         true
     }
@@ -40,39 +40,39 @@ mod tests {
 
     use super::*;
 
-    const SESSION: Duration = Duration::from_secs(10);
+    const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
-    fn sign(member: &str, leaves: bool) -> Sign {
-        Sign {
+    fn heartbeat(member: &str, is_leaving: bool) -> Heartbeat {
+        Heartbeat {
             member: member.into(),
             instance: String::new(),
             host: String::new(),
-            session_timeout: SESSION,
-            holds: BTreeSet::new(),
-            knows: 3,
-            leaves,
+            session_timeout: SESSION_TIMEOUT,
+            partitions_held: BTreeSet::new(),
+            generation: 3,
+            is_leaving,
         }
     }
 
     #[test]
-    fn what_comes_late_of_a_member_that_left_does_not_count() {
-        let (mut departed, now) = (Departed::default(), Instant::now());
-        assert!(departed.hear(&sign("a", false), now));
-        assert!(departed.hear(&sign("a", true), now));
-        assert!(!departed.hear(&sign("a", false), now + SESSION / 2));
-        assert!(departed.hear(&sign("a", true), now), "it may say twice that it leaves");
-        assert!(departed.hear(&sign("b", false), now), "others stay");
-        assert!(departed.hear(&sign("a", false), now + SESSION), "nothing is under way for so long");
+    fn ignores_late_heartbeat_of_departed_member() {
+        let (mut departed, now) = (DepartedMembers::default(), Instant::now());
+        assert!(departed.accept_heartbeat(&heartbeat("a", false), now));
+        assert!(departed.accept_heartbeat(&heartbeat("a", true), now));
+        assert!(!departed.accept_heartbeat(&heartbeat("a", false), now + SESSION_TIMEOUT / 2));
+        assert!(departed.accept_heartbeat(&heartbeat("a", true), now), "it may say twice that it leaves");
+        assert!(departed.accept_heartbeat(&heartbeat("b", false), now), "others stay");
+        assert!(departed.accept_heartbeat(&heartbeat("a", false), now + SESSION_TIMEOUT), "nothing is under way for so long");
     }
 
     #[test]
-    fn however_many_leave_the_last_ones_are_remembered() {
-        let (mut departed, begun) = (Departed::default(), Instant::now());
-        let at = |no: usize| begun + Duration::from_millis(no as u64);
-        (0..2 * MOST).for_each(|no| assert!(departed.hear(&sign(&no.to_string(), true), at(no))));
-        assert_eq!(departed.0.len(), MOST);
-        assert!(!departed.hear(&sign(&MOST.to_string(), false), at(2 * MOST)));
-        departed.hear(&sign("last", true), at(2 * MOST) + SESSION);
+    fn evicts_oldest_members_at_capacity() {
+        let (mut departed, start) = (DepartedMembers::default(), Instant::now());
+        let at = |index: usize| start + Duration::from_millis(index as u64);
+        (0..2 * MAX_MEMBERS).for_each(|index| assert!(departed.accept_heartbeat(&heartbeat(&index.to_string(), true), at(index))));
+        assert_eq!(departed.0.len(), MAX_MEMBERS);
+        assert!(!departed.accept_heartbeat(&heartbeat(&MAX_MEMBERS.to_string(), false), at(2 * MAX_MEMBERS)));
+        departed.accept_heartbeat(&heartbeat("last", true), at(2 * MAX_MEMBERS) + SESSION_TIMEOUT);
         assert_eq!(departed.0.len(), 1, "what is over takes no room");
     }
 }

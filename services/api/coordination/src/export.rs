@@ -1,13 +1,13 @@
 //! Converts the stored rows of a group into the state that a backup saves.
 
-use meridian_storage::KeptRow;
+use meridian_storage::StateRow;
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition};
 use meridian_wire::{Message as _, v1};
 
 use crate::stored::GroupId;
 
 /// Events per row of settled events: see `StoredSettled`.
-const CHUNK: u64 = 4096;
+const CHUNK_EVENTS: u64 = 4096;
 
 fn range(lane: Lane, first: u64, next: u64) -> v1::OffsetRange {
     v1::OffsetRange { lane: Some(lane.into()), first, next }
@@ -21,7 +21,7 @@ pub fn skipped_at_start(group: &v1::StoredGroup) -> Vec<v1::OffsetRange> {
 
 /// Adds the events that a consumer group has handled, given all its position rows. A commit may lie before the group's
 /// start.
-pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::StoredGroup, rows: &[KeptRow]) {
+pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::StoredGroup, rows: &[StateRow]) {
     let mut cursor = Cursor::from_bytes(&group.start).unwrap_or_else(|_| Cursor::start(id.stream));
     for row in rows {
         let partition = row.key.last_chunk::<4>().map(|last| u32::from_be_bytes(*last));
@@ -29,7 +29,7 @@ pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::Store
         let (Some(partition), Some(stored)) = (partition, stored) else { continue };
         state.committed_partitions.push(partition);
         for position in stored.lanes {
-            if let Ok(origin) = meridian_wire::origin(position.origin.as_ref()) {
+            if let Ok(origin) = meridian_wire::parse_origin(position.origin.as_ref()) {
                 cursor.set(origin, Partition(partition), Offset(position.next));
             }
         }
@@ -38,14 +38,14 @@ pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::Store
 }
 
 /// Adds the events that one row of a queue marks as settled or lost. Returns `None` if the row is of another term.
-pub fn add_settled(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &KeptRow) -> Option<()> {
+pub fn add_settled(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &StateRow) -> Option<()> {
     let stored = v1::StoredSettled::decode(&row.value[..]).ok().filter(|row| row.term == term)?;
-    let (partition, rest) = row.key.strip_prefix(&id.settled_key()[..])?.split_first_chunk::<4>()?;
+    let (partition, rest) = row.key.strip_prefix(&id.settled_prefix()[..])?.split_first_chunk::<4>()?;
     let origin = Origin::from_u32(u32::from_be_bytes(*rest.first_chunk::<4>()?));
     let lane = Lane { stream: id.stream, partition: Partition(u32::from_be_bytes(*partition)), origin };
     let bits = stored.settled.iter().flat_map(|byte| (0..8).map(move |bit| (*byte >> bit) & 1 == 1));
     let mut ranges = vec![range(lane, 0, stored.floor)];
-    for (offset, _) in (stored.chunk * CHUNK..).zip(bits).filter(|(_, is_set)| *is_set) {
+    for (offset, _) in (stored.chunk * CHUNK_EVENTS..).zip(bits).filter(|(_, is_set)| *is_set) {
         match ranges.last_mut() {
             Some(last) if offset <= last.next => last.next = last.next.max(offset + 1),
             _ => ranges.push(range(lane, offset, offset + 1)),
@@ -58,7 +58,7 @@ pub fn add_settled(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &Ke
 }
 
 /// Decodes the jobs in one row of a queue. Returns `None` if the row is invalid or of another term.
-pub fn jobs(term: u64, row: &KeptRow) -> Option<Vec<v1::StoredJob>> {
+pub fn jobs(term: u64, row: &StateRow) -> Option<Vec<v1::StoredJob>> {
     v1::StoredJobs::decode(&row.value[..]).ok().filter(|row| row.term == term).map(|row| row.jobs)
 }
 
@@ -72,19 +72,19 @@ mod tests {
     use super::*;
     use crate::group::Now;
     use crate::queue::Queue;
-    use crate::queue::jobs::Place;
+    use crate::queue::jobs::EventPosition;
     use crate::queue_settings::Settings;
 
     #[test]
-    fn a_restored_queue_exports_what_it_was_given() {
+    fn export_matches_restored_state() {
         let id = GroupId { tenant: TenantId(1), name: "mails".into(), stream: StreamId(9) };
         let lane = Lane { stream: id.stream, partition: Partition(3), origin: Origin::first(RegionId(2)) };
-        let mut queue = Queue::new(Settings::of(&v1::QueueSettings::default()), 1, Cursor::start(id.stream));
+        let mut queue = Queue::new(Settings::from_message(&v1::QueueSettings::default()), 1, Cursor::start(id.stream));
         let now = Now { instant: Instant::now(), time: Timestamp(50) };
         let job = |offset, state: State| {
             let job =
                 v1::StoredJob { state: state.into(), tries: 2, reason: "no".into(), ..Default::default() };
-            (Place { lane, offset: Offset(offset) }, job)
+            (EventPosition { lane, offset: Offset(offset) }, job)
         };
         let done = [(lane, 0..5), (lane, 6..9), (lane, 9_000_000..9_000_004)];
         for _ in 0..2 {
@@ -92,14 +92,14 @@ mod tests {
             assert_eq!(repeated, 4);
         }
         let rows = queue.take_rows(&id);
-        let of = |prefix: Vec<u8>| rows.iter().find(|row| row.key.starts_with(&prefix)).unwrap();
+        let find_row = |prefix: Vec<u8>| rows.iter().find(|row| row.key.starts_with(&prefix)).unwrap();
         let mut state = v1::GroupState::default();
         assert_eq!(
-            [1, 2].map(|term| add_settled(&mut state, &id, term, of(id.settled_key()))),
+            [1, 2].map(|term| add_settled(&mut state, &id, term, find_row(id.settled_prefix()))),
             [Some(()), None]
         );
         assert_eq!(state.handled, [range(lane, 0, 5), range(lane, 6, 9)]);
-        let jobs = jobs(1, of(id.jobs_key())).unwrap();
+        let jobs = jobs(1, find_row(id.jobs_prefix())).unwrap();
         let jobs: Vec<_> = jobs.iter().map(|job| (job.offset, job.state(), job.tries, job.again)).collect();
         assert_eq!(jobs, [(5, State::Waiting, 2, false), (7, State::Dying, 2, true)]);
     }

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, RegionId, Timestamp};
 
-use super::assignment::targets;
+use super::assignment::assign;
 use super::colocation::Colocation;
 use super::queue_settings::Settings;
 
 /// Time that a member has to finish its work on a revoked partition.
-const GIVE_UP_WITHIN: Duration = Duration::from_secs(300);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time that a region which has stopped serving a group may need to notify its members.
-const STOPS_WITHIN: u64 = 1000;
+const STOP_GRACE_MS: u64 = 1000;
 
 /// The current monotonic and wall-clock time. Sessions are measured with the monotonic clock.
 #[derive(Clone, Copy, Debug)]
@@ -27,24 +27,24 @@ pub struct Now {
 
 /// The current time, together with the latest HLC stored in each partition.
 #[derive(Clone, Copy)]
-pub struct Moment<'a> {
+pub struct LogTime<'a> {
     pub now: Now,
     /// Returns the HLC of a partition's last event. Unlike the wall clock, it never goes back.
-    pub last: &'a dyn Fn(Partition) -> Hlc,
+    pub last_hlc: &'a dyn Fn(Partition) -> Hlc,
 }
 
-impl Moment<'_> {
+impl LogTime<'_> {
     /// Returns an HLC later than that of every event stored in the partition so far.
-    fn border(self, partition: Partition) -> Hlc {
-        (self.last)(partition).tick(self.now.time)
+    fn hlc_bound(self, partition: Partition) -> Hlc {
+        (self.last_hlc)(partition).tick(self.now.time)
     }
 }
 
 /// Another region's view of a global group that is active in this region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Says {
+pub enum RegionVote {
     /// No report from the region has arrived.
-    Nothing,
+    Unreachable,
     /// The region accepts that the group is active here.
     Agrees,
     /// The region considers the group active elsewhere: in itself or in a third region.
@@ -53,22 +53,22 @@ pub enum Says {
 
 /// A heartbeat from a group member.
 #[derive(Clone, Debug)]
-pub struct Sign {
+pub struct Heartbeat {
     pub member: Arc<str>,
     /// Static instance id, or empty if the member has none.
     pub instance: String,
     pub host: String,
     pub session_timeout: Duration,
     /// The partitions that the member still holds.
-    pub holds: BTreeSet<Partition>,
+    pub partitions_held: BTreeSet<Partition>,
     /// The last generation that the member received, or 0 if it has received none.
-    pub knows: u64,
-    pub leaves: bool,
+    pub generation: u64,
+    pub is_leaving: bool,
 }
 
 /// The effect of a heartbeat on the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Heard {
+pub struct HeartbeatOutcome {
     /// Whether the group changed. The change must be written to the log before any member is notified.
     pub changed: bool,
     /// Whether the member is new to the group, in which case the partitions that it claims are meaningless.
@@ -86,41 +86,41 @@ pub struct Member {
     pub instance: String,
     pub host: String,
     pub session_timeout: Duration,
-    pub heard: Instant,
+    pub last_heartbeat: Instant,
     /// The generation in which the member's assignment last changed.
-    news: u64,
+    changed_generation: u64,
 }
 
 /// The assignment state of one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Owned {
+pub struct Ownership {
     /// Number of times that the partition has been assigned.
     pub epoch: u64,
-    pub by: Option<Arc<str>>,
+    pub owner: Option<Arc<str>>,
     /// The member that should own the partition.
-    wanted: Option<Arc<str>>,
+    target: Option<Arc<str>>,
     /// Time at which the owner was asked to release the partition.
-    asked_back: Option<Instant>,
+    revoked_at: Option<Instant>,
     /// Time at which the revocation was cancelled. The owner may still be releasing the partition.
-    withdrawn: Option<Instant>,
+    revoke_cancelled_at: Option<Instant>,
     /// Events stored before this HLC may already have been handled by a member that was lost without leaving.
-    pub repeated_before: Hlc,
+    pub redelivered_before: Hlc,
     /// Events stored before this HLC may also be handled in a rival region. Zero while there are no rivals.
-    shared_before: Hlc,
+    contested_before: Hlc,
 }
 
-impl Owned {
+impl Ownership {
     /// Creates the state from its stored fields.
-    pub fn by(epoch: u64, by: Option<Arc<str>>, repeated_before: Hlc) -> Self {
-        let shared_before = Hlc::ZERO;
+    pub fn restored(epoch: u64, owner: Option<Arc<str>>, redelivered_before: Hlc) -> Self {
+        let contested_before = Hlc::ZERO;
         Self {
             epoch,
-            wanted: by.clone(),
-            by,
-            asked_back: None,
-            withdrawn: None,
-            repeated_before,
-            shared_before,
+            target: owner.clone(),
+            owner,
+            revoked_at: None,
+            revoke_cancelled_at: None,
+            redelivered_before,
+            contested_before,
         }
     }
 }
@@ -129,7 +129,7 @@ impl Owned {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Positions {
     pub next: BTreeMap<Origin, Offset>,
-    pub committed: Timestamp,
+    pub committed_at: Timestamp,
     /// Opaque metadata that members commit with the positions.
     pub notes: BTreeMap<Origin, String>,
 }
@@ -138,33 +138,33 @@ pub struct Positions {
 #[derive(Clone, Copy, Debug)]
 pub struct Commit<'a> {
     /// The member's partitions, each with the epoch in which it was assigned.
-    pub holds: &'a [(Partition, u64)],
+    pub owned_epochs: &'a [(Partition, u64)],
     pub cursor: &'a Cursor,
     /// Metadata by lane. A lane of `cursor` without an entry loses its previous note.
     pub notes: &'a BTreeMap<Lane, String>,
     /// Whether positions may decrease. If not, a lower position is ignored, because commits can arrive out of order.
-    pub may_go_back: bool,
+    pub allow_rewind: bool,
 }
 
 /// The committed position of one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Committed<'a> {
+pub struct CommittedPosition<'a> {
     pub lane: Lane,
     pub next: Offset,
     /// Time of the last commit to any lane of the partition.
-    pub at: Timestamp,
+    pub committed_at: Timestamp,
     pub note: &'a str,
 }
 
 /// A partition in a member's assignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Assigned {
+pub struct AssignedPartition {
     pub partition: Partition,
     pub epoch: u64,
-    pub give_up: bool,
-    pub repeated_before: Hlc,
+    pub is_revoked: bool,
+    pub redelivered_before: Hlc,
     /// A region whose events may all be redelivered.
-    pub repeated_region: Option<RegionId>,
+    pub redelivered_region: Option<RegionId>,
 }
 
 /// The state of a consumer group on its coordinator.
@@ -182,15 +182,15 @@ pub struct Group {
     pub generation: u64,
     pub members: BTreeMap<Arc<str>, Member>,
     /// Assignment state, indexed by partition.
-    pub owned: Vec<Owned>,
+    pub ownership: Vec<Ownership>,
     pub positions: BTreeMap<Partition, Positions>,
     /// Total size of all commit notes.
-    pub noted: usize,
+    pub note_bytes: usize,
     /// The previously active region, until it confirms that it has stopped.
     pub taken_from: Option<RegionId>,
     /// Regions that may also be serving the group, because they are unreachable or disagree. Not stored: each
     /// coordinator queries them again.
-    rivals: BTreeSet<RegionId>,
+    rival_regions: BTreeSet<RegionId>,
     /// Set if the group is a work queue. A queue has no members, and its coordinator leases the events.
     pub queue: Option<Settings>,
     /// Tracks the partitions that must be assigned to the same member.
@@ -200,8 +200,8 @@ pub struct Group {
 impl Group {
     /// Creates a group without members.
     pub fn new(term: u64, is_global: bool, created: Timestamp, start: Cursor) -> Self {
-        let (members, owned, positions) = Default::default();
-        let (noted, taken_from, rivals, queue) = Default::default();
+        let (members, ownership, positions) = Default::default();
+        let (note_bytes, taken_from, rival_regions, queue) = Default::default();
         Self {
             term,
             min_term: 0,
@@ -211,11 +211,11 @@ impl Group {
             start,
             generation: 1,
             members,
-            owned,
+            ownership,
             positions,
-            noted,
+            note_bytes,
             taken_from,
-            rivals,
+            rival_regions,
             queue,
             colocation: Colocation::default(),
         }
@@ -232,148 +232,148 @@ impl Group {
     pub fn make_global(&mut self, highest_term: u64) {
         (self.is_global, self.min_term) = (true, highest_term + 1);
         self.generation += 1;
-        self.members.values_mut().for_each(|member| member.news = self.generation);
+        self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
     }
 
     /// Adds a member from the stored state.
-    pub fn admit(
+    pub fn restore_member(
         &mut self,
         id: Arc<str>,
         (instance, host): (String, String),
         session_timeout: Duration,
-        heard: Instant,
+        last_heartbeat: Instant,
     ) {
-        let news = self.generation;
-        self.members.insert(id, Member { instance, host, session_timeout, heard, news });
+        let changed_generation = self.generation;
+        self.members.insert(id, Member { instance, host, session_timeout, last_heartbeat, changed_generation });
     }
 
     /// Records the stream's partition increases. Call it before passing a higher partition count to other methods.
-    pub fn follow_growth(&mut self, partitions: u32, grown_from: &[u32], now: Timestamp) {
+    pub fn record_partition_increase(&mut self, partitions: u32, previous_counts: &[u32], now: Timestamp) {
         if self.colocation.oldest_count() == 0 && !self.members.is_empty() {
             // Either this is the stream's first increase, or the group was stored by release 0.2.0, which spread all
             // partitions at once.
-            self.colocation = Colocation::since(self.owned.len() as u32);
+            self.colocation = Colocation::starting_at(self.ownership.len() as u32);
         }
-        self.colocation.follow(partitions, grown_from, now);
+        self.colocation.record_increases(partitions, previous_counts, now);
     }
 
     /// Applies a member's heartbeat and rebalances if necessary.
-    pub fn hear(&mut self, sign: Sign, partitions: u32, moment: Moment<'_>) -> Result<Heard, Fenced> {
-        let (before, now) = (self.generation, moment.now);
-        let Sign { member, instance, host, session_timeout, holds, knows, leaves } = sign;
-        if leaves {
+    pub fn on_heartbeat(&mut self, heartbeat: Heartbeat, partitions: u32, log_time: LogTime<'_>) -> Result<HeartbeatOutcome, Fenced> {
+        let (old_generation, now) = (self.generation, log_time.now);
+        let Heartbeat { member, instance, host, session_timeout, partitions_held, generation, is_leaving } = heartbeat;
+        if is_leaving {
             self.remove(&member, None);
-            return Ok(Heard { changed: self.share(partitions, now, before), joined: false });
+            return Ok(HeartbeatOutcome { changed: self.rebalance(partitions, now, old_generation), joined: false });
         }
         let joined = !self.members.contains_key(&member);
         if joined {
-            let of_instance =
-                |(_, known): &(&Arc<str>, &Member)| !instance.is_empty() && known.instance == instance;
-            let holder = self.members.iter().find(of_instance).map(|(id, _)| id.clone());
-            if let Some(holder) = holder {
-                if knows > 0 {
-                    return Err(Fenced { by: holder });
+            let has_same_instance =
+                |(_, entry): &(&Arc<str>, &Member)| !instance.is_empty() && entry.instance == instance;
+            let owner = self.members.iter().find(has_same_instance).map(|(id, _)| id.clone());
+            if let Some(owner) = owner {
+                if generation > 0 {
+                    return Err(Fenced { by: owner });
                 }
-                self.replace(&holder, &member, moment);
+                self.replace(&owner, &member, log_time);
             }
-            self.generation = before + 1;
+            self.generation = old_generation + 1;
         }
-        let news = self.members.get(&member).map_or(self.generation, |known| known.news);
-        let known = Member { instance, host, session_timeout, heard: now.instant, news };
-        let changed = self.members.insert(member.clone(), known);
-        if changed.is_none_or(|before| before.session_timeout != session_timeout) {
-            self.generation = before + 1;
+        let changed_generation = self.members.get(&member).map_or(self.generation, |entry| entry.changed_generation);
+        let entry = Member { instance, host, session_timeout, last_heartbeat: now.instant, changed_generation };
+        let previous = self.members.insert(member.clone(), entry);
+        if previous.is_none_or(|old_generation| old_generation.session_timeout != session_timeout) {
+            self.generation = old_generation + 1;
         }
         // A delayed heartbeat omits partitions that were assigned since it was sent, and the member may be reading
         // those.
-        let knows_all = (news..=before).contains(&knows);
-        for (partition, owned) in (0..).map(Partition).zip(&mut self.owned) {
-            let is_its = owned.by.as_ref() == Some(&member) && owned.wanted.as_ref() != Some(&member);
-            if knows_all && is_its && !holds.contains(&partition) {
-                owned.by = None;
+        let is_up_to_date = (changed_generation..=old_generation).contains(&generation);
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
+            let is_revoked = ownership.owner.as_ref() == Some(&member) && ownership.target.as_ref() != Some(&member);
+            if is_up_to_date && is_revoked && !partitions_held.contains(&partition) {
+                ownership.owner = None;
             }
         }
-        Ok(Heard { changed: self.share(partitions, now, before), joined })
+        Ok(HeartbeatOutcome { changed: self.rebalance(partitions, now, old_generation), joined })
     }
 
     /// Starts a new generation and rebalances, as after a coordinator change.
     pub fn resume(&mut self, partitions: u32, now: Now) {
         self.generation += 1;
-        self.share(partitions, now, self.generation - 1);
+        self.rebalance(partitions, now, self.generation - 1);
     }
 
     /// Removes members whose session has expired, and reclaims partitions after `REVOKE_TIMEOUT`. Returns whether the
     /// group must be persisted.
-    pub fn pass(&mut self, partitions: u32, moment: Moment<'_>) -> bool {
-        let (before, now) = (self.generation, moment.now);
-        let is_over =
-            |member: &Member| now.instant.saturating_duration_since(member.heard) >= member.session_timeout;
-        let silent: Vec<Arc<str>> =
-            self.members.iter().filter(|(_, member)| is_over(member)).map(|(id, _)| id.clone()).collect();
-        for member in silent {
-            self.remove(&member, Some(moment));
+    pub fn tick(&mut self, partitions: u32, log_time: LogTime<'_>) -> bool {
+        let (old_generation, now) = (self.generation, log_time.now);
+        let is_expired =
+            |member: &Member| now.instant.saturating_duration_since(member.last_heartbeat) >= member.session_timeout;
+        let expired: Vec<Arc<str>> =
+            self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
+        for member in expired {
+            self.remove(&member, Some(log_time));
         }
-        for (partition, owned) in (0..).map(Partition).zip(&mut self.owned) {
-            let is_late = |since: Instant| now.instant.saturating_duration_since(since) >= GIVE_UP_WITHIN;
-            if !owned.asked_back.is_some_and(is_late) {
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
+            let is_overdue = |since: Instant| now.instant.saturating_duration_since(since) >= REVOKE_TIMEOUT;
+            if !ownership.revoked_at.is_some_and(is_overdue) {
                 continue;
             }
-            self.generation = before + 1;
-            if let Some(member) = owned.by.take().and_then(|id| self.members.get_mut(&id)) {
-                member.news = self.generation;
+            self.generation = old_generation + 1;
+            if let Some(member) = ownership.owner.take().and_then(|id| self.members.get_mut(&id)) {
+                member.changed_generation = self.generation;
             }
-            owned.repeated_before = moment.border(partition);
+            ownership.redelivered_before = log_time.hlc_bound(partition);
         }
-        self.share(partitions, now, before)
+        self.rebalance(partitions, now, old_generation)
     }
 
     /// Activates the group in this region in place of `from`, whose last commits may not have been replicated here.
-    pub fn take_over(&mut self, from: RegionId, partitions: u32, moment: Moment<'_>) {
+    pub fn take_over(&mut self, from: RegionId, partitions: u32, log_time: LogTime<'_>) {
         self.term = self.rank() + 1;
-        (self.taken_from, self.rivals) = (Some(from), BTreeSet::from([from]));
+        (self.taken_from, self.rival_regions) = (Some(from), BTreeSet::from([from]));
         self.members.clear();
-        self.owned.resize_with(self.owned.len().max(partitions as usize), Owned::default);
-        for (partition, owned) in (0..).map(Partition).zip(&mut self.owned) {
-            *owned = Owned::by(owned.epoch, None, moment.border(partition));
+        self.ownership.resize_with(self.ownership.len().max(partitions as usize), Ownership::default);
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
+            *ownership = Ownership::restored(ownership.epoch, None, log_time.hlc_bound(partition));
         }
-        self.resume(partitions, moment.now);
+        self.resume(partitions, log_time.now);
     }
 
     /// Applies the other regions' votes on a global group. Returns whether the group must be persisted.
-    pub fn hear_regions(&mut self, said: &BTreeMap<RegionId, Says>, moment: Moment<'_>) -> bool {
+    pub fn on_region_votes(&mut self, votes: &BTreeMap<RegionId, RegionVote>, log_time: LogTime<'_>) -> bool {
         // Another active region handles events of every origin, while a disconnected region handles only the events
         // that it has.
-        let is_denied = said.values().any(|says| *says == Says::Denies);
-        let rivals = said.iter().filter(|(_, says)| is_denied || **says == Says::Nothing);
-        let rivals: BTreeSet<RegionId> = rivals.map(|(region, _)| *region).collect();
-        let has_stopped = self.taken_from.is_some_and(|before| said.get(&before) == Some(&Says::Agrees));
-        if rivals == self.rivals && !has_stopped {
+        let is_denied = votes.values().any(|vote| *vote == RegionVote::Denies);
+        let rival_regions = votes.iter().filter(|(_, vote)| is_denied || **vote == RegionVote::Unreachable);
+        let rival_regions: BTreeSet<RegionId> = rival_regions.map(|(region, _)| *region).collect();
+        let has_stopped = self.taken_from.is_some_and(|previous_region| votes.get(&previous_region) == Some(&RegionVote::Agrees));
+        if rival_regions == self.rival_regions && !has_stopped {
             return false;
         }
-        let told = Hlc::at(Timestamp(moment.now.time.0 + STOPS_WITHIN));
-        for (partition, owned) in (0..).map(Partition).zip(&mut self.owned) {
-            let border = moment.border(partition);
+        let stop_deadline = Hlc::at(Timestamp(log_time.now.time.0 + STOP_GRACE_MS));
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
+            let hlc_bound = log_time.hlc_bound(partition);
             if has_stopped {
-                owned.repeated_before = border.max(told);
+                ownership.redelivered_before = hlc_bound.max(stop_deadline);
             }
-            owned.shared_before = if rivals.is_empty() { Hlc::ZERO } else { border };
+            ownership.contested_before = if rival_regions.is_empty() { Hlc::ZERO } else { hlc_bound };
         }
         self.taken_from = self.taken_from.filter(|_| !has_stopped);
-        self.rivals = rivals;
+        self.rival_regions = rival_regions;
         self.generation += 1;
-        self.members.values_mut().for_each(|member| member.news = self.generation);
+        self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
         true
     }
 
     /// Resets the group to `start` under a new term.
-    pub fn begin_at(&mut self, start: Cursor) {
+    pub fn reset_to(&mut self, start: Cursor) {
         self.term = self.rank() + 1;
         self.generation += 1;
         self.start = start;
         self.positions.clear();
-        self.noted = 0;
+        self.note_bytes = 0;
         self.colocation = Colocation::default();
-        self.owned.iter_mut().for_each(|owned| owned.repeated_before = Hlc::ZERO);
+        self.ownership.iter_mut().for_each(|ownership| ownership.redelivered_before = Hlc::ZERO);
     }
 
     /// Commits positions. Returns the partitions that the member no longer owns, and those whose positions changed. A
@@ -385,48 +385,48 @@ impl Group {
         partitions: u32,
         now: Timestamp,
     ) -> (Vec<Partition>, Vec<Partition>) {
-        let is_nobodys = member.is_empty() && self.members.is_empty();
-        let (mut lost, mut kept) = (Vec::new(), BTreeSet::new());
-        for &(partition, epoch) in commit.holds {
-            let owned = self.owned.get(partition.0 as usize);
-            let has = owned.is_some_and(|owned| owned.epoch == epoch && owned.by.as_deref() == Some(member));
-            if has || is_nobodys && partition.0 < partitions {
-                kept.insert(partition);
+        let is_standalone = member.is_empty() && self.members.is_empty();
+        let (mut lost, mut accepted) = (Vec::new(), BTreeSet::new());
+        for &(partition, epoch) in commit.owned_epochs {
+            let ownership = self.ownership.get(partition.0 as usize);
+            let is_owner = ownership.is_some_and(|ownership| ownership.epoch == epoch && ownership.owner.as_deref() == Some(member));
+            if is_owner || is_standalone && partition.0 < partitions {
+                accepted.insert(partition);
             } else {
                 lost.push(partition);
             }
         }
-        (lost, self.move_to(commit, |partition| kept.contains(&partition), now))
+        (lost, self.store_positions(commit, |partition| accepted.contains(&partition), now))
     }
 
     /// Stores the positions of the accepted partitions without checking ownership. Returns the partitions that changed.
-    pub fn move_to(
+    pub fn store_positions(
         &mut self,
         commit: Commit<'_>,
-        is_kept: impl Fn(Partition) -> bool,
+        is_accepted: impl Fn(Partition) -> bool,
         now: Timestamp,
     ) -> Vec<Partition> {
         let mut changed = BTreeSet::new();
-        for (lane, next) in commit.cursor.lanes().filter(|(lane, _)| is_kept(lane.partition)) {
+        for (lane, next) in commit.cursor.lanes().filter(|(lane, _)| is_accepted(lane.partition)) {
             let Lane { partition, origin, .. } = lane;
             let positions = self.positions.entry(partition).or_default();
-            positions.committed = now;
-            let known = positions.next.get(&origin).copied();
-            let next = match known {
-                _ if commit.may_go_back => next,
-                Some(known) if next < known => continue,
+            positions.committed_at = now;
+            let current = positions.next.get(&origin).copied();
+            let next = match current {
+                _ if commit.allow_rewind => next,
+                Some(current) if next < current => continue,
                 Some(_) => next,
                 None => next.max(self.start.next(origin, partition)),
             };
             let note = commit.notes.get(&lane).filter(|note| !note.is_empty());
-            if known != Some(next) || positions.notes.get(&origin) != note {
+            if current != Some(next) || positions.notes.get(&origin) != note {
                 positions.next.insert(origin, next);
-                let before = match note {
+                let old_note = match note {
                     Some(note) => positions.notes.insert(origin, note.clone()),
                     None => positions.notes.remove(&origin),
                 };
-                self.noted += note.map_or(0, String::len);
-                self.noted -= before.map_or(0, |before| before.len());
+                self.note_bytes += note.map_or(0, String::len);
+                self.note_bytes -= old_note.map_or(0, |old_note| old_note.len());
                 changed.insert(partition);
             }
         }
@@ -434,138 +434,138 @@ impl Group {
     }
 
     /// Iterates over all committed positions.
-    pub fn committed_lanes(&self) -> impl Iterator<Item = Committed<'_>> {
+    pub fn committed_lanes(&self) -> impl Iterator<Item = CommittedPosition<'_>> {
         let stream = self.start.stream;
         self.positions.iter().flat_map(move |(&partition, positions)| {
-            positions.next.iter().map(move |(&origin, &next)| Committed {
+            positions.next.iter().map(move |(&origin, &next)| CommittedPosition {
                 lane: Lane { stream, partition, origin },
                 next,
-                at: positions.committed,
+                committed_at: positions.committed_at,
                 note: positions.notes.get(&origin).map_or("", String::as_str),
             })
         })
     }
 
     /// Returns a member's partitions in ascending order.
-    pub fn of(&self, member: &str) -> Vec<Assigned> {
-        let others: BTreeSet<RegionId> = self.rivals.iter().copied().chain(self.taken_from).collect();
+    pub fn assignment(&self, member: &str) -> Vec<AssignedPartition> {
+        let others: BTreeSet<RegionId> = self.rival_regions.iter().copied().chain(self.taken_from).collect();
         // An assignment can name only one region. With several, all events are marked as possibly redelivered.
-        let (at_least, repeated_region) =
+        let (min_bound, redelivered_region) =
             if others.len() > 1 { (Hlc(u64::MAX), None) } else { (Hlc::ZERO, others.first().copied()) };
-        let owned = (0..).map(Partition).zip(&self.owned);
-        let its = owned.filter(|(_, owned)| owned.by.as_deref() == Some(member));
-        its.map(|(partition, owned)| Assigned {
+        let ownership = (0..).map(Partition).zip(&self.ownership);
+        let assigned = ownership.filter(|(_, ownership)| ownership.owner.as_deref() == Some(member));
+        assigned.map(|(partition, ownership)| AssignedPartition {
             partition,
-            epoch: owned.epoch,
-            give_up: owned.wanted.as_deref() != Some(member),
-            repeated_before: owned.repeated_before.max(owned.shared_before).max(at_least),
-            repeated_region,
+            epoch: ownership.epoch,
+            is_revoked: ownership.target.as_deref() != Some(member),
+            redelivered_before: ownership.redelivered_before.max(ownership.contested_before).max(min_bound),
+            redelivered_region,
         })
         .collect()
     }
 
     /// Whether a member's assignment is unchanged since `generation`. A future generation comes from a log whose tail
     /// this region has lost, and is never current.
-    pub fn is_known_to(&self, member: &str, generation: u64) -> bool {
+    pub fn is_assignment_current(&self, member: &str, generation: u64) -> bool {
         (1..=self.generation).contains(&generation)
-            && self.members.get(member).is_some_and(|member| member.news <= generation)
+            && self.members.get(member).is_some_and(|member| member.changed_generation <= generation)
     }
 
     /// Returns the position from which to resume reading the selected partitions.
-    pub fn cursor(&self, is_wanted: impl Fn(Partition) -> bool) -> Cursor {
+    pub fn cursor(&self, is_selected: impl Fn(Partition) -> bool) -> Cursor {
         let mut cursor = Cursor::start(self.start.stream);
-        for (lane, next) in self.start.lanes().filter(|(lane, _)| is_wanted(lane.partition)) {
+        for (lane, next) in self.start.lanes().filter(|(lane, _)| is_selected(lane.partition)) {
             cursor.set(lane.origin, lane.partition, next);
         }
-        for (&partition, positions) in self.positions.iter().filter(|(partition, _)| is_wanted(**partition)) {
+        for (&partition, positions) in self.positions.iter().filter(|(partition, _)| is_selected(**partition)) {
             positions.next.iter().for_each(|(origin, next)| cursor.set(*origin, partition, *next));
         }
         cursor
     }
 
     /// Returns the time of the last commit, or 0 if there was none.
-    pub fn committed(&self) -> Timestamp {
-        self.positions.values().map(|positions| positions.committed).max().unwrap_or(Timestamp(0))
+    pub fn last_commit_time(&self) -> Timestamp {
+        self.positions.values().map(|positions| positions.committed_at).max().unwrap_or(Timestamp(0))
     }
 
     /// Removes a member and frees its partitions. `lost_at` is set if the member timed out instead of leaving.
-    fn remove(&mut self, member: &Arc<str>, lost_at: Option<Moment<'_>>) {
+    fn remove(&mut self, member: &Arc<str>, lost_at: Option<LogTime<'_>>) {
         if self.members.remove(member).is_none() {
             return;
         }
         self.generation += 1;
-        for (partition, owned) in (0..).map(Partition).zip(&mut self.owned) {
-            if owned.by.as_ref() == Some(member) {
-                owned.by = None;
-                owned.repeated_before =
-                    lost_at.map_or(owned.repeated_before, |moment| moment.border(partition));
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
+            if ownership.owner.as_ref() == Some(member) {
+                ownership.owner = None;
+                ownership.redelivered_before =
+                    lost_at.map_or(ownership.redelivered_before, |log_time| log_time.hlc_bound(partition));
             }
         }
     }
 
     /// Transfers a member's partitions to a new process with the same instance id. The old process may still be
     /// running.
-    fn replace(&mut self, old: &Arc<str>, new: &Arc<str>, moment: Moment<'_>) {
+    fn replace(&mut self, old: &Arc<str>, new: &Arc<str>, log_time: LogTime<'_>) {
         self.members.remove(old);
-        for (partition, owned) in (0..).map(Partition).zip(&mut self.owned) {
-            if owned.by.as_ref() == Some(old) {
-                owned.by = Some(new.clone());
-                owned.epoch += 1;
-                owned.repeated_before = moment.border(partition);
+        for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
+            if ownership.owner.as_ref() == Some(old) {
+                ownership.owner = Some(new.clone());
+                ownership.epoch += 1;
+                ownership.redelivered_before = log_time.hlc_bound(partition);
             }
-            if owned.wanted.as_ref() == Some(old) {
-                owned.wanted = Some(new.clone());
+            if ownership.target.as_ref() == Some(old) {
+                ownership.target = Some(new.clone());
             }
         }
     }
 
     /// Assigns free partitions to their targets, and revokes those that must move. Returns whether the group has
     /// changed since `old_generation`.
-    fn share(&mut self, partitions: u32, now: Now, before: u64) -> bool {
-        let has_grown = (partitions as usize) > self.owned.len();
-        if has_grown {
-            self.owned.resize_with(partitions as usize, Owned::default);
+    fn rebalance(&mut self, partitions: u32, now: Now, old_generation: u64) -> bool {
+        let has_new_partitions = (partitions as usize) > self.ownership.len();
+        if has_new_partitions {
+            self.ownership.resize_with(partitions as usize, Ownership::default);
         }
-        let is_free = |owned: &Owned| owned.by.is_none() && !self.members.is_empty();
-        let is_unchanged = self.generation == before && !has_grown;
-        if is_unchanged && !self.owned.iter().any(is_free) {
+        let is_free = |ownership: &Ownership| ownership.owner.is_none() && !self.members.is_empty();
+        let is_unchanged = self.generation == old_generation && !has_new_partitions;
+        if is_unchanged && !self.ownership.iter().any(is_free) {
             return false;
         }
-        let count = self.colocation.units().map_or(usize::MAX, |units| units as usize).min(self.owned.len());
-        let units: Vec<Unit> = (0..count).map(|first| Unit::of(&self.owned, first, count, now)).collect();
-        let can_move = |(owned, unit): (&Owned, &Unit)| owned.by.is_none() && *unit != Unit::Draining;
-        if is_unchanged && !self.owned.iter().zip(units.iter().cycle()).any(can_move) {
+        let count = self.colocation.units().map_or(usize::MAX, |units| units as usize).min(self.ownership.len());
+        let units: Vec<UnitState> = (0..count).map(|first| UnitState::compute(&self.ownership, first, count, now)).collect();
+        let can_move = |(ownership, unit): (&Ownership, &UnitState)| ownership.owner.is_none() && *unit != UnitState::Draining;
+        if is_unchanged && !self.ownership.iter().zip(units.iter().cycle()).any(can_move) {
             return false;
         }
-        self.generation = self.generation.max(before + 1);
-        if has_grown {
+        self.generation = self.generation.max(old_generation + 1);
+        if has_new_partitions {
             // The members' subscriptions wait until they name the new partition count.
-            self.members.values_mut().for_each(|member| member.news = self.generation);
+            self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
         }
         let ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
-        let number = |id: &Arc<str>| ids.binary_search(id).ok();
-        let has: Vec<Option<usize>> = units.iter().map(|unit| unit.holder().and_then(number)).collect();
-        let plan = targets(&has, ids.len()).into_iter().zip(&units).cycle();
-        for (owned, (target, unit)) in self.owned.iter_mut().zip(plan) {
-            let wanted = target.filter(|_| *unit != Unit::Draining).and_then(|at| ids.get(at)).cloned();
-            let was = (owned.by.clone(), owned.asked_back.is_some());
-            if owned.by.is_none()
-                && wanted.is_some()
-                && (*unit == Unit::Free || unit.holder() == wanted.as_ref())
+        let index_of = |id: &Arc<str>| ids.binary_search(id).ok();
+        let current_owners: Vec<Option<usize>> = units.iter().map(|unit| unit.owner().and_then(index_of)).collect();
+        let plan = assign(&current_owners, ids.len()).into_iter().zip(&units).cycle();
+        for (ownership, (target, unit)) in self.ownership.iter_mut().zip(plan) {
+            let target_member = target.filter(|_| *unit != UnitState::Draining).and_then(|index| ids.get(index)).cloned();
+            let previous = (ownership.owner.clone(), ownership.revoked_at.is_some());
+            if ownership.owner.is_none()
+                && target_member.is_some()
+                && (*unit == UnitState::Free || unit.owner() == target_member.as_ref())
             {
-                (owned.by, owned.withdrawn) = (wanted.clone(), None);
-                owned.epoch += 1;
+                (ownership.owner, ownership.revoke_cancelled_at) = (target_member.clone(), None);
+                ownership.epoch += 1;
             }
-            let is_asked_back = owned.by.is_some() && owned.by != wanted;
-            if was.1 && was.0.is_some() && !is_asked_back {
-                owned.withdrawn = Some(now.instant);
+            let is_revoked = ownership.owner.is_some() && ownership.owner != target_member;
+            if previous.1 && previous.0.is_some() && !is_revoked {
+                ownership.revoke_cancelled_at = Some(now.instant);
             }
-            owned.asked_back = is_asked_back.then(|| owned.asked_back.unwrap_or(now.instant));
-            owned.wanted = wanted;
-            if was != (owned.by.clone(), is_asked_back)
-                && let Some(member) = owned.by.as_ref().and_then(|id| self.members.get_mut(id))
+            ownership.revoked_at = is_revoked.then(|| ownership.revoked_at.unwrap_or(now.instant));
+            ownership.target = target_member;
+            if previous != (ownership.owner.clone(), is_revoked)
+                && let Some(member) = ownership.owner.as_ref().and_then(|id| self.members.get_mut(id))
             {
-                member.news = self.generation;
+                member.changed_generation = self.generation;
             }
         }
         true
@@ -574,37 +574,37 @@ impl Group {
 
 /// The state of partitions that are assigned together. A member must read all of them or none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Unit {
+enum UnitState {
     Free,
     /// One member owns all partitions of the unit, except perhaps newly added ones.
-    Held(Arc<str>),
+    Owned(Arc<str>),
     /// The unit is split between members, or its owner may have stopped reading part of it. All its partitions must be
     /// released before any is reassigned.
     Draining,
 }
 
-impl Unit {
+impl UnitState {
     /// Returns the state of the partitions that are congruent to `first` modulo `units`.
-    fn of(owned: &[Owned], first: usize, units: usize, now: Now) -> Self {
-        let mut partitions = owned.iter().skip(first).step_by(units);
-        let Some(holder) = partitions.clone().find_map(|owned| owned.by.as_ref()) else { return Self::Free };
-        let is_recent = |at: Instant| now.instant.saturating_duration_since(at) < GIVE_UP_WITHIN;
-        let is_read = |owned: &Owned| {
-            owned.by.as_ref() == Some(holder)
-                && owned.asked_back.is_none()
-                && !owned.withdrawn.is_some_and(is_recent)
+    fn compute(ownership: &[Ownership], first: usize, units: usize, now: Now) -> Self {
+        let mut partitions = ownership.iter().skip(first).step_by(units);
+        let Some(owner) = partitions.clone().find_map(|ownership| ownership.owner.as_ref()) else { return Self::Free };
+        let is_recent = |at: Instant| now.instant.saturating_duration_since(at) < REVOKE_TIMEOUT;
+        let is_read = |ownership: &Ownership| {
+            ownership.owner.as_ref() == Some(owner)
+                && ownership.revoked_at.is_none()
+                && !ownership.revoke_cancelled_at.is_some_and(is_recent)
         };
-        let is_new = |owned: &Owned| owned.epoch == 0 && owned.by.is_none();
-        if units == owned.len() || partitions.all(|owned| is_read(owned) || is_new(owned)) {
-            Self::Held(holder.clone())
+        let is_new = |ownership: &Ownership| ownership.epoch == 0 && ownership.owner.is_none();
+        if units == ownership.len() || partitions.all(|ownership| is_read(ownership) || is_new(ownership)) {
+            Self::Owned(owner.clone())
         } else {
             Self::Draining
         }
     }
 
-    fn holder(&self) -> Option<&Arc<str>> {
+    fn owner(&self) -> Option<&Arc<str>> {
         match self {
-            Self::Held(member) => Some(member),
+            Self::Owned(member) => Some(member),
             Self::Free | Self::Draining => None,
         }
     }

@@ -7,19 +7,19 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_storage::KeptRow;
+use meridian_storage::StateRow;
 use meridian_types::{Cursor, Hlc, Offset, Origin, Partition, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::{Message as _, v1};
 
 use super::colocation::Colocation;
-use super::group::{Group, Member, Owned, Positions};
+use super::group::{Group, Member, Ownership, Positions};
 use super::queue_settings::Settings;
 
-pub(super) const GROUP: u8 = 0;
-const POSITIONS: u8 = 1;
-const SETTLED: u8 = 2;
-const JOBS: u8 = 3;
-const LETTERS: u8 = 4;
+pub(super) const KIND_GROUP: u8 = 0;
+const KIND_POSITIONS: u8 = 1;
+const KIND_SETTLED: u8 = 2;
+const KIND_JOBS: u8 = 3;
+const KIND_DEAD_LETTERS: u8 = 4;
 
 /// Identifies a consumer group or work queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,7 +31,7 @@ pub struct GroupId {
 
 impl GroupId {
     fn key(&self, kind: u8) -> Vec<u8> {
-        let mut key = tenant_key(kind, self.tenant);
+        let mut key = tenant_prefix(kind, self.tenant);
         key.extend_from_slice(self.name.as_bytes());
         key.push(0);
         key.extend_from_slice(&self.stream.0.to_be_bytes());
@@ -40,67 +40,67 @@ impl GroupId {
 
     /// Returns the key of the group's main row.
     pub fn group_key(&self) -> Vec<u8> {
-        self.key(GROUP)
+        self.key(KIND_GROUP)
     }
 
     /// Returns the key prefix of the group's committed positions.
-    pub fn positions_key(&self) -> Vec<u8> {
-        self.key(POSITIONS)
+    pub fn positions_prefix(&self) -> Vec<u8> {
+        self.key(KIND_POSITIONS)
     }
 
     /// Returns the key prefix of a queue's rows of settled events.
-    pub fn settled_key(&self) -> Vec<u8> {
-        self.key(SETTLED)
+    pub fn settled_prefix(&self) -> Vec<u8> {
+        self.key(KIND_SETTLED)
     }
 
     /// Returns the key prefix of a queue's job pages.
-    pub fn jobs_key(&self) -> Vec<u8> {
-        self.key(JOBS)
+    pub fn jobs_prefix(&self) -> Vec<u8> {
+        self.key(KIND_JOBS)
     }
 
     /// Returns the key of a queue's dead-letter state.
-    pub fn letters_key(&self) -> Vec<u8> {
-        self.key(LETTERS)
+    pub fn dead_letters_key(&self) -> Vec<u8> {
+        self.key(KIND_DEAD_LETTERS)
     }
 
     /// Parses a key that [`GroupId::group_key`] returned.
-    pub fn read(key: &[u8]) -> Option<Self> {
-        let is_whole = |id: &Self| key.len() == id.group_key().len();
-        Self::of_row(key).and_then(|(kind, id)| (kind == GROUP && is_whole(&id)).then_some(id))
+    pub fn from_group_key(key: &[u8]) -> Option<Self> {
+        let is_exact = |id: &Self| key.len() == id.group_key().len();
+        Self::parse_row_key(key).and_then(|(kind, id)| (kind == KIND_GROUP && is_exact(&id)).then_some(id))
     }
 
     /// Returns a row's kind and group, or `None` if this release does not know the key as a group's.
-    pub(super) fn of_row(key: &[u8]) -> Option<(u8, Self)> {
+    pub(super) fn parse_row_key(key: &[u8]) -> Option<(u8, Self)> {
         let (&[kind, a, b, c, d], rest) = key.split_first_chunk::<5>()?;
         let (name, rest) = rest.split_at(rest.iter().position(|byte| *byte == 0)?);
         let name = std::str::from_utf8(name).ok()?.to_owned();
         let stream = StreamId(u64::from_be_bytes(*rest[1..].first_chunk::<8>()?));
         let id = Self { tenant: TenantId(u32::from_be_bytes([a, b, c, d])), name, stream };
-        (kind <= LETTERS).then_some((kind, id))
+        (kind <= KIND_DEAD_LETTERS).then_some((kind, id))
     }
 }
 
 /// Returns the key prefix of a tenant's groups.
-pub fn groups_of(tenant: TenantId) -> Vec<u8> {
-    tenant_key(GROUP, tenant)
+pub fn tenant_groups_prefix(tenant: TenantId) -> Vec<u8> {
+    tenant_prefix(KIND_GROUP, tenant)
 }
 
 /// Returns the key prefix of a tenant's groups with this name, across all streams.
-pub fn groups_named(tenant: TenantId, name: &str) -> Vec<u8> {
-    [&groups_of(tenant)[..], name.as_bytes(), &[0]].concat()
+pub fn named_groups_prefix(tenant: TenantId, name: &str) -> Vec<u8> {
+    [&tenant_groups_prefix(tenant)[..], name.as_bytes(), &[0]].concat()
 }
 
 /// Returns the key prefix of all groups.
-pub fn all_groups() -> Vec<u8> {
-    vec![GROUP]
+pub fn all_groups_prefix() -> Vec<u8> {
+    vec![KIND_GROUP]
 }
 
-fn tenant_key(kind: u8, tenant: TenantId) -> Vec<u8> {
+fn tenant_prefix(kind: u8, tenant: TenantId) -> Vec<u8> {
     [&[kind][..], &tenant.0.to_be_bytes()].concat()
 }
 
 /// Returns the row that marks a group as deleted. For a global group, it also informs the other regions.
-pub fn deleted(id: &GroupId, term: u64, is_global: bool) -> KeptRow {
+pub fn tombstone(id: &GroupId, term: u64, is_global: bool) -> StateRow {
     let scope = scope(is_global).into();
     row(id.group_key(), &v1::StoredGroup { term, deleted: true, scope, ..v1::StoredGroup::default() })
 }
@@ -109,13 +109,13 @@ fn scope(is_global: bool) -> v1::GroupScope {
     if is_global { v1::GroupScope::Global } else { v1::GroupScope::Region }
 }
 
-pub(super) fn row(key: Vec<u8>, value: &impl meridian_wire::Message) -> KeptRow {
-    KeptRow { key: key.into(), value: value.encode_to_vec().into() }
+pub(super) fn row(key: Vec<u8>, value: &impl meridian_wire::Message) -> StateRow {
+    StateRow { key: key.into(), value: value.encode_to_vec().into() }
 }
 
 impl Group {
     /// The row of the group and its members.
-    pub fn row(&self, id: &GroupId) -> KeptRow {
+    pub fn row(&self, id: &GroupId) -> StateRow {
         let member = |(id, member): (&std::sync::Arc<str>, &Member)| v1::StoredMember {
             member: id.to_string(),
             instance: member.instance.clone(),
@@ -123,11 +123,11 @@ impl Group {
             session_timeout_ms: u64::try_from(member.session_timeout.as_millis()).unwrap_or(u64::MAX),
         };
         let ids: Vec<&std::sync::Arc<str>> = self.members.keys().collect();
-        let number = |owner: &std::sync::Arc<str>| ids.binary_search(&owner).ok();
-        let owner = |owned: &Owned| v1::StoredOwner {
-            epoch: owned.epoch,
-            member: owned.by.as_ref().and_then(number).map_or(0, |number| number as u32 + 1),
-            repeated_before_hlc: owned.repeated_before.0,
+        let index = |owner: &std::sync::Arc<str>| ids.binary_search(&owner).ok();
+        let owner = |ownership: &Ownership| v1::StoredOwner {
+            epoch: ownership.epoch,
+            member: ownership.owner.as_ref().and_then(index).map_or(0, |index| index as u32 + 1),
+            repeated_before_hlc: ownership.redelivered_before.0,
         };
         let stored = v1::StoredGroup {
             term: self.term,
@@ -138,7 +138,7 @@ impl Group {
             start: self.start.to_bytes().into(),
             generation: self.generation,
             members: self.members.iter().map(member).collect(),
-            owners: self.owned.iter().map(owner).collect(),
+            owners: self.ownership.iter().map(owner).collect(),
             taken_from: self.taken_from.map_or(0, |region| u32::from(region.0)),
             queue: self.queue.as_ref().map(Settings::to_message),
             min_term: self.min_term,
@@ -148,7 +148,7 @@ impl Group {
     }
 
     /// The row of a partition's positions.
-    pub fn positions_row(&self, id: &GroupId, partition: Partition) -> Option<KeptRow> {
+    pub fn positions_row(&self, id: &GroupId, partition: Partition) -> Option<StateRow> {
         let positions = self.positions.get(&partition)?;
         let lane = |(origin, next): (&Origin, &Offset)| v1::StoredPosition {
             origin: Some((*origin).into()),
@@ -157,16 +157,16 @@ impl Group {
         };
         let stored = v1::StoredPositions {
             term: self.term,
-            committed_ms: positions.committed.0,
+            committed_ms: positions.committed_at.0,
             lanes: positions.next.iter().map(lane).collect(),
         };
-        let key = [&id.positions_key()[..], &partition.0.to_be_bytes()].concat();
+        let key = [&id.positions_prefix()[..], &partition.0.to_be_bytes()].concat();
         Some(row(key, &stored))
     }
 
     /// Rebuilds a group from its rows, and restarts its members' sessions at `now`. Returns `None` if the group is
     /// deleted or was stored by a newer version.
-    pub fn of_rows(stored: &v1::StoredGroup, positions: &[KeptRow], now: Instant) -> Option<Self> {
+    pub fn from_rows(stored: &v1::StoredGroup, positions: &[StateRow], now: Instant) -> Option<Self> {
         if stored.deleted {
             return None;
         }
@@ -176,10 +176,10 @@ impl Group {
         group.deletion_protection = stored.deletion_protection;
         (group.generation, group.min_term) = (stored.generation, stored.min_term);
         group.taken_from = u16::try_from(stored.taken_from).ok().filter(|region| *region > 0).map(RegionId);
-        group.queue = stored.queue.as_ref().map(Settings::of);
-        group.colocation = Colocation::since(stored.oldest_partition_count);
+        group.queue = stored.queue.as_ref().map(Settings::from_message);
+        group.colocation = Colocation::starting_at(stored.oldest_partition_count);
         for member in &stored.members {
-            group.admit(
+            group.restore_member(
                 member.member.as_str().into(),
                 (member.instance.clone(), member.host.clone()),
                 Duration::from_millis(member.session_timeout_ms),
@@ -187,25 +187,25 @@ impl Group {
             );
         }
         let owner = |owner: &v1::StoredOwner| {
-            let by = (owner.member as usize).checked_sub(1).and_then(|at| stored.members.get(at));
-            Owned::by(
+            let stored_member = (owner.member as usize).checked_sub(1).and_then(|index| stored.members.get(index));
+            Ownership::restored(
                 owner.epoch,
-                by.map(|member| member.member.as_str().into()),
+                stored_member.map(|member| member.member.as_str().into()),
                 Hlc(owner.repeated_before_hlc),
             )
         };
-        group.owned = stored.owners.iter().map(owner).collect();
+        group.ownership = stored.owners.iter().map(owner).collect();
         for row in positions {
             let partition = row.key.last_chunk::<4>().map(|last| Partition(u32::from_be_bytes(*last)));
-            let kept =
-                v1::StoredPositions::decode(&row.value[..]).ok().filter(|kept| kept.term == stored.term);
-            let (Some(partition), Some(kept)) = (partition, kept) else { continue };
-            let mut positions = Positions { committed: Timestamp(kept.committed_ms), ..Positions::default() };
-            for v1::StoredPosition { origin, next, note } in kept.lanes {
-                let Ok(origin) = meridian_wire::origin(origin.as_ref()) else { continue };
+            let decoded =
+                v1::StoredPositions::decode(&row.value[..]).ok().filter(|decoded| decoded.term == stored.term);
+            let (Some(partition), Some(decoded)) = (partition, decoded) else { continue };
+            let mut positions = Positions { committed_at: Timestamp(decoded.committed_ms), ..Positions::default() };
+            for v1::StoredPosition { origin, next, note } in decoded.lanes {
+                let Ok(origin) = meridian_wire::parse_origin(origin.as_ref()) else { continue };
                 positions.next.insert(origin, Offset(next));
                 if !note.is_empty() {
-                    group.noted += note.len();
+                    group.note_bytes += note.len();
                     positions.notes.insert(origin, note);
                 }
             }
@@ -216,12 +216,12 @@ impl Group {
 }
 
 /// Decodes the value of a group's main row.
-pub fn read_group(value: &Bytes) -> Option<v1::StoredGroup> {
+pub fn decode_group(value: &Bytes) -> Option<v1::StoredGroup> {
     v1::StoredGroup::decode(&value[..]).ok()
 }
 
 /// Returns the commit time in a row of positions.
-pub fn committed_ms(row: &KeptRow) -> Option<u64> {
+pub fn committed_ms(row: &StateRow) -> Option<u64> {
     Some(v1::StoredPositions::decode(&row.value[..]).ok()?.committed_ms)
 }
 
@@ -229,75 +229,75 @@ pub fn committed_ms(row: &KeptRow) -> Option<u64> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::group::{Commit, Committed, Moment, Now, Sign};
+    use super::super::group::{Commit, CommittedPosition, LogTime, Now, Heartbeat};
     use super::*;
 
     #[test]
-    fn a_group_comes_back_as_it_was_kept() {
+    fn group_round_trips_through_rows() {
         let id = GroupId { tenant: TenantId(3), name: "billing".into(), stream: StreamId(9) };
         let now = Now { instant: Instant::now(), time: Timestamp(50) };
         let mut group = Group::new(2, true, Timestamp(40), Cursor::start(id.stream));
         for member in ["a", "b"] {
-            let sign = Sign {
+            let heartbeat = Heartbeat {
                 member: member.into(),
                 instance: format!("pod-{member}"),
                 host: "here".into(),
                 session_timeout: Duration::from_secs(7),
-                holds: BTreeSet::new(),
-                knows: 0,
-                leaves: false,
+                partitions_held: BTreeSet::new(),
+                generation: 0,
+                is_leaving: false,
             };
-            group.hear(sign, 3, Moment { now, last: &|_| Hlc::ZERO }).unwrap();
+            group.on_heartbeat(heartbeat, 3, LogTime { now, last_hlc: &|_| Hlc::ZERO }).unwrap();
         }
         let mut cursor = Cursor::start(id.stream);
         cursor.set(Origin::first(RegionId(2)), Partition(1), Offset(77));
         let holds: Vec<_> = ["a", "b"]
             .iter()
-            .flat_map(|member| group.of(member))
-            .map(|its| (its.partition, its.epoch))
+            .flat_map(|member| group.assignment(member))
+            .map(|assigned| (assigned.partition, assigned.epoch))
             .collect();
         let lane = cursor.lanes().next().unwrap().0;
         let notes = [(lane, "here".to_owned())].into();
-        let commit = Commit { holds: &holds, cursor: &cursor, notes: &notes, may_go_back: false };
+        let commit = Commit { owned_epochs: &holds, cursor: &cursor, notes: &notes, allow_rewind: false };
         group.commit("a", commit, 3, Timestamp(60));
-        let stored = read_group(&group.row(&id).value).unwrap();
-        let positions: Vec<KeptRow> =
-            (0..3).filter_map(|no| group.positions_row(&id, Partition(no))).collect();
+        let stored = decode_group(&group.row(&id).value).unwrap();
+        let positions: Vec<StateRow> =
+            (0..3).filter_map(|index| group.positions_row(&id, Partition(index))).collect();
         assert_eq!(positions.len(), 1);
-        let again = Group::of_rows(&stored, &positions, now.instant).unwrap();
-        let committed = Committed { lane, next: Offset(77), at: Timestamp(60), note: "here" };
-        assert_eq!(again.committed_lanes().collect::<Vec<_>>(), [committed]);
-        assert_eq!((again.noted, group.noted), (4, 4));
-        assert_eq!((again.cursor(|_| true), again.committed()), (cursor, Timestamp(60)));
-        let its = |group: &Group| {
+        let restored = Group::from_rows(&stored, &positions, now.instant).unwrap();
+        let committed = CommittedPosition { lane, next: Offset(77), committed_at: Timestamp(60), note: "here" };
+        assert_eq!(restored.committed_lanes().collect::<Vec<_>>(), [committed]);
+        assert_eq!((restored.note_bytes, group.note_bytes), (4, 4));
+        assert_eq!((restored.cursor(|_| true), restored.last_commit_time()), (cursor, Timestamp(60)));
+        let assigned = |group: &Group| {
             ["a", "b"].map(|member| {
-                group.of(member).iter().map(|its| (its.partition, its.epoch)).collect::<Vec<_>>()
+                group.assignment(member).iter().map(|assigned| (assigned.partition, assigned.epoch)).collect::<Vec<_>>()
             })
         };
-        assert_eq!(its(&again), its(&group));
-        assert_eq!(again.row(&id), group.row(&id));
+        assert_eq!(assigned(&restored), assigned(&group));
+        assert_eq!(restored.row(&id), group.row(&id));
 
         let other_term = v1::StoredGroup { term: 3, ..stored.clone() };
-        assert!(Group::of_rows(&other_term, &positions, now.instant).unwrap().positions.is_empty());
-        assert_eq!(Group::of_rows(&v1::StoredGroup { deleted: true, ..stored }, &[], now.instant), None);
+        assert!(Group::from_rows(&other_term, &positions, now.instant).unwrap().positions.is_empty());
+        assert_eq!(Group::from_rows(&v1::StoredGroup { deleted: true, ..stored }, &[], now.instant), None);
     }
 
     #[test]
-    fn keys_name_their_groups() {
+    fn keys_encode_group_id() {
         let id = GroupId { tenant: TenantId(0x0102_0304), name: "a.b".into(), stream: StreamId(5) };
         let key = id.group_key();
         // Existing logs use this format, so it must not change.
         assert_eq!(key, [&[0, 1, 2, 3, 4][..], b"a.b", &[0], &5_u64.to_be_bytes()].concat());
-        assert!(key.starts_with(&groups_of(id.tenant)));
+        assert!(key.starts_with(&tenant_groups_prefix(id.tenant)));
         assert!(
-            key.starts_with(&groups_named(id.tenant, "a.b"))
-                && !key.starts_with(&groups_named(id.tenant, "a"))
+            key.starts_with(&named_groups_prefix(id.tenant, "a.b"))
+                && !key.starts_with(&named_groups_prefix(id.tenant, "a"))
         );
-        assert_eq!(GroupId::read(&key), Some(id.clone()));
-        assert_eq!(GroupId::read(&id.positions_key()), None);
-        assert_eq!(GroupId::read(&key[..9]), None);
-        assert_eq!(GroupId::read(&[&key[..], &[0]].concat()), None);
-        let jobs = [&id.jobs_key()[..], &[0, 7]].concat();
-        assert_eq!(GroupId::of_row(&jobs), Some((JOBS, id)));
+        assert_eq!(GroupId::from_group_key(&key), Some(id.clone()));
+        assert_eq!(GroupId::from_group_key(&id.positions_prefix()), None);
+        assert_eq!(GroupId::from_group_key(&key[..9]), None);
+        assert_eq!(GroupId::from_group_key(&[&key[..], &[0]].concat()), None);
+        let jobs = [&id.jobs_prefix()[..], &[0, 7]].concat();
+        assert_eq!(GroupId::parse_row_key(&jobs), Some((KIND_JOBS, id)));
     }
 }

@@ -17,61 +17,61 @@ use tonic_web::{GrpcWebLayer, GrpcWebService};
 use tower::{Layer as _, Service as _};
 
 use crate::gateway::Gateway;
-use crate::gateway::caller::LoggedIn;
-use meridian_transport::call_limits::Call;
+use crate::gateway::caller::SessionCredential;
+use meridian_transport::call_limits::CallKind;
 use meridian_transport::connections::Connection;
-use meridian_transport::exchange::Reset;
+use meridian_transport::exchange::ResetHandle;
 use meridian_transport::metering::Metering;
 use meridian_transport::revocable_body::RevocableBody;
 
 /// Headers removed from each request, which may be forwarded to another node: connection-level headers and cookies.
-const NOT_OF_THE_CALL: [&str; 6] =
+const STRIPPED_HEADERS: [&str; 6] =
     ["connection", "keep-alive", "transfer-encoding", "upgrade", "host", "cookie"];
 
 /// Handles gRPC-Web requests from browsers.
 #[derive(Clone)]
-pub struct BrowserCalls(GrpcWebService<Metering<Routes>>);
+pub struct GrpcWebHandler(GrpcWebService<Metering<Routes>>);
 
-impl BrowserCalls {
+impl GrpcWebHandler {
     /// Wraps `routes` with metering and gRPC-Web translation.
     pub fn new(gateway: &Gateway, routes: Routes) -> Self {
         Self(GrpcWebLayer::new().layer(gateway.metering().layer(routes)))
     }
 
     /// Handles one call from `remote_addr`. `key` is the API key that the session logged in with.
-    pub async fn answer<B>(
+    pub async fn handle<B>(
         &self,
         mut request: Request<B>,
-        from: SocketAddr,
+        remote_addr: SocketAddr,
         key: Option<KeyId>,
     ) -> Response<Body>
     where
         B: http_body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<Box<dyn Error + Send + Sync>> + Display,
     {
-        if !Call::of(request.uri().path()).has_one_message() {
-            return Self::refuse(Status::unimplemented(
+        if !CallKind::from_path(request.uri().path()).has_one_message() {
+            return Self::error_response(Status::unimplemented(
                 "gRPC-Web does not support client-streaming calls: use EventService.Read or Publish, or \
                  connect to the client listener",
             ));
         }
-        NOT_OF_THE_CALL.into_iter().for_each(|name| drop(request.headers_mut().remove(name)));
+        STRIPPED_HEADERS.into_iter().for_each(|name| drop(request.headers_mut().remove(name)));
         *request.version_mut() = Version::HTTP_2;
-        let reset = Reset::default();
+        let reset = ResetHandle::default();
         let extensions = request.extensions_mut();
-        extensions.insert(Connection::from_address(from));
+        extensions.insert(Connection::from_address(remote_addr));
         extensions.insert(reset.clone());
         if let Some(key) = key {
-            extensions.insert(LoggedIn::Key(key));
+            extensions.insert(SessionCredential::Key(key));
         }
-        let Ok(answer) = self.0.clone().call(request).await;
-        answer.map(|body| Body::new(RevocableBody::new(body, reset)))
+        let Ok(response) = self.0.clone().call(request).await;
+        response.map(|body| Body::new(RevocableBody::new(body, reset)))
     }
 
     /// Encodes an error status as a gRPC-Web response.
-    pub fn refuse(status: impl Into<Status>) -> Response<Body> {
-        let mut answer = status.into().into_http();
-        answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc-web+proto"));
-        answer
+    pub fn error_response(status: impl Into<Status>) -> Response<Body> {
+        let mut response = status.into().into_http();
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc-web+proto"));
+        response
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Change, Command, Outcome, Refusal};
+use meridian_metadata::catalog::{Change, Command, Outcome, CatalogError};
 use meridian_types::NodeId;
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
@@ -14,11 +14,11 @@ use crate::gateway::Gateway;
 use meridian_transport::metrics::QuotaLabel;
 
 /// Shorter than client timeouts, so that clients receive the reason for a failure. They retry either way.
-pub const PROPOSE_WITHIN: Duration = Duration::from_secs(3);
+pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for nodes to confirm it, if the request has no `timeout_ms`.
-pub const SPREAD_DEFAULT: Duration = Duration::from_secs(3);
+pub const DEFAULT_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Nodes get at least this long to confirm after a slow proposal, unless the call's gRPC deadline comes first.
-const SPREAD_LEAST: Duration = Duration::from_secs(1);
+const MIN_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Gateway {
     /// Changes the catalog, and waits until all reachable nodes have applied the change.
@@ -26,7 +26,7 @@ impl Gateway {
     /// # Errors
     /// Fails if the catalog rejects the change or has no reachable leader.
     pub async fn commit_change(&self, change: Change) -> Result<Outcome, ApiError> {
-        Ok(self.commit_change_by(change, PROPOSE_WITHIN, Instant::now() + SPREAD_DEFAULT).await?.0)
+        Ok(self.commit_change_with_limits(change, PROPOSE_TIMEOUT, Instant::now() + DEFAULT_PROPAGATION_TIMEOUT).await?.0)
     }
 
     /// Like [`Gateway::commit_change`], with `timeout` for the proposal and `confirm_deadline` for the confirmations.
@@ -34,26 +34,26 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`Gateway::commit_change`].
-    pub async fn commit_change_by(
+    pub async fn commit_change_with_limits(
         &self,
         change: Change,
-        within: Duration,
-        until: Instant,
+        timeout: Duration,
+        confirm_deadline: Instant,
     ) -> Result<(Outcome, BTreeSet<NodeId>), ApiError> {
         let catalog = self.catalog();
-        let before: BTreeSet<NodeId> = catalog.state().nodes().map(|node| node.id).collect();
+        let nodes_before: BTreeSet<NodeId> = catalog.state().nodes().map(|node| node.id).collect();
         let adds_lanes = matches!(change, Change::CreateStream(_) | Change::UpdateStream(_));
-        let (outcome, entries) = self.propose_counted(change, within).await?;
-        let committed = Instant::now();
-        let until = until.max(committed + SPREAD_LEAST);
-        let until = self.call_deadline().map_or(until, |deadline| deadline.min(until));
+        let (outcome, entries) = self.propose_with_entry_count(change, timeout).await?;
+        let committed_at = Instant::now();
+        let confirm_deadline = confirm_deadline.max(committed_at + MIN_PROPAGATION_TIMEOUT);
+        let confirm_deadline = self.call_deadline().map_or(confirm_deadline, |deadline| deadline.min(confirm_deadline));
         // Do not wait for a node that this change adds (not serving yet) or removes (no longer replicating).
-        let nodes = catalog.state().nodes().map(|node| node.id).filter(|id| before.contains(id)).collect();
-        let mut unconfirmed = catalog.spread(entries, nodes, until.into_std()).await;
-        unconfirmed.remove(&self.me().node);
+        let nodes = catalog.state().nodes().map(|node| node.id).filter(|id| nodes_before.contains(id)).collect();
+        let mut unconfirmed = catalog.wait_for_propagation(entries, nodes, confirm_deadline.into_std()).await;
+        unconfirmed.remove(&self.local_node().node);
         if adds_lanes && !unconfirmed.is_empty() {
             // A node that was just cut off answers "not found" until its read lease expires.
-            tokio::time::sleep_until(until.min(committed + catalog.lease_duration())).await;
+            tokio::time::sleep_until(confirm_deadline.min(committed_at + catalog.lease_duration())).await;
         }
         Ok((outcome, unconfirmed))
     }
@@ -63,13 +63,13 @@ impl Gateway {
     /// # Errors
     /// As [`Gateway::commit_change`].
     pub async fn propose_change(&self, change: Change) -> Result<Outcome, ApiError> {
-        Ok(self.propose_counted(change, PROPOSE_WITHIN).await?.0)
+        Ok(self.propose_with_entry_count(change, PROPOSE_TIMEOUT).await?.0)
     }
 
-    async fn propose_counted(&self, change: Change, within: Duration) -> Result<(Outcome, u64), ApiError> {
+    async fn propose_with_entry_count(&self, change: Change, timeout: Duration) -> Result<(Outcome, u64), ApiError> {
         let command = Command::new(self.clock().now(), change);
-        match Box::pin(self.catalog().propose_counted(command, within)).await {
-            Ok((reply, entries)) => Ok((reply.inspect_err(|refusal| self.count_used_up(refusal))?, entries)),
+        match Box::pin(self.catalog().propose_with_index(command, timeout)).await {
+            Ok((reply, entries)) => Ok((reply.inspect_err(|rejection| self.count_quota_rejection(rejection))?, entries)),
             Err(error) => Err(ApiError::new(
                 Reason::CatalogUnavailable,
                 format!("cannot change the catalog: {error}; publishing and reading are not affected"),
@@ -79,10 +79,10 @@ impl Gateway {
     }
 
     /// Counts a rejection by the stream or partition quota. The catalog enforces these two quotas but has no metrics.
-    fn count_used_up(&self, refusal: &Refusal) {
-        let named = refusal.details.get("quota").map(String::as_str);
-        let quota = ["streams", "partitions"].into_iter().find(|quota| named == Some(quota));
-        if let Some((subject, quota)) = refusal.details.get("subject").cloned().zip(quota) {
+    fn count_quota_rejection(&self, rejection: &CatalogError) {
+        let quota_name = rejection.details.get("quota").map(String::as_str);
+        let quota = ["streams", "partitions"].into_iter().find(|quota| quota_name == Some(quota));
+        if let Some((subject, quota)) = rejection.details.get("subject").cloned().zip(quota) {
             self.metrics().quota_limited.get_or_create(&QuotaLabel { subject, quota }).inc();
         }
     }
@@ -109,14 +109,14 @@ impl Gateway {
     ///
     /// # Errors
     /// Fails if a node does not support that level.
-    pub async fn raise_feature_level(&self, to: FeatureLevel) -> Result<(), ApiError> {
+    pub async fn raise_feature_level(&self, level: FeatureLevel) -> Result<(), ApiError> {
         loop {
             let state = self.catalog().state();
             let next = state.feature_level() + 1;
-            if next > to.number() {
+            if next > level.number() {
                 return Ok(());
             }
-            if let Some(node) = state.nodes().find(|node| !node.supports(to)) {
+            if let Some(node) = state.nodes().find(|node| !node.supports(level)) {
                 let message = format!(
                     "node {} runs a release that does not support this feature; upgrade the node",
                     node.id
@@ -128,7 +128,7 @@ impl Gateway {
     }
 
     /// Returns whether the cluster's feature level allows transactions.
-    pub fn knows_transactions(&self) -> bool {
+    pub fn transactions_enabled(&self) -> bool {
         self.catalog().state().has_level(FeatureLevel::Transactions)
     }
 }

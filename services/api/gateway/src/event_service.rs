@@ -9,72 +9,72 @@ use meridian_wire::{ApiError, v1};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::gateway::Gateway;
-use crate::publish::batch_stream::take_batches;
-use crate::publish::events::FREE_MEMORY;
+use crate::publish::batch_stream::serve_batch_stream;
+use crate::publish::events::UNBUDGETED_BYTES;
 use crate::publish::events::publish_events;
-use crate::subscribe::latest::latest_and_open;
-use crate::subscribe::subscription::{Opened, Order, open, open_at_once};
-use meridian_transport::exchange::Reset;
+use crate::subscribe::latest::latest_with_open_transactions;
+use crate::subscribe::subscription::{SubscriptionOutput, DeliveryOrder, open, open_with_auto_credit};
+use meridian_transport::exchange::ResetHandle;
 use meridian_transport::request_messages::{RequestMessages, RequestStream};
 use meridian_transport::response_body::{ResponseMemory, ResponseMessages};
-use meridian_transport::response_stream::{in_order, reset_unless_fetched, response_stream};
+use meridian_transport::response_stream::{chain_status, reset_unless_read, response_stream};
 
 /// Maximum number of unread responses on a `PublishBatches` stream. No more batches are read at this limit.
-const ANSWERS: usize = 1024;
+const MAX_UNREAD_RESPONSES: usize = 1024;
 
 /// Implements EventService.
-pub struct Events {
+pub struct EventApi {
     gateway: Gateway,
     round_robin: Arc<AtomicU32>,
 }
 
-impl Events {
+impl EventApi {
     /// `round_robin` is shared by all calls on this node.
     pub fn new(gateway: Gateway, round_robin: Arc<AtomicU32>) -> Self {
         Self { gateway, round_robin }
     }
 
-    fn refuse(&self, error: ApiError) -> Status {
-        self.gateway.refused(&error);
+    fn reject(&self, error: ApiError) -> Status {
+        self.gateway.record_rejection(&error);
         error.into()
     }
 
     /// Builds a streaming response whose messages bypass tonic, which adds only the final status.
-    fn give(&self, opened: Result<Opened, ApiError>) -> Result<Response<Subscribed>, Status> {
-        let (messages, end) = opened.map_err(|error| self.refuse(error))?;
+    fn subscription_response(&self, subscription: Result<SubscriptionOutput, ApiError>) -> Result<Response<SubscribeResponseStream>, Status> {
+        let (messages, end) = subscription.map_err(|error| self.reject(error))?;
         let mut response = Response::new(end.map(Err).boxed());
         response.extensions_mut().insert(ResponseMessages::new(messages));
         Ok(response)
     }
 }
 
-type Subscribed = Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>;
+type SubscribeResponseStream = Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>;
 
-fn reset_of<T>(request: &Request<T>) -> Option<Reset> {
-    request.extensions().get::<Reset>().cloned()
+fn reset_handle<T>(request: &Request<T>) -> Option<ResetHandle> {
+    request.extensions().get::<ResetHandle>().cloned()
 }
 
 #[tonic::async_trait]
-impl v1::event_service_server::EventService for Events {
+impl v1::event_service_server::EventService for EventApi {
     type PublishBatchesStream =
         Pin<Box<dyn Stream<Item = Result<v1::PublishBatchesResponse, Status>> + Send>>;
-    type SubscribeStream = Subscribed;
-    type ReadStream = Subscribed;
+    type SubscribeStream = SubscribeResponseStream;
+    type ReadStream = SubscribeResponseStream;
 
     async fn publish(
         &self,
         request: Request<v1::PublishRequest>,
     ) -> Result<Response<v1::PublishResponse>, Status> {
-        let reset = reset_of(&request);
-        let arrived = RequestMessages::of(request.extensions()).next();
-        let arrived = arrived.map_err(|error| self.refuse(error))?;
-        let keyless = || self.round_robin.fetch_add(1, Ordering::Relaxed);
-        let published = publish_events(&self.gateway, arrived, keyless).await;
-        let (answer, room) = published.map_err(|error| self.refuse(error))?;
-        let mut response = Response::new(answer);
-        if room.bytes() > FREE_MEMORY {
-            let unfetched = reset_unless_fetched(2 * self.gateway.config().slow_reader, reset);
-            response.extensions_mut().insert(ResponseMemory::new(room, unfetched));
+        let reset = reset_handle(&request);
+        let message = RequestMessages::from_extensions(request.extensions()).next();
+        let message = message.map_err(|error| self.reject(error))?;
+        let next_keyless_partition = || self.round_robin.fetch_add(1, Ordering::Relaxed);
+        let published = publish_events(&self.gateway, message, next_keyless_partition).await;
+        let (body, permit) = published.map_err(|error| self.reject(error))?;
+        let mut response = Response::new(body);
+        if permit.bytes() > UNBUDGETED_BYTES {
+            let reset_if_unread = reset_unless_read(2 * self.gateway.config().slow_reader_timeout, reset);
+            response.extensions_mut().insert(ResponseMemory::new(permit, reset_if_unread));
         }
         Ok(response)
     }
@@ -83,34 +83,34 @@ impl v1::event_service_server::EventService for Events {
         &self,
         request: Request<Streaming<v1::PublishBatchesRequest>>,
     ) -> Result<Response<Self::PublishBatchesStream>, Status> {
-        self.gateway.check_ready().map_err(|error| self.refuse(error))?;
-        let (out, queued, end) =
-            response_stream(ANSWERS, reset_of(&request), self.gateway.config().slow_reader);
-        tokio::spawn(take_batches(self.gateway.clone(), RequestStream::new(request), out));
-        Ok(Response::new(Box::pin(in_order(queued, end))))
+        self.gateway.check_ready().map_err(|error| self.reject(error))?;
+        let (sender, queued, end) =
+            response_stream(MAX_UNREAD_RESPONSES, reset_handle(&request), self.gateway.config().slow_reader_timeout);
+        tokio::spawn(serve_batch_stream(self.gateway.clone(), RequestStream::new(request), sender));
+        Ok(Response::new(Box::pin(chain_status(queued, end))))
     }
 
     async fn init_producer(
         &self,
         request: Request<v1::InitProducerRequest>,
     ) -> Result<Response<v1::InitProducerResponse>, Status> {
-        let admitted = self.gateway.admit(&request.get_ref().tenant);
-        admitted.and_then(|_| self.gateway.check_ready()).map_err(|error| self.refuse(error))?;
-        let id = self.gateway.producers().next().map_err(|error| self.refuse(error))?;
+        let admitted = self.gateway.admit_tenant(&request.get_ref().tenant);
+        admitted.and_then(|_| self.gateway.check_ready()).map_err(|error| self.reject(error))?;
+        let id = self.gateway.producer_ids().next().map_err(|error| self.reject(error))?;
         Ok(Response::new(v1::InitProducerResponse { id: id.0, epoch: 0 }))
     }
 
     async fn subscribe(
         &self,
         request: Request<Streaming<v1::SubscribeRequest>>,
-    ) -> Result<Response<Subscribed>, Status> {
-        let reset = reset_of(&request);
-        self.give(open(self.gateway.clone(), RequestStream::new(request), reset).await)
+    ) -> Result<Response<SubscribeResponseStream>, Status> {
+        let reset = reset_handle(&request);
+        self.subscription_response(open(self.gateway.clone(), RequestStream::new(request), reset).await)
     }
 
-    async fn read(&self, request: Request<v1::SubscribeStart>) -> Result<Response<Subscribed>, Status> {
-        let reset = reset_of(&request);
-        self.give(open_at_once(self.gateway.clone(), request.into_inner(), Order::ByKey, reset).await)
+    async fn read(&self, request: Request<v1::SubscribeStart>) -> Result<Response<SubscribeResponseStream>, Status> {
+        let reset = reset_handle(&request);
+        self.subscription_response(open_with_auto_credit(self.gateway.clone(), request.into_inner(), DeliveryOrder::ByKey, reset).await)
     }
 
     async fn latest(
@@ -118,10 +118,10 @@ impl v1::event_service_server::EventService for Events {
         request: Request<v1::LatestRequest>,
     ) -> Result<Response<v1::LatestResponse>, Status> {
         let gateway = &self.gateway;
-        let answer = async {
+        let result = async {
             gateway.check_ready()?;
             let (_, row) = gateway.stream(request.get_ref().stream.as_ref()).await?;
-            let (cursor, open) = latest_and_open(gateway, &row).await?;
+            let (cursor, open) = latest_with_open_transactions(gateway, &row).await?;
             let open = open.into_iter().map(|(lane, first)| v1::Position {
                 lane: Some(lane.into()),
                 offset: first.0,
@@ -131,17 +131,17 @@ impl v1::event_service_server::EventService for Events {
                 stream_id: row.id.0,
                 partitions: row.settings.partitions,
                 cursor: cursor.to_bytes().into(),
-                confirmed: Some(gateway.host().home().into()),
+                confirmed: Some(gateway.host().local_origin().into()),
                 open_transactions: open.collect(),
             })
         };
-        gateway.answer(answer.await)
+        gateway.respond(result.await)
     }
 
     async fn await_durable(
         &self,
         request: Request<v1::AwaitDurableRequest>,
     ) -> Result<Response<v1::AwaitDurableResponse>, Status> {
-        self.gateway.answer(self.gateway.await_durable(request.into_inner()).await)
+        self.gateway.respond(self.gateway.await_durable(request.into_inner()).await)
     }
 }

@@ -9,30 +9,30 @@ use meridian_wire::ApiError;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::publish::batch::{Awaited, Sender, batch_error, publish_error};
-use crate::publish::durability::FramePlace;
-use crate::publish::limits::limits_of;
+use crate::publish::batch::{AckPolicy, BatchSource, batch_error, publish_error};
+use crate::publish::durability::FramePosition;
+use crate::publish::limits::batch_limits;
 
 /// Publishes events as one batch, and returns the position of its frame.
 ///
 /// # Errors
 /// The batch was not acknowledged within `timeout`. It may still have been stored.
-pub async fn publish_own(
+pub async fn publish_system_events(
     gateway: &Gateway,
     stream: &StreamRow,
     events: Vec<Event>,
-    within: Duration,
-) -> Result<FramePlace, ApiError> {
+    timeout: Duration,
+) -> Result<FramePosition, ApiError> {
     let mut batch =
-        BatchBuilder::new(Codec::None).with_limits(limits_of(gateway, stream, Sender::Client(None)));
+        BatchBuilder::new(Codec::None).with_limits(batch_limits(gateway, stream, BatchSource::Client(None)));
     for event in events {
         batch.push(&event).map_err(batch_error)?;
     }
     let batch = batch.build().map_err(batch_error)?;
-    let awaited = Awaited { regions: 1, deadline: Instant::now() + within };
+    let ack_policy = AckPolicy { regions: 1, deadline: Instant::now() + timeout };
     let mut queued =
-        gateway.queue_in_time(gateway.check_batch(stream, Partition(0), batch, awaited)?).await?;
-    let ack = gateway.outcome(&mut queued).await?.map_err(|reject| publish_error(reject.into()))?;
+        gateway.enqueue(gateway.check_batch(stream, Partition(0), batch, ack_policy)?).await?;
+    let ack = gateway.wait_for_ack(&mut queued).await?.map_err(|reject| publish_error(reject.into()))?;
     gateway.finish_acknowledged(&queued, Ok(ack)).await?;
     Ok(gateway.frame_of(&ack))
 }

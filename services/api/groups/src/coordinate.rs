@@ -16,13 +16,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_coordination::group::{Group, Moment, Now, Sign};
+use meridian_coordination::group::{Group, LogTime, Now, Heartbeat};
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::{Settings, complete, millis};
-use meridian_coordination::stored::{GroupId, deleted};
+use meridian_coordination::queue_settings::{Settings, resolve, millis};
+use meridian_coordination::stored::{GroupId, tombstone};
 use meridian_region::Route;
 use meridian_shard::ShardHandle;
-use meridian_storage::KeptRow;
+use meridian_storage::StateRow;
 use meridian_types::{Cursor, Hlc, Partition, ShardId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
@@ -30,41 +30,41 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use super::ask::DELETED_TERM;
-use super::find::until_applied;
-use super::queue::desk::Desk;
-use super::refusals::{RETRY_AFTER, invalid, is_no_queue, is_queue, not_found, not_kept, not_leader};
+use super::find::wait_applied;
+use super::queue::desk::QueueHandle;
+use super::refusals::{RETRY_AFTER, invalid, not_a_queue, not_a_consumer_group, not_found, not_persisted, not_leader};
 use crate::kafka_membership::exchange;
 use crate::manager::GroupManager;
 use crate::queue::load::restore_queue;
-use crate::runtime::coordinator::{Cell, Coordinator, Standing, State, Work};
-use crate::runtime::keeper::{NotKept, Ticket};
+use crate::runtime::coordinator::{GroupCell, Coordinator, ActiveRegion, GroupState, QueueState};
+use crate::runtime::keeper::{CommitError, WriteTicket};
 
 /// Maximum number of members per group. Every membership change writes the full member list to the log.
-const MEMBERS: usize = 1000;
+const MAX_MEMBERS: usize = 1000;
 /// Long-poll limit for global groups, because other regions are checked only between responses.
-const GLOBAL_WAIT: Duration = Duration::from_secs(1);
+const MAX_GLOBAL_WAIT: Duration = Duration::from_secs(1);
 
 /// The context of one request to a group on its coordinator.
-struct Asked<'a> {
+struct GroupCall<'a> {
     manager: &'a GroupManager,
     coordinator: Arc<Coordinator>,
-    cell: Arc<Cell>,
+    cell: Arc<GroupCell>,
     id: GroupId,
     start: Cursor,
     stream: StreamName,
     partitions: u32,
-    grown_from: Vec<u32>,
+    previous_partition_counts: Vec<u32>,
 }
 
 /// The result of applying a member's heartbeat.
-enum Heard {
+enum HeartbeatOutcome {
     /// The group is active in the named region. The name is empty if a member leaves a group that does not exist.
-    StandsBy(String),
+    Standby(String),
     /// The group is active in this region. `is_new` is set if the member has just joined.
-    Has { is_new: bool, is_global: bool },
+    Active { is_new: bool, is_global: bool },
 }
 
-fn stands_by(region: &str) -> ApiError {
+fn active_elsewhere_error(region: &str) -> ApiError {
     let message = format!(
         "the group or queue is active in region {region}: send the request to that region (in the CLI, use \
          --region {region})"
@@ -86,26 +86,26 @@ impl GroupManager {
         id: GroupId,
         request: v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
-        let Route::Here(leader) = self.region().route(self.shard_of_group(&id)) else {
+        let Route::Local(leader) = self.region().route(self.shard_of_group(&id)) else {
             return Err(not_leader());
         };
-        let coordinator = self.coordinators().of(&leader).ok_or_else(not_leader)?;
-        let is_known_member = matches!(&request.ask, Some(Ask::Heartbeat(sign)) if sign.generation > 0);
-        let leaves = matches!(&request.ask, Some(Ask::Heartbeat(sign)) if sign.leaves);
-        let only_looks = matches!(request.ask, Some(Ask::Get(_) | Ask::QueuedEvent(_)));
-        if coordinator.keeper.is_behind() && !is_known_member && !only_looks {
-            return Err(not_kept(NotKept::Late));
+        let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader)?;
+        let is_known_member = matches!(&request.ask, Some(Ask::Heartbeat(beat)) if beat.generation > 0);
+        let is_leaving = matches!(&request.ask, Some(Ask::Heartbeat(beat)) if beat.leaves);
+        let is_read_only = matches!(request.ask, Some(Ask::Get(_) | Ask::QueuedEvent(_)));
+        if coordinator.writer.is_backlogged() && !is_known_member && !is_read_only {
+            return Err(not_persisted(CommitError::TimedOut));
         }
-        if let Some(Ask::Transaction(asked)) = &request.ask {
-            return Box::pin(self.coordinate_transactions(&coordinator, id.tenant, asked))
+        if let Some(Ask::Transaction(call)) = &request.ask {
+            return Box::pin(self.coordinate_transactions(&coordinator, id.tenant, call))
                 .await
                 .map(Answer::Transaction);
         }
         if let Some(Ask::KafkaMembership(request)) = &request.ask {
             return Box::pin(exchange(self, &coordinator, &id, request)).await.map(Answer::KafkaMembership);
         }
-        if matches!(&request.ask, Some(Ask::Heartbeat(sign)) if sign.generation == 0 && !sign.leaves) {
-            coordinator.memory.check_for_groups()?;
+        if matches!(&request.ask, Some(Ask::Heartbeat(beat)) if beat.generation == 0 && !beat.leaves) {
+            coordinator.memory.check_group_capacity()?;
         }
         let state = self.catalog().state();
         let stream = state.stream(id.stream).ok_or_else(|| {
@@ -121,155 +121,155 @@ impl GroupManager {
                 .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?,
         };
         let (cell, partitions) = (coordinator.cell(&id), stream.settings.partitions);
-        let (stream, grown_from) = (stream.name.clone(), stream.grown_from.clone());
-        let asked = Asked { manager: self, coordinator, cell, id, start, stream, partitions, grown_from };
-        asked.cell.state.get_or_try_init(|| asked.load(&leader)).await?;
+        let (stream, previous_partition_counts) = (stream.name.clone(), stream.past_partition_counts.clone());
+        let call = GroupCall { manager: self, coordinator, cell, id, start, stream, partitions, previous_partition_counts };
+        call.cell.state.get_or_try_init(|| call.load(&leader)).await?;
         // A leaving member neither waits for unreachable regions nor triggers a takeover.
-        if !leaves && !asked.is_left_to(request.works_in)? {
-            asked.look_elsewhere(only_looks).await?;
+        if !is_leaving && !call.renew_standby(request.works_in)? {
+            call.check_failover(is_read_only).await?;
         }
-        let ask = request.ask.ok_or_else(|| {
+        let operation = request.ask.ok_or_else(|| {
             ApiError::new(Reason::InvalidArgument, "the request does not specify an operation")
         })?;
-        Box::pin(asked.inherit(&ask)).await?;
-        match &ask {
-            Ask::Heartbeat(sign) if !sign.leaves => {
-                let may_make_it = sign.generation == 0 && sign.scope() == v1::GroupScope::Global;
-                asked.look_before_work(may_make_it).await?;
+        Box::pin(call.inherit_settings(&operation)).await?;
+        match &operation {
+            Ask::Heartbeat(beat) if !beat.leaves => {
+                let may_create_global = beat.generation == 0 && beat.scope() == v1::GroupScope::Global;
+                call.check_regions_before_start(may_create_global).await?;
             }
             Ask::Create(create) => {
-                asked.look_before_work(create.scope() == v1::GroupScope::Global).await?;
+                call.check_regions_before_start(create.scope() == v1::GroupScope::Global).await?;
             }
             _ => {}
         }
-        if asked.state()?.work.is_some() {
+        if call.state()?.queue_state.is_some() {
             // After a restart, the queue's tasks may not be running yet.
-            asked.desk()?.begin(false)?;
-            match ask {
+            call.queue_handle()?.start_tasks(false)?;
+            match operation {
                 Ask::Heartbeat(_) | Ask::Commit(_) => {
-                    return Err(is_queue(&asked.id, Reason::InvalidArgument));
+                    return Err(not_a_consumer_group(&call.id, Reason::InvalidArgument));
                 }
-                Ask::Create(_) => return Err(is_queue(&asked.id, Reason::GroupExists)),
+                Ask::Create(_) => return Err(not_a_consumer_group(&call.id, Reason::GroupExists)),
                 _ => {}
             }
         }
-        match ask {
-            Ask::Heartbeat(heartbeat) => asked.heartbeat(heartbeat).await.map(Answer::Heartbeat),
-            Ask::Commit(commit) => asked.commit(&commit).await.map(Answer::Commit),
+        match operation {
+            Ask::Heartbeat(heartbeat) => call.heartbeat(heartbeat).await.map(Answer::Heartbeat),
+            Ask::Commit(commit) => call.commit(&commit).await.map(Answer::Commit),
             Ask::CommitOfTransaction(commit) => {
-                asked.commit_of_transaction(&commit).await.map(Answer::Commit)
+                call.commit_transactional(&commit).await.map(Answer::Commit)
             }
             Ask::Transaction(_) | Ask::KafkaMembership(_) => {
                 Err(invalid("invalid request: this operation must not specify a stream"))
             }
-            Ask::Create(create) => asked.create(&create).await.map(Answer::Group),
-            Ask::Update(update) => Box::pin(asked.update(&update)).await.map(Answer::Updated),
+            Ask::Create(create) => call.create(&create).await.map(Answer::Group),
+            Ask::Update(update) => Box::pin(call.update(&update)).await.map(Answer::Updated),
             // A query from another region has no stream set, and must not trigger further remote queries.
-            Ask::Get(get) => asked.get(get.stream.is_some()).await.map(Answer::Group),
+            Ask::Get(get) => call.get(get.stream.is_some()).await.map(Answer::Group),
             Ask::Reset(reset) => {
-                asked.reset(reset.dry_run).await.map(|before| Answer::Before(before.to_bytes().into()))
+                call.reset(reset.dry_run).await.map(|previous_cursor| Answer::Before(previous_cursor.to_bytes().into()))
             }
-            Ask::Delete(_) => asked.delete().await.map(Answer::Deleted),
+            Ask::Delete(_) => call.delete().await.map(Answer::Deleted),
             Ask::PutQueue(put) => {
-                asked.put_queue(Some(put.settings.unwrap_or_default())).await.map(Answer::PutQueue)
+                call.put_queue(Some(put.settings.unwrap_or_default())).await.map(Answer::PutQueue)
             }
-            Ask::Receive(receive) => Box::pin(asked.receive(receive)).await.map(Answer::Received),
-            Ask::Settle(settle) => Box::pin(asked.settle(&settle)).await.map(Answer::Settled),
-            Ask::QueuedEvent(event) => Box::pin(asked.desk()?.look_up(&event)).await.map(Answer::QueuedEvent),
-            Ask::Redrive(redrive) => Box::pin(asked.desk()?.redrive(&redrive)).await.map(Answer::Redriven),
+            Ask::Receive(receive) => Box::pin(call.receive(receive)).await.map(Answer::Received),
+            Ask::Settle(settle) => Box::pin(call.settle(&settle)).await.map(Answer::Settled),
+            Ask::QueuedEvent(event) => Box::pin(call.queue_handle()?.look_up(&event)).await.map(Answer::QueuedEvent),
+            Ask::Redrive(redrive) => Box::pin(call.queue_handle()?.redrive(&redrive)).await.map(Answer::Redriven),
             Ask::RestoreQueue(state) => {
-                Box::pin(asked.desk()?.restore(&state)).await.map(Answer::QueueRestored)
+                Box::pin(call.queue_handle()?.restore(&state)).await.map(Answer::QueueRestored)
             }
         }
     }
 }
 
-impl Asked<'_> {
+impl GroupCall<'_> {
     /// Loads the group's state from the logs.
-    async fn load(&self, leader: &ShardHandle) -> Result<Mutex<State>, ApiError> {
-        self.coordinator.memory.check_for_groups()?;
-        until_applied(leader).await?;
-        let (manager, home) = (self.manager, self.manager.host().home().region);
-        let found = manager.find_group(&self.id).await?;
-        let Some(found) = found else { return Ok(Mutex::new(State::new(None, 0, Standing::Here))) };
-        let (term, region) = (found.term(), found.shard.origin.region);
+    async fn load(&self, leader: &ShardHandle) -> Result<Mutex<GroupState>, ApiError> {
+        self.coordinator.memory.check_group_capacity()?;
+        wait_applied(leader).await?;
+        let (manager, home) = (self.manager, self.manager.host().local_origin().region);
+        let record = manager.find_group(&self.id).await?;
+        let Some(record) = record else { return Ok(Mutex::new(GroupState::new(None, 0, ActiveRegion::Local))) };
+        let (term, region) = (record.term(), record.shard.origin.region);
         if region != home {
-            let standing =
-                if found.stored.deleted { Standing::Here } else { Standing::There(region, Instant::now()) };
-            return Ok(Mutex::new(State::new(None, term, standing)));
+            let active_region =
+                if record.stored.deleted { ActiveRegion::Local } else { ActiveRegion::Remote(region, Instant::now()) };
+            return Ok(Mutex::new(GroupState::new(None, term, active_region)));
         }
-        let mut said = BTreeMap::new();
-        if found.stored.scope == i32::from(v1::GroupScope::Global) {
-            let words = manager.ask_regions(&self.id, false).await;
+        let mut stances = BTreeMap::new();
+        if record.stored.scope == i32::from(v1::GroupScope::Global) {
+            let statuses = manager.query_group_statuses(&self.id, false).await;
             // Another region may have taken the group over while this one was down.
-            if let Some((other, _)) = standing::active(&words, v1::GroupScope::Global) {
-                return Ok(Mutex::new(State::new(None, term, Standing::There(other, Instant::now()))));
+            if let Some((other_region, _)) = standing::find_active_region(&statuses, v1::GroupScope::Global) {
+                return Ok(Mutex::new(GroupState::new(None, term, ActiveRegion::Remote(other_region, Instant::now()))));
             }
-            said = standing::says(&words, &manager.me().region.to_string());
+            stances = standing::region_stances(&statuses, &manager.local_node().region.to_string());
         }
-        let positions = manager.rows_behind(self.id.positions_key(), found.shard).await?;
-        let group = Group::of_rows(&found.stored, &positions, Instant::now());
-        if group.is_none() && !found.stored.deleted {
+        let positions = manager.scan_prefix(self.id.positions_prefix(), record.shard).await?;
+        let group = Group::from_rows(&record.stored, &positions, Instant::now());
+        if group.is_none() && !record.stored.deleted {
             let message = "cannot load the group: this node's release does not support the format of the group's \
              stored state; upgrade the node";
             return Err(ApiError::new(Reason::Internal, message));
         }
-        let work = match &group {
-            Some(group) => self.load_queue(group, found.shard).await?,
+        let queue_state = match &group {
+            Some(group) => self.load_queue(group, record.shard).await?,
             None => None,
         };
-        let mut state = State::new(group, term, Standing::Here);
-        state.work = work;
+        let mut state = GroupState::new(group, term, ActiveRegion::Local);
+        state.queue_state = queue_state;
         if let Some(group) = &mut state.group {
-            let (now, last) = (manager.now(), |partition| self.last_stored(partition));
-            group.hear_regions(&said, Moment { now, last: &last });
-            self.follow_growth(group);
+            let (now, last_hlc) = (manager.now(), |partition| self.latest_hlc(partition));
+            group.on_region_votes(&stances, LogTime { now, last_hlc: &last_hlc });
+            self.apply_partition_increase(group);
             group.resume(self.partitions, now);
             // Write the group's row last: once it is in this log, the other rows are no longer looked up elsewhere.
-            self.coordinator.keep_work(&self.id, &mut state);
-            if found.shard == leader.id {
-                self.coordinator.keep_group(&self.id, &mut state, &self.cell);
+            self.coordinator.persist_queue(&self.id, &mut state);
+            if record.shard == leader.id {
+                self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             } else {
-                self.keep_all(&mut state);
+                self.persist_with_positions(&mut state);
             }
         }
         Ok(Mutex::new(state))
     }
 
     /// Loads the group's work queue, or returns `None` for a plain consumer group.
-    async fn load_queue(&self, group: &Group, shard: ShardId) -> Result<Option<Work>, ApiError> {
+    async fn load_queue(&self, group: &Group, shard: ShardId) -> Result<Option<QueueState>, ApiError> {
         let Some(settings) = group.queue.clone() else { return Ok(None) };
-        let begins = (settings, group.term, group.start.clone());
+        let initial_state = (settings, group.term, group.start.clone());
         let mut queue =
-            restore_queue(self.manager, begins, &self.id, shard, &self.coordinator.memory).await?;
+            restore_queue(self.manager, initial_state, &self.id, shard, &self.coordinator.memory).await?;
         if shard != self.manager.shard_of_group(&self.id) {
-            queue.keep_all();
+            queue.mark_all_dirty();
         }
-        Ok(Some(Work::new(queue)))
+        Ok(Some(QueueState::new(queue)))
     }
 
     /// Writes the group and all its positions to this shard's log, after they were loaded from another log.
-    fn keep_all(&self, state: &mut State) {
+    fn persist_with_positions(&self, state: &mut GroupState) {
         let Some(group) = &state.group else { return };
         let positions =
             group.positions.keys().filter_map(|partition| group.positions_row(&self.id, *partition));
         let positions: Vec<_> = positions.collect();
-        self.coordinator.keeper.keep(positions);
-        self.coordinator.keep_group(&self.id, state, &self.cell);
+        self.coordinator.writer.enqueue(positions);
+        self.coordinator.persist_group(&self.id, state, &self.cell);
     }
 
-    fn state(&self) -> Result<parking_lot::MutexGuard<'_, State>, ApiError> {
+    fn state(&self) -> Result<parking_lot::MutexGuard<'_, GroupState>, ApiError> {
         let mut state = self.cell.lock().ok_or_else(not_leader)?;
         state.partitions = self.partitions;
         if let Some(group) = &mut state.group {
-            self.follow_growth(group);
+            self.apply_partition_increase(group);
         }
         Ok(state)
     }
 
-    fn follow_growth(&self, group: &mut Group) {
-        if !self.grown_from.is_empty() {
-            group.follow_growth(self.partitions, &self.grown_from, self.manager.clock().now());
+    fn apply_partition_increase(&self, group: &mut Group) {
+        if !self.previous_partition_counts.is_empty() {
+            group.record_partition_increase(self.partitions, &self.previous_partition_counts, self.manager.clock().now());
         }
     }
 
@@ -278,7 +278,7 @@ impl Asked<'_> {
         if group.members.len() > 1 && group.colocation.oldest().is_some() && !group.colocation.is_watched {
             group.colocation.is_watched = true;
             let manager = self.manager.as_node();
-            tokio::spawn(colocation::watch(
+            tokio::spawn(colocation::run_colocation_watch(
                 manager,
                 self.coordinator.clone(),
                 self.cell.clone(),
@@ -287,18 +287,18 @@ impl Asked<'_> {
         }
     }
 
-    fn last_stored(&self, partition: Partition) -> Hlc {
-        self.coordinator.last_stored.of(self.id.stream, partition)
+    fn latest_hlc(&self, partition: Partition) -> Hlc {
+        self.coordinator.last_stored.get(self.id.stream, partition)
     }
 
-    async fn until_kept(&self, ticket: Ticket) -> Result<(), ApiError> {
-        self.coordinator.keeper.until_kept(ticket).await.map_err(not_kept)
+    async fn until_committed(&self, ticket: WriteTicket) -> Result<(), ApiError> {
+        self.coordinator.writer.until_committed(ticket).await.map_err(not_persisted)
     }
 
     /// Returns the group, creating it if necessary, and whether it already existed.
-    fn group_or_new<'a>(
+    fn get_or_create_group<'a>(
         &self,
-        state: &'a mut State,
+        state: &'a mut GroupState,
         scope: v1::GroupScope,
         reason: Reason,
     ) -> Result<(&'a mut Group, bool), ApiError> {
@@ -306,9 +306,9 @@ impl Asked<'_> {
         let existed = state.group.is_some();
         let (term, now) = (state.term + 1, self.manager.clock().now());
         let group = state.group.get_or_insert_with(|| Group::new(term, is_global, now, self.start.clone()));
-        self.follow_growth(group);
+        self.apply_partition_increase(group);
         if scope != v1::GroupScope::Unspecified && group.is_global != is_global {
-            let name = |is_global| if is_global { "global" } else { "region" };
+            let scope_name = |is_global| if is_global { "global" } else { "region" };
             let remedy = match is_global {
                 true => "make the group global with `meridian group update --scope global`",
                 false => "omit the scope, or use another name",
@@ -316,42 +316,42 @@ impl Asked<'_> {
             let message = format!(
                 "group {} has scope {}, not {}; {remedy}",
                 self.id.name,
-                name(group.is_global),
-                name(is_global)
+                scope_name(group.is_global),
+                scope_name(is_global)
             );
             return Err(ApiError::new(reason, message));
         }
         Ok((group, existed))
     }
 
-    fn hear(&self, sign: Sign, scope: v1::GroupScope) -> Result<Heard, ApiError> {
+    fn apply_heartbeat(&self, heartbeat: Heartbeat, scope: v1::GroupScope) -> Result<HeartbeatOutcome, ApiError> {
         let mut state = self.state()?;
         // Track departures even while the group is active elsewhere, because this region may take over soon.
-        if !state.departed.hear(&sign, Instant::now()) {
+        if !state.departed.accept_heartbeat(&heartbeat, Instant::now()) {
             let message = format!(
                 "member {} has left the group: use a new random UUID each time a member joins",
-                sign.member
+                heartbeat.member
             );
             return Err(invalid(message));
         }
         if let Some(region) = self.active_elsewhere(&state) {
-            return Ok(Heard::StandsBy(region));
+            return Ok(HeartbeatOutcome::Standby(region));
         }
-        if state.group.is_none() && sign.leaves {
-            return Ok(Heard::StandsBy(String::new()));
+        if state.group.is_none() && heartbeat.is_leaving {
+            return Ok(HeartbeatOutcome::Standby(String::new()));
         }
-        if state.group.is_none() && sign.knows > 0 {
+        if state.group.is_none() && heartbeat.generation > 0 {
             // The group was deleted while it had members. The caller decides where a new group starts.
             return Err(not_found(&self.id));
         }
-        let (group, existed) = self.group_or_new(&mut state, scope, Reason::InvalidArgument)?;
-        if group.members.len() >= MEMBERS && !sign.leaves && !group.members.contains_key(&sign.member) {
-            let message = format!("the group has reached its limit of {MEMBERS} members");
-            return Err(ApiError::new(Reason::Overloaded, message).with("limit", MEMBERS));
+        let (group, existed) = self.get_or_create_group(&mut state, scope, Reason::InvalidArgument)?;
+        if group.members.len() >= MAX_MEMBERS && !heartbeat.is_leaving && !group.members.contains_key(&heartbeat.member) {
+            let message = format!("the group has reached its limit of {MAX_MEMBERS} members");
+            return Err(ApiError::new(Reason::Overloaded, message).with("limit", MAX_MEMBERS));
         }
         let is_global = group.is_global;
-        let (now, last) = (self.manager.now(), |partition| self.last_stored(partition));
-        let heard = group.hear(sign, self.partitions, Moment { now, last: &last }).map_err(|fenced| {
+        let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
+        let outcome = group.on_heartbeat(heartbeat, self.partitions, LogTime { now, last_hlc: &last_hlc }).map_err(|fenced| {
             let message = format!(
                 "this member was fenced by another process with the same instance id ({}); to run both \
                  processes, give each a unique instance id",
@@ -360,56 +360,56 @@ impl Asked<'_> {
             ApiError::new(Reason::GroupMemberFenced, message)
         })?;
         self.watch_colocation(group);
-        if heard.changed || !existed {
-            self.coordinator.keep_group(&self.id, &mut state, &self.cell);
+        if outcome.changed || !existed {
+            self.coordinator.persist_group(&self.id, &mut state, &self.cell);
         }
-        Ok(Heard::Has { is_new: heard.joined, is_global })
+        Ok(HeartbeatOutcome::Active { is_new: outcome.joined, is_global })
     }
 
     async fn heartbeat(&self, request: v1::HeartbeatRequest) -> Result<v1::HeartbeatResponse, ApiError> {
-        let known = request.generation;
+        let known_generation = request.generation;
         let (scope, mut changed) = (request.scope(), self.cell.changed.subscribe());
-        let (sign, wait) = sign_of(request);
-        let (member, leaves, timeout) = (sign.member.clone(), sign.leaves, sign.session_timeout);
-        let (is_new, is_global) = match self.hear(sign, scope)? {
-            Heard::StandsBy(region) => {
-                if known > 0 && !leaves {
-                    let _ = tokio::time::timeout(wait.min(GLOBAL_WAIT), changed.changed()).await;
+        let (heartbeat, wait) = parse_heartbeat(request);
+        let (member, is_leaving, timeout) = (heartbeat.member.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
+        let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope)? {
+            HeartbeatOutcome::Standby(region) => {
+                if known_generation > 0 && !is_leaving {
+                    let _ = tokio::time::timeout(wait.min(MAX_GLOBAL_WAIT), changed.changed()).await;
                 }
-                return Ok(self.standing_by(region, timeout));
+                return Ok(self.standby_response(region, timeout));
             }
-            Heard::Has { is_new, is_global } => (is_new, is_global),
+            HeartbeatOutcome::Active { is_new, is_global } => (is_new, is_global),
         };
-        let must_answer = known == 0 || leaves || is_new;
-        let until = tokio::time::Instant::now() + if is_global { wait.min(GLOBAL_WAIT) } else { wait };
-        let mut catalog = self.manager.catalog().changed();
+        let must_respond = known_generation == 0 || is_leaving || is_new;
+        let deadline = tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_WAIT) } else { wait };
+        let mut catalog = self.manager.catalog().watch_applied();
         loop {
             // Mark both as seen before reading the state, so that no later change is missed.
             changed.borrow_and_update();
             catalog.borrow_and_update();
-            let (answer, ticket) = {
+            let (response, ticket) = {
                 let state = self.state()?;
                 if let Some(region) = self.active_elsewhere(&state) {
-                    return Ok(self.standing_by(region, timeout));
+                    return Ok(self.standby_response(region, timeout));
                 }
                 let Some(group) = &state.group else { return Err(not_found(&self.id)) };
-                let has_news = must_answer || !group.is_known_to(&member, known);
-                let is_over = tokio::time::Instant::now() >= until || self.has_grown();
-                ((has_news || is_over).then(|| self.has(group, &member, timeout)), state.ticket)
+                let has_update = must_respond || !group.is_assignment_current(&member, known_generation);
+                let is_wait_over = tokio::time::Instant::now() >= deadline || self.has_new_partitions();
+                ((has_update || is_wait_over).then(|| self.assignment_response(group, &member, timeout)), state.ticket)
             };
-            if let Some(answer) = answer {
+            if let Some(response) = response {
                 // Never return an assignment that a new coordinator might not know, or might have changed.
-                self.until_kept(ticket).await?;
-                if !answer.partitions.is_empty() {
-                    self.coordinator.until_confirmed().await.map_err(not_kept)?;
+                self.until_committed(ticket).await?;
+                if !response.partitions.is_empty() {
+                    self.coordinator.confirm_leadership().await.map_err(not_persisted)?;
                 }
-                return Ok(answer);
+                return Ok(response);
             }
             tokio::select! {
-                _ = tokio::time::timeout_at(until, changed.changed()) => {}
+                _ = tokio::time::timeout_at(deadline, changed.changed()) => {}
                 Ok(()) = catalog.changed() => {}
             }
-            if self.coordinator.keeper.has_failed() {
+            if self.coordinator.writer.has_failed() {
                 return Err(not_leader());
             }
         }
@@ -417,129 +417,129 @@ impl Asked<'_> {
 
     /// Whether the stream has gained partitions since the request arrived. The member's subscription then waits for its
     /// next heartbeat.
-    fn has_grown(&self) -> bool {
+    fn has_new_partitions(&self) -> bool {
         let catalog = self.manager.catalog().state();
         catalog.stream(self.id.stream).is_some_and(|row| row.settings.partitions > self.partitions)
     }
 
-    fn standing_by(&self, active_region: String, timeout: Duration) -> v1::HeartbeatResponse {
+    fn standby_response(&self, active_region: String, timeout: Duration) -> v1::HeartbeatResponse {
         v1::HeartbeatResponse {
             stream_id: self.id.stream.0,
             generation: 1,
             cursor: Cursor::start(self.id.stream).to_bytes().into(),
-            next_within_ms: next_within_ms(timeout, true),
+            next_within_ms: heartbeat_interval_ms(timeout, true),
             active_region,
             stream_partitions: self.partitions,
             ..v1::HeartbeatResponse::default()
         }
     }
 
-    fn has(&self, group: &Group, member: &str, timeout: Duration) -> v1::HeartbeatResponse {
-        let its = group.of(member);
-        let partitions: BTreeSet<Partition> = its.iter().map(|its| its.partition).collect();
-        let assigned = its.iter().map(|its| v1::AssignedPartition {
-            partition: its.partition.0,
-            epoch: its.epoch,
-            give_up: its.give_up,
-            repeated_before_hlc: its.repeated_before.0,
-            repeated_region: its.repeated_region.map_or(0, |region| u32::from(region.0)),
+    fn assignment_response(&self, group: &Group, member: &str, timeout: Duration) -> v1::HeartbeatResponse {
+        let assignment = group.assignment(member);
+        let partitions: BTreeSet<Partition> = assignment.iter().map(|assignment| assignment.partition).collect();
+        let assigned = assignment.iter().map(|assignment| v1::AssignedPartition {
+            partition: assignment.partition.0,
+            epoch: assignment.epoch,
+            give_up: assignment.is_revoked,
+            repeated_before_hlc: assignment.redelivered_before.0,
+            repeated_region: assignment.redelivered_region.map_or(0, |region| u32::from(region.0)),
         });
         v1::HeartbeatResponse {
             stream_id: self.id.stream.0,
             generation: group.generation,
             partitions: assigned.collect(),
             cursor: group.cursor(|partition| partitions.contains(&partition)).to_bytes().into(),
-            next_within_ms: next_within_ms(timeout, group.is_global),
+            next_within_ms: heartbeat_interval_ms(timeout, group.is_global),
             active_region: String::new(),
             // The count that this assignment was made for. The stream may have gained partitions since the request
             // arrived.
-            stream_partitions: group.owned.len() as u32,
+            stream_partitions: group.ownership.len() as u32,
         }
     }
 
     async fn create(&self, request: &v1::CreateGroupRequest) -> Result<v1::CreateGroupResponse, ApiError> {
-        let (answer, ticket) = {
+        let (response, ticket) = {
             let mut state = self.state()?;
             if let Some(region) = self.active_elsewhere(&state) {
-                return Err(stands_by(&region));
+                return Err(active_elsewhere_error(&region));
             }
-            let (_, existed) = self.group_or_new(&mut state, request.scope(), Reason::GroupExists)?;
+            let (_, existed) = self.get_or_create_group(&mut state, request.scope(), Reason::GroupExists)?;
             if !existed {
-                self.coordinator.keep_group(&self.id, &mut state, &self.cell);
+                self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             }
-            (v1::CreateGroupResponse { group: self.shown(&state), existed }, state.ticket)
+            (v1::CreateGroupResponse { group: self.describe(&state), existed }, state.ticket)
         };
-        self.until_kept(ticket).await?;
-        Ok(answer)
+        self.until_committed(ticket).await?;
+        Ok(response)
     }
 
-    async fn get(&self, may_ask_on: bool) -> Result<v1::CreateGroupResponse, ApiError> {
-        if may_ask_on && let Ok(desk) = self.desk() {
-            Box::pin(desk.count_letters()).await;
+    async fn get(&self, may_query_remote: bool) -> Result<v1::CreateGroupResponse, ApiError> {
+        if may_query_remote && let Ok(queue_handle) = self.queue_handle() {
+            Box::pin(queue_handle.refresh_counts()).await;
         }
-        let (mut group, ticket, standing, term) = {
+        let (mut group, ticket, active_region, term) = {
             let state = self.state()?;
-            (self.shown(&state), state.ticket, state.standing, state.term)
+            (self.describe(&state), state.ticket, state.active_region, state.term)
         };
-        self.until_kept(ticket).await?;
-        if let Standing::There(region, _) = standing
-            && may_ask_on
+        self.until_committed(ticket).await?;
+        if let ActiveRegion::Remote(region, _) = active_region
+            && may_query_remote
         {
-            let word = self.manager.group_seen_in(region, &self.id).await.filter(|word| word.is_active);
-            group = match (word, group) {
-                (Some(word), _) => Some(word.group),
+            let status = self.manager.group_status_in(region, &self.id).await.filter(|status| status.is_active);
+            group = match (status, group) {
+                (Some(status), _) => Some(status.group),
                 (None, Some(group)) => Some(Box::pin(self.with_replicated_state(group)).await),
                 (None, None) => None,
             };
         }
         let Some(group) = group else {
             let error = not_found(&self.id);
-            return Err(if may_ask_on || term == 0 { error } else { error.with(DELETED_TERM, term) });
+            return Err(if may_query_remote || term == 0 { error } else { error.with(DELETED_TERM, term) });
         };
         Ok(v1::CreateGroupResponse { group: Some(group), existed: true })
     }
 
     /// Adds the replicated settings and progress to what a standby region knows while the active one is unreachable.
     async fn with_replicated_state(&self, group: v1::Group) -> v1::Group {
-        let Ok(Some(found)) = self.manager.find_group(&self.id).await else { return group };
-        let rows = self.manager.rows_behind(self.id.positions_key(), found.shard).await.unwrap_or_default();
-        let Some(stored) = Group::of_rows(&found.stored, &rows, Instant::now()) else { return group };
+        let Ok(Some(record)) = self.manager.find_group(&self.id).await else { return group };
+        let rows = self.manager.scan_prefix(self.id.positions_prefix(), record.shard).await.unwrap_or_default();
+        let Some(stored) = Group::from_rows(&record.stored, &rows, Instant::now()) else { return group };
         let group = v1::Group {
             cursor: stored.cursor(|_| true).to_bytes().into(),
             created_ms: stored.created.0,
-            committed_ms: stored.committed().0,
-            committed: commit::committed(&stored),
+            committed_ms: stored.last_commit_time().0,
+            committed: commit::committed_positions(&stored),
             deletion_protection: stored.deletion_protection,
             ..group
         };
-        match self.load_queue(&stored, found.shard).await {
-            Ok(Some(work)) => with_work(group, &work.queue, self.manager),
-            _ => v1::Group { queue: found.stored.queue, ..group },
+        match self.load_queue(&stored, record.shard).await {
+            Ok(Some(queue_state)) => with_queue_details(group, &queue_state.queue, self.manager),
+            _ => v1::Group { queue: record.stored.queue, ..group },
         }
     }
 
     /// Returns a handle to the work queue. Fails if the group is missing, not a queue, or active in another region.
-    fn desk(&self) -> Result<Desk, ApiError> {
+    fn queue_handle(&self) -> Result<QueueHandle, ApiError> {
         let state = self.state()?;
         if let Some(region) = self.active_elsewhere(&state) {
-            return Err(stands_by(&region));
+            return Err(active_elsewhere_error(&region));
         }
         let group = state.group.as_ref().ok_or_else(|| not_found(&self.id))?;
-        let work = state.work.as_ref().ok_or_else(|| is_no_queue(&self.id))?;
-        Ok(Desk {
+        let queue_state = state.queue_state.as_ref().ok_or_else(|| not_a_queue(&self.id))?;
+        Ok(QueueHandle {
             manager: self.manager.as_node(),
             coordinator: self.coordinator.clone(),
             cell: self.cell.clone(),
             id: self.id.clone(),
-            term: work.queue.term,
+            term: queue_state.queue.term,
             created: group.created,
         })
     }
 
     /// Creates a work queue or updates its settings. With `None`, an existing queue keeps its settings.
-    async fn put_queue(&self, asked: Option<v1::QueueSettings>) -> Result<v1::PutQueueResponse, ApiError> {
-        let is_change = asked.is_some();
-        let settings = complete(asked.unwrap_or_default(), &self.stream, &self.id.name).map_err(invalid)?;
+    async fn put_queue(&self, requested: Option<v1::QueueSettings>) -> Result<v1::PutQueueResponse, ApiError> {
+        let is_change = requested.is_some();
+        let settings = resolve(requested.unwrap_or_default(), &self.stream, &self.id.name).map_err(invalid)?;
         let is_new = self.state()?.group.is_none();
         let start =
             if is_new { Box::pin(self.manager.queue_start(&self.start)).await? } else { self.start.clone() };
@@ -547,81 +547,81 @@ impl Asked<'_> {
             let mut guard = self.state()?;
             let state = &mut *guard;
             if let Some(region) = self.active_elsewhere(state) {
-                return Err(stands_by(&region));
+                return Err(active_elsewhere_error(&region));
             }
-            if state.group.is_some() && state.work.is_none() {
-                return Err(is_no_queue(&self.id));
+            if state.group.is_some() && state.queue_state.is_none() {
+                return Err(not_a_queue(&self.id));
             }
-            if let Some(work) = state.work.as_ref().filter(|_| !is_change) {
-                let settings = Some(work.queue.settings.to_message());
+            if let Some(queue_state) = state.queue_state.as_ref().filter(|_| !is_change) {
+                let settings = Some(queue_state.queue.settings.to_message());
                 return Ok(v1::PutQueueResponse { settings, existed: true });
             }
             let (group, existed) =
-                self.group_or_new(state, v1::GroupScope::Unspecified, Reason::InvalidArgument)?;
+                self.get_or_create_group(state, v1::GroupScope::Unspecified, Reason::InvalidArgument)?;
             if !existed {
                 group.start = start;
             }
-            let chosen = Settings::of(&settings);
+            let queue_settings = Settings::from_message(&settings);
             let (term, start) = (group.term, group.start.clone());
-            group.queue = Some(chosen.clone());
-            match &mut state.work {
-                Some(work) => work.queue.set(chosen),
-                None => state.work = Some(Work::new(Queue::new(chosen, term, start))),
+            group.queue = Some(queue_settings.clone());
+            match &mut state.queue_state {
+                Some(queue_state) => queue_state.queue.set_settings(queue_settings),
+                None => state.queue_state = Some(QueueState::new(Queue::new(queue_settings, term, start))),
             }
-            self.coordinator.keep_group(&self.id, state, &self.cell);
+            self.coordinator.persist_group(&self.id, state, &self.cell);
             (existed, state.ticket)
         };
-        self.cell.free.notify_one();
-        self.until_kept(ticket).await?;
+        self.cell.event_available.notify_one();
+        self.until_committed(ticket).await?;
         Ok(v1::PutQueueResponse { settings: Some(settings), existed })
     }
 
     /// Builds the API description of the group from the coordinator's state.
-    fn shown(&self, state: &State) -> Option<v1::Group> {
+    fn describe(&self, state: &GroupState) -> Option<v1::Group> {
         if let Some(active_region) = self.active_elsewhere(state) {
             let scope = v1::GroupScope::Global.into();
             return Some(v1::Group { scope, active_region, ..v1::Group::default() });
         }
         let group = state.group.as_ref()?;
-        let count = |id: &str| group.owned.iter().filter(|owned| owned.by.as_deref() == Some(id)).count();
+        let partition_count = |id: &str| group.ownership.iter().filter(|owned| owned.owner.as_deref() == Some(id)).count();
         let members = group.members.iter().map(|(id, member)| v1::GroupMember {
             member: id.to_string(),
             instance: member.instance.clone(),
             host: member.host.clone(),
-            silent_ms: millis(member.heard.elapsed()),
-            partitions: count(id) as u32,
+            silent_ms: millis(member.last_heartbeat.elapsed()),
+            partitions: partition_count(id) as u32,
         });
-        let partitions = (0..).zip(&group.owned).map(|(partition, owned)| v1::GroupPartition {
+        let partitions = (0..).zip(&group.ownership).map(|(partition, owned)| v1::GroupPartition {
             partition,
-            member: owned.by.as_deref().unwrap_or_default().to_owned(),
+            member: owned.owner.as_deref().unwrap_or_default().to_owned(),
             lag: None,
         });
-        let shown = v1::Group {
+        let description = v1::Group {
             scope: if group.is_global { v1::GroupScope::Global } else { v1::GroupScope::Region }.into(),
-            active_region: self.manager.me().region.to_string(),
+            active_region: self.manager.local_node().region.to_string(),
             members: members.collect(),
             partitions: partitions.collect(),
             cursor: group.cursor(|_| true).to_bytes().into(),
             generation: group.generation,
             created_ms: group.created.0,
-            committed_ms: group.committed().0,
-            committed: commit::committed(group),
+            committed_ms: group.last_commit_time().0,
+            committed: commit::committed_positions(group),
             deletion_protection: group.deletion_protection,
             ..v1::Group::default()
         };
-        Some(match &state.work {
-            Some(work) => with_work(shown, &work.queue, self.manager),
-            None => shown,
+        Some(match &state.queue_state {
+            Some(queue_state) => with_queue_details(description, &queue_state.queue, self.manager),
+            None => description,
         })
     }
 
     /// Returns the group, or fails with GROUP_IN_USE if it has active members or workers.
-    fn unused<'a>(&self, state: &'a mut State, what: &str) -> Result<&'a mut Group, ApiError> {
+    fn require_unused<'a>(&self, state: &'a mut GroupState, action: &str) -> Result<&'a mut Group, ApiError> {
         if let Some(region) = self.active_elsewhere(state) {
-            return Err(stands_by(&region));
+            return Err(active_elsewhere_error(&region));
         }
-        if let Some(work) = &state.work {
-            self.check_unused(&work.queue, what)?;
+        if let Some(queue_state) = &state.queue_state {
+            self.check_queue_unused(&queue_state.queue, action)?;
         }
         let group = state.group.as_mut().ok_or_else(|| not_found(&self.id))?;
         if group.members.is_empty() {
@@ -629,9 +629,9 @@ impl Asked<'_> {
         }
         let hosts: BTreeSet<&str> = group.members.values().map(|member| member.host.as_str()).collect();
         let hosts: Vec<&str> = hosts.into_iter().filter(|host| !host.is_empty()).take(5).collect();
-        let at = if hosts.is_empty() { String::new() } else { format!(" (on {})", hosts.join(", ")) };
+        let location = if hosts.is_empty() { String::new() } else { format!(" (on {})", hosts.join(", ")) };
         let message = format!(
-            "group {} has active members, {} in total{at}: stop them before you {what} the group. If a \
+            "group {} has active members, {} in total{location}: stop them before you {action} the group. If a \
              member has crashed, wait for its session timeout",
             self.id.name,
             group.members.len()
@@ -639,19 +639,19 @@ impl Asked<'_> {
         Err(ApiError::new(Reason::GroupInUse, message))
     }
 
-    fn check_unused(&self, queue: &Queue, what: &str) -> Result<(), ApiError> {
+    fn check_queue_unused(&self, queue: &Queue, action: &str) -> Result<(), ApiError> {
         let workers = queue.workers();
         let message = if !workers.is_empty() {
             let names: Vec<&str> =
                 workers.keys().map(|name| &**name).filter(|name| !name.is_empty()).take(5).collect();
-            let at = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
+            let location = if names.is_empty() { String::new() } else { format!(" ({})", names.join(", ")) };
             format!(
-                "queue {1} has workers with leased events, {0} in total{at}: stop them before you {what} \
+                "queue {1} has workers with leased events, {0} in total{location}: stop them before you {action} \
                  the queue. If a worker has crashed, wait for its leases to expire",
                 workers.len(),
                 self.id.name
             )
-        } else if queue.has_dying() {
+        } else if queue.has_failed_jobs() {
             format!("queue {} is still moving events to its dead-letter stream: try again", self.id.name)
         } else {
             return Ok(());
@@ -661,66 +661,66 @@ impl Asked<'_> {
 
     /// Moves the group to the requested start position, and returns its previous cursor.
     async fn reset(&self, dry_run: bool) -> Result<Cursor, ApiError> {
-        let moves_queue = !dry_run && self.state()?.work.is_some();
+        let moves_queue = !dry_run && self.state()?.queue_state.is_some();
         let start = if moves_queue {
             Box::pin(self.manager.queue_start(&self.start)).await?
         } else {
             self.start.clone()
         };
-        let (before, ticket) = {
+        let (previous_cursor, ticket) = {
             let mut state = self.state()?;
-            let work = state.work.as_ref().map(|work| work.queue.cursor());
+            let queue_cursor = state.queue_state.as_ref().map(|queue_cursor| queue_cursor.queue.cursor());
             if let Some(group) = state.group.as_ref().filter(|_| dry_run) {
-                return Ok(work.unwrap_or_else(|| group.cursor(|_| true)));
+                return Ok(queue_cursor.unwrap_or_else(|| group.cursor(|_| true)));
             }
-            let group = self.unused(&mut state, "reset")?;
-            let before = work.unwrap_or_else(|| group.cursor(|_| true));
-            group.begin_at(start.clone());
+            let group = self.require_unused(&mut state, "reset")?;
+            let previous_cursor = queue_cursor.unwrap_or_else(|| group.cursor(|_| true));
+            group.reset_to(start.clone());
             let term = group.term;
-            if let Some(work) = &mut state.work {
-                *work = Work::new(work.queue.begin_at(term, start));
+            if let Some(queue_cursor) = &mut state.queue_state {
+                *queue_cursor = QueueState::new(queue_cursor.queue.reset_to(term, start));
             }
-            self.coordinator.keep_group(&self.id, &mut state, &self.cell);
-            (before, state.ticket)
+            self.coordinator.persist_group(&self.id, &mut state, &self.cell);
+            (previous_cursor, state.ticket)
         };
         // Wake the waiting workers, so that they continue from the new position.
-        self.cell.free.notify_waiters();
-        self.until_kept(ticket).await?;
-        Ok(before)
+        self.cell.event_available.notify_waiters();
+        self.until_committed(ticket).await?;
+        Ok(previous_cursor)
     }
 
     async fn delete(&self) -> Result<bool, ApiError> {
         self.check_unprotected(self.state()?.group.as_ref())?;
-        self.check_nobody_waits().await?;
-        let before = {
+        self.check_no_waiting_workers().await?;
+        let last_ticket = {
             let mut state = self.state()?;
-            self.unused(&mut state, "delete")?;
+            self.require_unused(&mut state, "delete")?;
             state.ticket
         };
-        self.until_kept(before).await?;
-        let others = self.other_rows().await?;
+        self.until_committed(last_ticket).await?;
+        let dependent_keys = self.dependent_row_keys().await?;
         let ticket = {
             let mut state = self.state()?;
             self.check_unprotected(state.group.as_ref())?;
-            let group = self.unused(&mut state, "delete")?;
+            let group = self.require_unused(&mut state, "delete")?;
             let (term, is_global) = (group.rank(), group.is_global);
-            (state.group, state.work, state.term) = (None, None, term);
+            (state.group, state.queue_state, state.term) = (None, None, term);
             // Write the tombstone first: a group that lost only its positions would start over.
-            let mut rows = vec![deleted(&self.id, term, is_global)];
-            rows.extend(others.into_iter().map(|key| KeptRow { key, value: Bytes::new() }));
-            state.ticket = self.coordinator.keeper.keep(rows);
+            let mut rows = vec![tombstone(&self.id, term, is_global)];
+            rows.extend(dependent_keys.into_iter().map(|key| StateRow { key, value: Bytes::new() }));
+            state.ticket = self.coordinator.writer.enqueue(rows);
             state.ticket
         };
-        self.until_kept(ticket).await?;
+        self.until_committed(ticket).await?;
         Ok(true)
     }
 
     /// Fails if a worker is waiting, because it would recreate the queue and reprocess the stream from the start.
     /// Allows a second for the node to notice a worker that has just stopped.
-    async fn check_nobody_waits(&self) -> Result<(), ApiError> {
-        let until = Instant::now() + Duration::from_secs(1);
-        while self.cell.waiting.load(Ordering::Relaxed) > 0 || self.is_between_polls()? {
-            if Instant::now() >= until {
+    async fn check_no_waiting_workers(&self) -> Result<(), ApiError> {
+        let deadline = Instant::now() + Duration::from_secs(1);
+        while self.cell.waiting_workers.load(Ordering::Relaxed) > 0 || self.is_between_polls()? {
+            if Instant::now() >= deadline {
                 let message = format!(
                     "workers are waiting for events from queue {}: stop them before you delete the queue",
                     self.id.name
@@ -733,13 +733,13 @@ impl Asked<'_> {
     }
 
     /// Returns the keys of all the group's rows except the group row itself.
-    async fn other_rows(&self) -> Result<Vec<Bytes>, ApiError> {
+    async fn dependent_row_keys(&self) -> Result<Vec<Bytes>, ApiError> {
         let shard = self.coordinator.leader.id;
-        until_applied(&self.coordinator.leader).await?;
+        wait_applied(&self.coordinator.leader).await?;
         let mut keys = Vec::new();
         let id = &self.id;
-        for prefix in [id.positions_key(), id.settled_key(), id.jobs_key(), id.letters_key()] {
-            let rows = self.manager.rows_behind(prefix, shard).await?;
+        for prefix in [id.positions_prefix(), id.settled_prefix(), id.jobs_prefix(), id.dead_letters_key()] {
+            let rows = self.manager.scan_prefix(prefix, shard).await?;
             keys.extend(rows.into_iter().filter(|row| !row.value.is_empty()).map(|row| row.key));
         }
         Ok(keys)
@@ -747,10 +747,10 @@ impl Asked<'_> {
 }
 
 /// Adds a work queue's fields to a group description, overriding those that differ for queues.
-fn with_work(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Group {
-    let members = queue::members(queue, group.scope() == v1::GroupScope::Global);
+fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Group {
+    let members = queue::workers_as_members(queue, group.scope() == v1::GroupScope::Global);
     // The requesting node subtracts these settled events from the lag.
-    let settled = queue.settled_behind().into_iter().map(|(partition, events)| v1::GroupPartition {
+    let settled = queue.settled_after_cursor().into_iter().map(|(partition, events)| v1::GroupPartition {
         partition: partition.0,
         lag: Some(v1::GroupLag { events, ..v1::GroupLag::default() }),
         ..v1::GroupPartition::default()
@@ -767,22 +767,22 @@ fn with_work(group: v1::Group, queue: &Queue, manager: &GroupManager) -> v1::Gro
 }
 
 /// Global groups use a short interval, so that members learn quickly when another region may be active too.
-fn next_within_ms(session: Duration, is_global: bool) -> u64 {
-    millis(if is_global { GLOBAL_WAIT.min(session / 3) } else { session / 3 })
+fn heartbeat_interval_ms(session_timeout: Duration, is_global: bool) -> u64 {
+    millis(if is_global { MAX_GLOBAL_WAIT.min(session_timeout / 3) } else { session_timeout / 3 })
 }
 
 /// Splits a request into the heartbeat and its long-poll timeout. The service has already validated the durations.
-fn sign_of(request: v1::HeartbeatRequest) -> (Sign, Duration) {
+fn parse_heartbeat(request: v1::HeartbeatRequest) -> (Heartbeat, Duration) {
     let wait = Duration::from_millis(request.wait_ms);
-    let sign = Sign {
+    let heartbeat = Heartbeat {
         member: request.member.into(),
         instance: request.instance,
         host: request.host,
         session_timeout: Duration::from_millis(request.session_timeout_ms),
-        holds: request.holds.iter().map(|held| Partition(held.partition)).collect(),
-        knows: request.generation,
-        leaves: request.leaves,
+        partitions_held: request.holds.iter().map(|held| Partition(held.partition)).collect(),
+        generation: request.generation,
+        is_leaving: request.leaves,
     };
-    let longest = sign.session_timeout / 3;
-    (sign, wait.min(longest))
+    let max_wait = heartbeat.session_timeout / 3;
+    (heartbeat, wait.min(max_wait))
 }

@@ -6,24 +6,24 @@
 
 use meridian_batch::{Limits, decode, outside_transaction};
 use meridian_coordination::export;
-use meridian_coordination::queue::hash_of;
-use meridian_coordination::queue::jobs::Place;
-use meridian_coordination::queue::letters::{Grave, read_letter};
-use meridian_coordination::queue::rows::Restoring;
+use meridian_coordination::queue::key_hash;
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_coordination::queue::letters::{DeadLetterStream, parse_dead_letter};
+use meridian_coordination::queue::rows::QueueLoader;
 use meridian_coordination::queue_settings::Settings;
-use meridian_coordination::stored::{GroupId, read_group};
+use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_metadata::catalog::RegionRow;
-use meridian_storage::KeptRow;
+use meridian_storage::StateRow;
 use meridian_types::limits::{BATCH_BYTES, PARTITIONS};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ShardId, shard_of_group};
 use meridian_wire::{ApiError, v1};
 use v1::group_state_page::Part;
 
-use super::find::Found;
+use super::find::GroupRecord;
 use super::refusals::not_found;
 use crate::manager::GroupManager;
-use meridian_reads::anywhere::read_anywhere;
-use meridian_reads::kept_rows::Wanted;
+use meridian_reads::anywhere::read_in_region;
+use meridian_reads::kept_rows::RowQuery;
 use meridian_reads::lane_read::{LaneBatch, damaged};
 
 /// Rows of a queue per page. A row of settled events expands to 60 KiB at most.
@@ -38,24 +38,24 @@ pub async fn export_group(
     region: &RegionRow,
     page: v1::GroupStatePage,
 ) -> Result<v1::GetGroupStateResponse, ApiError> {
-    let Found { shard, stored } = find_in_copies(manager, id, region).await?;
+    let GroupRecord { shard, stored } = find_in_replicas(manager, id, region).await?;
     let (mut state, term, part) = (v1::GroupState::default(), stored.term, page.part());
-    let start_of = |part: Part| v1::GroupStatePage { part: part.into(), ..Default::default() };
+    let first_page_of = |part: Part| v1::GroupStatePage { part: part.into(), ..Default::default() };
     let next_page = if stored.queue.is_none() {
-        let wanted = Wanted { prefix: id.positions_key(), after: None, limit: PARTITIONS as usize };
-        export::add_positions(&mut state, id, &stored, &rows_in_copy(manager, shard, wanted).await?);
+        let query = RowQuery { prefix: id.positions_prefix(), after: None, limit: PARTITIONS as usize };
+        export::add_positions(&mut state, id, &stored, &read_replica_rows(manager, shard, query).await?);
         None
     } else if part == Part::DeadLetters {
-        let graves = graves_in_copy(manager, id, shard, &stored).await?;
-        let next = export_letters(manager, id, stored.created_ms, graves, &page, &mut state).await?;
-        Some(next.unwrap_or_else(|| start_of(Part::Jobs)))
+        let dead_letter_records = read_dead_letter_records(manager, id, shard, &stored).await?;
+        let next = export_dead_letters(manager, id, stored.created_ms, dead_letter_records, &page, &mut state).await?;
+        Some(next.unwrap_or_else(|| first_page_of(Part::Jobs)))
     } else {
-        let prefix = if part == Part::Jobs { id.jobs_key() } else { id.settled_key() };
+        let prefix = if part == Part::Jobs { id.jobs_prefix() } else { id.settled_prefix() };
         let after = Some(page.after_row.to_vec()).filter(|after| after.starts_with(&prefix));
         if part != Part::Jobs && after.is_none() {
             state.handled = export::skipped_at_start(&stored);
         }
-        let rows = rows_in_copy(manager, shard, Wanted { prefix, after, limit: PAGE_ROWS }).await?;
+        let rows = read_replica_rows(manager, shard, RowQuery { prefix, after, limit: PAGE_ROWS }).await?;
         for row in &rows {
             match part {
                 Part::Jobs => state.jobs.extend(export::jobs(term, row).unwrap_or_default()),
@@ -63,8 +63,8 @@ pub async fn export_group(
             }
         }
         match rows.get(PAGE_ROWS - 1) {
-            Some(last) => Some(v1::GroupStatePage { after_row: last.key.clone(), ..start_of(part) }),
-            None => (part != Part::Jobs).then(|| start_of(Part::DeadLetters)),
+            Some(last) => Some(v1::GroupStatePage { after_row: last.key.clone(), ..first_page_of(part) }),
+            None => (part != Part::Jobs).then(|| first_page_of(Part::DeadLetters)),
         }
     };
     let (members, owners, start) = Default::default();
@@ -72,79 +72,79 @@ pub async fn export_group(
     Ok(v1::GetGroupStateResponse { state: Some(state), next_page })
 }
 
-async fn find_in_copies(manager: &GroupManager, id: &GroupId, region: &RegionRow) -> Result<Found, ApiError> {
-    let no = shard_of_group(id.tenant, &id.name, region.shards);
-    let shards: Vec<ShardId> = region.origins().map(|origin| ShardId { origin, no }).collect();
-    let wanted = Wanted { prefix: id.group_key(), after: None, limit: 1 };
-    let rows = manager.reads().kept_rows(shards.clone(), &wanted).await?;
-    let silent = shards.into_iter().find(|shard| rows.iter().all(|(heard, _)| heard != shard));
-    let found = rows.into_iter().filter_map(|(shard, rows)| {
-        let stored = read_group(&rows.first()?.value)?;
-        Some(Found { shard, stored })
+async fn find_in_replicas(manager: &GroupManager, id: &GroupId, region: &RegionRow) -> Result<GroupRecord, ApiError> {
+    let shard_number = shard_of_group(id.tenant, &id.name, region.shards);
+    let shards: Vec<ShardId> = region.origins().map(|origin| ShardId { origin, no: shard_number }).collect();
+    let query = RowQuery { prefix: id.group_key(), after: None, limit: 1 };
+    let rows = manager.reads().read_rows(shards.clone(), &query).await?;
+    let unreachable_shard = shards.into_iter().find(|shard| rows.iter().all(|(responding_shard, _)| responding_shard != shard));
+    let record = rows.into_iter().filter_map(|(shard, rows)| {
+        let stored = decode_group(&rows.first()?.value)?;
+        Some(GroupRecord { shard, stored })
     });
-    match (found.max_by_key(Found::rank), silent) {
-        (Some(found), _) if !found.stored.deleted => Ok(found),
+    match (record.max_by_key(GroupRecord::rank), unreachable_shard) {
+        (Some(record), _) if !record.stored.deleted => Ok(record),
         (None, Some(shard)) => Err(manager.reads().shard_unreachable(shard)),
         _ => Err(not_found(id)),
     }
 }
 
-async fn rows_in_copy(
+async fn read_replica_rows(
     manager: &GroupManager,
     shard: ShardId,
-    wanted: Wanted,
-) -> Result<Vec<KeptRow>, ApiError> {
-    let rows = manager.reads().kept_rows([shard], &wanted).await?.pop();
+    query: RowQuery,
+) -> Result<Vec<StateRow>, ApiError> {
+    let rows = manager.reads().read_rows([shard], &query).await?.pop();
     rows.map(|(_, rows)| rows).ok_or_else(|| manager.reads().shard_unreachable(shard))
 }
 
 /// Returns the queue's record for each stream that holds its dead letters, in stream order.
-async fn graves_in_copy(
+async fn read_dead_letter_records(
     manager: &GroupManager,
     id: &GroupId,
     shard: ShardId,
     stored: &v1::StoredGroup,
-) -> Result<Vec<Grave>, ApiError> {
+) -> Result<Vec<DeadLetterStream>, ApiError> {
     let rows =
-        rows_in_copy(manager, shard, Wanted { prefix: id.letters_key(), after: None, limit: 1 }).await?;
-    let settings = Settings::of(&stored.queue.clone().unwrap_or_default());
-    let mut restoring = Restoring::new((settings, stored.term, Cursor::start(id.stream)), id, manager.now());
-    rows.iter().for_each(|row| restoring.take(row));
-    let queue = restoring.finish();
-    let mut graves: Vec<Grave> = queue.graves().into_iter().map(|stream| queue.grave(stream)).collect();
-    graves.retain(|grave| grave.dead > 0 && manager.catalog().state().stream(grave.driven.stream).is_some());
+        read_replica_rows(manager, shard, RowQuery { prefix: id.dead_letters_key(), after: None, limit: 1 }).await?;
+    let settings = Settings::from_message(&stored.queue.clone().unwrap_or_default());
+    let mut restorer = QueueLoader::new((settings, stored.term, Cursor::start(id.stream)), id, manager.now());
+    rows.iter().for_each(|row| restorer.load_row(row));
+    let queue = restorer.finish();
+    let mut dead_letter_records: Vec<DeadLetterStream> = queue.dead_letter_streams().into_iter().map(|stream| queue.dead_letter_record(stream)).collect();
+    dead_letter_records.retain(|dead_letter_record| dead_letter_record.count > 0 && manager.catalog().state().stream(dead_letter_record.redrive_cursor.stream).is_some());
     // Rows of early releases do not name their lanes.
-    graves.iter_mut().for_each(|grave| grave.end.advance(shard.origin, Partition(0), Offset::ZERO));
-    Ok(graves)
+    dead_letter_records.iter_mut().for_each(|dead_letter_record| dead_letter_record.end.advance(shard.origin, Partition(0), Offset::ZERO));
+    Ok(dead_letter_records)
 }
 
 /// Adds the next dead letters to `state`. Returns the next page, or `None` after the last letter.
-async fn export_letters(
+async fn export_dead_letters(
     manager: &GroupManager,
     id: &GroupId,
     created_ms: u64,
-    graves: Vec<Grave>,
+    dead_letter_records: Vec<DeadLetterStream>,
     page: &v1::GroupStatePage,
     state: &mut v1::GroupState,
 ) -> Result<Option<v1::GroupStatePage>, ApiError> {
-    let resume = page.letter_lane.as_ref().map(Lane::try_from).transpose()?;
+    let resume_lane = page.letter_lane.as_ref().map(Lane::try_from).transpose()?;
     let mut lanes = Vec::new();
-    for grave in &graves {
-        lanes.extend(grave.end.lanes().map(|(lane, _)| (lane, grave)));
+    for dead_letter_record in &dead_letter_records {
+        lanes.extend(dead_letter_record.end.lanes().map(|(lane, _)| (lane, dead_letter_record)));
     }
     lanes.sort_by_key(|(lane, _)| *lane);
-    lanes.retain(|(lane, _)| Some(*lane) >= resume);
-    for (lane, grave) in lanes {
-        let first = grave.driven.next(lane.origin, lane.partition);
-        let from = if Some(lane) == resume { first.max(Offset(page.letter_offset)) } else { first };
-        let (batches, _) = read_anywhere(manager.reads(), lane, from, PAGE_BYTES).await?;
+    lanes.retain(|(lane, _)| Some(*lane) >= resume_lane);
+    for (lane, dead_letter_record) in lanes {
+        let first = dead_letter_record.redrive_cursor.next(lane.origin, lane.partition);
+        let from = if Some(lane) == resume_lane { first.max(Offset(page.letter_offset)) } else { first };
+        let (batches, _) = read_in_region(manager.reads(), lane, from, PAGE_BYTES).await?;
         let Some(next) = batches.last().map(LaneBatch::next).filter(|next| *next > from) else {
             continue;
         };
-        let _opened = manager.gateway().budgets().opened.acquire(BATCH_BYTES as u64).await;
-        let (id, grave) = (id.clone(), grave.clone());
+        let _permit = manager.gateway().budgets().unpacked.acquire(BATCH_BYTES as u64).await;
+        let (id, dead_letter_record) = (id.clone(), dead_letter_record.clone());
         let jobs =
-            tokio::task::spawn_blocking(move || dead_jobs(&id, created_ms, &grave, (lane, from), batches));
+            tokio::task::spawn_blocking(move || dead_letter_jobs(&id, created_ms, &dead_letter_record, (lane, from), batches));
         state.jobs = jobs.await.map_err(|_| manager.not_ready())??;
         let (letter_lane, letter_offset) = (Some(lane.into()), next.0);
         return Ok(Some(v1::GroupStatePage { letter_lane, letter_offset, ..page.clone() }));
@@ -154,10 +154,10 @@ async fn export_letters(
 
 /// Converts this queue's dead letters in `batches` to jobs. Other queues, and a deleted queue of the same name, may
 /// share the stream.
-fn dead_jobs(
+fn dead_letter_jobs(
     id: &GroupId,
     created_ms: u64,
-    grave: &Grave,
+    dead_letter_record: &DeadLetterStream,
     (lane, from): (Lane, Offset),
     batches: Vec<LaneBatch>,
 ) -> Result<Vec<v1::StoredJob>, ApiError> {
@@ -170,19 +170,19 @@ fn dead_jobs(
         let records = decode(outside_transaction(batch.batch), &Limits::STORED)
             .map_err(|error| damaged(lane, base, &error))?;
         for (offset, record) in (base.0..).zip(records).filter(|(offset, _)| *offset >= from.0) {
-            let letter = read_letter(&record.event.headers);
-            let letter =
-                letter.filter(|letter| letter.place.lane.stream == id.stream && letter.group == id.name);
-            let letter = letter
-                .filter(|letter| !grave.is_obsolete(Place { lane, offset: Offset(offset) }, letter.place));
-            jobs.extend(letter.map(|letter| v1::StoredJob {
-                origin: Some(letter.place.lane.origin.into()),
-                partition: letter.place.lane.partition.0,
-                offset: letter.place.offset.0,
+            let dead_letter = parse_dead_letter(&record.event.headers);
+            let dead_letter =
+                dead_letter.filter(|dead_letter| dead_letter.position.lane.stream == id.stream && dead_letter.group == id.name);
+            let dead_letter = dead_letter
+                .filter(|dead_letter| !dead_letter_record.is_obsolete(EventPosition { lane, offset: Offset(offset) }, dead_letter.position));
+            jobs.extend(dead_letter.map(|dead_letter| v1::StoredJob {
+                origin: Some(dead_letter.position.lane.origin.into()),
+                partition: dead_letter.position.lane.partition.0,
+                offset: dead_letter.position.offset.0,
                 state: v1::stored_job::State::Dying.into(),
-                tries: letter.tries,
-                key: hash_of(record.event.key.as_ref()).map(|key| key.get()),
-                reason: letter.reason,
+                tries: dead_letter.tries,
+                key: key_hash(record.event.key.as_ref()).map(|key| key.get()),
+                reason: dead_letter.reason,
                 again: true,
                 ..v1::StoredJob::default()
             }));

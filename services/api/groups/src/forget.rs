@@ -4,104 +4,104 @@
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use meridian_coordination::census::Census;
+use meridian_coordination::census::CompactionPlan;
 use meridian_region::Route;
-use meridian_storage::KeptRow;
+use meridian_storage::StateRow;
 use meridian_types::ShardId;
 use meridian_wire::ApiError;
 use tokio::time::MissedTickBehavior;
 
-use super::find::until_applied;
-use super::refusals::{not_kept, not_leader};
+use super::find::wait_applied;
+use super::refusals::{not_persisted, not_leader};
 use crate::manager::GroupManager;
-use meridian_reads::kept_rows::Wanted;
+use meridian_reads::kept_rows::RowQuery;
 
 /// Interval between row counts of the shards that this node leads.
-const COUNT_EVERY: Duration = Duration::from_secs(3600);
+const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 /// Rows that are read and rewritten per step. Other writers to the shard wait for at most one step.
-const ROWS_AT_ONCE: usize = 500;
+const PAGE_ROWS: usize = 500;
 /// Maximum number of groups that are looked up in other logs concurrently.
-const ASKS: usize = 16;
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 /// Periodically compacts the group state of the shards that this node leads. Never returns.
-pub async fn keep_logs_of_groups_short(manager: GroupManager) {
-    let mut counts = tokio::time::interval(COUNT_EVERY);
-    counts.set_missed_tick_behavior(MissedTickBehavior::Delay);
+pub async fn run_group_compaction(manager: GroupManager) {
+    let mut ticker = tokio::time::interval(SCAN_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        counts.tick().await;
-        let home = manager.host().home();
+        ticker.tick().await;
+        let home = manager.host().local_origin();
         for shard in manager.host().all() {
-            if shard.id.origin != home || shard.progress().leads.is_none() {
+            if shard.id.origin != home || shard.progress().leader_epoch.is_none() {
                 continue;
             }
-            if let Err(error) = Box::pin(forget_rows(&manager, shard.id)).await {
+            if let Err(error) = Box::pin(compact_group_rows(&manager, shard.id)).await {
                 tracing::debug!(shard = %shard.id, %error, "failed to remove the stored state of deleted groups; will retry");
             }
         }
     }
 }
 
-async fn forget_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
-    let Route::Here(leader) = manager.region().route(shard) else { return Err(not_leader()) };
-    until_applied(&leader).await?;
+async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
+    let Route::Local(leader) = manager.region().route(shard) else { return Err(not_leader()) };
+    wait_applied(&leader).await?;
     // Rows written after this point survive the compaction.
-    let through = leader.progress().applied;
-    let census = count_rows(manager, shard).await?;
-    if !census.is_worth_it() {
+    let cutoff = leader.progress().applied;
+    let inventory = count_rows(manager, shard).await?;
+    if !inventory.should_compact() {
         return Ok(());
     }
-    let coordinator = manager.coordinators().of(&leader).ok_or_else(not_leader)?;
-    let keeper = &coordinator.keeper;
+    let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader)?;
+    let writer = &coordinator.writer;
     let mut after = None;
     loop {
-        let again = keeper.keep_again();
-        again.until_readable().await.map_err(not_kept)?;
-        until_applied(&leader).await?;
-        let mut rows = rows_after(manager, shard, after).await?;
-        after = next_of(&rows);
-        rows.retain(|row| census.stays(row));
-        keeper.until_kept(again.keep(rows)).await.map_err(not_kept)?;
+        let rewrite = writer.begin_rewrite();
+        rewrite.until_readable().await.map_err(not_persisted)?;
+        wait_applied(&leader).await?;
+        let mut rows = read_row_page(manager, shard, after).await?;
+        after = next_page_key(&rows);
+        rows.retain(|row| inventory.retains(row));
+        writer.until_committed(rewrite.enqueue(rows)).await.map_err(not_persisted)?;
         if after.is_none() {
             break;
         }
     }
-    let ticket = keeper.keep(vec![KeptRow::forget(through)]);
-    keeper.until_kept(ticket).await.map_err(not_kept)?;
+    let ticket = writer.enqueue(vec![StateRow::purge_marker(cutoff)]);
+    writer.until_committed(ticket).await.map_err(not_persisted)?;
     tracing::info!(%shard, "removed the stored state of deleted groups from the log");
     Ok(())
 }
 
-async fn count_rows(manager: &GroupManager, shard: ShardId) -> Result<Census, ApiError> {
-    let (state, mut census, mut after) = (manager.catalog().state(), Census::default(), None);
+async fn count_rows(manager: &GroupManager, shard: ShardId) -> Result<CompactionPlan, ApiError> {
+    let (state, mut inventory, mut after) = (manager.catalog().state(), CompactionPlan::default(), None);
     loop {
-        let rows = rows_after(manager, shard, after).await?;
-        rows.iter().for_each(|row| census.add(row, |stream| state.is_deleted(stream)));
-        after = next_of(&rows);
+        let rows = read_row_page(manager, shard, after).await?;
+        rows.iter().for_each(|row| inventory.add(row, |stream| state.is_deleted(stream)));
+        after = next_page_key(&rows);
         if after.is_none() {
             break;
         }
     }
-    let asked = futures::stream::iter(census.deleted()).map(|id| async move {
-        let is_known = manager.is_in_other_logs(&id).await?;
-        Ok::<_, ApiError>((!is_known).then_some(id))
+    let lookups = futures::stream::iter(inventory.deleted()).map(|id| async move {
+        let exists_elsewhere = manager.is_in_other_logs(&id).await?;
+        Ok::<_, ApiError>((!exists_elsewhere).then_some(id))
     });
-    let forgotten: Vec<_> = asked.buffer_unordered(ASKS).try_collect().await?;
-    forgotten.iter().flatten().for_each(|id| census.forget(id));
-    Ok(census)
+    let removable: Vec<_> = lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
+    removable.iter().flatten().for_each(|id| inventory.drop_tombstone(id));
+    Ok(inventory)
 }
 
 /// Returns the next page of rows of a shard that this node leads.
-async fn rows_after(
+async fn read_row_page(
     manager: &GroupManager,
     shard: ShardId,
     after: Option<Vec<u8>>,
-) -> Result<Vec<KeptRow>, ApiError> {
-    let wanted = Wanted { prefix: Vec::new(), after, limit: ROWS_AT_ONCE };
-    let rows = manager.reads().kept_here(vec![shard], wanted).await?;
+) -> Result<Vec<StateRow>, ApiError> {
+    let query = RowQuery { prefix: Vec::new(), after, limit: PAGE_ROWS };
+    let rows = manager.reads().read_local_rows(vec![shard], query).await?;
     Ok(rows.into_iter().flat_map(|(_, rows)| rows).collect())
 }
 
 /// Returns the key after which the next page starts, or `None` if `rows` is the last page.
-fn next_of(rows: &[KeptRow]) -> Option<Vec<u8>> {
-    rows.last().filter(|_| rows.len() == ROWS_AT_ONCE).map(|row| row.key.to_vec())
+fn next_page_key(rows: &[StateRow]) -> Option<Vec<u8>> {
+    rows.last().filter(|_| rows.len() == PAGE_ROWS).map(|row| row.key.to_vec())
 }

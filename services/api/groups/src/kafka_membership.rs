@@ -4,9 +4,9 @@ use meridian_coordination::kafka::stored;
 use meridian_coordination::stored::GroupId;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::find::until_applied;
+use crate::find::wait_applied;
 use crate::manager::GroupManager;
-use crate::refusals::not_kept;
+use crate::refusals::not_persisted;
 use crate::runtime::coordinator::Coordinator;
 
 /// Returns the stored membership, or an empty one after a replacement has been committed.
@@ -19,7 +19,7 @@ pub(crate) async fn exchange(
     id: &GroupId,
     request: &v1::KafkaMembershipRequest,
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
-    let (keeper, key) = (&coordinator.keeper, stored::key(id.tenant, &id.name));
+    let (keeper, key) = (&coordinator.writer, stored::key(id.tenant, &id.name));
     let Some(replacement) = &request.replacement else { return read(manager, coordinator, key).await };
     let ticket = {
         let _lock = coordinator.kafka_writes.lock().await;
@@ -29,9 +29,9 @@ pub(crate) async fn exchange(
                 format!("another node has changed the members of group {}: load them again", id.name);
             ApiError::new(Reason::VersionConflict, message)
         })?;
-        keeper.keep(vec![row])
+        keeper.enqueue(vec![row])
     };
-    keeper.until_kept(ticket).await.map_err(not_kept)?;
+    keeper.until_committed(ticket).await.map_err(not_persisted)?;
     Ok(v1::StoredKafkaMembership::default())
 }
 
@@ -41,8 +41,8 @@ async fn read(
     coordinator: &Coordinator,
     key: Vec<u8>,
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
-    coordinator.keeper.until_kept(coordinator.keeper.last()).await.map_err(not_kept)?;
-    until_applied(&coordinator.leader).await?;
-    let rows = manager.rows_behind(key, coordinator.leader.id).await?;
+    coordinator.writer.until_committed(coordinator.writer.last_ticket()).await.map_err(not_persisted)?;
+    wait_applied(&coordinator.leader).await?;
+    let rows = manager.scan_prefix(key, coordinator.leader.id).await?;
     Ok(stored::read(rows.first()))
 }

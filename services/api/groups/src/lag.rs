@@ -9,16 +9,16 @@ use meridian_types::{Cursor, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::manager::GroupManager;
-use meridian_reads::anywhere::read_anywhere;
-use meridian_reads::elsewhere::Holding;
+use meridian_reads::anywhere::read_in_region;
+use meridian_reads::elsewhere::RemoteRange;
 use meridian_reads::extents::Extent;
-use meridian_reads::lane_read::{LaneBatch, read_with_room};
+use meridian_reads::lane_read::{LaneBatch, read_with_permit};
 
 /// Maximum number of lanes whose next event is looked up concurrently.
-const LOOKS: usize = 16;
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// Size of each read when scanning past hidden batches for the next visible event.
-const HIDDEN_BYTES: usize = 1 << 20;
-const HIDDEN_READS: usize = 16;
+const HIDDEN_SCAN_BYTES: usize = 1 << 20;
+const MAX_HIDDEN_SCAN_READS: usize = 16;
 /// Timeout for asking other regions which events they hold.
 const OTHER_REGIONS_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -31,45 +31,45 @@ impl GroupManager {
     ) -> Result<(BTreeMap<Partition, v1::GroupLag>, v1::GroupLag), ApiError> {
         let extents = self.readable_extents(row, &[cursor]).await?;
         let mut by_partition: BTreeMap<Partition, v1::GroupLag> = BTreeMap::new();
-        let mut behind = Vec::new();
+        let mut lagging = Vec::new();
         for extent in extents {
             let next = cursor.next(extent.lane.origin, extent.lane.partition).max(extent.start);
-            let next = self.past_hidden(&extent, next).await;
-            let (events, bytes) = missing(&extent, next);
+            let next = self.next_visible_offset(&extent, next).await;
+            let (events, bytes) = remaining_from(&extent, next);
             let lag = by_partition.entry(extent.lane.partition).or_default();
             (lag.events, lag.bytes) = (lag.events + events, lag.bytes + bytes);
             if events > 0 {
-                behind.push((extent.lane, next));
+                lagging.push((extent.lane, next));
             }
         }
         let now = self.clock().now();
-        let ages = futures::stream::iter(behind).map(|(lane, next)| async move {
-            let stored = match self.gateway().find_frame(lane, next).await {
+        let ages = futures::stream::iter(lagging).map(|(lane, next)| async move {
+            let stored_at = match self.gateway().find_frame(lane, next).await {
                 Ok(Some((_, hlc))) => Some(hlc.time()),
-                Ok(None) => Some(self.dropped_before(row).unwrap_or(now)),
+                Ok(None) => Some(self.retention_cutoff(row).unwrap_or(now)),
                 Err(_) => None,
             };
-            (lane.partition, stored.map_or(0, |stored| age(now, stored)))
+            (lane.partition, stored_at.map_or(0, |stored_at| age_ms(now, stored_at)))
         });
-        let ages: Vec<(Partition, u64)> = ages.buffer_unordered(LOOKS).collect().await;
+        let ages: Vec<(Partition, u64)> = ages.buffer_unordered(MAX_CONCURRENT_LOOKUPS).collect().await;
         for (partition, age) in ages {
             let lag = by_partition.entry(partition).or_default();
             lag.oldest_ms = lag.oldest_ms.max(age);
         }
-        let all = by_partition.values().fold(v1::GroupLag::default(), |all, lag| v1::GroupLag {
-            events: all.events + lag.events,
-            bytes: all.bytes + lag.bytes,
-            oldest_ms: all.oldest_ms.max(lag.oldest_ms),
+        let total = by_partition.values().fold(v1::GroupLag::default(), |total, lag| v1::GroupLag {
+            events: total.events + lag.events,
+            bytes: total.bytes + lag.bytes,
+            oldest_ms: total.oldest_ms.max(lag.oldest_ms),
             gone_in_ms: None,
         });
-        Ok((by_partition, all))
+        Ok((by_partition, total))
     }
 
     /// Returns the time before which this region's expired events were stored. `None` if the region also limits the
     /// stream's size.
-    fn dropped_before(&self, row: &StreamRow) -> Option<Timestamp> {
-        let keeping = self.catalog().state().keeping(row.id, self.host().home().region);
-        self.reads().kept_since(row.id).filter(|_| keeping.bytes.is_none())
+    fn retention_cutoff(&self, row: &StreamRow) -> Option<Timestamp> {
+        let retention = self.catalog().state().retention_policy(row.id, self.host().local_origin().region);
+        self.reads().retained_since(row.id).filter(|_| retention.max_bytes.is_none())
     }
 
     /// Readable range of each lane for these cursors: this region's mirror, plus earlier events that only other regions still hold.
@@ -93,14 +93,14 @@ impl GroupManager {
         // The task outlives the timeout, so that unreachable nodes are recorded and the next caller does not wait for
         // them.
         let manager = self.clone();
-        let asked = tokio::spawn(async move { manager.reads().held_elsewhere(stream, &shards, None).await });
-        let Ok(Ok(held)) = tokio::time::timeout(OTHER_REGIONS_TIMEOUT, asked).await else {
+        let lookup = tokio::spawn(async move { manager.reads().remote_ranges(stream, &shards, None).await });
+        let Ok(Ok(remote)) = tokio::time::timeout(OTHER_REGIONS_TIMEOUT, lookup).await else {
             return Ok(extents);
         };
         for extent in &mut extents {
-            if let Some(holdings) = held.get(&extent.lane) {
+            if let Some(ranges) = remote.get(&extent.lane) {
                 let untrimmed = self.reads().first_untrimmed(extent.lane);
-                extend_back(extent, holdings, untrimmed);
+                extend_back(extent, ranges, untrimmed);
             }
         }
         Ok(extents)
@@ -108,17 +108,17 @@ impl GroupManager {
 
     /// Advances `next` past transaction markers and aborted events. Consumers never commit those, so they do not count
     /// as lag.
-    pub(super) async fn past_hidden(&self, extent: &Extent, mut next: Offset) -> Offset {
-        if !self.gateway().knows_transactions() {
+    pub(super) async fn next_visible_offset(&self, extent: &Extent, mut next: Offset) -> Offset {
+        if !self.gateway().transactions_enabled() {
             return next;
         }
         // The first read is minimal, because the next offset is usually a visible event.
-        for bytes in [1].into_iter().chain([HIDDEN_BYTES; HIDDEN_READS]) {
+        for bytes in [1].into_iter().chain([HIDDEN_SCAN_BYTES; MAX_HIDDEN_SCAN_READS]) {
             if next >= extent.stable {
                 break;
             }
-            let read = || read_anywhere(self.reads(), extent.lane, next, bytes);
-            let Ok((batches, ..)) = read_with_room(&self.gateway().budgets().delivery, bytes, read).await
+            let read = || read_in_region(self.reads(), extent.lane, next, bytes);
+            let Ok((batches, ..)) = read_with_permit(&self.gateway().budgets().delivery, bytes, read).await
             else {
                 break;
             };
@@ -137,32 +137,32 @@ impl GroupManager {
 }
 
 /// Moves an extent's start back to the first untrimmed offset that another region holds. The added bytes are estimated.
-fn extend_back(extent: &mut Extent, holdings: &[Holding], untrimmed: Offset) {
-    let start = holdings.iter().map(|holding| holding.start.max(untrimmed)).fold(extent.start, Offset::min);
-    (extent.bytes, extent.start) = (missing(extent, start).1, start);
+fn extend_back(extent: &mut Extent, ranges: &[RemoteRange], untrimmed: Offset) {
+    let start = ranges.iter().map(|range| range.start.max(untrimmed)).fold(extent.start, Offset::min);
+    (extent.bytes, extent.start) = (remaining_from(extent, start).1, start);
 }
 
 /// Returns the number of events from `next` to the end of the extent, and their estimated size in bytes.
-fn missing(extent: &Extent, next: Offset) -> (u64, u64) {
-    let held = extent.end.0.saturating_sub(extent.start.0);
+fn remaining_from(extent: &Extent, next: Offset) -> (u64, u64) {
+    let retained = extent.end.0.saturating_sub(extent.start.0);
     let events = extent.end.0.saturating_sub(next.0);
-    let bytes = u128::from(extent.bytes) * u128::from(events) / u128::from(held.max(1));
+    let bytes = u128::from(extent.bytes) * u128::from(events) / u128::from(retained.max(1));
     (events, u64::try_from(bytes).unwrap_or(u64::MAX))
 }
 
 /// Returns the age of an event. The minimum is 1, because 0 means that there is no event.
-fn age(now: Timestamp, stored: Timestamp) -> u64 {
-    now.0.saturating_sub(stored.0).max(1)
+fn age_ms(now: Timestamp, stored_at: Timestamp) -> u64 {
+    now.0.saturating_sub(stored_at.0).max(1)
 }
 
 /// Returns how many events are replayed and how many are skipped when a consumer moves from `before` to `after`.
-pub(crate) fn moved(extents: &[Extent], before: &Cursor, after: &Cursor) -> (u64, u64) {
-    extents.iter().fold((0, 0), |(again, skipped), extent| {
-        let within = |cursor: &Cursor| {
+pub(crate) fn replayed_and_skipped(extents: &[Extent], before: &Cursor, after: &Cursor) -> (u64, u64) {
+    extents.iter().fold((0, 0), |(replayed, skipped), extent| {
+        let clamped_offset = |cursor: &Cursor| {
             cursor.next(extent.lane.origin, extent.lane.partition).clamp(extent.start, extent.end).0
         };
-        let (before, after) = (within(before), within(after));
-        (again + before.saturating_sub(after), skipped + after.saturating_sub(before))
+        let (before, after) = (clamped_offset(before), clamped_offset(after));
+        (replayed + before.saturating_sub(after), skipped + after.saturating_sub(before))
     })
 }
 
@@ -180,21 +180,21 @@ mod tests {
             start: Offset(start),
             end: Offset(end),
             bytes: 1000,
-            at: Offset(end),
+            time_offset: Offset(end),
             stable: Offset(end),
         }
     }
 
     #[test]
-    fn what_comes_again_and_what_is_left_out_is_counted_of_what_is_held() {
+    fn counts_only_retained_events_as_replayed_or_skipped() {
         let (mut before, mut after) = (Cursor::start(StreamId(1)), Cursor::start(StreamId(1)));
         let origin = Origin::first(RegionId(1));
         before.set(origin, Partition(0), Offset(90));
         after.set(origin, Partition(0), Offset(10));
         after.set(origin, Partition(1), Offset(500));
         let extents = [extent(0, 50, 100), extent(1, 0, 100), extent(2, 0, 100)];
-        assert_eq!(moved(&extents, &before, &after), (40, 100));
-        assert_eq!(missing(&extents[0], Offset(75)), (25, 500));
-        assert_eq!(missing(&extents[0], Offset(200)), (0, 0));
+        assert_eq!(replayed_and_skipped(&extents, &before, &after), (40, 100));
+        assert_eq!(remaining_from(&extents[0], Offset(75)), (25, 500));
+        assert_eq!(remaining_from(&extents[0], Offset(200)), (0, 0));
     }
 }

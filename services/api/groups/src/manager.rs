@@ -8,13 +8,13 @@ use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::Reads;
 
 use crate::runtime::coordinator::Coordinators;
-use crate::runtime::last_stored::LastStored;
-use crate::runtime::outlooks::Outlooks;
+use crate::runtime::last_stored::LatestHlcs;
+use crate::runtime::outlooks::CatchUpEstimator;
 use crate::transaction_log::TransactionLog;
 
 struct State {
     coordinators: Coordinators,
-    outlooks: Outlooks,
+    outlooks: CatchUpEstimator,
     transaction_log: TransactionLog,
 }
 
@@ -28,10 +28,10 @@ pub struct GroupManager {
 impl GroupManager {
     /// `max_bytes` limits the memory of all groups and queues that this node coordinates.
     pub fn new(gateway: Gateway, max_bytes: u64) -> Self {
-        let last_stored = LastStored::new(gateway.host().clone(), gateway.catalog().clone());
+        let last_stored = LatestHlcs::new(gateway.host().clone(), gateway.catalog().clone());
         let state = State {
             coordinators: Coordinators::new(gateway.shared_clock(), last_stored, max_bytes),
-            outlooks: Outlooks::default(),
+            outlooks: CatchUpEstimator::default(),
             transaction_log: TransactionLog::default(),
         };
         Self { gateway, state: ErasedArc::new(state) }
@@ -59,7 +59,7 @@ impl GroupManager {
         &self.state.coordinators
     }
 
-    pub fn group_outlooks(&self) -> &Outlooks {
+    pub fn catch_up_estimator(&self) -> &CatchUpEstimator {
         &self.state.outlooks
     }
 

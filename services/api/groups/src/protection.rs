@@ -8,23 +8,23 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use meridian_coordination::stored::{GroupId, groups_of, read_group};
+use meridian_coordination::stored::{GroupId, tenant_groups_prefix, decode_group};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{RegionId, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::find::Found;
+use super::find::GroupRecord;
 use crate::manager::GroupManager;
-use meridian_reads::gather::SEEK_WITHIN;
-use meridian_reads::kept_rows::Wanted;
+use meridian_reads::gather::GATHER_TIMEOUT;
+use meridian_reads::kept_rows::RowQuery;
 
 /// Number of group rows that fit into one message.
 const PAGE_ROWS: usize = 200;
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns a message that names a protected group and the command that turns its protection off.
-pub(super) fn how_to_unprotect(catalog: &Catalog, id: &GroupId, is_queue: bool, region: RegionId) -> String {
+pub(super) fn unprotect_hint(catalog: &Catalog, id: &GroupId, is_queue: bool, region: RegionId) -> String {
     let (kind, name) = (if is_queue { "queue" } else { "group" }, &id.name);
     let stream = catalog.stream(id.stream).map(|row| row.name.to_string()).unwrap_or_default();
     let tenant = catalog.tenant(id.tenant).map(|row| row.name.to_string()).unwrap_or_default();
@@ -36,8 +36,8 @@ pub(super) fn how_to_unprotect(catalog: &Catalog, id: &GroupId, is_queue: bool, 
 }
 
 /// Whether a later row of the same region, or of a global group, has replaced `row`.
-fn is_superseded(row: &Found, namesakes: &[Found]) -> bool {
-    namesakes.iter().any(|other| {
+fn is_superseded(row: &GroupRecord, records: &[GroupRecord]) -> bool {
+    records.iter().any(|other| {
         let is_same_group = other.shard.origin.region == row.shard.origin.region
             || other.stored.scope() == v1::GroupScope::Global;
         is_same_group && other.rank() > row.rank()
@@ -59,9 +59,9 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
         shards.extend(region.origins().flat_map(|origin| region.shards_of(origin)));
     }
     let reads: Vec<_> = shards.into_iter().map(|shard| groups_in_shard(manager, stream, shard)).collect();
-    let mut groups: BTreeMap<GroupId, Vec<Found>> = BTreeMap::new();
-    for (id, found) in try_join_all(reads).await?.into_iter().flatten() {
-        groups.entry(id).or_default().push(found);
+    let mut groups: BTreeMap<GroupId, Vec<GroupRecord>> = BTreeMap::new();
+    for (id, record) in try_join_all(reads).await?.into_iter().flatten() {
+        groups.entry(id).or_default().push(record);
     }
     for (id, rows) in &groups {
         for row in rows {
@@ -71,9 +71,9 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
             if !row.stored.deletion_protection || is_superseded(row, rows) || !has_nodes() {
                 continue;
             }
-            if region == manager.host().home().region || !confirms_unprotected(manager, id, region).await {
-                let remedy = how_to_unprotect(&catalog, id, row.stored.queue.is_some(), region);
-                let message = format!("cannot delete stream {}: its {remedy}", stream.name);
+            if region == manager.host().local_origin().region || !confirms_unprotected(manager, id, region).await {
+                let hint = unprotect_hint(&catalog, id, row.stored.queue.is_some(), region);
+                let message = format!("cannot delete stream {}: its {hint}", stream.name);
                 return Err(ApiError::new(Reason::CatalogRefused, message).with("group", &id.name));
             }
         }
@@ -86,11 +86,11 @@ async fn groups_in_shard(
     manager: &GroupManager,
     stream: &StreamRow,
     shard: ShardId,
-) -> Result<Vec<(GroupId, Found)>, ApiError> {
-    let mut wanted = Wanted { prefix: groups_of(stream.tenant), after: None, limit: PAGE_ROWS };
-    let (mut groups, deadline) = (Vec::new(), Instant::now() + SEEK_WITHIN);
+) -> Result<Vec<(GroupId, GroupRecord)>, ApiError> {
+    let mut query = RowQuery { prefix: tenant_groups_prefix(stream.tenant), after: None, limit: PAGE_ROWS };
+    let (mut groups, deadline) = (Vec::new(), Instant::now() + GATHER_TIMEOUT);
     loop {
-        let Some((_, rows)) = manager.reads().confirmed_rows([shard].into(), &wanted).await?.pop() else {
+        let Some((_, rows)) = manager.reads().confirmed_rows([shard].into(), &query).await?.pop() else {
             // The shards of a new region are not mirrored here yet.
             if manager.region().holders(shard).members.is_empty() {
                 return Ok(groups);
@@ -102,18 +102,18 @@ async fn groups_in_shard(
             continue;
         };
         groups.extend(rows.iter().filter_map(|row| {
-            let id = GroupId::read(&row.key).filter(|id| id.stream == stream.id)?;
-            Some((id, Found { shard, stored: read_group(&row.value)? }))
+            let id = GroupId::from_group_key(&row.key).filter(|id| id.stream == stream.id)?;
+            Some((id, GroupRecord { shard, stored: decode_group(&row.value)? }))
         }));
         let Some(last) = rows.get(PAGE_ROWS - 1) else { return Ok(groups) };
-        wanted.after = Some(last.key.to_vec());
+        query.after = Some(last.key.to_vec());
     }
 }
 
 /// Returns whether another region confirms that its group is deleted or no longer protected. The mirror of its log may
 /// not show that yet.
 async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
-    let words = manager.ask_regions(id, false).await;
-    let Some((_, Ok(word))) = words.into_iter().find(|(asked, _)| *asked == region) else { return false };
-    word.is_none_or(|word| word.is_active && !word.group.deletion_protection)
+    let replies = manager.query_group_statuses(id, false).await;
+    let Some((_, Ok(reply))) = replies.into_iter().find(|(replier, _)| *replier == region) else { return false };
+    reply.is_none_or(|reply| reply.is_active && !reply.group.deletion_protection)
 }

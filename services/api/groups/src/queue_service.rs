@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use meridian_access::{Permission, Resource};
 use meridian_coordination::queue_settings::{
-    check_lease, complete, millis, old_dead_letters, usual_dead_letters,
+    check_lease, resolve, millis, legacy_dead_letter_stream, default_dead_letter_stream,
 };
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::FeatureLevel;
@@ -17,56 +17,56 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 use v1::group_start::From;
 
-use super::group_service::{Groups, Named, unexpected};
+use super::group_service::{GroupApi, ResolvedGroup, unexpected_response};
 use super::refusals::{RETRY_AFTER, invalid};
 use crate::manager::GroupManager;
 use crate::queue::exposure::exposes_dead_letters;
-use meridian_gateway::gateway::quota_table::limit::FETCHING;
-use meridian_gateway::quotas::counting::count_read;
+use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
+use meridian_gateway::quotas::counting::meter_read;
 
 /// Maximum number of events that one request leases or settles.
-const EVENTS: usize = 1000;
+const MAX_EVENTS: usize = 1000;
 /// Maximum time that a worker may wait for an event.
-const WAIT: u64 = 20_000;
-const NAME_BYTES: usize = 255;
+const MAX_WAIT_MS: u64 = 20_000;
+const MAX_WORKER_NAME_BYTES: usize = 255;
 /// Maximum length of a call id or a worker id.
-const CALL_ID_BYTES: usize = 64;
+const MAX_ID_BYTES: usize = 64;
 
 /// Implements QueueService.
-pub struct Queues(pub GroupManager);
+pub struct QueueApi(pub GroupManager);
 
-impl Queues {
-    async fn named(&self, stream: Option<&v1::StreamRef>, queue: &str) -> Result<Named, ApiError> {
+impl QueueApi {
+    async fn resolve(&self, stream: Option<&v1::StreamRef>, queue: &str) -> Result<ResolvedGroup, ApiError> {
         self.0.check_ready()?;
-        let named = Groups(self.0.clone()).named(stream, queue).await?;
-        if named.row.tenant == TenantId::SYSTEM {
+        let resolved = GroupApi(self.0.clone()).resolve(stream, queue).await?;
+        if resolved.row.tenant == TenantId::SYSTEM {
             let message = format!(
                 "cannot create a queue on system stream {}: clients cannot write dead letters to the \
                  system tenant; use a consumer group",
-                named.row.name
+                resolved.row.name
             );
             return Err(invalid(message));
         }
-        Ok(named)
+        Ok(resolved)
     }
 
     async fn put(&self, mut request: v1::PutQueueRequest) -> Result<v1::PutQueueResponse, ApiError> {
-        let Named { id, row } = self.named(request.stream.as_ref(), &request.group).await?;
-        let mut asked = request.settings.take().unwrap_or_default();
+        let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        let mut requested = request.settings.take().unwrap_or_default();
         let (mut default, old) =
-            (usual_dead_letters(&row.name, &id.name), old_dead_letters(&row.name, &id.name));
+            (default_dead_letter_stream(&row.name, &id.name), legacy_dead_letter_stream(&row.name, &id.name));
         if old != default
-            && self.find(&id).await?.and_then(|group| group.queue).is_some_and(|set| set.dead_letters == old)
+            && self.find(&id).await?.and_then(|group| group.queue).is_some_and(|existing| existing.dead_letters == old)
         {
             // A queue that was created with the former default keeps it.
-            if asked.dead_letters.is_empty() {
-                asked.dead_letters.clone_from(&old);
+            if requested.dead_letters.is_empty() {
+                requested.dead_letters.clone_from(&old);
             }
             default = old;
         }
-        let settings = complete(asked, &row.name, &id.name).map_err(invalid)?;
+        let settings = resolve(requested, &row.name, &id.name).map_err(invalid)?;
         if settings.dead_letters != default || exposes_dead_letters(&self.0, &row, &default) {
-            self.may_publish(&row, &settings.dead_letters)?;
+            self.authorize_dead_letters(&row, &settings.dead_letters)?;
         }
         let from = match request.start_cursor.take() {
             Some(_) if request.start_latest => {
@@ -75,20 +75,20 @@ impl Queues {
             Some(cursor) => Some(From::Cursor(cursor)),
             None => request.start_latest.then(|| From::Latest(v1::Latest {})),
         };
-        let start = Groups(self.0.clone()).start(&row, Some(&v1::GroupStart { from })).await?;
+        let start = GroupApi(self.0.clone()).start_cursor(&row, Some(&v1::GroupStart { from })).await?;
         self.0.gateway().raise_feature_level(FeatureLevel::Groups).await?;
         let request = v1::PutQueueRequest { settings: Some(settings), ..request };
-        match self.0.ask_group(&id, start, Ask::PutQueue(request)).await? {
-            Answer::PutQueue(answer) => Ok(answer),
-            other => Err(unexpected(&other)),
+        match self.0.call_coordinator(&id, start, Ask::PutQueue(request)).await? {
+            Answer::PutQueue(response) => Ok(response),
+            other => Err(unexpected_response(&other)),
         }
     }
 
     /// Returns the group or queue as this region sees it.
     async fn find(&self, id: &GroupId) -> Result<Option<v1::Group>, ApiError> {
-        match self.0.ask_group(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
-            Ok(Answer::Group(answer)) => Ok(answer.group),
-            Ok(other) => Err(unexpected(&other)),
+        match self.0.call_coordinator(id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
+            Ok(Answer::Group(response)) => Ok(response.group),
+            Ok(other) => Err(unexpected_response(&other)),
             Err(error) if error.reason == Reason::GroupNotFound => Ok(None),
             Err(error) => Err(error),
         }
@@ -99,15 +99,15 @@ impl Queues {
     /// # Errors
     /// NOT_LEADER, so that the client tries its other endpoints.
     async fn check_region(&self, id: &GroupId, region: &str, failed_over: bool) -> Result<(), ApiError> {
-        if region == self.0.me().region.to_string() || region.is_empty() && !failed_over {
+        if region == self.0.local_node().region.to_string() || region.is_empty() && !failed_over {
             return Ok(());
         }
         let home = match self.find(id).await? {
             Some(group) if region.is_empty() || group.scope() == v1::GroupScope::Global => return Ok(()),
             None if region.is_empty() => {
-                let namesakes = self.0.namesakes(id).await?;
+                let same_name_groups = self.0.same_name_groups(id).await?;
                 let state = self.0.catalog().state();
-                let queues = namesakes.iter().filter(|(_, found)| found.stored.queue.is_some());
+                let queues = same_name_groups.iter().filter(|(_, record)| record.stored.queue.is_some());
                 let mut regions = queues.filter_map(|(region, _)| state.region(*region));
                 let Some(home) = regions.next() else { return Ok(()) };
                 home.name.to_string()
@@ -124,81 +124,81 @@ impl Queues {
 
     /// Checks that the caller may publish to the chosen dead-letter stream, since the queue publishes there on its
     /// behalf.
-    fn may_publish(&self, row: &StreamRow, stream: &str) -> Result<(), ApiError> {
+    fn authorize_dead_letters(&self, row: &StreamRow, stream: &str) -> Result<(), ApiError> {
         let Some(principal) = self.0.gateway().principal() else { return Ok(()) };
         let state = self.0.catalog().state();
         let Some(tenant) = state.tenant(row.tenant) else { return Ok(()) };
         let name =
             StreamName::new(stream).map_err(|error| ApiError::new(Reason::BadName, error.to_string()))?;
-        let on = Resource::Stream(tenant.name.clone(), name);
-        state.access().decide(principal, Permission::Publish, &on).map_err(|denied| {
+        let resource = Resource::Stream(tenant.name.clone(), name);
+        state.access().authorize(principal, Permission::Publish, &resource).map_err(|denied| {
             let message = format!(
                 "cannot use {stream} as the dead-letter stream: {denied}. Alternatively, choose another stream"
             );
             ApiError::new(Reason::PermissionDenied, message)
                 .with("principal", principal)
                 .with("permission", Permission::Publish)
-                .with("resource", &on)
+                .with("resource", &resource)
         })
     }
 
-    async fn lease(&self, mut request: v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
-        if request.worker.len() > NAME_BYTES {
+    async fn handle_receive(&self, mut request: v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
+        if request.worker.len() > MAX_WORKER_NAME_BYTES {
             let message =
-                format!("worker name is too long: {} bytes (limit: {NAME_BYTES})", request.worker.len());
+                format!("worker name is too long: {} bytes (limit: {MAX_WORKER_NAME_BYTES})", request.worker.len());
             return Err(invalid(message));
         }
-        if request.worker_id.len() > CALL_ID_BYTES {
+        if request.worker_id.len() > MAX_ID_BYTES {
             let bytes = request.worker_id.len();
             return Err(invalid(format!(
-                "worker_id is too long: {bytes} bytes, and the limit is {CALL_ID_BYTES}"
+                "worker_id is too long: {bytes} bytes, and the limit is {MAX_ID_BYTES}"
             )));
         }
-        if request.max_events as usize > EVENTS {
+        if request.max_events as usize > MAX_EVENTS {
             return Err(invalid(format!(
-                "invalid value {} for max_events: expected at most {EVENTS}",
+                "invalid value {} for max_events: expected at most {MAX_EVENTS}",
                 request.max_events
             )));
         }
-        if request.wait_ms > WAIT {
+        if request.wait_ms > MAX_WAIT_MS {
             return Err(invalid(format!(
-                "invalid value {} for wait_ms: expected at most {WAIT}",
+                "invalid value {} for wait_ms: expected at most {MAX_WAIT_MS}",
                 request.wait_ms
             )));
         }
         if request.lease_ms > 0 {
             check_lease(request.lease_ms, "lease_ms").map_err(invalid)?;
         }
-        let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, request.failed_over)).await?;
-        self.0.gateway().check_room(self.0.shard_of_group(&id))?;
+        self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
         // The worker's wait time also covers waiting for its quota.
-        let (began, patience) = (Instant::now(), Duration::from_millis(request.wait_ms));
-        self.0.gateway().until_turn(id.tenant, FETCHING, patience).await?;
-        request.wait_ms = request.wait_ms.saturating_sub(millis(began.elapsed()));
-        match self.0.ask_group(&id, Vec::new(), Ask::Receive(request)).await? {
-            Answer::Received(answer) => {
-                let events = answer.events.iter().filter_map(|leased| leased.event.as_ref());
-                let requests = u64::from(!answer.events.is_empty());
-                count_read(self.0.gateway(), (id.tenant, id.stream), events.map(bytes_of).sum(), requests);
-                Ok(v1::ReceiveResponse { region: self.0.me().region.to_string(), ..answer })
+        let (started, max_wait) = (Instant::now(), Duration::from_millis(request.wait_ms));
+        self.0.gateway().wait_for_quota(id.tenant, FETCH_LIMITS, max_wait).await?;
+        request.wait_ms = request.wait_ms.saturating_sub(millis(started.elapsed()));
+        match self.0.call_coordinator(&id, Vec::new(), Ask::Receive(request)).await? {
+            Answer::Received(response) => {
+                let events = response.events.iter().filter_map(|leased| leased.event.as_ref());
+                let requests = u64::from(!response.events.is_empty());
+                meter_read(self.0.gateway(), (id.tenant, id.stream), events.map(event_size).sum(), requests);
+                Ok(v1::ReceiveResponse { region: self.0.local_node().region.to_string(), ..response })
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
-    async fn hear(&self, request: v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
-        if request.settlements.len() > EVENTS {
+    async fn handle_settle(&self, request: v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
+        if request.settlements.len() > MAX_EVENTS {
             let count = request.settlements.len();
-            return Err(invalid(format!("the request settles {count} events; the limit is {EVENTS}")));
+            return Err(invalid(format!("the request settles {count} events; the limit is {MAX_EVENTS}")));
         }
-        let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
+        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
         Box::pin(self.check_region(&id, &request.region, false)).await?;
-        self.0.gateway().check_room(self.0.shard_of_group(&id))?;
-        match self.0.ask_group(&id, Vec::new(), Ask::Settle(request)).await? {
-            Answer::Settled(answer) => Ok(answer),
-            other => Err(unexpected(&other)),
+        self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
+        match self.0.call_coordinator(&id, Vec::new(), Ask::Settle(request)).await? {
+            Answer::Settled(response) => Ok(response),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -206,57 +206,57 @@ impl Queues {
         &self,
         request: v1::GetQueuedEventRequest,
     ) -> Result<v1::GetQueuedEventResponse, ApiError> {
-        let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
-        match self.0.ask_group(&id, Vec::new(), Ask::QueuedEvent(request)).await? {
-            Answer::QueuedEvent(answer) => Ok(answer),
-            other => Err(unexpected(&other)),
+        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        match self.0.call_coordinator(&id, Vec::new(), Ask::QueuedEvent(request)).await? {
+            Answer::QueuedEvent(response) => Ok(response),
+            other => Err(unexpected_response(&other)),
         }
     }
 
-    async fn drive(&self, request: v1::RedriveRequest) -> Result<v1::RedriveResponse, ApiError> {
-        if request.call_id.len() > CALL_ID_BYTES {
+    async fn handle_redrive(&self, request: v1::RedriveRequest) -> Result<v1::RedriveResponse, ApiError> {
+        if request.call_id.len() > MAX_ID_BYTES {
             let bytes = request.call_id.len();
             return Err(invalid(format!(
-                "call_id is too long: {bytes} bytes, and the limit is {CALL_ID_BYTES}"
+                "call_id is too long: {bytes} bytes, and the limit is {MAX_ID_BYTES}"
             )));
         }
-        let Named { id, .. } = self.named(request.stream.as_ref(), &request.group).await?;
-        self.0.gateway().check_room(self.0.shard_of_group(&id))?;
-        match self.0.ask_group(&id, Vec::new(), Ask::Redrive(request)).await? {
-            Answer::Redriven(answer) => Ok(answer),
-            other => Err(unexpected(&other)),
+        let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
+        self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
+        match self.0.call_coordinator(&id, Vec::new(), Ask::Redrive(request)).await? {
+            Answer::Redriven(response) => Ok(response),
+            other => Err(unexpected_response(&other)),
         }
     }
 }
 
 /// Returns the total size of an event's key, value and headers.
-fn bytes_of(event: &v1::StoredEvent) -> u64 {
+fn event_size(event: &v1::StoredEvent) -> u64 {
     let length = |part: &Option<bytes::Bytes>| part.as_ref().map_or(0, bytes::Bytes::len);
     let headers: usize = event.headers.iter().map(|header| header.key.len() + length(&header.value)).sum();
     (length(&event.key) + length(&event.value) + headers) as u64
 }
 
 #[tonic::async_trait]
-impl v1::queue_service_server::QueueService for Queues {
+impl v1::queue_service_server::QueueService for QueueApi {
     async fn put_queue(
         &self,
         request: Request<v1::PutQueueRequest>,
     ) -> Result<Response<v1::PutQueueResponse>, Status> {
-        self.0.gateway().answer(self.put(request.into_inner()).await)
+        self.0.gateway().respond(self.put(request.into_inner()).await)
     }
 
     async fn receive(
         &self,
         request: Request<v1::ReceiveRequest>,
     ) -> Result<Response<v1::ReceiveResponse>, Status> {
-        self.0.gateway().answer(self.lease(request.into_inner()).await)
+        self.0.gateway().respond(self.handle_receive(request.into_inner()).await)
     }
 
     async fn settle(
         &self,
         request: Request<v1::SettleRequest>,
     ) -> Result<Response<v1::SettleResponse>, Status> {
-        self.0.gateway().answer(self.hear(request.into_inner()).await)
+        self.0.gateway().respond(self.handle_settle(request.into_inner()).await)
     }
 
     async fn put_share_group_settings(
@@ -264,7 +264,7 @@ impl v1::queue_service_server::QueueService for Queues {
         request: Request<v1::PutShareGroupSettingsRequest>,
     ) -> Result<Response<v1::PutShareGroupSettingsResponse>, Status> {
         let gateway = self.0.gateway();
-        gateway.answer(crate::share_groups::put_settings(gateway, request.into_inner()).await)
+        gateway.respond(crate::share_groups::put_settings(gateway, request.into_inner()).await)
     }
 
     async fn list_share_group_settings(
@@ -272,20 +272,20 @@ impl v1::queue_service_server::QueueService for Queues {
         request: Request<v1::ListShareGroupSettingsRequest>,
     ) -> Result<Response<v1::ListShareGroupSettingsResponse>, Status> {
         let gateway = self.0.gateway();
-        gateway.answer(crate::share_groups::list_settings(gateway, request.get_ref()))
+        gateway.respond(crate::share_groups::list_settings(gateway, request.get_ref()))
     }
 
     async fn get_queued_event(
         &self,
         request: Request<v1::GetQueuedEventRequest>,
     ) -> Result<Response<v1::GetQueuedEventResponse>, Status> {
-        self.0.gateway().answer(self.look_up(request.into_inner()).await)
+        self.0.gateway().respond(self.look_up(request.into_inner()).await)
     }
 
     async fn redrive(
         &self,
         request: Request<v1::RedriveRequest>,
     ) -> Result<Response<v1::RedriveResponse>, Status> {
-        self.0.gateway().answer(self.drive(request.into_inner()).await)
+        self.0.gateway().respond(self.handle_redrive(request.into_inner()).await)
     }
 }

@@ -7,7 +7,7 @@ use meridian_coordination::stored::GroupId;
 use meridian_types::{NameError, StreamName};
 use meridian_wire::{ApiError, Reason};
 
-use crate::runtime::keeper::NotKept;
+use crate::runtime::keeper::CommitError;
 
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -16,10 +16,10 @@ pub(crate) fn not_leader() -> ApiError {
     ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER)
 }
 
-pub(crate) fn not_kept(why: NotKept) -> ApiError {
-    match why {
-        NotKept::Over => not_leader(),
-        NotKept::Late => {
+pub(crate) fn not_persisted(error: CommitError) -> ApiError {
+    match error {
+        CommitError::NotLeader => not_leader(),
+        CommitError::TimedOut => {
             let message = "the region cannot store the group's state. Check that a majority of the region's nodes is \
              running and has free disk space, then try again";
             ApiError::new(Reason::NotReady, message).retry_after(Duration::from_secs(1))
@@ -41,7 +41,7 @@ pub fn invalid(message: impl Into<String>) -> ApiError {
 }
 
 /// Returns the error for a consumer group request on a work queue, which has no partitions to assign.
-pub(crate) fn is_queue(id: &GroupId, reason: Reason) -> ApiError {
+pub(crate) fn not_a_consumer_group(id: &GroupId, reason: Reason) -> ApiError {
     let message = format!(
         "group {} is a work queue, not a consumer group. To process the queue, use `meridian queue work` \
          or a client library's queue worker. To use a consumer group, choose another name",
@@ -50,7 +50,7 @@ pub(crate) fn is_queue(id: &GroupId, reason: Reason) -> ApiError {
     ApiError::new(reason, message)
 }
 
-pub(crate) fn is_no_queue(id: &GroupId) -> ApiError {
+pub(crate) fn not_a_queue(id: &GroupId) -> ApiError {
     let message = format!(
         "group {} is a consumer group, not a work queue; give the queue another name, or delete the group",
         id.name
@@ -62,7 +62,7 @@ pub(crate) fn is_no_queue(id: &GroupId) -> ApiError {
 ///
 /// # Errors
 /// BAD_NAME. The message includes the name that a Kafka group with this id has in Meridian.
-pub(crate) fn group_name(name: &str) -> Result<StreamName, ApiError> {
+pub(crate) fn parse_group_name(name: &str) -> Result<StreamName, ApiError> {
     StreamName::new(name).map_err(|mut error| {
         let (NameError::Empty { kind }
         | NameError::TooLong { kind, .. }
@@ -83,15 +83,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_of_kafka_is_refused_with_the_name_that_it_has_here() {
+    fn rejects_kafka_group_id_and_suggests_escaped_name() {
         for (id, name) in
             [("my group", "_kafka.my_20group"), ("a:b/c", "_kafka.a_3ab_2fc"), ("-x", "_kafka.-x")]
         {
-            let error = group_name(id).unwrap_err();
+            let error = parse_group_name(id).unwrap_err();
             assert_eq!(error.reason, Reason::BadName);
             assert!(error.message.ends_with(name) && !error.message.contains("tenant"), "{error}");
-            assert_eq!(group_name(name).unwrap().as_str(), name);
+            assert_eq!(parse_group_name(name).unwrap().as_str(), name);
         }
-        assert!(!group_name("").unwrap_err().message.contains("Kafka"));
+        assert!(!parse_group_name("").unwrap_err().message.contains("Kafka"));
     }
 }

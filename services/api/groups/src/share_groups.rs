@@ -14,7 +14,7 @@ pub(crate) async fn put_settings(
     gateway: &Gateway,
     request: v1::PutShareGroupSettingsRequest,
 ) -> Result<v1::PutShareGroupSettingsResponse, ApiError> {
-    let tenant = gateway.admit(&request.tenant)?.tenant;
+    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
     let settings = request.settings.unwrap_or_default();
     StreamName::new(settings.group.as_str())
         .map_err(|error| ApiError::new(Reason::BadName, format!("invalid group name: {error}")))?;
@@ -33,7 +33,7 @@ pub(crate) fn list_settings(
     gateway: &Gateway,
     request: &v1::ListShareGroupSettingsRequest,
 ) -> Result<v1::ListShareGroupSettingsResponse, ApiError> {
-    let tenant = gateway.admit(&request.tenant)?.tenant;
+    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
     let catalog = gateway.catalog().state();
     let rows = catalog.share_groups().of_tenant(tenant);
     let settings =

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use meridian_coordination::transactions::{Cause, Fenced, ID_BYTES};
+use meridian_coordination::transactions::{FenceCause, FencedProducer, MAX_ID_BYTES};
 use meridian_wire::{ApiError, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -12,32 +12,32 @@ use v1::transaction_response::Refusal;
 
 /// Each id and reason is logged once per window, and the lines per window are capped, because clients retry
 /// immediately.
-const SAY_AGAIN: Duration = Duration::from_secs(60);
-const LINES: usize = 100;
+const DEDUP_WINDOW: Duration = Duration::from_secs(60);
+const MAX_LINES_PER_WINDOW: usize = 100;
 
 /// A rate-limited logger for transaction failures.
 #[derive(Default)]
-pub struct TransactionLog(Mutex<Said>);
+pub struct TransactionLog(Mutex<LogWindow>);
 
 #[derive(Default)]
-struct Said {
-    since: Option<Instant>,
+struct LogWindow {
+    started_at: Option<Instant>,
     /// The transactional id and reason of each line logged in this window.
     lines: BTreeSet<(String, String)>,
 }
 
 impl TransactionLog {
     /// Logs that the coordinator has aborted a transaction and fenced its producer.
-    pub fn fenced(&self, fenced: &Fenced) {
-        let Fenced { key: (tenant, id), producer, cause } = fenced;
+    pub fn log_fenced(&self, fenced: &FencedProducer) {
+        let FencedProducer { key: (tenant, id), producer, cause } = fenced;
         let why = match cause {
-            Cause::Replaced => "a new producer was initialised with the same transactional id",
-            Cause::Late => "the transaction was open for longer than transaction.timeout.ms",
-            Cause::Lingering => {
+            FenceCause::Replaced => "a new producer was initialised with the same transactional id",
+            FenceCause::TimedOut => "the transaction was open for longer than transaction.timeout.ms",
+            FenceCause::Lingering => {
                 "a batch arrived after the transaction ended, or for a partition that is not in the transaction"
             }
         };
-        if self.is_news(id, why) {
+        if self.should_log(id, why) {
             tracing::warn!(
                 tenant = tenant.0,
                 transactional_id = id.as_str(),
@@ -50,15 +50,15 @@ impl TransactionLog {
     }
 
     /// Logs why a producer's request was rejected. Successes and retriable errors are ignored.
-    pub fn answered(&self, id: &str, principal: &str, answer: &Result<v1::TransactionResponse, ApiError>) {
-        let why = match answer {
-            Ok(answer) => why_refused(answer.refusal()),
+    pub fn log_if_rejected(&self, id: &str, principal: &str, response: &Result<v1::TransactionResponse, ApiError>) {
+        let why = match response {
+            Ok(response) => rejection_reason(response.refusal()),
             Err(error) => (!error.reason.is_passing()).then_some(error.message.as_str()),
         };
         let Some(why) = why else { return };
         // Truncate the id, which may have been rejected for its length.
-        let id: String = id.chars().take(ID_BYTES).collect();
-        if self.is_news(&id, why) {
+        let id: String = id.chars().take(MAX_ID_BYTES).collect();
+        if self.should_log(&id, why) {
             tracing::warn!(
                 transactional_id = id.as_str(),
                 principal,
@@ -68,16 +68,16 @@ impl TransactionLog {
         }
     }
 
-    fn is_news(&self, id: &str, why: &str) -> bool {
-        let mut said = self.0.lock();
-        if said.since.is_none_or(|since| since.elapsed() >= SAY_AGAIN) {
-            *said = Said { since: Some(Instant::now()), lines: BTreeSet::new() };
+    fn should_log(&self, id: &str, reason: &str) -> bool {
+        let mut window = self.0.lock();
+        if window.started_at.is_none_or(|since| since.elapsed() >= DEDUP_WINDOW) {
+            *window = LogWindow { started_at: Some(Instant::now()), lines: BTreeSet::new() };
         }
-        said.lines.len() < LINES && said.lines.insert((id.to_owned(), why.to_owned()))
+        window.lines.len() < MAX_LINES_PER_WINDOW && window.lines.insert((id.to_owned(), reason.to_owned()))
     }
 }
 
-fn why_refused(refusal: Refusal) -> Option<&'static str> {
+fn rejection_reason(refusal: Refusal) -> Option<&'static str> {
     Some(match refusal {
         Refusal::Unspecified | Refusal::Ending => return None,
         Refusal::Fenced => {
@@ -108,25 +108,25 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_same_is_said_once_a_minute_and_not_too_much_of_all() {
+    async fn deduplicates_and_limits_lines_per_window() {
         let log = TransactionLog::default();
-        assert!(log.is_news("a", "late") && log.is_news("a", "fenced") && !log.is_news("a", "late"));
-        let others = (0..LINES).filter(|id| log.is_news(&id.to_string(), "late"));
-        assert_eq!(others.count(), LINES - 2);
-        tokio::time::advance(SAY_AGAIN).await;
-        assert!(log.is_news("a", "late"));
+        assert!(log.should_log("a", "late") && log.should_log("a", "fenced") && !log.should_log("a", "late"));
+        let others = (0..MAX_LINES_PER_WINDOW).filter(|id| log.should_log(&id.to_string(), "late"));
+        assert_eq!(others.count(), MAX_LINES_PER_WINDOW - 2);
+        tokio::time::advance(DEDUP_WINDOW).await;
+        assert!(log.should_log("a", "late"));
     }
 
     #[test]
-    fn nothing_is_said_of_who_only_has_to_ask_again() {
+    fn does_not_log_retriable_errors() {
         let log = TransactionLog::default();
         for refusal in [Refusal::Unspecified, Refusal::Ending, Refusal::NotOwner] {
-            let mut answer = v1::TransactionResponse::default();
-            answer.set_refusal(refusal);
-            log.answered("a", "", &Ok(answer));
+            let mut response = v1::TransactionResponse::default();
+            response.set_refusal(refusal);
+            log.log_if_rejected("a", "", &Ok(response));
         }
         for reason in [Reason::NotReady, Reason::InvalidArgument] {
-            log.answered("a", "", &Err(ApiError::new(reason, reason.to_string())));
+            log.log_if_rejected("a", "", &Err(ApiError::new(reason, reason.to_string())));
         }
         assert_eq!(log.0.lock().lines.len(), 2);
     }

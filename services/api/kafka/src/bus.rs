@@ -25,14 +25,14 @@ pub struct Peer {
 
 /// The credentials that a client presents.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Shown {
+pub enum Credentials {
     /// No credentials, apart from a TLS certificate if there is one.
-    Nothing,
-    Key(String),
+    Anonymous,
+    ApiKey(String),
 }
 
 /// The node, as seen by the Kafka listener.
-pub trait Bus: Clone + Send + Sync + 'static {
+pub trait Backend: Clone + Send + Sync + 'static {
     /// The handle for an authenticated client.
     type Caller: Caller;
 
@@ -40,13 +40,13 @@ pub trait Bus: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// UNAUTHENTICATED if the credentials are invalid, or are required and missing.
-    fn sign_in(&self, peer: &Peer, shown: Shown) -> Result<Self::Caller, ApiError>;
+    fn authenticate(&self, peer: &Peer, credentials: Credentials) -> Result<Self::Caller, ApiError>;
 
     /// Authenticates a client by a SCRAM proof of its API key. Also returns the server signature to send back.
     ///
     /// # Errors
     /// UNAUTHENTICATED if the proof is invalid.
-    fn sign_in_by(&self, peer: &Peer, proof: &Proof) -> Result<(Self::Caller, Signature), ApiError>;
+    fn authenticate_scram(&self, peer: &Peer, proof: &Proof) -> Result<(Self::Caller, Signature), ApiError>;
 }
 
 /// Backend operations on behalf of one client. Every operation checks the client's permissions.
@@ -55,10 +55,10 @@ pub trait Caller: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// UNAUTHENTICATED if its key was revoked or has expired, or its account was deleted.
-    fn check_known(&self) -> Result<(), ApiError>;
+    fn check_credentials(&self) -> Result<(), ApiError>;
 
     /// Returns the cluster as Kafka clients see it, which consists of this region's nodes.
-    fn world(&self) -> World;
+    fn cluster_info(&self) -> ClusterInfo;
 
     /// Calls a unary RPC of the client API, with the same authorization, quotas and auditing as over gRPC.
     fn call<R: Rpc>(&self, request: R) -> impl Future<Output = Result<R::Response, ApiError>> + Send;
@@ -67,10 +67,10 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn streams(&self) -> Vec<Arc<StreamView>>;
 
     /// Returns only the names of the visible streams, which is cheaper than [`Caller::streams`].
-    fn names(&self) -> Names;
+    fn stream_names(&self) -> StreamNames;
 
     /// Returns a key that is equal, across time and clients, only if the visible streams are the same.
-    fn sight(&self) -> Sight;
+    fn view_key(&self) -> ViewKey;
 
     /// Looks up a stream by name. A name unknown to this node is checked again with the catalog.
     ///
@@ -83,25 +83,25 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// # Errors
     /// Same as [`Caller::stream`].
     fn local_stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
-        self.known(name)
+        self.cached_stream(name)
             .ok_or_else(|| ApiError::new(Reason::StreamNotFound, format!("stream {name} does not exist")))
     }
 
     /// Returns a visible stream from local state. Every request calls this for each of its topics.
-    fn known(&self, name: &str) -> Option<Arc<StreamView>> {
+    fn cached_stream(&self, name: &str) -> Option<Arc<StreamView>> {
         self.streams().into_iter().find(|stream| stream.name.as_str() == name)
     }
 
     /// Returns a visible stream from local state, by ID.
-    fn known_by_id(&self, id: StreamId) -> Option<Arc<StreamView>> {
+    fn cached_stream_by_id(&self, id: StreamId) -> Option<Arc<StreamView>> {
         self.streams().into_iter().find(|stream| stream.id == id)
     }
 
     /// Publishes a batch. Batches for one partition are stored in the order in which their futures were first polled.
-    fn publish(&self, batch: Publish) -> impl Future<Output = Result<Published, ApiError>> + Send;
+    fn publish(&self, batch: PublishRequest) -> impl Future<Output = Result<PublishResult, ApiError>> + Send;
 
     /// Whether the client may publish to a stream.
-    fn may_publish(&self, stream: StreamId) -> bool;
+    fn can_publish(&self, stream: StreamId) -> bool;
 
     /// Sends a request to the transaction coordinator of the client's tenant.
     fn transact(
@@ -130,18 +130,18 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn producers(&self, lane: Lane) -> impl Future<Output = Result<Vec<v1::LaneProducer>, ApiError>> + Send;
 
     /// Reads each lane independently, without waiting for new events. A result may contain no batches.
-    fn read(&self, wanted: Vec<Wanted>) -> impl Future<Output = Vec<Result<Given, ApiError>>> + Send;
+    fn read(&self, reads: Vec<ReadRequest>) -> impl Future<Output = Vec<Result<ReadResult, ApiError>>> + Send;
 
     /// Resolves shortly after any of `lanes` has more events than at its last [`Caller::read`]. Cancel safe.
-    fn until_grown(&self, lanes: &[Wanted]) -> impl Future<Output = ()> + Send;
+    fn wait_for_events(&self, lanes: &[ReadRequest]) -> impl Future<Output = ()> + Send;
 
     /// Returns how long the client must pause requests in this direction because it is over a quota.
-    fn throttle(&self, _flow: Flow) -> Duration {
+    fn throttle(&self, _direction: Direction) -> Duration {
         Duration::ZERO
     }
 
     /// Resolves once the client's quotas allow its next request in this direction to be read.
-    fn until_turn(&self, _flow: Flow) -> impl Future<Output = ()> + Send {
+    fn wait_for_quota(&self, _direction: Direction) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 
@@ -151,7 +151,7 @@ pub trait Caller: Clone + Send + Sync + 'static {
     }
 
     /// Records how many of the bytes that [`Caller::read`] returned for a stream were sent to the client.
-    fn count_answered(&self, _stream: StreamId, _bytes: u64) {}
+    fn record_egress(&self, _stream: StreamId, _bytes: u64) {}
 
     /// Returns the tenant whose streams and groups the client sees. Group names are scoped to a tenant.
     ///
@@ -179,12 +179,12 @@ pub trait Caller: Clone + Send + Sync + 'static {
 
 /// The direction in which a request moves events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flow {
-    In,
-    Out,
+pub enum Direction {
+    Produce,
+    Fetch,
 }
 
-impl Flow {
+impl Direction {
     /// Returns the `throttle_time_ms` for a response to `caller`.
     pub(crate) fn throttle_ms(self, caller: &impl Caller) -> i32 {
         i32::try_from(caller.throttle(self).as_millis()).unwrap_or(i32::MAX)
@@ -193,11 +193,11 @@ impl Flow {
 
 /// The cluster as Kafka clients see it. See [`Caller::cluster_info`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct World {
+pub struct ClusterInfo {
     /// The cluster's identifier.
-    pub cluster: String,
+    pub cluster_id: String,
     /// The node that serves the request.
-    pub me: NodeId,
+    pub local_node: NodeId,
     /// The nodes of this region that have a Kafka listener, including this one, sorted by ID.
     pub brokers: Vec<Broker>,
     /// This region.
@@ -205,14 +205,14 @@ pub struct World {
     /// All regions, including this one.
     pub regions: Vec<RegionName>,
     /// Whether a missing topic is created when a client requests that.
-    pub creates_topics: bool,
+    pub auto_create_topics: bool,
     /// The highest `transaction.timeout.ms` that a producer may ask for.
     pub max_transaction_timeout_ms: u32,
 }
 
 /// The stream and region names visible to a client. See [`Caller::stream_names`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Names {
+pub struct StreamNames {
     /// The streams that the client may see.
     pub streams: Vec<StreamName>,
     /// The names of the streams' other [`WriterRegion`]s.
@@ -221,9 +221,9 @@ pub struct Names {
 
 /// Identifies a set of visible streams. Clients with equal keys see the same streams.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sight {
+pub struct ViewKey {
     /// The client's principal. Empty if authentication is off.
-    pub of: String,
+    pub principal: String,
     /// Increases with every change to streams, regions or grants, and with some unrelated changes.
     pub revision: u64,
 }
@@ -245,7 +245,7 @@ pub struct StreamView {
     /// The number of partitions.
     pub partitions: u32,
     /// Origins of the stream's lanes: this region first, then the others by name, then incarnations that a restore has closed.
-    pub writers: Vec<Writer>,
+    pub writers: Vec<WriterRegion>,
     /// The current leader of each partition, if it has one.
     pub leaders: Vec<Option<NodeId>>,
     /// Rules that the topic configuration imposes on Kafka producers.
@@ -267,7 +267,7 @@ pub struct TopicRules {
 
 /// A region that writes lanes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Writer {
+pub struct WriterRegion {
     /// The region's name, which is the prefix of its topics.
     pub region: RegionName,
     /// The region and incarnation that identify its lanes.
@@ -276,7 +276,7 @@ pub struct Writer {
     pub is_closed: bool,
 }
 
-impl Writer {
+impl WriterRegion {
     /// Describes a region's incarnation from before a restore. The first incarnation of `us` is named `us-v1`. Returns
     /// `None` if that name would be too long.
     pub fn closed(region: &RegionName, origin: Origin) -> Option<Self> {
@@ -287,13 +287,13 @@ impl Writer {
 
 /// A batch to be published.
 #[derive(Clone, Debug)]
-pub struct Publish {
+pub struct PublishRequest {
     pub stream: Arc<StreamView>,
     pub partition: Partition,
     /// A v2 `RecordBatch` as the client encoded it.
     pub batch: Bytes,
     /// The client's request timeout.
-    pub within: Duration,
+    pub timeout: Duration,
     /// Fail with DURABILITY_UNAVAILABLE unless the stream's `min_regions` have the batch in time. The error has the detail `offset` if
     /// the batch was appended.
     pub require_regions: bool,
@@ -301,11 +301,11 @@ pub struct Publish {
 
 /// The result of a successful publish.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Published {
+pub struct PublishResult {
     /// The offset of the batch's first event.
-    pub first: Offset,
+    pub base_offset: Offset,
     /// A lower bound for the lane's start offset, obtained without reading the index.
-    pub start: Offset,
+    pub log_start: Offset,
 }
 
 /// The range of a lane that this region stores.
@@ -319,26 +319,26 @@ pub struct Extent {
     /// The first offset of the oldest open transaction, or `end` if there is none.
     pub stable: Offset,
     /// The first offset at or after the requested time. `None` if no event is that recent.
-    pub at: Option<Offset>,
+    pub offset_at_time: Option<Offset>,
     /// Total size of the batches that this region retains.
     pub bytes: u64,
 }
 
 /// A request to read part of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct ReadRequest {
     pub lane: Lane,
     /// The first offset to read.
     pub from: Offset,
     /// Approximate size limit. The first batch is returned even if it is larger. 0 returns only the lane's offsets.
-    pub bytes: usize,
+    pub max_bytes: usize,
     /// Whether to stop at the first open transaction.
-    pub only_stable: bool,
+    pub read_committed: bool,
 }
 
 /// The result of reading a lane.
 #[derive(Debug)]
-pub struct Given {
+pub struct ReadResult {
     /// Consecutive stored batches. The first may start before the requested offset.
     pub batches: Vec<Bytes>,
     /// The first retained offset. If it is after the requested one, the offsets in between are not available anywhere.
@@ -352,5 +352,5 @@ pub struct Given {
     /// Stalled and skipped transactions that affect a `read_committed` read, each with an offset that identifies it.
     pub transactions: Vec<(v1::stalled_transaction::State, Offset)>,
     /// Counts the batches against the backend's memory budget until dropped.
-    pub held: Box<dyn Any + Send + Sync>,
+    pub memory_guard: Box<dyn Any + Send + Sync>,
 }

@@ -6,9 +6,9 @@ use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::{Decodable, Encodable};
 
 use crate::bus::Caller;
-use crate::messages::{Garbled, framed, garbled, read};
+use crate::messages::{CodecError, encode_response, codec_error, read};
 use crate::session::Session;
-use crate::share_v2::{known_request, known_version, with_lease};
+use crate::share_v2::{downgrade_request, codec_version, with_lease};
 use crate::{fetch, groups, produce, produce_request, topics, transactions};
 
 /// A request whose header has been decoded.
@@ -27,46 +27,46 @@ impl Request {
     ///
     /// # Errors
     /// The body is not a valid `M`.
-    pub fn read<M: Decodable>(&mut self) -> Result<M, Unanswered> {
-        let body = known_request(self.key, self.version, std::mem::take(&mut self.body));
-        let version = known_version(self.key, self.version);
-        body.and_then(|body| read(body, version)).map_err(|why| self.unreadable(why))
+    pub fn decode<M: Decodable>(&mut self) -> Result<M, DispatchError> {
+        let body = downgrade_request(self.key, self.version, std::mem::take(&mut self.body));
+        let version = codec_version(self.key, self.version);
+        body.and_then(|body| read(body, version)).map_err(|reason| self.decode_error(reason))
     }
 
     /// Encodes a response to this request as a frame.
     ///
     /// # Errors
     /// The request's version cannot represent the response.
-    pub fn framed(&self, answer: &impl Encodable) -> Result<BytesMut, Unanswered> {
-        let version = known_version(self.key, self.version);
-        framed(self.key, version, self.correlation_id, answer).map_err(|why| self.unsendable(why))
+    pub fn encode_response(&self, response: &impl Encodable) -> Result<BytesMut, DispatchError> {
+        let version = codec_version(self.key, self.version);
+        encode_response(self.key, version, self.correlation_id, response).map_err(|reason| self.encode_error(reason))
     }
 
-    fn unsendable(&self, why: Garbled) -> Unanswered {
-        Unanswered::Answer { key: self.key, version: self.version, why }
+    fn encode_error(&self, reason: CodecError) -> DispatchError {
+        DispatchError::Encode { key: self.key, version: self.version, reason }
     }
 
-    fn unreadable(&self, why: Garbled) -> Unanswered {
-        Unanswered::Request { key: self.key, version: self.version, why }
+    fn decode_error(&self, reason: CodecError) -> DispatchError {
+        DispatchError::Decode { key: self.key, version: self.version, reason }
     }
 }
 
 /// A failure to produce a response. The connection must be closed, or the client would wait forever.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unanswered {
+pub(crate) enum DispatchError {
     /// The client sent a malformed request.
-    #[error("cannot decode {key:?} request version {version}: {why}")]
-    Request {
+    #[error("cannot decode {key:?} request version {version}: {reason}")]
+    Decode {
         key: ApiKey,
         version: i16,
-        why: Garbled,
+        reason: CodecError,
     },
     /// A handler built a response that cannot be encoded.
-    #[error("cannot encode {key:?} response version {version}: {why}")]
-    Answer {
+    #[error("cannot encode {key:?} response version {version}: {reason}")]
+    Encode {
         key: ApiKey,
         version: i16,
-        why: Garbled,
+        reason: CodecError,
     },
 }
 
@@ -82,29 +82,29 @@ macro_rules! handlers {
         pub(crate) async fn answer<C: Caller>(
             session: &Session<C>,
             mut request: Request,
-        ) -> Result<Option<BytesMut>, Unanswered> {
+        ) -> Result<Option<BytesMut>, DispatchError> {
             let version = request.version;
             // Box each handler's future. Otherwise every request would allocate as much as the largest one needs.
             match request.key {
                 ApiKey::Produce => {
                     let body = std::mem::take(&mut request.body);
                     let events =
-                        produce_request::read(body, version).map_err(|why| request.unreadable(why))?;
+                        produce_request::decode(body, version).map_err(|why| request.decode_error(why))?;
                     let response = Box::pin(produce::produce(session, version, events)).await;
-                    response.map(|response| request.framed(&response)).transpose()
+                    response.map(|response| request.encode_response(&response)).transpose()
                 }
                 ApiKey::ShareAcknowledge => {
-                    let asked = request.read()?;
+                    let asked = request.decode()?;
                     let (response, lease_ms) = Box::pin(groups::share_acknowledge(session, asked)).await;
-                    let answer = with_lease(version, request.framed(&response)?, lease_ms);
-                    answer.map(Some).map_err(|why| request.unsendable(why))
+                    let answer = with_lease(version, request.encode_response(&response)?, lease_ms);
+                    answer.map(Some).map_err(|why| request.encode_error(why))
                 }
                 $(ApiKey::$key => {
-                    let asked = request.read()?;
+                    let asked = request.decode()?;
                     let response = Box::pin($handler(session, version, asked)).await;
-                    request.framed(&response).map(Some)
+                    request.encode_response(&response).map(Some)
                 })+
-                _ => Err(request.unreadable(garbled("this API is not supported"))),
+                _ => Err(request.decode_error(codec_error("this API is not supported"))),
             }
         }
     };
@@ -116,7 +116,7 @@ handlers! {
     AddPartitionsToTxn => transactions::add_partitions,
     AddOffsetsToTxn => transactions::add_offsets,
     TxnOffsetCommit => groups::txn_offset_commit,
-    EndTxn => transactions::end,
+    EndTxn => transactions::end_txn,
     ListTransactions => transactions::list_transactions,
     DescribeTransactions => transactions::describe_transactions,
     Metadata => topics::metadata::metadata,
@@ -163,14 +163,14 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::versions::offered;
+    use crate::versions::api_versions;
 
     #[test]
-    fn what_is_offered_is_answered_and_nothing_else() {
+    fn handles_exactly_the_advertised_apis() {
         // The listener handles these itself, because they precede authentication.
-        let first = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::SaslAuthenticate];
-        let handled: BTreeSet<i16> = HANDLED.iter().chain(&first).map(|key| *key as i16).collect();
-        let keys: BTreeSet<i16> = offered().api_keys.iter().map(|offer| offer.api_key).collect();
+        let pre_auth = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::SaslAuthenticate];
+        let handled: BTreeSet<i16> = HANDLED.iter().chain(&pre_auth).map(|key| *key as i16).collect();
+        let keys: BTreeSet<i16> = api_versions().api_keys.iter().map(|api| api.api_key).collect();
         assert_eq!(handled, keys);
     }
 }

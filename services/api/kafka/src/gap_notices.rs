@@ -23,13 +23,13 @@ const NOTICE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of gap notices per node. A client whose notice is dropped reads up to the gap once more.
 const MAX_NOTICES: usize = 16 * 1024;
 /// A transaction is reported to the same client again after this long. A late commit is reported only for an hour, and so only once.
-const REPEAT_AFTER: Duration = Duration::from_secs(2 * 60 * 60);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of transaction notices per node. Further ones are not sent, because an unrecorded notice would fail
 /// every fetch.
 const MAX_TRANSACTION_NOTICES: usize = 64 * 1024;
 /// Only this many bytes of a client id tell clients apart.
-const CLIENT_ID_BYTES: usize = 128;
+const MAX_CLIENT_ID_BYTES: usize = 128;
 
 /// Address and client id. Some clients fetch and look up offsets on different connections.
 type ClientKey = (Option<IpAddr>, Vec<u8>);
@@ -59,36 +59,36 @@ pub(crate) struct GapNotices {
 
 impl GapNotices {
     /// Returns a client's view of this node's notices.
-    pub fn of_client(&self, address: IpAddr, client_id: StrBytes) -> Self {
+    pub fn for_client(&self, address: IpAddr, client_id: StrBytes) -> Self {
         Self { node: self.node.clone(), address: Some(address), client_id }
     }
 
     /// Records that the client got OFFSET_OUT_OF_RANGE, and that the next available offset is `resume`.
-    pub fn note(&self, lane: Lane, resume: Offset) {
-        let mut all = self.node.gaps.lock();
-        if all.len() >= MAX_NOTICES {
-            all.clear();
+    pub fn record_gap(&self, lane: Lane, resume: Offset) {
+        let mut gaps = self.node.gaps.lock();
+        if gaps.len() >= MAX_NOTICES {
+            gaps.clear();
         }
-        all.insert((self.client(), lane), (resume, Instant::now()));
+        gaps.insert((self.client_key(), lane), (resume, Instant::now()));
     }
 
     /// Returns the resume offset if a gap was just reported to the client. A notice is used once.
     pub fn take(&self, lane: Lane) -> Option<Offset> {
-        let (resume, noted_at) = self.node.gaps.lock().remove(&(self.client(), lane))?;
-        (noted_at.elapsed() < NOTICE_TTL).then_some(resume)
+        let (resume, recorded_at) = self.node.gaps.lock().remove(&(self.client_key(), lane))?;
+        (recorded_at.elapsed() < NOTICE_TTL).then_some(resume)
     }
 
     /// Records these transactions for a client that fetches at `from`. Returns whether any is new to the client and
     /// must be reported.
-    pub fn note_transactions(&self, lane: Lane, from: Offset, transactions: &[(State, Offset)]) -> bool {
+    pub fn record_transactions(&self, lane: Lane, from: Offset, transactions: &[(State, Offset)]) -> bool {
         let (mut notices, now) = (self.node.transactions.lock(), Instant::now());
         if notices.pruned_at.is_none_or(|at| now - at >= PRUNE_INTERVAL) {
-            notices.sent.retain(|_, at| now - *at < REPEAT_AFTER);
+            notices.sent.retain(|_, at| now - *at < REPEAT_INTERVAL);
             notices.pruned_at = Some(now);
         }
         let mut is_new = false;
         for &(state, first) in transactions {
-            let key = (self.client(), lane, state, first);
+            let key = (self.client_key(), lane, state, first);
             if notices.sent.len() >= MAX_TRANSACTION_NOTICES || notices.sent.contains_key(&key) {
                 continue;
             }
@@ -106,14 +106,14 @@ impl GapNotices {
             };
             is_new = true;
             let (client_id, address) = (self.client_id.as_str(), self.address.map(tracing::field::display));
-            let client_id: String = client_id.escape_debug().take(CLIENT_ID_BYTES).collect();
+            let client_id: String = client_id.escape_debug().take(MAX_CLIENT_ID_BYTES).collect();
             tracing::warn!(client_id, address, %lane, offset = %from, notice, "returning UNKNOWN_SERVER_ERROR to a Kafka consumer once; see `meridian transaction list`");
         }
         is_new
     }
 
-    fn client(&self) -> ClientKey {
-        (self.address, self.client_id.as_str().bytes().take(CLIENT_ID_BYTES).collect())
+    fn client_key(&self) -> ClientKey {
+        (self.address, self.client_id.as_str().bytes().take(MAX_CLIENT_ID_BYTES).collect())
     }
 }
 
@@ -124,19 +124,19 @@ mod tests {
     use meridian_types::{Partition, StreamId};
 
     use super::*;
-    use crate::fake::HERE;
+    use crate::fake::LOCAL_ORIGIN;
 
     #[tokio::test(start_paused = true)]
-    async fn a_notice_counts_once_for_its_client_and_expires() {
+    async fn notice_is_single_use_per_client_and_expires() {
         let (node, lane) =
-            (GapNotices::default(), Lane { stream: StreamId(1), partition: Partition(0), origin: HERE });
-        let client = |id| node.of_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id));
-        client("a").note(lane, Offset(7));
+            (GapNotices::default(), Lane { stream: StreamId(1), partition: Partition(0), origin: LOCAL_ORIGIN });
+        let client = |id| node.for_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id));
+        client("a").record_gap(lane, Offset(7));
         assert_eq!(
             [client("b"), client("a"), client("a")].map(|client| client.take(lane)),
             [None, Some(Offset(7)), None]
         );
-        client("a").note(lane, Offset(7));
+        client("a").record_gap(lane, Offset(7));
         tokio::time::advance(NOTICE_TTL).await;
         assert_eq!(client("a").take(lane), None);
     }

@@ -27,8 +27,8 @@ mod versions;
 mod fake;
 
 pub use bus::{
-    Broker, Bus, Caller, Extent, Flow, Given, Names, Peer, Publish, Published, Shown, Sight, StreamView,
-    TopicRules, Wanted, World, Writer,
+    Broker, Backend, Caller, Extent, Direction, ReadResult, StreamNames, Peer, PublishRequest, PublishResult, Credentials, ViewKey, StreamView,
+    TopicRules, ReadRequest, ClusterInfo, WriterRegion,
 };
 pub use listener::{Settings, serve};
 pub use topics::topic_rules;

@@ -11,22 +11,22 @@ use kafka_protocol::protocol::{Decodable, Encodable};
 
 /// Maximum number of integers and strings in a message. A list of a million empty names takes 40 times its encoded size
 /// in memory.
-const PARTS: u32 = 250_000;
-const PREFIX: usize = 4;
+const MAX_FIELDS: u32 = 250_000;
+const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// An error decoding or encoding a Kafka message.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Garbled(String);
+pub(crate) struct CodecError(String);
 
-impl From<TryGetError> for Garbled {
-    fn from(why: TryGetError) -> Self {
-        garbled(why)
+impl From<TryGetError> for CodecError {
+    fn from(reason: TryGetError) -> Self {
+        codec_error(reason)
     }
 }
 
-pub(crate) fn garbled(why: impl Display) -> Garbled {
-    Garbled(why.to_string())
+pub(crate) fn codec_error(reason: impl Display) -> CodecError {
+    CodecError(reason.to_string())
 }
 
 /// Decodes a message of the given version. Produce has its own decoder, because its requests are large and this
@@ -34,54 +34,54 @@ pub(crate) fn garbled(why: impl Display) -> Garbled {
 ///
 /// # Errors
 /// If the bytes are not a valid message.
-pub(crate) fn read<M: Decodable>(mut bytes: Bytes, version: i16) -> Result<M, Garbled> {
+pub(crate) fn read<M: Decodable>(mut bytes: Bytes, version: i16) -> Result<M, CodecError> {
     // The decoder allocates for a list's declared length before it reads any entry. So first decode through a buffer
     // that rejects impossible lengths, then decode the validated bytes.
-    M::decode(&mut Doubted { bytes: bytes.clone(), parts: PARTS }, version).map_err(garbled)?;
-    M::decode(&mut bytes, version).map_err(garbled)
+    M::decode(&mut BoundedBuf { bytes: bytes.clone(), fields_left: MAX_FIELDS }, version).map_err(codec_error)?;
+    M::decode(&mut bytes, version).map_err(codec_error)
 }
 
 /// Encodes a response with its length prefix and header.
 ///
 /// # Errors
 /// If a field is set that the version lacks, or a string is too long.
-pub(crate) fn framed<A: Encodable>(
+pub(crate) fn encode_response<A: Encodable>(
     key: ApiKey,
     version: i16,
     correlation_id: i32,
-    answer: &A,
-) -> Result<BytesMut, Garbled> {
+    response: &A,
+) -> Result<BytesMut, CodecError> {
     let header = ResponseHeader::default().with_correlation_id(correlation_id);
     let header_version = key.response_header_version(version);
-    let bytes = header.compute_size(header_version).map_err(garbled)?
-        + answer.compute_size(version).map_err(garbled)?;
-    let mut framed = BytesMut::with_capacity(PREFIX + bytes);
+    let size = header.compute_size(header_version).map_err(codec_error)?
+        + response.compute_size(version).map_err(codec_error)?;
+    let mut framed = BytesMut::with_capacity(LENGTH_PREFIX_BYTES + size);
     framed.put_i32(0);
-    header.encode(&mut framed, header_version).map_err(garbled)?;
-    answer.encode(&mut framed, version).map_err(garbled)?;
-    let length = i32::try_from(framed.len() - PREFIX).map_err(garbled)?;
-    framed[..PREFIX].copy_from_slice(&length.to_be_bytes());
+    header.encode(&mut framed, header_version).map_err(codec_error)?;
+    response.encode(&mut framed, version).map_err(codec_error)?;
+    let length = i32::try_from(framed.len() - LENGTH_PREFIX_BYTES).map_err(codec_error)?;
+    framed[..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
     Ok(framed)
 }
 
 /// A buffer that rejects any length field that points beyond its end.
-struct Doubted {
+struct BoundedBuf {
     bytes: Bytes,
     /// Number of fields that may still be read.
-    parts: u32,
+    fields_left: u32,
 }
 
-impl Doubted {
+impl BoundedBuf {
     /// Counts a field, and empties the buffer when the field limit is reached.
-    fn count(&mut self) {
-        self.parts = self.parts.saturating_sub(1);
-        if self.parts == 0 {
+    fn count_field(&mut self) {
+        self.fields_left = self.fields_left.saturating_sub(1);
+        if self.fields_left == 0 {
             self.bytes.clear();
         }
     }
 }
 
-impl Buf for Doubted {
+impl Buf for BoundedBuf {
     fn remaining(&self) -> usize {
         self.bytes.len()
     }
@@ -90,19 +90,19 @@ impl Buf for Doubted {
         &self.bytes
     }
 
-    fn advance(&mut self, by: usize) {
-        self.bytes.advance(by);
-        self.count();
+    fn advance(&mut self, len: usize) {
+        self.bytes.advance(len);
+        self.count_field();
     }
 
     /// Only the decoder knows whether an `i32` is a length. Values that exceed the remaining bytes are replaced with a
     /// negative number: as a length it fails decoding, and as any other field it is harmless.
     fn try_get_i32(&mut self) -> Result<i32, TryGetError> {
-        const NO_LENGTH: i32 = -2;
+        const INVALID_LENGTH: i32 = -2;
         let number = self.bytes.try_get_i32()?;
-        let lies = usize::try_from(number).is_ok_and(|length| length > self.bytes.len());
-        self.count();
-        Ok(if lies { NO_LENGTH } else { number })
+        let exceeds_buffer = usize::try_from(number).is_ok_and(|length| length > self.bytes.len());
+        self.count_field();
+        Ok(if exceeds_buffer { INVALID_LENGTH } else { number })
     }
 
     /// In flexible versions, lengths are varints, and no other field is.
@@ -112,19 +112,19 @@ impl Buf for Doubted {
             return Err(TryGetError { requested, available: self.bytes.len() });
         }
         let byte = self.bytes.try_get_u8()?;
-        self.count();
+        self.count_field();
         Ok(byte)
     }
 }
 
-impl ByteBuf for Doubted {
+impl ByteBuf for BoundedBuf {
     fn peek_bytes(&mut self, range: std::ops::Range<usize>) -> Bytes {
         self.bytes.slice(range)
     }
 
     fn get_bytes(&mut self, size: usize) -> Bytes {
         let bytes = self.bytes.split_to(size);
-        self.count();
+        self.count_field();
         bytes
     }
 }
@@ -135,8 +135,8 @@ fn long_varint(bytes: &[u8]) -> usize {
         return 0;
     }
     let mut value = 0;
-    for (at, byte) in bytes.iter().take(5).enumerate() {
-        value |= usize::from(byte & 0x7f) << (7 * at);
+    for (index, byte) in bytes.iter().take(5).enumerate() {
+        value |= usize::from(byte & 0x7f) << (7 * index);
         if *byte < 0x80 {
             break;
         }
@@ -156,14 +156,14 @@ mod tests {
 
     use super::*;
 
-    fn bytes(message: &impl Encodable, version: i16) -> Bytes {
+    fn encode(message: &impl Encodable, version: i16) -> Bytes {
         let mut bytes = BytesMut::new();
         message.encode(&mut bytes, version).unwrap();
         bytes.freeze()
     }
 
     #[test]
-    fn a_message_is_read_as_it_was_sent() {
+    fn message_round_trips() {
         let partition = FetchPartition::default().with_partition(7).with_partition_max_bytes(i32::MAX);
         for version in [4, 11, 12] {
             let topic = FetchTopic::default().with_topic(TopicName(StrBytes::from_static_str("orders")));
@@ -172,7 +172,7 @@ mod tests {
                 .with_max_wait_ms(500)
                 .with_topics(vec![topic.with_partitions(vec![partition.clone(); 300])]);
             assert_eq!(
-                read::<FetchRequest>(bytes(&request, version), version).unwrap(),
+                read::<FetchRequest>(encode(&request, version), version).unwrap(),
                 request,
                 "{version}"
             );
@@ -180,38 +180,38 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_claims_more_than_there_is_takes_no_memory() {
+    fn rejects_overstated_list_length_without_allocating() {
         let request = MetadataRequest::default().with_topics(Some(vec![]));
         // The list length is the whole request in version 1, and the first field in version 9.
-        assert_eq!(bytes(&request, 1).len(), 4);
+        assert_eq!(encode(&request, 1).len(), 4);
         let fixed = Bytes::copy_from_slice(&i32::MAX.to_be_bytes());
         assert!(read::<MetadataRequest>(fixed, 1).is_err());
-        let compact = [&[0xff, 0xff, 0xff, 0xff, 0x0f][..], &bytes(&request, 9)[1..]].concat();
+        let compact = [&[0xff, 0xff, 0xff, 0xff, 0x0f][..], &encode(&request, 9)[1..]].concat();
         assert!(read::<MetadataRequest>(compact.into(), 9).is_err());
     }
 
     #[test]
-    fn a_list_of_a_million_nothings_is_refused() {
+    fn rejects_list_of_million_empty_entries() {
         let topics = |count| {
             let topic = MetadataRequestTopic::default().with_name(Some(TopicName::default()));
             let request = MetadataRequest::default().with_topics(Some(vec![topic; count]));
-            read::<MetadataRequest>(bytes(&request, 1), 1)
+            read::<MetadataRequest>(encode(&request, 1), 1)
         };
         assert!(topics(50_000).is_ok());
         assert!(topics(1_000_000).is_err());
     }
 
     #[test]
-    fn an_answer_begins_with_its_length() {
-        let answer = framed(ApiKey::Metadata, 1, 9, &MetadataResponse::default()).unwrap();
-        let length = i32::from_be_bytes(answer[..4].try_into().unwrap());
-        assert_eq!(length as usize, answer.len() - 4);
-        assert_eq!(answer[4..8], 9_i32.to_be_bytes());
+    fn response_starts_with_length() {
+        let response = encode_response(ApiKey::Metadata, 1, 9, &MetadataResponse::default()).unwrap();
+        let length = i32::from_be_bytes(response[..4].try_into().unwrap());
+        assert_eq!(length as usize, response.len() - 4);
+        assert_eq!(response[4..8], 9_i32.to_be_bytes());
     }
 
     proptest! {
         #[test]
-        fn bytes_from_anywhere_do_no_harm(
+        fn arbitrary_bytes_never_panic(
             bytes in proptest::collection::vec(prop_oneof![Just(0u8), Just(1u8), Just(0xffu8), any::<u8>()], 0..100),
         ) {
             let bytes = Bytes::from(bytes);

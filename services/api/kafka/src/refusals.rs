@@ -72,7 +72,7 @@ pub(crate) fn error(error: &ApiError) -> ResponseError {
 
 /// Returns the Kafka error for a response about a group. Transient errors become NOT_COORDINATOR, the only one that
 /// members accept in every response; they then look up the coordinator again.
-pub(crate) fn of_group(error: &ApiError) -> ResponseError {
+pub(crate) fn group_error(error: &ApiError) -> ResponseError {
     match error.reason {
         Reason::PermissionDenied => ResponseError::GroupAuthorizationFailed,
         reason if reason.is_passing() => ResponseError::NotCoordinator,
@@ -85,22 +85,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_ask_again_where_that_helps_and_nowhere_else() {
+    fn only_recoverable_errors_are_retriable() {
         // Clients need more than a retry to recover from these errors, such as a different name.
-        let other = [Reason::StreamNotFound, Reason::TenantNotFound, Reason::NoSuchPartition];
-        let curable =
+        let excluded = [Reason::StreamNotFound, Reason::TenantNotFound, Reason::NoSuchPartition];
+        let recoverable =
             [Reason::PartitionsChanged, Reason::StreamRecreated, Reason::VersionConflict, Reason::Damaged];
-        for &reason in Reason::ALL.iter().filter(|reason| !other.contains(reason)) {
-            let refused = ApiError::new(reason, "");
-            let helps = reason.is_passing() || curable.contains(&reason);
-            assert_eq!(error(&refused).is_retriable(), helps, "{reason}");
-            assert_eq!(of_group(&refused).is_retriable(), helps, "{reason} of a group");
+        for &reason in Reason::ALL.iter().filter(|reason| !excluded.contains(reason)) {
+            let api_error = ApiError::new(reason, "");
+            let is_retriable = reason.is_passing() || recoverable.contains(&reason);
+            assert_eq!(error(&api_error).is_retriable(), is_retriable, "{reason}");
+            assert_eq!(group_error(&api_error).is_retriable(), is_retriable, "{reason} of a group");
         }
     }
 
     #[test]
-    fn a_group_is_named_where_it_is_a_group_that_is_refused() {
+    fn group_denial_maps_to_group_authorization_failed() {
         let denied = ApiError::new(Reason::PermissionDenied, "");
-        assert_eq!([code(&denied), of_group(&denied).code()], [29, 30]);
+        assert_eq!([code(&denied), group_error(&denied).code()], [29, 30]);
     }
 }

@@ -11,9 +11,9 @@ use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
 use crate::bus::Caller;
-use crate::coordinator::Groups;
-use crate::coordinator::share::Opened;
-use crate::fetch_sessions::Sessions;
+use crate::coordinator::GroupRegistry;
+use crate::coordinator::share::ConnectionSessions;
+use crate::fetch_sessions::FetchSessions;
 use crate::gap_notices::GapNotices;
 
 /// The context passed to a handler. Each request has its own.
@@ -21,19 +21,19 @@ pub(crate) struct Session<C: Caller> {
     caller: C,
     client_id: StrBytes,
     address: IpAddr,
-    fetches: Arc<Mutex<Sessions>>,
-    shares: Arc<Opened<C>>,
-    groups: Arc<Groups<C>>,
+    fetch_sessions: Arc<Mutex<FetchSessions>>,
+    share_sessions: Arc<ConnectionSessions<C>>,
+    groups: Arc<GroupRegistry<C>>,
     gap_notices: GapNotices,
-    held: Mutex<Vec<Box<dyn Any + Send + Sync>>>,
+    guards: Mutex<Vec<Box<dyn Any + Send + Sync>>>,
 }
 
 impl<C: Caller> Session<C> {
     /// Creates the first session of an authenticated connection.
-    pub fn new(caller: C, address: IpAddr, groups: Arc<Groups<C>>) -> Self {
-        let (client_id, fetches, held) = (StrBytes::new(), Arc::default(), Mutex::default());
-        let shares = Arc::new(Opened::new(groups.shares.clone()));
-        Self { caller, client_id, address, fetches, shares, groups, gap_notices: GapNotices::default(), held }
+    pub fn new(caller: C, address: IpAddr, groups: Arc<GroupRegistry<C>>) -> Self {
+        let (client_id, fetch_sessions, guards) = (StrBytes::new(), Arc::default(), Mutex::default());
+        let share_sessions = Arc::new(ConnectionSessions::new(groups.shares.clone()));
+        Self { caller, client_id, address, fetch_sessions, share_sessions, groups, gap_notices: GapNotices::default(), guards }
     }
 
     /// Shares gap notices with the node's other connections.
@@ -42,22 +42,22 @@ impl<C: Caller> Session<C> {
     }
 
     /// Creates the session for another request on this connection, with the client id from its header.
-    pub fn next(&self, client_id: Option<StrBytes>) -> Self {
+    pub fn for_request(&self, client_id: Option<StrBytes>) -> Self {
         Self {
             caller: self.caller.clone(),
             client_id: client_id.unwrap_or_default(),
             address: self.address,
-            fetches: self.fetches.clone(),
-            shares: self.shares.clone(),
+            fetch_sessions: self.fetch_sessions.clone(),
+            share_sessions: self.share_sessions.clone(),
             groups: self.groups.clone(),
             gap_notices: self.gap_notices.clone(),
-            held: Mutex::default(),
+            guards: Mutex::default(),
         }
     }
 
     /// Creates a session for the same connection after the client has re-authenticated.
-    pub fn renewed(&self, caller: C) -> Self {
-        Self { caller, ..self.next(None) }
+    pub fn reauthenticated(&self, caller: C) -> Self {
+        Self { caller, ..self.for_request(None) }
     }
 
     /// Returns the backend handle that acts on behalf of the client.
@@ -75,32 +75,32 @@ impl<C: Caller> Session<C> {
         self.address
     }
 
-    pub fn fetches(&self) -> &Mutex<Sessions> {
-        &self.fetches
+    pub fn fetch_sessions(&self) -> &Mutex<FetchSessions> {
+        &self.fetch_sessions
     }
 
     /// Returns the gaps that were recently reported to this client.
     pub fn gap_notices(&self) -> GapNotices {
-        self.gap_notices.of_client(self.address, self.client_id.clone())
+        self.gap_notices.for_client(self.address, self.client_id.clone())
     }
 
     /// Returns the share sessions that close with this connection.
-    pub fn shares(&self) -> &Opened<C> {
-        &self.shares
+    pub fn share_sessions(&self) -> &ConnectionSessions<C> {
+        &self.share_sessions
     }
 
     /// Returns the groups that this node coordinates.
-    pub fn groups(&self) -> &Arc<Groups<C>> {
+    pub fn groups(&self) -> &Arc<GroupRegistry<C>> {
         &self.groups
     }
 
     /// Keeps a guard alive until the response has been sent, so that the memory of fetched batches stays accounted for.
-    pub fn hold(&self, held: Box<dyn Any + Send + Sync>) {
-        self.held.lock().push(held);
+    pub fn attach_guard(&self, guard: Box<dyn Any + Send + Sync>) {
+        self.guards.lock().push(guard);
     }
 
     /// Returns the guards added with `attach_guard`.
-    pub fn into_held(self) -> Vec<Box<dyn Any + Send + Sync>> {
-        self.held.into_inner()
+    pub fn into_guards(self) -> Vec<Box<dyn Any + Send + Sync>> {
+        self.guards.into_inner()
     }
 }

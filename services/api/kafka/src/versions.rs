@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::messages::api_versions_response::{ApiVersion, ApiVersionsResponse};
 
-const OFFERED: &[(ApiKey, RangeInclusive<i16>)] = &[
+const SUPPORTED_APIS: &[(ApiKey, RangeInclusive<i16>)] = &[
     // Versions 0 to 2 use a legacy record format and are rejected. They are still advertised, because librdkafka
     // otherwise disables compression.
     (ApiKey::Produce, 0..=11),
@@ -66,36 +66,36 @@ const OFFERED: &[(ApiKey, RangeInclusive<i16>)] = &[
 
 /// Returns the API key if the request is supported in this version.
 pub(crate) fn find(key: i16, version: i16) -> Option<ApiKey> {
-    let offer = OFFERED.iter().find(|(offered, _)| *offered as i16 == key)?;
-    offer.1.contains(&version).then_some(offer.0)
+    let api = SUPPORTED_APIS.iter().find(|(api_key, _)| *api_key as i16 == key)?;
+    api.1.contains(&version).then_some(api.0)
 }
 
 /// Builds the ApiVersions response.
-pub(crate) fn offered() -> ApiVersionsResponse {
-    let offer = |(key, versions): &(ApiKey, RangeInclusive<i16>)| {
-        let offer = ApiVersion::default().with_api_key(*key as i16);
-        offer.with_min_version(*versions.start()).with_max_version(*versions.end())
+pub(crate) fn api_versions() -> ApiVersionsResponse {
+    let api = |(key, versions): &(ApiKey, RangeInclusive<i16>)| {
+        let api = ApiVersion::default().with_api_key(*key as i16);
+        api.with_min_version(*versions.start()).with_max_version(*versions.end())
     };
-    ApiVersionsResponse::default().with_api_keys(OFFERED.iter().map(offer).collect())
+    ApiVersionsResponse::default().with_api_keys(SUPPORTED_APIS.iter().map(api).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::share_v2::known_version;
+    use crate::share_v2::codec_version;
 
     #[test]
-    fn every_version_that_is_offered_can_be_read() {
-        for (key, versions) in OFFERED {
+    fn every_advertised_version_is_decodable() {
+        for (key, versions) in SUPPORTED_APIS {
             let readable = key.valid_versions();
-            let is_refused_with_words = *key == ApiKey::Produce;
-            assert!(*versions.start() >= readable.min || is_refused_with_words, "{key:?}");
-            assert!(known_version(*key, *versions.end()) <= readable.max, "{key:?}");
+            let has_custom_rejection = *key == ApiKey::Produce;
+            assert!(*versions.start() >= readable.min || has_custom_rejection, "{key:?}");
+            assert!(codec_version(*key, *versions.end()) <= readable.max, "{key:?}");
         }
     }
 
     #[test]
-    fn nothing_but_what_is_offered_is_found() {
+    fn finds_only_advertised_versions() {
         assert_eq!(find(ApiKey::Fetch as i16, 4), Some(ApiKey::Fetch));
         assert_eq!(
             [find(ApiKey::Fetch as i16, 3), find(ApiKey::WriteTxnMarkers as i16, 0), find(-1, 0)],

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use meridian_wire::v1::{LinkSample, RegionSample, RegionWord, WorldLink};
 
-use super::links::is_known;
+use super::links::is_backlog_known;
 
 /// Samples are taken at multiples of this interval, so that the nodes of a region have matching samples.
-pub const SAMPLED_EVERY_MS: u64 = 10_000;
-pub const STORED_MS: u64 = 3_600_000;
-const STORED: usize = (STORED_MS / SAMPLED_EVERY_MS) as usize;
+pub const SAMPLE_INTERVAL_MS: u64 = 10_000;
+pub const HISTORY_RETENTION_MS: u64 = 3_600_000;
+const MAX_SAMPLES: usize = (HISTORY_RETENTION_MS / SAMPLE_INTERVAL_MS) as usize;
 
 trait Sample {
     fn at_ms(&self) -> u64;
@@ -45,8 +45,8 @@ impl<T: Sample + Clone> Series<T> {
             self.0.pop_back();
         }
         self.0.push_back(sample);
-        let is_old = |first: &T| first.at_ms().saturating_add(STORED_MS) <= at_ms;
-        while self.0.len() > STORED || self.0.front().is_some_and(is_old) {
+        let is_old = |first: &T| first.at_ms().saturating_add(HISTORY_RETENTION_MS) <= at_ms;
+        while self.0.len() > MAX_SAMPLES || self.0.front().is_some_and(is_old) {
             self.0.pop_front();
         }
     }
@@ -71,42 +71,42 @@ pub struct RegionHistory {
 
 impl RegionHistory {
     /// Records a sample from the region's current status.
-    pub fn note(&mut self, at_ms: u64, word: &RegionWord) {
-        let Some(region) = &word.region else { return };
+    pub fn record(&mut self, at_ms: u64, status: &RegionWord) {
+        let Some(region) = &status.region else { return };
         let at_risk = region.at_risk.filter(|at_risk| at_risk.unknown_shards == 0);
         let at_risk_events = at_risk.map(|at_risk| at_risk.events);
         self.region.add(RegionSample { at_ms, published: region.published, at_risk_events });
-        for link in &word.inbound {
+        for link in &status.inbound {
             let sample = link_sample(at_ms, link);
             self.links.entry(link.origin.clone()).or_default().add(sample);
         }
     }
 
     /// Moves the samples out of a status report into this history.
-    pub fn take_up(&mut self, word: &mut RegionWord) {
-        let region = word.region.iter_mut().flat_map(|region| std::mem::take(&mut region.history));
+    pub fn absorb(&mut self, status: &mut RegionWord) {
+        let region = status.region.iter_mut().flat_map(|region| std::mem::take(&mut region.history));
         region.for_each(|sample| self.region.add(sample));
-        for link in &mut word.inbound {
-            let known = self.links.entry(link.origin.clone()).or_default();
-            std::mem::take(&mut link.history).into_iter().for_each(|sample| known.add(sample));
+        for link in &mut status.inbound {
+            let series = self.links.entry(link.origin.clone()).or_default();
+            std::mem::take(&mut link.history).into_iter().for_each(|sample| series.add(sample));
         }
     }
 
     /// Adds the samples after `at_ms` to a status report.
-    pub fn tell_after(&self, at_ms: u64, word: &mut RegionWord) {
-        if let Some(region) = &mut word.region {
+    pub fn attach_after(&self, at_ms: u64, status: &mut RegionWord) {
+        if let Some(region) = &mut status.region {
             region.history = self.region.after(at_ms);
         }
-        for link in &mut word.inbound {
-            link.history = self.links.get(&link.origin).map(|known| known.after(at_ms)).unwrap_or_default();
+        for link in &mut status.inbound {
+            link.history = self.links.get(&link.origin).map(|series| series.after(at_ms)).unwrap_or_default();
         }
     }
 
     /// Adds the samples that a caller with history up to `since_ms` lacks. If that time is well in the future, a clock
     /// was corrected and all samples are added.
-    pub fn tell_rest(&self, since_ms: u64, word: &mut RegionWord) {
-        let is_ahead = since_ms > self.last_ms().saturating_add(6 * SAMPLED_EVERY_MS);
-        self.tell_after(if is_ahead { 0 } else { since_ms }, word);
+    pub fn attach_since(&self, since_ms: u64, status: &mut RegionWord) {
+        let is_ahead = since_ms > self.last_ms().saturating_add(6 * SAMPLE_INTERVAL_MS);
+        self.attach_after(if is_ahead { 0 } else { since_ms }, status);
     }
 
     /// Returns the time of the newest sample, or 0 if there is none.
@@ -116,14 +116,14 @@ impl RegionHistory {
 
     /// Returns `(time, backlog events)` for each sample in which an origin's backlog was known.
     pub fn backlogs(&self, origin: &str) -> impl Iterator<Item = (u64, u64)> {
-        let samples = self.links.get(origin).into_iter().flat_map(|known| &known.0);
+        let samples = self.links.get(origin).into_iter().flat_map(|series| &series.0);
         samples.filter_map(|sample| Some((sample.at_ms, sample.events?)))
     }
 }
 
 fn link_sample(at_ms: u64, link: &WorldLink) -> LinkSample {
     let backlog =
-        link.link.as_ref().filter(|link| is_known(link)).map(|link| link.backlog.unwrap_or_default());
+        link.link.as_ref().filter(|link| is_backlog_known(link)).map(|link| link.backlog.unwrap_or_default());
     let oldest_ms = backlog.filter(|backlog| !backlog.age_unknown).map(|backlog| backlog.oldest_ms);
     LinkSample { at_ms, events: backlog.map(|backlog| backlog.events), oldest_ms, rate: link.rate }
 }
@@ -135,7 +135,7 @@ mod tests {
 
     use super::*;
 
-    fn word(events: u64) -> RegionWord {
+    fn status(events: u64) -> RegionWord {
         let at_risk = Some(AtRisk { events, ..AtRisk::default() });
         let backlog = Some(Backlog { events, oldest_ms: 5, ..Backlog::default() });
         let link = Link { origin: "eu".into(), known: Some(true), backlog, ..Link::default() };
@@ -146,60 +146,60 @@ mod tests {
         }
     }
 
-    fn times(history: &RegionHistory, after: u64) -> (Vec<u64>, Vec<u64>) {
-        let mut told = word(0);
-        history.tell_after(after, &mut told);
-        let region = told.region.unwrap().history.iter().map(|sample| sample.at_ms).collect();
-        (region, told.inbound[0].history.iter().map(|sample| sample.at_ms).collect())
+    fn sample_times(history: &RegionHistory, after: u64) -> (Vec<u64>, Vec<u64>) {
+        let mut report = status(0);
+        history.attach_after(after, &mut report);
+        let region = report.region.unwrap().history.iter().map(|sample| sample.at_ms).collect();
+        (region, report.inbound[0].history.iter().map(|sample| sample.at_ms).collect())
     }
 
     #[test]
-    fn an_hour_is_kept_and_told_once() {
-        let (mut here, mut there) = (RegionHistory::default(), RegionHistory::default());
+    fn retains_one_hour_and_transfers_incrementally() {
+        let (mut source, mut mirror) = (RegionHistory::default(), RegionHistory::default());
         for sample in 1..=1_000 {
-            here.note(sample * SAMPLED_EVERY_MS, &word(sample));
+            source.record(sample * SAMPLE_INTERVAL_MS, &status(sample));
             if sample % 7 == 0 {
-                let mut told = word(0);
-                here.tell_rest(there.last_ms(), &mut told);
-                assert!(told.region.as_ref().unwrap().history.len() <= 7, "only the rest");
-                there.take_up(&mut told);
-                assert!(told.inbound[0].history.is_empty() && told.region.unwrap().history.is_empty());
-                assert_eq!(times(&here, 0), times(&there, 0));
+                let mut report = status(0);
+                source.attach_since(mirror.last_ms(), &mut report);
+                assert!(report.region.as_ref().unwrap().history.len() <= 7, "only the rest");
+                mirror.absorb(&mut report);
+                assert!(report.inbound[0].history.is_empty() && report.region.unwrap().history.is_empty());
+                assert_eq!(sample_times(&source, 0), sample_times(&mirror, 0));
             }
         }
-        let (region, link) = times(&here, 0);
-        assert_eq!((region.len(), region.last()), (STORED, Some(&10_000_000)));
+        let (region, link) = sample_times(&source, 0);
+        assert_eq!((region.len(), region.last()), (MAX_SAMPLES, Some(&10_000_000)));
         assert_eq!(region, link);
-        assert_eq!(times(&here, 9_970_000).0, [9_980_000, 9_990_000, 10_000_000]);
-        assert_eq!(here.backlogs("eu").last(), Some((10_000_000, 1_000)));
-        assert_eq!(here.backlogs("ap").count(), 0);
+        assert_eq!(sample_times(&source, 9_970_000).0, [9_980_000, 9_990_000, 10_000_000]);
+        assert_eq!(source.backlogs("eu").last(), Some((10_000_000, 1_000)));
+        assert_eq!(source.backlogs("ap").count(), 0);
     }
 
     #[test]
-    fn what_was_not_known_then_is_absent() {
-        let mut told = word(3);
-        told.region.as_mut().unwrap().at_risk.as_mut().unwrap().unknown_shards = 1;
-        told.inbound[0].link.as_mut().unwrap().known = Some(false);
+    fn omits_unknown_values_from_samples() {
+        let mut report = status(3);
+        report.region.as_mut().unwrap().at_risk.as_mut().unwrap().unknown_shards = 1;
+        report.inbound[0].link.as_mut().unwrap().known = Some(false);
         let mut history = RegionHistory::default();
-        history.note(SAMPLED_EVERY_MS, &told);
-        history.tell_after(0, &mut told);
-        assert_eq!(told.region.unwrap().history[0].at_risk_events, None);
-        assert_eq!((told.inbound[0].history[0].events, told.inbound[0].history[0].oldest_ms), (None, None));
+        history.record(SAMPLE_INTERVAL_MS, &report);
+        history.attach_after(0, &mut report);
+        assert_eq!(report.region.unwrap().history[0].at_risk_events, None);
+        assert_eq!((report.inbound[0].history[0].events, report.inbound[0].history[0].oldest_ms), (None, None));
         assert_eq!(history.backlogs("eu").count(), 0);
     }
 
     proptest! {
         /// Sample times stay increasing and memory stays bounded, however the clock jumps.
         #[test]
-        fn a_clock_may_jump(steps in prop::collection::vec((any::<bool>(), 0_u64..2 * STORED_MS), 1..800)) {
-            let (mut history, mut now) = (RegionHistory::default(), 10 * STORED_MS);
-            for (back, far) in steps {
+        fn tolerates_clock_jumps(steps in prop::collection::vec((any::<bool>(), 0_u64..2 * HISTORY_RETENTION_MS), 1..800)) {
+            let (mut history, mut now) = (RegionHistory::default(), 10 * HISTORY_RETENTION_MS);
+            for (is_backward, distance) in steps {
                 // Most steps advance the clock normally.
-                let step = if far % 16 == 0 { far } else { SAMPLED_EVERY_MS };
-                now = if back && far % 16 == 0 { now.saturating_sub(step).max(1) } else { now + step };
-                history.note(now, &word(1));
-                let (times, _) = times(&history, 0);
-                prop_assert!(times.is_sorted_by(|one, next| one < next) && times.len() <= STORED);
+                let step = if distance % 16 == 0 { distance } else { SAMPLE_INTERVAL_MS };
+                now = if is_backward && distance % 16 == 0 { now.saturating_sub(step).max(1) } else { now + step };
+                history.record(now, &status(1));
+                let (times, _) = sample_times(&history, 0);
+                prop_assert!(times.is_sorted_by(|one, next| one < next) && times.len() <= MAX_SAMPLES);
                 prop_assert_eq!(times.last(), Some(&now));
             }
         }

@@ -7,11 +7,11 @@ use meridian_wire::v1::{
 };
 
 use super::history::RegionHistory;
-use super::links::{caught_up_in, is_behind, is_known, state};
+use super::links::{ms_until_caught_up, is_behind, is_backlog_known, link_state};
 
 /// The data gathered from a region's nodes.
 #[derive(Clone, Debug, Default)]
-pub struct RegionParts {
+pub struct RegionStatusParts {
     /// The region's catalog entry.
     pub region: Region,
     /// The links into the region.
@@ -25,21 +25,21 @@ pub struct RegionParts {
     pub arrivals: Option<BTreeMap<String, Rate>>,
 }
 
-impl RegionParts {
+impl RegionStatusParts {
     /// Builds the parts for a region of release 0.1.0 nodes, which report only their links and identities.
-    pub fn of_lag(region: Region, lag: GetLagResponse, nodes: Vec<Node>) -> Self {
+    pub fn from_lag(region: Region, lag: GetLagResponse, nodes: Vec<Node>) -> Self {
         let GetLagResponse { inbound, outbound, at_risk } = lag;
         let nodes = nodes.into_iter().map(|node| WorldNode { node: Some(node), usage: None }).collect();
         Self { region, inbound, outbound, at_risk, nodes, arrivals: None }
     }
 
     /// Builds the status report without any history.
-    pub fn into_word(self) -> RegionWord {
-        self.into_word_at(0, &RegionHistory::default())
+    pub fn into_status(self) -> RegionWord {
+        self.into_status_at(0, &RegionHistory::default())
     }
 
     /// Builds the status report at `now_ms`, using `history` for forecasts.
-    pub fn into_word_at(self, now_ms: u64, history: &RegionHistory) -> RegionWord {
+    pub fn into_status_at(self, now_ms: u64, history: &RegionHistory) -> RegionWord {
         let Self {
             region: Region { id, name, incarnation, shards },
             inbound,
@@ -49,18 +49,18 @@ impl RegionParts {
             arrivals,
         } = self;
         // If rates are known, an origin without an entry has a rate of zero.
-        let from = |origin: &str| Some(arrivals.as_ref()?.get(origin).copied().unwrap_or_default());
-        let published = from(&name);
+        let rate_from = |origin: &str| Some(arrivals.as_ref()?.get(origin).copied().unwrap_or_default());
+        let published = rate_from(&name);
         let inbound = inbound.into_iter().map(|link| {
             let backlog = link.backlog.unwrap_or_default();
-            let caught_up_in_ms = (is_known(&link) && is_behind(&link))
-                .then(|| caught_up_in(history.backlogs(&link.origin), now_ms, backlog.events))
+            let caught_up_in_ms = (is_backlog_known(&link) && is_behind(&link))
+                .then(|| ms_until_caught_up(history.backlogs(&link.origin), now_ms, backlog.events))
                 .flatten();
             WorldLink {
                 origin: link.origin.clone(),
                 region: name.clone(),
-                state: state(&link).into(),
-                rate: from(&link.origin),
+                state: link_state(&link).into(),
+                rate: rate_from(&link.origin),
                 caught_up_in_ms,
                 link: Some(link),
                 ..WorldLink::default()
@@ -99,36 +99,36 @@ mod tests {
         }
     }
 
-    fn parts(events: u64) -> RegionParts {
+    fn parts(events: u64) -> RegionStatusParts {
         let region = Region { name: "us".into(), ..Region::default() };
         let arrivals = Some(BTreeMap::from([("us".to_owned(), Rate { events: 3.0, bytes: 30.0 })]));
-        RegionParts { region, inbound: vec![link(events)], arrivals, ..RegionParts::default() }
+        RegionStatusParts { region, inbound: vec![link(events)], arrivals, ..RegionStatusParts::default() }
     }
 
     #[test]
-    fn a_region_foretells_from_its_own_past() {
+    fn forecasts_catch_up_from_own_history() {
         let mut history = RegionHistory::default();
         for (at_ms, events) in [(10_000, 900), (20_000, 800)] {
-            let told = parts(events).into_word_at(at_ms, &history);
-            history.note(at_ms, &told);
+            let status = parts(events).into_status_at(at_ms, &history);
+            history.record(at_ms, &status);
         }
-        let told = parts(700).into_word_at(30_000, &history);
-        let link = &told.inbound[0];
+        let status = parts(700).into_status_at(30_000, &history);
+        let link = &status.inbound[0];
         assert_eq!((link.state(), link.caught_up_in_ms), (world_link::State::CatchingUp, Some(70_000)));
         assert_eq!(link.rate, Some(Rate::default()), "nothing comes from there");
-        assert_eq!(told.region.unwrap().published.unwrap().events, 3.0);
+        assert_eq!(status.region.unwrap().published.unwrap().events, 3.0);
         let mut relayed = parts(700);
         relayed.inbound[0].known = Some(false);
-        assert_eq!(relayed.into_word_at(30_000, &history).inbound[0].caught_up_in_ms, None);
+        assert_eq!(relayed.into_status_at(30_000, &history).inbound[0].caught_up_in_ms, None);
     }
 
     #[test]
-    fn of_older_nodes_it_is_not_known_what_comes() {
+    fn rates_are_unknown_for_old_nodes() {
         let lag = GetLagResponse { inbound: vec![link(7)], ..GetLagResponse::default() };
-        let told = RegionParts::of_lag(Region::default(), lag, vec![Node::default()]).into_word();
-        let region = told.region.unwrap();
+        let status = RegionStatusParts::from_lag(Region::default(), lag, vec![Node::default()]).into_status();
+        let region = status.region.unwrap();
         assert_eq!(
-            (told.inbound[0].rate, region.published, region.nodes[0].usage.clone()),
+            (status.inbound[0].rate, region.published, region.nodes[0].usage.clone()),
             (None, None, None)
         );
     }

@@ -4,19 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use meridian_metadata::placement::{Change, Skip};
-use meridian_storage::index::Fate;
+use meridian_metadata::placement::{ChangeMembers, Skip};
+use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset, RegionId, Timestamp};
 use meridian_wire::v1;
 
 /// An origin that is unreachable for less than this is probably reconnecting or electing a leader.
 pub const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// How long a skipped transaction stays listed once nothing more will be learned about it, in milliseconds.
-const LISTED_FOR_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+const SKIP_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// Stalls observed by one node. Times come from a monotonic clock and reset with the process: a restart only delays a skip.
 #[derive(Debug, Default)]
-pub struct Stalls {
+pub struct StallTracker {
     /// Since when each origin has been unreachable.
     unreachable: BTreeMap<RegionId, Timestamp>,
     /// The end offset of each blocked lane of those origins, and when it last changed.
@@ -25,7 +25,7 @@ pub struct Stalls {
     pub report: Vec<v1::StalledTransaction>,
 }
 
-impl Stalls {
+impl StallTracker {
     /// Records the origins that are unreachable now, and the ends of their lanes in which readers wait for a transaction.
     pub fn observe(
         &mut self,
@@ -37,7 +37,7 @@ impl Stalls {
         self.unreachable = unreachable.iter().map(since).collect();
         // A lane that grows has a live origin, whose events arrive through a third region.
         let since = |(lane, end): (Lane, Offset)| {
-            let unchanged = self.blocked.get(&lane).copied().filter(|(known, _)| *known == end);
+            let unchanged = self.blocked.get(&lane).copied().filter(|(previous_end, _)| *previous_end == end);
             (lane, unchanged.unwrap_or((end, now)))
         };
         self.blocked = blocked.into_iter().map(since).collect();
@@ -66,15 +66,15 @@ fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
 
 /// Returns the change that a skipped transaction's record needs, if any. `outcome` is `None` once its events are no
 /// longer stored.
-pub fn review_skip(skip: Skip, fate: Option<Fate>, has_writer: bool, now: Timestamp) -> Option<Change> {
+pub fn review_skip(skip: Skip, outcome: Option<TransactionStatus>, has_writer: bool, now: Timestamp) -> Option<ChangeMembers> {
     let forget_after =
-        |at: Timestamp| (now.0.saturating_sub(at.0) >= LISTED_FOR_MS).then_some(Change::ForgetSkip(skip));
-    match (skip.committed_at, fate) {
+        |at: Timestamp| (now.0.saturating_sub(at.0) >= SKIP_RETENTION_MS).then_some(ChangeMembers::RemoveSkip(skip));
+    match (skip.committed_at, outcome) {
         (Some(at), _) => forget_after(at),
-        (None, None | Some(Fate::Aborted)) => Some(Change::ForgetSkip(skip)),
-        (None, Some(Fate::Committed)) => Some(Change::PutSkip(Skip { committed_at: Some(now), ..skip })),
-        (None, Some(Fate::Open)) if has_writer => None,
-        (None, Some(Fate::Open | Fate::Unknown)) => forget_after(skip.skipped_at),
+        (None, None | Some(TransactionStatus::Aborted)) => Some(ChangeMembers::RemoveSkip(skip)),
+        (None, Some(TransactionStatus::Committed)) => Some(ChangeMembers::PutSkip(Skip { committed_at: Some(now), ..skip })),
+        (None, Some(TransactionStatus::Open)) if has_writer => None,
+        (None, Some(TransactionStatus::Open | TransactionStatus::Unknown)) => forget_after(skip.skipped_at),
     }
 }
 
@@ -91,24 +91,24 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_stalls_only_while_it_neither_grows_nor_hears_its_origin() {
-        let mut stalls = Stalls::default();
-        let mut look = |seconds: u64, end: Option<u64>| {
+    fn lane_stalls_only_while_idle_and_origin_unreachable() {
+        let mut stalls = StallTracker::default();
+        let mut observe_at = |seconds: u64, end: Option<u64>| {
             let (now, unreachable) = (Timestamp(seconds * 1000), end.iter().map(|_| US).collect());
             stalls.observe(now, &unreachable, end.map(|end| (lane(), Offset(end))));
             (stalls.is_unreachable(US, now), stalls.stalled_for(lane(), now).map(|time| time.as_secs()))
         };
-        assert_eq!(look(0, Some(10)), (false, None));
-        assert_eq!(look(4, Some(10)), (false, None));
-        assert_eq!(look(7, Some(10)), (true, Some(7)));
-        assert_eq!(look(8, Some(11)), (true, None), "events arrive through a relay");
-        assert_eq!(look(13, Some(11)), (true, Some(5)));
-        assert_eq!(look(14, None), (false, None));
-        assert_eq!(look(15, Some(11)), (false, None), "a new outage starts from zero");
+        assert_eq!(observe_at(0, Some(10)), (false, None));
+        assert_eq!(observe_at(4, Some(10)), (false, None));
+        assert_eq!(observe_at(7, Some(10)), (true, Some(7)));
+        assert_eq!(observe_at(8, Some(11)), (true, None), "events arrive through a relay");
+        assert_eq!(observe_at(13, Some(11)), (true, Some(5)));
+        assert_eq!(observe_at(14, None), (false, None));
+        assert_eq!(observe_at(15, Some(11)), (false, None), "a new outage starts from zero");
     }
 
     #[test]
-    fn a_skip_is_kept_until_its_outcome_is_known_and_a_commit_stays_listed() {
+    fn retains_skip_until_outcome_known_and_lists_commits() {
         let skip = Skip {
             lane: lane(),
             producer: ProducerId(7),
@@ -117,16 +117,16 @@ mod tests {
             skipped_at: Timestamp(0),
             committed_at: None,
         };
-        let (soon, late) = (Timestamp(1000), Timestamp(1000 + LISTED_FOR_MS));
-        let forget = Some(Change::ForgetSkip(skip));
-        assert_eq!(review_skip(skip, Some(Fate::Open), true, late), None, "readers would wait again");
-        assert_eq!(review_skip(skip, Some(Fate::Open), false, soon), None);
-        assert_eq!(review_skip(skip, Some(Fate::Open), false, late), forget);
-        assert_eq!(review_skip(skip, Some(Fate::Aborted), true, soon), forget);
+        let (soon, late) = (Timestamp(1000), Timestamp(1000 + SKIP_RETENTION_MS));
+        let forget = Some(ChangeMembers::RemoveSkip(skip));
+        assert_eq!(review_skip(skip, Some(TransactionStatus::Open), true, late), None, "readers would wait again");
+        assert_eq!(review_skip(skip, Some(TransactionStatus::Open), false, soon), None);
+        assert_eq!(review_skip(skip, Some(TransactionStatus::Open), false, late), forget);
+        assert_eq!(review_skip(skip, Some(TransactionStatus::Aborted), true, soon), forget);
         assert_eq!(review_skip(skip, None, true, soon), forget);
         let committed = Skip { committed_at: Some(soon), ..skip };
-        assert_eq!(review_skip(skip, Some(Fate::Committed), true, soon), Some(Change::PutSkip(committed)));
+        assert_eq!(review_skip(skip, Some(TransactionStatus::Committed), true, soon), Some(ChangeMembers::PutSkip(committed)));
         assert_eq!(review_skip(committed, None, true, soon), None);
-        assert_eq!(review_skip(committed, None, true, late), Some(Change::ForgetSkip(committed)));
+        assert_eq!(review_skip(committed, None, true, late), Some(ChangeMembers::RemoveSkip(committed)));
     }
 }

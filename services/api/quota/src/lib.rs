@@ -6,6 +6,6 @@ mod places;
 mod rate;
 mod share;
 
-pub use places::{Places, Seat, places_of};
-pub use rate::{Mark, Over, Pace, Rate};
-pub use share::{BURST, Share, TELL_EVERY, TOLD_FOR};
+pub use places::{ConnectionLimiter, ConnectionPermit, node_connection_limit};
+pub use rate::{UsageMark, RateExceeded, RefillClock, RateCounter};
+pub use share::{BURST_WINDOW, RateShare, REPORT_INTERVAL, REPORT_TTL};

@@ -7,40 +7,40 @@ use std::sync::{Arc, Weak};
 
 /// Returns the connection limit of the node at `node_index`. `open` holds each node's connection count, in an order
 /// that all nodes agree on.
-pub fn places_of(limit: u64, open: &[u64], at: usize) -> u64 {
-    let own = open.get(at).copied().unwrap_or(0);
-    let all = open.iter().fold(0, |all: u64, open| all.saturating_add(*open));
-    if all <= limit {
-        return limit - (all - own);
+pub fn node_connection_limit(limit: u64, open: &[u64], node_index: usize) -> u64 {
+    let local = open.get(node_index).copied().unwrap_or(0);
+    let total = open.iter().fold(0, |total: u64, open| total.saturating_add(*open));
+    if total <= limit {
+        return limit - (total - local);
     }
     let mut nodes: Vec<(u64, usize)> = open.iter().copied().zip(0..).collect();
     nodes.sort_unstable();
-    let mut left = limit;
+    let mut remaining = limit;
     for (served, (open, node)) in nodes.iter().enumerate() {
-        let part = (left / (nodes.len() - served) as u64).min(*open);
-        if *node == at {
-            return part;
+        let share = (remaining / (nodes.len() - served) as u64).min(*open);
+        if *node == node_index {
+            return share;
         }
-        left -= part;
+        remaining -= share;
     }
     0
 }
 
 /// Counts a node's connections against one limit.
 #[derive(Debug, Default)]
-pub struct Places {
+pub struct ConnectionLimiter {
     open: AtomicU64,
-    allowed: AtomicU64,
+    limit: AtomicU64,
 }
 
 /// One connection's slot in a [`ConnectionLimiter`], released on drop.
 #[derive(Debug)]
-pub struct Seat(Weak<Places>);
+pub struct ConnectionPermit(Weak<ConnectionLimiter>);
 
-impl Places {
+impl ConnectionLimiter {
     /// Sets the number of connections that this node may have.
-    pub fn allow(&self, places: u64) {
-        self.allowed.store(places, Relaxed);
+    pub fn set_limit(&self, limit: u64) {
+        self.limit.store(limit, Relaxed);
     }
 
     /// Returns the number of permits in use.
@@ -50,29 +50,29 @@ impl Places {
 
     /// Ensures that a connection's `permits` include one from this limiter. Returns `false` if none is available, or if
     /// its permit was revoked because the node is over its limit.
-    pub fn seat(self: &Arc<Self>, seats: &mut Vec<Seat>) -> bool {
-        let allowed = self.allowed.load(Relaxed);
-        if let Some(at) = seats.iter().position(|seat| seat.0.as_ptr() == Arc::as_ptr(self)) {
+    pub fn ensure_permit(self: &Arc<Self>, permits: &mut Vec<ConnectionPermit>) -> bool {
+        let limit = self.limit.load(Relaxed);
+        if let Some(index) = permits.iter().position(|permit| permit.0.as_ptr() == Arc::as_ptr(self)) {
             // A single atomic update ensures that no more permits are revoked than necessary.
-            let leaves = self.open.fetch_update(Relaxed, Relaxed, |open| (open > allowed).then(|| open - 1));
-            if leaves.is_ok() {
-                seats.swap_remove(at).0 = Weak::new();
+            let revoked = self.open.fetch_update(Relaxed, Relaxed, |open| (open > limit).then(|| open - 1));
+            if revoked.is_ok() {
+                permits.swap_remove(index).0 = Weak::new();
             }
-            return leaves.is_err();
+            return revoked.is_err();
         }
-        seats.retain(|seat| seat.0.strong_count() > 0);
-        let taken = self.open.fetch_update(Relaxed, Relaxed, |open| (open < allowed).then(|| open + 1));
-        if taken.is_ok() {
-            seats.push(Seat(Arc::downgrade(self)));
+        permits.retain(|permit| permit.0.strong_count() > 0);
+        let acquired = self.open.fetch_update(Relaxed, Relaxed, |open| (open < limit).then(|| open + 1));
+        if acquired.is_ok() {
+            permits.push(ConnectionPermit(Arc::downgrade(self)));
         }
-        taken.is_ok()
+        acquired.is_ok()
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        if let Some(places) = self.0.upgrade() {
-            places.open.fetch_sub(1, Relaxed);
+        if let Some(limiter) = self.0.upgrade() {
+            limiter.open.fetch_sub(1, Relaxed);
         }
     }
 }

@@ -6,58 +6,58 @@
 use std::time::Duration;
 
 /// A region's burst allowance is its limit multiplied by this duration.
-pub const BURST: Duration = Duration::from_secs(1);
+pub const BURST_WINDOW: Duration = Duration::from_secs(1);
 /// Interval at which nodes exchange their debts and recompute their shares.
-pub const TELL_EVERY: Duration = Duration::from_millis(200);
+pub const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which a node's debt report stays valid.
-pub const TOLD_FOR: Duration = Duration::from_secs(1);
+pub const REPORT_TTL: Duration = Duration::from_secs(1);
 /// Time in which a node aims to pay off its debt. It must exceed [`REPORT_INTERVAL`], or a node would get more than it
 /// owes while others wait.
-const PAID_WITHIN: Duration = Duration::from_millis(300);
+const REPAYMENT_WINDOW: Duration = Duration::from_millis(300);
 
 /// A node's share of a region's rate limit.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Share {
+pub struct RateShare {
     /// Units refilled per second.
     pub(crate) per_second: f64,
     /// The debt at which throttling starts.
     pub(crate) burst: f64,
     /// Units per second that each node gets if all demand more.
-    pub(crate) equal: f64,
+    pub(crate) equal_rate: f64,
 }
 
-impl Share {
+impl RateShare {
     /// Computes the local node's share. `nodes` counts the live nodes including this one, and `peer_debts` holds the
     /// reports received from the others.
-    pub fn of(limit: u64, own: f64, others: &[f64], nodes: usize) -> Self {
-        let (limit, nodes) = (limit as f64, nodes.max(others.len() + 1) as f64);
+    pub fn compute(limit: u64, local_debt: f64, peer_debts: &[f64], nodes: usize) -> Self {
+        let (limit, nodes) = (limit as f64, nodes.max(peer_debts.len() + 1) as f64);
         // The values come from other nodes, so invalid ones are ignored.
-        let others = || others.iter().copied().filter(|owed| owed.is_finite() && *owed > 0.0);
-        let demand = |owed: f64| owed / PAID_WITHIN.as_secs_f64();
-        let mut demands: Vec<f64> = others().chain([own]).map(demand).collect();
+        let peer_debts = || peer_debts.iter().copied().filter(|debt| debt.is_finite() && *debt > 0.0);
+        let demand = |debt: f64| debt / REPAYMENT_WINDOW.as_secs_f64();
+        let mut demands: Vec<f64> = peer_debts().chain([local_debt]).map(demand).collect();
         let spare = limit - demands.iter().sum::<f64>();
         let per_second = match spare >= 0.0 {
-            true => (demand(own) + spare / nodes).min(limit),
-            false => demand(own).min(level(limit, &mut demands)),
+            true => (demand(local_debt) + spare / nodes).min(limit),
+            false => demand(local_debt).min(max_fair_rate(limit, &mut demands)),
         };
-        let burst = limit * BURST.as_secs_f64();
+        let burst = limit * BURST_WINDOW.as_secs_f64();
         // The burst is shared across the region too. Each node keeps part of it, or it could never run up a debt and
         // show demand.
-        let burst = (burst - others().sum::<f64>()).max(burst / nodes);
-        Self { per_second, burst, equal: limit / nodes }
+        let burst = (burst - peer_debts().sum::<f64>()).max(burst / nodes);
+        Self { per_second, burst, equal_rate: limit / nodes }
     }
 }
 
 /// Returns the highest rate that any node gets once all smaller demands are met.
-fn level(limit: f64, demands: &mut [f64]) -> f64 {
+fn max_fair_rate(limit: f64, demands: &mut [f64]) -> f64 {
     demands.sort_by(f64::total_cmp);
-    let mut left = limit;
+    let mut remaining = limit;
     for (served, demand) in demands.iter().enumerate() {
-        let equal = left / (demands.len() - served) as f64;
-        if *demand >= equal {
-            return equal;
+        let equal_share = remaining / (demands.len() - served) as f64;
+        if *demand >= equal_share {
+            return equal_share;
         }
-        left -= demand;
+        remaining -= demand;
     }
     limit
 }

@@ -12,7 +12,7 @@ use crate::reads::Reads;
 ///
 /// # Errors
 /// NOT_READY, SHARD_UNREACHABLE, DAMAGED.
-pub async fn read_anywhere(
+pub async fn read_in_region(
     reads: &Reads,
     lane: Lane,
     from: Offset,
@@ -21,11 +21,11 @@ pub async fn read_anywhere(
     let unknown =
         || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
     let shard = reads.shard_of(lane).ok_or_else(unknown)?;
-    let here = |_| reads.read_here(lane, from, limit);
-    let there = |node, _| async move {
+    let local = |_| reads.read_local(lane, from, limit);
+    let remote = |node, _| async move {
         let read = reads.peers().read_lane(node, lane, from, limit as u64).await?;
         Ok((read, BTreeSet::new()))
     };
-    let read = reads.gather_all([shard], here, there).await?;
+    let read = reads.gather_all([shard], local, remote).await?;
     read.into_iter().next().ok_or_else(|| reads.shard_unreachable(shard))
 }

@@ -9,58 +9,58 @@ use meridian_storage::FrameKind;
 use meridian_types::{RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
-use crate::loss::{Missing, loss};
-use crate::own_replicas::blocking;
+use crate::loss::{Missing, potential_loss};
+use crate::own_replicas::run_blocking;
 use crate::reads::Reads;
 
 /// Size and maximum number of the reads that search for a shard's next event.
-const SEARCHED: usize = 16 * 1024;
-const SEARCHES: usize = 64;
+const SEARCH_READ_BYTES: usize = 16 * 1024;
+const MAX_SEARCH_READS: usize = 64;
 
 /// The backlog of each other region, and the data that no other region has.
-pub type AtRisk = (Vec<v1::Link>, v1::AtRisk);
+pub type RiskReport = (Vec<v1::Link>, v1::AtRisk);
 
 /// Computes the other regions' backlog for the given shards from this node's replicas.
-pub async fn at_risk_here(reads: &Reads, shards: Vec<ShardId>) -> Result<AtRisk, ApiError> {
+pub async fn local_at_risk(reads: &Reads, shards: Vec<ShardId>) -> Result<RiskReport, ApiError> {
     let this = reads.clone();
-    blocking(move || Ok(read_at_risk(&this, &shards))).await
+    run_blocking(move || Ok(read_at_risk(&this, &shards))).await
 }
 
 /// The blocking form of [`Self::local_at_risk`].
-pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> AtRisk {
+pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
     let state = reads.catalog().state();
-    let others = state.regions().map(|row| &row.name).filter(|name| **name != reads.me().region);
+    let others = state.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
     let others: Vec<&RegionName> = others.collect();
-    let mut lacks = vec![v1::Backlog::default(); others.len()];
+    let mut backlogs = vec![v1::Backlog::default(); others.len()];
     let mut is_known = vec![true; others.len()];
     let mut at_risk = v1::AtRisk::default();
     for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
-        reads.shard_ages().look(&shard);
-        let births = reads.shard_ages().of(shard.id);
+        reads.shard_ages().observe(&shard);
+        let frame_ages = reads.shard_ages().get(shard.id);
         let ages =
-            Ages { reader: reads.host().reader(), shard: shard.id, births, now: reads.shard_ages().now() };
-        let held = shard.progress().totals;
-        let board = reads.board().of(shard.id);
+            EventAges { reader: reads.host().reader(), shard: shard.id, frame_ages, now: reads.shard_ages().now() };
+        let local_totals = shard.progress().totals;
+        let reported_marks = reads.durable_board().for_shard(shard.id);
         let mark =
-            |name: &&RegionName| board.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark);
+            |name: &&RegionName| reported_marks.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark);
         let marks: Vec<Option<DurableMark>> = others.iter().map(mark).collect();
-        for (at, mark) in marks.iter().enumerate() {
-            let missing = Missing::beyond(mark.unwrap_or_default(), held);
+        for (index, mark) in marks.iter().enumerate() {
+            let missing = Missing::beyond(mark.unwrap_or_default(), local_totals);
             // The region may have received more through a third region.
-            is_known[at] &= missing.totals.events == 0;
-            add(&mut lacks[at], &missing, &ages);
+            is_known[index] &= missing.totals.events == 0;
+            add_missing(&mut backlogs[index], &missing, &ages);
         }
-        match loss(held, ages.births.found(), &marks) {
+        match potential_loss(local_totals, ages.frame_ages.initial_end(), &marks) {
             Some(missing) => {
                 let mut lost = v1::Backlog::default();
-                add(&mut lost, &missing, &ages);
-                add_risk(&mut at_risk, &of_backlog(lost));
+                add_missing(&mut lost, &missing, &ages);
+                add_risk(&mut at_risk, &risk_from_backlog(lost));
             }
             None => at_risk.unknown_shards += 1,
         }
     }
-    let links = others.into_iter().zip(lacks).zip(is_known).map(|((region, backlog), known)| v1::Link {
-        origin: reads.me().region.to_string(),
+    let links = others.into_iter().zip(backlogs).zip(is_known).map(|((region, backlog), known)| v1::Link {
+        origin: reads.local_node().region.to_string(),
         region: region.to_string(),
         backlog: Some(backlog),
         known: Some(known),
@@ -70,22 +70,22 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> AtRisk {
 }
 
 /// Looks up the ages of a shard's events.
-struct Ages {
+struct EventAges {
     reader: Reader,
     shard: ShardId,
-    births: FrameAges,
+    frame_ages: FrameAges,
     now: Timestamp,
 }
 
-impl Ages {
+impl EventAges {
     /// Returns the age of the first event after frame `seq`, or `None` if it is unknown or unreadable.
-    fn after(&self, seq: Seq) -> Option<Duration> {
+    fn age_after(&self, seq: Seq) -> Option<Duration> {
         let mut next = seq.next();
-        for _ in 0..SEARCHES {
-            let frames = self.reader.frames(self.shard, next, SEARCHED).ok()?;
+        for _ in 0..MAX_SEARCH_READS {
+            let frames = self.reader.frames(self.shard, next, SEARCH_READ_BYTES).ok()?;
             // Each leadership begins with a frame without events.
             if let Some(frame) = frames.iter().find(|frame| frame.header.kind == FrameKind::Events) {
-                return self.births.age(frame.header.seq, frame.header.hlc.time(), self.now);
+                return self.frame_ages.age(frame.header.seq, frame.header.hlc.time(), self.now);
             }
             next = frames.last()?.header.last_seq().next();
         }
@@ -93,36 +93,36 @@ impl Ages {
     }
 }
 
-fn add(backlog: &mut v1::Backlog, missing: &Missing, ages: &Ages) {
+fn add_missing(backlog: &mut v1::Backlog, missing: &Missing, ages: &EventAges) {
     if missing.totals.events == 0 {
         return;
     }
-    let age = ages.after(missing.after);
-    let more = v1::Backlog {
+    let age = ages.age_after(missing.after);
+    let part = v1::Backlog {
         events: missing.totals.events,
         bytes: missing.totals.bytes,
         oldest_ms: age.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
         age_unknown: age.is_none(),
     };
-    add_backlog(backlog, &more);
+    add_backlog(backlog, &part);
 }
 
-pub fn add_backlog(all: &mut v1::Backlog, more: &v1::Backlog) {
-    all.events += more.events;
-    all.bytes += more.bytes;
-    all.oldest_ms = all.oldest_ms.max(more.oldest_ms);
-    all.age_unknown |= more.age_unknown;
+pub fn add_backlog(total: &mut v1::Backlog, part: &v1::Backlog) {
+    total.events += part.events;
+    total.bytes += part.bytes;
+    total.oldest_ms = total.oldest_ms.max(part.oldest_ms);
+    total.age_unknown |= part.age_unknown;
 }
 
-pub fn of_backlog(lost: v1::Backlog) -> v1::AtRisk {
+pub fn risk_from_backlog(lost: v1::Backlog) -> v1::AtRisk {
     let v1::Backlog { events, bytes, oldest_ms, age_unknown } = lost;
     v1::AtRisk { events, bytes, oldest_ms, age_unknown, unknown_shards: 0 }
 }
 
-pub fn add_risk(all: &mut v1::AtRisk, more: &v1::AtRisk) {
-    all.events += more.events;
-    all.bytes += more.bytes;
-    all.oldest_ms = all.oldest_ms.max(more.oldest_ms);
-    all.age_unknown |= more.age_unknown;
-    all.unknown_shards += more.unknown_shards;
+pub fn add_risk(total: &mut v1::AtRisk, part: &v1::AtRisk) {
+    total.events += part.events;
+    total.bytes += part.bytes;
+    total.oldest_ms = total.oldest_ms.max(part.oldest_ms);
+    total.age_unknown |= part.age_unknown;
+    total.unknown_shards += part.unknown_shards;
 }

@@ -13,60 +13,60 @@ use meridian_types::{NodeId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
-use crate::extents::{Extent, extents_of};
-use crate::gather::{SEEK_WITHIN, not_here};
+use crate::extents::{Extent, extents_from_wire};
+use crate::gather::{GATHER_TIMEOUT, unserved_shards};
 use crate::peers::PeerError;
 use crate::reads::Reads;
 
 /// Timeout for a leader to confirm its leadership and apply its committed frames. Shorter than the requesting node's
 /// timeout.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// The confirmed extents, and the shards that were not confirmed.
-type Confirmed = (Vec<Extent>, BTreeSet<ShardId>);
+type ConfirmedExtents = (Vec<Extent>, BTreeSet<ShardId>);
 
 impl Reads {
     /// Queries the shards' leaders, and their successors if one does not respond.
     ///
     /// # Errors
     /// NOT_LEADER if a shard has no leader that a majority confirms.
-    pub async fn confirmed(
+    pub async fn confirmed_extents(
         &self,
         stream: StreamId,
         mut missing: BTreeSet<ShardId>,
     ) -> Result<Vec<Extent>, ApiError> {
-        let deadline = Instant::now() + SEEK_WITHIN;
+        let deadline = Instant::now() + GATHER_TIMEOUT;
         let mut extents = Vec::new();
         loop {
-            let mut asked: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();
+            let mut by_leader: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();
             for &shard in &missing {
                 match self.region().route(shard) {
-                    Route::Here(_) => asked.entry(None).or_default().push(shard),
-                    Route::There(node) => asked.entry(Some(node)).or_default().push(shard),
-                    Route::Nowhere => {}
+                    Route::Local(_) => by_leader.entry(None).or_default().push(shard),
+                    Route::Remote(node) => by_leader.entry(Some(node)).or_default().push(shard),
+                    Route::NoLeader => {}
                 }
             }
-            let answers = asked.into_iter().map(|(node, shards)| async move {
-                let answer = match node {
-                    None => self.confirmed_here(stream, &shards).await,
-                    Some(node) => match self.peers().latest(node, stream, &shards).await {
-                        Ok(answer) => {
-                            extents_of(&answer).map(|extents| (extents, not_here(&answer.not_here)))
+            let requests = by_leader.into_iter().map(|(node, shards)| async move {
+                let response = match node {
+                    None => self.local_confirmed_extents(stream, &shards).await,
+                    Some(node) => match self.peers().confirmed_extents(node, stream, &shards).await {
+                        Ok(response) => {
+                            extents_from_wire(&response).map(|extents| (extents, unserved_shards(&response.not_here)))
                         }
-                        Err(PeerError::Refused(error)) => Err(error),
-                        Err(PeerError::Unreachable(why)) => {
-                            tracing::debug!(%node, why, "a shard leader is unreachable and cannot confirm its lane ends");
+                        Err(PeerError::Rejected(error)) => Err(error),
+                        Err(PeerError::Unreachable(reason)) => {
+                            tracing::debug!(%node, reason, "a shard leader is unreachable and cannot confirm its lane ends");
                             Ok((Vec::new(), shards.iter().copied().collect()))
                         }
                     },
                 };
-                (answer, shards)
+                (response, shards)
             });
-            for (answer, shards) in join_all(answers).await {
-                let (told, unconfirmed) = answer?;
-                extents.extend(told);
+            for (response, shards) in join_all(requests).await {
+                let (confirmed, unconfirmed) = response?;
+                extents.extend(confirmed);
                 missing.retain(|shard| !shards.contains(shard) || unconfirmed.contains(shard));
             }
             let Some(shard) = missing.first() else { return Ok(extents) };
@@ -78,43 +78,43 @@ impl Reads {
                 let error = ApiError::new(Reason::NotLeader, message).with("shard", shard);
                 return Err(error.retry_after(RETRY_AFTER));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
         }
     }
 
     /// Returns the extents of the shards that this node is confirmed to lead, and the remaining shards.
-    pub async fn confirmed_here(&self, stream: StreamId, shards: &[ShardId]) -> Result<Confirmed, ApiError> {
-        let confirmed = join_all(shards.iter().map(|&shard| self.leads(shard))).await;
-        let (mut mine, mut others) = (Vec::new(), BTreeSet::new());
-        for (&shard, leads) in shards.iter().zip(confirmed) {
-            if leads {
-                mine.push(shard);
+    pub async fn local_confirmed_extents(&self, stream: StreamId, shards: &[ShardId]) -> Result<ConfirmedExtents, ApiError> {
+        let confirmed = join_all(shards.iter().map(|&shard| self.confirm_leadership(shard))).await;
+        let (mut led, mut others) = (Vec::new(), BTreeSet::new());
+        for (&shard, is_leader) in shards.iter().zip(confirmed) {
+            if is_leader {
+                led.push(shard);
             } else {
                 others.insert(shard);
             }
         }
         let extents =
-            if mine.is_empty() { Vec::new() } else { self.extents_here(stream, mine, None).await? };
+            if led.is_empty() { Vec::new() } else { self.local_extents(stream, led, None).await? };
         Ok((extents, others))
     }
 
     /// Returns whether this node is confirmed to lead a shard and has applied everything acknowledged before the call.
-    async fn leads(&self, shard: ShardId) -> bool {
-        let Route::Here(handle) = self.region().route(shard) else { return false };
-        let left = self.left_of(shard);
+    async fn confirm_leadership(&self, shard: ShardId) -> bool {
+        let Route::Local(handle) = self.region().route(shard) else { return false };
+        let surviving = self.last_surviving_seq(shard);
         let confirmed = async {
             let committed = handle.read().await.ok()?;
-            handle.watch().wait_for(|shown| shown.applied >= committed.max(left)).await.ok()?;
+            handle.watch().wait_for(|progress| progress.applied >= committed.max(surviving)).await.ok()?;
             Some(())
         };
-        tokio::time::timeout(CONFIRM_WITHIN, confirmed).await.is_ok_and(|confirmed| confirmed.is_some())
+        tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await.is_ok_and(|confirmed| confirmed.is_some())
     }
 
     /// Returns the last seq that survives of a past incarnation's shard.
-    fn left_of(&self, shard: ShardId) -> Seq {
+    fn last_surviving_seq(&self, shard: ShardId) -> Seq {
         let state = self.catalog().state();
         let Some(row) = state.region(shard.origin.region) else { return Seq::ZERO };
-        let before = row.held_before(ShardId { origin: row.origin(), ..shard });
-        before.into_iter().find(|(past, _)| *past == shard).map(|(_, left)| left).unwrap_or_default()
+        let past_shards = row.recovery_targets(ShardId { origin: row.origin(), ..shard });
+        past_shards.into_iter().find(|(past, _)| *past == shard).map(|(_, surviving)| surviving).unwrap_or_default()
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use meridian_batch::{MaybeTraces, Traces};
 use meridian_metadata::{CatalogHandle, PeerChannels};
-use meridian_mirror::{DurableBoard, Links, Neighbours as _, NodeIdentity};
+use meridian_mirror::{DurableMarks, Links, RegionPeers as _, NodeIdentity};
 use meridian_region::Region;
 use meridian_shard::ShardHost;
 use meridian_transport::metrics::{Metrics, NodeLabel};
@@ -17,7 +17,7 @@ use meridian_wire::{ApiError, Reason};
 use tokio::sync::watch;
 
 use crate::erased_arc::ErasedArc;
-use crate::surroundings::Surroundings;
+use crate::surroundings::NodeInfo;
 
 /// The components that the node starts before its API services.
 pub struct NodeComponents {
@@ -30,11 +30,11 @@ pub struct NodeComponents {
     /// Channels to the peer listeners of all nodes in the cluster.
     pub channels: Arc<dyn PeerChannels>,
     /// Tracks how much of this region's data other regions have stored.
-    pub board: Arc<DurableBoard>,
+    pub board: Arc<DurableMarks>,
     pub clock: Arc<dyn Clock>,
     pub metrics: Arc<Metrics>,
     pub traces: MaybeTraces,
-    pub surroundings: Arc<dyn Surroundings>,
+    pub surroundings: Arc<dyn NodeInfo>,
 }
 
 struct Inner {
@@ -102,12 +102,12 @@ impl NodeContext {
     /// # Errors
     /// NOT_READY if the node is starting or stopping.
     pub fn check_readable(&self) -> Result<(), ApiError> {
-        let is_readable = self.is_ready() || self.reads_alone();
+        let is_readable = self.is_ready() || self.is_read_only();
         if is_readable { Ok(()) } else { Err(self.not_ready()) }
     }
 
     /// Whether the node serves reads but rejects publishes.
-    fn reads_alone(&self) -> bool {
+    fn is_read_only(&self) -> bool {
         self.0.readable.load(Ordering::Acquire) && !self.is_ready() && !self.is_draining()
     }
 
@@ -115,7 +115,7 @@ impl NodeContext {
     pub fn not_ready(&self) -> ApiError {
         let message = if self.is_draining() {
             "this node is stopping; try again, or use another node"
-        } else if self.reads_alone() {
+        } else if self.is_read_only() {
             "this node cannot find its shard leaders, or is still catching up. The node rejects writes, \
              and serves only reads from the start or from a cursor. Try again, or use another node. For \
              this node to recover, a majority of the region's nodes must be running and connected"
@@ -130,7 +130,7 @@ impl NodeContext {
         self.region().is_placed_elsewhere(shard)
     }
 
-    pub fn me(&self) -> &NodeIdentity {
+    pub fn local_node(&self) -> &NodeIdentity {
         &self.0.components.me
     }
 
@@ -154,7 +154,7 @@ impl NodeContext {
         &*self.0.components.channels
     }
 
-    pub fn board(&self) -> &DurableBoard {
+    pub fn durable_board(&self) -> &DurableMarks {
         &self.0.components.board
     }
 
@@ -166,7 +166,7 @@ impl NodeContext {
         &*self.0.components.clock
     }
 
-    pub fn surroundings(&self) -> &dyn Surroundings {
+    pub fn node_info(&self) -> &dyn NodeInfo {
         &*self.0.components.surroundings
     }
 

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use meridian_shard::Digested;
+use meridian_shard::DigestTotals;
 use parking_lot::Mutex;
 
-pub const TELL_EVERY: Duration = Duration::from_millis(500);
+pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The events and bytes read so far, for each part of a digest.
 #[derive(Debug, Default)]
-pub struct DigestProgress(Mutex<Counted>);
+pub struct DigestProgress(Mutex<Inner>);
 
 #[derive(Debug, Default)]
-struct Counted {
-    parts: Vec<Digested>,
-    has_news: bool,
+struct Inner {
+    parts: Vec<DigestTotals>,
+    has_update: bool,
 }
 
 /// The index of a part.
@@ -22,43 +22,43 @@ struct Counted {
 pub struct PartNo(usize);
 
 impl DigestProgress {
-    pub fn begin(&self) -> PartNo {
-        let mut counted = self.0.lock();
-        counted.parts.push(Digested::default());
-        PartNo(counted.parts.len() - 1)
+    pub fn add_part(&self) -> PartNo {
+        let mut inner = self.0.lock();
+        inner.parts.push(DigestTotals::default());
+        PartNo(inner.parts.len() - 1)
     }
 
     /// Sets a part's progress. It returns to zero if the part is restarted on another node.
-    pub fn count(&self, part: PartNo, so_far: Digested) {
-        let mut counted = self.0.lock();
-        counted.parts[part.0] = so_far;
-        counted.has_news = true;
+    pub fn set_progress(&self, part: PartNo, digested: DigestTotals) {
+        let mut inner = self.0.lock();
+        inner.parts[part.0] = digested;
+        inner.has_update = true;
     }
 
     /// Awaits a future that reports no progress, and keeps updates flowing meanwhile.
-    pub async fn while_waiting<T>(&self, wait: impl Future<Output = T>) -> T {
+    pub async fn keep_alive_during<T>(&self, wait: impl Future<Output = T>) -> T {
         tokio::pin!(wait);
         loop {
-            match tokio::time::timeout(TELL_EVERY, &mut wait).await {
-                Ok(done) => return done,
-                Err(_) => self.0.lock().has_news = true,
+            match tokio::time::timeout(REPORT_INTERVAL, &mut wait).await {
+                Ok(output) => return output,
+                Err(_) => self.0.lock().has_update = true,
             }
         }
     }
 
     /// The sum of all parts.
-    pub fn sum(&self) -> Digested {
-        let add = |sum: Digested, part: &Digested| Digested {
+    pub fn sum(&self) -> DigestTotals {
+        let add = |sum: DigestTotals, part: &DigestTotals| DigestTotals {
             events: sum.events + part.events,
             bytes: sum.bytes + part.bytes,
         };
-        self.0.lock().parts.iter().fold(Digested::default(), add)
+        self.0.lock().parts.iter().fold(DigestTotals::default(), add)
     }
 
     /// Returns the sum if there was progress since the last call. A hung disk must produce no updates.
-    pub fn news(&self) -> Option<Digested> {
-        let has_news = std::mem::take(&mut self.0.lock().has_news);
-        has_news.then(|| self.sum())
+    pub fn take_update(&self) -> Option<DigestTotals> {
+        let has_update = std::mem::take(&mut self.0.lock().has_update);
+        has_update.then(|| self.sum())
     }
 }
 
@@ -67,18 +67,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_is_not_silent_and_a_disk_that_hangs_is() {
-        let tally = DigestProgress::default();
-        let (first, second) = (tally.begin(), tally.begin());
-        assert_eq!(tally.news(), None);
-        tally.count(first, Digested { events: 3, bytes: 30 });
-        tally.count(second, Digested { events: 4, bytes: 40 });
-        assert_eq!(tally.news(), Some(Digested { events: 7, bytes: 70 }));
-        assert_eq!(tally.news(), None, "nothing has moved since");
-        let wait = tally.while_waiting(tokio::time::sleep(3 * TELL_EVERY));
-        tokio::time::timeout(2 * TELL_EVERY, wait).await.unwrap_err();
-        assert_eq!(tally.news(), Some(Digested { events: 7, bytes: 70 }));
-        tally.count(first, Digested::default());
-        assert_eq!(tally.news(), Some(Digested { events: 4, bytes: 40 }), "it begins anew elsewhere");
+    async fn reports_while_waiting_but_not_while_stalled() {
+        let progress = DigestProgress::default();
+        let (first, second) = (progress.add_part(), progress.add_part());
+        assert_eq!(progress.take_update(), None);
+        progress.set_progress(first, DigestTotals { events: 3, bytes: 30 });
+        progress.set_progress(second, DigestTotals { events: 4, bytes: 40 });
+        assert_eq!(progress.take_update(), Some(DigestTotals { events: 7, bytes: 70 }));
+        assert_eq!(progress.take_update(), None, "nothing has moved since");
+        let wait = progress.keep_alive_during(tokio::time::sleep(3 * REPORT_INTERVAL));
+        tokio::time::timeout(2 * REPORT_INTERVAL, wait).await.unwrap_err();
+        assert_eq!(progress.take_update(), Some(DigestTotals { events: 7, bytes: 70 }));
+        progress.set_progress(first, DigestTotals::default());
+        assert_eq!(progress.take_update(), Some(DigestTotals { events: 4, bytes: 40 }), "it begins anew elsewhere");
     }
 }

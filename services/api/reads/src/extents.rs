@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_types::{Lane, Offset, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::gather::{Gathered, SEEK_WITHIN, not_here};
+use crate::gather::{Gathered, GATHER_TIMEOUT, unserved_shards};
 use crate::peers::PeerError;
 use crate::reads::Reads;
 
@@ -17,14 +17,14 @@ pub struct Extent {
     pub end: Offset,
     pub bytes: u64,
     /// The first offset at or after the requested time, or `end` if there is none.
-    pub at: Offset,
+    pub time_offset: Offset,
     /// Offset at which readers wait for an open transaction, or the lane's end if there is none.
     pub stable: Offset,
 }
 
 impl Reads {
     /// Offset at which an open transaction blocks the readers of a lane, if any.
-    pub fn held_up_at(&self, extent: &Extent) -> Option<Offset> {
+    pub fn blocked_at(&self, extent: &Extent) -> Option<Offset> {
         Some(self.stable_offset(extent.lane, extent.stable, extent.end)).filter(|stable| *stable < extent.end)
     }
 
@@ -37,11 +37,11 @@ impl Reads {
     /// Returns the offset before which readers do not wait for open transactions, because they were skipped or their
     /// origin no longer exists.
     pub fn skipped_before(&self, lane: Lane) -> Offset {
-        if self.is_written(lane) { self.region().placement().skipped_before(lane) } else { Offset(u64::MAX) }
+        if self.has_live_origin(lane) { self.region().placement().skipped_before(lane) } else { Offset(u64::MAX) }
     }
 
     /// Returns whether a lane's origin can still write to it: its region was neither restored nor removed.
-    pub fn is_written(&self, lane: Lane) -> bool {
+    pub fn has_live_origin(&self, lane: Lane) -> bool {
         let state = self.catalog().state();
         state.region(lane.origin.region).is_some_and(|region| region.origin() == lane.origin)
             && state.nodes().any(|node| node.region == lane.origin.region)
@@ -57,7 +57,7 @@ impl Reads {
         shards: impl IntoIterator<Item = ShardId>,
         time: Option<Timestamp>,
     ) -> Result<Vec<Extent>, ApiError> {
-        let Gathered { parts, missing } = self.extents_in_reach(stream, shards, time, SEEK_WITHIN).await?;
+        let Gathered { parts, missing } = self.reachable_extents(stream, shards, time, GATHER_TIMEOUT).await?;
         if let Some(&shard) = missing.first() {
             return Err(self.shard_unreachable(shard));
         }
@@ -70,27 +70,27 @@ impl Reads {
     ///
     /// # Errors
     /// DAMAGED.
-    pub async fn extents_in_reach(
+    pub async fn reachable_extents(
         &self,
         stream: StreamId,
         shards: impl IntoIterator<Item = ShardId>,
         time: Option<Timestamp>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Gathered<Vec<Extent>>, ApiError> {
-        let here = |shards| self.extents_here(stream, shards, time);
-        let there = |node, shards: Vec<ShardId>| async move {
-            let answer = self.peers().extents(node, stream, &shards, time.map(|time| time.0)).await?;
-            Ok((extents_of(&answer).map_err(PeerError::Refused)?, not_here(&answer.not_here)))
+        let local = |shards| self.local_extents(stream, shards, time);
+        let remote = |node, shards: Vec<ShardId>| async move {
+            let response = self.peers().extents(node, stream, &shards, time.map(|time| time.0)).await?;
+            Ok((extents_from_wire(&response).map_err(PeerError::Rejected)?, unserved_shards(&response.not_here)))
         };
-        self.gather(shards, patience, here, there).await
+        self.gather(shards, timeout, local, remote).await
     }
 }
 
-pub(crate) fn extents_of(answer: &v1::ReadExtentsResponse) -> Result<Vec<Extent>, ApiError> {
-    answer.lanes.iter().map(extent).collect()
+pub(crate) fn extents_from_wire(response: &v1::ReadExtentsResponse) -> Result<Vec<Extent>, ApiError> {
+    response.lanes.iter().map(extent_from_wire).collect()
 }
 
-fn extent(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
+fn extent_from_wire(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
     let lane = extent
         .lane
         .as_ref()
@@ -101,18 +101,18 @@ fn extent(extent: &v1::ReadExtent) -> Result<Extent, ApiError> {
         start: Offset(extent.start),
         end,
         bytes: extent.bytes,
-        at: extent.at.map_or(end, Offset),
+        time_offset: extent.at.map_or(end, Offset),
         stable: extent.stable.map_or(end, Offset),
     })
 }
 
-pub fn lanes_of(extents: Vec<Extent>) -> Vec<v1::ReadExtent> {
+pub fn extents_to_wire(extents: Vec<Extent>) -> Vec<v1::ReadExtent> {
     let lanes = extents.into_iter().map(|extent| v1::ReadExtent {
         lane: Some(extent.lane.into()),
         start: extent.start.0,
         end: extent.end.0,
         bytes: extent.bytes,
-        at: Some(extent.at.0),
+        at: Some(extent.time_offset.0),
         stable: (extent.stable < extent.end).then_some(extent.stable.0),
     });
     lanes.collect()

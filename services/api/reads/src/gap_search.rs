@@ -1,9 +1,9 @@
 //! Decides where a read of a lane meets a gap, and which other region fills it. Pure.
 
-use meridian_storage::index::Fate;
+use meridian_storage::index::TransactionStatus;
 use meridian_types::{Offset, RegionName};
 
-use crate::elsewhere::Holding;
+use crate::elsewhere::RemoteRange;
 use crate::lane_read::LaneBatch;
 
 /// How a reader treats transactions and gaps.
@@ -35,7 +35,7 @@ pub(crate) fn split_at_gap(
     lane_end: Offset,
     mode: ReadMode,
 ) -> Option<LocalGap> {
-    let is_unknown = |batch: &LaneBatch| mode != ReadMode::Uncommitted && batch.fate == Fate::Unknown;
+    let is_unknown = |batch: &LaneBatch| mode != ReadMode::Uncommitted && batch.fate == TransactionStatus::Unknown;
     batches.retain(|batch| batch.next() > from);
     let is_break =
         |pair: &[LaneBatch]| pair[1].base > pair[0].next() || (is_unknown(&pair[1]) && !is_unknown(&pair[0]));
@@ -78,7 +78,7 @@ impl GapSearch {
     }
 
     /// Returns whether to fetch from this node. Trimmed offsets are never fetched, even if the node still has them.
-    pub fn should_fetch(&mut self, holding: &Holding, first_untrimmed: Offset) -> bool {
+    pub fn should_fetch(&mut self, holding: &RemoteRange, first_untrimmed: Offset) -> bool {
         let first = holding.start.max(first_untrimmed).max(self.from);
         if first > self.from && first < holding.end {
             self.resume_at = self.resume_at.min(first);
@@ -95,13 +95,13 @@ impl GapSearch {
             return false;
         }
         let is_usable =
-            |batch: &&LaneBatch| batch.base < self.gap.next && !(needs_outcome && batch.fate == Fate::Open);
+            |batch: &&LaneBatch| batch.base < self.gap.next && !(needs_outcome && batch.fate == TransactionStatus::Open);
         let usable = batches.iter().take_while(is_usable).count();
         batches.truncate(usable);
         usable > 0
     }
 
-    pub fn record_failure(&mut self, holding: &Holding) {
+    pub fn record_failure(&mut self, holding: &RemoteRange) {
         self.failed_region = Some(holding.region.clone());
     }
 

@@ -1,6 +1,6 @@
 //! Tests of gap detection, and of the search in other regions.
 
-use meridian_storage::index::Fate::{Aborted, Committed, Open, Unknown};
+use meridian_storage::index::TransactionStatus::{Aborted, Committed, Open, Unknown};
 use meridian_types::NodeId;
 
 use super::*;
@@ -9,9 +9,9 @@ const END: Offset = Offset(150);
 const MODES: [ReadMode; 3] = [ReadMode::Uncommitted, ReadMode::Committed, ReadMode::Subscription];
 
 /// Builds batches of five events from their base offsets and outcomes.
-fn batches(stored: &[(u64, Fate)]) -> Vec<LaneBatch> {
+fn batches(stored: &[(u64, TransactionStatus)]) -> Vec<LaneBatch> {
     let batch =
-        |&(base, fate): &(u64, Fate)| LaneBatch { events: 5, fate, ..LaneBatch::none_before(Offset(base)) };
+        |&(base, fate): &(u64, TransactionStatus)| LaneBatch { events: 5, fate, ..LaneBatch::gap_before(Offset(base)) };
     stored.iter().map(batch).collect()
 }
 
@@ -20,15 +20,15 @@ fn gap(next: u64, is_undecided: bool) -> LocalGap {
 }
 
 /// Returns the number of batches that remain, and the gap at `from`.
-fn split(stored: &[(u64, Fate)], from: u64, mode: ReadMode) -> (usize, Option<LocalGap>) {
+fn split(stored: &[(u64, TransactionStatus)], from: u64, mode: ReadMode) -> (usize, Option<LocalGap>) {
     let mut read = batches(stored);
     let found = split_at_gap(&mut read, Offset(from), END, mode);
     (read.len(), found)
 }
 
-fn holding(start: u64, end: u64) -> Holding {
+fn remote_range(start: u64, end: u64) -> RemoteRange {
     let region = RegionName::new("us".to_owned()).unwrap();
-    Holding { region, node: NodeId(1), start: Offset(start), end: Offset(end) }
+    RemoteRange { region, node: NodeId(1), start: Offset(start), end: Offset(end) }
 }
 
 /// Starts a search for the offsets from 10 to 100.
@@ -36,7 +36,7 @@ fn start_search(mode: ReadMode, is_undecided: bool) -> GapSearch {
     GapSearch::new(Offset(10), gap(100, is_undecided), mode)
 }
 
-fn accepted(search: &mut GapSearch, stored: &[(u64, Fate)]) -> usize {
+fn accepted(search: &mut GapSearch, stored: &[(u64, TransactionStatus)]) -> usize {
     let mut fetched = batches(stored);
     if search.accept(&mut fetched) { fetched.len() } else { 0 }
 }
@@ -47,7 +47,7 @@ fn read_ends_before_a_gap_and_the_next_read_finds_it() {
         assert_eq!(split(&[(0, Committed), (5, Committed), (20, Committed)], 3, mode), (2, None));
         assert_eq!(split(&[(20, Committed)], 10, mode), (1, Some(gap(20, false))));
         assert_eq!(split(&[], 150, mode), (0, None));
-        let mut nothing_retained = vec![LaneBatch::none_before(END)];
+        let mut nothing_retained = vec![LaneBatch::gap_before(END)];
         assert_eq!(split_at_gap(&mut nothing_retained, Offset(25), END, mode), Some(gap(150, false)));
     }
 }
@@ -69,9 +69,9 @@ fn skips_to_the_first_offset_that_any_region_has() {
     for mode in MODES {
         let mut search = start_search(mode, false);
         for (start, end) in [(50, 150), (20, 30), (100, 150), (0, 10)] {
-            assert!(!search.should_fetch(&holding(start, end), Offset::ZERO));
+            assert!(!search.should_fetch(&remote_range(start, end), Offset::ZERO));
         }
-        assert!(search.should_fetch(&holding(0, 150), Offset::ZERO));
+        assert!(search.should_fetch(&remote_range(0, 150), Offset::ZERO));
         assert_eq!(accepted(&mut search, &[(40, Committed)]), 0, "that region has a gap too");
         assert_eq!(search.finish(), Fallback::SkipTo(Offset(20)));
     }
@@ -80,8 +80,8 @@ fn skips_to_the_first_offset_that_any_region_has() {
 #[test]
 fn does_not_fetch_trimmed_offsets() {
     let mut search = start_search(ReadMode::Subscription, false);
-    assert!(!search.should_fetch(&holding(0, 30), Offset(40)));
-    assert!(!search.should_fetch(&holding(0, 150), Offset(40)));
+    assert!(!search.should_fetch(&remote_range(0, 30), Offset(40)));
+    assert!(!search.should_fetch(&remote_range(0, 150), Offset(40)));
     assert_eq!(search.finish(), Fallback::SkipTo(Offset(40)));
 }
 
@@ -108,10 +108,10 @@ fn accepts_only_decided_batches_when_the_outcome_is_needed() {
 fn kafka_retries_a_failed_fetch_and_a_subscription_continues_locally() {
     let after_failure = |mode| {
         let mut search = start_search(mode, false);
-        search.record_failure(&holding(0, 150));
+        search.record_failure(&remote_range(0, 150));
         search.finish()
     };
-    assert_eq!(after_failure(ReadMode::Committed), Fallback::Retry(holding(0, 150).region));
+    assert_eq!(after_failure(ReadMode::Committed), Fallback::Retry(remote_range(0, 150).region));
     assert_eq!(after_failure(ReadMode::Subscription), Fallback::ReadLocal);
     assert_eq!(start_search(ReadMode::Committed, false).finish(), Fallback::SkipTo(Offset(100)));
 }

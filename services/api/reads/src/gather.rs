@@ -10,12 +10,12 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::peers::PeerError;
-use crate::read_source::{ReadSource, choose};
+use crate::read_source::{ReadSource, choose_source};
 use crate::reads::Reads;
 
 /// Timeout for finding a node that serves a shard. Elections and failovers finish within this time.
-pub const SEEK_WITHIN: Duration = Duration::from_secs(3);
-const SEEK_EVERY: Duration = Duration::from_millis(50);
+pub const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// The collected responses, and the shards that no reachable node serves.
@@ -44,9 +44,9 @@ impl Reads {
     /// Returns the shard of a lane, or `None` if its origin is not in the catalog.
     pub fn shard_of(&self, lane: Lane) -> Option<ShardId> {
         let state = self.catalog().state();
-        let writer = state.region(lane.origin.region)?;
-        let is_known = writer.origins().any(|origin| origin == lane.origin);
-        let no = shard_of(lane.stream, lane.partition, writer.shards);
+        let origin_region = state.region(lane.origin.region)?;
+        let is_known = origin_region.origins().any(|origin| origin == lane.origin);
+        let no = shard_of(lane.stream, lane.partition, origin_region.shards);
         is_known.then_some(ShardId { origin: lane.origin, no })
     }
 
@@ -54,14 +54,14 @@ impl Reads {
     pub fn shards_of_stream(&self, row: &StreamRow) -> BTreeSet<ShardId> {
         let state = self.catalog().state();
         let partitions = || (0..row.settings.partitions).map(Partition);
-        let of_region = |region: &RegionRow| {
+        let region_shards = |region: &RegionRow| {
             let numbers: BTreeSet<ShardNo> =
                 partitions().map(|partition| shard_of(row.id, partition, region.shards)).collect();
             let shards =
                 region.origins().flat_map(|origin| numbers.iter().map(move |&no| ShardId { origin, no }));
             shards.collect::<Vec<_>>()
         };
-        state.regions().flat_map(|region| of_region(region)).collect()
+        state.regions().flat_map(|region| region_shards(region)).collect()
     }
 
     /// Queries each shard once. `local` handles the shards that this node serves. `remote` queries another node, and
@@ -69,69 +69,69 @@ impl Reads {
     pub async fn gather<T, H, O>(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
-        patience: Duration,
-        here: impl Fn(Vec<ShardId>) -> H,
-        there: impl Fn(NodeId, Vec<ShardId>) -> O,
+        timeout: Duration,
+        local: impl Fn(Vec<ShardId>) -> H,
+        remote: impl Fn(NodeId, Vec<ShardId>) -> O,
     ) -> Result<Gathered<T>, ApiError>
     where
         H: Future<Output = Result<T, ApiError>>,
         O: Future<Output = Result<(T, BTreeSet<ShardId>), PeerError>>,
     {
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         let mut missing: BTreeSet<ShardId> = shards.into_iter().collect();
-        let mut shunned: BTreeMap<ShardId, BTreeSet<NodeId>> = BTreeMap::new();
+        let mut excluded: BTreeMap<ShardId, BTreeSet<NodeId>> = BTreeMap::new();
         let mut parts = Vec::new();
         loop {
-            let mut asked: BTreeMap<ReadSource, Vec<ShardId>> = BTreeMap::new();
+            let mut by_source: BTreeMap<ReadSource, Vec<ShardId>> = BTreeMap::new();
             for &shard in &missing {
-                let source = choose(
-                    ReadSource::Nowhere,
+                let source = choose_source(
+                    ReadSource::Unavailable,
                     &self.region().holders(shard),
-                    shunned.entry(shard).or_default(),
+                    excluded.entry(shard).or_default(),
                 );
-                asked.entry(source).or_default().push(shard);
+                by_source.entry(source).or_default().push(shard);
             }
-            let mine = asked.remove(&ReadSource::Here);
-            missing.retain(|shard| !mine.as_ref().is_some_and(|mine| mine.contains(shard)));
-            let mine = async { if let Some(mine) = mine { here(mine).await.map(Some) } else { Ok(None) } };
-            let others = asked.into_iter().filter_map(|(source, shards)| match source {
-                ReadSource::At(node) => Some((node, shards)),
-                ReadSource::Here | ReadSource::Nowhere => None,
+            let local_part = by_source.remove(&ReadSource::Local);
+            missing.retain(|shard| !local_part.as_ref().is_some_and(|local_part| local_part.contains(shard)));
+            let local_part = async { if let Some(local_part) = local_part { local(local_part).await.map(Some) } else { Ok(None) } };
+            let others = by_source.into_iter().filter_map(|(source, shards)| match source {
+                ReadSource::Peer(node) => Some((node, shards)),
+                ReadSource::Local | ReadSource::Unavailable => None,
             });
-            let answers = others.map(|(node, shards)| {
-                let answer = there(node, shards.clone());
-                async move { (node, answer.await, shards) }
+            let responses = others.map(|(node, shards)| {
+                let response = remote(node, shards.clone());
+                async move { (node, response.await, shards) }
             });
-            let (mine, answers) = join(mine, join_all(answers)).await;
-            parts.extend(mine?);
-            let nobody = answers.is_empty();
-            for (node, answer, shards) in answers {
-                let refused = match answer {
-                    Ok((part, not_here)) => {
+            let (local_part, responses) = join(local_part, join_all(responses)).await;
+            parts.extend(local_part?);
+            let no_candidates = responses.is_empty();
+            for (node, response, shards) in responses {
+                let unserved = match response {
+                    Ok((part, not_served)) => {
                         parts.push(part);
-                        not_here
+                        not_served
                     }
-                    Err(PeerError::Refused(error)) => return Err(error),
-                    Err(PeerError::Unreachable(why)) => {
-                        tracing::debug!(%node, why, "a node did not report its lanes");
+                    Err(PeerError::Rejected(error)) => return Err(error),
+                    Err(PeerError::Unreachable(reason)) => {
+                        tracing::debug!(%node, reason, "a node did not report its lanes");
                         shards.iter().copied().collect()
                     }
                 };
                 for shard in shards {
-                    if refused.contains(&shard) {
-                        shunned.entry(shard).or_default().insert(node);
+                    if unserved.contains(&shard) {
+                        excluded.entry(shard).or_default().insert(node);
                     } else {
                         missing.remove(&shard);
                     }
                 }
             }
-            if missing.is_empty() || (nobody && Instant::now() >= deadline) {
+            if missing.is_empty() || (no_candidates && Instant::now() >= deadline) {
                 return Ok(Gathered { parts, missing });
             }
-            if nobody {
+            if no_candidates {
                 // Every replica has been tried. One may serve the shard after an election.
-                shunned.clear();
-                tokio::time::sleep(SEEK_EVERY).await;
+                excluded.clear();
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
@@ -140,14 +140,14 @@ impl Reads {
     pub async fn gather_all<T, H, O>(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
-        here: impl Fn(Vec<ShardId>) -> H,
-        there: impl Fn(NodeId, Vec<ShardId>) -> O,
+        local: impl Fn(Vec<ShardId>) -> H,
+        remote: impl Fn(NodeId, Vec<ShardId>) -> O,
     ) -> Result<Vec<T>, ApiError>
     where
         H: Future<Output = Result<T, ApiError>>,
         O: Future<Output = Result<(T, BTreeSet<ShardId>), PeerError>>,
     {
-        let Gathered { parts, missing } = self.gather(shards, SEEK_WITHIN, here, there).await?;
+        let Gathered { parts, missing } = self.gather(shards, GATHER_TIMEOUT, local, remote).await?;
         match missing.first() {
             Some(&shard) => Err(self.shard_unreachable(shard)),
             None => Ok(parts),
@@ -157,6 +157,6 @@ impl Reads {
 
 /// Parses the shards that a node reports as not served. Malformed entries are skipped, since they cannot have been
 /// requested.
-pub fn not_here(shards: &[v1::ShardRef]) -> BTreeSet<ShardId> {
+pub fn unserved_shards(shards: &[v1::ShardRef]) -> BTreeSet<ShardId> {
     shards.iter().filter_map(|shard| ShardId::try_from(shard).ok()).collect()
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use meridian_region::Route;
-use meridian_storage::KeptRow;
+use meridian_storage::StateRow;
 use meridian_types::{NodeId, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 
-use crate::gather::{Gathered, not_here};
-use crate::own_replicas::blocking;
+use crate::gather::{Gathered, unserved_shards};
+use crate::own_replicas::run_blocking;
 use crate::peers::PeerError;
 use crate::reads::Reads;
 
@@ -19,7 +19,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Selects a page of rows.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct RowQuery {
     /// The prefix of the keys.
     pub prefix: Vec<u8>,
     /// If set, only keys after this one are returned.
@@ -28,7 +28,7 @@ pub struct Wanted {
     pub limit: usize,
 }
 
-impl Wanted {
+impl RowQuery {
     fn to_request(&self) -> v1::ReadKeptRequest {
         v1::ReadKeptRequest {
             prefix: self.prefix.clone().into(),
@@ -39,19 +39,19 @@ impl Wanted {
     }
 }
 
-pub type ByShard = Vec<(ShardId, Vec<KeptRow>)>;
+pub type RowsByShard = Vec<(ShardId, Vec<StateRow>)>;
 
 impl Reads {
     /// Reads rows from the given shards. Shards that no reachable node serves are omitted.
-    pub async fn kept_rows(
+    pub async fn read_rows(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
-        wanted: &Wanted,
-    ) -> Result<ByShard, ApiError> {
-        let here = |shards| self.kept_here(shards, wanted.clone());
-        let there = |node, shards| self.kept_at(node, shards, wanted);
+        query: &RowQuery,
+    ) -> Result<RowsByShard, ApiError> {
+        let local = |shards| self.read_local_rows(shards, query.clone());
+        let remote = |node, shards| self.read_remote_rows(node, shards, query);
         // Omitted shards are mostly mirrors of a region that has never connected.
-        let Gathered { parts, .. } = self.gather(shards, Duration::ZERO, here, there).await?;
+        let Gathered { parts, .. } = self.gather(shards, Duration::ZERO, local, remote).await?;
         Ok(parts.concat())
     }
 
@@ -60,26 +60,26 @@ impl Reads {
     pub async fn confirmed_rows(
         &self,
         mut shards: BTreeSet<ShardId>,
-        wanted: &Wanted,
-    ) -> Result<ByShard, ApiError> {
-        let (me, home) = (self.me().node, self.host().home());
+        query: &RowQuery,
+    ) -> Result<RowsByShard, ApiError> {
+        let (self_id, home) = (self.local_node().node, self.host().local_origin());
         let mut by_leader: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
         for &shard in shards.iter().filter(|shard| shard.origin == home) {
             match self.region().route(shard) {
-                Route::Here(_) => by_leader.entry(me).or_default().push(shard),
-                Route::There(node) => by_leader.entry(node).or_default().push(shard),
-                Route::Nowhere => {}
+                Route::Local(_) => by_leader.entry(self_id).or_default().push(shard),
+                Route::Remote(node) => by_leader.entry(node).or_default().push(shard),
+                Route::NoLeader => {}
             }
         }
         let reads = by_leader.into_iter().map(|(leader, led)| async move {
-            let read = tokio::time::timeout(LEADER_TIMEOUT, self.rows_at_leader(leader, led, wanted));
+            let read = tokio::time::timeout(LEADER_TIMEOUT, self.rows_at_leader(leader, led, query));
             read.await.ok().flatten().unwrap_or_default()
         });
         let mut rows = join_all(reads).await.concat();
         for (shard, _) in &rows {
             shards.remove(shard);
         }
-        rows.extend(self.kept_rows(shards, wanted).await?);
+        rows.extend(self.read_rows(shards, query).await?);
         Ok(rows)
     }
 
@@ -88,66 +88,66 @@ impl Reads {
         &self,
         leader: NodeId,
         mut shards: Vec<ShardId>,
-        wanted: &Wanted,
-    ) -> Option<ByShard> {
+        query: &RowQuery,
+    ) -> Option<RowsByShard> {
         // Only the confirmation is needed, not the extents of a stream.
         let no_stream = StreamId(0);
-        if leader == self.me().node {
-            let (_, unconfirmed) = self.confirmed_here(no_stream, &shards).await.ok()?;
+        if leader == self.local_node().node {
+            let (_, unconfirmed) = self.local_confirmed_extents(no_stream, &shards).await.ok()?;
             shards.retain(|shard| !unconfirmed.contains(shard));
-            self.kept_here(shards, wanted.clone()).await.ok()
+            self.read_local_rows(shards, query.clone()).await.ok()
         } else {
-            let answer = self.peers().latest(leader, no_stream, &shards).await.ok()?;
-            let unconfirmed = not_here(&answer.not_here);
+            let response = self.peers().confirmed_extents(leader, no_stream, &shards).await.ok()?;
+            let unconfirmed = unserved_shards(&response.not_here);
             shards.retain(|shard| !unconfirmed.contains(shard));
-            Some(self.kept_at(leader, shards, wanted).await.ok()?.0)
+            Some(self.read_remote_rows(leader, shards, query).await.ok()?.0)
         }
     }
 
     /// Returns the rows in another node's replicas, and the shards that it does not serve.
-    async fn kept_at(
+    async fn read_remote_rows(
         &self,
         node: NodeId,
         shards: Vec<ShardId>,
-        wanted: &Wanted,
-    ) -> Result<(ByShard, BTreeSet<ShardId>), PeerError> {
+        query: &RowQuery,
+    ) -> Result<(RowsByShard, BTreeSet<ShardId>), PeerError> {
         // Send one request per shard, because a message may only fit the rows of one.
-        let ask = |shard| async move { self.peers().kept(node, &[shard], wanted.to_request()).await };
-        let answers = try_join_all(shards.into_iter().map(ask)).await?;
-        let of = |rows: v1::KeptRows| {
+        let fetch = |shard| async move { self.peers().read_stored_rows(node, &[shard], query.to_request()).await };
+        let responses = try_join_all(shards.into_iter().map(fetch)).await?;
+        let parse = |rows: v1::KeptRows| {
             let shard = ShardId::try_from(rows.shard.as_ref()?).ok()?;
-            let row = |row: v1::KeptRow| KeptRow { key: row.key, value: row.value };
+            let row = |row: v1::KeptRow| StateRow { key: row.key, value: row.value };
             Some((shard, rows.rows.into_iter().map(row).collect()))
         };
-        let missing = answers.iter().flat_map(|answer| not_here(&answer.not_here)).collect();
-        let rows: ByShard = answers.into_iter().flat_map(|answer| answer.shards).filter_map(of).collect();
+        let missing = responses.iter().flat_map(|response| unserved_shards(&response.not_here)).collect();
+        let rows: RowsByShard = responses.into_iter().flat_map(|response| response.shards).filter_map(parse).collect();
         Ok((rows, missing))
     }
 
     /// Reads rows from this node's replicas.
-    pub async fn kept_here(&self, shards: Vec<ShardId>, wanted: Wanted) -> Result<ByShard, ApiError> {
+    pub async fn read_local_rows(&self, shards: Vec<ShardId>, query: RowQuery) -> Result<RowsByShard, ApiError> {
         let reader = self.host().reader();
-        blocking(move || {
-            let of = |shard: ShardId| {
-                let Wanted { prefix, after, limit } = &wanted;
-                Ok((shard, reader.kept(shard, prefix, after.as_deref(), *limit)?))
+        run_blocking(move || {
+            let read_shard = |shard: ShardId| {
+                let RowQuery { prefix, after, limit } = &query;
+                Ok((shard, reader.kept_rows(shard, prefix, after.as_deref(), *limit)?))
             };
-            shards.into_iter().map(of).collect()
+            shards.into_iter().map(read_shard).collect()
         })
         .await
     }
 }
 
-pub fn rows_of(rows: ByShard) -> Vec<v1::KeptRows> {
-    let row = |KeptRow { key, value }: KeptRow| v1::KeptRow { key, value };
-    let of = |(shard, rows): (ShardId, Vec<KeptRow>)| v1::KeptRows {
+pub fn rows_to_wire(rows: RowsByShard) -> Vec<v1::KeptRows> {
+    let row = |StateRow { key, value }: StateRow| v1::KeptRow { key, value };
+    let to_wire = |(shard, rows): (ShardId, Vec<StateRow>)| v1::KeptRows {
         shard: Some(shard.into()),
         rows: rows.into_iter().map(row).collect(),
     };
-    rows.into_iter().map(of).collect()
+    rows.into_iter().map(to_wire).collect()
 }
 
-pub fn wanted_by(request: &v1::ReadKeptRequest) -> Wanted {
+pub fn query_from_wire(request: &v1::ReadKeptRequest) -> RowQuery {
     let after = Some(request.after.to_vec()).filter(|after| !after.is_empty());
-    Wanted { prefix: request.prefix.to_vec(), after, limit: request.limit as usize }
+    RowQuery { prefix: request.prefix.to_vec(), after, limit: request.limit as usize }
 }

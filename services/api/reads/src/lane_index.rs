@@ -7,29 +7,29 @@ use std::collections::BTreeMap;
 use meridian_types::{Lane, Offset, ProducerId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
-use crate::own_replicas::blocking;
+use crate::own_replicas::run_blocking;
 use crate::reads::Reads;
 
 /// Maximum number of producers listed for a lane, excluding those with an open transaction.
-const PRODUCERS_LISTED: usize = 1000;
+const MAX_LISTED_PRODUCERS: usize = 1000;
 
 /// Queries the index of this node's replica.
-pub async fn lane_index_here(
+pub async fn local_lane_index(
     reads: &Reads,
     lane: Lane,
     request: &v1::ReadLaneIndexRequest,
 ) -> Result<v1::ReadLaneIndexResponse, ApiError> {
     let (reader, time, with_producers) = (reads.host().reader(), request.time_ms, request.with_producers);
-    blocking(move || {
+    run_blocking(move || {
         let Some(state) = reader.lane(lane)? else { return Ok(v1::ReadLaneIndexResponse::default()) };
-        let at = reader.offset_at(lane, time.map_or(state.max_timestamp, Timestamp))?;
+        let offset = reader.offset_at(lane, time.map_or(state.max_timestamp, Timestamp))?;
         let mut producers = Vec::new();
         if with_producers {
-            let open = reader.open_transactions()?.into_iter().filter(|(of, _)| *of == lane);
+            let open = reader.open_transactions()?.into_iter().filter(|(open_lane, _)| *open_lane == lane);
             let open: BTreeMap<ProducerId, Offset> =
-                open.map(|(_, open)| (open.producer, open.first)).collect();
+                open.map(|(_, open)| (open.producer, open.first_offset)).collect();
             let mut states: BTreeMap<_, _> =
-                reader.producers(lane, ProducerId(0), PRODUCERS_LISTED)?.into_iter().collect();
+                reader.producers(lane, ProducerId(0), MAX_LISTED_PRODUCERS)?.into_iter().collect();
             for id in open.keys() {
                 states.extend(reader.producers(lane, *id, 1)?);
             }
@@ -41,7 +41,7 @@ pub async fn lane_index_here(
                 transaction_start: open.get(&id).map(|first| first.0),
             }));
         }
-        Ok(v1::ReadLaneIndexResponse { at: at.map(|at| at.0), producers })
+        Ok(v1::ReadLaneIndexResponse { at: offset.map(|offset| offset.0), producers })
     })
     .await
 }

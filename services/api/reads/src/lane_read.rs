@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use meridian_batch::{BatchError, BatchView, outside_transaction};
-use meridian_storage::index::Fate;
+use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset};
 use meridian_wire::v1::read_lane_response::Fate as Told;
 use meridian_wire::{ApiError, Reason};
@@ -17,13 +17,13 @@ pub struct LaneBatch {
     pub hlc: u64,
     pub batch: Bytes,
     /// The outcome of the batch's transaction.
-    pub fate: Fate,
+    pub fate: TransactionStatus,
 }
 
 impl LaneBatch {
     /// Returns an empty batch, which signals that nothing before `base` is retained.
-    pub fn none_before(base: Offset) -> Self {
-        Self { base, events: 0, hlc: 0, batch: Bytes::new(), fate: Fate::Committed }
+    pub fn gap_before(base: Offset) -> Self {
+        Self { base, events: 0, hlc: 0, batch: Bytes::new(), fate: TransactionStatus::Committed }
     }
 
     pub fn next(&self) -> Offset {
@@ -32,47 +32,47 @@ impl LaneBatch {
 
     /// Returns whether read-committed readers skip this batch, because it is a marker or was aborted.
     pub fn is_hidden(&self) -> bool {
-        self.fate == Fate::Aborted || BatchView::new(&self.batch).is_ok_and(|view| view.is_control())
+        self.fate == TransactionStatus::Aborted || BatchView::new(&self.batch).is_ok_and(|view| view.is_control())
     }
 }
 
 /// Converts a read and its end offset for native readers, which are unaware of transactions. Committed batches appear
 /// as plain batches, the read ends at an open transaction, and batches with an unknown outcome become a gap.
-pub fn committed((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch>, Offset) {
-    let mut given: Vec<LaneBatch> = Vec::with_capacity(batches.len());
+pub fn committed_view((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<LaneBatch>, Offset) {
+    let mut visible: Vec<LaneBatch> = Vec::with_capacity(batches.len());
     for batch in batches {
-        if batch.fate == Fate::Unknown {
+        if batch.fate == TransactionStatus::Unknown {
             // Consecutive batches with an unknown outcome form one gap.
-            given.pop_if(|last| last.fate == Fate::Unknown);
+            visible.pop_if(|last| last.fate == TransactionStatus::Unknown);
         }
-        given.push(match batch.fate {
-            Fate::Open => {
+        visible.push(match batch.fate {
+            TransactionStatus::Open => {
                 end = batch.base;
                 break;
             }
-            Fate::Unknown => LaneBatch { fate: Fate::Unknown, ..LaneBatch::none_before(batch.next()) },
+            TransactionStatus::Unknown => LaneBatch { fate: TransactionStatus::Unknown, ..LaneBatch::gap_before(batch.next()) },
             _ if batch.is_hidden() => batch,
-            Fate::Committed | Fate::Aborted => LaneBatch { batch: outside_transaction(batch.batch), ..batch },
+            TransactionStatus::Committed | TransactionStatus::Aborted => LaneBatch { batch: outside_transaction(batch.batch), ..batch },
         });
     }
-    (given, end)
+    (visible, end)
 }
 
-pub fn fate_to_wire(fate: Fate) -> Told {
+pub fn fate_to_wire(fate: TransactionStatus) -> Told {
     match fate {
-        Fate::Committed => Told::Unspecified,
-        Fate::Open => Told::Open,
-        Fate::Aborted => Told::Aborted,
-        Fate::Unknown => Told::Unknown,
+        TransactionStatus::Committed => Told::Unspecified,
+        TransactionStatus::Open => Told::Open,
+        TransactionStatus::Aborted => Told::Aborted,
+        TransactionStatus::Unknown => Told::Unknown,
     }
 }
 
-pub(crate) fn fate_of(told: Told) -> Fate {
-    match told {
-        Told::Unspecified => Fate::Committed,
-        Told::Open => Fate::Open,
-        Told::Aborted => Fate::Aborted,
-        Told::Unknown => Fate::Unknown,
+pub(crate) fn fate_from_wire(wire: Told) -> TransactionStatus {
+    match wire {
+        Told::Unspecified => TransactionStatus::Committed,
+        Told::Open => TransactionStatus::Open,
+        Told::Aborted => TransactionStatus::Aborted,
+        Told::Unknown => TransactionStatus::Unknown,
     }
 }
 
@@ -87,7 +87,7 @@ pub type LaneRead = (Vec<LaneBatch>, Offset, BytePermit);
 
 /// Reads up to `limit` bytes once there is a permit for them. A larger batch is dropped and read again with a permit
 /// for all of it: holding one permit while waiting for more could deadlock.
-pub async fn read_with_room<E, F>(
+pub async fn read_with_permit<E, F>(
     budget: &ByteBudget,
     limit: usize,
     read: impl Fn() -> F,
@@ -95,16 +95,16 @@ pub async fn read_with_room<E, F>(
 where
     F: Future<Output = Result<(Vec<LaneBatch>, Offset), E>>,
 {
-    let mut wanted = limit as u64;
+    let mut needed = limit as u64;
     loop {
-        let mut room = budget.acquire(wanted.min(budget.capacity())).await.unwrap_or_default();
+        let mut permit = budget.acquire(needed.min(budget.capacity())).await.unwrap_or_default();
         let (batches, end) = read().await?;
         let bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
-        if bytes <= room.bytes() || wanted >= budget.capacity() {
+        if bytes <= permit.bytes() || needed >= budget.capacity() {
             // Release the unused part of the permit.
-            return Ok((batches, end, room.split(bytes)));
+            return Ok((batches, end, permit.split(bytes)));
         }
-        wanted = bytes;
+        needed = bytes;
     }
 }
 
@@ -116,32 +116,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_readers_get_what_is_committed_up_to_what_is_open() {
+    fn native_readers_see_committed_batches_up_to_open_transaction() {
         let mut plain = BatchBuilder::new(Codec::None);
         plain.push(&Event::default()).unwrap();
         let plain = plain.build().unwrap();
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
         let marker = Marker { producer, epoch, is_committed: true, number: 1, fences: false };
-        let (marker, events) = (marker.batch(Timestamp(1)).unwrap(), within_transaction(plain.clone()));
+        let (marker, events) = (marker.to_batch(Timestamp(1)).unwrap(), within_transaction(plain.clone()));
         let stored = [
-            (&events, Fate::Committed),
-            (&marker, Fate::Committed),
-            (&events, Fate::Aborted),
-            (&events, Fate::Unknown),
-            (&events, Fate::Unknown),
-            (&events, Fate::Open),
-            (&plain, Fate::Committed),
+            (&events, TransactionStatus::Committed),
+            (&marker, TransactionStatus::Committed),
+            (&events, TransactionStatus::Aborted),
+            (&events, TransactionStatus::Unknown),
+            (&events, TransactionStatus::Unknown),
+            (&events, TransactionStatus::Open),
+            (&plain, TransactionStatus::Committed),
         ];
-        let batch = |(base, (batch, fate)): (u64, (&Bytes, Fate))| LaneBatch {
+        let batch = |(base, (batch, fate)): (u64, (&Bytes, TransactionStatus))| LaneBatch {
             base: Offset(base),
             events: 1,
             hlc: 1,
             batch: batch.clone(),
-            fate: fate_of(fate_to_wire(fate)),
+            fate: fate_from_wire(fate_to_wire(fate)),
         };
-        let (given, end) = committed(((0..).zip(stored).map(batch).collect(), Offset(7)));
-        let gap = LaneBatch { fate: Fate::Unknown, ..LaneBatch::none_before(Offset(5)) };
-        assert_eq!((&given[0].batch, &given[3], end), (&plain, &gap, Offset(5)));
-        assert_eq!(given.iter().map(LaneBatch::is_hidden).collect::<Vec<_>>(), [false, true, true, false]);
+        let (visible, end) = committed_view(((0..).zip(stored).map(batch).collect(), Offset(7)));
+        let gap = LaneBatch { fate: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) };
+        assert_eq!((&visible[0].batch, &visible[3], end), (&plain, &gap, Offset(5)));
+        assert_eq!(visible.iter().map(LaneBatch::is_hidden).collect::<Vec<_>>(), [false, true, true, false]);
     }
 }

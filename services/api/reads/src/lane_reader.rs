@@ -6,41 +6,41 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_storage::index::Fate;
+use meridian_storage::index::TransactionStatus;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_types::{Lane, Offset, StreamId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::anywhere::read_anywhere;
-use crate::elsewhere::Holdings;
+use crate::anywhere::read_in_region;
+use crate::elsewhere::RemoteRanges;
 use crate::gap_search::{Fallback, GapSearch, LocalGap, ReadMode, split_at_gap};
-use crate::lane_read::{LaneBatch, LaneRead, read_with_room};
+use crate::lane_read::{LaneBatch, LaneRead, read_with_permit};
 use crate::peers::PeerError;
 use crate::read_source::ReadSource;
 use crate::reads::Reads;
 
 /// How long other regions' offset ranges are reused, so that a read of many lanes queries them once.
-const HOLDINGS_TTL: Duration = Duration::from_secs(5);
+const REMOTE_RANGES_TTL: Duration = Duration::from_secs(5);
 
 /// Caches the offset ranges that other regions hold of each stream.
 #[derive(Default)]
-pub struct HoldingsCache(Mutex<HashMap<StreamId, (Instant, Arc<Holdings>)>>);
+pub struct HoldingsCache(Mutex<HashMap<StreamId, (Instant, Arc<RemoteRanges>)>>);
 
 impl HoldingsCache {
-    async fn get(&self, reads: &Reads, stream: StreamId) -> Arc<Holdings> {
+    async fn get(&self, reads: &Reads, stream: StreamId) -> Arc<RemoteRanges> {
         if let Some(holdings) = self.cached(stream) {
             return holdings;
         }
         let shards = reads.catalog().state().stream(stream).map(|row| reads.shards_of_stream(row));
-        let holdings = Arc::new(reads.held_elsewhere(stream, &shards.unwrap_or_default(), None).await);
+        let holdings = Arc::new(reads.remote_ranges(stream, &shards.unwrap_or_default(), None).await);
         self.0.lock().insert(stream, (Instant::now(), holdings.clone()));
         holdings
     }
 
-    fn cached(&self, stream: StreamId) -> Option<Arc<Holdings>> {
+    fn cached(&self, stream: StreamId) -> Option<Arc<RemoteRanges>> {
         let mut cache = self.0.lock();
-        cache.retain(|_, (queried_at, _)| queried_at.elapsed() < HOLDINGS_TTL);
+        cache.retain(|_, (queried_at, _)| queried_at.elapsed() < REMOTE_RANGES_TTL);
         cache.get(&stream).map(|(_, holdings)| holdings.clone())
     }
 }
@@ -53,7 +53,7 @@ pub struct LaneReader<'a> {
     /// Bytes to read; the first batch may be larger.
     pub limit: usize,
     pub mode: ReadMode,
-    /// The replica to read in this region. With `Nowhere`, the read looks for one.
+    /// The replica to read in this region. With `Unavailable`, the read looks for one.
     pub source: ReadSource,
     /// `None` if the read must stay in this region.
     pub holdings: Option<&'a HoldingsCache>,
@@ -84,8 +84,8 @@ impl LaneReader<'_> {
         let Some((mut batches, end, memory)) = self.read_within_budget(self.source).await? else {
             return Ok(None);
         };
-        let has_unknown = || batches.iter().any(|batch| batch.fate == Fate::Unknown);
-        let has_gaps = || self.reads.missed_of(self.lane.stream).iter().any(|gap| gap.lane == self.lane);
+        let has_unknown = || batches.iter().any(|batch| batch.fate == TransactionStatus::Unknown);
+        let has_gaps = || self.reads.missed_gaps(self.lane.stream).iter().any(|gap| gap.lane == self.lane);
         // Kafka readers look for an outcome in other regions only if the transaction's marker may be in a gap.
         let is_final = self.mode == ReadMode::Committed && !(has_unknown() && has_gaps());
         let mode = if is_final { ReadMode::Uncommitted } else { self.mode };
@@ -107,7 +107,7 @@ impl LaneReader<'_> {
             if !search.should_fetch(holding, first_untrimmed) {
                 continue;
             }
-            match self.read_within_budget(ReadSource::At(holding.node)).await {
+            match self.read_within_budget(ReadSource::Peer(holding.node)).await {
                 Ok(Some((mut batches, _, memory))) => {
                     if search.accept(&mut batches) {
                         *known_gap = Some(gap);
@@ -124,7 +124,7 @@ impl LaneReader<'_> {
         match search.finish() {
             Fallback::SkipTo(next) => {
                 *known_gap = Some(gap);
-                Ok(Some((vec![LaneBatch::none_before(next)], gap.lane_end, BytePermit::default())))
+                Ok(Some((vec![LaneBatch::gap_before(next)], gap.lane_end, BytePermit::default())))
             }
             Fallback::ReadLocal => Ok(self.read_local().await?.map(|(read, _)| read)),
             Fallback::Retry(region) => Err(PeerError::Unreachable(format!(
@@ -137,21 +137,21 @@ impl LaneReader<'_> {
         let Self { reads, lane, from, limit, budget, .. } = *self;
         let read = || async move {
             match source {
-                ReadSource::Here => reads.read_here(lane, from, limit).await.map_err(PeerError::Refused),
-                ReadSource::At(node) => reads.peers().read_lane(node, lane, from, limit as u64).await,
-                ReadSource::Nowhere => {
-                    Box::pin(read_anywhere(reads, lane, from, limit)).await.map_err(PeerError::Refused)
+                ReadSource::Local => reads.read_local(lane, from, limit).await.map_err(PeerError::Rejected),
+                ReadSource::Peer(node) => reads.peers().read_lane(node, lane, from, limit as u64).await,
+                ReadSource::Unavailable => {
+                    Box::pin(read_in_region(reads, lane, from, limit)).await.map_err(PeerError::Rejected)
                 }
             }
         };
         if !self.holds_memory {
-            return read_with_room(budget, limit, read).await.map(Some);
+            return read_with_permit(budget, limit, read).await.map(Some);
         }
-        let Some(mut memory) = budget.take(limit as u64) else { return Ok(None) };
+        let Some(mut memory) = budget.try_acquire(limit as u64) else { return Ok(None) };
         let (batches, end) = read().await?;
         let bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
-        let Some(more) = budget.take(bytes.saturating_sub(memory.bytes())) else { return Ok(None) };
-        memory.join(more);
+        let Some(more) = budget.try_acquire(bytes.saturating_sub(memory.bytes())) else { return Ok(None) };
+        memory.merge(more);
         Ok(Some((batches, end, memory.split(bytes))))
     }
 }

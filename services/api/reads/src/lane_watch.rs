@@ -9,7 +9,7 @@ use tokio_stream::{StreamExt as _, StreamMap};
 
 /// The lanes that have new events.
 #[derive(Debug)]
-pub enum Grown {
+pub enum NewEvents {
     /// Exactly these lanes.
     Lanes(Vec<Lane>),
     /// Possibly any lane of this shard, because its newest frames are no longer in memory.
@@ -17,7 +17,7 @@ pub enum Grown {
 }
 
 /// Watches shards for new events of one stream. Publishes to other streams do not wake its readers.
-pub struct GrowthWatch {
+pub struct LaneWatch {
     stream: StreamId,
     reader: Reader,
     shards: StreamMap<ShardId, WatchStream<Progress>>,
@@ -25,7 +25,7 @@ pub struct GrowthWatch {
     applied: BTreeMap<ShardId, (Seq, Hlc)>,
 }
 
-impl GrowthWatch {
+impl LaneWatch {
     /// Creates a watch without any shards.
     pub fn new(stream: StreamId, host: &ShardHost) -> Self {
         Self { stream, reader: host.reader(), shards: StreamMap::new(), applied: BTreeMap::new() }
@@ -45,7 +45,7 @@ impl GrowthWatch {
         self.shards.insert(shard.id, WatchStream::new(shard.watch()));
     }
 
-    pub fn leave(&mut self, shard: ShardId) {
+    pub fn unwatch(&mut self, shard: ShardId) {
         self.shards.remove(&shard);
         self.applied.remove(&shard);
     }
@@ -61,20 +61,20 @@ impl GrowthWatch {
     }
 
     /// Waits for new events. Returns `None` if no shard is watched. Cancel safe.
-    pub async fn next(&mut self) -> Option<Grown> {
+    pub async fn next(&mut self) -> Option<NewEvents> {
         loop {
             let (shard, progress) = self.shards.next().await?;
-            let before = self.applied.insert(shard, (progress.applied, progress.hlc));
-            let before = before.map_or(Seq::ZERO, |(seq, _)| seq);
-            if before == progress.applied {
+            let previous = self.applied.insert(shard, (progress.applied, progress.hlc));
+            let previous = previous.map_or(Seq::ZERO, |(seq, _)| seq);
+            if previous == progress.applied {
                 continue;
             }
-            let Some(grown) = self.reader.lanes_after(shard, before) else {
-                return Some(Grown::AnyOf(shard));
+            let Some(changed) = self.reader.lanes_after(shard, previous) else {
+                return Some(NewEvents::AnyOf(shard));
             };
-            let lanes: Vec<Lane> = grown.into_iter().filter(|lane| lane.stream == self.stream).collect();
+            let lanes: Vec<Lane> = changed.into_iter().filter(|lane| lane.stream == self.stream).collect();
             if !lanes.is_empty() {
-                return Some(Grown::Lanes(lanes));
+                return Some(NewEvents::Lanes(lanes));
             }
         }
     }

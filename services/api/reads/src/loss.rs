@@ -18,9 +18,9 @@ pub(crate) struct Missing {
 
 impl Missing {
     /// Returns the part that a region with this mark lacks.
-    pub fn beyond(mark: DurableMark, held: Totals) -> Self {
-        let events = held.events.saturating_sub(mark.totals.events);
-        let bytes = held.bytes.saturating_sub(mark.totals.bytes);
+    pub fn beyond(mark: DurableMark, local: Totals) -> Self {
+        let events = local.events.saturating_sub(mark.totals.events);
+        let bytes = local.bytes.saturating_sub(mark.totals.bytes);
         Self { after: mark.seq, totals: Totals { events, bytes } }
     }
 }
@@ -29,12 +29,12 @@ impl Missing {
 ///
 /// `marks` has each other region's mark, if it sent one. `initial_end` is the log's end when this node started to
 /// receive marks, or `None` if its replica is still incomplete.
-pub(crate) fn loss(held: Totals, found: Option<Seq>, marks: &[Option<DurableMark>]) -> Option<Missing> {
-    let most = marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
-    let missing = Missing::beyond(most, held);
-    let all_have_said = marks.iter().all(Option::is_some);
-    let found = found?;
-    (missing.totals.events == 0 || all_have_said || most.seq >= found).then_some(missing)
+pub(crate) fn potential_loss(local: Totals, initial_end: Option<Seq>, marks: &[Option<DurableMark>]) -> Option<Missing> {
+    let furthest = marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
+    let missing = Missing::beyond(furthest, local);
+    let all_reported = marks.iter().all(Option::is_some);
+    let initial_end = initial_end?;
+    (missing.totals.events == 0 || all_reported || furthest.seq >= initial_end).then_some(missing)
 }
 
 #[cfg(test)]
@@ -46,36 +46,36 @@ mod tests {
         Totals { events: 10 * frames, bytes: 100 * frames }
     }
 
-    fn has(frames: u64) -> Option<DurableMark> {
+    fn mark_at(frames: u64) -> Option<DurableMark> {
         Some(DurableMark { seq: Seq(frames), totals: totals(frames), ..DurableMark::default() })
     }
 
-    fn lost(held: u64, found: u64, marks: &[Option<DurableMark>]) -> Option<u64> {
-        loss(totals(held), Some(Seq(found)), marks).map(|missing| missing.totals.events)
+    fn lost_events(local: u64, initial_end: u64, marks: &[Option<DurableMark>]) -> Option<u64> {
+        potential_loss(totals(local), Some(Seq(initial_end)), marks).map(|missing| missing.totals.events)
     }
 
     #[test]
-    fn after_a_restart_it_is_not_known_before_others_have_said_what_they_have() {
-        assert_eq!(lost(20, 20, &[None, None]), None);
-        assert_eq!(lost(20, 20, &[has(15), None]), None, "the other may have more");
-        assert_eq!(lost(20, 20, &[has(20), None]), Some(0), "one that has all is enough");
-        assert_eq!(lost(20, 20, &[has(15), has(12)]), Some(50), "nobody else can have more");
+    fn loss_is_unknown_after_restart_until_regions_report() {
+        assert_eq!(lost_events(20, 20, &[None, None]), None);
+        assert_eq!(lost_events(20, 20, &[mark_at(15), None]), None, "the other may have more");
+        assert_eq!(lost_events(20, 20, &[mark_at(20), None]), Some(0), "one that has all is enough");
+        assert_eq!(lost_events(20, 20, &[mark_at(15), mark_at(12)]), Some(50), "nobody else can have more");
     }
 
     #[test]
-    fn one_region_that_stays_away_hides_nothing_that_is_new() {
-        assert_eq!(lost(30, 20, &[has(21), None]), Some(90));
-        assert_eq!(lost(30, 20, &[has(19), None]), None);
+    fn unreachable_region_does_not_hide_new_loss() {
+        assert_eq!(lost_events(30, 20, &[mark_at(21), None]), Some(90));
+        assert_eq!(lost_events(30, 20, &[mark_at(19), None]), None);
     }
 
     #[test]
-    fn where_there_is_no_other_region_all_would_be_lost_and_of_nothing_nothing() {
-        assert_eq!(lost(20, 20, &[]), Some(200));
-        assert_eq!(lost(0, 4, &[None]), Some(0), "its frames hold no events");
+    fn single_region_loses_all_and_empty_log_loses_nothing() {
+        assert_eq!(lost_events(20, 20, &[]), Some(200));
+        assert_eq!(lost_events(0, 4, &[None]), Some(0), "its frames hold no events");
     }
 
     #[test]
-    fn a_replica_that_is_not_whole_yet_tells_nothing() {
-        assert_eq!(loss(totals(3), None, &[has(9)]), None);
+    fn incomplete_replica_reports_unknown_loss() {
+        assert_eq!(potential_loss(totals(3), None, &[mark_at(9)]), None);
     }
 }

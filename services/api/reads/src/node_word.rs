@@ -10,21 +10,21 @@ use meridian_wire::v1;
 
 use crate::reads::Reads;
 
-pub fn node_word(reads: &Reads) -> v1::NodeWord {
+pub fn node_report(reads: &Reads) -> v1::NodeWord {
     v1::NodeWord {
         usage: usage(reads),
         inbound: inbound_links(reads),
-        arrivals: arrivals(reads),
+        arrivals: ingest_rates(reads),
         max_feature_level: MAX_FEATURE_LEVEL,
     }
 }
 
 /// Returns the status of this node's inbound links.
 pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
-    let region = &reads.me().region;
+    let region = &reads.local_node().region;
     let links = reads.links().statuses().into_iter();
     let mut links: Vec<v1::Link> = links.map(|status| link_to_wire(region.to_string(), status)).collect();
-    for transaction in &reads.world_notes().stalls.lock().report {
+    for transaction in &reads.overview_state().stalls.lock().report {
         if let Some(link) = links.iter_mut().find(|link| link.origin == transaction.origin_region) {
             link.transactions.push(transaction.clone());
         }
@@ -36,29 +36,29 @@ pub fn inbound_links(reads: &Reads) -> Vec<v1::Link> {
 pub fn usage(reads: &Reads) -> Option<v1::NodeUsage> {
     let usage = v1::NodeUsage {
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        started_at_ms: reads.surroundings().started().0,
+        started_at_ms: reads.node_info().started_at().0,
         ..v1::NodeUsage::default()
     };
-    reads.world_notes().disk.lock().tell(usage)
+    reads.overview_state().disk.lock().fill_usage(usage)
 }
 
 /// Returns the ingest rate of the shards that this node leads, by origin region. `None` until there are enough samples.
-fn arrivals(reads: &Reads) -> Option<v1::Arrivals> {
-    let home = reads.host().home();
+fn ingest_rates(reads: &Reads) -> Option<v1::Arrivals> {
+    let home = reads.host().local_origin();
     let mut led: BTreeMap<RegionId, Vec<ShardId>> = BTreeMap::new();
     for shard in reads.host().all() {
         // Events recovered from a past incarnation are not new publishes.
-        let is_news = shard.id.origin == home || shard.id.origin.region != home.region;
-        if is_news && shard.progress().leads.is_some() {
+        let is_current = shard.id.origin == home || shard.id.origin.region != home.region;
+        if is_current && shard.progress().leader_epoch.is_some() {
             led.entry(shard.id.origin.region).or_default().push(shard.id);
         }
     }
-    let (state, looks) = (reads.catalog().state(), reads.world_notes().arrivals.lock());
+    let (state, samples) = (reads.catalog().state(), reads.overview_state().arrivals.lock());
     // Return `None` without samples, even if the node leads no shard.
-    let _ = looks.of([])?;
+    let _ = samples.rate([])?;
     let arrival = |(region, shards)| {
         let origin = state.region(region)?.name.to_string();
-        Some(v1::Arrival { origin, rate: looks.of(shards) })
+        Some(v1::Arrival { origin, rate: samples.rate(shards) })
     };
     Some(v1::Arrivals { by_origin: led.into_iter().filter_map(arrival).collect() })
 }
@@ -80,12 +80,12 @@ fn link_to_wire(region: String, status: LinkStatus) -> v1::Link {
         region,
         state: state.into(),
         backlog: Some(v1::Backlog {
-            events: status.events,
-            bytes: status.bytes,
-            oldest_ms: status.oldest.map_or(0, millis),
-            age_unknown: status.oldest.is_none(),
+            events: status.lag_events,
+            bytes: status.lag_bytes,
+            oldest_ms: status.oldest_age.map_or(0, millis),
+            age_unknown: status.oldest_age.is_none(),
         }),
-        known: Some(status.is_known),
+        known: Some(status.is_lag_known),
         round_trip_us: status
             .round_trip
             .map(|round_trip| u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX)),

@@ -23,10 +23,10 @@ const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// For how long events pass unchecked after a node of release 0.2.0 has answered, in milliseconds.
-const UNSUPPORTED_MS: u64 = 60 * 1000;
+const UNSUPPORTED_BYPASS_MS: u64 = 60 * 1000;
 
 /// A node's response. `None` if the node runs release 0.2.0 or forwarded the call to one that does.
-type Answer = Option<v1::ReadOriginEndsResponse>;
+type OriginEndsReply = Option<v1::ReadOriginEndsResponse>;
 
 impl Reads {
     /// Starts the task that looks up ends for as long as readers request them.
@@ -39,7 +39,7 @@ impl Reads {
                     let ends = reads.look_up_origin(stream, origin, &shared, &mut preferred).await;
                     shared.publish(ends, Instant::now());
                     tokio::time::sleep(LOOKUP_INTERVAL).await;
-                    if !shared.keep_task() {
+                    if !shared.should_continue() {
                         return;
                     }
                 }
@@ -59,7 +59,7 @@ impl Reads {
         shared: &SharedEnds,
         preferred: &mut Option<NodeId>,
     ) -> OriginEnds {
-        let (began, home) = (Instant::now(), self.host().home().region);
+        let (started, home) = (Instant::now(), self.host().local_origin().region);
         let request = v1::ReadOriginEndsRequest {
             call: None,
             stream_id: stream.0,
@@ -67,28 +67,28 @@ impl Reads {
             forwarded: false,
         };
         loop {
-            let wanted = shared.begin_attempt();
+            let required_hlc = shared.begin_attempt();
             let nodes = match preferred.take() {
                 Some(node) => vec![node],
                 None => self.nodes_in(|region| region != home),
             };
-            match self.first_answer(nodes, &request).await {
-                Some((node, Some(answer))) => {
-                    if let Ok(ends) = Cursor::from_bytes(&answer.ends) {
+            match self.first_response(nodes, &request).await {
+                Some((node, Some(response))) => {
+                    if let Ok(ends) = Cursor::from_bytes(&response.ends) {
                         *preferred = Some(node);
-                        return OriginEnds { ends, covers: wanted.max(Hlc::at(Timestamp(answer.time_ms))) };
+                        return OriginEnds { ends, covered_hlc: required_hlc.max(Hlc::at(Timestamp(response.time_ms))) };
                     }
                 }
                 Some((_, None)) => {
-                    let now = wanted.time().max(self.clock().now());
-                    return OriginEnds::unknown(stream, Hlc::at(Timestamp(now.0 + UNSUPPORTED_MS)));
+                    let now = required_hlc.time().max(self.clock().now());
+                    return OriginEnds::unknown(stream, Hlc::at(Timestamp(now.0 + UNSUPPORTED_BYPASS_MS)));
                 }
                 None => {}
             }
-            let notes = self.world_notes();
-            let outage = notes.stalls.lock().unreachable_for(origin.region, notes.now());
-            if let Some(covers) = give_up(wanted, self.clock().now(), began.elapsed(), outage) {
-                return self.without_origin(stream, origin, covers, shared);
+            let tracker = self.overview_state();
+            let outage = tracker.stalls.lock().unreachable_for(origin.region, tracker.now());
+            if let Some(covers) = timeout_watermark(required_hlc, self.clock().now(), started.elapsed(), outage) {
+                return self.fallback_ends(stream, origin, covers, shared);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -96,7 +96,7 @@ impl Reads {
 
     /// Returns ends that release every batch this node has from an unreachable origin, even if the origin's clock is
     /// ahead.
-    fn without_origin(
+    fn fallback_ends(
         &self,
         stream: StreamId,
         origin: Origin,
@@ -108,7 +108,7 @@ impl Reads {
         let replicas = region.shards_of(origin).filter_map(|shard| self.host().get(shard));
         let covers = replicas.map(|replica| replica.progress().hlc).fold(covers, Hlc::max);
         let previous = shared.latest();
-        if previous.covers == Hlc::ZERO || previous.ends.lanes().next().is_some() {
+        if previous.covered_hlc == Hlc::ZERO || previous.ends.lanes().next().is_some() {
             tracing::warn!(
                 %stream,
                 origin = %region.name,
@@ -120,18 +120,18 @@ impl Reads {
     }
 
     /// Queries all nodes concurrently, so that dead nodes add no delay. Returns `None` if every call fails.
-    async fn first_answer(
+    async fn first_response(
         &self,
         nodes: Vec<NodeId>,
         request: &v1::ReadOriginEndsRequest,
-    ) -> Option<(NodeId, Answer)> {
+    ) -> Option<(NodeId, OriginEndsReply)> {
         let mut calls = FuturesUnordered::new();
         for node in nodes {
             calls.push(async move { (node, self.peers().origin_ends(node, request).await) });
         }
-        while let Some((node, answer)) = calls.next().await {
-            match answer {
-                Ok(answer) => return Some((node, answer)),
+        while let Some((node, response)) = calls.next().await {
+            match response {
+                Ok(response) => return Some((node, response)),
                 Err(error) => tracing::debug!(%node, ?error, "a node did not report an origin's lane ends"),
             }
         }
@@ -142,34 +142,34 @@ impl Reads {
     ///
     /// # Errors
     /// NOT_READY: the origin is unreachable, or does not know the stream yet. NOT_LEADER: a shard has no confirmed leader.
-    pub async fn answer_origin_ends(
+    pub async fn handle_origin_ends(
         &self,
         mut request: v1::ReadOriginEndsRequest,
-    ) -> Result<Answer, ApiError> {
-        let origin = meridian_wire::origin(request.origin.as_ref())?;
+    ) -> Result<OriginEndsReply, ApiError> {
+        let origin = meridian_wire::parse_origin(request.origin.as_ref())?;
         let stream = StreamId(request.stream_id);
-        let unknown = || {
+        let not_ready = || {
             let message = format!(
                 "this node cannot determine the end of stream {stream} in its origin; use another node"
             );
             ApiError::new(Reason::NotReady, message)
         };
-        if origin != self.host().home() {
-            if request.forwarded || origin.region == self.host().home().region {
-                return Err(unknown());
+        if origin != self.host().local_origin() {
+            if request.forwarded || origin.region == self.host().local_origin().region {
+                return Err(not_ready());
             }
             request.forwarded = true;
             let nodes = self.nodes_in(|region| region == origin.region);
-            return self.first_answer(nodes, &request).await.map(|(_, answer)| answer).ok_or_else(unknown);
+            return self.first_response(nodes, &request).await.map(|(_, response)| response).ok_or_else(not_ready);
         }
         let time_ms = self.clock().now().0;
-        let row = self.catalog().state().stream(stream).cloned().ok_or_else(unknown)?;
+        let row = self.catalog().state().stream(stream).cloned().ok_or_else(not_ready)?;
         let mut shards = self.shards_of_stream(&row);
         shards.retain(|shard| shard.origin == origin);
         let mut ends = Cursor::start(stream);
-        for extent in self.confirmed(stream, shards).await? {
+        for extent in self.confirmed_extents(stream, shards).await? {
             // A reader must see that a transaction is open, and then decides whether to wait for it.
-            let end = self.held_up_at(&extent).map_or(extent.end, |open| open.plus(1));
+            let end = self.blocked_at(&extent).map_or(extent.end, |open| open.plus(1));
             ends.set(origin, extent.lane.partition, end);
         }
         Ok(Some(v1::ReadOriginEndsResponse { ends: ends.to_bytes().into(), time_ms }))
@@ -181,14 +181,14 @@ impl Reads {
 ///
 /// Batches stored after the wait or the outage began are not released, because their arrival shows that the origin is
 /// back.
-fn give_up(wanted: Hlc, now: Timestamp, waited: Duration, outage: Duration) -> Option<Hlc> {
+fn timeout_watermark(required_hlc: Hlc, now: Timestamp, waited: Duration, outage: Duration) -> Option<Hlc> {
     let ago = |time: Duration| {
         Hlc::at(Timestamp(now.0.saturating_sub(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))))
     };
-    if outage >= ORIGIN_TIMEOUT && wanted <= ago(outage) {
+    if outage >= ORIGIN_TIMEOUT && required_hlc <= ago(outage) {
         return Some(ago(outage));
     }
-    (waited >= ORIGIN_TIMEOUT).then(|| wanted.max(ago(waited)))
+    (waited >= ORIGIN_TIMEOUT).then(|| required_hlc.max(ago(waited)))
 }
 
 #[cfg(test)]
@@ -196,15 +196,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_wait_for_a_silent_origin_until_the_timeout() {
+    fn readers_wait_for_unreachable_origin_until_timeout() {
         let at = |seconds: u64| Hlc::at(Timestamp(seconds * 1000));
-        let passes = |wanted, waited, outage| {
-            give_up(at(wanted), Timestamp(100_000), Duration::from_secs(waited), Duration::from_secs(outage))
+        let watermark = |required_hlc, waited, outage| {
+            timeout_watermark(at(required_hlc), Timestamp(100_000), Duration::from_secs(waited), Duration::from_secs(outage))
         };
-        assert_eq!(passes(10, 29, 29), None);
-        assert_eq!(passes(10, 30, 0), Some(at(70)));
-        assert_eq!(passes(200, 30, 0), Some(at(200)), "the origin's clock is ahead");
-        assert_eq!(passes(10, 0, 60), Some(at(40)), "a new reader does not wait again");
-        assert_eq!(passes(50, 0, 60), None, "the origin has stored this batch during the outage");
+        assert_eq!(watermark(10, 29, 29), None);
+        assert_eq!(watermark(10, 30, 0), Some(at(70)));
+        assert_eq!(watermark(200, 30, 0), Some(at(200)), "the origin's clock is ahead");
+        assert_eq!(watermark(10, 0, 60), Some(at(40)), "a new reader does not wait again");
+        assert_eq!(watermark(50, 0, 60), None, "the origin has stored this batch during the outage");
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// Refresh interval for ends that readers wait for. A refresh also shows whether the origin is still reachable.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Above this many entries, those without a reader are dropped.
-const CACHED_ENTRIES: usize = 1024;
+const MAX_CACHED_ENTRIES: usize = 1024;
 
 /// The result of one lookup.
 #[derive(Debug)]
@@ -21,19 +21,19 @@ pub struct OriginEnds {
     /// The end of each lane, capped at one event into its oldest open transaction. Empty if the origin did not respond.
     pub ends: Cursor,
     /// A batch with an HLC up to this one waits for no event beyond `ends`.
-    pub covers: Hlc,
+    pub covered_hlc: Hlc,
 }
 
 impl OriginEnds {
     /// Lets batches up to an HLC pass without knowing the ends.
-    pub fn unknown(stream: StreamId, covers: Hlc) -> Self {
-        Self { ends: Cursor::start(stream), covers }
+    pub fn unknown(stream: StreamId, covered_hlc: Hlc) -> Self {
+        Self { ends: Cursor::start(stream), covered_hlc }
     }
 
     /// A lower bound for the HLC of a lane's batches from offset `next` on.
     pub fn lower_bound(&self, lane: Lane, next: Offset) -> Hlc {
         let is_missing = next < self.ends.next(lane.origin, lane.partition);
-        if is_missing { Hlc::ZERO } else { Hlc(self.covers.0.saturating_add(1)) }
+        if is_missing { Hlc::ZERO } else { Hlc(self.covered_hlc.0.saturating_add(1)) }
     }
 }
 
@@ -46,7 +46,7 @@ struct State {
     latest: Arc<OriginEnds>,
     refreshed_at: Option<Instant>,
     /// The highest HLC that a reader has held back.
-    wanted: Hlc,
+    requested_hlc: Hlc,
     /// Whether a reader has requested a lookup since the last attempt began.
     is_requested: bool,
     has_task: bool,
@@ -60,18 +60,18 @@ impl SharedEnds {
 
     /// Requests newer ends than `seen` for a reader that is holding back a batch, and registers `waiter`. Returns
     /// `true` if the caller must start the lookup task.
-    pub fn request(&self, seen: &Arc<OriginEnds>, held: Hlc, waiter: &Arc<Notify>, now: Instant) -> bool {
+    pub fn request(&self, seen: &Arc<OriginEnds>, held_hlc: Hlc, waiter: &Arc<Notify>, now: Instant) -> bool {
         let mut state = self.0.lock();
         if !Arc::ptr_eq(&state.latest, seen) {
             waiter.notify_one();
             return false;
         }
         let is_recent = state.refreshed_at.is_some_and(|at| now < at + REFRESH_INTERVAL);
-        if held <= seen.covers && is_recent {
+        if held_hlc <= seen.covered_hlc && is_recent {
             return false;
         }
-        (state.wanted, state.is_requested) = (state.wanted.max(held), true);
-        if !state.waiters.iter().any(|known| Arc::ptr_eq(known, waiter)) {
+        (state.requested_hlc, state.is_requested) = (state.requested_hlc.max(held_hlc), true);
+        if !state.waiters.iter().any(|existing| Arc::ptr_eq(existing, waiter)) {
             state.waiters.push(waiter.clone());
         }
         !std::mem::replace(&mut state.has_task, true)
@@ -81,7 +81,7 @@ impl SharedEnds {
     pub fn begin_attempt(&self) -> Hlc {
         let mut state = self.0.lock();
         state.is_requested = false;
-        state.wanted
+        state.requested_hlc
     }
 
     /// Replaces the ends, and wakes the readers.
@@ -94,7 +94,7 @@ impl SharedEnds {
     }
 
     /// Whether another lookup was requested. If not, the task must end.
-    pub fn keep_task(&self) -> bool {
+    pub fn should_continue(&self) -> bool {
         let mut state = self.0.lock();
         state.has_task = state.is_requested;
         state.has_task
@@ -108,20 +108,20 @@ pub struct OriginEndsCache(Mutex<HashMap<(StreamId, Origin), Arc<SharedEnds>>>);
 impl OriginEndsCache {
     pub fn get(&self, stream: StreamId, origin: Origin) -> Arc<SharedEnds> {
         let mut entries = self.0.lock();
-        if entries.len() >= CACHED_ENTRIES && !entries.contains_key(&(stream, origin)) {
+        if entries.len() >= MAX_CACHED_ENTRIES && !entries.contains_key(&(stream, origin)) {
             entries.retain(|_, shared| Arc::strong_count(shared) > 1);
         }
-        let new = || {
+        let new_entry = || {
             Arc::new(SharedEnds(Mutex::new(State {
                 latest: Arc::new(OriginEnds::unknown(stream, Hlc::ZERO)),
                 refreshed_at: None,
-                wanted: Hlc::ZERO,
+                requested_hlc: Hlc::ZERO,
                 is_requested: false,
                 has_task: false,
                 waiters: Vec::new(),
             })))
         };
-        entries.entry((stream, origin)).or_insert_with(new).clone()
+        entries.entry((stream, origin)).or_insert_with(new_entry).clone()
     }
 }
 
@@ -134,7 +134,7 @@ mod tests {
     const STREAM: StreamId = StreamId(1);
 
     #[test]
-    fn a_lane_is_complete_once_it_is_read_to_the_origins_end() {
+    fn lane_is_complete_at_origin_end() {
         let (lane, mut origin) = (Lane::default(), OriginEnds::unknown(STREAM, Hlc(9)));
         assert_eq!(origin.lower_bound(lane, Offset::ZERO), Hlc(10), "an empty lane holds nothing back");
         origin.ends.set(lane.origin, lane.partition, Offset(5));
@@ -151,10 +151,10 @@ mod tests {
         assert_eq!(shared.begin_attempt(), Hlc(5));
         assert!(!shared.request(&first, Hlc(7), &waiter, now) && !is_woken());
         shared.publish(OriginEnds::unknown(STREAM, Hlc(5)), now);
-        assert!(is_woken() && shared.keep_task(), "the second batch was read after the lookup began");
+        assert!(is_woken() && shared.should_continue(), "the second batch was read after the lookup began");
         assert_eq!(shared.begin_attempt(), Hlc(7));
         shared.publish(OriginEnds::unknown(STREAM, Hlc(9)), now);
-        assert!(!shared.keep_task());
+        assert!(!shared.should_continue());
         assert!(!shared.request(&first, Hlc(8), &waiter, now) && is_woken(), "it has missed newer ends");
         let latest = shared.latest();
         assert!(!shared.request(&latest, Hlc(8), &waiter, now));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_batch::BatchView;
 use meridian_shard::ReadError;
 use meridian_storage::FrameKind;
-use meridian_storage::index::Fate;
+use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset, ProducerId, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
@@ -17,27 +17,27 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl Reads {
     /// Returns the extents of a stream's lanes in the local replicas of `shards`.
-    pub async fn extents_here(
+    pub async fn local_extents(
         &self,
         stream: StreamId,
         shards: Vec<ShardId>,
         time: Option<Timestamp>,
     ) -> Result<Vec<Extent>, ApiError> {
         let (reads, reader) = (self.clone(), self.host().reader());
-        blocking(move || {
+        run_blocking(move || {
             let mut extents = Vec::new();
             for (lane, state) in reader.lanes_of(stream)? {
                 if !shards.contains(&state.shard) {
                     continue;
                 }
-                let at = match time {
+                let offset_at_time = match time {
                     Some(time) => reader.offset_at(lane, time)?,
                     None => None,
                 };
-                let at = at.unwrap_or(state.end);
+                let offset_at_time = offset_at_time.unwrap_or(state.end);
                 let bytes = state.bytes.saturating_sub(state.dropped_bytes);
-                let stable = reads.stable_offset(lane, reader.stable(lane, &state)?, state.end);
-                extents.push(Extent { lane, start: state.start, end: state.end, bytes, at, stable });
+                let stable = reads.stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end);
+                extents.push(Extent { lane, start: state.start, end: state.end, bytes, time_offset: offset_at_time, stable });
             }
             Ok(extents)
         })
@@ -45,7 +45,7 @@ impl Reads {
     }
 
     /// Reads consecutive batches of a lane from the local replica. Also returns the lane's end offset.
-    pub async fn read_here(
+    pub async fn read_local(
         &self,
         lane: Lane,
         from: Offset,
@@ -56,11 +56,11 @@ impl Reads {
         let cached = self.shard_of(lane).and_then(|shard| reader.cached_lane(shard, lane, from, limit));
         let read = match cached {
             Some(read) => read,
-            None => blocking(move || reader.lane_frames(lane, from, limit)).await?,
+            None => run_blocking(move || reader.lane_frames(lane, from, limit)).await?,
         };
         if read.frames.is_empty() && from < read.end {
             // No events are retained between `from` and the end offset observed before the read.
-            return Ok((vec![LaneBatch::none_before(read.end)], read.end));
+            return Ok((vec![LaneBatch::gap_before(read.end)], read.end));
         }
         let events = read.frames.into_iter().filter(|frame| frame.header.kind == FrameKind::Events);
         let batches = events.map(|frame| LaneBatch {
@@ -68,29 +68,29 @@ impl Reads {
             events: frame.header.events,
             hlc: frame.header.hlc.0,
             batch: frame.payload,
-            fate: Fate::Committed,
+            fate: TransactionStatus::Committed,
         });
         let mut batches: Vec<LaneBatch> = batches.collect();
-        if batches.iter().any(|batch| transaction_of(batch).is_some()) {
-            Box::pin(self.find_fates(lane, &mut batches)).await?;
+        if batches.iter().any(|batch| transactional_producer(batch).is_some()) {
+            Box::pin(self.resolve_outcomes(lane, &mut batches)).await?;
         }
         Ok((batches, read.end))
     }
 
-    async fn find_fates(&self, lane: Lane, batches: &mut [LaneBatch]) -> Result<(), ApiError> {
+    async fn resolve_outcomes(&self, lane: Lane, batches: &mut [LaneBatch]) -> Result<(), ApiError> {
         let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
         let (reader, from, to) = (self.host().reader(), first.base, last.next());
         // Read the lane's start offset last, because dropping events also drops their transaction index rows.
-        let look =
-            move || Ok((reader.fates(lane, from, to)?, reader.lane(lane)?.map_or(to, |state| state.start)));
-        let (fates, start) = blocking(look).await?;
+        let lookup =
+            move || Ok((reader.transaction_outcomes(lane, from, to)?, reader.lane(lane)?.map_or(to, |state| state.start)));
+        let (outcomes, start) = run_blocking(lookup).await?;
         let skipped_before = self.skipped_before(lane);
         for batch in batches {
-            let Some(producer) = transaction_of(batch) else { continue };
-            batch.fate = match fates.of(producer, batch.base) {
-                _ if batch.next() <= start => Fate::Unknown,
-                Fate::Open if batch.base < skipped_before => Fate::Unknown,
-                fate => fate,
+            let Some(producer) = transactional_producer(batch) else { continue };
+            batch.fate = match outcomes.status(producer, batch.base) {
+                _ if batch.next() <= start => TransactionStatus::Unknown,
+                TransactionStatus::Open if batch.base < skipped_before => TransactionStatus::Unknown,
+                outcome => outcome,
             };
         }
         Ok(())
@@ -98,14 +98,14 @@ impl Reads {
 }
 
 /// Returns the producer ID if `batch` is a transactional data batch.
-fn transaction_of(batch: &LaneBatch) -> Option<ProducerId> {
+fn transactional_producer(batch: &LaneBatch) -> Option<ProducerId> {
     let view = BatchView::new(&batch.batch).ok()?;
     (view.is_transactional() && !view.is_control()).then(|| view.producer_id())
 }
 
 /// Converts a read error to NOT_READY if it is transient, and to DAMAGED otherwise.
-pub(crate) fn unreadable(error: &ReadError) -> ApiError {
-    if error.is_passing() {
+pub(crate) fn read_error(error: &ReadError) -> ApiError {
+    if error.is_transient() {
         let message = format!("this node cannot read its files at the moment ({error}); use another node");
         return ApiError::new(Reason::NotReady, message).retry_after(RETRY_AFTER);
     }
@@ -116,12 +116,12 @@ pub(crate) fn unreadable(error: &ReadError) -> ApiError {
 ///
 /// # Errors
 /// DAMAGED if the stored data is bad. NOT_READY if the failure is transient or the node is stopping.
-pub async fn blocking<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
 ) -> Result<T, ApiError> {
     match tokio::task::spawn_blocking(read).await {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(error)) => Err(unreadable(&error)),
+        Ok(Err(error)) => Err(read_error(&error)),
         Err(_) => Err(ApiError::new(Reason::NotReady, "the node is stopping")),
     }
 }
@@ -130,18 +130,18 @@ pub async fn blocking<T: Send + 'static>(
 mod tests {
     use std::io;
 
-    use meridian_storage::disk::FolderMoved;
-    use meridian_storage::{Place, ReadError as VolumeReadError};
+    use meridian_storage::disk::DirectoryMovedError;
+    use meridian_storage::{FrameLocation, ReadError as VolumeReadError};
 
     use super::*;
 
     #[test]
-    fn a_folder_that_was_moved_is_no_damage() {
+    fn moved_directory_is_not_reported_as_damage() {
         let reason = |source| {
-            let place = Place { file: 1, at: 4096, len: 100 };
-            unreadable(&ReadError::Volume(VolumeReadError::Io { place, source })).reason
+            let location = FrameLocation { file: 1, offset: 4096, len: 100 };
+            read_error(&ReadError::Volume(VolumeReadError::Io { location, source })).reason
         };
-        let moved = FolderMoved("volume".into());
+        let moved = DirectoryMovedError("volume".into());
         assert_eq!(reason(io::Error::new(io::ErrorKind::NotFound, moved)), Reason::NotReady);
         assert_eq!(reason(io::ErrorKind::NotFound.into()), Reason::Damaged, "a file of it is gone");
     }

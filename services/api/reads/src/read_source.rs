@@ -9,23 +9,23 @@ use meridian_types::NodeId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReadSource {
     /// No reachable node serves the shard.
-    Nowhere,
+    Unavailable,
     /// This node's own replica.
-    Here,
+    Local,
     /// Another node's replica.
-    At(NodeId),
+    Peer(NodeId),
 }
 
 /// Prefers this node, then the leader (which has all the data), then the current source, then any other replica.
-pub fn choose(now: ReadSource, holders: &Holders, shunned: &BTreeSet<NodeId>) -> ReadSource {
-    if holders.here {
-        return ReadSource::Here;
+pub fn choose_source(current: ReadSource, holders: &Holders, excluded: &BTreeSet<NodeId>) -> ReadSource {
+    if holders.is_local {
+        return ReadSource::Local;
     }
-    let mut open = holders.others.iter().copied().filter(|node| !shunned.contains(node));
-    let leader = holders.leader.filter(|leader| !shunned.contains(leader));
-    let stays = match now {
-        ReadSource::At(node) => open.clone().find(|open| *open == node),
-        ReadSource::Here | ReadSource::Nowhere => None,
+    let mut candidates = holders.others.iter().copied().filter(|node| !excluded.contains(node));
+    let leader = holders.leader.filter(|leader| !excluded.contains(leader));
+    let current_node = match current {
+        ReadSource::Peer(node) => candidates.clone().find(|candidates| *candidates == node),
+        ReadSource::Local | ReadSource::Unavailable => None,
     };
-    leader.or(stays).or_else(|| open.next()).map_or(ReadSource::Nowhere, ReadSource::At)
+    leader.or(current_node).or_else(|| candidates.next()).map_or(ReadSource::Unavailable, ReadSource::Peer)
 }

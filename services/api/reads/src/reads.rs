@@ -4,28 +4,28 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use meridian_transport::byte_budget::ByteBudget;
-use meridian_transport::call_limits::MESSAGE_BYTES;
+use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
 use crate::context::NodeContext;
 use crate::erased_arc::ErasedArc;
 use crate::origin_ends_cache::OriginEndsCache;
 use crate::shard_ages::ShardAges;
-use crate::silent_nodes::SilentNodes;
-use crate::world_notes::WorldNotes;
+use crate::silent_nodes::UnreachableNodes;
+use crate::world_notes::OverviewState;
 
 /// Memory for lanes that are being digested, over all calls: a little more than one full pass.
 const DIGEST_LANE_BYTES: u64 = 32 << 20;
 /// Total memory for digests, including the read buffer.
-pub const DIGEST_BYTES: u64 = DIGEST_LANE_BYTES + MESSAGE_BYTES as u64;
+pub const DIGEST_BYTES: u64 = DIGEST_LANE_BYTES + MAX_MESSAGE_BYTES as u64;
 
 struct Inner {
     node: NodeContext,
     drops_oldest: bool,
     digest_budget: Arc<ByteBudget>,
-    silent_nodes: SilentNodes,
+    unreachable_nodes: UnreachableNodes,
     origin_ends: OriginEndsCache,
     shard_ages: ShardAges,
-    world_notes: WorldNotes,
+    overview_state: OverviewState,
 }
 
 /// Reads lanes from any node of this region, or from other regions. Cheap to clone.
@@ -39,10 +39,10 @@ impl Reads {
             node,
             drops_oldest,
             digest_budget: ByteBudget::new(DIGEST_LANE_BYTES),
-            silent_nodes: SilentNodes::default(),
+            unreachable_nodes: UnreachableNodes::default(),
             origin_ends: OriginEndsCache::default(),
             shard_ages: ShardAges::default(),
-            world_notes: WorldNotes::default(),
+            overview_state: OverviewState::default(),
         }))
     }
 
@@ -54,8 +54,8 @@ impl Reads {
         &self.0.digest_budget
     }
 
-    pub fn silent_nodes(&self) -> &SilentNodes {
-        &self.0.silent_nodes
+    pub fn unreachable_nodes(&self) -> &UnreachableNodes {
+        &self.0.unreachable_nodes
     }
 
     pub fn origin_ends(&self) -> &OriginEndsCache {
@@ -66,8 +66,8 @@ impl Reads {
         &self.0.shard_ages
     }
 
-    pub fn world_notes(&self) -> &WorldNotes {
-        &self.0.world_notes
+    pub fn overview_state(&self) -> &OverviewState {
+        &self.0.overview_state
     }
 }
 

@@ -12,22 +12,22 @@ use parking_lot::Mutex;
 #[derive(Debug, Default)]
 pub struct ShardAges {
     clock: SteadyClock,
-    births: Mutex<BTreeMap<ShardId, FrameAges>>,
+    frame_ages: Mutex<BTreeMap<ShardId, FrameAges>>,
 }
 
 impl ShardAges {
     /// Samples a replica's applied position, once it has caught up with everything that its region acknowledged.
-    pub fn look(&self, shard: &ShardHandle) {
+    pub fn observe(&self, shard: &ShardHandle) {
         let progress = shard.progress();
-        let mut births = self.births.lock();
-        if progress.level || births.contains_key(&shard.id) {
-            births.entry(shard.id).or_default().seen(progress.applied, self.clock.now());
+        let mut frame_ages = self.frame_ages.lock();
+        if progress.caught_up || frame_ages.contains_key(&shard.id) {
+            frame_ages.entry(shard.id).or_default().observe(progress.applied, self.clock.now());
         }
     }
 
     /// Returns the recorded frame ages of a shard.
-    pub fn of(&self, shard: ShardId) -> FrameAges {
-        self.births.lock().get(&shard).cloned().unwrap_or_default()
+    pub fn get(&self, shard: ShardId) -> FrameAges {
+        self.frame_ages.lock().get(&shard).cloned().unwrap_or_default()
     }
 
     /// The steady clock's time.

@@ -8,22 +8,22 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// An unreachable node is skipped for this long.
-const SHUNNED_FOR: Duration = Duration::from_secs(60);
+const RETRY_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Nodes of other regions that failed to respond, with the time of the failure.
 #[derive(Default)]
-pub struct SilentNodes(Mutex<HashMap<NodeId, Instant>>);
+pub struct UnreachableNodes(Mutex<HashMap<NodeId, Instant>>);
 
-impl SilentNodes {
+impl UnreachableNodes {
     /// Marks a node as unreachable.
     pub fn add(&self, node: NodeId) {
         self.0.lock().insert(node, Instant::now());
     }
 
     /// Whether the node failed to respond within the last `RETRY_BACKOFF`.
-    pub fn has(&self, node: NodeId) -> bool {
-        let mut silent = self.0.lock();
-        silent.retain(|_, since| since.elapsed() < SHUNNED_FOR);
-        silent.contains_key(&node)
+    pub fn contains(&self, node: NodeId) -> bool {
+        let mut nodes = self.0.lock();
+        nodes.retain(|_, since| since.elapsed() < RETRY_BACKOFF);
+        nodes.contains_key(&node)
     }
 }

@@ -6,12 +6,12 @@ use futures::future::BoxFuture;
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 
-use meridian_overview::DiskUse;
+use meridian_overview::DiskUsage;
 
 /// Node-level information and storage that the hosting process provides to the gateway.
-pub trait Surroundings: Send + Sync + 'static {
+pub trait NodeInfo: Send + Sync + 'static {
     /// Returns the start time of the process.
-    fn started(&self) -> Timestamp;
+    fn started_at(&self) -> Timestamp;
 
     /// Returns the effective settings as a `node.toml`, without secrets.
     fn configuration(&self) -> String;
@@ -24,13 +24,13 @@ pub trait Surroundings: Send + Sync + 'static {
     fn condition(&self, measure: bool) -> BoxFuture<'_, v1::NodeCondition>;
 
     /// Returns the most recent warnings and errors in the node's log, up to the given number, oldest first.
-    fn last_trouble(&self, most: usize) -> Vec<v1::LogLine>;
+    fn recent_warnings(&self, limit: usize) -> Vec<v1::LogLine>;
 
     /// Returns the usage of the data disk. Blocks.
     ///
     /// # Errors
     /// Any I/O error.
-    fn disk(&self) -> io::Result<DiskUse>;
+    fn disk_usage(&self) -> io::Result<DiskUsage>;
 
     /// Returns the usage reports saved by an earlier run, or an empty vector if there are none. Blocks.
     ///

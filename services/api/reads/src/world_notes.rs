@@ -8,50 +8,50 @@ use meridian_wire::v1::RegionWord;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use meridian_overview::{ArrivalLooks, DiskLooks, Ear, Question, RegionHistory, Stalls};
+use meridian_overview::{IngestSamples, DiskSamples, RegionStatusCache, StatusQuery, RegionHistory, StallTracker};
 
 /// The samples and cached region statuses behind the cluster overview.
 #[derive(Debug, Default)]
-pub struct WorldNotes {
+pub struct OverviewState {
     clock: SteadyClock,
     /// Samples of the traffic into this node's shards.
-    pub arrivals: Mutex<ArrivalLooks>,
+    pub arrivals: Mutex<IngestSamples>,
     /// Samples of this node's disk usage.
-    pub disk: Mutex<DiskLooks>,
+    pub disk: Mutex<DiskSamples>,
     /// The last hour of this region's history.
     pub history: Mutex<RegionHistory>,
     /// The transactions that stall this region's readers.
-    pub stalls: Mutex<Stalls>,
-    ears: Mutex<BTreeMap<RegionId, Ear>>,
-    heard: watch::Sender<()>,
+    pub stalls: Mutex<StallTracker>,
+    region_caches: Mutex<BTreeMap<RegionId, RegionStatusCache>>,
+    status_received: watch::Sender<()>,
 }
 
-impl WorldNotes {
+impl OverviewState {
     /// The steady clock's time.
     pub fn now(&self) -> Timestamp {
         self.clock.now()
     }
 
     /// Returns the status query to send to `region`, if its [`RegionStatusCache`] needs one.
-    pub fn ask(&self, region: RegionId) -> Option<Question> {
-        self.ears.lock().entry(region).or_default().ask(self.now())
+    pub fn begin_query(&self, region: RegionId) -> Option<StatusQuery> {
+        self.region_caches.lock().entry(region).or_default().start_query(self.now())
     }
 
     /// Stores the result of a status query and wakes the waiters.
-    pub fn hear(&self, region: RegionId, answer: Result<RegionWord, String>) {
-        self.ears.lock().entry(region).or_default().hear(self.now(), answer);
-        self.heard.send_replace(());
+    pub fn record_response(&self, region: RegionId, response: Result<RegionWord, String>) {
+        self.region_caches.lock().entry(region).or_default().finish_query(self.now(), response);
+        self.status_received.send_replace(());
     }
 
     /// Waits for the response to an in-flight status query, if there is one worth waiting for.
-    pub async fn until_heard(&self, region: RegionId) {
-        let is_awaited = || self.ears.lock().get(&region).is_some_and(|ear| ear.is_awaited(self.now()));
+    pub async fn until_response(&self, region: RegionId) {
+        let is_awaited = || self.region_caches.lock().get(&region).is_some_and(|cache| cache.should_wait(self.now()));
         // This cannot fail, because `self` owns the sender.
-        let _ = self.heard.subscribe().wait_for(|()| !is_awaited()).await;
+        let _ = self.status_received.subscribe().wait_for(|()| !is_awaited()).await;
     }
 
     /// Returns the status of `region` from its [`RegionStatusCache`].
-    pub fn told(&self, region: RegionId, after_ms: u64) -> (Option<RegionWord>, String) {
-        self.ears.lock().entry(region).or_default().told(self.now(), after_ms)
+    pub fn cached_status(&self, region: RegionId, after_ms: u64) -> (Option<RegionWord>, String) {
+        self.region_caches.lock().entry(region).or_default().snapshot(self.now(), after_ms)
     }
 }

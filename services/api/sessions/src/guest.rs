@@ -21,21 +21,21 @@ use tonic::service::Routes;
 use tower::Layer as _;
 
 use meridian_gateway::Gateway;
-use meridian_gateway::admission::credentials::CallerRefused;
-use meridian_gateway::gateway::caller::{Caller, KnownBy, LoggedIn};
-use meridian_gateway::publish::durability::FramePlace;
+use meridian_gateway::admission::credentials::AuthError;
+use meridian_gateway::gateway::caller::{Caller, AuthMethod, SessionCredential};
+use meridian_gateway::publish::durability::FramePosition;
 use meridian_reads::lane_reader::HoldingsCache;
-use meridian_transport::call_limits::MESSAGE_BYTES;
+use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_transport::connections::Connection;
 use meridian_transport::metering::Metering;
 
-const LOOKS: &str = "/meridian.v1.StreamService/GetStream";
-const PUBLISHES: &str = "/meridian.v1.EventService/PublishBatches";
-const READS: &str = "/meridian.v1.EventService/Read";
+const DESCRIBE_PATH: &str = "/meridian.v1.StreamService/GetStream";
+const PUBLISH_PATH: &str = "/meridian.v1.EventService/PublishBatches";
+const READ_PATH: &str = "/meridian.v1.EventService/Read";
 
 /// Creates sessions by authenticating clients. Clones share their state.
 #[derive(Clone)]
-pub struct Guests {
+pub struct ProtocolSessions {
     groups: GroupManager,
     services: Metering<Routes>,
     shared: Arc<Shared>,
@@ -45,11 +45,11 @@ pub struct Guests {
 #[derive(Default)]
 pub(super) struct Shared {
     /// For each shard, the latest frame that did not reach its stream's `min_regions` in time.
-    pub late_frames: Mutex<HashMap<ShardId, FramePlace>>,
-    pub holdings: HoldingsCache,
+    pub late_frames: Mutex<HashMap<ShardId, FramePosition>>,
+    pub remote_ranges: HoldingsCache,
 }
 
-impl Guests {
+impl ProtocolSessions {
     /// Creates a session factory whose calls go to `routes`.
     pub fn new(groups: &GroupManager, routes: Routes) -> Self {
         let services = groups.gateway().metering().layer(routes);
@@ -60,75 +60,75 @@ impl Guests {
     ///
     /// # Errors
     /// UNAUTHENTICATED if the credentials are missing or invalid. NOT_READY if the node cannot check them yet.
-    pub fn let_in(
+    pub fn authenticate(
         &self,
-        from: SocketAddr,
+        peer_addr: SocketAddr,
         certificate: Option<&str>,
         key: Option<&str>,
-    ) -> Result<Guest, ApiError> {
+    ) -> Result<ProtocolSession, ApiError> {
         let login = match (key, certificate) {
-            _ if !self.groups.gateway().config().authentication => None,
+            _ if !self.groups.gateway().config().auth_required => None,
             (Some(key), _) => {
-                let key = self.groups.gateway().log_in(key, from)?;
-                Some((key.principal.clone(), LoggedIn::Key(key.id)))
+                let key = self.groups.gateway().log_in(key, peer_addr)?;
+                Some((key.principal.clone(), SessionCredential::Key(key.id)))
             }
             (None, Some(name)) => {
-                let principal = self.groups.gateway().log_in_as(name, from)?;
-                Some((principal.clone(), LoggedIn::Certificate(principal)))
+                let principal = self.groups.gateway().log_in_with_certificate(name, peer_addr)?;
+                Some((principal.clone(), SessionCredential::Certificate(principal)))
             }
             (None, None) => {
-                return Err(self.groups.gateway().refuse_login(CallerRefused::NothingShown, from));
+                return Err(self.groups.gateway().reject_login(AuthError::MissingCredentials, peer_addr));
             }
         };
-        self.guest(from, login)
+        self.open_session(peer_addr, login)
     }
 
     /// Authenticates a client by a SCRAM proof. Also returns the server signature.
     ///
     /// # Errors
     /// See [`ProtocolSessions::authenticate`].
-    pub fn let_in_by(&self, from: SocketAddr, proof: &Proof) -> Result<(Guest, Signature), ApiError> {
-        let (key, signature) = self.groups.gateway().log_in_by(proof, from)?;
-        let asks = self.groups.gateway().config().authentication;
-        let login = asks.then(|| (key.principal.clone(), LoggedIn::Key(key.id)));
-        Ok((self.guest(from, login)?, signature))
+    pub fn authenticate_scram(&self, peer_addr: SocketAddr, proof: &Proof) -> Result<(ProtocolSession, Signature), ApiError> {
+        let (key, signature) = self.groups.gateway().log_in_with_proof(proof, peer_addr)?;
+        let requires_auth = self.groups.gateway().config().auth_required;
+        let login = requires_auth.then(|| (key.principal.clone(), SessionCredential::Key(key.id)));
+        Ok((self.open_session(peer_addr, login)?, signature))
     }
 
-    fn guest(&self, from: SocketAddr, login: Option<(PrincipalName, LoggedIn)>) -> Result<Guest, ApiError> {
-        let connection = Connection::from_address(from);
+    fn open_session(&self, peer_addr: SocketAddr, login: Option<(PrincipalName, SessionCredential)>) -> Result<ProtocolSession, ApiError> {
+        let connection = Connection::from_address(peer_addr);
         let admit = |path: &'static str| {
             let connection = Some(connection.clone());
             let gateway = match &login {
-                None => self.groups.gateway().on_behalf_of(Caller::Anyone(connection)),
+                None => self.groups.gateway().on_behalf_of(Caller::Anonymous(connection)),
                 Some((principal, login)) => {
-                    let by = match login {
-                        LoggedIn::Key(id) => KnownBy::Key(*id),
-                        LoggedIn::Certificate(_) => KnownBy::Certificate,
+                    let method = match login {
+                        SessionCredential::Key(id) => AuthMethod::Key(*id),
+                        SessionCredential::Certificate(_) => AuthMethod::Certificate,
                     };
-                    self.groups.gateway().admit_principal(path, principal.clone(), by, connection)?
+                    self.groups.gateway().admit_principal(path, principal.clone(), method, connection)?
                 }
             };
-            Ok::<_, ApiError>(Errand { path, from, gateway })
+            Ok::<_, ApiError>(AuthorizedCall { path, peer_addr, gateway })
         };
-        let (looks, publishes, reads) = (admit(LOOKS)?, admit(PUBLISHES)?, admit(READS)?);
-        Ok(Guest(Arc::new(Inner {
+        let (describe, publish, read) = (admit(DESCRIBE_PATH)?, admit(PUBLISH_PATH)?, admit(READ_PATH)?);
+        Ok(ProtocolSession(Arc::new(Inner {
             services: self.services.clone(),
             groups: self.groups.clone(),
             shared: self.shared.clone(),
             connection,
             login: login.map(|(_, login)| login),
-            looks,
-            publishes,
-            reads,
-            turns: Mutex::default(),
-            read_to: Mutex::default(),
+            describe,
+            publish,
+            read,
+            publish_locks: Mutex::default(),
+            last_read_seqs: Mutex::default(),
         })))
     }
 }
 
 /// The session of an authenticated client. Clones refer to the same session.
 #[derive(Clone)]
-pub struct Guest(pub(super) Arc<Inner>);
+pub struct ProtocolSession(pub(super) Arc<Inner>);
 
 type PublishLock = Arc<tokio::sync::Mutex<()>>;
 
@@ -137,30 +137,30 @@ pub(super) struct Inner {
     pub groups: GroupManager,
     pub shared: Arc<Shared>,
     connection: Connection,
-    login: Option<LoggedIn>,
-    pub looks: Errand,
-    pub publishes: Errand,
-    pub reads: Errand,
+    login: Option<SessionCredential>,
+    pub describe: AuthorizedCall,
+    pub publish: AuthorizedCall,
+    pub read: AuthorizedCall,
     /// Locks that keep the order of a stream's batches in a shard.
-    pub turns: Mutex<HashMap<(StreamId, ShardId), PublishLock>>,
+    pub publish_locks: Mutex<HashMap<(StreamId, ShardId), PublishLock>>,
     /// For each lane, the applied seq of its shard when the lane was last read.
-    pub read_to: Mutex<HashMap<Lane, Seq>>,
+    pub last_read_seqs: Mutex<HashMap<Lane, Seq>>,
 }
 
 /// A client's authorization context for one RPC path.
-pub(super) struct Errand {
+pub(super) struct AuthorizedCall {
     path: &'static str,
-    from: SocketAddr,
+    peer_addr: SocketAddr,
     gateway: Gateway,
 }
 
-impl Errand {
+impl AuthorizedCall {
     /// Returns the gateway that acts for the client.
     ///
     /// # Errors
     /// UNAUTHENTICATED if the client's credentials are no longer valid.
-    pub fn begin(&self) -> Result<&Gateway, ApiError> {
-        self.gateway.check_still_known().map(|()| &self.gateway)
+    pub fn authenticated(&self) -> Result<&Gateway, ApiError> {
+        self.gateway.check_credential_valid().map(|()| &self.gateway)
     }
 
     /// Returns the gateway without checking the credentials. Used for quota accounting.
@@ -169,8 +169,8 @@ impl Errand {
     }
 
     /// Records a rejection in the metrics and the audit stream, and returns the error.
-    pub fn refused(&self, error: ApiError) -> ApiError {
-        self.gateway.for_call(self.path, &HeaderMap::new(), Some(self.from)).refused(&error);
+    pub fn record_rejection(&self, error: ApiError) -> ApiError {
+        self.gateway.for_call(self.path, &HeaderMap::new(), Some(self.peer_addr)).record_rejection(&error);
         error
     }
 
@@ -179,18 +179,18 @@ impl Errand {
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
     pub fn stream(&self, id: StreamId) -> Result<Arc<StreamRow>, ApiError> {
-        let gone = || ApiError::new(Reason::StreamNotFound, format!("stream {id} was deleted"));
+        let not_found = || ApiError::new(Reason::StreamNotFound, format!("stream {id} was deleted"));
         let state = self.gateway.catalog().state();
-        let row = state.stream(id).ok_or_else(gone)?;
+        let row = state.stream(id).ok_or_else(not_found)?;
         if self.gateway.principal().is_some() {
-            let tenant = state.tenant(row.tenant).ok_or_else(gone)?;
-            self.gateway.may(&Resource::Stream(tenant.name.clone(), row.name.clone()))?;
+            let tenant = state.tenant(row.tenant).ok_or_else(not_found)?;
+            self.gateway.authorize(&Resource::Stream(tenant.name.clone(), row.name.clone()))?;
         }
         Ok(row.clone())
     }
 }
 
-impl Guest {
+impl ProtocolSession {
     /// Makes a unary call, as if it had arrived at the client listener.
     ///
     /// # Errors
@@ -205,11 +205,11 @@ impl Guest {
         if let Some(login) = &self.0.login {
             request.extensions_mut().insert(login.clone());
         }
-        let mut services = Grpc::new(self.0.services.clone()).max_decoding_message_size(2 * MESSAGE_BYTES);
+        let mut services = Grpc::new(self.0.services.clone()).max_decoding_message_size(2 * MAX_MESSAGE_BYTES);
         let Ok(()) = services.ready().await;
         let codec = BoundedCodec::<Q, A>::default();
-        let answer = services.unary(request, PathAndQuery::from_static(path), codec).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| {
+        let response = services.unary(request, PathAndQuery::from_static(path), codec).await;
+        response.map(tonic::Response::into_inner).map_err(|status| {
             let unknown = || ApiError::new(Reason::Internal, format!("{path}: {}", status.message()));
             ApiError::from_status(&status).unwrap_or_else(unknown)
         })
@@ -219,42 +219,42 @@ impl Guest {
     ///
     /// # Errors
     /// UNAUTHENTICATED, with the reason.
-    pub fn check_known(&self) -> Result<(), ApiError> {
-        self.0.looks.begin().map(drop).map_err(|error| self.0.looks.refused(error))
+    pub fn check_credentials(&self) -> Result<(), ApiError> {
+        self.0.describe.authenticated().map(drop).map_err(|error| self.0.describe.record_rejection(error))
     }
 
     /// Returns the client's principal, or `None` if authentication is disabled.
     pub fn principal(&self) -> Option<&PrincipalName> {
-        self.0.looks.gateway.principal()
+        self.0.describe.gateway.principal()
     }
 
     /// Returns the streams that are visible to the client, sorted by name.
     pub fn streams(&self) -> Vec<Arc<StreamRow>> {
-        let Some((gateway, state, tenant)) = self.own_streams() else { return Vec::new() };
-        let sees_all = gateway.sees(&Resource::Tenant(tenant.name.clone()));
+        let Some((gateway, state, tenant)) = self.tenant_context() else { return Vec::new() };
+        let sees_all = gateway.can_see(&Resource::Tenant(tenant.name.clone()));
         let rows = state.streams_of(tenant.id, None);
-        rows.filter(|row| sees_all || gateway.sees_stream(&tenant.name, &row.name)).cloned().collect()
+        rows.filter(|row| sees_all || gateway.can_see_stream(&tenant.name, &row.name)).cloned().collect()
     }
 
     /// Returns the stream with this name, if it is in this node's catalog and visible to the client.
-    pub fn known(&self, name: &str) -> Option<Arc<StreamRow>> {
-        let (gateway, state, tenant) = self.own_streams()?;
-        let row = state.stream_named(tenant.id, &StreamName::new(name).ok()?)?;
-        gateway.sees_stream(&tenant.name, &row.name).then(|| row.clone())
+    pub fn visible_stream(&self, name: &str) -> Option<Arc<StreamRow>> {
+        let (gateway, state, tenant) = self.tenant_context()?;
+        let row = state.stream_by_name(tenant.id, &StreamName::new(name).ok()?)?;
+        gateway.can_see_stream(&tenant.name, &row.name).then(|| row.clone())
     }
 
     /// Like [`Self::visible_stream`], but looks the stream up by id.
-    pub fn known_by_id(&self, id: StreamId) -> Option<Arc<StreamRow>> {
-        let (gateway, state, tenant) = self.own_streams()?;
+    pub fn visible_stream_by_id(&self, id: StreamId) -> Option<Arc<StreamRow>> {
+        let (gateway, state, tenant) = self.tenant_context()?;
         let row = state.stream(id).filter(|row| row.tenant == tenant.id)?;
-        gateway.sees_stream(&tenant.name, &row.name).then(|| row.clone())
+        gateway.can_see_stream(&tenant.name, &row.name).then(|| row.clone())
     }
 
     /// Returns the gateway, the catalog and the tenant in which the client's stream names are resolved.
-    fn own_streams(&self) -> Option<(&Gateway, Arc<Catalog>, Arc<TenantRow>)> {
-        let gateway = self.0.looks.begin().ok()?;
+    fn tenant_context(&self) -> Option<(&Gateway, Arc<Catalog>, Arc<TenantRow>)> {
+        let gateway = self.0.describe.authenticated().ok()?;
         let state = gateway.catalog().state();
-        let tenant = state.tenant_named(&gateway.own_tenant().ok()?)?.clone();
+        let tenant = state.tenant_by_name(&gateway.default_tenant().ok()?)?.clone();
         Some((gateway, state, tenant))
     }
 
@@ -263,11 +263,11 @@ impl Guest {
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
     pub async fn stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
-        let found = async {
-            let named = v1::StreamRef { tenant: String::new(), stream: name.to_owned() };
-            Ok(self.0.looks.begin()?.stream(Some(&named)).await?.1)
+        let result = async {
+            let stream_ref = v1::StreamRef { tenant: String::new(), stream: name.to_owned() };
+            Ok(self.0.describe.authenticated()?.stream(Some(&stream_ref)).await?.1)
         };
-        found.await.map_err(|error| self.0.looks.refused(error))
+        result.await.map_err(|error| self.0.describe.record_rejection(error))
     }
 
     /// Like [`ProtocolSession::stream`], but uses only this node's replica of the catalog.
@@ -275,12 +275,12 @@ impl Guest {
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
     pub fn local_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
-        let named = v1::StreamRef { tenant: String::new(), stream: name.to_owned() };
-        let found = self.0.looks.begin().and_then(|gateway| {
-            let (principal, name) = gateway.named(Some(&named))?;
+        let stream_ref = v1::StreamRef { tenant: String::new(), stream: name.to_owned() };
+        let result = self.0.describe.authenticated().and_then(|gateway| {
+            let (principal, name) = gateway.authorize_stream(Some(&stream_ref))?;
             gateway.local_stream(&principal, &name)
         });
-        found.map_err(|error| self.0.looks.refused(error))
+        result.map_err(|error| self.0.describe.record_rejection(error))
     }
 
     /// Returns the tenant in which the client's stream names are resolved.
@@ -288,20 +288,20 @@ impl Guest {
     /// # Errors
     /// INVALID_ARGUMENT if the client may act for several tenants.
     pub fn tenant(&self) -> Result<TenantName, ApiError> {
-        self.0.looks.begin()?.own_tenant()
+        self.0.describe.authenticated()?.default_tenant()
     }
 
     /// Returns the node that coordinates all groups with this name, or `None` during an election.
     pub fn coordinator(&self, group: &str) -> Option<NodeId> {
-        let gateway = self.0.looks.begin().ok()?;
-        let tenant = gateway.own_tenant().ok()?;
-        let tenant = gateway.catalog().state().tenant_named(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
+        let gateway = self.0.describe.authenticated().ok()?;
+        let tenant = gateway.default_tenant().ok()?;
+        let tenant = gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
         // The stream does not affect which shard stores a group.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         match gateway.region().route(self.0.groups.shard_of_group(&id)) {
-            Route::Here(_) => Some(gateway.me().node),
-            Route::There(node) => Some(node),
-            Route::Nowhere => None,
+            Route::Local(_) => Some(gateway.local_node().node),
+            Route::Remote(node) => Some(node),
+            Route::NoLeader => None,
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meridian_coordination::stored::GroupId;
-use meridian_groups::group_service::unexpected;
+use meridian_groups::group_service::unexpected_response;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::{StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -11,12 +11,12 @@ use tokio::time::timeout;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
-use super::guest::Guest;
+use super::guest::ProtocolSession;
 
 /// Limits the wait for a shard that has lost its majority.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Guest {
+impl ProtocolSession {
     /// Whether every node can serve stored membership. The feature level need not be raised: 0.2.0 ignores the rows, so storing
     /// them does not prevent a downgrade.
     pub fn stores_membership(&self) -> bool {
@@ -32,22 +32,22 @@ impl Guest {
         group: &str,
         request: v1::KafkaMembershipRequest,
     ) -> Result<v1::StoredKafkaMembership, ApiError> {
-        let gateway = self.0.looks.begin()?;
+        let gateway = self.0.describe.authenticated()?;
         gateway.check_ready()?;
         if !self.stores_membership() {
             return Ok(v1::StoredKafkaMembership::default());
         }
-        let tenant = gateway.own_tenant()?;
-        let tenant = gateway.catalog().state().tenant_named(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
+        let tenant = gateway.default_tenant()?;
+        let tenant = gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         let groups = self.0.groups.with_gateway(gateway.clone());
-        let response = Box::pin(groups.ask_group(&id, Vec::new(), Ask::KafkaMembership(request)));
+        let response = Box::pin(groups.call_coordinator(&id, Vec::new(), Ask::KafkaMembership(request)));
         let response = timeout(REQUEST_TIMEOUT, response).await.map_err(|_| {
             ApiError::new(Reason::NotReady, format!("the shard of group {group} does not respond: try again"))
         })?;
         match response? {
             Answer::KafkaMembership(membership) => Ok(membership),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 }

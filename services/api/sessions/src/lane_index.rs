@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use meridian_reads::lane_index::lane_index_here;
+use meridian_reads::lane_index::local_lane_index;
 use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::{ApiError, v1};
 
-use crate::guest::Guest;
+use crate::guest::ProtocolSession;
 
-impl Guest {
+impl ProtocolSession {
     /// Returns a lower bound for the offset of the first batch with a timestamp of at least `time`, or without `time`
     /// of the batch with the highest timestamp. It is exact unless such a batch was deleted. `None` if there never was
     /// one.
@@ -26,7 +26,7 @@ impl Guest {
     /// As [`ProtocolSession::offset_at`].
     pub async fn producers(&self, lane: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
         if !self.may_publish(lane.stream) {
-            self.0.reads.stream(lane.stream).map_err(|error| self.0.reads.refused(error))?;
+            self.0.read.stream(lane.stream).map_err(|error| self.0.read.record_rejection(error))?;
         }
         let request = v1::ReadLaneIndexRequest { with_producers: true, ..Default::default() };
         Ok(self.lane_index(lane, request).await?.producers)
@@ -38,22 +38,22 @@ impl Guest {
         request: v1::ReadLaneIndexRequest,
     ) -> Result<v1::ReadLaneIndexResponse, ApiError> {
         let request = &request;
-        let found = async {
-            let gateway = self.0.looks.begin()?;
+        let lookup = async {
+            let gateway = self.0.describe.authenticated()?;
             let reads = gateway.reads();
-            self.0.looks.stream(lane.stream)?;
+            self.0.describe.stream(lane.stream)?;
             reads.check_ready()?;
             let shard = reads.shard_of(lane).ok_or_else(|| reads.not_ready())?;
-            if request.with_producers && lane.origin == reads.host().home() {
+            if request.with_producers && lane.origin == reads.host().local_origin() {
                 // A batch is acknowledged before it is indexed, so wait for the leader's index.
-                reads.confirmed(lane.stream, BTreeSet::from([shard])).await?;
+                reads.confirmed_extents(lane.stream, BTreeSet::from([shard])).await?;
             }
-            let here = |_| lane_index_here(reads, lane, request);
-            let there = |node, _| async move {
+            let local = |_| local_lane_index(reads, lane, request);
+            let remote = |node, _| async move {
                 Ok((reads.peers().lane_index(node, lane, request).await?, BTreeSet::new()))
             };
-            reads.gather_all([shard], here, there).await?.pop().ok_or_else(|| reads.shard_unreachable(shard))
+            reads.gather_all([shard], local, remote).await?.pop().ok_or_else(|| reads.shard_unreachable(shard))
         };
-        found.await.map_err(|error| self.0.looks.refused(error))
+        lookup.await.map_err(|error| self.0.describe.record_rejection(error))
     }
 }

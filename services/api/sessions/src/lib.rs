@@ -13,7 +13,7 @@ pub mod quotas;
 pub mod read;
 pub mod transact;
 
-pub use arrivals::{Arrival, arrivals};
-pub use guest::{Guest, Guests};
+pub use arrivals::{AcceptedConnection, handshakes};
+pub use guest::{ProtocolSession, ProtocolSessions};
 pub use quotas::Traffic;
-pub use read::{GivenLane, LaneExtent, LanePart};
+pub use read::{FetchedLane, LaneExtent, LaneFetch};

@@ -8,12 +8,12 @@ use meridian_types::{Offset, Partition, StreamId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
-use super::guest::Guest;
-use meridian_gateway::publish::batch::{Awaited, BatchMemory, CheckedBatch, Sender};
+use super::guest::ProtocolSession;
+use meridian_gateway::publish::batch::{AckPolicy, BatchMemory, CheckedBatch, BatchSource};
 use meridian_transport::byte_budget::BytePermit;
-use meridian_transport::call_limits::BATCH_OVERHEAD;
+use meridian_transport::call_limits::BATCH_OVERHEAD_BYTES;
 
-impl Guest {
+impl ProtocolSession {
     /// Publishes a RecordBatch v2 and waits up to `timeout` until it is as durable as the stream requires. Returns the
     /// offset of its first event, also for a duplicate. Batches of one partition are appended in the order in which
     /// their futures were first polled.
@@ -30,15 +30,15 @@ impl Guest {
         stream: StreamId,
         partition: Partition,
         batch: Bytes,
-        within: Duration,
+        timeout: Duration,
         require_regions: bool,
     ) -> Result<Offset, ApiError> {
-        let deadline = Instant::now() + within;
-        let published = self.publish_in_turn(stream, partition, batch, deadline, require_regions).await;
-        published.map_err(|error| self.0.publishes.refused(error))
+        let deadline = Instant::now() + timeout;
+        let published = self.publish_in_order(stream, partition, batch, deadline, require_regions).await;
+        published.map_err(|error| self.0.publish.record_rejection(error))
     }
 
-    async fn publish_in_turn(
+    async fn publish_in_order(
         &self,
         stream: StreamId,
         partition: Partition,
@@ -46,33 +46,33 @@ impl Guest {
         deadline: Instant,
         require_regions: bool,
     ) -> Result<Offset, ApiError> {
-        let (gateway, begun) = (self.0.publishes.begin()?, Instant::now());
-        let row = self.0.publishes.stream(stream)?;
+        let (gateway, started) = (self.0.publish.authenticated()?, Instant::now());
+        let row = self.0.publish.stream(stream)?;
         let (shard, regions) =
-            (gateway.host().home_shard_id(stream, partition), gateway.regions_wanted(None, &row)?);
+            (gateway.host().local_shard_id(stream, partition), gateway.required_regions(None, &row)?);
         let require_regions = require_regions && regions > 1;
-        let turns = self.0.turns.lock().entry((stream, shard)).or_default().clone();
+        let publish_lock = self.0.publish_locks.lock().entry((stream, shard)).or_default().clone();
         // This is the first await and the lock is fair, so batches proceed in arrival order.
-        let turn = turns.lock().await;
+        let guard = publish_lock.lock().await;
         let late_frames = &self.0.shared.late_frames;
         // Frames are mirrored in order. Appending behind one that is stuck would only store another copy with each retry.
-        let late = require_regions.then(|| late_frames.lock().get(&shard).copied()).flatten();
-        if let Some(frame) = late {
-            gateway.until_in_regions(frame, regions, deadline).await;
+        let late_frame = require_regions.then(|| late_frames.lock().get(&shard).copied()).flatten();
+        if let Some(frame) = late_frame {
+            gateway.wait_for_regions(frame, regions, deadline).await;
             if gateway.durable_in(frame).len() < regions as usize {
                 return Err(too_few_regions(&row, "the batch was not stored"));
             }
         }
-        let room = batch.len() as u64 + BATCH_OVERHEAD;
-        let message = gateway.budgets().requests.acquire_soon(room, "requests").await?;
+        let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
+        let permit = gateway.budgets().requests.acquire_with_timeout(needed_bytes, "requests").await?;
         // Copy the batch: it may stay cached for readers, and would keep the larger request buffer alive.
         let batch = Bytes::copy_from_slice(&batch);
-        let awaited = Awaited { regions, deadline };
-        let memory = BatchMemory::new(message, BytePermit::default());
-        let checked = gateway.check_publish(&row, partition, batch, awaited, memory, Sender::Guest)?;
-        let mut queued = gateway.queue_in_time(CheckedBatch { begun, ..checked }).await?;
-        drop(turn);
-        let result = gateway.outcome(&mut queued).await?;
+        let ack_policy = AckPolicy { regions, deadline };
+        let memory = BatchMemory::new(permit, BytePermit::default());
+        let checked = gateway.check_publish(&row, partition, batch, ack_policy, memory, BatchSource::Kafka)?;
+        let mut queued = gateway.enqueue(CheckedBatch { started, ..checked }).await?;
+        drop(guard);
+        let result = gateway.wait_for_ack(&mut queued).await?;
         let frame = result.as_ref().ok().map(|ack| gateway.frame_of(ack));
         let published = gateway.finish_acknowledged(&queued, result).await?;
         let first =

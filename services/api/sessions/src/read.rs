@@ -11,43 +11,43 @@ use meridian_batch::{Limits, decode, outside_transaction};
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Gap;
 use meridian_shard::ReadError;
-use meridian_storage::index::Fate;
+use meridian_storage::index::TransactionStatus;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Lane, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::v1::stalled_transaction::State;
 use meridian_wire::{ApiError, Reason};
 
-use super::guest::Guest;
+use super::guest::ProtocolSession;
 use meridian_gateway::Gateway;
-use meridian_gateway::gateway::quota_table::limit::FETCHING;
-use meridian_gateway::quotas::holding::HELD_AT_MOST;
+use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
+use meridian_gateway::quotas::holding::MAX_THROTTLE;
 use meridian_gateway::subscribe::delivered::count_delivered;
-use meridian_reads::anywhere::read_anywhere;
-use meridian_reads::elsewhere::Lacking;
+use meridian_reads::anywhere::read_in_region;
+use meridian_reads::elsewhere::MissingHistory;
 use meridian_reads::extents::Extent;
 use meridian_reads::gap_search::{LocalGap, ReadMode};
 use meridian_reads::gather::Gathered;
-use meridian_reads::lane_read::{LaneBatch, damaged, read_with_room};
+use meridian_reads::lane_read::{LaneBatch, damaged, read_with_permit};
 use meridian_reads::lane_reader::LaneReader;
-use meridian_reads::lane_watch::{Grown, GrowthWatch};
-use meridian_reads::own_replicas::blocking;
+use meridian_reads::lane_watch::{NewEvents, LaneWatch};
+use meridian_reads::own_replicas::run_blocking;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
 
 /// Maximum size of one read of a lane.
-const AT_ONCE: usize = 4 << 20;
+const MAX_READ_BYTES: usize = 4 << 20;
 /// Poll interval for lanes of which this node has no replica.
-const LOOK_ELSEWHERE: Duration = Duration::from_millis(100);
+const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of lanes whose last read position a session tracks.
-const REMEMBERED: usize = 4096;
+const MAX_TRACKED_LANES: usize = 4096;
 /// Maximum number of lanes in which a timestamp is looked up concurrently.
-const TIMES: usize = 16;
+const MAX_CONCURRENT_TIME_LOOKUPS: usize = 16;
 /// How long readers are notified that a skipped transaction was committed.
-const COMMIT_REPORTED_FOR_MS: u64 = 60 * 60 * 1000;
+const COMMIT_NOTICE_TTL_MS: u64 = 60 * 60 * 1000;
 
 /// A request to read from one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LanePart {
+pub struct LaneFetch {
     pub lane: Lane,
     /// The first offset to read.
     pub from: Offset,
@@ -59,7 +59,7 @@ pub struct LanePart {
 }
 
 /// The result of reading one lane.
-pub struct GivenLane {
+pub struct FetchedLane {
     /// Stored batches. The first one may start before the requested offset.
     pub batches: Vec<Bytes>,
     /// The first retained offset. If it is after the requested one, no reachable region has the offsets in between.
@@ -73,7 +73,7 @@ pub struct GivenLane {
     /// Stalled and skipped transactions that concern a read with `only_stable`, each with an offset that identifies it.
     pub transactions: Vec<(State, Offset)>,
     /// Reserves the memory of `batches` in the node's budget until it is dropped.
-    pub held: Box<dyn Any + Send + Sync>,
+    pub memory_permit: Box<dyn Any + Send + Sync>,
 }
 
 /// The range of a lane that this region stores.
@@ -87,146 +87,146 @@ pub struct LaneExtent {
     /// The first offset of the oldest open transaction, or `end` if there is none.
     pub stable: Offset,
     /// The first offset at or after the requested time, or `None` if there is no such event.
-    pub at: Option<Offset>,
+    pub time_offset: Option<Offset>,
     /// Size of the batches that this region retains.
     pub bytes: u64,
 }
 
 /// A lane's start, stable and end offsets.
-type Ends = Result<(Offset, Offset, Offset), ApiError>;
+type LaneBounds = Result<(Offset, Offset, Offset), ApiError>;
 
-impl Guest {
+impl ProtocolSession {
     /// Reads lanes without waiting, with one result per lane. A result has no batches if there are no new events, the
     /// node lacks memory, or the session is far over a quota.
-    pub async fn read(&self, parts: &[LanePart]) -> Vec<Result<GivenLane, ApiError>> {
-        let mut given = Vec::with_capacity(parts.len());
-        let mut holds_some = false;
-        for (part, ends) in parts.iter().zip(self.ends_of(parts).await) {
-            let read = match ends {
-                Ok(ends) => self.read_part(part, ends, holds_some).await,
+    pub async fn read(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
+        let mut results = Vec::with_capacity(fetches.len());
+        let mut holds_memory = false;
+        for (fetch, bounds) in fetches.iter().zip(self.lane_bounds(fetches).await) {
+            let read = match bounds {
+                Ok(bounds) => self.fetch_lane(fetch, bounds, holds_memory).await,
                 Err(error) => Err(error),
             };
-            holds_some |= read.as_ref().is_ok_and(|given| !given.batches.is_empty());
-            given.push(read.map_err(|error| self.0.reads.refused(error)));
+            holds_memory |= read.as_ref().is_ok_and(|results| !results.batches.is_empty());
+            results.push(read.map_err(|error| self.0.read.record_rejection(error)));
         }
-        given
+        results
     }
 
     /// Returns the bounds of each lane, or an error if the session may not read it.
-    async fn ends_of(&self, parts: &[LanePart]) -> Vec<Ends> {
-        let gateway = match self.0.reads.begin() {
+    async fn lane_bounds(&self, fetches: &[LaneFetch]) -> Vec<LaneBounds> {
+        let gateway = match self.0.read.authenticated() {
             Ok(gateway) => gateway,
-            Err(error) => return parts.iter().map(|_| Err(error.clone())).collect(),
+            Err(error) => return fetches.iter().map(|_| Err(error.clone())).collect(),
         };
-        let streams: BTreeSet<StreamId> = parts.iter().map(|part| part.lane.stream).collect();
-        let refused: BTreeMap<StreamId, ApiError> = streams
+        let streams: BTreeSet<StreamId> = fetches.iter().map(|fetch| fetch.lane.stream).collect();
+        let rejected: BTreeMap<StreamId, ApiError> = streams
             .into_iter()
             .filter_map(|stream| {
-                let row = gateway.check_readable().and_then(|()| self.0.reads.stream(stream));
-                let seated =
-                    row.and_then(|row| gateway.payer(row.tenant).seat(gateway.caller().connection()));
-                Some((stream, seated.err()?))
+                let row = gateway.check_readable().and_then(|()| self.0.read.stream(stream));
+                let admitted =
+                    row.and_then(|row| gateway.payer(row.tenant).admit_connection(gateway.caller().connection()));
+                Some((stream, admitted.err()?))
             })
             .collect();
-        let allowed = parts.iter().map(|part| part.lane).filter(|lane| !refused.contains_key(&lane.stream));
-        let (here, elsewhere): (Vec<Lane>, Vec<Lane>) = allowed.partition(|lane| serves_lane(gateway, *lane));
-        self.remember(gateway, &here);
-        let mut ends = ends_here(gateway, here).await;
-        if !elsewhere.is_empty() {
-            ends.extend(ends_elsewhere(gateway, elsewhere).await);
+        let allowed = fetches.iter().map(|fetch| fetch.lane).filter(|lane| !rejected.contains_key(&lane.stream));
+        let (local, remote): (Vec<Lane>, Vec<Lane>) = allowed.partition(|lane| serves_lane(gateway, *lane));
+        self.record_read_seqs(gateway, &local);
+        let mut bounds = local_bounds(gateway, local).await;
+        if !remote.is_empty() {
+            bounds.extend(remote_bounds(gateway, remote).await);
         }
         let unknown = |lane: Lane| Err(lane_unreachable(gateway, lane));
-        let of = |part: &LanePart| match refused.get(&part.lane.stream) {
+        let bounds_of = |fetch: &LaneFetch| match rejected.get(&fetch.lane.stream) {
             Some(error) => Err(error.clone()),
             None => {
-                let ends = ends.get(&part.lane).cloned().unwrap_or_else(|| unknown(part.lane));
-                ends.map(|(start, stable, end)| {
-                    let start = first_kept(gateway, part.lane, start, end);
-                    (start, gateway.reads().stable_offset(part.lane, stable, end).max(start), end)
+                let bounds = bounds.get(&fetch.lane).cloned().unwrap_or_else(|| unknown(fetch.lane));
+                bounds.map(|(start, stable, end)| {
+                    let start = first_readable(gateway, fetch.lane, start, end);
+                    (start, gateway.reads().stable_offset(fetch.lane, stable, end).max(start), end)
                 })
             }
         };
-        parts.iter().map(of).collect()
+        fetches.iter().map(bounds_of).collect()
     }
 
     /// Records the applied seq of the shard of each lane that is about to be read.
-    fn remember(&self, gateway: &Gateway, lanes: &[Lane]) {
-        let mut read_to = self.0.read_to.lock();
-        if read_to.len() > REMEMBERED {
+    fn record_read_seqs(&self, gateway: &Gateway, lanes: &[Lane]) {
+        let mut last_read_seqs = self.0.last_read_seqs.lock();
+        if last_read_seqs.len() > MAX_TRACKED_LANES {
             // A wait on an evicted lane returns immediately and finds no events, which is harmless.
-            read_to.clear();
+            last_read_seqs.clear();
         }
         let applied =
             |lane: &Lane| Some(gateway.host().get(gateway.reads().shard_of(*lane)?)?.progress().applied);
-        read_to.extend(lanes.iter().filter_map(|lane| Some((*lane, applied(lane)?))));
+        last_read_seqs.extend(lanes.iter().filter_map(|lane| Some((*lane, applied(lane)?))));
     }
 
-    async fn read_part(
+    async fn fetch_lane(
         &self,
-        part: &LanePart,
+        fetch: &LaneFetch,
         (start, mut stable, end): (Offset, Offset, Offset),
-        holds_some: bool,
-    ) -> Result<GivenLane, ApiError> {
-        let LanePart { lane, from, bytes, only_stable } = *part;
+        holds_memory: bool,
+    ) -> Result<FetchedLane, ApiError> {
+        let LaneFetch { lane, from, bytes, only_stable } = *fetch;
         let is_blocked = stable <= from && stable < end;
         let transactions = |batches: &[LaneBatch]| match only_stable {
-            true => transactions_to_report(self.0.reads.gateway(), lane, is_blocked, batches),
+            true => transactions_to_report(self.0.read.gateway(), lane, is_blocked, batches),
             false => Vec::new(),
         };
-        let nothing = move |start| GivenLane {
+        let empty = move |start| FetchedLane {
             batches: Vec::new(),
             start,
             end,
             stable,
             aborted: Vec::new(),
             transactions: transactions(&[]),
-            held: Box::new(()),
+            memory_permit: Box::new(()),
         };
-        if from < start && from < self.0.reads.gateway().reads().first_untrimmed(lane) {
-            return Ok(nothing(start));
+        if from < start && from < self.0.read.gateway().reads().first_untrimmed(lane) {
+            return Ok(empty(start));
         }
         // Events that this region has dropped may still be in another region.
         let mut gap = (from < start).then_some(LocalGap { next: start, lane_end: end, is_undecided: false });
         let start = start.min(from);
         let readable = if only_stable { stable } else { end };
         if bytes == 0 || from >= readable {
-            return Ok(nothing(start));
+            return Ok(empty(start));
         }
-        let gateway = self.0.reads.begin()?;
+        let gateway = self.0.read.authenticated()?;
         let payer = self.payer();
-        if payer.as_ref().is_some_and(|payer| payer.check(FETCHING, HELD_AT_MOST).is_err()) {
-            return Ok(nothing(start));
+        if payer.as_ref().is_some_and(|payer| payer.check(FETCH_LIMITS, MAX_THROTTLE).is_err()) {
+            return Ok(empty(start));
         }
-        let own = payer.as_ref().and_then(|payer| payer.reader_budgets());
-        let budget = own.map_or(&gateway.budgets().delivery, |own| &own.delivery);
+        let reader_budgets = payer.as_ref().and_then(|payer| payer.reader_budgets());
+        let budget = reader_budgets.map_or(&gateway.budgets().delivery, |reader_budgets| &reader_budgets.delivery);
         let reader = LaneReader {
             reads: gateway.reads(),
             lane,
             from,
-            limit: bytes.min(AT_ONCE),
+            limit: bytes.min(MAX_READ_BYTES),
             mode: if only_stable { ReadMode::Committed } else { ReadMode::Uncommitted },
-            source: if serves_lane(gateway, lane) { ReadSource::Here } else { ReadSource::Nowhere },
-            holdings: Some(&self.0.shared.holdings),
+            source: if serves_lane(gateway, lane) { ReadSource::Local } else { ReadSource::Unavailable },
+            holdings: Some(&self.0.shared.remote_ranges),
             budget,
-            holds_memory: holds_some,
+             holds_memory,
         };
         let read = reader.read(&mut gap).await.map_err(|error| match error {
             PeerError::Unreachable(message) => ApiError::new(Reason::ShardUnreachable, message),
-            PeerError::Refused(error) => error,
+            PeerError::Rejected(error) => error,
         })?;
-        let Some((mut batches, later_end, room)) = read else { return Ok(nothing(start)) };
+        let Some((mut batches, later_end, permit)) = read else { return Ok(empty(start)) };
         if let Some(first) = batches.first().filter(|first| first.base > from) {
             // Kafka clients would take a jump in the offsets for compaction, and report nothing.
-            return Ok(nothing(first.base));
+            return Ok(empty(first.base));
         }
         // The batches may be newer than the bounds, or come from another node, so adjust the bounds.
-        let first_open = batches.iter().find(|batch| batch.fate == Fate::Open).map(|batch| batch.base);
+        let first_open = batches.iter().find(|batch| batch.fate == TransactionStatus::Open).map(|batch| batch.base);
         if stable == end {
             stable = batches.last().map_or(end, LaneBatch::next).max(end);
         }
         let (stable, end) = (first_open.map_or(stable, |first| first.min(stable)), later_end.max(stable));
         batches.retain(|batch| !only_stable || batch.base < stable);
-        let is_aborted = |batch: &&LaneBatch| matches!(batch.fate, Fate::Aborted | Fate::Unknown);
+        let is_aborted = |batch: &&LaneBatch| matches!(batch.fate, TransactionStatus::Aborted | TransactionStatus::Unknown);
         let aborted = batches.iter().filter(is_aborted).map(|batch| batch.base).collect();
         let transactions = transactions(&batches);
         let (mut events, mut bytes) = (0, 0);
@@ -237,45 +237,45 @@ impl Guest {
         };
         let batches = batches.into_iter().map(count).collect();
         count_delivered(gateway, lane.stream, events, bytes);
-        Ok(GivenLane { batches, start, end, stable, aborted, transactions, held: Box::new(room) })
+        Ok(FetchedLane { batches, start, end, stable, aborted, transactions, memory_permit: Box::new(permit) })
     }
 
     /// Resolves once one of these lanes has events beyond its last read. May resolve spuriously.
-    pub async fn until_grown(&self, lanes: &[Lane]) {
-        let Ok(gateway) = self.0.reads.begin() else { return };
-        let wanted: BTreeSet<Lane> = lanes.iter().copied().collect();
+    pub async fn wait_for_events(&self, lanes: &[Lane]) {
+        let Ok(gateway) = self.0.read.authenticated() else { return };
+        let watched: BTreeSet<Lane> = lanes.iter().copied().collect();
         let mut since: BTreeMap<(StreamId, ShardId), Seq> = BTreeMap::new();
-        let mut is_any_elsewhere = false;
+        let mut has_remote = false;
         {
-            let read_to = self.0.read_to.lock();
-            for lane in &wanted {
+            let last_read_seqs = self.0.last_read_seqs.lock();
+            for lane in &watched {
                 match gateway.reads().shard_of(*lane).filter(|_| serves_lane(gateway, *lane)) {
                     Some(shard) => {
-                        let seq = read_to.get(lane).copied().unwrap_or(Seq::ZERO);
+                        let seq = last_read_seqs.get(lane).copied().unwrap_or(Seq::ZERO);
                         let first = since.entry((lane.stream, shard)).or_insert(seq);
                         *first = seq.min(*first);
                     }
-                    None => is_any_elsewhere = true,
+                    None => has_remote = true,
                 }
             }
         }
-        let mut watches: BTreeMap<StreamId, GrowthWatch> = BTreeMap::new();
+        let mut watches: BTreeMap<StreamId, LaneWatch> = BTreeMap::new();
         for ((stream, shard), seq) in since {
             if let Some(shard) = gateway.host().get(shard) {
-                let watch = watches.entry(stream).or_insert_with(|| GrowthWatch::new(stream, gateway.host()));
+                let watch = watches.entry(stream).or_insert_with(|| LaneWatch::new(stream, gateway.host()));
                 watch.watch_after(&shard, seq);
             }
         }
         let mut watching: FuturesUnordered<_> =
-            watches.into_values().map(|watch| until_any_of(watch, &wanted)).collect();
-        let grown = async {
+            watches.into_values().map(|watch| wait_for_any_lane(watch, &watched)).collect();
+        let appended = async {
             if watching.next().await.is_none() {
                 std::future::pending::<()>().await;
             }
         };
         tokio::select! {
-            () = grown => {}
-            () = tokio::time::sleep(LOOK_ELSEWHERE), if is_any_elsewhere => {}
+            () = appended => {}
+            () = tokio::time::sleep(REMOTE_POLL_INTERVAL), if has_remote => {}
         }
     }
 
@@ -289,20 +289,20 @@ impl Guest {
         stream: StreamId,
         since: Option<Timestamp>,
     ) -> Result<Vec<LaneExtent>, ApiError> {
-        let found = async {
-            let gateway = self.0.looks.begin()?;
-            let row = self.0.looks.stream(stream)?;
+        let lookup = async {
+            let gateway = self.0.describe.authenticated()?;
+            let row = self.0.describe.stream(stream)?;
             gateway.check_ready()?;
-            extents_now(gateway, &row, since).await
+            current_extents(gateway, &row, since).await
         };
-        found.await.map_err(|error| self.0.looks.refused(error))
+        lookup.await.map_err(|error| self.0.describe.record_rejection(error))
     }
 }
 
-async fn until_any_of(mut watch: GrowthWatch, wanted: &BTreeSet<Lane>) {
+async fn wait_for_any_lane(mut watch: LaneWatch, watched: &BTreeSet<Lane>) {
     loop {
         match watch.next().await {
-            Some(Grown::Lanes(lanes)) if !lanes.iter().any(|lane| wanted.contains(lane)) => {}
+            Some(NewEvents::Lanes(lanes)) if !lanes.iter().any(|lane| watched.contains(lane)) => {}
             Some(_) => return,
             None => return std::future::pending().await,
         }
@@ -311,7 +311,7 @@ async fn until_any_of(mut watch: GrowthWatch, wanted: &BTreeSet<Lane>) {
 
 /// Returns whether this node's replica serves readers of a lane.
 fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
-    gateway.reads().shard_of(lane).is_some_and(|shard| gateway.region().serves(shard))
+    gateway.reads().shard_of(lane).is_some_and(|shard| gateway.region().serves_reads(shard))
 }
 
 /// Returns the transaction notices that a read-committed reader gets with these batches. `is_blocked` is true if it has
@@ -323,30 +323,30 @@ fn transactions_to_report(
     batches: &[LaneBatch],
 ) -> Vec<(State, Offset)> {
     let (placement, now) = (gateway.region().placement(), gateway.clock().now());
-    let mut found = Vec::new();
+    let mut notices = Vec::new();
     if is_blocked && is_stalled(gateway, lane) {
         // One notice for each lane, wherever the reader waits.
-        found.push((State::Stalled, Offset::ZERO));
+        notices.push((State::Stalled, Offset::ZERO));
     }
-    for batch in batches.iter().filter(|batch| batch.fate == Fate::Unknown) {
+    for batch in batches.iter().filter(|batch| batch.fate == TransactionStatus::Unknown) {
         // There is no skip if the marker was lost, or the origin was restored.
         let skip = placement.skips_of(lane).find(|skip| (skip.first..skip.next).contains(&batch.base));
-        found.push((State::Skipped, skip.map_or(Offset::ZERO, |skip| skip.first)));
+        notices.push((State::Skipped, skip.map_or(Offset::ZERO, |skip| skip.first)));
     }
-    found.dedup();
+    notices.dedup();
     for skip in placement.skips_of(lane) {
-        if skip.committed_at.is_some_and(|at| now.0.saturating_sub(at.0) < COMMIT_REPORTED_FOR_MS) {
-            found.push((State::Committed, skip.first));
+        if skip.committed_at.is_some_and(|at| now.0.saturating_sub(at.0) < COMMIT_NOTICE_TTL_MS) {
+            notices.push((State::Committed, skip.first));
         }
     }
-    found
+    notices
 }
 
 /// Whether the lane's open transactions wait for an unreachable origin. Only a node with a replica knows whether a relay still feeds it.
 fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
-    let (notes, has_replica) = (gateway.reads().world_notes(), serves_lane(gateway, lane));
-    let now = notes.now();
-    let stalls = notes.stalls.lock();
+    let (overview, has_replica) = (gateway.reads().overview_state(), serves_lane(gateway, lane));
+    let now = overview.now();
+    let stalls = overview.stalls.lock();
     match has_replica {
         true => stalls.stalled_for(lane, now).is_some(),
         false => stalls.is_unreachable(lane.origin.region, now),
@@ -355,7 +355,7 @@ fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
 
 /// Returns a lane's start offset for readers. Trimmed events disappear immediately, although their space is freed
 /// later.
-fn first_kept(gateway: &Gateway, lane: Lane, start: Offset, end: Offset) -> Offset {
+fn first_readable(gateway: &Gateway, lane: Lane, start: Offset, end: Offset) -> Offset {
     start.max(gateway.reads().first_untrimmed(lane).min(end))
 }
 
@@ -367,48 +367,48 @@ fn lane_unreachable(gateway: &Gateway, lane: Lane) -> ApiError {
 }
 
 /// Returns the bounds of lanes in this node's replicas.
-async fn ends_here(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
-    let (reader, asked) = (gateway.host().reader(), lanes.clone());
-    let read = blocking(move || {
-        let ends = |lane: Lane| {
+async fn local_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
+    let (reader, requested) = (gateway.host().reader(), lanes.clone());
+    let read = run_blocking(move || {
+        let bounds = |lane: Lane| {
             // A lane that is not in the index has never been written to.
             let Some(state) = reader.lane(lane)? else { return Ok((lane, Ok(Default::default()))) };
-            Ok((lane, Ok((state.start, reader.stable(lane, &state)?, state.end))))
+            Ok((lane, Ok((state.start, reader.last_stable_offset(lane, &state)?, state.end))))
         };
-        asked.into_iter().map(ends).collect::<Result<BTreeMap<Lane, Ends>, ReadError>>()
+        requested.into_iter().map(bounds).collect::<Result<BTreeMap<Lane, LaneBounds>, ReadError>>()
     });
     read.await.unwrap_or_else(|error| lanes.into_iter().map(|lane| (lane, Err(error.clone()))).collect())
 }
 
 /// Returns the bounds of lanes on other nodes. Lanes that no reachable node serves are omitted.
-async fn ends_elsewhere(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, Ends> {
+async fn remote_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane, LaneBounds> {
     let mut by_stream: BTreeMap<StreamId, Vec<Lane>> = BTreeMap::new();
     lanes.into_iter().for_each(|lane| by_stream.entry(lane.stream).or_default().push(lane));
-    let mut ends = BTreeMap::new();
+    let mut bounds = BTreeMap::new();
     for (stream, lanes) in by_stream {
         let shards: BTreeSet<ShardId> =
             lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane)).collect();
-        match gateway.reads().extents_in_reach(stream, shards, None, Duration::ZERO).await {
+        match gateway.reads().reachable_extents(stream, shards, None, Duration::ZERO).await {
             Ok(gathered) => {
-                let known = by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
-                ends.extend(
-                    known
+                let extents = extents_by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
+                bounds.extend(
+                    extents
                         .into_iter()
                         .map(|(lane, extent)| (lane, Ok((extent.start, extent.stable, extent.end)))),
                 );
             }
-            Err(error) => ends.extend(lanes.into_iter().map(|lane| (lane, Err(error.clone())))),
+            Err(error) => bounds.extend(lanes.into_iter().map(|lane| (lane, Err(error.clone())))),
         }
     }
-    ends
+    bounds
 }
 
-async fn extents_now(
+async fn current_extents(
     gateway: &Gateway,
     row: &StreamRow,
     since: Option<Timestamp>,
 ) -> Result<Vec<LaneExtent>, ApiError> {
-    let (state, home) = (gateway.catalog().state(), gateway.host().home());
+    let (state, home) = (gateway.catalog().state(), gateway.host().local_origin());
     let partitions = || (0..row.settings.partitions).map(Partition);
     let lanes: Vec<Lane> = state
         .regions()
@@ -416,47 +416,47 @@ async fn extents_now(
         .flat_map(|origin| partitions().map(move |partition| Lane { stream: row.id, partition, origin }))
         .collect();
     let shards = lanes.iter().filter_map(|lane| gateway.reads().shard_of(*lane));
-    let (own, others): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
+    let (local, others): (BTreeSet<ShardId>, BTreeSet<ShardId>) =
         shards.partition(|shard| shard.origin == home);
-    let mut confirmed = gateway.reads().confirmed(row.id, own.clone()).await?;
+    let mut confirmed = gateway.reads().confirmed_extents(row.id, local.clone()).await?;
     if since.is_some() {
-        confirmed = gateway.reads().extents(row.id, own, since).await?;
+        confirmed = gateway.reads().extents(row.id, local, since).await?;
     }
-    let mut gathered = gateway.reads().extents_in_reach(row.id, others, since, Duration::ZERO).await?;
+    let mut gathered = gateway.reads().reachable_extents(row.id, others, since, Duration::ZERO).await?;
     gathered.parts.push(confirmed);
-    let known = by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
+    let extents = extents_by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
     // A reader must not skip events that are missing from this region by starting after them.
     let is_affected = |(lane, extent): &(Lane, Extent), missed: &Gap| {
         missed.lane == *lane && (since.is_some() || missed.first < extent.start)
     };
     let has_gaps =
-        gateway.reads().missed_of(row.id).iter().any(|gap| known.iter().any(|one| is_affected(one, gap)));
+        gateway.reads().missed_gaps(row.id).iter().any(|gap| extents.iter().any(|entry| is_affected(entry, gap)));
     let lacking =
-        &if has_gaps { gateway.reads().lacking_since(row.id, since).await } else { Lacking::default() };
+        &if has_gaps { gateway.reads().missing_history(row.id, since).await } else { MissingHistory::default() };
     let exact =
-        futures::stream::iter(known).map(|(lane, Extent { start, end, at, stable, bytes, .. })| async move {
-            let kept = first_kept(gateway, lane, start, end);
-            let (start, at) = (lacking.first_available(lane, kept), at.max(kept));
-            let at = match (since, lacking.begin(lane, at).max(start)) {
-                (Some(_), earlier) if earlier < at => Some(earlier),
-                (Some(since), _) if at < end => Some(first_from(gateway, lane, at, since).await?),
+        futures::stream::iter(extents).map(|(lane, Extent { start, end, time_offset, stable, bytes, .. })| async move {
+            let first = first_readable(gateway, lane, start, end);
+            let (start, time_offset) = (lacking.first_available(lane, first), time_offset.max(first));
+            let time_offset = match (since, lacking.reader_start(lane, time_offset).max(start)) {
+                (Some(_), earlier) if earlier < time_offset => Some(earlier),
+                (Some(since), _) if time_offset < end => Some(seek_time_in_batch(gateway, lane, time_offset, since).await?),
                 _ => None,
             };
-            Ok::<_, ApiError>(LaneExtent { lane, start, end, stable: stable.max(kept), at, bytes })
+            Ok::<_, ApiError>(LaneExtent { lane, start, end, stable: stable.max(first), time_offset, bytes })
         });
-    exact.buffered(TIMES).collect::<Vec<_>>().await.into_iter().collect()
+    exact.buffered(MAX_CONCURRENT_TIME_LOOKUPS).collect::<Vec<_>>().await.into_iter().collect()
 }
 
 /// Returns the offset of the first event at or after `since`. The batch at `at` is the first that contains one.
-async fn first_from(gateway: &Gateway, lane: Lane, at: Offset, since: Timestamp) -> Result<Offset, ApiError> {
-    let read = || read_anywhere(gateway.reads(), lane, at, 1);
-    let (batches, _, _room) = read_with_room(&gateway.budgets().delivery, 1, read).await?;
+async fn seek_time_in_batch(gateway: &Gateway, lane: Lane, at: Offset, since: Timestamp) -> Result<Offset, ApiError> {
+    let read = || read_in_region(gateway.reads(), lane, at, 1);
+    let (batches, _, _permit) = read_with_permit(&gateway.budgets().delivery, 1, read).await?;
     let Some(LaneBatch { base, batch, .. }) =
         batches.into_iter().find(|batch| batch.events > 0 && !batch.is_hidden())
     else {
         return Ok(at);
     };
-    let _opened = gateway.budgets().opened.acquire(BATCH_BYTES as u64).await;
+    let _decode_permit = gateway.budgets().unpacked.acquire(BATCH_BYTES as u64).await;
     let find = move || {
         let mut records = decode(outside_transaction(batch), &Limits::STORED)
             .map_err(|error| damaged(lane, base, &error))?;
@@ -467,23 +467,23 @@ async fn first_from(gateway: &Gateway, lane: Lane, at: Offset, since: Timestamp)
 }
 
 /// Returns the extent of each lane. A lane without one is empty, or omitted if its shard did not respond.
-fn by_lane(
+fn extents_by_lane(
     gathered: Gathered<Vec<Extent>>,
     shard_of: impl Fn(Lane) -> Option<ShardId>,
     lanes: Vec<Lane>,
 ) -> Vec<(Lane, Extent)> {
     let Gathered { parts, missing } = gathered;
-    let known: BTreeMap<Lane, Extent> =
+    let extents: BTreeMap<Lane, Extent> =
         parts.into_iter().flatten().map(|extent| (extent.lane, extent)).collect();
-    let is_asked = |lane: &Lane| shard_of(*lane).is_some_and(|shard| !missing.contains(&shard));
+    let has_responded = |lane: &Lane| shard_of(*lane).is_some_and(|shard| !missing.contains(&shard));
     let empty = |lane| Extent {
         lane,
         start: Offset::ZERO,
         end: Offset::ZERO,
         bytes: 0,
-        at: Offset::ZERO,
+        time_offset: Offset::ZERO,
         stable: Offset::ZERO,
     };
-    let of = |lane: Lane| (lane, known.get(&lane).copied().unwrap_or_else(|| empty(lane)));
-    lanes.into_iter().filter(is_asked).map(of).collect()
+    let extent_of = |lane: Lane| (lane, extents.get(&lane).copied().unwrap_or_else(|| empty(lane)));
+    lanes.into_iter().filter(has_responded).map(extent_of).collect()
 }

@@ -7,7 +7,7 @@ use meridian_wire::{ApiError, Reason};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How long a request waits for bytes before it is rejected.
-const PATIENCE: Duration = Duration::from_secs(1);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The retry delay suggested to a rejected client.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(250);
 
@@ -16,23 +16,23 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub struct ByteBudget {
     capacity: u64,
-    room: Arc<Semaphore>,
+    semaphore: Arc<Semaphore>,
     /// For a sub-budget, its limit and the semaphore that enforces it.
-    part: Option<(u32, Arc<Semaphore>)>,
+    sub_limit: Option<(u32, Arc<Semaphore>)>,
 }
 
 impl ByteBudget {
     pub fn new(capacity: u64) -> Arc<Self> {
         let permits = usize::try_from(capacity).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
-        Arc::new(Self { capacity: permits as u64, room: Arc::new(Semaphore::new(permits)), part: None })
+        Arc::new(Self { capacity: permits as u64, semaphore: Arc::new(Semaphore::new(permits)), sub_limit: None })
     }
 
     /// Returns a view of this budget whose users together hold at most `bytes`, or one larger permit. They queue among
     /// themselves first, so they do not block other users while waiting.
-    pub fn part(&self, bytes: u64) -> Arc<Self> {
+    pub fn sub_budget(&self, bytes: u64) -> Arc<Self> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
-        let part = Some((bytes, Arc::new(Semaphore::new(bytes as usize))));
-        Arc::new(Self { capacity: self.capacity, room: self.room.clone(), part })
+        let sub_budget = Some((bytes, Arc::new(Semaphore::new(bytes as usize))));
+        Arc::new(Self { capacity: self.capacity, semaphore: self.semaphore.clone(), sub_limit: sub_budget })
     }
 
     pub fn capacity(&self) -> u64 {
@@ -40,40 +40,40 @@ impl ByteBudget {
     }
 
     /// Returns the bytes in use, including those reserved for the first waiter.
-    pub fn taken(&self) -> u64 {
-        self.capacity - self.room.available_permits() as u64
+    pub fn used(&self) -> u64 {
+        self.capacity - self.semaphore.available_permits() as u64
     }
 
     /// Acquires `bytes` without waiting. Returns `None` if too few are free.
-    pub fn take(&self, bytes: u64) -> Option<BytePermit> {
+    pub fn try_acquire(&self, bytes: u64) -> Option<BytePermit> {
         let bytes = u32::try_from(bytes).ok()?;
-        let part = match &self.part {
-            Some((most, part)) => Some(part.clone().try_acquire_many_owned(bytes.min(*most)).ok()?),
+        let sub_budget = match &self.sub_limit {
+            Some((limit, sub_budget)) => Some(sub_budget.clone().try_acquire_many_owned(bytes.min(*limit)).ok()?),
             None => None,
         };
-        self.room.clone().try_acquire_many_owned(bytes).ok().map(|permit| BytePermit(Some(permit), part))
+        self.semaphore.clone().try_acquire_many_owned(bytes).ok().map(|permit| BytePermit(Some(permit), sub_budget))
     }
 
     /// Waits for `bytes`. Returns `None` if that exceeds the capacity. Cancel safe.
     pub async fn acquire(&self, bytes: u64) -> Option<BytePermit> {
         let permits = u32::try_from(bytes).ok().filter(|_| bytes <= self.capacity)?;
-        let part = match &self.part {
-            Some((most, part)) => Some(part.clone().acquire_many_owned(permits.min(*most)).await.ok()?),
+        let sub_budget = match &self.sub_limit {
+            Some((limit, sub_budget)) => Some(sub_budget.clone().acquire_many_owned(permits.min(*limit)).await.ok()?),
             None => None,
         };
-        self.room.clone().acquire_many_owned(permits).await.ok().map(|permit| BytePermit(Some(permit), part))
+        self.semaphore.clone().acquire_many_owned(permits).await.ok().map(|permit| BytePermit(Some(permit), sub_budget))
     }
 
     /// Waits up to `ACQUIRE_TIMEOUT` for `bytes`. `purpose` is used in the error message.
     ///
     /// # Errors
     /// OVERLOADED if the bytes are not available in time.
-    pub async fn acquire_soon(&self, bytes: u64, what: &str) -> Result<BytePermit, ApiError> {
-        let taken = tokio::time::timeout(PATIENCE, self.acquire(bytes)).await;
-        taken.ok().flatten().ok_or_else(|| {
+    pub async fn acquire_with_timeout(&self, bytes: u64, purpose: &str) -> Result<BytePermit, ApiError> {
+        let result = tokio::time::timeout(ACQUIRE_TIMEOUT, self.acquire(bytes)).await;
+        result.ok().flatten().ok_or_else(|| {
             let limit = self.capacity;
             let message =
-                format!("this node has reached its limit of {limit} bytes for {what} in flight; try again");
+                format!("this node has reached its limit of {limit} bytes for {purpose} in flight; try again");
             ApiError::new(Reason::Overloaded, message).with("limit_bytes", limit).retry_after(RETRY_AFTER)
         })
     }
@@ -89,13 +89,13 @@ impl BytePermit {
     }
 
     /// Adds more bytes of the same budget.
-    pub fn join(&mut self, more: Self) {
-        for (own, more) in [(&mut self.0, more.0), (&mut self.1, more.1)] {
-            let Some(more) = more else { continue };
-            match own {
-                Some(permit) if Arc::ptr_eq(permit.semaphore(), more.semaphore()) => permit.merge(more),
+    pub fn merge(&mut self, extra: Self) {
+        for (current, extra) in [(&mut self.0, extra.0), (&mut self.1, extra.1)] {
+            let Some(extra) = extra else { continue };
+            match current {
+                Some(permit) if Arc::ptr_eq(permit.semaphore(), extra.semaphore()) => permit.merge(extra),
                 // There is no permit yet, or it belongs to a sub-budget that is no longer used.
-                other => *other = Some(more),
+                other => *other = Some(extra),
             }
         }
     }
@@ -116,63 +116,63 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gives_no_more_than_it_has_and_takes_all_back() {
+    fn enforces_capacity_and_releases_on_drop() {
         let budget = ByteBudget::new(100);
-        let mut first = budget.take(60).unwrap();
-        assert!(budget.take(41).is_none());
-        let second = budget.take(40).unwrap();
-        assert_eq!(budget.taken(), 100);
+        let mut first = budget.try_acquire(60).unwrap();
+        assert!(budget.try_acquire(41).is_none());
+        let second = budget.try_acquire(40).unwrap();
+        assert_eq!(budget.used(), 100);
         let half = first.split(30);
         assert_eq!((first.bytes(), half.bytes()), (30, 30));
         drop(first);
-        assert_eq!(budget.taken(), 70);
+        assert_eq!(budget.used(), 70);
         let mut half = half;
         let all = half.split(1000);
         assert_eq!((half.bytes(), all.bytes(), BytePermit::default().split(5).bytes()), (0, 30, 0));
-        half.join(second);
-        half.join(BytePermit::default());
+        half.merge(second);
+        half.merge(BytePermit::default());
         assert_eq!(half.bytes(), 40);
         drop(half);
-        assert_eq!(budget.taken(), 30);
+        assert_eq!(budget.used(), 30);
         drop(all);
-        assert_eq!(budget.taken(), 0);
-        assert!(budget.take(u64::MAX).is_none() && budget.take(101).is_none());
+        assert_eq!(budget.used(), 0);
+        assert!(budget.try_acquire(u64::MAX).is_none() && budget.try_acquire(101).is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn those_who_wait_for_their_part_hold_up_nobody_else() {
+    async fn sub_budget_waiters_do_not_block_others() {
         let budget = ByteBudget::new(100);
-        let part = budget.part(10);
-        let mut held = part.take(6).unwrap();
-        held.join(part.take(4).unwrap());
-        let mut more = std::pin::pin!(part.acquire(30));
-        assert!(futures::poll!(&mut more).is_pending());
-        assert!(budget.take(90).is_some());
-        drop(held.split(3));
-        assert!(futures::poll!(&mut more).is_pending() && budget.taken() == 7);
-        drop(held);
-        let larger = more.await.unwrap();
-        assert_eq!((larger.bytes(), budget.taken()), (30, 30));
-        assert!(part.take(1).is_none());
+        let sub_budget = budget.sub_budget(10);
+        let mut permit = sub_budget.try_acquire(6).unwrap();
+        permit.merge(sub_budget.try_acquire(4).unwrap());
+        let mut waiter = std::pin::pin!(sub_budget.acquire(30));
+        assert!(futures::poll!(&mut waiter).is_pending());
+        assert!(budget.try_acquire(90).is_some());
+        drop(permit.split(3));
+        assert!(futures::poll!(&mut waiter).is_pending() && budget.used() == 7);
+        drop(permit);
+        let larger = waiter.await.unwrap();
+        assert_eq!((larger.bytes(), budget.used()), (30, 30));
+        assert!(sub_budget.try_acquire(1).is_none());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_is_served_in_turn_and_who_gives_up_takes_nothing() {
+    async fn waiters_are_fifo_and_cancel_safe() {
         let budget = ByteBudget::new(100);
-        let held = budget.take(90).unwrap();
+        let permit = budget.try_acquire(90).unwrap();
         let large = tokio::spawn({
             let budget = budget.clone();
             async move { budget.acquire(80).await }
         });
         tokio::task::yield_now().await;
-        assert!(budget.take(5).is_none(), "nobody overtakes");
-        let impatient = tokio::time::timeout(Duration::from_secs(1), budget.acquire(50)).await;
-        assert!(impatient.is_err());
-        drop(held);
+        assert!(budget.try_acquire(5).is_none(), "nobody overtakes");
+        let timed_out = tokio::time::timeout(Duration::from_secs(1), budget.acquire(50)).await;
+        assert!(timed_out.is_err());
+        drop(permit);
         let large = large.await.unwrap().unwrap();
-        assert_eq!((large.bytes(), budget.taken()), (80, 80));
+        assert_eq!((large.bytes(), budget.used()), (80, 80));
         drop(large);
-        assert_eq!(budget.taken(), 0);
+        assert_eq!(budget.used(), 0);
         assert!(budget.acquire(101).await.is_none(), "it would wait for ever");
     }
 }

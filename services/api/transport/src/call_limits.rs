@@ -1,32 +1,32 @@
 //! Message size limits and byte budget costs for each kind of call.
 
-use meridian_metadata::catalog::CARD_BYTES;
+use meridian_metadata::catalog::MAX_CARD_BYTES;
 use meridian_types::limits::{BATCH_BYTES, CURSOR_LANES};
 use meridian_wire::{ApiError, Reason};
 
 /// Fits the largest batch plus its enclosing message.
-pub const MESSAGE_BYTES: usize = BATCH_BYTES + 64 * 1024;
+pub const MAX_MESSAGE_BYTES: usize = BATCH_BYTES + 64 * 1024;
 /// Memory that a batch uses in the shard and writer queues, in addition to its own bytes.
-pub const BATCH_OVERHEAD: u64 = 2048;
+pub const BATCH_OVERHEAD_BYTES: u64 = 2048;
 /// A `Publish` reserves overhead for this many batches. The excess is released after decoding.
-pub const PUBLISH_BATCHES: u64 = 32;
+pub const RESERVED_PUBLISH_BATCHES: u64 = 32;
 /// Fits the largest cursor, at 16 bytes per lane, plus its enclosing message.
-const SUBSCRIBE_BYTES: usize = 16 * CURSOR_LANES + 64 * 1024;
+const MAX_SUBSCRIBE_BYTES: usize = 16 * CURSOR_LANES + 64 * 1024;
 /// Fits a 48-byte range for the maximum number of lanes, plus the enclosing message.
-const DIGEST_LANES_BYTES: usize = 48 * CURSOR_LANES + 64 * 1024;
+const MAX_DIGEST_LANES_BYTES: usize = 48 * CURSOR_LANES + 64 * 1024;
 /// Fits an organisation with the maximum number of tenants and labels, including protobuf overhead.
-const ORGANISATION_BYTES: usize = 2 * 1024 * 1024;
+const MAX_ORGANISATION_BYTES: usize = 2 * 1024 * 1024;
 /// Twice the largest rate card, so that a slightly oversized card gets the specific rate card error.
-const RATE_CARD_BYTES: usize = 2 * CARD_BYTES;
+const MAX_RATE_CARD_BYTES: usize = 2 * MAX_CARD_BYTES;
 /// Limit for all other messages. The largest is a stream's settings with all labels, about 20 KiB.
-const SMALL_BYTES: usize = 32 * 1024;
+const MAX_SMALL_MESSAGE_BYTES: usize = 32 * 1024;
 /// Non-publish messages up to this size need no permit. The fixed allowance per request covers them, so credit and
 /// health checks do not queue behind a flood of publishes.
-const FREE_BYTES: u64 = 64 * 1024;
+const UNMETERED_BYTES: u64 = 64 * 1024;
 
 /// Classifies a call by the number and size of its request messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum CallKind {
     /// One message of events.
     Publish,
     /// A stream of messages with one batch each.
@@ -49,8 +49,8 @@ pub enum Call {
     SmallMessage,
 }
 
-impl Call {
-    pub fn of(path: &str) -> Self {
+impl CallKind {
+    pub fn from_path(path: &str) -> Self {
         match path {
             "/meridian.v1.EventService/Publish" => Self::Publish,
             "/meridian.v1.EventService/PublishBatches" => Self::PublishBatches,
@@ -82,7 +82,7 @@ impl Call {
     }
 
     /// Returns whether the call's request messages bypass tonic.
-    pub fn is_received(self) -> bool {
+    pub fn bypasses_tonic(self) -> bool {
         matches!(self, Self::Publish | Self::PublishBatches | Self::Subscribe)
     }
 
@@ -90,14 +90,14 @@ impl Call {
     ///
     /// # Errors
     /// Fails if the message exceeds this call's size limit.
-    pub fn room(self, bytes: u64) -> Result<u64, ApiError> {
+    pub fn permit_bytes(self, bytes: u64) -> Result<u64, ApiError> {
         let limit = match self {
-            Self::Publish | Self::PublishBatches => MESSAGE_BYTES,
-            Self::Subscribe | Self::Read | Self::Cursor => SUBSCRIBE_BYTES,
-            Self::DigestLanes => DIGEST_LANES_BYTES,
-            Self::Organisation => ORGANISATION_BYTES,
-            Self::RateCard => RATE_CARD_BYTES,
-            Self::SmallMessages | Self::SmallMessage => SMALL_BYTES,
+            Self::Publish | Self::PublishBatches => MAX_MESSAGE_BYTES,
+            Self::Subscribe | Self::Read | Self::Cursor => MAX_SUBSCRIBE_BYTES,
+            Self::DigestLanes => MAX_DIGEST_LANES_BYTES,
+            Self::Organisation => MAX_ORGANISATION_BYTES,
+            Self::RateCard => MAX_RATE_CARD_BYTES,
+            Self::SmallMessages | Self::SmallMessage => MAX_SMALL_MESSAGE_BYTES,
         };
         if bytes > limit as u64 {
             let (reason, advice) = match self {
@@ -109,9 +109,9 @@ impl Call {
             return Err(ApiError::new(reason, message).with("limit", limit));
         }
         Ok(match self {
-            Self::Publish => bytes + PUBLISH_BATCHES * BATCH_OVERHEAD,
-            Self::PublishBatches => bytes + BATCH_OVERHEAD,
-            _ if bytes <= FREE_BYTES => 0,
+            Self::Publish => bytes + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES,
+            Self::PublishBatches => bytes + BATCH_OVERHEAD_BYTES,
+            _ if bytes <= UNMETERED_BYTES => 0,
             _ => bytes,
         })
     }
@@ -122,11 +122,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_publishing_takes_room_for_small_messages() {
-        let publish = Call::of("/meridian.v1.EventService/Publish");
-        let batches = Call::of("/meridian.v1.EventService/PublishBatches");
-        assert_eq!(publish.room(10), Ok(10 + PUBLISH_BATCHES * BATCH_OVERHEAD));
-        assert_eq!(batches.room(10), Ok(10 + BATCH_OVERHEAD));
+    fn only_publishes_need_permits_for_small_messages() {
+        let publish = CallKind::from_path("/meridian.v1.EventService/Publish");
+        let batches = CallKind::from_path("/meridian.v1.EventService/PublishBatches");
+        assert_eq!(publish.permit_bytes(10), Ok(10 + RESERVED_PUBLISH_BATCHES * BATCH_OVERHEAD_BYTES));
+        assert_eq!(batches.permit_bytes(10), Ok(10 + BATCH_OVERHEAD_BYTES));
         for path in [
             "/meridian.v1.EventService/Subscribe",
             "/meridian.v1.EventService/InitProducer",
@@ -134,29 +134,29 @@ mod tests {
             "/grpc.health.v1.Health/Check",
             "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
         ] {
-            let call = Call::of(path);
-            assert_eq!(call.room(SMALL_BYTES as u64), Ok(0), "{path}");
+            let call = CallKind::from_path(path);
+            assert_eq!(call.permit_bytes(MAX_SMALL_MESSAGE_BYTES as u64), Ok(0), "{path}");
             assert_eq!(
-                call.room(MESSAGE_BYTES as u64).unwrap_err().reason,
+                call.permit_bytes(MAX_MESSAGE_BYTES as u64).unwrap_err().reason,
                 Reason::InvalidArgument,
                 "{path}"
             );
         }
         for path in ["/meridian.v1.EventService/Subscribe", "/meridian.v1.EventService/Read"] {
-            assert_eq!(Call::of(path).room(FREE_BYTES + 1), Ok(FREE_BYTES + 1), "{path}");
+            assert_eq!(CallKind::from_path(path).permit_bytes(UNMETERED_BYTES + 1), Ok(UNMETERED_BYTES + 1), "{path}");
         }
         // A cursor of many partitions is larger than other small messages.
         let groups = ["Heartbeat", "Commit", "CreateGroup", "ResetGroup"].map(|call| ("GroupService", call));
         for (service, method) in
             groups.into_iter().chain([("QueueService", "PutQueue"), ("QueueService", "Settle")])
         {
-            let call = Call::of(&format!("/meridian.v1.{service}/{method}"));
-            assert!(call.has_one_message() && call.room(SMALL_BYTES as u64 + 1).is_ok(), "{method}");
+            let call = CallKind::from_path(&format!("/meridian.v1.{service}/{method}"));
+            assert!(call.has_one_message() && call.permit_bytes(MAX_SMALL_MESSAGE_BYTES as u64 + 1).is_ok(), "{method}");
         }
         for method in ["PutOrganisation", "PutRateCard"] {
-            let call = Call::of(&format!("/meridian.v1.BillingService/{method}"));
-            assert!(call.has_one_message() && call.room(CARD_BYTES as u64 + 300).is_ok(), "{method}");
+            let call = CallKind::from_path(&format!("/meridian.v1.BillingService/{method}"));
+            assert!(call.has_one_message() && call.permit_bytes(MAX_CARD_BYTES as u64 + 300).is_ok(), "{method}");
         }
-        assert_eq!(batches.room(MESSAGE_BYTES as u64 + 1).unwrap_err().reason, Reason::BatchTooLarge);
+        assert_eq!(batches.permit_bytes(MAX_MESSAGE_BYTES as u64 + 1).unwrap_err().reason, Reason::BatchTooLarge);
     }
 }

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::stream::{Stream, StreamExt as _};
-use meridian_quota::{Places, Seat};
+use meridian_quota::{ConnectionLimiter, ConnectionPermit};
 use meridian_tls::{MaybeTlsStream, PeerCertificate, ServerTls};
 use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
@@ -23,33 +23,33 @@ use crate::metrics::Metrics;
 use crate::receive_buffer::ReceiveBuffers;
 
 /// Delay after `accept` fails.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// A new connection that sends nothing for this long is closed to free its slot. After that, HTTP/2 pings detect dead
 /// clients.
-const SPEAK_WITHIN: Duration = Duration::from_secs(10);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2's receive queue is drained into the request buffers after this many bytes.
-const TAKE_OUT_AFTER: usize = 8 * 1024;
+const COALESCE_AFTER_BYTES: usize = 8 * 1024;
 /// How long a connection over the limit stays open, so that its client can read the error.
-const REFUSED_FOR: Duration = Duration::from_secs(1);
+const REJECTION_GRACE: Duration = Duration::from_secs(1);
 /// Maximum rejected connections open at once. Further ones are closed immediately.
-pub const REFUSED_AT_ONCE: usize = 32;
+pub const MAX_REJECTED_CONNECTIONS: usize = 32;
 /// How long to keep reading after the node closes a connection. Otherwise a client that is still sending would get a
 /// TCP reset and lose the last responses.
-const LINGER: Duration = Duration::from_millis(500);
+const CLOSE_LINGER: Duration = Duration::from_millis(500);
 
 /// A handle to a client connection, stored in the extensions of its requests.
 #[derive(Clone, Debug, Default)]
-pub struct Connection(Arc<State>);
+pub struct Connection(Arc<ConnectionState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct ConnectionState {
     /// Whether bytes were received since the last check.
-    came: AtomicBool,
+    has_received: AtomicBool,
     /// Whether bytes were sent since the last check.
-    went: AtomicBool,
+    has_sent: AtomicBool,
     receive_buffers: ReceiveBuffers,
     /// The connection limit, if this connection exceeds it. Its requests are then rejected and it is closed.
-    refused_at: Option<usize>,
+    exceeded_limit: Option<usize>,
     remote: Option<SocketAddr>,
     is_encrypted: bool,
     first_byte: OnceLock<u8>,
@@ -57,13 +57,13 @@ struct State {
     /// Whether the connection has reached its maximum age, so that its open streams must end.
     is_too_old: AtomicBool,
     /// The slots that this connection holds in connection quotas.
-    seats: Mutex<Vec<Seat>>,
+    quota_slots: Mutex<Vec<ConnectionPermit>>,
 }
 
 impl Connection {
     /// Creates a handle for a connection accepted by a different server.
     pub fn from_address(remote: SocketAddr) -> Self {
-        Self(Arc::new(State { remote: Some(remote), ..State::default() }))
+        Self(Arc::new(ConnectionState { remote: Some(remote), ..ConnectionState::default() }))
     }
 
     /// Returns whether the connection uses TLS. Only such connections have a maximum age.
@@ -82,8 +82,8 @@ impl Connection {
     }
 
     /// Acquires or confirms a slot in a connection quota. Returns `false` if the quota has no slot for this connection.
-    pub fn seat(&self, places: &Arc<Places>) -> bool {
-        places.seat(&mut self.0.seats.lock())
+    pub fn acquire_quota_slot(&self, slots: &Arc<ConnectionLimiter>) -> bool {
+        slots.ensure_permit(&mut self.0.quota_slots.lock())
     }
 
     /// Signals the connection's open streams to end because of its age.
@@ -92,7 +92,7 @@ impl Connection {
     }
 
     /// Returns the error that open streams must end with, once the connection is too old.
-    pub fn end(&self) -> Option<ApiError> {
+    pub fn expiry_error(&self) -> Option<ApiError> {
         let is_too_old = self.0.is_too_old.load(Ordering::Relaxed);
         is_too_old.then(|| {
             let message = "this connection is older than `tls.connection_age`; reconnect and resume from your last position";
@@ -102,12 +102,12 @@ impl Connection {
 
     /// Whether bytes went both ways since the last check.
     pub(crate) fn is_in_use(&self) -> bool {
-        self.0.came.swap(false, Ordering::Relaxed) & self.0.went.swap(false, Ordering::Relaxed)
+        self.0.has_received.swap(false, Ordering::Relaxed) & self.0.has_sent.swap(false, Ordering::Relaxed)
     }
 
-    fn takes(&self, written: &Poll<io::Result<usize>>) {
+    fn record_write(&self, written: &Poll<io::Result<usize>>) {
         if let Poll::Ready(Ok(1..)) = written {
-            self.0.went.store(true, Ordering::Relaxed);
+            self.0.has_sent.store(true, Ordering::Relaxed);
         }
     }
 
@@ -121,20 +121,20 @@ impl Connection {
     }
 
     /// Returns the error for every call on this connection, if it is over the limit.
-    pub(crate) fn refusal(&self) -> Option<ApiError> {
-        let limit = self.0.refused_at?;
+    pub(crate) fn rejection(&self) -> Option<ApiError> {
+        let limit = self.0.exceeded_limit?;
         let message = format!(
             "this node has reached its limit of {limit} open connections (`limits.connections`); close \
              some connections, try again, or use another node"
         );
         let error = ApiError::new(Reason::Overloaded, message).with("limit", limit);
-        Some(error.with("setting", "limits.connections").retry_after(REFUSED_FOR))
+        Some(error.with("setting", "limits.connections").retry_after(REJECTION_GRACE))
     }
 }
 
 /// Yields a listener's connections, retrying after errors such as running out of file descriptors. `name` identifies
 /// the listener in logs.
-pub fn accepted(
+pub fn accept_with_retry(
     listener: TcpListener,
     name: &'static str,
 ) -> impl Stream<Item = io::Result<TcpStream>> + Send + 'static {
@@ -148,7 +148,7 @@ pub fn accepted(
                 }
                 Err(error) => {
                     tracing::warn!(name, %error, "failed to accept a connection");
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
@@ -157,14 +157,14 @@ pub fn accepted(
 
 /// Limits the number of client connections. Clones share the limit, so it covers all listeners of a node.
 #[derive(Clone, Debug)]
-pub struct ConnectionPlaces {
+pub struct ConnectionSlots {
     limit: usize,
-    free: Arc<Semaphore>,
+    semaphore: Arc<Semaphore>,
 }
 
-impl ConnectionPlaces {
+impl ConnectionSlots {
     pub fn new(limit: usize) -> Self {
-        Self { limit, free: Arc::new(Semaphore::new(limit)) }
+        Self { limit, semaphore: Arc::new(Semaphore::new(limit)) }
     }
 }
 
@@ -173,32 +173,32 @@ impl ConnectionPlaces {
 pub fn accept(
     listener: TcpListener,
     name: &'static str,
-    places: ConnectionPlaces,
+    slots: ConnectionSlots,
     metrics: Arc<Metrics>,
 ) -> impl Stream<Item = io::Result<NewConnection>> + Send + 'static {
-    let ConnectionPlaces { limit, free: places } = places;
-    let refusing = Arc::new(Semaphore::new(REFUSED_AT_ONCE));
+    let ConnectionSlots { limit, semaphore: slots } = slots;
+    let rejected_slots = Arc::new(Semaphore::new(MAX_REJECTED_CONNECTIONS));
     let mut congestion = Congestion::new(limit);
-    accepted(listener, name).filter_map(move |accepted| {
-        let let_in = |stream| {
-            let free = places.available_permits();
-            if let Ok(place) = places.clone().try_acquire_owned() {
-                if let Some(refused) = congestion.admitted(free) {
-                    tracing::info!(limit, refused, "accepting new connections again");
+    accept_with_retry(listener, name).filter_map(move |accepted| {
+        let admit = |stream| {
+            let free = slots.available_permits();
+            if let Ok(slot) = slots.clone().try_acquire_owned() {
+                if let Some(rejected) = congestion.on_admitted(free) {
+                    tracing::info!(limit, rejected, "accepting new connections again");
                 }
-                return Some(NewConnection { stream, place, refused_at: None });
+                return Some(NewConnection { stream, slot, exceeded_limit: None });
             }
             metrics.refused_connections.inc();
-            if congestion.refused() {
+            if congestion.on_rejected() {
                 tracing::warn!(
                     limit,
                     "reached `limits.connections`: new connections are rejected until others close"
                 );
             }
-            let place = refusing.clone().try_acquire_owned().ok()?;
-            Some(NewConnection { stream, place, refused_at: Some(limit) })
+            let slot = rejected_slots.clone().try_acquire_owned().ok()?;
+            Some(NewConnection { stream, slot, exceeded_limit: Some(limit) })
         };
-        std::future::ready(accepted.map(let_in).transpose())
+        std::future::ready(accepted.map(admit).transpose())
     })
 }
 
@@ -207,24 +207,24 @@ pub fn accept(
 struct Congestion {
     limit: usize,
     /// Connections rejected since the limit was reached. `None` while below the limit.
-    refused: Option<u64>,
+    rejected: Option<u64>,
 }
 
 impl Congestion {
     fn new(limit: usize) -> Self {
-        Self { limit, refused: None }
+        Self { limit, rejected: None }
     }
 
     /// Counts a rejection. Returns `true` for the first one since the limit was reached.
-    fn refused(&mut self) -> bool {
-        *self.refused.get_or_insert(0) += 1;
-        self.refused == Some(1)
+    fn on_rejected(&mut self) -> bool {
+        *self.rejected.get_or_insert(0) += 1;
+        self.rejected == Some(1)
     }
 
     /// Records a connection accepted with `free` slots available. Returns the number of rejections once over a tenth of
     /// the slots is free, so that churn at the limit does not end the congestion.
-    fn admitted(&mut self, free: usize) -> Option<u64> {
-        if free > self.limit / 10 { self.refused.take() } else { None }
+    fn on_admitted(&mut self, free: usize) -> Option<u64> {
+        if free > self.limit / 10 { self.rejected.take() } else { None }
     }
 }
 
@@ -232,26 +232,26 @@ impl Congestion {
 #[derive(Debug)]
 pub struct NewConnection {
     stream: TcpStream,
-    place: OwnedSemaphorePermit,
-    refused_at: Option<usize>,
+    slot: OwnedSemaphorePermit,
+    exceeded_limit: Option<usize>,
 }
 
 impl NewConnection {
     /// Returns whether the connection is over the limit and is open only to receive an error.
-    pub fn is_refused(&self) -> bool {
-        self.refused_at.is_some()
+    pub fn is_rejected(&self) -> bool {
+        self.exceeded_limit.is_some()
     }
 
     /// Detects TLS or plaintext and performs any handshake. Returns `None` if the client disconnected or `tls` rejected
     /// it.
-    pub async fn greet(self, tls: &ServerTls) -> Option<ClientStream> {
-        let from = self.stream.peer_addr().ok()?;
-        let greeted = tls.accept(self.stream, from);
-        let stream = match self.refused_at {
-            Some(_) => tokio::time::timeout(REFUSED_FOR, greeted).await.ok()?,
-            None => greeted.await,
+    pub async fn negotiate_tls(self, tls: &ServerTls) -> Option<ClientStream> {
+        let peer = self.stream.peer_addr().ok()?;
+        let handshake = tls.accept(self.stream, peer);
+        let stream = match self.exceeded_limit {
+            Some(_) => tokio::time::timeout(REJECTION_GRACE, handshake).await.ok()?,
+            None => handshake.await,
         };
-        Some(ClientStream::new(stream.ok()?, self.place, self.refused_at))
+        Some(ClientStream::new(stream.ok()?, self.slot, self.exceeded_limit))
     }
 }
 
@@ -260,30 +260,30 @@ pub struct ClientStream {
     stream: MaybeTlsStream<TcpStream>,
     connection: Connection,
     /// Closes the connection when it fires. Cancelled by the first byte received, unless the connection is rejected.
-    ends: Option<Pin<Box<Sleep>>>,
+    close_timer: Option<Pin<Box<Sleep>>>,
     /// Bytes received since HTTP/2's receive queue was last emptied.
-    came: usize,
+    uncoalesced_bytes: usize,
     /// Limits the wait for the client to close its side. Set once the node has closed its own.
-    lingers: Option<Pin<Box<Sleep>>>,
-    _place: OwnedSemaphorePermit,
+    linger_timer: Option<Pin<Box<Sleep>>>,
+    _slot: OwnedSemaphorePermit,
 }
 
 impl ClientStream {
     fn new(
         stream: MaybeTlsStream<TcpStream>,
-        place: OwnedSemaphorePermit,
-        refused_at: Option<usize>,
+        slot: OwnedSemaphorePermit,
+        exceeded_limit: Option<usize>,
     ) -> Self {
-        let state = State {
-            refused_at,
+        let state = ConnectionState {
+            exceeded_limit,
             remote: stream.get_ref().peer_addr().ok(),
             is_encrypted: stream.is_encrypted(),
             certificate: stream.certificate().cloned(),
-            ..State::default()
+            ..ConnectionState::default()
         };
-        let ends = if refused_at.is_some() { REFUSED_FOR } else { SPEAK_WITHIN };
-        let ends = Some(Box::pin(tokio::time::sleep(ends)));
-        Self { stream, connection: Connection(Arc::new(state)), ends, came: 0, lingers: None, _place: place }
+        let close_timer = if exceeded_limit.is_some() { REJECTION_GRACE } else { FIRST_BYTE_TIMEOUT };
+        let close_timer = Some(Box::pin(tokio::time::sleep(close_timer)));
+        Self { stream, connection: Connection(Arc::new(state)), close_timer, uncoalesced_bytes: 0, linger_timer: None, _slot: slot }
     }
 
     pub fn connection(&self) -> &Connection {
@@ -297,16 +297,16 @@ impl AsyncRead for ClientStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.came >= TAKE_OUT_AFTER {
+        if self.uncoalesced_bytes >= COALESCE_AFTER_BYTES {
             // HTTP/2 has parsed all that was received, and holds no lock here.
             self.connection.receive_buffers().coalesce();
-            self.came = 0;
+            self.uncoalesced_bytes = 0;
         }
-        let is_refused = self.connection.0.refused_at.is_some();
-        if let Some(ends) = &mut self.ends
-            && ends.as_mut().poll(context).is_ready()
+        let is_rejected = self.connection.0.exceeded_limit.is_some();
+        if let Some(timer) = &mut self.close_timer
+            && timer.as_mut().poll(context).is_ready()
         {
-            if is_refused {
+            if is_rejected {
                 // Report EOF instead of an error, so that queued responses are still sent.
                 return Poll::Ready(Ok(()));
             }
@@ -314,13 +314,13 @@ impl AsyncRead for ClientStream {
         }
         let before = buffer.filled().len();
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
-        let came = buffer.filled().len() - before;
-        if came > 0 {
-            self.came += came;
+        let received = buffer.filled().len() - before;
+        if received > 0 {
+            self.uncoalesced_bytes += received;
             self.connection.0.first_byte.get_or_init(|| buffer.filled()[before]);
-            self.connection.0.came.store(true, Ordering::Relaxed);
-            if !is_refused {
-                self.ends = None;
+            self.connection.0.has_received.store(true, Ordering::Relaxed);
+            if !is_rejected {
+                self.close_timer = None;
             }
         }
         polled
@@ -334,7 +334,7 @@ impl AsyncWrite for ClientStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.connection.takes(&written);
+        self.connection.record_write(&written);
         written
     }
 
@@ -344,7 +344,7 @@ impl AsyncWrite for ClientStream {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.connection.takes(&written);
+        self.connection.record_write(&written);
         written
     }
 
@@ -358,15 +358,15 @@ impl AsyncWrite for ClientStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if this.lingers.is_none() {
+        if this.linger_timer.is_none() {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
         }
-        let lingers = this.lingers.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
-        let mut unread = [0; 4096];
-        while lingers.as_mut().poll(context).is_pending() {
-            let mut unread = ReadBuf::new(&mut unread);
-            let read = ready!(Pin::new(&mut this.stream).poll_read(context, &mut unread));
-            if read.is_err() || unread.filled().is_empty() {
+        let linger_timer = this.linger_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSE_LINGER)));
+        let mut discard = [0; 4096];
+        while linger_timer.as_mut().poll(context).is_pending() {
+            let mut discard = ReadBuf::new(&mut discard);
+            let read = ready!(Pin::new(&mut this.stream).poll_read(context, &mut discard));
+            if read.is_err() || discard.filled().is_empty() {
                 break;
             }
         }
@@ -382,37 +382,37 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_that_still_sends_gets_the_last_bytes() {
+    async fn sending_client_receives_final_bytes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let places = ConnectionPlaces::new(1);
-        let mut connections = std::pin::pin!(accept(listener, "client", places, Arc::default()));
+        let slots = ConnectionSlots::new(1);
+        let mut connections = std::pin::pin!(accept(listener, "client", slots, Arc::default()));
         let mut client = TcpStream::connect(address).await.unwrap();
         let node = connections.next().await.unwrap().unwrap();
         client.write_all(&[7; 64 * 1024]).await.unwrap();
-        let mut node = node.greet(&ServerTls::off(Audience::Clients)).await.unwrap();
+        let mut node = node.negotiate_tls(&ServerTls::disabled(Audience::Clients)).await.unwrap();
         node.write_all(b"the last word").await.unwrap();
         node.shutdown().await.unwrap();
         drop(node);
-        let mut got = Vec::new();
-        client.read_to_end(&mut got).await.unwrap();
-        assert_eq!(got, b"the last word");
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        assert_eq!(received, b"the last word");
     }
 
     #[test]
-    fn that_there_is_no_room_is_said_once_until_there_was_some() {
+    fn logs_limit_once_per_congestion() {
         let mut congestion = Congestion::new(100);
-        assert_eq!(congestion.admitted(100), None, "there was room all the time");
-        assert!(congestion.refused());
+        assert_eq!(congestion.on_admitted(100), None, "there was room all the time");
+        assert!(congestion.on_rejected());
         for _ in 0..5 {
-            assert!(!congestion.refused());
-            assert_eq!(congestion.admitted(1), None, "one went, and one came");
+            assert!(!congestion.on_rejected());
+            assert_eq!(congestion.on_admitted(1), None, "one went, and one came");
         }
-        assert_eq!(congestion.admitted(11), Some(6));
-        assert!(congestion.refused(), "that is news again");
+        assert_eq!(congestion.on_admitted(11), Some(6));
+        assert!(congestion.on_rejected(), "that is news again");
         // The same holds with a limit of one.
         let mut congestion = Congestion::new(1);
-        assert!(congestion.refused());
-        assert_eq!(congestion.admitted(1), Some(1));
+        assert!(congestion.on_rejected());
+        assert_eq!(congestion.on_admitted(1), Some(1));
     }
 }

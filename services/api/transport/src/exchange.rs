@@ -21,45 +21,45 @@ const TOO_SLOW: Reason = Reason::ENHANCE_YOUR_CALM;
 
 /// Resets a call whose client does not read its response. Stored in the request's extensions.
 #[derive(Clone, Debug, Default)]
-pub struct Reset(Arc<Fate>);
+pub struct ResetHandle(Arc<ResetState>);
 
 #[derive(Debug, Default)]
-struct Fate {
-    now: Notify,
+struct ResetState {
+    reset_now: Notify,
     /// How long the client may go without reading. Set once the response is complete.
-    patience: SetOnce<Duration>,
+    drain_timeout: SetOnce<Duration>,
 }
 
-impl Reset {
+impl ResetHandle {
     /// Resets the call and frees its HTTP/2 buffers. Other calls on the connection are unaffected.
-    pub fn now(&self) {
+    pub fn reset_now(&self) {
         tracing::info!("cancelling a call: the client is not reading the response");
-        self.0.now.notify_one();
+        self.0.reset_now.notify_one();
     }
 
     /// Resets the call if the client stops reading the rest of the response for `timeout`.
-    pub fn unless_taken(&self, patience: Duration) {
+    pub fn set_drain_timeout(&self, timeout: Duration) {
         // The first timeout set wins.
-        let _ = self.0.patience.set(patience);
+        let _ = self.0.drain_timeout.set(timeout);
     }
 
     /// Resolves once the drain timeout has been set and has elapsed since this call.
-    async fn is_due(&self) {
-        let patience = *self.0.patience.wait().await;
-        tokio::time::sleep(patience).await;
+    async fn drain_timed_out(&self) {
+        let timeout = *self.0.drain_timeout.wait().await;
+        tokio::time::sleep(timeout).await;
         tracing::info!("cancelling a call: the client is not reading the end of the response");
     }
 
     /// Resolves when the call must be reset, for servers that do not expose whether they are blocked on the client.
     /// `poll_count` counts the server's polls of the response body.
-    pub async fn is_called_for(&self, asked: &AtomicU64) {
-        let silent = async {
-            let patience = *self.0.patience.wait().await;
-            let mut before = asked.load(Ordering::Relaxed);
+    pub async fn wait_for_reset(&self, poll_count: &AtomicU64) {
+        let stalled = async {
+            let timeout = *self.0.drain_timeout.wait().await;
+            let mut previous = poll_count.load(Ordering::Relaxed);
             loop {
-                tokio::time::sleep(patience).await;
-                let now = asked.load(Ordering::Relaxed);
-                if std::mem::replace(&mut before, now) == now {
+                tokio::time::sleep(timeout).await;
+                let current = poll_count.load(Ordering::Relaxed);
+                if std::mem::replace(&mut previous, current) == current {
                     return tracing::info!(
                         "cancelling a call: the client is not reading the end of the response"
                     );
@@ -67,61 +67,61 @@ impl Reset {
             }
         };
         tokio::select! {
-            () = self.0.now.notified() => {}
-            () = silent => {}
+            () = self.0.reset_now.notified() => {}
+            () = stalled => {}
         }
     }
 }
 
 /// Stays alive while HTTP/2 buffers any part of a response. Stored in the request's extensions.
 #[derive(Clone, Debug)]
-pub(crate) struct Unsent(
+pub(crate) struct UnsentGuard(
     #[allow(dead_code, reason = "what counts is when it is dropped")] Arc<oneshot::Sender<Infallible>>,
 );
 
 /// Passes a request to `service` and sends the response. Returns early if the client cancels.
-pub(crate) async fn exchange<S>(
+pub(crate) async fn serve_request<S>(
     mut service: S,
     mut request: http::Request<Body>,
     mut respond: SendResponse<Bytes>,
 ) where
     S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible>,
 {
-    let reset = Reset::default();
+    let reset = ResetHandle::default();
     let (unsent, all_sent) = oneshot::channel();
     request.extensions_mut().insert(reset.clone());
-    request.extensions_mut().insert(Unsent(Arc::new(unsent)));
-    let answer = async {
+    request.extensions_mut().insert(UnsentGuard(Arc::new(unsent)));
+    let response = async {
         let Ok(()) = poll_fn(|context| service.poll_ready(context)).await;
         service.call(request).await
     };
-    let Ok(answer) = tokio::select! {
+    let Ok(response) = tokio::select! {
         biased;
-        answer = answer => answer,
+        response = response => response,
         _ = poll_fn(|context| respond.poll_reset(context)) => return,
     };
-    let (parts, body) = answer.into_parts();
-    let is_all = body.is_end_stream();
-    let Ok(mut out) = respond.send_response(http::Response::from_parts(parts, ()), is_all) else { return };
-    if is_all {
+    let (parts, body) = response.into_parts();
+    let is_complete = body.is_end_stream();
+    let Ok(mut out) = respond.send_response(http::Response::from_parts(parts, ()), is_complete) else { return };
+    if is_complete {
         return;
     }
-    let given = async {
-        send(&mut out, body, &reset).await?;
+    let sending = async {
+        send_body(&mut out, body, &reset).await?;
         // A client that has stopped reading may be blocked on sending, and never sees the end of the stream while it
         // is buffered in HTTP/2.
         tokio::select! {
             biased;
             _ = all_sent => Ok(()),
-            () = reset.is_due() => Err(TOO_SLOW),
+            () = reset.drain_timed_out() => Err(TOO_SLOW),
         }
     };
-    let broken = tokio::select! {
+    let reset_reason = tokio::select! {
         biased;
-        given = given => given.err(),
-        () = reset.0.now.notified() => Some(TOO_SLOW),
+        sending = sending => sending.err(),
+        () = reset.0.reset_now.notified() => Some(TOO_SLOW),
     };
-    if let Some(reason) = broken {
+    if let Some(reason) = reset_reason {
         out.send_reset(reason);
     }
 }
@@ -130,7 +130,7 @@ pub(crate) async fn exchange<S>(
 ///
 /// # Errors
 /// Fails if the body fails or the drain timeout expires.
-async fn send(out: &mut SendStream<Bytes>, mut body: Body, reset: &Reset) -> Result<(), Reason> {
+async fn send_body(out: &mut SendStream<Bytes>, mut body: Body, reset: &ResetHandle) -> Result<(), Reason> {
     loop {
         let next = poll_fn(|context| match out.poll_reset(context) {
             Poll::Ready(_) => Poll::Ready(None),
@@ -147,12 +147,12 @@ async fn send(out: &mut SendStream<Bytes>, mut body: Body, reset: &Reset) -> Res
             Some(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => {
                     let is_last = body.is_end_stream();
-                    let is_wanted = tokio::select! {
+                    let is_open = tokio::select! {
                         biased;
-                        is_wanted = has_window(out, &data) => is_wanted,
-                        () = reset.is_due() => return Err(TOO_SLOW),
+                        is_open = wait_for_window(out, &data) => is_open,
+                        () = reset.drain_timed_out() => return Err(TOO_SLOW),
                     };
-                    if !is_wanted || out.send_data(data, is_last).is_err() || is_last {
+                    if !is_open || out.send_data(data, is_last).is_err() || is_last {
                         return Ok(());
                     }
                 }
@@ -170,7 +170,7 @@ async fn send(out: &mut SendStream<Bytes>, mut body: Body, reset: &Reset) -> Res
 
 /// Waits until the client's window is open, so that HTTP/2 buffers no more than `data`. Returns `false` if the call was
 /// cancelled.
-async fn has_window(out: &mut SendStream<Bytes>, data: &Bytes) -> bool {
+async fn wait_for_window(out: &mut SendStream<Bytes>, data: &Bytes) -> bool {
     if data.is_empty() {
         return true;
     }

@@ -8,29 +8,29 @@ use h2::Reason;
 use h2::client::SendRequest;
 use http::{HeaderValue, Request, Response};
 use http_body::Body as _;
-use meridian_tls::{Audience, Authority, ClientTls, Subject, TlsFiles, Validity, Whom};
+use meridian_tls::{Audience, Authority, ClientTls, Subject, TlsFiles, Validity, ServerIdentity};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use super::*;
-use crate::connections::{ConnectionPlaces, accept};
-use crate::exchange::{Reset, Unsent};
+use crate::connections::{ConnectionSlots, accept};
+use crate::exchange::{ResetHandle, UnsentGuard};
 use crate::response_body::ResponseBody;
-use crate::response_stream::{in_order, response_stream};
+use crate::response_stream::{chain_status, response_stream};
 
-const AGE: Duration = Duration::from_millis(300);
-const LIMITS: HttpLimits = HttpLimits { window: 1 << 20, frame: 16 * 1024, requests: 16, age: AGE };
+const MAX_AGE: Duration = Duration::from_millis(300);
+const LIMITS: HttpLimits = HttpLimits { window_bytes: 1 << 20, max_frame_bytes: 16 * 1024, max_requests: 16, max_age: MAX_AGE };
 /// A credit message, the smallest message that clients send frequently.
-const TINY: Bytes = Bytes::from_static(b"\0\0\0\0\x06\x12\x04\x08\x80\x80\x04");
-const WITHIN: Duration = Duration::from_secs(60);
+const CREDIT_MESSAGE: Bytes = Bytes::from_static(b"\0\0\0\0\x06\x12\x04\x08\x80\x80\x04");
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A service that responds by calling a closure.
 #[derive(Clone)]
-struct Answers<F>(F);
+struct FnService<F>(F);
 
-impl<F, A> Service<Request<Body>> for Answers<F>
+impl<F, A> Service<Request<Body>> for FnService<F>
 where
     F: Fn(Request<Body>) -> A,
     A: Future<Output = Response<Body>> + Send + 'static,
@@ -44,29 +44,29 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let answer = (self.0)(request);
-        Box::pin(async { Ok(answer.await) })
+        let response = (self.0)(request);
+        Box::pin(async { Ok(response.await) })
     }
 }
 
-struct World {
+struct Fixture {
     client: SendRequest<Bytes>,
     close: CancellationToken,
-    served: JoinHandle<()>,
+    server: JoinHandle<()>,
 }
 
-impl World {
+impl Fixture {
     /// Starts a plaintext listener and connects a client.
-    async fn with<F, A>(answer: F) -> Self
+    async fn start<F, A>(handler: F) -> Self
     where
         F: Fn(Request<Body>) -> A + Clone + Send + 'static,
         A: Future<Output = Response<Body>> + Send + 'static,
     {
-        Self::over(ServerTls::off(Audience::Clients), async |stream| stream, answer).await
+        Self::start_with_tls(ServerTls::disabled(Audience::Clients), async |stream| stream, handler).await
     }
 
     /// Starts a listener with `tls` and connects a client, running `connect` before the HTTP/2 handshake.
-    async fn over<IO, F, A>(tls: ServerTls, greet: impl AsyncFnOnce(TcpStream) -> IO, answer: F) -> Self
+    async fn start_with_tls<IO, F, A>(tls: ServerTls, connect: impl AsyncFnOnce(TcpStream) -> IO, handler: F) -> Self
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         F: Fn(Request<Body>) -> A + Clone + Send + 'static,
@@ -75,21 +75,21 @@ impl World {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let close = CancellationToken::new();
-        let incoming = accept(listener, "client", ConnectionPlaces::new(10), Default::default());
-        let served = tokio::spawn(serve(incoming, tls, Answers(answer), LIMITS, None, close.clone()));
+        let incoming = accept(listener, "client", ConnectionSlots::new(10), Default::default());
+        let server = tokio::spawn(serve(incoming, tls, FnService(handler), LIMITS, None, close.clone()));
         // A connection that sends nothing must not block others.
-        let _silent = TcpStream::connect(address).await.unwrap();
-        let stream = greet(TcpStream::connect(address).await.unwrap()).await;
+        let _idle_client = TcpStream::connect(address).await.unwrap();
+        let stream = connect(TcpStream::connect(address).await.unwrap()).await;
         let mut http = h2::client::Builder::new();
         http.initial_connection_window_size(1 << 20);
         let (client, connection) = http.handshake(stream).await.unwrap();
         tokio::spawn(connection);
-        Self { client, close, served }
+        Self { client, close, server }
     }
 
-    async fn ask(&mut self, path: &str) -> Response<h2::RecvStream> {
-        let (answer, _) = self.client.send_request(request(path), true).unwrap();
-        tokio::time::timeout(WITHIN, answer).await.expect("timed out waiting for the response").unwrap()
+    async fn request(&mut self, path: &str) -> Response<h2::RecvStream> {
+        let (response, _) = self.client.send_request(request(path), true).unwrap();
+        tokio::time::timeout(TIMEOUT, response).await.expect("timed out waiting for the response").unwrap()
     }
 }
 
@@ -97,64 +97,64 @@ fn request(path: &str) -> Request<()> {
     Request::post(format!("http://node{path}")).body(()).unwrap()
 }
 
-fn empty() -> Response<Body> {
+fn empty_response() -> Response<Body> {
     Response::new(Body::empty())
 }
 
 /// Simulates a shard without a leader, where messages queue up until the flow-control window is full.
 #[tokio::test]
-async fn very_many_tiny_messages_wait_without_harm_to_their_connection() {
-    let (go, gone) = watch::channel(false);
-    let mut world = World::with(move |request| {
-        let mut gone = gone.clone();
+async fn many_queued_tiny_messages_do_not_close_connection() {
+    let (release, released) = watch::channel(false);
+    let mut fixture = Fixture::start(move |request| {
+        let mut released = released.clone();
         async move {
             if request.uri().path() == "/other" {
-                return empty();
+                return empty_response();
             }
-            gone.wait_for(|gone| *gone).await.unwrap();
-            let (mut body, mut all) = (request.into_body(), Vec::new());
+            released.wait_for(|released| *released).await.unwrap();
+            let (mut body, mut received) = (request.into_body(), Vec::new());
             while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
-                all.extend_from_slice(&frame.unwrap().into_data().unwrap());
+                received.extend_from_slice(&frame.unwrap().into_data().unwrap());
             }
-            assert!(all.chunks(TINY.len()).all(|message| message == TINY), "in order");
-            let mut answer = empty();
-            answer.headers_mut().insert("bytes", HeaderValue::from(all.len()));
-            answer
+            assert!(received.chunks(CREDIT_MESSAGE.len()).all(|message| message == CREDIT_MESSAGE), "in order");
+            let mut response = empty_response();
+            response.headers_mut().insert("bytes", HeaderValue::from(received.len()));
+            response
         }
     })
     .await;
-    let (answer, mut out) = world.client.send_request(request("/"), false).unwrap();
-    let messages = LIMITS.window as usize / 2 / TINY.len();
+    let (response, mut out) = fixture.client.send_request(request("/"), false).unwrap();
+    let messages = LIMITS.window_bytes as usize / 2 / CREDIT_MESSAGE.len();
     let mut send = async |count| {
         for _ in 0..count {
-            out.reserve_capacity(TINY.len());
-            while out.capacity() < TINY.len() {
+            out.reserve_capacity(CREDIT_MESSAGE.len());
+            while out.capacity() < CREDIT_MESSAGE.len() {
                 poll_fn(|context| out.poll_capacity(context)).await.unwrap().unwrap();
             }
-            out.send_data(TINY, false).unwrap();
+            out.send_data(CREDIT_MESSAGE, false).unwrap();
         }
     };
-    tokio::time::timeout(WITHIN, send(messages)).await.expect("timed out filling the window");
-    assert_eq!(world.ask("/other").await.status(), 200);
-    go.send(true).unwrap();
-    tokio::time::timeout(WITHIN, send(messages)).await.expect("the window did not reopen");
+    tokio::time::timeout(TIMEOUT, send(messages)).await.expect("timed out filling the window");
+    assert_eq!(fixture.request("/other").await.status(), 200);
+    release.send(true).unwrap();
+    tokio::time::timeout(TIMEOUT, send(messages)).await.expect("the window did not reopen");
     out.send_data(Bytes::new(), true).unwrap();
-    let answer = tokio::time::timeout(WITHIN, answer).await.expect("timed out waiting for the response").unwrap();
-    assert_eq!(answer.headers()["bytes"], HeaderValue::from(2 * messages * TINY.len()));
+    let response = tokio::time::timeout(TIMEOUT, response).await.expect("timed out waiting for the response").unwrap();
+    assert_eq!(response.headers()["bytes"], HeaderValue::from(2 * messages * CREDIT_MESSAGE.len()));
 }
 
 /// An infinite response body. Each chunk holds a sender, so the test can tell when all are dropped.
-struct Endless(mpsc::Sender<()>);
+struct EndlessBody(mpsc::Sender<()>);
 
-struct Part(Vec<u8>, #[allow(dead_code, reason = "what counts is when it is dropped")] mpsc::Sender<()>);
+struct TrackedChunk(Vec<u8>, #[allow(dead_code, reason = "what counts is when it is dropped")] mpsc::Sender<()>);
 
-impl AsRef<[u8]> for Part {
+impl AsRef<[u8]> for TrackedChunk {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl http_body::Body for Endless {
+impl http_body::Body for EndlessBody {
     type Data = Bytes;
     type Error = tonic::Status;
 
@@ -162,39 +162,39 @@ impl http_body::Body for Endless {
         self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, tonic::Status>>> {
-        let part = Part(vec![7; 40_000], self.0.clone());
+        let part = TrackedChunk(vec![7; 40_000], self.0.clone());
         Poll::Ready(Some(Ok(http_body::Frame::data(Bytes::from_owner(part)))))
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_nobody_takes_ends_alone_and_frees_what_it_held() {
-    let (stuck, mut resets) = mpsc::channel(1);
-    let (held, mut all_dropped) = mpsc::channel(1);
+async fn reset_frees_unread_response_and_spares_other_calls() {
+    let (reset_tx, mut resets) = mpsc::channel(1);
+    let (tracker, mut all_dropped) = mpsc::channel(1);
     // The first call takes the only sender that is not owned by a chunk.
-    let held = std::sync::Arc::new(parking_lot::Mutex::new(Some(held)));
-    let mut world = World::with(move |request| {
-        let (stuck, held) = (stuck.clone(), held.clone());
+    let tracker = std::sync::Arc::new(parking_lot::Mutex::new(Some(tracker)));
+    let mut fixture = Fixture::start(move |request| {
+        let (reset_tx, tracker) = (reset_tx.clone(), tracker.clone());
         async move {
             if request.uri().path() == "/other" {
-                return empty();
+                return empty_response();
             }
-            let held = held.lock().take().unwrap();
-            stuck.send(request.extensions().get::<Reset>().unwrap().clone()).await.unwrap();
-            Response::new(Body::new(Endless(held)))
+            let tracker = tracker.lock().take().unwrap();
+            reset_tx.send(request.extensions().get::<ResetHandle>().unwrap().clone()).await.unwrap();
+            Response::new(Body::new(EndlessBody(tracker)))
         }
     })
     .await;
-    let mut answer = world.ask("/").await.into_body();
+    let mut response = fixture.request("/").await.into_body();
     let reset = resets.recv().await.unwrap();
-    assert_eq!(world.ask("/other").await.status(), 200);
+    assert_eq!(fixture.request("/other").await.status(), 200);
     assert!(all_dropped.try_recv().is_err_and(|error| error == mpsc::error::TryRecvError::Empty), "held");
-    reset.now();
-    assert_eq!(tokio::time::timeout(WITHIN, all_dropped.recv()).await, Ok(None), "all of it is given back");
-    assert_eq!(world.ask("/other").await.status(), 200, "other calls go on");
+    reset.reset_now();
+    assert_eq!(tokio::time::timeout(TIMEOUT, all_dropped.recv()).await, Ok(None), "all of it is given back");
+    assert_eq!(fixture.request("/other").await.status(), 200, "other calls go on");
     let error = loop {
-        match answer.data().await.expect("no end") {
-            Ok(part) => answer.flow_control().release_capacity(part.len()).unwrap(),
+        match response.data().await.expect("no end") {
+            Ok(part) => response.flow_control().release_capacity(part.len()).unwrap(),
             Err(error) => break error,
         }
     };
@@ -202,9 +202,9 @@ async fn an_answer_that_nobody_takes_ends_alone_and_frees_what_it_held() {
 }
 
 /// A response body like tonic's, built from a stream of chunk sizes and a final status.
-struct Given(futures::stream::BoxStream<'static, Result<usize, tonic::Status>>);
+struct SizedChunksBody(futures::stream::BoxStream<'static, Result<usize, tonic::Status>>);
 
-impl http_body::Body for Given {
+impl http_body::Body for SizedChunksBody {
     type Data = Bytes;
     type Error = tonic::Status;
 
@@ -223,134 +223,134 @@ impl http_body::Body for Given {
 
 /// Both the request and response windows are full, so without a reset the client would wait forever.
 #[tokio::test]
-async fn a_client_that_fetches_nothing_hears_that_its_stream_has_ended() {
-    const PIECE: usize = 40_000;
+async fn resets_finished_stream_that_client_does_not_read() {
+    const CHUNK_BYTES: usize = 40_000;
     // With four chunks the excess waits in the queue. With two it is buffered in HTTP/2 together with the trailers.
-    for pieces in [4, 2] {
-        let places = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
-        let free = places.clone();
-        let mut world = World::with(move |request| {
-            let place = places.clone().try_acquire_owned().unwrap();
-            let unsent = request.extensions().get::<Unsent>().cloned();
-            let reset = request.extensions().get::<Reset>().cloned();
+    for chunks in [4, 2] {
+        let slots = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
+        let free = slots.clone();
+        let mut fixture = Fixture::start(move |request| {
+            let slot = slots.clone().try_acquire_owned().unwrap();
+            let unsent = request.extensions().get::<UnsentGuard>().cloned();
+            let reset = request.extensions().get::<ResetHandle>().cloned();
             async move {
-                let (out, queued, end) = response_stream::<usize>(pieces, reset, Duration::from_millis(50));
-                for _ in 0..pieces {
-                    out.answers.send(PIECE).await.unwrap();
+                let (out, response_rx, end) = response_stream::<usize>(chunks, reset, Duration::from_millis(50));
+                for _ in 0..chunks {
+                    out.sender.send(CHUNK_BYTES).await.unwrap();
                 }
                 out.end_with(tonic::Status::resource_exhausted("no room for the next request"));
-                let given = Body::new(Given(in_order(queued, end).boxed()));
-                Response::new(Body::new(ResponseBody::new(given, None, None, (place, unsent))))
+                let body = Body::new(SizedChunksBody(chain_status(response_rx, end).boxed()));
+                Response::new(Body::new(ResponseBody::new(body, None, None, (slot, unsent))))
             }
         })
         .await;
-        let (answer, mut out) = world.client.send_request(request("/"), false).unwrap();
-        let _unread = tokio::time::timeout(WITHIN, answer).await.expect("timed out waiting for the response").unwrap();
-        let reset = tokio::time::timeout(WITHIN, poll_fn(|context| out.poll_reset(context))).await;
-        assert_eq!(reset.expect("timed out waiting for the reset").unwrap(), Reason::ENHANCE_YOUR_CALM, "{pieces}");
-        let given_back = tokio::time::timeout(WITHIN, free.acquire()).await;
-        assert!(given_back.is_ok(), "the place is others'");
+        let (response, mut out) = fixture.client.send_request(request("/"), false).unwrap();
+        let _unread = tokio::time::timeout(TIMEOUT, response).await.expect("timed out waiting for the response").unwrap();
+        let reset = tokio::time::timeout(TIMEOUT, poll_fn(|context| out.poll_reset(context))).await;
+        assert_eq!(reset.expect("timed out waiting for the reset").unwrap(), Reason::ENHANCE_YOUR_CALM, "{chunks}");
+        let released_slot = tokio::time::timeout(TIMEOUT, free.acquire()).await;
+        assert!(released_slot.is_ok(), "the place is others'");
     }
 }
 
 #[tokio::test]
-async fn what_is_under_way_is_answered_when_the_listener_closes() {
-    let (came, mut comes) = mpsc::channel(1);
-    let (go, gone) = watch::channel(false);
-    let mut world = World::with(move |_| {
-        let (came, mut gone) = (came.clone(), gone.clone());
+async fn shutdown_completes_in_flight_requests() {
+    let (request_tx, mut request_rx) = mpsc::channel(1);
+    let (release, released) = watch::channel(false);
+    let mut fixture = Fixture::start(move |_| {
+        let (request_tx, mut released) = (request_tx.clone(), released.clone());
         async move {
-            came.send(()).await.unwrap();
-            gone.wait_for(|gone| *gone).await.unwrap();
-            empty()
+            request_tx.send(()).await.unwrap();
+            released.wait_for(|released| *released).await.unwrap();
+            empty_response()
         }
     })
     .await;
-    let (answer, _) = world.client.send_request(request("/"), true).unwrap();
-    tokio::time::timeout(WITHIN, comes.recv()).await.expect("a call").unwrap();
-    world.close.cancel();
+    let (response, _) = fixture.client.send_request(request("/"), true).unwrap();
+    tokio::time::timeout(TIMEOUT, request_rx.recv()).await.expect("a call").unwrap();
+    fixture.close.cancel();
     tokio::task::yield_now().await;
-    go.send(true).unwrap();
-    assert_eq!(tokio::time::timeout(WITHIN, answer).await.expect("in time").unwrap().status(), 200);
-    tokio::time::timeout(WITHIN, world.served).await.expect("the server did not stop").unwrap();
+    release.send(true).unwrap();
+    assert_eq!(tokio::time::timeout(TIMEOUT, response).await.expect("in time").unwrap().status(), 200);
+    tokio::time::timeout(TIMEOUT, fixture.server).await.expect("the server did not stop").unwrap();
 }
 
 /// Creates a server TLS configuration and a client configuration that trusts it.
-fn certificates(folder: &std::path::Path) -> (ServerTls, ClientTls) {
-    let authority = Authority::new("test", Validity::lasting(WITHIN)).unwrap();
-    let own = TlsFiles { key: None, ..authority.issued().write(folder, "ca").unwrap() };
-    let server = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), Validity::lasting(WITHIN));
-    let files = server.unwrap().write(folder, "server").unwrap();
-    let trusting = TlsFiles { ca: own.certificate, ..TlsFiles::default() };
-    (ServerTls::read(Audience::Clients, files, false).unwrap(), ClientTls::read(trusting).unwrap())
+fn certificates(dir: &std::path::Path) -> (ServerTls, ClientTls) {
+    let authority = Authority::new("test", Validity::lasting(TIMEOUT)).unwrap();
+    let ca_files = TlsFiles { key: None, ..authority.issued().write(dir, "ca").unwrap() };
+    let server = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), Validity::lasting(TIMEOUT));
+    let files = server.unwrap().write(dir, "server").unwrap();
+    let client_files = TlsFiles { ca: ca_files.certificate, ..TlsFiles::default() };
+    (ServerTls::read(Audience::Clients, files, false).unwrap(), ClientTls::read(client_files).unwrap())
 }
 
 #[tokio::test]
-async fn an_old_connection_answers_what_it_has_takes_no_more_and_ends_its_streams() {
-    let folder = tempfile::tempdir().unwrap();
-    let (tls, client) = certificates(folder.path());
-    let (came, mut comes) = mpsc::channel(1);
-    let (go, gone) = watch::channel(false);
-    let greet = async |stream| client.connect(stream, &Whom::Host("127.0.0.1".into())).await.unwrap();
-    let mut world = World::over(tls, greet, move |request| {
-        let (came, mut gone) = (came.clone(), gone.clone());
+async fn aged_connection_drains_and_ends_streams() {
+    let dir = tempfile::tempdir().unwrap();
+    let (tls, client) = certificates(dir.path());
+    let (request_tx, mut request_rx) = mpsc::channel(1);
+    let (release, released) = watch::channel(false);
+    let connect = async |stream| client.connect(stream, &ServerIdentity::Host("127.0.0.1".into())).await.unwrap();
+    let mut fixture = Fixture::start_with_tls(tls, connect, move |request| {
+        let (request_tx, mut released) = (request_tx.clone(), released.clone());
         async move {
-            came.send(request.extensions().get::<Connection>().unwrap().clone()).await.unwrap();
-            gone.wait_for(|gone| *gone).await.unwrap();
-            empty()
+            request_tx.send(request.extensions().get::<Connection>().unwrap().clone()).await.unwrap();
+            released.wait_for(|released| *released).await.unwrap();
+            empty_response()
         }
     })
     .await;
-    let (answer, _) = world.client.send_request(request("/"), true).unwrap();
-    let connection = tokio::time::timeout(WITHIN, comes.recv()).await.expect("a call").unwrap();
-    assert!(connection.is_encrypted() && connection.end().is_none());
-    let refused = async {
+    let (response, _) = fixture.client.send_request(request("/"), true).unwrap();
+    let connection = tokio::time::timeout(TIMEOUT, request_rx.recv()).await.expect("a call").unwrap();
+    assert!(connection.is_encrypted() && connection.expiry_error().is_none());
+    let expired = async {
         // A client sees the GOAWAY before sending a request, and would reconnect.
-        while let Ok(next) = world.client.clone().ready().await {
-            world.client = next;
-            tokio::time::sleep(AGE / 10).await;
+        while let Ok(next) = fixture.client.clone().ready().await {
+            fixture.client = next;
+            tokio::time::sleep(MAX_AGE / 10).await;
         }
-        while connection.end().is_none() {
-            tokio::time::sleep(AGE / 10).await;
+        while connection.expiry_error().is_none() {
+            tokio::time::sleep(MAX_AGE / 10).await;
         }
     };
-    tokio::time::timeout(WITHIN, refused).await.expect("the connection did not expire");
-    assert_eq!(connection.end().unwrap().reason, meridian_wire::Reason::ConnectionAged);
-    go.send(true).unwrap();
-    assert_eq!(tokio::time::timeout(WITHIN, answer).await.expect("in time").unwrap().status(), 200);
+    tokio::time::timeout(TIMEOUT, expired).await.expect("the connection did not expire");
+    assert_eq!(connection.expiry_error().unwrap().reason, meridian_wire::Reason::ConnectionAged);
+    release.send(true).unwrap();
+    assert_eq!(tokio::time::timeout(TIMEOUT, response).await.expect("in time").unwrap().status(), 200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_answers_no_question_is_gone() {
-    for answers in [true, false] {
-        let (near, mut far) = tokio::io::duplex(4096);
+async fn detects_client_that_ignores_pings() {
+    for responds in [true, false] {
+        let (server_io, mut client_io) = tokio::io::duplex(4096);
         let client = tokio::spawn(async move {
-            if answers {
-                let (_client, connection) = h2::client::handshake(far).await.unwrap();
+            if responds {
+                let (_client, connection) = h2::client::handshake(client_io).await.unwrap();
                 connection.await.unwrap();
             } else {
-                far.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+                client_io.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
                 std::future::pending::<()>().await;
             }
         });
-        let mut server = h2::server::handshake(near).await.unwrap();
+        let mut server = h2::server::handshake(server_io).await.unwrap();
         let pings = server.ping_pong().unwrap();
         let serving = tokio::spawn(async move { while server.accept().await.is_some() {} });
-        let silent =
-            tokio::time::timeout(Duration::from_secs(3600), until_silent(pings, &Connection::default()))
+        let result =
+            tokio::time::timeout(Duration::from_secs(3600), until_unresponsive(pings, &Connection::default()))
                 .await;
-        assert_eq!(silent.is_err(), answers);
+        assert_eq!(result.is_err(), responds);
         serving.abort();
         client.abort();
     }
 }
 
 #[tokio::test]
-async fn an_incomplete_preface_times_out() {
+async fn incomplete_preface_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let incoming = accept(listener, "client", ConnectionPlaces::new(1), Default::default());
-    let (tls, service) = (ServerTls::off(Audience::Clients), Answers(|_: Request<Body>| async { empty() }));
+    let incoming = accept(listener, "client", ConnectionSlots::new(1), Default::default());
+    let (tls, service) = (ServerTls::disabled(Audience::Clients), FnService(|_: Request<Body>| async { empty_response() }));
     tokio::spawn(serve(incoming, tls, service, LIMITS, None, CancellationToken::new()));
     client.write_all(b"PRI ").await.unwrap();
     // The server has sent its settings and read those bytes.
@@ -360,5 +360,5 @@ async fn an_incomplete_preface_times_out() {
     tokio::time::sleep(2 * PREFACE_TIMEOUT).await;
     tokio::time::resume();
     let mut sink = tokio::io::sink();
-    tokio::time::timeout(WITHIN, tokio::io::copy(&mut client, &mut sink)).await.expect("the connection was not closed").ok();
+    tokio::time::timeout(TIMEOUT, tokio::io::copy(&mut client, &mut sink)).await.expect("the connection was not closed").ok();
 }

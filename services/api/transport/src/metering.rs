@@ -13,16 +13,16 @@ use tonic::Status;
 use tonic::body::Body as TonicBody;
 
 use crate::byte_budget::{ByteBudget, RETRY_AFTER};
-use crate::call_limits::Call;
+use crate::call_limits::CallKind;
 use crate::connections::Connection;
-use crate::exchange::Unsent;
+use crate::exchange::UnsentGuard;
 use crate::metrics::Metrics;
 use crate::request_body::RequestBody;
 use crate::request_messages::RequestMessages;
 use crate::response_body::ResponseBody;
 
 /// Parses the `grpc-timeout` header, which is up to eight digits and a unit.
-pub fn patience(headers: &HeaderMap) -> Option<Duration> {
+pub fn grpc_timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let is_number = (1..=8).contains(&digits.len()) && digits.bytes().all(|digit| digit.is_ascii_digit());
@@ -38,9 +38,9 @@ pub fn patience(headers: &HeaderMap) -> Option<Duration> {
     })
 }
 
-fn expired(patience: Duration) -> ApiError {
+fn deadline_exceeded(timeout: Duration) -> ApiError {
     let message = format!(
-        "the request did not complete within the client's deadline of {patience:?}; it may still take effect"
+        "the request did not complete within the client's deadline of {timeout:?}; it may still take effect"
     );
     ApiError::new(Reason::DeadlineExceeded, message)
 }
@@ -49,7 +49,7 @@ fn expired(patience: Duration) -> ApiError {
 #[derive(Clone)]
 pub struct MeteringLayer {
     limit: usize,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     budget: Arc<ByteBudget>,
     metrics: Arc<Metrics>,
 }
@@ -57,15 +57,15 @@ pub struct MeteringLayer {
 impl MeteringLayer {
     /// Creates a layer that allows `limit` concurrent requests and charges their messages to `budget`.
     pub fn new(limit: usize, budget: Arc<ByteBudget>, metrics: Arc<Metrics>) -> Self {
-        Self { limit, places: Arc::new(Semaphore::new(limit)), budget, metrics }
+        Self { limit, slots: Arc::new(Semaphore::new(limit)), budget, metrics }
     }
 
     /// Acquires a slot for one request.
     ///
     /// # Errors
     /// OVERLOADED if all slots are in use.
-    fn take_place(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        self.places.clone().try_acquire_owned().map_err(|_| {
+    fn acquire_slot(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        self.slots.clone().try_acquire_owned().map_err(|_| {
             let limit = self.limit;
             ApiError::new(
                 Reason::Overloaded,
@@ -108,41 +108,41 @@ where
 
     fn call(&mut self, request: http::Request<TonicBody>) -> Self::Future {
         // Health checks are answered on connections beyond the limit too.
-        let refusal = (!request.uri().path().starts_with("/grpc.health."))
-            .then(|| request.extensions().get::<Connection>()?.refusal())
+        let rejection = (!request.uri().path().starts_with("/grpc.health."))
+            .then(|| request.extensions().get::<Connection>()?.rejection())
             .flatten();
-        let place = match refusal.map_or_else(|| self.limits.take_place(), Err) {
-            Ok(place) => place,
+        let slot = match rejection.map_or_else(|| self.limits.acquire_slot(), Err) {
+            Ok(slot) => slot,
             Err(error) => {
-                self.limits.metrics.count_refusal(&error);
-                let refusal = Status::from(error).into_http();
-                return Box::pin(std::future::ready(Ok(refusal)));
+                self.limits.metrics.count_rejection(&error);
+                let rejection = Status::from(error).into_http();
+                return Box::pin(std::future::ready(Ok(rejection)));
             }
         };
         let (mut parts, body) = request.into_parts();
-        let patience = patience(&parts.headers);
+        let timeout = grpc_timeout(&parts.headers);
         let received = RequestMessages::default();
         parts.extensions.insert(received.clone());
-        let unsent = parts.extensions.remove::<Unsent>();
+        let unsent = parts.extensions.remove::<UnsentGuard>();
         let (budget, metrics) = (self.limits.budget.clone(), self.limits.metrics.clone());
-        let body = RequestBody::new(body, Call::of(parts.uri.path()), budget, metrics.clone(), received);
-        let answer = self.inner.call(http::Request::from_parts(parts, TonicBody::new(body)));
+        let body = RequestBody::new(body, CallKind::from_path(parts.uri.path()), budget, metrics.clone(), received);
+        let response = self.inner.call(http::Request::from_parts(parts, TonicBody::new(body)));
         Box::pin(async move {
-            let mut answer = match patience {
-                Some(patience) => match tokio::time::timeout(patience, answer).await {
-                    Ok(answer) => answer?,
+            let mut response = match timeout {
+                Some(timeout) => match tokio::time::timeout(timeout, response).await {
+                    Ok(response) => response?,
                     Err(_) => {
-                        let error = expired(patience);
-                        metrics.count_refusal(&error);
+                        let error = deadline_exceeded(timeout);
+                        metrics.count_rejection(&error);
                         return Ok(Status::from(error).into_http());
                     }
                 },
-                None => answer.await?,
+                None => response.await?,
             };
-            let extensions = answer.extensions_mut();
-            let (messages, kept) = (extensions.remove(), extensions.remove());
+            let extensions = response.extensions_mut();
+            let (messages, memory) = (extensions.remove(), extensions.remove());
             // The slot is held until HTTP/2 has sent the whole response.
-            Ok(answer.map(|body| TonicBody::new(ResponseBody::new(body, messages, kept, (place, unsent)))))
+            Ok(response.map(|body| TonicBody::new(ResponseBody::new(body, messages, memory, (slot, unsent)))))
         })
     }
 }
@@ -152,9 +152,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_read_as_grpc_writes_it() {
-        let read = |text: &str| {
-            patience(&HeaderMap::from_iter([("grpc-timeout".parse().unwrap(), text.parse().unwrap())]))
+    fn parses_grpc_timeout_header() {
+        let parse = |text: &str| {
+            grpc_timeout(&HeaderMap::from_iter([("grpc-timeout".parse().unwrap(), text.parse().unwrap())]))
         };
         for (text, expected) in [
             ("2H", Duration::from_secs(7200)),
@@ -164,11 +164,11 @@ mod tests {
             ("50u", Duration::from_micros(50)),
             ("0n", Duration::ZERO),
         ] {
-            assert_eq!(read(text), Some(expected), "{text}");
+            assert_eq!(parse(text), Some(expected), "{text}");
         }
         for text in ["", "S", "5", "5s", "-5S", "+5S", "123456789S", "5 S", "5é"] {
-            assert_eq!(read(text), None, "{text}");
+            assert_eq!(parse(text), None, "{text}");
         }
-        assert_eq!(patience(&HeaderMap::new()), None);
+        assert_eq!(grpc_timeout(&HeaderMap::new()), None);
     }
 }

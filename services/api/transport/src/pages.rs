@@ -3,18 +3,18 @@
 use meridian_wire::Message;
 
 /// Maximum size of a page. gRPC clients accept 4 MiB by default, and labels may be long.
-pub const PAGE_BYTES: usize = 3 << 20;
+pub const MAX_PAGE_BYTES: usize = 3 << 20;
 
 /// The rows and bytes that still fit in a page.
-pub struct PageRoom {
+pub struct PageBudget {
     rows: usize,
     bytes: usize,
 }
 
-impl PageRoom {
+impl PageBudget {
     /// Creates a budget for up to `rows` rows.
-    pub fn of(rows: usize) -> Self {
-        Self { rows, bytes: PAGE_BYTES }
+    pub fn new(rows: usize) -> Self {
+        Self { rows, bytes: MAX_PAGE_BYTES }
     }
 
     pub fn is_full(&self) -> bool {
@@ -23,9 +23,9 @@ impl PageRoom {
 
     /// Reserves space for `row` and returns whether it fits. The first row always fits, so that pagination makes
     /// progress.
-    pub fn takes(&mut self, row: &impl Message) -> bool {
+    pub fn try_reserve(&mut self, row: &impl Message) -> bool {
         let bytes = row.encoded_len();
-        if self.is_full() || bytes > self.bytes && self.bytes < PAGE_BYTES {
+        if self.is_full() || bytes > self.bytes && self.bytes < MAX_PAGE_BYTES {
             return false;
         }
         (self.rows, self.bytes) = (self.rows - 1, self.bytes.saturating_sub(bytes));

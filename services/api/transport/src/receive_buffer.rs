@@ -15,47 +15,47 @@ use parking_lot::Mutex;
 use tonic::Status;
 
 /// Frames up to this size are coalesced.
-const SMALL: usize = 1024;
+const SMALL_FRAME_BYTES: usize = 1024;
 /// Maximum size of a buffer of coalesced frames.
-const TOGETHER: usize = 16 * 1024;
+const COALESCED_BYTES: usize = 16 * 1024;
 
 /// Received bytes in order.
 #[derive(Debug, Default)]
 struct ByteQueue {
-    parts: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
     /// Coalesced small frames that follow `chunks`.
-    small: Vec<u8>,
+    coalesced: Vec<u8>,
     bytes: usize,
 }
 
 impl ByteQueue {
-    fn push(&mut self, part: Bytes) {
-        self.bytes += part.len();
-        let is_small = part.len() <= SMALL;
-        if !is_small || self.small.len() + part.len() > TOGETHER {
-            self.close();
+    fn push(&mut self, chunk: Bytes) {
+        self.bytes += chunk.len();
+        let is_small = chunk.len() <= SMALL_FRAME_BYTES;
+        if !is_small || self.coalesced.len() + chunk.len() > COALESCED_BYTES {
+            self.seal_coalesced();
         }
         if is_small {
-            self.small.extend_from_slice(&part);
+            self.coalesced.extend_from_slice(&chunk);
         } else {
-            self.parts.push_back(part);
+            self.chunks.push_back(chunk);
         }
     }
 
     /// Moves the coalesced frames to `chunks`, so that later frames start a new buffer.
-    fn close(&mut self) {
-        if !self.small.is_empty() {
-            self.parts.push_back(std::mem::take(&mut self.small).into());
+    fn seal_coalesced(&mut self) {
+        if !self.coalesced.is_empty() {
+            self.chunks.push_back(std::mem::take(&mut self.coalesced).into());
         }
     }
 
     fn pop(&mut self) -> Option<Bytes> {
-        if self.parts.is_empty() {
-            self.close();
+        if self.chunks.is_empty() {
+            self.seal_coalesced();
         }
-        let part = self.parts.pop_front()?;
-        self.bytes -= part.len();
-        Some(part)
+        let chunk = self.chunks.pop_front()?;
+        self.bytes -= chunk.len();
+        Some(chunk)
     }
 }
 
@@ -66,15 +66,15 @@ struct ReceiveBuffer {
     /// How the body ended, once that was received.
     end: Option<Result<(), h2::Error>>,
     /// Wakes the task that reads the body.
-    reader: Waker,
+    waker: Waker,
 }
 
 impl ReceiveBuffer {
     fn coalesce(&mut self) {
-        let reader = self.reader.clone();
+        let waker = self.waker.clone();
         while self.end.is_none() {
-            match self.stream.poll_data(&mut Context::from_waker(&reader)) {
-                Poll::Ready(Some(Ok(part))) => self.queue.push(part),
+            match self.stream.poll_data(&mut Context::from_waker(&waker)) {
+                Poll::Ready(Some(Ok(chunk))) => self.queue.push(chunk),
                 Poll::Ready(Some(Err(error))) => self.end = Some(Err(error)),
                 Poll::Ready(None) => self.end = Some(Ok(())),
                 Poll::Pending => return,
@@ -83,16 +83,16 @@ impl ReceiveBuffer {
     }
 
     /// Returns `bytes` to the client's flow-control window.
-    fn give_back(&mut self, bytes: usize) {
+    fn release_window(&mut self, bytes: usize) {
         // This fails only if the stream has ended, when no window is needed.
         let _ = self.stream.flow_control().release_capacity(bytes);
     }
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Bytes, h2::Error>>> {
         let polled = match (self.queue.pop(), self.end.take()) {
-            (Some(part), end) => {
+            (Some(chunk), end) => {
                 self.end = end;
-                Poll::Ready(Some(Ok(part)))
+                Poll::Ready(Some(Ok(chunk)))
             }
             (None, Some(end)) => {
                 self.end = Some(Ok(()));
@@ -101,9 +101,9 @@ impl ReceiveBuffer {
             (None, None) => self.stream.poll_data(context),
         };
         match &polled {
-            Poll::Ready(Some(Ok(part))) => self.give_back(part.len()),
-            Poll::Pending if !self.reader.will_wake(context.waker()) => {
-                self.reader = context.waker().clone();
+            Poll::Ready(Some(Ok(chunk))) => self.release_window(chunk.len()),
+            Poll::Pending if !self.waker.will_wake(context.waker()) => {
+                self.waker = context.waker().clone();
             }
             _ => {}
         }
@@ -113,7 +113,7 @@ impl ReceiveBuffer {
 
 impl Drop for ReceiveBuffer {
     fn drop(&mut self) {
-        self.give_back(self.queue.bytes);
+        self.release_window(self.queue.bytes);
     }
 }
 
@@ -125,7 +125,7 @@ impl ReceiveBuffers {
     /// Registers a new request and returns its body.
     pub fn body(&self, stream: RecvStream) -> BufferedBody {
         let buffer =
-            ReceiveBuffer { stream, queue: ByteQueue::default(), end: None, reader: Waker::noop().clone() };
+            ReceiveBuffer { stream, queue: ByteQueue::default(), end: None, waker: Waker::noop().clone() };
         let buffer = Arc::new(Mutex::new(buffer));
         self.0.lock().push(Arc::downgrade(&buffer));
         BufferedBody(buffer)
@@ -161,8 +161,8 @@ impl Body for BufferedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let polled = self.0.lock().poll(context);
-        polled.map(|part| {
-            part.map(|part| part.map(Frame::data).map_err(|error| Status::from_error(Box::new(error))))
+        polled.map(|chunk| {
+            chunk.map(|chunk| chunk.map(Frame::data).map_err(|error| Status::from_error(Box::new(error))))
         })
     }
 
@@ -177,27 +177,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_parts_are_laid_together_and_all_keep_their_order() {
+    fn coalesces_small_frames_in_order() {
         let mut queue = ByteQueue::default();
-        let sizes = [1, SMALL, SMALL + 1, 7, 0, TOGETHER, 3];
-        let parts: Vec<Bytes> = sizes.iter().map(|&size| Bytes::from(vec![size as u8; size])).collect();
+        let sizes = [1, SMALL_FRAME_BYTES, SMALL_FRAME_BYTES + 1, 7, 0, COALESCED_BYTES, 3];
+        let chunks: Vec<Bytes> = sizes.iter().map(|&size| Bytes::from(vec![size as u8; size])).collect();
         for _ in 0..2 {
-            parts.iter().cloned().for_each(|part| queue.push(part));
+            chunks.iter().cloned().for_each(|chunk| queue.push(chunk));
         }
-        let all = [parts.concat(), parts.concat()].concat();
+        let all = [chunks.concat(), chunks.concat()].concat();
         assert_eq!(queue.bytes, all.len());
         let popped: Vec<Bytes> = std::iter::from_fn(|| queue.pop()).collect();
         assert_eq!((popped.concat(), queue.bytes), (all, 0));
         assert_eq!(popped.len(), 9, "{:?}", popped.iter().map(Bytes::len).collect::<Vec<_>>());
 
         (0..100_000).for_each(|_| queue.push(Bytes::from_static(b"credit")));
-        let room: usize = queue.parts.iter().map(Bytes::len).sum::<usize>() + queue.small.capacity();
-        assert!(queue.parts.len() < 40 && room < 600_000 + 2 * TOGETHER);
-        assert_eq!(queue.pop().map(|part| part.len()), Some(TOGETHER / 6 * 6));
+        let memory: usize = queue.chunks.iter().map(Bytes::len).sum::<usize>() + queue.coalesced.capacity();
+        assert!(queue.chunks.len() < 40 && memory < 600_000 + 2 * COALESCED_BYTES);
+        assert_eq!(queue.pop().map(|chunk| chunk.len()), Some(COALESCED_BYTES / 6 * 6));
         queue.push(Bytes::new());
         assert_eq!(
-            std::iter::from_fn(|| queue.pop()).map(|part| part.len()).sum::<usize>(),
-            600_000 - TOGETHER / 6 * 6
+            std::iter::from_fn(|| queue.pop()).map(|chunk| chunk.len()).sum::<usize>(),
+            600_000 - COALESCED_BYTES / 6 * 6
         );
     }
 }

@@ -19,24 +19,24 @@ use crate::byte_budget::BytePermit;
 pub struct RequestMessage {
     /// The encoded message, in its own allocation.
     pub bytes: Bytes,
-    pub taken: BytePermit,
+    pub permit: BytePermit,
 }
 
 /// A future that a message awaits before it acquires its permit. An error ends the request.
-pub(crate) type Hold = BoxFuture<'static, Result<(), ApiError>>;
+pub(crate) type MessageGate = BoxFuture<'static, Result<(), ApiError>>;
 
 /// The queue of a request's complete, unread messages. Stored in the request's extensions.
 #[derive(Clone, Default)]
-pub struct RequestMessages(Arc<Mutex<Between>>);
+pub struct RequestMessages(Arc<Mutex<MessageQueue>>);
 
 #[derive(Default)]
-struct Between {
+struct MessageQueue {
     messages: VecDeque<RequestMessage>,
-    hold: Option<Hold>,
+    gate: Option<MessageGate>,
 }
 
 impl RequestMessages {
-    pub fn of(extensions: &Extensions) -> Self {
+    pub fn from_extensions(extensions: &Extensions) -> Self {
         extensions.get::<Self>().cloned().unwrap_or_default()
     }
 
@@ -46,8 +46,8 @@ impl RequestMessages {
     }
 
     /// Takes the gate that the next message must await, if any.
-    pub fn take_hold(&self) -> Option<Hold> {
-        self.0.lock().hold.take()
+    pub fn take_gate(&self) -> Option<MessageGate> {
+        self.0.lock().gate.take()
     }
 
     /// Takes the oldest message.
@@ -63,19 +63,19 @@ impl RequestMessages {
 /// The decoded messages of a client's request stream.
 pub struct RequestStream<T> {
     /// tonic's stream, which yields an empty placeholder for each complete message.
-    news: Streaming<T>,
+    placeholders: Streaming<T>,
     received: RequestMessages,
 }
 
 impl<T: Message + Default> RequestStream<T> {
     pub fn new(request: Request<Streaming<T>>) -> Self {
-        let received = RequestMessages::of(request.extensions());
-        Self { news: request.into_inner(), received }
+        let received = RequestMessages::from_extensions(request.extensions());
+        Self { placeholders: request.into_inner(), received }
     }
 
     /// Leaves the next message in the HTTP/2 window until `gate` completes.
-    pub fn hold_next(&self, hold: Hold) {
-        self.received.0.lock().hold = Some(hold);
+    pub fn gate_next(&self, gate: MessageGate) {
+        self.received.0.lock().gate = Some(gate);
     }
 
     /// Returns the next message and its permit, or `None` if the client has closed the stream. Cancel safe.
@@ -83,10 +83,10 @@ impl<T: Message + Default> RequestStream<T> {
     /// # Errors
     /// Fails if the message was rejected or cannot be decoded.
     pub async fn message(&mut self) -> Result<Option<(T, BytePermit)>, Status> {
-        if self.news.message().await?.is_none() {
+        if self.placeholders.message().await?.is_none() {
             return Ok(None);
         }
-        let RequestMessage { bytes, taken } = self.received.next()?;
-        Ok(Some((meridian_wire::decode(bytes)?, taken)))
+        let RequestMessage { bytes, permit } = self.received.next()?;
+        Ok(Some((meridian_wire::decode(bytes)?, permit)))
     }
 }

@@ -14,51 +14,51 @@ use tonic::Status;
 use tonic::body::Body as TonicBody;
 
 use crate::byte_budget::BytePermit;
-use crate::exchange::Unsent;
-use crate::response_stream::Unfetched;
+use crate::exchange::UnsentGuard;
+use crate::response_stream::ReadTimeoutGuard;
 
-const PIECE: usize = 64 * 1024;
+const MAX_CHUNK_BYTES: usize = 64 * 1024;
 
 /// A message of at least this size is passed on directly instead of being copied together with others.
-const OWN_PIECE: usize = 16 * 1024;
+const MIN_ZERO_COPY_BYTES: usize = 16 * 1024;
 
 /// Messages with their gRPC prefixes in one buffer, and their permit.
-type Framed = (Bytes, BytePermit);
+type FramedMessages = (Bytes, BytePermit);
 
 /// Response messages that bypass tonic, whose buffer stays as large as the largest message for the life of the stream.
 /// Stored in the response's extensions and sent before anything that tonic encodes.
 #[derive(Clone)]
-pub struct ResponseMessages(Arc<Mutex<Option<BoxStream<'static, Framed>>>>);
+pub struct ResponseMessages(Arc<Mutex<Option<BoxStream<'static, FramedMessages>>>>);
 
 impl ResponseMessages {
-    pub fn new(messages: impl Stream<Item = Framed> + Send + 'static) -> Self {
+    pub fn new(messages: impl Stream<Item = FramedMessages> + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(Some(messages.boxed()))))
     }
 }
 
 /// The permit that a response holds until it has been sent. Stored in the response's extensions.
 #[derive(Clone)]
-pub struct ResponseMemory(Arc<Mutex<Option<(BytePermit, Unfetched)>>>);
+pub struct ResponseMemory(Arc<Mutex<Option<(BytePermit, ReadTimeoutGuard)>>>);
 
 impl ResponseMemory {
-    pub fn new(room: BytePermit, unfetched: Unfetched) -> Self {
-        Self(Arc::new(Mutex::new(Some((room, unfetched)))))
+    pub fn new(memory: BytePermit, timeout_guard: ReadTimeoutGuard) -> Self {
+        Self(Arc::new(Mutex::new(Some((memory, timeout_guard)))))
     }
 }
 
 /// The request's slot and unsent guard, both held until HTTP/2 has sent the whole response.
-pub(crate) type Held = (OwnedSemaphorePermit, Option<Unsent>);
+pub(crate) type RequestGuards = (OwnedSemaphorePermit, Option<UnsentGuard>);
 
 /// A response body that yields bounded chunks, each of which holds the request's guards.
 pub(crate) struct ResponseBody {
     inner: TonicBody,
-    messages: Option<BoxStream<'static, Framed>>,
+    messages: Option<BoxStream<'static, FramedMessages>>,
     /// The uncopied part of the last message or of tonic's last chunk.
-    rest: Bytes,
+    remaining: Bytes,
     /// The permit for `remaining`.
-    taken: BytePermit,
-    _room: Option<(BytePermit, Unfetched)>,
-    held: Arc<Held>,
+    permit: BytePermit,
+    _memory: Option<(BytePermit, ReadTimeoutGuard)>,
+    guards: Arc<RequestGuards>,
 }
 
 impl ResponseBody {
@@ -66,46 +66,46 @@ impl ResponseBody {
     pub fn new(
         inner: TonicBody,
         messages: Option<ResponseMessages>,
-        room: Option<ResponseMemory>,
-        held: Held,
+        memory: Option<ResponseMemory>,
+        guards: RequestGuards,
     ) -> Self {
         Self {
             inner,
             messages: messages.and_then(|messages| messages.0.lock().take()),
-            rest: Bytes::new(),
-            taken: BytePermit::default(),
-            _room: room.and_then(|room| room.0.lock().take()),
-            held: Arc::new(held),
+            remaining: Bytes::new(),
+            permit: BytePermit::default(),
+            _memory: memory.and_then(|memory| memory.0.lock().take()),
+            guards: Arc::new(guards),
         }
     }
 
     /// Copies as much of `remaining` as fits, and releases its permit once all is copied.
-    fn copy_into(&mut self, piece: &mut Vec<u8>) {
-        let part = &self.rest[..self.rest.len().min(PIECE - piece.len())];
-        piece.extend_from_slice(part);
+    fn copy_into(&mut self, output: &mut Vec<u8>) {
+        let part = &self.remaining[..self.remaining.len().min(MAX_CHUNK_BYTES - output.len())];
+        output.extend_from_slice(part);
         let copied = part.len();
-        self.rest.advance(copied);
-        if self.rest.is_empty() {
+        self.remaining.advance(copied);
+        if self.remaining.is_empty() {
             // An empty slice would keep the whole buffer alive.
-            (self.rest, self.taken) = (Bytes::new(), BytePermit::default());
+            (self.remaining, self.permit) = (Bytes::new(), BytePermit::default());
         }
     }
 }
 
 /// Response bytes that keep their request's guards alive.
-struct Piece<B> {
+struct GuardedBytes<B> {
     bytes: B,
-    _held: Arc<Held>,
+    _guards: Arc<RequestGuards>,
 }
 
-impl<B: AsRef<[u8]>> AsRef<[u8]> for Piece<B> {
+impl<B: AsRef<[u8]>> AsRef<[u8]> for GuardedBytes<B> {
     fn as_ref(&self) -> &[u8] {
         self.bytes.as_ref()
     }
 }
 
-fn handed<B: AsRef<[u8]> + Send + 'static>(bytes: B, held: &Arc<Held>) -> Frame<Bytes> {
-    Frame::data(Bytes::from_owner(Piece { bytes, _held: held.clone() }))
+fn guarded_frame<B: AsRef<[u8]> + Send + 'static>(bytes: B, guards: &Arc<RequestGuards>) -> Frame<Bytes> {
+    Frame::data(Bytes::from_owner(GuardedBytes { bytes, _guards: guards.clone() }))
 }
 
 impl Body for ResponseBody {
@@ -117,48 +117,48 @@ impl Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = &mut *self;
-        let mut piece = Vec::new();
-        this.copy_into(&mut piece);
+        let mut output = Vec::new();
+        this.copy_into(&mut output);
         // Combine all ready messages into one chunk.
-        while piece.len() < PIECE
+        while output.len() < MAX_CHUNK_BYTES
             && let Some(messages) = &mut this.messages
         {
             match messages.poll_next_unpin(context) {
                 // This buffer is already a copy and pins no batch.
-                Poll::Ready(Some((messages, _given_back)))
-                    if piece.is_empty() && (OWN_PIECE..=PIECE).contains(&messages.len()) =>
+                Poll::Ready(Some((messages, _released)))
+                    if output.is_empty() && (MIN_ZERO_COPY_BYTES..=MAX_CHUNK_BYTES).contains(&messages.len()) =>
                 {
-                    return Poll::Ready(Some(Ok(handed(messages, &this.held))));
+                    return Poll::Ready(Some(Ok(guarded_frame(messages, &this.guards))));
                 }
                 Poll::Ready(Some(messages)) => {
-                    (this.rest, this.taken) = messages;
-                    this.copy_into(&mut piece);
+                    (this.remaining, this.permit) = messages;
+                    this.copy_into(&mut output);
                 }
                 Poll::Ready(None) => this.messages = None,
-                Poll::Pending if piece.is_empty() => return Poll::Pending,
+                Poll::Pending if output.is_empty() => return Poll::Pending,
                 Poll::Pending => break,
             }
         }
-        if piece.is_empty() {
+        if output.is_empty() {
             let frame = match ready!(Pin::new(&mut this.inner).poll_frame(context)) {
                 Some(Ok(frame)) => frame,
                 end => return Poll::Ready(end),
             };
             match frame.into_data() {
-                Ok(chunk) => this.rest = chunk,
+                Ok(chunk) => this.remaining = chunk,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
-            this.copy_into(&mut piece);
+            this.copy_into(&mut output);
         }
-        Poll::Ready(Some(Ok(handed(piece.into_boxed_slice(), &this.held))))
+        Poll::Ready(Some(Ok(guarded_frame(output.into_boxed_slice(), &this.guards))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.messages.is_none() && self.rest.is_empty() && self.inner.is_end_stream()
+        self.messages.is_none() && self.remaining.is_empty() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let is_inner = self.messages.is_none() && self.rest.is_empty();
+        let is_inner = self.messages.is_none() && self.remaining.is_empty();
         if is_inner { self.inner.size_hint() } else { SizeHint::default() }
     }
 }
@@ -172,9 +172,9 @@ mod tests {
     use super::*;
     use crate::byte_budget::ByteBudget;
 
-    struct Chunks(Vec<Bytes>);
+    struct ChunksBody(Vec<Bytes>);
 
-    impl Body for Chunks {
+    impl Body for ChunksBody {
         type Data = Bytes;
         type Error = Status;
 
@@ -188,46 +188,46 @@ mod tests {
     }
 
     fn chunks() -> Vec<Bytes> {
-        let sizes = [10, PIECE, 0, 1, PIECE + 1, 5 * PIECE, 3];
+        let sizes = [10, MAX_CHUNK_BYTES, 0, 1, MAX_CHUNK_BYTES + 1, 5 * MAX_CHUNK_BYTES, 3];
         sizes.iter().map(|&len| Bytes::from(vec![len as u8; len])).collect()
     }
 
     #[test]
-    fn pieces_are_copies_that_hold_the_place() {
+    fn chunks_are_copies_that_hold_the_request_slot() {
         let budget = ByteBudget::new(1 << 20);
-        let places = Arc::new(Semaphore::new(1));
-        for past_tonic in [false, true] {
-            let (inner, messages) = if past_tonic { (vec![], chunks()) } else { (chunks(), vec![]) };
-            let messages: Vec<Framed> = messages
+        let slots = Arc::new(Semaphore::new(1));
+        for bypass_tonic in [false, true] {
+            let (inner, messages) = if bypass_tonic { (vec![], chunks()) } else { (chunks(), vec![]) };
+            let messages: Vec<FramedMessages> = messages
                 .into_iter()
                 .map(|chunk| {
-                    let taken = budget.take(chunk.len() as u64).unwrap();
-                    (chunk, taken)
+                    let permit = budget.try_acquire(chunk.len() as u64).unwrap();
+                    (chunk, permit)
                 })
                 .collect();
-            let all = budget.taken();
+            let total = budget.used();
             let messages = ResponseMessages::new(futures::stream::iter(messages));
-            let place = places.clone().try_acquire_owned().unwrap();
+            let slot = slots.clone().try_acquire_owned().unwrap();
             let mut body =
-                ResponseBody::new(TonicBody::new(Chunks(inner)), Some(messages), None, (place, None));
-            let (mut got, mut pieces) = (0, Vec::new());
+                ResponseBody::new(TonicBody::new(ChunksBody(inner)), Some(messages), None, (slot, None));
+            let (mut received, mut outputs) = (0, Vec::new());
             let mut context = Context::from_waker(Waker::noop());
             while let Poll::Ready(Some(frame)) = Pin::new(&mut body).poll_frame(&mut context) {
-                let piece = frame.unwrap().into_data().unwrap();
-                assert!(piece.len() <= PIECE);
-                got += piece.len();
-                if past_tonic {
-                    assert!(budget.taken() <= all.saturating_sub(got as u64) + 5 * PIECE as u64);
+                let output = frame.unwrap().into_data().unwrap();
+                assert!(output.len() <= MAX_CHUNK_BYTES);
+                received += output.len();
+                if bypass_tonic {
+                    assert!(budget.used() <= total.saturating_sub(received as u64) + 5 * MAX_CHUNK_BYTES as u64);
                 }
-                pieces.push(piece);
+                outputs.push(output);
             }
-            assert_eq!(pieces.concat(), chunks().concat());
+            assert_eq!(outputs.concat(), chunks().concat());
             drop(body);
-            assert_eq!((budget.taken(), places.available_permits()), (0, 0));
-            pieces.truncate(1);
-            assert_eq!(places.available_permits(), 0, "HTTP/2 still has a piece");
-            pieces.clear();
-            assert_eq!(places.available_permits(), 1);
+            assert_eq!((budget.used(), slots.available_permits()), (0, 0));
+            outputs.truncate(1);
+            assert_eq!(slots.available_permits(), 0, "HTTP/2 still has a piece");
+            outputs.clear();
+            assert_eq!(slots.available_permits(), 1);
         }
     }
 }

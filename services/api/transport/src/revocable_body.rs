@@ -14,33 +14,33 @@ use tokio::sync::oneshot;
 use tonic::Status;
 use tonic::body::Body as TonicBody;
 
-use crate::exchange::Reset;
+use crate::exchange::ResetHandle;
 
 /// A response body that is dropped when its call is reset.
 pub struct RevocableBody {
     /// `None` once the body has been revoked.
     inner: Arc<Mutex<Option<TonicBody>>>,
     /// How many times the server has polled the body.
-    asked: Arc<AtomicU64>,
+    poll_count: Arc<AtomicU64>,
     _alive: oneshot::Sender<Infallible>,
 }
 
 impl RevocableBody {
     /// Wraps `inner` so that it is dropped when `reset` fires.
-    pub fn new(inner: TonicBody, reset: Reset) -> Self {
-        let (inner, asked) = (Arc::new(Mutex::new(Some(inner))), Arc::<AtomicU64>::default());
-        let (alive, gone) = oneshot::channel();
-        let (held, asks) = (Arc::downgrade(&inner), asked.clone());
+    pub fn new(inner: TonicBody, reset: ResetHandle) -> Self {
+        let (inner, poll_count) = (Arc::new(Mutex::new(Some(inner))), Arc::<AtomicU64>::default());
+        let (alive, dropped) = oneshot::channel();
+        let (body, task_poll_count) = (Arc::downgrade(&inner), poll_count.clone());
         tokio::spawn(async move {
             tokio::select! {
-                _ = gone => {}
-                () = reset.is_called_for(&asks) => {
-                    let held = held.upgrade().and_then(|held| held.lock().take());
-                    drop(held);
+                _ = dropped => {}
+                () = reset.wait_for_reset(&task_poll_count) => {
+                    let body = body.upgrade().and_then(|body| body.lock().take());
+                    drop(body);
                 }
             }
         });
-        Self { inner, asked, _alive: alive }
+        Self { inner, poll_count, _alive: alive }
     }
 }
 
@@ -52,7 +52,7 @@ impl Body for RevocableBody {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+        self.poll_count.fetch_add(1, Ordering::Relaxed);
         match &mut *self.inner.lock() {
             Some(inner) => Pin::new(inner).poll_frame(context),
             None => {
@@ -78,54 +78,54 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(30);
+    const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
     /// Returns a body and a function that reports whether its memory is still allocated.
-    fn body(reset: &Reset) -> (RevocableBody, impl Fn() -> bool) {
+    fn body(reset: &ResetHandle) -> (RevocableBody, impl Fn() -> bool) {
         let memory = Arc::new(());
-        let is_held = Arc::downgrade(&memory);
-        let bytes = Bytes::from_owner(Owned(memory));
+        let is_retained = Arc::downgrade(&memory);
+        let bytes = Bytes::from_owner(TrackedBytes(memory));
         let body = RevocableBody::new(TonicBody::new(Full::new(bytes)), reset.clone());
-        (body, move || is_held.strong_count() > 0)
+        (body, move || is_retained.strong_count() > 0)
     }
 
-    struct Owned(#[allow(dead_code, reason = "what counts is when it is dropped")] Arc<()>);
+    struct TrackedBytes(#[allow(dead_code, reason = "what counts is when it is dropped")] Arc<()>);
 
-    impl AsRef<[u8]> for Owned {
+    impl AsRef<[u8]> for TrackedBytes {
         fn as_ref(&self) -> &[u8] {
             b"an answer"
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_takes_is_given_up_once_the_answer_has_ended() {
-        let reset = Reset::default();
-        let (mut body, is_held) = body(&reset);
-        tokio::time::sleep(10 * PATIENCE).await;
-        assert!(is_held(), "the answer goes on");
-        reset.unless_taken(PATIENCE);
-        tokio::time::sleep(PATIENCE / 2).await;
-        assert!(is_held());
-        tokio::time::sleep(PATIENCE).await;
-        assert!(!is_held());
+    async fn drops_unread_body_after_drain_timeout() {
+        let reset = ResetHandle::default();
+        let (mut body, is_retained) = body(&reset);
+        tokio::time::sleep(10 * DRAIN_TIMEOUT).await;
+        assert!(is_retained(), "the answer goes on");
+        reset.set_drain_timeout(DRAIN_TIMEOUT);
+        tokio::time::sleep(DRAIN_TIMEOUT / 2).await;
+        assert!(is_retained());
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
+        assert!(!is_retained());
         assert!(body.frame().await.unwrap().is_err(), "the client cannot take it for a whole answer");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_client_gets_all_of_it_and_a_call_can_be_reset_at_once() {
-        let reset = Reset::default();
+    async fn slow_client_completes_and_reset_is_immediate() {
+        let reset = ResetHandle::default();
         let (mut slow, _) = body(&reset);
-        reset.unless_taken(PATIENCE);
+        reset.set_drain_timeout(DRAIN_TIMEOUT);
         for _ in 0..10 {
-            tokio::time::sleep(PATIENCE * 2 / 3).await;
+            tokio::time::sleep(DRAIN_TIMEOUT * 2 / 3).await;
             // Simulate a server that polls for more data and finds none yet.
-            slow.asked.fetch_add(1, Ordering::Relaxed);
+            slow.poll_count.fetch_add(1, Ordering::Relaxed);
         }
         assert_eq!(slow.frame().await.unwrap().unwrap().into_data().unwrap(), "an answer");
-        let reset = Reset::default();
-        let (_body, is_held) = body(&reset);
-        reset.now();
+        let reset = ResetHandle::default();
+        let (_body, is_retained) = body(&reset);
+        reset.reset_now();
         tokio::time::sleep(Duration::from_millis(1)).await;
-        assert!(!is_held());
+        assert!(!is_retained());
     }
 }

@@ -3,22 +3,22 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use meridian_ledger::{Books, CardVersion, OrganisationHistory};
+use meridian_ledger::{Ledger, CardVersion, OrganisationHistory};
 use meridian_rating::{Card, Counted, Day, Meter, Month, RateError, Terms};
 use meridian_types::{TenantId, Timestamp, counted};
 use meridian_wire::v1::invoice::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::line::{Subject, field};
+use crate::line::{LineSubject, parse_field};
 
 /// Limits how far ahead a draft may be, because all months before it are rated one by one.
-const AHEAD_MS: u64 = 400 * 86_400_000;
+const MAX_DRAFT_AHEAD_MS: u64 = 400 * 86_400_000;
 
 pub(crate) struct Account<'a> {
-    pub(crate) books: &'a Books,
+    pub(crate) ledger: &'a Ledger,
     pub(crate) id: u64,
     /// The month in which the organisation was created.
-    pub(crate) first: Month,
+    pub(crate) first_month: Month,
     history: &'a OrganisationHistory,
     invoices: BTreeMap<Month, &'a v1::Invoice>,
     /// Each tenant, with the latest version of the organisation that includes it.
@@ -33,7 +33,7 @@ pub(crate) struct Prices<'a> {
 }
 
 /// A tenant's usage of one meter in one region, on the days of a month on which it belonged to the organisation.
-pub(crate) struct Used {
+pub(crate) struct TenantUsage {
     pub(crate) tenant: TenantId,
     pub(crate) meter: Meter,
     pub(crate) region: String,
@@ -41,14 +41,14 @@ pub(crate) struct Used {
     pub(crate) by_day: [Counted; 31],
 }
 
-pub(crate) fn sum(all: impl IntoIterator<Item = Counted>) -> Counted {
-    all.into_iter().fold(0, Counted::saturating_add)
+pub(crate) fn sum(amounts: impl IntoIterator<Item = Counted>) -> Counted {
+    amounts.into_iter().fold(0, Counted::saturating_add)
 }
 
-impl Used {
+impl TenantUsage {
     /// Iterates over the days that have usage.
     pub(crate) fn days(&self) -> impl Iterator<Item = (Day, Counted)> {
-        self.month.days().zip(self.by_day).filter(|(_, counted)| *counted > 0)
+        self.month.days().zip(self.by_day).filter(|(_, quantity)| *quantity > 0)
     }
 
     pub(crate) fn total(&self) -> Counted {
@@ -56,11 +56,11 @@ impl Used {
     }
 
     /// Returns the part of this usage that is billed on a line of the same month.
-    pub(crate) fn within(&self, subject: &Subject, card: &Card) -> Counted {
-        if !subject.takes(self.meter, &self.region, card) {
+    pub(crate) fn billed_on(&self, subject: &LineSubject, card: &Card) -> Counted {
+        if !subject.covers(self.meter, &self.region, card) {
             return 0;
         }
-        sum(self.by_day[subject.first.index()..=subject.last.index()].iter().copied())
+        sum(self.by_day[subject.first_day.index()..=subject.last_day.index()].iter().copied())
     }
 }
 
@@ -69,8 +69,8 @@ fn not_found(message: String) -> ApiError {
 }
 
 /// Looks up an invoice or credit note by its case-insensitive number.
-pub(crate) fn sealed<'a>(books: &'a Books, number: &str) -> Result<&'a v1::Invoice, ApiError> {
-    let found = books.facts().invoice(&number.to_ascii_uppercase()).map(AsRef::as_ref);
+pub(crate) fn find_sealed<'a>(ledger: &'a Ledger, number: &str) -> Result<&'a v1::Invoice, ApiError> {
+    let found = ledger.facts().invoice(&number.to_ascii_uppercase()).map(AsRef::as_ref);
     found.ok_or_else(|| {
         not_found(format!(
             "invoice {number:?} does not exist; run `meridian invoice list` to see the existing invoices"
@@ -90,52 +90,52 @@ pub(crate) fn line_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiE
 }
 
 impl<'a> Account<'a> {
-    fn of(books: &'a Books, history: &'a OrganisationHistory) -> Self {
+    fn from_history(ledger: &'a Ledger, history: &'a OrganisationHistory) -> Self {
         let id = history.newest().id;
-        let own = books.facts().invoices_of(id).iter().filter(|invoice| invoice.kind() == Kind::Invoice);
+        let org_invoices = ledger.facts().invoices_of(id).iter().filter(|invoice| invoice.kind() == Kind::Invoice);
         let invoices: BTreeMap<Month, _> =
-            own.filter_map(|one| Some((field(&one.month).ok()?, one.as_ref()))).collect();
-        Self { books, id, first: Month::of(made(history)), history, invoices, tenants: OnceCell::new() }
+            org_invoices.filter_map(|sealed| Some((parse_field(&sealed.month).ok()?, sealed.as_ref()))).collect();
+        Self { ledger, id, first_month: Month::of(created_at(history)), history, invoices, tenants: OnceCell::new() }
     }
 
-    pub(crate) fn new(books: &'a Books, id: u64) -> Result<Self, ApiError> {
-        let history = books.facts().organisation(id).ok_or_else(|| Self::unknown(&format!("#{id}")))?;
-        Ok(Self::of(books, history))
+    pub(crate) fn new(ledger: &'a Ledger, id: u64) -> Result<Self, ApiError> {
+        let history = ledger.facts().organisation(id).ok_or_else(|| Self::not_found_error(&format!("#{id}")))?;
+        Ok(Self::from_history(ledger, history))
     }
 
     /// Iterates over all organisations, including deleted ones.
-    pub(crate) fn all(books: &'a Books) -> impl Iterator<Item = Self> {
-        books.facts().organisations().map(|history| Self::of(books, history))
+    pub(crate) fn all(ledger: &'a Ledger) -> impl Iterator<Item = Self> {
+        ledger.facts().organisations().map(|history| Self::from_history(ledger, history))
     }
 
     /// Finds the newest organisation of this name that existed in `month`, or else the newest of this name.
-    pub(crate) fn named(books: &'a Books, name: &str, month: Month) -> Result<Self, ApiError> {
-        let newest =
-            Self::of(books, books.facts().organisation_named(name).ok_or_else(|| Self::unknown(name))?);
-        if newest.first <= month {
-            return Ok(newest);
+    pub(crate) fn by_name(ledger: &'a Ledger, name: &str, month: Month) -> Result<Self, ApiError> {
+        let latest =
+            Self::from_history(ledger, ledger.facts().organisation_named(name).ok_or_else(|| Self::not_found_error(name))?);
+        if latest.first_month <= month {
+            return Ok(latest);
         }
-        let namesakes = books.facts().organisations().filter(|history| history.newest().name == name);
-        Ok(namesakes
-            .map(|history| Self::of(books, history))
-            .filter(|one| one.was_there(month))
+        let same_name = ledger.facts().organisations().filter(|history| history.newest().name == name);
+        Ok(same_name
+            .map(|history| Self::from_history(ledger, history))
+            .filter(|account| account.existed_in(month))
             .last()
-            .unwrap_or(newest))
+            .unwrap_or(latest))
     }
 
-    pub(crate) fn unknown(name: &str) -> ApiError {
+    pub(crate) fn not_found_error(name: &str) -> ApiError {
         not_found(format!(
             "organisation {name:?} does not exist; run `meridian organisation list` to see the existing \
              organisations"
         ))
     }
 
-    pub(crate) fn newest(&self) -> &'a v1::Organisation {
+    pub(crate) fn latest(&self) -> &'a v1::Organisation {
         self.history.newest()
     }
 
     pub(crate) fn name(&self) -> &'a str {
-        &self.newest().name
+        &self.latest().name
     }
 
     pub(crate) fn is_deleted(&self) -> bool {
@@ -143,33 +143,33 @@ impl<'a> Account<'a> {
     }
 
     /// Returns the earliest time at which the organisation can have usage.
-    pub(crate) fn since(&self) -> Timestamp {
-        let metered = self.books.facts().metering().map_or(0, |metering| metering.since_ms);
-        Day::of(made(self.history)).start().max(Timestamp(metered))
+    pub(crate) fn metered_since(&self) -> Timestamp {
+        let metered = self.ledger.facts().metering().map_or(0, |metering| metering.since_ms);
+        Day::of(created_at(self.history)).start().max(Timestamp(metered))
     }
 
-    pub(crate) fn was_there(&self, month: Month) -> bool {
-        self.first <= month && self.history.deleted_at().is_none_or(|at| month <= Month::of(at))
+    pub(crate) fn existed_in(&self, month: Month) -> bool {
+        self.first_month <= month && self.history.deleted_at().is_none_or(|at| month <= Month::of(at))
     }
 
     /// Checks that the organisation can have an invoice for `month`.
-    pub(crate) fn check_has(&self, month: Month) -> Result<(), ApiError> {
-        if !self.was_there(month) {
-            let (what, at) = self
+    pub(crate) fn check_billable(&self, month: Month) -> Result<(), ApiError> {
+        if !self.existed_in(month) {
+            let (action, at) = self
                 .history
                 .deleted_at()
-                .filter(|_| self.first <= month)
-                .map_or(("created", made(self.history)), |at| ("deleted", at));
+                .filter(|_| self.first_month <= month)
+                .map_or(("created", created_at(self.history)), |at| ("deleted", at));
             return Err(not_found(format!(
-                "organisation {} was {what} on {}, and has no invoice for {month}",
+                "organisation {} was {action} on {}, and has no invoice for {month}",
                 self.name(),
                 Day::of(at)
             )));
         }
-        let watermarks = self.books.facts().regions().map(|(region, _)| self.books.watermark(region));
-        let known =
+        let watermarks = self.ledger.facts().regions().map(|(region, _)| self.ledger.watermark(region));
+        let latest_known =
             watermarks.chain(self.history.versions().last().map(|(at, _)| *at)).max().unwrap_or_default();
-        if month.start().0 > known.0.saturating_add(AHEAD_MS) {
+        if month.start().0 > latest_known.0.saturating_add(MAX_DRAFT_AHEAD_MS) {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
                 format!("{month} is more than a year ahead; specify an earlier month"),
@@ -192,12 +192,12 @@ impl<'a> Account<'a> {
     }
 
     pub(crate) fn credit_notes(&self) -> impl Iterator<Item = &'a v1::Invoice> + use<'a> {
-        self.books
+        self.ledger
             .facts()
             .invoices_of(self.id)
             .iter()
             .map(AsRef::as_ref)
-            .filter(|one| one.kind() == Kind::CreditNote)
+            .filter(|invoice| invoice.kind() == Kind::CreditNote)
     }
 
     /// Returns the name of the last rate card assigned in `month`, or else of the first assigned later. The flag is
@@ -230,23 +230,23 @@ impl<'a> Account<'a> {
             );
             return Err(ApiError::new(Reason::BadRateCard, message));
         };
-        read(name, self.books.facts().card(name))
+        load_prices(name, self.ledger.facts().card(name))
     }
 
     /// Returns the rate card version that billed `month`, or that billed the next month if `month` was skipped. For an
     /// open month, returns the latest version.
     pub(crate) fn billed_prices(&self, month: Month) -> Result<Prices<'a>, ApiError> {
         match self.invoices.range(month..).next() {
-            Some((of, one))
-                if *of == month || self.card_name(month).is_some_and(|(name, _)| name == one.rate_card) =>
+            Some((invoice_month, invoice))
+                if *invoice_month == month || self.card_name(month).is_some_and(|(name, _)| name == invoice.rate_card) =>
             {
-                read(&one.rate_card, self.books.facts().card_version(&one.rate_card, one.rate_card_version))
+                load_prices(&invoice.rate_card, self.ledger.facts().card_version(&invoice.rate_card, invoice.rate_card_version))
             }
             _ => self.prices(month),
         }
     }
 
-    pub(crate) fn unrated(&self, prices: &Prices, error: &RateError) -> ApiError {
+    pub(crate) fn rating_error(&self, prices: &Prices, error: &RateError) -> ApiError {
         ApiError::new(
             Reason::BadRateCard,
             format!("rate card {} cannot price the usage of {}: {error}", prices.name, self.name()),
@@ -254,30 +254,30 @@ impl<'a> Account<'a> {
     }
 
     /// Whether the tenant belonged to the organisation on `day`.
-    pub(crate) fn has(&self, tenant: TenantId, day: Day) -> bool {
-        self.books.facts().owner(tenant, day) == Some(self.id)
+    pub(crate) fn owns_day(&self, tenant: TenantId, day: Day) -> bool {
+        self.ledger.facts().owner(tenant, day) == Some(self.id)
     }
 
-    pub(crate) fn used(&self, month: Month) -> Vec<Used> {
-        self.history.tenants().iter().flat_map(|tenant| self.used_by(*tenant, month)).collect()
+    pub(crate) fn usage(&self, month: Month) -> Vec<TenantUsage> {
+        self.history.tenants().iter().flat_map(|tenant| self.tenant_usage(*tenant, month)).collect()
     }
 
-    pub(crate) fn used_by(&self, tenant: TenantId, month: Month) -> impl Iterator<Item = Used> {
-        let mut rows = self.books.days(tenant, month);
+    pub(crate) fn tenant_usage(&self, tenant: TenantId, month: Month) -> impl Iterator<Item = TenantUsage> {
+        let mut rows = self.ledger.daily_usage(tenant, month);
         for day in month.days() {
-            if rows.iter().any(|row| row.days[day.index()] > 0) && !self.has(tenant, day) {
+            if rows.iter().any(|row| row.days[day.index()] > 0) && !self.owns_day(tenant, day) {
                 rows.iter_mut().for_each(|row| row.days[day.index()] = 0);
             }
         }
         rows.into_iter().filter(|row| row.days != [0; 31]).map(move |row| {
-            let region = self.books.facts().region_label(row.region);
-            Used { tenant, meter: row.meter, region, month, by_day: row.days }
+            let region = self.ledger.facts().region_label(row.region);
+            TenantUsage { tenant, meter: row.meter, region, month, by_day: row.days }
         })
     }
 
     /// Returns a tenant's current name and labels, or those from when it left. The organisation's own share gets the
     /// organisation's labels.
-    pub(crate) fn describe(&self, id: TenantId) -> v1::InvoiceTenant {
+    pub(crate) fn invoice_tenant(&self, id: TenantId) -> v1::InvoiceTenant {
         let tenants = self.tenants.get_or_init(|| {
             let mut tenants = BTreeMap::new();
             for (_, version) in self.history.versions().iter().rev() {
@@ -293,7 +293,7 @@ impl<'a> Account<'a> {
         let Some((organisation, tenant)) = tenants.get(&id) else {
             return v1::InvoiceTenant {
                 id: id.0,
-                labels: self.newest().labels.clone(),
+                labels: self.latest().labels.clone(),
                 ..Default::default()
             };
         };
@@ -304,16 +304,16 @@ impl<'a> Account<'a> {
     }
 
     pub(crate) fn label_keys(&self) -> impl Iterator<Item = &'a String> + use<'a> {
-        let newest = self.newest();
-        newest.labels.keys().chain(newest.tenants.iter().flat_map(|tenant| tenant.labels.keys()))
+        let latest = self.latest();
+        latest.labels.keys().chain(latest.tenants.iter().flat_map(|tenant| tenant.labels.keys()))
     }
 }
 
-fn made(history: &OrganisationHistory) -> Timestamp {
+fn created_at(history: &OrganisationHistory) -> Timestamp {
     history.versions().first().map(|(at, _)| *at).unwrap_or_default()
 }
 
-fn read<'a>(name: &str, version: Option<&'a CardVersion>) -> Result<Prices<'a>, ApiError> {
+fn load_prices<'a>(name: &str, version: Option<&'a CardVersion>) -> Result<Prices<'a>, ApiError> {
     let version =
         version.ok_or_else(|| not_found(format!("rate card {name:?} was not found in system/usage")))?;
     match &version.card {

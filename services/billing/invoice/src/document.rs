@@ -10,19 +10,19 @@ use crate::line::Line;
 
 /// Numbers the lines and adds them to the invoice, with the total and each tenant's amount. Each line is given in
 /// numeric and in wire form.
-pub(crate) fn fill(
+pub(crate) fn set_lines(
     invoice: &mut v1::Invoice,
     currency: Currency,
     lines: Vec<(Line, v1::InvoiceLine)>,
     describe: impl Fn(TenantId) -> v1::InvoiceTenant,
 ) -> Result<(), ApiError> {
-    let mut owed: BTreeMap<TenantId, Amount> = BTreeMap::new();
-    for (number, (line, written)) in (1..).zip(lines) {
-        line.shares.iter().for_each(|(tenant, share)| *owed.entry(*tenant).or_default() += share.amount);
-        invoice.lines.push(v1::InvoiceLine { number, ..written });
+    let mut tenant_totals: BTreeMap<TenantId, Amount> = BTreeMap::new();
+    for (number, (line, wire_line)) in (1..).zip(lines) {
+        line.shares.iter().for_each(|(tenant, share)| *tenant_totals.entry(*tenant).or_default() += share.amount);
+        invoice.lines.push(v1::InvoiceLine { number, ..wire_line });
     }
-    let total = owed.values().copied().sum();
-    if !owed.values().chain([&total]).all(|amount| currency.holds(*amount)) {
+    let total = tenant_totals.values().copied().sum();
+    if !tenant_totals.values().chain([&total]).all(|amount| currency.is_representable(*amount)) {
         let message = format!(
             "the invoice of {} has an amount of more than 18 digits; check the prices in its rate card",
             invoice.organisation
@@ -30,9 +30,9 @@ pub(crate) fn fill(
         return Err(ApiError::new(Reason::BadRateCard, message));
     }
     invoice.currency = currency.to_string();
-    invoice.total = currency.write(total);
-    let tenant = |(id, amount)| v1::InvoiceTenant { amount: currency.write(amount), ..describe(id) };
-    invoice.tenants = owed.into_iter().map(tenant).collect();
+    invoice.total = currency.format(total);
+    let tenant = |(id, amount)| v1::InvoiceTenant { amount: currency.format(amount), ..describe(id) };
+    invoice.tenants = tenant_totals.into_iter().map(tenant).collect();
     Ok(())
 }
 

@@ -2,127 +2,127 @@
 
 use std::collections::BTreeMap;
 
-use meridian_ledger::{Added, Booked, Books};
+use meridian_ledger::{UsageAdded, LedgerEvent, Ledger};
 use meridian_rating::{Day, Meter};
 use meridian_types::{Offset, Origin, RegionId, TenantId};
 use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, v1};
 
 use crate::account::{self, Account};
-use crate::line::{Line, field};
+use crate::line::{Line, parse_field};
 use crate::paging::Page;
 
 /// Collects the frames of one line while the ledger is replayed up to the invoice's cut.
 #[derive(Debug)]
-pub struct Explanation {
+pub struct LineExplainer {
     line: v1::InvoiceLine,
     meter: Option<Meter>,
     regions: Vec<RegionId>,
     /// The days that the line covers, for each tenant that has a share.
     days: BTreeMap<TenantId, Vec<Day>>,
     /// For an adjustment, the offsets before which frames were billed by earlier invoices.
-    billed: BTreeMap<Origin, Offset>,
+    billed_ends: BTreeMap<Origin, Offset>,
     /// The quantity in each tenant's share that no frame has accounted for yet.
     unexplained: BTreeMap<TenantId, i128>,
     page: Page,
-    kept: Vec<Added>,
-    count: usize,
-    counted: i128,
+    page_entries: Vec<UsageAdded>,
+    row_count: usize,
+    total_quantity: i128,
 }
 
-impl Explanation {
+impl LineExplainer {
     /// Starts tracing the requested line. The ledger must reach at least the invoice's cut.
     ///
     /// # Errors
     /// The invoice has no such line.
     pub fn new(
-        books: &Books,
+        ledger: &Ledger,
         invoice: &v1::Invoice,
         request: &v1::ListLineFramesRequest,
     ) -> Result<Self, ApiError> {
-        let written = invoice.lines[account::line_index(invoice, request.line)?].clone();
+        let wire_line = invoice.lines[account::line_index(invoice, request.line)?].clone();
         let (account, line) =
-            (Account::new(books, invoice.organisation_id)?, Line::read(&written, field(&invoice.currency)?)?);
+            (Account::new(ledger, invoice.organisation_id)?, Line::read(&wire_line, parse_field(&invoice.currency)?)?);
         let subject = &line.subject;
         let meter = subject.meter().filter(|_| line.unit.is_some());
 
         // A draft's rate card may have changed since the draft was computed.
-        let drafted = books.facts().card_version(&invoice.rate_card, invoice.rate_card_version);
-        let card = match drafted
+        let draft_card = ledger.facts().card_version(&invoice.rate_card, invoice.rate_card_version);
+        let card = match draft_card
             .and_then(|version| version.card.as_deref().ok())
-            .filter(|_| written.kind() == Kind::Usage)
+            .filter(|_| wire_line.kind() == Kind::Usage)
         {
             Some(card) => card,
             None => account.billed_prices(subject.month())?.card,
         };
-        let takes =
-            |(_, name): &(RegionId, &str)| meter.is_some_and(|meter| subject.takes(meter, name, card));
+        let is_on_line =
+            |(_, name): &(RegionId, &str)| meter.is_some_and(|meter| subject.covers(meter, name, card));
 
         let days = |tenant: &TenantId| {
-            let was_ours = |day: &Day| account.has(*tenant, *day);
-            (*tenant, subject.month().days().filter(|day| subject.has(*day)).filter(was_ours).collect())
+            let is_owned = |day: &Day| account.owns_day(*tenant, *day);
+            (*tenant, subject.month().days().filter(|day| subject.contains(*day)).filter(is_owned).collect())
         };
 
-        let settled = |earlier: &&v1::Invoice| {
+        let has_billed_month = |earlier: &&v1::Invoice| {
             earlier.currency == invoice.currency
                 && (subject.month().to_string()..invoice.month.clone()).contains(&earlier.month)
         };
-        let lanes = account.invoices().rev().find(settled).and_then(|earlier| earlier.cut.as_ref());
+        let lanes = account.invoices().rev().find(has_billed_month).and_then(|earlier| earlier.cut.as_ref());
         let lane = |lane: &v1::UsageCutLane| {
-            Some((meridian_wire::origin(lane.origin.as_ref()).ok()?, Offset(lane.end)))
+            Some((meridian_wire::parse_origin(lane.origin.as_ref()).ok()?, Offset(lane.end)))
         };
         Ok(Self {
             meter,
-            regions: books.facts().regions().filter(takes).map(|(id, _)| id).collect(),
+            regions: ledger.facts().regions().filter(is_on_line).map(|(id, _)| id).collect(),
             days: line.shares.keys().map(days).collect(),
-            billed: lanes.iter().flat_map(|cut| &cut.lanes).filter_map(lane).collect(),
+            billed_ends: lanes.iter().flat_map(|cut| &cut.lanes).filter_map(lane).collect(),
             unexplained: line.shares.iter().map(|(tenant, share)| (*tenant, share.counted)).collect(),
-            line: written,
+            line: wire_line,
             page: Page::new(request.page_size, &request.page_token)?,
-            kept: Vec::new(),
-            count: 0,
-            counted: 0,
+            page_entries: Vec::new(),
+            row_count: 0,
+            total_quantity: 0,
         })
     }
 
     /// Handles an entry that the ledger reports during the replay.
-    pub fn note(&mut self, booked: Booked) {
-        if let Booked::Added(added) = booked
-            && self.billed.get(&added.frame.origin).is_none_or(|end| added.frame.offset >= *end)
+    pub fn on_ledger_entry(&mut self, entry: LedgerEvent) {
+        if let LedgerEvent::Added(added) = entry
+            && self.billed_ends.get(&added.frame.origin).is_none_or(|end| added.frame.offset >= *end)
         {
             self.add(added);
         }
     }
 
-    fn add(&mut self, added: Added) {
+    fn add(&mut self, added: UsageAdded) {
         if Some(added.meter) != self.meter
             || !self.regions.contains(&added.frame.origin.region)
             || !self.days.get(&added.tenant).is_some_and(|days| days.contains(&added.day))
         {
             return;
         }
-        self.unexplained.entry(added.tenant).and_modify(|left| *left = left.saturating_sub(added.counted));
+        self.unexplained.entry(added.tenant).and_modify(|remaining| *remaining = remaining.saturating_sub(added.counted));
         if self.count_row(added.counted) {
-            self.kept.push(added);
+            self.page_entries.push(added);
         }
     }
 
     /// Counts a row, and returns whether it is on the requested page.
-    fn count_row(&mut self, counted: i128) -> bool {
-        self.counted = self.counted.saturating_add(counted);
-        self.count += 1;
-        self.page.0.contains(&(self.count - 1))
+    fn count_row(&mut self, quantity: i128) -> bool {
+        self.total_quantity = self.total_quantity.saturating_add(quantity);
+        self.row_count += 1;
+        self.page.0.contains(&(self.row_count - 1))
     }
 
     /// Builds the response. The ledger must be at the invoice's cut.
-    pub fn finish(mut self, books: &Books) -> v1::ListLineFramesResponse {
-        books.accruing(&mut |booked| {
-            if let Booked::Added(added) = booked {
+    pub fn finish(mut self, ledger: &Ledger) -> v1::ListLineFramesResponse {
+        ledger.report_accruing(&mut |entry| {
+            if let LedgerEvent::Added(added) = entry {
                 self.add(added);
             }
         });
-        let facts = books.facts();
-        let frame = |added: &Added| v1::LineFrame {
+        let facts = ledger.facts();
+        let frame = |added: &UsageAdded| v1::LineFrame {
             origin: Some(added.frame.origin.into()),
             offset: added.frame.offset.0,
             region: facts.region_label(added.frame.origin.region),
@@ -132,17 +132,17 @@ impl Explanation {
             counted: added.counted.to_string(),
             source: added.source.describe(facts),
         };
-        let mut frames: Vec<_> = self.kept.iter().map(frame).collect();
+        let mut frames: Vec<_> = self.page_entries.iter().map(frame).collect();
 
         // Only an adjustment can include usage that no frame adds. On other lines, the difference stays visible as a
         // sum that does not match.
         let unexplained = std::mem::take(&mut self.unexplained);
         let is_adjustment = self.line.kind() == Kind::Adjustment;
-        for (tenant, counted) in unexplained.into_iter().filter(|(_, left)| *left != 0 && is_adjustment) {
-            if self.count_row(counted) {
+        for (tenant, quantity) in unexplained.into_iter().filter(|(_, remaining)| *remaining != 0 && is_adjustment) {
+            if self.count_row(quantity) {
                 frames.push(v1::LineFrame {
                     tenant: facts.tenant_label(tenant),
-                    counted: counted.to_string(),
+                    counted: quantity.to_string(),
                     source: "usage billed before its window was sealed, or on a day reassigned to or from another organisation".to_owned(),
                     ..Default::default()
                 });
@@ -150,9 +150,9 @@ impl Explanation {
         }
         v1::ListLineFramesResponse {
             frames,
-            next_page_token: self.page.next_token(self.count),
-            count: self.count as u64,
-            counted: self.counted.to_string(),
+            next_page_token: self.page.next_token(self.row_count),
+            count: self.row_count as u64,
+            counted: self.total_quantity.to_string(),
             line: Some(self.line),
         }
     }

@@ -7,20 +7,20 @@ use meridian_rating::{Amount, Currency, Month, split};
 use meridian_wire::ApiError;
 
 use crate::account::Account;
-use crate::line::{Line, Share, field};
+use crate::line::{Line, Share, parse_field};
 
-pub(crate) struct MonthsLeft(BTreeMap<(Month, Currency), Amount>);
+pub(crate) struct MonthBalances(BTreeMap<(Month, Currency), Amount>);
 
-impl MonthsLeft {
-    pub(crate) fn of(account: &Account) -> Result<Self, ApiError> {
-        let mut left: BTreeMap<_, Amount> = BTreeMap::new();
+impl MonthBalances {
+    pub(crate) fn for_account(account: &Account) -> Result<Self, ApiError> {
+        let mut balances: BTreeMap<_, Amount> = BTreeMap::new();
         for document in account.invoices().chain(account.credit_notes()) {
-            let currency = field(&document.currency)?;
+            let currency = parse_field(&document.currency)?;
             for line in Line::read_all(document)? {
-                *left.entry((line.subject.month(), currency)).or_default() += line.amount();
+                *balances.entry((line.subject.month(), currency)).or_default() += line.amount();
             }
         }
-        Ok(Self(left))
+        Ok(Self(balances))
     }
 
     pub(crate) fn get(&self, month: Month, currency: Currency) -> Amount {
@@ -28,7 +28,7 @@ impl MonthsLeft {
     }
 
     /// Reduces refunding adjustments by the amount that credit notes have already refunded. Quantities are unchanged.
-    pub(crate) fn limit(&self, adjustments: &mut Vec<(Currency, Line)>) {
+    pub(crate) fn cap_refunds(&self, adjustments: &mut Vec<(Currency, Line)>) {
         let mut months: BTreeMap<(Month, Currency), Vec<&mut Line>> = BTreeMap::new();
         for (currency, line) in adjustments.iter_mut() {
             months.entry((line.subject.month(), *currency)).or_default().push(line);
@@ -38,16 +38,16 @@ impl MonthsLeft {
             if excess <= Amount::ZERO {
                 continue;
             }
-            let given =
+            let refund_weights =
                 lines.iter().flat_map(|line| line.shares.values()).map(|share| (-share.amount).weight());
-            let mut parts = split(excess, &Vec::from_iter(given)).into_iter();
+            let mut parts = split(excess, &Vec::from_iter(refund_weights)).into_iter();
             for line in lines {
                 let before = line.amount();
                 line.shares.values_mut().zip(&mut parts).for_each(|(share, part)| share.amount += part);
                 line.shares.retain(|_, share| *share != Share::default());
                 if line.amount() != before {
-                    let kept = currency.write(line.amount() - before);
-                    line.steps.push(format!("{kept} of that was given back by credit notes"));
+                    let reduction = currency.format(line.amount() - before);
+                    line.steps.push(format!("{reduction} of that was given back by credit notes"));
                 }
             }
         }

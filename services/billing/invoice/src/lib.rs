@@ -20,13 +20,13 @@ mod past;
 mod reconcile;
 mod replay;
 
-pub use budget::standing;
-pub use cost::cost;
+pub use budget::budget_status;
+pub use cost::cost_report;
 pub use credit_note::credit_note;
 pub use document::{seal, summary};
-pub use draft::{check_billed, draft, final_draft, find, is_due, unbilled, whose};
-pub use explain::Explanation;
-pub use files::{File, render};
+pub use draft::{check_billed, draft, final_draft, find, check_sealable, unbilled_months, resolve_organisation_id};
+pub use explain::LineExplainer;
+pub use files::{InvoiceFile, render};
 pub use opening_balance::{check_opening_balance, opening_balance};
 pub use reconcile::reconcile;
 pub use replay::replay;

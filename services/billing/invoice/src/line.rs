@@ -15,10 +15,10 @@ pub(crate) const NO_TENANT: TenantId = TenantId(0);
 
 /// The item and date range that a line bills. An adjustment or correction has the subject of the line that it amends.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Subject {
+pub(crate) struct LineSubject {
     pub(crate) item: Item,
-    pub(crate) first: Day,
-    pub(crate) last: Day,
+    pub(crate) first_day: Day,
+    pub(crate) last_day: Day,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,42 +29,42 @@ pub(crate) struct Share {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Line {
-    pub(crate) subject: Subject,
+    pub(crate) subject: LineSubject,
     pub(crate) unit: Option<Unit>,
     pub(crate) steps: Vec<String>,
     pub(crate) shares: BTreeMap<TenantId, Share>,
 }
 
 /// Parses a field of an invoice that Meridian wrote.
-pub(crate) fn field<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
-    text.parse().map_err(unreadable)
+pub(crate) fn parse_field<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
+    text.parse().map_err(decode_error)
 }
 
 pub(crate) fn amount(currency: Currency, text: &str) -> Result<Amount, ApiError> {
-    currency.read(text).map_err(unreadable)
+    currency.parse(text).map_err(decode_error)
 }
 
-fn unreadable(error: impl Display) -> ApiError {
+fn decode_error(error: impl Display) -> ApiError {
     ApiError::new(
         Reason::Internal,
         format!("cannot read an invoice, which may have been sealed by a later release: {error}"),
     )
 }
 
-impl Subject {
+impl LineSubject {
     pub(crate) fn month(&self) -> Month {
-        self.first.month()
+        self.first_day.month()
     }
 
-    pub(crate) fn has(&self, day: Day) -> bool {
-        (self.first..=self.last).contains(&day)
+    pub(crate) fn contains(&self, day: Day) -> bool {
+        (self.first_day..=self.last_day).contains(&day)
     }
 
     /// Whether the line bills `meter` in `region`, given the rate card of its month.
-    pub(crate) fn takes(&self, meter: Meter, region: &str, card: &Card) -> bool {
+    pub(crate) fn covers(&self, meter: Meter, region: &str, card: &Card) -> bool {
         match &self.item {
-            Item::Usage(ours, Some(named)) => *ours == meter && named == region,
-            Item::Usage(ours, None) => *ours == meter && !card.sets_apart(meter, region, self.first),
+            Item::Usage(line_meter, Some(line_region)) => *line_meter == meter && line_region == region,
+            Item::Usage(line_meter, None) => *line_meter == meter && !card.prices_separately(meter, region, self.first_day),
             _ => false,
         }
     }
@@ -83,32 +83,32 @@ impl Subject {
     }
 
     pub(crate) fn read(line: &v1::InvoiceLine) -> Result<Self, ApiError> {
-        let changes = matches!(line.kind(), Kind::Adjustment | Kind::Correction);
-        let item = match if changes { line.changes() } else { line.kind() } {
+        let is_amendment = matches!(line.kind(), Kind::Adjustment | Kind::Correction);
+        let item = match if is_amendment { line.changes() } else { line.kind() } {
             Kind::Usage => {
-                Item::Usage(field(&line.meter)?, Some(line.region.clone()).filter(|name| !name.is_empty()))
+                Item::Usage(parse_field(&line.meter)?, Some(line.region.clone()).filter(|name| !name.is_empty()))
             }
             Kind::Minimum => Item::Minimum,
             Kind::Commitment => Item::Commitment(line.name.clone()),
             Kind::Credit => Item::Credit(line.name.clone()),
-            _ => return Err(unreadable(format_args!("line {} is of an unknown kind", line.number))),
+            _ => return Err(decode_error(format_args!("line {} is of an unknown kind", line.number))),
         };
-        Ok(Self { item, first: field(&line.first_day)?, last: field(&line.last_day)? })
+        Ok(Self { item, first_day: parse_field(&line.first_day)?, last_day: parse_field(&line.last_day)? })
     }
 
     fn description(&self) -> String {
         let mut text = match &self.item {
             Item::Usage(meter, region) => {
                 let (initial, rest) = meter.as_str().split_at(1);
-                let place = region.as_ref().map(|region| format!(" in {region}")).unwrap_or_default();
-                format!("{}{rest}{place}", initial.to_uppercase())
+                let region_suffix = region.as_ref().map(|region| format!(" in {region}")).unwrap_or_default();
+                format!("{}{rest}{region_suffix}", initial.to_uppercase())
             }
             Item::Minimum => "Monthly minimum".to_owned(),
             Item::Commitment(name) => format!("Commitment: {name}"),
             Item::Credit(name) => format!("Credit: {name}"),
         };
-        if (self.first, self.last) != (self.month().first_day(), self.month().last_day()) {
-            text += &format!(", {} to {}", self.first, self.last);
+        if (self.first_day, self.last_day) != (self.month().first_day(), self.month().last_day()) {
+            text += &format!(", {} to {}", self.first_day, self.last_day);
         }
         text
     }
@@ -125,10 +125,10 @@ impl Line {
 
     /// Adds the shares of `other`, multiplied by `sign`.
     pub(crate) fn add(&mut self, other: &Self, sign: i128) {
-        for (tenant, theirs) in &other.shares {
+        for (tenant, other_share) in &other.shares {
             let share = self.shares.entry(*tenant).or_default();
-            share.counted = share.counted.saturating_add(theirs.counted.saturating_mul(sign));
-            share.amount += Amount(theirs.amount.0 * sign);
+            share.counted = share.counted.saturating_add(other_share.counted.saturating_mul(sign));
+            share.amount += Amount(other_share.amount.0 * sign);
         }
     }
 
@@ -140,9 +140,9 @@ impl Line {
     }
 
     pub(crate) fn read(line: &v1::InvoiceLine, currency: Currency) -> Result<Self, ApiError> {
-        let subject = Subject::read(line)?;
+        let subject = LineSubject::read(line)?;
         let share = |share: &v1::InvoiceShare| {
-            let counted = if share.counted.is_empty() { 0 } else { field(&share.counted)? };
+            let counted = if share.counted.is_empty() { 0 } else { parse_field(&share.counted)? };
             Ok((TenantId(share.tenant_id), Share { counted, amount: amount(currency, &share.amount)? }))
         };
         Ok(Self {
@@ -155,7 +155,7 @@ impl Line {
 
     /// Parses all lines of an invoice, in order.
     pub(crate) fn read_all(invoice: &v1::Invoice) -> Result<Vec<Self>, ApiError> {
-        let currency = field(&invoice.currency)?;
+        let currency = parse_field(&invoice.currency)?;
         invoice.lines.iter().map(|line| Self::read(line, currency)).collect()
     }
 
@@ -165,17 +165,17 @@ impl Line {
         let share = |(tenant, share): (&TenantId, &Share)| v1::InvoiceShare {
             tenant_id: tenant.0,
             counted: counted(share.counted),
-            amount: currency.write(share.amount),
+            amount: currency.format(share.amount),
         };
         let mut line = v1::InvoiceLine {
             kind: kind.into(),
             description: self.subject.description(),
-            first_day: self.subject.first.to_string(),
-            last_day: self.subject.last.to_string(),
+            first_day: self.subject.first_day.to_string(),
+            last_day: self.subject.last_day.to_string(),
             quantity: self.quantity(self.counted()),
             unit: self.unit.map(|unit| unit.to_string()).unwrap_or_default(),
             counted: counted(self.counted()),
-            amount: currency.write(self.amount()),
+            amount: currency.format(self.amount()),
             steps: self.steps.clone(),
             shares: self.shares.iter().map(share).collect(),
             ..Default::default()

@@ -3,35 +3,35 @@
 use std::collections::BTreeMap;
 
 use meridian_rating::{
-    Amount, Card, Carried, Charge, Counted, Item, Month, MonthUsage, RateError, Terms, split,
+    Amount, Card, CarryOver, Charge, Counted, Item, Month, MonthUsage, RateError, Terms, split,
 };
 use meridian_types::TenantId;
 
-use crate::account::Used;
-use crate::line::{Line, NO_TENANT, Share, Subject};
+use crate::account::TenantUsage;
+use crate::line::{Line, NO_TENANT, Share, LineSubject};
 
 /// Usage lines are split in proportion to each tenant's usage. Minimums, commitments and credits are split in
 /// proportion to what each tenant owes from the preceding lines.
-pub(crate) fn lines(
+pub(crate) fn rate_lines(
     card: &Card,
     month: Month,
-    used: &[Used],
+    used: &[TenantUsage],
     terms: Terms,
-    carried: &mut Carried,
+    carried: &mut CarryOver,
 ) -> Result<Vec<Line>, RateError> {
     let mut usage = MonthUsage::new(month);
-    for one in used {
-        one.days().for_each(|(day, counted)| usage.add(one.meter, &one.region, day, counted));
+    for entry in used {
+        entry.days().for_each(|(day, counted)| usage.add(entry.meter, &entry.region, day, counted));
     }
     let mut owed: BTreeMap<TenantId, Amount> = BTreeMap::new();
-    let line = |Charge { item, first, last, used: metered, amount, steps }| {
-        let subject = Subject { item, first, last };
+    let line = |Charge { item, first_day, last_day, used: metered, amount, steps }| {
+        let subject = LineSubject { item, first_day, last_day };
         let mut weights: BTreeMap<TenantId, Counted> = BTreeMap::new();
         if metered.is_some() {
-            for one in used {
-                let counted = one.within(&subject, card);
+            for entry in used {
+                let counted = entry.billed_on(&subject, card);
                 if counted > 0 {
-                    *weights.entry(one.tenant).or_default() += counted;
+                    *weights.entry(entry.tenant).or_default() += counted;
                 }
             }
         } else {

@@ -5,7 +5,7 @@
 use meridian_rating::{Currency, Invoiced, InvoicedMonth, Item};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::line::{Line, amount, field};
+use crate::line::{Line, amount, parse_field};
 
 /// Computes the opening balance for a cluster that continues after these invoices. It includes the organisation's own
 /// opening balance and has no invoice numbers. `None` if nothing was ever invoiced.
@@ -16,11 +16,11 @@ pub fn opening_balance<'a>(
     organisation: &v1::Organisation,
     invoices: impl IntoIterator<Item = &'a v1::Invoice>,
 ) -> Result<Option<v1::OpeningBalance>, ApiError> {
-    let earlier = organisation.opening_balance.clone().unwrap_or_default();
-    let (mut sums, mut invoiced_through) = (read(&earlier)?, earlier.invoiced_through);
+    let previous = organisation.opening_balance.clone().unwrap_or_default();
+    let (mut sums, mut invoiced_through) = (read(&previous)?, previous.invoiced_through);
     for invoice in invoices.into_iter().filter(|invoice| invoice.kind() == v1::invoice::Kind::Invoice) {
         invoiced_through = invoiced_through.max(invoice.month.clone());
-        let currency: Currency = field(&invoice.currency)?;
+        let currency: Currency = parse_field(&invoice.currency)?;
         for line in Line::read_all(invoice)? {
             let (month, amount) = ((currency, line.subject.month()), line.amount());
             match line.subject.item {
@@ -35,13 +35,13 @@ pub fn opening_balance<'a>(
     let months = sums.months.into_iter().map(|((currency, month), sum)| v1::OpeningBalanceMonth {
         month: month.to_string(),
         currency: currency.to_string(),
-        usage: currency.write(sum.usage),
-        shortfall: currency.write(sum.shortfall),
+        usage: currency.format(sum.usage),
+        shortfall: currency.format(sum.shortfall),
     });
     let credits = sums.credits.into_iter().map(|((currency, name), used)| v1::OpeningBalanceCredit {
         name,
         currency: currency.to_string(),
-        used: currency.write(used),
+        used: currency.format(used),
     });
     let (months, credits) = (months.collect(), credits.collect());
     let balance = v1::OpeningBalance { invoiced_through, months, credits, ..Default::default() };
@@ -60,12 +60,12 @@ pub fn check_opening_balance(balance: &v1::OpeningBalance) -> Result<(), ApiErro
 pub(crate) fn read(balance: &v1::OpeningBalance) -> Result<Invoiced, ApiError> {
     let mut sums = Invoiced::default();
     for row in &balance.months {
-        let currency = field(&row.currency)?;
+        let currency = parse_field(&row.currency)?;
         let (usage, shortfall) = (amount(currency, &row.usage)?, amount(currency, &row.shortfall)?);
-        sums.months.insert((currency, field(&row.month)?), InvoicedMonth { usage, shortfall });
+        sums.months.insert((currency, parse_field(&row.month)?), InvoicedMonth { usage, shortfall });
     }
     for row in &balance.credits {
-        let currency = field(&row.currency)?;
+        let currency = parse_field(&row.currency)?;
         sums.credits.insert((currency, row.name.clone()), amount(currency, &row.used)?);
     }
     Ok(sums)

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use meridian_ledger::Books;
-use meridian_rating::{Carried, Counted, Meter, Month};
+use meridian_ledger::Ledger;
+use meridian_rating::{CarryOver, Counted, Meter, Month};
 use meridian_types::{TenantId, listed};
 use meridian_wire::{ApiError, v1};
 
@@ -11,14 +11,14 @@ use crate::account::{Account, sum};
 use crate::document::digest;
 use crate::line::Line;
 use crate::month;
-use crate::past::{self, Past};
+use crate::past::{self, PriorMonths};
 
 const CHECK: &str = "invoices";
 /// The maximum number of differences in a response.
-const DIFFERENCES: usize = 1_000;
+const MAX_DIFFERENCES: usize = 1_000;
 
 /// A quantity according to the usage log, and according to invoices.
-type Sides = (i128, i128);
+type LoggedAndBilled = (i128, i128);
 
 fn difference(tenant: String, message: String, alarm: bool) -> v1::UsageDifference {
     v1::UsageDifference { check: CHECK.to_owned(), tenant, message, alarm, ..Default::default() }
@@ -26,28 +26,28 @@ fn difference(tenant: String, message: String, alarm: bool) -> v1::UsageDifferen
 
 /// Adds per-meter sums and any differences to `response`, covering the organisations that have a rate card. An open
 /// month is compared with its draft. A difference is an alarm if no later invoice will correct it automatically.
-pub fn reconcile(books: &Books, month: Month, answer: &mut v1::GetReconciliationResponse) {
-    let (mut sums, found) = (BTreeMap::new(), &mut answer.differences);
-    for account in Account::all(books).filter(|account| account.was_there(month)) {
+pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconciliationResponse) {
+    let (mut sums, differences) = (BTreeMap::new(), &mut response.differences);
+    for account in Account::all(ledger).filter(|account| account.existed_in(month)) {
         let documents = account.invoice(month).into_iter().chain(account.credit_notes());
-        for changed in documents.filter(|one| one.month == month.to_string() && digest(one) != one.digest) {
+        for changed in documents.filter(|item| item.month == month.to_string() && digest(item) != item.digest) {
             let message = format!(
                 "{0} has changed since it was sealed; run `meridian invoice replay {0}` to see the differences",
                 changed.number
             );
-            found.push(difference(String::new(), message, true));
+            differences.push(difference(String::new(), message, true));
         }
-        if let Err(error) = compare(&account, month, &mut sums, found) {
+        if let Err(error) = compare(&account, month, &mut sums, differences) {
             let message = format!("{} cannot be billed for {month}: {}", account.name(), error.message);
-            found.push(difference(String::new(), message, !account.is_deleted()));
+            differences.push(difference(String::new(), message, !account.is_deleted()));
         }
     }
-    found.extend(books.tenants().into_iter().filter_map(|tenant| unowned(books, tenant, month)));
-    if found.len() > DIFFERENCES {
-        found.sort_by_key(|one| !one.alarm);
-        found.truncate(DIFFERENCES);
+    differences.extend(ledger.tenants().into_iter().filter_map(|tenant| check_unowned_usage(ledger, tenant, month)));
+    if differences.len() > MAX_DIFFERENCES {
+        differences.sort_by_key(|item| !item.alarm);
+        differences.truncate(MAX_DIFFERENCES);
     }
-    answer.sums.extend(sums.into_iter().map(|(meter, (log, billed)): (Meter, Sides)| v1::ReconciledSum {
+    response.sums.extend(sums.into_iter().map(|(meter, (log, billed)): (Meter, LoggedAndBilled)| v1::ReconciledSum {
         check: CHECK.to_owned(),
         place: meter.to_string(),
         left_name: "log".to_owned(),
@@ -60,45 +60,45 @@ pub fn reconcile(books: &Books, month: Month, answer: &mut v1::GetReconciliation
 fn compare(
     account: &Account,
     month: Month,
-    sums: &mut BTreeMap<Meter, Sides>,
-    found: &mut Vec<v1::UsageDifference>,
+    sums: &mut BTreeMap<Meter, LoggedAndBilled>,
+    differences: &mut Vec<v1::UsageDifference>,
 ) -> Result<(), ApiError> {
-    let (used, last_billed) = (account.used(month), account.last_billed().filter(|last| month <= *last));
+    let (used, last_billed) = (account.usage(month), account.last_billed().filter(|last| month <= *last));
     let lines: Result<Vec<Line>, ApiError> = match last_billed {
-        Some(_) => past::billed(account)
+        Some(_) => past::billed_lines(account)
             .map(|mut all| all.remove(&month).unwrap_or_default().into_values().collect()),
         None if account.card_name(month).is_none() => return Ok(()),
         None => account.prices(month).and_then(|prices| {
             let lines =
-                month::lines(prices.card, month, &used, account.terms(month), &mut Carried::default());
-            lines.map_err(|error| account.unrated(&prices, &error))
+                month::rate_lines(prices.card, month, &used, account.terms(month), &mut CarryOver::default());
+            lines.map_err(|error| account.rating_error(&prices, &error))
         }),
     };
-    let mut sides: BTreeMap<(TenantId, Meter), Sides> = BTreeMap::new();
+    let mut totals: BTreeMap<(TenantId, Meter), LoggedAndBilled> = BTreeMap::new();
     let mut add = |tenant, meter, log: i128, billed: i128| {
-        for sum in [sides.entry((tenant, meter)).or_default(), sums.entry(meter).or_default()] {
+        for sum in [totals.entry((tenant, meter)).or_default(), sums.entry(meter).or_default()] {
             *sum = (sum.0.saturating_add(log), sum.1.saturating_add(billed));
         }
     };
-    used.iter().for_each(|one| add(one.tenant, one.meter, one.total().try_into().unwrap_or(i128::MAX), 0));
+    used.iter().for_each(|usage| add(usage.tenant, usage.meter, usage.total().try_into().unwrap_or(i128::MAX), 0));
     for line in lines? {
         let Some(meter) = line.subject.meter() else { continue };
         line.shares.iter().for_each(|(tenant, share)| add(*tenant, meter, 0, share.counted));
     }
-    sides.retain(|_, (log, billed)| log != billed);
-    if sides.is_empty() {
+    totals.retain(|_, (log, billed)| log != billed);
+    if totals.is_empty() {
         return Ok(());
     }
 
-    let (alarm, follows) = match last_billed {
+    let (alarm, consequence) = match last_billed {
         None => (true, "the draft invoice is wrong: do not seal it, and report this as a bug".to_owned()),
         Some(_) if account.is_deleted() => {
             (false, "the organisation was deleted, so the difference will not be adjusted".to_owned())
         }
         Some(last) => {
-            let next = account.prices(last.next()).ok().map(|prices| prices.card.currency());
-            let mut due = Past::before(account, last.next())?.adjustments.into_iter();
-            match due.find(|(currency, line)| line.subject.month() == month && Some(*currency) != next) {
+            let next_currency = account.prices(last.next()).ok().map(|prices| prices.card.currency());
+            let mut due = PriorMonths::before(account, last.next())?.adjustments.into_iter();
+            match due.find(|(currency, line)| line.subject.month() == month && Some(*currency) != next_currency) {
                 Some((currency, _)) => (
                     true,
                     format!(
@@ -109,28 +109,28 @@ fn compare(
             }
         }
     };
-    for ((tenant, meter), (log, billed)) in sides {
+    for ((tenant, meter), (log, billed)) in totals {
         let (unit, name) = (meter.unit(), account.name());
         let message = format!(
             "{meter} usage in {month} differs: the log has {log} {unit}, but the invoices of {name} have \
-             {billed}; {follows}"
+             {billed}; {consequence}"
         );
-        found.push(difference(account.books.facts().tenant_label(tenant), message, alarm));
+        differences.push(difference(account.ledger.facts().tenant_label(tenant), message, alarm));
     }
     Ok(())
 }
 
-fn unowned(books: &Books, tenant: TenantId, month: Month) -> Option<v1::UsageDifference> {
-    let days: Vec<_> = month.days().filter(|day| books.facts().owner(tenant, *day).is_none()).collect();
+fn check_unowned_usage(ledger: &Ledger, tenant: TenantId, month: Month) -> Option<v1::UsageDifference> {
+    let days: Vec<_> = month.days().filter(|day| ledger.facts().owner(tenant, *day).is_none()).collect();
     let mut used: BTreeMap<Meter, Counted> = BTreeMap::new();
-    for row in if days.is_empty() { Vec::new() } else { books.days(tenant, month) } {
+    for row in if days.is_empty() { Vec::new() } else { ledger.daily_usage(tenant, month) } {
         let counted = used.entry(row.meter).or_default();
         *counted = sum(days.iter().map(|day| row.days[day.index()]).chain([*counted]));
     }
     used.retain(|_, counted| *counted > 0);
-    let told = listed(used.iter().map(|(meter, counted)| format!("{meter} {}", meter.human(*counted))));
+    let summary = listed(used.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))));
     let message = format!(
-        "the tenant belonged to no organisation on some days of {month}, so this usage is not billed: {told}"
+        "the tenant belonged to no organisation on some days of {month}, so this usage is not billed: {summary}"
     );
-    (!used.is_empty()).then(|| difference(books.facts().tenant_label(tenant), message, false))
+    (!used.is_empty()).then(|| difference(ledger.facts().tenant_label(tenant), message, false))
 }

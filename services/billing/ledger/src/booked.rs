@@ -12,31 +12,31 @@ use crate::facts::Facts;
 /// An effect of a frame on the ledger.
 ///
 /// The events give two views of the same usage. All [`UsageAdded`] events, including those from
-/// [`Ledger::report_accruing`](crate::Ledger::report_accruing), sum to the daily usage. So do all [`SealedUsage`] and
+/// [`TestLedger::report_accruing`](crate::Ledger::report_accruing), sum to the daily usage. So do all [`SealedUsage`] and
 /// [`Adjustment`] events once the windows are sealed. Zero amounts are not emitted.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Booked {
+pub enum LedgerEvent {
     /// Usage was added to a day. Used to explain a total.
-    Added(Added),
+    Added(UsageAdded),
     /// A window's usage is final. Used to export usage.
-    Sealed(Sealed),
+    Sealed(SealedUsage),
     /// Usage was recorded outside its window. Used to export usage.
-    Adjusted(Adjusted),
+    Adjusted(Adjustment),
     /// An invoice or credit note was sealed. Its number identifies it.
     Invoice(Arc<v1::Invoice>),
 }
 
 /// The position of a frame in `system/usage`. All of the frame's usage belongs to the origin's region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FrameAt {
+pub struct FramePosition {
     pub origin: Origin,
     pub offset: Offset,
 }
 
 /// Usage that a frame adds to a day.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Added {
-    pub frame: FrameAt,
+pub struct UsageAdded {
+    pub frame: FramePosition,
     pub tenant: TenantId,
     /// `None` if the usage covers all of the tenant's streams or belongs to no stream.
     pub stream: Option<StreamId>,
@@ -47,12 +47,12 @@ pub struct Added {
     pub day: Day,
     /// Negative if less was stored than a sealed window reported.
     pub counted: i128,
-    pub source: Source,
+    pub source: UsageSource,
 }
 
 /// The part of a frame that usage comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum UsageSource {
     /// A row of a gateway's report.
     Report {
         node: NodeId,
@@ -71,7 +71,7 @@ pub enum Source {
         end: Offset,
     },
     /// Bytes or streams were stored during windows that the frame seals.
-    Held {
+    Stored {
         seconds: u64,
     },
     /// Bytes or streams were stored during windows that are still open. Attributed to the region's last frame.
@@ -82,7 +82,7 @@ pub enum Source {
     Correction,
 }
 
-impl Source {
+impl UsageSource {
     /// Returns a readable description, such as "partition 3 of us, offsets 120 to 179".
     pub fn describe(self, facts: &Facts) -> String {
         match self {
@@ -92,7 +92,7 @@ impl Source {
                 let last = end.0.saturating_sub(1);
                 format!("partition {partition} of {region}, offsets {} to {last}", from.0.min(last))
             }
-            Self::Held { seconds } => format!("stored for {seconds} s"),
+            Self::Stored { seconds } => format!("stored for {seconds} s"),
             Self::Accruing { seconds } => format!("stored for {seconds} s, not sealed yet"),
             Self::Correction => "a change reported after its window was sealed".to_owned(),
         }
@@ -102,7 +102,7 @@ impl Source {
 /// A tenant's usage in a newly sealed window. Windows of one day that have no changes and are sealed by the same frame
 /// are merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sealed {
+pub struct SealedUsage {
     pub region: RegionId,
     pub tenant: TenantId,
     pub meter: Meter,
@@ -113,7 +113,7 @@ pub struct Sealed {
     pub counted: Counted,
 }
 
-impl Sealed {
+impl SealedUsage {
     /// Returns an id that is the same for every reader.
     pub fn id(&self) -> String {
         format!("window-{}-{}-{}-{}", self.region, self.from.0, self.tenant, self.meter)
@@ -122,24 +122,24 @@ impl Sealed {
 
 /// Usage that counts towards its day but is not part of any window's total.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Adjusted {
+pub struct Adjustment {
     /// The frame that reported the usage.
-    pub frame: FrameAt,
+    pub frame: FramePosition,
     pub tenant: TenantId,
     pub meter: Meter,
     /// The start of the window being adjusted. If there are several, the first one of the day.
     pub window: Timestamp,
     /// The start of the window in which the adjustment was recorded.
-    pub booked: Timestamp,
+    pub booked_window: Timestamp,
     /// Negative if the adjustment reduces usage.
     pub counted: i128,
     pub reason: AdjustmentReason,
 }
 
-impl Adjusted {
+impl Adjustment {
     /// Returns an id that is the same for every reader.
     pub fn id(&self) -> String {
-        let FrameAt { origin, offset } = self.frame;
+        let FramePosition { origin, offset } = self.frame;
         format!("adjustment-{origin}-{offset}-{}-{}-{}", Day::of(self.window), self.tenant, self.meter)
     }
 }
@@ -179,12 +179,12 @@ impl fmt::Display for AdjustmentReason {
 }
 
 /// An optional event callback. Events are not computed if there is none.
-pub(crate) struct Watcher<'a>(pub Option<&'a mut dyn FnMut(Booked)>);
+pub(crate) struct Watcher<'a>(pub Option<&'a mut dyn FnMut(LedgerEvent)>);
 
 impl Watcher<'_> {
-    pub fn tell(&mut self, booked: impl FnOnce() -> Booked) {
+    pub fn notify(&mut self, make_event: impl FnOnce() -> LedgerEvent) {
         if let Some(watcher) = &mut self.0 {
-            watcher(booked());
+            watcher(make_event());
         }
     }
 }

@@ -8,9 +8,9 @@ use meridian_types::{Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use crate::booked::{Booked, FrameAt, Watcher};
+use crate::booked::{LedgerEvent, FramePosition, Watcher};
 use crate::facts::Facts;
-use crate::region::Region;
+use crate::region::RegionLedger;
 
 /// A frame arrived on an incarnation's lane after a later incarnation's lane had started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -18,7 +18,7 @@ use crate::region::Region;
     "usage frames from origin {origin} arrived after frames from origin {later}: replay the frames in \
  ascending order of origin"
 )]
-pub struct OutOfOrder {
+pub struct OutOfOrderError {
     /// The origin of the rejected frame.
     pub origin: Origin,
     /// The later origin that had already started.
@@ -49,20 +49,20 @@ pub struct DetailedUsage<'a> {
 
 /// The aggregate of a prefix of `system/usage`. Includes the usage of open windows.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Books {
-    next: BTreeMap<Origin, Offset>,
+pub struct Ledger {
+    next_offsets: BTreeMap<Origin, Offset>,
     facts: Facts,
-    pub(crate) regions: BTreeMap<RegionId, Region>,
+    pub(crate) regions: BTreeMap<RegionId, RegionLedger>,
 }
 
-impl Books {
+impl Ledger {
     /// Applies an event. An offset that was already applied is ignored, and an undecodable value is recorded as a
     /// difference.
     ///
     /// # Errors
     /// [`OutOfOrderError`], leaving the ledger unchanged.
-    pub fn apply(&mut self, origin: Origin, offset: Offset, value: &[u8]) -> Result<(), OutOfOrder> {
-        self.fold(FrameAt { origin, offset }, value, &mut Watcher(None))
+    pub fn apply(&mut self, origin: Origin, offset: Offset, value: &[u8]) -> Result<(), OutOfOrderError> {
+        self.apply_frame(FramePosition { origin, offset }, value, &mut Watcher(None))
     }
 
     /// Like [`Ledger::apply`], but reports the frame's effects to `watcher`.
@@ -74,44 +74,44 @@ impl Books {
         origin: Origin,
         offset: Offset,
         value: &[u8],
-        watcher: &mut dyn FnMut(Booked),
-    ) -> Result<(), OutOfOrder> {
-        self.fold(FrameAt { origin, offset }, value, &mut Watcher(Some(watcher)))
+        watcher: &mut dyn FnMut(LedgerEvent),
+    ) -> Result<(), OutOfOrderError> {
+        self.apply_frame(FramePosition { origin, offset }, value, &mut Watcher(Some(watcher)))
     }
 
-    fn fold(&mut self, at: FrameAt, value: &[u8], watcher: &mut Watcher<'_>) -> Result<(), OutOfOrder> {
-        let FrameAt { origin, offset } = at;
-        if offset < self.next(origin) {
+    fn apply_frame(&mut self, position: FramePosition, value: &[u8], watcher: &mut Watcher<'_>) -> Result<(), OutOfOrderError> {
+        let FramePosition { origin, offset } = position;
+        if offset < self.next_offset(origin) {
             return Ok(());
         }
         let region = self.regions.entry(origin.region).or_default();
-        if origin.is_past(region.last.origin) {
-            return Err(OutOfOrder { origin, later: region.last.origin });
+        if origin.is_past(region.last_frame.origin) {
+            return Err(OutOfOrderError { origin, later: region.last_frame.origin });
         }
-        self.next.insert(origin, Offset(offset.0.saturating_add(1)));
-        region.go_on_to(at);
+        self.next_offsets.insert(origin, Offset(offset.0.saturating_add(1)));
+        region.advance_to(position);
         match v1::UsageFrame::decode(value).ok().and_then(|frame| frame.frame) {
             Some(Frame::Facts(frame)) => {
-                let known = self.facts.invoices().len();
+                let invoice_count = self.facts.invoices().len();
                 frame.facts.into_iter().for_each(|fact| self.facts.add(fact));
-                for invoice in &self.facts.invoices()[known..] {
-                    watcher.tell(|| Booked::Invoice(invoice.clone()));
+                for invoice in &self.facts.invoices()[invoice_count..] {
+                    watcher.notify(|| LedgerEvent::Invoice(invoice.clone()));
                 }
             }
-            Some(Frame::Counts(counts)) => region.counts(counts, value.len(), watcher),
-            Some(Frame::Readings(readings)) => region.readings(readings, value.len(), watcher),
-            Some(Frame::Lives(lives)) => region.lives(&lives, watcher),
-            Some(Frame::Seal(seal)) => region.seal(&seal, watcher),
-            None => region.unreadable(),
+            Some(Frame::Counts(counts)) => region.apply_counts(counts, value.len(), watcher),
+            Some(Frame::Readings(readings)) => region.apply_readings(readings, value.len(), watcher),
+            Some(Frame::Lives(lives)) => region.apply_lifecycle(&lives, watcher),
+            Some(Frame::Seal(seal)) => region.apply_seal(&seal, watcher),
+            None => region.record_unreadable(),
         }
         Ok(())
     }
 
     /// Reports the storage and stream usage of open windows as [`LedgerEvent::Added`]. This usage accrues over time,
     /// and no frame has added it yet.
-    pub fn accruing(&self, watcher: &mut dyn FnMut(Booked)) {
+    pub fn report_accruing(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
         for region in self.regions.values() {
-            region.accruing(watcher);
+            region.report_accruing(watcher);
         }
     }
 
@@ -121,12 +121,12 @@ impl Books {
             origin: Some((*origin).into()),
             end: end.0,
         };
-        v1::UsageCut { lanes: self.next.iter().map(lane).collect() }
+        v1::UsageCut { lanes: self.next_offsets.iter().map(lane).collect() }
     }
 
     /// Returns the first offset of a lane that has not been applied.
-    pub fn next(&self, origin: Origin) -> Offset {
-        self.next.get(&origin).copied().unwrap_or_default()
+    pub fn next_offset(&self, origin: Origin) -> Offset {
+        self.next_offsets.get(&origin).copied().unwrap_or_default()
     }
 
     /// Returns the billing facts recorded by the catalog.
@@ -136,7 +136,7 @@ impl Books {
 
     /// Returns the time through which the region's windows are sealed, or 0 if none is.
     pub fn watermark(&self, region: RegionId) -> Timestamp {
-        self.regions.get(&region).map(Region::watermark).unwrap_or_default()
+        self.regions.get(&region).map(RegionLedger::watermark).unwrap_or_default()
     }
 
     /// Returns the lowest watermark of all regions. Regions without nodes are included, because facts do not cover
@@ -152,10 +152,10 @@ impl Books {
     }
 
     /// Returns a tenant's usage in `month` by region and meter, omitting rows that are 0 on every day.
-    pub fn days(&self, tenant: TenantId, month: Month) -> Vec<DailyUsage> {
+    pub fn daily_usage(&self, tenant: TenantId, month: Month) -> Vec<DailyUsage> {
         let mut rows = Vec::new();
-        for (&region, books) in &self.regions {
-            let used = books.accounts.month(tenant, month, books.horizon()).into_iter().flatten();
+        for (&region, region_ledger) in &self.regions {
+            let used = region_ledger.accounts.daily_usage(tenant, month, region_ledger.horizon()).into_iter().flatten();
             let used =
                 Meter::ALL.into_iter().zip(used).filter(|(_, days)| days.iter().any(|counted| *counted > 0));
             rows.extend(used.map(|(meter, days)| DailyUsage { region, meter, days }));
@@ -164,18 +164,18 @@ impl Books {
     }
 
     /// Returns a tenant's usage in `month` by region, stream, principal and meter. The totals match `daily_usage`.
-    pub fn detail(&self, tenant: TenantId, month: Month) -> Vec<DetailedUsage<'_>> {
+    pub fn detailed_usage(&self, tenant: TenantId, month: Month) -> Vec<DetailedUsage<'_>> {
         let mut rows = Vec::new();
-        for (&region, books) in &self.regions {
+        for (&region, region_ledger) in &self.regions {
             let mut row = |stream, principal, meter, counted| {
                 if counted > 0 {
                     rows.push(DetailedUsage { region, stream, principal, meter, counted });
                 }
             };
-            if books.streams.has_detail(month) {
-                books.streams.month(tenant, month, books.horizon(), &mut row);
+            if region_ledger.streams.has_detail(month) {
+                region_ledger.streams.for_each_row(tenant, month, region_ledger.horizon(), &mut row);
             } else {
-                let used = books.accounts.month(tenant, month, books.horizon()).into_iter().flatten();
+                let used = region_ledger.accounts.daily_usage(tenant, month, region_ledger.horizon()).into_iter().flatten();
                 for (meter, days) in Meter::ALL.into_iter().zip(used) {
                     row(None, None, meter, days.iter().sum());
                 }

@@ -6,22 +6,22 @@ use meridian_types::{Boot, NodeId, Timestamp};
 use meridian_wire::v1;
 
 use crate::differences::{Check, Difference};
-use crate::time::{MINUTE, after, spelled};
+use crate::time::{MINUTE, after, format_utc};
 
 /// How long a report may be missing before it counts as a difference.
-const PATIENCE: u64 = 10 * MINUTE;
+const MISSING_REPORT_GRACE_MS: u64 = 10 * MINUTE;
 
 /// A set of positive integers, stored as the first and last number of each run.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Numbers(BTreeMap<u64, u64>);
+struct RangeSet(BTreeMap<u64, u64>);
 
-impl Numbers {
-    fn has(&self, number: u64) -> bool {
+impl RangeSet {
+    fn contains(&self, number: u64) -> bool {
         self.0.range(..=number).next_back().is_some_and(|(_, last)| *last >= number)
     }
 
     /// Inserts `number`, which must be positive and not yet in the set.
-    fn add(&mut self, number: u64) {
+    fn insert(&mut self, number: u64) {
         let last = number.checked_add(1).and_then(|next| self.0.remove(&next)).unwrap_or(number);
         match self.0.range_mut(..number).next_back() {
             Some((_, end)) if *end == number - 1 => *end = last,
@@ -36,25 +36,25 @@ impl Numbers {
     }
 
     fn first_missing(&self) -> Option<u64> {
-        let unbroken = self.0.get(&1).copied().unwrap_or(0);
-        (unbroken < self.highest()).then(|| unbroken + 1)
+        let contiguous_end = self.0.get(&1).copied().unwrap_or(0);
+        (contiguous_end < self.highest()).then(|| contiguous_end + 1)
     }
 
-    fn missing(&self) -> u64 {
+    fn missing_count(&self) -> u64 {
         self.highest() - self.0.iter().map(|(first, last)| last - first + 1).sum::<u64>()
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Reports {
-    numbers: Numbers,
+struct BootReports {
+    numbers: RangeSet,
     /// The time covered by the highest-numbered report.
     through: Timestamp,
-    last: bool,
+    has_final_report: bool,
     /// The time since which a report has been missing, and whether a restore explains it.
     gap: Option<(Timestamp, bool)>,
     /// Whether a window was sealed without this boot's reports and none has arrived since.
-    missed: bool,
+    missed_seal: bool,
 }
 
 /// How a report relates to the node's earlier reports.
@@ -70,19 +70,19 @@ pub(crate) enum Arrival {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Boots {
-    boots: BTreeMap<(NodeId, Boot), Reports>,
+    boots: BTreeMap<(NodeId, Boot), BootReports>,
     /// The boot, number and clock of each node's newest report, even if its time was not trusted.
     clocks: BTreeMap<NodeId, (u64, u64, Timestamp)>,
 }
 
 impl Boots {
-    pub fn hear(&mut self, report: &v1::NodeCounts) {
+    pub fn record_clock(&mut self, report: &v1::NodeCounts) {
         let newest = self.clocks.entry(NodeId(report.node)).or_default();
         *newest = (*newest).max((report.boot, report.number, Timestamp(report.at_ms)));
     }
 
     /// Records a report, whose number must be positive. Returns `None` for a duplicate.
-    pub fn count(
+    pub fn record_report(
         &mut self,
         report: &v1::NodeCounts,
         through: Timestamp,
@@ -92,48 +92,48 @@ impl Boots {
         let (node, boot) = (NodeId(report.node), Boot(report.boot));
         let arrival = match self.boots.range((node, Boot(0))..=(node, boot)).next_back() {
             None => Arrival::NewNode,
-            Some(((_, known), reports)) if *known == boot || (reports.last && known.0 + 1 == boot.0) => {
+            Some(((_, previous_boot), reports)) if *previous_boot == boot || (reports.has_final_report && previous_boot.0 + 1 == boot.0) => {
                 Arrival::Seamless
             }
             Some(_) => Arrival::AfterKill,
         };
         let reports = self.boots.entry((node, boot)).or_default();
-        if reports.numbers.has(report.number) {
+        if reports.numbers.contains(report.number) {
             return None;
         }
-        reports.numbers.add(report.number);
+        reports.numbers.insert(report.number);
         if report.number == reports.numbers.highest() {
             reports.through = through;
         }
-        reports.last |= report.last;
+        reports.has_final_report |= report.last;
         // An old gap must not excuse a new difference.
-        reports.missed &= reports.gap.is_some();
+        reports.missed_seal &= reports.gap.is_some();
         reports.gap = reports.numbers.first_missing().map(|_| reports.gap.unwrap_or((now, restored)));
         Some(arrival)
     }
 
     /// Marks the boots that have a gap or have not reported up to `through`. Returns whether any was newly marked.
-    pub fn misses(&mut self, through: Timestamp) -> bool {
+    pub fn mark_missed(&mut self, through: Timestamp) -> bool {
         let mut any = false;
         for reports in self.boots.values_mut() {
-            if reports.gap.is_some() || (!reports.last && reports.through < through) {
-                any |= !std::mem::replace(&mut reports.missed, true);
+            if reports.gap.is_some() || (!reports.has_final_report && reports.through < through) {
+                any |= !std::mem::replace(&mut reports.missed_seal, true);
             }
         }
         any
     }
 
-    fn newest(&self, node: NodeId) -> Option<&Reports> {
+    fn newest(&self, node: NodeId) -> Option<&BootReports> {
         self.boots.range((node, Boot(0))..=(node, Boot(u64::MAX))).next_back().map(|(_, reports)| reports)
     }
 
     /// Returns the time up to which the node has reported all its usage.
-    pub fn through(&self, node: NodeId) -> Timestamp {
+    pub fn reported_through(&self, node: NodeId) -> Timestamp {
         self.newest(node).map(|reports| reports.through).unwrap_or_default()
     }
 
     pub fn has_stopped(&self, node: NodeId) -> bool {
-        self.newest(node).is_some_and(|reports| reports.last)
+        self.newest(node).is_some_and(|reports| reports.has_final_report)
     }
 
     /// Returns the node's clock as of its newest report.
@@ -142,29 +142,29 @@ impl Boots {
     }
 
     /// Emits a difference for reports that are currently missing. It is no longer emitted once they arrive.
-    pub fn differences(&self, now: Timestamp, watermark: Timestamp, tell: &mut dyn FnMut(Difference)) {
+    pub fn report_differences(&self, now: Timestamp, watermark: Timestamp, emit: &mut dyn FnMut(Difference)) {
         for (&(node, boot), reports) in &self.boots {
-            let is_over = self.newest(node).is_some_and(|newest| !std::ptr::eq(newest, reports));
-            let is_lost = !reports.last && (is_over || reports.through < watermark);
+            let is_superseded = self.newest(node).is_some_and(|newest| !std::ptr::eq(newest, reports));
+            let is_lost = !reports.has_final_report && (is_superseded || reports.through < watermark);
             if let (Some((since, restored)), Some(first)) = (reports.gap, reports.numbers.first_missing())
-                && now >= after(since, PATIENCE)
+                && now >= after(since, MISSING_REPORT_GRACE_MS)
             {
                 let cause = if restored { "were lost in a restore" } else { "are missing" };
                 let message = format!(
                     "usage reports of node {node} (boot {boot}) {cause}: {} in total, starting at report \
                      {first}. The egress and requests in those reports are not billed",
-                    reports.numbers.missing()
+                    reports.numbers.missing_count()
                 );
                 let difference = Difference::alarm(Check::Reports, since, message);
-                tell(Difference { node: Some(node), alarm: !restored && !is_lost, ..difference });
+                emit(Difference { node: Some(node), alarm: !restored && !is_lost, ..difference });
             }
             if is_lost {
-                let what = if is_over { "ended without a final report" } else { "has stopped reporting" };
+                let problem = if is_superseded { "ended without a final report" } else { "has stopped reporting" };
                 let message = format!(
-                    "boot {boot} of node {node} {what}. That boot's egress and requests after {} are not billed",
-                    spelled(reports.through)
+                    "boot {boot} of node {node} {problem}. That boot's egress and requests after {} are not billed",
+                    format_utc(reports.through)
                 );
-                tell(Difference {
+                emit(Difference {
                     node: Some(node),
                     ..Difference::explained(Check::Reports, reports.through, message)
                 });

@@ -9,44 +9,44 @@ use meridian_types::{Offset, RegionId, ShardId};
 
 use crate::differences::{Check, Difference};
 use crate::facts::Facts;
-use crate::lane::{LaneMarks, PATIENCE};
-use crate::region::Region;
+use crate::lane::{LaneMarks, MIRROR_LEAD_GRACE_MS};
+use crate::region::RegionLedger;
 use crate::time::after;
 
 /// Emits a difference for each lane whose mirror in `region` disagrees with its origin.
 pub(crate) fn compare(
-    regions: &BTreeMap<RegionId, Region>,
-    region: &Region,
+    regions: &BTreeMap<RegionId, RegionLedger>,
+    region: &RegionLedger,
     facts: &Facts,
-    tell: &mut dyn FnMut(Difference),
+    emit: &mut dyn FnMut(Difference),
 ) {
-    let (here, unread) = (region.last.origin.region, LaneMarks::default());
-    for (key, stream) in region.streams.all.range(..).filter(|(_, stream)| stream.died.is_none()) {
-        for (lane @ (origin, partition), copy) in
-            stream.lanes.iter().filter(|((origin, _), _)| origin.region != here)
+    let (local_region, empty_marks) = (region.last_frame.origin.region, LaneMarks::default());
+    for (key, stream) in region.streams.table.range(..).filter(|(_, stream)| stream.deleted_at.is_none()) {
+        for (lane @ (origin, partition), mirror) in
+            stream.lanes.iter().filter(|((origin, _), _)| origin.region != local_region)
         {
-            let Some(writer) = regions.get(&origin.region) else { continue };
-            let written = writer.streams.all.get(key);
-            let own = written.and_then(|stream| {
-                let place = stream.lanes.binary_search_by_key(lane, |(lane, _)| *lane).ok()?;
-                Some(&stream.lanes[place].1)
+            let Some(source_region) = regions.get(&origin.region) else { continue };
+            let source_stream = source_region.streams.table.get(key);
+            let source = source_stream.and_then(|stream| {
+                let index = stream.lanes.binary_search_by_key(lane, |(lane, _)| *lane).ok()?;
+                Some(&stream.lanes[index].1)
             });
-            let own = own.unwrap_or(&unread);
-            if written.is_some_and(|stream| stream.died.is_some()) {
+            let source = source.unwrap_or(&empty_marks);
+            if source_stream.is_some_and(|stream| stream.deleted_at.is_some()) {
                 continue;
             }
 
-            let contradicts = (copy.end <= own.end && copy.bytes > own.bytes)
-                || (copy.end >= own.end && copy.bytes < own.bytes);
-            let read_through = writer.shard_through(ShardId { origin: *origin, no: copy.shard });
-            let mut ends = copy.earlier.into_iter().chain([(copy.end, copy.rose_at)]);
+            let contradicts = (mirror.end <= source.end && mirror.bytes > source.bytes)
+                || (mirror.end >= source.end && mirror.bytes < source.bytes);
+            let read_through = source_region.shard_through(ShardId { origin: *origin, no: mirror.shard });
+            let mut ends = mirror.checkpoints.into_iter().chain([(mirror.end, mirror.advanced_at)]);
             let ahead =
-                ends.find(|(end, at): &(Offset, _)| *end > own.end && after(*at, PATIENCE) <= read_through);
-            let (at, follows, alarm) = match ahead {
-                _ if contradicts && !copy.estimated && !own.estimated => {
-                    (copy.rose_at, "ingress or transfer is billed incorrectly", true)
+                ends.find(|(end, at): &(Offset, _)| *end > source.end && after(*at, MIRROR_LEAD_GRACE_MS) <= read_through);
+            let (at, consequence, alarm) = match ahead {
+                _ if contradicts && !mirror.estimated && !source.estimated => {
+                    (mirror.advanced_at, "ingress or transfer is billed incorrectly", true)
                 }
-                Some((_, at)) if origin.is_past(writer.last.origin) => (
+                Some((_, at)) if origin.is_past(source_region.last_frame.origin) => (
                     at,
                     "the difference was lost in a restore of the origin, and is not billed as ingress",
                     false,
@@ -54,13 +54,13 @@ pub(crate) fn compare(
                 Some((_, at)) => (at, "the difference is billed as transfer, but not as ingress", true),
                 None => continue,
             };
-            let from = facts.region_label(origin.region);
+            let origin_name = facts.region_label(origin.region);
             let message = format!(
-                "the mirror of partition {partition} differs from its origin, region {from}. The mirror \
-                 has {} bytes before offset {}, but {from} has {} before offset {}; {follows}",
-                copy.bytes, copy.end, own.bytes, own.end
+                "the mirror of partition {partition} differs from its origin, region {origin_name}. The mirror \
+                 has {} bytes before offset {}, but {origin_name} has {} before offset {}; {consequence}",
+                mirror.bytes, mirror.end, source.bytes, source.end
             );
-            tell(Difference { stream: Some(*key), alarm, ..Difference::alarm(Check::Regions, at, message) });
+            emit(Difference { stream: Some(*key), alarm, ..Difference::alarm(Check::Regions, at, message) });
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use meridian_types::{NodeId, StreamId, TenantId, Timestamp};
 
 /// The number of differences that a region retains from applying frames.
-const KEPT: usize = 10_000;
+const MAX_DIFFERENCES: usize = 10_000;
 
 /// The reconciliation check that found a difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub(crate) struct Differences(VecDeque<Difference>);
 
 impl Differences {
     pub fn push(&mut self, difference: Difference) {
-        if self.0.len() == KEPT {
+        if self.0.len() == MAX_DIFFERENCES {
             self.0.pop_front();
         }
         self.0.push_back(difference);

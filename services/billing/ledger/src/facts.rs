@@ -23,17 +23,17 @@ pub struct CardVersion {
 /// Names, organisations, rate cards and invoices, including deleted ones.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Facts {
-    through: u64,
+    applied_through: u64,
     /// Facts that arrived out of order and wait for an earlier one.
-    waiting: BTreeMap<u64, v1::BillingFact>,
+    pending: BTreeMap<u64, v1::BillingFact>,
     metering: Option<v1::Metering>,
     /// Each region's name and the time at which its metering started.
     regions: BTreeMap<RegionId, (String, Timestamp)>,
     tenants: BTreeMap<TenantId, String>,
     streams: BTreeMap<StreamId, String>,
-    living: BTreeSet<(TenantId, StreamId)>,
+    live_streams: BTreeSet<(TenantId, StreamId)>,
     /// Stream creations and deletions, each with its fact number, in ascending order.
-    lives: Vec<(u64, v1::StreamLife)>,
+    lifecycle_events: Vec<(u64, v1::StreamLife)>,
     organisations: Organisations,
     cards: BTreeMap<String, Vec<CardVersion>>,
     invoices: Vec<Arc<v1::Invoice>>,
@@ -43,8 +43,8 @@ pub struct Facts {
 
 impl Facts {
     /// Returns the number of the last applied fact. All earlier facts are applied too.
-    pub fn through(&self) -> u64 {
-        self.through
+    pub fn applied_through(&self) -> u64 {
+        self.applied_through
     }
 
     /// Returns the metering start time and window length.
@@ -133,8 +133,8 @@ impl Facts {
     }
 
     /// Whether a fact has been received, even if it is still pending.
-    pub(crate) fn has(&self, number: u64) -> bool {
-        number <= self.through || self.waiting.contains_key(&number)
+    pub(crate) fn contains(&self, number: u64) -> bool {
+        number <= self.applied_through || self.pending.contains_key(&number)
     }
 
     pub(crate) fn region_since(&self, region: RegionId) -> Option<Timestamp> {
@@ -142,24 +142,24 @@ impl Facts {
     }
 
     /// Returns the stream creations and deletions after fact `number`, each with its own fact number.
-    pub(crate) fn lives_after(&self, number: u64) -> &[(u64, v1::StreamLife)] {
-        &self.lives[self.lives.partition_point(|(fact, _)| *fact <= number)..]
+    pub(crate) fn lifecycle_events_after(&self, number: u64) -> &[(u64, v1::StreamLife)] {
+        &self.lifecycle_events[self.lifecycle_events.partition_point(|(fact, _)| *fact <= number)..]
     }
 
     pub(crate) fn add(&mut self, fact: v1::BillingFact) {
-        if !self.has(fact.number) {
-            self.waiting.insert(fact.number, fact);
+        if !self.contains(fact.number) {
+            self.pending.insert(fact.number, fact);
         }
-        while let Some(next) = self.waiting.remove(&(self.through + 1)) {
-            self.through += 1;
+        while let Some(next) = self.pending.remove(&(self.applied_through + 1)) {
+            self.applied_through += 1;
             // A fact of a kind unknown to this release still uses up its number.
             if let Some(fact) = next.fact {
-                self.hold(Timestamp(next.at_ms), fact);
+                self.apply(Timestamp(next.at_ms), fact);
             }
         }
     }
 
-    fn hold(&mut self, at: Timestamp, fact: Fact) {
+    fn apply(&mut self, at: Timestamp, fact: Fact) {
         match fact {
             Fact::Metering(metering) => {
                 self.metering.get_or_insert(metering);
@@ -173,15 +173,15 @@ impl Facts {
                 let tenant = TenantId(fact.id);
                 self.tenants.entry(tenant).or_insert(fact.name);
                 if fact.deleted {
-                    let its = self.living.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX)));
-                    for (tenant, stream) in its.copied().collect::<Vec<_>>() {
-                        self.live(at, tenant, stream, true);
+                    let tenant_streams = self.live_streams.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX)));
+                    for (tenant, stream) in tenant_streams.copied().collect::<Vec<_>>() {
+                        self.record_lifecycle(at, tenant, stream, true);
                     }
                 }
             }
             Fact::Stream(fact) => {
                 self.streams.entry(StreamId(fact.id)).or_insert(fact.name);
-                self.live(at, TenantId(fact.tenant), StreamId(fact.id), fact.deleted);
+                self.record_lifecycle(at, TenantId(fact.tenant), StreamId(fact.id), fact.deleted);
             }
             Fact::Organisation(organisation) => self.organisations.put(at, organisation),
             Fact::OrganisationDeleted(id) => self.organisations.delete(at, id),
@@ -205,14 +205,14 @@ impl Facts {
         }
     }
 
-    fn live(&mut self, at: Timestamp, tenant: TenantId, stream: StreamId, deleted: bool) {
+    fn record_lifecycle(&mut self, at: Timestamp, tenant: TenantId, stream: StreamId, deleted: bool) {
         if deleted {
-            self.living.remove(&(tenant, stream));
+            self.live_streams.remove(&(tenant, stream));
         } else {
-            self.living.insert((tenant, stream));
+            self.live_streams.insert((tenant, stream));
         }
-        self.lives.push((
-            self.through,
+        self.lifecycle_events.push((
+            self.applied_through,
             v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: at.0, deleted },
         ));
     }

@@ -14,54 +14,54 @@ use crate::differences::{Check, Difference, Differences};
 use crate::time::{MINUTE, after};
 
 /// Exceeds both the delay between a batch's commit and its response, and the expected clock skew.
-const MARGIN: u64 = 2 * MINUTE;
+const ROUND_MARGIN_MS: u64 = 2 * MINUTE;
 /// An event before a round appears in the totals of that round or the next, and is evaluated one round later.
-const EXCUSED_ROUNDS: u8 = 3;
+const EXEMPT_ROUNDS: u8 = 3;
 
 /// A number of bytes of difference that count as explained, whenever they surface.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Pardon {
+struct Allowance {
     bytes: Counted,
-    excuse: Excuse,
+    exemption: Exemption,
 }
 
 /// The ingress bytes of one stream in one region since metering began.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) struct Bytes {
+pub(crate) struct IngressTotals {
     pub log: Counted,
     pub counted: Counted,
     /// How far the log may exceed the gateways' count: doubtful bytes, plus differences already reported.
-    pub may_exceed: Counted,
-    may_lack: Counted,
+    pub allowed_excess: Counted,
+    allowed_deficit: Counted,
 }
 
-impl Bytes {
+impl IngressTotals {
     /// Returns `[excess, deficit]`: logged bytes that gateways have not counted in `other`, and counted bytes that the
     /// log lacks in `other`.
-    fn beyond(&self, other: &Self) -> [Counted; 2] {
+    fn discrepancy(&self, other: &Self) -> [Counted; 2] {
         [
-            self.log.saturating_sub(other.counted + other.may_exceed),
-            self.counted.saturating_sub(other.log + other.may_lack),
+            self.log.saturating_sub(other.counted + other.allowed_excess),
+            self.counted.saturating_sub(other.log + other.allowed_deficit),
         ]
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Balance {
-    pub now: Bytes,
+    pub current: IngressTotals,
     /// The totals at the previous round.
-    before: Bytes,
+    previous: IngressTotals,
     /// The allowances for an excess and for a deficit.
-    pardons: [Option<Pardon>; 2],
+    allowances: [Option<Allowance>; 2],
     /// Whether the stream existed before metering began.
-    pub predates: bool,
+    pub predates_metering: bool,
     /// Whether the next round checks this stream.
-    pub listed: bool,
+    pub is_queued: bool,
 }
 
 /// A known reason for gateways and the log to differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Excuse {
+pub(crate) enum Exemption {
     /// Gateways and shards start counting an existing stream at different moments. This is not reported.
     Start,
     Restore,
@@ -71,13 +71,13 @@ pub(crate) enum Excuse {
     EarlierBoots,
 }
 
-impl Excuse {
+impl Exemption {
     const ALL: [Self; 4] = [Self::Start, Self::Restore, Self::NodeMissing, Self::EarlierBoots];
 
     /// Returns whether the exemption explains an excess, and whether it explains a deficit.
-    fn explains(self, predates: bool) -> [bool; 2] {
+    fn explains(self, predates_metering: bool) -> [bool; 2] {
         match self {
-            Self::Start => [predates; 2],
+            Self::Start => [predates_metering; 2],
             Self::Restore => [true; 2],
             Self::NodeMissing | Self::EarlierBoots => [true, false],
         }
@@ -87,94 +87,94 @@ impl Excuse {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct GatewayCheck {
     /// The remaining rounds of each [`Exemption`].
-    excused: [u8; 4],
+    exempt_rounds: [u8; 4],
     /// The time of the last round.
     round_at: Timestamp,
 }
 
 impl GatewayCheck {
-    pub fn excuse(&mut self, excuse: Excuse) {
-        self.excused[excuse as usize] = EXCUSED_ROUNDS;
+    pub fn add_exemption(&mut self, exemption: Exemption) {
+        self.exempt_rounds[exemption as usize] = EXEMPT_ROUNDS;
     }
 
     /// Starts a round if one is due, given that all shards have been read up to `through`.
-    pub fn round(&mut self, through: Timestamp, now: Timestamp) -> Option<Round> {
+    pub fn start_round(&mut self, through: Timestamp, now: Timestamp) -> Option<Round> {
         // Clocks may have been set back.
         self.round_at = self.round_at.min(now);
-        if through < after(self.round_at, MARGIN) {
+        if through < after(self.round_at, ROUND_MARGIN_MS) {
             return None;
         }
-        let excuses = Excuse::ALL.into_iter().filter(|excuse| self.excused[*excuse as usize] > 0).collect();
-        self.excused = self.excused.map(|rounds| rounds.saturating_sub(1));
-        Some(Round { at: std::mem::replace(&mut self.round_at, now), excuses, explained: [[0; 2]; 4] })
+        let exemptions = Exemption::ALL.into_iter().filter(|exemption| self.exempt_rounds[*exemption as usize] > 0).collect();
+        self.exempt_rounds = self.exempt_rounds.map(|rounds| rounds.saturating_sub(1));
+        Some(Round { at: std::mem::replace(&mut self.round_at, now), exemptions, explained: [[0; 2]; 4] })
     }
 }
 
 pub(crate) struct Round {
     /// The time at which the evaluated totals were taken.
     at: Timestamp,
-    excuses: Vec<Excuse>,
+    exemptions: Vec<Exemption>,
     /// The excess and deficit of all streams, by the [`Exemption`] that explains them.
     explained: [[Counted; 2]; 4],
 }
 
 impl Round {
-    pub fn judge(&mut self, stream: (TenantId, StreamId), balance: &mut Balance, found: &mut Differences) {
-        let Balance { now, before, pardons, predates, listed } = balance;
-        let (differs, at_most, rests) = (before.beyond(now), now.beyond(before), now == before);
-        let mut unexplained = differs;
-        for (side, pardon) in pardons.iter_mut().enumerate() {
-            if let Some(&excuse) = self.excuses.iter().find(|excuse| excuse.explains(*predates)[side]) {
-                let bytes = at_most[side].max(differs[side]).max(pardon.map_or(0, |pardon| pardon.bytes));
-                *pardon = Some(Pardon { bytes, excuse });
+    pub fn evaluate(&mut self, stream: (TenantId, StreamId), balance: &mut Balance, differences: &mut Differences) {
+        let Balance { current, previous, allowances, predates_metering, is_queued } = balance;
+        let (discrepancy, max_hidden, is_idle) = (previous.discrepancy(current), current.discrepancy(previous), current == previous);
+        let mut unexplained = discrepancy;
+        for (side, allowance) in allowances.iter_mut().enumerate() {
+            if let Some(&exemption) = self.exemptions.iter().find(|exemption| exemption.explains(*predates_metering)[side]) {
+                let bytes = max_hidden[side].max(discrepancy[side]).max(allowance.map_or(0, |allowance| allowance.bytes));
+                *allowance = Some(Allowance { bytes, exemption });
             }
-            if let Some(Pardon { bytes, excuse }) = pardon {
-                let explained = differs[side].min(*bytes);
-                self.explained[*excuse as usize][side] += explained;
+            if let Some(Allowance { bytes, exemption }) = allowance {
+                let explained = discrepancy[side].min(*bytes);
+                self.explained[*exemption as usize][side] += explained;
                 unexplained[side] -= explained;
                 *bytes -= explained;
             }
             // An idle stream cannot mask a difference.
-            pardon.take_if(|pardon| rests || pardon.bytes == 0);
+            allowance.take_if(|allowance| is_idle || allowance.bytes == 0);
         }
-        now.may_exceed += differs[0];
-        now.may_lack += differs[1];
-        *before = *now;
-        *listed = now.beyond(now) != [0; 2] || *pardons != [None; 2];
+        current.allowed_excess += discrepancy[0];
+        current.allowed_deficit += discrepancy[1];
+        *previous = *current;
+        *is_queued = current.discrepancy(current) != [0; 2] || *allowances != [None; 2];
 
         let mut alarm = |message| {
-            found.push(Difference {
+            differences.push(Difference {
                 stream: Some(stream),
                 ..Difference::alarm(Check::Gateways, self.at, message)
             });
         };
-        let [excess, lack] = unexplained;
+        let [excess, deficit] = unexplained;
         if excess > 0 {
             alarm(format!(
                 "the log contains {excess} bytes that no gateway counted; those bytes are billed without \
                  a principal"
             ));
         }
-        if lack > 0 {
+        if deficit > 0 {
             alarm(format!(
-                "gateways acknowledged {lack} bytes that are not in the log; those bytes are not billed"
+                "gateways acknowledged {deficit} bytes that are not in the log; those bytes are not billed"
             ));
         }
     }
 
-    pub fn end(self, found: &mut Differences) {
+    pub fn finish(self, differences: &mut Differences) {
         let causes = [
-            (Excuse::Restore, "the region was restored"),
-            (Excuse::NodeMissing, "some usage reports of a node are missing"),
+            (Exemption::Restore, "the region was restored"),
+            (Exemption::NodeMissing, "some usage reports of a node are missing"),
         ];
-        for (excuse, cause) in causes {
-            let [excess, lack] = self.explained[excuse as usize];
-            if excess > 0 || lack > 0 {
+        for (exemption, cause) in causes {
+            let [excess, deficit] = self.explained[exemption as usize];
+            if excess > 0 || deficit > 0 {
                 let message = format!(
                     "{cause}: the log contains {excess} bytes that no gateway counted, and is missing \
-                     {lack} bytes that a gateway counted; billing follows the log"
+                     {deficit} bytes that a gateway counted; billing follows the log"
                 );
-                found.push(Difference::explained(Check::Gateways, self.at, message));
+                differences.push(Difference::explained(Check::Gateways, self.at, message));
             }
         }
     }

@@ -27,9 +27,9 @@ mod streams;
 mod sums;
 mod time;
 
-pub use booked::{Added, Adjusted, AdjustmentReason, Booked, FrameAt, Sealed, Source};
-pub use books::{Books, DailyUsage, DetailedUsage, OutOfOrder};
-pub use clerk::{Clerk, ClerkView};
+pub use booked::{UsageAdded, Adjustment, AdjustmentReason, LedgerEvent, FramePosition, SealedUsage, UsageSource};
+pub use books::{Ledger, DailyUsage, DetailedUsage, OutOfOrderError};
+pub use clerk::{UsageWriter, UsageWriterView};
 pub use facts::{CardVersion, Facts};
 pub use organisations::OrganisationHistory;
 pub use reader::Reader;

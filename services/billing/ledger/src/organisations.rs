@@ -56,7 +56,7 @@ pub(crate) struct Organisations {
     tenures: BTreeMap<TenantId, Vec<Tenure>>,
     /// The organisations that sealed an invoice while owning days of the month, with those days as a bitmask by
     /// [`Day::index`]. The masks are disjoint.
-    billed: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
+    billed_days: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
 }
 
 impl Organisations {
@@ -94,9 +94,9 @@ impl Organisations {
     }
 
     /// Ends the organisation's ownership of all tenants except `retained`.
-    fn release(&mut self, at: Timestamp, id: u64, keeps: &BTreeSet<TenantId>) {
-        let had = self.by_id.get(&id).into_iter().flat_map(|history| &history.newest.tenants);
-        for tenant in had.map(|tenant| TenantId(tenant.id)).filter(|tenant| !keeps.contains(tenant)) {
+    fn release(&mut self, at: Timestamp, id: u64, retained: &BTreeSet<TenantId>) {
+        let previous_tenants = self.by_id.get(&id).into_iter().flat_map(|history| &history.newest.tenants);
+        for tenant in previous_tenants.map(|tenant| TenantId(tenant.id)).filter(|tenant| !retained.contains(tenant)) {
             let last = self.tenures.get_mut(&tenant).and_then(|tenures| tenures.last_mut());
             if let Some(last) = last.filter(|last| last.organisation == id) {
                 last.until.get_or_insert(at);
@@ -112,26 +112,26 @@ impl Organisations {
         // in that month.
         for month in [month.previous(), month] {
             for &tenant in &tenants {
-                let own =
+                let owned_days =
                     month.days().filter(|day| day.start() <= at && self.owner(tenant, *day) == Some(id));
-                let days = own.fold(0, |days, day| days | (1 << day.index()));
+                let days = owned_days.fold(0, |days, day| days | (1 << day.index()));
                 if days != 0 {
-                    *entry(self.billed.entry((tenant, month)).or_default(), id) |= days;
+                    *entry(self.billed_days.entry((tenant, month)).or_default(), id) |= days;
                 }
             }
         }
     }
 
     pub fn owner(&self, tenant: TenantId, day: Day) -> Option<u64> {
-        let mut billed = self.billed.get(&(tenant, day.month())).into_iter().flatten();
-        if let Some((id, _)) = billed.find(|(_, days)| days & (1 << day.index()) != 0) {
+        let mut billed_days = self.billed_days.get(&(tenant, day.month())).into_iter().flatten();
+        if let Some((id, _)) = billed_days.find(|(_, days)| days & (1 << day.index()) != 0) {
             return Some(*id);
         }
         let tenures = self.tenures.get(&tenant)?;
         let (start, end) = (day.start(), day.end());
-        let on_that_day = |tenure: &&Tenure| {
+        let overlaps_day = |tenure: &&Tenure| {
             tenure.from < end && (tenure.from >= start || tenure.until.is_none_or(|until| until > start))
         };
-        tenures.iter().rev().find(on_that_day).map(|tenure| tenure.organisation)
+        tenures.iter().rev().find(overlaps_day).map(|tenure| tenure.organisation)
     }
 }

@@ -2,36 +2,36 @@
 
 use meridian_types::Timestamp;
 
-use crate::time::{AHEAD, DAY, LEAP, after};
+use crate::time::{MAX_CLOCK_LEAD_MS, DAY, MAX_CLOCK_JUMP_MS, after};
 
 /// How long seals must keep reporting a time more than [`MAX_CLOCK_JUMP_MS`] ahead before it is accepted.
-const INSISTING: u64 = 7 * DAY;
+const JUMP_CONFIRMATION_MS: u64 = 7 * DAY;
 
 /// The result of checking the time in a seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Belief {
-    Believed,
+pub(crate) enum ClockVerdict {
+    Accepted,
     /// The time is too far ahead, and that of the previous seal was not.
-    Leapt,
+    Jumped,
     /// The time is too far ahead, like that of the previous seal.
     StillAhead,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Present {
+pub(crate) struct RegionClock {
     /// The time of the last accepted seal or, before any seal, of the first frame.
-    believed: Option<Timestamp>,
+    accepted: Option<Timestamp>,
     highest: Timestamp,
     /// The latest time admitted from a frame since the last accepted seal.
     latest: Timestamp,
     /// The time in the last seal, whether or not it was accepted.
-    pub told: Option<Timestamp>,
-    leapt_to: Option<Timestamp>,
+    pub last_reported: Option<Timestamp>,
+    jumped_to: Option<Timestamp>,
 }
 
-impl Present {
+impl RegionClock {
     pub fn get(&self) -> Timestamp {
-        self.believed.unwrap_or_default()
+        self.accepted.unwrap_or_default()
     }
 
     pub fn latest(&self) -> Timestamp {
@@ -40,13 +40,13 @@ impl Present {
 
     /// Returns the latest time that a frame may report.
     pub fn limit(&self) -> Timestamp {
-        after(self.get(), if self.told.is_some() { AHEAD } else { LEAP })
+        after(self.get(), if self.last_reported.is_some() { MAX_CLOCK_LEAD_MS } else { MAX_CLOCK_JUMP_MS })
     }
 
     /// Returns whether a frame may report `time`, and if so advances `latest` to it.
-    pub fn admits(&mut self, time: Timestamp) -> bool {
-        if self.believed.is_none() {
-            self.believe(time);
+    pub fn try_admit(&mut self, time: Timestamp) -> bool {
+        if self.accepted.is_none() {
+            self.accept(time);
         }
         let admitted = time <= self.limit();
         if admitted {
@@ -55,26 +55,26 @@ impl Present {
         admitted
     }
 
-    pub fn tell(&mut self, present: Timestamp) -> Belief {
-        let goes_on = self.told.replace(present).is_some_and(|told| told.0.abs_diff(present.0) <= DAY);
-        if self.believed.is_some() && present > after(self.highest, LEAP) {
-            match self.leapt_to.filter(|_| goes_on) {
-                Some(since) if present >= after(since, INSISTING) => {}
-                Some(_) => return Belief::StillAhead,
+    pub fn observe_seal(&mut self, present: Timestamp) -> ClockVerdict {
+        let is_continuous = self.last_reported.replace(present).is_some_and(|previous| previous.0.abs_diff(present.0) <= DAY);
+        if self.accepted.is_some() && present > after(self.highest, MAX_CLOCK_JUMP_MS) {
+            match self.jumped_to.filter(|_| is_continuous) {
+                Some(since) if present >= after(since, JUMP_CONFIRMATION_MS) => {}
+                Some(_) => return ClockVerdict::StillAhead,
                 None => {
-                    self.leapt_to = Some(present);
-                    return Belief::Leapt;
+                    self.jumped_to = Some(present);
+                    return ClockVerdict::Jumped;
                 }
             }
         }
-        self.believe(present);
-        Belief::Believed
+        self.accept(present);
+        ClockVerdict::Accepted
     }
 
-    fn believe(&mut self, present: Timestamp) {
-        self.believed = Some(present);
+    fn accept(&mut self, present: Timestamp) {
+        self.accepted = Some(present);
         self.highest = self.highest.max(present);
         self.latest = present;
-        self.leapt_to = None;
+        self.jumped_to = None;
     }
 }

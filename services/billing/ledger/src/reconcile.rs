@@ -7,24 +7,24 @@ use meridian_rating::{Counted, Month};
 use meridian_types::{RegionId, Timestamp};
 use meridian_wire::v1;
 
-use crate::books::Books;
+use crate::books::Ledger;
 use crate::copies;
 use crate::differences::{Check, Difference};
 
-const SHOWN: usize = 1_000;
+const MAX_DIFFERENCES: usize = 1_000;
 
-impl Books {
+impl Ledger {
     /// Runs the `gateways`, `regions` and `reports` checks for a month. Totals may differ by bytes in transit.
     pub fn reconciliation(&self, month: Month) -> v1::GetReconciliationResponse {
-        let mut found = Vec::new();
-        self.differences(&mut |region, difference| {
+        let mut matching = Vec::new();
+        self.for_each_difference(&mut |region, difference| {
             if Month::of(difference.at) == month {
-                found.push((region, difference));
+                matching.push((region, difference));
             }
         });
-        found.sort_by_key(|(_, difference)| Reverse(difference.at));
+        matching.sort_by_key(|(_, difference)| Reverse(difference.at));
         let facts = self.facts();
-        let shown = found.into_iter().take(SHOWN).map(|(region, difference)| v1::UsageDifference {
+        let rows = matching.into_iter().take(MAX_DIFFERENCES).map(|(region, difference)| v1::UsageDifference {
             check: difference.check.as_str().to_owned(),
             region: facts.region_label(region),
             tenant: difference.stream.map(|(tenant, _)| facts.tenant_label(tenant)).unwrap_or_default(),
@@ -33,7 +33,7 @@ impl Books {
             window_ms: self
                 .regions
                 .get(&region)
-                .map_or(difference.at, |region| region.windows().of(difference.at))
+                .map_or(difference.at, |region| region.windows().start_of(difference.at))
                 .0,
             message: difference.message,
             alarm: difference.alarm,
@@ -41,14 +41,14 @@ impl Books {
         v1::GetReconciliationResponse {
             month: month.to_string(),
             sums: self.sums(month),
-            differences: shown.collect(),
+            differences: rows.collect(),
         }
     }
 
     /// Counts the unexplained differences from `since` onwards, by check. Checks without any are omitted.
     pub fn alarms(&self, since: Timestamp) -> BTreeMap<String, u64> {
         let mut alarms = BTreeMap::new();
-        self.differences(&mut |_, difference| {
+        self.for_each_difference(&mut |_, difference| {
             if difference.alarm && difference.at >= since {
                 *alarms.entry(difference.check.as_str().to_owned()).or_default() += 1;
             }
@@ -56,25 +56,25 @@ impl Books {
         alarms
     }
 
-    fn differences(&self, tell: &mut dyn FnMut(RegionId, Difference)) {
+    fn for_each_difference(&self, emit: &mut dyn FnMut(RegionId, Difference)) {
         // A lane's first frame may be unreadable, before the region has any known time.
-        let began = Timestamp(self.facts().metering().map_or(0, |metering| metering.since_ms));
+        let metering_start = Timestamp(self.facts().metering().map_or(0, |metering| metering.since_ms));
         for (&id, region) in &self.regions {
-            let mut tell =
-                |difference: Difference| tell(id, Difference { at: difference.at.max(began), ..difference });
-            region.found.iter().cloned().for_each(&mut tell);
-            region.boots.differences(region.now(), region.watermark(), &mut tell);
-            copies::compare(&self.regions, region, self.facts(), &mut tell);
+            let mut emit =
+                |difference: Difference| emit(id, Difference { at: difference.at.max(metering_start), ..difference });
+            region.differences.iter().cloned().for_each(&mut emit);
+            region.boots.report_differences(region.now(), region.watermark(), &mut emit);
+            copies::compare(&self.regions, region, self.facts(), &mut emit);
         }
     }
 
     fn sums(&self, month: Month) -> Vec<v1::ReconciledSum> {
         let name = |region| self.facts().region_label(region);
         let totals = |region| self.regions.get(&region).and_then(|region| region.totals.get(&month));
-        let read = |by, of| totals(by).and_then(|totals| totals.read.get(&of)).copied().unwrap_or(0);
-        let sum = |check: Check, place, left: (&str, Counted), right: (&str, Counted)| v1::ReconciledSum {
+        let read = |reader, writer| totals(reader).and_then(|totals| totals.read.get(&writer)).copied().unwrap_or(0);
+        let sum = |check: Check, location, left: (&str, Counted), right: (&str, Counted)| v1::ReconciledSum {
             check: check.as_str().to_owned(),
-            place,
+            place: location,
             left_name: left.0.to_owned(),
             left: left.1.to_string(),
             right_name: right.0.to_owned(),
@@ -92,10 +92,10 @@ impl Books {
         }
         for &from in self.regions.keys() {
             for &to in self.regions.keys().filter(|to| **to != from) {
-                let place = format!("{} to {}", name(from), name(to));
+                let location = format!("{} to {}", name(from), name(to));
                 sums.push(sum(
                     Check::Regions,
-                    place,
+                    location,
                     ("bytes written", read(from, from)),
                     ("bytes fetched", read(to, from)),
                 ));

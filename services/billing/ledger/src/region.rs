@@ -9,41 +9,41 @@ use meridian_types::{Incarnation, NodeId, RegionId, Seq, ShardId, ShardNo, Tenan
 use meridian_wire::v1;
 
 use crate::accounts::Accounts;
-use crate::booked::{AdjustmentReason, Booked, FrameAt, Watcher};
+use crate::booked::{AdjustmentReason, LedgerEvent, FramePosition, Watcher};
 use crate::boots::{Arrival, Boots};
 use crate::differences::{Check, Difference, Differences};
-use crate::gateway_check::{Excuse, GatewayCheck};
-use crate::posting::{Dating, Posting};
-use crate::present::{Belief, Present};
-use crate::streams::{Look, Streams};
-use crate::time::{AHEAD, DAY, LEAP, Windows, after, claimed, spelled};
+use crate::gateway_check::{Exemption, GatewayCheck};
+use crate::posting::{Timing, Posting};
+use crate::present::{ClockVerdict, RegionClock};
+use crate::streams::{ShardScan, Streams};
+use crate::time::{MAX_CLOCK_LEAD_MS, DAY, MAX_CLOCK_JUMP_MS, Windows, after, frame_time, format_utc};
 
 /// The number of months before the watermark for which per-stream usage is retained.
 const DETAIL_MONTHS: usize = 13;
 /// The maximum total size of the frames that wait for a seal.
-const PARKED_BYTES: usize = 32 << 20;
+const MAX_PARKED_BYTES: usize = 32 << 20;
 
 /// A frame that carries a node's timestamp.
 #[derive(Clone, Debug, PartialEq)]
-enum Claim {
+enum TimedFrame {
     Counts(v1::NodeCounts),
     Readings(ShardId, v1::ShardReadings),
 }
 
-impl Claim {
+impl TimedFrame {
     /// Returns the reporting node, the window and the frame's creation time.
     fn times(&self) -> (NodeId, Timestamp, Timestamp) {
         let (node, window, at) = match self {
             Self::Counts(frame) => (frame.node, frame.window_ms, frame.at_ms),
             Self::Readings(_, frame) => (frame.node, frame.window_ms, frame.at_ms),
         };
-        (NodeId(node), claimed(window), claimed(at.max(window)))
+        (NodeId(node), frame_time(window), frame_time(at.max(window)))
     }
 }
 
 /// A month's byte totals across all tenants.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Totals {
+pub(crate) struct MonthTotals {
     /// The ingress that gateways have counted.
     pub counted: Counted,
     /// Bytes read, by origin region. This region's own bytes are ingress, and the rest are transfer.
@@ -51,147 +51,147 @@ pub(crate) struct Totals {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Region {
-    pub last: FrameAt,
+pub(crate) struct RegionLedger {
+    pub last_frame: FramePosition,
     pub accounts: Accounts,
     pub streams: Streams,
     pub boots: Boots,
-    pub totals: BTreeMap<Month, Totals>,
-    pub found: Differences,
+    pub totals: BTreeMap<Month, MonthTotals>,
+    pub differences: Differences,
     /// The stream creations and deletions of all facts up to this number have been applied.
-    pub lives_through: u64,
+    pub lifecycle_through: u64,
     /// The `through_ms` of the last seal, whether or not its time was accepted.
-    pub told_through: Timestamp,
-    present: Present,
+    pub reported_through: Timestamp,
+    clock: RegionClock,
     /// The time up to which each shard has been fully scanned.
     shards: BTreeMap<ShardId, Timestamp>,
     /// Frames with future timestamps, and their sizes. The next seal shows whether the node's clock is wrong or the
     /// region was down.
-    parked: VecDeque<(FrameAt, Claim, usize)>,
+    parked: VecDeque<(FramePosition, TimedFrame, usize)>,
     parked_bytes: usize,
-    check: GatewayCheck,
+    gateway_check: GatewayCheck,
     /// The time of the first seal after the last restore, or `u64::MAX` until that seal arrives.
     restored_at: Option<Timestamp>,
     /// When a lane's baseline was last taken.
     baseline_at: Option<Timestamp>,
     /// The time of the last warning about each node's clock.
-    wrong_clocks: BTreeMap<NodeId, Timestamp>,
+    clock_warnings: BTreeMap<NodeId, Timestamp>,
 }
 
-impl Region {
-    pub fn go_on_to(&mut self, frame: FrameAt) {
-        if frame.origin != self.last.origin && frame.origin.incarnation > Incarnation(1) {
+impl RegionLedger {
+    pub fn advance_to(&mut self, frame: FramePosition) {
+        if frame.origin != self.last_frame.origin && frame.origin.incarnation > Incarnation(1) {
             self.restored_at = Some(Timestamp(u64::MAX));
-            self.check.excuse(Excuse::Restore);
+            self.gateway_check.add_exemption(Exemption::Restore);
         }
-        self.last = frame;
+        self.last_frame = frame;
     }
 
-    pub fn unreadable(&mut self) {
-        let FrameAt { origin, offset } = self.last;
+    pub fn record_unreadable(&mut self) {
+        let FramePosition { origin, offset } = self.last_frame;
         let message = format!(
             "this release cannot read the usage frame at offset {offset} of system/usage (incarnation \
              {}), so the usage in that frame is not billed",
             origin.incarnation
         );
-        self.found.push(Difference::alarm(Check::Reports, self.now(), message));
+        self.differences.push(Difference::alarm(Check::Reports, self.now(), message));
     }
 
-    pub fn counts(&mut self, report: v1::NodeCounts, size: usize, watcher: &mut Watcher<'_>) {
+    pub fn apply_counts(&mut self, report: v1::NodeCounts, size: usize, watcher: &mut Watcher<'_>) {
         if report.number == 0 {
-            return self.unreadable();
+            return self.record_unreadable();
         }
-        self.boots.hear(&report);
-        self.take(Claim::Counts(report), size, watcher);
+        self.boots.record_clock(&report);
+        self.post_or_park(TimedFrame::Counts(report), size, watcher);
     }
 
-    pub fn readings(&mut self, readings: v1::ShardReadings, size: usize, watcher: &mut Watcher<'_>) {
+    pub fn apply_readings(&mut self, readings: v1::ShardReadings, size: usize, watcher: &mut Watcher<'_>) {
         let (Ok(origin), Ok(no)) =
-            (meridian_wire::origin(readings.origin.as_ref()), u16::try_from(readings.shard))
+            (meridian_wire::parse_origin(readings.origin.as_ref()), u16::try_from(readings.shard))
         else {
-            return self.unreadable();
+            return self.record_unreadable();
         };
-        self.take(Claim::Readings(ShardId { origin, no: ShardNo(no) }, readings), size, watcher);
+        self.post_or_park(TimedFrame::Readings(ShardId { origin, no: ShardNo(no) }, readings), size, watcher);
     }
 
-    fn take(&mut self, claim: Claim, size: usize, watcher: &mut Watcher<'_>) {
-        let (_, _, at) = claim.times();
-        if self.present.admits(at) {
-            return self.book(self.last, &claim, watcher);
+    fn post_or_park(&mut self, timed: TimedFrame, size: usize, watcher: &mut Watcher<'_>) {
+        let (_, _, at) = timed.times();
+        if self.clock.try_admit(at) {
+            return self.post_frame(self.last_frame, &timed, watcher);
         }
-        self.parked.push_back((self.last, claim, size));
+        self.parked.push_back((self.last_frame, timed, size));
         self.parked_bytes += size;
-        self.unpark(PARKED_BYTES, watcher);
+        self.unpark(MAX_PARKED_BYTES, watcher);
     }
 
     /// Posts the oldest parked frames until at most `bytes` remain parked.
     fn unpark(&mut self, bytes: usize, watcher: &mut Watcher<'_>) {
         while self.parked_bytes > bytes
-            && let Some((frame, claim, size)) = self.parked.pop_front()
+            && let Some((frame, timed, size)) = self.parked.pop_front()
         {
             self.parked_bytes -= size;
-            self.book(frame, &claim, watcher);
+            self.post_frame(frame, &timed, watcher);
         }
     }
 
-    fn book(&mut self, frame: FrameAt, claim: &Claim, watcher: &mut Watcher<'_>) {
-        let (node, window, at) = claim.times();
-        let dating = self.date(window, at);
-        if let Some(reason) = dating.moved {
-            self.say_wrong_clock(node, at, reason);
+    fn post_frame(&mut self, frame: FramePosition, timed: &TimedFrame, watcher: &mut Watcher<'_>) {
+        let (node, window, at) = timed.times();
+        let timing = self.timing_for(window, at);
+        if let Some(reason) = timing.moved_reason {
+            self.warn_wrong_clock(node, at, reason);
         }
-        let latest = if dating.moved.is_some() { dating.at } else { self.present.limit() };
+        let latest = if timing.moved_reason.is_some() { timing.at } else { self.clock.limit() };
         // If the node's clock is wrong, treat the frame as complete up to the present.
-        let told = |ms| if ms != 0 && dating.moved.is_some() { latest } else { claimed(ms).min(latest) };
-        let mut posting = Posting::new(frame, dating, watcher);
-        match claim {
-            Claim::Counts(report) => self.count(report, told(report.through_ms), &mut posting),
-            Claim::Readings(shard, readings) => {
-                self.read(*shard, readings, &mut posting);
+        let clamp_through = |ms| if ms != 0 && timing.moved_reason.is_some() { latest } else { frame_time(ms).min(latest) };
+        let mut posting = Posting::new(frame, timing, watcher);
+        match timed {
+            TimedFrame::Counts(report) => self.post_report(report, clamp_through(report.through_ms), &mut posting),
+            TimedFrame::Readings(shard, readings) => {
+                self.post_readings(*shard, readings, &mut posting);
                 if readings.through_ms != 0 {
                     let through = self.shards.entry(*shard).or_default();
                     // Discard progress that was reported by a fast clock once that clock is corrected.
-                    *through = told(readings.through_ms).max(*through).min(latest);
+                    *through = clamp_through(readings.through_ms).max(*through).min(latest);
                 }
             }
         }
         self.accounts.post(posting);
     }
 
-    fn count(&mut self, report: &v1::NodeCounts, through: Timestamp, posting: &mut Posting<'_, '_>) {
-        let window = posting.dating.window;
+    fn post_report(&mut self, report: &v1::NodeCounts, through: Timestamp, posting: &mut Posting<'_, '_>) {
+        let window = posting.timing.window;
         let restored = self.restored_at.is_some_and(|at| window <= at);
-        let Some(arrival) = self.boots.count(report, through, self.now(), restored) else { return };
+        let Some(arrival) = self.boots.record_report(report, through, self.now(), restored) else { return };
         match arrival {
             Arrival::Seamless => {}
             Arrival::NewNode => {
-                self.check.excuse(Excuse::Start);
+                self.gateway_check.add_exemption(Exemption::Start);
                 if report.boot > 1 {
-                    self.check.excuse(Excuse::EarlierBoots);
+                    self.gateway_check.add_exemption(Exemption::EarlierBoots);
                 }
             }
-            Arrival::AfterKill => self.check.excuse(Excuse::NodeMissing),
+            Arrival::AfterKill => self.gateway_check.add_exemption(Exemption::NodeMissing),
         }
         // However late the report is, it may cover bytes that the log has lost or that are part of a baseline.
         if restored {
-            self.check.excuse(Excuse::Restore);
+            self.gateway_check.add_exemption(Exemption::Restore);
         }
         if self.baseline_at.is_some_and(|at| window <= at) {
-            self.check.excuse(Excuse::Start);
+            self.gateway_check.add_exemption(Exemption::Start);
         }
-        self.totals.entry(posting.day.month()).or_default().counted += self.streams.count(report, posting);
+        self.totals.entry(posting.day.month()).or_default().counted += self.streams.apply_report(report, posting);
     }
 
-    fn read(&mut self, shard: ShardId, readings: &v1::ShardReadings, posting: &mut Posting<'_, '_>) {
-        let looked_at = (posting.frame.origin.incarnation, Seq(readings.seq));
-        let look = Look { shard, looked_at, is_first: !self.shards.contains_key(&shard) };
-        let is_own = shard.origin.region == posting.frame.origin.region;
-        if is_own && look.is_first && readings.lanes.iter().any(|lane| lane.predates) {
-            self.baseline_at = Some(posting.dating.at);
-            self.check.excuse(Excuse::Start);
+    fn post_readings(&mut self, shard: ShardId, readings: &v1::ShardReadings, posting: &mut Posting<'_, '_>) {
+        let scan_version = (posting.frame.origin.incarnation, Seq(readings.seq));
+        let scan = ShardScan { shard, scan_version, is_first: !self.shards.contains_key(&shard) };
+        let is_local = shard.origin.region == posting.frame.origin.region;
+        if is_local && scan.is_first && readings.lanes.iter().any(|lane| lane.predates) {
+            self.baseline_at = Some(posting.timing.at);
+            self.gateway_check.add_exemption(Exemption::Start);
         }
         let lanes = readings.lanes.iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0);
-        let bytes: Counted = lanes.map(|lane| Counted::from(self.streams.read(look, lane, posting))).sum();
+        let bytes: Counted = lanes.map(|lane| Counted::from(self.streams.apply_reading(scan, lane, posting))).sum();
         if bytes > 0 {
             *self
                 .totals
@@ -204,71 +204,71 @@ impl Region {
     }
 
     /// Decides when to record a frame that reports `window` and time `at`.
-    fn date(&mut self, window: Timestamp, at: Timestamp) -> Dating {
-        let moved = if !self.present.admits(at) {
+    fn timing_for(&mut self, window: Timestamp, at: Timestamp) -> Timing {
+        let moved_reason = if !self.clock.try_admit(at) {
             Some(AdjustmentReason::ClockAhead)
         } else {
-            (after(window, LEAP) < self.present.get()).then_some(AdjustmentReason::ClockBehind)
+            (after(window, MAX_CLOCK_JUMP_MS) < self.clock.get()).then_some(AdjustmentReason::ClockBehind)
         };
-        let booked = self.windows().of(self.present.get());
-        let (window, at) = if moved.is_some() { (booked, self.present.get()) } else { (window, at) };
-        let late = if self.is_sealed_ahead() {
+        let current_window = self.windows().start_of(self.clock.get());
+        let (window, at) = if moved_reason.is_some() { (current_window, self.clock.get()) } else { (window, at) };
+        let late_reason = if self.is_sealed_ahead() {
             AdjustmentReason::SealedAhead
         } else if self.restored_at.is_some_and(|restored| window <= restored) {
             AdjustmentReason::AfterRestore
         } else {
             AdjustmentReason::Late
         };
-        Dating { window, at, booked, sealed: self.accounts.sealed, moved, late }
+        Timing { window, at, current_window, sealed_through: self.accounts.sealed_through, moved_reason, late_reason }
     }
 
     /// Records a difference for a wrong clock, at most once a day per node.
-    fn say_wrong_clock(&mut self, node: NodeId, claims: Timestamp, reason: AdjustmentReason) {
-        let present = self.present.get();
-        if self.wrong_clocks.get(&node).is_none_or(|said| said.0.abs_diff(present.0) >= DAY) {
-            self.wrong_clocks.insert(node, present);
+    fn warn_wrong_clock(&mut self, node: NodeId, reported: Timestamp, reason: AdjustmentReason) {
+        let present = self.clock.get();
+        if self.clock_warnings.get(&node).is_none_or(|warned_at| warned_at.0.abs_diff(present.0) >= DAY) {
+            self.clock_warnings.insert(node, present);
             let message = format!(
                 "{reason}: node {node} reported the time {} when the cluster's time was {}. The node's \
                  usage is recorded at the time of arrival. Correct the node's clock",
-                spelled(claims),
-                spelled(present)
+                format_utc(reported),
+                format_utc(present)
             );
-            self.found.push(Difference {
+            self.differences.push(Difference {
                 node: Some(node),
                 ..Difference::explained(Check::Reports, present, message)
             });
         }
     }
 
-    pub fn lives(&mut self, lives: &v1::StreamLives, watcher: &mut Watcher<'_>) {
-        if lives.after_fact <= self.lives_through {
-            self.lives_through = self.lives_through.max(lives.through_fact);
+    pub fn apply_lifecycle(&mut self, lives: &v1::StreamLives, watcher: &mut Watcher<'_>) {
+        if lives.after_fact <= self.lifecycle_through {
+            self.lifecycle_through = self.lifecycle_through.max(lives.through_fact);
         }
         let metered =
-            || lives.lives.iter().filter(|life| life.tenant != TenantId::SYSTEM.0 && life.stream != 0);
-        let Some(first) = metered().map(|life| claimed(life.at_ms)).min() else { return };
-        let mut posting = Posting::new(self.last, self.date(first, first), watcher);
-        for life in metered() {
-            let at = claimed(life.at_ms);
-            let at = self.date(at, at).at;
-            self.streams.live(life, at, &mut posting);
+            || lives.lives.iter().filter(|event| event.tenant != TenantId::SYSTEM.0 && event.stream != 0);
+        let Some(first) = metered().map(|event| frame_time(event.at_ms)).min() else { return };
+        let mut posting = Posting::new(self.last_frame, self.timing_for(first, first), watcher);
+        for event in metered() {
+            let at = frame_time(event.at_ms);
+            let at = self.timing_for(at, at).at;
+            self.streams.apply_lifecycle(event, at, &mut posting);
         }
         self.accounts.post(posting);
     }
 
-    pub fn seal(&mut self, seal: &v1::WindowSeal, watcher: &mut Watcher<'_>) {
-        let known = self.accounts.windows;
+    pub fn apply_seal(&mut self, seal: &v1::WindowSeal, watcher: &mut Watcher<'_>) {
+        let current = self.accounts.windows;
         let Some(windows) =
-            Windows::new(seal.window_length_ms).filter(|told| known.is_none_or(|known| known == *told))
+            Windows::new(seal.window_length_ms).filter(|reported| current.is_none_or(|current| current == *reported))
         else {
-            return self.unreadable();
+            return self.record_unreadable();
         };
         self.accounts.windows = Some(windows);
-        self.told_through = claimed(seal.through_ms);
-        let present = claimed(if seal.present_ms == 0 { seal.through_ms } else { seal.present_ms });
-        let (was, was_ahead) = (self.present.get(), self.is_sealed_ahead());
-        let belief = self.present.tell(present);
-        let wrong = if belief == Belief::Leapt {
+        self.reported_through = frame_time(seal.through_ms);
+        let present = frame_time(if seal.present_ms == 0 { seal.through_ms } else { seal.present_ms });
+        let (previous, was_ahead) = (self.clock.get(), self.is_sealed_ahead());
+        let verdict = self.clock.observe_seal(present);
+        let problem = if verdict == ClockVerdict::Jumped {
             Some(
                 "the jump is ignored and sealing of usage windows is paused. Sealing resumes when the \
                  clocks are corrected, or after a week at the new time",
@@ -278,39 +278,39 @@ impl Region {
         } else {
             None
         };
-        if let Some(follows) = wrong {
+        if let Some(consequence) = problem {
             let message = format!(
-                "the clocks of most nodes jumped from {} to {}: {follows}",
-                spelled(was),
-                spelled(present)
+                "the clocks of most nodes jumped from {} to {}: {consequence}",
+                format_utc(previous),
+                format_utc(present)
             );
-            self.found.push(Difference::alarm(Check::Reports, self.present.get(), message));
+            self.differences.push(Difference::alarm(Check::Reports, self.clock.get(), message));
         }
         self.unpark(0, watcher);
-        if belief != Belief::Believed {
+        if verdict != ClockVerdict::Accepted {
             return;
         }
         self.restored_at = self.restored_at.map(|at| at.min(present));
-        if !self.accounts.seal(self.last, self.told_through.min(present), watcher) {
+        if !self.accounts.seal(self.last_frame, self.reported_through.min(present), watcher) {
             return;
         }
 
-        let through = self.accounts.sealed;
-        if self.boots.misses(through) || seal.nodes_missing {
-            self.check.excuse(Excuse::NodeMissing);
+        let through = self.accounts.sealed_through;
+        if self.boots.mark_missed(through) || seal.nodes_missing {
+            self.gateway_check.add_exemption(Exemption::NodeMissing);
         }
         if !seal.shards_missing
-            && let Some(round) = self.check.round(through, self.present.latest())
+            && let Some(round) = self.gateway_check.start_round(through, self.clock.latest())
         {
-            self.streams.judge(self.last.origin.region, round, &mut self.found);
+            self.streams.run_check(self.last_frame.origin.region, round, &mut self.differences);
         }
         let oldest = (0..DETAIL_MONTHS).fold(Month::of(through), |month, _| month.previous());
-        self.streams.forget_before(oldest);
+        self.streams.prune_before(oldest);
         self.accounts.adjustments.retain(|month, _| *month >= oldest);
     }
 
     fn is_sealed_ahead(&self) -> bool {
-        self.accounts.sealed > after(self.present.get(), AHEAD)
+        self.accounts.sealed_through > after(self.clock.get(), MAX_CLOCK_LEAD_MS)
     }
 
     pub fn windows(&self) -> Windows {
@@ -319,12 +319,12 @@ impl Region {
 
     /// Returns the time up to which windows are both sealed and in the past.
     pub fn watermark(&self) -> Timestamp {
-        if self.is_sealed_ahead() { self.windows().of(self.present.get()) } else { self.accounts.sealed }
+        if self.is_sealed_ahead() { self.windows().start_of(self.clock.get()) } else { self.accounts.sealed_through }
     }
 
     /// Returns the latest time that the region has reported.
     pub fn now(&self) -> Timestamp {
-        self.present.latest()
+        self.clock.latest()
     }
 
     /// Returns the time up to which levels are counted.
@@ -332,12 +332,12 @@ impl Region {
         self.accounts.horizon(self.now())
     }
 
-    pub fn accruing(&self, watcher: &mut dyn FnMut(Booked)) {
-        self.accounts.accruing(self.last, self.horizon(), watcher);
+    pub fn report_accruing(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
+        self.accounts.report_accruing(self.last_frame, self.horizon(), watcher);
     }
 
-    pub fn told_present(&self) -> Option<Timestamp> {
-        self.present.told
+    pub fn reported_present(&self) -> Option<Timestamp> {
+        self.clock.last_reported
     }
 
     pub fn has_parked(&self) -> bool {

@@ -11,25 +11,25 @@ use meridian_types::{
 };
 use meridian_wire::v1;
 
-use crate::booked::Source;
+use crate::booked::UsageSource;
 use crate::differences::Differences;
 use crate::gateway_check::{Balance, Round};
 use crate::id_map::IdMap;
-use crate::lane::{LaneMarks, LookedAt};
+use crate::lane::{LaneMarks, ScanVersion};
 use crate::posting::Posting;
-use crate::sums::{Flow, Level, Ramp, entry};
+use crate::sums::{Flow, Level, LevelChanges, entry};
 use crate::time::SECOND;
 
 /// Stream id 0 holds a tenant's usage that belongs to no stream.
 type Key = (TenantId, StreamId);
 
-fn named((tenant, stream): Key) -> (TenantId, Option<StreamId>) {
+fn split_key((tenant, stream): Key) -> (TenantId, Option<StreamId>) {
     (tenant, (stream.0 != 0).then_some(stream))
 }
 
 /// The gateways' counts for one principal.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Share {
+struct PrincipalUsage {
     ingress: Counted,
     egress: Counted,
     requests: Counted,
@@ -39,66 +39,66 @@ struct Share {
 struct StreamMonth {
     ingress: Counted,
     transfer: Counted,
-    kept: Ramp,
-    shares: Vec<(Option<Arc<str>>, Share)>,
+    storage: LevelChanges,
+    shares: Vec<(Option<Arc<str>>, PrincipalUsage)>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Stream {
     pub lanes: Vec<((Origin, Partition), LaneMarks)>,
-    born: Option<Timestamp>,
-    pub died: Option<Timestamp>,
+    created_at: Option<Timestamp>,
+    pub deleted_at: Option<Timestamp>,
     months: Vec<(Month, StreamMonth)>,
     balance: Balance,
 }
 
 impl Stream {
     /// Sets a lane's stored bytes from `at`, or from its previous change if that is later.
-    fn keep(
+    fn set_stored_bytes(
         &mut self,
         tenant: TenantId,
         lane: (Origin, Partition),
-        kept: u64,
+        stored_bytes: u64,
         at: Timestamp,
         posting: &mut Posting<'_, '_>,
     ) {
         let marks = entry(&mut self.lanes, lane);
-        let change = i128::from(kept) - i128::from(marks.kept);
+        let change = i128::from(stored_bytes) - i128::from(marks.stored_bytes);
         if change != 0 {
-            let at = posting.reach(at).max(marks.changed_at).max(self.born.unwrap_or_default());
-            (marks.kept, marks.changed_at) = (kept, at);
-            entry(&mut self.months, Month::of(at)).kept.add(Ramp::new(change, at));
-            posting.level(tenant, Level::Storage, change, at);
+            let at = posting.effective_time(at).max(marks.changed_at).max(self.created_at.unwrap_or_default());
+            (marks.stored_bytes, marks.changed_at) = (stored_bytes, at);
+            entry(&mut self.months, Month::of(at)).storage.add(LevelChanges::new(change, at));
+            posting.add_level_change(tenant, Level::Storage, change, at);
         }
     }
 
-    fn list(&mut self, key: Key, listed: &mut Vec<Key>) {
-        if !std::mem::replace(&mut self.balance.listed, true) {
-            listed.push(key);
+    fn queue_check(&mut self, key: Key, check_queue: &mut Vec<Key>) {
+        if !std::mem::replace(&mut self.balance.is_queued, true) {
+            check_queue.push(key);
         }
     }
 }
 
 /// Streams with fast lookup by key and iteration in key order.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Table {
+pub(crate) struct StreamTable {
     rows: Vec<Stream>,
-    places: IdMap<Key, usize>,
+    indexes: IdMap<Key, usize>,
     keys: BTreeSet<Key>,
 }
 
-impl Table {
+impl StreamTable {
     fn entry(&mut self, key: Key) -> &mut Stream {
-        let place = *self.places.entry(key).or_insert(self.rows.len());
-        if place == self.rows.len() {
+        let index = *self.indexes.entry(key).or_insert(self.rows.len());
+        if index == self.rows.len() {
             self.keys.insert(key);
             self.rows.push(Stream::default());
         }
-        &mut self.rows[place]
+        &mut self.rows[index]
     }
 
     pub fn get(&self, key: &Key) -> Option<&Stream> {
-        self.rows.get(*self.places.get(key)?)
+        self.rows.get(*self.indexes.get(key)?)
     }
 
     pub fn range(&self, keys: impl RangeBounds<Key>) -> impl Iterator<Item = (&Key, &Stream)> {
@@ -108,18 +108,18 @@ impl Table {
 
 /// The properties of a shard scan that apply to each of its lanes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Look {
+pub(crate) struct ShardScan {
     pub shard: ShardId,
-    pub looked_at: LookedAt,
+    pub scan_version: ScanVersion,
     /// Whether this region has never fully scanned the shard before.
     pub is_first: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Streams {
-    pub all: Table,
+    pub table: StreamTable,
     /// The streams that the next round of the gateway check evaluates.
-    listed: Vec<Key>,
+    check_queue: Vec<Key>,
     /// Interned principal names, shared between rows.
     principals: BTreeSet<Arc<str>>,
     detail_from: Option<Month>,
@@ -127,33 +127,33 @@ pub(crate) struct Streams {
 
 impl Streams {
     /// Applies a report that has not been counted yet. Returns its ingress bytes.
-    pub fn count(&mut self, report: &v1::NodeCounts, posting: &mut Posting<'_, '_>) -> Counted {
+    pub fn apply_report(&mut self, report: &v1::NodeCounts, posting: &mut Posting<'_, '_>) -> Counted {
         let source =
-            Source::Report { node: NodeId(report.node), boot: Boot(report.boot), number: report.number };
-        let names: Vec<Arc<str>> = report.principals.iter().map(|name| self.shared(name)).collect();
+            UsageSource::Report { node: NodeId(report.node), boot: Boot(report.boot), number: report.number };
+        let names: Vec<Arc<str>> = report.principals.iter().map(|name| self.intern(name)).collect();
         let mut ingress = 0;
         for row in report.rows.iter().filter(|row| row.tenant != TenantId::SYSTEM.0) {
             let key = (TenantId(row.tenant), StreamId(row.stream));
-            let stream = self.all.entry(key);
-            let name = (row.principal as usize).checked_sub(1).and_then(|place| names.get(place)).cloned();
+            let stream = self.table.entry(key);
+            let name = (row.principal as usize).checked_sub(1).and_then(|index| names.get(index)).cloned();
             let share = entry(&mut entry(&mut stream.months, posting.day.month()).shares, name);
             share.ingress += Counted::from(row.ingress_bytes);
             share.egress += Counted::from(row.egress_bytes);
             share.requests += Counted::from(row.requests);
-            posting.flow(named(key), Flow::Egress, row.egress_bytes, source);
-            posting.flow(named(key), Flow::Requests, row.requests, source);
+            posting.add_flow(split_key(key), Flow::Egress, row.egress_bytes, source);
+            posting.add_flow(split_key(key), Flow::Requests, row.requests, source);
 
-            stream.balance.now.counted += Counted::from(row.ingress_bytes);
-            stream.balance.now.may_exceed += Counted::from(row.doubtful_bytes);
+            stream.balance.current.counted += Counted::from(row.ingress_bytes);
+            stream.balance.current.allowed_excess += Counted::from(row.doubtful_bytes);
             if row.ingress_bytes > 0 {
-                stream.list(key, &mut self.listed);
+                stream.queue_check(key, &mut self.check_queue);
             }
             ingress += Counted::from(row.ingress_bytes);
         }
         ingress
     }
 
-    fn shared(&mut self, name: &str) -> Arc<str> {
+    fn intern(&mut self, name: &str) -> Arc<str> {
         self.principals.get(name).cloned().unwrap_or_else(|| {
             let name: Arc<str> = name.into();
             self.principals.insert(name.clone());
@@ -162,66 +162,66 @@ impl Streams {
     }
 
     /// Applies a lane reading. Returns the ingress or transfer bytes that it adds.
-    pub fn read(&mut self, look: Look, reading: &v1::LaneReading, posting: &mut Posting<'_, '_>) -> u64 {
+    pub fn apply_reading(&mut self, scan: ShardScan, reading: &v1::LaneReading, posting: &mut Posting<'_, '_>) -> u64 {
         let key = (TenantId(reading.tenant), StreamId(reading.stream));
-        let (origin, partition) = (look.shard.origin, Partition(reading.partition));
-        let stream = self.all.entry(key);
+        let (origin, partition) = (scan.shard.origin, Partition(reading.partition));
+        let stream = self.table.entry(key);
         let is_new = stream.lanes.binary_search_by_key(&(origin, partition), |(lane, _)| *lane).is_err();
         let marks = entry(&mut stream.lanes, (origin, partition));
-        marks.shard = look.shard.no;
-        let source = Source::Lane { origin, partition, from: marks.end, end: Offset(reading.end) };
-        let kept = marks.keeps(reading, look.looked_at);
-        let (new, unfetched) = marks.rise(reading, posting.dating.at);
-        if stream.died.is_none() {
-            stream.keep(key.0, (origin, partition), kept, posting.dating.at, posting);
+        marks.shard = scan.shard.no;
+        let source = UsageSource::Lane { origin, partition, from: marks.end, end: Offset(reading.end) };
+        let stored_bytes = marks.next_stored_bytes(reading, scan.scan_version);
+        let (new_bytes, unfetched) = marks.advance(reading, posting.timing.at);
+        if stream.deleted_at.is_none() {
+            stream.set_stored_bytes(key.0, (origin, partition), stored_bytes, posting.timing.at, posting);
         }
-        stream.balance.predates |= reading.predates;
-        if new == 0 || (is_new && look.is_first && reading.predates) {
+        stream.balance.predates_metering |= reading.predates;
+        if new_bytes == 0 || (is_new && scan.is_first && reading.predates) {
             return 0;
         }
 
         let month = entry(&mut stream.months, posting.day.month());
         if origin.region != posting.frame.origin.region {
-            let fetched = new - unfetched;
+            let fetched = new_bytes - unfetched;
             month.transfer += Counted::from(fetched);
-            posting.flow(named(key), Flow::Transfer, fetched, source);
+            posting.add_flow(split_key(key), Flow::Transfer, fetched, source);
             return fetched;
         }
-        month.ingress += Counted::from(new);
-        posting.flow(named(key), Flow::Ingress, new, source);
-        stream.balance.now.log += Counted::from(new);
+        month.ingress += Counted::from(new_bytes);
+        posting.add_flow(split_key(key), Flow::Ingress, new_bytes, source);
+        stream.balance.current.log += Counted::from(new_bytes);
         // Bytes recovered from an earlier incarnation may have been counted by a node that no longer exists.
         if origin != posting.frame.origin {
-            stream.balance.now.may_exceed += Counted::from(new);
+            stream.balance.current.allowed_excess += Counted::from(new_bytes);
         }
-        stream.list(key, &mut self.listed);
-        new
+        stream.queue_check(key, &mut self.check_queue);
+        new_bytes
     }
 
     /// Applies a stream's creation or deletion. Events may arrive in any order and repeatedly.
-    pub fn live(&mut self, life: &v1::StreamLife, at: Timestamp, posting: &mut Posting<'_, '_>) {
-        let tenant = TenantId(life.tenant);
-        let stream = self.all.entry((tenant, StreamId(life.stream)));
-        let at = posting.reach(at);
-        match (life.deleted, stream.born, stream.died) {
+    pub fn apply_lifecycle(&mut self, event: &v1::StreamLife, at: Timestamp, posting: &mut Posting<'_, '_>) {
+        let tenant = TenantId(event.tenant);
+        let stream = self.table.entry((tenant, StreamId(event.stream)));
+        let at = posting.effective_time(at);
+        match (event.deleted, stream.created_at, stream.deleted_at) {
             (false, None, None) => {
-                stream.born = Some(at);
-                posting.level(tenant, Level::Streams, 1, at);
+                stream.created_at = Some(at);
+                posting.add_level_change(tenant, Level::Streams, 1, at);
             }
-            (false, None, Some(died)) if at < died => {
-                stream.born = Some(at);
-                posting.level(tenant, Level::Streams, 1, at);
-                posting.level(tenant, Level::Streams, -1, died);
+            (false, None, Some(deleted_at)) if at < deleted_at => {
+                stream.created_at = Some(at);
+                posting.add_level_change(tenant, Level::Streams, 1, at);
+                posting.add_level_change(tenant, Level::Streams, -1, deleted_at);
             }
-            (true, born, None) => {
-                let at = at.max(born.unwrap_or_default());
-                stream.died = Some(at);
-                if born.is_some() {
-                    posting.level(tenant, Level::Streams, -1, at);
+            (true, created_at, None) => {
+                let at = at.max(created_at.unwrap_or_default());
+                stream.deleted_at = Some(at);
+                if created_at.is_some() {
+                    posting.add_level_change(tenant, Level::Streams, -1, at);
                 }
                 // Release the storage here, because a new shard leader may not know the stream and never report it.
                 for lane in stream.lanes.iter().map(|(lane, _)| *lane).collect::<Vec<_>>() {
-                    stream.keep(tenant, lane, 0, at, posting);
+                    stream.set_stored_bytes(tenant, lane, 0, at, posting);
                 }
             }
             _ => {}
@@ -229,35 +229,35 @@ impl Streams {
     }
 
     /// Runs a round of the gateway check on the streams that were published to.
-    pub fn judge(&mut self, region: RegionId, mut round: Round, found: &mut Differences) {
-        let all = &mut self.all;
-        self.listed.retain(|key| {
-            let stream = all.entry(*key);
-            let mut own = stream.lanes.iter().filter(|((origin, _), _)| origin.region == region);
+    pub fn run_check(&mut self, region: RegionId, mut round: Round, differences: &mut Differences) {
+        let table = &mut self.table;
+        self.check_queue.retain(|key| {
+            let stream = table.entry(*key);
+            let mut local_lanes = stream.lanes.iter().filter(|((origin, _), _)| origin.region == region);
             // The last bytes of a deleted stream may never be read, and an estimate proves nothing.
-            if stream.died.is_some() || own.any(|(_, marks)| marks.estimated) {
+            if stream.deleted_at.is_some() || local_lanes.any(|(_, marks)| marks.estimated) {
                 return false;
             }
-            round.judge(*key, &mut stream.balance, found);
-            stream.balance.listed
+            round.evaluate(*key, &mut stream.balance, differences);
+            stream.balance.is_queued
         });
-        round.end(found);
+        round.finish(differences);
     }
 
     pub fn has_detail(&self, month: Month) -> bool {
         self.detail_from.is_none_or(|from| month >= from)
     }
 
-    pub fn forget_before(&mut self, month: Month) {
+    pub fn prune_before(&mut self, month: Month) {
         if self.detail_from < Some(month) {
             self.detail_from = Some(month);
             self.principals.clear();
-            self.all.rows.iter_mut().for_each(|stream| stream.months.retain(|(kept, _)| *kept >= month));
+            self.table.rows.iter_mut().for_each(|stream| stream.months.retain(|(entry_month, _)| *entry_month >= month));
         }
     }
 
     /// Calls `row` for a tenant's usage in `month`, by stream, principal and meter.
-    pub fn month<'a>(
+    pub fn for_each_row<'a>(
         &'a self,
         tenant: TenantId,
         month: Month,
@@ -265,21 +265,21 @@ impl Streams {
         row: &mut impl FnMut(Option<StreamId>, Option<&'a str>, Meter, Counted),
     ) {
         let (from, until) = (month.start(), month.end().min(horizon));
-        for (key, stream) in self.all.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX))) {
-            let (_, id) = named(*key);
-            if let Some(born) = stream.born {
-                let lived = stream.died.unwrap_or(until).min(until).0.saturating_sub(born.max(from).0);
-                row(id, None, Meter::Streams, Counted::from(lived / SECOND));
+        for (key, stream) in self.table.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX))) {
+            let (_, id) = split_key(*key);
+            if let Some(created_at) = stream.created_at {
+                let lifetime_ms = stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
+                row(id, None, Meter::Streams, Counted::from(lifetime_ms / SECOND));
             }
-            let since = &stream.months[stream.months.partition_point(|(other, _)| *other < month)..];
-            let kept: i128 = stream.lanes.iter().map(|(_, marks)| i128::from(marks.kept)).sum();
-            let level = kept - since.iter().map(|(_, used)| used.kept.net).sum::<i128>();
-            let used = since.first().filter(|(first, _)| *first == month).map(|(_, used)| used);
+            let later_months = &stream.months[stream.months.partition_point(|(other, _)| *other < month)..];
+            let stored_bytes: i128 = stream.lanes.iter().map(|(_, marks)| i128::from(marks.stored_bytes)).sum();
+            let level = stored_bytes - later_months.iter().map(|(_, used)| used.storage.net).sum::<i128>();
+            let used = later_months.first().filter(|(first, _)| *first == month).map(|(_, used)| used);
             row(
                 id,
                 None,
                 Meter::Storage,
-                used.map(|used| used.kept).unwrap_or_default().held(level, from, until),
+                used.map(|used| used.storage).unwrap_or_default().integral(level, from, until),
             );
             let Some(used) = used else { continue };
             row(id, None, Meter::Transfer, used.transfer);
@@ -288,19 +288,19 @@ impl Streams {
             // down equally.
             let counted =
                 used.shares.iter().map(|(_, share)| share.ingress).sum::<Counted>().max(used.ingress).max(1);
-            let mut nobodys = used.ingress;
+            let mut unattributed = used.ingress;
             for (name, share) in &used.shares {
                 let name = name.as_deref();
                 if name.is_some() {
                     let part =
                         share.ingress.checked_mul(used.ingress).map_or(share.ingress, |part| part / counted);
-                    row(id, name, Meter::Ingress, part.min(nobodys));
-                    nobodys = nobodys.saturating_sub(part);
+                    row(id, name, Meter::Ingress, part.min(unattributed));
+                    unattributed = unattributed.saturating_sub(part);
                 }
                 row(id, name, Meter::Egress, share.egress);
                 row(id, name, Meter::Requests, share.requests);
             }
-            row(id, None, Meter::Ingress, nobodys);
+            row(id, None, Meter::Ingress, unattributed);
         }
     }
 }

@@ -34,7 +34,7 @@ impl Level {
 ///
 /// Arithmetic is modulo 2^128, which is exact for every result that fits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ramp {
+pub(crate) struct LevelChanges {
     /// The sum of the changes.
     pub net: i128,
     /// The sum of each change multiplied by its time in seconds.
@@ -45,7 +45,7 @@ fn seconds(time: Timestamp) -> i128 {
     i128::from(time.0 / SECOND)
 }
 
-impl Ramp {
+impl LevelChanges {
     pub fn new(change: i128, at: Timestamp) -> Self {
         Self { net: change, weighted: change.wrapping_mul(seconds(at)) }
     }
@@ -56,60 +56,60 @@ impl Ramp {
     }
 
     /// Integrates a level that starts as `level` at `from` and then has these changes, none of them after `until`.
-    pub fn held(self, level: i128, from: Timestamp, until: Timestamp) -> Counted {
+    pub fn integral(self, level: i128, from: Timestamp, until: Timestamp) -> Counted {
         if until <= from {
             return 0;
         }
-        let standing = level.wrapping_mul(seconds(until) - seconds(from));
+        let baseline = level.wrapping_mul(seconds(until) - seconds(from));
         let changed = self.net.wrapping_mul(seconds(until)).wrapping_sub(self.weighted);
-        Counted::try_from(standing.wrapping_add(changed)).unwrap_or(0)
+        Counted::try_from(baseline.wrapping_add(changed)).unwrap_or(0)
     }
 }
 
 /// A tenant's flows and level changes in one window or day.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Sums {
+pub(crate) struct UsageSums {
     /// Indexed by [`Flow`]. These sum 64-bit values, so they cannot overflow in practice.
     pub flows: [Counted; 4],
     /// Indexed by [`Level`].
-    pub levels: [Ramp; 2],
+    pub levels: [LevelChanges; 2],
 }
 
-impl Sums {
+impl UsageSums {
     pub fn add(&mut self, other: &Self) {
-        self.flows.iter_mut().zip(other.flows).for_each(|(sum, more)| *sum += more);
-        self.levels.iter_mut().zip(other.levels).for_each(|(ramp, more)| ramp.add(more));
+        self.flows.iter_mut().zip(other.flows).for_each(|(sum, delta)| *sum += delta);
+        self.levels.iter_mut().zip(other.levels).for_each(|(changes, delta)| changes.add(delta));
     }
 
     /// Returns the usage between `from` and `until`, and advances `levels` from the start of that interval to its end.
-    pub fn used(
+    pub fn usage_between(
         &self,
         levels: &mut [i128; 2],
         from: Timestamp,
         until: Timestamp,
     ) -> impl Iterator<Item = (Meter, Counted)> + use<> {
-        let held = [0, 1].map(|level| self.levels[level].held(levels[level], from, until));
-        levels.iter_mut().zip(self.levels).for_each(|(level, ramp)| *level += ramp.net);
-        Flow::METERS.into_iter().zip(self.flows).chain(Level::METERS.into_iter().zip(held))
+        let integrals = [0, 1].map(|level| self.levels[level].integral(levels[level], from, until));
+        levels.iter_mut().zip(self.levels).for_each(|(level, changes)| *level += changes.net);
+        Flow::METERS.into_iter().zip(self.flows).chain(Level::METERS.into_iter().zip(integrals))
     }
 }
 
 /// Converts to `i128`, saturating on overflow.
-pub(crate) fn signed(counted: Counted) -> i128 {
+pub(crate) fn to_signed(counted: Counted) -> i128 {
     i128::try_from(counted).unwrap_or(i128::MAX)
 }
 
 /// Returns the value for `key` in a short sorted list, inserting a default if it is missing. Such a list needs a tenth
 /// of a map's memory.
 pub(crate) fn entry<K: Ord, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
-    let found = match list.last() {
+    let search = match list.last() {
         Some((last, _)) if *last == key => Ok(list.len() - 1),
         _ => list.binary_search_by(|(other, _)| other.cmp(&key)),
     };
-    let place = found.unwrap_or_else(|place| {
+    let index = search.unwrap_or_else(|index| {
         list.reserve_exact(if list.len() < list.capacity() { 0 } else { 1 + list.len() / 4 });
-        list.insert(place, (key, V::default()));
-        place
+        list.insert(index, (key, V::default()));
+        index
     });
-    &mut list[place].1
+    &mut list[index].1
 }

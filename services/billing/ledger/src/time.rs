@@ -10,15 +10,15 @@ pub(crate) const HOUR: u64 = 60 * MINUTE;
 pub(crate) const DAY: u64 = 24 * HOUR;
 
 /// A time further than this from the region's present is not trusted. This also bounds every loop over days.
-pub(crate) const LEAP: u64 = 400 * DAY;
+pub(crate) const MAX_CLOCK_JUMP_MS: u64 = 400 * DAY;
 /// How far a frame may be ahead of the present time in the last seal.
-pub(crate) const AHEAD: u64 = 15 * MINUTE;
+pub(crate) const MAX_CLOCK_LEAD_MS: u64 = 15 * MINUTE;
 /// The first day of the year 9999. Sums of earlier times do not overflow, and the calendar covers their months.
-const LAST: u64 = 253_370_764_800_000;
+const MAX_TIMESTAMP_MS: u64 = 253_370_764_800_000;
 
 /// Clamps a frame's timestamp and truncates it to whole seconds, so that byte-seconds are integers.
-pub(crate) fn claimed(ms: u64) -> Timestamp {
-    Timestamp(ms.min(LAST) / SECOND * SECOND)
+pub(crate) fn frame_time(ms: u64) -> Timestamp {
+    Timestamp(ms.min(MAX_TIMESTAMP_MS) / SECOND * SECOND)
 }
 
 pub(crate) fn after(time: Timestamp, ms: u64) -> Timestamp {
@@ -30,7 +30,7 @@ pub(crate) fn before(time: Timestamp, ms: u64) -> Timestamp {
 }
 
 /// Formats a time like `2026-03-31 23:00:00 UTC`.
-pub(crate) fn spelled(time: Timestamp) -> String {
+pub(crate) fn format_utc(time: Timestamp) -> String {
     let (hour, minute, second) = (time.0 % DAY / HOUR, time.0 % HOUR / MINUTE, time.0 % MINUTE / SECOND);
     format!("{} {hour:02}:{minute:02}:{second:02} UTC", Day::of(time))
 }
@@ -55,7 +55,7 @@ impl Windows {
     }
 
     /// Returns the start of the window that contains `time`.
-    pub fn of(self, time: Timestamp) -> Timestamp {
+    pub fn start_of(self, time: Timestamp) -> Timestamp {
         Timestamp(time.0 / self.0 * self.0)
     }
 
@@ -66,8 +66,8 @@ impl Windows {
 
     /// Returns the interval after a report of `rows` rows. The stream is retained for ever, so rows are limited to 20 a
     /// second.
-    pub fn stretched(self, rows: usize, at_most: u64) -> u64 {
-        (rows as u64).saturating_mul(SECOND / 20).min(at_most).max(self.interval())
+    pub fn scaled_interval(self, rows: usize, max_ms: u64) -> u64 {
+        (rows as u64).saturating_mul(SECOND / 20).min(max_ms).max(self.interval())
     }
 
     /// Returns how long a finished window waits for missing reports.
@@ -77,8 +77,8 @@ impl Windows {
 
     /// Returns the window for usage counted between `previous` and `now`. Just after a boundary this is the preceding
     /// window, so a scan right after midnight counts towards the previous day.
-    pub fn between(self, earlier: Timestamp, now: Timestamp) -> Timestamp {
-        let window = self.of(now);
-        if earlier < window && now.0 - window.0 <= self.interval() { before(window, self.0) } else { window }
+    pub fn window_for_counts(self, previous: Timestamp, now: Timestamp) -> Timestamp {
+        let window = self.start_of(now);
+        if previous < window && now.0 - window.0 <= self.interval() { before(window, self.0) } else { window }
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::Catalog;
-use meridian_quota::TELL_EVERY;
+use meridian_quota::REPORT_INTERVAL;
 use meridian_rating::Month;
 use meridian_types::{NodeId, TenantId};
 use meridian_wire::v1;
@@ -16,82 +16,82 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use crate::usage::meter::UsageMeter;
 use meridian_gateway::gateway::quota_table::Accounts;
 use meridian_gateway::gateway::quota_table::account::Account;
-use meridian_gateway::gateway::quota_table::allowance::{Allowance, Around};
-use meridian_gateway::gateway::quota_table::limit::Limit;
+use meridian_gateway::gateway::quota_table::allowance::{Allowance, PeerDemands};
+use meridian_gateway::gateway::quota_table::limit::LimitKind;
 use meridian_transport::metrics::QuotaLabel;
 
 /// Interval at which the ledger is read and the gauges are updated.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const LEDGER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of limits that have a gauge.
-const SHOWN: usize = 100;
+const MAX_GAUGES: usize = 100;
 /// This many demands fit into one message between nodes, whatever the length of their subjects' names.
-const TOLD_AT_MOST: usize = 20_000;
+const MAX_REPORTED_DEMANDS: usize = 20_000;
 
 fn label(allowance: &Allowance) -> QuotaLabel {
-    QuotaLabel { subject: allowance.subject.clone(), quota: allowance.which.name() }
+    QuotaLabel { subject: allowance.subject.clone(), quota: allowance.kind.name() }
 }
 
 /// State that is carried from one round of sharing to the next.
 #[derive(Default)]
-struct Sharing {
-    looked_at: Duration,
+struct ShareState {
+    last_round: Duration,
     /// Whether the last report contained demands. If so, one more report must clear them.
-    has_told: bool,
+    reported_demand: bool,
     /// At most one report is in flight to each node, so an unresponsive node blocks nothing.
-    telling: BTreeMap<NodeId, JoinHandle<()>>,
+    sends: BTreeMap<NodeId, JoinHandle<()>>,
 }
 
 /// Keeps this node's quota table up to date. Never returns.
-pub async fn keep_quotas(meter: UsageMeter) {
-    tokio::join!(Box::pin(keep_sharing(&meter)), Box::pin(keep_asking_books(&meter)));
+pub async fn run_quota_sync(meter: UsageMeter) {
+    tokio::join!(Box::pin(run_quota_sharing(&meter)), Box::pin(run_ledger_polling(&meter)));
 }
 
-async fn keep_sharing(meter: &UsageMeter) {
-    let (mut changed, mut version, mut sharing) = (meter.catalog().changed(), None, Sharing::default());
-    let mut looks = interval(TELL_EVERY);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+async fn run_quota_sharing(meter: &UsageMeter) {
+    let (mut changed, mut version, mut sharing) = (meter.catalog().watch_applied(), None, ShareState::default());
+    let mut ticker = interval(REPORT_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let state = meter.catalog().state();
-        let present = Some(state.billing().quota_version());
-        if std::mem::replace(&mut version, present) != present {
-            follow_quotas(meter, &state);
+        let current = Some(state.billing().quota_version());
+        if std::mem::replace(&mut version, current) != current {
+            apply_quotas(meter, &state);
             share_quotas(meter, &mut sharing);
         }
         drop(state);
         tokio::select! {
             Ok(()) = changed.changed() => {}
-            _ = looks.tick(), if !meter.gateway().quota_table().is_empty() => share_quotas(meter, &mut sharing),
+            _ = ticker.tick(), if !meter.gateway().quota_table().is_empty() => share_quotas(meter, &mut sharing),
             else => return,
         }
     }
 }
 
 /// Replaces the active quotas with those of the catalog.
-fn follow_quotas(meter: &UsageMeter, state: &Catalog) {
+fn apply_quotas(meter: &UsageMeter, state: &Catalog) {
     let (table, metrics) = (meter.gateway().quota_table(), meter.metrics());
-    let (before, now) = (table.accounts(), table.now());
-    let account = |subject: &str, quota: &v1::Quota, before: Option<&Arc<Account>>| {
-        Arc::new(Account::new(subject, quota, before.map(Arc::as_ref), meter.gateway().budgets(), now))
+    let (previous, now) = (table.accounts(), table.now());
+    let account = |subject: &str, quota: &v1::Quota, previous: Option<&Arc<Account>>| {
+        Arc::new(Account::new(subject, quota, previous.map(Arc::as_ref), meter.gateway().budgets(), now))
     };
     let tenants = state.billing().tenant_quotas().map(|(id, quota)| {
-        (id, account(&format!("tenant:{}", quota.tenant), quota, before.tenants.get(&id)))
+        (id, account(&format!("tenant:{}", quota.tenant), quota, previous.tenants.get(&id)))
     });
     let principals = state.billing().principal_quotas();
     let principals = principals
-        .map(|(name, quota)| (name.clone(), account(name.as_str(), quota, before.principals.get(name))));
+        .map(|(name, quota)| (name.clone(), account(name.as_str(), quota, previous.principals.get(name))));
     let accounts = Arc::new(Accounts { tenants: tenants.collect(), principals: principals.collect() });
     table.replace(accounts.clone());
-    let kept: HashSet<*const Allowance> = accounts.allowances().map(Arc::as_ptr).collect();
-    let named: HashSet<_> = accounts.allowances().map(|it| (&it.subject, it.which.name())).collect();
-    for gone in before.allowances().filter(|it| !kept.contains(&Arc::as_ptr(it))) {
-        gone.retire();
-        if !named.contains(&(&gone.subject, gone.which.name())) {
-            metrics.quota_limited.remove(&label(gone));
-            metrics.quota_waited_seconds.remove(&label(gone));
+    let retained: HashSet<*const Allowance> = accounts.allowances().map(Arc::as_ptr).collect();
+    let labels: HashSet<_> = accounts.allowances().map(|entry| (&entry.subject, entry.kind.name())).collect();
+    for removed in previous.allowances().filter(|entry| !retained.contains(&Arc::as_ptr(entry))) {
+        removed.retire();
+        if !labels.contains(&(&removed.subject, removed.kind.name())) {
+            metrics.quota_limited.remove(&label(removed));
+            metrics.quota_waited_seconds.remove(&label(removed));
         }
     }
     // The catalog enforces these two limits, and the proposing node counts their rejections.
-    for (id, account) in &before.tenants {
+    for (id, account) in &previous.tenants {
         let now = state.billing().tenant_quota(*id).map(|quota| (quota.streams, quota.partitions));
         let (streams, partitions) = now.unwrap_or_default();
         for (quota, limit) in [("streams", streams), ("partitions", partitions)] {
@@ -100,57 +100,57 @@ fn follow_quotas(meter: &UsageMeter, state: &Catalog) {
             }
         }
     }
-    show_used(meter, &accounts);
+    set_usage_gauges(meter, &accounts);
 }
 
 /// Computes this node's share of each limit, and reports its demand to the other nodes.
-fn share_quotas(meter: &UsageMeter, sharing: &mut Sharing) {
-    let (table, me, home) = (meter.gateway().quota_table(), meter.me().node, meter.host().home().region);
-    let (accounts, heard, now) = (table.accounts(), table.heard(), table.now());
-    let passed = now.saturating_sub(std::mem::replace(&mut sharing.looked_at, now));
+fn share_quotas(meter: &UsageMeter, sharing: &mut ShareState) {
+    let (table, self_id, home) = (meter.gateway().quota_table(), meter.local_node().node, meter.host().local_origin().region);
+    let (accounts, peer_demands, now) = (table.accounts(), table.peer_demands(), table.now());
+    let elapsed = now.saturating_sub(std::mem::replace(&mut sharing.last_round, now));
     let state = meter.catalog().state();
-    let neighbours = state.nodes().filter(|node| node.region == home).map(|node| node.id);
-    let neighbours: Vec<NodeId> = neighbours.filter(|id| *id != me && meter.region().is_live(*id)).collect();
+    let peers = state.nodes().filter(|node| node.region == home).map(|node| node.id);
+    let peers: Vec<NodeId> = peers.filter(|id| *id != self_id && meter.region().is_live(*id)).collect();
     let mut demands = Vec::new();
     for allowance in accounts.allowances() {
-        let (mut others, mut before) = (Vec::new(), 0);
-        for (node, told) in &heard {
-            let mut told = told.get(&allowance.subject).into_iter().flatten();
-            if let Some(demand) = told.find(|demand| demand.limit == allowance.which as u32) {
+        let (mut others, mut local_index) = (Vec::new(), 0);
+        for (node, reported) in &peer_demands {
+            let mut reported = reported.get(&allowance.subject).into_iter().flatten();
+            if let Some(demand) = reported.find(|demand| demand.limit == allowance.kind as u32) {
                 others.push(demand);
-                before += usize::from(*node < me);
+                local_index += usize::from(*node < self_id);
             }
         }
-        let around = Around { others: &others, before, nodes: neighbours.len() + 1 };
-        let looked = allowance.look(&around, now, passed);
-        demands.extend(looked.demand);
-        if looked.limited > 0 || !looked.waited.is_zero() {
+        let peer_state = PeerDemands { demands: &others, local_index, node_count: peers.len() + 1 };
+        let update = allowance.refresh(&peer_state, now, elapsed);
+        demands.extend(update.demand);
+        if update.limited_count > 0 || !update.waited.is_zero() {
             let (metrics, label) = (meter.metrics(), label(allowance));
-            metrics.quota_limited.get_or_create(&label).inc_by(looked.limited);
-            metrics.quota_waited_seconds.get_or_create(&label).inc_by(looked.waited.as_secs_f64());
+            metrics.quota_limited.get_or_create(&label).inc_by(update.limited_count);
+            metrics.quota_waited_seconds.get_or_create(&label).inc_by(update.waited.as_secs_f64());
         }
     }
-    if std::mem::replace(&mut sharing.has_told, !demands.is_empty()) || sharing.has_told {
-        tell_neighbours(meter, &neighbours, demands, sharing);
+    if std::mem::replace(&mut sharing.reported_demand, !demands.is_empty()) || sharing.reported_demand {
+        broadcast_demands(meter, &peers, demands, sharing);
     }
 }
 
-fn tell_neighbours(
+fn broadcast_demands(
     meter: &UsageMeter,
-    neighbours: &[NodeId],
+    peers: &[NodeId],
     mut demands: Vec<v1::QuotaDemand>,
-    sharing: &mut Sharing,
+    sharing: &mut ShareState,
 ) {
-    if demands.len() > TOLD_AT_MOST {
+    if demands.len() > MAX_REPORTED_DEMANDS {
         demands.sort_by_key(|demand| !demand.reached);
-        demands.truncate(TOLD_AT_MOST);
+        demands.truncate(MAX_REPORTED_DEMANDS);
     }
-    sharing.telling.retain(|_, telling| !telling.is_finished());
-    for &node in neighbours {
-        sharing.telling.entry(node).or_insert_with(|| {
+    sharing.sends.retain(|_, task| !task.is_finished());
+    for &node in peers {
+        sharing.sends.entry(node).or_insert_with(|| {
             let (meter, demands) = (meter.clone(), demands.clone());
             tokio::spawn(async move {
-                if let Err(error) = meter.reads().peers().tell_demand(node, demands).await {
+                if let Err(error) = meter.reads().peers().report_demand(node, demands).await {
                     tracing::debug!(%node, ?error, "failed to send quota usage to a node");
                 }
             })
@@ -158,36 +158,36 @@ fn tell_neighbours(
     }
 }
 
-async fn keep_asking_books(meter: &UsageMeter) {
+async fn run_ledger_polling(meter: &UsageMeter) {
     loop {
-        sleep(ASK_EVERY).await;
+        sleep(LEDGER_POLL_INTERVAL).await;
         let accounts = meter.gateway().quota_table().accounts();
         if !accounts.is_empty() {
             // On failure, the previous values stay in effect.
-            let _ = ask_books(meter, &accounts).await.inspect_err(|error| {
+            let _ = read_ledger(meter, &accounts).await.inspect_err(|error| {
                 tracing::debug!(%error, "failed to read the tenants' stored and mirrored bytes");
             });
-            show_used(meter, &meter.gateway().quota_table().accounts());
+            set_usage_gauges(meter, &meter.gateway().quota_table().accounts());
         }
     }
 }
 
-async fn ask_books(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meridian_wire::ApiError> {
-    let mut booked: Vec<(TenantId, Arc<Allowance>)> = Vec::new();
+async fn read_ledger(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meridian_wire::ApiError> {
+    let mut allowances: Vec<(TenantId, Arc<Allowance>)> = Vec::new();
     for (tenant, account) in &accounts.tenants {
-        let limits = [Limit::Stored, Limit::Mirrored].into_iter().filter_map(|it| account.allowance(it));
-        booked.extend(limits.map(|allowance| (*tenant, allowance.clone())));
+        let limits = [LimitKind::Stored, LimitKind::Mirrored].into_iter().filter_map(|limit| account.allowance(limit));
+        allowances.extend(limits.map(|allowance| (*tenant, allowance.clone())));
     }
-    if booked.is_empty() {
+    if allowances.is_empty() {
         return Ok(());
     }
-    let (region, month) = (meter.host().home().region, Month::of(meter.clock().now()));
+    let (region, month) = (meter.host().local_origin().region, Month::of(meter.clock().now()));
     meter
-        .with_books(move |books| {
-            for (tenant, allowance) in booked {
-                allowance.book(match allowance.which {
-                    Limit::Stored => books.stored_bytes(tenant, region),
-                    _ => u64::try_from(books.transferred(tenant, month)).unwrap_or(u64::MAX),
+        .with_fresh_ledger(move |ledger| {
+            for (tenant, allowance) in allowances {
+                allowance.set_ledger_usage(match allowance.kind {
+                    LimitKind::Stored => ledger.stored_bytes(tenant, region),
+                    _ => u64::try_from(ledger.transferred(tenant, month)).unwrap_or(u64::MAX),
                 });
             }
         })
@@ -195,13 +195,13 @@ async fn ask_books(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meridi
 }
 
 /// Sets the gauges of the limits with the highest usage.
-fn show_used(meter: &UsageMeter, accounts: &Accounts) {
-    let ratio = |allowance: &Allowance| match (allowance.standing().used?, allowance.limit) {
+fn set_usage_gauges(meter: &UsageMeter, accounts: &Accounts) {
+    let ratio = |allowance: &Allowance| match (allowance.status().used?, allowance.limit) {
         (_, 0) => Some(1.0),
         (used, limit) => Some(used as f64 / limit as f64),
     };
-    let mut all: Vec<_> = accounts.allowances().filter_map(|it| Some((it, ratio(it)?))).collect();
-    all.sort_by(|one, other| other.1.total_cmp(&one.1));
-    let shown = all.into_iter().take(SHOWN).map(|(allowance, ratio)| (label(allowance), ratio));
-    meter.metrics().quota_used_ratio.set(shown.collect());
+    let mut ratios: Vec<_> = accounts.allowances().filter_map(|entry| Some((entry, ratio(entry)?))).collect();
+    ratios.sort_by(|left, right| right.1.total_cmp(&left.1));
+    let series = ratios.into_iter().take(MAX_GAUGES).map(|(allowance, ratio)| (label(allowance), ratio));
+    meter.metrics().quota_used_ratio.set(series.collect());
 }

@@ -136,7 +136,7 @@ impl Day {
 }
 
 /// Parses a number of exactly `count` digits.
-fn digits(text: &str, count: usize) -> Option<u32> {
+fn parse_digits(text: &str, count: usize) -> Option<u32> {
     (text.len() == count && text.bytes().all(|byte| byte.is_ascii_digit())).then(|| text.parse().ok())?
 }
 
@@ -145,7 +145,7 @@ impl FromStr for Month {
 
     fn from_str(text: &str) -> Result<Self, DateError> {
         let month = text.split_once('-').and_then(|(year, month)| {
-            let (year, month) = (digits(year, 4)?.checked_sub(FIRST_YEAR)?, digits(month, 2)?);
+            let (year, month) = (parse_digits(year, 4)?.checked_sub(FIRST_YEAR)?, parse_digits(month, 2)?);
             (1..=12).contains(&month).then(|| Self(year * 12 + month - 1))
         });
         month.ok_or_else(|| DateError::Month(text.to_owned()))
@@ -157,10 +157,10 @@ impl FromStr for Day {
 
     fn from_str(text: &str) -> Result<Self, DateError> {
         let parts =
-            text.rsplit_once('-').and_then(|(month, day)| Some((month.parse().ok()?, digits(day, 2)?)));
+            text.rsplit_once('-').and_then(|(month, day)| Some((month.parse().ok()?, parse_digits(day, 2)?)));
         let (month, day): (Month, u32) = parts.ok_or_else(|| DateError::Day(text.to_owned()))?;
-        let found = day.checked_sub(1).and_then(|index| month.days().nth(index as usize));
-        found.ok_or(DateError::NoSuchDay { month, day })
+        let parsed = day.checked_sub(1).and_then(|index| month.days().nth(index as usize));
+        parsed.ok_or(DateError::NoSuchDay { month, day })
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::calendar::{Day, Month};
 use crate::currency::Currency;
-use crate::exact::Fine;
+use crate::exact::FixedPoint;
 use crate::meter::Meter;
 use crate::money::Amount;
 use crate::price::Price;
@@ -18,30 +18,30 @@ pub struct Card {
     /// Sorted and contiguous: each period starts on the day after the previous one ends.
     pub(crate) periods: Vec<Period>,
     /// Sorted by date. Commitments never share a month.
-    pub(crate) commitments: Vec<Pledge>,
+    pub(crate) commitments: Vec<DatedAmount>,
     /// Sorted in the order in which the credits are consumed.
-    pub(crate) credits: Vec<Pledge>,
+    pub(crate) credits: Vec<DatedAmount>,
 }
 
 /// A meter's prices by region. The `None` key applies to all other regions.
 pub(crate) type Prices = BTreeMap<Option<String>, Price>;
 
-pub(crate) fn is_named(prices: &Prices, region: &str) -> bool {
-    prices.keys().any(|named| named.as_deref() == Some(region))
+pub(crate) fn has_regional_price(prices: &Prices, region: &str) -> bool {
+    prices.keys().any(|key| key.as_deref() == Some(region))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Period {
     pub(crate) from: Day,
     pub(crate) until: Day,
-    pub(crate) minimum: Fine,
+    pub(crate) minimum: FixedPoint,
     /// In the order of [`Meter::ALL`].
     pub(crate) prices: [Prices; Meter::ALL.len()],
 }
 
 /// A commitment or a credit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Pledge {
+pub(crate) struct DatedAmount {
     pub(crate) name: String,
     pub(crate) from: Day,
     pub(crate) until: Day,
@@ -88,8 +88,8 @@ impl Card {
     }
 
     /// Whether `region` has its own price on `day`, and therefore its own invoice line.
-    pub fn sets_apart(&self, meter: Meter, region: &str, day: Day) -> bool {
-        self.period(day).is_some_and(|period| is_named(&period.prices[meter as usize], region))
+    pub fn prices_separately(&self, meter: Meter, region: &str, day: Day) -> bool {
+        self.period(day).is_some_and(|period| has_regional_price(&period.prices[meter as usize], region))
     }
 
     /// Returns the regions that have their own price in any period.
@@ -99,27 +99,27 @@ impl Card {
     }
 
     pub(crate) fn period(&self, day: Day) -> Option<&Period> {
-        self.periods.get(self.periods.partition_point(|one| one.until < day)).filter(|one| one.from <= day)
+        self.periods.get(self.periods.partition_point(|period| period.until < day)).filter(|period| period.from <= day)
     }
 
     /// Rejects `new` if it would change the charges of `billed` or an earlier month. Days that had no prices may gain
     /// some, because late usage on those days could not be billed otherwise.
-    pub fn same_through(&self, new: &Self, billed: Month) -> Result<(), CardError> {
-        let (last, open) = (billed.last_day(), billed.next().first_day());
-        let refuse = |what: String, remedy: String| {
+    pub fn check_unchanged_through(&self, new: &Self, billed: Month) -> Result<(), CardError> {
+        let (last, first_open_day) = (billed.last_day(), billed.next().first_day());
+        let reject = |description: String, remedy: String| {
             Err(CardError::new(format!(
-                "{what}, but the months through {billed} are already billed; {remedy}"
+                "{description}, but the months through {billed} are already billed; {remedy}"
             )))
         };
         if self.currency != new.currency {
-            let what = format!("the currency changes from {} to {}", self.currency, new.currency);
-            return refuse(what, "create a separate rate card for the new currency".to_owned());
+            let description = format!("the currency changes from {} to {}", self.currency, new.currency);
+            return reject(description, "create a separate rate card for the new currency".to_owned());
         }
 
-        let edges = self.periods.iter().chain(&new.periods).flat_map(|one| [one.from, one.until.next()]);
+        let boundaries = self.periods.iter().chain(&new.periods).flat_map(|entry| [entry.from, entry.until.next()]);
         let change = |day: Day| match (self.period(day), new.period(day)) {
             (Some(_), None) => Some("the prices are removed".to_owned()),
-            (old, Some(new)) if old.map_or(Fine::ZERO, |old| old.minimum) != new.minimum => {
+            (old, Some(new)) if old.map_or(FixedPoint::ZERO, |old| old.minimum) != new.minimum => {
                 Some("the minimum changes".to_owned())
             }
             (Some(old), Some(new)) => Meter::ALL
@@ -128,32 +128,32 @@ impl Card {
                 .map(|meter| format!("the price of {meter} changes")),
             (None, _) => None,
         };
-        if let Some((day, what)) =
-            edges.filter(|day| *day <= last).filter_map(|day| Some((day, change(day)?))).min()
+        if let Some((day, description)) =
+            boundaries.filter(|day| *day <= last).filter_map(|day| Some((day, change(day)?))).min()
         {
             let remedy =
-                format!("leave those days unchanged, and add a period with `from = {open}` or later");
-            return refuse(format!("{what} on {day}"), remedy);
+                format!("leave those days unchanged, and add a period with `from = {first_open_day}` or later");
+            return reject(format!("{description} on {day}"), remedy);
         }
 
-        let ended = |card: &Self| card.commitments.iter().filter(|one| one.until <= last).cloned().collect();
-        if let Some(name) = first_difference(ended(self), ended(new)) {
-            return refuse(format!("commitment {name:?} changes"), "leave it unchanged".to_owned());
+        let ended_commitments = |card: &Self| card.commitments.iter().filter(|entry| entry.until <= last).cloned().collect();
+        if let Some(name) = first_difference(ended_commitments(self), ended_commitments(new)) {
+            return reject(format!("commitment {name:?} changes"), "leave it unchanged".to_owned());
         }
-        let begun = |card: &Self| {
-            let begun = card.credits.iter().filter(|one| one.from <= last);
-            begun.map(|one| Pledge { until: one.until.min(last), ..one.clone() }).collect()
+        let started_credits = |card: &Self| {
+            let started_credits = card.credits.iter().filter(|entry| entry.from <= last);
+            started_credits.map(|entry| DatedAmount { until: entry.until.min(last), ..entry.clone() }).collect()
         };
-        if let Some(name) = first_difference(begun(self), begun(new)) {
-            let remedy = format!("leave it unchanged, and add another credit with `from = {open}` or later");
-            return refuse(format!("credit {name:?} changes"), remedy);
+        if let Some(name) = first_difference(started_credits(self), started_credits(new)) {
+            let remedy = format!("leave it unchanged, and add another credit with `from = {first_open_day}` or later");
+            return reject(format!("credit {name:?} changes"), remedy);
         }
         Ok(())
     }
 }
 
 /// Returns the name of the first entry that is not in both lists.
-fn first_difference(old: Vec<Pledge>, new: Vec<Pledge>) -> Option<String> {
-    let lone = old.iter().chain(&new).find(|one| !(old.contains(one) && new.contains(one)));
-    lone.map(|one| one.name.clone())
+fn first_difference(old: Vec<DatedAmount>, new: Vec<DatedAmount>) -> Option<String> {
+    let unmatched = old.iter().chain(&new).find(|entry| !(old.contains(entry) && new.contains(entry)));
+    unmatched.map(|entry| entry.name.clone())
 }

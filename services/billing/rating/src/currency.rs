@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::exact::{AmountError, Exact, PLACES, parse_amount};
+use crate::exact::{AmountError, ExactSum, MAX_DIGITS, parse_amount};
 use crate::money::Amount;
 
 /// Currency codes by number of decimals. Never remove or move a code, because old invoices use them.
@@ -46,33 +46,33 @@ impl Currency {
     }
 
     /// Formats an amount with all its decimals, such as `-1200.50`.
-    pub fn write(self, amount: Amount) -> String {
-        let (size, one) = (amount.0.unsigned_abs(), 10u128.pow(self.decimals));
+    pub fn format(self, amount: Amount) -> String {
+        let (magnitude, unit) = (amount.0.unsigned_abs(), 10u128.pow(self.decimals));
         let sign = if amount.0 < 0 { "-" } else { "" };
         match self.decimals as usize {
-            0 => format!("{sign}{size}"),
-            width => format!("{sign}{}.{:0width$}", size / one, size % one),
+            0 => format!("{sign}{magnitude}"),
+            width => format!("{sign}{}.{:0width$}", magnitude / unit, magnitude % unit),
         }
     }
 
     /// The inverse of [`Currency::format`]. An amount more precise than the minor unit is rejected, not rounded.
-    pub fn read(self, text: &str) -> Result<Amount, AmountError> {
+    pub fn parse(self, text: &str) -> Result<Amount, AmountError> {
         let number = parse_amount(text)?.normalize();
         let Self { code: currency, decimals } = self;
         match decimals.checked_sub(number.scale()) {
-            Some(missing) => Ok(Amount(number.mantissa() * 10i128.pow(missing))),
-            None => Err(AmountError::Unpayable { text: text.to_owned(), currency, decimals }),
+            Some(missing_decimals) => Ok(Amount(number.mantissa() * 10i128.pow(missing_decimals))),
+            None => Err(AmountError::TooPrecise { text: text.to_owned(), currency, decimals }),
         }
     }
 
     /// Whether `amount` is small enough to be parsed back after formatting.
-    pub fn holds(self, amount: Amount) -> bool {
-        amount.0.unsigned_abs() < 10u128.pow(PLACES + self.decimals)
+    pub fn is_representable(self, amount: Amount) -> bool {
+        amount.0.unsigned_abs() < 10u128.pow(MAX_DIGITS + self.decimals)
     }
 
     /// Rounds to the minor unit. `None` if the result is too large.
-    pub(crate) fn round(self, exact: Exact) -> Option<Amount> {
-        exact.rounded(self.decimals).map(Amount).filter(|amount| self.holds(*amount))
+    pub(crate) fn round(self, exact: ExactSum) -> Option<Amount> {
+        exact.rounded(self.decimals).map(Amount).filter(|amount| self.is_representable(*amount))
     }
 }
 
@@ -81,10 +81,10 @@ impl FromStr for Currency {
 
     /// Ignores case, because Stripe uses lower-case codes.
     fn from_str(text: &str) -> Result<Self, CurrencyError> {
-        let mut all = CODES
+        let mut currencies = CODES
             .iter()
             .flat_map(|&(decimals, codes)| codes.split(' ').map(move |code| Self { code, decimals }));
-        all.find(|one| one.code.eq_ignore_ascii_case(text)).ok_or_else(|| CurrencyError(text.to_owned()))
+        currencies.find(|currency| currency.code.eq_ignore_ascii_case(text)).ok_or_else(|| CurrencyError(text.to_owned()))
     }
 }
 

@@ -6,23 +6,23 @@ use std::str::FromStr;
 use rust_decimal::Decimal;
 
 /// The maximum number of digits on each side of the decimal point.
-pub(crate) const PLACES: u32 = 18;
-const ONE: u128 = 10u128.pow(PLACES);
+pub(crate) const MAX_DIGITS: u32 = 18;
+const ONE: u128 = 10u128.pow(MAX_DIGITS);
 
 /// An error from parsing an amount.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AmountError {
     #[error("invalid number {0:?}: expected only digits and an optional decimal point, such as 1200.50")]
-    NoNumber(String),
+    NotANumber(String),
     #[error("{0} is too large; a number can have at most 18 digits before the decimal point")]
     TooLarge(String),
     #[error("{0} has too many digits; a number can have at most 18 after the decimal point, and 28 in total")]
-    TooFine(String),
+    TooManyDigits(String),
     #[error("{0} must not be negative; use a credit to reduce an invoice")]
     Negative(String),
     /// The amount is more precise than the currency's minor unit.
     #[error("{text} is too precise for {currency}, which has {decimals} decimal places; round it")]
-    Unpayable {
+    TooPrecise {
         /// The amount as it was written.
         text: String,
         /// The currency's code.
@@ -35,43 +35,43 @@ pub enum AmountError {
 /// Parses `12`, `-0.50` or `4e-7` exactly, preserving the number of decimals.
 pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
     let text = text.trim();
-    let no_number = || AmountError::NoNumber(text.to_owned());
+    let not_a_number = || AmountError::NotANumber(text.to_owned());
     let (base, exponent) = match text.split_once(['e', 'E']) {
-        Some((base, exponent)) => (base, exponent.parse::<i16>().map_err(|_| no_number())?),
+        Some((base, exponent)) => (base, exponent.parse::<i16>().map_err(|_| not_a_number())?),
         None => (text, 0),
     };
     let unsigned = base.strip_prefix(['-', '+']).unwrap_or(base);
     let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
     let mut digits = [whole, fraction].concat();
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(no_number());
+        return Err(not_a_number());
     }
     let mut scale = fraction.len() as i64 - i64::from(exponent);
-    while scale > i64::from(PLACES) && digits.ends_with('0') {
+    while scale > i64::from(MAX_DIGITS) && digits.ends_with('0') {
         digits.pop();
         scale -= 1;
     }
     let digits = digits.trim_start_matches('0');
     if digits.is_empty() {
-        return Ok(Decimal::new(0, scale.clamp(0, PLACES.into()) as u32));
+        return Ok(Decimal::new(0, scale.clamp(0, MAX_DIGITS.into()) as u32));
     }
-    if digits.len() as i64 - scale > i64::from(PLACES) {
+    if digits.len() as i64 - scale > i64::from(MAX_DIGITS) {
         return Err(AmountError::TooLarge(text.to_owned()));
     }
-    let too_fine = || AmountError::TooFine(text.to_owned());
-    if scale > i64::from(PLACES) || digits.len() > 28 {
-        return Err(too_fine());
+    let too_many_digits = || AmountError::TooManyDigits(text.to_owned());
+    if scale > i64::from(MAX_DIGITS) || digits.len() > 28 {
+        return Err(too_many_digits());
     }
-    let size = digits.parse::<i128>().map_err(|_| too_fine())? * 10i128.pow((-scale).max(0) as u32);
-    let signed = if base.starts_with('-') { -size } else { size };
-    Decimal::try_from_i128_with_scale(signed, scale.max(0) as u32).map_err(|_| too_fine())
+    let magnitude = digits.parse::<i128>().map_err(|_| too_many_digits())? * 10i128.pow((-scale).max(0) as u32);
+    let signed = if base.starts_with('-') { -magnitude } else { magnitude };
+    Decimal::try_from_i128_with_scale(signed, scale.max(0) as u32).map_err(|_| too_many_digits())
 }
 
 /// A non-negative number from a rate card, in units of 10⁻¹⁸.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Fine(pub(crate) u128);
+pub(crate) struct FixedPoint(pub(crate) u128);
 
-impl Fine {
+impl FixedPoint {
     pub(crate) const ZERO: Self = Self(0);
 
     /// Multiplies by `size`, rounding down. Saturates on overflow, which gives a threshold that usage never reaches.
@@ -80,31 +80,31 @@ impl Fine {
     }
 }
 
-impl FromStr for Fine {
+impl FromStr for FixedPoint {
     type Err = AmountError;
 
     fn from_str(text: &str) -> Result<Self, AmountError> {
         let number = parse_amount(text)?;
-        let size = u128::try_from(number.mantissa()).map_err(|_| AmountError::Negative(text.to_owned()))?;
-        Ok(Self(size * 10u128.pow(PLACES - number.scale())))
+        let magnitude = u128::try_from(number.mantissa()).map_err(|_| AmountError::Negative(text.to_owned()))?;
+        Ok(Self(magnitude * 10u128.pow(MAX_DIGITS - number.scale())))
     }
 }
 
-impl fmt::Display for Fine {
+impl fmt::Display for FixedPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&decimal(self.0 / ONE, self.0 % ONE, PLACES))
+        f.write_str(&format_decimal(self.0 / ONE, self.0 % ONE, MAX_DIGITS))
     }
 }
 
 /// Formats `whole.fraction` without trailing zeros.
-pub(crate) fn decimal(whole: u128, fraction: u128, places: u32) -> String {
+pub(crate) fn format_decimal(whole: u128, fraction: u128, places: u32) -> String {
     let text = format!("{whole}.{fraction:0width$}", width = places as usize);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
 /// Returns `number × numerator / denominator`, rounded down and saturating. Returns 0 if `denominator` is 0.
-pub fn scaled(number: u128, by: u128, of: u128) -> u128 {
-    if of == 0 { 0 } else { mul_div(number, by, of).map_or(u128::MAX, |(quotient, _)| quotient) }
+pub fn scaled(number: u128, numerator: u128, denominator: u128) -> u128 {
+    if denominator == 0 { 0 } else { mul_div(number, numerator, denominator).map_or(u128::MAX, |(quotient, _)| quotient) }
 }
 
 /// The quotient and the remainder of `a × b / divisor`, if the quotient fits.
@@ -130,38 +130,38 @@ pub(crate) fn mul_div(a: u128, b: u128, divisor: u128) -> Option<(u128, u128)> {
 
 /// An unrounded sum of money: `units + remainder / divisor`, in units of 10⁻¹⁸.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Exact {
+pub(crate) struct ExactSum {
     /// `None` after an overflow.
-    fine: Option<u128>,
+    units: Option<u128>,
     remainder: u128,
     divisor: u128,
 }
 
-impl Exact {
+impl ExactSum {
     /// Creates a zero sum for prices that are quoted per `divisor` counted units.
-    pub(crate) fn per(divisor: u128) -> Self {
-        Self { fine: Some(0), remainder: 0, divisor }
+    pub(crate) fn with_divisor(divisor: u128) -> Self {
+        Self { units: Some(0), remainder: 0, divisor }
     }
 
     /// Adds `price × count / divisor`.
-    pub(crate) fn add_part(&mut self, price: Fine, count: u128) {
-        self.fine = self.fine.zip(mul_div(price.0, count, self.divisor)).and_then(|(fine, (more, rest))| {
-            let remainder = self.remainder + rest;
+    pub(crate) fn add_fraction(&mut self, price: FixedPoint, count: u128) {
+        self.units = self.units.zip(mul_div(price.0, count, self.divisor)).and_then(|(units, (quotient, leftover))| {
+            let remainder = self.remainder + leftover;
             self.remainder = remainder % self.divisor;
-            fine.checked_add(more)?.checked_add(remainder / self.divisor)
+            units.checked_add(quotient)?.checked_add(remainder / self.divisor)
         });
     }
 
     /// Adds `price × times`.
-    pub(crate) fn add_whole(&mut self, price: Fine, times: u128) {
-        self.fine = self.fine.and_then(|fine| fine.checked_add(price.0.checked_mul(times)?));
+    pub(crate) fn add_multiple(&mut self, price: FixedPoint, times: u128) {
+        self.units = self.units.and_then(|units| units.checked_add(price.0.checked_mul(times)?));
     }
 
     /// Rounds half to even, to units of 10^-`decimals`. This is the only place where money is rounded.
     pub(crate) fn rounded(self, decimals: u32) -> Option<i128> {
-        let (fine, step) = (self.fine?, 10u128.pow(PLACES - decimals));
-        let (steps, rest) = (fine / step, fine % step);
-        let up = rest > step / 2 || (rest == step / 2 && (self.remainder > 0 || steps % 2 == 1));
-        i128::try_from(steps + u128::from(up)).ok()
+        let (units, step) = (self.units?, 10u128.pow(MAX_DIGITS - decimals));
+        let (steps, leftover) = (units / step, units % step);
+        let round_up = leftover > step / 2 || (leftover == step / 2 && (self.remainder > 0 || steps % 2 == 1));
+        i128::try_from(steps + u128::from(round_up)).ok()
     }
 }

@@ -22,23 +22,23 @@ impl Amount {
 
 /// Splits `total` in proportion to `weights`, so that the parts sum to it exactly. Each part is rounded towards 0, and
 /// the leftover goes to the largest remainders, earliest first. If all weights are 0, the split is even.
-pub fn split(whole: Amount, weights: &[u128]) -> Vec<Amount> {
+pub fn split(total: Amount, weights: &[u128]) -> Vec<Amount> {
     let sum_at = |shift: u32| weights.iter().try_fold(0u128, |sum, weight| sum.checked_add(weight >> shift));
     let (shift, sum) = sum_at(0).map_or_else(|| (64, sum_at(64).unwrap_or(u128::MAX)), |sum| (0, sum));
-    let size = whole.0.unsigned_abs();
+    let magnitude = total.0.unsigned_abs();
     let share = |weight: &u128| match sum {
-        0 => mul_div(size, 1, weights.len() as u128),
-        _ => mul_div(size, weight >> shift, sum),
+        0 => mul_div(magnitude, 1, weights.len() as u128),
+        _ => mul_div(magnitude, weight >> shift, sum),
     };
     let mut parts: Vec<(u128, u128)> =
         weights.iter().map(|weight| share(weight).unwrap_or_default()).collect();
-    let left = size - parts.iter().map(|(part, _)| part).sum::<u128>();
+    let leftover = magnitude - parts.iter().map(|(part, _)| part).sum::<u128>();
     let mut order: Vec<usize> = (0..parts.len()).collect();
-    order.sort_by_key(|&at| Reverse(parts[at].1));
-    for at in order.into_iter().take(left as usize) {
-        parts[at].0 += 1;
+    order.sort_by_key(|&index| Reverse(parts[index].1));
+    for index in order.into_iter().take(leftover as usize) {
+        parts[index].0 += 1;
     }
-    parts.into_iter().map(|(part, _)| Amount((part as i128).wrapping_mul(whole.0.signum()))).collect()
+    parts.into_iter().map(|(part, _)| Amount((part as i128).wrapping_mul(total.0.signum()))).collect()
 }
 
 impl Add for Amount {
@@ -72,7 +72,7 @@ impl Neg for Amount {
 }
 
 impl Sum for Amount {
-    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
-        all.fold(Self::ZERO, Add::add)
+    fn sum<I: Iterator<Item = Self>>(amounts: I) -> Self {
+        amounts.fold(Self::ZERO, Add::add)
     }
 }

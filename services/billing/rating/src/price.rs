@@ -1,89 +1,89 @@
 //! Pricing models, and the cost of a range of a month's usage under one price.
 
 use crate::calendar::Month;
-use crate::exact::{Exact, Fine};
+use crate::exact::{ExactSum, FixedPoint};
 use crate::meter::Counted;
 use crate::unit::Unit;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Price {
     pub(crate) unit: Unit,
-    pub(crate) free: Fine,
-    pub(crate) model: Model,
+    pub(crate) free: FixedPoint,
+    pub(crate) model: PricingModel,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Model {
-    Flat(Fine),
+pub(crate) enum PricingModel {
+    Flat(FixedPoint),
     Graduated(Vec<Tier>),
     Volume(Vec<Tier>),
-    Package { size: Fine, price: Fine },
+    Package { size: FixedPoint, price: FixedPoint },
 }
 
 /// A tier starts where the previous one ends. Only the last tier has no upper limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tier {
-    pub(crate) up_to: Option<Fine>,
-    pub(crate) price: Fine,
-    pub(crate) flat: Fine,
+    pub(crate) up_to: Option<FixedPoint>,
+    pub(crate) price: FixedPoint,
+    pub(crate) flat_fee: FixedPoint,
 }
 
 /// The position of some days' usage within the month's cumulative usage.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stretch {
+pub(crate) struct UsageRange {
     /// The usage before these days.
     pub(crate) from: Counted,
     /// The usage up to and including these days.
     pub(crate) to: Counted,
-    pub(crate) all: Counted,
+    pub(crate) month_total: Counted,
 }
 
 impl Price {
     /// Returns the cost of `used` and the steps that explain it. Consecutive ranges cost exactly as much as their
     /// union.
-    pub(crate) fn cost(&self, used: Stretch, month: Month) -> (Exact, Vec<String>) {
+    pub(crate) fn cost(&self, used: UsageRange, month: Month) -> (ExactSum, Vec<String>) {
         let size = self.unit.size(month);
-        let shown = |counted| format!("{} {}", self.unit.quantity(counted, month), self.unit);
-        let (mut cost, mut steps) = (Exact::per(size), Vec::new());
+        let format_quantity = |counted| format!("{} {}", self.unit.quantity(counted, month), self.unit);
+        let (mut cost, mut steps) = (ExactSum::with_divisor(size), Vec::new());
 
         let free = self.free.times(size);
-        let [from, to, all] = [used.from, used.to, used.all].map(|counted| counted.saturating_sub(free));
+        let [from, to, month_total] = [used.from, used.to, used.month_total].map(|counted| counted.saturating_sub(free));
         if used.from < free {
-            steps.push(format!("{} free", shown(used.to.min(free) - used.from)));
+            steps.push(format!("{} free", format_quantity(used.to.min(free) - used.from)));
         }
         if from == to {
             return (cost, steps);
         }
 
         match &self.model {
-            Model::Flat(price) => {
-                cost.add_part(*price, to - from);
-                steps.push(format!("{} × {price}", shown(to - from)));
+            PricingModel::Flat(price) => {
+                cost.add_fraction(*price, to - from);
+                steps.push(format!("{} × {price}", format_quantity(to - from)));
             }
-            Model::Package { size: units, price } => {
+            PricingModel::Package { size: units, price } => {
                 let package = units.times(size).max(1);
-                let begun = to.div_ceil(package) - from.div_ceil(package);
-                cost.add_whole(*price, begun);
-                let name = if begun == 1 { "package" } else { "packages" };
-                steps.push(format!("{begun} {name} of {units} {} × {price}", self.unit));
+                let started = to.div_ceil(package) - from.div_ceil(package);
+                cost.add_multiple(*price, started);
+                let name = if started == 1 { "package" } else { "packages" };
+                steps.push(format!("{started} {name} of {units} {} × {price}", self.unit));
             }
-            Model::Graduated(tiers) | Model::Volume(tiers) => {
-                let by_volume = matches!(self.model, Model::Volume(_));
+            PricingModel::Graduated(tiers) | PricingModel::Volume(tiers) => {
+                let by_volume = matches!(self.model, PricingModel::Volume(_));
                 let mut start = 0;
                 for (number, tier) in (1..).zip(tiers) {
                     let end = tier.up_to.map_or(Counted::MAX, |up_to| up_to.times(size));
-                    let inside = match by_volume {
+                    let in_tier = match by_volume {
                         false => to.min(end).saturating_sub(from.max(start)),
-                        true if start < all && all <= end => to - from,
+                        true if start < month_total && month_total <= end => to - from,
                         true => 0,
                     };
-                    if inside > 0 {
-                        cost.add_part(tier.price, inside);
-                        steps.push(format!("tier {number}: {} × {}", shown(inside), tier.price));
+                    if in_tier > 0 {
+                        cost.add_fraction(tier.price, in_tier);
+                        steps.push(format!("tier {number}: {} × {}", format_quantity(in_tier), tier.price));
                         // The flat fee is charged to the days on which the tier is reached.
-                        if tier.flat > Fine::ZERO && from <= start && start < to {
-                            cost.add_whole(tier.flat, 1);
-                            steps.push(format!("tier {number}: flat fee of {}", tier.flat));
+                        if tier.flat_fee > FixedPoint::ZERO && from <= start && start < to {
+                            cost.add_multiple(tier.flat_fee, 1);
+                            steps.push(format!("tier {number}: flat fee of {}", tier.flat_fee));
                         }
                     }
                     start = end;

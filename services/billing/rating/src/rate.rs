@@ -3,22 +3,22 @@
 use std::collections::BTreeMap;
 
 use crate::calendar::{Day, Month};
-use crate::card::{Card, Prices, is_named};
+use crate::card::{Card, Prices, has_regional_price};
 use crate::currency::Currency;
-use crate::exact::Exact;
+use crate::exact::ExactSum;
 use crate::meter::{Counted, Meter};
 use crate::money::Amount;
-use crate::price::Stretch;
+use crate::price::UsageRange;
 use crate::unit::Unit;
 
-type ByDay = [Counted; 31];
+type DailyCounts = [Counted; 31];
 
 /// One organisation's usage in a month, by meter, region and day.
 #[derive(Clone, Debug)]
 pub struct MonthUsage<'a> {
     month: Month,
     /// In the order of [`Meter::ALL`].
-    meters: [BTreeMap<&'a str, ByDay>; Meter::ALL.len()],
+    meters: [BTreeMap<&'a str, DailyCounts>; Meter::ALL.len()],
 }
 
 impl<'a> MonthUsage<'a> {
@@ -52,8 +52,8 @@ pub enum Item {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Charge {
     pub item: Item,
-    pub first: Day,
-    pub last: Day,
+    pub first_day: Day,
+    pub last_day: Day,
     /// For a usage charge, the quantity and the unit of its price.
     pub used: Option<(Counted, Unit)>,
     /// The rounded amount. Negative for a credit.
@@ -64,11 +64,11 @@ pub struct Charge {
 
 /// The state that an organisation's earlier months carry into the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Carried {
+pub struct CarryOver {
     /// Usage, minimums and shortfalls that were billed early, which count towards commitments.
     spent: BTreeMap<(Currency, Month), Amount>,
     /// The amount used of each credit, by name.
-    taken: BTreeMap<(Currency, String), Amount>,
+    credits_used: BTreeMap<(Currency, String), Amount>,
     /// Months that another cluster has invoiced.
     invoiced: BTreeMap<(Currency, Month), InvoicedMonth>,
 }
@@ -91,10 +91,10 @@ pub struct InvoicedMonth {
     pub shortfall: Amount,
 }
 
-impl From<Invoiced> for Carried {
+impl From<Invoiced> for CarryOver {
     fn from(Invoiced { months, credits }: Invoiced) -> Self {
         let spent = months.iter().map(|(key, month)| (*key, month.usage + month.shortfall)).collect();
-        Self { spent, taken: credits, invoiced: months }
+        Self { spent, credits_used: credits, invoiced: months }
     }
 }
 
@@ -134,7 +134,7 @@ impl Card {
         &self,
         usage: &MonthUsage,
         terms: Terms,
-        carried: &mut Carried,
+        carry_over: &mut CarryOver,
     ) -> Result<Vec<Charge>, RateError> {
         let (month, currency) = (usage.month, self.currency);
         let mut charges = Vec::new();
@@ -142,83 +142,83 @@ impl Card {
             self.rate_meter(meter, usage, &mut charges)?;
         }
         let total = |charges: &[Charge]| charges.iter().map(|charge| charge.amount).sum::<Amount>();
-        let (first, last) = (month.first_day(), month.last_day());
-        let of_month =
-            |item, amount, step| Charge { item, first, last, used: None, amount, steps: vec![step] };
-        let write = |amount| currency.write(amount);
+        let (first_day, last_day) = (month.first_day(), month.last_day());
+        let month_charge =
+            |item, amount, step| Charge { item, first_day, last_day, used: None, amount, steps: vec![step] };
+        let format_amount = |amount| currency.format(amount);
 
         let used = total(&charges);
-        let mut spent = if let Some(invoiced) = carried.invoiced.get(&(currency, month)) {
+        let mut spent = if let Some(invoiced) = carry_over.invoiced.get(&(currency, month)) {
             // The month's minimum is already invoiced, and further usage first uses up the shortfall that was paid.
             let covered = used.min(invoiced.shortfall);
             if covered > Amount::ZERO {
                 let step =
-                    format!("{} was invoiced beyond usage before the restore", write(invoiced.shortfall));
-                charges.push(of_month(Item::Minimum, -covered, step));
+                    format!("{} was invoiced beyond usage before the restore", format_amount(invoiced.shortfall));
+                charges.push(month_charge(Item::Minimum, -covered, step));
             }
             invoiced.usage + used.max(invoiced.shortfall)
         } else {
             let minimum = if terms == Terms::UsageOnly { Amount::ZERO } else { self.minimum(month)? };
             if used < minimum {
-                let step = format!("minimum of {}, less {} for usage", write(minimum), write(used));
-                charges.push(of_month(Item::Minimum, minimum - used, step));
+                let step = format!("minimum of {}, less {} for usage", format_amount(minimum), format_amount(used));
+                charges.push(month_charge(Item::Minimum, minimum - used, step));
             }
             used.max(minimum)
         };
 
-        let due = self.commitments.iter().find(|one| match terms {
-            Terms::All => one.until == last,
-            Terms::Final => one.from <= first && last <= one.until,
+        let due = self.commitments.iter().find(|entry| match terms {
+            Terms::All => entry.until == last_day,
+            Terms::Final => entry.from <= first_day && last_day <= entry.until,
             Terms::UsageOnly => false,
         });
-        if let Some(ending) = due {
-            let before = carried.spent.range((currency, ending.from.month())..(currency, month));
-            let all = spent + before.map(|(_, spent)| *spent).sum();
-            if all < ending.amount {
+        if let Some(commitment) = due {
+            let earlier_months = carry_over.spent.range((currency, commitment.from.month())..(currency, month));
+            let total_spent = spent + earlier_months.map(|(_, spent)| *spent).sum();
+            if total_spent < commitment.amount {
                 let step = format!(
                     "{} committed since {}, less {} spent",
-                    write(ending.amount),
-                    ending.from,
-                    write(all)
+                    format_amount(commitment.amount),
+                    commitment.from,
+                    format_amount(total_spent)
                 );
-                charges.push(of_month(Item::Commitment(ending.name.clone()), ending.amount - all, step));
+                charges.push(month_charge(Item::Commitment(commitment.name.clone()), commitment.amount - total_spent, step));
                 // If the organisation stays after all, the commitment's last month must not bill this again.
-                if last < ending.until {
-                    spent += ending.amount - all;
+                if last_day < commitment.until {
+                    spent += commitment.amount - total_spent;
                 }
             }
         }
         let mut owed = total(&charges);
-        if !currency.holds(owed) {
+        if !currency.is_representable(owed) {
             return Err(RateError::TooLarge(month));
         }
 
-        carried.spent.insert((currency, month), spent);
-        for credit in self.credits.iter().filter(|one| one.from <= last && first <= one.until) {
-            let taken = carried.taken.entry((currency, credit.name.clone())).or_default();
-            let take = owed.min(credit.amount - *taken);
-            if take > Amount::ZERO {
-                *taken += take;
-                owed = owed - take;
-                let step = format!("of {}; {} is left", write(credit.amount), write(credit.amount - *taken));
-                charges.push(of_month(Item::Credit(credit.name.clone()), -take, step));
+        carry_over.spent.insert((currency, month), spent);
+        for credit in self.credits.iter().filter(|entry| entry.from <= last_day && first_day <= entry.until) {
+            let credit_used = carry_over.credits_used.entry((currency, credit.name.clone())).or_default();
+            let applied = owed.min(credit.amount - *credit_used);
+            if applied > Amount::ZERO {
+                *credit_used += applied;
+                owed = owed - applied;
+                let step = format!("of {}; {} is left", format_amount(credit.amount), format_amount(credit.amount - *credit_used));
+                charges.push(month_charge(Item::Credit(credit.name.clone()), -applied, step));
             }
         }
         Ok(charges)
     }
 
     fn minimum(&self, month: Month) -> Result<Amount, RateError> {
-        let mut minimum = Exact::per(month.length() as u128);
+        let mut minimum = ExactSum::with_divisor(month.length() as u128);
         month
             .days()
             .filter_map(|day| self.period(day))
-            .for_each(|period| minimum.add_part(period.minimum, 1));
+            .for_each(|period| minimum.add_fraction(period.minimum, 1));
         self.currency.round(minimum).ok_or(RateError::TooLarge(month))
     }
 
     /// Groups consecutive days with the same prices for `meter` into runs, even across periods. Each run is billed as
     /// one line.
-    fn runs(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&Prices>)> {
+    fn price_runs(&self, meter: Meter, month: Month) -> Vec<(Day, Day, Option<&Prices>)> {
         let mut runs: Vec<(Day, Day, Option<&Prices>)> = Vec::new();
         let mut first = month.first_day();
         while first.month() == month {
@@ -244,40 +244,40 @@ impl Card {
         if regions.is_empty() {
             return Ok(());
         }
-        for (first, last, prices) in self.runs(meter, month) {
+        for (first_day, last_day, prices) in self.price_runs(meter, month) {
             let Some(prices) = prices else {
-                if regions.values().any(|days| days[first.index()] > 0) {
-                    return Err(RateError::Uncovered { meter, day: first });
+                if regions.values().any(|days| days[first_day.index()] > 0) {
+                    return Err(RateError::Uncovered { meter, day: first_day });
                 }
                 continue;
             };
-            let mut stretches: BTreeMap<Option<&str>, Stretch> = BTreeMap::new();
+            let mut ranges: BTreeMap<Option<&str>, UsageRange> = BTreeMap::new();
             for (&region, days) in regions {
-                let own = is_named(prices, region);
+                let is_regional = has_regional_price(prices, region);
                 let sum =
-                    stretches.entry(own.then_some(region)).or_insert(Stretch { from: 0, to: 0, all: 0 });
+                    ranges.entry(is_regional.then_some(region)).or_insert(UsageRange { from: 0, to: 0, month_total: 0 });
                 let add = |sum: Counted, days: &[Counted]| {
                     days.iter()
                         .try_fold(sum, |sum, day| sum.checked_add(*day))
                         .ok_or(RateError::TooLarge(month))
                 };
-                *sum = Stretch {
-                    from: add(sum.from, &days[..first.index()])?,
-                    to: add(sum.to, &days[..=last.index()])?,
-                    all: add(sum.all, days)?,
+                *sum = UsageRange {
+                    from: add(sum.from, &days[..first_day.index()])?,
+                    to: add(sum.to, &days[..=last_day.index()])?,
+                    month_total: add(sum.month_total, days)?,
                 };
             }
-            for (region, stretch) in stretches.into_iter().filter(|(_, stretch)| stretch.from < stretch.to) {
+            for (region, range) in ranges.into_iter().filter(|(_, range)| range.from < range.to) {
                 let region = region.map(str::to_owned);
                 let (unit, amount, steps) = match prices.get(&region) {
-                    None => (Unit::usual(meter), Amount::ZERO, vec!["no price".to_owned()]),
+                    None => (Unit::default_for(meter), Amount::ZERO, vec!["no price".to_owned()]),
                     Some(price) => {
-                        let (cost, steps) = price.cost(stretch, month);
+                        let (cost, steps) = price.cost(range, month);
                         (price.unit, self.currency.round(cost).ok_or(RateError::TooLarge(month))?, steps)
                     }
                 };
-                let used = Some((stretch.to - stretch.from, unit));
-                charges.push(Charge { item: Item::Usage(meter, region), first, last, used, amount, steps });
+                let used = Some((range.to - range.from, unit));
+                charges.push(Charge { item: Item::Usage(meter, region), first_day, last_day, used, amount, steps });
             }
         }
         Ok(())

@@ -13,14 +13,14 @@ pub(crate) struct Section<'a> {
     text: &'a str,
     table: &'a DeTable<'a>,
     /// The byte offset of the table in `text`.
-    at: usize,
+    offset: usize,
     /// Names the table in errors, such as "a price".
-    what: &'static str,
+    description: &'static str,
 }
 
-pub(crate) fn error_at(text: &str, at: usize, message: impl Into<String>) -> CardError {
-    let breaks = text.bytes().take(at).filter(|byte| *byte == b'\n').count();
-    CardError { line: Some(breaks + 1), message: message.into() }
+pub(crate) fn error_at(text: &str, offset: usize, message: impl Into<String>) -> CardError {
+    let newlines = text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+    CardError { line: Some(newlines + 1), message: message.into() }
 }
 
 impl<'a> Section<'a> {
@@ -28,26 +28,26 @@ impl<'a> Section<'a> {
     pub(crate) fn new(
         text: &'a str,
         table: &'a DeTable<'a>,
-        at: usize,
-        what: &'static str,
+        offset: usize,
+        description: &'static str,
         keys: &[&str],
     ) -> Result<Self, CardError> {
         let unknown = table.keys().filter(|key| !keys.contains(&&**key.get_ref()));
         if let Some(key) = unknown.min_by_key(|key| key.span().start) {
             let name: &str = key.get_ref();
-            let near =
-                keys.iter().find(|known| strsim::damerau_levenshtein(known, &name.to_lowercase()) <= 1);
-            let remedy = match near {
-                Some(near) => format!("did you mean `{near}`?"),
-                None => format!("valid keys are {}", listed(keys.iter().map(|known| format!("`{known}`")))),
+            let suggestion =
+                keys.iter().find(|valid_key| strsim::damerau_levenshtein(valid_key, &name.to_lowercase()) <= 1);
+            let remedy = match suggestion {
+                Some(suggestion) => format!("did you mean `{suggestion}`?"),
+                None => format!("valid keys are {}", listed(keys.iter().map(|valid_key| format!("`{valid_key}`")))),
             };
             return Err(error_at(
                 text,
                 key.span().start,
-                format!("unknown key {name:?} in {what}; {remedy}"),
+                format!("unknown key {name:?} in {description}; {remedy}"),
             ));
         }
-        Ok(Self { text, table, at, what })
+        Ok(Self { text, table, offset, description })
     }
 
     fn value(&self, key: &str) -> Option<&'a Spanned<DeValue<'a>>> {
@@ -60,7 +60,7 @@ impl<'a> Section<'a> {
 
     /// Creates an error at the line of `key`, or of the section if the key is absent.
     pub(crate) fn error(&self, key: &str, message: impl Into<String>) -> CardError {
-        error_at(self.text, self.value(key).map_or(self.at, |value| value.span().start), message)
+        error_at(self.text, self.value(key).map_or(self.offset, |value| value.span().start), message)
     }
 
     /// Parses an optional value, whether quoted or not.
@@ -74,7 +74,7 @@ impl<'a> Section<'a> {
             Some(DeValue::Boolean(_) | DeValue::Array(_) | DeValue::Table(_)) => {
                 return Err(self.error(
                     key,
-                    format!("`{key}` of {} must be a single number, date or string", self.what),
+                    format!("`{key}` of {} must be a single number, date or string", self.description),
                 ));
             }
         };
@@ -82,25 +82,25 @@ impl<'a> Section<'a> {
     }
 
     /// Parses a required value.
-    pub(crate) fn need<T: FromStr<Err: Display>>(&self, key: &str, example: &str) -> Result<T, CardError> {
+    pub(crate) fn require<T: FromStr<Err: Display>>(&self, key: &str, example: &str) -> Result<T, CardError> {
         let missing = || {
-            self.error(key, format!("{} requires `{key}`; for example, add `{key} = {example}`", self.what))
+            self.error(key, format!("{} requires `{key}`; for example, add `{key} = {example}`", self.description))
         };
         self.get(key)?.ok_or_else(missing)
     }
 
     /// Returns the tables under `key`, which may be an array of tables or a single table.
-    pub(crate) fn list(&self, key: &str, what: &'static str, keys: &[&str]) -> Result<Vec<Self>, CardError> {
+    pub(crate) fn list(&self, key: &str, description: &'static str, keys: &[&str]) -> Result<Vec<Self>, CardError> {
         let section =
             |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {
-                DeValue::Table(table) => Self::new(self.text, table, value.span().start, what, keys),
+                DeValue::Table(table) => Self::new(self.text, table, value.span().start, description, keys),
                 _ => Err(self
                     .error(key, format!("`{key}` must be a list of tables with keys such as `{}`", keys[0]))),
             };
         match self.value(key) {
             None => Ok(Vec::new()),
             Some(value) => match value.get_ref() {
-                DeValue::Array(all) => all.iter().map(section).collect(),
+                DeValue::Array(items) => items.iter().map(section).collect(),
                 _ => Ok(vec![section(value)?]),
             },
         }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::calendar::Month;
-use crate::exact::{decimal, scaled};
+use crate::exact::{format_decimal, scaled};
 use crate::meter::{Counted, Meter};
 
 type Scale = (&'static str, Counted);
@@ -32,13 +32,13 @@ const REQUESTS: [Scale; 4] = [
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Span {
+enum TimeUnit {
     Hour,
     Day,
     Month,
 }
 
-impl Span {
+impl TimeUnit {
     const ALL: [Self; 3] = [Self::Hour, Self::Day, Self::Month];
 
     fn as_str(self) -> &'static str {
@@ -62,7 +62,7 @@ impl Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unit {
     scale: Scale,
-    span: Option<Span>,
+    span: Option<TimeUnit>,
 }
 
 impl Unit {
@@ -73,20 +73,20 @@ impl Unit {
             Meter::Requests => (&REQUESTS, text, None),
             Meter::Storage | Meter::Streams => {
                 let (name, span) = text.split_once('-')?;
-                let span = Span::ALL.into_iter().find(|one| one.as_str() == singular(span))?;
+                let span = TimeUnit::ALL.into_iter().find(|candidate| candidate.as_str() == singular(span))?;
                 (if meter == Meter::Storage { &BYTES } else { &STREAMS }, name, Some(span))
             }
         };
-        let scale = scales.iter().find(|(known, _)| singular(known) == singular(name))?;
+        let scale = scales.iter().find(|(scale_name, _)| singular(scale_name) == singular(name))?;
         Some(Self { scale: *scale, span })
     }
 
     /// Returns the display unit for a meter that has no price.
-    pub fn usual(meter: Meter) -> Self {
+    pub fn default_for(meter: Meter) -> Self {
         match meter {
             Meter::Ingress | Meter::Egress | Meter::Transfer => Self { scale: GIB, span: None },
-            Meter::Storage => Self { scale: GIB, span: Some(Span::Month) },
-            Meter::Streams => Self { scale: STREAMS[0], span: Some(Span::Hour) },
+            Meter::Storage => Self { scale: GIB, span: Some(TimeUnit::Month) },
+            Meter::Streams => Self { scale: STREAMS[0], span: Some(TimeUnit::Hour) },
             Meter::Requests => Self { scale: REQUESTS[0], span: None },
         }
     }
@@ -112,7 +112,7 @@ impl Unit {
     pub fn quantity(self, counted: Counted, month: Month) -> String {
         let size = self.size(month);
         let places = if counted < size / 1_000 { 12 } else { 6 };
-        decimal(counted / size, scaled(counted % size, 10u128.pow(places), size), places)
+        format_decimal(counted / size, scaled(counted % size, 10u128.pow(places), size), places)
     }
 }
 

@@ -19,10 +19,10 @@ pub enum SinkError {
     Consume(#[from] ConsumeError),
     /// The region is missing part of the usage stream.
     #[error("{0}")]
-    Lacking(String),
+    MissingFrames(String),
     /// The receiver did not accept the records before the retry timeout.
     #[error("{0}")]
-    GivenUp(String),
+    DeliveryFailed(String),
 }
 
 impl SinkError {

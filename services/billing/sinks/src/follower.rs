@@ -5,209 +5,209 @@
 
 use std::collections::BTreeSet;
 
-use meridian_ledger::Books;
+use meridian_ledger::Ledger;
 use meridian_rating::Day;
 use meridian_types::{Clock as _, Offset, Origin, SystemClock};
 use tokio::time::sleep;
 
-use crate::carrier::{Carrier, Stop};
+use crate::carrier::{Deliverer, RoundError};
 use crate::error::SinkError;
-use crate::names::Names;
-use crate::position::{LanePosition, Mending, Position};
-use crate::record::{Entry, Record, Used};
-use crate::refused::{Refusal, Refused};
+use crate::names::FactsReader;
+use crate::position::{LanePosition, RestoreRepair, Position};
+use crate::record::{Entry, Record, UsageEntry};
+use crate::refused::{DeferredRecord, RetryFile};
 use crate::restore;
-use crate::retry::News;
-use crate::source::{Held, Source, part};
-use crate::verdict::Fit;
+use crate::retry::SinkEvent;
+use crate::source::{StreamExtent, Source, read_chunk};
+use crate::verdict::Eligibility;
 
 /// The maximum number of records processed between position writes, including those that need no request.
-const STEP: usize = 1000;
+const MAX_RECORDS_PER_STEP: usize = 1000;
 
 pub(crate) struct Follower<'a, S> {
     source: &'a S,
-    carrier: Carrier<'a>,
-    names: Names,
+    deliverer: Deliverer<'a>,
+    facts_reader: FactsReader,
     /// Never ahead of the position. Frames before the position are applied without being sent.
-    books: Books,
-    refused: Refused,
-    has_tried_refused: bool,
+    ledger: Ledger,
+    rejected_file: RetryFile,
+    has_retried_rejected: bool,
     /// The number of organisation versions, and the day, at which unassigned usage was last tried.
-    tried_unassigned: Option<(usize, Day)>,
+    last_unassigned_retry: Option<(usize, Day)>,
     /// The lanes already reported as shorter than the position.
-    short: BTreeSet<Origin>,
+    short_lanes: BTreeSet<Origin>,
 }
 
 impl<'a, S: Source> Follower<'a, S> {
-    pub fn new(source: &'a S, carrier: Carrier<'a>) -> Self {
-        let refused = Refused::of(carrier.retry.state.path(), &carrier.sink.name);
-        let (names, books, short) = Default::default();
+    pub fn new(source: &'a S, deliverer: Deliverer<'a>) -> Self {
+        let rejected_file = RetryFile::rejected(deliverer.retry.state.path(), &deliverer.sink.name);
+        let (facts_reader, ledger, short_lanes) = Default::default();
         Self {
             source,
-            carrier,
-            names,
-            books,
-            refused,
-            has_tried_refused: false,
-            tried_unassigned: None,
-            short,
+            deliverer,
+            facts_reader,
+            ledger,
+            rejected_file,
+            has_retried_rejected: false,
+            last_unassigned_retry: None,
+            short_lanes,
         }
     }
 
     pub async fn follow(mut self) -> Result<(), SinkError> {
-        let pace = self.carrier.retry.pace;
+        let options = self.deliverer.retry.options;
         loop {
-            match Box::pin(self.round()).await {
-                Ok(()) if pace.once.is_some() => return Ok(()),
-                Ok(()) => sleep(pace.look_every).await,
-                Err(Stop::Source(error)) => self.carrier.retry.failed(error, None).await?,
-                Err(Stop::Moved) => self.books = Books::default(),
-                Err(Stop::End(error)) => return Err(error),
+            match Box::pin(self.run_round()).await {
+                Ok(()) if options.once.is_some() => return Ok(()),
+                Ok(()) => sleep(options.poll_interval).await,
+                Err(RoundError::Source(error)) => self.deliverer.retry.back_off(error, None).await?,
+                Err(RoundError::PositionMoved) => self.ledger = Ledger::default(),
+                Err(RoundError::Fatal(error)) => return Err(error),
             }
         }
     }
 
-    async fn round(&mut self) -> Result<(), Stop> {
-        let held = self.look().await?;
+    async fn run_round(&mut self) -> Result<(), RoundError> {
+        let extent = self.refresh_extent().await?;
         // An empty delivery lets a receiver that stores the position report a different one, before any frames are
         // applied needlessly.
-        self.carrier.carry(&held.cluster, Vec::new(), self.carrier.position.clone(), &self.refused).await?;
-        if !self.has_tried_refused {
-            self.try_refused(&held).await?;
-            self.has_tried_refused = true;
+        self.deliverer.deliver(&extent.cluster, Vec::new(), self.deliverer.position.clone(), &self.rejected_file).await?;
+        if !self.has_retried_rejected {
+            self.retry_rejected(&extent).await?;
+            self.has_retried_rejected = true;
         }
-        Box::pin(self.try_unassigned(&held)).await?;
+        Box::pin(self.retry_unassigned(&extent)).await?;
         // Finish this before any lane advances, because its adjustments are computed from the position.
-        if let Some(mending) = self.carrier.position.mending {
-            self.mend(&held, mending).await?;
+        if let Some(repair) = self.deliverer.position.mending {
+            self.send_restore_adjustments(&extent, repair).await?;
         }
-        self.note_short_lanes(&held);
-        for (&origin, &end) in &held.ends {
-            let position = &self.carrier.position;
-            let end = if position.has_left(origin) { end.min(position.lane(origin).next) } else { end };
-            self.follow_lane(&held, origin, end).await?;
+        self.warn_short_lanes(&extent);
+        for (&origin, &end) in &extent.ends {
+            let position = &self.deliverer.position;
+            let end = if position.is_superseded(origin) { end.min(position.lane(origin).next) } else { end };
+            self.follow_lane(&extent, origin, end).await?;
         }
-        for (&origin, &until) in &held.ends {
-            if self.carrier.position.lane(origin).next < until {
-                self.mend(&held, Mending { origin, until, done: 0 }).await?;
+        for (&origin, &until) in &extent.ends {
+            if self.deliverer.position.lane(origin).next < until {
+                self.send_restore_adjustments(&extent, RestoreRepair { origin, until, done: 0 }).await?;
             }
         }
-        let done = self.carrier.position.invoices;
-        let invoices = self.names.facts().invoices().iter().skip(done);
+        let done = self.deliverer.position.invoices;
+        let invoices = self.facts_reader.facts().invoices().iter().skip(done);
         let entries: Vec<Entry> = invoices.map(|invoice| Entry::Invoice(invoice.number.clone())).collect();
-        self.send(&held, &entries, None, |position, through| position.invoices = done + through).await?;
-        let through = self.books.sealed_through();
-        let retry = &mut self.carrier.retry;
+        self.send(&extent, &entries, None, |position, through| position.invoices = done + through).await?;
+        let through = self.ledger.sealed_through();
+        let retry = &mut self.deliverer.retry;
         retry
             .state
-            .change(retry.sink, |state| state.through = state.through.max(through))
-            .map_err(Stop::End)?;
-        retry.succeeded().map_err(Stop::End)
+            .update_sink(retry.sink, |state| state.through = state.through.max(through))
+            .map_err(RoundError::Fatal)?;
+        retry.record_success().map_err(RoundError::Fatal)
     }
 
-    async fn look(&mut self) -> Result<Held, Stop> {
-        let held = self.source.held().await.map_err(Stop::Source)?;
-        self.carrier.retry.state.claim(&held.cluster).map_err(Stop::End)?;
-        self.names.catch_up(self.source, &held).await.map_err(Stop::Source)?;
-        Ok(held)
+    async fn refresh_extent(&mut self) -> Result<StreamExtent, RoundError> {
+        let extent = self.source.extent().await.map_err(RoundError::Source)?;
+        self.deliverer.retry.state.claim(&extent.cluster).map_err(RoundError::Fatal)?;
+        self.facts_reader.catch_up(self.source, &extent).await.map_err(RoundError::Source)?;
+        Ok(extent)
     }
 
-    async fn follow_lane(&mut self, held: &Held, origin: Origin, end: Offset) -> Result<(), Stop> {
-        while self.books.next(origin) < end {
-            let frames = part(self.source, held, origin, self.books.next(origin), end).await;
-            for (offset, value) in frames.map_err(Stop::Source)? {
-                let at = self.carrier.position.lane(origin);
+    async fn follow_lane(&mut self, extent: &StreamExtent, origin: Origin, end: Offset) -> Result<(), RoundError> {
+        while self.ledger.next_offset(origin) < end {
+            let frames = read_chunk(self.source, extent, origin, self.ledger.next_offset(origin), end).await;
+            for (offset, value) in frames.map_err(RoundError::Source)? {
+                let lane_position = self.deliverer.position.lane(origin);
                 let mut entries = Vec::new();
-                let applied = if offset < at.next {
-                    self.books.apply(origin, offset, &value)
+                let applied = if offset < lane_position.next {
+                    self.ledger.apply(origin, offset, &value)
                 } else {
-                    let mut note = |booked| entries.extend(Used::of(booked).map(Entry::Used));
-                    self.books.apply_watched(origin, offset, &value, &mut note)
+                    let mut collect = |event| entries.extend(UsageEntry::from_event(event).map(Entry::Used));
+                    self.ledger.apply_watched(origin, offset, &value, &mut collect)
                 };
                 if applied.is_err() {
                     // A short lane has grown back. Its frames were already sent, but the ledger must be rebuilt to
                     // apply them in order.
-                    return Err(Stop::Moved);
+                    return Err(RoundError::PositionMoved);
                 }
-                let done = if offset == at.next { at.done.min(entries.len()) } else { 0 };
-                let lane = |through| match done + through {
+                let done = if offset == lane_position.next { lane_position.done.min(entries.len()) } else { 0 };
+                let lane = |sent_count| match done + sent_count {
                     all if all == entries.len() => LanePosition { origin, next: offset.plus(1), done: 0 },
                     done => LanePosition { origin, next: offset, done },
                 };
-                let rest = &entries[done..];
-                if let Err(stop) =
-                    self.send(held, rest, None, |position, through| position.set(lane(through))).await
+                let remaining = &entries[done..];
+                if let Err(error) =
+                    self.send(extent, remaining, None, |position, sent_count| position.set(lane(sent_count))).await
                 {
                     // The ledger includes a frame that was not fully delivered, so rebuild it.
-                    self.books = Books::default();
-                    return Err(stop);
+                    self.ledger = Ledger::default();
+                    return Err(error);
                 }
             }
         }
-        if self.carrier.position.lane(origin).next < end {
-            let mut to = self.carrier.position.clone();
-            to.set(LanePosition { origin, next: end, done: 0 });
-            self.carrier.carry(&held.cluster, Vec::new(), to, &self.refused).await?;
+        if self.deliverer.position.lane(origin).next < end {
+            let mut next_position = self.deliverer.position.clone();
+            next_position.set(LanePosition { origin, next: end, done: 0 });
+            self.deliverer.deliver(&extent.cluster, Vec::new(), next_position, &self.rejected_file).await?;
         }
         Ok(())
     }
 
-    async fn mend(&mut self, held: &Held, mending: Mending) -> Result<(), Stop> {
-        let Mending { origin, until, done } = mending;
-        let used = restore::adjustments(self.source, held, &self.carrier.position, mending).await;
+    async fn send_restore_adjustments(&mut self, extent: &StreamExtent, repair: RestoreRepair) -> Result<(), RoundError> {
+        let RestoreRepair { origin, until, done } = repair;
+        let used = restore::adjustments(self.source, extent, &self.deliverer.position, repair).await;
         let entries: Vec<Entry> =
-            used.map_err(Stop::Source)?.into_iter().skip(done).map(Entry::Used).collect();
-        let mut to = self.carrier.position.clone();
-        to.mending = Some(mending);
-        self.carrier.carry(&held.cluster, Vec::new(), to, &self.refused).await?;
-        let moved = |position: &mut Position, through| {
-            position.mending = Some(Mending { done: done + through, ..mending })
+            used.map_err(RoundError::Source)?.into_iter().skip(done).map(Entry::Used).collect();
+        let mut next_position = self.deliverer.position.clone();
+        next_position.mending = Some(repair);
+        self.deliverer.deliver(&extent.cluster, Vec::new(), next_position, &self.rejected_file).await?;
+        let advance = |position: &mut Position, through| {
+            position.mending = Some(RestoreRepair { done: done + through, ..repair })
         };
-        self.send(held, &entries, None, moved).await?;
-        let mut to = self.carrier.position.clone();
-        to.mending = None;
-        to.set(LanePosition { origin, next: until, done: 0 });
-        self.carrier.carry(&held.cluster, Vec::new(), to, &self.refused).await?;
-        Err(Stop::Moved)
+        self.send(extent, &entries, None, advance).await?;
+        let mut next_position = self.deliverer.position.clone();
+        next_position.mending = None;
+        next_position.set(LanePosition { origin, next: until, done: 0 });
+        self.deliverer.deliver(&extent.cluster, Vec::new(), next_position, &self.rejected_file).await?;
+        Err(RoundError::PositionMoved)
     }
 
-    async fn try_refused(&mut self, held: &Held) -> Result<(), Stop> {
-        let replacement = self.refused.replacement().map_err(Stop::End)?;
-        let refusals = self.refused.read().map_err(Stop::End)?;
-        self.send_again(held, refusals, Some(&replacement)).await?;
-        self.refused.replace_by(&replacement).map_err(Stop::End)
+    async fn retry_rejected(&mut self, extent: &StreamExtent) -> Result<(), RoundError> {
+        let replacement = self.rejected_file.replacement().map_err(RoundError::Fatal)?;
+        let rejections = self.rejected_file.read().map_err(RoundError::Fatal)?;
+        self.resend(extent, rejections, Some(&replacement)).await?;
+        self.rejected_file.replace_with(&replacement).map_err(RoundError::Fatal)
     }
 
     /// Sends the waiting usage of tenants that have joined an organisation, and drops what has expired.
-    async fn try_unassigned(&mut self, held: &Held) -> Result<(), Stop> {
+    async fn retry_unassigned(&mut self, extent: &StreamExtent) -> Result<(), RoundError> {
         let versions: usize =
-            self.names.facts().organisations().map(|history| history.versions().len()).sum();
+            self.facts_reader.facts().organisations().map(|history| history.versions().len()).sum();
         let attempt = Some((versions, Day::of(SystemClock.now())));
-        if self.tried_unassigned == attempt {
+        if self.last_unassigned_retry == attempt {
             return Ok(());
         }
-        let waiting = self.carrier.unassigned.read().map_err(Stop::End)?;
-        let replacement = self.carrier.unassigned.replacement().map_err(Stop::End)?;
-        let file = std::mem::replace(&mut self.carrier.unassigned, replacement);
-        let sent = self.send_again(held, waiting, None).await;
-        let replacement = std::mem::replace(&mut self.carrier.unassigned, file);
+        let pending = self.deliverer.unassigned.read().map_err(RoundError::Fatal)?;
+        let replacement = self.deliverer.unassigned.replacement().map_err(RoundError::Fatal)?;
+        let file = std::mem::replace(&mut self.deliverer.unassigned, replacement);
+        let sent = self.resend(extent, pending, None).await;
+        let replacement = std::mem::replace(&mut self.deliverer.unassigned, file);
         sent?;
-        self.carrier.unassigned.replace_by(&replacement).map_err(Stop::End)?;
-        self.tried_unassigned = attempt;
+        self.deliverer.unassigned.replace_with(&replacement).map_err(RoundError::Fatal)?;
+        self.last_unassigned_retry = attempt;
         Ok(())
     }
 
-    async fn send_again(
+    async fn resend(
         &mut self,
-        held: &Held,
-        kept: impl Iterator<Item = Result<Refusal, SinkError>>,
-        refused: Option<&Refused>,
-    ) -> Result<(), Stop> {
-        let mut kept = kept.peekable();
-        while kept.peek().is_some() {
+        extent: &StreamExtent,
+        records: impl Iterator<Item = Result<DeferredRecord, SinkError>>,
+        rejected_file: Option<&RetryFile>,
+    ) -> Result<(), RoundError> {
+        let mut records = records.peekable();
+        while records.peek().is_some() {
             let entries: Result<Vec<Entry>, _> =
-                kept.by_ref().take(STEP).map(|refusal| refusal.map(|it| it.entry)).collect();
-            self.send(held, &entries.map_err(Stop::End)?, refused, |_, _| {}).await?;
+                records.by_ref().take(MAX_RECORDS_PER_STEP).map(|deferred| deferred.map(|record| record.entry)).collect();
+            self.send(extent, &entries.map_err(RoundError::Fatal)?, rejected_file, |_, _| {}).await?;
         }
         Ok(())
     }
@@ -215,55 +215,55 @@ impl<'a, S: Source> Follower<'a, S> {
     /// Sends entries in batches. `advance` updates the position for the number of entries sent so far.
     async fn send(
         &mut self,
-        held: &Held,
+        extent: &StreamExtent,
         entries: &[Entry],
-        refused: Option<&Refused>,
-        moved: impl Fn(&mut Position, usize),
-    ) -> Result<(), Stop> {
-        let (mut records, mut fitting) = (Vec::new(), 0);
-        for (through, entry) in (1..).zip(entries) {
-            let record = self.record(held, entry).await?;
-            let fit = self.carrier.fit(&record);
-            fitting += usize::from(fit == Fit::Yes);
-            records.push((record, fit));
-            if fitting == self.carrier.receiver.batch() || records.len() == STEP || through == entries.len() {
-                let mut to = self.carrier.position.clone();
-                moved(&mut to, through);
-                let refused = refused.unwrap_or(&self.refused);
-                self.carrier.carry(&held.cluster, std::mem::take(&mut records), to, refused).await?;
-                fitting = 0;
+        rejected_file: Option<&RetryFile>,
+        advance: impl Fn(&mut Position, usize),
+    ) -> Result<(), RoundError> {
+        let (mut records, mut eligible_count) = (Vec::new(), 0);
+        for (sent_count, entry) in (1..).zip(entries) {
+            let record = self.resolve_record(extent, entry).await?;
+            let eligibility = self.deliverer.classify(&record);
+            eligible_count += usize::from(eligibility == Eligibility::Eligible);
+            records.push((record, eligibility));
+            if eligible_count == self.deliverer.receiver.batch_size() || records.len() == MAX_RECORDS_PER_STEP || sent_count == entries.len() {
+                let mut next_position = self.deliverer.position.clone();
+                advance(&mut next_position, sent_count);
+                let rejected_file = rejected_file.unwrap_or(&self.rejected_file);
+                self.deliverer.deliver(&extent.cluster, std::mem::take(&mut records), next_position, rejected_file).await?;
+                eligible_count = 0;
             }
         }
         Ok(())
     }
 
     /// Builds the record for an entry, waiting until the facts that name it have arrived.
-    async fn record(&mut self, held: &Held, entry: &Entry) -> Result<Record, Stop> {
+    async fn resolve_record(&mut self, extent: &StreamExtent, entry: &Entry) -> Result<Record, RoundError> {
         let mut error = None;
         loop {
-            if let Some(record) = Record::of(entry, &held.cluster, self.names.facts()) {
+            if let Some(record) = Record::resolve(entry, &extent.cluster, self.facts_reader.facts()) {
                 return Ok(record);
             }
             if let Some(error) = error {
-                self.carrier.retry.failed(error, None).await.map_err(Stop::End)?;
+                self.deliverer.retry.back_off(error, None).await.map_err(RoundError::Fatal)?;
             }
-            error = Some(match self.look().await {
-                Ok(_) => SinkError::Lacking(
+            error = Some(match self.refresh_extent().await {
+                Ok(_) => SinkError::MissingFrames(
                     "cannot export usage: this region has not received the name of a tenant or region \
                      that appears in the usage; check `meridian lag`"
                         .to_owned(),
                 ),
-                Err(Stop::Source(error)) => error,
-                Err(stop) => return Err(stop),
+                Err(RoundError::Source(error)) => error,
+                Err(round_error) => return Err(round_error),
             });
         }
     }
 
-    fn note_short_lanes(&mut self, held: &Held) {
-        for lane in self.carrier.position.lanes() {
-            let (origin, end) = (lane.origin, held.end(lane.origin));
-            if end < lane.next && self.short.insert(origin) {
-                self.carrier.retry.tell(News::Note(format!(
+    fn warn_short_lanes(&mut self, extent: &StreamExtent) {
+        for lane in self.deliverer.position.lanes() {
+            let (origin, end) = (lane.origin, extent.end(lane.origin));
+            if end < lane.next && self.short_lanes.insert(origin) {
+                self.deliverer.retry.notify(SinkEvent::Note(format!(
                     "the sink has already processed {} usage frames from origin {origin}, but this \
                      region stores only {end}. If the missing frames were lost in a restore, compare the \
                      receiver's totals for that period with `meridian usage`",

@@ -27,8 +27,8 @@ mod verdict;
 
 pub use config::Config;
 pub use error::SinkError;
-pub use fold::fold;
-pub use retry::{News, Pace};
-pub use run::{Checked, Standing, check, run, status};
-pub use source::{Held, Source};
-pub use state::Trouble;
+pub use fold::build_ledger;
+pub use retry::{SinkEvent, RunOptions};
+pub use run::{CheckResult, SinkStatus, check, run, status};
+pub use source::{StreamExtent, Source};
+pub use state::SinkFailure;

@@ -3,37 +3,37 @@
 
 use std::collections::BTreeMap;
 
-use meridian_ledger::{Books, Facts};
+use meridian_ledger::{Ledger, Facts};
 use meridian_types::{Offset, Origin};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
 use crate::error::SinkError;
 use crate::fold::out_of_order;
-use crate::source::{Held, Source, part};
+use crate::source::{StreamExtent, Source, read_chunk};
 
 #[derive(Default)]
-pub(crate) struct Names {
+pub(crate) struct FactsReader {
     /// Receives only fact frames, as if they came from one lane. Facts are ordered by their own numbers.
-    books: Books,
-    next: BTreeMap<Origin, Offset>,
+    ledger: Ledger,
+    next_offsets: BTreeMap<Origin, Offset>,
 }
 
-impl Names {
+impl FactsReader {
     pub fn facts(&self) -> &Facts {
-        self.books.facts()
+        self.ledger.facts()
     }
 
-    pub async fn catch_up(&mut self, source: &impl Source, held: &Held) -> Result<(), SinkError> {
-        let one = Origin::default();
-        for (&origin, &end) in &held.ends {
-            let next = self.next.entry(origin).or_default();
+    pub async fn catch_up(&mut self, source: &impl Source, extent: &StreamExtent) -> Result<(), SinkError> {
+        let merged_origin = Origin::default();
+        for (&origin, &end) in &extent.ends {
+            let next = self.next_offsets.entry(origin).or_default();
             while *next < end {
-                for (offset, value) in part(source, held, origin, *next, end).await? {
+                for (offset, value) in read_chunk(source, extent, origin, *next, end).await? {
                     if let Ok(v1::UsageFrame { frame: Some(Frame::Facts(_)) }) =
                         v1::UsageFrame::decode(&*value)
                     {
-                        self.books.apply(one, self.books.next(one), &value).map_err(out_of_order)?;
+                        self.ledger.apply(merged_origin, self.ledger.next_offset(merged_origin), &value).map_err(out_of_order)?;
                     }
                     *next = offset.plus(1);
                 }

@@ -10,7 +10,7 @@ pub(crate) struct Position {
     /// The number of invoices and credit notes delivered, in sealing order. Counted separately because any lane may
     /// carry them.
     pub invoices: usize,
-    pub mending: Option<Mending>,
+    pub mending: Option<RestoreRepair>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub(crate) struct LanePosition {
 
 /// The progress of sending the adjustments for a past incarnation's lane that has grown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Mending {
+pub(crate) struct RestoreRepair {
     pub origin: Origin,
     /// The lane's end offset when the growth was noticed.
     pub until: Offset,
@@ -38,8 +38,8 @@ impl Position {
     }
 
     pub fn lane(&self, origin: Origin) -> LanePosition {
-        let known = self.lanes.iter().find(|lane| lane.origin == origin);
-        known.copied().unwrap_or(LanePosition { origin, ..LanePosition::default() })
+        let existing = self.lanes.iter().find(|lane| lane.origin == origin);
+        existing.copied().unwrap_or(LanePosition { origin, ..LanePosition::default() })
     }
 
     pub fn set(&mut self, lane: LanePosition) {
@@ -49,7 +49,7 @@ impl Position {
     }
 
     /// Whether the sink has started on a later incarnation of the same region.
-    pub fn has_left(&self, origin: Origin) -> bool {
+    pub fn is_superseded(&self, origin: Origin) -> bool {
         self.lanes.iter().any(|lane| lane.origin.region == origin.region && lane.origin > origin)
     }
 }

@@ -2,39 +2,39 @@
 
 use meridian_types::Timestamp;
 
-use crate::config::{Sink, To};
-use crate::http::Service;
+use crate::config::{SinkConfig, Destination};
+use crate::http::HttpReceiver;
 use crate::position::Position;
 use crate::postgres::Postgres;
 use crate::record::Record;
-use crate::verdict::{Fit, NotTaken};
+use crate::verdict::{Eligibility, DeliveryError};
 
 pub(crate) enum Receiver {
-    Http(Box<Service>),
+    Http(Box<HttpReceiver>),
     Postgres(Box<Postgres>),
 }
 
 impl Receiver {
     /// Reads the sink's secret and TLS files without connecting.
-    pub fn new(sink: &Sink) -> Result<Self, String> {
-        Ok(match &sink.to {
-            To::Http(url, shape) => Self::Http(Box::new(Service::new(sink, url, shape)?)),
-            To::Postgres(database) => Self::Postgres(Box::new(Postgres::new(sink, database)?)),
+    pub fn new(sink: &SinkConfig) -> Result<Self, String> {
+        Ok(match &sink.destination {
+            Destination::Http(url, kind) => Self::Http(Box::new(HttpReceiver::new(sink, url, kind)?)),
+            Destination::Postgres(database) => Self::Postgres(Box::new(Postgres::new(sink, database)?)),
         })
     }
 
     /// Returns the maximum number of records per request.
-    pub fn batch(&self) -> usize {
+    pub fn batch_size(&self) -> usize {
         match self {
-            Self::Http(service) => service.batch(),
+            Self::Http(service) => service.batch_size(),
             Self::Postgres(_) => 1000,
         }
     }
 
-    pub fn fit(&self, record: &Record, now: Timestamp) -> Fit {
+    pub fn classify(&self, record: &Record, now: Timestamp) -> Eligibility {
         match self {
-            Self::Http(service) => service.fit(record, now),
-            Self::Postgres(_) => Fit::Yes,
+            Self::Http(service) => service.classify(record, now),
+            Self::Postgres(_) => Eligibility::Eligible,
         }
     }
 
@@ -45,7 +45,7 @@ impl Receiver {
         records: &[Record],
         from: &Position,
         to: &Position,
-    ) -> Result<(), NotTaken> {
+    ) -> Result<(), DeliveryError> {
         match self {
             Self::Http(_) if records.is_empty() => Ok(()),
             Self::Http(service) => Box::pin(service.send(cluster, records)).await,

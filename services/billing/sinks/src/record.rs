@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_ledger::{Booked, Facts};
+use meridian_ledger::{LedgerEvent, Facts};
 use meridian_rating::{Day, Meter};
 use meridian_types::{RegionId, TenantId, Timestamp};
 use meridian_wire::v1;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 /// A sealed window's usage, or an adjustment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Used {
+pub(crate) struct UsageEntry {
     pub id: String,
     pub region: RegionId,
     pub tenant: TenantId,
@@ -28,10 +28,10 @@ pub(crate) struct Used {
     pub reason: Option<String>,
 }
 
-impl Used {
-    pub fn of(booked: Booked) -> Option<Self> {
-        match booked {
-            Booked::Sealed(sealed) => Some(Self {
+impl UsageEntry {
+    pub fn from_event(event: LedgerEvent) -> Option<Self> {
+        match event {
+            LedgerEvent::Sealed(sealed) => Some(Self {
                 id: sealed.id(),
                 region: sealed.region,
                 tenant: sealed.tenant,
@@ -41,7 +41,7 @@ impl Used {
                 quantity: i128::try_from(sealed.counted).unwrap_or(i128::MAX),
                 reason: None,
             }),
-            Booked::Adjusted(adjusted) => Some(Self {
+            LedgerEvent::Adjusted(adjusted) => Some(Self {
                 id: adjusted.id(),
                 region: adjusted.frame.origin.region,
                 tenant: adjusted.tenant,
@@ -51,7 +51,7 @@ impl Used {
                 quantity: adjusted.counted,
                 reason: Some(adjusted.reason.to_string()),
             }),
-            Booked::Added(_) | Booked::Invoice(_) => None,
+            LedgerEvent::Added(_) | LedgerEvent::Invoice(_) => None,
         }
     }
 }
@@ -60,7 +60,7 @@ impl Used {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Entry {
-    Used(Used),
+    Used(UsageEntry),
     /// An invoice or credit note, identified by its number.
     Invoice(String),
 }
@@ -81,7 +81,7 @@ pub(crate) enum Body {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Usage {
-    pub used: Used,
+    pub used: UsageEntry,
     pub region: String,
     pub tenant: String,
     /// The current version of the organisation that owned the tenant on that day. The customer label may be added after
@@ -93,9 +93,9 @@ pub(crate) struct Usage {
 
 impl Record {
     /// Returns `None` if the facts do not yet name everything in `entry`.
-    pub fn of(entry: &Entry, cluster: &str, facts: &Facts) -> Option<Self> {
+    pub fn resolve(entry: &Entry, cluster: &str, facts: &Facts) -> Option<Self> {
         let (id, body) = match entry {
-            Entry::Used(used) => (&used.id, Body::Usage(Usage::of(used, facts)?)),
+            Entry::Used(used) => (&used.id, Body::Usage(Usage::resolve(used, facts)?)),
             Entry::Invoice(number) => (number, Body::Invoice(facts.invoice(number)?.clone())),
         };
         // Standard Webhooks joins the signed fields with full stops, so an id must not contain any.
@@ -136,17 +136,17 @@ impl Record {
 }
 
 impl Usage {
-    fn of(used: &Used, facts: &Facts) -> Option<Self> {
+    fn resolve(used: &UsageEntry, facts: &Facts) -> Option<Self> {
         let (region, tenant) = (facts.region_name(used.region)?, facts.tenant_name(used.tenant)?);
         let history = facts.owner(used.tenant, Day::of(used.from)).and_then(|id| facts.organisation(id));
         let mut labels = BTreeMap::from([("project".to_owned(), tenant.to_owned())]);
         let mut versions = history.into_iter().flat_map(|history| history.versions().iter().rev());
-        let last_with_it = versions.find_map(|(_, organisation)| {
-            Some((organisation, organisation.tenants.iter().find(|its| its.id == used.tenant.0)?))
+        let last_membership = versions.find_map(|(_, organisation)| {
+            Some((organisation, organisation.tenants.iter().find(|member| member.id == used.tenant.0)?))
         });
-        if let Some((organisation, its)) = last_with_it {
+        if let Some((organisation, member)) = last_membership {
             labels.extend(organisation.labels.clone());
-            labels.extend(its.labels.clone());
+            labels.extend(member.labels.clone());
         }
         let organisation = history.map(|history| history.newest().clone());
         Some(Self {
@@ -161,7 +161,7 @@ impl Usage {
     fn data(&self) -> Value {
         let (used, organisation) = (&self.used, self.organisation.as_ref());
         let mut data = json!({
-            "organisation": organisation.map(|it| &it.name), "organisation_id": organisation.map(|it| it.id),
+            "organisation": organisation.map(|owner| &owner.name), "organisation_id": organisation.map(|owner| owner.id),
             "tenant": self.tenant, "tenant_id": used.tenant, "region": self.region, "labels": self.labels,
             "meter": used.meter.as_str(), "unit": used.meter.unit(), "quantity": used.quantity.to_string(),
             "window_start": rfc3339(used.from),
@@ -178,16 +178,16 @@ impl Usage {
 
 fn invoice_data(invoice: &v1::Invoice) -> Value {
     let kind = |name: &str| name.trim_start_matches("KIND_").to_lowercase();
-    let given = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
     let lines = invoice.lines.iter().map(|line| {
         let shares = line.shares.iter().map(|share| {
-            json!({ "tenant_id": share.tenant_id, "counted": given(&share.counted), "amount": share.amount })
+            json!({ "tenant_id": share.tenant_id, "counted": non_empty(&share.counted), "amount": share.amount })
         });
         json!({
             "number": line.number, "kind": kind(line.kind().as_str_name()), "description": line.description,
-            "meter": given(&line.meter), "region": given(&line.region), "first_day": given(&line.first_day),
-            "last_day": given(&line.last_day), "quantity": given(&line.quantity), "unit": given(&line.unit),
-            "counted": given(&line.counted), "amount": line.amount, "shares": shares.collect::<Value>(),
+            "meter": non_empty(&line.meter), "region": non_empty(&line.region), "first_day": non_empty(&line.first_day),
+            "last_day": non_empty(&line.last_day), "quantity": non_empty(&line.quantity), "unit": non_empty(&line.unit),
+            "counted": non_empty(&line.counted), "amount": line.amount, "shares": shares.collect::<Value>(),
         })
     });
     let tenants = invoice.tenants.iter().map(|tenant| {
@@ -198,7 +198,7 @@ fn invoice_data(invoice: &v1::Invoice) -> Value {
         "organisation_id": invoice.organisation_id, "display_name": invoice.display_name, "month": invoice.month,
         "currency": invoice.currency, "total": invoice.total, "rate_card": invoice.rate_card,
         "rate_card_version": invoice.rate_card_version, "sealed_at": rfc3339(Timestamp(invoice.sealed_at_ms)),
-        "early": invoice.early, "corrects": given(&invoice.corrects), "reason": given(&invoice.reason),
+        "early": invoice.early, "corrects": non_empty(&invoice.corrects), "reason": non_empty(&invoice.reason),
         "digest": invoice.digest, "lines": lines.collect::<Value>(), "tenants": tenants.collect::<Value>(),
     })
 }
@@ -215,11 +215,11 @@ mod as_text {
 
     use serde::{Deserialize as _, Deserializer, Serializer, de};
 
-    pub fn serialize<S: Serializer>(value: &impl Display, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_str(value)
+    pub fn serialize<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(value)
     }
 
-    pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
-        String::deserialize(from)?.parse().map_err(de::Error::custom)
+    pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
     }
 }

@@ -11,18 +11,18 @@ use crate::error::SinkError;
 use crate::record::Entry;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Refusal {
+pub(crate) struct DeferredRecord {
     pub id: String,
     pub why: String,
     pub entry: Entry,
 }
 
-pub(crate) struct Refused {
+pub(crate) struct RetryFile {
     pub path: PathBuf,
 }
 
-impl Refused {
-    pub fn of(state: &Path, sink: &str) -> Self {
+impl RetryFile {
+    pub fn rejected(state: &Path, sink: &str) -> Self {
         Self { path: state.with_added_extension(format!("{sink}.refused")) }
     }
 
@@ -34,16 +34,16 @@ impl Refused {
     pub fn replacement(&self) -> Result<Self, SinkError> {
         // Earlier releases use the same extension, so a file that one of them left behind is removed too.
         let replacement = Self { path: self.path.with_added_extension("anew") };
-        replacement.remove().map_err(|error| replacement.failed(&error))?;
+        replacement.remove().map_err(|error| replacement.file_error(&error))?;
         Ok(replacement)
     }
 
-    pub fn replace_by(&self, replacement: &Self) -> Result<(), SinkError> {
+    pub fn replace_with(&self, replacement: &Self) -> Result<(), SinkError> {
         match fs::rename(&replacement.path, &self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => self.remove(),
             renamed => renamed,
         }
-        .map_err(|error| self.failed(&error))
+        .map_err(|error| self.file_error(&error))
     }
 
     fn remove(&self) -> io::Result<()> {
@@ -52,26 +52,26 @@ impl Refused {
     }
 
     /// Appends the records and syncs them to disk.
-    pub fn add(&self, refusals: &[Refusal]) -> Result<(), SinkError> {
-        if refusals.is_empty() { Ok(()) } else { self.append(refusals).map_err(|error| self.failed(&error)) }
+    pub fn add(&self, records: &[DeferredRecord]) -> Result<(), SinkError> {
+        if records.is_empty() { Ok(()) } else { self.append(records).map_err(|error| self.file_error(&error)) }
     }
 
-    fn append(&self, refusals: &[Refusal]) -> io::Result<()> {
+    fn append(&self, records: &[DeferredRecord]) -> io::Result<()> {
         if !self.path.try_exists()? {
             meridian_files::replace(&self.path, b"", meridian_files::Readers::Owner)?;
         }
         let mut file = OpenOptions::new().read(true).append(true).open(&self.path)?;
-        let (mut lines, mut last) = (Vec::new(), *b"\n");
+        let (mut lines, mut last_byte) = (Vec::new(), *b"\n");
         if file.metadata()?.len() > 0 {
             file.seek(SeekFrom::End(-1))?;
-            file.read_exact(&mut last)?;
+            file.read_exact(&mut last_byte)?;
         }
         // Terminate a partial line left by a crash.
-        if last != *b"\n" {
+        if last_byte != *b"\n" {
             lines.push(b'\n');
         }
-        for refusal in refusals {
-            serde_json::to_writer(&mut lines, refusal)?;
+        for record in records {
+            serde_json::to_writer(&mut lines, record)?;
             lines.push(b'\n');
         }
         file.write_all(&lines)?;
@@ -80,15 +80,15 @@ impl Refused {
 
     /// Streams the records, because there may be millions. A partial line is skipped, since the position had not passed
     /// its record.
-    pub fn read(&self) -> Result<impl Iterator<Item = Result<Refusal, SinkError>> + use<>, SinkError> {
+    pub fn read(&self) -> Result<impl Iterator<Item = Result<DeferredRecord, SinkError>> + use<>, SinkError> {
         let file = match File::open(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
-            file => Some(file.map_err(|error| self.failed(&error))?),
+            file => Some(file.map_err(|error| self.file_error(&error))?),
         };
         let path = self.path.clone();
         let lines = file.into_iter().flat_map(|file| BufReader::new(file).split(b'\n'));
         Ok(lines.filter_map(move |line| match line.map(|line| serde_json::from_slice(&line)) {
-            Ok(Ok(refusal)) => Some(Ok(refusal)),
+            Ok(Ok(record)) => Some(Ok(record)),
             Ok(Err(error)) if error.is_eof() => None,
             Ok(Err(error)) => Some(Err(SinkError::Input(format!(
                 "{}: invalid line; fix or delete it: {error}",
@@ -98,7 +98,7 @@ impl Refused {
         }))
     }
 
-    fn failed(&self, error: &io::Error) -> SinkError {
+    fn file_error(&self, error: &io::Error) -> SinkError {
         SinkError::file(&self.path, error)
     }
 }

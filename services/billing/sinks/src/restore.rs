@@ -10,36 +10,36 @@ use meridian_rating::{Day, Meter};
 use meridian_types::TenantId;
 
 use crate::error::SinkError;
-use crate::fold::fold_to;
-use crate::position::{Mending, Position};
-use crate::record::Used;
-use crate::source::{Held, Source};
+use crate::fold::build_ledger_to;
+use crate::position::{RestoreRepair, Position};
+use crate::record::UsageEntry;
+use crate::source::{StreamExtent, Source};
 
 /// Computes the adjustments. The result depends only on the position and the repair, so an interrupted run can resume
 /// with the rest.
 pub(crate) async fn adjustments(
     source: &impl Source,
-    held: &Held,
+    extent: &StreamExtent,
     position: &Position,
-    Mending { origin, until, .. }: Mending,
-) -> Result<Vec<Used>, SinkError> {
+    RestoreRepair { origin, until, .. }: RestoreRepair,
+) -> Result<Vec<UsageEntry>, SinkError> {
     let lanes = position.lanes().iter().filter(|lane| lane.origin.region == origin.region);
     let sent: BTreeMap<_, _> =
-        lanes.map(|lane| (lane.origin, lane.next.min(held.end(lane.origin)))).collect();
-    let mut whole = sent.clone();
-    whole.insert(origin, until);
+        lanes.map(|lane| (lane.origin, lane.next.min(extent.end(lane.origin)))).collect();
+    let mut complete = sent.clone();
+    complete.insert(origin, until);
     let mut differences: BTreeMap<(Day, TenantId, Meter), i128> = BTreeMap::new();
-    for (ends, sign) in [(sent, -1), (whole, 1)] {
-        let mut note = |booked| {
-            if let Some(used) = Used::of(booked) {
+    for (ends, sign) in [(sent, -1), (complete, 1)] {
+        let mut accumulate = |event| {
+            if let Some(used) = UsageEntry::from_event(event) {
                 let sum = differences.entry((Day::of(used.from), used.tenant, used.meter)).or_default();
                 *sum = sum.saturating_add(used.quantity.saturating_mul(sign));
             }
         };
-        fold_to(source, held, &ends, &mut note).await?;
+        build_ledger_to(source, extent, &ends, &mut accumulate).await?;
     }
     let changed = differences.into_iter().filter(|(_, quantity)| *quantity != 0);
-    let used = changed.map(|((day, tenant, meter), quantity)| Used {
+    let used = changed.map(|((day, tenant, meter), quantity)| UsageEntry {
         id: format!("restore-{origin}-{until}-{day}-{tenant}-{meter}"),
         region: origin.region,
         tenant,

@@ -6,49 +6,49 @@ use meridian_types::{Clock as _, SystemClock};
 use tokio::time::{Instant, sleep};
 
 use crate::error::SinkError;
-use crate::state::{StateFile, Trouble};
+use crate::state::{StateFile, SinkFailure};
 
 /// The upper limit on a delay requested by a receiver.
-const LONGEST_ASKED: Duration = Duration::from_secs(3600);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
 
 /// Timing options for a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct RunOptions {
     /// If set, the run ends when it has caught up, or when a sink has been failing for this long. If `None`, it runs
     /// for ever.
     pub once: Option<Duration>,
     /// The interval between checks for new frames.
-    pub look_every: Duration,
+    pub poll_interval: Duration,
     /// The maximum delay after the first failure. It doubles with each further failure.
-    pub first_pause: Duration,
+    pub initial_backoff: Duration,
     /// The upper limit on the doubled delay.
-    pub longest_pause: Duration,
+    pub max_backoff: Duration,
 }
 
-impl Default for Pace {
+impl Default for RunOptions {
     fn default() -> Self {
         let seconds = Duration::from_secs;
-        Self { once: None, look_every: seconds(5), first_pause: seconds(1), longest_pause: seconds(300) }
+        Self { once: None, poll_interval: seconds(5), initial_backoff: seconds(1), max_backoff: seconds(300) }
     }
 }
 
-impl Pace {
+impl RunOptions {
     /// Returns a jittered delay between half the step and the full step, so that sinks which failed together do not
     /// retry together.
-    fn pause(&self, failures: u32, random: u8) -> Duration {
-        let half = self.first_pause.saturating_mul(1 << failures.min(20)).min(self.longest_pause) / 2;
+    fn backoff(&self, failures: u32, random: u8) -> Duration {
+        let half = self.initial_backoff.saturating_mul(1 << failures.min(20)).min(self.max_backoff) / 2;
         half + half * u32::from(random) / 255
     }
 }
 
 /// An event that a run reports about a sink. Messages may quote a receiver, but never contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum SinkEvent {
     /// An attempt failed and will be retried.
     Failed {
-        why: String,
+        reason: String,
         /// The delay until the next attempt.
-        again_in: Duration,
+        retry_in: Duration,
     },
     /// The sink is making progress again.
     Recovered,
@@ -56,9 +56,9 @@ pub enum News {
     SetAside {
         /// The number of records.
         records: usize,
-        first: String,
+        first_id: String,
         /// The reason that the first record was rejected.
-        why: String,
+        reason: String,
     },
     /// Any other information for the operator.
     Note(String),
@@ -68,42 +68,42 @@ pub enum News {
 pub(crate) struct Retry<'a> {
     pub sink: &'a str,
     pub state: &'a StateFile,
-    pub pace: Pace,
-    pub listener: &'a dyn Fn(&str, News),
+    pub options: RunOptions,
+    pub listener: &'a dyn Fn(&str, SinkEvent),
     /// The start and the count of the current run of consecutive failures.
     pub failing: Option<(Instant, u32)>,
 }
 
 impl Retry<'_> {
-    pub fn tell(&self, news: News) {
-        (self.listener)(self.sink, news);
+    pub fn notify(&self, event: SinkEvent) {
+        (self.listener)(self.sink, event);
     }
 
     /// Records a failure and sleeps until the next attempt is due.
-    pub async fn failed(&mut self, error: SinkError, asked: Option<Duration>) -> Result<(), SinkError> {
+    pub async fn back_off(&mut self, error: SinkError, retry_after: Option<Duration>) -> Result<(), SinkError> {
         let (since, failures) = self.failing.unwrap_or((Instant::now(), 0));
         self.failing = Some((since, failures.saturating_add(1)));
-        let why = error.to_string();
-        self.state.change(self.sink, |state| {
-            let since = state.trouble.as_ref().map_or_else(|| SystemClock.now(), |trouble| trouble.since);
-            state.trouble = Some(Trouble { since, why: why.clone() });
+        let reason = error.to_string();
+        self.state.update_sink(self.sink, |state| {
+            let since = state.trouble.as_ref().map_or_else(|| SystemClock.now(), |failure| failure.since);
+            state.trouble = Some(SinkFailure { since, why: reason.clone() });
         })?;
         let mut random = [u8::MAX];
         // If randomness is unavailable, the full delay is used.
         let _ = aws_lc_rs::rand::fill(&mut random);
-        let again_in = self.pace.pause(failures, random[0]) + asked.unwrap_or_default().min(LONGEST_ASKED);
-        if self.pace.once.is_some_and(|timeout| since.elapsed() + again_in > timeout) {
+        let retry_in = self.options.backoff(failures, random[0]) + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
+        if self.options.once.is_some_and(|timeout| since.elapsed() + retry_in > timeout) {
             return Err(error);
         }
-        self.tell(News::Failed { why, again_in });
-        sleep(again_in).await;
+        self.notify(SinkEvent::Failed { reason, retry_in });
+        sleep(retry_in).await;
         Ok(())
     }
 
-    pub fn succeeded(&mut self) -> Result<(), SinkError> {
+    pub fn record_success(&mut self) -> Result<(), SinkError> {
         if self.failing.take().is_some() {
-            self.tell(News::Recovered);
+            self.notify(SinkEvent::Recovered);
         }
-        self.state.change(self.sink, |state| state.trouble = None)
+        self.state.update_sink(self.sink, |state| state.trouble = None)
     }
 }

@@ -6,15 +6,15 @@ use futures::future::join_all;
 use meridian_types::Timestamp;
 use serde::Serialize;
 
-use crate::carrier::Carrier;
+use crate::carrier::Deliverer;
 use crate::config::Config;
 use crate::error::SinkError;
 use crate::follower::Follower;
 use crate::receiver::Receiver;
-use crate::refused::Refused;
-use crate::retry::{News, Pace, Retry};
-use crate::source::{Held, Source, part};
-use crate::state::{State, StateFile, Trouble};
+use crate::refused::RetryFile;
+use crate::retry::{SinkEvent, RunOptions, Retry};
+use crate::source::{StreamExtent, Source, read_chunk};
+use crate::state::{State, StateFile, SinkFailure};
 
 /// Runs the sinks concurrently. The future may be dropped at any time; the next run resends what was in flight. With
 /// [`RunOptions::once`], it finishes and returns the sinks that failed.
@@ -25,61 +25,61 @@ use crate::state::{State, StateFile, Trouble};
 pub async fn run(
     config: &Config,
     source: &impl Source,
-    pace: Pace,
-    listener: &dyn Fn(&str, News),
+    options: RunOptions,
+    listener: &dyn Fn(&str, SinkEvent),
 ) -> Result<Vec<(String, SinkError)>, SinkError> {
     let state = StateFile::open(config)?;
     let mut followers = Vec::new();
     for sink in &config.sinks {
         let receiver =
-            Receiver::new(sink).map_err(|why| SinkError::Input(format!("sink {}: {why}", sink.name)))?;
-        let retry = Retry { sink: &sink.name, state: &state, pace, listener, failing: None };
-        let unassigned = Refused::unassigned(state.path(), &sink.name);
-        let carrier = Carrier { sink, receiver, retry, position: state.position(&sink.name), unassigned };
+            Receiver::new(sink).map_err(|reason| SinkError::Input(format!("sink {}: {reason}", sink.name)))?;
+        let retry = Retry { sink: &sink.name, state: &state, options, listener, failing: None };
+        let unassigned = RetryFile::unassigned(state.path(), &sink.name);
+        let deliverer = Deliverer { sink, receiver, retry, position: state.position(&sink.name), unassigned };
         followers.push(async move {
-            let ended = Box::pin(Follower::new(source, carrier).follow()).await;
-            match (ended, pace.once) {
+            let result = Box::pin(Follower::new(source, deliverer).follow()).await;
+            match (result, options.once) {
                 (Err(error), Some(_)) => Ok(Some((sink.name.clone(), error))),
                 // In a continuous run, only shared problems with the disk or the cluster end a sink.
-                (ended, _) => ended.map(|()| None),
+                (result, _) => result.map(|()| None),
             }
         });
     }
-    state.claim(&source.held().await?.cluster)?;
+    state.claim(&source.extent().await?.cluster)?;
     Ok(futures::future::try_join_all(followers).await?.into_iter().flatten().collect())
 }
 
 /// The result of [`check`] for one sink.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Checked {
+pub struct CheckResult {
     /// The sink's name.
     pub sink: String,
     /// A description of the receiver, or of the problem.
-    pub found: Result<String, String>,
+    pub result: Result<String, String>,
 }
 
 /// Tests access to the stream, and each sink's secret and connection. Sends no usage, and changes no file or table.
 ///
 /// # Errors
 /// Fails if the state file is invalid or belongs to another cluster, or the stream cannot be read.
-pub async fn check(config: &Config, source: &impl Source) -> Result<Vec<Checked>, SinkError> {
-    let held = source.held().await?;
-    State::read(config)?.check_cluster(&config.state, &held.cluster)?;
+pub async fn check(config: &Config, source: &impl Source) -> Result<Vec<CheckResult>, SinkError> {
+    let extent = source.extent().await?;
+    State::read(config)?.check_cluster(&config.state, &extent.cluster)?;
     // Permission to describe a stream does not imply permission to read it.
-    if let Some((&origin, &end)) = held.ends.iter().find(|(_, end)| end.0 > 0) {
-        part(source, &held, origin, (end.0 - 1).into(), end).await?;
+    if let Some((&origin, &end)) = extent.ends.iter().find(|(_, end)| end.0 > 0) {
+        read_chunk(source, &extent, origin, (end.0 - 1).into(), end).await?;
     }
-    let cluster = &held.cluster;
+    let cluster = &extent.cluster;
     let checks = config.sinks.iter().map(|sink| async move {
-        let found = async { Receiver::new(sink)?.check(cluster).await }.await;
-        Checked { sink: sink.name.clone(), found }
+        let result = async { Receiver::new(sink)?.check(cluster).await }.await;
+        CheckResult { sink: sink.name.clone(), result }
     });
     Ok(join_all(checks).await)
 }
 
 /// The delivery status of a sink.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Standing {
+pub struct SinkStatus {
     pub name: String,
     pub kind: String,
     /// The number of records that the receiver accepted.
@@ -95,39 +95,39 @@ pub struct Standing {
     /// The number of unread frames in `system/usage`. `None` if the cluster was not queried.
     pub frames_behind: Option<u64>,
     /// The failure that is blocking the sink, if any.
-    pub trouble: Option<Trouble>,
+    pub trouble: Option<SinkFailure>,
 }
 
 /// Reads each sink's status from its files. Safe to call during a run.
 ///
 /// # Errors
 /// Fails if the state file is invalid or belongs to another cluster.
-pub fn status(config: &Config, held: Option<&Held>) -> Result<Vec<Standing>, SinkError> {
+pub fn status(config: &Config, extent: Option<&StreamExtent>) -> Result<Vec<SinkStatus>, SinkError> {
     let mut state = State::read(config)?;
-    if let Some(held) = held {
-        state.check_cluster(&config.state, &held.cluster)?;
+    if let Some(extent) = extent {
+        state.check_cluster(&config.state, &extent.cluster)?;
     }
-    let mut all = Vec::new();
+    let mut statuses = Vec::new();
     for sink in &config.sinks {
-        let its = state.sinks.remove(&sink.name).unwrap_or_default();
-        let refused = Refused::of(&config.state, &sink.name);
-        let behind = |held: &Held| {
-            held.ends
+        let sink_state = state.sinks.remove(&sink.name).unwrap_or_default();
+        let rejected_file = RetryFile::rejected(&config.state, &sink.name);
+        let behind = |extent: &StreamExtent| {
+            extent.ends
                 .iter()
-                .map(|(origin, end)| end.0.saturating_sub(its.position.lane(*origin).next.0))
+                .map(|(origin, end)| end.0.saturating_sub(sink_state.position.lane(*origin).next.0))
                 .sum()
         };
-        all.push(Standing {
+        statuses.push(SinkStatus {
             name: sink.name.clone(),
             kind: sink.kind.clone(),
-            sent: its.sent,
-            passed_over: its.passed_over,
-            set_aside: refused.read()?.try_fold(0, |count, refusal| refusal.map(|_| count + 1))?,
-            refused_file: refused.path,
-            through: Some(its.through).filter(|through| through.0 > 0),
-            frames_behind: held.map(behind),
-            trouble: its.trouble,
+            sent: sink_state.sent,
+            passed_over: sink_state.passed_over,
+            set_aside: rejected_file.read()?.try_fold(0, |count, record| record.map(|_| count + 1))?,
+            refused_file: rejected_file.path,
+            through: Some(sink_state.through).filter(|through| through.0 > 0),
+            frames_behind: extent.map(behind),
+            trouble: sink_state.trouble,
         });
     }
-    Ok(all)
+    Ok(statuses)
 }

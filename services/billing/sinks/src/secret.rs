@@ -5,11 +5,11 @@ use std::io::Read as _;
 use std::path::PathBuf;
 
 /// Limits the read, because a file that was named by mistake may be endless.
-const READ_BYTES: u64 = 4096;
+const MAX_SECRET_BYTES: u64 = 4096;
 
 /// The location of a secret. Errors omit the name, because it may be the secret itself, entered by mistake.
 #[derive(Clone)]
-pub(crate) enum SecretAt {
+pub(crate) enum SecretSource {
     File(PathBuf),
     Variable(String),
 }
@@ -17,23 +17,23 @@ pub(crate) enum SecretAt {
 /// A secret value. Deliberately implements neither `Debug` nor `Display`.
 pub(crate) struct Secret(String);
 
-impl SecretAt {
+impl SecretSource {
     pub fn read(&self) -> Result<Secret, String> {
         let text = match self {
             Self::Variable(name) => std::env::var(name)
                 .map_err(|_| "secret_variable refers to an environment variable that is not set")?,
             Self::File(path) => {
-                let failed = |error: std::io::Error| format!("cannot read secret_file: {error}");
-                let file = File::open(path).map_err(failed)?;
+                let read_error = |error: std::io::Error| format!("cannot read secret_file: {error}");
+                let file = File::open(path).map_err(read_error)?;
                 let mut bytes = Vec::new();
-                (&file).take(READ_BYTES).read_to_end(&mut bytes).map_err(failed)?;
-                if meridian_files::exposed_mode(&file, path).map_err(failed)?.is_some() {
+                (&file).take(MAX_SECRET_BYTES).read_to_end(&mut bytes).map_err(read_error)?;
+                if meridian_files::exposed_mode(&file, path).map_err(read_error)?.is_some() {
                     return Err(format!(
                         "the secret file is readable by other users; run chmod 600 {}",
                         path.display()
                     ));
                 }
-                meridian_files::text(&bytes).map_err(failed)?
+                meridian_files::decode_text(&bytes).map_err(read_error)?
             }
         };
         match text.trim() {
@@ -49,7 +49,7 @@ impl Secret {
     }
 
     /// Removes the secret from a receiver's response, which may echo it.
-    pub fn strike_from(&self, text: &str) -> String {
+    pub fn redact(&self, text: &str) -> String {
         self.0
             .lines()
             .map(str::trim)

@@ -33,12 +33,12 @@ pub(crate) struct SinkState {
     pub passed_over: u64,
     /// All regions' usage before this time has been delivered.
     pub through: Timestamp,
-    pub trouble: Option<Trouble>,
+    pub trouble: Option<SinkFailure>,
 }
 
 /// An ongoing failure of a sink.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Trouble {
+pub struct SinkFailure {
     /// The time of the first consecutive failure.
     pub since: Timestamp,
     /// The error of the last attempt. It may quote the receiver.
@@ -48,10 +48,10 @@ pub struct Trouble {
 impl State {
     pub fn read(config: &Config) -> Result<Self, SinkError> {
         let path = &config.state;
-        let bad = |why: String| SinkError::Input(format!("{}: {why}", path.display()));
+        let invalid = |reason: String| SinkError::Input(format!("{}: {reason}", path.display()));
         let mut state = match std::fs::read(path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| {
-                bad(format!(
+                invalid(format!(
                     "invalid state file for this release ({error}); restore the file from a backup. \
                      Without a state file, all records are sent again"
                 ))
@@ -60,13 +60,13 @@ impl State {
             Err(error) => return Err(SinkError::file(path, &error)),
         };
         if state.version != VERSION {
-            return Err(bad("the state file was written by a newer release; use that release".to_owned()));
+            return Err(invalid("the state file was written by a newer release; use that release".to_owned()));
         }
         for sink in &config.sinks {
-            let new = SinkState { kind: sink.kind.clone(), ..SinkState::default() };
-            let kind = &state.sinks.entry(sink.name.clone()).or_insert(new).kind;
+            let initial = SinkState { kind: sink.kind.clone(), ..SinkState::default() };
+            let kind = &state.sinks.entry(sink.name.clone()).or_insert(initial).kind;
             if *kind != sink.kind {
-                return Err(bad(format!(
+                return Err(invalid(format!(
                     "sink {} was previously of kind {kind}; give the new sink another name",
                     sink.name
                 )));
@@ -78,8 +78,8 @@ impl State {
     /// Rejects a state file from another cluster, where its positions would be meaningless.
     pub fn check_cluster(&self, path: &Path, cluster: &str) -> Result<(), SinkError> {
         match &self.cluster {
-            Some(own) if own != cluster => Err(SinkError::Input(format!(
-                "{} belongs to cluster {own}, but you are connected to cluster {cluster}; connect to the \
+            Some(owner) if owner != cluster => Err(SinkError::Input(format!(
+                "{} belongs to cluster {owner}, but you are connected to cluster {cluster}; connect to the \
                  original cluster, or use another state file",
                 path.display()
             ))),
@@ -99,14 +99,14 @@ pub(crate) struct StateFile {
 impl StateFile {
     pub fn open(config: &Config) -> Result<Self, SinkError> {
         let path = config.state.with_added_extension("lock");
-        let failed = |error| SinkError::file(&path, &error);
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
+        let file_error = |error| SinkError::file(&path, &error);
+        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(file_error)?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => SinkError::Input(format!(
                 "another `meridian sink run` is using {}; stop that process first",
                 config.state.display()
             )),
-            TryLockError::Error(error) => failed(error),
+            TryLockError::Error(error) => file_error(error),
         })?;
         Ok(Self { path: config.state.clone(), state: RefCell::new(State::read(config)?), _lock: lock })
     }
@@ -124,7 +124,7 @@ impl StateFile {
         self.state.borrow().sinks.get(sink).map(|sink| sink.position.clone()).unwrap_or_default()
     }
 
-    pub fn change(&self, sink: &str, change: impl FnOnce(&mut SinkState)) -> Result<(), SinkError> {
+    pub fn update_sink(&self, sink: &str, change: impl FnOnce(&mut SinkState)) -> Result<(), SinkError> {
         self.write(|state| change(state.sinks.entry(sink.to_owned()).or_default()))
     }
 

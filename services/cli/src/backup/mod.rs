@@ -10,17 +10,17 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use meridian_backup::{BackupError, EventsOf, Place, Progress, StoreFault};
-use meridian_connect::target::Anywhere;
+use meridian_backup::{BackupError, StreamEventCount, Location, Progress, StoreErrorKind};
+use meridian_connect::target::ClusterTarget;
 use meridian_sdk::Client;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::human;
 use meridian_terminal::signals::Signals;
 use serde_json::{Value, json};
 
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of items listed in human-readable output.
-const MOST: usize = 10;
+const MAX_LISTED: usize = 10;
 
 /// Backup commands.
 #[derive(Debug, Subcommand)]
@@ -49,9 +49,9 @@ pub enum Command {
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Create(args) => Box::pin(until_told(create::run(args))).await,
-        Command::Verify(args) => until_told(verify::run(args)).await,
-        Command::Restore(args) => Box::pin(until_told(restore::run(args))).await,
+        Command::Create(args) => Box::pin(run_interruptible(create::run(args))).await,
+        Command::Verify(args) => run_interruptible(verify::run(args)).await,
+        Command::Restore(args) => Box::pin(run_interruptible(restore::run(args))).await,
         // Pruning is safe to kill at any moment, including at the prompt, so it needs no signal handler.
         Command::Prune(args) => prune::run(args).await,
         Command::Usage(args) => Box::pin(billing::usage(args)).await,
@@ -61,7 +61,7 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 /// Runs `work` until it finishes or a termination signal arrives.
-async fn until_told(work: impl Future<Output = Outcome>) -> Outcome {
+async fn run_interruptible(work: impl Future<Output = Outcome>) -> Outcome {
     let signals = Signals::listen()?;
     tokio::select! {
         outcome = work => outcome,
@@ -74,7 +74,7 @@ async fn until_told(work: impl Future<Output = Outcome>) -> Outcome {
 
 /// The backup location and the timeout.
 #[derive(Debug, Args)]
-struct Backups {
+struct LocationArgs {
     /// Backup location: a directory or s3://BUCKET/PREFIX. For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and
     /// AWS_REGION. For other S3-compatible stores, also set AWS_ENDPOINT_URL.
     #[arg(value_name = "LOCATION")]
@@ -86,33 +86,33 @@ struct Backups {
 
 /// The backup location, timeout and output format.
 #[derive(Debug, Args)]
-struct Where {
+struct LocationOutputArgs {
     #[command(flatten)]
-    backups: Backups,
+    backups: LocationArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-impl Backups {
-    fn place(&self) -> Result<Place, Failure> {
-        Place::new(&self.place, self.timeout).map_err(to_failure)
+impl LocationArgs {
+    fn location(&self) -> Result<Location, Failure> {
+        Location::new(&self.place, self.timeout).map_err(to_failure)
     }
 }
 
 /// The cluster and region to connect to.
 #[derive(Debug, Args)]
-struct Whom {
+struct RegionArgs {
     /// Region to connect to, as named in cluster.json. Choose the nearest region.
     #[arg(long, value_name = "REGION")]
     region: Option<String>,
     #[command(flatten)]
-    anywhere: Anywhere,
+    anywhere: ClusterTarget,
 }
 
-impl Whom {
-    fn client(&self, patience: Duration) -> Result<Client, Failure> {
-        self.anywhere.region(self.region.clone(), patience)
+impl RegionArgs {
+    fn client(&self, timeout: Duration) -> Result<Client, Failure> {
+        self.anywhere.region(self.region.clone(), timeout)
     }
 }
 
@@ -124,48 +124,48 @@ fn to_failure(error: BackupError) -> Failure {
         BackupError::Publish(error) => return error.into(),
         BackupError::Input(_) => Exit::BadInput,
         BackupError::Stalled(_) => Exit::Unreachable,
-        BackupError::Damaged(_) => Exit::NotSo,
-        BackupError::Store { fault: StoreFault::Silent, .. } => Exit::Unreachable,
-        BackupError::Store { .. } => Exit::Refused,
+        BackupError::Damaged(_) => Exit::CheckFailed,
+        BackupError::Store { kind: StoreErrorKind::Unreachable, .. } => Exit::Unreachable,
+        BackupError::Store { .. } => Exit::Rejected,
     };
     Failure { exit, message: error.to_string() }
 }
 
 /// Returns a callback that prints progress at most once per `PROGRESS_INTERVAL`.
-fn telling(done: &'static str) -> impl Fn(Progress) + Sync {
-    let said = Mutex::new(Instant::now());
+fn progress_printer(verb: &'static str) -> impl Fn(Progress) + Sync {
+    let last_printed = Mutex::new(Instant::now());
     move |progress| {
-        let Ok(mut said) = said.lock() else { return };
-        if said.elapsed() >= LINE_EVERY {
-            *said = Instant::now();
-            let Progress { streams, of_streams, events, bytes } = progress;
+        let Ok(mut last_printed) = last_printed.lock() else { return };
+        if last_printed.elapsed() >= PROGRESS_INTERVAL {
+            *last_printed = Instant::now();
+            let Progress { streams, total_streams, events, bytes } = progress;
             let (events, bytes) = (human::events(events), human::bytes(bytes));
-            eprintln!("{streams} of {of_streams} streams, {events} {done} ({bytes})");
+            eprintln!("{streams} of {total_streams} streams, {events} {verb} ({bytes})");
         }
     }
 }
 
 /// Formats streams with their event counts, such as `default/orders (4,030 events), …`.
-fn list(streams: &[EventsOf]) -> String {
-    let named = streams.iter().take(MOST).map(|of| format!("{} ({})", of.stream, human::events(of.events)));
-    let mut names: Vec<String> = named.collect();
-    if streams.len() > MOST {
-        names.push(format!("and {} more (--json lists all)", streams.len() - MOST));
+fn format_streams(streams: &[StreamEventCount]) -> String {
+    let entries = streams.iter().take(MAX_LISTED).map(|entry| format!("{} ({})", entry.stream, human::events(entry.events)));
+    let mut names: Vec<String> = entries.collect();
+    if streams.len() > MAX_LISTED {
+        names.push(format!("and {} more (--json lists all)", streams.len() - MAX_LISTED));
     }
     names.join(", ")
 }
 
 /// Converts streams and their event counts to JSON.
-fn rows(streams: &[EventsOf]) -> Vec<Value> {
-    streams.iter().map(|of| json!({ "stream": of.stream, "events": of.events })).collect()
+fn streams_json(streams: &[StreamEventCount]) -> Vec<Value> {
+    streams.iter().map(|entry| json!({ "stream": entry.stream, "events": entry.events })).collect()
 }
 
 /// Prints what is missing from a backup.
-fn say_lacking(lacking: &[String]) {
-    for what in lacking.iter().take(MOST) {
-        eprintln!("meridian: not in the backup: {what}");
+fn print_missing(missing: &[String]) {
+    for item in missing.iter().take(MAX_LISTED) {
+        eprintln!("meridian: not in the backup: {item}");
     }
-    if lacking.len() > MOST {
-        eprintln!("meridian: and {} more (--json lists all)", lacking.len() - MOST);
+    if missing.len() > MAX_LISTED {
+        eprintln!("meridian: and {} more (--json lists all)", missing.len() - MAX_LISTED);
     }
 }

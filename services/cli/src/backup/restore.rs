@@ -2,23 +2,23 @@
 
 use std::collections::BTreeMap;
 
-use meridian_backup::{Finding, InvoiceNumbers, InvoicedThrough, Plan, Restored, State, TermsBack, Wanted};
+use meridian_backup::{Finding, InvoiceNumbers, InvoicedThrough, RestorePlan, RestoreSummary, StreamState, TermsBack, RestoreOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output};
 use meridian_types::{StreamName, TenantName};
 use serde_json::{Value, json};
 
-use super::{Where, Whom, say_lacking, telling, to_failure};
+use super::{LocationOutputArgs, RegionArgs, print_missing, progress_printer, to_failure};
 use crate::{retention, stream};
 
-const METERED_ANEW: &str = "metering restarts from zero: run `meridian backup usage` and `meridian backup invoices` to see \
+const METERING_RESTART_NOTICE: &str = "metering restarts from zero: run `meridian backup usage` and `meridian backup invoices` to see \
      earlier usage and invoices";
 
 /// Arguments for `backup restore`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    from: Where,
+    from: LocationOutputArgs,
     /// Backup number to restore. Default: the latest backup.
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
@@ -39,28 +39,28 @@ pub struct Args {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    whom: Whom,
+    whom: RegionArgs,
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let patience = args.from.backups.timeout;
-    let client = args.whom.client(patience)?;
-    let place = args.from.backups.place()?;
-    let wanted = Wanted {
+    let timeout = args.from.backups.timeout;
+    let client = args.whom.client(timeout)?;
+    let store = args.from.backups.location()?;
+    let selection = RestoreOptions {
         backup: args.backup,
         tenant: args.tenant.map(|name| name.to_string()),
         stream: args.stream.map(|name| name.to_string()),
         rename: args.rename.map(|name| name.to_string()),
         is_missing_only: args.missing_only,
     };
-    let plan = meridian_backup::plan(&place, &client, &wanted, patience, &telling("checked"))
+    let plan = meridian_backup::plan(&store, &client, &selection, timeout, &progress_printer("checked"))
         .await
         .map_err(to_failure)?;
-    say_lacking(&plan.lacking);
+    print_missing(&plan.gaps);
     if args.dry_run {
-        return show(&plan, args.from.json);
+        return print_plan(&plan, args.from.json);
     }
-    check_kept(&plan)?;
+    check_retention(&plan)?;
     let mut regions = BTreeMap::new();
     let topology = client.admin().topology().await?;
     for region in &plan.group_regions {
@@ -69,22 +69,22 @@ pub async fn run(args: Args) -> Outcome {
         if *region == topology.region {
             regions.insert(region.clone(), client.clone());
         } else if !endpoints.is_empty() {
-            regions.insert(region.clone(), args.whom.anywhere.other_region(region, endpoints, patience)?);
+            regions.insert(region.clone(), args.whom.anywhere.other_region(region, endpoints, timeout)?);
         }
     }
-    let restored = meridian_backup::restore(&plan, &client, &regions, patience, &telling("restored"))
+    let restored = meridian_backup::restore(&plan, &client, &regions, timeout, &progress_printer("restored"))
         .await
         .map_err(to_failure)?;
     let has_failed = !restored.damaged.is_empty()
         || !restored.too_large.is_empty()
-        || !restored.refused.is_empty()
+        || !restored.rejected.is_empty()
         || !restored.groups.failed.is_empty();
     if args.from.json {
         let (accounts, grants) = (plan.service_accounts, plan.grants);
         output::json(&json!({
             "backup": plan.backup, "streams": restored.streams, "published": restored.events, "service_accounts": accounts, "grants": grants,
-            "passed_by": findings(&restored.passed_by), "damaged": findings(&restored.damaged), "too_large": findings(&restored.too_large),
-            "terms": plan.terms, "refused": restored.refused, "lacking": plan.lacking,
+            "passed_by": findings_json(&restored.skipped), "damaged": findings_json(&restored.damaged), "too_large": findings_json(&restored.too_large),
+            "terms": plan.terms, "refused": restored.rejected, "lacking": plan.gaps,
             "groups": restored.groups.count, "repeated": restored.groups.repeated, "failed_groups": restored.groups.failed,
             "not_redrivable": restored.groups.not_redrivable, "invoiced_through": restored.invoiced_through,
         }))?;
@@ -92,20 +92,20 @@ pub async fn run(args: Args) -> Outcome {
         output::line(format_args!(
             "backup {} restored{}: {}, {} published; {}, {}{}{}",
             plan.backup,
-            if !has_failed && restored.passed_by.is_empty() { "" } else { " in part" },
-            human::counted(restored.streams as u64, "stream"),
+            if !has_failed && restored.skipped.is_empty() { "" } else { " in part" },
+            human::pluralise(restored.streams as u64, "stream"),
             human::events(restored.events),
-            human::counted(plan.service_accounts as u64, "service account"),
-            human::counted(plan.grants as u64, "grant"),
-            terms(plan.terms),
-            groups(restored.groups.count)
+            human::pluralise(plan.service_accounts as u64, "service account"),
+            human::pluralise(plan.grants as u64, "grant"),
+            format_terms(plan.terms),
+            format_groups(restored.groups.count)
         ))?;
     }
     let is_damaged = |name: &str| restored.damaged.iter().any(|finding| finding.stream == name);
-    let kept = plan.streams.iter().filter(|stream| {
-        stream.state == State::New && !is_damaged(&format!("{}/{}", stream.tenant, stream.name))
+    let created = plan.streams.iter().filter(|stream| {
+        stream.state == StreamState::New && !is_damaged(&format!("{}/{}", stream.tenant, stream.name))
     });
-    for (stream, options) in kept.map(|stream| (stream, retention::options(&stream.settings))) {
+    for (stream, options) in created.map(|stream| (stream, retention::to_options(&stream.settings))) {
         if !options.is_empty() {
             let (name, tenant) = (&stream.name, &stream.tenant);
             eprintln!(
@@ -118,7 +118,7 @@ pub async fn run(args: Args) -> Outcome {
         eprintln!("API keys are not backed up: create new ones with `meridian api-key create`");
     }
     if plan.terms.begins_metering {
-        eprintln!("{METERED_ANEW}");
+        eprintln!("{METERING_RESTART_NOTICE}");
     }
     match restored.invoice_numbers {
         Some(InvoiceNumbers { invoices, credit_notes }) => {
@@ -135,7 +135,7 @@ pub async fn run(args: Args) -> Outcome {
     }
     for (organisation, InvoicedThrough { month, carried_over }) in &restored.invoiced_through {
         let invoiced =
-            format!("{} is already invoiced through {}", human::plain(organisation), human::plain(month));
+            format!("{} is already invoiced through {}", human::escape(organisation), human::escape(month));
         if *carried_over {
             eprintln!("{invoiced}; its commitments and credits continue from there");
         } else {
@@ -146,18 +146,18 @@ pub async fn run(args: Args) -> Outcome {
             );
         }
     }
-    say(&restored);
-    Ok(if has_failed { Exit::NotSo } else { Exit::Ok })
+    print_warnings(&restored);
+    Ok(if has_failed { Exit::CheckFailed } else { Exit::Ok })
 }
 
 /// Formats the non-zero counts of restored billing objects, such as `, 1 organisation, 2 quotas`.
-fn terms(terms: TermsBack) -> String {
-    let some = terms.counts().into_iter().filter(|(count, _)| *count > 0);
-    some.map(|(count, thing)| format!(", {}", human::counted(count as u64, thing))).collect()
+fn format_terms(terms: TermsBack) -> String {
+    let non_zero = terms.counts().into_iter().filter(|(count, _)| *count > 0);
+    non_zero.map(|(count, noun)| format!(", {}", human::pluralise(count as u64, noun))).collect()
 }
 
 /// Formats a group count such as `, 2 groups and queues`. Returns an empty string for zero.
-fn groups(count: usize) -> String {
+fn format_groups(count: usize) -> String {
     match count {
         0 => String::new(),
         1 => ", 1 group or queue".to_owned(),
@@ -165,12 +165,12 @@ fn groups(count: usize) -> String {
     }
 }
 
-fn findings(all: &[Finding]) -> Vec<Value> {
-    all.iter().map(|finding| json!({ "stream": finding.stream, "what": finding.what })).collect()
+fn findings_json(findings: &[Finding]) -> Vec<Value> {
+    findings.iter().map(|finding| json!({ "stream": finding.stream, "what": finding.message })).collect()
 }
 
 /// Prints everything that was not fully restored, and how to proceed.
-fn say(Restored { passed_by, damaged, too_large, refused, groups, .. }: &Restored) {
+fn print_warnings(RestoreSummary { skipped, damaged, too_large, rejected, groups, .. }: &RestoreSummary) {
     for (group, events) in &groups.repeated {
         let events = human::events(*events);
         eprintln!(
@@ -178,19 +178,19 @@ fn say(Restored { passed_by, damaged, too_large, refused, groups, .. }: &Restore
              unprocessed event"
         );
     }
-    for (queue, letters) in &groups.not_redrivable {
-        let letters = human::counted(*letters as u64, "dead letter");
+    for (queue, dead_letters) in &groups.not_redrivable {
+        let dead_letters = human::pluralise(*dead_letters as u64, "dead letter");
         eprintln!(
-            "{queue}: {letters} cannot be redriven, because the original events are not in the backup. \
+            "{queue}: {dead_letters} cannot be redriven, because the original events are not in the backup. \
              Republish the events from the dead-letter stream"
         );
     }
-    refused.iter().chain(&groups.failed).for_each(|what| eprintln!("meridian: {}", human::plain(what)));
-    for Finding { stream, what } in passed_by {
-        eprintln!("{stream} was skipped: {what}");
+    rejected.iter().chain(&groups.failed).for_each(|message| eprintln!("meridian: {}", human::escape(message)));
+    for Finding { stream, message } in skipped {
+        eprintln!("{stream} was skipped: {message}");
     }
-    for Finding { stream, what } in too_large.iter().chain(damaged) {
-        eprintln!("meridian: {stream} was not restored: {what}");
+    for Finding { stream, message } in too_large.iter().chain(damaged) {
+        eprintln!("meridian: {stream} was not restored: {message}");
     }
     if !damaged.is_empty() {
         eprintln!(
@@ -202,56 +202,56 @@ fn say(Restored { passed_by, damaged, too_large, refused, groups, .. }: &Restore
 
 /// Fails if an existing stream has shorter retention than in the backup, because the restored events would be deleted
 /// again.
-fn check_kept(plan: &Plan) -> Result<(), Failure> {
-    let keeps_less = plan.streams.iter().filter(|of| {
-        matches!(of.state, State::Empty | State::Begun(_))
-            && of.present.as_ref().is_some_and(|present| stream::keeps_less(&of.settings, present))
+fn check_retention(plan: &RestorePlan) -> Result<(), Failure> {
+    let shorter_retention = plan.streams.iter().filter(|planned| {
+        matches!(planned.state, StreamState::Empty | StreamState::Partial(_))
+            && planned.existing_settings.as_ref().is_some_and(|present| stream::shortens_retention(&planned.settings, present))
     });
-    let first: Vec<String> = keeps_less
-        .map(|of| format!("meridian stream update {} --tenant {} --no-retention", of.name, of.tenant))
+    let commands: Vec<String> = shorter_retention
+        .map(|planned| format!("meridian stream update {} --tenant {} --no-retention", planned.name, planned.tenant))
         .collect();
-    if first.is_empty() {
+    if commands.is_empty() {
         return Ok(());
     }
     Err(Failure::input(format!(
         "cannot restore the backup: the retention of some existing streams would delete the restored \
          events; nothing was changed. Run these commands first:\n{}",
-        first.join("\n")
+        commands.join("\n")
     )))
 }
 
-fn show(plan: &Plan, as_json: bool) -> Outcome {
-    let passes_by = plan.passes_by;
-    let word = |state: &State| match state {
-        State::New => "comes back".to_owned(),
-        State::Empty => "comes back into the empty stream".to_owned(),
-        State::Begun(events) => format!("goes on after {}", human::events(*events)),
-        State::Whole => "is there".to_owned(),
-        State::InTheWay(why) if passes_by => format!("stays as it is: {why}"),
-        State::InTheWay(why) | State::Damaged(why) => format!("cannot come back: {why}"),
+fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
+    let skip_conflicts = plan.skips_conflicts;
+    let json_state = |state: &StreamState| match state {
+        StreamState::New => "comes back".to_owned(),
+        StreamState::Empty => "comes back into the empty stream".to_owned(),
+        StreamState::Partial(events) => format!("goes on after {}", human::events(*events)),
+        StreamState::Complete => "is there".to_owned(),
+        StreamState::Conflict(reason) if skip_conflicts => format!("stays as it is: {reason}"),
+        StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot come back: {reason}"),
     };
     // The wording above is the only state in the JSON output, so it is an interface. The table uses this wording.
-    let action = |state: &State| match state {
-        State::New => "create and restore".to_owned(),
-        State::Empty => "restore into the empty stream".to_owned(),
-        State::Begun(events) => format!("resume after {}", human::events(*events)),
-        State::Whole => "already restored".to_owned(),
-        State::InTheWay(why) if passes_by => format!("skip: {why}"),
-        State::InTheWay(why) | State::Damaged(why) => format!("cannot restore: {why}"),
+    let action = |state: &StreamState| match state {
+        StreamState::New => "create and restore".to_owned(),
+        StreamState::Empty => "restore into the empty stream".to_owned(),
+        StreamState::Partial(events) => format!("resume after {}", human::events(*events)),
+        StreamState::Complete => "already restored".to_owned(),
+        StreamState::Conflict(reason) if skip_conflicts => format!("skip: {reason}"),
+        StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot restore: {reason}"),
     };
-    let is_free = plan.streams.iter().all(|stream| match stream.state {
-        State::InTheWay(_) => passes_by,
-        State::Damaged(_) => false,
+    let is_possible = plan.streams.iter().all(|stream| match stream.state {
+        StreamState::Conflict(_) => skip_conflicts,
+        StreamState::Damaged(_) => false,
         _ => true,
     });
     if as_json {
         let streams = plan.streams.iter().map(|stream| {
-            json!({ "tenant": stream.tenant, "stream": stream.name, "events": stream.events, "what": word(&stream.state) })
+            json!({ "tenant": stream.tenant, "stream": stream.name, "events": stream.events, "what": json_state(&stream.state) })
         });
         output::json(&json!({
-            "backup": plan.backup, "cluster": plan.cluster, "possible": is_free, "streams": streams.collect::<Vec<_>>(),
+            "backup": plan.backup, "cluster": plan.cluster, "possible": is_possible, "streams": streams.collect::<Vec<_>>(),
             "service_accounts": plan.service_accounts, "grants": plan.grants, "terms": plan.terms, "groups": plan.groups,
-            "lacking": plan.lacking,
+            "lacking": plan.gaps,
         }))?;
     } else {
         output::line(format_args!("{:<40} {:>14}  ACTION", "STREAM", "EVENTS"))?;
@@ -263,23 +263,23 @@ fn show(plan: &Plan, as_json: bool) -> Outcome {
                 action(&stream.state)
             ))?;
         }
-        let accounts = human::counted(plan.service_accounts as u64, "service account");
+        let accounts = human::pluralise(plan.service_accounts as u64, "service account");
         output::line(format_args!(
             "{accounts}, {}{}{}",
-            human::counted(plan.grants as u64, "grant"),
-            terms(plan.terms),
-            groups(plan.groups)
+            human::pluralise(plan.grants as u64, "grant"),
+            format_terms(plan.terms),
+            format_groups(plan.groups)
         ))?;
         if plan.terms.begins_metering {
-            eprintln!("{METERED_ANEW}");
+            eprintln!("{METERING_RESTART_NOTICE}");
         }
     }
-    if is_free {
-        check_kept(plan)?;
+    if is_possible {
+        check_retention(plan)?;
         return Ok(Exit::Ok);
     }
-    let is_in_the_way = plan.streams.iter().any(|stream| matches!(stream.state, State::InTheWay(_)));
-    let message = match (is_in_the_way && !passes_by, plan.streams.len()) {
+    let has_conflict = plan.streams.iter().any(|stream| matches!(stream.state, StreamState::Conflict(_)));
+    let message = match (has_conflict && !skip_conflicts, plan.streams.len()) {
         (true, 1) => {
             "the restore would fail without changing anything; use --stream and --as to restore the stream \
          under another name"
@@ -290,5 +290,5 @@ fn show(plan: &Plan, as_json: bool) -> Outcome {
         }
         (false, _) => "some streams cannot be restored; the others would be restored",
     };
-    Err(Failure { exit: Exit::NotSo, message: message.to_owned() })
+    Err(Failure { exit: Exit::CheckFailed, message: message.to_owned() })
 }

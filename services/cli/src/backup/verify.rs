@@ -1,17 +1,17 @@
 //! Implements `meridian backup verify`.
 
-use meridian_backup::{Finding, Verified};
+use meridian_backup::{Finding, VerifyReport};
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{human, output};
 use serde_json::json;
 
-use super::{Where, Whom, say_lacking, telling, to_failure};
+use super::{LocationOutputArgs, RegionArgs, print_missing, progress_printer, to_failure};
 
 /// Arguments for `backup verify`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    from: Where,
+    from: LocationOutputArgs,
     /// Backup number to verify. Default: the latest backup.
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
@@ -19,42 +19,42 @@ pub struct Args {
     #[arg(long)]
     against_cluster: bool,
     #[command(flatten)]
-    whom: Whom,
+    whom: RegionArgs,
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let patience = args.from.backups.timeout;
-    let client = args.against_cluster.then(|| args.whom.client(patience)).transpose()?;
-    let place = args.from.backups.place()?;
-    let told = telling("verified");
-    let verified = meridian_backup::verify(&place, args.backup, client.as_ref(), patience, &told)
+    let timeout = args.from.backups.timeout;
+    let client = args.against_cluster.then(|| args.whom.client(timeout)).transpose()?;
+    let store = args.from.backups.location()?;
+    let progress = progress_printer("verified");
+    let verified = meridian_backup::verify(&store, args.backup, client.as_ref(), timeout, &progress)
         .await
         .map_err(to_failure)?;
-    let Verified { number, cluster, streams, events, bytes, proven, lacking, is_damaged, findings } =
+    let VerifyReport { number, cluster, streams, events, bytes, matched_events, omissions, is_damaged, findings } =
         verified;
-    say_lacking(&lacking);
-    for Finding { stream, what } in &findings {
-        eprintln!("{stream}: {what}");
+    print_missing(&omissions);
+    for Finding { stream, message } in &findings {
+        eprintln!("{stream}: {message}");
     }
     if args.from.json {
         let findings: Vec<_> = findings
             .iter()
-            .map(|finding| json!({ "stream": finding.stream, "what": finding.what }))
+            .map(|finding| json!({ "stream": finding.stream, "what": finding.message }))
             .collect();
         output::json(&json!({
             "backup": number, "cluster": cluster, "whole": findings.is_empty(), "streams": streams, "events": events, "bytes": bytes,
-            "same_in_cluster": proven, "lacking": lacking, "findings": findings,
+            "same_in_cluster": matched_events, "lacking": omissions, "findings": findings,
         }))?;
     } else {
         let state = if findings.is_empty() { "intact" } else { "NOT INTACT" };
-        let proven = proven.map(|events| format!("; identical in the cluster: {}", human::events(events)));
+        let matched_events = matched_events.map(|events| format!("; identical in the cluster: {}", human::events(events)));
         output::line(format_args!(
             "backup {number} in {} is {state}: {}, {} ({}){}",
-            place.name(),
-            human::counted(streams as u64, "stream"),
+            store.name(),
+            human::pluralise(streams as u64, "stream"),
             human::events(events),
             human::bytes(bytes),
-            proven.unwrap_or_default()
+            matched_events.unwrap_or_default()
         ))?;
     }
     if is_damaged {
@@ -63,5 +63,5 @@ pub async fn run(args: Args) -> Outcome {
              before you prune any backups"
         );
     }
-    Ok(if findings.is_empty() { Exit::Ok } else { Exit::NotSo })
+    Ok(if findings.is_empty() { Exit::Ok } else { Exit::CheckFailed })
 }

@@ -7,17 +7,17 @@ use clap_complete::engine::CompletionCandidate;
 use meridian_access::{Permission, Role};
 use meridian_connect::target::Target;
 use meridian_sdk::Client;
-use meridian_sdk::settings::{contexts, variable};
+use meridian_sdk::settings::{contexts, env_var};
 use meridian_sdk::v1::{
     GetTopologyResponse, GroupSummary, Invoice, ListBudgetsRequest, ListInvoicesRequest, ServiceAccount,
 };
 use meridian_terminal::exit::Failure;
 
 /// Maximum time that a Tab press waits for the cluster.
-const ANSWER_WITHIN: Duration = Duration::from_millis(900);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(900);
 
 pub fn streams() -> Vec<CompletionCandidate> {
-    let names = ask(|_, client| async move {
+    let names = query(|_, client| async move {
         let streams = client.admin().list_streams().await?;
         Ok(streams.into_iter().filter_map(|stream| Some(stream.name?.stream)).collect())
     });
@@ -26,22 +26,22 @@ pub fn streams() -> Vec<CompletionCandidate> {
 
 /// Returns the consumer groups, limited to one stream if the command line already names it.
 pub fn groups() -> Vec<CompletionCandidate> {
-    groups_that(|_| true)
+    matching_groups(|_| true)
 }
 
 /// Returns the groups that are work queues.
 pub fn queues() -> Vec<CompletionCandidate> {
-    groups_that(|group| group.is_queue)
+    matching_groups(|group| group.is_queue)
 }
 
-fn groups_that(are_meant: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCandidate> {
-    let mut groups = ask(|_, client| async move { Ok(client.admin().list_groups(None).await?) });
-    groups.retain(are_meant);
+fn matching_groups(filter: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCandidate> {
+    let mut groups = query(|_, client| async move { Ok(client.admin().list_groups(None).await?) });
+    groups.retain(filter);
     let stream_of = |group: &GroupSummary| group.stream.as_ref().map(|stream| stream.stream.clone());
-    let words = words();
-    let is_named = |group: &GroupSummary| stream_of(group).is_some_and(|stream| words.contains(&stream));
-    if groups.iter().any(is_named) {
-        groups.retain(is_named);
+    let words = command_words();
+    let is_in_named_stream = |group: &GroupSummary| stream_of(group).is_some_and(|stream| words.contains(&stream));
+    if groups.iter().any(is_in_named_stream) {
+        groups.retain(is_in_named_stream);
     }
     let candidate = |group: GroupSummary| {
         let stream = stream_of(&group).map(|stream| format!("stream {stream}").into());
@@ -51,7 +51,7 @@ fn groups_that(are_meant: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCandi
 }
 
 pub fn regions() -> Vec<CompletionCandidate> {
-    let names = ask(|_, client| async move {
+    let names = query(|_, client| async move {
         let topology = client.admin().topology().await?;
         Ok(topology.regions.into_iter().map(|region| region.name).collect())
     });
@@ -60,11 +60,11 @@ pub fn regions() -> Vec<CompletionCandidate> {
 
 /// Returns the node names, or the ID for a node without a name.
 pub fn nodes() -> Vec<CompletionCandidate> {
-    let nodes = ask(|target, client| async move {
+    let nodes = query(|target, client| async move {
         let topology: GetTopologyResponse = client.admin().topology().await?;
-        let names = target.names(&topology)?;
-        let called = |id: u32| names.get(id).map_or_else(|| id.to_string(), str::to_owned);
-        Ok(topology.nodes.iter().map(|node| (called(node.id), node.region.clone())).collect())
+        let names = target.node_names(&topology)?;
+        let display_name = |id: u32| names.get(id).map_or_else(|| id.to_string(), str::to_owned);
+        Ok(topology.nodes.iter().map(|node| (display_name(node.id), node.region.clone())).collect())
     });
     let with_region = |(name, region): (String, String)| {
         CompletionCandidate::new(name).help(Some(format!("region {region}").into()))
@@ -74,48 +74,48 @@ pub fn nodes() -> Vec<CompletionCandidate> {
 
 /// Returns the service accounts, the only principals that can be listed. Listing requires permission to manage them.
 pub fn principals() -> Vec<CompletionCandidate> {
-    let accounts = ask(|_, client| async move { Ok(client.admin().list_service_accounts().await?) });
+    let accounts = query(|_, client| async move { Ok(client.admin().list_service_accounts().await?) });
     let candidate = |account: ServiceAccount| {
-        let what = Some(account.description).filter(|what| !what.is_empty());
-        CompletionCandidate::new(account.name).help(what.map(Into::into))
+        let description = Some(account.description).filter(|description| !description.is_empty());
+        CompletionCandidate::new(account.name).help(description.map(Into::into))
     };
     accounts.into_iter().map(candidate).collect()
 }
 
 pub fn tenants() -> Vec<CompletionCandidate> {
-    let all = ask(|_, client| async move { Ok(client.admin().list_tenants().await?) });
-    all.into_iter().map(|tenant| CompletionCandidate::new(tenant.name)).collect()
+    let tenants = query(|_, client| async move { Ok(client.admin().list_tenants().await?) });
+    tenants.into_iter().map(|tenant| CompletionCandidate::new(tenant.name)).collect()
 }
 
 pub fn organisations() -> Vec<CompletionCandidate> {
-    let all = ask(|_, client| async move { Ok(client.admin().list_organisations().await?) });
-    all.into_iter().map(|organisation| CompletionCandidate::new(organisation.name)).collect()
+    let organisations = query(|_, client| async move { Ok(client.admin().list_organisations().await?) });
+    organisations.into_iter().map(|organisation| CompletionCandidate::new(organisation.name)).collect()
 }
 
 /// Returns the budgets of the organisation named on the command line.
 pub fn budgets() -> Vec<CompletionCandidate> {
     let request = ListBudgetsRequest { without_spend: true, ..ListBudgetsRequest::default() };
-    let all = ask(|_, client| async move { Ok(client.admin().list_budgets(request).await?) });
-    let words = words();
-    let its =
-        all.into_iter().filter_map(|row| row.budget).filter(|budget| words.contains(&budget.organisation));
-    its.map(|budget| CompletionCandidate::new(budget.name)).collect()
+    let budgets = query(|_, client| async move { Ok(client.admin().list_budgets(request).await?) });
+    let words = command_words();
+    let matching =
+        budgets.into_iter().filter_map(|row| row.budget).filter(|budget| words.contains(&budget.organisation));
+    matching.map(|budget| CompletionCandidate::new(budget.name)).collect()
 }
 
 pub fn rate_cards() -> Vec<CompletionCandidate> {
-    let all = ask(|_, client| async move { Ok(client.admin().list_rate_cards().await?) });
-    all.into_iter().map(|card| CompletionCandidate::new(card.name)).collect()
+    let cards = query(|_, client| async move { Ok(client.admin().list_rate_cards().await?) });
+    cards.into_iter().map(|card| CompletionCandidate::new(card.name)).collect()
 }
 
 /// Returns the numbers of sealed invoices and credit notes.
 pub fn invoices() -> Vec<CompletionCandidate> {
-    let all = ask(|_, client| async move {
+    let invoices = query(|_, client| async move {
         Ok(client.admin().list_invoices(ListInvoicesRequest::default()).await?)
     });
     let candidate = |Invoice { number, organisation, month, .. }| {
         CompletionCandidate::new(number).help(Some(format!("{organisation}, {month}").into()))
     };
-    all.into_iter().map(candidate).collect()
+    invoices.into_iter().map(candidate).collect()
 }
 
 pub fn roles() -> Vec<CompletionCandidate> {
@@ -128,26 +128,26 @@ pub fn permissions() -> Vec<CompletionCandidate> {
 
 /// Returns the names of the user's saved contexts.
 pub fn contexts() -> Vec<CompletionCandidate> {
-    let known = contexts::load(&variable).unwrap_or_default();
-    known.iter().map(|(name, _)| CompletionCandidate::new(name.to_string())).collect()
+    let saved = contexts::load(&env_var).unwrap_or_default();
+    saved.iter().map(|(name, _)| CompletionCandidate::new(name.to_string())).collect()
 }
 
 /// Returns the words of the command line being completed.
-fn words() -> Vec<String> {
+fn command_words() -> Vec<String> {
     std::env::args().skip_while(|word| word != "--").skip(1).collect()
 }
 
-fn ask<T, F>(question: impl FnOnce(Target, Client) -> F) -> Vec<T>
+fn query<T, F>(request: impl FnOnce(Target, Client) -> F) -> Vec<T>
 where
     F: Future<Output = Result<Vec<T>, Failure>>,
 {
-    let target = Target::of_words(&words());
+    let target = Target::from_partial_args(&command_words());
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return Vec::new();
     };
-    let answer = runtime.block_on(async {
-        let client = target.any(ANSWER_WITHIN).ok()?;
-        tokio::time::timeout(ANSWER_WITHIN, question(target, client)).await.ok()?.ok()
+    let result = runtime.block_on(async {
+        let client = target.any_region(QUERY_TIMEOUT).ok()?;
+        tokio::time::timeout(QUERY_TIMEOUT, request(target, client)).await.ok()?.ok()
     });
-    answer.unwrap_or_default()
+    result.unwrap_or_default()
 }

@@ -16,12 +16,12 @@ use self::candidates::{
 
 const PROGRAM: &str = "meridian";
 /// Environment variable that the completion script sets to the name of the shell.
-const VARIABLE: &str = "MERIDIAN_COMPLETE";
+const COMPLETE_ENV_VAR: &str = "MERIDIAN_COMPLETE";
 
 /// Replaces clap's bash script, which passes words as bash splits them, including at `:` and `=`. There `http://a:1`
 /// arrives in five pieces and a candidate replaces only the last. This script joins adjacent pieces into one word, and
 /// strips the preceding pieces from each candidate.
-const BASH: &str = r#"_meridian() {
+const BASH_SCRIPT: &str = r#"_meridian() {
     local rest=${COMP_LINE:0:COMP_POINT} words=() last=-1 piece gap i
     for ((i = 0; i <= COMP_CWORD; i++)); do
         gap=${rest%%[![:space:]]*}
@@ -74,7 +74,7 @@ enum Shell {
 pub fn run(args: &Args) -> Outcome {
     let shell: &dyn EnvCompleter = match args.shell {
         Shell::Bash => {
-            output::text(BASH)?;
+            output::text(BASH_SCRIPT)?;
             return Ok(Exit::Ok);
         }
         Shell::Zsh => &Zsh,
@@ -82,7 +82,7 @@ pub fn run(args: &Args) -> Outcome {
     };
     let mut script = Vec::new();
     shell
-        .write_registration(VARIABLE, PROGRAM, PROGRAM, PROGRAM, &mut script)
+        .write_registration(COMPLETE_ENV_VAR, PROGRAM, PROGRAM, PROGRAM, &mut script)
         .map_err(|error| Failure::input(format!("cannot write the script: {error}")))?;
     if matches!(args.shell, Shell::Zsh) {
         script.extend_from_slice(ZSH_AUTOLOAD.as_bytes());
@@ -92,23 +92,23 @@ pub fn run(args: &Args) -> Outcome {
 }
 
 /// Prints the candidates and exits if the completion script started this process.
-pub fn answer(command: fn() -> Command) {
-    CompleteEnv::with_factory(|| with_candidates(command())).var(VARIABLE).complete();
+pub fn complete_if_requested(command: fn() -> Command) {
+    CompleteEnv::with_factory(|| with_candidates(command())).var(COMPLETE_ENV_VAR).complete();
 }
 
 /// Attaches a candidate source to each argument, selected by its value name.
 fn with_candidates(command: Command) -> Command {
     // The last positional argument of `create` and `add` is a new name, so it has no candidates.
-    let makes = ["create", "add"].contains(&command.get_name());
-    let is_new = command.get_positionals().last().filter(|_| makes).map(|arg| arg.get_id().clone());
-    let with = |arg: Arg| {
+    let is_create = ["create", "add"].contains(&command.get_name());
+    let new_name_arg = command.get_positionals().last().filter(|_| is_create).map(|arg| arg.get_id().clone());
+    let attach = |arg: Arg| {
         let value = arg.get_value_names().and_then(|names| names.first()).map(ToString::to_string);
         let value = value.unwrap_or_else(|| arg.get_id().as_str().to_uppercase());
         match value.as_str() {
             "PRINCIPAL" => arg.add(ArgValueCandidates::new(principals)),
             "ROLE" => arg.add(ArgValueCandidates::new(roles)),
             "PERMISSION" => arg.add(ArgValueCandidates::new(permissions)),
-            _ if is_new.as_ref() == Some(arg.get_id()) => arg,
+            _ if new_name_arg.as_ref() == Some(arg.get_id()) => arg,
             "STREAM" => arg.add(ArgValueCandidates::new(streams)),
             "GROUP" => arg.add(ArgValueCandidates::new(groups)),
             "QUEUE" => arg.add(ArgValueCandidates::new(queues)),
@@ -123,7 +123,7 @@ fn with_candidates(command: Command) -> Command {
             _ => arg,
         }
     };
-    command.mut_args(with).mut_subcommands(with_candidates)
+    command.mut_args(attach).mut_subcommands(with_candidates)
 }
 
 #[cfg(test)]
@@ -134,10 +134,10 @@ mod tests {
     use crate::commands::Cli;
 
     #[test]
-    fn names_are_offered_where_they_are_asked_for() {
+    fn attaches_candidates_to_existing_resource_arguments() {
         let mut root = with_candidates(Cli::command());
         root.build();
-        let has = |path: &str, id: &str| {
+        let has_candidates = |path: &str, id: &str| {
             let find = |command: &Command, name: &str| command.find_subcommand(name).unwrap().clone();
             let command = path.split(' ').fold(root.clone(), |command, name| find(&command, name));
             let arg = command.get_arguments().find(|arg| arg.get_id() == id).unwrap();
@@ -169,7 +169,7 @@ mod tests {
             ("rate-card show", "card"),
             ("invoice replay", "invoice"),
         ] {
-            assert!(has(path, id), "{path} {id}");
+            assert!(has_candidates(path, id), "{path} {id}");
         }
         for (path, id) in [
             ("stream create", "stream"),
@@ -180,7 +180,7 @@ mod tests {
             ("context add", "name"),
             ("consume", "from"),
         ] {
-            assert!(!has(path, id), "{path} {id}");
+            assert!(!has_candidates(path, id), "{path} {id}");
         }
     }
 }

@@ -9,10 +9,10 @@ use serde_json::Value;
 pub struct Section {
     /// Table header, such as `[limits]` or `[[cluster.nodes]]`.
     pub header: String,
-    pub what: String,
+    pub description: String,
     pub keys: Vec<Key>,
     /// Type of the values, if the table accepts user-defined keys.
-    pub any_key: Option<String>,
+    pub map_value_type: Option<String>,
 }
 
 /// A configuration key.
@@ -20,25 +20,25 @@ pub struct Section {
 pub struct Key {
     pub name: String,
     /// Human-readable type, such as `number` or `duration`.
-    pub kind: String,
+    pub type_name: String,
     /// Behaviour if the key is not set.
-    pub unset: Unset,
+    pub default: KeyDefault,
     /// Example value in TOML syntax.
     pub example: Option<String>,
-    pub what: String,
+    pub description: String,
 }
 
 /// The behaviour of a key that is not set.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Unset {
+pub enum KeyDefault {
     /// The file is rejected without the key.
-    Refused,
+    Required,
     /// The key is optional and has no default.
-    Nothing,
+    Absent,
     /// The default value, in TOML syntax.
     Value(String),
     /// The default depends on the machine and is described in words.
-    Words(String),
+    Described(String),
 }
 
 /// Returns all tables in definition order.
@@ -47,67 +47,67 @@ pub fn sections() -> Vec<Section> {
         let settings = settings.with(|settings| settings.inline_subschemas = true);
         settings.into_generator().into_root_schema_for::<NodeConfig>().to_value()
     };
-    let read = schema(SchemaSettings::default().for_deserialize());
-    let written = schema(SchemaSettings::default().for_serialize());
+    let de_schema = schema(SchemaSettings::default().for_deserialize());
+    let ser_schema = schema(SchemaSettings::default().for_serialize());
     let mut sections = Vec::new();
-    for name in names(&read, &written) {
-        let (read, written) = (&read["properties"][name], &written["properties"][name]);
-        add(format!("[{name}]"), name, [read, written], description(read), &mut sections);
+    for name in property_names(&de_schema, &ser_schema) {
+        let (de_schema, ser_schema) = (&de_schema["properties"][name], &ser_schema["properties"][name]);
+        add_section(format!("[{name}]"), name, [de_schema, ser_schema], description(de_schema), &mut sections);
     }
     sections
 }
 
 /// Returns the property names in definition order. The schema sorts properties by name; only the `required` list of the
 /// serialisation schema keeps the original order.
-fn names<'a>(read: &'a Value, written: &'a Value) -> Vec<&'a str> {
-    let always = written["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let mut names: Vec<&str> = always.collect();
-    let all = read["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
-    let rest: Vec<&str> = all.filter(|name| !names.contains(name)).collect();
+fn property_names<'a>(de_schema: &'a Value, ser_schema: &'a Value) -> Vec<&'a str> {
+    let ordered = ser_schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let mut names: Vec<&str> = ordered.collect();
+    let properties = de_schema["properties"].as_object().into_iter().flatten().map(|(name, _)| name.as_str());
+    let rest: Vec<&str> = properties.filter(|name| !names.contains(name)).collect();
     names.extend(rest);
     names
 }
 
-fn add(header: String, path: &str, [read, written]: [&Value; 2], what: String, all: &mut Vec<Section>) {
+fn add_section(header: String, path: &str, [de_schema, ser_schema]: [&Value; 2], summary: String, sections: &mut Vec<Section>) {
     let required = |name: &str| {
-        read["required"].as_array().into_iter().flatten().any(|required| required.as_str() == Some(name))
+        de_schema["required"].as_array().into_iter().flatten().any(|required| required.as_str() == Some(name))
     };
-    let any = &read["additionalProperties"];
-    let mut section = Section { header, what, keys: Vec::new(), any_key: any.is_object().then(|| kind(any)) };
+    let additional = &de_schema["additionalProperties"];
+    let mut section = Section { header, description: summary, keys: Vec::new(), map_value_type: additional.is_object().then(|| type_name(additional)) };
     let mut lists = Vec::new();
-    for name in names(read, written) {
-        let (read, written) = (&read["properties"][name], &written["properties"][name]);
-        if read["items"]["properties"].is_object() {
-            lists.push((format!("{path}.{name}"), [&read["items"], &written["items"]], description(read)));
+    for name in property_names(de_schema, ser_schema) {
+        let (de_schema, ser_schema) = (&de_schema["properties"][name], &ser_schema["properties"][name]);
+        if de_schema["items"]["properties"].is_object() {
+            lists.push((format!("{path}.{name}"), [&de_schema["items"], &ser_schema["items"]], description(de_schema)));
         } else {
-            section.keys.push(key(name, read, required(name)));
+            section.keys.push(parse_key(name, de_schema, required(name)));
         }
     }
-    all.push(section);
-    for (path, items, what) in lists {
-        add(format!("[[{path}]]"), &path, items, what, all);
+    sections.push(section);
+    for (path, items, summary) in lists {
+        add_section(format!("[[{path}]]"), &path, items, summary, sections);
     }
 }
 
-fn key(name: &str, schema: &Value, is_required: bool) -> Key {
-    let kind = kind(schema);
-    let unset = match (&schema["x-default"], &schema["default"]) {
-        (Value::String(words), _) => Unset::Words(words.clone()),
-        (_, Value::Null) if is_required => Unset::Refused,
+fn parse_key(name: &str, schema: &Value, is_required: bool) -> Key {
+    let kind = type_name(schema);
+    let default = match (&schema["x-default"], &schema["default"]) {
+        (Value::String(text), _) => KeyDefault::Described(text.clone()),
+        (_, Value::Null) if is_required => KeyDefault::Required,
         // A value equal to its type's default is omitted from the schema, as it is from a serialised file.
-        (_, Value::Null) if schema["type"] == "boolean" => Unset::Value("false".to_owned()),
-        (_, Value::Null) => Unset::Nothing,
+        (_, Value::Null) if schema["type"] == "boolean" => KeyDefault::Value("false".to_owned()),
+        (_, Value::Null) => KeyDefault::Absent,
         // Strings, numbers and booleans have the same syntax in TOML and JSON.
-        (_, value) => Unset::Value(value.to_string()),
+        (_, value) => KeyDefault::Value(value.to_string()),
     };
     let example = schema["examples"].get(0).map(Value::to_string);
-    Key { name: name.to_owned(), kind, unset, example, what: description(schema) }
+    Key { name: name.to_owned(), type_name: kind, default, example, description: description(schema) }
 }
 
-fn kind(schema: &Value) -> String {
+fn type_name(schema: &Value) -> String {
     // An optional enum is `anyOf` the enum and null.
     if let Some(choice) = schema["anyOf"].get(0) {
-        return kind(choice);
+        return type_name(choice);
     }
     if let Some(variants) = schema["oneOf"].as_array() {
         let names: Vec<String> = variants.iter().map(|variant| format!("`{}`", variant["const"])).collect();
@@ -120,8 +120,8 @@ fn kind(schema: &Value) -> String {
         (_, Some("boolean")) => "true or false".to_owned(),
         (_, Some("integer")) => "number".to_owned(),
         (_, Some("string")) => "text".to_owned(),
-        (_, Some("array")) => format!("list of {}", self::kind(&schema["items"])),
-        (_, Some("object")) => format!("table of {}", self::kind(&schema["additionalProperties"])),
+        (_, Some("array")) => format!("list of {}", self::type_name(&schema["items"])),
+        (_, Some("object")) => format!("table of {}", self::type_name(&schema["additionalProperties"])),
         (_, other) => other.unwrap_or("?").to_owned(),
     }
 }
@@ -137,19 +137,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_key_says_what_it_does_and_of_which_type_it_is() {
+    fn every_key_has_description_and_type() {
         for section in sections() {
-            assert!(!section.what.is_empty(), "{} has no doc comment", section.header);
+            assert!(!section.description.is_empty(), "{} has no doc comment", section.header);
             for key in section.keys {
                 let name = format!("{} {}", section.header, key.name);
-                assert!(!key.what.is_empty(), "{name} has no doc comment");
-                assert!(!key.kind.contains('?'), "{name} is of a type that the manual has no word for");
+                assert!(!key.description.is_empty(), "{name} has no doc comment");
+                assert!(!key.type_name.contains('?'), "{name} is of a type that the manual has no word for");
             }
         }
     }
 
     #[test]
-    fn keys_come_with_their_defaults_in_the_order_of_their_definition() {
+    fn lists_keys_in_definition_order_with_defaults() {
         let sections = sections();
         let section = |header: &str| sections.iter().find(|section| section.header == header).unwrap();
         let headers: Vec<&str> = sections.iter().map(|section| section.header.as_str()).take(4).collect();
@@ -158,16 +158,16 @@ mod tests {
         assert_eq!(names[..3], ["heartbeat", "election_min", "election_max"]);
         let key = |header: &str, name: &str| {
             let key = section(header).keys.iter().find(|key| key.name == name).unwrap();
-            (key.kind.clone(), format!("{:?}", key.unset))
+            (key.type_name.clone(), format!("{:?}", key.default))
         };
-        let of = |kind: &str, unset: Unset| (kind.to_owned(), format!("{unset:?}"));
-        let value = |text: &str| Unset::Value(text.to_owned());
-        assert_eq!(key("[node]", "id"), of("number", Unset::Refused));
-        assert_eq!(key("[node]", "advertise_peer"), of("text", Unset::Nothing));
-        assert_eq!(key("[limits]", "tail_bytes"), of("size", value("\"32MiB\"")));
-        assert_eq!(key("[raft]", "heartbeat"), of("duration", value("\"500ms\"")));
-        assert_eq!(key("[listen]", "insecure_non_loopback"), of("true or false", value("false")));
-        assert_eq!(key("[log]", "format"), of("`\"text\"` or `\"json\"`", value("\"text\"")));
-        assert_eq!(section("[wan]").any_key.as_deref(), Some("duration"));
+        let expected = |kind: &str, default: KeyDefault| (kind.to_owned(), format!("{default:?}"));
+        let value = |text: &str| KeyDefault::Value(text.to_owned());
+        assert_eq!(key("[node]", "id"), expected("number", KeyDefault::Required));
+        assert_eq!(key("[node]", "advertise_peer"), expected("text", KeyDefault::Absent));
+        assert_eq!(key("[limits]", "tail_bytes"), expected("size", value("\"32MiB\"")));
+        assert_eq!(key("[raft]", "heartbeat"), expected("duration", value("\"500ms\"")));
+        assert_eq!(key("[listen]", "insecure_non_loopback"), expected("true or false", value("false")));
+        assert_eq!(key("[log]", "format"), expected("`\"text\"` or `\"json\"`", value("\"text\"")));
+        assert_eq!(section("[wan]").map_value_type.as_deref(), Some("duration"));
     }
 }

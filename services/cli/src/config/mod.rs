@@ -11,12 +11,12 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 use meridian_tls::TlsError;
 
-use self::keys::{Key, Unset, sections};
+use self::keys::{Key, KeyDefault, sections};
 
 /// Line width at which comments in the example are wrapped.
-const WIDTH: usize = 100;
+const COMMENT_WIDTH: usize = 100;
 
-const HEAD: &str = "\
+const EXAMPLE_HEADER: &str = "\
 # Meridian node configuration. Commented-out keys show their default, or an example if they have no default.
 # Paths are relative to this file's directory. Sizes take a unit such as KiB, MiB or GiB. Durations need one of us, ms, s, m, h.
 ";
@@ -39,9 +39,9 @@ pub fn run(command: &Command) -> Outcome {
     match command {
         Command::Example => output::text(&example())?,
         Command::Check { files } => {
-            let wrong: Vec<String> = files.iter().flat_map(|file| problems(file)).collect();
-            if !wrong.is_empty() {
-                return Err(Failure::input(wrong.join("\n")));
+            let errors: Vec<String> = files.iter().flat_map(|file| validate(file)).collect();
+            if !errors.is_empty() {
+                return Err(Failure::input(errors.join("\n")));
             }
             for file in files {
                 output::line(format_args!("{}: valid", file.display()))?;
@@ -53,7 +53,7 @@ pub fn run(command: &Command) -> Outcome {
 
 /// Returns the errors in one configuration. An unreadable TLS file is not an error, because the configuration may be
 /// for another machine.
-fn problems(file: &Path) -> Vec<String> {
+fn validate(file: &Path) -> Vec<String> {
     let config = match NodeConfig::load(file) {
         Ok(config) => config,
         Err(error) => return vec![error.to_string()],
@@ -71,37 +71,37 @@ fn problems(file: &Path) -> Vec<String> {
 
 /// Generates a `node.toml` that sets only the required keys and shows the others as comments.
 pub fn example() -> String {
-    let mut text = HEAD.to_owned();
+    let mut text = EXAMPLE_HEADER.to_owned();
     for section in sections() {
         let keys: Vec<(&Key, String)> =
-            section.keys.iter().filter_map(|key| Some((key, line(key)?))).collect();
+            section.keys.iter().filter_map(|key| Some((key, key_line(key)?))).collect();
         // Keys with neither a default nor an example are not for general use, so such sections are omitted.
         if keys.is_empty() {
             continue;
         }
-        text += &format!("\n{}{}\n", comment(&section.what), section.header);
-        for (at, (key, line)) in keys.into_iter().enumerate() {
-            let space = if at == 0 { "" } else { "\n" };
-            text += &format!("{space}{}{line}\n", comment(&key.what));
+        text += &format!("\n{}{}\n", wrap_comment(&section.description), section.header);
+        for (index, (key, line)) in keys.into_iter().enumerate() {
+            let space = if index == 0 { "" } else { "\n" };
+            text += &format!("{space}{}{line}\n", wrap_comment(&key.description));
         }
     }
     text
 }
 
-fn line(key: &Key) -> Option<String> {
-    match &key.unset {
-        Unset::Refused => Some(format!("{} = {}", key.name, key.example.as_ref()?)),
-        Unset::Value(value) => Some(format!("#{} = {value}", key.name)),
-        Unset::Nothing | Unset::Words(_) => Some(format!("#{} = {}", key.name, key.example.as_ref()?)),
+fn key_line(key: &Key) -> Option<String> {
+    match &key.default {
+        KeyDefault::Required => Some(format!("{} = {}", key.name, key.example.as_ref()?)),
+        KeyDefault::Value(value) => Some(format!("#{} = {value}", key.name)),
+        KeyDefault::Absent | KeyDefault::Described(_) => Some(format!("#{} = {}", key.name, key.example.as_ref()?)),
     }
 }
 
 /// Wraps text into TOML comment lines.
-fn comment(text: &str) -> String {
+fn wrap_comment(text: &str) -> String {
     let mut lines = vec!["#".to_owned()];
     for word in text.split(' ') {
         match lines.last_mut() {
-            Some(line) if line.len() + word.len() < WIDTH => *line += &format!(" {word}"),
+            Some(line) if line.len() + word.len() < COMMENT_WIDTH => *line += &format!(" {word}"),
             _ => lines.push(format!("# {word}")),
         }
     }
@@ -117,46 +117,46 @@ mod tests {
     }
 
     #[test]
-    fn the_example_wants_a_uuid_and_then_is_a_node_with_the_defaults() {
+    fn example_needs_uuid_and_matches_defaults() {
         let example = example();
-        let refused = parse(&example).unwrap_err();
-        assert!(refused.contains("replace with the output of uuidgen"), "{refused}");
+        let message = parse(&example).unwrap_err();
+        assert!(message.contains("replace with the output of uuidgen"), "{message}");
         let filled =
             example.replace("replace with the output of uuidgen", "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
-        let plain = parse(&filled).unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!(plain.limits, Default::default());
+        let defaults = parse(&filled).unwrap_or_else(|error| panic!("{error}"));
+        assert_eq!(defaults.limits, Default::default());
 
         // Each commented-out key shows its default or a valid example. Founders do not set the `advertise_` keys.
-        let with = |is_wanted: &dyn Fn(&str) -> bool| {
+        let parse_uncommented = |should_uncomment: &dyn Fn(&str) -> bool| {
             let line = |line| match uncommented(line) {
-                Some(key) if is_wanted(key) => key,
+                Some(key) if should_uncomment(key) => key,
                 _ => line,
             };
             parse(&filled.lines().map(line).collect::<Vec<_>>().join("\n"))
         };
-        let all: Vec<Key> = sections().into_iter().flat_map(|section| section.keys).collect();
+        let keys: Vec<Key> = sections().into_iter().flat_map(|section| section.keys).collect();
         let is_default =
-            |name: &str| all.iter().any(|key| key.name == name && matches!(key.unset, Unset::Value(_)));
-        assert_eq!(with(&|key| is_default(name(key))), Ok(plain));
-        let tls = with(&|key| !key.starts_with("advertise_")).unwrap().tls;
-        assert!(tls.encrypts("client") && tls.encrypts("peer") && tls.encrypts("admin"));
+            |name: &str| keys.iter().any(|key| key.name == name && matches!(key.default, KeyDefault::Value(_)));
+        assert_eq!(parse_uncommented(&|key| is_default(key_name(key))), Ok(defaults));
+        let tls = parse_uncommented(&|key| !key.starts_with("advertise_")).unwrap().tls;
+        assert!(tls.requires_tls("client") && tls.requires_tls("peer") && tls.requires_tls("admin"));
     }
 
     #[test]
-    fn the_check_reads_the_keys_that_are_on_this_machine() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("node.toml");
+    fn check_validates_local_tls_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("node.toml");
         let text =
             example().replace("replace with the output of uuidgen", "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
         std::fs::write(&file, text.replace("#admin_cert", "admin_cert").replace("#admin_key", "admin_key"))
             .unwrap();
-        assert_eq!(problems(&file), Vec::<String>::new(), "the files may be on another machine");
+        assert_eq!(validate(&file), Vec::<String>::new(), "the files may be on another machine");
         for (name, pem) in [("tls/admin.crt", ""), ("tls/admin.key", "-----BEGIN ENCRYPTED PRIVATE KEY-----")]
         {
-            meridian_terminal::private_file::replace(&folder.path().join(name), pem).unwrap();
+            meridian_terminal::private_file::replace(&dir.path().join(name), pem).unwrap();
         }
-        let found = problems(&file).concat();
-        assert!(found.contains("admin listener") && found.contains("admin.key is encrypted"), "{found}");
+        let message = validate(&file).concat();
+        assert!(message.contains("admin listener") && message.contains("admin.key is encrypted"), "{message}");
     }
 
     /// Returns the assignment in a commented-out key line, or `None` for any other line.
@@ -164,13 +164,13 @@ mod tests {
         line.strip_prefix('#').filter(|key| !key.starts_with(' '))
     }
 
-    fn name(key: &str) -> &str {
+    fn key_name(key: &str) -> &str {
         key.split(' ').next().unwrap_or_default()
     }
 
     #[test]
     fn comments_are_wrapped() {
-        let text = comment(&["word"; 40].join(" "));
-        assert!(text.lines().count() == 3 && text.lines().all(|line| line.len() <= WIDTH), "{text}");
+        let text = wrap_comment(&["word"; 40].join(" "));
+        assert!(text.lines().count() == 3 && text.lines().all(|line| line.len() <= COMMENT_WIDTH), "{text}");
     }
 }

@@ -3,17 +3,17 @@
 
 use std::time::Duration;
 
-use meridian_ingest::row::Regions;
+use meridian_ingest::row::RegionNames;
 use meridian_sdk::Client;
 use meridian_types::{Cursor, Lane, Offset};
 
 use crate::region_names::region_names;
 
 /// Most transactions finish within this time and need no notice.
-const TELL_AFTER: Duration = Duration::from_secs(2);
+const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// Awaits `reading`. If it has an `end`, reports the open transactions that block it in the meantime.
-pub(super) async fn telling<T>(
+pub(super) async fn with_reporting<T>(
     client: &Client,
     stream: &str,
     end: Option<&Cursor>,
@@ -23,30 +23,30 @@ pub(super) async fn telling<T>(
     if let Some(end) = end {
         tokio::select! {
             biased;
-            read = &mut reading => return read,
-            () = Box::pin(tell(client, stream, end)) => {}
+            result = &mut reading => return result,
+            () = Box::pin(report(client, stream, end)) => {}
         }
     }
     reading.await
 }
 
-async fn tell(client: &Client, stream: &str, end: &Cursor) {
-    tokio::time::sleep(TELL_AFTER).await;
+async fn report(client: &Client, stream: &str, end: &Cursor) {
+    tokio::time::sleep(REPORT_DELAY).await;
     // Ignore errors: the read itself reports unreachable nodes.
     let open = client.open_transactions(stream).await.unwrap_or_default();
     if open.is_empty() {
         return;
     }
     let regions = region_names(&client.admin()).await.unwrap_or_default();
-    for line in told(&open, end, &regions) {
+    for line in format_notices(&open, end, &regions) {
         eprintln!("meridian: {line}");
     }
 }
 
 /// Returns one message for each open transaction that started before `end`.
-fn told(open: &[(Lane, Offset)], end: &Cursor, regions: &Regions) -> Vec<String> {
-    let before = open.iter().filter(|(lane, first)| *first < end.next(lane.origin, lane.partition));
-    let lines = before.map(|(Lane { partition, origin, .. }, first)| {
+fn format_notices(open: &[(Lane, Offset)], end: &Cursor, regions: &RegionNames) -> Vec<String> {
+    let blocking = open.iter().filter(|(lane, first)| *first < end.next(lane.origin, lane.partition));
+    let lines = blocking.map(|(Lane { partition, origin, .. }, first)| {
         let region = regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
         format!(
             "waiting for an open transaction in partition {partition} from {region} (first offset \
@@ -64,15 +64,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_transactions_that_began_before_the_end_are_named() {
+    fn reports_only_transactions_before_end_offset() {
         let (stream, origin) = (StreamId(7), Origin::first(RegionId(1)));
         let mut end = Cursor::start(stream);
         let open = [(0, 10), (1, 9)].map(|(partition, first)| {
             end.set(origin, Partition(partition), Offset(10));
             (Lane { stream, partition: Partition(partition), origin }, Offset(first))
         });
-        let regions: Regions = [(RegionId(1), "us".to_owned())].into();
-        let lines = told(&open, &end, &regions);
+        let regions: RegionNames = [(RegionId(1), "us".to_owned())].into();
+        let lines = format_notices(&open, &end, &regions);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(lines[0].contains("open transaction in partition 1 from us (first offset 9)"), "{lines:?}");
     }

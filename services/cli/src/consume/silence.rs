@@ -8,35 +8,35 @@ use meridian_terminal::exit::{Exit, Failure};
 use meridian_terminal::{human, near};
 
 /// The quota limits that throttle readers.
-const OF_READERS: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];
+const READER_LIMITS: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];
 
 /// Builds the timeout error from the quotas of the reader's tenant and principal, if it has permission to see them.
-pub(super) async fn why(client: &Client, waited: Duration) -> Failure {
+pub(super) async fn diagnose(client: &Client, waited: Duration) -> Failure {
     let quotas = async {
         let (admin, tenant) = (client.admin(), client.tenant().await?.to_string());
-        let mut all = admin.list_quotas(v1::ListQuotasRequest { tenant, ..Default::default() }).await?.quotas;
+        let mut statuses = admin.list_quotas(v1::ListQuotasRequest { tenant, ..Default::default() }).await?.quotas;
         let principal = admin.who_am_i().await?.principal;
         if !principal.is_empty() {
-            all.extend(
+            statuses.extend(
                 admin.list_quotas(v1::ListQuotasRequest { principal, ..Default::default() }).await?.quotas,
             );
         }
-        Ok::<_, SdkError>(all)
+        Ok::<_, SdkError>(statuses)
     };
-    let quotas = tokio::time::timeout(near::ANSWER_WITHIN, Box::pin(quotas)).await;
-    told(&quotas.ok().and_then(Result::ok).unwrap_or_default(), waited)
+    let quotas = tokio::time::timeout(near::LOOKUP_TIMEOUT, Box::pin(quotas)).await;
+    timeout_failure(&quotas.ok().and_then(Result::ok).unwrap_or_default(), waited)
 }
 
-fn told(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
-    let reached = quotas.iter().find_map(|standing| {
-        let limit = standing.reached.iter().find(|limit| OF_READERS.contains(&limit.as_str()))?;
-        let v1::Quota { tenant, principal, .. } = standing.quota.as_ref()?;
+fn timeout_failure(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
+    let reached = quotas.iter().find_map(|status| {
+        let limit = status.reached.iter().find(|limit| READER_LIMITS.contains(&limit.as_str()))?;
+        let v1::Quota { tenant, principal, .. } = status.quota.as_ref()?;
         let subject = if tenant.is_empty() { principal.clone() } else { format!("tenant:{tenant}") };
-        Some(human::plain(&format!("{subject} has reached its quota ({limit})")))
+        Some(human::escape(&format!("{subject} has reached its quota ({limit})")))
     });
-    let (exit, why) = match reached {
+    let (exit, reason) = match reached {
         Some(reached) => {
-            (Exit::Refused, format!("because {reached}. Check `meridian quota list`, or increase --timeout"))
+            (Exit::Rejected, format!("because {reached}. Check `meridian quota list`, or increase --timeout"))
         }
         // A node in a region without a majority serves its stored events, but cannot confirm that there are no more.
         None => (
@@ -47,7 +47,7 @@ fn told(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
         ),
     };
     let message = format!(
-        "timed out after {} without an event, {why}. Use --print-cursor to get a position to resume from",
+        "timed out after {} without an event, {reason}. Use --print-cursor to get a position to resume from",
         human::time(waited)
     );
     Failure { exit, message }
@@ -58,16 +58,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_limit_that_readers_wait_for_is_blamed() {
-        let said = |limit: &str| {
+    fn blames_only_limits_that_throttle_readers() {
+        let failure_for = |limit: &str| {
             let quota = Some(v1::Quota { tenant: "shop".into(), ..Default::default() });
-            told(
+            timeout_failure(
                 &[v1::QuotaStanding { quota, used: None, reached: vec![limit.into()] }],
                 Duration::from_secs(5),
             )
         };
-        let slowed = said("egress_bytes_per_second");
-        assert!(slowed.message.contains("tenant:shop has reached its quota (egress_"), "{slowed:?}");
-        assert_eq!([slowed.exit, said("streams").exit], [Exit::Refused, Exit::Unreachable]);
+        let throttled = failure_for("egress_bytes_per_second");
+        assert!(throttled.message.contains("tenant:shop has reached its quota (egress_"), "{throttled:?}");
+        assert_eq!([throttled.exit, failure_for("streams").exit], [Exit::Rejected, Exit::Unreachable]);
     }
 }

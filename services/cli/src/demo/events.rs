@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_ingest::{Broken, Input, Line, Named, Reading};
+use meridian_ingest::{InputError, Input, InputEvent, FieldNames, ReadOptions};
 use meridian_sdk::Event;
 use meridian_terminal::exit::Failure;
 use meridian_types::murmur2;
@@ -11,28 +11,28 @@ use tokio::sync::mpsc;
 /// The source of the demo's events. Each event is published in one region, and all events with the same key in the same
 /// region.
 #[derive(Clone, Debug)]
-pub struct Source {
+pub struct EventSource {
     /// Description shown to the user.
     pub name: String,
     /// Number of events that each region publishes.
     pub counts: Vec<u64>,
-    kind: Kind,
+    kind: SourceKind,
 }
 
 #[derive(Clone, Debug)]
-enum Kind {
+enum SourceKind {
     File { path: PathBuf, key_field: Option<String> },
-    Made,
+    Generated,
 }
 
-impl Source {
+impl EventSource {
     /// Creates a source from a file. The file is read once here, so that an invalid line is reported before anything is
     /// published.
-    pub async fn file(path: &Path, key_field: Option<String>, regions: usize) -> Result<Self, Failure> {
+    pub async fn from_file(path: &Path, key_field: Option<String>, regions: usize) -> Result<Self, Failure> {
         let mut counts = vec![0; regions];
-        let mut lines = Input::open(path)?.read(reading(&key_field));
+        let mut lines = Input::open(path)?.read(read_options(&key_field));
         while let Some(chunk) = lines.recv().await {
-            let chunk = chunk.map_err(|broken| of_broken(path, &broken))?;
+            let chunk = chunk.map_err(|error| parse_failure(path, &error))?;
             for line in chunk {
                 counts[region_of(&line, regions)] += 1;
             }
@@ -43,36 +43,36 @@ impl Source {
                 "{name} has fewer than 100 events; the demo needs at least 100"
             )));
         }
-        Ok(Self { name, counts, kind: Kind::File { path: path.to_owned(), key_field } })
+        Ok(Self { name, counts, kind: SourceKind::File { path: path.to_owned(), key_field } })
     }
 
     /// Creates a source of `total` generated events, split evenly between the regions.
-    pub fn made(total: u64, regions: usize) -> Self {
+    pub fn generated(total: u64, regions: usize) -> Self {
         let regions = regions as u64;
         let counts = (0..regions).map(|i| total / regions + u64::from(i < total % regions)).collect();
-        Self { name: "a simulated shop".to_owned(), counts, kind: Kind::Made }
+        Self { name: "a simulated shop".to_owned(), counts, kind: SourceKind::Generated }
     }
 
     /// Returns the events of one region, in order.
-    pub fn read(&self, region: usize, name: &str) -> Result<Events, Failure> {
+    pub fn read(&self, region: usize, name: &str) -> Result<RegionEvents, Failure> {
         match &self.kind {
-            Kind::File { path, key_field } => Ok(Events::File {
-                lines: Input::open(path)?.read(reading(key_field)),
+            SourceKind::File { path, key_field } => Ok(RegionEvents::File {
+                lines: Input::open(path)?.read(read_options(key_field)),
                 path: path.clone(),
                 region,
                 regions: self.counts.len(),
             }),
-            Kind::Made => Ok(Events::Made(Shop::new(name, region as u64), self.counts[region])),
+            SourceKind::Generated => Ok(RegionEvents::Generated(Shop::new(name, region as u64), self.counts[region])),
         }
     }
 }
 
 /// The events of one region.
-pub enum Events {
+pub enum RegionEvents {
     /// The lines of a file that are assigned to this region.
     File {
         /// All lines of the file, before filtering by region.
-        lines: mpsc::Receiver<Result<Vec<Line>, Broken>>,
+        lines: mpsc::Receiver<Result<Vec<InputEvent>, InputError>>,
         /// Path of the file, for error messages.
         path: PathBuf,
         /// Index of this region.
@@ -81,40 +81,40 @@ pub enum Events {
         regions: usize,
     },
     /// A generator and the number of events it has yet to produce.
-    Made(Shop, u64),
+    Generated(Shop, u64),
 }
 
-impl Events {
+impl RegionEvents {
     /// Returns the next chunk of events, or `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Vec<Line>>, Failure> {
+    pub async fn next(&mut self) -> Result<Option<Vec<InputEvent>>, Failure> {
         match self {
             Self::File { lines, path, region, regions } => match lines.recv().await {
                 None => Ok(None),
-                Some(Err(broken)) => Err(of_broken(path, &broken)),
+                Some(Err(error)) => Err(parse_failure(path, &error)),
                 Some(Ok(mut chunk)) => {
                     chunk.retain(|line| region_of(line, *regions) == *region);
                     Ok(Some(chunk))
                 }
             },
-            Self::Made(_, 0) => Ok(None),
-            Self::Made(shop, left) => {
-                let count = (*left).min(64);
-                *left -= count;
+            Self::Generated(_, 0) => Ok(None),
+            Self::Generated(shop, remaining) => {
+                let count = (*remaining).min(64);
+                *remaining -= count;
                 Ok(Some((0..count).map(|_| shop.next()).collect()))
             }
         }
     }
 }
 
-fn reading(key_field: &Option<String>) -> Reading {
-    Reading { named: Named { key: key_field.clone(), time: None }, ..Reading::default() }
+fn read_options(key_field: &Option<String>) -> ReadOptions {
+    ReadOptions { fields: FieldNames { key: key_field.clone(), time: None }, ..ReadOptions::default() }
 }
 
-fn of_broken(path: &Path, broken: &Broken) -> Failure {
-    Failure::input(format!("{}, line {}: {}", path.display(), broken.number, broken.reason))
+fn parse_failure(path: &Path, error: &InputError) -> Failure {
+    Failure::input(format!("{}, line {}: {}", path.display(), error.number, error.reason))
 }
 
-fn region_of(line: &Line, regions: usize) -> usize {
+fn region_of(line: &InputEvent, regions: usize) -> usize {
     let hash = match &line.event.key {
         Some(key) => u64::from(murmur2(key)),
         None => line.index,
@@ -127,7 +127,7 @@ pub struct Shop {
     region: String,
     random: SplitMix,
     /// Orders in progress, as (number, customer, amount in cents, step).
-    open: Vec<(u64, u64, u64, usize)>,
+    open_orders: Vec<(u64, u64, u64, usize)>,
     orders: u64,
     events: u64,
 }
@@ -136,22 +136,22 @@ const STEPS: [&str; 5] = ["placed", "paid", "packed", "shipped", "delivered"];
 const GOODS: [&str; 8] =
     ["lamp", "kettle", "bicycle", "notebook", "raincoat", "headphones", "atlas", "coffee, 1 kg"];
 /// Maximum number of orders in progress at a time.
-const OPEN: usize = 500;
+const MAX_OPEN_ORDERS: usize = 500;
 
 impl Shop {
     fn new(region: &str, seed: u64) -> Self {
-        Self { region: region.to_owned(), random: SplitMix(seed), open: Vec::new(), orders: 0, events: 0 }
+        Self { region: region.to_owned(), random: SplitMix(seed), open_orders: Vec::new(), orders: 0, events: 0 }
     }
 
-    fn next(&mut self) -> Line {
-        let begin = self.open.is_empty() || (self.open.len() < OPEN && self.random.below(3) == 0);
-        if begin {
+    fn next(&mut self) -> InputEvent {
+        let is_new_order = self.open_orders.is_empty() || (self.open_orders.len() < MAX_OPEN_ORDERS && self.random.below(3) == 0);
+        if is_new_order {
             self.orders += 1;
             let (customer, cents) = (self.random.below(20_000), 199 + self.random.below(40_000));
-            self.open.push((self.orders, customer, cents, 0));
+            self.open_orders.push((self.orders, customer, cents, 0));
         }
-        let at = if begin { self.open.len() - 1 } else { self.random.below(self.open.len() as u64) as usize };
-        let (order, customer, cents, step) = self.open[at];
+        let index = if is_new_order { self.open_orders.len() - 1 } else { self.random.below(self.open_orders.len() as u64) as usize };
+        let (order, customer, cents, step) = self.open_orders[index];
         let key = format!("{}-{order:06}", self.region);
         let value = format!(
             r#"{{"order":"{key}","event":"{}","customer":"c{customer:05}","item":"{}","amount":"{}.{:02}","region":"{}"}}"#,
@@ -162,12 +162,12 @@ impl Shop {
             self.region
         );
         if step + 1 == STEPS.len() {
-            self.open.swap_remove(at);
+            self.open_orders.swap_remove(index);
         } else {
-            self.open[at].3 += 1;
+            self.open_orders[index].3 += 1;
         }
         self.events += 1;
-        Line { number: self.events, index: self.events, event: Event::new(value).with_key(key) }
+        InputEvent { number: self.events, index: self.events, event: Event::new(value).with_key(key) }
     }
 }
 
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shop_makes_json_and_each_order_goes_its_way() {
+    fn shop_emits_order_steps_in_sequence() {
         let mut shop = Shop::new("eu", 1);
         let mut steps: HashMap<String, usize> = HashMap::new();
         for _ in 0..5_000 {
@@ -210,14 +210,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_files_lines_are_shared_out_once_each_and_keys_stay_together() {
+    async fn assigns_each_line_to_one_region_by_key() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         for i in 0..1000 {
             writeln!(file, "{{\"n\":{i},\"k\":\"key {}\"}}", i % 37).unwrap();
         }
         for key_field in [None, Some("k".to_owned())] {
-            let source = Source::file(file.path(), key_field.clone(), 3).await.unwrap();
-            let mut homes: HashMap<Bytes, usize> = HashMap::new();
+            let source = EventSource::from_file(file.path(), key_field.clone(), 3).await.unwrap();
+            let mut key_regions: HashMap<Bytes, usize> = HashMap::new();
             let mut numbers = Vec::new();
             for region in 0..3 {
                 let mut events = source.read(region, "x").unwrap();
@@ -227,7 +227,7 @@ mod tests {
                         count += 1;
                         numbers.push(line.number);
                         if let Some(key) = line.event.key {
-                            assert_eq!(*homes.entry(key).or_insert(region), region);
+                            assert_eq!(*key_regions.entry(key).or_insert(region), region);
                         }
                     }
                 }
@@ -239,15 +239,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_broken_line_is_told_before_anything_is_published() {
+    async fn reports_invalid_line_before_publishing() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "{}{{\"a\":", "{\"a\":1}\n".repeat(200)).unwrap();
-        let failure = Source::file(file.path(), None, 3).await.unwrap_err();
+        let failure = EventSource::from_file(file.path(), None, 3).await.unwrap_err();
         assert!(failure.message.contains("line 201"), "{}", failure.message);
     }
 
     #[test]
-    fn made_events_add_up() {
-        assert_eq!(Source::made(10, 3).counts, [4, 3, 3]);
+    fn generated_counts_sum_to_total() {
+        assert_eq!(EventSource::generated(10, 3).counts, [4, 3, 3]);
     }
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_dev::{DevEvent, DevOptions, World};
+use meridian_dev::{DevEvent, DevOptions, LocalCluster};
 use meridian_node::config::WanTable;
 use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::verify::{RemoteCopy, verify};
@@ -23,8 +23,8 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::events::Source;
-use self::publish::Publishing;
+use self::events::EventSource;
+use self::publish::Publishers;
 use self::screen::Screen;
 use crate::dev;
 
@@ -33,11 +33,11 @@ const WAN: &str = "us-eu=80ms,us-ap=120ms,eu-ap=150ms";
 const STREAM: &str = "demo";
 const PARTITIONS: u32 = 4;
 /// The region whose node is killed during the demo.
-const VICTIM: &str = "eu";
+const KILLED_REGION: &str = "eu";
 /// Minimum time before the killed node is restarted.
-const DEAD_FOR: Duration = Duration::from_secs(5);
+const MIN_DOWNTIME: Duration = Duration::from_secs(5);
 /// Generous timeout for steps that normally take seconds.
-const PATIENCE: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Arguments for `meridian demo`.
 #[derive(Debug, clap::Args)]
@@ -62,191 +62,191 @@ pub struct Args {
 
 pub async fn run(args: Args) -> Outcome {
     let stop = CancellationToken::new();
-    Signals::stopping(stop.clone())?;
-    let (folder, keep) = match &args.data {
-        Some(folder) if folder.join("dev.json").exists() => {
-            let folder = folder.display();
+    Signals::cancel_on_signal(stop.clone())?;
+    let (dir, keep) = match &args.data {
+        Some(dir) if dir.join("dev.json").exists() => {
+            let dir = dir.display();
             return Err(Failure::input(format!(
-                "{folder} already contains a cluster; the demo needs a new directory"
+                "{dir} already contains a cluster; the demo needs a new directory"
             )));
         }
-        Some(folder) => (folder.clone(), true),
+        Some(dir) => (dir.clone(), true),
         None => (PathBuf::from(format!("data/demo-{}", std::process::id())), false),
     };
     let source = match &args.events {
-        Some(path) => Source::file(path, args.key_field.clone(), REGIONS.len()).await?,
-        None => Source::made(args.count, REGIONS.len()),
+        Some(path) => EventSource::from_file(path, args.key_field.clone(), REGIONS.len()).await?,
+        None => EventSource::generated(args.count, REGIONS.len()),
     };
     let outcome = tokio::select! {
-        outcome = Demo::run(&args, source, &folder) => outcome,
+        outcome = Demo::run(&args, source, &dir) => outcome,
         () = stop.cancelled() => Err(Failure { exit: Exit::Interrupted, message: "interrupted".to_owned() }),
     };
-    let done = matches!(outcome, Ok(Exit::Ok));
-    if done && !keep {
-        let _ = std::fs::remove_dir_all(&folder);
-    } else if !done {
-        eprintln!("the cluster's data and node logs remain in {}", folder.display());
+    let succeeded = matches!(outcome, Ok(Exit::Ok));
+    if succeeded && !keep {
+        let _ = std::fs::remove_dir_all(&dir);
+    } else if !succeeded {
+        eprintln!("the cluster's data and node logs remain in {}", dir.display());
     }
     outcome
 }
 
 struct Demo {
-    world: World,
+    cluster: LocalCluster,
     clients: Vec<Client>,
     screen: Arc<Screen>,
 }
 
 impl Demo {
-    async fn run(args: &Args, source: Source, folder: &Path) -> Outcome {
+    async fn run(args: &Args, source: EventSource, dir: &Path) -> Outcome {
         let screen = Arc::new(Screen::new());
-        screen.say(format!("starting regions {} with a simulated WAN: {WAN}", REGIONS.join(", ")));
-        let world = start(folder, &screen).await?;
-        if let Some(address) = dev::console(&world) {
-            screen.say(format!("watch it in a browser: {address}"));
+        screen.println(format!("starting regions {} with a simulated WAN: {WAN}", REGIONS.join(", ")));
+        let cluster = start_cluster(dir, &screen).await?;
+        if let Some(address) = dev::console_address(&cluster) {
+            screen.println(format!("watch it in a browser: {address}"));
         }
-        let clients = clients(&world)?;
-        let demo = Self { world, clients, screen };
-        let outcome = demo.act(args, source).await;
+        let clients = connect_clients(&cluster)?;
+        let demo = Self { cluster, clients, screen };
+        let outcome = demo.run_scenario(args, source).await;
         demo.screen.finish();
-        demo.world.end().await;
+        demo.cluster.stop().await;
         outcome
     }
 
     /// Runs the demo's steps on the started cluster.
-    async fn act(&self, args: &Args, source: Source) -> Outcome {
+    async fn run_scenario(&self, args: &Args, source: EventSource) -> Outcome {
         let settings = StreamSettings { partitions: PARTITIONS, ..StreamSettings::default() };
         self.clients[0].admin().create_stream(STREAM, settings).await?;
-        self.round_trips().await?;
+        self.check_round_trips().await?;
 
         let total: u64 = source.counts.iter().sum();
-        self.screen.say(format!(
+        self.screen.println(format!(
             "publishing {} from {} in all regions concurrently, to one stream with {PARTITIONS} partitions",
             human::events(total),
             source.name
         ));
-        self.screen.begin(total, &REGIONS);
-        let publishing = Publishing::start(&self.clients, &source, STREAM, args.pace);
-        let watching =
+        self.screen.start_progress(total, &REGIONS);
+        let publishing = Publishers::start(&self.clients, &source, STREAM, args.pace);
+        let monitor =
             watch::start(&self.clients, STREAM, &REGIONS, Arc::clone(&self.screen), publishing.acked());
-        let played = self.play(&publishing, total).await;
-        let published = match played {
+        let failover = self.kill_and_restart(&publishing, total).await;
+        let published = match failover {
             Ok(()) => publishing.finish().await,
             Err(failure) => Err(failure),
         };
         let caught_up = match published {
-            Ok(()) => self.catch_up(total).await,
+            Ok(()) => self.wait_for_mirrors(total).await,
             Err(failure) => Err(failure),
         };
-        watching.abort();
+        monitor.abort();
         self.screen.finish();
         caught_up?;
-        self.prove(total).await
+        self.verify_regions(total).await
     }
 
     /// Measures each link before publishing. Fails if a round trip is shorter than configured, since the WAN is then
     /// not simulated.
-    async fn round_trips(&self) -> Result<(), Failure> {
-        let asked: WanTable = wan()?;
-        let regions = names()?;
-        let mut short = Vec::new();
+    async fn check_round_trips(&self) -> Result<(), Failure> {
+        let configured: WanTable = wan_table()?;
+        let regions = region_names()?;
+        let mut too_fast = Vec::new();
         for (to, client) in regions.iter().zip(&self.clients) {
             for from in regions.iter().filter(|from| *from != to) {
-                let measured = timeout(PATIENCE, measured(client, from.as_str()));
+                let measured = timeout(STEP_TIMEOUT, wait_for_round_trip(client, from.as_str()));
                 let measured = measured.await.map_err(|_| Failure {
                     exit: Exit::Unreachable,
                     message: format!("timed out measuring the round trip between {from} and {to}"),
                 })??;
-                let asked = asked.round_trip(from, to);
-                self.screen.say(format!(
+                let configured = configured.round_trip(from, to);
+                self.screen.println(format!(
                     "  link {from} -> {to}: round trip {} measured, {} configured",
                     human::time(measured),
-                    human::time(asked)
+                    human::time(configured)
                 ));
-                if measured < asked {
-                    short.push(format!("{from} -> {to}"));
+                if measured < configured {
+                    too_fast.push(format!("{from} -> {to}"));
                 }
             }
         }
-        if short.is_empty() {
+        if too_fast.is_empty() {
             return Ok(());
         }
-        let message = format!("measured round trip is shorter than configured: {}", short.join(", "));
-        Err(Failure { exit: Exit::NotSo, message })
+        let message = format!("measured round trip is shorter than configured: {}", too_fast.join(", "));
+        Err(Failure { exit: Exit::CheckFailed, message })
     }
 
     /// Kills one region's node halfway through, waits for the other regions to make progress, and restarts the node.
-    async fn play(&self, publishing: &Publishing, total: u64) -> Result<(), Failure> {
-        let at = REGIONS.iter().position(|region| *region == VICTIM).unwrap_or_default();
-        let node = format!("{VICTIM}-1");
-        publishing.until(PATIENCE, |acked| acked.iter().sum::<u64>() >= total / 2).await?;
-        self.world.kill(&node).await.map_err(dev::to_failure)?;
+    async fn kill_and_restart(&self, publishing: &Publishers, total: u64) -> Result<(), Failure> {
+        let killed_index = REGIONS.iter().position(|region| *region == KILLED_REGION).unwrap_or_default();
+        let node = format!("{KILLED_REGION}-1");
+        publishing.wait_until(STEP_TIMEOUT, |acked| acked.iter().sum::<u64>() >= total / 2).await?;
+        self.cluster.kill(&node).await.map_err(dev::to_failure)?;
         let before = publishing.counts();
-        let killed = Instant::now();
-        self.screen.say(format!(
-            "sent SIGKILL to {node}; region {VICTIM} is now down. It had acknowledged {}",
-            human::events(before[at])
+        let killed_at = Instant::now();
+        self.screen.println(format!(
+            "sent SIGKILL to {node}; region {KILLED_REGION} is now down. It had acknowledged {}",
+            human::events(before[killed_index])
         ));
 
-        let others = |acked: &[u64]| others(acked, at);
-        let target = (others(&before) + total / 20).min(others(publishing.totals()));
-        publishing.until(PATIENCE, |acked| others(acked) >= target).await?;
-        tokio::time::sleep_until(killed + DEAD_FOR).await;
-        let meanwhile = others(&publishing.counts()) - others(&before);
-        self.screen.say(format!(
+        let surviving_total = |acked: &[u64]| sum_except(acked, killed_index);
+        let target = (surviving_total(&before) + total / 20).min(surviving_total(publishing.totals()));
+        publishing.wait_until(STEP_TIMEOUT, |acked| surviving_total(acked) >= target).await?;
+        tokio::time::sleep_until(killed_at + MIN_DOWNTIME).await;
+        let acked_while_down = surviving_total(&publishing.counts()) - surviving_total(&before);
+        self.screen.println(format!(
             "after {}, the other two regions have acknowledged another {}; restarting {node}",
-            human::time(killed.elapsed()),
-            human::events(meanwhile)
+            human::time(killed_at.elapsed()),
+            human::events(acked_while_down)
         ));
-        self.world.start_node(&node).await.map_err(dev::to_failure)?;
-        self.world.ready(&node, PATIENCE).await.map_err(dev::to_failure)?;
-        self.screen.say(format!("{node} is running again"));
+        self.cluster.start_node(&node).await.map_err(dev::to_failure)?;
+        self.cluster.wait_ready(&node, STEP_TIMEOUT).await.map_err(dev::to_failure)?;
+        self.screen.println(format!("{node} is running again"));
         Ok(())
     }
 
     /// Waits until every region stores all events.
-    async fn catch_up(&self, total: u64) -> Result<(), Failure> {
-        let begun = Instant::now();
-        self.screen.say("all events are acknowledged; waiting until every region has mirrored them");
+    async fn wait_for_mirrors(&self, total: u64) -> Result<(), Failure> {
+        let started_at = Instant::now();
+        self.screen.println("all events are acknowledged; waiting until every region has mirrored them");
         loop {
-            let mut held = Vec::new();
+            let mut stored = Vec::new();
             for client in &self.clients {
-                held.push(watch::held(client, STREAM).await?);
+                stored.push(watch::stored_events(client, STREAM).await?);
             }
-            if held.iter().all(|events| *events >= total) {
-                self.screen.say(format!("caught up after {}", human::time(begun.elapsed())));
+            if stored.iter().all(|events| *events >= total) {
+                self.screen.println(format!("caught up after {}", human::time(started_at.elapsed())));
                 return Ok(());
             }
-            if begun.elapsed() > PATIENCE {
-                let held: Vec<_> = held.iter().map(|events| human::count(*events)).collect();
+            if started_at.elapsed() > STEP_TIMEOUT {
+                let stored: Vec<_> = stored.iter().map(|events| human::count(*events)).collect();
                 let message = format!(
                     "timed out waiting for mirroring: the regions have stored {} events; expected {} in each",
-                    held.join(", "),
+                    stored.join(", "),
                     human::events(total)
                 );
-                return Err(Failure { exit: Exit::NotSo, message });
+                return Err(Failure { exit: Exit::CheckFailed, message });
             }
             sleep(Duration::from_millis(200)).await;
         }
     }
 
     /// Compares the stored bytes of every lane across all regions.
-    async fn prove(&self, total: u64) -> Outcome {
-        let copies: Vec<_> = REGIONS
+    async fn verify_regions(&self, total: u64) -> Outcome {
+        let mirrors: Vec<_> = REGIONS
             .iter()
             .zip(&self.clients)
             .map(|(region, client)| RemoteCopy::new(*region, STREAM, client))
             .collect();
-        let report = verify(STREAM, &copies).await;
+        let report = verify(STREAM, &mirrors).await;
         crate::verify::print(&report)?;
         if !report.agree {
-            return Ok(Exit::NotSo);
+            return Ok(Exit::CheckFailed);
         }
         if report.events != total {
-            let (held, asked) = (human::events(report.events), human::count(total));
+            let (stored, published) = (human::events(report.events), human::count(total));
             return Err(Failure {
-                exit: Exit::NotSo,
+                exit: Exit::CheckFailed,
                 message: format!(
-                    "the number of stored events ({held}) differs from the number published ({asked})"
+                    "the number of stored events ({stored}) differs from the number published ({published})"
                 ),
             });
         }
@@ -261,56 +261,56 @@ impl Demo {
     }
 }
 
-fn others(acked: &[u64], victim: usize) -> u64 {
-    acked.iter().enumerate().filter(|(i, _)| *i != victim).map(|(_, events)| events).sum()
+fn sum_except(acked: &[u64], excluded: usize) -> u64 {
+    acked.iter().enumerate().filter(|(i, _)| *i != excluded).map(|(_, events)| events).sum()
 }
 
-fn wan() -> Result<WanTable, Failure> {
+fn wan_table() -> Result<WanTable, Failure> {
     WAN.parse().map_err(|error: meridian_node::config::WanError| Failure::input(error.to_string()))
 }
 
-fn names() -> Result<Vec<RegionName>, Failure> {
+fn region_names() -> Result<Vec<RegionName>, Failure> {
     REGIONS
         .iter()
         .map(|name| RegionName::new(*name).map_err(|error| Failure::input(error.to_string())))
         .collect()
 }
 
-async fn start(folder: &Path, screen: &Arc<Screen>) -> Result<World, Failure> {
+async fn start_cluster(dir: &Path, screen: &Arc<Screen>) -> Result<LocalCluster, Failure> {
     let options =
-        DevOptions { regions: Some(names()?), wan: Some(wan()?), ..DevOptions::new(folder.to_path_buf()) };
-    let (tell, mut events) = mpsc::unbounded_channel();
+        DevOptions { regions: Some(region_names()?), wan: Some(wan_table()?), ..DevOptions::new(dir.to_path_buf()) };
+    let (event_tx, mut events) = mpsc::unbounded_channel();
     let printer = Arc::clone(screen);
     tokio::spawn(async move {
         while let Some(event) = events.recv().await {
             // Print only startup events. The demo reports its own kill and restart.
             if matches!(
                 event,
-                DevEvent::Ready { .. } | DevEvent::NotReady { .. } | DevEvent::ClusterFile { .. }
+                DevEvent::Ready { .. } | DevEvent::NotReady { .. } | DevEvent::ClusterFileError { .. }
             ) {
-                printer.say(format!("  {event}"));
+                printer.println(format!("  {event}"));
             }
         }
     });
-    World::start(options, dev::processes()?, tell).await.map_err(dev::to_failure)
+    LocalCluster::start(options, dev::process_launcher()?, event_tx).await.map_err(dev::to_failure)
 }
 
-fn clients(world: &World) -> Result<Vec<Client>, Failure> {
-    let options = ClientOptions { retry_for: PATIENCE, ..ClientOptions::default() };
-    let cluster = world.cluster();
+fn connect_clients(dev_cluster: &LocalCluster) -> Result<Vec<Client>, Failure> {
+    let options = ClientOptions { retry_for: STEP_TIMEOUT, ..ClientOptions::default() };
+    let cluster = dev_cluster.cluster_file();
     let endpoints =
         cluster.regions.iter().map(|r| r.nodes.iter().map(|node| node.endpoint.clone()).collect());
     endpoints.map(|endpoints| Ok(Client::connect(endpoints, options.clone())?)).collect()
 }
 
 /// Waits until the round trip of the direct link from `origin` has been measured.
-async fn measured(client: &Client, origin: &str) -> Result<Duration, Failure> {
+async fn wait_for_round_trip(client: &Client, origin: &str) -> Result<Duration, Failure> {
     loop {
         let lag = client.admin().lag().await?;
         // A link's first connection may be relayed through the third region.
         let link = lag.inbound.iter().find(|link| link.origin == origin && link.relay.is_empty());
-        if let Some(us) = link.and_then(|link| link.round_trip_us) {
-            return Ok(Duration::from_micros(us));
+        if let Some(micros) = link.and_then(|link| link.round_trip_us) {
+            return Ok(Duration::from_micros(micros));
         }
         sleep(Duration::from_millis(100)).await;
     }

@@ -11,37 +11,37 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::REGIONS;
-use super::events::{Events, Source};
+use super::events::{RegionEvents, EventSource};
 
 /// Number of acknowledged events in each region.
-pub type Acked = Arc<[AtomicU64]>;
+pub type AckCounters = Arc<[AtomicU64]>;
 
 /// The running publisher tasks and their progress.
-pub struct Publishing {
-    acked: Acked,
+pub struct Publishers {
+    acked: AckCounters,
     totals: Vec<u64>,
     tasks: Vec<JoinHandle<Result<(), Failure>>>,
 }
 
-impl Publishing {
+impl Publishers {
     /// Starts a publisher in each region. Each spreads its events over `pace`.
-    pub fn start(clients: &[Client], source: &Source, stream: &str, pace: Duration) -> Self {
-        let acked: Acked = source.counts.iter().map(|_| AtomicU64::new(0)).collect();
+    pub fn start(clients: &[Client], source: &EventSource, stream: &str, pace: Duration) -> Self {
+        let acked: AckCounters = source.counts.iter().map(|_| AtomicU64::new(0)).collect();
         let mut tasks = Vec::new();
         for (region, client) in clients.iter().enumerate() {
             let (client, source, stream) = (client.clone(), source.clone(), stream.to_owned());
             let acked = Arc::clone(&acked);
             tasks.push(tokio::spawn(async move {
                 let events = source.read(region, REGIONS[region])?;
-                let step = pace.div_f64(source.counts[region].max(1) as f64);
-                publish(&client, &stream, events, step, &acked, region).await
+                let interval = pace.div_f64(source.counts[region].max(1) as f64);
+                publish(&client, &stream, events, interval, &acked, region).await
             }));
         }
         Self { acked, totals: source.counts.clone(), tasks }
     }
 
     /// Returns a shared handle to the acknowledgement counters.
-    pub fn acked(&self) -> Acked {
+    pub fn acked(&self) -> AckCounters {
         Arc::clone(&self.acked)
     }
 
@@ -56,21 +56,21 @@ impl Publishing {
     }
 
     /// Waits until the acknowledgement counts satisfy `condition`. Fails if publishing stalls or stops.
-    pub async fn until(&self, patience: Duration, so: impl Fn(&[u64]) -> bool) -> Result<(), Failure> {
+    pub async fn wait_until(&self, stall_timeout: Duration, condition: impl Fn(&[u64]) -> bool) -> Result<(), Failure> {
         let mut last = (self.counts(), Instant::now());
         loop {
-            let now = self.counts();
-            if so(&now) {
+            let counts = self.counts();
+            if condition(&counts) {
                 return Ok(());
             }
-            if now != last.0 {
-                last = (now, Instant::now());
-            } else if last.1.elapsed() > patience {
+            if counts != last.0 {
+                last = (counts, Instant::now());
+            } else if last.1.elapsed() > stall_timeout {
                 let message = "publishing has stalled".to_owned();
                 return Err(Failure { exit: Exit::Unreachable, message });
             } else if self.tasks.iter().all(JoinHandle::is_finished) {
                 let message = "publishing stopped unexpectedly".to_owned();
-                return Err(Failure { exit: Exit::NotSo, message });
+                return Err(Failure { exit: Exit::CheckFailed, message });
             }
             sleep(Duration::from_millis(20)).await;
         }
@@ -79,12 +79,12 @@ impl Publishing {
     /// Waits until all events are acknowledged.
     pub async fn finish(self) -> Result<(), Failure> {
         for task in self.tasks {
-            task.await.map_err(|error| Failure { exit: Exit::NotSo, message: error.to_string() })??;
+            task.await.map_err(|error| Failure { exit: Exit::CheckFailed, message: error.to_string() })??;
         }
         let acked: Vec<u64> = self.acked.iter().map(|count| count.load(Ordering::Relaxed)).collect();
         if acked != self.totals {
             let message = format!("acknowledged {acked:?} of {:?}", self.totals);
-            return Err(Failure { exit: Exit::NotSo, message });
+            return Err(Failure { exit: Exit::CheckFailed, message });
         }
         Ok(())
     }
@@ -93,38 +93,38 @@ impl Publishing {
 async fn publish(
     client: &Client,
     stream: &str,
-    mut events: Events,
-    step: Duration,
-    acked: &Acked,
+    mut events: RegionEvents,
+    interval: Duration,
+    acked: &AckCounters,
     region: usize,
 ) -> Result<(), Failure> {
     let publisher = client.publisher(stream, PublisherOptions::default()).await?;
-    let (sent, deliveries) = mpsc::unbounded_channel();
-    let counting = tokio::spawn(count(deliveries, Arc::clone(acked), region));
+    let (delivery_tx, deliveries) = mpsc::unbounded_channel();
+    let counter_task = tokio::spawn(count_acks(deliveries, Arc::clone(acked), region));
     let mut due = Instant::now();
     while let Some(chunk) = events.next().await? {
         for line in chunk {
-            due += step;
+            due += interval;
             // Timers have millisecond resolution, so skip shorter sleeps. Late events are sent immediately to catch
             // up.
             if due > Instant::now() + Duration::from_millis(1) {
                 sleep_until(due).await;
             }
             let delivery = publisher.send(line.event).await?;
-            if sent.send(delivery).is_err() {
+            if delivery_tx.send(delivery).is_err() {
                 break;
             }
         }
     }
-    drop(sent);
-    let counted =
-        counting.await.map_err(|error| Failure { exit: Exit::NotSo, message: error.to_string() })?;
-    counted.map_err(Failure::from)
+    drop(delivery_tx);
+    let result =
+        counter_task.await.map_err(|error| Failure { exit: Exit::CheckFailed, message: error.to_string() })?;
+    result.map_err(Failure::from)
 }
 
-async fn count(
+async fn count_acks(
     mut deliveries: mpsc::UnboundedReceiver<Delivery>,
-    acked: Acked,
+    acked: AckCounters,
     region: usize,
 ) -> Result<(), PublishError> {
     while let Some(delivery) = deliveries.recv().await {

@@ -7,12 +7,12 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use meridian_terminal::human;
 use parking_lot::Mutex;
 
-const LINES_EVERY: Duration = Duration::from_secs(2);
+const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The demo's progress display on stderr.
 pub struct Screen {
     bars: MultiProgress,
-    terminal: bool,
+    is_terminal: bool,
     inner: Mutex<Option<Inner>>,
 }
 
@@ -20,21 +20,21 @@ struct Inner {
     total: u64,
     acked: ProgressBar,
     regions: Vec<ProgressBar>,
-    said: Instant,
+    last_printed: Instant,
 }
 
 impl Screen {
     pub fn new() -> Self {
         Self {
             bars: MultiProgress::new(),
-            terminal: std::io::stderr().is_terminal(),
+            is_terminal: std::io::stderr().is_terminal(),
             inner: Mutex::new(None),
         }
     }
 
     /// Prints a permanent line above the progress bars.
-    pub fn say(&self, text: impl AsRef<str>) {
-        if self.terminal {
+    pub fn println(&self, text: impl AsRef<str>) {
+        if self.is_terminal {
             // Ignore errors, since a closed terminal should not stop the demo.
             let _ = self.bars.println(text);
         } else {
@@ -43,7 +43,7 @@ impl Screen {
     }
 
     /// Shows the progress bars.
-    pub fn begin(&self, total: u64, regions: &[&str]) {
+    pub fn start_progress(&self, total: u64, regions: &[&str]) {
         let style = |template: &str| {
             let style = ProgressStyle::with_template(template);
             style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ")
@@ -56,22 +56,22 @@ impl Screen {
             line
         });
         let regions = regions.collect();
-        *self.inner.lock() = Some(Inner { total, acked, regions, said: Instant::now() });
+        *self.inner.lock() = Some(Inner { total, acked, regions, last_printed: Instant::now() });
     }
 
     /// Updates the acknowledged event count and the status line of each region.
-    pub fn show(&self, acked: u64, rows: Vec<String>) {
+    pub fn update(&self, acked: u64, rows: Vec<String>) {
         let mut inner = self.inner.lock();
         let Some(inner) = inner.as_mut() else { return };
         let message = format!("{} acknowledged", human::events(acked));
-        if self.terminal {
+        if self.is_terminal {
             inner.acked.set_position(acked);
             inner.acked.set_message(message);
             for (bar, row) in inner.regions.iter().zip(rows) {
                 bar.set_message(row);
             }
-        } else if inner.said.elapsed() >= LINES_EVERY {
-            inner.said = Instant::now();
+        } else if inner.last_printed.elapsed() >= PLAIN_OUTPUT_INTERVAL {
+            inner.last_printed = Instant::now();
             eprintln!("{:>3}% {message}", acked * 100 / inner.total.max(1));
             for row in rows {
                 eprintln!("      {row}");

@@ -32,27 +32,27 @@ macro_rules! define_add_billing {
 
 meridian_sdk::with_resources!(define_add_billing);
 
-fn named(document: &Document, kind: &str, name: &str) -> Option<Value> {
+fn name_ref(document: &Document, kind: &str, name: &str) -> Option<Value> {
     (!name.is_empty()).then(|| document.reference(kind, name, "name", name, ""))
 }
 
-fn principal(document: &Document, name: &str) -> Option<Value> {
+fn principal_ref(document: &Document, name: &str) -> Option<Value> {
     let account = name.trim_start_matches("service:");
     (!name.is_empty()).then(|| document.reference("meridian_service_account", account, "principal", name, ""))
 }
 
 impl Export for v1::RateCard {
     fn add_to(self, document: &mut Document) {
-        let block = Block::new().with("name", Value::text(&self.name)).with("text", Value::File(self.text));
+        let block = Block::new().with("name", Value::text(&self.name)).with("text", Value::Multiline(self.text));
         document.add("meridian_rate_card", &self.name, &self.name, block);
     }
 }
 
 impl Export for v1::Organisation {
     fn add_to(self, document: &mut Document) {
-        let owners: Vec<Value> = self.owners.iter().filter_map(|owner| principal(document, owner)).collect();
+        let owners: Vec<Value> = self.owners.iter().filter_map(|owner| principal_ref(document, owner)).collect();
         let tenant = |tenant: v1::OrganisationTenant| {
-            Some((named(document, "meridian_tenant", &tenant.name)?, tenant.labels.into_iter().collect()))
+            Some((name_ref(document, "meridian_tenant", &tenant.name)?, tenant.labels.into_iter().collect()))
         };
         let tenants: Vec<_> = self.tenants.into_iter().filter_map(tenant).collect();
         let block = Block::new()
@@ -62,7 +62,7 @@ impl Export for v1::Organisation {
                 (!self.display_name.is_empty()).then(|| Value::text(&self.display_name)),
             )
             .with_some("owners", (!owners.is_empty()).then_some(Value::List(owners)))
-            .with_some("rate_card", named(document, "meridian_rate_card", &self.rate_card))
+            .with_some("rate_card", name_ref(document, "meridian_rate_card", &self.rate_card))
             .with_some(
                 "labels",
                 (!self.labels.is_empty()).then(|| Value::Map(self.labels.into_iter().collect())),
@@ -78,7 +78,7 @@ impl Export for v1::Budget {
         let thresholds: Vec<Value> =
             thresholds.into_iter().map(|percent| Value::Number(percent.into())).collect();
         let block = Block::new()
-            .with_some("organisation", named(document, "meridian_organisation", &organisation))
+            .with_some("organisation", name_ref(document, "meridian_organisation", &organisation))
             .with("name", Value::text(&name))
             .with("amount", Value::Text(amount))
             .with_some("thresholds", (!thresholds.is_empty()).then_some(Value::List(thresholds)))
@@ -95,15 +95,15 @@ impl Export for v1::Budget {
 impl Export for v1::Quota {
     fn add_to(self, document: &mut Document) {
         let mut block = Block::new()
-            .with_some("tenant", named(document, "meridian_tenant", &self.tenant))
-            .with_some("principal", principal(document, &self.principal));
+            .with_some("tenant", name_ref(document, "meridian_tenant", &self.tenant))
+            .with_some("principal", principal_ref(document, &self.principal));
         for limit in quota::fields(&self) {
             block = block.with_some(
                 limit.name,
                 limit.value.map(|value| Value::Number(i64::try_from(value).unwrap_or(i64::MAX))),
             );
         }
-        let holder = quota::holder(&self);
+        let holder = quota::subject_name(&self);
         document.add("meridian_quota", &holder, &holder, block);
     }
 }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_refers_to_what_it_needs() {
+    fn resources_reference_their_dependencies() {
         let mut document = Document::default();
         document.add("meridian_tenant", "shop", "shop", Block::new());
         document.add("meridian_service_account", "erp", "erp", Block::new());

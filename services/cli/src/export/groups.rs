@@ -4,13 +4,13 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use meridian_sdk::v1::{Group, GroupScope};
 use meridian_sdk::{Admin, Reason, SdkError};
 use meridian_terminal::exit::Failure;
-use meridian_terminal::near::MayBeRefusal as _;
+use meridian_terminal::near::HasReason as _;
 use meridian_types::TenantName;
 
 use super::hcl::{Block, Document, Value};
 
 /// Maximum number of groups fetched concurrently.
-const LOOKS: usize = 16;
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 /// Adds a tenant's global groups, and its regional groups if `include_regional` is set. Returns `false` if regional
 /// groups were skipped.
@@ -18,40 +18,40 @@ pub(super) async fn add_groups(
     document: &mut Document,
     tenant: &TenantName,
     admin: &Admin,
-    own: bool,
+    include_regional: bool,
 ) -> Result<bool, Failure> {
-    let listed = match admin.list_groups(None).await {
+    let summaries = match admin.list_groups(None).await {
         // Older nodes do not support groups.
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(true),
-        listed => listed?,
+        summaries => summaries?,
     };
-    let (wanted, left_out): (Vec<_>, Vec<_>) =
-        listed.into_iter().partition(|group| own || is_global(group.scope));
-    let looks = wanted.into_iter().map(|row| async move {
+    let (selected, skipped): (Vec<_>, Vec<_>) =
+        summaries.into_iter().partition(|group| include_regional || is_global(group.scope));
+    let lookups = selected.into_iter().map(|row| async move {
         let stream = row.stream.unwrap_or_default().stream;
         match admin.get_group(&stream, &row.group).await {
             // The group was deleted after it was listed.
             Err(error) if error.reason() == Some(Reason::GroupNotFound) => Ok(None),
-            answer => answer.map(Some),
+            result => result.map(Some),
         }
     });
-    let groups: Vec<Option<Group>> = stream::iter(looks).buffered(LOOKS).try_collect().await?;
-    groups.iter().flatten().for_each(|group| add(document, tenant, group));
-    Ok(left_out.is_empty())
+    let groups: Vec<Option<Group>> = stream::iter(lookups).buffered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
+    groups.iter().flatten().for_each(|group| add_group(document, tenant, group));
+    Ok(skipped.is_empty())
 }
 
 fn is_global(scope: i32) -> bool {
     scope == GroupScope::Global as i32
 }
 
-fn add(document: &mut Document, tenant: &TenantName, group: &Group) {
+fn add_group(document: &mut Document, tenant: &TenantName, group: &Group) {
     let stream = group.stream.clone().unwrap_or_default().stream;
-    let of_stream =
+    let stream_ref =
         |name: &str| document.reference("meridian_stream", &format!("{tenant}/{name}"), "name", name, "");
-    let whose = document.reference("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
+    let tenant_ref = document.reference("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
     let block = Block::new()
-        .with("tenant", whose)
-        .with("stream", of_stream(&stream))
+        .with("tenant", tenant_ref)
+        .with("stream", stream_ref(&stream))
         .with("name", Value::text(&group.group));
     let number = |value: u64| Value::Number(i64::try_from(value).unwrap_or(i64::MAX));
     let (kind, block) = match &group.queue {
@@ -61,8 +61,8 @@ fn add(document: &mut Document, tenant: &TenantName, group: &Group) {
                 .with("max_tries", number(queue.max_tries.into()))
                 .with("retry_after_ms", number(queue.retry_after_ms))
                 .with("delay_ms", number(queue.delay_ms))
-                .with("dead_letters", of_stream(&queue.dead_letters))
-                .with("ordered_by_key", Value::Flag(queue.ordered_by_key))
+                .with("dead_letters", stream_ref(&queue.dead_letters))
+                .with("ordered_by_key", Value::Bool(queue.ordered_by_key))
                 .with_some("scope", is_global(group.scope).then(|| Value::text("global")));
             ("meridian_queue", block)
         }
@@ -71,9 +71,9 @@ fn add(document: &mut Document, tenant: &TenantName, group: &Group) {
             ("meridian_consumer_group", block.with("scope", Value::text(scope)))
         }
     };
-    let called = format!("{stream}_{}", group.group);
-    let called = if *tenant == TenantName::default() { called } else { format!("{tenant}_{called}") };
-    document.add(kind, &called, &format!("{tenant}/{stream}@{}", group.group), block);
+    let resource_name = format!("{stream}_{}", group.group);
+    let resource_name = if *tenant == TenantName::default() { resource_name } else { format!("{tenant}_{resource_name}") };
+    document.add(kind, &resource_name, &format!("{tenant}/{stream}@{}", group.group), block);
 }
 
 #[cfg(test)]
@@ -101,8 +101,8 @@ mod tests {
             ordered_by_key: true,
             ..QueueSettings::default()
         };
-        add(&mut document, &tenant, &billing);
-        add(&mut document, &tenant, &Group { group: "mails".into(), queue: Some(queue), ..billing });
+        add_group(&mut document, &tenant, &billing);
+        add_group(&mut document, &tenant, &Group { group: "mails".into(), queue: Some(queue), ..billing });
         let text = document.text();
         let (_, groups) = text.split_once("}\n\nimport {\n  to = meridian_consumer_group").unwrap();
         let expected = r#".orders_billing

@@ -7,9 +7,9 @@ use std::fmt::Write as _;
 pub(super) enum Value {
     Text(String),
     Number(i64),
-    Flag(bool),
+    Bool(bool),
     /// Multi-line text. Must be the last argument in its block.
-    File(String),
+    Multiline(String),
     List(Vec<Value>),
     Map(Vec<(String, String)>),
     /// A map from names to objects that contain labels.
@@ -19,7 +19,7 @@ pub(super) enum Value {
     /// An attribute of another resource, followed by a literal suffix. Terraform derives the dependency order from it.
     Reference {
         attribute: String,
-        rest: String,
+        suffix: String,
     },
 }
 
@@ -33,30 +33,30 @@ impl Value {
         matches!(self, Self::Map(_) | Self::Objects(_) | Self::Labelled(_))
     }
 
-    fn written(&self) -> String {
+    fn render(&self) -> String {
         match self {
             Self::Text(text) => quoted(text),
-            Self::File(text) => as_lines(text).unwrap_or_else(|| quoted(text)),
+            Self::Multiline(text) => heredoc(text).unwrap_or_else(|| quoted(text)),
             Self::Number(number) => number.to_string(),
-            Self::Flag(flag) => flag.to_string(),
-            Self::Reference { attribute, rest } if rest.is_empty() => attribute.clone(),
-            Self::Reference { attribute, rest } => {
-                format!("\"${{{attribute}}}{}", quoted(rest).trim_start_matches('"'))
+            Self::Bool(flag) => flag.to_string(),
+            Self::Reference { attribute, suffix } if suffix.is_empty() => attribute.clone(),
+            Self::Reference { attribute, suffix } => {
+                format!("\"${{{attribute}}}{}", quoted(suffix).trim_start_matches('"'))
             }
             Self::List(values) => {
-                format!("[{}]", values.iter().map(Self::written).collect::<Vec<_>>().join(", "))
+                format!("[{}]", values.iter().map(Self::render).collect::<Vec<_>>().join(", "))
             }
-            Self::Map(entries) => aligned(entries.iter().map(|(key, value)| (quoted(key), quoted(value)))),
-            Self::Objects(objects) => aligned(objects.iter().map(|(key, fields)| {
-                (quoted(key), in_a_line(fields.iter().map(|(name, number)| format!("{name} = {number}"))))
+            Self::Map(entries) => multiline_map(entries.iter().map(|(key, value)| (quoted(key), quoted(value)))),
+            Self::Objects(objects) => multiline_map(objects.iter().map(|(key, fields)| {
+                (quoted(key), inline_map(fields.iter().map(|(name, number)| format!("{name} = {number}"))))
             })),
-            Self::Labelled(objects) => aligned(objects.iter().map(|(key, labels)| {
+            Self::Labelled(objects) => multiline_map(objects.iter().map(|(key, labels)| {
                 let key =
-                    if matches!(key, Self::Text(_)) { key.written() } else { format!("({})", key.written()) };
+                    if matches!(key, Self::Text(_)) { key.render() } else { format!("({})", key.render()) };
                 let entries =
                     labels.iter().map(|(key, value)| format!("{} = {}", quoted(key), quoted(value)));
-                let labels = (!labels.is_empty()).then(|| format!("labels = {}", in_a_line(entries)));
-                (key, in_a_line(labels.into_iter()))
+                let labels = (!labels.is_empty()).then(|| format!("labels = {}", inline_map(entries)));
+                (key, inline_map(labels.into_iter()))
             })),
         }
     }
@@ -92,18 +92,18 @@ pub(super) struct Document {
 impl Document {
     /// Adds a resource that is imported by `id`. `name` is converted to a valid, unique identifier.
     pub(super) fn add(&mut self, kind: &str, name: &str, id: &str, block: Block) {
-        let address = self.free(kind, &identifier(name));
+        let address = self.unique_address(kind, &identifier(name));
         self.addresses.insert(address.clone(), id.to_owned());
         let id = quoted(id);
         let mut text = format!("import {{\n  to = {address}\n  id = {id}\n}}\n\n");
         let (kind, name) = address.split_once('.').unwrap_or((kind, name));
         let _ = writeln!(text, "resource \"{kind}\" \"{name}\" {{");
         // Align the equals signs of adjacent lines.
-        let single = block.0.iter().filter(|(_, value)| !value.has_entries());
-        let width = single.map(|(name, _)| name.len()).max().unwrap_or(0);
+        let single_line = block.0.iter().filter(|(_, value)| !value.has_entries());
+        let width = single_line.map(|(name, _)| name.len()).max().unwrap_or(0);
         for (name, value) in block.0 {
             let width = if value.has_entries() { 0 } else { width };
-            let _ = writeln!(text, "  {name:width$} = {}", value.written());
+            let _ = writeln!(text, "  {name:width$} = {}", value.render());
         }
         text += "}\n";
         if !self.text.is_empty() {
@@ -114,22 +114,22 @@ impl Document {
 
     /// Returns a reference to an attribute of the resource added under `id`, followed by `suffix`. Falls back to the
     /// literal `text` if there is no such resource.
-    pub(super) fn reference(&self, kind: &str, id: &str, attribute: &str, text: &str, rest: &str) -> Value {
-        let is_it = |address: &str| address.split_once('.').is_some_and(|(its, _)| its == kind);
-        match self.addresses.iter().find(|(address, of)| *of == id && is_it(address)) {
+    pub(super) fn reference(&self, kind: &str, id: &str, attribute: &str, text: &str, suffix: &str) -> Value {
+        let has_kind = |address: &str| address.split_once('.').is_some_and(|(address_kind, _)| address_kind == kind);
+        match self.addresses.iter().find(|(address, import_id)| *import_id == id && has_kind(address)) {
             Some((address, _)) => {
-                Value::Reference { attribute: format!("{address}.{attribute}"), rest: rest.to_owned() }
+                Value::Reference { attribute: format!("{address}.{attribute}"), suffix: suffix.to_owned() }
             }
-            None => Value::Text(format!("{text}{rest}")),
+            None => Value::Text(format!("{text}{suffix}")),
         }
     }
 
     pub(super) fn text(self) -> String {
-        let needs = "# Add a `terraform` block that configures the provider; see docs/operate/terraform.md.";
-        format!("{needs}\n\n{}", self.text)
+        let header = "# Add a `terraform` block that configures the provider; see docs/operate/terraform.md.";
+        format!("{header}\n\n{}", self.text)
     }
 
-    fn free(&mut self, kind: &str, name: &str) -> String {
+    fn unique_address(&mut self, kind: &str, name: &str) -> String {
         let numbered = (2..).map(|number| format!("{kind}.{name}_{number}"));
         let mut names = std::iter::once(format!("{kind}.{name}")).chain(numbered);
         names.find(|name| !self.addresses.contains_key(name)).unwrap_or_default()
@@ -137,7 +137,7 @@ impl Document {
 }
 
 /// Renders a map with one aligned line per entry.
-fn aligned(entries: impl Iterator<Item = (String, String)>) -> String {
+fn multiline_map(entries: impl Iterator<Item = (String, String)>) -> String {
     let entries: Vec<(String, String)> = entries.collect();
     let width = entries.iter().map(|(key, _)| key.chars().count()).max().unwrap_or(0);
     let lines: String = entries.iter().map(|(key, value)| format!("    {key:width$} = {value}\n")).collect();
@@ -145,23 +145,23 @@ fn aligned(entries: impl Iterator<Item = (String, String)>) -> String {
 }
 
 /// Renders a map on a single line.
-fn in_a_line(entries: impl Iterator<Item = String>) -> String {
+fn inline_map(entries: impl Iterator<Item = String>) -> String {
     let entries: Vec<String> = entries.collect();
     if entries.is_empty() { "{}".to_owned() } else { format!("{{ {} }}", entries.join(", ")) }
 }
 
 /// Renders text as a heredoc, or returns `None` if that would change its value.
-fn as_lines(text: &str) -> Option<String> {
+fn heredoc(text: &str) -> Option<String> {
     let is_plain = text.ends_with('\n')
-        && !text.contains(|letter: char| letter.is_control() && !matches!(letter, '\n' | '\t'))
+        && !text.contains(|ch: char| ch.is_control() && !matches!(ch, '\n' | '\t'))
         && !["${", "%{", "EOT"].iter().any(|special| text.contains(special));
     is_plain.then(|| format!("<<EOT\n{text}EOT"))
 }
 
 /// Converts a name to an HCL identifier: letters, digits, `_` and `-`, starting with a letter or an underscore.
 fn identifier(name: &str) -> String {
-    let fits = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '_' | '-');
-    let name: String = name.chars().map(|letter| if fits(letter) { letter } else { '_' }).collect();
+    let is_valid = |ch: char| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '-');
+    let name: String = name.chars().map(|ch| if is_valid(ch) { ch } else { '_' }).collect();
     if name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_') {
         name
     } else {
@@ -172,18 +172,18 @@ fn identifier(name: &str) -> String {
 /// Quotes a string literal and escapes template sequences.
 fn quoted(text: &str) -> String {
     let mut quoted = String::from('"');
-    let mut letters = text.chars().peekable();
-    while let Some(letter) = letters.next() {
-        match letter {
-            '"' | '\\' => quoted.extend(['\\', letter]),
+    let mut chars = text.chars().peekable();
+    while let Some(ch) = chars.next() {
+        match ch {
+            '"' | '\\' => quoted.extend(['\\', ch]),
             '\n' => quoted += "\\n",
             '\r' => quoted += "\\r",
             '\t' => quoted += "\\t",
-            '$' | '%' if letters.peek() == Some(&'{') => quoted.extend([letter, letter]),
-            letter if letter.is_control() => {
-                let _ = write!(quoted, "\\u{:04x}", u32::from(letter));
+            '$' | '%' if chars.peek() == Some(&'{') => quoted.extend([ch, ch]),
+            ch if ch.is_control() => {
+                let _ = write!(quoted, "\\u{:04x}", u32::from(ch));
             }
-            letter => quoted.push(letter),
+            ch => quoted.push(ch),
         }
     }
     quoted.push('"');
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resource_stands_with_what_imports_it() {
+    fn writes_resource_with_import_block() {
         let mut document = Document::default();
         let labels = vec![("a".to_owned(), "1".to_owned()), ("team".to_owned(), "${x}".to_owned())];
         let block = Block::new()
@@ -231,14 +231,14 @@ import {
     }
 
     #[test]
-    fn what_belongs_to_another_refers_to_it() {
+    fn references_added_resources() {
         let mut document = Document::default();
         document.add("meridian_tenant", "shop", "shop", Block::new());
-        let of = |id, rest| document.reference("meridian_tenant", id, "name", id, rest);
+        let tenant_ref = |id, suffix| document.reference("meridian_tenant", id, "name", id, suffix);
         let block = Block::new()
-            .with("tenant", of("shop", ""))
-            .with("resource", of("shop", "/${x}*"))
-            .with("other", of("default", "/*"));
+            .with("tenant", tenant_ref("shop", ""))
+            .with("resource", tenant_ref("shop", "/${x}*"))
+            .with("other", tenant_ref("default", "/*"));
         document.add("meridian_grant", "a", "a", block);
         let text = document.text();
         let lines = r#"  tenant   = meridian_tenant.shop.name
@@ -249,16 +249,16 @@ import {
     }
 
     #[test]
-    fn a_file_keeps_its_lines_where_that_changes_nothing_of_it() {
-        let written = |text: &str| Value::File(text.to_owned()).written();
-        assert_eq!(written("a = \"$\"\n  b\n"), "<<EOT\na = \"$\"\n  b\nEOT");
+    fn uses_heredoc_only_if_lossless() {
+        let render = |text: &str| Value::Multiline(text.to_owned()).render();
+        assert_eq!(render("a = \"$\"\n  b\n"), "<<EOT\na = \"$\"\n  b\nEOT");
         for other in ["no end", "a\r\n", "${x}\n", "a\nEOT\nb\n"] {
-            assert_eq!(written(other), quoted(other));
+            assert_eq!(render(other), quoted(other));
         }
     }
 
     #[test]
-    fn text_stays_text() {
+    fn escapes_strings_and_identifiers() {
         assert_eq!(quoted("a\"b\\c\nd${e}%{f}$g\u{1}ü"), r#""a\"b\\c\nd$${e}%%{f}$g\u0001ü""#);
         assert_eq!([identifier("2024.orders"), identifier("a/b*")], ["_2024_orders", "a_b_"]);
     }

@@ -6,7 +6,7 @@ mod hcl;
 
 use std::time::Duration;
 
-use meridian_connect::target::Anywhere;
+use meridian_connect::target::ClusterTarget;
 use meridian_sdk::v1::RegionRetention;
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -35,39 +35,39 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
     timeout: Duration,
     #[command(flatten)]
-    whom: Anywhere,
+    whom: ClusterTarget,
 }
 
 pub async fn run(args: Args) -> Outcome {
     let admin = args.whom.client(Vec::new(), args.timeout)?.admin();
-    let is_wanted = |tenant: &str| args.tenant.as_ref().is_none_or(|wanted| wanted.as_str() == tenant);
+    let is_selected = |tenant: &str| args.tenant.as_ref().is_none_or(|selected| selected.as_str() == tenant);
     let mut document = Document::default();
     let mut tenants = admin.list_tenants().await?;
-    tenants.retain(|tenant| is_wanted(&tenant.name));
+    tenants.retain(|tenant| is_selected(&tenant.name));
     if let (Some(tenant), []) = (&args.tenant, &tenants[..]) {
         return Err(Failure::input(format!(
             "tenant {tenant} does not exist, or you have no permissions in it"
         )));
     }
     // Skip the built-in tenants, which Terraform must never delete.
-    let made = |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
-    for tenant in tenants.iter().filter(|tenant| made(&tenant.name)) {
+    let is_user_created = |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
+    for tenant in tenants.iter().filter(|tenant| is_user_created(&tenant.name)) {
         let name = tenant.name.as_str();
         document.add("meridian_tenant", name, name, Block::new().with("name", Value::text(name)));
     }
-    let is_alone = admin.topology().await?.regions.len() == 1;
-    let mut is_whole = true;
+    let is_single_region = admin.topology().await?.regions.len() == 1;
+    let mut is_complete = true;
     for tenant in tenants.iter().filter(|tenant| tenant.name != TenantName::system().as_str()) {
         let tenant =
             TenantName::new(tenant.name.as_str()).map_err(|error| Failure::input(error.to_string()))?;
         let admin = match &args.region {
-            Some(region) => in_region(&args, region, &tenant).await?,
-            None => args.whom.client_of(tenant.clone(), args.timeout)?.admin(),
+            Some(region) => region_admin(&args, region, &tenant).await?,
+            None => args.whom.tenant_client(tenant.clone(), args.timeout)?.admin(),
         };
         add_streams(&mut document, &tenant, &admin).await?;
-        is_whole &= add_groups(&mut document, &tenant, &admin, is_alone || args.region.is_some()).await?;
+        is_complete &= add_groups(&mut document, &tenant, &admin, is_single_region || args.region.is_some()).await?;
     }
-    if !is_whole {
+    if !is_complete {
         eprintln!(
             "meridian: skipped regional consumer groups and work queues; to export them, pass --region \
              with the region that the Terraform provider connects to"
@@ -84,25 +84,25 @@ pub async fn run(args: Args) -> Outcome {
             let home = home
                 .map(|home| document.reference("meridian_tenant", &home.tenant, "name", &home.tenant, ""));
             let name = account.name.trim_start_matches("service:");
-            let about = (!account.description.is_empty()).then(|| Value::text(&account.description));
+            let description = (!account.description.is_empty()).then(|| Value::text(&account.description));
             let block = Block::new()
                 .with("name", Value::text(name))
-                .with_some("description", about)
+                .with_some("description", description)
                 .with_some("home_tenant", home);
             document.add("meridian_service_account", name, name, block);
         }
     }
     for grant in admin.list_grants().await? {
         let (principal, role, resource) = (&grant.principal, &grant.role, &grant.resource);
-        if args.tenant.is_some() && !resource.split_once('/').is_some_and(|(tenant, _)| is_wanted(tenant)) {
+        if args.tenant.is_some() && !resource.split_once('/').is_some_and(|(tenant, _)| is_selected(tenant)) {
             continue;
         }
         let account = principal.trim_start_matches("service:");
-        let whose = document.reference("meridian_service_account", account, "principal", principal, "");
+        let principal_ref = document.reference("meridian_service_account", account, "principal", principal, "");
         let (tenant, rest) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
-        let what = document.reference("meridian_tenant", tenant, "name", tenant, rest);
+        let resource_ref = document.reference("meridian_tenant", tenant, "name", tenant, rest);
         let block =
-            Block::new().with("principal", whose).with("role", Value::text(role)).with("resource", what);
+            Block::new().with("principal", principal_ref).with("role", Value::text(role)).with("resource", resource_ref);
         let name = format!("{}_{role}_{resource}", principal.trim_start_matches("service:"));
         document.add("meridian_grant", &name, &format!("{principal} {role} {resource}"), block);
     }
@@ -112,21 +112,21 @@ pub async fn run(args: Args) -> Outcome {
 }
 
 /// Returns an admin client for `tenant` in the named region.
-async fn in_region(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, Failure> {
-    let regions = args.whom.regions_of(tenant.clone(), args.timeout).await?;
+async fn region_admin(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, Failure> {
+    let regions = args.whom.tenant_regions(tenant.clone(), args.timeout).await?;
     let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
-    let unknown = near::no_region(name, &names);
+    let unknown = near::unknown_region(name, &names);
     regions.into_iter().find(|region| region.name == name).map(|region| region.admin).ok_or(unknown)
 }
 
 /// Converts a limit to its Terraform value, in which -1 means unlimited.
-fn bound(value: u64) -> i64 {
+fn limit_value(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(-1)
 }
 
-fn bounds(own: &RegionRetention) -> Vec<(&'static str, i64)> {
-    let bounds = [("retention_ms", own.retention_ms), ("retention_bytes", own.retention_bytes)];
-    bounds.into_iter().filter_map(|(name, value)| Some((name, bound(value?)))).collect()
+fn retention_limits(retention: &RegionRetention) -> Vec<(&'static str, i64)> {
+    let bounds = [("retention_ms", retention.retention_ms), ("retention_bytes", retention.retention_bytes)];
+    bounds.into_iter().filter_map(|(name, value)| Some((name, limit_value(value?)))).collect()
 }
 
 async fn add_streams(document: &mut Document, tenant: &TenantName, admin: &Admin) -> Result<(), Failure> {
@@ -136,23 +136,23 @@ async fn add_streams(document: &mut Document, tenant: &TenantName, admin: &Admin
         let mut labels: Vec<(String, String)> = settings.labels.into_iter().collect();
         labels.sort();
         let regions: Vec<_> =
-            settings.region_retention.iter().map(|(name, own)| (name.clone(), bounds(own))).collect();
-        let whose = document.reference("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
+            settings.region_retention.iter().map(|(name, retention)| (name.clone(), retention_limits(retention))).collect();
+        let tenant_ref = document.reference("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
         let block = Block::new()
-            .with("tenant", whose)
+            .with("tenant", tenant_ref)
             .with("name", Value::text(&name))
             .with("partitions", Value::Number(settings.partitions.into()))
-            .with_some("retention_ms", settings.retention_ms.map(bound).map(Value::Number))
-            .with_some("retention_bytes", settings.retention_bytes.map(bound).map(Value::Number))
+            .with_some("retention_ms", settings.retention_ms.map(limit_value).map(Value::Number))
+            .with_some("retention_bytes", settings.retention_bytes.map(limit_value).map(Value::Number))
             .with_some(
                 "min_regions",
                 (settings.min_regions > 0).then_some(Value::Number(settings.min_regions.into())),
             )
-            .with_some("deletion_protection", settings.deletion_protection.map(Value::Flag))
+            .with_some("deletion_protection", settings.deletion_protection.map(Value::Bool))
             .with_some("labels", (!labels.is_empty()).then_some(Value::Map(labels)))
             .with_some("region_retention", (!regions.is_empty()).then_some(Value::Objects(regions)));
-        let called = if *tenant == TenantName::default() { name.clone() } else { format!("{tenant}_{name}") };
-        document.add("meridian_stream", &called, &format!("{tenant}/{name}"), block);
+        let resource_name = if *tenant == TenantName::default() { name.clone() } else { format!("{tenant}_{name}") };
+        document.add("meridian_stream", &resource_name, &format!("{tenant}/{name}"), block);
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_ingest::row::Regions;
+use meridian_ingest::row::RegionNames;
 use meridian_sdk::v1::{Group, GroupMember};
 use meridian_terminal::colour::Tone;
 use meridian_terminal::output::Page;
@@ -12,15 +12,15 @@ use meridian_types::{Cursor, Origin};
 use serde::Serialize;
 
 use super::lag::Lag;
-use super::queue::Queue;
+use super::queue::QueueView;
 use super::scope_name;
 
 /// Length of the member ID prefix that is shown, enough to distinguish random IDs.
-const SHORT_ID: usize = 8;
+const SHORT_ID_LEN: usize = 8;
 
 /// A group as shown in text and JSON output.
 #[derive(Debug, Serialize)]
-pub struct Shown {
+pub struct GroupView {
     stream: String,
     tenant: String,
     group: String,
@@ -33,9 +33,9 @@ pub struct Shown {
     lag: Lag,
     /// Set for a work queue, whose members are the workers that hold leases.
     #[serde(skip_serializing_if = "Option::is_none")]
-    queue: Option<Queue>,
-    members: Vec<Member>,
-    partitions: Vec<Partition>,
+    queue: Option<QueueView>,
+    members: Vec<MemberView>,
+    partitions: Vec<PartitionView>,
     /// The group's position. Pass it to `consume --from` to read the unprocessed events.
     cursor: Option<String>,
     /// Whether `group create` created the group. `None` for other commands.
@@ -44,7 +44,7 @@ pub struct Shown {
 }
 
 #[derive(Debug, Serialize)]
-struct Member {
+struct MemberView {
     member: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     instance: String,
@@ -55,7 +55,7 @@ struct Member {
 }
 
 #[derive(Debug, Serialize)]
-struct Partition {
+struct PartitionView {
     partition: u32,
     /// `None` if the partition is unassigned.
     member: Option<String>,
@@ -64,25 +64,25 @@ struct Partition {
     next: BTreeMap<String, u64>,
 }
 
-impl Shown {
+impl GroupView {
     /// Builds the view from a node's response, using `regions` for region names.
-    pub fn new(group: Group, regions: &Regions) -> Self {
+    pub fn new(group: Group, regions: &RegionNames) -> Self {
         let stream = group.stream.unwrap_or_default();
         let cursor = Cursor::from_bytes(&group.cursor).ok();
-        let mut held: BTreeMap<String, Vec<u32>> = BTreeMap::new();
+        let mut assignments: BTreeMap<String, Vec<u32>> = BTreeMap::new();
         let mut partitions = Vec::with_capacity(group.partitions.len());
         for row in group.partitions {
             let member = Some(row.member).filter(|member| !member.is_empty());
             if let Some(member) = &member {
-                held.entry(member.clone()).or_default().push(row.partition);
+                assignments.entry(member.clone()).or_default().push(row.partition);
             }
             let lanes = cursor.iter().flat_map(Cursor::lanes);
-            let own = lanes.filter(|(lane, _)| lane.partition.0 == row.partition);
-            let next = own.map(|(lane, next)| (name_of(lane.origin, regions), next.0)).collect();
-            partitions.push(Partition { partition: row.partition, member, lag: row.lag.into(), next });
+            let partition_lanes = lanes.filter(|(lane, _)| lane.partition.0 == row.partition);
+            let next = partition_lanes.map(|(lane, next)| (origin_name(lane.origin, regions), next.0)).collect();
+            partitions.push(PartitionView { partition: row.partition, member, lag: row.lag.into(), next });
         }
-        let member = |row: GroupMember| Member {
-            partitions: held.remove(&row.member).unwrap_or_default(),
+        let member = |row: GroupMember| MemberView {
+            partitions: assignments.remove(&row.member).unwrap_or_default(),
             member: row.member,
             instance: row.instance,
             host: row.host,
@@ -98,7 +98,7 @@ impl Shown {
             created_at_ms: group.created_ms,
             committed_at_ms: Some(group.committed_ms).filter(|ms| *ms > 0),
             lag: group.lag.into(),
-            queue: Queue::new(group.queue, group.queue_counts),
+            queue: QueueView::new(group.queue, group.queue_counts),
             members: group.members.into_iter().map(member).collect(),
             partitions,
             cursor: cursor.map(|cursor| cursor.to_string()),
@@ -119,13 +119,13 @@ impl Shown {
                 if self.deletion_protection {
                     page.line("protected:    against deletion");
                 }
-                page.line(format_args!("backlog:      {}", self.lag.told()));
-                queue.tell(&mut page);
+                page.line(format_args!("backlog:      {}", self.lag.describe()));
+                queue.write_to(&mut page);
                 page.line("");
-                self.tell_workers(&mut page);
+                self.write_workers(&mut page);
             }
             None => {
-                let commit = self.committed_at_ms.map_or_else(|| "never".to_owned(), moment::text);
+                let commit = self.committed_at_ms.map_or_else(|| "never".to_owned(), moment::format_utc);
                 page.line(format_args!(
                     "group:       {} of stream {} (tenant {})",
                     self.group, self.stream, self.tenant
@@ -135,17 +135,17 @@ impl Shown {
                     page.line("protected:   against deletion");
                 }
                 page.line(format_args!("last commit: {commit}"));
-                page.line(format_args!("lag:         {}", self.lag.told()));
+                page.line(format_args!("lag:         {}", self.lag.describe()));
                 page.line("");
-                self.tell_members(&mut page);
+                self.write_members(&mut page);
             }
         }
         page.line("");
-        self.tell_partitions(&mut page);
+        self.write_partitions(&mut page);
         page
     }
 
-    fn tell_partitions(&self, page: &mut Page) {
+    fn write_partitions(&self, page: &mut Page) {
         // Workers share events instead of partitions, so a queue has no member column.
         let member = |name: &str| if self.queue.is_some() { String::new() } else { format!("{name:<8} ") };
         page.line(format_args!(
@@ -162,7 +162,7 @@ impl Shown {
             page.line(format_args!(
                 "{:>9}  {}{:>12} {:>12} {:>9}  {}",
                 row.partition,
-                member(row.member.as_deref().map_or("-", short)),
+                member(row.member.as_deref().map_or("-", short_id)),
                 human::count(row.lag.events),
                 human::bytes(row.lag.bytes),
                 row.lag.age(),
@@ -171,9 +171,9 @@ impl Shown {
         }
     }
 
-    fn tell_members(&self, page: &mut Page) {
+    fn write_members(&self, page: &mut Page) {
         if self.members.is_empty() {
-            page.line(self.idle().paint("no members"));
+            page.line(self.no_members_tone().paint("no members"));
             return;
         }
         page.line(format_args!(
@@ -181,38 +181,38 @@ impl Shown {
             "MEMBER", "INSTANCE", "HOST", "LAST SEEN"
         ));
         for member in &self.members {
-            let silent = human::about(Duration::from_millis(member.silent_ms));
+            let last_seen = human::approx_time(Duration::from_millis(member.silent_ms));
             page.line(format_args!(
-                "{:<8}  {:<20} {:<24} {silent:>9}  {}",
-                short(&member.member),
+                "{:<8}  {:<20} {:<24} {last_seen:>9}  {}",
+                short_id(&member.member),
                 or_dash(&member.instance),
                 or_dash(&member.host),
-                ranges(&member.partitions)
+                format_ranges(&member.partitions)
             ));
         }
     }
 
-    fn tell_workers(&self, page: &mut Page) {
+    fn write_workers(&self, page: &mut Page) {
         if self.members.is_empty() {
-            page.line(self.idle().paint("no worker holds a lease"));
+            page.line(self.no_members_tone().paint("no worker holds a lease"));
             return;
         }
         page.line(format_args!("{:<40} {:>9}", "WORKER", "LAST SEEN"));
-        for Member { member, host, silent_ms, .. } in &self.members {
+        for MemberView { member, host, silent_ms, .. } in &self.members {
             let worker = if host.is_empty() { member } else { host };
-            let silent = human::about(Duration::from_millis(*silent_ms));
-            page.line(format_args!("{:<40} {silent:>9}", or_dash(worker)));
+            let last_seen = human::approx_time(Duration::from_millis(*silent_ms));
+            page.line(format_args!("{:<40} {last_seen:>9}", or_dash(worker)));
         }
     }
 
     /// Returns the tone of the "no members" line, which is a warning if events are waiting.
-    fn idle(&self) -> Tone {
-        if self.lag.events > 0 { Tone::Unsettled } else { Tone::Well }
+    fn no_members_tone(&self) -> Tone {
+        if self.lag.events > 0 { Tone::Warning } else { Tone::Normal }
     }
 }
 
-fn short(member: &str) -> &str {
-    member.get(..SHORT_ID).unwrap_or(member)
+fn short_id(member: &str) -> &str {
+    member.get(..SHORT_ID_LEN).unwrap_or(member)
 }
 
 fn or_dash(text: &str) -> &str {
@@ -220,13 +220,13 @@ fn or_dash(text: &str) -> &str {
 }
 
 /// Returns the origin's region name, with the incarnation if the region was restored.
-fn name_of(origin: Origin, regions: &Regions) -> String {
+fn origin_name(origin: Origin, regions: &RegionNames) -> String {
     let name = regions.get(&origin.region).cloned().unwrap_or_else(|| format!("r{}", origin.region));
     if origin.incarnation.0 > 1 { format!("{name}@{}", origin.incarnation) } else { name }
 }
 
 /// Formats sorted numbers as ranges, such as `0-3, 7`.
-fn ranges(numbers: &[u32]) -> String {
+fn format_ranges(numbers: &[u32]) -> String {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for number in numbers {
         match ranges.last_mut() {
@@ -234,11 +234,11 @@ fn ranges(numbers: &[u32]) -> String {
             _ => ranges.push((*number, *number)),
         }
     }
-    let told = ranges.iter().map(|(first, last)| match last - first {
+    let parts = ranges.iter().map(|(first, last)| match last - first {
         0 => first.to_string(),
         _ => format!("{first}-{last}"),
     });
-    or_dash(&told.collect::<Vec<_>>().join(", ")).to_owned()
+    or_dash(&parts.collect::<Vec<_>>().join(", ")).to_owned()
 }
 
 #[cfg(test)]
@@ -285,10 +285,10 @@ mod tests {
     }
 
     #[test]
-    fn members_and_partitions_are_told_with_what_is_left_to_do() {
-        let regions: Regions = [(RegionId(1), "us".to_owned()), (RegionId(2), "eu".to_owned())].into();
-        let shown = Shown::new(group(), &regions);
-        let page = shown.page();
+    fn shows_members_partitions_and_lag() {
+        let regions: RegionNames = [(RegionId(1), "us".to_owned()), (RegionId(2), "eu".to_owned())].into();
+        let view = GroupView::new(group(), &regions);
+        let page = view.page();
         let lines: Vec<String> =
             page.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for line in [
@@ -301,16 +301,16 @@ mod tests {
             "1 5ad1c7f0 0 0 B - -",
             "2 - 40 20.0 KiB 4.0 s eu 9",
         ] {
-            assert!(lines.iter().any(|found| found == line), "no {line:?} in {lines:#?}");
+            assert!(lines.iter().any(|actual| actual == line), "no {line:?} in {lines:#?}");
         }
-        let json = serde_json::to_value(&shown).unwrap();
+        let json = serde_json::to_value(&view).unwrap();
         assert_eq!(json["partitions"][2]["next"]["eu"], 9);
         assert_eq!(json["members"][0]["partitions"], serde_json::json!([0, 1]));
         assert!(json["cursor"].as_str().unwrap().parse::<Cursor>().is_ok(), "one can read from there");
     }
 
     #[test]
-    fn a_queue_is_told_with_what_is_under_way() {
+    fn shows_queue_counts_and_workers() {
         let queue = v1::QueueSettings {
             lease_ms: 30_000,
             max_tries: 5,
@@ -318,15 +318,15 @@ mod tests {
             retry_after_ms: 1_000,
             ..v1::QueueSettings::default()
         };
-        let told = |members| {
+        let view_with = |members| {
             let counts =
                 v1::QueueCounts { leased: 12, delayed: 3, dead: 2, lost: 7, ..v1::QueueCounts::default() };
             let group = Group { queue: Some(queue.clone()), queue_counts: Some(counts), members, ..group() };
-            Shown::new(group, &Regions::new())
+            GroupView::new(group, &RegionNames::new())
         };
         let worker = GroupMember { member: "billing-0".into(), silent_ms: 1_200, ..GroupMember::default() };
-        let shown = told(vec![worker]);
-        let page = shown.page();
+        let view = view_with(vec![worker]);
+        let page = view.page();
         let lines: Vec<String> =
             page.text().lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         for line in [
@@ -340,10 +340,10 @@ mod tests {
             "PARTITION EVENTS BYTES OLDEST NEXT OFFSETS",
             "2 40 20.0 KiB 4.0 s r2 9",
         ] {
-            assert!(lines.iter().any(|found| found == line), "no {line:?} in {lines:#?}");
+            assert!(lines.iter().any(|actual| actual == line), "no {line:?} in {lines:#?}");
         }
-        assert!(told(Vec::new()).page().text().contains("\nno worker holds a lease\n"));
-        let json = serde_json::to_value(&shown).unwrap();
+        assert!(view_with(Vec::new()).page().text().contains("\nno worker holds a lease\n"));
+        let json = serde_json::to_value(&view).unwrap();
         assert_eq!(
             (&json["queue"]["leased"], &json["queue"]["settings"]["max_tries"]),
             (&12.into(), &5.into())
@@ -351,15 +351,15 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_has_done_all_says_so() {
+    fn shows_no_lag_when_caught_up() {
         let mut group = group();
         (group.lag, group.members) = (lag(0, None), Vec::new());
-        let page = Shown::new(group, &Regions::new()).page();
+        let page = GroupView::new(group, &RegionNames::new()).page();
         assert!(page.text().contains("lag:         none") && page.text().contains("\nno members\n"));
     }
 
     #[test]
-    fn partitions_in_a_row_are_told_as_one() {
-        assert_eq!([ranges(&[]), ranges(&[4]), ranges(&[0, 1, 2, 5, 7, 8])], ["-", "4", "0-2, 5, 7-8"]);
+    fn collapses_consecutive_partitions() {
+        assert_eq!([format_ranges(&[]), format_ranges(&[4]), format_ranges(&[0, 1, 2, 5, 7, 8])], ["-", "4", "0-2, 5, 7-8"]);
     }
 }

@@ -32,29 +32,29 @@ impl From<Option<GroupLag>> for Lag {
 
 impl Lag {
     /// Describes the lag and the estimated time to catch up.
-    pub fn told(self) -> String {
+    pub fn describe(self) -> String {
         if self.events == 0 {
             return "none: all events stored in this region are processed".to_owned();
         }
-        let gone = match self.gone_in_seconds {
-            Some(seconds) => format!("estimated to catch up in {}", span(seconds)),
+        let estimate = match self.gone_in_seconds {
+            Some(seconds) => format!("estimated to catch up in {}", format_seconds(seconds)),
             None => "catch-up time unknown (the lag is steady, growing or not yet measured)".to_owned(),
         };
         let (events, bytes) = (human::events(self.events), human::bytes(self.bytes));
-        format!("{events}, {bytes}, oldest stored {} ago; {gone}", span(self.seconds))
+        format!("{events}, {bytes}, oldest stored {} ago; {estimate}", format_seconds(self.seconds))
     }
 
     /// Formats the age of the oldest event as a table cell.
     pub fn age(self) -> String {
-        if self.events > 0 { span(self.seconds) } else { "-".to_owned() }
+        if self.events > 0 { format_seconds(self.seconds) } else { "-".to_owned() }
     }
 
     /// Formats the estimated time to catch up as a table cell.
-    pub fn gone_in(self) -> String {
-        self.gone_in_seconds.filter(|_| self.events > 0).map_or_else(|| "-".to_owned(), span)
+    pub fn catch_up_time(self) -> String {
+        self.gone_in_seconds.filter(|_| self.events > 0).map_or_else(|| "-".to_owned(), format_seconds)
     }
 }
 
-fn span(seconds: f64) -> String {
-    human::about(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX))
+fn format_seconds(seconds: f64) -> String {
+    human::approx_time(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX))
 }

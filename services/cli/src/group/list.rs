@@ -6,21 +6,21 @@ use std::collections::btree_map::Entry;
 use clap::Args;
 use futures::StreamExt as _;
 use futures::stream;
-use meridian_connect::target::Region;
+use meridian_connect::target::RegionClient;
 use meridian_sdk::Reason;
 use meridian_sdk::v1::{GroupScope, GroupSummary};
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::near::{self, MayBeRefusal as _};
+use meridian_terminal::near::{self, HasReason as _};
 use meridian_terminal::{human, moment, output};
 use serde::Serialize;
 
 use super::lag::Lag;
-use super::which::Asked;
-use super::{Kind, scope_name};
-use crate::answers::{OTHERS_WITHIN, hear};
+use super::which::ConnectionArgs;
+use super::{GroupKind, scope_name};
+use crate::answers::{STRAGGLER_TIMEOUT, query_regions};
 
 /// Maximum number of concurrent lag requests.
-const LOOKS: usize = 16;
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 /// Arguments for `group list` and `queue list`.
 #[derive(Debug, Args)]
@@ -34,12 +34,12 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// A group in the command's output.
 #[derive(Debug, Serialize)]
-struct Row {
+struct GroupRow {
     stream: String,
     tenant: String,
     group: String,
@@ -63,58 +63,58 @@ struct Row {
 
 /// Rows by stream, group and region. The region is empty for global groups; regional groups can have the same name in
 /// several regions.
-type Rows = BTreeMap<(String, String, String), Row>;
+type GroupRows = BTreeMap<(String, String, String), GroupRow>;
 
 /// Lists all groups, or only work queues.
-pub async fn list(args: List, kind: Kind) -> Outcome {
-    let Asked { timeout, target } = &args.asked;
+pub async fn list(args: List, kind: GroupKind) -> Outcome {
+    let ConnectionArgs { timeout, target } = &args.asked;
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no groups.
-        let admin = target.any(*timeout)?.admin();
-        near::stream(&admin, stream, admin.get_stream(stream).await).await?;
+        let admin = target.any_region(*timeout)?.admin();
+        near::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     }
-    let regions = target.named_or_all(*timeout).await?;
-    let heard = hear(&regions, OTHERS_WITHIN, |region| region.admin.list_groups(args.stream.as_deref()));
-    let heard = heard.await.map_err(|(_, error)| error)?;
-    let mut rows = Rows::new();
-    for (region, groups) in heard.answers {
-        let groups = groups.into_iter().filter(|group| kind == Kind::Group || group.is_queue);
-        groups.for_each(|group| add(&mut rows, &region.name, group));
+    let regions = target.selected_regions(*timeout).await?;
+    let responses = query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_groups(args.stream.as_deref()));
+    let responses = responses.await.map_err(|(_, error)| error)?;
+    let mut rows = GroupRows::new();
+    for (region, groups) in responses.responses {
+        let groups = groups.into_iter().filter(|group| kind == GroupKind::Group || group.is_queue);
+        groups.for_each(|group| merge_group(&mut rows, &region.name, group));
     }
-    for region in &heard.silent {
+    for region in &responses.unreachable {
         eprintln!("meridian: region {region} is unreachable; its regional groups are not listed");
     }
-    let mut rows: Vec<Row> = rows.into_values().collect();
-    let is_whole = !args.lag || look_at_lags(&regions, &mut rows).await;
+    let mut rows: Vec<GroupRow> = rows.into_values().collect();
+    let is_complete = !args.lag || fetch_lags(&regions, &mut rows).await;
     if args.json {
         output::json(&rows)?;
     } else if !rows.is_empty() {
         output::text(page(&rows, args.lag).text())?;
-    } else if heard.silent.is_empty() {
-        eprintln!("{}", how_to_make_one(kind));
+    } else if responses.unreachable.is_empty() {
+        eprintln!("{}", empty_list_hint(kind));
     }
-    Ok(if is_whole { Exit::Ok } else { Exit::Unreachable })
+    Ok(if is_complete { Exit::Ok } else { Exit::Unreachable })
 }
 
-fn how_to_make_one(kind: Kind) -> &'static str {
+fn empty_list_hint(kind: GroupKind) -> &'static str {
     match kind {
-        Kind::Group => "no groups found; the first member creates one: meridian consume STREAM --group GROUP",
-        Kind::Queue => {
+        GroupKind::Group => "no groups found; the first member creates one: meridian consume STREAM --group GROUP",
+        GroupKind::Queue => {
             "no queues found; the first worker creates one: meridian queue work STREAM QUEUE -- COMMAND"
         }
     }
 }
 
 /// Adds a group to `rows`. Every region reports a global group, and the active region's report takes precedence.
-fn add(rows: &mut Rows, told_by: &str, group: GroupSummary) {
-    let of = group.stream.unwrap_or_default();
-    let active_region = if group.active_region.is_empty() { told_by.to_owned() } else { group.active_region };
+fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
+    let stream_ref = group.stream.unwrap_or_default();
+    let active_region = if group.active_region.is_empty() { reported_by.to_owned() } else { group.active_region };
     let is_global = group.scope == GroupScope::Global as i32;
-    let of_region = if is_global { String::new() } else { active_region.clone() };
-    let is_own = active_region == told_by;
-    let row = Row {
-        stream: of.stream.clone(),
-        tenant: of.tenant,
+    let key_region = if is_global { String::new() } else { active_region.clone() };
+    let is_from_active = active_region == reported_by;
+    let row = GroupRow {
+        stream: stream_ref.stream.clone(),
+        tenant: stream_ref.tenant,
         group: group.group.clone(),
         is_queue: group.is_queue,
         scope: scope_name(group.scope),
@@ -123,25 +123,25 @@ fn add(rows: &mut Rows, told_by: &str, group: GroupSummary) {
         committed_at_ms: Some(group.committed_ms).filter(|ms| *ms > 0),
         lag: None,
         dead: None,
-        told_by: told_by.to_owned(),
+        told_by: reported_by.to_owned(),
     };
-    match rows.entry((of.stream, group.group, of_region)) {
-        Entry::Vacant(free) => {
-            free.insert(row);
+    match rows.entry((stream_ref.stream, group.group, key_region)) {
+        Entry::Vacant(entry) => {
+            entry.insert(row);
         }
-        Entry::Occupied(mut known) if is_own => {
-            known.insert(row);
+        Entry::Occupied(mut existing) if is_from_active => {
+            existing.insert(row);
         }
         Entry::Occupied(_) => {}
     }
 }
 
 /// Fills in the lag of each row. Returns `false` if any lag could not be fetched.
-async fn look_at_lags(regions: &[Region], rows: &mut [Row]) -> bool {
-    let looks = stream::iter(rows).map(|row| async move {
+async fn fetch_lags(regions: &[RegionClient], rows: &mut [GroupRow]) -> bool {
+    let lookups = stream::iter(rows).map(|row| async move {
         let Some(region) = regions.iter().find(|region| region.name == row.told_by) else { return false };
-        let answer = region.admin.get_group(&row.stream, &row.group).await;
-        match answer {
+        let result = region.admin.get_group(&row.stream, &row.group).await;
+        match result {
             Ok(group) => {
                 row.members = u32::try_from(group.members.len()).ok();
                 row.dead = group.queue_counts.map(|counts| counts.dead);
@@ -151,16 +151,16 @@ async fn look_at_lags(regions: &[Region], rows: &mut [Row]) -> bool {
             // The group was deleted after it was listed.
             Err(error) if error.reason() == Some(Reason::GroupNotFound) => true,
             Err(error) => {
-                let Row { stream, group, .. } = row;
+                let GroupRow { stream, group, .. } = row;
                 eprintln!("meridian: cannot get the consumer lag of {group} on stream {stream}: {error}");
                 false
             }
         }
     });
-    looks.buffer_unordered(LOOKS).fold(true, |all, is_told| async move { all && is_told }).await
+    lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).fold(true, |all_ok, is_ok| async move { all_ok && is_ok }).await
 }
 
-fn page(rows: &[Row], with_lag: bool) -> output::Page {
+fn page(rows: &[GroupRow], with_lag: bool) -> output::Page {
     let mut page = output::Page::default();
     let mut line =
         |stream: &str, group: &str, kind: &str, scope: &str, active: &str, members: &str, rest: &str| {
@@ -168,19 +168,19 @@ fn page(rows: &[Row], with_lag: bool) -> output::Page {
                 "{stream:<24} {group:<24} {kind:<5} {scope:<7} {active:<13} {members:>7}  {rest}"
             ));
         };
-    let behind = |events: &str, age: &str, gone_in: &str, dead: &str| {
-        format!("{events:>12} {age:>9} {gone_in:>9} {dead:>9}")
+    let lag_columns = |events: &str, age: &str, catch_up: &str, dead: &str| {
+        format!("{events:>12} {age:>9} {catch_up:>9} {dead:>9}")
     };
-    let rest = if with_lag { behind("LAG", "OLDEST", "CATCH-UP", "DEAD") } else { "LAST COMMIT".to_owned() };
+    let rest = if with_lag { lag_columns("LAG", "OLDEST", "CATCH-UP", "DEAD") } else { "LAST COMMIT".to_owned() };
     line("STREAM", "GROUP", "KIND", "SCOPE", "ACTIVE REGION", "MEMBERS", &rest);
     for row in rows {
-        let (kind, none) = if row.is_queue { ("queue", "-") } else { ("group", "never") };
+        let (kind, no_commit) = if row.is_queue { ("queue", "-") } else { ("group", "never") };
         let members = row.members.map_or_else(|| "-".to_owned(), |members| members.to_string());
         let dead = row.dead.map_or_else(|| "-".to_owned(), human::count);
         let rest = match row.lag {
-            Some(lag) => behind(&human::count(lag.events), &lag.age(), &lag.gone_in(), &dead),
-            None if with_lag => behind("?", "?", "?", "?"),
-            None => row.committed_at_ms.map_or_else(|| none.to_owned(), moment::text),
+            Some(lag) => lag_columns(&human::count(lag.events), &lag.age(), &lag.catch_up_time(), &dead),
+            None if with_lag => lag_columns("?", "?", "?", "?"),
+            None => row.committed_at_ms.map_or_else(|| no_commit.to_owned(), moment::format_utc),
         };
         line(&row.stream, &row.group, kind, row.scope, &row.active_region, &members, &rest);
     }
@@ -210,17 +210,17 @@ mod tests {
     }
 
     #[test]
-    fn a_global_group_is_one_and_one_of_each_region_is_several() {
-        let mut rows = Rows::new();
+    fn lists_global_group_once_and_regional_groups_per_region() {
+        let mut rows = GroupRows::new();
         // Other regions have stale member counts for a group that is active in eu.
-        add(&mut rows, "us", group("mails", GroupScope::Global, "eu", 0));
-        add(&mut rows, "us", group("bills", GroupScope::Region, "us", 2));
-        add(&mut rows, "eu", group("mails", GroupScope::Global, "eu", 3));
-        add(&mut rows, "eu", group("bills", GroupScope::Region, "", 0));
-        add(&mut rows, "ap", group("mails", GroupScope::Global, "eu", 1));
+        merge_group(&mut rows, "us", group("mails", GroupScope::Global, "eu", 0));
+        merge_group(&mut rows, "us", group("bills", GroupScope::Region, "us", 2));
+        merge_group(&mut rows, "eu", group("mails", GroupScope::Global, "eu", 3));
+        merge_group(&mut rows, "eu", group("bills", GroupScope::Region, "", 0));
+        merge_group(&mut rows, "ap", group("mails", GroupScope::Global, "eu", 1));
         let queue = GroupSummary { is_queue: true, ..group("parcels", GroupScope::Region, "us", 0) };
-        add(&mut rows, "us", queue);
-        let rows: Vec<Row> = rows.into_values().collect();
+        merge_group(&mut rows, "us", queue);
+        let rows: Vec<GroupRow> = rows.into_values().collect();
         assert_eq!(
             lines(&page(&rows, false))[1..],
             [
@@ -233,12 +233,12 @@ mod tests {
     }
 
     #[test]
-    fn how_far_each_is_behind_is_told_where_that_was_asked() {
-        let mut rows = Rows::new();
-        add(&mut rows, "us", group("bills", GroupScope::Region, "us", 2));
-        add(&mut rows, "us", group("mails", GroupScope::Region, "us", 0));
-        add(&mut rows, "us", group("parcels", GroupScope::Region, "us", 0));
-        let mut rows: Vec<Row> = rows.into_values().collect();
+    fn shows_lag_columns_on_request() {
+        let mut rows = GroupRows::new();
+        merge_group(&mut rows, "us", group("bills", GroupScope::Region, "us", 2));
+        merge_group(&mut rows, "us", group("mails", GroupScope::Region, "us", 0));
+        merge_group(&mut rows, "us", group("parcels", GroupScope::Region, "us", 0));
+        let mut rows: Vec<GroupRow> = rows.into_values().collect();
         let lag = GroupLag { events: 1_200, bytes: 9, oldest_ms: 4_000, gone_in_ms: Some(90_000) };
         rows[0].lag = Some(Some(lag).into());
         (rows[1].lag, rows[1].dead) = (Some(None::<GroupLag>.into()), Some(3));

@@ -12,22 +12,22 @@ mod which;
 use clap::{Args, Subcommand};
 use meridian_sdk::{GroupScope, Reason, SdkError, StartFrom, v1};
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::near::{self, MayBeRefusal as _};
+use meridian_terminal::near::{self, HasReason as _};
 use meridian_terminal::{output, question};
 
-use self::describe::Shown;
+use self::describe::GroupView;
 use crate::consume::parse_from;
 use crate::region_names::region_names;
 use crate::scope::Scope;
 
 pub use self::list::{List, list};
-pub use self::queue::ShownSettings;
+pub use self::queue::QueueSettingsView;
 pub use self::reset::{Reset, reset};
 pub use self::update::{Update, update};
-pub use self::which::{Kind, Which};
+pub use self::which::{GroupKind, GroupSelector};
 
 /// Help text that lists the accepted forms of a stream position.
-pub const PLACES: &str = "start, end, a cursor, or a time (now, -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or \
+pub const POSITION_HELP: &str = "start, end, a cursor, or a time (now, -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or \
  milliseconds). Times without a zone offset are UTC";
 
 /// Subcommands of `meridian group`.
@@ -54,9 +54,9 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct Create {
     #[command(flatten)]
-    which: Which,
+    which: GroupSelector,
     #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_from, allow_hyphen_values = true,
-        help = format!("Start position: {PLACES}"))]
+        help = format!("Start position: {POSITION_HELP}"))]
     from: StartFrom,
     /// Scope of the group. With `region` (the default), each region has an independent group that processes all events.
     /// With `global`, all regions share one group. Members in one region are active, and members in other regions are
@@ -76,7 +76,7 @@ pub struct Create {
 #[derive(Debug, Args)]
 pub struct Describe {
     #[command(flatten)]
-    which: Which,
+    which: GroupSelector,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -86,7 +86,7 @@ pub struct Describe {
 #[derive(Debug, Args)]
 pub struct Delete {
     #[command(flatten)]
-    which: Which,
+    which: GroupSelector,
     /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
     #[arg(long, short)]
     yes: bool,
@@ -107,27 +107,27 @@ fn scope_name(scope: i32) -> &'static str {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
-        Command::List(args) => list(args, Kind::Group).await,
-        Command::Describe(args) => describe(args, Kind::Group).await,
-        Command::Update(args) => update(args, Kind::Group).await,
-        Command::Reset(args) => reset(args, Kind::Group).await,
-        Command::Delete(args) => delete(args, Kind::Group).await,
+        Command::List(args) => list(args, GroupKind::Group).await,
+        Command::Describe(args) => describe(args, GroupKind::Group).await,
+        Command::Update(args) => update(args, GroupKind::Group).await,
+        Command::Reset(args) => reset(args, GroupKind::Group).await,
+        Command::Delete(args) => delete(args, GroupKind::Group).await,
     }
 }
 
 async fn create(args: Create) -> Outcome {
     let admin = args.which.admin()?;
-    let Which { stream, group, .. } = &args.which;
-    let answer = admin.create_group(stream, group, args.from, args.scope.map(GroupScope::from)).await;
-    let (mut made, is_new) = near::stream(&admin, stream, answer).await?;
+    let GroupSelector { stream, group, .. } = &args.which;
+    let result = admin.create_group(stream, group, args.from, args.scope.map(GroupScope::from)).await;
+    let (mut created, is_new) = near::for_stream(&admin, stream, result).await?;
     if args.deletion_protection {
-        args.which.protect_or_undo(&admin, Kind::Group, is_new).await?;
-        made.deletion_protection = true;
+        args.which.protect_or_undo(&admin, GroupKind::Group, is_new).await?;
+        created.deletion_protection = true;
     }
     if args.json {
-        let mut shown = Shown::new(made, &region_names(&admin).await?);
-        shown.created = Some(is_new);
-        output::json(&shown)?;
+        let mut view = GroupView::new(created, &region_names(&admin).await?);
+        view.created = Some(is_new);
+        output::json(&view)?;
     } else if is_new {
         eprintln!("group {group} of stream {stream} created");
     } else {
@@ -140,53 +140,53 @@ async fn create(args: Create) -> Outcome {
 }
 
 /// Runs `group describe` or `queue describe`.
-pub async fn describe(args: Describe, kind: Kind) -> Outcome {
+pub async fn describe(args: Describe, kind: GroupKind) -> Outcome {
     let admin = args.which.admin()?;
-    let found = args.which.get(&admin).await?;
-    if kind == Kind::Queue {
-        args.which.check(kind, &found, "describe")?;
+    let existing = args.which.fetch(&admin).await?;
+    if kind == GroupKind::Queue {
+        args.which.check_kind(kind, &existing, "describe")?;
     }
-    let shown = Shown::new(found, &region_names(&admin).await?);
+    let view = GroupView::new(existing, &region_names(&admin).await?);
     if args.json {
-        output::json(&shown)?;
+        output::json(&view)?;
     } else {
-        output::text(shown.page().text())?;
+        output::text(view.page().text())?;
     }
     Ok(Exit::Ok)
 }
 
 /// Runs `group delete` or `queue delete`.
-pub async fn delete(args: Delete, kind: Kind) -> Outcome {
+pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
     let admin = args.which.admin()?;
-    let Which { stream, group, .. } = &args.which;
+    let GroupSelector { stream, group, .. } = &args.which;
     // Deleting a stream also deletes its groups.
-    let is_expected = |error: &SdkError| {
+    let is_ignored = |error: &SdkError| {
         args.ignore_not_found
             && matches!(error.reason(), Some(Reason::GroupNotFound | Reason::StreamNotFound))
     };
-    let asks = !args.yes && question::can_ask();
-    if !args.yes && !asks {
-        question::heed_no()?;
+    let should_prompt = !args.yes && question::is_interactive();
+    if !args.yes && !should_prompt {
+        question::abort_on_piped_no()?;
     }
     match admin.get_group(stream, group).await {
         // A group that does not exist needs no confirmation.
-        Err(error) if is_expected(&error) => {}
-        answer => {
-            let found = near::group(&admin, stream, group, answer).await?;
-            args.which.check(kind, &found, "delete")?;
-            let who = if found.queue.is_some() { "workers" } else { "members" };
-            if asks {
+        Err(error) if is_ignored(&error) => {}
+        result => {
+            let existing = near::for_group(&admin, stream, group, result).await?;
+            args.which.check_kind(kind, &existing, "delete")?;
+            let consumers = if existing.queue.is_some() { "workers" } else { "members" };
+            if should_prompt {
                 question::confirm(&format!(
-                    "delete {kind} {group} of stream {stream}? Its position will be lost, so new {who} \
+                    "delete {kind} {group} of stream {stream}? Its position will be lost, so new {consumers} \
                      will start over."
                 ))?;
             }
         }
     }
     match admin.delete_group(stream, group).await {
-        Err(error) if is_expected(&error) => eprintln!("{kind} {group} of stream {stream} does not exist"),
-        answer => {
-            near::group(&admin, stream, group, answer).await?;
+        Err(error) if is_ignored(&error) => eprintln!("{kind} {group} of stream {stream} does not exist"),
+        result => {
+            near::for_group(&admin, stream, group, result).await?;
             eprintln!("deleted {kind} {group} of stream {stream}");
         }
     }

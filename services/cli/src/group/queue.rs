@@ -10,7 +10,7 @@ use serde::Serialize;
 
 /// The counts and settings of a work queue.
 #[derive(Debug, Serialize)]
-pub struct Queue {
+pub struct QueueView {
     leased: u64,
     delayed: u64,
     /// Events blocked by an earlier event with the same key.
@@ -21,12 +21,12 @@ pub struct Queue {
     lost: u64,
     /// Events deleted by retention or a trim before a worker processed them.
     dropped: u64,
-    settings: ShownSettings,
+    settings: QueueSettingsView,
 }
 
 /// Queue settings as shown in text and JSON output.
 #[derive(Debug, Serialize)]
-pub struct ShownSettings {
+pub struct QueueSettingsView {
     lease_ms: u64,
     max_tries: u32,
     /// Name of the dead-letter stream.
@@ -36,7 +36,7 @@ pub struct ShownSettings {
     delay_ms: u64,
 }
 
-impl Queue {
+impl QueueView {
     /// Builds the view from a node's response. Returns `None` if the group is not a queue.
     pub fn new(settings: Option<QueueSettings>, counts: Option<QueueCounts>) -> Option<Self> {
         let QueueCounts { leased, delayed, behind_keys, dead, lost, dropped, .. } =
@@ -53,19 +53,19 @@ impl Queue {
     }
 
     /// Appends the counts and settings as text.
-    pub fn tell(&self, page: &mut Page) {
+    pub fn write_to(&self, page: &mut Page) {
         let (leased, delayed) = (human::count(self.leased), human::count(self.delayed));
-        let behind = human::count(self.behind_keys);
+        let blocked = human::count(self.behind_keys);
         page.line(format_args!(
-            "in progress:  {leased} leased, {delayed} delayed, {behind} blocked by an earlier event with \
+            "in progress:  {leased} leased, {delayed} delayed, {blocked} blocked by an earlier event with \
              the same key"
         ));
         let dead = human::events(self.dead);
-        let tone = if self.dead > 0 { Tone::Unsettled } else { Tone::Well };
+        let tone = if self.dead > 0 { Tone::Warning } else { Tone::Normal };
         page.line(format_args!("dead letters: {}", tone.paint(&dead)));
         if self.dropped > 0 {
             let dropped = human::events(self.dropped);
-            let dropped = Tone::Unsettled.paint(&dropped);
+            let dropped = Tone::Warning.paint(&dropped);
             page.line(format_args!(
                 "lost:         {dropped} never processed (deleted by retention or a trim, or part of a \
                  skipped transaction). The count can be too high if the stream has transactions"
@@ -75,11 +75,11 @@ impl Queue {
             let lost = human::events(self.lost - self.dropped);
             page.line(format_args!("lost:         {lost}, because the dead-letter stream was deleted"));
         }
-        self.settings.tell(page);
+        self.settings.write_to(page);
     }
 }
 
-impl From<QueueSettings> for ShownSettings {
+impl From<QueueSettings> for QueueSettingsView {
     fn from(settings: QueueSettings) -> Self {
         Self {
             lease_ms: settings.lease_ms,
@@ -92,20 +92,20 @@ impl From<QueueSettings> for ShownSettings {
     }
 }
 
-impl ShownSettings {
+impl QueueSettingsView {
     /// Appends one line per setting.
-    pub fn tell(&self, page: &mut Page) {
+    pub fn write_to(&self, page: &mut Page) {
         let time = |ms| human::exact_time(Duration::from_millis(ms));
         page.line(format_args!("lease:        {}", time(self.lease_ms)));
-        let tries = match self.max_tries {
+        let attempts = match self.max_tries {
             1 => "one".to_owned(),
-            most => format!(
+            max_attempts => format!(
                 "at most {}, first retry after {}",
-                human::count(u64::from(most)),
+                human::count(u64::from(max_attempts)),
                 time(self.retry_after_ms)
             ),
         };
-        page.line(format_args!("attempts:     {tries}"));
+        page.line(format_args!("attempts:     {attempts}"));
         page.line(format_args!("DLQ stream:   {}", self.dead_letters));
         let order = if self.ordered_by_key { "by key" } else { "none" };
         page.line(format_args!("order:        {order}"));
@@ -119,7 +119,7 @@ impl ShownSettings {
 mod tests {
     use super::*;
 
-    fn told(change: fn(&mut QueueSettings)) -> String {
+    fn render(change: fn(&mut QueueSettings)) -> String {
         let mut settings = QueueSettings {
             lease_ms: 30_000,
             max_tries: 5,
@@ -130,14 +130,14 @@ mod tests {
         };
         change(&mut settings);
         let mut page = Page::default();
-        ShownSettings::from(settings).tell(&mut page);
+        QueueSettingsView::from(settings).write_to(&mut page);
         page.text().to_owned()
     }
 
     #[test]
-    fn settings_are_told_a_line_each() {
+    fn prints_one_setting_per_line() {
         assert_eq!(
-            told(|_| {}),
+            render(|_| {}),
             "lease:        30s\n\
              attempts:     at most 5, first retry after 1s\n\
              DLQ stream:   orders.mails.dead\n\
@@ -145,7 +145,7 @@ mod tests {
              delay:        5s\n"
         );
         assert!(
-            told(|settings| settings.max_tries = 1).contains("attempts:     one\n"),
+            render(|settings| settings.max_tries = 1).contains("attempts:     one\n"),
             "there is no second"
         );
     }

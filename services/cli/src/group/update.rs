@@ -4,14 +4,14 @@ use clap::Args;
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::near;
 
-use super::{Kind, Which};
+use super::{GroupKind, GroupSelector};
 use crate::scope::Scope;
 
 /// Arguments for `group update`.
 #[derive(Debug, Args)]
 pub struct Update {
     #[command(flatten)]
-    which: Which,
+    which: GroupSelector,
     /// Pass `global` to convert this region's group into a global group, which all regions share. The group keeps its
     /// positions. A global group cannot become regional again.
     #[arg(long, value_enum, required_unless_present = "deletion_protection")]
@@ -22,13 +22,13 @@ pub struct Update {
 }
 
 /// Changes the scope or the deletion protection of a group or a queue.
-pub async fn update(args: Update, kind: Kind) -> Outcome {
+pub async fn update(args: Update, kind: GroupKind) -> Outcome {
     let admin = args.which.admin()?;
-    let Which { stream, group, .. } = &args.which;
-    args.which.check(kind, &args.which.get(&admin).await?, "update")?;
+    let GroupSelector { stream, group, .. } = &args.which;
+    args.which.check_kind(kind, &args.which.fetch(&admin).await?, "update")?;
     if let Some(scope) = args.scope {
-        let answer = admin.set_group_scope(stream, group, scope.into()).await;
-        if near::group(&admin, stream, group, answer).await? {
+        let result = admin.set_group_scope(stream, group, scope.into()).await;
+        if near::for_group(&admin, stream, group, result).await? {
             eprintln!("{kind} {group} of stream {stream} is now global");
         } else {
             eprintln!("{kind} {group} of stream {stream} already has this scope");

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use meridian_connect::target::Target;
-use meridian_import::{Choice, Import, ImportError, Pattern, Plan, Settings, Skips};
+use meridian_import::{Selection, Import, ImportError, Pattern, ImportPlan, KafkaSettings, SkipOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::{human, near};
 use meridian_types::StreamName;
 
-use self::report::Report;
+use self::report::Reporter;
 
 /// The systems that can be imported from.
 #[derive(Debug, clap::Subcommand)]
@@ -37,7 +37,7 @@ pub struct Args {
     command_config: Option<PathBuf>,
     /// Topic to import. Comma-separated or repeated. Without --topic or --include, all non-internal topics are
     /// imported.
-    #[arg(long, value_name = "TOPIC", value_delimiter = ',', value_parser = topic, alias = "topics")]
+    #[arg(long, value_name = "TOPIC", value_delimiter = ',', value_parser = parse_topic, alias = "topics")]
     topic: Vec<String>,
     /// Import topics whose entire name matches this regular expression, including topics created later.
     #[arg(long, value_name = "REGEX")]
@@ -46,7 +46,7 @@ pub struct Args {
     #[arg(long, value_name = "REGEX")]
     exclude: Vec<Pattern>,
     /// Import a topic into a stream with a different name.
-    #[arg(long, value_name = "TOPIC=STREAM", value_parser = rename)]
+    #[arg(long, value_name = "TOPIC=STREAM", value_parser = parse_rename)]
     rename: Vec<(String, StreamName)>,
     /// Import only the consumer groups that match this regular expression.
     #[arg(long, value_name = "REGEX")]
@@ -83,23 +83,23 @@ pub struct Args {
     target: Target,
 }
 
-fn topic(text: &str) -> Result<String, &'static str> {
+fn parse_topic(text: &str) -> Result<String, &'static str> {
     if text.is_empty() { Err("empty topic name: check for an extra comma") } else { Ok(text.to_owned()) }
 }
 
-fn renames(given: Vec<(String, StreamName)>) -> Result<BTreeMap<String, StreamName>, ImportError> {
-    let mut all = BTreeMap::new();
-    for (topic, stream) in given {
-        if let Some(other) = all.insert(topic.clone(), stream.clone()).filter(|other| *other != stream) {
+fn collect_renames(pairs: Vec<(String, StreamName)>) -> Result<BTreeMap<String, StreamName>, ImportError> {
+    let mut renames = BTreeMap::new();
+    for (topic, stream) in pairs {
+        if let Some(other) = renames.insert(topic.clone(), stream.clone()).filter(|other| *other != stream) {
             return Err(ImportError::Input(format!(
                 "--rename maps topic {topic} to two streams, {other} and {stream}: specify only one"
             )));
         }
     }
-    Ok(all)
+    Ok(renames)
 }
 
-fn rename(text: &str) -> Result<(String, StreamName), String> {
+fn parse_rename(text: &str) -> Result<(String, StreamName), String> {
     let (topic, stream) = text.split_once('=').ok_or("expected TOPIC=STREAM")?;
     Ok((topic.to_owned(), StreamName::new(stream).map_err(|error| error.to_string())?))
 }
@@ -107,51 +107,51 @@ fn rename(text: &str) -> Result<(String, StreamName), String> {
 pub async fn run(Command::Kafka(args): Command) -> Outcome {
     let signals = Signals::listen()?;
     let mut import = None;
-    let mut report = Report::new(args.json, args.until_caught_up);
+    let mut report = Reporter::new(args.json, args.until_caught_up);
     let outcome = tokio::select! {
-        outcome = Box::pin(copy(args, &mut import, &mut report)) => outcome,
+        outcome = Box::pin(run_import(args, &mut import, &mut report)) => outcome,
         signal = signals.wait() => {
-            let (said, exit) = report.stopped(signal);
-            eprintln!("meridian: {said}");
+            let (message, exit) = report.on_signal(signal);
+            eprintln!("meridian: {message}");
             Ok(exit)
         }
     };
     if let Some(import) = import {
-        Box::pin(import.end()).await;
+        Box::pin(import.stop()).await;
     }
     outcome
 }
 
 /// Plans and runs the import. The import is stored in `slot`, so that the caller can shut it down however this future
 /// ends.
-async fn copy(args: Args, begun: &mut Option<Import>, report: &mut Report) -> Outcome {
-    let settings = Settings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())
+async fn run_import(args: Args, slot: &mut Option<Import>, report: &mut Reporter) -> Outcome {
+    let settings = KafkaSettings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())
         .map_err(to_failure)?;
     let client = args.target.region(args.timeout)?;
-    let choice = Choice {
+    let selection = Selection {
         topics: args.topic,
         include: args.include,
         exclude: args.exclude,
-        renames: renames(args.rename).map_err(to_failure)?,
+        renames: collect_renames(args.rename).map_err(to_failure)?,
         groups: args.groups,
         no_groups: args.no_groups,
         global_groups: args.global_groups,
     };
     let skips =
-        Skips { too_large: args.skip_too_large, dropped: args.skip_dropped, only_copies: args.only_copies };
-    let plan = Plan::make(settings, choice, skips, client, args.timeout).await.map_err(to_failure)?;
-    plan.remarks().iter().for_each(|remark| eprintln!("meridian: {remark}"));
+        SkipOptions { too_large: args.skip_too_large, dropped: args.skip_dropped, assume_import_only: args.only_copies };
+    let plan = ImportPlan::new(settings, selection, skips, client, args.timeout).await.map_err(to_failure)?;
+    plan.take_warnings().iter().for_each(|remark| eprintln!("meridian: {remark}"));
     if args.dry_run {
-        return report::plan(&plan, args.json);
+        return report::print_plan(&plan, args.json);
     }
-    let import = begun.insert(Import::begin(plan).await.map_err(to_failure)?);
+    let import = slot.insert(Import::start(plan).await.map_err(to_failure)?);
     loop {
         let next = import.next().await;
-        import.remarks().iter().for_each(|remark| eprintln!("meridian: {remark}"));
+        import.take_warnings().iter().for_each(|remark| eprintln!("meridian: {remark}"));
         match next.map_err(to_failure)? {
-            Ok(progress) if args.until_caught_up && progress.has_caught_up => return report.end(&progress),
-            Ok(progress) => report.progress(progress)?,
-            Err(why) => report.trouble(why),
+            Ok(progress) if args.until_caught_up && progress.has_caught_up => return report.finish(&progress),
+            Ok(progress) => report.on_progress(progress)?,
+            Err(reason) => report.on_error(reason),
         }
     }
 }
@@ -162,8 +162,8 @@ fn to_failure(error: ImportError) -> Failure {
         ImportError::Client(error) => return error.into(),
         ImportError::Consume(error) => return error.into(),
         ImportError::Publish(error) => return error.into(),
-        ImportError::NoTopic { name, there } => {
-            let near = near::among(&name, there.iter().map(String::as_str));
+        ImportError::TopicNotFound { name, available } => {
+            let near = near::among(&name, available.iter().map(String::as_str));
             (
                 Exit::BadInput,
                 format!(
@@ -173,7 +173,7 @@ fn to_failure(error: ImportError) -> Failure {
             )
         }
         ImportError::Input(message) => (Exit::BadInput, message),
-        ImportError::Refused(message) => (Exit::Refused, message),
+        ImportError::Rejected(message) => (Exit::Rejected, message),
         ImportError::Unreachable(message) => (Exit::Unreachable, message),
     };
     Failure { exit, message }

@@ -2,73 +2,73 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_import::{GroupRow, GroupState, Phase, Plan, Progress, State, TopicPlan, TopicRow};
+use meridian_import::{GroupStatus, GroupState, Phase, ImportPlan, Progress, StreamState, TopicPlan, TopicProgress};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
 use crate::retention;
 
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const STATS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Prints changes in the import's status.
-pub struct Report {
+pub struct Reporter {
     as_json: bool,
     /// If set, switch-over messages are suppressed, because events that reach Kafka later are not copied.
-    ends_by_itself: bool,
-    before: Option<Progress>,
-    trouble: Option<String>,
+    until_caught_up: bool,
+    last_progress: Option<Progress>,
+    last_error: Option<String>,
     /// Time and copied event count of the last statistics line.
-    said: Option<(Instant, u64)>,
+    last_stats: Option<(Instant, u64)>,
 }
 
-impl Report {
-    pub fn new(as_json: bool, ends_by_itself: bool) -> Self {
-        Self { as_json, ends_by_itself, before: None, trouble: None, said: None }
+impl Reporter {
+    pub fn new(as_json: bool, until_caught_up: bool) -> Self {
+        Self { as_json, until_caught_up, last_progress: None, last_error: None, last_stats: None }
     }
 
-    pub fn trouble(&mut self, why: String) {
-        if self.trouble.as_ref() != Some(&why) {
-            eprintln!("meridian: {why}; retrying");
+    pub fn on_error(&mut self, reason: String) {
+        if self.last_error.as_ref() != Some(&reason) {
+            eprintln!("meridian: {reason}; retrying");
         }
-        self.trouble = Some(why);
+        self.last_error = Some(reason);
     }
 
-    pub fn progress(&mut self, now: Progress) -> Result<(), Failure> {
-        if self.trouble.take().is_some() {
+    pub fn on_progress(&mut self, current: Progress) -> Result<(), Failure> {
+        if self.last_error.take().is_some() {
             eprintln!("meridian: Kafka is reachable again");
         }
         if self.as_json {
-            if self.before.as_ref() != Some(&now) {
-                output::json(&to_json(&now))?;
+            if self.last_progress.as_ref() != Some(&current) {
+                output::json(&to_json(&current))?;
             }
         } else {
-            self.figures(&now);
-            if !self.ends_by_itself {
-                news(self.before.as_ref(), &now).into_iter().try_for_each(output::line)?;
+            self.print_stats(&current);
+            if !self.until_caught_up {
+                status_changes(self.last_progress.as_ref(), &current).into_iter().try_for_each(output::line)?;
             }
         }
-        self.before = Some(now);
+        self.last_progress = Some(current);
         Ok(())
     }
 
-    pub fn end(&self, last: &Progress) -> Outcome {
+    pub fn finish(&self, last: &Progress) -> Outcome {
         if self.as_json {
             output::json(&to_json(last))?;
         } else {
-            news(None, last).into_iter().take(last.groups.len()).try_for_each(output::line)?;
-            output::line(format_args!("caught up: {}{}", totals(last), but(last)))?;
+            status_changes(None, last).into_iter().take(last.groups.len()).try_for_each(output::line)?;
+            output::line(format_args!("caught up: {}{}", totals(last), exceptions(last)))?;
         }
-        Ok(exit(last))
+        Ok(exit_code(last))
     }
 
     /// Returns the message and exit code for an import stopped by a signal. Stopping after Kafka is drained is the
     /// expected way to finish.
-    pub fn stopped(&self, signal: Exit) -> (String, Exit) {
+    pub fn on_signal(&self, signal: Exit) -> (String, Exit) {
         let is_done =
-            |last: &&Progress| last.phase == Phase::Drained && self.trouble.is_none() && !self.ends_by_itself;
-        match self.before.as_ref().filter(is_done) {
-            Some(last) => (format!("the import stopped after Kafka was drained{}", but(last)), exit(last)),
+            |last: &&Progress| last.phase == Phase::Drained && self.last_error.is_none() && !self.until_caught_up;
+        match self.last_progress.as_ref().filter(is_done) {
+            Some(last) => (format!("the import stopped after Kafka was drained{}", exceptions(last)), exit_code(last)),
             None => (
                 "the import stopped; run the same command again to resume without duplicating events"
                     .to_owned(),
@@ -78,69 +78,69 @@ impl Report {
     }
 
     /// Prints statistics periodically, unless there is nothing to copy.
-    fn figures(&mut self, now: &Progress) {
-        let copied = sum(now, |topic| topic.copied);
-        let rate = match self.said {
-            Some((at, _)) if at.elapsed() < LINE_EVERY => return,
-            Some((_, before)) if before == copied && sum(now, |topic| topic.lag) == 0 => return,
-            Some((at, before)) => {
-                let rate = copied.saturating_sub(before) as f64 / at.elapsed().as_secs_f64();
+    fn print_stats(&mut self, current: &Progress) {
+        let copied = sum(current, |topic| topic.copied);
+        let rate = match self.last_stats {
+            Some((printed_at, _)) if printed_at.elapsed() < STATS_INTERVAL => return,
+            Some((_, previous_copied)) if previous_copied == copied && sum(current, |topic| topic.lag) == 0 => return,
+            Some((printed_at, previous_copied)) => {
+                let rate = copied.saturating_sub(previous_copied) as f64 / printed_at.elapsed().as_secs_f64();
                 format!("; {}/s", human::count(rate as u64))
             }
             None => String::new(),
         };
-        eprintln!("{}{rate}", totals(now));
-        self.said = Some((Instant::now(), copied));
+        eprintln!("{}{rate}", totals(current));
+        self.last_stats = Some((Instant::now(), copied));
     }
 }
 
 /// Returns the exit code of a completed import.
-fn exit(last: &Progress) -> Exit {
-    if last.left_out.is_empty() { Exit::Ok } else { Exit::NotSo }
+fn exit_code(last: &Progress) -> Exit {
+    if last.skipped_topics.is_empty() { Exit::Ok } else { Exit::CheckFailed }
 }
 
-fn sum(progress: &Progress, of: fn(&TopicRow) -> u64) -> u64 {
-    progress.topics.iter().map(of).sum()
+fn sum(progress: &Progress, field: fn(&TopicProgress) -> u64) -> u64 {
+    progress.topics.iter().map(field).sum()
 }
 
 fn totals(progress: &Progress) -> String {
     let mut text = format!(
         "{} of {} copied, lag {}",
         human::events(sum(progress, |topic| topic.copied)),
-        human::counted(progress.topics.len() as u64, "topic"),
+        human::pluralise(progress.topics.len() as u64, "topic"),
         human::count(sum(progress, |topic| topic.lag))
     );
-    let most = progress.topics.iter().max_by_key(|topic| topic.lag);
-    if let Some(most) = most.filter(|most| most.lag > 0 && progress.topics.len() > 1) {
-        text += &format!(", highest in {}", most.topic);
+    let slowest = progress.topics.iter().max_by_key(|topic| topic.lag);
+    if let Some(slowest) = slowest.filter(|slowest| slowest.lag > 0 && progress.topics.len() > 1) {
+        text += &format!(", highest in {}", slowest.topic);
     }
-    match sum(progress, |topic| topic.undecided) {
+    match sum(progress, |topic| topic.uncommitted) {
         0 => text,
         undecided => format!("{text} ({} waiting for open transactions)", human::count(undecided)),
     }
 }
 
 /// Returns a line for each group whose state changed, followed by a line for the phase if it changed.
-fn news(before: Option<&Progress>, now: &Progress) -> Vec<String> {
-    let changed = now.groups.iter().filter(|row| before.is_none_or(|before| !before.groups.contains(row)));
+fn status_changes(previous: Option<&Progress>, current: &Progress) -> Vec<String> {
+    let changed = current.groups.iter().filter(|row| previous.is_none_or(|previous| !previous.groups.contains(row)));
     let mut lines: Vec<String> =
-        changed.map(|row| format!("group {} {}", row.group, of_group(row.state).1)).collect();
-    if before.map_or(Phase::Copying, |before| before.phase) != now.phase {
-        lines.push(format!("{}{}", of_phase(now.phase).1, but(now)));
+        changed.map(|row| format!("group {} {}", row.group, group_state_text(row.state).1)).collect();
+    if previous.map_or(Phase::Copying, |previous| previous.phase) != current.phase {
+        lines.push(format!("{}{}", phase_text(current.phase).1, exceptions(current)));
     }
     lines
 }
 
 /// Formats the topics that the overall status does not cover.
-fn but(progress: &Progress) -> String {
-    match &progress.left_out[..] {
+fn exceptions(progress: &Progress) -> String {
+    match &progress.skipped_topics[..] {
         [] => String::new(),
         topics => format!(" (except {}: skipped, or deleted before being fully copied)", topics.join(", ")),
     }
 }
 
 /// Returns the JSON name and the message for a phase.
-fn of_phase(phase: Phase) -> (&'static str, &'static str) {
+fn phase_text(phase: Phase) -> (&'static str, &'static str) {
     match phase {
         Phase::Copying => ("copying", "the import has fallen behind: do not switch clients to Meridian yet"),
         Phase::ReadersCanSwitch => (
@@ -162,10 +162,10 @@ fn of_phase(phase: Phase) -> (&'static str, &'static str) {
     }
 }
 
-fn of_group(state: GroupState) -> (&'static str, &'static str) {
+fn group_state_text(state: GroupState) -> (&'static str, &'static str) {
     match state {
         GroupState::InKafka => ("in_kafka", "is consuming from Kafka; its offsets are being synced"),
-        GroupState::Waits => {
+        GroupState::AwaitingCopy => {
             ("waits", "has stopped in Kafka, and is waiting for the import to reach its offsets")
         }
         GroupState::Ready => {
@@ -196,47 +196,47 @@ fn of_group(state: GroupState) -> (&'static str, &'static str) {
 }
 
 fn to_json(progress: &Progress) -> Value {
-    let topic = |TopicRow { topic, stream, copied, lag, undecided }: &TopicRow| json!({ "topic": topic, "stream": stream, "copied": copied, "lag": lag, "undecided": undecided });
-    let group = |row: &GroupRow| json!({ "group": row.group, "state": of_group(row.state).0 });
+    let topic = |TopicProgress { topic, stream, copied, lag, uncommitted }: &TopicProgress| json!({ "topic": topic, "stream": stream, "copied": copied, "lag": lag, "undecided": uncommitted });
+    let group = |row: &GroupStatus| json!({ "group": row.group, "state": group_state_text(row.state).0 });
     json!({
-        "phase": of_phase(progress.phase).0, "copied": sum(progress, |of| of.copied), "lag": sum(progress, |of| of.lag),
+        "phase": phase_text(progress.phase).0, "copied": sum(progress, |topic_row| topic_row.copied), "lag": sum(progress, |topic_row| topic_row.lag),
         "topics": progress.topics.iter().map(topic).collect::<Vec<_>>(),
-        "groups": progress.groups.iter().map(group).collect::<Vec<_>>(), "left_out": progress.left_out,
+        "groups": progress.groups.iter().map(group).collect::<Vec<_>>(), "left_out": progress.skipped_topics,
     })
 }
 
 /// Prints the plan for `--dry-run`.
-pub fn plan(plan: &Plan, as_json: bool) -> Outcome {
-    let what = |of: &TopicPlan| match &of.state {
-        State::New => {
-            let made = format!("create stream {} {}", of.stream, retention::options(&of.settings));
-            let configured = of.configured().join(" and ");
-            let with = if configured.is_empty() { "" } else { ", with " };
-            ("new", format!("{}{with}{configured}", made.trim_end()))
+pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
+    let action = |planned: &TopicPlan| match &planned.state {
+        StreamState::New => {
+            let create = format!("create stream {} {}", planned.stream, retention::to_options(&planned.settings));
+            let configured = planned.config_summary().join(" and ");
+            let separator = if configured.is_empty() { "" } else { ", with " };
+            ("new", format!("{}{separator}{configured}", create.trim_end()))
         }
-        State::Empty => ("empty", format!("copy into the empty stream {}", of.stream)),
-        State::Begun => ("begun", format!("resume in stream {}", of.stream)),
-        State::InTheWay(why) => ("in_the_way", format!("cannot be copied: {why}")),
+        StreamState::Empty => ("empty", format!("copy into the empty stream {}", planned.stream)),
+        StreamState::Resumable => ("begun", format!("resume in stream {}", planned.stream)),
+        StreamState::Conflict(reason) => ("in_the_way", format!("cannot be copied: {reason}")),
     };
-    let is_possible = plan.topics.iter().all(|of| !matches!(of.state, State::InTheWay(_)));
+    let is_possible = plan.topics.iter().all(|planned| !matches!(planned.state, StreamState::Conflict(_)));
     if as_json {
-        let topics = plan.topics.iter().map(|of| {
-            let (state, what) = what(of);
-            json!({ "topic": of.topic, "stream": of.stream, "partitions": of.partitions, "offsets": of.offsets, "state": state, "what": what })
+        let topics = plan.topics.iter().map(|planned| {
+            let (state, action) = action(planned);
+            json!({ "topic": planned.topic, "stream": planned.stream, "partitions": planned.partitions, "offsets": planned.offsets, "state": state, "what": action })
         });
         output::json(
             &json!({ "possible": is_possible, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups }),
         )?;
     } else {
-        let width = plan.topics.iter().map(|of| of.topic.len()).fold("TOPIC".len(), usize::max);
+        let width = plan.topics.iter().map(|planned| planned.topic.len()).fold("TOPIC".len(), usize::max);
         output::line(format_args!("{:<width$}  PARTITIONS  {:>14}  ACTION", "TOPIC", "OFFSETS"))?;
-        for of in &plan.topics {
-            let offsets = human::count(of.offsets);
+        for planned in &plan.topics {
+            let offsets = human::count(planned.offsets);
             output::line(format_args!(
                 "{:<width$}  {:>10}  {offsets:>14}  {}",
-                of.topic,
-                of.partitions,
-                what(of).1
+                planned.topic,
+                planned.partitions,
+                action(planned).1
             ))?;
         }
         let groups = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
@@ -246,7 +246,7 @@ pub fn plan(plan: &Plan, as_json: bool) -> Outcome {
         "some topics cannot be copied, so the import would fail without copying anything; skip those topics \
      with --exclude"
             .to_owned();
-    if is_possible { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::NotSo, message }) }
+    if is_possible { Ok(Exit::Ok) } else { Err(Failure { exit: Exit::CheckFailed, message }) }
 }
 
 #[cfg(test)]
@@ -254,22 +254,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_is_no_failure_while_kafka_is_drained() {
-        let after = |phase, left_out: &[&str]| {
-            let left_out = left_out.iter().map(|topic| (*topic).to_owned()).collect();
+    fn signal_after_drain_is_not_a_failure() {
+        let after = |phase, skipped_topics: &[&str]| {
+            let skipped_topics = skipped_topics.iter().map(|topic| (*topic).to_owned()).collect();
             let last =
-                Progress { phase, has_caught_up: true, topics: Vec::new(), groups: Vec::new(), left_out };
-            Report { before: Some(last), ..Report::new(false, false) }
+                Progress { phase, has_caught_up: true, topics: Vec::new(), groups: Vec::new(), skipped_topics };
+            Reporter { last_progress: Some(last), ..Reporter::new(false, false) }
         };
-        let ends = |report: Report| {
-            let (said, exit) = report.stopped(Exit::Interrupted);
-            (exit, said.contains("again"))
+        let outcome = |report: Reporter| {
+            let (message, exit) = report.on_signal(Exit::Interrupted);
+            (exit, message.contains("again"))
         };
-        assert_eq!(ends(after(Phase::Drained, &[])), (Exit::Ok, false));
-        assert_eq!(ends(after(Phase::Drained, &["late"])), (Exit::NotSo, false));
-        let away = Report { trouble: Some("Kafka is away".to_owned()), ..after(Phase::Drained, &[]) };
-        for report in [Report::new(false, false), after(Phase::PublishersCanSwitch, &[]), away] {
-            assert_eq!(ends(report), (Exit::Interrupted, true));
+        assert_eq!(outcome(after(Phase::Drained, &[])), (Exit::Ok, false));
+        assert_eq!(outcome(after(Phase::Drained, &["late"])), (Exit::CheckFailed, false));
+        let unreachable = Reporter { last_error: Some("Kafka is away".to_owned()), ..after(Phase::Drained, &[]) };
+        for report in [Reporter::new(false, false), after(Phase::PublishersCanSwitch, &[]), unreachable] {
+            assert_eq!(outcome(report), (Exit::Interrupted, true));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Builds the lag report from the regions' link status and data at risk. Unknown values are marked as unknown.
 
-use meridian_node::world::is_known;
+use meridian_node::world::is_backlog_known;
 use meridian_sdk::v1::{AtRisk, Backlog, GetWorldResponse, Link, WorldLink, WorldRegion, link, world_link};
 use serde::Serialize;
 
@@ -8,10 +8,10 @@ use crate::transaction::TransactionRow;
 
 /// The output of `meridian lag`.
 #[derive(Debug, PartialEq, Serialize)]
-pub(super) struct Look {
+pub(super) struct LagReport {
     pub links: Vec<LinkRow>,
     pub at_risk: Vec<RiskRow>,
-    pub unreachable: Vec<SilentRow>,
+    pub unreachable: Vec<UnreachableRow>,
 }
 
 /// The lag of `region`'s mirror of `origin`.
@@ -77,38 +77,38 @@ pub(super) struct RiskRow {
 }
 
 #[derive(Debug, PartialEq, Serialize)]
-pub(super) struct SilentRow {
+pub(super) struct UnreachableRow {
     pub region: String,
     pub error: String,
 }
 
-fn seconds(oldest_ms: u64, is_unknown: bool) -> Option<f64> {
+fn age_seconds(oldest_ms: u64, is_unknown: bool) -> Option<f64> {
     (!is_unknown).then_some(oldest_ms as f64 / 1000.0)
 }
 
 /// Builds the report from the cluster overview. Earlier reports of regions that are now unreachable are stale and
 /// omitted.
-pub(super) fn of_world(world: &GetWorldResponse) -> Look {
-    let (speaking, silent): (Vec<_>, Vec<_>) =
-        world.regions.iter().partition(|region| region.unreachable.is_empty());
-    let speaks = |name: &str| speaking.iter().any(|region| region.name == name);
-    let told = world.links.iter().filter(|link| speaks(&link.reported_by));
-    let mut links: Vec<LinkRow> = told.filter_map(of_link).collect();
+pub(super) fn build_report(overview: &GetWorldResponse) -> LagReport {
+    let (reachable, down): (Vec<_>, Vec<_>) =
+        overview.regions.iter().partition(|region| region.unreachable.is_empty());
+    let is_reachable = |name: &str| reachable.iter().any(|region| region.name == name);
+    let current = overview.links.iter().filter(|link| is_reachable(&link.reported_by));
+    let mut links: Vec<LinkRow> = current.filter_map(reported_link_row).collect();
     links.sort_by(|a, b| (&a.origin, &a.region).cmp(&(&b.origin, &b.region)));
     let risk = |region: &&WorldRegion| region.at_risk.map(|risk| risk_row(&region.name, &risk));
     let unreachable =
-        |region: &WorldRegion| SilentRow { region: region.name.clone(), error: region.unreachable.clone() };
-    Look {
+        |region: &WorldRegion| UnreachableRow { region: region.name.clone(), error: region.unreachable.clone() };
+    LagReport {
         links,
-        at_risk: speaking.iter().filter_map(risk).collect(),
-        unreachable: silent.into_iter().map(unreachable).collect(),
+        at_risk: reachable.iter().filter_map(risk).collect(),
+        unreachable: down.into_iter().map(unreachable).collect(),
     }
 }
 
-fn of_link(told: &WorldLink) -> Option<LinkRow> {
-    let row = row(told.link.as_ref()?, &told.reported_by);
+fn reported_link_row(reported: &WorldLink) -> Option<LinkRow> {
+    let row = link_row(reported.link.as_ref()?, &reported.reported_by);
     // Mirrors that relay from each other receive none of the origin's events.
-    let is_cut_off = told.state() == world_link::State::Unreachable && !row.relay.is_empty();
+    let is_cut_off = reported.state() == world_link::State::Unreachable && !row.relay.is_empty();
     Some(if is_cut_off { LinkRow { state: "unreachable", ..row } } else { row })
 }
 
@@ -118,16 +118,16 @@ fn risk_row(region: &str, risk: &AtRisk) -> RiskRow {
         state: (risk.unknown_shards == 0).into(),
         events: risk.events,
         bytes: risk.bytes,
-        seconds: seconds(risk.oldest_ms, risk.age_unknown),
+        seconds: age_seconds(risk.oldest_ms, risk.age_unknown),
         unknown_shards: risk.unknown_shards,
     }
 }
 
-fn row(link: &Link, reported_by: &str) -> LinkRow {
+fn link_row(link: &Link, reported_by: &str) -> LinkRow {
     let Backlog { events, bytes, oldest_ms, age_unknown } = link.backlog.unwrap_or_default();
-    let is_known = is_known(link);
+    let is_known = is_backlog_known(link);
     // An origin's figure for an unreachable region is an upper bound, not a lower bound.
-    let is_least = is_known || link.region == reported_by;
+    let is_lower_bound = is_known || link.region == reported_by;
     LinkRow {
         origin: link.origin.clone(),
         region: link.region.clone(),
@@ -141,8 +141,8 @@ fn row(link: &Link, reported_by: &str) -> LinkRow {
         backlog: is_known.into(),
         events: is_known.then_some(events),
         bytes: is_known.then_some(bytes),
-        seconds: seconds(oldest_ms, age_unknown || !is_known),
-        at_least: if is_least { events } else { 0 },
+        seconds: age_seconds(oldest_ms, age_unknown || !is_known),
+        at_least: if is_lower_bound { events } else { 0 },
         round_trip_ms: link.round_trip_us.map(|us| us as f64 / 1000.0),
         relay: link.relay.clone(),
         reconnects: link.reconnects,
@@ -177,62 +177,62 @@ mod tests {
     }
 
     #[test]
-    fn what_a_silent_region_said_is_not_shown() {
+    fn ignores_reports_of_unreachable_region() {
         let region = |name: &str, unreachable: &str| WorldRegion {
             name: name.into(),
             unreachable: unreachable.into(),
             at_risk: Some(AtRisk { events: 3, bytes: 30, oldest_ms: 20, ..AtRisk::default() }),
             ..WorldRegion::default()
         };
-        let told = |origin: &str, region: &str, by: &str| WorldLink {
+        let reported = |origin: &str, region: &str, reporter: &str| WorldLink {
             link: Some(link(origin, region, 5)),
-            reported_by: by.into(),
+            reported_by: reporter.into(),
             ..WorldLink::default()
         };
-        let look = of_world(&GetWorldResponse {
+        let report = build_report(&GetWorldResponse {
             regions: vec![region("us", ""), region("eu", "no answer")],
             links: vec![
-                told("us", "eu", "us"),
-                told("eu", "us", "us"),
-                told("us", "eu", "eu"),
+                reported("us", "eu", "us"),
+                reported("eu", "us", "us"),
+                reported("us", "eu", "eu"),
                 WorldLink::default(),
             ],
             ..GetWorldResponse::default()
         });
-        let links: Vec<(&str, &str, &str)> = look
+        let links: Vec<(&str, &str, &str)> = report
             .links
             .iter()
             .map(|l| (l.origin.as_str(), l.region.as_str(), l.reported_by.as_str()))
             .collect();
         assert_eq!(links, [("eu", "us", "us"), ("us", "eu", "us")]);
-        assert_eq!((look.links[0].events, look.links[0].seconds), (Some(5), Some(1.5)));
-        assert_eq!((look.at_risk.len(), look.at_risk[0].events), (1, 3));
-        assert_eq!((look.at_risk[0].state, look.at_risk[0].seconds), (Known::Known, Some(0.02)));
-        assert_eq!((look.unreachable[0].region.as_str(), look.unreachable.len()), ("eu", 1));
+        assert_eq!((report.links[0].events, report.links[0].seconds), (Some(5), Some(1.5)));
+        assert_eq!((report.at_risk.len(), report.at_risk[0].events), (1, 3));
+        assert_eq!((report.at_risk[0].state, report.at_risk[0].seconds), (Known::Known, Some(0.02)));
+        assert_eq!((report.unreachable[0].region.as_str(), report.unreachable.len()), ("eu", 1));
     }
 
     #[test]
-    fn what_is_not_known_has_no_number() {
-        let of = |link: &Link| {
-            let row = row(link, "us");
+    fn unknown_backlog_has_no_figures() {
+        let figures = |link: &Link| {
+            let row = link_row(link, "us");
             (row.backlog, row.events, row.bytes, row.seconds, row.at_least)
         };
-        let none = |at_least| (Known::Unknown, None, None, None, at_least);
+        let unknown = |at_least| (Known::Unknown, None, None, None, at_least);
         let inbound = link("eu", "us", 7);
-        assert_eq!(of(&inbound), (Known::Known, Some(7), Some(70), Some(1.5), 7));
-        assert_eq!(of(&Link { known: Some(false), ..inbound.clone() }), none(7));
+        assert_eq!(figures(&inbound), (Known::Known, Some(7), Some(70), Some(1.5), 7));
+        assert_eq!(figures(&Link { known: Some(false), ..inbound.clone() }), unknown(7));
         assert_eq!(
-            of(&Link { known: Some(false), ..link("us", "eu", 7) }),
-            none(0),
+            figures(&Link { known: Some(false), ..link("us", "eu", 7) }),
+            unknown(0),
             "eu may have it from others"
         );
         let old = Link { known: None, ..inbound.clone() };
-        assert_eq!(of(&old).1, Some(7), "version 0.1.0 does not say");
-        assert_eq!(of(&Link { relay: "ap".into(), ..old.clone() }), none(7));
-        assert_eq!(of(&Link { state: link::State::Connecting.into(), ..old }), none(7));
+        assert_eq!(figures(&old).1, Some(7), "version 0.1.0 does not say");
+        assert_eq!(figures(&Link { relay: "ap".into(), ..old.clone() }), unknown(7));
+        assert_eq!(figures(&Link { state: link::State::Connecting.into(), ..old }), unknown(7));
 
         let backlog = Backlog { age_unknown: true, ..inbound.backlog.unwrap() };
-        assert_eq!(of(&Link { backlog: Some(backlog), ..inbound }).3, None, "a clock was corrected");
+        assert_eq!(figures(&Link { backlog: Some(backlog), ..inbound }).3, None, "a clock was corrected");
         let risk =
             risk_row("us", &AtRisk { events: 3, age_unknown: true, unknown_shards: 2, ..AtRisk::default() });
         assert_eq!((risk.state, risk.events, risk.seconds), (Known::Unknown, 3, None));

@@ -14,11 +14,11 @@ use meridian_terminal::output::Page;
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
-use self::look::{LinkRow, Look, RiskRow, of_world};
-use crate::overview::Overview;
+use self::look::{LinkRow, LagReport, RiskRow, build_report};
+use crate::overview::OverviewClient;
 
 /// Time that one node gets to report on the whole cluster before each node is queried directly.
-const ONE_WITHIN: Duration = Duration::from_secs(2);
+const SINGLE_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments for `meridian lag`.
 #[derive(Debug, clap::Args)]
@@ -40,31 +40,31 @@ pub struct Args {
 }
 
 /// Renders the lag report as JSON and as text.
-pub fn shown(world: &GetWorldResponse) -> (Value, Page) {
-    let look = of_world(world);
-    (json!(look), page(&look))
+pub fn render(cluster: &GetWorldResponse) -> (Value, Page) {
+    let report = build_report(cluster);
+    (json!(report), page(&report))
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let mut overview = Overview::new(&args.target, args.timeout.min(ONE_WITHIN), args.timeout)?;
+    let mut overview = OverviewClient::new(&args.target, args.timeout.min(SINGLE_NODE_TIMEOUT), args.timeout)?;
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     loop {
-        let (world, is_refused) = tokio::select! {
-            seen = overview.by_all() => seen?,
+        let (cluster, is_rejected) = tokio::select! {
+            result = overview.fetch_with_fallback() => result?,
             _ = &mut interrupted => return Ok(Exit::Interrupted),
         };
-        let look = of_world(&world);
-        if !args.watch && look.unreachable.len() == world.regions.len() {
+        let report = build_report(&cluster);
+        if !args.watch && report.unreachable.len() == cluster.regions.len() {
             let lines: Vec<String> =
-                look.unreachable.iter().map(|row| format!("region {}: {}", row.region, row.error)).collect();
-            let exit = if is_refused { Exit::Refused } else { Exit::Unreachable };
+                report.unreachable.iter().map(|row| format!("region {}: {}", row.region, row.error)).collect();
+            let exit = if is_rejected { Exit::Rejected } else { Exit::Unreachable };
             return Err(Failure { exit, message: lines.join("\n") });
         }
         if args.json {
-            output::json(&look)?;
+            output::json(&report)?;
         } else {
-            print(&look, args.watch)?;
+            print(&report, args.watch)?;
         }
         if !args.watch {
             return Ok(Exit::Ok);
@@ -76,22 +76,22 @@ pub async fn run(args: Args) -> Outcome {
     }
 }
 
-fn print(look: &Look, watch: bool) -> Result<(), Failure> {
+fn print(report: &LagReport, watch: bool) -> Result<(), Failure> {
     use std::io::IsTerminal as _;
     // On a terminal, clear the screen to replace the previous report.
     if watch && std::io::stdout().is_terminal() {
         output::line("\x1b[2J\x1b[H")?;
     }
-    output::text(page(look).text())
+    output::text(page(report).text())
 }
 
-fn page(look: &Look) -> Page {
+fn page(report: &LagReport) -> Page {
     let mut page = Page::default();
     page.line(format_args!(
         "{:<20} {:<11} {:>12} {:>12} {:>10} {:>12}",
         "LINK", "STATE", "EVENTS", "BYTES", "OLDEST", "ROUND TRIP"
     ));
-    for link in &look.links {
+    for link in &report.links {
         let round_trip = link.round_trip_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
         let unknown = || "?".to_owned();
         // Events are flowing, but not directly from the origin.
@@ -99,49 +99,49 @@ fn page(look: &Look) -> Page {
         page.line(format_args!(
             "{:<20} {} {:>12} {:>12} {:>10} {:>12}",
             format!("{} -> {}", link.origin, link.region),
-            tone(state).paint(format_args!("{state:<11}")),
-            events(link),
+            state_tone(state).paint(format_args!("{state:<11}")),
+            missing_events(link),
             link.bytes.map_or_else(unknown, human::bytes),
-            link.seconds.map_or_else(unknown, age),
+            link.seconds.map_or_else(unknown, format_age),
             round_trip,
         ));
         if !link.relay.is_empty() && link.state != "unreachable" {
             page.line(format_args!("    {} is unreachable: relayed through {}", link.origin, link.relay));
         }
         for fault in &link.faults {
-            page.line(Tone::Bad.paint(format_args!(
+            page.line(Tone::Error.paint(format_args!(
                 "    FAULT shard {}/{} at {}: {} {}",
                 link.origin, fault.shard, fault.seq, fault.reason, fault.message
             )));
         }
-        for line in transactions(link) {
+        for line in transaction_lines(link) {
             page.line(line);
         }
     }
-    for risk in &look.at_risk {
-        page.line(lost(risk));
+    for risk in &report.at_risk {
+        page.line(describe_risk(risk));
     }
-    if let Some(counted) = counted(look) {
-        page.line(counted);
+    if let Some(note) = footnote(report) {
+        page.line(note);
     }
-    for silent in &look.unreachable {
+    for row in &report.unreachable {
         page.line(format_args!(
             "region {} is unreachable, so its data at risk is unknown: {}",
-            silent.region, silent.error
+            row.region, row.error
         ));
     }
     page
 }
 
 /// Returns one line per stream and state for the link's stalled and skipped transactions.
-fn transactions(link: &LinkRow) -> Vec<String> {
+fn transaction_lines(link: &LinkRow) -> Vec<String> {
     let mut summary: BTreeMap<(&str, &str, &str), (u64, u64)> = BTreeMap::new();
     for row in &link.transactions {
         let (count, age_ms) = summary.entry((&row.tenant, &row.stream, row.state)).or_default();
         (*count, *age_ms) = (*count + 1, row.age_ms.max(*age_ms));
     }
     let lines = summary.into_iter().map(|((tenant, stream, state), (count, age_ms))| {
-        let (count, age) = (human::counted(count, "transaction"), human::time(Duration::from_millis(age_ms)));
+        let (count, age) = (human::pluralise(count, "transaction"), human::time(Duration::from_millis(age_ms)));
         let effect = match state {
             "stalled" => format!("open, blocking readers for {age}"),
             "skipped" => format!("skipped {age} ago, outcome unknown"),
@@ -155,56 +155,56 @@ fn transactions(link: &LinkRow) -> Vec<String> {
     lines.collect()
 }
 
-fn tone(state: &str) -> Tone {
+fn state_tone(state: &str) -> Tone {
     match state {
-        "live" => Tone::Well,
-        "stalled" | "faulted" => Tone::Bad,
-        _ => Tone::Unsettled,
+        "live" => Tone::Normal,
+        "stalled" | "faulted" => Tone::Error,
+        _ => Tone::Warning,
     }
 }
 
 /// Formats the number of missing events, or a lower bound if the exact number is unknown.
-fn events(link: &LinkRow) -> String {
+fn missing_events(link: &LinkRow) -> String {
     match (link.events, link.at_least) {
         (Some(events), _) => human::count(events),
         (None, 0) => "?".to_owned(),
-        (None, some) => format!("{}+", human::count(some)),
+        (None, lower_bound) => format!("{}+", human::count(lower_bound)),
     }
 }
 
 /// Explains why the figures may seem inconsistent: a mirror can show no lag while its origin has not yet received the
 /// confirmation that everything is stored.
-fn counted(look: &Look) -> Option<&'static str> {
-    look.at_risk.iter().any(|risk| risk.events > 0).then_some(
+fn footnote(report: &LagReport) -> Option<&'static str> {
+    report.at_risk.iter().any(|risk| risk.events > 0).then_some(
         "(link lag: events known to be missing from the mirror. Data at risk: events that no other \
          region has confirmed storing)",
     )
 }
 
 /// Describes a region's data at risk in one line.
-fn lost(risk: &RiskRow) -> String {
+fn describe_risk(risk: &RiskRow) -> String {
     let region = &risk.region;
-    let known = match risk.events {
+    let figures = match risk.events {
         0 if risk.unknown_shards == 0 => return format!("data at risk (RPO) in {region}: 0 events"),
         0 => "unknown".to_owned(),
         events => {
             let oldest = match risk.seconds {
-                Some(seconds) => format!("oldest published {} ago", age(seconds)),
+                Some(seconds) => format!("oldest published {} ago", format_age(seconds)),
                 None => "age unknown".to_owned(),
             };
             format!("{}, {}, {oldest}", human::events(events), human::bytes(risk.bytes))
         }
     };
-    let more = match risk.unknown_shards {
+    let unknown_note = match risk.unknown_shards {
         0 => String::new(),
         shards => format!(
             "; no figures for {shards} of its shards (unreachable, or not yet reported by other regions)"
         ),
     };
-    format!("data at risk (RPO) in {region}: {known}{more}")
+    format!("data at risk (RPO) in {region}: {figures}{unknown_note}")
 }
 
-fn age(seconds: f64) -> String {
+fn format_age(seconds: f64) -> String {
     if seconds > 0.0 { human::time(Duration::from_secs_f64(seconds)) } else { "-".to_owned() }
 }
 
@@ -213,12 +213,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_is_told_as_far_as_it_is_known() {
-        let of = |events, seconds, unknown_shards: u32| {
+    fn describes_known_and_unknown_data_at_risk() {
+        let describe = |events, seconds, unknown_shards: u32| {
             let state = (unknown_shards == 0).into();
-            lost(&RiskRow { region: "us".into(), state, events, bytes: 70, seconds, unknown_shards })
+            describe_risk(&RiskRow { region: "us".into(), state, events, bytes: 70, seconds, unknown_shards })
         };
-        assert_eq!(of(0, Some(0.0), 0), "data at risk (RPO) in us: 0 events");
+        assert_eq!(describe(0, Some(0.0), 0), "data at risk (RPO) in us: 0 events");
         let row = |events| RiskRow {
             region: "us".into(),
             state: true.into(),
@@ -227,18 +227,18 @@ mod tests {
             seconds: None,
             unknown_shards: 0,
         };
-        let look = |events| Look { links: vec![], at_risk: vec![row(events)], unreachable: vec![] };
+        let report = |events| LagReport { links: vec![], at_risk: vec![row(events)], unreachable: vec![] };
         assert!(
-            counted(&look(0)).is_none() && counted(&look(7)).is_some_and(|said| said.contains("confirmed"))
+            footnote(&report(0)).is_none() && footnote(&report(7)).is_some_and(|note| note.contains("confirmed"))
         );
         assert_eq!(
-            of(7, Some(2.0), 0),
+            describe(7, Some(2.0), 0),
             "data at risk (RPO) in us: 7 events, 70 B, oldest published 2.0 s ago"
         );
-        assert!(of(7, None, 0).ends_with("70 B, age unknown"));
-        assert!(of(0, Some(0.0), 3).starts_with("data at risk (RPO) in us: unknown; no figures for 3 of"));
+        assert!(describe(7, None, 0).ends_with("70 B, age unknown"));
+        assert!(describe(0, Some(0.0), 3).starts_with("data at risk (RPO) in us: unknown; no figures for 3 of"));
         assert!(
-            of(7, Some(2.0), 3)
+            describe(7, Some(2.0), 3)
                 .contains("7 events, 70 B, oldest published 2.0 s ago; no figures for 3 of its shards")
         );
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use meridian_connect::names::{Names, NodeArg};
+use meridian_connect::names::{NodeNames, NodeArg};
 use meridian_connect::target::Target;
 use meridian_sdk::v1::{GetNodeResponse, NodeUsage};
 use meridian_terminal::exit::{Exit, Outcome};
@@ -12,7 +12,7 @@ use meridian_types::{Clock as _, NodeId, SystemClock, Timestamp};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::state;
+use super::state_name;
 
 /// Arguments for `node show`.
 #[derive(Debug, Args)]
@@ -34,7 +34,7 @@ pub struct Show {
 
 /// The output of `node show`. Values that the node did not report are `None`.
 #[derive(Debug, PartialEq, Serialize)]
-struct Sheet {
+struct NodeDetails {
     node: u32,
     name: Option<String>,
     region: String,
@@ -54,78 +54,78 @@ struct Sheet {
 }
 
 pub async fn run(args: Show) -> Outcome {
-    let admin = args.target.any(args.timeout)?.admin();
+    let admin = args.target.any_region(args.timeout)?.admin();
     let topology = admin.topology().await?;
-    let names = args.target.names(&topology)?;
-    let id = args.node.as_ref().map_or(Ok(NodeId(topology.node)), |node| names.id(node))?;
-    let told = admin.at([id]).node().await?;
+    let names = args.target.node_names(&topology)?;
+    let id = args.node.as_ref().map_or(Ok(NodeId(topology.node)), |node| names.resolve(node))?;
+    let response = admin.at([id]).node().await?;
     if args.metrics {
-        output::text(&told.metrics)?;
+        output::text(&response.metrics)?;
         return Ok(Exit::Ok);
     }
-    let sheet = Sheet::new(told, &names);
+    let details = NodeDetails::new(response, &names);
     if args.json {
-        output::json(&sheet)?;
+        output::json(&details)?;
     } else {
-        output::text(&sheet.text(SystemClock.now(), &names))?;
+        output::text(&details.text(SystemClock.now(), &names))?;
     }
     Ok(Exit::Ok)
 }
 
 /// Renders a node's report as JSON and as text.
-pub fn shown(told: GetNodeResponse, names: &Names) -> (Value, String) {
-    let sheet = Sheet::new(told, names);
-    (json!(sheet), sheet.text(SystemClock.now(), names))
+pub fn render(response: GetNodeResponse, names: &NodeNames) -> (Value, String) {
+    let details = NodeDetails::new(response, names);
+    (json!(details), details.text(SystemClock.now(), names))
 }
 
-impl Sheet {
-    fn new(told: GetNodeResponse, names: &Names) -> Self {
-        let node = told.node.unwrap_or_default();
-        let usage = told.usage.as_ref();
-        let of = |figure: fn(&NodeUsage) -> u64| usage.map(figure);
+impl NodeDetails {
+    fn new(response: GetNodeResponse, names: &NodeNames) -> Self {
+        let node = response.node.unwrap_or_default();
+        let usage = response.usage.as_ref();
+        let read_usage = |field: fn(&NodeUsage) -> u64| usage.map(field);
         Self {
             node: node.id,
             name: names.get(node.id).map(str::to_owned),
-            state: state(&node),
+            state: state_name(&node),
             region: node.region,
             endpoint: node.endpoint,
             version: usage.map(|usage| usage.version.clone()),
-            started: of(|usage| usage.started_at_ms).map(moment::text),
-            disk_bytes: of(|usage| usage.disk_bytes),
-            disk_free_bytes: of(|usage| usage.disk_free_bytes),
-            stored_bytes: of(|usage| usage.stored_bytes),
+            started: read_usage(|usage| usage.started_at_ms).map(moment::format_utc),
+            disk_bytes: read_usage(|usage| usage.disk_bytes),
+            disk_free_bytes: read_usage(|usage| usage.disk_free_bytes),
+            stored_bytes: read_usage(|usage| usage.stored_bytes),
             full_in_seconds: usage.and_then(|usage| usage.full_in_ms).map(|ms| ms as f64 / 1_000.0),
-            configuration: told.configuration,
+            configuration: response.configuration,
         }
     }
 
-    fn text(&self, now: Timestamp, names: &Names) -> String {
-        let mut text = format!("node {} of region {}: {}\n", names.both(self.node), self.region, self.state);
+    fn text(&self, now: Timestamp, names: &NodeNames) -> String {
+        let mut text = format!("node {} of region {}: {}\n", names.label(self.node), self.region, self.state);
         text += &format!("endpoint  {}\n", self.endpoint);
         if let (Some(version), Some(started)) = (&self.version, &self.started) {
-            let since = moment::absolute(started).map_or(0, |started| now.0.saturating_sub(started.0));
-            let since = human::about(Duration::from_millis(since));
-            text += &format!("version   {version}, up {since} (since {started})\n");
+            let uptime = moment::parse_absolute(started).map_or(0, |started| now.0.saturating_sub(started.0));
+            let uptime = human::approx_time(Duration::from_millis(uptime));
+            text += &format!("version   {version}, up {uptime} (since {started})\n");
         }
-        if let (Some(all), Some(free), Some(stored)) =
+        if let (Some(total), Some(free), Some(stored)) =
             (self.disk_bytes, self.disk_free_bytes, self.stored_bytes)
         {
-            let full = match self.full_in_seconds {
+            let forecast = match self.full_in_seconds {
                 Some(seconds) => {
-                    format!("; full in {} at the current rate", about(seconds))
+                    format!("; full in {} at the current rate", format_seconds(seconds))
                 }
                 None => String::new(),
             };
-            let (all, free, stored) = (human::bytes(all), human::bytes(free), human::bytes(stored));
-            text += &format!("disk      {free} of {all} free{full}\n");
+            let (total, free, stored) = (human::bytes(total), human::bytes(free), human::bytes(stored));
+            text += &format!("disk      {free} of {total} free{forecast}\n");
             text += &format!("stored    {stored} (events and index)\n");
         }
         text + "\n" + &self.configuration
     }
 }
 
-fn about(seconds: f64) -> String {
-    human::about(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX))
+fn format_seconds(seconds: f64) -> String {
+    human::approx_time(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX))
 }
 
 #[cfg(test)]
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_says_what_it_knows() {
+    fn shows_only_reported_fields() {
         let node = Node {
             id: 2,
             region: "us".into(),
@@ -151,15 +151,15 @@ mod tests {
             stored_bytes: 3 << 30,
             full_in_ms: Some(3 * 24 * 3_600_000),
         };
-        let told = |usage| GetNodeResponse {
+        let response = |usage| GetNodeResponse {
             node: Some(node.clone()),
             usage,
             configuration: "[node]\nid = 2\n".into(),
             ..GetNodeResponse::default()
         };
-        let names = Names::default();
+        let names = NodeNames::default();
         let now = Timestamp(1_709_553_600_000 + 5 * 3_600_000);
-        let text = |usage| Sheet::new(told(usage), &names).text(now, &names);
+        let text = |usage| NodeDetails::new(response(usage), &names).text(now, &names);
         assert_eq!(
             text(Some(usage.clone())),
             "node 2 of region us: live\n\

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use meridian_connect::target::Target;
-use meridian_ingest::{Broken, Form, Input, Line, Named, Reading};
+use meridian_ingest::{InputError, InputFormat, Input, InputEvent, FieldNames, ReadOptions};
 use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Reason, Trace};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
@@ -20,16 +20,16 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use self::progress::Progress;
-use self::tally::{Counted, Tally, count};
+use self::tally::{PendingEvent, PublishStats, record_deliveries};
 
 /// Advice for a region that accepts no events.
-const ELSEWHERE: &str = "a region accepts events only while a majority of its nodes is running (see `meridian node list`). Start \
+const NO_MAJORITY_ADVICE: &str = "a region accepts events only while a majority of its nodes is running (see `meridian node list`). Start \
  the nodes that are down, or publish to another region with --region NAME or --endpoint URL";
 /// Advice for a publisher that is blocked by a quota.
-const QUOTA: &str =
+const QUOTA_ADVICE: &str =
     "publishing is throttled by a quota (see `meridian quota list`). Raise the quota, or increase --timeout";
 /// Time to wait for in-flight events after a signal.
-const GRACE: Duration = Duration::from_secs(3);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
 /// Arguments for `meridian publish`.
 #[derive(Debug, clap::Args)]
@@ -54,7 +54,7 @@ pub struct Args {
     allow_missing: bool,
     /// Add a header to every event. Can be repeated. If the environment variables TRACEPARENT and TRACESTATE are set,
     /// they are added as headers to events that have no trace context.
-    #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_header)]
     header: Vec<Header>,
     /// Parse each value as an event with metadata:
     /// {"key":"a","value":null,"timestamp":1709553600000,"headers":[{"name":"b","value":"c"}]}. Only "value" is
@@ -74,16 +74,16 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_time)]
     timeout: Duration,
     /// Maximum batch size.
-    #[arg(long, value_name = "SIZE", default_value = "256KiB", value_parser = batch_bytes, allow_negative_numbers = true)]
+    #[arg(long, value_name = "SIZE", default_value = "256KiB", value_parser = parse_batch_bytes, allow_negative_numbers = true)]
     batch_bytes: u64,
-    #[arg(long, visible_alias = "compression", value_name = "NAME", default_value = "lz4", value_parser = codec, help = codecs())]
+    #[arg(long, visible_alias = "compression", value_name = "NAME", default_value = "lz4", value_parser = parse_codec, help = codec_help())]
     codec: Codec,
     /// Acknowledge each event only after N regions have it on disk. The region that you publish to counts as one.
-    #[arg(long, value_name = "N", value_parser = region_count)]
+    #[arg(long, value_name = "N", value_parser = parse_region_count)]
     regions: Option<u32>,
     /// How long to wait for an event to reach the number of regions set by `--regions`, at most 30s. An event that
     /// times out is still stored, and the summary reports how many events had not reached enough regions.
-    #[arg(long, visible_alias = "regions-timeout", value_name = "TIME", default_value = "30s", value_parser = regions_within, requires = "regions")]
+    #[arg(long, visible_alias = "regions-timeout", value_name = "TIME", default_value = "30s", value_parser = parse_regions_timeout, requires = "regions")]
     regions_within: Duration,
     /// Maximum number of events per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -95,7 +95,7 @@ pub struct Args {
     target: Target,
 }
 
-fn batch_bytes(text: &str) -> Result<u64, String> {
+fn parse_batch_bytes(text: &str) -> Result<u64, String> {
     let limit = BATCH_BYTES as u64;
     let bytes = human::parse_bytes(text)?;
     if bytes == 0 || bytes > limit {
@@ -104,7 +104,7 @@ fn batch_bytes(text: &str) -> Result<u64, String> {
     Ok(bytes)
 }
 
-fn region_count(text: &str) -> Result<u32, String> {
+fn parse_region_count(text: &str) -> Result<u32, String> {
     match text.parse::<u32>() {
         Ok(0) => Err("the number of regions must be at least 1".to_owned()),
         Ok(count) => Ok(count),
@@ -114,70 +114,70 @@ fn region_count(text: &str) -> Result<u32, String> {
     }
 }
 
-fn regions_within(text: &str) -> Result<Duration, String> {
-    let within = human::parse_time(text)?;
-    if within > REGIONS_WITHIN {
+fn parse_regions_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = human::parse_time(text)?;
+    if timeout > REGIONS_WITHIN {
         return Err(format!(
             "the maximum wait for other regions is {}. Events are still mirrored after the timeout; \
              `meridian lag` shows the replication lag",
             human::exact_time(REGIONS_WITHIN)
         ));
     }
-    Ok(within)
+    Ok(timeout)
 }
 
-fn codecs() -> String {
+fn codec_help() -> String {
     format!("Compression codec for batches: {}", human::one_of(Codec::ALL.iter().map(|codec| codec.name())))
 }
 
-fn codec(name: &str) -> Result<Codec, String> {
+fn parse_codec(name: &str) -> Result<Codec, String> {
     Codec::ALL.into_iter().find(|codec| codec.name() == name).ok_or_else(|| {
         let names: Vec<&str> = Codec::ALL.iter().map(|codec| codec.name()).collect();
         format!("unknown codec; expected one of {}", names.join(", "))
     })
 }
 
-fn header(text: &str) -> Result<Header, String> {
+fn parse_header(text: &str) -> Result<Header, String> {
     let (key, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok(Header { key: key.to_owned(), value: Some(value.to_owned().into()) })
 }
 
 /// Reads the trace context from the environment, following OpenTelemetry's convention for child processes.
-fn trace(variable: impl Fn(&str) -> Option<String>) -> Option<Trace> {
-    let parent = variable("TRACEPARENT").filter(|parent| !parent.is_empty())?;
-    let trace = Trace::new(&parent, &variable("TRACESTATE").unwrap_or_default());
+fn trace_from_env(env_var: impl Fn(&str) -> Option<String>) -> Option<Trace> {
+    let parent = env_var("TRACEPARENT").filter(|parent| !parent.is_empty())?;
+    let trace = Trace::new(&parent, &env_var("TRACESTATE").unwrap_or_default());
     trace.inspect_err(|error| eprintln!("meridian: ignoring TRACEPARENT: {error}")).ok()
 }
 
 impl Args {
-    fn reading(&self, event_bytes: usize) -> Reading {
-        Reading {
-            named: Named { key: self.key_field.clone(), time: self.time_field.clone() },
-            may_lack_fields: self.allow_missing,
-            form: match (self.with_metadata, self.text, self.verbatim) {
-                (true, _, _) => Form::Rows,
-                (_, true, _) => Form::Text,
-                (_, _, true) => Form::Verbatim,
-                _ => Form::AsItLooks,
+    fn read_options(&self, event_bytes: usize) -> ReadOptions {
+        ReadOptions {
+            fields: FieldNames { key: self.key_field.clone(), time: self.time_field.clone() },
+            allow_missing: self.allow_missing,
+            format: match (self.with_metadata, self.text, self.verbatim) {
+                (true, _, _) => InputFormat::WithMetadata,
+                (_, true, _) => InputFormat::Text,
+                (_, _, true) => InputFormat::Verbatim,
+                _ => InputFormat::Auto,
             },
             headers: self.header.clone(),
-            trace: trace(|name| std::env::var(name).ok()),
+            trace: trace_from_env(|name| std::env::var(name).ok()),
             skip: self.skip,
-            event_bytes: Some(event_bytes),
+            max_event_bytes: Some(event_bytes),
         }
     }
 }
 
 /// The reason why sending stopped.
-enum End {
+enum SendEnd {
     /// All events were sent.
-    Whole,
+    Complete,
     /// The input contains an invalid value.
-    Broken(Broken),
+    InvalidInput(InputError),
     /// An event failed permanently. The statistics record which one.
     Failed,
     /// The publisher rejected the event on this line.
-    Refused(u64, PublishError),
+    Rejected(u64, PublishError),
     /// A signal arrived; holds the resulting exit code.
     Interrupted(Exit),
 }
@@ -198,7 +198,7 @@ pub async fn run(args: Args) -> Outcome {
         ..PublisherOptions::default()
     };
     let signals = Signals::listen()?;
-    let publisher = match open(&client, &args, options, &signals).await? {
+    let publisher = match open_publisher(&client, &args, options, &signals).await? {
         Ok(publisher) => match args.regions {
             Some(regions) => publisher.in_regions(regions, args.regions_within),
             None => publisher,
@@ -206,23 +206,23 @@ pub async fn run(args: Args) -> Outcome {
         Err(exit) => return Ok(exit),
     };
 
-    let begun = Instant::now();
-    let tally = Arc::new(Mutex::new(Tally::new().for_regions(args.regions)));
+    let started_at = Instant::now();
+    let stats = Arc::new(Mutex::new(PublishStats::new().for_regions(args.regions)));
     let mut progress = Progress::new(&input);
     let name = input.name.clone();
-    let (sent, deliveries) = mpsc::unbounded_channel();
-    let counter = tokio::spawn(count(deliveries, Arc::clone(&tally)));
+    let (delivery_tx, deliveries) = mpsc::unbounded_channel();
+    let counter = tokio::spawn(record_deliveries(deliveries, Arc::clone(&stats)));
     let has_metadata = Arc::clone(&input.has_metadata);
-    let lines = input.read(args.reading(publisher.event_bytes()));
+    let lines = input.read(args.read_options(publisher.event_bytes()));
     let keyless = AtomicU64::new(0);
     let end = {
-        let work = send_all(&publisher, lines, sent, tally.lock().failed(), args.rate, &keyless, &signals);
+        let work = send_all(&publisher, lines, delivery_tx, stats.lock().failure_notify(), args.rate, &keyless, &signals);
         tokio::pin!(work);
         let mut ticker = tokio::time::interval(Duration::from_millis(200));
         loop {
             tokio::select! {
                 end = &mut work => break end,
-                _ = ticker.tick() => progress.show(&tally.lock(), publisher.trouble().as_deref()),
+                _ = ticker.tick() => progress.update(&stats.lock(), publisher.trouble().as_deref()),
             }
         }
     };
@@ -241,11 +241,11 @@ pub async fn run(args: Args) -> Outcome {
             "meridian: {name} contains events with metadata; their keys, timestamps and headers are preserved"
         );
     }
-    report(&args, &name, &tally.lock(), begun.elapsed(), end)
+    report(&args, &name, &stats.lock(), started_at.elapsed(), end)
 }
 
 /// Opens a publisher for the stream. Returns the exit code instead if a signal arrives first.
-async fn open(
+async fn open_publisher(
     client: &Client,
     args: &Args,
     options: PublisherOptions,
@@ -254,7 +254,7 @@ async fn open(
     let opening = client.publisher(&args.stream, options);
     tokio::select! {
         publisher = opening => {
-            let publisher = near::stream(&client.admin(), &args.stream, publisher).await;
+            let publisher = near::for_stream(&client.admin(), &args.stream, publisher).await;
             publisher.map(Ok).map_err(with_advice)
         }
         exit = signals.wait() => {
@@ -267,10 +267,10 @@ async fn open(
 /// Adds advice to a timeout: try another region, or raise the quota if throttling caused it.
 fn with_advice(mut failure: Failure) -> Failure {
     if failure.exit == Exit::Unreachable && failure.message.contains(Reason::QuotaExceeded.as_str()) {
-        failure.exit = Exit::Refused;
-        failure.message += &format!("\n{QUOTA}");
+        failure.exit = Exit::Rejected;
+        failure.message += &format!("\n{QUOTA_ADVICE}");
     } else if failure.exit == Exit::Unreachable {
-        failure.message += &format!("\n{ELSEWHERE}");
+        failure.message += &format!("\n{NO_MAJORITY_ADVICE}");
     }
     failure
 }
@@ -278,69 +278,69 @@ fn with_advice(mut failure: Failure) -> Failure {
 /// Sends all events and waits for their acknowledgements. After a signal it waits only for `SHUTDOWN_GRACE`.
 async fn send_all(
     publisher: &Publisher,
-    mut lines: mpsc::Receiver<Result<Vec<Line>, Broken>>,
-    sent: mpsc::UnboundedSender<Counted>,
+    mut lines: mpsc::Receiver<Result<Vec<InputEvent>, InputError>>,
+    delivery_tx: mpsc::UnboundedSender<PendingEvent>,
     failed: Arc<Notify>,
     rate: Option<u32>,
     keyless: &AtomicU64,
     signals: &Signals,
-) -> End {
-    let mut pace = rate.map(Pace::new);
+) -> SendEnd {
+    let mut limiter = rate.map(RateLimiter::new);
     let sending = async {
         while let Some(chunk) = lines.recv().await {
             let chunk = match chunk {
                 Ok(chunk) => chunk,
-                Err(broken) => return End::Broken(broken),
+                Err(invalid) => return SendEnd::InvalidInput(invalid),
             };
-            for Line { number, index, event } in chunk {
-                if let Some(pace) = &mut pace {
-                    pace.wait().await;
+            for InputEvent { number, index, event } in chunk {
+                if let Some(limiter) = &mut limiter {
+                    limiter.wait().await;
                 }
                 let bytes = event.value.as_ref().map_or(0, |value| value.len() as u64);
                 keyless.fetch_add(u64::from(event.key.is_none()), Ordering::Relaxed);
                 match publisher.send(event).await {
                     Ok(delivery) => {
                         // The counter task outlives this sender, so sending cannot fail.
-                        let _ = sent.send(Counted { line: number, index, bytes, delivery });
+                        let _ = delivery_tx.send(PendingEvent { line: number, index, bytes, delivery });
                     }
-                    Err(error) => return End::Refused(number, error),
+                    Err(error) => return SendEnd::Rejected(number, error),
                 }
             }
         }
-        End::Whole
+        SendEnd::Complete
     };
     let end = tokio::select! {
         biased;
-        exit = signals.wait() => End::Interrupted(exit),
-        () = failed.notified() => End::Failed,
+        exit = signals.wait() => SendEnd::Interrupted(exit),
+        () = failed.notified() => SendEnd::Failed,
         end = sending => end,
     };
-    let answers = publisher.flush();
+    let flush = publisher.flush();
     match end {
-        End::Interrupted(exit) => {
-            let _ = tokio::time::timeout(GRACE, answers).await;
-            End::Interrupted(exit)
+        SendEnd::Interrupted(exit) => {
+            let _ = tokio::time::timeout(SHUTDOWN_GRACE, flush).await;
+            SendEnd::Interrupted(exit)
         }
         end => tokio::select! {
             exit = signals.wait() => {
-                let _ = tokio::time::timeout(GRACE, publisher.flush()).await;
-                End::Interrupted(exit)
+                let _ = tokio::time::timeout(SHUTDOWN_GRACE, publisher.flush()).await;
+                SendEnd::Interrupted(exit)
             }
             // Failures are recorded in the statistics.
-            _ = answers => end,
+            _ = flush => end,
         },
     }
 }
 
 /// Spreads events evenly over time.
-struct Pace {
-    step: Duration,
+struct RateLimiter {
+    interval: Duration,
     next: Instant,
 }
 
-impl Pace {
+impl RateLimiter {
     fn new(rate: u32) -> Self {
-        Self { step: Duration::from_secs(1) / rate, next: Instant::now() }
+        Self { interval: Duration::from_secs(1) / rate, next: Instant::now() }
     }
 
     async fn wait(&mut self) {
@@ -350,18 +350,18 @@ impl Pace {
         if self.next > now + Duration::from_millis(1) {
             tokio::time::sleep_until(self.next.into()).await;
         }
-        self.next = self.next.max(now.checked_sub(Duration::from_millis(100)).unwrap_or(now)) + self.step;
+        self.next = self.next.max(now.checked_sub(Duration::from_millis(100)).unwrap_or(now)) + self.interval;
     }
 }
 
-fn report(args: &Args, file: &str, tally: &Tally, took: Duration, end: End) -> Outcome {
-    let summary = tally.summary(&args.stream, took);
+fn report(args: &Args, file: &str, stats: &PublishStats, elapsed: Duration, end: SendEnd) -> Outcome {
+    let summary = stats.summary(&args.stream, elapsed);
     if args.json {
         output::json(&summary)?;
     } else {
         eprintln!("{summary}");
     }
-    if let deleted @ 1.. = tally.deleted() {
+    if let deleted @ 1.. = stats.deleted() {
         eprintln!(
             "meridian: stream {} was deleted and recreated during publishing; {} had been sent to the \
              old stream and cannot be recovered",
@@ -369,56 +369,56 @@ fn report(args: &Args, file: &str, tally: &Tally, took: Duration, end: End) -> O
             human::events(deleted)
         );
     }
-    let mut so_far = tally.so_far();
+    let mut progress = stats.progress_text();
     // Nothing after an invalid line is stored, and that case has its own advice.
-    if tally.first_failure().is_some() || !matches!(end, End::Broken(_)) {
-        so_far += &tally.how_to_go_on();
+    if stats.first_failure().is_some() || !matches!(end, SendEnd::InvalidInput(_)) {
+        progress += &stats.resume_advice();
     }
-    outcome(file, tally.first_failure(), end, &so_far)
+    outcome(file, stats.first_failure(), end, &progress)
 }
 
 /// Returns the command's result. If an event failed and a line is also invalid, both are reported so that both can be
 /// fixed at once.
-fn outcome(file: &str, failed: Option<&(u64, PublishError)>, end: End, so_far: &str) -> Outcome {
-    let broken = match &end {
-        End::Broken(Broken { number, reason, .. }) => {
+fn outcome(file: &str, failed: Option<&(u64, PublishError)>, end: SendEnd, progress: &str) -> Outcome {
+    let invalid = match &end {
+        SendEnd::InvalidInput(InputError { number, reason, .. }) => {
             Some(format!("{file}, line {number}: {reason}\nstopped at that line"))
         }
         _ => None,
     };
     if let Some((line, error)) = failed
-        && !matches!(end, End::Interrupted(_))
+        && !matches!(end, SendEnd::Interrupted(_))
     {
         let failure = Failure::from(error.clone());
-        let broken = broken.map(|broken| format!("\n{broken}")).unwrap_or_default();
-        let message = format!("{file}, line {line}: {}{broken}\n{so_far}", failure.message);
+        let invalid = invalid.map(|invalid| format!("\n{invalid}")).unwrap_or_default();
+        let message = format!("{file}, line {line}: {}{invalid}\n{progress}", failure.message);
         return Err(with_advice(Failure { message, ..failure }));
     }
     match end {
-        End::Whole | End::Failed => Ok(Exit::Ok),
-        End::Broken(stop) => {
-            let message = format!("{}; {so_far}{}", broken.unwrap_or_default(), how_to_go_on(&stop));
+        SendEnd::Complete | SendEnd::Failed => Ok(Exit::Ok),
+        SendEnd::InvalidInput(input_error) => {
+            let message = format!("{}; {progress}{}", invalid.unwrap_or_default(), resume_advice(&input_error));
             Err(Failure::input(message))
         }
-        End::Refused(line, error) => {
+        SendEnd::Rejected(line, error) => {
             let failure = Failure::from(error);
-            let message = format!("{file}, line {line}: {}\n{so_far}", failure.message);
+            let message = format!("{file}, line {line}: {}\n{progress}", failure.message);
             Err(with_advice(Failure { message, ..failure }))
         }
-        End::Interrupted(exit) => Err(Failure { exit, message: format!("interrupted; {so_far}") }),
+        SendEnd::Interrupted(exit) => Err(Failure { exit, message: format!("interrupted; {progress}") }),
     }
 }
 
 /// Suggests a `--skip` value. A count suffices, because all earlier events are stored exactly once and no later event
 /// is.
-fn how_to_go_on(Broken { before, can_be_skipped, .. }: &Broken) -> String {
-    let mended = format!("fix the input and resume with --skip {before}");
-    let left_out = format!("skip this event with --skip {}", before + 1);
-    match (before, can_be_skipped) {
+fn resume_advice(InputError { events_before, is_skippable, .. }: &InputError) -> String {
+    let resume = format!("fix the input and resume with --skip {events_before}");
+    let skip = format!("skip this event with --skip {}", events_before + 1);
+    match (events_before, is_skippable) {
         (0, false) => String::new(),
-        (0, true) => format!("\nfix the input, or {left_out}"),
-        (_, false) => format!("\n{mended}"),
-        (_, true) => format!("\n{mended}, or {left_out}"),
+        (0, true) => format!("\nfix the input, or {skip}"),
+        (_, false) => format!("\n{resume}"),
+        (_, true) => format!("\n{resume}, or {skip}"),
     }
 }
 
@@ -427,36 +427,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codecs_and_sizes_are_checked() {
-        assert_eq!(codec("zstd"), Ok(Codec::Zstd));
-        assert!(codec("brotli").unwrap_err().contains("lz4"));
-        assert_eq!(batch_bytes("64KiB"), Ok(65536));
-        assert!(batch_bytes("9MiB").is_err());
-        assert!(batch_bytes("0").is_err());
+    fn validates_codec_and_batch_size() {
+        assert_eq!(parse_codec("zstd"), Ok(Codec::Zstd));
+        assert!(parse_codec("brotli").unwrap_err().contains("lz4"));
+        assert_eq!(parse_batch_bytes("64KiB"), Ok(65536));
+        assert!(parse_batch_bytes("9MiB").is_err());
+        assert!(parse_batch_bytes("0").is_err());
     }
 
     #[test]
-    fn a_longer_wait_for_regions_than_there_is_is_refused() {
-        assert_eq!(regions_within("30s"), Ok(REGIONS_WITHIN));
-        assert!(regions_within("31s").unwrap_err().contains("maximum wait for other regions is 30s"));
+    fn rejects_regions_timeout_above_maximum() {
+        assert_eq!(parse_regions_timeout("30s"), Ok(REGIONS_WITHIN));
+        assert!(parse_regions_timeout("31s").unwrap_err().contains("maximum wait for other regions is 30s"));
     }
 
     #[test]
-    fn events_belong_to_the_trace_of_the_environment() {
+    fn reads_trace_context_from_environment() {
         const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let of = |parent: &'static str, state: &'static str| {
-            trace(move |name| {
+        let trace_for = |parent: &'static str, state: &'static str| {
+            trace_from_env(move |name| {
                 let value = if name == "TRACEPARENT" { parent } else { state };
                 (!value.is_empty()).then(|| value.to_owned())
             })
         };
-        assert_eq!(of(PARENT, "a=b"), Trace::new(PARENT, "a=b").ok());
-        assert_eq!(of(PARENT, "").map(|trace| trace.state().to_owned()), Some(String::new()));
-        assert_eq!((of("", "a=b"), of("nonsense", "")), (None, None));
+        assert_eq!(trace_for(PARENT, "a=b"), Trace::new(PARENT, "a=b").ok());
+        assert_eq!(trace_for(PARENT, "").map(|trace| trace.state().to_owned()), Some(String::new()));
+        assert_eq!((trace_for("", "a=b"), trace_for("nonsense", "")), (None, None));
     }
 
     #[test]
-    fn who_is_not_served_is_told_where_else_to_go() {
+    fn suggests_other_region_when_stalled() {
         let stalled = PublishError::Stalled {
             waited: Duration::from_secs(5),
             events: 1,
@@ -464,13 +464,13 @@ mod tests {
             last: "NOT_LEADER".into(),
             stored: meridian_sdk::Stored::Unknown,
         };
-        for (error, is_told) in [(stalled, true), (PublishError::Closed, false)] {
-            let Err(failure) = outcome("x", Some(&(1, error)), End::Failed, "so far") else {
+        for (error, has_advice) in [(stalled, true), (PublishError::Closed, false)] {
+            let Err(failure) = outcome("x", Some(&(1, error)), SendEnd::Failed, "so far") else {
                 panic!("it failed")
             };
             assert_eq!(
-                failure.message.ends_with(&format!("so far\n{ELSEWHERE}")),
-                is_told,
+                failure.message.ends_with(&format!("so far\n{NO_MAJORITY_ADVICE}")),
+                has_advice,
                 "{}",
                 failure.message
             );
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn no_node_is_blamed_for_a_quota() {
+    fn reports_quota_instead_of_unreachable_nodes() {
         let stalled = PublishError::Stalled {
             waited: Duration::from_secs(5),
             events: 1,
@@ -486,32 +486,32 @@ mod tests {
             last: meridian_sdk::ApiError::new(Reason::QuotaExceeded, "it allows nothing").to_string(),
             stored: meridian_sdk::Stored::No,
         };
-        let failure = outcome("x", Some(&(1, stalled)), End::Failed, "so far").unwrap_err();
-        assert!(failure.exit == Exit::Refused && failure.message.ends_with(QUOTA), "{failure:?}");
+        let failure = outcome("x", Some(&(1, stalled)), SendEnd::Failed, "so far").unwrap_err();
+        assert!(failure.exit == Exit::Rejected && failure.message.ends_with(QUOTA_ADVICE), "{failure:?}");
     }
 
     #[test]
-    fn a_failed_event_does_not_hide_a_broken_line() {
-        let broken = |before, can_be_skipped| {
-            End::Broken(Broken { number: 9, reason: "no JSON".into(), before, can_be_skipped })
+    fn reports_both_failed_event_and_invalid_line() {
+        let invalid = |events_before, is_skippable| {
+            SendEnd::InvalidInput(InputError { number: 9, reason: "no JSON".into(), events_before, is_skippable })
         };
         let failed = (3, PublishError::Closed);
-        let Err(both) = outcome("x", Some(&failed), broken(8, true), "so far") else { panic!("it failed") };
-        assert_eq!(both.exit, Exit::Refused);
+        let Err(both) = outcome("x", Some(&failed), invalid(8, true), "so far") else { panic!("it failed") };
+        assert_eq!(both.exit, Exit::Rejected);
         for part in ["x, line 3: ", "x, line 9: no JSON", "so far"] {
             assert!(both.message.contains(part), "{part}: {}", both.message);
         }
         assert!(!both.message.contains("--skip"), "what is behind the failed one may be stored");
-        for (before, can_be_skipped, advice) in [
+        for (events_before, is_skippable, advice) in [
             (8, true, "\nfix the input and resume with --skip 8, or skip this event with --skip 9"),
             (8, false, "\nfix the input and resume with --skip 8"),
             (0, true, "\nfix the input, or skip this event with --skip 1"),
             (0, false, ""),
         ] {
-            let ended = outcome("x", None, broken(before, can_be_skipped), "so far");
-            let Err(one) = ended else { panic!("invalid input must fail") };
+            let result = outcome("x", None, invalid(events_before, is_skippable), "so far");
+            let Err(failure) = result else { panic!("invalid input must fail") };
             let message = format!("x, line 9: no JSON\nstopped at that line; so far{advice}");
-            assert_eq!((one.exit, one.message), (Exit::BadInput, message));
+            assert_eq!((failure.exit, failure.message), (Exit::BadInput, message));
         }
     }
 }

@@ -9,26 +9,26 @@ use indicatif::{ProgressBar, ProgressStyle};
 use meridian_ingest::Input;
 use meridian_terminal::human;
 
-use super::ELSEWHERE;
-use super::tally::Tally;
+use super::NO_MAJORITY_ADVICE;
+use super::tally::PublishStats;
 
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before explaining that events are buffered until one has the requested field.
-const SILENCE: Duration = Duration::from_secs(2);
+const BUFFERING_NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// Time without an acknowledgement after which advice is printed.
-const STANDSTILL: Duration = Duration::from_secs(8);
+const STALL_NOTICE_DELAY: Duration = Duration::from_secs(8);
 
 pub struct Progress {
     bar: Option<ProgressBar>,
     size: Option<u64>,
     position: Arc<AtomicU64>,
     /// Whether events are being buffered. `None` once that has been reported.
-    holds_back: Option<Arc<AtomicBool>>,
-    begun: Instant,
-    said: Instant,
+    is_buffering: Option<Arc<AtomicBool>>,
+    started_at: Instant,
+    last_printed: Instant,
     /// The acknowledged event count and the time at which it last changed.
-    moved: (u64, Instant),
-    is_advised: bool,
+    last_advance: (u64, Instant),
+    stall_reported: bool,
 }
 
 impl Progress {
@@ -44,42 +44,42 @@ impl Progress {
             bar
         });
         let now = Instant::now();
-        let holds_back = Some(Arc::clone(&input.holds_back));
+        let is_buffering = Some(Arc::clone(&input.is_buffering));
         let position = Arc::clone(&input.position);
-        let moved = (0, now);
-        Self { bar, size: input.size, position, holds_back, begun: now, said: now, moved, is_advised: false }
+        let last_advance = (0, now);
+        Self { bar, size: input.size, position, is_buffering, started_at: now, last_printed: now, last_advance, stall_reported: false }
     }
 
-    pub fn show(&mut self, tally: &Tally, trouble: Option<&str>) {
-        let holds_back = self.holds_back.as_ref().is_some_and(|holds| holds.load(Ordering::Relaxed));
-        if holds_back && self.begun.elapsed() >= SILENCE {
-            self.holds_back = None;
-            self.say(
+    pub fn update(&mut self, stats: &PublishStats, last_error: Option<&str>) {
+        let is_buffering = self.is_buffering.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed));
+        if is_buffering && self.started_at.elapsed() >= BUFFERING_NOTICE_DELAY {
+            self.is_buffering = None;
+            self.print_notice(
                 "publishing has not started, because no event so far has the requested field; use \
                  --allow-missing to publish events without the field",
             );
         }
-        let events = tally.acknowledged();
-        if events != self.moved.0 {
-            self.moved = (events, Instant::now());
+        let events = stats.acknowledged();
+        if events != self.last_advance.0 {
+            self.last_advance = (events, Instant::now());
         }
-        if let Some(trouble) = trouble.filter(|_| !self.is_advised && self.moved.1.elapsed() >= STANDSTILL) {
-            self.is_advised = true;
-            self.say(&format!(
-                "the cluster is not acknowledging events ({trouble}); retrying. Note that {ELSEWHERE}"
+        if let Some(last_error) = last_error.filter(|_| !self.stall_reported && self.last_advance.1.elapsed() >= STALL_NOTICE_DELAY) {
+            self.stall_reported = true;
+            self.print_notice(&format!(
+                "the cluster is not acknowledging events ({last_error}); retrying. Note that {NO_MAJORITY_ADVICE}"
             ));
         }
-        let rate = events as f64 / self.begun.elapsed().as_secs_f64().max(0.001);
+        let rate = events as f64 / self.started_at.elapsed().as_secs_f64().max(0.001);
         let mut message = format!("{}, {}/s", human::events(events), human::count(rate as u64));
-        if let Some(trouble) = trouble {
-            message += &format!(" (retrying: {trouble})");
+        if let Some(last_error) = last_error {
+            message += &format!(" (retrying: {last_error})");
         }
         let position = self.position.load(Ordering::Relaxed);
         if let Some(bar) = &self.bar {
             bar.set_position(position);
             bar.set_message(message);
-        } else if self.said.elapsed() >= LINE_EVERY {
-            self.said = Instant::now();
+        } else if self.last_printed.elapsed() >= PLAIN_OUTPUT_INTERVAL {
+            self.last_printed = Instant::now();
             match self.size.filter(|size| *size > 0) {
                 Some(size) => eprintln!("acknowledged {message}; {}% read", position * 100 / size),
                 None => eprintln!("acknowledged {message}"),
@@ -88,7 +88,7 @@ impl Progress {
     }
 
     /// Prints a message, above the progress bar if there is one.
-    fn say(&self, text: &str) {
+    fn print_notice(&self, text: &str) {
         match &self.bar {
             Some(bar) => bar.println(format!("meridian: {text}")),
             None => eprintln!("meridian: {text}"),

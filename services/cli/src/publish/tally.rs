@@ -14,7 +14,7 @@ use serde::Serialize;
 use tokio::sync::{Notify, mpsc};
 
 /// An event that was sent and is awaiting its outcome.
-pub struct Counted {
+pub struct PendingEvent {
     /// Input line of the event, counted from 1.
     pub line: u64,
     /// Position among the input's events, counted from 1.
@@ -26,34 +26,34 @@ pub struct Counted {
 }
 
 /// Records the outcome of each event in send order, until the channel closes.
-pub async fn count(mut deliveries: mpsc::UnboundedReceiver<Counted>, tally: Arc<Mutex<Tally>>) {
-    while let Some(Counted { line, index, bytes, mut delivery }) = deliveries.recv().await {
+pub async fn record_deliveries(mut deliveries: mpsc::UnboundedReceiver<PendingEvent>, stats: Arc<Mutex<PublishStats>>) {
+    while let Some(PendingEvent { line, index, bytes, mut delivery }) = deliveries.recv().await {
         let result = (&mut delivery).await;
-        let there = result.as_ref().map_or(0, |ack| ack.regions.len());
-        let mut tally = tally.lock();
-        tally.add((line, index), bytes, result);
-        tally.add_regions(there, delivery.missing_regions());
+        let stored_in = result.as_ref().map_or(0, |ack| ack.regions.len());
+        let mut stats = stats.lock();
+        stats.record((line, index), bytes, result);
+        stats.record_regions(stored_in, delivery.missing_regions());
     }
 }
 
 /// Running statistics of a publish command.
-pub struct Tally {
+pub struct PublishStats {
     acknowledged: u64,
     bytes: u64,
     duplicates: u64,
     /// Failed events that are known not to be stored.
-    missing: u64,
+    not_stored: u64,
     /// Failed events that may have been stored.
-    unknown: u64,
+    unconfirmed: u64,
     /// Last line up to which all events are acknowledged.
-    through: u64,
+    through_line: u64,
     /// Index of the last event up to which all events are acknowledged.
     through_event: u64,
-    beyond: u64,
+    acked_after_failure: u64,
     first_failure: Option<(u64, PublishError)>,
-    failed: Arc<Notify>,
+    failure_notify: Arc<Notify>,
     latency: Histogram<u64>,
-    lanes: BTreeMap<Lane, LaneTally>,
+    lanes: BTreeMap<Lane, LaneStats>,
     /// Required number of regions, from `--regions` or from the stream's minimum if an event missed it. 0 if neither
     /// applies.
     regions: u32,
@@ -62,25 +62,25 @@ pub struct Tally {
 }
 
 #[derive(Clone, Copy)]
-struct LaneTally {
+struct LaneStats {
     first: Offset,
     last: Offset,
     events: u64,
 }
 
-impl Tally {
+impl PublishStats {
     pub fn new() -> Self {
         Self {
             acknowledged: 0,
             bytes: 0,
             duplicates: 0,
-            missing: 0,
-            unknown: 0,
-            through: 0,
+            not_stored: 0,
+            unconfirmed: 0,
+            through_line: 0,
             through_event: 0,
-            beyond: 0,
+            acked_after_failure: 0,
             first_failure: None,
-            failed: Arc::new(Notify::new()),
+            failure_notify: Arc::new(Notify::new()),
             latency: histogram(),
             lanes: BTreeMap::new(),
             regions: 0,
@@ -93,16 +93,16 @@ impl Tally {
         Self { regions: regions.unwrap_or(0), ..self }
     }
 
-    fn add(&mut self, (line, index): (u64, u64), bytes: u64, result: Result<Ack, PublishError>) {
+    fn record(&mut self, (line, index): (u64, u64), bytes: u64, result: Result<Ack, PublishError>) {
         let ack = match result {
             Ok(ack) => ack,
             Err(error) => {
                 match error.stored() {
-                    Stored::No => self.missing += 1,
-                    Stored::Unknown => self.unknown += 1,
+                    Stored::No => self.not_stored += 1,
+                    Stored::Unknown => self.unconfirmed += 1,
                 }
                 self.first_failure.get_or_insert((line, error));
-                self.failed.notify_one();
+                self.failure_notify.notify_one();
                 return;
             }
         };
@@ -110,13 +110,13 @@ impl Tally {
         self.bytes += bytes;
         self.duplicates += u64::from(ack.duplicate);
         if self.first_failure.is_none() {
-            (self.through, self.through_event) = (line, index);
+            (self.through_line, self.through_event) = (line, index);
         } else {
-            self.beyond += 1;
+            self.acked_after_failure += 1;
         }
-        let micros = u64::try_from(ack.latency.as_micros()).unwrap_or(LONGEST);
-        self.latency.saturating_record(micros);
-        let lane = self.lanes.entry(ack.lane).or_insert(LaneTally {
+        let latency = u64::try_from(ack.latency.as_micros()).unwrap_or(MAX_LATENCY_MICROS);
+        self.latency.saturating_record(latency);
+        let lane = self.lanes.entry(ack.lane).or_insert(LaneStats {
             first: ack.offset,
             last: ack.offset,
             events: 0,
@@ -127,16 +127,16 @@ impl Tally {
     }
 
     /// Records that an event was in `stored_in` regions when acknowledged, with `missing` more required.
-    fn add_regions(&mut self, there: usize, missing: u32) {
+    fn record_regions(&mut self, stored_in: usize, missing: u32) {
         if missing > 0 {
             self.not_in_regions += 1;
-            self.regions = self.regions.max(there as u32 + missing);
+            self.regions = self.regions.max(stored_in as u32 + missing);
         }
     }
 
     /// Returns a handle that is notified when an event fails permanently.
-    pub fn failed(&self) -> Arc<Notify> {
-        Arc::clone(&self.failed)
+    pub fn failure_notify(&self) -> Arc<Notify> {
+        Arc::clone(&self.failure_notify)
     }
 
     pub fn acknowledged(&self) -> u64 {
@@ -148,72 +148,72 @@ impl Tally {
     }
 
     /// Describes how many events are acknowledged, unconfirmed and not stored.
-    pub fn so_far(&self) -> String {
+    pub fn progress_text(&self) -> String {
         let mut text = format!("{} acknowledged", human::events(self.acknowledged));
-        if self.through > 0 {
-            text += &format!(", including all up to line {}", self.through);
+        if self.through_line > 0 {
+            text += &format!(", including all up to line {}", self.through_line);
         }
-        if self.unknown > 0 {
+        if self.unconfirmed > 0 {
             text +=
-                &format!("; {} sent but not acknowledged, and possibly stored", human::events(self.unknown));
+                &format!("; {} sent but not acknowledged, and possibly stored", human::events(self.unconfirmed));
         }
-        if self.missing > 0 {
+        if self.not_stored > 0 {
             text +=
-                &format!("; {} not stored; the rest of the input was not sent", human::events(self.missing));
+                &format!("; {} not stored; the rest of the input was not sent", human::events(self.not_stored));
         }
         text
     }
 
     /// Explains how to publish the remaining events. Call it once every sent event has an outcome.
-    pub fn how_to_go_on(&self) -> String {
-        let twice = match self.beyond + self.unknown {
+    pub fn resume_advice(&self) -> String {
+        let duplicates = match self.acked_after_failure + self.unconfirmed {
             0 => String::new(),
-            twice => {
-                format!("; resuming may duplicate {}", human::events(twice))
+            duplicates => {
+                format!("; resuming may duplicate {}", human::events(duplicates))
             }
         };
         match self.through_event {
             0 => String::new(),
-            through => format!("\nresume with --skip {through}{twice}"),
+            through => format!("\nresume with --skip {through}{duplicates}"),
         }
     }
 
     /// Counts the acknowledged events that were lost because the stream was deleted and recreated while publishing.
     pub fn deleted(&self) -> u64 {
-        let now = self.lanes.keys().map(|lane| lane.stream).max();
-        self.lanes.iter().filter(|(lane, _)| Some(lane.stream) != now).map(|(_, tally)| tally.events).sum()
+        let current_stream = self.lanes.keys().map(|lane| lane.stream).max();
+        self.lanes.iter().filter(|(lane, _)| Some(lane.stream) != current_stream).map(|(_, stats)| stats.events).sum()
     }
 
-    pub fn summary(&self, stream: &str, took: Duration) -> Summary {
-        let micros = |quantile| self.latency.value_at_quantile(quantile) as f64 / 1000.0;
-        let seconds = took.as_secs_f64();
+    pub fn summary(&self, stream: &str, elapsed: Duration) -> Summary {
+        let latency = |quantile| self.latency.value_at_quantile(quantile) as f64 / 1000.0;
+        let seconds = elapsed.as_secs_f64();
         Summary {
             stream: stream.to_owned(),
             events: self.acknowledged,
             bytes: self.bytes,
             duplicates: self.duplicates,
-            not_published: self.missing,
-            unanswered: self.unknown,
+            not_published: self.not_stored,
+            unanswered: self.unconfirmed,
             deleted: self.deleted(),
             regions: self.regions,
             not_in_regions: self.not_in_regions,
-            through_line: self.through,
+            through_line: self.through_line,
             seconds,
             events_per_second: self.acknowledged as f64 / seconds.max(0.001),
             ack_ms: (self.acknowledged > 0).then(|| Latency {
-                p50: micros(0.5),
-                p99: micros(0.99),
+                p50: latency(0.5),
+                p99: latency(0.99),
                 max: self.latency.max() as f64 / 1000.0,
             }),
             lanes: self
                 .lanes
                 .iter()
-                .map(|(lane, tally)| LaneSummary {
+                .map(|(lane, stats)| LaneSummary {
                     partition: lane.partition.0,
                     region: lane.origin.region.0,
-                    first: tally.first.0,
-                    last: tally.last.0,
-                    events: tally.events,
+                    first: stats.first.0,
+                    last: stats.last.0,
+                    events: stats.events,
                 })
                 .collect(),
         }
@@ -221,11 +221,11 @@ impl Tally {
 }
 
 /// Largest latency in the histogram, one hour. Longer latencies are clamped.
-const LONGEST: u64 = 3_600_000_000;
+const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
 
 /// Creates a latency histogram in microseconds with three significant digits.
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_max(LONGEST, 3)
+    Histogram::new_with_max(MAX_LATENCY_MICROS, 3)
         .unwrap_or_else(|_| unreachable!("three significant digits are allowed"))
 }
 
@@ -315,56 +315,56 @@ mod tests {
     }
 
     #[test]
-    fn events_that_are_not_everywhere_yet_are_counted_and_told() {
+    fn reports_events_not_in_enough_regions() {
         // In the second case, the requirement comes from the stream instead of the command.
-        for (asked, wanted) in [(Some(2), 2), (None, 3)] {
-            let mut tally = Tally::new().for_regions(asked);
-            tally.add((1, 1), 10, ack(0, 1));
-            tally.add_regions(2, 0);
+        for (requested, expected) in [(Some(2), 2), (None, 3)] {
+            let mut stats = PublishStats::new().for_regions(requested);
+            stats.record((1, 1), 10, ack(0, 1));
+            stats.record_regions(2, 0);
             assert!(
-                !tally.summary("s", Duration::from_secs(1)).to_string().contains("stored in this region")
+                !stats.summary("s", Duration::from_secs(1)).to_string().contains("stored in this region")
             );
-            tally.add((2, 2), 10, ack(1, 1));
-            tally.add_regions(1, wanted - 1);
-            let summary = tally.summary("s", Duration::from_secs(1));
-            assert_eq!((summary.events, summary.not_in_regions, summary.regions), (2, 1, wanted));
+            stats.record((2, 2), 10, ack(1, 1));
+            stats.record_regions(1, expected - 1);
+            let summary = stats.summary("s", Duration::from_secs(1));
+            assert_eq!((summary.events, summary.not_in_regions, summary.regions), (2, 1, expected));
             let text = format!(
-                "1 event stored in this region, but not confirmed in {wanted} regions before the timeout"
+                "1 event stored in this region, but not confirmed in {expected} regions before the timeout"
             );
             assert!(summary.to_string().ends_with(&text), "{summary}");
         }
     }
 
     #[test]
-    fn what_went_with_a_deleted_stream_is_counted() {
-        let mut tally = Tally::new();
-        let of =
+    fn counts_events_lost_with_deleted_stream() {
+        let mut stats = PublishStats::new();
+        let ack_for =
             |stream| ack(0, 1).map(|ack| Ack { lane: Lane { stream: StreamId(stream), ..ack.lane }, ..ack });
-        tally.add((1, 1), 10, of(4));
-        assert_eq!(tally.deleted(), 0);
-        tally.add((2, 2), 10, of(4));
-        tally.add((3, 3), 10, of(7));
-        assert_eq!(tally.deleted(), 2);
+        stats.record((1, 1), 10, ack_for(4));
+        assert_eq!(stats.deleted(), 0);
+        stats.record((2, 2), 10, ack_for(4));
+        stats.record((3, 3), 10, ack_for(7));
+        assert_eq!(stats.deleted(), 2);
     }
 
     #[test]
-    fn tells_what_is_acknowledged_from_what_may_be() {
-        let mut tally = Tally::new();
-        tally.add((1, 1), 10, ack(0, 1));
-        tally.add((3, 2), 10, ack(1, 2));
-        assert_eq!(tally.how_to_go_on(), "\nresume with --skip 2");
-        tally.add((4, 3), 10, Err(PublishError::Closed));
-        tally.add((5, 4), 10, ack(2, 50));
+    fn distinguishes_acknowledged_from_unconfirmed() {
+        let mut stats = PublishStats::new();
+        stats.record((1, 1), 10, ack(0, 1));
+        stats.record((3, 2), 10, ack(1, 2));
+        assert_eq!(stats.resume_advice(), "\nresume with --skip 2");
+        stats.record((4, 3), 10, Err(PublishError::Closed));
+        stats.record((5, 4), 10, ack(2, 50));
         let bad = PublishError::NoSuchPartition { partition: Partition(9), partitions: 4 };
-        tally.add((6, 5), 10, Err(bad));
+        stats.record((6, 5), 10, Err(bad));
         assert_eq!(
-            tally.so_far(),
+            stats.progress_text(),
             "3 events acknowledged, including all up to line 3; 1 event sent but not acknowledged, and possibly stored; \
              1 event not stored; the rest of the input was not sent"
         );
-        assert_eq!(tally.how_to_go_on(), "\nresume with --skip 2; resuming may duplicate 2 events");
-        assert_eq!(tally.first_failure(), Some(&(4, PublishError::Closed)));
-        let summary = tally.summary("s", Duration::from_secs(1));
+        assert_eq!(stats.resume_advice(), "\nresume with --skip 2; resuming may duplicate 2 events");
+        assert_eq!(stats.first_failure(), Some(&(4, PublishError::Closed)));
+        let summary = stats.summary("s", Duration::from_secs(1));
         assert_eq!((summary.events, summary.bytes, summary.duplicates), (3, 30, 1));
         assert_eq!((summary.lanes[0].first, summary.lanes[0].last, summary.lanes[0].events), (0, 2, 3));
         let ack = summary.ack_ms.unwrap();

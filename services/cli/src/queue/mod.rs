@@ -13,18 +13,18 @@ use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{human, near, output};
 use serde::Serialize;
 
-use self::settings::Wanted;
+use self::settings::QueueSettingsArgs;
 use crate::consume::parse_from;
-use crate::group::{self, Kind, PLACES, ShownSettings, Which};
+use crate::group::{self, GroupKind, POSITION_HELP, QueueSettingsView, GroupSelector};
 use crate::scope::Scope;
 
-const SCOPE: &str = "Scope of the queue. With `region` (the default for a new queue), the queue serves only this region's \
+const SCOPE_HELP: &str = "Scope of the queue. With `region` (the default for a new queue), the queue serves only this region's \
  workers. With `global`, the queue serves workers in all regions and fails over between regions. A \
  global queue cannot become regional again";
 
 /// Subcommands of `meridian queue`.
 #[derive(Debug, Subcommand)]
-#[command(mut_subcommands(in_words_of_queues))]
+#[command(mut_subcommands(reword_for_queues))]
 pub enum Command {
     /// Create a work queue. If the queue already exists, replace its settings but keep its position. Settings that you
     /// omit revert to their defaults.
@@ -39,7 +39,7 @@ pub enum Command {
     /// Show the state of one event in a queue. For example, the event can be waiting for a worker, a delay, or an
     /// earlier event with the same key.
     #[command(visible_alias = "inspect")]
-    Why(why::Why),
+    Why(why::WhyArgs),
     /// Retry the events in the dead-letter queue.
     Redrive(Redrive),
     /// Move a queue to another position in the stream. Fails if a worker holds a lease.
@@ -51,10 +51,10 @@ pub enum Command {
 }
 
 /// Replaces the group wording in the help of arguments shared with `meridian group`.
-fn in_words_of_queues(command: clap::Command) -> clap::Command {
-    let is_of_one = command.get_arguments().any(|arg| arg.get_id() == "group");
+fn reword_for_queues(command: clap::Command) -> clap::Command {
+    let has_queue_arg = command.get_arguments().any(|arg| arg.get_id() == "group");
     command.mut_args(|arg| match arg.get_id().as_str() {
-        "stream" if is_of_one => arg.help("Name of the stream that the queue reads"),
+        "stream" if has_queue_arg => arg.help("Name of the stream that the queue reads"),
         "group" => arg.value_name("QUEUE").help("Name of the queue"),
         "ignore_not_found" => arg.help("Succeed even if the queue does not exist"),
         _ => arg,
@@ -65,13 +65,13 @@ fn in_words_of_queues(command: clap::Command) -> clap::Command {
 #[derive(Debug, Args)]
 pub struct Create {
     #[command(flatten)]
-    which: Which,
+    which: GroupSelector,
     #[command(flatten)]
-    wanted: Wanted,
+    wanted: QueueSettingsArgs,
     #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_from, allow_hyphen_values = true,
-        help = format!("Start position of a new queue: {PLACES}"))]
+        help = format!("Start position of a new queue: {POSITION_HELP}"))]
     from: StartFrom,
-    #[arg(long, value_enum, help = SCOPE)]
+    #[arg(long, value_enum, help = SCOPE_HELP)]
     scope: Option<Scope>,
     /// Prevent deletion of the queue and its stream over any protocol. Turn off with `queue update
     /// --deletion-protection=false`.
@@ -86,10 +86,10 @@ pub struct Create {
 #[derive(Debug, Args)]
 pub struct Update {
     #[command(flatten)]
-    which: Which,
+    which: GroupSelector,
     #[command(flatten)]
-    wanted: Wanted,
-    #[arg(long, value_enum, help = SCOPE)]
+    wanted: QueueSettingsArgs,
+    #[arg(long, value_enum, help = SCOPE_HELP)]
     scope: Option<Scope>,
     /// Prevent deletion of the queue and its stream over any protocol. Pass `=false` to turn protection off.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -103,7 +103,7 @@ pub struct Update {
 #[derive(Debug, Args)]
 pub struct Redrive {
     #[command(flatten)]
-    which: Which,
+    which: GroupSelector,
     /// Maximum number of events to retry. Default: all dead letters that have not been redriven yet.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max: Option<u32>,
@@ -114,18 +114,18 @@ pub struct Redrive {
 
 /// The JSON output of `queue create` and `queue update`.
 #[derive(Debug, Serialize)]
-struct Row<'a> {
+struct QueueRow<'a> {
     stream: &'a str,
     queue: &'a str,
     /// Whether this command created the queue.
     created: bool,
     #[serde(flatten)]
-    settings: ShownSettings,
+    settings: QueueSettingsView,
 }
 
 /// The JSON output of `queue redrive`.
 #[derive(Debug, Serialize)]
-struct Redriven {
+struct RedriveSummary {
     redriven: u32,
     /// Dead letters that cannot be redriven, because the stream has deleted the original events and the dead letters
     /// lack their content.
@@ -136,89 +136,89 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
         Command::Update(args) => update(args).await,
-        Command::List(args) => group::list(args, Kind::Queue).await,
-        Command::Describe(args) => group::describe(args, Kind::Queue).await,
-        Command::Why(args) => why::why(args).await,
+        Command::List(args) => group::list(args, GroupKind::Queue).await,
+        Command::Describe(args) => group::describe(args, GroupKind::Queue).await,
+        Command::Why(args) => why::run(args).await,
         Command::Redrive(args) => redrive(args).await,
-        Command::Reset(args) => group::reset(args, Kind::Queue).await,
-        Command::Delete(args) => group::delete(args, Kind::Queue).await,
+        Command::Reset(args) => group::reset(args, GroupKind::Queue).await,
+        Command::Delete(args) => group::delete(args, GroupKind::Queue).await,
         Command::Work(args) => work::work(args).await,
     }
 }
 
 async fn create(args: Create) -> Outcome {
     let admin = args.which.admin()?;
-    let Which { stream, group: queue, .. } = &args.which;
-    let wanted = args.wanted.over(QueueSettings::default());
-    let answer = admin.put_queue(stream, queue, wanted, args.from).await;
-    let (settings, created) = near::stream(&admin, stream, answer).await?;
+    let GroupSelector { stream, group: queue, .. } = &args.which;
+    let requested = args.wanted.apply(QueueSettings::default());
+    let result = admin.put_queue(stream, queue, requested, args.from).await;
+    let (settings, created) = near::for_stream(&admin, stream, result).await?;
     if let Some(scope) = args.scope {
-        let answer = admin.set_group_scope(stream, queue, scope.into()).await;
-        if answer.is_err() && created {
+        let result = admin.set_group_scope(stream, queue, scope.into()).await;
+        if result.is_err() && created {
             // Delete the new queue, or workers would use a regional queue that nobody requested. The scope error is
             // the one to report.
             let _ = admin.delete_group(stream, queue).await;
         }
-        near::group(&admin, stream, queue, answer).await?;
+        near::for_group(&admin, stream, queue, result).await?;
     }
     if args.deletion_protection {
-        args.which.protect_or_undo(&admin, Kind::Queue, created).await?;
+        args.which.protect_or_undo(&admin, GroupKind::Queue, created).await?;
     }
-    let known = "already exists and keeps its position. The queue now has these settings:";
-    print(&Row { stream, queue, created, settings: settings.into() }, known, args.json)
+    let existing_message = "already exists and keeps its position. The queue now has these settings:";
+    print(&QueueRow { stream, queue, created, settings: settings.into() }, existing_message, args.json)
 }
 
 async fn update(args: Update) -> Outcome {
     let admin = args.which.admin()?;
-    let Which { stream, group: queue, .. } = &args.which;
-    let found = args.which.get(&admin).await?;
-    args.which.check(Kind::Queue, &found, "update")?;
+    let GroupSelector { stream, group: queue, .. } = &args.which;
+    let existing = args.which.fetch(&admin).await?;
+    args.which.check_kind(GroupKind::Queue, &existing, "update")?;
     if let Some(scope) = args.scope {
-        let answer = admin.set_group_scope(stream, queue, scope.into()).await;
-        if near::group(&admin, stream, queue, answer).await? {
+        let result = admin.set_group_scope(stream, queue, scope.into()).await;
+        if near::for_group(&admin, stream, queue, result).await? {
             eprintln!("queue {queue} of stream {stream} is now global");
         }
     }
-    args.which.set_protection(&admin, Kind::Queue, args.deletion_protection).await?;
-    let mut settings = found.queue.unwrap_or_default();
+    args.which.set_protection(&admin, GroupKind::Queue, args.deletion_protection).await?;
+    let mut settings = existing.queue.unwrap_or_default();
     // Naming a dead-letter stream requires permission to publish to it, so omit the default name.
     if settings.dead_letters == format!("{stream}.{queue}.dead") {
         settings.dead_letters.clear();
     }
     // If the queue was deleted concurrently, this recreates it at the start of the stream.
-    let answer = admin.put_queue(stream, queue, args.wanted.over(settings), StartFrom::Start).await;
-    let (settings, created) = near::stream(&admin, stream, answer).await?;
-    print(&Row { stream, queue, created, settings: settings.into() }, "now has these settings:", args.json)
+    let result = admin.put_queue(stream, queue, args.wanted.apply(settings), StartFrom::Start).await;
+    let (settings, created) = near::for_stream(&admin, stream, result).await?;
+    print(&QueueRow { stream, queue, created, settings: settings.into() }, "now has these settings:", args.json)
 }
 
 /// Prints the queue's settings. `existing_message` is shown if the queue already existed.
-fn print(row: &Row<'_>, known: &str, as_json: bool) -> Outcome {
+fn print(row: &QueueRow<'_>, existing_message: &str, as_json: bool) -> Outcome {
     if as_json {
         output::json(row)?;
         return Ok(Exit::Ok);
     }
-    let what = if row.created { "created" } else { known };
-    eprintln!("queue {} of stream {} {what}", row.queue, row.stream);
+    let status = if row.created { "created" } else { existing_message };
+    eprintln!("queue {} of stream {} {status}", row.queue, row.stream);
     let mut page = output::Page::default();
-    row.settings.tell(&mut page);
+    row.settings.write_to(&mut page);
     output::text(page.text())?;
     Ok(Exit::Ok)
 }
 
 async fn redrive(args: Redrive) -> Outcome {
     let admin = args.which.admin()?;
-    let Which { stream, group: queue, .. } = &args.which;
-    let answer = admin.redrive(stream, queue, args.max.unwrap_or(0)).await;
-    let RedriveResponse { redriven, gone } = near::group(&admin, stream, queue, answer).await?;
+    let GroupSelector { stream, group: queue, .. } = &args.which;
+    let result = admin.redrive(stream, queue, args.max.unwrap_or(0)).await;
+    let RedriveResponse { redriven, gone } = near::for_group(&admin, stream, queue, result).await?;
     if args.json {
-        output::json(&Redriven { redriven, gone })?;
+        output::json(&RedriveSummary { redriven, gone })?;
     } else {
-        eprintln!("{}", told(redriven, gone));
+        eprintln!("{}", describe_redrive(redriven, gone));
     }
     Ok(Exit::Ok)
 }
 
-fn told(redriven: u32, gone: u32) -> String {
+fn describe_redrive(redriven: u32, gone: u32) -> String {
     let redriven = match redriven {
         0 => "no events redriven".to_owned(),
         1 => "1 event redriven".to_owned(),
@@ -242,14 +242,14 @@ mod tests {
     use crate::commands::{Cli, Command as Top};
 
     #[test]
-    fn what_is_tried_anew_is_told_in_a_line() {
-        assert_eq!(told(0, 0), "no events redriven");
-        assert_eq!(told(1_200, 0), "1,200 events redriven");
-        assert!(told(1, 2).starts_with("1 event redriven; 2 events cannot be redriven"));
+    fn describes_redrive_result() {
+        assert_eq!(describe_redrive(0, 0), "no events redriven");
+        assert_eq!(describe_redrive(1_200, 0), "1,200 events redriven");
+        assert!(describe_redrive(1, 2).starts_with("1 event redriven; 2 events cannot be redriven"));
     }
 
     #[test]
-    fn queues_are_listed_shown_reset_and_deleted_in_words_of_their_own() {
+    fn shared_subcommands_use_queue_wording() {
         for line in [
             "list orders --lag",
             "describe orders mails",
@@ -257,8 +257,8 @@ mod tests {
             "delete orders mails -y",
         ] {
             let line = format!("meridian queue {line} --endpoint a:1");
-            let read = Cli::try_parse_from(line.split(' ')).unwrap().command;
-            assert!(matches!(read, Top::Queue(_)), "{line}");
+            let parsed = Cli::try_parse_from(line.split(' ')).unwrap().command;
+            assert!(matches!(parsed, Top::Queue(_)), "{line}");
         }
         let mut root = Cli::command();
         root.build();

@@ -7,10 +7,10 @@ use meridian_terminal::human;
 
 /// Queue settings given on the command line. An omitted option keeps its current or default value.
 #[derive(Debug, Default, clap::Args)]
-pub struct Wanted {
+pub struct QueueSettingsArgs {
     /// Lease duration (visibility timeout), 1s to 12h. A worker must complete the event or renew the lease within this
     /// time. Default for a new queue: 30s.
-    #[arg(long, value_name = "TIME", value_parser = some_time)]
+    #[arg(long, value_name = "TIME", value_parser = parse_nonzero_time)]
     lease: Option<Duration>,
     /// Number of attempts after which an event moves to the dead-letter queue, at most 1,000. Default for a new queue:
     /// 5.
@@ -25,7 +25,7 @@ pub struct Wanted {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     ordered_by_key: Option<bool>,
     /// Delay before the first retry. The delay doubles with each further retry, up to 15m. Default for a new queue: 1s.
-    #[arg(long, visible_alias = "retry-backoff", value_name = "TIME", value_parser = some_time)]
+    #[arg(long, visible_alias = "retry-backoff", value_name = "TIME", value_parser = parse_nonzero_time)]
     retry_after: Option<Duration>,
     /// Delay between storing an event and its first delivery, at most 15m. Default for a new queue: 0s.
     #[arg(long, value_name = "TIME", value_parser = human::parse_time)]
@@ -33,7 +33,7 @@ pub struct Wanted {
 }
 
 /// Parses a duration and rejects zero, which the API would treat as the default.
-fn some_time(text: &str) -> Result<Duration, String> {
+fn parse_nonzero_time(text: &str) -> Result<Duration, String> {
     match human::parse_time(text)? {
         time if time.as_millis() == 0 => {
             Err(format!("duration {text} is too short: expected at least 1ms, such as 1s, 30s or 2m"))
@@ -42,9 +42,9 @@ fn some_time(text: &str) -> Result<Duration, String> {
     }
 }
 
-impl Wanted {
+impl QueueSettingsArgs {
     /// Overrides `settings` with the options that were given.
-    pub fn over(self, settings: QueueSettings) -> QueueSettings {
+    pub fn apply(self, settings: QueueSettings) -> QueueSettings {
         QueueSettings {
             lease_ms: self.lease.map_or(settings.lease_ms, millis),
             max_tries: self.max_tries.unwrap_or(settings.max_tries),
@@ -67,17 +67,17 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
-        wanted: Wanted,
+        wanted: QueueSettingsArgs,
     }
 
-    fn over(line: &str, settings: QueueSettings) -> Result<QueueSettings, clap::Error> {
+    fn apply(line: &str, settings: QueueSettings) -> Result<QueueSettings, clap::Error> {
         let words = std::iter::once("x").chain(line.split_whitespace());
-        Line::try_parse_from(words).map(|line| line.wanted.over(settings))
+        TestCli::try_parse_from(words).map(|line| line.wanted.apply(settings))
     }
 
-    fn usual() -> QueueSettings {
+    fn sample_settings() -> QueueSettings {
         QueueSettings {
             lease_ms: 30_000,
             max_tries: 5,
@@ -89,22 +89,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_stays() {
-        assert_eq!(over("", usual()).unwrap(), usual());
-        assert_eq!(over("", QueueSettings::default()).unwrap(), QueueSettings::default());
-        let changed = over("--lease 2m --delay 0s --ordered-by-key=false", usual()).unwrap();
-        let wanted = QueueSettings { lease_ms: 120_000, delay_ms: 0, ordered_by_key: false, ..usual() };
-        assert_eq!(changed, wanted);
+    fn preserves_omitted_settings() {
+        assert_eq!(apply("", sample_settings()).unwrap(), sample_settings());
+        assert_eq!(apply("", QueueSettings::default()).unwrap(), QueueSettings::default());
+        let changed = apply("--lease 2m --delay 0s --ordered-by-key=false", sample_settings()).unwrap();
+        let expected = QueueSettings { lease_ms: 120_000, delay_ms: 0, ordered_by_key: false, ..sample_settings() };
+        assert_eq!(changed, expected);
         let line = "--ordered-by-key --max-tries 3 --dead-letters lost --retry-after 500ms";
-        let made = over(line, QueueSettings::default()).unwrap();
-        assert!(made.ordered_by_key);
-        assert_eq!((made.max_tries, made.dead_letters.as_str(), made.retry_after_ms), (3, "lost", 500));
+        let created = apply(line, QueueSettings::default()).unwrap();
+        assert!(created.ordered_by_key);
+        assert_eq!((created.max_tries, created.dead_letters.as_str(), created.retry_after_ms), (3, "lost", 500));
     }
 
     #[test]
-    fn nothing_is_not_taken_for_the_usual() {
+    fn rejects_zero_and_unitless_values() {
         for line in ["--lease 0s", "--retry-after 0ms", "--max-tries 0", "--lease 5"] {
-            assert!(over(line, usual()).is_err(), "{line}");
+            assert!(apply(line, sample_settings()).is_err(), "{line}");
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use meridian_ingest::row::Regions;
+use meridian_ingest::row::RegionNames;
 use meridian_sdk::v1::GetQueuedEventResponse;
 use meridian_sdk::v1::get_queued_event_response::State;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -11,21 +11,21 @@ use meridian_terminal::{human, moment, near, output};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
-use super::place::Place;
-use crate::group::Which;
+use super::place::EventPosition;
+use crate::group::GroupSelector;
 use crate::region_names::region_names;
 
 /// Error message for a state added in a later version.
-const NEWER: &str = "the node returned an event state that this version does not recognise; use the same version of \
+const UNKNOWN_STATE_MESSAGE: &str = "the node returned an event state that this version does not recognise; use the same version of \
  `meridian` as the node";
 
 /// Arguments for `queue why`.
 #[derive(Debug, Args)]
-pub struct Why {
+pub struct WhyArgs {
     #[command(flatten)]
-    which: Which,
+    which: GroupSelector,
     /// Position of the event: PARTITION/REGION/OFFSET, such as 3/us/17, or a line of `consume --with-metadata` output.
-    event: Place,
+    event: EventPosition,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -33,7 +33,7 @@ pub struct Why {
 
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Where {
+enum EventState {
     Waiting,
     Leased,
     Delayed,
@@ -51,8 +51,8 @@ enum Where {
 
 /// An event's state in a queue, as shown in text and JSON output.
 #[derive(Debug, Serialize)]
-struct Shown {
-    state: Where,
+struct EventStatus {
+    state: EventState,
     #[serde(skip_serializing_if = "String::is_empty")]
     worker: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -66,86 +66,86 @@ struct Shown {
     behind: Option<String>,
 }
 
-pub async fn why(args: Why) -> Outcome {
+pub async fn run(args: WhyArgs) -> Outcome {
     let admin = args.which.admin()?;
-    let Which { stream, group: queue, .. } = &args.which;
-    let row = near::stream(&admin, stream, admin.get_stream(stream).await).await?;
+    let GroupSelector { stream, group: queue, .. } = &args.which;
+    let row = near::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     let regions = region_names(&admin).await?;
-    let (lane, offset) = args.event.find(StreamId(row.id), &regions)?;
-    let answer = admin.queued_event(stream, queue, lane, offset).await;
-    let shown = Shown::new(near::group(&admin, stream, queue, answer).await?, &regions)?;
+    let (lane, offset) = args.event.resolve(StreamId(row.id), &regions)?;
+    let result = admin.queued_event(stream, queue, lane, offset).await;
+    let status = EventStatus::new(near::for_group(&admin, stream, queue, result).await?, &regions)?;
     if args.json {
-        output::json(&shown)?;
+        output::json(&status)?;
     } else {
-        output::line(shown.told(jiff::Timestamp::now().as_millisecond()))?;
+        output::line(status.describe(jiff::Timestamp::now().as_millisecond()))?;
     }
     Ok(Exit::Ok)
 }
 
-impl Shown {
-    fn new(answer: GetQueuedEventResponse, regions: &Regions) -> Result<Self, Failure> {
-        let state = match answer.state() {
-            State::Waiting => Where::Waiting,
-            State::Leased => Where::Leased,
-            State::Delayed => Where::Delayed,
-            State::BehindKey => Where::BehindKey,
+impl EventStatus {
+    fn new(response: GetQueuedEventResponse, regions: &RegionNames) -> Result<Self, Failure> {
+        let state = match response.state() {
+            State::Waiting => EventState::Waiting,
+            State::Leased => EventState::Leased,
+            State::Delayed => EventState::Delayed,
+            State::BehindKey => EventState::BehindKey,
             // A completed event has no reason, so a reason means that it precedes the queue.
-            State::Done if !answer.reason.is_empty() => Where::BeforeQueue,
-            State::Done => Where::Done,
-            State::Dead => Where::Dead,
-            State::Lost => Where::Lost,
-            State::NoEvent => Where::NoEvent,
-            State::BehindTransaction => Where::BehindTransaction,
+            State::Done if !response.reason.is_empty() => EventState::BeforeQueue,
+            State::Done => EventState::Done,
+            State::Dead => EventState::Dead,
+            State::Lost => EventState::Lost,
+            State::NoEvent => EventState::NoEvent,
+            State::BehindTransaction => EventState::BehindTransaction,
             State::Unspecified => {
-                return Err(Failure { exit: Exit::Refused, message: NEWER.to_owned() });
+                return Err(Failure { exit: Exit::Rejected, message: UNKNOWN_STATE_MESSAGE.to_owned() });
             }
         };
-        let lane = answer.behind_lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
-        let behind = answer
+        let lane = response.behind_lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
+        let blocker = response
             .behind
             .zip(lane)
-            .map(|(offset, lane)| Place::new(lane, Offset(offset), regions).to_string());
+            .map(|(offset, lane)| EventPosition::new(lane, Offset(offset), regions).to_string());
         Ok(Self {
             state,
-            worker: answer.worker,
-            until_ms: Some(answer.until_ms).filter(|ms| *ms > 0),
-            tries: answer.tries,
-            reason: answer.reason,
-            behind,
+            worker: response.worker,
+            until_ms: Some(response.until_ms).filter(|ms| *ms > 0),
+            tries: response.tries,
+            reason: response.reason,
+            behind: blocker,
         })
     }
 
     /// Describes the state in one sentence.
-    fn told(&self, now_ms: i64) -> String {
-        let until = self.until_ms.map(|ms| at(ms, now_ms)).unwrap_or_default();
-        let failed = self.failed();
+    fn describe(&self, now_ms: i64) -> String {
+        let until = self.until_ms.map(|ms| format_deadline(ms, now_ms)).unwrap_or_default();
+        let failures = self.describe_failures();
         match self.state {
-            Where::Leased => {
+            EventState::Leased => {
                 let worker = if self.worker.is_empty() { "a worker" } else { &self.worker };
                 format!("leased by {worker} until {until}: attempt {}", human::count(u64::from(self.tries)))
             }
-            Where::Delayed if self.tries == 0 => format!("delayed: first delivery at {until}"),
-            Where::Delayed => format!("retry scheduled for {until}: {failed}"),
-            Where::BehindKey => {
-                let behind = self.behind.as_deref().unwrap_or("(unknown position)");
-                format!("blocked by event {behind}, which has the same key and is not completed yet")
+            EventState::Delayed if self.tries == 0 => format!("delayed: first delivery at {until}"),
+            EventState::Delayed => format!("retry scheduled for {until}: {failures}"),
+            EventState::BehindKey => {
+                let blocker = self.behind.as_deref().unwrap_or("(unknown position)");
+                format!("blocked by event {blocker}, which has the same key and is not completed yet")
             }
-            Where::Done => "completed: it will not be delivered again".to_owned(),
-            Where::BeforeQueue | Where::NoEvent => format!("not delivered: {}", self.reason),
-            Where::BehindTransaction => {
+            EventState::Done => "completed: it will not be delivered again".to_owned(),
+            EventState::BeforeQueue | EventState::NoEvent => format!("not delivered: {}", self.reason),
+            EventState::BehindTransaction => {
                 "waiting for an open transaction to finish: either the event's own transaction or an \
                  earlier one in the partition"
                     .to_owned()
             }
-            Where::Lost => format!("lost: {}", self.reason),
-            Where::Dead => format!("in the dead-letter queue: {failed}"),
-            Where::Waiting if self.tries == 0 => "waiting for a worker".to_owned(),
-            Where::Waiting => format!("waiting for a worker: {failed}"),
+            EventState::Lost => format!("lost: {}", self.reason),
+            EventState::Dead => format!("in the dead-letter queue: {failures}"),
+            EventState::Waiting if self.tries == 0 => "waiting for a worker".to_owned(),
+            EventState::Waiting => format!("waiting for a worker: {failures}"),
         }
     }
 
     /// Describes the failed attempts, such as `3 attempts failed, last reason: no JSON`.
-    fn failed(&self) -> String {
+    fn describe_failures(&self) -> String {
         let reason = &self.reason;
         match (self.tries, reason.is_empty()) {
             (0, true) => "no failed attempts".to_owned(),
@@ -163,9 +163,9 @@ impl Shown {
 }
 
 /// Formats a future time, such as `2026-01-02T03:04:05Z (in 12 s)`.
-fn at(ms: u64, now_ms: i64) -> String {
-    let left = ms.saturating_sub(u64::try_from(now_ms).unwrap_or_default());
-    format!("{} (in {})", moment::text(ms), human::about(Duration::from_millis(left)))
+fn format_deadline(ms: u64, now_ms: i64) -> String {
+    let remaining_ms = ms.saturating_sub(u64::try_from(now_ms).unwrap_or_default());
+    format!("{} (in {})", moment::format_utc(ms), human::approx_time(Duration::from_millis(remaining_ms)))
 }
 
 #[cfg(test)]
@@ -177,12 +177,12 @@ mod tests {
 
     const NOW: i64 = 1_766_547_102_000;
 
-    fn told(answer: GetQueuedEventResponse) -> String {
-        let regions: Regions = [(RegionId(1), "us".to_owned())].into();
-        Shown::new(answer, &regions).unwrap().told(NOW)
+    fn describe(response: GetQueuedEventResponse) -> String {
+        let regions: RegionNames = [(RegionId(1), "us".to_owned())].into();
+        EventStatus::new(response, &regions).unwrap().describe(NOW)
     }
 
-    fn answer(state: State, tries: u32, reason: &str) -> GetQueuedEventResponse {
+    fn response(state: State, tries: u32, reason: &str) -> GetQueuedEventResponse {
         GetQueuedEventResponse {
             state: state.into(),
             tries,
@@ -193,17 +193,17 @@ mod tests {
     }
 
     #[test]
-    fn where_an_event_is_is_told_in_a_sentence() {
-        let leased = GetQueuedEventResponse { worker: "mails-0".into(), ..answer(State::Leased, 2, "") };
-        assert_eq!(told(leased), "leased by mails-0 until 2025-12-24T03:31:54Z (in 12 s): attempt 2");
+    fn describes_each_event_state() {
+        let leased = GetQueuedEventResponse { worker: "mails-0".into(), ..response(State::Leased, 2, "") };
+        assert_eq!(describe(leased), "leased by mails-0 until 2025-12-24T03:31:54Z (in 12 s): attempt 2");
         let origin = Some(v1::Origin { region: 1, incarnation: 1 });
-        let behind = GetQueuedEventResponse {
+        let blocker = GetQueuedEventResponse {
             behind: Some(16),
             behind_lane: Some(v1::Lane { stream_id: 7, partition: 3, origin }),
-            ..answer(State::BehindKey, 0, "")
+            ..response(State::BehindKey, 0, "")
         };
-        assert_eq!(told(behind), "blocked by event 3/us/16, which has the same key and is not completed yet");
-        for (state, tries, reason, wanted) in [
+        assert_eq!(describe(blocker), "blocked by event 3/us/16, which has the same key and is not completed yet");
+        for (state, tries, reason, expected) in [
             (State::Waiting, 0, "", "waiting for a worker"),
             (State::Waiting, 1, "no mail", "waiting for a worker: 1 attempt failed, reason: no mail"),
             (State::Delayed, 0, "", "delayed: first delivery at 2025-12-24T03:31:54Z (in 12 s)"),
@@ -226,13 +226,13 @@ mod tests {
                 "waiting for an open transaction to finish: either the event's own transaction or an earlier one in the partition",
             ),
         ] {
-            assert_eq!(told(answer(state, tries, reason)), wanted);
+            assert_eq!(describe(response(state, tries, reason)), expected);
         }
     }
 
     #[test]
-    fn a_state_of_a_newer_node_is_no_answer() {
+    fn rejects_unknown_state() {
         let newer = GetQueuedEventResponse { state: 99, ..GetQueuedEventResponse::default() };
-        assert!(Shown::new(newer, &Regions::new()).unwrap_err().message.contains("this version"));
+        assert!(EventStatus::new(newer, &RegionNames::new()).unwrap_err().message.contains("this version"));
     }
 }

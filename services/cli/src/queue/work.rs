@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use futures::future::join_all;
-use meridian_ingest::row::{EventRow, Regions};
+use meridian_ingest::row::{EventRow, RegionNames};
 use meridian_sdk::{Job, JobError, QueueWorker, SdkError, Stopper, WorkerOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
@@ -24,20 +24,20 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
-use super::place::Place;
-use crate::group::Which;
+use super::place::EventPosition;
+use crate::group::GroupSelector;
 use crate::region_names::region_names;
 
 /// Exit code with which a command rejects an event permanently: `EX_DATAERR` from `sysexits.h`.
-const NEVER: i32 = 65;
+const REJECT_EXIT_CODE: i32 = 65;
 /// Environment variable that holds the attempt number, starting at 1.
-const TRY: &str = "MERIDIAN_TRY";
+const ATTEMPT_ENV_VAR: &str = "MERIDIAN_TRY";
 
 /// Arguments for `queue work`.
 #[derive(Debug, Args)]
 pub struct Work {
     #[command(flatten)]
-    which: Which,
+    which: GroupSelector,
     /// Number of events to process concurrently.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     concurrency: u16,
@@ -61,41 +61,41 @@ pub struct Work {
 struct Runner {
     command: Vec<OsString>,
     with_metadata: bool,
-    regions: Regions,
+    regions: RegionNames,
     /// Stops all workers when cancelled.
     stop: CancellationToken,
     /// Number of events that may still be leased, in addition to one per worker. `None` without `--limit`.
-    left: Option<Mutex<u64>>,
+    remaining: Option<Mutex<u64>>,
     /// Set if the command cannot be started at all.
-    broken: OnceLock<String>,
+    fatal_error: OnceLock<String>,
 }
 
 /// Checks that the program exists and is executable before any event is leased.
 fn check_program(name: &OsStr) -> Result<(), Failure> {
     let is_path = name.as_encoded_bytes().contains(&b'/');
-    let folders = std::env::var_os("PATH").unwrap_or_default();
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
     let mut files: Vec<PathBuf> = match is_path {
         true => vec![name.into()],
-        false => std::env::split_paths(&folders).map(|folder| folder.join(name)).collect(),
+        false => std::env::split_paths(&search_path).map(|dir| dir.join(name)).collect(),
     };
     files.retain(|file| file.is_file());
-    if files.iter().any(|file| file.metadata().is_ok_and(|of| of.permissions().mode() & 0o111 != 0)) {
+    if files.iter().any(|file| file.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o111 != 0)) {
         return Ok(());
     }
-    let why = match files.first() {
+    let reason = match files.first() {
         Some(file) => format!("{} is not executable (chmod +x)", file.display()),
         None => format!("command not found: {}", name.display()),
     };
-    Err(Failure::input(format!("{why}; no event was leased")))
+    Err(Failure::input(format!("{reason}; no event was leased")))
 }
 
 pub async fn work(args: Work) -> Outcome {
     check_program(&args.command[0])?;
     let client = args.which.client()?;
     let admin = client.admin();
-    let Which { stream, group: queue, .. } = &args.which;
+    let GroupSelector { stream, group: queue, .. } = &args.which;
     let stop = CancellationToken::new();
-    let signals = Signals::stopping(stop.clone())?;
+    let signals = Signals::cancel_on_signal(stop.clone())?;
     // With a limit, each worker leases one event at a time. A larger batch could exceed the limit and use up attempts.
     let (workers, concurrency) = match args.limit {
         Some(limit) => (limit.min(u64::from(args.concurrency)), 1),
@@ -107,66 +107,66 @@ pub async fn work(args: Work) -> Outcome {
         with_metadata: args.with_metadata,
         regions: region_names(&admin).await?,
         stop,
-        left: args.limit.map(|limit| Mutex::new(limit - workers)),
-        broken: OnceLock::new(),
+        remaining: args.limit.map(|limit| Mutex::new(limit - workers)),
+        fatal_error: OnceLock::new(),
     });
     let worker = || client.queue_worker(stream, queue, options.clone());
-    for ended in join_all((0..workers).map(|_| keep_at(worker(), Arc::clone(&runner)))).await {
-        near::stream(&admin, stream, ended).await?;
+    for result in join_all((0..workers).map(|_| run_worker(worker(), Arc::clone(&runner)))).await {
+        near::for_stream(&admin, stream, result).await?;
     }
-    match runner.broken.get() {
-        Some(why) => Err(Failure::input(why.clone())),
-        None => Ok(signals.came().unwrap_or(Exit::Ok)),
+    match runner.fatal_error.get() {
+        Some(reason) => Err(Failure::input(reason.clone())),
+        None => Ok(signals.received().unwrap_or(Exit::Ok)),
     }
 }
 
 /// Runs a worker until all workers are stopped or it reaches the event limit.
-async fn keep_at(worker: QueueWorker, runner: Arc<Runner>) -> Result<(), SdkError> {
+async fn run_worker(worker: QueueWorker, runner: Arc<Runner>) -> Result<(), SdkError> {
     let (stopper, stop) = (worker.stopper(), runner.stop.clone());
-    let of_turns = stopper.clone();
-    let work = move |job| Turn { runner: Arc::clone(&runner), stopper: of_turns.clone() }.handle(job);
+    let job_stopper = stopper.clone();
+    let work = move |job| JobGuard { runner: Arc::clone(&runner), stopper: job_stopper.clone() }.handle(job);
     let mut working =
         pin!(crate::transaction::reporting_stalls(worker.stalled_transactions(), Box::pin(worker.run(work))));
-    let ended = tokio::select! {
-        ended = &mut working => ended,
+    let result = tokio::select! {
+        result = &mut working => result,
         () = stop.cancelled() => {
             stopper.stop();
             working.await
         }
     };
-    if ended.is_err() {
+    if result.is_err() {
         stop.cancel();
     }
-    ended
+    result
 }
 
 /// Lives while one event is processed. On drop, it stops the worker if the event limit is reached.
-struct Turn {
+struct JobGuard {
     runner: Arc<Runner>,
     stopper: Stopper,
 }
 
-impl Turn {
+impl JobGuard {
     async fn handle(self, job: Job) -> Result<(), JobError> {
         self.runner.handle(job).await
     }
 }
 
-impl Drop for Turn {
+impl Drop for JobGuard {
     fn drop(&mut self) {
-        if !self.runner.may_take_another() {
+        if !self.runner.try_reserve_event() {
             self.stopper.stop();
         }
     }
 }
 
 impl Runner {
-    fn may_take_another(&self) -> bool {
-        let Some(left) = &self.left else { return true };
-        let mut left = left.lock();
-        let may = *left > 0;
-        *left -= u64::from(may);
-        may
+    fn try_reserve_event(&self) -> bool {
+        let Some(remaining) = &self.remaining else { return true };
+        let mut remaining = remaining.lock();
+        let is_available = *remaining > 0;
+        *remaining -= u64::from(is_available);
+        is_available
     }
 
     async fn handle(&self, job: Job) -> Result<(), JobError> {
@@ -177,29 +177,29 @@ impl Runner {
         } else {
             job.value.clone().unwrap_or_default()
         };
-        let output = match run(&self.command, input, job.tries).await {
+        let output = match run_command(&self.command, input, job.tries).await {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
-                let why = format!("cannot run {}: {error}", self.command[0].display());
-                let _ = self.broken.set(why);
+                let reason = format!("cannot run {}: {error}", self.command[0].display());
+                let _ = self.fatal_error.set(reason);
                 self.stop.cancel();
                 return Err(error.into());
             }
             output => output?,
         };
         let _ = io::stderr().write_all(&output.stderr);
-        let outcome = outcome(&output);
-        if outcome.is_err() {
-            let place = Place::new(job.lane, job.offset, &self.regions);
-            eprintln!("meridian: attempt {} for event {place} failed: {}", job.tries, output.status);
+        let result = job_result(&output);
+        if result.is_err() {
+            let position = EventPosition::new(job.lane, job.offset, &self.regions);
+            eprintln!("meridian: attempt {} for event {position} failed: {}", job.tries, output.status);
         }
-        outcome
+        result
     }
 }
 
 /// Kills a command's process group on drop, unless the command has already exited.
-struct Processes(Option<Pid>);
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Drop for Processes {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             // Ignore the error if the processes have already exited.
@@ -210,17 +210,17 @@ impl Drop for Processes {
 
 /// Runs a command with `input` on stdin and waits for it to exit. Dropping the future kills the command and its
 /// children, and the event is retried.
-async fn run(command: &[OsString], input: Bytes, tries: u32) -> io::Result<Output> {
+async fn run_command(command: &[OsString], input: Bytes, attempt: u32) -> io::Result<Output> {
     let mut child = Command::new(&command[0])
         .args(&command[1..])
-        .env(TRY, tries.to_string())
+        .env(ATTEMPT_ENV_VAR, attempt.to_string())
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
         // A separate process group keeps Ctrl-C from reaching the command, so that it can finish its event.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()?;
-    let mut processes = Processes(child.id().and_then(|id| id.try_into().ok()).map(Pid::from_raw));
+    let mut guard = ProcessGroupGuard(child.id().and_then(|id| id.try_into().ok()).map(Pid::from_raw));
     let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
     let feed = async move {
         if let Some(mut stdin) = stdin {
@@ -228,32 +228,32 @@ async fn run(command: &[OsString], input: Bytes, tries: u32) -> io::Result<Outpu
             let _ = stdin.write_all(&input).await;
         }
     };
-    let listen = async move {
-        let mut said = Vec::new();
+    let read_stderr = async move {
+        let mut captured = Vec::new();
         if let Some(mut stderr) = stderr {
-            stderr.read_to_end(&mut said).await?;
+            stderr.read_to_end(&mut captured).await?;
         }
-        Ok::<_, io::Error>(said)
+        Ok::<_, io::Error>(captured)
     };
-    let end = async {
+    let wait = async {
         let status = child.wait().await;
         // The process ID can be reused from now on, so it must not be killed.
-        processes.0 = None;
+        guard.0 = None;
         status
     };
-    let ((), stderr, status) = tokio::join!(feed, listen, end);
+    let ((), stderr, status) = tokio::join!(feed, read_stderr, wait);
     Ok(Output { status: status?, stdout: Vec::new(), stderr: stderr? })
 }
 
 /// Converts the command's exit status and stderr to the job's result.
-fn outcome(output: &Output) -> Result<(), JobError> {
+fn job_result(output: &Output) -> Result<(), JobError> {
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let last = said.lines().map(str::trim).rfind(|line| !line.is_empty());
-    let why = last.map_or_else(|| output.status.to_string(), str::to_owned);
-    Err(if output.status.code() == Some(NEVER) { JobError::reject(why) } else { JobError::retry(why) })
+    let captured = String::from_utf8_lossy(&output.stderr);
+    let last = captured.lines().map(str::trim).rfind(|line| !line.is_empty());
+    let reason = last.map_or_else(|| output.status.to_string(), str::to_owned);
+    Err(if output.status.code() == Some(REJECT_EXIT_CODE) { JobError::reject(reason) } else { JobError::retry(reason) })
 }
 
 #[cfg(test)]
@@ -262,58 +262,58 @@ mod tests {
 
     async fn outcome_of(script: &str, input: &'static str) -> Result<(), JobError> {
         let command = ["sh", "-c", script].map(OsString::from);
-        outcome(&run(&command, input.into(), 2).await.unwrap())
+        job_result(&run_command(&command, input.into(), 2).await.unwrap())
     }
 
     #[tokio::test]
-    async fn a_command_says_by_its_end_what_becomes_of_the_event() {
+    async fn exit_code_determines_job_result() {
         assert_eq!(outcome_of("test \"$(cat)\" = paid", "paid").await, Ok(()));
         assert_eq!(outcome_of("test \"$MERIDIAN_TRY\" = 2", "").await, Ok(()));
         let busy = outcome_of("echo busy >&2; echo >&2; exit 1", "paid").await;
         assert_eq!(busy, Err(JobError::retry("busy")));
         assert_eq!(outcome_of("exit 3", "").await, Err(JobError::retry("exit status: 3")));
-        let never = outcome_of("echo 'no such customer' >&2; exit 65", "paid").await;
-        assert_eq!(never, Err(JobError::reject("no such customer")));
+        let rejected = outcome_of("echo 'no such customer' >&2; exit 65", "paid").await;
+        assert_eq!(rejected, Err(JobError::reject("no such customer")));
     }
 
     #[test]
-    fn a_program_that_is_not_there_is_told_before_an_event_is_taken() {
+    fn rejects_missing_program_before_leasing() {
         assert!(check_program(OsStr::new("sh")).is_ok() && check_program(OsStr::new("/bin/sh")).is_ok());
         let mistyped = check_program(OsStr::new("sendmial")).unwrap_err();
         assert!(mistyped.message.contains("command not found: sendmial"), "{}", mistyped.message);
     }
 
     #[tokio::test]
-    async fn more_is_said_and_given_than_a_pipe_holds() {
+    async fn handles_io_larger_than_pipe_buffer() {
         let input = Bytes::from(vec![b'x'; 1 << 20]);
         let command = ["sh", "-c", "cat >&2"].map(OsString::from);
-        assert_eq!(run(&command, input.clone(), 1).await.unwrap().stderr, input);
+        assert_eq!(run_command(&command, input.clone(), 1).await.unwrap().stderr, input);
         let command = ["true"].map(OsString::from);
-        assert!(run(&command, input, 1).await.unwrap().status.success(), "it reads nothing");
+        assert!(run_command(&command, input, 1).await.unwrap().status.success(), "it reads nothing");
     }
 
-    async fn until(is_so: impl Fn() -> bool) {
-        let look = async {
-            while !is_so() {
+    async fn wait_until(condition: impl Fn() -> bool) {
+        let poll = async {
+            while !condition() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), look).await.expect("in time");
+        tokio::time::timeout(Duration::from_secs(60), poll).await.expect("in time");
     }
 
     #[tokio::test]
-    async fn what_a_command_has_begun_is_killed_with_it() {
-        let folder = tempfile::TempDir::new().unwrap();
-        let file = folder.path().join("begun");
+    async fn kills_child_processes_on_cancel() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let file = dir.path().join("begun");
         let script = format!("sleep 600 & echo $! > {0}.new; mv {0}.new {0}; wait", file.display());
         let command = ["sh", "-c", script.as_str()].map(OsString::from);
         tokio::select! {
-            output = run(&command, Bytes::new(), 1) => panic!("the command exited early: {output:?}"),
-            () = until(|| file.exists()) => {}
+            output = run_command(&command, Bytes::new(), 1) => panic!("the command exited early: {output:?}"),
+            () = wait_until(|| file.exists()) => {}
         }
-        let begun = std::fs::read_to_string(&file).unwrap();
-        let stat = format!("/proc/{}/stat", begun.trim());
+        let child_pid = std::fs::read_to_string(&file).unwrap();
+        let stat = format!("/proc/{}/stat", child_pid.trim());
         // The killed process may still be a zombie.
-        until(|| !std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z "))).await;
+        wait_until(|| !std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z "))).await;
     }
 }

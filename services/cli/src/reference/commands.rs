@@ -1,12 +1,12 @@
 //! Generates the command reference from the clap definitions.
 
 use clap::{Arg, Command};
-use meridian_connect::options::WHOM;
+use meridian_connect::options::CONNECTION_HEADING;
 use meridian_terminal::exit;
 
-use super::{head, table};
+use super::{page_header, table};
 
-const ABOUT: &str = "\
+const INTRO: &str = "\
 This page lists every command and option; `meridian COMMAND --help` prints the same text. Commands write results to stdout, and
 progress, warnings and errors to stderr.
 ";
@@ -20,90 +20,90 @@ struct Leaf<'a> {
 pub fn page(mut root: Command) -> String {
     root.build();
     let mut leaves = Vec::new();
-    find("meridian", &root, &mut leaves);
+    collect_leaves("meridian", &root, &mut leaves);
 
-    let mut page = head("Commands", "`services/cli/src`") + ABOUT + "\n";
+    let mut page = page_header("Commands", "`services/cli/src`") + INTRO + "\n";
     page += &table(
         ["command", "description"],
         leaves.iter().map(|leaf| {
-            [format!("[`{}`](#{})", leaf.path, leaf.path.replace(' ', "-")), about(leaf.command, false)]
+            [format!("[`{}`](#{})", leaf.path, leaf.path.replace(' ', "-")), description(leaf.command, false)]
         }),
     );
-    page += &format!("\n```\n{}\n```\n", exit::TABLE);
-    page += &format!("\n## {WHOM}\n\n{}", options(target_options(&leaves)));
+    page += &format!("\n```\n{}\n```\n", exit::EXIT_CODES_HELP);
+    page += &format!("\n## {CONNECTION_HEADING}\n\n{}", options_table(connection_options(&leaves)));
     for leaf in &leaves {
         page += &section(leaf);
     }
     page
 }
 
-fn find<'a>(path: &str, command: &'a Command, leaves: &mut Vec<Leaf<'a>>) {
-    let is_shown = |command: &&Command| !command.is_hide_set() && command.get_name() != "help";
-    let mut shown = command.get_subcommands().filter(is_shown).peekable();
-    if shown.peek().is_none() {
+fn collect_leaves<'a>(path: &str, command: &'a Command, leaves: &mut Vec<Leaf<'a>>) {
+    let is_visible = |command: &&Command| !command.is_hide_set() && command.get_name() != "help";
+    let mut visible = command.get_subcommands().filter(is_visible).peekable();
+    if visible.peek().is_none() {
         leaves.push(Leaf { path: path.to_owned(), command });
     }
-    for command in shown {
-        find(&format!("{path} {}", command.get_name()), command, leaves);
+    for command in visible {
+        collect_leaves(&format!("{path} {}", command.get_name()), command, leaves);
     }
 }
 
 fn section(leaf: &Leaf<'_>) -> String {
     let usage = leaf.command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ");
-    let mut text = format!("\n## {}\n\n{}\n\n```\n{usage}\n```\n", leaf.path, about(leaf.command, true));
+    let mut text = format!("\n## {}\n\n{}\n\n```\n{usage}\n```\n", leaf.path, description(leaf.command, true));
     // The common exit code table appears once at the top of the page, so it is filtered out below.
     for alias in leaf.command.get_visible_aliases() {
         text += &format!("\nAlias: `{alias}`\n");
     }
-    let more = leaf.command.get_after_help().map(ToString::to_string).filter(|more| more != exit::TABLE);
-    let more = more.map(|more| format!("\n```\n{more}\n```\n")).unwrap_or_default();
-    let (whom, own): (Vec<&Arg>, Vec<&Arg>) = shown(leaf.command).partition(|arg| is_target(arg));
-    if !own.is_empty() {
-        text += &format!("\n{}", options(own));
+    let after_help = leaf.command.get_after_help().map(ToString::to_string).filter(|after_help| after_help != exit::EXIT_CODES_HELP);
+    let after_help = after_help.map(|after_help| format!("\n```\n{after_help}\n```\n")).unwrap_or_default();
+    let (connection_args, own_args): (Vec<&Arg>, Vec<&Arg>) = visible_args(leaf.command).partition(|arg| is_connection_option(arg));
+    if !own_args.is_empty() {
+        text += &format!("\n{}", options_table(own_args));
     }
-    if !whom.is_empty() {
-        let names: Vec<String> = whom.iter().map(|arg| format!("`{}`", name(arg))).collect();
-        let link = WHOM.to_lowercase().replace(' ', "-");
-        text += &format!("\n[{WHOM}](#{link}): {}\n", names.join(", "));
+    if !connection_args.is_empty() {
+        let names: Vec<String> = connection_args.iter().map(|arg| format!("`{}`", arg_name(arg))).collect();
+        let link = CONNECTION_HEADING.to_lowercase().replace(' ', "-");
+        text += &format!("\n[{CONNECTION_HEADING}](#{link}): {}\n", names.join(", "));
     }
-    text + &more
+    text + &after_help
 }
 
 /// Returns the connection options of all commands, without duplicates.
-fn target_options<'a>(leaves: &[Leaf<'a>]) -> Vec<&'a Arg> {
-    let mut found: Vec<&Arg> = Vec::new();
-    for arg in leaves.iter().flat_map(|leaf| shown(leaf.command)).filter(|arg| is_target(arg)) {
-        if !found.iter().any(|known| known.get_id() == arg.get_id()) {
-            found.push(arg);
+fn connection_options<'a>(leaves: &[Leaf<'a>]) -> Vec<&'a Arg> {
+    let mut options: Vec<&Arg> = Vec::new();
+    for arg in leaves.iter().flat_map(|leaf| visible_args(leaf.command)).filter(|arg| is_connection_option(arg)) {
+        if !options.iter().any(|existing| existing.get_id() == arg.get_id()) {
+            options.push(arg);
         }
     }
-    found
+    options
 }
 
-fn is_target(arg: &Arg) -> bool {
-    arg.get_help_heading() == Some(WHOM)
+fn is_connection_option(arg: &Arg) -> bool {
+    arg.get_help_heading() == Some(CONNECTION_HEADING)
 }
 
-fn shown(command: &Command) -> impl Iterator<Item = &Arg> {
+fn visible_args(command: &Command) -> impl Iterator<Item = &Arg> {
     command
         .get_arguments()
         .filter(|arg| !arg.is_hide_set() && !["help", "version"].contains(&arg.get_id().as_str()))
 }
 
-fn options<'a>(args: impl IntoIterator<Item = &'a Arg>) -> String {
+fn options_table<'a>(args: impl IntoIterator<Item = &'a Arg>) -> String {
     let row = |arg: &Arg| {
         let takes_value = arg.get_action().takes_values();
         let defaults = arg.get_default_values().iter().filter(|_| takes_value);
         let default = defaults.map(|value| format!("`{}`", value.to_string_lossy())).collect::<Vec<_>>();
         let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string);
-        [written(arg), default.join(", "), help.map(|help| sentence(&help)).unwrap_or_default()]
+        [option_syntax(arg), default.join(", "), help.map(|help| with_full_stop(&help)).unwrap_or_default()]
     };
     table(["option", "default", "description"], args.into_iter().map(row))
 }
 
 /// Formats an option's syntax, such as `-p`, `--partitions N`.
-fn written(arg: &Arg) -> String {
+fn option_syntax(arg: &Arg) -> String {
     let values: Vec<&str> = arg.get_value_names().into_iter().flatten().map(|name| name.as_str()).collect();
     let value = if arg.get_action().takes_values() { values.join(" ") } else { String::new() };
     if arg.is_positional() {
@@ -115,18 +115,18 @@ fn written(arg: &Arg) -> String {
     forms.join(", ")
 }
 
-fn name(arg: &Arg) -> String {
+fn arg_name(arg: &Arg) -> String {
     arg.get_long().map_or_else(|| arg.get_id().to_string(), |long| format!("--{long}"))
 }
 
-fn about(command: &Command, long: bool) -> String {
+fn description(command: &Command, long: bool) -> String {
     let short = command.get_about();
     let text = if long { command.get_long_about().or(short) } else { short };
-    text.map(|text| sentence(&text.to_string())).unwrap_or_default()
+    text.map(|text| with_full_stop(&text.to_string())).unwrap_or_default()
 }
 
 /// Restores the final full stop, which clap removes.
-fn sentence(text: &str) -> String {
+fn with_full_stop(text: &str) -> String {
     if text.is_empty() || text.ends_with(['.', '?']) { text.to_owned() } else { format!("{text}.") }
 }
 
@@ -138,14 +138,14 @@ mod tests {
     use crate::commands::Cli;
 
     #[test]
-    fn every_command_and_option_says_what_it_does() {
+    fn every_command_and_option_has_help() {
         let mut root = Cli::command();
         root.build();
         let mut leaves = Vec::new();
-        find("meridian", &root, &mut leaves);
+        collect_leaves("meridian", &root, &mut leaves);
         for Leaf { path, command } in leaves {
-            assert!(!about(command, false).is_empty(), "{path}");
-            for arg in shown(command) {
+            assert!(!description(command, false).is_empty(), "{path}");
+            for arg in visible_args(command) {
                 assert!(arg.get_help().is_some(), "{path} {}", arg.get_id());
             }
         }

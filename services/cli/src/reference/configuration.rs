@@ -1,9 +1,9 @@
 //! Generates the reference page for the keys of `node.toml`.
 
-use super::{head, table};
-use crate::config::keys::{Key, Unset, sections};
+use super::{page_header, table};
+use crate::config::keys::{Key, KeyDefault, sections};
 
-const ABOUT: &str = "\
+const INTRO: &str = "\
 A node reads its configuration from node.toml at startup. To get started, run `meridian config example`, which prints a
 [node.toml](node.toml) with every key and its default. An unknown key is an error, reported with its line number.
 
@@ -15,10 +15,10 @@ A node reads its configuration from node.toml at startup. To get started, run `m
 ";
 
 pub fn page() -> String {
-    let mut page = head("node.toml", "`services/node/src/config`") + ABOUT;
+    let mut page = page_header("node.toml", "`services/node/src/config`") + INTRO;
     for section in sections() {
-        page += &format!("\n## `{}`\n\n{}\n", section.header, section.what);
-        if let Some(kind) = &section.any_key {
+        page += &format!("\n## `{}`\n\n{}\n", section.header, section.description);
+        if let Some(kind) = &section.map_value_type {
             page += &format!("\nEach value is a {kind}.\n");
         }
         if !section.keys.is_empty() {
@@ -30,11 +30,11 @@ pub fn page() -> String {
 }
 
 fn row(key: &Key) -> [String; 4] {
-    let unset = match &key.unset {
-        Unset::Refused => "required".to_owned(),
-        Unset::Nothing => "none".to_owned(),
-        Unset::Value(value) => format!("`{value}`"),
-        Unset::Words(words) => words.clone(),
+    let default = match &key.default {
+        KeyDefault::Required => "required".to_owned(),
+        KeyDefault::Absent => "none".to_owned(),
+        KeyDefault::Value(value) => format!("`{value}`"),
+        KeyDefault::Described(text) => text.clone(),
     };
-    [format!("`{}`", key.name), key.kind.clone(), unset, key.what.clone()]
+    [format!("`{}`", key.name), key.type_name.clone(), default, key.description.clone()]
 }

@@ -3,9 +3,9 @@
 use meridian_node::FaultReason;
 use meridian_sdk::Reason;
 
-use super::{head, table};
+use super::{page_header, table};
 
-const ABOUT: &str = "\
+const INTRO: &str = "\
 Every error from a node has a stable reason code and a human-readable message. Applications should match on the reason, not the
 message. The reason is in `google.rpc.ErrorInfo` (domain `meridian`), or in the `reason` field of an error within a response stream.
 
@@ -14,7 +14,7 @@ client and the CLI retry these errors automatically until their timeout expires.
 
 ";
 
-const FAULTS: &str = "
+const LINK_FAULTS_INTRO: &str = "
 ## Link faults
 
 A link fault stops a shard's mirror from accepting more events from its origin. `meridian lag` prints the reason after `FAULT`, and
@@ -24,33 +24,33 @@ A link fault stops a shard's mirror from accepting more events from its origin. 
 
 pub fn page() -> String {
     let rows = Reason::ALL.iter().map(|reason| {
-        let again = if reason.is_passing() { "yes" } else { "no" };
+        let retryable = if reason.is_passing() { "yes" } else { "no" };
         [
             format!("`{reason}`"),
-            screaming(&format!("{:?}", reason.code())),
-            again.to_owned(),
+            to_screaming_snake_case(&format!("{:?}", reason.code())),
+            retryable.to_owned(),
             reason.meaning().to_owned(),
             reason.remedy().to_owned(),
         ]
     });
     let faults = FaultReason::ALL
         .iter()
-        .map(|fault| [format!("`{}`", fault.name()), fault.meaning().to_owned(), fault.remedy().to_owned()]);
-    head("Errors", "`services/common/wire/src/error.rs` and `services/replication/mirror/src/status.rs`")
-        + ABOUT
+        .map(|fault| [format!("`{}`", fault.name()), fault.description().to_owned(), fault.remedy().to_owned()]);
+    page_header("Errors", "`services/common/wire/src/error.rs` and `services/replication/mirror/src/status.rs`")
+        + INTRO
         + &table(["reason", "gRPC code", "retryable", "meaning", "remedy"], rows)
-        + FAULTS
+        + LINK_FAULTS_INTRO
         + &table(["reason", "meaning", "remedy"], faults)
 }
 
 /// Converts `NotFound` to `NOT_FOUND`, the spelling of gRPC status codes.
-fn screaming(name: &str) -> String {
+fn to_screaming_snake_case(name: &str) -> String {
     let mut text = String::new();
-    for (at, letter) in name.char_indices() {
-        if at > 0 && letter.is_ascii_uppercase() {
+    for (index, ch) in name.char_indices() {
+        if index > 0 && ch.is_ascii_uppercase() {
             text.push('_');
         }
-        text.push(letter.to_ascii_uppercase());
+        text.push(ch.to_ascii_uppercase());
     }
     text
 }

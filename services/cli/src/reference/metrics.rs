@@ -2,15 +2,15 @@
 
 use meridian_node::{MetricRow, list_metrics};
 
-use super::{head, table};
+use super::{page_header, table};
 
-const ABOUT: &str = "\
+const INTRO: &str = "\
 Each node serves Prometheus metrics at `/metrics` on its admin listener. A metric with labels has no series until its first value is
 recorded. Counters reset to 0 when the process restarts. See [Monitoring](../operate/monitoring.md) for dashboards and alert rules.
 
 ";
 
-const OLD: &str = "
+const OLD_NAMES_INTRO: &str = "
 ## Old names
 
 These metrics are still exported under their old names, with unchanged values. Names that end in `_ms` are in milliseconds.
@@ -18,17 +18,17 @@ These metrics are still exported under their old names, with unchanged values. N
 ";
 
 pub fn page() -> String {
-    let (old, now): (Vec<_>, Vec<_>) = list_metrics().into_iter().partition(|row| row.renamed.is_some());
-    let now = now.into_iter().map(|row| {
+    let (legacy, current): (Vec<_>, Vec<_>) = list_metrics().into_iter().partition(|row| row.renamed.is_some());
+    let current = current.into_iter().map(|row| {
         let labels: Vec<String> = row.labels.iter().map(|label| format!("`{label}`")).collect();
         [format!("`{}`", row.name), row.kind, labels.join(", "), format!("{}.", row.help)]
     });
-    let old = old.into_iter().map(|MetricRow { name, kind, renamed, .. }| {
+    let legacy = legacy.into_iter().map(|MetricRow { name, kind, renamed, .. }| {
         [format!("`{name}`"), kind, format!("`{}`", renamed.unwrap_or_default())]
     });
-    head("Metrics", "`services/api/transport/src/metrics/table.rs`")
-        + ABOUT
-        + &table(["metric", "type", "labels", "meaning"], now)
-        + OLD
-        + &table(["old name", "type", "current name"], old)
+    page_header("Metrics", "`services/api/transport/src/metrics/table.rs`")
+        + INTRO
+        + &table(["metric", "type", "labels", "meaning"], current)
+        + OLD_NAMES_INTRO
+        + &table(["old name", "type", "current name"], legacy)
 }

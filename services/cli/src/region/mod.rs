@@ -45,7 +45,7 @@ pub async fn run(command: Command) -> Outcome {
     let region = admin.topology().await?.region;
     eprintln!(
         "region {region} will keep {} per shard; `meridian shard list` shows the progress",
-        human::counted(args.replicas.into(), "replica")
+        human::pluralise(args.replicas.into(), "replica")
     );
     Ok(Exit::Ok)
 }

@@ -7,20 +7,20 @@ use flate2::write::GzEncoder;
 use meridian_types::Timestamp;
 use tar::{Builder, Header};
 
-use super::contents::File;
+use super::contents::BundleFile;
 
 /// Packs `files` under the directory `dir`, with mode 0600.
 ///
 /// # Errors
 /// Fails if a name is not a valid relative path.
-pub fn pack(folder: &str, files: &[File], now: Timestamp) -> io::Result<Vec<u8>> {
+pub fn pack(dir: &str, files: &[BundleFile], now: Timestamp) -> io::Result<Vec<u8>> {
     let mut archive = Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
-    for File { name, text } in files {
+    for BundleFile { name, text } in files {
         let mut header = Header::new_ustar();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
         header.set_mtime(now.0 / 1_000);
-        archive.append_data(&mut header, format!("{folder}/{name}"), text.as_bytes())?;
+        archive.append_data(&mut header, format!("{dir}/{name}"), text.as_bytes())?;
     }
     archive.into_inner()?.finish()
 }
@@ -34,24 +34,24 @@ mod tests {
 
     #[test]
     fn tar_unpacks_it() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let texts = ["", "one\n", &"x".repeat(512), &"é".repeat(5_000)];
-        let mut files: Vec<File> =
-            texts.iter().zip(1..).map(|(text, n)| File::new(format!("n/{n}.txt"), *text)).collect();
-        files.push(File::new(
+        let mut files: Vec<BundleFile> =
+            texts.iter().zip(1..).map(|(text, n)| BundleFile::new(format!("n/{n}.txt"), *text)).collect();
+        files.push(BundleFile::new(
             format!("n/{}.txt", "long".repeat(50)),
             "a name beyond what a header has room for",
         ));
-        let archive = folder.path().join("a.tar.gz");
+        let archive = dir.path().join("a.tar.gz");
         std::fs::write(&archive, pack("bundle", &files, Timestamp(1_709_553_600_000)).unwrap()).unwrap();
-        let unpacked = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(folder.path()).output();
+        let unpacked = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(dir.path()).output();
         let Ok(unpacked) = unpacked else {
             writeln!(io::stderr(), "SKIPPED: tar_unpacks_it: no program `tar`").ok();
             return;
         };
         assert!(unpacked.status.success() && unpacked.stderr.is_empty(), "{unpacked:?}");
-        for File { name, text } in &files {
-            assert_eq!(&std::fs::read_to_string(folder.path().join("bundle").join(name)).unwrap(), text);
+        for BundleFile { name, text } in &files {
+            assert_eq!(&std::fs::read_to_string(dir.path().join("bundle").join(name)).unwrap(), text);
         }
     }
 }

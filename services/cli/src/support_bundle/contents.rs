@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 
 use anstream::adapter::strip_str;
-use meridian_access::without_secrets;
-use meridian_check::{Facts, NodeFacts, Report};
+use meridian_access::redact_secrets;
+use meridian_check::{ClusterFacts, NodeFacts, Report};
 use meridian_sdk::v1::{GetNodeResponse, GetTopologyResponse, GetWorldResponse, LogLine};
 use meridian_terminal::moment;
 use meridian_terminal::output::Page;
@@ -14,69 +14,69 @@ use serde_json::{Value, json};
 use crate::{lag, node, shard, top};
 
 /// Width of the text pages, in columns.
-const WIDTH: usize = 160;
+const PAGE_WIDTH: usize = 160;
 
 /// A text file in the bundle.
 #[derive(Debug, PartialEq, Eq)]
-pub struct File {
+pub struct BundleFile {
     /// Path relative to the bundle's directory.
     pub name: String,
     pub text: String,
 }
 
-impl File {
+impl BundleFile {
     /// Creates a file, removing colour codes and any API key secret that ended up in the text by mistake.
     pub fn new(name: impl Into<String>, text: impl AsRef<str>) -> Self {
-        Self { name: name.into(), text: without_secrets(&strip_str(text.as_ref()).to_string()) }
+        Self { name: name.into(), text: redact_secrets(&strip_str(text.as_ref()).to_string()) }
     }
 
     fn json(name: &str, value: &Value) -> Self {
         Self::new(format!("{name}.json"), format!("{value:#}\n"))
     }
 
-    fn both(name: &str, (value, page): (Value, Page)) -> [Self; 2] {
+    fn json_and_text(name: &str, (value, page): (Value, Page)) -> [Self; 2] {
         [Self::json(name, &value), Self::new(format!("{name}.txt"), page.text())]
     }
 }
 
 /// Returns all files of the bundle, with the README first.
-pub fn files(facts: Facts, now: Timestamp, are_names_hidden: bool) -> Vec<File> {
+pub fn build_files(facts: ClusterFacts, now: Timestamp, hide_names: bool) -> Vec<BundleFile> {
     let names = &facts.names;
     let report = Report::new(&facts, &[]);
     let topologies: Vec<GetTopologyResponse> =
         facts.regions.iter().map(|region| region.topology.clone()).collect();
     let mut files = vec![
-        File::new("README.txt", readme(&facts, now, are_names_hidden)),
-        File::json("check", &json!(report)),
-        File::new("check.txt", report.text(names, true)),
-        File::json("world", &world(&facts.world)),
-        File::new("world.txt", top::shown(&facts.world, names, WIDTH).text()),
+        BundleFile::new("README.txt", readme(&facts, now, hide_names)),
+        BundleFile::json("check", &json!(report)),
+        BundleFile::new("check.txt", report.text(names, true)),
+        BundleFile::json("world", &overview_json(&facts.overview)),
+        BundleFile::new("world.txt", top::render(&facts.overview, names, PAGE_WIDTH).text()),
     ];
-    files.extend(File::both("lag", lag::shown(&facts.world)));
-    files.extend(File::both("nodes", node::shown(&topologies, names)));
-    let listed = facts.regions.iter().map(|region| (&region.topology, &region.shards));
-    files.extend(File::both("shards", shard::shown(listed, names)));
-    for NodeFacts { row, told } in facts.nodes {
-        let name = |file: &str| format!("node-{}/{file}", row.id);
-        match told {
-            Ok(told) => {
-                let GetNodeResponse { metrics, log, .. } = &told.answer;
-                files.push(File::new(name("metrics.txt"), metrics));
-                files.push(File::new(name("log.txt"), log_text(log)));
-                let (value, text) = node::show::shown(told.answer, names);
-                files.push(File::json(&name("node"), &value));
-                files.push(File::new(name("node.txt"), text));
+    files.extend(BundleFile::json_and_text("lag", lag::render(&facts.overview)));
+    files.extend(BundleFile::json_and_text("nodes", node::render(&topologies, names)));
+    let shard_lists = facts.regions.iter().map(|region| (&region.topology, &region.shards));
+    files.extend(BundleFile::json_and_text("shards", shard::render(shard_lists, names)));
+    for NodeFacts { info, report: node_report } in facts.nodes {
+        let name = |file: &str| format!("node-{}/{file}", info.id);
+        match node_report {
+            Ok(node_report) => {
+                let GetNodeResponse { metrics, log, .. } = &node_report.response;
+                files.push(BundleFile::new(name("metrics.txt"), metrics));
+                files.push(BundleFile::new(name("log.txt"), log_text(log)));
+                let (value, text) = node::show::render(node_report.response, names);
+                files.push(BundleFile::json(&name("node"), &value));
+                files.push(BundleFile::new(name("node.txt"), text));
             }
-            Err(silence) => files.push(File::new(name("silent.txt"), format!("{silence}\n"))),
+            Err(reason) => files.push(BundleFile::new(name("silent.txt"), format!("{reason}\n"))),
         }
     }
     files
 }
 
-fn readme(facts: &Facts, now: Timestamp, are_names_hidden: bool) -> String {
-    let silent = facts.nodes.iter().filter(|node| node.told.is_err()).map(|node| node.row.id);
-    let silent = facts.names.list(&silent.collect::<Vec<_>>());
-    let streams = if are_names_hidden {
+fn readme(facts: &ClusterFacts, now: Timestamp, hide_names: bool) -> String {
+    let unreported = facts.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.info.id);
+    let unreported = facts.names.labels(&unreported.collect::<Vec<_>>());
+    let streams = if hide_names {
         "Stream names are replaced by IDs, such as stream-17. Logs may still contain the names of \
          deleted streams."
     } else {
@@ -97,20 +97,20 @@ node-N/metrics.txt      the node's Prometheus metrics
 node-N/log.txt          the node's most recent warnings and errors
 node-N/silent.txt       the reason why the node's files could not be collected
 
-Nodes that did not report: {silent}
+Nodes that did not report: {unreported}
 
 The bundle contains host names, addresses and file paths. Its logs identify clients whose requests were rejected.
 {streams}
 The bundle does not contain events, event keys or values, API keys or TLS private keys.
 ",
-        moment::text(now.0),
+        moment::format_utc(now.0),
         env!("CARGO_PKG_VERSION"),
     )
 }
 
 /// Returns the cluster overview as JSON.
-fn world(world: &GetWorldResponse) -> Value {
-    let regions = world.regions.iter().map(|region| {
+fn overview_json(overview: &GetWorldResponse) -> Value {
+    let regions = overview.regions.iter().map(|region| {
         let versions = region.nodes.iter().filter_map(|node| {
             Some((node.node.as_ref()?.id.to_string(), json!(node.usage.as_ref()?.version)))
         });
@@ -127,12 +127,12 @@ fn world(world: &GetWorldResponse) -> Value {
         })
     });
     json!({
-        "cluster": world.cluster_uuid,
-        "environment": world.environment.as_ref().map(|environment| &environment.name),
-        "node": world.node,
-        "at_ms": world.at_ms,
-        "feature_level": world.feature_level,
-        "catalog_voters": world.catalog_voters,
+        "cluster": overview.cluster_uuid,
+        "environment": overview.environment.as_ref().map(|environment| &environment.name),
+        "node": overview.node,
+        "at_ms": overview.at_ms,
+        "feature_level": overview.feature_level,
+        "catalog_voters": overview.catalog_voters,
         "regions": regions.collect::<Vec<_>>(),
     })
 }
@@ -141,7 +141,7 @@ fn log_text(log: &[LogLine]) -> String {
     let mut text = String::new();
     for LogLine { at_ms, level, target, message } in log {
         // Writing to a `String` cannot fail.
-        let _ = writeln!(text, "{} {level:>5} {target}: {message}", moment::text(*at_ms));
+        let _ = writeln!(text, "{} {level:>5} {target}: {message}", moment::format_utc(*at_ms));
     }
     text
 }

@@ -18,7 +18,7 @@ use meridian_terminal::{human, moment, output};
 use meridian_types::{Clock as _, SystemClock, Timestamp};
 use tempfile::NamedTempFile;
 
-use self::stream_names::StreamNames;
+use self::stream_names::NameRedactor;
 
 /// Number of log lines requested from each node. Nodes retain no more than this.
 const LOG_LINES: u32 = 512;
@@ -42,42 +42,42 @@ pub struct Args {
 
 pub async fn run(args: Args) -> Outcome {
     let now = SystemClock.now();
-    let name = format!("meridian-support-{}", moment::text(now.0).replace([':', '-'], ""));
+    let name = format!("meridian-support-{}", moment::format_utc(now.0).replace([':', '-'], ""));
     let file = args.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
     // Fail before querying the nodes instead of afterwards.
     if file.exists() {
-        return Err(is_there(&file));
+        return Err(already_exists(&file));
     }
     let mut facts = gather(&args.target, args.timeout, LOG_LINES).await?;
     if args.hide_names {
-        StreamNames::learn(&args.target, args.timeout).await?.hide(&mut facts);
+        NameRedactor::fetch(&args.target, args.timeout).await?.redact(&mut facts);
     }
-    let files = contents::files(facts, now, args.hide_names);
-    let bytes = write(&file, &name, &files, now)?;
+    let files = contents::build_files(facts, now, args.hide_names);
+    let bytes = write_bundle(&file, &name, &files, now)?;
     output::line(file.display())?;
     eprintln!(
         "meridian: wrote {} in {}; review the bundle before you share it (README.txt lists its contents)",
         human::bytes(bytes),
-        human::counted(files.len() as u64, "file")
+        human::pluralise(files.len() as u64, "file")
     );
     Ok(Exit::Ok)
 }
 
-fn is_there(file: &Path) -> Failure {
+fn already_exists(file: &Path) -> Failure {
     Failure::input(format!("{} already exists; remove it or choose another --file", file.display()))
 }
 
 /// Writes the bundle to a private temporary file, then renames it unless the destination exists. Returns its size.
-fn write(file: &Path, name: &str, files: &[contents::File], now: Timestamp) -> Result<u64, Failure> {
-    let failed = |error: std::io::Error| Failure::input(format!("cannot write {}: {error}", file.display()));
-    let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let bundle = archive::pack(name, files, now).map_err(failed)?;
-    let mut part = NamedTempFile::new_in(folder).map_err(failed)?;
-    part.write_all(&bundle).and_then(|()| part.as_file().sync_all()).map_err(failed)?;
-    match part.persist_noclobber(file) {
+fn write_bundle(file: &Path, name: &str, files: &[contents::BundleFile], now: Timestamp) -> Result<u64, Failure> {
+    let write_error = |error: std::io::Error| Failure::input(format!("cannot write {}: {error}", file.display()));
+    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let bundle = archive::pack(name, files, now).map_err(write_error)?;
+    let mut temp_file = NamedTempFile::new_in(dir).map_err(write_error)?;
+    temp_file.write_all(&bundle).and_then(|()| temp_file.as_file().sync_all()).map_err(write_error)?;
+    match temp_file.persist_noclobber(file) {
         Ok(_) => Ok(bundle.len() as u64),
-        Err(refused) if refused.error.kind() == std::io::ErrorKind::AlreadyExists => Err(is_there(file)),
-        Err(refused) => Err(failed(refused.error)),
+        Err(failure) if failure.error.kind() == std::io::ErrorKind::AlreadyExists => Err(already_exists(file)),
+        Err(failure) => Err(write_error(failure.error)),
     }
 }
 
@@ -89,18 +89,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bundle_is_its_users_alone_and_replaces_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("b.tar.gz");
-        let files = [contents::File::new("a.txt", "text")];
-        let bytes = write(&file, "b", &files, Timestamp(1_000)).unwrap();
-        let about = fs::metadata(&file).unwrap();
-        assert_eq!((about.len(), about.permissions().mode() & 0o777), (bytes, 0o600));
+    fn bundle_is_private_and_never_overwrites() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("b.tar.gz");
+        let files = [contents::BundleFile::new("a.txt", "text")];
+        let bytes = write_bundle(&file, "b", &files, Timestamp(1_000)).unwrap();
+        let metadata = fs::metadata(&file).unwrap();
+        assert_eq!((metadata.len(), metadata.permissions().mode() & 0o777), (bytes, 0o600));
         fs::write(&file, "another's").unwrap();
-        let refused = write(&file, "b", &files, Timestamp(1_000)).unwrap_err();
-        assert!(refused.message.contains("already exists"), "{refused:?}");
+        let failure = write_bundle(&file, "b", &files, Timestamp(1_000)).unwrap_err();
+        assert!(failure.message.contains("already exists"), "{failure:?}");
         assert_eq!(fs::read_to_string(&file).unwrap(), "another's");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing is left beside it");
-        assert!(write(&folder.path().join("no/b.tar.gz"), "b", &files, Timestamp(1_000)).is_err());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left beside it");
+        assert!(write_bundle(&dir.path().join("no/b.tar.gz"), "b", &files, Timestamp(1_000)).is_err());
     }
 }

@@ -8,13 +8,13 @@ pub struct Line(Vec<(Tone, String)>);
 
 impl Line {
     /// Creates a line with a single tone.
-    pub fn of(tone: Tone, text: impl Into<String>) -> Self {
+    pub fn styled(tone: Tone, text: impl Into<String>) -> Self {
         Self(vec![(tone, text.into())])
     }
 
     /// Creates a line without colour.
     pub fn plain(text: impl Into<String>) -> Self {
-        Self::of(Tone::Well, text)
+        Self::styled(Tone::Normal, text)
     }
 
     /// Returns the number of visible characters.
@@ -23,24 +23,24 @@ impl Line {
     }
 
     /// Appends `other` at `column`, or one space after the existing text if that is longer.
-    pub fn at(mut self, column: usize, other: Self) -> Self {
+    pub fn append_at(mut self, column: usize, other: Self) -> Self {
         let (width, is_first) = (self.width(), self.0.is_empty());
-        let space = column.saturating_sub(width).max(usize::from(!is_first));
-        self.0.push((Tone::Well, " ".repeat(space)));
+        let padding = column.saturating_sub(width).max(usize::from(!is_first));
+        self.0.push((Tone::Normal, " ".repeat(padding)));
         self.0.extend(other.0);
         self
     }
 
     /// Renders the line with colours, truncated to `width` characters.
-    pub fn painted(&self, width: usize) -> String {
-        let (mut left, mut text) = (width, String::new());
-        for (at, (tone, part)) in self.0.iter().enumerate() {
+    pub fn render(&self, width: usize) -> String {
+        let (mut remaining, mut text) = (width, String::new());
+        for (index, (tone, part)) in self.0.iter().enumerate() {
             // Drop trailing spaces.
-            let part = if at + 1 == self.0.len() { part.trim_end() } else { part };
-            let shown: String = part.chars().take(left).collect();
-            left -= shown.chars().count();
-            if !shown.is_empty() {
-                text += &tone.paint(shown);
+            let part = if index + 1 == self.0.len() { part.trim_end() } else { part };
+            let visible: String = part.chars().take(remaining).collect();
+            remaining -= visible.chars().count();
+            if !visible.is_empty() {
+                text += &tone.paint(visible);
             }
         }
         text
@@ -52,10 +52,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_stand_in_their_columns_and_are_cut_at_the_edge() {
-        let line = Line::plain("us").at(5, Line::of(Tone::Bad, "größer")).at(8, Line::plain("x "));
-        assert_eq!((line.painted(80), line.width()), ("us   größer x".to_owned(), 14));
-        assert_eq!(line.painted(9), "us   größ");
-        assert_eq!(Line::default().at(3, Line::plain("a")).painted(80), "   a");
+    fn aligns_segments_and_truncates_to_width() {
+        let line = Line::plain("us").append_at(5, Line::styled(Tone::Error, "größer")).append_at(8, Line::plain("x "));
+        assert_eq!((line.render(80), line.width()), ("us   größer x".to_owned(), 14));
+        assert_eq!(line.render(9), "us   größ");
+        assert_eq!(Line::default().append_at(3, Line::plain("a")).render(80), "   a");
     }
 }

@@ -7,7 +7,7 @@ mod screen;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-use meridian_connect::names::Names;
+use meridian_connect::names::NodeNames;
 use meridian_connect::target::Target;
 use meridian_sdk::v1::{GetTopologyResponse, GetWorldResponse};
 use meridian_terminal::colour::Tone;
@@ -20,14 +20,14 @@ use tokio::time::{Instant, MissedTickBehavior, sleep};
 
 use self::line::Line;
 use self::page::page;
-use self::screen::{Screen, width_of_stdout};
-use crate::overview::Overview;
+use self::screen::{Screen, stdout_width};
+use crate::overview::OverviewClient;
 
-const EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without a response after which the screen shows a staleness warning.
-const OLD: Duration = Duration::from_secs(3);
+const STALE_AFTER: Duration = Duration::from_secs(3);
 /// Page width if stdout is not a terminal.
-const WIDTH: usize = 80;
+const DEFAULT_WIDTH: usize = 80;
 
 /// Arguments for `meridian top`.
 #[derive(Debug, clap::Args)]
@@ -43,70 +43,70 @@ pub struct Args {
 }
 
 /// Renders the overview as text of the given width.
-pub fn shown(world: &GetWorldResponse, names: &Names, width: usize) -> Page {
-    let mut shown = Page::default();
-    page(world, names, width).iter().for_each(|line| shown.line(line.painted(usize::MAX)));
-    shown
+pub fn render(cluster: &GetWorldResponse, names: &NodeNames, width: usize) -> Page {
+    let mut output = Page::default();
+    page(cluster, names, width).iter().for_each(|line| output.line(line.render(usize::MAX)));
+    output
 }
 
 /// The most recently fetched overview.
-struct Seen {
-    world: GetWorldResponse,
-    at: Instant,
+struct Snapshot {
+    overview: GetWorldResponse,
+    fetched_at: Instant,
     /// The error of the last failed refresh, or empty.
-    trouble: String,
+    last_error: String,
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let mut overview = Overview::new(&args.target, args.timeout, args.timeout)?;
+    let mut client = OverviewClient::new(&args.target, args.timeout, args.timeout)?;
     // Fetch once before taking over the screen, so that errors are printed normally.
-    let world = overview.by_one().await?;
+    let cluster = client.fetch().await?;
     if args.once || !std::io::stdout().is_terminal() {
-        let names = names(&args.target, &world)?;
-        output::text(shown(&world, &names, width_of_stdout().unwrap_or(WIDTH)).text())?;
+        let names = node_names(&args.target, &cluster)?;
+        output::text(render(&cluster, &names, stdout_width().unwrap_or(DEFAULT_WIDTH)).text())?;
         return Ok(Exit::Ok);
     }
     let signals = Signals::listen()?;
     let mut screen = Screen::open()?;
-    let (seen, mut news) = watch::channel(Seen { world, at: Instant::now(), trouble: String::new() });
-    tokio::spawn(keep_looking(overview, seen));
+    let (snapshot, mut updates) = watch::channel(Snapshot { overview: cluster, fetched_at: Instant::now(), last_error: String::new() });
+    tokio::spawn(poll_overview(client, snapshot));
     loop {
         let lines = {
-            let seen = news.borrow_and_update();
-            let mut lines = page(&seen.world, &names(&args.target, &seen.world)?, screen.width());
-            let age = seen.at.elapsed();
-            if age > OLD {
-                let text = format!("no response for {}: {}", human::about(age), seen.trouble);
-                lines.insert(0, Line::of(Tone::Bad, text));
+            let snapshot = updates.borrow_and_update();
+            let mut lines = page(&snapshot.overview, &node_names(&args.target, &snapshot.overview)?, screen.width());
+            let age = snapshot.fetched_at.elapsed();
+            if age > STALE_AFTER {
+                let text = format!("no response for {}: {}", human::approx_time(age), snapshot.last_error);
+                lines.insert(0, Line::styled(Tone::Error, text));
             }
             lines
         };
         screen.draw(&lines)?;
         tokio::select! {
             exit = signals.wait() => return Ok(exit),
-            () = screen.until_quit() => return Ok(Exit::Ok),
-            _ = news.changed() => {}
-            () = sleep(EVERY) => {}
+            () = screen.wait_for_quit() => return Ok(Exit::Ok),
+            _ = updates.changed() => {}
+            () = sleep(REFRESH_INTERVAL) => {}
         }
     }
 }
 
 /// Fetches the overview every second and publishes it. Never returns.
-async fn keep_looking(mut overview: Overview, seen: watch::Sender<Seen>) {
-    let mut looks = tokio::time::interval(EVERY);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Snapshot>) {
+    let mut ticker = tokio::time::interval(REFRESH_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
-        let looked = overview.by_one().await;
-        seen.send_modify(|seen| match looked {
-            Ok(world) => *seen = Seen { world, at: Instant::now(), trouble: String::new() },
-            Err(failure) => seen.trouble = failure.message.lines().next().unwrap_or_default().to_owned(),
+        ticker.tick().await;
+        let result = client.fetch().await;
+        snapshot.send_modify(|snapshot| match result {
+            Ok(cluster) => *snapshot = Snapshot { overview: cluster, fetched_at: Instant::now(), last_error: String::new() },
+            Err(failure) => snapshot.last_error = failure.message.lines().next().unwrap_or_default().to_owned(),
         });
     }
 }
 
 /// Returns the display names of the overview's nodes.
-fn names(target: &Target, world: &GetWorldResponse) -> Result<Names, Failure> {
-    let nodes = world.regions.iter().flat_map(|region| &region.nodes).filter_map(|node| node.node.clone());
-    target.names(&GetTopologyResponse { nodes: nodes.collect(), ..GetTopologyResponse::default() })
+fn node_names(target: &Target, cluster: &GetWorldResponse) -> Result<NodeNames, Failure> {
+    let nodes = cluster.regions.iter().flat_map(|region| &region.nodes).filter_map(|node| node.node.clone());
+    target.node_names(&GetTopologyResponse { nodes: nodes.collect(), ..GetTopologyResponse::default() })
 }

@@ -2,60 +2,60 @@
 
 use std::time::Duration;
 
-use meridian_connect::names::Names;
-use meridian_node::world::is_known;
+use meridian_connect::names::NodeNames;
+use meridian_node::world::is_backlog_known;
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{AtRisk, GetWorldResponse, NodeUsage, Rate, WorldLink, WorldNode, WorldRegion};
 use meridian_terminal::colour::Tone;
 use meridian_terminal::{human, moment};
 
 use super::line::Line;
-use crate::node::state;
+use crate::node::state_name;
 
 /// Age beyond which a link's status is marked as stale.
-const OLD_MS: u64 = 3_000;
+const STALE_AFTER_MS: u64 = 3_000;
 /// Column at which the first cell of the link matrix starts.
-const CELLS: usize = 12;
-const CELL: usize = 22;
+const MATRIX_START_COLUMN: usize = 12;
+const MIN_CELL_WIDTH: usize = 22;
 
 /// Returns the lines of the page. They fit into `width`, which must be at least 80, unless names or messages are long.
-pub fn page(world: &GetWorldResponse, names: &Names, width: usize) -> Vec<Line> {
-    let mut lines = vec![head(world, names)];
-    lines.extend([Line::default(), regions_head()]);
-    lines.extend(world.regions.iter().flat_map(region));
-    let nodes = world.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
-    let nodes: Vec<Line> = nodes.map(|(region, told)| node(region, told, world.at_ms, names)).collect();
+pub fn page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec<Line> {
+    let mut lines = vec![title_line(overview, names)];
+    lines.extend([Line::default(), regions_header()]);
+    lines.extend(overview.regions.iter().flat_map(region_lines));
+    let nodes = overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
+    let nodes: Vec<Line> = nodes.map(|(region, entry)| node_line(region, entry, overview.at_ms, names)).collect();
     if !nodes.is_empty() {
-        lines.extend([Line::default(), nodes_head()]);
+        lines.extend([Line::default(), nodes_header()]);
         lines.extend(nodes);
     }
-    if !world.links.is_empty() {
+    if !overview.links.is_empty() {
         lines.push(Line::default());
-        let cell = width.saturating_sub(CELLS) / world.regions.len().max(1);
-        lines.extend(if cell >= CELL { matrix(world, cell) } else { list(world) });
+        let cell_width = width.saturating_sub(MATRIX_START_COLUMN) / overview.regions.len().max(1);
+        lines.extend(if cell_width >= MIN_CELL_WIDTH { link_matrix(overview, cell_width) } else { link_list(overview) });
     }
     lines
 }
 
-fn head(world: &GetWorldResponse, names: &Names) -> Line {
-    let name = world.environment.as_ref().map_or("Meridian", |environment| &environment.name);
+fn title_line(overview: &GetWorldResponse, names: &NodeNames) -> Line {
+    let name = overview.environment.as_ref().map_or("Meridian", |environment| &environment.name);
     // Older nodes do not report which node assembled the overview.
-    if world.node == 0 {
+    if overview.node == 0 {
         return Line::plain(name);
     }
-    let (node, region, time) = (names.both(world.node), &world.region, moment::text(world.at_ms));
+    let (node, region, time) = (names.label(overview.node), &overview.region, moment::format_utc(overview.at_ms));
     Line::plain(format!("{name}, as reported by node {node} of region {region} at {time}"))
 }
 
-fn millis(ms: u64) -> String {
-    human::about(Duration::from_millis(ms))
+fn format_millis(ms: u64) -> String {
+    human::approx_time(Duration::from_millis(ms))
 }
 
-fn rate(rate: Option<Rate>) -> String {
+fn format_rate(rate: Option<Rate>) -> String {
     let Some(rate) = rate else { return "?".to_owned() };
     let events = rate.events.round() as u64;
     // Do not show a small non-zero rate as 0.
-    let events = if events == 0 && rate.events > 0.0 { "<1".to_owned() } else { human::short(events) };
+    let events = if events == 0 && rate.events > 0.0 { "<1".to_owned() } else { human::short_count(events) };
     if rate.events == 0.0 {
         "0/s".to_owned()
     } else {
@@ -63,126 +63,126 @@ fn rate(rate: Option<Rate>) -> String {
     }
 }
 
-fn regions_head() -> Line {
-    Line::plain("REGION").at(CELLS, Line::plain("PUBLISHED")).at(36, Line::plain("DATA AT RISK (RPO)"))
+fn regions_header() -> Line {
+    Line::plain("REGION").append_at(MATRIX_START_COLUMN, Line::plain("PUBLISHED")).append_at(36, Line::plain("DATA AT RISK (RPO)"))
 }
 
-fn region(region: &WorldRegion) -> Vec<Line> {
+fn region_lines(region: &WorldRegion) -> Vec<Line> {
     let row =
-        Line::plain(&region.name).at(CELLS, Line::plain(rate(region.published))).at(36, if_lost(region));
+        Line::plain(&region.name).append_at(MATRIX_START_COLUMN, Line::plain(format_rate(region.published))).append_at(36, region_risk(region));
     let at_risk = region.at_risk.filter(|_| region.unreachable.is_empty());
     let unknown = at_risk.map_or(0, |at_risk| at_risk.unknown_shards);
     let unknown = (unknown > 0).then(|| {
-        let text = format!("unknown for {}", human::counted(unknown.into(), "shard"));
-        Line::default().at(36, Line::of(Tone::Unsettled, text))
+        let text = format!("unknown for {}", human::pluralise(unknown.into(), "shard"));
+        Line::default().append_at(36, Line::styled(Tone::Warning, text))
     });
-    let mark = match (region.unreachable.as_str(), region.age_ms) {
+    let notice = match (region.unreachable.as_str(), region.age_ms) {
         ("", _) => None,
-        (why, Some(age)) => Some(format!("  status is {} old: {why}", millis(age))),
-        (why, None) => Some(format!("  no status received: {why}")),
+        (reason, Some(age)) => Some(format!("  status is {} old: {reason}", format_millis(age))),
+        (reason, None) => Some(format!("  no status received: {reason}")),
     };
-    let mark = mark.map(|mark| Line::of(Tone::Bad, mark));
-    [Some(row), unknown, mark].into_iter().flatten().collect()
+    let notice = notice.map(|notice| Line::styled(Tone::Error, notice));
+    [Some(row), unknown, notice].into_iter().flatten().collect()
 }
 
 /// Formats a region's data at risk. It is unknown for an unreachable region, which may have accepted more events or be
 /// lost already.
-fn if_lost(region: &WorldRegion) -> Line {
+fn region_risk(region: &WorldRegion) -> Line {
     match region.at_risk {
-        _ if !region.unreachable.is_empty() => Line::of(Tone::Unsettled, "unknown"),
-        Some(at_risk) => lost(&at_risk),
-        None => Line::of(Tone::Unsettled, "?"),
+        _ if !region.unreachable.is_empty() => Line::styled(Tone::Warning, "unknown"),
+        Some(at_risk) => format_at_risk(&at_risk),
+        None => Line::styled(Tone::Warning, "?"),
     }
 }
 
 /// Formats the number, size and age of the events at risk.
-fn lost(at_risk: &AtRisk) -> Line {
+fn format_at_risk(at_risk: &AtRisk) -> Line {
     let AtRisk { events, bytes, oldest_ms, unknown_shards, age_unknown } = *at_risk;
-    Line::of(
-        Tone::Unsettled,
+    Line::styled(
+        Tone::Warning,
         match (events, unknown_shards) {
             (0, 0) => return Line::plain("0 events"),
             (0, _) => "unknown".to_owned(),
             _ if age_unknown => format!("{}, {}", human::events(events), human::bytes(bytes)),
-            _ => format!("{}, {}, {} old", human::events(events), human::bytes(bytes), millis(oldest_ms)),
+            _ => format!("{}, {}, {} old", human::events(events), human::bytes(bytes), format_millis(oldest_ms)),
         },
     )
 }
 
-fn nodes_head() -> Line {
+fn nodes_header() -> Line {
     let columns =
         [(17, "REGION"), (27, "STATE"), (38, "FULL IN"), (47, "DISK"), (64, "VERSION"), (72, "UPTIME")];
-    columns.into_iter().fold(Line::plain("NODE"), |line, (at, title)| line.at(at, Line::plain(title)))
+    columns.into_iter().fold(Line::plain("NODE"), |line, (position, title)| line.append_at(position, Line::plain(title)))
 }
 
-fn node(region: &WorldRegion, told: &WorldNode, now_ms: u64, names: &Names) -> Line {
-    let node = told.node.clone().unwrap_or_default();
-    let state = match state(&node) {
+fn node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeNames) -> Line {
+    let node = entry.node.clone().unwrap_or_default();
+    let state = match state_name(&node) {
         "live" => Line::plain("live"),
-        bad @ ("dead" | "cut off") => Line::of(Tone::Bad, bad),
-        "unknown" => Line::of(Tone::Unsettled, "?"),
-        other => Line::of(Tone::Unsettled, other),
+        bad @ ("dead" | "cut off") => Line::styled(Tone::Error, bad),
+        "unknown" => Line::styled(Tone::Warning, "?"),
+        other => Line::styled(Tone::Warning, other),
     };
-    let line = Line::plain(names.both(node.id)).at(17, Line::plain(&region.name)).at(27, state);
-    let Some(usage) = &told.usage else { return line };
-    let runs_for = millis(now_ms.saturating_sub(usage.started_at_ms));
+    let line = Line::plain(names.label(node.id)).append_at(17, Line::plain(&region.name)).append_at(27, state);
+    let Some(usage) = &entry.usage else { return line };
+    let uptime = format_millis(now_ms.saturating_sub(usage.started_at_ms));
     let NodeUsage { disk_bytes, disk_free_bytes, full_in_ms, .. } = *usage;
     let used = 100 - disk_free_bytes.saturating_mul(100) / disk_bytes.max(1);
-    let tone = if used >= 90 { Tone::Bad } else { Tone::Well };
-    let disk = Line::of(tone, format!("{used}% of {}", human::bytes(disk_bytes)));
+    let tone = if used >= 90 { Tone::Error } else { Tone::Normal };
+    let disk = Line::styled(tone, format!("{used}% of {}", human::bytes(disk_bytes)));
     // Urgent columns come first, because a narrow terminal cuts off the rest.
-    line.at(38, Line::plain(full_in_ms.map_or_else(|| "-".to_owned(), millis)))
-        .at(47, disk)
-        .at(64, Line::plain(&usage.version))
-        .at(72, Line::plain(runs_for))
+    line.append_at(38, Line::plain(full_in_ms.map_or_else(|| "-".to_owned(), format_millis)))
+        .append_at(47, disk)
+        .append_at(64, Line::plain(&usage.version))
+        .append_at(72, Line::plain(uptime))
 }
 
 /// Returns a link's state as a coloured label.
-fn word(link: &WorldLink) -> Line {
-    let (tone, word) = match link.state() {
-        State::Live => (Tone::Well, "live"),
-        State::CatchingUp => (Tone::Unsettled, "catching up"),
-        State::Relayed => (Tone::Unsettled, "relayed"),
-        State::Connecting => (Tone::Unsettled, "connecting"),
-        State::Unspecified => (Tone::Unsettled, "unknown"),
-        State::Stalled => (Tone::Bad, "stalled"),
-        State::Faulted => (Tone::Bad, "faulted"),
-        State::Unreachable => (Tone::Bad, "unreachable"),
+fn state_label(link: &WorldLink) -> Line {
+    let (tone, label) = match link.state() {
+        State::Live => (Tone::Normal, "live"),
+        State::CatchingUp => (Tone::Warning, "catching up"),
+        State::Relayed => (Tone::Warning, "relayed"),
+        State::Connecting => (Tone::Warning, "connecting"),
+        State::Unspecified => (Tone::Warning, "unknown"),
+        State::Stalled => (Tone::Error, "stalled"),
+        State::Faulted => (Tone::Error, "faulted"),
+        State::Unreachable => (Tone::Error, "unreachable"),
     };
-    Line::of(tone, word)
+    Line::styled(tone, label)
 }
 
 /// Formats the number of missing events and the age of the oldest.
-fn missing(link: &WorldLink) -> (String, String) {
-    let Some(told) = &link.link else { return ("?".to_owned(), "?".to_owned()) };
-    let backlog = told.backlog.unwrap_or_default();
-    let is_least = told.region == link.reported_by;
-    match (backlog.events, is_known(told)) {
+fn backlog_text(link: &WorldLink) -> (String, String) {
+    let Some(status) = &link.link else { return ("?".to_owned(), "?".to_owned()) };
+    let backlog = status.backlog.unwrap_or_default();
+    let is_lower_bound = status.region == link.reported_by;
+    match (backlog.events, is_backlog_known(status)) {
         (0, true) => ("0".to_owned(), "-".to_owned()),
-        (events, true) if backlog.age_unknown => (human::short(events), "?".to_owned()),
-        (events, true) => (human::short(events), millis(backlog.oldest_ms)),
-        (events, false) if events > 0 && is_least => (format!("{}+", human::short(events)), "?".to_owned()),
+        (events, true) if backlog.age_unknown => (human::short_count(events), "?".to_owned()),
+        (events, true) => (human::short_count(events), format_millis(backlog.oldest_ms)),
+        (events, false) if events > 0 && is_lower_bound => (format!("{}+", human::short_count(events)), "?".to_owned()),
         (_, false) => ("?".to_owned(), "?".to_owned()),
     }
 }
 
 /// Lays out the links with one row per origin and one column per destination.
-fn matrix(world: &GetWorldResponse, cell: usize) -> Vec<Line> {
-    let column = |at: usize| CELLS + at * cell;
-    let head = world.regions.iter().enumerate().fold(Line::plain("FROM"), |line, (at, region)| {
-        line.at(column(at), Line::plain(format!("TO {}", region.name)))
+fn link_matrix(overview: &GetWorldResponse, cell_width: usize) -> Vec<Line> {
+    let column = |position: usize| MATRIX_START_COLUMN + position * cell_width;
+    let header = overview.regions.iter().enumerate().fold(Line::plain("FROM"), |line, (position, region)| {
+        line.append_at(column(position), Line::plain(format!("TO {}", region.name)))
     });
-    let mut lines = vec![head];
-    for origin in &world.regions {
+    let mut lines = vec![header];
+    for origin in &overview.regions {
         let mut rows = vec![Line::plain(&origin.name)];
-        for (at, region) in world.regions.iter().enumerate() {
-            let is_this = |link: &&WorldLink| link.origin == origin.name && link.region == region.name;
-            let told = world.links.iter().find(is_this).map(in_cell).unwrap_or_default();
-            for (number, told) in told.into_iter().enumerate() {
+        for (position, region) in overview.regions.iter().enumerate() {
+            let is_match = |link: &&WorldLink| link.origin == origin.name && link.region == region.name;
+            let cell_text = overview.links.iter().find(is_match).map(link_cell).unwrap_or_default();
+            for (number, cell_text) in cell_text.into_iter().enumerate() {
                 if rows.len() == number {
                     rows.push(Line::default());
                 }
-                rows[number] = std::mem::take(&mut rows[number]).at(column(at), told);
+                rows[number] = std::mem::take(&mut rows[number]).append_at(column(position), cell_text);
             }
         }
         lines.extend(rows);
@@ -190,45 +190,45 @@ fn matrix(world: &GetWorldResponse, cell: usize) -> Vec<Line> {
     lines
 }
 
-fn in_cell(link: &WorldLink) -> Vec<Line> {
-    let mut lines = vec![word(link)];
-    let (events, oldest) = missing(link);
+fn link_cell(link: &WorldLink) -> Vec<Line> {
+    let mut lines = vec![state_label(link)];
+    let (events, oldest) = backlog_text(link);
     lines.push(Line::plain(match events.as_str() {
         "0" => "0 behind".to_owned(),
         "?" => "? behind".to_owned(),
         _ => format!("{events} behind, {oldest}"),
     }));
-    if link.age_ms > OLD_MS {
-        lines.push(Line::of(Tone::Bad, format!("{} ago", millis(link.age_ms))));
+    if link.age_ms > STALE_AFTER_MS {
+        lines.push(Line::styled(Tone::Error, format!("{} ago", format_millis(link.age_ms))));
     } else if link.rate.is_some() {
-        lines.push(Line::plain(rate(link.rate)));
+        lines.push(Line::plain(format_rate(link.rate)));
     }
     if let Some(ms) = link.caught_up_in_ms {
-        lines.push(Line::plain(format!("caught up in {}", millis(ms))));
+        lines.push(Line::plain(format!("caught up in {}", format_millis(ms))));
     }
     lines
 }
 
 /// Lays out one line per link, for when the matrix would be too wide.
-fn list(world: &GetWorldResponse) -> Vec<Line> {
+fn link_list(overview: &GetWorldResponse) -> Vec<Line> {
     let columns = [(22, "STATE"), (35, "BEHIND"), (43, "OLDEST"), (51, "RATE"), (71, "ETA")];
-    let head =
-        columns.into_iter().fold(Line::plain("LINK"), |line, (at, title)| line.at(at, Line::plain(title)));
+    let header =
+        columns.into_iter().fold(Line::plain("LINK"), |line, (position, title)| line.append_at(position, Line::plain(title)));
     let row = |link: &WorldLink| {
-        let (events, oldest) = missing(link);
-        let level = link.caught_up_in_ms.map_or_else(|| "-".to_owned(), millis);
-        let arrives = match link.age_ms {
-            age if age > OLD_MS => Line::of(Tone::Bad, format!("{} ago", millis(age))),
-            _ => Line::plain(rate(link.rate)),
+        let (events, oldest) = backlog_text(link);
+        let eta = link.caught_up_in_ms.map_or_else(|| "-".to_owned(), format_millis);
+        let rate = match link.age_ms {
+            age if age > STALE_AFTER_MS => Line::styled(Tone::Error, format!("{} ago", format_millis(age))),
+            _ => Line::plain(format_rate(link.rate)),
         };
         Line::plain(format!("{} -> {}", link.origin, link.region))
-            .at(22, word(link))
-            .at(35, Line::plain(events))
-            .at(43, Line::plain(oldest))
-            .at(51, arrives)
-            .at(71, Line::plain(level))
+            .append_at(22, state_label(link))
+            .append_at(35, Line::plain(events))
+            .append_at(43, Line::plain(oldest))
+            .append_at(51, rate)
+            .append_at(71, Line::plain(eta))
     };
-    std::iter::once(head).chain(world.links.iter().map(row)).collect()
+    std::iter::once(header).chain(overview.links.iter().map(row)).collect()
 }
 
 #[cfg(test)]
@@ -237,7 +237,7 @@ mod tests {
 
     use super::*;
 
-    fn region_of(id: u32, name: &str) -> WorldRegion {
+    fn sample_region(id: u32, name: &str) -> WorldRegion {
         let node = Node { id, region: name.into(), live: Some(true), ..Node::default() };
         let usage = NodeUsage {
             version: "1.2.3".into(),
@@ -263,7 +263,7 @@ mod tests {
         }
     }
 
-    fn world_of(names: &[&str]) -> GetWorldResponse {
+    fn sample_overview(names: &[&str]) -> GetWorldResponse {
         let link = |origin: &str, region: &str| WorldLink {
             origin: origin.into(),
             region: region.into(),
@@ -285,30 +285,30 @@ mod tests {
             node: 1,
             region: names[0].into(),
             at_ms: 1_709_553_600_000 + 5 * 3_600_000,
-            regions: names.iter().zip(1..).map(|(name, id)| region_of(id, name)).collect(),
+            regions: names.iter().zip(1..).map(|(name, id)| sample_region(id, name)).collect(),
             links: pairs.filter(|(one, other)| one != other).map(|(one, other)| link(one, other)).collect(),
             ..GetWorldResponse::default()
         }
     }
 
-    fn text(world: &GetWorldResponse, width: usize) -> Vec<String> {
-        page(world, &Names::default(), width).iter().map(|line| line.painted(usize::MAX)).collect()
+    fn render_lines(overview: &GetWorldResponse, width: usize) -> Vec<String> {
+        page(overview, &NodeNames::default(), width).iter().map(|line| line.render(usize::MAX)).collect()
     }
 
     #[test]
-    fn it_fits_into_80_columns_whatever_the_numbers() {
+    fn fits_80_columns_with_large_numbers() {
         for names in [&["us"][..], &["us", "eu"], &["us", "eu", "ap"], &["us", "eu", "ap", "sa", "af"]] {
-            for line in text(&world_of(names), 80) {
+            for line in render_lines(&sample_overview(names), 80) {
                 assert!(line.chars().count() <= 80, "{}: {line}", line.chars().count());
             }
         }
     }
 
     #[test]
-    fn three_regions_are_a_matrix_and_more_a_list_unless_there_is_room() {
-        let mut world = world_of(&["us", "eu", "ap"]);
-        world.links[0] = WorldLink { caught_up_in_ms: None, ..world.links[0].clone() };
-        let lines = text(&world, 80);
+    fn uses_matrix_only_if_it_fits() {
+        let mut overview = sample_overview(&["us", "eu", "ap"]);
+        overview.links[0] = WorldLink { caught_up_in_ms: None, ..overview.links[0].clone() };
+        let lines = render_lines(&overview, 80);
         let from = lines.iter().position(|line| line.starts_with("FROM")).unwrap();
         assert_eq!(
             lines[from..from + 5],
@@ -320,32 +320,32 @@ mod tests {
                 "                                                        caught up in 118 min",
             ]
         );
-        let five = world_of(&["us", "eu", "ap", "sa", "af"]);
+        let five = sample_overview(&["us", "eu", "ap", "sa", "af"]);
         assert!(
-            text(&five, 80).iter().any(|line| line.starts_with("eu -> us              catching up  99.9M"))
+            render_lines(&five, 80).iter().any(|line| line.starts_with("eu -> us              catching up  99.9M"))
         );
-        assert!(text(&five, 160).iter().any(|line| line.starts_with("FROM")));
+        assert!(render_lines(&five, 160).iter().any(|line| line.starts_with("FROM")));
     }
 
     #[test]
-    fn what_is_old_is_marked_and_what_is_not_known_is_no_number() {
-        let mut world = world_of(&["us", "eu"]);
-        let eu = &mut world.regions[1];
+    fn marks_stale_and_unknown_values() {
+        let mut overview = sample_overview(&["us", "eu"]);
+        let eu = &mut overview.regions[1];
         (eu.unreachable, eu.age_ms) = ("node 2: refused".into(), Some(65_000));
         eu.at_risk =
             Some(AtRisk { events: 7, bytes: 70, oldest_ms: 2_000, unknown_shards: 3, age_unknown: false });
-        (world.links[0].state, world.links[0].age_ms) = (State::Unreachable.into(), 65_000);
-        world.links[1].link.as_mut().unwrap().known = Some(false);
-        world.links[1].rate = None;
-        let text = text(&world, 80).join("\n");
+        (overview.links[0].state, overview.links[0].age_ms) = (State::Unreachable.into(), 65_000);
+        overview.links[1].link.as_mut().unwrap().known = Some(false);
+        overview.links[1].rate = None;
+        let text = render_lines(&overview, 80).join("\n");
         for part in
             [" unknown\n", "\n  status is 65 s old: node 2: refused\n", "unreachable", "65 s ago", "? behind"]
         {
             assert!(text.contains(part), "{part:?} in\n{text}");
         }
-        world.regions[1] =
+        overview.regions[1] =
             WorldRegion { name: "eu".into(), unreachable: "refused".into(), ..WorldRegion::default() };
-        let text = page(&world, &Names::default(), 80);
-        assert!(text.iter().any(|line| line.painted(80) == "  no status received: refused"));
+        let text = page(&overview, &NodeNames::default(), 80);
+        assert!(text.iter().any(|line| line.render(80) == "  no status received: refused"));
     }
 }

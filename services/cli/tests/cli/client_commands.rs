@@ -39,57 +39,57 @@ fn run(args: &[&str]) -> Output {
 }
 
 /// Runs a command with `--endpoint` set to `server`.
-fn at(server: &FakeServer, args: &[&str]) -> Output {
+fn run_against(server: &FakeServer, args: &[&str]) -> Output {
     let endpoint = server.endpoint();
     run(&[args, &["--endpoint", endpoint.as_str()]].concat())
 }
 
-fn code(output: &Output) -> i32 {
+fn exit_code(output: &Output) -> i32 {
     output.status.code().unwrap()
 }
 
-fn out(output: &Output) -> String {
+fn stdout(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
-fn err(output: &Output) -> String {
+fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }
 
-fn json(output: &Output) -> Value {
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", err(output)))
+fn stdout_json(output: &Output) -> Value {
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", stderr(output)))
 }
 
-fn file(folder: &TempDir, name: &str, bytes: impl AsRef<[u8]>) -> PathBuf {
-    let path = folder.path().join(name);
+fn write_file(dir: &TempDir, name: &str, bytes: impl AsRef<[u8]>) -> PathBuf {
+    let path = dir.path().join(name);
     std::fs::write(&path, bytes).unwrap();
     path
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn lines(count: usize) -> Vec<String> {
+fn sample_lines(count: usize) -> Vec<String> {
     (0..count).map(|n| format!("{{\"n\":{n},  \"plane\":\"N{}\"}}", n % 13)).collect()
 }
 
-fn stored(server: &FakeServer, partitions: u32) -> usize {
+fn stored_events(server: &FakeServer, partitions: u32) -> usize {
     (0..partitions).map(|partition| server.read(partition).len()).sum()
 }
 
-fn wait_until(what: &str, so: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !so() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "{what}");
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let started_at = Instant::now();
+    while !condition() {
+        assert!(started_at.elapsed() < Duration::from_secs(20), "{description}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// A running command that is killed if the test fails before it exits.
-struct Running(Option<Child>);
+struct RunningCommand(Option<Child>);
 
-impl Running {
+impl RunningCommand {
     fn start(mut command: Command) -> Self {
         Self(Some(command.spawn().unwrap()))
     }
@@ -108,12 +108,12 @@ impl Running {
         assert!(Command::new("sh").args(kill).status().unwrap().success());
     }
 
-    fn end(mut self) -> Output {
+    fn wait(mut self) -> Output {
         self.0.take().unwrap().wait_with_output().unwrap()
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         if let Some(mut child) = self.0.take() {
             let _ = child.kill();
@@ -123,54 +123,54 @@ impl Drop for Running {
 }
 
 #[test]
-fn whoever_waits_for_events_ends_when_nobody_reads_on() {
+fn idle_consumer_exits_when_stdout_closes() {
     let server = FakeServer::start(1, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "events.ndjson", "{}\n");
-    assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "events.ndjson", "{}\n");
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let endpoint = server.endpoint();
-    let mut consuming = Running::start(command(&["consume", "s", "--endpoint", endpoint.as_str()]));
+    let mut consuming = RunningCommand::start(command(&["consume", "s", "--endpoint", endpoint.as_str()]));
     let mut first = String::new();
     // Read one line and close the pipe, like `head -1`.
     BufReader::new(consuming.child().stdout.take().unwrap()).read_line(&mut first).unwrap();
     assert_eq!(first, "{}\n");
-    assert_eq!(code(&consuming.end()), 0);
+    assert_eq!(exit_code(&consuming.wait()), 0);
 }
 
 #[test]
-fn what_is_published_is_consumed_byte_for_byte() {
+fn published_events_are_consumed_unchanged() {
     let server = FakeServer::start(1, 3);
-    let folder = TempDir::new().unwrap();
-    let lines = lines(5000);
+    let dir = TempDir::new().unwrap();
+    let lines = sample_lines(5000);
     let mut gz = GzEncoder::new(Vec::new(), Compression::fast());
     gz.write_all(lines.join("\n").as_bytes()).unwrap();
-    let path = file(&folder, "events.ndjson.gz", gz.finish().unwrap());
+    let path = write_file(&dir, "events.ndjson.gz", gz.finish().unwrap());
 
-    let published = at(&server, &["publish", "s", "--file", text(&path), "--key-field", "plane", "--json"]);
-    assert_eq!(code(&published), 0, "{}", err(&published));
-    let summary = json(&published);
+    let published = run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "plane", "--json"]);
+    assert_eq!(exit_code(&published), 0, "{}", stderr(&published));
+    let summary = stdout_json(&published);
     assert_eq!(summary["events"], 5000);
     assert_eq!(summary["through_line"], 5000);
     assert!(summary["ack_ms"]["p99"].as_f64().unwrap() >= summary["ack_ms"]["p50"].as_f64().unwrap());
 
-    let plain = at(&server, &["consume", "s", "--until-caught-up"]);
-    assert_eq!(code(&plain), 0, "{}", err(&plain));
-    let (mut got, mut sent) = (out(&plain).lines().map(str::to_owned).collect::<Vec<_>>(), lines);
-    got.sort();
+    let plain = run_against(&server, &["consume", "s", "--until-caught-up"]);
+    assert_eq!(exit_code(&plain), 0, "{}", stderr(&plain));
+    let (mut received, mut sent) = (stdout(&plain).lines().map(str::to_owned).collect::<Vec<_>>(), lines);
+    received.sort();
     sent.sort();
-    assert_eq!(got, sent);
+    assert_eq!(received, sent);
 
-    let latest = at(&server, &["consume", "s", "--until-latest"]);
-    assert_eq!(code(&latest), 0, "{}", err(&latest));
-    let mut up_to_latest: Vec<String> = out(&latest).lines().map(str::to_owned).collect();
+    let latest = run_against(&server, &["consume", "s", "--until-latest"]);
+    assert_eq!(exit_code(&latest), 0, "{}", stderr(&latest));
+    let mut up_to_latest: Vec<String> = stdout(&latest).lines().map(str::to_owned).collect();
     up_to_latest.sort();
-    assert_eq!(up_to_latest, got, "all that was acknowledged");
-    let at_the_end = at(&server, &["consume", "s", "--until-latest", "--from", "end"]);
-    assert_eq!((code(&at_the_end), out(&at_the_end)), (0, String::new()), "{}", err(&at_the_end));
+    assert_eq!(up_to_latest, received, "all that was acknowledged");
+    let at_the_end = run_against(&server, &["consume", "s", "--until-latest", "--from", "end"]);
+    assert_eq!((exit_code(&at_the_end), stdout(&at_the_end)), (0, String::new()), "{}", stderr(&at_the_end));
 
-    let rows = at(&server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
+    let rows = run_against(&server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
     let mut offsets = [0u64; 3];
-    for row in out(&rows).lines() {
+    for row in stdout(&rows).lines() {
         let row: Value = serde_json::from_str(row).unwrap();
         let partition = row["partition"].as_u64().unwrap() as usize;
         assert_eq!(row["offset"], offsets[partition], "each lane in order");
@@ -183,59 +183,59 @@ fn what_is_published_is_consumed_byte_for_byte() {
 }
 
 #[test]
-fn a_broken_line_is_named_and_what_came_before_it_is_published() {
+fn publishes_up_to_invalid_line_and_reports_it() {
     let server = FakeServer::start(2, 2);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", "{\"a\":1}\n\n{\"a\":2}\n{\"a\":\n{\"a\":4}\n");
-    let output = at(&server, &["publish", "s", "--file", text(&path)]);
-    assert_eq!(code(&output), 2);
-    assert!(err(&output).contains("line 4: invalid JSON"), "{}", err(&output));
-    assert!(err(&output).contains("2 events acknowledged, including all up to line 3"), "{}", err(&output));
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", "{\"a\":1}\n\n{\"a\":2}\n{\"a\":\n{\"a\":4}\n");
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&path)]);
+    assert_eq!(exit_code(&output), 2);
+    assert!(stderr(&output).contains("line 4: invalid JSON"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("2 events acknowledged, including all up to line 3"), "{}", stderr(&output));
     assert!(
-        err(&output).contains("resume with --skip 2, or skip this event with --skip 3"),
+        stderr(&output).contains("resume with --skip 2, or skip this event with --skip 3"),
         "{}",
-        err(&output)
+        stderr(&output)
     );
-    assert_eq!(stored(&server, 2), 2);
+    assert_eq!(stored_events(&server, 2), 2);
 
     let large = format!("1\n\"{}\"\n", "x".repeat(1 << 20));
-    let path = file(&folder, "large.ndjson", large);
-    let output = at(&server, &["publish", "s", "--file", text(&path)]);
-    assert_eq!(code(&output), 2);
+    let path = write_file(&dir, "large.ndjson", large);
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&path)]);
+    assert_eq!(exit_code(&output), 2);
     assert!(
-        err(&output).contains("line 2: event exceeds the size limit of 1048576 bytes"),
+        stderr(&output).contains("line 2: event exceeds the size limit of 1048576 bytes"),
         "{}",
-        err(&output)
+        stderr(&output)
     );
 
-    let path = file(&folder, "key.ndjson", "{\"k\":1}\n{\"k\":[]}\n");
-    let output = at(&server, &["publish", "s", "--file", text(&path), "--key-field", "k"]);
-    assert_eq!(code(&output), 2);
-    assert!(err(&output).contains("line 2: field \"k\" cannot be used as a key"), "{}", err(&output));
-    assert_eq!(stored(&server, 2), 4);
+    let path = write_file(&dir, "key.ndjson", "{\"k\":1}\n{\"k\":[]}\n");
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "k"]);
+    assert_eq!(exit_code(&output), 2);
+    assert!(stderr(&output).contains("line 2: field \"k\" cannot be used as a key"), "{}", stderr(&output));
+    assert_eq!(stored_events(&server, 2), 4);
 }
 
 #[test]
-fn after_a_broken_line_one_goes_on_without_doubles() {
+fn skip_resumes_without_duplicates() {
     let server = FakeServer::start(13, 1);
-    let folder = TempDir::new().unwrap();
-    let broken = file(&folder, "broken.ndjson", "1\n\n2\n{\"a\":\n4\n5\n");
-    let mended = file(&folder, "mended.ndjson", "1\n\n2\n3\n4\n5\n");
-    assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&broken)])), 2);
-    let output = at(&server, &["publish", "s", "--file", text(&mended), "--skip", "2"]);
-    assert_eq!(code(&output), 0, "{}", err(&output));
-    assert_eq!(out(&at(&server, &["consume", "s", "--until-caught-up"])), "1\n2\n3\n4\n5\n");
-    let output = at(&server, &["publish", "s", "--file", text(&broken), "--skip", "3"]);
-    assert_eq!(code(&output), 0, "{}", err(&output));
-    assert_eq!(out(&at(&server, &["consume", "s", "--until-caught-up"])), "1\n2\n3\n4\n5\n4\n5\n");
+    let dir = TempDir::new().unwrap();
+    let broken = write_file(&dir, "broken.ndjson", "1\n\n2\n{\"a\":\n4\n5\n");
+    let fixed = write_file(&dir, "mended.ndjson", "1\n\n2\n3\n4\n5\n");
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&broken)])), 2);
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&fixed), "--skip", "2"]);
+    assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
+    assert_eq!(stdout(&run_against(&server, &["consume", "s", "--until-caught-up"])), "1\n2\n3\n4\n5\n");
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&broken), "--skip", "3"]);
+    assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
+    assert_eq!(stdout(&run_against(&server, &["consume", "s", "--until-caught-up"])), "1\n2\n3\n4\n5\n4\n5\n");
 }
 
 /// Parses event rows and removes their position fields.
-fn events(rows: &str) -> Vec<Value> {
+fn without_positions(rows: &str) -> Vec<Value> {
     let event = |row: &str| {
         let mut row: Value = serde_json::from_str(row).unwrap();
-        for place in ["partition", "origin", "offset", "hlc"] {
-            assert!(row.as_object_mut().unwrap().remove(place).is_some(), "{row}");
+        for field in ["partition", "origin", "offset", "hlc"] {
+            assert!(row.as_object_mut().unwrap().remove(field).is_some(), "{row}");
         }
         row
     };
@@ -243,428 +243,428 @@ fn events(rows: &str) -> Vec<Value> {
 }
 
 #[test]
-fn what_is_printed_with_its_metadata_is_published_as_the_same_events() {
+fn metadata_output_round_trips_through_publish() {
     let (server, other) = (FakeServer::start(14, 1), FakeServer::start(15, 1));
-    let folder = TempDir::new().unwrap();
+    let dir = TempDir::new().unwrap();
     let written = r#"{"key":"a","value":null,"timestamp":1709553600000}
 {"key_base64":"/w==","value_base64":"AP8=","timestamp":"2024-03-04T12:00:00.001Z"}
 {"value":{"n": 1},"timestamp":5,"headers":[{"name":"h","value":"1"},{"name":"h","value":null},{"name":"","value_base64":"/w=="}]}
 {"value":"text\nof two lines","timestamp":0}
 "#;
-    let path = file(&folder, "written.ndjson", written);
-    let output = at(&server, &["publish", "s", "--file", text(&path), "--with-metadata"]);
-    assert_eq!(code(&output), 0, "{}", err(&output));
-    let printed = at(&server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
-    assert_eq!(events(&out(&printed))[0]["value"], Value::Null);
-    let path = file(&folder, "printed.ndjson", &printed.stdout);
-    let output = at(&other, &["publish", "s", "--file", text(&path)]);
-    assert_eq!(code(&output), 0, "{}", err(&output));
-    assert!(err(&output).contains("their keys, timestamps and headers are preserved"), "{}", err(&output));
-    let again = at(&other, &["consume", "s", "--until-caught-up", "--with-metadata"]);
-    assert_eq!(events(&out(&again)).len(), 4);
-    assert_eq!(events(&out(&again)), events(&out(&printed)));
+    let path = write_file(&dir, "written.ndjson", written);
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--with-metadata"]);
+    assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
+    let printed = run_against(&server, &["consume", "s", "--until-caught-up", "--with-metadata"]);
+    assert_eq!(without_positions(&stdout(&printed))[0]["value"], Value::Null);
+    let path = write_file(&dir, "printed.ndjson", &printed.stdout);
+    let output = run_against(&other, &["publish", "s", "--file", path_str(&path)]);
+    assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
+    assert!(stderr(&output).contains("their keys, timestamps and headers are preserved"), "{}", stderr(&output));
+    let repeated = run_against(&other, &["consume", "s", "--until-caught-up", "--with-metadata"]);
+    assert_eq!(without_positions(&stdout(&repeated)).len(), 4);
+    assert_eq!(without_positions(&stdout(&repeated)), without_positions(&stdout(&printed)));
 }
 
 #[test]
-fn a_time_and_headers_come_with_an_event_and_reading_from_a_time_gives_nothing_older() {
+fn publishes_timestamps_and_consumes_from_time() {
     let server = FakeServer::start(16, 1);
-    let folder = TempDir::new().unwrap();
+    let dir = TempDir::new().unwrap();
     let rows: Vec<String> =
         (0..24).map(|hour| format!("{{\"at\":\"2026-03-02T{hour:02}:00:00Z\"}}")).collect();
     // Publish the events out of time order, in a single batch.
     let shuffled: Vec<&str> = (0..24).map(|n| rows[n * 7 % 24].as_str()).collect();
-    let path = file(&folder, "hours.json", format!("[{}]", shuffled.join(",")));
-    let args = ["publish", "s", "--file", text(&path), "--time-field", "at", "--header", "by=hand"];
-    let output = at(&server, &args);
-    assert_eq!(code(&output), 0, "{}", err(&output));
+    let path = write_file(&dir, "hours.json", format!("[{}]", shuffled.join(",")));
+    let args = ["publish", "s", "--file", path_str(&path), "--time-field", "at", "--header", "by=hand"];
+    let output = run_against(&server, &args);
+    assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     for noon in ["2026-03-02T12:00:00Z", "2026-03-02 12:00", "1772452800", "1772452800000"] {
-        let output = at(&server, &["consume", "s", "--until-caught-up", "--from", noon]);
-        let printed = out(&output);
+        let output = run_against(&server, &["consume", "s", "--until-caught-up", "--from", noon]);
+        let printed = stdout(&output);
         let mut read: Vec<&str> = printed.lines().collect();
         read.sort_unstable();
-        assert_eq!(read, rows[12..], "{noon}: {}", err(&output));
+        assert_eq!(read, rows[12..], "{noon}: {}", stderr(&output));
     }
     let row =
-        at(&server, &["consume", "s", "--limit", "1", "--with-metadata", "--from", "2026-03-02T23:00:00Z"]);
-    assert_eq!(json(&row)["timestamp"], 1_772_492_400_000_u64);
-    assert_eq!(json(&row)["headers"][0]["name"], "by");
-    let now = at(&server, &["consume", "s", "--until-caught-up", "--from", "+1h"]);
-    assert_eq!((code(&now), out(&now)), (0, String::new()), "{}", err(&now));
+        run_against(&server, &["consume", "s", "--limit", "1", "--with-metadata", "--from", "2026-03-02T23:00:00Z"]);
+    assert_eq!(stdout_json(&row)["timestamp"], 1_772_492_400_000_u64);
+    assert_eq!(stdout_json(&row)["headers"][0]["name"], "by");
+    let now = run_against(&server, &["consume", "s", "--until-caught-up", "--from", "+1h"]);
+    assert_eq!((exit_code(&now), stdout(&now)), (0, String::new()), "{}", stderr(&now));
 }
 
 #[test]
-fn ctrl_c_says_what_was_acknowledged() {
+fn ctrl_c_reports_acknowledged_events() {
     let server = FakeServer::start(3, 1);
     let endpoint = server.endpoint();
     let mut publish = command(&["publish", "s", "--file", "-", "--endpoint", &endpoint]);
     publish.stdin(Stdio::piped());
-    let mut publishing = Running::start(publish);
+    let mut publishing = RunningCommand::start(publish);
     let mut stdin = publishing.child().stdin.take().unwrap();
     stdin.write_all(b"1\n2\n3\n").unwrap();
-    wait_until("three lines are stored while stdin is open", || stored(&server, 1) == 3);
+    wait_until("three lines are stored while stdin is open", || stored_events(&server, 1) == 3);
     server.faults(Faults { mute: true, ..Faults::default() });
     stdin.write_all(b"4\n").unwrap();
     wait_until("the fourth line is sent", || server.control.lock().unanswered > 0);
     publishing.interrupt();
-    let output = publishing.end();
-    assert_eq!(code(&output), 130, "{}", err(&output));
-    let said = "interrupted; 3 events acknowledged, including all up to line 3; \
+    let output = publishing.wait();
+    assert_eq!(exit_code(&output), 130, "{}", stderr(&output));
+    let expected = "interrupted; 3 events acknowledged, including all up to line 3; \
                 1 event sent but not acknowledged, and possibly stored";
-    assert!(err(&output).contains(said), "{}", err(&output));
+    assert!(stderr(&output).contains(expected), "{}", stderr(&output));
 }
 
 #[test]
-fn publishing_goes_on_over_a_nodes_death() {
+fn publish_survives_node_restart() {
     let mut server = FakeServer::start(4, 2);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", lines(3000).join("\n"));
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", sample_lines(3000).join("\n"));
     let endpoint = server.endpoint();
-    let args = ["publish", "s", "--file", text(&path), "--rate", "2000", "--key-field", "plane"];
-    let publishing = Running::start(command(&[&args[..], &["--endpoint", &endpoint]].concat()));
+    let args = ["publish", "s", "--file", path_str(&path), "--rate", "2000", "--key-field", "plane"];
+    let publishing = RunningCommand::start(command(&[&args[..], &["--endpoint", &endpoint]].concat()));
     for part in 1..3 {
-        wait_until("it publishes", || stored(&server, 2) > part * 800);
+        wait_until("it publishes", || stored_events(&server, 2) > part * 800);
         server.kill();
         std::thread::sleep(Duration::from_millis(200));
         server.restart();
     }
-    let output = publishing.end();
-    assert_eq!(code(&output), 0, "{}", err(&output));
-    assert!(err(&output).contains("published 3,000 events"), "{}", err(&output));
-    assert_eq!(stored(&server, 2), 3000);
+    let output = publishing.wait();
+    assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
+    assert!(stderr(&output).contains("published 3,000 events"), "{}", stderr(&output));
+    assert_eq!(stored_events(&server, 2), 3000);
 }
 
 #[test]
-fn time_without_progress_is_an_exit_code() {
+fn timeout_exits_with_code_4() {
     let mut server = FakeServer::start(5, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", "1\n2\n");
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", "1\n2\n");
     server.faults(Faults { mute: true, ..Faults::default() });
     // The timeout leaves a slow machine enough time to connect and send.
-    let output = at(&server, &["publish", "s", "--file", text(&path), "--timeout", "5s"]);
-    assert_eq!(code(&output), 4, "{}", err(&output));
-    assert!(err(&output).contains("no acknowledgement for "), "{}", err(&output));
-    assert!(err(&output).contains("0 events acknowledged; 2 events sent"), "{}", err(&output));
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--timeout", "5s"]);
+    assert_eq!(exit_code(&output), 4, "{}", stderr(&output));
+    assert!(stderr(&output).contains("no acknowledgement for "), "{}", stderr(&output));
+    assert!(stderr(&output).contains("0 events acknowledged; 2 events sent"), "{}", stderr(&output));
     server.kill();
     for args in [
-        &["publish", "s", "--file", text(&path), "--timeout", "500ms"][..],
+        &["publish", "s", "--file", path_str(&path), "--timeout", "500ms"][..],
         &["consume", "s", "--timeout", "500ms"],
     ] {
-        let output = at(&server, args);
-        assert_eq!(code(&output), 4, "{}", err(&output));
-        assert!(err(&output).contains(&server.endpoint()), "{}", err(&output));
+        let output = run_against(&server, args);
+        assert_eq!(exit_code(&output), 4, "{}", stderr(&output));
+        assert!(stderr(&output).contains(&server.endpoint()), "{}", stderr(&output));
     }
 }
 
 #[test]
-fn a_command_that_reaches_nobody_says_so_at_once_and_tries_on() {
+fn reports_unreachable_node_and_retries() {
     let mut server = FakeServer::start(9, 1);
     server.kill();
     let endpoint = server.endpoint();
     let args = ["stream", "list", "--json", "--timeout", "1m", "--endpoint", endpoint.as_str()];
-    let mut running = Running::start(command(&args));
-    let mut said = String::new();
-    BufReader::new(running.child().stderr.as_mut().unwrap()).read_line(&mut said).unwrap();
+    let mut running = RunningCommand::start(command(&args));
+    let mut notice = String::new();
+    BufReader::new(running.child().stderr.as_mut().unwrap()).read_line(&mut notice).unwrap();
     for part in [endpoint.as_str(), "Connection refused", "60.0 s"] {
-        assert!(said.contains(part), "no {part:?} in {said}");
+        assert!(notice.contains(part), "no {part:?} in {notice}");
     }
     // The node comes back, as after a restart.
     server.restart();
-    let output = running.end();
-    assert_eq!((code(&output), &json(&output)[0]["name"]), (0, &"s".into()), "{}", err(&output));
+    let output = running.wait();
+    assert_eq!((exit_code(&output), &stdout_json(&output)[0]["name"]), (0, &"s".into()), "{}", stderr(&output));
 }
 
 #[test]
-fn a_key_field_that_no_line_has_is_told() {
+fn reports_missing_key_field() {
     let server = FakeServer::start(12, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", "{\"a\":1}\n{\"b\":2}\n[3]\n");
-    let output = at(&server, &["publish", "s", "--file", text(&path), "--key-field", "a"]);
-    assert_eq!(code(&output), 0, "{}", err(&output));
-    assert!(err(&output).contains("2 events had no field \"a\""), "{}", err(&output));
-    let before = stored(&server, 1);
-    let output = at(&server, &["publish", "s", "--file", text(&path), "--key-field", "A"]);
-    assert_eq!((code(&output), stored(&server, 1)), (2, before));
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", "{\"a\":1}\n{\"b\":2}\n[3]\n");
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "a"]);
+    assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
+    assert!(stderr(&output).contains("2 events had no field \"a\""), "{}", stderr(&output));
+    let before = stored_events(&server, 1);
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "A"]);
+    assert_eq!((exit_code(&output), stored_events(&server, 1)), (2, before));
     assert!(
-        err(&output).contains("a field \"A\": the first event has the fields a; nothing was published"),
+        stderr(&output).contains("a field \"A\": the first event has the fields a; nothing was published"),
         "{}",
-        err(&output)
+        stderr(&output)
     );
-    let output = at(&server, &["publish", "s", "--file", text(&path)]);
-    assert!(!err(&output).contains("no field"), "{}", err(&output));
-    let nobody = run(&["publish", "s", "--file", text(&path)]);
-    assert_eq!(code(&nobody), 2);
-    assert!(err(&nobody).contains("--cluster") && err(&nobody).contains("--endpoint"), "{}", err(&nobody));
+    let output = run_against(&server, &["publish", "s", "--file", path_str(&path)]);
+    assert!(!stderr(&output).contains("no field"), "{}", stderr(&output));
+    let rejected = run(&["publish", "s", "--file", path_str(&path)]);
+    assert_eq!(exit_code(&rejected), 2);
+    assert!(stderr(&rejected).contains("--cluster") && stderr(&rejected).contains("--endpoint"), "{}", stderr(&rejected));
 }
 
 #[test]
-fn the_servers_no_and_bad_usage_are_told_apart() {
+fn distinguishes_rejection_from_usage_error() {
     let server = FakeServer::start(6, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", "1\n");
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", "1\n");
     for args in [
-        &["publish", "nope", "--file", text(&path)][..],
+        &["publish", "nope", "--file", path_str(&path)][..],
         &["consume", "nope"],
         &["verify", "nope"],
         &["stream", "get", "nope"],
         &["stream", "delete", "nope"],
     ] {
-        let output = at(&server, args);
-        assert_eq!(code(&output), 3, "{args:?}: {}", err(&output));
-        assert!(err(&output).contains("STREAM_NOT_FOUND"), "{args:?}: {}", err(&output));
-        assert!(out(&output).is_empty(), "{args:?}");
+        let output = run_against(&server, args);
+        assert_eq!(exit_code(&output), 3, "{args:?}: {}", stderr(&output));
+        assert!(stderr(&output).contains("STREAM_NOT_FOUND"), "{args:?}: {}", stderr(&output));
+        assert!(stdout(&output).is_empty(), "{args:?}");
     }
     // A mistyped name gets a suggestion.
-    assert_eq!(code(&at(&server, &["stream", "create", "flights"])), 0);
+    assert_eq!(exit_code(&run_against(&server, &["stream", "create", "flights"])), 0);
     for command in [&["stream", "get"][..], &["stream", "delete"], &["consume"], &["verify"]] {
-        let output = at(&server, &[command, &["flihgts"]].concat());
-        assert!(err(&output).ends_with("(did you mean flights?)\n"), "{command:?}: {}", err(&output));
+        let output = run_against(&server, &[command, &["flihgts"]].concat());
+        assert!(stderr(&output).ends_with("(did you mean flights?)\n"), "{command:?}: {}", stderr(&output));
     }
-    let expected = at(&server, &["stream", "delete", "nope", "--ignore-not-found"]);
-    assert_eq!((code(&expected), err(&expected).as_str()), (0, "stream nope does not exist\n"));
-    let missing = folder.path().join("missing");
+    let expected = run_against(&server, &["stream", "delete", "nope", "--ignore-not-found"]);
+    assert_eq!((exit_code(&expected), stderr(&expected).as_str()), (0, "stream nope does not exist\n"));
+    let missing = dir.path().join("missing");
     for args in [
-        &["publish", "s", "--file", text(&missing)][..],
-        &["publish", "s", "--file", text(folder.path())],
-        &["publish", "a/b", "--file", text(&path)],
-        &["publish", "s", "--file", text(&path), "--codec", "brotli"],
-        &["publish", "s", "--file", text(&path), "--batch-bytes", "9MiB"],
+        &["publish", "s", "--file", path_str(&missing)][..],
+        &["publish", "s", "--file", path_str(dir.path())],
+        &["publish", "a/b", "--file", path_str(&path)],
+        &["publish", "s", "--file", path_str(&path), "--codec", "brotli"],
+        &["publish", "s", "--file", path_str(&path), "--batch-bytes", "9MiB"],
         &["consume", "s", "--from", "yesterday"],
         &["consume", "s", "--timeout", "5"],
         &["stream", "create", "-"],
         &["fly"],
     ] {
-        let output = at(&server, args);
-        assert_eq!(code(&output), 2, "{args:?}: {}", err(&output));
-        assert!(!err(&output).is_empty(), "{args:?}");
+        let output = run_against(&server, args);
+        assert_eq!(exit_code(&output), 2, "{args:?}: {}", stderr(&output));
+        assert!(!stderr(&output).is_empty(), "{args:?}");
     }
-    let nowhere = run(&["consume", "s"]);
-    assert_eq!(code(&nowhere), 2);
-    assert!(err(&nowhere).contains("--cluster"), "{}", err(&nowhere));
+    let no_target = run(&["consume", "s"]);
+    assert_eq!(exit_code(&no_target), 2);
+    assert!(stderr(&no_target).contains("--cluster"), "{}", stderr(&no_target));
     let help = run(&["--help"]);
-    assert_eq!(code(&help), 0);
-    assert!(out(&help).contains("130  interrupted by Ctrl-C"), "{}", out(&help));
+    assert_eq!(exit_code(&help), 0);
+    assert!(stdout(&help).contains("130  interrupted by Ctrl-C"), "{}", stdout(&help));
 }
 
 #[test]
-fn a_reader_that_goes_away_ends_it_quietly() {
+fn broken_pipe_exits_quietly() {
     let server = FakeServer::start(7, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", lines(50_000).join("\n"));
-    assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
-    let mut consuming = Running::start(command(&["consume", "s", "--endpoint", &server.endpoint()]));
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", sample_lines(50_000).join("\n"));
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
+    let mut consuming = RunningCommand::start(command(&["consume", "s", "--endpoint", &server.endpoint()]));
     let mut first = String::new();
     let stdout = consuming.child().stdout.take().unwrap();
     BufReader::with_capacity(64, stdout).read_line(&mut first).unwrap();
-    assert_eq!(first.trim_end(), lines(1)[0]);
-    let output = consuming.end();
-    assert_eq!((code(&output), err(&output).as_str()), (0, ""));
+    assert_eq!(first.trim_end(), sample_lines(1)[0]);
+    let output = consuming.wait();
+    assert_eq!((exit_code(&output), stderr(&output).as_str()), (0, ""));
 }
 
 #[test]
-fn a_cursor_goes_on_where_reading_ended() {
+fn cursor_resumes_after_last_event() {
     let server = FakeServer::start(8, 2);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", lines(300).join("\n"));
-    let keyed = ["publish", "s", "--file", text(&path), "--key-field", "plane"];
-    assert_eq!(code(&at(&server, &keyed)), 0);
-    let mut got: Vec<String> = Vec::new();
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", sample_lines(300).join("\n"));
+    let keyed = ["publish", "s", "--file", path_str(&path), "--key-field", "plane"];
+    assert_eq!(exit_code(&run_against(&server, &keyed)), 0);
+    let mut received: Vec<String> = Vec::new();
     let mut from = "start".to_owned();
     loop {
-        let output = at(
+        let output = run_against(
             &server,
             &["consume", "s", "--limit", "77", "--until-caught-up", "--print-cursor", "--from", &from],
         );
-        assert_eq!(code(&output), 0, "{}", err(&output));
-        let read: Vec<String> = out(&output).lines().map(str::to_owned).collect();
+        assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
+        let read: Vec<String> = stdout(&output).lines().map(str::to_owned).collect();
         let ended = read.len() < 77;
-        got.extend(read);
-        from = err(&output).trim().to_owned();
+        received.extend(read);
+        from = stderr(&output).trim().to_owned();
         if ended {
             break;
         }
     }
-    let mut sent = lines(300);
-    got.sort();
+    let mut sent = sample_lines(300);
+    received.sort();
     sent.sort();
-    assert_eq!(got, sent);
+    assert_eq!(received, sent);
 }
 
 #[test]
-fn a_tail_shows_what_comes_at_once_and_ends_with_ctrl_c() {
+fn tail_prints_new_events_until_ctrl_c() {
     let server = FakeServer::start(9, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", "{\"late\":true}\n");
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", "{\"late\":true}\n");
     let endpoint = server.endpoint();
-    let mut consuming = Running::start(command(&["consume", "s", "--from", "end", "--endpoint", &endpoint]));
+    let mut consuming = RunningCommand::start(command(&["consume", "s", "--from", "end", "--endpoint", &endpoint]));
     let mut tail = BufReader::new(consuming.child().stdout.take().unwrap());
     wait_until("the tail reads", || server.control.lock().subscriptions == 1);
-    assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let mut line = String::new();
     tail.read_line(&mut line).unwrap();
     assert_eq!(line, "{\"late\":true}\n");
     consuming.interrupt();
-    assert_eq!(code(&consuming.end()), 130);
+    assert_eq!(exit_code(&consuming.wait()), 130);
 }
 
 #[test]
-fn a_service_that_is_stopped_leaves_its_cursor() {
+fn prints_cursor_on_sigterm() {
     let server = FakeServer::start(17, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", "1\n2\n3\n");
-    assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", "1\n2\n3\n");
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let endpoint = server.endpoint();
-    let mut consuming = Running::start(command(&["consume", "s", "--print-cursor", "--endpoint", &endpoint]));
+    let mut consuming = RunningCommand::start(command(&["consume", "s", "--print-cursor", "--endpoint", &endpoint]));
     let mut tail = BufReader::new(consuming.child().stdout.take().unwrap());
     for _ in 0..3 {
         tail.read_line(&mut String::new()).unwrap();
     }
     consuming.signal("TERM");
-    let output = consuming.end();
+    let output = consuming.wait();
     // The process dies from SIGTERM as if it had not caught the signal.
-    assert_eq!(output.status.signal(), Some(15), "{}", err(&output));
-    assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
-    let rest = ["consume", "s", "--until-caught-up", "--from", err(&output).trim()].map(str::to_owned);
-    let rest = at(&server, &rest.each_ref().map(String::as_str));
-    assert_eq!(out(&rest), "1\n2\n3\n", "{}", err(&rest));
+    assert_eq!(output.status.signal(), Some(15), "{}", stderr(&output));
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
+    let rest = ["consume", "s", "--until-caught-up", "--from", stderr(&output).trim()].map(str::to_owned);
+    let rest = run_against(&server, &rest.each_ref().map(String::as_str));
+    assert_eq!(stdout(&rest), "1\n2\n3\n", "{}", stderr(&rest));
 }
 
 #[test]
-fn a_node_that_does_not_know_whether_that_is_all_holds_up_no_script() {
+fn until_caught_up_times_out_without_majority() {
     let server = FakeServer::start(19, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", "1\n2\n3\n");
-    assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", "1\n2\n3\n");
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     server.faults(Faults { alone: true, ..Faults::default() });
-    let output = at(&server, &["consume", "s", "--until-caught-up", "--timeout", "1s"]);
-    assert_eq!((code(&output), out(&output).as_str()), (4, "1\n2\n3\n"), "{}", err(&output));
-    assert!(err(&output).contains("and the stream may have more events"), "{}", err(&output));
+    let output = run_against(&server, &["consume", "s", "--until-caught-up", "--timeout", "1s"]);
+    assert_eq!((exit_code(&output), stdout(&output).as_str()), (4, "1\n2\n3\n"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("and the stream may have more events"), "{}", stderr(&output));
 }
 
 #[test]
-fn what_a_full_disk_did_not_take_is_behind_no_cursor() {
+fn prints_no_cursor_for_unwritten_output() {
     let server = FakeServer::start(18, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", "1\n2\n3\n");
-    assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", "1\n2\n3\n");
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let endpoint = server.endpoint();
     let mut consume =
         command(&["consume", "s", "--until-caught-up", "--print-cursor", "--endpoint", &endpoint]);
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
     let output = consume.stdout(full).output().unwrap();
-    assert_eq!(code(&output), 2, "{}", err(&output));
-    assert!(err(&output).contains("cannot write to stdout"), "{}", err(&output));
-    assert_eq!(err(&output).trim().lines().count(), 1, "no cursor: {}", err(&output));
+    assert_eq!(exit_code(&output), 2, "{}", stderr(&output));
+    assert!(stderr(&output).contains("cannot write to stdout"), "{}", stderr(&output));
+    assert_eq!(stderr(&output).trim().lines().count(), 1, "no cursor: {}", stderr(&output));
 }
 
 #[test]
-fn streams_are_made_shown_changed_and_deleted() {
+fn creates_shows_updates_and_deletes_streams() {
     let server = FakeServer::start(10, 1);
-    let made = at(
+    let created = run_against(
         &server,
         &["stream", "create", "t", "--partitions", "3", "--retention", "7d", "--label", "team=a", "--json"],
     );
-    assert_eq!(code(&made), 0, "{}", err(&made));
-    assert_eq!((&json(&made)["created"], &json(&made)["partitions"]), (&true.into(), &3.into()));
-    let again = at(&server, &["stream", "create", "t", "-p", "3", "--retention", "7d", "--label", "team=a"]);
-    assert_eq!(code(&again), 0);
-    assert!(err(&again).contains("already exists with these settings"), "{}", err(&again));
-    let other = at(&server, &["stream", "create", "t", "--partitions", "5"]);
-    assert_eq!(code(&other), 3);
-    let none = at(&server, &["stream", "create", "u", "--partitions", "0"]);
-    assert_eq!(code(&none), 2, "a limit, wherever it is checked");
-    assert!(err(&none).contains("BAD_PARTITION_COUNT"), "{}", err(&none));
-    let changed = at(&server, &["stream", "update", "t", "--partitions", "6", "--no-retention", "--json"]);
-    assert_eq!(code(&changed), 0, "{}", err(&changed));
-    let shown = json(&at(&server, &["stream", "get", "t", "--json"]));
-    assert_eq!((&shown["partitions"], &shown["labels"]["team"]), (&6.into(), &"a".into()));
-    assert!(shown["retention_ms"].is_null());
-    let all = json(&at(&server, &["stream", "list", "--json"]));
-    let names: Vec<&str> = all.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
+    assert_eq!(exit_code(&created), 0, "{}", stderr(&created));
+    assert_eq!((&stdout_json(&created)["created"], &stdout_json(&created)["partitions"]), (&true.into(), &3.into()));
+    let repeated = run_against(&server, &["stream", "create", "t", "-p", "3", "--retention", "7d", "--label", "team=a"]);
+    assert_eq!(exit_code(&repeated), 0);
+    assert!(stderr(&repeated).contains("already exists with these settings"), "{}", stderr(&repeated));
+    let other = run_against(&server, &["stream", "create", "t", "--partitions", "5"]);
+    assert_eq!(exit_code(&other), 3);
+    let zero_partitions = run_against(&server, &["stream", "create", "u", "--partitions", "0"]);
+    assert_eq!(exit_code(&zero_partitions), 2, "a limit, wherever it is checked");
+    assert!(stderr(&zero_partitions).contains("BAD_PARTITION_COUNT"), "{}", stderr(&zero_partitions));
+    let changed = run_against(&server, &["stream", "update", "t", "--partitions", "6", "--no-retention", "--json"]);
+    assert_eq!(exit_code(&changed), 0, "{}", stderr(&changed));
+    let stream = stdout_json(&run_against(&server, &["stream", "get", "t", "--json"]));
+    assert_eq!((&stream["partitions"], &stream["labels"]["team"]), (&6.into(), &"a".into()));
+    assert!(stream["retention_ms"].is_null());
+    let streams = stdout_json(&run_against(&server, &["stream", "list", "--json"]));
+    let names: Vec<&str> = streams.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["s", "t"]);
     // Without a terminal, there is no confirmation prompt.
-    assert_eq!(code(&at(&server, &["stream", "delete", "t"])), 0);
-    assert_eq!(code(&at(&server, &["stream", "get", "t"])), 3);
-    assert_eq!(code(&at(&server, &["stream", "delete", "s", "--yes"])), 0);
+    assert_eq!(exit_code(&run_against(&server, &["stream", "delete", "t"])), 0);
+    assert_eq!(exit_code(&run_against(&server, &["stream", "get", "t"])), 3);
+    assert_eq!(exit_code(&run_against(&server, &["stream", "delete", "s", "--yes"])), 0);
 }
 
 /// The fake region reports its events as one hour old.
 #[test]
-fn what_goes_of_a_stream_is_said_before_it_goes() {
+fn previews_retention_and_trim_deletions() {
     let server = FakeServer::start(23, 1);
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", "1\n2\n3\n");
-    assert_eq!(code(&at(&server, &["publish", "s", "--file", text(&path)])), 0);
-    let said = |args: &[&str]| {
-        let output = at(&server, args);
-        assert_eq!(code(&output), 0, "{}", err(&output));
-        out(&output) + &err(&output)
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", "1\n2\n3\n");
+    assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
+    let output_of = |args: &[&str]| {
+        let output = run_against(&server, args);
+        assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
+        stdout(&output) + &stderr(&output)
     };
-    assert!(!said(&["stream", "update", "s", "--retention", "1d"]).contains("will delete"));
-    assert!(said(&["stream", "explain", "s"]).contains("region us retains events for 1d"));
+    assert!(!output_of(&["stream", "update", "s", "--retention", "1d"]).contains("will delete"));
+    assert!(output_of(&["stream", "explain", "s"]).contains("region us retains events for 1d"));
     assert!(
-        said(&["stream", "update", "s", "--retention", "1h"]).contains("stream s will delete 3 events in us")
+        output_of(&["stream", "update", "s", "--retention", "1h"]).contains("stream s will delete 3 events in us")
     );
-    assert_eq!(code(&at(&server, &["stream", "update", "s", "--retention", "59s"])), 2);
-    let is_warned = |said: String| said.contains("a disk in region us will be full on 2");
-    assert!(is_warned(said(&["stream", "update", "s", "--retention", "31d"])));
-    assert!(is_warned(said(&["stream", "explain", "s"])));
-    assert!(!is_warned(said(&["stream", "update", "s", "--retention", "1d"])));
-    assert!(!is_warned(said(&["stream", "explain", "s"])));
+    assert_eq!(exit_code(&run_against(&server, &["stream", "update", "s", "--retention", "59s"])), 2);
+    let has_warning = |output_of: String| output_of.contains("a disk in region us will be full on 2");
+    assert!(has_warning(output_of(&["stream", "update", "s", "--retention", "31d"])));
+    assert!(has_warning(output_of(&["stream", "explain", "s"])));
+    assert!(!has_warning(output_of(&["stream", "update", "s", "--retention", "1d"])));
+    assert!(!has_warning(output_of(&["stream", "explain", "s"])));
 
     assert!(
-        said(&["stream", "trim", "s", "--before", "-2h"]).contains("no complete batch received before 2")
+        output_of(&["stream", "trim", "s", "--before", "-2h"]).contains("no complete batch received before 2")
     );
     let trim = ["stream", "trim", "s", "--before", "-1m"];
-    let would_go = said(&[&trim[..], &["--dry-run"]].concat());
+    let preview = output_of(&[&trim[..], &["--dry-run"]].concat());
     assert!(
-        would_go.starts_with("would delete 3 events in us (received before 2") && would_go.ends_with("Z)\n")
+        preview.starts_with("would delete 3 events in us (received before 2") && preview.ends_with("Z)\n")
     );
     let trimmed = || {
         let trim = server.bus.hooks(|hooks| hooks.trims.last().cloned())?;
         Cursor::from_bytes(&trim.before).unwrap().lanes().next().map(|(_, next)| next.0)
     };
     assert_eq!(trimmed(), None);
-    assert!(said(&trim).contains("trimmed stream s"));
+    assert!(output_of(&trim).contains("trimmed stream s"));
     assert_eq!(trimmed(), Some(3));
-    let explained = json(&at(&server, &["stream", "explain", "s", "--json"]));
+    let explained = stdout_json(&run_against(&server, &["stream", "explain", "s", "--json"]));
     let lane = &explained[0]["lanes"][0];
     assert_eq!((&lane["first"], &lane["last"], &lane["going"]), (&3.into(), &Value::Null, &0.into()));
 }
 
 /// Writes a `cluster.json` for these regions.
-fn cluster(folder: &TempDir, regions: &[(&str, &FakeServer)]) -> PathBuf {
+fn write_cluster_file(dir: &TempDir, regions: &[(&str, &FakeServer)]) -> PathBuf {
     let regions: Vec<Value> = regions
         .iter()
         .map(|(name, server)| {
             serde_json::json!({"name": name, "nodes": [{"id": 1, "endpoint": server.endpoint(), "pid": 1, "dir": "d"}]})
         })
         .collect();
-    file(folder, "cluster.json", serde_json::json!({ "regions": regions }).to_string())
+    write_file(dir, "cluster.json", serde_json::json!({ "regions": regions }).to_string())
 }
 
 #[test]
-fn verify_says_no_with_its_exit_code_and_why() {
+fn verify_reports_mismatch_with_exit_code() {
     let (us, mut eu) = (FakeServer::start(11, 2), FakeServer::start(12, 2));
-    let folder = TempDir::new().unwrap();
-    let path = file(&folder, "f.ndjson", lines(100).join("\n"));
-    let cluster = cluster(&folder, &[("us", &us), ("eu", &eu)]);
-    let verify_within = |timeout: &str, options: &[&str]| {
-        run(&[&["verify", "s", "--timeout", timeout, "--cluster", text(&cluster)][..], options].concat())
+    let dir = TempDir::new().unwrap();
+    let path = write_file(&dir, "f.ndjson", sample_lines(100).join("\n"));
+    let cluster = write_cluster_file(&dir, &[("us", &us), ("eu", &eu)]);
+    let verify_with_timeout = |timeout: &str, options: &[&str]| {
+        run(&[&["verify", "s", "--timeout", timeout, "--cluster", path_str(&cluster)][..], options].concat())
     };
-    let verify = |options: &[&str]| verify_within("30s", options);
+    let verify = |options: &[&str]| verify_with_timeout("30s", options);
     let publish = |region: &str| {
-        run(&["publish", "s", "--file", text(&path), "--cluster", text(&cluster), "--region", region])
+        run(&["publish", "s", "--file", path_str(&path), "--cluster", path_str(&cluster), "--region", region])
     };
-    assert_eq!(code(&publish("us")), 0);
+    assert_eq!(exit_code(&publish("us")), 0);
 
     let output = verify(&["--json"]);
-    assert_eq!(code(&output), 1);
-    let report = json(&output);
+    assert_eq!(exit_code(&output), 1);
+    let report = stdout_json(&output);
     assert_eq!(report["agree"], false);
     assert_eq!(report["lanes"][0]["copies"][1]["status"], "behind");
     let output = verify(&[]);
-    assert_eq!(code(&output), 1);
-    assert!(out(&output).contains("region eu is behind by"), "{}", out(&output));
+    assert_eq!(exit_code(&output), 1);
+    assert!(stdout(&output).contains("region eu is behind by"), "{}", stdout(&output));
 
     // Copy the same batches to eu, as mirroring would.
     for ((partition, origin), batches) in us.bus.snapshot("s").unwrap().1 {
@@ -673,8 +673,8 @@ fn verify_says_no_with_its_exit_code_and_why() {
         }
     }
     let output = verify(&["--json"]);
-    assert_eq!(code(&output), 0, "{}", out(&output));
-    let report = json(&output);
+    assert_eq!(exit_code(&output), 0, "{}", stdout(&output));
+    let report = stdout_json(&output);
     assert_eq!((&report["agree"], &report["events"]), (&true.into(), &100.into()));
     let lane = &report["lanes"][0];
     assert_eq!(
@@ -687,42 +687,42 @@ fn verify_says_no_with_its_exit_code_and_why() {
 
     eu.bus.corrupt(|lane, base| (lane.partition.0, base.0) == (0, 0));
     let output = verify(&[]);
-    assert_eq!(code(&output), 1);
-    assert!(out(&output).contains("region eu differs from us at offset 0"), "{}", out(&output));
+    assert_eq!(exit_code(&output), 1);
+    assert!(stdout(&output).contains("region eu differs from us at offset 0"), "{}", stdout(&output));
 
     // Use a short timeout, because a dead region is waited for until it expires.
-    let verify_after_deaths = |options: &[&str]| verify_within("5s", options);
+    let verify_quickly = |options: &[&str]| verify_with_timeout("5s", options);
     eu.kill();
-    let output = verify_after_deaths(&["--json"]);
-    assert_eq!(code(&output), 1);
-    assert_eq!(json(&output)["regions"][1]["status"], "unreachable");
+    let output = verify_quickly(&["--json"]);
+    assert_eq!(exit_code(&output), 1);
+    assert_eq!(stdout_json(&output)["regions"][1]["status"], "unreachable");
     drop(us);
-    let output = verify_after_deaths(&[]);
-    assert_eq!(code(&output), 4, "{}", err(&output));
+    let output = verify_quickly(&[]);
+    assert_eq!(exit_code(&output), 4, "{}", stderr(&output));
 }
 
 #[test]
-fn a_cluster_of_several_regions_wants_to_know_which() {
+fn multi_region_cluster_requires_region() {
     let server = FakeServer::start(13, 1);
-    let folder = TempDir::new().unwrap();
-    let cluster = cluster(&folder, &[("us", &server), ("eu", &server)]);
-    let which = run(&["consume", "s", "--cluster", text(&cluster)]);
-    assert_eq!(code(&which), 2);
-    assert!(err(&which).contains("one of: us, eu"), "{}", err(&which));
-    let wrong = run(&["consume", "s", "--cluster", text(&cluster), "--region", "mars"]);
-    assert_eq!(code(&wrong), 2);
-    assert!(err(&wrong).contains("us, eu"), "{}", err(&wrong));
+    let dir = TempDir::new().unwrap();
+    let cluster = write_cluster_file(&dir, &[("us", &server), ("eu", &server)]);
+    let no_region = run(&["consume", "s", "--cluster", path_str(&cluster)]);
+    assert_eq!(exit_code(&no_region), 2);
+    assert!(stderr(&no_region).contains("one of: us, eu"), "{}", stderr(&no_region));
+    let unknown_region = run(&["consume", "s", "--cluster", path_str(&cluster), "--region", "mars"]);
+    assert_eq!(exit_code(&unknown_region), 2);
+    assert!(stderr(&unknown_region).contains("us, eu"), "{}", stderr(&unknown_region));
     // Catalog commands need no region, because the catalog is the same everywhere.
-    assert_eq!(code(&run(&["stream", "list", "--cluster", text(&cluster)])), 0);
-    let lag = run(&["lag", "--json", "--cluster", text(&cluster)]);
-    assert_eq!(code(&lag), 0, "{}", err(&lag));
-    assert_eq!(json(&lag)["at_risk"][0]["events"], 7);
-    let lag = at(&server, &["lag"]);
-    assert!(out(&lag).contains("data at risk (RPO) in us: 7 events, 70 B"), "{}", out(&lag));
+    assert_eq!(exit_code(&run(&["stream", "list", "--cluster", path_str(&cluster)])), 0);
+    let lag = run(&["lag", "--json", "--cluster", path_str(&cluster)]);
+    assert_eq!(exit_code(&lag), 0, "{}", stderr(&lag));
+    assert_eq!(stdout_json(&lag)["at_risk"][0]["events"], 7);
+    let lag = run_against(&server, &["lag"]);
+    assert!(stdout(&lag).contains("data at risk (RPO) in us: 7 events, 70 B"), "{}", stdout(&lag));
 }
 
 #[test]
-fn nodes_and_shards_are_listed_and_moved() {
+fn lists_nodes_and_moves_shards() {
     let nodes = FakeServer::region(40, 1, 2);
     nodes[0].control.lock().placement.lead(|shard| (shard > 0).then_some(1 + u32::from(shard) % 2));
     // The first endpoint in the list may be down.
@@ -730,108 +730,108 @@ fn nodes_and_shards_are_listed_and_moved() {
     let run = |args: &[&str]| run(&[args, &["--endpoint", endpoints.as_str()]].concat());
 
     let listed = run(&["node", "list", "--json"]);
-    assert_eq!(code(&listed), 0, "{}", err(&listed));
-    let rows = json(&listed);
+    assert_eq!(exit_code(&listed), 0, "{}", stderr(&listed));
+    let rows = stdout_json(&listed);
     assert_eq!((&rows[0]["node"], &rows[1]["node"]), (&1.into(), &2.into()));
     assert_eq!((&rows[0]["live"], &rows[0]["region"]), (&true.into(), &"us".into()));
-    assert!(out(&run(&["node", "list"])).contains("live"));
+    assert!(stdout(&run(&["node", "list"])).contains("live"));
 
-    let rows = json(&run(&["shard", "list", "--json"]));
+    let rows = stdout_json(&run(&["shard", "list", "--json"]));
     assert_eq!(rows.as_array().unwrap().len(), 16);
     assert_eq!((&rows[3]["origin"], &rows[3]["number"]), (&"us".into(), &3.into()));
     assert_eq!((&rows[3]["leader"], &rows[3]["members"]), (&2.into(), &serde_json::json!([1, 2])));
     assert_eq!((&rows[0]["leader"], &rows[3]["applied"]), (&Value::Null, &5.into()));
-    let table = out(&run(&["shard", "list"]));
+    let table = stdout(&run(&["shard", "list"]));
     assert!(table.contains("us/15") && table.contains("none"), "{table}");
 
     let moved = run(&["shard", "move", "--shard", "us/3", "--from", "1", "--to", "2"]);
-    assert_eq!(code(&moved), 0, "{}", err(&moved));
-    assert_eq!(code(&run(&["node", "drain", "2"])), 0);
-    assert_eq!(code(&run(&["node", "drain", "2", "--undo"])), 0);
-    assert_eq!(code(&run(&["node", "remove", "2"])), 0);
+    assert_eq!(exit_code(&moved), 0, "{}", stderr(&moved));
+    assert_eq!(exit_code(&run(&["node", "drain", "2"])), 0);
+    assert_eq!(exit_code(&run(&["node", "drain", "2", "--undo"])), 0);
+    assert_eq!(exit_code(&run(&["node", "remove", "2"])), 0);
     let add =
         ["node", "add", "9", "--region", "us", "--disk", "d9", "--peer", "h:2", "--client", "http://h:1"];
     let added = run(&add);
     assert_eq!(
-        (code(&added), err(&added).contains("added node 9 to region us")),
+        (exit_code(&added), stderr(&added).contains("added node 9 to region us")),
         (0, true),
         "{}",
-        err(&added)
+        stderr(&added)
     );
-    let asked = nodes[0].control.lock().placement.asked.clone();
-    assert_eq!(asked.last().unwrap(), "add 9 in us with d9 at http://h:2 http://h:1");
-    let asked = &asked[..asked.len() - 1];
-    assert_eq!(asked, ["move Some((1, 1))/3 1 to 2", "drain 2 undo false", "drain 2 undo true", "remove 2"]);
+    let requests = nodes[0].control.lock().placement.asked.clone();
+    assert_eq!(requests.last().unwrap(), "add 9 in us with d9 at http://h:2 http://h:1");
+    let requests = &requests[..requests.len() - 1];
+    assert_eq!(requests, ["move Some((1, 1))/3 1 to 2", "drain 2 undo false", "drain 2 undo true", "remove 2"]);
 
     let unknown = run(&["node", "remove", "7"]);
-    assert_eq!(code(&unknown), 2);
-    assert!(err(&unknown).contains("there is no node 7"), "{}", err(&unknown));
-    assert_eq!(code(&run(&["shard", "move", "--shard", "sa/3", "--from", "1", "--to", "2"])), 2);
-    assert_eq!(code(&run(&["shard", "move", "--shard", "us/16", "--from", "1", "--to", "2"])), 2);
+    assert_eq!(exit_code(&unknown), 2);
+    assert!(stderr(&unknown).contains("there is no node 7"), "{}", stderr(&unknown));
+    assert_eq!(exit_code(&run(&["shard", "move", "--shard", "sa/3", "--from", "1", "--to", "2"])), 2);
+    assert_eq!(exit_code(&run(&["shard", "move", "--shard", "us/16", "--from", "1", "--to", "2"])), 2);
 }
 
 #[test]
-fn nodes_have_names_and_what_is_done_already_is_no_error() {
+fn accepts_node_names_and_repeated_moves() {
     let nodes = FakeServer::region(41, 1, 3);
     {
         let placement = &mut nodes[0].control.lock().placement;
         placement.lead(|_| Some(1));
         placement.members.insert(3, [1, 2].into());
     }
-    let folder = TempDir::new().unwrap();
-    let named = |(id, node): (u32, &FakeServer)| serde_json::json!({"id": id, "name": format!("us-{id}"), "endpoint": node.endpoint()});
-    let rows: Vec<Value> = (1..).zip(&nodes).map(named).collect();
+    let dir = TempDir::new().unwrap();
+    let node_entry = |(id, node): (u32, &FakeServer)| serde_json::json!({"id": id, "name": format!("us-{id}"), "endpoint": node.endpoint()});
+    let rows: Vec<Value> = (1..).zip(&nodes).map(node_entry).collect();
     let cluster = serde_json::json!({"regions": [{"name": "us", "nodes": rows}]}).to_string();
-    let cluster = file(&folder, "cluster.json", cluster);
-    let run = |args: &[&str]| run(&[args, &["--cluster", text(&cluster)]].concat());
+    let cluster = write_file(&dir, "cluster.json", cluster);
+    let run = |args: &[&str]| run(&[args, &["--cluster", path_str(&cluster)]].concat());
 
-    assert_eq!(json(&run(&["node", "list", "--json"]))[1]["name"], "us-2");
-    assert!(out(&run(&["node", "list"])).lines().nth(2).unwrap().ends_with(" us-2"));
-    let table = out(&run(&["shard", "list"]));
+    assert_eq!(stdout_json(&run(&["node", "list", "--json"]))[1]["name"], "us-2");
+    assert!(stdout(&run(&["node", "list"])).lines().nth(2).unwrap().ends_with(" us-2"));
+    let table = stdout(&run(&["shard", "list"]));
     assert!(table.contains("us-1,us-2\n") && table.contains("as reported by node us-1 (1)"), "{table}");
 
-    let shift = ["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "3", "--wait"];
-    let moved = run(&shift);
-    assert_eq!((code(&moved), err(&moved).contains("is now on node us-3 (3)")), (0, true), "{}", err(&moved));
-    let again = run(&shift);
-    assert_eq!((code(&again), err(&again).contains("already")), (0, true), "{}", err(&again));
-    let back = run(&["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "us-2"]);
-    assert_eq!((code(&back), err(&back).contains("PLACEMENT_REFUSED")), (3, true), "{}", err(&back));
+    let move_args = ["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "3", "--wait"];
+    let moved = run(&move_args);
+    assert_eq!((exit_code(&moved), stderr(&moved).contains("is now on node us-3 (3)")), (0, true), "{}", stderr(&moved));
+    let repeated = run(&move_args);
+    assert_eq!((exit_code(&repeated), stderr(&repeated).contains("already")), (0, true), "{}", stderr(&repeated));
+    let same_node = run(&["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "us-2"]);
+    assert_eq!((exit_code(&same_node), stderr(&same_node).contains("PLACEMENT_REFUSED")), (3, true), "{}", stderr(&same_node));
 
     nodes[0].control.lock().placement.members = (0..16).map(|shard| (shard, [1, 3].into())).collect();
     let drained = run(&["node", "drain", "us-3", "--wait"]);
-    assert_eq!((code(&drained), err(&drained).contains("can be removed")), (0, true), "{}", err(&drained));
-    let nobody = run(&["node", "drain", "us-9"]);
-    assert_eq!((code(&nobody), err(&nobody).contains("us-1 (1), us-2 (2)")), (2, true), "{}", err(&nobody));
+    assert_eq!((exit_code(&drained), stderr(&drained).contains("can be removed")), (0, true), "{}", stderr(&drained));
+    let rejected = run(&["node", "drain", "us-9"]);
+    assert_eq!((exit_code(&rejected), stderr(&rejected).contains("us-1 (1), us-2 (2)")), (2, true), "{}", stderr(&rejected));
 }
 
 #[test]
-fn the_environment_says_whom_to_talk_to() {
+fn reads_target_from_environment() {
     let server = FakeServer::start(18, 1);
-    let folder = TempDir::new().unwrap();
-    let cluster = cluster(&folder, &[("us", &server)]);
-    let with = |variables: &[(&str, &str)], args: &[&str]| {
+    let dir = TempDir::new().unwrap();
+    let cluster = write_cluster_file(&dir, &[("us", &server)]);
+    let run_with_env = |variables: &[(&str, &str)], args: &[&str]| {
         command(args).envs(variables.iter().copied()).output().unwrap()
     };
     let endpoint = server.endpoint();
-    let (nodes, file) = (("MERIDIAN_ENDPOINT", endpoint.as_str()), ("MERIDIAN_CLUSTER", text(&cluster)));
+    let (nodes, file) = (("MERIDIAN_ENDPOINT", endpoint.as_str()), ("MERIDIAN_CLUSTER", path_str(&cluster)));
     let list = ["stream", "list", "--json"];
-    assert_eq!(json(&with(&[nodes], &list))[0]["name"], "s");
-    assert_eq!(json(&with(&[file], &[&list[..], &["--region", "us"]].concat()))[0]["name"], "s");
-    let nowhere = ("MERIDIAN_ENDPOINT", "http://127.0.0.1:9");
-    assert_eq!(code(&with(&[nowhere], &[&list[..], &["--endpoint", &endpoint]].concat())), 0);
-    let both = with(&[nodes, file], &list);
-    assert_eq!((code(&both), err(&both).contains("both set")), (2, true), "{}", err(&both));
-    let region = with(&[nodes], &["stream", "list", "--region", "us"]);
-    assert_eq!((code(&region), err(&region).contains("--region")), (2, true), "{}", err(&region));
+    assert_eq!(stdout_json(&run_with_env(&[nodes], &list))[0]["name"], "s");
+    assert_eq!(stdout_json(&run_with_env(&[file], &[&list[..], &["--region", "us"]].concat()))[0]["name"], "s");
+    let no_target = ("MERIDIAN_ENDPOINT", "http://127.0.0.1:9");
+    assert_eq!(exit_code(&run_with_env(&[no_target], &[&list[..], &["--endpoint", &endpoint]].concat())), 0);
+    let both = run_with_env(&[nodes, file], &list);
+    assert_eq!((exit_code(&both), stderr(&both).contains("both set")), (2, true), "{}", stderr(&both));
+    let region = run_with_env(&[nodes], &["stream", "list", "--region", "us"]);
+    assert_eq!((exit_code(&region), stderr(&region).contains("--region")), (2, true), "{}", stderr(&region));
 }
 
 #[test]
 fn every_command_has_a_manual_page() {
-    let folder = TempDir::new().unwrap();
-    assert_eq!(code(&run(&["manual", "--out", text(folder.path())])), 0);
+    let dir = TempDir::new().unwrap();
+    assert_eq!(exit_code(&run(&["manual", "--out", path_str(dir.path())])), 0);
     for page in ["meridian.1", "meridian-stream-create.1"] {
-        let page = std::fs::read_to_string(folder.path().join(page)).unwrap();
+        let page = std::fs::read_to_string(dir.path().join(page)).unwrap();
         assert!(page.contains(".SH OPTIONS"), "{page}");
     }
 }

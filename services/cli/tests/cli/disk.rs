@@ -15,21 +15,21 @@ fn meridian(args: &[&str]) -> Output {
 }
 
 /// Runs a command and asserts its exit code. Returns its stdout and stderr.
-fn ends(code: i32, args: &[&str]) -> (String, String) {
+fn run_expecting(code: i32, args: &[&str]) -> (String, String) {
     let output = meridian(args);
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    let (printed, said) = (text(&output.stdout), text(&output.stderr));
-    assert_eq!(output.status.code(), Some(code), "{args:?}: {printed}{said}");
-    (printed, said)
+    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    assert_eq!(output.status.code(), Some(code), "{args:?}: {stdout}{stderr}");
+    (stdout, stderr)
 }
 
 fn json(args: &[&str], code: i32) -> Value {
-    serde_json::from_str(&ends(code, args).0).unwrap()
+    serde_json::from_str(&run_expecting(code, args).0).unwrap()
 }
 
 /// Starts a single-node cluster in one process.
-fn world(folder: &str) -> Child {
-    let args = ["dev", "--regions", "us", "--data", folder, "--until-stdin-ends"];
+fn start_cluster(dir: &str) -> Child {
+    let args = ["dev", "--regions", "us", "--data", dir, "--until-stdin-ends"];
     let mut dev = Command::new(MERIDIAN)
         .args(args)
         .stdin(Stdio::piped())
@@ -43,70 +43,70 @@ fn world(folder: &str) -> Child {
 }
 
 /// Records what an inspection must not change: the names, contents and modification times of files and directories.
-fn as_it_is(path: &Path, found: &mut BTreeMap<PathBuf, (Vec<u8>, [i64; 4])>) {
-    let state = path.symlink_metadata().unwrap();
-    let times = [state.mtime(), state.mtime_nsec(), state.ctime(), state.ctime_nsec()];
-    let bytes = if state.is_dir() { Vec::new() } else { std::fs::read(path).unwrap() };
-    found.insert(path.to_owned(), (bytes, times));
-    if state.is_dir() {
-        std::fs::read_dir(path).unwrap().for_each(|entry| as_it_is(&entry.unwrap().path(), found));
+fn snapshot_tree(path: &Path, entries: &mut BTreeMap<PathBuf, (Vec<u8>, [i64; 4])>) {
+    let metadata = path.symlink_metadata().unwrap();
+    let times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+    let bytes = if metadata.is_dir() { Vec::new() } else { std::fs::read(path).unwrap() };
+    entries.insert(path.to_owned(), (bytes, times));
+    if metadata.is_dir() {
+        std::fs::read_dir(path).unwrap().for_each(|entry| snapshot_tree(&entry.unwrap().path(), entries));
     }
 }
 
 #[test]
-fn a_disk_is_looked_at_and_left_as_it_is() {
+fn inspects_disk_without_modifying_it() {
     let dir = tempfile::tempdir().unwrap();
-    let at = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (all, node, cluster, events) = (at("w"), at("w/us-1"), at("w/cluster.json"), at("events"));
-    let mut dev = world(&all);
-    ends(0, &["stream", "create", "orders", "--partitions", "1", "--cluster", &cluster]);
+    let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let (cluster_dir, node, cluster, events) = (path_of("w"), path_of("w/us-1"), path_of("w/cluster.json"), path_of("events"));
+    let mut dev = start_cluster(&cluster_dir);
+    run_expecting(0, &["stream", "create", "orders", "--partitions", "1", "--cluster", &cluster]);
     std::fs::write(&events, "{\"key\":\"a\",\"value\":\"some bytes that are long enough\"}\n".repeat(100))
         .unwrap();
-    ends(0, &["publish", "orders", "--file", &events, "--cluster", &cluster]);
+    run_expecting(0, &["publish", "orders", "--file", &events, "--cluster", &cluster]);
 
     // Check the disk while the node is writing to it.
-    ends(0, &["stream", "create", "noise", "--partitions", "8", "--cluster", &cluster]);
-    std::fs::write(at("noise"), "{\"key\":\"a\",\"value\":\"some bytes\"}\n".repeat(50_000)).unwrap();
-    let mut publishing = Command::new(MERIDIAN);
-    publishing.args(["publish", "noise", "--file", &at("noise"), "--cluster", &cluster]);
-    publishing.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let (mut publishing, mut looks) = (publishing.spawn().unwrap(), 0);
-    while publishing.try_wait().unwrap().is_none() || looks == 0 {
+    run_expecting(0, &["stream", "create", "noise", "--partitions", "8", "--cluster", &cluster]);
+    std::fs::write(path_of("noise"), "{\"key\":\"a\",\"value\":\"some bytes\"}\n".repeat(50_000)).unwrap();
+    let mut publisher = Command::new(MERIDIAN);
+    publisher.args(["publish", "noise", "--file", &path_of("noise"), "--cluster", &cluster]);
+    publisher.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let (mut publisher, mut checks) = (publisher.spawn().unwrap(), 0);
+    while publisher.try_wait().unwrap().is_none() || checks == 0 {
         let report = json(&["disk", "check", "--data", &node, "--json"], 0);
         assert_eq!((&report["verdict"], &report["starts"]), (&"ok".into(), &Value::Null), "{report}");
-        looks += 1;
+        checks += 1;
     }
-    assert!(publishing.wait().unwrap().success());
-    let printed = ends(0, &["disk", "check", "--data", &node]).0;
+    assert!(publisher.wait().unwrap().success());
+    let stdout = run_expecting(0, &["disk", "check", "--data", &node]).0;
     assert!(
-        printed.contains("the node is running (process ")
-            && printed.contains("all completed writes are intact"),
-        "{printed}"
+        stdout.contains("the node is running (process ")
+            && stdout.contains("all completed writes are intact"),
+        "{stdout}"
     );
     drop(dev.stdin.take());
     assert!(dev.wait().unwrap().success());
 
-    let look = || {
-        let mut found = BTreeMap::new();
-        as_it_is(Path::new(&node), &mut found);
-        found
+    let snapshot = || {
+        let mut entries = BTreeMap::new();
+        snapshot_tree(Path::new(&node), &mut entries);
+        entries
     };
-    let before = look();
-    let (printed, said) = ends(0, &["disk", "check", "--config", &at("w/us-1/node.toml")]);
-    assert!(printed.ends_with("all data is intact; the node can start with this disk\n"), "{printed}");
-    assert_eq!(said, "");
-    let page = ends(0, &["disk", "inspect", "--data", &node]).0;
+    let before = snapshot();
+    let (stdout, stderr) = run_expecting(0, &["disk", "check", "--config", &path_of("w/us-1/node.toml")]);
+    assert!(stdout.ends_with("all data is intact; the node can start with this disk\n"), "{stdout}");
+    assert_eq!(stderr, "");
+    let page = run_expecting(0, &["disk", "inspect", "--data", &node]).0;
     assert!(
         page.contains("orders (") && page.contains("0..100") && page.contains("node 1 of region us"),
         "{page}"
     );
-    let told = json(&["disk", "inspect", "--data", &node, "--json"], 0);
-    assert_eq!((&told["node"], &told["running"], &told["boots"]), (&1.into(), &Value::Null, &1.into()));
-    let lanes = told["volume"]["lanes"].as_array().unwrap();
+    let output = json(&["disk", "inspect", "--data", &node, "--json"], 0);
+    assert_eq!((&output["node"], &output["running"], &output["boots"]), (&1.into(), &Value::Null, &1.into()));
+    let lanes = output["volume"]["lanes"].as_array().unwrap();
     let lane = lanes.iter().find(|lane| lane["name"].as_str().unwrap().starts_with("orders (")).unwrap();
     assert_eq!((&lane["start"], &lane["end"], &lane["indexed"]), (&0.into(), &100.into(), &100.into()));
     let shard = lane["shard"].as_str().unwrap();
-    let rounds = ends(0, &["disk", "inspect", "--data", &node, "--shard", shard, "--json"]).0;
+    let rounds = run_expecting(0, &["disk", "inspect", "--data", &node, "--shard", shard, "--json"]).0;
     let rounds: Vec<Value> = rounds.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let mut frames = rounds.iter().flat_map(|round| {
         let file = round["file"].as_u64().unwrap();
@@ -114,54 +114,54 @@ fn a_disk_is_looked_at_and_left_as_it_is() {
     });
     let (file, frame) =
         frames.find(|(_, entry)| entry["stream"] == lane["stream"] && entry["events"] != 0).unwrap();
-    let (place, seq) = (frame["at"].as_u64().unwrap(), &frame["seq"]);
-    let page = ends(0, &["disk", "inspect", "--data", &node, "--file", "1"]).0;
+    let (frame_offset, seq) = (frame["at"].as_u64().unwrap(), &frame["seq"]);
+    let page = run_expecting(0, &["disk", "inspect", "--data", &node, "--file", "1"]).0;
     assert!(page.contains(&format!("{shard} frame {seq}, ")), "{page}");
-    assert!(before == look(), "a look changes nothing");
+    assert!(before == snapshot(), "a look changes nothing");
 
-    for (args, why) in [
-        (["--data", &at("nowhere")], "nowhere does not exist"),
-        (["--data", &all], "pass the directory of one"),
-        (["--data", &at("w/us-1/volume")], "is not a node's data directory"),
+    for (args, expected) in [
+        (["--data", &path_of("nowhere")], "nowhere does not exist"),
+        (["--data", &cluster_dir], "pass the directory of one"),
+        (["--data", &path_of("w/us-1/volume")], "is not a node's data directory"),
         (["--data", dir.path().to_str().unwrap()], "is not a node's data directory"),
-        (["--config", &at("node.toml")], "use --data DIR to read"),
+        (["--config", &path_of("node.toml")], "use --data DIR to read"),
     ] {
-        let said = ends(2, &[&["disk", "check"], &args[..]].concat()).1;
-        assert!(said.contains(why), "{args:?}: {said}");
+        let stderr = run_expecting(2, &[&["disk", "check"], &args[..]].concat()).1;
+        assert!(stderr.contains(expected), "{args:?}: {stderr}");
     }
-    std::fs::create_dir(at("empty")).unwrap();
-    assert!(ends(2, &["disk", "check", "--data", &at("empty")]).1.contains("no node data"));
-    let said = ends(2, &["disk", "inspect", "--data", &node, "--file", "99"]).1;
-    assert!(said.contains("has no file 99; its files are: 1"), "{said}");
+    std::fs::create_dir(path_of("empty")).unwrap();
+    assert!(run_expecting(2, &["disk", "check", "--data", &path_of("empty")]).1.contains("no node data"));
+    let stderr = run_expecting(2, &["disk", "inspect", "--data", &node, "--file", "99"]).1;
+    assert!(stderr.contains("has no file 99; its files are: 1"), "{stderr}");
 
     // A missing part is named, and the output must not claim that the node can start.
-    for (part, why) in [
+    for (part, expected) in [
         ("volume", "the `volume` directory is missing"),
         ("volume/volume.meta", "volume.meta is missing"),
         ("volume/volume.boot", "volume.boot is missing"),
         ("catalog", "the `catalog` directory is missing"),
         ("placement", "the `placement` directory is missing"),
     ] {
-        let (part, aside) = (Path::new(&node).join(part), at("aside"));
-        std::fs::rename(&part, &aside).unwrap();
-        let (printed, said) = ends(1, &["disk", "check", "--data", &node]);
-        let told = printed + &said;
-        assert!(told.contains(why) && !told.contains("the node can start"), "{told}");
-        std::fs::rename(&aside, &part).unwrap();
+        let (part, moved) = (Path::new(&node).join(part), path_of("aside"));
+        std::fs::rename(&part, &moved).unwrap();
+        let (stdout, stderr) = run_expecting(1, &["disk", "check", "--data", &node]);
+        let output = stdout + &stderr;
+        assert!(output.contains(expected) && !output.contains("the node can start"), "{output}");
+        std::fs::rename(&moved, &part).unwrap();
     }
-    ends(0, &["disk", "check", "--data", &node]);
+    run_expecting(0, &["disk", "check", "--data", &node]);
 
     // Flip a bit in the payload of an applied frame.
-    let change = |file: &str, at: u64, change: &dyn Fn(u8) -> u8| {
+    let change = |file: &str, path_of: u64, change: &dyn Fn(u8) -> u8| {
         let file = std::fs::File::options().read(true).write(true).open(Path::new(&node).join(file)).unwrap();
         let mut byte = [0];
-        file.read_exact_at(&mut byte, at).unwrap();
-        file.write_all_at(&[change(byte[0])], at).unwrap();
+        file.read_exact_at(&mut byte, path_of).unwrap();
+        file.write_all_at(&[change(byte[0])], path_of).unwrap();
     };
-    change(&format!("volume/volume-{file:016x}.rounds"), place + 100, &|byte| byte ^ 1);
+    change(&format!("volume/volume-{file:016x}.rounds"), frame_offset + 100, &|byte| byte ^ 1);
     let report = json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!((&report["starts"], &report["verdict"]), (&true.into(), &"problem".into()), "{report}");
-    let page = ends(1, &["disk", "check", "--data", &node]).0;
+    let page = run_expecting(1, &["disk", "check", "--data", &node]).0;
     assert!(
         page.contains("docs/operate/failures.md#data-is-damaged")
             && page.contains("damaged: 1 frame of round"),
@@ -173,10 +173,10 @@ fn a_disk_is_looked_at_and_left_as_it_is() {
     change("catalog/anchor", 30, &|byte| !byte);
     let report = json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!(report["starts"], false, "{report}");
-    assert!(ends(0, &["disk", "inspect", "--data", &node]).0.contains("catalog: "), "the rest is shown");
+    assert!(run_expecting(0, &["disk", "inspect", "--data", &node]).0.contains("catalog: "), "the rest is shown");
     change("volume/volume.meta", 30, &|byte| !byte);
-    assert!(ends(0, &["disk", "inspect", "--data", &node]).0.contains("node 1, "), "it is there twice");
+    assert!(run_expecting(0, &["disk", "inspect", "--data", &node]).0.contains("node 1, "), "it is there twice");
     change("volume/volume.meta", 4096 + 30, &|byte| !byte);
-    let said = ends(1, &["disk", "check", "--data", &node]).1;
-    assert!(said.contains("volume.meta is damaged"), "{said}");
+    let stderr = run_expecting(1, &["disk", "check", "--data", &node]).1;
+    assert!(stderr.contains("volume.meta is damaged"), "{stderr}");
 }

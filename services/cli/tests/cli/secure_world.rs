@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-const READY_WITHIN: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time within which an error that needs user action must be reported.
-const AT_ONCE: Duration = Duration::from_secs(2);
+const FAIL_FAST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A user with a private home directory.
 struct User(TempDir);
@@ -42,56 +42,56 @@ impl User {
     }
 
     /// Runs a command that must succeed and returns its stdout.
-    fn does(&self, line: &str) -> String {
+    fn run_ok(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
 
     /// Runs a command that must fail and returns its stderr.
-    fn is_refused(&self, line: &str) -> String {
+    fn run_err(&self, line: &str) -> String {
         let output = self.run(line);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success(), "{line}: {said}");
-        said
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success(), "{line}: {stderr}");
+        stderr
     }
 
-    fn publishes(&self, event: &str, line: &str) {
-        let mut publishing = self.command(line).stdin(Stdio::piped()).spawn().unwrap();
-        writeln!(publishing.stdin.take().unwrap(), "{event}").unwrap();
-        let output = publishing.wait_with_output().unwrap();
+    fn publish(&self, event: &str, line: &str) {
+        let mut publisher = self.command(line).stdin(Stdio::piped()).spawn().unwrap();
+        writeln!(publisher.stdin.take().unwrap(), "{event}").unwrap();
+        let output = publisher.wait_with_output().unwrap();
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     }
 }
 
 /// A running `meridian dev`, killed when dropped.
-struct World(Child);
+struct DevCluster(Child);
 
-impl World {
-    fn start(user: &User, folder: &Path, more: &str) -> Self {
-        let log = folder.with_extension("log");
+impl DevCluster {
+    fn start(user: &User, dir: &Path, extra_args: &str) -> Self {
+        let log = dir.with_extension("log");
         let out = std::fs::File::create(&log).unwrap();
-        let line = format!("dev --regions us,eu --data {}{more} --until-stdin-ends", folder.display());
+        let line = format!("dev --regions us,eu --data {}{extra_args} --until-stdin-ends", dir.display());
         let mut command = user.command(&line);
         command.stdin(Stdio::piped()).stdout(out.try_clone().unwrap()).stderr(out);
-        let mut world = Self(command.spawn().unwrap());
-        let begun = Instant::now();
-        let said = || std::fs::read_to_string(&log).unwrap();
-        while !said().contains("cluster: ") {
-            assert_eq!(world.0.try_wait().unwrap(), None, "{}", said());
-            assert!(begun.elapsed() < READY_WITHIN, "{}", said());
+        let mut dev = Self(command.spawn().unwrap());
+        let start = Instant::now();
+        let read_log = || std::fs::read_to_string(&log).unwrap();
+        while !read_log().contains("cluster: ") {
+            assert_eq!(dev.0.try_wait().unwrap(), None, "{}", read_log());
+            assert!(start.elapsed() < READY_TIMEOUT, "{}", read_log());
             std::thread::sleep(Duration::from_millis(50));
         }
-        world
+        dev
     }
 
-    fn end(mut self) {
+    fn stop(mut self) {
         drop(self.0.stdin.take());
         assert!(self.0.wait().unwrap().success());
     }
 }
 
-impl Drop for World {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -104,101 +104,101 @@ fn endpoint(cluster: &Path) -> String {
 }
 
 #[test]
-fn the_cluster_file_alone_opens_a_secure_world() {
+fn cluster_file_is_enough_to_use_secure_cluster() {
     let user = User(TempDir::new().unwrap());
-    let folder: PathBuf = user.0.path().join("data");
-    let cluster = folder.join("cluster.json");
-    let at = |line: &str| format!("{line} --cluster {}", cluster.display());
+    let dir: PathBuf = user.0.path().join("data");
+    let cluster = dir.join("cluster.json");
+    let with_cluster = |line: &str| format!("{line} --cluster {}", cluster.display());
     // Start without TLS or authentication first.
-    let world = World::start(&user, &folder, "");
-    user.does(&at("stream create orders --partitions 2"));
-    world.end();
+    let dev = DevCluster::start(&user, &dir, "");
+    user.run_ok(&with_cluster("stream create orders --partitions 2"));
+    dev.stop();
 
-    let world = World::start(&user, &folder, " --secure");
-    assert!(user.does(&at("auth whoami")).starts_with("user:owner\nAPI key "));
-    let nodes = user.does(&at("node list"));
+    let dev = DevCluster::start(&user, &dir, " --secure");
+    assert!(user.run_ok(&with_cluster("auth whoami")).starts_with("user:owner\nAPI key "));
+    let nodes = user.run_ok(&with_cluster("node list"));
     assert!(nodes.contains("https://127.0.0.1:") && !nodes.contains("http://"), "{nodes}");
-    user.publishes(r#"{"order":1}"#, &at("publish orders --file - --region us"));
+    user.publish(r#"{"order":1}"#, &with_cluster("publish orders --file - --region us"));
     assert!(
-        user.does(&at("verify orders --wait 30s")).contains("1 event in 1 lane, byte-identical in 2 regions")
+        user.run_ok(&with_cluster("verify orders --wait 30s")).contains("1 event in 1 lane, byte-identical in 2 regions")
     );
-    assert_eq!(user.does(&at("consume orders --until-caught-up --region eu")), "{\"order\":1}\n");
+    assert_eq!(user.run_ok(&with_cluster("consume orders --until-caught-up --region eu")), "{\"order\":1}\n");
     for line in ["lag --json", "shard list", "stream list"] {
-        assert!(!user.does(&at(line)).is_empty(), "{line}");
+        assert!(!user.run_ok(&with_cluster(line)).is_empty(), "{line}");
     }
 
     // Missing TLS settings or credentials are reported immediately.
     let endpoint = endpoint(&cluster);
     let plain = endpoint.replace("https", "http");
-    let ca = format!("--tls-ca {}", folder.join("pki/ca.crt").display());
-    for (line, why) in [
+    let ca = format!("--tls-ca {}", dir.join("pki/ca.crt").display());
+    for (line, expected) in [
         (format!("stream list --endpoint {plain}"), "plaintext; use https://"),
         (format!("stream list --endpoint {endpoint}"), "--tls-ca"),
         (format!("stream list --endpoint {endpoint} {ca}"), "UNAUTHENTICATED"),
     ] {
-        let begun = Instant::now();
-        let said = user.is_refused(&line);
-        let lines = said.lines().filter(|line| !line.starts_with("request id: ")).count();
-        assert!(said.contains(why) && lines == 1, "{line}: {said}");
-        assert!(begun.elapsed() < AT_ONCE, "{line}: after {:?}", begun.elapsed());
+        let start = Instant::now();
+        let output = user.run_err(&line);
+        let lines = output.lines().filter(|line| !line.starts_with("request id: ")).count();
+        assert!(output.contains(expected) && lines == 1, "{line}: {output}");
+        assert!(start.elapsed() < FAIL_FAST_TIMEOUT, "{line}: after {:?}", start.elapsed());
     }
 
     // An application with a client certificate, and a context for it.
-    user.does(&at("service-account create billing"));
-    user.does(&at("grant create service:billing publisher orders"));
-    let mistyped = user.is_refused(&at("grant create service:biling publisher orders"));
+    user.run_ok(&with_cluster("service-account create billing"));
+    user.run_ok(&with_cluster("grant create service:billing publisher orders"));
+    let mistyped = user.run_err(&with_cluster("grant create service:biling publisher orders"));
     assert!(mistyped.contains("(did you mean service:billing?)"), "{mistyped}");
-    user.does("pki issue service billing --dir data/pki");
-    let own = "--tls-cert data/pki/service-billing.crt --tls-key data/pki/service-billing.key";
-    user.does(&format!("context add billing --endpoint {endpoint} {ca} {own}"));
-    assert!(user.does("auth whoami").starts_with("service:billing\n"));
-    user.publishes(r#"{"order":2}"#, "publish orders --file -");
-    assert!(user.is_refused("consume orders --until-caught-up").contains("PERMISSION_DENIED"));
-    assert!(user.does(&at("auth whoami")).starts_with("user:owner\n"), "an option goes before the context");
-    let left_out = user.is_refused(&format!("stream list --endpoint {endpoint} {ca}"));
-    assert!(left_out.contains("UNAUTHENTICATED") && left_out.contains("--context billing"), "{left_out}");
+    user.run_ok("pki issue service billing --dir data/pki");
+    let identity_args = "--tls-cert data/pki/service-billing.crt --tls-key data/pki/service-billing.key";
+    user.run_ok(&format!("context add billing --endpoint {endpoint} {ca} {identity_args}"));
+    assert!(user.run_ok("auth whoami").starts_with("service:billing\n"));
+    user.publish(r#"{"order":2}"#, "publish orders --file -");
+    assert!(user.run_err("consume orders --until-caught-up").contains("PERMISSION_DENIED"));
+    assert!(user.run_ok(&with_cluster("auth whoami")).starts_with("user:owner\n"), "an option goes before the context");
+    let unauthenticated = user.run_err(&format!("stream list --endpoint {endpoint} {ca}"));
+    assert!(unauthenticated.contains("UNAUTHENTICATED") && unauthenticated.contains("--context billing"), "{unauthenticated}");
 
     // A principal with grants in only one tenant need not name it.
-    user.does(&at("tenant create shop"));
-    user.does(&at("service-account create keeper"));
-    user.does(&at("grant create service:keeper developer shop/*"));
-    user.does(&at("api-key create service:keeper --file keeper.key"));
-    let made = user.does(&at("stream create carts --api-key-file keeper.key"));
-    assert!(made.contains("tenant shop"), "{made}");
-    assert!(user.does(&at("stream list")).contains("orders"), "whoever has several means `default`");
+    user.run_ok(&with_cluster("tenant create shop"));
+    user.run_ok(&with_cluster("service-account create keeper"));
+    user.run_ok(&with_cluster("grant create service:keeper developer shop/*"));
+    user.run_ok(&with_cluster("api-key create service:keeper --file keeper.key"));
+    let created = user.run_ok(&with_cluster("stream create carts --api-key-file keeper.key"));
+    assert!(created.contains("tenant shop"), "{created}");
+    assert!(user.run_ok(&with_cluster("stream list")).contains("orders"), "whoever has several means `default`");
 
     // After a restart in another directory, the cluster is still secure without `--secure`.
-    world.end();
+    dev.stop();
     let moved = user.0.path().join("moved");
-    std::fs::rename(&folder, &moved).unwrap();
-    let world = World::start(&user, &moved, "");
+    std::fs::rename(&dir, &moved).unwrap();
+    let dev = DevCluster::start(&user, &moved, "");
     let cluster = moved.join("cluster.json");
-    let read = user.does(&format!("verify orders --wait 30s --cluster {}", cluster.display()));
-    assert!(read.contains("2 events"), "{read}");
-    world.end();
+    let verified = user.run_ok(&format!("verify orders --wait 30s --cluster {}", cluster.display()));
+    assert!(verified.contains("2 events"), "{verified}");
+    dev.stop();
 }
 
 /// Returns the name and contents of each file in a support bundle.
-fn unpacked(user: &User, bundle: &str) -> Vec<(String, String)> {
-    let into = user.0.path().join(bundle).with_extension("d");
-    std::fs::create_dir(&into).unwrap();
+fn unpack_bundle(user: &User, bundle: &str) -> Vec<(String, String)> {
+    let target_dir = user.0.path().join(bundle).with_extension("d");
+    std::fs::create_dir(&target_dir).unwrap();
     let tar = Command::new("tar")
         .arg("-xzf")
         .arg(user.0.path().join(bundle))
         .arg("-C")
-        .arg(&into)
+        .arg(&target_dir)
         .output()
         .unwrap();
     assert!(tar.status.success() && tar.stderr.is_empty(), "{tar:?}");
-    let (mut folders, mut files) = (vec![into.clone()], Vec::new());
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+    let (mut dirs, mut files) = (vec![target_dir.clone()], Vec::new());
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
             if entry.is_dir() {
-                folders.push(entry);
+                dirs.push(entry);
             } else {
                 let name = entry.file_name().unwrap().to_str().unwrap();
-                let folder = entry.parent().unwrap().file_name().unwrap().to_str().unwrap();
-                files.push((format!("{folder}/{name}"), std::fs::read_to_string(&entry).unwrap()));
+                let dir = entry.parent().unwrap().file_name().unwrap().to_str().unwrap();
+                files.push((format!("{dir}/{name}"), std::fs::read_to_string(&entry).unwrap()));
             }
         }
     }
@@ -206,13 +206,13 @@ fn unpacked(user: &User, bundle: &str) -> Vec<(String, String)> {
 }
 
 /// Returns the strings that must not appear in a bundle: event contents, API keys and private keys.
-fn secrets(folder: &Path) -> Vec<String> {
-    let (mut folders, mut secrets) =
-        (vec![folder.to_owned()], vec!["ada-7f3a".to_owned(), "blue-91bc".to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+fn collect_secrets(dir: &Path) -> Vec<String> {
+    let (mut dirs, mut secrets) =
+        (vec![dir.to_owned()], vec!["ada-7f3a".to_owned(), "blue-91bc".to_owned()]);
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
             if entry.is_dir() {
-                folders.push(entry);
+                dirs.push(entry);
             } else if entry.extension().is_some_and(|kind| kind == "key") {
                 let text = std::fs::read_to_string(&entry).unwrap();
                 // For an API key, take the part after its id. For a PEM key, take a line of its body.
@@ -228,67 +228,67 @@ fn secrets(folder: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_world_is_checked_and_bundled_with_a_node_down_and_without_its_secrets() {
+fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
     let user = User(TempDir::new().unwrap());
-    let folder: PathBuf = user.0.path().join("data");
-    let cluster = folder.join("cluster.json");
-    let at = |line: &str| format!("{line} --cluster {}", cluster.display());
-    let world = World::start(&user, &folder, " --secure --processes");
-    user.does(&at("stream create paint-orders"));
-    user.publishes(
+    let dir: PathBuf = user.0.path().join("data");
+    let cluster = dir.join("cluster.json");
+    let with_cluster = |line: &str| format!("{line} --cluster {}", cluster.display());
+    let dev = DevCluster::start(&user, &dir, " --secure --processes");
+    user.run_ok(&with_cluster("stream create paint-orders"));
+    user.publish(
         r#"{"who":"ada-7f3a","colour":"blue-91bc"}"#,
-        &at("publish paint-orders --key-field who --region us"),
+        &with_cluster("publish paint-orders --key-field who --region us"),
     );
-    let begun = Instant::now();
+    let start = Instant::now();
     loop {
-        let checked = user.run(&at("check"));
-        let said = String::from_utf8(checked.stdout).unwrap();
-        assert_eq!(checked.status.code(), Some(1), "{said}{}", String::from_utf8_lossy(&checked.stderr));
-        assert!(said.starts_with("PROBLEM  this is a development cluster"), "{said}");
+        let result = user.run(&with_cluster("check"));
+        let output = String::from_utf8(result.stdout).unwrap();
+        assert_eq!(result.status.code(), Some(1), "{output}{}", String::from_utf8_lossy(&result.stderr));
+        assert!(output.starts_with("PROBLEM  this is a development cluster"), "{output}");
         // Links may still be connecting.
-        if said.ends_with("\nfine     nodes, shards, links, data\n1 problem\n") {
+        if output.ends_with("\nfine     nodes, shards, links, data\n1 problem\n") {
             break;
         }
-        assert!(begun.elapsed() < READY_WITHIN, "{said}");
+        assert!(start.elapsed() < READY_TIMEOUT, "{output}");
     }
 
     let text = std::fs::read(&cluster).unwrap();
     let json: serde_json::Value = serde_json::from_slice(&text).unwrap();
     let pid = json["regions"][1]["nodes"][0]["pid"].as_u64().unwrap().to_string();
     assert!(Command::new("sh").args(["-c", "kill -KILL \"$0\"", &pid]).status().unwrap().success());
-    let checked: serde_json::Value =
-        serde_json::from_slice(&user.run(&at("check --json --skip development")).stdout).unwrap();
-    let first = &checked["findings"][0];
+    let result: serde_json::Value =
+        serde_json::from_slice(&user.run(&with_cluster("check --json --skip development")).stdout).unwrap();
+    let first = &result["findings"][0];
     assert_eq!(
         (&first["check"], &first["region"], &first["verdict"]),
         (&"nodes".into(), &"eu".into(), &"problem".into())
     );
 
-    let made = user.does(&at("support-bundle --file b.tar.gz"));
-    assert_eq!(made, "b.tar.gz\n");
-    assert!(user.is_refused(&at("support-bundle --file b.tar.gz")).contains("already exists"));
-    user.does(&at("support-bundle --file hidden.tar.gz --hide-names"));
-    let (files, hidden) = (unpacked(&user, "b.tar.gz"), unpacked(&user, "hidden.tar.gz"));
-    let secrets = secrets(&folder);
+    let created = user.run_ok(&with_cluster("support-bundle --file b.tar.gz"));
+    assert_eq!(created, "b.tar.gz\n");
+    assert!(user.run_err(&with_cluster("support-bundle --file b.tar.gz")).contains("already exists"));
+    user.run_ok(&with_cluster("support-bundle --file hidden.tar.gz --hide-names"));
+    let (files, hidden) = (unpack_bundle(&user, "b.tar.gz"), unpack_bundle(&user, "hidden.tar.gz"));
+    let secrets = collect_secrets(&dir);
     assert!(secrets.len() > 6, "{secrets:?}");
     for (name, text) in files.iter().chain(&hidden) {
-        let told = secrets.iter().find(|secret| text.contains(secret.as_str()));
-        assert_eq!(told, None, "{name}");
+        let leaked = secrets.iter().find(|secret| text.contains(secret.as_str()));
+        assert_eq!(leaked, None, "{name}");
     }
-    let of = |files: &[(String, String)], name: &str| {
-        let found = files.iter().find(|(file, _)| file.ends_with(name));
-        found.map(|(_, text)| text.clone()).unwrap_or_else(|| panic!("no {name}"))
+    let file_text = |files: &[(String, String)], name: &str| {
+        let entry = files.iter().find(|(file, _)| file.ends_with(name));
+        entry.map(|(_, text)| text.clone()).unwrap_or_else(|| panic!("no {name}"))
     };
-    assert!(of(&files, "README.txt").contains("Nodes that did not report: eu-1 (2)"));
-    assert!(!of(&files, "node-2/silent.txt").is_empty());
-    assert!(of(&files, "node-1/node.txt").contains("[limits]"));
-    assert!(of(&files, "node-1/log.txt").contains(" WARN meridian"), "{}", of(&files, "node-1/log.txt"));
-    assert!(of(&files, "node-1/metrics.txt").contains("stream=\"paint-orders\""));
-    assert!(of(&hidden, "node-1/metrics.txt").contains("stream=\"stream-"));
+    assert!(file_text(&files, "README.txt").contains("Nodes that did not report: eu-1 (2)"));
+    assert!(!file_text(&files, "node-2/silent.txt").is_empty());
+    assert!(file_text(&files, "node-1/node.txt").contains("[limits]"));
+    assert!(file_text(&files, "node-1/log.txt").contains(" WARN meridian"), "{}", file_text(&files, "node-1/log.txt"));
+    assert!(file_text(&files, "node-1/metrics.txt").contains("stream=\"paint-orders\""));
+    assert!(file_text(&hidden, "node-1/metrics.txt").contains("stream=\"stream-"));
     assert!(hidden.iter().all(|(_, text)| !text.contains("paint-orders")));
     for json in ["check", "world", "lag", "nodes", "shards", "node-1/node"] {
-        let text = of(&files, &format!("{json}.json"));
+        let text = file_text(&files, &format!("{json}.json"));
         assert!(serde_json::from_str::<serde_json::Value>(&text).is_ok(), "{text}");
     }
-    world.end();
+    dev.stop();
 }

@@ -13,21 +13,21 @@ fn account(number: usize) -> PrincipalName {
     format!("service:account-{number:05}").parse().expect("a name")
 }
 
-fn stream(number: usize, end: &str) -> Resource {
-    format!("default/team-{}.orders-{number}{end}", number % 100).parse().expect("a resource")
+fn stream(number: usize, suffix: &str) -> Resource {
+    format!("default/team-{}.orders-{number}{suffix}", number % 100).parse().expect("a resource")
 }
 
-fn time(what: &str, grants: &Grants, principals: &[PrincipalName], resources: &[Resource]) {
-    let begun = Instant::now();
+fn measure(label: &str, grants: &Grants, principals: &[PrincipalName], resources: &[Resource]) {
+    let start = Instant::now();
     let mut allowed = 0;
     for round in 0..ROUNDS {
         // A large stride keeps consecutive lookups from hitting the same cached entries.
-        let at = round * 7919;
-        let (who, on) = (&principals[at % principals.len()], &resources[at % resources.len()]);
-        allowed += usize::from(black_box(grants.decide(who, Permission::Publish, on)).is_ok());
+        let index = round * 7919;
+        let (principal, resource) = (&principals[index % principals.len()], &resources[index % resources.len()]);
+        allowed += usize::from(black_box(grants.decide(principal, Permission::Publish, resource)).is_ok());
     }
-    let each = begun.elapsed() / u32::try_from(ROUNDS).expect("ROUNDS fits in u32");
-    println!("{what}: {each:?} a decision, {allowed} of {ROUNDS} allowed");
+    let per_decision = start.elapsed() / u32::try_from(ROUNDS).expect("ROUNDS fits in u32");
+    println!("{label}: {per_decision:?} a decision, {allowed} of {ROUNDS} allowed");
 }
 
 fn main() {
@@ -39,10 +39,10 @@ fn main() {
         let principal = principals[number % ACCOUNTS].clone();
         grants.insert(&Grant { principal, resource, role: Role::Publisher });
     }
-    time("10 grants an account", &grants, &principals, &resources);
-    let mut one = Grants::default();
+    measure("10 grants an account", &grants, &principals, &resources);
+    let mut single_account = Grants::default();
     for grant in grants.iter_after(None) {
-        one.insert(&Grant { principal: principals[0].clone(), ..grant });
+        single_account.insert(&Grant { principal: principals[0].clone(), ..grant });
     }
-    time("all grants on one account", &one, &principals[..1], &resources);
+    measure("all grants on one account", &single_account, &principals[..1], &resources);
 }

@@ -102,7 +102,7 @@ mod tests {
 
     /// Applications parse these events, so removing or changing a field breaks them.
     #[test]
-    fn an_event_is_json_with_these_fields() {
+    fn json_format_is_stable() {
         let text = |text: &str| Some(text.to_owned());
         let event = AuditEvent {
             id: "7f".into(),
@@ -121,16 +121,16 @@ mod tests {
             request_id: text("r"),
             count: 2,
         };
-        let all = json!({
+        let full_json = json!({
             "id": "7f", "stage": "completed", "time_ms": 5, "principal": "user:ada@example.com",
             "api_key": "efb1dc60cafe3809", "from": "10.0.0.7:51234", "node": 3, "region": "us",
             "call": "StreamService.CreateStream", "on": "default/orders", "details": {"partitions": 4},
             "outcome": "CATALOG_REFUSED", "message": "no", "request_id": "r", "count": 2,
         });
-        assert_eq!(serde_json::to_value(&event).unwrap(), all);
-        assert_eq!(serde_json::from_value::<AuditEvent>(all).unwrap(), event);
-        let least = json!({"id": "", "stage": "requested", "time_ms": 0, "node": 0, "region": ""});
-        assert_eq!(serde_json::to_value(AuditEvent::default()).unwrap(), least);
+        assert_eq!(serde_json::to_value(&event).unwrap(), full_json);
+        assert_eq!(serde_json::from_value::<AuditEvent>(full_json).unwrap(), event);
+        let minimal_json = json!({"id": "", "stage": "requested", "time_ms": 0, "node": 0, "region": ""});
+        assert_eq!(serde_json::to_value(AuditEvent::default()).unwrap(), minimal_json);
         assert_eq!(serde_json::from_str::<AuditEvent>(r#"{"new": 1}"#).unwrap(), AuditEvent::default());
     }
 }

@@ -25,26 +25,26 @@ pub enum Scope {
 
 /// The access that an RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Needs {
+pub enum Requirement {
     /// Any authenticated principal may call. Clients use such calls to discover nodes.
-    Name,
+    Authenticated,
     /// The caller needs this permission on this scope.
     Permission(Permission, Scope),
 }
 
 /// An RPC and its access rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Call {
+pub struct RpcMethod {
     /// The RPC's HTTP/2 path.
     pub path: &'static str,
-    pub needs: Needs,
+    pub requirement: Requirement,
     /// Whether the RPC changes anything other than events. Every such call is recorded in the audit stream.
     pub is_change: bool,
 }
 
-impl Call {
+impl RpcMethod {
     /// Looks up an RPC by its path. Returns `None` if it is not in the table.
-    pub fn of(path: &str) -> Option<&'static Self> {
+    pub fn from_path(path: &str) -> Option<&'static Self> {
         CALLS.iter().find(|call| call.path == path)
     }
 
@@ -60,17 +60,17 @@ impl Call {
 }
 
 /// Returns an RPC's requirement. `None` means that it is not in the table and must be denied.
-pub fn needs_of(path: &str) -> Option<Needs> {
-    Call::of(path).map(|call| call.needs)
+pub fn requirement_for(path: &str) -> Option<Requirement> {
+    RpcMethod::from_path(path).map(|call| call.requirement)
 }
 
 macro_rules! call_table {
-    (@needs) => { Needs::Name };
-    (@needs $permission:ident $scope:ident) => { Needs::Permission(Permission::$permission, Scope::$scope) };
+    (@needs) => { Requirement::Authenticated };
+    (@needs $permission:ident $scope:ident) => { Requirement::Permission(Permission::$permission, Scope::$scope) };
     ($($path:literal, $is_change:literal, [$($needs:ident)*];)*) => {
         /// Every call of the client listener except health checks and reflection, which reveal nothing about the cluster.
-        pub const CALLS: &[Call] =
-            &[$(Call { path: $path, needs: call_table!(@needs $($needs)*), is_change: $is_change },)*];
+        pub const CALLS: &[RpcMethod] =
+            &[$(RpcMethod { path: $path, requirement: call_table!(@needs $($needs)*), is_change: $is_change },)*];
     };
 }
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_call_of_the_client_listener_is_in_the_table_once() {
+    fn table_lists_every_client_rpc_once() {
         let set = FileDescriptorSet::decode(CLIENT_DESCRIPTORS).unwrap();
         let mut served = BTreeSet::new();
         for file in &set.file {
@@ -96,18 +96,18 @@ mod tests {
                 served.extend(service.method.iter().map(|method| path(method.name())));
             }
         }
-        let known: BTreeSet<String> = CALLS.iter().map(|call| call.path.to_owned()).collect();
-        assert_eq!(known.len(), CALLS.len(), "a call has one line");
-        let missing: Vec<_> = served.difference(&known).collect();
+        let listed: BTreeSet<String> = CALLS.iter().map(|call| call.path.to_owned()).collect();
+        assert_eq!(listed.len(), CALLS.len(), "a call has one line");
+        let missing: Vec<_> = served.difference(&listed).collect();
         assert!(missing.is_empty(), "add `option (access)` to these methods in proto/: {missing:?}");
-        let gone: Vec<_> = known.difference(&served).collect();
-        assert!(gone.is_empty(), "nobody serves these: {gone:?}");
+        let unserved: Vec<_> = listed.difference(&served).collect();
+        assert!(unserved.is_empty(), "nobody serves these: {unserved:?}");
     }
 
     /// Forces each new RPC to be classified. A group member's recurring calls count as reads, like a subscription.
     #[test]
-    fn what_does_not_only_ask_publish_or_read_is_recorded() {
-        const ASKS: [&str; 14] = [
+    fn audits_all_calls_except_queries_and_data_path() {
+        const UNAUDITED_VERBS: [&str; 14] = [
             "Get",
             "List",
             "Digest",
@@ -127,9 +127,9 @@ mod tests {
             let name = call.name();
             let method = name.split_once('.').expect("the name has the form Service.Method").1;
             // `Settle` changes only leases, not settings.
-            let asks = method == "Settle" || ASKS.iter().any(|verb| method.starts_with(verb));
+            let is_unaudited = method == "Settle" || UNAUDITED_VERBS.iter().any(|verb| method.starts_with(verb));
             assert_eq!(
-                call.is_change, !asks,
+                call.is_change, !is_unaudited,
                 "{name}: add `option (audit)` in proto/, or use a read-only verb"
             );
         }

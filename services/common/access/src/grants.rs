@@ -7,7 +7,7 @@ use meridian_types::limits::NAME_BYTES;
 use meridian_types::{StreamName, TenantName};
 
 use crate::name_tree::NameTree;
-use crate::permission::{Permission, Role, Roles};
+use crate::permission::{Permission, Role, RoleSet};
 use crate::{PrincipalName, Resource, USAGE_STREAM};
 
 /// Gives a principal a role on a resource.
@@ -20,7 +20,7 @@ pub struct Grant {
 
 /// Error for a role that does not apply to the grant's resource.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Misplaced {
+pub enum GrantScopeError {
     /// The role cannot be granted on a single consumer group.
     #[error(
         "{0} cannot be granted on a consumer group; grant consumer or viewer on {1}, or grant {0} on the \
@@ -40,19 +40,19 @@ impl Grant {
     ///
     /// # Errors
     /// [`GrantScopeError`] if it does not.
-    pub fn check(&self) -> Result<(), Misplaced> {
+    pub fn check(&self) -> Result<(), GrantScopeError> {
         if self.role == Role::Billing && self.resource != Resource::Cluster {
-            return Err(Misplaced::Billing);
+            return Err(GrantScopeError::Billing);
         }
-        if !self.resource.is_group() || self.role.permissions().iter().all(|one| is_for_groups(*one)) {
+        if !self.resource.is_group() || self.role.permissions().iter().all(|permission| applies_to_groups(*permission)) {
             return Ok(());
         }
-        Err(Misplaced::OnGroup(self.role, self.resource.clone()))
+        Err(GrantScopeError::OnGroup(self.role, self.resource.clone()))
     }
 }
 
 /// Whether a permission can be granted on a single consumer group.
-const fn is_for_groups(permission: Permission) -> bool {
+const fn applies_to_groups(permission: Permission) -> bool {
     matches!(permission, Permission::View | Permission::Consume)
 }
 
@@ -67,22 +67,22 @@ impl fmt::Display for Grant {
 #[error(
     "invalid grant: expected PRINCIPAL ROLE RESOURCE, such as `service:billing publisher default/orders`"
 )]
-pub struct GrantError;
+pub struct ParseGrantError;
 
 impl FromStr for Grant {
-    type Err = GrantError;
+    type Err = ParseGrantError;
 
-    fn from_str(text: &str) -> Result<Self, GrantError> {
+    fn from_str(text: &str) -> Result<Self, ParseGrantError> {
         let mut words = text.split(' ');
         let (Some(principal), Some(role), Some(resource), None) =
             (words.next(), words.next(), words.next(), words.next())
         else {
-            return Err(GrantError);
+            return Err(ParseGrantError);
         };
         Ok(Self {
-            principal: principal.parse().map_err(|_| GrantError)?,
-            role: role.parse().map_err(|_| GrantError)?,
-            resource: resource.parse().map_err(|_| GrantError)?,
+            principal: principal.parse().map_err(|_| ParseGrantError)?,
+            role: role.parse().map_err(|_| ParseGrantError)?,
+            resource: resource.parse().map_err(|_| ParseGrantError)?,
         })
     }
 }
@@ -90,7 +90,7 @@ impl FromStr for Grant {
 /// Error for a principal that lacks a permission. Its message suggests the smallest sufficient grant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{principal} does not have permission {permission} on {resource}; {}", self.remedy())]
-pub struct Denied {
+pub struct AccessDenied {
     /// The principal that was denied.
     pub principal: PrincipalName,
     /// The missing permission.
@@ -99,10 +99,10 @@ pub struct Denied {
     pub resource: Resource,
 }
 
-impl Denied {
+impl AccessDenied {
     /// Returns the smallest sufficient role, or `None` if the action cannot be granted.
     pub fn smallest_role(&self) -> Option<Role> {
-        needed(self.permission, &self.resource).map(Role::smallest_with)
+        required_permission(self.permission, &self.resource).map(Role::smallest_with)
     }
 
     fn remedy(&self) -> String {
@@ -120,9 +120,9 @@ impl Denied {
 }
 
 /// Returns the permission that an action actually requires on `resource`, or `None` if it is forbidden to everyone.
-fn needed(permission: Permission, resource: &Resource) -> Option<Permission> {
+fn required_permission(permission: Permission, resource: &Resource) -> Option<Permission> {
     let is_system = resource.tenant().is_some_and(TenantName::is_system);
-    if is_system { permission.in_system() } else { Some(permission) }
+    if is_system { permission.for_system_tenant() } else { Some(permission) }
 }
 
 /// Whether the resource is the stream `system/usage` or one of its groups.
@@ -133,19 +133,19 @@ fn is_usage(resource: &Resource) -> bool {
 
 /// An index of all grants. Cloning is cheap, because versions share unchanged parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Grants(NameTree<OfPrincipal>);
+pub struct Grants(NameTree<PrincipalGrants>);
 
 /// One principal's roles, by resource path. A resource's path starts with the paths of all resources that contain it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct OfPrincipal(NameTree<OnPath>);
+struct PrincipalGrants(NameTree<PathRoles>);
 
 /// The roles granted at one path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct OnPath {
+struct PathRoles {
     /// Roles on the stream or group with exactly this path.
-    exact: Roles,
+    exact: RoleSet,
     /// Roles on all resources whose path starts with this one.
-    within: Roles,
+    prefix: RoleSet,
 }
 
 /// Maximum length of a stream's path: two names and a separator.
@@ -154,19 +154,19 @@ const STREAM_PATH_BYTES: usize = 2 * NAME_BYTES + 1;
 const GROUP_PATH_BYTES: usize = STREAM_PATH_BYTES + 1 + NAME_BYTES;
 
 /// Calls `f` with a resource's path: `TENANT/`, `TENANT/NAME`, `TENANT/NAME@GROUP`, or empty for the cluster.
-fn with_path<T>(resource: &Resource, see: impl FnOnce(&[u8]) -> T) -> T {
+fn with_path<T>(resource: &Resource, f: impl FnOnce(&[u8]) -> T) -> T {
     match resource {
-        Resource::Cluster => see(b""),
-        Resource::Tenant(tenant) => with_path_of(tenant, "", see),
+        Resource::Cluster => f(b""),
+        Resource::Tenant(tenant) => with_stream_path(tenant, "", f),
         Resource::Stream(tenant, name) | Resource::Prefix(tenant, name) => {
-            with_path_of(tenant, name.as_str(), see)
+            with_stream_path(tenant, name.as_str(), f)
         }
-        Resource::Group(tenant, stream, group) => with_group_path(tenant, stream, group.as_str(), see),
+        Resource::Group(tenant, stream, group) => with_group_path(tenant, stream, group.as_str(), f),
     }
 }
 
-fn with_path_of<T>(tenant: &TenantName, name: &str, see: impl FnOnce(&[u8]) -> T) -> T {
-    with_joined::<STREAM_PATH_BYTES, T>(&[tenant.as_str(), "/", name], see)
+fn with_stream_path<T>(tenant: &TenantName, name: &str, f: impl FnOnce(&[u8]) -> T) -> T {
+    with_joined::<STREAM_PATH_BYTES, T>(&[tenant.as_str(), "/", name], f)
 }
 
 /// Calls `f` with a group's path. An empty `group` gives the prefix of all groups of the stream.
@@ -174,19 +174,19 @@ fn with_group_path<T>(
     tenant: &TenantName,
     stream: &StreamName,
     group: &str,
-    see: impl FnOnce(&[u8]) -> T,
+    f: impl FnOnce(&[u8]) -> T,
 ) -> T {
-    with_joined::<GROUP_PATH_BYTES, T>(&[tenant.as_str(), "/", stream.as_str(), "@", group], see)
+    with_joined::<GROUP_PATH_BYTES, T>(&[tenant.as_str(), "/", stream.as_str(), "@", group], f)
 }
 
 /// Calls `f` with the concatenated parts, without allocating.
-fn with_joined<const BYTES: usize, T>(parts: &[&str], see: impl FnOnce(&[u8]) -> T) -> T {
+fn with_joined<const BYTES: usize, T>(parts: &[&str], f: impl FnOnce(&[u8]) -> T) -> T {
     let (mut path, mut length) = ([0; BYTES], 0);
     for part in parts {
         path[length..length + part.len()].copy_from_slice(part.as_bytes());
         length += part.len();
     }
-    see(&path[..length])
+    f(&path[..length])
 }
 
 /// Whether a grant on the resource matches only its exact path, rather than a path prefix.
@@ -197,52 +197,52 @@ const fn is_exact(resource: &Resource) -> bool {
 impl Grants {
     /// Adds a grant. Returns `false` if it already existed.
     pub fn insert(&mut self, grant: &Grant) -> bool {
-        self.change(grant, |roles| roles.with(grant.role))
+        self.update_roles(grant, |roles| roles.with(grant.role))
     }
 
     /// Removes a grant. Returns `false` if it did not exist.
     pub fn remove(&mut self, grant: &Grant) -> bool {
-        self.change(grant, |roles| roles.without(grant.role))
+        self.update_roles(grant, |roles| roles.without(grant.role))
     }
 
-    fn change(&mut self, grant: &Grant, change: impl Fn(Roles) -> Roles) -> bool {
-        let before = self.on(&grant.principal, &grant.resource);
+    fn update_roles(&mut self, grant: &Grant, change: impl Fn(RoleSet) -> RoleSet) -> bool {
+        let before = self.roles_on(&grant.principal, &grant.resource);
         let after = change(before);
         if before == after {
             return false;
         }
         let is_exact = is_exact(&grant.resource);
-        self.0.change(grant.principal.as_str().as_bytes(), |own| {
+        self.0.update(grant.principal.as_str().as_bytes(), |granted| {
             with_path(&grant.resource, |path| {
-                own.0.change(path, |on| *(if is_exact { &mut on.exact } else { &mut on.within }) = after);
+                granted.0.update(path, |path_roles| *(if is_exact { &mut path_roles.exact } else { &mut path_roles.prefix }) = after);
             });
         });
         true
     }
 
     /// Returns the roles granted directly on `resource`.
-    fn on(&self, principal: &PrincipalName, resource: &Resource) -> Roles {
-        let own = self.0.get(principal.as_str().as_bytes());
-        let on = own.and_then(|own| with_path(resource, |path| own.0.get(path).copied()));
-        let on = on.unwrap_or_default();
-        if is_exact(resource) { on.exact } else { on.within }
+    fn roles_on(&self, principal: &PrincipalName, resource: &Resource) -> RoleSet {
+        let granted = self.0.get(principal.as_str().as_bytes());
+        let path_roles = granted.and_then(|granted| with_path(resource, |path| granted.0.get(path).copied()));
+        let path_roles = path_roles.unwrap_or_default();
+        if is_exact(resource) { path_roles.exact } else { path_roles.prefix }
     }
 
     /// Whether this exact grant exists.
     pub fn contains(&self, grant: &Grant) -> bool {
-        self.on(&grant.principal, &grant.resource).has(grant.role)
+        self.roles_on(&grant.principal, &grant.resource).contains(grant.role)
     }
 
     /// Removes all grants of a principal.
     pub fn remove_principal(&mut self, principal: &PrincipalName) {
-        self.0.change(principal.as_str().as_bytes(), |own| *own = OfPrincipal::default());
+        self.0.update(principal.as_str().as_bytes(), |granted| *granted = PrincipalGrants::default());
     }
 
     /// Removes all grants within a tenant, so that a new tenant of the same name starts without any.
     pub fn remove_tenant(&mut self, tenant: &TenantName) {
-        let gone: Vec<Grant> =
+        let tenant_grants: Vec<Grant> =
             self.iter_after(None).filter(|grant| grant.resource.tenant() == Some(tenant)).collect();
-        for grant in gone {
+        for grant in tenant_grants {
             self.remove(&grant);
         }
     }
@@ -256,38 +256,38 @@ impl Grants {
         principal: &PrincipalName,
         permission: Permission,
         resource: &Resource,
-    ) -> Result<(), Denied> {
-        let needed = needed(permission, resource);
-        let own = self.0.get(principal.as_str().as_bytes());
-        let has = |needed| {
-            own.is_some_and(|own| {
-                own.roles_over(resource).allow(needed) || own.has_by_a_group(needed, resource)
+    ) -> Result<(), AccessDenied> {
+        let required = required_permission(permission, resource);
+        let granted = self.0.get(principal.as_str().as_bytes());
+        let is_granted = |required| {
+            granted.is_some_and(|granted| {
+                granted.effective_roles(resource).allows(required) || granted.allows_via_group(required, resource)
             })
         };
-        if needed.is_some_and(has) {
+        if required.is_some_and(is_granted) {
             return Ok(());
         }
-        let bills = |own: &OfPrincipal| own.roles_over(&Resource::Cluster).allow(Permission::ManageBilling);
-        if permission == Permission::Consume && is_usage(resource) && own.is_some_and(bills) {
+        let can_manage_billing = |granted: &PrincipalGrants| granted.effective_roles(&Resource::Cluster).allows(Permission::ManageBilling);
+        if permission == Permission::Consume && is_usage(resource) && granted.is_some_and(can_manage_billing) {
             return Ok(());
         }
-        let permission = needed.unwrap_or(permission);
+        let permission = required.unwrap_or(permission);
         let resource = match resource {
             _ if permission == Permission::ManageBilling => Resource::Cluster,
             // A grant on the group alone would not be sufficient.
-            Resource::Group(tenant, stream, _) if !is_for_groups(permission) => {
+            Resource::Group(tenant, stream, _) if !applies_to_groups(permission) => {
                 Resource::Stream(tenant.clone(), stream.clone())
             }
             _ => resource.clone(),
         };
-        Err(Denied { principal: principal.clone(), permission, resource })
+        Err(AccessDenied { principal: principal.clone(), permission, resource })
     }
 
     /// Whether a principal has any role on any resource in a tenant.
     pub fn has_any_in(&self, principal: &PrincipalName, tenant: &TenantName) -> bool {
-        let own = self.0.get(principal.as_str().as_bytes());
-        let within = |own: &OfPrincipal| with_path_of(tenant, "", |path| own.0.has_any(path));
-        own.is_some_and(|own| !own.roles_over(&Resource::Cluster).is_empty() || within(own))
+        let granted = self.0.get(principal.as_str().as_bytes());
+        let has_tenant_grant = |granted: &PrincipalGrants| with_stream_path(tenant, "", |path| granted.0.has_prefix(path));
+        granted.is_some_and(|granted| !granted.effective_roles(&Resource::Cluster).is_empty() || has_tenant_grant(granted))
     }
 
     /// Whether a principal has a permission on anything in a tenant.
@@ -297,77 +297,77 @@ impl Grants {
         permission: Permission,
         tenant: &TenantName,
     ) -> bool {
-        let allows = |on: &OnPath| on.exact.and(on.within).allow(permission);
-        self.0.get(principal.as_str().as_bytes()).is_some_and(|own| {
-            own.roles_over(&Resource::Cluster).allow(permission)
-                || with_path_of(tenant, "", |path| own.0.any(path, &allows))
+        let allows = |path_roles: &PathRoles| path_roles.exact.union(path_roles.prefix).allows(permission);
+        self.0.get(principal.as_str().as_bytes()).is_some_and(|granted| {
+            granted.effective_roles(&Resource::Cluster).allows(permission)
+                || with_stream_path(tenant, "", |path| granted.0.any(path, &allows))
         })
     }
 
     /// Returns the tenants in which a principal has a grant, or `None` if it has a cluster-wide grant, which covers all
     /// tenants.
     pub fn tenants_of(&self, principal: &PrincipalName) -> Option<Vec<TenantName>> {
-        let Some(own) = self.0.get(principal.as_str().as_bytes()) else { return Some(Vec::new()) };
-        let is_everywhere = !own.roles_over(&Resource::Cluster).is_empty();
-        (!is_everywhere).then(|| own.0.heads().into_iter().filter_map(|name| name.parse().ok()).collect())
+        let Some(granted) = self.0.get(principal.as_str().as_bytes()) else { return Some(Vec::new()) };
+        let is_cluster_wide = !granted.effective_roles(&Resource::Cluster).is_empty();
+        (!is_cluster_wide).then(|| granted.0.first_segments().into_iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     /// Returns a principal's grants in sorted order.
-    pub fn of(&self, principal: &PrincipalName) -> Vec<Grant> {
-        self.0.get(principal.as_str().as_bytes()).map(|own| own.grants(principal)).unwrap_or_default()
+    pub fn for_principal(&self, principal: &PrincipalName) -> Vec<Grant> {
+        self.0.get(principal.as_str().as_bytes()).map(|granted| granted.grants(principal)).unwrap_or_default()
     }
 
     /// Iterates over the grants in sorted order, starting after `after` if given.
     pub fn iter_after<'a>(&'a self, after: Option<&'a Grant>) -> impl Iterator<Item = Grant> + 'a {
         let principals =
-            self.0.entries().into_iter().filter_map(|(name, own)| Some((name.parse().ok()?, own)));
+            self.0.entries().into_iter().filter_map(|(name, granted)| Some((name.parse().ok()?, granted)));
         let from = principals.skip_while(move |(name, _): &(PrincipalName, _)| {
             after.is_some_and(|after| *name < after.principal)
         });
-        from.flat_map(|(principal, own)| own.grants(&principal))
+        from.flat_map(|(principal, granted)| granted.grants(&principal))
             .filter(move |grant| after.is_none_or(|after| grant > after))
     }
 }
 
-impl OfPrincipal {
+impl PrincipalGrants {
     /// Returns the roles granted on a resource and on all resources that contain it.
-    fn roles_over(&self, resource: &Resource) -> Roles {
+    fn effective_roles(&self, resource: &Resource) -> RoleSet {
         let is_exact = is_exact(resource);
-        let mut roles = Roles::default();
+        let mut roles = RoleSet::default();
         with_path(resource, |path| {
-            self.0.visit(path, |on, is_whole| {
-                roles = roles.and(on.within);
-                if is_whole && is_exact {
-                    roles = roles.and(on.exact);
+            self.0.visit_prefixes(path, |path_roles, is_full_path| {
+                roles = roles.union(path_roles.prefix);
+                if is_full_path && is_exact {
+                    roles = roles.union(path_roles.exact);
                 }
             });
         });
         if let Resource::Group(tenant, stream, _) = resource {
-            let on = with_path_of(tenant, stream.as_str(), |path| self.0.get(path).copied());
-            roles = roles.and(on.unwrap_or_default().exact);
+            let path_roles = with_stream_path(tenant, stream.as_str(), |path| self.0.get(path).copied());
+            roles = roles.union(path_roles.unwrap_or_default().exact);
         }
         roles
     }
 
     /// Whether a grant on one of a stream's groups allows `permission` on the stream. A group's members must be able to
     /// read their stream.
-    fn has_by_a_group(&self, permission: Permission, resource: &Resource) -> bool {
+    fn allows_via_group(&self, permission: Permission, resource: &Resource) -> bool {
         let Resource::Stream(tenant, stream) = resource else { return false };
-        let allows = |on: &OnPath| on.exact.allow(permission);
-        is_for_groups(permission) && with_group_path(tenant, stream, "", |groups| self.0.any(groups, &allows))
+        let allows = |path_roles: &PathRoles| path_roles.exact.allows(permission);
+        applies_to_groups(permission) && with_group_path(tenant, stream, "", |groups| self.0.any(groups, &allows))
     }
 
     fn grants(&self, principal: &PrincipalName) -> Vec<Grant> {
         let mut grants = Vec::new();
-        for (path, on) in self.0.entries() {
+        for (path, path_roles) in self.0.entries() {
             let name = |resource: String| resource.parse().ok();
-            let within = if path.is_empty() { name("cluster".to_owned()) } else { name(format!("{path}*")) };
-            for (resource, roles) in [(name(path), on.exact), (within, on.within)] {
-                let of = |resource: &Resource| {
+            let prefix_resource = if path.is_empty() { name("cluster".to_owned()) } else { name(format!("{path}*")) };
+            for (resource, roles) in [(name(path), path_roles.exact), (prefix_resource, path_roles.prefix)] {
+                let grant_for = |resource: &Resource| {
                     let (principal, resource) = (principal.clone(), resource.clone());
                     move |role| Grant { principal: principal.clone(), resource: resource.clone(), role }
                 };
-                grants.extend(resource.iter().flat_map(|resource| roles.iter().map(of(resource))));
+                grants.extend(resource.iter().flat_map(|resource| roles.iter().map(grant_for(resource))));
             }
         }
         grants.sort();
@@ -385,27 +385,27 @@ mod tests {
         grant
     }
 
-    fn grants(all: &[&str]) -> Grants {
+    fn grants(texts: &[&str]) -> Grants {
         let mut grants = Grants::default();
-        assert!(all.iter().all(|text| grants.insert(&grant(text))));
+        assert!(texts.iter().all(|text| grants.insert(&grant(text))));
         grants
     }
 
-    fn may(grants: &Grants, who: &str, what: Permission, on: &str) -> bool {
-        grants.decide(&who.parse().unwrap(), what, &on.parse().unwrap()).is_ok()
+    fn is_allowed(grants: &Grants, principal: &str, permission: Permission, resource: &str) -> bool {
+        grants.decide(&principal.parse().unwrap(), permission, &resource.parse().unwrap()).is_ok()
     }
 
     #[test]
-    fn a_grant_counts_on_what_it_names_and_all_within() {
+    fn grant_covers_resource_and_children() {
         use Permission::{Consume, ManageAccess, Operate, Publish, View};
-        let all = grants(&[
+        let index = grants(&[
             "service:a publisher default/orders",
             "service:b consumer default/orders.*",
             "service:b publisher default/o*",
             "service:c developer other/*",
             "user:d operator cluster",
         ]);
-        for (who, what, on, expected) in [
+        for (principal, permission, resource, expected) in [
             ("service:a", Publish, "default/orders", true),
             ("service:a", View, "default/orders", true),
             ("service:a", Consume, "default/orders", false),
@@ -426,14 +426,14 @@ mod tests {
             ("user:d", ManageAccess, "cluster", false),
             ("user:nobody", View, "default/orders", false),
         ] {
-            assert_eq!(may(&all, who, what, on), expected, "{who} {what} {on}");
+            assert_eq!(is_allowed(&index, principal, permission, resource), expected, "{principal} {permission} {resource}");
         }
     }
 
     #[test]
-    fn who_has_a_group_reads_its_stream_and_acts_as_no_other() {
+    fn group_grant_covers_stream_but_not_other_groups() {
         use Permission::{Audit, Consume, ManageStreams, Publish, View};
-        let all = grants(&[
+        let index = grants(&[
             "service:billing consumer default/orders@billing",
             "service:billing viewer default/orders@mail",
             "service:all consumer default/orders",
@@ -442,7 +442,7 @@ mod tests {
             "user:own owner cluster",
             "service:siem consumer system/audit@siem",
         ]);
-        for (who, what, on, expected) in [
+        for (principal, permission, resource, expected) in [
             ("service:billing", Consume, "default/orders@billing", true),
             ("service:billing", View, "default/orders@mail", true),
             ("service:billing", Consume, "default/orders@mail", false),
@@ -467,65 +467,65 @@ mod tests {
             ("service:siem", Consume, "system/audit", false),
             ("service:siem", Consume, "system/audit@siem", false),
         ] {
-            assert_eq!(may(&all, who, what, on), expected, "{who} {what} {on}");
+            assert_eq!(is_allowed(&index, principal, permission, resource), expected, "{principal} {permission} {resource}");
         }
-        let smallest = |who: &str, what, on: &str| {
-            let denied = all.decide(&who.parse().unwrap(), what, &on.parse().unwrap()).unwrap_err();
+        let smallest = |principal: &str, permission, resource: &str| {
+            let denied = index.decide(&principal.parse().unwrap(), permission, &resource.parse().unwrap()).unwrap_err();
             Grant {
                 role: denied.smallest_role().unwrap(),
                 principal: denied.principal,
                 resource: denied.resource,
             }
         };
-        for (what, on, would_do) in [
+        for (permission, resource, expected_grant) in [
             (Consume, "default/orders@mail", "service:billing consumer default/orders@mail"),
             (Publish, "default/orders@billing", "service:billing publisher default/orders"),
             (Audit, "system/audit@siem", "service:billing auditor system/audit"),
             (Consume, "system/audit@siem", "service:billing auditor system/audit"),
         ] {
-            let proposed = smallest("service:billing", what, on);
-            assert_eq!((proposed.to_string().as_str(), proposed.check()), (would_do, Ok(())));
+            let proposed = smallest("service:billing", permission, resource);
+            assert_eq!((proposed.to_string().as_str(), proposed.check()), (expected_grant, Ok(())));
         }
     }
 
     #[test]
-    fn a_group_is_granted_to_be_read_and_for_nothing_else() {
+    fn group_accepts_only_read_roles() {
         for role in Role::ALL {
-            let on = |resource: &str| grant(&format!("service:a {role} {resource}")).check();
-            assert_eq!(on("default/orders").is_ok(), *role != Role::Billing);
+            let check_on = |resource: &str| grant(&format!("service:a {role} {resource}")).check();
+            assert_eq!(check_on("default/orders").is_ok(), *role != Role::Billing);
             assert_eq!(
-                on("default/orders@billing").is_ok(),
+                check_on("default/orders@billing").is_ok(),
                 [Role::Viewer, Role::Consumer].contains(role),
                 "{role}"
             );
         }
-        let refused = grant("service:a owner default/orders@billing").check().unwrap_err().to_string();
-        assert!(refused.contains("grant consumer or viewer on default/orders@billing"), "{refused}");
+        let error = grant("service:a owner default/orders@billing").check().unwrap_err().to_string();
+        assert!(error.contains("grant consumer or viewer on default/orders@billing"), "{error}");
     }
 
     #[test]
-    fn the_clusters_own_streams_are_read_with_a_permission_of_their_own_and_written_by_nobody() {
+    fn system_streams_require_audit_and_are_read_only() {
         use Permission::{Audit, Consume, ManageStreams, Publish, View};
-        let all = grants(&[
+        let index = grants(&[
             "user:own owner cluster",
             "user:op operator cluster",
             "service:siem auditor system/audit",
             "service:dev developer cluster",
             "service:dev developer system/*",
         ]);
-        for (who, reads) in
+        for (principal, can_read) in
             [("user:own", true), ("user:op", true), ("service:siem", true), ("service:dev", false)]
         {
-            assert!(may(&all, who, View, "system/audit"), "{who}");
-            for what in [Consume, Audit] {
-                assert_eq!(may(&all, who, what, "system/audit"), reads, "{who} {what}");
+            assert!(is_allowed(&index, principal, View, "system/audit"), "{principal}");
+            for permission in [Consume, Audit] {
+                assert_eq!(is_allowed(&index, principal, permission, "system/audit"), can_read, "{principal} {permission}");
             }
-            for what in [Publish, ManageStreams] {
-                assert!(!may(&all, who, what, "system/audit"), "{who} {what}");
+            for permission in [Publish, ManageStreams] {
+                assert!(!is_allowed(&index, principal, permission, "system/audit"), "{principal} {permission}");
             }
         }
-        let denied = |what| {
-            all.decide(&"service:dev".parse().unwrap(), what, &"system/audit".parse().unwrap()).unwrap_err()
+        let denied = |permission| {
+            index.decide(&"service:dev".parse().unwrap(), permission, &"system/audit".parse().unwrap()).unwrap_err()
         };
         assert!(
             denied(Consume).to_string().contains("`meridian grant create service:dev auditor system/audit`")
@@ -535,10 +535,10 @@ mod tests {
     }
 
     #[test]
-    fn who_bills_sees_all_and_reads_usage_alone() {
+    fn billing_role_views_all_but_reads_only_usage() {
         use Permission::{Audit, Consume, ManageBilling, Publish, View};
-        let all = grants(&["user:fin billing cluster", "user:aud auditor cluster", "user:own owner shop/*"]);
-        for (who, what, on, expected) in [
+        let index = grants(&["user:fin billing cluster", "user:aud auditor cluster", "user:own owner shop/*"]);
+        for (principal, permission, resource, expected) in [
             ("user:fin", ManageBilling, "cluster", true),
             ("user:fin", View, "shop/*", true),
             ("user:fin", Consume, "system/usage", true),
@@ -552,16 +552,16 @@ mod tests {
             ("user:own", ManageBilling, "cluster", false),
             ("user:own", Consume, "system/usage", false),
         ] {
-            assert_eq!(may(&all, who, what, on), expected, "{who} {what} {on}");
+            assert_eq!(is_allowed(&index, principal, permission, resource), expected, "{principal} {permission} {resource}");
         }
         assert_eq!(grant("user:fin billing cluster").check(), Ok(()));
-        assert_eq!(grant("user:fin billing shop/*").check(), Err(Misplaced::Billing));
+        assert_eq!(grant("user:fin billing shop/*").check(), Err(GrantScopeError::Billing));
     }
 
     #[test]
-    fn a_refusal_says_who_lacks_what_and_what_would_do() {
-        let none = Grants::default();
-        let denied = none.decide(
+    fn denial_names_missing_permission_and_remedy() {
+        let no_grants = Grants::default();
+        let denied = no_grants.decide(
             &"service:billing".parse().unwrap(),
             Permission::Publish,
             &"default/orders".parse().unwrap(),
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn grants_are_listed_in_order_from_anywhere_and_leave_no_trace() {
+    fn lists_grants_in_order_and_removes_cleanly() {
         let texts = [
             "service:a owner cluster",
             "service:a viewer x/*",
@@ -586,47 +586,47 @@ mod tests {
             "service:a consumer x/s@g",
             "service:b viewer x/*",
         ];
-        let mut all = grants(&texts);
-        let listed: Vec<Grant> = all.iter_after(None).collect();
+        let mut index = grants(&texts);
+        let listed: Vec<Grant> = index.iter_after(None).collect();
         assert_eq!(listed.len(), texts.len());
         assert!(listed.is_sorted());
-        for (at, grant) in listed.iter().enumerate() {
-            assert!(all.iter_after(Some(grant)).eq(listed[at + 1..].iter().cloned()), "{grant}");
+        for (position, grant) in listed.iter().enumerate() {
+            assert!(index.iter_after(Some(grant)).eq(listed[position + 1..].iter().cloned()), "{grant}");
         }
-        assert!(!all.insert(&listed[0]), "the same again");
-        all.remove_tenant(&"x".parse().unwrap());
-        assert_eq!(all.iter_after(None).count(), 2);
+        assert!(!index.insert(&listed[0]), "the same again");
+        index.remove_tenant(&"x".parse().unwrap());
+        assert_eq!(index.iter_after(None).count(), 2);
         for grant in &listed {
-            all.remove(grant);
+            index.remove(grant);
         }
-        assert_eq!(all, Grants::default());
+        assert_eq!(index, Grants::default());
     }
 
     /// Compares the index with a linear scan of all grants.
     #[test]
-    fn nested_prefixes_are_all_found() {
+    fn matches_nested_prefixes() {
         let mut seed = 7_u64;
-        let mut draw = |below: u64| {
+        let mut random_below = |below: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (seed >> 33) % below
         };
         for _ in 0..300 {
-            let mut name = |longest| -> String {
-                let length = 1 + draw(longest);
-                (0..length).map(|_| if draw(3) == 0 { 'b' } else { 'a' }).collect()
+            let mut name = |max_len| -> String {
+                let length = 1 + random_below(max_len);
+                (0..length).map(|_| if random_below(3) == 0 { 'b' } else { 'a' }).collect()
             };
             let prefixes: Vec<String> = (0..8).map(|_| name(5)).collect();
-            let mut all = Grants::default();
-            for (at, prefix) in prefixes.iter().enumerate() {
-                all.insert(&grant(&format!("user:u {} t/{prefix}*", Role::ALL[at % 4])));
+            let mut index = Grants::default();
+            for (position, prefix) in prefixes.iter().enumerate() {
+                index.insert(&grant(&format!("user:u {} t/{prefix}*", Role::ALL[position % 4])));
             }
             for _ in 0..8 {
                 let stream = name(7);
-                for what in Permission::ALL {
-                    let over = prefixes.iter().enumerate().filter(|(_, prefix)| stream.starts_with(*prefix));
-                    let expected = over.map(|(at, _)| Role::ALL[at % 4]).any(|role| role.allows(*what));
+                for permission in Permission::ALL {
+                    let matching = prefixes.iter().enumerate().filter(|(_, prefix)| stream.starts_with(*prefix));
+                    let expected = matching.map(|(position, _)| Role::ALL[position % 4]).any(|role| role.allows(*permission));
                     assert_eq!(
-                        may(&all, "user:u", *what, &format!("t/{stream}")),
+                        is_allowed(&index, "user:u", *permission, &format!("t/{stream}")),
                         expected,
                         "{prefixes:?} {stream}"
                     );

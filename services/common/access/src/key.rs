@@ -71,7 +71,7 @@ impl ApiKey {
 
     /// Computes the key's SCRAM verifiers for a principal. This takes a few milliseconds.
     pub fn verifiers(&self, principal: &PrincipalName) -> Verifiers {
-        Verifiers::new(&self.reveal(), Salt::of(principal))
+        Verifiers::new(&self.reveal(), Salt::for_principal(principal))
     }
 
     /// Returns the full key, including the secret. Do not log it.
@@ -100,21 +100,21 @@ impl FromStr for ApiKey {
 }
 
 /// Removes the secrets of any API keys in `text`, in case a user put one in the wrong field.
-pub fn without_secrets(text: &str) -> String {
-    const MARK: &str = "mk_";
-    let mut shown = String::with_capacity(text.len());
+pub fn redact_secrets(text: &str) -> String {
+    const KEY_PREFIX: &str = "mk_";
+    let mut redacted = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find(MARK) {
-        let (known, behind) = rest.split_at(at + MARK.len());
-        shown.push_str(known);
-        rest = behind;
-        let Some((id, secret)) = behind.split_once('_').filter(|(id, _)| is_hex(id, 16)) else { continue };
-        shown.push_str(id);
-        shown.push_str("_…");
+    while let Some(index) = rest.find(KEY_PREFIX) {
+        let (head, tail) = rest.split_at(index + KEY_PREFIX.len());
+        redacted.push_str(head);
+        rest = tail;
+        let Some((id, secret)) = tail.split_once('_').filter(|(id, _)| is_hex(id, 16)) else { continue };
+        redacted.push_str(id);
+        redacted.push_str("_…");
         // The secret may be truncated or have an extra digit.
         rest = secret.trim_start_matches(|digit: char| digit.is_ascii_hexdigit());
     }
-    shown + rest
+    redacted + rest
 }
 
 /// The hash of a key's secret.
@@ -140,7 +140,7 @@ pub struct StoredKey {
 
 /// The reason why an API key was rejected. A caller cannot tell a wrong secret from an unknown id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum KeyRefused {
+pub enum KeyAuthError {
     /// No key has this id and secret.
     #[error(
         "API key {0} is not recognised: it was revoked, or belongs to another cluster; request a new key"
@@ -161,13 +161,13 @@ impl StoredKey {
     ///
     /// # Errors
     /// [`KeyAuthError`] if the secret is wrong or the key has expired.
-    pub fn check(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyRefused> {
+    pub fn check(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyAuthError> {
         // Compare as `blake3::Hash`, whose equality check runs in constant time.
         let is_same = Hash::from_bytes(self.hash.0) == Hash::from_bytes(key.hash().0);
         if !is_same || self.id != key.id {
-            return Err(KeyRefused::Unknown(key.id));
+            return Err(KeyAuthError::Unknown(key.id));
         }
-        if self.is_valid_at(now) { Ok(&self.principal) } else { Err(KeyRefused::Expired(key.id)) }
+        if self.is_valid_at(now) { Ok(&self.principal) } else { Err(KeyAuthError::Expired(key.id)) }
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_read_as_it_is_shown_and_its_secret_shows_nowhere_else() {
+    fn key_round_trips_and_debug_hides_secret() {
         let key = ApiKey::new(KeyId(0xab), [7; 32]);
         let text = key.reveal();
         assert_eq!(text, format!("mk_00000000000000ab_{}", "07".repeat(32)));
@@ -202,24 +202,24 @@ mod tests {
     }
 
     #[test]
-    fn a_text_is_shown_without_the_secrets_in_it() {
-        let (one, other) = (ApiKey::new(KeyId(1), [7; 32]), ApiKey::new(KeyId(2), [8; 32]));
-        let text = format!("revoke {} and {}: é", one.reveal(), &other.reveal()[..40]);
-        assert_eq!(without_secrets(&text), "revoke mk_0000000000000001_… and mk_0000000000000002_…: é");
+    fn redacts_secrets_in_text() {
+        let (first, second) = (ApiKey::new(KeyId(1), [7; 32]), ApiKey::new(KeyId(2), [8; 32]));
+        let text = format!("revoke {} and {}: é", first.reveal(), &second.reveal()[..40]);
+        assert_eq!(redact_secrets(&text), "revoke mk_0000000000000001_… and mk_0000000000000002_…: é");
         for harmless in ["", "mk_", "mk_x_y", "xmk_mk_é", "API key 0000000000000001"] {
-            assert_eq!(without_secrets(harmless), harmless);
+            assert_eq!(redact_secrets(harmless), harmless);
         }
     }
 
     #[test]
-    fn a_key_counts_with_its_secret_and_until_it_expires() {
+    fn rejects_wrong_secret_and_expired_key() {
         let key = ApiKey::new(KeyId(1), [7; 32]);
-        let kept = stored(&key);
-        assert_eq!(kept.check(&key, Timestamp(99)), Ok(&kept.principal));
-        assert_eq!(kept.check(&key, Timestamp(100)), Err(KeyRefused::Expired(KeyId(1))));
+        let stored_key = stored(&key);
+        assert_eq!(stored_key.check(&key, Timestamp(99)), Ok(&stored_key.principal));
+        assert_eq!(stored_key.check(&key, Timestamp(100)), Err(KeyAuthError::Expired(KeyId(1))));
         let guessed = ApiKey::new(KeyId(1), [8; 32]);
-        assert_eq!(kept.check(&guessed, Timestamp(2)), Err(KeyRefused::Unknown(KeyId(1))));
+        assert_eq!(stored_key.check(&guessed, Timestamp(2)), Err(KeyAuthError::Unknown(KeyId(1))));
         let renamed = ApiKey::new(KeyId(2), [7; 32]);
-        assert!(kept.check(&renamed, Timestamp(2)).is_err());
+        assert!(stored_key.check(&renamed, Timestamp(2)).is_err());
     }
 }

@@ -16,12 +16,12 @@ mod scram;
 mod session;
 
 pub use audit::{AUDIT_STREAM, AuditEvent, AuditStage, USAGE_STREAM};
-pub use calls::{CALLS, Call, Needs, Scope, needs_of};
-pub use grants::{Denied, Grant, GrantError, Grants, Misplaced};
+pub use calls::{CALLS, RpcMethod, Requirement, Scope, requirement_for};
+pub use grants::{AccessDenied, Grant, ParseGrantError, Grants, GrantScopeError};
 pub use home_tenant::HomeTenant;
-pub use key::{ApiKey, KeyError, KeyHash, KeyId, KeyRefused, StoredKey, without_secrets};
-pub use name::{Kind, PrincipalError, PrincipalName};
-pub use permission::{Permission, Role, Unknown};
+pub use key::{ApiKey, KeyError, KeyHash, KeyId, KeyAuthError, StoredKey, redact_secrets};
+pub use name::{PrincipalKind, PrincipalError, PrincipalName};
+pub use permission::{Permission, Role, UnknownNameError};
 pub use resource::{Resource, ResourceError};
 pub use scram::{Proof, SCRAM_ITERATIONS, Salt, ScramHash, Signature, Verifier, Verifiers};
 pub use session::{Session, SessionToken, Sessions, TokenError};

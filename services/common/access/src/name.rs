@@ -4,19 +4,19 @@ use std::fmt;
 use std::str::FromStr;
 
 /// Maximum length of a name, including its kind prefix.
-const BYTES: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 
 /// Error for an invalid principal name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "invalid principal {0:?}: expected user:NAME@example.com, service:NAME or node:ID, with at most \
-     {BYTES} characters from a-z A-Z 0-9 . _ - @ +"
+     {MAX_NAME_BYTES} characters from a-z A-Z 0-9 . _ - @ +"
 )]
 pub struct PrincipalError(String);
 
 /// The kind of a principal, given by the prefix of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum PrincipalKind {
     /// A person.
     User,
     /// An application with a service account in the catalog.
@@ -25,7 +25,7 @@ pub enum Kind {
     Node,
 }
 
-const KINDS: [(&str, Kind); 3] = [("user:", Kind::User), ("service:", Kind::Service), ("node:", Kind::Node)];
+const KIND_PREFIXES: [(&str, PrincipalKind); 3] = [("user:", PrincipalKind::User), ("service:", PrincipalKind::Service), ("node:", PrincipalKind::Node)];
 
 /// A validated principal name, such as `user:ada@example.com`, `service:billing` or `node:3`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -38,13 +38,13 @@ impl PrincipalName {
     /// [`PrincipalError`], whose message describes the valid forms.
     pub fn new(name: impl Into<String>) -> Result<Self, PrincipalError> {
         let name = name.into();
-        let split = KINDS.iter().find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
-        let is_good = split.is_some_and(|(kind, own)| match kind {
-            Kind::Node => own.parse().is_ok_and(|id: u32| id > 0 && id.to_string() == own),
-            Kind::User => is_plain(own, "@+"),
-            Kind::Service => is_plain(own, ""),
+        let split = KIND_PREFIXES.iter().find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
+        let is_valid = split.is_some_and(|(kind, bare_name)| match kind {
+            PrincipalKind::Node => bare_name.parse().is_ok_and(|id: u32| id > 0 && id.to_string() == bare_name),
+            PrincipalKind::User => is_valid_name(bare_name, "@+"),
+            PrincipalKind::Service => is_valid_name(bare_name, ""),
         });
-        if is_good && name.len() <= BYTES { Ok(Self(name)) } else { Err(PrincipalError(name)) }
+        if is_valid && name.len() <= MAX_NAME_BYTES { Ok(Self(name)) } else { Err(PrincipalError(name)) }
     }
 
     /// Returns the name, including its kind prefix.
@@ -52,15 +52,15 @@ impl PrincipalName {
         &self.0
     }
 
-    pub fn kind(&self) -> Kind {
-        let of = KINDS.iter().find(|(prefix, _)| self.0.starts_with(prefix));
-        of.map_or(Kind::User, |(_, kind)| *kind)
+    pub fn kind(&self) -> PrincipalKind {
+        let entry = KIND_PREFIXES.iter().find(|(prefix, _)| self.0.starts_with(prefix));
+        entry.map_or(PrincipalKind::User, |(_, kind)| *kind)
     }
 }
 
-fn is_plain(name: &str, also: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || also.contains(c);
-    name.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_') && name.chars().all(plain)
+fn is_valid_name(name: &str, extra_chars: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c) || extra_chars.contains(c);
+    name.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_') && name.chars().all(is_allowed)
 }
 
 impl fmt::Display for PrincipalName {
@@ -82,16 +82,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_says_what_it_names() {
+    fn parses_kind_and_rejects_invalid_names() {
         for (name, kind) in [
-            ("user:ada@example.com", Kind::User),
-            ("user:ada+ops", Kind::User),
-            ("service:billing.eu-1", Kind::Service),
-            ("node:3", Kind::Node),
+            ("user:ada@example.com", PrincipalKind::User),
+            ("user:ada+ops", PrincipalKind::User),
+            ("service:billing.eu-1", PrincipalKind::Service),
+            ("node:3", PrincipalKind::Node),
         ] {
             assert_eq!(PrincipalName::new(name).map(|name| name.kind()), Ok(kind), "{name}");
         }
-        let long = format!("service:{}", "x".repeat(BYTES));
+        let long = format!("service:{}", "x".repeat(MAX_NAME_BYTES));
         for bad in [
             "",
             "ada",

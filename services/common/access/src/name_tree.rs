@@ -15,19 +15,19 @@ pub(crate) struct NameTree<V> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Branch<V> {
     /// The label's first byte. Most labels have only one, so the label itself need not be read.
-    first: u8,
+    first_byte: u8,
     label: Box<[u8]>,
-    below: Arc<NameTree<V>>,
+    child: Arc<NameTree<V>>,
 }
 
 impl<V> Branch<V> {
-    fn new(label: impl Into<Box<[u8]>>, below: Arc<NameTree<V>>) -> Self {
+    fn new(label: impl Into<Box<[u8]>>, child: Arc<NameTree<V>>) -> Self {
         let label = label.into();
-        Self { first: label[0], label, below }
+        Self { first_byte: label[0], label, child }
     }
 
     /// Strips the label from a name that starts with `first_byte`.
-    fn strip<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
+    fn strip_label<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
         if self.label.len() == 1 { Some(&name[1..]) } else { name.strip_prefix(&*self.label) }
     }
 }
@@ -35,60 +35,60 @@ impl<V> Branch<V> {
 impl<V> NameTree<V> {
     /// Returns the value of a name, which may be the default.
     pub fn get(&self, name: &[u8]) -> Option<&V> {
-        self.below(name).and_then(|(here, rest)| rest.is_empty().then_some(&here.value))
+        self.descend(name).and_then(|(node, rest)| rest.is_empty().then_some(&node.value))
     }
 
     /// Returns the node that contains all names with this prefix, and the unmatched rest of the prefix, with which
     /// their next label starts.
-    fn below<'a>(&self, beginning: &'a [u8]) -> Option<(&Self, &'a [u8])> {
-        let (mut here, mut rest) = (self, beginning);
+    fn descend<'a>(&self, prefix: &'a [u8]) -> Option<(&Self, &'a [u8])> {
+        let (mut node, mut rest) = (self, prefix);
         while let Some(first) = rest.first() {
-            let branch = &here.branches[here.branch(*first).ok()?];
-            match branch.strip(rest) {
-                Some(below) => (here, rest) = (&branch.below, below),
-                None => return branch.label.starts_with(rest).then_some((here, rest)),
+            let branch = &node.branches[node.find_branch(*first).ok()?];
+            match branch.strip_label(rest) {
+                Some(suffix) => (node, rest) = (&branch.child, suffix),
+                None => return branch.label.starts_with(rest).then_some((node, rest)),
             }
         }
-        Some((here, rest))
+        Some((node, rest))
     }
 
     /// Whether any name with this prefix has a value.
-    pub fn has_any(&self, beginning: &[u8]) -> bool {
+    pub fn has_prefix(&self, prefix: &[u8]) -> bool {
         // Names without a value leave no nodes behind.
-        self.below(beginning).is_some()
+        self.descend(prefix).is_some()
     }
 
     /// Whether the value of any name with this prefix satisfies `predicate`.
-    pub fn any(&self, beginning: &[u8], test: &impl Fn(&V) -> bool) -> bool {
-        let Some((here, rest)) = self.below(beginning) else { return false };
+    pub fn any(&self, prefix: &[u8], predicate: &impl Fn(&V) -> bool) -> bool {
+        let Some((node, rest)) = self.descend(prefix) else { return false };
         match rest.first() {
-            None => here.any_value(test),
-            Some(first) => here.branch(*first).is_ok_and(|at| here.branches[at].below.any_value(test)),
+            None => node.any_value(predicate),
+            Some(first) => node.find_branch(*first).is_ok_and(|index| node.branches[index].child.any_value(predicate)),
         }
     }
 
-    fn any_value(&self, test: &impl Fn(&V) -> bool) -> bool {
-        test(&self.value) || self.branches.iter().any(|branch| branch.below.any_value(test))
+    fn any_value(&self, predicate: &impl Fn(&V) -> bool) -> bool {
+        predicate(&self.value) || self.branches.iter().any(|branch| branch.child.any_value(predicate))
     }
 
     /// Returns the distinct parts of the names before the first `/`.
-    pub fn heads(&self) -> Vec<String> {
-        let mut heads = Vec::new();
-        self.collect_heads(&mut Vec::new(), &mut heads);
-        heads
+    pub fn first_segments(&self) -> Vec<String> {
+        let mut segments = Vec::new();
+        self.collect_first_segments(&mut Vec::new(), &mut segments);
+        segments
     }
 
-    fn collect_heads(&self, name: &mut Vec<u8>, heads: &mut Vec<String>) {
+    fn collect_first_segments(&self, name: &mut Vec<u8>, segments: &mut Vec<String>) {
         for branch in &self.branches {
             let length = name.len();
             match branch.label.iter().position(|byte| *byte == b'/') {
                 Some(end) => {
                     name.extend_from_slice(&branch.label[..end]);
-                    heads.push(String::from_utf8_lossy(name).into_owned());
+                    segments.push(String::from_utf8_lossy(name).into_owned());
                 }
                 None => {
                     name.extend_from_slice(&branch.label);
-                    branch.below.collect_heads(name, heads);
+                    branch.child.collect_first_segments(name, segments);
                 }
             }
             name.truncate(length);
@@ -96,51 +96,51 @@ impl<V> NameTree<V> {
     }
 
     /// Calls `visitor` with the value of each prefix of `name`, and whether that prefix is the whole name.
-    pub fn visit(&self, name: &[u8], mut see: impl FnMut(&V, bool)) {
-        let (mut here, mut rest) = (self, name);
+    pub fn visit_prefixes(&self, name: &[u8], mut visitor: impl FnMut(&V, bool)) {
+        let (mut node, mut rest) = (self, name);
         loop {
-            see(&here.value, rest.is_empty());
-            let next = rest.first().and_then(|first| here.branch(*first).ok());
-            let Some(branch) = next.map(|at| &here.branches[at]) else { return };
-            let Some(below) = branch.strip(rest) else { return };
-            (here, rest) = (&branch.below, below);
+            visitor(&node.value, rest.is_empty());
+            let next = rest.first().and_then(|first| node.find_branch(*first).ok());
+            let Some(branch) = next.map(|index| &node.branches[index]) else { return };
+            let Some(suffix) = branch.strip_label(rest) else { return };
+            (node, rest) = (&branch.child, suffix);
         }
     }
 
     /// Returns the index of the branch that starts with this byte, or the index at which to insert it.
-    fn branch(&self, first: u8) -> Result<usize, usize> {
-        self.branches.binary_search_by_key(&first, |branch| branch.first)
+    fn find_branch(&self, first: u8) -> Result<usize, usize> {
+        self.branches.binary_search_by_key(&first, |branch| branch.first_byte)
     }
 }
 
 impl<V: Clone + Default + PartialEq> NameTree<V> {
     /// Changes the value of a name.
-    pub fn change(&mut self, name: &[u8], change: impl FnOnce(&mut V)) {
+    pub fn update(&mut self, name: &[u8], change: impl FnOnce(&mut V)) {
         let Some(first) = name.first() else { return change(&mut self.value) };
-        let at = match self.branch(*first) {
-            Ok(at) => at,
-            Err(at) => {
-                self.branches.insert(at, Branch::new(name, Arc::default()));
-                at
+        let index = match self.find_branch(*first) {
+            Ok(index) => index,
+            Err(index) => {
+                self.branches.insert(index, Branch::new(name, Arc::default()));
+                index
             }
         };
-        let branch = &mut self.branches[at];
-        let common = branch.label.iter().zip(name).take_while(|(one, other)| one == other).count();
+        let branch = &mut self.branches[index];
+        let common = branch.label.iter().zip(name).take_while(|(left, right)| left == right).count();
         if common < branch.label.len() {
             // Split the branch at the end of the common prefix.
             let (upper, lower) = branch.label.split_at(common);
-            let lower = Branch::new(lower, branch.below.clone());
+            let lower = Branch::new(lower, branch.child.clone());
             *branch = Branch::new(upper, Arc::new(Self { value: V::default(), branches: vec![lower] }));
         }
-        let below = Arc::make_mut(&mut branch.below);
-        below.change(&name[common..], change);
-        if below.value != V::default() {
+        let child = Arc::make_mut(&mut branch.child);
+        child.update(&name[common..], change);
+        if child.value != V::default() {
             return;
         }
-        match below.branches.as_slice() {
-            [] => drop(self.branches.remove(at)),
+        match child.branches.as_slice() {
+            [] => drop(self.branches.remove(index)),
             [only] => {
-                *branch = Branch::new([&*branch.label, &*only.label].concat(), only.below.clone());
+                *branch = Branch::new([&*branch.label, &*only.label].concat(), only.child.clone());
             }
             _ => {}
         }
@@ -160,7 +160,7 @@ impl<V: Clone + Default + PartialEq> NameTree<V> {
         for branch in &self.branches {
             let length = name.len();
             name.extend_from_slice(&branch.label);
-            branch.below.collect(name, entries);
+            branch.child.collect(name, entries);
             name.truncate(length);
         }
     }
@@ -174,44 +174,44 @@ mod tests {
 
     /// Compares the tree with a linear scan of a plain map.
     #[test]
-    fn finds_all_that_a_name_begins_with_and_leaves_no_trace() {
+    fn matches_map_model_and_removes_cleanly() {
         let mut seed = 7_u64;
-        let mut draw = |below: u64| {
+        let mut random_below = |below: u64| {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (seed >> 33) % below
         };
         for _ in 0..100 {
-            let (mut tree, mut plain) = (NameTree::<u64>::default(), BTreeMap::<String, u64>::new());
+            let (mut tree, mut model) = (NameTree::<u64>::default(), BTreeMap::<String, u64>::new());
             for _ in 0..60 {
-                let name: String = (0..draw(7)).map(|_| ['a', 'b', '/'][draw(3) as usize]).collect();
-                let (value, before) = (draw(3), tree.clone());
-                tree.change(name.as_bytes(), |old| *old = value);
-                plain.insert(name.clone(), value);
-                plain.retain(|_, value| *value > 0);
-                let expected = plain.iter().map(|(name, value)| (name.clone(), value));
+                let name: String = (0..random_below(7)).map(|_| ['a', 'b', '/'][random_below(3) as usize]).collect();
+                let (value, before) = (random_below(3), tree.clone());
+                tree.update(name.as_bytes(), |old| *old = value);
+                model.insert(name.clone(), value);
+                model.retain(|_, value| *value > 0);
+                let expected = model.iter().map(|(name, value)| (name.clone(), value));
                 assert_eq!(tree.entries(), expected.collect::<Vec<_>>());
                 assert_eq!(before == tree, before.entries() == tree.entries(), "one form for one content");
-                let mut seen = Vec::new();
-                tree.visit(name.as_bytes(), |value, is_whole| seen.push((*value, is_whole)));
-                seen.retain(|(value, _)| *value > 0);
-                let expected = plain.iter().filter(|(other, _)| name.starts_with(other.as_str()));
-                assert_eq!(seen, expected.map(|(other, value)| (*value, *other == name)).collect::<Vec<_>>());
+                let mut visited = Vec::new();
+                tree.visit_prefixes(name.as_bytes(), |value, is_exact| visited.push((*value, is_exact)));
+                visited.retain(|(value, _)| *value > 0);
+                let expected = model.iter().filter(|(other, _)| name.starts_with(other.as_str()));
+                assert_eq!(visited, expected.map(|(other, value)| (*value, *other == name)).collect::<Vec<_>>());
                 assert_eq!(tree.get(name.as_bytes()).copied().unwrap_or(0), value);
-                let is_there = name.is_empty() || plain.keys().any(|other| other.starts_with(&name));
-                assert_eq!(tree.has_any(name.as_bytes()), is_there, "{name:?} in {plain:?}");
-                let is_two = plain.iter().any(|(other, value)| other.starts_with(&name) && *value == 2);
+                let has_match = name.is_empty() || model.keys().any(|other| other.starts_with(&name));
+                assert_eq!(tree.has_prefix(name.as_bytes()), has_match, "{name:?} in {model:?}");
+                let has_two = model.iter().any(|(other, value)| other.starts_with(&name) && *value == 2);
                 assert_eq!(
                     tree.any(name.as_bytes(), &|value: &u64| *value == 2),
-                    is_two,
-                    "{name:?} in {plain:?}"
+                    has_two,
+                    "{name:?} in {model:?}"
                 );
             }
-            let mut heads: Vec<_> = plain.keys().filter_map(|name| Some(name.split_once('/')?.0)).collect();
-            heads.dedup();
-            assert_eq!(tree.heads(), heads);
+            let mut segments: Vec<_> = model.keys().filter_map(|name| Some(name.split_once('/')?.0)).collect();
+            segments.dedup();
+            assert_eq!(tree.first_segments(), segments);
             let names: Vec<String> = tree.entries().into_iter().map(|(name, _)| name).collect();
             for name in names {
-                tree.change(name.as_bytes(), |value| *value = 0);
+                tree.update(name.as_bytes(), |value| *value = 0);
             }
             assert_eq!(tree, NameTree::default());
         }

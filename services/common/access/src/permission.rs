@@ -6,7 +6,7 @@ use std::str::FromStr;
 /// Error for an unknown permission or role name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown {what} {word:?}; expected one of: {all}")]
-pub struct Unknown {
+pub struct UnknownNameError {
     what: &'static str,
     word: String,
     all: String,
@@ -37,12 +37,12 @@ macro_rules! words {
         }
 
         impl FromStr for $name {
-            type Err = Unknown;
+            type Err = UnknownNameError;
 
-            fn from_str(word: &str) -> Result<Self, Unknown> {
+            fn from_str(word: &str) -> Result<Self, UnknownNameError> {
                 Self::ALL.iter().find(|one| one.as_str() == word).copied().ok_or_else(|| {
                     let all: Vec<&str> = Self::ALL.iter().map(|one| one.as_str()).collect();
-                    Unknown { what: $what, word: word.to_owned(), all: all.join(", ") }
+                    UnknownNameError { what: $what, word: word.to_owned(), all: all.join(", ") }
                 })
             }
         }
@@ -116,15 +116,15 @@ impl Role {
 
     /// Returns the role with the fewest permissions that includes `permission`.
     pub fn smallest_with(permission: Permission) -> Self {
-        let with = Self::ALL.iter().filter(|role| role.allows(permission));
-        with.min_by_key(|role| role.permissions().len()).copied().unwrap_or(Self::Owner)
+        let candidates = Self::ALL.iter().filter(|role| role.allows(permission));
+        candidates.min_by_key(|role| role.permissions().len()).copied().unwrap_or(Self::Owner)
     }
 }
 
 impl Permission {
     /// Returns the permission that this action requires in the tenant `system`, or `None` if it is forbidden there.
     /// Only the cluster writes to and changes system streams.
-    pub(crate) const fn in_system(self) -> Option<Self> {
+    pub(crate) const fn for_system_tenant(self) -> Option<Self> {
         match self {
             Self::Consume => Some(Self::Audit),
             Self::View | Self::ManageAccess | Self::Audit | Self::ManageBilling => Some(self),
@@ -135,9 +135,9 @@ impl Permission {
 
 /// A set of roles, stored as a bit mask.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Roles(u8);
+pub(crate) struct RoleSet(u8);
 
-impl Roles {
+impl RoleSet {
     const fn bit(role: Role) -> u8 {
         1 << role as u8
     }
@@ -150,11 +150,11 @@ impl Roles {
         Self(self.0 & !Self::bit(role))
     }
 
-    pub fn and(self, others: Self) -> Self {
+    pub fn union(self, others: Self) -> Self {
         Self(self.0 | others.0)
     }
 
-    pub fn has(self, role: Role) -> bool {
+    pub fn contains(self, role: Role) -> bool {
         self.0 & Self::bit(role) != 0
     }
 
@@ -163,10 +163,10 @@ impl Roles {
     }
 
     pub fn iter(self) -> impl Iterator<Item = Role> {
-        Role::ALL.iter().copied().filter(move |role| self.has(*role))
+        Role::ALL.iter().copied().filter(move |role| self.contains(*role))
     }
 
-    pub fn allow(self, permission: Permission) -> bool {
+    pub fn allows(self, permission: Permission) -> bool {
         self.iter().any(|role| role.allows(permission))
     }
 }
@@ -176,18 +176,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_proposes_the_least_that_would_do() {
-        let least: Vec<_> = Permission::ALL.iter().map(|one| Role::smallest_with(*one).as_str()).collect();
+    fn finds_smallest_role_for_each_permission() {
+        let smallest: Vec<_> = Permission::ALL.iter().map(|permission| Role::smallest_with(*permission).as_str()).collect();
         assert_eq!(
-            least,
+            smallest,
             ["viewer", "publisher", "consumer", "developer", "operator", "owner", "auditor", "billing"]
         );
     }
 
     #[test]
-    fn words_are_read_as_they_are_written() {
+    fn names_round_trip() {
         assert!(Role::ALL.iter().all(|role| role.as_str().parse() == Ok(*role)));
-        assert!(Permission::ALL.iter().all(|one| one.as_str().parse() == Ok(*one)));
+        assert!(Permission::ALL.iter().all(|permission| permission.as_str().parse() == Ok(*permission)));
         let error = "admin".parse::<Role>().unwrap_err().to_string();
         assert!(error.contains("viewer, publisher"), "{error}");
     }

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_and_resource_are_one() {
+    fn round_trips_and_rejects_invalid_text() {
         for text in [
             "cluster",
             "default/*",
@@ -99,7 +99,7 @@ mod tests {
             "a.b/cluster",
             "default/orders@billing",
         ] {
-            assert_eq!(text.parse::<Resource>().map(|one| one.to_string()), Ok(text.to_owned()));
+            assert_eq!(text.parse::<Resource>().map(|resource| resource.to_string()), Ok(text.to_owned()));
         }
         for bad in ["", "orders", "*", "/orders", "default/", "default/a*b", "default/a/b", "*/orders"] {
             assert!(bad.parse::<Resource>().is_err(), "{bad:?}");

@@ -33,31 +33,31 @@ impl ScramHash {
         hmac::sign(&hmac::Key::new(algorithm, key), text).as_ref().to_vec()
     }
 
-    fn digest(self) -> &'static digest::Algorithm {
+    fn digest_algorithm(self) -> &'static digest::Algorithm {
         match self {
             Self::Sha256 => &digest::SHA256,
             Self::Sha512 => &digest::SHA512,
         }
     }
 
-    fn of(self, bytes: &[u8]) -> Vec<u8> {
-        digest::digest(self.digest(), bytes).as_ref().to_vec()
+    fn hash_bytes(self, bytes: &[u8]) -> Vec<u8> {
+        digest::digest(self.digest_algorithm(), bytes).as_ref().to_vec()
     }
 
     /// Derives the RFC's ClientKey and ServerKey.
-    fn keys(self, password: &str, salt: Salt) -> (Vec<u8>, Vec<u8>) {
+    fn derive_keys(self, password: &str, salt: Salt) -> (Vec<u8>, Vec<u8>) {
         let algorithm = match self {
             Self::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
             Self::Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
         };
-        let mut salted = vec![0; self.digest().output_len()];
+        let mut salted = vec![0; self.digest_algorithm().output_len()];
         pbkdf2::derive(algorithm, SCRAM_ITERATIONS, &salt.0, password.as_bytes(), &mut salted);
         (self.hmac(&salted, b"Client Key"), self.hmac(&salted, b"Server Key"))
     }
 }
 
-fn xor(one: &[u8], other: &[u8]) -> Vec<u8> {
-    one.iter().zip(other).map(|(one, other)| one ^ other).collect()
+fn xor(left: &[u8], right: &[u8]) -> Vec<u8> {
+    left.iter().zip(right).map(|(left, right)| left ^ right).collect()
 }
 
 /// The salt with which a password is hashed. It is sent to any client that requests it.
@@ -67,9 +67,9 @@ pub struct Salt(pub [u8; 16]);
 impl Salt {
     /// Derives the salt from a name, whether or not the principal exists. A client gets the salt before its key is
     /// known, so all keys of a principal share it. Stored verifiers depend on this derivation.
-    pub fn of(principal: &PrincipalName) -> Self {
+    pub fn for_principal(principal: &PrincipalName) -> Self {
         let derived = blake3::derive_key("meridian SCRAM salt 1", principal.as_str().as_bytes());
-        Self(std::array::from_fn(|at| derived[at]))
+        Self(std::array::from_fn(|index| derived[index]))
     }
 }
 
@@ -81,7 +81,7 @@ pub struct Proof {
     /// The hash function of the chosen mechanism.
     pub hash: ScramHash,
     /// The messages exchanged so far: the RFC's AuthMessage.
-    pub exchange: String,
+    pub auth_message: String,
     /// The RFC's ClientProof.
     pub bytes: Vec<u8>,
 }
@@ -91,13 +91,13 @@ impl Proof {
     pub fn new(
         principal: PrincipalName,
         hash: ScramHash,
-        exchange: String,
+        auth_message: String,
         password: &str,
         salt: Salt,
     ) -> Self {
-        let (client_key, _) = hash.keys(password, salt);
-        let bytes = xor(&client_key, &hash.hmac(&hash.of(&client_key), exchange.as_bytes()));
-        Self { principal, hash, exchange, bytes }
+        let (client_key, _) = hash.derive_keys(password, salt);
+        let bytes = xor(&client_key, &hash.hmac(&hash.hash_bytes(&client_key), auth_message.as_bytes()));
+        Self { principal, hash, auth_message, bytes }
     }
 }
 
@@ -116,8 +116,8 @@ pub struct Verifier {
 
 impl Verifier {
     fn new(hash: ScramHash, password: &str, salt: Salt) -> Self {
-        let (client_key, server_key) = hash.keys(password, salt);
-        Self { stored_key: hash.of(&client_key), server_key }
+        let (client_key, server_key) = hash.derive_keys(password, salt);
+        Self { stored_key: hash.hash_bytes(&client_key), server_key }
     }
 }
 
@@ -140,24 +140,24 @@ impl fmt::Debug for Verifiers {
 impl Verifiers {
     /// Computes the verifiers of a password. This takes a few milliseconds.
     pub fn new(password: &str, salt: Salt) -> Self {
-        let of = |hash| Verifier::new(hash, password, salt);
-        Self { sha256: of(ScramHash::Sha256), sha512: of(ScramHash::Sha512) }
+        let verifier_for = |hash| Verifier::new(hash, password, salt);
+        Self { sha256: verifier_for(ScramHash::Sha256), sha512: verifier_for(ScramHash::Sha512) }
     }
 
     /// Verifies a proof and returns the server signature. Returns `None` if the proof is for another password or
     /// exchange.
     pub fn check(&self, proof: &Proof) -> Option<Signature> {
-        let (hash, exchange) = (proof.hash, proof.exchange.as_bytes());
+        let (hash, auth_message) = (proof.hash, proof.auth_message.as_bytes());
         let Verifier { stored_key, server_key } = match hash {
             ScramHash::Sha256 => &self.sha256,
             ScramHash::Sha512 => &self.sha512,
         };
-        if proof.bytes.len() != hash.digest().output_len() {
+        if proof.bytes.len() != hash.digest_algorithm().output_len() {
             return None;
         }
-        let client_key = xor(&proof.bytes, &hash.hmac(stored_key, exchange));
-        constant_time::verify_slices_are_equal(&hash.of(&client_key), stored_key).ok()?;
-        Some(Signature(hash.hmac(server_key, exchange)))
+        let client_key = xor(&proof.bytes, &hash.hmac(stored_key, auth_message));
+        constant_time::verify_slices_are_equal(&hash.hash_bytes(&client_key), stored_key).ok()?;
+        Some(Signature(hash.hmac(server_key, auth_message)))
     }
 }
 
@@ -175,36 +175,36 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_counts_for_its_key_its_mechanism_and_its_exchange_alone() {
+    fn proof_is_bound_to_key_mechanism_and_exchange() {
         let (key, other) = (ApiKey::new(KeyId(1), [7; 32]), ApiKey::new(KeyId(1), [8; 32]));
-        let kept = key.verifiers(&billing());
-        for (hash, not) in [(ScramHash::Sha256, ScramHash::Sha512), (ScramHash::Sha512, ScramHash::Sha256)] {
-            let by = |key: &ApiKey| {
-                Proof::new(billing(), hash, "said".into(), &key.reveal(), Salt::of(&billing()))
+        let verifiers = key.verifiers(&billing());
+        for (hash, other_hash) in [(ScramHash::Sha256, ScramHash::Sha512), (ScramHash::Sha512, ScramHash::Sha256)] {
+            let proof_for = |key: &ApiKey| {
+                Proof::new(billing(), hash, "said".into(), &key.reveal(), Salt::for_principal(&billing()))
             };
-            let proof = by(&key);
-            assert!(kept.check(&proof).is_some());
+            let proof = proof_for(&key);
+            assert!(verifiers.check(&proof).is_some());
             for wrong in [
-                by(&other),
-                Proof { hash: not, ..proof.clone() },
-                Proof { exchange: "said again".into(), ..proof.clone() },
+                proof_for(&other),
+                Proof { hash: other_hash, ..proof.clone() },
+                Proof { auth_message: "said again".into(), ..proof.clone() },
                 Proof { bytes: Vec::new(), ..proof.clone() },
                 Proof { bytes: [&proof.bytes[..], &[0]].concat(), ..proof.clone() },
             ] {
-                assert_eq!(kept.check(&wrong), None);
+                assert_eq!(verifiers.check(&wrong), None);
             }
         }
     }
 
     /// A change here would stop all existing keys from authenticating.
     #[test]
-    fn what_is_kept_of_a_key_stays_the_same() {
-        assert_eq!(hex(&Salt::of(&billing()).0), "2624f5d4e41c3ac64a2e2677dca59abc");
-        assert_ne!(Salt::of(&billing()), Salt::of(&"user:billing".parse().unwrap()));
-        let kept = ApiKey::new(KeyId(1), [7; 32]).verifiers(&billing());
-        let begin = |verifier: &Verifier| [hex(&verifier.stored_key[..8]), hex(&verifier.server_key[..8])];
-        assert_eq!(begin(&kept.sha256), ["9939b4adf2605c08", "247aab603287df22"]);
-        assert_eq!(begin(&kept.sha512), ["63cbd813f0a7a5eb", "6a86ccedd08a87ab"]);
-        assert_eq!(format!("{kept:?}"), "Verifiers { .. }");
+    fn salt_and_verifiers_are_stable() {
+        assert_eq!(hex(&Salt::for_principal(&billing()).0), "2624f5d4e41c3ac64a2e2677dca59abc");
+        assert_ne!(Salt::for_principal(&billing()), Salt::for_principal(&"user:billing".parse().unwrap()));
+        let verifiers = ApiKey::new(KeyId(1), [7; 32]).verifiers(&billing());
+        let key_prefixes = |verifier: &Verifier| [hex(&verifier.stored_key[..8]), hex(&verifier.server_key[..8])];
+        assert_eq!(key_prefixes(&verifiers.sha256), ["9939b4adf2605c08", "247aab603287df22"]);
+        assert_eq!(key_prefixes(&verifiers.sha512), ["63cbd813f0a7a5eb", "6a86ccedd08a87ab"]);
+        assert_eq!(format!("{verifiers:?}"), "Verifiers { .. }");
     }
 }

@@ -13,9 +13,9 @@ use meridian_types::Timestamp;
 
 use crate::{KeyId, StoredKey};
 
-const LASTS: Duration = Duration::from_secs(12 * 3600);
+const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// The maximum number of sessions on a node.
-const MOST: usize = 1000;
+const MAX_SESSIONS: usize = 1000;
 
 /// The 256 random bits that a client presents with each request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub struct Session {
     /// The API key that was used to log in.
     pub key: KeyId,
     /// The time at which the session ends, unless the key is revoked first.
-    pub ends_at: Timestamp,
+    pub expires_at: Timestamp,
 }
 
 /// All sessions of a node.
@@ -74,27 +74,27 @@ pub struct Sessions(BTreeMap<[u8; 32], Session>);
 impl Sessions {
     /// Creates a session for a valid key. At the limit another session is evicted, preferably one of the same key, so
     /// that logging in repeatedly cannot log others out.
-    pub fn begin(&mut self, token: &SessionToken, key: &StoredKey, now: Timestamp) -> Session {
-        self.0.retain(|_, session| now < session.ends_at);
-        if self.0.len() >= MOST {
-            let last = self.0.iter().min_by_key(|(_, session)| (session.key != key.id, session.ends_at));
-            if let Some(token) = last.map(|(token, _)| *token) {
+    pub fn create(&mut self, token: &SessionToken, key: &StoredKey, now: Timestamp) -> Session {
+        self.0.retain(|_, session| now < session.expires_at);
+        if self.0.len() >= MAX_SESSIONS {
+            let victim = self.0.iter().min_by_key(|(_, session)| (session.key != key.id, session.expires_at));
+            if let Some(token) = victim.map(|(token, _)| *token) {
                 self.0.remove(&token);
             }
         }
-        let ends_at = Timestamp(now.0.saturating_add(LASTS.as_millis() as u64));
-        let ends_at = key.expires_at.map_or(ends_at, |expires| ends_at.min(expires));
-        let session = Session { key: key.id, ends_at };
+        let expires_at = Timestamp(now.0.saturating_add(SESSION_LIFETIME.as_millis() as u64));
+        let expires_at = key.expires_at.map_or(expires_at, |expires| expires_at.min(expires));
+        let session = Session { key: key.id, expires_at };
         self.0.insert(token.hash(), session);
         session
     }
 
     /// Returns the session of a token, unless it has expired.
-    pub fn of(&self, token: &SessionToken, now: Timestamp) -> Option<Session> {
-        self.0.get(&token.hash()).copied().filter(|session| now < session.ends_at)
+    pub fn get(&self, token: &SessionToken, now: Timestamp) -> Option<Session> {
+        self.0.get(&token.hash()).copied().filter(|session| now < session.expires_at)
     }
 
-    pub fn end(&mut self, token: &SessionToken) {
+    pub fn remove(&mut self, token: &SessionToken) {
         self.0.remove(&token.hash());
     }
 }
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_read_as_it_is_shown_and_shows_nowhere_else() {
+    fn token_round_trips_and_is_hidden_from_debug() {
         let token = SessionToken::new([7; 32]);
         assert_eq!(token.reveal(), "07".repeat(32));
         assert_eq!(token.reveal().parse(), Ok(token));
@@ -134,35 +134,35 @@ mod tests {
     }
 
     #[test]
-    fn a_session_ends_by_itself_with_its_key_or_when_it_is_told_to() {
+    fn session_ends_on_timeout_key_expiry_or_removal() {
         let mut sessions = Sessions::default();
         let now = Timestamp(1_000);
         let twelve_hours = 12 * 3600 * 1000;
-        assert_eq!(sessions.begin(&token(1), &key(1, None), now).ends_at, Timestamp(1_000 + twelve_hours));
-        assert_eq!(sessions.begin(&token(2), &key(2, Some(5_000)), now).ends_at, Timestamp(5_000));
-        let of =
-            |sessions: &Sessions, number, now| sessions.of(&token(number), Timestamp(now)).map(|one| one.key);
-        assert_eq!((of(&sessions, 1, 5_000), of(&sessions, 2, 4_999)), (Some(KeyId(1)), Some(KeyId(2))));
-        assert_eq!((of(&sessions, 2, 5_000), of(&sessions, 3, 1)), (None, None));
-        assert_eq!(of(&sessions, 1, 1_000 + twelve_hours), None);
-        sessions.end(&token(1));
-        assert_eq!(of(&sessions, 1, 1_000), None);
+        assert_eq!(sessions.create(&token(1), &key(1, None), now).expires_at, Timestamp(1_000 + twelve_hours));
+        assert_eq!(sessions.create(&token(2), &key(2, Some(5_000)), now).expires_at, Timestamp(5_000));
+        let key_of =
+            |sessions: &Sessions, number, now| sessions.get(&token(number), Timestamp(now)).map(|session| session.key);
+        assert_eq!((key_of(&sessions, 1, 5_000), key_of(&sessions, 2, 4_999)), (Some(KeyId(1)), Some(KeyId(2))));
+        assert_eq!((key_of(&sessions, 2, 5_000), key_of(&sessions, 3, 1)), (None, None));
+        assert_eq!(key_of(&sessions, 1, 1_000 + twelve_hours), None);
+        sessions.remove(&token(1));
+        assert_eq!(key_of(&sessions, 1, 1_000), None);
     }
 
     #[test]
-    fn who_logs_in_again_and_again_takes_no_memory_and_nobody_elses_session() {
+    fn repeated_logins_are_bounded_and_evict_only_own_sessions() {
         let mut sessions = Sessions::default();
-        sessions.begin(&token(0), &key(1, None), Timestamp(1));
-        for number in 1..3 * MOST as u64 {
-            sessions.begin(&token(number), &key(2, None), Timestamp(1 + number));
+        sessions.create(&token(0), &key(1, None), Timestamp(1));
+        for number in 1..3 * MAX_SESSIONS as u64 {
+            sessions.create(&token(number), &key(2, None), Timestamp(1 + number));
         }
         let now = Timestamp(5_000);
-        assert_eq!((sessions.0.len(), sessions.of(&token(0), now).is_some()), (MOST, true));
+        assert_eq!((sessions.0.len(), sessions.get(&token(0), now).is_some()), (MAX_SESSIONS, true));
         assert!(
-            sessions.of(&token(3 * MOST as u64 - 1), now).is_some() && sessions.of(&token(1), now).is_none()
+            sessions.get(&token(3 * MAX_SESSIONS as u64 - 1), now).is_some() && sessions.get(&token(1), now).is_none()
         );
         // A key without sessions evicts the oldest one.
-        sessions.begin(&token(9_999), &key(3, None), now);
-        assert_eq!((sessions.0.len(), sessions.of(&token(0), now)), (MOST, None));
+        sessions.create(&token(9_999), &key(3, None), now);
+        assert_eq!((sessions.0.len(), sessions.get(&token(0), now)), (MAX_SESSIONS, None));
     }
 }

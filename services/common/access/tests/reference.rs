@@ -1,9 +1,9 @@
 //! Generates and checks docs/reference/permissions.md. Regenerate it with `MERIDIAN_BLESS=1 cargo test -p
 //! meridian-access --test reference`.
 
-use meridian_access::{CALLS, Needs, Permission, Role, Scope};
+use meridian_access::{CALLS, Requirement, Permission, Role, Scope};
 
-const HEAD: &str = "\
+const PREAMBLE: &str = "\
 # Permissions
 
 <!-- Generated from services/common/access/src by `MERIDIAN_BLESS=1 cargo test -p meridian-access --test reference`. Do not edit. -->
@@ -21,24 +21,24 @@ fn row(cells: impl IntoIterator<Item = String>) -> String {
     format!("| {} |\n", cells.into_iter().collect::<Vec<_>>().join(" | "))
 }
 
-fn roles() -> String {
-    let columns = Permission::ALL.iter().map(|one| format!("`{one}`"));
+fn roles_table() -> String {
+    let columns = Permission::ALL.iter().map(|permission| format!("`{permission}`"));
     let mut text = row(["role".to_owned()].into_iter().chain(columns));
     text += &row(vec!["---".to_owned(); Permission::ALL.len() + 1]);
     for role in Role::ALL {
-        let has = Permission::ALL.iter().map(|one| if role.allows(*one) { "yes" } else { "" }.to_owned());
-        text += &row([format!("`{role}`")].into_iter().chain(has));
+        let cells = Permission::ALL.iter().map(|permission| if role.allows(*permission) { "yes" } else { "" }.to_owned());
+        text += &row([format!("`{role}`")].into_iter().chain(cells));
     }
     text
 }
 
-fn calls() -> String {
+fn calls_table() -> String {
     let mut text = row(["call", "permission", "resource", "audited"].map(str::to_owned));
     text += &row(["---"; 4].map(str::to_owned));
     for call in CALLS {
-        let (permission, on) = match call.needs {
-            Needs::Name => ("any authenticated principal".to_owned(), ""),
-            Needs::Permission(permission, scope) => (
+        let (permission, resource) = match call.requirement {
+            Requirement::Authenticated => ("any authenticated principal".to_owned(), ""),
+            Requirement::Permission(permission, scope) => (
                 format!("`{permission}`"),
                 match scope {
                     Scope::Cluster => "the cluster",
@@ -54,24 +54,24 @@ fn calls() -> String {
                 },
             ),
         };
-        let recorded = if call.is_change { "yes" } else { "" };
-        text += &row([format!("`{}`", call.name()), permission, on.to_owned(), recorded.to_owned()]);
+        let audited = if call.is_change { "yes" } else { "" };
+        text += &row([format!("`{}`", call.name()), permission, resource.to_owned(), audited.to_owned()]);
     }
     text
 }
 
 #[test]
-fn the_page_is_what_the_code_says() {
+fn permissions_page_is_up_to_date() {
     // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
     // checkout.
     let file = "../../../docs/reference/permissions.md";
-    let page = format!("{HEAD}## Roles\n\n{}\n## Calls\n\n{}", roles(), calls());
+    let page = format!("{PREAMBLE}## Roles\n\n{}\n## Calls\n\n{}", roles_table(), calls_table());
     if std::env::var("MERIDIAN_BLESS").is_ok_and(|bless| bless == "1") {
         std::fs::write(file, &page).expect("the page can be written");
     }
-    let there = std::fs::read_to_string(file).unwrap_or_default();
+    let current = std::fs::read_to_string(file).unwrap_or_default();
     assert!(
-        there == page,
+        current == page,
         "docs/reference/permissions.md is out of date; regenerate it with the command at its top"
     );
 }

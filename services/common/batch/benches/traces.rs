@@ -10,20 +10,20 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, Codec, Event, Limits, MaybeTraces, Step, TakenStep, Traces, accept, sampled,
+    BatchBuilder, Codec, Event, Limits, MaybeTraces, Step, CompletedStep, Traces, accept, sampled,
 };
 use meridian_types::{Lane, Offset};
 
-const TURNS: usize = 400;
+const ROUNDS: usize = 400;
 /// The total number of events in the batches of one round.
-const EVENTS: u32 = 6_400;
+const EVENTS_PER_ROUND: u32 = 6_400;
 
 /// Accepts each step like the node's trace queue, and discards it.
 #[derive(Default)]
 struct Counter(AtomicU64);
 
 impl Traces for Counter {
-    fn take(&self, step: TakenStep) -> bool {
+    fn record(&self, step: CompletedStep) -> bool {
         self.0.fetch_add(step.batch.len() as u64, Ordering::Relaxed);
         true
     }
@@ -39,17 +39,17 @@ fn batch(events: u32) -> Bytes {
 }
 
 #[inline(never)]
-fn checked(batch: &Bytes) -> u32 {
+fn validate_only(batch: &Bytes) -> u32 {
     accept(batch.clone(), &Limits::DEFAULT).expect("the batch is valid").1.events
 }
 
 /// Mimics a gateway, which retains the batch if tracing is on and hands it over once it is acknowledged.
 #[inline(never)]
-fn published(batch: &Bytes, traces: &MaybeTraces) -> u32 {
+fn publish(batch: &Bytes, traces: &MaybeTraces) -> u32 {
     let (batch, info) = accept(batch.clone(), &Limits::DEFAULT).expect("the batch is valid");
-    let kept = traces.as_ref().map(|_| batch.clone());
-    if let Some((traces, batch)) = traces.as_ref().zip(kept) {
-        traces.take(TakenStep {
+    let traced_batch = traces.as_ref().map(|_| batch.clone());
+    if let Some((traces, batch)) = traces.as_ref().zip(traced_batch) {
+        traces.record(CompletedStep {
             step: Step::Publish,
             lane: Lane::default(),
             base: Offset(0),
@@ -57,43 +57,43 @@ fn published(batch: &Bytes, traces: &MaybeTraces) -> u32 {
             batch,
             from: Offset(0),
             not_before: None,
-            began: SystemTime::now(),
-            took: Duration::ZERO,
+            started_at: SystemTime::now(),
+            duration: Duration::ZERO,
             latency: None,
         });
     }
     info.events
 }
 
-fn time(batches: u32, work: impl Fn() -> u32) -> Duration {
-    let begun = Instant::now();
+fn time_per_batch(batches: u32, work: impl Fn() -> u32) -> Duration {
+    let start = Instant::now();
     for _ in 0..batches {
         black_box(work());
     }
-    begun.elapsed() / batches
+    start.elapsed() / batches
 }
 
 /// Takes the minimum, because slower rounds were disturbed by other processes.
-fn quickest(times: Vec<Duration>) -> Duration {
+fn fastest(times: Vec<Duration>) -> Duration {
     times.into_iter().min().unwrap_or_default()
 }
 
 fn main() {
     let (off, on): (MaybeTraces, MaybeTraces) = (None, Some(Arc::new(Counter::default())));
     for events in [1, 64] {
-        let (batch, batches) = (batch(events), EVENTS / events);
+        let (batch, batches) = (batch(events), EVENTS_PER_ROUND / events);
         let search =
-            || sampled(&batch, &Limits::DEFAULT, 128, |_, _| true).map_or(0, |found| found.len() as u32);
+            || sampled(&batch, &Limits::DEFAULT, 128, |_, _| true).map_or(0, |sampled_events| sampled_events.len() as u32);
         let mut times = [const { Vec::new() }; 4];
-        for _ in 0..TURNS {
-            times[0].push(time(batches, || checked(black_box(&batch))));
-            times[1].push(time(batches, || published(black_box(&batch), black_box(&off))));
-            times[2].push(time(batches, || published(black_box(&batch), black_box(&on))));
-            times[3].push(time(batches, search));
+        for _ in 0..ROUNDS {
+            times[0].push(time_per_batch(batches, || validate_only(black_box(&batch))));
+            times[1].push(time_per_batch(batches, || publish(black_box(&batch), black_box(&off))));
+            times[2].push(time_per_batch(batches, || publish(black_box(&batch), black_box(&on))));
+            times[3].push(time_per_batch(batches, search));
         }
-        let [without, off, on, search] = times.map(quickest);
-        let ratio = |time: Duration| time.as_secs_f64() / without.as_secs_f64();
-        println!("a batch of {events} KiB, an event each: checked in {without:?}");
+        let [baseline, off, on, search] = times.map(fastest);
+        let ratio = |time: Duration| time.as_secs_f64() / baseline.as_secs_f64();
+        println!("a batch of {events} KiB, an event each: checked in {baseline:?}");
         println!("  traces are off:                {off:?}, {:.3} of that", ratio(off));
         println!("  traces are on:                 {on:?}, {:.3} of that", ratio(on));
         println!("  looking into it, on a thread:  {search:?}");

@@ -20,11 +20,11 @@ const LIMITS: Limits = Limits {
 
 /// Checks arbitrary bytes as they are, and again with the length, magic and CRC corrected.
 pub fn any_bytes(data: &[u8]) {
-    judge(data);
+    check_batch(data);
     if data.len() >= HEADER_BYTES {
         let mut sealed = data.to_vec();
         seal(&mut sealed);
-        judge(&sealed);
+        check_batch(&sealed);
     }
 }
 
@@ -40,19 +40,19 @@ pub fn seal(batch: &mut [u8]) {
 
 /// Checks that `validate` and `decode` agree, and that an accepted batch respects the limits, has consecutive offsets
 /// and can be re-encoded.
-fn judge(data: &[u8]) {
+fn check_batch(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     let info = match (validate(data, &LIMITS), decode(bytes.clone(), &LIMITS)) {
         (Ok(info), Ok(records)) => {
             assert_eq!(records.info(), &info);
             info
         }
-        (Err(error), Err(again)) => {
-            assert_eq!(error, again);
+        (Err(error), Err(decode_error)) => {
+            assert_eq!(error, decode_error);
             assert!(!error.to_string().is_empty());
             return;
         }
-        (judged, decoded) => panic!("validate and decode disagree: {judged:?}, {decoded:?}"),
+        (validated, decoded) => panic!("validate and decode disagree: {validated:?}, {decoded:?}"),
     };
     assert!(data.len() <= LIMITS.batch_bytes && info.uncompressed_bytes <= LIMITS.uncompressed_bytes);
     let Ok(view) = BatchView::new(data) else { panic!("validated, but not a batch") };
@@ -64,11 +64,11 @@ fn judge(data: &[u8]) {
     assert!(records.iter().all(|r| r.event.bytes() <= LIMITS.event_bytes));
     assert_eq!(records.iter().map(|r| r.event.timestamp).max(), Some(info.max_timestamp));
     let events: Vec<_> = records.into_iter().map(|r| r.event).collect();
-    again(info.codec, info.producer, &events);
+    assert_round_trip(info.codec, info.producer, &events);
 }
 
 /// Encodes and decodes `events`. The limits are raised because different deltas can make the batch slightly larger.
-fn again(codec: Codec, producer: Option<Producer>, events: &[Event]) {
+fn assert_round_trip(codec: Codec, producer: Option<Producer>, events: &[Event]) {
     let limits = Limits { batch_bytes: 1024 * 1024, uncompressed_bytes: 1024 * 1024, ..LIMITS };
     let mut builder = BatchBuilder::new(codec).with_limits(limits);
     if let Some(producer) = producer {
@@ -94,7 +94,7 @@ fn again(codec: Codec, producer: Option<Producer>, events: &[Event]) {
 
 /// Derives events from the input and checks that they survive encoding and decoding.
 pub fn round_trip(data: &[u8]) {
-    let mut source = Source(data);
+    let mut source = FuzzInput(data);
     let codec = Codec::ALL[usize::from(source.byte()) % Codec::ALL.len()];
     let producer = (source.byte() % 2 == 0).then(|| Producer {
         id: ProducerId(source.number(6) as i64),
@@ -105,13 +105,13 @@ pub fn round_trip(data: &[u8]) {
     while !source.0.is_empty() && events.len() < 100 {
         events.push(source.event());
     }
-    again(codec, producer, &events);
+    assert_round_trip(codec, producer, &events);
 }
 
 /// Reads random choices from the fuzz input, yielding zeros once it is exhausted.
-struct Source<'a>(&'a [u8]);
+struct FuzzInput<'a>(&'a [u8]);
 
-impl Source<'_> {
+impl FuzzInput<'_> {
     fn byte(&mut self) -> u8 {
         let Some((&byte, rest)) = self.0.split_first() else { return 0 };
         self.0 = rest;
@@ -122,24 +122,24 @@ impl Source<'_> {
         (0..bytes).fold(0, |number, _| number << 8 | u64::from(self.byte()))
     }
 
-    fn taken(&mut self, most: usize) -> &[u8] {
-        let length = usize::from(self.byte()).min(most).min(self.0.len());
-        let (taken, rest) = self.0.split_at(length);
+    fn take_bytes(&mut self, max_len: usize) -> &[u8] {
+        let length = usize::from(self.byte()).min(max_len).min(self.0.len());
+        let (head, rest) = self.0.split_at(length);
         self.0 = rest;
-        taken
+        head
     }
 
     /// Returns null or a repeated byte sequence, so that codecs have something to compress.
-    fn part(&mut self) -> Option<Bytes> {
-        let times = usize::from(self.byte() % 50);
-        (times > 0).then(|| Bytes::from(self.taken(32).repeat(times - 1)))
+    fn nullable_bytes(&mut self) -> Option<Bytes> {
+        let repeats = usize::from(self.byte() % 50);
+        (repeats > 0).then(|| Bytes::from(self.take_bytes(32).repeat(repeats - 1)))
     }
 
     fn event(&mut self) -> Event {
         let timestamp = Timestamp(self.number(6).min(MAX_TIMESTAMP as u64));
         let headers = (0..self.byte() % 4)
-            .map(|_| Header { key: String::from_utf8_lossy(self.taken(16)).into_owned(), value: self.part() })
+            .map(|_| Header { key: String::from_utf8_lossy(self.take_bytes(16)).into_owned(), value: self.nullable_bytes() })
             .collect();
-        Event { key: self.part(), value: self.part(), headers, timestamp }
+        Event { key: self.nullable_bytes(), value: self.nullable_bytes(), headers, timestamp }
     }
 }

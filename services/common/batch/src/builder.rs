@@ -40,8 +40,8 @@ impl BatchBuilder {
     /// Sets the limits, capped at the format's 31-bit lengths and counts.
     #[must_use]
     pub fn with_limits(mut self, limits: Limits) -> Self {
-        const FORMAT: usize = i32::MAX as usize;
-        let (batch_bytes, events) = (limits.batch_bytes.min(FORMAT), limits.events.min(FORMAT));
+        const FORMAT_LIMIT: usize = i32::MAX as usize;
+        let (batch_bytes, events) = (limits.batch_bytes.min(FORMAT_LIMIT), limits.events.min(FORMAT_LIMIT));
         self.limits = Limits { batch_bytes, events, ..limits };
         self
     }
@@ -62,7 +62,7 @@ impl BatchBuilder {
 
     /// Reserves space for `bytes` of events, so that the buffer is neither reallocated nor larger than needed.
     #[must_use]
-    pub fn with_room_for(mut self, bytes: usize) -> Self {
+    pub fn with_capacity(mut self, bytes: usize) -> Self {
         self.buffer.reserve(bytes.min(self.limits.uncompressed_bytes));
         self
     }
@@ -113,7 +113,7 @@ impl BatchBuilder {
         // As in Kafka's client, deltas count from the first event.
         let base_timestamp = if index == 0 { timestamp } else { self.base_timestamp };
         let timestamp_delta = timestamp - base_timestamp;
-        let body = body_bytes(event, timestamp_delta, index);
+        let body = body_size(event, timestamp_delta, index);
         let bytes = self.buffer.len() + varint::size(body as i64) + body;
         if bytes > self.limits.batch_bytes {
             return Err(BatchError::TooLarge { bytes, limit: self.limits.batch_bytes });
@@ -167,65 +167,65 @@ impl BatchBuilder {
             None => (ProducerId::NONE, ProducerEpoch(-1), -1),
         };
         let mut header = [0; HEADER_BYTES];
-        let mut to = &mut header[..];
-        to.put_u64(Offset::ZERO.0);
+        let mut out = &mut header[..];
+        out.put_u64(Offset::ZERO.0);
         // The limits keep the length and the event count below 2³¹.
-        to.put_i32((self.buffer.len() - layout::LEADER_EPOCH) as i32);
-        to.put_u32(0);
-        to.put_u8(MAGIC_V2);
-        to.put_u32(0);
-        to.put_i16(i16::from(self.codec.id()));
-        to.put_i32(self.events as i32 - 1);
-        to.put_i64(self.base_timestamp);
-        to.put_i64(self.max_timestamp);
-        to.put_i64(id.0);
-        to.put_i16(epoch.0);
-        to.put_i32(sequence);
-        to.put_i32(self.events as i32);
+        out.put_i32((self.buffer.len() - layout::LEADER_EPOCH) as i32);
+        out.put_u32(0);
+        out.put_u8(MAGIC_V2);
+        out.put_u32(0);
+        out.put_i16(i16::from(self.codec.id()));
+        out.put_i32(self.events as i32 - 1);
+        out.put_i64(self.base_timestamp);
+        out.put_i64(self.max_timestamp);
+        out.put_i64(id.0);
+        out.put_i16(epoch.0);
+        out.put_i32(sequence);
+        out.put_i32(self.events as i32);
         header
     }
 }
 
-fn nullable_bytes(part: Option<&Bytes>) -> usize {
+fn nullable_size(part: Option<&Bytes>) -> usize {
     part.map_or(varint::size(-1), |part| varint::size(part.len() as i64) + part.len())
 }
 
-fn write_nullable(to: &mut Vec<u8>, part: Option<&Bytes>) {
+fn write_nullable(out: &mut Vec<u8>, part: Option<&Bytes>) {
     match part {
-        None => varint::write(to, -1),
+        None => varint::write(out, -1),
         Some(part) => {
-            varint::write(to, part.len() as i64);
-            to.extend_from_slice(part);
+            varint::write(out, part.len() as i64);
+            out.extend_from_slice(part);
         }
     }
 }
 
 /// Returns the number of bytes that [`write_body`] writes.
-fn body_bytes(event: &Event, timestamp_delta: i64, offset_delta: u32) -> usize {
+fn body_size(event: &Event, timestamp_delta: i64, offset_delta: u32) -> usize {
     let headers: usize = event
         .headers
         .iter()
-        .map(|h| varint::size(h.key.len() as i64) + h.key.len() + nullable_bytes(h.value.as_ref()))
+        .map(|h| varint::size(h.key.len() as i64) + h.key.len() + nullable_size(h.value.as_ref()))
         .sum();
     1 + varint::size(timestamp_delta)
         + varint::size(i64::from(offset_delta))
-        + nullable_bytes(event.key.as_ref())
-        + nullable_bytes(event.value.as_ref())
+        + nullable_size(event.key.as_ref())
+        + nullable_size(event.value.as_ref())
         + varint::size(event.headers.len() as i64)
         + headers
 }
 
 /// Writes a record without its length prefix.
-fn write_body(to: &mut Vec<u8>, event: &Event, timestamp_delta: i64, offset_delta: u32) {
-    to.push(0);
-    varint::write(to, timestamp_delta);
-    varint::write(to, i64::from(offset_delta));
-    write_nullable(to, event.key.as_ref());
-    write_nullable(to, event.value.as_ref());
-    varint::write(to, event.headers.len() as i64);
+fn write_body(out: &mut Vec<u8>, event: &Event, timestamp_delta: i64, offset_delta: u32) {
+    out.push(0);
+    varint::write(out, timestamp_delta);
+    varint::write(out, i64::from(offset_delta));
+    write_nullable(out, event.key.as_ref());
+    write_nullable(out, event.value.as_ref());
+    varint::write(out, event.headers.len() as i64);
     for header in &event.headers {
-        varint::write(to, header.key.len() as i64);
-        to.extend_from_slice(header.key.as_bytes());
-        write_nullable(to, header.value.as_ref());
+        varint::write(out, header.key.len() as i64);
+        out.extend_from_slice(header.key.as_bytes());
+        write_nullable(out, header.value.as_ref());
     }
 }

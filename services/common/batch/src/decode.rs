@@ -6,8 +6,8 @@ use std::iter::FusedIterator;
 use bytes::Bytes;
 use meridian_types::{Offset, Timestamp};
 
-use crate::validate::open;
-use crate::walk::Walk;
+use crate::validate::validate_with_records;
+use crate::walk::RecordReader;
 use crate::{BatchError, BatchInfo, BatchView, Event, Header, Limits, Record};
 
 /// Validates a batch like [`validate`](crate::validate), then returns its records.
@@ -19,7 +19,7 @@ use crate::{BatchError, BatchInfo, BatchView, Event, Header, Limits, Record};
 /// [`BatchError`] for the first problem found.
 pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Records, BatchError> {
     let view = BatchView::new(&bytes)?;
-    let (info, records) = open(&view, limits)?;
+    let (info, records) = validate_with_records(&view, limits)?;
     let records = match records {
         Cow::Borrowed(records) => bytes.slice_ref(records),
         Cow::Owned(records) => Bytes::from(records),
@@ -30,8 +30,8 @@ pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Records, BatchError> {
         base_timestamp: view.base_timestamp(),
         limits: *limits,
         records,
-        at: 0,
-        next: 0,
+        position: 0,
+        next_index: 0,
     })
 }
 
@@ -45,8 +45,8 @@ pub struct Records {
     limits: Limits,
     records: Bytes,
     /// The byte offset of the next record.
-    at: usize,
-    next: u32,
+    position: usize,
+    next_index: u32,
 }
 
 impl Records {
@@ -60,12 +60,12 @@ impl Iterator for Records {
     type Item = Record;
 
     fn next(&mut self) -> Option<Record> {
-        if self.next == self.info.events {
+        if self.next_index == self.info.events {
             return None;
         }
         let mut headers = Vec::new();
         let slice = |part: Option<&[u8]>| part.map(|part| self.records.slice_ref(part));
-        let mut walk = Walk::new(&self.records[self.at..], self.next, self.base_timestamp);
+        let mut walk = RecordReader::new(&self.records[self.position..], self.next_index, self.base_timestamp);
         let record = walk.next(&self.limits, |key, value| {
             headers.push(Header { key: key.to_owned(), value: slice(value) });
         });
@@ -80,15 +80,15 @@ impl Iterator for Records {
             headers,
             timestamp: Timestamp(record.timestamp.unsigned_abs()),
         };
-        let offset = self.base_offset.plus(u64::from(self.next));
-        self.at = self.records.len() - walk.rest().len();
-        self.next += 1;
+        let offset = self.base_offset.plus(u64::from(self.next_index));
+        self.position = self.records.len() - walk.rest().len();
+        self.next_index += 1;
         Some(Record { offset, event })
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        let left = (self.info.events - self.next) as usize;
-        (left, Some(left))
+        let remaining = (self.info.events - self.next_index) as usize;
+        (remaining, Some(remaining))
     }
 }
 

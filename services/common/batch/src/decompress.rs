@@ -9,7 +9,7 @@ use lz4_flex::block::{DecompressError, decompress_into};
 use lz4_flex::frame::FrameDecoder;
 use zstd::stream::read::Decoder as ZstdDecoder;
 
-use crate::compress::{LZ4_BLOCK, LZ4_HEADER, LZ4_STORED, XERIAL_HEADER};
+use crate::compress::{LZ4_BLOCK_BYTES, LZ4_HEADER, LZ4_STORED, XERIAL_HEADER};
 use crate::{BatchError, Codec};
 
 /// The largest window that a stream may make the decoder allocate: 8 MiB, which `zstd -19` needs.
@@ -19,9 +19,9 @@ const LZ4_MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
 /// The bits of an LZ4 frame's FLG byte for the version and for independent blocks.
 const LZ4_VERSION_AND_INDEPENDENT: u8 = 0b1110_0000;
 /// Version 01, independent blocks.
-const LZ4_EXPECTED: u8 = 0b0110_0000;
+const LZ4_EXPECTED_FLAGS: u8 = 0b0110_0000;
 /// An upper bound on snappy's expansion ratio: a 64-byte copy is encoded in 3 bytes.
-const SNAPPY_EXPANSION: usize = 22;
+const MAX_SNAPPY_EXPANSION: usize = 22;
 
 /// Decompresses the records in `bytes`. `codec` must not be [`Codec::None`].
 pub(crate) fn decompress(codec: Codec, bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
@@ -33,16 +33,16 @@ pub(crate) fn decompress(codec: Codec, bytes: &[u8], cap: usize) -> Result<Vec<u
         Codec::Gzip => {
             let mut decoder = GzDecoder::new(bytes);
             let records = read_capped(codec, &mut decoder, bytes.len(), cap)?;
-            no_tail(codec, decoder.into_inner(), records)
+            reject_trailing_bytes(codec, decoder.into_inner(), records)
         }
         Codec::Snappy => snappy(bytes, cap),
         Codec::Lz4 => lz4(bytes, cap),
         Codec::Zstd => {
-            let bad = |error: io::Error| invalid(codec, error);
-            let mut decoder = ZstdDecoder::with_buffer(bytes).map_err(bad)?.single_frame();
-            decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(bad)?;
+            let decode_error = |error: io::Error| invalid(codec, error);
+            let mut decoder = ZstdDecoder::with_buffer(bytes).map_err(decode_error)?.single_frame();
+            decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(decode_error)?;
             let records = read_capped(codec, &mut decoder, bytes.len(), cap)?;
-            no_tail(codec, decoder.finish(), records)
+            reject_trailing_bytes(codec, decoder.finish(), records)
         }
     }
 }
@@ -51,7 +51,7 @@ fn invalid(codec: Codec, reason: impl ToString) -> BatchError {
     BatchError::Decompress { codec, reason: reason.to_string() }
 }
 
-fn no_tail(codec: Codec, rest: &[u8], records: Vec<u8>) -> Result<Vec<u8>, BatchError> {
+fn reject_trailing_bytes(codec: Codec, rest: &[u8], records: Vec<u8>) -> Result<Vec<u8>, BatchError> {
     if rest.is_empty() { Ok(records) } else { Err(BatchError::CompressedTail { codec, bytes: rest.len() }) }
 }
 
@@ -65,15 +65,15 @@ fn read_capped(
     let mut records = Vec::new();
     let mut filled = 0;
     // Most batches shrink to no less than a quarter, so most need one allocation.
-    let mut room = compressed.saturating_mul(4).clamp(512, 1024 * 1024).min(cap);
+    let mut next_size = compressed.saturating_mul(4).clamp(512, 1024 * 1024).min(cap);
     loop {
         if filled == records.len() {
             if filled == cap {
                 break;
             }
-            records.reserve_exact(room - filled);
-            records.resize(room, 0);
-            room = room.saturating_mul(2).min(cap);
+            records.reserve_exact(next_size - filled);
+            records.resize(next_size, 0);
+            next_size = next_size.saturating_mul(2).min(cap);
         }
         match decoder.read(&mut records[filled..]) {
             Ok(0) => {
@@ -100,10 +100,10 @@ fn snappy(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
         return Ok(records);
     };
     while !blocks.is_empty() {
-        let cut_short = || invalid(Codec::Snappy, "truncated inside a block");
-        let (length, rest) = blocks.split_first_chunk().ok_or_else(cut_short)?;
+        let truncated = || invalid(Codec::Snappy, "truncated inside a block");
+        let (length, rest) = blocks.split_first_chunk().ok_or_else(truncated)?;
         let length = u32::from_be_bytes(*length) as usize;
-        let (block, rest) = rest.split_at_checked(length).ok_or_else(cut_short)?;
+        let (block, rest) = rest.split_at_checked(length).ok_or_else(truncated)?;
         snappy_block(block, &mut records, cap)?;
         blocks = rest;
     }
@@ -118,7 +118,7 @@ fn snappy_block(block: &[u8], records: &mut Vec<u8>, cap: usize) -> Result<(), B
         return Err(BatchError::Uncompressed { limit: cap });
     }
     // The decoder needs a buffer of the declared length, so reject an impossible length before allocating it.
-    if claimed > block.len().saturating_mul(SNAPPY_EXPANSION) {
+    if claimed > block.len().saturating_mul(MAX_SNAPPY_EXPANSION) {
         return Err(invalid(
             Codec::Snappy,
             format_args!("{} compressed bytes cannot expand to the declared {claimed} bytes", block.len()),
@@ -142,59 +142,59 @@ fn lz4(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     // Accept only the frames that Kafka can read. This excludes legacy frames, skippable frames and dependent blocks.
     let header = bytes.strip_prefix(&LZ4_MAGIC).and_then(|rest| rest.first());
     match header {
-        Some(flg) if flg & LZ4_VERSION_AND_INDEPENDENT == LZ4_EXPECTED => {}
+        Some(flg) if flg & LZ4_VERSION_AND_INDEPENDENT == LZ4_EXPECTED_FLAGS => {}
         Some(_) => return Err(invalid(Codec::Lz4, "not a version 1 frame of independent blocks")),
         None => return Err(invalid(Codec::Lz4, "missing LZ4 frame header")),
     }
-    let mut decoder = FrameDecoder::new(Whole { rest: bytes, starved: false });
+    let mut decoder = FrameDecoder::new(EofTracker { rest: bytes, hit_eof: false });
     let records = read_capped(Codec::Lz4, &mut decoder, bytes.len(), cap)?;
-    let Whole { rest, starved } = decoder.into_inner();
+    let EofTracker { rest, hit_eof } = decoder.into_inner();
     // The decoder treats EOF between two blocks as the end of the frame.
-    if starved {
+    if hit_eof {
         return Err(invalid(Codec::Lz4, "truncated before the end mark"));
     }
-    no_tail(Codec::Lz4, rest, records)
+    reject_trailing_bytes(Codec::Lz4, rest, records)
 }
 
 /// Decompresses the blocks and end mark of a frame with the header that Meridian and Kafka write. Unlike the library's
 /// decoder, this writes directly into the output buffer.
 fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
-    let cut_short = || invalid(Codec::Lz4, "truncated before the end mark");
+    let truncated = || invalid(Codec::Lz4, "truncated before the end mark");
     let mut records = Vec::new();
     // The bytes of `records` beyond `filled` are already zeroed spare space.
     let mut filled = 0;
     loop {
-        let (length, rest) = bytes.split_first_chunk().ok_or_else(cut_short)?;
+        let (length, rest) = bytes.split_first_chunk().ok_or_else(truncated)?;
         let length = u32::from_le_bytes(*length);
         if length == 0 {
             records.truncate(filled);
-            return no_tail(Codec::Lz4, rest, records);
+            return reject_trailing_bytes(Codec::Lz4, rest, records);
         }
         let (stored, length) = (length & LZ4_STORED != 0, (length & !LZ4_STORED) as usize);
         // Kafka treats an empty stored block as the end mark, so it would read less of the batch than we do.
-        if length > LZ4_BLOCK || length == 0 {
+        if length > LZ4_BLOCK_BYTES || length == 0 {
             return Err(invalid(Codec::Lz4, format_args!("invalid block of {length} bytes")));
         }
-        let (block, rest) = rest.split_at_checked(length).ok_or_else(cut_short)?;
-        let room = LZ4_BLOCK.min(cap - filled);
+        let (block, rest) = rest.split_at_checked(length).ok_or_else(truncated)?;
+        let available = LZ4_BLOCK_BYTES.min(cap - filled);
         // Zero the space once rather than per block, because there may be many one-byte blocks.
-        if records.len() < filled + room {
-            if records.capacity() < filled + room {
+        if records.len() < filled + available {
+            if records.capacity() < filled + available {
                 let doubled = records.capacity().saturating_mul(2).min(cap);
-                records.reserve_exact(doubled.max(filled + room) - records.len());
+                records.reserve_exact(doubled.max(filled + available) - records.len());
             }
-            records.resize(filled + room, 0);
+            records.resize(filled + available, 0);
         }
         if stored {
-            if block.len() > room {
+            if block.len() > available {
                 return Err(BatchError::Uncompressed { limit: cap });
             }
             records[filled..filled + block.len()].copy_from_slice(block);
             filled += block.len();
         } else {
             let written =
-                decompress_into(block, &mut records[filled..filled + room]).map_err(|error| match error {
-                    DecompressError::OutputTooSmall { .. } if room < LZ4_BLOCK => {
+                decompress_into(block, &mut records[filled..filled + available]).map_err(|error| match error {
+                    DecompressError::OutputTooSmall { .. } if available < LZ4_BLOCK_BYTES => {
                         BatchError::Uncompressed { limit: cap }
                     }
                     error => invalid(Codec::Lz4, error),
@@ -206,23 +206,23 @@ fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
 }
 
 /// A reader that records whether a read hit the end of the input.
-struct Whole<'a> {
+struct EofTracker<'a> {
     rest: &'a [u8],
-    starved: bool,
+    hit_eof: bool,
 }
 
-impl Read for Whole<'_> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let from = self.fill_buf()?;
-        let read = from.len().min(to.len());
-        to[..read].copy_from_slice(&from[..read]);
+impl Read for EofTracker<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let available = self.fill_buf()?;
+        let read = available.len().min(buf.len());
+        buf[..read].copy_from_slice(&available[..read]);
         self.consume(read);
-        self.starved |= read == 0 && !to.is_empty();
+        self.hit_eof |= read == 0 && !buf.is_empty();
         Ok(read)
     }
 }
 
-impl BufRead for Whole<'_> {
+impl BufRead for EofTracker<'_> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         Ok(self.rest)
     }
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_are_read_up_to_the_cap_and_their_end_mark() {
+    fn lz4_enforces_cap_and_end_mark() {
         let good = frame(&[(3 | LZ4_STORED, b"abc"), (2 | LZ4_STORED, b"de"), (0, b"")]);
         assert_eq!(lz4(&good, 5), Ok(b"abcde".to_vec()));
         assert_eq!(lz4(&good, 4), Err(BatchError::Uncompressed { limit: 4 }));
@@ -255,16 +255,16 @@ mod tests {
         }
         let tail = [&good[..], b"x"].concat();
         assert_eq!(lz4(&tail, 5), Err(BatchError::CompressedTail { codec: Codec::Lz4, bytes: 1 }));
-        let large = frame(&[(LZ4_BLOCK as u32 + 1, &[0; LZ4_BLOCK + 1])]);
+        let large = frame(&[(LZ4_BLOCK_BYTES as u32 + 1, &[0; LZ4_BLOCK_BYTES + 1])]);
         assert!(matches!(lz4(&large, 1 << 20), Err(BatchError::Decompress { .. })));
         // Test a compressed block that exceeds the cap by one byte, and one that exceeds the block size.
         let zeros = |bytes| lz4_flex::block::compress(&vec![0; bytes]);
         let block = zeros(1000);
-        let one = frame(&[(block.len() as u32, &block), (0, b"")]);
-        assert_eq!(lz4(&one, 1000), Ok(vec![0; 1000]));
-        assert_eq!(lz4(&one, 999), Err(BatchError::Uncompressed { limit: 999 }));
-        let block = zeros(LZ4_BLOCK + 1);
-        let beyond = frame(&[(block.len() as u32, &block), (0, b"")]);
-        assert!(matches!(lz4(&beyond, 1 << 20), Err(BatchError::Decompress { .. })));
+        let single_block = frame(&[(block.len() as u32, &block), (0, b"")]);
+        assert_eq!(lz4(&single_block, 1000), Ok(vec![0; 1000]));
+        assert_eq!(lz4(&single_block, 999), Err(BatchError::Uncompressed { limit: 999 }));
+        let block = zeros(LZ4_BLOCK_BYTES + 1);
+        let oversized = frame(&[(block.len() as u32, &block), (0, b"")]);
+        assert!(matches!(lz4(&oversized, 1 << 20), Err(BatchError::Decompress { .. })));
     }
 }

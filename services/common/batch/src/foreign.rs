@@ -6,7 +6,7 @@ use meridian_types::{Offset, Timestamp};
 
 use crate::decompress::decompress;
 use crate::layout::{ATTRIBUTES, BASE_OFFSET, CODEC_MASK, CRC, PRODUCER_ID};
-use crate::walk::Walk;
+use crate::walk::RecordReader;
 use crate::{
     BatchError, BatchView, Codec, Event, Header, Limits, MAX_TIMESTAMP, Producer, Record, RecordFault,
 };
@@ -17,30 +17,30 @@ use crate::{
 /// # Errors
 /// [`BatchError`] if the batch is corrupt or its records exceed the limits.
 pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, BatchError> {
-    let view = intact(bytes)?;
+    let view = verify_crc(bytes)?;
     let records = match view.codec().ok_or(BatchError::UnknownCodec(view.attributes() as u8))? {
         Codec::None => bytes.slice_ref(view.records()),
         codec => decompress(codec, view.records(), limits.uncompressed_bytes)?.into(),
     };
     let slice = |part: Option<&[u8]>| part.map(|part| records.slice_ref(part));
-    let appended = view.is_log_append_time().then(|| view.max_timestamp().clamp(0, MAX_TIMESTAMP));
-    let mut walk = Walk::foreign(&records, view.base_timestamp());
-    let (mut all, mut before) = (Vec::new(), -1);
+    let append_time = view.is_log_append_time().then(|| view.max_timestamp().clamp(0, MAX_TIMESTAMP));
+    let mut walk = RecordReader::foreign(&records, view.base_timestamp());
+    let (mut decoded, mut previous_delta) = (Vec::new(), -1);
     for index in 0..view.records_count().max(0).cast_unsigned() {
         let mut headers = Vec::new();
         let record = walk
             .next(limits, |key, value| headers.push(Header { key: key.to_owned(), value: slice(value) }))?;
         let delta = record.offset_delta;
-        if delta <= before || delta > view.last_offset_delta() {
+        if delta <= previous_delta || delta > view.last_offset_delta() {
             return Err(BatchError::Record { index, fault: RecordFault::OffsetDelta(delta) });
         }
-        before = delta;
-        let timestamp = Timestamp(appended.unwrap_or(record.timestamp).unsigned_abs());
+        previous_delta = delta;
+        let timestamp = Timestamp(append_time.unwrap_or(record.timestamp).unsigned_abs());
         let event = Event { key: slice(record.key), value: slice(record.value), headers, timestamp };
         let offset = Offset(view.base_offset().0.saturating_add(delta.unsigned_abs().into()));
-        all.push(Record { offset, event });
+        decoded.push(Record { offset, event });
     }
-    Ok(all)
+    Ok(decoded)
 }
 
 /// Rewrites the header for another producer, or none, outside any transaction. The record bytes are unchanged. The
@@ -49,24 +49,24 @@ pub fn decode_foreign(bytes: &Bytes, limits: &Limits) -> Result<Vec<Record>, Bat
 /// # Errors
 /// [`BatchError`] if the batch is corrupt or uses `LogAppendTime`.
 pub fn reissue(bytes: &[u8], producer: Option<Producer>) -> Result<Bytes, BatchError> {
-    let view = intact(bytes)?;
+    let view = verify_crc(bytes)?;
     if view.is_log_append_time() {
         return Err(BatchError::LogAppendTime);
     }
     let mut batch = BytesMut::from(bytes);
     (&mut batch[BASE_OFFSET..]).put_u64(0);
     (&mut batch[ATTRIBUTES..]).put_i16(view.attributes() & CODEC_MASK);
-    let (id, epoch, sequence) = producer.map_or((-1, -1, -1), |of| (of.id.0, of.epoch.0, of.sequence.get()));
-    let mut to = &mut batch[PRODUCER_ID..];
-    to.put_i64(id);
-    to.put_i16(epoch);
-    to.put_i32(sequence);
+    let (id, epoch, sequence) = producer.map_or((-1, -1, -1), |identity| (identity.id.0, identity.epoch.0, identity.sequence.get()));
+    let mut out = &mut batch[PRODUCER_ID..];
+    out.put_i64(id);
+    out.put_i16(epoch);
+    out.put_i32(sequence);
     let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
     (&mut batch[CRC..]).put_u32(crc);
     Ok(batch.freeze())
 }
 
-fn intact(bytes: &[u8]) -> Result<BatchView<'_>, BatchError> {
+fn verify_crc(bytes: &[u8]) -> Result<BatchView<'_>, BatchError> {
     let view = BatchView::new(bytes)?;
     let (stored, computed) = (view.crc(), view.computed_crc());
     if stored == computed { Ok(view) } else { Err(BatchError::Crc { stored, computed }) }

@@ -7,9 +7,9 @@
 use meridian_types::StreamName;
 use meridian_types::limits::NAME_BYTES;
 
-const ESCAPED: &str = "_kafka.";
+const ESCAPE_PREFIX: &str = "_kafka.";
 /// Precedes the two hex digits of an escaped byte.
-const MARK: char = '_';
+const ESCAPE_CHAR: char = '_';
 
 /// A group id that is empty or too long to map to a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,39 +17,39 @@ const MARK: char = '_';
     "a group id must have 1 to {most} bytes. If the id is not a valid stream name, the limit is \
      {escaped} bytes, and each byte outside a-z A-Z 0-9 . - counts as three",
     most = NAME_BYTES,
-    escaped = NAME_BYTES - ESCAPED.len()
+    escaped = NAME_BYTES - ESCAPE_PREFIX.len()
 )]
-pub struct BadGroupId;
+pub struct GroupIdError;
 
 /// Returns the group name for a Kafka group id.
 ///
 /// # Errors
 /// [`GroupIdError`] if the id is empty or too long.
-pub fn name_of(id: &str) -> Result<StreamName, BadGroupId> {
-    let escape = || (1..=NAME_BYTES).contains(&id.len()).then(|| escaped(id));
-    StreamName::new(id).ok().or_else(|| StreamName::new(escape()?).ok()).ok_or(BadGroupId)
+pub fn name_of(id: &str) -> Result<StreamName, GroupIdError> {
+    let try_escape = || (1..=NAME_BYTES).contains(&id.len()).then(|| escape_id(id));
+    StreamName::new(id).ok().or_else(|| StreamName::new(try_escape()?).ok()).ok_or(GroupIdError)
 }
 
 /// Returns the Kafka group id for a group name.
 pub fn id_of(name: &str) -> String {
-    let leads_back = |id: &String| name_of(id).is_ok_and(|back| back.as_str() == name);
-    unescaped(name).filter(leads_back).unwrap_or_else(|| name.to_owned())
+    let round_trips = |id: &String| name_of(id).is_ok_and(|mapped| mapped.as_str() == name);
+    unescape_name(name).filter(round_trips).unwrap_or_else(|| name.to_owned())
 }
 
-fn escaped(id: &str) -> String {
-    let mut name = ESCAPED.to_owned();
+fn escape_id(id: &str) -> String {
+    let mut name = ESCAPE_PREFIX.to_owned();
     for byte in id.bytes() {
         if byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-') {
             name.push(char::from(byte));
         } else {
-            name.push_str(&format!("{MARK}{byte:02x}"));
+            name.push_str(&format!("{ESCAPE_CHAR}{byte:02x}"));
         }
     }
     name
 }
 
-fn unescaped(name: &str) -> Option<String> {
-    let mut parts = name.strip_prefix(ESCAPED)?.split(MARK);
+fn unescape_name(name: &str) -> Option<String> {
+    let mut parts = name.strip_prefix(ESCAPE_PREFIX)?.split(ESCAPE_CHAR);
     let mut id = parts.next()?.as_bytes().to_vec();
     for part in parts {
         let (digits, plain) = part.split_at_checked(2)?;
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_found_again_by_its_name() {
+    fn escaped_id_round_trips() {
         for (id, name) in [
             ("my group", "_kafka.my_20group"),
             ("a,b:c/d_e", "_kafka.a_2cb_3ac_2fd_5fe"),
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_no_escape_is_its_own_id() {
+    fn unescaped_name_is_its_own_id() {
         for name in
             ["billing", "my_20group", "_kafka.", "_kafka.a", "_kafka.a_2", "_kafka.a_2C", "_kafka._ff"]
         {
@@ -86,10 +86,10 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_neither_empty_nor_too_long() {
+    fn rejects_empty_or_overlong_id() {
         assert!(name_of(&"x".repeat(NAME_BYTES)).is_ok() && name_of(&" ".repeat(80)).is_ok());
         for id in [String::new(), "x".repeat(NAME_BYTES + 1), " ".repeat(81)] {
-            assert_eq!(name_of(&id).unwrap_err(), BadGroupId);
+            assert_eq!(name_of(&id).unwrap_err(), GroupIdError);
         }
     }
 }

@@ -21,7 +21,7 @@ pub enum Step {
 
 /// A step that a batch has completed.
 #[derive(Clone, Debug)]
-pub struct TakenStep {
+pub struct CompletedStep {
     pub step: Step,
     pub lane: Lane,
     /// The offset of the batch's first event.
@@ -35,8 +35,8 @@ pub struct TakenStep {
     /// Events older than this were not part of the step.
     pub not_before: Option<Timestamp>,
     /// The start of the step, by this node's clock.
-    pub began: SystemTime,
-    pub took: Duration,
+    pub started_at: SystemTime,
+    pub duration: Duration,
     /// The step's latency, if it is measured. The tracer that accepts the step reports it.
     pub latency: Option<Duration>,
 }
@@ -45,7 +45,7 @@ pub struct TakenStep {
 pub trait Traces: Send + Sync {
     /// Called on the data path, so it must not block or parse the batch. Returns false if the step was dropped because
     /// of overload.
-    fn take(&self, step: TakenStep) -> bool;
+    fn record(&self, step: CompletedStep) -> bool;
 }
 
 /// The tracer, or `None` if tracing is off.

@@ -37,7 +37,7 @@ pub use decode::{Records, decode};
 pub use error::{BatchError, RecordFault};
 pub use event::{Event, Header, MAX_TIMESTAMP, Record};
 pub use foreign::{decode_foreign, reissue};
-pub use journey::{MaybeTraces, Step, TakenStep, Traces};
+pub use journey::{MaybeTraces, Step, CompletedStep, Traces};
 pub use layout::HEADER_BYTES;
 pub use limits::Limits;
 pub use producer::{Producer, Sequence};

@@ -6,7 +6,7 @@ use meridian_types::Timestamp;
 
 use crate::decompress::decompress;
 use crate::trace_context::{TRACEPARENT, TraceContext};
-use crate::walk::Walk;
+use crate::walk::RecordReader;
 use crate::{BatchError, BatchView, Codec, Limits};
 
 /// An event that belongs to a sampled trace.
@@ -26,18 +26,18 @@ pub struct SampledEvent {
 pub fn sampled(
     batch: &[u8],
     limits: &Limits,
-    most: usize,
-    is_wanted: impl Fn(u32, Timestamp) -> bool,
+    limit: usize,
+    filter: impl Fn(u32, Timestamp) -> bool,
 ) -> Result<Vec<SampledEvent>, BatchError> {
     let view = BatchView::new(batch)?;
     let records = match view.codec().ok_or(BatchError::UnknownCodec(view.attributes() as u8))? {
         Codec::None => Cow::Borrowed(view.records()),
         codec => Cow::Owned(decompress(codec, view.records(), limits.uncompressed_bytes)?),
     };
-    let mut walk = Walk::new(&records, 0, view.base_timestamp());
-    let mut found = Vec::new();
+    let mut walk = RecordReader::new(&records, 0, view.base_timestamp());
+    let mut matches = Vec::new();
     for index in 0.. {
-        if walk.rest().is_empty() || found.len() == most {
+        if walk.rest().is_empty() || matches.len() == limit {
             break;
         }
         let mut parent = None;
@@ -48,12 +48,12 @@ pub fn sampled(
         })?;
         let context = parent.and_then(|parent| std::str::from_utf8(parent).ok()?.parse().ok());
         if let Some(context) = context.filter(TraceContext::is_sampled)
-            && is_wanted(index, Timestamp(record.timestamp.unsigned_abs()))
+            && filter(index, Timestamp(record.timestamp.unsigned_abs()))
         {
-            found.push(SampledEvent { index, context });
+            matches.push(SampledEvent { index, context });
         }
     }
-    Ok(found)
+    Ok(matches)
 }
 
 #[cfg(test)]
@@ -90,9 +90,9 @@ mod tests {
         batch.build().unwrap()
     }
 
-    fn spans(batch: &[u8], most: usize, wants: impl Fn(u32, Timestamp) -> bool) -> Vec<(u32, u64)> {
-        let found = sampled(batch, &Limits::DEFAULT, most, wants).unwrap();
-        found.iter().map(|event| (event.index, event.context.span_id)).collect()
+    fn spans(batch: &[u8], limit: usize, filter: impl Fn(u32, Timestamp) -> bool) -> Vec<(u32, u64)> {
+        let matches = sampled(batch, &Limits::DEFAULT, limit, filter).unwrap();
+        matches.iter().map(|event| (event.index, event.context.span_id)).collect()
     }
 
     #[test]
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_than_asked_for_and_none_that_is_not_wanted() {
+    fn honours_limit_and_filter() {
         let batch = batch(Codec::None);
         assert_eq!(spans(&batch, 2, |_, _| true), [(1, 1), (4, 4)]);
         assert_eq!(spans(&batch, 0, |_, _| true), []);
@@ -112,18 +112,18 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_read_back_is_an_error_and_never_a_panic() {
+    fn corrupt_batch_fails_without_panic() {
         for codec in Codec::ALL {
             let good = batch(codec);
-            for at in crate::HEADER_BYTES..good.len() {
+            for position in crate::HEADER_BYTES..good.len() {
                 let mut bad = good.to_vec();
-                bad[at] ^= 0x55;
+                bad[position] ^= 0x55;
                 let _ = sampled(&bad, &Limits::DEFAULT, 10, |_, _| true);
-                assert!(sampled(&good[..at], &Limits::DEFAULT, 10, |_, _| true).is_err());
+                assert!(sampled(&good[..position], &Limits::DEFAULT, 10, |_, _| true).is_err());
             }
         }
         let small = Limits { uncompressed_bytes: 10, ..Limits::DEFAULT };
-        let refused = sampled(&batch(Codec::Zstd), &small, 10, |_, _| true);
-        assert_eq!(refused, Err(BatchError::Uncompressed { limit: 10 }));
+        let result = sampled(&batch(Codec::Zstd), &small, 10, |_, _| true);
+        assert_eq!(result, Err(BatchError::Uncompressed { limit: 10 }));
     }
 }

@@ -9,9 +9,9 @@ pub const TRACEPARENT: &str = "traceparent";
 pub const TRACESTATE: &str = "tracestate";
 
 /// The flag bit that marks a trace as sampled.
-const SAMPLED: u8 = 1;
+const SAMPLED_FLAG: u8 = 1;
 /// The length of a version 00 value: the version, the two ids and the flags.
-const LENGTH: usize = 55;
+const VERSION_0_LENGTH: usize = 55;
 
 /// A parsed W3C `traceparent` header, which identifies the span that produced an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -27,7 +27,7 @@ pub struct TraceContext {
 impl TraceContext {
     /// Returns whether the producer sampled the trace.
     pub const fn is_sampled(&self) -> bool {
-        self.flags & SAMPLED != 0
+        self.flags & SAMPLED_FLAG != 0
     }
 }
 
@@ -51,7 +51,7 @@ impl FromStr for TraceContext {
             return Err(NoTraceContext);
         };
         // Later versions may append fields after the flags. Version `ff` is invalid.
-        if version == "ff" || version == "00" && text.len() != LENGTH {
+        if version == "ff" || version == "00" && text.len() != VERSION_0_LENGTH {
             return Err(NoTraceContext);
         }
         let context = Self {
@@ -73,32 +73,32 @@ impl fmt::Display for TraceContext {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    const VALID: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn what_the_standard_allows_is_read_and_written() {
-        let context: TraceContext = GOOD.parse().unwrap();
+    fn parses_and_formats_valid_traceparent() {
+        let context: TraceContext = VALID.parse().unwrap();
         assert!(context.is_sampled());
-        assert_eq!((context.span_id, context.to_string().as_str()), (0xf0_67aa_0ba9_02b7, GOOD));
-        assert!(!GOOD.replace("-01", "-02").parse::<TraceContext>().unwrap().is_sampled());
-        let later = GOOD.replacen("00", "cc", 1) + "-what-comes-later";
-        assert_eq!(later.parse::<TraceContext>().map(|later| later.trace_id), Ok(context.trace_id));
+        assert_eq!((context.span_id, context.to_string().as_str()), (0xf0_67aa_0ba9_02b7, VALID));
+        assert!(!VALID.replace("-01", "-02").parse::<TraceContext>().unwrap().is_sampled());
+        let future_version = VALID.replacen("00", "cc", 1) + "-what-comes-later";
+        assert_eq!(future_version.parse::<TraceContext>().map(|future_version| future_version.trace_id), Ok(context.trace_id));
     }
 
     #[test]
-    fn what_it_does_not_is_refused() {
+    fn rejects_invalid_traceparent() {
         for bad in [
             "",
             "00",
-            &GOOD[..54],
-            &format!("{GOOD}0"),
-            &format!("{GOOD}-"),
-            &GOOD.to_uppercase(),
-            &GOOD.replacen("00", "ff", 1),
-            &GOOD.replacen("4b", "+b", 1),
-            &GOOD.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32)),
-            &GOOD.replace("00f067aa0ba902b7", &"0".repeat(16)),
-            &GOOD.replacen("4bf9", "é9", 1),
+            &VALID[..54],
+            &format!("{VALID}0"),
+            &format!("{VALID}-"),
+            &VALID.to_uppercase(),
+            &VALID.replacen("00", "ff", 1),
+            &VALID.replacen("4b", "+b", 1),
+            &VALID.replace("4bf92f3577b34da6a3ce929d0e0e4736", &"0".repeat(32)),
+            &VALID.replace("00f067aa0ba902b7", &"0".repeat(16)),
+            &VALID.replacen("4bf9", "é9", 1),
         ] {
             assert_eq!(bad.parse::<TraceContext>(), Err(NoTraceContext), "{bad}");
         }

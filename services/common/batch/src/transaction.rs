@@ -12,8 +12,8 @@ use crate::{BatchBuilder, BatchError, BatchView, Codec, Event, Producer, Sequenc
 
 /// The byte offsets of the kind and the number in a marker's record. They are fixed because every preceding length
 /// takes one byte.
-const KIND_AT: usize = 7;
-const NUMBER_AT: usize = 12;
+const KIND_OFFSET: usize = 7;
+const NUMBER_OFFSET: usize = 12;
 
 /// A control record that ends a producer's transaction in a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl Marker {
     ///
     /// # Errors
     /// Fails if the producer or the timestamp is invalid.
-    pub fn batch(&self, timestamp: Timestamp) -> Result<Bytes, BatchError> {
+    pub fn to_batch(&self, timestamp: Timestamp) -> Result<Bytes, BatchError> {
         let (mut key, mut value) = (vec![0; 2], vec![0; 2]);
         key.put_i16(self.is_committed.into());
         value.put_i32(self.number);
@@ -55,13 +55,13 @@ impl Marker {
     }
 
     /// Decodes a marker. `None` if the batch is not one.
-    pub fn of(batch: &BatchView<'_>) -> Option<Self> {
+    pub fn from_batch(batch: &BatchView<'_>) -> Option<Self> {
         let record = Some(batch.records()).filter(|_| batch.is_control())?;
         Some(Self {
             producer: batch.producer_id(),
             epoch: batch.producer_epoch(),
-            is_committed: i16::from_be_bytes(*record.get(KIND_AT..)?.first_chunk()?) == 1,
-            number: i32::from_be_bytes(*record.get(NUMBER_AT..)?.first_chunk()?),
+            is_committed: i16::from_be_bytes(*record.get(KIND_OFFSET..)?.first_chunk()?) == 1,
+            number: i32::from_be_bytes(*record.get(NUMBER_OFFSET..)?.first_chunk()?),
             fences: batch.base_sequence() == 0,
         })
     }
@@ -101,37 +101,37 @@ mod tests {
     const PRODUCER: Producer =
         Producer { id: ProducerId(7), epoch: ProducerEpoch(2), sequence: Sequence::ZERO };
 
-    fn of(builder: BatchBuilder) -> Bytes {
+    fn single_event_batch(builder: BatchBuilder) -> Bytes {
         let mut builder = builder;
         builder.push(&Event { value: Some("x".into()), ..Event::default() }).unwrap();
         builder.build().unwrap()
     }
 
     #[test]
-    fn a_marker_is_read_as_it_was_made_and_no_client_may_publish_one() {
+    fn marker_round_trips_and_cannot_be_published() {
         for (is_committed, fences) in [(true, false), (false, true)] {
             let marker =
                 Marker { producer: PRODUCER.id, epoch: PRODUCER.epoch, is_committed, number: 77, fences };
-            let batch = marker.batch(Timestamp(1_800_000_000_000)).unwrap();
+            let batch = marker.to_batch(Timestamp(1_800_000_000_000)).unwrap();
             let view = BatchView::new(&batch).unwrap();
-            assert_eq!((Marker::of(&view), view.crc()), (Some(marker), view.computed_crc()));
+            assert_eq!((Marker::from_batch(&view), view.crc()), (Some(marker), view.computed_crc()));
             assert_eq!(view.records()[5..9], [0, 0, 0, u8::from(is_committed)], "the key, as Kafka has it");
             assert_eq!(accept_in_transaction(batch, &Limits::DEFAULT), Err(BatchError::Control));
         }
     }
 
     #[test]
-    fn events_of_a_transaction_have_a_producer_and_are_plain_outside_of_it() {
-        let plain = of(BatchBuilder::new(Codec::None).with_producer(PRODUCER));
+    fn transactional_flag_round_trips_and_needs_producer() {
+        let plain = single_event_batch(BatchBuilder::new(Codec::None).with_producer(PRODUCER));
         let batch = within_transaction(plain.clone());
-        assert_eq!(Marker::of(&BatchView::new(&batch).unwrap()), None);
+        assert_eq!(Marker::from_batch(&BatchView::new(&batch).unwrap()), None);
         assert_eq!(accept(batch.clone(), &Limits::DEFAULT), Err(BatchError::Transactional));
         assert_eq!(accept_in_transaction(batch.clone(), &Limits::DEFAULT).unwrap().0, batch);
         assert_eq!(outside_transaction(batch), plain);
         assert_eq!(decode(outside_transaction(plain), &Limits::DEFAULT).unwrap().count(), 1);
-        let of_nobody = within_transaction(of(BatchBuilder::new(Codec::None)));
+        let without_producer = within_transaction(single_event_batch(BatchBuilder::new(Codec::None)));
         assert!(matches!(
-            accept_in_transaction(of_nobody, &Limits::DEFAULT),
+            accept_in_transaction(without_producer, &Limits::DEFAULT),
             Err(BatchError::Producer { .. })
         ));
     }

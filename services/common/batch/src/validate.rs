@@ -7,7 +7,7 @@ use meridian_types::Timestamp;
 
 use crate::decompress::decompress;
 use crate::layout::{ATTRIBUTES, CRC, MAX_TIMESTAMP};
-use crate::walk::Walk;
+use crate::walk::RecordReader;
 use crate::{BatchError, BatchView, Codec, Limits, Producer, Sequence};
 
 /// A summary of a fully validated batch.
@@ -36,7 +36,7 @@ pub struct BatchInfo {
 /// [`BatchError`] for the first problem found.
 pub fn validate(bytes: &[u8], limits: &Limits) -> Result<BatchInfo, BatchError> {
     let view = BatchView::new(bytes)?;
-    open(&view, limits).map(|(info, _)| info)
+    validate_with_records(&view, limits).map(|(info, _)| info)
 }
 
 /// Validates a batch from a producer. Like Kafka's broker, it corrects a missing or wrong `maxTimestamp`, which some
@@ -58,7 +58,7 @@ pub fn accept_in_transaction(batch: Bytes, limits: &Limits) -> Result<(Bytes, Ba
 
 fn accept_as(batch: Bytes, limits: &Limits, in_transaction: bool) -> Result<(Bytes, BatchInfo), BatchError> {
     let view = BatchView::new(&batch)?;
-    let (info, _) = walk(&view, limits, in_transaction)?;
+    let (info, _) = scan_records(&view, limits, in_transaction)?;
     // The timestamp was validated, so the cast is lossless.
     let latest = info.max_timestamp.0 as i64;
     if view.max_timestamp() == latest {
@@ -72,23 +72,23 @@ fn accept_as(batch: Bytes, limits: &Limits, in_transaction: bool) -> Result<(Byt
 }
 
 /// Validates a batch and returns its uncompressed records too.
-pub(crate) fn open<'a>(
+pub(crate) fn validate_with_records<'a>(
     view: &BatchView<'a>,
     limits: &Limits,
 ) -> Result<(BatchInfo, Cow<'a, [u8]>), BatchError> {
-    let (info, records) = walk(view, limits, false)?;
+    let (info, records) = scan_records(view, limits, false)?;
     let (stored, computed) = (view.max_timestamp(), info.max_timestamp.0 as i64);
     if stored == computed { Ok((info, records)) } else { Err(BatchError::MaxTimestamp { stored, computed }) }
 }
 
 /// Validates everything except `maxTimestamp`.
-fn walk<'a>(
+fn scan_records<'a>(
     view: &BatchView<'a>,
     limits: &Limits,
     in_transaction: bool,
 ) -> Result<(BatchInfo, Cow<'a, [u8]>), BatchError> {
     let checked = view.check(limits, in_transaction)?;
-    let producer = producer(view)?;
+    let producer = parse_producer(view)?;
     let records = match checked.codec {
         Codec::None if view.records().len() > limits.uncompressed_bytes => {
             return Err(BatchError::Uncompressed { limit: limits.uncompressed_bytes });
@@ -96,7 +96,7 @@ fn walk<'a>(
         Codec::None => Cow::Borrowed(view.records()),
         codec => Cow::Owned(decompress(codec, view.records(), limits.uncompressed_bytes)?),
     };
-    let mut walk = Walk::new(&records, 0, view.base_timestamp());
+    let mut walk = RecordReader::new(&records, 0, view.base_timestamp());
     let mut latest = 0;
     for _ in 0..checked.events {
         latest = walk.next(limits, |_, _| {})?.timestamp.max(latest);
@@ -114,7 +114,7 @@ fn walk<'a>(
     Ok((info, records))
 }
 
-fn producer(view: &BatchView<'_>) -> Result<Option<Producer>, BatchError> {
+fn parse_producer(view: &BatchView<'_>) -> Result<Option<Producer>, BatchError> {
     let (id, epoch, sequence) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
     match (id.0, epoch.0, Sequence::new(sequence)) {
         // Like Kafka's broker, ignore the epoch and sequence if the id is -1. Some clients still write epoch 0 or

@@ -4,36 +4,36 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VarintError {
     /// The input ends inside the integer.
-    CutShort,
+    Truncated,
     /// The integer is too long or too large for its type.
     Overflow,
 }
 
 /// Reads an unsigned integer of at most `bits` bits, and advances `input` past it.
 #[inline]
-fn read(from: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
+fn read(input: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
     // Fast path: most values fit in one byte.
-    if let Some((&byte, rest)) = from.split_first()
+    if let Some((&byte, rest)) = input.split_first()
         && byte < 0x80
     {
-        *from = rest;
+        *input = rest;
         return Ok(u64::from(byte));
     }
-    read_longer(from, bits)
+    read_multi_byte(input, bits)
 }
 
-fn read_longer(from: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
+fn read_multi_byte(input: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
     let mut value = 0u64;
     let mut shift = 0;
     loop {
-        let (&byte, rest) = from.split_first().ok_or(VarintError::CutShort)?;
+        let (&byte, rest) = input.split_first().ok_or(VarintError::Truncated)?;
         let low = u64::from(byte & 0x7f);
         // Only some bits of the last byte may be set.
         if shift + 7 > bits && low >> (bits - shift) != 0 {
             return Err(VarintError::Overflow);
         }
         value |= low << shift;
-        *from = rest;
+        *input = rest;
         if byte & 0x80 == 0 {
             return Ok(value);
         }
@@ -45,14 +45,14 @@ fn read_longer(from: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
 }
 
 /// Reads a `varint` and advances `input` past it. Like Kafka, this accepts encodings that are longer than necessary.
-pub(crate) fn read_i32(from: &mut &[u8]) -> Result<i32, VarintError> {
-    let zigzag = read(from, 32)? as u32;
+pub(crate) fn read_i32(input: &mut &[u8]) -> Result<i32, VarintError> {
+    let zigzag = read(input, 32)? as u32;
     Ok((zigzag >> 1) as i32 ^ -((zigzag & 1) as i32))
 }
 
 /// Reads a `varlong` and advances `input` past it.
-pub(crate) fn read_i64(from: &mut &[u8]) -> Result<i64, VarintError> {
-    let zigzag = read(from, 64)?;
+pub(crate) fn read_i64(input: &mut &[u8]) -> Result<i64, VarintError> {
+    let zigzag = read(input, 64)?;
     Ok((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64))
 }
 
@@ -61,13 +61,13 @@ const fn zigzag(value: i64) -> u64 {
 }
 
 /// Writes a `varint` or `varlong`. A value that fits both has the same encoding in each.
-pub(crate) fn write(to: &mut Vec<u8>, value: i64) {
+pub(crate) fn write(out: &mut Vec<u8>, value: i64) {
     let mut rest = zigzag(value);
     while rest >= 0x80 {
-        to.push(rest as u8 | 0x80);
+        out.push(rest as u8 | 0x80);
         rest >>= 7;
     }
-    to.push(rest as u8);
+    out.push(rest as u8);
 }
 
 /// Returns the number of bytes that [`write`] writes.
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_what_it_reads() {
+    fn round_trips() {
         for value in
             [0, -1, 1, 63, -64, 64, 8191, -8192, i64::from(i32::MAX), i64::from(i32::MIN), i64::MAX, i64::MIN]
         {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn protobufs_vectors() {
+    fn matches_protobuf_test_vectors() {
         let bytes = |value| {
             let mut bytes = Vec::new();
             write(&mut bytes, value);
@@ -112,15 +112,15 @@ mod tests {
     }
 
     #[test]
-    fn overflow_and_cuts_are_errors() {
+    fn rejects_overflow_and_truncation() {
         assert_eq!(read_i32(&mut &[0xff, 0xff, 0xff, 0xff, 0x10][..]), Err(VarintError::Overflow));
         assert_eq!(read_i32(&mut &[0x80, 0x80, 0x80, 0x80, 0x80, 0x00][..]), Err(VarintError::Overflow));
         let nine = [0xff; 9];
         assert_eq!(read_i64(&mut &[&nine[..], &[0x01]].concat()[..]), Ok(i64::MIN));
         assert_eq!(read_i64(&mut &[&nine[..], &[0x02]].concat()[..]), Err(VarintError::Overflow));
         assert_eq!(read_i64(&mut &[0xff; 11][..]), Err(VarintError::Overflow));
-        assert_eq!(read_i64(&mut &nine[..]), Err(VarintError::CutShort));
-        assert_eq!(read_i32(&mut &[][..]), Err(VarintError::CutShort));
+        assert_eq!(read_i64(&mut &nine[..]), Err(VarintError::Truncated));
+        assert_eq!(read_i32(&mut &[][..]), Err(VarintError::Truncated));
         assert_eq!(read_i32(&mut &[0x80, 0x00][..]), Ok(0), "longer than needed, as Kafka reads it");
     }
 }

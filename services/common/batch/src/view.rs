@@ -31,25 +31,25 @@ impl<'a> BatchView<'a> {
         Ok(view)
     }
 
-    fn at<const N: usize>(&self, at: usize) -> [u8; N] {
+    fn field_at<const N: usize>(&self, offset: usize) -> [u8; N] {
         let mut field = [0; N];
-        field.copy_from_slice(&self.header[at..at + N]);
+        field.copy_from_slice(&self.header[offset..offset + N]);
         field
     }
 
     /// Returns the offset of the first event. A negative value, which [`validate`](crate::validate) rejects, appears as
     /// 2⁶³ or more.
     pub fn base_offset(&self) -> Offset {
-        Offset(u64::from_be_bytes(self.at(layout::BASE_OFFSET)))
+        Offset(u64::from_be_bytes(self.field_at(layout::BASE_OFFSET)))
     }
 
     /// Returns the number of bytes that follow the `batchLength` field.
     pub fn batch_length(&self) -> i32 {
-        i32::from_be_bytes(self.at(layout::BATCH_LENGTH))
+        i32::from_be_bytes(self.field_at(layout::BATCH_LENGTH))
     }
 
     pub fn partition_leader_epoch(&self) -> LogEpoch {
-        LogEpoch(u32::from_be_bytes(self.at(layout::LEADER_EPOCH)))
+        LogEpoch(u32::from_be_bytes(self.field_at(layout::LEADER_EPOCH)))
     }
 
     pub fn magic(&self) -> u8 {
@@ -58,7 +58,7 @@ impl<'a> BatchView<'a> {
 
     /// Returns the CRC stored in the header.
     pub fn crc(&self) -> u32 {
-        u32::from_be_bytes(self.at(layout::CRC))
+        u32::from_be_bytes(self.field_at(layout::CRC))
     }
 
     /// Computes the CRC-32C of the bytes that the stored CRC covers.
@@ -67,7 +67,7 @@ impl<'a> BatchView<'a> {
     }
 
     pub fn attributes(&self) -> i16 {
-        i16::from_be_bytes(self.at(layout::ATTRIBUTES))
+        i16::from_be_bytes(self.field_at(layout::ATTRIBUTES))
     }
 
     /// Returns the codec of the records, or `None` if its id is unknown.
@@ -90,35 +90,35 @@ impl<'a> BatchView<'a> {
     }
 
     pub fn last_offset_delta(&self) -> i32 {
-        i32::from_be_bytes(self.at(layout::LAST_OFFSET_DELTA))
+        i32::from_be_bytes(self.field_at(layout::LAST_OFFSET_DELTA))
     }
 
     /// Returns `baseTimestamp` in Unix milliseconds.
     pub fn base_timestamp(&self) -> i64 {
-        i64::from_be_bytes(self.at(layout::BASE_TIMESTAMP))
+        i64::from_be_bytes(self.field_at(layout::BASE_TIMESTAMP))
     }
 
     /// Returns `maxTimestamp` in Unix milliseconds.
     pub fn max_timestamp(&self) -> i64 {
-        i64::from_be_bytes(self.at(layout::MAX_TIMESTAMP))
+        i64::from_be_bytes(self.field_at(layout::MAX_TIMESTAMP))
     }
 
     pub fn producer_id(&self) -> ProducerId {
-        ProducerId(i64::from_be_bytes(self.at(layout::PRODUCER_ID)))
+        ProducerId(i64::from_be_bytes(self.field_at(layout::PRODUCER_ID)))
     }
 
     pub fn producer_epoch(&self) -> ProducerEpoch {
-        ProducerEpoch(i16::from_be_bytes(self.at(layout::PRODUCER_EPOCH)))
+        ProducerEpoch(i16::from_be_bytes(self.field_at(layout::PRODUCER_EPOCH)))
     }
 
     /// Returns `baseSequence`, which is −1 without an idempotent producer.
     pub fn base_sequence(&self) -> i32 {
-        i32::from_be_bytes(self.at(layout::BASE_SEQUENCE))
+        i32::from_be_bytes(self.field_at(layout::BASE_SEQUENCE))
     }
 
     /// Returns the record count declared in the header.
     pub fn records_count(&self) -> i32 {
-        i32::from_be_bytes(self.at(layout::RECORDS_COUNT))
+        i32::from_be_bytes(self.field_at(layout::RECORDS_COUNT))
     }
 
     /// Returns the raw record bytes, which may be compressed.
@@ -127,7 +127,7 @@ impl<'a> BatchView<'a> {
     }
 
     /// Runs all checks that do not need the records decompressed. `in_transaction` allows a transactional batch.
-    pub(crate) fn check(&self, limits: &Limits, in_transaction: bool) -> Result<Checked, BatchError> {
+    pub(crate) fn check(&self, limits: &Limits, in_transaction: bool) -> Result<CheckedHeader, BatchError> {
         if self.bytes.len() > limits.batch_bytes {
             return Err(BatchError::TooLarge { bytes: self.bytes.len(), limit: limits.batch_bytes });
         }
@@ -145,14 +145,14 @@ impl<'a> BatchView<'a> {
             return Err(BatchError::LastOffsetDelta { delta: self.last_offset_delta(), events });
         }
         // The last offset must be valid too, or computing it would overflow.
-        let base_offset = i64::from_be_bytes(self.at(layout::BASE_OFFSET));
+        let base_offset = i64::from_be_bytes(self.field_at(layout::BASE_OFFSET));
         if base_offset < 0 || base_offset.checked_add(i64::from(count)).is_none() {
             return Err(BatchError::BaseOffset(base_offset));
         }
         if !(0..=crate::MAX_TIMESTAMP).contains(&self.base_timestamp()) {
             return Err(BatchError::BaseTimestamp(self.base_timestamp()));
         }
-        Ok(Checked { codec, events })
+        Ok(CheckedHeader { codec, events })
     }
 
     fn check_attributes(&self, in_transaction: bool) -> Result<Codec, BatchError> {
@@ -174,7 +174,7 @@ impl<'a> BatchView<'a> {
 }
 
 /// The header values that [`BatchView::check`] validated.
-pub(crate) struct Checked {
+pub(crate) struct CheckedHeader {
     pub(crate) codec: Codec,
     pub(crate) events: u32,
 }

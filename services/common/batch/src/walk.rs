@@ -14,7 +14,7 @@ pub(crate) struct RawRecord<'a> {
 
 /// A cursor over uncompressed records.
 #[derive(Clone, Debug)]
-pub(crate) struct Walk<'a> {
+pub(crate) struct RecordReader<'a> {
     rest: &'a [u8],
     index: u32,
     base_timestamp: i64,
@@ -22,7 +22,7 @@ pub(crate) struct Walk<'a> {
     is_foreign: bool,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> RecordReader<'a> {
     /// Starts at record `index`, which is at the start of `records`. `base_timestamp` must be valid.
     pub(crate) fn new(records: &'a [u8], index: u32, base_timestamp: i64) -> Self {
         Self { rest: records, index, base_timestamp, is_foreign: false }
@@ -42,47 +42,47 @@ impl<'a> Walk<'a> {
     pub(crate) fn next(
         &mut self,
         limits: &Limits,
-        mut header: impl FnMut(&'a str, Option<&'a [u8]>),
+        mut on_header: impl FnMut(&'a str, Option<&'a [u8]>),
     ) -> Result<RawRecord<'a>, BatchError> {
         let index = self.index;
-        let at = |fault| BatchError::Record { index, fault };
+        let record_error = |fault| BatchError::Record { index, fault };
 
-        let mut records = Fields(self.rest);
-        let length = records.length("length").map_err(at)?;
-        let mut fields = Fields(records.take("length", length).map_err(at)?);
+        let mut records = FieldReader(self.rest);
+        let length = records.length("length").map_err(record_error)?;
+        let mut fields = FieldReader(records.take("length", length).map_err(record_error)?);
 
-        let attributes = fields.byte("attributes").map_err(at)?;
+        let attributes = fields.byte("attributes").map_err(record_error)?;
         if attributes != 0 {
-            return Err(at(RecordFault::Attributes(attributes)));
+            return Err(record_error(RecordFault::Attributes(attributes)));
         }
         let timestamp = match fields.timestamp(self.base_timestamp) {
             Err(RecordFault::Timestamp(time)) if self.is_foreign => {
                 time.clamp(0, MAX_TIMESTAMP.into()) as i64
             }
-            timestamp => timestamp.map_err(at)?,
+            timestamp => timestamp.map_err(record_error)?,
         };
-        let delta = fields.varint("offset delta").map_err(at)?;
+        let delta = fields.varint("offset delta").map_err(record_error)?;
         if u32::try_from(delta) != Ok(index) && !self.is_foreign {
-            return Err(at(RecordFault::OffsetDelta(delta)));
+            return Err(record_error(RecordFault::OffsetDelta(delta)));
         }
-        let key = fields.nullable("key length").map_err(at)?;
-        let value = fields.nullable("value length").map_err(at)?;
+        let key = fields.nullable("key length").map_err(record_error)?;
+        let value = fields.nullable("value length").map_err(record_error)?;
         let mut bytes = key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
 
-        let headers = fields.length("count of headers").map_err(at)?;
+        let headers = fields.length("count of headers").map_err(record_error)?;
         if headers > limits.event_headers {
             return Err(BatchError::TooManyHeaders { index, headers, limit: limits.event_headers });
         }
         for _ in 0..headers {
-            let length = fields.length("length of a header's key").map_err(at)?;
-            let key = fields.take("length of a header's key", length).map_err(at)?;
-            let key = std::str::from_utf8(key).map_err(|_| at(RecordFault::HeaderKey))?;
-            let value = fields.nullable("length of a header's value").map_err(at)?;
+            let length = fields.length("length of a header's key").map_err(record_error)?;
+            let key = fields.take("length of a header's key", length).map_err(record_error)?;
+            let key = std::str::from_utf8(key).map_err(|_| record_error(RecordFault::HeaderKey))?;
+            let value = fields.nullable("length of a header's value").map_err(record_error)?;
             bytes += key.len() + value.map_or(0, <[u8]>::len);
-            header(key, value);
+            on_header(key, value);
         }
         if !fields.0.is_empty() {
-            return Err(at(RecordFault::Tail(fields.0.len())));
+            return Err(record_error(RecordFault::Tail(fields.0.len())));
         }
         if bytes > limits.event_bytes {
             return Err(BatchError::EventTooLarge { index, bytes, limit: limits.event_bytes });
@@ -94,9 +94,9 @@ impl<'a> Walk<'a> {
 }
 
 /// The unread bytes of a record.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     fn byte(&mut self, field: &'static str) -> Result<u8, RecordFault> {
         let (&byte, rest) = self.0.split_first().ok_or(RecordFault::CutShort(field))?;
         self.0 = rest;
@@ -104,11 +104,11 @@ impl<'a> Fields<'a> {
     }
 
     fn varint(&mut self, field: &'static str) -> Result<i32, RecordFault> {
-        varint::read_i32(&mut self.0).map_err(|error| fault(error, field))
+        varint::read_i32(&mut self.0).map_err(|error| varint_fault(error, field))
     }
 
     fn timestamp(&mut self, base: i64) -> Result<i64, RecordFault> {
-        let delta = varint::read_i64(&mut self.0).map_err(|error| fault(error, "timestamp delta"))?;
+        let delta = varint::read_i64(&mut self.0).map_err(|error| varint_fault(error, "timestamp delta"))?;
         base.checked_add(delta)
             .filter(|time| (0..=MAX_TIMESTAMP).contains(time))
             .ok_or(RecordFault::Timestamp(i128::from(base) + i128::from(delta)))
@@ -122,10 +122,10 @@ impl<'a> Fields<'a> {
 
     fn take(&mut self, field: &'static str, length: usize) -> Result<&'a [u8], RecordFault> {
         let left = self.0.len();
-        let (taken, rest) =
+        let (bytes, rest) =
             self.0.split_at_checked(length).ok_or(RecordFault::Beyond { field, length, left })?;
         self.0 = rest;
-        Ok(taken)
+        Ok(bytes)
     }
 
     /// Reads length-prefixed bytes. A length of −1 means null.
@@ -140,9 +140,9 @@ impl<'a> Fields<'a> {
     }
 }
 
-fn fault(error: VarintError, field: &'static str) -> RecordFault {
+fn varint_fault(error: VarintError, field: &'static str) -> RecordFault {
     match error {
-        VarintError::CutShort => RecordFault::CutShort(field),
+        VarintError::Truncated => RecordFault::CutShort(field),
         VarintError::Overflow => RecordFault::Varint(field),
     }
 }

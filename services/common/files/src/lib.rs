@@ -9,7 +9,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 
 pub use private::exposed_mode;
-pub use rocks_logs::endless_rocks_log;
+pub use rocks_logs::find_hanging_rocks_log;
 
 /// The permissions of a written file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,23 +25,23 @@ pub enum Readers {
 /// # Errors
 /// Fails on an I/O error, or as [`decode_text`] does.
 pub fn read_text(path: &Path) -> io::Result<String> {
-    text(&fs::read(path)?)
+    decode_text(&fs::read(path)?)
 }
 
 /// Decodes UTF-8, or UTF-16 as PowerShell's `>` writes it, with or without a byte order mark.
 ///
 /// # Errors
 /// Fails if the bytes are in neither encoding.
-pub fn text(bytes: &[u8]) -> io::Result<String> {
-    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
         let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
         String::from_utf16(&units).ok().filter(|_| rest.is_empty())
     };
     let text = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8(rest.to_vec()).ok(),
-        [0xff, 0xfe, rest @ ..] | rest @ [1..=0x7f, 0, ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] | rest @ [0, 1..=0x7f, ..] => wide(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] | rest @ [1..=0x7f, 0, ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] | rest @ [0, 1..=0x7f, ..] => utf16(rest, u16::from_be_bytes),
         _ => String::from_utf8(bytes.to_vec()).ok(),
     };
     text.ok_or_else(|| {
@@ -55,10 +55,10 @@ pub fn text(bytes: &[u8]) -> io::Result<String> {
 /// # Errors
 /// Any I/O error.
 pub fn replace(path: &Path, bytes: &[u8], readers: Readers) -> io::Result<()> {
-    let mut part = path.as_os_str().to_owned();
-    part.push(".part");
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".part");
     // Remove a temporary file left by a crash, because others may be able to read it.
-    match fs::remove_file(&part) {
+    match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
@@ -70,19 +70,19 @@ pub fn replace(path: &Path, bytes: &[u8], readers: Readers) -> io::Result<()> {
     }
     #[cfg(not(unix))]
     let _ = readers;
-    let mut file = options.open(&part)?;
+    let mut file = options.open(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     drop(file);
-    fs::rename(&part, path)?;
-    sync_folder_of(path)
+    fs::rename(&temp_path, path)?;
+    sync_parent_dir(path)
 }
 
 /// Syncs the parent directory, which makes a rename durable.
 #[cfg(unix)]
-fn sync_folder_of(path: &Path) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    fs::File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+fn sync_parent_dir(path: &Path) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 /// Other systems cannot open directories, so there is nothing to sync.
@@ -98,44 +98,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_editors_put_around_a_text_is_no_part_of_it() {
-        let said = "port = 1 # für alle\r\n";
-        let wide = |mark: &[u8], bytes: fn(u16) -> [u8; 2]| {
-            [mark, &said.encode_utf16().flat_map(bytes).collect::<Vec<u8>>()].concat()
+    fn decodes_utf8_and_utf16_with_or_without_bom() {
+        let expected = "port = 1 # für alle\r\n";
+        let utf16 = |bom: &[u8], bytes: fn(u16) -> [u8; 2]| {
+            [bom, &expected.encode_utf16().flat_map(bytes).collect::<Vec<u8>>()].concat()
         };
-        let forms = [
-            said.as_bytes().to_vec(),
-            [b"\xef\xbb\xbf", said.as_bytes()].concat(),
-            wide(b"\xff\xfe", u16::to_le_bytes),
-            wide(b"", u16::to_le_bytes),
-            wide(b"\xfe\xff", u16::to_be_bytes),
-            wide(b"", u16::to_be_bytes),
+        let encodings = [
+            expected.as_bytes().to_vec(),
+            [b"\xef\xbb\xbf", expected.as_bytes()].concat(),
+            utf16(b"\xff\xfe", u16::to_le_bytes),
+            utf16(b"", u16::to_le_bytes),
+            utf16(b"\xfe\xff", u16::to_be_bytes),
+            utf16(b"", u16::to_be_bytes),
         ];
-        for bytes in forms {
-            assert_eq!(text(&bytes).unwrap(), said);
+        for bytes in encodings {
+            assert_eq!(decode_text(&bytes).unwrap(), expected);
         }
-        assert_eq!(text(b"").unwrap(), "");
+        assert_eq!(decode_text(b"").unwrap(), "");
         assert!(
-            text(b"f\xfcr").unwrap_err().to_string().contains("save it as UTF-8"),
+            decode_text(b"f\xfcr").unwrap_err().to_string().contains("save it as UTF-8"),
             "Latin-1 is not guessed"
         );
-        assert!(text(b"\xff\xfea").is_err(), "cut short");
+        assert!(decode_text(b"\xff\xfea").is_err(), "cut short");
     }
 
     #[test]
-    fn nobody_else_ever_reads_what_is_its_owners() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("key");
+    fn private_file_is_never_readable_by_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("key");
         // A temporary file left by a crash, or planted by an attacker to capture the secret.
-        let part = folder.path().join("key.part");
-        fs::write(&part, "older").unwrap();
-        fs::set_permissions(&part, fs::Permissions::from_mode(0o666)).unwrap();
+        let temp_path = dir.path().join("key.part");
+        fs::write(&temp_path, "older").unwrap();
+        fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o666)).unwrap();
         for text in ["one", "two"] {
             replace(&path, text.as_bytes(), Readers::Owner).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
-        assert!(!part.exists());
+        assert!(!temp_path.exists());
         replace(&path, b"public", Readers::All).unwrap();
         assert_ne!(fs::metadata(&path).unwrap().permissions().mode() & 0o444, 0o400);
     }

@@ -36,9 +36,9 @@ pub fn exposed_mode(_: &File, _: &Path) -> io::Result<Option<u32>> {
 /// current one.
 #[cfg(unix)]
 fn is_in_kubernetes_volume(path: &Path) -> bool {
-    let is_payload = |folder: &Path| {
-        folder.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".."))
-            && folder.with_file_name("..data").is_symlink()
+    let is_payload = |dir: &Path| {
+        dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".."))
+            && dir.with_file_name("..data").is_symlink()
     };
     path.canonicalize().is_ok_and(|path| path.ancestors().skip(1).any(is_payload))
 }
@@ -57,8 +57,8 @@ mod tests {
 
     #[test]
     fn only_the_group_of_a_root_owned_file_may_read_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let key = folder.path().join("key");
+        let dir = tempfile::tempdir().unwrap();
+        let key = dir.path().join("key");
         fs::write(&key, "secret").unwrap();
         let is_root = fs::metadata(&key).unwrap().uid() == 0;
         let accepted = [0o600, 0o400, 0o440, 0o640, 0o660, 0o644].map(|mode| accepts(&key, mode));
@@ -67,8 +67,8 @@ mod tests {
 
     #[test]
     fn a_secret_volume_is_accepted_with_its_default_mode() {
-        let folder = tempfile::tempdir().unwrap();
-        let (volume, payload) = (folder.path(), "..2026_01_02_03_04_05.678");
+        let dir = tempfile::tempdir().unwrap();
+        let (volume, payload) = (dir.path(), "..2026_01_02_03_04_05.678");
         fs::create_dir(volume.join(payload)).unwrap();
         fs::write(volume.join(payload).join("key"), "secret").unwrap();
         symlink(payload, volume.join("..data")).unwrap();

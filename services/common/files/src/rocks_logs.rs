@@ -6,24 +6,24 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-const BLOCK: usize = 32 * 1024;
-const HEADER: usize = 7;
+const BLOCK_BYTES: usize = 32 * 1024;
+const HEADER_BYTES: usize = 7;
 /// The record types that only occur in recycled log files.
-const OF_REUSED_FILES: [u8; 6] = [5, 6, 7, 8, 11, 131];
+const RECYCLABLE_RECORD_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
 /// Returns the first log in `dir` that contains a recyclable record.
 ///
 /// # Errors
 /// Fails if the directory or a log in it cannot be read.
-pub fn endless_rocks_log(folder: &Path) -> io::Result<Option<PathBuf>> {
-    for entry in fs::read_dir(folder)? {
+pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if !name.starts_with("MANIFEST-") && !name.ends_with(".log") {
             continue;
         }
         match fs::read(&path) {
-            Ok(log) if log.chunks(BLOCK).any(is_endless) => return Ok(Some(path)),
+            Ok(log) if log.chunks(BLOCK_BYTES).any(has_recyclable_record) => return Ok(Some(path)),
             Ok(_) => {}
             // The running process has deleted the log in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -34,13 +34,13 @@ pub fn endless_rocks_log(folder: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// Scans a block as RocksDB does, skipping the rest after an invalid record.
-fn is_endless(mut block: &[u8]) -> bool {
-    while let Some(&[_, _, _, _, low, high, kind]) = block.first_chunk::<HEADER>() {
-        if OF_REUSED_FILES.contains(&kind) {
+fn has_recyclable_record(mut block: &[u8]) -> bool {
+    while let Some(&[_, _, _, _, low, high, kind]) = block.first_chunk::<HEADER_BYTES>() {
+        if RECYCLABLE_RECORD_TYPES.contains(&kind) {
             return true;
         }
         let length = usize::from(u16::from_le_bytes([low, high]));
-        match block.get(HEADER + length..) {
+        match block.get(HEADER_BYTES + length..) {
             Some(rest) if (kind, length) != (0, 0) => block = rest,
             _ => return false,
         }
@@ -58,19 +58,19 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_rocksdb_would_read_for_ever_is_found() {
-        let folder = tempfile::tempdir().unwrap();
-        let write = |name: &str, bytes: &[u8]| fs::write(folder.path().join(name), bytes).unwrap();
-        let whole = [record(1, b"abc"), record(2, &[5; 40]), record(4, b"")].concat();
-        write("MANIFEST-000004", &whole);
-        write("000007.log", &[&whole[..], &[0; 100]].concat());
-        write("000008.log", &[&whole[..], &whole[..20]].concat());
+    fn detects_record_that_would_hang_rocksdb() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, bytes: &[u8]| fs::write(dir.path().join(name), bytes).unwrap();
+        let valid = [record(1, b"abc"), record(2, &[5; 40]), record(4, b"")].concat();
+        write("MANIFEST-000004", &valid);
+        write("000007.log", &[&valid[..], &[0; 100]].concat());
+        write("000008.log", &[&valid[..], &valid[..20]].concat());
         write("000009.sst", &record(5, b""));
-        assert_eq!(endless_rocks_log(folder.path()).unwrap(), None);
+        assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), None);
         // Put the damage in the second block, as a complete record with one flipped type bit.
-        let rest = BLOCK - whole.len() - HEADER;
-        let blocks = [&whole[..], &record(1, &vec![0; rest]), &whole, &record(1 ^ 4, b"abc")].concat();
+        let rest = BLOCK_BYTES - valid.len() - HEADER_BYTES;
+        let blocks = [&valid[..], &record(1, &vec![0; rest]), &valid, &record(1 ^ 4, b"abc")].concat();
         write("000010.log", &blocks);
-        assert_eq!(endless_rocks_log(folder.path()).unwrap(), Some(folder.path().join("000010.log")));
+        assert_eq!(find_hanging_rocks_log(dir.path()).unwrap(), Some(dir.path().join("000010.log")));
     }
 }

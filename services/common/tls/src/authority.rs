@@ -20,9 +20,9 @@ use crate::names::CertificateNames;
 use crate::node_name::NodeName;
 
 /// Certificates are backdated by this much to tolerate clock skew.
-const BEFORE: Duration = Duration::from_secs(5 * 60);
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(5 * 60);
 /// Revocation lists are replaced when a certificate is added, so they effectively never expire.
-const LIST_FOR: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const CRL_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,9 +33,9 @@ pub struct Validity {
 
 impl Validity {
     /// Returns a period that starts now, allowing for clock skew, and lasts for `lifetime`.
-    pub fn lasting(span: Duration) -> Self {
+    pub fn lasting(lifetime: Duration) -> Self {
         let now = SystemTime::now();
-        Self { from: now - BEFORE, until: now + span }
+        Self { from: now - CLOCK_SKEW_ALLOWANCE, until: now + lifetime }
     }
 }
 
@@ -54,18 +54,18 @@ pub enum Subject {
 
 /// A certificate and its key, in PEM form.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Issued {
+pub struct IssuedCertificate {
     pub certificate: String,
     pub key: String,
 }
 
-impl Issued {
+impl IssuedCertificate {
     /// Writes `NAME.crt`, and `NAME.key` that only its owner can read. Each file is replaced atomically.
     ///
     /// # Errors
     /// Fails if a file cannot be written.
-    pub fn write(&self, folder: &Path, name: &str) -> Result<TlsFiles, TlsError> {
-        let (certificate, key) = (folder.join(format!("{name}.crt")), folder.join(format!("{name}.key")));
+    pub fn write(&self, dir: &Path, name: &str) -> Result<TlsFiles, TlsError> {
+        let (certificate, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
         for (file, text, readers) in
             [(&key, &self.key, Readers::Owner), (&certificate, &self.certificate, Readers::All)]
         {
@@ -84,11 +84,11 @@ pub struct Authority {
     validity: Validity,
 }
 
-fn failed(error: rcgen::Error) -> TlsError {
+fn generation_error(error: rcgen::Error) -> TlsError {
     TlsError::Other(format!("cannot create the certificate: {error}"))
 }
 
-fn params(name: &str, validity: Validity) -> CertificateParams {
+fn base_params(name: &str, validity: Validity) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -103,21 +103,21 @@ impl Authority {
     /// # Errors
     /// Fails if the trust domain is invalid.
     pub fn new(trust_domain: &str, validity: Validity) -> Result<Self, TlsError> {
-        let is_fine = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
-        if trust_domain.is_empty() || !trust_domain.bytes().all(is_fine) {
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
+        if trust_domain.is_empty() || !trust_domain.bytes().all(is_allowed) {
             return Err(TlsError::Other(format!(
                 "invalid trust domain {trust_domain:?}: expected a lowercase name such as example.com"
             )));
         }
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = KeyPair::generate().map_err(generation_error)?;
         // Make the name unique. CAs with the same name are confused, so one's revocation list would be applied to the
         // other's certificates.
-        let mark: String = key.public_key_raw().iter().skip(1).take(4).map(|b| format!("{b:02x}")).collect();
-        let mut params = params(&format!("Meridian CA {mark}"), validity);
+        let key_suffix: String = key.public_key_raw().iter().skip(1).take(4).map(|b| format!("{b:02x}")).collect();
+        let mut params = base_params(&format!("Meridian CA {key_suffix}"), validity);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        params.subject_alt_names = vec![uri(&format!("spiffe://{trust_domain}"))?];
-        let certificate = params.self_signed(&key).map_err(failed)?.pem();
+        params.subject_alt_names = vec![uri_san(&format!("spiffe://{trust_domain}"))?];
+        let certificate = params.self_signed(&key).map_err(generation_error)?.pem();
         let issuer = Issuer::new(params, key);
         Ok(Self { certificate, issuer, trust_domain: trust_domain.to_owned(), validity })
     }
@@ -127,17 +127,17 @@ impl Authority {
     /// # Errors
     /// Fails if a file is missing, accessible to other users, invalid, or not that of a CA.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let malformed = |file: &Path, why: String| TlsError::Malformed { file: file.to_owned(), why };
+        let malformed = |file: &Path, reason: String| TlsError::Malformed { file: file.to_owned(), reason };
         let text = files::read(certificate)?;
         let chain = files::certificates(certificate, &text)?;
-        let names = CertificateNames::read(&chain[0]).map_err(|why| malformed(certificate, why))?;
+        let names = CertificateNames::from_der(&chain[0]).map_err(|reason| malformed(certificate, reason))?;
         let trust_domain = names.uris.iter().find_map(|uri| uri.strip_prefix("spiffe://"));
         let trust_domain = trust_domain
             .ok_or_else(|| malformed(certificate, "is not a CA created by `meridian pki init`".to_owned()))?;
-        let private = files::read_private(key)?;
-        let private = String::from_utf8_lossy(&private);
-        let private = KeyPair::from_pem(&private).map_err(|error| malformed(key, error.to_string()))?;
-        let issuer = Issuer::from_ca_cert_der(&chain[0], private)
+        let private_key = files::read_private(key)?;
+        let private_key = String::from_utf8_lossy(&private_key);
+        let private_key = KeyPair::from_pem(&private_key).map_err(|error| malformed(key, error.to_string()))?;
+        let issuer = Issuer::from_ca_cert_der(&chain[0], private_key)
             .map_err(|error| malformed(certificate, error.to_string()))?;
         if issuer.key_usages().is_empty() {
             return Err(malformed(
@@ -146,9 +146,9 @@ impl Authority {
             ));
         }
         let spki =
-            x509_parser::parse_x509_certificate(&chain[0]).map(|(_, one)| one.public_key().raw.to_vec());
+            x509_parser::parse_x509_certificate(&chain[0]).map(|(_, entry)| entry.public_key().raw.to_vec());
         if spki.ok().as_deref() != Some(&rcgen::PublicKeyData::subject_public_key_info(issuer.key())[..]) {
-            return Err(TlsError::KeyOfAnother { key: key.to_owned(), certificate: certificate.to_owned() });
+            return Err(TlsError::KeyMismatch { key: key.to_owned(), certificate: certificate.to_owned() });
         }
         Ok(Self {
             certificate: String::from_utf8_lossy(&text).into_owned(),
@@ -159,8 +159,8 @@ impl Authority {
     }
 
     /// Returns the CA's own certificate and key in PEM form.
-    pub fn issued(&self) -> Issued {
-        Issued { certificate: self.certificate.clone(), key: self.issuer.key().serialize_pem() }
+    pub fn issued(&self) -> IssuedCertificate {
+        IssuedCertificate { certificate: self.certificate.clone(), key: self.issuer.key().serialize_pem() }
     }
 
     /// Returns the CA's validity period, which also bounds the certificates that it signs.
@@ -172,16 +172,16 @@ impl Authority {
     ///
     /// # Errors
     /// Fails if the CA is expired or not yet valid, or if a name is invalid for a certificate.
-    pub fn issue(&self, subject: &Subject, validity: Validity) -> Result<Issued, TlsError> {
+    pub fn issue(&self, subject: &Subject, validity: Validity) -> Result<IssuedCertificate, TlsError> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         let (Validity { from, until }, now) = (self.validity, SystemTime::now());
         if !(from..=until).contains(&now) {
-            return Err(TlsError::UselessAuthority { from, until, now });
+            return Err(TlsError::AuthorityNotValid { from, until, now });
         }
         let validity = Validity { until: validity.until.min(until), ..validity };
-        let (common_name, alternative, uses) = match subject {
+        let (common_name, alt_names, key_usages) = match subject {
             Subject::Node(node) => {
-                let names = vec![uri(&node.uri(&self.trust_domain))?, dns(&node.dns())?];
+                let names = vec![uri_san(&node.uri(&self.trust_domain))?, dns_san(&node.dns())?];
                 (format!("node:{}", node.node), names, vec![ServerAuth, ClientAuth])
             }
             Subject::Server(hosts) => {
@@ -190,25 +190,25 @@ impl Authority {
                 })?;
                 let names = hosts.iter().map(|host| match host.parse::<IpAddr>() {
                     Ok(ip) => Ok(SanType::IpAddress(ip)),
-                    Err(_) => dns(host),
+                    Err(_) => dns_san(host),
                 });
                 (first.clone(), names.collect::<Result<_, _>>()?, vec![ServerAuth])
             }
             // SPIFFE allows no @ in its IDs.
             Subject::User(name) => (format!("user:{name}"), Vec::new(), vec![ClientAuth]),
             Subject::Service(name) => {
-                let id = uri(&format!("spiffe://{}/service/{name}", self.trust_domain))?;
+                let id = uri_san(&format!("spiffe://{}/service/{name}", self.trust_domain))?;
                 (format!("service:{name}"), vec![id], vec![ClientAuth])
             }
         };
-        let mut params = params(&common_name, validity);
-        params.subject_alt_names = alternative;
-        params.extended_key_usages = uses;
+        let mut params = base_params(&common_name, validity);
+        params.subject_alt_names = alt_names;
+        params.extended_key_usages = key_usages;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate().map_err(failed)?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
-        Ok(Issued { certificate: certificate.pem(), key: key.serialize_pem() })
+        let key = KeyPair::generate().map_err(generation_error)?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(generation_error)?;
+        Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
     /// Whether a revocation list contains a certificate.
@@ -216,7 +216,7 @@ impl Authority {
     /// # Errors
     /// Fails if `list` is not a valid revocation list.
     pub fn has_revoked(list: &str, certificate: &CertificateNames) -> Result<bool, TlsError> {
-        Ok(Revoked::read(list)?.all.iter().any(|(serial, _)| *serial == certificate.serial))
+        Ok(RevocationList::read(list)?.entries.iter().any(|(serial, _)| *serial == certificate.serial))
     }
 
     /// Whether a certificate names this CA as its issuer.
@@ -224,13 +224,13 @@ impl Authority {
     /// # Errors
     /// The file cannot be read, or has no certificate in it.
     pub fn has_issued(&self, certificate: &Path) -> Result<bool, TlsError> {
-        let theirs = files::certificates(certificate, &files::read(certificate)?)?;
-        let own = CertificateDer::from_pem_slice(self.certificate.as_bytes())
+        let leaf = files::certificates(certificate, &files::read(certificate)?)?;
+        let ca = CertificateDer::from_pem_slice(self.certificate.as_bytes())
             .map_err(|error| TlsError::Other(error.to_string()))?;
-        let malformed = |why: String| TlsError::Malformed { file: certificate.to_owned(), why };
-        let (_, theirs) = parse_x509_certificate(&theirs[0]).map_err(|error| malformed(error.to_string()))?;
-        let (_, own) = parse_x509_certificate(&own).map_err(|error| malformed(error.to_string()))?;
-        Ok(theirs.issuer().as_raw() == own.subject().as_raw())
+        let malformed = |reason: String| TlsError::Malformed { file: certificate.to_owned(), reason };
+        let (_, leaf) = parse_x509_certificate(&leaf[0]).map_err(|error| malformed(error.to_string()))?;
+        let (_, ca) = parse_x509_certificate(&ca).map_err(|error| malformed(error.to_string()))?;
+        Ok(leaf.issuer().as_raw() == ca.subject().as_raw())
     }
 
     /// Returns a PEM revocation list with the entries of `previous` plus `revoked`.
@@ -239,22 +239,22 @@ impl Authority {
     /// Fails if `previous` is not a valid revocation list.
     pub fn revocation_list(
         &self,
-        before: Option<&str>,
+        previous: Option<&str>,
         revoked: &[CertificateNames],
     ) -> Result<String, TlsError> {
         let now = OffsetDateTime::now_utc();
-        let Revoked { mut all, number } = before.map_or(Ok(Revoked::default()), Revoked::read)?;
-        for one in revoked {
-            if !all.iter().any(|(serial, _)| *serial == one.serial) {
-                all.push((one.serial.clone(), now));
+        let RevocationList { mut entries, number } = previous.map_or(Ok(RevocationList::default()), RevocationList::read)?;
+        for entry in revoked {
+            if !entries.iter().any(|(serial, _)| *serial == entry.serial) {
+                entries.push((entry.serial.clone(), now));
             }
         }
         let list = CertificateRevocationListParams {
             this_update: now,
-            next_update: now + LIST_FOR,
+            next_update: now + CRL_LIFETIME,
             crl_number: SerialNumber::from(number + 1),
             issuing_distribution_point: None,
-            revoked_certs: all
+            revoked_certs: entries
                 .into_iter()
                 .map(|(serial, revocation_time)| RevokedCertParams {
                     serial_number: SerialNumber::from(serial),
@@ -265,45 +265,45 @@ impl Authority {
                 .collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        list.signed_by(&self.issuer).and_then(|list| list.pem()).map_err(failed)
+        list.signed_by(&self.issuer).and_then(|list| list.pem()).map_err(generation_error)
     }
 }
 
 /// A parsed revocation list.
 #[derive(Default)]
-struct Revoked {
+struct RevocationList {
     /// Each revoked serial number with its revocation time.
-    all: Vec<(Vec<u8>, OffsetDateTime)>,
+    entries: Vec<(Vec<u8>, OffsetDateTime)>,
     /// The CRL number, which increases with each new list.
     number: u64,
 }
 
-impl Revoked {
+impl RevocationList {
     fn read(list: &str) -> Result<Self, TlsError> {
-        let bad = |why: String| TlsError::Other(format!("invalid revocation list: {why}"));
+        let invalid = |reason: String| TlsError::Other(format!("invalid revocation list: {reason}"));
         let list = CertificateRevocationListDer::from_pem_slice(list.as_bytes())
-            .map_err(|error| bad(error.to_string()))?;
-        let (_, list) = parse_x509_crl(&list).map_err(|error| bad(error.to_string()))?;
+            .map_err(|error| invalid(error.to_string()))?;
+        let (_, list) = parse_x509_crl(&list).map_err(|error| invalid(error.to_string()))?;
         let revoked = list.iter_revoked_certificates();
         Ok(Self {
-            all: revoked.map(|one| (one.raw_serial().to_vec(), one.revocation_date.to_datetime())).collect(),
+            entries: revoked.map(|entry| (entry.raw_serial().to_vec(), entry.revocation_date.to_datetime())).collect(),
             number: list.crl_number().and_then(|number| u64::try_from(number).ok()).unwrap_or(0),
         })
     }
 }
 
-fn uri(text: &str) -> Result<SanType, TlsError> {
-    text.try_into().map(SanType::URI).map_err(|_| unfit(text))
+fn uri_san(text: &str) -> Result<SanType, TlsError> {
+    text.try_into().map(SanType::URI).map_err(|_| invalid_name(text))
 }
 
-fn dns(text: &str) -> Result<SanType, TlsError> {
-    let is_fine = |byte: u8| byte.is_ascii_alphanumeric() || b".-_*".contains(&byte);
-    if text.is_empty() || !text.bytes().all(is_fine) {
-        return Err(unfit(text));
+fn dns_san(text: &str) -> Result<SanType, TlsError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_*".contains(&byte);
+    if text.is_empty() || !text.bytes().all(is_allowed) {
+        return Err(invalid_name(text));
     }
-    text.try_into().map(SanType::DnsName).map_err(|_| unfit(text))
+    text.try_into().map(SanType::DnsName).map_err(|_| invalid_name(text))
 }
 
-fn unfit(text: &str) -> TlsError {
+fn invalid_name(text: &str) -> TlsError {
     TlsError::Other(format!("{text:?} is not a valid name for a certificate"))
 }

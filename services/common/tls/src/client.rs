@@ -10,24 +10,24 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::{TlsConnector, TlsStream};
 
-use crate::error::{Holder, TlsError};
+use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::node_name::NodeName;
 use crate::read_ahead::ReadAhead;
-use crate::scrutiny::{AnyHost, Scrutiny};
-use crate::store::{Role, Store};
+use crate::scrutiny::{AnyHostVerifier, Verification};
+use crate::store::{Role, CertificateStore};
 use crate::stream::MaybeTlsStream;
-use crate::trust::{Expected, PeerCertificate, Verifier};
+use crate::trust::{ExpectedPeer, PeerCertificate, Verifier};
 
 /// Before a handshake, the files are checked for changes if the last check is older than this.
-const LOOK_AFTER: Duration = Duration::from_secs(2);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long to wait for the server's first bytes, in addition to the round trip. An HTTP/2 server sends first.
-const HEAR_WITHIN: Duration = Duration::from_millis(100);
+const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The identity that a server's certificate must prove.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Whom {
+pub enum ServerIdentity {
     /// A host name or IP address.
     Host(String),
     /// A specific node, at any address.
@@ -37,10 +37,10 @@ pub enum Whom {
 /// The client side of TLS. Clones share their state.
 #[derive(Clone)]
 pub struct ClientTls {
-    store: Arc<Store>,
+    store: Arc<CertificateStore>,
     /// The ALPN protocol to offer instead of HTTP/2.
-    protocol: Option<&'static [u8]>,
-    scrutiny: Scrutiny,
+    alpn_protocol: Option<&'static [u8]>,
+    verification: Verification,
 }
 
 impl ClientTls {
@@ -49,23 +49,23 @@ impl ClientTls {
     /// # Errors
     /// Fails if a file is missing, accessible to other users, or invalid.
     pub fn read(files: TlsFiles) -> Result<Self, TlsError> {
-        Store::read(Role::Client, files).map(|store| Self::sharing(Arc::new(store)))
+        CertificateStore::read(Role::Client, files).map(|store| Self::from_store(Arc::new(store)))
     }
 
-    pub(crate) fn sharing(store: Arc<Store>) -> Self {
-        Self { store, protocol: None, scrutiny: Scrutiny::Whole }
+    pub(crate) fn from_store(store: Arc<CertificateStore>) -> Self {
+        Self { store, alpn_protocol: None, verification: Verification::Full }
     }
 
     /// Offers HTTP/1.1 instead of HTTP/2, for servers such as object stores.
     #[must_use]
     pub fn for_http1(self) -> Self {
-        Self { protocol: Some(b"http/1.1"), ..self }
+        Self { alpn_protocol: Some(b"http/1.1"), ..self }
     }
 
     /// Configures the client for PostgreSQL, whose users choose how strictly the certificate is verified.
     #[must_use]
-    pub fn for_postgres(self, scrutiny: Scrutiny) -> Self {
-        Self { protocol: Some(b"postgresql"), scrutiny, ..self }
+    pub fn for_postgres(self, verification: Verification) -> Self {
+        Self { alpn_protocol: Some(b"postgresql"), verification, ..self }
     }
 
     /// Performs the handshake with `server` over `io`, after reloading any changed files.
@@ -73,38 +73,38 @@ impl ClientTls {
     /// # Errors
     /// Fails if the server has another identity, does not speak TLS, or rejects the handshake. If the server requires a
     /// client certificate and there is none, the first read fails instead.
-    pub async fn connect<IO>(&self, io: IO, whom: &Whom) -> Result<MaybeTlsStream<IO>, TlsError>
+    pub async fn connect<IO>(&self, io: IO, server: &ServerIdentity) -> Result<MaybeTlsStream<IO>, TlsError>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let connected = self.handshake(io, whom).await;
-        if let Whom::Node(name) = whom {
-            self.store.note_dialled(name.node, connected.as_ref().err());
+        let connected = self.handshake(io, server).await;
+        if let ServerIdentity::Node(name) = server {
+            self.store.record_handshake(name.node, connected.as_ref().err());
         }
         connected
     }
 
-    async fn handshake<IO>(&self, io: IO, whom: &Whom) -> Result<MaybeTlsStream<IO>, TlsError>
+    async fn handshake<IO>(&self, io: IO, server: &ServerIdentity) -> Result<MaybeTlsStream<IO>, TlsError>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let store = &self.store;
-        store.refresh_after(LOOK_AFTER);
-        store.check_own()?;
+        store.refresh_if_older(RELOAD_INTERVAL);
+        store.check_local_validity()?;
         let current = store.current();
         let (Some(config), Some(trust)) = (&current.client, &current.trust) else {
             return Err(TlsError::NoAuthority);
         };
         let bad_name =
             |host: &str| TlsError::Other(format!("{host:?} is neither a host name nor an IP address"));
-        let (config, name, expected) = match whom {
-            Whom::Host(host) => {
+        let (config, name, expected) = match server {
+            ServerIdentity::Host(host) => {
                 let name = ServerName::try_from(host.clone()).map_err(|_| bad_name(host))?;
-                (config.clone(), name.clone(), Expected::Host(name))
+                (config.clone(), name.clone(), ExpectedPeer::Host(name))
             }
-            Whom::Node(node) => {
+            ServerIdentity::Node(node) => {
                 let name = ServerName::try_from(node.dns()).map_err(|_| bad_name(&node.dns()))?;
-                let expected = Expected::Node(*node);
+                let expected = ExpectedPeer::Node(*node);
                 let verifier = Verifier { trust: trust.clone(), expected: Some(expected.clone()) };
                 let mut config = ClientConfig::clone(config);
                 config.dangerous().set_certificate_verifier(Arc::new(verifier));
@@ -112,32 +112,32 @@ impl ClientTls {
             }
         };
         let ca = store.files.ca.as_deref();
-        let config = if let Some(protocol) = self.protocol {
+        let config = if let Some(protocol) = self.alpn_protocol {
             let mut config = ClientConfig::clone(&config);
             config.alpn_protocols = vec![protocol.to_vec()];
-            if self.scrutiny != Scrutiny::Whole {
-                let trust = (self.scrutiny == Scrutiny::Authority).then(|| trust.clone());
-                config.dangerous().set_certificate_verifier(Arc::new(AnyHost(trust)));
+            if self.verification != Verification::Full {
+                let trust = (self.verification == Verification::CaOnly).then(|| trust.clone());
+                config.dangerous().set_certificate_verifier(Arc::new(AnyHostVerifier(trust)));
             }
             Arc::new(config)
         } else {
             config
         };
-        let broken = |error: io::Error| TlsError::of_connection(&error, &Holder::Server, ca);
-        let begun = Instant::now();
+        let connection_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Server, ca);
+        let start = Instant::now();
         let connected = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
-        let mut stream = connected.map_err(broken)?;
+        let mut stream = connected.map_err(connection_error)?;
         if store.files.certificate.is_some() {
             // In TLS 1.3 the client finishes before the server has verified its certificate. Wait for a rejection now,
             // because later it would look like any broken connection.
-            let within = 2 * begun.elapsed() + HEAR_WITHIN;
-            if let Ok(heard) = timeout(within, stream.fill_buf()).await {
-                heard.map_err(broken)?;
+            let read_timeout = 2 * start.elapsed() + FIRST_READ_TIMEOUT;
+            if let Ok(first_read) = timeout(read_timeout, stream.fill_buf()).await {
+                first_read.map_err(connection_error)?;
             }
         }
         // Only fully verified certificates are rechecked later.
-        let chain = stream.get_ref().1.peer_certificates().filter(|_| self.scrutiny == Scrutiny::Whole);
+        let chain = stream.get_ref().1.peer_certificates().filter(|_| self.verification == Verification::Full);
         let certificate = chain.and_then(|chain| PeerCertificate::new(chain, expected, trust));
-        Ok(MaybeTlsStream::tls(TlsStream::Client(stream), store.clone(), Holder::Server, certificate))
+        Ok(MaybeTlsStream::tls(TlsStream::Client(stream), store.clone(), CertificateOwner::Server, certificate))
     }
 }

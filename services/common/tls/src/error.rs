@@ -14,20 +14,20 @@ use crate::node_name::NodeName;
 
 /// Identifies the certificate that an error is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Holder {
+pub enum CertificateOwner {
     /// The local certificate, loaded from this file.
-    Own(PathBuf),
+    Local(PathBuf),
     /// The remote client's certificate.
-    Caller,
+    Client,
     /// The remote server's certificate.
     Server,
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for CertificateOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Own(file) => write!(f, "the certificate in {}", file.display()),
-            Self::Caller => f.write_str("the client's certificate"),
+            Self::Local(file) => write!(f, "the certificate in {}", file.display()),
+            Self::Client => f.write_str("the client's certificate"),
             Self::Server => f.write_str("the server's certificate"),
         }
     }
@@ -37,11 +37,11 @@ impl fmt::Display for Holder {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TlsError {
     /// A file is missing or not readable by this user.
-    #[error("cannot read {}: {why}", file.display())]
+    #[error("cannot read {}: {reason}", file.display())]
     Read {
         file: PathBuf,
         /// The operating system's error message.
-        why: String,
+        reason: String,
     },
     /// A file contains no certificate.
     #[error("{} contains no certificate; a PEM certificate starts with -----BEGIN CERTIFICATE-----", file.display())]
@@ -69,14 +69,14 @@ pub enum TlsError {
         file: PathBuf,
     },
     /// A file is damaged or in an unsupported format.
-    #[error("{}: {why}", file.display())]
+    #[error("{}: {reason}", file.display())]
     Malformed {
         file: PathBuf,
-        why: String,
+        reason: String,
     },
     /// A certificate was given without its key, or a key without its certificate.
     #[error("{} cannot be used alone: specify both a certificate and its private key, or neither", file.display())]
-    HalfAPair {
+    IncompleteKeyPair {
         /// The one file that was given.
         file: PathBuf,
     },
@@ -87,18 +87,18 @@ pub enum TlsError {
     )]
     NoAuthority,
     /// The peer listener's certificate does not name this node.
-    #[error("{} is for {name}, but this is {me}; issue a certificate for this node", file.display())]
-    NotOwn {
+    #[error("{} is for {name}, but this is {local_node}; issue a certificate for this node", file.display())]
+    WrongNodeCertificate {
         /// The certificate's file.
         file: PathBuf,
         /// The name in the certificate.
         name: String,
         /// The local node.
-        me: NodeName,
+        local_node: NodeName,
     },
     /// The private key does not belong to the certificate.
     #[error("{} is not the private key for {}; use the key and certificate that were issued together", key.display(), certificate.display())]
-    KeyOfAnother {
+    KeyMismatch {
         /// The key's file.
         key: PathBuf,
         /// The certificate's file.
@@ -110,7 +110,7 @@ pub enum TlsError {
         key.display(),
         key.display()
     )]
-    KeyIsOpen {
+    KeyExposed {
         /// The key's file.
         key: PathBuf,
         /// The file's permission bits.
@@ -118,18 +118,18 @@ pub enum TlsError {
     },
 
     /// A certificate has expired.
-    #[error("{holder} expired at {} (the local clock reads {}); renew the certificate, or correct the clock", clock(*expired), clock(*now))]
+    #[error("{owner} expired at {} (the local clock reads {}); renew the certificate, or correct the clock", format_time(*expired), format_time(*now))]
     Expired {
-        holder: Holder,
+        owner: CertificateOwner,
         expired: SystemTime,
         /// The local time.
         now: SystemTime,
     },
     /// A certificate is not valid yet.
-    #[error("{holder} is not valid before {} (the local clock reads {}); correct the clock on this machine or on \
-     the machine that issued the certificate", clock(*valid_from), clock(*now))]
+    #[error("{owner} is not valid before {} (the local clock reads {}); correct the clock on this machine or on \
+     the machine that issued the certificate", format_time(*valid_from), format_time(*now))]
     NotYetValid {
-        holder: Holder,
+        owner: CertificateOwner,
         valid_from: SystemTime,
         /// The local time.
         now: SystemTime,
@@ -138,9 +138,9 @@ pub enum TlsError {
     #[error(
         "this CA is valid from {} until {} (the local clock reads {}), so its certificates would be \
          rejected; create a new CA with `meridian pki init --dir DIR`, or correct the clock",
-        clock(*from), clock(*until), clock(*now)
+        format_time(*from), format_time(*until), format_time(*now)
     )]
-    UselessAuthority {
+    AuthorityNotValid {
         /// The start of the CA's validity.
         from: SystemTime,
         /// The end of the CA's validity.
@@ -150,42 +150,42 @@ pub enum TlsError {
     },
     /// A certificate is signed by an untrusted CA.
     #[error(
-        "{holder} is signed by an unknown CA, which is not among {known}. Add the signing CA's \
+        "{owner} is signed by an unknown CA, which is not among {trusted_cas}. Add the signing CA's \
          certificate to the trusted CAs, or use a certificate from a trusted CA"
     )]
     UnknownAuthority {
-        holder: Holder,
+        owner: CertificateOwner,
         /// Describes where the trusted CAs come from.
-        known: String,
+        trusted_cas: String,
     },
     /// A certificate of an X.509 version before 3.
     #[error(
-        "{holder} is an X.509 version 1 certificate, and TLS needs version 3; issue it again with a subjectAltName extension \
+        "{owner} is an X.509 version 1 certificate, and TLS needs version 3; issue it again with a subjectAltName extension \
          (`openssl x509 -req -extfile FILE`), or with `meridian pki issue`"
     )]
     OldVersion {
-        holder: Holder,
+        owner: CertificateOwner,
     },
     /// A CA's certificate in the place of a leaf certificate.
     #[error(
-        "{holder} is a CA certificate (basicConstraints CA:TRUE), and cannot identify a server or a \
+        "{owner} is a CA certificate (basicConstraints CA:TRUE), and cannot identify a server or a \
          client. Issue a leaf certificate with CA:FALSE, and put the leaf certificate first in the file"
     )]
     AuthorityAsLeaf {
-        holder: Holder,
+        owner: CertificateOwner,
     },
     /// A certificate has been revoked.
-    #[error("{holder} is revoked; issue a new certificate")]
+    #[error("{owner} is revoked; issue a new certificate")]
     Revoked {
-        holder: Holder,
+        owner: CertificateOwner,
     },
     /// A certificate's extended key usage does not allow this use.
     #[error(
-        "{holder} has the wrong extended key usage: a server needs serverAuth, a client needs \
+        "{owner} has the wrong extended key usage: a server needs serverAuth, a client needs \
          clientAuth, and a node needs both"
     )]
-    WrongUse {
-        holder: Holder,
+    WrongKeyUsage {
+        owner: CertificateOwner,
     },
     /// The server's certificate does not include the host that was dialled.
     #[error(
@@ -202,7 +202,7 @@ pub enum TlsError {
     #[error(
         "this is the peer port of {found}; clients must connect to its client listener (default port 7401)"
     )]
-    PortForNodes {
+    PeerPort {
         /// The node named in the certificate.
         found: NodeName,
     },
@@ -219,20 +219,20 @@ pub enum TlsError {
     },
     /// A user, service or server certificate was presented where a node's is required.
     #[error(
-        "{holder} is for {name}, but this listener accepts only nodes. Connect applications and users to \
+        "{owner} is for {name}, but this listener accepts only nodes. Connect applications and users to \
          the client listener. For a node, use a node certificate"
     )]
     NotANode {
-        holder: Holder,
+        owner: CertificateOwner,
         /// The name in the certificate.
         name: String,
     },
     /// The certificate belongs to a node of another cluster.
     #[error(
-        "{holder} belongs to {found}, but this is cluster {cluster}; correct the address or the certificate"
+        "{owner} belongs to {found}, but this is cluster {cluster}; correct the address or the certificate"
     )]
     OtherCluster {
-        holder: Holder,
+        owner: CertificateOwner,
         /// The node named in the certificate.
         found: NodeName,
         /// The local cluster.
@@ -254,7 +254,7 @@ pub enum TlsError {
          configure `tls.peer_cert` and `tls.peer_key`, and set `tls.peer_mode` to \"prefer\" or \
          \"require\""
     )]
-    NoCertificateShown,
+    NoCertificatePresented,
     /// A client sent plaintext to a TLS port.
     #[error("received plaintext on a TLS port; connect with TLS (https://)")]
     PlainText,
@@ -265,121 +265,121 @@ pub enum TlsError {
     TlsOnPlainPort,
     /// The server does not speak TLS.
     #[error("the port responded in plaintext, not TLS; connect without TLS (http://), or use another port")]
-    AnsweredPlain,
+    PlaintextResponse,
     /// The remote side sent an alert that rejects the local certificate, or its absence.
-    #[error("the remote side refused the connection: {why}")]
+    #[error("the remote side refused the connection: {reason}")]
     CertificateRefused {
         /// The meaning of the alert, and a remedy.
-        why: String,
+        reason: String,
     },
     /// The remote side sent any other alert.
-    #[error("the remote side refused the connection: {why}")]
+    #[error("the remote side refused the connection: {reason}")]
     Refused {
         /// The meaning of the alert.
-        why: String,
+        reason: String,
     },
     /// The handshake did not finish in time.
     #[error("the TLS handshake timed out after {} s", within.as_secs())]
-    TooSlow {
+    HandshakeTimeout {
         /// The timeout that elapsed.
-        within: Duration,
+        timeout: Duration,
     },
     /// The connection closed during the handshake, for example in a port scan, a health check or a rejection without an
     /// alert.
     #[error(
         "the connection closed during the TLS handshake; if this persists, check the log on the remote side"
     )]
-    HungUp,
+    ConnectionClosed,
     /// Any other error.
     #[error("TLS: {0}")]
     Other(String),
 }
 
 /// Formats a time as RFC 3339, in whole seconds.
-pub(crate) fn clock(at: SystemTime) -> String {
-    let at = OffsetDateTime::from(at);
-    at.replace_nanosecond(0).unwrap_or(at).format(&Rfc3339).unwrap_or_else(|_| at.to_string())
+pub(crate) fn format_time(time: SystemTime) -> String {
+    let time = OffsetDateTime::from(time);
+    time.replace_nanosecond(0).unwrap_or(time).format(&Rfc3339).unwrap_or_else(|_| time.to_string())
 }
 
-fn system_time(at: UnixTime) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_secs(at.as_secs())
+fn system_time(time: UnixTime) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs())
 }
 
 impl TlsError {
     /// Converts a connection's I/O error. `owner` is the remote side, and `ca_file` holds the trusted CAs.
-    pub(crate) fn of_connection(error: &io::Error, holder: &Holder, known: Option<&Path>) -> Self {
+    pub(crate) fn from_io(error: &io::Error, owner: &CertificateOwner, ca_file: Option<&Path>) -> Self {
         let inner = error
             .get_ref()
             .map(|inner| (inner.downcast_ref::<Self>(), inner.downcast_ref::<rustls::Error>()));
         match inner {
-            Some((Some(own), _)) => own.clone(),
-            Some((_, Some(tls))) => Self::of_tls(tls, holder, known),
-            _ if error.kind() == io::ErrorKind::UnexpectedEof => Self::HungUp,
-            _ if error.kind() == io::ErrorKind::ConnectionReset => Self::HungUp,
+            Some((Some(tls_error), _)) => tls_error.clone(),
+            Some((_, Some(tls))) => Self::from_rustls(tls, owner, ca_file),
+            _ if error.kind() == io::ErrorKind::UnexpectedEof => Self::ConnectionClosed,
+            _ if error.kind() == io::ErrorKind::ConnectionReset => Self::ConnectionClosed,
             _ => Self::Other(error.to_string()),
         }
     }
 
-    pub(crate) fn of_tls(error: &rustls::Error, holder: &Holder, known: Option<&Path>) -> Self {
+    pub(crate) fn from_rustls(error: &rustls::Error, owner: &CertificateOwner, ca_file: Option<&Path>) -> Self {
         match error {
-            rustls::Error::InvalidCertificate(error) => Self::of_certificate(error, holder, known),
-            rustls::Error::NoCertificatesPresented => Self::NoCertificateShown,
-            rustls::Error::AlertReceived(alert) => refusal(*alert),
-            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::AnsweredPlain,
+            rustls::Error::InvalidCertificate(error) => Self::from_certificate_error(error, owner, ca_file),
+            rustls::Error::NoCertificatesPresented => Self::NoCertificatePresented,
+            rustls::Error::AlertReceived(alert) => alert_error(*alert),
+            rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => Self::PlaintextResponse,
             error => Self::Other(error.to_string()),
         }
     }
 
-    fn of_certificate(error: &CertificateError, holder: &Holder, known: Option<&Path>) -> Self {
+    fn from_certificate_error(error: &CertificateError, owner: &CertificateOwner, known: Option<&Path>) -> Self {
         use CertificateError as Bad;
-        let holder = holder.clone();
+        let owner = owner.clone();
         match error {
             Bad::ExpiredContext { time, not_after } => {
-                Self::Expired { holder, expired: system_time(*not_after), now: system_time(*time) }
+                Self::Expired { owner, expired: system_time(*not_after), now: system_time(*time) }
             }
             Bad::NotValidYetContext { time, not_before } => {
-                Self::NotYetValid { holder, valid_from: system_time(*not_before), now: system_time(*time) }
+                Self::NotYetValid { owner, valid_from: system_time(*not_before), now: system_time(*time) }
             }
             Bad::UnknownIssuer => {
                 let known = known.map(|file| format!("the CAs in {}", file.display()));
                 Self::UnknownAuthority {
-                    holder,
-                    known: known.unwrap_or_else(|| "the CAs that this system trusts".to_owned()),
+                    owner,
+                    trusted_cas: known.unwrap_or_else(|| "the CAs that this system trusts".to_owned()),
                 }
             }
-            Bad::Revoked => Self::Revoked { holder },
-            Bad::InvalidPurpose | Bad::InvalidPurposeContext { .. } => Self::WrongUse { holder },
+            Bad::Revoked => Self::Revoked { owner },
+            Bad::InvalidPurpose | Bad::InvalidPurposeContext { .. } => Self::WrongKeyUsage { owner },
             Bad::NotValidForNameContext { expected, presented } => {
                 let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
                 let names = if names.is_empty() { "no host".to_owned() } else { names.join(", ") };
                 Self::WrongHost { host: expected.to_str().into_owned(), names }
             }
             Bad::Other(other) => match other.0.downcast_ref::<Self>() {
-                Some(own) => own.clone(),
+                Some(tls_error) => tls_error.clone(),
                 // rustls passes on these errors of webpki without variants of its own.
                 None => match other.to_string() {
-                    name if name.contains("CaUsedAsEndEntity") => Self::AuthorityAsLeaf { holder },
-                    name if name.contains("UnsupportedCertVersion") => Self::OldVersion { holder },
-                    name => Self::Other(format!("{holder}: {name}")),
+                    name if name.contains("CaUsedAsEndEntity") => Self::AuthorityAsLeaf { owner },
+                    name if name.contains("UnsupportedCertVersion") => Self::OldVersion { owner },
+                    name => Self::Other(format!("{owner}: {name}")),
                 },
             },
-            error => Self::Other(format!("{holder}: {error}")),
+            error => Self::Other(format!("{owner}: {error}")),
         }
     }
 
     /// Whether the local certificate is the problem, so that retrying cannot help until it is replaced.
-    pub fn is_of_own_certificate(&self) -> bool {
+    pub fn is_local_certificate_error(&self) -> bool {
         match self {
             Self::CertificateRefused { .. } => true,
-            Self::Expired { holder, .. } | Self::NotYetValid { holder, .. } => {
-                matches!(holder, Holder::Own(_))
+            Self::Expired { owner, .. } | Self::NotYetValid { owner, .. } => {
+                matches!(owner, CertificateOwner::Local(_))
             }
             _ => false,
         }
     }
 
     /// Wraps the error so that rustls passes it through the handshake.
-    pub(crate) fn into_tls(self) -> rustls::Error {
+    pub(crate) fn into_rustls(self) -> rustls::Error {
         CertificateError::Other(rustls::OtherError(std::sync::Arc::new(self))).into()
     }
 }
@@ -390,8 +390,8 @@ fn bare_name(name: &str) -> &str {
     inner.unwrap_or(name).trim_matches('"')
 }
 
-fn refusal(alert: AlertDescription) -> TlsError {
-    let why = match alert {
+fn alert_error(alert: AlertDescription) -> TlsError {
+    let reason = match alert {
         AlertDescription::CertificateRequired => {
             "it requires a client certificate; specify your certificate and its private key"
         }
@@ -418,10 +418,10 @@ fn refusal(alert: AlertDescription) -> TlsError {
             "the presented certificate was issued for another purpose"
         }
         AlertDescription::ProtocolVersion | AlertDescription::HandshakeFailure => {
-            let why = "the two sides have no TLS version or cipher suite in common".to_owned();
-            return TlsError::Refused { why };
+            let reason = "the two sides have no TLS version or cipher suite in common".to_owned();
+            return TlsError::Refused { reason };
         }
-        alert => return TlsError::Refused { why: format!("TLS alert {alert:?}") },
+        alert => return TlsError::Refused { reason: format!("TLS alert {alert:?}") },
     };
-    TlsError::CertificateRefused { why: why.to_owned() }
+    TlsError::CertificateRefused { reason: reason.to_owned() }
 }

@@ -24,7 +24,7 @@ pub struct TlsFiles {
 
 /// The raw contents of [`TlsFiles`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Contents {
+pub(crate) struct FileContents {
     pub certificate: Vec<u8>,
     pub key: Vec<u8>,
     pub ca: Vec<u8>,
@@ -33,12 +33,12 @@ pub(crate) struct Contents {
 
 impl TlsFiles {
     /// Reads all the files. A file that is not configured yields empty contents.
-    pub(crate) fn contents(&self) -> Result<Contents, TlsError> {
+    pub(crate) fn contents(&self) -> Result<FileContents, TlsError> {
         if let (Some(file), None) | (None, Some(file)) = (&self.certificate, &self.key) {
-            return Err(TlsError::HalfAPair { file: file.clone() });
+            return Err(TlsError::IncompleteKeyPair { file: file.clone() });
         }
         let read = |file: &Option<PathBuf>| file.as_deref().map_or(Ok(Vec::new()), read);
-        Ok(Contents {
+        Ok(FileContents {
             certificate: read(&self.certificate)?,
             key: self.key.as_deref().map_or(Ok(Vec::new()), read_private)?,
             ca: read(&self.ca)?,
@@ -48,27 +48,27 @@ impl TlsFiles {
 }
 
 pub(crate) fn read(file: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(file).map(unmarked).map_err(|error| unreadable(file, &error))
+    std::fs::read(file).map(normalise_encoding).map_err(|error| read_error(file, &error))
 }
 
 /// Converts text to UTF-8 without a byte order mark. Other bytes pass through and fail PEM parsing later.
-fn unmarked(bytes: Vec<u8>) -> Vec<u8> {
-    meridian_files::text(&bytes).map_or(bytes, String::into_bytes)
+fn normalise_encoding(bytes: Vec<u8>) -> Vec<u8> {
+    meridian_files::decode_text(&bytes).map_or(bytes, String::into_bytes)
 }
 
-fn unreadable(file: &Path, error: &std::io::Error) -> TlsError {
-    TlsError::Read { file: file.to_owned(), why: error.to_string() }
+fn read_error(file: &Path, error: &std::io::Error) -> TlsError {
+    TlsError::Read { file: file.to_owned(), reason: error.to_string() }
 }
 
 /// Reads a private key, unless it is encrypted or other users can read it too.
 pub(crate) fn read_private(key: &Path) -> Result<Vec<u8>, TlsError> {
-    let mut opened = File::open(key).map_err(|error| unreadable(key, &error))?;
-    if let Some(mode) = meridian_files::exposed_mode(&opened, key).map_err(|error| unreadable(key, &error))? {
-        return Err(TlsError::KeyIsOpen { key: key.to_owned(), mode });
+    let mut file = File::open(key).map_err(|error| read_error(key, &error))?;
+    if let Some(mode) = meridian_files::exposed_mode(&file, key).map_err(|error| read_error(key, &error))? {
+        return Err(TlsError::KeyExposed { key: key.to_owned(), mode });
     }
     let mut text = Vec::new();
-    opened.read_to_end(&mut text).map_err(|error| unreadable(key, &error))?;
-    let text = unmarked(text);
+    file.read_to_end(&mut text).map_err(|error| read_error(key, &error))?;
+    let text = normalise_encoding(text);
     // The markers of PKCS #8 and of OpenSSL's traditional format.
     let markers = ["BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED"];
     if markers.iter().any(|marker| String::from_utf8_lossy(&text).contains(marker)) {
@@ -79,8 +79,8 @@ pub(crate) fn read_private(key: &Path) -> Result<Vec<u8>, TlsError> {
 
 /// Parses all certificates in a PEM file, and fails if there are none.
 pub(crate) fn certificates(file: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all: Vec<_> = parts(file, text)?;
-    if all.is_empty() { Err(TlsError::NoCertificate { file: file.to_owned() }) } else { Ok(all) }
+    let items: Vec<_> = parse_pem(file, text)?;
+    if items.is_empty() { Err(TlsError::NoCertificate { file: file.to_owned() }) } else { Ok(items) }
 }
 
 /// Parses all revocation lists in a PEM file, and fails if there are none.
@@ -88,8 +88,8 @@ pub(crate) fn revocation_lists(
     file: &Path,
     text: &[u8],
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    let all: Vec<_> = parts(file, text)?;
-    if all.is_empty() { Err(TlsError::NoRevocationList { file: file.to_owned() }) } else { Ok(all) }
+    let items: Vec<_> = parse_pem(file, text)?;
+    if items.is_empty() { Err(TlsError::NoRevocationList { file: file.to_owned() }) } else { Ok(items) }
 }
 
 pub(crate) fn private_key(file: &Path, text: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
@@ -99,10 +99,10 @@ pub(crate) fn private_key(file: &Path, text: &[u8]) -> Result<PrivateKeyDer<'sta
     })
 }
 
-fn parts<T: PemObject>(file: &Path, text: &[u8]) -> Result<Vec<T>, TlsError> {
+fn parse_pem<T: PemObject>(file: &Path, text: &[u8]) -> Result<Vec<T>, TlsError> {
     T::pem_slice_iter(text).collect::<Result<_, _>>().map_err(|error| malformed(file, &error))
 }
 
 fn malformed(file: &Path, error: &pem::Error) -> TlsError {
-    TlsError::Malformed { file: file.to_owned(), why: format!("invalid PEM file: {error}") }
+    TlsError::Malformed { file: file.to_owned(), reason: format!("invalid PEM file: {error}") }
 }

@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tower::Service;
 
-use crate::client::{ClientTls, Whom};
+use crate::client::{ClientTls, ServerIdentity};
 use crate::stream::MaybeTlsStream;
 
 type StdError = Box<dyn Error + Send + Sync>;
@@ -26,11 +26,11 @@ pub struct HttpDialer {
 
 impl HttpDialer {
     /// Without `tls`, connections are plaintext regardless of the URL's scheme.
-    pub fn new(tls: Option<ClientTls>, connect_within: Duration) -> Self {
+    pub fn new(tls: Option<ClientTls>, connect_timeout: Duration) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(connect_within));
+        tcp.set_connect_timeout(Some(connect_timeout));
         Self { tcp, tls }
     }
 }
@@ -56,7 +56,7 @@ impl Service<Uri> for HttpDialer {
         Box::pin(async move {
             let tcp = tcp.await?.into_inner();
             let stream = match tls {
-                Some(tls) => tls.connect(tcp, &Whom::Host(host)).await?,
+                Some(tls) => tls.connect(tcp, &ServerIdentity::Host(host)).await?,
                 None => MaybeTlsStream::plain(tcp),
             };
             Ok(TokioIo::new(stream))

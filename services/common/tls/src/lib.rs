@@ -21,15 +21,15 @@ mod trust;
 #[cfg(test)]
 mod tests;
 
-pub use authority::{Authority, Issued, Subject, Validity};
-pub use client::{ClientTls, Whom};
-pub use error::{Holder, TlsError};
+pub use authority::{Authority, IssuedCertificate, Subject, Validity};
+pub use client::{ClientTls, ServerIdentity};
+pub use error::{CertificateOwner, TlsError};
 pub use files::TlsFiles;
 pub use http_dialer::HttpDialer;
 pub use names::CertificateNames;
 pub use node_name::NodeName;
-pub use reach::reach;
-pub use scrutiny::Scrutiny;
+pub use reach::probe;
+pub use scrutiny::Verification;
 pub use server::ServerTls;
 pub use store::{Audience, TlsStatus};
 pub use stream::MaybeTlsStream;

@@ -9,7 +9,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 use x509_parser::time::ASN1Time;
 
-use crate::error::{Holder, TlsError};
+use crate::error::{CertificateOwner, TlsError};
 use crate::files;
 use crate::node_name::NodeName;
 
@@ -35,14 +35,14 @@ impl CertificateNames {
     ///
     /// # Errors
     /// Fails if the file cannot be read or contains no certificate.
-    pub fn of_file(file: &Path) -> Result<Self, TlsError> {
+    pub fn from_file(file: &Path) -> Result<Self, TlsError> {
         let text = files::read(file)?;
         let chain = files::certificates(file, &text)?;
-        Self::read(&chain[0]).map_err(|why| TlsError::Malformed { file: file.to_owned(), why })
+        Self::from_der(&chain[0]).map_err(|reason| TlsError::Malformed { file: file.to_owned(), reason })
     }
 
     /// Parses a DER certificate. The error describes what is malformed.
-    pub(crate) fn read(certificate: &[u8]) -> Result<Self, String> {
+    pub(crate) fn from_der(certificate: &[u8]) -> Result<Self, String> {
         let malformed = |error: &dyn fmt::Display| format!("the certificate is malformed: {error}");
         let (_, certificate) = parse_x509_certificate(certificate).map_err(|error| malformed(&error))?;
         let mut names = Self {
@@ -58,8 +58,8 @@ impl CertificateNames {
             not_before: system_time(certificate.validity().not_before),
             not_after: system_time(certificate.validity().not_after),
         };
-        let alternative = certificate.subject_alternative_name().map_err(|error| malformed(&error))?;
-        for name in alternative.iter().flat_map(|extension| &extension.value.general_names) {
+        let alt_names = certificate.subject_alternative_name().map_err(|error| malformed(&error))?;
+        for name in alt_names.iter().flat_map(|extension| &extension.value.general_names) {
             match name {
                 GeneralName::URI(uri) => names.uris.push((*uri).to_owned()),
                 GeneralName::DNSName(name) => names.dns.push((*name).to_owned()),
@@ -78,7 +78,7 @@ impl CertificateNames {
 
     /// Returns `service:NAME` or `user:NAME` if a SPIFFE ID ends in `/service/NAME` or `/user/NAME`, and otherwise the
     /// common name as it is. `None` for a node certificate.
-    pub fn caller(&self) -> Option<String> {
+    pub fn principal(&self) -> Option<String> {
         if self.node().is_some() {
             return None;
         }
@@ -92,21 +92,21 @@ impl CertificateNames {
     }
 
     /// Checks that the certificate is valid at `now`.
-    pub(crate) fn check_time(&self, holder: Holder, now: SystemTime) -> Result<(), TlsError> {
+    pub(crate) fn check_time(&self, owner: CertificateOwner, now: SystemTime) -> Result<(), TlsError> {
         if now > self.not_after {
-            return Err(TlsError::Expired { holder, expired: self.not_after, now });
+            return Err(TlsError::Expired { owner, expired: self.not_after, now });
         }
         if now < self.not_before {
-            return Err(TlsError::NotYetValid { holder, valid_from: self.not_before, now });
+            return Err(TlsError::NotYetValid { owner, valid_from: self.not_before, now });
         }
         Ok(())
     }
 
     /// Returns the remaining lifetime if it is a fifth of the total or less.
-    pub(crate) fn last_fifth(&self, now: SystemTime) -> Option<Duration> {
-        let left = self.not_after.duration_since(now).unwrap_or_default();
-        let life = self.not_after.duration_since(self.not_before).unwrap_or_default();
-        (left <= life / 5).then_some(left)
+    pub(crate) fn remaining_if_expiring(&self, now: SystemTime) -> Option<Duration> {
+        let remaining = self.not_after.duration_since(now).unwrap_or_default();
+        let lifetime = self.not_after.duration_since(self.not_before).unwrap_or_default();
+        (remaining <= lifetime / 5).then_some(remaining)
     }
 
     /// Formats the serial number as colon-separated hex.
@@ -124,7 +124,7 @@ impl fmt::Display for CertificateNames {
         }
         let hosts: Vec<String> =
             self.dns.iter().cloned().chain(self.ips.iter().map(IpAddr::to_string)).collect();
-        match (self.caller(), hosts.is_empty()) {
+        match (self.principal(), hosts.is_empty()) {
             (Some(name), _) if name.contains(':') => f.write_str(&name),
             (_, false) => f.write_str(&hosts.join(", ")),
             (Some(name), true) => f.write_str(&name),
@@ -138,6 +138,6 @@ fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-fn system_time(at: ASN1Time) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(at.timestamp()).unwrap_or(0))
+fn system_time(time: ASN1Time) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(time.timestamp()).unwrap_or(0))
 }

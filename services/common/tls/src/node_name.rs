@@ -30,16 +30,16 @@ impl NodeName {
     pub(crate) fn from_uri(uri: &str) -> Option<Self> {
         let (_, path) = uri.strip_prefix("spiffe://")?.split_once('/')?;
         let (cluster, node) = path.strip_prefix("cluster/")?.split_once("/node/")?;
-        Self::read(cluster, node)
+        Self::parse(cluster, node)
     }
 
     pub(crate) fn from_dns(name: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
         let (node, cluster) = name.strip_suffix(DNS_SUFFIX)?.strip_prefix("node-")?.split_once('.')?;
-        Self::read(cluster, node)
+        Self::parse(cluster, node)
     }
 
-    fn read(cluster: &str, node: &str) -> Option<Self> {
+    fn parse(cluster: &str, node: &str) -> Option<Self> {
         let cluster = ClusterUuid(Uuid::try_parse(cluster).ok()?);
         // Accept only the canonical form of the id, not "+3" or "03".
         let node = node.parse().ok().map(NodeId).filter(|id| id.to_string() == node)?;
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_named_by_a_uri_or_by_a_dns_name() {
+    fn node_name_round_trips_as_uri_and_dns() {
         let name = NodeName { cluster: ClusterUuid(Uuid::from_u128(5)), node: NodeId(3) };
         let uuid = "00000000-0000-0000-0000-000000000005";
         assert_eq!(name.uri("example.com"), format!("spiffe://example.com/cluster/{uuid}/node/3"));
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_nearly_a_node_is_none() {
+    fn rejects_malformed_node_names() {
         let uuid = "00000000-0000-0000-0000-000000000005";
         for uri in [
             format!("https://example.com/cluster/{uuid}/node/3"),

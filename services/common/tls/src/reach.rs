@@ -11,12 +11,12 @@ use rustls::{ALL_VERSIONS, ClientConfig, Error};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, TlsStream};
 
-use crate::error::{Holder, TlsError};
+use crate::error::{CertificateOwner, TlsError};
 use crate::names::CertificateNames;
 use crate::read_ahead::ReadAhead;
-use crate::store::{Role, Store};
+use crate::store::{Role, CertificateStore};
 use crate::stream::MaybeTlsStream;
-use crate::trust::{checks_signatures, port_for_nodes, provider};
+use crate::trust::{impl_signature_checks, peer_port_error, provider};
 
 static CONFIG: LazyLock<Result<Arc<ClientConfig>, Error>> = LazyLock::new(|| {
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(ALL_VERSIONS)?;
@@ -34,7 +34,7 @@ static CONFIG: LazyLock<Result<Arc<ClientConfig>, Error>> = LazyLock::new(|| {
 ///
 /// # Errors
 /// The reason that clients would fail to connect.
-pub async fn reach<IO>(io: IO, host: &str) -> Result<MaybeTlsStream<IO>, TlsError>
+pub async fn probe<IO>(io: IO, host: &str) -> Result<MaybeTlsStream<IO>, TlsError>
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
@@ -42,9 +42,9 @@ where
     let name = ServerName::try_from(host.to_owned())
         .map_err(|_| TlsError::Other(format!("{host:?} is neither a host name nor an IP address")))?;
     let connected = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
-    let stream = connected.map_err(|error| TlsError::of_connection(&error, &Holder::Server, None))?;
-    let nothing = Arc::new(Store::empty(Role::Client));
-    Ok(MaybeTlsStream::tls(TlsStream::Client(stream), nothing, Holder::Server, None))
+    let stream = connected.map_err(|error| TlsError::from_io(&error, &CertificateOwner::Server, None))?;
+    let empty_store = Arc::new(CertificateStore::empty(Role::Client));
+    Ok(MaybeTlsStream::tls(TlsStream::Client(stream), empty_store, CertificateOwner::Server, None))
 }
 
 #[derive(Debug)]
@@ -53,18 +53,18 @@ struct AnyAuthority;
 impl ServerCertVerifier for AnyAuthority {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        _between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let is_for_host = verify_server_name(&ParsedCertificate::try_from(own)?, host);
-        is_for_host.map_err(|error| port_for_nodes(own, host).unwrap_or(error))?;
-        let names = CertificateNames::read(own).map_err(|why| TlsError::Other(why).into_tls())?;
-        names.check_time(Holder::Server, SystemTime::now()).map_err(TlsError::into_tls)?;
+        let name_check = verify_server_name(&ParsedCertificate::try_from(end_entity)?, host);
+        name_check.map_err(|error| peer_port_error(end_entity, host).unwrap_or(error))?;
+        let names = CertificateNames::from_der(end_entity).map_err(|reason| TlsError::Other(reason).into_rustls())?;
+        names.check_time(CertificateOwner::Server, SystemTime::now()).map_err(TlsError::into_rustls)?;
         Ok(ServerCertVerified::assertion())
     }
 
-    checks_signatures!();
+    impl_signature_checks!();
 }

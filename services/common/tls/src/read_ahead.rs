@@ -8,25 +8,25 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 /// The size of two maximal TLS records.
-const AHEAD: usize = 32 * 1024;
+const BUFFER_BYTES: usize = 32 * 1024;
 
 /// A stream with a read-ahead buffer.
 #[derive(Debug)]
 pub(crate) struct ReadAhead<IO> {
     io: IO,
-    ahead: Vec<u8>,
-    taken: usize,
+    buffer: Vec<u8>,
+    consumed: usize,
     /// Whether reads bypass the buffer once it is drained.
     is_direct: bool,
 }
 
 impl<IO> ReadAhead<IO> {
     pub fn new(io: IO) -> Self {
-        Self { io, ahead: Vec::new(), taken: 0, is_direct: false }
+        Self { io, buffer: Vec::new(), consumed: 0, is_direct: false }
     }
 
     /// Stops reading ahead. Buffered bytes are still returned first.
-    pub fn direct(self) -> Self {
+    pub fn into_direct(self) -> Self {
         Self { is_direct: true, ..self }
     }
 
@@ -37,12 +37,12 @@ impl<IO> ReadAhead<IO> {
 
 impl<IO: AsyncRead + Unpin> ReadAhead<IO> {
     /// Returns the peer's first bytes without consuming them. Empty if the peer has closed the connection.
-    pub async fn first_bytes(&mut self) -> io::Result<&[u8]> {
-        if self.ahead.is_empty() {
-            self.ahead.reserve(AHEAD);
-            self.io.read_buf(&mut self.ahead).await?;
+    pub async fn peek(&mut self) -> io::Result<&[u8]> {
+        if self.buffer.is_empty() {
+            self.buffer.reserve(BUFFER_BYTES);
+            self.io.read_buf(&mut self.buffer).await?;
         }
-        Ok(&self.ahead)
+        Ok(&self.buffer)
     }
 }
 
@@ -53,25 +53,25 @@ impl<IO: AsyncRead + Unpin> AsyncRead for ReadAhead<IO> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.taken == this.ahead.len() {
-            this.taken = 0;
+        if this.consumed == this.buffer.len() {
+            this.consumed = 0;
             if this.is_direct {
-                this.ahead = Vec::new();
+                this.buffer = Vec::new();
                 return Pin::new(&mut this.io).poll_read(context, buffer);
             }
-            this.ahead.clear();
-            this.ahead.reserve(AHEAD);
-            let read = pin!(this.io.read_buf(&mut this.ahead)).poll(context);
+            this.buffer.clear();
+            this.buffer.reserve(BUFFER_BYTES);
+            let read = pin!(this.io.read_buf(&mut this.buffer)).poll(context);
             if read.is_pending() {
                 // Free the buffer, so that an idle connection uses no memory.
-                this.ahead = Vec::new();
+                this.buffer = Vec::new();
             }
             ready!(read)?;
         }
-        let waiting = &this.ahead[this.taken..];
-        let count = waiting.len().min(buffer.remaining());
-        buffer.put_slice(&waiting[..count]);
-        this.taken += count;
+        let unread = &this.buffer[this.consumed..];
+        let count = unread.len().min(buffer.remaining());
+        buffer.put_slice(&unread[..count]);
+        this.consumed += count;
         Poll::Ready(Ok(()))
     }
 }

@@ -7,37 +7,37 @@ use rustls::Error;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 
-use crate::trust::{Trust, checks_signatures};
+use crate::trust::{TrustStore, impl_signature_checks};
 
 /// How strictly a server's certificate is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scrutiny {
+pub enum Verification {
     /// The certificate must be signed by a trusted CA and match the host.
-    Whole,
+    Full,
     /// The certificate must be signed by a trusted CA, but may be for any host.
-    Authority,
+    CaOnly,
     /// Any certificate is accepted, so the connection can be intercepted.
-    Nothing,
+    Disabled,
 }
 
 /// Accepts any certificate signed by the given CAs, or any certificate at all if there are none.
 #[derive(Debug)]
-pub(crate) struct AnyHost(pub Option<Arc<Trust>>);
+pub(crate) struct AnyHostVerifier(pub Option<Arc<TrustStore>>);
 
-impl ServerCertVerifier for AnyHost {
+impl ServerCertVerifier for AnyHostVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         _host: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if let Some(trust) = &self.0 {
-            trust.check_chain(own, between, now)?;
+            trust.check_chain(end_entity, intermediates, now)?;
         }
         Ok(ServerCertVerified::assertion())
     }
 
-    checks_signatures!();
+    impl_signature_checks!();
 }

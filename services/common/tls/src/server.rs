@@ -11,21 +11,21 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsStream};
 
 use crate::client::ClientTls;
-use crate::error::{Holder, TlsError};
+use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::read_ahead::ReadAhead;
-use crate::store::{Audience, Role, Store, TlsStatus};
+use crate::store::{Audience, Role, CertificateStore, TlsStatus};
 use crate::stream::MaybeTlsStream;
 use crate::trust::PeerCertificate;
 
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the certificate files are checked for changes.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before responding to a client that uses the wrong protocol.
-const ANSWER_AFTER: Duration = Duration::from_millis(100);
+const MISMATCH_RESPONSE_DELAY: Duration = Duration::from_millis(100);
 /// How long a rejected connection is drained. Otherwise a client that is still sending would be reset before it reads
 /// the reason.
-const LINGER: Duration = Duration::from_secs(1);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first byte of every TLS connection: the content type of a handshake record.
 const HANDSHAKE_RECORD: u8 = 0x16;
 
@@ -33,8 +33,8 @@ const HANDSHAKE_RECORD: u8 = 0x16;
 #[derive(Clone)]
 pub struct ServerTls {
     audience: Audience,
-    store: Arc<Store>,
-    takes_plain: bool,
+    store: Arc<CertificateStore>,
+    allows_plaintext: bool,
 }
 
 impl ServerTls {
@@ -45,10 +45,10 @@ impl ServerTls {
     ///
     /// # Errors
     /// Fails if a file is missing, accessible to other users, or invalid.
-    pub fn read(audience: Audience, files: TlsFiles, takes_plain: bool) -> Result<Self, TlsError> {
-        let store = Arc::new(Store::read(Role::Listener(audience), files)?);
-        store.warn_of_own();
-        Ok(Self { audience, store, takes_plain })
+    pub fn read(audience: Audience, files: TlsFiles, allows_plaintext: bool) -> Result<Self, TlsError> {
+        let store = Arc::new(CertificateStore::read(Role::Listener(audience), files)?);
+        store.warn_if_invalid();
+        Ok(Self { audience, store, allows_plaintext })
     }
 
     /// Checks that peers which trust the same CAs would accept a listener with these files.
@@ -56,12 +56,12 @@ impl ServerTls {
     /// # Errors
     /// Any problem that [`Self::read`] rejects or logs.
     pub fn check(audience: Audience, files: TlsFiles) -> Result<(), TlsError> {
-        Store::read(Role::Listener(audience), files)?.check_own_among_nodes()
+        CertificateStore::read(Role::Listener(audience), files)?.check_local_certificate()
     }
 
     /// Creates a plaintext-only listener, which responds to TLS attempts with an explanation.
-    pub fn off(audience: Audience) -> Self {
-        Self { audience, store: Arc::new(Store::empty(Role::Listener(audience))), takes_plain: true }
+    pub fn disabled(audience: Audience) -> Self {
+        Self { audience, store: Arc::new(CertificateStore::empty(Role::Listener(audience))), allows_plaintext: true }
     }
 
     /// Performs the handshake, or detects a plaintext client. A rejected client is told why if its protocol allows, and
@@ -74,35 +74,35 @@ impl ServerTls {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let accepted = timeout(HANDSHAKE_WITHIN, self.greet(io)).await;
-        let accepted = accepted.unwrap_or(Err(TlsError::TooSlow { within: HANDSHAKE_WITHIN }));
+        let accepted = timeout(HANDSHAKE_TIMEOUT, self.handshake(io)).await;
+        let accepted = accepted.unwrap_or(Err(TlsError::HandshakeTimeout { timeout: HANDSHAKE_TIMEOUT }));
         match &accepted {
-            Ok(stream) if stream.is_encrypted() => self.store.note_accepted(),
+            Ok(stream) if stream.is_encrypted() => self.store.record_accepted(),
             Ok(_) => {}
-            Err(error) => self.store.note_refused(from, error),
+            Err(error) => self.store.record_rejected(from, error),
         }
         accepted
     }
 
-    async fn greet<IO>(&self, io: IO) -> Result<MaybeTlsStream<IO>, TlsError>
+    async fn handshake<IO>(&self, io: IO) -> Result<MaybeTlsStream<IO>, TlsError>
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let ca = self.store.files.ca.as_deref();
-        let broken = |error: io::Error| TlsError::of_connection(&error, &Holder::Caller, ca);
+        let connection_error = |error: io::Error| TlsError::from_io(&error, &CertificateOwner::Client, ca);
         let current = self.store.current();
         let mut io = ReadAhead::new(io);
-        let first = io.first_bytes().await.map_err(broken)?;
-        let speaks_tls = first.first().ok_or(TlsError::HungUp)? == &HANDSHAKE_RECORD;
+        let first = io.peek().await.map_err(connection_error)?;
+        let speaks_tls = first.first().ok_or(TlsError::ConnectionClosed)? == &HANDSHAKE_RECORD;
         let config = match (&current.server, speaks_tls) {
             (Some(config), true) => config.clone(),
-            (_, false) if self.takes_plain => return Ok(MaybeTlsStream::plain_after(io)),
+            (_, false) if self.allows_plaintext => return Ok(MaybeTlsStream::plain_buffered(io)),
             (_, speaks_tls) => {
                 let error = if speaks_tls { TlsError::TlsOnPlainPort } else { TlsError::PlainText };
-                let answer = plain_answer(first, &error.to_string());
+                let response = plaintext_response(first, &error.to_string());
                 // HTTP/2 clients show the reason only for requests that they have already sent.
-                sleep(ANSWER_AFTER).await;
-                let _ = io.write_all(&answer).await;
+                sleep(MISMATCH_RESPONSE_DELAY).await;
+                let _ = io.write_all(&response).await;
                 linger(io).await;
                 return Err(error);
             }
@@ -111,7 +111,7 @@ impl ServerTls {
             Ok(stream) => stream,
             Err((error, io)) => {
                 linger(io).await;
-                return Err(broken(error));
+                return Err(connection_error(error));
             }
         };
         let (_, session) = stream.get_ref();
@@ -123,11 +123,11 @@ impl ServerTls {
             (&certificate, &current.trust, session.handshake_kind())
         {
             // A resumed session reuses an earlier verification, but the certificate may have expired since.
-            let passed = certificate.check_in_full(trust);
-            passed.map_err(|error| TlsError::of_tls(&error, &Holder::Caller, ca))?;
+            let result = certificate.check_uncached(trust);
+            result.map_err(|error| TlsError::from_rustls(&error, &CertificateOwner::Client, ca))?;
         }
         let stream = TlsStream::Server(stream);
-        Ok(MaybeTlsStream::tls(stream, self.store.clone(), Holder::Caller, certificate))
+        Ok(MaybeTlsStream::tls(stream, self.store.clone(), CertificateOwner::Client, certificate))
     }
 
     /// Checks that a client's certificate is still valid. [`MaybeTlsStream`] does this itself; use this to close
@@ -135,17 +135,17 @@ impl ServerTls {
     ///
     /// # Errors
     /// Fails if the certificate has expired or was revoked, or its CA was removed.
-    pub fn still_trusts(&self, certificate: &PeerCertificate) -> Result<(), TlsError> {
+    pub fn recheck_certificate(&self, certificate: &PeerCertificate) -> Result<(), TlsError> {
         let current = self.store.current();
         let Some(trust) = &current.trust else { return Ok(()) };
-        let passed = certificate.check(trust);
-        passed
-            .map_err(|error| TlsError::of_tls(&error, &certificate.holder(), self.store.files.ca.as_deref()))
+        let result = certificate.check(trust);
+        result
+            .map_err(|error| TlsError::from_rustls(&error, &certificate.owner(), self.store.files.ca.as_deref()))
     }
 
     /// Returns a client that uses the same files, for connecting to other nodes.
     pub fn dialer(&self) -> ClientTls {
-        ClientTls::sharing(self.store.clone())
+        ClientTls::from_store(self.store.clone())
     }
 
     /// Reloads the files if they have changed, and returns whether they had. New connections use the new files; open
@@ -158,19 +158,19 @@ impl ServerTls {
     }
 
     /// Reloads changed files every second and warns about expiring certificates. Never returns.
-    pub async fn keep_fresh(self) {
-        if !self.is_on() {
+    pub async fn run_reload_loop(self) {
+        if !self.is_enabled() {
             return std::future::pending().await;
         }
         loop {
             let store = self.store.clone();
-            let look = move || {
+            let reload = move || {
                 // `refresh` logs its own errors.
                 let _ = store.refresh();
-                store.warn_of_expiry();
+                store.warn_if_expiring();
             };
-            let _ = tokio::task::spawn_blocking(look).await;
-            tokio::time::sleep(LOOK_EVERY).await;
+            let _ = tokio::task::spawn_blocking(reload).await;
+            tokio::time::sleep(RELOAD_INTERVAL).await;
         }
     }
 
@@ -181,19 +181,19 @@ impl ServerTls {
 
     /// Returns the reason that peers reject the listener's certificate, if known: it fails [`Self::check`], or a peer
     /// recently rejected it.
-    pub fn refusal(&self) -> Option<String> {
-        self.store.refusal()
+    pub fn rejection_reason(&self) -> Option<String> {
+        self.store.rejection_reason()
     }
 
     /// Whether the listener has a certificate and so accepts TLS.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.store.files.certificate.is_some()
     }
 }
 
 /// Builds a plaintext error that the client is likely to display, in HTTP/2 if it speaks that and in HTTP/1.1
 /// otherwise. A TLS client can parse neither, and reports that.
-fn plain_answer(first: &[u8], text: &str) -> Vec<u8> {
+fn plaintext_response(first: &[u8], text: &str) -> Vec<u8> {
     // Send nothing to Kafka clients, which start with a zero byte. They would read "HTTP" as a length, and Java
     // clients would run out of memory.
     if first.starts_with(&[0]) {
@@ -208,18 +208,18 @@ fn plain_answer(first: &[u8], text: &str) -> Vec<u8> {
     }
     // RFC 9113: an empty SETTINGS frame, and GOAWAY with INADEQUATE_SECURITY and a text.
     let length = u32::try_from(8 + text.len()).unwrap_or(8).to_be_bytes();
-    let mut answer = vec![0, 0, 0, 4, 0, 0, 0, 0, 0];
-    answer.extend_from_slice(&length[1..]);
-    answer.extend_from_slice(&[7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x0c]);
-    answer.extend_from_slice(text.as_bytes());
-    answer
+    let mut response = vec![0, 0, 0, 4, 0, 0, 0, 0, 0];
+    response.extend_from_slice(&length[1..]);
+    response.extend_from_slice(&[7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x0c]);
+    response.extend_from_slice(text.as_bytes());
+    response
 }
 
 async fn linger<IO: AsyncRead + AsyncWrite + Unpin>(mut io: ReadAhead<IO>) {
-    let reading = async {
+    let drain = async {
         let _ = io.shutdown().await;
-        let mut unread = [0; 4096];
-        while matches!(io.read(&mut unread).await, Ok(1..)) {}
+        let mut scratch = [0; 4096];
+        while matches!(io.read(&mut scratch).await, Ok(1..)) {}
     };
-    let _ = timeout(LINGER, reading).await;
+    let _ = timeout(LINGER_TIMEOUT, drain).await;
 }

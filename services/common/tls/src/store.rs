@@ -20,19 +20,19 @@ use rustls::version::TLS13;
 use rustls::{ALL_VERSIONS, ClientConfig, InconsistentKeys, ServerConfig, SupportedProtocolVersion};
 use x509_parser::parse_x509_certificate;
 
-use crate::error::{Holder, TlsError};
-use crate::files::{self, Contents, TlsFiles};
+use crate::error::{CertificateOwner, TlsError};
+use crate::files::{self, FileContents, TlsFiles};
 use crate::names::CertificateNames;
 use crate::node_name::NodeName;
-use crate::trust::{Expected, Trust, Verifier, provider};
+use crate::trust::{ExpectedPeer, TrustStore, Verifier, provider};
 
-static NEWEST: [&SupportedProtocolVersion; 1] = [&TLS13];
+static TLS13_ONLY: [&SupportedProtocolVersion; 1] = [&TLS13];
 /// The minimum interval between log messages for the same rejection.
-const SAY_AGAIN: Duration = Duration::from_secs(60);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between warnings about an expiring certificate.
-const WARN_AGAIN: Duration = Duration::from_secs(24 * 60 * 60);
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a peer's rejection of this node's certificate is reported if that peer is not dialled again.
-const REFUSAL_TTL: Duration = Duration::from_secs(60);
+const REJECTION_TTL: Duration = Duration::from_secs(60);
 
 /// The kind of client that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub enum Audience {
 
 impl Audience {
     /// Returns the listener's name in `node.toml`.
-    pub(crate) fn listener(self) -> &'static str {
+    pub(crate) fn listener_name(self) -> &'static str {
         match self {
             Self::Clients => "client",
             Self::Nodes(_) => "peer",
@@ -55,16 +55,16 @@ impl Audience {
         }
     }
 
-    pub(crate) fn expected(self) -> Expected {
+    pub(crate) fn expected(self) -> ExpectedPeer {
         match self {
-            Self::Clients | Self::Operators => Expected::Client,
-            Self::Nodes(me) => Expected::NodeOf(me.cluster),
+            Self::Clients | Self::Operators => ExpectedPeer::Client,
+            Self::Nodes(local_node) => ExpectedPeer::NodeOf(local_node.cluster),
         }
     }
 
     /// Connections between nodes use only TLS 1.3.
     fn versions(self) -> &'static [&'static SupportedProtocolVersion] {
-        if matches!(self, Self::Nodes(_)) { &NEWEST } else { ALL_VERSIONS }
+        if matches!(self, Self::Nodes(_)) { &TLS13_ONLY } else { ALL_VERSIONS }
     }
 
     fn protocols(self) -> Vec<Vec<u8>> {
@@ -89,7 +89,7 @@ pub(crate) enum Role {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TlsStatus {
     /// The expiry time of the listener's certificate.
-    pub own_expires: Option<SystemTime>,
+    pub certificate_expires: Option<SystemTime>,
     /// The latest expiry time among the trusted CAs.
     pub ca_expires: Option<SystemTime>,
     /// The number of successful reloads.
@@ -103,125 +103,125 @@ pub struct TlsStatus {
 }
 
 /// The configuration built from one version of the files.
-pub(crate) struct Loaded {
+pub(crate) struct LoadedConfig {
     generation: u64,
     /// `None` if the remote side is not asked for a certificate.
-    pub trust: Option<Arc<Trust>>,
+    pub trust: Option<Arc<TrustStore>>,
     pub server: Option<Arc<ServerConfig>>,
     pub client: Option<Arc<ClientConfig>>,
-    own: Option<Own>,
+    local: Option<LocalCertificate>,
     ca_expires: Option<SystemTime>,
 }
 
 /// The certificate and key that this side presents.
-struct Own {
+struct LocalCertificate {
     key: Arc<CertifiedKey>,
     names: CertificateNames,
     is_ca: bool,
 }
 
 /// The TLS files of a listener or client, with their current configuration and counters.
-pub(crate) struct Store {
+pub(crate) struct CertificateStore {
     pub role: Role,
     pub files: TlsFiles,
-    current: ArcSwap<Loaded>,
-    looked: Mutex<Looked>,
+    current: ArcSwap<LoadedConfig>,
+    reload_state: Mutex<ReloadState>,
     reloads: AtomicU64,
     failed_reloads: AtomicU64,
     accepted: AtomicU64,
     refused: AtomicU64,
-    said: Mutex<Option<(TlsError, Instant)>>,
-    warned: Mutex<Option<(SystemTime, Instant)>>,
+    last_logged: Mutex<Option<(TlsError, Instant)>>,
+    last_warning: Mutex<Option<(SystemTime, Instant)>>,
     /// The nodes that rejected the local certificate when last dialled, with the reason and time.
-    refused_by: Mutex<BTreeMap<NodeId, (String, Instant)>>,
+    rejected_by: Mutex<BTreeMap<NodeId, (String, Instant)>>,
 }
 
 /// The result of the last check for changed files.
-struct Looked {
-    at: Instant,
+struct ReloadState {
+    checked_at: Instant,
     /// The file contents in use.
-    used: Contents,
+    active: FileContents,
     /// Newer contents that failed to load, and whether that failure was logged.
-    useless: Option<(Result<Contents, TlsError>, bool)>,
+    invalid: Option<(Result<FileContents, TlsError>, bool)>,
 }
 
-impl Store {
+impl CertificateStore {
     pub fn read(role: Role, files: TlsFiles) -> Result<Self, TlsError> {
-        let used = files.contents()?;
-        let loaded = load(role, &files, &used, 1)?;
-        Ok(Self::of(role, files, used, loaded))
+        let active = files.contents()?;
+        let loaded = load(role, &files, &active, 1)?;
+        Ok(Self::new(role, files, active, loaded))
     }
 
     /// Creates a store without files.
     pub fn empty(role: Role) -> Self {
-        let nothing =
-            Loaded { generation: 1, trust: None, server: None, client: None, own: None, ca_expires: None };
-        Self::of(role, TlsFiles::default(), Contents::default(), nothing)
+        let empty =
+            LoadedConfig { generation: 1, trust: None, server: None, client: None, local: None, ca_expires: None };
+        Self::new(role, TlsFiles::default(), FileContents::default(), empty)
     }
 
-    fn of(role: Role, files: TlsFiles, used: Contents, loaded: Loaded) -> Self {
+    fn new(role: Role, files: TlsFiles, active: FileContents, loaded: LoadedConfig) -> Self {
         Self {
             role,
             files,
             current: ArcSwap::from_pointee(loaded),
-            looked: Mutex::new(Looked { at: Instant::now(), used, useless: None }),
+            reload_state: Mutex::new(ReloadState { checked_at: Instant::now(), active, invalid: None }),
             reloads: AtomicU64::new(0),
             failed_reloads: AtomicU64::new(0),
             accepted: AtomicU64::new(0),
             refused: AtomicU64::new(0),
-            said: Mutex::new(None),
-            warned: Mutex::new(None),
-            refused_by: Mutex::default(),
+            last_logged: Mutex::new(None),
+            last_warning: Mutex::new(None),
+            rejected_by: Mutex::default(),
         }
     }
 
-    pub fn current(&self) -> Arc<Loaded> {
+    pub fn current(&self) -> Arc<LoadedConfig> {
         self.current.load_full()
     }
 
     /// Reloads the files if they have changed and are valid. Returns whether they were reloaded.
     pub fn refresh(&self) -> Result<bool, TlsError> {
-        let mut looked = self.looked.lock().unwrap_or_else(PoisonError::into_inner);
-        looked.at = Instant::now();
-        let found = self.files.contents();
-        if found.as_ref() == Ok(&looked.used) {
-            looked.useless = None;
+        let mut reload_state = self.reload_state.lock().unwrap_or_else(PoisonError::into_inner);
+        reload_state.checked_at = Instant::now();
+        let latest = self.files.contents();
+        if latest.as_ref() == Ok(&reload_state.active) {
+            reload_state.invalid = None;
             return Ok(false);
         }
-        let loaded = found.clone().and_then(|contents| {
-            let trusts_the_same = contents.ca == looked.used.ca && contents.crl == looked.used.crl;
-            let generation = self.current.load().generation + u64::from(!trusts_the_same);
+        let loaded = latest.clone().and_then(|contents| {
+            let same_trust = contents.ca == reload_state.active.ca && contents.crl == reload_state.active.crl;
+            let generation = self.current.load().generation + u64::from(!same_trust);
             Ok((load(self.role, &self.files, &contents, generation)?, contents))
         });
         let error = match loaded {
             Ok((loaded, contents)) => {
                 self.current.store(Arc::new(loaded));
-                looked.used = contents;
-                looked.useless = None;
+                reload_state.active = contents;
+                reload_state.invalid = None;
                 self.reloads.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(listener = self.name(), "reloaded the changed certificates");
-                self.warn_of_own();
+                self.warn_if_invalid();
                 return Ok(true);
             }
             Err(error) => error,
         };
         // Files are not replaced simultaneously, so a first failure may be a half-finished update. Log it only when it
         // repeats.
-        let was_said = match &looked.useless {
-            Some((useless, was_said)) if *useless == found => Some(*was_said),
+        let was_logged = match &reload_state.invalid {
+            Some((invalid, was_logged)) if *invalid == latest => Some(*was_logged),
             _ => None,
         };
-        if was_said == Some(false) {
+        if was_logged == Some(false) {
             self.failed_reloads.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(listener = self.name(), %error, "failed to load the changed certificates; still using the previous certificates");
         }
-        looked.useless = Some((found, was_said.is_some()));
+        reload_state.invalid = Some((latest, was_logged.is_some()));
         Err(error)
     }
 
     /// Refreshes unless the last check is more recent than `age`.
-    pub fn refresh_after(&self, age: Duration) {
-        let at = self.looked.lock().unwrap_or_else(PoisonError::into_inner).at;
+    pub fn refresh_if_older(&self, age: Duration) {
+        let at = self.reload_state.lock().unwrap_or_else(PoisonError::into_inner).checked_at;
         if at.elapsed() >= age {
             // `refresh` logs its own errors, and the previous files stay in use.
             let _ = self.refresh();
@@ -229,47 +229,47 @@ impl Store {
     }
 
     /// Warns once a day if less than a fifth of the certificate's lifetime remains.
-    pub fn warn_of_expiry(&self) {
+    pub fn warn_if_expiring(&self) {
         let current = self.current.load();
-        let Some(own) = &current.own else { return };
-        let Some(left) = own.names.last_fifth(SystemTime::now()) else { return };
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
-        if warned.is_some_and(|(of, at)| of == own.names.not_after && at.elapsed() < WARN_AGAIN) {
+        let Some(local) = &current.local else { return };
+        let Some(remaining) = local.names.remaining_if_expiring(SystemTime::now()) else { return };
+        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_warning.is_some_and(|(expiry, at)| expiry == local.names.not_after && at.elapsed() < EXPIRY_WARNING_INTERVAL) {
             return;
         }
-        *warned = Some((own.names.not_after, Instant::now()));
+        *last_warning = Some((local.names.not_after, Instant::now()));
         let file = self.files.certificate.as_deref().unwrap_or(Path::new("")).display();
-        if left.is_zero() {
+        if remaining.is_zero() {
             tracing::error!(%file, "the certificate has expired and is being rejected; replace the certificate file (no restart \
              is needed)");
         } else {
-            let hours = left.as_secs() / 3600;
+            let hours = remaining.as_secs() / 3600;
             tracing::warn!(%file, hours, "the certificate expires soon; replace the certificate file (no restart is needed)");
         }
     }
 
-    pub fn note_accepted(&self) {
+    pub fn record_accepted(&self) {
         self.accepted.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts and logs a rejected connection. The same error is logged as a warning at most once a minute.
-    pub fn note_refused(&self, from: SocketAddr, error: &TlsError) {
+    pub fn record_rejected(&self, from: SocketAddr, error: &TlsError) {
         self.refused.fetch_add(1, Ordering::Relaxed);
-        let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_news = said.as_ref().is_none_or(|(last, at)| last != error || at.elapsed() >= SAY_AGAIN);
+        let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let should_log = last_logged.as_ref().is_none_or(|(last, at)| last != error || at.elapsed() >= REJECTION_LOG_INTERVAL);
         // Health checks and port scans just close the connection, and are not worth a warning.
-        if *error == TlsError::HungUp || !is_news {
+        if *error == TlsError::ConnectionClosed || !should_log {
             tracing::debug!(listener = self.name(), %from, %error, "a connection was refused");
             return;
         }
-        *said = Some((error.clone(), Instant::now()));
+        *last_logged = Some((error.clone(), Instant::now()));
         tracing::warn!(listener = self.name(), %from, %error, "a connection was refused");
     }
 
     pub fn status(&self) -> TlsStatus {
         let current = self.current.load();
         TlsStatus {
-            own_expires: current.own.as_ref().map(|own| own.names.not_after),
+            certificate_expires: current.local.as_ref().map(|local| local.names.not_after),
             ca_expires: current.ca_expires,
             reloads: self.reloads.load(Ordering::Relaxed),
             failed_reloads: self.failed_reloads.load(Ordering::Relaxed),
@@ -279,86 +279,86 @@ impl Store {
     }
 
     /// Fails if the local certificate is expired or not yet valid.
-    pub fn check_own(&self) -> Result<(), TlsError> {
+    pub fn check_local_validity(&self) -> Result<(), TlsError> {
         let current = self.current.load();
-        match (&current.own, &self.files.certificate) {
-            (Some(own), Some(file)) => own.names.check_time(Holder::Own(file.clone()), SystemTime::now()),
+        match (&current.local, &self.files.certificate) {
+            (Some(local), Some(file)) => local.names.check_time(CertificateOwner::Local(file.clone()), SystemTime::now()),
             _ => Ok(()),
         }
     }
 
     /// Like `check_local_validity`, but also rejects a CA certificate, and a node certificate that fails against the
     /// node's own CAs and revocation lists.
-    pub fn check_own_among_nodes(&self) -> Result<(), TlsError> {
-        self.check_own()?;
+    pub fn check_local_certificate(&self) -> Result<(), TlsError> {
+        self.check_local_validity()?;
         let current = self.current.load();
-        if let (Some(Own { is_ca: true, .. }), Some(file)) = (&current.own, &self.files.certificate) {
-            return Err(TlsError::AuthorityAsLeaf { holder: Holder::Own(file.clone()) });
+        if let (Some(LocalCertificate { is_ca: true, .. }), Some(file)) = (&current.local, &self.files.certificate) {
+            return Err(TlsError::AuthorityAsLeaf { owner: CertificateOwner::Local(file.clone()) });
         }
-        let (Role::Listener(Audience::Nodes(me)), Some(own), Some(trust), Some(file)) =
-            (self.role, &current.own, &current.trust, &self.files.certificate)
+        let (Role::Listener(Audience::Nodes(local_node)), Some(local), Some(trust), Some(file)) =
+            (self.role, &current.local, &current.trust, &self.files.certificate)
         else {
             return Ok(());
         };
-        let passed = trust.check_own(me, &own.key.cert);
-        passed.map_err(|error| TlsError::of_tls(&error, &Holder::Own(file.clone()), self.files.ca.as_deref()))
+        let result = trust.check_local(local_node, &local.key.cert);
+        result.map_err(|error| TlsError::from_rustls(&error, &CertificateOwner::Local(file.clone()), self.files.ca.as_deref()))
     }
 
     /// Records whether `node` accepted this side's certificate in a handshake.
-    pub fn note_dialled(&self, node: NodeId, error: Option<&TlsError>) {
-        let mut refused_by = self.refused_by.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn record_handshake(&self, node: NodeId, error: Option<&TlsError>) {
+        let mut rejected_by = self.rejected_by.lock().unwrap_or_else(PoisonError::into_inner);
         match error {
-            None => drop(refused_by.remove(&node)),
-            Some(TlsError::CertificateRefused { why }) => {
-                drop(refused_by.insert(node, (why.clone(), Instant::now())))
+            None => drop(rejected_by.remove(&node)),
+            Some(TlsError::CertificateRefused { reason }) => {
+                drop(rejected_by.insert(node, (reason.clone(), Instant::now())))
             }
             Some(_) => {}
         }
     }
 
     /// Returns the reason that peers reject the local certificate, from the local check or a peer's recent alert.
-    pub fn refusal(&self) -> Option<String> {
-        self.check_own_among_nodes().err().map(|error| error.to_string()).or_else(|| {
-            let refused_by = self.refused_by.lock().unwrap_or_else(PoisonError::into_inner);
-            let recent = refused_by.iter().find(|(_, (_, at))| at.elapsed() < REFUSAL_TTL);
-            recent.map(|(node, (why, _))| format!("node {node} refused the certificate: {why}"))
+    pub fn rejection_reason(&self) -> Option<String> {
+        self.check_local_certificate().err().map(|error| error.to_string()).or_else(|| {
+            let rejected_by = self.rejected_by.lock().unwrap_or_else(PoisonError::into_inner);
+            let recent = rejected_by.iter().find(|(_, (_, at))| at.elapsed() < REJECTION_TTL);
+            recent.map(|(node, (reason, _))| format!("node {node} refused the certificate: {reason}"))
         })
     }
 
     /// Logs an error if peers would reject a listener's certificate. The files are used regardless.
-    pub fn warn_of_own(&self) {
-        if let (Role::Listener(_), Err(error)) = (self.role, self.check_own_among_nodes()) {
+    pub fn warn_if_invalid(&self) {
+        if let (Role::Listener(_), Err(error)) = (self.role, self.check_local_certificate()) {
             tracing::error!(listener = self.name(), %error, "others will refuse this node's certificate");
         }
     }
 
     fn name(&self) -> &'static str {
         match self.role {
-            Role::Listener(audience) => audience.listener(),
+            Role::Listener(audience) => audience.listener_name(),
             Role::Client => "client of others",
         }
     }
 }
 
-fn load(role: Role, files: &TlsFiles, contents: &Contents, generation: u64) -> Result<Loaded, TlsError> {
-    let own = match (&files.certificate, &files.key) {
-        (Some(certificate), Some(key)) => Some(Own::read(certificate, key, contents)?),
+fn load(role: Role, files: &TlsFiles, contents: &FileContents, generation: u64) -> Result<LoadedConfig, TlsError> {
+    let local = match (&files.certificate, &files.key) {
+        (Some(certificate), Some(key)) => Some(LocalCertificate::read(certificate, key, contents)?),
         _ => None,
     };
     let trust = match role {
-        Role::Listener(Audience::Nodes(_)) if own.is_some() && files.ca.is_none() => {
+        Role::Listener(Audience::Nodes(_)) if local.is_some() && files.ca.is_none() => {
             return Err(TlsError::NoAuthority);
         }
         Role::Listener(_) if files.ca.is_none() => None,
-        Role::Listener(_) | Role::Client => Some(Arc::new(Trust::read(files, contents, generation)?)),
+        Role::Listener(_) | Role::Client => Some(Arc::new(TrustStore::read(files, contents, generation)?)),
     };
-    if let (Role::Listener(Audience::Nodes(me)), Some(Own { names, .. })) = (role, &own)
-        && names.node() != Some(me)
+    if let (Role::Listener(Audience::Nodes(local_node)), Some(LocalCertificate { names, .. })) = (role, &local)
+        && names.node() != Some(local_node)
     {
         let file = files.certificate.clone().unwrap_or_default();
-        return Err(TlsError::NotOwn { file, name: names.to_string(), me });
+        return Err(TlsError::WrongNodeCertificate { file, name: names.to_string(), local_node });
     }
-    let key = own.as_ref().map(|own| &own.key);
+    let key = local.as_ref().map(|local| &local.key);
     let server = match (role, key) {
         (Role::Listener(audience), Some(key)) => Some(server_config(audience, key, trust.as_ref())?),
         _ => None,
@@ -374,46 +374,46 @@ fn load(role: Role, files: &TlsFiles, contents: &Contents, generation: u64) -> R
     };
     let ca_expires = match &files.ca {
         Some(file) => {
-            let all = files::certificates(file, &contents.ca)?;
-            all.iter().filter_map(|one| CertificateNames::read(one).ok()).map(|names| names.not_after).max()
+            let authorities = files::certificates(file, &contents.ca)?;
+            authorities.iter().filter_map(|authority| CertificateNames::from_der(authority).ok()).map(|names| names.not_after).max()
         }
         None => None,
     };
-    Ok(Loaded { generation, trust, server, client, own, ca_expires })
+    Ok(LoadedConfig { generation, trust, server, client, local, ca_expires })
 }
 
-impl Own {
-    fn read(certificate: &Path, key: &Path, contents: &Contents) -> Result<Self, TlsError> {
+impl LocalCertificate {
+    fn read(certificate: &Path, key: &Path, contents: &FileContents) -> Result<Self, TlsError> {
         let chain = files::certificates(certificate, &contents.certificate)?;
-        let names = CertificateNames::read(&chain[0])
-            .map_err(|why| TlsError::Malformed { file: certificate.to_owned(), why })?;
+        let names = CertificateNames::from_der(&chain[0])
+            .map_err(|reason| TlsError::Malformed { file: certificate.to_owned(), reason })?;
         let is_ca = parse_x509_certificate(&chain[0]).is_ok_and(|(_, parsed)| parsed.is_ca());
         let private = files::private_key(key, &contents.key)?;
         let pair = CertifiedKey::from_der(chain, private, &provider()).map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-                TlsError::KeyOfAnother { key: key.to_owned(), certificate: certificate.to_owned() }
+                TlsError::KeyMismatch { key: key.to_owned(), certificate: certificate.to_owned() }
             }
             rustls::Error::InvalidCertificate(_) => {
-                TlsError::of_tls(&error, &Holder::Own(certificate.to_owned()), None)
+                TlsError::from_rustls(&error, &CertificateOwner::Local(certificate.to_owned()), None)
             }
-            error => TlsError::Malformed { file: key.to_owned(), why: error.to_string() },
+            error => TlsError::Malformed { file: key.to_owned(), reason: error.to_string() },
         })?;
         Ok(Self { key: Arc::new(pair), names, is_ca })
     }
 }
 
-fn other(error: rustls::Error) -> TlsError {
+fn other_error(error: rustls::Error) -> TlsError {
     TlsError::Other(error.to_string())
 }
 
 fn server_config(
     audience: Audience,
     key: &Arc<CertifiedKey>,
-    trust: Option<&Arc<Trust>>,
+    trust: Option<&Arc<TrustStore>>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let builder = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(audience.versions())
-        .map_err(other)?;
+        .map_err(other_error)?;
     let builder = match trust {
         Some(trust) => {
             let verifier = Verifier { trust: trust.clone(), expected: Some(audience.expected()) };
@@ -427,20 +427,20 @@ fn server_config(
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     } else {
-        config.ticketer = Ticketer::new().map_err(other)?;
+        config.ticketer = Ticketer::new().map_err(other_error)?;
     }
     Ok(Arc::new(config))
 }
 
 fn client_config(
     key: Option<&Arc<CertifiedKey>>,
-    trust: &Arc<Trust>,
+    trust: &Arc<TrustStore>,
     resumption: Resumption,
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let verifier = Verifier { trust: trust.clone(), expected: None };
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(ALL_VERSIONS)
-        .map_err(other)?
+        .map_err(other_error)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match key {

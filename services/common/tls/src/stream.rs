@@ -10,13 +10,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tokio_rustls::TlsStream;
 
-use crate::error::{Holder, TlsError};
+use crate::error::{CertificateOwner, TlsError};
 use crate::read_ahead::ReadAhead;
-use crate::store::Store;
+use crate::store::CertificateStore;
 use crate::trust::PeerCertificate;
 
 /// How often the peer's certificate is verified again.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connection returned by `ServerTls::accept` and `ClientTls::connect`.
 ///
@@ -24,43 +24,43 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// [`TlsError`]. This happens within two seconds of the files changing.
 pub struct MaybeTlsStream<IO> {
     io: Inner<IO>,
-    watched: Option<Watched>,
+    watch: Option<CertificateWatch>,
 }
 
 enum Inner<IO> {
     Plain(ReadAhead<IO>),
-    Tls(Box<TlsStream<ReadAhead<IO>>>, Arc<Store>, Holder),
+    Tls(Box<TlsStream<ReadAhead<IO>>>, Arc<CertificateStore>, CertificateOwner),
 }
 
-struct Watched {
+struct CertificateWatch {
     certificate: PeerCertificate,
-    next: Pin<Box<Sleep>>,
+    next_check: Pin<Box<Sleep>>,
 }
 
 impl<IO> MaybeTlsStream<IO> {
     /// Wraps an unencrypted connection.
     pub fn plain(io: IO) -> Self {
-        Self::plain_after(ReadAhead::new(io))
+        Self::plain_buffered(ReadAhead::new(io))
     }
 
-    pub(crate) fn plain_after(io: ReadAhead<IO>) -> Self {
-        Self { io: Inner::Plain(io.direct()), watched: None }
+    pub(crate) fn plain_buffered(io: ReadAhead<IO>) -> Self {
+        Self { io: Inner::Plain(io.into_direct()), watch: None }
     }
 
     pub(crate) fn tls(
         io: TlsStream<ReadAhead<IO>>,
-        store: Arc<Store>,
-        holder: Holder,
+        store: Arc<CertificateStore>,
+        owner: CertificateOwner,
         certificate: Option<PeerCertificate>,
     ) -> Self {
-        let watched =
-            certificate.map(|certificate| Watched { certificate, next: Box::pin(sleep(LOOK_EVERY)) });
-        Self { io: Inner::Tls(Box::new(io), store, holder), watched }
+        let watch =
+            certificate.map(|certificate| CertificateWatch { certificate, next_check: Box::pin(sleep(RECHECK_INTERVAL)) });
+        Self { io: Inner::Tls(Box::new(io), store, owner), watch }
     }
 
     /// Returns the peer's certificate. `None` on a plaintext connection, or if a client presented none.
     pub fn certificate(&self) -> Option<&PeerCertificate> {
-        self.watched.as_ref().map(|watched| &watched.certificate)
+        self.watch.as_ref().map(|watch| &watch.certificate)
     }
 
     pub fn is_encrypted(&self) -> bool {
@@ -93,32 +93,32 @@ impl<IO> MaybeTlsStream<IO> {
 
     /// Verifies the peer's certificate again if a check is due.
     fn poll_trust(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        let (Inner::Tls(_, store, holder), Some(watched)) = (&self.io, &mut self.watched) else {
+        let (Inner::Tls(_, store, owner), Some(watch)) = (&self.io, &mut self.watch) else {
             return Ok(());
         };
-        while watched.next.as_mut().poll(context).is_ready() {
+        while watch.next_check.as_mut().poll(context).is_ready() {
             let current = store.current();
-            let passed = match &current.trust {
-                Some(trust) => watched.certificate.check(trust),
+            let result = match &current.trust {
+                Some(trust) => watch.certificate.check(trust),
                 None => Ok(()),
             };
-            if let Err(error) = passed {
-                let error = TlsError::of_tls(&error, holder, store.files.ca.as_deref());
-                let name = watched.certificate.names();
+            if let Err(error) = result {
+                let error = TlsError::from_rustls(&error, owner, store.files.ca.as_deref());
+                let name = watch.certificate.names();
                 tracing::info!(%name, %error, "closing a connection because its certificate is no longer valid");
                 return Err(io::Error::new(io::ErrorKind::PermissionDenied, error));
             }
-            watched.next = Box::pin(sleep(LOOK_EVERY));
+            watch.next_check = Box::pin(sleep(RECHECK_INTERVAL));
         }
         Ok(())
     }
 
     /// Replaces a rustls error with the corresponding [`TlsError`].
-    fn explain(&self, error: io::Error) -> io::Error {
+    fn translate_error(&self, error: io::Error) -> io::Error {
         match &self.io {
-            Inner::Tls(_, store, holder) if error.kind() == io::ErrorKind::InvalidData => io::Error::new(
+            Inner::Tls(_, store, owner) if error.kind() == io::ErrorKind::InvalidData => io::Error::new(
                 error.kind(),
-                TlsError::of_connection(&error, holder, store.files.ca.as_deref()),
+                TlsError::from_io(&error, owner, store.files.ca.as_deref()),
             ),
             _ => error,
         }
@@ -128,19 +128,19 @@ impl<IO> MaybeTlsStream<IO> {
 impl<IO: AsyncRead + AsyncWrite + Unpin> MaybeTlsStream<IO> {
     /// A peer that rejects the certificate sends an alert and closes. A writer sees only the close, so try to read the
     /// alert.
-    fn explain_write(&mut self, error: io::Error, context: &mut Context<'_>) -> io::Error {
+    fn translate_write_error(&mut self, error: io::Error, context: &mut Context<'_>) -> io::Error {
         if let Inner::Tls(io, ..) = &mut self.io
             && matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
         {
-            let mut unread = [0; 1];
-            let mut unread = ReadBuf::new(&mut unread);
-            if let Poll::Ready(Err(said)) = Pin::new(io).poll_read(context, &mut unread)
-                && said.kind() == io::ErrorKind::InvalidData
+            let mut scratch = [0; 1];
+            let mut scratch = ReadBuf::new(&mut scratch);
+            if let Poll::Ready(Err(alert)) = Pin::new(io).poll_read(context, &mut scratch)
+                && alert.kind() == io::ErrorKind::InvalidData
             {
-                return self.explain(said);
+                return self.translate_error(alert);
             }
         }
-        self.explain(error)
+        self.translate_error(error)
     }
 }
 
@@ -169,7 +169,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for MaybeTlsStream<IO> {
         let this = self.get_mut();
         this.poll_trust(context)?;
         let read = ready!(either!(this, stream => stream.poll_read(context, buffer)));
-        Poll::Ready(read.map_err(|error| this.explain(error)))
+        Poll::Ready(read.map_err(|error| this.translate_error(error)))
     }
 }
 
@@ -179,7 +179,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
         // Check on writes too, because a peer that stops reading is not read from either.
         this.poll_trust(context)?;
         let written = ready!(either!(this, stream => stream.poll_write(context, bytes)));
-        Poll::Ready(written.map_err(|error| this.explain_write(error, context)))
+        Poll::Ready(written.map_err(|error| this.translate_write_error(error, context)))
     }
 
     fn poll_write_vectored(
@@ -190,7 +190,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
         let this = self.get_mut();
         this.poll_trust(context)?;
         let written = ready!(either!(this, stream => stream.poll_write_vectored(context, slices)));
-        Poll::Ready(written.map_err(|error| this.explain_write(error, context)))
+        Poll::Ready(written.map_err(|error| this.translate_write_error(error, context)))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -204,7 +204,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
         let this = self.get_mut();
         this.poll_trust(context)?;
         let flushed = ready!(either!(this, stream => stream.poll_flush(context)));
-        Poll::Ready(flushed.map_err(|error| this.explain_write(error, context)))
+        Poll::Ready(flushed.map_err(|error| this.translate_write_error(error, context)))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

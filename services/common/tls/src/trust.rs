@@ -15,8 +15,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, CipherSuite, DistinguishedName, Error, RootCertStore};
 
-use crate::error::{Holder, TlsError};
-use crate::files::{self, Contents, TlsFiles};
+use crate::error::{CertificateOwner, TlsError};
+use crate::files::{self, FileContents, TlsFiles};
 use crate::names::CertificateNames;
 use crate::node_name::NodeName;
 
@@ -47,7 +47,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 
 /// The identity expected at the other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Expected {
+pub(crate) enum ExpectedPeer {
     /// An application or user: anyone except a node.
     Client,
     /// Any node of the given cluster.
@@ -58,32 +58,32 @@ pub(crate) enum Expected {
     Host(ServerName<'static>),
 }
 
-impl Expected {
-    fn holder(&self) -> Holder {
+impl ExpectedPeer {
+    fn owner(&self) -> CertificateOwner {
         match self {
-            Self::Client | Self::NodeOf(_) => Holder::Caller,
-            Self::Node(_) | Self::Host(_) => Holder::Server,
+            Self::Client | Self::NodeOf(_) => CertificateOwner::Client,
+            Self::Node(_) | Self::Host(_) => CertificateOwner::Server,
         }
     }
 }
 
 /// The trusted CAs and their revocation lists.
 #[derive(Debug)]
-pub(crate) struct Trust {
+pub(crate) struct TrustStore {
     /// Increases whenever the CAs or revocation lists change.
     pub generation: u64,
     roots: Arc<RootCertStore>,
     subjects: Vec<DistinguishedName>,
     /// Verifies a client's chain, including revocation.
-    callers: Arc<dyn ClientCertVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
     /// Verifies the chain and host name of a server.
-    hosts: Arc<WebPkiServerVerifier>,
+    server_verifier: Arc<WebPkiServerVerifier>,
     has_revocations: bool,
 }
 
-impl Trust {
+impl TrustStore {
     /// Reads the CAs and the revocation lists.
-    pub fn read(files: &TlsFiles, contents: &Contents, generation: u64) -> Result<Self, TlsError> {
+    pub fn read(files: &TlsFiles, contents: &FileContents, generation: u64) -> Result<Self, TlsError> {
         let mut roots = RootCertStore::empty();
         match &files.ca {
             Some(file) => {
@@ -101,7 +101,7 @@ impl Trust {
             None => Vec::new(),
         };
         let roots = Arc::new(roots);
-        let odd = |error: rustls::server::VerifierBuilderError| match (&files.crl, &files.ca) {
+        let builder_error = |error: rustls::server::VerifierBuilderError| match (&files.crl, &files.ca) {
             (Some(file), _) | (None, Some(file)) => malformed(file, &error),
             (None, None) => TlsError::Other(
                 "this system has no trusted CAs; install the `ca-certificates` package, or specify a CA \
@@ -110,108 +110,108 @@ impl Trust {
             ),
         };
         // During a CA rotation, one CA may have no revocation list yet. Treat it as having revoked nothing.
-        let callers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
+        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider())
             .with_crls(revocations.clone())
             .allow_unknown_revocation_status()
             .build()
-            .map_err(odd)?;
-        let hosts = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
+            .map_err(builder_error)?;
+        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider())
             .with_crls(revocations.clone())
             .allow_unknown_revocation_status()
             .build()
-            .map_err(odd)?;
+            .map_err(builder_error)?;
         Ok(Self {
             generation,
             subjects: roots.subjects(),
             roots,
-            callers,
-            hosts,
+            client_verifier,
+            server_verifier,
             has_revocations: !revocations.is_empty(),
         })
     }
 
     /// Checks that peers which trust the same CAs would accept the node's certificate, as both client and server.
-    pub fn check_own(&self, me: NodeName, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
-        let (own, between) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-        let as_others = [Expected::NodeOf(me.cluster), Expected::Node(me)];
-        as_others.iter().try_for_each(|expected| self.check(expected, own, between, UnixTime::now()))
+    pub fn check_local(&self, local_node: NodeName, chain: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let (end_entity, intermediates) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
+        let roles = [ExpectedPeer::NodeOf(local_node.cluster), ExpectedPeer::Node(local_node)];
+        roles.iter().try_for_each(|expected| self.check(expected, end_entity, intermediates, UnixTime::now()))
     }
 
     /// Checks that a server's certificate is valid and signed by a trusted CA, ignoring its names.
     pub fn check_chain(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
         let algorithms = provider().signature_verification_algorithms.all;
-        let own = ParsedCertificate::try_from(own)?;
-        rustls::client::verify_server_cert_signed_by_trust_anchor(&own, &self.roots, between, now, algorithms)
+        let end_entity = ParsedCertificate::try_from(end_entity)?;
+        rustls::client::verify_server_cert_signed_by_trust_anchor(&end_entity, &self.roots, intermediates, now, algorithms)
     }
 
     /// Checks that the presented chain is trusted and has the expected identity.
     fn check(
         &self,
-        expected: &Expected,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        expected: &ExpectedPeer,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
         match expected {
-            Expected::Client | Expected::NodeOf(_) => {
-                self.callers.verify_client_cert(own, between, now)?;
+            ExpectedPeer::Client | ExpectedPeer::NodeOf(_) => {
+                self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
             }
-            Expected::Host(name) => {
-                let verified = self.hosts.verify_server_cert(own, between, name, &[], now);
-                verified.map_err(|error| port_for_nodes(own, name).unwrap_or(error))?;
+            ExpectedPeer::Host(name) => {
+                let verified = self.server_verifier.verify_server_cert(end_entity, intermediates, name, &[], now);
+                verified.map_err(|error| peer_port_error(end_entity, name).unwrap_or(error))?;
             }
-            Expected::Node(_) => {
-                self.check_chain(own, between, now)?;
+            ExpectedPeer::Node(_) => {
+                self.check_chain(end_entity, intermediates, now)?;
                 if self.has_revocations {
                     // A node certificate is also valid for clients, and only the client verifier checks revocation
                     // without a host name.
-                    self.callers.verify_client_cert(own, between, now)?;
+                    self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
                 }
             }
         }
-        check_names(expected, own).map_err(TlsError::into_tls)
+        check_names(expected, end_entity).map_err(TlsError::into_rustls)
     }
 }
 
 /// Returns a specific error if the certificate is for a node rather than for `host`, which means that a client dialled
 /// a peer listener.
-pub(crate) fn port_for_nodes(own: &CertificateDer<'_>, host: &ServerName<'_>) -> Option<Error> {
-    let found = CertificateNames::read(own).ok()?.node()?;
-    let is_for_host = verify_server_name(&ParsedCertificate::try_from(own).ok()?, host).is_ok();
-    (!is_for_host).then(|| TlsError::PortForNodes { found }.into_tls())
+pub(crate) fn peer_port_error(end_entity: &CertificateDer<'_>, host: &ServerName<'_>) -> Option<Error> {
+    let found = CertificateNames::from_der(end_entity).ok()?.node()?;
+    let is_for_host = verify_server_name(&ParsedCertificate::try_from(end_entity).ok()?, host).is_ok();
+    (!is_for_host).then(|| TlsError::PeerPort { found }.into_rustls())
 }
 
-fn malformed(file: &Path, why: &dyn std::fmt::Display) -> TlsError {
-    TlsError::Malformed { file: file.to_owned(), why: why.to_string() }
+fn malformed(file: &Path, reason: &dyn std::fmt::Display) -> TlsError {
+    TlsError::Malformed { file: file.to_owned(), reason: reason.to_string() }
 }
 
-fn check_names(expected: &Expected, own: &CertificateDer<'_>) -> Result<(), TlsError> {
-    if matches!(expected, Expected::Host(_)) {
+fn check_names(expected: &ExpectedPeer, end_entity: &CertificateDer<'_>) -> Result<(), TlsError> {
+    if matches!(expected, ExpectedPeer::Host(_)) {
         return Ok(());
     }
-    let holder = expected.holder();
-    let names = CertificateNames::read(own).map_err(TlsError::Other)?;
+    let owner = expected.owner();
+    let names = CertificateNames::from_der(end_entity).map_err(TlsError::Other)?;
     match (expected, names.node()) {
-        (Expected::Client, Some(found)) => Err(TlsError::NodeAsClient { found }),
-        (Expected::Client, None) | (Expected::Host(_), _) => Ok(()),
-        (_, None) => Err(TlsError::NotANode { holder, name: names.to_string() }),
-        (Expected::NodeOf(cluster), Some(found)) if found.cluster != *cluster => {
-            Err(TlsError::OtherCluster { holder, found, cluster: *cluster })
+        (ExpectedPeer::Client, Some(found)) => Err(TlsError::NodeAsClient { found }),
+        (ExpectedPeer::Client, None) | (ExpectedPeer::Host(_), _) => Ok(()),
+        (_, None) => Err(TlsError::NotANode { owner, name: names.to_string() }),
+        (ExpectedPeer::NodeOf(cluster), Some(found)) if found.cluster != *cluster => {
+            Err(TlsError::OtherCluster { owner, found, cluster: *cluster })
         }
-        (Expected::Node(expected), Some(found)) if found != *expected => {
+        (ExpectedPeer::Node(expected), Some(found)) if found != *expected => {
             Err(TlsError::WrongNode { expected: *expected, found })
         }
-        (Expected::NodeOf(_) | Expected::Node(_), Some(_)) => Ok(()),
+        (ExpectedPeer::NodeOf(_) | ExpectedPeer::Node(_), Some(_)) => Ok(()),
     }
 }
 
 /// Implements the signature methods of a verifier, which are the same for all verifiers.
-macro_rules! checks_signatures {
+macro_rules! impl_signature_checks {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -238,19 +238,19 @@ macro_rules! checks_signatures {
         }
     };
 }
-pub(crate) use checks_signatures;
+pub(crate) use impl_signature_checks;
 
 /// Adapts [`TrustStore`] to the verifier traits of rustls.
 #[derive(Debug)]
 pub(crate) struct Verifier {
-    pub trust: Arc<Trust>,
+    pub trust: Arc<TrustStore>,
     /// `None` to expect the host name of the handshake.
-    pub expected: Option<Expected>,
+    pub expected: Option<ExpectedPeer>,
 }
 
 impl ClientCertVerifier for Verifier {
     fn client_auth_mandatory(&self) -> bool {
-        matches!(self.expected, Some(Expected::NodeOf(_)))
+        matches!(self.expected, Some(ExpectedPeer::NodeOf(_)))
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -259,61 +259,61 @@ impl ClientCertVerifier for Verifier {
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let expected = self.expected.as_ref().unwrap_or(&Expected::Client);
-        self.trust.check(expected, own, between, now).map(|()| ClientCertVerified::assertion())
+        let expected = self.expected.as_ref().unwrap_or(&ExpectedPeer::Client);
+        self.trust.check(expected, end_entity, intermediates, now).map(|()| ClientCertVerified::assertion())
     }
 
-    checks_signatures!();
+    impl_signature_checks!();
 }
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let host = || Expected::Host(host.to_owned());
+        let host = || ExpectedPeer::Host(host.to_owned());
         let expected = self.expected.clone().unwrap_or_else(host);
-        self.trust.check(&expected, own, between, now).map(|()| ServerCertVerified::assertion())
+        self.trust.check(&expected, end_entity, intermediates, now).map(|()| ServerCertVerified::assertion())
     }
 
-    checks_signatures!();
+    impl_signature_checks!();
 }
 
 /// A peer's certificate chain that was verified in the handshake.
 #[derive(Clone, Debug)]
-pub struct PeerCertificate(Arc<Shown>);
+pub struct PeerCertificate(Arc<VerifiedChain>);
 
 #[derive(Debug)]
-struct Shown {
+struct VerifiedChain {
     names: CertificateNames,
     chain: Vec<CertificateDer<'static>>,
-    expected: Expected,
+    expected: ExpectedPeer,
     /// The earliest expiry time in the chain.
-    until: SystemTime,
+    expires_at: SystemTime,
     /// The generation of the [`TrustStore`] that last verified the chain.
-    passed: AtomicU64,
+    verified_generation: AtomicU64,
 }
 
 impl PeerCertificate {
     /// Wraps a `chain` that `trust` has verified. `None` if the chain is empty or cannot be parsed.
-    pub(crate) fn new(chain: &[CertificateDer<'_>], expected: Expected, trust: &Trust) -> Option<Self> {
-        let all: Vec<CertificateNames> =
-            chain.iter().map(|one| CertificateNames::read(one)).collect::<Result<_, _>>().ok()?;
-        let until = all.iter().map(|names| names.not_after).min()?;
-        Some(Self(Arc::new(Shown {
-            names: all.into_iter().next()?,
-            chain: chain.iter().map(|one| one.clone().into_owned()).collect(),
+    pub(crate) fn new(chain: &[CertificateDer<'_>], expected: ExpectedPeer, trust: &TrustStore) -> Option<Self> {
+        let parsed: Vec<CertificateNames> =
+            chain.iter().map(|certificate| CertificateNames::from_der(certificate)).collect::<Result<_, _>>().ok()?;
+        let expires_at = parsed.iter().map(|names| names.not_after).min()?;
+        Some(Self(Arc::new(VerifiedChain {
+            names: parsed.into_iter().next()?,
+            chain: chain.iter().map(|certificate| certificate.clone().into_owned()).collect(),
             expected,
-            until,
-            passed: AtomicU64::new(trust.generation),
+            expires_at,
+            verified_generation: AtomicU64::new(trust.generation),
         })))
     }
 
@@ -322,27 +322,27 @@ impl PeerCertificate {
         &self.0.names
     }
 
-    pub(crate) fn holder(&self) -> Holder {
-        self.0.expected.holder()
+    pub(crate) fn owner(&self) -> CertificateOwner {
+        self.0.expected.owner()
     }
 
     /// Checks that the chain is still valid. This is cheap unless a CA or revocation list has changed, or a certificate
     /// has expired.
-    pub(crate) fn check(&self, trust: &Trust) -> Result<(), Error> {
-        let shown = &*self.0;
-        if shown.passed.load(Ordering::Relaxed) == trust.generation && SystemTime::now() < shown.until {
+    pub(crate) fn check(&self, trust: &TrustStore) -> Result<(), Error> {
+        let verified = &*self.0;
+        if verified.verified_generation.load(Ordering::Relaxed) == trust.generation && SystemTime::now() < verified.expires_at {
             return Ok(());
         }
-        self.check_in_full(trust)
+        self.check_uncached(trust)
     }
 
     /// Verifies the chain again, ignoring the cached result.
-    pub(crate) fn check_in_full(&self, trust: &Trust) -> Result<(), Error> {
-        let shown = &*self.0;
-        let (own, between) =
-            shown.chain.split_first().ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))?;
-        trust.check(&shown.expected, own, between, UnixTime::now())?;
-        shown.passed.store(trust.generation, Ordering::Relaxed);
+    pub(crate) fn check_uncached(&self, trust: &TrustStore) -> Result<(), Error> {
+        let verified = &*self.0;
+        let (end_entity, intermediates) =
+            verified.chain.split_first().ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))?;
+        trust.check(&verified.expected, end_entity, intermediates, UnixTime::now())?;
+        verified.verified_generation.store(trust.generation, Ordering::Relaxed);
         Ok(())
     }
 }

@@ -22,8 +22,8 @@ pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn now(&self) -> Timestamp {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Timestamp(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
     }
 }
 
@@ -31,20 +31,20 @@ impl Clock for SystemClock {
 /// clock adjustments do not affect it.
 #[derive(Clone, Copy, Debug)]
 pub struct SteadyClock {
-    began: Timestamp,
-    at: Instant,
+    start_time: Timestamp,
+    start_instant: Instant,
 }
 
 impl Default for SteadyClock {
     fn default() -> Self {
-        Self { began: SystemClock.now(), at: Instant::now() }
+        Self { start_time: SystemClock.now(), start_instant: Instant::now() }
     }
 }
 
 impl Clock for SteadyClock {
     fn now(&self) -> Timestamp {
-        let passed = u64::try_from(self.at.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Timestamp(self.began.0.saturating_add(passed))
+        let elapsed_ms = u64::try_from(self.start_instant.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Timestamp(self.start_time.0.saturating_add(elapsed_ms))
     }
 }
 

@@ -43,9 +43,9 @@ pub enum CursorError {
 }
 
 const VERSION: u8 = 1;
-const HEAD: usize = 13;
-const ENTRY: usize = 16;
-const SUM: usize = 8;
+const HEADER_BYTES: usize = 13;
+const ENTRY_BYTES: usize = 16;
+const CHECKSUM_BYTES: usize = 8;
 
 impl Cursor {
     /// Returns a cursor at the start of a stream.
@@ -70,8 +70,8 @@ impl Cursor {
 
     /// Sets the next offset of a lane, unless that would move it backwards.
     pub fn advance(&mut self, origin: Origin, partition: Partition, next: Offset) {
-        let known = self.next.entry((origin, partition)).or_default();
-        *known = next.max(*known);
+        let current = self.next.entry((origin, partition)).or_default();
+        *current = next.max(*current);
     }
 
     /// Returns the cursor's lanes and their next offsets, sorted by origin and partition.
@@ -88,7 +88,7 @@ impl Cursor {
 
     /// Encodes the cursor as opaque bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HEAD + ENTRY * self.next.len() + SUM);
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + ENTRY_BYTES * self.next.len() + CHECKSUM_BYTES);
         bytes.push(VERSION);
         bytes.extend_from_slice(&self.stream.0.to_le_bytes());
         bytes.extend_from_slice(&(self.next.len() as u32).to_le_bytes());
@@ -97,8 +97,8 @@ impl Cursor {
             bytes.extend_from_slice(&partition.0.to_le_bytes());
             bytes.extend_from_slice(&next.0.to_le_bytes());
         }
-        let sum = xxhash_rust::xxh64::xxh64(&bytes, 0);
-        bytes.extend_from_slice(&sum.to_le_bytes());
+        let checksum = xxhash_rust::xxh64::xxh64(&bytes, 0);
+        bytes.extend_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
@@ -109,27 +109,27 @@ impl Cursor {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, CursorError> {
         match bytes.first() {
             Some(&VERSION) => {}
-            Some(&version) if version > VERSION && bytes.len() >= HEAD => {
+            Some(&version) if version > VERSION && bytes.len() >= HEADER_BYTES => {
                 return Err(CursorError::Version(version));
             }
             _ => return Err(CursorError::Malformed),
         }
-        if bytes.len() < HEAD + SUM {
+        if bytes.len() < HEADER_BYTES + CHECKSUM_BYTES {
             return Err(CursorError::Malformed);
         }
-        let (body, sum) = bytes.split_at(bytes.len() - SUM);
-        if xxhash_rust::xxh64::xxh64(body, 0).to_le_bytes() != sum {
+        let (body, checksum) = bytes.split_at(bytes.len() - CHECKSUM_BYTES);
+        if xxhash_rust::xxh64::xxh64(body, 0).to_le_bytes() != checksum {
             return Err(CursorError::Malformed);
         }
         let count = u32_at(body, 9) as usize;
         if count > CURSOR_LANES {
             return Err(CursorError::TooManyLanes(count));
         }
-        if body.len() != HEAD + count * ENTRY {
+        if body.len() != HEADER_BYTES + count * ENTRY_BYTES {
             return Err(CursorError::Malformed);
         }
-        let next: BTreeMap<_, _> = body[HEAD..]
-            .chunks_exact(ENTRY)
+        let next: BTreeMap<_, _> = body[HEADER_BYTES..]
+            .chunks_exact(ENTRY_BYTES)
             .map(|e| ((Origin::from_u32(u32_at(e, 0)), Partition(u32_at(e, 4))), Offset(u64_at(e, 8))))
             .collect();
         if next.len() != count {
@@ -139,12 +139,12 @@ impl Cursor {
     }
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
+fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from(u32_at(bytes, at)) | u64::from(u32_at(bytes, at + 4)) << 32
+fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from(u32_at(bytes, offset)) | u64::from(u32_at(bytes, offset + 4)) << 32
 }
 
 impl fmt::Display for Cursor {
@@ -176,43 +176,43 @@ mod tests {
     }
 
     #[test]
-    fn comes_back_as_it_was() {
+    fn encoding_round_trips() {
         let cursor = sample();
         assert_eq!(Cursor::from_bytes(&cursor.to_bytes()), Ok(cursor.clone()));
         assert_eq!(cursor.to_string().parse(), Ok(cursor));
     }
 
     #[test]
-    fn a_cursor_has_reached_another_once_it_has_in_every_lane() {
-        let (goal, mut cursor) = (sample(), Cursor::start(StreamId(7)));
-        assert!(!cursor.has_reached(&goal));
+    fn has_reached_requires_every_lane() {
+        let (target, mut cursor) = (sample(), Cursor::start(StreamId(7)));
+        assert!(!cursor.has_reached(&target));
         cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(43));
         cursor.set(Origin::first(RegionId(1)), Partition(9), Offset(1));
-        assert!(!cursor.has_reached(&goal), "one lane of two");
+        assert!(!cursor.has_reached(&target), "one lane of two");
         cursor.set(Origin::first(RegionId(2)), Partition(3), Offset(u64::MAX >> 1));
-        assert!(cursor.has_reached(&goal));
-        assert!(!goal.has_reached(&cursor), "it is further");
+        assert!(cursor.has_reached(&target));
+        assert!(!target.has_reached(&cursor), "it is further");
         assert!(!Cursor::start(StreamId(8)).has_reached(&Cursor::start(StreamId(7))), "another stream");
         assert!(Cursor::start(StreamId(7)).has_reached(&Cursor::start(StreamId(7))));
     }
 
     #[test]
-    fn any_cut_or_flipped_byte_is_refused() {
+    fn rejects_truncation_and_bit_flips() {
         let bytes = sample().to_bytes();
         for len in 0..bytes.len() {
             assert!(Cursor::from_bytes(&bytes[..len]).is_err());
         }
         for i in 0..bytes.len() {
             for bit in 0..8 {
-                let mut bad = bytes.clone();
-                bad[i] ^= 1 << bit;
-                assert!(Cursor::from_bytes(&bad).is_err(), "byte {i} bit {bit}");
+                let mut corrupt = bytes.clone();
+                corrupt[i] ^= 1 << bit;
+                assert!(Cursor::from_bytes(&corrupt).is_err(), "byte {i} bit {bit}");
             }
         }
     }
 
     #[test]
-    fn a_newer_version_says_so() {
+    fn reports_newer_version() {
         let mut bytes = sample().to_bytes();
         bytes[0] = 2;
         assert_eq!(Cursor::from_bytes(&bytes), Err(CursorError::Version(2)));

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rises_when_the_clock_stands_or_jumps_back() {
+    fn increases_when_clock_stalls_or_goes_back() {
         let first = Hlc::ZERO.tick(Timestamp(1_000));
         let second = first.tick(Timestamp(1_000));
         let third = second.tick(Timestamp(10));

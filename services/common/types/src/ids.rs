@@ -193,8 +193,8 @@ impl Origin {
     /// ranges overlap only if a shard has more than four million elections; epochs then continue as if the region had
     /// not been restored.
     pub const fn epochs_after(self) -> LeaderEpoch {
-        let earlier = self.incarnation.0.saturating_sub(1);
-        LeaderEpoch((if earlier > 255 { 255 } else { earlier as u32 }) << 22)
+        let earlier_incarnations = self.incarnation.0.saturating_sub(1);
+        LeaderEpoch((if earlier_incarnations > 255 { 255 } else { earlier_incarnations as u32 }) << 22)
     }
 
     /// Returns whether this origin is an earlier incarnation than the region's current origin, `now`.

@@ -28,7 +28,7 @@ pub enum NameError {
     #[error(
         "{kind} name {name:?} contains the invalid character {character:?}; allowed characters are a-z \
          A-Z 0-9 . _ -{}",
-        tenant_apart(kind, name)
+        tenant_hint(kind, name)
     )]
     Character {
         /// The kind of name, such as `stream` or `tenant`.
@@ -49,7 +49,7 @@ pub enum NameError {
 }
 
 /// Returns a hint for users who write a stream as `tenant/stream`, as in grants. Empty for other names.
-fn tenant_apart(kind: &str, name: &str) -> String {
+fn tenant_hint(kind: &str, name: &str) -> String {
     match name.split_once('/') {
         Some((tenant, stream)) if kind == "stream" && !tenant.is_empty() && !stream.contains('/') => {
             format!("; for stream {stream} in tenant {tenant}, pass the tenant separately: --tenant {tenant}")
@@ -58,7 +58,7 @@ fn tenant_apart(kind: &str, name: &str) -> String {
     }
 }
 
-fn check(kind: &'static str, name: &str) -> Result<(), NameError> {
+fn validate(kind: &'static str, name: &str) -> Result<(), NameError> {
     if name.is_empty() {
         return Err(NameError::Empty { kind });
     }
@@ -91,7 +91,7 @@ macro_rules! name {
             /// [`NameError`] if the name is invalid.
             pub fn new(name: impl Into<String>) -> Result<Self, NameError> {
                 let name = name.into();
-                check($kind, &name)?;
+                validate($kind, &name)?;
                 Ok(Self(name))
             }
 
@@ -173,14 +173,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn takes_what_kafka_takes() {
-        for good in ["orders", "Orders.v2", "_internal", "a-b_c.d", "0"] {
-            assert!(StreamName::new(good).is_ok(), "{good}");
+    fn accepts_valid_kafka_names() {
+        for name in ["orders", "Orders.v2", "_internal", "a-b_c.d", "0"] {
+            assert!(StreamName::new(name).is_ok(), "{name}");
         }
     }
 
     #[test]
-    fn refuses_with_the_reason() {
+    fn rejects_invalid_names_with_reason() {
         assert_eq!(StreamName::new(""), Err(NameError::Empty { kind: "stream" }));
         assert!(matches!(StreamName::new("a/b"), Err(NameError::Character { character: '/', .. })));
         assert!(StreamName::new("shop/orders").unwrap_err().to_string().ends_with("--tenant shop"));

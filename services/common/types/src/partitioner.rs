@@ -39,7 +39,7 @@ mod tests {
 
     /// The vectors come from Kafka's `UtilsTest`.
     #[test]
-    fn kafkas_vectors() {
+    fn matches_kafka_test_vectors() {
         let vectors: [(&[u8], i32); 6] = [
             (b"21", -973_932_308),
             (b"foobar", -790_332_482),

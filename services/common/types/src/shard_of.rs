@@ -34,19 +34,19 @@ mod tests {
 
     #[test]
     fn golden_vectors() {
-        let got: Vec<u16> = [(1, 0), (1, 1), (1, 2), (1, 3), (2, 0), (u64::MAX, 1023)]
+        let shards: Vec<u16> = [(1, 0), (1, 1), (1, 2), (1, 3), (2, 0), (u64::MAX, 1023)]
             .into_iter()
             .map(|(stream, partition)| shard_of(StreamId(stream), Partition(partition), 16).0)
             .collect();
-        assert_eq!(got, GOLDEN);
+        assert_eq!(shards, GOLDEN);
     }
 
     #[test]
     fn golden_vectors_of_groups() {
-        let got =
+        let shards =
             [(1, "billing"), (1, "search"), (2, "billing"), (1, "a-name-that-takes-more-than-a-stripe")]
                 .map(|(tenant, group)| shard_of_group(TenantId(tenant), group, 16).0);
-        assert_eq!(got, [6, 3, 5, 5]);
+        assert_eq!(shards, [6, 3, 5, 5]);
     }
 
     const GOLDEN: [u16; 6] = [6, 6, 7, 2, 12, 15];

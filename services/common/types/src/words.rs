@@ -6,20 +6,20 @@ use std::str::FromStr;
 use crate::{Incarnation, Origin, RegionId, ShardId, ShardNo};
 
 /// Formats a count with its noun, such as `1 replica` or `3 replicas`.
-pub fn counted(number: impl TryInto<u64>, thing: &str) -> String {
+pub fn counted(number: impl TryInto<u64>, noun: &str) -> String {
     let number = number.try_into().unwrap_or(u64::MAX);
-    format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Formats a count as a clause, such as `there is 1 node` or `there are 2 nodes`.
-pub fn there_are(number: impl TryInto<u64> + Copy, thing: &str) -> String {
+pub fn there_are(number: impl TryInto<u64> + Copy, noun: &str) -> String {
     let is_one = number.try_into().is_ok_and(|number| number == 1);
-    format!("there {} {}", if is_one { "is" } else { "are" }, counted(number, thing))
+    format!("there {} {}", if is_one { "is" } else { "are" }, counted(number, noun))
 }
 
 /// Joins items with commas, as in `1, 2, 3`.
-pub fn listed<T: fmt::Display>(all: impl IntoIterator<Item = T>) -> String {
-    all.into_iter().map(|one| one.to_string()).collect::<Vec<_>>().join(", ")
+pub fn listed<T: fmt::Display>(items: impl IntoIterator<Item = T>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// An error parsing the numeric form of an origin (`r1.1`) or shard (`r1.1/0`).
@@ -28,8 +28,8 @@ pub fn listed<T: fmt::Display>(all: impl IntoIterator<Item = T>) -> String {
 pub struct NumbersError(String);
 
 /// Returns an origin's display name: `us` for the region's `current` incarnation, or `us@1` for an earlier one.
-pub fn writer_name<N: PartialEq + fmt::Display>(region: &str, incarnation: N, now: N) -> String {
-    if incarnation == now { region.to_owned() } else { format!("{region}@{incarnation}") }
+pub fn writer_name<N: PartialEq + fmt::Display>(region: &str, incarnation: N, current: N) -> String {
+    if incarnation == current { region.to_owned() } else { format!("{region}@{incarnation}") }
 }
 
 impl FromStr for Origin {
@@ -64,20 +64,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_is_no_plural() {
-        let all = [0, 1, 2].map(|number: usize| counted(number, "node"));
-        assert_eq!(all, ["0 nodes", "1 node", "2 nodes"]);
-        assert_eq!([1, 2].map(|one: u32| there_are(one, "node")), ["there is 1 node", "there are 2 nodes"]);
+    fn pluralises_except_for_one() {
+        let items = [0, 1, 2].map(|number: usize| counted(number, "node"));
+        assert_eq!(items, ["0 nodes", "1 node", "2 nodes"]);
+        assert_eq!([1, 2].map(|item: u32| there_are(item, "node")), ["there is 1 node", "there are 2 nodes"]);
     }
 
     #[test]
-    fn a_writer_that_is_over_is_told_from_the_one_that_writes() {
-        assert_eq!([1, 2].map(|one| writer_name("us", Incarnation(one), Incarnation(2))), ["us@1", "us"]);
+    fn past_incarnation_name_has_suffix() {
+        assert_eq!([1, 2].map(|item| writer_name("us", Incarnation(item), Incarnation(2))), ["us@1", "us"]);
         assert_eq!(writer_name("us", 1, 3), "us@1");
     }
 
     #[test]
-    fn numbers_are_read_as_they_are_written() {
+    fn ids_round_trip_through_text() {
         let shard =
             ShardId { origin: Origin { region: RegionId(12), incarnation: Incarnation(3) }, no: ShardNo(15) };
         assert_eq!(shard.to_string(), "r12.3/15");
@@ -85,11 +85,11 @@ mod tests {
             (shard.to_string().parse(), shard.origin.to_string().parse()),
             (Ok(shard), Ok(shard.origin))
         );
-        for bad in ["", "r", "r1", "r1.", "r1.1.1", "us.1", "r+1.1", "r01.1", "r1.70000", "1.1", "r1.1/0"] {
-            assert!(bad.parse::<Origin>().is_err(), "{bad:?}");
+        for invalid in ["", "r", "r1", "r1.", "r1.1.1", "us.1", "r+1.1", "r01.1", "r1.70000", "1.1", "r1.1/0"] {
+            assert!(invalid.parse::<Origin>().is_err(), "{invalid:?}");
         }
-        for bad in ["us/3", "r1.1/", "r1.1/70000", "r1.1"] {
-            assert!(bad.parse::<ShardId>().is_err(), "{bad:?}");
+        for invalid in ["us/3", "r1.1/", "r1.1/70000", "r1.1"] {
+            assert!(invalid.parse::<ShardId>().is_err(), "{invalid:?}");
         }
     }
 }

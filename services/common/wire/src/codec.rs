@@ -19,24 +19,24 @@ use crate::v1::{LinkResponse, PublishRequest, Word};
 use crate::{ApiError, Reason};
 
 /// Maximum number of events in a Publish request.
-pub const PUBLISH_EVENTS: usize = 10_000;
+pub const MAX_PUBLISH_EVENTS: usize = 10_000;
 /// Maximum total number of event headers in a Publish request.
-pub const PUBLISH_HEADERS: usize = 100_000;
+pub const MAX_PUBLISH_HEADERS: usize = 100_000;
 
 /// Size of a gRPC message prefix: a flag byte and a four-byte length.
-pub const GRPC_PREFIX: usize = 5;
+pub const GRPC_PREFIX_BYTES: usize = 5;
 
 /// Largest HTTP/2 frame that nodes and clients accept from a node. A batch or log chunk is then written in one system
 /// call, whereas the default of 16 KiB needs many.
-pub const HTTP_FRAME: u32 = 256 * 1024;
+pub const MAX_HTTP_FRAME_BYTES: u32 = 256 * 1024;
 
 /// Codec buffer size for streams of log chunks. Only nodes open such streams, so there are few of them.
-const CHUNK_BUFFER: usize = 128 * 1024;
+const CHUNK_BUFFER_BYTES: usize = 128 * 1024;
 
 /// Field number of `PublishRequest.events`.
-const EVENTS: u32 = 2;
+const EVENTS_TAG: u32 = 2;
 /// Field number of `Event.headers`.
-const HEADERS: u32 = 3;
+const HEADERS_TAG: u32 = 3;
 
 /// The codec that all services use.
 #[derive(Clone, Debug)]
@@ -59,17 +59,17 @@ where
     type Decoder = BoundedDecoder<U>;
 
     fn encoder(&mut self) -> ProstEncoder<T> {
-        ProstCodec::<T, U>::raw_encoder(buffers_of::<T>())
+        ProstCodec::<T, U>::raw_encoder(buffer_settings::<T>())
     }
 
     fn decoder(&mut self) -> BoundedDecoder<U> {
-        BoundedDecoder(ProstCodec::<T, U>::raw_decoder(buffers_of::<U>()))
+        BoundedDecoder(ProstCodec::<T, U>::raw_decoder(buffer_settings::<U>()))
     }
 }
 
-fn buffers_of<M: 'static>() -> BufferSettings {
+fn buffer_settings<M: 'static>() -> BufferSettings {
     let is_chunk = [TypeId::of::<LinkResponse>(), TypeId::of::<Word>()].contains(&TypeId::of::<M>());
-    if is_chunk { BufferSettings::new(CHUNK_BUFFER, CHUNK_BUFFER) } else { BufferSettings::default() }
+    if is_chunk { BufferSettings::new(CHUNK_BUFFER_BYTES, CHUNK_BUFFER_BYTES) } else { BufferSettings::default() }
 }
 
 /// A decoder that checks the limits of a Publish request before decoding it.
@@ -101,7 +101,7 @@ pub fn decode<T: Message + Default>(message: Bytes) -> Result<T, ApiError> {
 
 /// Encodes a message with its gRPC prefix into an exactly sized buffer.
 pub fn framed(message: &impl Message) -> Bytes {
-    let mut bytes = Vec::with_capacity(GRPC_PREFIX + message.encoded_len());
+    let mut bytes = Vec::with_capacity(GRPC_PREFIX_BYTES + message.encoded_len());
     frame_into(message, &mut bytes);
     bytes.into()
 }
@@ -109,26 +109,26 @@ pub fn framed(message: &impl Message) -> Bytes {
 /// Appends a message with its gRPC prefix to `bytes`.
 pub fn frame_into(message: &impl Message, bytes: &mut Vec<u8>) {
     let prefix = bytes.len();
-    bytes.put_bytes(0, GRPC_PREFIX);
+    bytes.put_bytes(0, GRPC_PREFIX_BYTES);
     // Encoding cannot fail, because a `Vec` grows as needed.
     let _ = message.encode(bytes);
-    let len = bytes.len() - prefix - GRPC_PREFIX;
-    bytes[prefix + 1..prefix + GRPC_PREFIX]
+    let len = bytes.len() - prefix - GRPC_PREFIX_BYTES;
+    bytes[prefix + 1..prefix + GRPC_PREFIX_BYTES]
         .copy_from_slice(&u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes());
 }
 
 /// Encodes a gRPC frame up to the payload of a final `bytes` field with this `tag` and `len`. The caller sends the
 /// payload next, without copying it. `message` must leave that field empty.
-pub fn framed_before(message: &impl Message, tag: u32, len: usize) -> Bytes {
+pub fn frame_head(message: &impl Message, tag: u32, len: usize) -> Bytes {
     // A tag takes at most 5 bytes, and a length at most 10.
-    let field = 5 + 10;
-    let mut bytes = Vec::with_capacity(GRPC_PREFIX + message.encoded_len() + field);
-    bytes.put_bytes(0, GRPC_PREFIX);
+    let max_field_header = 5 + 10;
+    let mut bytes = Vec::with_capacity(GRPC_PREFIX_BYTES + message.encoded_len() + max_field_header);
+    bytes.put_bytes(0, GRPC_PREFIX_BYTES);
     let _ = message.encode(&mut bytes);
     encode_key(tag, WireType::LengthDelimited, &mut bytes);
     encode_varint(len as u64, &mut bytes);
-    let whole = u32::try_from(bytes.len() - GRPC_PREFIX + len).unwrap_or(u32::MAX);
-    bytes[1..GRPC_PREFIX].copy_from_slice(&whole.to_be_bytes());
+    let total_len = u32::try_from(bytes.len() - GRPC_PREFIX_BYTES + len).unwrap_or(u32::MAX);
+    bytes[1..GRPC_PREFIX_BYTES].copy_from_slice(&total_len.to_be_bytes());
     bytes.into()
 }
 
@@ -146,35 +146,35 @@ pub struct PublishCounts {
 /// INVALID_ARGUMENT if either count exceeds its limit.
 pub fn count_publish(message: &[u8]) -> Result<PublishCounts, ApiError> {
     let (mut events, mut headers) = (0, 0);
-    let walked = each_part(message, EVENTS, |event| {
+    let outcome = for_each_field(message, EVENTS_TAG, |event| {
         events += 1;
-        let inner = each_part(event, HEADERS, |_| {
+        let headers_outcome = for_each_field(event, HEADERS_TAG, |_| {
             headers += 1;
-            headers <= PUBLISH_HEADERS
+            headers <= MAX_PUBLISH_HEADERS
         });
-        inner.is_none_or(|whole| whole) && events <= PUBLISH_EVENTS
+        headers_outcome.is_none_or(|completed| completed) && events <= MAX_PUBLISH_EVENTS
     });
-    if walked != Some(false) {
+    if outcome != Some(false) {
         return Ok(PublishCounts { events, headers });
     }
-    let (what, limit) = if events > PUBLISH_EVENTS {
-        ("events", PUBLISH_EVENTS)
+    let (kind, limit) = if events > MAX_PUBLISH_EVENTS {
+        ("events", MAX_PUBLISH_EVENTS)
     } else {
-        ("headers in total", PUBLISH_HEADERS)
+        ("headers in total", MAX_PUBLISH_HEADERS)
     };
-    let message = format!("a publish request can contain at most {limit} {what}: split it, or send batches");
+    let message = format!("a publish request can contain at most {limit} {kind}: split it, or send batches");
     Err(ApiError::new(Reason::InvalidArgument, message).with("limit", limit))
 }
 
 /// Calls `visit` for each length-delimited field with `target_tag`. Returns `Some(false)` if `visit` stopped the
 /// iteration, or `None` if the protobuf is invalid.
-fn each_part(mut message: &[u8], wanted: u32, mut take: impl FnMut(&[u8]) -> bool) -> Option<bool> {
+fn for_each_field(mut message: &[u8], target_tag: u32, mut visit: impl FnMut(&[u8]) -> bool) -> Option<bool> {
     while message.has_remaining() {
         let (tag, wire_type) = decode_key(&mut message).ok()?;
-        if tag == wanted && wire_type == WireType::LengthDelimited {
+        if tag == target_tag && wire_type == WireType::LengthDelimited {
             let len = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
-            let part = message.get(..len)?;
-            if !take(part) {
+            let value = message.get(..len)?;
+            if !visit(value) {
                 return Some(false);
             }
             message.advance(len);
@@ -198,13 +198,13 @@ mod tests {
     }
 
     #[test]
-    fn a_publish_is_counted_before_it_is_decoded() {
-        for (events, headers) in [(0, 0), (1, 1), (PUBLISH_EVENTS, 10), (100, PUBLISH_HEADERS / 100)] {
+    fn counts_publish_and_enforces_limits() {
+        for (events, headers) in [(0, 0), (1, 1), (MAX_PUBLISH_EVENTS, 10), (100, MAX_PUBLISH_HEADERS / 100)] {
             let counts = PublishCounts { events, headers: events * headers };
             assert_eq!(count_publish(&publish(events, headers)), Ok(counts), "{events} × {headers}");
         }
         for (events, headers) in
-            [(PUBLISH_EVENTS + 1, 0), (1, PUBLISH_HEADERS + 1), (101, PUBLISH_HEADERS / 100)]
+            [(MAX_PUBLISH_EVENTS + 1, 0), (1, MAX_PUBLISH_HEADERS + 1), (101, MAX_PUBLISH_HEADERS / 100)]
         {
             let error = count_publish(&publish(events, headers)).unwrap_err();
             assert_eq!(error.reason, Reason::InvalidArgument, "{events} × {headers}");
@@ -212,31 +212,31 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_protobuf_is_left_to_the_decoder() {
-        let good = publish(3, 2);
-        for len in 0..good.len() {
-            assert!(count_publish(&good[..len]).is_ok());
+    fn leaves_invalid_protobuf_to_decoder() {
+        let valid = publish(3, 2);
+        for len in 0..valid.len() {
+            assert!(count_publish(&valid[..len]).is_ok());
         }
         assert!(count_publish(&[0xff; 64]).is_ok());
         assert!(decode::<PublishRequest>(vec![0xff; 64].into()).is_err());
         // One length exceeds the buffer, and the other exceeds the address space.
         assert!(count_publish(&[0x12, 0x7f, 0]).is_ok());
-        let beyond = [0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-        assert!(count_publish(&beyond).is_ok());
+        let huge_length = [0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
+        assert!(count_publish(&huge_length).is_ok());
     }
 
     #[test]
-    fn a_framed_message_is_behind_its_length_and_comes_back() {
+    fn framed_message_round_trips() {
         for message in [PublishRequest::default(), PublishRequest { deadline_ms: 7, ..Default::default() }] {
             let framed = framed(&message);
-            let len = u32::try_from(framed.len() - GRPC_PREFIX).unwrap();
-            assert_eq!((framed[0], &framed[1..GRPC_PREFIX]), (0, &len.to_be_bytes()[..]));
-            assert_eq!(decode::<PublishRequest>(framed.slice(GRPC_PREFIX..)), Ok(message));
+            let len = u32::try_from(framed.len() - GRPC_PREFIX_BYTES).unwrap();
+            assert_eq!((framed[0], &framed[1..GRPC_PREFIX_BYTES]), (0, &len.to_be_bytes()[..]));
+            assert_eq!(decode::<PublishRequest>(framed.slice(GRPC_PREFIX_BYTES..)), Ok(message));
         }
     }
 
     #[test]
-    fn a_message_before_its_last_field_is_whole_once_that_follows() {
+    fn frame_head_plus_payload_decodes() {
         let mut request = v1::PublishBatchesRequest {
             request_id: 7,
             stream: Some(v1::StreamRef { tenant: "default".into(), stream: "s".into() }),
@@ -247,12 +247,12 @@ mod tests {
         for len in [0, 1, 127, 128, 70_000] {
             let batch = Bytes::from(vec![len as u8; len]);
             request.batch = Bytes::new();
-            let sent = [framed_before(&request, 4, len), batch.clone()].concat();
-            let whole = u32::try_from(sent.len() - GRPC_PREFIX).unwrap();
-            assert_eq!((sent[0], &sent[1..GRPC_PREFIX]), (0, &whole.to_be_bytes()[..]));
+            let sent = [frame_head(&request, 4, len), batch.clone()].concat();
+            let total_len = u32::try_from(sent.len() - GRPC_PREFIX_BYTES).unwrap();
+            assert_eq!((sent[0], &sent[1..GRPC_PREFIX_BYTES]), (0, &total_len.to_be_bytes()[..]));
             request.batch = batch;
-            let came = decode::<v1::PublishBatchesRequest>(Bytes::from(sent).slice(GRPC_PREFIX..));
-            assert_eq!(came.as_ref(), Ok(&request), "{len}");
+            let decoded = decode::<v1::PublishBatchesRequest>(Bytes::from(sent).slice(GRPC_PREFIX_BYTES..));
+            assert_eq!(decoded.as_ref(), Ok(&request), "{len}");
         }
     }
 }

@@ -12,7 +12,7 @@ pub struct ConnectedNode(pub Option<NodeId>);
 
 impl ConnectedNode {
     /// Returns the node at the other end of a request's connection.
-    pub fn of(extensions: &Extensions) -> Option<NodeId> {
+    pub fn from_extensions(extensions: &Extensions) -> Option<NodeId> {
         extensions.get::<Self>().and_then(|connected| connected.0)
     }
 
@@ -20,11 +20,11 @@ impl ConnectedNode {
     ///
     /// # Errors
     /// PEER_REFUSED if the certificate belongs to another node.
-    pub fn check(extensions: &Extensions, says: NodeId) -> Result<(), ApiError> {
-        match Self::of(extensions) {
-            Some(node) if node != says => {
+    pub fn check(extensions: &Extensions, claimed: NodeId) -> Result<(), ApiError> {
+        match Self::from_extensions(extensions) {
+            Some(node) if node != claimed => {
                 let message = format!(
-                    "node {says} presented the certificate of node {node}; on node {says}, set \
+                    "node {claimed} presented the certificate of node {node}; on node {claimed}, set \
                      `tls.peer_cert` in node.toml to the correct certificate"
                 );
                 Err(ApiError::new(Reason::PeerRefused, message))
@@ -39,15 +39,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_greeting_is_to_come_from_the_node_that_the_certificate_names() {
+    fn claimed_node_must_match_certificate() {
         let mut extensions = Extensions::new();
         assert_eq!(ConnectedNode::check(&extensions, NodeId(3)), Ok(()));
         extensions.insert(ConnectedNode(None));
         assert_eq!(ConnectedNode::check(&extensions, NodeId(3)), Ok(()), "a plain connection names nobody");
         extensions.insert(ConnectedNode(Some(NodeId(3))));
         assert_eq!(ConnectedNode::check(&extensions, NodeId(3)), Ok(()));
-        let refused = ConnectedNode::check(&extensions, NodeId(4)).unwrap_err();
-        assert_eq!(refused.reason, Reason::PeerRefused);
-        assert!(refused.message.contains("node 4 presented the certificate of node 3"), "{refused}");
+        let error = ConnectedNode::check(&extensions, NodeId(4)).unwrap_err();
+        assert_eq!(error.reason, Reason::PeerRefused);
+        assert!(error.message.contains("node 4 presented the certificate of node 3"), "{error}");
     }
 }

@@ -26,14 +26,14 @@ pub enum WireError {
 ///
 /// # Errors
 /// [`WireError`] if it is missing or out of range.
-pub fn origin(message: Option<&v1::Origin>) -> Result<Origin, WireError> {
+pub fn parse_origin(message: Option<&v1::Origin>) -> Result<Origin, WireError> {
     let origin = message.ok_or(WireError::Missing("origin"))?;
-    let range = |field, value: u32| {
+    let to_u16 = |field, value: u32| {
         u16::try_from(value).map_err(|_| WireError::Range { field, value: u64::from(value) })
     };
     Ok(Origin {
-        region: RegionId(range("origin.region", origin.region)?),
-        incarnation: Incarnation(range("origin.incarnation", origin.incarnation)?),
+        region: RegionId(to_u16("origin.region", origin.region)?),
+        incarnation: Incarnation(to_u16("origin.incarnation", origin.incarnation)?),
     })
 }
 
@@ -64,7 +64,7 @@ impl TryFrom<&v1::Lane> for Lane {
         Ok(Self {
             stream: StreamId(lane.stream_id),
             partition: Partition(lane.partition),
-            origin: origin(lane.origin.as_ref())?,
+            origin: parse_origin(lane.origin.as_ref())?,
         })
     }
 }
@@ -79,8 +79,8 @@ impl TryFrom<&v1::ShardRef> for ShardId {
     type Error = WireError;
 
     fn try_from(shard: &v1::ShardRef) -> Result<Self, WireError> {
-        let no = u16::try_from(shard.number)
+        let number = u16::try_from(shard.number)
             .map_err(|_| WireError::Range { field: "shard.number", value: u64::from(shard.number) })?;
-        Ok(Self { origin: origin(shard.origin.as_ref())?, no: ShardNo(no) })
+        Ok(Self { origin: parse_origin(shard.origin.as_ref())?, no: ShardNo(number) })
     }
 }

@@ -4,23 +4,23 @@
 ///
 /// # Errors
 /// A message that states the problem and the expected form.
-pub fn endpoint(url: &str) -> Result<String, String> {
-    let form =
-        |what: &str| format!("{url:?} {what}; expected http://host:port, or https://host:port for TLS");
-    let uri: http::Uri = url.parse().map_err(|_| form("is not a valid URL"))?;
+pub fn endpoint_host(url: &str) -> Result<String, String> {
+    let invalid =
+        |problem: &str| format!("{url:?} {problem}; expected http://host:port, or https://host:port for TLS");
+    let uri: http::Uri = url.parse().map_err(|_| invalid("is not a valid URL"))?;
     if !matches!(uri.scheme_str(), Some("http" | "https")) {
-        return Err(form("does not start with http:// or https://"));
+        return Err(invalid("does not start with http:// or https://"));
     }
     if uri.port_u16().is_none_or(|port| port == 0) {
-        return Err(form("has no port"));
+        return Err(invalid("has no port"));
     }
     if uri.path_and_query().is_some_and(|p| p.as_str() != "/") {
-        return Err(form("has extra text after the port"));
+        return Err(invalid("has extra text after the port"));
     }
-    let host = uri.host().filter(|h| !h.is_empty()).ok_or_else(|| form("has no host"))?;
+    let host = uri.host().filter(|h| !h.is_empty()).ok_or_else(|| invalid("has no host"))?;
     match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(inner) if inner.parse::<std::net::Ipv6Addr>().is_err() => {
-            Err(form("has an invalid IPv6 address in brackets"))
+            Err(invalid("has an invalid IPv6 address in brackets"))
         }
         inner => Ok(inner.unwrap_or(host).to_owned()),
     }
@@ -31,16 +31,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_has_a_host_and_a_port_and_nothing_else() {
-        for (good, host) in [
+    fn accepts_only_scheme_host_and_port() {
+        for (valid_url, host) in [
             ("http://127.0.0.1:1", "127.0.0.1"),
             ("http://[::1]:7501", "::1"),
             ("http://eu-1.example:7501", "eu-1.example"),
             ("https://eu-1.example:7401", "eu-1.example"),
         ] {
-            assert_eq!(endpoint(good).as_deref(), Ok(host));
+            assert_eq!(endpoint_host(valid_url).as_deref(), Ok(host));
         }
-        for (bad, why) in [
+        for (invalid_url, expected) in [
             ("http://[10.0.0.2:7401]:7501", "invalid IPv6 address"),
             ("", "is not a valid URL"),
             ("a b", "is not a valid URL"),
@@ -50,8 +50,8 @@ mod tests {
             ("http://h:0", "has no port"),
             ("http://h:1/x", "after the port"),
         ] {
-            let refused = endpoint(bad).unwrap_err();
-            assert!(refused.contains(why), "{bad:?}: {refused}");
+            let error = endpoint_host(invalid_url).unwrap_err();
+            assert!(error.contains(expected), "{invalid_url:?}: {error}");
         }
     }
 }

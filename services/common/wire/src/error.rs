@@ -16,7 +16,7 @@ use crate::{REQUEST_ID_KEY, WireError, v1};
 pub const DOMAIN: &str = "meridian";
 
 /// The key in `ApiError::metadata` that [`ApiError::request_id`] reads.
-const REQUEST_ID: &str = "request_id";
+const REQUEST_ID_DETAIL: &str = "request_id";
 
 /// Defines `Reason` from a table of descriptions, wire names, status codes and remedies.
 macro_rules! reasons {
@@ -226,12 +226,12 @@ reasons! {
 impl Reason {
     /// Whether the same request may succeed later.
     pub const fn is_passing(self) -> bool {
-        is_passing(self.code())
+        is_transient(self.code())
     }
 }
 
 /// Whether a gRPC code indicates a transient failure.
-pub const fn is_passing(code: Code) -> bool {
+pub const fn is_transient(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded)
 }
 
@@ -270,14 +270,14 @@ impl ApiError {
 
     /// Sets the retry delay.
     #[must_use]
-    pub fn retry_after(mut self, wait: Duration) -> Self {
-        self.retry_after = Some(wait);
+    pub fn retry_after(mut self, delay: Duration) -> Self {
+        self.retry_after = Some(delay);
         self
     }
 
     /// The id of the failed request, if the server returned one.
     pub fn request_id(&self) -> Option<&str> {
-        self.metadata.get(REQUEST_ID).map(String::as_str)
+        self.metadata.get(REQUEST_ID_DETAIL).map(String::as_str)
     }
 
     /// Decodes a status sent by a Meridian node. Returns `None` for a status from a proxy or the transport.
@@ -285,7 +285,7 @@ impl ApiError {
         let details = status.get_error_details();
         let info = details.error_info().filter(|info| info.domain == DOMAIN)?;
         let request_id = status.metadata().get(REQUEST_ID_KEY).and_then(|id| id.to_str().ok());
-        let request_id = request_id.map(|id| (REQUEST_ID.to_owned(), id.to_owned()));
+        let request_id = request_id.map(|id| (REQUEST_ID_DETAIL.to_owned(), id.to_owned()));
         Some(Self {
             reason: Reason::parse(&info.reason)?,
             message: status.message().to_owned(),
@@ -315,8 +315,8 @@ impl From<ApiError> for Status {
         let metadata: HashMap<String, String> = error.metadata.into_iter().collect();
         let mut details = ErrorDetails::new();
         details.set_error_info(error.reason.as_str(), DOMAIN, metadata);
-        if let Some(wait) = error.retry_after {
-            details.set_retry_info(Some(wait));
+        if let Some(delay) = error.retry_after {
+            details.set_retry_info(Some(delay));
         }
         Status::with_error_details(error.reason.code(), error.message, details)
     }
@@ -330,7 +330,7 @@ impl From<ApiError> for v1::Error {
             message: error.message,
             retry_after_ms: error
                 .retry_after
-                .map_or(0, |wait| u64::try_from(wait.as_millis()).unwrap_or(u64::MAX).max(1)),
+                .map_or(0, |delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX).max(1)),
             metadata: error.metadata,
         }
     }
@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_survives_both_ways() {
+    fn every_reason_round_trips() {
         for &reason in Reason::ALL {
             let error =
                 ApiError::new(reason, "what to do").with("limit", 8).retry_after(Duration::from_millis(250));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_knows_the_id_of_its_request() {
+    fn reads_request_id_from_status() {
         let mut status = Status::from(ApiError::new(Reason::PermissionDenied, "no"));
         assert_eq!(ApiError::from_status(&status).unwrap().request_id(), None);
         status.metadata_mut().insert(REQUEST_ID_KEY, "7f".parse().unwrap());
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn each_reason_says_what_it_means_and_what_to_do() {
+    fn every_reason_has_meaning_and_remedy() {
         for reason in Reason::ALL {
             for text in [reason.meaning(), reason.remedy()] {
                 assert!(text.ends_with('.') && !text.contains("  "), "{reason}: {text:?}");
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn anothers_status_is_not_ours() {
+    fn ignores_foreign_status() {
         assert_eq!(ApiError::from_status(&Status::unavailable("connection refused")), None);
     }
 }

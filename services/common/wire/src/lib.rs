@@ -10,13 +10,13 @@ mod error;
 mod rpc;
 
 pub use codec::{
-    BoundedCodec, BoundedDecoder, GRPC_PREFIX, HTTP_FRAME, PUBLISH_EVENTS, PUBLISH_HEADERS, PublishCounts,
-    count_publish, decode, frame_into, framed, framed_before,
+    BoundedCodec, BoundedDecoder, GRPC_PREFIX_BYTES, MAX_HTTP_FRAME_BYTES, MAX_PUBLISH_EVENTS, MAX_PUBLISH_HEADERS, PublishCounts,
+    count_publish, decode, frame_into, framed, frame_head,
 };
 pub use connected_node::ConnectedNode;
-pub use convert::{WireError, origin, parse_uuid};
-pub use endpoint::endpoint;
-pub use error::{ApiError, DOMAIN, Reason, is_passing};
+pub use convert::{WireError, parse_origin, parse_uuid};
+pub use endpoint::endpoint_host;
+pub use error::{ApiError, DOMAIN, Reason, is_transient};
 /// The trait that all generated messages implement.
 pub use prost::Message;
 pub use rpc::Rpc;
@@ -50,12 +50,12 @@ pub const REQUEST_ID_KEY: &str = "x-request-id";
 
 /// Metadata key in every response for `UUID/MILLISECONDS`: the node's cluster and its bootstrap time. Clients echo the
 /// value, and a node from a different bootstrap of that UUID rejects their requests.
-pub const FOUNDING_KEY: &str = "meridian-founding";
+pub const BOOTSTRAP_KEY: &str = "meridian-founding";
 
 /// Whether two values of [`BOOTSTRAP_KEY`] name different bootstraps of the same cluster UUID.
-pub fn is_split_brain(one: &[u8], other: &[u8]) -> bool {
+pub fn is_split_brain(left: &[u8], right: &[u8]) -> bool {
     let is_separator = |byte: &u8| *byte == b'/';
-    one != other && one.split(is_separator).next() == other.split(is_separator).next()
+    left != right && left.split(is_separator).next() == right.split(is_separator).next()
 }
 
 /// The peer protocol versions that this build supports.

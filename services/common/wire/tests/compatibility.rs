@@ -21,8 +21,8 @@ fn facts(set: &FileDescriptorSet) -> BTreeSet<String> {
         for message in &file.message_type {
             message_facts(file.package(), message, &mut facts);
         }
-        for of_enum in &file.enum_type {
-            enum_facts(file.package(), of_enum, &mut facts);
+        for enum_type in &file.enum_type {
+            enum_facts(file.package(), enum_type, &mut facts);
         }
         for service in &file.service {
             let name = format!("{}.{}", file.package(), service.name());
@@ -56,9 +56,9 @@ fn field_fact(scope: &str, message: &DescriptorProto, field: &FieldDescriptorPro
         (Label::Optional, true) => "optional ",
         (Label::Optional, false) => "",
     };
-    let of_type = match field.r#type() {
+    let type_name = match field.r#type() {
         Type::Message | Type::Enum | Type::Group => field.type_name().to_owned(),
-        plain => plain.as_str_name().to_owned(),
+        scalar => scalar.as_str_name().to_owned(),
     };
     // The compiler wraps each optional field in a synthetic oneof, which the label already covers.
     let oneof = field.oneof_index.filter(|_| !field.proto3_optional()).and_then(|index| {
@@ -68,17 +68,17 @@ fn field_fact(scope: &str, message: &DescriptorProto, field: &FieldDescriptorPro
     let packed = packed.map(|packed| format!(" packed {packed}")).unwrap_or_default();
     let json = field.json_name();
     let (name, number, oneof) = (field.name(), field.number(), oneof.unwrap_or_default());
-    format!("field {scope}.{name} = {number} {label}{of_type}{oneof}{packed} as {json}")
+    format!("field {scope}.{name} = {number} {label}{type_name}{oneof}{packed} as {json}")
 }
 
-fn enum_facts(scope: &str, of_enum: &EnumDescriptorProto, facts: &mut BTreeSet<String>) {
-    let name = format!("{scope}.{}", of_enum.name());
+fn enum_facts(scope: &str, enum_type: &EnumDescriptorProto, facts: &mut BTreeSet<String>) {
+    let name = format!("{scope}.{}", enum_type.name());
     facts.insert(format!("enum {name}"));
-    facts.extend(of_enum.value.iter().map(|v| format!("value {name}.{} = {}", v.name(), v.number())));
+    facts.extend(enum_type.value.iter().map(|v| format!("value {name}.{} = {}", v.name(), v.number())));
 }
 
 fn method_fact(service: &str, method: &MethodDescriptorProto) -> String {
-    let stream = |streams: bool| if streams { "stream " } else { "" };
+    let stream = |is_streaming: bool| if is_streaming { "stream " } else { "" };
     format!(
         "method {service}.{} ({}{}) returns ({}{})",
         method.name(),
@@ -95,7 +95,7 @@ fn compare(old: &FileDescriptorSet, new: &FileDescriptorSet) -> (Vec<String>, Ve
     (old.difference(&new).cloned().collect(), new.difference(&old).cloned().collect())
 }
 
-fn current() -> FileDescriptorSet {
+fn current_descriptors() -> FileDescriptorSet {
     let mut set = FileDescriptorSet::decode(DESCRIPTORS).expect("the compiled descriptors are valid");
     // The imported `descriptor.proto` belongs to the protobuf compiler.
     set.file.retain(|file| file.package() != "google.protobuf");
@@ -105,20 +105,20 @@ fn current() -> FileDescriptorSet {
     set
 }
 
-fn golden() -> PathBuf {
+fn golden_path() -> PathBuf {
     // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
     // checkout.
     PathBuf::from("golden/meridian.v1.bin")
 }
 
 #[test]
-fn what_an_earlier_build_says_is_still_understood() {
+fn schema_is_backward_compatible() {
     let bless = std::env::var("MERIDIAN_BLESS").is_ok_and(|bless| bless == "1");
-    let new = current();
-    let old = match std::fs::read(golden()) {
+    let new = current_descriptors();
+    let old = match std::fs::read(golden_path()) {
         Ok(bytes) => FileDescriptorSet::decode(&bytes[..]).expect("the golden file is a FileDescriptorSet"),
         Err(error) if bless && error.kind() == std::io::ErrorKind::NotFound => FileDescriptorSet::default(),
-        Err(error) => panic!("{}: {error}", golden().display()),
+        Err(error) => panic!("{}: {error}", golden_path().display()),
     };
     let (broken, added) = compare(&old, &new);
     assert!(
@@ -128,9 +128,9 @@ fn what_an_earlier_build_says_is_still_understood() {
         broken.join("\n  ")
     );
     if bless {
-        std::fs::create_dir_all(golden().parent().expect("the golden path has a parent directory"))
+        std::fs::create_dir_all(golden_path().parent().expect("the golden path has a parent directory"))
             .expect("the golden directory can be created");
-        std::fs::write(golden(), new.encode_to_vec()).expect("the golden file can be written");
+        std::fs::write(golden_path(), new.encode_to_vec()).expect("the golden file can be written");
         return;
     }
     assert!(
@@ -142,8 +142,8 @@ fn what_an_earlier_build_says_is_still_understood() {
 }
 
 #[test]
-fn every_file_is_watched() {
-    let set = current();
+fn covers_every_proto_file() {
+    let set = current_descriptors();
     let names: Vec<&str> = set.file.iter().map(|file| file.name()).collect();
     for name in ["catalog", "cluster", "common", "events", "peer", "raft", "streams"] {
         assert!(names.contains(&format!("meridian/v1/{name}.proto").as_str()), "{name}: {names:?}");
@@ -167,9 +167,9 @@ fn message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut Descriptor
     messages.find(|message| message.name() == name).unwrap_or_else(|| panic!("message {name} not found"))
 }
 
-fn field<'a>(set: &'a mut FileDescriptorSet, of: &str, name: &str) -> &'a mut FieldDescriptorProto {
-    let mut fields = message(set, of).field.iter_mut();
-    fields.find(|field| field.name() == name).unwrap_or_else(|| panic!("field {of}.{name} not found"))
+fn field<'a>(set: &'a mut FileDescriptorSet, message_name: &str, name: &str) -> &'a mut FieldDescriptorProto {
+    let mut fields = message(set, message_name).field.iter_mut();
+    fields.find(|field| field.name() == name).unwrap_or_else(|| panic!("field {message_name}.{name} not found"))
 }
 
 fn method<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut MethodDescriptorProto {
@@ -181,7 +181,7 @@ type Change = fn(&mut FileDescriptorSet);
 
 /// Tests the comparison itself: it must detect each kind of breaking change and name the affected item.
 #[test]
-fn every_kind_of_breaking_change_is_told() {
+fn detects_every_kind_of_breaking_change() {
     let changes: &[(&str, Change, &str)] = &[
         (
             "a field is removed",
@@ -318,19 +318,19 @@ fn every_kind_of_breaking_change_is_told() {
             "service meridian.v1.EventService",
         ),
     ];
-    let mut old = current();
+    let mut old = current_descriptors();
     // Add a reservation, so that one of the changes can remove it.
     message(&mut old, "Event").reserved_name.push("partition_key".to_owned());
-    for (what, change, names) in changes {
+    for (description, change, expected_prefix) in changes {
         let mut new = old.clone();
         change(&mut new);
         let (broken, _) = compare(&old, &new);
-        assert!(broken.iter().any(|fact| fact.starts_with(names)), "{what} is not told: {broken:?}");
+        assert!(broken.iter().any(|fact| fact.starts_with(expected_prefix)), "{description} is not told: {broken:?}");
     }
 }
 
 #[test]
-fn what_is_added_breaks_nothing_and_is_told() {
+fn reports_additions_as_non_breaking() {
     let additions: &[(&str, Change, &str)] = &[
         (
             "a field",
@@ -381,12 +381,12 @@ fn what_is_added_breaks_nothing_and_is_told() {
             "message meridian.v1.Hole",
         ),
     ];
-    let old = current();
-    for (what, change, names) in additions {
+    let old = current_descriptors();
+    for (description, change, expected_prefix) in additions {
         let mut new = old.clone();
         change(&mut new);
         let (broken, added) = compare(&old, &new);
-        assert!(broken.is_empty(), "{what} breaks nothing: {broken:?}");
-        assert!(added.iter().any(|fact| fact.starts_with(names)), "{what} is not told: {added:?}");
+        assert!(broken.is_empty(), "{description} breaks nothing: {broken:?}");
+        assert!(added.iter().any(|fact| fact.starts_with(expected_prefix)), "{description} is not told: {added:?}");
     }
 }

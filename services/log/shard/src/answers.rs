@@ -5,83 +5,83 @@ use std::collections::VecDeque;
 use meridian_types::Seq;
 use tokio::sync::oneshot;
 
-use crate::{Ack, Reject, RequestId};
+use crate::{Ack, Rejection, RequestId};
 
 /// The reason why a publish was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// The batch was rejected and was not assigned an offset.
     #[error(transparent)]
-    Rejected(#[from] Reject),
+    Rejected(#[from] Rejection),
     /// The node is stopping. The batch may or may not be stored, and a retry finds out which.
     #[error("the node is stopping")]
     Stopped,
 }
 
 /// Number of completed slots, beyond one for each pending request, that triggers a clean-up.
-const ANSWERED: usize = 1024;
+const MAX_COMPLETED_SLOTS: usize = 1024;
 
 /// Receives the result of a publish. If it is dropped without a result, the node is stopping.
 pub trait Reply: Send {
     /// Returns whether the caller is still waiting. A publish that is abandoned before the shard dequeues it is not
     /// stored.
-    fn is_wanted(&self) -> bool;
+    fn is_awaited(&self) -> bool;
 
     /// Delivers the result. Runs on the shard's task, so it must not block.
-    fn tell(self: Box<Self>, result: Result<Ack, Reject>);
+    fn complete(self: Box<Self>, result: Result<Ack, Rejection>);
 }
 
-impl Reply for oneshot::Sender<Result<Ack, Reject>> {
-    fn is_wanted(&self) -> bool {
+impl Reply for oneshot::Sender<Result<Ack, Rejection>> {
+    fn is_awaited(&self) -> bool {
         !self.is_closed()
     }
 
-    fn tell(self: Box<Self>, result: Result<Ack, Reject>) {
+    fn complete(self: Box<Self>, result: Result<Ack, Rejection>) {
         let _ = self.send(result);
     }
 }
 
 /// The reply channel of a pending request.
-pub(crate) enum Answer {
+pub(crate) enum Responder {
     Publish(Box<dyn Reply>),
-    Read(oneshot::Sender<Result<Seq, Reject>>),
+    Read(oneshot::Sender<Result<Seq, Rejection>>),
 }
 
 /// Pending requests by ID. Optimised for requests that complete roughly in arrival order.
 #[derive(Default)]
-pub(crate) struct Answers {
-    next: u64,
+pub(crate) struct PendingRequests {
+    next_id: u64,
     /// Sorted by request ID. `None` marks a request that completed before an earlier one.
-    waiting: VecDeque<(RequestId, Option<Answer>)>,
-    unanswered: usize,
+    slots: VecDeque<(RequestId, Option<Responder>)>,
+    pending_count: usize,
 }
 
-impl Answers {
+impl PendingRequests {
     /// Registers a request and returns its ID.
-    pub fn add(&mut self, answer: Answer) -> RequestId {
-        let request = RequestId(self.next);
-        self.next += 1;
-        self.waiting.push_back((request, Some(answer)));
-        self.unanswered += 1;
+    pub fn add(&mut self, responder: Responder) -> RequestId {
+        let request = RequestId(self.next_id);
+        self.next_id += 1;
+        self.slots.push_back((request, Some(responder)));
+        self.pending_count += 1;
         request
     }
 
     /// Removes and returns the responder for `request`.
-    pub fn take(&mut self, request: RequestId) -> Option<Answer> {
-        let is_before = |(other, _): &(RequestId, Option<Answer>)| other.0 < request.0;
-        let at = match self.waiting.front()? {
+    pub fn take(&mut self, request: RequestId) -> Option<Responder> {
+        let is_before = |(other, _): &(RequestId, Option<Responder>)| other.0 < request.0;
+        let position = match self.slots.front()? {
             (first, _) if *first == request => 0,
-            _ => self.waiting.partition_point(is_before),
+            _ => self.slots.partition_point(is_before),
         };
-        let (_, answer) = self.waiting.get_mut(at).filter(|(found, _)| *found == request)?;
-        let answer = answer.take()?;
-        self.unanswered -= 1;
-        while self.waiting.pop_front_if(|(_, first)| first.is_none()).is_some() {}
+        let (_, responder) = self.slots.get_mut(position).filter(|(id, _)| *id == request)?;
+        let responder = responder.take()?;
+        self.pending_count -= 1;
+        while self.slots.pop_front_if(|(_, first)| first.is_none()).is_some() {}
         // A slow request must not pin the slots of all the requests that completed after it.
-        if self.waiting.len() > 2 * self.unanswered + ANSWERED {
-            self.waiting.retain(|(_, answer)| answer.is_some());
+        if self.slots.len() > 2 * self.pending_count + MAX_COMPLETED_SLOTS {
+            self.slots.retain(|(_, responder)| responder.is_some());
         }
-        Some(answer)
+        Some(responder)
     }
 }
 
@@ -90,15 +90,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answered_take_no_room_behind_one_that_waits() {
-        let (mut answers, (first, _waits)) = (Answers::default(), oneshot::channel());
-        let first = answers.add(Answer::Read(first));
+    fn frees_completed_slots_behind_a_slow_request() {
+        let (mut pending, (first, _receiver)) = (PendingRequests::default(), oneshot::channel());
+        let first = pending.add(Responder::Read(first));
         for _ in 0..100_000 {
             let (reply, _) = oneshot::channel();
-            let request = answers.add(Answer::Publish(Box::new(reply)));
-            assert!(answers.take(request).is_some() && answers.take(request).is_none());
+            let request = pending.add(Responder::Publish(Box::new(reply)));
+            assert!(pending.take(request).is_some() && pending.take(request).is_none());
         }
-        assert!(answers.waiting.len() < 5_000, "{}", answers.waiting.len());
-        assert!(answers.take(first).is_some() && answers.waiting.is_empty());
+        assert!(pending.slots.len() < 5_000, "{}", pending.slots.len());
+        assert!(pending.take(first).is_some() && pending.slots.is_empty());
     }
 }

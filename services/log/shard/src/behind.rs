@@ -11,7 +11,7 @@ use meridian_types::{LeaderEpoch, NodeId, Seq};
 
 /// The sender of replicated frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sender {
+pub enum FrameSource {
     /// A link, which feeds the leader of a mirror.
     Link,
     /// The shard's leader, with its committed mark.
@@ -20,50 +20,50 @@ pub enum Sender {
 
 /// Incoming frames in arrival order, starting at the first checkpoint that is not yet installed.
 #[derive(Debug, Default)]
-pub struct Behind(VecDeque<(LeaderEpoch, Sender, Frame)>);
+pub struct CheckpointQueue(VecDeque<(LeaderEpoch, FrameSource, Frame)>);
 
 /// The next item of a [`CheckpointQueue`].
 #[derive(Debug)]
-pub enum Next {
+pub enum QueueItem {
     /// A run of ordinary frames.
-    Frames(LeaderEpoch, Sender, Vec<Frame>),
+    Frames(LeaderEpoch, FrameSource, Vec<Frame>),
     /// A checkpoint that replaces dropped frames.
     Checkpoint(LeaderEpoch, Frame),
 }
 
-impl Behind {
+impl CheckpointQueue {
     /// Returns whether `frames` must go through the queue: it is not empty, or they contain a checkpoint.
-    pub fn must_take(&self, frames: &[Frame]) -> bool {
+    pub fn must_queue(&self, frames: &[Frame]) -> bool {
         !self.0.is_empty() || frames.iter().any(is_checkpoint)
     }
 
-    pub fn take(&mut self, epoch: LeaderEpoch, sender: Sender, frames: Vec<Frame>) {
-        self.0.extend(frames.into_iter().map(|frame| (epoch, sender, frame)));
+    pub fn enqueue(&mut self, epoch: LeaderEpoch, source: FrameSource, frames: Vec<Frame>) {
+        self.0.extend(frames.into_iter().map(|frame| (epoch, source, frame)));
     }
 
     /// Returns the next item. A checkpoint stays in the queue until [`CheckpointQueue::pop_checkpoint`] is called.
-    pub fn take_next(&mut self) -> Option<Next> {
-        let (epoch, sender, first) = self.0.front()?;
-        let (epoch, sender) = (*epoch, *sender);
+    pub fn next_item(&mut self) -> Option<QueueItem> {
+        let (epoch, source, first) = self.0.front()?;
+        let (epoch, source) = (*epoch, *source);
         if is_checkpoint(first) {
-            return Some(Next::Checkpoint(epoch, first.clone()));
+            return Some(QueueItem::Checkpoint(epoch, first.clone()));
         }
         let mut frames = Vec::new();
         while let Some((_, _, frame)) =
-            self.0.pop_front_if(|(of, by, frame)| (*of, *by) == (epoch, sender) && !is_checkpoint(frame))
+            self.0.pop_front_if(|(frame_epoch, frame_source, frame)| (*frame_epoch, *frame_source) == (epoch, source) && !is_checkpoint(frame))
         {
             frames.push(frame);
         }
-        Some(Next::Frames(epoch, sender, frames))
+        Some(QueueItem::Frames(epoch, source, frames))
     }
 
     /// Removes the checkpoint at the front, once it is installed or no longer needed.
-    pub fn is_taken(&mut self) {
+    pub fn pop_checkpoint(&mut self) {
         self.0.pop_front();
     }
 
     /// Discards all queued frames. The replica requests them again.
-    pub fn forget(&mut self) {
+    pub fn clear(&mut self) {
         self.0.clear();
     }
 }

@@ -8,11 +8,11 @@ use std::time::Instant;
 use meridian_storage::lower_priority;
 use tokio::sync::oneshot;
 
-use crate::{DigestPass, Digested, LaneDigest, LaneRange, ReadError, Reader};
+use crate::{DigestPass, DigestTotals, LaneDigest, LaneRange, ReadError, Reader};
 
 /// Maximum number of lanes in one pass. Larger requests use several passes. Each lane needs up to about 6 KiB of
 /// memory.
-pub const DIGESTED_AT_ONCE: usize = 4096;
+pub const MAX_LANES_PER_PASS: usize = 4096;
 
 /// The priority of a digest relative to publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,19 +31,19 @@ impl Reader {
         &self,
         ranges: Vec<LaneRange>,
         priority: DigestPriority,
-        told: impl FnMut(Digested) + Send + 'static,
+        on_progress: impl FnMut(DigestTotals) + Send + 'static,
     ) -> Option<Vec<Result<LaneDigest, ReadError>>> {
-        let (done, answer) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         let reader = self.clone();
         let work = move || {
             lower_priority();
-            let digests = reader.digest_while(&ranges, priority, told, || !done.is_closed());
-            let _ = digests.map(|digests| done.send(digests));
+            let digests = reader.digest_while(&ranges, priority, on_progress, || !result_tx.is_closed());
+            let _ = digests.map(|digests| result_tx.send(digests));
         };
         if let Err(error) = std::thread::Builder::new().name("digest".to_owned()).spawn(work) {
             tracing::warn!(%error, "no thread is available to compute the digest");
         }
-        answer.await.ok()
+        result_rx.await.ok()
     }
 
     /// Digests `ranges` while `is_awaited` holds. Returns `None` if cancelled.
@@ -51,22 +51,22 @@ impl Reader {
         &self,
         ranges: &[LaneRange],
         priority: DigestPriority,
-        mut told: impl FnMut(Digested),
-        is_wanted: impl Fn() -> bool,
+        mut on_progress: impl FnMut(DigestTotals),
+        is_awaited: impl Fn() -> bool,
     ) -> Option<Vec<Result<LaneDigest, ReadError>>> {
         let mut digests = Vec::with_capacity(ranges.len());
-        let mut before = Digested::default();
-        for ranges in ranges.chunks(DIGESTED_AT_ONCE) {
+        let mut completed = DigestTotals::default();
+        for ranges in ranges.chunks(MAX_LANES_PER_PASS) {
             let mut pass = DigestPass::new(self.clone(), ranges);
-            while is_wanted() && self.step_in_turn(&mut pass, priority) {
-                let Digested { events, bytes } = pass.so_far();
-                told(Digested { events: before.events + events, bytes: before.bytes + bytes });
+            while is_awaited() && self.throttled_step(&mut pass, priority) {
+                let DigestTotals { events, bytes } = pass.progress();
+                on_progress(DigestTotals { events: completed.events + events, bytes: completed.bytes + bytes });
             }
-            if !is_wanted() {
+            if !is_awaited() {
                 return None;
             }
-            before.events += pass.so_far().events;
-            before.bytes += pass.so_far().bytes;
+            completed.events += pass.progress().events;
+            completed.bytes += pass.progress().bytes;
             digests.extend(pass.finish());
         }
         Some(digests)
@@ -74,15 +74,15 @@ impl Reader {
 
     /// Reads one extent, then pauses while holding the lock, so that concurrent digests load the disk no more than one
     /// does.
-    fn step_in_turn(&self, pass: &mut DigestPass, priority: DigestPriority) -> bool {
-        let mut pace = self.digest_pace().lock();
-        let begun = Instant::now();
-        let is_more = pass.step();
+    fn throttled_step(&self, pass: &mut DigestPass, priority: DigestPriority) -> bool {
+        let mut throttle = self.digest_throttle().lock();
+        let start = Instant::now();
+        let has_more = pass.step();
         let now = Instant::now();
-        let rest = pace.rest(now.duration_since(begun), self.volume().end(), now);
-        if is_more && priority == DigestPriority::Background && !rest.is_zero() {
-            std::thread::sleep(rest);
+        let pause = throttle.pause_after(now.duration_since(start), self.volume().end(), now);
+        if has_more && priority == DigestPriority::Background && !pause.is_zero() {
+            std::thread::sleep(pause);
         }
-        is_more
+        has_more
     }
 }

@@ -2,20 +2,20 @@
 
 use meridian_batch::{BatchView, Marker, Sequence};
 use meridian_storage::index::{FrameEffects, ProducerBatch, TransactionStep};
-use meridian_storage::{Frame, FrameKind, Place};
+use meridian_storage::{Frame, FrameKind, FrameLocation};
 use meridian_types::Timestamp;
 
 /// Returns the index updates for `frame`, which is stored at the given location.
-pub fn frame_effects(frame: &Frame, place: Place) -> FrameEffects {
+pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     let header = frame.header;
-    let kept = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
-    let none =
-        FrameEffects { header, place, producer: None, transaction: None, max_timestamp: Timestamp(0), kept };
+    let kept_rows = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
+    let base_effects =
+        FrameEffects { header, location, producer: None, transaction: None, max_timestamp: Timestamp(0), state_rows: kept_rows };
     if header.kind != FrameKind::Events {
-        return none;
+        return base_effects;
     }
     // Stored batches were validated. A batch that cannot be parsed still occupies its offsets.
-    let Ok(view) = BatchView::new(&frame.payload) else { return none };
+    let Ok(view) = BatchView::new(&frame.payload) else { return base_effects };
     let producer =
         Sequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some()).map(|first| {
             ProducerBatch {
@@ -26,7 +26,7 @@ pub fn frame_effects(frame: &Frame, place: Place) -> FrameEffects {
             }
         });
     let max_timestamp = Timestamp(u64::try_from(view.max_timestamp()).unwrap_or(0));
-    let transaction = match Marker::of(&view) {
+    let transaction = match Marker::from_batch(&view) {
         Some(Marker { producer, number, is_committed, .. }) => {
             Some(TransactionStep::End { producer, number, is_committed })
         }
@@ -34,5 +34,5 @@ pub fn frame_effects(frame: &Frame, place: Place) -> FrameEffects {
             .is_transactional()
             .then(|| TransactionStep::Events(view.producer_id(), view.producer_epoch())),
     };
-    FrameEffects { producer, transaction, max_timestamp, ..none }
+    FrameEffects { producer, transaction, max_timestamp, ..base_effects }
 }

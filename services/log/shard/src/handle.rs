@@ -8,12 +8,12 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::answers::{PublishError, Reply};
-use crate::{Ack, Election, FenceAnswer, Message, Progress, Publish, Quarantine, Reject};
+use crate::{Ack, Election, FenceResponse, Message, Progress, Publish, Quarantine, Rejection};
 
 /// A reserved slot in a shard's request queue.
-pub struct QueuePlace<'a>(mpsc::Permit<'a, Request>);
+pub struct QueuePermit<'a>(mpsc::Permit<'a, Request>);
 
-impl QueuePlace<'_> {
+impl QueuePermit<'_> {
     /// Enqueues a batch in the reserved slot.
     pub fn publish(self, publish: Publish, reply: Box<dyn Reply>) {
         self.0.send(Request::Publish(publish, reply));
@@ -22,14 +22,14 @@ impl QueuePlace<'_> {
 
 pub(crate) enum Request {
     Publish(Publish, Box<dyn Reply>),
-    Keep(TenantId, Bytes, Box<dyn Reply>),
-    Read(oneshot::Sender<Result<Seq, Reject>>),
-    Copy(LeaderEpoch, Vec<Frame>),
-    Fence(LeaderEpoch, oneshot::Sender<FenceAnswer>),
-    Begun(LeaderEpoch, bool),
+    StoreRows(TenantId, Bytes, Box<dyn Reply>),
+    Read(oneshot::Sender<Result<Seq, Rejection>>),
+    Mirror(LeaderEpoch, Vec<Frame>),
+    Fence(LeaderEpoch, oneshot::Sender<FenceResponse>),
+    LatestEpoch(LeaderEpoch, bool),
     Elected(Election),
     Removed(LeaderEpoch),
-    From(NodeId, Message),
+    PeerMessage(NodeId, Message),
     Connected(NodeId),
     FlushedBy(NodeId, oneshot::Sender<Option<Seq>>),
 }
@@ -50,8 +50,8 @@ impl ShardHandle {
     /// # Errors
     /// [`PublishError`].
     pub async fn publish(&self, publish: Publish) -> Result<Ack, PublishError> {
-        let answer = self.begin_publish(publish).await?;
-        answer.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
+        let response = self.begin_publish(publish).await?;
+        response.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
     }
 
     /// Enqueues a batch without waiting for the commit. Its order among this caller's batches is fixed once this
@@ -62,18 +62,18 @@ impl ShardHandle {
     pub async fn begin_publish(
         &self,
         publish: Publish,
-    ) -> Result<oneshot::Receiver<Result<Ack, Reject>>, PublishError> {
-        let (reply, answer) = oneshot::channel();
-        self.queue_place().await?.publish(publish, Box::new(reply));
-        Ok(answer)
+    ) -> Result<oneshot::Receiver<Result<Ack, Rejection>>, PublishError> {
+        let (reply, response) = oneshot::channel();
+        self.reserve().await?.publish(publish, Box::new(reply));
+        Ok(response)
     }
 
     /// Waits for a slot in the shard's queue. A caller's batches are stored in the order in which it uses its permits.
     ///
     /// # Errors
     /// Fails if the node is stopping.
-    pub async fn queue_place(&self) -> Result<QueuePlace<'_>, PublishError> {
-        self.requests.reserve().await.map(QueuePlace).map_err(|_| PublishError::Stopped)
+    pub async fn reserve(&self) -> Result<QueuePermit<'_>, PublishError> {
+        self.requests.reserve().await.map(QueuePermit).map_err(|_| PublishError::Stopped)
     }
 
     /// Stores rows in the log, encoded by [`KeptRow::payload`](meridian_storage::KeptRow::payload), and waits until
@@ -81,17 +81,17 @@ impl ShardHandle {
     ///
     /// # Errors
     /// [`PublishError`].
-    pub async fn keep(&self, tenant: TenantId, payload: Bytes) -> Result<Ack, PublishError> {
-        let (reply, answer) = oneshot::channel();
-        let request = Request::Keep(tenant, payload, Box::new(reply));
+    pub async fn store_rows(&self, tenant: TenantId, payload: Bytes) -> Result<Ack, PublishError> {
+        let (reply, response) = oneshot::channel();
+        let request = Request::StoreRows(tenant, payload, Box::new(reply));
         self.requests.send(request).await.map_err(|_| PublishError::Stopped)?;
-        answer.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
+        response.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
     }
 
     /// Passes frames that the origin committed, in order, to the mirror's leader in `epoch`. Returns `false` if the
     /// node is stopping.
-    pub async fn copy(&self, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
-        self.requests.send(Request::Copy(epoch, frames)).await.is_ok()
+    pub async fn mirror(&self, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
+        self.requests.send(Request::Mirror(epoch, frames)).await.is_ok()
     }
 
     /// Returns the committed mark. Every publish that was acknowledged on any node before this call is at or below it.
@@ -99,52 +99,52 @@ impl ShardHandle {
     /// # Errors
     /// [`PublishError`] if this node is not the leader, or is stopping.
     pub async fn read(&self) -> Result<Seq, PublishError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.requests.send(Request::Read(reply)).await.map_err(|_| PublishError::Stopped)?;
-        answer.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
+        response.await.map_err(|_| PublishError::Stopped)?.map_err(PublishError::from)
     }
 
     /// Asks the replica to promise not to act in any epoch below `epoch`, and to report its log end. Returns `None` if
     /// the node is stopping.
-    pub async fn fence(&self, epoch: LeaderEpoch) -> Option<FenceAnswer> {
-        let (reply, answer) = oneshot::channel();
+    pub async fn fence(&self, epoch: LeaderEpoch) -> Option<FenceResponse> {
+        let (reply, response) = oneshot::channel();
         self.requests.send(Request::Fence(epoch, reply)).await.ok()?;
-        answer.await.ok()
+        response.await.ok()
     }
 
     /// Tells a damaged replica the latest epoch that placement has started, and whether the shard has never had a
     /// leader. Placement must have been queried since this process started. Returns `false` if the node is stopping.
-    pub async fn begun(&self, epoch: LeaderEpoch, untouched: bool) -> bool {
-        self.requests.send(Request::Begun(epoch, untouched)).await.is_ok()
+    pub async fn notify_latest_epoch(&self, epoch: LeaderEpoch, never_led: bool) -> bool {
+        self.requests.send(Request::LatestEpoch(epoch, never_led)).await.is_ok()
     }
 
     /// Tells the replica the result of an election. Returns `false` if the node is stopping.
-    pub async fn elected(&self, election: Election) -> bool {
+    pub async fn notify_elected(&self, election: Election) -> bool {
         self.requests.send(Request::Elected(election)).await.is_ok()
     }
 
     /// Tells the replica that the replica set has settled without this node. `epoch` is the latest epoch started.
     /// Returns `false` if the node is stopping.
-    pub async fn removed(&self, epoch: LeaderEpoch) -> bool {
+    pub async fn notify_removed(&self, epoch: LeaderEpoch) -> bool {
         self.requests.send(Request::Removed(epoch)).await.is_ok()
     }
 
     /// Delivers a message from another replica. Returns `false` if the node is stopping.
-    pub async fn said(&self, node: NodeId, message: Message) -> bool {
-        self.requests.send(Request::From(node, message)).await.is_ok()
+    pub async fn deliver(&self, node: NodeId, message: Message) -> bool {
+        self.requests.send(Request::PeerMessage(node, message)).await.is_ok()
     }
 
     /// Reports a new connection to `node`. If that node leads the shard, the replica probes it again. Returns `false`
     /// if this node is stopping.
-    pub async fn connected(&self, node: NodeId) -> bool {
+    pub async fn notify_connected(&self, node: NodeId) -> bool {
         self.requests.send(Request::Connected(node)).await.is_ok()
     }
 
     /// Returns the flushed mark of a follower. `None` if `node` is not a follower, or this node is not the leader.
     pub async fn flushed_by(&self, node: NodeId) -> Option<Seq> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.requests.send(Request::FlushedBy(node, reply)).await.ok()?;
-        answer.await.ok().flatten()
+        response.await.ok().flatten()
     }
 
     /// Returns a snapshot of the shard's progress.
@@ -153,7 +153,7 @@ impl ShardHandle {
     }
 
     /// Returns the number of damaged applied frames on this node, and the number repaired since startup.
-    pub fn quarantined(&self) -> (u64, u64) {
+    pub fn quarantine_counts(&self) -> (u64, u64) {
         self.quarantine.counts(self.id)
     }
 

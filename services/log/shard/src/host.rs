@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use meridian_batch::MaybeTraces;
 use meridian_storage::index::{FrameEffects, Index, IndexError, LaneState};
-use meridian_storage::settling::SettleError;
+use meridian_storage::settling::CompactionError;
 use meridian_storage::{
-    Dropped, Entry, FrameKind, Recovered, RecoveredShard, Submission, VolumeReader, WriterHandle,
+    DroppedRun, Entry, FrameKind, Recovered, RecoveredShard, Submission, VolumeReader, WriterHandle,
 };
 use meridian_types::{
     Boot, Clock, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, ShardId, ShardNo, StreamId,
@@ -18,45 +18,45 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::dropping::{Dropping, DroppingConfig};
-use crate::pressure::WhenFull;
-use crate::task::{PartitionCounts, ShardTask, Unapplied};
+use crate::dropping::{Cleaner, CleanerConfig};
+use crate::pressure::DiskFullPolicy;
+use crate::task::{PartitionCounts, ShardTask, PendingFrame};
 use crate::{
-    Home, KeepingOf, Opening, Peers, Placement, Proven, Reader, Recovery, RepairError, Replica, ShardHandle,
-    Tails, Totals, frame_effects, tail,
+    ShardKind, RetentionLookup, OpenPlan, Peers, Placement, VerifiedFrames, Reader, Recovery, RepairError, Replica, ShardHandle,
+    TailCache, Totals, frame_effects, tail,
 };
 
 /// How long `close` waits for the shard tasks to finish.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum interval between checks of whether the index needs a flush.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The index is flushed after this many new volume files, plus those started during the flush. Crash recovery rereads
 /// these files, and a time limit alone would allow gigabytes.
-const FILES_AHEAD: usize = 8;
+const FILES_PER_FLUSH: usize = 8;
 
 /// Configuration of a [`ShardHost`].
 #[derive(Clone, Copy, Debug)]
 pub struct HostConfig {
-    pub me: NodeId,
+    pub local_node: NodeId,
     /// Number of times that the node has started on this disk.
     pub boot: Boot,
     /// This node's region and its current incarnation.
-    pub home: Origin,
+    pub local_origin: Origin,
     /// Number of shards of the local origin.
     pub shards: u16,
     /// Bytes of recent frames cached in memory, across all shards.
     pub tail_bytes: usize,
     /// Number of idempotent producers cached in memory for each shard.
-    pub producers: usize,
+    pub producer_cache_size: usize,
     /// Maximum interval between index flushes, which bounds the replay after a restart.
-    pub flush_every: Duration,
+    pub flush_interval: Duration,
     /// Idle time after which a shard writes its applied mark to the volume, so that the mark survives a crash.
-    pub mark_after: Duration,
+    pub mark_delay: Duration,
 }
 
 /// Disk usage of a node's volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VolumeUse {
+pub struct VolumeUsage {
     /// Total size of the volume's files.
     pub bytes: u64,
     /// The part of `bytes` that is no longer needed.
@@ -82,7 +82,7 @@ pub enum OpenError {
 }
 
 /// Resources shared by all shard tasks.
-struct Parts {
+struct Shared {
     config: HostConfig,
     index: Arc<Index>,
     volume: VolumeReader,
@@ -91,24 +91,24 @@ struct Parts {
     placement: Arc<dyn Placement>,
     peers: Arc<dyn Peers>,
     partitions: PartitionCounts,
-    fatal: Arc<dyn Fn(String) + Send + Sync>,
+    on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     traces: MaybeTraces,
     reader: Reader,
-    tails: Arc<Tails>,
+    tails: Arc<TailCache>,
 }
 
 /// Owns all shards of a node.
 pub struct ShardHost {
-    parts: Parts,
+    shared: Shared,
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     promises: BTreeMap<ShardId, LeaderEpoch>,
     /// Whether the volume has a damaged area with unknown contents. A shard with no recovered data may have been stored
     /// there.
-    hidden: bool,
+    has_hidden_damage: bool,
     /// Set while `shards` is locked. Without it, a shard requested after closing would be opened as an empty one.
     closed: AtomicBool,
-    drop_now: tokio::sync::Notify,
+    cleanup_trigger: tokio::sync::Notify,
 }
 
 impl ShardHost {
@@ -131,12 +131,12 @@ impl ShardHost {
         peers: Arc<dyn Peers>,
         partitions: PartitionCounts,
         recovered: Recovered,
-        fatal: Arc<dyn Fn(String) + Send + Sync>,
+        on_fatal: Arc<dyn Fn(String) + Send + Sync>,
         traces: MaybeTraces,
     ) -> Result<Self, OpenError> {
         let reader = Reader::new(index.clone(), volume.clone());
-        let tails = Tails::new(config.tail_bytes);
-        let parts = Parts {
+        let tails = TailCache::new(config.tail_bytes);
+        let shared = Shared {
             config,
             index,
             volume,
@@ -145,38 +145,38 @@ impl ShardHost {
             placement,
             peers,
             partitions,
-            fatal,
+            on_fatal,
             traces,
             reader,
             tails,
         };
         let promises = recovered.promises.iter().map(|(&shard, promise)| (shard, promise.epoch)).collect();
-        let hidden = recovered.hidden;
+        let has_hidden_damage = recovered.has_hidden_entries;
         let host = Self {
-            parts,
+            shared,
             shards: Mutex::default(),
             tasks: Mutex::default(),
             promises,
-            hidden,
+            has_hidden_damage,
             closed: AtomicBool::new(false),
-            drop_now: tokio::sync::Notify::new(),
+            cleanup_trigger: tokio::sync::Notify::new(),
         };
 
-        let mut lanes: HashMap<ShardId, Lanes> = HashMap::new();
-        for (lane, state) in host.parts.index.all_lanes()? {
+        let mut lanes: HashMap<ShardId, LaneSummary> = HashMap::new();
+        for (lane, state) in host.shared.index.all_lanes()? {
             lanes.entry(state.shard).or_default().add(lane, &state);
         }
-        let home = (0..config.shards).map(|no| ShardId { origin: config.home, no: ShardNo(no) });
-        let indexed = host.parts.index.shards()?;
-        let mut found = recovered.shards;
-        let ids: std::collections::BTreeSet<ShardId> = home
-            .chain(found.keys().copied())
+        let local_shards = (0..config.shards).map(|no| ShardId { origin: config.local_origin, no: ShardNo(no) });
+        let indexed = host.shared.index.shards()?;
+        let mut recovered_shards = recovered.shards;
+        let ids: std::collections::BTreeSet<ShardId> = local_shards
+            .chain(recovered_shards.keys().copied())
             .chain(indexed.iter().map(|&(shard, _)| shard))
             .chain(host.promises.keys().copied())
             .collect();
         for id in ids {
-            let opened = host.start(id, lanes.remove(&id).unwrap_or_default(), found.remove(&id))?;
-            host.shards.lock().insert(id, opened);
+            let handle = host.start(id, lanes.remove(&id).unwrap_or_default(), recovered_shards.remove(&id))?;
+            host.shards.lock().insert(id, handle);
         }
         Ok(host)
     }
@@ -184,33 +184,33 @@ impl ShardHost {
     fn start(
         &self,
         shard: ShardId,
-        lanes: Lanes,
-        found: Option<RecoveredShard>,
+        lanes: LaneSummary,
+        recovered_shard: Option<RecoveredShard>,
     ) -> Result<ShardHandle, OpenError> {
-        let Parts { config, index, volume, .. } = &self.parts;
-        let home = if shard.origin == config.home { Home::Origin } else { Home::Copy };
+        let Shared { config, index, volume, .. } = &self.shared;
+        let kind = if shard.origin == config.local_origin { ShardKind::Origin } else { ShardKind::Mirror };
         let applied = index.applied(shard)?;
         let promised = self.promises.get(&shard).copied().unwrap_or_default();
-        let recovered = |lanes: &Lanes| -> Result<Replica, OpenError> {
-            let recovery = Recovery { applied: index.applied(shard)?, lanes: lanes.next.clone(), promised };
-            Ok(Replica::recover(shard, config.me, config.boot, home, recovery, config.producers))
+        let recover_replica = |lanes: &LaneSummary| -> Result<Replica, OpenError> {
+            let recovery = Recovery { applied: index.applied(shard)?, lanes: lanes.next_offsets.clone(), promised };
+            Ok(Replica::recover(shard, config.local_node, config.boot, kind, recovery, config.producer_cache_size))
         };
         let mut lanes = lanes;
-        let mut replica = recovered(&lanes)?;
-        let mut tail = self.parts.tails.tail();
-        let mut unapplied: VecDeque<Unapplied> = VecDeque::new();
+        let mut replica = recover_replica(&lanes)?;
+        let mut tail = self.shared.tails.new_tail();
+        let mut unapplied: VecDeque<PendingFrame> = VecDeque::new();
         let applied_seq = applied.map_or(Seq::ZERO, |mark| mark.seq);
-        if let Some(found) = &found {
-            self.parts.reader.relocate(shard, &found.moved)?;
+        if let Some(recovered_shard) = &recovered_shard {
+            self.shared.reader.relocate(shard, &recovered_shard.moved)?;
         }
-        let is_past = Opening::is_past(shard, config.home, promised);
-        let mut opening = Opening::of(found.as_ref(), applied_seq, self.hidden, is_past);
-        for (seq, place) in std::mem::take(&mut opening.replay) {
+        let is_past_incarnation = OpenPlan::is_past_incarnation(shard, config.local_origin, promised);
+        let mut plan = OpenPlan::new(recovered_shard.as_ref(), applied_seq, self.has_hidden_damage, is_past_incarnation);
+        for (seq, place) in std::mem::take(&mut plan.replay) {
             let frame = match volume.read_expecting(place, shard, seq) {
                 Ok(frame) => frame,
                 Err(error) => {
                     tracing::error!(%shard, %seq, %error, "cannot read a stored frame");
-                    opening.breaks_at(seq);
+                    plan.mark_broken_at(seq);
                     break;
                 }
             };
@@ -219,68 +219,68 @@ impl ShardHost {
                 // again.
                 let before: Vec<FrameEffects> = unapplied.drain(..).map(|frame| frame.effects).collect();
                 index.apply(shard, &before)?;
-                let run = Dropped::of(&frame).map_err(|what| OpenError::Checkpoint(shard, seq, what))?;
+                let run = DroppedRun::from_checkpoint(&frame).map_err(|reason| OpenError::Checkpoint(shard, seq, reason))?;
                 index.skip(shard, &run, place)?;
-                lanes = Lanes::of(shard, index)?;
-                replica = recovered(&lanes)?;
-                tail = self.parts.tails.tail();
+                lanes = LaneSummary::from_index(shard, index)?;
+                replica = recover_replica(&lanes)?;
+                tail = self.shared.tails.new_tail();
                 continue;
             }
             let effects = frame_effects(&frame, place);
-            if let Err(fault) = replica.replay(&frame) {
-                tracing::error!(%shard, %seq, %fault, "a frame does not follow the previous frame");
-                opening.breaks_at(seq);
+            if let Err(violation) = replica.replay(&frame) {
+                tracing::error!(%shard, %seq, %violation, "a frame does not follow the previous frame");
+                plan.mark_broken_at(seq);
                 break;
             }
-            unapplied.push_back(Unapplied { effects, flushed: true, traced: None });
-            tail.append(tail::Unapplied::OnDisk(seq, place));
+            unapplied.push_back(PendingFrame { effects, flushed: true, traced: None });
+            tail.append(tail::UnappliedFrame::OnDisk(seq, place));
         }
-        if let Some(why) = opening.why {
-            tracing::error!(%shard, applied = %applied_seq, unsure_from = opening.unsure.map(|seq| seq.0), why, "this node's log for the shard is damaged");
+        if let Some(damage) = plan.reason {
+            tracing::error!(%shard, applied = %applied_seq, unsure_from = plan.doubt_from.map(|seq| seq.0), damage, "this node's log for the shard is damaged");
         }
-        if let Some(from) = opening.give_up {
-            self.give_up(shard, from);
+        if let Some(from) = plan.discard_from {
+            self.discard_from(shard, from);
         }
-        if opening.promise_hidden {
-            replica.set_promise_hidden();
+        if plan.promise_maybe_lost {
+            replica.set_promise_maybe_lost();
         }
-        if let Some(from) = opening.unsure {
-            replica.set_unsure(from);
+        if let Some(from) = plan.doubt_from {
+            replica.set_doubt(from);
         }
 
-        for range in opening.damaged.iter() {
-            self.parts.reader.quarantine().add(shard, range);
+        for range in plan.damaged.iter() {
+            self.shared.reader.quarantine().add(shard, range);
         }
-        self.parts.reader.add_tail(shard, tail.clone());
+        self.shared.reader.add_tail(shard, tail.clone());
         let task = ShardTask {
             replica,
             shard,
-            home,
+            kind,
             index: index.clone(),
-            writer: self.parts.writer.clone(),
-            clock: self.parts.clock.clone(),
-            placement: self.parts.placement.clone(),
-            peers: self.parts.peers.clone(),
-            partitions: self.parts.partitions.clone(),
-            reader: self.parts.reader.clone(),
-            fatal: self.parts.fatal.clone(),
-            traces: self.parts.traces.clone(),
+            writer: self.shared.writer.clone(),
+            clock: self.shared.clock.clone(),
+            placement: self.shared.placement.clone(),
+            peers: self.shared.peers.clone(),
+            partitions: self.shared.partitions.clone(),
+            reader: self.shared.reader.clone(),
+            on_fatal: self.shared.on_fatal.clone(),
+            traces: self.shared.traces.clone(),
             tail,
             unapplied,
             totals: lanes.totals,
-            mark_after: config.mark_after,
-            was_applied: found.as_ref().map_or(Seq::ZERO, |found| found.applied),
+            mark_delay: config.mark_delay,
+            recovered_applied: recovered_shard.as_ref().map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied),
         };
-        let (handle, joined) = task.spawn();
-        self.tasks.lock().push(joined);
+        let (handle, join_handle) = task.spawn();
+        self.tasks.lock().push(join_handle);
         Ok(handle)
     }
 
     /// Truncates the unapplied frames of a past incarnation before any reader can see them.
-    fn give_up(&self, shard: ShardId, from: Seq) {
+    fn discard_from(&self, shard: ShardId, from: Seq) {
         tracing::warn!(%shard, %from, "the shard's incarnation has ended: discarding local frames above the applied mark");
         let entries = vec![Entry::Truncation { shard, from }];
-        self.parts.writer.submit(Submission { shard, entries, done: Box::new(|_| {}) });
+        self.shared.writer.submit(Submission { shard, entries, on_flushed: Box::new(|_| {}) });
     }
 
     /// Returns the shard if it is open.
@@ -293,7 +293,7 @@ impl ShardHost {
     ///
     /// # Errors
     /// [`OpenError`].
-    pub fn ensure(&self, shard: ShardId) -> Result<ShardHandle, OpenError> {
+    pub fn get_or_open(&self, shard: ShardId) -> Result<ShardHandle, OpenError> {
         if let Some(handle) = self.get(shard) {
             return Ok(handle);
         }
@@ -304,20 +304,20 @@ impl ShardHost {
         if self.closed.load(Ordering::Relaxed) {
             return Err(OpenError::Closed);
         }
-        let handle = self.start(shard, Lanes::default(), None)?;
+        let handle = self.start(shard, LaneSummary::default(), None)?;
         shards.insert(shard, handle.clone());
         Ok(handle)
     }
 
     /// Returns the ID of the shard that stores the local origin's lane of a partition.
-    pub fn home_shard_id(&self, stream: StreamId, partition: Partition) -> ShardId {
-        let no = meridian_types::shard_of(stream, partition, self.parts.config.shards);
-        ShardId { origin: self.parts.config.home, no }
+    pub fn local_shard_id(&self, stream: StreamId, partition: Partition) -> ShardId {
+        let no = meridian_types::shard_of(stream, partition, self.shared.config.shards);
+        ShardId { origin: self.shared.config.local_origin, no }
     }
 
     /// Returns the shard that stores the local origin's lane of a partition, if it is open on this node.
-    pub fn home_shard(&self, stream: StreamId, partition: Partition) -> Option<ShardHandle> {
-        self.get(self.home_shard_id(stream, partition))
+    pub fn local_shard(&self, stream: StreamId, partition: Partition) -> Option<ShardHandle> {
+        self.get(self.local_shard_id(stream, partition))
     }
 
     /// Returns all open shards, sorted by ID.
@@ -327,18 +327,18 @@ impl ShardHost {
         all
     }
 
-    pub fn me(&self) -> NodeId {
-        self.parts.config.me
+    pub fn local_node(&self) -> NodeId {
+        self.shared.config.local_node
     }
 
     /// Returns this node's region and its current incarnation.
-    pub fn home(&self) -> Origin {
-        self.parts.config.home
+    pub fn local_origin(&self) -> Origin {
+        self.shared.config.local_origin
     }
 
     /// Returns a reader for the applied frames.
     pub fn reader(&self) -> Reader {
-        self.parts.reader.clone()
+        self.shared.reader.clone()
     }
 
     /// Stores verified replacements for damaged frames, first in the volume and then in the index. Returns the number
@@ -346,21 +346,21 @@ impl ShardHost {
     ///
     /// # Errors
     /// [`RepairError`].
-    pub async fn store_again(&self, proven: Proven) -> Result<u64, RepairError> {
-        self.parts.reader.store_again(&self.parts.writer, proven).await
+    pub async fn store_repaired(&self, verified: VerifiedFrames) -> Result<u64, RepairError> {
+        self.shared.reader.store_repaired(&self.shared.writer, verified).await
     }
 
     /// Returns the total size of the volume.
     pub fn stored_bytes(&self) -> u64 {
-        self.parts.volume.stored_bytes()
+        self.shared.volume.stored_bytes()
     }
 
     /// Returns the volume's space and write statistics.
-    pub fn volume_use(&self) -> VolumeUse {
-        let Parts { index, volume, writer, .. } = &self.parts;
-        VolumeUse {
+    pub fn volume_usage(&self) -> VolumeUsage {
+        let Shared { index, volume, writer, .. } = &self.shared;
+        VolumeUsage {
             bytes: volume.stored_bytes(),
-            dead_bytes: index.dead_files().values().map(|dead| dead.bytes).sum(),
+            dead_bytes: index.dead_bytes_by_file().values().map(|dead| dead.bytes).sum(),
             written_bytes: writer.written_bytes(),
             reused_files: writer.reused_files(),
         }
@@ -368,61 +368,61 @@ impl ShardHost {
 
     /// Returns the bytes that are queued for the volume, across all shards.
     pub fn queued_bytes(&self) -> u64 {
-        self.parts.writer.queued_bytes()
+        self.shared.writer.queued_bytes()
     }
 
     /// Returns whether the disk is down to its reserve, so that nothing can be appended for now.
     pub fn is_full(&self) -> bool {
-        self.parts.writer.is_full()
+        self.shared.writer.is_full()
     }
 
     /// Flushes the index periodically, and earlier under heavy writes. Never returns.
-    pub async fn keep_flushing(&self) {
-        let flush_every = self.parts.config.flush_every;
-        let mut ticks = tokio::time::interval(flush_every.min(LOOK_EVERY));
+    pub async fn run_index_flusher(&self) {
+        let flush_interval = self.shared.config.flush_interval;
+        let mut ticks = tokio::time::interval(flush_interval.min(FLUSH_POLL_INTERVAL));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let replay_points = self.parts.writer.replay_points();
-        let (mut last, mut last_at, mut kept_back) = (Seq::ZERO.0, Instant::now(), 0);
+        let replay_points = self.shared.writer.replay_points();
+        let (mut last_applied, mut last_flush, mut pending_after_flush) = (Seq::ZERO.0, Instant::now(), 0);
         loop {
             ticks.tick().await;
             // Files still pending after a flush have frames that are not applied yet, or never will be. They must not
             // trigger the next flush.
-            let waiting = replay_points.waiting();
-            kept_back = waiting.min(kept_back);
-            if last_at.elapsed() < flush_every && waiting < kept_back + FILES_AHEAD {
+            let pending = replay_points.pending_count();
+            pending_after_flush = pending.min(pending_after_flush);
+            if last_flush.elapsed() < flush_interval && pending < pending_after_flush + FILES_PER_FLUSH {
                 continue;
             }
-            last_at = Instant::now();
-            self.parts.volume.forget_unused();
+            last_flush = Instant::now();
+            self.shared.volume.evict_idle_spans();
             let applied: u64 = self.all().iter().map(|shard| shard.progress().applied.0).sum();
-            if applied == last {
+            if applied == last_applied {
                 continue;
             }
-            last = applied;
+            last_applied = applied;
             self.flush_index().await;
-            kept_back = replay_points.waiting();
+            pending_after_flush = replay_points.pending_count();
         }
     }
 
     /// Enforces retention and reclaims disk space until a fatal error occurs. Calls `on_report` with the outcome of
     /// each pass.
-    pub async fn keep_dropping(
+    pub async fn run_cleaner(
         &self,
-        config: DroppingConfig,
-        keeping: KeepingOf,
-        when_full: WhenFull,
-        told: impl Fn(crate::Dropped),
+        config: CleanerConfig,
+        retention_of: RetentionLookup,
+        when_full: DiskFullPolicy,
+        on_report: impl Fn(crate::CleanupReport),
     ) {
-        let (reader, writer) = (self.parts.reader.clone(), self.parts.writer.clone());
-        let dropping = Arc::new(Mutex::new(Dropping::new(config, reader, writer, keeping, when_full)));
-        let mut look_after = config.every;
+        let (reader, writer) = (self.shared.reader.clone(), self.shared.writer.clone());
+        let cleaner = Arc::new(Mutex::new(Cleaner::new(config, reader, writer, retention_of, when_full)));
+        let mut scan_delay = config.interval;
         loop {
-            let _ = tokio::time::timeout(look_after, self.drop_now.notified()).await;
-            let dropped = self.drop_once(&dropping, config, &mut look_after, &told).await;
-            if let Err(error) = dropped {
+            let _ = tokio::time::timeout(scan_delay, self.cleanup_trigger.notified()).await;
+            let result = self.run_cleaner_pass(&cleaner, config, &mut scan_delay, &on_report).await;
+            if let Err(error) = result {
                 match error {
-                    SettleError::Index(error) => {
-                        return (self.parts.fatal)(format!(
+                    CompactionError::Index(error) => {
+                        return (self.shared.on_fatal)(format!(
                             "cannot delete expired data from the index: {error}"
                         ));
                     }
@@ -433,61 +433,61 @@ impl ShardHost {
     }
 
     /// Makes [`ShardHost::run_cleaner`] start its next pass immediately.
-    pub fn drop_now(&self) {
-        self.drop_now.notify_one();
+    pub fn trigger_cleanup(&self) {
+        self.cleanup_trigger.notify_one();
     }
 
-    async fn drop_once(
+    async fn run_cleaner_pass(
         &self,
-        dropping: &Arc<Mutex<Dropping>>,
-        config: DroppingConfig,
-        look_after: &mut Duration,
-        told: impl Fn(crate::Dropped),
-    ) -> Result<(), SettleError> {
-        let (clock, begun) = (self.parts.clock.clone(), Instant::now());
-        let (dropped, due) = blocking(dropping, move |dropping| dropping.trim_all(&*clock)).await?;
-        told(dropped);
-        *look_after = dropping.lock().next_look(begun.elapsed());
-        if due.is_empty() && !dropping.lock().is_worth_releasing() {
+        cleaner: &Arc<Mutex<Cleaner>>,
+        config: CleanerConfig,
+        scan_delay: &mut Duration,
+        on_report: impl Fn(crate::CleanupReport),
+    ) -> Result<(), CompactionError> {
+        let (clock, start) = (self.shared.clock.clone(), Instant::now());
+        let (report, due) = run_blocking(cleaner, move |cleaner| cleaner.trim_all(&*clock)).await?;
+        on_report(report);
+        *scan_delay = cleaner.lock().next_scan_delay(start.elapsed());
+        if due.is_empty() && !cleaner.lock().should_release() {
             return Ok(());
         }
         // Frames must be durably applied before their file is compacted.
         self.flush_index().await;
-        let begun = Instant::now();
+        let start = Instant::now();
         for file in due {
             // Do not delay the next scan. The remaining files will still be due then.
-            if begun.elapsed() > config.every {
+            if start.elapsed() > config.interval {
                 break;
             }
-            match blocking(dropping, move |dropping| dropping.settle(file)).await {
-                Ok(settled) => told(settled),
-                Err(error @ SettleError::Index(_)) => return Err(error),
+            match run_blocking(cleaner, move |cleaner| cleaner.compact(file)).await {
+                Ok(compacted) => on_report(compacted),
+                Err(error @ CompactionError::Index(_)) => return Err(error),
                 // Continue with the other files.
                 Err(error) => tracing::warn!(file, %error, "failed to reclaim space in a volume file"),
             }
         }
-        if !dropping.lock().is_worth_releasing() {
+        if !cleaner.lock().should_release() {
             return Ok(());
         }
         self.flush_index().await;
-        let gone = blocking(dropping, |dropping| Ok(dropping.release())).await?;
+        let released = run_blocking(cleaner, |cleaner| Ok(cleaner.release())).await?;
         // Flush again, so that the next recovery starts after the released files.
         self.flush_index().await;
         tokio::time::sleep(config.grace).await;
-        blocking(dropping, move |dropping| Ok(dropping.remove(&gone)?)).await
+        run_blocking(cleaner, move |cleaner| Ok(cleaner.remove(&released)?)).await
     }
 
     /// Flushes the index and waits for the flush to complete.
     pub async fn flush_index(&self) {
-        let (index, writer) = (self.parts.index.clone(), self.parts.writer.clone());
-        let is_damaged = !self.parts.reader.quarantine().first_of_each().is_empty();
+        let (index, writer) = (self.shared.index.clone(), self.shared.writer.clone());
+        let is_damaged = !self.shared.reader.quarantine().first_per_shard().is_empty();
         let flush = move || {
             writer
-                .with_room(|| writer.replay_points().keep_in(&index, is_damaged).and_then(|()| index.flush()))
+                .with_free_space(|| writer.replay_points().save_to(&index, is_damaged).and_then(|()| index.flush()))
         };
         match tokio::task::spawn_blocking(flush).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => (self.parts.fatal)(format!("the index cannot be flushed: {error}")),
+            Ok(Err(error)) => (self.shared.on_fatal)(format!("the index cannot be flushed: {error}")),
             Err(error) => tracing::warn!(%error, "the index flush did not complete"),
         }
     }
@@ -502,7 +502,7 @@ impl ShardHost {
         let tasks = std::mem::take(&mut *self.tasks.lock());
         // A handle that is still in use keeps its task alive. That is harmless, because the process is exiting.
         let all = futures::future::join_all(tasks);
-        if tokio::time::timeout(CLOSE_WITHIN, all).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIMEOUT, all).await.is_err() {
             tracing::debug!("some shard tasks are still in use");
         }
         self.flush_index().await;
@@ -510,25 +510,25 @@ impl ShardHost {
 }
 
 /// Runs `work` on the blocking thread pool.
-async fn blocking<T: Default + Send + 'static>(
-    dropping: &Arc<Mutex<Dropping>>,
-    work: impl FnOnce(&mut Dropping) -> Result<T, SettleError> + Send + 'static,
-) -> Result<T, SettleError> {
-    let dropping = dropping.clone();
-    let done = tokio::task::spawn_blocking(move || work(&mut dropping.lock())).await;
+async fn run_blocking<T: Default + Send + 'static>(
+    cleaner: &Arc<Mutex<Cleaner>>,
+    work: impl FnOnce(&mut Cleaner) -> Result<T, CompactionError> + Send + 'static,
+) -> Result<T, CompactionError> {
+    let cleaner = cleaner.clone();
+    let result = tokio::task::spawn_blocking(move || work(&mut cleaner.lock())).await;
     // A join error means that the node is shutting down.
-    done.unwrap_or_else(|_| Ok(T::default()))
+    result.unwrap_or_else(|_| Ok(T::default()))
 }
 
 /// The next offsets and totals of a shard's lanes, according to the index.
 #[derive(Default)]
-struct Lanes {
-    next: BTreeMap<(StreamId, Partition), Offset>,
+struct LaneSummary {
+    next_offsets: BTreeMap<(StreamId, Partition), Offset>,
     totals: Totals,
 }
 
-impl Lanes {
-    fn of(shard: ShardId, index: &Index) -> Result<Self, IndexError> {
+impl LaneSummary {
+    fn from_index(shard: ShardId, index: &Index) -> Result<Self, IndexError> {
         let mut lanes = Self::default();
         index
             .all_lanes()?
@@ -539,7 +539,7 @@ impl Lanes {
     }
 
     fn add(&mut self, lane: Lane, state: &LaneState) {
-        self.next.insert((lane.stream, lane.partition), state.end);
+        self.next_offsets.insert((lane.stream, lane.partition), state.end);
         self.totals.events += state.events;
         self.totals.bytes += state.bytes;
     }

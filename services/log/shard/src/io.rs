@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use meridian_batch::Producer;
-use meridian_storage::{Chain, Dropped, Frame, Promise};
+use meridian_storage::{Chain, DroppedRun, Frame, Promise};
 use meridian_types::{
     Boot, Hlc, Lane, LeaderEpoch, LogEnd, NodeId, Offset, Partition, ProducerEpoch, Seq, StreamId, TenantId,
 };
@@ -29,12 +29,12 @@ pub struct Publish {
     /// The batch's idempotent producer, as validated.
     pub producer: Option<Producer>,
     /// How the partition was derived from the event keys. `None` if it was not chosen by key.
-    pub choice: Option<Choice>,
+    pub partitioning: Option<KeyPartitioning>,
 }
 
 /// A request to store [`KeptRow`](meridian_storage::KeptRow)s in the log.
 #[derive(Clone, Debug)]
-pub struct Keep {
+pub struct StoreRows {
     pub request: RequestId,
     /// The tenant that owns the rows.
     pub tenant: TenantId,
@@ -46,25 +46,25 @@ pub struct Keep {
 ///
 /// If the stream has gained partitions since then, a duplicate is still acknowledged, but a new batch is not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Choice {
+pub struct KeyPartitioning {
     /// The partition count that the client used to choose the partition.
-    pub among: u32,
+    pub assumed_partitions: u32,
     /// The stream's current partition count.
-    pub of: u32,
+    pub current_partitions: u32,
     /// Whether the producer's earlier batches are in the keys' previous partition. If so, an unknown producer may
     /// continue its sequence in this one.
-    pub goes_on: bool,
+    pub continues_sequence: bool,
 }
 
-impl Choice {
+impl KeyPartitioning {
     /// Describes a choice that was made with the stream's current partition count.
-    pub const fn among(partitions: u32) -> Self {
-        Self { among: partitions, of: partitions, goes_on: false }
+    pub const fn new(partitions: u32) -> Self {
+        Self { assumed_partitions: partitions, current_partitions: partitions, continues_sequence: false }
     }
 
     /// Returns whether partitions were added since the choice, so that the keys may now map elsewhere.
     pub const fn is_outdated(&self) -> bool {
-        self.among < self.of
+        self.assumed_partitions < self.current_partitions
     }
 }
 
@@ -97,15 +97,15 @@ pub enum Input {
     ///
     /// A damaged replica waits for this, because it may have lost its promises. None of them can be higher than this
     /// epoch.
-    Begun {
+    LatestEpoch {
         epoch: LeaderEpoch,
         /// Whether the shard has never had a leader, so that no frame was ever written.
-        untouched: bool,
+        never_led: bool,
     },
     /// The record that clears the doubt is synced to the volume.
-    Sure,
+    DoubtCleared,
     /// The volume records that the log was applied up to this seq.
-    WasApplied(Seq),
+    RecoveredAppliedMark(Seq),
     /// Placement has elected a leader, so the replica leads or follows.
     Elected(Election),
     /// The replica set has settled without this node, so its unapplied frames no longer count.
@@ -116,25 +116,25 @@ pub enum Input {
     /// The connection to the leader was re-established, so earlier messages may be lost.
     Connected,
     /// A message from another replica of the shard.
-    From {
+    PeerMessage {
         /// The sender.
         node: NodeId,
         message: Message,
         /// The result of the lookup that [`Replica::required_lookup`] requested.
         ///
         /// [`Replica::required_lookup`]: crate::Replica::required_lookup
-        held: Option<LogPoint>,
+        applied_point: Option<LogPoint>,
     },
     /// A client's batch.
     Publish(Publish),
     /// Rows with the state of this region's consumer groups.
-    Keep(Keep),
+    StoreRows(StoreRows),
     /// A linearizable read of the committed mark.
     Read {
         request: RequestId,
     },
     /// A frame that the origin committed, from a mirror link.
-    Copy {
+    Mirror {
         /// The mirror's epoch when the link requested the frame. Frames sent in an earlier epoch may not have been
         /// appended.
         epoch: LeaderEpoch,
@@ -149,7 +149,7 @@ pub enum Input {
     /// The index has applied all frames up to this seq.
     Applied(Seq),
     /// The volume and the index have skipped a run of frames that the sender had dropped.
-    Skipped(Dropped),
+    Skipped(DroppedRun),
 }
 
 /// The acknowledgement of a committed publish.
@@ -169,15 +169,15 @@ pub struct Ack {
 
 /// The reason why a publish was not assigned an offset.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Reject {
+pub enum Rejection {
     /// This replica is not the leader, or has not yet applied the first frame of its epoch. A retry finds the leader.
     #[error("the shard currently has no leader on this node; try again")]
     NotLeader,
     /// The producer has already written with a newer epoch.
-    #[error("producer epoch {got} is fenced by epoch {current}; initialise a new producer")]
+    #[error("producer epoch {received} is fenced by epoch {current}; initialise a new producer")]
     ProducerFenced {
         /// The batch's producer epoch.
-        got: ProducerEpoch,
+        received: ProducerEpoch,
         /// The highest epoch seen for the producer.
         current: ProducerEpoch,
     },
@@ -188,10 +188,10 @@ pub enum Reject {
     )]
     ProducerExpired,
     /// The sequence is neither the next one nor that of a recent batch.
-    #[error("sequence {got} is out of order: expected {expected}, or a retry of a recent batch")]
+    #[error("sequence {received} is out of order: expected {expected}, or a retry of a recent batch")]
     OutOfSequence {
         /// The batch's first sequence.
-        got: i32,
+        received: i32,
         /// The producer's next sequence.
         expected: i32,
     },
@@ -212,26 +212,26 @@ pub enum Reject {
 
 /// The reason why a replica stopped accepting replicated frames. The offending frame was not appended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CopyFault {
+pub enum ReplicationError {
     /// The frame does not continue this replica's hash chain, so the logs have diverged.
     #[error("frame {seq} does not follow this replica's frame {last}: the hash chains differ")]
-    ChainDiffers {
+    ChainMismatch {
         /// The seq of the received frame.
         seq: Seq,
         /// The seq of this replica's last frame.
         last: Seq,
     },
     /// The frame violates the ordering rules of its log.
-    #[error("frame {seq} is out of order in its log: {what}")]
+    #[error("frame {seq} is out of order in its log: {reason}")]
     OutOfOrder {
         /// The seq of the received frame.
         seq: Seq,
         /// The rule that the frame violates.
-        what: &'static str,
+        reason: &'static str,
     },
     /// The shard's leader lacks a frame that this replica knows is committed, so the logs have diverged.
     #[error("the leader does not have frame {seq}, which is committed")]
-    LeaderLacks {
+    LeaderMissingFrame {
         /// The committed frame.
         seq: Seq,
     },
@@ -239,7 +239,7 @@ pub enum CopyFault {
 
 /// A replica's response to a fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FenceAnswer {
+pub enum FenceResponse {
     /// The promise is synced, and so is the log up to `end`.
     Promised {
         /// The promised epoch.
@@ -248,10 +248,10 @@ pub enum FenceAnswer {
         end: LogEnd,
         /// Damage may hide frames from this seq on. The replica cannot lead, and does not count as lacking those
         /// frames.
-        unsure_from: Option<Seq>,
+        doubt_from: Option<Seq>,
     },
     /// The replica has already promised a higher epoch, or has acted in this one.
-    Refused {
+    Rejected {
         /// The epoch of the fence.
         epoch: LeaderEpoch,
         /// The replica's highest promised epoch.
@@ -273,12 +273,12 @@ pub enum Effect {
     Promise(Promise),
     /// Queue a record that the log may lack frames that it reported as flushed. If `from` is `None`, the record clears
     /// the doubt: send [`Input::DoubtCleared`] once it is synced.
-    Doubt {
+    WriteDoubt {
         /// The first seq in doubt.
         from: Option<Seq>,
     },
     /// Respond to the pending fence requests.
-    Answer(FenceAnswer),
+    RespondToFence(FenceResponse),
     /// Apply the frames up to `through` to the index, in one batch together with the applied mark.
     Apply {
         /// The last frame to apply.
@@ -309,14 +309,14 @@ pub enum Effect {
     /// Reject a publish or a read, which had no effect.
     Reject {
         request: RequestId,
-        reject: Reject,
+        reason: Rejection,
     },
     /// Respond to a read. Every publish acknowledged before the read arrived is at or below `committed`.
-    Readable {
+    ReadConfirmed {
         request: RequestId,
         /// The committed mark.
         committed: Seq,
     },
     /// Mark the link that feeds this replica as faulted, raise the alarm, and stop appending.
-    Fault(CopyFault),
+    Fault(ReplicationError),
 }

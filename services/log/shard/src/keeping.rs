@@ -15,29 +15,29 @@ use crate::{ReadError, Reader};
 
 /// The retention settings that apply to each lane of a stream on this node.
 #[derive(Clone, Debug, Default)]
-pub struct Keeping {
+pub struct LaneRetention {
     /// How long events are retained. `None` means no age limit.
-    pub age: Option<Duration>,
+    pub max_age: Option<Duration>,
     /// Payload bytes of the newest events that each lane retains. `None` means no size limit.
-    pub bytes: Option<u64>,
+    pub retained_bytes: Option<u64>,
     /// The cursor up to which the stream was explicitly trimmed.
-    pub trimmed: Option<Cursor>,
+    pub trimmed_to: Option<Cursor>,
     /// Whether the stream is deleted, so that nothing is retained.
     pub is_deleted: bool,
 }
 
 /// Returns the retention settings of a stream. `None` means that everything is retained for now.
-pub type KeepingOf = Arc<dyn Fn(StreamId) -> Option<Keeping> + Send + Sync>;
+pub type RetentionLookup = Arc<dyn Fn(StreamId) -> Option<LaneRetention> + Send + Sync>;
 
 /// Number of index rows read at a time.
-const ROWS: usize = 1024;
+const ROWS_PER_LOOKUP: usize = 1024;
 
-impl Keeping {
+impl LaneRetention {
     /// Returns the first offset of a lane that is retained.
     ///
     /// # Errors
     /// Fails if the index or a frame header cannot be read.
-    pub fn start(
+    pub fn retained_start(
         &self,
         reader: &Reader,
         lane: Lane,
@@ -48,37 +48,37 @@ impl Keeping {
             return Ok(state.end);
         }
         let mut start = state.start;
-        if let Some(trimmed) = &self.trimmed {
+        if let Some(trimmed) = &self.trimmed_to {
             start = trimmed.next(lane.origin, lane.partition).clamp(start, state.end);
         }
-        let (trimmed, of) = (start, (lane, state.shard));
-        if let Some(most) = self.bytes {
-            start = start.max(start_by_bytes(reader.index(), lane, state, most)?);
+        let (trimmed, lane_key) = (start, (lane, state.shard));
+        if let Some(retained_bytes) = self.retained_bytes {
+            start = start.max(start_by_bytes(reader.index(), lane, state, retained_bytes)?);
         }
-        if let Some(age) = self.age {
-            let ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-            let old = start_by_age(reader, lane, state, start, Timestamp(now.0.saturating_sub(ms)))?;
-            start = reader.held().for_readers(reader.index(), of, start..old, (now, age))?;
+        if let Some(age) = self.max_age {
+            let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+            let expired_end = start_by_age(reader, lane, state, start, Timestamp(now.0.saturating_sub(age_ms)))?;
+            start = reader.holds().hold_for_readers(reader.index(), lane_key, start..expired_end, (now, age))?;
         }
-        Ok(reader.held().for_regions(reader.index(), of, trimmed..start)?)
+        Ok(reader.holds().hold_for_mirrors(reader.index(), lane_key, trimmed..start)?)
     }
 }
 
 /// Returns the latest start offset that leaves at least `retained_bytes` in the lane.
-fn start_by_bytes(index: &Index, lane: Lane, state: &LaneState, most: u64) -> Result<Offset, ReadError> {
-    let (mut start, mut held) = (state.start, state.bytes.saturating_sub(state.dropped_bytes));
-    while held > most {
-        let rows = index.read_lane(lane, start, ROWS)?;
+fn start_by_bytes(index: &Index, lane: Lane, state: &LaneState, retained_bytes: u64) -> Result<Offset, ReadError> {
+    let (mut start, mut stored_bytes) = (state.start, state.bytes.saturating_sub(state.dropped_bytes));
+    while stored_bytes > retained_bytes {
+        let rows = index.read_lane(lane, start, ROWS_PER_LOOKUP)?;
         if rows.is_empty() {
             break;
         }
         for frame in rows {
-            let left =
-                held.saturating_sub(u64::from(frame.place.len).saturating_sub(FRAME_HEADER_BYTES as u64));
-            if left < most {
+            let remaining =
+                stored_bytes.saturating_sub(u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64));
+            if remaining < retained_bytes {
                 return Ok(start);
             }
-            (start, held) = (frame.next_offset(), left);
+            (start, stored_bytes) = (frame.next_offset(), remaining);
         }
     }
     Ok(start)
@@ -91,9 +91,9 @@ fn start_by_age(
     lane: Lane,
     state: &LaneState,
     start: Offset,
-    since: Timestamp,
+    cutoff: Timestamp,
 ) -> Result<Offset, ReadError> {
-    if state.last_hlc.time() <= since {
+    if state.last_hlc.time() <= cutoff {
         return Ok(state.end);
     }
     let (mut low, mut high) = (start, state.end);
@@ -105,9 +105,9 @@ fn start_by_age(
             high = middle;
             continue;
         };
-        let came = reader.header(frame.shard, frame.seq)?.map(|header| header.hlc.time());
-        match came {
-            Some(came) if came <= since => low = frame.next_offset().max(Offset(low.0 + 1)),
+        let received_at = reader.header(frame.shard, frame.seq)?.map(|header| header.hlc.time());
+        match received_at {
+            Some(received_at) if received_at <= cutoff => low = frame.next_offset().max(Offset(low.0 + 1)),
             _ if middle == start => return Ok(start),
             _ => high = frame.base_offset.min(middle).max(low),
         }

@@ -4,31 +4,31 @@
 
 use std::collections::HashMap;
 
-use meridian_storage::index::{IndexError, Trimmed};
+use meridian_storage::index::{IndexError, TrimResult};
 use meridian_types::{Lane, Offset, Timestamp};
 
 use crate::Reader;
 
 /// Caches the time at which each lane's first event was received. Filled on demand.
 #[derive(Debug, Default)]
-pub(crate) struct OldestEvents(HashMap<Lane, (Offset, Timestamp)>);
+pub(crate) struct OldestEventCache(HashMap<Lane, (Offset, Timestamp)>);
 
-impl OldestEvents {
+impl OldestEventCache {
     /// Returns the cached receive time, if the lane still begins at `start`.
-    pub fn known(&self, lane: Lane, start: Offset) -> Option<Timestamp> {
+    pub fn cached(&self, lane: Lane, start: Offset) -> Option<Timestamp> {
         self.0.get(&lane).filter(|(first, _)| *first == start).map(|(_, received)| *received)
     }
 
     /// Returns when the event at `start` was received. `None` if the lane is empty, or its first frame is damaged and
     /// must be repaired first.
-    pub fn received(
+    pub fn received_at(
         &mut self,
         reader: &Reader,
         lane: Lane,
         start: Offset,
     ) -> Result<Option<Timestamp>, IndexError> {
-        if let known @ Some(_) = self.known(lane, start) {
-            return Ok(known);
+        if let cached @ Some(_) = self.cached(lane, start) {
+            return Ok(cached);
         }
         let first = reader.index().read_lane(lane, start, 1)?.pop();
         let header = first.and_then(|frame| reader.header(frame.shard, frame.seq).ok().flatten());
@@ -46,18 +46,18 @@ pub(crate) fn drop_before(
     lane: Lane,
     before: Offset,
     now: Timestamp,
-) -> Result<Trimmed, IndexError> {
-    let mut all = Trimmed::default();
+) -> Result<TrimResult, IndexError> {
+    let mut total = TrimResult::default();
     loop {
-        let Trimmed { events, bytes, more } = reader.index().trim(lane, before, now)?;
-        all.events += events;
-        all.bytes += bytes;
-        if !more {
+        let TrimResult { events, bytes, has_more } = reader.index().trim(lane, before, now)?;
+        total.events += events;
+        total.bytes += bytes;
+        if !has_more {
             break;
         }
     }
     if let Some(state) = reader.index().lane(lane)? {
-        reader.forget_before(&state, lane);
+        reader.evict_trimmed(&state, lane);
     }
-    Ok(all)
+    Ok(total)
 }

@@ -47,30 +47,30 @@ mod tests_support;
 mod traced;
 
 pub use answers::{PublishError, Reply};
-pub use digest::{DigestPass, Digested, LaneDigest, LaneRange};
-pub use digesting::{DIGESTED_AT_ONCE, DigestPriority};
-pub use dropping::{Dropped, DroppingConfig};
+pub use digest::{DigestPass, DigestTotals, LaneDigest, LaneRange};
+pub use digesting::{MAX_LANES_PER_PASS, DigestPriority};
+pub use dropping::{CleanupReport, CleanerConfig};
 pub use effects::frame_effects;
-pub use handle::{QueuePlace, ShardHandle};
-pub use held::{Held, ReadByAll};
-pub use host::{HostConfig, OpenError, ShardHost, VolumeUse};
+pub use handle::{QueuePermit, ShardHandle};
+pub use held::{RetentionHolds, MirroredThrough};
+pub use host::{HostConfig, OpenError, ShardHost, VolumeUsage};
 pub use io::{
-    Ack, Choice, CopyFault, Effect, Election, FenceAnswer, Input, Keep, Publish, Reject, RequestId,
+    Ack, KeyPartitioning, ReplicationError, Effect, Election, FenceResponse, Input, StoreRows, Publish, Rejection, RequestId,
 };
-pub use keeping::{Keeping, KeepingOf};
+pub use keeping::{LaneRetention, RetentionLookup};
 pub use marks::Marks;
 pub use message::{LogPoint, Message};
-pub use opening::Opening;
+pub use opening::OpenPlan;
 pub use past_producers::past_producer;
 pub use peers::{NoPeers, Peers};
-pub use placement::{ByGroup, Placement, SoleReplica};
-pub use pressure::{EarlyDrop, WhenFull};
-pub use producers::{Producers, Verdict};
+pub use placement::{GroupPlacement, Placement, SoleReplica};
+pub use pressure::{EarlyDrop, DiskFullPolicy};
+pub use producers::{ProducerCache, SequenceCheck};
 pub use progress::{Progress, Totals};
 pub use quarantine::Quarantine;
 pub use read::{LaneFrames, ReadError, Reader};
-pub use repair::{DamagedRange, Proof, Proven, RepairError};
-pub use replica::{Home, Recovery, Replica};
+pub use repair::{DamagedRange, RepairVerifier, VerifiedFrames, RepairError};
+pub use replica::{ShardKind, Recovery, Replica};
 pub use replicas::ReplicaSet;
-pub use tail::{Tail, Tails};
+pub use tail::{Tail, TailCache};
 pub use task::PartitionCounts;

@@ -31,7 +31,7 @@ impl LogPoint {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     /// From the leader: announces its leadership. Probes that arrived before it became leader were not answered.
-    Leads {
+    NewLeader {
         epoch: LeaderEpoch,
     },
     /// From a follower: asks whether the leader has `point`. The first probe is for the follower's log end.
@@ -40,13 +40,13 @@ pub enum Message {
         epoch: LeaderEpoch,
         /// Matches the response to the probe. A response to an earlier probe must not cause a truncation.
         attempt: u32,
-        at: LogPoint,
+        point: LogPoint,
         /// Whether damage may have destroyed frames that the follower reported as flushed. If so, its earlier reports
         /// are void.
-        doubt: bool,
+        in_doubt: bool,
         /// Whether `point` is known to be committed or to come from this leader. If so, a leader that has since dropped
         /// the frame need not compare it.
-        applied: bool,
+        is_trusted: bool,
     },
     /// From the leader: it does not have the probed point. A common point may exist at or below `leader_point`.
     Mismatch {
@@ -54,7 +54,7 @@ pub enum Message {
         /// The attempt number of the probe.
         attempt: u32,
         /// The leader's newest frame whose seq and epoch do not exceed those of the probe.
-        mine: LogPoint,
+        leader_point: LogPoint,
     },
     /// From the leader: it has the probed point. The follower truncates its log after that point and appends the frames
     /// that follow.
@@ -63,7 +63,7 @@ pub enum Message {
         /// The attempt number of the probe.
         attempt: u32,
         /// The last point that both logs have.
-        at: LogPoint,
+        point: LogPoint,
         /// The last frame of the leader's log. `None` if the leader runs an older build that does not send it.
         end: Option<Seq>,
     },

@@ -10,15 +10,15 @@ pub trait Placement: Send + Sync + 'static {
     /// written. `None` means that it waits for an external fence.
     ///
     /// A restarted process must call this again, because an election from an earlier boot is not valid for it.
-    fn begin(&self, shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election>;
+    fn start_election(&self, shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election>;
 }
 
 /// Placement by the region's placement group, which announces each result. A shard never starts an election itself.
 #[derive(Clone, Copy, Debug)]
-pub struct ByGroup;
+pub struct GroupPlacement;
 
-impl Placement for ByGroup {
-    fn begin(&self, _: ShardId, _: LeaderEpoch, _: LogEnd) -> Option<Election> {
+impl Placement for GroupPlacement {
+    fn start_election(&self, _: ShardId, _: LeaderEpoch, _: LogEnd) -> Option<Election> {
         None
     }
 }
@@ -34,7 +34,7 @@ pub struct SoleReplica {
 }
 
 impl Placement for SoleReplica {
-    fn begin(&self, _shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election> {
+    fn start_election(&self, _shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election> {
         let highest = promised.max(LeaderEpoch(end.epoch.0));
         let set = ReplicaSet { version: SetVersion(1), members: vec![self.node] };
         let boot = LeaderEpoch(u32::try_from(self.boot.0).unwrap_or(0));
@@ -49,11 +49,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_start_is_a_new_epoch() {
+    fn each_boot_starts_a_new_epoch() {
         let end = LogEnd { epoch: LogEpoch(6), seq: Seq(9) };
         for (boot, epoch) in [(1, 7), (7, 7), (30, 30)] {
-            let sole = SoleReplica { node: NodeId(1), boot: Boot(boot) };
-            let election = sole.begin(ShardId::default(), LeaderEpoch(4), end).unwrap();
+            let placement = SoleReplica { node: NodeId(1), boot: Boot(boot) };
+            let election = placement.start_election(ShardId::default(), LeaderEpoch(4), end).unwrap();
             assert_eq!((election.epoch, election.leader), (LeaderEpoch(epoch), NodeId(1)));
         }
     }

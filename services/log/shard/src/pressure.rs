@@ -9,28 +9,28 @@ use meridian_storage::WriterHandle;
 use meridian_storage::index::IndexError;
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
-use crate::lane_starts::{OldestEvents, drop_before};
-use crate::{KeepingOf, ReadByAll, Reader};
+use crate::lane_starts::{OldestEventCache, drop_before};
+use crate::{RetentionLookup, MirroredThrough, Reader};
 
 /// Minimum free space, in volume files, so that compaction has space to rewrite live frames.
-const FILES: u64 = 4;
+const MIN_HEADROOM_FILES: u64 = 4;
 /// Headroom for new writes is at most 1/N of the stored bytes.
-const MOST_PART: u64 = 4;
+const MAX_HEADROOM_DIVISOR: u64 = 4;
 /// A file is not worth compacting if less than 1/N of its frame bytes are dead.
-const LEAST_PART: u64 = 20;
+const MIN_DEAD_DIVISOR: u64 = 20;
 /// A lane loses 1/N of a file at a time. Then the lane with the oldest events is chosen again.
-const PORTIONS: u64 = 64;
+const CHUNKS_PER_FILE: u64 = 64;
 /// Maximum number of frames deleted from a lane at a time.
-const ROWS: usize = 1024;
+const MAX_CHUNK_FRAMES: usize = 1024;
 
 /// The action to take when the disk is full.
 #[derive(Clone, Default)]
-pub enum WhenFull {
+pub enum DiskFullPolicy {
     /// Reject publishes until space is available.
     #[default]
-    Refuse,
+    Reject,
     /// Delete the oldest events of streams with a retention limit, provided that all other regions have mirrored them.
-    DropOldest(ReadByAll),
+    DropOldest(MirroredThrough),
 }
 
 /// A range of events that was deleted before its retention expired.
@@ -57,89 +57,89 @@ impl EarlyDrop {
 }
 
 /// Tracks free disk space and applies the [`DiskFullPolicy`].
-pub(crate) struct Pressure {
+pub(crate) struct DiskPressure {
     reader: Reader,
     writer: WriterHandle,
-    keeping: KeepingOf,
-    when_full: WhenFull,
+    retention_of: RetentionLookup,
+    policy: DiskFullPolicy,
     /// Total bytes ever written to the volume, as of the last check.
-    written: Option<u64>,
+    written_bytes: Option<u64>,
     /// Bytes retained by all lanes.
-    held: u64,
+    live_bytes: u64,
     /// Estimated frame bytes in one file. The rest is round padding, which dominates if events arrive one at a time.
-    frames_in_file: u64,
+    frame_bytes_per_file: u64,
     /// Whether the last pass could not delete enough events early.
     is_stuck: bool,
 }
 
-impl Pressure {
-    pub fn new(reader: Reader, writer: WriterHandle, keeping: KeepingOf, when_full: WhenFull) -> Self {
-        let frames_in_file = writer.file_bytes();
-        Self { reader, writer, keeping, when_full, written: None, held: 0, frames_in_file, is_stuck: false }
+impl DiskPressure {
+    pub fn new(reader: Reader, writer: WriterHandle, retention_of: RetentionLookup, policy: DiskFullPolicy) -> Self {
+        let frame_bytes_per_file = writer.file_bytes();
+        Self { reader, writer, retention_of, policy, written_bytes: None, live_bytes: 0, frame_bytes_per_file, is_stuck: false }
     }
 
     /// Returns how many more bytes should be free. `live_bytes` is the total that all lanes retain.
-    pub fn missing_room(&mut self, held: u64) -> u64 {
+    pub fn space_shortfall(&mut self, live_bytes: u64) -> u64 {
         let (file_bytes, volume) = (self.writer.file_bytes(), self.reader.volume());
-        let dead: u64 = self.reader.index().dead_files().into_values().map(|dead| dead.bytes).sum();
-        self.held = held;
-        self.frames_in_file = part(file_bytes, held.saturating_add(dead), volume.stored_bytes());
+        let dead: u64 = self.reader.index().dead_bytes_by_file().into_values().map(|dead| dead.bytes).sum();
+        self.live_bytes = live_bytes;
+        self.frame_bytes_per_file = scale(file_bytes, live_bytes.saturating_add(dead), volume.stored_bytes());
         let (last, end) = volume.end();
         let written = last * file_bytes + end;
-        let since_last = written.saturating_sub(self.written.replace(written).unwrap_or(written));
+        let recent_bytes = written.saturating_sub(self.written_bytes.replace(written).unwrap_or(written));
         // A disk error is ignored here, because the volume writer reports it.
-        self.writer.missing_room(room_to_keep(file_bytes, since_last, volume.stored_bytes())).unwrap_or(0)
+        self.writer.shortfall(required_headroom(file_bytes, recent_bytes, volume.stored_bytes())).unwrap_or(0)
     }
 
     /// Returns whether `bytes` is at least 1/`divisor` of a file's frame bytes.
-    pub fn is_dead(&self, bytes: u64, parts: u64) -> bool {
-        bytes >= self.frames_in_file / parts
+    pub fn is_dead_fraction(&self, bytes: u64, divisor: u64) -> bool {
+        bytes >= self.frame_bytes_per_file / divisor
     }
 
     /// Returns the space freed by compacting a file with `dead` dead bytes, or 0 if that is not worthwhile.
-    pub fn room_of(&self, dead: u64) -> u64 {
-        let live = self.frames_in_file.saturating_sub(dead);
-        if self.is_dead(dead, LEAST_PART) { self.writer.file_bytes() - live } else { 0 }
+    pub fn reclaimable_bytes(&self, dead: u64) -> u64 {
+        let live = self.frame_bytes_per_file.saturating_sub(dead);
+        if self.is_dead_fraction(dead, MIN_DEAD_DIVISOR) { self.writer.file_bytes() - live } else { 0 }
     }
 
     /// Deletes the oldest events until compaction can cover `shortfall`, if the policy allows it.
     pub fn drop_oldest(
         &mut self,
-        missing: u64,
-        oldest: &mut OldestEvents,
+        shortfall: u64,
+        oldest: &mut OldestEventCache,
         now: Timestamp,
     ) -> Result<Vec<EarlyDrop>, IndexError> {
         let (mut dropped, mut bytes, mut events) = (Vec::new(), 0, 0);
-        let WhenFull::DropOldest(read_by_all) = self.when_full.clone() else { return Ok(dropped) };
+        let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else { return Ok(dropped) };
         // Count the space that is about to be reclaimed, or too much would be deleted. The active file frees none.
         let (last, _) = self.reader.volume().end();
-        let dead_files = self.reader.index().dead_files().into_iter().filter(|(file, _)| *file != last);
-        let coming = dead_files.map(|(_, dead)| self.room_of(dead.bytes)).sum();
-        let wanted = part(missing.saturating_sub(coming), self.frames_in_file, self.writer.file_bytes());
-        if wanted == 0 {
+        let dead_files = self.reader.index().dead_bytes_by_file().into_iter().filter(|(file, _)| *file != last);
+        let pending_reclaim = dead_files.map(|(_, dead)| self.reclaimable_bytes(dead.bytes)).sum();
+        let target_bytes = scale(shortfall.saturating_sub(pending_reclaim), self.frame_bytes_per_file, self.writer.file_bytes());
+        if target_bytes == 0 {
             self.is_stuck = false;
             return Ok(dropped);
         }
         let mut lanes = self.lanes_with_retention(oldest)?;
-        while bytes < wanted
+        while bytes < target_bytes
             && let Some(Reverse((received, lane, start, shard))) = lanes.pop()
         {
-            let read = read_by_all(shard).unwrap_or(Seq(u64::MAX));
-            let Some((before, last)) = self.portion(lane, start, read)? else { continue };
+            let mirrored = mirrored_through(shard).unwrap_or(Seq(u64::MAX));
+            let Some((before, last)) = self.next_chunk(lane, start, mirrored)? else { continue };
             // A damaged frame is deleted too.
             let newest =
                 self.reader.header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
-            let gone = drop_before(&self.reader, lane, before, now)?;
-            (bytes, events) = (bytes + gone.bytes, events + gone.events);
+            let trimmed = drop_before(&self.reader, lane, before, now)?;
+            (bytes, events) = (bytes + trimmed.bytes, events + trimmed.events);
             dropped.push(EarlyDrop {
                 lane,
                 first: start,
                 next: before,
                 oldest: received,
                 newest,
-                bytes: gone.bytes,
+                bytes: trimmed.bytes,
             });
-            if let Some(received) = oldest.received(&self.reader, lane, before)? {
+            if let Some(received) = oldest.received_at(&self.reader, lane, before)? {
                 lanes.push(Reverse((received, lane, before, shard)));
             }
         }
@@ -150,10 +150,10 @@ impl Pressure {
                 "the disk is nearly full: deleted the oldest events before their retention expired"
             );
         }
-        let was_stuck = std::mem::replace(&mut self.is_stuck, bytes < wanted);
+        let was_stuck = std::mem::replace(&mut self.is_stuck, bytes < target_bytes);
         if self.is_stuck && !was_stuck {
             tracing::warn!(
-                missing = wanted - bytes,
+                missing = target_bytes - bytes,
                 "the disk is nearly full, and no more events can be deleted early. Each remaining event \
                  either has no retention limit or is not yet mirrored to other regions"
             );
@@ -162,31 +162,31 @@ impl Pressure {
     }
 
     /// Returns the lanes that may lose events, oldest first. Empty if they are too small to free any space.
-    fn lanes_with_retention(&self, oldest: &mut OldestEvents) -> Result<OldestFirst, IndexError> {
-        let (mut lanes, mut held) = (OldestFirst::new(), 0);
+    fn lanes_with_retention(&self, oldest: &mut OldestEventCache) -> Result<OldestFirst, IndexError> {
+        let (mut lanes, mut live_bytes) = (OldestFirst::new(), 0);
         for (lane, state) in self.reader.index().all_lanes()? {
-            let keeping = if state.start < state.end { (self.keeping)(lane.stream) } else { None };
-            if keeping.is_some_and(|keeping| keeping.age.is_some() || keeping.bytes.is_some())
-                && let Some(received) = oldest.received(&self.reader, lane, state.start)?
+            let retention = if state.start < state.end { (self.retention_of)(lane.stream) } else { None };
+            if retention.is_some_and(|retention| retention.max_age.is_some() || retention.retained_bytes.is_some())
+                && let Some(received) = oldest.received_at(&self.reader, lane, state.start)?
             {
-                held += state.bytes.saturating_sub(state.dropped_bytes);
+                live_bytes += state.bytes.saturating_sub(state.dropped_bytes);
                 lanes.push(Reverse((received, lane, state.start, state.shard)));
             }
         }
-        let makes_room = held >= self.held / LEAST_PART;
-        Ok(if makes_room { lanes } else { OldestFirst::new() })
+        let frees_space = live_bytes >= self.live_bytes / MIN_DEAD_DIVISOR;
+        Ok(if frees_space { lanes } else { OldestFirst::new() })
     }
 
     /// Returns a lane's start offset after deleting one chunk of mirrored frames, and the seq of the chunk's last
     /// frame. `None` if none of its frames are mirrored.
-    fn portion(&self, lane: Lane, start: Offset, read: Seq) -> Result<Option<(Offset, Seq)>, IndexError> {
-        let most = self.writer.file_bytes() / PORTIONS;
+    fn next_chunk(&self, lane: Lane, start: Offset, mirrored: Seq) -> Result<Option<(Offset, Seq)>, IndexError> {
+        let max_bytes = self.writer.file_bytes() / CHUNKS_PER_FILE;
         let (mut before, mut bytes) = (None, 0);
-        for frame in self.reader.index().read_lane(lane, start, ROWS)? {
-            if frame.seq > read || bytes >= most {
+        for frame in self.reader.index().read_lane(lane, start, MAX_CHUNK_FRAMES)? {
+            if frame.seq > mirrored || bytes >= max_bytes {
                 break;
             }
-            (before, bytes) = (Some((frame.next_offset(), frame.seq)), bytes + u64::from(frame.place.len));
+            (before, bytes) = (Some((frame.next_offset(), frame.seq)), bytes + u64::from(frame.location.len));
         }
         Ok(before)
     }
@@ -196,15 +196,15 @@ impl Pressure {
 type OldestFirst = BinaryHeap<Reverse<(Timestamp, Lane, Offset, ShardId)>>;
 
 /// Returns `value * numerator / denominator`, capped at `value`.
-fn part(of: u64, one: u64, other: u64) -> u64 {
-    let part = u128::from(of) * u128::from(one) / u128::from(other.max(1));
-    if one < other { u64::try_from(part).unwrap_or(of) } else { of }
+fn scale(value: u64, numerator: u64, denominator: u64) -> u64 {
+    let scaled = u128::from(value) * u128::from(numerator) / u128::from(denominator.max(1));
+    if numerator < denominator { u64::try_from(scaled).unwrap_or(value) } else { value }
 }
 
 /// Returns the free space to maintain: twice the bytes written since the last pass, because deleted data frees its
 /// space only by the next pass.
-fn room_to_keep(file_bytes: u64, since_last: u64, stored: u64) -> u64 {
-    since_last.saturating_mul(2).min(stored / MOST_PART).max(FILES * file_bytes)
+fn required_headroom(file_bytes: u64, recent_bytes: u64, stored: u64) -> u64 {
+    recent_bytes.saturating_mul(2).min(stored / MAX_HEADROOM_DIVISOR).max(MIN_HEADROOM_FILES * file_bytes)
 }
 
 #[cfg(test)]
@@ -212,16 +212,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_kept_for_what_comes() {
-        assert_eq!(room_to_keep(64, 0, 100_000), 256, "an idle node");
-        assert_eq!(room_to_keep(64, 1_000, 100_000), 2_000);
-        assert_eq!(room_to_keep(64, 90_000, 100_000), 25_000, "not for all that is there");
-        assert_eq!(room_to_keep(64, 1_000, 0), 256, "a new one");
+    fn headroom_follows_write_rate_within_bounds() {
+        assert_eq!(required_headroom(64, 0, 100_000), 256, "an idle node");
+        assert_eq!(required_headroom(64, 1_000, 100_000), 2_000);
+        assert_eq!(required_headroom(64, 90_000, 100_000), 25_000, "not for all that is there");
+        assert_eq!(required_headroom(64, 1_000, 0), 256, "a new one");
     }
 
     #[test]
-    fn a_part_is_never_more_than_the_whole() {
-        assert_eq!((part(60, 1, 3), part(60, 3, 1), part(60, 0, 0)), (20, 60, 60));
-        assert_eq!(part(u64::MAX, u64::MAX - 1, u64::MAX), u64::MAX - 1);
+    fn scale_never_exceeds_the_value() {
+        assert_eq!((scale(60, 1, 3), scale(60, 3, 1), scale(60, 0, 0)), (20, 60, 60));
+        assert_eq!(scale(u64::MAX, u64::MAX - 1, u64::MAX), u64::MAX - 1);
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use meridian_batch::Producer;
-use meridian_storage::index::{PRODUCER_BATCHES, ProducerState, RememberedBatch};
+use meridian_storage::index::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
 use meridian_types::{Hlc, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, StreamId};
 
 /// Identifies a producer in a lane of this shard.
@@ -12,13 +12,13 @@ pub(crate) type ProducerKey = (StreamId, Partition, ProducerId);
 
 /// The result of checking a batch against its producer's earlier batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum SequenceCheck {
     /// The batch is the producer's next one.
     New,
     /// The batch is a retry of the given batch.
-    Duplicate(RememberedBatch),
+    Duplicate(RecentBatch),
     /// The batch is a retry of one that an earlier incarnation of the region wrote.
-    DuplicateOf(Origin, RememberedBatch),
+    DuplicateInPast(Origin, RecentBatch),
     /// The batch's epoch is older than the given current epoch.
     Fenced(ProducerEpoch),
     /// The producer is unknown, and this is not its first batch.
@@ -32,32 +32,32 @@ pub enum Verdict {
 /// A producer is loaded from the index on first use ([`ProducerCache::load`]), so memory is bounded and eviction loses
 /// nothing.
 #[derive(Debug)]
-pub struct Producers {
-    known: BTreeMap<ProducerKey, Known>,
+pub struct ProducerCache {
+    entries: BTreeMap<ProducerKey, CachedProducer>,
     clock: u64,
     capacity: usize,
-    loaded: usize,
+    loads_since_eviction: usize,
 }
 
 /// The cached state of one producer.
 #[derive(Debug, Default)]
-struct Known {
+struct CachedProducer {
     /// The value of [`ProducerCache::clock`] at the last use.
-    used: u64,
+    last_used: u64,
     state: Option<ProducerState>,
     /// The producer's state in the newest earlier incarnation that knows it. A restored region continues from there.
     past: Option<(Origin, ProducerState)>,
 }
 
-impl Producers {
+impl ProducerCache {
     /// Creates a cache for `capacity` producers, not counting those with unapplied frames.
     pub fn new(capacity: usize) -> Self {
-        Self { known: BTreeMap::new(), clock: 0, capacity, loaded: 0 }
+        Self { entries: BTreeMap::new(), clock: 0, capacity, loads_since_eviction: 0 }
     }
 
     /// Returns whether the producer has been loaded from the index.
-    pub fn knows(&self, stream: StreamId, partition: Partition, id: ProducerId) -> bool {
-        self.known.contains_key(&(stream, partition, id))
+    pub fn contains(&self, stream: StreamId, partition: Partition, id: ProducerId) -> bool {
+        self.entries.contains_key(&(stream, partition, id))
     }
 
     /// Adds a producer's state from the index, which covers its applied frames. Does nothing if the producer is already
@@ -70,8 +70,8 @@ impl Producers {
         state: Option<ProducerState>,
     ) {
         self.clock += 1;
-        let loaded = Known { used: self.clock, state, past: None };
-        self.known.entry((stream, partition, id)).or_insert(loaded);
+        let entry = CachedProducer { last_used: self.clock, state, past: None };
+        self.entries.entry((stream, partition, id)).or_insert(entry);
     }
 
     /// Adds the state from an earlier incarnation of the region to a producer that was just loaded.
@@ -82,64 +82,64 @@ impl Producers {
         id: ProducerId,
         past: (Origin, ProducerState),
     ) {
-        if let Some(known) = self.known.get_mut(&(stream, partition, id)) {
-            known.past = Some(past);
+        if let Some(entry) = self.entries.get_mut(&(stream, partition, id)) {
+            entry.past = Some(past);
         }
     }
 
     /// Evicts occasionally, before a producer is loaded. Otherwise producers whose batches are all rejected, and so
     /// never applied, would accumulate.
-    pub fn make_room(&mut self, applied: Seq) {
-        self.loaded += 1;
+    pub fn evict_periodically(&mut self, applied: Seq) {
+        self.loads_since_eviction += 1;
         // Eviction scans all entries, so do not run it on every load.
-        if self.loaded > self.capacity / 4 {
-            self.loaded = 0;
-            self.forget(applied);
+        if self.loads_since_eviction > self.capacity / 4 {
+            self.loads_since_eviction = 0;
+            self.evict(applied);
         }
     }
 
     /// Checks a batch of `events` events against its producer's state. The producer must already be loaded.
-    pub fn judge(
+    pub fn check_sequence(
         &mut self,
         stream: StreamId,
         partition: Partition,
         producer: Producer,
         events: u32,
-    ) -> Verdict {
+    ) -> SequenceCheck {
         self.clock += 1;
-        let Some(known) = self.known.get_mut(&(stream, partition, producer.id)) else {
-            return Verdict::Expired;
+        let Some(entry) = self.entries.get_mut(&(stream, partition, producer.id)) else {
+            return SequenceCheck::Expired;
         };
-        known.used = self.clock;
+        entry.last_used = self.clock;
         let first = producer.sequence.get();
-        let past = known.past.as_ref();
-        let Some(state) = known.state.as_ref().or(past.map(|(_, state)| state)) else {
-            return if first == 0 { Verdict::New } else { Verdict::Expired };
+        let past = entry.past.as_ref();
+        let Some(state) = entry.state.as_ref().or(past.map(|(_, state)| state)) else {
+            return if first == 0 { SequenceCheck::New } else { SequenceCheck::Expired };
         };
         if producer.epoch < state.epoch {
-            return Verdict::Fenced(state.epoch);
+            return SequenceCheck::Fenced(state.epoch);
         }
         if producer.epoch > state.epoch {
-            return if first == 0 { Verdict::New } else { Verdict::OutOfSequence(0) };
+            return if first == 0 { SequenceCheck::New } else { SequenceCheck::OutOfSequence(0) };
         }
         let last = producer.sequence.plus(events.saturating_sub(1)).get();
-        let of = |state: &ProducerState| {
+        let find_batch = |state: &ProducerState| {
             state.batches.iter().find(|b| b.first_sequence == first && b.last_sequence == last).copied()
         };
-        if let Some(original) = known.state.as_ref().and_then(of) {
-            return Verdict::Duplicate(original);
+        if let Some(original) = entry.state.as_ref().and_then(find_batch) {
+            return SequenceCheck::Duplicate(original);
         }
         if let Some((origin, past)) = past.filter(|(_, past)| past.epoch == producer.epoch)
-            && let Some(original) = of(past)
+            && let Some(original) = find_batch(past)
         {
-            return Verdict::DuplicateOf(*origin, original);
+            return SequenceCheck::DuplicateInPast(*origin, original);
         }
         let expected = state.batches.last().map_or(0, |b| next_sequence(b.last_sequence));
-        if first == expected { Verdict::New } else { Verdict::OutOfSequence(expected) }
+        if first == expected { SequenceCheck::New } else { SequenceCheck::OutOfSequence(expected) }
     }
 
     /// Records an appended batch of a loaded producer.
-    pub fn appended(
+    pub fn record_append(
         &mut self,
         (stream, partition): (StreamId, Partition),
         producer: Producer,
@@ -147,18 +147,18 @@ impl Producers {
         (base_offset, seq, hlc): (Offset, Seq, Hlc),
     ) {
         self.clock += 1;
-        let batch = RememberedBatch {
+        let batch = RecentBatch {
             first_sequence: producer.sequence.get(),
             last_sequence: producer.sequence.plus(events.saturating_sub(1)).get(),
             base_offset,
             seq,
             hlc,
         };
-        let known = self.known.entry((stream, partition, producer.id)).or_default();
-        known.used = self.clock;
-        match &mut known.state {
+        let entry = self.entries.entry((stream, partition, producer.id)).or_default();
+        entry.last_used = self.clock;
+        match &mut entry.state {
             Some(state) if state.epoch == producer.epoch => {
-                if state.batches.len() == PRODUCER_BATCHES {
+                if state.batches.len() == MAX_RECENT_BATCHES {
                     state.batches.remove(0);
                 }
                 state.batches.push(batch);
@@ -168,23 +168,23 @@ impl Producers {
     }
 
     /// Evicts the least recently used producers beyond the capacity, except those with unapplied frames.
-    pub fn forget(&mut self, applied: Seq) {
+    pub fn evict(&mut self, applied: Seq) {
         // Allow 25% over capacity, to amortise the sort over many batches.
-        if self.known.len() <= self.capacity + self.capacity / 4 {
+        if self.entries.len() <= self.capacity + self.capacity / 4 {
             return;
         }
         let mut idle: Vec<(u64, ProducerKey)> = self
-            .known
+            .entries
             .iter()
-            .filter(|(_, known)| {
-                known.state.as_ref().and_then(|s| s.batches.last()).is_none_or(|batch| batch.seq <= applied)
+            .filter(|(_, entry)| {
+                entry.state.as_ref().and_then(|s| s.batches.last()).is_none_or(|batch| batch.seq <= applied)
             })
-            .map(|(who, known)| (known.used, *who))
+            .map(|(key, entry)| (entry.last_used, *key))
             .collect();
         idle.sort_unstable();
-        let surplus = self.known.len().saturating_sub(self.capacity);
-        for (_, who) in idle.into_iter().take(surplus) {
-            self.known.remove(&who);
+        let surplus = self.entries.len().saturating_sub(self.capacity);
+        for (_, key) in idle.into_iter().take(surplus) {
+            self.entries.remove(&key);
         }
     }
 }
@@ -207,62 +207,62 @@ mod tests {
         Producer { id: ProducerId(7), epoch: ProducerEpoch(epoch), sequence }
     }
 
-    fn with(batches: u32) -> Producers {
-        let mut producers = Producers::new(8);
+    fn cache_with_batches(batches: u32) -> ProducerCache {
+        let mut producers = ProducerCache::new(8);
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
         for i in 0..batches {
             let p = producer(0, (i * 10) as i32);
-            assert_eq!(producers.judge(LANE.0, LANE.1, p, 10), Verdict::New);
-            producers.appended(LANE, p, 10, (Offset(u64::from(i) * 10), Seq(u64::from(i) + 1), Hlc(1)));
+            assert_eq!(producers.check_sequence(LANE.0, LANE.1, p, 10), SequenceCheck::New);
+            producers.record_append(LANE, p, 10, (Offset(u64::from(i) * 10), Seq(u64::from(i) + 1), Hlc(1)));
         }
         producers
     }
 
-    fn judge(producers: &mut Producers, epoch: i16, sequence: i32, events: u32) -> Verdict {
-        producers.judge(LANE.0, LANE.1, producer(epoch, sequence), events)
+    fn check_sequence(producers: &mut ProducerCache, epoch: i16, sequence: i32, events: u32) -> SequenceCheck {
+        producers.check_sequence(LANE.0, LANE.1, producer(epoch, sequence), events)
     }
 
     #[test]
-    fn the_last_five_are_found_again() {
-        let mut producers = with(7);
+    fn detects_retries_of_last_five_batches() {
+        let mut producers = cache_with_batches(7);
         for i in 2..7 {
-            let Verdict::Duplicate(original) = judge(&mut producers, 0, i * 10, 10) else {
+            let SequenceCheck::Duplicate(original) = check_sequence(&mut producers, 0, i * 10, 10) else {
                 panic!("batch {i}")
             };
             assert_eq!(original.base_offset, Offset(i as u64 * 10));
         }
-        assert_eq!(judge(&mut producers, 0, 10, 10), Verdict::OutOfSequence(70));
+        assert_eq!(check_sequence(&mut producers, 0, 10, 10), SequenceCheck::OutOfSequence(70));
         assert_eq!(
-            judge(&mut producers, 0, 60, 9),
-            Verdict::OutOfSequence(70),
+            check_sequence(&mut producers, 0, 60, 9),
+            SequenceCheck::OutOfSequence(70),
             "the same start, another batch"
         );
-        assert_eq!(judge(&mut producers, 0, 80, 1), Verdict::OutOfSequence(70));
-        assert_eq!(judge(&mut producers, 0, 70, 1), Verdict::New);
+        assert_eq!(check_sequence(&mut producers, 0, 80, 1), SequenceCheck::OutOfSequence(70));
+        assert_eq!(check_sequence(&mut producers, 0, 70, 1), SequenceCheck::New);
     }
 
     #[test]
-    fn epochs_fence_and_begin_anew() {
-        let mut producers = with(2);
-        assert_eq!(judge(&mut producers, 1, 5, 1), Verdict::OutOfSequence(0));
-        assert_eq!(judge(&mut producers, 1, 0, 1), Verdict::New);
-        producers.appended(LANE, producer(1, 0), 1, (Offset(20), Seq(3), Hlc(2)));
-        assert_eq!(judge(&mut producers, 0, 20, 1), Verdict::Fenced(ProducerEpoch(1)));
+    fn new_epoch_fences_old_and_resets_sequence() {
+        let mut producers = cache_with_batches(2);
+        assert_eq!(check_sequence(&mut producers, 1, 5, 1), SequenceCheck::OutOfSequence(0));
+        assert_eq!(check_sequence(&mut producers, 1, 0, 1), SequenceCheck::New);
+        producers.record_append(LANE, producer(1, 0), 1, (Offset(20), Seq(3), Hlc(2)));
+        assert_eq!(check_sequence(&mut producers, 0, 20, 1), SequenceCheck::Fenced(ProducerEpoch(1)));
     }
 
     #[test]
-    fn an_unknown_producer_starts_at_zero_or_not_at_all() {
-        let mut producers = Producers::new(8);
-        assert_eq!(judge(&mut producers, 0, 0, 1), Verdict::Expired, "the index was not asked");
+    fn unknown_producer_must_start_at_sequence_zero() {
+        let mut producers = ProducerCache::new(8);
+        assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::Expired, "the index was not asked");
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
-        assert_eq!(judge(&mut producers, 0, 4, 1), Verdict::Expired);
-        assert_eq!(judge(&mut producers, 0, 0, 1), Verdict::New);
+        assert_eq!(check_sequence(&mut producers, 0, 4, 1), SequenceCheck::Expired);
+        assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::New);
     }
 
     #[test]
     fn sequences_wrap() {
-        let mut producers = Producers::new(8);
-        let last = RememberedBatch {
+        let mut producers = ProducerCache::new(8);
+        let last = RecentBatch {
             first_sequence: i32::MAX - 1,
             last_sequence: i32::MAX,
             base_offset: Offset(0),
@@ -271,58 +271,58 @@ mod tests {
         };
         let state = ProducerState { epoch: ProducerEpoch(0), batches: vec![last] };
         producers.load(LANE.0, LANE.1, ProducerId(7), Some(state));
-        assert_eq!(judge(&mut producers, 0, 0, 3), Verdict::New);
+        assert_eq!(check_sequence(&mut producers, 0, 0, 3), SequenceCheck::New);
     }
 
     /// After a region is restored, retries are acknowledged from the earlier incarnation, and nothing is stored twice.
     #[test]
-    fn a_new_incarnation_goes_on_where_the_one_before_ended() {
-        let old = with(3);
-        let past = old.known[&(LANE.0, LANE.1, ProducerId(7))].state.clone().unwrap();
+    fn new_incarnation_continues_previous_sequence() {
+        let old = cache_with_batches(3);
+        let past = old.entries[&(LANE.0, LANE.1, ProducerId(7))].state.clone().unwrap();
         let origin = Origin::first(meridian_types::RegionId(4));
-        let mut producers = Producers::new(8);
+        let mut producers = ProducerCache::new(8);
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
         producers.load_past(LANE.0, LANE.1, ProducerId(7), (origin, past));
-        let Verdict::DuplicateOf(of, original) = judge(&mut producers, 0, 20, 10) else { panic!("a twin") };
-        assert_eq!((of, original.base_offset), (origin, Offset(20)));
-        assert_eq!(judge(&mut producers, 0, 0, 1), Verdict::OutOfSequence(30));
-        assert_eq!(judge(&mut producers, 0, 30, 1), Verdict::New);
-        producers.appended(LANE, producer(0, 30), 1, (Offset(0), Seq(2), Hlc(9)));
-        assert!(matches!(judge(&mut producers, 0, 30, 1), Verdict::Duplicate(_)));
-        assert!(matches!(judge(&mut producers, 0, 10, 10), Verdict::DuplicateOf(..)), "still");
-        assert_eq!(judge(&mut producers, 0, 31, 1), Verdict::New);
-        assert_eq!(judge(&mut producers, 1, 0, 1), Verdict::New, "a new epoch begins anew");
+        let SequenceCheck::DuplicateInPast(past_origin, original) = check_sequence(&mut producers, 0, 20, 10) else { panic!("a twin") };
+        assert_eq!((past_origin, original.base_offset), (origin, Offset(20)));
+        assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::OutOfSequence(30));
+        assert_eq!(check_sequence(&mut producers, 0, 30, 1), SequenceCheck::New);
+        producers.record_append(LANE, producer(0, 30), 1, (Offset(0), Seq(2), Hlc(9)));
+        assert!(matches!(check_sequence(&mut producers, 0, 30, 1), SequenceCheck::Duplicate(_)));
+        assert!(matches!(check_sequence(&mut producers, 0, 10, 10), SequenceCheck::DuplicateInPast(..)), "still");
+        assert_eq!(check_sequence(&mut producers, 0, 31, 1), SequenceCheck::New);
+        assert_eq!(check_sequence(&mut producers, 1, 0, 1), SequenceCheck::New, "a new epoch begins anew");
     }
 
     #[test]
-    fn those_that_are_only_ever_refused_do_not_pile_up() {
-        let mut producers = Producers::new(16);
+    fn rejected_producers_do_not_accumulate() {
+        let mut producers = ProducerCache::new(16);
         for id in 0..10_000 {
-            producers.make_room(Seq::ZERO);
+            producers.evict_periodically(Seq::ZERO);
             producers.load(LANE.0, LANE.1, ProducerId(id), None);
             let p =
                 Producer { id: ProducerId(id), epoch: ProducerEpoch(0), sequence: Sequence::new(9).unwrap() };
-            assert_eq!(producers.judge(LANE.0, LANE.1, p, 1), Verdict::Expired);
-            assert!(producers.known.len() <= 16 + 16 / 4 + 16 / 4 + 1, "{}", producers.known.len());
+            assert_eq!(producers.check_sequence(LANE.0, LANE.1, p, 1), SequenceCheck::Expired);
+            assert!(producers.entries.len() <= 16 + 16 / 4 + 16 / 4 + 1, "{}", producers.entries.len());
         }
     }
 
     #[test]
-    fn forgets_only_what_the_index_has() {
-        let mut producers = Producers::new(4);
+    fn evicts_only_fully_applied_producers() {
+        let mut producers = ProducerCache::new(4);
         for id in 0..10 {
             producers.load(LANE.0, LANE.1, ProducerId(id), None);
             let p = Producer { id: ProducerId(id), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
-            producers.appended(LANE, p, 1, (Offset(id as u64), Seq(id as u64 + 1), Hlc(1)));
+            producers.record_append(LANE, p, 1, (Offset(id as u64), Seq(id as u64 + 1), Hlc(1)));
         }
-        producers.forget(Seq(2));
+        producers.evict(Seq(2));
         assert!(
-            !producers.knows(LANE.0, LANE.1, ProducerId(0))
-                && !producers.knows(LANE.0, LANE.1, ProducerId(1))
+            !producers.contains(LANE.0, LANE.1, ProducerId(0))
+                && !producers.contains(LANE.0, LANE.1, ProducerId(1))
         );
-        assert!((2..10).all(|id| producers.knows(LANE.0, LANE.1, ProducerId(id))));
-        producers.forget(Seq(10));
-        assert!((6..10).all(|id| producers.knows(LANE.0, LANE.1, ProducerId(id))));
-        assert!((0..6).all(|id| !producers.knows(LANE.0, LANE.1, ProducerId(id))));
+        assert!((2..10).all(|id| producers.contains(LANE.0, LANE.1, ProducerId(id))));
+        producers.evict(Seq(10));
+        assert!((6..10).all(|id| producers.contains(LANE.0, LANE.1, ProducerId(id))));
+        assert!((0..6).all(|id| !producers.contains(LANE.0, LANE.1, ProducerId(id))));
     }
 }

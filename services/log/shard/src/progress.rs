@@ -3,7 +3,7 @@
 use meridian_storage::Chain;
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq};
 
-use crate::{CopyFault, Replica};
+use crate::{ReplicationError, Replica};
 
 /// Totals over the applied frames of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Progress {
     /// other nodes, equal to `applied`.
     pub durable: Seq,
     /// The applied mark that is synced to the volume, and so survives a crash.
-    pub marked: Seq,
+    pub persisted_applied: Seq,
     /// The chain hash of the last appended frame.
     pub chain: Chain,
     /// The HLC timestamp of the last applied frame.
@@ -36,46 +36,46 @@ pub struct Progress {
     /// The highest epoch that this replica has promised.
     pub promised: LeaderEpoch,
     /// The epoch in which this node leads. `None` if it is not the leader.
-    pub leads: Option<LeaderEpoch>,
+    pub leader_epoch: Option<LeaderEpoch>,
     /// The leader that this replica follows, and its epoch.
-    pub follows: Option<(NodeId, LeaderEpoch)>,
+    pub following: Option<(NodeId, LeaderEpoch)>,
     /// Whether this node leads, and a majority has everything that was in its log at the election.
     pub settled: bool,
     /// Whether the replica accepts publishes (in the origin) or frames (in a mirror).
     pub ready: bool,
     /// Whether the replica leads, or has applied everything that its leader had when their logs first matched. It then
     /// has all earlier acknowledged frames.
-    pub level: bool,
+    pub caught_up: bool,
     /// Whether the end of the log may be lost on this node. It cannot lead until it has caught up with a leader.
     pub damaged: bool,
     /// Whether the replica must learn the latest epoch from placement before it can follow.
-    pub awaits_begun: bool,
+    pub awaits_latest_epoch: bool,
     /// The reason why the replica accepts no more frames.
-    pub fault: Option<CopyFault>,
+    pub fault: Option<ReplicationError>,
 }
 
 impl Progress {
     /// Builds a snapshot from a replica and the state that its task tracks. `hlc` and `totals` refer to the applied
     /// frames.
-    pub fn of(replica: &Replica, hlc: Hlc, totals: Totals, marked: Seq, fault: Option<CopyFault>) -> Self {
+    pub fn new(replica: &Replica, hlc: Hlc, totals: Totals, persisted_applied: Seq, fault: Option<ReplicationError>) -> Self {
         let marks = replica.marks();
         Self {
             appended: marks.appended,
             committed: marks.committed,
             applied: marks.applied,
             durable: replica.durable(),
-            marked,
+            persisted_applied,
             chain: replica.chain(),
             hlc,
             totals,
             promised: replica.promised(),
-            leads: replica.leads(),
-            follows: replica.follows(),
+            leader_epoch: replica.leader_epoch(),
+            following: replica.following(),
             settled: replica.is_settled(),
             ready: replica.is_ready(),
-            level: replica.is_level(),
-            damaged: replica.unsure_from().is_some(),
-            awaits_begun: replica.awaits_begun(),
+            caught_up: replica.is_caught_up(),
+            damaged: replica.doubt_from().is_some(),
+            awaits_latest_epoch: replica.awaits_latest_epoch(),
             fault,
         }
     }

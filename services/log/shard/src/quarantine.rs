@@ -14,12 +14,12 @@ use tokio::sync::Notify;
 /// The damaged frames of all shards on a node.
 #[derive(Debug, Default)]
 pub struct Quarantine {
-    shards: Mutex<BTreeMap<ShardId, Shard>>,
-    news: Notify,
+    shards: Mutex<BTreeMap<ShardId, ShardDamage>>,
+    damage_found: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Shard {
+struct ShardDamage {
     damaged: SeqRanges,
     repaired: u64,
 }
@@ -29,33 +29,33 @@ impl Quarantine {
     pub fn add(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         let mut shards = self.shards.lock();
         let damaged = &mut shards.entry(shard).or_default().damaged;
-        let before = damaged.count();
+        let count_before = damaged.count();
         damaged.insert(range.clone());
-        if damaged.count() > before {
+        if damaged.count() > count_before {
             tracing::error!(%shard, first = %range.start(), last = %range.end(), "found damaged frames and quarantined them");
-            self.news.notify_one();
+            self.damage_found.notify_one();
         }
     }
 
     /// Removes a range of frames that were repaired, and counts them.
-    pub fn repaired(&self, shard: ShardId, range: RangeInclusive<Seq>) {
+    pub fn mark_repaired(&self, shard: ShardId, range: RangeInclusive<Seq>) {
         let mut shards = self.shards.lock();
-        let held = shards.entry(shard).or_default();
-        held.repaired += range.end().0 - range.start().0 + 1;
-        held.damaged.remove(range);
+        let state = shards.entry(shard).or_default();
+        state.repaired += range.end().0 - range.start().0 + 1;
+        state.damaged.remove(range);
     }
 
     /// Removes a range of frames that turned out to be intact.
-    pub fn found_whole(&self, shard: ShardId, range: RangeInclusive<Seq>) {
-        if let Some(held) = self.shards.lock().get_mut(&shard) {
-            held.damaged.remove(range);
+    pub fn mark_intact(&self, shard: ShardId, range: RangeInclusive<Seq>) {
+        if let Some(state) = self.shards.lock().get_mut(&shard) {
+            state.damaged.remove(range);
         }
     }
 
     /// Returns the first damaged frame of each shard that has any.
-    pub fn first_of_each(&self) -> Vec<(ShardId, Seq)> {
+    pub fn first_per_shard(&self) -> Vec<(ShardId, Seq)> {
         let shards = self.shards.lock();
-        shards.iter().filter_map(|(&shard, held)| Some((shard, held.damaged.first()?))).collect()
+        shards.iter().filter_map(|(&shard, state)| Some((shard, state.damaged.first()?))).collect()
     }
 
     /// Returns the first damaged frame of a shard at or after `from`.
@@ -65,11 +65,11 @@ impl Quarantine {
 
     /// Returns the number of damaged frames of a shard, and the number repaired since startup.
     pub fn counts(&self, shard: ShardId) -> (u64, u64) {
-        self.shards.lock().get(&shard).map_or((0, 0), |held| (held.damaged.count(), held.repaired))
+        self.shards.lock().get(&shard).map_or((0, 0), |state| (state.damaged.count(), state.repaired))
     }
 
     /// Waits until a frame is newly quarantined.
-    pub async fn news(&self) {
-        self.news.notified().await;
+    pub async fn wait_for_damage(&self) {
+        self.damage_found.notified().await;
     }
 }

@@ -6,24 +6,24 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use meridian_storage::index::{
-    Fates, Index, IndexError, LaneChanges, LaneState, Located, OpenTransaction, ProducerState,
+    TransactionStatuses, Index, IndexError, LaneChanges, LaneState, IndexedFrame, OpenTransaction, ProducerState,
 };
 use meridian_storage::{
-    Chain, Frame, FrameHeader, KeptRow, Place, ReadError as VolumeReadError, VolumeReader,
+    Chain, Frame, FrameHeader, StateRow, FrameLocation, ReadError as VolumeReadError, VolumeReader,
 };
 use meridian_types::{Lane, LogEpoch, Offset, ProducerId, Seq, ShardId, StreamId, Timestamp};
 use parking_lot::{FairMutex, RwLock};
 
-use crate::digest_pace::DigestPace;
-use crate::tail::Unapplied;
-use crate::{Held, LogPoint, Quarantine, Tail};
+use crate::digest_pace::DigestThrottle;
+use crate::tail::UnappliedFrame;
+use crate::{RetentionHolds, LogPoint, Quarantine, Tail};
 
 /// Maximum number of index rows read at a time.
-const ROWS: usize = 1024;
+const MAX_LOOKUP_ROWS: usize = 1024;
 /// Number of rows in the first lookup. A read of large frames needs no more.
-const ROWS_FIRST: usize = 32;
+const INITIAL_LOOKUP_ROWS: usize = 32;
 /// A whole window is read only if the shard's frames make up at least 1/N of the bytes that they span.
-const WINDOW_PART: u64 = 32;
+const MIN_DENSITY_DIVISOR: u64 = 32;
 
 /// An error from reading stored data.
 #[derive(Debug, thiserror::Error)]
@@ -38,8 +38,8 @@ pub enum ReadError {
 
 impl ReadError {
     /// Returns whether the error is temporary, and so does not indicate damaged data.
-    pub fn is_passing(&self) -> bool {
-        matches!(self, Self::Volume(error) if error.is_passing())
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Volume(error) if error.is_transient())
     }
 }
 
@@ -50,8 +50,8 @@ pub struct Reader {
     volume: VolumeReader,
     tails: Arc<RwLock<HashMap<ShardId, Arc<Tail>>>>,
     quarantine: Arc<Quarantine>,
-    held: Arc<Held>,
-    digest_pace: Arc<FairMutex<DigestPace>>,
+    holds: Arc<RetentionHolds>,
+    digest_throttle: Arc<FairMutex<DigestThrottle>>,
 }
 
 /// Consecutive frames of a lane.
@@ -65,37 +65,37 @@ pub struct LaneFrames {
 
 /// An aligned span of a volume file. Shards that are read in turn advance through the windows together, so each window
 /// is read once.
-struct Window {
+struct ReadWindow {
     file: u64,
     number: u64,
     span_bytes: u64,
 }
 
-impl Window {
-    fn holds(&self, place: Place) -> bool {
-        place.file == self.file && place.at / self.span_bytes == self.number
+impl ReadWindow {
+    fn contains(&self, place: FrameLocation) -> bool {
+        place.file == self.file && place.offset / self.span_bytes == self.number
     }
 }
 
 /// Returns the window of the first frame, if the shard's frames are dense enough in it.
-fn window(places: &[(ShardId, Seq, Place)], span_bytes: u64) -> Option<Window> {
+fn dense_window(places: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadWindow> {
     let (_, _, first) = places.first()?;
-    let window = Window { file: first.file, number: first.at / span_bytes, span_bytes };
-    let inside = places.iter().map(|(_, _, place)| *place).take_while(|place| window.holds(*place));
+    let window = ReadWindow { file: first.file, number: first.offset / span_bytes, span_bytes };
+    let inside = places.iter().map(|(_, _, place)| *place).take_while(|place| window.contains(*place));
     let (bytes, end) = inside.fold((0, 0), |(bytes, _), place| {
         let len = u64::from(place.len);
-        (bytes + len, place.at + len)
+        (bytes + len, place.offset + len)
     });
-    let all = end.saturating_sub(first.at);
+    let total_bytes = end.saturating_sub(first.offset);
     // A single frame, or a few small ones, are read individually.
-    (bytes > u64::from(first.len) && bytes * WINDOW_PART >= all).then_some(window)
+    (bytes > u64::from(first.len) && bytes * MIN_DENSITY_DIVISOR >= total_bytes).then_some(window)
 }
 
 impl Reader {
     /// Creates a reader for an index and the volume that it points into.
     pub fn new(index: Arc<Index>, volume: VolumeReader) -> Self {
-        let (tails, quarantine, held, digest_pace) = Default::default();
-        Self { index, volume, tails, quarantine, held, digest_pace }
+        let (tails, quarantine, holds, digest_throttle) = Default::default();
+        Self { index, volume, tails, quarantine, holds, digest_throttle }
     }
 
     /// Returns the set of damaged applied frames. Reads add any damage that they detect.
@@ -104,8 +104,8 @@ impl Reader {
     }
 
     /// Returns the holds that retain expired events for other regions and late readers.
-    pub fn held(&self) -> &Held {
-        &self.held
+    pub fn holds(&self) -> &RetentionHolds {
+        &self.holds
     }
 
     pub(crate) fn index(&self) -> &Index {
@@ -116,8 +116,8 @@ impl Reader {
         &self.volume
     }
 
-    pub(crate) fn digest_pace(&self) -> &FairMutex<DigestPace> {
-        &self.digest_pace
+    pub(crate) fn digest_throttle(&self) -> &FairMutex<DigestThrottle> {
+        &self.digest_throttle
     }
 
     pub(crate) fn add_tail(&self, shard: ShardId, tail: Arc<Tail>) {
@@ -129,7 +129,7 @@ impl Reader {
     }
 
     /// Stops serving the frames before a lane's start offset from memory.
-    pub(crate) fn forget_before(&self, state: &LaneState, lane: Lane) {
+    pub(crate) fn evict_trimmed(&self, state: &LaneState, lane: Lane) {
         if let Some(tail) = self.tail(state.shard) {
             tail.trim(lane, state.start);
         }
@@ -139,19 +139,19 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn kept(
+    pub fn kept_rows(
         &self,
         shard: ShardId,
         prefix: &[u8],
         after: Option<&[u8]>,
         limit: usize,
-    ) -> Result<Vec<KeptRow>, ReadError> {
-        Ok(self.index.kept(shard, prefix, after, limit)?)
+    ) -> Result<Vec<StateRow>, ReadError> {
+        Ok(self.index.state_rows(shard, prefix, after, limit)?)
     }
 
     /// Returns a shard's applied frames starting at `from`, from memory only. `None` if they are not cached.
     pub fn cached(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
-        self.tail(shard)?.from(from, max_bytes)
+        self.tail(shard)?.frames_from(from, max_bytes)
     }
 
     /// Returns a shard's consecutive applied frames starting at `from`, up to `max_bytes` but at least one if any
@@ -164,8 +164,8 @@ impl Reader {
             return Ok(frames);
         }
         let mut next = from;
-        let more = |count| {
-            let rows = self.index.places(shard, next, count)?;
+        let next_rows = |count| {
+            let rows = self.index.locations(shard, next, count)?;
             if let Some((last, _)) = rows.last() {
                 // A checkpoint covers a range of seqs, so continue after its last one.
                 let through = self.index.dropped(shard, *last)?.map_or(*last, |(_, through, _)| through);
@@ -174,7 +174,7 @@ impl Reader {
             Ok(rows.into_iter().map(|(seq, place)| (shard, seq, place)).collect())
         };
         let span_bytes = self.volume.span_bytes();
-        self.read_within(more, max_bytes, |places| window(places, span_bytes))
+        self.read_up_to(next_rows, max_bytes, |places| dense_window(places, span_bytes))
     }
 
     /// Prefetches the data after the most recently read window.
@@ -194,8 +194,8 @@ impl Reader {
         let mut frames = Vec::with_capacity(unapplied.len());
         for frame in unapplied {
             frames.push(match frame {
-                Unapplied::InMemory(frame) => frame,
-                Unapplied::OnDisk(seq, place) => self.volume.read_expecting(place, shard, seq)?,
+                UnappliedFrame::InMemory(frame) => frame,
+                UnappliedFrame::OnDisk(seq, place) => self.volume.read_expecting(place, shard, seq)?,
             });
         }
         Ok(frames)
@@ -205,10 +205,10 @@ impl Reader {
     /// the log ends before `from`.
     pub fn log_cached(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let tail = self.tail(shard)?;
-        let Some(unapplied) = tail.unapplied(from, max_bytes) else { return tail.from(from, max_bytes) };
+        let Some(unapplied) = tail.unapplied(from, max_bytes) else { return tail.frames_from(from, max_bytes) };
         let in_memory = |frame| match frame {
-            Unapplied::InMemory(frame) => Some(frame),
-            Unapplied::OnDisk(..) => None,
+            UnappliedFrame::InMemory(frame) => Some(frame),
+            UnappliedFrame::OnDisk(..) => None,
         };
         unapplied.into_iter().map(in_memory).collect()
     }
@@ -218,7 +218,7 @@ impl Reader {
     ///
     /// # Errors
     /// [`ReadError`] if a frame header cannot be read during the search.
-    pub fn newest(&self, shard: ShardId, seq: Seq, epoch: LogEpoch) -> Result<LogPoint, ReadError> {
+    pub fn newest_point(&self, shard: ShardId, seq: Seq, epoch: LogEpoch) -> Result<LogPoint, ReadError> {
         // Epochs never decrease in a log, so use binary search. Only the last frame of a dropped run is known.
         let (mut low, mut high) = (LogPoint::START, seq.0);
         while low.seq.0 < high {
@@ -243,14 +243,14 @@ impl Reader {
         if let Some(frame) = self.tail(shard).and_then(|tail| tail.get(seq)) {
             return Ok(Some(frame.header));
         }
-        let (first, place) = match self.index.place(shard, seq)? {
+        let (first, place) = match self.index.location(shard, seq)? {
             Some(place) => (seq, place),
             None => match self.index.dropped(shard, seq)? {
                 Some((first, _, place)) => (first, place),
                 None => return Ok(None),
             },
         };
-        Ok(Some(self.noting(shard, first, self.volume.header_expecting(place, shard, first))?))
+        Ok(Some(self.quarantine_on_error(shard, first, self.volume.read_header_expecting(place, shard, first))?))
     }
 
     /// Returns the header of the frame that contains the event at `offset`. `None` if the event does not exist or was
@@ -258,7 +258,7 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index or the frame cannot be read.
-    pub fn frame_with(&self, lane: Lane, offset: Offset) -> Result<Option<FrameHeader>, ReadError> {
+    pub fn header_at_offset(&self, lane: Lane, offset: Offset) -> Result<Option<FrameHeader>, ReadError> {
         let frame = self.index.read_lane(lane, offset, 1)?.pop();
         match frame.filter(|frame| frame.base_offset <= offset) {
             Some(frame) => self.header(frame.shard, frame.seq),
@@ -275,14 +275,14 @@ impl Reader {
     }
 
     /// Passes `result` through, and quarantines the frame if the error indicates damage.
-    pub(crate) fn noting<T>(
+    pub(crate) fn quarantine_on_error<T>(
         &self,
         shard: ShardId,
         seq: Seq,
-        read: Result<T, VolumeReadError>,
+        result: Result<T, VolumeReadError>,
     ) -> Result<T, VolumeReadError> {
-        read.inspect_err(|error| {
-            if !error.is_passing() {
+        result.inspect_err(|error| {
+            if !error.is_transient() {
                 self.quarantine.add(shard, seq..=seq);
             }
         })
@@ -308,7 +308,7 @@ impl Reader {
         from: Offset,
         max_bytes: usize,
     ) -> Option<LaneFrames> {
-        let (frames, end) = self.tail(shard)?.of_lane(lane, from, max_bytes)?;
+        let (frames, end) = self.tail(shard)?.lane_frames(lane, from, max_bytes)?;
         Some(LaneFrames { frames, end })
     }
 
@@ -320,12 +320,12 @@ impl Reader {
     pub fn lane_frames(&self, lane: Lane, from: Offset, max_bytes: usize) -> Result<LaneFrames, ReadError> {
         let Some(state) = self.index.lane(lane)? else { return Ok(LaneFrames::default()) };
         let mut next = from;
-        let more = |count| {
+        let next_rows = |count| {
             let rows = self.index.read_lane(lane, next, count)?;
-            next = rows.last().map_or(next, Located::next_offset);
-            Ok(rows.into_iter().map(|row| (state.shard, row.seq, row.place)).collect())
+            next = rows.last().map_or(next, IndexedFrame::next_offset);
+            Ok(rows.into_iter().map(|row| (state.shard, row.seq, row.location)).collect())
         };
-        Ok(LaneFrames { frames: self.read_within(more, max_bytes, |_| None)?, end: state.end })
+        Ok(LaneFrames { frames: self.read_up_to(next_rows, max_bytes, |_| None)?, end: state.end })
     }
 
     /// Returns the lanes of a shard that have applied frames after `seq`, from memory only. `None` if the cache does
@@ -336,33 +336,33 @@ impl Reader {
 
     /// Reads the frames that `next_rows` lists, up to `max_bytes`. If `choose_window` returns a window, stops at its
     /// end.
-    fn read_within(
+    fn read_up_to(
         &self,
-        mut more: impl FnMut(usize) -> Result<Vec<(ShardId, Seq, Place)>, IndexError>,
+        mut next_rows: impl FnMut(usize) -> Result<Vec<(ShardId, Seq, FrameLocation)>, IndexError>,
         max_bytes: usize,
-        window: impl Fn(&[(ShardId, Seq, Place)]) -> Option<Window>,
+        choose_window: impl Fn(&[(ShardId, Seq, FrameLocation)]) -> Option<ReadWindow>,
     ) -> Result<Vec<Frame>, ReadError> {
         let mut frames = Vec::new();
-        let (mut bytes, mut count) = (0, ROWS_FIRST);
-        let (mut within, mut by_spans) = (None, self.volume.by_spans());
+        let (mut bytes, mut count) = (0, INITIAL_LOOKUP_ROWS);
+        let (mut active_window, mut span_reader) = (None, self.volume.span_reader());
         loop {
-            let places = more(count)?;
+            let places = next_rows(count)?;
             let is_last = places.len() < count;
             if bytes == 0 {
-                within = window(&places);
+                active_window = choose_window(&places);
             }
             for (shard, seq, place) in places {
-                let is_beyond = |window: &Window| !window.holds(place);
+                let is_outside = |choose_window: &ReadWindow| !choose_window.contains(place);
                 let is_full =
-                    bytes + place.len as usize > max_bytes || within.as_ref().is_some_and(is_beyond);
+                    bytes + place.len as usize > max_bytes || active_window.as_ref().is_some_and(is_outside);
                 if bytes > 0 && is_full {
                     return Ok(frames);
                 }
                 bytes += place.len as usize;
                 let frame = match self.tail(shard).and_then(|tail| tail.get(seq)) {
                     Some(frame) => Ok(frame),
-                    None if within.is_some() => self.noting(shard, seq, by_spans.read(place, shard, seq)),
-                    None => self.noting(shard, seq, self.volume.read_expecting(place, shard, seq)),
+                    None if active_window.is_some() => self.quarantine_on_error(shard, seq, span_reader.read(place, shard, seq)),
+                    None => self.quarantine_on_error(shard, seq, self.volume.read_expecting(place, shard, seq)),
                 };
                 match frame {
                     Ok(frame) => frames.push(frame),
@@ -371,10 +371,10 @@ impl Reader {
                     Err(_) => return Ok(frames),
                 }
             }
-            if is_last || frames.len() >= ROWS {
+            if is_last || frames.len() >= MAX_LOOKUP_ROWS {
                 return Ok(frames);
             }
-            count = ROWS.min(count * 2);
+            count = MAX_LOOKUP_ROWS.min(count * 2);
         }
     }
 
@@ -390,16 +390,16 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn fates(&self, lane: Lane, from: Offset, to: Offset) -> Result<Fates, ReadError> {
-        Ok(self.index.fates(lane, from, to)?)
+    pub fn transaction_outcomes(&self, lane: Lane, from: Offset, to: Offset) -> Result<TransactionStatuses, ReadError> {
+        Ok(self.index.transaction_statuses(lane, from, to)?)
     }
 
     /// Returns the offset before which a lane has no open transaction, clamped to the offsets in `state`.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn stable(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
-        Ok(self.index.first_open(lane)?.map_or(state.end, |first| first.clamp(state.start, state.end)))
+    pub fn last_stable_offset(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
+        Ok(self.index.first_open_offset(lane)?.map_or(state.end, |first| first.clamp(state.start, state.end)))
     }
 
     /// Returns the open transactions of all lanes.

@@ -3,9 +3,9 @@
 //! A replacement is stored in the volume and the index only if the hash chains on both sides of the damaged range prove
 //! that it is identical to the original.
 
-use meridian_storage::index::{IndexError, Settled};
+use meridian_storage::index::{IndexError, CompactionResult};
 use meridian_storage::{
-    Chain, Dropped, Entry, Frame, FrameHeader, FrameKind, Place, Submission, WriterHandle,
+    Chain, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle,
 };
 use meridian_types::{Seq, ShardId};
 use tokio::sync::oneshot;
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use crate::{ReadError, Reader};
 
 /// Maximum bytes buffered and stored at a time. A longer range is repaired in parts.
-const PART_BYTES: usize = 16 * 1024 * 1024;
+const MAX_REPAIR_BYTES: usize = 16 * 1024 * 1024;
 
 /// A run of consecutive damaged applied frames, with the chain hashes on both sides that verify their replacements.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,17 +24,17 @@ pub struct DamagedRange {
     /// The last damaged frame.
     pub last: Seq,
     /// The chain hash of the frame before the range.
-    pub before: Chain,
+    pub chain_before: Chain,
     /// The evidence that verifies the chain hash at the end of the range.
-    after: After,
+    end_anchor: EndAnchor,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum After {
+enum EndAnchor {
     /// The range ends at the applied mark, whose chain hash is in the index.
-    End(Chain),
+    AppliedMark(Chain),
     /// The header of the frame after the range, which continues its chain.
-    Next(FrameHeader),
+    NextFrame(FrameHeader),
 }
 
 /// The reason why a repair failed. Nothing was stored, so the caller can try another source.
@@ -44,14 +44,14 @@ pub enum RepairError {
     #[error(
         "cannot repair frame {0}: the replacement frame differs from the original (the hash chains do not match)"
     )]
-    Differs(Seq),
+    ChainMismatch(Seq),
     /// The source sent a frame other than the next expected one.
-    #[error("received frame {got} of shard {shard}, but expected frame {wanted}")]
-    Other {
+    #[error("received frame {received} of shard {shard}, but expected frame {expected}")]
+    UnexpectedFrame {
         /// The shard of the received frame.
         shard: ShardId,
-        got: Seq,
-        wanted: Seq,
+        received: Seq,
+        expected: Seq,
     },
     /// The node is stopping.
     #[error("the node is stopping")]
@@ -63,73 +63,73 @@ pub enum RepairError {
 
 /// Verifies replacement frames against the chain hashes on both sides of a damaged range.
 #[derive(Debug)]
-pub struct Proof {
+pub struct RepairVerifier {
     range: DamagedRange,
     chain: Chain,
     next: Seq,
-    kept: Vec<Frame>,
+    buffered: Vec<Frame>,
     bytes: usize,
 }
 
 /// Replacement frames that are proven identical to the originals. They cover a damaged range or a prefix of it.
 #[derive(Clone, Debug)]
-pub struct Proven {
+pub struct VerifiedFrames {
     shard: ShardId,
     frames: Vec<Frame>,
 }
 
-impl Proven {
+impl VerifiedFrames {
     /// Returns the entries to write to the volume.
     pub fn entries(&self) -> Vec<Entry> {
         self.frames.iter().cloned().map(Entry::Moved).collect()
     }
 }
 
-impl Proof {
-    pub fn of(range: DamagedRange) -> Self {
-        let (chain, next) = (range.before, range.first);
-        Self { range, chain, next, kept: Vec::new(), bytes: 0 }
+impl RepairVerifier {
+    pub fn new(range: DamagedRange) -> Self {
+        let (chain, next) = (range.chain_before, range.first);
+        Self { range, chain, next, buffered: Vec::new(), bytes: 0 }
     }
 
     /// Verifies the next frame, and returns whether it is the last of the range.
     ///
     /// # Errors
     /// Fails if the frame does not follow the previous one.
-    pub fn take(&mut self, frame: Frame) -> Result<bool, RepairError> {
+    pub fn push(&mut self, frame: Frame) -> Result<bool, RepairError> {
         let header = frame.header;
-        let (shard, got, wanted) = (header.shard_id(), header.seq, self.next);
-        if (shard, got) != (self.range.shard, wanted) {
-            return Err(RepairError::Other { shard, got, wanted });
+        let (shard, received, expected) = (header.shard_id(), header.seq, self.next);
+        if (shard, received) != (self.range.shard, expected) {
+            return Err(RepairError::UnexpectedFrame { shard, received, expected });
         }
-        if got > self.range.last || !frame.follows(self.chain) {
-            return Err(RepairError::Differs(got));
+        if received > self.range.last || !frame.follows(self.chain) {
+            return Err(RepairError::ChainMismatch(received));
         }
-        (self.chain, self.next) = (header.chain, got.next());
+        (self.chain, self.next) = (header.chain, received.next());
         // Frames beyond the size limit are only verified now. They are fetched again after this part is stored.
-        if self.kept.is_empty() || self.bytes + frame.encoded_len() <= PART_BYTES {
-            let is_gapless = self.kept.last().is_none_or(|last| last.header.seq.next() == got);
+        if self.buffered.is_empty() || self.bytes + frame.encoded_len() <= MAX_REPAIR_BYTES {
+            let is_gapless = self.buffered.last().is_none_or(|last| last.header.seq.next() == received);
             if is_gapless {
                 self.bytes += frame.encoded_len();
-                self.kept.push(frame);
+                self.buffered.push(frame);
             }
         }
-        Ok(got == self.range.last)
+        Ok(received == self.range.last)
     }
 
     /// Returns the verified frames, after the whole range was pushed.
     ///
     /// # Errors
     /// Fails if the chain does not match at the end of the range.
-    pub fn meet(self) -> Result<Proven, RepairError> {
+    pub fn finish(self) -> Result<VerifiedFrames, RepairError> {
         let last = self.range.last;
-        let meets = match &self.range.after {
-            After::End(chain) => *chain == self.chain,
-            After::Next(header) => header.follows(self.chain),
+        let chain_matches = match &self.range.end_anchor {
+            EndAnchor::AppliedMark(chain) => *chain == self.chain,
+            EndAnchor::NextFrame(header) => header.follows(self.chain),
         };
-        if self.next != last.next() || !meets {
-            return Err(RepairError::Differs(last));
+        if self.next != last.next() || !chain_matches {
+            return Err(RepairError::ChainMismatch(last));
         }
-        Ok(Proven { shard: self.range.shard, frames: self.kept })
+        Ok(VerifiedFrames { shard: self.range.shard, frames: self.buffered })
     }
 }
 
@@ -144,7 +144,7 @@ impl Reader {
             return Ok(None);
         }
         let (mut first, mut last) = (seq, seq);
-        let before = loop {
+        let chain_before = loop {
             match self.chain_at(shard, first.prev()) {
                 Ok(Some(chain)) => break chain,
                 Ok(None) => return Ok(None),
@@ -152,40 +152,40 @@ impl Reader {
                 Err(error) => return Err(error),
             }
         };
-        let after = loop {
+        let end_anchor = loop {
             if last == mark.seq {
-                break After::End(mark.chain);
+                break EndAnchor::AppliedMark(mark.chain);
             }
             match self.header(shard, last.next()) {
-                Ok(Some(header)) => break After::Next(header),
+                Ok(Some(header)) => break EndAnchor::NextFrame(header),
                 Ok(None) => return Ok(None),
                 Err(ReadError::Volume(_)) => last = last.next(),
                 Err(error) => return Err(error),
             }
         };
-        Ok(Some(DamagedRange { shard, first, last, before, after }))
+        Ok(Some(DamagedRange { shard, first, last, chain_before, end_anchor }))
     }
 
     /// Rereads a range from the disk, and releases it from quarantine if it is intact. Returns whether it was.
     ///
     /// Recovery quarantines everything that damage *may* have affected, using only the volume. The index knows the
     /// exact location of each applied frame.
-    pub fn reread(&self, range: &DamagedRange) -> bool {
+    pub fn recheck(&self, range: &DamagedRange) -> bool {
         let DamagedRange { shard, first, last, .. } = *range;
-        let mut proof = Proof::of(range.clone());
+        let mut verifier = RepairVerifier::new(range.clone());
         for seq in (first.0..=last.0).map(Seq) {
-            let Ok(Some(place)) = self.index().place(shard, seq) else { return false };
+            let Ok(Some(place)) = self.index().location(shard, seq) else { return false };
             // Bypass the page cache, which could hide damage on the disk.
             let Ok(frame) = self.volume().read_expecting_uncached(place, shard, seq) else { return false };
-            if proof.take(frame).is_err() {
+            if verifier.push(frame).is_err() {
                 return false;
             }
         }
-        let is_whole = proof.meet().is_ok();
-        if is_whole {
-            self.quarantine().found_whole(shard, first..=last);
+        let is_intact = verifier.finish().is_ok();
+        if is_intact {
+            self.quarantine().mark_intact(shard, first..=last);
         }
-        is_whole
+        is_intact
     }
 
     /// Updates the index with the locations of rewritten frames, because it may not have been flushed since they were
@@ -193,16 +193,16 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index cannot be updated.
-    pub fn relocate(&self, shard: ShardId, moved: &[(Seq, Place)]) -> Result<(), IndexError> {
+    pub fn relocate(&self, shard: ShardId, moved: &[(Seq, FrameLocation)]) -> Result<(), IndexError> {
         for &(seq, place) in moved {
             // A frame that is not in the index has been dropped since.
-            let Some(known) = self.index().place(shard, seq)?.filter(|known| *known != place) else {
+            let Some(indexed_place) = self.index().location(shard, seq)?.filter(|indexed_place| *indexed_place != place) else {
                 continue;
             };
-            match self.volume().header_expecting(place, shard, seq) {
+            match self.volume().read_header_expecting(place, shard, seq) {
                 Ok(header) if self.is_dropped_since(&header)? => {}
                 Ok(header) if header.kind == FrameKind::Checkpoint => {
-                    self.drop_again(shard, seq, place, known)?;
+                    self.replay_checkpoint(shard, seq, place, indexed_place)?;
                 }
                 Ok(header) => self.index().relocate(shard, &[(header, place)])?,
                 Err(error) => {
@@ -224,13 +224,13 @@ impl Reader {
     ///
     /// Otherwise its frames would later be dropped as part of a different run, and an index cannot be rebuilt from
     /// overlapping checkpoints.
-    fn drop_again(&self, shard: ShardId, seq: Seq, place: Place, from: Place) -> Result<(), IndexError> {
+    fn replay_checkpoint(&self, shard: ShardId, seq: Seq, place: FrameLocation, from: FrameLocation) -> Result<(), IndexError> {
         // A damaged checkpoint is not needed here, so skip it.
         let frame = self.volume().read_expecting(place, shard, seq).ok();
-        let Some(run) = frame.and_then(|frame| Dropped::of(&frame).ok()) else { return Ok(()) };
+        let Some(run) = frame.and_then(|frame| DroppedRun::from_checkpoint(&frame).ok()) else { return Ok(()) };
         let now = run.end().hlc.time();
-        let settled = Settled { file: from.file, dropped: vec![(run, place)], ..Settled::default() };
-        self.index().settle(shard, &settled, now)
+        let update = CompactionResult { file: from.file, dropped: vec![(run, place)], ..CompactionResult::default() };
+        self.index().apply_compaction(shard, &update, now)
     }
 
     /// Writes verified frames to the volume and, once they are synced, updates the index in one batch. Recovery handles
@@ -238,32 +238,32 @@ impl Reader {
     ///
     /// # Errors
     /// [`RepairError`].
-    pub(crate) async fn store_again(
+    pub(crate) async fn store_repaired(
         &self,
         writer: &WriterHandle,
-        proven: Proven,
+        verified: VerifiedFrames,
     ) -> Result<u64, RepairError> {
         let (done, places) = oneshot::channel();
         writer.submit(Submission {
-            shard: proven.shard,
-            entries: proven.entries(),
-            done: Box::new(move |flushed| drop(done.send(flushed.places))),
+            shard: verified.shard,
+            entries: verified.entries(),
+            on_flushed: Box::new(move |flushed| drop(done.send(flushed.locations))),
         });
         let places = places.await.map_err(|_| RepairError::Stopped)?;
-        Ok(self.stored_again(&proven, places)?)
+        Ok(self.record_repaired(&verified, places)?)
     }
 
     /// Records in the index that the verified frames are synced at `places`. Returns the number of frames.
     ///
     /// # Errors
     /// Fails if the index cannot be updated.
-    pub fn stored_again(&self, proven: &Proven, places: Vec<Option<Place>>) -> Result<u64, IndexError> {
-        let Proven { shard, frames } = proven;
+    pub fn record_repaired(&self, verified: &VerifiedFrames, places: Vec<Option<FrameLocation>>) -> Result<u64, IndexError> {
+        let VerifiedFrames { shard, frames } = verified;
         let (Some(first), Some(last)) = (frames.first(), frames.last()) else { return Ok(0) };
         let range = first.header.seq..=last.header.seq;
-        let placed = frames.iter().zip(places);
-        let mut moved: Vec<(FrameHeader, Place)> = Vec::new();
-        for (frame, place) in placed {
+        let located = frames.iter().zip(places);
+        let mut moved: Vec<(FrameHeader, FrameLocation)> = Vec::new();
+        for (frame, place) in located {
             if let Some(place) = place
                 && !self.is_dropped_since(&frame.header)?
             {
@@ -271,7 +271,7 @@ impl Reader {
             }
         }
         self.index().relocate(*shard, &moved)?;
-        self.quarantine().repaired(*shard, range);
+        self.quarantine().mark_repaired(*shard, range);
         Ok(moved.len() as u64)
     }
 }
@@ -296,24 +296,24 @@ mod tests {
             shard: log[0].header.shard_id(),
             first: Seq(first as u64),
             last: Seq(last as u64),
-            before: log[first - 2].header.chain,
-            after: match log.get(last) {
-                Some(next) => After::Next(next.header),
-                None => After::End(log[last - 1].header.chain),
+            chain_before: log[first - 2].header.chain,
+            end_anchor: match log.get(last) {
+                Some(next) => EndAnchor::NextFrame(next.header),
+                None => EndAnchor::AppliedMark(log[last - 1].header.chain),
             },
         }
     }
 
     #[test]
-    fn only_what_both_chains_prove_is_let_through() {
+    fn accepts_only_frames_that_match_both_chain_ends() {
         let log = log(6);
         for last in [4, 6] {
-            let mut proof = Proof::of(range(&log, 3, last));
+            let mut verifier = RepairVerifier::new(range(&log, 3, last));
             for frame in &log[2..last] {
-                let is_last = proof.take(frame.clone()).unwrap();
+                let is_last = verifier.push(frame.clone()).unwrap();
                 assert_eq!(is_last, frame.header.seq.0 == last as u64);
             }
-            assert_eq!(proof.meet().unwrap().frames, log[2..last]);
+            assert_eq!(verifier.finish().unwrap().frames, log[2..last]);
         }
         // Build a log that diverges at frame 4, but whose own chain is consistent.
         let mut other = log[..3].to_vec();
@@ -322,15 +322,15 @@ mod tests {
             other.push(Frame::build(fields, other[seq - 2].header.chain, log[seq - 1].payload.clone()));
         }
         for last in [4, 6] {
-            let mut proof = Proof::of(range(&log, 3, last));
+            let mut verifier = RepairVerifier::new(range(&log, 3, last));
             for frame in &other[2..last] {
-                proof.take(frame.clone()).expect("the frames match the chain before the range");
+                verifier.push(frame.clone()).expect("the frames match the chain before the range");
             }
-            assert!(matches!(proof.meet(), Err(RepairError::Differs(_))));
+            assert!(matches!(verifier.finish(), Err(RepairError::ChainMismatch(_))));
         }
-        let mut proof = Proof::of(range(&log, 3, 4));
-        assert!(matches!(proof.take(log[3].clone()), Err(RepairError::Other { .. })), "one is left out");
-        proof.take(log[2].clone()).unwrap();
-        assert!(matches!(proof.meet(), Err(RepairError::Differs(_))), "and one is missing");
+        let mut verifier = RepairVerifier::new(range(&log, 3, 4));
+        assert!(matches!(verifier.push(log[3].clone()), Err(RepairError::UnexpectedFrame { .. })), "one is left out");
+        verifier.push(log[2].clone()).unwrap();
+        assert!(matches!(verifier.finish(), Err(RepairError::ChainMismatch(_))), "and one is missing");
     }
 }

@@ -15,18 +15,18 @@ pub struct ReplicaSet {
 
 /// A leader's view of its followers' flushed marks in the current epoch.
 #[derive(Clone, Debug)]
-pub(crate) struct Majority {
+pub(crate) struct QuorumTracker {
     set: ReplicaSet,
     /// The last flushed frame that matches the leader's log, for each member and learner. A node that was not matched
     /// in this epoch has no entry (fault 32).
     flushed: BTreeMap<NodeId, Seq>,
 }
 
-impl Majority {
+impl QuorumTracker {
     /// Creates a tracker in which only the leader's own log is matched.
-    pub fn new(me: NodeId, set: ReplicaSet, flushed: Seq) -> Self {
-        assert!(set.members.contains(&me), "a leader is a member of its replica set");
-        Self { set, flushed: [(me, flushed)].into() }
+    pub fn new(local_node: NodeId, set: ReplicaSet, flushed: Seq) -> Self {
+        assert!(set.members.contains(&local_node), "a leader is a member of its replica set");
+        Self { set, flushed: [(local_node, flushed)].into() }
     }
 
     pub fn set(&self) -> &ReplicaSet {
@@ -34,34 +34,34 @@ impl Majority {
     }
 
     /// Records that a node's log matches the leader's, so that its flush reports count.
-    pub fn matched(&mut self, node: NodeId) {
+    pub fn mark_matched(&mut self, node: NodeId) {
         self.flushed.entry(node).or_insert(Seq::ZERO);
     }
 
     /// Discards the flushed mark of a node that lost data. The node does not count until it is matched again.
-    pub fn forget(&mut self, node: NodeId) {
+    pub fn reset(&mut self, node: NodeId) {
         self.flushed.remove(&node);
     }
 
     /// Records a flush report, unless the node's log is not matched.
-    pub fn flushed(&mut self, node: NodeId, seq: Seq) {
+    pub fn record_flush(&mut self, node: NodeId, seq: Seq) {
         if let Some(flushed) = self.flushed.get_mut(&node) {
             *flushed = (*flushed).max(seq);
         }
     }
 
     /// Returns a node's flushed mark, or `None` if it is not matched.
-    pub fn of(&self, node: NodeId) -> Option<Seq> {
+    pub fn tracker_for(&self, node: NodeId) -> Option<Seq> {
         self.flushed.get(&node).copied()
     }
 
     /// The highest seq that a majority of the members has flushed.
-    pub fn agreed(&self) -> Seq {
-        self.lowest_of_majority(|node| self.of(node).unwrap_or(Seq::ZERO))
+    pub fn majority_flushed(&self) -> Seq {
+        self.majority_value(|node| self.tracker_for(node).unwrap_or(Seq::ZERO))
     }
 
     /// The highest value that a majority of the members has reached.
-    pub fn lowest_of_majority<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> T {
+    pub fn majority_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> T {
         let mut values: Vec<T> = self.set.members.iter().map(|&node| value(node)).collect();
         values.sort_unstable();
         // In ascending order, k+1 of 2k+1 values are at least the one at index k, and k+1 of 2k values are at least
@@ -74,38 +74,38 @@ impl Majority {
 mod tests {
     use super::*;
 
-    fn of(nodes: &[u32]) -> Majority {
+    fn tracker_for(nodes: &[u32]) -> QuorumTracker {
         let members = nodes.iter().map(|&n| NodeId(n)).collect();
-        Majority::new(NodeId(nodes[0]), ReplicaSet { version: SetVersion(1), members }, Seq(0))
+        QuorumTracker::new(NodeId(nodes[0]), ReplicaSet { version: SetVersion(1), members }, Seq(0))
     }
 
     #[test]
-    fn a_majority_is_more_than_half() {
+    fn majority_is_more_than_half() {
         for (nodes, needed) in [(1u32, 1u32), (2, 2), (3, 2), (4, 3), (5, 3)] {
             let all: Vec<u32> = (1..=nodes).collect();
-            let mut majority = of(&all);
+            let mut tracker = tracker_for(&all);
             for node in 1..=nodes {
                 let expected = if node > needed { Seq(5) } else { Seq(0) };
-                assert_eq!(majority.agreed(), expected, "{nodes} nodes, {node}");
-                majority.matched(NodeId(node));
-                majority.flushed(NodeId(node), Seq(5));
+                assert_eq!(tracker.majority_flushed(), expected, "{nodes} nodes, {node}");
+                tracker.mark_matched(NodeId(node));
+                tracker.record_flush(NodeId(node), Seq(5));
             }
-            assert_eq!(majority.agreed(), Seq(5));
+            assert_eq!(tracker.majority_flushed(), Seq(5));
         }
     }
 
     #[test]
-    fn an_unmatched_log_and_a_learner_count_for_nothing() {
-        let mut majority = of(&[1, 2, 3]);
-        majority.flushed(NodeId(1), Seq(9));
-        majority.flushed(NodeId(2), Seq(9));
-        majority.matched(NodeId(4));
-        majority.flushed(NodeId(4), Seq(9));
-        assert_eq!(majority.agreed(), Seq(0));
-        majority.matched(NodeId(2));
-        assert_eq!(majority.agreed(), Seq(0), "what was reported before the match stays uncounted");
-        majority.flushed(NodeId(2), Seq(2));
-        assert_eq!(majority.agreed(), Seq(2));
-        assert_eq!(majority.of(NodeId(4)), Some(Seq(9)), "a learner's progress is known all the same");
+    fn ignores_unmatched_nodes_and_learners() {
+        let mut tracker = tracker_for(&[1, 2, 3]);
+        tracker.record_flush(NodeId(1), Seq(9));
+        tracker.record_flush(NodeId(2), Seq(9));
+        tracker.mark_matched(NodeId(4));
+        tracker.record_flush(NodeId(4), Seq(9));
+        assert_eq!(tracker.majority_flushed(), Seq(0));
+        tracker.mark_matched(NodeId(2));
+        assert_eq!(tracker.majority_flushed(), Seq(0), "what was reported before the match stays uncounted");
+        tracker.record_flush(NodeId(2), Seq(2));
+        assert_eq!(tracker.majority_flushed(), Seq(2));
+        assert_eq!(tracker.tracker_for(NodeId(4)), Some(Seq(9)), "a learner's progress is known all the same");
     }
 }

@@ -6,17 +6,17 @@
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Hlc, Seq, Timestamp};
 
-use crate::CopyFault;
+use crate::ReplicationError;
 
 /// A leader's own frames count towards the majority only after they are flushed.
-pub(crate) fn counted_here(appended: Seq, flushed: Seq) -> Seq {
+pub(crate) fn local_quorum_seq(appended: Seq, flushed: Seq) -> Seq {
     if mutant::is(Mutant::AckBeforeFlush) { appended } else { flushed }
 }
 
 /// A leader commits no frame of an earlier epoch until a majority has flushed `first`, the first frame of its own
 /// epoch.
-pub(crate) fn may_commit(agreed: Seq, first: Seq) -> bool {
-    agreed >= first || mutant::is(Mutant::OldEpochCounts)
+pub(crate) fn may_commit(majority_flushed: Seq, first: Seq) -> bool {
+    majority_flushed >= first || mutant::is(Mutant::OldEpochCounts)
 }
 
 /// A follower truncates everything after the last frame that it has in common with its leader.
@@ -25,8 +25,8 @@ pub(crate) fn must_truncate(end: Seq, common: Seq) -> bool {
 }
 
 /// A follower keeps a stored frame only if it matches the leader's.
-pub(crate) fn may_stay(is_leaders: bool) -> bool {
-    is_leaders || mutant::is(Mutant::NoTruncation)
+pub(crate) fn may_keep_frame(matches_leader: bool) -> bool {
+    matches_leader || mutant::is(Mutant::NoTruncation)
 }
 
 /// A duplicate is acknowledged once its original has committed.
@@ -35,8 +35,8 @@ pub(crate) fn may_acknowledge_duplicate(original: Seq, committed: Seq) -> bool {
 }
 
 /// A frame is rejected if its predecessor is missing.
-pub(crate) fn refuse_hole(refused: Result<(), CopyFault>) -> Result<(), CopyFault> {
-    if mutant::is(Mutant::ResumeTooFar) { Ok(()) } else { refused }
+pub(crate) fn reject_hole(rejection: Result<(), ReplicationError>) -> Result<(), ReplicationError> {
+    if mutant::is(Mutant::ResumeTooFar) { Ok(()) } else { rejection }
 }
 
 /// A frame is applied only after it is flushed locally. Otherwise a power loss could leave an index that points past

@@ -59,6 +59,6 @@ pub fn publish(request: u64, events: u32, producer: Option<(i64, i32)>) -> Publi
         batch: builder.build().unwrap(),
         events,
         producer,
-        choice: None,
+        partitioning: None,
     }
 }

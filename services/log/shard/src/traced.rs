@@ -2,37 +2,37 @@
 
 use std::time::SystemTime;
 
-use meridian_batch::{Step, TakenStep, Traces};
+use meridian_batch::{Step, CompletedStep, Traces};
 use meridian_storage::{Frame, FrameKind};
 
-use crate::Home;
+use crate::ShardKind;
 
 /// An Events frame that is being written while tracing is enabled.
-pub(crate) struct Traced {
+pub(crate) struct TracedFrame {
     frame: Frame,
-    since: SystemTime,
+    appended_at: SystemTime,
 }
 
-impl Traced {
+impl TracedFrame {
     /// Starts timing a frame that was just appended. Returns `None` unless it is an Events frame.
     pub fn new(frame: &Frame) -> Option<Box<Self>> {
         let is_batch = frame.header.kind == FrameKind::Events;
-        is_batch.then(|| Box::new(Self { frame: frame.clone(), since: SystemTime::now() }))
+        is_batch.then(|| Box::new(Self { frame: frame.clone(), appended_at: SystemTime::now() }))
     }
 
     /// Emits the trace step for the frame, which was committed and on disk at `now`.
-    pub fn stored(self, home: Home, now: SystemTime, traces: &dyn Traces) {
+    pub fn emit(self, kind: ShardKind, now: SystemTime, traces: &dyn Traces) {
         let header = self.frame.header;
-        traces.take(TakenStep {
-            step: if home == Home::Origin { Step::Commit } else { Step::Mirror },
+        traces.record(CompletedStep {
+            step: if kind == ShardKind::Origin { Step::Commit } else { Step::Mirror },
             lane: header.lane(),
             base: header.base_offset,
             events: header.events,
             batch: self.frame.payload,
             from: header.base_offset,
             not_before: None,
-            began: self.since,
-            took: now.duration_since(self.since).unwrap_or_default(),
+            started_at: self.appended_at,
+            duration: now.duration_since(self.appended_at).unwrap_or_default(),
             latency: None,
         });
     }

@@ -4,7 +4,7 @@
 pub const BLOCK: usize = 4096;
 
 /// Rounds `bytes` up to a multiple of the block size.
-pub const fn to_blocks(bytes: u64) -> u64 {
+pub const fn align_up(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK as u64) * BLOCK as u64
 }
 
@@ -56,7 +56,7 @@ impl AlignedBuf {
 
     /// Appends zeros up to the next block boundary.
     pub fn pad(&mut self) {
-        let end = to_blocks(self.len as u64) as usize;
+        let end = align_up(self.len as u64) as usize;
         self.grow(end);
         self.raw[self.start + self.len..self.start + end].fill(0);
         self.len = end;
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stays_aligned_while_it_grows() {
+    fn stays_aligned_when_growing() {
         let mut buf = AlignedBuf::with_capacity(10);
         for i in 0..300u32 {
             buf.extend(&i.to_le_bytes().repeat(100));

@@ -24,7 +24,7 @@ use meridian_types::{
 };
 
 use crate::frame::{Chain, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHeader, FrameKind};
-use crate::producer_state::{PRODUCER_BATCHES, ProducerState, RememberedBatch};
+use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
 
 const VERSION: u8 = 1;
 const LANE_BYTES: usize = 64;
@@ -35,7 +35,7 @@ pub const CHECKPOINT_LANES_MAX: usize = 200_000;
 /// Maximum number of producers in one checkpoint. Those that wrote most recently are kept.
 pub const CHECKPOINT_PRODUCERS_MAX: usize = 20_000;
 
-const PRODUCER_BYTES_MAX: usize = PRODUCER_BYTES + PRODUCER_BATCHES * BATCH_BYTES;
+const PRODUCER_BYTES_MAX: usize = PRODUCER_BYTES + MAX_RECENT_BATCHES * BATCH_BYTES;
 const _: () = assert!(
     9 + CHECKPOINT_LANES_MAX * LANE_BYTES + CHECKPOINT_PRODUCERS_MAX * PRODUCER_BYTES_MAX
         <= FRAME_PAYLOAD_BYTES_MAX
@@ -76,7 +76,7 @@ pub struct DroppedEnd {
 
 /// A summary of consecutive dropped frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dropped {
+pub struct DroppedRun {
     first: Seq,
     last: FrameHeader,
     lanes: BTreeMap<(StreamId, Partition), DroppedLane>,
@@ -84,12 +84,12 @@ pub struct Dropped {
     producers: BTreeMap<ProducerKey, ProducerState>,
 }
 
-impl Dropped {
+impl DroppedRun {
     /// Starts a run with one frame. `timestamp` is the highest timestamp of its events.
     pub fn new(header: &FrameHeader, timestamp: Timestamp) -> Self {
         let (lanes, producers) = Default::default();
         let mut run = Self { first: header.seq, last: *header, lanes, producers };
-        run.count(header, timestamp);
+        run.read_count(header, timestamp);
         run
     }
 
@@ -97,10 +97,10 @@ impl Dropped {
     ///
     /// # Errors
     /// Fails if the frame is not a checkpoint, or this version cannot decode it.
-    pub fn of(checkpoint: &Frame) -> Result<Self, &'static str> {
+    pub fn from_checkpoint(checkpoint: &Frame) -> Result<Self, &'static str> {
         let header = checkpoint.header;
-        let said = if header.kind == FrameKind::Checkpoint { read(&checkpoint.payload) } else { None };
-        let (lanes, producers) = said.ok_or("the checkpoint cannot be decoded")?;
+        let decoded = if header.kind == FrameKind::Checkpoint { decode_payload(&checkpoint.payload) } else { None };
+        let (lanes, producers) = decoded.ok_or("the checkpoint cannot be decoded")?;
         if header.last_seq() < header.seq {
             return Err("the checkpoint ends before it starts");
         }
@@ -134,11 +134,11 @@ impl Dropped {
     }
 
     /// Records a batch in the run that its producer may still retry.
-    pub fn remember(
+    pub fn record_batch(
         &mut self,
         (stream, partition, id): (StreamId, Partition, ProducerId),
         epoch: ProducerEpoch,
-        batch: RememberedBatch,
+        batch: RecentBatch,
     ) {
         let state = self.producers.entry((stream, partition, id));
         state.or_insert_with(|| ProducerState::new(epoch)).add(epoch, batch);
@@ -154,7 +154,7 @@ impl Dropped {
     /// Extends the run with the next frame.
     pub fn add(&mut self, header: &FrameHeader, timestamp: Timestamp) {
         debug_assert_eq!(header.seq, self.last().next(), "a run has no gap");
-        self.count(header, timestamp);
+        self.read_count(header, timestamp);
         self.last = *header;
     }
 
@@ -163,17 +163,17 @@ impl Dropped {
         if next.first != self.last().next() || self.lanes.len() + next.lanes.len() > CHECKPOINT_LANES_MAX {
             return false;
         }
-        for (lane, more) in &next.lanes {
+        for (lane, added) in &next.lanes {
             self.lanes
                 .entry(*lane)
-                .and_modify(|known| {
-                    let (events, bytes) = (known.events + more.events, known.bytes + more.bytes);
-                    *known = DroppedLane { events, bytes, ..*more };
+                .and_modify(|existing| {
+                    let (events, bytes) = (existing.events + added.events, existing.bytes + added.bytes);
+                    *existing = DroppedLane { events, bytes, ..*added };
                 })
-                .or_insert(*more);
+                .or_insert(*added);
         }
-        for (producer, more) in &next.producers {
-            more.batches.iter().for_each(|batch| self.remember(*producer, more.epoch, *batch));
+        for (producer, added) in &next.producers {
+            added.batches.iter().for_each(|batch| self.record_batch(*producer, added.epoch, *batch));
         }
         self.last = next.last;
         true
@@ -181,14 +181,14 @@ impl Dropped {
 
     /// Adapts the run for a replica whose next frame is `first`. `retained_start` returns the start offset of each lane
     /// that has events on that replica, and those events are kept.
-    pub fn for_copy(
+    pub fn for_replica(
         mut self,
         first: Seq,
-        mut kept: impl FnMut(StreamId, Partition) -> Option<Offset>,
+        mut retained_start: impl FnMut(StreamId, Partition) -> Option<Offset>,
     ) -> Self {
         self.first = self.first.max(first).min(self.last());
         for ((stream, partition), lane) in &mut self.lanes {
-            lane.start = kept(*stream, *partition).unwrap_or(lane.end).min(lane.end);
+            lane.start = retained_start(*stream, *partition).unwrap_or(lane.end).min(lane.end);
         }
         let first = self.first;
         self.producers.retain(|_, state| {
@@ -214,10 +214,10 @@ impl Dropped {
             payload.put_u64_le(lane.last_hlc.0);
             payload.put_u64_le(lane.last_timestamp.0);
         }
-        let since = self.named_since();
-        let named = || self.producers.iter().filter(|(_, state)| state.last_seq() >= since);
-        payload.put_u32_le(named().count() as u32);
-        for ((stream, partition, id), ProducerState { epoch, batches }) in named() {
+        let min_seq = self.min_included_seq();
+        let included = || self.producers.iter().filter(|(_, state)| state.last_seq() >= min_seq);
+        payload.put_u32_le(included().count() as u32);
+        for ((stream, partition, id), ProducerState { epoch, batches }) in included() {
             payload.put_u64_le(stream.0);
             payload.put_u32_le(partition.0);
             payload.put_i64_le(id.0);
@@ -248,18 +248,18 @@ impl Dropped {
 
     /// Returns the seq that a producer's last batch must reach for the producer to be included. `None` if all producers
     /// fit.
-    fn named_since(&self) -> Option<Seq> {
-        let left_out =
+    fn min_included_seq(&self) -> Option<Seq> {
+        let excess =
             self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
         let mut last: Vec<Option<Seq>> = self.producers.values().map(ProducerState::last_seq).collect();
-        *last.select_nth_unstable(left_out).1
+        *last.select_nth_unstable(excess).1
     }
 
-    fn count(&mut self, header: &FrameHeader, timestamp: Timestamp) {
+    fn read_count(&mut self, header: &FrameHeader, timestamp: Timestamp) {
         if header.kind != FrameKind::Events {
             return;
         }
-        let more = DroppedLane {
+        let added = DroppedLane {
             tenant: header.tenant,
             start: header.next_offset(),
             end: header.next_offset(),
@@ -271,23 +271,23 @@ impl Dropped {
         let lane = self.lanes.entry((header.stream, header.partition)).or_insert(DroppedLane {
             events: 0,
             bytes: 0,
-            ..more
+            ..added
         });
-        let (events, bytes) = (lane.events + more.events, lane.bytes + more.bytes);
-        *lane = DroppedLane { events, bytes, last_timestamp: lane.last_timestamp.max(timestamp), ..more };
+        let (events, bytes) = (lane.events + added.events, lane.bytes + added.bytes);
+        *lane = DroppedLane { events, bytes, last_timestamp: lane.last_timestamp.max(timestamp), ..added };
     }
 }
 
-type Said = (BTreeMap<(StreamId, Partition), DroppedLane>, BTreeMap<ProducerKey, ProducerState>);
+type DecodedPayload = (BTreeMap<(StreamId, Partition), DroppedLane>, BTreeMap<ProducerKey, ProducerState>);
 
 /// Decodes a checkpoint payload. Returns `None` if it is malformed or has another version.
-fn read(mut payload: &[u8]) -> Option<Said> {
+fn decode_payload(mut payload: &[u8]) -> Option<DecodedPayload> {
     let bytes = &mut payload;
     if bytes.try_get_u8().ok()? != VERSION {
         return None;
     }
-    let (mut lanes, mut producers) = Said::default();
-    for _ in 0..count(bytes, LANE_BYTES, CHECKPOINT_LANES_MAX)? {
+    let (mut lanes, mut producers) = DecodedPayload::default();
+    for _ in 0..read_count(bytes, LANE_BYTES, CHECKPOINT_LANES_MAX)? {
         let key = (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
         let lane = DroppedLane {
             tenant: TenantId(bytes.try_get_u32_le().ok()?),
@@ -300,14 +300,14 @@ fn read(mut payload: &[u8]) -> Option<Said> {
         };
         lanes.insert(key, lane);
     }
-    for _ in 0..count(bytes, PRODUCER_BYTES, CHECKPOINT_PRODUCERS_MAX)? {
+    for _ in 0..read_count(bytes, PRODUCER_BYTES, CHECKPOINT_PRODUCERS_MAX)? {
         let (stream, partition) =
             (StreamId(bytes.try_get_u64_le().ok()?), Partition(bytes.try_get_u32_le().ok()?));
         let (id, epoch) =
             (ProducerId(bytes.try_get_i64_le().ok()?), ProducerEpoch(bytes.try_get_i16_le().ok()?));
-        let known = usize::from(bytes.try_get_u8().ok()?);
-        let batches = (0..known).map(|_| batch(bytes)).collect::<Option<Vec<_>>>()?;
-        if !(1..=PRODUCER_BATCHES).contains(&known) {
+        let batch_count = usize::from(bytes.try_get_u8().ok()?);
+        let batches = (0..batch_count).map(|_| batch(bytes)).collect::<Option<Vec<_>>>()?;
+        if !(1..=MAX_RECENT_BATCHES).contains(&batch_count) {
             return None;
         }
         producers.insert((stream, partition, id), ProducerState { epoch, batches });
@@ -316,13 +316,13 @@ fn read(mut payload: &[u8]) -> Option<Said> {
 }
 
 /// Reads an item count, and checks it against `max_count` and the remaining bytes.
-fn count(bytes: &mut &[u8], len: usize, most: usize) -> Option<usize> {
+fn read_count(bytes: &mut &[u8], min_item_bytes: usize, max_count: usize) -> Option<usize> {
     let count = bytes.try_get_u32_le().ok()? as usize;
-    (count <= most && count * len <= bytes.len()).then_some(count)
+    (count <= max_count && count * min_item_bytes <= bytes.len()).then_some(count)
 }
 
-fn batch(bytes: &mut &[u8]) -> Option<RememberedBatch> {
-    Some(RememberedBatch {
+fn batch(bytes: &mut &[u8]) -> Option<RecentBatch> {
+    Some(RecentBatch {
         first_sequence: bytes.try_get_i32_le().ok()?,
         last_sequence: bytes.try_get_i32_le().ok()?,
         base_offset: Offset(bytes.try_get_u64_le().ok()?),
@@ -358,87 +358,87 @@ mod tests {
     }
 
     #[test]
-    fn it_says_what_the_dropped_frames_came_to_and_the_next_one_follows() {
+    fn checkpoint_summarises_dropped_frames_and_preserves_chain() {
         let first = events(1, 7, 0, 5, Chain::GENESIS);
         let second = events(2, 7, 5, 2, first.header.chain);
         let third = events(3, 8, 0, 1, second.header.chain);
         let fourth = events(4, 7, 7, 1, third.header.chain);
-        let mut run = Dropped::new(&first.header, Timestamp(9));
+        let mut run = DroppedRun::new(&first.header, Timestamp(9));
         run.add(&second.header, Timestamp(4));
-        assert!(run.join(&Dropped::new(&third.header, Timestamp(1))));
-        assert!(!run.join(&Dropped::new(&first.header, Timestamp(1))), "it does not come next");
+        assert!(run.join(&DroppedRun::new(&third.header, Timestamp(1))));
+        assert!(!run.join(&DroppedRun::new(&first.header, Timestamp(1))), "it does not come next");
         let frame = Frame::parse(run.frame().to_bytes()).unwrap();
         assert_eq!(
             (frame.header.seq, frame.header.last_seq(), frame.header.log_epoch),
             (Seq(1), Seq(3), LogEpoch(1))
         );
         assert!(fourth.follows(frame.header.chain));
-        let read = Dropped::of(&frame).unwrap();
+        let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
         let lanes: Vec<_> =
-            read.lanes().map(|(stream, _, lane)| (stream.0, lane.end.0, lane.events, lane.bytes)).collect();
+            decoded.lanes().map(|(stream, _, lane)| (stream.0, lane.end.0, lane.events, lane.bytes)).collect();
         assert_eq!(lanes, [(7, 7, 7, 20), (8, 1, 1, 10)]);
-        assert_eq!(read.lanes().next().unwrap().2.last_timestamp, Timestamp(9));
-        let rest = read.for_copy(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
+        assert_eq!(decoded.lanes().next().unwrap().2.last_timestamp, Timestamp(9));
+        let rest = decoded.for_replica(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
         let starts: Vec<_> = rest.lanes().map(|(_, _, lane)| lane.start.0).collect();
         let rest = rest.frame().header;
         assert_eq!((rest.seq, rest.last_seq(), starts), (Seq(2), Seq(3), vec![3, 1]));
-        assert!(Dropped::of(&first).is_err());
+        assert!(DroppedRun::from_checkpoint(&first).is_err());
     }
 
-    fn batch(seq: u64) -> RememberedBatch {
+    fn batch(seq: u64) -> RecentBatch {
         let sequence = seq as i32;
         let (base_offset, seq, hlc) = (Offset(seq), Seq(seq), Hlc(seq));
-        RememberedBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
+        RecentBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
     }
 
     /// Returns a run of frames `first` to `last` in one lane. Each frame's producer ID equals its seq.
-    fn run(first: u64, last: u64) -> Dropped {
+    fn run(first: u64, last: u64) -> DroppedRun {
         let header = |seq| events(seq, 7, seq, 1, Chain::GENESIS).header;
-        let mut run = Dropped::new(&header(first), Timestamp(1));
+        let mut run = DroppedRun::new(&header(first), Timestamp(1));
         (first + 1..=last).for_each(|seq| run.add(&header(seq), Timestamp(1)));
         for seq in first..=last {
-            run.remember((StreamId(7), Partition(0), ProducerId(seq as i64)), ProducerEpoch(0), batch(seq));
+            run.record_batch((StreamId(7), Partition(0), ProducerId(seq as i64)), ProducerEpoch(0), batch(seq));
         }
         run
     }
 
     #[test]
-    fn it_names_the_producers_whose_last_batches_were_dropped() {
+    fn checkpoint_includes_producers_of_dropped_batches() {
         let producer = |id| (StreamId(7), Partition(0), ProducerId(id));
-        let mut both = run(1, 2);
+        let mut joined = run(1, 2);
         let mut next = run(3, 4);
-        next.remember(producer(1), ProducerEpoch(0), batch(4));
-        assert!(both.join(&next));
-        let frame = both.frame();
-        assert_eq!(frame.encoded_len(), both.frame_len());
-        let read = Dropped::of(&frame).unwrap();
-        assert_eq!(read, Dropped { last: frame.header, ..both });
-        let of = |run: &Dropped| {
+        next.record_batch(producer(1), ProducerEpoch(0), batch(4));
+        assert!(joined.join(&next));
+        let frame = joined.frame();
+        assert_eq!(frame.encoded_len(), joined.frame_len());
+        let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
+        assert_eq!(decoded, DroppedRun { last: frame.header, ..joined });
+        let batch_seqs = |run: &DroppedRun| {
             let seqs = |state: &ProducerState| state.batches.iter().map(|batch| batch.seq.0).collect();
             run.producers().map(|(_, _, id, state)| (id.0, seqs(state))).collect::<Vec<(i64, Vec<u64>)>>()
         };
-        assert_eq!(of(&read), [(1, vec![1, 4]), (2, vec![2]), (3, vec![3]), (4, vec![4])]);
-        let rest = read.for_copy(Seq(3), |_, _| None);
+        assert_eq!(batch_seqs(&decoded), [(1, vec![1, 4]), (2, vec![2]), (3, vec![3]), (4, vec![4])]);
+        let rest = decoded.for_replica(Seq(3), |_, _| None);
         assert_eq!(
-            of(&rest),
+            batch_seqs(&rest),
             [(1, vec![4]), (3, vec![3]), (4, vec![4])],
             "what a copy has itself is left out"
         );
     }
 
     #[test]
-    fn of_too_many_producers_those_are_named_that_wrote_last() {
-        let all = CHECKPOINT_PRODUCERS_MAX as u64 + 3;
-        let named = Dropped::of(&run(1, all).frame()).unwrap();
-        assert!(named.producers().map(|(_, _, id, _)| id.0 as u64).eq(4..=all));
+    fn checkpoint_keeps_most_recent_producers_when_over_limit() {
+        let total = CHECKPOINT_PRODUCERS_MAX as u64 + 3;
+        let included = DroppedRun::from_checkpoint(&run(1, total).frame()).unwrap();
+        assert!(included.producers().map(|(_, _, id, _)| id.0 as u64).eq(4..=total));
     }
 
     #[test]
-    fn no_part_of_it_is_read_and_nothing_that_is_longer() {
+    fn rejects_truncated_or_overlong_payload() {
         let frame = run(1, 3).frame();
         for len in 0..frame.payload.len() {
-            assert!(read(&frame.payload[..len]).is_none(), "{len} bytes");
+            assert!(decode_payload(&frame.payload[..len]).is_none(), "{len} bytes");
         }
-        assert!(read(&[&frame.payload[..], &[0]].concat()).is_none());
+        assert!(decode_payload(&[&frame.payload[..], &[0]].concat()).is_none());
     }
 }

@@ -38,8 +38,8 @@ pub const FRAME_PAYLOAD_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const FRAME_VERSION: u8 = 1;
 
 /// Length of the header prefix that the chain hash covers.
-const CHAINED: usize = 64;
-const CRC_AT: usize = FRAME_HEADER_BYTES - 4;
+const CHAINED_BYTES: usize = 64;
+const CRC_OFFSET: usize = FRAME_HEADER_BYTES - 4;
 
 /// The type of a frame's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -185,10 +185,10 @@ impl FrameHeader {
 
     pub fn encode(&self) -> [u8; FRAME_HEADER_BYTES] {
         let mut out = [0u8; FRAME_HEADER_BYTES];
-        out[..CHAINED].copy_from_slice(&self.chained());
+        out[..CHAINED_BYTES].copy_from_slice(&self.chained_bytes());
         out[64..80].copy_from_slice(&self.chain.0);
-        let crc = crc32c::crc32c(&out[..CRC_AT]);
-        out[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32c::crc32c(&out[..CRC_OFFSET]);
+        out[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
@@ -197,39 +197,39 @@ impl FrameHeader {
     /// # Errors
     /// Fails if the header is truncated, corrupt or from a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let Some(b) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
+        let Some(raw) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Err(FrameError::Short { have: bytes.len(), need: FRAME_HEADER_BYTES });
         };
-        if crc32c::crc32c(&b[..CRC_AT]) != u32_at(b, CRC_AT) {
+        if crc32c::crc32c(&raw[..CRC_OFFSET]) != u32_at(raw, CRC_OFFSET) {
             return Err(FrameError::HeaderCrc);
         }
-        if b[1] != FRAME_VERSION {
-            return Err(FrameError::Version(b[1]));
+        if raw[1] != FRAME_VERSION {
+            return Err(FrameError::Version(raw[1]));
         }
-        let kind = FrameKind::try_from(b[0])?;
-        if u32_at(b, 80) != 0 {
+        let kind = FrameKind::try_from(raw[0])?;
+        if u32_at(raw, 80) != 0 {
             return Err(FrameError::Reserved);
         }
-        let payload_len = u32_at(b, 56);
+        let payload_len = u32_at(raw, 56);
         if payload_len as usize > FRAME_PAYLOAD_BYTES_MAX {
             return Err(FrameError::TooLong(payload_len));
         }
         let mut chain = [0u8; 16];
-        chain.copy_from_slice(&b[64..80]);
+        chain.copy_from_slice(&raw[64..80]);
         Ok(Self {
             kind,
-            origin: Origin::from_u32(u32_at(b, 4)),
-            shard: ShardNo(u16::from_le_bytes([b[2], b[3]])),
-            seq: Seq(u64_at(b, 8)),
-            log_epoch: LogEpoch(u32_at(b, 16)),
-            hlc: Hlc(u64_at(b, 24)),
-            tenant: TenantId(u32_at(b, 48)),
-            stream: StreamId(u64_at(b, 32)),
-            partition: Partition(u32_at(b, 52)),
-            base_offset: Offset(u64_at(b, 40)),
-            events: u32_at(b, 20),
+            origin: Origin::from_u32(u32_at(raw, 4)),
+            shard: ShardNo(u16::from_le_bytes([raw[2], raw[3]])),
+            seq: Seq(u64_at(raw, 8)),
+            log_epoch: LogEpoch(u32_at(raw, 16)),
+            hlc: Hlc(u64_at(raw, 24)),
+            tenant: TenantId(u32_at(raw, 48)),
+            stream: StreamId(u64_at(raw, 32)),
+            partition: Partition(u32_at(raw, 52)),
+            base_offset: Offset(u64_at(raw, 40)),
+            events: u32_at(raw, 20),
             payload_len,
-            payload_crc: u32_at(b, 60),
+            payload_crc: u32_at(raw, 60),
             chain: Chain(chain),
         })
     }
@@ -243,13 +243,13 @@ impl FrameHeader {
     fn chain_after(&self, prev: Chain) -> Chain {
         let mut hash = Xxh3::new();
         hash.update(&prev.0);
-        hash.update(&self.chained());
+        hash.update(&self.chained_bytes());
         Chain(hash.digest128().to_le_bytes())
     }
 
     /// Encodes header bytes 0..64, which the chain hash covers.
-    fn chained(&self) -> [u8; CHAINED] {
-        let mut out = [0u8; CHAINED];
+    fn chained_bytes(&self) -> [u8; CHAINED_BYTES] {
+        let mut out = [0u8; CHAINED_BYTES];
         out[0] = self.kind as u8;
         out[1] = FRAME_VERSION;
         out[2..4].copy_from_slice(&self.shard.0.to_le_bytes());
@@ -336,14 +336,14 @@ impl Frame {
 }
 
 // Callers pass constant in-range offsets, so the slicing cannot panic.
-fn u32_at(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u32 {
+fn u32_at(bytes: &[u8; FRAME_HEADER_BYTES], offset: usize) -> u32 {
     let mut out = [0u8; 4];
-    out.copy_from_slice(&bytes[at..at + 4]);
+    out.copy_from_slice(&bytes[offset..offset + 4]);
     u32::from_le_bytes(out)
 }
 
-fn u64_at(bytes: &[u8; FRAME_HEADER_BYTES], at: usize) -> u64 {
+fn u64_at(bytes: &[u8; FRAME_HEADER_BYTES], offset: usize) -> u64 {
     let mut out = [0u8; 8];
-    out.copy_from_slice(&bytes[at..at + 8]);
+    out.copy_from_slice(&bytes[offset..offset + 8]);
     u64::from_le_bytes(out)
 }

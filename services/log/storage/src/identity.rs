@@ -26,21 +26,21 @@ use uuid::Uuid;
 
 use crate::aligned::BLOCK;
 use crate::disk::{Disk, ReadOnlyDisk};
-use crate::volume::make_room_to_start;
+use crate::volume::free_space_for_startup;
 
 /// The on-disk format that this build writes, and the newest that it reads.
 pub const DISK_FORMAT: u32 = 1;
 
 /// Marker file that [`crate::Volume`] writes once it has created a volume in the directory.
-pub(crate) const VOLUME_MADE: &str = "volume.made";
+pub(crate) const VOLUME_MARKER_FILE: &str = "volume.made";
 
-const META: &str = "volume.meta";
-const BOOT: &str = "volume.boot";
+const META_FILE: &str = "volume.meta";
+const BOOT_FILE: &str = "volume.boot";
 const META_MAGIC: &[u8; 8] = b"MRDNMETA";
 const BOOT_MAGIC: &[u8; 8] = b"MRDNBOOT";
-const CRC_AT: usize = BLOCK - 4;
+const CRC_OFFSET: usize = BLOCK - 4;
 /// Name prefixes of the files in a formatted directory, including preallocated and reserve files.
-const KINDS: [&str; 3] = ["volume", "stock-", "reserve-"];
+const NODE_FILE_PREFIXES: [&str; 3] = ["volume", "stock-", "reserve-"];
 
 /// Random seed for a volume's round CRCs, so that a payload cannot be mistaken for a round.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,25 +70,25 @@ pub enum IdentityError {
         "the data directory is not formatted. If this node is new, run `meridian format`. If the node \
          lost its disk, it must rejoin as a new node: give it a new id"
     )]
-    Absent,
+    NotFormatted,
     /// The directory already contains a node's file.
     #[error("the data directory is not empty (it contains {0}): use an empty directory for a new node")]
     NotEmpty(String),
     /// The directory belongs to another node.
-    #[error("the data directory belongs to node {found}, not to node {wanted}: check node.data and node.id")]
+    #[error("the data directory belongs to node {found}, not to node {expected}: check node.data and node.id")]
     OtherNode {
         /// The configured node.
-        wanted: NodeId,
+        expected: NodeId,
         /// The node recorded in the directory.
         found: NodeId,
     },
     /// The directory belongs to another cluster.
     #[error(
-        "the data directory belongs to cluster {found}, not to cluster {wanted}: check node.data and cluster.uuid"
+        "the data directory belongs to cluster {found}, not to cluster {expected}: check node.data and cluster.uuid"
     )]
     OtherCluster {
         /// The configured cluster.
-        wanted: ClusterUuid,
+        expected: ClusterUuid,
         /// The cluster recorded in the directory.
         found: ClusterUuid,
     },
@@ -97,12 +97,12 @@ pub enum IdentityError {
         "the data directory has on-disk format {0}, but this release supports up to {DISK_FORMAT}: \
          upgrade the node; nothing was written"
     )]
-    Newer(u32),
+    NewerFormat(u32),
     /// Both copies of the block in the named file are corrupt.
-    #[error("{} is damaged: {}", .0, what_to_do_without(.0))]
+    #[error("{} is damaged: {}", .0, recovery_advice(.0))]
     Damaged(&'static str),
     /// The named file is missing although other files of the node exist.
-    #[error("{} is missing: {}", .0, what_to_do_without(.0))]
+    #[error("{} is missing: {}", .0, recovery_advice(.0))]
     Missing(&'static str),
     /// A disk operation failed.
     #[error("cannot {action} {name}: {source}")]
@@ -121,34 +121,34 @@ impl DiskIdentity {
     /// # Errors
     /// Fails if the directory already has volume files, or on an I/O error.
     pub fn format(disk: &dyn Disk, cluster: ClusterUuid, node: NodeId) -> Result<Self, IdentityError> {
-        if let Some(name) = file_of_node(disk)? {
+        if let Some(name) = find_node_file(disk)? {
             return Err(IdentityError::NotEmpty(name));
         }
         let mut rng = rand::rng();
-        let made = Self {
+        let identity = Self {
             cluster,
             node,
             disk: DiskUuid(uuid::Builder::from_random_bytes(rng.random()).into_uuid()),
             secret: Secret(rng.random()),
         };
-        made.store(disk)?;
-        Ok(made)
+        identity.store(disk)?;
+        Ok(identity)
     }
 
     /// Like [`DiskIdentity::format`], but with a given UUID and secret, for deterministic simulations.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn format_as(
+    pub fn format_with(
         disk: &dyn Disk,
         cluster: ClusterUuid,
         node: NodeId,
         uuid: DiskUuid,
         secret: [u8; 16],
     ) -> Result<Self, IdentityError> {
-        let made = Self { cluster, node, disk: uuid, secret: Secret(secret) };
-        made.store(disk)?;
-        Ok(made)
+        let identity = Self { cluster, node, disk: uuid, secret: Secret(secret) };
+        identity.store(disk)?;
+        Ok(identity)
     }
 
     /// Reads the identity and checks that it matches `cluster` and `node`. Writes nothing.
@@ -156,19 +156,19 @@ impl DiskIdentity {
     /// # Errors
     /// Fails if the identity is absent, mismatched, corrupt or too new, or on an I/O error.
     pub fn load(disk: &dyn Disk, cluster: ClusterUuid, node: NodeId) -> Result<Self, IdentityError> {
-        Self::read(disk)?.of(cluster, node)
+        Self::read(disk)?.check_owner(cluster, node)
     }
 
     /// Returns `self` if it matches `cluster` and `node`.
     ///
     /// # Errors
     /// Fails if the identity belongs to another node or cluster.
-    pub fn of(self, cluster: ClusterUuid, node: NodeId) -> Result<Self, IdentityError> {
+    pub fn check_owner(self, cluster: ClusterUuid, node: NodeId) -> Result<Self, IdentityError> {
         if self.cluster != cluster {
-            return Err(IdentityError::OtherCluster { wanted: cluster, found: self.cluster });
+            return Err(IdentityError::OtherCluster { expected: cluster, found: self.cluster });
         }
         if self.node != node {
-            return Err(IdentityError::OtherNode { wanted: node, found: self.node });
+            return Err(IdentityError::OtherNode { expected: node, found: self.node });
         }
         Ok(self)
     }
@@ -178,10 +178,10 @@ impl DiskIdentity {
     /// # Errors
     /// Same as [`DiskIdentity::load`], except for owner mismatches.
     pub fn read(disk: &dyn Disk) -> Result<Self, IdentityError> {
-        match read_file(disk, META)? {
+        match read_file(disk, META_FILE)? {
             Some(bytes) => Self::parse(&bytes),
-            None if file_of_node(disk)?.is_some() => Err(IdentityError::Missing(META)),
-            None => Err(IdentityError::Absent),
+            None if find_node_file(disk)?.is_some() => Err(IdentityError::Missing(META_FILE)),
+            None => Err(IdentityError::NotFormatted),
         }
     }
 
@@ -189,21 +189,21 @@ impl DiskIdentity {
     ///
     /// # Errors
     /// Same as [`DiskIdentity::read`].
-    pub fn peek(folder: &Path) -> Result<Self, IdentityError> {
-        match ReadOnlyDisk::open(folder) {
+    pub fn peek(dir: &Path) -> Result<Self, IdentityError> {
+        match ReadOnlyDisk::open(dir) {
             Ok(disk) => Self::read(&disk),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(IdentityError::Absent),
-            Err(error) => Err(io("read", META)(error)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(IdentityError::NotFormatted),
+            Err(error) => Err(io_error("read", META_FILE)(error)),
         }
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, IdentityError> {
-        let block = either(bytes, META_MAGIC, META)?;
+        let block = first_valid_block(bytes, META_MAGIC, META_FILE)?;
         Ok(Self {
-            cluster: ClusterUuid(Uuid::from_bytes(take(block, 16))),
-            node: NodeId(u32::from_le_bytes(take(block, 12))),
-            disk: DiskUuid(Uuid::from_bytes(take(block, 32))),
-            secret: Secret(take(block, 48)),
+            cluster: ClusterUuid(Uuid::from_bytes(bytes_at(block, 16))),
+            node: NodeId(u32::from_le_bytes(bytes_at(block, 12))),
+            disk: DiskUuid(Uuid::from_bytes(bytes_at(block, 32))),
+            secret: Secret(bytes_at(block, 48)),
         })
     }
 
@@ -213,17 +213,17 @@ impl DiskIdentity {
     /// Fails if the counter is too new, corrupt or missing, or on an I/O error. A missing counter is accepted only if
     /// the volume was never used, because restarting from one would reuse boot numbers and the ids derived from them.
     pub fn last_boot(disk: &dyn Disk) -> Result<Boot, IdentityError> {
-        match read_file(disk, BOOT)? {
+        match read_file(disk, BOOT_FILE)? {
             None if disk
                 .list()
-                .map_err(io("list", "the directory"))?
+                .map_err(io_error("list", "the directory"))?
                 .iter()
-                .any(|name| name == VOLUME_MADE) =>
+                .any(|name| name == VOLUME_MARKER_FILE) =>
             {
-                Err(IdentityError::Missing(BOOT))
+                Err(IdentityError::Missing(BOOT_FILE))
             }
             None => Ok(Boot(0)),
-            Some(bytes) => Ok(Boot(u64::from_le_bytes(take(either(&bytes, BOOT_MAGIC, BOOT)?, 16)))),
+            Some(bytes) => Ok(Boot(u64::from_le_bytes(bytes_at(first_valid_block(&bytes, BOOT_MAGIC, BOOT_FILE)?, 16)))),
         }
     }
 
@@ -233,17 +233,17 @@ impl DiskIdentity {
     /// Same as [`DiskIdentity::last_boot`].
     pub fn next_boot(disk: &dyn Disk) -> Result<Boot, IdentityError> {
         let last = Self::last_boot(disk)?;
-        make_room_to_start(disk).map_err(io("free space for", BOOT))?;
+        free_space_for_startup(disk).map_err(io_error("free space for", BOOT_FILE))?;
         let boot = Boot(last.0 + 1);
         let mut block = new_block(BOOT_MAGIC);
         block[16..24].copy_from_slice(&boot.0.to_le_bytes());
         seal(&mut block);
-        replace_file(disk, BOOT, "volume.boot.part", &block.repeat(2))?;
+        replace_file(disk, BOOT_FILE, "volume.boot.part", &block.repeat(2))?;
         Ok(boot)
     }
 
     fn store(&self, disk: &dyn Disk) -> Result<(), IdentityError> {
-        replace_file(disk, META, "volume.meta.part", &self.encode().repeat(2))
+        replace_file(disk, META_FILE, "volume.meta.part", &self.encode().repeat(2))
     }
 
     fn encode(&self) -> [u8; BLOCK] {
@@ -258,9 +258,9 @@ impl DiskIdentity {
 }
 
 /// Returns operator advice for a missing or corrupt identity file.
-fn what_to_do_without(name: &str) -> &'static str {
+fn recovery_advice(name: &str) -> &'static str {
     match name {
-        BOOT => {
+        BOOT_FILE => {
             "the node needs this file to count its starts. Restore the file from a backup taken after \
              the node's last start. Without such a backup, replace the node with one that has a new id"
         }
@@ -273,11 +273,11 @@ fn what_to_do_without(name: &str) -> &'static str {
 
 /// Finds a file that shows the directory belonged to a node. Leftovers of an interrupted format do not count, since
 /// that format never succeeded.
-fn file_of_node(disk: &dyn Disk) -> Result<Option<String>, IdentityError> {
-    let names = disk.list().map_err(io("list", "the directory"))?;
-    let is_of_node =
-        |name: &String| KINDS.iter().any(|kind| name.starts_with(kind)) && !name.ends_with(".part");
-    Ok(names.into_iter().find(is_of_node))
+fn find_node_file(disk: &dyn Disk) -> Result<Option<String>, IdentityError> {
+    let names = disk.list().map_err(io_error("list", "the directory"))?;
+    let is_node_file =
+        |name: &String| NODE_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && !name.ends_with(".part");
+    Ok(names.into_iter().find(is_node_file))
 }
 
 fn new_block(magic: &[u8; 8]) -> [u8; BLOCK] {
@@ -288,37 +288,37 @@ fn new_block(magic: &[u8; 8]) -> [u8; BLOCK] {
 }
 
 fn seal(block: &mut [u8; BLOCK]) {
-    let crc = crc32c::crc32c(&block[..CRC_AT]);
-    block[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+    let crc = crc32c::crc32c(&block[..CRC_OFFSET]);
+    block[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Returns the first intact copy of the block in `bytes`.
-fn either<'a>(
+fn first_valid_block<'a>(
     bytes: &'a [u8],
     magic: &[u8; 8],
     name: &'static str,
 ) -> Result<&'a [u8; BLOCK], IdentityError> {
     bytes
         .chunks_exact(BLOCK)
-        .find_map(|block| checked(block, magic).transpose())
+        .find_map(|block| verify_block(block, magic).transpose())
         .ok_or(IdentityError::Damaged(name))?
 }
 
 /// Returns the block if its CRC matches, or `None` if it is corrupt.
-fn checked<'a>(block: &'a [u8], magic: &[u8; 8]) -> Result<Option<&'a [u8; BLOCK]>, IdentityError> {
+fn verify_block<'a>(block: &'a [u8], magic: &[u8; 8]) -> Result<Option<&'a [u8; BLOCK]>, IdentityError> {
     let Some(block) = block.first_chunk::<BLOCK>() else { return Ok(None) };
-    if block[..8] != *magic || crc32c::crc32c(&block[..CRC_AT]) != u32::from_le_bytes(take(block, CRC_AT)) {
+    if block[..8] != *magic || crc32c::crc32c(&block[..CRC_OFFSET]) != u32::from_le_bytes(bytes_at(block, CRC_OFFSET)) {
         return Ok(None);
     }
-    match u32::from_le_bytes(take(block, 8)) {
+    match u32::from_le_bytes(bytes_at(block, 8)) {
         DISK_FORMAT => Ok(Some(block)),
-        newer => Err(IdentityError::Newer(newer)),
+        newer => Err(IdentityError::NewerFormat(newer)),
     }
 }
 
-fn take<const N: usize>(block: &[u8; BLOCK], at: usize) -> [u8; N] {
+fn bytes_at<const N: usize>(block: &[u8; BLOCK], offset: usize) -> [u8; N] {
     let mut out = [0u8; N];
-    out.copy_from_slice(&block[at..at + N]);
+    out.copy_from_slice(&block[offset..offset + N]);
     out
 }
 
@@ -326,24 +326,24 @@ fn read_file(disk: &dyn Disk, name: &'static str) -> Result<Option<Vec<u8>>, Ide
     let file = match disk.open(name) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io("open", name)(error)),
+        Err(error) => return Err(io_error("open", name)(error)),
     };
-    let len = file.len().map_err(io("read", name))?.min(2 * BLOCK as u64);
+    let len = file.len().map_err(io_error("read", name))?.min(2 * BLOCK as u64);
     let mut bytes = vec![0; len as usize];
-    file.read_at(&mut bytes, 0).map_err(io("read", name))?;
+    file.read_at(&mut bytes, 0).map_err(io_error("read", name))?;
     Ok(Some(bytes))
 }
 
 /// Replaces a file atomically: writes a temporary file, syncs it, renames it and syncs the directory.
-fn replace_file(disk: &dyn Disk, name: &'static str, part: &str, bytes: &[u8]) -> Result<(), IdentityError> {
-    let file = disk.create(part).map_err(io("create", name))?;
-    file.write_at(bytes, 0).map_err(io("write", name))?;
-    file.sync_data().map_err(io("sync", name))?;
-    disk.rename(part, name).map_err(io("rename", name))?;
-    disk.sync_dir().map_err(io("sync the directory of", name))
+fn replace_file(disk: &dyn Disk, name: &'static str, temp_name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
+    let file = disk.create(temp_name).map_err(io_error("create", name))?;
+    file.write_at(bytes, 0).map_err(io_error("write", name))?;
+    file.sync_data().map_err(io_error("sync", name))?;
+    disk.rename(temp_name, name).map_err(io_error("rename", name))?;
+    disk.sync_dir().map_err(io_error("sync the directory of", name))
 }
 
-fn io(action: &'static str, name: &'static str) -> impl FnOnce(io::Error) -> IdentityError {
+fn io_error(action: &'static str, name: &'static str) -> impl FnOnce(io::Error) -> IdentityError {
     move |source| IdentityError::Io { action, name, source }
 }
 
@@ -355,17 +355,17 @@ mod tests {
     const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(7));
 
     #[test]
-    fn a_folder_is_one_nodes_for_good() {
+    fn directory_is_bound_to_one_node() {
         let disk = SimDisk::new(1);
-        assert!(matches!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)), Err(IdentityError::Absent)));
-        let made = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
+        assert!(matches!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)), Err(IdentityError::NotFormatted)));
+        let identity = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
         assert!(matches!(DiskIdentity::format(&disk, CLUSTER, NodeId(1)), Err(IdentityError::NotEmpty(_))));
-        disk.lose_power(PowerLoss::Nothing);
-        assert_eq!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)).unwrap(), made);
+        disk.lose_power(PowerLoss::KeepNone);
+        assert_eq!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)).unwrap(), identity);
         let other = ClusterUuid(Uuid::from_u128(8));
         assert!(matches!(
             DiskIdentity::load(&disk, other, NodeId(1)),
-            Err(IdentityError::OtherCluster { wanted, found }) if wanted == other && found == CLUSTER
+            Err(IdentityError::OtherCluster { expected, found }) if expected == other && found == CLUSTER
         ));
         assert!(matches!(
             DiskIdentity::load(&disk, CLUSTER, NodeId(2)),
@@ -375,65 +375,65 @@ mod tests {
 
     /// A directory with any other file of a node is neither treated as new nor formatted.
     #[test]
-    fn a_folder_that_has_lost_its_identity_is_not_empty() {
-        for left in ["volume.made", "volume.boot", "volume-0000000000000007.rounds", "stock-1", "reserve-0"] {
+    fn directory_with_missing_identity_is_not_empty() {
+        for leftover in ["volume.made", "volume.boot", "volume-0000000000000007.rounds", "stock-1", "reserve-0"] {
             let disk = SimDisk::new(1);
-            disk.create(left).unwrap();
+            disk.create(leftover).unwrap();
             let error = DiskIdentity::read(&disk).unwrap_err();
-            assert!(matches!(error, IdentityError::Missing(META)), "{left}: {error}");
+            assert!(matches!(error, IdentityError::Missing(META_FILE)), "{leftover}: {error}");
             let error = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap_err();
-            assert!(matches!(&error, IdentityError::NotEmpty(name) if name == left), "{left}: {error}");
+            assert!(matches!(&error, IdentityError::NotEmpty(name) if name == leftover), "{leftover}: {error}");
         }
         let disk = SimDisk::new(1);
         disk.create("volume.meta.part").unwrap();
-        assert!(matches!(DiskIdentity::read(&disk), Err(IdentityError::Absent)));
+        assert!(matches!(DiskIdentity::read(&disk), Err(IdentityError::NotFormatted)));
         assert!(DiskIdentity::format(&disk, CLUSTER, NodeId(1)).is_ok());
     }
 
     #[test]
-    fn one_flipped_bit_does_not_cost_the_identity() {
-        for at in 0..2 * BLOCK as u64 {
-            let disk = SimDisk::new(at);
-            let made = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
-            assert!(disk.flip(META, at, 1 << (at % 8)));
-            assert_eq!(DiskIdentity::read(&disk).unwrap(), made);
+    fn identity_survives_bit_flip() {
+        for offset in 0..2 * BLOCK as u64 {
+            let disk = SimDisk::new(offset);
+            let identity = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
+            assert!(disk.flip_bits(META_FILE, offset, 1 << (offset % 8)));
+            assert_eq!(DiskIdentity::read(&disk).unwrap(), identity);
         }
         let disk = SimDisk::new(0);
         DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
-        disk.flip(META, 100, 1);
-        disk.flip(META, BLOCK as u64 + 100, 1);
+        disk.flip_bits(META_FILE, 100, 1);
+        disk.flip_bits(META_FILE, BLOCK as u64 + 100, 1);
         assert!(matches!(DiskIdentity::read(&disk), Err(IdentityError::Damaged(_))));
     }
 
     #[test]
-    fn one_flipped_bit_does_not_cost_the_counter_and_a_lost_one_is_noticed() {
-        for at in 0..2 * BLOCK as u64 {
-            let disk = SimDisk::new(at);
+    fn boot_counter_survives_bit_flip_and_detects_loss() {
+        for offset in 0..2 * BLOCK as u64 {
+            let disk = SimDisk::new(offset);
             DiskIdentity::next_boot(&disk).unwrap();
-            assert!(disk.flip(BOOT, at, 1 << (at % 8)));
+            assert!(disk.flip_bits(BOOT_FILE, offset, 1 << (offset % 8)));
             assert_eq!(DiskIdentity::next_boot(&disk).unwrap(), Boot(2));
         }
         let disk = SimDisk::new(0);
         DiskIdentity::next_boot(&disk).unwrap();
-        disk.create(VOLUME_MADE).unwrap();
-        assert!(disk.lose_file(BOOT));
-        assert!(matches!(DiskIdentity::next_boot(&disk), Err(IdentityError::Missing(BOOT))));
+        disk.create(VOLUME_MARKER_FILE).unwrap();
+        assert!(disk.lose_file(BOOT_FILE));
+        assert!(matches!(DiskIdentity::next_boot(&disk), Err(IdentityError::Missing(BOOT_FILE))));
     }
 
     #[test]
-    fn a_newer_format_is_refused_and_nothing_written() {
+    fn rejects_newer_format_without_writing() {
         let disk = SimDisk::new(1);
         let mut block = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap().encode();
         block[8..12].copy_from_slice(&(DISK_FORMAT + 1).to_le_bytes());
         seal(&mut block);
-        disk.open(META).unwrap().write_at(&block.repeat(2), 0).unwrap();
+        disk.open(META_FILE).unwrap().write_at(&block.repeat(2), 0).unwrap();
         let before = disk.ops();
-        assert!(matches!(DiskIdentity::read(&disk), Err(IdentityError::Newer(2))));
+        assert!(matches!(DiskIdentity::read(&disk), Err(IdentityError::NewerFormat(2))));
         assert_eq!(disk.ops(), before);
     }
 
     #[test]
-    fn boots_rise_over_power_loss_at_any_step() {
+    fn boot_counter_increases_across_power_loss() {
         for crash in 0..12u64 {
             for seed in 0..40 {
                 let disk = SimDisk::new(seed);
@@ -445,7 +445,7 @@ mod tests {
                 while let Ok(boot) = DiskIdentity::next_boot(&disk) {
                     last = boot;
                 }
-                disk.lose_power(PowerLoss::Any);
+                disk.lose_power(PowerLoss::KeepRandom);
                 let next = DiskIdentity::next_boot(&disk).unwrap();
                 assert!(next > last, "seed {seed}, crash {crash}: {next} after {last}");
             }
@@ -454,13 +454,13 @@ mod tests {
 
     /// After a failed sync the page cache treats the data as written; no result may depend on that data.
     #[test]
-    fn a_sync_that_failed_leaves_nothing_that_counts() {
+    fn ignores_data_from_failed_sync() {
         for seed in 0..20 {
             let disk = SimDisk::new(seed);
             disk.fail_sync(0);
             assert!(DiskIdentity::format(&disk, CLUSTER, NodeId(1)).is_err());
             disk.kill();
-            let made = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
+            let identity = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap();
             let mut last = DiskIdentity::next_boot(&disk).unwrap();
             for _ in 0..3 {
                 disk.fail_sync(0);
@@ -469,8 +469,8 @@ mod tests {
                 let next = DiskIdentity::next_boot(&disk).unwrap();
                 assert!(next > last, "seed {seed}: {next} after {last}");
                 last = next;
-                disk.lose_power(PowerLoss::Nothing);
-                assert_eq!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)).unwrap(), made);
+                disk.lose_power(PowerLoss::KeepNone);
+                assert_eq!(DiskIdentity::load(&disk, CLUSTER, NodeId(1)).unwrap(), identity);
             }
         }
     }

@@ -25,22 +25,22 @@ pub mod volume;
 mod writer;
 
 pub use aligned::BLOCK;
-pub use checkpoint::{Dropped, DroppedLane};
+pub use checkpoint::{DroppedRun, DroppedLane};
 pub use disk::{Disk, DiskFile, PowerLoss, ReadOnlyDisk, RealDisk, SimDisk};
 pub use frame::{
     Chain, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameError, FrameHeader, FrameKind,
 };
 pub use identity::{DISK_FORMAT, DiskIdentity, IdentityError, Secret};
 pub use index::{
-    AppliedMark, FrameEffects, Index, IndexError, LaneState, Located, ProducerBatch, ProducerState,
+    AppliedMark, FrameEffects, Index, IndexError, LaneState, IndexedFrame, ProducerBatch, ProducerState,
 };
-pub use kept::{KEPT_KEY_BYTES_MAX, KEPT_ROWS_MAX, KeptRow};
-pub use place::Place;
+pub use kept::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS, StateRow};
+pub use place::FrameLocation;
 pub use priority::lower_priority;
 pub use record::{Entry, Promise};
 pub use seq_ranges::SeqRanges;
 pub use volume::{
-    Damage, DamageKind, Extent, ReadError, Recovered, RecoveredShard, ReplayPoint, ReplayPoints, RoundTime,
+    Damage, DamageKind, Extent, ReadError, Recovered, RecoveredShard, ReplayPoint, PendingReplayPoints, RoundTiming,
     ScannedEntry, ScannedFile, ScannedRound, SpanReader, TornTail, Volume, VolumeConfig, VolumeError,
     VolumeReader, WriteError,
 };

@@ -4,11 +4,11 @@
 ///
 /// A location is handed out only after its round is synced, so an index never points past the end of its volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct FrameLocation {
     /// The volume file's number. Numbers are never reused, even when the file is recycled.
     pub file: u64,
     /// Byte offset of the frame's header in the file.
-    pub at: u64,
+    pub offset: u64,
     /// The length of header and payload, in bytes.
     pub len: u32,
 }

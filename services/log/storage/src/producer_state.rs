@@ -3,11 +3,11 @@
 use meridian_types::{Hlc, Offset, ProducerEpoch, Seq};
 
 /// Number of batches retained per producer. As in Kafka, a client has at most five in flight.
-pub const PRODUCER_BATCHES: usize = 5;
+pub const MAX_RECENT_BATCHES: usize = 5;
 
 /// A producer's recent batch, retained to answer a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RememberedBatch {
+pub struct RecentBatch {
     /// Sequence number of the first event.
     pub first_sequence: i32,
     /// Sequence number of the last event.
@@ -26,7 +26,7 @@ pub struct ProducerState {
     /// The highest epoch in which the producer has written.
     pub epoch: ProducerEpoch,
     /// The latest batches in that epoch, oldest first; at most [`MAX_RECENT_BATCHES`].
-    pub batches: Vec<RememberedBatch>,
+    pub batches: Vec<RecentBatch>,
 }
 
 impl ProducerState {
@@ -36,17 +36,17 @@ impl ProducerState {
 
     /// Inserts a batch in seq order. A checkpoint may supply duplicate or out-of-order batches. A higher epoch resets
     /// the state; a lower one is ignored, since the leader rejects it.
-    pub(crate) fn add(&mut self, epoch: ProducerEpoch, batch: RememberedBatch) {
+    pub(crate) fn add(&mut self, epoch: ProducerEpoch, batch: RecentBatch) {
         if epoch > self.epoch {
             *self = Self::new(epoch);
         }
-        let at = self.batches.partition_point(|known| known.seq < batch.seq);
-        let is_known = self.batches.get(at).is_some_and(|known| known.seq == batch.seq);
-        if epoch < self.epoch || is_known {
+        let index = self.batches.partition_point(|existing| existing.seq < batch.seq);
+        let is_duplicate = self.batches.get(index).is_some_and(|existing| existing.seq == batch.seq);
+        if epoch < self.epoch || is_duplicate {
             return;
         }
-        self.batches.insert(at, batch);
-        if self.batches.len() > PRODUCER_BATCHES {
+        self.batches.insert(index, batch);
+        if self.batches.len() > MAX_RECENT_BATCHES {
             self.batches.remove(0);
         }
     }
@@ -61,14 +61,14 @@ impl ProducerState {
 mod tests {
     use super::*;
 
-    fn batch(seq: u64) -> RememberedBatch {
+    fn batch(seq: u64) -> RecentBatch {
         let sequence = seq as i32;
         let (base_offset, seq, hlc) = (Offset(seq), Seq(seq), Hlc(seq));
-        RememberedBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
+        RecentBatch { first_sequence: sequence, last_sequence: sequence, base_offset, seq, hlc }
     }
 
     #[test]
-    fn the_last_few_of_the_highest_epoch_are_remembered_once() {
+    fn retains_latest_batches_of_highest_epoch() {
         let mut state = ProducerState::new(ProducerEpoch(1));
         let seqs = |state: &ProducerState| state.batches.iter().map(|batch| batch.seq.0).collect::<Vec<_>>();
         for seq in [1, 2, 3, 2, 6, 4, 5, 7, 1] {

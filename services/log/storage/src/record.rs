@@ -166,8 +166,8 @@ pub enum RecordError {
 
 impl Record {
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
-        let (kind, shard, first, second) = match *self {
-            Self::Promise(p) => (RECORD_PROMISE, p.shard, u64::from(p.epoch.0), p.boot.0),
+        let (kind, shard, first_field, second_field) = match *self {
+            Self::Promise(promise) => (RECORD_PROMISE, promise.shard, u64::from(promise.epoch.0), promise.boot.0),
             Self::Truncation { shard, from } => (RECORD_TRUNCATION, shard, from.0, 0),
             Self::Moved { shard, seq } => (RECORD_MOVED, shard, seq.0, 0),
             Self::Doubt { shard, from } => (RECORD_DOUBT, shard, from.map_or(0, |from| from.0), 0),
@@ -178,8 +178,8 @@ impl Record {
         out[1] = RECORD_VERSION;
         out[2..4].copy_from_slice(&shard.no.0.to_le_bytes());
         out[4..8].copy_from_slice(&shard.origin.to_u32().to_le_bytes());
-        out[8..16].copy_from_slice(&first.to_le_bytes());
-        out[16..24].copy_from_slice(&second.to_le_bytes());
+        out[8..16].copy_from_slice(&first_field.to_le_bytes());
+        out[16..24].copy_from_slice(&second_field.to_le_bytes());
         let crc = crc32c::crc32c(&out[..28]);
         out[28..].copy_from_slice(&crc.to_le_bytes());
         out
@@ -190,31 +190,31 @@ impl Record {
     /// # Errors
     /// Fails if the record is truncated, corrupt or from a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let Some(b) = bytes.first_chunk::<RECORD_BYTES>() else {
+        let Some(raw) = bytes.first_chunk::<RECORD_BYTES>() else {
             return Err(RecordError::Short(bytes.len()));
         };
-        if crc32c::crc32c(&b[..28]) != u32::from_le_bytes([b[28], b[29], b[30], b[31]]) {
+        if crc32c::crc32c(&raw[..28]) != u32::from_le_bytes([raw[28], raw[29], raw[30], raw[31]]) {
             return Err(RecordError::Crc);
         }
         let shard = ShardId {
-            origin: Origin::from_u32(u32::from_le_bytes([b[4], b[5], b[6], b[7]])),
-            no: ShardNo(u16::from_le_bytes([b[2], b[3]])),
+            origin: Origin::from_u32(u32::from_le_bytes([raw[4], raw[5], raw[6], raw[7]])),
+            no: ShardNo(u16::from_le_bytes([raw[2], raw[3]])),
         };
-        let first = u64::from_le_bytes([b[8], b[9], b[10], b[11], b[12], b[13], b[14], b[15]]);
-        let second = u64::from_le_bytes([b[16], b[17], b[18], b[19], b[20], b[21], b[22], b[23]]);
-        let unknown = RecordError::Unknown { kind: b[0], version: b[1] };
-        if b[1] != RECORD_VERSION || b[24..28] != [0; 4] {
+        let first_field = u64::from_le_bytes([raw[8], raw[9], raw[10], raw[11], raw[12], raw[13], raw[14], raw[15]]);
+        let second_field = u64::from_le_bytes([raw[16], raw[17], raw[18], raw[19], raw[20], raw[21], raw[22], raw[23]]);
+        let unknown = RecordError::Unknown { kind: raw[0], version: raw[1] };
+        if raw[1] != RECORD_VERSION || raw[24..28] != [0; 4] {
             return Err(unknown);
         }
-        match b[0] {
+        match raw[0] {
             RECORD_PROMISE => {
-                let epoch = LeaderEpoch(u32::try_from(first).map_err(|_| unknown)?);
-                Ok(Self::Promise(Promise { shard, epoch, boot: Boot(second) }))
+                let epoch = LeaderEpoch(u32::try_from(first_field).map_err(|_| unknown)?);
+                Ok(Self::Promise(Promise { shard, epoch, boot: Boot(second_field) }))
             }
-            RECORD_TRUNCATION => Ok(Self::Truncation { shard, from: Seq(first) }),
-            RECORD_MOVED => Ok(Self::Moved { shard, seq: Seq(first) }),
-            RECORD_DOUBT => Ok(Self::Doubt { shard, from: (first > 0).then_some(Seq(first)) }),
-            RECORD_APPLIED => Ok(Self::Applied { shard, through: Seq(first) }),
+            RECORD_TRUNCATION => Ok(Self::Truncation { shard, from: Seq(first_field) }),
+            RECORD_MOVED => Ok(Self::Moved { shard, seq: Seq(first_field) }),
+            RECORD_DOUBT => Ok(Self::Doubt { shard, from: (first_field > 0).then_some(Seq(first_field)) }),
+            RECORD_APPLIED => Ok(Self::Applied { shard, through: Seq(first_field) }),
             _ => Err(unknown),
         }
     }

@@ -22,7 +22,7 @@
 //! Both CRCs are seeded with crc32c(secret ‖ generation), so client data and leftovers of another generation cannot be
 //! mistaken for a round. The stored offset makes a copy of a round invalid anywhere else.
 
-use crate::aligned::{AlignedBuf, BLOCK, to_blocks};
+use crate::aligned::{AlignedBuf, BLOCK, align_up};
 use crate::identity::Secret;
 use crate::record::{Entry, Record};
 
@@ -31,15 +31,15 @@ pub const ROUND_HEADER_BYTES: usize = 64;
 pub const ROUND_VERSION: u16 = 1;
 
 /// The smallest unit that a disk writes atomically.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 const MAGIC: &[u8; 4] = b"MRDN";
-const CRC_AT: usize = ROUND_HEADER_BYTES - 4;
+const CRC_OFFSET: usize = ROUND_HEADER_BYTES - 4;
 
 /// The initial value of a file's CRCs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seed(u32);
+pub struct CrcSeed(u32);
 
-impl Seed {
+impl CrcSeed {
     /// Derives the seed from the volume's secret and the file's generation.
     pub fn new(secret: &Secret, generation: u64) -> Self {
         Self(crc32c::crc32c_append(crc32c::crc32c(&secret.0), &generation.to_le_bytes()))
@@ -58,7 +58,7 @@ pub struct RoundHeader {
     pub generation: u64,
     pub number: u64,
     /// Byte offset of the round in its file.
-    pub at: u64,
+    pub offset: u64,
     /// The length of the entries.
     pub body_len: u32,
     /// Number of entries.
@@ -81,21 +81,21 @@ pub enum RoundError {
 impl RoundHeader {
     /// The round's length on disk, padding included.
     pub fn padded_len(&self) -> u64 {
-        to_blocks(ROUND_HEADER_BYTES as u64 + u64::from(self.body_len))
+        align_up(ROUND_HEADER_BYTES as u64 + u64::from(self.body_len))
     }
 
-    pub fn encode(&self, seed: Seed) -> [u8; ROUND_HEADER_BYTES] {
+    pub fn encode(&self, seed: CrcSeed) -> [u8; ROUND_HEADER_BYTES] {
         let mut out = [0u8; ROUND_HEADER_BYTES];
         out[..4].copy_from_slice(MAGIC);
         out[4..6].copy_from_slice(&ROUND_VERSION.to_le_bytes());
         out[8..16].copy_from_slice(&self.generation.to_le_bytes());
         out[16..24].copy_from_slice(&self.number.to_le_bytes());
-        out[24..32].copy_from_slice(&self.at.to_le_bytes());
+        out[24..32].copy_from_slice(&self.offset.to_le_bytes());
         out[32..36].copy_from_slice(&self.body_len.to_le_bytes());
         out[36..40].copy_from_slice(&self.entries.to_le_bytes());
         out[40..44].copy_from_slice(&self.body_crc.to_le_bytes());
-        let crc = seed.crc(&out[..CRC_AT]);
-        out[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        let crc = seed.crc(&out[..CRC_OFFSET]);
+        out[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         out
     }
 
@@ -103,50 +103,50 @@ impl RoundHeader {
     ///
     /// # Errors
     /// Fails if no such round starts here, or if it is from a newer version.
-    pub fn decode(bytes: &[u8], secret: &Secret, generation: u64, at: u64) -> Result<Self, RoundError> {
+    pub fn decode(bytes: &[u8], secret: &Secret, generation: u64, offset: u64) -> Result<Self, RoundError> {
         // Leftovers of another generation are free space, whichever version wrote them.
-        let is_of_it = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
-        if is_of_it { Self::decode_any(bytes, secret, at) } else { Err(RoundError::NotARound) }
+        let same_generation = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
+        if same_generation { Self::decode_any(bytes, secret, offset) } else { Err(RoundError::NotARound) }
     }
 
     /// Like [`RoundHeader::decode`], but accepts any generation.
     ///
     /// # Errors
     /// Fails if no round starts here, or if it is from a newer version.
-    pub fn decode_any(bytes: &[u8], secret: &Secret, at: u64) -> Result<Self, RoundError> {
-        let Some(b) = bytes.first_chunk::<ROUND_HEADER_BYTES>() else {
+    pub fn decode_any(bytes: &[u8], secret: &Secret, offset: u64) -> Result<Self, RoundError> {
+        let Some(raw) = bytes.first_chunk::<ROUND_HEADER_BYTES>() else {
             return Err(RoundError::NotARound);
         };
-        if b[..4] != *MAGIC {
+        if raw[..4] != *MAGIC {
             return Err(RoundError::NotARound);
         }
         let header = Self {
-            generation: u64_at(b, 8),
-            number: u64_at(b, 16),
-            at: u64_at(b, 24),
-            body_len: u32_at(b, 32),
-            entries: u32_at(b, 36),
-            body_crc: u32_at(b, 40),
+            generation: u64_at(raw, 8),
+            number: u64_at(raw, 16),
+            offset: u64_at(raw, 24),
+            body_len: u32_at(raw, 32),
+            entries: u32_at(raw, 36),
+            body_crc: u32_at(raw, 40),
         };
-        if Seed::new(secret, header.generation).crc(&b[..CRC_AT]) != u32_at(b, CRC_AT) || header.at != at {
+        if CrcSeed::new(secret, header.generation).crc(&raw[..CRC_OFFSET]) != u32_at(raw, CRC_OFFSET) || header.offset != offset {
             return Err(RoundError::NotARound);
         }
-        match u16::from_le_bytes([b[4], b[5]]) {
-            ROUND_VERSION if b[44..60] == [0; 16] && b[6..8] == [0; 2] => Ok(header),
+        match u16::from_le_bytes([raw[4], raw[5]]) {
+            ROUND_VERSION if raw[44..60] == [0; 16] && raw[6..8] == [0; 2] => Ok(header),
             version => Err(RoundError::Version(version)),
         }
     }
 }
 
-fn u32_at(bytes: &[u8; ROUND_HEADER_BYTES], at: usize) -> u32 {
+fn u32_at(bytes: &[u8; ROUND_HEADER_BYTES], offset: usize) -> u32 {
     let mut out = [0u8; 4];
-    out.copy_from_slice(&bytes[at..at + 4]);
+    out.copy_from_slice(&bytes[offset..offset + 4]);
     u32::from_le_bytes(out)
 }
 
-fn u64_at(bytes: &[u8; ROUND_HEADER_BYTES], at: usize) -> u64 {
+fn u64_at(bytes: &[u8; ROUND_HEADER_BYTES], offset: usize) -> u64 {
     let mut out = [0u8; 8];
-    out.copy_from_slice(&bytes[at..at + 8]);
+    out.copy_from_slice(&bytes[offset..offset + 8]);
     u64::from_le_bytes(out)
 }
 
@@ -159,18 +159,18 @@ pub struct RoundBuilder {
     /// End of the last payload. Only records and frame headers follow it.
     payload_end: usize,
     /// Whether at least one whole sector contains no payload bytes.
-    has_bare_sector: bool,
+    has_sector_without_payload: bool,
 }
 
 impl RoundBuilder {
     /// Creates an empty round with space for `capacity` bytes of entries. The buffer grows as needed.
     pub fn new(capacity: usize) -> Self {
         let mut builder = Self {
-            buf: AlignedBuf::with_capacity(to_blocks((ROUND_HEADER_BYTES + capacity) as u64) as usize),
+            buf: AlignedBuf::with_capacity(align_up((ROUND_HEADER_BYTES + capacity) as u64) as usize),
             body_len: 0,
             entries: 0,
             payload_end: ROUND_HEADER_BYTES,
-            has_bare_sector: false,
+            has_sector_without_payload: false,
         };
         builder.clear();
         builder
@@ -181,7 +181,7 @@ impl RoundBuilder {
         self.buf.extend(&[0; ROUND_HEADER_BYTES]);
         self.body_len = 0;
         self.entries = 0;
-        (self.payload_end, self.has_bare_sector) = (ROUND_HEADER_BYTES, false);
+        (self.payload_end, self.has_sector_without_payload) = (ROUND_HEADER_BYTES, false);
     }
 
     /// Appends an entry and returns its offset in the round. For a moved frame, returns the offset of the frame itself.
@@ -198,28 +198,28 @@ impl RoundBuilder {
             Entry::Doubt { shard, from } => Some(Record::Doubt { shard: *shard, from: *from }),
             Entry::Applied { shard, through } => Some(Record::Applied { shard: *shard, through: *through }),
         };
-        let mut at = self.buf.len() as u64;
+        let mut offset = self.buf.len() as u64;
         if let Some(record) = record {
             self.buf.extend(&record.encode());
         }
         if let Entry::Frame(frame) | Entry::Moved(frame) = entry {
-            at = self.buf.len() as u64;
+            offset = self.buf.len() as u64;
             self.buf.extend(&frame.header.encode());
             if !frame.payload.is_empty() {
-                self.has_bare_sector |= self.payload_end.next_multiple_of(SECTOR) + SECTOR <= self.buf.len();
+                self.has_sector_without_payload |= self.payload_end.next_multiple_of(SECTOR_BYTES) + SECTOR_BYTES <= self.buf.len();
                 self.buf.extend(&frame.payload);
                 self.payload_end = self.buf.len();
             }
         }
         self.body_len = self.buf.len() - ROUND_HEADER_BYTES;
         self.entries += 1;
-        at
+        offset
     }
 
     /// Whether a torn write over old entries could pass the round's CRC. Records and frame headers end with their own CRC, so each adds the same
     /// to the round's as any other of its length. The round's CRC therefore cannot tell a sector without payload from an older one.
     pub fn needs_zeroed_space(&self) -> bool {
-        self.has_bare_sector || self.payload_end.next_multiple_of(SECTOR) < ROUND_HEADER_BYTES + self.body_len
+        self.has_sector_without_payload || self.payload_end.next_multiple_of(SECTOR_BYTES) < ROUND_HEADER_BYTES + self.body_len
     }
 
     /// The length of the entries so far.
@@ -234,18 +234,18 @@ impl RoundBuilder {
 
     /// The round's length on disk.
     pub fn padded_len(&self) -> u64 {
-        to_blocks((ROUND_HEADER_BYTES + self.body_len) as u64)
+        align_up((ROUND_HEADER_BYTES + self.body_len) as u64)
     }
 
     /// Writes the header and padding, and returns whole blocks in aligned memory. May be called again with another
     /// offset and number.
-    pub fn seal(&mut self, secret: &Secret, generation: u64, number: u64, at: u64) -> &[u8] {
+    pub fn seal(&mut self, secret: &Secret, generation: u64, number: u64, offset: u64) -> &[u8] {
         let end = ROUND_HEADER_BYTES + self.body_len;
-        let seed = Seed::new(secret, generation);
+        let seed = CrcSeed::new(secret, generation);
         let header = RoundHeader {
             generation,
             number,
-            at,
+            offset,
             body_len: self.body_len as u32,
             entries: self.entries,
             body_crc: seed.crc(&self.buf.bytes()[ROUND_HEADER_BYTES..end]),

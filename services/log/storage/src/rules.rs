@@ -12,6 +12,6 @@ pub(crate) fn must_restate_ends() -> bool {
 }
 
 /// A frame must be retained while any of its rows is live, because a later replica has no other source for the row.
-pub(crate) fn must_stay(has_rows: bool) -> bool {
+pub(crate) fn must_retain_frame(has_rows: bool) -> bool {
     has_rows && !mutant::is(Mutant::RowsForgotten)
 }

@@ -17,9 +17,9 @@ impl SeqRanges {
             return;
         }
         // Merge all overlapping or adjacent ranges into the new one.
-        let after = |seq: Seq| Seq(seq.0.saturating_add(1));
-        while let Some((&start, &end)) = self.0.range(..=after(last)).next_back()
-            && after(end) >= first
+        let successor = |seq: Seq| Seq(seq.0.saturating_add(1));
+        while let Some((&start, &end)) = self.0.range(..=successor(last)).next_back()
+            && successor(end) >= first
         {
             self.0.remove(&start);
             (first, last) = (first.min(start), last.max(end));
@@ -84,7 +84,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set_of_seqs(steps in proptest::collection::vec((any::<bool>(), 1u64..40, 0u64..8), 0..60)) {
+        fn matches_btree_set_model(steps in proptest::collection::vec((any::<bool>(), 1u64..40, 0u64..8), 0..60)) {
             let (mut ranges, mut model) = (SeqRanges::default(), BTreeSet::new());
             for (add, first, len) in steps {
                 let last = first + len;
@@ -98,7 +98,7 @@ mod tests {
                 let listed: Vec<u64> = ranges.iter().flat_map(|r| r.start().0..=r.end().0).collect();
                 prop_assert!(listed.iter().eq(model.iter()), "{listed:?}");
                 let all: Vec<_> = ranges.iter().collect();
-                prop_assert!(all.windows(2).all(|two| two[0].end().0 + 1 < two[1].start().0), "{all:?}");
+                prop_assert!(all.windows(2).all(|pair| pair[0].end().0 + 1 < pair[1].start().0), "{all:?}");
                 prop_assert_eq!(ranges.count(), model.len() as u64);
                 prop_assert_eq!(ranges.first().map(|seq| seq.0), model.first().copied());
                 for seq in 0..50 {

@@ -10,20 +10,20 @@ use meridian_wire::endpoint;
 use super::{ConfigError, NodeConfig, Span};
 
 /// The largest batch and its headers must fit in one round and one file.
-const LEAST_FILE_BYTES: u64 = 16 << 20;
-const LEAST_CHECK_EVERY: Duration = Duration::from_millis(100);
-const LEAST_ROUND_BYTES: u64 = 64 << 10;
+const MIN_FILE_BYTES: u64 = 16 << 20;
+const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_ROUND_BYTES: u64 = 64 << 10;
 /// The largest batch must fit, or it could never be published.
-const LEAST_IN_FLIGHT: u64 = 16 << 20;
+const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// HTTP/2's default and maximum flow-control windows.
-const LEAST_WINDOW: u64 = 64 << 10;
-const MOST_WINDOW: u64 = (1 << 31) - 1;
+const MIN_WINDOW_BYTES: u64 = 64 << 10;
+const MAX_WINDOW_BYTES: u64 = (1 << 31) - 1;
 /// Every founder is a catalog voter, and the catalog's leader replicates to all of them.
-pub const MOST_NODES: usize = 64;
+pub const MAX_FOUNDERS: usize = 64;
 /// Maximum number of replicas per shard.
-const MOST_REPLICAS: u8 = 7;
+const MAX_REPLICAS: u8 = 7;
 /// Upper bound for the connection and request limits, beyond which a process has too many files and tasks.
-const MOST_AT_ONCE: usize = 1 << 20;
+const MAX_CONCURRENCY: usize = 1 << 20;
 
 impl NodeConfig {
     /// Validates the configuration. [`NodeConfig::parse`] calls this, and so must code that builds a configuration
@@ -37,11 +37,11 @@ impl NodeConfig {
         self.check_telemetry()?;
         self.check_regions()?;
         self.check_nodes()?;
-        self.check_self()?;
+        self.check_local_node()?;
         self.check_listeners()?;
         self.check_kafka()?;
-        self.check_numbers()?;
-        self.check_groups()?;
+        self.check_limits()?;
+        self.check_raft_groups()?;
         self.check_wan()
     }
 
@@ -50,16 +50,16 @@ impl NodeConfig {
     }
 
     fn check_tls(&self) -> Result<(), ConfigError> {
-        self.tls.misfit().map_or(Ok(()), |(key, why)| Err(self.invalid(format!("tls.{key}"), why)))
+        self.tls.find_invalid().map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("tls.{key}"), reason)))
     }
 
     fn check_console(&self) -> Result<(), ConfigError> {
-        self.console.misfit().map_or(Ok(()), |(key, why)| Err(self.invalid(format!("console.{key}"), why)))
+        self.console.find_invalid().map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("console.{key}"), reason)))
     }
 
     fn check_telemetry(&self) -> Result<(), ConfigError> {
-        let misfit = self.telemetry.misfit();
-        misfit.map_or(Ok(()), |(key, why)| Err(self.invalid(format!("telemetry.{key}"), why)))
+        let invalid = self.telemetry.find_invalid();
+        invalid.map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("telemetry.{key}"), reason)))
     }
 
     fn check_regions(&self) -> Result<(), ConfigError> {
@@ -102,10 +102,10 @@ impl NodeConfig {
             );
         }
         let count = self.cluster.nodes.len();
-        if count > MOST_NODES {
+        if count > MAX_FOUNDERS {
             return Err(self.invalid(
                 "cluster.nodes",
-                format!("{count} nodes are too many; the maximum is {MOST_NODES}"),
+                format!("{count} nodes are too many; the maximum is {MAX_FOUNDERS}"),
             ));
         }
         let (mut ids, mut addresses) = (BTreeMap::new(), BTreeMap::new());
@@ -118,13 +118,13 @@ impl NodeConfig {
                 return Err(self
                     .invalid(key("id"), format!("{} is already the id of cluster.nodes[{first}]", node.id)));
             }
-            if self.region_named(&node.region).is_none() {
+            if self.region_by_name(&node.region).is_none() {
                 return Err(
                     self.invalid(key("region"), format!("{} is not listed in cluster.regions", node.region))
                 );
             }
             for (field, url) in [("peer", &node.peer), ("client", &node.client)] {
-                endpoint(url).map_err(|reason| self.invalid(key(field), reason))?;
+                endpoint_host(url).map_err(|reason| self.invalid(key(field), reason))?;
                 if let Some(first) = addresses.insert(url.as_str(), key(field)) {
                     return Err(self.invalid(key(field), format!("{url} is already used by {first}")));
                 }
@@ -147,28 +147,28 @@ impl NodeConfig {
         Ok(())
     }
 
-    fn check_self(&self) -> Result<(), ConfigError> {
-        let own = &self.node;
+    fn check_local_node(&self) -> Result<(), ConfigError> {
+        let local = &self.node;
         let advertised =
-            [("node.advertise_peer", &own.advertise_peer), ("node.advertise_client", &own.advertise_client)];
-        let Some(founder) = self.cluster.nodes.iter().find(|n| n.id == own.id) else {
-            return self.check_added(advertised);
+            [("node.advertise_peer", &local.advertise_peer), ("node.advertise_client", &local.advertise_client)];
+        let Some(founder) = self.cluster.nodes.iter().find(|n| n.id == local.id) else {
+            return self.check_joining_node(advertised);
         };
         if let Some((key, _)) = advertised.into_iter().find(|(_, address)| address.is_some()) {
             return Err(self.invalid(
                 key,
                 format!(
                     "node {} is a founder, so its addresses come from cluster.nodes; remove this key",
-                    own.id
+                    local.id
                 ),
             ));
         }
-        if founder.region != own.region {
+        if founder.region != local.region {
             return Err(self.invalid(
                 "node.region",
                 format!(
                     "is {}, but cluster.nodes puts node {} in region {}",
-                    own.region, own.id, founder.region
+                    local.region, local.id, founder.region
                 ),
             ));
         }
@@ -176,10 +176,10 @@ impl NodeConfig {
     }
 
     /// Validates the settings of a node that joins, or has joined, an existing cluster.
-    fn check_added(&self, advertised: [(&str, &Option<String>); 2]) -> Result<(), ConfigError> {
-        let own = &self.node;
-        let known: Vec<_> = self.cluster.nodes.iter().map(|n| n.id.to_string()).collect();
-        if own.id.get() == 0 {
+    fn check_joining_node(&self, advertised: [(&str, &Option<String>); 2]) -> Result<(), ConfigError> {
+        let local = &self.node;
+        let founder_ids: Vec<_> = self.cluster.nodes.iter().map(|n| n.id.to_string()).collect();
+        if local.id.get() == 0 {
             return Err(self.invalid("node.id", "node ids start at 1"));
         }
         for (key, address) in advertised {
@@ -189,20 +189,20 @@ impl NodeConfig {
                     format!(
                         "{} is not listed in cluster.nodes ({}); to add this node to an existing \
                          cluster, set node.advertise_peer and node.advertise_client",
-                        own.id,
-                        known.join(", ")
+                        local.id,
+                        founder_ids.join(", ")
                     ),
                 ));
             };
             // Reusing a removed founder's address is allowed. Only the catalog can check for conflicts.
-            endpoint(address).map_err(|reason| self.invalid(key, reason))?;
+            endpoint_host(address).map_err(|reason| self.invalid(key, reason))?;
         }
-        if own.advertise_peer == own.advertise_client {
+        if local.advertise_peer == local.advertise_client {
             return Err(self.invalid("node.advertise_client", "must differ from node.advertise_peer"));
         }
-        if self.region_named(&own.region).is_none() {
+        if self.region_by_name(&local.region).is_none() {
             return Err(
-                self.invalid("node.region", format!("{} is not listed in cluster.regions", own.region))
+                self.invalid("node.region", format!("{} is not listed in cluster.regions", local.region))
             );
         }
         Ok(())
@@ -217,13 +217,13 @@ impl NodeConfig {
                     format!("{address} is already used by listen.{other}; give each listener its own port"),
                 ));
             }
-            if !address.ip().is_loopback() && !self.tls.encrypts(name) && !self.listen.insecure_non_loopback {
-                let of = if *name == "kafka" { "client" } else { *name };
+            if !address.ip().is_loopback() && !self.tls.requires_tls(name) && !self.listen.insecure_non_loopback {
+                let prefix = if *name == "kafka" { "client" } else { *name };
                 return Err(self.invalid(
                     format!("listen.{name}"),
                     format!(
                         "{address} is reachable from other machines and accepts unencrypted connections. \
-                         Set tls.{of}_cert and tls.{of}_key, and disable any TLS mode that allows \
+                         Set tls.{prefix}_cert and tls.{prefix}_key, and disable any TLS mode that allows \
                          plaintext. Alternatively, listen on 127.0.0.1, or accept the risk with \
                          listen.insecure_non_loopback = true"
                     ),
@@ -250,26 +250,26 @@ impl NodeConfig {
         }
     }
 
-    fn check_numbers(&self) -> Result<(), ConfigError> {
+    fn check_limits(&self) -> Result<(), ConfigError> {
         let (limits, storage) = (&self.limits, &self.storage);
-        let least = [
-            ("limits.publish_bytes_in_flight", limits.publish_bytes_in_flight.get(), LEAST_IN_FLIGHT),
-            ("limits.delivery_bytes_in_flight", limits.delivery_bytes_in_flight.get(), LEAST_IN_FLIGHT),
-            ("limits.connection_window_bytes", limits.connection_window_bytes.get(), LEAST_WINDOW),
+        let min = [
+            ("limits.publish_bytes_in_flight", limits.publish_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
+            ("limits.delivery_bytes_in_flight", limits.delivery_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
+            ("limits.connection_window_bytes", limits.connection_window_bytes.get(), MIN_WINDOW_BYTES),
             ("limits.subscriber_buffer_bytes", limits.subscriber_buffer_bytes.get(), 64 << 10),
             ("limits.latest_by_key_bytes", limits.latest_by_key_bytes.get(), 1 << 20),
             ("limits.group_bytes", limits.group_bytes.get(), 1 << 20),
-            ("limits.link_credit_bytes", limits.link_credit_bytes.get(), LEAST_IN_FLIGHT),
-            ("limits.replication_bytes", limits.replication_bytes.get(), LEAST_IN_FLIGHT),
+            ("limits.link_credit_bytes", limits.link_credit_bytes.get(), MIN_IN_FLIGHT_BYTES),
+            ("limits.replication_bytes", limits.replication_bytes.get(), MIN_IN_FLIGHT_BYTES),
             ("limits.tail_bytes", limits.tail_bytes.get(), 1 << 20),
             ("limits.index_memory_bytes", limits.index_memory_bytes.get(), 8 << 20),
-            ("storage.file_bytes", storage.file_bytes.get(), LEAST_FILE_BYTES),
-            ("storage.max_round_bytes", storage.max_round_bytes.get(), LEAST_ROUND_BYTES),
+            ("storage.file_bytes", storage.file_bytes.get(), MIN_FILE_BYTES),
+            ("storage.max_round_bytes", storage.max_round_bytes.get(), MIN_ROUND_BYTES),
         ];
-        for (key, value, least) in least {
-            if value < least {
-                let (value, least) = (super::ByteSize(value), super::ByteSize(least));
-                return Err(self.invalid(key, format!("{value} is too small; the minimum is {least}")));
+        for (key, value, min) in min {
+            if value < min {
+                let (value, min) = (super::ByteSize(value), super::ByteSize(min));
+                return Err(self.invalid(key, format!("{value} is too small; the minimum is {min}")));
             }
         }
         if limits.subscribers == 0 {
@@ -277,21 +277,21 @@ impl NodeConfig {
         }
         let counts = [("limits.connections", limits.connections), ("limits.requests", limits.requests)];
         for (key, count) in counts {
-            if !(1..=MOST_AT_ONCE).contains(&count) {
+            if !(1..=MAX_CONCURRENCY).contains(&count) {
                 return Err(
-                    self.invalid(key, format!("{count} is out of range: expected 1 to {MOST_AT_ONCE}"))
+                    self.invalid(key, format!("{count} is out of range: expected 1 to {MAX_CONCURRENCY}"))
                 );
             }
         }
-        if limits.connection_window_bytes.get() > MOST_WINDOW {
+        if limits.connection_window_bytes.get() > MAX_WINDOW_BYTES {
             return Err(
                 self.invalid("limits.connection_window_bytes", "must be less than 2GiB, the HTTP/2 limit")
             );
         }
-        if storage.retention_check_every.get() < LEAST_CHECK_EVERY {
-            let least = super::Span(LEAST_CHECK_EVERY);
+        if storage.retention_check_every.get() < MIN_RETENTION_CHECK_INTERVAL {
+            let min = super::Span(MIN_RETENTION_CHECK_INTERVAL);
             return Err(self
-                .invalid("storage.retention_check_every", format!("is too short; the minimum is {least}")));
+                .invalid("storage.retention_check_every", format!("is too short; the minimum is {min}")));
         }
         if limits.slow_reader.get().is_zero() {
             return Err(self.invalid("limits.slow_reader", "must be greater than 0"));
@@ -305,14 +305,14 @@ impl NodeConfig {
         if self.log.level.trim().is_empty() {
             return Err(self.invalid("log.level", "is empty; expected a log level such as info"));
         }
-        super::check_level(&self.log.level).map_err(|why| self.invalid("log.level", why))?;
+        super::check_level(&self.log.level).map_err(|reason| self.invalid("log.level", reason))?;
         if self.runtime.workers > 1024 {
             return Err(self.invalid("runtime.workers", "must be at most 1024; 0 means one per CPU"));
         }
         Ok(())
     }
 
-    fn check_groups(&self) -> Result<(), ConfigError> {
+    fn check_raft_groups(&self) -> Result<(), ConfigError> {
         let (raft, placement) = (&self.raft, &self.placement);
         self.check_election("raft", raft.heartbeat, raft.election_min, raft.election_max)?;
         self.check_election(
@@ -333,10 +333,10 @@ impl NodeConfig {
                 format!("{} is less than placement.dead_after ({})", placement.grace, placement.dead_after),
             ));
         }
-        if !(1..=MOST_REPLICAS).contains(&placement.replication) {
+        if !(1..=MAX_REPLICAS).contains(&placement.replication) {
             return Err(self.invalid(
                 "placement.replication",
-                format!("{} is out of range: expected 1 to {MOST_REPLICAS}", placement.replication),
+                format!("{} is out of range: expected 1 to {MAX_REPLICAS}", placement.replication),
             ));
         }
         Ok(())
@@ -378,9 +378,9 @@ impl NodeConfig {
         // Simulated latency on top of real latency would misrepresent both.
         let peers = self.cluster.nodes.iter().enumerate();
         let peers = peers.map(|(i, node)| (format!("cluster.nodes[{i}].peer"), &node.peer));
-        let own = self.node.advertise_peer.iter().map(|peer| ("node.advertise_peer".to_owned(), peer));
-        for (key, peer) in peers.chain(own) {
-            if !endpoint(peer).is_ok_and(|host| host_is_loopback(&host)) {
+        let local = self.node.advertise_peer.iter().map(|peer| ("node.advertise_peer".to_owned(), peer));
+        for (key, peer) in peers.chain(local) {
+            if !endpoint_host(peer).is_ok_and(|host| host_is_loopback(&host)) {
                 return Err(self.invalid(
                     "wan",
                     format!(

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-const NAME: usize = 40;
+const MAX_ENVIRONMENT_CHARS: usize = 40;
 
 /// `[console]`: the console for browsers, which the admin listener serves at `/`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -27,20 +27,20 @@ impl Default for ConsoleSection {
 
 impl ConsoleSection {
     /// Returns the first key with an invalid value, and the reason.
-    pub(super) fn misfit(&self) -> Option<(&'static str, String)> {
+    pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
         let Self { environment, colour, hosts } = self;
-        if environment.chars().count() > NAME || environment.chars().any(char::is_control) {
-            return Some(("environment", format!("must be a single line of at most {NAME} characters")));
+        if environment.chars().count() > MAX_ENVIRONMENT_CHARS || environment.chars().any(char::is_control) {
+            return Some(("environment", format!("must be a single line of at most {MAX_ENVIRONMENT_CHARS} characters")));
         }
         let digits = colour.strip_prefix('#').filter(|digits| digits.len() == 6);
         if !digits.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit())) {
             return Some(("colour", format!("invalid colour {colour:?}: expected #rrggbb, such as #b3261e")));
         }
-        let is_name = |host: &String| {
-            let is_of_name = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-            !host.is_empty() && host.bytes().all(is_of_name)
+        let is_host_name = |host: &String| {
+            let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+            !host.is_empty() && host.bytes().all(is_host_byte)
         };
-        let host = hosts.iter().find(|host| !is_name(host))?;
+        let host = hosts.iter().find(|host| !is_host_name(host))?;
         Some(("hosts", format!("invalid host name {host:?}: omit the scheme (http://) and the port")))
     }
 }

@@ -25,18 +25,18 @@ impl FromStr for HostPort {
     type Err = HostPortError;
 
     fn from_str(text: &str) -> Result<Self, HostPortError> {
-        let read = || {
+        let parse = || {
             let (host, port) = text.rsplit_once(':')?;
             let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
             let host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
                 Some(ip) => ip.parse::<Ipv6Addr>().ok()?.to_string(),
                 None => host.to_owned(),
             };
-            let is_of_host = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
-            let is_host = !host.is_empty() && host.chars().all(is_of_host);
+            let is_host_char = |c: char| c.is_ascii_alphanumeric() || ".-_:".contains(c);
+            let is_host = !host.is_empty() && host.chars().all(is_host_char);
             (is_host && host.contains(':') == text.starts_with('[')).then_some(Self { host, port })
         };
-        read().ok_or_else(|| HostPortError(text.to_owned()))
+        parse().ok_or_else(|| HostPortError(text.to_owned()))
     }
 }
 
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_read_as_it_is_written() {
+    fn parses_and_formats_addresses() {
         for (text, host) in [
             ("eu-1.example:9092", "eu-1.example"),
             ("127.0.0.1:1", "127.0.0.1"),
@@ -87,8 +87,8 @@ mod tests {
             "[eu-1]:9092",
             "a b:1",
         ] {
-            let refused = bad.parse::<HostPort>().unwrap_err().to_string();
-            assert!(refused.contains("expected host:port"), "{refused}");
+            let error = bad.parse::<HostPort>().unwrap_err().to_string();
+            assert!(error.contains("expected host:port"), "{error}");
         }
     }
 }

@@ -10,7 +10,7 @@ use super::{
 
 /// Like [`NodeConfig`], but also serialises the sections that have only default values.
 #[derive(Serialize)]
-struct InForce<'a> {
+struct EffectiveConfig<'a> {
     node: &'a NodeSection,
     cluster: &'a ClusterSection,
     listen: &'a ListenSection,
@@ -34,7 +34,7 @@ impl NodeConfig {
     ///
     /// # Errors
     /// A path is not valid UTF-8.
-    pub fn in_force(&self) -> Result<String, toml::ser::Error> {
+    pub fn effective_toml(&self) -> Result<String, toml::ser::Error> {
         let Self {
             node,
             cluster,
@@ -53,7 +53,7 @@ impl NodeConfig {
             runtime,
             file: _,
         } = self;
-        toml::to_string_pretty(&InForce {
+        toml::to_string_pretty(&EffectiveConfig {
             node,
             cluster,
             listen,
@@ -79,12 +79,12 @@ mod tests {
 
     use super::*;
     use crate::config::Secret;
-    use crate::config::tests_support::config_of_node;
+    use crate::config::tests_support::node_config;
 
     #[test]
-    fn it_says_defaults_too_and_is_a_node_toml() {
-        let config = config_of_node(1, Path::new("x"));
-        let text = config.in_force().unwrap();
+    fn includes_defaults_and_round_trips() {
+        let config = node_config(1, Path::new("x"));
+        let text = config.effective_toml().unwrap();
         for line in ["publish_bytes_in_flight = \"64MiB\"", "dead_after = \"1s\"", "[runtime]"] {
             assert!(text.contains(line), "{line} in:\n{text}");
         }
@@ -92,10 +92,10 @@ mod tests {
     }
 
     #[test]
-    fn it_has_no_secrets() {
-        let mut config = config_of_node(1, Path::new("x"));
+    fn redacts_secrets() {
+        let mut config = node_config(1, Path::new("x"));
         config.telemetry.headers.insert("x-api-key".to_owned(), Secret("do not tell".to_owned()));
-        let text = config.in_force().unwrap();
+        let text = config.effective_toml().unwrap();
         assert!(text.contains("x-api-key = \"(hidden)\"") && !text.contains("do not tell"), "{text}");
         assert!(config.to_toml().unwrap().contains("do not tell"), "a file that is written says it all");
     }

@@ -4,10 +4,10 @@ use tracing_subscriber::EnvFilter;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 /// Log targets without an underscore, which could otherwise be mistaken for misspelt levels.
-const PARTS: [&str; 7] = ["meridian", "openraft", "h2", "hyper", "mio", "tonic", "tower"];
+const BARE_TARGETS: [&str; 7] = ["meridian", "openraft", "h2", "hyper", "mio", "tonic", "tower"];
 
 /// The `tracing` targets of the node's crates and of its dependencies.
-const CRATES: &[&str] = &[
+const CRATE_TARGETS: &[&str] = &[
     "meridian",
     "meridian_access",
     "meridian_admin",
@@ -52,20 +52,20 @@ pub fn unknown_targets(level: &str) -> Vec<&str> {
     });
     // Targets match by prefix.
     let is_known = |target: &str| {
-        let part = target.split("::").next().unwrap_or_default();
-        let mut known = CRATES.iter().chain(&PARTS);
+        let crate_name = target.split("::").next().unwrap_or_default();
+        let mut known = CRATE_TARGETS.iter().chain(&BARE_TARGETS);
         if target.contains("::") {
-            known.any(|name| *name == part)
+            known.any(|name| *name == crate_name)
         } else {
-            known.any(|name| name.starts_with(part))
+            known.any(|name| name.starts_with(crate_name))
         }
     };
     targets.filter(|target| !is_known(target)).collect()
 }
 
 /// A comma-separated list of the known log targets, for messages.
-pub fn known_parts() -> String {
-    [CRATES, &PARTS[..]].concat().join(", ")
+pub fn known_targets() -> String {
+    [CRATE_TARGETS, &BARE_TARGETS[..]].concat().join(", ")
 }
 
 /// Checks that `level` is a log level or a list of `tracing` directives. `tracing` would treat a misspelt level as a
@@ -76,21 +76,21 @@ pub fn known_parts() -> String {
 pub fn check_level(level: &str) -> Result<(), String> {
     let is_known = |word: &str| {
         let is_level = LEVELS.iter().any(|level| word.eq_ignore_ascii_case(level));
-        is_level || word.parse::<u8>().is_ok_and(|level| level <= 5) || PARTS.contains(&word)
+        is_level || word.parse::<u8>().is_ok_and(|level| level <= 5) || BARE_TARGETS.contains(&word)
     };
     let is_word = |directive: &str| !directive.is_empty() && !directive.contains(['=', '[', ':', '_']);
     let mut directives = level.split(',').map(str::trim);
     let unknown = directives.find(|directive| is_word(directive) && !is_known(directive));
-    let refused = |what: &str, why: &str| {
+    let invalid = |value: &str, detail: &str| {
         let levels = LEVELS.join(", ");
         format!(
-            "{what:?} is not a log level{why}; expected one of {levels}, or directives such as \
+            "{value:?} is not a log level{detail}; expected one of {levels}, or directives such as \
              info,meridian_mirror=debug"
         )
     };
     match (unknown, EnvFilter::try_new(level)) {
-        (Some(word), _) => Err(refused(word, "")),
-        (None, Err(error)) => Err(refused(level, &format!(" ({error})"))),
+        (Some(word), _) => Err(invalid(word, "")),
+        (None, Err(error)) => Err(invalid(level, &format!(" ({error})"))),
         (None, Ok(_)) => Ok(()),
     }
 }
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_that_there_is_not_is_told() {
+    fn reports_unknown_targets() {
         for good in [
             "info",
             "3",
@@ -128,7 +128,7 @@ mod tests {
         let workspace = manifest(".");
         let (mut pending, mut seen) = (vec!["meridian-node".to_owned()], std::collections::BTreeSet::new());
         while let Some(name) = pending.pop() {
-            assert!(CRATES.contains(&name.replace('-', "_").as_str()), "add {name} to CRATES");
+            assert!(CRATE_TARGETS.contains(&name.replace('-', "_").as_str()), "add {name} to CRATES");
             let package = manifest(workspace["workspace"]["dependencies"][&name]["path"].as_str().unwrap());
             let dependencies = package.get("dependencies").and_then(toml::Value::as_table);
             for dependency in dependencies.into_iter().flat_map(toml::Table::keys) {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_that_is_none_is_refused() {
+    fn rejects_unknown_log_level() {
         for good in [
             "info",
             "WARN",
@@ -155,10 +155,10 @@ mod tests {
             assert!(check_level(good).is_ok(), "{good}");
         }
         for bad in ["inof", "warning", "verbose", "info,debgu", "meridian_mirror=debgu", "6", "info debug"] {
-            let said = check_level(bad).unwrap_err();
+            let error = check_level(bad).unwrap_err();
             assert!(
-                said.contains("not a log level") && said.contains("expected one of off, error"),
-                "{bad}: {said}"
+                error.contains("not a log level") && error.contains("expected one of off, error"),
+                "{bad}: {error}"
             );
         }
     }

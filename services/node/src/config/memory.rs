@@ -1,56 +1,56 @@
 //! Computes the upper bound on a node's memory use from its configured limits.
 
-use meridian_admin::read_server::READ_BYTES;
-use meridian_gateway::gateway::audience::SHARED_ANSWER_BYTES;
-use meridian_gateway::gateway::budgets::{CURSOR_BYTES, DECODED_BYTES, OPENED_BYTES, USAGE_BYTES};
-use meridian_gateway::gateway::quota_table::HELD_BACK_BYTES;
-use meridian_groups::runtime::memory::GROUPS_BEYOND_LIMIT;
+use meridian_admin::read_server::PEER_READ_BUDGET_BYTES;
+use meridian_gateway::gateway::audience::RESPONSE_CACHE_BYTES;
+use meridian_gateway::gateway::budgets::{CURSOR_BYTES, DECODED_BYTES, UNPACKED_BYTES, USAGE_BYTES};
+use meridian_gateway::gateway::quota_table::THROTTLED_BATCH_BYTES;
+use meridian_groups::runtime::memory::MAX_GROUP_OVERSHOOT_BYTES;
 use meridian_reads::reads::DIGEST_BYTES;
-use meridian_transport::connections::REFUSED_AT_ONCE;
+use meridian_transport::connections::MAX_REJECTED_CONNECTIONS;
 
-use super::telemetry::TRACED_BYTES;
+use super::telemetry::MAX_TRACE_QUEUE_BYTES;
 use super::{ByteSize, NodeConfig};
 
 /// Fixed overhead: code, threads, the catalog, RocksDB's internal structures and memory retained by the allocator.
-const BASE: u64 = 192 << 20;
+const BASE_BYTES: u64 = 192 << 20;
 /// The placement's Raft group: two memtables, its log's cache, its threads and channels.
-const PLACEMENT: u64 = 48 << 20;
+const PLACEMENT_BYTES: u64 = 48 << 20;
 /// Cost of each other node in the region, excluding outbound replication: the windows of its inbound connections (data
 /// not yet stored) and of the connection for reading from it, plus two copies of the lane data that it may read here at
 /// a time.
-const NEIGHBOUR: u64 = 2 * READ_BYTES + (24 << 20);
+const REGION_PEER_BYTES: u64 = 2 * PEER_READ_BUDGET_BYTES + (24 << 20);
 /// Cost of each subscription on another node in the region that watches local lanes.
-const WATCH: u64 = 32 << 10;
+const WATCH_BYTES: u64 = 32 << 10;
 /// Cost of each shard's idempotent producer state.
-const SHARD: u64 = 4 << 20;
+const SHARD_BYTES: u64 = 4 << 20;
 /// Cost of each connection, excluding its window: one incoming frame.
-const CONNECTION: u64 = 192 << 10;
+const CONNECTION_BYTES: u64 = 192 << 10;
 /// TLS overhead per connection: two incoming records, one decrypted record and the encrypted send buffer.
-const TLS_CONNECTION: u64 = 160 << 10;
+const TLS_CONNECTION_BYTES: u64 = 160 << 10;
 /// Cost of each request: its headers, a small decoded message, a frame that waits for capacity, and the unread response
 /// that HTTP/2 buffers.
-const REQUEST: u64 = 768 << 10;
+const REQUEST_BYTES: u64 = 768 << 10;
 /// Cost of each subscription, excluding its request: the lanes of the widest stream in three regions, the lanes
 /// reported by other nodes, and its cursor.
-const SUBSCRIPTION: u64 = 768 << 10;
+const SUBSCRIPTION_BYTES: u64 = 768 << 10;
 /// Cost of each link, excluding its credit: the amount by which the outbound connection's window exceeds the credit,
 /// plus the inbound connection's window.
-const LINK: u64 = (8 + 8) << 20;
+const LINK_BYTES: u64 = (8 + 8) << 20;
 /// Concurrent reads of volume files for links: the cached parts and an equal number of buffers.
-const AROUND: u64 = 24 << 20;
+const LINK_READ_BYTES: u64 = 24 << 20;
 /// Cost of serving each remote node: two concurrent reads, each of a contiguous range or of the largest frame, plus the
 /// send buffer.
-const FED: u64 = (2 * 16 + 4) << 20;
+const REMOTE_FEED_BYTES: u64 = (2 * 16 + 4) << 20;
 /// Cost of each additional connection of a link, excluding its share of the credit: the outbound and inbound windows,
 /// plus a frame that exceeds the remaining share.
-const EXTRA_CONNECTION: u64 = (8 + 8 + 16) << 20;
+const EXTRA_CONNECTION_BYTES: u64 = (8 + 8 + 16) << 20;
 /// Frame repair, one chunk at a time: the received frames, one further message of maximum size, and the write buffer.
-const REPAIR: u64 = 64 << 20;
+const REPAIR_BYTES: u64 = 64 << 20;
 /// Cost of event tracing: batches queued for inspection, one decompressed batch, and spans queued for export.
-const TRACES: u64 = TRACED_BYTES as u64 + (40 << 20);
+const TRACING_BYTES: u64 = MAX_TRACE_QUEUE_BYTES as u64 + (40 << 20);
 
 /// The limit that `meridian_kafka` enforces for Kafka group members and share sessions.
-const KAFKA_GROUPS: u64 = 64 << 20;
+const KAFKA_GROUP_BYTES: u64 = 64 << 20;
 
 impl NodeConfig {
     /// Returns an upper bound on the process's memory use, whatever clients and peers do. The bound includes:
@@ -75,53 +75,53 @@ impl NodeConfig {
     /// - frames fetched to repair damaged ones;
     /// - with tracing enabled, batches and spans queued for the collector.
     pub fn memory_bound(&self) -> ByteSize {
-        let elsewhere = self.cluster.nodes.iter().filter(|node| node.region != self.node.region).count();
-        self.memory_bound_among(self.neighbours(), elsewhere)
+        let remote_nodes = self.cluster.nodes.iter().filter(|node| node.region != self.node.region).count();
+        self.memory_bound_with(self.region_peer_count(), remote_nodes)
     }
 
     /// Like [`Self::memory_bound`], for the given numbers of other nodes in this region and in other regions.
-    pub fn memory_bound_among(&self, neighbours: usize, elsewhere: usize) -> ByteSize {
+    pub fn memory_bound_with(&self, region_peers: usize, remote_nodes: usize) -> ByteSize {
         let limits = &self.limits;
         let shards: u64 = self.cluster.regions.iter().map(|region| u64::from(region.shards)).sum();
         let links = self.cluster.regions.len().saturating_sub(1) as u64;
-        let extra_connections = (elsewhere as u64).saturating_sub(links);
-        let neighbours = neighbours as u64;
-        let connection = match self.tls.clients() {
-            Some(_) => CONNECTION + TLS_CONNECTION,
-            None => CONNECTION,
+        let extra_connections = (remote_nodes as u64).saturating_sub(links);
+        let region_peers = region_peers as u64;
+        let connection = match self.tls.effective_client_mode() {
+            Some(_) => CONNECTION_BYTES + TLS_CONNECTION_BYTES,
+            None => CONNECTION_BYTES,
         };
         let parts = [
-            BASE,
-            PLACEMENT,
-            neighbours.saturating_mul(limits.replication_bytes.0.saturating_add(NEIGHBOUR)),
-            neighbours.saturating_mul(limits.subscribers as u64).saturating_mul(WATCH),
+            BASE_BYTES,
+            PLACEMENT_BYTES,
+            region_peers.saturating_mul(limits.replication_bytes.0.saturating_add(REGION_PEER_BYTES)),
+            region_peers.saturating_mul(limits.subscribers as u64).saturating_mul(WATCH_BYTES),
             limits.index_memory_bytes.0,
             limits.tail_bytes.0,
-            shards.saturating_mul(SHARD),
+            shards.saturating_mul(SHARD_BYTES),
             limits.publish_bytes_in_flight.0.saturating_mul(if self.listen.kafka.is_some() { 4 } else { 3 }),
             DECODED_BYTES,
             CURSOR_BYTES,
             DIGEST_BYTES,
-            OPENED_BYTES,
-            HELD_BACK_BYTES,
-            SHARED_ANSWER_BYTES,
+            UNPACKED_BYTES,
+            THROTTLED_BATCH_BYTES,
+            RESPONSE_CACHE_BYTES,
             USAGE_BYTES,
             limits.delivery_bytes_in_flight.0.saturating_mul(2),
             limits.latest_by_key_bytes.0,
-            self.listen.kafka.map_or(0, |_| KAFKA_GROUPS),
-            limits.group_bytes.0.saturating_add(GROUPS_BEYOND_LIMIT),
+            self.listen.kafka.map_or(0, |_| KAFKA_GROUP_BYTES),
+            limits.group_bytes.0.saturating_add(MAX_GROUP_OVERSHOOT_BYTES),
             (limits.connections as u64)
-                .saturating_add(REFUSED_AT_ONCE as u64)
+                .saturating_add(MAX_REJECTED_CONNECTIONS as u64)
                 .saturating_mul(limits.connection_window_bytes.0.saturating_add(connection)),
-            (limits.requests as u64).saturating_mul(REQUEST),
-            (limits.subscribers as u64).saturating_mul(SUBSCRIPTION),
-            links.saturating_mul(limits.link_credit_bytes.0.saturating_mul(3).saturating_add(LINK)),
-            extra_connections.saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION)),
-            AROUND,
-            (elsewhere as u64).saturating_mul(FED),
+            (limits.requests as u64).saturating_mul(REQUEST_BYTES),
+            (limits.subscribers as u64).saturating_mul(SUBSCRIPTION_BYTES),
+            links.saturating_mul(limits.link_credit_bytes.0.saturating_mul(3).saturating_add(LINK_BYTES)),
+            extra_connections.saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_BYTES)),
+            LINK_READ_BYTES,
+            (remote_nodes as u64).saturating_mul(REMOTE_FEED_BYTES),
             self.storage.max_round_bytes.0.saturating_mul(2),
-            REPAIR,
-            if self.telemetry.traces { TRACES } else { 0 },
+            REPAIR_BYTES,
+            if self.telemetry.traces { TRACING_BYTES } else { 0 },
         ];
         ByteSize(parts.into_iter().fold(0, u64::saturating_add))
     }
@@ -132,48 +132,48 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::tests_support::{config_of_node, node_beside};
+    use crate::config::tests_support::{node_config, node_entry};
 
     #[test]
-    fn each_limit_counts() {
-        let config = config_of_node(1, Path::new("x"));
+    fn every_limit_adds_to_memory_bound() {
+        let config = node_config(1, Path::new("x"));
         let before = config.memory_bound().0;
-        let more = |change: &dyn Fn(&mut NodeConfig)| {
+        let increase = |change: &dyn Fn(&mut NodeConfig)| {
             let mut config = config.clone();
             change(&mut config);
             config.memory_bound().0 - before
         };
-        assert_eq!(more(&|c| c.limits.publish_bytes_in_flight.0 += 10), 30);
-        assert_eq!(more(&|c| c.limits.delivery_bytes_in_flight.0 += 10), 20);
-        assert_eq!(more(&|c| c.limits.latest_by_key_bytes.0 += 10), 10);
-        assert_eq!(more(&|c| c.limits.group_bytes.0 += 10), 10);
-        assert_eq!(more(&|c| c.limits.tail_bytes.0 += 10), 10);
-        assert_eq!(more(&|c| c.limits.index_memory_bytes.0 += 10), 10);
-        assert_eq!(more(&|c| c.limits.connections += 1), CONNECTION + (1 << 20));
-        assert_eq!(more(&|c| c.limits.connection_window_bytes.0 += 1), 1024 + REFUSED_AT_ONCE as u64);
-        let connections = (config.limits.connections + REFUSED_AT_ONCE) as u64;
-        assert_eq!(more(&|c| c.tls.client_cert = Some("x".into())), connections * TLS_CONNECTION);
+        assert_eq!(increase(&|c| c.limits.publish_bytes_in_flight.0 += 10), 30);
+        assert_eq!(increase(&|c| c.limits.delivery_bytes_in_flight.0 += 10), 20);
+        assert_eq!(increase(&|c| c.limits.latest_by_key_bytes.0 += 10), 10);
+        assert_eq!(increase(&|c| c.limits.group_bytes.0 += 10), 10);
+        assert_eq!(increase(&|c| c.limits.tail_bytes.0 += 10), 10);
+        assert_eq!(increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
+        assert_eq!(increase(&|c| c.limits.connections += 1), CONNECTION_BYTES + (1 << 20));
+        assert_eq!(increase(&|c| c.limits.connection_window_bytes.0 += 1), 1024 + MAX_REJECTED_CONNECTIONS as u64);
+        let connections = (config.limits.connections + MAX_REJECTED_CONNECTIONS) as u64;
+        assert_eq!(increase(&|c| c.tls.client_cert = Some("x".into())), connections * TLS_CONNECTION_BYTES);
         let kafka = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 9092)));
-        assert_eq!(more(&|c| c.listen.kafka = kafka), config.limits.publish_bytes_in_flight.0 + KAFKA_GROUPS);
-        assert_eq!(more(&|c| c.limits.requests += 1), REQUEST);
-        assert_eq!(more(&|c| c.telemetry.traces = true), TRACES);
-        assert_eq!(more(&|c| c.limits.subscribers += 1), SUBSCRIPTION);
-        assert_eq!(more(&|c| c.limits.link_credit_bytes.0 += 10), 30);
-        assert_eq!(more(&|c| c.cluster.regions[0].shards += 1), SHARD);
-        assert_eq!(more(&|c| c.limits.replication_bytes.0 += 10), 0, "alone in its region");
-        let mut three = config.clone();
+        assert_eq!(increase(&|c| c.listen.kafka = kafka), config.limits.publish_bytes_in_flight.0 + KAFKA_GROUP_BYTES);
+        assert_eq!(increase(&|c| c.limits.requests += 1), REQUEST_BYTES);
+        assert_eq!(increase(&|c| c.telemetry.traces = true), TRACING_BYTES);
+        assert_eq!(increase(&|c| c.limits.subscribers += 1), SUBSCRIPTION_BYTES);
+        assert_eq!(increase(&|c| c.limits.link_credit_bytes.0 += 10), 30);
+        assert_eq!(increase(&|c| c.cluster.regions[0].shards += 1), SHARD_BYTES);
+        assert_eq!(increase(&|c| c.limits.replication_bytes.0 += 10), 0, "alone in its region");
+        let mut three_nodes = config.clone();
         for id in [3, 4] {
-            three.cluster.nodes.push(node_beside(id, "us"));
+            three_nodes.cluster.nodes.push(node_entry(id, "us"));
         }
-        three.check().unwrap();
-        let watches = three.limits.subscribers as u64 * WATCH;
-        let others = 2 * (three.limits.replication_bytes.0 + NEIGHBOUR + watches);
-        assert_eq!(three.memory_bound().0 - before, others, "only those of its own region");
-        three.cluster.nodes.push(node_beside(5, "eu"));
-        three.check().unwrap();
+        three_nodes.check().unwrap();
+        let watches = three_nodes.limits.subscribers as u64 * WATCH_BYTES;
+        let peer_bytes = 2 * (three_nodes.limits.replication_bytes.0 + REGION_PEER_BYTES + watches);
+        assert_eq!(three_nodes.memory_bound().0 - before, peer_bytes, "only those of its own region");
+        three_nodes.cluster.nodes.push(node_entry(5, "eu"));
+        three_nodes.check().unwrap();
         assert_eq!(
-            three.memory_bound().0 - before,
-            others + three.limits.link_credit_bytes.0 + EXTRA_CONNECTION + FED,
+            three_nodes.memory_bound().0 - before,
+            peer_bytes + three_nodes.limits.link_credit_bytes.0 + EXTRA_CONNECTION_BYTES + REMOTE_FEED_BYTES,
             "a second one elsewhere may get a connection"
         );
         let mut huge = config;

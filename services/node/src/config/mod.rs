@@ -23,12 +23,12 @@ use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use check::MOST_NODES;
+pub use check::MAX_FOUNDERS;
 pub use console::ConsoleSection;
 pub use error::ConfigError;
 pub use host_port::{HostPort, HostPortError};
-pub use log_level::{check_level, known_parts, unknown_targets};
-pub use telemetry::{OtlpProtocol, Secret, TRACED_BYTES, TelemetrySection};
+pub use log_level::{check_level, known_targets, unknown_targets};
+pub use telemetry::{OtlpProtocol, Secret, MAX_TRACE_QUEUE_BYTES, TelemetrySection};
 pub use tls::{ClientMode, PeerMode, TlsSection};
 pub use units::{ByteSize, Span, UnitError};
 pub use wan_table::{WanError, WanTable};
@@ -103,7 +103,7 @@ pub struct NodeSection {
     #[schemars(with = "String", example = &"us")]
     pub region: RegionName,
     /// Data directory. A relative path is resolved from the directory of this file.
-    #[serde(default = "here")]
+    #[serde(default = "default_data_dir")]
     pub data: PathBuf,
     /// Address that other nodes use to reach this node, as `http://host:port`. Set it only on a node that joins an
     /// existing cluster; founders take their address from `cluster.nodes`.
@@ -123,7 +123,7 @@ pub struct NodeSection {
     pub advertise_kafka: Option<HostPort>,
 }
 
-fn here() -> PathBuf {
+fn default_data_dir() -> PathBuf {
     PathBuf::from(".")
 }
 
@@ -230,8 +230,8 @@ impl Default for ListenSection {
 impl ListenSection {
     /// Returns each configured listener's key and address.
     pub fn all(&self) -> Vec<(&'static str, SocketAddr)> {
-        let always = [("client", self.client), ("peer", self.peer), ("admin", self.admin)];
-        always.into_iter().chain(self.kafka.map(|kafka| ("kafka", kafka))).collect()
+        let required = [("client", self.client), ("peer", self.peer), ("admin", self.admin)];
+        required.into_iter().chain(self.kafka.map(|kafka| ("kafka", kafka))).collect()
     }
 }
 
@@ -399,20 +399,20 @@ pub struct RaftSection {
 
 impl RaftSection {
     /// The lowest usable `election_min` for this round-trip time. A candidate waits for two consecutive round trips.
-    pub fn least_election(round_trip: Duration) -> Span {
-        Span::rounded(round_trip * 5 / 2)
+    pub fn min_election_timeout(round_trip: Duration) -> Span {
+        Span::whole_millis(round_trip * 5 / 2)
     }
 
     /// Raises the election timeouts if they are too short for `round_trip`.
     #[must_use]
-    pub fn over(self, round_trip: Duration) -> Self {
-        let least = Self::least_election(round_trip);
-        if self.election_min >= least {
+    pub fn adjusted_for_rtt(self, round_trip: Duration) -> Self {
+        let minimum = Self::min_election_timeout(round_trip);
+        if self.election_min >= minimum {
             return self;
         }
         Self {
-            election_min: least,
-            election_max: self.election_max.max(Span::rounded(least.get() * 2)),
+            election_min: minimum,
+            election_max: self.election_max.max(Span::whole_millis(minimum.get() * 2)),
             ..self
         }
     }
@@ -527,10 +527,10 @@ impl NodeConfig {
             .map_err(|source| ConfigError::Parse { file: file.to_owned(), source: Box::new(source) })?;
         file.clone_into(&mut config.file);
         let table: toml::Table = text.parse().unwrap_or_default();
-        config.fill_ports(&table);
-        config.fill_auth(&table);
+        config.apply_default_ports(&table);
+        config.apply_default_auth(&table);
         // Files written by 0.1.0 may simulate latencies that need longer election timeouts.
-        config.raft = config.raft.over(config.wan.longest());
+        config.raft = config.raft.adjusted_for_rtt(config.wan.max_round_trip());
         config.check()?;
         Ok(config)
     }
@@ -538,18 +538,18 @@ impl NodeConfig {
     /// Gives a listener that `[listen]` omits the port of the node's advertised address, if that address is on
     /// loopback. Any other address may be a proxy that forwards to the default port. A single node keeps the default
     /// ports, for compatibility.
-    fn fill_ports(&mut self, table: &toml::Table) {
+    fn apply_default_ports(&mut self, table: &toml::Table) {
         if self.cluster.nodes.len() < 2 {
             return;
         }
         let is_set = |key: &str| table.get("listen").is_some_and(|listen| listen.get(key).is_some());
-        let (peer, client) = self.own_addresses();
+        let (peer, client) = self.advertised_addresses();
         let listeners = [("peer", peer, &mut self.listen.peer), ("client", client, &mut self.listen.client)];
         for (key, address, listener) in listeners {
-            let is_here = meridian_wire::endpoint(&address).is_ok_and(|host| check::host_is_loopback(&host));
+            let is_local = meridian_wire::endpoint_host(&address).is_ok_and(|host| check::host_is_loopback(&host));
             let port: Option<u16> =
                 address.trim_end_matches('/').rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-            if let Some(port) = port.filter(|_| is_here && !is_set(key)) {
+            if let Some(port) = port.filter(|_| is_local && !is_set(key)) {
                 listener.set_port(port);
             }
         }
@@ -557,11 +557,11 @@ impl NodeConfig {
 
     /// Defaults `auth.required` to true if a listener other than the admin listener has a non-loopback address. Files
     /// that set `insecure_non_loopback` are exempt, because they may predate authentication.
-    fn fill_auth(&mut self, table: &toml::Table) {
+    fn apply_default_auth(&mut self, table: &toml::Table) {
         let is_set = table.get("auth").is_some_and(|auth| auth.get("required").is_some());
-        let is_open = |(name, address): (&str, SocketAddr)| name != "admin" && !address.ip().is_loopback();
-        let is_open = self.listen.all().into_iter().any(is_open);
-        if !is_set && is_open && !self.listen.insecure_non_loopback {
+        let is_exposed = |(name, address): (&str, SocketAddr)| name != "admin" && !address.ip().is_loopback();
+        let is_exposed = self.listen.all().into_iter().any(is_exposed);
+        if !is_set && is_exposed && !self.listen.insecure_non_loopback {
             self.auth.required = true;
         }
     }
@@ -576,21 +576,21 @@ impl NodeConfig {
 
     /// The resolved path of the data directory.
     pub fn data_dir(&self) -> PathBuf {
-        let folder = self.file.parent().unwrap_or(Path::new(""));
-        let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-        if self.node.data == Path::new(".") { folder.to_owned() } else { folder.join(&self.node.data) }
+        let dir = self.file.parent().unwrap_or(Path::new(""));
+        let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+        if self.node.data == Path::new(".") { dir.to_owned() } else { dir.join(&self.node.data) }
     }
 
     /// Resolves `file` relative to the configuration file's directory.
-    pub fn beside(&self, file: &Path) -> PathBuf {
+    pub fn resolve_path(&self, file: &Path) -> PathBuf {
         self.file.parent().unwrap_or(Path::new("")).join(file)
     }
 
     /// The region that this node is in.
     pub fn region(&self) -> &RegionEntry {
         // `check` guarantees a match. An unchecked configuration falls back to the first region.
-        let own = self.cluster.regions.iter().find(|r| r.name == self.node.region);
-        own.unwrap_or(&self.cluster.regions[0])
+        let entry = self.cluster.regions.iter().find(|r| r.name == self.node.region);
+        entry.unwrap_or(&self.cluster.regions[0])
     }
 
     /// Whether this node is one of the nodes that bootstrap the cluster.
@@ -599,9 +599,9 @@ impl NodeConfig {
     }
 
     /// The addresses at which peers and clients reach this node, in that order.
-    pub fn own_addresses(&self) -> (String, String) {
+    pub fn advertised_addresses(&self) -> (String, String) {
         match self.cluster.nodes.iter().find(|n| n.id == self.node.id) {
-            Some(own) => (own.peer.clone(), own.client.clone()),
+            Some(entry) => (entry.peer.clone(), entry.client.clone()),
             None => {
                 let or_empty = |address: &Option<String>| address.clone().unwrap_or_default();
                 (or_empty(&self.node.advertise_peer), or_empty(&self.node.advertise_client))
@@ -616,23 +616,23 @@ impl NodeConfig {
             return Some(advertised.clone());
         }
         // Avoid `localhost`, for which some clients try ::1 first.
-        let host = meridian_wire::endpoint(&self.own_addresses().1).ok().filter(|host| host != "localhost");
-        let (own, others) = (listener.ip(), self.listen.client.ip());
-        let is_on_all = own.is_unspecified();
+        let host = meridian_wire::endpoint_host(&self.advertised_addresses().1).ok().filter(|host| host != "localhost");
+        let (kafka_ip, client_ip) = (listener.ip(), self.listen.client.ip());
+        let is_wildcard = kafka_ip.is_unspecified();
         // The client host name resolves to the client listener's IP address, but the Kafka listener may be on another
         // network.
-        let is_there_too = is_on_all || own == others || others.is_unspecified() && !own.is_loopback();
-        let host = host.filter(|_| is_there_too);
-        let local = || if is_on_all { "127.0.0.1".to_owned() } else { own.to_string() };
+        let shares_client_host = is_wildcard || kafka_ip == client_ip || client_ip.is_unspecified() && !kafka_ip.is_loopback();
+        let host = host.filter(|_| shares_client_host);
+        let local = || if is_wildcard { "127.0.0.1".to_owned() } else { kafka_ip.to_string() };
         Some(HostPort { host: host.unwrap_or_else(local), port: listener.port() })
     }
 
     /// Number of other founders in this node's region.
-    pub fn neighbours(&self) -> usize {
+    pub fn region_peer_count(&self) -> usize {
         self.cluster.nodes.iter().filter(|n| n.region == self.node.region && n.id != self.node.id).count()
     }
 
-    pub fn region_named(&self, name: &RegionName) -> Option<&RegionEntry> {
+    pub fn region_by_name(&self, name: &RegionName) -> Option<&RegionEntry> {
         self.cluster.regions.iter().find(|r| r.name == *name)
     }
 }

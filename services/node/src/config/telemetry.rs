@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use super::Span;
 
 /// Displayed instead of a secret.
-const HIDDEN: &str = "(hidden)";
+const REDACTED: &str = "(hidden)";
 /// Maximum size of the batches queued for inspection for sampled events. Further batches are not traced.
-pub const TRACED_BYTES: usize = 16 << 20;
+pub const MAX_TRACE_QUEUE_BYTES: usize = 16 << 20;
 /// URL path for OTLP spans over HTTP.
 const TRACES_PATH: &str = "/v1/traces";
 
@@ -57,7 +57,7 @@ pub struct Secret(pub String);
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(HIDDEN)
+        f.write_str(REDACTED)
     }
 }
 
@@ -77,14 +77,14 @@ impl Default for TelemetrySection {
 impl TelemetrySection {
     /// Returns a copy with the header values redacted, for display.
     pub(super) fn without_secrets(&self) -> Self {
-        let headers = self.headers.keys().map(|name| (name.clone(), Secret(HIDDEN.to_owned())));
+        let headers = self.headers.keys().map(|name| (name.clone(), Secret(REDACTED.to_owned())));
         Self { headers: headers.collect(), ..self.clone() }
     }
 
     /// Returns the first key with an invalid value, and the reason.
-    pub(super) fn misfit(&self) -> Option<(&'static str, String)> {
-        if let Err(why) = self.collector() {
-            return Some(("endpoint", why));
+    pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
+        if let Err(reason) = self.collector_url() {
+            return Some(("endpoint", reason));
         }
         let is_header = |(name, value): (&String, &Secret)| {
             HeaderName::try_from(name).is_ok() && HeaderValue::try_from(&value.0).is_ok()
@@ -99,87 +99,87 @@ impl TelemetrySection {
     ///
     /// # Errors
     /// `endpoint` is invalid.
-    pub fn collector(&self) -> Result<Uri, String> {
-        let usual = match self.protocol {
+    pub fn collector_url(&self) -> Result<Uri, String> {
+        let default_url = match self.protocol {
             OtlpProtocol::Grpc => "http://127.0.0.1:4317",
             OtlpProtocol::Http => "http://127.0.0.1:4318",
         };
-        let url = self.endpoint.as_deref().unwrap_or(usual);
+        let url = self.endpoint.as_deref().unwrap_or(default_url);
         // Checked first, because the other errors quote the URL.
         if url.contains('?') || url.split('/').take(3).any(|part| part.contains('@')) {
             return Err(
                 "must not contain credentials or a query string; put secrets in telemetry.headers".to_owned()
             );
         }
-        let bad =
-            |what: &str| format!("{url:?} {what}; expected http://host:port, or https://host:port for TLS");
-        let uri: Uri = url.parse().map_err(|_| bad("is not a valid URL"))?;
+        let invalid =
+            |problem: &str| format!("{url:?} {problem}; expected http://host:port, or https://host:port for TLS");
+        let uri: Uri = url.parse().map_err(|_| invalid("is not a valid URL"))?;
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
-            return Err(bad("does not start with http:// or https://"));
+            return Err(invalid("does not start with http:// or https://"));
         }
         match (self.protocol, uri.path()) {
             (OtlpProtocol::Http, "" | "/") => format!("{}{TRACES_PATH}", url.trim_end_matches('/'))
                 .parse()
-                .map_err(|_| bad("is not a valid URL")),
+                .map_err(|_| invalid("is not a valid URL")),
             (OtlpProtocol::Http, _) | (OtlpProtocol::Grpc, "" | "/") => Ok(uri),
-            (OtlpProtocol::Grpc, _) => Err(bad("has a path, which gRPC does not use")),
+            (OtlpProtocol::Grpc, _) => Err(invalid("has a path, which gRPC does not use")),
         }
     }
 
     /// Applies the `OTEL_…` environment variables, and returns a warning for each unusable one. The exporter reads the
     /// variables for headers and resource attributes itself.
-    pub fn over(mut self, variable: impl Fn(&str) -> Option<String>) -> (Self, Vec<String>) {
-        let mut useless = Vec::new();
-        let set = |name: &str| {
+    pub fn with_env_overrides(mut self, variable: impl Fn(&str) -> Option<String>) -> (Self, Vec<String>) {
+        let mut warnings = Vec::new();
+        let non_empty_var = |name: &str| {
             variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
         };
         // A trace-specific variable takes precedence over the generic one.
-        let of_otlp = |what: &str| {
-            let names = [format!("OTEL_EXPORTER_OTLP_TRACES_{what}"), format!("OTEL_EXPORTER_OTLP_{what}")];
-            names.into_iter().find_map(|name| set(&name).map(|value| (name, value)))
+        let otlp_var = |suffix: &str| {
+            let names = [format!("OTEL_EXPORTER_OTLP_TRACES_{suffix}"), format!("OTEL_EXPORTER_OTLP_{suffix}")];
+            names.into_iter().find_map(|name| non_empty_var(&name).map(|value| (name, value)))
         };
-        match set("OTEL_TRACES_EXPORTER").as_deref() {
+        match non_empty_var("OTEL_TRACES_EXPORTER").as_deref() {
             None => {}
             Some("otlp") => self.traces = true,
             Some("none") => self.traces = false,
-            Some(other) => useless.push(format!("OTEL_TRACES_EXPORTER={other}: expected otlp or none")),
+            Some(other) => warnings.push(format!("OTEL_TRACES_EXPORTER={other}: expected otlp or none")),
         }
-        if set("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        if non_empty_var("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             self.traces = false;
         }
-        match of_otlp("PROTOCOL") {
+        match otlp_var("PROTOCOL") {
             None => {}
             Some((_, value)) if value == "grpc" => self.protocol = OtlpProtocol::Grpc,
             Some((_, value)) if value == "http/protobuf" => self.protocol = OtlpProtocol::Http,
-            Some((name, value)) => useless.push(format!("{name}={value}: expected grpc or http/protobuf")),
+            Some((name, value)) => warnings.push(format!("{name}={value}: expected grpc or http/protobuf")),
         }
-        if let Some((name, value)) = of_otlp("ENDPOINT") {
-            let is_for_all = name == "OTEL_EXPORTER_OTLP_ENDPOINT";
+        if let Some((name, value)) = otlp_var("ENDPOINT") {
+            let is_generic = name == "OTEL_EXPORTER_OTLP_ENDPOINT";
             let url = match self.protocol {
-                OtlpProtocol::Http if is_for_all => format!("{}{TRACES_PATH}", value.trim_end_matches('/')),
+                OtlpProtocol::Http if is_generic => format!("{}{TRACES_PATH}", value.trim_end_matches('/')),
                 _ => value,
             };
             let changed = Self { endpoint: Some(url), ..self.clone() };
-            match changed.collector() {
+            match changed.collector_url() {
                 Ok(_) => self = changed,
-                Err(why) => {
+                Err(reason) => {
                     // Do not fall back to another collector, which would receive spans and headers that were not meant
                     // for it.
                     self.traces = false;
-                    useless.push(format!("{name}: {why}; no spans are sent"));
+                    warnings.push(format!("{name}: {reason}; no spans are sent"));
                 }
             }
         }
-        if let Some((name, value)) = of_otlp("TIMEOUT") {
+        if let Some((name, value)) = otlp_var("TIMEOUT") {
             match value.parse() {
                 Ok(millis @ 1..) => self.timeout = Span::millis(millis),
-                _ => useless.push(format!("{name}={value}: expected a positive number of milliseconds")),
+                _ => warnings.push(format!("{name}={value}: expected a positive number of milliseconds")),
             }
         }
-        if let Some((_, value)) = of_otlp("CERTIFICATE") {
+        if let Some((_, value)) = otlp_var("CERTIFICATE") {
             self.ca = Some(value.into());
         }
-        (self, useless)
+        (self, warnings)
     }
 }
 
@@ -187,20 +187,20 @@ impl TelemetrySection {
 mod tests {
     use super::*;
 
-    fn over(section: TelemetrySection, variables: &[(&str, &str)]) -> (TelemetrySection, Vec<String>) {
+    fn with_env_overrides(section: TelemetrySection, variables: &[(&str, &str)]) -> (TelemetrySection, Vec<String>) {
         let variables: BTreeMap<&str, &str> = variables.iter().copied().collect();
-        section.over(|name| variables.get(name).map(|value| (*value).to_owned()))
+        section.with_env_overrides(|name| variables.get(name).map(|value| (*value).to_owned()))
     }
 
-    fn collector(section: &TelemetrySection) -> String {
-        section.collector().unwrap().to_string()
+    fn collector_url(section: &TelemetrySection) -> String {
+        section.collector_url().unwrap().to_string()
     }
 
     #[test]
-    fn it_is_off_unless_the_file_or_a_variable_says_otherwise() {
+    fn tracing_is_off_by_default() {
         let (off, on) =
             (TelemetrySection::default(), TelemetrySection { traces: true, ..Default::default() });
-        let is_on = |section: &TelemetrySection, variables| over(section.clone(), variables).0.traces;
+        let is_on = |section: &TelemetrySection, variables| with_env_overrides(section.clone(), variables).0.traces;
         assert!(!is_on(&off, &[]) && is_on(&on, &[]));
         assert!(!is_on(&off, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:1")]), "it may be meant for others");
         assert!(is_on(&off, &[("OTEL_TRACES_EXPORTER", "otlp")]));
@@ -209,67 +209,67 @@ mod tests {
     }
 
     #[test]
-    fn the_more_exact_variable_wins_and_both_win_over_the_file() {
+    fn trace_variables_override_generic_variables_and_file() {
         let file = TelemetrySection { endpoint: Some("http://file:1".to_owned()), ..Default::default() };
-        let all = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://all:4318/otlp/");
+        let generic = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://all:4318/otlp/");
         let http = ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf");
-        assert_eq!(collector(&file), "http://file:1/");
-        assert_eq!(collector(&over(file.clone(), &[http]).0), "http://file:1/v1/traces");
-        assert_eq!(collector(&over(file.clone(), &[http, all]).0), "http://all:4318/otlp/v1/traces");
+        assert_eq!(collector_url(&file), "http://file:1/");
+        assert_eq!(collector_url(&with_env_overrides(file.clone(), &[http]).0), "http://file:1/v1/traces");
+        assert_eq!(collector_url(&with_env_overrides(file.clone(), &[http, generic]).0), "http://all:4318/otlp/v1/traces");
         let traces = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "https://traces/x");
-        assert_eq!(collector(&over(file.clone(), &[http, all, traces]).0), "https://traces/x");
-        let (changed, useless) = over(
+        assert_eq!(collector_url(&with_env_overrides(file.clone(), &[http, generic, traces]).0), "https://traces/x");
+        let (changed, warnings) = with_env_overrides(
             file,
             &[("OTEL_EXPORTER_OTLP_TIMEOUT", "250"), ("OTEL_EXPORTER_OTLP_CERTIFICATE", "ca.crt")],
         );
         assert_eq!((changed.timeout, changed.ca), (Span::millis(250), Some("ca.crt".into())));
-        assert!(useless.is_empty());
+        assert!(warnings.is_empty());
         assert_eq!(
-            collector(&over(TelemetrySection::default(), &[http]).0),
+            collector_url(&with_env_overrides(TelemetrySection::default(), &[http]).0),
             "http://127.0.0.1:4318/v1/traces"
         );
     }
 
     #[test]
-    fn a_variable_that_is_of_no_use_changes_nothing_and_is_told() {
+    fn warns_about_and_ignores_invalid_variables() {
         for (name, value) in [
             ("OTEL_TRACES_EXPORTER", "zipkin"),
             ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json"),
             ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4317"),
             ("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "10s"),
         ] {
-            let (section, useless) = over(TelemetrySection::default(), &[(name, value)]);
+            let (section, warnings) = with_env_overrides(TelemetrySection::default(), &[(name, value)]);
             assert_eq!(section, TelemetrySection::default(), "{name}");
-            assert!(useless.len() == 1 && useless[0].contains(name), "{useless:?}");
+            assert!(warnings.len() == 1 && warnings[0].contains(name), "{warnings:?}");
         }
     }
 
     #[test]
-    fn no_other_collector_gets_what_one_was_meant_to_have() {
+    fn invalid_endpoint_variable_disables_tracing() {
         let on = TelemetrySection { traces: true, ..Default::default() };
-        let (section, useless) =
-            over(on, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://me:secret@collector:4317")]);
-        assert!(!section.traces && useless[0].ends_with("no spans are sent"), "{useless:?}");
-        assert!(!useless[0].contains("secret@"), "{useless:?}");
+        let (section, warnings) =
+            with_env_overrides(on, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://me:secret@collector:4317")]);
+        assert!(!section.traces && warnings[0].ends_with("no spans are sent"), "{warnings:?}");
+        assert!(!warnings[0].contains("secret@"), "{warnings:?}");
     }
 
     #[test]
-    fn what_would_show_a_secret_or_reach_nobody_is_refused() {
-        let with =
+    fn rejects_invalid_endpoints_and_headers() {
+        let with_endpoint =
             |endpoint: &str| TelemetrySection { endpoint: Some(endpoint.to_owned()), ..Default::default() };
         for bad in
             ["", "c:4317", "ftp://c", "http://me:secret@c:1", "http://c:1/?key=secret", "http://c:1/path"]
         {
-            let (key, why) = with(bad).misfit().expect(bad);
-            assert!(key == "endpoint" && !why.contains("secret\""), "{bad}: {why}");
+            let (key, reason) = with_endpoint(bad).find_invalid().expect(bad);
+            assert!(key == "endpoint" && !reason.contains("secret\""), "{bad}: {reason}");
         }
         let headers = |name: &str, value: &str| TelemetrySection {
             headers: BTreeMap::from([(name.to_owned(), Secret(value.to_owned()))]),
             ..Default::default()
         };
-        assert!(headers("x-key", "Bearer abc").misfit().is_none());
+        assert!(headers("x-key", "Bearer abc").find_invalid().is_none());
         for (name, value) in [("two words", "x"), ("x", "line\nline")] {
-            assert_eq!(headers(name, value).misfit().map(|(key, _)| key), Some("headers"));
+            assert_eq!(headers(name, value).find_invalid().map(|(key, _)| key), Some("headers"));
         }
         assert!(!format!("{:?}", headers("x-key", "abc")).contains("abc"));
     }

@@ -7,10 +7,10 @@ use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
 use super::{ClusterSection, ListenSection, NodeConfig, NodeEntry, NodeSection, RegionEntry, Span};
 
 /// A configuration at `dir/node.toml` for a cluster with node 1 in `us` and node 2 in `eu`.
-pub fn config_of_node(id: u32, folder: &Path) -> NodeConfig {
+pub fn node_config(id: u32, dir: &Path) -> NodeConfig {
     let name = |id: u32| RegionName::new(if id == 1 { "us" } else { "eu" }).unwrap();
     let regions = [1, 2].map(|id| RegionEntry { id: RegionId(id), name: name(id.into()), shards: 4 });
-    let nodes = [node_beside(1, "us"), node_beside(2, "eu")];
+    let nodes = [node_entry(1, "us"), node_entry(2, "eu")];
     let config = NodeConfig {
         node: NodeSection {
             id: NodeId(id),
@@ -40,14 +40,14 @@ pub fn config_of_node(id: u32, folder: &Path) -> NodeConfig {
         log: Default::default(),
         telemetry: Default::default(),
         runtime: Default::default(),
-        file: folder.join("node.toml"),
+        file: dir.join("node.toml"),
     };
     config.check().unwrap();
     config
 }
 
 /// A `cluster.nodes` entry with loopback ports derived from `id`.
-pub fn node_beside(id: u16, region: &str) -> NodeEntry {
+pub fn node_entry(id: u16, region: &str) -> NodeEntry {
     NodeEntry {
         id: NodeId(id.into()),
         region: RegionName::new(region).unwrap(),

@@ -102,35 +102,35 @@ pub enum PeerMode {
 
 impl TlsSection {
     /// The TLS mode between nodes, or `None` if there is no peer certificate.
-    pub fn peers(&self) -> Option<PeerMode> {
+    pub fn effective_peer_mode(&self) -> Option<PeerMode> {
         self.peer_cert.as_ref()?;
         Some(self.peer_mode.unwrap_or(PeerMode::Require))
     }
 
     /// The client listener's TLS mode, or `None` if it accepts only plaintext.
-    pub fn clients(&self) -> Option<ClientMode> {
+    pub fn effective_client_mode(&self) -> Option<ClientMode> {
         self.client_cert.as_ref()?;
         Some(self.client_mode.unwrap_or(ClientMode::Require))
     }
 
     /// Whether the listener with this `[listen]` key accepts only TLS.
-    pub fn encrypts(&self, listener: &str) -> bool {
+    pub fn requires_tls(&self, listener: &str) -> bool {
         match listener {
-            "client" | "kafka" => self.clients() == Some(ClientMode::Require),
-            "peer" => self.peers() == Some(PeerMode::Require),
+            "client" | "kafka" => self.effective_client_mode() == Some(ClientMode::Require),
+            "peer" => self.effective_peer_mode() == Some(PeerMode::Require),
             _ => self.admin_cert.is_some(),
         }
     }
 
     /// Returns the first key that is invalid or conflicts with another, and the reason.
-    pub(super) fn misfit(&self) -> Option<(&'static str, String)> {
+    pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
         let pairs = [
             (("client_cert", &self.client_cert), ("client_key", &self.client_key)),
             (("peer_cert", &self.peer_cert), ("peer_key", &self.peer_key)),
             (("admin_cert", &self.admin_cert), ("admin_key", &self.admin_key)),
         ];
-        for ((cert, certificate), (key, private)) in pairs {
-            match (certificate, private) {
+        for ((cert, certificate), (key, private_key)) in pairs {
+            match (certificate, private_key) {
                 (Some(_), None) => {
                     return Some((key, format!("is missing; set it to the private key for tls.{cert}")));
                 }
@@ -140,7 +140,7 @@ impl TlsSection {
                 _ => {}
             }
         }
-        let useless = [
+        let dependencies = [
             ("client_ca", self.client_ca.is_some(), "client_cert", self.client_cert.is_some()),
             ("client_crl", self.client_crl.is_some(), "client_ca", self.client_ca.is_some()),
             ("client_mode", self.client_mode.is_some(), "client_cert", self.client_cert.is_some()),
@@ -148,18 +148,18 @@ impl TlsSection {
             ("peer_crl", self.peer_crl.is_some(), "peer_ca", self.peer_ca.is_some()),
             ("peer_mode", self.peer_mode.is_some(), "peer_cert", self.peer_cert.is_some()),
         ];
-        for (key, is_set, needs, is_there) in useless {
-            if is_set && !is_there {
+        for (key, is_set, required_key, has_required) in dependencies {
+            if is_set && !has_required {
                 return Some((
                     key,
-                    format!("has no effect without tls.{needs}; set tls.{needs}, or remove this key"),
+                    format!("has no effect without tls.{required_key}; set tls.{required_key}, or remove this key"),
                 ));
             }
         }
         if self.peer_cert.is_some() && self.peer_ca.is_none() {
-            let why = "is missing; set it to the certificate of the CA that signs node certificates. Nodes use \
+            let reason = "is missing; set it to the certificate of the CA that signs node certificates. Nodes use \
              this CA to authenticate each other";
-            return Some(("peer_ca", why.to_owned()));
+            return Some(("peer_ca", reason.to_owned()));
         }
         if self.connection_age < Span::millis(1000) {
             return Some((

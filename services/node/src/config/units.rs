@@ -21,7 +21,7 @@ pub enum UnitError {
 }
 
 /// Splits `80ms` into 80 and `ms`.
-fn split(text: &str) -> Option<(u64, &str)> {
+fn split_unit(text: &str) -> Option<(u64, &str)> {
     let text = text.trim();
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     Some((text[..digits].parse().ok()?, text[digits..].trim_start()))
@@ -46,7 +46,7 @@ impl ByteSize {
 }
 
 /// The units in which sizes are printed, largest first.
-const SIZES: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
+const SIZE_UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("B", 1)];
 
 impl FromStr for ByteSize {
     type Err = UnitError;
@@ -58,7 +58,7 @@ impl FromStr for ByteSize {
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (name, factor) in SIZES {
+        for (name, factor) in SIZE_UNITS {
             if self.0.is_multiple_of(factor) && (self.0 > 0 || factor == 1) {
                 return write!(f, "{}{name}", self.0 / factor);
             }
@@ -80,7 +80,7 @@ impl Span {
     }
 
     /// Truncates `duration` to whole milliseconds.
-    pub fn rounded(duration: Duration) -> Self {
+    pub fn whole_millis(duration: Duration) -> Self {
         Self::millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
     }
 
@@ -95,7 +95,7 @@ impl From<Span> for Duration {
     }
 }
 
-const SPANS: [(&str, u64); 5] =
+const DURATION_UNITS: [(&str, u64); 5] =
     [("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1)];
 
 impl FromStr for Span {
@@ -103,8 +103,8 @@ impl FromStr for Span {
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let error = || UnitError::Duration(text.to_owned());
-        let (count, unit) = split(text).ok_or_else(error)?;
-        let (_, factor) = SPANS.iter().find(|(name, _)| *name == unit).ok_or_else(error)?;
+        let (count, unit) = split_unit(text).ok_or_else(error)?;
+        let (_, factor) = DURATION_UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(error)?;
         count.checked_mul(*factor).map(|us| Self(Duration::from_micros(us))).ok_or_else(error)
     }
 }
@@ -113,7 +113,7 @@ impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let us = u64::try_from(self.0.as_micros()).unwrap_or(u64::MAX);
         // Minutes and hours are parsed but never printed: 90 s should stay 90s.
-        for (name, factor) in &SPANS[2..] {
+        for (name, factor) in &DURATION_UNITS[2..] {
             if us.is_multiple_of(*factor) {
                 return write!(f, "{}{name}", us / factor);
             }
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_read_and_print() {
+    fn parses_and_formats_sizes() {
         for (text, bytes) in
             [("0B", 0), ("512B", 512), ("4KiB", 4096), ("64MiB", 64 << 20), ("3GiB", 3 << 30)]
         {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_read_and_print() {
+    fn parses_and_formats_durations() {
         for (text, us) in [("80ms", 80_000), ("150us", 150), ("2s", 2_000_000), ("90s", 90_000_000)] {
             assert_eq!(text.parse(), Ok(Span(Duration::from_micros(us))));
             assert_eq!(Span(Duration::from_micros(us)).to_string(), text);

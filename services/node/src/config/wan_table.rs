@@ -18,7 +18,7 @@ pub enum WanError {
         "{key:?} is not a pair of regions; expected two of this cluster's regions ({regions}) joined by a \
      hyphen, such as us-eu"
     )]
-    Pair {
+    UnknownPair {
         key: String,
         /// The cluster's regions, comma-separated.
         regions: String,
@@ -30,19 +30,19 @@ pub enum WanError {
     },
     /// The key names one region twice, as in `us-us`.
     #[error("{key:?} specifies the same region twice; latency within a region is not simulated")]
-    Same {
+    SameRegion {
         key: String,
     },
     /// A pair appears twice, as in `us-eu` and `eu-us`.
     #[error("{key:?} is given twice; one round-trip time applies to both directions")]
-    Twice {
+    Duplicate {
         key: String,
     },
     /// The entry does not have the form `us-eu=80ms`.
     #[error(
         "{key:?} is not a round-trip time; expected a comma-separated list of entries such as us-eu=80ms"
     )]
-    Form {
+    Malformed {
         key: String,
     },
     /// The value is not a duration.
@@ -63,11 +63,11 @@ impl WanError {
     /// The key of the invalid entry.
     pub fn key(&self) -> &str {
         match self {
-            Self::Pair { key, .. }
+            Self::UnknownPair { key, .. }
             | Self::Ambiguous { key }
-            | Self::Same { key }
-            | Self::Twice { key }
-            | Self::Form { key }
+            | Self::SameRegion { key }
+            | Self::Duplicate { key }
+            | Self::Malformed { key }
             | Self::Duration { key, .. }
             | Self::TooLong { key, .. } => key,
         }
@@ -80,7 +80,7 @@ impl WanError {
 pub struct WanTable(pub BTreeMap<String, Span>);
 
 /// Validated round-trip times, keyed by the two region names in ascending order.
-pub type Resolved = BTreeMap<(RegionName, RegionName), Duration>;
+pub type RoundTrips = BTreeMap<(RegionName, RegionName), Duration>;
 
 impl WanTable {
     /// Whether no latency is simulated.
@@ -90,8 +90,8 @@ impl WanTable {
 
     /// Resolves each key to a pair of regions. Region names may contain `-`, so the known names determine where a key
     /// is split.
-    pub fn resolve(&self, regions: &[RegionName]) -> Result<Resolved, WanError> {
-        let mut table = Resolved::new();
+    pub fn resolve(&self, regions: &[RegionName]) -> Result<RoundTrips, WanError> {
+        let mut table = RoundTrips::new();
         for (key, span) in &self.0 {
             let mut pairs = key.match_indices('-').filter_map(|(at, _)| {
                 let find = |name: &str| regions.iter().find(|r| r.as_str() == name);
@@ -99,33 +99,33 @@ impl WanTable {
             });
             let Some((a, b)) = pairs.next() else {
                 let regions = regions.iter().map(RegionName::as_str).collect::<Vec<_>>().join(", ");
-                return Err(WanError::Pair { key: key.clone(), regions });
+                return Err(WanError::UnknownPair { key: key.clone(), regions });
             };
             if pairs.next().is_some() {
                 return Err(WanError::Ambiguous { key: key.clone() });
             }
             if a == b {
-                return Err(WanError::Same { key: key.clone() });
+                return Err(WanError::SameRegion { key: key.clone() });
             }
             if span.get() > Duration::from_secs(60) {
                 return Err(WanError::TooLong { key: key.clone(), span: *span });
             }
             if table.insert(ordered(a, b), span.get()).is_some() {
-                return Err(WanError::Twice { key: key.clone() });
+                return Err(WanError::Duplicate { key: key.clone() });
             }
         }
         Ok(table)
     }
 
-    pub fn longest(&self) -> Duration {
+    pub fn max_round_trip(&self) -> Duration {
         self.0.values().map(|span| span.get()).max().unwrap_or_default()
     }
 
     /// The configured round-trip time between two regions, in either order. Zero if none is simulated, as within a
     /// region.
     pub fn round_trip(&self, a: &RegionName, b: &RegionName) -> Duration {
-        let either = [format!("{a}-{b}"), format!("{b}-{a}")];
-        either.iter().find_map(|key| self.0.get(key)).map_or(Duration::ZERO, |span| span.get())
+        let keys = [format!("{a}-{b}"), format!("{b}-{a}")];
+        keys.iter().find_map(|key| self.0.get(key)).map_or(Duration::ZERO, |span| span.get())
     }
 }
 
@@ -141,11 +141,11 @@ impl FromStr for WanTable {
         let mut table = BTreeMap::new();
         for entry in text.split(',').map(str::trim).filter(|e| !e.is_empty()) {
             let (pair, span) =
-                entry.split_once('=').ok_or_else(|| WanError::Form { key: entry.to_owned() })?;
+                entry.split_once('=').ok_or_else(|| WanError::Malformed { key: entry.to_owned() })?;
             let (pair, span) = (pair.trim().to_owned(), span.trim());
             let span = span.parse().map_err(|source| WanError::Duration { key: pair.clone(), source })?;
             if table.insert(pair.clone(), span).is_some() {
-                return Err(WanError::Twice { key: pair });
+                return Err(WanError::Duplicate { key: pair });
             }
         }
         Ok(Self(table))
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn is_the_same_both_ways_and_nothing_within_a_region() {
+    fn round_trip_is_symmetric_and_zero_within_region() {
         let regions = names(&["us", "eu", "ap"]);
         let wan = table("us-eu=80ms, us-ap=150ms");
         wan.resolve(&regions).unwrap();
@@ -178,27 +178,27 @@ mod tests {
     }
 
     #[test]
-    fn names_with_dashes_are_split_where_the_regions_say() {
+    fn splits_hyphenated_region_names() {
         let regions = names(&["us-east", "us-west"]);
         let wan = table("us-east-us-west=20ms");
         assert!(wan.resolve(&regions).is_ok());
         assert_eq!(wan.round_trip(&regions[1], &regions[0]), Duration::from_millis(20));
-        let confusing = names(&["a", "a-b", "b-c", "c"]);
-        let error = table("a-b-c=1ms").resolve(&confusing).unwrap_err();
+        let ambiguous = names(&["a", "a-b", "b-c", "c"]);
+        let error = table("a-b-c=1ms").resolve(&ambiguous).unwrap_err();
         assert!(matches!(error, WanError::Ambiguous { .. }), "{error}");
     }
 
     #[test]
-    fn refuses_what_it_cannot_mean() {
+    fn rejects_invalid_entries() {
         let regions = names(&["us", "eu"]);
-        assert!(matches!("us-eu".parse::<WanTable>(), Err(WanError::Form { .. })));
+        assert!(matches!("us-eu".parse::<WanTable>(), Err(WanError::Malformed { .. })));
         assert!(matches!("us-eu=80".parse::<WanTable>(), Err(WanError::Duration { .. })));
-        assert!(matches!("us-eu=8ms,us-eu=9ms".parse::<WanTable>(), Err(WanError::Twice { .. })));
-        let refused = |text: &str| table(text).resolve(&regions).unwrap_err();
-        assert!(matches!(refused("us-mars=1s"), WanError::Pair { .. }));
-        assert!(matches!(refused("us=1s"), WanError::Pair { .. }));
-        assert!(matches!(refused("us-us=1s"), WanError::Same { .. }));
-        assert!(matches!(refused("us-eu=1s,eu-us=2s"), WanError::Twice { .. }));
-        assert!(matches!(refused("us-eu=2m"), WanError::TooLong { .. }));
+        assert!(matches!("us-eu=8ms,us-eu=9ms".parse::<WanTable>(), Err(WanError::Duplicate { .. })));
+        let resolve_error = |text: &str| table(text).resolve(&regions).unwrap_err();
+        assert!(matches!(resolve_error("us-mars=1s"), WanError::UnknownPair { .. }));
+        assert!(matches!(resolve_error("us=1s"), WanError::UnknownPair { .. }));
+        assert!(matches!(resolve_error("us-us=1s"), WanError::SameRegion { .. }));
+        assert!(matches!(resolve_error("us-eu=1s,eu-us=2s"), WanError::Duplicate { .. }));
+        assert!(matches!(resolve_error("us-eu=2m"), WanError::TooLong { .. }));
     }
 }

@@ -10,21 +10,21 @@ use std::sync::Arc;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
 use meridian_region::Region;
-use meridian_sessions::Guests;
+use meridian_sessions::ProtocolSessions;
 use meridian_shard::ShardHost;
 
-pub(crate) use self::bus::NodeBus;
+pub(crate) use self::bus::NodeBackend;
 
 /// The node components that the Kafka backend uses.
-pub(crate) struct Parts {
-    pub me: NodeIdentity,
+pub(crate) struct BackendParts {
+    pub local_node: NodeIdentity,
     pub catalog: CatalogHandle,
     pub region: Region,
     pub host: Arc<ShardHost>,
     /// Authenticates clients and opens their sessions.
-    pub guests: Guests,
+    pub sessions: ProtocolSessions,
     /// Whether to create a topic when a client refers to one that does not exist.
-    pub creates_topics: bool,
+    pub auto_create_topics: bool,
     /// `kafka.max_transaction_timeout`
     pub max_transaction_timeout_ms: u32,
 }

@@ -28,10 +28,10 @@ use http_body::{Frame, SizeHint};
 use meridian_access::Permission;
 use meridian_admin::operate::gauges::collect_metrics;
 use meridian_gateway::admission::credentials::admit_operator;
-use meridian_gateway::admission::key_use::note_used;
+use meridian_gateway::admission::key_use::record_key_use;
 use meridian_metadata::CatalogHandle;
-use meridian_region::{Region, nodes_elsewhere};
-use meridian_transport::connections::accepted;
+use meridian_region::{Region, remote_nodes};
+use meridian_transport::connections::accept_with_retry;
 use meridian_transport::metrics::Metrics;
 use meridian_types::Clock;
 use meridian_wire::Reason;
@@ -39,11 +39,11 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::console::{CameFrom, Console};
+use super::console::{RemoteAddr, Console};
 use super::waiting::WaitReason;
-use super::{Node, Opened, Serving};
+use super::{Node, LateServices, ServingSlot};
 use crate::config::NodeConfig;
-use crate::connection_limit::{Accepted, Activity, InUse, limited};
+use crate::connection_limit::{AcceptedStream, Activity, InUseGuard, limit_connections};
 use crate::tls::NodeTls;
 use crate::{descriptors, process};
 
@@ -51,25 +51,25 @@ use crate::{descriptors, process};
 pub(super) fn serve(
     listener: TcpListener,
     node: &Node,
-    opened: &Opened,
+    services: &LateServices,
     close: CancellationToken,
 ) -> JoinHandle<io::Result<()>> {
-    let serving = &opened.serving;
-    let is_in_reach = !node.config.listen.admin.ip().is_loopback();
-    let admin = Admin {
+    let serving = &services.serving;
+    let is_exposed = !node.config.listen.admin.ip().is_loopback();
+    let admin = AdminState {
         serving: serving.clone(),
-        waiting: opened.waiting.clone(),
+        wait_reason: services.wait_reason.clone(),
         metrics: node.metrics.clone(),
         catalog: node.catalog.clone(),
         clock: node.clock.clone(),
         tls: node.tls.clone(),
-        data: node.config.data_dir(),
+        data_dir: node.config.data_dir(),
         test_switch: node.config.raft.test_switch,
-        authentication: is_in_reach && node.config.auth.required,
+        requires_auth: is_exposed && node.config.auth.required,
     };
     let (address, limit) =
         (node.config.listen.admin, descriptors::admin_connections(node.config.limits.connections));
-    let incoming = limited(accepted(listener, "admin"), "admin", limit, node.tls.admin.clone()).boxed();
+    let incoming = limit_connections(accept_with_retry(listener, "admin"), "admin", limit, node.tls.admin.clone()).boxed();
     let router = admin.router().merge(Console::new(node, serving).router()).layer(from_fn(track_request));
     let service = router.into_make_service_with_connect_info::<AdminConnection>();
     tokio::spawn(async move {
@@ -80,12 +80,12 @@ pub(super) fn serve(
 }
 
 struct AdminListener {
-    incoming: BoxStream<'static, (Accepted, SocketAddr)>,
+    incoming: BoxStream<'static, (AcceptedStream, SocketAddr)>,
     address: SocketAddr,
 }
 
 impl Listener for AdminListener {
-    type Io = Accepted;
+    type Io = AcceptedStream;
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Self::Io, SocketAddr) {
@@ -119,14 +119,14 @@ async fn track_request(
     next: Next,
 ) -> Response {
     let in_use = connection.activity.begin();
-    request.extensions_mut().insert(ConnectInfo(CameFrom(connection.from)));
+    request.extensions_mut().insert(ConnectInfo(RemoteAddr(connection.from)));
     next.run(request).await.map(|body| Body::new(TrackedBody { body, _in_use: in_use }))
 }
 
 /// A response body that keeps its connection in use, as the console's streams need.
 struct TrackedBody {
     body: Body,
-    _in_use: InUse,
+    _in_use: InUseGuard,
 }
 
 impl http_body::Body for TrackedBody {
@@ -151,50 +151,50 @@ impl http_body::Body for TrackedBody {
 
 /// State of the admin listener's handlers.
 #[derive(Clone)]
-struct Admin {
-    serving: Serving,
-    waiting: WaitReason,
+struct AdminState {
+    serving: ServingSlot,
+    wait_reason: WaitReason,
     metrics: Arc<Metrics>,
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
     tls: NodeTls,
-    data: PathBuf,
+    data_dir: PathBuf,
     /// Whether `/raft/stop` and `/raft/start` are enabled.
     test_switch: bool,
-    authentication: bool,
+    requires_auth: bool,
 }
 
-impl Admin {
+impl AdminState {
     fn router(self) -> Router {
-        let open = Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(ready));
+        let public = Router::new().route("/healthz", get(|| async { "ok\n" })).route("/readyz", get(ready));
         let mut router = Router::new().route("/metrics", get(metrics)).route("/raft", get(raft));
         if self.test_switch {
             router = router.route("/raft/stop", post(raft_stop)).route("/raft/start", post(raft_start));
         }
-        if self.authentication {
-            router = router.route_layer(from_fn_with_state(self.clone(), known_only));
+        if self.requires_auth {
+            router = router.route_layer(from_fn_with_state(self.clone(), require_api_key));
         }
-        router.merge(open).with_state(self)
+        router.merge(public).with_state(self)
     }
 }
 
 /// Requires an API key with the view permission, or the operate permission for requests that change state.
-async fn known_only(State(admin): State<Admin>, request: Request, next: Next) -> Response {
+async fn require_api_key(State(admin): State<AdminState>, request: Request, next: Next) -> Response {
     let permission = if request.method().is_safe() { Permission::View } else { Permission::Operate };
     let state = admin.catalog.state();
     let error = match admit_operator(&state, admin.clock.now(), request.headers(), permission) {
         Ok(key) => {
             if let Some((services, ..)) = &*admin.serving.read() {
-                note_used(services.gateway(), &state, key);
+                record_key_use(services.gateway(), &state, key);
             }
             return next.run(request).await;
         }
         Err(error) => error,
     };
-    if let Some(ConnectInfo(CameFrom(from))) = request.extensions().get::<ConnectInfo<CameFrom>>()
+    if let Some(ConnectInfo(RemoteAddr(from))) = request.extensions().get::<ConnectInfo<RemoteAddr>>()
         && let Some((services, ..)) = &*admin.serving.read()
     {
-        services.gateway().note_admin_refusal(request.uri().path(), *from, &error);
+        services.gateway().record_admin_denial(request.uri().path(), *from, &error);
     }
     let status = match error.reason {
         Reason::PermissionDenied => StatusCode::FORBIDDEN,
@@ -211,23 +211,23 @@ async fn known_only(State(admin): State<Admin>, request: Request, next: Next) ->
     (status, [(header::WWW_AUTHENTICATE, "Bearer")], format!("{message}\n")).into_response()
 }
 
-async fn ready(State(admin): State<Admin>) -> impl IntoResponse {
+async fn ready(State(admin): State<AdminState>) -> impl IntoResponse {
     let is_ready = admin.serving.read().as_ref().is_some_and(|(services, ..)| services.is_ready());
     if is_ready {
         return (StatusCode::OK, "ready\n".to_owned());
     }
-    let reason = admin.waiting.get().map(|reason| format!(": {reason}")).unwrap_or_default();
+    let reason = admin.wait_reason.get().map(|reason| format!(": {reason}")).unwrap_or_default();
     (StatusCode::SERVICE_UNAVAILABLE, format!("not ready{reason}\n"))
 }
 
-async fn metrics(State(admin): State<Admin>) -> impl IntoResponse {
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    let Admin { serving, metrics, tls, data, .. } = &admin;
-    ([(header::CONTENT_TYPE, kind)], metrics_text(serving, metrics, tls, data).await)
+async fn metrics(State(admin): State<AdminState>) -> impl IntoResponse {
+    let content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    let AdminState { serving, metrics, tls, data_dir, .. } = &admin;
+    ([(header::CONTENT_TYPE, content_type)], metrics_text(serving, metrics, tls, data_dir).await)
 }
 
 /// Collects and encodes the current metrics.
-pub(super) async fn metrics_text(serving: &Serving, metrics: &Metrics, tls: &NodeTls, data: &Path) -> String {
+pub(super) async fn metrics_text(serving: &ServingSlot, metrics: &Metrics, tls: &NodeTls, data: &Path) -> String {
     tls.collect(metrics);
     process::collect(metrics, data);
     let serving = serving.read().clone();
@@ -237,16 +237,16 @@ pub(super) async fn metrics_text(serving: &Serving, metrics: &Metrics, tls: &Nod
     metrics.encode()
 }
 
-async fn raft(State(admin): State<Admin>) -> impl IntoResponse {
+async fn raft(State(admin): State<AdminState>) -> impl IntoResponse {
     format!("{:?}\n", admin.catalog.status())
 }
 
-async fn raft_stop(State(admin): State<Admin>) -> impl IntoResponse {
+async fn raft_stop(State(admin): State<AdminState>) -> impl IntoResponse {
     admin.catalog.stop().await;
     "stopped\n"
 }
 
-async fn raft_start(State(admin): State<Admin>) -> impl IntoResponse {
+async fn raft_start(State(admin): State<AdminState>) -> impl IntoResponse {
     match admin.catalog.start().await {
         Ok(()) => (StatusCode::OK, "started\n".to_owned()),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
@@ -254,26 +254,26 @@ async fn raft_start(State(admin): State<Admin>) -> impl IntoResponse {
 }
 
 /// Updates the memory bound metric whenever nodes join or leave.
-pub(super) async fn show_memory_bound(
+pub(super) async fn report_memory_bound(
     config: NodeConfig,
     region: Region,
     catalog: CatalogHandle,
     metrics: Arc<Metrics>,
 ) {
-    let (mut changed, mut changed_elsewhere) = (region.changed(), catalog.changed());
-    let elsewhere = nodes_elsewhere(config.node.region.clone(), catalog);
-    let mut shown = None;
+    let (mut changed, mut catalog_changed) = (region.changed(), catalog.watch_applied());
+    let remote_nodes = remote_nodes(config.node.region.clone(), catalog);
+    let mut reported = None;
     loop {
-        let neighbours = region.placement().nodes().count().saturating_sub(1);
-        let elsewhere = elsewhere().len();
-        if shown.replace((neighbours, elsewhere)) != Some((neighbours, elsewhere)) {
-            let bound = config.memory_bound_among(neighbours, elsewhere);
+        let region_peers = region.placement().nodes().count().saturating_sub(1);
+        let remote_nodes = remote_nodes().len();
+        if reported.replace((region_peers, remote_nodes)) != Some((region_peers, remote_nodes)) {
+            let bound = config.memory_bound_with(region_peers, remote_nodes);
             metrics.memory_bound_bytes.set(i64::try_from(bound.0).unwrap_or(i64::MAX));
-            tracing::info!(%bound, neighbours, elsewhere, "memory is bounded by the configured limits");
+            tracing::info!(%bound, region_peers, remote_nodes, "memory is bounded by the configured limits");
         }
         let changed = tokio::select! {
             changed = changed.changed() => changed.is_ok(),
-            changed = changed_elsewhere.changed() => changed.is_ok(),
+            changed = catalog_changed.changed() => changed.is_ok(),
         };
         if !changed {
             return;

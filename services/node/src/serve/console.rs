@@ -16,8 +16,8 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use meridian_access::{Session, SessionToken, Sessions};
-use meridian_console::{Cookies, OwnRequests, PAGE_HEADERS, is_loopback, page};
-use meridian_gateway::browser_calls::BrowserCalls;
+use meridian_console::{CookieMode, RequestGuard, PAGE_HEADERS, is_loopback, serve_page};
+use meridian_gateway::browser_calls::GrpcWebHandler;
 use meridian_metadata::CatalogHandle;
 use meridian_types::Clock;
 use meridian_wire::{ApiError, Reason, endpoint};
@@ -26,46 +26,46 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::{Node, Serving};
+use super::{Node, ServingSlot};
 use crate::config::{ConsoleSection, NodeConfig};
 
-const SESSION: &str = "/session";
+const SESSION_PATH: &str = "/session";
 const SESSION_COOKIE: &str = "meridian-session";
 /// Browsers restrict a cookie with this prefix to one host, and never send it in plaintext.
-const ENCRYPTED: &str = "__Host-";
-const NO_COOKIES: &str = "this page was loaded from another machine without TLS, so the session could be intercepted; give the \
+const SECURE_COOKIE_PREFIX: &str = "__Host-";
+const INSECURE_LOGIN_MESSAGE: &str = "this page was loaded from another machine without TLS, so the session could be intercepted; give the \
  admin listener a certificate (`tls.admin_cert`), or connect through an SSH tunnel to 127.0.0.1";
 
 /// The client's socket address.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CameFrom(pub SocketAddr);
+pub(super) struct RemoteAddr(pub SocketAddr);
 
 /// State of the console's handlers.
 #[derive(Clone)]
 pub(super) struct Console(Arc<Shared>);
 
 struct Shared {
-    serving: Serving,
+    serving: ServingSlot,
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
-    section: ConsoleSection,
-    requests: OwnRequests,
+    config: ConsoleSection,
+    request_guard: RequestGuard,
     sessions: Mutex<Sessions>,
 }
 
 #[derive(Deserialize)]
-struct LogIn {
+struct LoginRequest {
     api_key: String,
 }
 
 impl Console {
-    pub fn new(node: &Node, serving: &Serving) -> Self {
+    pub fn new(node: &Node, serving: &ServingSlot) -> Self {
         Self(Arc::new(Shared {
             serving: serving.clone(),
             catalog: node.catalog.clone(),
             clock: node.clock.clone(),
-            section: node.config.console.clone(),
-            requests: OwnRequests { asks_who_calls: node.config.auth.required, hosts: hosts(&node.config) },
+            config: node.config.console.clone(),
+            request_guard: RequestGuard { auth_required: node.config.auth.required, hosts: allowed_hosts(&node.config) },
             sessions: Mutex::default(),
         }))
     }
@@ -73,150 +73,150 @@ impl Console {
     /// The console's routes, which also handle every path that no other admin route matches.
     pub fn router(self) -> Router {
         Router::new()
-            .route(SESSION, get(who).post(log_in).delete(log_out))
-            .fallback(answer)
-            .layer(from_fn_with_state(self.clone(), own_requests_only))
+            .route(SESSION_PATH, get(get_session).post(log_in).delete(log_out))
+            .fallback(handle_request)
+            .layer(from_fn_with_state(self.clone(), reject_cross_site))
             .with_state(self)
     }
 
     fn session(&self, headers: &HeaderMap) -> Option<Session> {
-        self.0.sessions.lock().of(&token(headers)?, self.0.clock.now())
+        self.0.sessions.lock().get(&session_token(headers)?, self.0.clock.now())
     }
 }
 
 /// The node's advertised host names, plus `console.hosts`.
-fn hosts(config: &NodeConfig) -> Vec<String> {
-    let (peer, client) = config.own_addresses();
-    let advertised = [peer, client].into_iter().filter_map(|url| endpoint(&url).ok());
+fn allowed_hosts(config: &NodeConfig) -> Vec<String> {
+    let (peer, client) = config.advertised_addresses();
+    let advertised = [peer, client].into_iter().filter_map(|url| endpoint_host(&url).ok());
     advertised.chain(config.console.hosts.clone()).map(|host| host.to_ascii_lowercase()).collect()
 }
 
 /// Extracts the session token from the request's cookies.
-fn token(headers: &HeaderMap) -> Option<SessionToken> {
+fn session_token(headers: &HeaderMap) -> Option<SessionToken> {
     let is_local = headers.get(HOST).and_then(|host| host.to_str().ok()).is_some_and(is_loopback);
     let lines = headers.get_all(COOKIE).into_iter().filter_map(|line| line.to_str().ok());
-    let named = |cookie: &str| {
+    let parse_cookie = |cookie: &str| {
         let (name, value) = cookie.trim().split_once('=')?;
-        let encrypted = name.strip_prefix(ENCRYPTED);
+        let encrypted = name.strip_prefix(SECURE_COOKIE_PREFIX);
         let is_session = encrypted.or(Some(name).filter(|_| is_local)) == Some(SESSION_COOKIE);
         if is_session { value.parse().ok() } else { None }
     };
-    lines.flat_map(|line| line.split(';')).find_map(named)
+    lines.flat_map(|line| line.split(';')).find_map(parse_cookie)
 }
 
 /// Builds the session's `Set-Cookie` value, or `None` if the connection is not safe for cookies.
-fn cookie(headers: &HeaderMap, value: &str) -> Option<String> {
-    let (before, after) = match Cookies::of(headers) {
-        Cookies::Encrypted => (ENCRYPTED, "; Secure"),
-        Cookies::Local => ("", ""),
-        Cookies::Unsafe => return None,
+fn session_cookie(headers: &HeaderMap, value: &str) -> Option<String> {
+    let (prefix, attributes) = match CookieMode::from_headers(headers) {
+        CookieMode::Encrypted => (SECURE_COOKIE_PREFIX, "; Secure"),
+        CookieMode::Local => ("", ""),
+        CookieMode::Unsafe => return None,
     };
-    Some(format!("{before}{SESSION_COOKIE}={value}; Path=/; HttpOnly; SameSite=Strict{after}"))
+    Some(format!("{prefix}{SESSION_COOKIE}={value}; Path=/; HttpOnly; SameSite=Strict{attributes}"))
 }
 
-fn said(status: StatusCode, json: Value) -> Response {
+fn json_response(status: StatusCode, json: Value) -> Response {
     (status, [(CACHE_CONTROL, "no-store")], Json(json)).into_response()
 }
 
-fn refused(status: StatusCode, message: impl Into<String>) -> Response {
-    said(status, json!({ "message": message.into() }))
+fn error_response(status: StatusCode, message: impl Into<String>) -> Response {
+    json_response(status, json!({ "message": message.into() }))
 }
 
 /// Allows only requests from the console's own pages and from non-browser clients.
-async fn own_requests_only(
+async fn reject_cross_site(
     State(console): State<Console>,
-    ConnectInfo(CameFrom(from)): ConnectInfo<CameFrom>,
+    ConnectInfo(RemoteAddr(from)): ConnectInfo<RemoteAddr>,
     request: Request,
     next: Next,
 ) -> Response {
     let path = request.uri().path();
-    let is_page = request.method().is_safe() && path != SESSION;
-    match console.0.requests.refusal(&request, from.ip(), is_page) {
+    let is_page = request.method().is_safe() && path != SESSION_PATH;
+    match console.0.request_guard.rejection_reason(&request, from.ip(), is_page) {
         None => next.run(request).await,
-        Some(why) if is_page => (StatusCode::FORBIDDEN, PAGE_HEADERS, why + "\n").into_response(),
-        Some(why) if path == SESSION => refused(StatusCode::FORBIDDEN, why),
-        Some(why) => BrowserCalls::refuse(Status::permission_denied(why)).map(Body::new),
+        Some(reason) if is_page => (StatusCode::FORBIDDEN, PAGE_HEADERS, reason + "\n").into_response(),
+        Some(reason) if path == SESSION_PATH => error_response(StatusCode::FORBIDDEN, reason),
+        Some(reason) => GrpcWebHandler::error_response(Status::permission_denied(reason)).map(Body::new),
     }
 }
 
 /// Returns the logged-in principal and the cluster's environment name.
-async fn who(State(console): State<Console>, headers: HeaderMap) -> Response {
+async fn get_session(State(console): State<Console>, headers: HeaderMap) -> Response {
     let (state, now) = (console.0.catalog.state(), console.0.clock.now());
-    let known = console.session(&headers).and_then(|session| {
+    let login_info = console.session(&headers).and_then(|session| {
         let key = state.access().key(session.key).filter(|key| key.is_valid_at(now))?;
-        Some((key.principal.to_string(), session.ends_at.0))
+        Some((key.principal.to_string(), session.expires_at.0))
     });
-    let (principal, ends_at) = known.unzip();
-    let ConsoleSection { environment, colour, .. } = &console.0.section;
+    let (principal, expires_at) = login_info.unzip();
+    let ConsoleSection { environment, colour, .. } = &console.0.config;
     let environment = (!environment.is_empty()).then(|| json!({ "name": environment, "colour": colour }));
-    let login = if console.0.requests.asks_who_calls { "required" } else { "none" };
-    let session = json!({ "login": login, "principal": principal, "expires_at_ms": ends_at, "environment": environment });
-    said(StatusCode::OK, session)
+    let login = if console.0.request_guard.auth_required { "required" } else { "none" };
+    let session = json!({ "login": login, "principal": principal, "expires_at_ms": expires_at, "environment": environment });
+    json_response(StatusCode::OK, session)
 }
 
 /// Exchanges an API key for a session.
 async fn log_in(
     State(console): State<Console>,
-    ConnectInfo(CameFrom(from)): ConnectInfo<CameFrom>,
+    ConnectInfo(RemoteAddr(from)): ConnectInfo<RemoteAddr>,
     headers: HeaderMap,
-    shown: Result<Json<LogIn>, JsonRejection>,
+    body: Result<Json<LoginRequest>, JsonRejection>,
 ) -> Response {
-    let Json(LogIn { api_key }) = match shown {
-        Ok(shown) => shown,
-        Err(error) => return refused(error.status(), error.body_text()),
+    let Json(LoginRequest { api_key }) = match body {
+        Ok(body) => body,
+        Err(error) => return error_response(error.status(), error.body_text()),
     };
-    if !console.0.requests.asks_who_calls {
+    if !console.0.request_guard.auth_required {
         return StatusCode::NO_CONTENT.into_response();
     }
-    let new = SessionToken::new(rand::random());
-    let Some(cookie) = cookie(&headers, &new.reveal()) else {
-        return refused(StatusCode::UNAUTHORIZED, NO_COOKIES);
+    let new_token = SessionToken::new(rand::random());
+    let Some(cookie) = session_cookie(&headers, &new_token.reveal()) else {
+        return error_response(StatusCode::UNAUTHORIZED, INSECURE_LOGIN_MESSAGE);
     };
     let gateway = console.0.serving.read().as_ref().map(|(admin, ..)| admin.gateway().clone());
-    let Some(gateway) = gateway else { return refused(StatusCode::SERVICE_UNAVAILABLE, starting().message) };
+    let Some(gateway) = gateway else { return error_response(StatusCode::SERVICE_UNAVAILABLE, starting_error().message) };
     let key = match gateway.log_in(&api_key, from) {
         Ok(key) => key,
         Err(error) if error.reason == Reason::Unauthenticated => {
-            return refused(StatusCode::UNAUTHORIZED, error.message);
+            return error_response(StatusCode::UNAUTHORIZED, error.message);
         }
-        Err(error) => return refused(StatusCode::SERVICE_UNAVAILABLE, error.message),
+        Err(error) => return error_response(StatusCode::SERVICE_UNAVAILABLE, error.message),
     };
     let mut sessions = console.0.sessions.lock();
-    if let Some(old) = token(&headers) {
-        sessions.end(&old);
+    if let Some(old_token) = session_token(&headers) {
+        sessions.remove(&old_token);
     }
-    sessions.begin(&new, &key, console.0.clock.now());
+    sessions.create(&new_token, &key, console.0.clock.now());
     (StatusCode::NO_CONTENT, [(SET_COOKIE, cookie)]).into_response()
 }
 
 async fn log_out(State(console): State<Console>, headers: HeaderMap) -> Response {
-    if let Some(token) = token(&headers) {
-        console.0.sessions.lock().end(&token);
+    if let Some(token) = session_token(&headers) {
+        console.0.sessions.lock().remove(&token);
     }
-    let gone = cookie(&headers, "").map(|cookie| [(SET_COOKIE, cookie + "; Max-Age=0")]);
-    (StatusCode::NO_CONTENT, gone, ()).into_response()
+    let expired_cookie = session_cookie(&headers, "").map(|cookie| [(SET_COOKIE, cookie + "; Max-Age=0")]);
+    (StatusCode::NO_CONTENT, expired_cookie, ()).into_response()
 }
 
 /// Serves a page or handles a gRPC-Web call.
-async fn answer(
+async fn handle_request(
     State(console): State<Console>,
-    ConnectInfo(CameFrom(from)): ConnectInfo<CameFrom>,
+    ConnectInfo(RemoteAddr(from)): ConnectInfo<RemoteAddr>,
     request: Request,
 ) -> Response {
     if request.method().is_safe() && request.method() != Method::OPTIONS {
-        return page(request.uri().path(), request.headers()).map(Body::from);
+        return serve_page(request.uri().path(), request.headers()).map(Body::from);
     }
-    let kind = request.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    if request.method() != Method::POST || !kind.is_some_and(|kind| kind.starts_with("application/grpc-web"))
+    let content_type = request.headers().get(CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
+    if request.method() != Method::POST || !content_type.is_some_and(|content_type| content_type.starts_with("application/grpc-web"))
     {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }
     let browsers = console.0.serving.read().as_ref().map(|(.., browsers)| browsers.clone());
-    let Some(browsers) = browsers else { return BrowserCalls::refuse(starting()).map(Body::new) };
+    let Some(browsers) = browsers else { return GrpcWebHandler::error_response(starting_error()).map(Body::new) };
     let key = console.session(request.headers()).map(|session| session.key);
-    Box::pin(browsers.answer(request, from, key)).await.map(Body::new)
+    Box::pin(browsers.handle(request, from, key)).await.map(Body::new)
 }
 
-fn starting() -> ApiError {
+fn starting_error() -> ApiError {
     ApiError::new(Reason::NotReady, "this node is starting; try again")
 }

@@ -4,22 +4,22 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 use meridian_metadata::StartError;
-use meridian_region::FoundingError;
+use meridian_region::BootstrapError;
 use meridian_shard::OpenError;
 use meridian_storage::index::{IndexError, KvError};
 use meridian_storage::{IdentityError, VolumeError};
 use meridian_tls::TlsError;
 use meridian_types::Origin;
 
-use crate::descriptors::DescriptorsError;
-use crate::folder::FolderError;
+use crate::descriptors::FdLimitError;
+use crate::folder::DataDirError;
 
 /// An error that prevents a node from starting, or that stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The data directory is unusable.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     #[error("cannot update the boot counter: {0}")]
     Boot(#[from] IdentityError),
     /// A listener cannot bind to its address.
@@ -39,13 +39,13 @@ pub enum ServeError {
     },
     /// The open file limit is too low.
     #[error(transparent)]
-    Descriptors(#[from] DescriptorsError),
+    FdLimit(#[from] FdLimitError),
     /// The catalog's or the placement's Raft group failed to start.
     #[error("cannot start a Raft group: {0}")]
     Raft(#[from] StartError),
     /// The node cannot bootstrap, join or remain in its cluster.
     #[error(transparent)]
-    Founding(#[from] FoundingError),
+    Bootstrap(#[from] BootstrapError),
     #[error("cannot open the volume: {0}")]
     Volume(#[from] VolumeError),
     /// The index's key-value store cannot be opened.
@@ -56,17 +56,17 @@ pub enum ServeError {
     #[error("cannot open the shards: {0}")]
     Shards(#[from] OpenError),
     /// An operating system call failed.
-    #[error("{what}: {source}")]
+    #[error("{context}: {source}")]
     System {
         /// The operation that failed.
-        what: &'static str,
+        context: &'static str,
         source: std::io::Error,
     },
     /// The region was restored under a new incarnation. The node must restart to write under it.
-    #[error("the region was restored and has a new incarnation, {now}; restart this node")]
+    #[error("the region was restored and has a new incarnation, {origin}; restart this node")]
     Restored {
         /// The region's new origin.
-        now: Origin,
+        origin: Origin,
     },
     /// A listener stopped unexpectedly.
     #[error("a listener failed: {0}")]

@@ -7,13 +7,13 @@ use std::io;
 use std::path::Path;
 
 use meridian_files::{Readers, replace};
-use meridian_region::GapBoard;
+use meridian_region::GapRegistry;
 
 const FILE: &str = "gaps";
 
 /// Loads the saved gaps into `gaps`, and registers the callback that saves changes.
-pub(super) fn open(gaps: &GapBoard, folder: &Path) {
-    let path = folder.join(FILE);
+pub(super) fn open(gaps: &GapRegistry, data_dir: &Path) {
+    let path = data_dir.join(FILE);
     let saved = match std::fs::read(&path) {
         Ok(saved) => saved,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, RegionRow};
 use meridian_metadata::{
-    CatalogGroup, Config as RaftConfig, OnFatal, PeerChannels, PlacementGroup, RaftServers,
+    CatalogGroup, Config as RaftConfig, FatalHandler, PeerChannels, PlacementGroup, RaftRouter,
 };
-use meridian_mirror::{DurableBoard, NodeIdentity};
+use meridian_mirror::{DurableMarks, NodeIdentity};
 use meridian_region::{
-    Agent, CatalogShards, ClusterPlan, Founder, FoundingError, RegionConfig, announce_cluster, join_cluster,
-    join_region, keep_catalog_members, keep_nodes, keep_restored, report_feature_level, until_excluded,
-    vetting,
+    RegionAgent, CatalogShards, ClusterPlan, Founder, BootstrapError, RegionConfig, announce_cluster, join_cluster,
+    join_region, reconcile_catalog_members, reconcile_nodes, run_auto_restore, report_feature_level, until_excluded,
+    peer_validator,
 };
 use meridian_types::{Clock, Origin};
 use tokio::task::JoinSet;
@@ -27,21 +27,21 @@ use super::error::ServeError;
 use super::waiting::WaitReason;
 use crate::config::{NodeConfig, RaftSection, Span};
 use crate::fatal::fatal;
-use crate::folder::Folder;
+use crate::folder::DataDir;
 use crate::peer_dialer::PeerDialer;
 use crate::tls::NodeTls;
 
 /// Connect timeout for requests that a client waits for. It allows for one lost packet and a round trip.
-const REACH_WITHIN: Duration = Duration::from_secs(2);
+const READ_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The catalog and placement Raft groups, and their background tasks.
-pub(super) struct Groups {
+pub(super) struct RaftGroups {
     catalog: CatalogGroup,
     placement: PlacementGroup,
-    keeping: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
-impl Groups {
+impl RaftGroups {
     /// Starts both groups, after the boot counter has been advanced. Also returns the node's shared state and the agent
     /// that applies placement decisions to the shards.
     ///
@@ -49,26 +49,26 @@ impl Groups {
     /// A Raft log is unreadable or belongs to another node.
     pub async fn start(
         config: NodeConfig,
-        mut me: NodeIdentity,
-        folder: &Folder,
+        mut local_node: NodeIdentity,
+        data_dir: &DataDir,
         tls: NodeTls,
         clock: Arc<dyn Clock>,
-    ) -> Result<(Self, Node, Agent), ServeError> {
+    ) -> Result<(Self, Node, RegionAgent), ServeError> {
         // A channel stays on the runtime that created it, so Raft must be the first to create channels from this
         // dialer.
-        let links = PeerDialer::new(&config, &me, tls.peers());
-        let on_fatal: OnFatal = Arc::new(|what| fatal(what));
+        let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
+        let on_fatal: FatalHandler = Arc::new(|message| fatal(message));
         let group =
-            CatalogGroup::start(raft_config(&config, &me, folder), links.clone(), on_fatal.clone()).await?;
+            CatalogGroup::start(catalog_config(&config, &local_node, data_dir), link_dialer.clone(), on_fatal.clone()).await?;
         let catalog = group.handle();
         // Placement has its own channels, so that its urgent messages do not queue behind the catalog's.
-        let near = PeerDialer::new(&config, &me, tls.peers());
+        let placement_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
         // Reads have their own channels too, so that they delay neither group. Greetings also use these.
-        let reads = PeerDialer::within(&config, &me, tls.peers(), REACH_WITHIN);
-        let home = home_of(&config, &catalog.state());
-        me.incarnation = home.incarnation;
-        let placement_config = placement_config(&config, &me, folder);
-        let placement = match PlacementGroup::start(placement_config, near.clone(), on_fatal).await {
+        let read_dialer = PeerDialer::with_timeout(&config, &local_node, tls.outbound(), READ_CONNECT_TIMEOUT);
+        let home = local_origin(&config, &catalog.state());
+        local_node.incarnation = home.incarnation;
+        let placement_config = placement_config(&config, &local_node, data_dir);
+        let placement = match PlacementGroup::start(placement_config, placement_dialer.clone(), on_fatal).await {
             Ok(placement) => placement,
             Err(error) => {
                 // RocksDB aborts a process that exits with its files open.
@@ -76,65 +76,65 @@ impl Groups {
                 return Err(error.into());
             }
         };
-        let board = Arc::new(DurableBoard::default());
-        let vetting = vetting(catalog.clone(), config.cluster.allow_founding);
-        let (region, agent) = Agent::new(
-            me.clone(),
+        let durable_board = Arc::new(DurableMarks::default());
+        let vetting = peer_validator(catalog.clone(), config.cluster.allow_founding);
+        let (region, agent) = RegionAgent::new(
+            local_node.clone(),
             RegionConfig {
-                heartbeat: config.placement.heartbeat.into(),
+                heartbeat_interval: config.placement.heartbeat.into(),
                 dead_after: config.placement.dead_after.into(),
                 grace: config.placement.grace.into(),
                 replication_bytes: config.limits.replication_bytes.0,
-                kafka: config.kafka_address().map(String::from),
+                kafka_address: config.kafka_address().map(String::from),
             },
             placement.handle(),
-            near.clone(),
+            placement_dialer.clone(),
             vetting.clone(),
-            board.clone(),
+            durable_board.clone(),
             Arc::new(CatalogShards { catalog: catalog.clone(), home }),
         );
-        let mut keeping = JoinSet::new();
-        for dialer in [&links, &near, &reads] {
-            keeping.spawn(dialer.clone().follow(catalog.clone()));
+        let mut tasks = JoinSet::new();
+        for dialer in [&link_dialer, &placement_dialer, &read_dialer] {
+            tasks.spawn(dialer.clone().follow_catalog(catalog.clone()));
         }
-        let started = clock.now();
+        let started_at = clock.now();
         let metrics = Arc::default();
         let node = Node {
             config,
-            me,
+            local_node,
             home,
             clock,
-            started,
+            started_at,
             catalog,
             region,
             vetting,
-            board,
-            links,
-            reads,
+            durable_board,
+            link_dialer,
+            read_dialer,
             tls,
             metrics,
             disk_syncs: Arc::default(),
             traces: None,
         };
-        Ok((Self { catalog: group, placement, keeping }, node, agent))
+        Ok((Self { catalog: group, placement, tasks }, node, agent))
     }
 
     /// The gRPC servers for both groups' Raft traffic.
-    pub fn servers(&self) -> RaftServers {
-        RaftServers::new(self.catalog.server(), Some(self.placement.server()))
+    pub fn servers(&self) -> RaftRouter {
+        RaftRouter::new(self.catalog.server(), Some(self.placement.server()))
     }
 
     /// Starts the membership tasks, and waits until this node has joined its cluster and region.
     ///
     /// # Errors
     /// The node is permanently rejected in its current state.
-    pub async fn join(&mut self, node: &Node, waiting: &WaitReason) -> Result<(), FoundingError> {
-        let (region, catalog, clock) = (&node.me.region, &node.catalog, &node.clock);
+    pub async fn join(&mut self, node: &Node, wait_reason: &WaitReason) -> Result<(), BootstrapError> {
+        let (region, catalog, clock) = (&node.local_node.region, &node.catalog, &node.clock);
         let placement = self.placement.handle();
-        self.keeping.spawn(catalog.clone().keep_lease());
-        self.keeping.spawn(keep_catalog_members(catalog.clone()));
-        self.keeping.spawn(keep_nodes(region.clone(), placement.clone(), catalog.clone(), clock.clone()));
-        self.keeping.spawn(keep_restored(
+        self.tasks.spawn(catalog.clone().renew_lease_loop());
+        self.tasks.spawn(reconcile_catalog_members(catalog.clone()));
+        self.tasks.spawn(reconcile_nodes(region.clone(), placement.clone(), catalog.clone(), clock.clone()));
+        self.tasks.spawn(run_auto_restore(
             region.clone(),
             node.region.clone(),
             placement.clone(),
@@ -142,23 +142,23 @@ impl Groups {
             clock.clone(),
         ));
         let plan = cluster_plan(&node.config);
-        let report = |reason: String| waiting.set(Some(reason));
-        join_cluster(&plan, &node.me, catalog, &placement, &greeted(node), &**clock, report).await?;
+        let report = |reason: String| wait_reason.set(Some(reason));
+        join_cluster(&plan, &node.local_node, catalog, &placement, &greeting_channels(node), &**clock, report).await?;
         if !node.config.is_founder() {
             let founders = plan.founders.iter().map(|founder| (founder.id, founder.peer_address.clone()));
-            self.keeping.spawn(announce_cluster(founders.collect(), catalog.clone()));
+            self.tasks.spawn(announce_cluster(founders.collect(), catalog.clone()));
         }
         // First, because a region that has skipped a transaction admits a node by its reported level.
-        self.keeping.spawn(report_feature_level(node.me.node, catalog.clone(), clock.clone()));
-        waiting.set(Some(format!("waiting for a majority of the nodes of region {region}")));
-        join_region(&plan, &node.me, catalog, &placement).await?;
-        waiting.set(None);
+        self.tasks.spawn(report_feature_level(node.local_node.node, catalog.clone(), clock.clone()));
+        wait_reason.set(Some(format!("waiting for a majority of the nodes of region {region}")));
+        join_region(&plan, &node.local_node, catalog, &placement).await?;
+        wait_reason.set(None);
         Ok(())
     }
 
     /// Stops the background tasks. The groups keep responding until they are closed.
-    pub async fn leave_members(&mut self) {
-        self.keeping.shutdown().await;
+    pub async fn stop_tasks(&mut self) {
+        self.tasks.shutdown().await;
     }
 
     /// Closes both groups' logs.
@@ -169,39 +169,39 @@ impl Groups {
 }
 
 /// Waits until this node is removed, or discovers an earlier bootstrap of its cluster.
-pub(super) async fn excluded(node: &Node) -> FoundingError {
-    until_excluded(&node.me, &node.catalog, &greeted(node)).await
+pub(super) async fn wait_for_exclusion(node: &Node) -> BootstrapError {
+    until_excluded(&node.local_node, &node.catalog, &greeting_channels(node)).await
 }
 
-fn greeted(node: &Node) -> Arc<dyn PeerChannels> {
-    node.reads.clone()
+fn greeting_channels(node: &Node) -> Arc<dyn PeerChannels> {
+    node.read_dialer.clone()
 }
 
-fn raft_config(config: &NodeConfig, me: &NodeIdentity, folder: &Folder) -> RaftConfig {
+fn catalog_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &DataDir) -> RaftConfig {
     RaftConfig {
-        heartbeat: config.raft.heartbeat.into(),
-        election_min: config.raft.election_min.into(),
-        election_max: config.raft.election_max.into(),
-        ..RaftConfig::catalog(me.node, me.disk, folder.layout.catalog.clone())
+        heartbeat_interval: config.raft.heartbeat.into(),
+        min_election_timeout: config.raft.election_min.into(),
+        max_election_timeout: config.raft.election_max.into(),
+        ..RaftConfig::catalog(local_node.node, local_node.disk, data_dir.layout.catalog.clone())
     }
 }
 
-fn placement_config(config: &NodeConfig, me: &NodeIdentity, folder: &Folder) -> RaftConfig {
+fn placement_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &DataDir) -> RaftConfig {
     RaftConfig {
-        heartbeat: config.placement.heartbeat.into(),
-        election_min: config.placement.election_min.into(),
-        election_max: config.placement.election_max.into(),
-        generation: me.incarnation.0,
-        ..RaftConfig::placement(me.node, me.disk, folder.layout.placement_of(me.incarnation))
+        heartbeat_interval: config.placement.heartbeat.into(),
+        min_election_timeout: config.placement.election_min.into(),
+        max_election_timeout: config.placement.election_max.into(),
+        generation: local_node.incarnation.0,
+        ..RaftConfig::placement(local_node.node, local_node.disk, data_dir.layout.placement_dir(local_node.incarnation))
     }
 }
 
 /// The origin under which this process writes: its region's incarnation at startup. A new incarnation requires a
 /// restart.
-fn home_of(config: &NodeConfig, state: &Catalog) -> Origin {
-    let known = state.region_named(&config.node.region).map(|region| region.origin());
-    let first = || config.region_named(&config.node.region).map(|region| Origin::first(region.id));
-    known.or_else(first).unwrap_or_default()
+fn local_origin(config: &NodeConfig, state: &Catalog) -> Origin {
+    let from_catalog = state.region_by_name(&config.node.region).map(|region| region.origin());
+    let first = || config.region_by_name(&config.node.region).map(|region| Origin::first(region.id));
+    from_catalog.or_else(first).unwrap_or_default()
 }
 
 fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
@@ -209,7 +209,7 @@ fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
     let founder = |node: &crate::config::NodeEntry| {
         Some(Founder {
             id: node.id,
-            region: config.region_named(&node.region)?.id,
+            region: config.region_by_name(&node.region)?.id,
             peer_address: node.peer.clone(),
             client_address: node.client.clone(),
         })
@@ -223,20 +223,20 @@ fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
         allow_founding: config.cluster.allow_founding,
         founding_delay: config.cluster.founding_delay.into(),
         replication: config.placement.replication,
-        own_addresses: config.own_addresses(),
-        admission: format!("meridian node add --config {}", config.file.display()),
-        check_round_trip: Box::new(move |apart| check_round_trip(min, apart)),
+        local_addresses: config.advertised_addresses(),
+        admission_command: format!("meridian node add --config {}", config.file.display()),
+        check_round_trip: Box::new(move |round_trip| check_round_trip(min, round_trip)),
     }
 }
 
-fn check_round_trip(min: Span, apart: Duration) -> Result<(), String> {
-    let least = RaftSection::least_election(apart);
-    if least <= min {
+fn check_round_trip(min: Span, round_trip: Duration) -> Result<(), String> {
+    let required = RaftSection::min_election_timeout(round_trip);
+    if required <= min {
         return Ok(());
     }
     Err(format!(
         "{} away (round trip), too far to bootstrap the catalog with raft.election_min = {min}. On every \
-         node, set raft.election_min to at least {least}, and raft.election_max to twice that value",
-        Span::rounded(apart)
+         node, set raft.election_min to at least {required}, and raft.election_max to twice that value",
+        Span::whole_millis(round_trip)
     ))
 }

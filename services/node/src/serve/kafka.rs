@@ -9,25 +9,25 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use meridian_groups::manager::GroupManager;
 use meridian_kafka::{Peer, Settings};
-use meridian_sessions::{Arrival, Guests, arrivals};
-use meridian_transport::connections::{ConnectionPlaces, accept};
+use meridian_sessions::{AcceptedConnection, ProtocolSessions, arrivals};
+use meridian_transport::connections::{ConnectionSlots, accept};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::Node;
-use crate::kafka::{NodeBus, Parts};
+use crate::kafka::{NodeBackend, BackendParts};
 
 /// Matches the idle timeout of Kafka's own brokers, which clients rely on.
-const IDLE: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Serves Kafka clients from when `open` is cancelled until `close` is cancelled.
 pub(super) fn serve(
     node: &Node,
     listeners: Vec<TcpListener>,
     (groups, routes): (&GroupManager, Routes),
-    places: &ConnectionPlaces,
+    slots: &ConnectionSlots,
     [open, close]: [CancellationToken; 2],
 ) -> JoinHandle<Result<(), Infallible>> {
     if listeners.is_empty() {
@@ -36,32 +36,32 @@ pub(super) fn serve(
             Ok(())
         });
     }
-    let bus = NodeBus::new(Parts {
-        me: node.me.clone(),
+    let backend = NodeBackend::new(BackendParts {
+        local_node: node.local_node.clone(),
         catalog: node.catalog.clone(),
         region: node.region.clone(),
         host: groups.host().clone(),
-        guests: Guests::new(groups, routes),
-        creates_topics: node.config.kafka.auto_create_topics,
+        sessions: ProtocolSessions::new(groups, routes),
+        auto_create_topics: node.config.kafka.auto_create_topics,
         max_transaction_timeout_ms: u32::try_from(
             node.config.kafka.max_transaction_timeout.get().as_millis(),
         )
         .unwrap_or(u32::MAX),
     });
     let settings = Settings {
-        request_bytes: usize::try_from(node.config.limits.publish_bytes_in_flight.0).unwrap_or(usize::MAX),
-        idle: IDLE,
+        max_request_bytes: usize::try_from(node.config.limits.publish_bytes_in_flight.0).unwrap_or(usize::MAX),
+        idle_timeout: IDLE_TIMEOUT,
         client_port: node.config.listen.client.port(),
     };
-    let at = |listener| accept(listener, "kafka", places.clone(), node.metrics.clone()).boxed();
-    let incoming = futures::stream::select_all(listeners.into_iter().map(at));
-    let incoming = arrivals(incoming, node.tls.client.clone()).map(|arrival| async move {
-        let Arrival { stream, from, certificate } = arrival.await?;
-        Some((stream, Peer { address: from, certificate }))
+    let accept_on = |listener| accept(listener, "kafka", slots.clone(), node.metrics.clone()).boxed();
+    let incoming = futures::stream::select_all(listeners.into_iter().map(accept_on));
+    let incoming = handshakes(incoming, node.tls.client.clone()).map(|arrival| async move {
+        let AcceptedConnection { stream, peer_addr, certificate_name } = arrival.await?;
+        Some((stream, Peer { address: peer_addr, certificate: certificate_name }))
     });
     tokio::spawn(async move {
         if close.run_until_cancelled(open.cancelled()).await.is_some() {
-            meridian_kafka::serve(incoming, bus, settings, close).await;
+            meridian_kafka::serve(incoming, backend, settings, close).await;
         }
         Ok(())
     })

@@ -9,22 +9,22 @@ use tokio::task::JoinHandle;
 
 use super::error::ServeError;
 use crate::config::NodeConfig;
-use crate::peer_dialer::with_causes;
-use meridian_wan::socket_buffers::widen_sending;
+use crate::peer_dialer::error_chain;
+use meridian_wan::socket_buffers::enlarge_send_buffer;
 
 /// How long to wait for a listen address to be assigned to this machine.
-const ADDRESS_WITHIN: Duration = Duration::from_secs(15);
-const LISTEN_AGAIN: Duration = Duration::from_millis(250);
+const BIND_TIMEOUT: Duration = Duration::from_secs(15);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Listeners that are bound but not yet served.
 pub(super) struct Listeners {
-    pub clients: ForClients,
+    pub clients: ClientListeners,
     pub peer: TcpListener,
     pub admin: TcpListener,
 }
 
 /// The listeners for gRPC and Kafka clients.
-pub(super) struct ForClients {
+pub(super) struct ClientListeners {
     pub client: TcpListener,
     /// Empty if the Kafka listener is disabled.
     pub kafka: Vec<TcpListener>,
@@ -36,22 +36,22 @@ impl Listeners {
     /// # Errors
     /// An address is in use or is not assigned to this machine.
     pub async fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
-        let client = listen("client", config.listen.client).await?;
-        let peer = listen("peer", config.listen.peer).await?;
-        widen_sending(&peer, config.limits.link_credit());
-        let admin = listen("admin", config.listen.admin).await?;
+        let client = bind_with_retry("client", config.listen.client).await?;
+        let peer = bind_with_retry("peer", config.listen.peer).await?;
+        enlarge_send_buffer(&peer, config.limits.link_credit());
+        let admin = bind_with_retry("admin", config.listen.admin).await?;
         let mut kafka = Vec::new();
         if let Some(address) = config.listen.kafka {
-            kafka.push(listen("kafka", address).await?);
-            kafka.extend(other_localhost(address).await);
+            kafka.push(bind_with_retry("kafka", address).await?);
+            kafka.extend(bind_ipv6_loopback(address).await);
         }
-        Ok(Self { clients: ForClients { client, kafka }, peer, admin })
+        Ok(Self { clients: ClientListeners { client, kafka }, peer, admin })
     }
 }
 
 /// Also binds ::1 for a listener that is reachable at 127.0.0.1, because some Kafka clients resolve `localhost` only to
 /// ::1.
-async fn other_localhost(address: SocketAddr) -> Option<TcpListener> {
+async fn bind_ipv6_loopback(address: SocketAddr) -> Option<TcpListener> {
     if ![Ipv4Addr::LOCALHOST, Ipv4Addr::UNSPECIFIED].iter().any(|ip| address.ip() == *ip) {
         return None;
     }
@@ -66,16 +66,16 @@ async fn other_localhost(address: SocketAddr) -> Option<TcpListener> {
 }
 
 /// Binds `address`, and retries while it is not yet assigned, as can happen during boot.
-async fn listen(listener: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {
-    let begun = Instant::now();
-    let mut said = false;
+async fn bind_with_retry(listener: &'static str, address: SocketAddr) -> Result<TcpListener, ServeError> {
+    let start = Instant::now();
+    let mut has_warned = false;
     loop {
         match TcpListener::bind(address).await {
-            Err(error) if error.kind() == ErrorKind::AddrNotAvailable && begun.elapsed() < ADDRESS_WITHIN => {
-                if !std::mem::replace(&mut said, true) {
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable && start.elapsed() < BIND_TIMEOUT => {
+                if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(listener, %address, "the address is not assigned to this machine yet; waiting for it");
                 }
-                tokio::time::sleep(LISTEN_AGAIN).await;
+                tokio::time::sleep(BIND_RETRY_INTERVAL).await;
             }
             bound => return bound.map_err(|source| ServeError::Listen { listener, address, source }),
         }
@@ -83,14 +83,14 @@ async fn listen(listener: &'static str, address: SocketAddr) -> Result<TcpListen
 }
 
 /// Waits for a listener's task to exit unexpectedly, and returns that as an error.
-pub(super) async fn ended<T, E: std::error::Error>(
+pub(super) async fn wait_for_failure<T, E: std::error::Error>(
     listener: &'static str,
     task: &mut JoinHandle<Result<T, E>>,
 ) -> ServeError {
-    let why = match task.await {
+    let reason = match task.await {
         Ok(Ok(_)) => "it stopped unexpectedly".to_owned(),
-        Ok(Err(error)) => with_causes(&error),
+        Ok(Err(error)) => error_chain(&error),
         Err(error) => error.to_string(),
     };
-    ServeError::Server(format!("the {listener} listener: {why}"))
+    ServeError::Server(format!("the {listener} listener: {reason}"))
 }

@@ -9,8 +9,8 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use meridian_mirror::{LinkConfig, Links, Neighbours as _, Repairs};
-use meridian_region::{MissedEvents, nodes_elsewhere, repair_sources};
+use meridian_mirror::{LinkConfig, Links, RegionPeers as _, Repairer};
+use meridian_region::{GapRecorder, remote_nodes, repair_sources};
 use meridian_shard::ShardHost;
 use meridian_types::SteadyClock;
 use tokio::task::JoinSet;
@@ -21,7 +21,7 @@ use super::error::ServeError;
 /// The links into this region, and its repairs.
 pub(super) struct Mirror {
     pub links: Arc<Links>,
-    repairing: JoinSet<()>,
+    repair_task: JoinSet<()>,
 }
 
 impl Mirror {
@@ -34,32 +34,32 @@ impl Mirror {
             credit_bytes: node.config.limits.link_credit_bytes.0,
             stall_ms: 10_000,
             retry_ms: 200,
-            hosting_incarnation: u32::from(host.home().incarnation.0),
+            hosting_incarnation: u32::from(host.local_origin().incarnation.0),
         };
-        let (home, region) = (&node.me.region, node.region.clone());
-        let missed = MissedEvents::new(region.clone(), node.catalog.clone(), node.clock.clone());
+        let (local_region, region) = (&node.local_node.region, node.region.clone());
+        let missed = GapRecorder::new(region.clone(), node.catalog.clone(), node.clock.clone());
         let links = Links::new(
-            node.me.clone(),
+            node.local_node.clone(),
             link_config,
-            node.links.clone(),
+            node.link_dialer.clone(),
             Arc::new(SteadyClock::default()),
             node.vetting.clone(),
-            nodes_elsewhere(home.clone(), node.catalog.clone()),
+            remote_nodes(local_region.clone(), node.catalog.clone()),
             Arc::new(move |shard| region.is_placed_elsewhere(shard)),
         );
-        let links = Arc::new(links.asking_others(Arc::new(missed)));
-        carry_all(node, host, &links)?;
+        let links = Arc::new(links.with_gap_fill(Arc::new(missed)));
+        assign_shards_to_links(node, host, &links)?;
         node.region.set_links(&links);
-        let repairs = Repairs::new(
+        let repairs = Repairer::new(
             host.clone(),
-            node.me.clone(),
-            node.links.clone(),
+            node.local_node.clone(),
+            node.link_dialer.clone(),
             node.vetting.clone(),
-            repair_sources(home.clone(), node.region.clone(), node.catalog.clone()),
+            repair_sources(local_region.clone(), node.region.clone(), node.catalog.clone()),
         );
-        let mut repairing = JoinSet::new();
-        repairing.spawn(repairs.run());
-        Ok(Self { links, repairing })
+        let mut repair_task = JoinSet::new();
+        repair_task.spawn(repairs.run());
+        Ok(Self { links, repair_task })
     }
 
     /// Starts mirroring new regions and shards as they appear in the catalog. Returns only on error.
@@ -67,9 +67,9 @@ impl Mirror {
     /// # Errors
     /// See [`Mirror::start`].
     pub async fn follow_catalog(&self, node: &Node, host: &ShardHost) -> Result<Infallible, ServeError> {
-        let mut changed = node.catalog.changed();
+        let mut changed = node.catalog.watch_applied();
         while changed.changed().await.is_ok() {
-            carry_all(node, host, &self.links)?;
+            assign_shards_to_links(node, host, &self.links)?;
         }
         std::future::pending().await
     }
@@ -77,18 +77,18 @@ impl Mirror {
     /// Stops the links and the repair task.
     pub fn stop(mut self) {
         self.links.stop();
-        self.repairing.abort_all();
+        self.repair_task.abort_all();
     }
 }
 
 /// Assigns each link its region's current shards, and the shards of all past incarnations, because any region may have
 /// the longest copy of those.
-fn carry_all(node: &Node, host: &ShardHost, links: &Links) -> Result<(), ServeError> {
+fn assign_shards_to_links(node: &Node, host: &ShardHost, links: &Links) -> Result<(), ServeError> {
     let state = node.catalog.state();
-    for region in state.regions().filter(|region| region.name != node.me.region) {
+    for region in state.regions().filter(|region| region.name != node.local_node.region) {
         links.start(&region.name);
-        for (shard, is_past) in state.carried_from(region.id) {
-            links.carry(&region.name, &host.ensure(shard)?, is_past);
+        for (shard, is_past) in state.mirrored_shards(region.id) {
+            links.add_shard(&region.name, &host.get_or_open(shard)?, is_past);
         }
     }
     Ok(())

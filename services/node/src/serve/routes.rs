@@ -17,19 +17,19 @@ use tonic_health::server::HealthReporter;
 
 use meridian_admin::access::access_service::AccessApi;
 use meridian_admin::admin::Admin;
-use meridian_admin::backup_service::Backups;
+use meridian_admin::backup_service::BackupApi;
 use meridian_admin::operate::node_proxy::NodeProxy;
-use meridian_admin::streams::stream_service::Streams;
+use meridian_admin::streams::stream_service::StreamApi;
 use meridian_gateway::Gateway;
-use meridian_gateway::admission::door::Door;
-use meridian_gateway::event_service::Events;
-use meridian_groups::group_service::Groups;
-use meridian_groups::queue_service::Queues;
+use meridian_gateway::admission::door::AuthService;
+use meridian_gateway::event_service::EventApi;
+use meridian_groups::group_service::GroupApi;
+use meridian_groups::queue_service::QueueApi;
 use meridian_metering::billing::billing_service::BillingApi;
-use meridian_transport::call_limits::MESSAGE_BYTES;
+use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
 /// Service names for health checks. The empty name stands for the whole server.
-const SERVICES: [&str; 12] = [
+const HEALTH_SERVICE_NAMES: [&str; 12] = [
     "",
     v1::event_service_server::SERVICE_NAME,
     v1::group_service_server::SERVICE_NAME,
@@ -51,7 +51,7 @@ impl Health {
     /// Sets the status of all services.
     pub async fn set_serving(&self, is_serving: bool) {
         let status = if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
-        for service in SERVICES {
+        for service in HEALTH_SERVICE_NAMES {
             self.0.set_service_status(service, status).await;
         }
     }
@@ -76,30 +76,30 @@ pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection:
     };
     let gateway = admin.gateway();
     let round_robin = Arc::<AtomicU32>::default();
-    let events = Door::new(gateway, move |gateway| {
-        EventServiceServer::new(Events::new(gateway, round_robin.clone()))
-            .max_decoding_message_size(MESSAGE_BYTES)
-            .max_encoding_message_size(2 * MESSAGE_BYTES)
+    let events = AuthService::new(gateway, move |gateway| {
+        EventServiceServer::new(EventApi::new(gateway, round_robin.clone()))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(2 * MAX_MESSAGE_BYTES)
     });
     let (manager, billing) = (admin.groups(), admin.billing());
     let groups = authenticated(gateway, manager, |manager, call| {
-        GroupServiceServer::new(Groups(manager.with_gateway(call)))
+        GroupServiceServer::new(GroupApi(manager.with_gateway(call)))
     });
     let queues = authenticated(gateway, manager, |manager, call| {
-        QueueServiceServer::new(Queues(manager.with_gateway(call)))
+        QueueServiceServer::new(QueueApi(manager.with_gateway(call)))
     });
     let billing = authenticated(gateway, billing, |billing, call| {
         BillingServiceServer::new(BillingApi(billing.with_gateway(call)))
     });
     let streams = authenticated(gateway, admin, |admin, call| {
-        StreamServiceServer::new(Streams(admin.with_gateway(call)))
+        StreamServiceServer::new(StreamApi(admin.with_gateway(call)))
     });
     let backups = authenticated(gateway, admin, |admin, call| {
-        BackupServiceServer::new(Backups(admin.with_gateway(call)))
+        BackupServiceServer::new(BackupApi(admin.with_gateway(call)))
     });
     let cluster =
         authenticated(gateway, admin, |admin, call| NodeProxy::for_clients(admin.with_gateway(call)));
-    let access = Door::new(gateway, |call| AccessServiceServer::new(AccessApi(call)));
+    let access = AuthService::new(gateway, |call| AccessServiceServer::new(AccessApi(call)));
     let routes = Routes::new(health_service)
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
@@ -119,7 +119,7 @@ fn authenticated<T: Clone, S>(
     gateway: &Gateway,
     state: &T,
     build: fn(&T, Gateway) -> S,
-) -> Door<impl Fn(Gateway) -> S + Clone + use<T, S>> {
+) -> AuthService<impl Fn(Gateway) -> S + Clone + use<T, S>> {
     let state = state.clone();
-    Door::new(gateway, move |call| build(&state, call))
+    AuthService::new(gateway, move |call| build(&state, call))
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::error::ServeError;
-use crate::folder::Folder;
+use crate::folder::DataDir;
 
 /// How long a stopping node waits for blocking tasks and threads.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,21 +17,21 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// data directory. Blocks the calling thread.
 pub(super) fn run(
     workers: usize,
-    folder: Folder,
-    node: impl AsyncFnOnce(&Folder) -> Result<(), ServeError>,
+    data_dir: DataDir,
+    node: impl AsyncFnOnce(&DataDir) -> Result<(), ServeError>,
 ) -> Result<(), ServeError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if workers > 0 {
         builder.worker_threads(workers);
     }
     let runtime = builder.enable_all().thread_name("meridian").build();
-    let runtime = runtime.map_err(|source| ServeError::System { what: "cannot start threads", source })?;
-    let outcome = runtime.block_on(node(&folder));
+    let runtime = runtime.map_err(|source| ServeError::System { context: "cannot start threads", source })?;
+    let outcome = runtime.block_on(node(&data_dir));
 
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     // Threads outside the runtime, such as those that compute digests, finish their current step before they drop the volume.
-    while Arc::strong_count(&folder.disk) > 1 {
+    while Arc::strong_count(&data_dir.disk) > 1 {
         if Instant::now() >= deadline {
             tracing::error!(
                 "the volume is still open after the node stopped: it stays locked until the process exits"

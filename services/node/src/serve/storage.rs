@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_metadata::catalog::{Keeping as CatalogKeeping, StreamRow};
-use meridian_region::{FoundingError, MissedEvents, read_by_all};
+use meridian_metadata::catalog::{RetentionPolicy as CatalogKeeping, StreamRow};
+use meridian_region::{BootstrapError, GapRecorder, mirrored_by_all};
 use meridian_shard::{
-    ByGroup, Dropped, DroppingConfig, EarlyDrop, HostConfig, Keeping, KeepingOf, ShardHost,
+    GroupPlacement, CleanupReport, CleanerConfig, EarlyDrop, HostConfig, LaneRetention, RetentionLookup, ShardHost,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValue};
 use meridian_storage::{
@@ -27,14 +27,14 @@ use super::Node;
 use super::error::ServeError;
 use crate::config::{NodeConfig, WhenFull};
 use crate::fatal::fatal;
-use crate::folder::Folder;
+use crate::folder::DataDir;
 
 /// The node's open storage and its background tasks.
 pub(super) struct Storage {
     pub host: Arc<ShardHost>,
     writer: WriterHandle,
-    thread: std::thread::JoinHandle<()>,
-    flushing: JoinSet<()>,
+    writer_thread: std::thread::JoinHandle<()>,
+    tasks: JoinSet<()>,
 }
 
 impl Storage {
@@ -42,11 +42,11 @@ impl Storage {
     ///
     /// # Errors
     /// The volume, the index or a shard cannot be opened or read.
-    pub fn open(node: &Node, folder: &Folder) -> Result<Self, ServeError> {
+    pub fn open(node: &Node, data_dir: &DataDir) -> Result<Self, ServeError> {
         let state = node.catalog.state();
-        let region = state.region_named(&node.me.region).cloned();
+        let region = state.region_by_name(&node.local_node.region).cloned();
         let region = region.ok_or_else(|| {
-            FoundingError::NotThisNode(format!("region {} does not exist in the catalog", node.me.region))
+            BootstrapError::CatalogMismatch(format!("region {} does not exist in the catalog", node.local_node.region))
         })?;
         let limits = &node.config.limits;
         let memory = limits.index_memory_bytes.0 as usize;
@@ -55,23 +55,23 @@ impl Storage {
             memtable_bytes: memory / 2,
             ..RocksConfig::default()
         };
-        let index = Arc::new(Index::open(Arc::new(RocksKeyValue::open(&folder.layout.index, &rocks)?))?);
-        let (mut volume, recovered) = open_volume(&node.config, folder, &index)?;
+        let index = Arc::new(Index::open(Arc::new(RocksKeyValue::open(&data_dir.layout.index, &rocks)?))?);
+        let (mut volume, recovered) = open_volume(&node.config, data_dir, &index)?;
         let (metrics, disk_syncs) = (node.metrics.clone(), node.disk_syncs.clone());
-        volume.watch_rounds(move |round| {
-            metrics.volume_round_seconds.observe(round.whole.as_secs_f64());
+        volume.set_round_observer(move |round| {
+            metrics.volume_round_seconds.observe(round.total.as_secs_f64());
             metrics.volume_sync_seconds.observe(round.sync.as_secs_f64());
-            disk_syncs.note(round.sync);
+            disk_syncs.record(round.sync);
         });
         log_recovery(&recovered);
         let reader: VolumeReader = volume.reader();
-        let (writer, thread) = VolumeWriter::spawn(
+        let (writer, writer_thread) = VolumeWriter::spawn(
             volume,
             WriterConfig::default(),
             Box::new(|error| fatal(&format!("cannot write to the volume: {error}"))),
         )
-        .map_err(|source| ServeError::System { what: "cannot start the volume writer thread", source })?;
-        write_small_rounds_here(&writer);
+        .map_err(|source| ServeError::System { context: "cannot start the volume writer thread", source })?;
+        spawn_inline_writer(&writer);
 
         let catalog = node.catalog.clone();
         let partitions = move |stream| {
@@ -79,91 +79,91 @@ impl Storage {
         };
         let host = ShardHost::open(
             HostConfig {
-                me: node.me.node,
-                boot: node.me.boot,
-                home: node.home,
+                local_node: node.local_node.node,
+                boot: node.local_node.boot,
+                local_origin: node.home,
                 shards: region.shards,
                 tail_bytes: limits.tail_bytes.0 as usize,
-                producers: 10_000,
-                flush_every: Duration::from_secs(5),
-                mark_after: Duration::from_millis(250),
+                producer_cache_size: 10_000,
+                flush_interval: Duration::from_secs(5),
+                mark_delay: Duration::from_millis(250),
             },
             index,
             reader,
             writer.clone(),
             node.clock.clone(),
-            Arc::new(ByGroup),
+            Arc::new(GroupPlacement),
             node.region.peers(),
             Arc::new(partitions),
             recovered,
-            Arc::new(|what| fatal(&what)),
+            Arc::new(|message| fatal(&message)),
             node.traces.clone(),
         )
         .inspect_err(|_| writer.shutdown())?;
         let host = Arc::new(host);
-        let read = read_by_all(node.home, node.catalog.clone(), node.board.clone());
-        host.reader().held().keep(read.clone(), node.config.storage.held_for_regions.get());
-        let mut flushing = JoinSet::new();
-        flushing.spawn({
+        let mirrored_by_all = mirrored_by_all(node.home, node.catalog.clone(), node.durable_board.clone());
+        host.reader().holds().set_policy(mirrored_by_all.clone(), node.config.storage.held_for_regions.get());
+        let mut tasks = JoinSet::new();
+        tasks.spawn({
             let host = host.clone();
-            async move { host.keep_flushing().await }
+            async move { host.run_index_flusher().await }
         });
-        flushing.spawn({
+        tasks.spawn({
             let storage = &node.config.storage;
-            let config = DroppingConfig {
-                every: storage.retention_check_every.get(),
-                at_last: storage.dropped_leaves_within.get(),
-                ..DroppingConfig::default()
+            let config = CleanerConfig {
+                interval: storage.retention_check_every.get(),
+                max_dead_age: storage.dropped_leaves_within.get(),
+                ..CleanerConfig::default()
             };
             let (host, metrics) = (host.clone(), node.metrics.clone());
             let (catalog, home) = (node.catalog.clone(), node.home.region);
-            let keeping: KeepingOf = Arc::new(move |stream| {
-                let CatalogKeeping { age, bytes, trimmed, deleted } = catalog.state().keeping(stream, home);
-                Some(Keeping { age, bytes, trimmed, is_deleted: deleted })
+            let retention: RetentionLookup = Arc::new(move |stream| {
+                let CatalogKeeping { max_age, max_bytes, trimmed: trimmed_to, deleted } = catalog.state().retention_policy(stream, home);
+                Some(LaneRetention { max_age, retained_bytes: max_bytes, trimmed_to, is_deleted: deleted })
             });
             let when_full = match storage.when_full {
-                WhenFull::Refuse => meridian_shard::WhenFull::Refuse,
-                WhenFull::DropOldest => meridian_shard::WhenFull::DropOldest(read),
+                WhenFull::Refuse => meridian_shard::DiskFullPolicy::Reject,
+                WhenFull::DropOldest => meridian_shard::DiskFullPolicy::DropOldest(mirrored_by_all),
             };
             let missed =
-                Arc::new(MissedEvents::new(node.region.clone(), node.catalog.clone(), node.clock.clone()));
-            let told = move |dropped: Dropped| {
+                Arc::new(GapRecorder::new(node.region.clone(), node.catalog.clone(), node.clock.clone()));
+            let on_dropped = move |dropped: CleanupReport| {
                 metrics.dropped_events.inc_by(dropped.events);
-                metrics.dropped_early_events.inc_by(dropped.early.iter().map(EarlyDrop::events).sum());
+                metrics.dropped_early_events.inc_by(dropped.early_drops.iter().map(EarlyDrop::events).sum());
                 metrics.dropped_bytes.inc_by(dropped.bytes);
-                metrics.settled_files.inc_by(dropped.settled);
-                if !dropped.early.is_empty() {
+                metrics.settled_files.inc_by(dropped.compacted_files);
+                if !dropped.early_drops.is_empty() {
                     let missed = missed.clone();
-                    tokio::spawn(async move { missed.dropped_early(dropped.early).await });
+                    tokio::spawn(async move { missed.record_early_drops(dropped.early_drops).await });
                 }
             };
-            async move { host.keep_dropping(config, keeping, when_full, told).await }
+            async move { host.run_cleaner(config, retention, when_full, on_dropped).await }
         });
-        flushing.spawn({
+        tasks.spawn({
             let (host, catalog) = (host.clone(), node.catalog.clone());
             async move {
                 // Apply trims promptly so that readers stop seeing trimmed events. Also apply them at startup, because
                 // a rebuilt index contains those events again.
-                let (mut changed, mut before) = (catalog.changed(), catalog.state());
-                host.drop_now();
+                let (mut changed, mut previous) = (catalog.watch_applied(), catalog.state());
+                host.trigger_cleanup();
                 while changed.changed().await.is_ok() {
                     let state = catalog.state();
-                    if !state.has_trims_of(&before) {
-                        host.drop_now();
+                    if !state.has_same_trims(&previous) {
+                        host.trigger_cleanup();
                     }
-                    before = state;
+                    previous = state;
                 }
             }
         });
-        Ok(Self { host, writer, thread, flushing })
+        Ok(Self { host, writer, writer_thread, tasks })
     }
 
     /// Stops the shards and waits until all their writes are on disk.
     pub async fn close(mut self) {
-        self.flushing.abort_all();
+        self.tasks.abort_all();
         self.host.close().await;
         self.writer.shutdown();
-        let joined = tokio::task::spawn_blocking(move || self.thread.join()).await;
+        let joined = tokio::task::spawn_blocking(move || self.writer_thread.join()).await;
         if !matches!(joined, Ok(Ok(()))) {
             tracing::warn!("the volume writer did not shut down cleanly");
         }
@@ -172,27 +172,27 @@ impl Storage {
 
 fn open_volume(
     config: &NodeConfig,
-    folder: &Folder,
+    data_dir: &DataDir,
     index: &Index,
 ) -> Result<(Volume, Recovered), ServeError> {
     let storage = &config.storage;
     let volume_config = VolumeConfig {
         file_bytes: storage.file_bytes.0,
         max_round_bytes: storage.max_round_bytes.0 as usize,
-        stock: storage.stock,
+        spare_files: storage.stock,
         ..VolumeConfig::default()
     };
     let applied: BTreeMap<ShardId, Seq> =
         index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
-    let from = |shard: ShardId| applied.get(&shard).copied().unwrap_or(Seq::ZERO);
-    let restart = ReplayPoint::of(index)?;
-    Ok(Volume::open_at(folder.disk.clone(), volume_config, restart.as_ref(), &from)?)
+    let applied_seq = |shard: ShardId| applied.get(&shard).copied().unwrap_or(Seq::ZERO);
+    let replay_point = ReplayPoint::load(index)?;
+    Ok(Volume::open_at(data_dir.disk.clone(), volume_config, replay_point.as_ref(), &applied_seq)?)
 }
 
 fn log_recovery(recovered: &Recovered) {
     let replayed: usize = recovered.shards.values().map(|shard| shard.frames.len()).sum();
     tracing::info!(
-        files_passed = recovered.files_passed,
+        files_passed = recovered.files_skipped,
         rounds = recovered.rounds,
         shards = recovered.shards.len(),
         replayed,
@@ -204,19 +204,19 @@ fn log_recovery(recovered: &Recovered) {
 }
 
 /// Spawns a task that writes small rounds directly on the runtime's threads. See [`WriterHandle::set_inline_writer`].
-fn write_small_rounds_here(writer: &WriterHandle) {
-    let called = Arc::new(Notify::new());
+fn spawn_inline_writer(writer: &WriterHandle) {
+    let wakeup = Arc::new(Notify::new());
     writer.set_inline_writer({
-        let called = called.clone();
-        move || called.notify_one()
+        let wakeup = wakeup.clone();
+        move || wakeup.notify_one()
     });
     let writer = writer.clone();
     tokio::spawn(async move {
         loop {
-            called.notified().await;
+            wakeup.notified().await;
             // Let other ready tasks run first, so that their writes join the same round.
             tokio::task::yield_now().await;
-            if !writer.write_here() {
+            if !writer.write_inline() {
                 return;
             }
         }

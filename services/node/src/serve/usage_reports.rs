@@ -18,28 +18,28 @@ const MAGIC: &[u8] = b"MERUSAGE";
 const VERSION: u32 = 1;
 
 /// Returns the saved reports, which are empty if there is no file.
-pub(super) fn load(folder: &Path) -> io::Result<Vec<u8>> {
-    let path = folder.join(FILE);
+pub(super) fn load(dir: &Path) -> io::Result<Vec<u8>> {
+    let path = dir.join(FILE);
     let bytes = match std::fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         read => read?,
     };
     let header = bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk::<4>);
-    let why = match header.map(|(version, reports)| (u32::from_le_bytes(*version), reports)) {
+    let reason = match header.map(|(version, reports)| (u32::from_le_bytes(*version), reports)) {
         Some((VERSION, reports)) => return Ok(reports.to_vec()),
         Some((version, _)) => {
             format!("has format {version}, but this release supports format {VERSION}; upgrade this node")
         }
         None => "is damaged; delete the file".to_owned(),
     };
-    Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} {why}", path.display())))
+    Err(io::Error::new(io::ErrorKind::InvalidData, format!("{} {reason}", path.display())))
 }
 
 /// Replaces the saved reports, or deletes the file if `reports` is empty.
-pub(super) fn save(folder: &Path, reports: &[u8]) -> io::Result<()> {
-    let (path, before) = (folder.join(FILE), load(folder)?);
+pub(super) fn save(dir: &Path, reports: &[u8]) -> io::Result<()> {
+    let (path, previous) = (dir.join(FILE), load(dir)?);
     if reports.is_empty() {
-        return if before.is_empty() { Ok(()) } else { std::fs::remove_file(path) };
+        return if previous.is_empty() { Ok(()) } else { std::fs::remove_file(path) };
     }
     let bytes = [MAGIC, &VERSION.to_le_bytes()[..], reports].concat();
     replace(&path, &bytes[..], Readers::Owner)
@@ -53,25 +53,25 @@ mod tests {
 
     #[test]
     fn golden_file() {
-        let (folder, reports) = (TempDir::new().unwrap(), b"\x03\0\0\0one");
-        let (folder, file) = (folder.path(), folder.path().join("usage-reports"));
-        save(folder, reports).unwrap();
+        let (dir, reports) = (TempDir::new().unwrap(), b"\x03\0\0\0one");
+        let (dir, file) = (dir.path(), dir.path().join("usage-reports"));
+        save(dir, reports).unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"MERUSAGE\x01\0\0\0\x03\0\0\0one");
-        assert_eq!(load(folder).unwrap(), reports);
+        assert_eq!(load(dir).unwrap(), reports);
         for _ in 0..2 {
-            save(folder, &[]).unwrap();
-            assert!(!file.exists() && load(folder).unwrap().is_empty());
+            save(dir, &[]).unwrap();
+            assert!(!file.exists() && load(dir).unwrap().is_empty());
         }
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_is_refused_and_stays() {
-        let folder = TempDir::new().unwrap();
-        let (folder, file) = (folder.path(), folder.path().join(FILE));
-        for (text, says) in [("MERUSAGE\x02\0\0\0new", "has format 2"), ("MERUSAGE\x01", "damaged")] {
+    fn rejects_and_preserves_unreadable_file() {
+        let dir = TempDir::new().unwrap();
+        let (dir, file) = (dir.path(), dir.path().join(FILE));
+        for (text, expected) in [("MERUSAGE\x02\0\0\0new", "has format 2"), ("MERUSAGE\x01", "damaged")] {
             std::fs::write(&file, text).unwrap();
-            assert!(load(folder).unwrap_err().to_string().contains(says), "{says}");
-            assert!(save(folder, b"other").is_err() && save(folder, &[]).is_err());
+            assert!(load(dir).unwrap_err().to_string().contains(expected), "{expected}");
+            assert!(save(dir, b"other").is_err() && save(dir, &[]).is_err());
             assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
         }
     }

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use meridian_tls::ServerTls;
-use meridian_transport::connections::{ConnectionPlaces, accept};
+use meridian_transport::connections::{ConnectionSlots, accept};
 use meridian_transport::listener::{HttpLimits, serve};
 use meridian_transport::metrics::Metrics;
 use meridian_types::NodeId;
@@ -26,7 +26,7 @@ use tonic::body::Body;
 use crate::config::NodeConfig;
 
 /// Clients wait for this long plus `cluster.founding_delay` before they are rejected. A normal start rejects none.
-const REFUSE_AFTER: Duration = Duration::from_secs(3);
+const REJECT_DELAY: Duration = Duration::from_secs(3);
 
 /// The reason that the node is still waiting to join, if it is. Clones share the value.
 #[derive(Clone, Default)]
@@ -42,21 +42,21 @@ impl WaitReason {
     }
 
     /// Rejects calls on the client listener until the future is dropped, which closes their connections.
-    pub async fn refuse_clients(
+    pub async fn reject_clients(
         &self,
         listener: &TcpListener,
         config: &NodeConfig,
         tls: ServerTls,
         metrics: Arc<Metrics>,
     ) -> Infallible {
-        tokio::time::sleep(config.cluster.founding_delay.get() + REFUSE_AFTER).await;
+        tokio::time::sleep(config.cluster.founding_delay.get() + REJECT_DELAY).await;
         match duplicate(listener) {
             Ok(listener) => {
-                let places = ConnectionPlaces::new(config.limits.connections);
-                let incoming = accept(listener, "client", places, metrics);
-                let age = config.tls.connection_age.into();
-                let http = HttpLimits { window: 128 * 1024, frame: 16 * 1024, requests: 256, age };
-                let service = Refuse { node: config.node.id, reason: self.clone() };
+                let slots = ConnectionSlots::new(config.limits.connections);
+                let incoming = accept(listener, "client", slots, metrics);
+                let max_age = config.tls.connection_age.into();
+                let http = HttpLimits { window_bytes: 128 * 1024, max_frame_bytes: 16 * 1024, max_requests: 256, max_age };
+                let service = NotReadyService { node: config.node.id, reason: self.clone() };
                 let kafka_port = config.listen.kafka.map(|address| address.port());
                 serve(incoming, tls, service, http, kafka_port, CancellationToken::new()).await;
             }
@@ -74,12 +74,12 @@ fn duplicate(listener: &TcpListener) -> io::Result<TcpListener> {
 
 /// Answers every call with NOT_READY.
 #[derive(Clone)]
-struct Refuse {
+struct NotReadyService {
     node: NodeId,
     reason: WaitReason,
 }
 
-impl tower::Service<http::Request<Body>> for Refuse {
+impl tower::Service<http::Request<Body>> for NotReadyService {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Ready<Result<Self::Response, Infallible>>;

@@ -72,35 +72,35 @@ mod tests {
     use super::*;
 
     /// The first bytes that a TLS collector receives, or `None` if the handshake fails.
-    async fn first_words(protocol: OtlpProtocol, trusted: bool) -> Option<String> {
-        let folder = tempfile::tempdir().unwrap();
+    async fn first_bytes_received(protocol: OtlpProtocol, trusted: bool) -> Option<String> {
+        let dir = tempfile::tempdir().unwrap();
         let hour = || Validity::lasting(Duration::from_secs(3600));
-        let [(own, ca), (_, other)] = ["own", "other"].map(|name| {
+        let [(server_files, ca), (_, other_ca)] = ["own", "other"].map(|name| {
             let authority = Authority::new("test", hour()).unwrap();
             let subject = Subject::Server(vec!["127.0.0.1".to_owned()]);
-            let ca = folder.path().join(name).with_extension("ca");
+            let ca = dir.path().join(name).with_extension("ca");
             std::fs::write(&ca, authority.issued().certificate).unwrap();
-            (authority.issue(&subject, hour()).unwrap().write(folder.path(), name).unwrap(), ca)
+            (authority.issue(&subject, hour()).unwrap().write(dir.path(), name).unwrap(), ca)
         });
-        let ca = Some(if trusted { ca } else { other });
-        let server = ServerTls::read(Audience::Clients, own, false).unwrap();
+        let ca = Some(if trusted { ca } else { other_ca });
+        let server = ServerTls::read(Audience::Clients, server_files, false).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Some(format!("https://{}", listener.local_addr().unwrap()));
         let section = TelemetrySection { endpoint, protocol, ..TelemetrySection::default() };
-        let exporter = exporter(&section, &section.collector().unwrap(), ca).unwrap();
+        let exporter = exporter(&section, &section.collector_url().unwrap(), ca).unwrap();
         tokio::spawn(async move { exporter.export(Vec::new()).await });
         let (stream, from) = listener.accept().await.unwrap();
         let mut stream = server.accept(stream, from).await.ok()?;
-        let mut words = [0; 14];
-        stream.read_exact(&mut words).await.ok()?;
-        Some(String::from_utf8_lossy(&words).into_owned())
+        let mut bytes = [0; 14];
+        stream.read_exact(&mut bytes).await.ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     #[tokio::test]
-    async fn spans_go_over_tls_to_a_collector_that_is_trusted_and_to_no_other() {
+    async fn exports_over_tls_only_to_trusted_collector() {
         for protocol in [OtlpProtocol::Grpc, OtlpProtocol::Http] {
-            assert_eq!(first_words(protocol, true).await.as_deref(), Some("PRI * HTTP/2.0"));
-            assert_eq!(first_words(protocol, false).await, None);
+            assert_eq!(first_bytes_received(protocol, true).await.as_deref(), Some("PRI * HTTP/2.0"));
+            assert_eq!(first_bytes_received(protocol, false).await, None);
         }
     }
 }

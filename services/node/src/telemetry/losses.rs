@@ -3,32 +3,32 @@
 use std::time::{Duration, Instant};
 
 /// Minimum interval between reports, so that a long collector outage does not flood the log.
-const SAY_AGAIN: Duration = Duration::from_secs(600);
+const REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Counts losses and decides when to report them.
 #[derive(Debug, Default)]
-pub(super) struct Losses {
-    unsaid: u64,
-    said_at: Option<Instant>,
+pub(super) struct LossReporter {
+    unreported: u64,
+    reported_at: Option<Instant>,
     /// Whether a loss has been reported, but not yet its recovery.
-    is_open: bool,
+    is_ongoing: bool,
 }
 
-impl Losses {
+impl LossReporter {
     /// Adds `count` losses. Returns the number to report, if a report is due.
-    pub fn lost(&mut self, count: u64, now: Instant) -> Option<u64> {
-        self.unsaid += count;
-        let is_soon = self.said_at.is_some_and(|at| now.saturating_duration_since(at) < SAY_AGAIN);
-        if is_soon {
+    pub fn record_loss(&mut self, count: u64, now: Instant) -> Option<u64> {
+        self.unreported += count;
+        let is_throttled = self.reported_at.is_some_and(|at| now.saturating_duration_since(at) < REPORT_INTERVAL);
+        if is_throttled {
             return None;
         }
-        (self.said_at, self.is_open) = (Some(now), true);
-        Some(std::mem::take(&mut self.unsaid))
+        (self.reported_at, self.is_ongoing) = (Some(now), true);
+        Some(std::mem::take(&mut self.unreported))
     }
 
     /// Records a success. If that ends a reported outage, returns the losses since the last report.
-    pub fn over(&mut self) -> Option<u64> {
-        std::mem::take(&mut self.is_open).then(|| std::mem::take(&mut self.unsaid))
+    pub fn record_recovery(&mut self) -> Option<u64> {
+        std::mem::take(&mut self.is_ongoing).then(|| std::mem::take(&mut self.unreported))
     }
 }
 
@@ -37,19 +37,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_story_is_told_in_few_lines() {
-        let (mut losses, begun) = (Losses::default(), Instant::now());
-        let at = |seconds| begun + Duration::from_secs(seconds);
-        assert_eq!(losses.over(), None);
-        assert_eq!(losses.lost(5, at(0)), Some(5));
+    fn rate_limits_reports_during_long_outage() {
+        let (mut losses, start) = (LossReporter::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        assert_eq!(losses.record_recovery(), None);
+        assert_eq!(losses.record_loss(5, at(0)), Some(5));
         for second in 1..600 {
-            assert_eq!(losses.lost(1, at(second)), None);
+            assert_eq!(losses.record_loss(1, at(second)), None);
         }
-        assert_eq!(losses.lost(1, at(600)), Some(600));
-        assert_eq!(losses.lost(2, at(601)), None);
-        assert_eq!((losses.over(), losses.over()), (Some(2), None));
+        assert_eq!(losses.record_loss(1, at(600)), Some(600));
+        assert_eq!(losses.record_loss(2, at(601)), None);
+        assert_eq!((losses.record_recovery(), losses.record_recovery()), (Some(2), None));
         // A flapping collector causes no additional reports.
-        assert_eq!((losses.lost(1, at(602)), losses.over()), (None, None));
-        assert_eq!(losses.lost(1, at(1_200)), Some(2));
+        assert_eq!((losses.record_loss(1, at(602)), losses.record_recovery()), (None, None));
+        assert_eq!(losses.record_loss(1, at(1_200)), Some(2));
     }
 }

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use meridian_batch::{Limits, MaybeTraces, SampledEvent, Step, TakenStep, sampled};
-use meridian_gateway::gateway::stream_counts::name_of_stream;
+use meridian_batch::{Limits, MaybeTraces, SampledEvent, Step, CompletedStep, sampled};
+use meridian_gateway::gateway::stream_counts::qualified_stream_name;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
 use meridian_transport::metrics::{Metrics, TraceLabel};
@@ -29,31 +29,31 @@ use opentelemetry::{Context, KeyValue};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
-use self::queue::{StepQueue, Steps};
-use self::reported::Reported;
-use self::spans::{LINKS, Place, span_of};
+use self::queue::{StepQueue, StepReceiver};
+use self::reported::LoggingExporter;
+use self::spans::{MAX_SPAN_LINKS, LaneNames, build_span};
 use crate::config::{NodeConfig, TelemetrySection};
 
 /// How long a stopping node waits for the remaining spans to be exported.
-const SEND_WITHIN: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Applies the `OTEL_…` environment variables to the configuration.
-pub fn with_environment(config: NodeConfig) -> NodeConfig {
+pub fn apply_env_overrides(config: NodeConfig) -> NodeConfig {
     // If tracing was not requested, the variables are meant for other programs.
     let is_requested = config.telemetry.traces
         || std::env::var("OTEL_TRACES_EXPORTER").is_ok_and(|name| name.trim() == "otlp");
-    let (telemetry, useless) = config.telemetry.over(|name| std::env::var(name).ok());
-    for why in useless.iter().filter(|_| is_requested) {
-        tracing::warn!("ignoring an OpenTelemetry environment variable: {why}");
+    let (telemetry, warnings) = config.telemetry.with_env_overrides(|name| std::env::var(name).ok());
+    for reason in warnings.iter().filter(|_| is_requested) {
+        tracing::warn!("ignoring an OpenTelemetry environment variable: {reason}");
     }
     NodeConfig { telemetry, ..config }
 }
 
 /// The node's tracing pipeline, or `None` if tracing is disabled.
 #[derive(Default)]
-pub struct Telemetry(Option<Running>);
+pub struct Telemetry(Option<Pipeline>);
 
-struct Running {
+struct Pipeline {
     queue: Arc<StepQueue>,
     thread: JoinHandle<()>,
     provider: SdkTracerProvider,
@@ -64,17 +64,17 @@ impl Telemetry {
     /// disabled.
     pub fn start(
         config: &NodeConfig,
-        me: &NodeIdentity,
+        local_node: &NodeIdentity,
         catalog: &CatalogHandle,
         metrics: &Arc<Metrics>,
     ) -> Self {
         if !config.telemetry.traces {
             return Self::default();
         }
-        match Running::start(config, me, catalog, metrics) {
-            Ok(running) => Self(Some(running)),
-            Err(why) => {
-                tracing::error!(why, "tracing is disabled; fix [telemetry] and restart the node");
+        match Pipeline::start(config, local_node, catalog, metrics) {
+            Ok(pipeline) => Self(Some(pipeline)),
+            Err(reason) => {
+                tracing::error!(reason, "tracing is disabled; fix [telemetry] and restart the node");
                 Self::default()
             }
         }
@@ -82,36 +82,36 @@ impl Telemetry {
 
     /// The sink to which the steps of batches are reported.
     pub fn traces(&self) -> MaybeTraces {
-        self.0.as_ref().map(|running| running.queue.clone() as _)
+        self.0.as_ref().map(|pipeline| pipeline.queue.clone() as _)
     }
 
     /// Exports the remaining spans, waiting at most [`FLUSH_TIMEOUT`].
     pub async fn stop(self) {
-        let Some(Running { queue, thread, provider }) = self.0 else { return };
+        let Some(Pipeline { queue, thread, provider }) = self.0 else { return };
         queue.close();
-        let sending = tokio::task::spawn_blocking(move || {
+        let flush = tokio::task::spawn_blocking(move || {
             let _ = thread.join();
             // The exporter has already logged any failure.
-            let _ = provider.shutdown_with_timeout(SEND_WITHIN);
+            let _ = provider.shutdown_with_timeout(FLUSH_TIMEOUT);
         });
-        let _ = tokio::time::timeout(SEND_WITHIN, sending).await;
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, flush).await;
     }
 }
 
-impl Running {
+impl Pipeline {
     fn start(
         config: &NodeConfig,
-        me: &NodeIdentity,
+        local_node: &NodeIdentity,
         catalog: &CatalogHandle,
         metrics: &Arc<Metrics>,
     ) -> Result<Self, String> {
         let TelemetrySection { ca, .. } = &config.telemetry;
-        let ca = ca.as_deref().map(|file| config.beside(file));
-        let address = config.telemetry.collector()?;
+        let ca = ca.as_deref().map(|file| config.resolve_path(file));
+        let address = config.telemetry.collector_url()?;
         let exporter = collector::exporter(&config.telemetry, &address, ca)?;
-        let exporter = Reported::new(exporter, address.to_string());
+        let exporter = LoggingExporter::new(exporter, address.to_string());
         let provider = SdkTracerProvider::builder()
-            .with_resource(resource(me))
+            .with_resource(resource(local_node))
             // The producers have already made the sampling decision.
             .with_sampler(Sampler::AlwaysOn)
             .with_batch_exporter(exporter)
@@ -130,19 +130,19 @@ impl Running {
 }
 
 /// The node's resource attributes. OpenTelemetry's environment variables take precedence.
-fn resource(me: &NodeIdentity) -> Resource {
-    let given = Resource::builder().build();
-    let own = [
+fn resource(local_node: &NodeIdentity) -> Resource {
+    let from_env = Resource::builder().build();
+    let defaults = [
         KeyValue::new("service.name", "meridian"),
         KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-        KeyValue::new("service.instance.id", me.disk.to_string()),
-        KeyValue::new("meridian.region", me.region.to_string()),
-        KeyValue::new("meridian.node", i64::from(me.node.0)),
+        KeyValue::new("service.instance.id", local_node.disk.to_string()),
+        KeyValue::new("meridian.region", local_node.region.to_string()),
+        KeyValue::new("meridian.node", i64::from(local_node.node.0)),
     ];
-    let is_given = |own: &KeyValue| {
-        given.get_ref(&own.key).is_some_and(|value| !value.as_str().starts_with("unknown_service"))
+    let is_overridden = |defaults: &KeyValue| {
+        from_env.get_ref(&defaults.key).is_some_and(|value| !value.as_str().starts_with("unknown_service"))
     };
-    Resource::builder().with_attributes(own.into_iter().filter(|own| !is_given(own))).build()
+    Resource::builder().with_attributes(defaults.into_iter().filter(|defaults| !is_overridden(defaults))).build()
 }
 
 /// Inspects batches and creates spans for their sampled events.
@@ -153,45 +153,45 @@ struct Observer {
 }
 
 impl Observer {
-    fn run(self, steps: Steps) {
-        steps.each(|step| self.observe(&step));
+    fn run(self, steps: StepReceiver) {
+        steps.for_each(|step| self.observe(&step));
     }
 
-    fn observe(&self, step: &TakenStep) {
+    fn observe(&self, step: &CompletedStep) {
         let sampled = sampled_events(step);
-        self.show_latency(step, sampled.first());
+        self.record_latency(step, sampled.first());
         if sampled.is_empty() {
             return;
         }
-        let span = span_of(step, &sampled, self.place(step.lane));
+        let span = build_span(step, &sampled, self.lane_names(step.lane));
         let mut span = self.tracer.build_with_context(span, &Context::new());
-        span.end_with_timestamp(step.began + step.took);
+        span.end_with_timestamp(step.started_at + step.duration);
     }
 
-    fn show_latency(&self, step: &TakenStep, event: Option<&SampledEvent>) {
+    fn record_latency(&self, step: &CompletedStep, event: Option<&SampledEvent>) {
         let Some(latency) = step.latency else { return };
         let trace = event.map(|event| TraceLabel { trace_id: format!("{:032x}", event.context.trace_id) });
-        let at = trace.is_some().then(SystemTime::now);
+        let timestamp = trace.is_some().then(SystemTime::now);
         let histogram = match step.step {
             Step::Publish => &self.metrics.publish_seconds,
             Step::Deliver => &self.metrics.end_to_end_seconds,
             Step::Commit | Step::Mirror => return,
         };
-        histogram.observe(latency.as_secs_f64(), trace, at);
+        histogram.observe(latency.as_secs_f64(), trace, timestamp);
     }
 
-    fn place(&self, lane: Lane) -> Place {
+    fn lane_names(&self, lane: Lane) -> LaneNames {
         let catalog = self.catalog.state();
         let origin = catalog.region(lane.origin.region).map(|region| region.name.to_string());
-        Place { stream: name_of_stream(&catalog, lane.stream), origin: origin.unwrap_or_default() }
+        LaneNames { stream: qualified_stream_name(&catalog, lane.stream), origin: origin.unwrap_or_default() }
     }
 }
 
 /// Returns the first sampled events of a step. Decoding errors are ignored, because the batch's readers report them.
-fn sampled_events(step: &TakenStep) -> Vec<SampledEvent> {
-    let took_part = |index: u32, time| {
+fn sampled_events(step: &CompletedStep) -> Vec<SampledEvent> {
+    let is_in_step = |index: u32, time| {
         Offset(step.base.0.saturating_add(index.into())) >= step.from
             && step.not_before.is_none_or(|first| time >= first)
     };
-    sampled(&step.batch, &Limits::STORED, LINKS, took_part).unwrap_or_default()
+    sampled(&step.batch, &Limits::STORED, MAX_SPAN_LINKS, is_in_step).unwrap_or_default()
 }

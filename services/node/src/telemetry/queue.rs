@@ -6,38 +6,38 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
-use meridian_batch::{TakenStep, Traces};
+use meridian_batch::{CompletedStep, Traces};
 use parking_lot::RwLock;
 
-use super::losses::Losses;
-use crate::config::TRACED_BYTES;
+use super::losses::LossReporter;
+use crate::config::MAX_TRACE_QUEUE_BYTES;
 
-const MOST: usize = 4096;
+const MAX_QUEUED_STEPS: usize = 4096;
 
 /// The sending half of the queue.
 pub(super) struct StepQueue {
     /// `None` once the queue is closed.
-    steps: RwLock<Option<SyncSender<TakenStep>>>,
+    steps: RwLock<Option<SyncSender<CompletedStep>>>,
     /// Total size of the queued batches.
     bytes: AtomicUsize,
     untraced: AtomicU64,
 }
 
 /// The receiving half of the queue.
-pub(super) struct Steps {
+pub(super) struct StepReceiver {
     queue: Arc<StepQueue>,
-    steps: Receiver<TakenStep>,
+    steps: Receiver<CompletedStep>,
 }
 
 impl StepQueue {
-    pub fn new() -> (Arc<Self>, Steps) {
-        let (sender, steps) = sync_channel(MOST);
+    pub fn new() -> (Arc<Self>, StepReceiver) {
+        let (sender, steps) = sync_channel(MAX_QUEUED_STEPS);
         let queue = Arc::new(Self {
             steps: RwLock::new(Some(sender)),
             bytes: AtomicUsize::new(0),
             untraced: AtomicU64::new(0),
         });
-        (queue.clone(), Steps { queue, steps })
+        (queue.clone(), StepReceiver { queue, steps })
     }
 
     /// Rejects further steps. Queued steps are still processed.
@@ -47,31 +47,31 @@ impl StepQueue {
 }
 
 impl Traces for StepQueue {
-    fn take(&self, step: TakenStep) -> bool {
+    fn record(&self, step: CompletedStep) -> bool {
         let steps = self.steps.read();
         let Some(steps) = &*steps else { return false };
         let bytes = step.batch.len();
-        let has_room = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= TRACED_BYTES;
-        let is_taken = has_room && steps.try_send(step).is_ok();
-        if !is_taken {
+        let has_capacity = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= MAX_TRACE_QUEUE_BYTES;
+        let is_queued = has_capacity && steps.try_send(step).is_ok();
+        if !is_queued {
             self.bytes.fetch_sub(bytes, Ordering::Relaxed);
             self.untraced.fetch_add(1, Ordering::Relaxed);
         }
-        is_taken
+        is_queued
     }
 }
 
-impl Steps {
+impl StepReceiver {
     /// Calls `handler` for each step, until the queue is closed and empty.
-    pub fn each(self, mut look: impl FnMut(TakenStep)) {
-        let mut losses = Losses::default();
+    pub fn for_each(self, mut handler: impl FnMut(CompletedStep)) {
+        let mut losses = LossReporter::default();
         for step in self.steps {
             let bytes = step.batch.len();
-            look(step);
+            handler(step);
             self.queue.bytes.fetch_sub(bytes, Ordering::Relaxed);
             let untraced = self.queue.untraced.swap(0, Ordering::Relaxed);
             if untraced > 0
-                && let Some(batches) = losses.lost(untraced, Instant::now())
+                && let Some(batches) = losses.record_loss(untraced, Instant::now())
             {
                 tracing::warn!(
                     batches,
@@ -93,8 +93,8 @@ mod tests {
 
     use super::*;
 
-    fn step(bytes: usize) -> TakenStep {
-        TakenStep {
+    fn step(bytes: usize) -> CompletedStep {
+        CompletedStep {
             step: Step::Commit,
             lane: Lane::default(),
             base: Offset(0),
@@ -102,26 +102,26 @@ mod tests {
             batch: Bytes::from(vec![0; bytes]),
             from: Offset(0),
             not_before: None,
-            began: SystemTime::UNIX_EPOCH,
-            took: Duration::ZERO,
+            started_at: SystemTime::UNIX_EPOCH,
+            duration: Duration::ZERO,
             latency: None,
         }
     }
 
     #[test]
-    fn it_is_bounded_and_nobody_waits() {
+    fn rejects_steps_when_full_without_blocking() {
         let (queue, steps) = StepQueue::new();
-        assert!(queue.take(step(TRACED_BYTES - 1)));
-        assert!(!queue.take(step(2)) && queue.take(step(1)), "by bytes");
-        for _ in 2..MOST {
-            assert!(queue.take(step(0)));
+        assert!(queue.record(step(MAX_TRACE_QUEUE_BYTES - 1)));
+        assert!(!queue.record(step(2)) && queue.record(step(1)), "by bytes");
+        for _ in 2..MAX_QUEUED_STEPS {
+            assert!(queue.record(step(0)));
         }
-        assert!(!queue.take(step(0)), "and by number");
+        assert!(!queue.record(step(0)), "and by number");
         queue.close();
-        assert!(!queue.take(step(0)));
-        let mut looked_at = 0;
-        steps.each(|_| looked_at += 1);
-        assert_eq!(looked_at, MOST);
+        assert!(!queue.record(step(0)));
+        let mut received = 0;
+        steps.for_each(|_| received += 1);
+        assert_eq!(received, MAX_QUEUED_STEPS);
         assert_eq!(queue.bytes.load(Ordering::Relaxed), 0);
     }
 }

@@ -11,18 +11,18 @@ use opentelemetry_sdk::trace::{SpanData, SpanExporter as Exporter};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::losses::Losses;
+use super::losses::LossReporter;
 
 /// Wraps the OTLP exporter and logs its failures at a limited rate.
 #[derive(Debug)]
-pub(super) struct Reported {
+pub(super) struct LoggingExporter {
     exporter: Arc<SpanExporter>,
     runtime: Handle,
     collector: String,
-    losses: Mutex<Losses>,
+    losses: Mutex<LossReporter>,
 }
 
-impl Reported {
+impl LoggingExporter {
     /// Creates an exporter that uses the current tokio runtime.
     pub fn new(exporter: SpanExporter, collector: String) -> Self {
         let (exporter, losses) = (Arc::new(exporter), Mutex::default());
@@ -33,12 +33,12 @@ impl Reported {
         let collector = &self.collector;
         match result {
             Ok(()) => {
-                if let Some(lost) = self.losses.lock().over() {
+                if let Some(lost) = self.losses.lock().record_recovery() {
                     tracing::info!(%collector, lost, "span export has recovered");
                 }
             }
             Err(error) => {
-                if let Some(lost) = self.losses.lock().lost(spans, Instant::now()) {
+                if let Some(lost) = self.losses.lock().record_loss(spans, Instant::now()) {
                     tracing::warn!(%collector, lost, %error, "failed to export spans; spans are discarded until the collector accepts them again. \
                      Event delivery is not affected");
                 }
@@ -47,7 +47,7 @@ impl Reported {
     }
 }
 
-impl Exporter for Reported {
+impl Exporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let (spans, exporter) = (batch.len() as u64, self.exporter.clone());
         let sending = self.runtime.spawn(async move { exporter.export(batch).await });

@@ -1,16 +1,16 @@
 //! Builds the span for a batch's step, following OpenTelemetry's semantic conventions for messaging.
 
-use meridian_batch::{SampledEvent, Step, TakenStep, TraceContext};
+use meridian_batch::{SampledEvent, Step, CompletedStep, TraceContext};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::{
     Link, SpanBuilder, SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState,
 };
 
 /// Maximum number of events that a batch's span links to.
-pub(super) const LINKS: usize = 128;
+pub(super) const MAX_SPAN_LINKS: usize = 128;
 
 /// The names that correspond to a lane's ids.
-pub(super) struct Place {
+pub(super) struct LaneNames {
     /// The stream's name.
     pub stream: String,
     /// The name of the origin region.
@@ -18,8 +18,8 @@ pub(super) struct Place {
 }
 
 /// Builds a root span with links to the sampled events, which may belong to many different traces.
-pub(super) fn span_of(step: &TakenStep, sampled: &[SampledEvent], place: Place) -> SpanBuilder {
-    let (operation, kind, kind_of_operation) = match step.step {
+pub(super) fn build_span(step: &CompletedStep, sampled: &[SampledEvent], names: LaneNames) -> SpanBuilder {
+    let (operation, kind, operation_type) = match step.step {
         Step::Publish => ("publish", SpanKind::Server, Some("send")),
         Step::Commit => ("commit", SpanKind::Internal, None),
         Step::Mirror => ("mirror", SpanKind::Internal, None),
@@ -28,11 +28,11 @@ pub(super) fn span_of(step: &TakenStep, sampled: &[SampledEvent], place: Place) 
     let mut attributes = vec![
         KeyValue::new("messaging.system", "meridian"),
         KeyValue::new("messaging.operation.name", operation),
-        KeyValue::new("messaging.destination.name", place.stream.clone()),
+        KeyValue::new("messaging.destination.name", names.stream.clone()),
         KeyValue::new("messaging.destination.partition.id", step.lane.partition.to_string()),
-        KeyValue::new("meridian.origin", place.origin),
+        KeyValue::new("meridian.origin", names.origin),
     ];
-    attributes.extend(kind_of_operation.map(|kind| KeyValue::new("messaging.operation.type", kind)));
+    attributes.extend(operation_type.map(|kind| KeyValue::new("messaging.operation.type", kind)));
     let id = |event: &SampledEvent| {
         let offset = step.base.plus(event.index.into());
         KeyValue::new("messaging.message.id", format!("{}/{offset}", step.lane))
@@ -43,9 +43,9 @@ pub(super) fn span_of(step: &TakenStep, sampled: &[SampledEvent], place: Place) 
         attributes.extend(sampled.first().map(id));
     }
     let links = sampled.iter().map(|event| Link::new(span_context(&event.context), vec![id(event)], 0));
-    SpanBuilder::from_name(format!("{operation} {}", place.stream))
+    SpanBuilder::from_name(format!("{operation} {}", names.stream))
         .with_kind(kind)
-        .with_start_time(step.began)
+        .with_start_time(step.started_at)
         .with_attributes(attributes)
         .with_links(links.collect())
 }
@@ -72,24 +72,24 @@ mod tests {
     fn span(step: Step, events: u32, sampled: &[u32]) -> SpanBuilder {
         let lane = Lane { partition: Partition(3), ..Lane::default() };
         let (base, from) = (Offset(40), Offset(40));
-        let (began, took) = (SystemTime::UNIX_EPOCH, Duration::ZERO);
+        let (started_at, duration) = (SystemTime::UNIX_EPOCH, Duration::ZERO);
         let batch = Bytes::new();
         let step =
-            TakenStep { step, lane, base, events, batch, from, not_before: None, began, took, latency: None };
+            CompletedStep { step, lane, base, events, batch, from, not_before: None, started_at, duration, latency: None };
         let event = |index: &u32| SampledEvent {
             index: *index,
             context: TraceContext { trace_id: 7, span_id: u64::from(*index) + 1, flags: 1 },
         };
         let sampled: Vec<_> = sampled.iter().map(event).collect();
-        span_of(&step, &sampled, Place { stream: "orders".into(), origin: "us".into() })
+        build_span(&step, &sampled, LaneNames { stream: "orders".into(), origin: "us".into() })
     }
 
     fn attribute(attributes: &[KeyValue], name: &str) -> Option<String> {
-        attributes.iter().find(|there| there.key.as_str() == name).map(|there| there.value.to_string())
+        attributes.iter().find(|attribute| attribute.key.as_str() == name).map(|attribute| attribute.value.to_string())
     }
 
     #[test]
-    fn a_span_says_what_happened_to_which_batch() {
+    fn span_has_messaging_attributes() {
         let span = span(Step::Deliver, 5, &[1, 4]);
         assert_eq!((&*span.name, span.span_kind), ("deliver orders", Some(SpanKind::Server)));
         let attributes = span.attributes.unwrap();
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_linked_to_each_sampled_event() {
+    fn span_links_to_each_sampled_event() {
         let links = span(Step::Commit, 5, &[1, 4]).links.unwrap();
         let linked: Vec<_> = links
             .iter()
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_a_single_event_names_it() {
+    fn single_event_span_has_message_id() {
         let attributes = span(Step::Mirror, 1, &[0]).attributes.unwrap();
         assert!(attribute(&attributes, "messaging.message.id").unwrap().ends_with("/40"));
         assert_eq!(attribute(&attributes, "messaging.batch.message_count"), None);

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use meridian_access::{ApiKey, CALLS, KeyId, Needs, Scope};
+use meridian_access::{ApiKey, CALLS, KeyId, Requirement, Scope};
 use meridian_node::owner_key;
 use meridian_sdk::{Admin, Client, ClientOptions, PublisherOptions, SdkError, read_api_key};
 use meridian_types::NodeId;
@@ -19,9 +19,9 @@ use tonic::{Request, Status, Streaming};
 use crate::support::*;
 
 /// Maximum time for a revoked key or grant to end the calls that depend on it.
-pub const ENDS_WITHIN: Duration = Duration::from_secs(5);
+pub const REVOCATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub async fn start() -> TestNode {
+pub async fn start_with_auth() -> TestNode {
     TestNode::start_with(|config| config.auth.required = true).await
 }
 
@@ -31,13 +31,13 @@ pub fn client(node: &TestNode, key: &str) -> Client {
 }
 
 /// The owner key that was created when the node was formatted.
-pub fn owners_key(node: &TestNode) -> String {
+pub fn read_owner_key(node: &TestNode) -> String {
     read_api_key(&owner_key::path(&node.config)).unwrap().reveal()
 }
 
 /// An admin client authenticated as the cluster's owner.
-pub fn owner(node: &TestNode) -> Admin {
-    client(node, &owners_key(node)).admin()
+pub fn owner_admin(node: &TestNode) -> Admin {
+    client(node, &read_owner_key(node)).admin()
 }
 
 pub fn grant(principal: &str, role: &str, resource: &str) -> v1::Grant {
@@ -45,7 +45,7 @@ pub fn grant(principal: &str, role: &str, resource: &str) -> v1::Grant {
 }
 
 /// Creates a service account with these (role, resource) grants, and returns its API key.
-pub async fn service(owner: &Admin, name: &str, roles: &[(&str, &str)]) -> String {
+pub async fn create_service(owner: &Admin, name: &str, roles: &[(&str, &str)]) -> String {
     let name = format!("service:{name}");
     assert!(owner.create_service_account(&name, "").await.unwrap());
     for (role, resource) in roles {
@@ -60,12 +60,12 @@ pub fn with_key<T>(message: T, key: &str) -> Request<T> {
     request
 }
 
-pub fn one(partitions: u32) -> v1::StreamSettings {
+pub fn with_partitions(partitions: u32) -> v1::StreamSettings {
     v1::StreamSettings { partitions, ..v1::StreamSettings::default() }
 }
 
 /// Calls the gRPC method at `path` with an empty message.
-async fn call(node: &TestNode, path: &'static str, key: Option<&str>) -> Result<(), Status> {
+async fn call_empty(node: &TestNode, path: &'static str, key: Option<&str>) -> Result<(), Status> {
     let mut grpc = tonic::client::Grpc::new(node.channel.clone());
     grpc.ready().await.unwrap();
     let codec = BoundedCodec::<v1::WhoAmIRequest, v1::WhoAmIRequest>::default();
@@ -75,44 +75,44 @@ async fn call(node: &TestNode, path: &'static str, key: Option<&str>) -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_call_asks_for_a_key_and_those_of_operators_for_a_grant() {
-    let node = start().await;
-    let stranger = service(&owner(&node), "stranger", &[]).await;
+async fn every_call_requires_key_and_cluster_calls_require_grant() {
+    let node = start_with_auth().await;
+    let ungranted_key = create_service(&owner_admin(&node), "stranger", &[]).await;
     let forged = ApiKey::new(KeyId(1), [1; 32]).reveal();
-    for listed in CALLS {
+    for spec in CALLS {
         for key in [None, Some(forged.as_str())] {
-            let refused = refusal(call(&node, listed.path, key).await.expect_err(listed.path));
-            assert_eq!(refused.reason, Reason::Unauthenticated, "{}", listed.path);
+            let error = api_error(call_empty(&node, spec.path, key).await.expect_err(spec.path));
+            assert_eq!(error.reason, Reason::Unauthenticated, "{}", spec.path);
         }
-        if matches!(listed.needs, Needs::Permission(_, Scope::Cluster)) {
-            let refused = refusal(call(&node, listed.path, Some(&stranger)).await.expect_err(listed.path));
-            assert_eq!(refused.reason, Reason::PermissionDenied, "{}", listed.path);
-            assert!(refused.message.contains("meridian grant create service:stranger"), "{refused}");
+        if matches!(spec.requirement, Requirement::Permission(_, Scope::Cluster)) {
+            let error = api_error(call_empty(&node, spec.path, Some(&ungranted_key)).await.expect_err(spec.path));
+            assert_eq!(error.reason, Reason::PermissionDenied, "{}", spec.path);
+            assert!(error.message.contains("meridian grant create service:stranger"), "{error}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_principal_does_what_it_was_granted_and_sees_nothing_else() {
-    let node = start().await;
-    let owner = owner(&node);
+async fn principal_is_limited_to_its_grants() {
+    let node = start_with_auth().await;
+    let owner = owner_admin(&node);
     for stream in ["orders", "secrets"] {
-        owner.create_stream(stream, one(1)).await.unwrap();
+        owner.create_stream(stream, with_partitions(1)).await.unwrap();
     }
-    let key = service(&owner, "billing", &[("publisher", "default/orders")]).await;
+    let key = create_service(&owner, "billing", &[("publisher", "default/orders")]).await;
     let billing = client(&node, &key);
-    let who = billing.admin().who_am_i().await.unwrap();
-    assert_eq!((who.principal.as_str(), who.grants.len()), ("service:billing", 1));
+    let principal = billing.admin().who_am_i().await.unwrap();
+    assert_eq!((principal.principal.as_str(), principal.grants.len()), ("service:billing", 1));
 
     let publish = async |stream: &str| {
-        let request = with_key(publish_of(stream, vec![value_event("x")]), &key);
-        node.events().publish(request).await.map(|_| ()).map_err(refusal)
+        let request = with_key(publish_request(stream, vec![value_event("x")]), &key);
+        node.events().publish(request).await.map(|_| ()).map_err(api_error)
     };
     publish("orders").await.unwrap();
     // A publisher first looks up the stream, but the error must suggest the grant for publishing.
-    let refused = billing.publisher("secrets", PublisherOptions::default()).await.map(drop).unwrap_err();
-    let grant_that_does = "`meridian grant create service:billing publisher default/secrets`";
-    assert!(refused.to_string().contains(grant_that_does), "{refused}");
+    let error = billing.publisher("secrets", PublisherOptions::default()).await.map(drop).unwrap_err();
+    let suggested_grant = "`meridian grant create service:billing publisher default/secrets`";
+    assert!(error.to_string().contains(suggested_grant), "{error}");
     let denied = assert_reason(publish("secrets").await, Reason::PermissionDenied, "another stream");
     let absent = assert_reason(publish("no-such").await, Reason::PermissionDenied, "one that is not there");
     assert_eq!(denied.message.replace("secrets", "no-such"), absent.message, "both look alike");
@@ -122,19 +122,19 @@ async fn a_principal_does_what_it_was_granted_and_sees_nothing_else() {
     assert!(billing.admin().get_stream("secrets").await.is_err());
     assert!(billing.admin().create_grant(grant("service:billing", "owner", "cluster")).await.is_err());
 
-    let can = async |admin: &Admin, who, what, on| admin.check_access(who, what, on).await;
-    assert!(can(&billing.admin(), None, "publish", "default/orders").await.unwrap().allowed);
-    let no = can(&owner, Some("service:billing"), "consume", "default/orders").await.unwrap();
-    assert_eq!((no.allowed, no.smallest_role.as_str()), (false, "consumer"));
-    assert!(can(&billing.admin(), Some("user:owner"), "publish", "default/orders").await.is_err());
+    let check = async |admin: &Admin, principal, permission, resource| admin.check_access(principal, permission, resource).await;
+    assert!(check(&billing.admin(), None, "publish", "default/orders").await.unwrap().allowed);
+    let decision = check(&owner, Some("service:billing"), "consume", "default/orders").await.unwrap();
+    assert_eq!((decision.allowed, decision.smallest_role.as_str()), (false, "consumer"));
+    assert!(check(&billing.admin(), Some("user:owner"), "publish", "default/orders").await.is_err());
 
     // The owner of a tenant has no permissions outside it.
     assert!(owner.create_tenant("shop").await.unwrap() && !owner.create_tenant("shop").await.unwrap());
-    let keeper = client(&node, &service(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
-    assert!(keeper.create_grant(grant("service:billing", "viewer", "shop/*")).await.unwrap());
-    assert!(keeper.create_grant(grant("service:billing", "viewer", "default/*")).await.is_err());
-    assert_eq!(keeper.list_grants().await.unwrap().len(), 2);
-    assert_eq!(keeper.list_tenants().await.unwrap().len(), 1);
+    let shop_owner = client(&node, &create_service(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
+    assert!(shop_owner.create_grant(grant("service:billing", "viewer", "shop/*")).await.unwrap());
+    assert!(shop_owner.create_grant(grant("service:billing", "viewer", "default/*")).await.is_err());
+    assert_eq!(shop_owner.list_grants().await.unwrap().len(), 2);
+    assert_eq!(shop_owner.list_tenants().await.unwrap().len(), 1);
     assert!(owner.delete_tenant("shop").await.unwrap());
     let tenants = owner.list_tenants().await.unwrap();
     assert_eq!(tenants.iter().map(|row| row.name.as_str()).collect::<Vec<_>>(), ["default", "system"]);
@@ -148,7 +148,7 @@ pub async fn subscribe(
 ) -> (mpsc::Sender<v1::SubscribeRequest>, Streaming<v1::SubscribeResponse>) {
     let (requests, queued) = mpsc::channel(4);
     let start = v1::SubscribeStart {
-        stream: Some(named(stream)),
+        stream: Some(stream_ref(stream)),
         credit_bytes: 1 << 30,
         ..v1::SubscribeStart::default()
     };
@@ -159,35 +159,35 @@ pub async fn subscribe(
         Some(key) => with_key(queued, key),
         None => Request::new(queued),
     };
-    let mut answers = events(channel.clone()).subscribe(request).await.unwrap().into_inner();
-    answers.message().await.unwrap().expect("it started");
-    (requests, answers)
+    let mut responses = events(channel.clone()).subscribe(request).await.unwrap().into_inner();
+    responses.message().await.unwrap().expect("it started");
+    (requests, responses)
 }
 
 /// Drains a response stream and returns the reason of its final error.
-pub async fn end<T>(mut answers: Streaming<T>) -> Reason {
+pub async fn final_reason<T>(mut responses: Streaming<T>) -> Reason {
     loop {
-        match answers.message().await {
+        match responses.message().await {
             Ok(Some(_)) => {}
             Ok(None) => panic!("the stream ended without an error"),
-            Err(status) => return refusal(status).reason,
+            Err(status) => return api_error(status).reason,
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_taken_away_ends_open_streams_idle_and_busy() {
-    let node = start().await;
-    let owner = owner(&node);
+async fn revocation_ends_idle_and_busy_streams() {
+    let node = start_with_auth().await;
+    let owner = owner_admin(&node);
     for stream in ["idle", "busy"] {
-        owner.create_stream(stream, one(1)).await.unwrap();
+        owner.create_stream(stream, with_partitions(1)).await.unwrap();
     }
-    let writer = service(&owner, "writer", &[("publisher", "default/busy")]).await;
+    let writer = create_service(&owner, "writer", &[("publisher", "default/busy")]).await;
     let busy = tokio::spawn({
         let mut events = node.events();
         async move {
             loop {
-                let request = with_key(publish_of("busy", vec![value_event("x")]), &writer);
+                let request = with_key(publish_request("busy", vec![value_event("x")]), &writer);
                 events.publish(request).await.unwrap();
             }
         }
@@ -198,7 +198,7 @@ async fn what_is_taken_away_ends_open_streams_idle_and_busy() {
         ("denied", Reason::PermissionDenied),
         ("deleted", Reason::Unauthenticated),
     ] {
-        let key = service(&owner, name, &[("developer", "default/*")]).await;
+        let key = create_service(&owner, name, &[("developer", "default/*")]).await;
         let (_idle, idle) = subscribe(&node.channel, "idle", Some(&key)).await;
         let (_busy, reading) = subscribe(&node.channel, "busy", Some(&key)).await;
         let (batches, queued) = mpsc::channel(4);
@@ -209,23 +209,23 @@ async fn what_is_taken_away_ends_open_streams_idle_and_busy() {
 
         let principal = format!("service:{name}");
         let id = key.parse::<ApiKey>().unwrap().id().to_string();
-        let begun = Instant::now();
+        let start = Instant::now();
         assert!(match name {
             "revoked" => owner.revoke_api_key(&id).await.unwrap(),
             "denied" => owner.delete_grant(grant(&principal, "developer", "default/*")).await.unwrap(),
             _ => owner.delete_service_account(&principal).await.unwrap(),
         });
-        let ended = async { tokio::join!(end(idle), end(reading), end(publishing)) };
-        let ended = tokio::time::timeout(WITHIN, ended).await.expect("they end");
-        assert_eq!(ended, (expected, expected, expected), "{name}");
-        assert!(begun.elapsed() < ENDS_WITHIN, "{name}: {:?}", begun.elapsed());
+        let reasons = async { tokio::join!(final_reason(idle), final_reason(reading), final_reason(publishing)) };
+        let reasons = tokio::time::timeout(TEST_TIMEOUT, reasons).await.expect("they end");
+        assert_eq!(reasons, (expected, expected, expected), "{name}");
+        assert!(start.elapsed() < REVOCATION_TIMEOUT, "{name}: {:?}", start.elapsed());
     }
     assert!(!busy.is_finished(), "others go on");
     busy.abort();
 }
 
 /// Builds a request as another node would send it to node 2.
-fn of_node<T>(message: T, cluster: &str) -> Request<T> {
+fn peer_request<T>(message: T, cluster: &str) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(NODE_KEY, 2_u32.into());
     request.metadata_mut().insert(CLUSTER_KEY, cluster.parse().unwrap());
@@ -233,41 +233,41 @@ fn of_node<T>(message: T, cluster: &str) -> Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_region_decides_the_same_and_a_call_that_is_passed_on_keeps_its_caller() {
+async fn forwarded_calls_keep_caller_permissions() {
     let nodes = TestNode::start_regions(&["us", "eu"], |config| config.auth.required = true).await;
-    let owner = owner(&nodes[0]);
-    owner.create_stream("orders", one(1)).await.unwrap();
-    let key = service(&owner, "reader", &[("viewer", "default/orders")]).await;
+    let owner = owner_admin(&nodes[0]);
+    owner.create_stream("orders", with_partitions(1)).await.unwrap();
+    let key = create_service(&owner, "reader", &[("viewer", "default/orders")]).await;
     for node in &nodes {
         let reader = client(node, &key).admin();
         for other in [1, 2] {
-            let there = reader.at([NodeId(other)]);
-            assert_eq!(there.topology().await.unwrap().node, other);
-            there.list_lanes("orders").await.unwrap();
+            let remote = reader.at([NodeId(other)]);
+            assert_eq!(remote.topology().await.unwrap().node, other);
+            remote.list_lanes("orders").await.unwrap();
             assert!(
-                there
+                remote
                     .list_lanes("secrets")
                     .await
                     .unwrap_err()
                     .to_string()
                     .contains("does not have permission view")
             );
-            assert!(there.drain_node(NodeId(1), false).await.is_err());
+            assert!(remote.drain_node(NodeId(1), false).await.is_err());
         }
     }
     // Nodes may make calls that need no permission on their own behalf, as they do before a region is restored.
     let peer = format!("http://{}", nodes[1].config.listen.peer);
     let mut peer = ClusterServiceClient::new(Endpoint::from_shared(peer).unwrap().connect_lazy());
     let cluster = nodes[0].config.cluster.uuid.to_string();
-    peer.list_shards(of_node(v1::ListShardsRequest { durable: true }, &cluster)).await.unwrap();
-    let drain = of_node(v1::DrainNodeRequest { node: 2, undo: false }, &cluster);
-    assert_eq!(refusal(peer.drain_node(drain).await.unwrap_err()).reason, Reason::Unauthenticated);
+    peer.list_shards(peer_request(v1::ListShardsRequest { durable: true }, &cluster)).await.unwrap();
+    let drain = peer_request(v1::DrainNodeRequest { node: 2, undo: false }, &cluster);
+    assert_eq!(api_error(peer.drain_node(drain).await.unwrap_err()).reason, Reason::Unauthenticated);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_owner_is_replaced_from_a_founders_folder_while_the_node_runs() {
-    let node = start().await;
-    let first = owner(&node);
+async fn replaces_lost_owner_key_while_running() {
+    let node = start_with_auth().await;
+    let first = owner_admin(&node);
     let id = first.who_am_i().await.unwrap().api_key_id;
     assert!(
         first
@@ -277,90 +277,90 @@ async fn a_lost_owner_is_replaced_from_a_founders_folder_while_the_node_runs() {
             .to_string()
             .contains("without an owner that has a valid API key")
     );
-    owner_key::make(&node.config).unwrap();
-    let second = owner(&node);
-    until("the new key counts", async || second.who_am_i().await.is_ok()).await;
+    owner_key::create(&node.config).unwrap();
+    let second = owner_admin(&node);
+    wait_until("the new key counts", async || second.who_am_i().await.is_ok()).await;
     assert!(second.revoke_api_key(&id).await.unwrap());
     assert!(first.who_am_i().await.is_err());
     assert_eq!(second.list_api_keys().await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_does_not_ask_lets_anybody_do_anything() {
+async fn allows_everything_when_auth_is_disabled() {
     let node = TestNode::start().await;
     assert!(!owner_key::path(&node.config).exists());
     let forged = ApiKey::new(KeyId(1), [1; 32]).reveal();
-    let anybody = client(&node, &forged).admin();
-    let who = anybody.who_am_i().await.unwrap();
-    assert_eq!(who, v1::WhoAmIResponse { tenant: "default".into(), ..v1::WhoAmIResponse::default() });
-    anybody.create_stream("orders", one(1)).await.unwrap();
+    let anonymous = client(&node, &forged).admin();
+    let identity = anonymous.who_am_i().await.unwrap();
+    assert_eq!(identity, v1::WhoAmIResponse { tenant: "default".into(), ..v1::WhoAmIResponse::default() });
+    anonymous.create_stream("orders", with_partitions(1)).await.unwrap();
     // This allows owners to be set up before authentication is enabled.
-    assert!(anybody.create_grant(grant("user:ada@example.com", "owner", "cluster")).await.unwrap());
-    assert!(!anybody.create_api_key("user:ada@example.com", 0).await.unwrap().secret.is_empty());
+    assert!(anonymous.create_grant(grant("user:ada@example.com", "owner", "cluster")).await.unwrap());
+    assert!(!anonymous.create_api_key("user:ada@example.com", 0).await.unwrap().secret.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_names_no_tenant_means_its_own_and_names_one_if_it_has_several() {
-    let node = start().await;
-    let owner = owner(&node);
+async fn infers_tenant_unless_ambiguous() {
+    let node = start_with_auth().await;
+    let owner = owner_admin(&node);
     let list = async |key: &str| {
         let request = with_key(v1::ListStreamsRequest::default(), key);
-        let streams = node.streams().list_streams(request).await.map_err(refusal)?.into_inner().streams;
+        let streams = node.streams().list_streams(request).await.map_err(api_error)?.into_inner().streams;
         Ok::<_, ApiError>(streams.into_iter().map(|row| row.name.unwrap().tenant).collect::<Vec<_>>())
     };
     let tenant = async |key: &str| client(&node, key).admin().who_am_i().await.unwrap().tenant;
-    let newcomer = service(&owner, "newcomer", &[]).await;
+    let newcomer = create_service(&owner, "newcomer", &[]).await;
     assert_eq!(tenant(&newcomer).await, "default");
     assert_eq!(owner.who_am_i().await.unwrap().tenant, "default", "there is no other");
 
     owner.create_tenant("shop").await.unwrap();
-    let keeper = service(&owner, "keeper", &[("owner", "shop/*")]).await;
+    let shop_owner = create_service(&owner, "keeper", &[("owner", "shop/*")]).await;
     let stream = v1::StreamRef { tenant: String::new(), stream: "orders".into() };
-    let request = v1::CreateStreamRequest { stream: Some(stream), settings: Some(one(1)), timeout_ms: 0 };
-    node.streams().create_stream(with_key(request, &keeper)).await.unwrap();
-    assert_eq!((list(&keeper).await.unwrap(), tenant(&keeper).await.as_str()), (vec!["shop".into()], "shop"));
+    let request = v1::CreateStreamRequest { stream: Some(stream), settings: Some(with_partitions(1)), timeout_ms: 0 };
+    node.streams().create_stream(with_key(request, &shop_owner)).await.unwrap();
+    assert_eq!((list(&shop_owner).await.unwrap(), tenant(&shop_owner).await.as_str()), (vec!["shop".into()], "shop"));
 
-    let both = service(&owner, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")]).await;
-    let refused = assert_reason(list(&both).await, Reason::InvalidArgument, "which of them");
-    assert!(refused.message.ends_with("specify one of default, shop"), "{refused}");
+    let both = create_service(&owner, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")]).await;
+    let error = assert_reason(list(&both).await, Reason::InvalidArgument, "which of them");
+    assert!(error.message.ends_with("specify one of default, shop"), "{error}");
     assert_eq!(tenant(&both).await, "");
     assert_eq!(owner.who_am_i().await.unwrap().tenant, "default", "another one changes nothing for it");
-    let in_own = client(&node, &both).in_own_tenant();
-    let SdkError::Refused(refused) = in_own.admin().get_stream("orders").await.unwrap_err() else { panic!() };
-    assert_eq!(refused.reason, Reason::InvalidArgument);
-    assert!(refused.message.ends_with("specify one of default, shop"), "{refused}");
+    let default_tenant_client = client(&node, &both).in_own_tenant();
+    let SdkError::Refused(error) = default_tenant_client.admin().get_stream("orders").await.unwrap_err() else { panic!() };
+    assert_eq!(error.reason, Reason::InvalidArgument);
+    assert!(error.message.ends_with("specify one of default, shop"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_elsewhere_does_not_change_the_tenant_of_a_running_service() {
-    let node = start().await;
-    let owner = owner(&node);
+async fn grant_in_other_tenant_keeps_home_tenant() {
+    let node = start_with_auth().await;
+    let owner = owner_admin(&node);
     for tenant in ["bank", "shop"] {
         owner.create_tenant(tenant).await.unwrap();
     }
-    let keeper = client(&node, &service(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
+    let shop_owner = client(&node, &create_service(&owner, "keeper", &[("owner", "shop/*")]).await).admin();
     let tenant = async |key: &str| client(&node, key).admin().who_am_i().await.unwrap().tenant;
 
-    let lender = service(&owner, "lender", &[("developer", "bank/*")]).await;
-    keeper.create_grant(grant("service:lender", "consumer", "shop/orders")).await.unwrap();
+    let lender = create_service(&owner, "lender", &[("developer", "bank/*")]).await;
+    shop_owner.create_grant(grant("service:lender", "consumer", "shop/orders")).await.unwrap();
     assert_eq!(tenant(&lender).await, "bank");
     let home = v1::HomeTenant { principal: "service:lender".into(), tenant: "shop".into(), automatic: false };
-    assert!(keeper.set_home_tenant(home.clone()).await.is_err(), "only an owner of the cluster may");
+    assert!(shop_owner.set_home_tenant(home.clone()).await.is_err(), "only an owner of the cluster may");
     assert!(owner.set_home_tenant(home.clone()).await.unwrap());
     assert_eq!(
         (tenant(&lender).await.as_str(), owner.list_home_tenants().await.unwrap()),
         ("shop", vec![home])
     );
 
-    let teller = service(&owner, "teller", &[("developer", "bank/*")]).await;
+    let teller = create_service(&owner, "teller", &[("developer", "bank/*")]).await;
     owner.create_grant(grant("service:teller", "viewer", "cluster")).await.unwrap();
     assert_eq!(tenant(&teller).await, "bank", "nor does a grant on the cluster");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn that_a_key_is_used_is_known_at_once_and_soon_everywhere() {
+async fn key_last_used_time_reaches_all_regions() {
     let nodes = TestNode::start_regions(&["us", "eu"], |config| config.auth.required = true).await;
-    let owner = owner(&nodes[0]);
+    let owner = owner_admin(&nodes[0]);
     let last_used = async |admin: &Admin, key: &str| {
         let id = key.parse::<ApiKey>().unwrap().id().to_string();
         let keys = admin.list_api_keys().await.unwrap();
@@ -368,15 +368,15 @@ async fn that_a_key_is_used_is_known_at_once_and_soon_everywhere() {
     };
     let first = read_api_key(&owner_key::path(&nodes[0].config)).unwrap().reveal();
     assert!(last_used(&owner, &first).await > 0, "it is used for this very call");
-    let key = service(&owner, "billing", &[("owner", "cluster")]).await;
+    let key = create_service(&owner, "billing", &[("owner", "cluster")]).await;
     assert_eq!(last_used(&owner, &key).await, 0);
-    let there = client(&nodes[1], &key).admin();
-    assert!(last_used(&there, &key).await > 0);
-    until("the other region knows", async || last_used(&owner, &key).await > 0).await;
+    let remote = client(&nodes[1], &key).admin();
+    assert!(last_used(&remote, &key).await > 0);
+    wait_until("the other region knows", async || last_used(&owner, &key).await > 0).await;
 }
 
 /// Sends a GET request to the admin listener, and returns the status and body.
-pub async fn get(
+pub async fn http_get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     path: &str,
     key: Option<&str>,
@@ -391,7 +391,7 @@ pub async fn get(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_a_network_the_admin_listener_asks_for_a_key_but_for_health() {
+async fn exposed_admin_listener_requires_key_except_for_health() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.listen.insecure_non_loopback = true;
@@ -399,10 +399,10 @@ async fn on_a_network_the_admin_listener_asks_for_a_key_but_for_health() {
         config.listen.admin.set_ip(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;
-    let owner = owner(&node);
-    let viewer = service(&owner, "prometheus", &[("viewer", "cluster")]).await;
-    let other = service(&owner, "billing", &[("viewer", "default/*")]).await;
-    for (path, key, expected, says) in [
+    let owner = owner_admin(&node);
+    let viewer = create_service(&owner, "prometheus", &[("viewer", "cluster")]).await;
+    let other = create_service(&owner, "billing", &[("viewer", "default/*")]).await;
+    for (path, key, expected, expected_text) in [
         ("/healthz", None, 200, "ok"),
         ("/readyz", None, 200, "ready"),
         ("/metrics", None, 401, "authorization: Bearer"),
@@ -413,7 +413,7 @@ async fn on_a_network_the_admin_listener_asks_for_a_key_but_for_health() {
         ("/raft", Some(viewer.as_str()), 200, ""),
     ] {
         let stream = TcpStream::connect(node.config.listen.admin).await.unwrap();
-        let (status, body) = get(stream, path, key).await;
-        assert!(status == expected && body.contains(says), "{path} {key:?}: {status} {body}");
+        let (status, body) = http_get(stream, path, key).await;
+        assert!(status == expected && body.contains(expected_text), "{path} {key:?}: {status} {body}");
     }
 }

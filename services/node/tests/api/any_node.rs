@@ -16,7 +16,7 @@ use tonic::transport::Endpoint;
 use crate::support::*;
 
 /// Reserves a port on which nothing listens.
-fn nowhere() -> (TcpSocket, SocketAddr) {
+fn dead_address() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let address = socket.local_addr().unwrap();
@@ -24,69 +24,69 @@ fn nowhere() -> (TcpSocket, SocketAddr) {
 }
 
 /// Starts two regions whose advertised client addresses are unreachable, as behind a port mapping.
-async fn mapped() -> (Vec<TestNode>, Vec<TcpSocket>) {
-    let (held, dead): (Vec<_>, Vec<_>) = (0..2).map(|_| nowhere()).unzip();
+async fn start_with_unreachable_addresses() -> (Vec<TestNode>, Vec<TcpSocket>) {
+    let (sockets, dead): (Vec<_>, Vec<_>) = (0..2).map(|_| dead_address()).unzip();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
         for (node, dead) in config.cluster.nodes.iter_mut().zip(&dead) {
             node.client = format!("http://{dead}");
         }
     });
-    (nodes.await, held)
+    (nodes.await, sockets)
 }
 
-fn to<T>(node: &'static str, message: T) -> Request<T> {
+fn request_for_node<T>(node: &'static str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert(NODE_KEY, node.parse().unwrap());
     request
 }
 
-fn answered_by(metadata: &MetadataMap) -> &str {
+fn responding_node(metadata: &MetadataMap) -> &str {
     metadata.get(NODE_KEY).expect("every response names its node").to_str().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_is_passed_on_to_the_node_that_it_names_and_its_answer_comes_back_as_it_is() {
-    let (mut nodes, _held) = mapped().await;
+async fn forwards_call_to_named_node() {
+    let (mut nodes, _sockets) = start_with_unreachable_addresses().await;
     let mut us = nodes[0].cluster();
-    let own = us.get_topology(v1::GetTopologyRequest {}).await.unwrap();
-    assert_eq!((own.get_ref().node, answered_by(own.metadata())), (1, "1"));
-    for (named, region) in [("1", "us"), ("2", "eu")] {
-        let answer = us.get_topology(to(named, v1::GetTopologyRequest {})).await.unwrap();
-        assert_eq!((answer.get_ref().region.as_str(), answered_by(answer.metadata())), (region, named));
+    let local = us.get_topology(v1::GetTopologyRequest {}).await.unwrap();
+    assert_eq!((local.get_ref().node, responding_node(local.metadata())), (1, "1"));
+    for (target, region) in [("1", "us"), ("2", "eu")] {
+        let response = us.get_topology(request_for_node(target, v1::GetTopologyRequest {})).await.unwrap();
+        assert_eq!((response.get_ref().region.as_str(), responding_node(response.metadata())), (region, target));
     }
     // Errors come from the target node, with their reason intact.
-    let lanes = v1::ListLanesRequest { stream: Some(named("nothing")) };
-    let status = us.list_lanes(to("2", lanes)).await.unwrap_err();
-    assert_eq!(answered_by(status.metadata()), "2");
-    assert_eq!(refusal(status).reason, Reason::StreamNotFound);
+    let lanes = v1::ListLanesRequest { stream: Some(stream_ref("nothing")) };
+    let status = us.list_lanes(request_for_node("2", lanes)).await.unwrap_err();
+    assert_eq!(responding_node(status.metadata()), "2");
+    assert_eq!(api_error(status).reason, Reason::StreamNotFound);
 
-    for (named, reason) in [("7", Reason::NodeNotFound), ("eu", Reason::InvalidArgument)] {
-        let status = us.get_lag(to(named, v1::GetLagRequest {})).await.unwrap_err();
-        assert_eq!(answered_by(status.metadata()), "1");
-        assert_eq!(refusal(status).reason, reason);
+    for (target, reason) in [("7", Reason::NodeNotFound), ("eu", Reason::InvalidArgument)] {
+        let status = us.get_lag(request_for_node(target, v1::GetLagRequest {})).await.unwrap_err();
+        assert_eq!(responding_node(status.metadata()), "1");
+        assert_eq!(api_error(status).reason, reason);
     }
     // The peer listener does not forward a second time, and rejects requests from other clusters.
     let peer = format!("http://{}", nodes[1].config.listen.peer);
     let mut peer = ClusterServiceClient::new(Endpoint::from_shared(peer).unwrap().connect_lazy());
-    let cluster = own.get_ref().cluster_uuid.clone();
-    for (named, cluster, reason) in [
+    let cluster = local.get_ref().cluster_uuid.clone();
+    for (target, cluster, reason) in [
         ("2", Some(cluster.as_str()), None),
         ("1", Some(cluster.as_str()), Some(Reason::PeerRefused)),
         ("2", Some("00000000-0000-4000-8000-00000000000c"), Some(Reason::PeerRefused)),
         ("2", None, Some(Reason::PeerRefused)),
     ] {
-        let mut request = to(named, v1::GetTopologyRequest {});
+        let mut request = request_for_node(target, v1::GetTopologyRequest {});
         if let Some(cluster) = cluster {
             request.metadata_mut().insert(CLUSTER_KEY, cluster.parse().unwrap());
         }
-        let refused = peer.get_topology(request).await.err().map(|status| refusal(status).reason);
-        assert_eq!(refused, reason, "{named} {cluster:?}");
+        let actual = peer.get_topology(request).await.err().map(|status| api_error(status).reason);
+        assert_eq!(actual, reason, "{target} {cluster:?}");
     }
 
-    nodes[1].tell_to_stop();
-    nodes[1].stopped().await;
-    let status = us.get_lag(to("2", v1::GetLagRequest {})).await.unwrap_err();
-    let error = refusal(status);
+    nodes[1].request_stop();
+    nodes[1].wait_stopped().await;
+    let status = us.get_lag(request_for_node("2", v1::GetLagRequest {})).await.unwrap_err();
+    let error = api_error(status);
     assert_eq!(error.reason, Reason::NodeUnreachable);
     let address = format!("http://{}", nodes[1].config.listen.peer);
     assert_eq!(error.metadata["address"], address);
@@ -94,19 +94,19 @@ async fn a_call_is_passed_on_to_the_node_that_it_names_and_its_answer_comes_back
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_client_reaches_every_region_through_the_address_that_it_was_given() {
-    let (nodes, _held) = mapped().await;
-    nodes[0].create("orders", 2).await;
-    let options = ClientOptions { retry_for: WITHIN, ..ClientOptions::default() };
+async fn client_reaches_all_regions_through_one_address() {
+    let (nodes, _sockets) = start_with_unreachable_addresses().await;
+    nodes[0].create_stream("orders", 2).await;
+    let options = ClientOptions { retry_for: TEST_TIMEOUT, ..ClientOptions::default() };
     let client = Client::connect(vec![nodes[0].config.listen.client.to_string()], options).unwrap();
     let publisher = client.publisher("orders", PublisherOptions::default()).await.unwrap();
     for number in 0..100 {
         publisher.send(Event::new(number.to_string())).await.unwrap().await.unwrap();
     }
     let admin = client.admin();
-    let copy = |region: &str, node| RemoteCopy::at(region, "orders", admin.at([NodeId(node)]));
-    let copies = [copy("us", 1), copy("eu", 2)];
-    until("both regions hold the same", async || {
+    let remote_copy = |region: &str, node| RemoteCopy::at(region, "orders", admin.at([NodeId(node)]));
+    let copies = [remote_copy("us", 1), remote_copy("eu", 2)];
+    wait_until("both regions hold the same", async || {
         let report = verify("orders", &copies).await;
         report.agree && report.events == 100
     })
@@ -121,18 +121,18 @@ async fn the_client_reaches_every_region_through_the_address_that_it_was_given()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_at_which_nobody_reaches_a_node_is_named_at_both_ends() {
-    let (nodes, _held) = mapped().await;
-    for (node, of) in [(0, 1), (0, 0), (1, 0), (1, 1)] {
+async fn both_nodes_report_unreachable_address() {
+    let (nodes, _sockets) = start_with_unreachable_addresses().await;
+    for (node, subject) in [(0, 1), (0, 0), (1, 0), (1, 1)] {
         let unreached = async || {
             let topology = nodes[node].cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap();
-            topology.into_inner().nodes.swap_remove(of).unreached
+            topology.into_inner().nodes.swap_remove(subject).unreached
         };
-        until("it is known", async || !unreached().await.is_empty()).await;
+        wait_until("it is known", async || !unreached().await.is_empty()).await;
         let [unreached] = &unreached().await[..] else { panic!("only the client address should be unreachable") };
-        assert_eq!(unreached.address, nodes[node].config.cluster.nodes[of].client);
+        assert_eq!(unreached.address, nodes[node].config.cluster.nodes[subject].client);
         assert!(unreached.why.contains("refused"), "{}", unreached.why);
-        let metric = format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", of + 1);
+        let metric = format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", subject + 1);
         assert_eq!(nodes[node].metric(&metric).await, 1);
     }
 }

@@ -10,19 +10,19 @@ use meridian_wire::{BoundedCodec, Message, REQUEST_ID_KEY, Reason, v1};
 use serde_json::json;
 use tonic::{Request, Response, Status};
 
-use crate::access::{client, get, grant, one, owner, owners_key, service, start, with_key};
+use crate::access::{client, http_get, grant, with_partitions, owner_admin, read_owner_key, create_service, start_with_auth, with_key};
 use crate::support::*;
 
 /// A client for the `system` tenant.
-fn auditor(node: &TestNode, key: &str) -> Client {
+fn system_client(node: &TestNode, key: &str) -> Client {
     let options = ClientOptions { tenant: TenantName::system(), ..ClientOptions::default() };
     let endpoints = vec![format!("http://{}", node.config.listen.client)];
     Client::connect(endpoints, options).unwrap().with_api_key(&key.parse().unwrap())
 }
 
 /// Reads all audit events available in the node's region.
-async fn read(node: &TestNode, key: &str) -> Result<Vec<AuditEvent>, ConsumeError> {
-    let mut consumer = auditor(node, key).consumer(AUDIT_STREAM, ConsumerOptions::default())?;
+async fn read_audit_log(node: &TestNode, key: &str) -> Result<Vec<AuditEvent>, ConsumeError> {
+    let mut consumer = system_client(node, key).consumer(AUDIT_STREAM, ConsumerOptions::default())?;
     let mut events = Vec::new();
     loop {
         match consumer.next().await? {
@@ -48,8 +48,8 @@ async fn call(
     grpc.ready().await.unwrap();
     let path = format!("/meridian.v1.{path}").parse().unwrap();
     // `WhoAmIRequest` has no fields, so any response decodes as one.
-    let answer = grpc.unary(request, path, BoundedCodec::<_, v1::WhoAmIRequest>::default()).await?;
-    Ok(answer.map(|_| ()))
+    let response = grpc.unary(request, path, BoundedCodec::<_, v1::WhoAmIRequest>::default()).await?;
+    Ok(response.map(|_| ()))
 }
 
 /// Makes calls as the cluster's owner, who has every permission.
@@ -59,105 +59,105 @@ struct Owner<'a> {
 }
 
 impl Owner<'_> {
-    async fn does(&self, path: &str, message: impl Message + 'static) -> Result<Response<()>, Status> {
+    async fn call(&self, path: &str, message: impl Message + 'static) -> Result<Response<()>, Status> {
         call(self.node, path, with_key(message, self.key)).await
     }
 }
 
-fn of_call<'a>(events: &'a [AuditEvent], call: &str, stage: AuditStage) -> &'a AuditEvent {
+fn find_event<'a>(events: &'a [AuditEvent], call: &str, stage: AuditStage) -> &'a AuditEvent {
     let found = events.iter().find(|event| event.call.as_deref() == Some(call) && event.stage == stage);
     found.unwrap_or_else(|| panic!("no {call} {stage:?} in {events:#?}"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_change_is_recorded_before_it_is_made_and_after() {
-    let node = start().await;
-    let key = owners_key(&node);
+async fn records_every_change_before_and_after() {
+    let node = start_with_auth().await;
+    let key = read_owner_key(&node);
     let owner = Owner { node: &node, key: &key };
-    let orders = || Some(named("orders"));
-    let of = |partitions| Some(one(partitions));
-    let created = v1::CreateStreamRequest { stream: orders(), settings: of(1), timeout_ms: 0 };
-    let mut chosen = with_key(created, &key);
-    chosen.metadata_mut().insert(REQUEST_ID_KEY, "from-my-gateway/7".parse().unwrap());
-    let answer = call(&node, "StreamService/CreateStream", chosen).await.unwrap();
-    assert_eq!(answer.metadata().get(REQUEST_ID_KEY).unwrap(), "from-my-gateway/7");
+    let orders = || Some(stream_ref("orders"));
+    let settings = |partitions| Some(with_partitions(partitions));
+    let created = v1::CreateStreamRequest { stream: orders(), settings: settings(1), timeout_ms: 0 };
+    let mut with_request_id = with_key(created, &key);
+    with_request_id.metadata_mut().insert(REQUEST_ID_KEY, "from-my-gateway/7".parse().unwrap());
+    let response = call(&node, "StreamService/CreateStream", with_request_id).await.unwrap();
+    assert_eq!(response.metadata().get(REQUEST_ID_KEY).unwrap(), "from-my-gateway/7");
     let updated = v1::UpdateStreamRequest {
         stream: orders(),
-        settings: of(2),
+        settings: settings(2),
         expected_version: 9,
         has_region_retention: true,
         has_min_regions: true,
     };
-    let refused = owner.does("StreamService/UpdateStream", updated).await.unwrap_err();
+    let error = owner.call("StreamService/UpdateStream", updated).await.unwrap_err();
     let deleted = v1::DeleteStreamRequest { stream: orders(), timeout_ms: 0, stream_id: 0 };
-    owner.does("StreamService/DeleteStream", deleted).await.unwrap();
+    owner.call("StreamService/DeleteStream", deleted).await.unwrap();
     let billing = || "service:billing".to_owned();
     let account = v1::CreateServiceAccountRequest {
         name: billing(),
         description: "sends invoices".into(),
         has_description: true,
     };
-    owner.does("AccessService/CreateServiceAccount", account).await.unwrap();
+    owner.call("AccessService/CreateServiceAccount", account).await.unwrap();
     let home = v1::HomeTenant { principal: billing(), tenant: "default".into(), automatic: false };
     owner
-        .does("AccessService/SetHomeTenant", v1::SetHomeTenantRequest { home_tenant: Some(home) })
+        .call("AccessService/SetHomeTenant", v1::SetHomeTenantRequest { home_tenant: Some(home) })
         .await
         .unwrap();
     let granted = || Some(grant("service:billing", "viewer", "default/*"));
-    owner.does("AccessService/CreateGrant", v1::CreateGrantRequest { grant: granted() }).await.unwrap();
-    owner.does("AccessService/DeleteGrant", v1::DeleteGrantRequest { grant: granted() }).await.unwrap();
-    let made = v1::CreateApiKeyRequest { principal: billing(), expires_at_ms: 0 };
-    owner.does("AccessService/CreateApiKey", made).await.unwrap();
+    owner.call("AccessService/CreateGrant", v1::CreateGrantRequest { grant: granted() }).await.unwrap();
+    owner.call("AccessService/DeleteGrant", v1::DeleteGrantRequest { grant: granted() }).await.unwrap();
+    let new_key = v1::CreateApiKeyRequest { principal: billing(), expires_at_ms: 0 };
+    owner.call("AccessService/CreateApiKey", new_key).await.unwrap();
     // The results do not matter, because every authorized request is audited.
-    let _ = owner.does("AccessService/RevokeApiKey", v1::RevokeApiKeyRequest { id: "0".repeat(16) }).await;
+    let _ = owner.call("AccessService/RevokeApiKey", v1::RevokeApiKeyRequest { id: "0".repeat(16) }).await;
     let _ = owner
-        .does("AccessService/DeleteServiceAccount", v1::DeleteServiceAccountRequest { name: billing() })
+        .call("AccessService/DeleteServiceAccount", v1::DeleteServiceAccountRequest { name: billing() })
         .await;
-    let _ = owner.does("AccessService/CreateTenant", v1::CreateTenantRequest { name: "shop".into() }).await;
-    let _ = owner.does("AccessService/DeleteTenant", v1::DeleteTenantRequest { name: "shop".into() }).await;
+    let _ = owner.call("AccessService/CreateTenant", v1::CreateTenantRequest { name: "shop".into() }).await;
+    let _ = owner.call("AccessService/DeleteTenant", v1::DeleteTenantRequest { name: "shop".into() }).await;
     let trimmed = v1::TrimStreamRequest { stream: orders(), ..Default::default() };
-    let _ = owner.does("StreamService/TrimStream", trimmed).await;
+    let _ = owner.call("StreamService/TrimStream", trimmed).await;
     let settled = v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 77, ..Default::default() };
-    let _ = owner.does("StreamService/SettleDeletion", settled).await;
+    let _ = owner.call("StreamService/SettleDeletion", settled).await;
     let (stream, group) = (orders(), "billing".to_owned());
     let created =
         v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.does("GroupService/CreateGroup", created).await;
+    let _ = owner.call("GroupService/CreateGroup", created).await;
     let updated =
         v1::UpdateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.does("GroupService/UpdateGroup", updated).await;
+    let _ = owner.call("GroupService/UpdateGroup", updated).await;
     let reset = v1::ResetGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.does("GroupService/ResetGroup", reset).await;
+    let _ = owner.call("GroupService/ResetGroup", reset).await;
     let deleted = v1::DeleteGroupRequest { stream: stream.clone(), group: group.clone() };
-    let _ = owner.does("GroupService/DeleteGroup", deleted).await;
+    let _ = owner.call("GroupService/DeleteGroup", deleted).await;
     let put = v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.does("QueueService/PutQueue", put).await;
+    let _ = owner.call("QueueService/PutQueue", put).await;
     let _ =
-        owner.does("QueueService/PutShareGroupSettings", v1::PutShareGroupSettingsRequest::default()).await;
+        owner.call("QueueService/PutShareGroupSettings", v1::PutShareGroupSettingsRequest::default()).await;
     let jobs = v1::RestoreQueueRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
-    let _ = owner.does("BackupService/RestoreQueue", jobs).await;
+    let _ = owner.call("BackupService/RestoreQueue", jobs).await;
     let numbers = v1::RestoreInvoiceNumbersRequest::default();
-    let _ = owner.does("BackupService/RestoreInvoiceNumbers", numbers).await;
+    let _ = owner.call("BackupService/RestoreInvoiceNumbers", numbers).await;
     let redriven = v1::RedriveRequest { stream, group, max_events: 1, ..v1::RedriveRequest::default() };
-    let _ = owner.does("QueueService/Redrive", redriven).await;
-    let _ = owner.does("ClusterService/AddNode", v1::AddNodeRequest { node: 2, ..Default::default() }).await;
-    let _ = owner.does("ClusterService/DrainNode", v1::DrainNodeRequest { node: 9, undo: true }).await;
+    let _ = owner.call("QueueService/Redrive", redriven).await;
+    let _ = owner.call("ClusterService/AddNode", v1::AddNodeRequest { node: 2, ..Default::default() }).await;
+    let _ = owner.call("ClusterService/DrainNode", v1::DrainNodeRequest { node: 9, undo: true }).await;
     let skipped = v1::SkipTransactionsRequest { stream: orders(), ..Default::default() };
-    let _ = owner.does("ClusterService/SkipTransactions", skipped).await;
-    let _ = owner.does("ClusterService/RemoveNode", v1::RemoveNodeRequest { node: 9 }).await;
+    let _ = owner.call("ClusterService/SkipTransactions", skipped).await;
+    let _ = owner.call("ClusterService/RemoveNode", v1::RemoveNodeRequest { node: 9 }).await;
     let origin = Some(v1::Origin { region: 1, incarnation: 1 });
     let _ = owner
-        .does("ClusterService/MoveShard", v1::MoveShardRequest { origin, number: 3, from: 1, to: 9 })
+        .call("ClusterService/MoveShard", v1::MoveShardRequest { origin, number: 3, from: 1, to: 9 })
         .await;
-    let _ = owner.does("ClusterService/SetReplication", v1::SetReplicationRequest { replicas: 9 }).await;
+    let _ = owner.call("ClusterService/SetReplication", v1::SetReplicationRequest { replicas: 9 }).await;
     let restored = v1::RestoreRegionRequest { region: "mars".into(), ..Default::default() };
-    let _ = owner.does("ClusterService/RestoreRegion", restored).await;
+    let _ = owner.call("ClusterService/RestoreRegion", restored).await;
     for billing in CALLS.iter().filter(|call| call.is_change && call.path.contains("BillingService")) {
         // `WhoAmIRequest` has no fields, so it decodes as any request.
-        let _ = owner.does(billing.path.trim_start_matches("/meridian.v1."), v1::WhoAmIRequest {}).await;
+        let _ = owner.call(billing.path.trim_start_matches("/meridian.v1."), v1::WhoAmIRequest {}).await;
     }
 
-    let events = read(&node, &key).await.unwrap();
+    let events = read_audit_log(&node, &key).await.unwrap();
     for stage in [AuditStage::Requested, AuditStage::Completed] {
         let recorded: BTreeSet<String> = events
             .iter()
@@ -172,7 +172,7 @@ async fn every_change_is_recorded_before_it_is_made_and_after() {
 
     let create = "StreamService.CreateStream";
     let (before, after) =
-        (of_call(&events, create, AuditStage::Requested), of_call(&events, create, AuditStage::Completed));
+        (find_event(&events, create, AuditStage::Requested), find_event(&events, create, AuditStage::Completed));
     assert_eq!(
         (before.principal.as_deref(), before.on.as_deref()),
         (Some("user:owner"), Some("default/orders"))
@@ -184,119 +184,119 @@ async fn every_change_is_recorded_before_it_is_made_and_after() {
     assert_eq!(before.api_key.as_ref(), Some(&key.parse::<ApiKey>().unwrap().id().to_string()));
     assert!(before.from.as_ref().unwrap().starts_with("127.0.0.1:"), "{before:?}");
     assert_eq!((before.request_id.as_deref(), &before.outcome), (Some("from-my-gateway/7"), &None));
-    let same =
+    let normalised =
         AuditEvent { stage: AuditStage::Requested, time_ms: before.time_ms, outcome: None, ..after.clone() };
-    assert_eq!((same, after.outcome.as_deref()), (before.clone(), Some("OK")));
+    assert_eq!((normalised, after.outcome.as_deref()), (before.clone(), Some("OK")));
 
-    let update = of_call(&events, "StreamService.UpdateStream", AuditStage::Completed);
+    let update = find_event(&events, "StreamService.UpdateStream", AuditStage::Completed);
     assert_eq!(update.outcome.as_deref(), Some("VERSION_CONFLICT"));
-    assert_eq!(update.request_id.as_deref(), refusal(refused).request_id(), "the caller got it too");
+    assert_eq!(update.request_id.as_deref(), api_error(error).request_id(), "the caller got it too");
     let first = &events[0];
     assert_eq!((first.principal.as_deref(), first.on.as_deref()), (Some("node:1"), Some("user:owner")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_auditor_finds_who_made_a_key_for_whom_and_who_took_it_back() {
-    let node = start().await;
-    let (key, owner) = (owners_key(&node), owner(&node));
+async fn records_key_creation_and_revocation() {
+    let node = start_with_auth().await;
+    let (key, owner) = (read_owner_key(&node), owner_admin(&node));
     let billing = "service:billing";
     owner.create_service_account(billing, "").await.unwrap();
-    let made = owner.create_api_key(billing, 0).await.unwrap();
-    let (id, secret) = (made.key.unwrap().id, made.secret);
+    let new_key = owner.create_api_key(billing, 0).await.unwrap();
+    let (id, secret) = (new_key.key.unwrap().id, new_key.secret);
     // A user may paste the whole key instead of its id. The secret must not reach the audit log.
     owner.revoke_api_key(&secret).await.unwrap_err();
-    for there_is_one in [true, false] {
-        assert_eq!(owner.revoke_api_key(&id).await.unwrap(), there_is_one);
-        assert_eq!(owner.delete_service_account(billing).await.unwrap(), there_is_one);
+    for exists in [true, false] {
+        assert_eq!(owner.revoke_api_key(&id).await.unwrap(), exists);
+        assert_eq!(owner.delete_service_account(billing).await.unwrap(), exists);
     }
 
-    let events = read(&node, &key).await.unwrap();
-    let of = |call: &str| -> Vec<_> {
-        let own = events.iter().filter(|event| event.call.as_deref() == Some(call));
-        let ended = own.filter(|event| event.stage == AuditStage::Completed).cloned();
-        ended.map(|event| (event.on.unwrap(), event.details, event.outcome.unwrap())).collect()
+    let events = read_audit_log(&node, &key).await.unwrap();
+    let completed = |call: &str| -> Vec<_> {
+        let matching = events.iter().filter(|event| event.call.as_deref() == Some(call));
+        let finished = matching.filter(|event| event.stage == AuditStage::Completed).cloned();
+        finished.map(|event| (event.on.unwrap(), event.details, event.outcome.unwrap())).collect()
     };
-    let expected = |on: &str, details, outcome: &str| (on.to_owned(), details, outcome.to_owned());
-    assert_eq!(of("AccessService.CreateApiKey"), [expected(billing, json!({ "new_api_key": id }), "OK")]);
-    let requested = of_call(&events, "AccessService.CreateApiKey", AuditStage::Requested);
+    let expected = |resource: &str, details, outcome: &str| (resource.to_owned(), details, outcome.to_owned());
+    assert_eq!(completed("AccessService.CreateApiKey"), [expected(billing, json!({ "new_api_key": id }), "OK")]);
+    let requested = find_event(&events, "AccessService.CreateApiKey", AuditStage::Requested);
     assert_eq!(requested.details, json!({ "new_api_key": id }), "also where the node dies before it is done");
-    let on = format!("API key {id}");
+    let resource = format!("API key {id}");
     assert_eq!(
-        of("AccessService.RevokeApiKey"),
+        completed("AccessService.RevokeApiKey"),
         [
             expected(&format!("API key mk_{id}_…"), json!(null), "INVALID_ARGUMENT"),
-            expected(&on, json!({ "principal": billing }), "OK"),
-            expected(&on, json!(null), "UNCHANGED"),
+            expected(&resource, json!({ "principal": billing }), "OK"),
+            expected(&resource, json!(null), "UNCHANGED"),
         ]
     );
     assert_eq!(
-        of("AccessService.DeleteServiceAccount"),
+        completed("AccessService.DeleteServiceAccount"),
         [expected(billing, json!(null), "OK"), expected(billing, json!(null), "UNCHANGED")]
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_else_writes_the_stream_and_reading_it_takes_a_permission_of_its_own() {
-    let node = start().await;
-    let owner = owner(&node);
-    let system = auditor(&node, &owners_key(&node)).admin();
-    let refused = |error: meridian_sdk::SdkError| error.to_string();
+async fn audit_stream_is_read_only_and_needs_permission() {
+    let node = start_with_auth().await;
+    let owner = owner_admin(&node);
+    let system = system_client(&node, &read_owner_key(&node)).admin();
+    let message = |error: meridian_sdk::SdkError| error.to_string();
     let streams = system.list_streams().await.unwrap();
     assert_eq!(
         streams.iter().map(|row| row.name.clone().unwrap().stream).collect::<Vec<_>>(),
         [AUDIT_STREAM]
     );
     assert!(
-        refused(system.create_stream("more", one(1)).await.unwrap_err())
+        message(system.create_stream("more", with_partitions(1)).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(
-        refused(system.update_stream(AUDIT_STREAM, one(2), 0).await.unwrap_err())
+        message(system.update_stream(AUDIT_STREAM, with_partitions(2), 0).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
     assert!(
-        refused(system.delete_stream(AUDIT_STREAM).await.unwrap_err())
+        message(system.delete_stream(AUDIT_STREAM).await.unwrap_err())
             .contains("this permission cannot be granted")
     );
-    assert!(refused(owner.delete_tenant("system").await.unwrap_err()).contains("reserved for the cluster"));
+    assert!(message(owner.delete_tenant("system").await.unwrap_err()).contains("reserved for the cluster"));
     let stream = Some(v1::StreamRef { tenant: "system".into(), stream: AUDIT_STREAM.into() });
     let forged = v1::PublishRequest { stream, events: vec![value_event("{}")], ..Default::default() };
-    let publish = node.events().publish(with_key(forged, &owners_key(&node))).await;
-    assert_eq!(refusal(publish.unwrap_err()).reason, Reason::PermissionDenied);
+    let publish = node.events().publish(with_key(forged, &read_owner_key(&node))).await;
+    assert_eq!(api_error(publish.unwrap_err()).reason, Reason::PermissionDenied);
 
-    let developer = service(&owner, "developer", &[("developer", "cluster")]).await;
-    let denied = read(&node, &developer).await.unwrap_err().to_string();
+    let developer = create_service(&owner, "developer", &[("developer", "cluster")]).await;
+    let denied = read_audit_log(&node, &developer).await.unwrap_err().to_string();
     assert!(denied.contains("service:developer auditor system/audit"), "{denied}");
-    for (name, role, on) in [("siem", "auditor", "system/audit"), ("keeper", "operator", "cluster")] {
-        let key = service(&owner, name, &[(role, on)]).await;
-        assert!(!read(&node, &key).await.unwrap().is_empty(), "{name}");
+    for (name, role, resource) in [("siem", "auditor", "system/audit"), ("keeper", "operator", "cluster")] {
+        let key = create_service(&owner, name, &[(role, resource)]).await;
+        assert!(!read_audit_log(&node, &key).await.unwrap().is_empty(), "{name}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_asks_nobody_has_no_audit_stream() {
+async fn no_audit_stream_without_auth() {
     let node = TestNode::start().await;
     let forged = ApiKey::new(KeyId(1), [1; 32]).reveal();
-    let error = read(&node, &forged).await.unwrap_err().to_string();
+    let error = read_audit_log(&node, &forged).await.unwrap_err().to_string();
     assert!(error.contains("TENANT_NOT_FOUND") && error.contains("auth.required"), "{error}");
-    let created = v1::CreateStreamRequest { stream: Some(named("x")), settings: Some(one(1)), timeout_ms: 0 };
-    let answer = call(&node, "StreamService/CreateStream", Request::new(created)).await.unwrap();
-    assert!(!answer.metadata().contains_key(REQUEST_ID_KEY));
+    let created = v1::CreateStreamRequest { stream: Some(stream_ref("x")), settings: Some(with_partitions(1)), timeout_ms: 0 };
+    let response = call(&node, "StreamService/CreateStream", Request::new(created)).await.unwrap();
+    assert!(!response.metadata().contains_key(REQUEST_ID_KEY));
     assert_eq!(client(&node, &forged).admin().list_tenants().await.unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_are_recorded_and_those_in_a_loop_are_counted() {
-    const TIMES: u64 = 300;
-    let mut node = start().await;
-    let (owners_key, owner) = (owners_key(&node), owner(&node));
-    let stranger = service(&owner, "stranger", &[]).await;
+async fn records_and_aggregates_rejections() {
+    const ATTEMPTS: u64 = 300;
+    let mut node = start_with_auth().await;
+    let (owners_key, owner) = (read_owner_key(&node), owner_admin(&node));
+    let ungranted_key = create_service(&owner, "stranger", &[]).await;
     let forged = ApiKey::new(KeyId(0xabc), [1; 32]).reveal();
-    owner.create_stream("secrets", one(1)).await.unwrap();
-    let deleted = || v1::DeleteStreamRequest { stream: Some(named("secrets")), timeout_ms: 0, stream_id: 0 };
-    for _ in 0..TIMES {
-        for (key, reason) in [(&stranger, Reason::PermissionDenied), (&forged, Reason::Unauthenticated)] {
-            let error = refusal(
+    owner.create_stream("secrets", with_partitions(1)).await.unwrap();
+    let deleted = || v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
+    for _ in 0..ATTEMPTS {
+        for (key, reason) in [(&ungranted_key, Reason::PermissionDenied), (&forged, Reason::Unauthenticated)] {
+            let error = api_error(
                 call(&node, "StreamService/DeleteStream", with_key(deleted(), key)).await.unwrap_err(),
             );
             assert!(error.reason == reason && error.request_id().is_some(), "{error:?}");
@@ -304,35 +304,35 @@ async fn refusals_are_recorded_and_those_in_a_loop_are_counted() {
     }
     // Rejections inside a response stream are recorded too.
     let batches = tokio_stream::once(batch_request("secrets", 0, batch_of(&["x"], None)));
-    let mut answers = node.events().publish_batches(with_key(batches, &stranger)).await.unwrap().into_inner();
-    answers.message().await.unwrap().expect("an answer");
+    let mut responses = node.events().publish_batches(with_key(batches, &ungranted_key)).await.unwrap().into_inner();
+    responses.message().await.unwrap().expect("an answer");
 
     // So are rejections of cluster operations.
-    let drained = with_key(v1::DrainNodeRequest { node: 1, undo: true }, &stranger);
+    let drained = with_key(v1::DrainNodeRequest { node: 1, undo: true }, &ungranted_key);
     call(&node, "ClusterService/DrainNode", drained).await.unwrap_err();
 
-    let refused = async |node: &TestNode| -> Vec<AuditEvent> {
-        let events = read(node, &owners_key).await.unwrap();
+    let rejections = async |node: &TestNode| -> Vec<AuditEvent> {
+        let events = read_audit_log(node, &owners_key).await.unwrap();
         events.into_iter().filter(|event| event.stage == AuditStage::Refused).collect()
     };
-    until("the first of each kind is there", async || refused(&node).await.len() >= 4).await;
+    wait_until("the first of each kind is there", async || rejections(&node).await.len() >= 4).await;
     // Pending counts are flushed when the node stops.
-    node.tell_to_stop();
-    node.stopped().await;
-    node.again().await;
-    let events = refused(&node).await;
+    node.request_stop();
+    node.wait_stopped().await;
+    node.restart().await;
+    let events = rejections(&node).await;
     // The nodes' own reachability checks must not add rejections.
     assert!(events.len() <= 6, "{events:#?}");
-    let count = |who: Option<&str>, call: &str| -> u64 {
-        let alike = events.iter().filter(|event| event.principal.as_deref() == who);
-        alike.filter(|event| event.call.as_deref() == Some(call)).map(|event| event.count).sum()
+    let count = |principal: Option<&str>, call: &str| -> u64 {
+        let matching = events.iter().filter(|event| event.principal.as_deref() == principal);
+        matching.filter(|event| event.call.as_deref() == Some(call)).map(|event| event.count).sum()
     };
-    assert_eq!(count(None, "StreamService.DeleteStream"), TIMES);
-    assert_eq!(count(Some("service:stranger"), "StreamService.DeleteStream"), TIMES);
+    assert_eq!(count(None, "StreamService.DeleteStream"), ATTEMPTS);
+    assert_eq!(count(Some("service:stranger"), "StreamService.DeleteStream"), ATTEMPTS);
     assert_eq!(count(Some("service:stranger"), "EventService.PublishBatches"), 1);
     assert_eq!(count(Some("service:stranger"), "ClusterService.DrainNode"), 1);
-    let is_of_batches = |event: &&AuditEvent| event.call.as_deref() == Some("EventService.PublishBatches");
-    let denied = events.iter().find(is_of_batches).unwrap();
+    let is_publish_batches = |event: &&AuditEvent| event.call.as_deref() == Some("EventService.PublishBatches");
+    let denied = events.iter().find(is_publish_batches).unwrap();
     assert_eq!(
         (denied.on.as_deref(), denied.outcome.as_deref()),
         (Some("default/secrets"), Some("PERMISSION_DENIED"))
@@ -347,78 +347,78 @@ async fn replication(node: &TestNode, key: &str) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_that_cannot_write_leaves_it_to_the_catalog_and_without_either_nothing_is_changed() {
+async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.raft.test_switch = true;
     })
     .await;
-    let (key, owner) = (owners_key(&node), owner(&node));
-    owner.create_stream("busy", one(1)).await.unwrap();
-    let writer = service(&owner, "writer", &[("publisher", "default/busy")]).await;
+    let (key, owner) = (read_owner_key(&node), owner_admin(&node));
+    owner.create_stream("busy", with_partitions(1)).await.unwrap();
+    let writer = create_service(&owner, "writer", &[("publisher", "default/busy")]).await;
     // The large write blocks the stalled writer thread, and small writes queue behind it.
-    let held = node.disk.hold();
-    let large = publish_of("busy", vec![value_event(&"x".repeat(100_000))]);
+    let stall = node.disk.stall();
+    let large = publish_request("busy", vec![value_event(&"x".repeat(100_000))]);
     let mut events = node.events();
-    let waits = tokio::spawn(async move { events.publish(with_key(large, &writer)).await.map(|_| ()) });
-    until("it is under way", async || node.metric("meridian_request_bytes_in_hand").await > 0).await;
+    let blocked_publish = tokio::spawn(async move { events.publish(with_key(large, &writer)).await.map(|_| ()) });
+    wait_until("it is under way", async || node.metric("meridian_request_bytes_in_hand").await > 0).await;
 
-    owner.create_stream("repaired", one(1)).await.unwrap();
+    owner.create_stream("repaired", with_partitions(1)).await.unwrap();
     let before = replication(&node, &key).await;
-    let wanted = if before == 1 { 3 } else { 1 };
-    let set = || with_key(v1::SetReplicationRequest { replicas: wanted }, &key);
+    let replicas = if before == 1 { 3 } else { 1 };
+    let set = || with_key(v1::SetReplicationRequest {  replicas }, &key);
     assert!(node.http("POST", "/raft/stop").await.contains("stopped"));
-    let refused = refusal(node.cluster().set_replication(set()).await.unwrap_err());
-    assert_eq!(refused.reason, Reason::AuditUnavailable, "{refused}");
+    let error = api_error(node.cluster().set_replication(set()).await.unwrap_err());
+    assert_eq!(error.reason, Reason::AuditUnavailable, "{error}");
     assert_eq!(replication(&node, &key).await, before, "it was not done");
 
     assert!(node.http("POST", "/raft/start").await.contains("started"));
-    drop(held);
-    waits.await.unwrap().unwrap();
+    drop(stall);
+    blocked_publish.await.unwrap().unwrap();
     // The request appears twice: once from the region's delayed write, and once through the catalog.
-    until("what the catalog kept is published", async || {
-        let events = read(&node, &key).await.unwrap();
-        let of = |on: &str, stage: AuditStage| {
-            let alike = |event: &&AuditEvent| event.on.as_deref() == Some(on) && event.stage == stage;
-            events.iter().filter(alike).count()
+    wait_until("what the catalog kept is published", async || {
+        let events = read_audit_log(&node, &key).await.unwrap();
+        let count = |resource: &str, stage: AuditStage| {
+            let matching = |event: &&AuditEvent| event.on.as_deref() == Some(resource) && event.stage == stage;
+            events.iter().filter(matching).count()
         };
-        of("default/repaired", AuditStage::Requested) >= 2
-            && of("default/repaired", AuditStage::Completed) >= 1
-            && of("region us", AuditStage::Refused) == 1
+        count("default/repaired", AuditStage::Requested) >= 2
+            && count("default/repaired", AuditStage::Completed) >= 1
+            && count("region us", AuditStage::Refused) == 1
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_regions_hold_the_same_record() {
+async fn all_regions_have_same_audit_log() {
     let nodes = TestNode::start_regions(&["us", "eu"], |config| config.auth.required = true).await;
-    let key = owners_key(&nodes[0]);
+    let key = read_owner_key(&nodes[0]);
     let admin = |node: &TestNode| -> Admin { client(node, &key).admin() };
-    until("the key is known there", async || admin(&nodes[1]).who_am_i().await.is_ok()).await;
+    wait_until("the key is known there", async || admin(&nodes[1]).who_am_i().await.is_ok()).await;
     for (node, stream) in nodes.iter().zip(["of-us", "of-eu"]) {
-        admin(node).create_stream(stream, one(1)).await.unwrap();
+        admin(node).create_stream(stream, with_partitions(1)).await.unwrap();
     }
     // A forwarded call is recorded once, by the node that first received it.
-    let there = admin(&nodes[0]).at([NodeId(2)]);
-    let _ = there.drain_node(NodeId(2), true).await;
-    let _ = there.set_replication(1).await;
-    let is_whole = |events: &[AuditEvent]| {
-        let is_on = |on: &str| {
-            let of_it = events.iter().filter(|event| event.on.as_deref() == Some(on));
-            of_it.map(|event| (event.region.as_str(), event.stage)).collect::<Vec<_>>()
+    let remote = admin(&nodes[0]).at([NodeId(2)]);
+    let _ = remote.drain_node(NodeId(2), true).await;
+    let _ = remote.set_replication(1).await;
+    let is_complete = |events: &[AuditEvent]| {
+        let stages_of = |resource: &str| {
+            let matching = events.iter().filter(|event| event.on.as_deref() == Some(resource));
+            matching.map(|event| (event.region.as_str(), event.stage)).collect::<Vec<_>>()
         };
         let both = |region| vec![(region, AuditStage::Requested), (region, AuditStage::Completed)];
-        is_on("default/of-us") == both("us")
-            && is_on("default/of-eu") == both("eu")
-            && is_on("node 2") == both("us")
-            && is_on("region eu") == both("us")
+        stages_of("default/of-us") == both("us")
+            && stages_of("default/of-eu") == both("eu")
+            && stages_of("node 2") == both("us")
+            && stages_of("region eu") == both("us")
     };
     for node in &nodes {
-        until("every region has it all", async || is_whole(&read(node, &key).await.unwrap())).await;
+        wait_until("every region has it all", async || is_complete(&read_audit_log(node, &key).await.unwrap())).await;
     }
-    until("the copies agree", async || {
+    wait_until("the copies agree", async || {
         let copies = [("us", &nodes[0]), ("eu", &nodes[1])]
-            .map(|(region, node)| RemoteCopy::new(region, AUDIT_STREAM, &auditor(node, &key)));
+            .map(|(region, node)| RemoteCopy::new(region, AUDIT_STREAM, &system_client(node, &key)));
         let report = verify(AUDIT_STREAM, &copies).await;
         report.agree && report.lanes.len() == 2
     })
@@ -426,7 +426,7 @@ async fn all_regions_hold_the_same_record() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_of_the_admin_listener_are_recorded() {
+async fn records_admin_listener_rejections() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.listen.insecure_non_loopback = true;
@@ -434,13 +434,13 @@ async fn refusals_of_the_admin_listener_are_recorded() {
         config.listen.admin.set_ip(std::net::Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;
-    let billing = service(&owner(&node), "billing", &[("viewer", "default/*")]).await;
+    let billing = create_service(&owner_admin(&node), "billing", &[("viewer", "default/*")]).await;
     for (key, status) in [(None, 401), (Some(billing.as_str()), 403)] {
         let stream = tokio::net::TcpStream::connect(node.config.listen.admin).await.unwrap();
-        assert_eq!(get(stream, "/metrics", key).await.0, status);
+        assert_eq!(http_get(stream, "/metrics", key).await.0, status);
     }
-    let refusals = async || {
-        let mut events = read(&node, &owners_key(&node)).await.unwrap();
+    let rejections = async || {
+        let mut events = read_audit_log(&node, &read_owner_key(&node)).await.unwrap();
         events.retain(|event| event.call.as_deref() == Some("/metrics") && event.from.is_some());
         events.into_iter().map(|event| (event.principal, event.outcome.unwrap())).collect::<BTreeSet<_>>()
     };
@@ -448,5 +448,5 @@ async fn refusals_of_the_admin_listener_are_recorded() {
         (None, "UNAUTHENTICATED".to_owned()),
         (Some("service:billing".to_owned()), "PERMISSION_DENIED".to_owned()),
     ]);
-    until("both refusals are recorded", async || refusals().await == expected).await;
+    wait_until("both refusals are recorded", async || rejections().await == expected).await;
 }

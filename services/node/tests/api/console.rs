@@ -19,7 +19,7 @@ use meridian_node::config::ConsoleSection;
 use meridian_wire::{Message, framed, v1};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
-use v1::subscribe_response::Response as Given;
+use v1::subscribe_response::Response as KeyValue;
 use v1::subscribe_start::Format;
 
 use crate::access::*;
@@ -36,49 +36,49 @@ struct Browser {
 }
 
 impl Browser {
-    fn of(node: &TestNode) -> Self {
+    fn new(node: &TestNode) -> Self {
         let address = node.config.listen.admin.to_string();
         let headers = vec![(ORIGIN, format!("http://{address}"))];
         Self { http: Client::builder(TokioExecutor::new()).build_http(), address, headers }
     }
 
     /// Returns a copy with the header added or replaced.
-    fn with(&self, name: HeaderName, value: impl Into<String>) -> Self {
+    fn with_header(&self, name: HeaderName, value: impl Into<String>) -> Self {
         let mut other = self.clone();
-        other.headers.retain(|(known, _)| *known != name);
+        other.headers.retain(|(existing, _)| *existing != name);
         other.headers.push((name, value.into()));
         other
     }
 
-    async fn send(&self, method: Method, path: &str, kind: &str, body: impl Into<Body>) -> Response<Body> {
+    async fn send(&self, method: Method, path: &str, content_type: &str, body: impl Into<Body>) -> Response<Body> {
         let mut request = Request::builder().method(method).uri(format!("http://{}{path}", self.address));
         for (name, value) in &self.headers {
             request = request.header(name, value);
         }
-        let request = request.header(CONTENT_TYPE, kind).body(body.into()).unwrap();
+        let request = request.header(CONTENT_TYPE, content_type).body(body.into()).unwrap();
         self.http.request(request).await.unwrap().map(Body::new)
     }
 
     async fn get(&self, path: &str) -> (StatusCode, HeaderMap, Bytes) {
-        whole(self.send(Method::GET, path, "", Body::empty()).await).await
+        collect_response(self.send(Method::GET, path, "", Body::empty()).await).await
     }
 
     /// Sends a call and returns once the response headers arrive.
-    async fn begin(&self, path: &str, message: &impl Message) -> Response<Body> {
+    async fn start_call(&self, path: &str, message: &impl Message) -> Response<Body> {
         self.send(Method::POST, path, "application/grpc-web+proto", framed(message)).await
     }
 
     /// Makes a unary call.
     async fn call<T: Message + Default>(&self, path: &str, message: &impl Message) -> Result<T, Status> {
-        let answer = self.begin(path, message).await;
-        assert_eq!(answer.headers()[CONTENT_TYPE], "application/grpc-web+proto");
-        Answers::of(answer)?.next().await.map(|message| message.expect("an answer"))
+        let response = self.start_call(path, message).await;
+        assert_eq!(response.headers()[CONTENT_TYPE], "application/grpc-web+proto");
+        GrpcWebStream::new(response)?.next().await.map(|message| message.expect("an answer"))
     }
 
     async fn who_am_i(&self) -> Result<String, Code> {
-        let answer: Result<v1::WhoAmIResponse, _> =
+        let response: Result<v1::WhoAmIResponse, _> =
             self.call("/meridian.v1.AccessService/WhoAmI", &v1::WhoAmIRequest {}).await;
-        answer.map(|who| who.principal).map_err(|status| status.code())
+        response.map(|identity| identity.principal).map_err(|status| status.code())
     }
 
     async fn session(&self) -> Value {
@@ -91,11 +91,11 @@ impl Browser {
     async fn log_in(&self, key: &str) -> Result<Self, String> {
         let body = json!({ "api_key": key }).to_string();
         let (status, headers, body) =
-            whole(self.send(Method::POST, "/session", "application/json", body).await).await;
+            collect_response(self.send(Method::POST, "/session", "application/json", body).await).await;
         if status != StatusCode::NO_CONTENT {
             assert_eq!(status, StatusCode::UNAUTHORIZED);
-            let said: Value = serde_json::from_slice(&body).unwrap();
-            return Err(said["message"].as_str().unwrap().to_owned());
+            let error: Value = serde_json::from_slice(&body).unwrap();
+            return Err(error["message"].as_str().unwrap().to_owned());
         }
         let cookie = headers[SET_COOKIE].to_str().unwrap();
         let is_encrypted = self.headers.iter().any(|(_, value)| value.starts_with("https://"));
@@ -105,27 +105,27 @@ impl Browser {
             false => ("meridian-session=", "; Path=/; HttpOnly; SameSite=Strict"),
         };
         assert!(cookie.starts_with(name) && !cookie.contains(key.trim()), "{cookie}");
-        Ok(self.with(COOKIE, format!("theme=dark; {}", cookie.strip_suffix(attributes).unwrap())))
+        Ok(self.with_header(COOKIE, format!("theme=dark; {}", cookie.strip_suffix(attributes).unwrap())))
     }
 }
 
-async fn whole(answer: Response<Body>) -> (StatusCode, HeaderMap, Bytes) {
-    let (parts, body) = answer.into_parts();
+async fn collect_response(response: Response<Body>) -> (StatusCode, HeaderMap, Bytes) {
+    let (parts, body) = response.into_parts();
     (parts.status, parts.headers, axum::body::to_bytes(body, usize::MAX).await.unwrap())
 }
 
 /// Decodes the frames of a gRPC-Web response. The last frame holds the status.
-struct Answers {
+struct GrpcWebStream {
     body: axum::body::BodyDataStream,
     received: Vec<u8>,
 }
 
-impl Answers {
-    fn of(answer: Response<Body>) -> Result<Self, Status> {
-        assert_eq!(answer.status(), StatusCode::OK);
-        match Status::from_header_map(answer.headers()) {
+impl GrpcWebStream {
+    fn new(response: Response<Body>) -> Result<Self, Status> {
+        assert_eq!(response.status(), StatusCode::OK);
+        match Status::from_header_map(response.headers()) {
             Some(status) => Err(status),
-            None => Ok(Self { body: answer.into_body().into_data_stream(), received: Vec::new() }),
+            None => Ok(Self { body: response.into_body().into_data_stream(), received: Vec::new() }),
         }
     }
 
@@ -136,16 +136,16 @@ impl Answers {
                 if rest.len() >= length {
                     let (flag, message) = (prefix[0], Bytes::copy_from_slice(&rest[..length]));
                     self.received.drain(..5 + length);
-                    return if flag == 0 { Ok(Some(T::decode(message).unwrap())) } else { ended(&message) };
+                    return if flag == 0 { Ok(Some(T::decode(message).unwrap())) } else { parse_trailers(&message) };
                 }
             }
-            let part = tokio::time::timeout(WITHIN, self.body.next()).await.expect("a response in time");
+            let part = tokio::time::timeout(TEST_TIMEOUT, self.body.next()).await.expect("a response in time");
             self.received.extend_from_slice(&part.expect("the response ends with a status").unwrap());
         }
     }
 }
 
-fn ended<T>(trailers: &[u8]) -> Result<Option<T>, Status> {
+fn parse_trailers<T>(trailers: &[u8]) -> Result<Option<T>, Status> {
     let lines = std::str::from_utf8(trailers).unwrap().lines().filter_map(|line| line.split_once(':'));
     let trailers =
         lines.map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.trim().parse().unwrap()));
@@ -153,17 +153,17 @@ fn ended<T>(trailers: &[u8]) -> Result<Option<T>, Status> {
     if status.code() == Code::Ok { Ok(None) } else { Err(status) }
 }
 
-fn create(stream: &str) -> v1::CreateStreamRequest {
-    v1::CreateStreamRequest { stream: Some(named(stream)), settings: Some(one(1)), timeout_ms: 0 }
+fn create_request(stream: &str) -> v1::CreateStreamRequest {
+    v1::CreateStreamRequest { stream: Some(stream_ref(stream)), settings: Some(with_partitions(1)), timeout_ms: 0 }
 }
 
-const CREATE: &str = "/meridian.v1.StreamService/CreateStream";
-const READ: &str = "/meridian.v1.EventService/Read";
+const CREATE_PATH: &str = "/meridian.v1.StreamService/CreateStream";
+const READ_PATH: &str = "/meridian.v1.EventService/Read";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_come_once_and_load_nothing_from_elsewhere() {
+async fn serves_cacheable_pages_with_strict_csp() {
     let node = TestNode::start().await;
-    let browser = Browser::of(&node);
+    let browser = Browser::new(&node);
     let (status, headers, page) = browser.get("/").await;
     assert_eq!(
         (status, headers[CONTENT_TYPE].to_str().unwrap()),
@@ -178,13 +178,13 @@ async fn pages_come_once_and_load_nothing_from_elsewhere() {
     assert_eq!(headers["referrer-policy"], "no-referrer");
     assert_eq!(browser.get("/streams/default/orders").await.2, page, "the console draws it");
 
-    let zipped = browser.with(http::header::ACCEPT_ENCODING, "gzip, br");
+    let zipped = browser.with_header(http::header::ACCEPT_ENCODING, "gzip, br");
     let (_, zipped_headers, smaller) = zipped.get("/").await;
     assert_eq!(zipped_headers[CONTENT_ENCODING], "gzip");
     assert!(smaller.len() < page.len() && zipped_headers[ETAG] != headers[ETAG]);
-    let again = browser.with(IF_NONE_MATCH, headers[ETAG].to_str().unwrap());
-    let (status, _, nothing) = again.get("/").await;
-    assert_eq!((status, nothing.len()), (StatusCode::NOT_MODIFIED, 0));
+    let again = browser.with_header(IF_NONE_MATCH, headers[ETAG].to_str().unwrap());
+    let (status, _, body) = again.get("/").await;
+    assert_eq!((status, body.len()), (StatusCode::NOT_MODIFIED, 0));
 
     assert_eq!(browser.get("/assets/no-such.js").await.0, StatusCode::NOT_FOUND);
     assert_eq!(browser.get("/healthz").await.2, "ok\n");
@@ -194,7 +194,7 @@ async fn pages_come_once_and_load_nothing_from_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_login_only_the_consoles_own_pages_may_call() {
+async fn rejects_cross_site_calls_without_auth() {
     let node = TestNode::start_with(|config| {
         config.console = ConsoleSection {
             environment: "staging".into(),
@@ -203,38 +203,38 @@ async fn without_a_login_only_the_consoles_own_pages_may_call() {
         };
     })
     .await;
-    let browser = Browser::of(&node);
+    let browser = Browser::new(&node);
     let environment = json!({ "name": "staging", "colour": "#5b6470" });
     let session =
         json!({ "login": "none", "principal": null, "expires_at_ms": null, "environment": environment });
     assert_eq!(browser.session().await, session);
-    let created: v1::CreateStreamResponse = browser.call(CREATE, &create("own")).await.unwrap();
+    let created: v1::CreateStreamResponse = browser.call(CREATE_PATH, &create_request("own")).await.unwrap();
     assert!(created.created);
     // Calls through a proxy are allowed if its host is configured, or if the browser marks them as same-origin.
-    let named = browser.with(HOST, "console.example.com").with(ORIGIN, "https://console.example.com");
-    assert_eq!(named.who_am_i().await, Ok(String::new()));
+    let proxied = browser.with_header(HOST, "console.example.com").with_header(ORIGIN, "https://console.example.com");
+    assert_eq!(proxied.who_am_i().await, Ok(String::new()));
     let site = HeaderName::from_static("sec-fetch-site");
     assert_eq!(
-        browser.with(ORIGIN, "https://proxied.example").with(site.clone(), "same-origin").who_am_i().await,
+        browser.with_header(ORIGIN, "https://proxied.example").with_header(site.clone(), "same-origin").who_am_i().await,
         Ok(String::new())
     );
 
     let port = node.config.listen.admin.port();
     for foreign in [
-        browser.with(ORIGIN, "https://evil.example"),
-        browser.with(ORIGIN, "null"),
-        browser.with(ORIGIN, format!("http://localhost:{port}")),
-        browser.with(site, "same-site"),
+        browser.with_header(ORIGIN, "https://evil.example"),
+        browser.with_header(ORIGIN, "null"),
+        browser.with_header(ORIGIN, format!("http://localhost:{port}")),
+        browser.with_header(site, "same-site"),
         // Simulates DNS rebinding.
         browser
-            .with(HOST, format!("evil.example:{port}"))
-            .with(ORIGIN, format!("http://evil.example:{port}")),
+            .with_header(HOST, format!("evil.example:{port}"))
+            .with_header(ORIGIN, format!("http://evil.example:{port}")),
     ] {
-        let refused = foreign.call::<v1::CreateStreamResponse>(CREATE, &create("foreign")).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied, "{:?}: {refused:?}", foreign.headers);
+        let error = foreign.call::<v1::CreateStreamResponse>(CREATE_PATH, &create_request("foreign")).await.unwrap_err();
+        assert_eq!(error.code(), Code::PermissionDenied, "{:?}: {error:?}", foreign.headers);
         assert_eq!(foreign.get("/session").await.0, StatusCode::FORBIDDEN);
     }
-    let evil = browser.with(HOST, "evil.example").get("/").await;
+    let evil = browser.with_header(HOST, "evil.example").get("/").await;
     assert!(
         evil.0 == StatusCode::FORBIDDEN && evil.2.starts_with(b"authentication is disabled on this node"),
         "{evil:?}"
@@ -254,29 +254,29 @@ async fn without_a_login_only_the_consoles_own_pages_may_call() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_counts_as_its_key_and_ends_with_it() {
-    let node = start().await;
-    let owner = owner(&node);
+async fn session_has_key_permissions_and_ends_on_revocation() {
+    let node = start_with_auth().await;
+    let owner = owner_admin(&node);
     for stream in ["orders", "secrets"] {
-        owner.create_stream(stream, one(1)).await.unwrap();
+        owner.create_stream(stream, with_partitions(1)).await.unwrap();
     }
-    let key = service(&owner, "billing", &[("developer", "default/orders")]).await;
-    let stranger = Browser::of(&node);
-    assert_eq!(stranger.session().await["login"], "required");
-    assert_eq!(stranger.who_am_i().await, Err(Code::Unauthenticated));
-    let by_key = stranger.with(AUTHORIZATION, format!("Bearer {key}"));
+    let key = create_service(&owner, "billing", &[("developer", "default/orders")]).await;
+    let anonymous = Browser::new(&node);
+    assert_eq!(anonymous.session().await["login"], "required");
+    assert_eq!(anonymous.who_am_i().await, Err(Code::Unauthenticated));
+    let by_key = anonymous.with_header(AUTHORIZATION, format!("Bearer {key}"));
     assert_eq!(by_key.who_am_i().await, Ok("service:billing".into()));
 
-    assert!(stranger.log_in("mk_x").await.err().unwrap().contains("invalid API key"));
+    assert!(anonymous.log_in("mk_x").await.err().unwrap().contains("invalid API key"));
     let forged = ApiKey::new(key.parse::<ApiKey>().unwrap().id(), [7; 32]).reveal();
-    assert!(stranger.log_in(&forged).await.err().unwrap().contains("is not recognised"));
-    let plain = stranger.with(HOST, "eu-1.example").with(ORIGIN, "http://eu-1.example");
+    assert!(anonymous.log_in(&forged).await.err().unwrap().contains("is not recognised"));
+    let plain = anonymous.with_header(HOST, "eu-1.example").with_header(ORIGIN, "http://eu-1.example");
     assert!(
         plain.log_in(&key).await.err().unwrap().contains("tls.admin_cert"),
         "the browser would not keep it"
     );
 
-    let billing = stranger.log_in(&format!("{key}\n")).await.unwrap();
+    let billing = anonymous.log_in(&format!("{key}\n")).await.unwrap();
     let session = billing.session().await;
     assert_eq!(session["principal"], "service:billing");
     assert!(session["expires_at_ms"].as_u64().unwrap() > 1_700_000_000_000);
@@ -285,13 +285,13 @@ async fn a_session_counts_as_its_key_and_ends_with_it() {
     let streams: v1::ListStreamsResponse =
         billing.call("/meridian.v1.StreamService/ListStreams", &list).await.unwrap();
     assert_eq!((streams.total, streams.streams.len()), (1, 1), "only what it may see");
-    let deleted = v1::DeleteStreamRequest { stream: Some(named("secrets")), timeout_ms: 0, stream_id: 0 };
+    let deleted = v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
     let delete = "/meridian.v1.StreamService/DeleteStream";
     let denied = billing.call::<v1::DeleteStreamResponse>(delete, &deleted).await.unwrap_err();
     assert_eq!(denied.code(), Code::PermissionDenied);
 
     // A cross-site request is rejected even if the browser attaches the cookie.
-    let evil = billing.with(ORIGIN, "https://evil.example");
+    let evil = billing.with_header(ORIGIN, "https://evil.example");
     assert_eq!(evil.who_am_i().await, Err(Code::PermissionDenied));
     assert_eq!(
         evil.send(Method::DELETE, "/session", "", Body::empty()).await.status(),
@@ -299,8 +299,8 @@ async fn a_session_counts_as_its_key_and_ends_with_it() {
     );
     assert_eq!(billing.who_am_i().await, Ok("service:billing".into()));
 
-    let read = v1::SubscribeStart { stream: Some(named("orders")), ..v1::SubscribeStart::default() };
-    let mut reading = Answers::of(billing.begin(READ, &read).await).unwrap();
+    let read = v1::SubscribeStart { stream: Some(stream_ref("orders")), ..v1::SubscribeStart::default() };
+    let mut reading = GrpcWebStream::new(billing.start_call(READ_PATH, &read).await).unwrap();
     reading.next::<v1::SubscribeResponse>().await.unwrap().expect("it started");
     assert!(owner.revoke_api_key(&key.parse::<ApiKey>().unwrap().id().to_string()).await.unwrap());
     let end = async {
@@ -310,11 +310,11 @@ async fn a_session_counts_as_its_key_and_ends_with_it() {
             }
         }
     };
-    assert_eq!(tokio::time::timeout(ENDS_WITHIN, end).await, Ok(Code::Unauthenticated));
+    assert_eq!(tokio::time::timeout(REVOCATION_TIMEOUT, end).await, Ok(Code::Unauthenticated));
     assert_eq!(billing.who_am_i().await, Err(Code::Unauthenticated));
     assert_eq!(billing.session().await["principal"], Value::Null);
 
-    let second = stranger.log_in(&owners_key(&node)).await.unwrap();
+    let second = anonymous.log_in(&read_owner_key(&node)).await.unwrap();
     assert_eq!(second.who_am_i().await, Ok("user:owner".into()));
     assert_eq!(
         second.send(Method::DELETE, "/session", "", Body::empty()).await.status(),
@@ -324,7 +324,7 @@ async fn a_session_counts_as_its_key_and_ends_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_a_network_the_console_is_there_and_its_calls_ask_for_a_login() {
+async fn exposed_console_serves_pages_and_requires_login() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.listen.insecure_non_loopback = true;
@@ -333,14 +333,14 @@ async fn on_a_network_the_console_is_there_and_its_calls_ask_for_a_login() {
     })
     .await;
     let browser =
-        Browser::of(&node).with(HOST, "eu-1.example:7601").with(ORIGIN, "https://eu-1.example:7601");
+        Browser::new(&node).with_header(HOST, "eu-1.example:7601").with_header(ORIGIN, "https://eu-1.example:7601");
     assert_eq!(browser.get("/").await.0, StatusCode::OK);
     assert_eq!(browser.get("/metrics").await.0, StatusCode::UNAUTHORIZED);
     assert_eq!(browser.who_am_i().await, Err(Code::Unauthenticated));
-    let owner = browser.log_in(&owners_key(&node)).await.unwrap();
+    let owner = browser.log_in(&read_owner_key(&node)).await.unwrap();
     assert_eq!(owner.who_am_i().await, Ok("user:owner".into()));
     let (_, cookie) = owner.headers.iter().find(|(name, _)| name == COOKIE).unwrap();
-    let planted = owner.with(COOKIE, cookie.replace("__Host-", ""));
+    let planted = owner.with_header(COOKIE, cookie.replace("__Host-", ""));
     assert_eq!(planted.who_am_i().await, Err(Code::Unauthenticated), "any page of the domain could set that");
     assert_eq!(owner.get("/metrics").await.0, StatusCode::UNAUTHORIZED, "a scraper shows its key");
 }
@@ -350,33 +350,33 @@ const EVENTS: usize = 800;
 const EVENT_BYTES: usize = 100_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_browser_that_reads_slowly_holds_little_and_gets_all() {
+async fn slow_browser_gets_backpressure_and_all_events() {
     let node = TestNode::start_with(|config| {
         config.limits.slow_reader = meridian_node::config::Span::millis(60_000)
     })
     .await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     let value = "x".repeat(EVENT_BYTES);
     for _ in 0..EVENTS / 50 {
-        node.publish(publish_of("a", vec![value_event(&value); 50])).await.unwrap();
+        node.publish(publish_request("a", vec![value_event(&value); 50])).await.unwrap();
     }
     let start = v1::SubscribeStart {
-        stream: Some(named("a")),
+        stream: Some(stream_ref("a")),
         format: Format::Events.into(),
         credit_bytes: 256 << 10,
         ..v1::SubscribeStart::default()
     };
-    let mut reading = Answers::of(Browser::of(&node).begin(READ, &start).await).unwrap();
+    let mut reading = GrpcWebStream::new(Browser::new(&node).start_call(READ_PATH, &start).await).unwrap();
     reading.next::<v1::SubscribeResponse>().await.unwrap().expect("it started");
     // While the browser does not read, delivery must stall.
-    let mut before = 0;
-    until("it stands still", async || {
+    let mut last_sent = 0;
+    wait_until("it stands still", async || {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let sent = node.metric("meridian_delivered_events_total").await;
-        std::mem::replace(&mut before, sent) == sent && sent > 0
+        std::mem::replace(&mut last_sent, sent) == sent && sent > 0
     })
     .await;
-    assert!(before < EVENTS as u64 / 2, "{before} of {EVENTS} events are on their way to who takes none");
+    assert!(last_sent < EVENTS as u64 / 2, "{last_sent} of {EVENTS} events are on their way to who takes none");
 
     let mut next = 0;
     while next < EVENTS as u64 {
@@ -392,5 +392,5 @@ async fn a_browser_that_reads_slowly_holds_little_and_gets_all() {
         }
     }
     drop(reading);
-    until("its place is free", async || node.metric("meridian_subscribers").await == 0).await;
+    wait_until("its place is free", async || node.metric("meridian_subscribers").await == 0).await;
 }

@@ -17,38 +17,38 @@ use crate::support::*;
 const PUBLISHERS: u32 = 8;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
+async fn drain_completes_in_flight_and_rejects_new_requests() {
     let mut node = TestNode::start().await;
-    node.create("a", 2).await;
+    node.create_stream("a", 2).await;
     let watch = HealthCheckRequest { service: String::new() };
     let mut health = HealthClient::new(node.connect()).watch(watch).await.unwrap().into_inner();
     assert_eq!(health.message().await.unwrap().unwrap().status(), ServingStatus::Serving);
 
     // Publish single events in a loop over several connections.
     let stopping = Arc::new(AtomicBool::new(false));
-    let answered = Arc::new(AtomicUsize::new(0));
+    let active_publishers = Arc::new(AtomicUsize::new(0));
     let mut publishers = Vec::new();
     for number in 0..PUBLISHERS {
-        let (channel, stopping, answered) = (node.connect(), stopping.clone(), answered.clone());
+        let (channel, stopping, active_publishers) = (node.connect(), stopping.clone(), active_publishers.clone());
         publishers.push(tokio::spawn(async move {
             let mut acknowledged = Vec::new();
             let mut client = events(channel);
             loop {
                 let event = v1::Event { partition: Some(number % 2), ..value_event("x") };
-                match client.publish(publish_of("a", vec![event])).await {
-                    Ok(answer) => {
+                match client.publish(publish_request("a", vec![event])).await {
+                    Ok(response) => {
                         if acknowledged.is_empty() {
-                            answered.fetch_add(1, Ordering::SeqCst);
+                            active_publishers.fetch_add(1, Ordering::SeqCst);
                         }
-                        let results = answer.into_inner().results;
+                        let results = response.into_inner().results;
                         acknowledged.push((number % 2, position(&results[0]).expect("a position").offset));
                     }
                     Err(status) => {
                         assert!(stopping.load(Ordering::SeqCst), "refused before it stops: {status:?}");
                         // The request was rejected by the node, or by HTTP/2 before the node saw it. The checks below
                         // show that every accepted event was acknowledged.
-                        let refused = ApiError::from_status(&status).map(|error| error.reason);
-                        assert!(matches!(refused, None | Some(NotReady)), "{status:?}");
+                        let reason = ApiError::from_status(&status).map(|error| error.reason);
+                        assert!(matches!(reason, None | Some(NotReady)), "{status:?}");
                         return acknowledged;
                     }
                 }
@@ -58,7 +58,7 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
     // A stream of batches that the client never closes.
     let (requests, outgoing) = tokio::sync::mpsc::channel(64);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-    let mut answers = events(node.connect()).publish_batches(outgoing).await.unwrap().into_inner();
+    let mut responses = events(node.connect()).publish_batches(outgoing).await.unwrap().into_inner();
     let sender = tokio::spawn(async move {
         let mut sent = 0u64;
         loop {
@@ -70,14 +70,14 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
         }
     });
     let published = Arc::new(AtomicUsize::new(0));
-    let counted = published.clone();
+    let published_count = published.clone();
     let batches = tokio::spawn(async move {
         let mut acknowledged = Vec::new();
         loop {
-            match answers.message().await {
-                Ok(Some(answer)) => match answer.result.unwrap() {
+            match responses.message().await {
+                Ok(Some(response)) => match response.result.unwrap() {
                     v1::publish_batches_response::Result::Published(published) => {
-                        counted.fetch_add(1, Ordering::SeqCst);
+                        published_count.fetch_add(1, Ordering::SeqCst);
                         let first = published.first.unwrap();
                         acknowledged.push((first.lane.unwrap().partition, first.offset));
                     }
@@ -86,12 +86,12 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
                     }
                 },
                 Ok(None) => panic!("the stream ended without an error"),
-                Err(status) => return (acknowledged, refusal(status)),
+                Err(status) => return (acknowledged, api_error(status)),
             }
         }
     });
     // A subscriber.
-    let start = v1::SubscribeStart { stream: Some(named("a")), credit_bytes: 1 << 30, ..Default::default() };
+    let start = v1::SubscribeStart { stream: Some(stream_ref("a")), credit_bytes: 1 << 30, ..Default::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
     let outgoing = tokio_stream::StreamExt::chain(
         tokio_stream::once(start),
@@ -103,18 +103,18 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
             match reading.message().await {
                 Ok(Some(_)) => {}
                 Ok(None) => panic!("the subscription ended without an error"),
-                Err(status) => return refusal(status),
+                Err(status) => return api_error(status),
             }
         }
     });
 
-    until("every publisher is under way", async || {
-        answered.load(Ordering::SeqCst) == PUBLISHERS as usize && published.load(Ordering::SeqCst) > 10
+    wait_until("every publisher is under way", async || {
+        active_publishers.load(Ordering::SeqCst) == PUBLISHERS as usize && published.load(Ordering::SeqCst) > 10
     })
     .await;
     stopping.store(true, Ordering::SeqCst);
-    let begun = std::time::Instant::now();
-    node.tell_to_stop();
+    let stop_time = std::time::Instant::now();
+    node.request_stop();
     assert_eq!(health.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
     drop(health);
     let (mut acknowledged, end) = batches.await.unwrap();
@@ -122,29 +122,29 @@ async fn what_is_in_flight_is_answered_and_nothing_new_is_taken() {
     assert!(acknowledged.len() > 10, "{}", acknowledged.len());
     assert_eq!(reader.await.unwrap().reason, NotReady);
     for publisher in publishers {
-        let own = publisher.await.unwrap();
-        assert!(!own.is_empty());
-        acknowledged.extend(own);
+        let offsets = publisher.await.unwrap();
+        assert!(!offsets.is_empty());
+        acknowledged.extend(offsets);
     }
-    node.stopped().await;
-    assert!(begun.elapsed() < Duration::from_secs(30), "nobody held it up: {:?}", begun.elapsed());
+    node.wait_stopped().await;
+    assert!(stop_time.elapsed() < Duration::from_secs(30), "nobody held it up: {:?}", stop_time.elapsed());
     sender.abort();
 
     let distinct: BTreeSet<_> = acknowledged.iter().collect();
     assert_eq!(distinct.len(), acknowledged.len(), "no offset is given twice");
-    node.again().await;
-    let stored = node.end("a", 0).await + node.end("a", 1).await;
+    node.restart().await;
+    let stored = node.end_offset("a", 0).await + node.end_offset("a", 1).await;
     assert_eq!(stored, acknowledged.len() as u64, "what was taken was answered");
     for partition in 0..2 {
-        let end = node.end("a", partition).await;
+        let end = node.end_offset("a", partition).await;
         let last = acknowledged.iter().filter(|(p, _)| *p == partition).map(|(_, offset)| *offset).max();
         assert!(end > last.unwrap(), "partition {partition} ends at {end}, {last:?} was acknowledged");
-        let request = v1::ListLanesRequest { stream: Some(named("a")) };
+        let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
         let lanes = node.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
         let lane = lanes.iter().find(|lane| lane.lane.unwrap().partition == partition).unwrap();
-        let digest = v1::DigestLaneRequest { stream: Some(named("a")), lane: lane.lane, start: 0, end };
+        let digest = v1::DigestLaneRequest { stream: Some(stream_ref("a")), lane: lane.lane, start: 0, end };
         let digest = node.cluster().digest_lane(digest).await.unwrap().into_inner();
         assert_eq!((digest.events, digest.damaged_at), (end, None), "every one reads back");
     }
-    node.fill("a", 0, &["after"]).await;
+    node.publish_values("a", 0, &["after"]).await;
 }

@@ -20,13 +20,13 @@ use v1::subscribe_start::From;
 use crate::support::*;
 
 const STREAM: &str = "orders";
-const IN_HAND: &str = "meridian_request_bytes_in_hand";
+const REQUEST_BYTES_METRIC: &str = "meridian_request_bytes_in_hand";
 const MIB: usize = 1 << 20;
 
 /// A request body that sends its parts and then never ends.
-struct Open(VecDeque<Bytes>);
+struct UnendingBody(VecDeque<Bytes>);
 
-impl http_body::Body for Open {
+impl http_body::Body for UnendingBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -42,7 +42,7 @@ impl http_body::Body for Open {
 }
 
 /// Makes a call without tonic's client, whose buffers would distort the memory measurements.
-async fn call(
+async fn raw_call(
     node: &TestNode,
     method: &str,
     parts: impl IntoIterator<Item = Bytes>,
@@ -51,18 +51,18 @@ async fn call(
     let request = http::Request::post(format!("/meridian.v1.EventService/{method}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
-        .body(tonic::body::Body::new(Open(parts.into_iter().collect())))
+        .body(tonic::body::Body::new(UnendingBody(parts.into_iter().collect())))
         .unwrap();
     std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
     channel.call(request).await.unwrap()
 }
 
 /// Reads and discards `bytes` bytes of a response.
-async fn skip(answer: &mut http::Response<tonic::body::Body>, bytes: usize) {
-    let mut got = 0;
-    while got < bytes {
-        let frame = std::future::poll_fn(|context| Pin::new(answer.body_mut()).poll_frame(context)).await;
-        got += frame.expect("the response continues").unwrap().into_data().expect("no end").len();
+async fn discard_bytes(response: &mut http::Response<tonic::body::Body>, bytes: usize) {
+    let mut received = 0;
+    while received < bytes {
+        let frame = std::future::poll_fn(|context| Pin::new(response.body_mut()).poll_frame(context)).await;
+        received += frame.expect("the response continues").unwrap().into_data().expect("no end").len();
     }
 }
 
@@ -73,35 +73,35 @@ fn small_node() -> impl Future<Output = TestNode> {
     })
 }
 
-fn start(from: From, credit_bytes: u64) -> v1::SubscribeRequest {
-    let stream = Some(named(STREAM));
+fn start_request(from: From, credit_bytes: u64) -> v1::SubscribeRequest {
+    let stream = Some(stream_ref(STREAM));
     let start = v1::SubscribeStart { stream, from: Some(from), credit_bytes, ..Default::default() };
     v1::SubscribeRequest { request: Some(In::Start(start)) }
 }
 
 /// A complete request whose stream is never closed holds its budget only for a limited time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publish_that_is_never_ended_gives_its_room_back() {
+async fn unfinished_publish_releases_its_budget() {
     let node = small_node().await;
-    node.create(STREAM, 1).await;
-    let publish = publish_of(STREAM, vec![value_event(&"x".repeat(MIB - 1000))]);
-    let answers = futures::future::join_all((0..8).map(|_| call(&node, "Publish", [framed(&publish)])));
-    let taken = until("all have come", async || node.metric(IN_HAND).await > 8 * (MIB as u64 - 1000));
-    let (answers, ()) = tokio::join!(answers, taken);
-    for answer in answers {
-        let status = Status::from_header_map(answer.headers()).expect("a refusal");
-        assert_eq!(refusal(status).reason, Overloaded);
+    node.create_stream(STREAM, 1).await;
+    let publish = publish_request(STREAM, vec![value_event(&"x".repeat(MIB - 1000))]);
+    let responses = futures::future::join_all((0..8).map(|_| raw_call(&node, "Publish", [framed(&publish)])));
+    let all_received = wait_until("all have come", async || node.metric(REQUEST_BYTES_METRIC).await > 8 * (MIB as u64 - 1000));
+    let (responses, ()) = tokio::join!(responses, all_received);
+    for response in responses {
+        let status = Status::from_header_map(response.headers()).expect("a refusal");
+        assert_eq!(api_error(status).reason, Overloaded);
     }
-    until("all room is given back", async || node.metric(IN_HAND).await == 0).await;
-    assert_eq!(node.end(STREAM, 0).await, 0, "what was not ended was not taken");
-    node.fill(STREAM, 0, &["after"]).await;
+    wait_until("all room is given back", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
+    assert_eq!(node.end_offset(STREAM, 0).await, 0, "what was not ended was not taken");
+    node.publish_values(STREAM, 0, &["after"]).await;
 }
 
 /// The deadline may expire at the node first, because the client's clock can lag slightly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_deadline_is_told_as_such() {
+async fn reports_expired_deadline() {
     let node = small_node().await;
-    let publish = framed(&publish_of(STREAM, vec![value_event("x")]));
+    let publish = framed(&publish_request(STREAM, vec![value_event("x")]));
     for method in ["Publish", "Subscribe"] {
         // Use h2 directly, because tonic's client would enforce the deadline itself.
         let stream = tokio::net::TcpStream::connect(node.config.listen.client).await.unwrap();
@@ -113,14 +113,14 @@ async fn an_expired_deadline_is_told_as_such() {
             .header("te", "trailers")
             .body(())
             .unwrap();
-        let (answer, mut out) = client.send_request(request, false).unwrap();
-        out.send_data(publish.slice(..3), false).unwrap();
-        let status = Status::from_header_map(answer.await.unwrap().headers()).expect("a refusal");
-        assert_eq!(refusal(status).reason, DeadlineExceeded, "{method}");
+        let (response, mut body) = client.send_request(request, false).unwrap();
+        body.send_data(publish.slice(..3), false).unwrap();
+        let status = Status::from_header_map(response.await.unwrap().headers()).expect("a refusal");
+        assert_eq!(api_error(status).reason, DeadlineExceeded, "{method}");
     }
 }
 
-fn resident() -> u64 {
+fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
@@ -128,95 +128,95 @@ fn resident() -> u64 {
 
 /// An idle stream must not keep the memory of the largest message that it once carried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_streams_keep_nothing_of_their_largest_message() {
+async fn idle_streams_release_large_buffers() {
     const STREAMS: usize = 64;
     let node = small_node().await;
-    node.create(STREAM, 1).await;
+    node.create_stream(STREAM, 1).await;
     let values = vec!["y".repeat(MIB - 1000); 7];
     let values: Vec<&str> = values.iter().map(String::as_str).collect();
-    node.batch(batch_request(STREAM, 0, batch_of(&values, None))).await.unwrap();
+    node.publish_batch(batch_request(STREAM, 0, batch_of(&values, None))).await.unwrap();
     let batch = framed(&batch_request(STREAM, 0, Bytes::from(vec![7; BATCH_BYTES])));
-    let begin = framed(&start(From::Earliest(v1::Earliest {}), 1 << 30));
+    let subscribe = framed(&start_request(From::Earliest(v1::Earliest {}), 1 << 30));
 
-    let before = resident();
+    let before = resident_bytes();
     let mut idle = Vec::new();
     for _ in 0..STREAMS {
-        let mut publisher = call(&node, "PublishBatches", [batch.clone()]).await;
-        skip(&mut publisher, 1).await;
-        let mut reader = call(&node, "Subscribe", [begin.clone()]).await;
-        skip(&mut reader, 7 * (MIB - 1000)).await;
+        let mut publisher = raw_call(&node, "PublishBatches", [batch.clone()]).await;
+        discard_bytes(&mut publisher, 1).await;
+        let mut reader = raw_call(&node, "Subscribe", [subscribe.clone()]).await;
+        discard_bytes(&mut reader, 7 * (MIB - 1000)).await;
         idle.push((publisher, reader));
     }
-    let grown = resident().saturating_sub(before) as usize;
+    let growth = resident_bytes().saturating_sub(before) as usize;
     let largest = STREAMS * (BATCH_BYTES + 7 * MIB);
-    assert!(grown < largest / 3, "{} MiB more for {STREAMS} idle pairs of streams", grown / MIB);
-    until("no room is theirs", async || node.metric(IN_HAND).await == 0).await;
+    assert!(growth < largest / 3, "{} MiB more for {STREAMS} idle pairs of streams", growth / MIB);
+    wait_until("no room is theirs", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
 }
 
 /// Simulates a client that sends each event as its own batch while the disk is slow. Each batch is a separate frame,
 /// and most wait in HTTP/2's windows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn very_many_small_batches_may_be_under_way_on_one_connection() {
+async fn accepts_many_small_batches_on_one_connection() {
     const BATCHES: usize = 8000;
     let node = small_node().await;
-    node.create(STREAM, 1).await;
+    node.create_stream(STREAM, 1).await;
     // The large write blocks the stalled writer thread, and small writes queue behind it.
     let large = "x".repeat(100_000);
     let batches = [batch_of(&[&large], None)].into_iter().chain(vec![batch_of(&["x"], None); BATCHES]);
-    let held = node.disk.hold();
+    let stall = node.disk.stall();
     let parts = batches.map(|batch| framed(&batch_request(STREAM, 0, batch)));
-    let mut answers = call(&node, "PublishBatches", parts).await;
+    let mut responses = raw_call(&node, "PublishBatches", parts).await;
     // The node stops reading once all response slots are in use.
-    until("they wait", async || node.metric(IN_HAND).await > 1000 * 2048).await;
-    drop(held);
+    wait_until("they wait", async || node.metric(REQUEST_BYTES_METRIC).await > 1000 * 2048).await;
+    drop(stall);
     let mut bytes = Vec::new();
-    let mut answered = 0;
-    while answered <= BATCHES {
-        let frame = std::future::poll_fn(|context| Pin::new(answers.body_mut()).poll_frame(context)).await;
+    let mut response_count = 0;
+    while response_count <= BATCHES {
+        let frame = std::future::poll_fn(|context| Pin::new(responses.body_mut()).poll_frame(context)).await;
         bytes.extend_from_slice(&frame.expect("the response continues").unwrap().into_data().expect("no end"));
         while let Some((head, rest)) = bytes.split_first_chunk::<5>()
             && let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize
             && rest.len() >= len
         {
             bytes.drain(..5 + len);
-            answered += 1;
+            response_count += 1;
         }
     }
-    assert_eq!(node.end(STREAM, 0).await, BATCHES as u64 + 1, "each was stored");
+    assert_eq!(node.end_offset(STREAM, 0).await, BATCHES as u64 + 1, "each was stored");
 }
 
 /// Subscriptions and admin calls keep working while publishes use the whole budget.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_budget_stops_publishers_alone() {
+async fn full_budget_blocks_only_publishers() {
     let node = small_node().await;
-    node.create(STREAM, 1).await;
-    node.fill(STREAM, 0, &["first"]).await;
+    node.create_stream(STREAM, 1).await;
+    node.publish_values(STREAM, 0, &["first"]).await;
     let (requests, outgoing) = mpsc::channel(4);
-    requests.send(start(From::Earliest(v1::Earliest {}), 0)).await.unwrap();
+    requests.send(start_request(From::Earliest(v1::Earliest {}), 0)).await.unwrap();
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-    let mut answers = node.events().subscribe(outgoing).await.unwrap().into_inner();
+    let mut responses = node.events().subscribe(outgoing).await.unwrap().into_inner();
     // Announce two messages that together use the whole budget.
     let mut announced = vec![0];
     announced.extend_from_slice(&(8 * MIB as u32 - 64 * 1024).to_be_bytes());
     let announced = Bytes::from(announced);
-    let halves = futures::future::join_all((0..2).map(|_| call(&node, "Publish", [announced.clone()])));
+    let halves = futures::future::join_all((0..2).map(|_| raw_call(&node, "Publish", [announced.clone()])));
     let others = async {
-        until("all room is taken", async || node.metric(IN_HAND).await == 16 << 20).await;
+        wait_until("all room is taken", async || node.metric(REQUEST_BYTES_METRIC).await == 16 << 20).await;
         requests
             .send(v1::SubscribeRequest { request: Some(In::Credit(v1::Credit { bytes: 1 << 20 })) })
             .await
             .unwrap();
         loop {
-            let answer =
-                answers.message().await.expect("the subscription continues").expect("the subscription stays open");
-            if let Some(v1::subscribe_response::Response::Batch(_)) = answer.response {
+            let response =
+                responses.message().await.expect("the subscription continues").expect("the subscription stays open");
+            if let Some(v1::subscribe_response::Response::Batch(_)) = response.response {
                 break;
             }
         }
         node.cluster().get_lag(v1::GetLagRequest {}).await.unwrap();
         assert!(node.health().await.is_some());
-        assert_eq!(node.metric(IN_HAND).await, 16 << 20, "all of that while it was full");
-        let publish = node.publish(publish_of(STREAM, vec![value_event("x")])).await;
+        assert_eq!(node.metric(REQUEST_BYTES_METRIC).await, 16 << 20, "all of that while it was full");
+        let publish = node.publish(publish_request(STREAM, vec![value_event("x")])).await;
         assert_reason(publish, Overloaded, "a publish");
     };
     tokio::select! {
@@ -229,39 +229,39 @@ async fn a_full_budget_stops_publishers_alone() {
         ..Default::default()
     };
     requests.send(v1::SubscribeRequest { request: Some(In::Start(long)) }).await.unwrap();
-    let refused = loop {
-        match answers.message().await {
-            Ok(answer) => assert!(answer.is_some(), "it ended as if all had been read"),
-            Err(status) => break refusal(status),
+    let error = loop {
+        match responses.message().await {
+            Ok(response) => assert!(response.is_some(), "it ended as if all had been read"),
+            Err(status) => break api_error(status),
         }
     };
-    assert_eq!(refused.reason, InvalidArgument);
+    assert_eq!(error.reason, InvalidArgument);
 }
 
 /// Publishes with the maximum number of events or partitions succeed, and release their whole budget.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_widest_publishes_are_taken_and_give_all_back() {
+async fn widest_publishes_succeed_and_release_budget() {
     let node = small_node().await;
-    node.create(STREAM, PARTITIONS).await;
-    let to_all =
+    node.create_stream(STREAM, PARTITIONS).await;
+    let one_per_partition =
         (0..PARTITIONS).map(|partition| v1::Event { partition: Some(partition), ..value_event("x") });
     let publishes = [
-        publish_of(STREAM, to_all.collect()),
-        publish_of(STREAM, vec![v1::Event { partition: Some(3), ..v1::Event::default() }; 10_000]),
+        publish_request(STREAM, one_per_partition.collect()),
+        publish_request(STREAM, vec![v1::Event { partition: Some(3), ..v1::Event::default() }; 10_000]),
     ];
     for publish in publishes {
         let events = publish.events.len();
         let results = node.publish(publish).await.unwrap();
         assert_eq!(results.iter().filter_map(position).count(), events);
     }
-    until("all room is given back", async || node.metric(IN_HAND).await == 0).await;
+    wait_until("all room is given back", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
 }
 
 /// A cursor with the maximum number of lanes uses memory for as long as its subscription is open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_cursors_are_counted() {
+async fn large_cursors_count_against_budget() {
     let node = small_node().await;
-    let stream = node.create(STREAM, 1).await.id;
+    let stream = node.create_stream(STREAM, 1).await.id;
     let mut cursor = Cursor::start(StreamId(stream));
     for lane in 0..CURSOR_LANES as u32 {
         let origin = Origin { region: RegionId(1 + (lane >> 10) as u16), incarnation: Incarnation(1) };
@@ -270,14 +270,14 @@ async fn large_cursors_are_counted() {
     let cursor = Bytes::from(cursor.to_bytes());
     let open = async || {
         let (requests, outgoing) = mpsc::channel(1);
-        requests.send(start(From::Cursor(cursor.clone()), 1 << 20)).await.unwrap();
+        requests.send(start_request(From::Cursor(cursor.clone()), 1 << 20)).await.unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-        let mut answers = node.events().subscribe(outgoing).await.map_err(refusal)?.into_inner();
+        let mut responses = node.events().subscribe(outgoing).await.map_err(api_error)?.into_inner();
         // Wait for the start message and the caught-up mark.
         for _ in 0..2 {
-            answers.message().await.unwrap().unwrap();
+            responses.message().await.unwrap().unwrap();
         }
-        Ok::<_, meridian_wire::ApiError>((requests, answers))
+        Ok::<_, meridian_wire::ApiError>((requests, responses))
     };
     let mut readers = Vec::new();
     // Each cursor uses slightly more than 6 MiB of the 48 MiB budget.
@@ -286,5 +286,5 @@ async fn large_cursors_are_counted() {
     }
     assert_reason(open().await.map(|_| ()), Overloaded, "one too many");
     readers.pop();
-    until("its room is another's", async || open().await.is_ok()).await;
+    wait_until("its room is another's", async || open().await.is_ok()).await;
 }

@@ -4,10 +4,10 @@
 use std::time::{Duration, Instant};
 
 use meridian_node::config::{NodeConfig, Span};
-use meridian_node::folder::{self, FolderError};
+use meridian_node::folder::{self, DataDirError};
 use meridian_node::{ServeError, serve};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
-use meridian_wire::{ApiError, FOUNDING_KEY, Reason, v1};
+use meridian_wire::{ApiError, BOOTSTRAP_KEY, Reason, v1};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinHandle;
@@ -18,18 +18,18 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::support::{WITHIN, refusal, until};
+use crate::support::{TEST_TIMEOUT, api_error, wait_until};
 
 /// One region with ports for three nodes, of which the first `founders` bootstrap it.
-struct Cluster {
+struct TestCluster {
     uuid: uuid::Uuid,
     founders: usize,
     ports: Vec<u16>,
 }
 
-impl Cluster {
+impl TestCluster {
     fn new(founders: usize) -> Self {
-        Self { uuid: uuid::Uuid::new_v4(), founders, ports: meridian_node::ports::free(9).unwrap() }
+        Self { uuid: uuid::Uuid::new_v4(), founders, ports: meridian_node::ports::reserve_free(9).unwrap() }
     }
 
     /// The client, peer and admin addresses of slot 1, 2 or 3.
@@ -67,10 +67,10 @@ impl Cluster {
         let (mut founder, mut added) = (self.format(1, 1), self.format(2, 2));
         founder.config.cluster.founding_delay = Span::millis(0);
         founder.start();
-        founder.until_ready().await;
+        founder.wait_until_ready().await;
         founder.admit(&added, 0).await;
         added.start();
-        added.until_ready().await;
+        added.wait_until_ready().await;
         (founder, added)
     }
 }
@@ -87,44 +87,44 @@ impl Node {
         self.running = Some((stop.clone(), tokio::spawn(Box::pin(serve(self.config.clone(), stop)))));
     }
 
-    async fn exit(&mut self) -> Result<(), ServeError> {
+    async fn wait_for_exit(&mut self) -> Result<(), ServeError> {
         let (_, task) = self.running.take().expect("the node was started");
-        tokio::time::timeout(WITHIN, task).await.expect("the node exits in time").unwrap()
+        tokio::time::timeout(TEST_TIMEOUT, task).await.expect("the node exits in time").unwrap()
     }
 
     async fn stop(&mut self) {
         self.running.as_ref().expect("the node was started").0.cancel();
-        self.exit().await.unwrap();
+        self.wait_for_exit().await.unwrap();
     }
 
     fn channel(&self) -> Channel {
-        Endpoint::from_shared(self.config.own_addresses().1).unwrap().connect_lazy()
+        Endpoint::from_shared(self.config.advertised_addresses().1).unwrap().connect_lazy()
     }
 
-    async fn is_ready_within(&self, limit: Duration) -> bool {
+    async fn is_ready_within(&self, timeout: Duration) -> bool {
         let ready = async {
             loop {
                 let mut health = HealthClient::new(self.channel());
-                let answer = health.check(HealthCheckRequest { service: String::new() }).await;
-                if answer.is_ok_and(|answer| answer.into_inner().status() == ServingStatus::Serving) {
+                let response = health.check(HealthCheckRequest { service: String::new() }).await;
+                if response.is_ok_and(|response| response.into_inner().status() == ServingStatus::Serving) {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(limit, ready).await.is_ok()
+        tokio::time::timeout(timeout, ready).await.is_ok()
     }
 
-    async fn until_ready(&self) {
-        assert!(self.is_ready_within(WITHIN).await, "node {} is not ready", self.config.node.id);
+    async fn wait_until_ready(&self) {
+        assert!(self.is_ready_within(TEST_TIMEOUT).await, "node {} is not ready", self.config.node.id);
     }
 
     async fn admit(&self, node: &Node, replaces: u32) {
-        let (peer, client) = node.config.own_addresses();
+        let (peer, client) = node.config.advertised_addresses();
         let request = v1::AddNodeRequest {
             node: node.config.node.id.0,
             region: "us".into(),
-            disk_uuid: folder::identity(&node.config).unwrap().disk.to_string(),
+            disk_uuid: folder::read_identity(&node.config).unwrap().disk.to_string(),
             peer,
             client,
             replaces,
@@ -134,26 +134,26 @@ impl Node {
     }
 
     async fn node_ids(&self) -> Vec<u32> {
-        let answer = ClusterServiceClient::new(self.channel()).get_topology(v1::GetTopologyRequest {}).await;
-        answer.unwrap().into_inner().nodes.iter().map(|node| node.id).collect()
+        let response = ClusterServiceClient::new(self.channel()).get_topology(v1::GetTopologyRequest {}).await;
+        response.unwrap().into_inner().nodes.iter().map(|node| node.id).collect()
     }
 
     /// Calls the node as a client that last used the bootstrap `known_id`, and returns the bootstrap id in the
     /// response.
-    async fn founding(&self, known: Option<&str>) -> Result<String, Reason> {
+    async fn bootstrap_id(&self, known_id: Option<&str>) -> Result<String, Reason> {
         let mut request = Request::new(v1::GetTopologyRequest {});
-        if let Some(known) = known {
-            request.metadata_mut().insert(FOUNDING_KEY, known.parse().unwrap());
+        if let Some(known_id) = known_id {
+            request.metadata_mut().insert(BOOTSTRAP_KEY, known_id.parse().unwrap());
         }
-        let answer = ClusterServiceClient::new(self.channel()).get_topology(request).await;
-        let answer = answer.map_err(|status| refusal(status).reason)?;
-        Ok(answer.metadata().get(FOUNDING_KEY).unwrap().to_str().unwrap().to_owned())
+        let response = ClusterServiceClient::new(self.channel()).get_topology(request).await;
+        let response = response.map_err(|status| api_error(status).reason)?;
+        Ok(response.metadata().get(BOOTSTRAP_KEY).unwrap().to_str().unwrap().to_owned())
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_founder_does_not_found_while_its_cluster_runs() {
-    let cluster = Cluster::new(1);
+async fn wiped_founder_does_not_bootstrap_while_cluster_runs() {
+    let cluster = TestCluster::new(1);
     let (mut founder, mut added) = cluster.grow_to_two().await;
     founder.stop().await;
     let mut wiped = cluster.format(1, 1);
@@ -165,33 +165,33 @@ async fn a_wiped_founder_does_not_found_while_its_cluster_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_founding_refuses_clients_of_the_first_and_stops_when_they_meet() {
-    let cluster = Cluster::new(1);
+async fn second_bootstrap_rejects_old_clients_and_stops_on_contact() {
+    let cluster = TestCluster::new(1);
     let (mut founder, mut added) = cluster.grow_to_two().await;
-    let first = founder.founding(None).await.unwrap();
-    assert_eq!(added.founding(Some(&first)).await, Ok(first.clone()));
+    let first = founder.bootstrap_id(None).await.unwrap();
+    assert_eq!(added.bootstrap_id(Some(&first)).await, Ok(first.clone()));
     added.stop().await;
     founder.stop().await;
 
     let mut wiped = cluster.format(1, 1);
     wiped.config.cluster.founding_delay = Span::millis(0);
     wiped.start();
-    wiped.until_ready().await;
-    assert_eq!(wiped.founding(Some(&first)).await, Err(Reason::NotReady));
-    assert!(wiped.founding(Some("another-cluster/1")).await.is_ok());
+    wiped.wait_until_ready().await;
+    assert_eq!(wiped.bootstrap_id(Some(&first)).await, Err(Reason::NotReady));
+    assert!(wiped.bootstrap_id(Some("another-cluster/1")).await.is_ok());
 
     added.start();
-    let error = wiped.exit().await.unwrap_err().to_string();
+    let error = wiped.wait_for_exit().await.unwrap_err().to_string();
     assert!(error.contains("split brain: node 2 belongs to an earlier cluster"), "{error}");
     added.stop().await;
     wiped.start();
-    assert!(matches!(wiped.exit().await, Err(ServeError::Folder(FolderError::Superseded { .. }))));
+    assert!(matches!(wiped.wait_for_exit().await, Err(ServeError::DataDir(DataDirError::Superseded { .. }))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_founder_that_forbids_founding_prevents_it() {
+async fn any_founder_can_forbid_bootstrap() {
     for forbidding in [0, 1] {
-        let cluster = Cluster::new(2);
+        let cluster = TestCluster::new(2);
         let mut nodes = [cluster.format(1, 1), cluster.format(2, 2)];
         nodes[forbidding].config.cluster.allow_founding = false;
         for node in &mut nodes {
@@ -206,24 +206,24 @@ async fn one_founder_that_forbids_founding_prevents_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replacement_takes_the_addresses_of_the_dead_node() {
-    let cluster = Cluster::new(3);
+async fn replacement_reuses_dead_node_addresses() {
+    let cluster = TestCluster::new(3);
     let mut nodes = [1, 2, 3].map(|id| cluster.format(id, id));
     for node in &mut nodes {
         node.config.cluster.founding_delay = Span::millis(0);
         node.start();
     }
     for node in &nodes {
-        node.until_ready().await;
+        node.wait_until_ready().await;
     }
     nodes[2].stop().await;
     nodes[2] = cluster.format(4, 3);
     nodes[0].admit(&nodes[2], 3).await;
     nodes[2].start();
-    nodes[2].until_ready().await;
-    let began = Instant::now();
+    nodes[2].wait_until_ready().await;
+    let start = Instant::now();
     while nodes[0].node_ids().await != [1, 2, 4] {
-        assert!(began.elapsed() < WITHIN, "node 3 is not removed");
+        assert!(start.elapsed() < TEST_TIMEOUT, "node 3 is not removed");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for node in &mut nodes {
@@ -232,15 +232,15 @@ async fn a_replacement_takes_the_addresses_of_the_dead_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiting_founder_tells_clients_and_readiness_checks_for_whom_it_waits() {
-    let cluster = Cluster::new(2);
+async fn waiting_founder_reports_missing_node() {
+    let cluster = TestCluster::new(2);
     let mut nodes = [1, 2].map(|id| cluster.format(id, id));
     for node in &mut nodes {
         node.config.cluster.founding_delay = Span::millis(0);
     }
     nodes[0].start();
     let mut client = ClusterServiceClient::new(nodes[0].channel());
-    until("a call is refused with the reason", async || {
+    wait_until("a call is refused with the reason", async || {
         let status = client.get_topology(v1::GetTopologyRequest {}).await.unwrap_err();
         ApiError::from_status(&status).is_some_and(|error| {
             error.reason == Reason::NotReady && error.message.contains("waiting for node 2")
@@ -250,13 +250,13 @@ async fn a_waiting_founder_tells_clients_and_readiness_checks_for_whom_it_waits(
 
     let mut admin = tokio::net::TcpStream::connect(nodes[0].config.listen.admin).await.unwrap();
     admin.write_all(b"GET /readyz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    admin.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("waiting for node 2"), "{answer}");
-    assert!(!answer.contains("127.0.0.1"), "an unauthenticated caller learns no addresses: {answer}");
+    let mut response = String::new();
+    admin.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains("waiting for node 2"), "{response}");
+    assert!(!response.contains("127.0.0.1"), "an unauthenticated caller learns no addresses: {response}");
 
     nodes[1].start();
-    until("the same client is served", async || client.get_topology(v1::GetTopologyRequest {}).await.is_ok())
+    wait_until("the same client is served", async || client.get_topology(v1::GetTopologyRequest {}).await.is_ok())
         .await;
     for node in &mut nodes {
         node.stop().await;

@@ -3,46 +3,46 @@
 
 use std::sync::Arc;
 
-use meridian_storage::disk::{Disk, Watch, WatchedDisk};
+use meridian_storage::disk::{Disk, DiskObserver, ObservedDisk};
 use parking_lot::{Condvar, Mutex};
 
 /// Name of the thread that writes all large rounds.
-const WRITER: &str = "volume-writer";
+const WRITER_THREAD: &str = "volume-writer";
 
 /// Controls whether the volume writer's syncs are blocked.
 #[derive(Clone, Default)]
-pub struct Hold(Arc<(Mutex<bool>, Condvar)>);
+pub struct DiskStaller(Arc<(Mutex<bool>, Condvar)>);
 
 /// Blocks the volume writer's syncs until dropped.
-pub struct Held(Hold);
+pub struct StallGuard(DiskStaller);
 
-impl Hold {
+impl DiskStaller {
     /// Starts blocking syncs.
-    pub fn hold(&self) -> Held {
+    pub fn stall(&self) -> StallGuard {
         *self.0.0.lock() = true;
-        Held(self.clone())
+        StallGuard(self.clone())
     }
 
     /// Wraps `disk` so that its syncs can be blocked.
-    pub fn over(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
-        Arc::new(WatchedDisk::new(disk, Arc::new(self.clone())))
+    pub fn wrap(&self, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
+        Arc::new(ObservedDisk::new(disk, Arc::new(self.clone())))
     }
 }
 
-impl Watch for Hold {
-    fn syncs(&self) {
-        if std::thread::current().name() != Some(WRITER) {
+impl DiskObserver for DiskStaller {
+    fn before_sync(&self) {
+        if std::thread::current().name() != Some(WRITER_THREAD) {
             return;
         }
-        let (held, let_go) = &*self.0;
-        let_go.wait_while(&mut held.lock(), |held| *held);
+        let (stalled, released) = &*self.0;
+        released.wait_while(&mut stalled.lock(), |stalled| *stalled);
     }
 }
 
-impl Drop for Held {
+impl Drop for StallGuard {
     fn drop(&mut self) {
-        let (held, let_go) = &*self.0.0;
-        *held.lock() = false;
-        let_go.notify_all();
+        let (stalled, released) = &*self.0.0;
+        *stalled.lock() = false;
+        released.notify_all();
     }
 }

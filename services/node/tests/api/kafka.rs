@@ -18,24 +18,24 @@ use meridian_sdk::{Client, ClientOptions};
 use meridian_types::Timestamp;
 use meridian_wire::{Reason, v1};
 
-use crate::away::{has, soon};
+use crate::away::{wait_for_range, fast_retention};
 use crate::kafka_client::{KafkaClient, topic, with_kafka};
 use crate::support::*;
 
 const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
 /// A produce timeout that is never reached.
-const LONG_MS: i32 = 60_000;
+const LONG_TIMEOUT_MS: i32 = 60_000;
 
 async fn create(node: &TestNode, settings: v1::StreamSettings) {
     let settings = Some(v1::StreamSettings { partitions: 1, ..settings });
-    let request = v1::CreateStreamRequest { stream: Some(named("a")), settings, timeout_ms: 0 };
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings, timeout_ms: 0 };
     node.streams().create_stream(request).await.unwrap();
 }
 
 async fn stop(node: &mut TestNode) {
-    node.tell_to_stop();
-    node.stopped().await;
+    node.request_stop();
+    node.wait_stopped().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,21 +45,21 @@ async fn acks_all_fails_while_min_regions_is_not_met() {
     create(&us, v1::StreamSettings { min_regions: 2, ..Default::default() }).await;
     let mut client = KafkaClient::connect(&us).await;
     let batch = || batch_of(&["x"], None);
-    assert_eq!(client.produce("a", batch(), LONG_MS).await, Ok(0));
+    assert_eq!(client.produce("a", batch(), LONG_TIMEOUT_MS).await, Ok(0));
     stop(&mut eu).await;
     assert_eq!(client.produce("a", batch(), 3000).await, Err(ResponseError::NotEnoughReplicasAfterAppend));
     assert_eq!(client.produce("a", batch(), 1000).await, Err(ResponseError::NotEnoughReplicas));
-    assert_eq!(us.end("a", 0).await, 2, "the retry is not stored");
-    client.begin_produce("a", batch(), 1, 3000).await;
-    assert_eq!(client.produced().await, Ok(2), "acks=1 asks for this region alone");
-    eu.again().await;
-    assert_eq!(client.produce("a", batch(), LONG_MS).await, Ok(3));
+    assert_eq!(us.end_offset("a", 0).await, 2, "the retry is not stored");
+    client.send_produce("a", batch(), 1, 3000).await;
+    assert_eq!(client.receive_produce().await, Ok(2), "acks=1 asks for this region alone");
+    eu.restart().await;
+    assert_eq!(client.produce("a", batch(), LONG_TIMEOUT_MS).await, Ok(3));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_producer_far_over_its_quota_waits_and_keeps_its_order() {
+async fn throttled_producer_waits_and_keeps_order() {
     let node = TestNode::start_with(with_kafka).await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     let endpoint = format!("http://{}", node.config.listen.client);
     let admin = Client::connect(vec![endpoint], ClientOptions::default()).unwrap().admin();
     let quota = |limit| v1::Quota {
@@ -68,51 +68,51 @@ async fn a_producer_far_over_its_quota_waits_and_keeps_its_order() {
         ..Default::default()
     };
     admin.put_quota(quota(1000)).await.unwrap();
-    until("the quota holds", async || {
+    wait_until("the quota holds", async || {
         let listed = admin.list_quotas(v1::ListQuotasRequest::default()).await.unwrap().quotas.remove(0);
         listed.used.unwrap().ingress_bytes_per_second.is_some()
     })
     .await;
     let mut client = KafkaClient::connect(&node).await;
     // This batch uses five minutes' worth of the quota.
-    assert_eq!(client.produce("a", batch_of(&[&"x".repeat(300_000)], None), LONG_MS).await, Ok(0));
+    assert_eq!(client.produce("a", batch_of(&[&"x".repeat(300_000)], None), LONG_TIMEOUT_MS).await, Ok(0));
     for value in ["1", "2", "3"] {
-        client.begin_produce("a", batch_of(&[value], None), -1, LONG_MS).await;
+        client.send_produce("a", batch_of(&[value], None), -1, LONG_TIMEOUT_MS).await;
     }
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert_eq!(node.end("a", 0).await, 1);
+    assert_eq!(node.end_offset("a", 0).await, 1);
     admin.put_quota(quota(1 << 20)).await.unwrap();
     for offset in 1..=3 {
-        assert_eq!(client.produced().await, Ok(offset));
+        assert_eq!(client.receive_produce().await, Ok(offset));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gap_is_read_from_another_region_or_reported() {
-    const MISSED: &str = "missed-in-eu";
+async fn gap_is_fetched_remotely_or_reported() {
+    const MISSED_VALUE: &str = "missed-in-eu";
     let settings = |config: &mut NodeConfig| {
-        soon(config);
+        fast_retention(config);
         with_kafka(config);
         config.storage.held_for_regions = ByteSize(0);
     };
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], settings).await;
     let (mut ap, mut eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap(), nodes.pop().unwrap());
     // Region us retains only the last event, and the others retain everything.
-    let plenty = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1 << 30) };
-    let region_retention = ["eu", "ap"].map(|name| (name.to_owned(), plenty)).into();
+    let unlimited = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1 << 30) };
+    let region_retention = ["eu", "ap"].map(|name| (name.to_owned(), unlimited)).into();
     create(&us, v1::StreamSettings { retention_bytes: Some(1), region_retention, ..Default::default() })
         .await;
     for next in 1..=5 {
-        us.fill("a", 0, &[if (3..=4).contains(&next) { MISSED } else { "x" }]).await;
-        has(&ap, "a", 0, next).await;
+        us.publish_values("a", 0, &[if (3..=4).contains(&next) { MISSED_VALUE } else { "x" }]).await;
+        wait_for_range(&ap, "a", 0, next).await;
         if next <= 2 {
-            has(&eu, "a", 0, next).await;
+            wait_for_range(&eu, "a", 0, next).await;
         }
         if next == 2 {
             stop(&mut eu).await;
         }
     }
-    has(&us, "a", 4, 5).await;
+    wait_for_range(&us, "a", 4, 5).await;
     assert_eq!(
         KafkaClient::connect(&us).await.fetch("a", 1).await,
         Ok(vec![1, 2, 3]),
@@ -120,15 +120,15 @@ async fn a_gap_is_read_from_another_region_or_reported() {
     );
 
     // Wait for physical deletion, because mirrors can briefly still read expired events from disk and memory.
-    let folder = us.config.file.parent().unwrap().to_owned();
+    let dir = us.config.file.parent().unwrap().to_owned();
     let search =
-        || Command::new("grep").args(["-rqsF", "--include=*.rounds", MISSED]).arg(&folder).status().unwrap();
-    until("us has removed them from its disk", async || search().code() == Some(1)).await;
+        || Command::new("grep").args(["-rqsF", "--include=*.rounds", MISSED_VALUE]).arg(&dir).status().unwrap();
+    wait_until("us has removed them from its disk", async || search().code() == Some(1)).await;
     stop(&mut us).await;
-    us.again().await;
+    us.restart().await;
     stop(&mut ap).await;
-    eu.again().await;
-    has(&eu, "a", 0, 5).await;
+    eu.restart().await;
+    wait_for_range(&eu, "a", 0, 5).await;
     let mut client = KafkaClient::connect(&eu).await;
     assert_eq!(client.fetch("us.a", 0).await, Ok(vec![0, 1]));
     assert_eq!(client.fetch("us.a", 2).await, Err(ResponseError::OffsetOutOfRange));
@@ -136,10 +136,10 @@ async fn a_gap_is_read_from_another_region_or_reported() {
     assert_eq!(client.fetch("us.a", 4).await, Ok(vec![4]));
     assert_eq!(client.offset_at("us.a", EARLIEST).await, 0);
 
-    ap.again().await;
+    ap.restart().await;
     // Restart eu, which would otherwise not query ap again for a minute.
     stop(&mut eu).await;
-    eu.again().await;
+    eu.restart().await;
     assert_eq!(KafkaClient::connect(&eu).await.fetch("us.a", 2).await, Ok(vec![2, 3]));
 }
 
@@ -147,33 +147,33 @@ async fn a_gap_is_read_from_another_region_or_reported() {
 async fn unknown_names_do_not_wait_for_a_catalog_without_a_majority() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], with_kafka).await;
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
-    us.create("a", 1).await;
+    us.create_stream("a", 1).await;
     stop(&mut us).await;
     let topics = ["a", "none"].map(|name| MetadataRequestTopic::default().with_name(Some(topic(name))));
     let request = MetadataRequest::default().with_topics(Some(topics.to_vec()));
-    let answer = KafkaClient::connect(&eu).await.call(9, request).await;
-    let errors: Vec<i16> = answer.topics.iter().map(|topic| topic.error_code).collect();
+    let response = KafkaClient::connect(&eu).await.call(9, request).await;
+    let errors: Vec<i16> = response.topics.iter().map(|topic| topic.error_code).collect();
     assert_eq!(errors, [0, ResponseError::UnknownTopicOrPartition.code()]);
     // The error is final while the node's read lease lasts, and retriable after that.
-    until("a publish to an unknown stream fails at once, and can be retried", async || {
-        let begun = Instant::now();
-        let reason = eu.publish(publish_of("none", vec![value_event("x")])).await.unwrap_err().reason;
+    wait_until("a publish to an unknown stream fails at once, and can be retried", async || {
+        let start = Instant::now();
+        let reason = eu.publish(publish_request("none", vec![value_event("x")])).await.unwrap_err().reason;
         assert!([Reason::StreamNotFound, Reason::CatalogUnavailable].contains(&reason), "{reason:?}");
-        reason == Reason::CatalogUnavailable && begun.elapsed() < Duration::from_millis(500)
+        reason == Reason::CatalogUnavailable && start.elapsed() < Duration::from_millis(500)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_hour_long_transaction_is_allowed_by_a_setting_and_its_producer_is_described() {
+async fn allows_long_transaction_and_describes_producer() {
     const HOUR_MS: i32 = 3_600_000;
     let node = TestNode::start_with(|config| {
         with_kafka(config);
         config.kafka.max_transaction_timeout = Span::millis(3_600_000);
     })
     .await;
-    node.create("a", 1).await;
-    node.fill("a", 0, &["plain"]).await;
+    node.create_stream("a", 1).await;
+    node.publish_values("a", 0, &["plain"]).await;
     let mut client = KafkaClient::connect(&node).await;
     let id = TransactionalId(StrBytes::from_static_str("sink"));
     let init = |timeout_ms| {
@@ -196,34 +196,34 @@ async fn an_hour_long_transaction_is_allowed_by_a_setting_and_its_producer_is_de
         .with_v3_and_below_topics(vec![partitions]);
     client.call(3, add).await;
     let batch = within_transaction(batch_of(&["x", "y"], Some((producer.0, epoch, 0))));
-    assert_eq!(client.produce("a", batch, LONG_MS).await, Ok(1));
+    assert_eq!(client.produce("a", batch, LONG_TIMEOUT_MS).await, Ok(1));
 
     let describe = async |client: &mut KafkaClient| {
-        let wanted = TopicRequest::default().with_name(topic("a")).with_partition_indexes(vec![0]);
-        let answer = client.call(0, DescribeProducersRequest::default().with_topics(vec![wanted])).await;
-        let producers = answer.topics[0].partitions[0].active_producers.iter();
+        let topic_request = TopicRequest::default().with_name(topic("a")).with_partition_indexes(vec![0]);
+        let response = client.call(0, DescribeProducersRequest::default().with_topics(vec![topic_request])).await;
+        let producers = response.topics[0].partitions[0].active_producers.iter();
         producers
-            .map(|one| (one.producer_id, one.last_sequence, one.current_txn_start_offset))
+            .map(|state| (state.producer_id, state.last_sequence, state.current_txn_start_offset))
             .collect::<Vec<_>>()
     };
     assert_eq!(describe(&mut client).await, [(producer, 1, 1)]);
     let end = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
     assert_eq!(client.call(3, end.with_producer_epoch(epoch).with_committed(true)).await.error_code, 0);
-    until("the transaction has ended", async || describe(&mut client).await == [(producer, 1, -1)]).await;
+    wait_until("the transaction has ended", async || describe(&mut client).await == [(producer, 1, -1)]).await;
     assert_eq!(client.offset_at("a", MAX_TIMESTAMP).await, 0, "the marker is no event");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_highest_timestamp_is_found_far_from_the_end() {
+async fn finds_max_timestamp_far_from_end() {
     let node = TestNode::start_with(with_kafka).await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     let mut client = KafkaClient::connect(&node).await;
     for times in [1..3, 90_000..90_003, 10..3000, 3000..6000] {
         let mut batch = BatchBuilder::new(Codec::None);
         for time in times {
             batch.push(&Event { timestamp: Timestamp(time), ..Event::default() }).unwrap();
         }
-        client.produce("a", batch.build().unwrap(), LONG_MS).await.unwrap();
+        client.produce("a", batch.build().unwrap(), LONG_TIMEOUT_MS).await.unwrap();
     }
     assert_eq!(client.offset_at("a", MAX_TIMESTAMP).await, 4);
 }

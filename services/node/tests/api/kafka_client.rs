@@ -15,16 +15,16 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::support::{TestNode, WITHIN};
+use crate::support::{TestNode, TEST_TIMEOUT};
 
 const PRODUCE_VERSION: i16 = 9;
 
 /// Gives a node a Kafka listener.
 pub fn with_kafka(config: &mut NodeConfig) {
-    let taken = [config.listen.client, config.listen.peer, config.listen.admin];
-    let ports = meridian_node::ports::free(taken.len() + 1).unwrap();
+    let in_use = [config.listen.client, config.listen.peer, config.listen.admin];
+    let ports = meridian_node::ports::reserve_free(in_use.len() + 1).unwrap();
     let mut addresses = ports.into_iter().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], port)));
-    config.listen.kafka = addresses.find(|address| !taken.contains(address));
+    config.listen.kafka = addresses.find(|address| !in_use.contains(address));
 }
 
 pub fn topic(name: &'static str) -> TopicName {
@@ -51,7 +51,7 @@ impl KafkaClient {
     }
 
     async fn receive<A: Decodable + HeaderVersion>(&mut self, version: i16) -> A {
-        let length = timeout(WITHIN, self.0.read_u32()).await.expect("a response in time").unwrap();
+        let length = timeout(TEST_TIMEOUT, self.0.read_u32()).await.expect("a response in time").unwrap();
         let mut frame = vec![0; length as usize];
         self.0.read_exact(&mut frame).await.unwrap();
         let mut frame = Bytes::from(frame);
@@ -65,7 +65,7 @@ impl KafkaClient {
     }
 
     /// Sends a batch without waiting for the response.
-    pub async fn begin_produce(&mut self, name: &'static str, batch: Bytes, acks: i16, timeout_ms: i32) {
+    pub async fn send_produce(&mut self, name: &'static str, batch: Bytes, acks: i16, timeout_ms: i32) {
         let partition = PartitionProduceData::default().with_records(Some(batch));
         let data = TopicProduceData::default().with_name(topic(name)).with_partition_data(vec![partition]);
         let request = ProduceRequest::default().with_acks(acks).with_timeout_ms(timeout_ms);
@@ -73,9 +73,9 @@ impl KafkaClient {
     }
 
     /// Receives the next produce response and returns its base offset.
-    pub async fn produced(&mut self) -> Result<i64, ResponseError> {
-        let answer: <ProduceRequest as Request>::Response = self.receive(PRODUCE_VERSION).await;
-        let partition = &answer.responses[0].partition_responses[0];
+    pub async fn receive_produce(&mut self) -> Result<i64, ResponseError> {
+        let response: <ProduceRequest as Request>::Response = self.receive(PRODUCE_VERSION).await;
+        let partition = &response.responses[0].partition_responses[0];
         ResponseError::try_from_code(partition.error_code).map_or(Ok(partition.base_offset), Err)
     }
 
@@ -86,16 +86,16 @@ impl KafkaClient {
         batch: Bytes,
         timeout_ms: i32,
     ) -> Result<i64, ResponseError> {
-        self.begin_produce(name, batch, -1, timeout_ms).await;
-        self.produced().await
+        self.send_produce(name, batch, -1, timeout_ms).await;
+        self.receive_produce().await
     }
 
     /// The base offsets of the batches that one fetch returns.
     pub async fn fetch(&mut self, name: &'static str, offset: i64) -> Result<Vec<u64>, ResponseError> {
         let partition = FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(1 << 20);
-        let wanted = FetchTopic::default().with_topic(topic(name)).with_partitions(vec![partition]);
+        let topic_request = FetchTopic::default().with_topic(topic(name)).with_partitions(vec![partition]);
         let request =
-            FetchRequest::default().with_max_wait_ms(5000).with_min_bytes(1).with_topics(vec![wanted]);
+            FetchRequest::default().with_max_wait_ms(5000).with_min_bytes(1).with_topics(vec![topic_request]);
         let partition = self.call(12, request).await.responses.remove(0).partitions.remove(0);
         let (mut records, mut offsets) = (partition.records.unwrap_or_default(), Vec::new());
         while !records.is_empty() {
@@ -110,9 +110,9 @@ impl KafkaClient {
     /// The offset at a timestamp, or at one of ListOffsets' special values.
     pub async fn offset_at(&mut self, name: &'static str, timestamp: i64) -> i64 {
         let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
-        let wanted = ListOffsetsTopic::default().with_name(topic(name)).with_partitions(vec![partition]);
-        let answer = self.call(7, ListOffsetsRequest::default().with_topics(vec![wanted])).await;
-        let partition = &answer.topics[0].partitions[0];
+        let topic_request = ListOffsetsTopic::default().with_name(topic(name)).with_partitions(vec![partition]);
+        let response = self.call(7, ListOffsetsRequest::default().with_topics(vec![topic_request])).await;
+        let partition = &response.topics[0].partitions[0];
         assert_eq!(partition.error_code, 0);
         partition.offset
     }

@@ -17,11 +17,11 @@ use meridian_access::{AUDIT_STREAM, AuditEvent, AuditStage};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Item};
 use meridian_types::TenantName;
 
-use crate::access::{one, owner, owners_key, service};
+use crate::access::{with_partitions, owner_admin, read_owner_key, create_service};
 use crate::kafka_client::{KafkaClient, topic, with_kafka};
 use crate::support::*;
 
-fn app() -> GroupId {
+fn app_group() -> GroupId {
     GroupId(StrBytes::from_static_str("app"))
 }
 
@@ -33,7 +33,7 @@ async fn start() -> TestNode {
     })
     .await;
     for stream in ["orders", "logs"] {
-        owner(&node).create_stream(stream, one(1)).await.unwrap();
+        owner_admin(&node).create_stream(stream, with_partitions(1)).await.unwrap();
     }
     node
 }
@@ -48,8 +48,8 @@ async fn connect(node: &TestNode, key: &str) -> KafkaClient {
 }
 
 /// Connects as a new service account that may consume this resource.
-async fn team(node: &TestNode, name: &str, resource: &str) -> KafkaClient {
-    connect(node, &service(&owner(node), name, &[("consumer", resource)]).await).await
+async fn connect_as_service(node: &TestNode, name: &str, resource: &str) -> KafkaClient {
+    connect(node, &create_service(&owner_admin(node), name, &[("consumer", resource)]).await).await
 }
 
 /// Joins the group `app`. Version 3 needs no second request for a member id.
@@ -62,15 +62,15 @@ async fn join(client: &mut KafkaClient, topic: &'static str) -> JoinGroupRespons
         .with_name(StrBytes::from_static_str("range"))
         .with_metadata(metadata.freeze());
     let request = JoinGroupRequest::default()
-        .with_group_id(app())
+        .with_group_id(app_group())
         .with_session_timeout_ms(60_000)
         .with_rebalance_timeout_ms(60_000)
         .with_protocol_type(StrBytes::from_static_str("consumer"))
         .with_protocols(vec![range]);
     loop {
-        let answer = client.call(3, request.clone()).await;
-        if answer.error_code != ResponseError::NotCoordinator.code() {
-            return answer;
+        let response = client.call(3, request.clone()).await;
+        if response.error_code != ResponseError::NotCoordinator.code() {
+            return response;
         }
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
@@ -78,22 +78,22 @@ async fn join(client: &mut KafkaClient, topic: &'static str) -> JoinGroupRespons
 
 async fn heartbeat(client: &mut KafkaClient, joined: &JoinGroupResponse) -> i16 {
     let request = HeartbeatRequest::default()
-        .with_group_id(app())
+        .with_group_id(app_group())
         .with_generation_id(joined.generation_id)
         .with_member_id(joined.member_id.clone());
     client.call(2, request).await.error_code
 }
 
 async fn visible_members(client: &mut KafkaClient) -> usize {
-    let answer = client.call(4, DescribeGroupsRequest::default().with_groups(vec![app()])).await;
-    answer.groups[0].members.len()
+    let response = client.call(4, DescribeGroupsRequest::default().with_groups(vec![app_group()])).await;
+    response.groups[0].members.len()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn teams_with_one_group_id_do_not_share_a_group_unless_they_share_a_stream() {
+async fn same_group_id_is_isolated_unless_stream_is_shared() {
     let node = start().await;
-    let mut search = team(&node, "search", "default/logs").await;
-    let mut invoices = team(&node, "invoices", "default/orders@app").await;
+    let mut search = connect_as_service(&node, "search", "default/logs").await;
+    let mut invoices = connect_as_service(&node, "invoices", "default/orders@app").await;
     let first = join(&mut search, "logs").await;
     let second = join(&mut invoices, "orders").await;
     for joined in [&first, &second] {
@@ -101,29 +101,29 @@ async fn teams_with_one_group_id_do_not_share_a_group_unless_they_share_a_stream
     }
     assert_eq!(heartbeat(&mut search, &first).await, 0, "the other team causes no rebalance");
     assert_eq!(visible_members(&mut search).await, 1);
-    assert_eq!(visible_members(&mut connect(&node, &owners_key(&node)).await).await, 2);
+    assert_eq!(visible_members(&mut connect(&node, &read_owner_key(&node)).await).await, 2);
 
     // A second account for the same service, as during a credential rotation.
-    let mut successor = team(&node, "invoices-v2", "default/orders@app").await;
+    let mut successor = connect_as_service(&node, "invoices-v2", "default/orders@app").await;
     let joining = tokio::spawn(async move { join(&mut successor, "orders").await });
     let rebalance = ResponseError::RebalanceInProgress.code();
-    until("it joins the group of its stream", async || heartbeat(&mut invoices, &second).await == rebalance)
+    wait_until("it joins the group of its stream", async || heartbeat(&mut invoices, &second).await == rebalance)
         .await;
     assert_eq!(heartbeat(&mut search, &first).await, 0);
     joining.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_join_is_in_the_audit_log() {
+async fn audits_rejected_join() {
     let node = start().await;
-    let mut mails = team(&node, "mails", "default/orders@mails").await;
+    let mut mails = connect_as_service(&node, "mails", "default/orders@mails").await;
     assert_eq!(join(&mut mails, "orders").await.error_code, ResponseError::GroupAuthorizationFailed.code());
 
     let options = ClientOptions { tenant: TenantName::system(), ..ClientOptions::default() };
     let auditor = Client::connect(vec![format!("http://{}", node.config.listen.client)], options).unwrap();
-    let auditor = auditor.with_api_key(&owners_key(&node).parse().unwrap());
+    let auditor = auditor.with_api_key(&read_owner_key(&node).parse().unwrap());
     let mut log = auditor.consumer(AUDIT_STREAM, ConsumerOptions::default()).unwrap();
-    let refusal = async {
+    let rejection = async {
         loop {
             let Item::Event(event) = log.next().await.unwrap() else { continue };
             let record: AuditEvent = serde_json::from_slice(&event.value.unwrap()).unwrap();
@@ -132,7 +132,7 @@ async fn a_refused_join_is_in_the_audit_log() {
             }
         }
     };
-    let record = tokio::time::timeout(WITHIN, refusal).await.expect("the rejection is recorded");
+    let record = tokio::time::timeout(TEST_TIMEOUT, rejection).await.expect("the rejection is recorded");
     assert_eq!(record.principal.as_deref(), Some("service:mails"));
     assert_eq!(record.on.as_deref(), Some("default/orders@app"));
 }
@@ -140,7 +140,7 @@ async fn a_refused_join_is_in_the_audit_log() {
 /// Repeats a request while it fails with NOT_COORDINATOR, as clients do. Returns the first other error code.
 async fn retry(mut request: impl AsyncFnMut() -> i16) -> i16 {
     let mut code = 0;
-    until("the node coordinates the group", async || {
+    wait_until("the node coordinates the group", async || {
         code = request().await;
         code != ResponseError::NotCoordinator.code()
     })
@@ -149,9 +149,9 @@ async fn retry(mut request: impl AsyncFnMut() -> i16) -> i16 {
 }
 
 async fn restart(node: &mut TestNode) {
-    node.tell_to_stop();
-    node.stopped().await;
-    node.again().await;
+    node.request_stop();
+    node.wait_stopped().await;
+    node.restart().await;
 }
 
 /// Sends the leader's SyncGroup with `assignment` for itself, and returns the assignment in the response.
@@ -160,7 +160,7 @@ async fn sync(client: &mut KafkaClient, joined: &JoinGroupResponse, assignment: 
         .with_member_id(joined.member_id.clone())
         .with_assignment(assignment.into());
     let request = SyncGroupRequest::default()
-        .with_group_id(app())
+        .with_group_id(app_group())
         .with_generation_id(joined.generation_id)
         .with_member_id(joined.member_id.clone())
         .with_assignments(vec![own]);
@@ -173,7 +173,7 @@ async fn commit(client: &mut KafkaClient, stream: &'static str, member: &StrByte
     let partitions = vec![OffsetCommitRequestPartition::default()];
     let offsets = OffsetCommitRequestTopic::default().with_name(topic(stream)).with_partitions(partitions);
     let request = OffsetCommitRequest::default()
-        .with_group_id(app())
+        .with_group_id(app_group())
         .with_generation_id_or_member_epoch(generation)
         .with_member_id(member.clone())
         .with_topics(vec![offsets]);
@@ -186,7 +186,7 @@ async fn classic_members_survive_a_coordinator_restart() {
     let mut members = Vec::new();
     for stream in ["orders", "logs"] {
         let resource = format!("default/{stream}");
-        let key = service(&owner(&node), stream, &[("consumer", resource.as_str())]).await;
+        let key = create_service(&owner_admin(&node), stream, &[("consumer", resource.as_str())]).await;
         let mut client = connect(&node, &key).await;
         let joined = join(&mut client, stream).await;
         sync(&mut client, &joined, stream).await;
@@ -206,14 +206,14 @@ async fn classic_members_survive_a_coordinator_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_that_left_is_not_restored() {
     let mut node = start().await;
-    let mut client = connect(&node, &owners_key(&node)).await;
+    let mut client = connect(&node, &read_owner_key(&node)).await;
     let joined = join(&mut client, "orders").await;
-    let leave = LeaveGroupRequest::default().with_group_id(app()).with_member_id(joined.member_id.clone());
+    let leave = LeaveGroupRequest::default().with_group_id(app_group()).with_member_id(joined.member_id.clone());
     assert_eq!(client.call(2, leave).await.error_code, 0);
     drop(client);
 
     restart(&mut node).await;
-    let mut client = connect(&node, &owners_key(&node)).await;
+    let mut client = connect(&node, &read_owner_key(&node)).await;
     let code = retry(async || heartbeat(&mut client, &joined).await).await;
     assert_eq!(code, ResponseError::UnknownMemberId.code());
 }
@@ -223,20 +223,20 @@ async fn consumer_protocol_member_survives_a_coordinator_restart() {
     let mut node = start().await;
     let member = StrBytes::from_static_str("member");
     let request =
-        ConsumerGroupHeartbeatRequest::default().with_group_id(app()).with_member_id(member.clone());
+        ConsumerGroupHeartbeatRequest::default().with_group_id(app_group()).with_member_id(member.clone());
     let first = request
         .clone()
         .with_rebalance_timeout_ms(60_000)
         .with_subscribed_topic_names(Some(vec![topic("orders"), topic("logs")]))
         .with_topic_partitions(Some(Vec::new()));
-    let mut client = connect(&node, &owners_key(&node)).await;
+    let mut client = connect(&node, &read_owner_key(&node)).await;
     assert_eq!(retry(async || client.call(1, first.clone()).await.error_code).await, 0);
     let joined = client.call(1, first).await;
     assert_eq!(joined.assignment.as_ref().unwrap().topic_partitions.len(), 2);
     drop(client);
 
     restart(&mut node).await;
-    let mut client = connect(&node, &owners_key(&node)).await;
+    let mut client = connect(&node, &read_owner_key(&node)).await;
     assert_eq!(commit(&mut client, "logs", &member, joined.member_epoch).await, 0);
     let resumed = client.call(1, request.with_member_epoch(joined.member_epoch)).await;
     assert_eq!((resumed.error_code, resumed.member_epoch), (0, joined.member_epoch));

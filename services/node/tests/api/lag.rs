@@ -16,15 +16,15 @@ async fn is_safe(node: &TestNode) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_a_single_region_the_age_counts_from_the_oldest_event() {
+async fn single_region_risk_age_starts_at_oldest_event() {
     let node = TestNode::start().await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     assert!(is_safe(&node).await, "it has no events");
     tokio::time::sleep(Duration::from_millis(500)).await;
     let published = Instant::now();
-    node.fill("a", 0, &["x"]).await;
+    node.publish_values("a", 0, &["x"]).await;
     let at_risk = lag(&node).await.at_risk.unwrap();
-    let most = published.elapsed() + Duration::from_millis(2);
+    let max_age = published.elapsed() + Duration::from_millis(2);
     assert_eq!((at_risk.events, at_risk.unknown_shards, at_risk.age_unknown), (1, 0, false));
-    assert!(Duration::from_millis(at_risk.oldest_ms) <= most, "{at_risk:?}, {most:?} at most");
+    assert!(Duration::from_millis(at_risk.oldest_ms) <= max_age, "{at_risk:?}, {max_age:?} at most");
 }

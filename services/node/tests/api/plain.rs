@@ -17,35 +17,35 @@ use crate::support::*;
 
 struct Reader {
     requests: mpsc::Sender<v1::SubscribeRequest>,
-    answers: Streaming<v1::SubscribeResponse>,
+    responses: Streaming<v1::SubscribeResponse>,
 }
 
 impl Reader {
     async fn open(node: &TestNode, start: v1::SubscribeStart) -> Result<Self, Status> {
-        let start = v1::SubscribeStart { stream: Some(named("a")), ..start };
+        let start = v1::SubscribeStart { stream: Some(stream_ref("a")), ..start };
         let (requests, outgoing) = mpsc::channel(1024);
         requests.send(v1::SubscribeRequest { request: Some(In::Start(start)) }).await.unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         // Use tonic's default limit of 4 MiB per message.
-        let answers = EventServiceClient::new(node.connect()).subscribe(outgoing).await?;
-        Ok(Self { requests, answers: answers.into_inner() })
+        let responses = EventServiceClient::new(node.connect()).subscribe(outgoing).await?;
+        Ok(Self { requests, responses: responses.into_inner() })
     }
 
     async fn next(&mut self) -> Response {
-        let answer = tokio::time::timeout(WITHIN, self.answers.message()).await.expect("a response in time");
-        answer.unwrap().expect("the stream stays open").response.unwrap()
+        let response = tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a response in time");
+        response.unwrap().expect("the stream stays open").response.unwrap()
     }
 
     /// Reads until caught up. Returns the events with their partitions, the final cursor, and the number of earlier
     /// marks.
-    async fn events(&mut self) -> (Vec<(u32, v1::StoredEvent)>, From, usize) {
+    async fn read_events(&mut self) -> (Vec<(u32, v1::StoredEvent)>, From, usize) {
         let (mut events, mut marks) = (Vec::new(), 0);
         loop {
             match self.next().await {
-                Response::Events(more) => {
-                    let partition = more.lane.unwrap().partition;
-                    events.extend(more.events.into_iter().map(|event| (partition, event)));
-                    let credit = v1::Credit { bytes: more.credit_bytes };
+                Response::Events(chunk) => {
+                    let partition = chunk.lane.unwrap().partition;
+                    events.extend(chunk.events.into_iter().map(|event| (partition, event)));
+                    let credit = v1::Credit { bytes: chunk.credit_bytes };
                     self.requests
                         .send(v1::SubscribeRequest { request: Some(In::Credit(credit)) })
                         .await
@@ -60,26 +60,26 @@ impl Reader {
     }
 }
 
-fn as_events(credit_bytes: u64) -> v1::SubscribeStart {
+fn events_format(credit_bytes: u64) -> v1::SubscribeStart {
     v1::SubscribeStart { format: Format::Events.into(), credit_bytes, ..v1::SubscribeStart::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_larger_than_a_message_is_read_to_its_end_and_beyond() {
+async fn splits_batch_larger_than_message_limit() {
     let node = TestNode::start().await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     let event = value_event(&"x".repeat(700));
-    node.publish(publish_of("a", vec![event; 10_000])).await.unwrap();
-    node.fill("a", 0, &["after"]).await;
-    let stored: usize = 7_000_000;
+    node.publish(publish_request("a", vec![event; 10_000])).await.unwrap();
+    node.publish_values("a", 0, &["after"]).await;
+    let min_bytes: usize = 7_000_000;
     for (max_message_bytes, batches) in [(0, 3), (16 << 20, 2)] {
         let start =
             v1::SubscribeStart { credit_bytes: 1 << 30, max_message_bytes, ..v1::SubscribeStart::default() };
         let mut reader = Reader::open(&node, start).await.unwrap();
         let (mut sizes, mut next) = (Vec::new(), 0);
         loop {
-            match reader.answers.message().await {
-                Ok(answer) => match answer.unwrap().response.unwrap() {
+            match reader.responses.message().await {
+                Ok(response) => match response.unwrap().response.unwrap() {
                     Response::Batch(batch) => {
                         assert_eq!((batch.base_offset, batch.first_wanted), (next, next));
                         next += u64::from(batch.events);
@@ -102,7 +102,7 @@ async fn a_batch_larger_than_a_message_is_read_to_its_end_and_beyond() {
         if max_message_bytes == 0 {
             assert_eq!((next, sizes.len()), (10_001, batches), "{sizes:?}");
             assert!(
-                sizes.iter().sum::<usize>() > stored && sizes.iter().all(|size| *size < 4 << 20),
+                sizes.iter().sum::<usize>() > min_bytes && sizes.iter().all(|size| *size < 4 << 20),
                 "{sizes:?}"
             );
         }
@@ -110,9 +110,9 @@ async fn a_batch_larger_than_a_message_is_read_to_its_end_and_beyond() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn events_are_read_without_a_decoder_for_batches() {
+async fn reads_events_without_batch_decoder() {
     let node = TestNode::start().await;
-    node.create("a", 2).await;
+    node.create_stream("a", 2).await;
     let header = v1::Header { key: "trace".into(), value: None };
     let event = v1::Event {
         key: Some("ada".into()),
@@ -121,7 +121,7 @@ async fn events_are_read_without_a_decoder_for_batches() {
         partition: Some(1),
         ..value_event("one")
     };
-    node.publish(publish_of("a", vec![event])).await.unwrap();
+    node.publish(publish_request("a", vec![event])).await.unwrap();
     // Compress the batch, as a Kafka client would.
     let mut builder = BatchBuilder::new(Codec::Zstd);
     for number in 0..5000u64 {
@@ -130,10 +130,10 @@ async fn events_are_read_without_a_decoder_for_batches() {
             Event { value: Some("y".repeat(300).into()), headers, timestamp: Timestamp(number), key: None };
         builder.push(&event).unwrap();
     }
-    node.batch(batch_request("a", 0, builder.build().unwrap())).await.unwrap();
+    node.publish_batch(batch_request("a", 0, builder.build().unwrap())).await.unwrap();
 
-    let mut reader = Reader::open(&node, as_events(1)).await.unwrap();
-    let (mut events, end, _) = reader.events().await;
+    let mut reader = Reader::open(&node, events_format(1)).await.unwrap();
+    let (mut events, end, _) = reader.read_events().await;
     events.sort_by_key(|(partition, event)| (*partition, event.offset));
     assert_eq!(events.len(), 5001);
     let expected = v1::StoredEvent {
@@ -152,70 +152,70 @@ async fn events_are_read_without_a_decoder_for_batches() {
         );
     }
     // Resume from the final cursor.
-    let start = v1::SubscribeStart { from: Some(end), ..as_events(1 << 20) };
+    let start = v1::SubscribeStart { from: Some(end), ..events_format(1 << 20) };
     let mut reader = Reader::open(&node, start).await.unwrap();
-    assert_eq!(reader.events().await.0, []);
-    node.fill("a", 0, &["later"]).await;
-    let (events, _, _) = reader.events().await;
+    assert_eq!(reader.read_events().await.0, []);
+    node.publish_values("a", 0, &["later"]).await;
+    let (events, _, _) = reader.read_events().await;
     assert_eq!(events.iter().map(|(_, event)| event.offset).collect::<Vec<_>>(), [5000]);
 }
 
 /// A plain client cannot build cursors, so the node must send them during a long read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_of_events_hears_where_it_is_while_they_flow() {
+async fn sends_cursors_while_events_flow() {
     let node = TestNode::start().await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     for _ in 0..10 {
-        node.fill("a", 0, &["x"; 20]).await;
+        node.publish_values("a", 0, &["x"; 20]).await;
     }
-    let mut reader = Reader::open(&node, as_events(0)).await.unwrap();
+    let mut reader = Reader::open(&node, events_format(0)).await.unwrap();
     let Response::Started(_) = reader.next().await else { panic!("the first response must be `Started`") };
     // Grant credit slowly, so that reading all events takes more than a second.
-    let (mut offsets, mut places) = (0, Vec::new());
-    while places.is_empty() {
+    let (mut event_count, mut marks) = (0, Vec::new());
+    while marks.is_empty() {
         let credit = v1::SubscribeRequest { request: Some(In::Credit(v1::Credit { bytes: 1 << 10 })) };
         reader.requests.send(credit).await.unwrap();
         tokio::time::sleep(Duration::from_millis(200)).await;
-        while let Ok(answer) = tokio::time::timeout(Duration::from_millis(50), reader.answers.message()).await
+        while let Ok(response) = tokio::time::timeout(Duration::from_millis(50), reader.responses.message()).await
         {
-            match answer.unwrap().unwrap().response.unwrap() {
-                Response::Events(events) => offsets += events.events.len(),
-                Response::Mark(mark) => places.push((offsets, mark)),
+            match response.unwrap().unwrap().response.unwrap() {
+                Response::Events(events) => event_count += events.events.len(),
+                Response::Mark(mark) => marks.push((event_count, mark)),
                 other => panic!("{other:?}"),
             }
         }
     }
-    let (read, mark) = places.remove(0);
-    let start = v1::SubscribeStart { from: Some(From::Cursor(mark.cursor)), ..as_events(1 << 20) };
-    let (rest, _, _) = Reader::open(&node, start).await.unwrap().events().await;
+    let (read, mark) = marks.remove(0);
+    let start = v1::SubscribeStart { from: Some(From::Cursor(mark.cursor)), ..events_format(1 << 20) };
+    let (rest, _, _) = Reader::open(&node, start).await.unwrap().read_events().await;
     assert_eq!(rest.len(), 200 - read, "it goes on where it was");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quiet_subscription_gives_a_sign_of_life_before_proxies_cut_it() {
+async fn idle_subscription_sends_keepalive_marks() {
     let node = TestNode::start().await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     // One reader is caught up, and the other has no credit.
-    node.fill("a", 0, &["x"]).await;
+    node.publish_values("a", 0, &["x"]).await;
     let mut readers = Vec::new();
     for credit in [1 << 20, 0] {
-        readers.push(Reader::open(&node, as_events(credit)).await.unwrap());
+        readers.push(Reader::open(&node, events_format(credit)).await.unwrap());
     }
-    readers[0].events().await;
+    readers[0].read_events().await;
     let Response::Started(_) = readers[1].next().await else { panic!("the first response must be `Started`") };
-    let begun = std::time::Instant::now();
+    let start = std::time::Instant::now();
     for (reader, caught_up) in readers.iter_mut().zip([true, false]) {
         let Response::Mark(mark) = reader.next().await else { panic!("only a mark is expected") };
         assert_eq!(mark.caught_up, caught_up);
-        assert!(begun.elapsed() > Duration::from_secs(15), "no more often than it takes");
+        assert!(start.elapsed() > Duration::from_secs(15), "no more often than it takes");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_that_takes_less_than_an_event_is_refused() {
+async fn rejects_message_limit_below_event_size() {
     let node = TestNode::start().await;
-    node.create("a", 1).await;
-    let start = v1::SubscribeStart { max_message_bytes: 1 << 20, ..as_events(1) };
-    let refused = Reader::open(&node, start).await.map(|_| ()).map_err(refusal);
-    assert_reason(refused, InvalidArgument, "a message of one mebibyte");
+    node.create_stream("a", 1).await;
+    let start = v1::SubscribeStart { max_message_bytes: 1 << 20, ..events_format(1) };
+    let result = Reader::open(&node, start).await.map(|_| ()).map_err(api_error);
+    assert_reason(result, InvalidArgument, "a message of one mebibyte");
 }

@@ -7,9 +7,9 @@ use meridian_wire::v1;
 use crate::support::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_event_is_answered_with_its_place() {
+async fn returns_position_for_every_event() {
     let node = TestNode::start().await;
-    let stream = node.create("a", 4).await;
+    let stream = node.create_stream("a", 4).await;
     let events: Vec<v1::Event> = (0..40)
         .map(|n| match n % 3 {
             0 => v1::Event { key: Some(Bytes::from(format!("k{}", n % 7))), ..value_event(&n.to_string()) },
@@ -20,7 +20,7 @@ async fn every_event_is_answered_with_its_place() {
     let mut ends = [0u64; 4];
     let mut last_hlc = [0u64; 4];
     for _ in 0..3 {
-        let results = node.publish(publish_of("a", events.clone())).await.unwrap();
+        let results = node.publish(publish_request("a", events.clone())).await.unwrap();
         assert_eq!(results.len(), events.len(), "one result for each event, in their order");
         let mut keyless = None;
         for (event, result) in events.iter().zip(&results) {
@@ -44,26 +44,26 @@ async fn every_event_is_answered_with_its_place() {
         }
     }
     for (partition, end) in (0..).zip(ends) {
-        assert_eq!(node.end("a", partition).await, end);
+        assert_eq!(node.end_offset("a", partition).await, end);
     }
 }
 
 /// An error in one partition does not affect the others, because each event has its own result.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publish_that_fails_in_part_says_so_event_by_event() {
+async fn partial_failure_is_reported_per_event() {
     let node = TestNode::start().await;
-    node.create("a", 2).await;
-    let to = |partition| v1::Event { partition: Some(partition), ..value_event("x") };
-    let results = node.publish(publish_of("a", vec![to(0), to(9), to(1), to(9)])).await.unwrap();
+    node.create_stream("a", 2).await;
+    let event_for = |partition| v1::Event { partition: Some(partition), ..value_event("x") };
+    let results = node.publish(publish_request("a", vec![event_for(0), event_for(9), event_for(1), event_for(9)])).await.unwrap();
     assert_eq!(results.len(), 4);
-    for (place, result) in results.into_iter().enumerate() {
+    for (index, result) in results.into_iter().enumerate() {
         match result.result.unwrap() {
             v1::event_result::Result::Position(position) => {
-                assert!(place % 2 == 0);
-                assert_eq!((position.lane.unwrap().partition, position.offset), (place as u32 / 2, 0));
+                assert!(index % 2 == 0);
+                assert_eq!((position.lane.unwrap().partition, position.offset), (index as u32 / 2, 0));
             }
             v1::event_result::Result::Error(error) => {
-                assert!(place % 2 == 1);
+                assert!(index % 2 == 1);
                 assert_eq!((error.reason.as_str(), error.code), ("NO_SUCH_PARTITION", 11));
             }
         }
@@ -74,41 +74,41 @@ async fn a_publish_that_fails_in_part_says_so_event_by_event() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pipelined_batches_keep_their_order() {
     let node = TestNode::start().await;
-    node.create("a", 3).await;
+    node.create_stream("a", 3).await;
     let requests: Vec<_> = (0..600u64)
         .map(|id| v1::PublishBatchesRequest {
             request_id: id,
             ..batch_request("a", (id % 3) as u32, batch_of(&[&id.to_string(), "second"], None))
         })
         .collect();
-    let mut answers = node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
-    let mut got = Vec::new();
-    while let Some(answer) = answers.message().await.unwrap() {
-        let Some(v1::publish_batches_response::Result::Published(published)) = answer.result else {
-            panic!("{answer:?}")
+    let mut responses = node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    let mut received = Vec::new();
+    while let Some(response) = responses.message().await.unwrap() {
+        let Some(v1::publish_batches_response::Result::Published(published)) = response.result else {
+            panic!("{response:?}")
         };
         assert_eq!((published.events, published.duplicate), (2, false));
         let first = published.first.unwrap();
-        assert_eq!(u64::from(first.lane.unwrap().partition), answer.request_id % 3);
-        got.push((answer.request_id, first.offset));
+        assert_eq!(u64::from(first.lane.unwrap().partition), response.request_id % 3);
+        received.push((response.request_id, first.offset));
     }
-    got.sort_unstable();
+    received.sort_unstable();
     let expected: Vec<_> = (0..600).map(|id| (id, id / 3 * 2)).collect();
-    assert_eq!(got, expected);
+    assert_eq!(received, expected);
 }
 
 /// No budget leaks, however many messages a call sends and however long the stream name is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_stream_of_batches_gives_back_all_that_it_took() {
+async fn long_batch_stream_releases_its_budget() {
     let node = TestNode::start_with(|config| {
         config.limits.publish_bytes_in_flight = meridian_node::config::ByteSize::mib(16);
     })
     .await;
     let name = "n".repeat(249);
-    node.create(&name, 1).await;
+    node.create_stream(&name, 1).await;
     let (requests, outgoing) = tokio::sync::mpsc::channel(64);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-    let mut answers = node.events().publish_batches(outgoing).await.unwrap().into_inner();
+    let mut responses = node.events().publish_batches(outgoing).await.unwrap().into_inner();
     let batch = batch_of(&["x"], None);
     let sender = tokio::spawn({
         let name = name.clone();
@@ -122,8 +122,8 @@ async fn a_long_stream_of_batches_gives_back_all_that_it_took() {
         }
     });
     for _ in 0..5000 {
-        answers.message().await.unwrap().unwrap();
+        responses.message().await.unwrap().unwrap();
     }
     let _open = sender.await.unwrap();
-    until("no bytes stay behind", async || node.metric("meridian_request_bytes_in_hand").await == 0).await;
+    wait_until("no bytes stay behind", async || node.metric("meridian_request_bytes_in_hand").await == 0).await;
 }

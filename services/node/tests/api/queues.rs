@@ -25,7 +25,7 @@ mod retention;
 mod share_groups;
 mod teams;
 
-const PATIENT: u64 = 20_000;
+const MAX_WAIT_MS: u64 = 20_000;
 
 fn queues(node: &TestNode) -> QueueServiceClient<Channel> {
     QueueServiceClient::new(node.channel.clone())
@@ -36,27 +36,27 @@ fn groups(node: &TestNode) -> GroupServiceClient<Channel> {
 }
 
 /// A request that waits for one event.
-fn wish(worker: &str) -> v1::ReceiveRequest {
+fn receive_request(worker: &str) -> v1::ReceiveRequest {
     v1::ReceiveRequest {
-        stream: Some(named("jobs")),
+        stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         worker: worker.into(),
         max_events: 1,
-        wait_ms: PATIENT,
+        wait_ms: MAX_WAIT_MS,
         ..v1::ReceiveRequest::default()
     }
 }
 
 async fn receive(
     mut queues: QueueServiceClient<Channel>,
-    wish: v1::ReceiveRequest,
+    request: v1::ReceiveRequest,
 ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
-    let answer = tokio::time::timeout(WITHIN, queues.receive(wish)).await.expect("a response in time");
-    answer.map(|answer| answer.into_inner().events).map_err(refusal)
+    let response = tokio::time::timeout(TEST_TIMEOUT, queues.receive(request)).await.expect("a response in time");
+    response.map(|response| response.into_inner().events).map_err(api_error)
 }
 
-async fn one(node: &TestNode, wish: v1::ReceiveRequest) -> v1::LeasedEvent {
-    let mut events = receive(queues(node), wish).await.unwrap();
+async fn receive_one(node: &TestNode, request: v1::ReceiveRequest) -> v1::LeasedEvent {
+    let mut events = receive(queues(node), request).await.unwrap();
     assert_eq!(events.len(), 1);
     events.remove(0)
 }
@@ -68,19 +68,19 @@ async fn settle(
 ) -> Result<(), ApiError> {
     let settlement = v1::Settlement { lease: leased.lease.clone(), outcome: Some(outcome) };
     let request = v1::SettleRequest {
-        stream: Some(named("jobs")),
+        stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         settlements: vec![settlement],
         ..v1::SettleRequest::default()
     };
-    let answer = queues.settle(request).await.map_err(refusal)?.into_inner();
-    let [settled] = &answer.leases[..] else { panic!("expected one result per settlement: {answer:?}") };
+    let response = queues.settle(request).await.map_err(api_error)?.into_inner();
+    let [settled] = &response.leases[..] else { panic!("expected one result per settlement: {response:?}") };
     settled.error.as_ref().map_or(Ok(()), |error| Err(ApiError::from_message(error)))
 }
 
-async fn put(node: &TestNode, settings: v1::QueueSettings) -> v1::PutQueueResponse {
+async fn put_queue(node: &TestNode, settings: v1::QueueSettings) -> v1::PutQueueResponse {
     let request = v1::PutQueueRequest {
-        stream: Some(named("jobs")),
+        stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         settings: Some(settings),
         ..v1::PutQueueRequest::default()
@@ -88,14 +88,14 @@ async fn put(node: &TestNode, settings: v1::QueueSettings) -> v1::PutQueueRespon
     queues(node).put_queue(request).await.unwrap().into_inner()
 }
 
-async fn group(node: &TestNode) -> v1::Group {
-    let request = v1::GetGroupRequest { stream: Some(named("jobs")), group: "billing".into() };
+async fn get_group(node: &TestNode) -> v1::Group {
+    let request = v1::GetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
     groups(node).get_group(request).await.unwrap().into_inner().group.unwrap()
 }
 
-async fn state(node: &TestNode, leased: &v1::LeasedEvent) -> v1::GetQueuedEventResponse {
+async fn event_state(node: &TestNode, leased: &v1::LeasedEvent) -> v1::GetQueuedEventResponse {
     let request = v1::GetQueuedEventRequest {
-        stream: Some(named("jobs")),
+        stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         lane: leased.lane,
         offset: leased.event.as_ref().unwrap().offset,
@@ -108,26 +108,26 @@ fn value(leased: &v1::LeasedEvent) -> &[u8] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_job_is_handled_once_by_workers_that_are_all_busy() {
+async fn concurrent_workers_handle_each_job_once() {
     let node = TestNode::start().await;
-    node.create("jobs", 3).await;
+    node.create_stream("jobs", 3).await;
     for partition in 0..3 {
         // Publish one batch, to show that its events are distributed individually.
         let event =
             |job| v1::Event { partition: Some(partition), ..value_event(&format!("{partition}/{job}")) };
-        node.publish(publish_of("jobs", (0..40).map(event).collect())).await.unwrap();
+        node.publish(publish_request("jobs", (0..40).map(event).collect())).await.unwrap();
     }
-    let (all_have_one, done) = (Arc::new(Barrier::new(6)), Arc::new(AtomicUsize::new(0)));
+    let (barrier, done) = (Arc::new(Barrier::new(6)), Arc::new(AtomicUsize::new(0)));
     let workers = (0..6).map(|number| {
-        let (queues, all_have_one, done) = (queues(&node), all_have_one.clone(), done.clone());
+        let (queues, barrier, done) = (queues(&node), barrier.clone(), done.clone());
         tokio::spawn(async move {
             let mut handled = Vec::new();
             while done.load(Ordering::Relaxed) < 120 {
-                let wish = v1::ReceiveRequest { wait_ms: 100, ..wish(&format!("worker-{number}")) };
-                let Some(leased) = receive(queues.clone(), wish).await.unwrap().pop() else { continue };
+                let request = v1::ReceiveRequest { wait_ms: 100, ..receive_request(&format!("worker-{number}")) };
+                let Some(leased) = receive(queues.clone(), request).await.unwrap().pop() else { continue };
                 if handled.is_empty() {
                     // Wait until every worker has a job before any is settled.
-                    tokio::time::timeout(WITHIN, all_have_one.wait()).await.expect("six workers have a job");
+                    tokio::time::timeout(TEST_TIMEOUT, barrier.wait()).await.expect("six workers have a job");
                 }
                 assert_eq!(leased.tries, 1);
                 handled.push(value(&leased).to_vec());
@@ -144,267 +144,267 @@ async fn each_job_is_handled_once_by_workers_that_are_all_busy() {
     }
     assert_eq!(handled.len(), 120);
     assert_eq!(handled.into_iter().collect::<BTreeSet<_>>().len(), 120, "none twice");
-    let group = group(&node).await;
+    let group = get_group(&node).await;
     assert_eq!((group.lag.unwrap().events, group.members.len()), (0, 0));
     assert_eq!(group.queue_counts, Some(v1::QueueCounts::default()));
     assert_eq!(group.queue.unwrap().dead_letters, "jobs.billing.dead");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_lost_in_time_and_outlives_the_node() {
+async fn lease_expires_and_survives_restart() {
     let mut node = TestNode::start().await;
-    node.create("jobs", 1).await;
-    node.fill("jobs", 0, &["long", "done", "short"]).await;
-    let long = one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..wish("a") }).await;
-    let done = one(&node, wish("a")).await;
+    node.create_stream("jobs", 1).await;
+    node.publish_values("jobs", 0, &["long", "done", "short"]).await;
+    let long = receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
+    let done = receive_one(&node, receive_request("a")).await;
     settle(queues(&node), &done, Outcome::Done(true)).await.unwrap();
-    let short = one(&node, v1::ReceiveRequest { lease_ms: 1_000, ..wish("a") }).await;
+    let short = receive_one(&node, v1::ReceiveRequest { lease_ms: 1_000, ..receive_request("a") }).await;
     assert_eq!((value(&long), value(&done), value(&short)), (&b"long"[..], &b"done"[..], &b"short"[..]));
-    let again = one(&node, wish("b")).await;
+    let again = receive_one(&node, receive_request("b")).await;
     assert_eq!((value(&again), again.tries), (&b"short"[..], 2));
     let lost = settle(queues(&node), &short, Outcome::Done(true)).await;
     assert_reason(lost, Reason::LeaseLost, "it is another's");
     settle(queues(&node), &again, Outcome::Done(true)).await.unwrap();
 
-    node.tell_to_stop();
-    node.stopped().await;
-    node.again().await;
-    let shown = state(&node, &long).await;
-    assert_eq!((shown.state(), shown.worker.as_str()), (State::Leased, "a"));
-    node.fill("jobs", 0, &["new"]).await;
-    let new = one(&node, wish("b")).await;
+    node.request_stop();
+    node.wait_stopped().await;
+    node.restart().await;
+    let queued = event_state(&node, &long).await;
+    assert_eq!((queued.state(), queued.worker.as_str()), (State::Leased, "a"));
+    node.publish_values("jobs", 0, &["new"]).await;
+    let new = receive_one(&node, receive_request("b")).await;
     assert_eq!(value(&new), b"new", "what is done or leased does not come again");
     settle(queues(&node), &long, Outcome::Done(true)).await.unwrap();
     settle(queues(&node), &new, Outcome::Done(true)).await.unwrap();
-    assert_eq!(group(&node).await.lag.unwrap().events, 0);
+    assert_eq!(get_group(&node).await.lag.unwrap().events, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_goes_on_after_a_start_before_anybody_asks() {
+async fn queue_resumes_after_restart_without_requests() {
     let mut node = TestNode::start().await;
-    node.create("jobs", 1).await;
-    node.create("dead", 1).await;
-    put(&node, v1::QueueSettings { max_tries: 1, dead_letters: "dead".into(), ..Default::default() }).await;
-    node.fill("jobs", 0, &["never settled"]).await;
+    node.create_stream("jobs", 1).await;
+    node.create_stream("dead", 1).await;
+    put_queue(&node, v1::QueueSettings { max_tries: 1, dead_letters: "dead".into(), ..Default::default() }).await;
+    node.publish_values("jobs", 0, &["never settled"]).await;
     // Longer than the node takes to stop.
-    one(&node, v1::ReceiveRequest { lease_ms: 5_000, ..wish("a") }).await;
-    node.tell_to_stop();
-    node.stopped().await;
-    node.again().await;
-    until("its last try is over", async || stored(&node, "dead").await.len() == 1).await;
+    receive_one(&node, v1::ReceiveRequest { lease_ms: 5_000, ..receive_request("a") }).await;
+    node.request_stop();
+    node.wait_stopped().await;
+    node.restart().await;
+    wait_until("its last try is over", async || read_all(&node, "dead").await.len() == 1).await;
 }
 
 /// Reads all events of a stream.
-async fn stored(node: &TestNode, stream: &str) -> Vec<v1::StoredEvent> {
+async fn read_all(node: &TestNode, stream: &str) -> Vec<v1::StoredEvent> {
     let start = v1::SubscribeStart {
-        stream: Some(named(stream)),
+        stream: Some(stream_ref(stream)),
         format: v1::subscribe_start::Format::Events.into(),
         ..v1::SubscribeStart::default()
     };
-    let mut answers = node.events().read(start).await.unwrap().into_inner();
-    let mut all = Vec::new();
+    let mut responses = node.events().read(start).await.unwrap().into_inner();
+    let mut stored = Vec::new();
     loop {
-        let answer = tokio::time::timeout(WITHIN, answers.message()).await.expect("a response in time");
-        match answer.unwrap().expect("the stream stays open").response.unwrap() {
-            Response::Events(events) => all.extend(events.events),
-            Response::Mark(mark) if mark.caught_up => return all,
+        let response = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.expect("a response in time");
+        match response.unwrap().expect("the stream stays open").response.unwrap() {
+            Response::Events(events) => stored.extend(events.events),
+            Response::Mark(mark) if mark.caught_up => return stored,
             _ => {}
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_event_is_whole_in_the_dead_letters() {
+async fn dead_letters_large_event_intact() {
     let node = TestNode::start().await;
     let labels = [(MESSAGE_BYTES_LABEL.to_owned(), (3 * EVENT_BYTES).to_string())].into();
     let settings = Some(v1::StreamSettings { partitions: 1, labels, ..v1::StreamSettings::default() });
-    let request = v1::CreateStreamRequest { stream: Some(named("jobs")), settings, timeout_ms: 0 };
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("jobs")), settings, timeout_ms: 0 };
     node.streams().create_stream(request).await.unwrap();
-    put(&node, v1::QueueSettings::default()).await;
-    node.publish(publish_of("jobs", vec![value_event(&"x".repeat(2 * EVENT_BYTES))])).await.unwrap();
-    let leased = one(&node, wish("a")).await;
+    put_queue(&node, v1::QueueSettings::default()).await;
+    node.publish(publish_request("jobs", vec![value_event(&"x".repeat(2 * EVENT_BYTES))])).await.unwrap();
+    let leased = receive_one(&node, receive_request("a")).await;
     settle(queues(&node), &leased, Outcome::Reject("too much".into())).await.unwrap();
-    until("it is in the dead letters", async || {
-        let group = group(&node).await;
+    wait_until("it is in the dead letters", async || {
+        let group = get_group(&node).await;
         group.lag.unwrap().events == 0 && group.queue_counts.unwrap().dead == 1
     })
     .await;
-    let letters = stored(&node, "jobs.billing.dead").await;
-    assert_eq!((letters.len(), letters[0].value.as_deref().map(<[u8]>::len)), (1, Some(2 * EVENT_BYTES)));
+    let dead_letters = read_all(&node, "jobs.billing.dead").await;
+    assert_eq!((dead_letters.len(), dead_letters[0].value.as_deref().map(<[u8]>::len)), (1, Some(2 * EVENT_BYTES)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_handled_is_in_the_dead_letters_once_and_can_be_tried_anew() {
+async fn failed_jobs_are_dead_lettered_once_and_redriven() {
     let node = TestNode::start().await;
-    node.create("jobs", 1).await;
+    node.create_stream("jobs", 1).await;
     let settings = v1::QueueSettings { max_tries: 2, retry_after_ms: 1, ..v1::QueueSettings::default() };
-    assert!(!put(&node, settings.clone()).await.existed);
-    assert!(put(&node, settings).await.existed);
-    node.fill("jobs", 0, &["fails", "impossible"]).await;
+    assert!(!put_queue(&node, settings.clone()).await.existed);
+    assert!(put_queue(&node, settings).await.existed);
+    node.publish_values("jobs", 0, &["fails", "impossible"]).await;
     for tries in 1..=2 {
-        let mut leased = one(&node, wish("a")).await;
+        let mut leased = receive_one(&node, receive_request("a")).await;
         if value(&leased) == b"impossible" {
             // This job arrived first, while the failing one waits for its retry.
             settle(queues(&node), &leased, Outcome::Reject("no such customer".into())).await.unwrap();
-            leased = one(&node, wish("a")).await;
+            leased = receive_one(&node, receive_request("a")).await;
         }
         assert_eq!((value(&leased), leased.tries), (&b"fails"[..], tries));
-        let back = v1::GiveBack { reason: "the bank is closed".into(), ..v1::GiveBack::default() };
-        settle(queues(&node), &leased, Outcome::GiveBack(back)).await.unwrap();
+        let give_back = v1::GiveBack { reason: "the bank is closed".into(), ..v1::GiveBack::default() };
+        settle(queues(&node), &leased, Outcome::GiveBack(give_back)).await.unwrap();
     }
     if state_at(&node, 1).await != State::Dead {
-        let leased = one(&node, wish("a")).await;
+        let leased = receive_one(&node, receive_request("a")).await;
         settle(queues(&node), &leased, Outcome::Reject("no such customer".into())).await.unwrap();
     }
-    until("both are in the dead letters", async || {
-        let group = group(&node).await;
+    wait_until("both are in the dead letters", async || {
+        let group = get_group(&node).await;
         group.lag.unwrap().events == 0 && group.queue_counts.unwrap().dead == 2
     })
     .await;
-    let letters = stored(&node, "jobs.billing.dead").await;
-    let header = |letter: &v1::StoredEvent, key: &str| {
-        let header = letter.headers.iter().find(|header| header.key == key).expect("a header");
+    let dead_letters = read_all(&node, "jobs.billing.dead").await;
+    let header = |dead_letter: &v1::StoredEvent, key: &str| {
+        let header = dead_letter.headers.iter().find(|header| header.key == key).expect("a header");
         String::from_utf8(header.value.clone().unwrap().to_vec()).unwrap()
     };
-    let said: BTreeSet<_> = letters
+    let actual: BTreeSet<_> = dead_letters
         .iter()
-        .map(|letter| {
-            let said =
-                ["offset", "tries", "reason"].map(|what| header(letter, &format!("meridian-dead-{what}")));
-            (letter.value.clone().unwrap().to_vec(), said)
+        .map(|dead_letter| {
+            let actual =
+                ["offset", "tries", "reason"].map(|field| header(dead_letter, &format!("meridian-dead-{field}")));
+            (dead_letter.value.clone().unwrap().to_vec(), actual)
         })
         .collect();
     let expected = [
         (b"fails".to_vec(), ["0", "2", "the bank is closed"].map(str::to_owned)),
         (b"impossible".to_vec(), ["1", "1", "no such customer"].map(str::to_owned)),
     ];
-    assert_eq!((letters.len(), said), (2, BTreeSet::from(expected)));
+    assert_eq!((dead_letters.len(), actual), (2, BTreeSet::from(expected)));
     assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Dead, State::Dead));
 
     assert_eq!(redrive(&node, "one").await, (2, 0));
     assert_eq!(redrive(&node, "one").await, (2, 0), "it is the same call");
     for _ in 0..2 {
-        let leased = one(&node, wish("a")).await;
+        let leased = receive_one(&node, receive_request("a")).await;
         assert_eq!(leased.tries, 1);
         settle(queues(&node), &leased, Outcome::Done(true)).await.unwrap();
     }
     assert_eq!(redrive(&node, "").await, (0, 0), "each letter is driven once");
-    assert_eq!(group(&node).await.queue_counts, Some(v1::QueueCounts::default()));
+    assert_eq!(get_group(&node).await.queue_counts, Some(v1::QueueCounts::default()));
     assert_eq!(state_at(&node, 0).await, State::Done);
 }
 
 /// Returns the number of events redriven and the number no longer retained.
 async fn redrive(node: &TestNode, call_id: &'static str) -> (u32, u32) {
     let request = v1::RedriveRequest {
-        stream: Some(named("jobs")),
+        stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         call_id: call_id.into(),
         ..v1::RedriveRequest::default()
     };
-    let driven = queues(node).redrive(request).await.unwrap().into_inner();
-    (driven.redriven, driven.gone)
+    let response = queues(node).redrive(request).await.unwrap().into_inner();
+    (response.redriven, response.gone)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dead_letters_are_found_in_each_stream_that_had_them_until_it_is_deleted() {
+async fn redrives_from_all_dead_letter_streams_until_deleted() {
     let node = TestNode::start().await;
-    node.create("jobs", 1).await;
-    node.fill("jobs", 0, &["a", "b"]).await;
-    let is_left = async |events: u64, dead: u64, lost: u64| {
-        let group = group(&node).await;
+    node.create_stream("jobs", 1).await;
+    node.publish_values("jobs", 0, &["a", "b"]).await;
+    let has_counts = async |events: u64, dead: u64, lost: u64| {
+        let group = get_group(&node).await;
         let counts = group.queue_counts.unwrap();
         (group.lag.unwrap().events, counts.dead, counts.lost) == (events, dead, lost)
     };
     for (dead, stream) in (1..).zip(["one", "two"]) {
-        node.create(stream, 1).await;
-        put(&node, v1::QueueSettings { dead_letters: stream.into(), ..Default::default() }).await;
-        let leased = one(&node, wish("a")).await;
+        node.create_stream(stream, 1).await;
+        put_queue(&node, v1::QueueSettings { dead_letters: stream.into(), ..Default::default() }).await;
+        let leased = receive_one(&node, receive_request("a")).await;
         settle(queues(&node), &leased, Outcome::Reject("never".into())).await.unwrap();
-        until("it is in the dead letters", async || is_left(2 - dead, dead, 0).await).await;
+        wait_until("it is in the dead letters", async || has_counts(2 - dead, dead, 0).await).await;
     }
     assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Dead, State::Dead));
     assert_eq!(redrive(&node, "").await, (2, 0), "of both streams");
 
-    let (first, second) = (one(&node, wish("a")).await, one(&node, wish("a")).await);
+    let (first, second) = (receive_one(&node, receive_request("a")).await, receive_one(&node, receive_request("a")).await);
     settle(queues(&node), &first, Outcome::Done(true)).await.unwrap();
     settle(queues(&node), &second, Outcome::Reject("never".into())).await.unwrap();
-    until("one is dead again", async || stored(&node, "two").await.len() == 2 && is_left(0, 1, 0).await)
+    wait_until("one is dead again", async || read_all(&node, "two").await.len() == 2 && has_counts(0, 1, 0).await)
         .await;
-    let delete = v1::DeleteStreamRequest { stream: Some(named("two")), ..Default::default() };
+    let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("two")), ..Default::default() };
     node.streams().delete_stream(delete).await.unwrap();
-    until("its letter is gone", async || is_left(0, 0, 1).await).await;
-    node.create("two", 1).await;
+    wait_until("its letter is gone", async || has_counts(0, 0, 1).await).await;
+    node.create_stream("two", 1).await;
     assert_eq!(redrive(&node, "").await, (0, 0));
-    assert!(is_left(0, 0, 0).await, "nobody has to hear of it again");
+    assert!(has_counts(0, 0, 0).await, "nobody has to hear of it again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dead_letters_that_their_stream_has_dropped_do_not_count() {
-    let often = Span::millis(100);
-    let node = TestNode::start_with(|config| config.storage.retention_check_every = often).await;
-    node.create("jobs", 1).await;
-    let dead = StreamId(node.create("dead", 1).await.id);
-    put(&node, v1::QueueSettings { dead_letters: "dead".into(), ..Default::default() }).await;
-    node.fill("jobs", 0, &["a", "b"]).await;
-    for letters in 1..=2 {
-        let leased = one(&node, wish("a")).await;
+async fn trimmed_dead_letters_are_not_counted() {
+    let interval = Span::millis(100);
+    let node = TestNode::start_with(|config| config.storage.retention_check_every = interval).await;
+    node.create_stream("jobs", 1).await;
+    let dead = StreamId(node.create_stream("dead", 1).await.id);
+    put_queue(&node, v1::QueueSettings { dead_letters: "dead".into(), ..Default::default() }).await;
+    node.publish_values("jobs", 0, &["a", "b"]).await;
+    for count in 1..=2 {
+        let leased = receive_one(&node, receive_request("a")).await;
         settle(queues(&node), &leased, Outcome::Reject("never".into())).await.unwrap();
         // Keep each dead letter in its own batch, because trims delete whole batches.
-        until("it is in the dead letters", async || stored(&node, "dead").await.len() == letters).await;
+        wait_until("it is in the dead letters", async || read_all(&node, "dead").await.len() == count).await;
     }
     for (first, left) in [(1, 1), (2, 0)] {
         let mut before = Cursor::start(dead);
         before.set(Origin::first(RegionId(1)), Partition(0), Offset(first));
-        let trim = v1::TrimStreamRequest { stream: Some(named("dead")), before: before.to_bytes().into() };
+        let trim = v1::TrimStreamRequest { stream: Some(stream_ref("dead")), before: before.to_bytes().into() };
         node.streams().trim_stream(trim).await.unwrap();
-        until("a letter is gone", async || group(&node).await.queue_counts.unwrap().dead == left).await;
+        wait_until("a letter is gone", async || get_group(&node).await.queue_counts.unwrap().dead == left).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_for_events_hears_that_their_stream_was_deleted() {
+async fn waiting_worker_is_notified_of_stream_deletion() {
     let node = TestNode::start().await;
-    node.create("jobs", 1).await;
-    put(&node, v1::QueueSettings::default()).await;
-    let waits = tokio::spawn(receive(queues(&node), wish("a")));
+    node.create_stream("jobs", 1).await;
+    put_queue(&node, v1::QueueSettings::default()).await;
+    let pending_receive = tokio::spawn(receive(queues(&node), receive_request("a")));
     // Let the request start waiting before the stream is deleted.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let delete = v1::DeleteStreamRequest { stream: Some(named("jobs")), ..Default::default() };
+    let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("jobs")), ..Default::default() };
     node.streams().delete_stream(delete).await.unwrap();
-    assert_reason(waits.await.unwrap(), Reason::StreamNotFound, "it would wait for long");
-    node.create("jobs", 1).await;
-    node.fill("jobs", 0, &["new"]).await;
-    assert_eq!(value(&one(&node, wish("a")).await), b"new");
+    assert_reason(pending_receive.await.unwrap(), Reason::StreamNotFound, "it would wait for long");
+    node.create_stream("jobs", 1).await;
+    node.publish_values("jobs", 0, &["new"]).await;
+    assert_eq!(value(&receive_one(&node, receive_request("a")).await), b"new");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_room_for_more_events_says_so_until_it_has_some() {
+async fn reports_overload_until_memory_is_freed() {
     let node = TestNode::start_with(|config| config.limits.group_bytes = ByteSize::mib(1)).await;
-    node.create("jobs", 1).await;
-    node.create("more", 1).await;
+    node.create_stream("jobs", 1).await;
+    node.create_stream("more", 1).await;
     let many = vec![value_event(&"x".repeat(1_000)); 2_000];
-    node.publish(publish_of("jobs", many)).await.unwrap();
-    let leased = one(&node, wish("a")).await;
-    let more = || {
-        let wish = v1::ReceiveRequest { stream: Some(named("more")), wait_ms: 0, ..wish("a") };
-        receive(queues(&node), wish)
+    node.publish(publish_request("jobs", many)).await.unwrap();
+    let leased = receive_one(&node, receive_request("a")).await;
+    let receive_more = || {
+        let request = v1::ReceiveRequest { stream: Some(stream_ref("more")), wait_ms: 0, ..receive_request("a") };
+        receive(queues(&node), request)
     };
-    until("one queue has read ahead as much as there is room for", async || more().await.is_err()).await;
-    let error = assert_reason(more().await, Reason::Overloaded, "there is no room for another one");
+    wait_until("one queue has read ahead as much as there is room for", async || receive_more().await.is_err()).await;
+    let error = assert_reason(receive_more().await, Reason::Overloaded, "there is no room for another one");
     assert!(error.message.contains("limits.group_bytes"), "{error}");
 
     settle(queues(&node), &leased, Outcome::Done(true)).await.unwrap();
-    let delete = v1::DeleteGroupRequest { stream: Some(named("jobs")), group: "billing".into() };
+    let delete = v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
     groups(&node).delete_group(delete).await.unwrap();
-    node.fill("more", 0, &["at last"]).await;
-    until("there is room again", async || more().await.is_ok_and(|events| !events.is_empty())).await;
+    node.publish_values("more", 0, &["at last"]).await;
+    wait_until("there is room again", async || receive_more().await.is_ok_and(|events| !events.is_empty())).await;
 }
 
 /// The queue state of the event at `offset` in partition 0.
 async fn state_at(node: &TestNode, offset: u64) -> State {
     let origin = Some(v1::Origin { region: 1, incarnation: 1 });
     let request = v1::GetQueuedEventRequest {
-        stream: Some(named("jobs")),
+        stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         lane: Some(v1::Lane { stream_id: 0, partition: 0, origin }),
         offset,
@@ -413,70 +413,70 @@ async fn state_at(node: &TestNode, offset: u64) -> State {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_has_no_members_and_a_consumer_group_no_workers() {
+async fn rejects_mixing_queues_and_consumer_groups() {
     let node = TestNode::start().await;
-    node.create("jobs", 1).await;
-    put(&node, v1::QueueSettings::default()).await;
+    node.create_stream("jobs", 1).await;
+    put_queue(&node, v1::QueueSettings::default()).await;
     let heartbeat = |group: &str| v1::HeartbeatRequest {
-        stream: Some(named("jobs")),
+        stream: Some(stream_ref("jobs")),
         group: group.into(),
         member: "m".into(),
         ..v1::HeartbeatRequest::default()
     };
-    let refused = groups(&node).heartbeat(heartbeat("billing")).await.map_err(refusal);
-    let error = assert_reason(refused, Reason::InvalidArgument, "it is a queue");
+    let result = groups(&node).heartbeat(heartbeat("billing")).await.map_err(api_error);
+    let error = assert_reason(result, Reason::InvalidArgument, "it is a queue");
     assert!(error.message.contains("work queue"), "{error}");
     groups(&node).heartbeat(heartbeat("mail")).await.unwrap();
-    let refused = receive(queues(&node), v1::ReceiveRequest { group: "mail".into(), ..wish("a") }).await;
-    let error = assert_reason(refused, Reason::InvalidArgument, "it is a consumer group");
+    let result = receive(queues(&node), v1::ReceiveRequest { group: "mail".into(), ..receive_request("a") }).await;
+    let error = assert_reason(result, Reason::InvalidArgument, "it is a consumer group");
     assert!(error.message.contains("consumer group"), "{error}");
-    for (what, bad) in [
-        ("wait_ms", v1::ReceiveRequest { wait_ms: PATIENT + 1, ..wish("a") }),
-        ("max_events", v1::ReceiveRequest { max_events: 1_001, ..wish("a") }),
-        ("lease_ms", v1::ReceiveRequest { lease_ms: 1, ..wish("a") }),
+    for (field, invalid) in [
+        ("wait_ms", v1::ReceiveRequest { wait_ms: MAX_WAIT_MS + 1, ..receive_request("a") }),
+        ("max_events", v1::ReceiveRequest { max_events: 1_001, ..receive_request("a") }),
+        ("lease_ms", v1::ReceiveRequest { lease_ms: 1, ..receive_request("a") }),
     ] {
-        let error = assert_reason(receive(queues(&node), bad).await, Reason::InvalidArgument, what);
-        assert!(error.message.contains(what), "{error}");
+        let error = assert_reason(receive(queues(&node), invalid).await, Reason::InvalidArgument, field);
+        assert!(error.message.contains(field), "{error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_is_not_deleted_under_a_worker_that_waits() {
+async fn cannot_delete_queue_with_waiting_worker() {
     let node = TestNode::start().await;
-    node.create("jobs", 1).await;
-    let waits = tokio::spawn(receive(queues(&node), wish("a")));
-    let get = || v1::GetGroupRequest { stream: Some(named("jobs")), group: "billing".into() };
-    until("the worker has made it", async || groups(&node).get_group(get()).await.is_ok()).await;
-    let request = || v1::DeleteGroupRequest { stream: Some(named("jobs")), group: "billing".into() };
-    let delete = async || groups(&node).delete_group(request()).await.map(drop).map_err(refusal);
+    node.create_stream("jobs", 1).await;
+    let pending_receive = tokio::spawn(receive(queues(&node), receive_request("a")));
+    let get = || v1::GetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
+    wait_until("the worker has made it", async || groups(&node).get_group(get()).await.is_ok()).await;
+    let request = || v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
+    let delete = async || groups(&node).delete_group(request()).await.map(drop).map_err(api_error);
     assert_reason(delete().await, Reason::GroupInUse, "it would begin anew");
-    waits.abort();
-    until("the worker has ended", async || delete().await.is_ok()).await;
+    pending_receive.abort();
+    wait_until("the worker has ended", async || delete().await.is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_trimmed_comes_no_more_and_a_reset_counts_what_was_to_be_tried_anew() {
+async fn skips_trimmed_jobs_and_reset_counts_redriven() {
     let node = TestNode::start().await;
-    let stream = node.create("jobs", 1).await.id;
-    node.fill("jobs", 0, &["first", "read ahead"]).await;
-    settle(queues(&node), &one(&node, wish("a")).await, Outcome::Done(true)).await.unwrap();
+    let stream = node.create_stream("jobs", 1).await.id;
+    node.publish_values("jobs", 0, &["first", "read ahead"]).await;
+    settle(queues(&node), &receive_one(&node, receive_request("a")).await, Outcome::Done(true)).await.unwrap();
     let mut before = Cursor::start(StreamId(stream));
     before.set(Origin::first(RegionId(1)), Partition(0), Offset(2));
-    let trim = v1::TrimStreamRequest { stream: Some(named("jobs")), before: before.to_bytes().into() };
+    let trim = v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: before.to_bytes().into() };
     node.streams().trim_stream(trim).await.unwrap();
-    node.fill("jobs", 0, &["new"]).await;
-    let new = one(&node, wish("a")).await;
+    node.publish_values("jobs", 0, &["new"]).await;
+    let new = receive_one(&node, receive_request("a")).await;
     assert_eq!(value(&new), b"new");
 
     settle(queues(&node), &new, Outcome::Reject("no".into())).await.unwrap();
     let redrive =
-        || v1::RedriveRequest { stream: Some(named("jobs")), group: "billing".into(), ..Default::default() };
-    until("it is tried anew", async || {
+        || v1::RedriveRequest { stream: Some(stream_ref("jobs")), group: "billing".into(), ..Default::default() };
+    wait_until("it is tried anew", async || {
         queues(&node).redrive(redrive()).await.unwrap().into_inner().redriven == 1
     })
     .await;
     let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Latest(v1::Latest {})) });
     let reset =
-        v1::ResetGroupRequest { stream: Some(named("jobs")), group: "billing".into(), to, dry_run: true };
+        v1::ResetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into(), to, dry_run: true };
     assert_eq!(groups(&node).reset_group(reset).await.unwrap().into_inner().skipped, 1);
 }

@@ -24,188 +24,188 @@ fn client(node: &TestNode) -> Client {
     Client::connect(vec![format!("http://{}", node.config.listen.client)], ClientOptions::default()).unwrap()
 }
 
-fn of_default() -> v1::Quota {
+fn default_tenant_quota() -> v1::Quota {
     v1::Quota { tenant: "default".into(), ..v1::Quota::default() }
 }
 
 fn ingress(bytes: usize) -> v1::Quota {
-    v1::Quota { ingress_bytes_per_second: Some(bytes as u64), ..of_default() }
+    v1::Quota { ingress_bytes_per_second: Some(bytes as u64), ..default_tenant_quota() }
 }
 
 fn egress(bytes: usize) -> v1::Quota {
-    v1::Quota { egress_bytes_per_second: Some(bytes as u64), ..of_default() }
+    v1::Quota { egress_bytes_per_second: Some(bytes as u64), ..default_tenant_quota() }
 }
 
-async fn standing(admin: &Admin) -> v1::QuotaStanding {
+async fn quota_status(admin: &Admin) -> v1::QuotaStanding {
     admin.list_quotas(v1::ListQuotasRequest::default()).await.unwrap().quotas.remove(0)
 }
 
 /// Sets the only quota and waits until the node enforces it. The set of limited fields must differ from the previous
 /// quota's.
-async fn set(admin: &Admin, quota: v1::Quota) {
+async fn set_quota(admin: &Admin, quota: v1::Quota) {
     admin.put_quota(quota.clone()).await.unwrap();
-    let limited = |quota: &v1::Quota| {
+    let active_limits = |quota: &v1::Quota| {
         let v1::Quota { ingress_bytes_per_second: a, egress_bytes_per_second: b, .. } = quota;
         [a, b, &quota.requests_per_second, &quota.connections, &quota.stored_bytes].map(Option::is_some)
     };
-    until("the quota holds", async || limited(&standing(admin).await.used.unwrap()) == limited(&quota)).await;
+    wait_until("the quota holds", async || active_limits(&quota_status(admin).await.used.unwrap()) == active_limits(&quota)).await;
 }
 
-async fn lift(admin: &Admin) {
+async fn delete_quota(admin: &Admin) {
     let request = v1::DeleteQuotaRequest { tenant: "default".into(), principal: String::new() };
     assert!(admin.delete_quota(request).await.unwrap());
 }
 
-fn sized(stream: &str, bytes: usize) -> v1::PublishRequest {
-    publish_of(stream, vec![value_event(&"x".repeat(bytes))])
+fn publish_of_size(stream: &str, bytes: usize) -> v1::PublishRequest {
+    publish_request(stream, vec![value_event(&"x".repeat(bytes))])
 }
 
 async fn publish_on(channel: &Channel, request: v1::PublishRequest) -> Result<(), ApiError> {
-    events(channel.clone()).publish(request).await.map(drop).map_err(refusal)
+    events(channel.clone()).publish(request).await.map(drop).map_err(api_error)
 }
 
-async fn read(channel: Channel, stream: v1::StreamRef) -> Streaming<v1::SubscribeResponse> {
+async fn open_read(channel: Channel, stream: v1::StreamRef) -> Streaming<v1::SubscribeResponse> {
     let start = v1::SubscribeStart { stream: Some(stream), ..v1::SubscribeStart::default() };
     events(channel).read(start).await.unwrap().into_inner()
 }
 
-async fn next_batch(answers: &mut Streaming<v1::SubscribeResponse>) -> v1::Batch {
+async fn next_batch(responses: &mut Streaming<v1::SubscribeResponse>) -> v1::Batch {
     loop {
-        let answer = timeout(WITHIN, answers.message()).await.expect("a batch in time");
-        if let Some(Response::Batch(batch)) = answer.unwrap().unwrap().response {
+        let response = timeout(TEST_TIMEOUT, responses.message()).await.expect("a batch in time");
+        if let Some(Response::Batch(batch)) = response.unwrap().unwrap().response {
             return batch;
         }
     }
 }
 
-fn limited(quota: &str) -> String {
+fn limited_metric(quota: &str) -> String {
     format!("meridian_quota_limited_total{{subject=\"tenant:default\",quota=\"{quota}\"}}")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_is_told_which_quota_by_how_much_and_until_when() {
+async fn quota_error_has_limit_excess_and_retry_time() {
     let node = TestNode::start().await;
     let admin = client(&node).admin();
-    node.create("orders", 1).await;
-    set(&admin, ingress(100)).await;
-    node.publish(sized("orders", 100 * KIB)).await.expect("a publish may exceed the burst, and is charged afterwards");
+    node.create_stream("orders", 1).await;
+    set_quota(&admin, ingress(100)).await;
+    node.publish(publish_of_size("orders", 100 * KIB)).await.expect("a publish may exceed the burst, and is charged afterwards");
     let error =
-        assert_reason(node.publish(sized("orders", 1)).await, Reason::QuotaExceeded, "it is not paid");
-    let facts = ["subject", "quota", "limit"].map(|key| error.metadata[key].as_str());
-    assert_eq!(facts, ["tenant:default", "ingress_bytes_per_second", "100"]);
+        assert_reason(node.publish(publish_of_size("orders", 1)).await, Reason::QuotaExceeded, "it is not paid");
+    let details = ["subject", "quota", "limit"].map(|key| error.metadata[key].as_str());
+    assert_eq!(details, ["tenant:default", "ingress_bytes_per_second", "100"]);
     assert!((50 * KIB..101 * KIB).contains(&error.metadata["excess"].parse().unwrap()), "{error}");
     assert_eq!(error.retry_after, Some(Duration::from_secs(5)));
     let batch = batch_request("orders", 0, batch_of(&["one"], None));
-    assert_reason(node.batch(batch).await, Reason::QuotaExceeded, "a new stream is no way around it");
-    assert_eq!(node.end("orders", 0).await, 1);
-    assert_eq!(next_batch(&mut read(node.connect(), named("orders")).await).await.events, 1);
+    assert_reason(node.publish_batch(batch).await, Reason::QuotaExceeded, "a new stream is no way around it");
+    assert_eq!(node.end_offset("orders", 0).await, 1);
+    assert_eq!(next_batch(&mut open_read(node.connect(), stream_ref("orders")).await).await.events, 1);
 
-    let metric = limited("ingress_bytes_per_second");
-    until("both are counted", async || node.metric(&metric).await == 2).await;
-    until("it is shown", async || {
-        node.publish(sized("orders", 1)).await.unwrap_err();
-        standing(&admin).await.reached == ["ingress_bytes_per_second"]
+    let metric = limited_metric("ingress_bytes_per_second");
+    wait_until("both are counted", async || node.metric(&metric).await == 2).await;
+    wait_until("it is shown", async || {
+        node.publish(publish_of_size("orders", 1)).await.unwrap_err();
+        quota_status(&admin).await.reached == ["ingress_bytes_per_second"]
     })
     .await;
-    lift(&admin).await;
-    until("it is lifted", async || node.publish(sized("orders", 1)).await.is_ok()).await;
-    until("its series go", async || !node.http("GET", "/metrics").await.contains("tenant:default")).await;
+    delete_quota(&admin).await;
+    wait_until("it is lifted", async || node.publish(publish_of_size("orders", 1)).await.is_ok()).await;
+    wait_until("its series go", async || !node.http("GET", "/metrics").await.contains("tenant:default")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_of_batches_is_slowed_and_keeps_its_order() {
+async fn throttles_batch_stream_in_order() {
     let node = TestNode::start().await;
-    node.create("orders", 1).await;
-    set(&client(&node).admin(), ingress(100 * KIB)).await;
-    let (producer, value, began) = (node.producer().await, "x".repeat(10 * KIB), Instant::now());
+    node.create_stream("orders", 1).await;
+    set_quota(&client(&node).admin(), ingress(100 * KIB)).await;
+    let (producer, value, start) = (node.init_producer().await, "x".repeat(10 * KIB), Instant::now());
     let batches: Vec<_> = (0..31)
         .map(|sequence| v1::PublishBatchesRequest {
             request_id: sequence as u64,
             ..batch_request("orders", 0, batch_of(&[&value], Some((producer, 0, sequence))))
         })
         .collect();
-    let answers = node.events().publish_batches(tokio_stream::iter(batches)).await.unwrap().into_inner();
-    let answers: Vec<_> = timeout(WITHIN, answers.collect()).await.unwrap();
-    assert_eq!(answers.len(), 31);
-    for answer in answers.into_iter().map(Result::unwrap) {
-        let Some(v1::publish_batches_response::Result::Published(published)) = answer.result else {
-            panic!("{answer:?}")
+    let responses = node.events().publish_batches(tokio_stream::iter(batches)).await.unwrap().into_inner();
+    let responses: Vec<_> = timeout(TEST_TIMEOUT, responses.collect()).await.unwrap();
+    assert_eq!(responses.len(), 31);
+    for response in responses.into_iter().map(Result::unwrap) {
+        let Some(v1::publish_batches_response::Result::Published(published)) = response.result else {
+            panic!("{response:?}")
         };
-        assert_eq!((published.first.unwrap().offset, published.duplicate), (answer.request_id, false));
+        assert_eq!((published.first.unwrap().offset, published.duplicate), (response.request_id, false));
     }
-    assert!(began.elapsed() >= Duration::from_secs(2), "300 KiB come before the last, 100 of them at once");
+    assert!(start.elapsed() >= Duration::from_secs(2), "300 KiB come before the last, 100 of them at once");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_quota_holds_for_a_stream_that_is_open() {
+async fn new_quota_applies_to_open_stream() {
     let node = TestNode::start().await;
-    node.create("orders", 1).await;
-    let (batches, taken) = mpsc::channel(1);
-    let mut answers = node.events().publish_batches(ReceiverStream::new(taken)).await.unwrap().into_inner();
+    node.create_stream("orders", 1).await;
+    let (batches, outgoing) = mpsc::channel(1);
+    let mut responses = node.events().publish_batches(ReceiverStream::new(outgoing)).await.unwrap().into_inner();
     let mut publish = async || {
         batches.send(batch_request("orders", 0, batch_of(&["one"], None))).await.unwrap();
-        answers.message().await.map_err(refusal)
+        responses.message().await.map_err(api_error)
     };
     publish().await.unwrap();
-    set(&client(&node).admin(), v1::Quota { requests_per_second: Some(0), ..of_default() }).await;
+    set_quota(&client(&node).admin(), v1::Quota { requests_per_second: Some(0), ..default_tenant_quota() }).await;
     let error = assert_reason(publish().await, Reason::QuotaExceeded, "0 allows nothing");
-    assert_eq!((error.metadata["quota"].as_str(), node.end("orders", 0).await), ("requests_per_second", 1));
+    assert_eq!((error.metadata["quota"].as_str(), node.end_offset("orders", 0).await), ("requests_per_second", 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_client_waits_and_stores_each_event_once() {
+async fn throttled_client_stores_each_event_once() {
     let node = TestNode::start().await;
-    node.create("orders", 1).await;
+    node.create_stream("orders", 1).await;
     let client = client(&node);
-    set(&client.admin(), ingress(100 * KIB)).await;
+    set_quota(&client.admin(), ingress(100 * KIB)).await;
     let options = PublisherOptions { codec: Codec::None, ..PublisherOptions::default() };
-    let (publisher, began) = (client.publisher("orders", options).await.unwrap(), Instant::now());
+    let (publisher, start) = (client.publisher("orders", options).await.unwrap(), Instant::now());
     for _ in 0..4 {
         let delivery = publisher.send(Event::new(Bytes::from(vec![7; 100 * KIB]))).await.unwrap();
         delivery.await.unwrap();
     }
-    assert!(began.elapsed() >= Duration::from_secs(2));
-    assert_eq!(node.end("orders", 0).await, 4);
+    assert!(start.elapsed() >= Duration::from_secs(2));
+    assert_eq!(node.end_offset("orders", 0).await, 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_is_slowed_and_not_cut_off_and_goes_on_when_the_quota_does() {
+async fn throttles_reader_without_disconnecting() {
     let node = TestNode::start_with(|config| config.limits.slow_reader = Span::millis(1000)).await;
     let admin = client(&node).admin();
-    node.create("orders", 1).await;
+    node.create_stream("orders", 1).await;
     for bytes in [30 * KIB, 900 * KIB, 1] {
-        node.publish(sized("orders", bytes)).await.unwrap();
+        node.publish(publish_of_size("orders", bytes)).await.unwrap();
     }
-    set(&admin, egress(10 * KIB)).await;
-    let began = Instant::now();
-    let mut answers = read(node.connect(), named("orders")).await;
+    set_quota(&admin, egress(10 * KIB)).await;
+    let start = Instant::now();
+    let mut responses = open_read(node.connect(), stream_ref("orders")).await;
     for offset in 0..2 {
-        assert_eq!(next_batch(&mut answers).await.base_offset, offset);
+        assert_eq!(next_batch(&mut responses).await.base_offset, offset);
     }
-    assert!(began.elapsed() >= Duration::from_secs(2));
-    node.publish(sized("orders", 1)).await.expect("publishing is not throttled");
-    lift(&admin).await;
-    assert_eq!(next_batch(&mut answers).await.base_offset, 2);
+    assert!(start.elapsed() >= Duration::from_secs(2));
+    node.publish(publish_of_size("orders", 1)).await.expect("publishing is not throttled");
+    delete_quota(&admin).await;
+    assert_eq!(next_batch(&mut responses).await.base_offset, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_worker_over_its_quota_gets_no_more_and_settles_what_it_has() {
+async fn worker_over_quota_can_settle_but_not_receive() {
     let node = TestNode::start().await;
-    node.create("jobs", 1).await;
+    node.create_stream("jobs", 1).await;
     for _ in 0..2 {
-        node.publish(sized("jobs", 100 * KIB)).await.unwrap();
+        node.publish(publish_of_size("jobs", 100 * KIB)).await.unwrap();
     }
-    set(&client(&node).admin(), egress(100)).await;
-    let (mut queues, stream) = (QueueServiceClient::new(node.channel.clone()), Some(named("jobs")));
-    let wish = v1::ReceiveRequest {
+    set_quota(&client(&node).admin(), egress(100)).await;
+    let (mut queues, stream) = (QueueServiceClient::new(node.channel.clone()), Some(stream_ref("jobs")));
+    let receive = v1::ReceiveRequest {
         stream: stream.clone(),
         group: "billing".into(),
         max_events: 1,
         wait_ms: 20_000,
         ..v1::ReceiveRequest::default()
     };
-    let leased = queues.receive(wish.clone()).await.unwrap().into_inner().events.remove(0);
-    assert_reason(queues.receive(wish).await.map_err(refusal), Reason::QuotaExceeded, "it has had its bytes");
+    let leased = queues.receive(receive.clone()).await.unwrap().into_inner().events.remove(0);
+    assert_reason(queues.receive(receive).await.map_err(api_error), Reason::QuotaExceeded, "it has had its bytes");
     let done = v1::Settlement { lease: leased.lease, outcome: Some(v1::settlement::Outcome::Done(true)) };
     let request =
         v1::SettleRequest { stream, group: "billing".into(), settlements: vec![done], ..Default::default() };
@@ -213,7 +213,7 @@ async fn a_worker_over_its_quota_gets_no_more_and_settles_what_it_has() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_that_take_nothing_leave_the_nodes_memory_to_other_tenants() {
+async fn stalled_readers_do_not_starve_other_tenants() {
     let node = TestNode::start_with(|config| {
         config.limits.delivery_bytes_in_flight = ByteSize::mib(16);
         config.limits.slow_reader = Span::millis(600_000);
@@ -221,154 +221,154 @@ async fn readers_that_take_nothing_leave_the_nodes_memory_to_other_tenants() {
     .await;
     let admin = client(&node).admin();
     admin.create_tenant("shop").await.unwrap();
-    let theirs = v1::StreamRef { tenant: "shop".into(), stream: "orders".into() };
+    let shop_stream = v1::StreamRef { tenant: "shop".into(), stream: "orders".into() };
     let request = v1::CreateStreamRequest {
-        stream: Some(theirs.clone()),
-        settings: Some(access::one(1)),
+        stream: Some(shop_stream.clone()),
+        settings: Some(access::with_partitions(1)),
         timeout_ms: 0,
     };
     node.streams().create_stream(request).await.unwrap();
-    node.publish(v1::PublishRequest { stream: Some(theirs.clone()), ..sized("", 900 * KIB) }).await.unwrap();
-    node.create("orders", 1).await;
+    node.publish(v1::PublishRequest { stream: Some(shop_stream.clone()), ..publish_of_size("", 900 * KIB) }).await.unwrap();
+    node.create_stream("orders", 1).await;
     for _ in 0..8 {
-        node.publish(sized("orders", 900 * KIB)).await.unwrap();
+        node.publish(publish_of_size("orders", 900 * KIB)).await.unwrap();
     }
-    set(&admin, egress(1 << 30)).await;
+    set_quota(&admin, egress(1 << 30)).await;
     // Each reader would hold at least one batch, which together exceeds the delivery budget.
     let mut stuck = Vec::new();
     for _ in 0..24 {
-        stuck.push(read(node.connect(), named("orders")).await);
+        stuck.push(open_read(node.connect(), stream_ref("orders")).await);
     }
     for _ in 0..20 {
-        next_batch(&mut read(node.connect(), theirs.clone()).await).await;
+        next_batch(&mut open_read(node.connect(), shop_stream.clone()).await).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_count_at_all_nodes_of_a_region() {
+async fn connection_quota_spans_region() {
     let nodes = TestNode::start_regions(&["us"; 3], |config| config.cluster.regions.truncate(1)).await;
-    nodes[0].create("orders", 1).await;
-    set(&client(&nodes[0]).admin(), v1::Quota { connections: Some(1), ..of_default() }).await;
+    nodes[0].create_stream("orders", 1).await;
+    set_quota(&client(&nodes[0]).admin(), v1::Quota { connections: Some(1), ..default_tenant_quota() }).await;
     let first = nodes[0].connect();
-    until("the first has its place", async || {
-        publish_on(&first, sized("orders", 1)).await.is_ok() && {
-            let beside = publish_on(&nodes[0].connect(), sized("orders", 1)).await;
-            beside.is_err_and(|error| error.reason == Reason::QuotaExceeded)
+    wait_until("the first has its place", async || {
+        publish_on(&first, publish_of_size("orders", 1)).await.is_ok() && {
+            let second = publish_on(&nodes[0].connect(), publish_of_size("orders", 1)).await;
+            second.is_err_and(|error| error.reason == Reason::QuotaExceeded)
         }
     })
     .await;
-    until("another node hears of it", async || {
-        let refused = publish_on(&nodes[2].connect(), sized("orders", 1)).await.err();
-        refused.is_some_and(|error| error.metadata.get("quota").is_some_and(|quota| quota == "connections"))
+    wait_until("another node hears of it", async || {
+        let rejection = publish_on(&nodes[2].connect(), publish_of_size("orders", 1)).await.err();
+        rejection.is_some_and(|error| error.metadata.get("quota").is_some_and(|quota| quota == "connections"))
     })
     .await;
     drop(first);
     let next = nodes[2].connect();
-    until("its place is free", async || publish_on(&next, sized("orders", 1)).await.is_ok()).await;
+    wait_until("its place is free", async || publish_on(&next, publish_of_size("orders", 1)).await.is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_principals_quota_holds_for_nobody_else() {
-    let node = access::start().await;
-    let owner = access::owner(&node);
-    owner.create_stream("orders", access::one(1)).await.unwrap();
-    let batch = access::service(&owner, "batch", &[("publisher", "default/*")]).await;
-    let shop = access::service(&owner, "shop", &[("publisher", "default/*")]).await;
+async fn principal_quota_does_not_affect_others() {
+    let node = access::start_with_auth().await;
+    let owner = access::owner_admin(&node);
+    owner.create_stream("orders", access::with_partitions(1)).await.unwrap();
+    let batch = access::create_service(&owner, "batch", &[("publisher", "default/*")]).await;
+    let shop = access::create_service(&owner, "shop", &[("publisher", "default/*")]).await;
     let quota = v1::Quota { principal: "service:batch".into(), tenant: String::new(), ..ingress(0) };
-    set(&owner, quota).await;
-    let publish = async |key: &str| node.events().publish(access::with_key(sized("orders", 1), key)).await;
-    let error = assert_reason(publish(&batch).await.map_err(refusal), Reason::QuotaExceeded, "its own");
+    set_quota(&owner, quota).await;
+    let publish = async |key: &str| node.events().publish(access::with_key(publish_of_size("orders", 1), key)).await;
+    let error = assert_reason(publish(&batch).await.map_err(api_error), Reason::QuotaExceeded, "its own");
     assert_eq!(error.metadata["subject"], "service:batch");
     publish(&shop).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tenant_that_stores_too_much_reads_on_and_publishes_once_there_is_room() {
+async fn storage_quota_blocks_publishes_but_not_reads() {
     let node = TestNode::start_mid_month(|_| {}).await;
     let client = client(&node);
     let admin = client.admin();
     admin.start_metering(Duration::from_secs(1)).await.unwrap();
-    node.create("orders", 1).await;
-    node.create("small", 1).await;
-    set(&admin, v1::Quota { stored_bytes: Some(500 * KIB as u64), ..of_default() }).await;
-    node.publish(sized("orders", 600 * KIB)).await.unwrap();
-    until("the books have it", async || node.publish(sized("small", 1)).await.is_err()).await;
-    let error = assert_reason(node.publish(sized("small", 1)).await, Reason::QuotaUsedUp, "it is full");
+    node.create_stream("orders", 1).await;
+    node.create_stream("small", 1).await;
+    set_quota(&admin, v1::Quota { stored_bytes: Some(500 * KIB as u64), ..default_tenant_quota() }).await;
+    node.publish(publish_of_size("orders", 600 * KIB)).await.unwrap();
+    wait_until("the books have it", async || node.publish(publish_of_size("small", 1)).await.is_err()).await;
+    let error = assert_reason(node.publish(publish_of_size("small", 1)).await, Reason::QuotaUsedUp, "it is full");
     assert_eq!((error.metadata["quota"].as_str(), error.retry_after), ("stored_bytes", None));
     let publisher = client.publisher("small", PublisherOptions::default()).await.unwrap();
     let error = publisher.send(Event::new("one")).await.unwrap().await.unwrap_err();
     assert!(error.to_string().contains("stored_bytes"), "{error}");
-    next_batch(&mut read(node.connect(), named("orders")).await).await;
+    next_batch(&mut open_read(node.connect(), stream_ref("orders")).await).await;
     admin.delete_stream("orders").await.unwrap();
-    until("there is room", async || node.publish(sized("small", 1)).await.is_ok()).await;
+    wait_until("there is room", async || node.publish(publish_of_size("small", 1)).await.is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_and_subscriptions_are_requests_and_nothing_else_is() {
+async fn counts_only_batches_and_subscriptions_as_requests() {
     let node = TestNode::start_mid_month(|_| {}).await;
     let admin = client(&node).admin();
     admin.start_metering(Duration::from_secs(1)).await.unwrap();
-    node.create("orders", 1).await;
-    node.create("idle", 1).await;
-    let batch = batch_of(&["one", "two"], Some((node.producer().await, 0, 0)));
-    for is_again in [false, true] {
-        let published = node.batch(batch_request("orders", 0, batch.clone())).await.unwrap();
-        assert_eq!(published.duplicate, is_again);
+    node.create_stream("orders", 1).await;
+    node.create_stream("idle", 1).await;
+    let batch = batch_of(&["one", "two"], Some((node.init_producer().await, 0, 0)));
+    for is_retry in [false, true] {
+        let published = node.publish_batch(batch_request("orders", 0, batch.clone())).await.unwrap();
+        assert_eq!(published.duplicate, is_retry);
     }
     let poll =
-        v1::ReceiveRequest { stream: Some(named("idle")), group: "billing".into(), ..Default::default() };
+        v1::ReceiveRequest { stream: Some(stream_ref("idle")), group: "billing".into(), ..Default::default() };
     QueueServiceClient::new(node.channel.clone()).receive(poll).await.unwrap();
-    next_batch(&mut read(node.connect(), named("orders")).await).await;
-    let (request, mut counted) = (v1::GetUsageRequest::default(), v1::UsageRow::default().counted);
-    until("the reading is in the books", async || {
+    next_batch(&mut open_read(node.connect(), stream_ref("orders")).await).await;
+    let (request, mut usage) = (v1::GetUsageRequest::default(), v1::UsageRow::default().counted);
+    wait_until("the reading is in the books", async || {
         let mut rows = admin.usage(request.clone()).await.unwrap().rows;
-        counted = rows.pop().map(|row| row.counted).unwrap_or_default();
-        counted.get("egress") == Some(&batch.len().to_string())
+        usage = rows.pop().map(|row| row.counted).unwrap_or_default();
+        usage.get("egress") == Some(&batch.len().to_string())
     })
     .await;
-    assert_eq!(counted["requests"], "2");
+    assert_eq!(usage["requests"], "2");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_queue_reads_ahead_is_not_billed() {
+async fn queue_read_ahead_is_not_billed() {
     let node = TestNode::start_mid_month(|_| {}).await;
     let admin = client(&node).admin();
     admin.start_metering(Duration::from_secs(1)).await.unwrap();
-    node.create("jobs", 1).await;
+    node.create_stream("jobs", 1).await;
     for _ in 0..3 {
-        node.publish(sized("jobs", KIB)).await.unwrap();
+        node.publish(publish_of_size("jobs", KIB)).await.unwrap();
     }
-    let wish = v1::ReceiveRequest {
-        stream: Some(named("jobs")),
+    let receive = v1::ReceiveRequest {
+        stream: Some(stream_ref("jobs")),
         group: "billing".into(),
         max_events: 1,
         wait_ms: 20_000,
         ..v1::ReceiveRequest::default()
     };
-    QueueServiceClient::new(node.channel.clone()).receive(wish).await.unwrap();
-    let mut counted = v1::UsageRow::default().counted;
-    until("the event is in the books", async || {
+    QueueServiceClient::new(node.channel.clone()).receive(receive).await.unwrap();
+    let mut usage = v1::UsageRow::default().counted;
+    wait_until("the event is in the books", async || {
         let mut rows = admin.usage(v1::GetUsageRequest::default()).await.unwrap().rows;
-        counted = rows.pop().map(|row| row.counted).unwrap_or_default();
-        counted.contains_key("egress")
+        usage = rows.pop().map(|row| row.counted).unwrap_or_default();
+        usage.contains_key("egress")
     })
     .await;
-    assert_eq!([&counted["egress"], &counted["requests"]], ["1024", "4"]);
+    assert_eq!([&usage["egress"], &usage["requests"]], ["1024", "4"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idempotent_publish_is_charged_once_after_a_partition_increase() {
     let node = TestNode::start().await;
-    node.create("orders", 1).await;
-    let producer = Some(v1::Producer { id: node.producer().await, epoch: 0, sequence: 0 });
-    crate::growth::grow(&node, "orders", 8).await;
-    set(&client(&node).admin(), ingress(100)).await;
+    node.create_stream("orders", 1).await;
+    let producer = Some(v1::Producer { id: node.init_producer().await, epoch: 0, sequence: 0 });
+    crate::growth::increase_partitions(&node, "orders", 8).await;
+    set_quota(&client(&node).admin(), ingress(100)).await;
     let has_moved = |key: &String| meridian_types::partition_for_key(key.as_bytes(), 8).0 > 0;
     let key = (0..).map(|n| format!("key{n}")).find(has_moved).unwrap();
-    let mut request = v1::PublishRequest { producer, ..sized("orders", 100 * KIB) };
+    let mut request = v1::PublishRequest { producer, ..publish_of_size("orders", 100 * KIB) };
     request.events[0].key = Some(Bytes::from(key));
     node.publish(request).await.unwrap();
-    let error = assert_reason(node.publish(sized("orders", 1)).await, Reason::QuotaExceeded, "over quota");
+    let error = assert_reason(node.publish(publish_of_size("orders", 1)).await, Reason::QuotaExceeded, "over quota");
     assert!(error.metadata["excess"].parse::<usize>().unwrap() < 101 * KIB, "{error}");
 }

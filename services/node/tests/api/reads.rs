@@ -22,7 +22,7 @@ fn client(node: &TestNode) -> ReadServiceClient<Channel> {
 }
 
 /// A call header that identifies the node to itself, because it is the only member of its region.
-async fn call(node: &TestNode) -> v1::ReadCall {
+async fn read_call(node: &TestNode) -> v1::ReadCall {
     let topology = node.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
     let from = v1::Hello {
         cluster_uuid: topology.cluster_uuid.clone(),
@@ -41,44 +41,44 @@ fn shards() -> Vec<ShardId> {
     (0..SHARDS).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) }).collect()
 }
 
-fn refs(shards: &[ShardId]) -> Vec<v1::ShardRef> {
+fn shard_refs(shards: &[ShardId]) -> Vec<v1::ShardRef> {
     shards.iter().map(|shard| (*shard).into()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_node_of_the_region_that_means_this_one_is_answered() {
+async fn rejects_unknown_or_misaddressed_peers() {
     let node = TestNode::start().await;
-    let good = call(&node).await;
-    let ask = async |call: Option<v1::ReadCall>| {
+    let valid = read_call(&node).await;
+    let read_extents = async |call: Option<v1::ReadCall>| {
         let request = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
         client(&node).read_extents(request).await.map(drop).map_err(|status| status.code())
     };
-    assert_eq!(ask(Some(good.clone())).await, Ok(()));
-    let mut bad = vec![None, Some(v1::ReadCall { to_node: 2, ..good.clone() })];
+    assert_eq!(read_extents(Some(valid.clone())).await, Ok(()));
+    let mut invalid = vec![None, Some(v1::ReadCall { to_node: 2, ..valid.clone() })];
     for change in [
         |hello: &mut v1::Hello| hello.cluster_uuid = "00000000-0000-4000-8000-00000000000c".to_owned(),
         |hello: &mut v1::Hello| hello.disk_uuid = "00000000-0000-4000-8000-0000000000d4".to_owned(),
         |hello: &mut v1::Hello| hello.node = 7,
         |hello: &mut v1::Hello| hello.region = "eu".to_owned(),
     ] {
-        let mut call = good.clone();
+        let mut call = valid.clone();
         change(call.from.as_mut().unwrap());
-        bad.push(Some(call));
+        invalid.push(Some(call));
     }
-    for call in bad {
-        assert_eq!(ask(call.clone()).await, Err(Code::PermissionDenied), "{call:?}");
+    for call in invalid {
+        assert_eq!(read_extents(call.clone()).await, Err(Code::PermissionDenied), "{call:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_named() {
+async fn serves_local_shards_and_reports_others() {
     let node = TestNode::start().await;
-    let stream = node.create("a", 2).await;
-    node.create("other", 2).await;
-    node.fill("a", 0, &["one", "two", "three"]).await;
-    let (mut client, call) = (client(&node), Some(call(&node).await));
-    let elsewhere = ShardId { origin: Origin::first(RegionId(9)), no: ShardNo(0) };
-    let (shards, unknown) = (refs(&[shards(), vec![elsewhere]].concat()), refs(&[elsewhere]));
+    let stream = node.create_stream("a", 2).await;
+    node.create_stream("other", 2).await;
+    node.publish_values("a", 0, &["one", "two", "three"]).await;
+    let (mut client, call) = (client(&node), Some(read_call(&node).await));
+    let foreign_shard = ShardId { origin: Origin::first(RegionId(9)), no: ShardNo(0) };
+    let (shards, unknown) = (shard_refs(&[shards(), vec![foreign_shard]].concat()), shard_refs(&[foreign_shard]));
 
     let request = v1::ReadExtentsRequest {
         call: call.clone(),
@@ -89,8 +89,8 @@ async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_name
     let extents = client.read_extents(request).await.unwrap().into_inner();
     assert_eq!(extents.not_here, unknown);
     let lane = extents.lanes[0].lane;
-    let found: Vec<_> = extents.lanes.iter().map(|extent| (extent.start, extent.end, extent.at)).collect();
-    assert_eq!(found, [(0, 3, Some(3))]);
+    let ranges: Vec<_> = extents.lanes.iter().map(|extent| (extent.start, extent.end, extent.at)).collect();
+    assert_eq!(ranges, [(0, 3, Some(3))]);
 
     // A single replica is its own majority. Shards that the node does not lead are not confirmed.
     let request = v1::ReadLatestRequest { call: call.clone(), stream_id: stream.id, shards: shards.clone() };
@@ -98,13 +98,13 @@ async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_name
 
     let mut read = async |lane: Option<v1::Lane>, from, max_bytes| {
         let request = v1::ReadLaneRequest { call: call.clone(), lane, from, max_bytes };
-        let mut answers = client.read_lane(request).await.map_err(refusal)?.into_inner();
+        let mut responses = client.read_lane(request).await.map_err(api_error)?.into_inner();
         let (mut bases, mut end) = (Vec::new(), None);
-        while let Some(answer) = answers.message().await.unwrap() {
+        while let Some(response) = responses.message().await.unwrap() {
             assert_eq!(end, None, "the end comes last");
-            match answer.end {
+            match response.end {
                 Some(at) => end = Some(at),
-                None => bases.push(answer.base_offset),
+                None => bases.push(response.base_offset),
             }
         }
         Ok::<_, meridian_wire::ApiError>((bases, end))
@@ -112,92 +112,92 @@ async fn what_it_serves_is_read_listed_digested_and_watched_and_the_rest_is_name
     assert_eq!(read(lane, 0, 1 << 20).await, Ok((vec![0, 1, 2], Some(3))));
     assert_eq!(read(lane, 1, 1).await, Ok((vec![1], Some(3))), "one at least");
     assert_eq!(read(lane, 9, 1 << 20).await, Ok((vec![], Some(3))));
-    let nowhere = lane.map(|lane| v1::Lane { origin: Some(elsewhere.origin.into()), ..lane });
-    assert_eq!(read(nowhere, 0, 1).await.unwrap_err().reason, meridian_wire::Reason::NotReady);
+    let foreign_lane = lane.map(|lane| v1::Lane { origin: Some(foreign_shard.origin.into()), ..lane });
+    assert_eq!(read(foreign_lane, 0, 1).await.unwrap_err().reason, meridian_wire::Reason::NotReady);
 
     let request = v1::ReadDigestRequest { call: call.clone(), lane, start: 0, end: 3 };
     let digest = client.read_digest(request).await.unwrap().into_inner();
-    let request = v1::DigestLaneRequest { stream: Some(named("a")), lane, start: 0, end: 3 };
+    let request = v1::DigestLaneRequest { stream: Some(stream_ref("a")), lane, start: 0, end: 3 };
     assert_eq!(node.cluster().digest_lane(request).await.unwrap().into_inner(), digest);
 
     // Digest several ranges at once. Lanes that the node does not serve are reported as unreachable, also by
     // `ClusterService`.
     let range = |lane| v1::LaneRange { lane, start: 0, end: 3, of_batches: false };
     let request =
-        v1::ReadDigestsRequest { call: call.clone(), ranges: vec![range(nowhere), range(lane), range(lane)] };
-    let mut outcomes = digested(client.read_digests(request).await.unwrap().into_inner()).await;
+        v1::ReadDigestsRequest { call: call.clone(), ranges: vec![range(foreign_lane), range(lane), range(lane)] };
+    let mut outcomes = collect_digests(client.read_digests(request).await.unwrap().into_inner()).await;
     assert!(matches!(outcomes.remove(&0), Some(Outcome::Unreachable(_))));
     let both: Vec<_> =
         [1, 2].into_iter().zip([Outcome::Digest(digest.clone()), Outcome::Digest(digest)]).collect();
     assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), both);
     let request = v1::DigestLanesRequest {
-        stream: Some(named("a")),
-        ranges: vec![range(nowhere), range(lane), range(lane)],
+        stream: Some(stream_ref("a")),
+        ranges: vec![range(foreign_lane), range(lane), range(lane)],
     };
-    let mut outcomes = digested(node.cluster().digest_lanes(request).await.unwrap().into_inner()).await;
+    let mut outcomes = collect_digests(node.cluster().digest_lanes(request).await.unwrap().into_inner()).await;
     assert!(matches!(outcomes.remove(&0), Some(Outcome::Unreachable(_))));
     assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), both);
     let other = lane.map(|lane| v1::Lane { stream_id: stream.id + 1, ..lane });
-    let request = v1::DigestLanesRequest { stream: Some(named("a")), ranges: vec![range(other)] };
-    let refused = node.cluster().digest_lanes(request).await.map(drop).map_err(refusal);
-    assert_eq!(refused.unwrap_err().reason, meridian_wire::Reason::InvalidArgument);
+    let request = v1::DigestLanesRequest { stream: Some(stream_ref("a")), ranges: vec![range(other)] };
+    let result = node.cluster().digest_lanes(request).await.map(drop).map_err(api_error);
+    assert_eq!(result.unwrap_err().reason, meridian_wire::Reason::InvalidArgument);
 
     // A watch first lists the local shards, then reports the lanes of this stream that have grown.
     let (requests, queued) = mpsc::channel(4);
     let watch = v1::WatchLanesRequest { call, stream_id: stream.id, watch: shards, leave: vec![] };
     requests.send(watch).await.unwrap();
-    let mut news = client.watch_lanes(ReceiverStream::new(queued)).await.unwrap().into_inner();
+    let mut updates = client.watch_lanes(ReceiverStream::new(queued)).await.unwrap().into_inner();
     let mut next = async || {
-        let answer = tokio::time::timeout(WITHIN, news.message()).await.expect("an update in time");
-        answer.unwrap().expect("the watch stays open")
+        let response = tokio::time::timeout(TEST_TIMEOUT, updates.message()).await.expect("an update in time");
+        response.unwrap().expect("the watch stays open")
     };
-    let told = next().await;
+    let report = next().await;
     let grown: Vec<v1::Lane> = vec![];
-    assert_eq!((told.here.len(), told.not_here, told.grown), (usize::from(SHARDS), unknown, grown));
-    node.fill("other", 0, &["not watched"]).await;
-    node.fill("a", 1, &["four"]).await;
-    let told = next().await;
-    let lanes: Vec<u32> = told.grown.iter().map(|lane| lane.partition).collect();
-    assert_eq!((lanes, told.here.len()), (vec![1], 0));
+    assert_eq!((report.here.len(), report.not_here, report.grown), (usize::from(SHARDS), unknown, grown));
+    node.publish_values("other", 0, &["not watched"]).await;
+    node.publish_values("a", 1, &["four"]).await;
+    let report = next().await;
+    let lanes: Vec<u32> = report.grown.iter().map(|lane| lane.partition).collect();
+    assert_eq!((lanes, report.here.len()), (vec![1], 0));
     // A shard that was removed from the watch is no longer reported.
     let no = shard_of(StreamId(stream.id), Partition(1), SHARDS);
-    let left = ShardId { origin: Origin::first(RegionId(1)), no };
+    let unwatched = ShardId { origin: Origin::first(RegionId(1)), no };
     let other =
         (2..64).map(Partition).find(|partition| shard_of(StreamId(stream.id), *partition, SHARDS) != no);
     let other = other.expect("a partition of another shard").0;
     let settings = Some(v1::StreamSettings { partitions: 64, ..v1::StreamSettings::default() });
     let update = v1::UpdateStreamRequest {
-        stream: Some(named("a")),
+        stream: Some(stream_ref("a")),
         settings,
         expected_version: 0,
         has_region_retention: true,
         has_min_regions: true,
     };
     node.streams().update_stream(update).await.unwrap();
-    let leave = v1::WatchLanesRequest { leave: refs(&[left]), ..v1::WatchLanesRequest::default() };
+    let leave = v1::WatchLanesRequest { leave: shard_refs(&[unwatched]), ..v1::WatchLanesRequest::default() };
     requests.send(leave).await.unwrap();
     // The response to another watch request confirms that the removal has been processed.
-    let again = refs(&shards_without(left)[..1]);
-    let watch = v1::WatchLanesRequest { watch: again.clone(), ..v1::WatchLanesRequest::default() };
+    let rewatched = shard_refs(&shards_without(unwatched)[..1]);
+    let watch = v1::WatchLanesRequest { watch: rewatched.clone(), ..v1::WatchLanesRequest::default() };
     requests.send(watch).await.unwrap();
-    assert_eq!(next().await.here, again);
-    node.fill("a", 1, &["five"]).await;
-    node.fill("a", other, &["six"]).await;
-    let told = next().await;
-    assert_eq!(told.grown.iter().map(|lane| lane.partition).collect::<Vec<_>>(), [other]);
+    assert_eq!(next().await.here, rewatched);
+    node.publish_values("a", 1, &["five"]).await;
+    node.publish_values("a", other, &["six"]).await;
+    let report = next().await;
+    assert_eq!(report.grown.iter().map(|lane| lane.partition).collect::<Vec<_>>(), [other]);
 }
 
 /// Collects the digest outcomes by range index, ignoring progress messages.
-async fn digested(mut answers: Streaming<v1::DigestLanesResponse>) -> BTreeMap<u32, Outcome> {
-    let mut all = BTreeMap::new();
-    while let Some(answer) = tokio::time::timeout(WITHIN, answers.message()).await.unwrap().unwrap() {
-        for digest in answer.digests {
-            assert!(all.insert(digest.range, digest.outcome.unwrap()).is_none(), "each is told once");
+async fn collect_digests(mut responses: Streaming<v1::DigestLanesResponse>) -> BTreeMap<u32, Outcome> {
+    let mut outcomes = BTreeMap::new();
+    while let Some(response) = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.unwrap().unwrap() {
+        for digest in response.digests {
+            assert!(outcomes.insert(digest.range, digest.outcome.unwrap()).is_none(), "each is told once");
         }
     }
-    all
+    outcomes
 }
 
-fn shards_without(left: ShardId) -> Vec<ShardId> {
-    shards().into_iter().filter(|shard| *shard != left).collect()
+fn shards_without(unwatched: ShardId) -> Vec<ShardId> {
+    shards().into_iter().filter(|shard| *shard != unwatched).collect()
 }

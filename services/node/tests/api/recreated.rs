@@ -11,7 +11,7 @@ use meridian_wire::v1::subscribe_start::From;
 use crate::support::*;
 
 async fn delete(node: &TestNode, stream: &str) -> v1::DeleteStreamResponse {
-    let request = v1::DeleteStreamRequest { stream: Some(named(stream)), timeout_ms: 0, stream_id: 0 };
+    let request = v1::DeleteStreamRequest { stream: Some(stream_ref(stream)), timeout_ms: 0, stream_id: 0 };
     node.streams().delete_stream(request).await.unwrap().into_inner()
 }
 
@@ -20,46 +20,46 @@ fn client(node: &TestNode) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_says_which_stream_it_means_hears_that_it_is_another_now() {
+async fn stale_stream_id_reports_recreation() {
     let node = TestNode::start().await;
-    let old = node.create("a", 2).await.id;
-    let producer = node.producer().await;
+    let old = node.create_stream("a", 2).await.id;
+    let producer = node.init_producer().await;
     let batch = |sequence| batch_request("a", 1, batch_of(&["x"], Some((producer, 0, sequence))));
-    node.batch(batch(0)).await.unwrap();
+    node.publish_batch(batch(0)).await.unwrap();
     assert_eq!(delete(&node, "a").await.unheard, []);
-    let gone = v1::PublishRequest { stream_id: old, ..publish_of("a", vec![value_event("x")]) };
-    assert_reason(node.publish(gone.clone()).await, StreamNotFound, "deleted, and not created again");
-    let new = node.create("a", 2).await.id;
+    let stale = v1::PublishRequest { stream_id: old, ..publish_request("a", vec![value_event("x")]) };
+    assert_reason(node.publish(stale.clone()).await, StreamNotFound, "deleted, and not created again");
+    let new = node.create_stream("a", 2).await.id;
 
-    let error = assert_reason(node.publish(gone.clone()).await, StreamRecreated, "publish");
+    let error = assert_reason(node.publish(stale.clone()).await, StreamRecreated, "publish");
     assert_eq!(
         (error.metadata["stream_id"].as_str(), error.metadata["partitions"].as_str()),
         (&*new.to_string(), "2")
     );
     assert!(error.message.contains("deleted and created again"), "{error}");
-    let meant = v1::PublishBatchesRequest { stream_id: old, ..batch(1) };
-    assert_reason(node.batch(meant).await, StreamRecreated, "a batch");
+    let stale_batch = v1::PublishBatchesRequest { stream_id: old, ..batch(1) };
+    assert_reason(node.publish_batch(stale_batch).await, StreamRecreated, "a batch");
     // A client that sends no stream id gets the same error as before, with an explanation.
     let error =
-        assert_reason(node.batch(batch(1)).await, ProducerExpired, "a batch of a producer that began before");
+        assert_reason(node.publish_batch(batch(1)).await, ProducerExpired, "a batch of a producer that began before");
     assert!(error.message.contains("deleted and created again"), "{error}");
-    assert_eq!(node.end("a", 1).await, 0, "none of it is stored");
-    let right = v1::PublishRequest { stream_id: new, ..gone };
-    node.publish(right.clone()).await.unwrap();
-    let unknown = v1::PublishRequest { stream_id: new + 1, ..right };
+    assert_eq!(node.end_offset("a", 1).await, 0, "none of it is stored");
+    let current = v1::PublishRequest { stream_id: new, ..stale };
+    node.publish(current.clone()).await.unwrap();
+    let unknown = v1::PublishRequest { stream_id: new + 1, ..current };
     assert_reason(node.publish(unknown).await, StreamNotFound, "a stream that nobody has heard of");
 
     let subscribe = async |stream_id| {
         let from = Some(From::Cursor(Cursor::start(StreamId(old)).to_bytes().into()));
         let start = v1::SubscribeStart {
-            stream: Some(named("a")),
+            stream: Some(stream_ref("a")),
             from,
             credit_bytes: 1,
             stream_id,
             ..Default::default()
         };
         let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
-        node.events().subscribe(tokio_stream::once(start)).await.map(|_| ()).map_err(refusal)
+        node.events().subscribe(tokio_stream::once(start)).await.map(|_| ()).map_err(api_error)
     };
     let error = assert_reason(subscribe(0).await, BadCursor, "a cursor of the deleted one");
     assert!(error.message.contains("deleted and created again"), "{error}");
@@ -67,9 +67,9 @@ async fn who_says_which_stream_it_means_hears_that_it_is_another_now() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publisher_goes_on_and_a_consumer_is_told() {
+async fn publisher_continues_and_consumer_gets_error() {
     let node = TestNode::start().await;
-    let old = StreamId(node.create("a", 2).await.id);
+    let old = StreamId(node.create_stream("a", 2).await.id);
     let client = client(&node);
     let publisher = client.publisher("a", PublisherOptions::default()).await.unwrap();
     let mut consumer = client.consumer("a", ConsumerOptions::default()).unwrap();
@@ -80,7 +80,7 @@ async fn a_publisher_goes_on_and_a_consumer_is_told() {
     while !matches!(consumer.next().await.unwrap(), Item::Event(_)) {}
 
     delete(&node, "a").await;
-    let new = StreamId(node.create("a", 2).await.id);
+    let new = StreamId(node.create_stream("a", 2).await.id);
     let acks = [send("after").await, send("later").await];
     assert_eq!(acks.map(|ack| (ack.lane.stream, ack.offset.0)), [(new, 0), (new, 1)]);
 

@@ -19,15 +19,15 @@ use crate::support::*;
 const STREAM: &str = "orders";
 
 /// Starts a node with a two-partition stream that has one event in partition 0.
-async fn node() -> TestNode {
+async fn start_node() -> TestNode {
     let node = TestNode::start().await;
-    node.create(STREAM, 2).await;
-    node.fill(STREAM, 0, &["first"]).await;
+    node.create_stream(STREAM, 2).await;
+    node.publish_values(STREAM, 0, &["first"]).await;
     node
 }
 
-async fn assert_unchanged(node: &TestNode, what: &str) {
-    assert_eq!((node.end(STREAM, 0).await, node.end(STREAM, 1).await), (1, 0), "{what} left a trace");
+async fn assert_unchanged(node: &TestNode, case: &str) {
+    assert_eq!((node.end_offset(STREAM, 0).await, node.end_offset(STREAM, 1).await), (1, 0), "{case} left a trace");
 }
 
 fn regions(k: u32) -> v1::Durability {
@@ -35,135 +35,135 @@ fn regions(k: u32) -> v1::Durability {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_that_are_none() {
-    let node = node().await;
-    let of =
+async fn rejects_invalid_names() {
+    let node = start_node().await;
+    let reference =
         |tenant: &str, stream: &str| Some(v1::StreamRef { tenant: tenant.into(), stream: stream.into() });
     let long = "x".repeat(250);
     let cases: &[(Option<v1::StreamRef>, Reason)] = &[
-        (of("default", "nope"), StreamNotFound),
-        (of("default", ""), BadName),
-        (of("default", "a/b"), BadName),
-        (of("default", "-x"), BadName),
-        (of("default", ".."), BadName),
-        (of("default", "é"), BadName),
-        (of("default", &long), BadName),
-        (of("a b", STREAM), BadName),
-        (of("nobody", STREAM), TenantNotFound),
+        (reference("default", "nope"), StreamNotFound),
+        (reference("default", ""), BadName),
+        (reference("default", "a/b"), BadName),
+        (reference("default", "-x"), BadName),
+        (reference("default", ".."), BadName),
+        (reference("default", "é"), BadName),
+        (reference("default", &long), BadName),
+        (reference("a b", STREAM), BadName),
+        (reference("nobody", STREAM), TenantNotFound),
         (None, InvalidArgument),
     ];
     for (stream, reason) in cases {
-        let what = format!("{stream:?}");
+        let case = format!("{stream:?}");
         let events = vec![value_event("x")];
         let publish = v1::PublishRequest { stream: stream.clone(), events, ..v1::PublishRequest::default() };
-        assert_reason(node.publish(publish).await, *reason, &what);
+        assert_reason(node.publish(publish).await, *reason, &case);
         let batch = v1::PublishBatchesRequest {
             stream: stream.clone(),
             ..batch_request(STREAM, 0, batch_of(&["x"], None))
         };
-        assert_reason(node.batch(batch).await, *reason, &what);
+        assert_reason(node.publish_batch(batch).await, *reason, &case);
         let start = v1::SubscribeStart { stream: stream.clone(), ..v1::SubscribeStart::default() };
         let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
         let opened = node.events().subscribe(tokio_stream::once(start)).await;
-        assert_reason(opened.map(|_| ()).map_err(refusal), *reason, &what);
-        let got = node.streams().get_stream(v1::GetStreamRequest { stream: stream.clone() }).await;
-        assert_reason(got.map_err(refusal), *reason, &what);
+        assert_reason(opened.map(|_| ()).map_err(api_error), *reason, &case);
+        let fetched = node.streams().get_stream(v1::GetStreamRequest { stream: stream.clone() }).await;
+        assert_reason(fetched.map_err(api_error), *reason, &case);
         let lanes = node.cluster().list_lanes(v1::ListLanesRequest { stream: stream.clone() }).await;
-        assert_reason(lanes.map_err(refusal), *reason, &what);
+        assert_reason(lanes.map_err(api_error), *reason, &case);
         let deleted = node
             .streams()
             .delete_stream(v1::DeleteStreamRequest { stream: stream.clone(), timeout_ms: 0, stream_id: 0 })
             .await;
-        assert_reason(deleted.map_err(refusal), *reason, &what);
+        assert_reason(deleted.map_err(api_error), *reason, &case);
         if *reason != StreamNotFound {
             let settings = Some(v1::StreamSettings { partitions: 1, ..v1::StreamSettings::default() });
             let create = v1::CreateStreamRequest { stream: stream.clone(), settings, timeout_ms: 0 };
-            assert_reason(node.streams().create_stream(create).await.map_err(refusal), *reason, &what);
+            assert_reason(node.streams().create_stream(create).await.map_err(api_error), *reason, &case);
         }
-        assert_unchanged(&node, &what).await;
+        assert_unchanged(&node, &case).await;
     }
-    let error = node.publish(publish_of("nope", vec![value_event("x")])).await.unwrap_err();
+    let error = node.publish(publish_request("nope", vec![value_event("x")])).await.unwrap_err();
     assert_eq!(error.metadata["stream"], "nope");
     assert!(error.message.contains("meridian stream create nope --tenant default"), "{error}");
     for (tenant, reason) in [("a/b", BadName), ("nobody", TenantNotFound)] {
         let request = v1::InitProducerRequest { tenant: tenant.into() };
-        assert_reason(node.events().init_producer(request).await.map_err(refusal), reason, tenant);
+        assert_reason(node.events().init_producer(request).await.map_err(api_error), reason, tenant);
         let request = v1::ListStreamsRequest { tenant: tenant.into(), ..v1::ListStreamsRequest::default() };
-        assert_reason(node.streams().list_streams(request).await.map_err(refusal), reason, tenant);
+        assert_reason(node.streams().list_streams(request).await.map_err(api_error), reason, tenant);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn partitions_that_cannot_be() {
-    let node = node().await;
+async fn rejects_invalid_partitions() {
+    let node = start_node().await;
     for partitions in [0, PARTITIONS + 1, u32::MAX] {
         let settings = Some(v1::StreamSettings { partitions, ..v1::StreamSettings::default() });
         let create =
-            v1::CreateStreamRequest { stream: Some(named("new")), settings: settings.clone(), timeout_ms: 0 };
-        let refused = node.streams().create_stream(create).await.map_err(refusal);
-        let error = assert_reason(refused, BadPartitionCount, "create");
+            v1::CreateStreamRequest { stream: Some(stream_ref("new")), settings: settings.clone(), timeout_ms: 0 };
+        let result = node.streams().create_stream(create).await.map_err(api_error);
+        let error = assert_reason(result, BadPartitionCount, "create");
         assert_eq!(error.metadata["limit"], "1024");
         let update = v1::UpdateStreamRequest {
-            stream: Some(named(STREAM)),
+            stream: Some(stream_ref(STREAM)),
             settings,
             expected_version: 0,
             has_region_retention: true,
             has_min_regions: true,
         };
         assert_reason(
-            node.streams().update_stream(update).await.map_err(refusal),
+            node.streams().update_stream(update).await.map_err(api_error),
             BadPartitionCount,
             "update",
         );
     }
-    let create = v1::CreateStreamRequest { stream: Some(named("new")), settings: None, timeout_ms: 0 };
+    let create = v1::CreateStreamRequest { stream: Some(stream_ref("new")), settings: None, timeout_ms: 0 };
     assert_reason(
-        node.streams().create_stream(create).await.map_err(refusal),
+        node.streams().create_stream(create).await.map_err(api_error),
         InvalidArgument,
         "no settings",
     );
-    let get = v1::GetStreamRequest { stream: Some(named("new")) };
+    let get = v1::GetStreamRequest { stream: Some(stream_ref("new")) };
     assert_reason(
-        node.streams().get_stream(get).await.map_err(refusal),
+        node.streams().get_stream(get).await.map_err(api_error),
         StreamNotFound,
         "it was not created",
     );
-    node.create("widest", PARTITIONS).await;
+    node.create_stream("widest", PARTITIONS).await;
 
     for partition in [2, u32::MAX] {
         let error = assert_reason(
-            node.batch(batch_request(STREAM, partition, batch_of(&["x"], None))).await,
+            node.publish_batch(batch_request(STREAM, partition, batch_of(&["x"], None))).await,
             NoSuchPartition,
             "batch",
         );
         assert_eq!((error.reason.code(), error.metadata["partitions"].as_str()), (Code::OutOfRange, "2"));
         let event = v1::Event { partition: Some(partition), ..value_event("x") };
-        assert_reason(node.publish(publish_of(STREAM, vec![event])).await, NoSuchPartition, "publish");
+        assert_reason(node.publish(publish_request(STREAM, vec![event])).await, NoSuchPartition, "publish");
     }
     assert_unchanged(&node, "a partition that is not there").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_takes_events_up_to_its_own_limit() {
-    const MOST: usize = 3 << 20;
+async fn enforces_per_stream_event_limit() {
+    const MAX_EVENT_BYTES: usize = 3 << 20;
     let node = TestNode::start().await;
-    let labels = [(MESSAGE_BYTES_LABEL.to_owned(), MOST.to_string())].into();
+    let labels = [(MESSAGE_BYTES_LABEL.to_owned(), MAX_EVENT_BYTES.to_string())].into();
     let settings = Some(v1::StreamSettings { partitions: 1, labels, ..v1::StreamSettings::default() });
-    let create = v1::CreateStreamRequest { stream: Some(named(STREAM)), settings, timeout_ms: 0 };
+    let create = v1::CreateStreamRequest { stream: Some(stream_ref(STREAM)), settings, timeout_ms: 0 };
     node.streams().create_stream(create).await.unwrap();
-    let of = |bytes: usize| publish_of(STREAM, vec![value_event(&"x".repeat(bytes))]);
-    node.publish(of(MOST)).await.unwrap();
-    let error = assert_reason(node.publish(of(MOST + 1)).await, EventTooLarge, "publish");
+    let publish_of_size = |bytes: usize| publish_request(STREAM, vec![value_event(&"x".repeat(bytes))]);
+    node.publish(publish_of_size(MAX_EVENT_BYTES)).await.unwrap();
+    let error = assert_reason(node.publish(publish_of_size(MAX_EVENT_BYTES + 1)).await, EventTooLarge, "publish");
     assert!(error.message.contains("3145728"), "{error}");
-    assert_eq!(node.end(STREAM, 0).await, 1);
+    assert_eq!(node.end_offset(STREAM, 0).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn events_and_batches_over_the_limit() {
-    let node = node().await;
+async fn rejects_oversized_events_and_batches() {
+    let node = start_node().await;
     let at_limit = "x".repeat(EVENT_BYTES);
-    let over = format!("{at_limit}x");
-    let mut wide = Limits {
+    let over_limit = format!("{at_limit}x");
+    let mut loose_limits = Limits {
         event_bytes: 64 << 20,
         batch_bytes: 64 << 20,
         uncompressed_bytes: 64 << 20,
@@ -177,166 +177,166 @@ async fn events_and_batches_over_the_limit() {
         builder.build().unwrap()
     };
     let error = assert_reason(
-        node.publish(publish_of(STREAM, vec![value_event(&over)])).await,
+        node.publish(publish_request(STREAM, vec![value_event(&over_limit)])).await,
         EventTooLarge,
         "publish",
     );
     assert!(error.message.contains("1048576"), "{error}");
     let with_header =
         v1::Event { headers: vec![v1::Header { key: "h".into(), value: None }], ..value_event(&at_limit) };
-    assert_reason(node.publish(publish_of(STREAM, vec![with_header])).await, EventTooLarge, "headers count");
-    let batch = build(Codec::None, wide, &[EVENT_BYTES + 1]);
-    assert_reason(node.batch(batch_request(STREAM, 0, batch)).await, EventTooLarge, "in a batch");
+    assert_reason(node.publish(publish_request(STREAM, vec![with_header])).await, EventTooLarge, "headers count");
+    let batch = build(Codec::None, loose_limits, &[EVENT_BYTES + 1]);
+    assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, EventTooLarge, "in a batch");
 
     // Validation catches a batch just over the limit. One far over it is rejected before it is fully received.
     for last in [1 << 10, EVENT_BYTES] {
         let mut sizes = vec![EVENT_BYTES; BATCH_BYTES / EVENT_BYTES];
         sizes.push(last);
-        let batch = build(Codec::None, wide, &sizes);
+        let batch = build(Codec::None, loose_limits, &sizes);
         assert!(batch.len() > BATCH_BYTES);
-        assert_reason(node.batch(batch_request(STREAM, 0, batch)).await, BatchTooLarge, "a batch");
+        assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, BatchTooLarge, "a batch");
         let events =
             sizes.iter().map(|&size| v1::Event { partition: Some(0), ..value_event(&"x".repeat(size)) });
-        let refused = node.publish(publish_of(STREAM, events.collect())).await;
-        assert_reason(refused, BatchTooLarge, "a publish");
+        let result = node.publish(publish_request(STREAM, events.collect())).await;
+        assert_reason(result, BatchTooLarge, "a publish");
     }
-    wide.uncompressed_bytes = 512 << 20;
+    loose_limits.uncompressed_bytes = 512 << 20;
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
-        let bomb = build(codec, wide, &[33 << 20]);
+        let bomb = build(codec, loose_limits, &[33 << 20]);
         assert!(bomb.len() < 4 << 20, "{codec} packs it into {}", bomb.len());
-        assert_reason(node.batch(batch_request(STREAM, 0, bomb)).await, BatchTooLarge, "a bomb");
+        assert_reason(node.publish_batch(batch_request(STREAM, 0, bomb)).await, BatchTooLarge, "a bomb");
     }
     // An empty event is two bytes on the wire, and must not expand into a large allocation.
-    let many = publish_of(STREAM, vec![v1::Event::default(); 10_001]);
+    let many = publish_request(STREAM, vec![v1::Event::default(); 10_001]);
     assert_reason(node.publish(many).await, InvalidArgument, "too many events");
     let headers = vec![v1::Header::default(); 1_000_000];
-    let many = publish_of(STREAM, vec![v1::Event { headers, ..v1::Event::default() }]);
+    let many = publish_request(STREAM, vec![v1::Event { headers, ..v1::Event::default() }]);
     assert_reason(node.publish(many).await, InvalidArgument, "too many headers");
     let labels = (0..200_000).map(|n| (n.to_string(), String::new())).collect();
     let settings = Some(v1::StreamSettings { partitions: 1, labels, ..v1::StreamSettings::default() });
-    let create = v1::CreateStreamRequest { stream: Some(named("labels")), settings, timeout_ms: 0 };
+    let create = v1::CreateStreamRequest { stream: Some(stream_ref("labels")), settings, timeout_ms: 0 };
     node.streams().create_stream(create).await.expect_err("too many labels");
     assert_unchanged(&node, "something too large").await;
 
     let event = v1::Event { partition: Some(1), ..value_event(&at_limit) };
-    assert!(node.publish(publish_of(STREAM, vec![event])).await.is_ok(), "at the limit");
+    assert!(node.publish(publish_request(STREAM, vec![event])).await.is_ok(), "at the limit");
     assert!(
-        node.batch(batch_request(STREAM, 1, build(Codec::Zstd, Limits::DEFAULT, &[EVENT_BYTES; 7])))
+        node.publish_batch(batch_request(STREAM, 1, build(Codec::Zstd, Limits::DEFAULT, &[EVENT_BYTES; 7])))
             .await
             .is_ok()
     );
-    assert_eq!(node.end(STREAM, 1).await, 8);
+    assert_eq!(node.end_offset(STREAM, 1).await, 8);
 }
 
 /// Recomputes the CRC after a batch has been tampered with.
-fn seal(batch: &mut [u8]) {
+fn recompute_crc(batch: &mut [u8]) {
     let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_that_are_cut_or_lie() {
-    let node = node().await;
-    let good = batch_of(&["a", "b", "c"], None);
-    let with = |change: &dyn Fn(&mut Vec<u8>)| {
-        let mut batch = good.to_vec();
+async fn rejects_truncated_and_malformed_batches() {
+    let node = start_node().await;
+    let valid = batch_of(&["a", "b", "c"], None);
+    let modified = |change: &dyn Fn(&mut Vec<u8>)| {
+        let mut batch = valid.to_vec();
         change(&mut batch);
         Bytes::from(batch)
     };
     let cases = [
         ("nothing at all", Bytes::new()),
-        ("cut in the header", good.slice(..40)),
-        ("cut at the end", good.slice(..good.len() - 1)),
-        ("one byte more", with(&|b| b.push(0))),
-        ("two batches", with(&|b| b.extend_from_slice(&good))),
-        ("a flipped bit", with(&|b| *b.last_mut().unwrap() ^= 1)),
+        ("cut in the header", valid.slice(..40)),
+        ("cut at the end", valid.slice(..valid.len() - 1)),
+        ("one byte more", modified(&|b| b.push(0))),
+        ("two batches", modified(&|b| b.extend_from_slice(&valid))),
+        ("a flipped bit", modified(&|b| *b.last_mut().unwrap() ^= 1)),
         (
             "a wrong count",
-            with(&|b| {
+            modified(&|b| {
                 b[RECORDS_COUNT + 3] = 4;
                 b[LAST_OFFSET_DELTA + 3] = 3;
-                seal(b);
+                recompute_crc(b);
             }),
         ),
         (
             "no events",
-            with(&|b| {
+            modified(&|b| {
                 b[RECORDS_COUNT + 3] = 0;
-                seal(b);
+                recompute_crc(b);
             }),
         ),
         (
             "an unknown codec",
-            with(&|b| {
+            modified(&|b| {
                 b[ATTRIBUTES + 1] = 7;
-                seal(b);
+                recompute_crc(b);
             }),
         ),
         (
             "a codec that it is not packed with",
-            with(&|b| {
+            modified(&|b| {
                 b[ATTRIBUTES + 1] = 4;
-                seal(b);
+                recompute_crc(b);
             }),
         ),
         (
             "a transaction",
-            with(&|b| {
+            modified(&|b| {
                 b[ATTRIBUTES + 1] = 1 << 4;
-                seal(b);
+                recompute_crc(b);
             }),
         ),
         (
             "a control batch",
-            with(&|b| {
+            modified(&|b| {
                 b[ATTRIBUTES + 1] = 1 << 5;
-                seal(b);
+                recompute_crc(b);
             }),
         ),
         (
             "half a producer",
-            with(&|b| {
+            modified(&|b| {
                 b[meridian_batch::layout::PRODUCER_ID..][..8].copy_from_slice(&5i64.to_be_bytes());
-                seal(b);
+                recompute_crc(b);
             }),
         ),
         ("no batch", Bytes::from(vec![0xff; 300])),
     ];
-    for (what, batch) in cases {
-        assert_reason(node.batch(batch_request(STREAM, 0, batch)).await, BadBatch, what);
-        assert_unchanged(&node, what).await;
+    for (case, batch) in cases {
+        assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, BadBatch, case);
+        assert_unchanged(&node, case).await;
     }
     // A bad batch does not end the call, and later batches are accepted.
-    let requests = [good.slice(..20), good.clone(), good.slice(..70), good.clone()];
+    let requests = [valid.slice(..20), valid.clone(), valid.slice(..70), valid.clone()];
     let requests: Vec<_> = (0..)
         .zip(requests)
         .map(|(id, batch)| v1::PublishBatchesRequest { request_id: id, ..batch_request(STREAM, 0, batch) })
         .collect();
-    let mut answers = node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
-    let mut ok = Vec::new();
-    while let Some(answer) = answers.message().await.unwrap() {
-        if let Some(v1::publish_batches_response::Result::Published(published)) = answer.result {
-            ok.push((answer.request_id, published.first.unwrap().offset));
+    let mut responses = node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    let mut accepted = Vec::new();
+    while let Some(response) = responses.message().await.unwrap() {
+        if let Some(v1::publish_batches_response::Result::Published(published)) = response.result {
+            accepted.push((response.request_id, published.first.unwrap().offset));
         }
     }
-    ok.sort_unstable();
-    assert_eq!(ok, [(1, 1), (3, 4)]);
+    accepted.sort_unstable();
+    assert_eq!(accepted, [(1, 1), (3, 4)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn durability_that_is_not_offered_is_not_ignored() {
-    let node = node().await;
+async fn rejects_unsupported_durability() {
+    let node = start_node().await;
     // The cluster has only one region.
     for durability in [regions(2), regions(5)] {
         let publish =
-            v1::PublishRequest { durability: Some(durability), ..publish_of(STREAM, vec![value_event("x")]) };
+            v1::PublishRequest { durability: Some(durability), ..publish_request(STREAM, vec![value_event("x")]) };
         let error = assert_reason(node.publish(publish).await, DurabilityUnavailable, "publish");
         assert_eq!(error.reason.code(), Code::Unimplemented);
         let batch = v1::PublishBatchesRequest {
             durability: Some(durability),
             ..batch_request(STREAM, 0, batch_of(&["x"], None))
         };
-        assert_reason(node.batch(batch).await, DurabilityUnavailable, "batch");
+        assert_reason(node.publish_batch(batch).await, DurabilityUnavailable, "batch");
     }
     for durability in [
         v1::Durability { level: v1::durability::Level::Region.into(), regions: 2 },
@@ -345,7 +345,7 @@ async fn durability_that_is_not_offered_is_not_ignored() {
         regions(0),
     ] {
         let publish =
-            v1::PublishRequest { durability: Some(durability), ..publish_of(STREAM, vec![value_event("x")]) };
+            v1::PublishRequest { durability: Some(durability), ..publish_request(STREAM, vec![value_event("x")]) };
         let error = node.publish(publish).await.expect_err("what is asked for is not what would be done");
         assert!(matches!(error.reason, InvalidArgument | DurabilityUnavailable), "{error}");
     }
@@ -353,48 +353,48 @@ async fn durability_that_is_not_offered_is_not_ignored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cursors_of_something_else() {
-    let node = node().await;
-    let other = node.create("other", 1).await.id;
-    let mine = Cursor::start(StreamId(other - 1)).to_bytes();
-    let mut flipped = mine.clone();
+async fn rejects_invalid_and_foreign_cursors() {
+    let node = start_node().await;
+    let other = node.create_stream("other", 1).await.id;
+    let valid = Cursor::start(StreamId(other - 1)).to_bytes();
+    let mut flipped = valid.clone();
     flipped[3] ^= 1;
-    let mut newer = mine.clone();
+    let mut newer = valid.clone();
     newer[0] = 9;
     let cases = [
         ("of another stream", Cursor::start(StreamId(other)).to_bytes()),
-        ("cut", mine[..mine.len() - 1].to_vec()),
+        ("cut", valid[..valid.len() - 1].to_vec()),
         ("flipped", flipped),
         ("newer", newer),
         ("none", Vec::new()),
         ("garbage", vec![1; 4000]),
     ];
-    for (what, cursor) in cases {
+    for (case, cursor) in cases {
         let start = v1::SubscribeStart {
-            stream: Some(named(STREAM)),
+            stream: Some(stream_ref(STREAM)),
             from: Some(v1::subscribe_start::From::Cursor(cursor.into())),
             credit_bytes: 1,
             ..v1::SubscribeStart::default()
         };
         let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
         let opened = node.events().subscribe(tokio_stream::once(start)).await;
-        assert_reason(opened.map(|_| ()).map_err(refusal), BadCursor, what);
+        assert_reason(opened.map(|_| ()).map_err(api_error), BadCursor, case);
     }
     let token = v1::ListStreamsRequest { page_token: "a/b".into(), ..v1::ListStreamsRequest::default() };
-    assert_reason(node.streams().list_streams(token).await.map_err(refusal), InvalidArgument, "page token");
+    assert_reason(node.streams().list_streams(token).await.map_err(api_error), InvalidArgument, "page token");
     let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes: 5 });
     let first = v1::SubscribeRequest { request: Some(credit) };
     let opened = node.events().subscribe(tokio_stream::once(first)).await;
-    assert_reason(opened.map(|_| ()).map_err(refusal), InvalidArgument, "credit before the start");
+    assert_reason(opened.map(|_| ()).map_err(api_error), InvalidArgument, "credit before the start");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn producers_out_of_turn() {
-    let node = node().await;
-    let id = node.producer().await;
-    assert_ne!(id, node.producer().await, "each gets its own");
+async fn rejects_out_of_sequence_and_fenced_producers() {
+    let node = start_node().await;
+    let id = node.init_producer().await;
+    assert_ne!(id, node.init_producer().await, "each gets its own");
     let send = |values: &'static [&'static str], epoch, sequence| {
-        node.batch(batch_request(STREAM, 1, batch_of(values, Some((id, epoch, sequence)))))
+        node.publish_batch(batch_request(STREAM, 1, batch_of(values, Some((id, epoch, sequence)))))
     };
     assert_reason(send(&["x"], 0, 3).await, ProducerExpired, "nothing is known of it");
     assert_unchanged(&node, "an unknown producer").await;
@@ -413,74 +413,74 @@ async fn producers_out_of_turn() {
     }
     let again = send(&["a", "b"], 0, 0).await.unwrap();
     assert!(again.duplicate && again.first == first.first, "{again:?}");
-    assert_eq!(node.end(STREAM, 1).await, 3);
+    assert_eq!(node.end_offset(STREAM, 1).await, 3);
 
     assert_reason(send(&["x"], 1, 3).await, OutOfSequence, "a new epoch begins at 0");
     assert_eq!(send(&["d"], 1, 0).await.unwrap().first.unwrap().offset, 3);
     let error = assert_reason(send(&["x"], 0, 3).await, ProducerFenced, "an older epoch");
     assert_eq!((error.reason.code(), error.metadata["epoch"].as_str()), (Code::FailedPrecondition, "1"));
-    assert_eq!(node.end(STREAM, 1).await, 4);
+    assert_eq!(node.end_offset(STREAM, 1).await, 4);
 
     // The same checks apply to unary `Publish`.
     let producer = |epoch, sequence| Some(v1::Producer { id, epoch, sequence });
     let publish = |producer, events: Vec<v1::Event>| {
-        node.publish(v1::PublishRequest { producer, ..publish_of(STREAM, events) })
+        node.publish(v1::PublishRequest { producer, ..publish_request(STREAM, events) })
     };
-    let to = |partition: u32| v1::Event { partition: Some(partition), ..value_event("e") };
-    assert_reason(publish(producer(0, 3), vec![to(1)]).await, ProducerFenced, "publish");
-    assert_reason(publish(producer(1, 9), vec![to(1)]).await, OutOfSequence, "publish");
-    assert_reason(publish(producer(1, 1), vec![to(0), to(1)]).await, InvalidArgument, "two partitions");
+    let event_for = |partition: u32| v1::Event { partition: Some(partition), ..value_event("e") };
+    assert_reason(publish(producer(0, 3), vec![event_for(1)]).await, ProducerFenced, "publish");
+    assert_reason(publish(producer(1, 9), vec![event_for(1)]).await, OutOfSequence, "publish");
+    assert_reason(publish(producer(1, 1), vec![event_for(0), event_for(1)]).await, InvalidArgument, "two partitions");
     for bad in [(id, 40_000, 0), (id, -1, 0), (id, 1, -1), (-5, 0, 0)] {
         let producer = Some(v1::Producer { id: bad.0, epoch: bad.1, sequence: bad.2 });
-        assert_reason(publish(producer, vec![to(1)]).await, InvalidArgument, "no producer");
+        assert_reason(publish(producer, vec![event_for(1)]).await, InvalidArgument, "no producer");
     }
-    assert_eq!((node.end(STREAM, 0).await, node.end(STREAM, 1).await), (1, 4));
-    let taken = publish(producer(1, 1), vec![to(1)]).await.unwrap();
-    let again = publish(producer(1, 1), vec![to(1)]).await.unwrap();
-    assert_eq!(position(&taken[0]), position(&again[0]));
-    assert_eq!(node.end(STREAM, 1).await, 5);
+    assert_eq!((node.end_offset(STREAM, 0).await, node.end_offset(STREAM, 1).await), (1, 4));
+    let original = publish(producer(1, 1), vec![event_for(1)]).await.unwrap();
+    let again = publish(producer(1, 1), vec![event_for(1)]).await.unwrap();
+    assert_eq!(position(&original[0]), position(&again[0]));
+    assert_eq!(node.end_offset(STREAM, 1).await, 5);
 }
 
 /// A publish that misses its deadline is neither lost nor duplicated. Only its response is abandoned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn past_the_deadline_only_the_answer_is_lost() {
-    let node = node().await;
-    let id = node.producer().await;
+async fn timed_out_publish_is_stored_once() {
+    let node = start_node().await;
+    let id = node.init_producer().await;
     // A value this large is written by the stalled writer thread.
     let value = "x".repeat(100_000);
     for sequence in 0..3 {
         let request = |deadline_ms| v1::PublishRequest {
             deadline_ms,
             producer: Some(v1::Producer { id, epoch: 0, sequence }),
-            ..publish_of(STREAM, vec![v1::Event { partition: Some(1), ..value_event(&value) }])
+            ..publish_request(STREAM, vec![v1::Event { partition: Some(1), ..value_event(&value) }])
         };
-        let held = node.disk.hold();
+        let stall = node.disk.stall();
         for attempt in ["the first", "a retry of it"] {
             assert_reason(node.publish(request(20)).await, DeadlineExceeded, attempt);
         }
-        let patient = request(0);
-        let (results, ()) = tokio::join!(node.publish(patient), async { drop(held) });
+        let without_deadline = request(0);
+        let (results, ()) = tokio::join!(node.publish(without_deadline), async { drop(stall) });
         assert_eq!(position(&results.unwrap()[0]).unwrap().offset, sequence as u64);
     }
-    assert_eq!(node.end(STREAM, 1).await, 3, "each once");
+    assert_eq!(node.end_offset(STREAM, 1).await, 3, "each once");
 }
 
 /// Requests beyond the node's limits are rejected with a retry delay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_than_there_is_room_for_is_told_when_to_come_back() {
+async fn overload_error_includes_retry_delay() {
     let node = TestNode::start_with(|config| {
         config.limits.requests = 3;
         config.limits.subscribers = 1;
     })
     .await;
-    node.create(STREAM, 1).await;
+    node.create_stream(STREAM, 1).await;
     let open = || async {
         let (requests, outgoing) = tokio::sync::mpsc::channel(1);
-        let start = v1::SubscribeStart { stream: Some(named(STREAM)), ..v1::SubscribeStart::default() };
+        let start = v1::SubscribeStart { stream: Some(stream_ref(STREAM)), ..v1::SubscribeStart::default() };
         let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
         requests.send(start).await.unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-        node.events().subscribe(outgoing).await.map(|answers| (requests, answers)).map_err(refusal)
+        node.events().subscribe(outgoing).await.map(|responses| (requests, responses)).map_err(api_error)
     };
     let first = open().await.unwrap();
     let error = assert_reason(open().await.map(|_| ()), Overloaded, "a second subscriber");
@@ -490,34 +490,34 @@ async fn more_than_there_is_room_for_is_told_when_to_come_back() {
     );
     // Idle streams use up the remaining request slots.
     let mut idle = Vec::new();
-    until("two more places", async || {
+    wait_until("two more places", async || {
         let (requests, outgoing) = tokio::sync::mpsc::channel::<v1::PublishBatchesRequest>(1);
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         match node.events().publish_batches(outgoing).await {
-            Ok(answers) => idle.push((requests, answers)),
+            Ok(responses) => idle.push((requests, responses)),
             // The rejected call's slot is released shortly.
-            Err(status) => assert_eq!(refusal(status).reason, Overloaded),
+            Err(status) => assert_eq!(api_error(status).reason, Overloaded),
         }
         idle.len() == 2
     })
     .await;
     let error =
-        assert_reason(node.publish(publish_of(STREAM, vec![value_event("x")])).await, Overloaded, "a place");
+        assert_reason(node.publish(publish_request(STREAM, vec![value_event("x")])).await, Overloaded, "a place");
     assert!(error.retry_after.is_some_and(|wait| wait > Duration::ZERO), "{error:?}");
     idle.pop();
     drop(first);
-    let begun = std::time::Instant::now();
-    while let Err(error) = node.publish(publish_of(STREAM, vec![value_event("x")])).await {
+    let started_at = std::time::Instant::now();
+    while let Err(error) = node.publish(publish_request(STREAM, vec![value_event("x")])).await {
         assert_eq!(error.reason, Overloaded);
-        assert!(begun.elapsed() < WITHIN, "places are never given back");
+        assert!(started_at.elapsed() < TEST_TIMEOUT, "places are never given back");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// A request body that announces an 8 MiB message but sends only its start.
-struct Half(Option<Bytes>);
+struct TruncatedBody(Option<Bytes>);
 
-impl http_body::Body for Half {
+impl http_body::Body for TruncatedBody {
     type Data = Bytes;
     type Error = tonic::Status;
 
@@ -526,7 +526,7 @@ impl http_body::Body for Half {
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, tonic::Status>>> {
         match self.0.take() {
-            Some(begin) => Poll::Ready(Some(Ok(http_body::Frame::data(begin)))),
+            Some(prefix) => Poll::Ready(Some(Ok(http_body::Frame::data(prefix)))),
             None => Poll::Pending,
         }
     }
@@ -534,41 +534,41 @@ impl http_body::Body for Half {
 
 /// Budget reserved for an announced message is released if the message never arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_never_comes_whole_does_not_keep_its_room() {
+async fn incomplete_message_releases_its_budget() {
     let node = TestNode::start_with(|config| {
         config.limits.publish_bytes_in_flight = meridian_node::config::ByteSize::mib(16);
     })
     .await;
-    node.create(STREAM, 1).await;
-    let mut begin = vec![0];
+    node.create_stream(STREAM, 1).await;
+    let mut prefix = vec![0];
     // With the reserve for building batches, this is half of the budget.
-    begin.extend_from_slice(&(8 * 1024 * 1024 - 64 * 1024u32).to_be_bytes());
-    begin.resize(1000, 7);
-    let mut halves = Vec::new();
+    prefix.extend_from_slice(&(8 * 1024 * 1024 - 64 * 1024u32).to_be_bytes());
+    prefix.resize(1000, 7);
+    let mut stalled_calls = Vec::new();
     for _ in 0..2 {
         let mut channel = node.connect();
         let request = http::Request::post("/meridian.v1.EventService/Publish")
             .header("content-type", "application/grpc")
             .header("te", "trailers")
-            .body(tonic::body::Body::new(Half(Some(Bytes::from(begin.clone())))))
+            .body(tonic::body::Body::new(TruncatedBody(Some(Bytes::from(prefix.clone())))))
             .unwrap();
-        halves.push(tokio::spawn(async move {
+        stalled_calls.push(tokio::spawn(async move {
             std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
-            let answer = channel.call(request).await.unwrap();
-            tonic::Status::from_header_map(answer.headers()).expect("a refusal")
+            let response = channel.call(request).await.unwrap();
+            tonic::Status::from_header_map(response.headers()).expect("a refusal")
         }));
     }
-    let publish = || node.publish(publish_of(STREAM, vec![value_event("x")]));
-    until("both have announced their messages", async || {
+    let publish = || node.publish(publish_request(STREAM, vec![value_event("x")]));
+    wait_until("both have announced their messages", async || {
         node.metric("meridian_request_bytes_in_hand").await == 16 << 20
     })
     .await;
     let error = assert_reason(publish().await, Overloaded, "all room is taken");
     assert_eq!(error.retry_after, Some(Duration::from_millis(250)));
     assert_eq!(error.metadata["limit_bytes"], (16 << 20).to_string());
-    for half in halves {
-        let status = tokio::time::timeout(WITHIN, half).await.expect("the node times out the request").unwrap();
-        assert_eq!(refusal(status).reason, Overloaded);
+    for call in stalled_calls {
+        let status = tokio::time::timeout(TEST_TIMEOUT, call).await.expect("the node times out the request").unwrap();
+        assert_eq!(api_error(status).reason, Overloaded);
     }
     assert!(publish().await.is_ok());
 }

@@ -12,12 +12,12 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::kafka_client::with_kafka;
-use crate::subscribe::{PLENTY, Reader, earliest};
+use crate::subscribe::{AMPLE_CREDIT, Reader, earliest};
 use crate::support::*;
 
 const STREAM: &str = "orders";
 /// Longer than any of these tests takes.
-const LONG_MS: u64 = 600_000;
+const LONG_TIMEOUT_MS: u64 = 600_000;
 
 /// A batch that is acknowledged once both regions have it.
 fn replicated_batch(deadline_ms: u64) -> v1::PublishBatchesRequest {
@@ -30,42 +30,42 @@ fn replicated_batch(deadline_ms: u64) -> v1::PublishBatchesRequest {
 
 /// Stops the node and checks that this process has no open files in its data directory.
 async fn stop(node: &mut TestNode) {
-    node.tell_to_stop();
-    node.stopped().await;
-    let folder = node.config.data_dir().canonicalize().unwrap();
+    node.request_stop();
+    node.wait_stopped().await;
+    let data_dir = node.config.data_dir().canonicalize().unwrap();
     let descriptors = std::fs::read_dir("/proc/self/fd").unwrap();
     let files = descriptors.filter_map(|entry| std::fs::read_link(entry.ok()?.path()).ok());
-    let open: Vec<PathBuf> = files.filter(|file| file.starts_with(&folder)).collect();
+    let open: Vec<PathBuf> = files.filter(|file| file.starts_with(&data_dir)).collect();
     assert!(open.is_empty(), "still open after the stop: {open:?}");
 }
 
 async fn join_group(node: &TestNode, group: &str) {
     let request = v1::HeartbeatRequest {
-        stream: Some(named(STREAM)),
+        stream: Some(stream_ref(STREAM)),
         group: group.into(),
         member: "member".into(),
         session_timeout_ms: 60_000,
         ..v1::HeartbeatRequest::default()
     };
-    until("the member has the partition", async || {
-        let answer = GroupServiceClient::new(node.channel.clone()).heartbeat(request.clone()).await;
-        answer.is_ok_and(|answer| answer.into_inner().partitions.len() == 1)
+    wait_until("the member has the partition", async || {
+        let response = GroupServiceClient::new(node.channel.clone()).heartbeat(request.clone()).await;
+        response.is_ok_and(|response| response.into_inner().partitions.len() == 1)
     })
     .await;
 }
 
 async fn lease_event(node: &TestNode, queue: &str) {
     let request = v1::ReceiveRequest {
-        stream: Some(named(STREAM)),
+        stream: Some(stream_ref(STREAM)),
         group: queue.into(),
         worker: "worker".into(),
         wait_ms: 1_000,
-        lease_ms: LONG_MS,
+        lease_ms: LONG_TIMEOUT_MS,
         ..v1::ReceiveRequest::default()
     };
-    until("the worker has a lease", async || {
-        let answer = QueueServiceClient::new(node.channel.clone()).receive(request.clone()).await;
-        answer.is_ok_and(|answer| !answer.into_inner().events.is_empty())
+    wait_until("the worker has a lease", async || {
+        let response = QueueServiceClient::new(node.channel.clone()).receive(request.clone()).await;
+        response.is_ok_and(|response| !response.into_inner().events.is_empty())
     })
     .await;
 }
@@ -83,7 +83,7 @@ async fn kafka_connection(node: &TestNode) -> TcpStream {
 
 /// Waits until the node serves `count` batches, and returns the open subscription.
 async fn read_batches(node: &TestNode, count: usize) -> Reader {
-    let mut reader = Reader::open(node, STREAM, earliest(), PLENTY).await;
+    let mut reader = Reader::open(node, STREAM, earliest(), AMPLE_CREDIT).await;
     let mut read = 0;
     while read < count {
         if let v1::subscribe_response::Response::Batch(_) = reader.next().await.unwrap() {
@@ -94,19 +94,19 @@ async fn read_batches(node: &TestNode, count: usize) -> Reader {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_restarts_while_the_other_region_and_clients_stay_connected() {
+async fn restarts_with_connected_peers_and_clients() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], with_kafka).await;
     let endpoints = vec![format!("http://{}", nodes[0].config.listen.client)];
     let admin = Client::connect(endpoints, ClientOptions::default()).unwrap().admin();
-    until("metering starts", async || admin.start_metering(Duration::from_secs(1)).await.is_ok()).await;
-    nodes[0].create(STREAM, 1).await;
+    wait_until("metering starts", async || admin.start_metering(Duration::from_secs(1)).await.is_ok()).await;
+    nodes[0].create_stream(STREAM, 1).await;
 
     let mut published = 0;
     let mut connections = Vec::new();
     for restarted in [1, 0] {
         for node in &nodes {
-            let answer = node.batch(replicated_batch(60_000)).await.unwrap();
-            assert_eq!(answer.first.unwrap().missing_regions, 0, "the other region mirrors it");
+            let response = node.publish_batch(replicated_batch(60_000)).await.unwrap();
+            assert_eq!(response.first.unwrap().missing_regions, 0, "the other region mirrors it");
             published += 1;
         }
         let node = &mut nodes[restarted];
@@ -115,23 +115,23 @@ async fn a_node_restarts_while_the_other_region_and_clients_stay_connected() {
         connections.push((read_batches(node, published).await, kafka_connection(node).await));
 
         stop(node).await;
-        node.again().await;
+        node.restart().await;
         read_batches(node, published).await;
     }
     drop(connections);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_restarts_while_a_publish_waits_for_another_region() {
+async fn restarts_while_publish_awaits_another_region() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
-    nodes[0].create(STREAM, 1).await;
+    nodes[0].create_stream(STREAM, 1).await;
     stop(&mut nodes[1]).await;
-    let requests = tokio_stream::once(replicated_batch(LONG_MS));
+    let requests = tokio_stream::once(replicated_batch(LONG_TIMEOUT_MS));
     let unanswered = nodes[0].events().publish_batches(requests).await.unwrap();
     read_batches(&nodes[0], 1).await;
 
     stop(&mut nodes[0]).await;
     drop(unanswered);
-    join_all(nodes.iter_mut().map(TestNode::again)).await;
+    join_all(nodes.iter_mut().map(TestNode::restart)).await;
     read_batches(&nodes[1], 1).await;
 }

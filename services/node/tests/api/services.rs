@@ -14,11 +14,11 @@ use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse
 
 use crate::support::*;
 
-async fn reflect(node: &TestNode, question: MessageRequest) -> Result<ServerReflectionResponse, Status> {
-    let request = ServerReflectionRequest { host: String::new(), message_request: Some(question) };
+async fn reflect(node: &TestNode, query: MessageRequest) -> Result<ServerReflectionResponse, Status> {
+    let request = ServerReflectionRequest { host: String::new(), message_request: Some(query) };
     let mut client = ServerReflectionClient::new(node.channel.clone());
-    let mut answers = client.server_reflection_info(tokio_stream::once(request)).await.unwrap().into_inner();
-    answers.message().await.map(|answer| answer.expect("an answer"))
+    let mut responses = client.server_reflection_info(tokio_stream::once(request)).await.unwrap().into_inner();
+    responses.message().await.map(|response| response.expect("an answer"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,9 +26,9 @@ async fn reflection_health_and_topology() {
     let node = TestNode::start().await;
     assert_eq!(node.health().await, Some(ServingStatus::Serving));
 
-    let answer = reflect(&node, MessageRequest::ListServices(String::new())).await.unwrap();
-    let Some(MessageResponse::ListServicesResponse(list)) = answer.message_response else {
-        panic!("{answer:?}")
+    let response = reflect(&node, MessageRequest::ListServices(String::new())).await.unwrap();
+    let Some(MessageResponse::ListServicesResponse(list)) = response.message_response else {
+        panic!("{response:?}")
     };
     let names: BTreeSet<&str> = list.service.iter().map(|service| service.name.as_str()).collect();
     let served = [
@@ -57,19 +57,19 @@ async fn reflection_health_and_topology() {
     }
     let request = HealthCheckRequest { service: "meridian.v1.PeerService".to_owned() };
     assert_eq!(health.check(request).await.unwrap_err().code(), tonic::Code::NotFound);
-    for peers in ["meridian.v1.PeerService", "meridian.v1.RaftService"] {
-        let request = http::Uri::try_from(format!("/{peers}/Greet")).unwrap();
+    for peer_service in ["meridian.v1.PeerService", "meridian.v1.RaftService"] {
+        let request = http::Uri::try_from(format!("/{peer_service}/Greet")).unwrap();
         let mut grpc = tonic::client::Grpc::new(node.channel.clone());
         grpc.ready().await.unwrap();
         let codec = meridian_wire::BoundedCodec::<v1::Hello, v1::Hello>::default();
         let path = request.path_and_query().unwrap().clone();
-        let answer = grpc.unary(tonic::Request::new(v1::Hello::default()), path, codec).await;
-        assert_eq!(answer.unwrap_err().code(), tonic::Code::Unimplemented, "{peers} is not for clients");
+        let response = grpc.unary(tonic::Request::new(v1::Hello::default()), path, codec).await;
+        assert_eq!(response.unwrap_err().code(), tonic::Code::Unimplemented, "{peer_service} is not for clients");
     }
     let symbol = MessageRequest::FileContainingSymbol("meridian.v1.PublishRequest".into());
-    let answer = reflect(&node, symbol).await.unwrap();
-    let Some(MessageResponse::FileDescriptorResponse(files)) = answer.message_response else {
-        panic!("{answer:?}")
+    let response = reflect(&node, symbol).await.unwrap();
+    let Some(MessageResponse::FileDescriptorResponse(files)) = response.message_response else {
+        panic!("{response:?}")
     };
     assert!(!files.file_descriptor_proto.is_empty());
     let symbol = MessageRequest::FileContainingSymbol("meridian.v1.RaftAppendRequest".into());

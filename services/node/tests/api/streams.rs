@@ -16,93 +16,93 @@ fn settings(partitions: u32, team: &str) -> v1::StreamSettings {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_streams_life() {
+async fn stream_lifecycle() {
     let node = TestNode::start().await;
     let mut streams = node.streams();
     let mut create = async |settings| {
         let request =
-            v1::CreateStreamRequest { stream: Some(named("a")), settings: Some(settings), timeout_ms: 0 };
-        streams.create_stream(request).await.map(|answer| answer.into_inner()).map_err(refusal)
+            v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(settings), timeout_ms: 0 };
+        streams.create_stream(request).await.map(|response| response.into_inner()).map_err(api_error)
     };
-    let made = create(settings(3, "flights")).await.unwrap();
-    let stream = made.stream.clone().unwrap();
-    assert!(made.created);
+    let first = create(settings(3, "flights")).await.unwrap();
+    let stream = first.stream.clone().unwrap();
+    assert!(first.created);
     assert_eq!((stream.version, stream.settings.clone().unwrap()), (1, settings(3, "flights")));
-    assert_eq!(stream.name, Some(named("a")));
+    assert_eq!(stream.name, Some(stream_ref("a")));
     assert!(stream.created_at_ms > 1_700_000_000_000);
     let again = create(settings(3, "flights")).await.unwrap();
-    assert_eq!((again.created, again.stream), (false, made.stream), "the same again is no error");
+    assert_eq!((again.created, again.stream), (false, first.stream), "the same again is no error");
     let error = assert_reason(create(settings(4, "flights")).await, StreamExists, "different settings");
     assert!(error.message.contains("partitions 3, not 4"), "{error}");
     for (retention_ms, retention_bytes) in [(Some(59_999), None), (None, Some(0))] {
-        let kept = v1::StreamSettings { retention_ms, retention_bytes, ..settings(3, "flights") };
-        let error = assert_reason(create(kept).await, InvalidArgument, "what would keep next to nothing");
+        let tiny_retention = v1::StreamSettings { retention_ms, retention_bytes, ..settings(3, "flights") };
+        let error = assert_reason(create(tiny_retention).await, InvalidArgument, "what would keep next to nothing");
         assert!(error.message.contains("retention"), "{error}");
     }
 
     let get = async || {
-        let request = v1::GetStreamRequest { stream: Some(named("a")) };
-        node.streams().get_stream(request).await.map(|a| a.into_inner().stream.unwrap()).map_err(refusal)
+        let request = v1::GetStreamRequest { stream: Some(stream_ref("a")) };
+        node.streams().get_stream(request).await.map(|a| a.into_inner().stream.unwrap()).map_err(api_error)
     };
     assert_eq!(get().await.unwrap(), stream);
     let update = async |settings, expected_version| {
         let request = v1::UpdateStreamRequest {
-            stream: Some(named("a")),
+            stream: Some(stream_ref("a")),
             settings: Some(settings),
             expected_version,
             has_region_retention: true,
             has_min_regions: true,
         };
-        node.streams().update_stream(request).await.map(|a| a.into_inner().stream.unwrap()).map_err(refusal)
+        node.streams().update_stream(request).await.map(|a| a.into_inner().stream.unwrap()).map_err(api_error)
     };
-    let grown = update(settings(5, "crew"), 1).await.unwrap();
-    assert_eq!((grown.version, grown.id, grown.settings), (2, stream.id, Some(settings(5, "crew"))));
+    let updated = update(settings(5, "crew"), 1).await.unwrap();
+    assert_eq!((updated.version, updated.id, updated.settings), (2, stream.id, Some(settings(5, "crew"))));
     let error = assert_reason(update(settings(6, "crew"), 1).await, VersionConflict, "an old version");
     assert_eq!(error.reason.code(), tonic::Code::Aborted);
     assert_reason(update(settings(4, "crew"), 0).await, BadPartitionCount, "partitions only grow");
     assert_eq!(get().await.unwrap().version, 2, "refusals change nothing");
     assert_eq!(update(settings(5, "crew"), 0).await.unwrap().version, 2, "nothing to change");
 
-    node.fill("a", 4, &["x"]).await;
-    let delete = v1::DeleteStreamRequest { stream: Some(named("a")), timeout_ms: 0, stream_id: 0 };
+    node.publish_values("a", 4, &["x"]).await;
+    let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 };
     node.streams().delete_stream(delete.clone()).await.unwrap();
     assert_reason(get().await, StreamNotFound, "deleted");
-    assert_reason(node.streams().delete_stream(delete).await.map_err(refusal), StreamNotFound, "twice");
-    let publish = node.publish(publish_of("a", vec![value_event("x")])).await;
+    assert_reason(node.streams().delete_stream(delete).await.map_err(api_error), StreamNotFound, "twice");
+    let publish = node.publish(publish_request("a", vec![value_event("x")])).await;
     assert_reason(publish, StreamNotFound, "publish after the deletion");
     // Reusing the name creates a different stream.
-    let made = node.create("a", 5).await;
-    assert!(made.id > stream.id, "ids are never used again");
-    assert_eq!(node.end("a", 4).await, 0, "and it is empty");
+    let first = node.create_stream("a", 5).await;
+    assert!(first.id > stream.id, "ids are never used again");
+    assert_eq!(node.end_offset("a", 4).await, 0, "and it is empty");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_goes_of_a_stream_is_known_beforehand() {
+async fn previews_retention_and_trims() {
     let node = TestNode::start().await;
-    let stream = node.create("a", 1).await;
-    node.fill("a", 0, &["x", "y"]).await;
-    let between = || async {
+    let stream = node.create_stream("a", 1).await;
+    node.publish_values("a", 0, &["x", "y"]).await;
+    let pause_and_now = || async {
         tokio::time::sleep(Duration::from_millis(5)).await;
         u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap()
     };
-    let (time, _) = (between().await, between().await);
-    node.fill("a", 0, &["z"]).await;
+    let (time, _) = (pause_and_now().await, pause_and_now().await);
+    node.publish_values("a", 0, &["z"]).await;
 
     let retention = async |what_if| {
-        let request = v1::GetRetentionRequest { stream: Some(named("a")), what_if };
-        node.cluster().get_retention(request).await.map(|answer| answer.into_inner()).map_err(refusal)
+        let request = v1::GetRetentionRequest { stream: Some(stream_ref("a")), what_if };
+        node.cluster().get_retention(request).await.map(|response| response.into_inner()).map_err(api_error)
     };
-    let kept_from = async |what_if| {
-        let answer = retention(what_if).await.unwrap();
-        let [lane] = &answer.lanes[..] else { panic!("{answer:?}") };
-        assert_eq!((lane.first, lane.next, answer.stream_id), (0, 3, stream.id));
-        assert!(lane.oldest_ms.is_some_and(|oldest| oldest < time && time < answer.now_ms), "{answer:?}");
+    let retained_from = async |what_if| {
+        let response = retention(what_if).await.unwrap();
+        let [lane] = &response.lanes[..] else { panic!("{response:?}") };
+        assert_eq!((lane.first, lane.next, response.stream_id), (0, 3, stream.id));
+        assert!(lane.oldest_ms.is_some_and(|oldest| oldest < time && time < response.now_ms), "{response:?}");
         lane.kept_from
     };
-    assert_eq!(kept_from(None).await, 0);
-    assert_eq!(kept_from(Some(WhatIf::ReceivedBeforeMs(time))).await, 2);
+    assert_eq!(retained_from(None).await, 0);
+    assert_eq!(retained_from(Some(WhatIf::ReceivedBeforeMs(time))).await, 2);
     let small = v1::StreamSettings { retention_bytes: Some(1), ..settings(1, "a") };
-    assert_eq!(kept_from(Some(WhatIf::Settings(small))).await, 2, "of the last event more than a byte");
+    assert_eq!(retained_from(Some(WhatIf::Settings(small))).await, 2, "of the last event more than a byte");
     let future = retention(Some(WhatIf::ReceivedBeforeMs(u64::MAX))).await;
     assert_reason(future, InvalidArgument, "nobody knows what comes");
 
@@ -112,22 +112,22 @@ async fn what_goes_of_a_stream_is_known_beforehand() {
         bytes::Bytes::from(cursor.to_bytes())
     };
     let trim = async |before| {
-        let request = v1::TrimStreamRequest { stream: Some(named("a")), before };
-        node.streams().trim_stream(request).await.map_err(refusal)
+        let request = v1::TrimStreamRequest { stream: Some(stream_ref("a")), before };
+        node.streams().trim_stream(request).await.map_err(api_error)
     };
-    let beyond = assert_reason(trim(cursor(stream.id, 4)).await, InvalidArgument, "beyond the end");
-    assert!(beyond.message.contains("beyond the end"), "{beyond}");
+    let error = assert_reason(trim(cursor(stream.id, 4)).await, InvalidArgument, "beyond the end");
+    assert!(error.message.contains("beyond the end"), "{error}");
     assert_reason(trim(cursor(stream.id + 1, 1)).await, BadCursor, "another stream's");
     assert_reason(trim(b"x".as_slice().into()).await, BadCursor, "none");
-    assert_eq!(kept_from(None).await, 0, "refusals change nothing");
-    assert_eq!(kept_from(Some(WhatIf::TrimmedBefore(cursor(stream.id, 1)))).await, 1);
+    assert_eq!(retained_from(None).await, 0, "refusals change nothing");
+    assert_eq!(retained_from(Some(WhatIf::TrimmedBefore(cursor(stream.id, 1)))).await, 1);
     trim(cursor(stream.id, 2)).await.unwrap();
-    let answer = retention(None).await.unwrap();
-    assert_eq!(answer.lanes[0].kept_from, 2, "it is gone already, or about to go");
+    let response = retention(None).await.unwrap();
+    assert_eq!(response.lanes[0].kept_from, 2, "it is gone already, or about to go");
 
     let week = v1::StreamSettings { retention_ms: Some(604_800_000), ..settings(1, "a") };
     let request = v1::UpdateStreamRequest {
-        stream: Some(named("a")),
+        stream: Some(stream_ref("a")),
         settings: Some(week),
         expected_version: 0,
         has_region_retention: true,
@@ -139,15 +139,15 @@ async fn what_goes_of_a_stream_is_known_beforehand() {
 
 /// An open `PublishBatches` call sees new partitions and the stream's deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_stream_of_batches_follows_the_catalog() {
+async fn open_batch_stream_sees_catalog_changes() {
     let node = TestNode::start().await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     let (requests, outgoing) = tokio::sync::mpsc::channel(1);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-    let mut answers = node.events().publish_batches(outgoing).await.unwrap().into_inner();
+    let mut responses = node.events().publish_batches(outgoing).await.unwrap().into_inner();
     let mut send = async |partition| {
         requests.send(batch_request("a", partition, batch_of(&["x"], None))).await.unwrap();
-        match answers.message().await.unwrap().unwrap().result.unwrap() {
+        match responses.message().await.unwrap().unwrap().result.unwrap() {
             v1::publish_batches_response::Result::Published(published) => Ok(published),
             v1::publish_batches_response::Result::Error(error) => {
                 Err(meridian_wire::ApiError::from_message(&error))
@@ -157,7 +157,7 @@ async fn an_open_stream_of_batches_follows_the_catalog() {
     assert!(send(0).await.is_ok());
     assert_reason(send(1).await, NoSuchPartition, "not yet");
     let update = v1::UpdateStreamRequest {
-        stream: Some(named("a")),
+        stream: Some(stream_ref("a")),
         settings: Some(v1::StreamSettings { partitions: 2, ..v1::StreamSettings::default() }),
         expected_version: 0,
         has_region_retention: true,
@@ -166,21 +166,21 @@ async fn an_open_stream_of_batches_follows_the_catalog() {
     node.streams().update_stream(update).await.unwrap();
     assert!(send(1).await.is_ok());
     node.streams()
-        .delete_stream(v1::DeleteStreamRequest { stream: Some(named("a")), timeout_ms: 0, stream_id: 0 })
+        .delete_stream(v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 })
         .await
         .unwrap();
     assert_reason(send(0).await, StreamNotFound, "deleted");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lists_come_in_pages() {
+async fn paginates_stream_list() {
     let node = TestNode::start().await;
     let names = ["a", "b", "c", "d", "e"];
     for name in ["d", "a", "e", "b", "c"] {
-        node.create(name, 1).await;
+        node.create_stream(name, 1).await;
     }
     for size in [1, 2, 3, 5, 9, 0] {
-        let mut got = Vec::new();
+        let mut listed = Vec::new();
         let mut page_token = String::new();
         loop {
             let request = v1::ListStreamsRequest {
@@ -192,21 +192,21 @@ async fn lists_come_in_pages() {
             let page = node.streams().list_streams(request).await.unwrap().into_inner();
             assert!(size == 0 || page.streams.len() <= size as usize);
             assert_eq!(page.total, 5, "on all pages");
-            got.extend(page.streams.into_iter().map(|stream| stream.name.unwrap().stream));
+            listed.extend(page.streams.into_iter().map(|stream| stream.name.unwrap().stream));
             page_token = page.next_page_token;
             if page_token.is_empty() {
                 break;
             }
         }
-        assert_eq!(got, names, "pages of {size}");
+        assert_eq!(listed, names, "pages of {size}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_are_found_by_a_part_of_their_name() {
+async fn filters_streams_by_substring() {
     let node = TestNode::start().await;
     for name in ["orders.eu", "orders.us", "Reorders", "payments"] {
-        node.create(name, 1).await;
+        node.create_stream(name, 1).await;
     }
     let find = async |part: &str, page_size, page_token: &str| {
         let request = v1::ListStreamsRequest {
@@ -219,11 +219,11 @@ async fn streams_are_found_by_a_part_of_their_name() {
         let names = page.streams.into_iter().map(|stream| stream.name.unwrap().stream);
         (names.collect::<Vec<_>>().join(" "), page.next_page_token, page.total)
     };
-    let last = String::new;
-    assert_eq!(find("ORDERS", 0, "").await, ("Reorders orders.eu orders.us".into(), last(), 3));
+    let no_token = String::new;
+    assert_eq!(find("ORDERS", 0, "").await, ("Reorders orders.eu orders.us".into(), no_token(), 3));
     assert_eq!(find("orders", 2, "").await, ("Reorders orders.eu".into(), "orders.eu".into(), 3));
-    assert_eq!(find("orders", 2, "orders.eu").await, ("orders.us".into(), last(), 3));
-    assert_eq!(find("order/", 0, "").await, (String::new(), last(), 0));
+    assert_eq!(find("orders", 2, "orders.eu").await, ("orders.us".into(), no_token(), 3));
+    assert_eq!(find("order/", 0, "").await, (String::new(), no_token(), 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -234,7 +234,7 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
         cleanup_policy: v1::CleanupPolicy::Compact.into(),
         ..settings(1, "a")
     };
-    let create = v1::CreateStreamRequest { stream: Some(named("a")), settings: Some(typed), timeout_ms: 0 };
+    let create = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(typed), timeout_ms: 0 };
     let stream = node.streams().create_stream(create).await.unwrap().into_inner().stream.unwrap();
     assert_eq!(stream.effective_max_message_bytes, Some(2_000_000));
     assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Compact);
@@ -244,36 +244,36 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
     assert_eq!(edited.labels.remove("kafka.max.message.bytes").unwrap(), "2000000");
     assert_eq!(edited.labels.insert("kafka.cleanup.policy".into(), "delete".into()).unwrap(), "compact");
     let update =
-        v1::UpdateStreamRequest { stream: Some(named("a")), settings: Some(edited), ..Default::default() };
+        v1::UpdateStreamRequest { stream: Some(stream_ref("a")), settings: Some(edited), ..Default::default() };
     let stream = node.streams().update_stream(update).await.unwrap().into_inner().stream.unwrap();
     assert_eq!(stream.effective_max_message_bytes, None);
     assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Delete);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deletion_protection_holds_until_an_update_turns_it_off() {
+async fn deletion_protection_lasts_until_disabled() {
     let node = TestNode::start().await;
-    let with = |deletion_protection| Some(v1::StreamSettings { deletion_protection, ..settings(1, "a") });
+    let with_protection = |deletion_protection| Some(v1::StreamSettings { deletion_protection, ..settings(1, "a") });
     let create =
-        v1::CreateStreamRequest { stream: Some(named("a")), settings: with(Some(true)), timeout_ms: 0 };
+        v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: with_protection(Some(true)), timeout_ms: 0 };
     node.streams().create_stream(create).await.unwrap();
     let delete_after_update = async |protection| {
         let update = v1::UpdateStreamRequest {
-            stream: Some(named("a")),
-            settings: with(protection),
+            stream: Some(stream_ref("a")),
+            settings: with_protection(protection),
             ..Default::default()
         };
         node.streams().update_stream(update).await.unwrap();
-        let delete = v1::DeleteStreamRequest { stream: Some(named("a")), ..Default::default() };
-        node.streams().delete_stream(delete).await.map(drop).map_err(refusal)
+        let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), ..Default::default() };
+        node.streams().delete_stream(delete).await.map(drop).map_err(api_error)
     };
-    let refused = assert_reason(delete_after_update(None).await, CatalogRefused, "an older client's update");
-    assert!(refused.message.contains("--tenant default --deletion-protection=false"), "{refused}");
+    let error = assert_reason(delete_after_update(None).await, CatalogRefused, "an older client's update");
+    assert!(error.message.contains("--tenant default --deletion-protection=false"), "{error}");
     delete_after_update(Some(false)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_update_is_visible_at_every_reachable_node_when_it_returns() {
+async fn update_is_visible_on_reachable_nodes_on_return() {
     // Region ap receives each change later than the node that makes it.
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| {
         config.raft = meridian_node::config::RaftSection::default();
@@ -281,15 +281,15 @@ async fn an_update_is_visible_at_every_reachable_node_when_it_returns() {
         config.wan.0 = ["us-ap", "eu-ap"].map(|pair| (pair.to_owned(), round_trip)).into();
     })
     .await;
-    nodes[0].create("a", 1).await;
+    nodes[0].create_stream("a", 1).await;
     let update = |team: &str| v1::UpdateStreamRequest {
-        stream: Some(named("a")),
+        stream: Some(stream_ref("a")),
         settings: Some(settings(1, team)),
         ..Default::default()
     };
     let team_at = async |node: &TestNode| {
-        let answer = node.streams().get_stream(v1::GetStreamRequest { stream: Some(named("a")) }).await;
-        answer.unwrap().into_inner().stream.unwrap().settings.unwrap().labels["team"].clone()
+        let response = node.streams().get_stream(v1::GetStreamRequest { stream: Some(stream_ref("a")) }).await;
+        response.unwrap().into_inner().stream.unwrap().settings.unwrap().labels["team"].clone()
     };
     for (writer, team) in nodes.iter().zip(["one", "two", "three"]) {
         writer.streams().update_stream(update(team)).await.unwrap();
@@ -298,10 +298,10 @@ async fn an_update_is_visible_at_every_reachable_node_when_it_returns() {
         }
     }
 
-    nodes[2].tell_to_stop();
-    nodes[2].stopped().await;
+    nodes[2].request_stop();
+    nodes[2].wait_stopped().await;
     // An update waits up to a second for an unreachable node, but not beyond the caller's deadline.
-    until("an update meets a short deadline without ap", async || {
+    wait_until("an update meets a short deadline without ap", async || {
         let mut request = tonic::Request::new(update("four"));
         request.set_timeout(Duration::from_millis(900));
         nodes[0].streams().update_stream(request).await.is_ok()
@@ -310,22 +310,22 @@ async fn an_update_is_visible_at_every_reachable_node_when_it_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_missed_a_creation_does_not_deny_the_stream() {
+async fn stale_node_does_not_report_stream_not_found() {
     let nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| config.raft.test_switch = true).await;
-    let publish = async || nodes[2].publish(publish_of("a", vec![value_event("x")])).await;
-    until("ap denies a stream that does not exist", async || {
+    let publish = async || nodes[2].publish(publish_request("a", vec![value_event("x")])).await;
+    wait_until("ap denies a stream that does not exist", async || {
         publish().await.unwrap_err().reason == StreamNotFound
     })
     .await;
     assert!(nodes[2].http("POST", "/raft/stop").await.contains("stopped"));
     let create =
-        v1::CreateStreamRequest { stream: Some(named("a")), settings: Some(settings(1, "a")), timeout_ms: 0 };
-    until("the others create it", async || nodes[0].streams().create_stream(create.clone()).await.is_ok())
+        v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(settings(1, "a")), timeout_ms: 0 };
+    wait_until("the others create it", async || nodes[0].streams().create_stream(create.clone()).await.is_ok())
         .await;
     assert_reason(publish().await, CatalogUnavailable, "a stream that ap has not heard of");
 
     assert!(nodes[2].http("POST", "/raft/start").await.contains("started"));
-    until("ap catches up", async || {
+    wait_until("ap catches up", async || {
         let result = publish().await;
         assert!(!result.as_ref().is_err_and(|error| error.reason == StreamNotFound), "{result:?}");
         result.is_ok()

@@ -15,18 +15,18 @@ use tonic::Streaming;
 
 use crate::support::*;
 
-pub const PLENTY: u64 = 1 << 30;
-const QUIET: Duration = Duration::from_millis(400);
+pub const AMPLE_CREDIT: u64 = 1 << 30;
+const QUIET_PERIOD: Duration = Duration::from_millis(400);
 
 pub struct Reader {
     requests: mpsc::Sender<v1::SubscribeRequest>,
-    answers: Streaming<v1::SubscribeResponse>,
+    responses: Streaming<v1::SubscribeResponse>,
     started: v1::SubscribeStarted,
 }
 
 impl Reader {
     pub async fn open(node: &TestNode, stream: &str, from: From, credit_bytes: u64) -> Self {
-        let stream = Some(named(stream));
+        let stream = Some(stream_ref(stream));
         let start =
             v1::SubscribeStart { stream, from: Some(from), credit_bytes, ..v1::SubscribeStart::default() };
         Self::start(node, start).await
@@ -39,19 +39,19 @@ impl Reader {
             .await
             .unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-        let answers = node.events().subscribe(outgoing).await.unwrap().into_inner();
-        let mut reader = Self { requests, answers, started: v1::SubscribeStarted::default() };
+        let responses = node.events().subscribe(outgoing).await.unwrap().into_inner();
+        let mut reader = Self { requests, responses, started: v1::SubscribeStarted::default() };
         let Ok(Response::Started(started)) = reader.next().await else { panic!("the first response must be `Started`") };
         reader.started = started;
         reader
     }
 
     pub async fn next(&mut self) -> Result<Response, ApiError> {
-        let answer = tokio::time::timeout(WITHIN, self.answers.message()).await.expect("a response in time");
-        answer.map(|answer| answer.expect("the stream stays open").response.unwrap()).map_err(refusal)
+        let response = tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a response in time");
+        response.map(|response| response.expect("the stream stays open").response.unwrap()).map_err(api_error)
     }
 
-    async fn batch(&mut self) -> v1::Batch {
+    async fn next_batch(&mut self) -> v1::Batch {
         loop {
             match self.next().await.unwrap() {
                 Response::Batch(batch) => return batch,
@@ -62,7 +62,7 @@ impl Reader {
     }
 
     /// Returns all batches up to the caught-up mark, and that mark's cursor.
-    pub async fn all(&mut self) -> (Vec<v1::Batch>, Vec<u8>) {
+    pub async fn read_until_caught_up(&mut self) -> (Vec<v1::Batch>, Vec<u8>) {
         let mut batches = Vec::new();
         loop {
             match self.next().await.unwrap() {
@@ -75,10 +75,10 @@ impl Reader {
     }
 
     async fn is_quiet(&mut self) -> bool {
-        tokio::time::timeout(QUIET, self.answers.message()).await.is_err()
+        tokio::time::timeout(QUIET_PERIOD, self.responses.message()).await.is_err()
     }
 
-    async fn credit(&self, bytes: u64) {
+    async fn grant_credit(&self, bytes: u64) {
         let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes });
         self.requests.send(v1::SubscribeRequest { request: Some(credit) }).await.unwrap();
     }
@@ -101,248 +101,248 @@ pub fn values(batches: &[v1::Batch]) -> BTreeMap<u32, Vec<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_the_earliest_the_latest_a_time_and_a_cursor() {
+async fn starts_from_earliest_latest_time_or_cursor() {
     let node = TestNode::start().await;
-    let stream = node.create("a", 2).await;
+    let stream = node.create_stream("a", 2).await;
     for (time, value) in [(1000, "one"), (2000, "two"), (3000, "three"), (2500, "late")] {
         let event = v1::Event { partition: Some(0), timestamp_ms: Some(time), ..value_event(value) };
-        node.publish(publish_of("a", vec![event])).await.unwrap();
+        node.publish(publish_request("a", vec![event])).await.unwrap();
     }
-    node.fill("a", 1, &["other"]).await;
+    node.publish_values("a", 1, &["other"]).await;
 
-    let mut reader = Reader::open(&node, "a", earliest(), PLENTY).await;
+    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
     assert_eq!((reader.started.stream_id, reader.started.partitions), (stream.id, 2));
-    let (batches, end) = reader.all().await;
-    let all = BTreeMap::from([
+    let (batches, end) = reader.read_until_caught_up().await;
+    let expected = BTreeMap::from([
         (0, vec!["one".to_owned(), "two".into(), "three".into(), "late".into()]),
         (1, vec!["other".to_owned()]),
     ]);
-    assert_eq!(values(&batches), all);
+    assert_eq!(values(&batches), expected);
     for batch in &batches {
         assert!(batch.hlc > 0 && batch.events == 1 && batch.first_wanted == batch.base_offset, "{batch:?}");
     }
 
     // A subscription resumes from the mark's cursor, and reports that cursor in `started`.
-    let mut reader = Reader::open(&node, "a", From::Cursor(end.clone().into()), PLENTY).await;
-    assert_eq!(reader.all().await.0.len(), 0);
+    let mut reader = Reader::open(&node, "a", From::Cursor(end.clone().into()), AMPLE_CREDIT).await;
+    assert_eq!(reader.read_until_caught_up().await.0.len(), 0);
     let cursor = Cursor::from_bytes(&end).unwrap();
     let us = Origin::first(RegionId(1));
     assert_eq!((cursor.next(us, Partition(0)), cursor.next(us, Partition(1))), (Offset(4), Offset(1)));
     assert_eq!(Cursor::from_bytes(&reader.started.cursor).unwrap(), cursor);
 
-    let mut latest = Reader::open(&node, "a", From::Latest(v1::Latest {}), PLENTY).await;
-    assert_eq!(latest.all().await.0.len(), 0);
-    node.fill("a", 0, &["five"]).await;
-    let batch = latest.batch().await;
+    let mut latest = Reader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT).await;
+    assert_eq!(latest.read_until_caught_up().await.0.len(), 0);
+    node.publish_values("a", 0, &["five"]).await;
+    let batch = latest.next_batch().await;
     assert_eq!((batch.base_offset, values(&[batch])), (4, BTreeMap::from([(0, vec!["five".to_owned()])])));
 
     // A time starts at the first batch with an event at or after it.
-    let mut reader = Reader::open(&node, "a", From::TimeMs(2001), PLENTY).await;
-    let (batches, _) = reader.all().await;
+    let mut reader = Reader::open(&node, "a", From::TimeMs(2001), AMPLE_CREDIT).await;
+    let (batches, _) = reader.read_until_caught_up().await;
     assert_eq!(values(&batches)[&0], ["three", "late", "five"]);
-    let mut reader = Reader::open(&node, "a", From::TimeMs(u64::MAX >> 16), PLENTY).await;
-    assert_eq!(reader.all().await.0.len(), 0, "nothing is so late");
+    let mut reader = Reader::open(&node, "a", From::TimeMs(u64::MAX >> 16), AMPLE_CREDIT).await;
+    assert_eq!(reader.read_until_caught_up().await.0.len(), 0, "nothing is so late");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_without_an_event_that_is_late_enough_are_skipped_and_named() {
+async fn reports_batches_skipped_by_not_before() {
     let node = TestNode::start().await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     let fill = async |times: &[u64]| {
         for time in times {
             let event = v1::Event { timestamp_ms: Some(*time), ..value_event(&time.to_string()) };
-            node.publish(publish_of("a", vec![event])).await.unwrap();
+            node.publish(publish_request("a", vec![event])).await.unwrap();
         }
     };
     // The first batch that reaches the time is delivered whole, and the client filters its events.
     let both = [1500, 3000].map(|time| v1::Event { timestamp_ms: Some(time), ..value_event("both") });
     fill(&[1000, 2000]).await;
-    node.publish(publish_of("a", both.to_vec())).await.unwrap();
+    node.publish(publish_request("a", both.to_vec())).await.unwrap();
     fill(&[1600, 1700, 3001]).await;
 
     let start = |from, not_before_ms| v1::SubscribeStart {
-        stream: Some(named("a")),
+        stream: Some(stream_ref("a")),
         from: Some(from),
-        credit_bytes: PLENTY,
+        credit_bytes: AMPLE_CREDIT,
         not_before_ms: Some(not_before_ms),
         ..v1::SubscribeStart::default()
     };
-    let told = async |reader: &mut Reader| {
-        let mut told = Vec::new();
+    let summary = async |reader: &mut Reader| {
+        let mut summary = Vec::new();
         loop {
             match reader.next().await.unwrap() {
-                Response::Batch(batch) => told.push((batch.first_wanted, "batch")),
+                Response::Batch(batch) => summary.push((batch.first_wanted, "batch")),
                 Response::Skipped(skipped) => {
                     assert!(skipped.first < skipped.next && skipped.lane.is_some());
-                    told.push((skipped.next, "skipped"));
+                    summary.push((skipped.next, "skipped"));
                 }
-                Response::Mark(mark) if mark.caught_up => return (told, mark.cursor),
+                Response::Mark(mark) if mark.caught_up => return (summary, mark.cursor),
                 other => panic!("{other:?}"),
             }
         }
     };
     let mut reader = Reader::start(&node, start(From::TimeMs(2500), 2500)).await;
-    let (came, end) = told(&mut reader).await;
-    assert_eq!(came, [(2, "batch"), (6, "skipped"), (6, "batch")]);
+    let (received, end) = summary(&mut reader).await;
+    assert_eq!(received, [(2, "batch"), (6, "skipped"), (6, "batch")]);
 
     // The filter also applies to later events, and when resuming from a cursor.
     fill(&[2499]).await;
-    assert_eq!(told(&mut reader).await.0, [(8, "skipped")]);
+    assert_eq!(summary(&mut reader).await.0, [(8, "skipped")]);
     let mut reader = Reader::start(&node, start(From::Cursor(end), 2500)).await;
-    assert_eq!(told(&mut reader).await.0, [(8, "skipped")]);
+    assert_eq!(summary(&mut reader).await.0, [(8, "skipped")]);
     let mut reader = Reader::start(&node, start(earliest(), 3001)).await;
-    assert_eq!(told(&mut reader).await.0, [(6, "skipped"), (6, "batch"), (8, "skipped")]);
+    assert_eq!(summary(&mut reader).await.0, [(6, "skipped"), (6, "batch"), (8, "skipped")]);
 
     // A time after all existing events.
     let mut reader = Reader::start(&node, start(From::TimeMs(9000), 9000)).await;
-    assert_eq!(told(&mut reader).await.0, []);
+    assert_eq!(summary(&mut reader).await.0, []);
     fill(&[8999, 9000]).await;
-    let mut came = told(&mut reader).await.0;
-    while came.last() != Some(&(9, "batch")) {
-        came.extend(told(&mut reader).await.0);
+    let mut received = summary(&mut reader).await.0;
+    while received.last() != Some(&(9, "batch")) {
+        received.extend(summary(&mut reader).await.0);
     }
-    assert_eq!(came, [(9, "skipped"), (9, "batch")]);
+    assert_eq!(received, [(9, "skipped"), (9, "batch")]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_sends_no_more_still_reads_as_far_as_its_credit_goes() {
+async fn half_closed_client_receives_remaining_credit() {
     let node = TestNode::start().await;
-    node.create("a", 1).await;
-    node.fill("a", 0, &["before"]).await;
-    let Reader { requests, mut answers, .. } = Reader::open(&node, "a", earliest(), 100).await;
+    node.create_stream("a", 1).await;
+    node.publish_values("a", 0, &["before"]).await;
+    let Reader { requests, mut responses, .. } = Reader::open(&node, "a", earliest(), 100).await;
     drop(requests);
-    let mut got = Vec::new();
+    let mut received = Vec::new();
     for value in ["one", "two", "three", "four"] {
-        node.fill("a", 0, &[value]).await;
+        node.publish_values("a", 0, &[value]).await;
     }
-    while let Some(answer) = tokio::time::timeout(WITHIN, answers.message()).await.expect("it ends").unwrap()
+    while let Some(response) = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.expect("it ends").unwrap()
     {
-        if let Some(Response::Batch(batch)) = answer.response {
-            got.push(batch);
+        if let Some(Response::Batch(batch)) = response.response {
+            received.push(batch);
         }
     }
-    assert!(values(&got)[&0].starts_with(&["before".to_owned()]), "{got:?}");
-    let bytes: usize = got.iter().map(|batch| batch.batch.len()).sum();
+    assert!(values(&received)[&0].starts_with(&["before".to_owned()]), "{received:?}");
+    let bytes: usize = received.iter().map(|batch| batch.batch.len()).sum();
     assert!(bytes >= 100, "all of its credit was used: {bytes}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_that_begins_before_what_is_wanted_comes_whole_and_says_so() {
+async fn mid_batch_start_returns_whole_batch() {
     let node = TestNode::start().await;
-    let stream = node.create("a", 1).await;
-    node.batch(batch_request("a", 0, batch_of(&["0", "1", "2", "3", "4"], None))).await.unwrap();
-    node.batch(batch_request("a", 0, batch_of(&["5", "6"], None))).await.unwrap();
-    for wanted in 0..7u64 {
+    let stream = node.create_stream("a", 1).await;
+    node.publish_batch(batch_request("a", 0, batch_of(&["0", "1", "2", "3", "4"], None))).await.unwrap();
+    node.publish_batch(batch_request("a", 0, batch_of(&["5", "6"], None))).await.unwrap();
+    for offset in 0..7u64 {
         let mut cursor = Cursor::start(StreamId(stream.id));
-        cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(wanted));
-        let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), PLENTY).await;
-        let (batches, _) = reader.all().await;
-        assert_eq!(batches[0].first_wanted, wanted);
+        cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(offset));
+        let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT).await;
+        let (batches, _) = reader.read_until_caught_up().await;
+        assert_eq!(batches[0].first_wanted, offset);
         assert!(
-            batches[0].base_offset <= wanted
-                && wanted < batches[0].base_offset + u64::from(batches[0].events)
+            batches[0].base_offset <= offset
+                && offset < batches[0].base_offset + u64::from(batches[0].events)
         );
-        let expected: Vec<String> = (wanted..7).map(|n| n.to_string()).collect();
+        let expected: Vec<String> = (offset..7).map(|n| n.to_string()).collect();
         assert_eq!(values(&batches)[&0], expected);
     }
     // A cursor beyond the end waits, and starts at the requested offset.
     let mut cursor = Cursor::start(StreamId(stream.id));
     cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(8));
-    let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), PLENTY).await;
-    assert_eq!(reader.all().await.0.len(), 0);
-    node.batch(batch_request("a", 0, batch_of(&["7", "8"], None))).await.unwrap();
-    assert_eq!(values(&[reader.batch().await])[&0], ["8"]);
+    let mut reader = Reader::open(&node, "a", From::Cursor(cursor.to_bytes().into()), AMPLE_CREDIT).await;
+    assert_eq!(reader.read_until_caught_up().await.0.len(), 0);
+    node.publish_batch(batch_request("a", 0, batch_of(&["7", "8"], None))).await.unwrap();
+    assert_eq!(values(&[reader.next_batch().await])[&0], ["8"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_more_than_the_credit_and_one_batch() {
+async fn exceeds_credit_by_at_most_one_batch() {
     let node = TestNode::start().await;
-    node.create("a", 3).await;
+    node.create_stream("a", 3).await;
     let value = "x".repeat(10_000);
     for n in 0..30 {
-        node.batch(batch_request("a", n % 3, batch_of(&[&value], None))).await.unwrap();
+        node.publish_batch(batch_request("a", n % 3, batch_of(&[&value], None))).await.unwrap();
     }
-    let one = batch_of(&[&value], None).len() as u64;
-    for credit in [1, one - 1, one, one + 1, 7 * one] {
+    let batch_bytes = batch_of(&[&value], None).len() as u64;
+    for credit in [1, batch_bytes - 1, batch_bytes, batch_bytes + 1, 7 * batch_bytes] {
         let mut reader = Reader::open(&node, "a", earliest(), credit).await;
         for _ in 0..3 {
-            let mut got = 0;
-            while got < credit {
-                got += reader.batch().await.batch.len() as u64;
+            let mut received = 0;
+            while received < credit {
+                received += reader.next_batch().await.batch.len() as u64;
             }
-            assert!(got < credit + one, "{got} bytes for a credit of {credit}");
+            assert!(received < credit + batch_bytes, "{received} bytes for a credit of {credit}");
             assert!(
                 reader.is_quiet().await,
                 "without credit nothing comes, nor a mark that all has been sent"
             );
-            reader.credit(got).await;
+            reader.grant_credit(received).await;
         }
     }
     // Overdrawn credit must be repaid, or each batch would widen the window.
     let mut reader = Reader::open(&node, "a", earliest(), 1).await;
-    assert_eq!(reader.batch().await.batch.len() as u64, one);
-    reader.credit(one - 1).await;
+    assert_eq!(reader.next_batch().await.batch.len() as u64, batch_bytes);
+    reader.grant_credit(batch_bytes - 1).await;
     assert!(reader.is_quiet().await);
-    reader.credit(1).await;
-    reader.batch().await;
+    reader.grant_credit(1).await;
+    reader.next_batch().await;
     // Nothing is sent without credit, and credit granted later works the same.
     let mut reader = Reader::open(&node, "a", earliest(), 0).await;
     assert!(reader.is_quiet().await);
-    reader.credit(PLENTY).await;
-    assert_eq!(reader.all().await.0.len(), 30);
+    reader.grant_credit(AMPLE_CREDIT).await;
+    assert_eq!(reader.read_until_caught_up().await.0.len(), 30);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_larger_than_what_is_read_at_once_comes_whole() {
+async fn delivers_batch_larger_than_read_buffer() {
     let node = TestNode::start_with(|config| {
         config.limits.delivery_bytes_in_flight = meridian_node::config::ByteSize::mib(16);
     })
     .await;
-    node.create("a", 2).await;
+    node.create_stream("a", 2).await;
     let value = "y".repeat(1 << 20);
     let values: Vec<&str> = vec![&value; 7];
     for n in 0..8 {
-        node.batch(batch_request("a", n % 2, batch_of(&values, None))).await.unwrap();
-        node.fill("a", n % 2, &["small"]).await;
+        node.publish_batch(batch_request("a", n % 2, batch_of(&values, None))).await.unwrap();
+        node.publish_values("a", n % 2, &["small"]).await;
     }
     // The readers together exceed the delivery budget, but each eventually gets everything.
     let mut readers = Vec::new();
     for _ in 0..6 {
-        let mut reader = Reader::open(&node, "a", earliest(), PLENTY).await;
+        let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
         readers.push(tokio::spawn(async move {
-            let (batches, _) = reader.all().await;
+            let (batches, _) = reader.read_until_caught_up().await;
             batches.iter().map(|batch| u64::from(batch.events)).sum::<u64>()
         }));
     }
     for reader in readers {
-        assert_eq!(tokio::time::timeout(WITHIN, reader).await.expect("in time").unwrap(), 8 * 8);
+        assert_eq!(tokio::time::timeout(TEST_TIMEOUT, reader).await.expect("in time").unwrap(), 8 * 8);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_follows_the_catalog_and_starts_once() {
+async fn sees_catalog_changes_and_rejects_second_start() {
     let node = TestNode::start().await;
-    node.create("a", 1).await;
-    let mut reader = Reader::open(&node, "a", From::Latest(v1::Latest {}), PLENTY).await;
-    reader.all().await;
+    node.create_stream("a", 1).await;
+    let mut reader = Reader::open(&node, "a", From::Latest(v1::Latest {}), AMPLE_CREDIT).await;
+    reader.read_until_caught_up().await;
     let settings = Some(v1::StreamSettings { partitions: 2, ..v1::StreamSettings::default() });
     let update = v1::UpdateStreamRequest {
-        stream: Some(named("a")),
+        stream: Some(stream_ref("a")),
         settings,
         expected_version: 0,
         has_region_retention: true,
         has_min_regions: true,
     };
     node.streams().update_stream(update).await.unwrap();
-    node.fill("a", 1, &["new"]).await;
+    node.publish_values("a", 1, &["new"]).await;
     assert_eq!(
-        values(&[reader.batch().await])[&1],
+        values(&[reader.next_batch().await])[&1],
         ["new"],
         "a partition that came later is read from its start"
     );
 
-    let mut twice = Reader::open(&node, "a", earliest(), PLENTY).await;
-    let start = v1::SubscribeStart { stream: Some(named("a")), ..v1::SubscribeStart::default() };
+    let mut twice = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    let start = v1::SubscribeStart { stream: Some(stream_ref("a")), ..v1::SubscribeStart::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
     twice.requests.send(start).await.unwrap();
     let error = loop {
@@ -353,7 +353,7 @@ async fn a_reader_follows_the_catalog_and_starts_once() {
     assert_eq!(error.reason, InvalidArgument);
 
     node.streams()
-        .delete_stream(v1::DeleteStreamRequest { stream: Some(named("a")), timeout_ms: 0, stream_id: 0 })
+        .delete_stream(v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 })
         .await
         .unwrap();
     let error = loop {
@@ -364,28 +364,28 @@ async fn a_reader_follows_the_catalog_and_starts_once() {
     assert_eq!(error.reason, StreamNotFound);
 }
 
-const SLOW_READER: Duration = Duration::from_secs(3);
+const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(3);
 
-async fn until_cut_off(node: &TestNode, readers: u64) {
+async fn wait_for_cut_off(node: &TestNode, readers: u64) {
     let cut_off = r#"meridian_refused_requests_total{reason="SLOW_READER"}"#;
-    until("slow readers are cut off", async || node.metric(cut_off).await == readers).await;
+    wait_until("slow readers are cut off", async || node.metric(cut_off).await == readers).await;
 }
 
 /// A stalled reader is disconnected, and gets the reason if it reads again. Its batches remain available to others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reader_that_takes_nothing_is_cut_off() {
+async fn disconnects_stalled_reader() {
     let node = TestNode::start_with(|config| {
-        config.limits.slow_reader = meridian_node::config::Span::millis(SLOW_READER.as_millis() as u64);
+        config.limits.slow_reader = meridian_node::config::Span::millis(SLOW_READER_TIMEOUT.as_millis() as u64);
         config.limits.subscribers = 1;
     })
     .await;
-    node.create("a", 1).await;
+    node.create_stream("a", 1).await;
     let value = "z".repeat(1 << 20);
     for _ in 0..8 {
-        node.batch(batch_request("a", 0, batch_of(&[&value], None))).await.unwrap();
+        node.publish_batch(batch_request("a", 0, batch_of(&[&value], None))).await.unwrap();
     }
-    let mut slow = Reader::open(&node, "a", earliest(), PLENTY).await;
-    until_cut_off(&node, 1).await;
+    let mut slow = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    wait_for_cut_off(&node, 1).await;
     let error = loop {
         if let Err(error) = slow.next().await {
             break error;
@@ -393,32 +393,32 @@ async fn a_reader_that_takes_nothing_is_cut_off() {
     };
     assert_eq!(error.reason, SlowReader, "{error}");
     // Its subscriber slot is free again.
-    let mut reader = Reader::open(&node, "a", earliest(), PLENTY).await;
-    assert_eq!(reader.all().await.0.len(), 8);
+    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    assert_eq!(reader.read_until_caught_up().await.0.len(), 8);
     // If a reader does not even read the error, only its call is reset. Other calls on the connection continue.
     drop(reader);
-    let deaf = node.connect();
+    let stalled_channel = node.connect();
     let mut opened = None;
-    until("a place", async || {
+    wait_until("a place", async || {
         let outgoing = tokio_stream::StreamExt::chain(
-            tokio_stream::once(start_again(PLENTY)),
+            tokio_stream::once(start_request(AMPLE_CREDIT)),
             tokio_stream::pending::<v1::SubscribeRequest>(),
         );
-        match events(deaf.clone()).subscribe(outgoing).await {
-            Ok(answers) => opened = Some(answers.into_inner()),
+        match events(stalled_channel.clone()).subscribe(outgoing).await {
+            Ok(responses) => opened = Some(responses.into_inner()),
             // The previous reader's slot is released shortly.
-            Err(status) => assert_eq!(refusal(status).reason, Overloaded),
+            Err(status) => assert_eq!(api_error(status).reason, Overloaded),
         }
         opened.is_some()
     })
     .await;
-    let mut answers = opened.expect("a place");
-    let mut other = Other::open(&deaf).await;
-    until_cut_off(&node, 2).await;
+    let mut responses = opened.expect("a place");
+    let mut publish_call = OpenPublishCall::open(&stalled_channel).await;
+    wait_for_cut_off(&node, 2).await;
     // The reader gets the same timeout again to read the error.
-    tokio::time::sleep(2 * SLOW_READER).await;
+    tokio::time::sleep(2 * SLOW_READER_TIMEOUT).await;
     let status = loop {
-        match answers.message().await {
+        match responses.message().await {
             Ok(Some(_)) => {}
             Ok(None) => panic!("the subscription ended without an error"),
             Err(status) => break status,
@@ -426,34 +426,34 @@ async fn a_reader_that_takes_nothing_is_cut_off() {
     };
     assert!(ApiError::from_status(&status).is_none(), "there was no place for a reason: {status:?}");
     assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status:?}");
-    other.send(batch_request("a", 0, batch_of(&["after"], None))).await;
+    publish_call.send(batch_request("a", 0, batch_of(&["after"], None))).await;
 }
 
 /// A `PublishBatches` call that stays open.
-struct Other {
+struct OpenPublishCall {
     requests: mpsc::Sender<v1::PublishBatchesRequest>,
-    answers: Streaming<v1::PublishBatchesResponse>,
+    responses: Streaming<v1::PublishBatchesResponse>,
 }
 
-impl Other {
+impl OpenPublishCall {
     async fn open(channel: &tonic::transport::Channel) -> Self {
         let (requests, outgoing) = mpsc::channel(1);
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
-        let answers = events(channel.clone()).publish_batches(outgoing).await.unwrap().into_inner();
-        Self { requests, answers }
+        let responses = events(channel.clone()).publish_batches(outgoing).await.unwrap().into_inner();
+        Self { requests, responses }
     }
 
     async fn send(&mut self, request: v1::PublishBatchesRequest) {
         self.requests.send(request).await.unwrap();
-        let answer = tokio::time::timeout(WITHIN, self.answers.message()).await.expect("a response in time");
-        let result = answer.expect("the connection stays open").expect("the call stays open").result;
+        let response = tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a response in time");
+        let result = response.expect("the connection stays open").expect("the call stays open").result;
         assert!(matches!(result, Some(v1::publish_batches_response::Result::Published(_))), "{result:?}");
     }
 }
 
-fn start_again(credit_bytes: u64) -> v1::SubscribeRequest {
+fn start_request(credit_bytes: u64) -> v1::SubscribeRequest {
     let start = v1::SubscribeStart {
-        stream: Some(named("a")),
+        stream: Some(stream_ref("a")),
         from: Some(earliest()),
         credit_bytes,
         ..v1::SubscribeStart::default()
@@ -462,57 +462,57 @@ fn start_again(credit_bytes: u64) -> v1::SubscribeRequest {
 }
 
 /// Returns the file and offset of the only occurrence of `bytes` in the node's volume.
-fn place_of(node: &TestNode, bytes: &[u8]) -> (PathBuf, u64) {
+fn find_in_volume(node: &TestNode, bytes: &[u8]) -> (PathBuf, u64) {
     let volume = node.config.file.parent().unwrap().join("volume");
     let files = std::fs::read_dir(volume).unwrap().map(|file| file.unwrap().path());
-    let places = files.flat_map(|path| {
+    let locations = files.flat_map(|path| {
         let content = std::fs::read(&path).unwrap();
-        let places = content.windows(bytes.len()).enumerate().filter(|(_, window)| *window == bytes);
-        places.map(|(at, _)| (path.clone(), at as u64)).collect::<Vec<_>>()
+        let locations = content.windows(bytes.len()).enumerate().filter(|(_, window)| *window == bytes);
+        locations.map(|(offset, _)| (path.clone(), offset as u64)).collect::<Vec<_>>()
     });
-    let places: Vec<_> = places.collect();
-    let [place] = &places[..] else { panic!("expected one occurrence, found {places:?}") };
-    place.clone()
+    let locations: Vec<_> = locations.collect();
+    let [location] = &locations[..] else { panic!("expected one occurrence, found {locations:?}") };
+    location.clone()
 }
 
-fn flip((path, at): &(PathBuf, u64)) {
+fn flip_bit((path, offset): &(PathBuf, u64)) {
     let file = std::fs::OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
-    file.read_exact_at(&mut byte, *at).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x20], *at).unwrap();
+    file.read_exact_at(&mut byte, *offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 0x20], *offset).unwrap();
     file.sync_all().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_frame_is_waited_for_and_said_if_it_stays_so() {
+async fn waits_for_repair_then_reports_damage() {
     let mut node = TestNode::start().await;
-    node.create("a", 2).await;
-    node.fill("a", 0, &["one", "two-is-to-be-damaged", "three"]).await;
+    node.create_stream("a", 2).await;
+    node.publish_values("a", 0, &["one", "two-is-to-be-damaged", "three"]).await;
     // Restart the node, so that the frame is not cached in memory.
-    node.tell_to_stop();
-    node.stopped().await;
-    let place = place_of(&node, b"two-is-to-be-damaged");
-    flip(&place);
-    node.again().await;
+    node.request_stop();
+    node.wait_stopped().await;
+    let location = find_in_volume(&node, b"two-is-to-be-damaged");
+    flip_bit(&location);
+    node.restart().await;
 
-    let mut reader = Reader::open(&node, "a", earliest(), PLENTY).await;
-    assert_eq!(values(&[reader.batch().await])[&0], ["one"]);
+    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    assert_eq!(values(&[reader.next_batch().await])[&0], ["one"]);
     assert!(reader.is_quiet().await, "neither an error nor that this is all");
     // Other lanes are unaffected.
-    node.fill("a", 1, &["other"]).await;
-    assert_eq!(values(&[reader.batch().await])[&1], ["other"]);
+    node.publish_values("a", 1, &["other"]).await;
+    assert_eq!(values(&[reader.next_batch().await])[&1], ["other"]);
     assert!(reader.is_quiet().await);
-    flip(&place);
-    let (batches, cursor) = reader.all().await;
+    flip_bit(&location);
+    let (batches, cursor) = reader.read_until_caught_up().await;
     assert_eq!(values(&batches)[&0], ["two-is-to-be-damaged", "three"]);
     assert_eq!(
         Cursor::from_bytes(&cursor).unwrap().next(Origin::first(RegionId(1)), Partition(0)),
         Offset(3)
     );
 
-    flip(&place);
-    let mut reader = Reader::open(&node, "a", earliest(), PLENTY).await;
-    let begun = std::time::Instant::now();
+    flip_bit(&location);
+    let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
+    let start = std::time::Instant::now();
     let error = loop {
         match reader.next().await {
             Ok(Response::Batch(_)) => {}
@@ -521,5 +521,5 @@ async fn a_damaged_frame_is_waited_for_and_said_if_it_stays_so() {
         }
     };
     assert_eq!(error.reason, Damaged, "{error}");
-    assert!(begun.elapsed() > Duration::from_secs(5), "after {:?}", begun.elapsed());
+    assert!(start.elapsed() > Duration::from_secs(5), "after {:?}", start.elapsed());
 }

@@ -27,14 +27,14 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::held_disk::Hold;
+use crate::held_disk::DiskStaller;
 
-pub const WITHIN: Duration = Duration::from_secs(60);
-const MESSAGE: usize = 32 << 20;
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_MESSAGE_BYTES: usize = 32 << 20;
 
 /// Parent of this run's data directories. A later run deletes it, because a stopping node aborts the process if its
 /// directory disappears.
-static FOLDERS: LazyLock<PathBuf> = LazyLock::new(|| {
+static RUN_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     let runs = Path::new(env!("CARGO_TARGET_TMPDIR")).join("node-api");
     std::fs::create_dir_all(&runs).unwrap();
     let own = runs.join(std::process::id().to_string());
@@ -64,10 +64,10 @@ pub struct TestNode {
     pub config: NodeConfig,
     pub channel: Channel,
     /// Lets the test stall the volume's disk.
-    pub disk: Hold,
+    pub disk: DiskStaller,
     clock: Arc<dyn Clock>,
     stop: CancellationToken,
-    served: Option<JoinHandle<Result<(), ServeError>>>,
+    task: Option<JoinHandle<Result<(), ServeError>>>,
 }
 
 impl TestNode {
@@ -76,18 +76,18 @@ impl TestNode {
     }
 
     /// Starts one node with a modified configuration.
-    pub async fn start_with(change: impl Fn(&mut NodeConfig)) -> Self {
-        Self::start_regions(&["us"], change).await.remove(0)
+    pub async fn start_with(configure: impl Fn(&mut NodeConfig)) -> Self {
+        Self::start_regions(&["us"], configure).await.remove(0)
     }
 
     /// Starts a cluster with one node per region, with ids from 1.
-    pub async fn start_regions(names: &[&str], change: impl Fn(&mut NodeConfig)) -> Vec<Self> {
-        Self::start_with_clock(names, Arc::new(SystemClock), change).await
+    pub async fn start_regions(names: &[&str], configure: impl Fn(&mut NodeConfig)) -> Vec<Self> {
+        Self::start_with_clock(names, Arc::new(SystemClock), configure).await
     }
 
     /// One node on [`MidMonthClock`], for tests of usage and billing.
-    pub async fn start_mid_month(change: impl Fn(&mut NodeConfig)) -> Self {
-        Self::start_with_clock(&["us"], Arc::new(MidMonthClock), change).await.remove(0)
+    pub async fn start_mid_month(configure: impl Fn(&mut NodeConfig)) -> Self {
+        Self::start_with_clock(&["us"], Arc::new(MidMonthClock), configure).await.remove(0)
     }
 
     /// One node per region on [`MidMonthClock`].
@@ -98,7 +98,7 @@ impl TestNode {
     async fn start_with_clock(
         names: &[&str],
         clock: Arc<dyn Clock>,
-        change: impl Fn(&mut NodeConfig),
+        configure: impl Fn(&mut NodeConfig),
     ) -> Vec<Self> {
         // Only the first call takes effect. Errors are logged so that a node that aborts the process says why.
         let quiet = LogSection { level: "error".to_owned(), ..LogSection::default() };
@@ -106,8 +106,8 @@ impl TestNode {
         // Retry, because another process may take a port before the node binds it.
         for _ in 0..10 {
             let mut nodes: Vec<Self> =
-                configs(names).into_iter().map(|c| Self::formatted(c, clock.clone(), &change)).collect();
-            let started = nodes.iter_mut().map(async |node| node.run().await.then_some(()).ok_or(()));
+                founder_configs(names).into_iter().map(|c| Self::format(c, clock.clone(), &configure)).collect();
+            let started = nodes.iter_mut().map(async |node| node.try_start().await.then_some(()).ok_or(()));
             if try_join_all(started).await.is_ok() {
                 return nodes;
             }
@@ -115,59 +115,59 @@ impl TestNode {
         panic!("no free ports");
     }
 
-    fn formatted(mut config: NodeConfig, clock: Arc<dyn Clock>, change: impl Fn(&mut NodeConfig)) -> Self {
-        change(&mut config);
+    fn format(mut config: NodeConfig, clock: Arc<dyn Clock>, configure: impl Fn(&mut NodeConfig)) -> Self {
+        configure(&mut config);
         config.check().unwrap();
         folder::format(&config).unwrap();
         let channel = endpoint(&config).connect_lazy();
         let stop = CancellationToken::new();
-        Self { config, channel, disk: Hold::default(), clock, stop, served: None }
+        Self { config, channel, disk: DiskStaller::default(), clock, stop, task: None }
     }
 
     /// Starts the node and waits until it is ready. Returns `false` if a port is in use.
-    async fn run(&mut self) -> bool {
+    async fn try_start(&mut self) -> bool {
         self.stop = CancellationToken::new();
         let disk = self.disk.clone();
-        let served =
-            serve_on(self.config.clone(), self.stop.clone(), self.clock.clone(), move |real| disk.over(real));
-        let served = tokio::spawn(Box::pin(served));
-        let begun = std::time::Instant::now();
+        let task =
+            serve_on(self.config.clone(), self.stop.clone(), self.clock.clone(), move |real| disk.wrap(real));
+        let task = tokio::spawn(Box::pin(task));
+        let start = std::time::Instant::now();
         loop {
-            if served.is_finished() {
-                match served.await.unwrap() {
+            if task.is_finished() {
+                match task.await.unwrap() {
                     Err(ServeError::Listen { .. }) => return false,
                     other => panic!("the node exited: {other:?}"),
                 }
             }
             if self.health().await == Some(ServingStatus::Serving) {
-                self.served = Some(served);
+                self.task = Some(task);
                 return true;
             }
-            assert!(begun.elapsed() < WITHIN, "the node is not ready in time");
+            assert!(start.elapsed() < TEST_TIMEOUT, "the node is not ready in time");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     pub async fn health(&self) -> Option<ServingStatus> {
         let request = HealthCheckRequest { service: String::new() };
-        let answer = HealthClient::new(self.channel.clone()).check(request).await.ok()?;
-        Some(answer.into_inner().status())
+        let response = HealthClient::new(self.channel.clone()).check(request).await.ok()?;
+        Some(response.into_inner().status())
     }
 
     /// Asks the node to stop, without waiting.
-    pub fn tell_to_stop(&self) {
+    pub fn request_stop(&self) {
         self.stop.cancel();
     }
 
     /// Waits until the node has stopped.
-    pub async fn stopped(&mut self) {
-        let served = self.served.take().expect("it runs");
-        tokio::time::timeout(WITHIN, served).await.expect("the node stops in time").unwrap().unwrap();
+    pub async fn wait_stopped(&mut self) {
+        let task = self.task.take().expect("it runs");
+        tokio::time::timeout(TEST_TIMEOUT, task).await.expect("the node stops in time").unwrap().unwrap();
     }
 
     /// Restarts a stopped node.
-    pub async fn again(&mut self) {
-        assert!(self.run().await, "its ports are its own");
+    pub async fn restart(&mut self) {
+        assert!(self.try_start().await, "its ports are its own");
     }
 
     pub fn events(&self) -> EventServiceClient<Channel> {
@@ -175,7 +175,7 @@ impl TestNode {
     }
 
     pub fn streams(&self) -> StreamServiceClient<Channel> {
-        StreamServiceClient::new(self.channel.clone()).max_encoding_message_size(MESSAGE)
+        StreamServiceClient::new(self.channel.clone()).max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     pub fn cluster(&self) -> ClusterServiceClient<Channel> {
@@ -187,29 +187,29 @@ impl TestNode {
         endpoint(&self.config).connect_lazy()
     }
 
-    pub async fn create(&self, stream: &str, partitions: u32) -> v1::Stream {
+    pub async fn create_stream(&self, stream: &str, partitions: u32) -> v1::Stream {
         let settings = v1::StreamSettings { partitions, ..v1::StreamSettings::default() };
         let request =
-            v1::CreateStreamRequest { stream: Some(named(stream)), settings: Some(settings), timeout_ms: 0 };
+            v1::CreateStreamRequest { stream: Some(stream_ref(stream)), settings: Some(settings), timeout_ms: 0 };
         self.streams().create_stream(request).await.unwrap().into_inner().stream.unwrap()
     }
 
-    pub async fn producer(&self) -> i64 {
+    pub async fn init_producer(&self) -> i64 {
         let request = v1::InitProducerRequest { tenant: "default".into() };
         self.events().init_producer(request).await.unwrap().into_inner().id
     }
 
     /// Publishes one batch in a new `PublishBatches` call.
-    pub async fn batch(&self, request: v1::PublishBatchesRequest) -> Result<v1::PublishedBatch, ApiError> {
+    pub async fn publish_batch(&self, request: v1::PublishBatchesRequest) -> Result<v1::PublishedBatch, ApiError> {
         let requests = tokio_stream::once(request.clone());
-        let mut answers = self.events().publish_batches(requests).await.unwrap().into_inner();
-        let answer = match answers.message().await {
-            Ok(answer) => answer.expect("an answer"),
-            Err(status) => return Err(refusal(status)),
+        let mut responses = self.events().publish_batches(requests).await.unwrap().into_inner();
+        let response = match responses.message().await {
+            Ok(response) => response.expect("an answer"),
+            Err(status) => return Err(api_error(status)),
         };
-        assert_eq!(answer.request_id, request.request_id);
-        assert!(answers.message().await.unwrap().is_none(), "one answer a batch");
-        match answer.result.expect("a result") {
+        assert_eq!(response.request_id, request.request_id);
+        assert!(responses.message().await.unwrap().is_none(), "one answer a batch");
+        match response.result.expect("a result") {
             v1::publish_batches_response::Result::Published(published) => Ok(published),
             v1::publish_batches_response::Result::Error(error) => {
                 let parsed = ApiError::from_message(&error);
@@ -220,15 +220,15 @@ impl TestNode {
     }
 
     pub async fn publish(&self, request: v1::PublishRequest) -> Result<Vec<v1::EventResult>, ApiError> {
-        let answer = self.events().publish(request).await;
-        answer.map(|answer| answer.into_inner().results).map_err(refusal)
+        let response = self.events().publish(request).await;
+        response.map(|response| response.into_inner().results).map_err(api_error)
     }
 
     /// Publishes each value to `partition` in its own batch.
-    pub async fn fill(&self, stream: &str, partition: u32, values: &[&str]) {
+    pub async fn publish_values(&self, stream: &str, partition: u32, values: &[&str]) {
         for value in values {
             let event = v1::Event { partition: Some(partition), ..value_event(value) };
-            let results = self.publish(publish_of(stream, vec![event])).await.unwrap();
+            let results = self.publish(publish_request(stream, vec![event])).await.unwrap();
             assert!(position(&results[0]).is_some());
         }
     }
@@ -262,30 +262,30 @@ impl TestNode {
     }
 
     /// The end offset of a partition's lane.
-    pub async fn end(&self, stream: &str, partition: u32) -> u64 {
-        let request = v1::ListLanesRequest { stream: Some(named(stream)) };
+    pub async fn end_offset(&self, stream: &str, partition: u32) -> u64 {
+        let request = v1::ListLanesRequest { stream: Some(stream_ref(stream)) };
         let lanes = self.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
-        let of = |lane: &&v1::LaneEnds| lane.lane.is_some_and(|lane| lane.partition == partition);
-        lanes.iter().find(of).map_or(0, |lane| lane.end)
+        let is_partition = |lane: &&v1::LaneEnds| lane.lane.is_some_and(|lane| lane.partition == partition);
+        lanes.iter().find(is_partition).map_or(0, |lane| lane.end)
     }
 }
 
 impl Drop for TestNode {
     fn drop(&mut self) {
         self.stop.cancel();
-        if let Some(served) = self.served.take() {
+        if let Some(task) = self.task.take() {
             // Wait for the node to stop, because it aborts the process if its directory is deleted while it runs.
-            let ended = async { tokio::time::timeout(WITHIN, served).await };
-            let _ = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(ended));
+            let stopped = async { tokio::time::timeout(TEST_TIMEOUT, task).await };
+            let _ = tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(stopped));
         }
     }
 }
 
 /// Polls `condition` until it is true, and panics after [`TEST_TIMEOUT`].
-pub async fn until(what: &str, mut so: impl AsyncFnMut() -> bool) {
-    let begun = std::time::Instant::now();
-    while !so().await {
-        assert!(begun.elapsed() < WITHIN, "not in time: {what}");
+pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let start = std::time::Instant::now();
+    while !condition().await {
+        assert!(start.elapsed() < TEST_TIMEOUT, "not in time: {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -295,28 +295,28 @@ fn endpoint(config: &NodeConfig) -> Endpoint {
 }
 
 pub fn events(channel: Channel) -> EventServiceClient<Channel> {
-    EventServiceClient::new(channel).max_encoding_message_size(MESSAGE).max_decoding_message_size(MESSAGE)
+    EventServiceClient::new(channel).max_encoding_message_size(MAX_MESSAGE_BYTES).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// Configurations for a cluster with one founder per region.
-fn configs(names: &[&str]) -> Vec<NodeConfig> {
-    let ports = meridian_node::ports::free(3 * names.len()).unwrap();
+fn founder_configs(names: &[&str]) -> Vec<NodeConfig> {
+    let ports = meridian_node::ports::reserve_free(3 * names.len()).unwrap();
     let mut configs: Vec<NodeConfig> = (1..)
         .zip(names)
         .zip(ports.chunks(3))
         .map(|((id, name), ports)| {
-            let folder = tempfile::tempdir_in(&*FOLDERS).unwrap().keep();
-            config(&folder, id, RegionName::new(*name).unwrap(), [ports[0], ports[1], ports[2]])
+            let dir = tempfile::tempdir_in(&*RUN_DIR).unwrap().keep();
+            node_config(&dir, id, RegionName::new(*name).unwrap(), [ports[0], ports[1], ports[2]])
         })
         .collect();
-    let (first, rows) = (configs[0].cluster.clone(), configs.iter().map(|config| config.cluster.clone()));
-    let (regions, nodes): (Vec<_>, Vec<_>) = rows.map(|row| (row.regions, row.nodes)).unzip();
+    let (first, sections) = (configs[0].cluster.clone(), configs.iter().map(|config| config.cluster.clone()));
+    let (regions, nodes): (Vec<_>, Vec<_>) = sections.map(|section| (section.regions, section.nodes)).unzip();
     let cluster = ClusterSection { regions: regions.concat(), nodes: nodes.concat(), ..first };
     configs.iter_mut().for_each(|config| config.cluster = cluster.clone());
     configs
 }
 
-fn config(folder: &Path, id: u16, region: RegionName, [client, peer, admin]: [u16; 3]) -> NodeConfig {
+fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [u16; 3]) -> NodeConfig {
     let node = NodeId(id.into());
     let local = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
     NodeConfig {
@@ -364,11 +364,11 @@ fn config(folder: &Path, id: u16, region: RegionName, [client, peer, admin]: [u1
         log: Default::default(),
         telemetry: Default::default(),
         runtime: RuntimeSection { workers: 2 },
-        file: folder.join("node.toml"),
+        file: dir.join("node.toml"),
     }
 }
 
-pub fn named(stream: &str) -> v1::StreamRef {
+pub fn stream_ref(stream: &str) -> v1::StreamRef {
     v1::StreamRef { tenant: "default".into(), stream: stream.into() }
 }
 
@@ -376,8 +376,8 @@ pub fn value_event(value: &str) -> v1::Event {
     v1::Event { value: Some(Bytes::copy_from_slice(value.as_bytes())), ..v1::Event::default() }
 }
 
-pub fn publish_of(stream: &str, events: Vec<v1::Event>) -> v1::PublishRequest {
-    v1::PublishRequest { stream: Some(named(stream)), events, ..v1::PublishRequest::default() }
+pub fn publish_request(stream: &str, events: Vec<v1::Event>) -> v1::PublishRequest {
+    v1::PublishRequest { stream: Some(stream_ref(stream)), events, ..v1::PublishRequest::default() }
 }
 
 pub fn position(result: &v1::EventResult) -> Option<&v1::Position> {
@@ -389,7 +389,7 @@ pub fn position(result: &v1::EventResult) -> Option<&v1::Position> {
 
 /// Extracts the `ApiError` from a status, and checks that the status code matches its reason.
 #[track_caller]
-pub fn refusal(status: Status) -> ApiError {
+pub fn api_error(status: Status) -> ApiError {
     let error = ApiError::from_status(&status).unwrap_or_else(|| panic!("no ErrorInfo in {status:?}"));
     assert_eq!(status.code(), error.reason.code(), "{status:?}");
     error
@@ -399,10 +399,10 @@ pub fn refusal(status: Status) -> ApiError {
 pub fn assert_reason<T: std::fmt::Debug>(
     result: Result<T, ApiError>,
     reason: Reason,
-    what: &str,
+    description: &str,
 ) -> ApiError {
-    let error = result.expect_err(what);
-    assert_eq!(error.reason, reason, "{what}: {error}");
+    let error = result.expect_err(description);
+    assert_eq!(error.reason, reason, "{description}: {error}");
     assert!(!error.message.is_empty());
     error
 }
@@ -428,7 +428,7 @@ pub fn batch_of(values: &[&str], producer: Option<(i64, i16, i32)>) -> Bytes {
 pub fn batch_request(stream: &str, partition: u32, batch: Bytes) -> v1::PublishBatchesRequest {
     v1::PublishBatchesRequest {
         request_id: 7,
-        stream: Some(named(stream)),
+        stream: Some(stream_ref(stream)),
         partition,
         batch,
         ..v1::PublishBatchesRequest::default()

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
 use meridian_node::config::{NodeConfig, PeerMode, Span, TlsSection};
-use meridian_tls::{Authority, CertificateNames, ClientTls, NodeName, Subject, TlsFiles, Validity, Whom};
+use meridian_tls::{Authority, CertificateNames, ClientTls, NodeName, Subject, TlsFiles, Validity, ServerIdentity};
 use meridian_types::{ClusterUuid, NodeId, RegionName};
 use meridian_wire::v1::address_service_client::AddressServiceClient;
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::support::{TestNode, assert_reason, publish_of, refusal, until, value_event};
+use crate::support::{TestNode, assert_reason, publish_request, api_error, wait_until, value_event};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -27,17 +27,17 @@ fn authority() -> Authority {
 }
 
 /// Issues a node certificate into `dir`.
-fn certify(authority: &Authority, folder: &Path, name: NodeName) -> TlsFiles {
-    let ca = folder.join("ca.crt");
+fn issue_certificate(authority: &Authority, dir: &Path, name: NodeName) -> TlsFiles {
+    let ca = dir.join("ca.crt");
     std::fs::write(&ca, authority.issued().certificate).unwrap();
     let issued = authority.issue(&Subject::Node(name), Validity::lasting(DAY)).unwrap();
-    TlsFiles { ca: Some(ca), ..issued.write(folder, &format!("node-{}", name.node)).unwrap() }
+    TlsFiles { ca: Some(ca), ..issued.write(dir, &format!("node-{}", name.node)).unwrap() }
 }
 
 /// Configures a node to require TLS between nodes.
-fn secure(authority: &Authority, config: &mut NodeConfig) {
+fn enable_peer_tls(authority: &Authority, config: &mut NodeConfig) {
     let name = NodeName { cluster: config.cluster.uuid, node: config.node.id };
-    let files = certify(authority, config.file.parent().unwrap(), name);
+    let files = issue_certificate(authority, config.file.parent().unwrap(), name);
     config.tls = TlsSection {
         peer_cert: files.certificate,
         peer_key: files.key,
@@ -48,13 +48,13 @@ fn secure(authority: &Authority, config: &mut NodeConfig) {
 }
 
 /// A channel to a node's peer listener that presents the certificate in `files`.
-fn channel(node: &TestNode, files: TlsFiles) -> Channel {
-    let whom = Whom::Node(NodeName { cluster: node.config.cluster.uuid, node: node.config.node.id });
+fn peer_channel(node: &TestNode, files: TlsFiles) -> Channel {
+    let server_identity = ServerIdentity::Node(NodeName { cluster: node.config.cluster.uuid, node: node.config.node.id });
     let (tls, address) = (ClientTls::read(files).unwrap(), node.config.listen.peer);
     let connector = tower::service_fn(move |_| {
-        let (tls, whom) = (tls.clone(), whom.clone());
+        let (tls, server_identity) = (tls.clone(), server_identity.clone());
         async move {
-            let stream = tls.connect(TcpStream::connect(address).await?, &whom).await;
+            let stream = tls.connect(TcpStream::connect(address).await?, &server_identity).await;
             stream.map(TokioIo::new).map_err(std::io::Error::other)
         }
     });
@@ -62,55 +62,55 @@ fn channel(node: &TestNode, files: TlsFiles) -> Channel {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn regions_mirror_each_other_over_connections_that_are_made_anew_all_the_time() {
+async fn mirroring_survives_connection_renewal() {
     let authority = authority();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
-        secure(&authority, config);
+        enable_peer_tls(&authority, config);
         config.tls.connection_age = Span::millis(1000);
         config.wan = "us-eu=20ms".parse().unwrap();
     })
     .await;
-    nodes[0].create("orders", 1).await;
-    let (begun, mut count) = (Instant::now(), 0);
-    while begun.elapsed() < Duration::from_secs(5) {
-        nodes[0].fill("orders", 0, &["a", "b", "c"]).await;
+    nodes[0].create_stream("orders", 1).await;
+    let (start, mut count) = (Instant::now(), 0);
+    while start.elapsed() < Duration::from_secs(5) {
+        nodes[0].publish_values("orders", 0, &["a", "b", "c"]).await;
         count += 3;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    until("eu has it all", async || nodes[1].end("orders", 0).await == count).await;
+    wait_until("eu has it all", async || nodes[1].end_offset("orders", 0).await == count).await;
     // The link may be reconnecting at this moment.
-    until("the link is live", async || nodes[1].metric("meridian_link_live{source=\"us\"}").await == 1).await;
+    wait_until("the link is live", async || nodes[1].metric("meridian_link_live{source=\"us\"}").await == 1).await;
     for node in &nodes {
         assert_eq!(node.metric("meridian_refused_handshakes{listener=\"peer\"}").await, 0);
-        let left =
+        let seconds_left =
             node.metric("meridian_certificate_expires_seconds{listener=\"peer\",certificate=\"own\"}").await;
-        assert!((80_000..=86_400).contains(&left), "{left}");
+        assert!((80_000..=86_400).contains(&seconds_left), "{seconds_left}");
     }
 }
 
 /// Each node leads some of the shards, and forwards publishes for the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_publish_fails_where_the_connections_between_nodes_are_made_anew() {
+async fn publishes_survive_peer_connection_renewal() {
     let authority = authority();
     let us = RegionName::new("us").unwrap();
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
-        secure(&authority, config);
+        enable_peer_tls(&authority, config);
         config.tls.connection_age = Span::millis(1000);
         config.node.region = us.clone();
         config.cluster.regions.truncate(1);
         config.cluster.nodes.iter_mut().for_each(|node| node.region = us.clone());
     })
     .await;
-    nodes[0].create("orders", 8).await;
-    let made = async || nodes[0].metric("meridian_handshakes{listener=\"peer\"}").await;
-    let (before, begun) = (made().await, Instant::now());
+    nodes[0].create_stream("orders", 8).await;
+    let handshakes = async || nodes[0].metric("meridian_handshakes{listener=\"peer\"}").await;
+    let (before, start) = (handshakes().await, Instant::now());
     let publishers = (0..8).map(|partition| {
         let mut events = nodes[partition as usize % 2].events();
         tokio::spawn(async move {
             let mut count = 0;
-            while begun.elapsed() < Duration::from_secs(6) {
+            while start.elapsed() < Duration::from_secs(6) {
                 let event = v1::Event { partition: Some(partition), ..value_event("x") };
-                events.publish(publish_of("orders", vec![event])).await.unwrap();
+                events.publish(publish_request("orders", vec![event])).await.unwrap();
                 count += 1;
             }
             count
@@ -119,21 +119,21 @@ async fn no_publish_fails_where_the_connections_between_nodes_are_made_anew() {
     for (partition, publisher) in (0..).zip(publishers.collect::<Vec<_>>()) {
         let count = publisher.await.unwrap();
         assert!(count > 20, "{count}");
-        assert!(made().await >= before + 8, "two streams of words, five times or more each");
-        until("both have it", async || {
-            nodes[0].end("orders", partition).await == count
-                && nodes[1].end("orders", partition).await == count
+        assert!(handshakes().await >= before + 8, "two streams of words, five times or more each");
+        wait_until("both have it", async || {
+            nodes[0].end_offset("orders", partition).await == count
+                && nodes[1].end_offset("orders", partition).await == count
         })
         .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_greets_a_node_is_the_node_of_its_certificate() {
+async fn greeting_must_match_certificate() {
     let authority = authority();
-    let node = TestNode::start_with(|config| secure(&authority, config)).await;
-    let (folder, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);
-    let two = channel(&node, certify(&authority, folder, NodeName { cluster, node: NodeId(2) }));
+    let node = TestNode::start_with(|config| enable_peer_tls(&authority, config)).await;
+    let (dir, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);
+    let as_node_two = peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
     let uuid = "00000000-0000-4000-8000-0000000000d4".to_owned();
     let hello = v1::Hello {
         cluster_uuid: cluster.to_string(),
@@ -153,55 +153,55 @@ async fn whatever_greets_a_node_is_the_node_of_its_certificate() {
         to_node: 1,
         ..v1::RaftHeader::default()
     };
-    let refused = |what: &str, answer: Result<(), Status>| {
-        let error: ApiError = refusal(answer.expect_err(what));
-        assert_eq!(error.reason, Reason::PeerRefused, "{what}: {error}");
-        assert!(error.message.contains("node 1 presented the certificate of node 2"), "{what}: {error}");
+    let rejected = |method: &str, result: Result<(), Status>| {
+        let error: ApiError = api_error(result.expect_err(method));
+        assert_eq!(error.reason, Reason::PeerRefused, "{method}: {error}");
+        assert!(error.message.contains("node 1 presented the certificate of node 2"), "{method}: {error}");
     };
-    let greeted = PeerServiceClient::new(two.clone()).greet(hello.clone()).await;
-    refused("greet", greeted.map(drop));
+    let greeted = PeerServiceClient::new(as_node_two.clone()).greet(hello.clone()).await;
+    rejected("greet", greeted.map(drop));
     let first = v1::LinkRequest { request: Some(v1::link_request::Request::Hello(hello.clone())) };
-    refused("link", PeerServiceClient::new(two.clone()).link(tokio_stream::once(first)).await.map(drop));
+    rejected("link", PeerServiceClient::new(as_node_two.clone()).link(tokio_stream::once(first)).await.map(drop));
     let first = v1::Word { word: Some(v1::word::Word::Hello(hello.clone())) };
-    refused("speak", RegionServiceClient::new(two.clone()).speak(tokio_stream::once(first)).await.map(drop));
-    let checked = AddressServiceClient::new(two.clone()).check_addresses(hello.clone()).await;
-    refused("check_addresses", checked.map(drop));
+    rejected("speak", RegionServiceClient::new(as_node_two.clone()).speak(tokio_stream::once(first)).await.map(drop));
+    let checked = AddressServiceClient::new(as_node_two.clone()).check_addresses(hello.clone()).await;
+    rejected("check_addresses", checked.map(drop));
     let call = Some(v1::ReadCall { from: Some(hello), to_node: 1 });
     let read = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
-    refused("read", ReadServiceClient::new(two.clone()).read_extents(read).await.map(drop));
+    rejected("read", ReadServiceClient::new(as_node_two.clone()).read_extents(read).await.map(drop));
     let vote = v1::RaftVoteRequest { header: Some(header), ..v1::RaftVoteRequest::default() };
-    refused("vote", RaftServiceClient::new(two).vote(vote).await.map(drop));
+    rejected("vote", RaftServiceClient::new(as_node_two).vote(vote).await.map(drop));
 
     // Foreign and plaintext clients fail at the handshake.
-    let stranger = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
-    let stranger = channel(&node, certify(&authority, folder, stranger));
+    let foreign = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
+    let foreign = peer_channel(&node, issue_certificate(&authority, dir, foreign));
     let plain = Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap().connect_lazy();
-    for (channel, says) in [(stranger, "is not valid for this port"), (plain, "plaintext on a TLS port")] {
+    for (channel, expected) in [(foreign, "is not valid for this port"), (plain, "plaintext on a TLS port")] {
         let status = PeerServiceClient::new(channel).greet(v1::Hello::default()).await.unwrap_err();
-        let (mut said, mut source) = (status.to_string(), std::error::Error::source(&status));
+        let (mut message, mut source) = (status.to_string(), std::error::Error::source(&status));
         while let Some(cause) = source {
-            said = format!("{said}: {cause}");
+            message = format!("{message}: {cause}");
             source = cause.source();
         }
-        assert!(said.contains(says), "{says}: {said}");
+        assert!(message.contains(expected), "{expected}: {message}");
     }
-    let refused = async || node.metric("meridian_refused_handshakes{listener=\"peer\"}").await;
-    until("both are counted", async || refused().await >= 2).await;
+    let rejected = async || node.metric("meridian_refused_handshakes{listener=\"peer\"}").await;
+    wait_until("both are counted", async || rejected().await >= 2).await;
 }
 
 /// A removed node is rejected even though its certificate is still valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_removed_node_passes_on_is_refused() {
+async fn rejects_calls_forwarded_by_removed_node() {
     let authority = authority();
-    let node = TestNode::start_with(|config| secure(&authority, config)).await;
-    let (folder, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);
-    let two = channel(&node, certify(&authority, folder, NodeName { cluster, node: NodeId(2) }));
-    let pass_on = async || {
+    let node = TestNode::start_with(|config| enable_peer_tls(&authority, config)).await;
+    let (dir, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);
+    let as_node_two = peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
+    let forward = async || {
         let mut request = Request::new(v1::GetTopologyRequest {});
         for (key, value) in [(NODE_KEY, "1".to_owned()), (CLUSTER_KEY, cluster.to_string())] {
             request.metadata_mut().insert(key, value.parse().unwrap());
         }
-        ClusterServiceClient::new(two.clone()).get_topology(request).await.map(drop).map_err(refusal)
+        ClusterServiceClient::new(as_node_two.clone()).get_topology(request).await.map(drop).map_err(api_error)
     };
     let added = v1::AddNodeRequest {
         node: 2,
@@ -212,35 +212,35 @@ async fn what_a_removed_node_passes_on_is_refused() {
         ..v1::AddNodeRequest::default()
     };
     node.cluster().add_node(added).await.unwrap();
-    pass_on().await.unwrap();
+    forward().await.unwrap();
     node.cluster().remove_node(v1::RemoveNodeRequest { node: 2 }).await.unwrap();
-    assert_reason(pass_on().await, Reason::NodeRemoved, "its certificate is still good");
+    assert_reason(forward().await, Reason::NodeRemoved, "its certificate is still good");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_certificate_the_others_refuse_does_not_say_that_it_takes_part() {
+async fn node_with_revoked_certificate_reports_cut_off() {
     let authority = authority();
-    let folder = tempfile::tempdir().unwrap();
-    let list = folder.path().join("ca.crl");
+    let dir = tempfile::tempdir().unwrap();
+    let crl = dir.path().join("ca.crl");
     let revoke = |revoked: &[CertificateNames]| {
-        std::fs::write(&list, authority.revocation_list(None, revoked).unwrap()).unwrap();
+        std::fs::write(&crl, authority.revocation_list(None, revoked).unwrap()).unwrap();
     };
     revoke(&[]);
     let nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| {
-        secure(&authority, config);
-        config.tls.peer_crl = Some(list.clone());
+        enable_peer_tls(&authority, config);
+        config.tls.peer_crl = Some(crl.clone());
     })
     .await;
-    let is_cut_off = async |at: usize| {
+    let is_cut_off = async |index: usize| {
         let topology =
-            nodes[at].cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
-        let told: Vec<u32> = topology.nodes.iter().filter(|node| node.cut_off).map(|node| node.id).collect();
-        assert!(told.is_empty() || told == [topology.node], "of others it cannot say that: {told:?}");
-        !told.is_empty()
+            nodes[index].cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
+        let cut_off_ids: Vec<u32> = topology.nodes.iter().filter(|node| node.cut_off).map(|node| node.id).collect();
+        assert!(cut_off_ids.is_empty() || cut_off_ids == [topology.node], "of others it cannot say that: {cut_off_ids:?}");
+        !cut_off_ids.is_empty()
     };
-    until("all hear a leader", async || !is_cut_off(0).await && !is_cut_off(1).await && !is_cut_off(2).await)
+    wait_until("all hear a leader", async || !is_cut_off(0).await && !is_cut_off(1).await && !is_cut_off(2).await)
         .await;
-    revoke(&[CertificateNames::of_file(nodes[0].config.tls.peer_cert.as_ref().unwrap()).unwrap()]);
-    until("the revoked one hears none", async || is_cut_off(0).await).await;
-    until("the others go on", async || !is_cut_off(1).await && !is_cut_off(2).await).await;
+    revoke(&[CertificateNames::from_file(nodes[0].config.tls.peer_cert.as_ref().unwrap()).unwrap()]);
+    wait_until("the revoked one hears none", async || is_cut_off(0).await).await;
+    wait_until("the others go on", async || !is_cut_off(1).await && !is_cut_off(2).await).await;
 }

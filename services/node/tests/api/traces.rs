@@ -24,25 +24,25 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
 
-use crate::support::{TestNode, until};
+use crate::support::{TestNode, wait_until};
 
 const SAMPLED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const UNSAMPLED: &str = "00-5bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
 
 /// A span's region and name, and the trace ids that it links to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Seen {
+struct ReceivedSpan {
     region: String,
     name: String,
-    linked: Vec<String>,
+    linked_traces: Vec<String>,
 }
 
 /// A fake OTLP collector that records the spans it receives.
 #[derive(Clone, Default)]
-struct Collector(Arc<Mutex<Vec<Seen>>>);
+struct Collector(Arc<Mutex<Vec<ReceivedSpan>>>);
 
-fn text(attributes: &[KeyValue], key: &str) -> String {
-    let value = attributes.iter().find(|there| there.key == key).and_then(|there| there.value.clone());
+fn string_attribute(attributes: &[KeyValue], key: &str) -> String {
+    let value = attributes.iter().find(|attribute| attribute.key == key).and_then(|attribute| attribute.value.clone());
     match value {
         Some(AnyValue { value: Some(Value::StringValue(text)) }) => text,
         other => panic!("{key} is {other:?}"),
@@ -50,30 +50,30 @@ fn text(attributes: &[KeyValue], key: &str) -> String {
 }
 
 impl Collector {
-    fn keep(&self, request: ExportTraceServiceRequest) {
+    fn record(&self, request: ExportTraceServiceRequest) {
         for resource in request.resource_spans {
-            let about = resource.resource.unwrap().attributes;
-            assert_eq!(text(&about, "service.name"), "meridian");
+            let attributes = resource.resource.unwrap().attributes;
+            assert_eq!(string_attribute(&attributes, "service.name"), "meridian");
             for span in resource.scope_spans.into_iter().flat_map(|scope| scope.spans) {
                 assert!(
                     span.end_time_unix_nano >= span.start_time_unix_nano && span.parent_span_id.is_empty()
                 );
-                assert_eq!(text(&span.attributes, "messaging.destination.name"), "orders");
+                assert_eq!(string_attribute(&span.attributes, "messaging.destination.name"), "orders");
                 let hex = |id: &[u8]| id.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-                let linked = span.links.iter().map(|link| hex(&link.trace_id)).collect();
-                let region = text(&about, "meridian.region");
-                self.0.lock().push(Seen { region, name: span.name, linked });
+                let linked_traces = span.links.iter().map(|link| hex(&link.trace_id)).collect();
+                let region = string_attribute(&attributes, "meridian.region");
+                self.0.lock().push(ReceivedSpan { region, name: span.name, linked_traces });
             }
         }
     }
 
     /// The region and name of every received span, sorted.
-    fn seen(&self) -> Vec<(String, String)> {
-        let mut seen = self.0.lock().clone();
-        seen.sort();
+    fn spans(&self) -> Vec<(String, String)> {
+        let mut spans = self.0.lock().clone();
+        spans.sort();
         let trace = &SAMPLED[3..35];
-        assert!(seen.iter().all(|span| span.linked == [trace]), "{seen:?}");
-        seen.into_iter().map(|span| (span.region, span.name)).collect()
+        assert!(spans.iter().all(|span| span.linked_traces == [trace]), "{spans:?}");
+        spans.into_iter().map(|span| (span.region, span.name)).collect()
     }
 }
 
@@ -83,18 +83,18 @@ impl TraceService for Collector {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        self.keep(request.into_inner());
+        self.record(request.into_inner());
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
 
-async fn listener() -> (TcpListener, SocketAddr) {
+async fn bind_listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
 }
 
-fn traced(address: SocketAddr) -> impl Fn(&mut NodeConfig) {
+fn with_tracing(address: SocketAddr) -> impl Fn(&mut NodeConfig) {
     move |config| {
         let endpoint = Some(format!("http://{address}"));
         config.telemetry = TelemetrySection { traces: true, endpoint, ..TelemetrySection::default() };
@@ -114,20 +114,20 @@ async fn publish(node: &TestNode, parents: &[&'static str]) {
     }
 }
 
-fn all(expected: &[(&str, &str)]) -> Vec<(String, String)> {
+fn owned_pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
     expected.iter().map(|(region, name)| ((*region).to_owned(), (*name).to_owned())).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_sampled_event_is_seen_on_its_way_through_all_regions_and_no_other() {
+async fn traces_only_sampled_events_across_regions() {
     let collector = Collector::default();
-    let (listener, address) = listener().await;
+    let (listener, address) = bind_listener().await;
     let service = TraceServiceServer::new(collector.clone());
     let serving = tonic::transport::Server::builder().add_service(service);
     tokio::spawn(serving.serve_with_incoming(TcpListenerStream::new(listener)));
 
-    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], traced(address)).await;
-    nodes[0].create("orders", 1).await;
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], with_tracing(address)).await;
+    nodes[0].create_stream("orders", 1).await;
     publish(&nodes[0], &[UNSAMPLED, SAMPLED, UNSAMPLED]).await;
     let mut consumer = client(&nodes[1]).consumer("orders", ConsumerOptions::default()).unwrap();
     let mut traces = Vec::new();
@@ -137,7 +137,7 @@ async fn a_sampled_event_is_seen_on_its_way_through_all_regions_and_no_other() {
         }
     }
     assert_eq!(traces, [UNSAMPLED, SAMPLED, UNSAMPLED], "nothing is changed on the way");
-    until("the third region has them", async || nodes[2].end("orders", 0).await == 3).await;
+    wait_until("the third region has them", async || nodes[2].end_offset("orders", 0).await == 3).await;
     drop(consumer);
 
     let expected = [
@@ -147,62 +147,62 @@ async fn a_sampled_event_is_seen_on_its_way_through_all_regions_and_no_other() {
         ("us", "commit orders"),
         ("us", "publish orders"),
     ];
-    until("all spans have come", async || collector.seen().len() >= expected.len()).await;
+    wait_until("all spans have come", async || collector.spans().len() >= expected.len()).await;
     // Stopping the nodes flushes any further spans.
     for node in &nodes {
-        node.tell_to_stop();
+        node.request_stop();
     }
     for node in &mut nodes {
-        node.stopped().await;
+        node.wait_stopped().await;
     }
-    assert_eq!(collector.seen(), all(&expected));
+    assert_eq!(collector.spans(), owned_pairs(&expected));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn spans_go_over_http_too_and_metrics_name_the_trace() {
+async fn exports_over_http_and_adds_exemplars() {
     let collector = Collector::default();
-    let (listener, address) = listener().await;
-    let keep = {
+    let (listener, address) = bind_listener().await;
+    let handler = {
         let collector = collector.clone();
         async move |headers: HeaderMap, body: Bytes| {
             assert_eq!(headers["x-key"], "secret");
-            collector.keep(ExportTraceServiceRequest::decode(body).unwrap());
+            collector.record(ExportTraceServiceRequest::decode(body).unwrap());
         }
     };
-    let router = Router::new().route("/v1/traces", post(keep));
+    let router = Router::new().route("/v1/traces", post(handler));
     tokio::spawn(async move { axum::serve(listener, router).await });
 
     let headers = BTreeMap::from([("x-key".to_owned(), Secret("secret".to_owned()))]);
     let mut node = TestNode::start_with(|config| {
-        traced(address)(config);
+        with_tracing(address)(config);
         config.telemetry.protocol = OtlpProtocol::Http;
         config.telemetry.headers = headers.clone();
     })
     .await;
-    node.create("orders", 1).await;
+    node.create_stream("orders", 1).await;
     publish(&node, &[UNSAMPLED, SAMPLED]).await;
     let exemplar = format!("# {{trace_id=\"{}\"}}", &SAMPLED[3..35]);
-    until("the latency of a publish has a trace", async || {
+    wait_until("the latency of a publish has a trace", async || {
         let metrics = node.http("GET", "/metrics").await;
-        let is_there =
+        let has_exemplar =
             |line: &str| line.starts_with("meridian_publish_seconds_bucket") && line.contains(&exemplar);
-        metrics.lines().any(is_there)
+        metrics.lines().any(has_exemplar)
     })
     .await;
     // Pending spans are flushed before the node stops.
-    node.tell_to_stop();
-    node.stopped().await;
-    assert_eq!(collector.seen(), all(&[("us", "commit orders"), ("us", "publish orders")]));
+    node.request_stop();
+    node.wait_stopped().await;
+    assert_eq!(collector.spans(), owned_pairs(&[("us", "commit orders"), ("us", "publish orders")]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn publishers_do_not_notice_that_the_collector_is_away() {
-    let (listener, address) = listener().await;
+async fn collector_outage_does_not_affect_publishers() {
+    let (listener, address) = bind_listener().await;
     drop(listener);
-    let mut node = TestNode::start_with(traced(address)).await;
-    node.create("orders", 1).await;
+    let mut node = TestNode::start_with(with_tracing(address)).await;
+    node.create_stream("orders", 1).await;
     publish(&node, &[SAMPLED; 20]).await;
-    until("each is counted", async || node.metric("meridian_publish_seconds_count").await >= 20).await;
-    node.tell_to_stop();
-    node.stopped().await;
+    wait_until("each is counted", async || node.metric("meridian_publish_seconds_count").await >= 20).await;
+    node.request_stop();
+    node.wait_stopped().await;
 }

@@ -21,18 +21,18 @@ use tower::Service as _;
 
 use crate::support::*;
 
-const HOUR: v1::GetWorldRequest = v1::GetWorldRequest { history_ms: 3_600_000 };
+const LAST_HOUR: v1::GetWorldRequest = v1::GetWorldRequest { history_ms: 3_600_000 };
 
-async fn world(node: &TestNode) -> v1::GetWorldResponse {
-    node.cluster().get_world(HOUR).await.unwrap().into_inner()
+async fn get_overview(node: &TestNode) -> v1::GetWorldResponse {
+    node.cluster().get_world(LAST_HOUR).await.unwrap().into_inner()
 }
 
-fn region<'a>(world: &'a v1::GetWorldResponse, name: &str) -> &'a WorldRegion {
-    world.regions.iter().find(|region| region.name == name).unwrap()
+fn region<'a>(overview: &'a v1::GetWorldResponse, name: &str) -> &'a WorldRegion {
+    overview.regions.iter().find(|region| region.name == name).unwrap()
 }
 
-fn link<'a>(world: &'a v1::GetWorldResponse, origin: &str, region: &str) -> &'a WorldLink {
-    world.links.iter().find(|link| link.origin == origin && link.region == region).unwrap()
+fn link<'a>(overview: &'a v1::GetWorldResponse, origin: &str, region: &str) -> &'a WorldLink {
+    overview.links.iter().find(|link| link.origin == origin && link.region == region).unwrap()
 }
 
 /// Puts the second node into the first one's region.
@@ -47,156 +47,156 @@ fn two_in_us(config: &mut NodeConfig) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_node_answers_for_all_regions_and_one_that_is_cut_off_keeps_its_last_word() {
+async fn overview_covers_all_regions_and_keeps_last_report() {
     let mut nodes = TestNode::start_regions(&["us", "us-too", "eu", "ap"], two_in_us).await;
-    nodes[0].create("orders", 4).await;
-    until("eu has heard of the stream", async || {
-        nodes[2].publish(publish_of("orders", vec![value_event("x")])).await.is_ok()
+    nodes[0].create_stream("orders", 4).await;
+    wait_until("eu has heard of the stream", async || {
+        nodes[2].publish(publish_request("orders", vec![value_event("x")])).await.is_ok()
     })
     .await;
-    until("us knows all of all", async || {
-        nodes[2].fill("orders", 0, &["x"]).await;
-        let world = world(&nodes[0]).await;
+    wait_until("us knows all of all", async || {
+        nodes[2].publish_values("orders", 0, &["x"]).await;
+        let overview = get_overview(&nodes[0]).await;
         let is_live = |link: &WorldLink| link.state() == State::Live && link.reported_by == link.region;
-        world.regions.iter().all(|region| region.unreachable.is_empty())
-            && world.links.iter().all(is_live)
-            && region(&world, "eu").published.is_some_and(|rate| rate.events > 0.0)
-            && link(&world, "eu", "us").rate.is_some_and(|rate| rate.events > 0.0)
-            && world.regions.iter().all(|region| !region.history.is_empty())
+        overview.regions.iter().all(|region| region.unreachable.is_empty())
+            && overview.links.iter().all(is_live)
+            && region(&overview, "eu").published.is_some_and(|rate| rate.events > 0.0)
+            && link(&overview, "eu", "us").rate.is_some_and(|rate| rate.events > 0.0)
+            && overview.regions.iter().all(|region| !region.history.is_empty())
     })
     .await;
-    let seen = world(&nodes[0]).await;
-    assert_eq!((seen.node, seen.region.as_str(), seen.links.len()), (1, "us", 6));
-    assert!(seen.links.iter().all(|link| !link.history.is_empty()));
+    let snapshot = get_overview(&nodes[0]).await;
+    assert_eq!((snapshot.node, snapshot.region.as_str(), snapshot.links.len()), (1, "us", 6));
+    assert!(snapshot.links.iter().all(|link| !link.history.is_empty()));
     let ids = |region: &WorldRegion| {
         region.nodes.iter().map(|node| node.node.as_ref().unwrap().id).collect::<Vec<_>>()
     };
-    assert_eq!(seen.regions.iter().map(ids).collect::<Vec<_>>(), [vec![1, 2], vec![3], vec![4]]);
-    for node in seen.regions.iter().flat_map(|region| &region.nodes) {
+    assert_eq!(snapshot.regions.iter().map(ids).collect::<Vec<_>>(), [vec![1, 2], vec![3], vec![4]]);
+    for node in snapshot.regions.iter().flat_map(|region| &region.nodes) {
         let usage = node.usage.as_ref().expect("every node reports its usage");
         assert!(usage.disk_free_bytes < usage.disk_bytes && usage.stored_bytes > 0, "{usage:?}");
-        assert!(usage.started_at_ms > 0 && usage.started_at_ms < seen.at_ms, "{usage:?}");
+        assert!(usage.started_at_ms > 0 && usage.started_at_ms < snapshot.at_ms, "{usage:?}");
     }
-    let without_past =
+    let without_history =
         nodes[0].cluster().get_world(v1::GetWorldRequest::default()).await.unwrap().into_inner();
-    assert!(without_past.regions.iter().all(|region| region.history.is_empty()));
+    assert!(without_history.regions.iter().all(|region| region.history.is_empty()));
 
-    nodes[2].tell_to_stop();
-    nodes[2].stopped().await;
-    for asked in [0, 3] {
-        until("eu is known to be cut off", async || {
-            !region(&world(&nodes[asked]).await, "eu").unreachable.is_empty()
+    nodes[2].request_stop();
+    nodes[2].wait_stopped().await;
+    for index in [0, 3] {
+        wait_until("eu is known to be cut off", async || {
+            !region(&get_overview(&nodes[index]).await, "eu").unreachable.is_empty()
         })
         .await;
     }
     tokio::time::sleep(Duration::from_millis(1_100)).await;
-    let seen = world(&nodes[0]).await;
-    let eu = region(&seen, "eu");
+    let snapshot = get_overview(&nodes[0]).await;
+    let eu = region(&snapshot, "eu");
     assert!(eu.age_ms.unwrap() > 1_000 && eu.at_risk.is_some() && eu.published.is_some(), "{eu:?}");
     assert_eq!(eu.nodes[0].node.as_ref().unwrap().live, None, "it may live or not");
     assert!(!eu.history.is_empty());
-    assert_eq!(link(&seen, "us", "eu").reported_by, "us");
-    assert!(region(&seen, "ap").unreachable.is_empty());
+    assert_eq!(link(&snapshot, "us", "eu").reported_by, "us");
+    assert!(region(&snapshot, "ap").unreachable.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_shows_its_settings_and_metrics_through_any_other() {
+async fn serves_node_config_and_metrics_through_peer() {
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
-    let ask = async || {
+    let get_node = async || {
         let mut request = tonic::Request::new(v1::GetNodeRequest::default());
         request.metadata_mut().insert(NODE_KEY, "2".parse().unwrap());
         nodes[0].cluster().get_node(request).await.unwrap().into_inner()
     };
-    let told = ask().await;
-    let node = told.node.unwrap();
+    let info = get_node().await;
+    let node = info.node.unwrap();
     assert_eq!((node.id, node.region.as_str(), node.live), (2, "eu", Some(true)));
     let config = &nodes[1].config;
-    assert_eq!(&NodeConfig::parse(&config.file, &told.configuration).unwrap(), config);
+    assert_eq!(&NodeConfig::parse(&config.file, &info.configuration).unwrap(), config);
     let names = |text: &str| {
         let lines = text.lines().filter(|line| line.starts_with("# TYPE "));
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
     // A series appears only once its value is known, which can take a moment after startup.
-    until("both show the same", async || {
+    wait_until("both show the same", async || {
         let served = names(&nodes[1].http("GET", "/metrics").await);
-        !served.is_empty() && served == names(&ask().await.metrics)
+        !served.is_empty() && served == names(&get_node().await.metrics)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_says_whether_production_can_rely_on_it() {
+async fn reports_node_condition() {
     let node = TestNode::start().await;
-    let ask = async |measure| {
+    let get_node = async |measure| {
         let request = v1::GetNodeRequest { measure, log_lines: 0 };
-        let told = node.cluster().get_node(request).await.unwrap().into_inner();
-        assert!(told.log.is_empty(), "nobody asked for it");
-        told.condition.unwrap()
+        let info = node.cluster().get_node(request).await.unwrap().into_inner();
+        assert!(info.log.is_empty(), "nobody asked for it");
+        info.condition.unwrap()
     };
-    let told = ask(true).await;
-    let syncs = told.disk_syncs.expect("the disk was probed");
+    let info = get_node(true).await;
+    let syncs = info.disk_syncs.expect("the disk was probed");
     assert!(syncs.count > 0 && syncs.median_us > 0 && syncs.p99_us >= syncs.median_us, "{syncs:?}");
-    assert!(told.asked_at_ms > 0 && told.answered_at_ms >= told.asked_at_ms);
-    assert!(told.open_files < told.most_open_files && told.open_files.is_some(), "{told:?}");
-    assert!(told.memory_bound_bytes.is_some() && told.memory_bytes.is_some(), "{told:?}");
-    assert!(told.max_feature_level >= 5 && told.quarantined_frames == 0 && told.certificates.is_empty());
-    assert!(ask(false).await.disk_syncs.is_some_and(|known| known.count >= syncs.count), "it is remembered");
-    let seen = world(&node).await;
-    assert_eq!((seen.feature_level, seen.catalog_voters), (told.max_feature_level, vec![1]));
+    assert!(info.asked_at_ms > 0 && info.answered_at_ms >= info.asked_at_ms);
+    assert!(info.open_files < info.most_open_files && info.open_files.is_some(), "{info:?}");
+    assert!(info.memory_bound_bytes.is_some() && info.memory_bytes.is_some(), "{info:?}");
+    assert!(info.max_feature_level >= 5 && info.quarantined_frames == 0 && info.certificates.is_empty());
+    assert!(get_node(false).await.disk_syncs.is_some_and(|latest| latest.count >= syncs.count), "it is remembered");
+    let snapshot = get_overview(&node).await;
+    assert_eq!((snapshot.feature_level, snapshot.catalog_voters), (info.max_feature_level, vec![1]));
 }
 
 /// A proxy in front of a peer listener that imitates release 0.1.0 by rejecting newer services.
-struct Older {
+struct LegacyProxy {
     address: SocketAddr,
-    behind: Arc<Mutex<Option<Channel>>>,
+    upstream: Arc<Mutex<Option<Channel>>>,
 }
 
-impl Older {
+impl LegacyProxy {
     async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let behind: Arc<Mutex<Option<Channel>>> = Arc::default();
-        let passed_to = behind.clone();
-        let pass_on = move |request: Request| {
-            let channel = passed_to.lock().clone().filter(|_| !request.uri().path().contains("WorldService"));
+        let upstream: Arc<Mutex<Option<Channel>>> = Arc::default();
+        let target = upstream.clone();
+        let forward = move |request: Request| {
+            let channel = target.lock().clone().filter(|_| !request.uri().path().contains("WorldService"));
             async move {
                 let Some(mut channel) = channel else { return Status::unimplemented("").into_http::<Body>() };
-                let answer = async {
+                let response = async {
                     std::future::poll_fn(|context| channel.poll_ready(context)).await?;
                     channel.call(request.map(Body::new)).await
                 };
-                answer.await.unwrap_or_else(|error| Status::unavailable(error.to_string()).into_http())
+                response.await.unwrap_or_else(|error| Status::unavailable(error.to_string()).into_http())
             }
         };
         let mut routes = Routes::default();
-        *routes.axum_router_mut() = Router::new().fallback(pass_on);
+        *routes.axum_router_mut() = Router::new().fallback(forward);
         let incoming = TcpListenerStream::new(listener);
         tokio::spawn(Server::builder().add_routes(routes).serve_with_incoming(incoming));
-        Self { address, behind }
+        Self { address, upstream }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_of_version_0_1_0_is_shown_with_what_it_can_say() {
-    let older = Older::start().await;
+async fn shows_partial_data_for_0_1_0_region() {
+    let proxy = LegacyProxy::start().await;
     let nodes = TestNode::start_regions(&["us", "eu"], |config| {
-        config.cluster.nodes[1].peer = format!("http://{}", older.address);
+        config.cluster.nodes[1].peer = format!("http://{}", proxy.address);
         if config.node.region.as_str() == "eu" {
             let real = Endpoint::from_shared(format!("http://{}", config.listen.peer)).unwrap();
-            *older.behind.lock() = Some(real.connect_lazy());
+            *proxy.upstream.lock() = Some(real.connect_lazy());
         }
     })
     .await;
-    until("eu is heard, and its links are live", async || {
-        let world = world(&nodes[0]).await;
-        region(&world, "eu").unreachable.is_empty() && link(&world, "us", "eu").state() == State::Live
+    wait_until("eu is heard, and its links are live", async || {
+        let overview = get_overview(&nodes[0]).await;
+        region(&overview, "eu").unreachable.is_empty() && link(&overview, "us", "eu").state() == State::Live
     })
     .await;
-    let seen = world(&nodes[0]).await;
-    let eu = region(&seen, "eu");
+    let snapshot = get_overview(&nodes[0]).await;
+    let eu = region(&snapshot, "eu");
     assert!(eu.at_risk.is_some() && eu.published.is_none() && eu.history.is_empty(), "{eu:?}");
     assert_eq!((eu.nodes.len(), eu.nodes[0].usage.as_ref()), (1, None));
-    assert_eq!((link(&seen, "us", "eu").reported_by.as_str(), link(&seen, "us", "eu").rate), ("eu", None));
+    assert_eq!((link(&snapshot, "us", "eu").reported_by.as_str(), link(&snapshot, "us", "eu").rate), ("eu", None));
     // The proxied region's own requests are unaffected.
-    assert!(region(&world(&nodes[1]).await, "us").unreachable.is_empty());
+    assert!(region(&get_overview(&nodes[1]).await, "us").unreachable.is_empty());
 }

@@ -17,10 +17,10 @@ mod store;
 mod testing;
 
 pub use group::{
-    BootstrapError, CatalogGroup, CatalogHandle, Config, Group, GroupHandle, NoChannel, NotCurrent, OnFatal,
-    PeerChannels, PlacementGroup, PlacementHandle, ProposeError, RaftServer, RaftServers, Role, StartError,
-    Status, StrayMessage, WantedNodes, abort,
+    BootstrapError, CatalogGroup, CatalogHandle, Config, Group, GroupHandle, ConnectError, StaleStateError, FatalHandler,
+    PeerChannels, PlacementGroup, PlacementHandle, ProposeError, RaftServer, RaftRouter, Role, StartError,
+    Status, StrayMessage, DesiredMembersFn, abort,
 };
-pub use machine::{Machine, Unsupported};
-pub use members::Standing;
+pub use machine::{StateMachine, UnsupportedError};
+pub use members::QuorumStatus;
 pub use store::{StoreError, StoredGroup};

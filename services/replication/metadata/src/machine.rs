@@ -5,13 +5,13 @@ use bytes::Bytes;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, Timestamp};
 
 /// Default size limit of a command.
-pub(crate) const COMMAND_BYTES: usize = 48 * 1024;
+pub(crate) const MAX_COMMAND_BYTES: usize = 48 * 1024;
 
 /// The state that a group replicates. Commands, replies and snapshots are protobuf, opaque to Raft.
 ///
 /// `apply` and `restore` must be deterministic. Using a clock, randomness or hash map order would make the replicas
 /// diverge.
-pub trait Machine: Clone + Default + Send + Sync + 'static {
+pub trait StateMachine: Clone + Default + Send + Sync + 'static {
     /// The group's name in messages and on disk.
     const GROUP: &'static str;
 
@@ -19,11 +19,11 @@ pub trait Machine: Clone + Default + Send + Sync + 'static {
     ///
     /// # Errors
     /// [`UnsupportedError`] if it cannot.
-    fn check(command: &[u8]) -> Result<(), Unsupported>;
+    fn check(command: &[u8]) -> Result<(), UnsupportedError>;
 
     /// Size limit for this kind of command. A large command is replicated in its own message.
-    fn most_bytes(_command: &[u8]) -> usize {
-        COMMAND_BYTES
+    fn max_command_bytes(_command: &[u8]) -> usize {
+        MAX_COMMAND_BYTES
     }
 
     /// Applies a committed command and returns the reply. A rejected command changes nothing, and its reply gives the
@@ -32,7 +32,7 @@ pub trait Machine: Clone + Default + Send + Sync + 'static {
     /// # Errors
     /// [`UnsupportedError`] if the command is from a newer build. This node must then stop, or its replica would
     /// diverge.
-    fn apply(&mut self, command: &[u8]) -> Result<Bytes, Unsupported>;
+    fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedError>;
 
     /// Encodes the whole state. Equal states produce equal bytes.
     fn snapshot(&self) -> Bytes;
@@ -41,13 +41,13 @@ pub trait Machine: Clone + Default + Send + Sync + 'static {
     ///
     /// # Errors
     /// [`UnsupportedError`] if this build cannot decode the bytes.
-    fn restore(snapshot: &[u8]) -> Result<Self, Unsupported>;
+    fn restore(snapshot: &[u8]) -> Result<Self, UnsupportedError>;
 
     /// The cluster that the state belongs to. `None` before bootstrap.
     fn cluster(&self) -> Option<ClusterUuid>;
 
     /// When the cluster was bootstrapped, if the state records it.
-    fn founded_at(&self) -> Option<Timestamp> {
+    fn bootstrapped_at(&self) -> Option<Timestamp> {
         None
     }
 
@@ -61,4 +61,4 @@ pub trait Machine: Clone + Default + Send + Sync + 'static {
 /// Bytes that this build does not understand.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Unsupported(pub String);
+pub struct UnsupportedError(pub String);

@@ -12,7 +12,7 @@ pub(crate) fn disk(node: u32) -> DiskUuid {
 }
 
 /// Returns a node row for registration.
-pub(crate) fn row(id: u32, region: u16) -> NodeRow {
+pub(crate) fn node_row(id: u32, region: u16) -> NodeRow {
     NodeRow {
         id: NodeId(id),
         region: RegionId(region),
@@ -20,7 +20,7 @@ pub(crate) fn row(id: u32, region: u16) -> NodeRow {
         peer_address: format!("127.0.0.1:{}", 7000 + id),
         client_address: format!("http://127.0.0.1:{}", 8000 + id),
         max_feature_level: MAX_FEATURE_LEVEL,
-        added: false,
+        added_after_genesis: false,
         replaces: None,
     }
 }
@@ -34,6 +34,6 @@ pub(crate) fn genesis(nodes: &[u32]) -> Genesis {
             .iter()
             .map(|&id| RegionRow::first(RegionId(id as u16), RegionName::new(format!("r{id}")).unwrap(), 16))
             .collect(),
-        nodes: nodes.iter().map(|&id| row(id, id as u16)).collect(),
+        nodes: nodes.iter().map(|&id| node_row(id, id as u16)).collect(),
     }
 }

@@ -13,47 +13,47 @@ use tokio::time::{Instant, timeout};
 use crate::session::Session;
 use crate::sources::Source;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A pooled connection is closed after being unused for this long.
-const IDLE_FOR: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An unreachable node is not dialled again for this long, for any shard.
-const SHUNNED_FOR: Duration = Duration::from_secs(60);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// A pending attempt to open a session with a node.
-pub(crate) type Opening = BoxFuture<'static, Result<Session, String>>;
+pub(crate) type DialFuture = BoxFuture<'static, Result<Session, String>>;
 
 /// Open sessions and recent failures of the nodes queried lately.
 #[derive(Default)]
-pub(crate) struct Contacts {
+pub(crate) struct SessionPool {
     /// Idle sessions and the time of their last use.
     sessions: HashMap<NodeId, (Session, Instant)>,
     /// Nodes that could not be reached or did not respond, and when that happened.
-    shunned: HashMap<NodeId, Instant>,
+    unreachable: HashMap<NodeId, Instant>,
 }
 
-impl Contacts {
+impl SessionPool {
     /// Takes the session to `source` out of the pool. If it must be dialled, `others` are dialled concurrently. Returns
     /// `None` if the node is unreachable or recently was.
     pub async fn take(
         &mut self,
         source: &Source,
         others: &[Source],
-        open: impl Fn(&Source) -> Opening,
+        open: impl Fn(&Source) -> DialFuture,
     ) -> Option<Session> {
-        self.shunned.retain(|_, since| since.elapsed() < SHUNNED_FOR);
-        self.sessions.retain(|_, (_, used)| used.elapsed() < IDLE_FOR);
+        self.unreachable.retain(|_, since| since.elapsed() < UNREACHABLE_BACKOFF);
+        self.sessions.retain(|_, (_, last_used)| last_used.elapsed() < IDLE_TIMEOUT);
         if !self.is_known(source) {
-            let mut new: Vec<&Source> =
+            let mut to_dial: Vec<&Source> =
                 others.iter().filter(|other| *other != source && !self.is_known(other)).collect();
-            new.push(source);
-            let dialled = new.into_iter().map(|source| {
-                let opening = timeout(CONNECT_WITHIN, open(source));
-                async move { (source.node, opening.await.ok().and_then(Result::ok)) }
+            to_dial.push(source);
+            let dials = to_dial.into_iter().map(|source| {
+                let dial = timeout(CONNECT_TIMEOUT, open(source));
+                async move { (source.node, dial.await.ok().and_then(Result::ok)) }
             });
-            for (node, session) in join_all(dialled).await {
+            for (node, session) in join_all(dials).await {
                 match session {
                     Some(session) => self.put_back(node, session),
-                    None => self.shun(node),
+                    None => self.mark_unreachable(node),
                 }
             }
         }
@@ -61,7 +61,7 @@ impl Contacts {
     }
 
     fn is_known(&self, source: &Source) -> bool {
-        self.sessions.contains_key(&source.node) || self.shunned.contains_key(&source.node)
+        self.sessions.contains_key(&source.node) || self.unreachable.contains_key(&source.node)
     }
 
     /// Returns a session to the pool.
@@ -70,8 +70,8 @@ impl Contacts {
     }
 
     /// Skips a node for [`UNREACHABLE_BACKOFF`].
-    pub fn shun(&mut self, node: NodeId) {
-        self.shunned.insert(node, Instant::now());
+    pub fn mark_unreachable(&mut self, node: NodeId) {
+        self.unreachable.insert(node, Instant::now());
     }
 }
 
@@ -85,22 +85,22 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn any_number_of_dead_nodes_takes_as_long_as_one() {
+    async fn dials_dead_nodes_concurrently() {
         let source = |node| Source { region: RegionName::new("eu").unwrap(), node: NodeId(node) };
-        let all: Vec<Source> = (0..9).map(source).collect();
+        let sources: Vec<Source> = (0..9).map(source).collect();
         let dialled = Cell::new(0);
         let open = |_: &Source| {
             dialled.set(dialled.get() + 1);
             std::future::pending().boxed()
         };
-        let (mut contacts, begun) = (Contacts::default(), Instant::now());
-        for (at, source) in all.iter().enumerate() {
-            assert!(contacts.take(source, &all[at..], open).await.is_none());
+        let (mut pool, start) = (SessionPool::default(), Instant::now());
+        for (index, source) in sources.iter().enumerate() {
+            assert!(pool.take(source, &sources[index..], open).await.is_none());
         }
-        assert!(begun.elapsed() < 2 * CONNECT_WITHIN);
+        assert!(start.elapsed() < 2 * CONNECT_TIMEOUT);
         assert_eq!(dialled.get(), 9);
-        tokio::time::advance(SHUNNED_FOR).await;
-        assert!(contacts.take(&all[0], &all[..2], open).await.is_none());
+        tokio::time::advance(UNREACHABLE_BACKOFF).await;
+        assert!(pool.take(&sources[0], &sources[..2], open).await.is_none());
         assert_eq!(dialled.get(), 11, "they may be back");
     }
 }

@@ -9,20 +9,20 @@ pub(crate) struct Credit {
     /// The connection's share of the link's budget. While above `target`, it shrinks as bytes are released.
     allotted: u64,
     /// The share that the connection should have.
-    wanted: u64,
+    target: u64,
     /// Credit not yet granted, accumulated until it is worth a message. Negative if the bytes buffered from an earlier
     /// connection exceed the allotment; released bytes then pay that off first.
     owed: i64,
     /// Whether the source must be asked to return its unused credit.
-    withdraw: bool,
+    needs_withdrawal: bool,
     /// The time and size of a withdrawal request that the source has not answered.
-    asked: Option<(Timestamp, u64)>,
+    pending_withdrawal: Option<(Timestamp, u64)>,
 }
 
 impl Credit {
     /// Creates the credit of a connection that is allotted `bytes`.
     pub fn new(bytes: u64) -> Self {
-        Self { allotted: bytes, wanted: bytes, owed: signed(bytes), withdraw: false, asked: None }
+        Self { allotted: bytes, target: bytes, owed: to_signed(bytes), needs_withdrawal: false, pending_withdrawal: None }
     }
 
     /// The connection's current share of the link's budget.
@@ -31,84 +31,84 @@ impl Credit {
     }
 
     /// The share that the connection should have.
-    pub fn wanted(&self) -> u64 {
-        self.wanted
+    pub fn target(&self) -> u64 {
+        self.target
     }
 
     /// When the unanswered withdrawal request was sent, if there is one.
-    pub fn unanswered(&self) -> Option<Timestamp> {
-        self.asked.map(|(since, _)| since)
+    pub fn withdrawal_pending_since(&self) -> Option<Timestamp> {
+        self.pending_withdrawal.map(|(since, _)| since)
     }
 
     /// Clamps the time of the pending withdrawal after the clock has jumped back.
-    pub fn forgive(&mut self, now: Timestamp) {
-        self.asked = self.asked.map(|(since, bytes)| (since.min(now), bytes));
+    pub fn handle_clock_regression(&mut self, now: Timestamp) {
+        self.pending_withdrawal = self.pending_withdrawal.map(|(since, bytes)| (since.min(now), bytes));
     }
 
     /// Resets the granted credit when a connection opens or closes. `buffered` bytes still count until they are
     /// durable.
-    pub fn anew(&mut self, in_hand: u64) {
-        self.owed = signed(self.allotted) - signed(in_hand);
-        (self.withdraw, self.asked) = (false, None);
-        self.settle();
+    pub fn reset(&mut self, buffered: u64) {
+        self.owed = to_signed(self.allotted) - to_signed(buffered);
+        (self.needs_withdrawal, self.pending_withdrawal) = (false, None);
+        self.shrink_to_target();
     }
 
     /// Records that `bytes` no longer occupy memory.
-    pub fn freed(&mut self, bytes: u64) {
-        self.owed += signed(bytes);
-        self.settle();
+    pub fn release(&mut self, bytes: u64) {
+        self.owed += to_signed(bytes);
+        self.shrink_to_target();
     }
 
     /// Sets the connection's target share to `bytes`.
     pub fn allot(&mut self, bytes: u64) {
-        self.wanted = bytes;
-        if let Some(more @ 1..) = bytes.checked_sub(self.allotted) {
+        self.target = bytes;
+        if let Some(extra @ 1..) = bytes.checked_sub(self.allotted) {
             self.allotted = bytes;
-            self.owed += signed(more);
+            self.owed += to_signed(extra);
         }
-        self.settle();
-        self.withdraw = self.allotted > self.wanted;
+        self.shrink_to_target();
+        self.needs_withdrawal = self.allotted > self.target;
     }
 
     /// Returns the amount that the source should be asked to return, once per withdrawal.
     pub fn take_withdrawal(&mut self, now: Timestamp) -> Option<u64> {
-        if !self.withdraw || self.asked.is_some() {
+        if !self.needs_withdrawal || self.pending_withdrawal.is_some() {
             return None;
         }
-        self.withdraw = false;
-        let excess = self.allotted - self.wanted;
+        self.needs_withdrawal = false;
+        let excess = self.allotted - self.target;
         if excess == 0 {
             return None;
         }
-        self.asked = Some((now, excess));
+        self.pending_withdrawal = Some((now, excess));
         Some(excess)
     }
 
     /// Records that the source returned `bytes`. It has used the rest, which is released once stored.
-    pub fn withdrawn(&mut self, bytes: u64) {
-        if let Some((_, asked)) = self.asked.take() {
+    pub fn on_withdrawn(&mut self, bytes: u64) {
+        if let Some((_, requested)) = self.pending_withdrawal.take() {
             // The amount comes from a peer, so cap it at the request.
-            self.freed(bytes.min(asked));
+            self.release(bytes.min(requested));
         }
     }
 
     /// Takes the credit to grant now, if it is positive and at least `min_bytes`.
-    pub fn take_owed(&mut self, at_least: u64) -> Option<u64> {
-        let owed = u64::try_from(self.owed).ok().filter(|owed| *owed > 0 && *owed >= at_least)?;
+    pub fn take_owed(&mut self, min_bytes: u64) -> Option<u64> {
+        let owed = u64::try_from(self.owed).ok().filter(|owed| *owed > 0 && *owed >= min_bytes)?;
         self.owed = 0;
         Some(owed)
     }
 
-    fn settle(&mut self) {
+    fn shrink_to_target(&mut self) {
         let free = u64::try_from(self.owed).unwrap_or(0);
-        let back = free.min(self.allotted.saturating_sub(self.wanted));
-        self.allotted -= back;
-        self.owed -= signed(back);
+        let reclaimed = free.min(self.allotted.saturating_sub(self.target));
+        self.allotted -= reclaimed;
+        self.owed -= to_signed(reclaimed);
     }
 }
 
 /// Converts a size in memory, which is always far below `i64::MAX`.
-fn signed(bytes: u64) -> i64 {
+fn to_signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
@@ -119,47 +119,47 @@ mod tests {
     const NOW: Timestamp = Timestamp(1);
 
     #[test]
-    fn what_is_free_goes_at_once_and_what_is_not_as_it_becomes_free() {
+    fn allotment_shrinks_as_credit_becomes_free() {
         let mut credit = Credit::new(100);
         assert_eq!(credit.take_owed(1), Some(100));
         credit.allot(40);
         assert_eq!(credit.allotted(), 100, "the source has all of it");
         assert_eq!((credit.take_withdrawal(NOW), credit.take_withdrawal(NOW)), (Some(60), None), "once");
-        credit.withdrawn(25);
+        credit.on_withdrawn(25);
         assert_eq!(credit.allotted(), 75);
         // The source had used the rest.
-        credit.freed(50);
+        credit.release(50);
         assert_eq!((credit.allotted(), credit.take_owed(1)), (40, Some(15)));
         assert_eq!(credit.take_withdrawal(NOW), None);
     }
 
     #[test]
-    fn what_shall_be_more_again_meanwhile_is_given() {
+    fn regrants_withdrawn_credit_if_target_rose_meanwhile() {
         let mut credit = Credit::new(100);
         assert_eq!(credit.take_owed(1), Some(100));
         credit.allot(40);
         assert_eq!(credit.take_withdrawal(NOW), Some(60));
         credit.allot(100);
-        credit.withdrawn(60);
+        credit.on_withdrawn(60);
         assert_eq!((credit.allotted(), credit.take_owed(1)), (100, Some(60)));
     }
 
     #[test]
-    fn without_a_connection_all_but_what_is_in_hand_is_free() {
+    fn reset_frees_all_but_buffered_bytes() {
         let mut credit = Credit::new(100);
         assert_eq!(credit.take_owed(1), Some(100));
         credit.allot(0);
-        credit.anew(30);
-        assert_eq!((credit.allotted(), credit.unanswered()), (30, None));
-        credit.freed(30);
+        credit.reset(30);
+        assert_eq!((credit.allotted(), credit.withdrawal_pending_since()), (30, None));
+        credit.release(30);
         assert_eq!((credit.allotted(), credit.take_owed(1)), (0, None));
     }
 
     #[test]
-    fn a_peer_that_gives_back_what_nobody_asked_for_gains_nothing() {
+    fn ignores_unrequested_withdrawal() {
         let mut credit = Credit::new(100);
         assert_eq!(credit.take_owed(1), Some(100));
-        credit.withdrawn(50);
+        credit.on_withdrawn(50);
         assert_eq!(credit.take_owed(1), None);
     }
 }

@@ -7,28 +7,28 @@
 use std::time::Duration;
 
 /// Bounds of the interval at which the origin is tried while frames come through a relay.
-const FIRST: Duration = Duration::from_secs(5);
-const LAST: Duration = Duration::from_secs(320);
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_INTERVAL: Duration = Duration::from_secs(320);
 
 /// Backoff and trial state of the direct connection to the origin.
 #[derive(Debug)]
-pub(crate) struct DirectLine {
-    wait: Duration,
+pub(crate) struct OriginProbe {
+    interval: Duration,
     on_trial: bool,
 }
 
-impl DirectLine {
+impl OriginProbe {
     pub fn new() -> Self {
-        Self { wait: FIRST, on_trial: false }
+        Self { interval: MIN_INTERVAL, on_trial: false }
     }
 
     /// How long to wait before the origin is tried.
-    pub fn wait(&self) -> Duration {
-        self.wait
+    pub fn interval(&self) -> Duration {
+        self.interval
     }
 
     /// Records that the link has left the relay for a direct connection.
-    pub fn tried(&mut self) {
+    pub fn start_trial(&mut self) {
         self.on_trial = true;
     }
 
@@ -38,16 +38,16 @@ impl DirectLine {
     }
 
     /// Records that the direct connection has delivered frames or is caught up.
-    pub fn delivered(&mut self) {
+    pub fn on_delivered(&mut self) {
         *self = Self::new();
     }
 
     /// Records the loss of the direct connection. Returns true if it had delivered nothing, in which case the link
     /// returns to the relay immediately.
-    pub fn lost(&mut self) -> bool {
+    pub fn on_lost(&mut self) -> bool {
         let was_on_trial = std::mem::take(&mut self.on_trial);
         if was_on_trial {
-            self.wait = LAST.min(2 * self.wait);
+            self.interval = MAX_INTERVAL.min(2 * self.interval);
         }
         was_on_trial
     }
@@ -58,25 +58,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_direct_line_that_carries_nothing_is_tried_more_and_more_rarely() {
-        let mut direct_line = DirectLine::new();
-        let mut waits = Vec::new();
+    fn backs_off_while_direct_connection_delivers_nothing() {
+        let mut probe = OriginProbe::new();
+        let mut intervals = Vec::new();
         for _ in 0..9 {
-            waits.push(direct_line.wait().as_secs());
-            direct_line.tried();
-            assert!(direct_line.lost(), "back to the relay");
+            intervals.push(probe.interval().as_secs());
+            probe.start_trial();
+            assert!(probe.on_lost(), "back to the relay");
         }
-        assert_eq!(waits, [5, 10, 20, 40, 80, 160, 320, 320, 320]);
+        assert_eq!(intervals, [5, 10, 20, 40, 80, 160, 320, 320, 320]);
     }
 
     #[test]
-    fn one_that_has_delivered_is_trusted_again() {
-        let mut direct_line = DirectLine::new();
-        direct_line.tried();
-        assert!(direct_line.lost());
-        direct_line.tried();
-        direct_line.delivered();
-        assert!(!direct_line.is_on_trial() && !direct_line.lost(), "an ordinary loss");
-        assert_eq!(direct_line.wait(), FIRST);
+    fn resets_backoff_after_delivery() {
+        let mut probe = OriginProbe::new();
+        probe.start_trial();
+        assert!(probe.on_lost());
+        probe.start_trial();
+        probe.on_delivered();
+        assert!(!probe.is_on_trial() && !probe.on_lost(), "an ordinary loss");
+        assert_eq!(probe.interval(), MIN_INTERVAL);
     }
 }

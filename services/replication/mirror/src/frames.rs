@@ -11,10 +11,10 @@ pub enum FramesError {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// The number of frames differs from the count in the message.
-    #[error("received {got} frames, but {said} were announced")]
+    #[error("received {received} frames, but {announced} were announced")]
     Count {
-        got: usize,
-        said: u32,
+        received: usize,
+        announced: u32,
     },
 }
 
@@ -32,7 +32,7 @@ pub fn join_frames(frames: &[Frame]) -> Bytes {
 ///
 /// # Errors
 /// [`FramesError`].
-pub fn split_frames(mut bytes: Bytes, said: u32) -> Result<Vec<Frame>, FramesError> {
+pub fn split_frames(mut bytes: Bytes, announced: u32) -> Result<Vec<Frame>, FramesError> {
     let mut frames = Vec::new();
     while !bytes.is_empty() {
         let len = FrameHeader::decode(&bytes)?.frame_len();
@@ -41,19 +41,19 @@ pub fn split_frames(mut bytes: Bytes, said: u32) -> Result<Vec<Frame>, FramesErr
         }
         frames.push(Frame::parse(bytes.split_to(len))?);
     }
-    if frames.len() != said as usize {
-        return Err(FramesError::Count { got: frames.len(), said });
+    if frames.len() != announced as usize {
+        return Err(FramesError::Count { received: frames.len(), announced });
     }
     Ok(frames)
 }
 
 /// Whether `frames` all belong to `shard` and are consecutive from `first`. A checkpoint may start earlier, because the
 /// mirror skips what it already has.
-pub fn is_run(frames: &[Frame], shard: ShardId, first: Seq) -> bool {
+pub fn is_contiguous(frames: &[Frame], shard: ShardId, first: Seq) -> bool {
     let mut next = first;
     frames.iter().all(|Frame { header, .. }| {
-        let fits = header.seq == next || header.seq < next && next <= header.last_seq();
+        let is_next = header.seq == next || header.seq < next && next <= header.last_seq();
         next = header.last_seq().next();
-        fits && header.shard_id() == shard
+        is_next && header.shard_id() == shard
     })
 }

@@ -49,16 +49,16 @@ impl PeerHello {
     ///
     /// # Errors
     /// A field is absent or malformed, or the certificate belongs to another node.
-    pub fn received(hello: &v1::Hello, extensions: &Extensions) -> Result<Self, ApiError> {
+    pub fn from_inbound(hello: &v1::Hello, extensions: &Extensions) -> Result<Self, ApiError> {
         ConnectedNode::check(extensions, NodeId(hello.node))?;
-        Self::read(hello)
+        Self::parse(hello)
     }
 
     /// Parses a `Hello`.
     ///
     /// # Errors
     /// A field is absent or malformed.
-    pub fn read(hello: &v1::Hello) -> Result<Self, ApiError> {
+    pub fn parse(hello: &v1::Hello) -> Result<Self, ApiError> {
         let identity = NodeIdentity {
             cluster: ClusterUuid(parse_uuid("cluster_uuid", &hello.cluster_uuid)?),
             region: RegionName::new(hello.region.as_str())
@@ -75,13 +75,13 @@ impl PeerHello {
     ///
     /// # Errors
     /// PEER_REFUSED or VERSION_UNSUPPORTED.
-    pub fn check(&self, me: &NodeIdentity) -> Result<(), ApiError> {
-        if self.identity.cluster != me.cluster {
-            let (theirs, mine) = (self.identity.cluster, me.cluster);
+    pub fn check(&self, local: &NodeIdentity) -> Result<(), ApiError> {
+        if self.identity.cluster != local.cluster {
+            let (peer_cluster, local_cluster) = (self.identity.cluster, local.cluster);
             return Err(ApiError::new(
                 Reason::PeerRefused,
                 format!(
-                    "node {} belongs to cluster {theirs}, but this is cluster {mine}",
+                    "node {} belongs to cluster {peer_cluster}, but this is cluster {local_cluster}",
                     self.identity.node
                 ),
             ));
@@ -106,22 +106,22 @@ impl PeerHello {
     ///
     /// # Errors
     /// PEER_REFUSED, until both nodes have applied the restore.
-    pub fn check_neighbour(&self, me: &NodeIdentity) -> Result<(), ApiError> {
+    pub fn check_neighbour(&self, local: &NodeIdentity) -> Result<(), ApiError> {
         let NodeIdentity { node, region, incarnation, .. } = &self.identity;
-        let what = if *region != me.region {
+        let message = if *region != local.region {
             format!("node {node} is in region {region}")
-        } else if *incarnation != me.incarnation && *incarnation != Incarnation(0) {
-            let mine = me.incarnation;
+        } else if *incarnation != local.incarnation && *incarnation != Incarnation(0) {
+            let local_incarnation = local.incarnation;
             format!(
                 "node {node} serves incarnation {incarnation} of region {region}, but this node expects \
-                 {mine}; one of them has not applied the restore yet"
+                 {local_incarnation}; one of them has not applied the restore yet"
             )
         } else {
             return Ok(());
         };
-        Err(ApiError::new(Reason::PeerRefused, what))
+        Err(ApiError::new(Reason::PeerRefused, message))
     }
 }
 
 /// Validates a peer against the catalog. Rejects an unknown node, a different disk or a different region.
-pub type Vetting = Arc<dyn Fn(&PeerHello) -> Result<(), ApiError> + Send + Sync>;
+pub type PeerValidator = Arc<dyn Fn(&PeerHello) -> Result<(), ApiError> + Send + Sync>;

@@ -13,8 +13,8 @@ use meridian_types::{Hlc, LeaderEpoch, Seq, ShardId, Timestamp};
 use crate::DurableMark;
 use crate::credit::Credit;
 use crate::frame_ages::FrameAges;
-use crate::frames::is_run;
-use crate::protocol::{RefusedReason, SourceMark};
+use crate::frames::is_contiguous;
+use crate::protocol::{RejectReason, SourceMark};
 use crate::status::{FaultReason, LinkState, LinkStatus, ShardFault};
 
 /// Settings of a link.
@@ -32,7 +32,7 @@ pub struct LinkConfig {
 
 /// The state of a mirrored shard in this region.
 #[derive(Clone, Debug)]
-pub struct CopyState {
+pub struct MirrorState {
     /// The last appended frame.
     pub appended: Seq,
     /// The chain hash at `appended`.
@@ -47,12 +47,12 @@ pub struct CopyState {
     /// The HLC of the last applied frame.
     pub hlc: Hlc,
     /// The epoch in which this node leads the mirror. If `None`, the mirror accepts no frames here.
-    pub leads: Option<LeaderEpoch>,
+    pub leader_epoch: Option<LeaderEpoch>,
     /// Whether another node of this region leads the mirror and fetches the shard.
-    pub follows: bool,
+    pub is_follower: bool,
     /// Whether the origin has stopped writing under this incarnation. No source then owes more than it has, and each
     /// region fetches from every other.
-    pub is_past: bool,
+    pub is_past_incarnation: bool,
     /// The reason why the mirror no longer accepts frames.
     pub fault: Option<ShardFault>,
 }
@@ -65,7 +65,7 @@ pub enum LinkInput {
     /// The connection was lost.
     Disconnected,
     /// A mirrored shard is ready, has stored more frames, or has faulted.
-    Copy(ShardId, CopyState),
+    MirrorChanged(ShardId, MirrorState),
     /// Frames arrived and passed their CRC checks.
     Frames {
         shard: ShardId,
@@ -74,11 +74,11 @@ pub enum LinkInput {
     /// The source reports its position in a shard.
     Mark(ShardId, SourceMark),
     /// The source rejected the fetch of a shard.
-    Refused {
+    Rejected {
         shard: ShardId,
-        reason: RefusedReason,
+        reason: RejectReason,
         /// The last seq that the source has.
-        last: Seq,
+        last_seq: Seq,
         /// Human-readable explanation.
         message: String,
     },
@@ -120,92 +120,92 @@ pub enum LinkEffect {
 }
 
 #[derive(Debug)]
-enum Fetching {
+enum FetchState {
     /// Not to be fetched before this time.
     Paused(Timestamp),
     /// A fetch has been sent.
-    Asked {
+    Requested {
         /// The next frame expected.
         next: Seq,
         /// When the fetch was sent, until the source confirms that the chains match.
-        unanswered: Option<Timestamp>,
+        pending_since: Option<Timestamp>,
     },
     /// Not fetched again until an operator intervenes.
     Faulted,
     /// Moving to another connection once the buffered frames are stored.
-    Parting,
+    Moving,
 }
 
 /// A shard's state while it moves between connections.
 #[derive(Debug)]
 pub(crate) struct DetachedShard {
-    mirrored: Mirrored,
+    mirrored: MirroredShard,
     fault: Option<ShardFault>,
 }
 
 /// What a shard waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waits {
+pub(crate) enum WaitState {
     /// No frames are known to be missing, or this node does not mirror the shard.
-    ForNothing,
+    Idle,
     /// Waiting for frames from a source that has accepted the fetch.
-    Fed,
+    AwaitingFrames,
     /// Frames are or may be missing, and no source is sending them.
-    Unfed,
+    AwaitingSource,
 }
 
 #[derive(Debug)]
-struct Mirrored {
-    copy: CopyState,
-    fetching: Fetching,
+struct MirroredShard {
+    state: MirrorState,
+    fetch: FetchState,
     mark: Option<SourceMark>,
     /// Whether the source has reported its position on this connection. Until then the lag is unknown.
-    heard: bool,
+    source_responded: bool,
     /// Since when the source has rejected every fetch of this shard.
-    refused_since: Option<Timestamp>,
+    rejected_since: Option<Timestamp>,
     /// When the source last accepted a fetch. It owes frames only from then on.
-    agreed_at: Timestamp,
+    accepted_at: Timestamp,
     /// The HLC of the source's mark when this mirror was first observed to lag.
     behind_since: Option<Hlc>,
     /// When the source's log was seen to grow.
     ages: FrameAges,
     /// Last seq and size of each batch that is handed to the shard but not yet durable. Its credit is released once it
     /// is.
-    in_hand: VecDeque<(Seq, u64)>,
+    buffered: VecDeque<(Seq, u64)>,
     /// The durable seq last reported on this connection, and when.
-    told: Option<(Seq, Timestamp)>,
+    last_report: Option<(Seq, Timestamp)>,
 }
 
-impl Mirrored {
+impl MirroredShard {
     /// Whether the source has reported its position, or another node mirrors this shard.
-    fn is_told(&self) -> bool {
-        self.heard || self.copy.follows
+    fn has_source_position(&self) -> bool {
+        self.source_responded || self.state.is_follower
     }
 
     /// Whether the source has reported frames that are not durable here.
     fn is_behind(&self) -> bool {
-        self.mark.is_some_and(|mark| mark.seq > self.copy.durable)
+        self.mark.is_some_and(|mark| mark.seq > self.state.durable)
     }
 
     /// Whether the source's mark gives the full lag: the source is still reporting and is level with the origin.
-    fn is_known(&self) -> bool {
-        let goes_on = matches!(self.fetching, Fetching::Asked { unanswered: None, .. });
+    fn is_lag_known(&self) -> bool {
+        let is_streaming = matches!(self.fetch, FetchState::Requested { pending_since: None, .. });
         // No source can vouch for an origin that has stopped writing.
-        let is_all = self.mark.is_some_and(|mark| mark.is_all);
-        self.copy.follows || (self.heard && (self.copy.is_past || (goes_on && is_all)))
+        let is_complete = self.mark.is_some_and(|mark| mark.is_complete);
+        self.state.is_follower || (self.source_responded && (self.state.is_past_incarnation || (is_streaming && is_complete)))
     }
 
     /// Returns the events and bytes that the source has reported and that are missing here.
-    fn lacks(&self) -> Totals {
-        let (told, has) = (self.mark.unwrap_or_default().totals, self.copy.totals);
-        Totals { events: told.events.saturating_sub(has.events), bytes: told.bytes.saturating_sub(has.bytes) }
+    fn lag(&self) -> Totals {
+        let (source, local) = (self.mark.unwrap_or_default().totals, self.state.totals);
+        Totals { events: source.events.saturating_sub(local.events), bytes: source.bytes.saturating_sub(local.bytes) }
     }
 
     /// Returns the age of the oldest missing frame, if known. It was written after the mirror's last frame and no later
     /// than the mark that first reported it.
-    fn age(&self, now: Timestamp) -> Option<Duration> {
-        let told = self.behind_since.or(self.mark.map(|mark| mark.hlc)).unwrap_or_default();
-        self.ages.age(self.copy.applied.next(), told.max(self.copy.hlc).time(), now)
+    fn lag_age(&self, now: Timestamp) -> Option<Duration> {
+        let mark_hlc = self.behind_since.or(self.mark.map(|mark| mark.hlc)).unwrap_or_default();
+        self.ages.age(self.state.applied.next(), mark_hlc.max(self.state.hlc).time(), now)
     }
 }
 
@@ -214,33 +214,33 @@ impl Mirrored {
 pub struct LinkCore {
     config: LinkConfig,
     connected: bool,
-    shards: BTreeMap<ShardId, Mirrored>,
+    shards: BTreeMap<ShardId, MirroredShard>,
     credit: Credit,
     faults: BTreeMap<ShardId, ShardFault>,
     last_progress: Timestamp,
     /// When the peer last sent anything. It answers pings and repeats its marks, so silence means a broken link.
-    last_heard: Timestamp,
+    last_received: Timestamp,
     last_ping: Timestamp,
     /// The latest time observed, to detect the clock jumping back.
-    latest: Timestamp,
+    latest_time: Timestamp,
     stalled: bool,
     /// Number of stall reconnects in quick succession. Frames of one shard do not reset it: on a slow link they arrive
     /// first on each new connection, while another shard's message is stuck behind them.
-    stalls_in_a_row: u32,
+    consecutive_stalls: u32,
     /// When the link last connected, stalled or had its stall count reset.
     quiet_since: Timestamp,
     status: LinkStatus,
 }
 
-const PING_EVERY_MS: u64 = 1000;
+const PING_INTERVAL_MS: u64 = 1000;
 /// After this long without a message the source's marks count as stale, since it answers pings and repeats its marks at
 /// the ping interval.
-const SILENT_MS: u64 = 3 * PING_EVERY_MS;
+const STALE_AFTER_MS: u64 = 3 * PING_INTERVAL_MS;
 /// Minimum interval between durable reports for a shard. A suppressed report is sent on the next tick.
-const DURABLE_EVERY_MS: u64 = 10;
+const DURABLE_REPORT_INTERVAL_MS: u64 = 10;
 /// How often the stall timeout may double, so that a link too slow for one message per `stall_ms` eventually delivers
 /// it.
-const DOUBLINGS: u32 = 4;
+const MAX_TIMEOUT_DOUBLINGS: u32 = 4;
 
 impl LinkCore {
     /// Creates a disconnected link.
@@ -252,11 +252,11 @@ impl LinkCore {
             credit: Credit::new(config.credit_bytes),
             faults: BTreeMap::new(),
             last_progress: Timestamp(0),
-            last_heard: Timestamp(0),
+            last_received: Timestamp(0),
             last_ping: Timestamp(0),
-            latest: Timestamp(0),
+            latest_time: Timestamp(0),
             stalled: false,
-            stalls_in_a_row: 0,
+            consecutive_stalls: 0,
             quiet_since: Timestamp(0),
             status: LinkStatus::default(),
         }
@@ -264,30 +264,30 @@ impl LinkCore {
 
     /// Handles one input and appends the resulting effects to `out`.
     pub fn step(&mut self, input: LinkInput, now: Timestamp, out: &mut Vec<LinkEffect>) {
-        self.notice_a_jump_back(now);
-        let is_ours = matches!(
+        self.handle_clock_regression(now);
+        let is_local = matches!(
             input,
-            LinkInput::Disconnected | LinkInput::Copy(..) | LinkInput::Allot(_) | LinkInput::Tick
+            LinkInput::Disconnected | LinkInput::MirrorChanged(..) | LinkInput::Allot(_) | LinkInput::Tick
         );
-        if !is_ours {
-            self.last_heard = now;
+        if !is_local {
+            self.last_received = now;
         }
         match input {
-            LinkInput::Connected => self.connected(now, out),
-            LinkInput::Disconnected => self.disconnected(now),
-            LinkInput::Copy(shard, copy) => self.copy(shard, copy, now, out),
-            LinkInput::Frames { shard, frames } => self.frames(shard, frames, now, out),
-            LinkInput::Mark(shard, mark) => self.mark(shard, mark, now),
-            LinkInput::Refused { shard, reason, last, message } => {
-                self.refused(shard, reason, last, message, now);
+            LinkInput::Connected => self.on_connected(now, out),
+            LinkInput::Disconnected => self.on_disconnected(now),
+            LinkInput::MirrorChanged(shard, state) => self.on_mirror_state(shard, state, now, out),
+            LinkInput::Frames { shard, frames } => self.on_frames(shard, frames, now, out),
+            LinkInput::Mark(shard, mark) => self.on_mark(shard, mark, now),
+            LinkInput::Rejected { shard, reason, last_seq, message } => {
+                self.on_rejected(shard, reason, last_seq, message, now);
             }
             LinkInput::Allot(bytes) => {
                 self.credit.allot(bytes);
-                self.settle_credit(1, now, out);
+                self.flush_credit(1, now, out);
             }
             LinkInput::Withdrawn(bytes) => {
-                self.credit.withdrawn(bytes);
-                self.settle_credit(1, now, out);
+                self.credit.on_withdrawn(bytes);
+                self.flush_credit(1, now, out);
             }
             LinkInput::Pong(round_trip) => self.status.round_trip = Some(round_trip),
             LinkInput::Tick => self.tick(now, out),
@@ -296,45 +296,45 @@ impl LinkCore {
 
     /// Clamps all timers to `now` after the clock has jumped back. They would otherwise be delayed by the length of the
     /// jump.
-    fn notice_a_jump_back(&mut self, now: Timestamp) {
-        if now < self.latest {
+    fn handle_clock_regression(&mut self, now: Timestamp) {
+        if now < self.latest_time {
             self.last_progress = self.last_progress.min(now);
-            self.last_heard = self.last_heard.min(now);
+            self.last_received = self.last_received.min(now);
             self.quiet_since = self.quiet_since.min(now);
-            self.credit.forgive(now);
+            self.credit.handle_clock_regression(now);
             for mirrored in self.shards.values_mut() {
-                mirrored.agreed_at = mirrored.agreed_at.min(now);
-                mirrored.refused_since = mirrored.refused_since.map(|since| since.min(now));
-                if let Fetching::Paused(time) | Fetching::Asked { unanswered: Some(time), .. } =
-                    &mut mirrored.fetching
+                mirrored.accepted_at = mirrored.accepted_at.min(now);
+                mirrored.rejected_since = mirrored.rejected_since.map(|since| since.min(now));
+                if let FetchState::Paused(time) | FetchState::Requested { pending_since: Some(time), .. } =
+                    &mut mirrored.fetch
                 {
                     *time = (*time).min(now);
                 }
             }
         }
-        self.latest = now;
+        self.latest_time = now;
     }
 
-    fn connected(&mut self, now: Timestamp, out: &mut Vec<LinkEffect>) {
+    fn on_connected(&mut self, now: Timestamp, out: &mut Vec<LinkEffect>) {
         self.connected = true;
         self.stalled = false;
         self.last_progress = now;
         self.quiet_since = now;
-        self.credit.anew(self.in_hand());
-        self.settle_credit(1, now, out);
+        self.credit.reset(self.buffered_bytes());
+        self.flush_credit(1, now, out);
         for (&shard, mirrored) in &mut self.shards {
             // The source does not persist marks, so an idle shard must be reported again.
-            mirrored.told = None;
-            mirrored.heard = false;
-            mirrored.refused_since = None;
-            Self::tell_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
-            if !matches!(mirrored.fetching, Fetching::Faulted | Fetching::Parting) {
-                Self::ask(shard, mirrored, now, out);
+            mirrored.last_report = None;
+            mirrored.source_responded = false;
+            mirrored.rejected_since = None;
+            Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
+            if !matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving) {
+                Self::send_fetch(shard, mirrored, now, out);
             }
         }
     }
 
-    fn disconnected(&mut self, now: Timestamp) {
+    fn on_disconnected(&mut self, now: Timestamp) {
         self.status.reconnects += 1;
         self.close(now);
     }
@@ -342,134 +342,134 @@ impl LinkCore {
     /// Marks the connection as closed on purpose, which does not count as a reconnect.
     pub(crate) fn close(&mut self, now: Timestamp) {
         self.connected = false;
-        self.credit.anew(self.in_hand());
+        self.credit.reset(self.buffered_bytes());
         for mirrored in self.shards.values_mut() {
-            if !matches!(mirrored.fetching, Fetching::Faulted | Fetching::Parting) {
-                mirrored.fetching = Fetching::Paused(now);
+            if !matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving) {
+                mirrored.fetch = FetchState::Paused(now);
             }
         }
     }
 
     /// Returns the bytes received but not yet durable.
-    fn in_hand(&self) -> u64 {
-        self.shards.values().flat_map(|shard| shard.in_hand.iter().map(|&(_, bytes)| bytes)).sum()
+    fn buffered_bytes(&self) -> u64 {
+        self.shards.values().flat_map(|shard| shard.buffered.iter().map(|&(_, bytes)| bytes)).sum()
     }
 
     /// Fetches from the mirror's end, so frames that were sent but not appended are sent again.
-    fn ask(shard: ShardId, mirrored: &mut Mirrored, now: Timestamp, out: &mut Vec<LinkEffect>) {
-        if mirrored.copy.leads.is_none() || !mirrored.in_hand.is_empty() {
+    fn send_fetch(shard: ShardId, mirrored: &mut MirroredShard, now: Timestamp, out: &mut Vec<LinkEffect>) {
+        if mirrored.state.leader_epoch.is_none() || !mirrored.buffered.is_empty() {
             // The mirror's end is not known while frames are still being appended.
-            mirrored.fetching = Fetching::Paused(now);
+            mirrored.fetch = FetchState::Paused(now);
             return;
         }
-        let next = mirrored.copy.appended.next();
-        mirrored.fetching = Fetching::Asked { next, unanswered: Some(now) };
-        out.push(LinkEffect::Fetch { shard, from: next, chain_before: mirrored.copy.chain });
+        let next = mirrored.state.appended.next();
+        mirrored.fetch = FetchState::Requested { next, pending_since: Some(now) };
+        out.push(LinkEffect::Fetch { shard, from: next, chain_before: mirrored.state.chain });
     }
 
-    fn copy(&mut self, shard: ShardId, copy: CopyState, now: Timestamp, out: &mut Vec<LinkEffect>) {
-        if let Some(fault) = &copy.fault {
+    fn on_mirror_state(&mut self, shard: ShardId, state: MirrorState, now: Timestamp, out: &mut Vec<LinkEffect>) {
+        if let Some(fault) = &state.fault {
             self.faults.insert(shard, fault.clone());
         }
-        let faulted = copy.fault.is_some();
-        let is_mended =
+        let faulted = state.fault.is_some();
+        let is_repaired =
             !faulted && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::CopyDamaged);
-        if is_mended {
+        if is_repaired {
             self.faults.remove(&shard);
         }
-        let mirrored = self.shards.entry(shard).or_insert_with(|| Mirrored {
-            copy: copy.clone(),
-            fetching: Fetching::Paused(now),
+        let mirrored = self.shards.entry(shard).or_insert_with(|| MirroredShard {
+            state: state.clone(),
+            fetch: FetchState::Paused(now),
             mark: None,
-            heard: false,
-            refused_since: None,
-            agreed_at: now,
+            source_responded: false,
+            rejected_since: None,
+            accepted_at: now,
             behind_since: None,
             ages: FrameAges::default(),
-            in_hand: VecDeque::new(),
-            told: None,
+            buffered: VecDeque::new(),
+            last_report: None,
         });
-        if copy.durable > mirrored.copy.durable {
+        if state.durable > mirrored.state.durable {
             self.last_progress = now;
         }
-        let another_leadership = copy.leads != mirrored.copy.leads;
-        mirrored.copy = copy;
-        if another_leadership && !faulted {
+        let epoch_changed = state.leader_epoch != mirrored.state.leader_epoch;
+        mirrored.state = state;
+        if epoch_changed && !faulted {
             // Frames handed to the previous leadership may not have been appended, and no longer count against this
             // link. The new leadership fetches from the log's end and reports durability under its own epoch.
-            self.credit.freed(mirrored.in_hand.drain(..).map(|(_, bytes)| bytes).sum());
-            mirrored.told = None;
-            if mirrored.copy.leads.is_none() {
+            self.credit.release(mirrored.buffered.drain(..).map(|(_, bytes)| bytes).sum());
+            mirrored.last_report = None;
+            if mirrored.state.leader_epoch.is_none() {
                 // Another node mirrors this shard now, so the mark stored here would go stale.
                 mirrored.mark = None;
                 mirrored.behind_since = None;
-                mirrored.heard = false;
+                mirrored.source_responded = false;
             }
-            if matches!(mirrored.fetching, Fetching::Asked { .. }) {
+            if matches!(mirrored.fetch, FetchState::Requested { .. }) {
                 if self.connected {
                     out.push(LinkEffect::Stop(shard));
                 }
-                mirrored.fetching = Fetching::Paused(now);
+                mirrored.fetch = FetchState::Paused(now);
             }
         }
-        if is_mended && matches!(mirrored.fetching, Fetching::Faulted) {
-            mirrored.fetching = Fetching::Paused(now);
+        if is_repaired && matches!(mirrored.fetch, FetchState::Faulted) {
+            mirrored.fetch = FetchState::Paused(now);
         }
         if faulted {
-            if self.connected && matches!(mirrored.fetching, Fetching::Asked { .. }) {
+            if self.connected && matches!(mirrored.fetch, FetchState::Requested { .. }) {
                 out.push(LinkEffect::Stop(shard));
             }
-            mirrored.fetching = Fetching::Faulted;
+            mirrored.fetch = FetchState::Faulted;
             // The rejected frames no longer occupy memory.
-            self.credit.freed(mirrored.in_hand.drain(..).map(|(_, bytes)| bytes).sum());
+            self.credit.release(mirrored.buffered.drain(..).map(|(_, bytes)| bytes).sum());
         }
-        while let Some(&(seq, bytes)) = mirrored.in_hand.front()
-            && seq <= mirrored.copy.durable
+        while let Some(&(seq, bytes)) = mirrored.buffered.front()
+            && seq <= mirrored.state.durable
         {
-            mirrored.in_hand.pop_front();
-            self.credit.freed(bytes);
+            mirrored.buffered.pop_front();
+            self.credit.release(bytes);
         }
-        if mirrored.mark.is_none_or(|mark| mark.seq <= mirrored.copy.durable) {
+        if mirrored.mark.is_none_or(|mark| mark.seq <= mirrored.state.durable) {
             mirrored.behind_since = None;
         }
         if self.connected {
-            let just_told = mirrored.told.is_some_and(|(_, at)| at <= now && now.0 < at.0 + DURABLE_EVERY_MS);
-            if !just_told {
-                Self::tell_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
+            let recently_reported = mirrored.last_report.is_some_and(|(_, at)| at <= now && now.0 < at.0 + DURABLE_REPORT_INTERVAL_MS);
+            if !recently_reported {
+                Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
             }
-            if matches!(mirrored.fetching, Fetching::Paused(since) if since <= now) {
-                Self::ask(shard, mirrored, now, out);
+            if matches!(mirrored.fetch, FetchState::Paused(since) if since <= now) {
+                Self::send_fetch(shard, mirrored, now, out);
             }
         }
-        self.settle_credit(self.credit.wanted() / 8, now, out);
+        self.flush_credit(self.credit.target() / 8, now, out);
     }
 
-    fn tell_durable(
+    fn report_durable(
         incarnation: u32,
         shard: ShardId,
-        mirrored: &mut Mirrored,
+        mirrored: &mut MirroredShard,
         now: Timestamp,
         out: &mut Vec<LinkEffect>,
     ) {
-        let copy = &mirrored.copy;
-        let is_news = match mirrored.told {
-            Some((told, _)) => copy.durable > told,
+        let state = &mirrored.state;
+        let should_report = match mirrored.last_report {
+            Some((reported, _)) => state.durable > reported,
             // An empty mirror reports too. Until it does, the origin cannot tell which frames only it holds.
-            None => copy.durable > Seq::ZERO || copy.appended == Seq::ZERO,
+            None => state.durable > Seq::ZERO || state.appended == Seq::ZERO,
         };
-        if is_news && let Some(epoch) = copy.leads {
-            mirrored.told = Some((mirrored.copy.durable, now));
-            let (seq, totals) = (mirrored.copy.durable, mirrored.copy.totals);
+        if should_report && let Some(epoch) = state.leader_epoch {
+            mirrored.last_report = Some((mirrored.state.durable, now));
+            let (seq, totals) = (mirrored.state.durable, mirrored.state.totals);
             out.push(LinkEffect::Durable(shard, DurableMark { seq, totals, hosting: (incarnation, epoch) }));
         }
     }
 
     /// Grants the owed credit if it is at least `min_bytes`, and withdraws any excess over the target.
-    fn settle_credit(&mut self, at_least: u64, now: Timestamp, out: &mut Vec<LinkEffect>) {
+    fn flush_credit(&mut self, min_bytes: u64, now: Timestamp, out: &mut Vec<LinkEffect>) {
         if !self.connected {
             return;
         }
-        if let Some(bytes) = self.credit.take_owed(at_least) {
+        if let Some(bytes) = self.credit.take_owed(min_bytes) {
             out.push(LinkEffect::Credit(bytes));
         }
         if let Some(bytes) = self.credit.take_withdrawal(now) {
@@ -483,189 +483,189 @@ impl LinkCore {
     }
 
     /// The share of the link's credit that this connection should have.
-    pub(crate) fn wanted(&self) -> u64 {
-        self.credit.wanted()
+    pub(crate) fn credit_target(&self) -> u64 {
+        self.credit.target()
     }
 
     /// Stops fetching a shard that is moving to another connection.
-    pub(crate) fn part(&mut self, shard: ShardId, out: &mut Vec<LinkEffect>) {
+    pub(crate) fn begin_move(&mut self, shard: ShardId, out: &mut Vec<LinkEffect>) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
-        if self.connected && matches!(mirrored.fetching, Fetching::Asked { .. }) {
+        if self.connected && matches!(mirrored.fetch, FetchState::Requested { .. }) {
             out.push(LinkEffect::Stop(shard));
         }
-        mirrored.refused_since = None;
-        if !matches!(mirrored.fetching, Fetching::Faulted) {
-            mirrored.fetching = Fetching::Parting;
+        mirrored.rejected_since = None;
+        if !matches!(mirrored.fetch, FetchState::Faulted) {
+            mirrored.fetch = FetchState::Moving;
         }
     }
 
     /// Removes a shard, unless it has buffered frames. Until those are stored its end is unknown and they count against
     /// this connection.
-    pub(crate) fn take_out(&mut self, shard: ShardId) -> Option<DetachedShard> {
-        let mirrored = self.shards.get(&shard).filter(|mirrored| mirrored.in_hand.is_empty()).is_some();
+    pub(crate) fn detach(&mut self, shard: ShardId) -> Option<DetachedShard> {
+        let mirrored = self.shards.get(&shard).filter(|mirrored| mirrored.buffered.is_empty()).is_some();
         let mirrored = mirrored.then(|| self.shards.remove(&shard)).flatten()?;
         Some(DetachedShard { mirrored, fault: self.faults.remove(&shard) })
     }
 
     /// Takes over a shard from another connection and fetches it no earlier than `fetch_at`.
-    pub(crate) fn take_in(
+    pub(crate) fn attach(
         &mut self,
         shard: ShardId,
-        carried: DetachedShard,
-        from: Timestamp,
+        detached: DetachedShard,
+        fetch_at: Timestamp,
         now: Timestamp,
         out: &mut Vec<LinkEffect>,
     ) {
-        let DetachedShard { mut mirrored, fault } = carried;
+        let DetachedShard { mut mirrored, fault } = detached;
         if let Some(fault) = fault {
             self.faults.insert(shard, fault);
         }
-        mirrored.heard = false;
+        mirrored.source_responded = false;
         // The new source has received no durable report yet.
-        mirrored.told = None;
-        mirrored.agreed_at = now;
-        if !matches!(mirrored.fetching, Fetching::Faulted) {
-            mirrored.fetching = Fetching::Paused(from);
+        mirrored.last_report = None;
+        mirrored.accepted_at = now;
+        if !matches!(mirrored.fetch, FetchState::Faulted) {
+            mirrored.fetch = FetchState::Paused(fetch_at);
         }
         if self.connected {
-            Self::tell_durable(self.config.hosting_incarnation, shard, &mut mirrored, now, out);
-            if matches!(mirrored.fetching, Fetching::Paused(from) if from <= now) {
-                Self::ask(shard, &mut mirrored, now, out);
+            Self::report_durable(self.config.hosting_incarnation, shard, &mut mirrored, now, out);
+            if matches!(mirrored.fetch, FetchState::Paused(fetch_at) if fetch_at <= now) {
+                Self::send_fetch(shard, &mut mirrored, now, out);
             }
         }
         self.shards.insert(shard, mirrored);
     }
 
     /// Delays the next fetch of a rejected shard until `fetch_at`, without counting the rejection against the node.
-    pub(crate) fn ask_later(&mut self, shard: ShardId, from: Timestamp) {
+    pub(crate) fn defer_fetch(&mut self, shard: ShardId, fetch_at: Timestamp) {
         if let Some(mirrored) = self.shards.get_mut(&shard)
-            && !matches!(mirrored.fetching, Fetching::Faulted | Fetching::Parting)
+            && !matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving)
         {
-            mirrored.refused_since = None;
-            mirrored.fetching = Fetching::Paused(from);
+            mirrored.rejected_since = None;
+            mirrored.fetch = FetchState::Paused(fetch_at);
         }
     }
 
     /// Returns a shard's durable seq, or `None` if the shard is not on this connection.
-    pub(crate) fn durable_of(&self, shard: ShardId) -> Option<Seq> {
-        self.shards.get(&shard).map(|mirrored| mirrored.copy.durable)
+    pub(crate) fn durable_seq(&self, shard: ShardId) -> Option<Seq> {
+        self.shards.get(&shard).map(|mirrored| mirrored.state.durable)
     }
 
     /// Whether the connection is up and every shard is durable up to the position that the source reported.
-    pub(crate) fn is_level(&self) -> bool {
-        self.connected && self.shards.values().all(|shard| shard.is_told() && !shard.is_behind())
+    pub(crate) fn is_caught_up(&self) -> bool {
+        self.connected && self.shards.values().all(|shard| shard.has_source_position() && !shard.is_behind())
     }
 
     /// Returns each shard's wait state. `is_reachable` tells whether the link's source can be reached at all.
-    pub(crate) fn waits(&self, in_reach: bool) -> impl Iterator<Item = (ShardId, Waits)> {
+    pub(crate) fn wait_states(&self, is_reachable: bool) -> impl Iterator<Item = (ShardId, WaitState)> {
         self.shards.iter().map(move |(&shard, mirrored)| {
-            let is_fed =
-                self.connected && matches!(mirrored.fetching, Fetching::Asked { unanswered: None, .. });
-            let is_faulted = matches!(mirrored.fetching, Fetching::Faulted);
-            let waits = if mirrored.copy.leads.is_none() || is_faulted {
-                Waits::ForNothing
+            let is_streaming =
+                self.connected && matches!(mirrored.fetch, FetchState::Requested { pending_since: None, .. });
+            let is_faulted = matches!(mirrored.fetch, FetchState::Faulted);
+            let wait_state = if mirrored.state.leader_epoch.is_none() || is_faulted {
+                WaitState::Idle
             } else if mirrored.is_behind() {
-                if is_fed { Waits::Fed } else { Waits::Unfed }
-            } else if in_reach && !mirrored.heard {
-                Waits::Unfed
+                if is_streaming { WaitState::AwaitingFrames } else { WaitState::AwaitingSource }
+            } else if is_reachable && !mirrored.source_responded {
+                WaitState::AwaitingSource
             } else {
-                Waits::ForNothing
+                WaitState::Idle
             };
-            (shard, waits)
+            (shard, wait_state)
         })
     }
 
-    fn frames(&mut self, shard: ShardId, mut frames: Vec<Frame>, now: Timestamp, out: &mut Vec<LinkEffect>) {
+    fn on_frames(&mut self, shard: ShardId, mut frames: Vec<Frame>, now: Timestamp, out: &mut Vec<LinkEffect>) {
         let Some(mirrored) = self.shards.get_mut(&shard) else {
-            self.credit.freed(bytes_of(&frames));
+            self.credit.release(total_bytes(&frames));
             return;
         };
-        if let Fetching::Asked { next, .. } = mirrored.fetching {
+        if let FetchState::Requested { next, .. } = mirrored.fetch {
             // Frames from an earlier fetch may have been in flight when the new one was sent.
-            let known = frames.iter().take_while(|frame| frame.header.last_seq() < next).count();
-            self.credit.freed(bytes_of(&frames[..known]));
-            frames.drain(..known);
+            let duplicates = frames.iter().take_while(|frame| frame.header.last_seq() < next).count();
+            self.credit.release(total_bytes(&frames[..duplicates]));
+            frames.drain(..duplicates);
         }
-        let bytes = bytes_of(&frames);
+        let bytes = total_bytes(&frames);
         let Some(last) = frames.last().map(|last| last.header.last_seq()) else {
-            return self.settle_credit(self.credit.wanted() / 8, now, out);
+            return self.flush_credit(self.credit.target() / 8, now, out);
         };
-        match (&mut mirrored.fetching, mirrored.copy.leads) {
+        match (&mut mirrored.fetch, mirrored.state.leader_epoch) {
             // The peer is not trusted: non-contiguous frames are discarded, and fetched again once they are missed.
-            (Fetching::Asked { next, unanswered }, Some(epoch)) if is_run(&frames, shard, *next) => {
+            (FetchState::Requested { next, pending_since }, Some(epoch)) if is_contiguous(&frames, shard, *next) => {
                 *next = last.next();
-                *unanswered = None;
-                mirrored.refused_since = None;
-                mirrored.heard = true;
+                *pending_since = None;
+                mirrored.rejected_since = None;
+                mirrored.source_responded = true;
                 if self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::Damaged) {
                     // The source has been repaired.
                     self.faults.remove(&shard);
                 }
-                mirrored.in_hand.push_back((last, bytes));
+                mirrored.buffered.push_back((last, bytes));
                 self.last_progress = now;
                 out.push(LinkEffect::Append(shard, epoch, frames));
             }
             // Discard frames that predate the newer fetch, or whose mirror accepts none.
-            _ => self.credit.freed(bytes),
+            _ => self.credit.release(bytes),
         }
-        self.settle_credit(self.credit.wanted() / 8, now, out);
+        self.flush_credit(self.credit.target() / 8, now, out);
     }
 
-    fn mark(&mut self, shard: ShardId, mark: SourceMark, now: Timestamp) {
+    fn on_mark(&mut self, shard: ShardId, mark: SourceMark, now: Timestamp) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
-        mirrored.heard = true;
-        if let Fetching::Asked { unanswered, .. } = &mut mirrored.fetching
-            && unanswered.take().is_some()
+        mirrored.source_responded = true;
+        if let FetchState::Requested { pending_since, .. } = &mut mirrored.fetch
+            && pending_since.take().is_some()
         {
-            mirrored.agreed_at = now;
-            mirrored.refused_since = None;
+            mirrored.accepted_at = now;
+            mirrored.rejected_since = None;
         }
-        if mark.seq <= mirrored.copy.appended
+        if mark.seq <= mirrored.state.appended
             && self.faults.get(&shard).is_some_and(|fault| fault.reason == FaultReason::Damaged)
         {
             // The chain matches and nothing is left to read, so the source has been repaired.
             self.faults.remove(&shard);
         }
-        let idle = mirrored.mark.is_none_or(|known| known.seq <= mirrored.copy.durable);
+        let was_idle = mirrored.mark.is_none_or(|previous| previous.seq <= mirrored.state.durable);
         mirrored.mark = Some(mark);
-        if mark.is_all {
-            mirrored.ages.seen(mark.seq, now);
+        if mark.is_complete {
+            mirrored.ages.observe(mark.seq, now);
         }
-        if mark.seq > mirrored.copy.durable {
+        if mark.seq > mirrored.state.durable {
             mirrored.behind_since.get_or_insert(mark.hlc);
-            if idle {
+            if was_idle {
                 // The watchdog counts from when there was something to read.
                 self.last_progress = self.last_progress.max(now);
             }
         }
     }
 
-    fn refused(&mut self, shard: ShardId, reason: RefusedReason, last: Seq, message: String, now: Timestamp) {
+    fn on_rejected(&mut self, shard: ShardId, reason: RejectReason, last: Seq, message: String, now: Timestamp) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
-        if matches!(mirrored.fetching, Fetching::Faulted | Fetching::Parting) {
+        if matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving) {
             // The rejection predates the stop. Fetching again would hand frames to a mirror that accepts none.
             return;
         }
         match reason.fault() {
-            None if mirrored.copy.is_past && reason == RefusedReason::Behind => {
+            None if mirrored.state.is_past_incarnation && reason == RejectReason::Behind => {
                 // The source may legitimately stay behind forever.
-                mirrored.heard = true;
-                mirrored.refused_since = None;
-                mirrored.fetching = Fetching::Paused(Timestamp(now.0 + self.config.stall_ms));
+                mirrored.source_responded = true;
+                mirrored.rejected_since = None;
+                mirrored.fetch = FetchState::Paused(Timestamp(now.0 + self.config.stall_ms));
             }
             None => {
-                mirrored.refused_since.get_or_insert(now);
-                mirrored.fetching = Fetching::Paused(Timestamp(now.0 + self.config.retry_ms));
+                mirrored.rejected_since.get_or_insert(now);
+                mirrored.fetch = FetchState::Paused(Timestamp(now.0 + self.config.retry_ms));
             }
             Some(reason) => {
                 tracing::error!(%shard, reason = reason.name(), %last, message, "the link is faulted for this shard: mirroring has stopped");
-                let seq = mirrored.copy.appended;
+                let seq = mirrored.state.appended;
                 self.faults.insert(shard, ShardFault { shard, seq, reason, message });
                 // A damaged source gets repaired and can be retried, but diverged histories never converge.
-                mirrored.fetching = if reason == FaultReason::Damaged {
-                    Fetching::Paused(Timestamp(now.0 + self.config.stall_ms))
+                mirrored.fetch = if reason == FaultReason::Damaged {
+                    FetchState::Paused(Timestamp(now.0 + self.config.stall_ms))
                 } else {
-                    Fetching::Faulted
+                    FetchState::Faulted
                 };
             }
         }
@@ -675,56 +675,56 @@ impl LinkCore {
         if !self.connected {
             return;
         }
-        if now.0 >= self.last_ping.0 + PING_EVERY_MS || now < self.last_ping {
+        if now.0 >= self.last_ping.0 + PING_INTERVAL_MS || now < self.last_ping {
             self.last_ping = now;
             out.push(LinkEffect::Ping);
         }
         for (&shard, mirrored) in &mut self.shards {
-            Self::tell_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
-            if matches!(mirrored.fetching, Fetching::Paused(until) if until <= now) {
-                Self::ask(shard, mirrored, now, out);
+            Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
+            if matches!(mirrored.fetch, FetchState::Paused(until) if until <= now) {
+                Self::send_fetch(shard, mirrored, now, out);
             }
         }
         // Flush even small amounts of credit, or the last bytes of a backlog would be held up.
-        self.settle_credit(1, now, out);
+        self.flush_credit(1, now, out);
         // Find the longest wait for frames. A source owes frames only after it has accepted the fetch.
-        let owed_since = self
+        let awaited_since = self
             .shards
             .values()
             .filter(|mirrored| {
-                matches!(mirrored.fetching, Fetching::Asked { unanswered: None, .. }) && mirrored.is_behind()
+                matches!(mirrored.fetch, FetchState::Requested { pending_since: None, .. }) && mirrored.is_behind()
             })
-            .map(|mirrored| mirrored.agreed_at.max(self.last_progress))
+            .map(|mirrored| mirrored.accepted_at.max(self.last_progress))
             .min();
-        let patience = self.config.stall_ms << self.stalls_in_a_row.min(DOUBLINGS);
-        let is_late = |since: Timestamp| now.0 >= since.0 + patience;
-        let unanswered = self.credit.unanswered().is_some_and(is_late)
+        let timeout_ms = self.config.stall_ms << self.consecutive_stalls.min(MAX_TIMEOUT_DOUBLINGS);
+        let is_late = |since: Timestamp| now.0 >= since.0 + timeout_ms;
+        let request_timed_out = self.credit.withdrawal_pending_since().is_some_and(is_late)
             || self.shards.values().any(|mirrored| {
-                matches!(mirrored.fetching, Fetching::Asked { unanswered: Some(since), .. } if is_late(since))
+                matches!(mirrored.fetch, FetchState::Requested { pending_since: Some(since), .. } if is_late(since))
             });
-        let no_progress = owed_since.is_some_and(is_late);
-        let silent = now.0 >= self.last_heard.0 + patience;
+        let no_progress = awaited_since.is_some_and(is_late);
+        let peer_timed_out = now.0 >= self.last_received.0 + timeout_ms;
         // Another node of the source's region may hold a shard that this one lacks.
-        let refused = self.shards.values().any(|mirrored| {
-            mirrored.copy.leads.is_some()
-                && mirrored.refused_since.is_some_and(|since| now.0 >= since.0 + patience)
+        let rejected_too_long = self.shards.values().any(|mirrored| {
+            mirrored.state.leader_epoch.is_some()
+                && mirrored.rejected_since.is_some_and(|since| now.0 >= since.0 + timeout_ms)
         });
-        if no_progress || silent || unanswered || refused {
+        if no_progress || peer_timed_out || request_timed_out || rejected_too_long {
             self.status.stalls += 1;
             self.stalled = true;
-            self.stalls_in_a_row += 1;
+            self.consecutive_stalls += 1;
             self.last_progress = now;
-            self.last_heard = now;
+            self.last_received = now;
             self.quiet_since = now;
             for mirrored in self.shards.values_mut() {
-                if let Fetching::Asked { unanswered: Some(since), .. } = &mut mirrored.fetching {
+                if let FetchState::Requested { pending_since: Some(since), .. } = &mut mirrored.fetch {
                     *since = now;
                 }
             }
             out.push(LinkEffect::Reconnect);
-        } else if !self.shards.values().any(Mirrored::is_behind) || now.0 >= self.quiet_since.0 + 2 * patience
+        } else if !self.shards.values().any(MirroredShard::is_behind) || now.0 >= self.quiet_since.0 + 2 * timeout_ms
         {
-            self.stalls_in_a_row = 0;
+            self.consecutive_stalls = 0;
             self.quiet_since = now;
         }
     }
@@ -732,23 +732,23 @@ impl LinkCore {
     /// Returns the state, lag and faults of this connection.
     pub fn status(&self, now: Timestamp) -> LinkStatus {
         let mut status = self.status.clone();
-        status.oldest = Some(Duration::ZERO);
+        status.oldest_age = Some(Duration::ZERO);
         for mirrored in self.shards.values() {
-            let lacks = mirrored.lacks();
-            status.events += lacks.events;
-            status.bytes += lacks.bytes;
-            if lacks.events > 0 {
-                status.oldest = status.oldest.zip(mirrored.age(now)).map(|(one, other)| one.max(other));
+            let lag = mirrored.lag();
+            status.lag_events += lag.events;
+            status.lag_bytes += lag.bytes;
+            if lag.events > 0 {
+                status.oldest_age = status.oldest_age.zip(mirrored.lag_age(now)).map(|(one, other)| one.max(other));
             }
         }
-        let is_silent = now.0 >= self.last_heard.0 + SILENT_MS;
-        status.is_known = self.connected && !is_silent && self.shards.values().all(Mirrored::is_known);
+        let is_stale = now.0 >= self.last_received.0 + STALE_AFTER_MS;
+        status.is_lag_known = self.connected && !is_stale && self.shards.values().all(MirroredShard::is_lag_known);
         status.faults = self.faults.values().cloned().collect();
         status.state = if !self.faults.is_empty() {
             LinkState::Faulted
         } else if self.stalled {
             LinkState::Stalled
-        } else if self.connected && self.shards.values().all(Mirrored::is_told) {
+        } else if self.connected && self.shards.values().all(MirroredShard::has_source_position) {
             LinkState::Live
         } else {
             LinkState::Connecting
@@ -757,7 +757,7 @@ impl LinkCore {
     }
 }
 
-fn bytes_of(frames: &[Frame]) -> u64 {
+fn total_bytes(frames: &[Frame]) -> u64 {
     frames.iter().map(|frame| frame.encoded_len() as u64).sum()
 }
 

@@ -10,61 +10,61 @@ const CONFIG: LinkConfig =
 const EPOCH: LeaderEpoch = LeaderEpoch(2);
 
 /// A link with a simulated clock and a record of the credit it has granted.
-struct Rig {
+struct Fixture {
     link: LinkCore,
     now: u64,
     /// Credit granted on the current connection, in bytes.
-    given: u64,
+    granted: u64,
 }
 
-impl Rig {
+impl Fixture {
     fn new() -> Self {
-        Self { link: LinkCore::new(CONFIG), now: 1_000_000, given: 0 }
+        Self { link: LinkCore::new(CONFIG), now: 1_000_000, granted: 0 }
     }
 
     /// Creates a connected link. Each entry of `mirrors` is a log and the number of its frames already stored.
-    fn connected(copies: &[(&[Frame], u64)]) -> Self {
-        let mut rig = Self::new();
-        for (log, held) in copies {
-            rig.copy(log, *held, *held);
+    fn connected(mirrors: &[(&[Frame], u64)]) -> Self {
+        let mut fixture = Self::new();
+        for (log, stored) in mirrors {
+            fixture.report_mirror(log, *stored, *stored);
         }
-        rig.step(LinkInput::Connected);
-        rig
+        fixture.step(LinkInput::Connected);
+        fixture
     }
 
     fn step(&mut self, input: LinkInput) -> Vec<LinkEffect> {
         if matches!(input, LinkInput::Connected) {
-            self.given = 0;
+            self.granted = 0;
         }
         let mut out = Vec::new();
         self.link.step(input, Timestamp(self.now), &mut out);
-        self.given +=
+        self.granted +=
             out.iter().map(|e| if let LinkEffect::Credit(bytes) = e { *bytes } else { 0 }).sum::<u64>();
         out
     }
 
     /// Reports that the mirror of `log` has `appended` frames, of which `durable` are durable.
-    fn copy(&mut self, log: &[Frame], appended: u64, durable: u64) -> Vec<LinkEffect> {
-        self.step(LinkInput::Copy(log[0].header.shard_id(), state(log, appended, durable)))
+    fn report_mirror(&mut self, log: &[Frame], appended: u64, durable: u64) -> Vec<LinkEffect> {
+        self.step(LinkInput::MirrorChanged(log[0].header.shard_id(), mirror_state(log, appended, durable)))
     }
 
-    fn frames(&mut self, frames: &[Frame]) -> Vec<LinkEffect> {
+    fn receive_frames(&mut self, frames: &[Frame]) -> Vec<LinkEffect> {
         self.step(LinkInput::Frames { shard: frames[0].header.shard_id(), frames: frames.to_vec() })
     }
 
-    fn refused(&mut self, shard: ShardId, reason: RefusedReason) -> Vec<LinkEffect> {
-        self.step(LinkInput::Refused { shard, reason, last: Seq(1), message: "told so".into() })
+    fn reject(&mut self, shard: ShardId, reason: RejectReason) -> Vec<LinkEffect> {
+        self.step(LinkInput::Rejected { shard, reason, last_seq: Seq(1), message: "told so".into() })
     }
 
     /// Advances the clock in ticks, and answers pings if `peer_responds`.
-    fn pass(&mut self, millis: u64, peer_lives: bool) -> Vec<LinkEffect> {
+    fn advance(&mut self, millis: u64, peer_responds: bool) -> Vec<LinkEffect> {
         let mut out = Vec::new();
-        let until = self.now + millis;
-        while self.now < until {
+        let deadline = self.now + millis;
+        while self.now < deadline {
             self.now += 100;
             let effects = self.step(LinkInput::Tick);
             for effect in &effects {
-                if matches!(effect, LinkEffect::Ping) && peer_lives {
+                if matches!(effect, LinkEffect::Ping) && peer_responds {
                     self.step(LinkInput::Pong(Duration::from_millis(1)));
                 }
             }
@@ -78,17 +78,17 @@ impl Rig {
     }
 }
 
-fn state(log: &[Frame], appended: u64, durable: u64) -> CopyState {
-    CopyState {
+fn mirror_state(log: &[Frame], appended: u64, durable: u64) -> MirrorState {
+    MirrorState {
         appended: Seq(appended),
         chain: chain_at(log, appended),
         durable: Seq(durable),
         applied: Seq(durable),
         totals: mark(durable).totals,
         hlc: mark(durable).hlc,
-        leads: Some(EPOCH),
-        follows: false,
-        is_past: false,
+        leader_epoch: Some(EPOCH),
+        is_follower: false,
+        is_past_incarnation: false,
         fault: None,
     }
 }
@@ -103,7 +103,7 @@ fn fetches(effects: &[LinkEffect]) -> Vec<(ShardId, u64, Chain)> {
         .collect()
 }
 
-fn appended(effects: &[LinkEffect]) -> Vec<Frame> {
+fn appended_frames(effects: &[LinkEffect]) -> Vec<Frame> {
     effects
         .iter()
         .filter_map(|e| if let LinkEffect::Append(_, _, frames) = e { Some(frames.clone()) } else { None })
@@ -111,7 +111,7 @@ fn appended(effects: &[LinkEffect]) -> Vec<Frame> {
         .collect()
 }
 
-fn durable(effects: &[LinkEffect]) -> Vec<(ShardId, DurableMark)> {
+fn durable_reports(effects: &[LinkEffect]) -> Vec<(ShardId, DurableMark)> {
     effects
         .iter()
         .filter_map(|e| if let LinkEffect::Durable(shard, mark) = e { Some((*shard, *mark)) } else { None })
@@ -122,436 +122,436 @@ fn reconnects(effects: &[LinkEffect]) -> usize {
     effects.iter().filter(|e| matches!(e, LinkEffect::Reconnect)).count()
 }
 
-fn bytes(frames: &[Frame]) -> u64 {
+fn total_bytes(frames: &[Frame]) -> u64 {
     frames.iter().map(|frame| frame.encoded_len() as u64).sum()
 }
 
 #[test]
-fn it_asks_from_where_each_copy_ends() {
+fn fetches_from_end_of_each_mirror() {
     let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 9, 10));
-    let mut rig = Rig::new();
-    assert!(rig.copy(&a, 4, 2).is_empty(), "not connected");
-    let out = rig.step(LinkInput::Connected);
+    let mut fixture = Fixture::new();
+    assert!(fixture.report_mirror(&a, 4, 2).is_empty(), "not connected");
+    let out = fixture.step(LinkInput::Connected);
     assert_eq!(fetches(&out), [(shard(0), 5, chain_at(&a, 4))], "after what is appended, durable or not");
     assert!(matches!(out[0], LinkEffect::Credit(8_000)));
-    assert_eq!(fetches(&rig.copy(&b, 0, 0)), [(shard(1), 1, Chain::GENESIS)], "a copy that is opened later");
-    assert!(fetches(&rig.copy(&b, 0, 0)).is_empty(), "once");
+    assert_eq!(fetches(&fixture.report_mirror(&b, 0, 0)), [(shard(1), 1, Chain::GENESIS)], "a copy that is opened later");
+    assert!(fetches(&fixture.report_mirror(&b, 0, 0)).is_empty(), "once");
 }
 
 #[test]
-fn a_copy_without_a_leader_is_asked_for_once_it_has_one() {
+fn fetches_only_once_mirror_has_leader() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::new();
-    rig.step(LinkInput::Connected);
-    rig.step(LinkInput::Copy(shard(0), CopyState { leads: None, ..state(&a, 3, 3) }));
-    assert!(fetches(&rig.pass(2_000, true)).is_empty());
-    assert_eq!(fetches(&rig.copy(&a, 3, 3)), [(shard(0), 4, chain_at(&a, 3))]);
+    let mut fixture = Fixture::new();
+    fixture.step(LinkInput::Connected);
+    fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { leader_epoch: None, ..mirror_state(&a, 3, 3) }));
+    assert!(fetches(&fixture.advance(2_000, true)).is_empty());
+    assert_eq!(fetches(&fixture.report_mirror(&a, 3, 3)), [(shard(0), 4, chain_at(&a, 3))]);
 }
 
 #[test]
-fn frames_are_handed_on_in_order_and_only_once() {
+fn appends_frames_in_order_exactly_once() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 2)]);
-    assert_eq!(appended(&rig.frames(&a[2..4])), a[2..4]);
-    assert!(appended(&rig.frames(&a[2..4])).is_empty(), "twice");
-    assert!(appended(&rig.frames(&a[6..7])).is_empty(), "with a hole");
-    assert_eq!(appended(&rig.frames(&a[3..6])), a[4..6], "an earlier question has brought the first already");
-    let holed = [a[6].clone(), a[8].clone()];
-    assert!(appended(&rig.frames(&holed)).is_empty(), "with a hole inside");
-    let strange = LinkInput::Frames { shard: shard(0), frames: log(shard(7), 1, 7, 10)[6..].to_vec() };
-    assert!(appended(&rig.step(strange)).is_empty(), "another shard's");
-    assert!(appended(&rig.frames(&log(shard(5), 1, 1, 10))).is_empty(), "of a shard that nobody asked for");
+    let mut fixture = Fixture::connected(&[(&a, 2)]);
+    assert_eq!(appended_frames(&fixture.receive_frames(&a[2..4])), a[2..4]);
+    assert!(appended_frames(&fixture.receive_frames(&a[2..4])).is_empty(), "twice");
+    assert!(appended_frames(&fixture.receive_frames(&a[6..7])).is_empty(), "with a hole");
+    assert_eq!(appended_frames(&fixture.receive_frames(&a[3..6])), a[4..6], "an earlier question has brought the first already");
+    let with_gap = [a[6].clone(), a[8].clone()];
+    assert!(appended_frames(&fixture.receive_frames(&with_gap)).is_empty(), "with a hole inside");
+    let foreign_frames = LinkInput::Frames { shard: shard(0), frames: log(shard(7), 1, 7, 10)[6..].to_vec() };
+    assert!(appended_frames(&fixture.step(foreign_frames)).is_empty(), "another shard's");
+    assert!(appended_frames(&fixture.receive_frames(&log(shard(5), 1, 1, 10))).is_empty(), "of a shard that nobody asked for");
     // All credit is refunded: immediately for discarded frames, and on becoming durable for the rest.
-    rig.copy(&a, 6, 6);
-    rig.pass(100, true);
-    let unused = bytes(&a[2..4]) + bytes(&a[3..4]) + bytes(&a[6..7]) + bytes(&holed) + 2 * bytes(&a[..1]);
-    assert_eq!(rig.given, 8_000 + bytes(&a[2..6]) + unused);
+    fixture.report_mirror(&a, 6, 6);
+    fixture.advance(100, true);
+    let unused = total_bytes(&a[2..4]) + total_bytes(&a[3..4]) + total_bytes(&a[6..7]) + total_bytes(&with_gap) + 2 * total_bytes(&a[..1]);
+    assert_eq!(fixture.granted, 8_000 + total_bytes(&a[2..6]) + unused);
 }
 
 #[test]
-fn a_source_that_is_behind_is_asked_again_later() {
+fn retries_lagging_source_after_delay() {
     let a = log(shard(0), 1, 9, 10);
-    for reason in [RefusedReason::Behind, RefusedReason::UnknownShard] {
-        let mut rig = Rig::connected(&[(&a, 5)]);
-        assert_eq!(rig.status().state, LinkState::Connecting, "what is missing is not known yet");
-        rig.refused(shard(0), reason);
-        assert!(fetches(&rig.pass(900, true)).is_empty());
-        assert_eq!(fetches(&rig.pass(200, true)), [(shard(0), 6, chain_at(&a, 5))]);
-        assert!(rig.status().faults.is_empty());
-        assert_eq!(rig.status().state, LinkState::Connecting, "nor is it now");
-        rig.step(LinkInput::Mark(shard(0), mark(5)));
-        assert_eq!(rig.status().state, LinkState::Live);
+    for reason in [RejectReason::Behind, RejectReason::UnknownShard] {
+        let mut fixture = Fixture::connected(&[(&a, 5)]);
+        assert_eq!(fixture.status().state, LinkState::Connecting, "what is missing is not known yet");
+        fixture.reject(shard(0), reason);
+        assert!(fetches(&fixture.advance(900, true)).is_empty());
+        assert_eq!(fetches(&fixture.advance(200, true)), [(shard(0), 6, chain_at(&a, 5))]);
+        assert!(fixture.status().faults.is_empty());
+        assert_eq!(fixture.status().state, LinkState::Connecting, "nor is it now");
+        fixture.step(LinkInput::Mark(shard(0), mark(5)));
+        assert_eq!(fixture.status().state, LinkState::Live);
     }
 }
 
 #[test]
-fn two_histories_fault_their_shard_alone_and_for_good() {
+fn divergence_permanently_faults_only_its_shard() {
     for (reason, name) in
-        [(RefusedReason::ChainDiffers, "CHAIN_DIFFERS"), (RefusedReason::OriginShorter, "ORIGIN_SHORTER")]
+        [(RejectReason::ChainDiffers, "CHAIN_DIFFERS"), (RejectReason::OriginShorter, "ORIGIN_SHORTER")]
     {
         let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 9, 10));
-        let mut rig = Rig::connected(&[(&a, 5), (&b, 5)]);
-        rig.refused(shard(0), reason);
-        let status = rig.status();
+        let mut fixture = Fixture::connected(&[(&a, 5), (&b, 5)]);
+        fixture.reject(shard(0), reason);
+        let status = fixture.status();
         assert_eq!(status.state, LinkState::Faulted);
         assert_eq!((status.faults[0].shard, status.faults[0].reason.name()), (shard(0), name));
-        assert!(appended(&rig.frames(&a[5..7])).is_empty(), "nothing is appended");
-        assert_eq!(appended(&rig.frames(&b[5..7])), b[5..7], "others go on");
+        assert!(appended_frames(&fixture.receive_frames(&a[5..7])).is_empty(), "nothing is appended");
+        assert_eq!(appended_frames(&fixture.receive_frames(&b[5..7])), b[5..7], "others go on");
         // Nothing clears the fault: not a state report, time, a late message or a new connection.
-        assert!(fetches(&rig.copy(&a, 5, 5)).is_empty());
-        rig.refused(shard(0), RefusedReason::Behind);
-        rig.refused(shard(0), RefusedReason::Damaged);
-        assert!(fetches(&rig.pass(60_000, true)).iter().all(|fetch| fetch.0 != shard(0)));
-        rig.copy(&b, 7, 7);
-        rig.step(LinkInput::Disconnected);
-        assert_eq!(fetches(&rig.step(LinkInput::Connected)), [(shard(1), 8, chain_at(&b, 7))]);
-        assert_eq!(rig.status().faults[0].reason.name(), name);
+        assert!(fetches(&fixture.report_mirror(&a, 5, 5)).is_empty());
+        fixture.reject(shard(0), RejectReason::Behind);
+        fixture.reject(shard(0), RejectReason::Damaged);
+        assert!(fetches(&fixture.advance(60_000, true)).iter().all(|fetch| fetch.0 != shard(0)));
+        fixture.report_mirror(&b, 7, 7);
+        fixture.step(LinkInput::Disconnected);
+        assert_eq!(fetches(&fixture.step(LinkInput::Connected)), [(shard(1), 8, chain_at(&b, 7))]);
+        assert_eq!(fixture.status().faults[0].reason.name(), name);
     }
 }
 
 #[test]
-fn a_copy_that_faults_takes_nothing_more_and_frees_its_credit() {
+fn faulted_mirror_drops_frames_and_releases_credit() {
     let a = log(shard(0), 1, 9, 500);
-    let mut rig = Rig::connected(&[(&a, 2)]);
-    rig.frames(&a[2..6]);
+    let mut fixture = Fixture::connected(&[(&a, 2)]);
+    fixture.receive_frames(&a[2..6]);
     let fault = ShardFault {
         shard: shard(0),
         seq: Seq(5),
         reason: FaultReason::ChainDiffers,
         message: "differs".into(),
     };
-    rig.step(LinkInput::Copy(shard(0), CopyState { fault: Some(fault.clone()), ..state(&a, 4, 2) }));
-    assert_eq!(rig.status().faults.first(), Some(&fault));
-    rig.refused(shard(0), RefusedReason::Damaged);
-    assert!(appended(&rig.frames(&a[6..8])).is_empty());
-    rig.step(LinkInput::Copy(shard(0), CopyState { fault: Some(fault), ..state(&a, 4, 4) }));
-    assert!(fetches(&rig.pass(60_000, true)).is_empty());
-    assert_eq!(rig.given, 8_000 + bytes(&a[2..8]));
+    fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { fault: Some(fault.clone()), ..mirror_state(&a, 4, 2) }));
+    assert_eq!(fixture.status().faults.first(), Some(&fault));
+    fixture.reject(shard(0), RejectReason::Damaged);
+    assert!(appended_frames(&fixture.receive_frames(&a[6..8])).is_empty());
+    fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { fault: Some(fault), ..mirror_state(&a, 4, 4) }));
+    assert!(fetches(&fixture.advance(60_000, true)).is_empty());
+    assert_eq!(fixture.granted, 8_000 + total_bytes(&a[2..8]));
 }
 
 #[test]
-fn a_damaged_source_is_asked_again_and_forgiven_once_it_delivers() {
+fn retries_damaged_source_and_clears_fault_on_delivery() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 5)]);
-    rig.refused(shard(0), RefusedReason::Damaged);
-    assert_eq!(rig.status().faults[0].reason, FaultReason::Damaged);
-    assert_eq!(fetches(&rig.pass(10_000, true)), [(shard(0), 6, chain_at(&a, 5))]);
-    assert_eq!(rig.status().faults.len(), 1);
-    rig.frames(&a[5..6]);
-    assert!(rig.status().faults.is_empty());
+    let mut fixture = Fixture::connected(&[(&a, 5)]);
+    fixture.reject(shard(0), RejectReason::Damaged);
+    assert_eq!(fixture.status().faults[0].reason, FaultReason::Damaged);
+    assert_eq!(fetches(&fixture.advance(10_000, true)), [(shard(0), 6, chain_at(&a, 5))]);
+    assert_eq!(fixture.status().faults.len(), 1);
+    fixture.receive_frames(&a[5..6]);
+    assert!(fixture.status().faults.is_empty());
 }
 
 #[test]
-fn a_source_that_stays_damaged_is_no_stall() {
+fn damaged_source_does_not_count_as_stall() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 5)]);
+    let mut fixture = Fixture::connected(&[(&a, 5)]);
     for _ in 0..5 {
-        rig.step(LinkInput::Mark(shard(0), mark(9)));
-        rig.refused(shard(0), RefusedReason::Damaged);
-        let out = rig.pass(10_000, true);
+        fixture.step(LinkInput::Mark(shard(0), mark(9)));
+        fixture.reject(shard(0), RejectReason::Damaged);
+        let out = fixture.advance(10_000, true);
         assert_eq!(reconnects(&out), 0, "another connection mends nothing");
         assert_eq!(fetches(&out), [(shard(0), 6, chain_at(&a, 5))]);
     }
-    rig.step(LinkInput::Mark(shard(0), mark(9)));
-    assert_eq!(reconnects(&rig.pass(9_900, true)), 0);
-    assert_eq!(reconnects(&rig.pass(100, true)), 1, "but once it has agreed it owes what it has");
+    fixture.step(LinkInput::Mark(shard(0), mark(9)));
+    assert_eq!(reconnects(&fixture.advance(9_900, true)), 0);
+    assert_eq!(reconnects(&fixture.advance(100, true)), 1, "but once it has agreed it owes what it has");
 }
 
 #[test]
-fn after_a_disconnect_it_asks_only_once_its_copys_end_is_known() {
+fn refetches_after_reconnect_once_mirror_end_is_known() {
     let (a, b) = (log(shard(0), 1, 9, 1000), log(shard(1), 1, 9, 10));
-    let mut rig = Rig::connected(&[(&a, 2), (&b, 0)]);
-    rig.frames(&a[2..5]);
-    rig.step(LinkInput::Disconnected);
-    assert_eq!(rig.status().state, LinkState::Connecting);
-    let out = rig.step(LinkInput::Connected);
+    let mut fixture = Fixture::connected(&[(&a, 2), (&b, 0)]);
+    fixture.receive_frames(&a[2..5]);
+    fixture.step(LinkInput::Disconnected);
+    assert_eq!(fixture.status().state, LinkState::Connecting);
+    let out = fixture.step(LinkInput::Connected);
     assert_eq!(
         fetches(&out),
         [(shard(1), 1, Chain::GENESIS)],
         "frames 3 to 5 are still on their way to their copy"
     );
-    assert_eq!(rig.given, 8_000 - bytes(&a[2..5]), "and still fill memory");
-    assert!(fetches(&rig.copy(&a, 4, 3)).is_empty());
-    assert!(fetches(&rig.pass(500, true)).is_empty());
-    assert!(fetches(&rig.copy(&a, 5, 4)).is_empty(), "appended is not yet durable");
-    assert_eq!(fetches(&rig.copy(&a, 5, 5)), [(shard(0), 6, chain_at(&a, 5))]);
-    assert_eq!(appended(&rig.frames(&a[4..6])), a[5..6], "what was asked for is what is taken");
-    assert!(appended(&rig.frames(&a[5..6])).is_empty());
-    rig.copy(&a, 6, 6);
-    rig.pass(100, true);
+    assert_eq!(fixture.granted, 8_000 - total_bytes(&a[2..5]), "and still fill memory");
+    assert!(fetches(&fixture.report_mirror(&a, 4, 3)).is_empty());
+    assert!(fetches(&fixture.advance(500, true)).is_empty());
+    assert!(fetches(&fixture.report_mirror(&a, 5, 4)).is_empty(), "appended is not yet durable");
+    assert_eq!(fetches(&fixture.report_mirror(&a, 5, 5)), [(shard(0), 6, chain_at(&a, 5))]);
+    assert_eq!(appended_frames(&fixture.receive_frames(&a[4..6])), a[5..6], "what was asked for is what is taken");
+    assert!(appended_frames(&fixture.receive_frames(&a[5..6])).is_empty());
+    fixture.report_mirror(&a, 6, 6);
+    fixture.advance(100, true);
     assert_eq!(
-        rig.given,
-        8_000 + bytes(&a[4..6]) + bytes(&a[5..6]),
+        fixture.granted,
+        8_000 + total_bytes(&a[4..6]) + total_bytes(&a[5..6]),
         "what was given less what came is all of it"
     );
 }
 
 #[test]
-fn credit_that_came_back_while_disconnected_is_not_given_twice() {
+fn credit_released_while_disconnected_is_granted_once() {
     let a = log(shard(0), 1, 9, 1000);
-    let mut rig = Rig::connected(&[(&a, 0)]);
-    rig.frames(&a[..4]);
-    rig.step(LinkInput::Disconnected);
-    rig.copy(&a, 4, 4);
-    rig.pass(300, false);
-    rig.step(LinkInput::Connected);
-    rig.pass(300, true);
-    assert_eq!(rig.given, 8_000);
+    let mut fixture = Fixture::connected(&[(&a, 0)]);
+    fixture.receive_frames(&a[..4]);
+    fixture.step(LinkInput::Disconnected);
+    fixture.report_mirror(&a, 4, 4);
+    fixture.advance(300, false);
+    fixture.step(LinkInput::Connected);
+    fixture.advance(300, true);
+    assert_eq!(fixture.granted, 8_000);
 }
 
 #[test]
-fn memory_that_is_full_is_not_filled_further_by_a_new_connection() {
+fn reconnect_grants_no_credit_while_buffer_is_full() {
     let (a, b) = (log(shard(0), 1, 9, 1000), log(shard(1), 1, 9, 10));
-    let mut rig = Rig::connected(&[(&a, 0), (&b, 0)]);
-    rig.frames(&a[..8]);
-    assert!(bytes(&a[..8]) > 8_000, "the last frame overdraws");
+    let mut fixture = Fixture::connected(&[(&a, 0), (&b, 0)]);
+    fixture.receive_frames(&a[..8]);
+    assert!(total_bytes(&a[..8]) > 8_000, "the last frame overdraws");
     for _ in 0..10 {
-        rig.step(LinkInput::Disconnected);
-        rig.step(LinkInput::Connected);
-        rig.pass(500, true);
-        assert_eq!(rig.given, 0);
+        fixture.step(LinkInput::Disconnected);
+        fixture.step(LinkInput::Connected);
+        fixture.advance(500, true);
+        assert_eq!(fixture.granted, 0);
     }
-    rig.copy(&a, 8, 8);
-    rig.pass(100, true);
-    assert_eq!(rig.given, 8_000, "what was over the credit is not given again");
+    fixture.report_mirror(&a, 8, 8);
+    fixture.advance(100, true);
+    assert_eq!(fixture.granted, 8_000, "what was over the credit is not given again");
 }
 
 #[test]
-fn credit_is_given_back_in_sums_worth_a_message_or_with_the_next_tick() {
+fn batches_credit_until_threshold_or_next_tick() {
     let a = log(shard(0), 1, 9, 100);
-    let one = bytes(&a[..1]);
-    let mut rig = Rig::connected(&[(&a, 0)]);
+    let frame_bytes = total_bytes(&a[..1]);
+    let mut fixture = Fixture::connected(&[(&a, 0)]);
     for frame in &a {
-        rig.frames(std::slice::from_ref(frame));
+        fixture.receive_frames(std::slice::from_ref(frame));
     }
-    rig.copy(&a, 9, 1);
-    assert_eq!(rig.given, 8_000, "one frame is not worth it");
-    rig.copy(&a, 9, 8);
-    assert_eq!(rig.given, 8_000 + 8 * one);
-    rig.copy(&a, 9, 9);
-    assert_eq!(rig.given, 8_000 + 8 * one);
-    rig.pass(100, true);
-    assert_eq!(rig.given, 8_000 + 9 * one, "but it must not keep the last bytes of a backlog away");
+    fixture.report_mirror(&a, 9, 1);
+    assert_eq!(fixture.granted, 8_000, "one frame is not worth it");
+    fixture.report_mirror(&a, 9, 8);
+    assert_eq!(fixture.granted, 8_000 + 8 * frame_bytes);
+    fixture.report_mirror(&a, 9, 9);
+    assert_eq!(fixture.granted, 8_000 + 8 * frame_bytes);
+    fixture.advance(100, true);
+    assert_eq!(fixture.granted, 8_000 + 9 * frame_bytes, "but it must not keep the last bytes of a backlog away");
 }
 
 #[test]
-fn durable_marks_are_told_and_told_again_to_each_new_connection() {
+fn reports_durable_marks_and_repeats_them_on_reconnect() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::new();
-    rig.copy(&a, 4, 3);
+    let mut fixture = Fixture::new();
+    fixture.report_mirror(&a, 4, 3);
     let expected =
         |seq| (shard(0), DurableMark { seq: Seq(seq), totals: mark(seq).totals, hosting: (3, EPOCH) });
     assert_eq!(
-        durable(&rig.step(LinkInput::Connected)),
+        durable_reports(&fixture.step(LinkInput::Connected)),
         [expected(3)],
         "the source keeps them in memory alone"
     );
-    assert_eq!(durable(&rig.copy(&a, 4, 4)), [], "not one by one: a word of its own wakes the source's node");
-    assert_eq!(durable(&rig.pass(100, true)), [expected(4)]);
-    assert!(durable(&rig.copy(&a, 5, 4)).is_empty(), "appended is not durable");
-    rig.pass(100, true);
-    assert_eq!(durable(&rig.copy(&a, 6, 5)), [expected(5)], "at once after a while");
-    rig.step(LinkInput::Disconnected);
-    assert_eq!(durable(&rig.copy(&a, 6, 6)), []);
-    assert_eq!(durable(&rig.step(LinkInput::Connected)), [expected(6)]);
-    assert!(durable(&rig.pass(1_000, true)).is_empty());
+    assert_eq!(durable_reports(&fixture.report_mirror(&a, 4, 4)), [], "not one by one: a word of its own wakes the source's node");
+    assert_eq!(durable_reports(&fixture.advance(100, true)), [expected(4)]);
+    assert!(durable_reports(&fixture.report_mirror(&a, 5, 4)).is_empty(), "appended is not durable");
+    fixture.advance(100, true);
+    assert_eq!(durable_reports(&fixture.report_mirror(&a, 6, 5)), [expected(5)], "at once after a while");
+    fixture.step(LinkInput::Disconnected);
+    assert_eq!(durable_reports(&fixture.report_mirror(&a, 6, 6)), []);
+    assert_eq!(durable_reports(&fixture.step(LinkInput::Connected)), [expected(6)]);
+    assert!(durable_reports(&fixture.advance(1_000, true)).is_empty());
 }
 
 #[test]
-fn something_to_read_and_no_progress_is_a_stall() {
+fn backlog_without_progress_is_a_stall() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 5)]);
-    rig.step(LinkInput::Mark(shard(0), mark(5)));
-    assert_eq!(reconnects(&rig.pass(60_000, true)), 0, "nothing to read");
-    rig.step(LinkInput::Mark(shard(0), mark(6)));
-    assert_eq!(reconnects(&rig.pass(9_900, true)), 0);
-    assert_eq!(reconnects(&rig.pass(100, true)), 1, "within ten seconds of when there was something to read");
-    assert_eq!((rig.status().stalls, rig.status().state), (1, LinkState::Stalled));
-    rig.step(LinkInput::Disconnected);
-    assert_eq!(rig.status().reconnects, 1);
-    assert_eq!(fetches(&rig.step(LinkInput::Connected)), [(shard(0), 6, chain_at(&a, 5))]);
-    rig.pass(5_000, true);
-    rig.frames(&a[5..6]);
-    rig.copy(&a, 6, 6);
-    assert_eq!(reconnects(&rig.pass(60_000, true)), 0);
-    assert_eq!(rig.status().state, LinkState::Live);
+    let mut fixture = Fixture::connected(&[(&a, 5)]);
+    fixture.step(LinkInput::Mark(shard(0), mark(5)));
+    assert_eq!(reconnects(&fixture.advance(60_000, true)), 0, "nothing to read");
+    fixture.step(LinkInput::Mark(shard(0), mark(6)));
+    assert_eq!(reconnects(&fixture.advance(9_900, true)), 0);
+    assert_eq!(reconnects(&fixture.advance(100, true)), 1, "within ten seconds of when there was something to read");
+    assert_eq!((fixture.status().stalls, fixture.status().state), (1, LinkState::Stalled));
+    fixture.step(LinkInput::Disconnected);
+    assert_eq!(fixture.status().reconnects, 1);
+    assert_eq!(fetches(&fixture.step(LinkInput::Connected)), [(shard(0), 6, chain_at(&a, 5))]);
+    fixture.advance(5_000, true);
+    fixture.receive_frames(&a[5..6]);
+    fixture.report_mirror(&a, 6, 6);
+    assert_eq!(reconnects(&fixture.advance(60_000, true)), 0);
+    assert_eq!(fixture.status().state, LinkState::Live);
 }
 
 #[test]
-fn a_peer_that_says_nothing_at_all_is_a_stall_too() {
+fn unresponsive_peer_is_a_stall() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 5)]);
+    let mut fixture = Fixture::connected(&[(&a, 5)]);
     // The peer never sent a mark, so it is unknown whether there is anything to read.
-    assert_eq!(reconnects(&rig.pass(9_900, false)), 0);
-    assert_eq!(reconnects(&rig.pass(100, false)), 1);
+    assert_eq!(reconnects(&fixture.advance(9_900, false)), 0);
+    assert_eq!(reconnects(&fixture.advance(100, false)), 1);
 }
 
 #[test]
-fn a_source_that_never_says_whether_the_copies_agree_is_a_stall_too() {
+fn unanswered_fetch_is_a_stall() {
     let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 200, 10));
-    let mut rig = Rig::connected(&[(&a, 9), (&b, 0)]);
-    rig.step(LinkInput::Mark(shard(1), mark(200)));
+    let mut fixture = Fixture::connected(&[(&a, 9), (&b, 0)]);
+    fixture.step(LinkInput::Mark(shard(1), mark(200)));
     // The other shard keeps making progress, and this one may have nothing to read.
     let mut reconnected = 0;
     for i in 0..99 {
-        rig.frames(&b[i..i + 1]);
-        reconnected += reconnects(&rig.pass(100, true));
+        fixture.receive_frames(&b[i..i + 1]);
+        reconnected += reconnects(&fixture.advance(100, true));
     }
     assert_eq!(reconnected, 0);
-    assert_eq!(reconnects(&rig.pass(100, true)), 1);
-    rig.copy(&b, 99, 99);
-    rig.step(LinkInput::Disconnected);
-    rig.step(LinkInput::Connected);
-    rig.step(LinkInput::Mark(shard(0), mark(9)));
-    rig.step(LinkInput::Mark(shard(1), mark(99)));
-    assert_eq!(reconnects(&rig.pass(60_000, true)), 0, "it has said so");
+    assert_eq!(reconnects(&fixture.advance(100, true)), 1);
+    fixture.report_mirror(&b, 99, 99);
+    fixture.step(LinkInput::Disconnected);
+    fixture.step(LinkInput::Connected);
+    fixture.step(LinkInput::Mark(shard(0), mark(9)));
+    fixture.step(LinkInput::Mark(shard(1), mark(99)));
+    assert_eq!(reconnects(&fixture.advance(60_000, true)), 0, "it has said so");
 }
 
 #[test]
-fn a_link_too_slow_for_one_message_gets_more_patience_each_time() {
+fn doubles_stall_timeout_after_each_stall() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 5)]);
-    rig.step(LinkInput::Mark(shard(0), mark(9)));
-    for patience in [10_000, 20_000, 40_000, 80_000, 160_000, 160_000] {
-        assert_eq!(reconnects(&rig.pass(patience - 100, true)), 0);
-        assert_eq!(reconnects(&rig.pass(100, true)), 1);
-        rig.step(LinkInput::Disconnected);
-        rig.step(LinkInput::Connected);
+    let mut fixture = Fixture::connected(&[(&a, 5)]);
+    fixture.step(LinkInput::Mark(shard(0), mark(9)));
+    for timeout_ms in [10_000, 20_000, 40_000, 80_000, 160_000, 160_000] {
+        assert_eq!(reconnects(&fixture.advance(timeout_ms - 100, true)), 0);
+        assert_eq!(reconnects(&fixture.advance(100, true)), 1);
+        fixture.step(LinkInput::Disconnected);
+        fixture.step(LinkInput::Connected);
     }
-    rig.frames(&a[5..9]);
-    rig.copy(&a, 9, 9);
-    rig.pass(100, true);
-    rig.step(LinkInput::Mark(shard(0), mark(12)));
-    assert_eq!(reconnects(&rig.pass(9_900, true)), 0);
-    assert_eq!(reconnects(&rig.pass(100, true)), 1, "once nothing is left to read it is watchful again");
+    fixture.receive_frames(&a[5..9]);
+    fixture.report_mirror(&a, 9, 9);
+    fixture.advance(100, true);
+    fixture.step(LinkInput::Mark(shard(0), mark(12)));
+    assert_eq!(reconnects(&fixture.advance(9_900, true)), 0);
+    assert_eq!(reconnects(&fixture.advance(100, true)), 1, "once nothing is left to read it is watchful again");
 }
 
 #[test]
-fn a_busy_shard_does_not_keep_a_large_message_of_another_from_crossing() {
+fn busy_shard_does_not_block_large_message_of_another() {
     let (busy, slow) = (log(shard(0), 1, 30, 10), log(shard(1), 1, 9, 10));
-    let mut rig = Rig::connected(&[(&busy, 5), (&slow, 5)]);
-    let needs = 35_000;
-    let mut had = 5;
+    let mut fixture = Fixture::connected(&[(&busy, 5), (&slow, 5)]);
+    let transfer_ms = 35_000;
+    let mut received = 5;
     for connection in 0.. {
         assert!(connection < 4, "given up again and again");
         // The busy shard's new frames arrive first, and then the large message occupies the connection.
-        rig.step(LinkInput::Mark(shard(0), mark(had as u64 + 2)));
-        rig.step(LinkInput::Mark(shard(1), mark(9)));
-        rig.frames(&busy[had..had + 1]);
-        had += 1;
-        rig.copy(&busy, had as u64, had as u64);
-        let mut given_up = 0;
-        for _ in 0..needs / 100 {
-            given_up = reconnects(&rig.pass(100, false));
-            if given_up > 0 {
+        fixture.step(LinkInput::Mark(shard(0), mark(received as u64 + 2)));
+        fixture.step(LinkInput::Mark(shard(1), mark(9)));
+        fixture.receive_frames(&busy[received..received + 1]);
+        received += 1;
+        fixture.report_mirror(&busy, received as u64, received as u64);
+        let mut reconnect_count = 0;
+        for _ in 0..transfer_ms / 100 {
+            reconnect_count = reconnects(&fixture.advance(100, false));
+            if reconnect_count > 0 {
                 break;
             }
         }
-        if given_up == 0 {
+        if reconnect_count == 0 {
             break;
         }
-        rig.step(LinkInput::Disconnected);
-        rig.step(LinkInput::Connected);
+        fixture.step(LinkInput::Disconnected);
+        fixture.step(LinkInput::Connected);
     }
-    rig.frames(&slow[5..9]);
-    rig.copy(&slow, 9, 9);
+    fixture.receive_frames(&slow[5..9]);
+    fixture.report_mirror(&slow, 9, 9);
 }
 
 #[test]
-fn a_copy_that_faults_is_not_fed_any_more() {
+fn stops_fetch_when_mirror_faults() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 5)]);
-    rig.step(LinkInput::Mark(shard(0), mark(9)));
+    let mut fixture = Fixture::connected(&[(&a, 5)]);
+    fixture.step(LinkInput::Mark(shard(0), mark(9)));
     let fault = ShardFault {
         shard: shard(0),
         seq: Seq(6),
         reason: FaultReason::ChainDiffers,
         message: "it does".into(),
     };
-    let out = rig.step(LinkInput::Copy(shard(0), CopyState { fault: Some(fault), ..state(&a, 5, 5) }));
+    let out = fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { fault: Some(fault), ..mirror_state(&a, 5, 5) }));
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(stopped) if *stopped == shard(0))));
-    assert_eq!(rig.status().state, LinkState::Faulted);
+    assert_eq!(fixture.status().state, LinkState::Faulted);
 }
 
 #[test]
-fn a_repaired_source_clears_its_fault_though_nothing_new_comes() {
+fn repaired_source_clears_fault_without_new_frames() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 9)]);
-    rig.refused(shard(0), RefusedReason::Damaged);
-    assert_eq!(rig.status().state, LinkState::Faulted);
-    assert_eq!(fetches(&rig.pass(10_100, true)), [(shard(0), 10, chain_at(&a, 9))]);
-    rig.step(LinkInput::Mark(shard(0), mark(9)));
-    assert_eq!(rig.status().state, LinkState::Live);
+    let mut fixture = Fixture::connected(&[(&a, 9)]);
+    fixture.reject(shard(0), RejectReason::Damaged);
+    assert_eq!(fixture.status().state, LinkState::Faulted);
+    assert_eq!(fetches(&fixture.advance(10_100, true)), [(shard(0), 10, chain_at(&a, 9))]);
+    fixture.step(LinkInput::Mark(shard(0), mark(9)));
+    assert_eq!(fixture.status().state, LinkState::Live);
 }
 
 #[test]
-fn a_clock_that_jumps_back_holds_nothing_up() {
+fn clock_jumping_back_does_not_delay_timers() {
     let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 9, 10));
-    let mut rig = Rig::connected(&[(&a, 5), (&b, 5)]);
-    rig.refused(shard(0), RefusedReason::Behind);
-    rig.step(LinkInput::Mark(shard(1), mark(9)));
-    rig.now -= 600_000;
-    let out = rig.pass(100, true);
+    let mut fixture = Fixture::connected(&[(&a, 5), (&b, 5)]);
+    fixture.reject(shard(0), RejectReason::Behind);
+    fixture.step(LinkInput::Mark(shard(1), mark(9)));
+    fixture.now -= 600_000;
+    let out = fixture.advance(100, true);
     assert_eq!(fetches(&out), [(shard(0), 6, chain_at(&a, 5))]);
     assert!(out.iter().any(|e| matches!(e, LinkEffect::Ping)));
-    assert_eq!(reconnects(&rig.pass(10_000, true)), 1, "the watchdog watches on");
+    assert_eq!(reconnects(&fixture.advance(10_000, true)), 1, "the watchdog watches on");
 }
 
 #[test]
-fn the_backlog_is_what_the_source_has_and_the_copy_has_not() {
+fn reports_backlog_relative_to_source_mark() {
     let (a, b) = (log(shard(0), 1, 20, 10), log(shard(1), 1, 9, 10));
-    let mut rig = Rig::connected(&[(&a, 10), (&b, 5)]);
-    rig.now = 50_000;
-    rig.step(LinkInput::Mark(shard(0), mark(18)));
-    rig.step(LinkInput::Mark(shard(1), mark(5)));
-    let status = rig.status();
-    assert_eq!((status.events, status.bytes), (80, 800));
+    let mut fixture = Fixture::connected(&[(&a, 10), (&b, 5)]);
+    fixture.now = 50_000;
+    fixture.step(LinkInput::Mark(shard(0), mark(18)));
+    fixture.step(LinkInput::Mark(shard(1), mark(5)));
+    let status = fixture.status();
+    assert_eq!((status.lag_events, status.lag_bytes), (80, 800));
     // The oldest missing frame follows frame 10 and was reported by a mark with HLC 18, which gives the only known
     // age.
-    assert_eq!(status.oldest, Some(Duration::from_millis(50_000 - 18)));
-    rig.step(LinkInput::Mark(shard(0), mark(20)));
+    assert_eq!(status.oldest_age, Some(Duration::from_millis(50_000 - 18)));
+    fixture.step(LinkInput::Mark(shard(0), mark(20)));
     assert_eq!(
-        rig.status().oldest,
+        fixture.status().oldest_age,
         Some(Duration::from_millis(50_000 - 18)),
         "what was missing then is missing still"
     );
-    rig.frames(&a[10..20]);
-    rig.copy(&a, 20, 19);
-    assert_eq!((rig.status().events, rig.status().bytes), (10, 100), "appended is not durable");
-    assert_eq!(rig.status().oldest, Some(Duration::ZERO), "frame 20 was not there a moment ago");
-    rig.step(LinkInput::Disconnected);
-    assert_eq!(rig.status().events, 10, "what is known stays known");
-    rig.copy(&a, 20, 20);
-    let status = rig.status();
-    assert_eq!((status.events, status.bytes, status.oldest), (0, 0, Some(Duration::ZERO)));
+    fixture.receive_frames(&a[10..20]);
+    fixture.report_mirror(&a, 20, 19);
+    assert_eq!((fixture.status().lag_events, fixture.status().lag_bytes), (10, 100), "appended is not durable");
+    assert_eq!(fixture.status().oldest_age, Some(Duration::ZERO), "frame 20 was not there a moment ago");
+    fixture.step(LinkInput::Disconnected);
+    assert_eq!(fixture.status().lag_events, 10, "what is known stays known");
+    fixture.report_mirror(&a, 20, 20);
+    let status = fixture.status();
+    assert_eq!((status.lag_events, status.lag_bytes, status.oldest_age), (0, 0, Some(Duration::ZERO)));
 }
 
 #[test]
-fn the_round_trip_is_measured() {
-    let mut rig = Rig::connected(&[]);
-    let out = rig.pass(1_000, false);
+fn measures_round_trip_time() {
+    let mut fixture = Fixture::connected(&[]);
+    let out = fixture.advance(1_000, false);
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Ping)));
-    assert_eq!(rig.status().round_trip, None);
-    rig.step(LinkInput::Pong(Duration::from_micros(930)));
-    assert_eq!(rig.status().round_trip, Some(Duration::from_micros(930)));
+    assert_eq!(fixture.status().round_trip, None);
+    fixture.step(LinkInput::Pong(Duration::from_micros(930)));
+    assert_eq!(fixture.status().round_trip, Some(Duration::from_micros(930)));
 }
 
 #[test]
-fn another_leadership_asks_from_where_the_log_ends_then_and_holds_no_credit() {
+fn new_leadership_refetches_from_log_end() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 0)]);
-    rig.step(LinkInput::Frames { shard: shard(0), frames: a[..4].to_vec() });
+    let mut fixture = Fixture::connected(&[(&a, 0)]);
+    fixture.step(LinkInput::Frames { shard: shard(0), frames: a[..4].to_vec() });
     // Another node is elected before the frames are durable, and then this one again.
-    let elsewhere = CopyState { leads: None, follows: true, ..state(&a, 4, 2) };
-    let out = rig.step(LinkInput::Copy(shard(0), elsewhere));
+    let follower_state = MirrorState { leader_epoch: None, is_follower: true, ..mirror_state(&a, 4, 2) };
+    let out = fixture.step(LinkInput::MirrorChanged(shard(0), follower_state));
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(_))));
-    assert_eq!(rig.status().state, LinkState::Live, "what another node mirrors is not waited for");
+    assert_eq!(fixture.status().state, LinkState::Live, "what another node mirrors is not waited for");
     let epoch = EPOCH.next().next();
-    let out = rig.step(LinkInput::Copy(shard(0), CopyState { leads: Some(epoch), ..state(&a, 3, 3) }));
+    let out = fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { leader_epoch: Some(epoch), ..mirror_state(&a, 3, 3) }));
     assert_eq!(fetches(&out), [(shard(0), 4, chain_at(&a, 3))]);
-    let told = durable(&out)[0].1;
+    let report = durable_reports(&out)[0].1;
     assert_eq!(
-        (told.hosting.1, told.seq),
+        (report.hosting.1, report.seq),
         (epoch, Seq(3)),
         "the origin hears under which leadership it is durable"
     );
@@ -559,87 +559,87 @@ fn another_leadership_asks_from_where_the_log_ends_then_and_holds_no_credit() {
 
 /// A past incarnation's shard is fetched from every region, and most have no more of it than this one.
 #[test]
-fn a_source_that_holds_less_of_a_past_incarnation_is_no_reason_to_turn() {
-    for is_past in [true, false] {
+fn stays_with_source_behind_on_past_incarnation() {
+    for is_past_incarnation in [true, false] {
         let a = log(shard(0), 1, 5, 10);
-        let mut rig = Rig::new();
-        rig.step(LinkInput::Copy(shard(0), CopyState { is_past, ..state(&a, 5, 5) }));
-        rig.step(LinkInput::Connected);
-        rig.refused(shard(0), RefusedReason::Behind);
-        let (mut asked, mut turned) = (0, 0);
+        let mut fixture = Fixture::new();
+        fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { is_past_incarnation, ..mirror_state(&a, 5, 5) }));
+        fixture.step(LinkInput::Connected);
+        fixture.reject(shard(0), RejectReason::Behind);
+        let (mut fetch_count, mut reconnect_count) = (0, 0);
         for _ in 0..300 {
-            for effect in rig.pass(100, true) {
+            for effect in fixture.advance(100, true) {
                 match effect {
                     LinkEffect::Fetch { .. } => {
-                        asked += 1;
-                        rig.refused(shard(0), RefusedReason::Behind);
+                        fetch_count += 1;
+                        fixture.reject(shard(0), RejectReason::Behind);
                     }
-                    LinkEffect::Reconnect => turned += 1,
+                    LinkEffect::Reconnect => reconnect_count += 1,
                     _ => {}
                 }
             }
         }
-        if is_past {
-            assert!(turned == 0 && (2..=4).contains(&asked), "turned {turned} times, asked {asked} times");
-            assert_eq!(rig.status().state, LinkState::Live);
+        if is_past_incarnation {
+            assert!(reconnect_count == 0 && (2..=4).contains(&fetch_count), "turned {reconnect_count} times, asked {fetch_count} times");
+            assert_eq!(fixture.status().state, LinkState::Live);
         } else {
-            assert!(turned > 0, "one that only lags is turned away from");
+            assert!(reconnect_count > 0, "one that only lags is turned away from");
         }
     }
 }
 
 #[test]
-fn what_is_missing_is_known_only_while_somebody_speaks_for_the_origin() {
+fn lag_is_known_only_while_source_is_level_with_origin() {
     let a = log(shard(0), 1, 9, 10);
-    let mut rig = Rig::connected(&[(&a, 5)]);
-    let told = |rig: &Rig| (rig.status().is_known, rig.status().events);
-    assert_eq!(told(&rig), (false, 0), "the source has said nothing yet");
-    rig.step(LinkInput::Mark(shard(0), mark(7)));
-    assert_eq!(told(&rig), (true, 20));
-    rig.copy(&a, 7, 7);
-    assert_eq!(told(&rig), (true, 0));
+    let mut fixture = Fixture::connected(&[(&a, 5)]);
+    let lag = |fixture: &Fixture| (fixture.status().is_lag_known, fixture.status().lag_events);
+    assert_eq!(lag(&fixture), (false, 0), "the source has said nothing yet");
+    fixture.step(LinkInput::Mark(shard(0), mark(7)));
+    assert_eq!(lag(&fixture), (true, 20));
+    fixture.report_mirror(&a, 7, 7);
+    assert_eq!(lag(&fixture), (true, 0));
     // This mark comes from a lagging relay, or from a node cut off from its peers.
-    rig.step(LinkInput::Mark(shard(0), SourceMark { is_all: false, ..mark(7) }));
-    assert_eq!(told(&rig), (false, 0));
-    rig.step(LinkInput::Mark(shard(0), mark(7)));
-    rig.pass(2_900, false);
-    assert_eq!(told(&rig), (true, 0));
-    rig.pass(100, false);
-    assert_eq!(told(&rig), (false, 0), "it is silent");
-    rig.step(LinkInput::Pong(Duration::from_millis(1)));
-    assert_eq!(told(&rig), (true, 0));
-    rig.refused(shard(0), RefusedReason::Behind);
-    assert_eq!(told(&rig), (false, 0), "it has lost some");
-    rig.step(LinkInput::Disconnected);
-    rig.step(LinkInput::Connected);
-    assert_eq!(told(&rig), (false, 0), "it may have more by now");
-    rig.step(LinkInput::Mark(shard(0), mark(9)));
-    assert_eq!(told(&rig), (true, 20));
+    fixture.step(LinkInput::Mark(shard(0), SourceMark { is_complete: false, ..mark(7) }));
+    assert_eq!(lag(&fixture), (false, 0));
+    fixture.step(LinkInput::Mark(shard(0), mark(7)));
+    fixture.advance(2_900, false);
+    assert_eq!(lag(&fixture), (true, 0));
+    fixture.advance(100, false);
+    assert_eq!(lag(&fixture), (false, 0), "it is silent");
+    fixture.step(LinkInput::Pong(Duration::from_millis(1)));
+    assert_eq!(lag(&fixture), (true, 0));
+    fixture.reject(shard(0), RejectReason::Behind);
+    assert_eq!(lag(&fixture), (false, 0), "it has lost some");
+    fixture.step(LinkInput::Disconnected);
+    fixture.step(LinkInput::Connected);
+    assert_eq!(lag(&fixture), (false, 0), "it may have more by now");
+    fixture.step(LinkInput::Mark(shard(0), mark(9)));
+    assert_eq!(lag(&fixture), (true, 20));
     // A faulted shard is no longer fetched and gets no more marks.
-    rig.refused(shard(0), RefusedReason::ChainDiffers);
-    assert_eq!(told(&rig), (false, 20));
+    fixture.reject(shard(0), RejectReason::ChainDiffers);
+    assert_eq!(lag(&fixture), (false, 20));
 }
 
 #[test]
-fn an_age_does_not_hang_on_the_origins_clock() {
+fn lag_age_is_independent_of_origin_clock() {
     let a = log(shard(0), 1, 9, 10);
-    for wrong in [0, 5_000_000] {
-        let mut rig = Rig::connected(&[(&a, 5)]);
-        rig.step(LinkInput::Mark(shard(0), mark(5)));
-        rig.pass(1_000, true);
-        rig.step(LinkInput::Mark(shard(0), mark(5)));
-        assert_eq!(rig.status().oldest, Some(Duration::ZERO), "nothing is missing");
-        rig.pass(100, true);
-        rig.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(wrong << 16), ..mark(6) }));
-        rig.pass(2_000, true);
-        let oldest = rig.status().oldest.expect("the frame's arrival was observed");
+    for origin_time_ms in [0, 5_000_000] {
+        let mut fixture = Fixture::connected(&[(&a, 5)]);
+        fixture.step(LinkInput::Mark(shard(0), mark(5)));
+        fixture.advance(1_000, true);
+        fixture.step(LinkInput::Mark(shard(0), mark(5)));
+        assert_eq!(fixture.status().oldest_age, Some(Duration::ZERO), "nothing is missing");
+        fixture.advance(100, true);
+        fixture.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(origin_time_ms << 16), ..mark(6) }));
+        fixture.advance(2_000, true);
+        let oldest = fixture.status().oldest_age.expect("the frame's arrival was observed");
         assert!((2_000..=2_100).contains(&oldest.as_millis()), "{oldest:?}");
     }
     // A frame that predates the link is aged by its own timestamp, unless that is impossible.
     for (written, age) in [(400_000, Some(602_000)), (5_000_000, None)] {
-        let mut rig = Rig::connected(&[(&a, 5)]);
-        rig.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written << 16), ..mark(6) }));
-        rig.pass(2_000, true);
-        assert_eq!(rig.status().oldest.map(|oldest| oldest.as_millis()), age);
+        let mut fixture = Fixture::connected(&[(&a, 5)]);
+        fixture.step(LinkInput::Mark(shard(0), SourceMark { hlc: Hlc(written << 16), ..mark(6) }));
+        fixture.advance(2_000, true);
+        assert_eq!(fixture.status().oldest_age.map(|oldest| oldest.as_millis()), age);
     }
 }

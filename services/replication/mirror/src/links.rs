@@ -11,47 +11,47 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::connections::Connections;
-use crate::detour::{DroppedFrames, Others};
-use crate::hello::{NodeIdentity, Vetting};
-use crate::link::{CopyState, LinkConfig};
+use crate::detour::{DroppedFramesHandler, GapFiller};
+use crate::hello::{NodeIdentity, PeerValidator};
+use crate::link::{MirrorState, LinkConfig};
 use crate::session::Dialer;
-use crate::sources::{KnownNodes, Sources};
+use crate::sources::{KnownNodes, SourceSelector};
 use crate::status::{FaultReason, LinkStatus, ShardFault};
-use crate::task::{LinkParts, LinkTask};
+use crate::task::{LinkContext, LinkTask};
 
 /// How often to check whether a shard's replica has moved to or from this node.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const PLACEMENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns whether all of this region's replicas of a shard are on other nodes.
-pub type Elsewhere = Arc<dyn Fn(ShardId) -> bool + Send + Sync>;
+pub type IsPlacedElsewhere = Arc<dyn Fn(ShardId) -> bool + Send + Sync>;
 
 /// The links into this region.
 pub struct Links {
-    me: NodeIdentity,
+    identity: NodeIdentity,
     config: LinkConfig,
     dialer: Arc<dyn Dialer>,
     clock: Arc<dyn Clock>,
-    vetting: Vetting,
+    peer_validator: PeerValidator,
     nodes: KnownNodes,
-    elsewhere: Elsewhere,
-    dropped: Option<Arc<dyn DroppedFrames>>,
+    is_placed_elsewhere: IsPlacedElsewhere,
+    dropped_handler: Option<Arc<dyn DroppedFramesHandler>>,
     links: Mutex<BTreeMap<RegionName, LinkHandle>>,
 }
 
 /// A handle to a link's task. Dropping it stops the link.
 struct LinkHandle {
     status: watch::Receiver<LinkStatus>,
-    events: mpsc::Sender<(ShardHandle, CopyState)>,
+    events: mpsc::Sender<(ShardHandle, MirrorState)>,
     task: JoinHandle<()>,
     /// For each shard, whether it belongs to a past incarnation, and the task that reports its state to the link.
-    followers: BTreeMap<ShardId, (bool, JoinHandle<()>)>,
+    watchers: BTreeMap<ShardId, (bool, JoinHandle<()>)>,
 }
 
 impl Drop for LinkHandle {
     fn drop(&mut self) {
         self.task.abort();
-        for (_, follower) in self.followers.values() {
-            follower.abort();
+        for (_, watcher) in self.watchers.values() {
+            watcher.abort();
         }
     }
 }
@@ -60,22 +60,22 @@ impl Links {
     /// Creates an empty set of links. A link tries the nodes of its source region one at a time, and uses other regions
     /// as relays while that region is unreachable.
     pub fn new(
-        me: NodeIdentity,
+        identity: NodeIdentity,
         config: LinkConfig,
         dialer: Arc<dyn Dialer>,
         clock: Arc<dyn Clock>,
-        vetting: Vetting,
+        peer_validator: PeerValidator,
         nodes: KnownNodes,
-        elsewhere: Elsewhere,
+        is_placed_elsewhere: IsPlacedElsewhere,
     ) -> Self {
-        Self { me, config, dialer, clock, vetting, nodes, elsewhere, dropped: None, links: Mutex::default() }
+        Self { identity, config, dialer, clock, peer_validator, nodes, is_placed_elsewhere, dropped_handler: None, links: Mutex::default() }
     }
 
     /// Makes the links ask all other nodes for frames that a source has dropped. `handler` is told of frames that no
     /// node has.
     #[must_use]
-    pub fn asking_others(self, dropped: Arc<dyn DroppedFrames>) -> Self {
-        Self { dropped: Some(dropped), ..self }
+    pub fn with_gap_fill(self, handler: Arc<dyn DroppedFramesHandler>) -> Self {
+        Self { dropped_handler: Some(handler), ..self }
     }
 
     /// Starts a link to `region` if there is none. It mirrors nothing until [`Links::add_shard`] is called.
@@ -84,48 +84,48 @@ impl Links {
         if links.contains_key(region) {
             return;
         }
-        let (status, watcher) = watch::channel(LinkStatus::default());
+        let (status, status_rx) = watch::channel(LinkStatus::default());
         let (events, inbox) = mpsc::channel(1024);
         // Spread this region's nodes over the source region's nodes.
-        let first = self.me.node.0 as usize;
-        let others = self.dropped.as_ref().map(|dropped| {
-            Arc::new(Others {
-                me: self.me.clone(),
+        let start_index = self.identity.node.0 as usize;
+        let gap_filler = self.dropped_handler.as_ref().map(|handler| {
+            Arc::new(GapFiller {
+                identity: self.identity.clone(),
                 dialer: self.dialer.clone(),
-                vetting: self.vetting.clone(),
+                peer_validator: self.peer_validator.clone(),
                 nodes: self.nodes.clone(),
-                dropped: dropped.clone(),
-                contacts: Default::default(),
+                dropped_handler: handler.clone(),
+                pool: Default::default(),
             })
         });
-        let parts = LinkParts {
-            me: self.me.clone(),
+        let parts = LinkContext {
+            identity: self.identity.clone(),
             region: region.clone(),
             dialer: self.dialer.clone(),
             clock: self.clock.clone(),
-            vetting: self.vetting.clone(),
-            sources: Sources::new(region.clone(), self.nodes.clone(), first),
-            connections: Connections::new(self.config, self.me.node),
+            peer_validator: self.peer_validator.clone(),
+            sources: SourceSelector::new(region.clone(), self.nodes.clone(), start_index),
+            connections: Connections::new(self.config, self.identity.node),
             status,
-            others,
+            gap_filler,
         };
         let link = LinkTask::new(parts);
         let task = tokio::spawn(link.run(inbox));
         links
-            .insert(region.clone(), LinkHandle { status: watcher, events, task, followers: BTreeMap::new() });
+            .insert(region.clone(), LinkHandle { status: status_rx, events, task, watchers: BTreeMap::new() });
     }
 
     /// Starts mirroring a shard from `region`. `is_past` means that its origin no longer writes under this incarnation.
     /// Idempotent.
-    pub fn carry(&self, region: &RegionName, copy: &ShardHandle, is_past: bool) {
+    pub fn add_shard(&self, region: &RegionName, mirror: &ShardHandle, is_past: bool) {
         let mut links = self.links.lock();
         let Some(link) = links.get_mut(region) else { return };
-        if link.followers.get(&copy.id).is_some_and(|(known, _)| *known == is_past) {
+        if link.watchers.get(&mirror.id).is_some_and(|(was_past, _)| *was_past == is_past) {
             return;
         }
-        let follower = follow(copy.clone(), is_past, self.elsewhere.clone(), link.events.clone());
-        if let Some((_, old)) = link.followers.insert(copy.id, (is_past, follower)) {
-            old.abort();
+        let watcher = spawn_watcher(mirror.clone(), is_past, self.is_placed_elsewhere.clone(), link.events.clone());
+        if let Some((_, previous)) = link.watchers.insert(mirror.id, (is_past, watcher)) {
+            previous.abort();
         }
     }
 
@@ -141,15 +141,15 @@ impl Links {
     /// Returns the region that a shard is mirrored from, or `None` if no link has it.
     pub fn origin_of(&self, shard: ShardId) -> Option<RegionName> {
         let links = self.links.lock();
-        links.iter().find(|(_, link)| link.followers.contains_key(&shard)).map(|(region, _)| region.clone())
+        links.iter().find(|(_, link)| link.watchers.contains_key(&shard)).map(|(region, _)| region.clone())
     }
 
     /// Returns the regions whose events arrive directly and without a backlog.
-    pub fn abreast(&self) -> BTreeSet<RegionName> {
+    pub fn up_to_date_regions(&self) -> BTreeSet<RegionName> {
         let links = self.links.lock();
         links
             .iter()
-            .filter(|(_, link)| link.status.borrow().is_abreast())
+            .filter(|(_, link)| link.status.borrow().is_up_to_date())
             .map(|(region, _)| region.clone())
             .collect()
     }
@@ -161,30 +161,30 @@ impl Links {
 }
 
 /// Spawns a task that sends a mirror's state now and after every change.
-fn follow(
-    copy: ShardHandle,
+fn spawn_watcher(
+    mirror: ShardHandle,
     is_past: bool,
-    elsewhere: Elsewhere,
-    events: mpsc::Sender<(ShardHandle, CopyState)>,
+    is_placed_elsewhere: IsPlacedElsewhere,
+    events: mpsc::Sender<(ShardHandle, MirrorState)>,
 ) -> JoinHandle<()> {
-    let mut watch = copy.watch();
+    let mut watch = mirror.watch();
     tokio::spawn(async move {
         loop {
-            let is_elsewhere = elsewhere(copy.id);
-            let mut state = copy_state(copy.id, &watch.borrow_and_update().clone(), is_past);
+            let is_elsewhere = is_placed_elsewhere(mirror.id);
+            let mut state = mirror_state(mirror.id, &watch.borrow_and_update().clone(), is_past);
             // A node without a replica follows no leader, but another node still mirrors the shard.
-            state.follows |= is_elsewhere && state.leads.is_none();
-            if events.send((copy.clone(), state)).await.is_err() {
+            state.is_follower |= is_elsewhere && state.leader_epoch.is_none();
+            if events.send((mirror.clone(), state)).await.is_err() {
                 return;
             }
-            let moved = async {
-                while elsewhere(copy.id) == is_elsewhere {
-                    tokio::time::sleep(LOOK_EVERY).await;
+            let placement_changed = async {
+                while is_placed_elsewhere(mirror.id) == is_elsewhere {
+                    tokio::time::sleep(PLACEMENT_POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
                 changed = watch.changed() => if changed.is_err() { return },
-                () = moved => {}
+                () = placement_changed => {}
             }
         }
     })
@@ -192,7 +192,7 @@ fn follow(
 
 /// Converts a shard's progress into a link's view of it. `is_past` means that its origin no longer writes under this
 /// incarnation.
-pub fn copy_state(shard: ShardId, progress: &Progress, is_past: bool) -> CopyState {
+pub fn mirror_state(shard: ShardId, progress: &Progress, is_past_incarnation: bool) -> MirrorState {
     let fault = progress.fault.as_ref().map(|fault| ShardFault {
         shard,
         seq: progress.appended.next(),
@@ -200,14 +200,14 @@ pub fn copy_state(shard: ShardId, progress: &Progress, is_past: bool) -> CopySta
         message: fault.to_string(),
     });
     // A replica that leads or follows recovers by itself, and an empty one may not be a replica at all.
-    let stands = progress.damaged && progress.follows.is_none() && progress.appended > Seq::ZERO;
-    let damaged = stands.then(|| ShardFault {
+    let is_stuck = progress.damaged && progress.following.is_none() && progress.appended > Seq::ZERO;
+    let damaged = is_stuck.then(|| ShardFault {
         shard,
         seq: progress.applied.next(),
         reason: FaultReason::CopyDamaged,
         message: "cannot repair this node's damaged mirror: the repair needs data from a leader, and no leader is known".into(),
     });
-    CopyState {
+    MirrorState {
         appended: progress.appended,
         chain: progress.chain,
         // `totals` covers all applied frames, so no lower seq can be reported with it.
@@ -215,9 +215,9 @@ pub fn copy_state(shard: ShardId, progress: &Progress, is_past: bool) -> CopySta
         applied: progress.applied,
         totals: progress.totals,
         hlc: progress.hlc,
-        leads: progress.leads,
-        follows: progress.follows.is_some(),
-        is_past,
+        leader_epoch: progress.leader_epoch,
+        is_follower: progress.following.is_some(),
+        is_past_incarnation,
         fault: fault.or(damaged),
     }
 }

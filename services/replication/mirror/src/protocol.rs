@@ -17,12 +17,12 @@ pub struct SourceMark {
     /// Whether the source leads the shard in its origin and has committed in its epoch, so that no node has more.
     pub is_origin_leader: bool,
     /// Whether the source has everything that the origin has, apart from frames in flight.
-    pub is_all: bool,
+    pub is_complete: bool,
 }
 
 /// The reason why a source rejects the fetch of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RefusedReason {
+pub enum RejectReason {
     /// The mirror's log and the source's log have diverged.
     ChainDiffers,
     /// The origin's leader has fewer frames than the mirror.
@@ -35,7 +35,7 @@ pub enum RefusedReason {
     Damaged,
 }
 
-impl RefusedReason {
+impl RejectReason {
     /// Returns the fault that this rejection implies, or `None` if the fetch is simply retried.
     pub(crate) const fn fault(self) -> Option<FaultReason> {
         match self {

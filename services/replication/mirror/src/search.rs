@@ -12,156 +12,156 @@ use crate::sources::Source;
 
 /// The result of asking one node for frames.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum QueryOutcome {
     /// The node sent frames and the mirror appended them.
-    Brought,
+    Delivered,
     /// The node has dropped the frames too, and has this checkpoint in their place.
     Dropped(Frame),
     /// The node is behind the mirror or does not hold the shard.
-    Lacks,
+    NotFound,
     /// The node could not be reached or did not respond.
-    Silent,
+    Unreachable,
 }
 
 /// The next action in a search.
 #[derive(Debug)]
-pub(crate) enum Next {
+pub(crate) enum SearchStep {
     /// Fetch from this node, starting at the mirror's end.
-    Ask(Source),
+    Query(Source),
     /// No node has the next frame, so append this checkpoint and continue after it. The listed regions were
     /// unreachable.
-    Take(Frame, Vec<RegionName>),
+    Skip(Frame, Vec<RegionName>),
 }
 
 /// The frames of a shard that each node has reported missing. Valid only briefly, because a node may still obtain them.
 #[derive(Debug, Default)]
-pub(crate) struct Missing(BTreeMap<NodeId, Gone>);
+pub(crate) struct MissingFrames(BTreeMap<NodeId, MissingRange>);
 
 #[derive(Debug)]
-enum Gone {
+enum MissingRange {
     /// The range covered by this checkpoint.
     Dropped(Frame),
     /// All frames from this seq on.
     From(Seq),
 }
 
-impl Missing {
+impl MissingFrames {
     /// Whether no node has reported anything missing.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns a node's earlier response if it also covers frame `next`.
-    fn answer(&self, node: NodeId, next: Seq) -> Option<Answer> {
+    fn cached_outcome(&self, node: NodeId, next: Seq) -> Option<QueryOutcome> {
         match self.0.get(&node)? {
-            Gone::Dropped(checkpoint) => {
-                let is_in = checkpoint.header.seq <= next && next <= checkpoint.header.last_seq();
-                is_in.then(|| Answer::Dropped(checkpoint.clone()))
+            MissingRange::Dropped(checkpoint) => {
+                let is_covered = checkpoint.header.seq <= next && next <= checkpoint.header.last_seq();
+                is_covered.then(|| QueryOutcome::Dropped(checkpoint.clone()))
             }
-            Gone::From(first) => (*first <= next).then_some(Answer::Lacks),
+            MissingRange::From(first) => (*first <= next).then_some(QueryOutcome::NotFound),
         }
     }
 }
 
 /// A search for the frames that one checkpoint replaces.
 #[derive(Debug)]
-pub(crate) struct Search {
+pub(crate) struct FrameSearch {
     checkpoint: Frame,
     /// The earliest-ending checkpoint that covers the next frame. Other nodes may have the frames after it.
     shortest: Frame,
     sources: Vec<Source>,
     /// The nodes still to be queried for the next frame.
-    left: Vec<Source>,
-    answered: BTreeSet<RegionName>,
-    silent: BTreeSet<RegionName>,
-    missing: Missing,
+    remaining: Vec<Source>,
+    responded: BTreeSet<RegionName>,
+    unreachable: BTreeSet<RegionName>,
+    missing: MissingFrames,
     /// The frame that was requested last.
-    asked: Seq,
+    requested_seq: Seq,
 }
 
-impl Search {
+impl FrameSearch {
     /// Starts a search for the range of `checkpoint`, reusing `missing` from earlier searches. Without sources, the
     /// whole range is skipped.
-    pub fn new(checkpoint: Frame, sources: Vec<Source>, missing: Missing) -> Self {
-        let (answered, silent) = Default::default();
-        let (shortest, left, asked) = (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
-        Self { checkpoint, shortest, sources, left, answered, silent, missing, asked }
+    pub fn new(checkpoint: Frame, sources: Vec<Source>, missing: MissingFrames) -> Self {
+        let (responded, unreachable) = Default::default();
+        let (shortest, remaining, queries) = (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
+        Self { checkpoint, shortest, sources, remaining, responded, unreachable, missing, requested_seq: queries }
     }
 
     /// Returns the missing frames recorded so far, for the next search.
-    pub fn into_missing(self) -> Missing {
+    pub fn into_missing(self) -> MissingFrames {
         self.missing
     }
 
     /// The nodes still to be queried after the one returned by [`FrameSearch::next`].
-    pub fn left(&self) -> &[Source] {
-        &self.left
+    pub fn remaining(&self) -> &[Source] {
+        &self.remaining
     }
 
     /// The last seq of the searched range.
-    pub fn last(&self) -> Seq {
+    pub fn last_seq(&self) -> Seq {
         self.checkpoint.header.last_seq()
     }
 
     /// Returns the next step for a mirror that needs frame `next`, or `None` if the search is complete.
-    pub fn next(&mut self, next: Seq) -> Option<Next> {
-        if next > self.last() {
+    pub fn next(&mut self, next: Seq) -> Option<SearchStep> {
+        if next > self.last_seq() {
             return None;
         }
-        self.asked = next;
-        while let Some(source) = self.left.pop() {
-            match self.missing.answer(source.node, next) {
-                Some(answer) => self.weigh(source, answer),
-                None => return Some(Next::Ask(source)),
+        self.requested_seq = next;
+        while let Some(source) = self.remaining.pop() {
+            match self.missing.cached_outcome(source.node, next) {
+                Some(outcome) => self.apply_outcome(source, outcome),
+                None => return Some(SearchStep::Query(source)),
             }
         }
-        let unasked = self.silent.difference(&self.answered).cloned().collect();
-        let taken = std::mem::replace(&mut self.shortest, self.checkpoint.clone());
-        self.left = self.sources.clone();
-        Some(Next::Take(taken, unasked))
+        let unreachable_regions = self.unreachable.difference(&self.responded).cloned().collect();
+        let skipped = std::mem::replace(&mut self.shortest, self.checkpoint.clone());
+        self.remaining = self.sources.clone();
+        Some(SearchStep::Skip(skipped, unreachable_regions))
     }
 
     /// Records the outcome of querying a node.
-    pub fn heard(&mut self, source: Source, answer: Answer) {
-        let gone = match &answer {
-            Answer::Dropped(checkpoint) => Some(Gone::Dropped(checkpoint.clone())),
-            Answer::Lacks => Some(Gone::From(self.asked)),
-            Answer::Brought | Answer::Silent => None,
+    pub fn record(&mut self, source: Source, outcome: QueryOutcome) {
+        let range = match &outcome {
+            QueryOutcome::Dropped(checkpoint) => Some(MissingRange::Dropped(checkpoint.clone())),
+            QueryOutcome::NotFound => Some(MissingRange::From(self.requested_seq)),
+            QueryOutcome::Delivered | QueryOutcome::Unreachable => None,
         };
-        match gone {
-            Some(gone) => self.missing.0.insert(source.node, gone),
+        match range {
+            Some(range) => self.missing.0.insert(source.node, range),
             None => self.missing.0.remove(&source.node),
         };
-        self.weigh(source, answer);
+        self.apply_outcome(source, outcome);
     }
 
-    fn weigh(&mut self, source: Source, answer: Answer) {
-        match answer {
-            Answer::Silent => {
-                self.sources.retain(|known| *known != source);
-                self.silent.insert(source.region);
+    fn apply_outcome(&mut self, source: Source, outcome: QueryOutcome) {
+        match outcome {
+            QueryOutcome::Unreachable => {
+                self.sources.retain(|candidate| *candidate != source);
+                self.unreachable.insert(source.region);
                 return;
             }
-            Answer::Brought => {
+            QueryOutcome::Delivered => {
                 // Query this node again first, because it may have more.
-                self.left = self.sources.iter().filter(|known| **known != source).cloned().collect();
-                self.left.push(source.clone());
+                self.remaining = self.sources.iter().filter(|candidate| **candidate != source).cloned().collect();
+                self.remaining.push(source.clone());
                 self.shortest = self.checkpoint.clone();
             }
-            Answer::Dropped(checkpoint) => {
+            QueryOutcome::Dropped(checkpoint) => {
                 if checkpoint.header.last_seq() < self.shortest.header.last_seq() {
                     self.shortest = checkpoint;
                 }
             }
-            Answer::Lacks => {}
+            QueryOutcome::NotFound => {}
         }
-        self.answered.insert(source.region);
+        self.responded.insert(source.region);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use meridian_storage::Dropped;
+    use meridian_storage::DroppedRun;
     use meridian_types::Timestamp;
 
     use super::*;
@@ -170,108 +170,108 @@ mod tests {
     /// Builds a checkpoint that replaces frames `first..=last`.
     fn checkpoint(first: u64, last: u64) -> Frame {
         let log = log(shard(1), 1, last, 10);
-        let mut run = Dropped::new(&log[first as usize - 1].header, Timestamp(0));
+        let mut run = DroppedRun::new(&log[first as usize - 1].header, Timestamp(0));
         log[first as usize..].iter().for_each(|frame| run.add(&frame.header, Timestamp(0)));
         run.frame()
     }
 
     /// The frames between 1 and 100 that a fake node holds.
-    enum Has {
+    enum NodeContents {
         /// All frames except this inclusive range.
         AllBut(u64, u64),
         Nothing,
-        NoConnection,
+        Unreachable,
     }
 
     /// The first and last skipped frame, and the regions that were unreachable.
-    type Taken = (u64, u64, Vec<String>);
+    type SkippedRange = (u64, u64, Vec<String>);
 
     /// Searches for frames 1 to 100. Returns the received frames, the number of queries and the skipped ranges.
-    fn search(nodes: &[(&str, Has)]) -> (BTreeSet<u64>, usize, Vec<Taken>) {
-        search_for((1, 100), nodes, &mut Missing::default())
+    fn search(nodes: &[(&str, NodeContents)]) -> (BTreeSet<u64>, usize, Vec<SkippedRange>) {
+        search_for((1, 100), nodes, &mut MissingFrames::default())
     }
 
     fn search_for(
         (first, last): (u64, u64),
-        nodes: &[(&str, Has)],
-        missing: &mut Missing,
-    ) -> (BTreeSet<u64>, usize, Vec<Taken>) {
+        nodes: &[(&str, NodeContents)],
+        missing: &mut MissingFrames,
+    ) -> (BTreeSet<u64>, usize, Vec<SkippedRange>) {
         let source =
-            |at: usize| Source { region: RegionName::new(nodes[at].0).unwrap(), node: NodeId(at as u32) };
+            |index: usize| Source { region: RegionName::new(nodes[index].0).unwrap(), node: NodeId(index as u32) };
         let sources = (0..nodes.len()).map(source).collect();
-        let mut search = Search::new(checkpoint(first, last), sources, std::mem::take(missing));
-        let (mut came, mut next, mut taken) = (BTreeSet::new(), first, Vec::new());
-        let mut asked: BTreeMap<u64, usize> = BTreeMap::new();
+        let mut search = FrameSearch::new(checkpoint(first, last), sources, std::mem::take(missing));
+        let (mut received, mut next, mut skipped) = (BTreeSet::new(), first, Vec::new());
+        let mut queries: BTreeMap<u64, usize> = BTreeMap::new();
         while let Some(step) = search.next(Seq(next)) {
             match step {
-                Next::Ask(source) => {
-                    *asked.entry(next).or_default() += 1;
-                    let answer = match nodes[source.node.0 as usize].1 {
-                        Has::NoConnection => Answer::Silent,
-                        Has::Nothing => Answer::Lacks,
-                        Has::AllBut(gone, until) if (gone..=until).contains(&next) => {
-                            Answer::Dropped(checkpoint(gone, until))
+                SearchStep::Query(source) => {
+                    *queries.entry(next).or_default() += 1;
+                    let outcome = match nodes[source.node.0 as usize].1 {
+                        NodeContents::Unreachable => QueryOutcome::Unreachable,
+                        NodeContents::Nothing => QueryOutcome::NotFound,
+                        NodeContents::AllBut(dropped_from, dropped_to) if (dropped_from..=dropped_to).contains(&next) => {
+                            QueryOutcome::Dropped(checkpoint(dropped_from, dropped_to))
                         }
-                        Has::AllBut(gone, _) => {
-                            let end = if next < gone { last.min(gone - 1) } else { last };
-                            came.extend(next..=end);
+                        NodeContents::AllBut(dropped_from, _) => {
+                            let end = if next < dropped_from { last.min(dropped_from - 1) } else { last };
+                            received.extend(next..=end);
                             next = end + 1;
-                            Answer::Brought
+                            QueryOutcome::Delivered
                         }
                     };
-                    search.heard(source, answer);
+                    search.record(source, outcome);
                 }
-                Next::Take(checkpoint, unasked) => {
+                SearchStep::Skip(checkpoint, unreachable_regions) => {
                     let last = checkpoint.header.last_seq().0;
                     assert!(checkpoint.header.seq.0 <= next && next <= last, "the copy can go on behind it");
-                    taken.push((next, last, unasked.iter().map(ToString::to_string).collect()));
+                    skipped.push((next, last, unreachable_regions.iter().map(ToString::to_string).collect()));
                     next = last + 1;
                 }
             }
         }
         assert!(
-            asked.values().all(|times| *times <= nodes.len()),
-            "each is asked once for a frame: {asked:?}"
+            queries.values().all(|times| *times <= nodes.len()),
+            "each is asked once for a frame: {queries:?}"
         );
         *missing = search.into_missing();
-        (came, asked.values().sum(), taken)
+        (received, queries.values().sum(), skipped)
     }
 
     #[test]
-    fn a_checkpoint_is_taken_only_once_everybody_has_refused() {
-        let (came, _, taken) =
-            search(&[("eu", Has::Nothing), ("ap", Has::AllBut(101, 101)), ("sa", Has::AllBut(1, 100))]);
-        assert_eq!((came.len(), taken), (100, vec![]), "one has all");
-        let (came, asked, taken) =
-            search(&[("eu", Has::AllBut(1, 100)), ("eu", Has::Nothing), ("ap", Has::NoConnection)]);
-        assert_eq!((came.len(), asked), (0, 3));
-        assert_eq!(taken, [(1, 100, vec!["ap".to_owned()])]);
+    fn skips_frames_only_after_querying_all_nodes() {
+        let (received, _, skipped) =
+            search(&[("eu", NodeContents::Nothing), ("ap", NodeContents::AllBut(101, 101)), ("sa", NodeContents::AllBut(1, 100))]);
+        assert_eq!((received.len(), skipped), (100, vec![]), "one has all");
+        let (received, queries, skipped) =
+            search(&[("eu", NodeContents::AllBut(1, 100)), ("eu", NodeContents::Nothing), ("ap", NodeContents::Unreachable)]);
+        assert_eq!((received.len(), queries), (0, 3));
+        assert_eq!(skipped, [(1, 100, vec!["ap".to_owned()])]);
         assert_eq!(search(&[]).2, [(1, 100, vec![])], "there is nobody else");
     }
 
     #[test]
-    fn what_is_gone_everywhere_is_all_that_is_left_out() {
-        let (came, _, taken) =
-            search(&[("eu", Has::AllBut(1, 60)), ("ap", Has::AllBut(40, 80)), ("ap", Has::NoConnection)]);
-        assert_eq!(taken, [(40, 60, vec![])], "another node of that region has answered");
+    fn skips_only_frames_missing_everywhere() {
+        let (received, _, skipped) =
+            search(&[("eu", NodeContents::AllBut(1, 60)), ("ap", NodeContents::AllBut(40, 80)), ("ap", NodeContents::Unreachable)]);
+        assert_eq!(skipped, [(40, 60, vec![])], "another node of that region has answered");
         let expected: BTreeSet<u64> = (1..40).chain(61..=100).collect();
-        assert_eq!(came, expected);
+        assert_eq!(received, expected);
     }
 
     #[test]
-    fn what_a_node_has_said_to_be_gone_it_is_not_asked_for_again() {
-        let nodes = [("eu", Has::AllBut(1, 60)), ("ap", Has::Nothing), ("sa", Has::NoConnection)];
-        let missing = &mut Missing::default();
-        let unasked = || vec!["sa".to_owned()];
-        let (_, asked, taken) = search_for((1, 10), &nodes, missing);
-        assert_eq!((asked, taken), (3, vec![(1, 10, unasked())]));
+    fn does_not_requery_frames_reported_missing() {
+        let nodes = [("eu", NodeContents::AllBut(1, 60)), ("ap", NodeContents::Nothing), ("sa", NodeContents::Unreachable)];
+        let missing = &mut MissingFrames::default();
+        let unreachable_regions = || vec!["sa".to_owned()];
+        let (_, queries, skipped) = search_for((1, 10), &nodes, missing);
+        assert_eq!((queries, skipped), (3, vec![(1, 10, unreachable_regions())]));
         // The link delivers one frame between checkpoints. Only the unreachable node is queried again.
         for first in [12, 22, 32] {
-            let (_, asked, taken) = search_for((first, first + 8), &nodes, missing);
-            assert_eq!((asked, taken), (1, vec![(first, first + 8, unasked())]));
+            let (_, queries, skipped) = search_for((first, first + 8), &nodes, missing);
+            assert_eq!((queries, skipped), (1, vec![(first, first + 8, unreachable_regions())]));
         }
-        let (came, _, taken) = search_for((55, 70), &nodes, missing);
-        assert_eq!(taken, [(55, 60, unasked())], "no further than somebody has said");
-        assert_eq!(came, BTreeSet::from_iter(61..=70));
+        let (received, _, skipped) = search_for((55, 70), &nodes, missing);
+        assert_eq!(skipped, [(55, 60, unreachable_regions())], "no further than somebody has said");
+        assert_eq!(received, BTreeSet::from_iter(61..=70));
     }
 }

@@ -18,34 +18,34 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 use v1::link_request::Request as In;
 use v1::link_response::Response as Out;
 
-use crate::hello::{NodeIdentity, PeerHello, Vetting};
-use crate::protocol::{RefusedReason, SourceMark};
-use crate::{DurableBoard, DurableMark, Feed, FeedEffect, FeedInput, join_frames};
+use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
+use crate::protocol::{RejectReason, SourceMark};
+use crate::{DurableMarks, DurableMark, Feed, FeedEffect, FeedInput, join_frames};
 
 /// How often changed marks are sent. Every tenth time, all marks are sent.
-const TELL_EVERY: Duration = Duration::from_millis(100);
+const MARK_INTERVAL: Duration = Duration::from_millis(100);
 /// Requests are not read while this many responses are queued for a peer.
-const PENDING_MAX: usize = 64;
+const MAX_PENDING_RESPONSES: usize = 64;
 /// Requests are not read while this many disk reads are in flight for a peer.
-const READS_MAX: usize = 64;
+const MAX_CONCURRENT_READS: usize = 64;
 /// How long a leader may take to confirm its leadership.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of the channel for shard updates and read results.
-const INPUTS: usize = 64;
+const INBOX_CAPACITY: usize = 64;
 
 /// Serves links, pushing this node's frames to the regions that mirror them.
 #[derive(Clone)]
 pub struct PeerServer {
-    me: NodeIdentity,
+    identity: NodeIdentity,
     /// Set once this node has opened its shards.
     host: Arc<OnceLock<Arc<ShardHost>>>,
-    vetting: Vetting,
-    board: Arc<DurableBoard>,
-    neighbours: Arc<dyn Neighbours>,
+    peer_validator: PeerValidator,
+    durable_marks: Arc<DurableMarks>,
+    region_peers: Arc<dyn RegionPeers>,
 }
 
 /// The server's view of the other nodes of this region.
-pub trait Neighbours: Send + Sync + 'static {
+pub trait RegionPeers: Send + Sync + 'static {
     /// Forwards another region's durable mark to the other nodes, since each link reports to only one of them.
     fn share_durable(&self, shard: ShardId, region: &RegionName, mark: DurableMark);
 
@@ -56,26 +56,26 @@ pub trait Neighbours: Send + Sync + 'static {
     fn holders(&self, shard: ShardId) -> Vec<NodeId>;
 
     /// Whether this node has every frame that the shard's origin has acknowledged, apart from frames in flight.
-    fn has_all(&self, shard: ShardId) -> bool;
+    fn is_up_to_date(&self, shard: ShardId) -> bool;
 }
 
 impl PeerServer {
     /// Creates a server for peers that pass `peer_validator`, and records their reports in `durable_marks`. Until
     /// `host` is set, it only answers greetings.
     pub fn new(
-        me: NodeIdentity,
+        identity: NodeIdentity,
         host: Arc<OnceLock<Arc<ShardHost>>>,
-        vetting: Vetting,
-        board: Arc<DurableBoard>,
-        neighbours: Arc<dyn Neighbours>,
+        peer_validator: PeerValidator,
+        durable_marks: Arc<DurableMarks>,
+        region_peers: Arc<dyn RegionPeers>,
     ) -> Self {
-        Self { me, host, vetting, board, neighbours }
+        Self { identity, host, peer_validator, durable_marks, region_peers }
     }
 
-    fn meet(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<PeerHello, ApiError> {
-        let peer = PeerHello::received(hello, extensions)?;
-        peer.check(&self.me)?;
-        (self.vetting)(&peer)?;
+    fn validate_peer(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<PeerHello, ApiError> {
+        let peer = PeerHello::from_inbound(hello, extensions)?;
+        peer.check(&self.identity)?;
+        (self.peer_validator)(&peer)?;
         Ok(peer)
     }
 }
@@ -97,90 +97,90 @@ impl v1::peer_service_server::PeerService for PeerServer {
             )
             .into());
         };
-        let peer = self.meet(&hello, &extensions)?;
+        let peer = self.validate_peer(&hello, &extensions)?;
         let host = self.host.get().cloned().ok_or_else(|| {
-            ApiError::new(Reason::NotReady, "this node has not opened its shards yet").retry_after(TELL_EVERY)
+            ApiError::new(Reason::NotReady, "this node has not opened its shards yet").retry_after(MARK_INTERVAL)
         })?;
         tracing::info!(node = %peer.identity.node, region = %peer.identity.region, "a mirror connected");
 
         let (responses, stream) = mpsc::channel(2);
-        let (inputs, inbox) = mpsc::channel(INPUTS);
-        let session = Session {
+        let (inputs, inbox) = mpsc::channel(INBOX_CAPACITY);
+        let session = FeedSession {
             reader: host.reader(),
             host,
-            board: self.board.clone(),
-            neighbours: self.neighbours.clone(),
+            durable_marks: self.durable_marks.clone(),
+            region_peers: self.region_peers.clone(),
             region: peer.identity.region,
             feed: Feed::default(),
-            followers: HashMap::new(),
+            watchers: HashMap::new(),
             inputs,
-            pending: VecDeque::from([Out::Hello(self.me.to_hello())]),
-            cached: VecDeque::new(),
-            reading: Arc::new(()),
+            pending: VecDeque::from([Out::Hello(self.identity.to_hello())]),
+            cached_reads: VecDeque::new(),
+            read_guard: Arc::new(()),
         };
         tokio::spawn(session.run(requests, inbox, responses));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
     async fn greet(&self, request: Request<v1::Hello>) -> Result<Response<v1::Hello>, Status> {
-        self.meet(request.get_ref(), request.extensions())?;
-        Ok(Response::new(self.me.to_hello()))
+        self.validate_peer(request.get_ref(), request.extensions())?;
+        Ok(Response::new(self.identity.to_hello()))
     }
 }
 
-struct Session {
+struct FeedSession {
     host: Arc<ShardHost>,
     reader: Reader,
-    board: Arc<DurableBoard>,
-    neighbours: Arc<dyn Neighbours>,
+    durable_marks: Arc<DurableMarks>,
+    region_peers: Arc<dyn RegionPeers>,
     region: RegionName,
     feed: Feed,
-    followers: HashMap<ShardId, AbortHandle>,
+    watchers: HashMap<ShardId, AbortHandle>,
     inputs: mpsc::Sender<FeedInput>,
     /// Responses waiting to be sent. Inputs that could add frames wait until this is empty, so it stays small.
     pending: VecDeque<Out>,
     /// Reads served from memory, processed once `pending` is empty. Otherwise the whole credit's worth would be queued
     /// at once.
-    cached: VecDeque<FeedInput>,
+    cached_reads: VecDeque<FeedInput>,
     /// Cloned by each read in flight, to count them.
-    reading: Arc<()>,
+    read_guard: Arc<()>,
 }
 
-impl Session {
+impl FeedSession {
     async fn run(
         mut self,
         mut requests: Streaming<v1::LinkRequest>,
         mut inbox: mpsc::Receiver<FeedInput>,
         responses: mpsc::Sender<Result<v1::LinkResponse, Status>>,
     ) {
-        let mut ticks = tokio::time::interval(TELL_EVERY);
+        let mut ticks = tokio::time::interval(MARK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut count = 0u64;
+        let mut tick_count = 0u64;
         loop {
             // Drain the inbox first, so that a long run of cached frames cannot starve it.
-            for _ in 0..INPUTS {
+            for _ in 0..INBOX_CAPACITY {
                 let Some(input) = self.pending.is_empty().then(|| inbox.try_recv().ok()).flatten() else {
                     break;
                 };
                 self.step(input);
             }
             while self.pending.is_empty()
-                && let Some(input) = self.cached.pop_front()
+                && let Some(input) = self.cached_reads.pop_front()
             {
                 self.step(input);
             }
-            let idle = self.pending.is_empty();
-            let listening = self.pending.len() < PENDING_MAX && self.reads_under_way() < READS_MAX;
+            let is_idle = self.pending.is_empty();
+            let accepts_requests = self.pending.len() < MAX_PENDING_RESPONSES && self.reads_in_flight() < MAX_CONCURRENT_READS;
             tokio::select! {
-                permit = responses.reserve(), if !idle => {
+                permit = responses.reserve(), if !is_idle => {
                     let Ok(permit) = permit else { break };
                     if let Some(response) = self.pending.pop_front() {
                         permit.send(Ok(v1::LinkResponse { response: Some(response) }));
                     }
                 }
-                message = requests.message(), if listening => match message {
+                message = requests.message(), if accepts_requests => match message {
                     Ok(Some(v1::LinkRequest { request: Some(request) })) => {
-                        if let Err(error) = self.request(request) {
+                        if let Err(error) = self.handle_request(request) {
                             let _ = responses.send(Err(error.into())).await;
                             break;
                         }
@@ -192,38 +192,38 @@ impl Session {
                         break;
                     }
                 },
-                Some(input) = inbox.recv(), if idle => self.step(input),
-                _ = ticks.tick(), if listening => {
-                    count += 1;
-                    self.end_what_has_left();
-                    self.step(FeedInput::TellMarks { all: count.is_multiple_of(10) });
+                Some(input) = inbox.recv(), if is_idle => self.step(input),
+                _ = ticks.tick(), if accepts_requests => {
+                    tick_count += 1;
+                    self.reject_moved_shards();
+                    self.step(FeedInput::SendMarks { all: tick_count.is_multiple_of(10) });
                 }
             }
         }
-        for follower in self.followers.into_values() {
-            follower.abort();
+        for watcher in self.watchers.into_values() {
+            watcher.abort();
         }
     }
 
-    fn request(&mut self, request: In) -> Result<(), ApiError> {
+    fn handle_request(&mut self, request: In) -> Result<(), ApiError> {
         match request {
             In::Hello(_) => return Err(ApiError::new(Reason::InvalidArgument, "received a second Hello")),
             In::Fetch(fetch) => {
-                let shard = shard_of(fetch.shard.as_ref())?;
+                let shard = parse_shard(fetch.shard.as_ref())?;
                 let chain: [u8; 16] = fetch.chain_before[..]
                     .try_into()
                     .map_err(|_| ApiError::new(Reason::InvalidArgument, "chain_before must have 16 bytes"))?;
                 let from = Seq(fetch.from_seq.max(1));
                 let handle = self.host.get(shard);
                 if fetch.through_seq > 0 {
-                    self.fetch_some(shard, from..=Seq(fetch.through_seq), Chain(chain), handle);
+                    self.fetch_range(shard, from..=Seq(fetch.through_seq), Chain(chain), handle);
                     return Ok(());
                 }
                 // A replica that has left the set may still exist here, but gets no new frames.
-                let handle = handle.filter(|_| !self.neighbours.is_placed_elsewhere(shard));
-                let mark = handle.as_ref().map(|handle| mark_of(handle, &self.host));
+                let handle = handle.filter(|_| !self.region_peers.is_placed_elsewhere(shard));
+                let mark = handle.as_ref().map(|handle| current_mark(handle, &self.host));
                 if let Some(handle) = &handle {
-                    self.follow(handle.clone());
+                    self.watch_shard(handle.clone());
                 }
                 let fetch = move |mark| FeedInput::Fetch {
                     shard,
@@ -234,20 +234,20 @@ impl Session {
                 };
                 match (handle, mark) {
                     (Some(handle), Some(mark)) if mark.is_origin_leader && from.prev() > mark.seq => {
-                        self.confirm(handle, mark, from.prev(), fetch);
+                        self.confirm_leadership(handle, mark, from.prev(), fetch);
                     }
                     _ => self.step(fetch(mark)),
                 }
             }
             In::Stop(stop) => {
-                let shard = shard_of(stop.shard.as_ref())?;
-                self.unfollow(shard);
+                let shard = parse_shard(stop.shard.as_ref())?;
+                self.unwatch_shard(shard);
                 self.step(FeedInput::Stop(shard));
             }
             In::Credit(credit) => self.step(FeedInput::Credit(credit.bytes)),
             In::Withdraw(credit) => self.step(FeedInput::Withdraw(credit.bytes)),
             In::Durable(mark) => {
-                let shard = shard_of(mark.shard.as_ref())?;
+                let shard = parse_shard(mark.shard.as_ref())?;
                 let totals = Totals { events: mark.events, bytes: mark.bytes };
                 let hosting = (mark.hosting_incarnation, LeaderEpoch(mark.leader_epoch));
                 if self.host.get(shard).is_none() {
@@ -255,8 +255,8 @@ impl Session {
                     return Ok(());
                 }
                 let mark = DurableMark { seq: Seq(mark.seq), totals, hosting };
-                if self.board.report(shard, &self.region, mark) {
-                    self.neighbours.share_durable(shard, &self.region, mark);
+                if self.durable_marks.report(shard, &self.region, mark) {
+                    self.region_peers.share_durable(shard, &self.region, mark);
                 }
             }
             In::Ping(ping) => self.pending.push_back(Out::Pong(ping)),
@@ -266,15 +266,15 @@ impl Session {
 
     /// Serves a bounded fetch, as used for repairs. Applied frames stay valid wherever the shard is placed now, so the
     /// shard is not watched and [`FeedSession::reject_moved_shards`] ignores it.
-    fn fetch_some(
+    fn fetch_range(
         &mut self,
         shard: ShardId,
         frames: RangeInclusive<Seq>,
         chain_before: Chain,
         handle: Option<ShardHandle>,
     ) {
-        self.unfollow(shard);
-        let mark = handle.map(|handle| mark_of(&handle, &self.host));
+        self.unwatch_shard(shard);
+        let mark = handle.map(|handle| current_mark(&handle, &self.host));
         let mark = mark.map(|mark| SourceMark { is_origin_leader: false, ..mark });
         let (from, through) = (*frames.start(), Some(*frames.end()));
         self.step(FeedInput::Fetch { shard, from, through, chain_before, mark });
@@ -282,31 +282,31 @@ impl Session {
 
     /// Confirms leadership with a majority before reporting the serious fault that a mirror is ahead of this leader. A
     /// deposed leader gets no confirmation and reports that it is merely behind.
-    fn confirm(
+    fn confirm_leadership(
         &self,
         handle: ShardHandle,
         mark: SourceMark,
-        held: Seq,
+        mirror_end: Seq,
         fetch: impl FnOnce(Option<SourceMark>) -> FeedInput + Send + 'static,
     ) {
-        let (inputs, reading) = (self.inputs.clone(), self.reading.clone());
+        let (inputs, read_guard) = (self.inputs.clone(), self.read_guard.clone());
         tokio::spawn(async move {
-            let confirmed = tokio::time::timeout(CONFIRM_WITHIN, handle.read()).await;
-            let is_origin_leader = matches!(confirmed, Ok(Ok(committed)) if committed < held);
+            let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, handle.read()).await;
+            let is_origin_leader = matches!(confirmed, Ok(Ok(committed)) if committed < mirror_end);
             let _ = inputs.send(fetch(Some(SourceMark { is_origin_leader, ..mark }))).await;
-            drop(reading);
+            drop(read_guard);
         });
     }
 
     /// Forwards a shard's new marks to the feed, coalescing them while the inbox is full.
-    fn follow(&mut self, handle: ShardHandle) {
+    fn watch_shard(&mut self, handle: ShardHandle) {
         let shard = handle.id;
         let (inputs, host) = (self.inputs.clone(), self.host.clone());
         let mut watch = handle.watch();
-        let follower = tokio::spawn(async move {
+        let watcher = tokio::spawn(async move {
             let mut last = None;
             while watch.changed().await.is_ok() {
-                let mark = mark_from(&watch.borrow_and_update().clone(), shard, &host);
+                let mark = mark_from_progress(&watch.borrow_and_update().clone(), shard, &host);
                 if last == Some(mark) {
                     continue;
                 }
@@ -316,24 +316,24 @@ impl Session {
                 }
             }
         });
-        if let Some(old) = self.followers.insert(shard, follower.abort_handle()) {
-            old.abort();
+        if let Some(previous) = self.watchers.insert(shard, watcher.abort_handle()) {
+            previous.abort();
         }
     }
 
-    fn unfollow(&mut self, shard: ShardId) {
-        if let Some(follower) = self.followers.remove(&shard) {
-            follower.abort();
+    fn unwatch_shard(&mut self, shard: ShardId) {
+        if let Some(watcher) = self.watchers.remove(&shard) {
+            watcher.abort();
         }
     }
 
     /// Rejects the fetches of shards whose replica has left this node, so that the link moves to a node that has one.
-    fn end_what_has_left(&mut self) {
-        let watched = self.feed.wanted().filter(|shard| self.followers.contains_key(shard));
-        let left = watched.filter(|shard| self.neighbours.is_placed_elsewhere(*shard));
-        for shard in left.collect::<Vec<_>>() {
-            self.unfollow(shard);
-            self.step(FeedInput::Left(shard));
+    fn reject_moved_shards(&mut self) {
+        let watched = self.feed.fetched_shards().filter(|shard| self.watchers.contains_key(shard));
+        let moved = watched.filter(|shard| self.region_peers.is_placed_elsewhere(*shard));
+        for shard in moved.collect::<Vec<_>>() {
+            self.unwatch_shard(shard);
+            self.step(FeedInput::ReplicaRemoved(shard));
         }
     }
 
@@ -347,30 +347,30 @@ impl Session {
 
     fn execute(&mut self, effect: FeedEffect) {
         match effect {
-            FeedEffect::LookUp { shard, turn, seq } => {
-                let asked = self.feed.chain_before(shard);
-                self.blocking(move |reader| {
+            FeedEffect::LookUp { shard, fetch_id, seq } => {
+                let mirror_chain = self.feed.chain_before(shard);
+                self.spawn_read(move |reader| {
                     let chain = match reader.chain_at(shard, seq) {
                         // A mirror holds only committed frames, so its chain is accepted if the frame was dropped
                         // here.
                         Ok(None) => {
-                            reader.is_dropped(shard, seq).map(|is_dropped| asked.filter(|_| is_dropped))
+                            reader.is_dropped(shard, seq).map(|is_dropped| mirror_chain.filter(|_| is_dropped))
                         }
                         chain => chain,
                     };
                     let chain = chain.map_err(|error| error.to_string());
-                    FeedInput::LookedUp { shard, turn, chain }
+                    FeedInput::LookedUp { shard, fetch_id, chain }
                 });
             }
-            FeedEffect::Read { shard, turn, from, max_bytes } => {
+            FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
                 let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
                 if let Some(frames) = self.reader.cached(shard, from, max_bytes) {
-                    self.cached.push_back(FeedInput::Read { shard, turn, frames: Ok(frames) });
+                    self.cached_reads.push_back(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
                     return;
                 }
-                self.blocking(move |reader| {
+                self.spawn_read(move |reader| {
                     let frames = reader.frames(shard, from, max_bytes).map_err(|error| error.to_string());
-                    FeedInput::Read { shard, turn, frames }
+                    FeedInput::Read { shard, fetch_id, frames }
                 });
             }
             FeedEffect::Push { shard, frames } => {
@@ -391,22 +391,22 @@ impl Session {
                 events: mark.totals.events,
                 bytes: mark.totals.bytes,
                 hlc: mark.hlc.0,
-                is_all: Some(self.neighbours.has_all(shard)),
+                is_all: Some(self.region_peers.is_up_to_date(shard)),
             })),
-            FeedEffect::Refuse { shard, reason, last, message } => {
-                let is_elsewhere = reason == RefusedReason::UnknownShard;
-                let holders = if is_elsewhere { self.neighbours.holders(shard) } else { Vec::new() };
+            FeedEffect::Reject { shard, reason, last_seq, message } => {
+                let is_elsewhere = reason == RejectReason::UnknownShard;
+                let holders = if is_elsewhere { self.region_peers.holders(shard) } else { Vec::new() };
                 let reason = match reason {
-                    RefusedReason::ChainDiffers => v1::shard_refused::Reason::ChainDiffers,
-                    RefusedReason::OriginShorter => v1::shard_refused::Reason::OriginShorter,
-                    RefusedReason::Behind => v1::shard_refused::Reason::Behind,
-                    RefusedReason::UnknownShard => v1::shard_refused::Reason::UnknownShard,
-                    RefusedReason::Damaged => v1::shard_refused::Reason::Damaged,
+                    RejectReason::ChainDiffers => v1::shard_refused::Reason::ChainDiffers,
+                    RejectReason::OriginShorter => v1::shard_refused::Reason::OriginShorter,
+                    RejectReason::Behind => v1::shard_refused::Reason::Behind,
+                    RejectReason::UnknownShard => v1::shard_refused::Reason::UnknownShard,
+                    RejectReason::Damaged => v1::shard_refused::Reason::Damaged,
                 };
                 self.pending.push_back(Out::Refused(v1::ShardRefused {
                     shard: Some(shard.into()),
                     reason: reason.into(),
-                    last_seq: last.0,
+                    last_seq: last_seq.0,
                     message,
                     holders: holders.into_iter().map(|node| node.0).collect(),
                 }));
@@ -415,42 +415,42 @@ impl Session {
     }
 
     /// Runs a disk read on the blocking pool and sends the result to the inbox.
-    fn blocking(&self, read: impl FnOnce(&Reader) -> FeedInput + Send + 'static) {
-        let (inputs, reader, reading) = (self.inputs.clone(), self.reader.clone(), self.reading.clone());
+    fn spawn_read(&self, read: impl FnOnce(&Reader) -> FeedInput + Send + 'static) {
+        let (inputs, reader, read_guard) = (self.inputs.clone(), self.reader.clone(), self.read_guard.clone());
         tokio::spawn(async move {
-            let ahead = reader.clone();
+            let prefetcher = reader.clone();
             if let Ok(input) = tokio::task::spawn_blocking(move || read(&reader)).await
                 && inputs.send(input).await.is_ok()
             {
                 // Prefetch the following frames while these are being sent.
-                let _ = tokio::task::spawn_blocking(move || ahead.read_ahead()).await;
+                let _ = tokio::task::spawn_blocking(move || prefetcher.read_ahead()).await;
             }
-            drop(reading);
+            drop(read_guard);
         });
     }
 
-    fn reads_under_way(&self) -> usize {
-        Arc::strong_count(&self.reading) - 1
+    fn reads_in_flight(&self) -> usize {
+        Arc::strong_count(&self.read_guard) - 1
     }
 }
 
-fn shard_of(shard: Option<&v1::ShardRef>) -> Result<ShardId, ApiError> {
+fn parse_shard(shard: Option<&v1::ShardRef>) -> Result<ShardId, ApiError> {
     let shard = shard
         .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the message does not specify a shard"))?;
     Ok(ShardId::try_from(shard)?)
 }
 
-fn mark_of(handle: &ShardHandle, host: &ShardHost) -> SourceMark {
-    mark_from(&handle.progress(), handle.id, host)
+fn current_mark(handle: &ShardHandle, host: &ShardHost) -> SourceMark {
+    mark_from_progress(&handle.progress(), handle.id, host)
 }
 
-fn mark_from(progress: &Progress, shard: ShardId, host: &ShardHost) -> SourceMark {
+fn mark_from_progress(progress: &Progress, shard: ShardId, host: &ShardHost) -> SourceMark {
     SourceMark {
         seq: progress.applied,
         totals: progress.totals,
         hlc: progress.hlc,
-        is_origin_leader: shard.origin == host.home() && progress.ready,
+        is_origin_leader: shard.origin == host.local_origin() && progress.ready,
         // Filled in when the mark is sent, because a node cut off from its peers produces no progress update.
-        is_all: false,
+        is_complete: false,
     }
 }

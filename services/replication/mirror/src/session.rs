@@ -13,11 +13,11 @@ use tonic::{Status, Streaming};
 use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
-use crate::hello::{NodeIdentity, PeerHello, Vetting};
+use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::sources::Source;
 
 /// A frame may be as large as a batch, and a message holds at least one.
-const MESSAGE_BYTES: usize = 32 * 1024 * 1024;
+const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
 /// Opens connections to a node's peer listener, tuned for bulk transfer.
 pub trait Dialer: Send + Sync + 'static {
@@ -40,7 +40,7 @@ pub(crate) struct Session {
 
 impl Session {
     /// Queues a request. A closed connection is detected on the response stream instead.
-    pub fn ask(&self, request: Out) {
+    pub fn send(&self, request: Out) {
         let _ = self.requests.send(v1::LinkRequest { request: Some(request) });
     }
 }
@@ -48,27 +48,27 @@ impl Session {
 /// Dials a node, exchanges `Hello` messages and verifies its identity.
 pub(crate) async fn open(
     dialer: Arc<dyn Dialer>,
-    me: NodeIdentity,
-    vetting: Vetting,
+    identity: NodeIdentity,
+    peer_validator: PeerValidator,
     source: Source,
 ) -> Result<Session, String> {
     let channel = dialer.dial(source.node).await?;
     let mut client = v1::peer_service_client::PeerServiceClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES)
-        .max_encoding_message_size(MESSAGE_BYTES);
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let (requests, stream) = mpsc::unbounded_channel();
-    let hello = v1::LinkRequest { request: Some(Out::Hello(me.to_hello())) };
+    let hello = v1::LinkRequest { request: Some(Out::Hello(identity.to_hello())) };
     requests.send(hello).map_err(|_| "the request stream is closed".to_owned())?;
     let response =
-        client.link(UnboundedReceiverStream::new(stream)).await.map_err(|status| describe(&status))?;
+        client.link(UnboundedReceiverStream::new(stream)).await.map_err(|status| describe_status(&status))?;
     let mut responses = response.into_inner();
-    let first = responses.message().await.map_err(|status| describe(&status))?;
+    let first = responses.message().await.map_err(|status| describe_status(&status))?;
     let Some(v1::LinkResponse { response: Some(In::Hello(hello)) }) = first else {
         return Err("the peer did not send Hello".to_owned());
     };
-    let peer = PeerHello::read(&hello).map_err(|error| error.to_string())?;
-    peer.check(&me).map_err(|error| error.to_string())?;
-    vetting(&peer).map_err(|error| error.to_string())?;
+    let peer = PeerHello::parse(&hello).map_err(|error| error.to_string())?;
+    peer.check(&identity).map_err(|error| error.to_string())?;
+    peer_validator(&peer).map_err(|error| error.to_string())?;
     if peer.identity.region != source.region || peer.identity.node != source.node {
         return Err(format!(
             "expected to reach node {} of {}, but reached node {} of {}",
@@ -79,6 +79,6 @@ pub(crate) async fn open(
 }
 
 /// Formats a peer's error status.
-pub(crate) fn describe(status: &Status) -> String {
+pub(crate) fn describe_status(status: &Status) -> String {
     ApiError::from_status(status).map_or_else(|| status.to_string(), |error| error.to_string())
 }

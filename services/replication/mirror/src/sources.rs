@@ -18,19 +18,19 @@ pub type KnownNodes = Arc<dyn Fn() -> Vec<Source> + Send + Sync>;
 
 /// Round-robin selection of a link's source node.
 #[derive(Clone)]
-pub(crate) struct Sources {
+pub(crate) struct SourceSelector {
     region: RegionName,
     nodes: KnownNodes,
-    turn: usize,
-    relay_turn: usize,
+    direct_cursor: usize,
+    relay_cursor: usize,
     /// Number of consecutive failed attempts.
     failures: usize,
 }
 
-impl Sources {
+impl SourceSelector {
     /// Creates a selector for `region`'s frames. Callers vary `start_index` to spread their nodes over the sources.
-    pub fn new(region: RegionName, nodes: KnownNodes, first: usize) -> Self {
-        Self { region, nodes, turn: first, relay_turn: 0, failures: 0 }
+    pub fn new(region: RegionName, nodes: KnownNodes, start_index: usize) -> Self {
+        Self { region, nodes, direct_cursor: start_index, relay_cursor: 0, failures: 0 }
     }
 
     /// Returns the next node to dial, or `None` if none is known. Cycles through the origin's nodes; after a lost
@@ -38,33 +38,33 @@ impl Sources {
     pub fn next(&mut self) -> Option<Source> {
         let (direct, relays): (Vec<_>, Vec<_>) =
             (self.nodes)().into_iter().partition(|source| self.is_direct(source));
-        let past = self.failures.checked_sub(direct.len() + 1);
-        if !relays.is_empty() && (direct.is_empty() || past.is_some_and(|past| past.is_multiple_of(2))) {
-            return turn(relays, &mut self.relay_turn);
+        let extra_failures = self.failures.checked_sub(direct.len() + 1);
+        if !relays.is_empty() && (direct.is_empty() || extra_failures.is_some_and(|extra_failures| extra_failures.is_multiple_of(2))) {
+            return round_robin(relays, &mut self.relay_cursor);
         }
-        turn(direct, &mut self.turn)
+        round_robin(direct, &mut self.direct_cursor)
     }
 
     /// Returns the next node of the origin.
     pub fn next_direct(&mut self) -> Option<Source> {
         let direct = (self.nodes)().into_iter().filter(|source| self.is_direct(source)).collect();
-        turn(direct, &mut self.turn)
+        round_robin(direct, &mut self.direct_cursor)
     }
 
     /// Records a failed attempt or a lost connection.
-    pub fn failed(&mut self) {
+    pub fn record_failure(&mut self) {
         self.failures = self.failures.saturating_add(1);
     }
 
     /// Makes the next pick a relay, after a trial connection to the origin delivered nothing.
-    pub fn relapse(&mut self) {
+    pub fn fall_back_to_relay(&mut self) {
         let direct = (self.nodes)().iter().filter(|source| self.is_direct(source)).count();
         self.failures = direct + 1;
     }
 
     /// Looks up `node` among the known nodes of `source`'s region.
-    pub fn node_beside(&self, source: &Source, node: NodeId) -> Option<Source> {
-        (self.nodes)().into_iter().find(|known| known.region == source.region && known.node == node)
+    pub fn node_in_same_region(&self, source: &Source, node: NodeId) -> Option<Source> {
+        (self.nodes)().into_iter().find(|candidate| candidate.region == source.region && candidate.node == node)
     }
 
     /// Returns the number of consecutive failed attempts.
@@ -73,7 +73,7 @@ impl Sources {
     }
 
     /// Resets the failure count after frames have arrived.
-    pub fn progressed(&mut self) {
+    pub fn record_progress(&mut self) {
         self.failures = 0;
     }
 
@@ -83,11 +83,11 @@ impl Sources {
     }
 }
 
-fn turn(sources: Vec<Source>, turn: &mut usize) -> Option<Source> {
+fn round_robin(sources: Vec<Source>, cursor: &mut usize) -> Option<Source> {
     // Returns `None` without advancing the cursor if there are no sources.
-    let place = turn.checked_rem(sources.len())?;
-    *turn = turn.wrapping_add(1);
-    sources.into_iter().nth(place)
+    let index = cursor.checked_rem(sources.len())?;
+    *cursor = cursor.wrapping_add(1);
+    sources.into_iter().nth(index)
 }
 
 #[cfg(test)]
@@ -98,62 +98,62 @@ mod tests {
         Source { region: RegionName::new(region).unwrap(), node: NodeId(node) }
     }
 
-    fn of(all: Vec<Source>) -> Sources {
-        Sources::new(RegionName::new("us").unwrap(), Arc::new(move || all.clone()), 0)
+    fn selector(all: Vec<Source>) -> SourceSelector {
+        SourceSelector::new(RegionName::new("us").unwrap(), Arc::new(move || all.clone()), 0)
     }
 
-    fn asked(sources: &mut Sources, tries: usize) -> Vec<u32> {
-        let mut asked = Vec::new();
-        for _ in 0..tries {
-            asked.push(sources.next().unwrap().node.0);
-            sources.failed();
+    fn failed_attempts(sources: &mut SourceSelector, attempts: usize) -> Vec<u32> {
+        let mut picked = Vec::new();
+        for _ in 0..attempts {
+            picked.push(sources.next().unwrap().node.0);
+            sources.record_failure();
         }
-        asked
+        picked
     }
 
     #[test]
-    fn relays_are_asked_once_every_node_of_the_origin_has_failed() {
-        let mut sources = of(vec![source("us", 1), source("us", 2), source("eu", 4), source("ap", 7)]);
-        assert_eq!(asked(&mut sources, 8), [1, 2, 1, 4, 2, 7, 1, 4]);
-        sources.progressed();
-        assert_eq!(asked(&mut sources, 2), [2, 1], "from the start again");
+    fn uses_relays_after_all_origin_nodes_fail() {
+        let mut sources = selector(vec![source("us", 1), source("us", 2), source("eu", 4), source("ap", 7)]);
+        assert_eq!(failed_attempts(&mut sources, 8), [1, 2, 1, 4, 2, 7, 1, 4]);
+        sources.record_progress();
+        assert_eq!(failed_attempts(&mut sources, 2), [2, 1], "from the start again");
         assert!(sources.is_direct(&source("us", 2)) && !sources.is_direct(&source("eu", 4)));
     }
 
     #[test]
-    fn without_relays_the_origin_is_asked_again_and_again() {
-        assert_eq!(asked(&mut of(vec![source("us", 1)]), 4), [1, 1, 1, 1]);
+    fn keeps_retrying_origin_without_relays() {
+        assert_eq!(failed_attempts(&mut selector(vec![source("us", 1)]), 4), [1, 1, 1, 1]);
     }
 
     #[test]
-    fn after_a_relapse_a_relay_is_next() {
-        let mut sources = of(vec![source("us", 1), source("us", 2), source("eu", 4)]);
+    fn picks_relay_after_fallback() {
+        let mut sources = selector(vec![source("us", 1), source("us", 2), source("eu", 4)]);
         let _ = sources.next();
-        sources.failed();
-        sources.relapse();
-        assert_eq!(asked(&mut sources, 2), [4, 2]);
+        sources.record_failure();
+        sources.fall_back_to_relay();
+        assert_eq!(failed_attempts(&mut sources, 2), [4, 2]);
     }
 
     #[test]
-    fn a_node_beside_is_one_of_the_same_region() {
-        let sources = of(vec![source("us", 1), source("us", 2), source("eu", 4)]);
-        assert_eq!(sources.node_beside(&source("us", 1), NodeId(2)), Some(source("us", 2)));
-        assert_eq!(sources.node_beside(&source("us", 1), NodeId(4)), None, "another region's");
-        assert_eq!(sources.node_beside(&source("us", 1), NodeId(9)), None, "nobody's");
+    fn finds_node_only_in_same_region() {
+        let sources = selector(vec![source("us", 1), source("us", 2), source("eu", 4)]);
+        assert_eq!(sources.node_in_same_region(&source("us", 1), NodeId(2)), Some(source("us", 2)));
+        assert_eq!(sources.node_in_same_region(&source("us", 1), NodeId(4)), None, "another region's");
+        assert_eq!(sources.node_in_same_region(&source("us", 1), NodeId(9)), None, "nobody's");
     }
 
     #[test]
-    fn nodes_that_come_are_asked_and_those_that_are_gone_are_not() {
-        let known = Arc::new(parking_lot::Mutex::new(Vec::new()));
-        let shared = known.clone();
+    fn follows_membership_changes() {
+        let known_nodes = Arc::new(parking_lot::Mutex::new(Vec::new()));
+        let shared = known_nodes.clone();
         let nodes: KnownNodes = Arc::new(move || shared.lock().clone());
-        let mut sources = Sources::new(RegionName::new("us").unwrap(), nodes, 0);
+        let mut sources = SourceSelector::new(RegionName::new("us").unwrap(), nodes, 0);
         assert_eq!((sources.next(), sources.next_direct()), (None, None));
-        *known.lock() = vec![source("eu", 4)];
+        *known_nodes.lock() = vec![source("eu", 4)];
         assert_eq!((sources.next(), sources.next_direct()), (Some(source("eu", 4)), None));
-        *known.lock() = vec![source("us", 1), source("us", 3)];
-        assert_eq!(asked(&mut sources, 2), [1, 3]);
-        *known.lock() = vec![source("us", 3)];
-        assert_eq!(asked(&mut sources, 2), [3, 3]);
+        *known_nodes.lock() = vec![source("us", 1), source("us", 3)];
+        assert_eq!(failed_attempts(&mut sources, 2), [1, 3]);
+        *known_nodes.lock() = vec![source("us", 3)];
+        assert_eq!(failed_attempts(&mut sources, 2), [3, 3]);
     }
 }

@@ -37,7 +37,7 @@ impl FaultReason {
         &[Self::ChainDiffers, Self::OriginShorter, Self::Damaged, Self::CopyDamaged];
 
     /// Describes the fault for the manual.
-    pub const fn meaning(self) -> &'static str {
+    pub const fn description(self) -> &'static str {
         match self {
             Self::ChainDiffers => "The mirror and its origin have different events at the same position.",
             Self::OriginShorter => {
@@ -98,13 +98,13 @@ pub struct LinkStatus {
     pub state: LinkState,
     /// Whether `lag_events` is the whole lag behind the origin. It may not be while the source is a relay, is cut off
     /// from its peers, or is unresponsive.
-    pub is_known: bool,
+    pub is_lag_known: bool,
     /// Events that the source is known to have committed and this region has not.
-    pub events: u64,
+    pub lag_events: u64,
     /// The size of those events in bytes.
-    pub bytes: u64,
+    pub lag_bytes: u64,
     /// The age of the oldest missing event, or `None` if unknown.
-    pub oldest: Option<Duration>,
+    pub oldest_age: Option<Duration>,
     /// The last measured round-trip time.
     pub round_trip: Option<Duration>,
     pub faults: Vec<ShardFault>,
@@ -113,19 +113,19 @@ pub struct LinkStatus {
     /// Number of reconnects caused by a lack of progress.
     pub stalls: u64,
     /// Total time with frames to read and no progress, across reconnects.
-    pub stalled: Duration,
+    pub stalled_time: Duration,
     /// Number of extra connections, to nodes with shards that the main connection's node lacks.
     pub extra_connections: u32,
 }
 
 /// Events missing for less than this count as in flight rather than as a backlog.
-const ON_ITS_WAY: Duration = Duration::from_secs(1);
+const MAX_IN_FLIGHT_AGE: Duration = Duration::from_secs(1);
 
 impl LinkStatus {
     /// Whether events arrive directly from the origin and without a backlog. A relayed link never qualifies, because
     /// two regions relaying for each other would confirm each other forever.
-    pub fn is_abreast(&self) -> bool {
-        self.relay.is_none() && self.is_known && self.oldest.is_some_and(|oldest| oldest < ON_ITS_WAY)
+    pub fn is_up_to_date(&self) -> bool {
+        self.relay.is_none() && self.is_lag_known && self.oldest_age.is_some_and(|oldest| oldest < MAX_IN_FLIGHT_AGE)
     }
 }
 
@@ -134,17 +134,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_hears_the_origin_itself_speaks_for_it() {
+    fn only_direct_link_without_backlog_is_up_to_date() {
         let direct =
-            LinkStatus { is_known: true, oldest: Some(Duration::from_millis(300)), ..LinkStatus::default() };
-        assert!(direct.is_abreast());
+            LinkStatus { is_lag_known: true, oldest_age: Some(Duration::from_millis(300)), ..LinkStatus::default() };
+        assert!(direct.is_up_to_date());
         let relayed = LinkStatus { relay: RegionName::new("ap").ok(), ..direct.clone() };
-        let late = LinkStatus { oldest: Some(ON_ITS_WAY), ..direct.clone() };
-        let old = LinkStatus { oldest: None, ..direct.clone() };
+        let late = LinkStatus { oldest_age: Some(MAX_IN_FLIGHT_AGE), ..direct.clone() };
+        let unknown_age = LinkStatus { oldest_age: None, ..direct.clone() };
         assert!(
-            ![relayed, late, old, LinkStatus { is_known: false, ..direct }]
+            ![relayed, late, unknown_age, LinkStatus { is_lag_known: false, ..direct }]
                 .iter()
-                .any(LinkStatus::is_abreast)
+                .any(LinkStatus::is_up_to_date)
         );
     }
 }

@@ -20,32 +20,32 @@ use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
 use crate::connections::{ConnectionId, Connections, ConnectionsEffect, ConnectionsInput};
-use crate::detour::{Detours, Others};
-use crate::direct_line::DirectLine;
-use crate::hello::{NodeIdentity, Vetting};
-use crate::link::{CopyState, LinkEffect, LinkInput};
-use crate::protocol::{RefusedReason, SourceMark};
-use crate::session::{Dialer, Session, describe, open};
-use crate::sources::{Source, Sources};
+use crate::detour::{GapFillWorkers, GapFiller};
+use crate::direct_line::OriginProbe;
+use crate::hello::{NodeIdentity, PeerValidator};
+use crate::link::{MirrorState, LinkEffect, LinkInput};
+use crate::protocol::{RejectReason, SourceMark};
+use crate::session::{Dialer, Session, describe_status, open};
+use crate::sources::{Source, SourceSelector};
 use crate::split_frames;
 use crate::status::LinkStatus;
 
-const TICK: Duration = Duration::from_millis(100);
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(3);
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(3);
 /// Frame payloads smaller than this are copied out of the receive buffer.
-const COPIED: usize = 64 * 1024;
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+const COPY_THRESHOLD_BYTES: usize = 64 * 1024;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shorter than [`CONNECT_TIMEOUT`], because shards are waiting and other nodes may hold them too.
-const ANOTHER_WITHIN: Duration = Duration::from_secs(5);
+const EXTRA_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Caps the holder list from a peer. No shard has this many replicas.
-const HOLDERS_MAX: usize = 64;
+const MAX_HOLDERS: usize = 64;
 
 /// A connection's responses, followed by `Ok(None)` when it ends.
-type Responses = BoxStream<'static, Result<Option<v1::LinkResponse>, Status>>;
-type Connecting = BoxFuture<'static, Result<Session, String>>;
+type ResponseStream = BoxStream<'static, Result<Option<v1::LinkResponse>, Status>>;
+type MainDial = BoxFuture<'static, Result<Session, String>>;
 /// A pending dial of an extra connection, tagged with its node and attempt number.
-type Opening = BoxFuture<'static, (NodeId, u64, Result<Session, String>)>;
+type ExtraDial = BoxFuture<'static, (NodeId, u64, Result<Session, String>)>;
 
 /// The sending half of a connection.
 struct Outbound {
@@ -55,208 +55,208 @@ struct Outbound {
 
 /// Drives the connections of one link.
 pub(crate) struct LinkTask {
-    parts: LinkParts,
-    copies: HashMap<ShardId, ShardHandle>,
-    detours: Detours,
+    context: LinkContext,
+    mirrors: HashMap<ShardId, ShardHandle>,
+    gap_fill: GapFillWorkers,
     outbound: HashMap<ConnectionId, Outbound>,
-    responses: StreamMap<ConnectionId, Responses>,
+    responses: StreamMap<ConnectionId, ResponseStream>,
     /// The current attempt number and target of each extra connection being dialled.
-    opening: HashMap<NodeId, (u64, Source)>,
+    pending_dials: HashMap<NodeId, (u64, Source)>,
     attempts: u64,
-    direct_line: DirectLine,
+    origin_probe: OriginProbe,
     /// Pings carry the time elapsed since this instant, which is immune to wall-clock steps.
-    opened: Instant,
+    started_at: Instant,
 }
 
 /// The dependencies and state from which a [`LinkTask`] is built.
-pub(crate) struct LinkParts {
-    pub me: NodeIdentity,
+pub(crate) struct LinkContext {
+    pub identity: NodeIdentity,
     /// The region whose frames the link mirrors.
     pub region: RegionName,
     pub dialer: Arc<dyn Dialer>,
     pub clock: Arc<dyn Clock>,
-    pub vetting: Vetting,
-    pub sources: Sources,
+    pub peer_validator: PeerValidator,
+    pub sources: SourceSelector,
     pub connections: Connections,
     pub status: watch::Sender<LinkStatus>,
     /// Fetches frames that the source has dropped from other nodes.
-    pub others: Option<Arc<Others>>,
+    pub gap_filler: Option<Arc<GapFiller>>,
 }
 
 impl LinkTask {
     /// Creates the task of a disconnected link.
-    pub fn new(parts: LinkParts) -> Self {
+    pub fn new(context: LinkContext) -> Self {
         Self {
-            detours: Detours::new(parts.others.clone()),
-            parts,
-            copies: HashMap::new(),
+            gap_fill: GapFillWorkers::new(context.gap_filler.clone()),
+            context,
+            mirrors: HashMap::new(),
             outbound: HashMap::new(),
             responses: StreamMap::new(),
-            opening: HashMap::new(),
+            pending_dials: HashMap::new(),
             attempts: 0,
-            direct_line: DirectLine::new(),
-            opened: Instant::now(),
+            origin_probe: OriginProbe::new(),
+            started_at: Instant::now(),
         }
     }
 
     /// Runs the link until aborted. `events` delivers the state of the mirrored shards.
-    pub async fn run(mut self, mut events: mpsc::Receiver<(ShardHandle, CopyState)>) {
-        let mut ticks = tokio::time::interval(TICK);
+    pub async fn run(mut self, mut events: mpsc::Receiver<(ShardHandle, MirrorState)>) {
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let first = self.parts.sources.next();
-        let mut connecting: Option<Connecting> = Some(self.connect(first, Duration::ZERO, CONNECT_WITHIN));
+        let first = self.context.sources.next();
+        let mut dial: Option<MainDial> = Some(self.connect(first, Duration::ZERO, CONNECT_TIMEOUT));
         // While frames come through a relay, their origin is tried again.
-        let mut returning: Option<Connecting> = None;
+        let mut origin_dial: Option<MainDial> = None;
         // Replaces a healthy main connection when it reaches its maximum age.
-        let mut renewing: Option<Connecting> = None;
-        let mut opening: FuturesUnordered<Opening> = FuturesUnordered::new();
+        let mut renewal_dial: Option<MainDial> = None;
+        let mut extra_dials: FuturesUnordered<ExtraDial> = FuturesUnordered::new();
         loop {
             let mut effects = Vec::new();
-            let mut lost = None;
-            let clock = self.parts.clock.clone();
+            let mut loss = None;
+            let clock = self.context.clock.clone();
             tokio::select! {
-                Some((copy, state)) = events.recv() => {
-                    let shard = copy.id;
-                    self.copies.entry(shard).or_insert(copy);
-                    self.parts.connections.step(ConnectionsInput::Copy(shard, state), clock.now(), &mut effects);
+                Some((mirror, state)) = events.recv() => {
+                    let shard = mirror.id;
+                    self.mirrors.entry(shard).or_insert(mirror);
+                    self.context.connections.step(ConnectionsInput::MirrorChanged(shard, state), clock.now(), &mut effects);
                 }
                 _ = ticks.tick() => {
                     let now = clock.now();
-                    self.parts.connections.step(ConnectionsInput::Tick, now, &mut effects);
-                    self.show(now);
+                    self.context.connections.step(ConnectionsInput::Tick, now, &mut effects);
+                    self.publish_status(now);
                 }
-                connected = async { connecting.as_mut().expect("checked by the guard").await }, if connecting.is_some() => {
-                    connecting = None;
-                    match connected {
+                dial_result = async { dial.as_mut().expect("checked by the guard").await }, if dial.is_some() => {
+                    dial = None;
+                    match dial_result {
                         Ok(session) => {
-                            tracing::info!(region = %self.parts.region, node = %session.source.node, through = %session.source.region, "the link is connected");
-                            if !self.parts.sources.is_direct(&session.source) {
-                                returning = Some(self.connect_directly());
+                            tracing::info!(region = %self.context.region, node = %session.source.node, through = %session.source.region, "the link is connected");
+                            if !self.context.sources.is_direct(&session.source) {
+                                origin_dial = Some(self.connect_directly());
                             }
-                            renewing = self.connect_anew(&session.source);
-                            self.connected(ConnectionId::Main, session, &mut effects);
+                            renewal_dial = self.schedule_renewal(&session.source);
+                            self.on_connected(ConnectionId::Main, session, &mut effects);
                         }
-                        Err(why) => {
+                        Err(reason) => {
                             // Skip the first failure, which is common at startup. Log the second and every tenth after
                             // it, so that a long outage does not flood the log.
-                            if self.parts.sources.failures() % 10 == 1 {
-                                tracing::warn!(region = %self.parts.region, why, "the link failed to connect; retrying");
+                            if self.context.sources.failures() % 10 == 1 {
+                                tracing::warn!(region = %self.context.region, reason, "the link failed to connect; retrying");
                             }
-                            self.parts.sources.failed();
-                            connecting = Some(self.connect_next());
+                            self.context.sources.record_failure();
+                            dial = Some(self.connect_next());
                         }
                     }
                 }
-                connected = async { returning.as_mut().expect("checked by the guard").await }, if returning.is_some() => {
-                    returning = None;
-                    match connected {
+                dial_result = async { origin_dial.as_mut().expect("checked by the guard").await }, if origin_dial.is_some() => {
+                    origin_dial = None;
+                    match dial_result {
                         Ok(session) => {
-                            tracing::info!(region = %self.parts.region, node = %session.source.node, "the origin is reachable again: no longer using a relay");
+                            tracing::info!(region = %self.context.region, node = %session.source.node, "the origin is reachable again: no longer using a relay");
                             self.leave_relay(&mut effects);
-                            renewing = self.connect_anew(&session.source);
-                            self.connected(ConnectionId::Main, session, &mut effects);
+                            renewal_dial = self.schedule_renewal(&session.source);
+                            self.on_connected(ConnectionId::Main, session, &mut effects);
                         }
-                        Err(_) => returning = Some(self.connect_directly()),
+                        Err(_) => origin_dial = Some(self.connect_directly()),
                     }
                 }
-                connected = async { renewing.as_mut().expect("checked by the guard").await }, if renewing.is_some() => {
+                dial_result = async { renewal_dial.as_mut().expect("checked by the guard").await }, if renewal_dial.is_some() => {
                     let source = self.outbound.get(&ConnectionId::Main).map(|outbound| outbound.source.clone());
-                    renewing = source.and_then(|source| self.connect_anew(&source));
-                    if let Ok(session) = connected {
-                        tracing::debug!(region = %self.parts.region, "replaced an old connection of the link with a new one");
-                        self.end(ConnectionId::Main);
-                        let lost = ConnectionsInput::Lost(ConnectionId::Main);
-                        self.parts.connections.step(lost, clock.now(), &mut effects);
-                        self.connected(ConnectionId::Main, session, &mut effects);
+                    renewal_dial = source.and_then(|source| self.schedule_renewal(&source));
+                    if let Ok(session) = dial_result {
+                        tracing::debug!(region = %self.context.region, "replaced an old connection of the link with a new one");
+                        self.close(ConnectionId::Main);
+                        let loss = ConnectionsInput::Lost(ConnectionId::Main);
+                        self.context.connections.step(loss, clock.now(), &mut effects);
+                        self.on_connected(ConnectionId::Main, session, &mut effects);
                     }
                 }
-                Some((node, attempt, result)) = opening.next(), if !opening.is_empty() => {
-                    if self.opening.get(&node).is_some_and(|(counts, _)| *counts == attempt) {
-                        self.opening.remove(&node);
+                Some((node, attempt, result)) = extra_dials.next(), if !extra_dials.is_empty() => {
+                    if self.pending_dials.get(&node).is_some_and(|(current, _)| *current == attempt) {
+                        self.pending_dials.remove(&node);
                         match result {
                             Ok(session) => {
-                                tracing::info!(region = %self.parts.region, %node, "added a connection to the link");
-                                self.connected(ConnectionId::To(node), session, &mut effects);
+                                tracing::info!(region = %self.context.region, %node, "added a connection to the link");
+                                self.on_connected(ConnectionId::To(node), session, &mut effects);
                             }
-                            Err(why) => {
-                                tracing::debug!(region = %self.parts.region, %node, why, "an additional connection of the link failed to connect");
-                                self.parts.connections.step(ConnectionsInput::Lost(ConnectionId::To(node)), clock.now(), &mut effects);
+                            Err(reason) => {
+                                tracing::debug!(region = %self.context.region, %node, reason, "an additional connection of the link failed to connect");
+                                self.context.connections.step(ConnectionsInput::Lost(ConnectionId::To(node)), clock.now(), &mut effects);
                             }
                         }
                     }
                 }
                 Some((id, message)) = self.responses.next(), if !self.responses.is_empty() => {
-                    let why = match message {
+                    let reason = match message {
                         Ok(Some(v1::LinkResponse { response: Some(response) })) => {
-                            self.response(id, response, clock.now(), &mut effects).err()
+                            self.handle_response(id, response, clock.now(), &mut effects).err()
                         }
                         Ok(Some(_)) => None,
                         Ok(None) => Some("the peer closed the connection".to_owned()),
-                        Err(status) => Some(describe(&status)),
+                        Err(status) => Some(describe_status(&status)),
                     };
-                    match (id, why) {
+                    match (id, reason) {
                         (_, None) => {}
-                        (ConnectionId::Main, why) => lost = why,
-                        (ConnectionId::To(node), Some(why)) => {
-                            tracing::info!(region = %self.parts.region, %node, why, "lost one of the link's connections");
-                            self.end(id);
-                            self.parts.connections.step(ConnectionsInput::Lost(id), clock.now(), &mut effects);
+                        (ConnectionId::Main, reason) => loss = reason,
+                        (ConnectionId::To(node), Some(reason)) => {
+                            tracing::info!(region = %self.context.region, %node, reason, "lost one of the link's connections");
+                            self.close(id);
+                            self.context.connections.step(ConnectionsInput::Lost(id), clock.now(), &mut effects);
                         }
                     }
                 }
             }
-            if let Some(why) = self.execute(effects, &mut opening).await {
-                lost = Some(why);
+            if let Some(reason) = self.execute(effects, &mut extra_dials).await {
+                loss = Some(reason);
             }
-            if let Some(why) = lost {
-                tracing::warn!(region = %self.parts.region, why, "the link is lost; reconnecting");
-                self.end(ConnectionId::Main);
+            if let Some(reason) = loss {
+                tracing::warn!(region = %self.context.region, reason, "the link is lost; reconnecting");
+                self.close(ConnectionId::Main);
                 let now = clock.now();
                 let mut effects = Vec::new();
-                self.parts.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, &mut effects);
-                self.parts.sources.failed();
-                if self.direct_line.lost() {
-                    self.parts.sources.relapse();
+                self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, &mut effects);
+                self.context.sources.record_failure();
+                if self.origin_probe.on_lost() {
+                    self.context.sources.fall_back_to_relay();
                 }
-                self.show(now);
-                (returning, renewing) = (None, None);
-                connecting = Some(self.connect_next());
+                self.publish_status(now);
+                (origin_dial, renewal_dial) = (None, None);
+                dial = Some(self.connect_next());
                 // The main connection is already closed, so the result can be ignored.
-                let _ = self.execute(effects, &mut opening).await;
+                let _ = self.execute(effects, &mut extra_dials).await;
             }
         }
     }
 
-    fn connected(&mut self, id: ConnectionId, session: Session, effects: &mut Vec<ConnectionsEffect>) {
+    fn on_connected(&mut self, id: ConnectionId, session: Session, effects: &mut Vec<ConnectionsEffect>) {
         let Session { source, requests, responses } = session;
         // `StreamMap` silently removes finished streams, so append an explicit end marker.
         let end = stream::once(async { Ok(None) });
         let responses = responses.map(|response| response.map(Some)).chain(end);
         self.responses.insert(id, responses.boxed());
         self.outbound.insert(id, Outbound { source, requests });
-        self.parts.connections.step(ConnectionsInput::Connected(id), self.parts.clock.now(), effects);
+        self.context.connections.step(ConnectionsInput::Connected(id), self.context.clock.now(), effects);
     }
 
-    fn end(&mut self, id: ConnectionId) {
+    fn close(&mut self, id: ConnectionId) {
         self.outbound.remove(&id);
         self.responses.remove(&id);
     }
 
     /// Closes the main connection and all others through a relay, now that the origin is reachable.
     fn leave_relay(&mut self, effects: &mut Vec<ConnectionsEffect>) {
-        let now = self.parts.clock.now();
-        self.direct_line.tried();
-        self.end(ConnectionId::Main);
-        self.parts.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, effects);
+        let now = self.context.clock.now();
+        self.origin_probe.start_trial();
+        self.close(ConnectionId::Main);
+        self.context.connections.step(ConnectionsInput::Lost(ConnectionId::Main), now, effects);
         let open = self.outbound.iter().filter_map(|(id, outbound)| match id {
             ConnectionId::To(node) => Some((*node, &outbound.source)),
             ConnectionId::Main => None,
         });
-        let all = open.chain(self.opening.iter().map(|(node, (_, source))| (*node, source)));
+        let all = open.chain(self.pending_dials.iter().map(|(node, (_, source))| (*node, source)));
         let relayed: Vec<NodeId> =
-            all.filter(|(_, source)| !self.parts.sources.is_direct(source)).map(|(node, _)| node).collect();
+            all.filter(|(_, source)| !self.context.sources.is_direct(source)).map(|(node, _)| node).collect();
         for node in relayed {
-            self.parts.connections.step(ConnectionsInput::Retire(node), now, effects);
+            self.context.connections.step(ConnectionsInput::Retire(node), now, effects);
         }
     }
 
@@ -264,181 +264,181 @@ impl LinkTask {
     /// once.
     fn backoff(&self) -> Duration {
         let ceiling =
-            BACKOFF_MAX.min(BACKOFF_MIN * 2u32.saturating_pow(self.parts.sources.failures().min(10)));
-        rand::rng().random_range(BACKOFF_MIN / 2..=ceiling)
+            MAX_BACKOFF.min(MIN_BACKOFF * 2u32.saturating_pow(self.context.sources.failures().min(10)));
+        rand::rng().random_range(MIN_BACKOFF / 2..=ceiling)
     }
 
-    fn connect_next(&mut self) -> Connecting {
-        let (source, wait) = (self.parts.sources.next(), self.backoff());
-        self.connect(source, wait, CONNECT_WITHIN)
+    fn connect_next(&mut self) -> MainDial {
+        let (source, delay) = (self.context.sources.next(), self.backoff());
+        self.connect(source, delay, CONNECT_TIMEOUT)
     }
 
-    fn connect_directly(&mut self) -> Connecting {
-        let source = self.parts.sources.next_direct();
-        self.connect(source, self.direct_line.wait(), CONNECT_WITHIN)
+    fn connect_directly(&mut self) -> MainDial {
+        let source = self.context.sources.next_direct();
+        self.connect(source, self.origin_probe.interval(), CONNECT_TIMEOUT)
     }
 
     /// Schedules a replacement connection to the same node. Returns `None` if connections have no maximum age.
-    fn connect_anew(&self, source: &Source) -> Option<Connecting> {
-        let age = self.parts.dialer.renew_after()?;
-        Some(self.connect(Some(source.clone()), age, CONNECT_WITHIN))
+    fn schedule_renewal(&self, source: &Source) -> Option<MainDial> {
+        let age = self.context.dialer.renew_after()?;
+        Some(self.connect(Some(source.clone()), age, CONNECT_TIMEOUT))
     }
 
     /// Dials an extra connection to a node in the main connection's region.
-    fn open_another(&mut self, node: NodeId, within: Duration) -> Option<Opening> {
-        let source = self.parts.sources.node_beside(&self.outbound.get(&ConnectionId::Main)?.source, node)?;
+    fn dial_extra(&mut self, node: NodeId, max_jitter: Duration) -> Option<ExtraDial> {
+        let source = self.context.sources.node_in_same_region(&self.outbound.get(&ConnectionId::Main)?.source, node)?;
         self.attempts += 1;
         let attempt = self.attempts;
-        self.opening.insert(node, (attempt, source.clone()));
-        let wait = rand::rng().random_range(Duration::ZERO..=within);
-        let connecting = self.connect(Some(source), wait, ANOTHER_WITHIN);
-        Some(connecting.map(move |result| (node, attempt, result)).boxed())
+        self.pending_dials.insert(node, (attempt, source.clone()));
+        let delay = rand::rng().random_range(Duration::ZERO..=max_jitter);
+        let dial = self.connect(Some(source), delay, EXTRA_CONNECT_TIMEOUT);
+        Some(dial.map(move |result| (node, attempt, result)).boxed())
     }
 
-    fn show(&mut self, now: Timestamp) {
-        if self.direct_line.is_on_trial() && self.parts.connections.is_level() {
-            self.direct_line.delivered();
+    fn publish_status(&mut self, now: Timestamp) {
+        if self.origin_probe.is_on_trial() && self.context.connections.is_caught_up() {
+            self.origin_probe.on_delivered();
         }
-        let through = self.outbound.get(&ConnectionId::Main).map(|outbound| outbound.source.region.clone());
-        let relay = through.filter(|region| *region != self.parts.region);
-        self.parts.status.send_replace(LinkStatus { relay, ..self.parts.connections.status(now) });
+        let source_region = self.outbound.get(&ConnectionId::Main).map(|outbound| outbound.source.region.clone());
+        let relay = source_region.filter(|region| *region != self.context.region);
+        self.context.status.send_replace(LinkStatus { relay, ..self.context.connections.status(now) });
     }
 
-    fn connect(&self, source: Option<Source>, wait: Duration, within: Duration) -> Connecting {
-        let (dialer, me, vetting) =
-            (self.parts.dialer.clone(), self.parts.me.clone(), self.parts.vetting.clone());
+    fn connect(&self, source: Option<Source>, delay: Duration, timeout: Duration) -> MainDial {
+        let (dialer, identity, peer_validator) =
+            (self.context.dialer.clone(), self.context.identity.clone(), self.context.peer_validator.clone());
         Box::pin(async move {
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(delay).await;
             let source = source.ok_or("the remote region has no known nodes")?;
-            tokio::time::timeout(within, open(dialer, me, vetting, source))
+            tokio::time::timeout(timeout, open(dialer, identity, peer_validator, source))
                 .await
-                .unwrap_or_else(|_| Err(format!("no response within {} s", within.as_secs())))
+                .unwrap_or_else(|_| Err(format!("no response within {} s", timeout.as_secs())))
         })
     }
 
-    fn response(
+    fn handle_response(
         &mut self,
         id: ConnectionId,
         response: In,
         now: Timestamp,
         effects: &mut Vec<ConnectionsEffect>,
     ) -> Result<(), String> {
-        let shard_of = |shard: Option<&v1::ShardRef>| {
+        let parse_shard = |shard: Option<&v1::ShardRef>| {
             let shard = shard.ok_or("a message does not specify a shard")?;
             ShardId::try_from(shard).map_err(|error| error.to_string())
         };
         let input = match response {
             In::Hello(_) => return Err("received a second Hello".to_owned()),
             In::Frames(message) => {
-                let shard = shard_of(message.shard.as_ref())?;
+                let shard = parse_shard(message.shard.as_ref())?;
                 // Small frames share a receive buffer with other data, which they would keep alive while cached in the
                 // log's tail.
                 let bytes = message.frames;
-                let bytes = if bytes.len() < COPIED { Bytes::copy_from_slice(&bytes) } else { bytes };
+                let bytes = if bytes.len() < COPY_THRESHOLD_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes };
                 // A message corrupted in transit is discarded, and fetched again on a new connection.
                 let frames = split_frames(bytes, message.count).map_err(|error| error.to_string())?;
                 if id == ConnectionId::Main {
                     // Reset the backoff only after a valid message, so that a peer sending only bad ones is not
                     // redialled ten times per second.
-                    self.parts.sources.progressed();
+                    self.context.sources.record_progress();
                 }
                 LinkInput::Frames { shard, frames }
             }
             In::Mark(mark) => {
-                let shard = shard_of(mark.shard.as_ref())?;
+                let shard = parse_shard(mark.shard.as_ref())?;
                 let totals = Totals { events: mark.events, bytes: mark.bytes };
                 let (seq, hlc) = (Seq(mark.committed_seq), Hlc(mark.hlc));
                 // Version 0.1.0 omits the flag. A node of the origin usually has everything.
-                let is_all = mark.is_all.unwrap_or_else(|| self.is_direct(id));
-                LinkInput::Mark(shard, SourceMark { seq, totals, hlc, is_origin_leader: false, is_all })
+                let is_complete = mark.is_all.unwrap_or_else(|| self.is_direct(id));
+                LinkInput::Mark(shard, SourceMark { seq, totals, hlc, is_origin_leader: false, is_complete })
             }
-            In::Refused(refused) => {
-                let shard = shard_of(refused.shard.as_ref())?;
-                let reason = match refused.reason() {
-                    v1::shard_refused::Reason::ChainDiffers => RefusedReason::ChainDiffers,
-                    v1::shard_refused::Reason::OriginShorter => RefusedReason::OriginShorter,
-                    v1::shard_refused::Reason::Damaged => RefusedReason::Damaged,
-                    v1::shard_refused::Reason::UnknownShard => RefusedReason::UnknownShard,
+            In::Refused(rejection) => {
+                let shard = parse_shard(rejection.shard.as_ref())?;
+                let reason = match rejection.reason() {
+                    v1::shard_refused::Reason::ChainDiffers => RejectReason::ChainDiffers,
+                    v1::shard_refused::Reason::OriginShorter => RejectReason::OriginShorter,
+                    v1::shard_refused::Reason::Damaged => RejectReason::Damaged,
+                    v1::shard_refused::Reason::UnknownShard => RejectReason::UnknownShard,
                     v1::shard_refused::Reason::Behind | v1::shard_refused::Reason::Unspecified => {
-                        RefusedReason::Behind
+                        RejectReason::Behind
                     }
                 };
-                let (last, message) = (Seq(refused.last_seq), refused.message);
-                let holders = self.known(id, &refused.holders);
-                let refused = ConnectionsInput::Refused { on: id, shard, reason, last, message, holders };
-                self.parts.connections.step(refused, now, effects);
+                let (last_seq, message) = (Seq(rejection.last_seq), rejection.message);
+                let holders = self.valid_holders(id, &rejection.holders);
+                let rejection = ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders };
+                self.context.connections.step(rejection, now, effects);
                 return Ok(());
             }
             In::Withdrawn(credit) => LinkInput::Withdrawn(credit.bytes),
             In::Pong(pong) => {
-                let sent = Duration::from_micros(pong.nonce);
-                let round_trip = self.opened.elapsed().checked_sub(sent);
+                let sent_at = Duration::from_micros(pong.nonce);
+                let round_trip = self.started_at.elapsed().checked_sub(sent_at);
                 LinkInput::Pong(round_trip.ok_or("received a reply to a ping that was never sent")?)
             }
         };
-        self.parts.connections.step(ConnectionsInput::Heard(id, input), now, effects);
+        self.context.connections.step(ConnectionsInput::Received(id, input), now, effects);
         Ok(())
     }
 
     /// Filters the holders that a source reports to the other known nodes of its region.
-    fn known(&self, id: ConnectionId, named: &[u32]) -> Vec<NodeId> {
+    fn valid_holders(&self, id: ConnectionId, reported: &[u32]) -> Vec<NodeId> {
         let Some(outbound) = self.outbound.get(&id) else { return Vec::new() };
-        let named = named.iter().take(HOLDERS_MAX).map(|node| NodeId(*node));
-        let others = named.filter(|node| *node != outbound.source.node);
-        let mut known: Vec<NodeId> =
-            others.filter(|node| self.parts.sources.node_beside(&outbound.source, *node).is_some()).collect();
-        known.sort_unstable();
-        known.dedup();
-        known
+        let reported = reported.iter().take(MAX_HOLDERS).map(|node| NodeId(*node));
+        let others = reported.filter(|node| *node != outbound.source.node);
+        let mut holders: Vec<NodeId> =
+            others.filter(|node| self.context.sources.node_in_same_region(&outbound.source, *node).is_some()).collect();
+        holders.sort_unstable();
+        holders.dedup();
+        holders
     }
 
     fn is_direct(&self, id: ConnectionId) -> bool {
-        self.outbound.get(&id).is_some_and(|outbound| self.parts.sources.is_direct(&outbound.source))
+        self.outbound.get(&id).is_some_and(|outbound| self.context.sources.is_direct(&outbound.source))
     }
 
     /// Executes the link's effects. Returns the reason if the main connection must be dropped.
     async fn execute(
         &mut self,
         effects: Vec<ConnectionsEffect>,
-        opening: &mut FuturesUnordered<Opening>,
+        extra_dials: &mut FuturesUnordered<ExtraDial>,
     ) -> Option<String> {
-        let mut lost = None;
+        let mut loss = None;
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
             let (id, effect) = match effect {
                 ConnectionsEffect::On(id, effect) => (id, effect),
-                ConnectionsEffect::Open(node, within) => {
-                    if let Some(attempt) = self.open_another(node, within) {
-                        opening.push(attempt);
+                ConnectionsEffect::Open(node, max_jitter) => {
+                    if let Some(attempt) = self.dial_extra(node, max_jitter) {
+                        extra_dials.push(attempt);
                     } else {
-                        let mut more = Vec::new();
-                        let lost = ConnectionsInput::Lost(ConnectionId::To(node));
-                        self.parts.connections.step(lost, self.parts.clock.now(), &mut more);
-                        effects.extend(more);
+                        let mut follow_ups = Vec::new();
+                        let loss = ConnectionsInput::Lost(ConnectionId::To(node));
+                        self.context.connections.step(loss, self.context.clock.now(), &mut follow_ups);
+                        effects.extend(follow_ups);
                     }
                     continue;
                 }
                 ConnectionsEffect::Close(node) => {
-                    self.opening.remove(&node);
-                    self.end(ConnectionId::To(node));
+                    self.pending_dials.remove(&node);
+                    self.close(ConnectionId::To(node));
                     continue;
                 }
             };
             let request = match effect {
                 LinkEffect::Append(shard, epoch, frames) => {
                     if id == ConnectionId::Main && self.is_direct(id) {
-                        self.direct_line.delivered();
+                        self.origin_probe.on_delivered();
                     }
-                    if let Some(copy) = self.copies.get(&shard)
-                        && !self.detours.copy(copy, epoch, frames).await
+                    if let Some(mirror) = self.mirrors.get(&shard)
+                        && !self.gap_fill.append(mirror, epoch, frames).await
                     {
-                        lost = Some("the node is stopping".to_owned());
+                        loss = Some("the node is stopping".to_owned());
                     }
                     continue;
                 }
                 LinkEffect::Reconnect => {
                     // The effects for the other connections are still executed.
-                    lost = Some("the link made no progress although events are waiting".to_owned());
+                    loss = Some("the link made no progress although events are waiting".to_owned());
                     continue;
                 }
                 LinkEffect::Fetch { shard, from, chain_before } => Out::Fetch(v1::FetchShard {
@@ -460,13 +460,13 @@ impl LinkTask {
                     leader_epoch: mark.hosting.1.0,
                 }),
                 LinkEffect::Stop(shard) => Out::Stop(v1::StopShard { shard: Some(shard.into()) }),
-                LinkEffect::Ping => Out::Ping(v1::Ping { nonce: self.opened.elapsed().as_micros() as u64 }),
+                LinkEffect::Ping => Out::Ping(v1::Ping { nonce: self.started_at.elapsed().as_micros() as u64 }),
             };
             if let Some(outbound) = self.outbound.get(&id) {
                 // A closed connection is detected on the response stream instead.
                 let _ = outbound.requests.send(v1::LinkRequest { request: Some(request) });
             }
         }
-        lost
+        loss
     }
 }

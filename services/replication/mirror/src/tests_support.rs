@@ -9,8 +9,8 @@ use meridian_types::{
 
 use crate::SourceMark;
 
-pub fn shard(no: u16) -> ShardId {
-    ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) }
+pub fn shard(shard_no: u16) -> ShardId {
+    ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(shard_no) }
 }
 
 /// Builds the first `count` frames of a shard's log, with payloads of `bytes` bytes. A different `history` gives a
@@ -34,15 +34,15 @@ pub fn log(shard: ShardId, history: u32, count: u64, bytes: usize) -> Vec<Frame>
             payload_crc: 0,
             chain: Chain::GENESIS,
         };
-        let before = frames.last().map_or(Chain::GENESIS, |frame| frame.header.chain);
-        frames.push(Frame::build(fields, before, Bytes::from(vec![history as u8; bytes])));
+        let previous_chain = frames.last().map_or(Chain::GENESIS, |frame| frame.header.chain);
+        frames.push(Frame::build(fields, previous_chain, Bytes::from(vec![history as u8; bytes])));
     }
     frames
 }
 
 /// Returns the chain hash at frame `seq` of a log.
 pub fn chain_at(log: &[Frame], seq: u64) -> Chain {
-    seq.checked_sub(1).map_or(Chain::GENESIS, |at| log[at as usize].header.chain)
+    seq.checked_sub(1).map_or(Chain::GENESIS, |index| log[index as usize].header.chain)
 }
 
 /// Builds the mark of a source with frames up to `seq`, of ten events each.
@@ -52,6 +52,6 @@ pub fn mark(seq: u64) -> SourceMark {
         totals: Totals { events: seq * 10, bytes: seq * 100 },
         hlc: Hlc(seq << 16),
         is_origin_leader: false,
-        is_all: true,
+        is_complete: true,
     }
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_metadata::driver::{Heartbeat, Input, Led};
+use meridian_metadata::driver::{Heartbeat, Input, LeaderReport};
 use meridian_metadata::placement::Placement;
 use meridian_metadata::{GroupHandle, Role};
-use meridian_mirror::{Dialer, DurableBoard, NodeIdentity, Vetting};
+use meridian_mirror::{Dialer, DurableMarks, NodeIdentity, PeerValidator};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1::word::Word;
 use tokio::sync::mpsc;
@@ -16,62 +16,62 @@ use tokio::time::Instant;
 
 use crate::convert::heartbeat_to_wire;
 use crate::driver_clock::DriverClock;
-use crate::driving::Driving;
+use crate::driving::DriverRunner;
 use crate::elections;
-use crate::inputs::{Event, Shards};
+use crate::inputs::{AgentEvent, ShardCatalog};
 use crate::region::{Region, RegionConfig};
 
-const TICK: Duration = Duration::from_millis(20);
+const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// A learner that lags by at most this many frames counts as caught up.
-const WITHIN_REACH: u64 = 1024;
+const CAUGHT_UP_LAG_FRAMES: u64 = 1024;
 /// How long a new group leader waits to apply everything that its predecessor acknowledged.
-const BARRIER_WITHIN: Duration = Duration::from_secs(1);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The background task that sends heartbeats and runs the placement driver.
-pub struct Agent {
+pub struct RegionAgent {
     region: Region,
-    events: mpsc::UnboundedReceiver<Event>,
+    events: mpsc::UnboundedReceiver<AgentEvent>,
     clock: DriverClock,
-    driving: Option<Driving>,
+    driver: Option<DriverRunner>,
     heartbeat_due: Instant,
     /// The shards that the region should have, as last reported to the driver.
-    wanted: Vec<ShardId>,
+    desired_shards: Vec<ShardId>,
     /// Each node's last heartbeat and its arrival time, used if this node becomes the driver.
-    heard: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
+    last_heartbeats: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
 }
 
-impl Agent {
+impl RegionAgent {
     /// Creates a node's [`Region`] and its agent, which is idle until [`Self::run`] is called.
     pub fn new(
-        me: NodeIdentity,
+        identity: NodeIdentity,
         config: RegionConfig,
         placement: GroupHandle<Placement>,
         dialer: Arc<dyn Dialer>,
-        vetting: Vetting,
-        board: Arc<DurableBoard>,
-        shards: Arc<dyn Shards>,
+        peer_validator: PeerValidator,
+        durable_marks: Arc<DurableMarks>,
+        shards: Arc<dyn ShardCatalog>,
     ) -> (Region, Self) {
-        let (region, events) = Region::new(me, config, placement, dialer, vetting, board, shards);
+        let (region, events) = Region::new(identity, config, placement, dialer, peer_validator, durable_marks, shards);
         let now = Instant::now();
         let agent = Self {
             region: region.clone(),
             events,
             clock: DriverClock::new(now),
-            driving: None,
+            driver: None,
             heartbeat_due: now,
-            wanted: Vec::new(),
-            heard: BTreeMap::new(),
+            desired_shards: Vec::new(),
+            last_heartbeats: BTreeMap::new(),
         };
         (region, agent)
     }
 
     /// Runs until the placement group stops. The region's shard host must be set first.
     pub async fn run(mut self) {
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut changed = self.region.0.placement.changed();
-        self.region.reach_all();
-        elections::tell_all(&self.region).await;
+        let mut changed = self.region.0.placement.watch_applied();
+        self.region.sync_connections();
+        elections::sync_all_shards(&self.region).await;
         loop {
             tokio::select! {
                 Some(event) = self.events.recv() => self.on_event(event),
@@ -79,18 +79,18 @@ impl Agent {
                     if result.is_err() {
                         return;
                     }
-                    self.region.reach_all();
-                    elections::tell_all(&self.region).await;
-                    self.region.leave_deposed();
-                    self.step(Input::Changed);
+                    self.region.sync_connections();
+                    elections::sync_all_shards(&self.region).await;
+                    self.region.expire_forwards();
+                    self.step(Input::StateChanged);
                 }
                 _ = ticks.tick() => {
-                    self.follow_role().await;
+                    self.sync_driver_role().await;
                     self.step(Input::Tick);
                     if Instant::now() >= self.heartbeat_due {
-                        self.heartbeat_due = Instant::now() + self.region.0.config.heartbeat;
-                        self.look_for_shards();
-                        self.beat().await;
+                        self.heartbeat_due = Instant::now() + self.region.0.config.heartbeat_interval;
+                        self.refresh_desired_shards();
+                        self.send_heartbeat().await;
                     }
                 }
             }
@@ -103,19 +103,19 @@ impl Agent {
 
     fn step(&mut self, input: Input) {
         let now = self.now();
-        if let Some(driving) = &mut self.driving {
-            driving.step(input, now);
+        if let Some(driver) = &mut self.driver {
+            driver.step(input, now);
         }
     }
 
     /// Runs the driver exactly while this node believes that it leads the group. A deposed leader's proposals fail
     /// harmlessly.
-    async fn follow_role(&mut self) {
-        let leads = self.region.0.placement.status().role == Role::Leader;
-        if !leads {
-            self.driving = None;
-        } else if self.driving.is_none() {
-            match self.region.0.placement.barrier(BARRIER_WITHIN).await {
+    async fn sync_driver_role(&mut self) {
+        let is_leader = self.region.0.placement.status().role == Role::Leader;
+        if !is_leader {
+            self.driver = None;
+        } else if self.driver.is_none() {
+            match self.region.0.placement.barrier(BARRIER_TIMEOUT).await {
                 Ok(()) => {
                     tracing::info!("this node is now the region's placement driver");
                     // Process the queued heartbeats first, or their senders would look dead.
@@ -123,85 +123,85 @@ impl Agent {
                         self.on_event(event);
                     }
                     let (region, now) = (self.region.clone(), self.now());
-                    self.wanted = region.0.shards.wanted();
-                    let heard = self.heard.values().cloned();
-                    self.driving = Some(Driving::new(region, self.wanted.clone(), heard, now));
+                    self.desired_shards = region.0.shards.desired_shards();
+                    let last_heartbeats = self.last_heartbeats.values().cloned();
+                    self.driver = Some(DriverRunner::new(region, self.desired_shards.clone(), last_heartbeats, now));
                 }
                 Err(error) => tracing::debug!(%error, "the placement group is not ready for its driver yet"),
             }
         }
     }
 
-    fn on_event(&mut self, event: Event) {
+    fn on_event(&mut self, event: AgentEvent) {
         match event {
-            Event::Heard(heartbeat) => {
+            AgentEvent::Heartbeat(heartbeat) => {
                 let now = self.now();
-                self.heard.insert(heartbeat.node, (heartbeat.clone(), now));
-                self.step(Input::Heard(heartbeat));
+                self.last_heartbeats.insert(heartbeat.node, (heartbeat.clone(), now));
+                self.step(Input::Heartbeat(heartbeat));
             }
-            Event::Fenced { node, boot, answers } => self.step(Input::Fenced { node, boot, answers }),
-            Event::Proposed(true) => self.step(Input::Changed),
-            Event::Proposed(false) => self.step(Input::Refused),
-            Event::Suspect(node) if self.driving.is_some() => self.step(Input::Suspect { node }),
-            Event::Suspect(node) => {
+            AgentEvent::Fenced { node, boot, answers: responses } => self.step(Input::Fenced { node, boot, responses }),
+            AgentEvent::Proposed(true) => self.step(Input::StateChanged),
+            AgentEvent::Proposed(false) => self.step(Input::ProposalFailed),
+            AgentEvent::Suspect(node) if self.driver.is_some() => self.step(Input::Suspect { node }),
+            AgentEvent::Suspect(node) => {
                 if let Some(leader) = self.region.0.placement.status().leader
                     && leader != node
                 {
-                    self.region.0.say(leader, Word::Suspect(node.0));
+                    self.region.0.send(leader, Word::Suspect(node.0));
                 }
             }
         }
     }
 
     /// Tells the driver if the set of shards has changed, as it does when a region is restored.
-    fn look_for_shards(&mut self) {
-        if self.driving.is_none() {
+    fn refresh_desired_shards(&mut self) {
+        if self.driver.is_none() {
             return;
         }
-        let wanted = self.region.0.shards.wanted();
-        if wanted != self.wanted {
-            self.wanted.clone_from(&wanted);
-            self.step(Input::Wanted(wanted));
+        let desired = self.region.0.shards.desired_shards();
+        if desired != self.desired_shards {
+            self.desired_shards.clone_from(&desired);
+            self.step(Input::DesiredShards(desired));
         }
     }
 
-    async fn beat(&mut self) {
-        let heartbeat = self.heartbeat().await;
+    async fn send_heartbeat(&mut self) {
+        let heartbeat = self.build_heartbeat().await;
         // Broadcast, so that the next driver knows immediately which nodes are alive.
-        let catalog = self.region.0.shards.revision();
-        self.region.0.say_all(&Word::Heartbeat(heartbeat_to_wire(
+        let catalog_revision = self.region.0.shards.revision();
+        self.region.0.broadcast(&Word::Heartbeat(heartbeat_to_wire(
             &heartbeat,
-            catalog,
-            self.region.abreast(),
-            self.region.0.config.kafka.as_deref(),
+            catalog_revision,
+            self.region.up_to_date_regions(),
+            self.region.0.config.kafka_address.as_deref(),
         )));
-        self.on_event(Event::Heard(heartbeat));
-        self.region.leave_deposed();
+        self.on_event(AgentEvent::Heartbeat(heartbeat));
+        self.region.expire_forwards();
     }
 
-    async fn heartbeat(&self) -> Heartbeat {
+    async fn build_heartbeat(&self) -> Heartbeat {
         let inner = &self.region.0;
-        let (node, boot) = (inner.me.node, inner.me.boot);
-        let mut leads = Vec::new();
-        let mut full = false;
+        let (node, boot) = (inner.identity.node, inner.identity.boot);
+        let mut led_shards = Vec::new();
+        let mut disk_full = false;
         if let Some(host) = inner.host.get() {
-            full = host.is_full();
+            disk_full = host.is_full();
             let state = inner.placement.state();
             for handle in host.all() {
                 let progress = handle.progress();
-                let Some(epoch) = progress.leads else { continue };
+                let Some(epoch) = progress.leader_epoch else { continue };
                 let learner = state.shard(handle.id).and_then(|row| row.learner);
-                let mut caught_up = None;
+                let mut caught_up_learner = None;
                 if let Some(learner) = learner
                     && let Some(flushed) = handle.flushed_by(learner).await
-                    && flushed.0 + WITHIN_REACH >= progress.appended.0
+                    && flushed.0 + CAUGHT_UP_LAG_FRAMES >= progress.appended.0
                 {
-                    caught_up = Some(learner);
+                    caught_up_learner = Some(learner);
                 }
                 let (shard, settled, durable) = (handle.id, progress.settled, progress.durable);
-                leads.push(Led { shard, epoch, settled, durable, caught_up });
+                led_shards.push(LeaderReport { shard, epoch, settled, durable, caught_up_learner });
             }
         }
-        Heartbeat { node, boot, full, leads }
+        Heartbeat { node, boot, disk_full, led_shards }
     }
 }

@@ -5,17 +5,17 @@ use tokio::time::Instant;
 
 /// The members of placement at the time when this node started listening.
 #[derive(Debug, Default)]
-pub(crate) struct Arrivals {
-    pub began: Option<Instant>,
-    pub first: Vec<NodeId>,
+pub(crate) struct InitialMembers {
+    pub recorded_at: Option<Instant>,
+    pub nodes: Vec<NodeId>,
 }
 
-impl Arrivals {
+impl InitialMembers {
     /// Records the current members. Only the first call has an effect.
-    pub fn look(&mut self, nodes: impl Iterator<Item = NodeId>) {
-        if self.began.is_none() {
-            self.first = nodes.collect();
-            self.began = Some(Instant::now());
+    pub fn record(&mut self, members: impl Iterator<Item = NodeId>) {
+        if self.recorded_at.is_none() {
+            self.nodes = members.collect();
+            self.recorded_at = Some(Instant::now());
         }
     }
 }

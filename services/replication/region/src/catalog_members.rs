@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use meridian_metadata::catalog::NodeRow;
-use meridian_metadata::members::{Rule, Wanted};
-use meridian_metadata::{CatalogHandle, WantedNodes};
+use meridian_metadata::members::{VoterPolicy, DesiredMember};
+use meridian_metadata::{CatalogHandle, DesiredMembersFn};
 
 /// Continuously aligns the members of the catalog's Raft group with the nodes listed in the catalog.
-pub async fn keep_catalog_members(catalog: CatalogHandle) {
-    let known = catalog.clone();
-    let wanted: WantedNodes = Arc::new(move || {
-        let row = |node: &Arc<NodeRow>| {
-            (node.id, Wanted { region: node.region, address: node.peer_address.clone() })
+pub async fn reconcile_catalog_members(catalog: CatalogHandle) {
+    let handle = catalog.clone();
+    let desired: DesiredMembersFn = Arc::new(move || {
+        let to_member = |node: &Arc<NodeRow>| {
+            (node.id, DesiredMember { region: node.region, address: node.peer_address.clone() })
         };
-        known.state().nodes().map(row).collect()
+        handle.state().nodes().map(to_member).collect()
     });
-    catalog.keep_members(Rule::Catalog, wanted).await;
+    catalog.reconcile_members(VoterPolicy::Catalog, desired).await;
 }

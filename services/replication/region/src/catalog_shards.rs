@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use meridian_metadata::CatalogHandle;
 use meridian_types::{NodeId, Origin, Seq, ShardId};
 
-use crate::inputs::Shards;
+use crate::inputs::ShardCatalog;
 
 /// The catalog's view of the shards of a node that writes as `home`.
 pub struct CatalogShards {
@@ -14,21 +14,21 @@ pub struct CatalogShards {
     pub home: Origin,
 }
 
-impl Shards for CatalogShards {
-    fn wanted(&self) -> Vec<ShardId> {
+impl ShardCatalog for CatalogShards {
+    fn desired_shards(&self) -> Vec<ShardId> {
         self.catalog.state().shards_for(self.home)
     }
 
-    fn held_before(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
+    fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
         let state = self.catalog.state();
-        state.region(shard.origin.region).map(|region| region.held_before(shard)).unwrap_or_default()
+        state.region(shard.origin.region).map(|region| region.recovery_targets(shard)).unwrap_or_default()
     }
 
     fn revision(&self) -> u64 {
         self.catalog.state().revision()
     }
 
-    fn holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
+    fn past_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let state = self.catalog.state();
         let region = state.region(self.home.region).filter(|region| region.origin() == self.home);
         region.map(|region| region.holders()).unwrap_or_default()

@@ -4,49 +4,49 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_metadata::driver::{Config, Driver, Effect, Heartbeat, Input};
-use meridian_metadata::placement::{Change, Command, Placement, reply_from_bytes};
+use meridian_metadata::placement::{ChangeMembers, Command, Placement, reply_from_bytes};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
 use v1::word::Word;
 
-use crate::convert::{election_of, told_to_wire};
+use crate::convert::{to_election, elections_to_wire};
 use crate::elections;
-use crate::inputs::Event;
+use crate::inputs::AgentEvent;
 use crate::region::Region;
 
 /// Limits the size of one Raft command.
-const CHANGES: usize = 128;
-const PROPOSE_WITHIN: Duration = Duration::from_secs(1);
+const MAX_CHANGES_PER_COMMAND: usize = 128;
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the placement driver for one leadership of the placement group.
-pub(crate) struct Driving {
+pub(crate) struct DriverRunner {
     region: Region,
     driver: Driver,
 }
 
-impl Driving {
+impl DriverRunner {
     /// Starts the driver. `desired_shards` lists every shard that the region should have, and `heartbeats` each node's
     /// last heartbeat with its arrival time.
     pub fn new(
         region: Region,
-        wanted: Vec<ShardId>,
-        heard: impl Iterator<Item = (Heartbeat, Timestamp)>,
+        desired_shards: Vec<ShardId>,
+        heartbeats: impl Iterator<Item = (Heartbeat, Timestamp)>,
         now: Timestamp,
     ) -> Self {
         let config = Config {
-            dead_after: region.0.config.dead_after,
+            heartbeat_timeout: region.0.config.dead_after,
             grace: region.0.config.grace,
-            local_node: Some(region.0.me.node),
-            home: region.0.host.get().map(|host| host.home()),
-            holders: region.0.shards.holders(),
+            local_node: Some(region.0.identity.node),
+            home: region.0.host.get().map(|host| host.local_origin()),
+            holders: region.0.shards.past_holders(),
             ..Config::default()
         };
-        let mut driving = Self { region, driver: Driver::new(config, now) };
-        for (heartbeat, at) in heard {
-            driving.driver.heard_before(heartbeat, at);
+        let mut runner = Self { region, driver: Driver::new(config, now) };
+        for (heartbeat, received_at) in heartbeats {
+            runner.driver.seed_heartbeat(heartbeat, received_at);
         }
-        driving.step(Input::Wanted(wanted), now);
-        driving
+        runner.step(Input::DesiredShards(desired_shards), now);
+        runner
     }
 
     pub fn step(&mut self, input: Input, now: Timestamp) {
@@ -62,10 +62,10 @@ impl Driving {
     }
 
     /// Logs one line, with the reason, for each leader that is about to lose shards.
-    fn log_new_elections(&self, state: &Placement, changes: &[Change], now: Timestamp) {
+    fn log_new_elections(&self, state: &Placement, changes: &[ChangeMembers], now: Timestamp) {
         let mut counts: BTreeMap<(NodeId, &str), usize> = BTreeMap::new();
         for change in changes {
-            if let Change::Begin { shard, .. } = change
+            if let ChangeMembers::BeginEpoch { shard, .. } = change
                 && let Some(leader) = state.shard(*shard).and_then(|row| row.leader())
             {
                 *counts.entry((leader.node, self.driver.election_reason(state, leader, now))).or_default() +=
@@ -81,52 +81,52 @@ impl Driving {
         let (region, inner) = (self.region.clone(), &self.region.0);
         match effect {
             Effect::Propose(changes) => drop(tokio::spawn(propose(region, changes))),
-            Effect::Fence { node, epochs } if node == inner.me.node => {
+            Effect::Fence { node, epochs } if node == inner.identity.node => {
                 tokio::spawn(async move {
                     let answers = elections::fence(&region, epochs).await;
-                    let (node, boot) = (region.0.me.node, region.0.me.boot);
-                    let _ = region.0.events.send(Event::Fenced { node, boot, answers });
+                    let (node, boot) = (region.0.identity.node, region.0.identity.boot);
+                    let _ = region.0.events.send(AgentEvent::Fenced { node, boot, answers });
                 });
             }
             Effect::Fence { node, epochs } => {
                 let shards = epochs
                     .into_iter()
                     .map(|(shard, epoch)| v1::FenceShard { shard: Some(shard.into()), epoch: epoch.0 });
-                inner.say(node, Word::Fence(v1::FenceNode { shards: shards.collect() }));
+                inner.send(node, Word::Fence(v1::FenceNode { shards: shards.collect() }));
             }
-            Effect::Tell { node, elections } if node == inner.me.node => {
+            Effect::Announce { node, elections } if node == inner.identity.node => {
                 tokio::spawn(async move {
-                    for told in elections {
-                        let election = election_of(told.elected, told.version, told.members);
-                        elections::tell(&region, told.shard, election).await;
+                    for notice in elections {
+                        let election = to_election(notice.elected, notice.version, notice.members);
+                        elections::notify_elected(&region, notice.shard, election).await;
                     }
                 });
             }
-            Effect::Tell { node, elections } => inner.say(node, Word::Tell(told_to_wire(&elections))),
+            Effect::Announce { node, elections } => inner.send(node, Word::Tell(elections_to_wire(&elections))),
         }
     }
 }
 
-async fn propose(region: Region, changes: Vec<Change>) {
-    let mut done = true;
-    for changes in changes.chunks(CHANGES) {
+async fn propose(region: Region, changes: Vec<ChangeMembers>) {
+    let mut succeeded = true;
+    for changes in changes.chunks(MAX_CHANGES_PER_COMMAND) {
         let command = Command { changes: changes.to_vec() }.to_bytes();
-        match region.0.placement.propose_bytes(command, PROPOSE_WITHIN).await {
+        match region.0.placement.propose_bytes(command, PROPOSE_TIMEOUT).await {
             Ok(reply) => log_elected(changes, &reply),
             Err(error) => {
                 tracing::warn!(%error, "a placement proposal failed; the driver will retry");
-                done = false;
+                succeeded = false;
                 break;
             }
         }
     }
-    let _ = region.0.events.send(Event::Proposed(done));
+    let _ = region.0.events.send(AgentEvent::Proposed(succeeded));
 }
 
 /// Logs one line for each election that placement accepted.
-fn log_elected(changes: &[Change], reply: &[u8]) {
+fn log_elected(changes: &[ChangeMembers], reply: &[u8]) {
     for (change, outcome) in changes.iter().zip(reply_from_bytes(reply).unwrap_or_default()) {
-        if let (Change::Elect { shard, epoch, node, .. }, Ok(())) = (change, outcome) {
+        if let (ChangeMembers::Elect { shard, epoch, node, .. }, Ok(())) = (change, outcome) {
             tracing::info!(%shard, leader = %node, epoch = epoch.0, "shard leader elected");
         }
     }

@@ -3,115 +3,115 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::driver::{FenceAnswer, FenceOutcome};
-use meridian_shard::{Election, FenceAnswer as Answer, OpenError, ShardHandle};
+use meridian_metadata::driver::{FenceResponse, FenceOutcome};
+use meridian_shard::{Election, FenceResponse as Answer, OpenError, ShardHandle};
 use meridian_types::{LeaderEpoch, ShardId};
 
-use crate::convert::election_of;
+use crate::convert::to_election;
 use crate::region::Region;
 
 /// A promise takes one synced write. A shard that takes longer is omitted from the response and fenced again later.
-const FENCE_WITHIN: Duration = Duration::from_secs(2);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a read barrier of the placement group.
-const BARRIER_WITHIN: Duration = Duration::from_secs(1);
-const BARRIER_PAUSE: Duration = Duration::from_millis(200);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
+const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Asks each shard to promise its epoch, and returns the responses that arrive in time.
-pub(crate) async fn fence(region: &Region, wanted: Vec<(ShardId, LeaderEpoch)>) -> Vec<FenceAnswer> {
+pub(crate) async fn fence(region: &Region, epochs: Vec<(ShardId, LeaderEpoch)>) -> Vec<FenceResponse> {
     let Some(host) = region.0.host.get() else { return Vec::new() };
-    let answers = wanted.into_iter().map(|(shard, epoch)| async move {
-        let handle = host.ensure(shard).inspect_err(|error| log(shard, error)).ok()?;
-        if handle.progress().awaits_begun {
+    let answers = epochs.into_iter().map(|(shard, epoch)| async move {
+        let handle = host.get_or_open(shard).inspect_err(|error| log_open_error(shard, error)).ok()?;
+        if handle.progress().awaits_latest_epoch {
             // A damaged replica must not respond until it knows the latest epoch that placement has started.
-            tokio::spawn(tell_damaged(region.clone(), handle.clone()));
+            tokio::spawn(sync_damaged_replica(region.clone(), handle.clone()));
         }
-        let answer = tokio::time::timeout(FENCE_WITHIN, handle.fence(epoch)).await.ok()??;
+        let answer = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
         let outcome = match answer {
-            Answer::Promised { end, unsure_from, .. } => FenceOutcome::Promised { end, unsure_from },
-            Answer::Refused { promised, .. } => FenceOutcome::Refused { promised },
+            Answer::Promised { end, doubt_from, .. } => FenceOutcome::Promised { end, unsure_from: doubt_from },
+            Answer::Rejected { promised, .. } => FenceOutcome::Rejected { promised },
         };
-        Some(FenceAnswer { shard, epoch, outcome })
+        Some(FenceResponse { shard, epoch, outcome })
     });
     join_all(answers).await.into_iter().flatten().collect()
 }
 
 /// Passes an election result to a local shard.
-pub(crate) async fn tell(region: &Region, shard: ShardId, election: Election) {
+pub(crate) async fn notify_elected(region: &Region, shard: ShardId, election: Election) {
     let Some(host) = region.0.host.get() else { return };
-    match host.ensure(shard) {
-        Ok(handle) if handle.progress().awaits_begun && election.leader != region.0.me.node => {
-            tokio::spawn(tell_damaged(region.clone(), handle));
+    match host.get_or_open(shard) {
+        Ok(handle) if handle.progress().awaits_latest_epoch && election.leader != region.0.identity.node => {
+            tokio::spawn(sync_damaged_replica(region.clone(), handle));
         }
-        Ok(handle) => drop(handle.elected(election).await),
-        Err(error) => log(shard, &error),
+        Ok(handle) => drop(handle.notify_elected(election).await),
+        Err(error) => log_open_error(shard, &error),
     }
 }
 
 /// Tells a damaged replica the latest epoch that placement has started, and then the elected leader. It may have lost
 /// promises, but only for epochs started before this process.
-async fn tell_damaged(region: Region, handle: ShardHandle) {
+async fn sync_damaged_replica(region: Region, handle: ShardHandle) {
     // Fences and elections repeat until the replica responds, so let only one task query placement.
-    if !region.0.asking.lock().insert(handle.id) {
+    if !region.0.pending_epoch_reads.lock().insert(handle.id) {
         return;
     }
-    ask_and_tell(&region, &handle).await;
-    region.0.asking.lock().remove(&handle.id);
+    read_and_apply_epoch(&region, &handle).await;
+    region.0.pending_epoch_reads.lock().remove(&handle.id);
 }
 
-async fn ask_and_tell(region: &Region, handle: &ShardHandle) {
-    while handle.progress().awaits_begun && !region.0.closed.is_cancelled() {
-        if let Err(error) = region.0.placement.barrier(BARRIER_WITHIN).await {
+async fn read_and_apply_epoch(region: &Region, handle: &ShardHandle) {
+    while handle.progress().awaits_latest_epoch && !region.0.closed.is_cancelled() {
+        if let Err(error) = region.0.placement.barrier(BARRIER_TIMEOUT).await {
             tracing::debug!(shard = %handle.id, %error, "failed to read the current epoch from the placement group");
-            tokio::time::sleep(BARRIER_PAUSE).await;
+            tokio::time::sleep(BARRIER_RETRY_DELAY).await;
             continue;
         }
         let state = region.0.placement.state();
         let Some(row) = state.shard(handle.id) else { return };
-        handle.begun(row.begun, row.elected.is_none()).await;
+        handle.notify_latest_epoch(row.latest_epoch, row.elected.is_none()).await;
         if let Some(elected) = row.leader() {
-            handle.elected(election_of(elected, row.version, row.members.clone())).await;
+            handle.notify_elected(to_election(elected, row.version, row.members.clone())).await;
         }
         return;
     }
 }
 
 /// Brings all local shards up to date with the placement state.
-pub(crate) async fn tell_all(region: &Region) {
+pub(crate) async fn sync_all_shards(region: &Region) {
     let state = region.0.placement.state();
-    let me = region.0.me.node;
+    let local_node = region.0.identity.node;
     for (shard, row) in state.shards() {
-        if !row.involves(me) {
-            leave(region, shard, row.begun).await;
+        if !row.involves(local_node) {
+            notify_removed(region, shard, row.latest_epoch).await;
             continue;
         }
         let Some(elected) = row.leader() else { continue };
-        if !row.members.contains(&me) && row.learner != Some(me) {
+        if !row.members.contains(&local_node) && row.learner != Some(local_node) {
             continue;
         }
-        let known = region.0.host.get().and_then(|host| host.get(shard)).map(|handle| handle.progress());
-        let follows = known.is_some_and(|known| {
-            let current = known.leads.or(known.follows.map(|(_, epoch)| epoch));
-            current == Some(elected.epoch) || known.promised > elected.epoch
+        let progress = region.0.host.get().and_then(|host| host.get(shard)).map(|handle| handle.progress());
+        let is_current = progress.is_some_and(|progress| {
+            let current = progress.leader_epoch.or(progress.following.map(|(_, epoch)| epoch));
+            current == Some(elected.epoch) || progress.promised > elected.epoch
         });
-        if !follows {
-            tell(region, shard, election_of(elected, row.version, row.members.clone())).await;
+        if !is_current {
+            notify_elected(region, shard, to_election(elected, row.version, row.members.clone())).await;
         }
     }
 }
 
 /// Tells a replica that it was removed from its shard. Its unapplied frames would otherwise be retained forever.
-async fn leave(region: &Region, shard: ShardId, begun: LeaderEpoch) {
+async fn notify_removed(region: &Region, shard: ShardId, begun: LeaderEpoch) {
     let handle = region.0.host.get().and_then(|host| host.get(shard));
-    let has_more = |handle: &ShardHandle| {
+    let has_unapplied = |handle: &ShardHandle| {
         let progress = handle.progress();
         progress.applied < progress.appended
     };
-    if let Some(handle) = handle.filter(has_more) {
-        handle.removed(begun).await;
+    if let Some(handle) = handle.filter(has_unapplied) {
+        handle.notify_removed(begun).await;
     }
 }
 
-fn log(shard: ShardId, error: &OpenError) {
+fn log_open_error(shard: ShardId, error: &OpenError) {
     if matches!(error, OpenError::Closed) {
         return;
     }

@@ -14,21 +14,21 @@ use crate::convert::replica_to_wire;
 use crate::peer_connection::PeerConnection;
 
 /// Maximum frame bytes per message, unless a single frame is larger.
-const CHUNK: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 /// Delay before retrying a frame that could not be read.
-const RETRY: Duration = Duration::from_secs(1);
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The running feed tasks, by shard and follower.
 #[derive(Default)]
-pub(crate) struct Feeds(Mutex<HashMap<ShardId, HashMap<NodeId, AbortHandle>>>);
+pub(crate) struct FollowerFeeds(Mutex<HashMap<ShardId, HashMap<NodeId, AbortHandle>>>);
 
-impl Feeds {
+impl FollowerFeeds {
     /// Starts a feed to `follower`, replacing any earlier one for the same shard.
-    pub fn start(&self, to: NodeId, feed: Feed) {
+    pub fn start(&self, follower: NodeId, feed: FollowerFeed) {
         let shard = feed.shard.id;
         let task = tokio::spawn(feed.run()).abort_handle();
-        if let Some(old) = self.0.lock().entry(shard).or_default().insert(to, task) {
-            old.abort();
+        if let Some(previous) = self.0.lock().entry(shard).or_default().insert(follower, task) {
+            previous.abort();
         }
     }
 
@@ -48,54 +48,54 @@ impl Feeds {
 }
 
 /// Streams one shard's log to one follower.
-pub(crate) struct Feed {
+pub(crate) struct FollowerFeed {
     pub shard: ShardHandle,
     pub reader: Reader,
     pub connection: Arc<PeerConnection>,
     pub epoch: LeaderEpoch,
     /// The last frame that the follower has or has been sent.
-    pub after: Seq,
+    pub last_sent: Seq,
 }
 
-impl Feed {
+impl FollowerFeed {
     /// Runs until the leadership or the connection ends. The follower then asks again, which starts a new feed.
     async fn run(mut self) {
         let mut watch = self.shard.watch();
         let mut session = None;
-        let mut told = Seq::ZERO;
+        let mut sent_commit = Seq::ZERO;
         loop {
             let progress = watch.borrow_and_update().clone();
-            if progress.leads.is_none_or(|epoch| epoch < self.epoch) && progress.promised > self.epoch {
+            if progress.leader_epoch.is_none_or(|epoch| epoch < self.epoch) && progress.promised > self.epoch {
                 return;
             }
             let (epoch, committed) = (self.epoch, progress.committed);
-            let message = if progress.appended > self.after {
+            let message = if progress.appended > self.last_sent {
                 let frames = match self.read().await {
                     Ok(frames) => frames,
                     Err(error) => {
-                        tracing::error!(shard = %self.shard.id, after = %self.after, %error, "failed to replicate to a follower; will retry");
+                        tracing::error!(shard = %self.shard.id, after = %self.last_sent, %error, "failed to replicate to a follower; will retry");
                         // The read has quarantined the frame, and it may be repaired.
-                        tokio::time::sleep(RETRY).await;
+                        tokio::time::sleep(READ_RETRY_DELAY).await;
                         continue;
                     }
                 };
                 match frames.last() {
                     Some(last) => {
-                        self.after = last.header.last_seq();
+                        self.last_sent = last.header.last_seq();
                         Some(Message::Frames { epoch, frames, committed })
                     }
                     None => None,
                 }
-            } else if committed > told {
+            } else if committed > sent_commit {
                 Some(Message::Committed { epoch, seq: committed })
             } else {
                 None
             };
             match message {
                 Some(message) => {
-                    told = committed;
-                    let word = replica_to_wire(self.shard.id, &message);
-                    session = self.connection.say_bulk(word, session).await;
+                    sent_commit = committed;
+                    let encoded = replica_to_wire(self.shard.id, &message);
+                    session = self.connection.send_bulk(encoded, session).await;
                     if session.is_none() {
                         return;
                     }
@@ -110,11 +110,11 @@ impl Feed {
     }
 
     async fn read(&self) -> Result<Vec<Frame>, ReadError> {
-        let (shard, from) = (self.shard.id, self.after.next());
-        if let Some(frames) = self.reader.log_cached(shard, from, CHUNK) {
+        let (shard, from) = (self.shard.id, self.last_sent.next());
+        if let Some(frames) = self.reader.log_cached(shard, from, CHUNK_BYTES) {
             return Ok(frames);
         }
         let reader = self.reader.clone();
-        tokio::task::spawn_blocking(move || reader.log(shard, from, CHUNK)).await.unwrap_or(Ok(Vec::new()))
+        tokio::task::spawn_blocking(move || reader.log(shard, from, CHUNK_BYTES)).await.unwrap_or(Ok(Vec::new()))
     }
 }

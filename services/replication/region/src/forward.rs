@@ -4,79 +4,79 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use meridian_shard::{Ack, Reject};
+use meridian_shard::{Ack, Rejection};
 use meridian_types::{Boot, NodeId, ShardId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// The low bits of a forward ID that count publishes within one boot. The high bits are the boot number.
-const A_LIFE: u32 = 40;
+const ID_BITS_PER_BOOT: u32 = 40;
 /// How long to wait for a node after another has replaced it as leader. A live node responds sooner.
-const LEAVE: Duration = Duration::from_millis(300);
+const DEPOSED_GRACE: Duration = Duration::from_millis(300);
 
 /// A forwarded publish awaiting its response. Dropping it tells the caller that the outcome is unknown.
-struct Waiting {
+struct PendingForward {
     shard: ShardId,
-    answer: oneshot::Sender<Result<Ack, Reject>>,
+    reply: oneshot::Sender<Result<Ack, Rejection>>,
     /// Since when another node has been known to lead the shard.
-    left: Option<Instant>,
+    deposed_at: Option<Instant>,
 }
 
 /// The pending forwarded publishes, by target node.
-pub(crate) struct Forwards {
-    next: AtomicU64,
-    waiting: Mutex<HashMap<NodeId, HashMap<u64, Waiting>>>,
+pub(crate) struct PendingForwards {
+    next_id: AtomicU64,
+    pending: Mutex<HashMap<NodeId, HashMap<u64, PendingForward>>>,
 }
 
-impl Forwards {
+impl PendingForwards {
     /// Creates the table for one boot. IDs are unique across boots, because a leader's late response could otherwise
     /// acknowledge a different publish after a restart.
-    pub fn of(boot: Boot) -> Self {
-        Self { next: AtomicU64::new(boot.0 << A_LIFE), waiting: Mutex::default() }
+    pub fn new(boot: Boot) -> Self {
+        Self { next_id: AtomicU64::new(boot.0 << ID_BITS_PER_BOOT), pending: Mutex::default() }
     }
 
     /// Allocates an ID and a receiver for a publish. If the receiver closes without a result, it is unknown whether the
     /// batch was stored, and a retry finds out.
-    pub fn begin(&self, node: NodeId, shard: ShardId) -> (u64, oneshot::Receiver<Result<Ack, Reject>>) {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let (answer, waiting) = oneshot::channel();
-        self.waiting.lock().entry(node).or_default().insert(id, Waiting { shard, answer, left: None });
-        (id, waiting)
+    pub fn register(&self, node: NodeId, shard: ShardId) -> (u64, oneshot::Receiver<Result<Ack, Rejection>>) {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (reply, receiver) = oneshot::channel();
+        self.pending.lock().entry(node).or_default().insert(id, PendingForward { shard, reply, deposed_at: None });
+        (id, receiver)
     }
 
     /// Delivers a node's response. `None` means that the node is stopping.
-    pub fn answered(&self, node: NodeId, id: u64, answer: Option<Result<Ack, Reject>>) {
-        let waiting = self.waiting.lock().get_mut(&node).and_then(|waiting| waiting.remove(&id));
-        if let (Some(waiting), Some(answer)) = (waiting, answer) {
-            let _ = waiting.answer.send(answer);
+    pub fn complete(&self, node: NodeId, id: u64, result: Option<Result<Ack, Rejection>>) {
+        let pending = self.pending.lock().get_mut(&node).and_then(|pending| pending.remove(&id));
+        if let (Some(pending), Some(result)) = (pending, result) {
+            let _ = pending.reply.send(result);
         }
     }
 
     /// Fails all publishes forwarded to `node` after a connection to or from it broke, since responses may be lost.
-    pub fn lost(&self, node: NodeId) {
-        let lost = self.waiting.lock().remove(&node);
-        drop(lost);
+    pub fn fail_node(&self, node: NodeId) {
+        let removed = self.pending.lock().remove(&node);
+        drop(removed);
     }
 
     /// Fails publishes forwarded to a deposed leader: after a grace period, or immediately if the node is not alive. A
     /// stalled node keeps its connections open, so nothing else would end the wait. Also removes cancelled publishes,
     /// whose response may never come.
-    pub fn leave(
+    pub fn expire_deposed(
         &self,
         now: Instant,
         leader: impl Fn(ShardId) -> Option<NodeId>,
-        is_heard: impl Fn(NodeId) -> bool,
+        is_alive: impl Fn(NodeId) -> bool,
     ) {
-        for (node, waiting) in self.waiting.lock().iter_mut() {
-            let patience = if is_heard(*node) { LEAVE } else { Duration::ZERO };
-            waiting.retain(|_, waiting| {
-                if waiting.answer.is_closed() {
+        for (node, pending) in self.pending.lock().iter_mut() {
+            let grace = if is_alive(*node) { DEPOSED_GRACE } else { Duration::ZERO };
+            pending.retain(|_, pending| {
+                if pending.reply.is_closed() {
                     return false;
                 }
-                let elsewhere = leader(waiting.shard).is_some_and(|leader| leader != *node);
-                waiting.left = elsewhere.then(|| waiting.left.unwrap_or(now));
-                waiting.left.is_none_or(|left| now < left + patience)
+                let is_deposed = leader(pending.shard).is_some_and(|leader| leader != *node);
+                pending.deposed_at = is_deposed.then(|| pending.deposed_at.unwrap_or(now));
+                pending.deposed_at.is_none_or(|deposed_at| now < deposed_at + grace)
             });
         }
     }
@@ -89,8 +89,8 @@ mod tests {
 
     use super::*;
 
-    const OLD: NodeId = NodeId(1);
-    const NEW: NodeId = NodeId(2);
+    const OLD_LEADER: NodeId = NodeId(1);
+    const NEW_LEADER: NodeId = NodeId(2);
 
     fn shard(number: u16) -> ShardId {
         let origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
@@ -98,50 +98,50 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stands_still_is_waited_for_until_another_leads() {
-        let forwards = Forwards::of(Boot(1));
-        let (_, mut moved) = forwards.begin(OLD, shard(1));
-        let (id, mut stays) = forwards.begin(OLD, shard(2));
+    fn waits_for_stalled_node_until_leader_changes() {
+        let forwards = PendingForwards::new(Boot(1));
+        let (_, mut moved) = forwards.register(OLD_LEADER, shard(1));
+        let (id, mut unmoved) = forwards.register(OLD_LEADER, shard(2));
         let mut now = Instant::now();
-        let leads = |of_one| move |asked| if asked == shard(1) { of_one } else { Some(OLD) };
-        for of_one in [Some(OLD), None, Some(NEW), Some(OLD), Some(NEW)] {
-            now += LEAVE;
-            forwards.leave(now, leads(of_one), |_| true);
-            assert_eq!(moved.try_recv(), Err(TryRecvError::Empty), "{of_one:?}");
+        let leader_lookup = |first_leader| move |shard_id| if shard_id == shard(1) { first_leader } else { Some(OLD_LEADER) };
+        for first_leader in [Some(OLD_LEADER), None, Some(NEW_LEADER), Some(OLD_LEADER), Some(NEW_LEADER)] {
+            now += DEPOSED_GRACE;
+            forwards.expire_deposed(now, leader_lookup(first_leader), |_| true);
+            assert_eq!(moved.try_recv(), Err(TryRecvError::Empty), "{first_leader:?}");
         }
-        forwards.leave(now + LEAVE, leads(Some(NEW)), |_| true);
+        forwards.expire_deposed(now + DEPOSED_GRACE, leader_lookup(Some(NEW_LEADER)), |_| true);
         assert_eq!(moved.try_recv(), Err(TryRecvError::Closed));
-        assert_eq!(stays.try_recv(), Err(TryRecvError::Empty));
-        forwards.answered(OLD, id, Some(Err(Reject::NotLeader)));
-        assert_eq!(stays.try_recv(), Ok(Err(Reject::NotLeader)));
+        assert_eq!(unmoved.try_recv(), Err(TryRecvError::Empty));
+        forwards.complete(OLD_LEADER, id, Some(Err(Rejection::NotLeader)));
+        assert_eq!(unmoved.try_recv(), Ok(Err(Rejection::NotLeader)));
         // A node that is not alive has no response in flight, so there is no grace period.
-        let (_, mut silent) = forwards.begin(OLD, shard(1));
-        forwards.leave(now, leads(Some(OLD)), |_| false);
-        assert_eq!(silent.try_recv(), Err(TryRecvError::Empty), "nobody else leads");
-        forwards.leave(now, leads(Some(NEW)), |_| false);
-        assert_eq!(silent.try_recv(), Err(TryRecvError::Closed));
+        let (_, mut unreachable) = forwards.register(OLD_LEADER, shard(1));
+        forwards.expire_deposed(now, leader_lookup(Some(OLD_LEADER)), |_| false);
+        assert_eq!(unreachable.try_recv(), Err(TryRecvError::Empty), "nobody else leads");
+        forwards.expire_deposed(now, leader_lookup(Some(NEW_LEADER)), |_| false);
+        assert_eq!(unreachable.try_recv(), Err(TryRecvError::Closed));
     }
 
     #[test]
-    fn what_an_earlier_life_asked_for_is_answered_to_nobody() {
-        let (before, now) = (Forwards::of(Boot(1)), Forwards::of(Boot(2)));
-        let (late, _) = before.begin(OLD, shard(1));
-        let (own, mut waits) = now.begin(OLD, shard(1));
-        assert_ne!(late, own);
-        now.answered(OLD, late, Some(Err(Reject::Damaged)));
-        assert_eq!(waits.try_recv(), Err(TryRecvError::Empty));
-        now.answered(OLD, own, Some(Err(Reject::NotLeader)));
-        assert_eq!(waits.try_recv(), Ok(Err(Reject::NotLeader)));
+    fn ignores_response_meant_for_earlier_boot() {
+        let (previous, current) = (PendingForwards::new(Boot(1)), PendingForwards::new(Boot(2)));
+        let (stale_id, _) = previous.register(OLD_LEADER, shard(1));
+        let (current_id, mut receiver) = current.register(OLD_LEADER, shard(1));
+        assert_ne!(stale_id, current_id);
+        current.complete(OLD_LEADER, stale_id, Some(Err(Rejection::Damaged)));
+        assert_eq!(receiver.try_recv(), Err(TryRecvError::Empty));
+        current.complete(OLD_LEADER, current_id, Some(Err(Rejection::NotLeader)));
+        assert_eq!(receiver.try_recv(), Ok(Err(Rejection::NotLeader)));
     }
 
     #[test]
-    fn what_nobody_waits_for_is_forgotten() {
-        let forwards = Forwards::of(Boot(1));
-        let (_, given_up) = forwards.begin(OLD, shard(1));
-        let (_, waits) = forwards.begin(OLD, shard(1));
-        drop(given_up);
-        forwards.leave(Instant::now(), |_| Some(OLD), |_| true);
-        assert_eq!(forwards.waiting.lock()[&OLD].len(), 1);
-        drop(waits);
+    fn removes_cancelled_forwards() {
+        let forwards = PendingForwards::new(Boot(1));
+        let (_, cancelled) = forwards.register(OLD_LEADER, shard(1));
+        let (_, receiver) = forwards.register(OLD_LEADER, shard(1));
+        drop(cancelled);
+        forwards.expire_deposed(Instant::now(), |_| Some(OLD_LEADER), |_| true);
+        assert_eq!(forwards.pending.lock()[&OLD_LEADER].len(), 1);
+        drop(receiver);
     }
 }

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use meridian_metadata::catalog::{Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
-use meridian_metadata::placement::{Found, Join};
-use meridian_metadata::{CatalogHandle, GroupHandle, Machine, PeerChannels, PlacementHandle, Standing};
-use meridian_mirror::{NodeIdentity, PeerHello, Vetting};
+use meridian_metadata::placement::{Bootstrap, Join};
+use meridian_metadata::{CatalogHandle, GroupHandle, StateMachine, PeerChannels, PlacementHandle, QuorumStatus};
+use meridian_mirror::{NodeIdentity, PeerHello, PeerValidator};
 use meridian_types::{Clock, ClusterUuid, DiskUuid, NodeId, RegionId, RegionName};
 use meridian_wire::v1::peer_service_client::PeerServiceClient;
 use meridian_wire::{ApiError, Reason};
@@ -25,19 +25,19 @@ use tokio::task::JoinSet;
 
 use crate::split_brain::{existing_member, until_superseded};
 
-const AGAIN_AFTER: Duration = Duration::from_millis(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between non-urgent checks and retries.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const GREET_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the other founders of a region wait for the lowest one to bootstrap it.
-const LOWEST_WITHIN: Duration = Duration::from_secs(5);
-const STANDING_WITHIN: Duration = Duration::from_secs(2);
+const LOWEST_FOUNDER_GRACE: Duration = Duration::from_secs(5);
+const GROUP_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of greetings used to measure the round trip to a node.
-const GREETINGS: usize = 5;
+const ROUND_TRIP_SAMPLES: usize = 5;
 /// How often a node that cannot join yet logs the reason again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a starting node waits for peers to report that it was removed.
-const WANTED_WITHIN: Duration = Duration::from_secs(2);
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configured description of the cluster, used to bootstrap it and to find the nodes to greet.
 pub struct ClusterPlan {
@@ -52,9 +52,9 @@ pub struct ClusterPlan {
     /// Replicas per shard, used if this node bootstraps its region's placement.
     pub replication: u8,
     /// This node's peer address and client address.
-    pub own_addresses: (String, String),
+    pub local_addresses: (String, String),
     /// The command with which an operator admits this node or updates its addresses.
-    pub admission: String,
+    pub admission_command: String,
     /// Checks that leaders can be elected with a given round-trip time. The error states the delay and the remedy.
     pub check_round_trip: Box<dyn Fn(Duration) -> Result<(), String> + Send + Sync>,
 }
@@ -71,23 +71,23 @@ pub struct Founder {
 }
 
 impl ClusterPlan {
-    fn others(&self, me: NodeId) -> impl Iterator<Item = NodeId> {
-        self.founders.iter().map(|founder| founder.id).filter(move |node| *node != me)
+    fn other_founders(&self, local: NodeId) -> impl Iterator<Item = NodeId> {
+        self.founders.iter().map(|founder| founder.id).filter(move |node| *node != local)
     }
 }
 
 /// The reason why a node cannot join or stay in its cluster.
 #[derive(Debug, thiserror::Error)]
-pub enum FoundingError {
+pub enum BootstrapError {
     /// A peer rejected this node.
     #[error("node {peer} rejected this node: {error}")]
-    Refused {
+    Rejected {
         peer: NodeId,
         error: ApiError,
     },
     /// The catalog disagrees with this node's disk or configured regions.
     #[error("{0}")]
-    NotThisNode(String),
+    CatalogMismatch(String),
     /// This node was removed.
     #[error(
         "node {0} was permanently removed; choose a new node id, and format an empty directory with `meridian format`"
@@ -101,30 +101,30 @@ pub enum FoundingError {
     )]
     Superseded(NodeId),
     /// The round trip to a peer is too long for leader election.
-    #[error("node {peer} is {why}")]
+    #[error("node {peer} is {reason}")]
     TooFar {
         peer: NodeId,
         /// The measured delay and the remedy.
-        why: String,
+        reason: String,
     },
 }
 
-impl FoundingError {
+impl BootstrapError {
     /// Whether the cluster has permanently removed this node.
     pub fn is_removal(&self) -> bool {
         match self {
             Self::Removed(_) => true,
-            Self::Refused { error, .. } => error.reason == Reason::NodeRemoved,
-            Self::NotThisNode(_) | Self::Superseded(_) | Self::TooFar { .. } => false,
+            Self::Rejected { error, .. } => error.reason == Reason::NodeRemoved,
+            Self::CatalogMismatch(_) | Self::Superseded(_) | Self::TooFar { .. } => false,
         }
     }
 }
 
 /// Returns the reason, if any, why a node without a catalog must not help to bootstrap a cluster.
-fn founding_veto(
+fn bootstrap_veto(
     cluster: ClusterUuid,
     allow_founding: bool,
-    group: &GroupHandle<impl Machine>,
+    group: &GroupHandle<impl StateMachine>,
 ) -> Option<String> {
     match existing_member(cluster, group) {
         Some(member) => {
@@ -135,12 +135,12 @@ fn founding_veto(
 }
 
 /// Builds the check that validates a peer against the catalog.
-pub fn vetting(catalog: CatalogHandle, allow_founding: bool) -> Vetting {
+pub fn peer_validator(catalog: CatalogHandle, allow_founding: bool) -> PeerValidator {
     Arc::new(move |peer: &PeerHello| {
         let state = catalog.state();
         if state.cluster().is_none() {
             // Before the bootstrap, founders accept each other. The genesis then records their disks.
-            return founding_veto(peer.identity.cluster, allow_founding, &catalog).map_or(Ok(()), |veto| {
+            return bootstrap_veto(peer.identity.cluster, allow_founding, &catalog).map_or(Ok(()), |veto| {
                 Err(ApiError::new(
                     Reason::NotReady,
                     format!("the remote node has no catalog and will not bootstrap a cluster: {veto}"),
@@ -159,9 +159,9 @@ pub fn vetting(catalog: CatalogHandle, allow_founding: bool) -> Vetting {
                 format!("node {} is not a member of the cluster", id.node),
             ));
         };
-        let refuse = |message: String| Err(ApiError::new(Reason::PeerRefused, message));
+        let reject = |message: String| Err(ApiError::new(Reason::PeerRefused, message));
         if node.disk != id.disk {
-            return refuse(format!(
+            return reject(format!(
                 "node {} is registered with disk {}, but has disk {}: a node that lost its disk must \
                  rejoin as a new node; give it a new id",
                 id.node, node.disk, id.disk
@@ -169,7 +169,7 @@ pub fn vetting(catalog: CatalogHandle, allow_founding: bool) -> Vetting {
         }
         match state.region(node.region) {
             Some(region) if region.name == id.region => Ok(()),
-            _ => refuse(format!("node {} is not in region {}", id.node, id.region)),
+            _ => reject(format!("node {} is not in region {}", id.node, id.region)),
         }
     })
 }
@@ -182,114 +182,114 @@ pub fn vetting(catalog: CatalogHandle, allow_founding: bool) -> Vetting {
 /// [`BootstrapError`] if this node can never join as it is.
 pub async fn join_cluster(
     plan: &ClusterPlan,
-    me: &NodeIdentity,
+    local: &NodeIdentity,
     catalog: &CatalogHandle,
     placement: &PlacementHandle,
     peers: &Arc<dyn PeerChannels>,
     clock: &dyn Clock,
     report: impl Fn(String),
-) -> Result<(), FoundingError> {
+) -> Result<(), BootstrapError> {
     let mut logged: BTreeMap<String, Instant> = BTreeMap::new();
     let mut is_due = |message: &str| {
-        logged.retain(|_, at| at.elapsed() < REMINDER_INTERVAL);
+        logged.retain(|_, logged_at| logged_at.elapsed() < REMINDER_INTERVAL);
         !logged.contains_key(message) && logged.insert(message.to_owned(), Instant::now()).is_none()
     };
-    let is_founder = plan.founders.iter().any(|founder| founder.id == me.node);
-    let lowest = plan.founders.iter().map(|founder| founder.id).min().unwrap_or(me.node);
-    let began = Instant::now();
+    let is_founder = plan.founders.iter().any(|founder| founder.id == local.node);
+    let lowest = plan.founders.iter().map(|founder| founder.id).min().unwrap_or(local.node);
+    let start = Instant::now();
     let mut veto = None;
     let mut measured = false;
-    let mut changed = catalog.changed();
+    let mut changed = catalog.watch_applied();
     let state = loop {
         changed.mark_unchanged();
         let state = catalog.state();
-        if state.is_removed(me.node) {
-            return Err(FoundingError::Removed(me.node));
+        if state.is_removed(local.node) {
+            return Err(BootstrapError::Removed(local.node));
         }
         // A new node replays the catalog from the start, so it briefly knows the cluster but not itself.
-        if state.node(me.node).is_some() {
+        if state.node(local.node).is_some() {
             break state;
         }
         // Read before the greetings, so that the other founders respond after the whole delay.
-        let has_listened = began.elapsed() >= plan.founding_delay;
-        let met = meet(plan, me, peers).await?;
-        let may_found = is_founder && state.cluster().is_none();
-        if matches!(met, Met::All(_)) && state.cluster().is_none() && !std::mem::replace(&mut measured, true)
+        let has_listened = start.elapsed() >= plan.founding_delay;
+        let outcome = greet_founders(plan, local, peers).await?;
+        let may_bootstrap = is_founder && state.cluster().is_none();
+        if matches!(outcome, GreetingOutcome::AllConnected(_)) && state.cluster().is_none() && !std::mem::replace(&mut measured, true)
         {
-            check_distances(plan, me, peers).await?;
+            check_round_trips(plan, local, peers).await?;
         }
-        veto = veto.or_else(|| founding_veto(me.cluster, plan.allow_founding, catalog));
+        veto = veto.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, catalog));
         // Nodes of release 0.2.0 do not announce themselves, and their placement elects a leader much sooner than their catalog.
-        veto = veto.or_else(|| founding_veto(me.cluster, plan.allow_founding, placement));
-        report(match (&met, &veto) {
-            (Met::Unknown, _) => "waiting to be admitted with `meridian node add`".to_owned(),
-            _ if !may_found => "waiting to be admitted and to receive the catalog".to_owned(),
+        veto = veto.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, placement));
+        report(match (&outcome, &veto) {
+            (GreetingOutcome::NotAdmitted, _) => "waiting to be admitted with `meridian node add`".to_owned(),
+            _ if !may_bootstrap => "waiting to be admitted and to receive the catalog".to_owned(),
             (_, Some(_)) => {
                 "this node has no catalog and must not bootstrap a cluster; see its log".to_owned()
             }
-            (Met::Missing(missing), None) => {
+            (GreetingOutcome::Missing(missing), None) => {
                 let nodes: Vec<String> = missing.keys().map(|node| format!("node {node}")).collect();
                 format!(
                     "bootstrapping needs all founders: waiting for {}; see this node's log",
                     nodes.join(", ")
                 )
             }
-            (Met::All(_), None) => {
+            (GreetingOutcome::AllConnected(_), None) => {
                 format!("all founders are connected: waiting for node {lowest} to bootstrap the cluster")
             }
         });
-        let waiting = match (met, &veto) {
-            (Met::Unknown, _) => Some(format!(
+        let wait_message = match (outcome, &veto) {
+            (GreetingOutcome::NotAdmitted, _) => Some(format!(
                 "node {} is not a member of the cluster yet and is waiting to be admitted: {}",
-                me.node, plan.admission
+                local.node, plan.admission_command
             )),
-            _ if !may_found => {
-                Some(format!("node {} is waiting to be admitted and to receive the catalog", me.node))
+            _ if !may_bootstrap => {
+                Some(format!("node {} is waiting to be admitted and to receive the catalog", local.node))
             }
             (_, Some(veto)) => {
                 let message = format!(
                     "node {} has no catalog and will not bootstrap a cluster: {veto}. This node serves \
                      no requests. A node that lost its disk must rejoin as a new node: give it a new id, \
                      and admit it with `meridian node add --replaces {}`",
-                    me.node, me.node
+                    local.node, local.node
                 );
                 if is_due(&message) {
                     tracing::warn!("{message}");
                 }
                 None
             }
-            (Met::Missing(missing), None) => Some(format!(
+            (GreetingOutcome::Missing(missing), None) => Some(format!(
                 "the cluster is not bootstrapped yet, and this node serves no requests until all \
                  founders are connected: waiting for {}",
                 missing.into_values().collect::<Vec<_>>().join("; ")
             )),
-            (Met::All(_), None) if me.node != lowest => Some(format!(
+            (GreetingOutcome::AllConnected(_), None) if local.node != lowest => Some(format!(
                 "all founders are connected: waiting for node {lowest} to bootstrap the cluster"
             )),
-            (Met::All(_), None) if !has_listened => Some(
+            (GreetingOutcome::AllConnected(_), None) if !has_listened => Some(
                 "checking for an existing cluster before bootstrapping a new one (cluster.founding_delay)"
                     .to_owned(),
             ),
-            (Met::All(disks), None) => {
-                found(plan, me, catalog, &disks, clock).await;
+            (GreetingOutcome::AllConnected(disks), None) => {
+                bootstrap_cluster(plan, local, catalog, &disks, clock).await;
                 None
             }
         };
-        if let Some(message) = waiting.filter(|message| is_due(message)) {
+        if let Some(message) = wait_message.filter(|message| is_due(message)) {
             tracing::info!("{message}");
         }
         // Wake up early if the catalog arrives.
-        let _ = tokio::time::timeout(AGAIN_AFTER, changed.changed()).await;
+        let _ = tokio::time::timeout(RETRY_INTERVAL, changed.changed()).await;
     };
     check_regions(plan, &state)?;
-    match state.node(me.node) {
-        Some(node) if node.disk != me.disk => Err(FoundingError::NotThisNode(format!(
+    match state.node(local.node) {
+        Some(node) if node.disk != local.disk => Err(BootstrapError::CatalogMismatch(format!(
             "node {} is registered with disk {}, but this data directory has disk {}: a node that lost \
              its disk must rejoin as a new node; give it a new id",
-            me.node, node.disk, me.disk
+            local.node, node.disk, local.disk
         ))),
         Some(node) => {
-            let (peer, client) = &plan.own_addresses;
+            let (peer, client) = &plan.local_addresses;
             if (peer, client) != (&node.peer_address, &node.client_address) {
                 tracing::warn!(
                     peer,
@@ -297,10 +297,10 @@ pub async fn join_cluster(
                     known_peer = node.peer_address,
                     known_client = node.client_address,
                     "this node is registered with different addresses; to update them, run: {}",
-                    plan.admission
+                    plan.admission_command
                 );
             }
-            still_wanted(me, catalog, peers).await
+            check_not_removed(local, catalog, peers).await
         }
         None => Ok(()),
     }
@@ -309,162 +309,162 @@ pub async fn join_cluster(
 /// Checks before serving that no peer reports this node as removed while it was down. Nodes removed together with their
 /// region still form a majority, and writes they acknowledged would be lost. As in [`until_removed`], two reports are
 /// needed; until then the node takes part in the Raft groups but has no shards.
-async fn still_wanted(
-    me: &NodeIdentity,
+async fn check_not_removed(
+    local: &NodeIdentity,
     catalog: &CatalogHandle,
     peers: &Arc<dyn PeerChannels>,
-) -> Result<(), FoundingError> {
-    let mut told = false;
+) -> Result<(), BootstrapError> {
+    let mut removal_reported = false;
     loop {
         let state = catalog.state();
-        let mut asked = JoinSet::new();
-        for peer in state.nodes().map(|node| node.id).filter(|node| *node != me.node) {
-            let (me, peers) = (me.clone(), peers.clone());
-            asked.spawn(async move { (peer, greet(&me, &peers, peer).await) });
+        let mut greetings = JoinSet::new();
+        for peer in state.nodes().map(|node| node.id).filter(|node| *node != local.node) {
+            let (local, peers) = (local.clone(), peers.clone());
+            greetings.spawn(async move { (peer, greet(&local, &peers, peer).await) });
         }
-        let refused = async {
-            while let Some(answer) = asked.join_next().await {
-                match answer {
-                    Ok((peer, Err(Greeting::Refused(error)))) if error.reason == Reason::NodeRemoved => {
-                        return Some(FoundingError::Refused { peer, error });
+        let rejection = async {
+            while let Some(response) = greetings.join_next().await {
+                match response {
+                    Ok((peer, Err(GreetError::Rejected(error)))) if error.reason == Reason::NodeRemoved => {
+                        return Some(BootstrapError::Rejected { peer, error });
                     }
                     _ => {}
                 }
             }
             None
         };
-        match tokio::time::timeout(WANTED_WITHIN, refused).await.ok().flatten() {
-            None if !told => return Ok(()),
+        match tokio::time::timeout(REMOVAL_CHECK_TIMEOUT, rejection).await.ok().flatten() {
+            None if !removal_reported => return Ok(()),
             // Removal is permanent, so keep waiting for a peer to confirm it.
             None => {}
-            Some(error) if told => return Err(error),
+            Some(error) if removal_reported => return Err(error),
             Some(error) => {
                 tracing::warn!(%error, "this node is not serving requests");
-                told = true;
+                removal_reported = true;
             }
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// The result of greeting the other founders.
-enum Met {
+enum GreetingOutcome {
     /// The cluster exists and does not know this node.
-    Unknown,
+    NotAdmitted,
     /// All founders responded, with these disks.
-    All(BTreeMap<NodeId, DiskUuid>),
+    AllConnected(BTreeMap<NodeId, DiskUuid>),
     /// These founders did not respond. Each value gives the address and the reason.
     Missing(BTreeMap<NodeId, String>),
 }
 
-async fn meet(
+async fn greet_founders(
     plan: &ClusterPlan,
-    me: &NodeIdentity,
+    local: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
-) -> Result<Met, FoundingError> {
-    let others: Vec<&Founder> = plan.founders.iter().filter(|founder| founder.id != me.node).collect();
-    let answers = join_all(others.iter().map(|founder| greet(me, peers, founder.id))).await;
-    let mut disks = BTreeMap::from([(me.node, me.disk)]);
-    let (mut unknown, mut missing) = (false, BTreeMap::new());
-    for (founder, answer) in others.into_iter().zip(answers) {
+) -> Result<GreetingOutcome, BootstrapError> {
+    let others: Vec<&Founder> = plan.founders.iter().filter(|founder| founder.id != local.node).collect();
+    let responses = join_all(others.iter().map(|founder| greet(local, peers, founder.id))).await;
+    let mut disks = BTreeMap::from([(local.node, local.disk)]);
+    let (mut is_unknown, mut missing) = (false, BTreeMap::new());
+    for (founder, response) in others.into_iter().zip(responses) {
         let peer = founder.id;
-        match answer {
+        match response {
             Ok(disk) => drop(disks.insert(peer, disk)),
-            Err(Greeting::Refused(error)) if error.reason == Reason::NodeUnknown => unknown = true,
-            Err(Greeting::Refused(error)) => return Err(FoundingError::Refused { peer, error }),
-            Err(Greeting::NoAnswer(why)) => {
-                missing.insert(peer, format!("node {peer} at {} ({why})", founder.peer_address));
+            Err(GreetError::Rejected(error)) if error.reason == Reason::NodeUnknown => is_unknown = true,
+            Err(GreetError::Rejected(error)) => return Err(BootstrapError::Rejected { peer, error }),
+            Err(GreetError::NoResponse(reason)) => {
+                missing.insert(peer, format!("node {peer} at {} ({reason})", founder.peer_address));
             }
         }
     }
-    Ok(match (unknown, missing.is_empty()) {
-        (true, _) => Met::Unknown,
-        (false, true) => Met::All(disks),
-        (false, false) => Met::Missing(missing),
+    Ok(match (is_unknown, missing.is_empty()) {
+        (true, _) => GreetingOutcome::NotAdmitted,
+        (false, true) => GreetingOutcome::AllConnected(disks),
+        (false, false) => GreetingOutcome::Missing(missing),
     })
 }
 
 /// Checks that the round trip to each other founder allows leader election. Uses the fastest sample, because the first
 /// includes connecting and a busy machine responds late.
-async fn check_distances(
+async fn check_round_trips(
     plan: &ClusterPlan,
-    me: &NodeIdentity,
+    local: &NodeIdentity,
     peers: &Arc<dyn PeerChannels>,
-) -> Result<(), FoundingError> {
-    for peer in plan.others(me.node) {
-        let mut apart = Duration::MAX;
-        for _ in 0..GREETINGS {
-            let asked = Instant::now();
+) -> Result<(), BootstrapError> {
+    for peer in plan.other_founders(local.node) {
+        let mut round_trip = Duration::MAX;
+        for _ in 0..ROUND_TRIP_SAMPLES {
+            let sent_at = Instant::now();
             // A failed greeting says nothing about the round trip, so let the check pass.
-            if greet(me, peers, peer).await.is_err() {
-                apart = Duration::ZERO;
+            if greet(local, peers, peer).await.is_err() {
+                round_trip = Duration::ZERO;
             }
-            apart = apart.min(asked.elapsed());
-            if (plan.check_round_trip)(apart).is_ok() {
+            round_trip = round_trip.min(sent_at.elapsed());
+            if (plan.check_round_trip)(round_trip).is_ok() {
                 break;
             }
         }
-        (plan.check_round_trip)(apart).map_err(|why| FoundingError::TooFar { peer, why })?;
+        (plan.check_round_trip)(round_trip).map_err(|reason| BootstrapError::TooFar { peer, reason })?;
     }
     Ok(())
 }
 
 /// Waits until this node must stop permanently, because it was removed or its cluster duplicates an earlier one.
 pub async fn until_excluded(
-    me: &NodeIdentity,
+    local: &NodeIdentity,
     catalog: &CatalogHandle,
     peers: &Arc<dyn PeerChannels>,
-) -> FoundingError {
+) -> BootstrapError {
     tokio::select! {
-        error = until_removed(me, catalog, peers) => error,
-        member = until_superseded(me, catalog) => FoundingError::Superseded(member),
+        error = until_removed(local, catalog, peers) => error,
+        member = until_superseded(local, catalog) => BootstrapError::Superseded(member),
     }
 }
 
 /// Polls peers until two responses say that this node was removed, which may have happened while it was down. Waiting
 /// for the second keeps the node up while Raft may still need its vote for the removal.
 async fn until_removed(
-    me: &NodeIdentity,
+    local: &NodeIdentity,
     catalog: &CatalogHandle,
     peers: &Arc<dyn PeerChannels>,
-) -> FoundingError {
-    let (mut asked, mut told) = (NodeId(0), false);
+) -> BootstrapError {
+    let (mut last_peer, mut removal_reported) = (NodeId(0), false);
     loop {
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let state = catalog.state();
-        let others = || state.nodes().map(|node| node.id).filter(|node| *node != me.node);
-        let Some(peer) = others().find(|node| *node > asked).or_else(|| others().next()) else { continue };
-        asked = peer;
-        told = match greet(me, peers, peer).await {
-            Err(Greeting::Refused(error)) if error.reason == Reason::NodeRemoved => {
-                if told {
-                    return FoundingError::Refused { peer, error };
+        let others = || state.nodes().map(|node| node.id).filter(|node| *node != local.node);
+        let Some(peer) = others().find(|node| *node > last_peer).or_else(|| others().next()) else { continue };
+        last_peer = peer;
+        removal_reported = match greet(local, peers, peer).await {
+            Err(GreetError::Rejected(error)) if error.reason == Reason::NodeRemoved => {
+                if removal_reported {
+                    return BootstrapError::Rejected { peer, error };
                 }
                 true
             }
             // Removal is permanent, and a peer that was removed too would not report it.
-            _ => told,
+            _ => removal_reported,
         };
     }
 }
 
 /// Updates this node's feature level in the catalog if it differs from this build's, as after an upgrade or an
 /// admission that did not know it.
-pub async fn report_feature_level(me: NodeId, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
+pub async fn report_feature_level(local: NodeId, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
     loop {
-        let Some(known) = catalog.state().node(me).cloned() else { return };
-        if known.max_feature_level == MAX_FEATURE_LEVEL {
+        let Some(registered) = catalog.state().node(local).cloned() else { return };
+        if registered.max_feature_level == MAX_FEATURE_LEVEL {
             return;
         }
-        let row = NodeRow { max_feature_level: MAX_FEATURE_LEVEL, ..NodeRow::clone(&known) };
+        let row = NodeRow { max_feature_level: MAX_FEATURE_LEVEL, ..NodeRow::clone(&registered) };
         let command = Command::new(clock.now(), Change::RegisterNode(row));
         match catalog.propose(command, Duration::from_secs(10)).await {
             Ok(Ok(_)) => return,
-            Ok(Err(refusal)) => {
-                tracing::warn!(%refusal, "the catalog refused to record the feature level that this node supports");
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "the catalog refused to record the feature level that this node supports");
                 return;
             }
-            Err(_) => tokio::time::sleep(ASK_EVERY).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -476,51 +476,51 @@ pub async fn report_feature_level(me: NodeId, catalog: CatalogHandle, clock: Arc
 /// [`BootstrapError`] if this node can never join as it is.
 pub async fn join_region(
     plan: &ClusterPlan,
-    me: &NodeIdentity,
+    local: &NodeIdentity,
     catalog: &CatalogHandle,
     placement: &PlacementHandle,
-) -> Result<(), FoundingError> {
-    let mut changed = placement.changed();
-    let began = Instant::now();
-    while placement.state().founded().is_none() {
+) -> Result<(), BootstrapError> {
+    let mut changed = placement.watch_applied();
+    let start = Instant::now();
+    while placement.state().region_info().is_none() {
         let state = catalog.state();
-        let Some(region) = state.region_named(&me.region) else {
-            return Err(FoundingError::NotThisNode(format!(
+        let Some(region) = state.region_by_name(&local.region) else {
+            return Err(BootstrapError::CatalogMismatch(format!(
                 "region {} does not exist in the catalog",
-                me.region
+                local.region
             )));
         };
-        let nodes = founders(&state, region);
-        let is_founder = nodes.iter().any(|node| node.node == me.node);
-        let is_lowest = is_founder && nodes.iter().all(|node| node.node >= me.node);
+        let nodes = region_founders(&state, region);
+        let is_founder = nodes.iter().any(|node| node.node == local.node);
+        let is_lowest = is_founder && nodes.iter().all(|node| node.node >= local.node);
         // The lowest founder gets a head start. One that starts late may find the group bootstrapped.
-        let mut founds = is_lowest;
-        if is_founder && !is_lowest && began.elapsed() >= LOWEST_WITHIN {
-            let of_it = || state.nodes().filter(|node| node.region == region.id && node.id != me.node);
-            let asked = of_it().map(|node| placement.standing_of(node.id, STANDING_WITHIN));
-            let standings = of_it().map(|node| node.id).zip(join_all(asked).await).collect();
-            founds = is_my_turn(me.node, &nodes, &standings);
+        let mut is_bootstrapper = is_lowest;
+        if is_founder && !is_lowest && start.elapsed() >= LOWEST_FOUNDER_GRACE {
+            let region_peers = || state.nodes().filter(|node| node.region == region.id && node.id != local.node);
+            let queries = region_peers().map(|node| placement.quorum_status_of(node.id, GROUP_STATUS_TIMEOUT));
+            let statuses = region_peers().map(|node| node.id).zip(join_all(queries).await).collect();
+            is_bootstrapper = should_bootstrap(local.node, &nodes, &statuses);
         }
-        if founds {
-            let found =
-                Found { cluster: me.cluster, region: region.id, replication: plan.replication, nodes };
-            if let Err(error) = placement.bootstrap(found, Duration::from_secs(10)).await {
+        if is_bootstrapper {
+            let command =
+                Bootstrap { cluster: local.cluster, region: region.id, replication: plan.replication, nodes };
+            if let Err(error) = placement.bootstrap(command, Duration::from_secs(10)).await {
                 tracing::warn!(%error, "the region's placement group is not bootstrapped yet; retrying");
             }
         }
-        let _ = tokio::time::timeout(AGAIN_AFTER, changed.changed()).await;
+        let _ = tokio::time::timeout(RETRY_INTERVAL, changed.changed()).await;
     }
     Ok(())
 }
 
 /// Returns the founders of a region's placement. Empty if one was removed, which implies that the group was
 /// bootstrapped earlier.
-fn founders(state: &Catalog, region: &RegionRow) -> Vec<Join> {
+fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<Join> {
     let nodes: Vec<Join> = state
         .nodes()
         // Nodes added later join a region that is already bootstrapped.
         .filter(|node| match &region.founders[..] {
-            [] => node.region == region.id && !node.added,
+            [] => node.region == region.id && !node.added_after_genesis,
             founders => founders.contains(&node.id),
         })
         .map(|node| Join {
@@ -535,37 +535,37 @@ fn founders(state: &Catalog, region: &RegionRow) -> Vec<Join> {
 
 /// Whether a founder other than the lowest should bootstrap: no lower founder responds, and no responding node knows of
 /// a group.
-fn is_my_turn(me: NodeId, founders: &[Join], standings: &BTreeMap<NodeId, Option<Standing>>) -> bool {
-    let answer = |node: &NodeId| standings.get(node).is_some_and(Option::is_some);
-    let lower = founders.iter().map(|founder| founder.node).filter(|node| *node < me);
-    let is_founded = standings.values().flatten().any(|standing| !standing.configs.is_empty());
-    !is_founded && !lower.into_iter().any(|node| answer(&node))
+fn should_bootstrap(local: NodeId, founders: &[Join], statuses: &BTreeMap<NodeId, Option<QuorumStatus>>) -> bool {
+    let has_responded = |node: &NodeId| statuses.get(node).is_some_and(Option::is_some);
+    let lower = founders.iter().map(|founder| founder.node).filter(|node| *node < local);
+    let is_bootstrapped = statuses.values().flatten().any(|status| !status.voter_sets.is_empty());
+    !is_bootstrapped && !lower.into_iter().any(|node| has_responded(&node))
 }
 
 /// Checks that the configured regions match those of the bootstrap. A difference would otherwise be silently ignored.
-fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), FoundingError> {
-    let founded: BTreeMap<_, _> =
+fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapError> {
+    let registered: BTreeMap<_, _> =
         state.regions().map(|region| (region.id, (region.name.clone(), region.shards))).collect();
     let configured: BTreeMap<_, _> =
         plan.regions.iter().map(|region| (region.id, (region.name.clone(), region.shards))).collect();
-    if founded == configured {
+    if registered == configured {
         return Ok(());
     }
-    let list = |regions: &BTreeMap<RegionId, (RegionName, u16)>| {
-        let all = regions.iter().map(|(id, (name, shards))| format!("{id} = {name} with {shards} shards"));
-        all.collect::<Vec<_>>().join(", ")
+    let format_regions = |regions: &BTreeMap<RegionId, (RegionName, u16)>| {
+        let entries = regions.iter().map(|(id, (name, shards))| format!("{id} = {name} with {shards} shards"));
+        entries.collect::<Vec<_>>().join(", ")
     };
-    Err(FoundingError::NotThisNode(format!(
+    Err(BootstrapError::CatalogMismatch(format!(
         "cluster.regions differs from the cluster's regions: the cluster was bootstrapped with {}, but \
          this file has {}; change the file to match",
-        list(&founded),
-        list(&configured)
+        format_regions(&registered),
+        format_regions(&configured)
     )))
 }
 
-async fn found(
+async fn bootstrap_cluster(
     plan: &ClusterPlan,
-    me: &NodeIdentity,
+    local: &NodeIdentity,
     catalog: &CatalogHandle,
     disks: &BTreeMap<NodeId, DiskUuid>,
     clock: &dyn Clock,
@@ -581,12 +581,12 @@ async fn found(
                 peer_address: node.peer_address.clone(),
                 client_address: node.client_address.clone(),
                 max_feature_level: MAX_FEATURE_LEVEL,
-                added: false,
+                added_after_genesis: false,
                 replaces: None,
             })
         })
         .collect();
-    let (cluster, regions) = (me.cluster, plan.regions.clone());
+    let (cluster, regions) = (local.cluster, plan.regions.clone());
     let genesis = Genesis { cluster, feature_level: MAX_FEATURE_LEVEL, regions, nodes };
     tracing::info!(%cluster, "all founders are connected: bootstrapping the cluster");
     let command = Command::new(clock.now(), Change::Genesis(genesis));
@@ -596,14 +596,14 @@ async fn found(
 }
 
 /// Whether retrying cannot fix a rejection. [`Reason::NodeUnknown`] is included, although an operator can fix it.
-fn is_final(reason: Reason) -> bool {
+fn is_permanent(reason: Reason) -> bool {
     use Reason::{NodeRemoved, NodeUnknown, PeerRefused, VersionUnsupported};
     matches!(reason, PeerRefused | NodeUnknown | NodeRemoved | VersionUnsupported)
 }
 
-enum Greeting {
-    Refused(ApiError),
-    NoAnswer(String),
+enum GreetError {
+    Rejected(ApiError),
+    NoResponse(String),
 }
 
 /// The innermost cause of a failed call, such as "Connection refused".
@@ -612,26 +612,26 @@ fn root_cause(status: &tonic::Status) -> String {
     causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-async fn greet(me: &NodeIdentity, peers: &Arc<dyn PeerChannels>, node: NodeId) -> Result<DiskUuid, Greeting> {
-    let channel = peers.channel(node).map_err(|error| Greeting::NoAnswer(error.to_string()))?;
+async fn greet(local: &NodeIdentity, peers: &Arc<dyn PeerChannels>, node: NodeId) -> Result<DiskUuid, GreetError> {
+    let channel = peers.channel(node).map_err(|error| GreetError::NoResponse(error.to_string()))?;
     let mut client = PeerServiceClient::new(channel);
-    let answer = tokio::time::timeout(ANSWER_WITHIN, client.greet(me.to_hello())).await;
-    let hello = match answer {
+    let response = tokio::time::timeout(GREET_TIMEOUT, client.greet(local.to_hello())).await;
+    let hello = match response {
         Ok(Ok(hello)) => hello.into_inner(),
         Ok(Err(status)) => {
             return Err(match ApiError::from_status(&status) {
-                Some(error) if is_final(error.reason) => Greeting::Refused(error),
-                Some(error) => Greeting::NoAnswer(error.message),
-                None => Greeting::NoAnswer(root_cause(&status)),
+                Some(error) if is_permanent(error.reason) => GreetError::Rejected(error),
+                Some(error) => GreetError::NoResponse(error.message),
+                None => GreetError::NoResponse(root_cause(&status)),
             });
         }
-        Err(_) => return Err(Greeting::NoAnswer("timed out".to_owned())),
+        Err(_) => return Err(GreetError::NoResponse("timed out".to_owned())),
     };
-    let peer = PeerHello::read(&hello).and_then(|peer| peer.check(me).map(|()| peer));
+    let peer = PeerHello::parse(&hello).and_then(|peer| peer.check(local).map(|()| peer));
     match peer {
         Ok(peer) if peer.identity.node == node => Ok(peer.identity.disk),
-        Ok(peer) => Err(Greeting::NoAnswer(format!("its address leads to node {}", peer.identity.node))),
-        Err(error) => Err(Greeting::Refused(error)),
+        Ok(peer) => Err(GreetError::NoResponse(format!("its address leads to node {}", peer.identity.node))),
+        Err(error) => Err(GreetError::Rejected(error)),
     }
 }
 
@@ -640,7 +640,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_founder_that_answers_founds_and_nobody_where_a_group_is_known_of() {
+    fn lowest_reachable_founder_bootstraps_unless_group_exists() {
         let founder = |id: u32| Join {
             node: NodeId(id),
             disk: DiskUuid::default(),
@@ -648,24 +648,24 @@ mod tests {
             client_address: String::new(),
         };
         let founders: Vec<Join> = [3, 4, 5].map(founder).into();
-        let turn = |me: u32, answers: &[(u32, Option<&[u32]>)]| {
-            let standing = |voters: &[u32]| Standing {
-                configs: if voters.is_empty() {
+        let bootstraps = |local: u32, responses: &[(u32, Option<&[u32]>)]| {
+            let status = |voters: &[u32]| QuorumStatus {
+                voter_sets: if voters.is_empty() {
                     vec![]
                 } else {
                     vec![voters.iter().map(|id| NodeId(*id)).collect()]
                 },
                 leader: None,
             };
-            let answers = answers.iter().map(|(node, voters)| (NodeId(*node), voters.map(standing)));
-            is_my_turn(NodeId(me), &founders, &answers.collect())
+            let responses = responses.iter().map(|(node, voters)| (NodeId(*node), voters.map(status)));
+            should_bootstrap(NodeId(local), &founders, &responses.collect())
         };
-        assert!(turn(4, &[(3, None), (5, Some(&[]))]));
-        assert!(turn(4, &[(3, None), (5, None)]));
-        assert!(turn(5, &[(3, None), (4, None)]));
-        assert!(!turn(4, &[(3, Some(&[])), (5, Some(&[]))]), "the lowest lives");
-        assert!(!turn(5, &[(3, None), (4, Some(&[]))]));
-        assert!(!turn(4, &[(3, None), (5, Some(&[3, 4, 5]))]), "it was founded before the lowest died");
-        assert!(!turn(4, &[(3, None), (5, None), (9, Some(&[5, 8, 9]))]), "and others have come since");
+        assert!(bootstraps(4, &[(3, None), (5, Some(&[]))]));
+        assert!(bootstraps(4, &[(3, None), (5, None)]));
+        assert!(bootstraps(5, &[(3, None), (4, None)]));
+        assert!(!bootstraps(4, &[(3, Some(&[])), (5, Some(&[]))]), "the lowest lives");
+        assert!(!bootstraps(5, &[(3, None), (4, Some(&[]))]));
+        assert!(!bootstraps(4, &[(3, None), (5, Some(&[3, 4, 5]))]), "it was founded before the lowest died");
+        assert!(!bootstraps(4, &[(3, None), (5, None), (9, Some(&[5, 8, 9]))]), "and others have come since");
     }
 }

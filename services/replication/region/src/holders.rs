@@ -9,7 +9,7 @@ use crate::region::Region;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holders {
     /// Whether this node can serve them.
-    pub here: bool,
+    pub is_local: bool,
     /// The leader, if it is another node and is alive.
     pub leader: Option<NodeId>,
     /// The other live members, in the order in which this node tries them.
@@ -23,27 +23,27 @@ impl Region {
     pub fn holders(&self, shard: ShardId) -> Holders {
         let state = self.placement();
         let Some(row) = state.shard(shard) else { return Holders::default() };
-        let me = self.0.me.node;
-        let in_reach = |node: &NodeId| *node != me && self.is_live(*node);
-        let mut others: Vec<NodeId> = row.members.iter().copied().filter(in_reach).collect();
+        let local_node = self.0.identity.node;
+        let is_live_peer = |node: &NodeId| *node != local_node && self.is_live(*node);
+        let mut others: Vec<NodeId> = row.members.iter().copied().filter(is_live_peer).collect();
         if !others.is_empty() {
             // Spread the readers of different nodes over the members.
-            let first = (me.0 as usize + usize::from(shard.no.0)) % others.len();
-            others.rotate_left(first);
+            let rotation = (local_node.0 as usize + usize::from(shard.no.0)) % others.len();
+            others.rotate_left(rotation);
         }
         let leader = row.leader().map(|elected| elected.node).filter(|leader| others.contains(leader));
-        Holders { here: self.serves(shard), leader, others, members: row.members.clone() }
+        Holders { is_local: self.serves_reads(shard), leader, others, members: row.members.clone() }
     }
 
     /// Whether the local replica can serve reads. Learners and replicas that have left the set cannot. One whose log
     /// has lost its end does not advance unless it leads, so it is used only if it is the sole member.
-    pub fn serves(&self, shard: ShardId) -> bool {
-        let (state, me) = (self.placement(), self.0.me.node);
-        let Some(row) = state.shard(shard).filter(|row| row.members.contains(&me)) else { return false };
-        let here = self.0.host.get().and_then(|host| host.get(shard));
+    pub fn serves_reads(&self, shard: ShardId) -> bool {
+        let (state, local_node) = (self.placement(), self.0.identity.node);
+        let Some(row) = state.shard(shard).filter(|row| row.members.contains(&local_node)) else { return false };
+        let local_replica = self.0.host.get().and_then(|host| host.get(shard));
         // A faulted mirror accepts no more frames.
-        let is_whole =
-            |progress: Progress| progress.fault.is_none() && (!progress.damaged || progress.leads.is_some());
-        here.is_some_and(|replica| row.members.len() == 1 || is_whole(replica.progress()))
+        let is_healthy =
+            |progress: Progress| progress.fault.is_none() && (!progress.damaged || progress.leader_epoch.is_some());
+        local_replica.is_some_and(|replica| row.members.len() == 1 || is_healthy(replica.progress()))
     }
 }

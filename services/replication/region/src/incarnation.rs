@@ -6,10 +6,10 @@ use meridian_types::{Origin, RegionName};
 
 /// Waits until the region's origin differs from `home`, and returns the new origin.
 pub async fn until_restored(catalog: &CatalogHandle, region: &RegionName, home: Origin) -> Origin {
-    let mut changed = catalog.changed();
+    let mut changed = catalog.watch_applied();
     loop {
         changed.mark_unchanged();
-        match catalog.state().region_named(region) {
+        match catalog.state().region_by_name(region) {
             Some(row) if row.origin() != home => {
                 tracing::warn!(now = %row.origin(), "the region was restored: this process must restart");
                 return row.origin();

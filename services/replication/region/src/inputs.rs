@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use meridian_metadata::driver::{FenceAnswer, Heartbeat};
+use meridian_metadata::driver::{FenceResponse, Heartbeat};
 use meridian_types::{Boot, NodeId, Seq, ShardId};
 
 /// An event sent to the region's agent.
 #[derive(Debug)]
-pub(crate) enum Event {
-    Heard(Heartbeat),
+pub(crate) enum AgentEvent {
+    Heartbeat(Heartbeat),
     Fenced {
         node: NodeId,
         boot: Boot,
-        answers: Vec<FenceAnswer>,
+        answers: Vec<FenceResponse>,
     },
     Suspect(NodeId),
     /// A placement proposal finished, with `true` if it was committed.
@@ -20,17 +20,17 @@ pub(crate) enum Event {
 }
 
 /// The catalog's current information on a region's shards.
-pub trait Shards: Send + Sync + 'static {
+pub trait ShardCatalog: Send + Sync + 'static {
     /// Returns the shards that the region should have.
-    fn wanted(&self) -> Vec<ShardId>;
+    fn desired_shards(&self) -> Vec<ShardId>;
 
     /// Returns this shard's earlier incarnations, with the seq that the region must recover of each before accepting
     /// publishes. Retries of batches acknowledged back then can then be deduplicated.
-    fn held_before(&self, shard: ShardId) -> Vec<(ShardId, Seq)>;
+    fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)>;
 
     /// Returns the number of catalog changes that this node has applied.
     fn revision(&self) -> u64;
 
     /// Returns, for each past shard, the nodes of this region that held part of it at the restore, and up to which seq.
-    fn holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
+    fn past_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
 }

@@ -35,24 +35,24 @@ mod unread;
 mod whole;
 mod wishes;
 
-pub use agent::Agent;
-pub use catalog_members::keep_catalog_members;
+pub use agent::RegionAgent;
+pub use catalog_members::reconcile_catalog_members;
 pub use catalog_shards::CatalogShards;
 pub use founding::{
-    ClusterPlan, Founder, FoundingError, join_cluster, join_region, report_feature_level, until_excluded,
-    vetting,
+    ClusterPlan, Founder, BootstrapError, join_cluster, join_region, report_feature_level, until_excluded,
+    peer_validator,
 };
-pub use gaps::{Cause, Gap, GapBoard, SaveGaps};
+pub use gaps::{GapCause, Gap, GapRegistry, SaveGaps};
 pub use holders::Holders;
 pub use incarnation::until_restored;
-pub use inputs::Shards;
-pub use missed::{MissedEvents, Standing};
-pub use nodes::keep_nodes;
+pub use inputs::ShardCatalog;
+pub use missed::{GapRecorder, GapStatus};
+pub use nodes::reconcile_nodes;
 pub use presence::Presence;
 pub use region::{Region, RegionConfig, Route};
-pub use restoring::{keep_restored, left, who_hears};
+pub use restoring::{run_auto_restore, survey_surviving_data, find_live_suspect};
 pub use server::RegionServer;
-pub use sources::{nodes_elsewhere, repair_sources};
+pub use sources::{remote_nodes, repair_sources};
 pub use split_brain::announce_cluster;
-pub use unread::read_by_all;
-pub use wishes::WishError;
+pub use unread::mirrored_by_all;
+pub use wishes::PlacementChangeError;

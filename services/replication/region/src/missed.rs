@@ -10,51 +10,51 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use meridian_metadata::CatalogHandle;
-use meridian_metadata::catalog::{Catalog, Keeping};
-use meridian_mirror::DroppedFrames;
+use meridian_metadata::catalog::{Catalog, RetentionPolicy};
+use meridian_mirror::DroppedFramesHandler;
 use meridian_shard::{EarlyDrop, ReadError, Reader};
-use meridian_storage::Dropped;
+use meridian_storage::DroppedRun;
 use meridian_types::{Clock, Lane, Offset, RegionId, RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::v1::word::Word;
 use parking_lot::Mutex;
 
-use crate::gaps::{self, Cause, Gap};
+use crate::gaps::{self, GapCause, Gap};
 use crate::region::Region;
 
 /// How long an expired gap stays listed, so that an operator can find out why readers were told of it.
-const LISTED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
+const GAP_LIST_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Events dropped by a full disk are grouped into this many periods per retention time.
-const PERIODS: u64 = 16;
+const PERIODS_PER_RETENTION: u64 = 16;
 
 /// The current significance of a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum GapStatus {
     /// The region would still retain the events if it had them.
     Missed,
     /// The region's own retention would have deleted the events by now.
     Expired,
     /// The stream was deleted or trimmed past the events, or they expired long ago.
-    Over,
+    Obsolete,
 }
 
-impl Standing {
+impl GapStatus {
     /// Evaluates a gap against the retention of region `home`.
     pub fn of(gap: &Gap, state: &Catalog, home: RegionId, now: Timestamp) -> Self {
-        let (own, lane) = (state.keeping(gap.lane.stream, home), gap.lane);
-        let trimmed = own.trimmed.as_ref().map_or(Offset::ZERO, |at| at.next(lane.origin, lane.partition));
-        if own.deleted || trimmed >= gap.next {
-            return Self::Over;
+        let (retention, lane) = (state.retention_policy(gap.lane.stream, home), gap.lane);
+        let trimmed = retention.trimmed.as_ref().map_or(Offset::ZERO, |at| at.next(lane.origin, lane.partition));
+        if retention.deleted || trimmed >= gap.next {
+            return Self::Obsolete;
         }
-        let is_old = own.age.is_some_and(|age| now.0 >= gap.newest.0.saturating_add(millis(age)));
-        let is_listed = now.0 < gap.since.0.saturating_add(millis(LISTED_FOR));
-        if gap.cause != Cause::Unread {
+        let is_expired = retention.max_age.is_some_and(|age| now.0 >= gap.newest.0.saturating_add(millis(age)));
+        let is_listed = now.0 < gap.skipped_at.0.saturating_add(millis(GAP_LIST_RETENTION));
+        if gap.cause != GapCause::NeverReceived {
             // It is unknown when a size limit would have deleted the events.
-            return if is_old || own.age.is_none() && !is_listed { Self::Over } else { Self::Missed };
+            return if is_expired || retention.max_age.is_none() && !is_listed { Self::Obsolete } else { Self::Missed };
         }
         // If the origin's retention deleted the events, a retention here that is no longer would have too.
-        if is_old || is_within(&own, &state.keeping(lane.stream, lane.origin.region)) {
-            if is_listed { Self::Expired } else { Self::Over }
+        if is_expired || retains_no_more_than(&retention, &state.retention_policy(lane.stream, lane.origin.region)) {
+            if is_listed { Self::Expired } else { Self::Obsolete }
         } else {
             Self::Missed
         }
@@ -62,16 +62,16 @@ impl Standing {
 }
 
 /// Whether `other` has a retention limit and `retention` is at least as strict.
-fn is_within(own: &Keeping, other: &Keeping) -> bool {
-    let has_bound = other.age.is_some() || other.bytes.is_some();
+fn retains_no_more_than(retention: &RetentionPolicy, other: &RetentionPolicy) -> bool {
+    let has_bound = other.max_age.is_some() || other.max_bytes.is_some();
     has_bound
-        && own.age.unwrap_or(Duration::MAX) <= other.age.unwrap_or(Duration::MAX)
-        && own.bytes.unwrap_or(u64::MAX) <= other.bytes.unwrap_or(u64::MAX)
+        && retention.max_age.unwrap_or(Duration::MAX) <= other.max_age.unwrap_or(Duration::MAX)
+        && retention.max_bytes.unwrap_or(u64::MAX) <= other.max_bytes.unwrap_or(u64::MAX)
 }
 
 /// Returns the start of the period that contains `received`, for a stream retained for `age`.
-fn period(received: Timestamp, age: Option<Duration>) -> Timestamp {
-    Timestamp(age.map_or(0, |age| received.0 - received.0 % (millis(age) / PERIODS).max(1)))
+fn period_start(received: Timestamp, age: Option<Duration>) -> Timestamp {
+    Timestamp(age.map_or(0, |age| received.0 - received.0 % (millis(age) / PERIODS_PER_RETENTION).max(1)))
 }
 
 fn millis(time: Duration) -> u64 {
@@ -79,25 +79,25 @@ fn millis(time: Duration) -> u64 {
 }
 
 /// Decides for this region's links whether dropped frames are needed, and records the resulting gaps.
-pub struct MissedEvents {
+pub struct GapRecorder {
     region: Region,
     /// Provides each stream's retention.
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
-    begun: Mutex<HashMap<ShardId, Timestamp>>,
+    mirror_started: Mutex<HashMap<ShardId, Timestamp>>,
 }
 
-impl MissedEvents {
+impl GapRecorder {
     pub fn new(region: Region, catalog: CatalogHandle, clock: Arc<dyn Clock>) -> Self {
-        Self { region, catalog, clock, begun: Mutex::default() }
+        Self { region, catalog, clock, mirror_started: Mutex::default() }
     }
 
     /// Returns a gap for each lane of `run` whose events this region lacks.
-    fn missed_of(
+    fn find_gaps(
         reader: &Reader,
         shard: ShardId,
-        run: &Dropped,
-        since: Timestamp,
+        run: &DroppedRun,
+        now: Timestamp,
     ) -> Result<Vec<Gap>, ReadError> {
         let mut gaps = Vec::new();
         for (stream, partition, dropped) in run.lanes() {
@@ -109,10 +109,10 @@ impl MissedEvents {
                     lane,
                     first,
                     next,
-                    since,
+                    skipped_at: now,
                     newest,
-                    unasked: Vec::new(),
-                    cause: Cause::Unread,
+                    unreachable_regions: Vec::new(),
+                    cause: GapCause::NeverReceived,
                 });
             }
         }
@@ -121,17 +121,17 @@ impl MissedEvents {
 
     /// Returns the gaps that skipping `run` causes, with their status, and when the mirror started if that was in this
     /// process.
-    async fn look(&self, shard: ShardId, run: Dropped) -> (Vec<(Gap, Standing)>, Option<Timestamp>) {
+    async fn evaluate(&self, shard: ShardId, run: DroppedRun) -> (Vec<(Gap, GapStatus)>, Option<Timestamp>) {
         let Some(host) = self.region.0.host.get() else { return (Vec::new(), None) };
-        let (reader, now, home) = (host.reader(), self.clock.now(), host.home().region);
-        let begun = {
-            let mut begun = self.begun.lock();
-            if host.get(shard).is_none_or(|copy| copy.progress().appended == Seq::ZERO) {
-                begun.entry(shard).or_insert(now);
+        let (reader, now, home) = (host.reader(), self.clock.now(), host.local_origin().region);
+        let started_at = {
+            let mut started_at = self.mirror_started.lock();
+            if host.get(shard).is_none_or(|mirror| mirror.progress().appended == Seq::ZERO) {
+                started_at.entry(shard).or_insert(now);
             }
-            begun.get(&shard).copied()
+            started_at.get(&shard).copied()
         };
-        let read = tokio::task::spawn_blocking(move || Self::missed_of(&reader, shard, &run, now)).await;
+        let read = tokio::task::spawn_blocking(move || Self::find_gaps(&reader, shard, &run, now)).await;
         let gaps = match read {
             Ok(Ok(gaps)) => gaps,
             Ok(Err(error)) => {
@@ -143,65 +143,65 @@ impl MissedEvents {
         };
         let state = self.catalog.state();
         let gaps = gaps.into_iter().map(|gap| {
-            let standing = Standing::of(&gap, &state, home, now);
-            (gap, standing)
+            let status = GapStatus::of(&gap, &state, home, now);
+            (gap, status)
         });
-        (gaps.filter(|(_, standing)| *standing != Standing::Over).collect(), begun)
+        (gaps.filter(|(_, status)| *status != GapStatus::Obsolete).collect(), started_at)
     }
 
-    async fn note(&self, shard: ShardId, run: Dropped, unasked: Vec<RegionName>) {
-        let (mut missed, begun) = self.look(shard, run).await;
+    async fn record_skip(&self, shard: ShardId, run: DroppedRun, unreachable_regions: Vec<RegionName>) {
+        let (mut missed, started_at) = self.evaluate(shard, run).await;
         // Events that predate the mirror do not count as a gap.
-        missed.retain(|(gap, _)| begun.is_none_or(|begun| gap.newest >= begun));
+        missed.retain(|(gap, _)| started_at.is_none_or(|started_at| gap.newest >= started_at));
         if missed.is_empty() {
             return;
         }
         let events: u64 = missed.iter().map(|(gap, _)| gap.events()).sum();
         tracing::warn!(%shard, events, lanes = missed.len(), "this region cannot mirror some events, because every other region has already deleted them");
-        let gaps = missed.into_iter().map(|(gap, _)| Gap { unasked: unasked.clone(), ..gap }).collect();
-        self.list(gaps).await;
+        let gaps = missed.into_iter().map(|(gap, _)| Gap { unreachable_regions: unreachable_regions.clone(), ..gap }).collect();
+        self.publish_gaps(gaps).await;
     }
 
     /// Records gaps for events that were dropped because a disk was full.
-    pub async fn dropped_early(&self, dropped: Vec<EarlyDrop>) {
+    pub async fn record_early_drops(&self, dropped: Vec<EarlyDrop>) {
         let Some(home) = self.region.0.home() else { return };
-        let (state, since) = (self.catalog.state(), self.clock.now());
+        let (state, now) = (self.catalog.state(), self.clock.now());
         let gap = |EarlyDrop { lane, first, next, oldest, newest, .. }| {
             let cause =
-                Cause::DroppedEarly { period: period(oldest, state.keeping(lane.stream, home.region).age) };
-            Gap { lane, first, next, since, newest, unasked: Vec::new(), cause }
+                GapCause::DroppedEarly { period: period_start(oldest, state.retention_policy(lane.stream, home.region).max_age) };
+            Gap { lane, first, next, skipped_at: now, newest, unreachable_regions: Vec::new(), cause }
         };
-        self.list(dropped.into_iter().map(gap).collect()).await;
+        self.publish_gaps(dropped.into_iter().map(gap).collect()).await;
     }
 
     /// Stores gaps locally and broadcasts them to the region's other nodes.
-    async fn list(&self, gaps: Vec<Gap>) {
+    async fn publish_gaps(&self, gaps: Vec<Gap>) {
         let (region, state, now) = (self.region.clone(), self.catalog.state(), self.clock.now());
-        region.0.say_all(&Word::Gaps(gaps::to_wire(&gaps)));
-        let noted = tokio::task::spawn_blocking(move || {
+        region.0.broadcast(&Word::Gaps(gaps::to_wire(&gaps)));
+        let update = tokio::task::spawn_blocking(move || {
             let home = region.0.home().map(|home| home.region);
-            let is_over =
-                |gap: &Gap| home.is_some_and(|home| Standing::of(gap, &state, home, now) == Standing::Over);
-            region.gaps().forget(is_over);
+            let is_obsolete =
+                |gap: &Gap| home.is_some_and(|home| GapStatus::of(gap, &state, home, now) == GapStatus::Obsolete);
+            region.gaps().remove_expired(is_obsolete);
             region.gaps().add(gaps)
         });
-        let _ = noted.await;
+        let _ = update.await;
     }
 }
 
-impl DroppedFrames for MissedEvents {
-    fn are_missed(&self, shard: ShardId, run: Dropped) -> BoxFuture<'_, bool> {
+impl DroppedFramesHandler for GapRecorder {
+    fn are_needed(&self, shard: ShardId, run: DroppedRun) -> BoxFuture<'_, bool> {
         async move {
-            let (missed, begun) = self.look(shard, run).await;
+            let (missed, started_at) = self.evaluate(shard, run).await;
             // An existing mirror fetches everything its readers wait for. A new one fetches only what it would retain.
-            let is_waited_for = |gap: &Gap| begun.is_none_or(|begun| gap.newest >= begun);
-            missed.iter().any(|(gap, standing)| *standing == Standing::Missed || is_waited_for(gap))
+            let is_after_start = |gap: &Gap| started_at.is_none_or(|started_at| gap.newest >= started_at);
+            missed.iter().any(|(gap, status)| *status == GapStatus::Missed || is_after_start(gap))
         }
         .boxed()
     }
 
-    fn skip(&self, shard: ShardId, run: Dropped, unasked: Vec<RegionName>) -> BoxFuture<'_, ()> {
-        self.note(shard, run, unasked).boxed()
+    fn skip(&self, shard: ShardId, run: DroppedRun, unreachable_regions: Vec<RegionName>) -> BoxFuture<'_, ()> {
+        self.record_skip(shard, run, unreachable_regions).boxed()
     }
 }
 
@@ -216,13 +216,13 @@ mod tests {
     const DAY: u64 = 24 * 3_600_000;
 
     #[test]
-    fn what_a_region_would_not_keep_itself_is_no_loss() {
+    fn events_beyond_local_retention_are_not_missed() {
         let mut state = catalog(&["us", "eu", "ap"]);
-        let of = |retention_ms| RegionRetention { retention_ms, retention_bytes: None };
+        let retention = |retention_ms| RegionRetention { retention_ms, retention_bytes: None };
         let settings = StreamSettings {
             partitions: 1,
             retention_ms: Some(DAY),
-            region_retention: [(name("eu"), of(Some(7 * DAY)))].into(),
+            region_retention: [(name("eu"), retention(Some(7 * DAY)))].into(),
             ..StreamSettings::default()
         };
         let stream = StreamName::new("orders").unwrap();
@@ -233,30 +233,30 @@ mod tests {
             lane,
             first: Offset(10),
             next: Offset(20),
-            since: Timestamp(3 * DAY),
+            skipped_at: Timestamp(3 * DAY),
             newest: Timestamp(2 * DAY),
-            unasked: vec![],
-            cause: Cause::Unread,
+            unreachable_regions: vec![],
+            cause: GapCause::NeverReceived,
         };
-        let standing =
-            |state: &Catalog, region, day| Standing::of(&gap, state, RegionId(region), Timestamp(day * DAY));
-        assert_eq!(standing(&state, 2, 3), Standing::Missed, "eu keeps a week");
-        assert_eq!(standing(&state, 2, 9), Standing::Expired);
+        let status =
+            |state: &Catalog, region, day| GapStatus::of(&gap, state, RegionId(region), Timestamp(day * DAY));
+        assert_eq!(status(&state, 2, 3), GapStatus::Missed, "eu keeps a week");
+        assert_eq!(status(&state, 2, 9), GapStatus::Expired);
         assert_eq!(
-            standing(&state, 3, 2),
-            Standing::Expired,
+            status(&state, 3, 2),
+            GapStatus::Expired,
             "ap keeps no more than the origin, which has dropped it"
         );
-        let early = Gap { cause: Cause::DroppedEarly { period: Timestamp(2 * DAY) }, ..gap.clone() };
-        let at = |time| Standing::of(&early, &state, RegionId(1), Timestamp(time));
-        assert_eq!([at(3 * DAY - 1), at(3 * DAY)], [Standing::Missed, Standing::Over], "it was to keep them");
-        assert_eq!(period(Timestamp(2 * DAY + 7), Some(Duration::from_millis(DAY))), Timestamp(2 * DAY));
+        let early = Gap { cause: GapCause::DroppedEarly { period: Timestamp(2 * DAY) }, ..gap.clone() };
+        let at = |time| GapStatus::of(&early, &state, RegionId(1), Timestamp(time));
+        assert_eq!([at(3 * DAY - 1), at(3 * DAY)], [GapStatus::Missed, GapStatus::Obsolete], "it was to keep them");
+        assert_eq!(period_start(Timestamp(2 * DAY + 7), Some(Duration::from_millis(DAY))), Timestamp(2 * DAY));
         let mut trimmed = Cursor::start(StreamId(1));
         trimmed.set(lane.origin, lane.partition, Offset(19));
         state.apply(Command::new(Timestamp(2), Change::TrimStream(trimmed.clone()))).unwrap();
-        assert_eq!(standing(&state, 2, 3), Standing::Missed);
+        assert_eq!(status(&state, 2, 3), GapStatus::Missed);
         trimmed.set(lane.origin, lane.partition, Offset(20));
         state.apply(Command::new(Timestamp(3), Change::TrimStream(trimmed))).unwrap();
-        assert_eq!(standing(&state, 2, 3), Standing::Over, "nobody wants it any more");
+        assert_eq!(status(&state, 2, 3), GapStatus::Obsolete, "nobody wants it any more");
     }
 }

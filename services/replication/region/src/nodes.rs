@@ -6,115 +6,115 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{self, Catalog, NodeRow};
-use meridian_metadata::members::{Rule, Wanted};
-use meridian_metadata::placement::{Change, Command, Join, Placement, reply_from_bytes};
-use meridian_metadata::reconcile::due_changes;
-use meridian_metadata::{CatalogHandle, PlacementHandle, WantedNodes};
+use meridian_metadata::members::{VoterPolicy, DesiredMember};
+use meridian_metadata::placement::{ChangeMembers, Command, Join, Placement, reply_from_bytes};
+use meridian_metadata::reconcile::required_node_changes;
+use meridian_metadata::{CatalogHandle, PlacementHandle, DesiredMembersFn};
 use meridian_types::{Clock, NodeId, RegionName};
 
-const LOOK: Duration = Duration::from_millis(200);
-const PROPOSE_WITHIN: Duration = Duration::from_secs(5);
-const TOO_OLD: &str = "a new node must run release 0.3.0 or later, because this region has skipped a transaction; upgrade the \
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const NODE_TOO_OLD: &str = "a new node must run release 0.3.0 or later, because this region has skipped a transaction; upgrade the \
  node to let it join";
 
 /// Continuously aligns the region's placement and its Raft members with the catalog.
-pub async fn keep_nodes(
+pub async fn reconcile_nodes(
     region: RegionName,
     placement: PlacementHandle,
     catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
 ) {
-    let members = wanted(region, placement.clone(), catalog.clone());
+    let members = desired_members(region, placement.clone(), catalog.clone());
     tokio::join!(
-        placement.clone().keep_members(Rule::Placement, members),
-        keep_joined(placement, catalog, clock)
+        placement.clone().reconcile_members(VoterPolicy::Placement, members),
+        apply_due_changes(placement, catalog, clock)
     );
 }
 
 /// Returns the nodes that the group should have. A node known to placement is retained even if the local catalog lags.
-fn wanted(region: RegionName, placement: PlacementHandle, catalog: CatalogHandle) -> WantedNodes {
+fn desired_members(region: RegionName, placement: PlacementHandle, catalog: CatalogHandle) -> DesiredMembersFn {
     Arc::new(move || members(&region, &placement.state(), &catalog.state()))
 }
 
-fn members(region: &RegionName, placement: &Placement, catalog: &Catalog) -> BTreeMap<NodeId, Wanted> {
-    let Some(region) = catalog.region_named(region).map(|row| row.id) else { return BTreeMap::new() };
+fn members(region: &RegionName, placement: &Placement, catalog: &Catalog) -> BTreeMap<NodeId, DesiredMember> {
+    let Some(region) = catalog.region_by_name(region).map(|row| row.id) else { return BTreeMap::new() };
     let joined = placement.nodes().map(|(node, row)| (node, &row.peer_address));
-    let admitted = catalog.nodes().filter(|node| node.region == region && !is_refused(placement, node));
+    let admitted = catalog.nodes().filter(|node| node.region == region && !is_too_old(placement, node));
     let admitted = admitted.map(|node| (node.id, &node.peer_address));
     joined
         .chain(admitted)
         .filter(|(node, _)| !placement.is_removed(*node))
-        .map(|(node, address)| (node, Wanted { region, address: address.clone() }))
+        .map(|(node, address)| (node, DesiredMember { region, address: address.clone() }))
         .collect()
 }
 
 /// Whether a new node is kept out of the group, and so out of the region, because it could not apply the log. The catalog lists a new node
 /// at the cluster's feature level until the node reports its own.
-fn is_refused(placement: &Placement, node: &NodeRow) -> bool {
-    placement.founded().is_some_and(|founded| founded.region == node.region)
+fn is_too_old(placement: &Placement, node: &NodeRow) -> bool {
+    placement.region_info().is_some_and(|founded| founded.region == node.region)
         && placement.node(node.id).is_none()
         && !placement.is_readable_at(node.max_feature_level)
 }
 
-async fn keep_joined(placement: PlacementHandle, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
-    let mut looks = tokio::time::interval(LOOK);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut said = BTreeSet::new();
+async fn apply_due_changes(placement: PlacementHandle, catalog: CatalogHandle, clock: Arc<dyn Clock>) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut logged = BTreeSet::new();
     loop {
-        looks.tick().await;
-        let Some(seen) = placement.seen() else { continue };
-        for node in catalog.state().nodes().filter(|node| is_refused(&placement.state(), node)) {
-            if said.insert((node.id, TOO_OLD.to_owned())) {
-                tracing::warn!(node = %node.id, why = TOO_OLD, "the node cannot join this region yet");
+        ticks.tick().await;
+        let Some(group_view) = placement.leader_view() else { continue };
+        for node in catalog.state().nodes().filter(|node| is_too_old(&placement.state(), node)) {
+            if logged.insert((node.id, NODE_TOO_OLD.to_owned())) {
+                tracing::warn!(node = %node.id, why = NODE_TOO_OLD, "the node cannot join this region yet");
             }
         }
-        let due = due_changes(&catalog.state(), &placement.state(), &seen);
+        let due = required_node_changes(&catalog.state(), &placement.state(), &group_view);
         for change in due.joins {
-            let Change::Join(Join { node, .. }) = change else { continue };
+            let ChangeMembers::Join(Join { node, .. }) = change else { continue };
             match propose(&placement, change).await {
                 Ok(()) => {
                     tracing::info!(%node, "the node joined this region, using the addresses registered in the catalog")
                 }
-                Err(why) if said.insert((node, why.clone())) => {
-                    tracing::warn!(%node, why, "the node failed to join this region; retrying");
+                Err(reason) if logged.insert((node, reason.clone())) => {
+                    tracing::warn!(%node, reason, "the node failed to join this region; retrying");
                 }
                 Err(_) => {}
             }
         }
         for change in due.leaves {
             let (node, step) = match change {
-                Change::Drain { node } => (node, "drained"),
-                Change::Remove { node } => (node, "removed"),
+                ChangeMembers::Drain { node } => (node, "drained"),
+                ChangeMembers::Remove { node } => (node, "removed"),
                 _ => continue,
             };
             match propose(&placement, change).await {
                 Ok(()) => tracing::info!(%node, step, "retiring a node that was replaced"),
-                Err(why) if said.insert((node, why.clone())) => {
-                    tracing::warn!(%node, step, why, "failed to retire a node that was replaced; retrying");
+                Err(reason) if logged.insert((node, reason.clone())) => {
+                    tracing::warn!(%node, step, reason, "failed to retire a node that was replaced; retrying");
                 }
                 Err(_) => {}
             }
         }
-        for node in due.gone {
+        for node in due.removed {
             let command = catalog::Command::new(clock.now(), catalog::Change::RemoveNode(node));
-            let why = match catalog.propose(command, PROPOSE_WITHIN).await {
+            let reason = match catalog.propose(command, PROPOSE_TIMEOUT).await {
                 Ok(Ok(_)) => continue,
-                Ok(Err(refusal)) => refusal.to_string(),
+                Ok(Err(rejection)) => rejection.to_string(),
                 Err(error) => error.to_string(),
             };
-            if said.insert((node, why.clone())) {
-                tracing::warn!(%node, why, "failed to record the node's removal in the catalog; retrying");
+            if logged.insert((node, reason.clone())) {
+                tracing::warn!(%node, reason, "failed to record the node's removal in the catalog; retrying");
             }
         }
     }
 }
 
-async fn propose(placement: &PlacementHandle, change: Change) -> Result<(), String> {
+async fn propose(placement: &PlacementHandle, change: ChangeMembers) -> Result<(), String> {
     let command = Command { changes: vec![change] }.to_bytes();
-    let reply = placement.propose_bytes(command, PROPOSE_WITHIN).await.map_err(|error| error.to_string())?;
+    let reply = placement.propose_bytes(command, PROPOSE_TIMEOUT).await.map_err(|error| error.to_string())?;
     let outcomes = reply_from_bytes(&reply).map_err(|error| error.to_string())?;
     match outcomes.into_iter().next() {
-        Some(Err(refusal)) => Err(refusal.to_string()),
+        Some(Err(rejection)) => Err(rejection.to_string()),
         Some(Ok(())) | None => Ok(()),
     }
 }
@@ -123,14 +123,14 @@ async fn propose(placement: &PlacementHandle, change: Change) -> Result<(), Stri
 mod tests {
     use meridian_metadata::catalog::FeatureLevel;
     use meridian_metadata::catalog::{Genesis, RegionRow};
-    use meridian_metadata::placement::{Found, Skip};
+    use meridian_metadata::placement::{Bootstrap, Skip};
     use meridian_types::{Lane, Offset, ProducerId, RegionId, Timestamp};
 
     use super::*;
     use crate::tests_support::{self, name};
 
     #[test]
-    fn a_region_that_has_skipped_admits_only_nodes_that_can_apply_skips() {
+    fn admits_only_skip_capable_nodes_after_a_skip() {
         let (region, old_level) = (RegionId(1), FeatureLevel::V0_3.number() - 1);
         let rows = tests_support::catalog(&["eu", "us"]);
         let row = |id, max_feature_level| NodeRow {
@@ -150,7 +150,7 @@ mod tests {
         apply(&mut state, catalog::Change::RegisterNode(row(2, old_level)));
         let NodeRow { id: node, disk, peer_address, client_address, .. } = founder;
         let nodes = vec![Join { node, disk, peer_address, client_address }];
-        placement.change(Change::Found(Found { cluster, region, replication: 1, nodes })).unwrap();
+        placement.apply_change(ChangeMembers::Bootstrap(Bootstrap { cluster, region, replication: 1, nodes })).unwrap();
         let ids = |placement: &Placement, state: &Catalog| -> Vec<u32> {
             members(&name("eu"), placement, state).into_keys().map(|node| node.0).collect()
         };
@@ -164,8 +164,8 @@ mod tests {
             skipped_at: Timestamp(1),
             committed_at: None,
         };
-        for change in [Change::PutSkip(skip), Change::ForgetSkip(skip)] {
-            placement.change(change).unwrap();
+        for change in [ChangeMembers::PutSkip(skip), ChangeMembers::RemoveSkip(skip)] {
+            placement.apply_change(change).unwrap();
             assert_eq!(ids(&placement, &state), [1]);
         }
         apply(&mut state, catalog::Change::RegisterNode(row(2, FeatureLevel::V0_3.number())));

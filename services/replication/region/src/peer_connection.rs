@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
-use meridian_mirror::{Dialer, NodeIdentity, PeerHello, Vetting};
+use meridian_mirror::{Dialer, NodeIdentity, PeerHello, PeerValidator};
 use meridian_types::NodeId;
 use meridian_wire::v1;
 use meridian_wire::v1::region_service_client::RegionServiceClient;
@@ -17,15 +17,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// Queue lengths in messages. A bulk message can be as large as a batch.
-const SHORT_QUEUE: usize = 16 * 1024;
-const BULK_QUEUE: usize = 4;
+const CONTROL_QUEUE_LEN: usize = 16 * 1024;
+const BULK_QUEUE_LEN: usize = 4;
 /// A message holds a chunk of frames, or a single frame as large as a batch.
-pub(crate) const WORD_BYTES: usize = 32 * 1024 * 1024;
+pub(crate) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 /// One control stream and one bulk stream.
-pub(crate) const STREAMS: usize = 2;
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+pub(crate) const STREAMS_PER_PEER: usize = 2;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A change in the state of a peer connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +39,8 @@ pub(crate) enum PeerEvent {
 /// The send queue of one established connection.
 #[derive(Clone)]
 struct Session {
-    number: u64,
-    words: mpsc::Sender<v1::Word>,
+    generation: u64,
+    sender: mpsc::Sender<v1::Word>,
 }
 
 /// A control or bulk stream that reconnects automatically.
@@ -58,32 +58,32 @@ impl Drop for MessageStream {
 /// The dependencies for opening streams to peers.
 #[derive(Clone)]
 pub(crate) struct Connector {
-    pub me: NodeIdentity,
+    pub identity: NodeIdentity,
     pub dialer: Arc<dyn Dialer>,
-    pub vetting: Vetting,
-    pub events: Arc<dyn Fn(NodeId, PeerEvent) + Send + Sync>,
+    pub peer_validator: PeerValidator,
+    pub on_event: Arc<dyn Fn(NodeId, PeerEvent) + Send + Sync>,
 }
 
 /// The control and bulk streams to one node.
 pub(crate) struct PeerConnection {
-    short: MessageStream,
+    control: MessageStream,
     bulk: MessageStream,
 }
 
 impl PeerConnection {
     pub fn new(connector: &Connector, node: NodeId) -> Self {
         Self {
-            short: MessageStream::new(connector, node, SHORT_QUEUE),
-            bulk: MessageStream::new(connector, node, BULK_QUEUE),
+            control: MessageStream::new(connector, node, CONTROL_QUEUE_LEN),
+            bulk: MessageStream::new(connector, node, BULK_QUEUE_LEN),
         }
     }
 
     /// Sends a control message on a best-effort basis. Senders that need a reply retry.
-    pub fn say(&self, word: v1::word::Word) {
-        let session = self.short.session.borrow().clone();
+    pub fn send(&self, message: v1::word::Word) {
+        let session = self.control.session.borrow().clone();
         if let Some(session) = session {
             // A full queue means that the node is not reading, and keep-alive will close its connection.
-            let _ = session.words.try_send(v1::Word { word: Some(word) });
+            let _ = session.sender.try_send(v1::Word { word: Some(message) });
         }
     }
 
@@ -92,14 +92,14 @@ impl PeerConnection {
     /// If `session` is set, only that generation is used, so that no earlier message is missing before this one.
     /// Otherwise the call waits for a connection. Returns `None` if the connection is gone and its messages may be
     /// lost.
-    pub async fn say_bulk(&self, word: v1::Word, session: Option<u64>) -> Option<u64> {
+    pub async fn send_bulk(&self, message: v1::Word, session: Option<u64>) -> Option<u64> {
         let mut watch = self.bulk.session.clone();
         let current = match session {
             None => watch.wait_for(Option::is_some).await.ok()?.clone()?,
-            Some(number) => watch.borrow_and_update().clone().filter(|current| current.number == number)?,
+            Some(generation) => watch.borrow_and_update().clone().filter(|current| current.generation == generation)?,
         };
-        current.words.send(word).await.ok()?;
-        Some(current.number)
+        current.sender.send(message).await.ok()?;
+        Some(current.generation)
     }
 
     /// Whether the bulk stream is connected.
@@ -109,122 +109,122 @@ impl PeerConnection {
 }
 
 impl MessageStream {
-    fn new(connector: &Connector, node: NodeId, queue: usize) -> Self {
+    fn new(connector: &Connector, node: NodeId, queue_len: usize) -> Self {
         let (sessions, session) = watch::channel(None);
-        let task = tokio::spawn(run(connector.clone(), node, queue, sessions));
+        let task = tokio::spawn(run(connector.clone(), node, queue_len, sessions));
         Self { session, task }
     }
 }
 
-async fn run(connector: Connector, node: NodeId, queue: usize, sessions: watch::Sender<Option<Session>>) {
+async fn run(connector: Connector, node: NodeId, queue_len: usize, sessions: watch::Sender<Option<Session>>) {
     let mut failures = 0u32;
-    for number in 1.. {
-        let (words, queued) = mpsc::channel(queue);
-        match open(&connector, node, queued, None).await {
-            Ok(answers) => {
+    for generation in 1.. {
+        let (sender, receiver) = mpsc::channel(queue_len);
+        match open(&connector, node, receiver, None).await {
+            Ok(responses) => {
                 failures = 0;
-                sessions.send_replace(Some(Session { number, words }));
-                (connector.events)(node, PeerEvent::Connected);
-                let why = keep(&connector, node, queue, number, &sessions, answers).await;
-                tracing::info!(%node, why, "lost the connection to a node in this region");
+                sessions.send_replace(Some(Session { generation, sender }));
+                (connector.on_event)(node, PeerEvent::Connected);
+                let reason = run_until_broken(&connector, node, queue_len, generation, &sessions, responses).await;
+                tracing::info!(%node, reason, "lost the connection to a node in this region");
                 sessions.send_replace(None);
             }
-            Err(why) => {
+            Err(reason) => {
                 if failures % 20 == 2 {
-                    tracing::warn!(%node, why, "a node in this region is unreachable");
+                    tracing::warn!(%node, reason, "a node in this region is unreachable");
                 }
                 failures = failures.saturating_add(1);
             }
         }
-        (connector.events)(node, PeerEvent::Broken);
-        let ceiling = BACKOFF_MAX.min(BACKOFF_MIN * 2u32.saturating_pow(failures.min(6)));
-        let wait = rand::rng().random_range(BACKOFF_MIN / 2..=ceiling);
-        tokio::time::sleep(wait).await;
+        (connector.on_event)(node, PeerEvent::Broken);
+        let ceiling = MAX_BACKOFF.min(MIN_BACKOFF * 2u32.saturating_pow(failures.min(6)));
+        let backoff = rand::rng().random_range(MIN_BACKOFF / 2..=ceiling);
+        tokio::time::sleep(backoff).await;
     }
 }
 
 /// Waits until the connection breaks and returns the reason. Renews an old connection without losing or reordering
 /// messages: the new one sends nothing until the peer has drained the old one, and so retains its generation.
-async fn keep(
+async fn run_until_broken(
     connector: &Connector,
     node: NodeId,
-    queue: usize,
-    number: u64,
+    queue_len: usize,
+    generation: u64,
     sessions: &watch::Sender<Option<Session>>,
-    mut answers: Streaming<v1::Hello>,
+    mut responses: Streaming<v1::Hello>,
 ) -> String {
     loop {
-        let old = async {
+        let expiry = async {
             match connector.dialer.renew_after() {
                 Some(age) => tokio::time::sleep(age).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            ended = answers.message() => return describe_end(ended),
-            () = old => {}
+            end_result = responses.message() => return describe_end(end_result),
+            () = expiry => {}
         }
-        let (words, queued) = mpsc::channel(queue);
-        let (taken, before) = oneshot::channel();
-        let Ok(next) = open(connector, node, queued, Some(before)).await else { continue };
-        sessions.send_replace(Some(Session { number, words }));
-        match tokio::time::timeout(CONNECT_WITHIN, answers.message()).await {
+        let (sender, receiver) = mpsc::channel(queue_len);
+        let (drained_tx, drained) = oneshot::channel();
+        let Ok(next) = open(connector, node, receiver, Some(drained)).await else { continue };
+        sessions.send_replace(Some(Session { generation, sender }));
+        match tokio::time::timeout(CONNECT_TIMEOUT, responses.message()).await {
             Ok(Ok(None)) => {}
-            Ok(ended) => return describe_end(ended),
+            Ok(end_result) => return describe_end(end_result),
             Err(_) => return "the node stopped accepting messages".to_owned(),
         }
-        let _ = taken.send(());
-        answers = next;
+        let _ = drained_tx.send(());
+        responses = next;
     }
 }
 
-fn describe_end(ended: Result<Option<v1::Hello>, Status>) -> String {
-    ended.map_or_else(|status| status.message().to_owned(), |_| "the connection was closed".to_owned())
+fn describe_end(end_result: Result<Option<v1::Hello>, Status>) -> String {
+    end_result.map_or_else(|status| status.message().to_owned(), |_| "the connection was closed".to_owned())
 }
 
 /// Connects and exchanges `Hello` messages. If `drained` is set, queued messages are held back until it fires.
 async fn open(
     connector: &Connector,
     node: NodeId,
-    queued: mpsc::Receiver<v1::Word>,
-    before: Option<oneshot::Receiver<()>>,
+    receiver: mpsc::Receiver<v1::Word>,
+    drained: Option<oneshot::Receiver<()>>,
 ) -> Result<Streaming<v1::Hello>, String> {
-    let opened = tokio::time::timeout(CONNECT_WITHIN, greet(connector, node, queued, before)).await;
-    opened.unwrap_or_else(|_| Err("timed out".to_owned()))
+    let result = tokio::time::timeout(CONNECT_TIMEOUT, handshake(connector, node, receiver, drained)).await;
+    result.unwrap_or_else(|_| Err("timed out".to_owned()))
 }
 
-async fn greet(
+async fn handshake(
     connector: &Connector,
     node: NodeId,
-    queued: mpsc::Receiver<v1::Word>,
-    before: Option<oneshot::Receiver<()>>,
+    receiver: mpsc::Receiver<v1::Word>,
+    drained: Option<oneshot::Receiver<()>>,
 ) -> Result<Streaming<v1::Hello>, String> {
     let channel = connector.dialer.dial(node).await?;
     let mut client = RegionServiceClient::new(channel)
-        .max_decoding_message_size(WORD_BYTES)
-        .max_encoding_message_size(WORD_BYTES);
-    let hello = v1::Word { word: Some(v1::word::Word::Hello(connector.me.to_hello())) };
-    let wait = async move {
-        if let Some(before) = before
-            && before.await.is_err()
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let hello = v1::Word { word: Some(v1::word::Word::Hello(connector.identity.to_hello())) };
+    let wait_for_drain = async move {
+        if let Some(drained) = drained
+            && drained.await.is_err()
         {
             // The old connection did not close cleanly, so this one is abandoned too.
             std::future::pending::<()>().await;
         }
         None
     };
-    let first = stream::iter([hello]).chain(stream::once(wait).filter_map(std::future::ready));
-    let words = first.chain(ReceiverStream::new(queued));
-    let answer = client.speak(words).await.map_err(|status| status.message().to_owned())?;
-    let mut answers = answer.into_inner();
-    let hello = answers.message().await.map_err(|status| status.message().to_owned())?;
+    let first = stream::iter([hello]).chain(stream::once(wait_for_drain).filter_map(std::future::ready));
+    let outbound = first.chain(ReceiverStream::new(receiver));
+    let response = client.speak(outbound).await.map_err(|status| status.message().to_owned())?;
+    let mut responses = response.into_inner();
+    let hello = responses.message().await.map_err(|status| status.message().to_owned())?;
     let peer =
-        PeerHello::read(&hello.ok_or("the node did not send Hello")?).map_err(|error| error.to_string())?;
-    peer.check(&connector.me).map_err(|error| error.to_string())?;
-    (connector.vetting)(&peer).map_err(|error| error.to_string())?;
-    peer.check_neighbour(&connector.me).map_err(|error| error.to_string())?;
+        PeerHello::parse(&hello.ok_or("the node did not send Hello")?).map_err(|error| error.to_string())?;
+    peer.check(&connector.identity).map_err(|error| error.to_string())?;
+    (connector.peer_validator)(&peer).map_err(|error| error.to_string())?;
+    peer.check_neighbour(&connector.identity).map_err(|error| error.to_string())?;
     if peer.identity.node != node {
         return Err(format!("its address leads to node {}", peer.identity.node));
     }
-    Ok(answers)
+    Ok(responses)
 }

@@ -8,7 +8,7 @@ use meridian_types::NodeId;
 use crate::region::Region;
 
 /// Nodes connect to each other within this time after one of them starts.
-const FOUND_WITHIN: Duration = Duration::from_secs(4);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The liveness of a node of the region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,27 +27,27 @@ pub enum Presence {
 
 /// The local observations from which a peer's [`Presence`] is derived.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Known {
+pub(crate) struct PeerObservation {
     /// Whether the peer is a member in placement.
     pub is_placed: bool,
     /// Whether the peer became a member after this node started listening.
-    pub came: bool,
+    pub joined_later: bool,
     /// Time since the peer's last heartbeat, or `None` if there has been none.
-    pub silent: Option<Duration>,
+    pub heartbeat_age: Option<Duration>,
     /// How long this node has been listening for heartbeats.
-    pub listened: Duration,
+    pub listening_for: Duration,
 }
 
-impl Known {
+impl PeerObservation {
     pub fn presence(self, dead_after: Duration) -> Presence {
-        let is_heard = self.silent.is_some_and(|silent| silent < dead_after);
-        match (self.is_placed, self.silent) {
-            (true, _) if is_heard => Presence::Live,
+        let is_recent = self.heartbeat_age.is_some_and(|heartbeat_age| heartbeat_age < dead_after);
+        match (self.is_placed, self.heartbeat_age) {
+            (true, _) if is_recent => Presence::Live,
             (true, Some(_)) => Presence::Dead,
-            (true, None) if self.came => Presence::Joining,
-            (true, None) if self.listened < FOUND_WITHIN.max(dead_after) => Presence::Unknown,
+            (true, None) if self.joined_later => Presence::Joining,
+            (true, None) if self.listening_for < DISCOVERY_TIMEOUT.max(dead_after) => Presence::Unknown,
             (true, None) => Presence::Dead,
-            (false, _) if is_heard => Presence::Joining,
+            (false, _) if is_recent => Presence::Joining,
             (false, _) => Presence::Absent,
         }
     }
@@ -56,17 +56,17 @@ impl Known {
 impl Region {
     /// Returns the liveness of a node of this region.
     pub fn presence(&self, node: NodeId) -> Presence {
-        if node == self.0.me.node {
+        if node == self.0.identity.node {
             return Presence::Live;
         }
-        let arrivals = self.0.arrivals.lock();
-        let known = Known {
+        let initial = self.0.initial_members.lock();
+        let observation = PeerObservation {
             is_placed: self.placement().node(node).is_some(),
-            came: arrivals.began.is_some() && !arrivals.first.contains(&node),
-            silent: self.silent_for(node),
-            listened: arrivals.began.map_or(Duration::ZERO, |began| began.elapsed()),
+            joined_later: initial.recorded_at.is_some() && !initial.nodes.contains(&node),
+            heartbeat_age: self.heartbeat_age(node),
+            listening_for: initial.recorded_at.map_or(Duration::ZERO, |recorded_at| recorded_at.elapsed()),
         };
-        known.presence(self.0.config.dead_after)
+        observation.presence(self.0.config.dead_after)
     }
 }
 
@@ -76,22 +76,22 @@ mod tests {
 
     const DEAD_AFTER: Duration = Duration::from_secs(1);
 
-    fn presence(is_placed: bool, came: bool, silent_ms: Option<u64>, listened: u64) -> Presence {
-        let silent = silent_ms.map(Duration::from_millis);
-        Known { is_placed, came, silent, listened: Duration::from_secs(listened) }.presence(DEAD_AFTER)
+    fn presence(is_placed: bool, joined_later: bool, heartbeat_age_ms: Option<u64>, listening_for: u64) -> Presence {
+        let heartbeat_age = heartbeat_age_ms.map(Duration::from_millis);
+        PeerObservation { is_placed, joined_later, heartbeat_age, listening_for: Duration::from_secs(listening_for) }.presence(DEAD_AFTER)
     }
 
     #[test]
-    fn one_that_joins_is_not_dead() {
+    fn joining_node_is_not_dead() {
         let steps = [(false, None), (false, Some(50)), (true, Some(50))];
-        let told = steps.map(|(is_placed, silent)| presence(is_placed, is_placed, silent, 900));
-        assert_eq!(told, [Presence::Absent, Presence::Joining, Presence::Live]);
+        let states = steps.map(|(is_placed, heartbeat_age)| presence(is_placed, is_placed, heartbeat_age, 900));
+        assert_eq!(states, [Presence::Absent, Presence::Joining, Presence::Live]);
         assert_eq!(presence(true, true, None, 900), Presence::Joining, "counted in before it speaks");
         assert_eq!(presence(true, true, Some(1_000), 900), Presence::Dead, "it was there once");
     }
 
     #[test]
-    fn who_has_just_begun_to_listen_calls_nobody_dead() {
+    fn reports_unknown_instead_of_dead_just_after_start() {
         assert_eq!(presence(true, false, None, 3), Presence::Unknown);
         assert_eq!(presence(true, false, None, 4), Presence::Dead);
         assert_eq!(presence(true, false, Some(10), 0), Presence::Live);

@@ -2,30 +2,30 @@
 
 use std::time::Duration;
 
-use meridian_mirror::Neighbours as _;
+use meridian_mirror::RegionPeers as _;
 use meridian_shard::ShardHost;
 
 use crate::region::Region;
 
-const LOOK: Duration = Duration::from_millis(50);
+const PLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Region {
     /// Waits until each of the region's own shards is placed elsewhere, or its local replica leads, follows or is known
     /// to be damaged. A following member must first catch up, or readers would wrongly be told that they have reached
     /// the end.
     pub async fn until_ready(&self, host: &ShardHost) {
-        let home = host.all().into_iter().filter(|shard| shard.id.origin == host.home());
-        for shard in home {
+        let home_shards = host.all().into_iter().filter(|shard| shard.id.origin == host.local_origin());
+        for shard in home_shards {
             let mut watch = shard.watch();
             while !self.is_placed_elsewhere(shard.id) {
                 let state = self.placement();
-                let is_member = state.shard(shard.id).is_some_and(|row| row.members.contains(&host.me()));
-                let settled = watch.wait_for(|shown| {
-                    let follows = shown.follows.is_some() && (shown.level || !is_member);
-                    shown.ready || shown.damaged || follows
+                let is_member = state.shard(shard.id).is_some_and(|row| row.members.contains(&host.local_node()));
+                let settled = watch.wait_for(|progress| {
+                    let is_following = progress.following.is_some() && (progress.caught_up || !is_member);
+                    progress.ready || progress.damaged || is_following
                 });
                 // An error means that the task has ended: the node is stopping.
-                if tokio::time::timeout(LOOK, settled).await.is_ok() {
+                if tokio::time::timeout(PLACEMENT_POLL_INTERVAL, settled).await.is_ok() {
                     break;
                 }
             }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::has_recovered;
 use meridian_metadata::placement::{Placement, ShardRow, majority};
-use meridian_metadata::{GroupHandle, Standing, Status};
+use meridian_metadata::{GroupHandle, QuorumStatus, Status};
 use meridian_mirror::{
-    Dialer, DurableBoard, DurableMark, Links, Neighbours, NodeIdentity, PeerHello, Vetting,
+    Dialer, DurableMarks, DurableMark, Links, RegionPeers, NodeIdentity, PeerHello, PeerValidator,
 };
-use meridian_shard::{Ack, Message, Peers, Publish, PublishError, Reject, ShardHandle, ShardHost};
+use meridian_shard::{Ack, Message, Peers, Publish, PublishError, Rejection, ShardHandle, ShardHost};
 use meridian_types::{LeaderEpoch, NodeId, Origin, RegionName, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
 use parking_lot::{Mutex, RwLock};
@@ -19,22 +19,22 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Extensions;
 
-use crate::arrivals::Arrivals;
+use crate::arrivals::InitialMembers;
 use crate::convert::{choice_to_wire, replica_to_wire};
-use crate::feeds::{Feed, Feeds};
-use crate::forward::Forwards;
-use crate::gaps::{self, GapBoard};
-use crate::inputs::{Event, Shards};
+use crate::feeds::{FollowerFeed, FollowerFeeds};
+use crate::forward::PendingForwards;
+use crate::gaps::{self, GapRegistry};
+use crate::inputs::{AgentEvent, ShardCatalog};
 use crate::peer_connection::{Connector, PeerConnection, PeerEvent};
 
 /// Publishes are not forwarded to a node that has missed this many heartbeats, since it may be stalled.
-const MISSED_BEATS: u32 = 4;
-const GAPS_AT_ONCE: usize = 1000;
+const MAX_MISSED_HEARTBEATS: u32 = 4;
+const MAX_GAPS_PER_MESSAGE: usize = 1000;
 
 /// Settings for communication among a region's nodes.
 #[derive(Clone, Debug)]
 pub struct RegionConfig {
-    pub heartbeat: Duration,
+    pub heartbeat_interval: Duration,
     /// A node without a heartbeat for this long counts as dead.
     pub dead_after: Duration,
     /// The replicas of a node that is dead for longer than this are recreated elsewhere.
@@ -42,18 +42,18 @@ pub struct RegionConfig {
     /// Bytes of frames that other nodes may push ahead of what is stored here.
     pub replication_bytes: u64,
     /// The `host:port` at which Kafka clients reach this node, or `None` if it does not serve them.
-    pub kafka: Option<String>,
+    pub kafka_address: Option<String>,
 }
 
 /// The destination of a shard's publishes.
 #[derive(Clone)]
 pub enum Route {
     /// This node leads the shard.
-    Here(ShardHandle),
+    Local(ShardHandle),
     /// Another node is believed to lead the shard.
-    There(NodeId),
+    Remote(NodeId),
     /// No usable leader is known, typically during an election.
-    Nowhere,
+    NoLeader,
 }
 
 /// A handle to this node's view of its region. Cheap to clone.
@@ -61,29 +61,29 @@ pub enum Route {
 pub struct Region(pub(crate) Arc<Inner>);
 
 pub(crate) struct Inner {
-    pub me: NodeIdentity,
+    pub identity: NodeIdentity,
     pub config: RegionConfig,
     /// When this process began to listen for heartbeats.
     pub started: Instant,
     pub placement: GroupHandle<Placement>,
-    pub vetting: Vetting,
-    pub board: Arc<DurableBoard>,
-    pub gaps: GapBoard,
-    pub shards: Arc<dyn Shards>,
+    pub peer_validator: PeerValidator,
+    pub durable_marks: Arc<DurableMarks>,
+    pub gaps: GapRegistry,
+    pub shards: Arc<dyn ShardCatalog>,
     pub host: OnceLock<Arc<ShardHost>>,
     /// Weak, because the links hold this region to look up shard placement.
     pub links: OnceLock<Weak<Links>>,
-    pub forwards: Forwards,
-    pub events: mpsc::UnboundedSender<Event>,
+    pub forwards: PendingForwards,
+    pub events: mpsc::UnboundedSender<AgentEvent>,
     pub closed: CancellationToken,
     connector: OnceLock<Connector>,
     connections: RwLock<BTreeMap<NodeId, Arc<PeerConnection>>>,
-    feeds: Feeds,
-    heard: RwLock<BTreeMap<NodeId, Heard>>,
-    pub heard_over: OpenStreams,
-    pub arrivals: Mutex<Arrivals>,
+    feeds: FollowerFeeds,
+    peer_status: RwLock<BTreeMap<NodeId, PeerStatus>>,
+    pub inbound_streams: OpenStreams,
+    pub initial_members: Mutex<InitialMembers>,
     /// Damaged shards for which a task is already querying placement.
-    pub asking: Mutex<BTreeSet<ShardId>>,
+    pub pending_epoch_reads: Mutex<BTreeSet<ShardId>>,
 }
 
 /// Counts the open inbound streams of each peer.
@@ -91,12 +91,12 @@ pub(crate) struct Inner {
 pub(crate) struct OpenStreams(Mutex<BTreeMap<NodeId, usize>>);
 
 impl OpenStreams {
-    pub fn begin(&self, node: NodeId) {
+    pub fn increment(&self, node: NodeId) {
         *self.0.lock().entry(node).or_default() += 1;
     }
 
     /// Records a closed stream and returns how many remain.
-    pub fn end(&self, node: NodeId) -> usize {
+    pub fn decrement(&self, node: NodeId) -> usize {
         let mut open = self.0.lock();
         let count = open.entry(node).or_default();
         *count = count.saturating_sub(1);
@@ -105,60 +105,60 @@ impl OpenStreams {
 }
 
 /// A peer's status from its last heartbeat.
-pub(crate) struct Heard {
-    pub at: Instant,
-    pub full: bool,
+pub(crate) struct PeerStatus {
+    pub received_at: Instant,
+    pub is_disk_full: bool,
     /// The number of catalog changes that the peer has applied. `None` from older versions.
-    pub catalog: Option<u64>,
+    pub catalog_revision: Option<u64>,
     /// The regions that the peer's links mirror without a backlog.
-    pub abreast: BTreeSet<RegionName>,
+    pub up_to_date_regions: BTreeSet<RegionName>,
     /// See [`RegionConfig::kafka_address`].
-    pub kafka: Option<String>,
+    pub kafka_address: Option<String>,
 }
 
 impl Region {
     /// Creates the region handle and the agent's event receiver. Nothing is dialled before the agent runs, and nothing
     /// is served before [`Region::set_host`].
     pub(crate) fn new(
-        me: NodeIdentity,
+        identity: NodeIdentity,
         config: RegionConfig,
         placement: GroupHandle<Placement>,
         dialer: Arc<dyn Dialer>,
-        vetting: Vetting,
-        board: Arc<DurableBoard>,
-        shards: Arc<dyn Shards>,
-    ) -> (Self, mpsc::UnboundedReceiver<Event>) {
-        let (events, heard) = mpsc::unbounded_channel();
+        peer_validator: PeerValidator,
+        durable_marks: Arc<DurableMarks>,
+        shards: Arc<dyn ShardCatalog>,
+    ) -> (Self, mpsc::UnboundedReceiver<AgentEvent>) {
+        let (on_event, receiver) = mpsc::unbounded_channel();
         let region = Self(Arc::new(Inner {
-            me: me.clone(),
+            identity: identity.clone(),
             config,
             started: Instant::now(),
             placement,
-            vetting: vetting.clone(),
-            board,
-            gaps: GapBoard::default(),
+            peer_validator: peer_validator.clone(),
+            durable_marks,
+            gaps: GapRegistry::default(),
             shards,
             host: OnceLock::new(),
             links: OnceLock::new(),
-            forwards: Forwards::of(me.boot),
-            events,
+            forwards: PendingForwards::new(identity.boot),
+            events: on_event,
             closed: CancellationToken::new(),
             connector: OnceLock::new(),
             connections: RwLock::default(),
-            feeds: Feeds::default(),
-            heard: RwLock::default(),
-            heard_over: OpenStreams::default(),
-            arrivals: Mutex::default(),
-            asking: Mutex::default(),
+            feeds: FollowerFeeds::default(),
+            peer_status: RwLock::default(),
+            inbound_streams: OpenStreams::default(),
+            initial_members: Mutex::default(),
+            pending_epoch_reads: Mutex::default(),
         }));
         let weak = Arc::downgrade(&region.0);
-        let events = Arc::new(move |node, event| {
+        let on_event = Arc::new(move |node, event| {
             if let Some(inner) = weak.upgrade() {
-                inner.on_peer(node, event);
+                inner.on_peer_event(node, event);
             }
         });
-        let _ = region.0.connector.set(Connector { me, dialer, vetting, events });
-        (region, heard)
+        let _ = region.0.connector.set(Connector { identity, dialer, peer_validator, on_event });
+        (region, receiver)
     }
 
     /// Returns the transport that shards use to reach their other replicas.
@@ -179,7 +179,7 @@ impl Region {
     }
 
     /// Returns the ranges of events that this region has skipped.
-    pub fn gaps(&self) -> &GapBoard {
+    pub fn gaps(&self) -> &GapRegistry {
         &self.0.gaps
     }
 
@@ -189,15 +189,15 @@ impl Region {
     }
 
     /// Opens a connection to each node in placement and closes all others.
-    pub(crate) fn reach_all(&self) {
+    pub(crate) fn sync_connections(&self) {
         let Some(connector) = self.0.connector.get() else { return };
         let state = self.placement();
-        self.0.arrivals.lock().look(state.nodes().map(|(node, _)| node));
+        self.0.initial_members.lock().record(state.nodes().map(|(node, _)| node));
         let mut connections = self.0.connections.write();
-        let mut old = std::mem::take(&mut *connections);
-        for (node, _) in state.nodes().filter(|(node, _)| *node != self.0.me.node) {
+        let mut previous = std::mem::take(&mut *connections);
+        for (node, _) in state.nodes().filter(|(node, _)| *node != self.0.identity.node) {
             let connection =
-                old.remove(&node).unwrap_or_else(|| Arc::new(PeerConnection::new(connector, node)));
+                previous.remove(&node).unwrap_or_else(|| Arc::new(PeerConnection::new(connector, node)));
             connections.insert(node, connection);
         }
     }
@@ -206,63 +206,63 @@ impl Region {
     pub fn route(&self, shard: ShardId) -> Route {
         let handle = self.0.host.get().and_then(|host| host.get(shard));
         let progress = handle.as_ref().map(ShardHandle::progress);
-        let placed = self.0.placement.state().shard(shard).and_then(|row| row.leader());
-        let placed_in = placed.map_or(LeaderEpoch(0), |elected| elected.epoch);
+        let elected_leader = self.0.placement.state().shard(shard).and_then(|row| row.leader());
+        let placement_epoch = elected_leader.map_or(LeaderEpoch(0), |elected| elected.epoch);
         if let (Some(handle), Some(progress)) = (handle, &progress) {
-            if progress.leads.is_some_and(|epoch| epoch >= placed_in) {
+            if progress.leader_epoch.is_some_and(|epoch| epoch >= placement_epoch) {
                 // While the leader is not ready, the caller waits as for an election.
-                let takes = progress.ready && self.has_recovered(shard);
-                return if takes { Route::Here(handle) } else { Route::Nowhere };
+                let accepts_publishes = progress.ready && self.has_recovered(shard);
+                return if accepts_publishes { Route::Local(handle) } else { Route::NoLeader };
             }
-            if let Some((leader, epoch)) = progress.follows
-                && epoch >= placed_in
+            if let Some((leader, epoch)) = progress.following
+                && epoch >= placement_epoch
             {
-                return self.there(leader);
+                return self.remote_route(leader);
             }
-            if progress.promised > placed_in {
-                return Route::Nowhere;
+            if progress.promised > placement_epoch {
+                return Route::NoLeader;
             }
         }
-        match placed {
-            Some(elected) if elected.node != self.0.me.node => self.there(elected.node),
-            _ => Route::Nowhere,
+        match elected_leader {
+            Some(elected) if elected.node != self.0.identity.node => self.remote_route(elected.node),
+            _ => Route::NoLeader,
         }
     }
 
     /// Whether this region has recovered everything that its earlier incarnations are known to have had of a shard.
     pub(crate) fn has_recovered(&self, shard: ShardId) -> bool {
-        let held = |before| Some(self.0.host.get()?.get(before)?.progress().applied);
-        has_recovered(&self.0.shards.held_before(shard), held)
+        let applied_seq = |past_shard| Some(self.0.host.get()?.get(past_shard)?.progress().applied);
+        has_recovered(&self.0.shards.recovery_targets(shard), applied_seq)
     }
 
     /// Routes to a remote leader. If it is unresponsive, the caller waits as for an election.
-    fn there(&self, node: NodeId) -> Route {
-        if self.is_heard(node) { Route::There(node) } else { Route::Nowhere }
+    fn remote_route(&self, node: NodeId) -> Route {
+        if self.is_responsive(node) { Route::Remote(node) } else { Route::NoLeader }
     }
 
     /// Returns the number of shards without a known, responsive leader.
-    pub fn leaderless(&self) -> usize {
+    pub fn leaderless_count(&self) -> usize {
         let progress = |shard| Some(self.0.host.get()?.get(shard)?.progress());
         let is_led = |shard, row: &ShardRow| {
-            let known = progress(shard);
+            let local_progress = progress(shard);
             let placed = row.leader().map(|elected| elected.node);
-            let follows = known.as_ref().and_then(|known| known.follows).map(|(node, _)| node);
-            known.is_some_and(|known| known.leads.is_some())
-                || follows.or(placed).is_some_and(|node| self.is_heard(node))
+            let follows = local_progress.as_ref().and_then(|local_progress| local_progress.following).map(|(node, _)| node);
+            local_progress.is_some_and(|local_progress| local_progress.leader_epoch.is_some())
+                || follows.or(placed).is_some_and(|node| self.is_responsive(node))
         };
         self.placement().shards().filter(|(shard, row)| !is_led(*shard, row)).count()
     }
 
     /// Whether a node has missed fewer than [`MAX_MISSED_HEARTBEATS`] heartbeats.
-    fn is_heard(&self, node: NodeId) -> bool {
-        self.silent_for(node).is_some_and(|silent| silent < MISSED_BEATS * self.0.config.heartbeat)
+    fn is_responsive(&self, node: NodeId) -> bool {
+        self.heartbeat_age(node).is_some_and(|age| age < MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval)
     }
 
     /// Fails the publishes that were forwarded to nodes that no longer lead.
-    pub(crate) fn leave_deposed(&self) {
+    pub(crate) fn expire_forwards(&self) {
         let state = self.placement();
         let leader = |shard| state.shard(shard).and_then(|row| row.leader()).map(|elected| elected.node);
-        self.0.forwards.leave(Instant::now(), leader, |node| self.is_heard(node));
+        self.0.forwards.expire_deposed(Instant::now(), leader, |node| self.is_responsive(node));
     }
 
     /// Forwards a batch to a shard's leader on another node, preserving the order of one caller's batches per node. The
@@ -275,47 +275,47 @@ impl Region {
         to: NodeId,
         shard: ShardId,
         publish: Publish,
-    ) -> Result<oneshot::Receiver<Result<Ack, Reject>>, PublishError> {
+    ) -> Result<oneshot::Receiver<Result<Ack, Rejection>>, PublishError> {
         let connection = self.0.connection(to).filter(|connection| connection.is_connected());
-        let connection = connection.ok_or(PublishError::Rejected(Reject::NotLeader))?;
-        let (id, answer) = self.0.forwards.begin(to, shard);
-        let word = v1::Word {
+        let connection = connection.ok_or(PublishError::Rejected(Rejection::NotLeader))?;
+        let (id, receiver) = self.0.forwards.register(to, shard);
+        let payload = v1::Word {
             word: Some(v1::word::Word::Publish(v1::ForwardPublish {
                 id,
                 tenant: publish.tenant.0,
                 stream_id: publish.stream.0,
                 partition: publish.partition.0,
                 batch: publish.batch,
-                choice: publish.choice.map(choice_to_wire),
+                choice: publish.partitioning.map(choice_to_wire),
             })),
         };
         // A stalled node eventually stops reading and may have been replaced, so time out and let the caller route
         // again.
-        let said =
-            tokio::time::timeout(MISSED_BEATS * self.0.config.heartbeat, connection.say_bulk(word, None))
+        let sent =
+            tokio::time::timeout(MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval, connection.send_bulk(payload, None))
                 .await;
-        if !matches!(said, Ok(Some(_))) {
-            self.0.forwards.answered(to, id, None);
-            return Err(PublishError::Rejected(Reject::NotLeader));
+        if !matches!(sent, Ok(Some(_))) {
+            self.0.forwards.complete(to, id, None);
+            return Err(PublishError::Rejected(Rejection::NotLeader));
         }
-        Ok(answer)
+        Ok(receiver)
     }
 
     /// Whether a node's disk is down to its reserve, as measured locally or as last reported.
     pub fn is_full(&self, node: NodeId) -> bool {
-        if node == self.0.me.node {
+        if node == self.0.identity.node {
             return self.0.host.get().is_some_and(|host| host.is_full());
         }
-        self.0.heard.read().get(&node).is_some_and(|heard| heard.full)
+        self.0.peer_status.read().get(&node).is_some_and(|status| status.is_disk_full)
     }
 
     /// Whether a shard's leader has a full disk, or too few members have space to form a majority.
-    pub fn is_out_of_room(&self, shard: ShardId) -> bool {
+    pub fn is_out_of_space(&self, shard: ShardId) -> bool {
         let state = self.placement();
         let Some(row) = state.shard(shard) else { return false };
-        let has_room = |node: &&NodeId| !self.is_full(**node);
+        let has_space = |node: &&NodeId| !self.is_full(**node);
         row.leader().is_some_and(|elected| self.is_full(elected.node))
-            || row.members.iter().filter(has_room).count() < majority(&row.members)
+            || row.members.iter().filter(has_space).count() < majority(&row.members)
     }
 
     /// Validates the `Hello` of another node of this region against the connection's `extensions`.
@@ -323,9 +323,9 @@ impl Region {
     /// # Errors
     /// The peer is from another cluster, region or incarnation, has another node's certificate, or is rejected by the
     /// catalog.
-    pub fn meet(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<NodeId, ApiError> {
-        let peer = self.greeted(hello, extensions)?;
-        peer.check_neighbour(&self.0.me)?;
+    pub fn validate_region_peer(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<NodeId, ApiError> {
+        let peer = self.validate_hello(hello, extensions)?;
+        peer.check_neighbour(&self.0.identity)?;
         Ok(peer.identity.node)
     }
 
@@ -333,73 +333,73 @@ impl Region {
     ///
     /// # Errors
     /// As for [`Region::validate_region_peer`], without the region checks.
-    pub fn meet_anyone(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<NodeId, ApiError> {
-        Ok(self.greeted(hello, extensions)?.identity.node)
+    pub fn validate_cluster_peer(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<NodeId, ApiError> {
+        Ok(self.validate_hello(hello, extensions)?.identity.node)
     }
 
-    fn greeted(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<PeerHello, ApiError> {
-        let peer = PeerHello::received(hello, extensions)?;
-        peer.check(&self.0.me)?;
-        (self.0.vetting)(&peer)?;
+    fn validate_hello(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<PeerHello, ApiError> {
+        let peer = PeerHello::from_inbound(hello, extensions)?;
+        peer.check(&self.0.identity)?;
+        (self.0.peer_validator)(&peer)?;
         Ok(peer)
     }
 
     /// Whether a node is this one or has sent a heartbeat within `dead_after`.
     pub fn is_live(&self, node: NodeId) -> bool {
-        node == self.0.me.node
-            || self.silent_for(node).is_some_and(|silent| silent < self.0.config.dead_after)
+        node == self.0.identity.node
+            || self.heartbeat_age(node).is_some_and(|age| age < self.0.config.dead_after)
     }
 
     /// Returns the time since a node's last heartbeat, or `None` if there has been none.
-    pub(crate) fn silent_for(&self, node: NodeId) -> Option<Duration> {
-        self.0.heard.read().get(&node).map(|heard| heard.at.elapsed())
+    pub(crate) fn heartbeat_age(&self, node: NodeId) -> Option<Duration> {
+        self.0.peer_status.read().get(&node).map(|status| status.received_at.elapsed())
     }
 
     /// Returns the `host:port` of each live node of the region that serves Kafka clients.
     pub fn kafka_addresses(&self) -> BTreeMap<NodeId, String> {
-        let heard = self.0.heard.read();
-        let live = heard.iter().filter(|(_, heard)| heard.at.elapsed() < self.0.config.dead_after);
-        let others = live.filter_map(|(node, heard)| Some((*node, heard.kafka.clone()?)));
-        others.chain(self.0.config.kafka.clone().map(|own| (self.0.me.node, own))).collect()
+        let status = self.0.peer_status.read();
+        let live = status.iter().filter(|(_, status)| status.received_at.elapsed() < self.0.config.dead_after);
+        let others = live.filter_map(|(node, status)| Some((*node, status.kafka_address.clone()?)));
+        others.chain(self.0.config.kafka_address.clone().map(|address| (self.0.identity.node, address))).collect()
     }
 
     /// Returns the regions that a peer last reported to mirror without a backlog.
-    pub(crate) fn abreast_of(&self, node: NodeId) -> BTreeSet<RegionName> {
-        self.0.heard.read().get(&node).map(|heard| heard.abreast.clone()).unwrap_or_default()
+    pub(crate) fn up_to_date_regions_of(&self, node: NodeId) -> BTreeSet<RegionName> {
+        self.0.peer_status.read().get(&node).map(|status| status.up_to_date_regions.clone()).unwrap_or_default()
     }
 
     /// Whether all live peers that report a catalog revision have reached `revision`.
-    pub fn have_applied(&self, revision: u64) -> bool {
+    pub fn peers_have_applied(&self, revision: u64) -> bool {
         let dead_after = self.0.config.dead_after;
-        let heard = self.0.heard.read();
-        let mut live = heard.values().filter(|heard| heard.at.elapsed() < dead_after);
-        live.all(|heard| heard.catalog.is_none_or(|applied| applied >= revision))
+        let status = self.0.peer_status.read();
+        let mut live = status.values().filter(|status| status.received_at.elapsed() < dead_after);
+        live.all(|status| status.catalog_revision.is_none_or(|applied| applied >= revision))
     }
 
     /// Whether a shard's leader can look up a batch without storing it.
-    pub fn looks_up(&self, shard: ShardId) -> bool {
-        looks_up(&self.route(shard), &self.0.heard.read())
+    pub fn supports_batch_lookup(&self, shard: ShardId) -> bool {
+        supports_batch_lookup(&self.route(shard), &self.0.peer_status.read())
     }
 
     /// Whether a node is neither a voter nor a learner in the placement group, as known locally.
-    pub fn has_let_go_of(&self, node: NodeId) -> bool {
+    pub fn has_left_group(&self, node: NodeId) -> bool {
         let status = self.0.placement.status();
         !status.voters.contains(&node) && !status.learners.contains(&node)
     }
 
     /// Returns a receiver that is notified of every change in the placement group.
     pub fn changed(&self) -> watch::Receiver<u64> {
-        self.0.placement.changed()
+        self.0.placement.watch_applied()
     }
 
     /// Returns the placement group's voters and leader from the local Raft state, committed or not. `None` if the group
     /// has stopped.
-    pub async fn standing(&self) -> Option<Standing> {
-        self.0.placement.standing_of(self.0.me.node, Duration::ZERO).await
+    pub async fn group_config(&self) -> Option<QuorumStatus> {
+        self.0.placement.quorum_status_of(self.0.identity.node, Duration::ZERO).await
     }
 
     /// Returns the placement group's local status and its recently observed leader, without waiting.
-    pub fn group(&self) -> (Status, Option<NodeId>) {
+    pub fn group_status(&self) -> (Status, Option<NodeId>) {
         (self.0.placement.status(), self.0.placement.leader())
     }
 
@@ -415,75 +415,75 @@ impl Inner {
     }
 
     /// Sends a control message to another node.
-    pub fn say(&self, to: NodeId, word: v1::word::Word) {
+    pub fn send(&self, to: NodeId, payload: v1::word::Word) {
         if let Some(connection) = self.connection(to) {
-            connection.say(word);
+            connection.send(payload);
         }
     }
 
     /// Sends a control message to all other nodes.
-    pub fn say_all(&self, word: &v1::word::Word) {
+    pub fn broadcast(&self, payload: &v1::word::Word) {
         for connection in self.connections.read().values() {
-            connection.say(word.clone());
+            connection.send(payload.clone());
         }
     }
 
     /// Returns the origin that this region writes as, or `None` before its shards are open.
     pub fn home(&self) -> Option<Origin> {
-        Some(self.host.get()?.home())
+        Some(self.host.get()?.local_origin())
     }
 
     /// Stores the status from a peer's heartbeat.
-    pub fn heard(&self, node: NodeId, heard: Heard) {
-        self.heard.write().insert(node, heard);
+    pub fn record_heartbeat(&self, node: NodeId, status: PeerStatus) {
+        self.peer_status.write().insert(node, status);
     }
 
-    fn on_peer(&self, node: NodeId, event: PeerEvent) {
+    fn on_peer_event(&self, node: NodeId, event: PeerEvent) {
         match event {
             PeerEvent::Connected => {
-                self.lead_again(node);
-                self.ask_again(node);
-                self.share_board(node);
+                self.reannounce_leadership(node);
+                self.resync_followers(node);
+                self.share_marks_and_gaps(node);
             }
             PeerEvent::Broken => {
-                self.forwards.lost(node);
-                let _ = self.events.send(Event::Suspect(node));
+                self.forwards.fail_node(node);
+                let _ = self.events.send(AgentEvent::Suspect(node));
             }
         }
     }
 
     /// Announces the local leaderships to a newly connected node, so that waiting followers ask again. The peer sees
     /// the connection open first, and replies to its early requests may have been lost.
-    fn lead_again(&self, node: NodeId) {
+    fn reannounce_leadership(&self, node: NodeId) {
         let Some(host) = self.host.get() else { return };
         for shard in host.all() {
-            if let Some(epoch) = shard.progress().leads
-                && let Some(word) = replica_to_wire(shard.id, &Message::Leads { epoch }).word
+            if let Some(epoch) = shard.progress().leader_epoch
+                && let Some(payload) = replica_to_wire(shard.id, &Message::NewLeader { epoch }).word
             {
-                self.say(node, word);
+                self.send(node, payload);
             }
         }
     }
 
     /// Sends all durable marks and gaps to a node. One that has just started knows neither, and each link reports to
     /// only one node.
-    fn share_board(&self, node: NodeId) {
-        for (shard, region, mark) in self.board.all() {
-            self.say(node, durable_to_wire(shard, &region, mark));
+    fn share_marks_and_gaps(&self, node: NodeId) {
+        for (shard, region, mark) in self.durable_marks.all() {
+            self.send(node, durable_to_wire(shard, &region, mark));
         }
-        for gaps in self.gaps.all().chunks(GAPS_AT_ONCE) {
-            self.say(node, v1::word::Word::Gaps(gaps::to_wire(gaps)));
+        for gaps in self.gaps.all().chunks(MAX_GAPS_PER_MESSAGE) {
+            self.send(node, v1::word::Word::Gaps(gaps::to_wire(gaps)));
         }
     }
 
     /// Makes the shards that follow `node` find their match point again, since messages may have been lost.
-    pub fn ask_again(&self, node: NodeId) {
+    pub fn resync_followers(&self, node: NodeId) {
         let Some(host) = self.host.get() else { return };
         let shards = host.all();
         tokio::spawn(async move {
             for shard in shards {
-                if shard.progress().follows.is_some_and(|(leader, _)| leader == node) {
-                    shard.connected(node).await;
+                if shard.progress().following.is_some_and(|(leader, _)| leader == node) {
+                    shard.notify_connected(node).await;
                 }
             }
         });
@@ -502,29 +502,29 @@ fn durable_to_wire(shard: ShardId, region: &RegionName, mark: DurableMark) -> v1
     v1::word::Word::Durable(v1::RegionDurable { region: region.to_string(), mark: Some(mark) })
 }
 
-impl Neighbours for Region {
+impl RegionPeers for Region {
     fn share_durable(&self, shard: ShardId, region: &RegionName, mark: DurableMark) {
-        self.0.say_all(&durable_to_wire(shard, region, mark));
+        self.0.broadcast(&durable_to_wire(shard, region, mark));
     }
 
     fn is_placed_elsewhere(&self, shard: ShardId) -> bool {
-        let (state, me) = (self.0.placement.state(), self.0.me.node);
-        state.shard(shard).is_some_and(|row| !row.is_voter(me) && row.learner != Some(me))
+        let (state, local_node) = (self.0.placement.state(), self.0.identity.node);
+        state.shard(shard).is_some_and(|row| !row.is_voter(local_node) && row.learner != Some(local_node))
     }
 
     fn holders(&self, shard: ShardId) -> Vec<NodeId> {
-        let (state, me) = (self.0.placement.state(), self.0.me.node);
+        let (state, local_node) = (self.0.placement.state(), self.0.identity.node);
         let mut holders = state.shard(shard).map(|row| row.voters()).unwrap_or_default();
-        holders.retain(|node| *node != me);
+        holders.retain(|node| *node != local_node);
         // Do not refer remote regions to an unresponsive node unless there is no other.
-        if holders.iter().any(|node| self.is_heard(*node)) {
-            holders.retain(|node| self.is_heard(*node));
+        if holders.iter().any(|node| self.is_responsive(*node)) {
+            holders.retain(|node| self.is_responsive(*node));
         }
         holders
     }
 
-    fn has_all(&self, shard: ShardId) -> bool {
-        self.is_whole(shard)
+    fn is_up_to_date(&self, shard: ShardId) -> bool {
+        self.has_all_acked(shard)
     }
 }
 
@@ -534,17 +534,17 @@ struct ReplicaSender(Weak<Inner>);
 impl Peers for ReplicaSender {
     fn send(&self, shard: ShardId, to: NodeId, message: Message) {
         if let Some(inner) = self.0.upgrade()
-            && let Some(word) = replica_to_wire(shard, &message).word
+            && let Some(payload) = replica_to_wire(shard, &message).word
         {
-            inner.say(to, word);
+            inner.send(to, payload);
         }
     }
 
-    fn feed(&self, shard: ShardId, to: NodeId, epoch: LeaderEpoch, after: Seq) {
+    fn feed(&self, shard: ShardId, to: NodeId, epoch: LeaderEpoch, last_sent: Seq) {
         let Some(inner) = self.0.upgrade() else { return };
         let Some(host) = inner.host.get() else { return };
         if let (Some(connection), Some(handle)) = (inner.connection(to), host.get(shard)) {
-            inner.feeds.start(to, Feed { shard: handle, reader: host.reader(), connection, epoch, after });
+            inner.feeds.start(to, FollowerFeed { shard: handle, reader: host.reader(), connection, epoch, last_sent });
         }
     }
 
@@ -556,13 +556,13 @@ impl Peers for ReplicaSender {
 }
 
 /// Nodes of 0.1.0, recognised by not reporting a catalog revision, store every batch that they are asked about.
-fn looks_up(route: &Route, heard: &BTreeMap<NodeId, Heard>) -> bool {
-    let is_later = |heard: &Heard| heard.catalog.is_some();
+fn supports_batch_lookup(route: &Route, status: &BTreeMap<NodeId, PeerStatus>) -> bool {
+    let is_newer_release = |status: &PeerStatus| status.catalog_revision.is_some();
     match route {
-        Route::Here(_) => true,
-        Route::There(leader) => heard.get(leader).is_none_or(is_later),
+        Route::Local(_) => true,
+        Route::Remote(leader) => status.get(leader).is_none_or(is_newer_release),
         // Any node may be elected.
-        Route::Nowhere => heard.values().all(is_later),
+        Route::NoLeader => status.values().all(is_newer_release),
     }
 }
 
@@ -571,16 +571,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leader_of_the_first_release_is_asked_for_no_batch_that_it_must_not_store() {
-        let heard = |catalog| {
-            let (at, abreast) = (Instant::now(), BTreeSet::new());
-            Heard { at, full: false, catalog, abreast, kafka: None }
+    fn batch_lookup_is_unsupported_by_first_release_leaders() {
+        let status = |catalog_revision| {
+            let (received_at, up_to_date_regions) = (Instant::now(), BTreeSet::new());
+            PeerStatus { received_at, is_disk_full: false, catalog_revision, up_to_date_regions, kafka_address: None }
         };
-        let mut region = BTreeMap::from([(NodeId(1), heard(Some(7))), (NodeId(2), heard(None))]);
-        assert!(looks_up(&Route::There(NodeId(1)), &region));
-        assert!(!looks_up(&Route::There(NodeId(2)), &region));
-        assert!(!looks_up(&Route::Nowhere, &region), "the election may be the old one's");
-        region.insert(NodeId(2), heard(Some(7)));
-        assert!(looks_up(&Route::There(NodeId(2)), &region) && looks_up(&Route::Nowhere, &region));
+        let mut region = BTreeMap::from([(NodeId(1), status(Some(7))), (NodeId(2), status(None))]);
+        assert!(supports_batch_lookup(&Route::Remote(NodeId(1)), &region));
+        assert!(!supports_batch_lookup(&Route::Remote(NodeId(2)), &region));
+        assert!(!supports_batch_lookup(&Route::NoLeader, &region), "the election may be the old one's");
+        region.insert(NodeId(2), status(Some(7)));
+        assert!(supports_batch_lookup(&Route::Remote(NodeId(2)), &region) && supports_batch_lookup(&Route::NoLeader, &region));
     }
 }

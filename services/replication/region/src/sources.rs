@@ -10,7 +10,7 @@ use meridian_types::RegionName;
 use crate::region::Region;
 
 /// The nodes of all regions but `home`.
-pub fn nodes_elsewhere(home: RegionName, catalog: CatalogHandle) -> KnownNodes {
+pub fn remote_nodes(home: RegionName, catalog: CatalogHandle) -> KnownNodes {
     Arc::new(move || {
         let state = catalog.state();
         let source = |node: &Arc<NodeRow>| {
@@ -25,10 +25,10 @@ pub fn nodes_elsewhere(home: RegionName, catalog: CatalogHandle) -> KnownNodes {
 /// all others.
 pub fn repair_sources(home: RegionName, region: Region, catalog: CatalogHandle) -> RepairSources {
     Arc::new(move |shard| {
-        let placed = region.placement();
-        let members = placed.shard(shard).map(|row| row.voters()).unwrap_or_default();
+        let placement = region.placement();
+        let members = placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
         // A replica that has left the set still holds what it applied, and may be the only one that does.
-        let others = placed.nodes().map(|(node, _)| node).filter(|node| !members.contains(node));
+        let others = placement.nodes().map(|(node, _)| node).filter(|node| !members.contains(node));
         let nodes = members.iter().copied().chain(others);
         let mut sources: Vec<Source> = nodes.map(|node| Source { region: home.clone(), node }).collect();
         let state = catalog.state();

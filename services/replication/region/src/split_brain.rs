@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use meridian_metadata::catalog::Catalog;
-use meridian_metadata::{CatalogHandle, GroupHandle, Machine};
+use meridian_metadata::{CatalogHandle, GroupHandle, StateMachine};
 use meridian_mirror::NodeIdentity;
 use meridian_types::{ClusterUuid, NodeId};
 
@@ -16,18 +16,18 @@ use meridian_types::{ClusterUuid, NodeId};
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns a node of the existing `cluster` that has called this node's address and expected another disk there.
-pub(crate) fn existing_member(cluster: ClusterUuid, group: &GroupHandle<impl Machine>) -> Option<NodeId> {
+pub(crate) fn existing_member(cluster: ClusterUuid, group: &GroupHandle<impl StateMachine>) -> Option<NodeId> {
     let stray = *group.stray_messages().borrow();
     stray.filter(|stray| stray.cluster == cluster).map(|stray| stray.from)
 }
 
 /// Waits until a node of an earlier bootstrap of this cluster calls, and returns that node.
-pub(crate) async fn until_superseded(me: &NodeIdentity, catalog: &CatalogHandle) -> NodeId {
+pub(crate) async fn until_superseded(identity: &NodeIdentity, catalog: &CatalogHandle) -> NodeId {
     let mut messages = catalog.stray_messages();
     loop {
         let stray = *messages.borrow_and_update();
-        if let Some((stray, founded_at)) = stray.zip(catalog.state().founded_at())
-            && stray.is_from_earlier_founding(me.cluster, founded_at, me.node)
+        if let Some((stray, bootstrapped_at)) = stray.zip(catalog.state().bootstrapped_at())
+            && stray.is_from_earlier_bootstrap(identity.cluster, bootstrapped_at, identity.node)
         {
             return stray.from;
         }
@@ -43,7 +43,7 @@ pub async fn announce_cluster(founders: Vec<(NodeId, String)>, catalog: CatalogH
     loop {
         let founder = founder_to_call(&founders, &catalog.state());
         if let Some(founder) = founder {
-            catalog.standing_of(founder, ANNOUNCE_INTERVAL).await;
+            catalog.quorum_status_of(founder, ANNOUNCE_INTERVAL).await;
         }
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;
     }
@@ -52,8 +52,8 @@ pub async fn announce_cluster(founders: Vec<(NodeId, String)>, catalog: CatalogH
 /// Picks one founder, which suffices because a bootstrap needs all of them. Prefers members to removed nodes, and skips
 /// addresses that another node has taken over, since those get ordinary traffic.
 fn founder_to_call(founders: &[(NodeId, String)], state: &Catalog) -> Option<NodeId> {
-    let is_taken =
+    let is_reassigned =
         |id: NodeId, address: &str| state.nodes().any(|node| node.id != id && node.peer_address == address);
-    let candidates = founders.iter().filter(|(id, address)| !is_taken(*id, address));
+    let candidates = founders.iter().filter(|(id, address)| !is_reassigned(*id, address));
     candidates.map(|(id, _)| *id).min_by_key(|id| (state.node(*id).is_none(), *id))
 }

@@ -18,7 +18,7 @@ pub fn catalog(regions: &[&str]) -> Catalog {
         peer_address: format!("http://127.0.0.1:{}", 100 + id),
         client_address: format!("http://127.0.0.1:{}", 200 + id),
         max_feature_level: MAX_FEATURE_LEVEL,
-        added: false,
+        added_after_genesis: false,
         replaces: None,
     };
     let region = |(id, region): (u16, &&str)| RegionRow::first(RegionId(id), name(region), 4);

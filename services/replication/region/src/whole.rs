@@ -11,30 +11,30 @@ use crate::region::Region;
 
 impl Region {
     /// Whether this node has every acknowledged frame of `shard` that is not in flight. False if unknown.
-    pub(crate) fn is_whole(&self, shard: ShardId) -> bool {
+    pub(crate) fn has_all_acked(&self, shard: ShardId) -> bool {
         let Some(host) = self.0.host.get() else { return false };
         let (Some(replica), state) = (host.get(shard), self.placement()) else { return false };
         let Some(row) = state.shard(shard) else { return false };
         let progress = replica.progress();
-        let leader = progress.follows.map(|(leader, _)| leader);
+        let leader = progress.following.map(|(leader, _)| leader);
         // A leader cut off from the majority may have been deposed without knowing it.
-        let in_reach = row.members.iter().filter(|node| self.is_live(**node)).count();
-        let is_level = progress.level
+        let live_members = row.members.iter().filter(|node| self.is_live(**node)).count();
+        let is_caught_up = progress.caught_up
             && leader.is_none_or(|leader| self.is_live(leader))
-            && in_reach >= majority(&row.members);
-        is_level && (shard.origin == host.home() || self.is_brought(shard, leader))
+            && live_members >= majority(&row.members);
+        is_caught_up && (shard.origin == host.local_origin() || self.is_link_up_to_date(shard, leader))
     }
 
     /// Whether the link that feeds a mirror, here or on its leader, is up to date with the origin.
-    fn is_brought(&self, copy: ShardId, leader: Option<NodeId>) -> bool {
+    fn is_link_up_to_date(&self, mirror: ShardId, leader: Option<NodeId>) -> bool {
         let links = self.0.links.get().and_then(Weak::upgrade);
-        let Some(origin) = links.and_then(|links| links.origin_of(copy)) else { return false };
-        let abreast = leader.map_or_else(|| self.abreast(), |leader| self.abreast_of(leader));
-        abreast.contains(&origin)
+        let Some(origin) = links.and_then(|links| links.origin_of(mirror)) else { return false };
+        let regions = leader.map_or_else(|| self.up_to_date_regions(), |leader| self.up_to_date_regions_of(leader));
+        regions.contains(&origin)
     }
 
     /// Returns the regions that this node's links mirror without a backlog.
-    pub(crate) fn abreast(&self) -> BTreeSet<RegionName> {
-        self.0.links.get().and_then(Weak::upgrade).map(|links| links.abreast()).unwrap_or_default()
+    pub(crate) fn up_to_date_regions(&self) -> BTreeSet<RegionName> {
+        self.0.links.get().and_then(Weak::upgrade).map(|links| links.up_to_date_regions()).unwrap_or_default()
     }
 }

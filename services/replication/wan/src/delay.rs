@@ -15,29 +15,29 @@ pub const WINDOW_BYTES: usize = 64 << 20;
 const CHUNK_BYTES: usize = 64 << 10;
 /// Capacity of the in-memory pipe between the local end and the forwarding task.
 const PIPE_BYTES: usize = 256 << 10;
-const CHUNKS_AT_ONCE: usize = 32;
+const MAX_CHUNKS_PER_WRITE: usize = 32;
 
 /// Wraps a stream so that bytes arrive `delay` after they were written, in each direction.
 ///
 /// Requires a tokio runtime. Two tasks forward the bytes, and exit when either side closes.
-pub fn delayed<S>(far: S, delay: Duration) -> DuplexStream
+pub fn delayed<S>(remote: S, delay: Duration) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    delayed_within(far, delay, WINDOW_BYTES)
+    delayed_with_window(remote, delay, WINDOW_BYTES)
 }
 
 /// Like [`delayed`], with a custom limit instead of [`WINDOW_BYTES`].
-pub(super) fn delayed_within<S>(far: S, delay: Duration, window: usize) -> DuplexStream
+pub(super) fn delayed_with_window<S>(remote: S, delay: Duration, window: usize) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let (near, inner) = tokio::io::duplex(PIPE_BYTES);
+    let (local, inner) = tokio::io::duplex(PIPE_BYTES);
     let (inner_read, inner_write) = tokio::io::split(inner);
-    let (far_read, far_write) = tokio::io::split(far);
-    tokio::spawn(carry(inner_read, far_write, delay, window));
-    tokio::spawn(carry(far_read, inner_write, delay, window));
-    near
+    let (remote_read, remote_write) = tokio::io::split(remote);
+    tokio::spawn(forward(inner_read, remote_write, delay, window));
+    tokio::spawn(forward(remote_read, inner_write, delay, window));
+    local
 }
 
 /// The chunks in flight in one direction, each with its arrival time.
@@ -45,27 +45,27 @@ struct Pipe {
     chunks: VecDeque<(Instant, Bytes)>,
     bytes: usize,
     /// When the receiver sees the end of the stream. Set once the sender has closed.
-    end: Option<Instant>,
+    eof_at: Option<Instant>,
 }
 
 impl Pipe {
     /// The arrival time of the next chunk, or of the end of the stream.
     fn next_arrival(&self) -> Option<Instant> {
-        self.chunks.front().map(|(at, _)| *at).or(self.end)
+        self.chunks.front().map(|(arrival, _)| *arrival).or(self.eof_at)
     }
 }
 
 /// Forwards one direction. The sender's error or EOF reaches the receiver as EOF, after all data. An error at the
 /// receiver discards the data in flight and drops the sender's half, like a TCP reset.
-async fn carry<R, W>(mut from: R, mut to: W, delay: Duration, window: usize)
+async fn forward<R, W>(mut from: R, mut to: W, delay: Duration, window: usize)
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let mut pipe = Pipe { chunks: VecDeque::new(), bytes: 0, end: None };
+    let mut pipe = Pipe { chunks: VecDeque::new(), bytes: 0, eof_at: None };
     let mut buffer = BytesMut::new();
     loop {
-        let reading = pipe.end.is_none() && pipe.bytes < window;
+        let reading = pipe.eof_at.is_none() && pipe.bytes < window;
         let next = pipe.next_arrival();
         if reading && buffer.capacity() < CHUNK_BYTES / 2 {
             buffer.reserve(CHUNK_BYTES);
@@ -73,12 +73,12 @@ where
         tokio::select! {
             // Deliver first, so that a flood of new bytes cannot delay those that are due.
             biased;
-            done = deliver(&mut to, &pipe, next), if next.is_some() => match done {
+            result = deliver(&mut to, &pipe, next), if next.is_some() => match result {
                 Ok(0) | Err(_) => return,
                 Ok(written) => advance(&mut pipe, written),
             },
             read = from.read_buf(&mut buffer), if reading => match read {
-                Ok(0) | Err(_) => pipe.end = Some(Instant::now() + delay),
+                Ok(0) | Err(_) => pipe.eof_at = Some(Instant::now() + delay),
                 Ok(count) => {
                     pipe.bytes += count;
                     pipe.chunks.push_back((Instant::now() + delay, buffer.split().freeze()));
@@ -101,8 +101,8 @@ async fn deliver<W: AsyncWrite + Unpin>(to: &mut W, pipe: &Pipe, next: Option<In
     let due: Vec<IoSlice<'_>> = pipe
         .chunks
         .iter()
-        .take(CHUNKS_AT_ONCE)
-        .take_while(|(at, _)| *at <= now)
+        .take(MAX_CHUNKS_PER_WRITE)
+        .take_while(|(arrival, _)| *arrival <= now)
         .map(|(_, chunk)| IoSlice::new(chunk))
         .collect();
     to.write_vectored(&due).await

@@ -19,7 +19,7 @@ use tokio::net::{TcpSocket, TcpStream};
 
 pub use delay::{WINDOW_BYTES, delayed};
 
-use crate::socket_buffers::widen_receiving;
+use crate::socket_buffers::enlarge_receive_buffer;
 
 /// Dials peers with a simulated round-trip time.
 #[derive(Clone, Debug)]
@@ -42,10 +42,10 @@ impl WanConnector {
     ///
     /// # Errors
     /// The URL is malformed, or the connection fails.
-    pub async fn connect_to(&self, url: &str, bulk: Option<usize>) -> io::Result<WanStream> {
+    pub async fn connect_to(&self, url: &str, receive_buffer_bytes: Option<usize>) -> io::Result<WanStream> {
         let uri: Option<Uri> = url.parse().ok();
         match uri.as_ref().and_then(|uri| Some((uri.host()?, uri.port_u16()?))) {
-            Some((host, port)) => self.connect(&format!("{host}:{port}"), bulk).await,
+            Some((host, port)) => self.connect(&format!("{host}:{port}"), receive_buffer_bytes).await,
             None => {
                 let message = format!("{url} is not of the form http://host:port");
                 Err(io::Error::new(io::ErrorKind::InvalidInput, message))
@@ -57,8 +57,8 @@ impl WanConnector {
     ///
     /// # Errors
     /// The connection fails.
-    pub async fn connect(&self, authority: &str, bulk: Option<usize>) -> io::Result<WanStream> {
-        let tcp = dial(authority, bulk).await;
+    pub async fn connect(&self, authority: &str, receive_buffer_bytes: Option<usize>) -> io::Result<WanStream> {
+        let tcp = dial(authority, receive_buffer_bytes).await;
         if !self.round_trip.is_zero() {
             // A refused connection also takes a round trip.
             tokio::time::sleep(self.round_trip).await;
@@ -66,29 +66,29 @@ impl WanConnector {
         let tcp = tcp?;
         tcp.set_nodelay(true)?;
         Ok(if self.round_trip.is_zero() {
-            WanStream::Near(tcp)
+            WanStream::Direct(tcp)
         } else {
-            WanStream::Far(delayed(tcp, self.round_trip / 2))
+            WanStream::Delayed(delayed(tcp, self.round_trip / 2))
         })
     }
 }
 
 /// Connects to the first resolved address that accepts.
-async fn dial(authority: &str, bulk: Option<usize>) -> io::Result<TcpStream> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, format!("{authority} has no address"));
+async fn dial(authority: &str, receive_buffer_bytes: Option<usize>) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, format!("{authority} has no address"));
     for address in tokio::net::lookup_host(authority).await? {
-        match dial_address(address, bulk).await {
+        match dial_address(address, receive_buffer_bytes).await {
             Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
-async fn dial_address(address: SocketAddr, bulk: Option<usize>) -> io::Result<TcpStream> {
+async fn dial_address(address: SocketAddr, receive_buffer_bytes: Option<usize>) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    if let Some(bytes) = bulk {
-        widen_receiving(&socket, bytes);
+    if let Some(bytes) = receive_buffer_bytes {
+        enlarge_receive_buffer(&socket, bytes);
     }
     socket.connect(address).await
 }
@@ -97,20 +97,20 @@ async fn dial_address(address: SocketAddr, bulk: Option<usize>) -> io::Result<Tc
 #[derive(Debug)]
 pub enum WanStream {
     /// Plain TCP.
-    Near(TcpStream),
+    Direct(TcpStream),
     /// TCP with simulated latency.
-    Far(DuplexStream),
+    Delayed(DuplexStream),
 }
 
 /// Delegates a call to the inner stream of either variant.
 macro_rules! either {
     ($self:expr, $stream:ident => $call:expr) => {
         match $self.get_mut() {
-            WanStream::Near($stream) => {
+            WanStream::Direct($stream) => {
                 let $stream = Pin::new($stream);
                 $call
             }
-            WanStream::Far($stream) => {
+            WanStream::Delayed($stream) => {
                 let $stream = Pin::new($stream);
                 $call
             }
@@ -139,8 +139,8 @@ impl AsyncWrite for WanStream {
 
     fn is_write_vectored(&self) -> bool {
         match self {
-            Self::Near(stream) => stream.is_write_vectored(),
-            Self::Far(stream) => stream.is_write_vectored(),
+            Self::Direct(stream) => stream.is_write_vectored(),
+            Self::Delayed(stream) => stream.is_write_vectored(),
         }
     }
 

@@ -17,12 +17,12 @@ use nix::sys::socket::sockopt::{RcvBuf, RcvBufForce, SndBuf, SndBufForce};
 use nix::sys::socket::{SetSockOpt, setsockopt};
 
 /// Enough unsent data to keep the connection busy until its task runs again.
-const UNSENT: u32 = 1024 * 1024;
+const MAX_UNSENT_BYTES: u32 = 1024 * 1024;
 
 /// Sets `TCP_NOTSENT_LOWAT` (see tcp(7)), which blocks writes while `bytes` are unsent. Accepted connections inherit
 /// the option.
 #[allow(unsafe_code, reason = "no library has a name for this option")]
-fn bound_unsent(listener: &impl AsFd, bytes: u32) -> nix::Result<()> {
+fn limit_unsent(listener: &impl AsFd, bytes: u32) -> nix::Result<()> {
     let value: libc::c_uint = bytes;
     let (pointer, len) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
     let socket = listener.as_fd().as_raw_fd();
@@ -33,9 +33,9 @@ fn bound_unsent(listener: &impl AsFd, bytes: u32) -> nix::Result<()> {
 }
 
 /// Enlarges the send buffer of the listener's connections to hold `bytes` of data, unless autotuning allows more.
-pub fn widen_sending(listener: &impl AsFd, bytes: usize) {
-    match bound_unsent(listener, UNSENT) {
-        Ok(()) => widen(listener, bytes, &SEND),
+pub fn enlarge_send_buffer(listener: &impl AsFd, bytes: usize) {
+    match limit_unsent(listener, MAX_UNSENT_BYTES) {
+        Ok(()) => enlarge(listener, bytes, &SEND_BUFFER),
         Err(error) => {
             tracing::info!(%error, "failed to limit unsent data on the socket; keeping the system's default send buffer size");
         }
@@ -44,71 +44,71 @@ pub fn widen_sending(listener: &impl AsFd, bytes: usize) {
 
 /// Enlarges a socket's receive buffer, unless autotuning allows more. Call this before connecting, because the
 /// handshake negotiates the window scale.
-pub fn widen_receiving(socket: &impl AsFd, bytes: usize) {
-    widen(socket, bytes, &RECEIVE);
+pub fn enlarge_receive_buffer(socket: &impl AsFd, bytes: usize) {
+    enlarge(socket, bytes, &RECEIVE_BUFFER);
 }
 
 /// The largest size that the system does not read as a negative number.
-const WIDEST: usize = 1 << 30;
+const MAX_BUFFER_BYTES: usize = 1 << 30;
 
 /// The socket options and sysctls for either the send or the receive buffer.
-struct Buffer<Option, Force> {
+struct BufferKind<Option, Force> {
     option: Option,
     /// The option that ignores the system's limit; it needs CAP_NET_ADMIN.
     force: Force,
     /// The factor by which the kernel multiplies the requested size for its own overhead. It is 1 if some kernels give
     /// data no more than the requested size.
-    doubled: usize,
+    overhead_factor: usize,
     /// Logged once, not for each connection.
-    said: &'static Once,
+    log_once: &'static Once,
     /// The sysctl that caps an explicitly set size. `autotune_sysctl` caps an autotuned size.
     limit: &'static str,
-    by_itself: &'static str,
+    autotune_sysctl: &'static str,
 }
 
-static SAID_OF_SENDING: Once = Once::new();
-static SAID_OF_RECEIVING: Once = Once::new();
+static SEND_LIMIT_LOGGED: Once = Once::new();
+static RECEIVE_LIMIT_LOGGED: Once = Once::new();
 
-const SEND: Buffer<SndBuf, SndBufForce> = Buffer {
+const SEND_BUFFER: BufferKind<SndBuf, SndBufForce> = BufferKind {
     option: SndBuf,
     force: SndBufForce,
-    doubled: 2,
-    said: &SAID_OF_SENDING,
+    overhead_factor: 2,
+    log_once: &SEND_LIMIT_LOGGED,
     limit: "core/wmem_max",
-    by_itself: "ipv4/tcp_wmem",
+    autotune_sysctl: "ipv4/tcp_wmem",
 };
-const RECEIVE: Buffer<RcvBuf, RcvBufForce> = Buffer {
+const RECEIVE_BUFFER: BufferKind<RcvBuf, RcvBufForce> = BufferKind {
     option: RcvBuf,
     force: RcvBufForce,
-    doubled: 1,
-    said: &SAID_OF_RECEIVING,
+    overhead_factor: 1,
+    log_once: &RECEIVE_LIMIT_LOGGED,
     limit: "core/rmem_max",
-    by_itself: "ipv4/tcp_rmem",
+    autotune_sysctl: "ipv4/tcp_rmem",
 };
 
-fn widen<O, F>(socket: &impl AsFd, bytes: usize, buffer: &Buffer<O, F>)
+fn enlarge<O, F>(socket: &impl AsFd, bytes: usize, buffer: &BufferKind<O, F>)
 where
     O: SetSockOpt<Val = usize> + Copy,
     F: SetSockOpt<Val = usize> + Copy,
 {
-    let bytes = bytes.min(WIDEST);
-    let (limit, by_itself) = (number(buffer.limit, 0), number(buffer.by_itself, 2));
+    let bytes = bytes.min(MAX_BUFFER_BYTES);
+    let (limit, autotune_max) = (read_sysctl(buffer.limit, 0), read_sysctl(buffer.autotune_sysctl, 2));
     // Setting a size disables autotuning.
-    let is_wider =
-        |most: usize| by_itself.is_none_or(|by_itself| is_wider(bytes.min(most), buffer.doubled, by_itself));
-    if is_wider(usize::MAX) && setsockopt(socket, buffer.force, &bytes).is_ok() {
+    let is_larger =
+        |cap: usize| autotune_max.is_none_or(|autotune_max| exceeds_autotuning(bytes.min(cap), buffer.overhead_factor, autotune_max));
+    if is_larger(usize::MAX) && setsockopt(socket, buffer.force, &bytes).is_ok() {
         return;
     }
     match limit {
-        Some(limit) if is_wider(limit) => {
+        Some(limit) if is_larger(limit) => {
             if let Err(error) = setsockopt(socket, buffer.option, &bytes) {
                 tracing::debug!(%error, buffer.limit, "failed to resize a socket buffer; keeping the system default");
             }
         }
-        _ if is_wider(usize::MAX) => buffer.said.call_once(|| {
+        _ if is_larger(usize::MAX) => buffer.log_once.call_once(|| {
             tracing::info!(
                 limit,
-                by_itself,
+                autotune_max,
                 "the system's socket buffer limit may cap throughput on long-distance links: raise \
                  net/{} to {bytes}",
                 buffer.limit
@@ -119,14 +119,14 @@ where
 }
 
 /// Whether an explicit size would exceed the autotuning maximum.
-fn is_wider(bytes: usize, doubled: usize, by_itself: usize) -> bool {
-    bytes.saturating_mul(doubled) > by_itself
+fn exceeds_autotuning(bytes: usize, overhead_factor: usize, autotune_max: usize) -> bool {
+    bytes.saturating_mul(overhead_factor) > autotune_max
 }
 
 /// Reads the number at `index` in a sysctl under `/proc/sys/net`.
-fn number(name: &str, place: usize) -> Option<usize> {
+fn read_sysctl(name: &str, index: usize) -> Option<usize> {
     let text = std::fs::read_to_string(format!("/proc/sys/net/{name}")).ok()?;
-    text.split_whitespace().nth(place)?.parse().ok()
+    text.split_whitespace().nth(index)?.parse().ok()
 }
 
 #[cfg(test)]
@@ -146,50 +146,50 @@ mod tests {
     }
 
     #[test]
-    fn what_is_accepted_has_no_smaller_buffer_than_the_system_gives() {
+    fn never_shrinks_send_buffer() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let plain = getsockopt(&pair(&listener).1, SndBuf).unwrap();
-        widen_sending(&listener, BYTES);
-        let widened = getsockopt(&pair(&listener).1, SndBuf).unwrap();
-        let limit = number("core/wmem_max", 0).unwrap();
-        assert!(widened >= plain && (widened == plain || widened >= BYTES.min(limit)), "{plain} {widened}");
+        let default_size = getsockopt(&pair(&listener).1, SndBuf).unwrap();
+        enlarge_send_buffer(&listener, BYTES);
+        let enlarged = getsockopt(&pair(&listener).1, SndBuf).unwrap();
+        let limit = read_sysctl("core/wmem_max", 0).unwrap();
+        assert!(enlarged >= default_size && (enlarged == default_size || enlarged >= BYTES.min(limit)), "{default_size} {enlarged}");
     }
 
     #[test]
-    fn what_is_dialled_has_no_smaller_buffer_than_the_system_gives() {
+    fn never_shrinks_receive_buffer() {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        let plain = getsockopt(&socket, RcvBuf).unwrap();
-        widen_receiving(&socket, 1);
-        assert_eq!(getsockopt(&socket, RcvBuf).unwrap(), plain, "a narrow one would not grow");
-        widen_receiving(&socket, usize::MAX);
-        assert!(getsockopt(&socket, RcvBuf).unwrap() >= plain, "no number below zero");
+        let default_size = getsockopt(&socket, RcvBuf).unwrap();
+        enlarge_receive_buffer(&socket, 1);
+        assert_eq!(getsockopt(&socket, RcvBuf).unwrap(), default_size, "a narrow one would not grow");
+        enlarge_receive_buffer(&socket, usize::MAX);
+        assert!(getsockopt(&socket, RcvBuf).unwrap() >= default_size, "no number below zero");
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        widen_receiving(&socket, BYTES);
-        let widened = getsockopt(&socket, RcvBuf).unwrap();
-        let limit = number("core/rmem_max", 0).unwrap();
-        assert!(widened >= plain && (widened == plain || widened >= BYTES.min(limit)), "{plain} {widened}");
+        enlarge_receive_buffer(&socket, BYTES);
+        let enlarged = getsockopt(&socket, RcvBuf).unwrap();
+        let limit = read_sysctl("core/rmem_max", 0).unwrap();
+        assert!(enlarged >= default_size && (enlarged == default_size || enlarged >= BYTES.min(limit)), "{default_size} {enlarged}");
     }
 
     #[test]
-    fn what_is_not_sent_yet_is_not_taken() {
+    fn limits_unsent_bytes() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        widen_sending(&listener, BYTES);
+        enlarge_send_buffer(&listener, BYTES);
         // The client never reads, so data stays unsent once its receive buffer is full.
         let (_client, mut accepted) = pair(&listener);
         accepted.set_nonblocking(true).unwrap();
-        let (mut taken, chunk) = (0, vec![0; 64 * 1024]);
+        let (mut written, chunk) = (0, vec![0; 64 * 1024]);
         while let Ok(bytes) = accepted.write(&chunk) {
-            taken += bytes;
+            written += bytes;
         }
         // A receiver that has read nothing has only a small buffer.
-        assert!((UNSENT as usize / 2..8 * UNSENT as usize).contains(&taken), "{taken}");
+        assert!((MAX_UNSENT_BYTES as usize / 2..8 * MAX_UNSENT_BYTES as usize).contains(&written), "{written}");
     }
 
     #[test]
-    fn a_narrow_limit_is_no_reason_to_fix_a_buffer_that_would_grow() {
+    fn keeps_autotuning_when_limit_is_lower() {
         let (default_limit, grows_to) = (212_992, 4 << 20);
-        assert!(!is_wider(default_limit, 2, grows_to));
-        assert!(is_wider(4 << 20, 2, grows_to) && !is_wider(4 << 20, 1, grows_to));
-        assert!(is_wider(usize::MAX, 2, grows_to));
+        assert!(!exceeds_autotuning(default_limit, 2, grows_to));
+        assert!(exceeds_autotuning(4 << 20, 2, grows_to) && !exceeds_autotuning(4 << 20, 1, grows_to));
+        assert!(exceeds_autotuning(usize::MAX, 2, grows_to));
     }
 }

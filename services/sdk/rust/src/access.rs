@@ -8,16 +8,16 @@ use crate::calls::{all, one};
 use crate::client::Channel;
 use crate::{Admin, SdkError};
 
-type Access = AccessServiceClient<Channel>;
+type AccessClient = AccessServiceClient<Channel>;
 
 impl Admin {
-    async fn access<T, F>(&self, call: impl Fn(Access) -> F) -> Result<T, SdkError>
+    async fn access<T, F>(&self, call: impl Fn(AccessClient) -> F) -> Result<T, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let timeout = self.client().options().attempt_timeout;
-        let answer = self.client().call(timeout, |channel| call(AccessServiceClient::new(channel))).await?;
-        Ok(answer.value)
+        let response = self.client().call(timeout, |channel| call(AccessServiceClient::new(channel))).await?;
+        Ok(response.value)
     }
 
     /// Returns the principal that this client is authenticated as.

@@ -8,7 +8,7 @@ use meridian_wire::v1::{self, StreamSettings};
 use meridian_wire::{ApiError, Reason};
 
 use crate::SdkError;
-use crate::client::{Addressed, Answer, Channel, Client, ClusterClient, cluster, streams};
+use crate::client::{TargetNodes, CallOutcome, Channel, Client, ClusterClient, cluster, streams};
 
 /// A digest reads the whole lane range from disk, which can be slow.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -19,7 +19,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct Admin {
     client: Client,
     /// The nodes that must serve cluster calls. If `None`, the connected node serves them.
-    to: Option<Arc<Addressed>>,
+    target: Option<Arc<TargetNodes>>,
 }
 
 /// The offset range and size of a lane in one region.
@@ -55,7 +55,7 @@ pub struct RangeDigest {
 
 impl Admin {
     pub(crate) fn new(client: Client) -> Self {
-        Self { client, to: None }
+        Self { client, target: None }
     }
 
     /// Returns an `Admin` whose calls are served by one of `nodes`, which can be in any region of the cluster.
@@ -66,8 +66,8 @@ impl Admin {
     #[must_use]
     pub fn at(&self, nodes: impl IntoIterator<Item = NodeId>) -> Self {
         let nodes: Vec<NodeId> = nodes.into_iter().collect();
-        let to = (!nodes.is_empty()).then(|| Arc::new(Addressed::new(nodes)));
-        Self { client: self.client.clone(), to }
+        let target = (!nodes.is_empty()).then(|| Arc::new(TargetNodes::new(nodes)));
+        Self { client: self.client.clone(), target }
     }
 
     /// Creates a stream. The returned flag is `false` if the stream already existed with the same settings.
@@ -79,8 +79,8 @@ impl Admin {
         stream: &str,
         settings: StreamSettings,
     ) -> Result<(v1::Stream, bool), SdkError> {
-        let answer = self.create(stream, settings).await?;
-        Ok((required(answer.stream, "stream")?, answer.created))
+        let response = self.create(stream, settings).await?;
+        Ok((required(response.stream, "stream")?, response.created))
     }
 
     /// Like [`Admin::create_stream`], but also reports the nodes that did not confirm the new stream in time.
@@ -95,17 +95,17 @@ impl Admin {
         let request = v1::CreateStreamRequest {
             stream: Some(self.client.stream_ref(stream).await?),
             settings: Some(settings),
-            timeout_ms: self.patience(),
+            timeout_ms: self.request_timeout_ms(),
         };
-        let answer = self
+        let response = self
             .call(|channel| {
                 let request = request.clone();
                 async move { streams(channel).create_stream(request).await }
             })
             .await?;
         // An interrupted attempt may have created the stream.
-        let created = answer.value.created || answer.retried;
-        Ok(v1::CreateStreamResponse { created, ..answer.value })
+        let created = response.value.created || response.retried;
+        Ok(v1::CreateStreamResponse { created, ..response.value })
     }
 
     /// Returns a stream's id and settings from the catalog.
@@ -114,13 +114,13 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn get_stream(&self, stream: &str) -> Result<v1::Stream, SdkError> {
         let request = v1::GetStreamRequest { stream: Some(self.client.stream_ref(stream).await?) };
-        let answer = self
+        let response = self
             .call(|channel| {
                 let request = request.clone();
                 async move { streams(channel).get_stream(request).await }
             })
             .await?;
-        required(answer.value.stream, "stream")
+        required(response.value.stream, "stream")
     }
 
     /// Like [`Admin::get_stream`], for a lookup before an operation that requires `permission`, such as `publish`.
@@ -131,17 +131,17 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn get_stream_to(&self, permission: &str, stream: &str) -> Result<v1::Stream, SdkError> {
-        let refused = match self.get_stream(stream).await {
+        let denial = match self.get_stream(stream).await {
             Err(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied => error,
-            answer => return answer,
+            response => return response,
         };
-        let resource = refused.metadata.get("resource").cloned().unwrap_or_default();
+        let resource = denial.metadata.get("resource").cloned().unwrap_or_default();
         match self.check_access(None, permission, &resource).await {
-            Ok(answer) if !answer.allowed => {
-                let refused = ApiError { message: answer.why, ..refused };
-                Err(refused.with("permission", permission).with("smallest_role", answer.smallest_role).into())
+            Ok(response) if !response.allowed => {
+                let denial = ApiError { message: response.why, ..denial };
+                Err(denial.with("permission", permission).with("smallest_role", response.smallest_role).into())
             }
-            _ => Err(refused.into()),
+            _ => Err(denial.into()),
         }
     }
 
@@ -150,29 +150,29 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn list_streams(&self) -> Result<Vec<v1::Stream>, SdkError> {
-        let mut all = Vec::new();
+        let mut items = Vec::new();
         let mut page_token = String::new();
         loop {
             let tenant = self.client.tenant().await?.into();
             let request =
                 v1::ListStreamsRequest { tenant, page_token: page_token.clone(), ..Default::default() };
-            let answer = self
+            let response = self
                 .call(|channel| {
                     let request = request.clone();
                     async move { streams(channel).list_streams(request).await }
                 })
                 .await?
                 .value;
-            all.extend(answer.streams);
-            if answer.next_page_token.is_empty() {
-                return Ok(all);
+            items.extend(response.streams);
+            if response.next_page_token.is_empty() {
+                return Ok(items);
             }
-            if answer.next_page_token == page_token {
+            if response.next_page_token == page_token {
                 return Err(SdkError::Protocol(
                     "cannot list the streams: the node returned the same page token twice".to_owned(),
                 ));
             }
-            page_token = answer.next_page_token;
+            page_token = response.next_page_token;
         }
     }
 
@@ -193,19 +193,19 @@ impl Admin {
             has_region_retention: true,
             has_min_regions: true,
         };
-        let answer = self
+        let response = self
             .call(|channel| {
                 let request = request.clone();
                 async move { streams(channel).update_stream(request).await }
             })
             .await;
-        match answer {
-            Ok(answer) => required(answer.value.stream, "stream"),
+        match response {
+            Ok(response) => required(response.value.stream, "stream"),
             // The conflict may come from an interrupted attempt of this same update.
             Err(SdkError::Refused(error)) if error.reason == Reason::VersionConflict => {
-                let now = self.get_stream(stream).await?;
-                if now.version == expected_version + 1 && now.settings.as_ref() == Some(&settings) {
-                    Ok(now)
+                let current = self.get_stream(stream).await?;
+                if current.version == expected_version + 1 && current.settings.as_ref() == Some(&settings) {
+                    Ok(current)
                 } else {
                     Err(error.into())
                 }
@@ -227,7 +227,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn delete(&self, stream: &str) -> Result<v1::DeleteStreamResponse, SdkError> {
-        self.delete_meant(stream, 0).await
+        self.delete_with_id(stream, 0).await
     }
 
     /// Like [`Admin::delete`], but deletes the stream only if it has the given id. A stream that was recreated under
@@ -241,29 +241,29 @@ impl Admin {
         stream: &str,
         id: StreamId,
     ) -> Result<v1::DeleteStreamResponse, SdkError> {
-        self.delete_meant(stream, id.0).await
+        self.delete_with_id(stream, id.0).await
     }
 
-    async fn delete_meant(&self, stream: &str, stream_id: u64) -> Result<v1::DeleteStreamResponse, SdkError> {
+    async fn delete_with_id(&self, stream: &str, stream_id: u64) -> Result<v1::DeleteStreamResponse, SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
-        let request = v1::DeleteStreamRequest { stream, timeout_ms: self.patience(), stream_id };
+        let request = v1::DeleteStreamRequest { stream, timeout_ms: self.request_timeout_ms(), stream_id };
         let retried = std::sync::atomic::AtomicBool::new(false);
-        let answer = self
+        let response = self
             .call(|channel| {
-                let (request, again) =
+                let (request, is_retry) =
                     (request.clone(), retried.swap(true, std::sync::atomic::Ordering::Relaxed));
                 async move {
                     match streams(channel).delete_stream(request).await {
                         // An interrupted attempt already deleted the stream.
-                        Err(status) if again && is_not_found(&status) => {
+                        Err(status) if is_retry && is_not_found(&status) => {
                             Ok(tonic::Response::new(v1::DeleteStreamResponse::default()))
                         }
-                        answer => answer,
+                        response => response,
                     }
                 }
             })
             .await;
-        Ok(answer?.value)
+        Ok(response?.value)
     }
 
     /// Permanently deletes the events before a cursor, in every region.
@@ -286,23 +286,23 @@ impl Admin {
     /// # Errors
     /// [`SdkError`]. An older node that does not support this call causes [`SdkError::Foreign`].
     pub async fn list_deletions(&self) -> Result<Vec<v1::Deletion>, SdkError> {
-        let mut all = Vec::new();
+        let mut items = Vec::new();
         let mut page_token = String::new();
         loop {
             let tenant = self.client.tenant().await?.into();
             let request = v1::ListDeletionsRequest { tenant, page_size: 0, page_token };
-            let answer = self
+            let response = self
                 .call(|channel| {
                     let request = request.clone();
                     async move { streams(channel).list_deletions(request).await }
                 })
                 .await?
                 .value;
-            all.extend(answer.deletions);
-            if answer.next_page_token.is_empty() {
-                return Ok(all);
+            items.extend(response.deletions);
+            if response.next_page_token.is_empty() {
+                return Ok(items);
             }
-            page_token = answer.next_page_token;
+            page_token = response.next_page_token;
         }
     }
 
@@ -330,10 +330,10 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn topology(&self) -> Result<v1::GetTopologyResponse, SdkError> {
-        let answer = self
-            .ask(|mut cluster| async move { cluster.get_topology(v1::GetTopologyRequest {}).await })
+        let response = self
+            .call_cluster(|mut cluster| async move { cluster.get_topology(v1::GetTopologyRequest {}).await })
             .await?;
-        Ok(answer.value)
+        Ok(response.value)
     }
 
     /// Lists this region's shards and mirrors with their leaders, as seen by one node, and the progress of that node's
@@ -342,7 +342,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`]. An older node that does not support this call causes [`SdkError::Foreign`].
     pub async fn list_shards(&self) -> Result<v1::ListShardsResponse, SdkError> {
-        self.shards(v1::ListShardsRequest { durable: false }).await
+        self.fetch_shards(v1::ListShardsRequest { durable: false }).await
     }
 
     /// Like [`Admin::list_shards`], but responds only once the reported progress of the node's replicas would survive a
@@ -351,12 +351,12 @@ impl Admin {
     /// # Errors
     /// See [`Admin::list_shards`].
     pub async fn list_durable_shards(&self) -> Result<v1::ListShardsResponse, SdkError> {
-        self.shards(v1::ListShardsRequest { durable: true }).await
+        self.fetch_shards(v1::ListShardsRequest { durable: true }).await
     }
 
-    async fn shards(&self, request: v1::ListShardsRequest) -> Result<v1::ListShardsResponse, SdkError> {
-        let answer = self.ask(|mut cluster| async move { cluster.list_shards(request).await }).await?;
-        Ok(answer.value)
+    async fn fetch_shards(&self, request: v1::ListShardsRequest) -> Result<v1::ListShardsResponse, SdkError> {
+        let response = self.call_cluster(|mut cluster| async move { cluster.list_shards(request).await }).await?;
+        Ok(response.value)
     }
 
     /// Adds a node to the cluster, or updates the addresses of an existing node. The call is idempotent.
@@ -366,14 +366,14 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn add_node(&self, request: v1::AddNodeRequest) -> Result<bool, SdkError> {
-        let request = v1::AddNodeRequest { timeout_ms: self.patience(), ..request };
-        let answer = self
-            .ask(|mut cluster| {
+        let request = v1::AddNodeRequest { timeout_ms: self.request_timeout_ms(), ..request };
+        let response = self
+            .call_cluster(|mut cluster| {
                 let request = request.clone();
                 async move { cluster.add_node(request).await }
             })
             .await?;
-        Ok(answer.value.added)
+        Ok(response.value.added)
     }
 
     /// Moves all replicas and shard leaders off a node so that it can be removed. With `undo`, returns the node to
@@ -385,7 +385,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn drain_node(&self, node: NodeId, undo: bool) -> Result<(), SdkError> {
         let request = v1::DrainNodeRequest { node: node.0, undo };
-        self.ask(|mut cluster| async move { cluster.drain_node(request).await }).await.map(|_| ())
+        self.call_cluster(|mut cluster| async move { cluster.drain_node(request).await }).await.map(|_| ())
     }
 
     /// Permanently removes a drained or lost node from its region. The call is idempotent.
@@ -394,7 +394,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), SdkError> {
         let request = v1::RemoveNodeRequest { node: node.0 };
-        self.ask(|mut cluster| async move { cluster.remove_node(request).await }).await.map(|_| ())
+        self.call_cluster(|mut cluster| async move { cluster.remove_node(request).await }).await.map(|_| ())
     }
 
     /// Moves one replica of a shard to another node.
@@ -403,14 +403,14 @@ impl Admin {
     ///
     /// # Errors
     /// [`SdkError`] if the request fails.
-    pub async fn move_shard(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), SdkError> {
+    pub async fn move_shard(&self, shard: ShardId, from: NodeId, target: NodeId) -> Result<(), SdkError> {
         let request = v1::MoveShardRequest {
             origin: Some(shard.origin.into()),
             number: u32::from(shard.no.0),
             from: from.0,
-            to: to.0,
+            to: target.0,
         };
-        self.ask(|mut cluster| async move { cluster.move_shard(request).await }).await.map(|_| ())
+        self.call_cluster(|mut cluster| async move { cluster.move_shard(request).await }).await.map(|_| ())
     }
 
     /// Sets the region's replication factor: the number of replicas of each shard and mirror. Returns once the change
@@ -421,7 +421,7 @@ impl Admin {
     #[doc(alias = "replication_factor")]
     pub async fn set_replication(&self, replicas: u32) -> Result<(), SdkError> {
         let request = v1::SetReplicationRequest { replicas };
-        self.ask(|mut cluster| async move { cluster.set_replication(request).await }).await.map(|_| ())
+        self.call_cluster(|mut cluster| async move { cluster.set_replication(request).await }).await.map(|_| ())
     }
 
     /// Restores a region that lost a majority of its nodes. Returns the region's new incarnation.
@@ -429,14 +429,14 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn restore_region(&self, request: v1::RestoreRegionRequest) -> Result<u32, SdkError> {
-        let request = v1::RestoreRegionRequest { timeout_ms: self.patience(), ..request };
-        let answer = self
-            .ask(|mut cluster| {
+        let request = v1::RestoreRegionRequest { timeout_ms: self.request_timeout_ms(), ..request };
+        let response = self
+            .call_cluster(|mut cluster| {
                 let request = request.clone();
                 async move { cluster.restore_region(request).await }
             })
             .await?;
-        Ok(answer.value.incarnation)
+        Ok(response.value.incarnation)
     }
 
     /// Returns the replication lag of this region's links.
@@ -445,9 +445,9 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     #[doc(alias = "replication_lag")]
     pub async fn lag(&self) -> Result<v1::GetLagResponse, SdkError> {
-        let answer =
-            self.ask(|mut cluster| async move { cluster.get_lag(v1::GetLagRequest {}).await }).await?;
-        Ok(answer.value)
+        let response =
+            self.call_cluster(|mut cluster| async move { cluster.get_lag(v1::GetLagRequest {}).await }).await?;
+        Ok(response.value)
     }
 
     /// Returns the status of all regions and the links between them, with `history` of past samples (at most one hour).
@@ -460,8 +460,8 @@ impl Admin {
     pub async fn world(&self, history: Duration) -> Result<v1::GetWorldResponse, SdkError> {
         let request =
             v1::GetWorldRequest { history_ms: u64::try_from(history.as_millis()).unwrap_or(u64::MAX) };
-        let answer = self.ask(|mut cluster| async move { cluster.get_world(request).await }).await?;
-        Ok(answer.value)
+        let response = self.call_cluster(|mut cluster| async move { cluster.get_world(request).await }).await?;
+        Ok(response.value)
     }
 
     /// Returns a node's version, disk usage, settings and metrics. Select the node with [`Admin::at`].
@@ -478,8 +478,8 @@ impl Admin {
     /// See [`Admin::world`].
     #[doc(alias = "inspect_node")]
     pub async fn examine(&self, request: v1::GetNodeRequest) -> Result<v1::GetNodeResponse, SdkError> {
-        let answer = self.ask(|mut cluster| async move { cluster.get_node(request).await }).await?;
-        Ok(answer.value)
+        let response = self.call_cluster(|mut cluster| async move { cluster.get_node(request).await }).await?;
+        Ok(response.value)
     }
 
     /// Lists the lanes of a stream, with the offsets that this region stores.
@@ -488,13 +488,13 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn list_lanes(&self, stream: &str) -> Result<Vec<LaneExtent>, SdkError> {
         let request = v1::ListLanesRequest { stream: Some(self.client.stream_ref(stream).await?) };
-        let answer = self
-            .ask(|mut cluster| {
+        let response = self
+            .call_cluster(|mut cluster| {
                 let request = request.clone();
                 async move { cluster.list_lanes(request).await }
             })
             .await?;
-        answer.value.lanes.iter().map(extent).collect()
+        response.value.lanes.iter().map(lane_extent).collect()
     }
 
     /// Reports how much of a stream this region retains and which events are about to be deleted. The request can also
@@ -513,7 +513,7 @@ impl Admin {
             let request = request.clone();
             async move { cluster.get_retention(request).await }
         };
-        Ok(self.ask(call).await?.value)
+        Ok(self.call_cluster(call).await?.value)
     }
 
     /// Lets this region's consumers skip the stalled transactions of a stream. The request's `stream` field is ignored.
@@ -531,12 +531,12 @@ impl Admin {
             let request = request.clone();
             async move { cluster.skip_transactions(request).await }
         };
-        match self.ask(call).await {
+        match self.call_cluster(call).await {
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {
                 let message = "this node cannot skip transactions: upgrade the nodes of its region";
                 Err(ApiError::new(Reason::VersionUnsupported, message).into())
             }
-            answer => Ok(answer?.value),
+            response => Ok(response?.value),
         }
     }
 
@@ -545,19 +545,19 @@ impl Admin {
     /// # Errors
     /// [`SdkError`]. An older node that does not support this call causes [`SdkError::Foreign`].
     pub async fn list_gaps(&self) -> Result<Vec<v1::RegionGap>, SdkError> {
-        let (mut all, mut page_token) = (Vec::new(), String::new());
+        let (mut items, mut page_token) = (Vec::new(), String::new());
         loop {
             let request = v1::ListGapsRequest { tenant: self.client.tenant().await?.into(), page_token };
             let call = |mut cluster: ClusterClient| {
                 let request = request.clone();
                 async move { cluster.list_gaps(request).await }
             };
-            let answer = self.ask(call).await?.value;
-            all.extend(answer.gaps);
-            if answer.next_page_token.is_empty() {
-                return Ok(all);
+            let response = self.call_cluster(call).await?.value;
+            items.extend(response.gaps);
+            if response.next_page_token.is_empty() {
+                return Ok(items);
             }
-            page_token = answer.next_page_token;
+            page_token = response.next_page_token;
         }
     }
 
@@ -584,16 +584,16 @@ impl Admin {
             let request = request.clone();
             async move { cluster.digest_lane(request).await }
         };
-        range_digest(&self.ask_within(DIGEST_TIMEOUT, call).await?.value)
+        range_digest(&self.call_cluster_with_timeout(DIGEST_TIMEOUT, call).await?.value)
     }
 
     /// The timeout to send in a request, so that the node replies with a reason before the client gives up.
-    fn patience(&self) -> u64 {
+    fn request_timeout_ms(&self) -> u64 {
         let options = self.client.options();
         u64::try_from(options.retry_for.min(options.attempt_timeout).as_millis()).unwrap_or(u64::MAX)
     }
 
-    async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<Answer<T>, SdkError>
+    async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
@@ -605,38 +605,38 @@ impl Admin {
     }
 
     /// Calls `ClusterService` with retries, on the target nodes if any are set.
-    pub(crate) async fn ask<T, F>(&self, call: impl Fn(ClusterClient) -> F) -> Result<Answer<T>, SdkError>
+    pub(crate) async fn call_cluster<T, F>(&self, call: impl Fn(ClusterClient) -> F) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        self.ask_within(self.client.options().attempt_timeout, call).await
+        self.call_cluster_with_timeout(self.client.options().attempt_timeout, call).await
     }
 
-    async fn ask_within<T, F>(
+    async fn call_cluster_with_timeout<T, F>(
         &self,
         attempt_timeout: Duration,
         call: impl Fn(ClusterClient) -> F,
-    ) -> Result<Answer<T>, SdkError>
+    ) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        match &self.to {
+        match &self.target {
             None => self.client.call(attempt_timeout, |channel| call(cluster(channel))).await,
-            Some(to) => self.client.call_at(attempt_timeout, |way| to.call(&self.client, way, &call)).await,
+            Some(target) => self.client.call_with_node(attempt_timeout, |connection| target.call(&self.client, connection, &call)).await,
         }
     }
 }
 
-pub(crate) fn range_digest(answer: &v1::DigestLaneResponse) -> Result<RangeDigest, SdkError> {
-    let blake3 = answer.blake3.as_ref().try_into().map_err(|_| {
-        SdkError::Protocol(format!("the digest has {} bytes, expected 32", answer.blake3.len()))
+pub(crate) fn range_digest(response: &v1::DigestLaneResponse) -> Result<RangeDigest, SdkError> {
+    let blake3 = response.blake3.as_ref().try_into().map_err(|_| {
+        SdkError::Protocol(format!("the digest has {} bytes, expected 32", response.blake3.len()))
     })?;
     Ok(RangeDigest {
         blake3,
-        events: answer.events,
-        frames: answer.frames,
-        bytes: answer.bytes,
-        damaged: answer.damaged_at.map(|at| (Offset(at), answer.damage.clone())),
+        events: response.events,
+        frames: response.frames,
+        bytes: response.bytes,
+        damaged: response.damaged_at.map(|at| (Offset(at), response.damage.clone())),
     })
 }
 
@@ -648,7 +648,7 @@ fn required<T>(field: Option<T>, name: &str) -> Result<T, SdkError> {
     field.ok_or_else(|| SdkError::Protocol(format!("missing field {name}")))
 }
 
-fn extent(ends: &v1::LaneEnds) -> Result<LaneExtent, SdkError> {
+fn lane_extent(ends: &v1::LaneEnds) -> Result<LaneExtent, SdkError> {
     let lane = ends.lane.as_ref().ok_or_else(|| SdkError::Protocol("missing field lane".to_owned()))?;
     let lane = Lane::try_from(lane).map_err(|error| SdkError::Protocol(error.to_string()))?;
     if ends.start > ends.end {

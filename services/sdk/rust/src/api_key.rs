@@ -11,7 +11,7 @@ pub const KEY_VARIABLE: &str = "MERIDIAN_API_KEY";
 /// The environment variable that contains the path of the key file.
 pub const FILE_VARIABLE: &str = "MERIDIAN_API_KEY_FILE";
 /// Limits how much of a key file is read. A key is far shorter, and a wrong path may be an endless file.
-const READ_BYTES: u64 = 4096;
+const MAX_FILE_BYTES: u64 = 4096;
 
 /// An error loading an API key.
 #[derive(Debug, thiserror::Error)]
@@ -66,15 +66,15 @@ pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
     if let Some(key) = file.file_name().and_then(|name| name.to_str()?.parse::<ApiKey>().ok()) {
         return Err(ApiKeyError::Itself(key.id()));
     }
-    let failed = |source| ApiKeyError::Read { file: file.to_owned(), source };
-    let mut opened = File::open(file).map_err(failed)?;
+    let read_error = |source| ApiKeyError::Read { file: file.to_owned(), source };
+    let mut handle = File::open(file).map_err(read_error)?;
     let mut bytes = Vec::new();
-    opened.by_ref().take(READ_BYTES).read_to_end(&mut bytes).map_err(failed)?;
+    handle.by_ref().take(MAX_FILE_BYTES).read_to_end(&mut bytes).map_err(read_error)?;
     // Parse before checking permissions, which are irrelevant if the file is not a key.
-    let text = meridian_files::text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    let text = meridian_files::decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
     let key = text.trim().parse::<ApiKey>();
     let key = key.map_err(|source| ApiKeyError::NoKey { place: file.display().to_string(), source })?;
-    if let Some(mode) = meridian_files::exposed_mode(&opened, file).map_err(failed)? {
+    if let Some(mode) = meridian_files::exposed_mode(&handle, file).map_err(read_error)? {
         return Err(ApiKeyError::Open { file: file.to_owned(), mode });
     }
     Ok(key)
@@ -87,12 +87,12 @@ pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
 /// [`ApiKeyError`].
 #[doc(alias = "api_key_from_env")]
 pub fn api_key_of_environment() -> Result<Option<ApiKey>, ApiKeyError> {
-    of_variables(|name| std::env::var(name).ok())
+    from_variables(|name| std::env::var(name).ok())
 }
 
-fn of_variables(variable: impl Fn(&str) -> Option<String>) -> Result<Option<ApiKey>, ApiKeyError> {
-    let set = |name| variable(name).filter(|value| !value.is_empty());
-    match (set(KEY_VARIABLE), set(FILE_VARIABLE)) {
+fn from_variables(lookup: impl Fn(&str) -> Option<String>) -> Result<Option<ApiKey>, ApiKeyError> {
+    let non_empty = |name| lookup(name).filter(|value| !value.is_empty());
+    match (non_empty(KEY_VARIABLE), non_empty(FILE_VARIABLE)) {
         (None, None) => Ok(None),
         (Some(_), Some(_)) => Err(ApiKeyError::Both),
         (None, Some(file)) => read_api_key(Path::new(&file)).map(Some),
@@ -113,9 +113,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_from_a_file_that_nobody_else_can_read() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("key");
+    fn reads_key_only_from_private_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("key");
         let key = ApiKey::new(KeyId(7), [1; 32]);
         std::fs::write(&file, format!("{}\n", key.reveal())).unwrap();
         let mode = |mode| std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).unwrap();
@@ -127,13 +127,13 @@ mod tests {
         std::fs::write(&file, "hunter2").unwrap();
         let error = read_api_key(&file).unwrap_err().to_string();
         assert!(error.contains("invalid API key") && !error.contains("hunter2"), "{error}");
-        assert!(matches!(read_api_key(&folder.path().join("none")), Err(ApiKeyError::Read { .. })));
+        assert!(matches!(read_api_key(&dir.path().join("none")), Err(ApiKeyError::Read { .. })));
     }
 
     #[test]
-    fn what_is_no_key_is_told_whoever_can_read_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("ca.crt");
+    fn reports_invalid_key_before_file_permissions() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("ca.crt");
         std::fs::write(&file, b"-----BEGIN CERTIFICATE-----\n\xff").unwrap();
         std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
         let error = read_api_key(&file).unwrap_err().to_string();
@@ -142,16 +142,16 @@ mod tests {
     }
 
     #[test]
-    fn a_key_and_its_file_are_not_taken_for_each_other() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("key");
+    fn detects_key_and_path_mixed_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("key");
         std::fs::write(&file, "x").unwrap();
         let key = ApiKey::new(KeyId(7), [1; 32]).reveal();
-        let error = read_api_key(&folder.path().join(&key)).unwrap_err().to_string();
+        let error = read_api_key(&dir.path().join(&key)).unwrap_err().to_string();
         assert!(error.contains("revoke 0000000000000007") && !error.contains(&key), "{error}");
         let set = |set: &'static str, value: &str| {
             let value = value.to_owned();
-            of_variables(move |name| (name == set).then(|| value.clone()))
+            from_variables(move |name| (name == set).then(|| value.clone()))
         };
         assert_eq!(set(KEY_VARIABLE, &key).unwrap().unwrap().reveal(), key);
         assert!(matches!(set(FILE_VARIABLE, &key), Err(ApiKeyError::Itself(KeyId(7)))));

@@ -11,37 +11,37 @@ use rand::rngs::StdRng;
 pub(crate) struct Backoff {
     min: Duration,
     max: Duration,
-    tries: u32,
+    attempts: u32,
     rng: StdRng,
 }
 
 impl Backoff {
     pub(crate) fn new(min: Duration, max: Duration, rng: StdRng) -> Self {
-        Self { min, max, tries: 0, rng }
+        Self { min, max, attempts: 0, rng }
     }
 
     /// Returns the next delay.
     pub(crate) fn next(&mut self) -> Duration {
-        let step = step(self.min, self.max, self.tries);
-        self.tries = self.tries.saturating_add(1);
-        jitter(step, &mut self.rng)
+        let delay = exponential_delay(self.min, self.max, self.attempts);
+        self.attempts = self.attempts.saturating_add(1);
+        jitter(delay, &mut self.rng)
     }
 
     /// Returns to the minimum delay after a success.
     pub(crate) fn reset(&mut self) {
-        self.tries = 0;
+        self.attempts = 0;
     }
 }
 
 /// Returns `min` · 2^`attempts`, capped at `max`.
-pub(crate) fn step(min: Duration, max: Duration, tries: u32) -> Duration {
-    min.saturating_mul(1 << tries.min(20)).min(max)
+pub(crate) fn exponential_delay(min: Duration, max: Duration, attempts: u32) -> Duration {
+    min.saturating_mul(1 << attempts.min(20)).min(max)
 }
 
 /// Returns a random duration between half of `delay` and `delay`.
-pub(crate) fn jitter(step: Duration, rng: &mut StdRng) -> Duration {
-    let whole = u64::try_from(step.as_micros()).unwrap_or(u64::MAX);
-    Duration::from_micros(rng.random_range(whole / 2..=whole))
+pub(crate) fn jitter(delay: Duration, rng: &mut StdRng) -> Duration {
+    let max_micros = u64::try_from(delay.as_micros()).unwrap_or(u64::MAX);
+    Duration::from_micros(rng.random_range(max_micros / 2..=max_micros))
 }
 
 #[cfg(test)]
@@ -51,13 +51,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doubles_up_to_the_limit_and_begins_anew() {
+    fn doubles_up_to_limit_and_resets() {
         let (min, max) = (Duration::from_millis(50), Duration::from_secs(2));
         let mut backoff = Backoff::new(min, max, StdRng::seed_from_u64(7));
-        for tries in 0..40 {
-            let whole = Duration::from_millis(50 << tries.min(6)).min(max);
+        for attempts in 0..40 {
+            let ceiling = Duration::from_millis(50 << attempts.min(6)).min(max);
             let wait = backoff.next();
-            assert!(wait >= whole / 2 && wait <= whole, "try {tries}: {wait:?} of {whole:?}");
+            assert!(wait >= ceiling / 2 && wait <= ceiling, "try {attempts}: {wait:?} of {ceiling:?}");
         }
         backoff.reset();
         assert!(backoff.next() <= min);

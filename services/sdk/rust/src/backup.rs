@@ -9,14 +9,14 @@ use crate::client::{Channel, groups};
 use crate::{Admin, SdkError};
 
 /// The largest page of a group's state.
-const PAGE_BYTES: usize = 64 << 20;
+const MAX_PAGE_BYTES: usize = 64 << 20;
 
 impl Admin {
     async fn backups<T, F>(&self, call: impl Fn(BackupServiceClient<Channel>) -> F) -> Result<T, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = |channel| call(BackupServiceClient::new(channel).max_decoding_message_size(PAGE_BYTES));
+        let call = |channel| call(BackupServiceClient::new(channel).max_decoding_message_size(MAX_PAGE_BYTES));
         Ok(self.client().call(self.client().options().attempt_timeout, call).await?.value)
     }
 
@@ -59,18 +59,18 @@ impl Admin {
             region: region.to_owned(),
             page: None,
         };
-        let mut whole = v1::GroupState::default();
+        let mut merged = v1::GroupState::default();
         loop {
             let response = one!(self.backups, get_group_state, request)?;
             let state = response.state.unwrap_or_default();
-            whole.settings = state.settings;
-            whole.handled.extend(state.handled);
-            whole.committed_partitions.extend(state.committed_partitions);
-            whole.lost.extend(state.lost);
-            whole.jobs.extend(state.jobs);
+            merged.settings = state.settings;
+            merged.handled.extend(state.handled);
+            merged.committed_partitions.extend(state.committed_partitions);
+            merged.lost.extend(state.lost);
+            merged.jobs.extend(state.jobs);
             request.page = response.next_page;
             if request.page.is_none() {
-                return Ok(whole);
+                return Ok(merged);
             }
         }
     }
@@ -88,25 +88,25 @@ impl Admin {
         jobs: &[v1::StoredJob],
     ) -> Result<u64, SdkError> {
         /// Ranges or jobs per request, and events per range.
-        const STEP: usize = 1000;
+        const CHUNK_SIZE: usize = 1000;
         let stream = Some(self.client().stream_ref(stream).await?);
-        let empty = v1::RestoreQueueRequest { stream, group: queue.to_owned(), ..Default::default() };
+        let template = v1::RestoreQueueRequest { stream, group: queue.to_owned(), ..Default::default() };
         let mut parts = Vec::new();
         for range in done {
             let part =
-                |first: u64| v1::OffsetRange { first, next: range.next.min(first + STEP as u64), ..*range };
-            parts.extend((range.first..range.next).step_by(STEP).map(part));
+                |first: u64| v1::OffsetRange { first, next: range.next.min(first + CHUNK_SIZE as u64), ..*range };
+            parts.extend((range.first..range.next).step_by(CHUNK_SIZE).map(part));
         }
-        let mut repeated = 0;
-        for done in parts.chunks(STEP) {
-            let request = v1::RestoreQueueRequest { done: done.to_vec(), ..empty.clone() };
-            repeated += one!(self.backups, restore_queue, request)?.repeated;
+        let mut redelivered = 0;
+        for done in parts.chunks(CHUNK_SIZE) {
+            let request = v1::RestoreQueueRequest { done: done.to_vec(), ..template.clone() };
+            redelivered += one!(self.backups, restore_queue, request)?.repeated;
         }
-        for jobs in jobs.chunks(STEP) {
-            let request = v1::RestoreQueueRequest { jobs: jobs.to_vec(), ..empty.clone() };
+        for jobs in jobs.chunks(CHUNK_SIZE) {
+            let request = v1::RestoreQueueRequest { jobs: jobs.to_vec(), ..template.clone() };
             one!(self.backups, restore_queue, request)?;
         }
-        Ok(repeated)
+        Ok(redelivered)
     }
 
     /// Continues the numbering of invoices and credit notes after the given counts. Returns `false` if the cluster has

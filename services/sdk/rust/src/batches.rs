@@ -49,41 +49,41 @@ impl Client {
             ..v1::PublishBatchesRequest::default()
         };
         let requests: Vec<_> = (0..).zip(batches).map(request).collect();
-        let answer =
-            self.call(self.options().attempt_timeout, |channel| send(channel, requests.clone())).await?;
-        let stored = |batch: v1::PublishedBatch| {
+        let response =
+            self.call(self.options().attempt_timeout, |channel| publish_once(channel, requests.clone())).await?;
+        let to_position = |batch: v1::PublishedBatch| {
             let first = batch.first?;
             let lane = Lane::try_from(first.lane.as_ref()?).ok()?;
             Some(StoredAt {
                 lane,
                 first: Offset(first.offset),
-                was_there: batch.duplicate && !answer.retried,
+                was_there: batch.duplicate && !response.retried,
             })
         };
-        let all: Option<Vec<StoredAt>> = answer.value.into_iter().map(stored).collect();
-        all.ok_or_else(|| SdkError::Protocol("a batch was acknowledged without a position".to_owned()))
+        let positions: Option<Vec<StoredAt>> = response.value.into_iter().map(to_position).collect();
+        positions.ok_or_else(|| SdkError::Protocol("a batch was acknowledged without a position".to_owned()))
     }
 }
 
 /// Makes one attempt to publish all batches.
-async fn send(
+async fn publish_once(
     channel: Channel,
     requests: Vec<v1::PublishBatchesRequest>,
 ) -> Result<Response<Vec<v1::PublishedBatch>>, Status> {
     let sent = requests.len();
-    let mut coming = events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
-    let mut answers = Vec::with_capacity(sent);
+    let mut inbound = events(channel).publish_batches(tokio_stream::iter(requests)).await?.into_inner();
+    let mut responses = Vec::with_capacity(sent);
     // Read to the end, because dropping a call resets it and nodes close connections that reset often.
-    while let Some(answer) = coming.message().await? {
-        answers.push(answer);
+    while let Some(response) = inbound.message().await? {
+        responses.push(response);
     }
-    if answers.len() != sent {
+    if responses.len() != sent {
         return Err(Status::unavailable("the call ended before all batches were acknowledged"));
     }
-    answers.sort_by_key(|answer| answer.request_id);
+    responses.sort_by_key(|response| response.request_id);
     let mut stored = Vec::with_capacity(sent);
-    for answer in answers {
-        match answer.result {
+    for response in responses {
+        match response.result {
             Some(Answered::Published(batch)) => stored.push(batch),
             Some(Answered::Error(error)) => return Err(ApiError::from_message(&error).into()),
             None => stored.push(v1::PublishedBatch::default()),

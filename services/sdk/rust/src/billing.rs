@@ -10,20 +10,20 @@ use crate::calls::{all, one, whole};
 use crate::client::Channel;
 use crate::{Admin, SdkError};
 
-type Billing = BillingServiceClient<Channel>;
+type BillingClient = BillingServiceClient<Channel>;
 
 /// A node may have to read all usage before responding. An unresponsive node is detected sooner.
-const READ_WITHIN: Duration = Duration::from_secs(600);
+const BILLING_TIMEOUT: Duration = Duration::from_secs(600);
 /// An invoice for many tenants arrives in one response, together with its file.
-const ANSWER_BYTES: usize = 256 << 20;
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 impl Admin {
-    async fn billing<T, F>(&self, call: impl Fn(Billing) -> F) -> Result<T, SdkError>
+    async fn billing<T, F>(&self, call: impl Fn(BillingClient) -> F) -> Result<T, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = |channel| call(BillingServiceClient::new(channel).max_decoding_message_size(ANSWER_BYTES));
-        Ok(self.client().call(READ_WITHIN, call).await?.value)
+        let call = |channel| call(BillingServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES));
+        Ok(self.client().call(BILLING_TIMEOUT, call).await?.value)
     }
 
     /// Starts metering usage in windows of the given length. A zero `window` means one hour.
@@ -71,8 +71,8 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn organisation(&self, name: &str) -> Result<Option<v1::Organisation>, SdkError> {
         let request = v1::ListOrganisationsRequest { name: name.to_owned(), ..Default::default() };
-        let found = one!(self.billing, list_organisations, request)?.organisations;
-        Ok(found.into_iter().find(|organisation| organisation.name == name))
+        let matches = one!(self.billing, list_organisations, request)?.organisations;
+        Ok(matches.into_iter().find(|organisation| organisation.name == name))
     }
 
     /// Deletes an organisation and its budgets. An organisation with uninvoiced costs requires `force`. Returns `false`
@@ -172,8 +172,8 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn rate_card(&self, name: &str, version: u64) -> Result<Option<v1::RateCard>, SdkError> {
         let request = v1::ListRateCardsRequest { name: name.to_owned(), version, ..Default::default() };
-        let found = one!(self.billing, list_rate_cards, request)?.rate_cards;
-        Ok(found.into_iter().find(|card| card.name == name))
+        let matches = one!(self.billing, list_rate_cards, request)?.rate_cards;
+        Ok(matches.into_iter().find(|card| card.name == name))
     }
 
     /// Deletes a rate card, which no organisation may be using. Returns `false` if it did not exist.

@@ -17,9 +17,9 @@ use crate::fault::{self, Fault};
 use crate::{Admin, RangeDigest, SdkError};
 
 /// Concurrency when each lane needs its own call. It keeps several disks busy without overloading any.
-pub(crate) const LANES_AT_ONCE: usize = 4;
+pub(crate) const MAX_CONCURRENT_LANES: usize = 4;
 /// Maximum consecutive interruptions without a new digest. Each one restarts the reads.
-const BREAKS: u32 = 3;
+const MAX_INTERRUPTIONS: u32 = 3;
 
 /// A range of a lane: the frames whose first offset is in `[start, end)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,113 +42,113 @@ pub struct Digested {
 }
 
 /// The results received so far, one slot per range.
-struct Found {
+struct DigestResults {
     digests: Vec<Option<Result<RangeDigest, SdkError>>>,
     /// When a progress report or digest last arrived.
-    moved: Instant,
+    last_progress: Instant,
     /// Number of interruptions since the last digest.
-    breaks: u32,
+    interruptions: u32,
     /// Whether batch digests were requested instead of frame digests.
     of_batches: bool,
 }
 
-impl Found {
+impl DigestResults {
     fn new(ranges: usize) -> Self {
-        Self { digests: vec![None; ranges], moved: Instant::now(), breaks: 0, of_batches: false }
+        Self { digests: vec![None; ranges], last_progress: Instant::now(), interruptions: 0, of_batches: false }
     }
 
     fn missing(&self) -> Vec<usize> {
-        self.digests.iter().enumerate().filter(|(_, found)| found.is_none()).map(|(at, _)| at).collect()
+        self.digests.iter().enumerate().filter(|(_, digest)| digest.is_none()).map(|(index, _)| index).collect()
     }
 
     /// Records a response for the `requested` ranges. Returns the reason if one of them is currently unavailable.
-    fn take(&mut self, asked: &[usize], answer: v1::DigestLanesResponse) -> Option<String> {
-        let mut lacking = None;
-        let is_news = answer.digests.is_empty();
-        let before = self.missing().len();
-        for v1::RangeDigest { range, outcome } in answer.digests {
-            let place = asked.get(range as usize).and_then(|&at| self.digests.get_mut(at));
-            let (Some(place), Some(outcome)) = (place, outcome) else { continue };
+    fn record(&mut self, requested: &[usize], response: v1::DigestLanesResponse) -> Option<String> {
+        let mut unavailable = None;
+        let is_progress_report = response.digests.is_empty();
+        let missing_before = self.missing().len();
+        for v1::RangeDigest { range, outcome } in response.digests {
+            let slot = requested.get(range as usize).and_then(|&index| self.digests.get_mut(index));
+            let (Some(slot), Some(outcome)) = (slot, outcome) else { continue };
             match outcome {
                 Outcome::Digest(digest) if digest.of_batches != self.of_batches => {
-                    *place = Some(Err(digests_frames_alone()));
+                    *slot = Some(Err(batch_digests_unsupported()));
                 }
-                Outcome::Digest(digest) => *place = Some(range_digest(&digest)),
-                Outcome::Damaged(why) => *place = Some(Err(ApiError::new(Reason::Damaged, why).into())),
-                Outcome::Unreachable(why) => lacking = Some(why),
+                Outcome::Digest(digest) => *slot = Some(range_digest(&digest)),
+                Outcome::Damaged(reason) => *slot = Some(Err(ApiError::new(Reason::Damaged, reason).into())),
+                Outcome::Unreachable(reason) => unavailable = Some(reason),
             }
         }
-        let has_more = self.missing().len() < before;
-        if is_news || has_more {
-            self.moved = Instant::now();
+        let got_digests = self.missing().len() < missing_before;
+        if is_progress_report || got_digests {
+            self.last_progress = Instant::now();
         }
-        if has_more {
-            self.breaks = 0;
+        if got_digests {
+            self.interruptions = 0;
         }
-        lacking
+        unavailable
     }
 
     /// Whether to request the missing ranges again: the fault is retryable and there has been recent progress.
-    fn goes_on(&mut self, broke: Option<&Fault>, patience: Duration) -> bool {
-        let is_worth_it = match broke {
+    fn should_retry(&mut self, fault: Option<&Fault>, idle_timeout: Duration) -> bool {
+        let is_retryable = match fault {
             None => true,
             Some(Fault::Retry { .. }) => {
-                self.breaks += 1;
-                self.breaks < BREAKS
+                self.interruptions += 1;
+                self.interruptions < MAX_INTERRUPTIONS
             }
-            Some(Fault::Refused(_) | Fault::Foreign { .. }) => false,
+            Some(Fault::Rejected(_) | Fault::Foreign { .. }) => false,
         };
-        is_worth_it && self.moved.elapsed() < patience
+        is_retryable && self.last_progress.elapsed() < idle_timeout
     }
 
-    fn finish(self, missing: &SdkError) -> Vec<Result<RangeDigest, SdkError>> {
-        self.digests.into_iter().map(|found| found.unwrap_or_else(|| Err(missing.clone()))).collect()
+    fn finish(self, error: &SdkError) -> Vec<Result<RangeDigest, SdkError>> {
+        self.digests.into_iter().map(|digest| digest.unwrap_or_else(|| Err(error.clone()))).collect()
     }
 }
 
 /// Collects digests with retries and reports progress.
-struct Waiting<'a> {
+struct DigestCollector<'a> {
     /// The client's endpoints, for error messages.
     endpoints: &'a str,
     /// How long to wait without any response.
-    patience: Duration,
+    idle_timeout: Duration,
     backoff: Backoff,
-    told: &'a (dyn Fn(Digested) + Sync),
+    on_progress: &'a (dyn Fn(Digested) + Sync),
 }
 
-impl Waiting<'_> {
+impl DigestCollector<'_> {
     /// Requests the missing ranges repeatedly until all have a result.
-    async fn run<S, F>(mut self, found: &mut Found, open: impl Fn(Vec<usize>) -> F) -> Result<(), Stopped>
+    async fn run<S, F>(mut self, results: &mut DigestResults, open: impl Fn(Vec<usize>) -> F) -> Result<(), CollectError>
     where
         S: Stream<Item = Result<v1::DigestLanesResponse, Status>> + Unpin,
         F: Future<Output = Result<Option<S>, SdkError>>,
     {
         loop {
-            let asked = found.missing();
-            if asked.is_empty() {
+            let requested = results.missing();
+            if requested.is_empty() {
                 return Ok(());
             }
-            let Some(mut answers) = open(asked.clone()).await? else { return Err(Stopped::Older) };
-            let mut lacking = None;
-            let broke = loop {
-                match tokio::time::timeout(self.patience, answers.next()).await {
-                    Ok(Some(Ok(answer))) => {
-                        (self.told)(Digested { events: answer.events, bytes: answer.bytes });
-                        lacking = found.take(&asked, answer).or(lacking);
+            let Some(mut responses) = open(requested.clone()).await? else { return Err(CollectError::Unsupported) };
+            let mut unavailable = None;
+            let fault = loop {
+                match tokio::time::timeout(self.idle_timeout, responses.next()).await {
+                    Ok(Some(Ok(response))) => {
+                        (self.on_progress)(Digested { events: response.events, bytes: response.bytes });
+                        unavailable = results.record(&requested, response).or(unavailable);
                     }
                     Ok(None) => break None,
-                    Ok(Some(Err(status))) => break Some(fault::of_status(&status)),
-                    Err(_) => break Some(Fault::broken(format!("no response for {:?}", self.patience))),
+                    Ok(Some(Err(status))) => break Some(fault::classify_status(&status)),
+                    Err(_) => break Some(Fault::transport(format!("no response for {:?}", self.idle_timeout))),
                 }
             };
-            if found.missing().is_empty() {
+            if results.missing().is_empty() {
                 return Ok(());
             }
-            if !found.goes_on(broke.as_ref(), self.patience) {
-                let why =
-                    || Fault::broken(lacking.unwrap_or_else(|| "the response was interrupted".to_owned()));
-                let error = broke.unwrap_or_else(why).give_up(self.endpoints, found.moved.elapsed());
-                return Err(Stopped::Failed(error));
+            if !results.should_retry(fault.as_ref(), self.idle_timeout) {
+                let default_fault =
+                    || Fault::transport(unavailable.unwrap_or_else(|| "the response was interrupted".to_owned()));
+                let error = fault.unwrap_or_else(default_fault).into_error(self.endpoints, results.last_progress.elapsed());
+                return Err(CollectError::Failed(error));
             }
             tokio::time::sleep(self.backoff.next()).await;
         }
@@ -157,20 +157,20 @@ impl Waiting<'_> {
 
 /// The reason why collecting digests stopped early.
 #[derive(Debug)]
-enum Stopped {
+enum CollectError {
     /// The node is too old to digest several ranges in one call.
-    Older,
+    Unsupported,
     Failed(SdkError),
 }
 
-impl From<SdkError> for Stopped {
+impl From<SdkError> for CollectError {
     fn from(error: SdkError) -> Self {
         Self::Failed(error)
     }
 }
 
 /// Starts the `DigestLanes` call. Yields `None` if the node does not support it.
-async fn open(
+async fn start_digests(
     mut cluster: ClusterClient,
     request: v1::DigestLanesRequest,
 ) -> Result<Response<Option<Streaming<v1::DigestLanesResponse>>>, Status> {
@@ -179,12 +179,12 @@ async fn open(
         Err(status) if status.code() == Code::Unimplemented => {
             Ok(Response::from_parts(status.metadata().clone(), None, Extensions::default()))
         }
-        answer => answer.map(|answer| answer.map(Some)),
+        response => response.map(|response| response.map(Some)),
     }
 }
 
 /// The error for requesting batch digests from a node of version 0.1.0.
-fn digests_frames_alone() -> SdkError {
+fn batch_digests_unsupported() -> SdkError {
     SdkError::Protocol("the node runs an older version that does not support batch digests".to_owned())
 }
 
@@ -199,9 +199,9 @@ impl Admin {
         &self,
         stream: &str,
         ranges: &[LaneRange],
-        told: &(dyn Fn(Digested) + Sync),
+        on_progress: &(dyn Fn(Digested) + Sync),
     ) -> Vec<Result<RangeDigest, SdkError>> {
-        self.digests_of(stream, ranges, false, told).await
+        self.compute_digests(stream, ranges, false, on_progress).await
     }
 
     /// Like [`Admin::digests`], but hashes the data that [`Consumer::next_batch`](crate::Consumer::next_batch) returns:
@@ -212,23 +212,23 @@ impl Admin {
         &self,
         stream: &str,
         ranges: &[LaneRange],
-        told: &(dyn Fn(Digested) + Sync),
+        on_progress: &(dyn Fn(Digested) + Sync),
     ) -> Vec<Result<RangeDigest, SdkError>> {
-        self.digests_of(stream, ranges, true, told).await
+        self.compute_digests(stream, ranges, true, on_progress).await
     }
 
-    async fn digests_of(
+    async fn compute_digests(
         &self,
         stream: &str,
         ranges: &[LaneRange],
         of_batches: bool,
-        told: &(dyn Fn(Digested) + Sync),
+        on_progress: &(dyn Fn(Digested) + Sync),
     ) -> Vec<Result<RangeDigest, SdkError>> {
-        let mut found = Found { of_batches, ..Found::new(ranges.len()) };
+        let mut results = DigestResults { of_batches, ..DigestResults::new(ranges.len()) };
         let client = self.client();
         let stream_ref = match client.stream_ref(stream).await {
             Ok(stream_ref) => stream_ref,
-            Err(error) => return found.finish(&error),
+            Err(error) => return results.finish(&error),
         };
         let to_wire = |range: LaneRange| v1::LaneRange {
             lane: Some(range.lane.into()),
@@ -236,53 +236,53 @@ impl Admin {
             end: range.end.0,
             of_batches,
         };
-        let ask = |asked: Vec<usize>| {
-            let ranges = asked.into_iter().map(|at| to_wire(ranges[at])).collect();
+        let send_request = |requested: Vec<usize>| {
+            let ranges = requested.into_iter().map(|index| to_wire(ranges[index])).collect();
             let request = v1::DigestLanesRequest { stream: Some(stream_ref.clone()), ranges };
-            async move { Ok(self.ask(|cluster| open(cluster, request.clone())).await?.value) }
+            async move { Ok(self.call_cluster(|cluster| start_digests(cluster, request.clone())).await?.value) }
         };
-        let (endpoints, patience) = (client.endpoints(), client.options().retry_for);
-        let waiting = Waiting { endpoints, patience, backoff: client.backoff(), told };
-        match waiting.run(&mut found, ask).await {
-            Ok(()) => found.digests.into_iter().flatten().collect(),
-            Err(Stopped::Failed(error)) => found.finish(&error),
-            Err(Stopped::Older) if of_batches => found.finish(&digests_frames_alone()),
-            Err(Stopped::Older) => self.digests_in_turn(stream, ranges, told).await,
+        let (endpoints, idle_timeout) = (client.endpoints(), client.options().retry_for);
+        let collector = DigestCollector { endpoints, idle_timeout, backoff: client.backoff(), on_progress };
+        match collector.run(&mut results, send_request).await {
+            Ok(()) => results.digests.into_iter().flatten().collect(),
+            Err(CollectError::Failed(error)) => results.finish(&error),
+            Err(CollectError::Unsupported) if of_batches => results.finish(&batch_digests_unsupported()),
+            Err(CollectError::Unsupported) => self.digests_per_range(stream, ranges, on_progress).await,
         }
     }
 
-    async fn digests_in_turn(
+    async fn digests_per_range(
         &self,
         stream: &str,
         ranges: &[LaneRange],
-        told: &(dyn Fn(Digested) + Sync),
+        on_progress: &(dyn Fn(Digested) + Sync),
     ) -> Vec<Result<RangeDigest, SdkError>> {
         let digests =
             ranges.iter().copied().map(|range| self.digest(stream, range.lane, range.start, range.end));
-        one_by_one(digests, told).await
+        collect_in_order(digests, on_progress).await
     }
 }
 
 /// Runs the digests with bounded concurrency, reports progress, and returns the results in order.
-pub(crate) async fn one_by_one<E, F>(
+pub(crate) async fn collect_in_order<E, F>(
     digests: impl Iterator<Item = F>,
-    told: &(dyn Fn(Digested) + Sync),
+    on_progress: &(dyn Fn(Digested) + Sync),
 ) -> Vec<Result<RangeDigest, E>>
 where
     F: Future<Output = Result<RangeDigest, E>>,
 {
-    let mut all = Vec::new();
-    let mut so_far = Digested::default();
-    let mut digests = std::pin::pin!(stream::iter(digests).buffered(LANES_AT_ONCE));
+    let mut results = Vec::new();
+    let mut total = Digested::default();
+    let mut digests = std::pin::pin!(stream::iter(digests).buffered(MAX_CONCURRENT_LANES));
     while let Some(digest) = digests.next().await {
         if let Ok(digest) = &digest {
-            so_far.events += digest.events;
-            so_far.bytes += digest.bytes;
-            told(so_far);
+            total.events += digest.events;
+            total.bytes += digest.bytes;
+            on_progress(total);
         }
-        all.push(digest);
+        results.push(digest);
     }
-    all
+    results
 }
 
 #[cfg(test)]
@@ -296,18 +296,18 @@ mod tests {
 
     use super::*;
 
-    type Answer = Result<v1::DigestLanesResponse, Status>;
+    type DigestResponse = Result<v1::DigestLanesResponse, Status>;
 
     /// For each successive call, the responses and the delay before each.
-    struct Server(Mutex<VecDeque<Vec<(Duration, Answer)>>>);
+    struct ScriptedServer(Mutex<VecDeque<Vec<(Duration, DigestResponse)>>>);
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-    fn progress(events: u64) -> Answer {
+    fn progress(events: u64) -> DigestResponse {
         Ok(v1::DigestLanesResponse { events, ..v1::DigestLanesResponse::default() })
     }
 
-    fn end(outcomes: Vec<(u32, Outcome)>) -> Answer {
+    fn final_response(outcomes: Vec<(u32, Outcome)>) -> DigestResponse {
         let digest = |(range, outcome)| v1::RangeDigest { range, outcome: Some(outcome) };
         let digests = outcomes.into_iter().map(digest).collect();
         Ok(v1::DigestLanesResponse { digests, ..v1::DigestLanesResponse::default() })
@@ -321,75 +321,75 @@ mod tests {
         )
     }
 
-    async fn ask(ranges: usize, answers: Vec<Vec<(Duration, Answer)>>) -> (Found, Result<(), Stopped>, u64) {
-        let server = Server(Mutex::new(answers.into()));
-        let reached = AtomicU64::new(0);
-        let told = |read: Digested| {
-            reached.fetch_max(read.events, Ordering::Relaxed);
+    async fn collect(ranges: usize, responses: Vec<Vec<(Duration, DigestResponse)>>) -> (DigestResults, Result<(), CollectError>, u64) {
+        let server = ScriptedServer(Mutex::new(responses.into()));
+        let max_events = AtomicU64::new(0);
+        let on_progress = |read: Digested| {
+            max_events.fetch_max(read.events, Ordering::Relaxed);
         };
         let backoff =
             Backoff::new(Duration::from_millis(1), Duration::from_millis(500), StdRng::seed_from_u64(1));
-        let waiting = Waiting { endpoints: "here", patience: PATIENCE, backoff, told: &told };
-        let mut found = Found::new(ranges);
+        let collector = DigestCollector { endpoints: "here", idle_timeout: IDLE_TIMEOUT, backoff, on_progress: &on_progress };
+        let mut results = DigestResults::new(ranges);
         let open = |_| {
             // After the script ends, calls are accepted but get no response.
-            let answers = server.0.lock().pop_front();
-            let answers = answers.unwrap_or_else(|| vec![(Duration::MAX, progress(0))]);
-            let answers = stream::iter(answers).then(async |(after, answer)| {
+            let responses = server.0.lock().pop_front();
+            let responses = responses.unwrap_or_else(|| vec![(Duration::MAX, progress(0))]);
+            let responses = stream::iter(responses).then(async |(after, response)| {
                 tokio::time::sleep(after).await;
-                answer
+                response
             });
-            std::future::ready(Ok(Some(Box::pin(answers))))
+            std::future::ready(Ok(Some(Box::pin(responses))))
         };
-        let ended = waiting.run(&mut found, open).await;
-        (found, ended, reached.into_inner())
+        let result = collector.run(&mut results, open).await;
+        (results, result, max_events.into_inner())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_hour_of_reading_is_no_silence() {
-        let step = PATIENCE - Duration::from_secs(1);
-        let mut answers: Vec<_> = (1..=400).map(|events| (step, progress(events))).collect();
-        answers.push((step, end(vec![digest(0, 400)])));
-        let begun = Instant::now();
-        let (found, ended, reached) = ask(1, vec![answers]).await;
-        assert!(ended.is_ok() && begun.elapsed() > Duration::from_secs(3600), "{ended:?}");
-        assert_eq!((reached, found.digests[0].as_ref().unwrap().as_ref().unwrap().events), (400, 400));
+    async fn progress_reports_prevent_timeout() {
+        let step = IDLE_TIMEOUT - Duration::from_secs(1);
+        let mut responses: Vec<_> = (1..=400).map(|events| (step, progress(events))).collect();
+        responses.push((step, final_response(vec![digest(0, 400)])));
+        let start = Instant::now();
+        let (results, result, max_events) = collect(1, vec![responses]).await;
+        assert!(result.is_ok() && start.elapsed() > Duration::from_secs(3600), "{result:?}");
+        assert_eq!((max_events, results.digests[0].as_ref().unwrap().as_ref().unwrap().events), (400, 400));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_is() {
-        let begun = Instant::now();
-        let (found, ended, _) =
-            ask(1, vec![vec![(PATIENCE / 2, progress(1)), (2 * PATIENCE, progress(2))]]).await;
-        assert!(matches!(ended, Err(Stopped::Failed(SdkError::Unreachable { .. }))), "{ended:?}");
-        assert_eq!((begun.elapsed().as_secs(), found.missing().len()), (15, 1));
+    async fn times_out_without_progress_reports() {
+        let start = Instant::now();
+        let (results, result, _) =
+            collect(1, vec![vec![(IDLE_TIMEOUT / 2, progress(1)), (2 * IDLE_TIMEOUT, progress(2))]]).await;
+        assert!(matches!(result, Err(CollectError::Failed(SdkError::Unreachable { .. }))), "{result:?}");
+        assert_eq!((start.elapsed().as_secs(), results.missing().len()), (15, 1));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_missing_is_asked_for_again_and_nothing_else() {
-        let moment = Duration::from_millis(1);
-        let lacking = Outcome::Unreachable("an election".to_owned());
-        let first = vec![(moment, end(vec![digest(0, 5), (1, lacking), digest(2, 7)]))];
-        let broken = vec![(moment, Err(Status::unavailable("it restarts")))];
+    async fn retries_only_missing_ranges() {
+        let delay = Duration::from_millis(1);
+        let unavailable = Outcome::Unreachable("an election".to_owned());
+        let first = vec![(delay, final_response(vec![digest(0, 5), (1, unavailable), digest(2, 7)]))];
+        let broken = vec![(delay, Err(Status::unavailable("it restarts")))];
         // The retry requests only the missing range, which therefore has index 0.
-        let last = vec![(moment, end(vec![(0, Outcome::Damaged("its index".to_owned()))]))];
-        let (found, ended, _) = ask(3, vec![first, broken, last]).await;
-        assert!(ended.is_ok(), "{ended:?}");
-        let events = |at: usize| found.digests[at].as_ref().unwrap().as_ref().map(|digest| digest.events);
+        let last = vec![(delay, final_response(vec![(0, Outcome::Damaged("its index".to_owned()))]))];
+        let (results, result, _) = collect(3, vec![first, broken, last]).await;
+        assert!(result.is_ok(), "{result:?}");
+        let events = |index: usize| results.digests[index].as_ref().unwrap().as_ref().map(|digest| digest.events);
         assert_eq!((events(0), events(2)), (Ok(5), Ok(7)));
         assert!(matches!(events(1), Err(SdkError::Refused(error)) if error.reason == Reason::Damaged));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_reading_that_always_breaks_off_ends_and_so_does_a_refusal() {
-        let breaks =
-            || vec![(PATIENCE / 2, progress(9)), (PATIENCE / 2, Err(Status::unavailable("it restarts")))];
-        let begun = Instant::now();
-        let (_, ended, _) = ask(1, (0..9).map(|_| breaks()).collect()).await;
-        assert!(matches!(ended, Err(Stopped::Failed(SdkError::Unreachable { .. }))), "{ended:?}");
-        assert!(begun.elapsed() < PATIENCE * (BREAKS + 1));
-        let refusal = Status::from(ApiError::new(Reason::StreamNotFound, "it was deleted"));
-        let (_, ended, _) = ask(1, vec![vec![(Duration::ZERO, Err(refusal))]]).await;
-        assert!(matches!(ended, Err(Stopped::Failed(SdkError::Refused(_)))), "{ended:?}");
+    async fn fails_after_repeated_interruptions_or_rejection() {
+        let interrupted =
+            || vec![(IDLE_TIMEOUT / 2, progress(9)), (IDLE_TIMEOUT / 2, Err(Status::unavailable("it restarts")))];
+        let start = Instant::now();
+        let (_, result, _) = collect(1, (0..9).map(|_| interrupted()).collect()).await;
+        assert!(matches!(result, Err(CollectError::Failed(SdkError::Unreachable { .. }))), "{result:?}");
+        assert!(start.elapsed() < IDLE_TIMEOUT * (MAX_INTERRUPTIONS + 1));
+        let rejection = Status::from(ApiError::new(Reason::StreamNotFound, "it was deleted"));
+        let (_, result, _) = collect(1, vec![vec![(Duration::ZERO, Err(rejection))]]).await;
+        assert!(matches!(result, Err(CollectError::Failed(SdkError::Refused(_)))), "{result:?}");
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_wire::{ApiError, Reason, is_passing, v1};
+use meridian_wire::{ApiError, Reason, is_transient, v1};
 use tonic::{Code, Status};
 
 use crate::SdkError;
@@ -20,31 +20,31 @@ pub(crate) enum Fault {
         text: String,
     },
     /// The server rejected the request, and retrying cannot help.
-    Refused(ApiError),
+    Rejected(ApiError),
     /// A final error that does not come from Meridian's API.
     Foreign { code: Code, message: String },
 }
 
 /// A connection failure that needs an operator, since retrying alone cannot fix it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what}")]
-pub(crate) struct Barred {
+#[error("{advice}")]
+pub(crate) struct ConnectError {
     /// Describes the problem and its remedy.
-    pub what: String,
+    pub advice: String,
     /// Whether the client's own certificate was rejected or has expired, which also locks out a client that connected
     /// before.
-    pub is_own: bool,
+    pub is_client_cert: bool,
 }
 
 /// Classifies a gRPC status.
-pub(crate) fn of_status(status: &Status) -> Fault {
+pub(crate) fn classify_status(status: &Status) -> Fault {
     if let Some(error) = ApiError::from_status(status) {
-        return of_error(error, status.code());
+        return classify_error(error, status.code());
     }
     match status.code() {
         // The code of a broken connection depends on when it broke.
-        code if is_passing(code) || matches!(code, Code::Unknown | Code::Internal | Code::Cancelled) => {
-            Fault::broken(text_of(status))
+        code if is_transient(code) || matches!(code, Code::Unknown | Code::Internal | Code::Cancelled) => {
+            Fault::transport(describe_status(status))
         }
         Code::Unimplemented if status.message().is_empty() => {
             let message =
@@ -57,28 +57,28 @@ pub(crate) fn of_status(status: &Status) -> Fault {
 }
 
 /// Classifies an error embedded in a response stream.
-pub(crate) fn of_message(message: &v1::Error) -> Fault {
+pub(crate) fn classify_message(message: &v1::Error) -> Fault {
     let code = i32::try_from(message.code).map_or(Code::Unknown, Code::from_i32);
-    of_error(ApiError::from_message(message), code)
+    classify_error(ApiError::from_message(message), code)
 }
 
 /// Classifies by the sender's code, which also works for reasons that this build does not know.
-fn of_error(error: ApiError, code: Code) -> Fault {
-    if is_passing(code) {
+fn classify_error(error: ApiError, code: Code) -> Fault {
+    if is_transient(code) {
         Fault::Retry { after: error.retry_after, reason: Some(error.reason), text: error.to_string() }
     } else {
-        Fault::Refused(error)
+        Fault::Rejected(error)
     }
 }
 
 /// Formats a status with its chain of sources, since a transport status says little by itself.
-pub(crate) fn text_of(status: &Status) -> String {
+pub(crate) fn describe_status(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
-        let more = error.to_string();
-        if !more.is_empty() && !text.contains(&more) {
-            text = if text.is_empty() { more } else { format!("{text}: {more}") };
+        let cause = error.to_string();
+        if !cause.is_empty() && !text.contains(&cause) {
+            text = if text.is_empty() { cause } else { format!("{text}: {cause}") };
         }
         source = error.source();
     }
@@ -87,16 +87,16 @@ pub(crate) fn text_of(status: &Status) -> String {
 
 impl Fault {
     /// Builds the fault for a connection that broke or timed out.
-    pub(crate) fn broken(text: impl Into<String>) -> Self {
+    pub(crate) fn transport(text: impl Into<String>) -> Self {
         Self::Retry { after: None, reason: None, text: text.into() }
     }
 
     /// Converts the fault into the error to return when no more retries follow.
-    pub(crate) fn give_up(self, endpoints: &str, waited: Duration) -> SdkError {
+    pub(crate) fn into_error(self, endpoints: &str, waited: Duration) -> SdkError {
         let endpoints = endpoints.to_owned();
         match self {
             Self::Retry { text, .. } => SdkError::Unreachable { endpoints, waited, last: text },
-            Self::Refused(error) => SdkError::Refused(error),
+            Self::Rejected(error) => SdkError::Refused(error),
             Self::Foreign { code, message } => {
                 SdkError::Foreign { endpoints, code: format!("{code:?}"), message }
             }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_says_not_now_is_asked_again_when_it_said() {
+    fn transient_error_is_retried_after_requested_delay() {
         for reason in [Reason::Overloaded, Reason::NotLeader, Reason::DiskFull, Reason::DeadlineExceeded] {
             let error = ApiError::new(reason, "later").retry_after(Duration::from_millis(70));
             let expected = Fault::Retry {
@@ -117,33 +117,33 @@ mod tests {
                 reason: Some(reason),
                 text: format!("{reason}: later"),
             };
-            assert_eq!(of_status(&Status::from(error.clone())), expected);
-            assert_eq!(of_message(&v1::Error::from(error)), expected);
+            assert_eq!(classify_status(&Status::from(error.clone())), expected);
+            assert_eq!(classify_message(&v1::Error::from(error)), expected);
         }
     }
 
     #[test]
-    fn a_refusal_is_final() {
+    fn rejection_is_not_retried() {
         for reason in [Reason::StreamNotFound, Reason::BadBatch, Reason::VersionConflict, Reason::Internal] {
             let error = ApiError::new(reason, "no");
-            assert_eq!(of_status(&Status::from(error.clone())), Fault::Refused(error));
+            assert_eq!(classify_status(&Status::from(error.clone())), Fault::Rejected(error));
         }
     }
 
     #[test]
-    fn a_broken_connection_is_tried_again_but_another_service_is_not() {
-        assert!(matches!(of_status(&Status::unknown("transport error")), Fault::Retry { .. }));
-        assert!(matches!(of_status(&Status::unavailable("refused")), Fault::Retry { .. }));
-        let unknown = of_status(&Status::unimplemented(""));
+    fn retries_transport_error_but_not_unimplemented_call() {
+        assert!(matches!(classify_status(&Status::unknown("transport error")), Fault::Retry { .. }));
+        assert!(matches!(classify_status(&Status::unavailable("refused")), Fault::Retry { .. }));
+        let unknown = classify_status(&Status::unimplemented(""));
         assert!(
             matches!(unknown, Fault::Foreign { message, .. } if message.contains("older version than this client"))
         );
     }
 
     #[test]
-    fn an_unknown_reason_is_judged_by_its_code() {
+    fn classifies_unknown_reason_by_status_code() {
         let mut error = v1::Error::from(ApiError::new(Reason::Overloaded, "later"));
         error.reason = "TOO_MANY_MOONS".into();
-        assert!(matches!(of_message(&error), Fault::Retry { .. }));
+        assert!(matches!(classify_message(&error), Fault::Retry { .. }));
     }
 }

@@ -7,11 +7,11 @@ use meridian_wire::v1::group_service_client::GroupServiceClient;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Response, Status};
 
-use crate::client::{Answer, Channel, groups};
+use crate::client::{CallOutcome, Channel, groups};
 use crate::groups::{scope_of, start_of};
 use crate::{Admin, GroupScope, SdkError, StartFrom};
 
-type Groups = GroupServiceClient<Channel>;
+type GroupClient = GroupServiceClient<Channel>;
 
 impl Admin {
     /// Creates a consumer group at a start position, before any member joins. Without a scope, a new group is regional
@@ -34,14 +34,14 @@ impl Admin {
             start: Some(start_of(&from)),
             scope: scope_of(scope).into(),
         };
-        let call = |mut groups: Groups| {
+        let call = |mut groups: GroupClient| {
             let request = request.clone();
             async move { groups.create_group(request).await }
         };
-        let answer = self.ask_groups(call).await?;
+        let response = self.call_groups(call).await?;
         // An interrupted attempt may have created the group.
-        let is_new = !answer.value.existed || answer.retried;
-        Ok((known(answer.value.group)?, is_new))
+        let is_new = !response.value.existed || response.retried;
+        Ok((required_group(response.value.group)?, is_new))
     }
 
     /// Changes the scope of a group or work queue in this region. Returns `false` if it already had this scope.
@@ -62,9 +62,9 @@ impl Admin {
             scope: scope_of(Some(scope)).into(),
             deletion_protection: None,
         };
-        let answer = self.update_group(request).await?;
+        let response = self.update_group(request).await?;
         // An interrupted attempt may have made the change.
-        Ok(answer.value.changed || answer.retried && scope == GroupScope::Global)
+        Ok(response.value.changed || response.retried && scope == GroupScope::Global)
     }
 
     /// Enables or disables deletion protection for a group or work queue. While it is enabled, neither the group nor
@@ -90,12 +90,12 @@ impl Admin {
     async fn update_group(
         &self,
         request: v1::UpdateGroupRequest,
-    ) -> Result<Answer<v1::UpdateGroupResponse>, SdkError> {
-        let call = |mut groups: Groups| {
+    ) -> Result<CallOutcome<v1::UpdateGroupResponse>, SdkError> {
+        let call = |mut groups: GroupClient| {
             let request = request.clone();
             async move { groups.update_group(request).await }
         };
-        self.ask_groups(call).await
+        self.call_groups(call).await
     }
 
     /// Returns a group's members, positions and consumer lag, as seen by this region.
@@ -107,11 +107,11 @@ impl Admin {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
         };
-        let call = |mut groups: Groups| {
+        let call = |mut groups: GroupClient| {
             let request = request.clone();
             async move { groups.get_group(request).await }
         };
-        known(self.ask_groups(call).await?.value.group)
+        required_group(self.call_groups(call).await?.value.group)
     }
 
     /// Lists the groups of one stream, or of all streams that the principal can see. Fetches every page.
@@ -123,28 +123,28 @@ impl Admin {
             Some(stream) => self.client().stream_ref(stream).await?,
             None => v1::StreamRef { tenant: self.client().tenant().await?.into(), stream: String::new() },
         };
-        let (mut all, mut page_token) = (Vec::new(), String::new());
+        let (mut summaries, mut page_token) = (Vec::new(), String::new());
         loop {
             let request = v1::ListGroupsRequest {
                 stream: Some(stream.clone()),
                 page_token: page_token.clone(),
                 ..v1::ListGroupsRequest::default()
             };
-            let call = |mut groups: Groups| {
+            let call = |mut groups: GroupClient| {
                 let request = request.clone();
                 async move { groups.list_groups(request).await }
             };
-            let answer = self.ask_groups(call).await?.value;
-            all.extend(answer.groups);
-            if answer.next_page_token.is_empty() {
-                return Ok(all);
+            let response = self.call_groups(call).await?.value;
+            summaries.extend(response.groups);
+            if response.next_page_token.is_empty() {
+                return Ok(summaries);
             }
-            if answer.next_page_token == page_token {
+            if response.next_page_token == page_token {
                 return Err(SdkError::Protocol(
                     "cannot list the groups: the node returned the same page token twice".to_owned(),
                 ));
             }
-            page_token = answer.next_page_token;
+            page_token = response.next_page_token;
         }
     }
 
@@ -166,11 +166,11 @@ impl Admin {
             to: Some(start_of(&to)),
             dry_run,
         };
-        let call = |mut groups: Groups| {
+        let call = |mut groups: GroupClient| {
             let request = request.clone();
             async move { groups.reset_group(request).await }
         };
-        Ok(self.ask_groups(call).await?.value)
+        Ok(self.call_groups(call).await?.value)
     }
 
     /// Sets a group's position and note for each lane in the cursor. Other lanes are unchanged.
@@ -199,11 +199,11 @@ impl Admin {
             may_go_back: true,
             notes,
         };
-        let call = |mut groups: Groups| {
+        let call = |mut groups: GroupClient| {
             let request = request.clone();
             async move { groups.commit(request).await }
         };
-        Ok(self.ask_groups(call).await?.value.lost.is_empty())
+        Ok(self.call_groups(call).await?.value.lost.is_empty())
     }
 
     /// Deletes a group and its committed positions.
@@ -216,24 +216,24 @@ impl Admin {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
         };
-        let again = std::sync::atomic::AtomicBool::new(false);
-        let call = |mut groups: Groups| {
+        let is_retry = std::sync::atomic::AtomicBool::new(false);
+        let call = |mut groups: GroupClient| {
             let request = request.clone();
-            let again = again.swap(true, std::sync::atomic::Ordering::Relaxed);
+            let is_retry = is_retry.swap(true, std::sync::atomic::Ordering::Relaxed);
             async move {
                 match groups.delete_group(request).await {
                     // An interrupted attempt already deleted the group.
-                    Err(status) if again && is_not_found(&status) => {
+                    Err(status) if is_retry && is_not_found(&status) => {
                         Ok(Response::new(v1::DeleteGroupResponse {}))
                     }
-                    answer => answer,
+                    response => response,
                 }
             }
         };
-        self.ask_groups(call).await.map(|_| ())
+        self.call_groups(call).await.map(|_| ())
     }
 
-    async fn ask_groups<T, F>(&self, call: impl Fn(Groups) -> F) -> Result<Answer<T>, SdkError>
+    async fn call_groups<T, F>(&self, call: impl Fn(GroupClient) -> F) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -242,7 +242,7 @@ impl Admin {
     }
 }
 
-fn known(group: Option<v1::Group>) -> Result<v1::Group, SdkError> {
+fn required_group(group: Option<v1::Group>) -> Result<v1::Group, SdkError> {
     group.ok_or_else(|| SdkError::Protocol("missing field group".to_owned()))
 }
 

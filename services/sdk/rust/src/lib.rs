@@ -108,7 +108,7 @@ pub use trace::Trace;
 #[cfg(doctest)]
 mod manual {
     #[doc = include_str!("../../../../docs/develop/groups.md")]
-    struct Groups;
+    struct GroupClient;
     #[doc = include_str!("../../../../docs/develop/queues.md")]
-    struct Queues;
+    struct QueueClient;
 }

@@ -10,10 +10,10 @@ use meridian_wire::v1::{self, subscribe_request, subscribe_start};
 use tonic::{Response, Status};
 use uuid::Uuid;
 
-use crate::client::{Answer, Channel, events, queues};
+use crate::client::{CallOutcome, Channel, events, queues};
 use crate::{Admin, SdkError, StartFrom};
 
-type Queues = QueueServiceClient<Channel>;
+type QueueClient = QueueServiceClient<Channel>;
 
 impl Admin {
     /// Creates a work queue at a start position, or updates the settings of an existing queue without changing its
@@ -34,7 +34,7 @@ impl Admin {
         let start_cursor = match &from {
             StartFrom::Start | StartFrom::End => None,
             StartFrom::Cursor(cursor) => Some(cursor.to_bytes().into()),
-            StartFrom::Time(time) => Some(self.place_at(&stream, time.0).await?),
+            StartFrom::Time(time) => Some(self.cursor_at_time(&stream, time.0).await?),
         };
         let request = v1::PutQueueRequest {
             stream: Some(stream),
@@ -43,14 +43,14 @@ impl Admin {
             start_cursor,
             start_latest: from == StartFrom::End,
         };
-        let call = |mut queues: Queues| {
+        let call = |mut queues: QueueClient| {
             let request = request.clone();
             async move { queues.put_queue(request).await }
         };
-        let answer = self.ask_queues(call).await?;
+        let response = self.call_queue_service(call).await?;
         // After a retry, the interrupted attempt may have created the queue.
-        let is_new = !answer.value.existed || answer.retried;
-        let settings = answer.value.settings;
+        let is_new = !response.value.existed || response.retried;
+        let settings = response.value.settings;
         let settings = settings.ok_or_else(|| SdkError::Protocol("missing field settings".to_owned()))?;
         Ok((settings, is_new))
     }
@@ -73,11 +73,11 @@ impl Admin {
             lane: Some(lane.into()),
             offset: offset.0,
         };
-        let call = |mut queues: Queues| {
+        let call = |mut queues: QueueClient| {
             let request = request.clone();
             async move { queues.get_queued_event(request).await }
         };
-        Ok(self.ask_queues(call).await?.value)
+        Ok(self.call_queue_service(call).await?.value)
     }
 
     /// Returns dead letters to their queue for new attempts, up to the given limit. A limit of 0 means all dead letters
@@ -99,16 +99,16 @@ impl Admin {
             max_events,
             call_id: Bytes::copy_from_slice(Uuid::new_v4().as_bytes()),
         };
-        let call = |mut queues: Queues| {
+        let call = |mut queues: QueueClient| {
             let request = request.clone();
             async move { queues.redrive(request).await }
         };
-        Ok(self.ask_queues(call).await?.value)
+        Ok(self.call_queue_service(call).await?.value)
     }
 
     /// Returns the cursor of each lane's first batch with an event at or after `time_ms`. A queue must start at a
     /// cursor, so this opens a subscription to resolve the time.
-    async fn place_at(&self, stream: &v1::StreamRef, time_ms: u64) -> Result<Bytes, SdkError> {
+    async fn cursor_at_time(&self, stream: &v1::StreamRef, time_ms: u64) -> Result<Bytes, SdkError> {
         let start = v1::SubscribeStart {
             stream: Some(stream.clone()),
             from: Some(subscribe_start::From::TimeMs(time_ms)),
@@ -120,8 +120,8 @@ impl Admin {
             // Keep the request stream open until the response arrives.
             let requests = stream::iter([start.clone()]).chain(stream::pending());
             async move {
-                let mut answers = events(channel).subscribe(requests).await?.into_inner();
-                match answers.message().await?.and_then(|answer| answer.response) {
+                let mut responses = events(channel).subscribe(requests).await?.into_inner();
+                match responses.message().await?.and_then(|response| response.response) {
                     Some(Message::Started(started)) => Ok(Response::new(started.cursor)),
                     _ => Err(Status::unavailable("the subscription has no start position")),
                 }
@@ -138,7 +138,7 @@ impl Admin {
     pub async fn put_share_group_settings(&self, settings: v1::ShareGroupSettings) -> Result<(), SdkError> {
         let tenant = self.client().tenant().await?.into();
         let request = v1::PutShareGroupSettingsRequest { tenant, settings: Some(settings) };
-        crate::calls::one!(self.ask_queues, put_share_group_settings, request).map(drop)
+        crate::calls::one!(self.call_queue_service, put_share_group_settings, request).map(drop)
     }
 
     /// Lists the stored settings of the tenant's Kafka share groups.
@@ -148,10 +148,10 @@ impl Admin {
     pub async fn list_share_group_settings(&self) -> Result<Vec<v1::ShareGroupSettings>, SdkError> {
         let tenant = self.client().tenant().await?.into();
         let request = v1::ListShareGroupSettingsRequest { tenant, group: String::new() };
-        Ok(crate::calls::one!(self.ask_queues, list_share_group_settings, request)?.value.settings)
+        Ok(crate::calls::one!(self.call_queue_service, list_share_group_settings, request)?.value.settings)
     }
 
-    async fn ask_queues<T, F>(&self, call: impl Fn(Queues) -> F) -> Result<Answer<T>, SdkError>
+    async fn call_queue_service<T, F>(&self, call: impl Fn(QueueClient) -> F) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {

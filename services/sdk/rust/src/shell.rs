@@ -10,13 +10,13 @@ pub(crate) fn now() -> Instant {
 }
 
 /// Awaits `call` and clears it. Never completes if it is `None`. Cancel safe.
-pub(crate) async fn end_of<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
+pub(crate) async fn await_optional<T>(call: &mut Option<BoxFuture<'static, T>>) -> T {
     match call {
         None => std::future::pending().await,
         Some(running) => {
-            let end = running.await;
+            let output = running.await;
             *call = None;
-            end
+            output
         }
     }
 }
@@ -27,7 +27,7 @@ pub(crate) fn millis(time: Duration) -> u64 {
 }
 
 /// Returns the name of the machine or pod, for display.
-pub(crate) fn host() -> String {
+pub(crate) fn hostname() -> String {
     let name = std::env::var("HOSTNAME").ok();
     let name = name.or_else(|| std::fs::read_to_string("/proc/sys/kernel/hostname").ok());
     name.unwrap_or_default().trim().to_owned()

@@ -14,12 +14,12 @@ pub(crate) struct StallReporter(watch::Sender<Vec<StalledTransaction>>);
 impl StallReporter {
     /// Replaces the list, and logs each new entry once.
     pub(crate) fn report(&self, stalled: Vec<StalledTransaction>) {
-        self.0.send_if_modified(|known| {
-            for new in stalled.iter().filter(|row| !known.contains(row)) {
+        self.0.send_if_modified(|current| {
+            for new in stalled.iter().filter(|row| !current.contains(row)) {
                 tracing::warn!(reason = new.message, "reading is stalled by a transaction");
             }
-            let is_changed = *known != stalled;
-            *known = stalled;
+            let is_changed = *current != stalled;
+            *current = stalled;
             is_changed
         });
     }

@@ -99,7 +99,7 @@ mod tests {
     const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn headers_name_the_trace_and_give_it_back() {
+    fn trace_round_trips_through_headers() {
         for state in ["", "vendor=1,other=2"] {
             let (trace, mut headers) = (Trace::new(PARENT, state).unwrap(), Vec::new());
             trace.add_to(&mut headers);
@@ -107,15 +107,15 @@ mod tests {
             assert_eq!(Trace::of(&headers), Some(trace));
         }
         assert_eq!(Trace::of(&[]), None);
-        let nonsense = Header { key: TRACEPARENT.to_owned(), value: Some("nonsense".into()) };
-        assert_eq!(Trace::of(&[nonsense]), None);
+        let invalid = Header { key: TRACEPARENT.to_owned(), value: Some("nonsense".into()) };
+        assert_eq!(Trace::of(&[invalid]), None);
     }
 
     #[test]
-    fn an_event_keeps_the_trace_that_it_has() {
-        let own = Header { key: TRACEPARENT.to_owned(), value: Some(PARENT.replace("-01", "-00").into()) };
-        let mut headers = vec![own.clone()];
+    fn does_not_overwrite_existing_traceparent() {
+        let existing = Header { key: TRACEPARENT.to_owned(), value: Some(PARENT.replace("-01", "-00").into()) };
+        let mut headers = vec![existing.clone()];
         Trace::new(PARENT, "vendor=1").unwrap().add_to(&mut headers);
-        assert_eq!(headers, [own]);
+        assert_eq!(headers, [existing]);
     }
 }

@@ -5,32 +5,32 @@ use crate::fault::Fault;
 
 /// The latest error of each node, oldest first.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Troubles(Vec<Trouble>);
+pub(crate) struct NodeErrors(Vec<NodeError>);
 
 #[derive(Clone, Debug)]
-struct Trouble {
+struct NodeError {
     node: NodeIndex,
     text: String,
     /// True if the node itself returned the error, so it is reachable but not ready.
-    is_told: bool,
+    is_from_node: bool,
 }
 
-impl Troubles {
+impl NodeErrors {
     /// Records a failed attempt at `node`, if the failure is retryable.
-    pub(crate) fn note(&mut self, node: NodeIndex, fault: &Fault) {
+    pub(crate) fn record_failure(&mut self, node: NodeIndex, fault: &Fault) {
         if let Fault::Retry { text, reason, .. } = fault {
-            self.put(Trouble { node, text: text.clone(), is_told: reason.is_some() });
+            self.insert(NodeError { node, text: text.clone(), is_from_node: reason.is_some() });
         }
     }
 
     /// Records a transient rejection by `node`.
-    pub(crate) fn refused(&mut self, node: NodeIndex, text: String) {
-        self.put(Trouble { node, text, is_told: true });
+    pub(crate) fn record_rejection(&mut self, node: NodeIndex, text: String) {
+        self.insert(NodeError { node, text, is_from_node: true });
     }
 
-    fn put(&mut self, trouble: Trouble) {
-        self.0.retain(|known| known.node != trouble.node);
-        self.0.push(trouble);
+    fn insert(&mut self, error: NodeError) {
+        self.0.retain(|existing| existing.node != error.node);
+        self.0.push(error);
     }
 
     /// Forgets all errors after a success.
@@ -39,13 +39,13 @@ impl Troubles {
     }
 
     /// Returns the latest error that a node returned, or else the latest connection error.
-    pub(crate) fn text(&self) -> Option<&str> {
-        self.told().or_else(|| self.0.last().map(|trouble| trouble.text.as_str()))
+    pub(crate) fn best_message(&self) -> Option<&str> {
+        self.last_rejection().or_else(|| self.0.last().map(|error| error.text.as_str()))
     }
 
     /// Returns the latest error that a node returned.
-    pub(crate) fn told(&self) -> Option<&str> {
-        self.0.iter().rfind(|trouble| trouble.is_told).map(|trouble| trouble.text.as_str())
+    pub(crate) fn last_rejection(&self) -> Option<&str> {
+        self.0.iter().rfind(|error| error.is_from_node).map(|error| error.text.as_str())
     }
 }
 
@@ -54,22 +54,22 @@ mod tests {
     use meridian_wire::{ApiError, Reason};
 
     use super::*;
-    use crate::fault::of_status;
+    use crate::fault::classify_status;
 
     #[test]
-    fn what_a_node_says_counts_more_than_an_address_where_nobody_answers() {
-        let (one, other) = (NodeIndex(0), NodeIndex(1));
-        let mut troubles = Troubles::default();
-        assert_eq!(troubles.text(), None);
-        troubles.note(one, &Fault::broken("connection refused"));
-        assert_eq!((troubles.text(), troubles.told()), (Some("connection refused"), None));
-        troubles.note(other, &of_status(&ApiError::new(Reason::NotReady, "no majority").into()));
-        troubles.note(one, &Fault::broken("connection refused"));
-        assert_eq!(troubles.text(), Some("NOT_READY: no majority"));
+    fn prefers_node_error_over_connection_error() {
+        let (first, second) = (NodeIndex(0), NodeIndex(1));
+        let mut errors = NodeErrors::default();
+        assert_eq!(errors.best_message(), None);
+        errors.record_failure(first, &Fault::transport("connection refused"));
+        assert_eq!((errors.best_message(), errors.last_rejection()), (Some("connection refused"), None));
+        errors.record_failure(second, &classify_status(&ApiError::new(Reason::NotReady, "no majority").into()));
+        errors.record_failure(first, &Fault::transport("connection refused"));
+        assert_eq!(errors.best_message(), Some("NOT_READY: no majority"));
         // The second node goes down.
-        troubles.note(other, &Fault::broken("connection reset"));
-        assert_eq!((troubles.text(), troubles.told()), (Some("connection reset"), None));
-        troubles.clear();
-        assert_eq!(troubles.text(), None);
+        errors.record_failure(second, &Fault::transport("connection reset"));
+        assert_eq!((errors.best_message(), errors.last_rejection()), (Some("connection reset"), None));
+        errors.clear();
+        assert_eq!(errors.best_message(), None);
     }
 }

@@ -9,18 +9,18 @@ use meridian_sdk::v1;
 use meridian_types::StreamId;
 
 use crate::BackupError;
-use crate::manifest::{Access, Manifest, StreamEntry};
+use crate::manifest::{AccessControl, Manifest, StreamEntry};
 use crate::share_groups::ShareGroups;
 use crate::terms::Terms;
 
 /// The parts of the latest manifest that the next backup needs.
 #[derive(Default)]
-pub(crate) struct Before {
+pub(crate) struct PreviousBackup {
     /// The backup's number, or 0 if there is no backup yet.
     pub number: u64,
     pub tenants: Vec<String>,
     /// The access control entries, and the number of the backup that read them.
-    pub access: Option<(Access, u64)>,
+    pub access: Option<(AccessControl, u64)>,
     /// The organisations, quotas, budgets and rate cards.
     pub terms: Option<Terms>,
     /// The settings of its share groups, by tenant.
@@ -28,7 +28,7 @@ pub(crate) struct Before {
     pub streams: BTreeMap<StreamId, StreamEntry>,
 }
 
-impl Before {
+impl PreviousBackup {
     /// Creates the state from the latest manifest, if there is one.
     pub fn new(last: Option<Manifest>) -> Self {
         let Some(last) = last else { return Self::default() };
@@ -49,21 +49,21 @@ impl Before {
     }
 
     /// Returns the next backup's entry for an unlisted stream, or `None` if `lookup` shows that it was deleted.
-    pub fn take_over(
+    pub fn carry_forward(
         number: u64,
         entry: StreamEntry,
-        said: Result<v1::Stream, BackupError>,
+        lookup: Result<v1::Stream, BackupError>,
     ) -> Result<Option<StreamEntry>, BackupError> {
-        Ok((!is_gone(entry.id, said)?).then(|| entry.unread_since(number)))
+        Ok((!is_deleted(entry.id, lookup)?).then(|| entry.carried_over_from(number)))
     }
 }
 
 /// Returns whether a stream was deleted, given the result of looking up its name.
-fn is_gone(id: StreamId, said: Result<v1::Stream, BackupError>) -> Result<bool, BackupError> {
-    match said {
+fn is_deleted(id: StreamId, lookup: Result<v1::Stream, BackupError>) -> Result<bool, BackupError> {
+    match lookup {
         // Ids increase, so a higher id means that a newer stream has taken the name.
         Ok(stream) => Ok(stream.id > id.0),
-        Err(error) if error.is_gone() => Ok(true),
+        Err(error) if error.is_not_found() => Ok(true),
         Err(error) if error.is_denied() => Ok(false),
         Err(error) => Err(error),
     }
@@ -76,15 +76,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_cluster_says_is_gone_is() {
-        let refused = |reason| Err(SdkError::Refused(ApiError::new(reason, "no")).into());
-        let named = |id| Ok(v1::Stream { id, ..v1::Stream::default() });
-        let gone = |said| is_gone(StreamId(7), said).ok();
-        assert_eq!(gone(refused(Reason::StreamNotFound)), Some(true));
-        assert_eq!(gone(refused(Reason::TenantNotFound)), Some(true));
-        assert_eq!(gone(named(8)), Some(true), "its name is another's");
-        assert_eq!(gone(refused(Reason::PermissionDenied)), Some(false), "nobody can tell");
-        assert_eq!(gone(named(7)), Some(false), "it came into sight a moment ago");
-        assert_eq!(gone(refused(Reason::NotReady)), None, "that says nothing");
+    fn stream_is_deleted_only_if_cluster_confirms_it() {
+        let rejected = |reason| Err(SdkError::Refused(ApiError::new(reason, "no")).into());
+        let with_id = |id| Ok(v1::Stream { id, ..v1::Stream::default() });
+        let deleted = |lookup| is_deleted(StreamId(7), lookup).ok();
+        assert_eq!(deleted(rejected(Reason::StreamNotFound)), Some(true));
+        assert_eq!(deleted(rejected(Reason::TenantNotFound)), Some(true));
+        assert_eq!(deleted(with_id(8)), Some(true), "its name is another's");
+        assert_eq!(deleted(rejected(Reason::PermissionDenied)), Some(false), "nobody can tell");
+        assert_eq!(deleted(with_id(7)), Some(false), "it came into sight a moment ago");
+        assert_eq!(deleted(rejected(Reason::NotReady)), None, "that says nothing");
     }
 }

@@ -6,33 +6,33 @@
 use std::collections::{BTreeSet, HashMap};
 
 use crate::manifest::PackEntry;
-use crate::pack::Contents;
+use crate::pack::PackIndex;
 
-type Pack = (PackEntry, Contents);
+type IndexedPack = (PackEntry, PackIndex);
 
 /// Returns the longest chain that follows the pack whose BLAKE3 hash is `after`, or that starts the stream if `after`
 /// is `None`.
-pub(crate) fn longest(after: Option<&str>, packs: Vec<Pack>) -> Vec<Pack> {
-    let mut followers: HashMap<Option<String>, Vec<Pack>> = HashMap::new();
+pub(crate) fn longest_chain(after: Option<&str>, packs: Vec<IndexedPack>) -> Vec<IndexedPack> {
+    let mut successors: HashMap<Option<String>, Vec<IndexedPack>> = HashMap::new();
     for pack in packs {
-        followers.entry(pack.1.after.clone()).or_default().push(pack);
+        successors.entry(pack.1.after.clone()).or_default().push(pack);
     }
     // The reachable packs in breadth-first order, each with the index of its predecessor.
-    let mut reached: Vec<(Option<usize>, Pack)> = Vec::new();
-    let (mut blake3, mut before) = (after.map(str::to_owned), None);
+    let mut reachable: Vec<(Option<usize>, IndexedPack)> = Vec::new();
+    let (mut blake3, mut parent) = (after.map(str::to_owned), None);
     loop {
-        reached.extend(followers.remove(&blake3).into_iter().flatten().map(|pack| (before, pack)));
-        let at = before.map_or(0, |before| before + 1);
-        let Some((_, (entry, _))) = reached.get(at) else { break };
-        (blake3, before) = (Some(entry.blake3.clone()), Some(at));
+        reachable.extend(successors.remove(&blake3).into_iter().flatten().map(|pack| (parent, pack)));
+        let index = parent.map_or(0, |parent| parent + 1);
+        let Some((_, (entry, _))) = reachable.get(index) else { break };
+        (blake3, parent) = (Some(entry.blake3.clone()), Some(index));
     }
     let mut chain = BTreeSet::new();
-    let mut next = reached.len().checked_sub(1);
-    while let Some(at) = next {
-        chain.insert(at);
-        next = reached[at].0;
+    let mut next = reachable.len().checked_sub(1);
+    while let Some(index) = next {
+        chain.insert(index);
+        next = reachable[index].0;
     }
-    reached.into_iter().enumerate().filter(|(at, _)| chain.contains(at)).map(|(_, (_, pack))| pack).collect()
+    reachable.into_iter().enumerate().filter(|(index, _)| chain.contains(index)).map(|(_, (_, pack))| pack).collect()
 }
 
 #[cfg(test)]
@@ -41,31 +41,31 @@ mod tests {
 
     use super::*;
 
-    fn chosen(after: Option<&str>, packs: &[(&str, Option<&str>)]) -> Vec<String> {
+    fn selected_chain(after: Option<&str>, packs: &[(&str, Option<&str>)]) -> Vec<String> {
         let pack = |(name, after): &(&str, Option<&str>)| {
             let entry = PackEntry { backup: 1, blake3: (*name).to_owned(), bytes: 1 };
             let after = after.map(str::to_owned);
-            (entry, Contents { stream: StreamId(1), after, lanes: Vec::new(), lacking: Vec::new() })
+            (entry, PackIndex { stream: StreamId(1), after, lanes: Vec::new(), lacking: Vec::new() })
         };
-        let chain = longest(after, packs.iter().map(pack).collect());
+        let chain = longest_chain(after, packs.iter().map(pack).collect());
         chain.into_iter().map(|(entry, _)| entry.blake3).collect()
     }
 
     #[test]
-    fn packs_of_two_runs_are_not_mixed() {
+    fn does_not_mix_packs_of_two_runs() {
         let (a, b) =
             ([("a1", None), ("a2", Some("a1"))], [("b1", None), ("b2", Some("b1")), ("b3", Some("b2"))]);
-        assert_eq!(chosen(None, &[&a[..], &b].concat()), ["b1", "b2", "b3"]);
-        assert_eq!(chosen(None, &[&b[..], &a].concat()), ["b1", "b2", "b3"]);
-        assert_eq!(chosen(Some("a1"), &[&a[..], &b].concat()), ["a2"]);
+        assert_eq!(selected_chain(None, &[&a[..], &b].concat()), ["b1", "b2", "b3"]);
+        assert_eq!(selected_chain(None, &[&b[..], &a].concat()), ["b1", "b2", "b3"]);
+        assert_eq!(selected_chain(Some("a1"), &[&a[..], &b].concat()), ["a2"]);
     }
 
     #[test]
-    fn what_does_not_go_on_there_is_left() {
-        assert_eq!(chosen(None, &[]), [""; 0]);
-        assert_eq!(chosen(None, &[("a2", Some("a1")), ("a3", Some("a2"))]), [""; 0]);
-        assert_eq!(chosen(Some("x"), &[("a1", None)]), [""; 0]);
+    fn ignores_disconnected_packs_and_survives_cycles() {
+        assert_eq!(selected_chain(None, &[]), [""; 0]);
+        assert_eq!(selected_chain(None, &[("a2", Some("a1")), ("a3", Some("a2"))]), [""; 0]);
+        assert_eq!(selected_chain(Some("x"), &[("a1", None)]), [""; 0]);
         // Real hashes cannot form a cycle, but files in a directory can contain anything.
-        assert_eq!(chosen(Some("a"), &[("a", Some("b")), ("b", Some("a"))]), ["b", "a"]);
+        assert_eq!(selected_chain(Some("a"), &[("a", Some("b")), ("b", Some("a"))]), ["b", "a"]);
     }
 }

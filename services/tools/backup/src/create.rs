@@ -10,33 +10,33 @@ use meridian_types::{Clock as _, Cursor, Lane, Offset, RegionId, StreamId, Syste
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::archive::{Archive, Packs};
-use crate::before::Before;
-use crate::elsewhere::{OtherRegion, Shortened};
-use crate::extents::{Beginnings, Extents};
-use crate::manifest::{Access, GrantEntry, LaneEntry, Manifest, PackEntry, StreamEntry, USAGE_STREAM, kept};
-use crate::pack::{Contents, Lack, LaneName, Packer, Positions, Reached, Sealed};
+use crate::archive::{Archive, PacksByStream};
+use crate::before::PreviousBackup;
+use crate::elsewhere::{OtherRegion, TrimmedStream};
+use crate::extents::{LaneStarts, Extents};
+use crate::manifest::{AccessControl, GrantEntry, LaneEntry, Manifest, PackEntry, StreamEntry, USAGE_STREAM, encode_settings};
+use crate::pack::{PackIndex, LaneGap, LaneKey, PackBuilder, LanePositions, LanePosition, SealedPack};
 use crate::terms::Terms;
-use crate::{BackupError, EventsOf, Place, Progress, Told, filled_gaps, groups, started};
+use crate::{BackupError, StreamEventCount, Location, Progress, ProgressCallback, filled_gaps, groups, join_task};
 
 /// The number of streams that are queried concurrently.
-const ASKED_AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 /// The advice given when there is no intact backup to build on.
-const ANEW: &str = "Run `meridian backup create --full` to create a full backup";
+const FULL_BACKUP_HINT: &str = "Run `meridian backup create --full` to create a full backup";
 /// The reason why the end of a lane is left to the next backup.
-const STALLED: &str = "the events are blocked by a transaction whose region is unreachable; back up again once the region is \
+const STALLED_TRANSACTION_REASON: &str = "the events are blocked by a transaction whose region is unreachable; back up again once the region is \
  reachable, or after `meridian transaction skip`";
-const OPEN: &str = "the events are blocked by an open transaction; back up again once it has ended";
+const OPEN_TRANSACTION_REASON: &str = "the events are blocked by an open transaction; back up again once it has ended";
 /// The reason why a gap in an earlier backup is not filled.
-const UNFILLED: &str = "cannot create an incremental backup: an earlier backup missed some events that are now available. \
+const UNFILLED_GAP_REASON: &str = "cannot create an incremental backup: an earlier backup missed some events that are now available. \
  Adding those events would lose other events, which the cluster has since deleted. Run `meridian backup \
  create --full`, and keep the earlier backups";
-const UNCHECKED: &str =
+const UNCHECKED_GAP_REASON: &str =
     "cannot check whether the events missing from an earlier backup are now available; run the command again";
 
 /// A summary of a newly created backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Created {
+pub struct BackupSummary {
     /// The backup's number in its location.
     pub number: u64,
     /// The cluster's id.
@@ -47,7 +47,7 @@ pub struct Created {
     pub groups: usize,
     /// The number of streams that this client cannot see. They are carried over from the last backup that could read
     /// them.
-    pub unseen: usize,
+    pub inaccessible_streams: usize,
     /// The total number of events in the backup.
     pub events: u64,
     /// The number of events that the previous backup did not have.
@@ -55,15 +55,15 @@ pub struct Created {
     /// The size of the new events' batches.
     pub new_bytes: u64,
     /// Messages on what the backup omits and why. Gaps that the previous backup already had are not repeated.
-    pub lacking: Vec<String>,
+    pub omissions: Vec<String>,
     /// The number of streams that lack events which the cluster has or may have. `omissions` has the details.
-    pub incomplete: usize,
+    pub incomplete_streams: usize,
     /// The streams in the previous backup that have since been deleted from the cluster.
-    pub deleted: Vec<EventsOf>,
+    pub deleted: Vec<StreamEventCount>,
     /// By region, the events retained there that are older than everything this backup has of the same streams.
-    pub kept_elsewhere: BTreeMap<String, Vec<EventsOf>>,
+    pub retained_elsewhere: BTreeMap<String, Vec<StreamEventCount>>,
     /// The regions that did not report whether they retain older events.
-    pub silent: Vec<String>,
+    pub unreachable_regions: Vec<String>,
 }
 
 /// Backs up the catalog and all streams that this client can see. Copies only new events, unless `is_full` is set.
@@ -73,85 +73,85 @@ pub struct Created {
 /// # Errors
 /// [`BackupError`]. The next run reuses the packs stored so far.
 pub async fn create(
-    place: &Place,
+    location: &Location,
     client: &Client,
     is_full: bool,
-    patience: Duration,
-    told: Told<'_>,
-) -> Result<Created, BackupError> {
+    idle_timeout: Duration,
+    on_progress: ProgressCallback<'_>,
+) -> Result<BackupSummary, BackupError> {
     let begun_at_ms = SystemClock.now().0;
     let topology = client.admin().topology().await?;
-    let archive = Archive::of_cluster(place, &topology.cluster_uuid).await?;
-    let mut before = Before::new(archive.backup(None).await?);
-    let number = before.number + 1;
-    let packs = archive.packs().await?;
+    let archive = Archive::open_or_create(location, &topology.cluster_uuid).await?;
+    let mut previous = PreviousBackup::new(archive.find_backup(None).await?);
+    let number = previous.number + 1;
+    let packs = archive.list_packs().await?;
 
     let regions: BTreeMap<RegionId, String> = topology
         .regions
         .iter()
         .filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name.clone())))
         .collect();
-    let (access, access_as_of) = match access(client).await? {
+    let (access, access_as_of) = match read_access(client).await? {
         Some(access) => (Some(access), None),
-        None => before.access.take().unzip(),
+        None => previous.access.take().unzip(),
     };
-    let terms = Box::pin(Terms::read(client, patience, before.number, before.terms.take())).await?;
-    let mut tenants: BTreeSet<String> = tenants(client).await?.into_iter().collect();
+    let terms = Box::pin(Terms::read(client, idle_timeout, previous.number, previous.terms.take())).await?;
+    let mut tenants: BTreeSet<String> = list_user_tenants(client).await?.into_iter().collect();
     let mut rows = Vec::new();
     // A tenant that these credentials cannot see keeps the settings of the previous backup.
-    let mut share_groups = std::mem::take(&mut before.share_groups);
+    let mut share_groups = std::mem::take(&mut previous.share_groups);
     for tenant in &tenants {
-        let client = of_tenant(client, tenant, patience)?;
+        let client = tenant_client(client, tenant, idle_timeout)?;
         let streams = client.admin().list_streams().await?;
         share_groups.insert(tenant.clone(), Box::pin(crate::share_groups::read(&client.admin())).await?);
         rows.extend(streams.into_iter().map(|stream| (client.clone(), tenant.clone(), stream)));
     }
-    let system = of_tenant(client, TenantName::system().as_str(), patience)?;
-    let mut lacking: Vec<String> = Vec::new();
+    let system = tenant_client(client, TenantName::system().as_str(), idle_timeout)?;
+    let mut omissions: Vec<String> = Vec::new();
     match usage_stream(&system).await? {
         Some((row, true)) => rows.push((system, TenantName::system().to_string(), row)),
-        Some((_, false)) => lacking.push(
+        Some((_, false)) => omissions.push(
             "usage and invoices: the credentials do not have permission to read system/usage".to_owned(),
         ),
         None => {}
     }
     let listed = rows.iter().map(|(_, _, row)| StreamId(row.id)).collect();
-    let (unseen, mut deleted) =
-        unseen(before.number, before.take_unlisted(&listed), client, patience).await?;
-    for entry in &unseen {
-        if let Some(lost) = archive.missing(entry, &packs) {
+    let (inaccessible, mut deleted) =
+        classify_unlisted(previous.number, previous.take_unlisted(&listed), client, idle_timeout).await?;
+    for entry in &inaccessible {
+        if let Some(missing) = archive.find_missing_pack(entry, &packs) {
             let (tenant, name) = (&entry.tenant, &entry.name);
             return Err(BackupError::Damaged(format!(
-                "{lost}. These credentials cannot access {tenant}/{name}, so the stream cannot be copied \
+                "{missing}. These credentials cannot access {tenant}/{name}, so the stream cannot be copied \
                  again. Run `meridian backup create --full` with credentials that can access the stream"
             )));
         }
     }
-    tenants.extend(unseen.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()));
+    tenants.extend(inaccessible.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()));
     tenants.extend(terms.iter().flat_map(Terms::tenants).cloned());
     if access_as_of.is_some() {
         // The carried-over grants refer to these tenants.
-        tenants.extend(std::mem::take(&mut before.tenants));
+        tenants.extend(std::mem::take(&mut previous.tenants));
     }
 
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
 
-    let mut made = Created { number, cluster: topology.cluster_uuid.clone(), ..Created::default() };
-    let of_streams = rows.len();
-    let mut streams: Vec<StreamEntry> = Vec::with_capacity(of_streams + unseen.len());
-    let mut shortened = Vec::new();
+    let mut summary = BackupSummary { number, cluster: topology.cluster_uuid.clone(), ..BackupSummary::default() };
+    let total_streams = rows.len();
+    let mut streams: Vec<StreamEntry> = Vec::with_capacity(total_streams + inaccessible.len());
+    let mut trimmed = Vec::new();
     let ends = rows.into_iter().map(|(client, tenant, row)| async move {
         let name = row.name.clone().unwrap_or_default().stream;
-        let (asked, of) = (client.clone(), name.clone());
-        let end = started(tokio::spawn(async move { asked.latest(&of).await })).await;
+        let (task_client, task_name) = (client.clone(), name.clone());
+        let end = join_task(tokio::spawn(async move { task_client.latest(&task_name).await })).await;
         (client, tenant, row, name, end)
     });
-    let mut ends = std::pin::pin!(stream::iter(ends).buffered(ASKED_AT_ONCE));
+    let mut ends = std::pin::pin!(stream::iter(ends).buffered(CONCURRENT_REQUESTS));
     while let Some((client, tenant, row, name, end)) = ends.next().await {
         let id = StreamId(row.id);
-        let last = before.streams.remove(&id);
+        let last = previous.streams.remove(&id);
         let entry = last.as_ref().filter(|_| !is_full);
-        let mut copying = Copying::new(&archive, id, number, entry, &packs).await?;
+        let mut copier = StreamCopier::new(&archive, id, number, entry, &packs).await?;
         let mut unfilled = None;
         let copied = async {
             let end = end?.cursor;
@@ -159,66 +159,66 @@ pub async fn create(
                 return Ok(None);
             }
             let mut progress = |events: u64, bytes: u64| {
-                let (events, bytes) = (made.new_events + events, made.new_bytes + bytes);
-                told(Progress { streams: streams.len(), of_streams, events, bytes });
+                let (events, bytes) = (summary.new_events + events, summary.new_bytes + bytes);
+                on_progress(Progress { streams: streams.len(), total_streams, events, bytes });
             };
             if let Some(earlier) = entry {
-                match Box::pin(filled_gaps::find(&client, earlier, &end, patience)).await {
-                    None => unfilled = Some(UNCHECKED),
+                match Box::pin(filled_gaps::find(&client, earlier, &end, idle_timeout)).await {
+                    None => unfilled = Some(UNCHECKED_GAP_REASON),
                     Some(filled) if filled.is_empty() => {}
                     Some(filled) => {
-                        let mut again =
-                            Box::pin(Copying::rewound(&archive, number, earlier, &filled)).await?;
-                        Box::pin(again.read(&client, &name, &end, &regions, patience, &mut progress)).await?;
-                        if Box::pin(again.replaces_earlier()).await? {
-                            copying = again;
+                        let mut recopy =
+                            Box::pin(StreamCopier::rewound(&archive, number, earlier, &filled)).await?;
+                        Box::pin(recopy.copy_until(&client, &name, &end, &regions, idle_timeout, &mut progress)).await?;
+                        if Box::pin(recopy.replaces_earlier()).await? {
+                            copier = recopy;
                             return Ok(Some(end));
                         }
-                        unfilled = Some(UNFILLED);
+                        unfilled = Some(UNFILLED_GAP_REASON);
                     }
                 }
             }
-            copying.read(&client, &name, &end, &regions, patience, &mut progress).await?;
+            copier.copy_until(&client, &name, &end, &regions, idle_timeout, &mut progress).await?;
             Ok::<_, BackupError>(Some(end))
         };
         let end = match copied.await {
             Ok(end) => end,
-            Err(error) if error.is_gone() => None,
+            Err(error) if error.is_not_found() => None,
             Err(error) => return Err(error),
         };
         let Some(mut end) = end else {
             // The stream was deleted. If its name has been reused, the next backup covers the new stream.
-            deleted.extend(last.as_ref().map(StreamEntry::all));
+            deleted.extend(last.as_ref().map(StreamEntry::event_count));
             continue;
         };
-        made.new_events += copying.events;
-        made.new_bytes += copying.bytes;
+        summary.new_events += copier.events;
+        summary.new_bytes += copier.bytes;
         let settings = row.settings.unwrap_or_default();
-        let known_gaps = copying.known_gaps;
-        let mut copied = copying.finish(&tenant, &name, &settings).await?;
+        let known_gaps = copier.known_gaps;
+        let mut copied = copier.finish(&tenant, &name, &settings).await?;
         copied.groups = last.as_ref().map(|last| last.groups.clone()).unwrap_or_default();
-        lacking.extend(copied.lacking(known_gaps, &regions));
-        lacking.extend(unfilled.map(|why| format!("{}: {why}", copied.title())));
-        made.incomplete += usize::from(unfilled.is_some() || !copied.deferred.is_empty());
-        for Lack { lane, first, .. } in &copied.deferred {
+        omissions.extend(copied.omissions(known_gaps, &regions));
+        omissions.extend(unfilled.map(|reason| format!("{}: {reason}", copied.qualified_name())));
+        summary.incomplete_streams += usize::from(unfilled.is_some() || !copied.deferred.is_empty());
+        for LaneGap { lane, first, .. } in &copied.deferred {
             end.set(lane.origin(), lane.partition, *first);
         }
-        let left = Extents::of(&copied);
-        if !left.are_from_the_start(&end) {
-            shortened.push(Shortened { client, tenant, name, left, end });
+        let extents = Extents::from_entry(&copied);
+        if !extents.start_at_zero(&end) {
+            trimmed.push(TrimmedStream { client, tenant, name, extents, end });
         }
         streams.push(copied);
-        told(Progress { streams: streams.len(), of_streams, events: made.new_events, bytes: made.new_bytes });
+        on_progress(Progress { streams: streams.len(), total_streams, events: summary.new_events, bytes: summary.new_bytes });
     }
 
     // Save groups after the events, so that few events are redelivered after a restore.
     let with_streams: BTreeSet<String> =
         streams.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()).collect();
     for tenant in with_streams {
-        let admin = of_tenant(client, &tenant, patience)?.admin();
+        let admin = tenant_client(client, &tenant, idle_timeout)?.admin();
         let Some(mut saved) = Box::pin(groups::save(&admin, regions.values().cloned().collect())).await?
         else {
-            lacking.push(format!(
+            omissions.push(format!(
                 "the groups and queues of tenant {tenant}: upgrade all nodes to release 0.3.0"
             ));
             continue;
@@ -228,8 +228,8 @@ pub async fn create(
         }
     }
 
-    made.unseen = unseen.iter().filter(|entry| !entry.is_usage()).count();
-    streams.extend(unseen);
+    summary.inaccessible_streams = inaccessible.iter().filter(|entry| !entry.is_usage()).count();
+    streams.extend(inaccessible);
     let manifest = Manifest {
         number,
         cluster: topology.cluster_uuid.clone(),
@@ -245,31 +245,31 @@ pub async fn create(
         share_groups,
         streams,
     };
-    archive.seal(&manifest).await?;
-    made.streams = manifest.streams.len();
-    made.groups = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
-    made.events = manifest.streams.iter().map(StreamEntry::events).sum();
-    made.lacking = manifest.unseen().chain(lacking).collect();
-    made.deleted = deleted;
-    if !shortened.is_empty() {
+    archive.commit(&manifest).await?;
+    summary.streams = manifest.streams.len();
+    summary.groups = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
+    summary.events = manifest.streams.iter().map(StreamEntry::events).sum();
+    summary.omissions = manifest.inaccessible_parts().chain(omissions).collect();
+    summary.deleted = deleted;
+    if !trimmed.is_empty() {
         for region in OtherRegion::all(&topology) {
-            let more = region.has_more(&shortened).await;
-            match more {
-                Some(more) if more.is_empty() => {}
-                Some(more) => {
-                    made.kept_elsewhere.insert(region.name, more);
+            let older_events = region.count_older_events(&trimmed).await;
+            match older_events {
+                Some(older_events) if older_events.is_empty() => {}
+                Some(older_events) => {
+                    summary.retained_elsewhere.insert(region.name, older_events);
                 }
-                None => made.silent.push(region.name),
+                None => summary.unreachable_regions.push(region.name),
             }
         }
     }
-    Ok(made)
+    Ok(summary)
 }
 
 /// Returns a client of the same nodes for the streams of `tenant`.
-pub(crate) fn of_tenant(client: &Client, tenant: &str, patience: Duration) -> Result<Client, BackupError> {
+pub(crate) fn tenant_client(client: &Client, tenant: &str, idle_timeout: Duration) -> Result<Client, BackupError> {
     let tenant = TenantName::new(tenant).map_err(SdkError::from)?;
-    Ok(client.with_options(ClientOptions { tenant, retry_for: patience, ..ClientOptions::default() })?)
+    Ok(client.with_options(ClientOptions { tenant, retry_for: idle_timeout, ..ClientOptions::default() })?)
 }
 
 /// Returns the stream system/usage if this client can see it, and whether the client may read it.
@@ -285,7 +285,7 @@ async fn usage_stream(system: &Client) -> Result<Option<(v1::Stream, bool)>, Bac
 }
 
 /// Lists the tenants that a restore creates, which are all except `system`.
-async fn tenants(client: &Client) -> Result<Vec<String>, BackupError> {
+async fn list_user_tenants(client: &Client) -> Result<Vec<String>, BackupError> {
     let mut tenants: Vec<String> =
         client.admin().list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
     tenants.retain(|tenant| *tenant != TenantName::system().as_str());
@@ -293,32 +293,32 @@ async fn tenants(client: &Client) -> Result<Vec<String>, BackupError> {
 }
 
 /// Splits the previous backup's unlisted streams into those that may still exist and those that were deleted.
-async fn unseen(
+async fn classify_unlisted(
     last: u64,
     unlisted: Vec<StreamEntry>,
     client: &Client,
-    patience: Duration,
-) -> Result<(Vec<StreamEntry>, Vec<EventsOf>), BackupError> {
-    let looks = unlisted.into_iter().map(|entry| async move {
-        let client = of_tenant(client, &entry.tenant, patience)?;
-        let said = client.admin().get_stream(&entry.name).await.map_err(BackupError::from);
-        let all = entry.all();
-        Ok::<_, BackupError>((Before::take_over(last, entry, said)?, all))
+    idle_timeout: Duration,
+) -> Result<(Vec<StreamEntry>, Vec<StreamEventCount>), BackupError> {
+    let lookups = unlisted.into_iter().map(|entry| async move {
+        let client = tenant_client(client, &entry.tenant, idle_timeout)?;
+        let lookup = client.admin().get_stream(&entry.name).await.map_err(BackupError::from);
+        let count = entry.event_count();
+        Ok::<_, BackupError>((PreviousBackup::carry_forward(last, entry, lookup)?, count))
     });
-    let looked: Vec<(Option<StreamEntry>, EventsOf)> =
-        stream::iter(looks).buffered(ASKED_AT_ONCE).try_collect().await?;
-    let (mut there, mut gone) = (Vec::new(), Vec::new());
-    for (kept, all) in looked {
-        match kept {
-            Some(entry) => there.push(entry),
-            None => gone.push(all),
+    let results: Vec<(Option<StreamEntry>, StreamEventCount)> =
+        stream::iter(lookups).buffered(CONCURRENT_REQUESTS).try_collect().await?;
+    let (mut inaccessible, mut deleted) = (Vec::new(), Vec::new());
+    for (carried, count) in results {
+        match carried {
+            Some(entry) => inaccessible.push(entry),
+            None => deleted.push(count),
         }
     }
-    Ok((there, gone))
+    Ok((inaccessible, deleted))
 }
 
 /// Reads service accounts, grants and home tenants. Returns `None` if this client lacks permission.
-async fn access(client: &Client) -> Result<Option<Access>, BackupError> {
+async fn read_access(client: &Client) -> Result<Option<AccessControl>, BackupError> {
     let admin = client.admin();
     let accounts = match admin.list_service_accounts().await {
         Ok(accounts) => accounts,
@@ -334,7 +334,7 @@ async fn access(client: &Client) -> Result<Option<Access>, BackupError> {
     let entry = |v1::HomeTenant { principal, tenant, automatic }| {
         (principal, crate::manifest::HomeEntry { tenant, automatic })
     };
-    Ok(Some(Access {
+    Ok(Some(AccessControl {
         home_tenants: homes.into_iter().map(entry).collect(),
         service_accounts: accounts.into_iter().map(|account| (account.name, account.description)).collect(),
         grants: grants
@@ -344,63 +344,63 @@ async fn access(client: &Client) -> Result<Option<Access>, BackupError> {
 }
 
 /// Copies one stream into packs.
-struct Copying<'a> {
+struct StreamCopier<'a> {
     archive: &'a Archive,
     id: StreamId,
     /// The number of the backup that is being created.
     backup: u64,
-    positions: Positions,
-    beginnings: Beginnings,
+    positions: LanePositions,
+    lane_starts: LaneStarts,
     packs: Vec<PackEntry>,
-    lacking: Vec<Lack>,
+    gaps: Vec<LaneGap>,
     /// The number of entries in `gaps` that an earlier backup has reported.
     known_gaps: usize,
-    deferred: Vec<Lack>,
+    deferred: Vec<LaneGap>,
     /// The entry whose last packs are copied again to fill a gap.
     earlier: Option<&'a StreamEntry>,
     /// True if the cluster has deleted events that `earlier` has.
     has_lost_events: bool,
-    packer: Packer,
+    packer: PackBuilder,
     /// The upload of the previous pack, which runs while the next one fills.
-    writing: Option<JoinHandle<Result<(), BackupError>>>,
+    pending_write: Option<JoinHandle<Result<(), BackupError>>>,
     events: u64,
     bytes: u64,
 }
 
-impl<'a> Copying<'a> {
+impl<'a> StreamCopier<'a> {
     /// Resumes where the previous backup ended, or where an interrupted run of this backup stopped.
     async fn new(
         archive: &'a Archive,
         id: StreamId,
         backup: u64,
-        before: Option<&StreamEntry>,
-        there: &Packs,
+        previous: Option<&StreamEntry>,
+        stored: &PacksByStream,
     ) -> Result<Self, BackupError> {
-        if let Some(lost) = before.and_then(|before| archive.missing(before, there)) {
-            return Err(BackupError::Damaged(format!("{lost}. {ANEW}")));
+        if let Some(missing) = previous.and_then(|previous| archive.find_missing_pack(previous, stored)) {
+            return Err(BackupError::Damaged(format!("{missing}. {FULL_BACKUP_HINT}")));
         }
-        let mut copying = Self::after(archive, id, backup, before);
-        for (entry, contents) in archive.left_behind(id, backup, copying.end(), there).await? {
-            copying.take(entry, contents);
+        let mut copier = Self::from_entry(archive, id, backup, previous);
+        for (entry, index) in archive.resumable_packs(id, backup, copier.last_pack_hash(), stored).await? {
+            copier.add_pack(entry, index);
         }
-        Ok(copying)
+        Ok(copier)
     }
 
-    fn after(archive: &'a Archive, id: StreamId, backup: u64, before: Option<&StreamEntry>) -> Self {
+    fn from_entry(archive: &'a Archive, id: StreamId, backup: u64, previous: Option<&StreamEntry>) -> Self {
         Self {
             archive,
             id,
             backup,
-            positions: before.map(StreamEntry::positions).unwrap_or_default(),
-            beginnings: before.map(Beginnings::of).unwrap_or_default(),
-            packs: before.map(|before| before.packs.clone()).unwrap_or_default(),
-            lacking: before.map(|before| before.lacking.clone()).unwrap_or_default(),
-            known_gaps: before.map_or(0, |before| before.lacking.len()),
+            positions: previous.map(StreamEntry::positions).unwrap_or_default(),
+            lane_starts: previous.map(LaneStarts::from_entry).unwrap_or_default(),
+            packs: previous.map(|previous| previous.packs.clone()).unwrap_or_default(),
+            gaps: previous.map(|previous| previous.lacking.clone()).unwrap_or_default(),
+            known_gaps: previous.map_or(0, |previous| previous.lacking.len()),
             deferred: Vec::new(),
             earlier: None,
             has_lost_events: false,
-            packer: Packer::default(),
-            writing: None,
+            packer: PackBuilder::default(),
+            pending_write: None,
             events: 0,
             bytes: 0,
         }
@@ -411,34 +411,34 @@ impl<'a> Copying<'a> {
         archive: &'a Archive,
         backup: u64,
         earlier: &'a StreamEntry,
-        filled: &[Lack],
+        filled: &[LaneGap],
     ) -> Result<Self, BackupError> {
-        let mut copying = Self { earlier: Some(earlier), ..Self::after(archive, earlier.id, backup, None) };
-        let (mut is_kept, mut starts) = (true, BTreeMap::<LaneName, Offset>::new());
+        let mut copier = Self { earlier: Some(earlier), ..Self::from_entry(archive, earlier.id, backup, None) };
+        let (mut is_reused, mut starts) = (true, BTreeMap::<LaneKey, Offset>::new());
         for entry in &earlier.packs {
-            let contents = archive.contents(earlier.id, entry).await?.ok_or_else(|| {
-                BackupError::Damaged(format!("a pack of {} cannot be read. {ANEW}", earlier.title()))
+            let index = archive.read_index(earlier.id, entry).await?.ok_or_else(|| {
+                BackupError::Damaged(format!("a pack of {} cannot be read. {FULL_BACKUP_HINT}", earlier.qualified_name()))
             })?;
-            is_kept &= !contents.lacking.iter().any(|gap| filled.contains(gap));
-            if is_kept {
-                copying.take(entry.clone(), contents);
+            is_reused &= !index.lacking.iter().any(|gap| filled.contains(gap));
+            if is_reused {
+                copier.add_pack(entry.clone(), index);
                 continue;
             }
-            let gaps = contents.lacking.iter().map(|gap| (gap.lane, gap.first));
-            for (lane, from) in gaps.chain(contents.lanes.iter().map(|part| (part.lane, part.from))) {
+            let gaps = index.lacking.iter().map(|gap| (gap.lane, gap.first));
+            for (lane, from) in gaps.chain(index.lanes.iter().map(|part| (part.lane, part.from))) {
                 starts.entry(lane).and_modify(|start| *start = from.min(*start)).or_insert(from);
             }
         }
-        copying.known_gaps = copying.lacking.len();
+        copier.known_gaps = copier.gaps.len();
         // Lanes that only the replaced packs have are read from where those began, so that dropped events show as a gap.
         let starts =
-            Positions(starts.into_iter().map(|(lane, next)| (lane, Reached { next, events: 0 })).collect());
-        copying.packer.begin_at(&starts.cursor(earlier.id), &copying.positions);
+            LanePositions(starts.into_iter().map(|(lane, next)| (lane, LanePosition { next, events: 0 })).collect());
+        copier.packer.set_lane_starts(&starts.cursor(earlier.id), &copier.positions);
         for (lane, start) in starts.0 {
-            copying.beginnings.note(lane, start.next);
-            copying.positions.0.entry(lane).or_insert(start);
+            copier.lane_starts.record(lane, start.next);
+            copier.positions.0.entry(lane).or_insert(start);
         }
-        Ok(copying)
+        Ok(copier)
     }
 
     /// Returns whether a rewound copy has everything that the earlier backup has. If so, only the difference counts as
@@ -446,106 +446,106 @@ impl<'a> Copying<'a> {
     async fn replaces_earlier(&mut self) -> Result<bool, BackupError> {
         let Some(earlier) = self.earlier.filter(|_| !self.has_lost_events) else { return Ok(false) };
         if !self.packer.is_empty() {
-            self.store().await?;
+            self.flush_pack().await?;
         }
         let events: u64 = self.positions.0.values().map(|reached| reached.events).sum();
         self.events = events.saturating_sub(earlier.events());
         let is_reached = |entry: &LaneEntry| {
-            let (now, before) = (self.positions.0.get(&entry.lane), entry.reached);
-            now.is_some_and(|now| now.next >= before.next && now.events >= before.events)
+            let (now, old) = (self.positions.0.get(&entry.lane), entry.reached);
+            now.is_some_and(|now| now.next >= old.next && now.events >= old.events)
         };
         Ok(earlier.lanes.iter().all(is_reached))
     }
 
     /// Returns the BLAKE3 hash of the last pack.
-    fn end(&self) -> Option<&str> {
+    fn last_pack_hash(&self) -> Option<&str> {
         self.packs.last().map(|pack| pack.blake3.as_str())
     }
 
-    fn take(&mut self, entry: PackEntry, contents: Contents) {
-        self.positions.take(&contents.lanes);
-        contents.lanes.iter().for_each(|part| self.beginnings.note(part.lane, part.from));
-        self.lacking.extend(contents.lacking);
+    fn add_pack(&mut self, entry: PackEntry, index: PackIndex) {
+        self.positions.advance(&index.lanes);
+        index.lanes.iter().for_each(|part| self.lane_starts.record(part.lane, part.from));
+        self.gaps.extend(index.lacking);
         self.packs.push(entry);
     }
 
     /// Fails if the last pack of an earlier backup is corrupt. Packs before it are only checked by `verify`.
-    async fn check_last(&self) -> Result<(), BackupError> {
+    async fn check_last_pack(&self) -> Result<(), BackupError> {
         let Some(last) = self.packs.last().filter(|pack| pack.backup < self.backup) else { return Ok(()) };
-        match self.archive.altered(self.id, last).await? {
-            Some(altered) => Err(BackupError::Damaged(format!("{altered}. {ANEW}"))),
+        match self.archive.check_pack(self.id, last).await? {
+            Some(mismatch) => Err(BackupError::Damaged(format!("{mismatch}. {FULL_BACKUP_HINT}"))),
             None => Ok(()),
         }
     }
 
     /// Copies the new events up to `end`.
-    async fn read(
+    async fn copy_until(
         &mut self,
         client: &Client,
         name: &str,
         end: &Cursor,
         regions: &BTreeMap<RegionId, String>,
-        patience: Duration,
-        told: &mut (dyn FnMut(u64, u64) + Send),
+        idle_timeout: Duration,
+        on_progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<(), BackupError> {
         let is_new = |(lane, next): &(Lane, Offset)| {
             let reached = self.positions.0.get(&(*lane).into());
             *next > reached.map_or(Offset::ZERO, |reached| reached.next)
         };
-        let mut left: HashMap<Lane, Offset> = end.lanes().filter(is_new).collect();
-        if left.is_empty() {
+        let mut remaining: HashMap<Lane, Offset> = end.lanes().filter(is_new).collect();
+        if remaining.is_empty() {
             return Ok(());
         }
-        self.check_last().await?;
-        let mut is_at_the_start = self.positions.0.is_empty();
-        let from = match is_at_the_start {
+        self.check_last_pack().await?;
+        let mut is_first_read = self.positions.0.is_empty();
+        let from = match is_first_read {
             true => StartFrom::Start,
             false => StartFrom::Cursor(self.positions.cursor(self.id)),
         };
-        if !is_at_the_start {
+        if !is_first_read {
             // Lanes that are not in the cursor are read from offset 0, even if their first events were aborted.
-            for lane in left.keys().map(|lane| LaneName::from(*lane)) {
+            for lane in remaining.keys().map(|lane| LaneKey::from(*lane)) {
                 if !self.positions.0.contains_key(&lane) {
-                    self.beginnings.note(lane, Offset::ZERO);
+                    self.lane_starts.record(lane, Offset::ZERO);
                 }
             }
         }
-        let options = ConsumerOptions { from, timeout: patience, ..ConsumerOptions::default() };
+        let options = ConsumerOptions { from, timeout: idle_timeout, ..ConsumerOptions::default() };
         let mut consumer = client.consumer(name, options)?;
-        let mut came = Instant::now();
-        while !left.is_empty() && !self.has_lost_events {
-            let Ok(item) = timeout_at(came + patience, consumer.next_batch()).await else {
-                let open = Box::pin(timeout(patience, client.open_transactions(name))).await;
+        let mut last_progress = Instant::now();
+        while !remaining.is_empty() && !self.has_lost_events {
+            let Ok(item) = timeout_at(last_progress + idle_timeout, consumer.next_batch()).await else {
+                let open = Box::pin(timeout(idle_timeout, client.open_transactions(name))).await;
                 let open = open.ok().and_then(Result::ok).unwrap_or_default();
-                return match self.defer_open(&open, &mut left) {
+                return match self.defer_open(&open, &mut remaining) {
                     true => Ok(()),
-                    false => Err(stalled(name, &left, regions, patience)),
+                    false => Err(stalled_error(name, &remaining, regions, idle_timeout)),
                 };
             };
             let item = item?;
             let is_batch = matches!(item, StoredItem::Batch(_));
             if let StoredItem::Mark(mark) = &item {
                 let stalls = consumer.stalled_transactions().borrow().clone();
-                self.defer_stalled(&stalls, &mark.cursor, &mut left);
+                self.defer_stalled(&stalls, &mark.cursor, &mut remaining);
             }
-            if self.add(item, &mut left) {
-                came = Instant::now();
+            if self.add_item(item, &mut remaining) {
+                last_progress = Instant::now();
             }
             if is_batch {
-                told(self.events, self.bytes);
+                on_progress(self.events, self.bytes);
             }
             // Record the lane starts, which the region reports only once. Otherwise the next run would read lanes
             // without a position from offset 0.
-            if std::mem::take(&mut is_at_the_start)
+            if std::mem::take(&mut is_first_read)
                 && let Some(cursor) = consumer.cursor()
             {
-                self.packer.begin_at(cursor, &self.positions);
-                cursor.lanes().for_each(|(lane, first)| self.beginnings.note(lane.into(), first));
+                self.packer.set_lane_starts(cursor, &self.positions);
+                cursor.lanes().for_each(|(lane, first)| self.lane_starts.record(lane.into(), first));
             }
             if self.packer.is_full() {
-                self.store().await?;
+                self.flush_pack().await?;
                 // Do not count the upload time against the timeout.
-                came = Instant::now();
+                last_progress = Instant::now();
             }
         }
         Ok(())
@@ -556,81 +556,81 @@ impl<'a> Copying<'a> {
         &mut self,
         stalls: &[v1::StalledTransaction],
         read: &Cursor,
-        left: &mut HashMap<Lane, Offset>,
+        remaining: &mut HashMap<Lane, Offset>,
     ) {
         for stall in stalls {
             let Some(Ok(lane)) = stall.lane.as_ref().map(Lane::try_from) else { continue };
             let first = Offset(stall.first);
             if read.next(lane.origin, lane.partition) >= first
-                && let Some(next) = left.remove(&lane)
+                && let Some(next) = remaining.remove(&lane)
             {
-                self.deferred.push(Lack { lane: lane.into(), first, next, reason: STALLED.to_owned() });
+                self.deferred.push(LaneGap { lane: lane.into(), first, next, reason: STALLED_TRANSACTION_REASON.to_owned() });
             }
         }
     }
 
     /// Stops waiting if one of the `open` transactions blocks a lane, and returns whether it did. All remaining lanes
     /// are deferred, because they may share keys with it.
-    fn defer_open(&mut self, open: &[(Lane, Offset)], left: &mut HashMap<Lane, Offset>) -> bool {
-        let is_blocked = open.iter().any(|(lane, first)| left.get(lane).is_some_and(|end| first < end));
+    fn defer_open(&mut self, open: &[(Lane, Offset)], remaining: &mut HashMap<Lane, Offset>) -> bool {
+        let is_blocked = open.iter().any(|(lane, first)| remaining.get(lane).is_some_and(|end| first < end));
         if is_blocked {
-            let lack = |(lane, next): (Lane, Offset)| Lack {
+            let gap = |(lane, next): (Lane, Offset)| LaneGap {
                 lane: lane.into(),
                 first: Offset::ZERO,
                 next,
-                reason: OPEN.to_owned(),
+                reason: OPEN_TRANSACTION_REASON.to_owned(),
             };
-            self.deferred.extend(left.drain().map(lack));
+            self.deferred.extend(remaining.drain().map(gap));
         }
         is_blocked
     }
 
     /// Adds a consumed item to the pack. Returns whether it counts as progress, which batches of already completed
     /// lanes do not.
-    fn add(&mut self, item: StoredItem, left: &mut HashMap<Lane, Offset>) -> bool {
+    fn add_item(&mut self, item: StoredItem, remaining: &mut HashMap<Lane, Offset>) -> bool {
         match item {
             StoredItem::Batch(batch) => {
-                let is_awaited = left.contains_key(&batch.lane);
+                let is_awaited = remaining.contains_key(&batch.lane);
                 self.events += u64::from(batch.events);
                 self.bytes += batch.bytes.len() as u64;
-                self.packer.add(&batch, &self.positions);
-                pass(left, batch.lane, batch.base.plus(u64::from(batch.events)));
+                self.packer.add_batch(&batch, &self.positions);
+                advance_lane(remaining, batch.lane, batch.base.plus(u64::from(batch.events)));
                 is_awaited
             }
             StoredItem::Gap(gap) => {
                 self.has_lost_events |=
                     self.earlier.is_some_and(|earlier| filled_gaps::loses_events(earlier, &gap));
-                pass(left, gap.lane, gap.next);
-                self.packer.skip(gap, &self.positions);
+                advance_lane(remaining, gap.lane, gap.next);
+                self.packer.add_gap(gap, &self.positions);
                 true
             }
             StoredItem::Mark(mark) => {
-                mark.cursor.lanes().for_each(|(lane, next)| pass(left, lane, next));
-                self.packer.pass(&mark.cursor, &self.positions);
+                mark.cursor.lanes().for_each(|(lane, next)| advance_lane(remaining, lane, next));
+                self.packer.advance_to(&mark.cursor, &self.positions);
                 false
             }
         }
     }
 
     /// Seals the current pack and starts uploading it. At most one upload is in flight.
-    async fn store(&mut self) -> Result<(), BackupError> {
-        self.stored().await?;
-        let after = self.end().map(str::to_owned);
-        let Sealed { contents, blake3, bytes } = std::mem::take(&mut self.packer).seal(self.id, after);
+    async fn flush_pack(&mut self) -> Result<(), BackupError> {
+        self.wait_for_write().await?;
+        let after = self.last_pack_hash().map(str::to_owned);
+        let SealedPack { index, blake3, bytes } = std::mem::take(&mut self.packer).seal(self.id, after);
         let entry = PackEntry {
             backup: self.backup,
             blake3: blake3.to_hex().to_string(),
             bytes: bytes.iter().map(|part| part.len() as u64).sum(),
         };
         let (archive, id, written) = (self.archive.clone(), self.id, entry.clone());
-        self.take(entry, contents);
-        self.writing = Some(tokio::spawn(async move { archive.write(id, &written, bytes).await }));
+        self.add_pack(entry, index);
+        self.pending_write = Some(tokio::spawn(async move { archive.write_pack(id, &written, bytes).await }));
         Ok(())
     }
 
-    async fn stored(&mut self) -> Result<(), BackupError> {
-        match self.writing.take() {
-            Some(writing) => started(writing).await,
+    async fn wait_for_write(&mut self) -> Result<(), BackupError> {
+        match self.pending_write.take() {
+            Some(pending_write) => join_task(pending_write).await,
             None => Ok(()),
         }
     }
@@ -642,32 +642,32 @@ impl<'a> Copying<'a> {
         settings: &v1::StreamSettings,
     ) -> Result<StreamEntry, BackupError> {
         if !self.packer.is_empty() {
-            self.store().await?;
+            self.flush_pack().await?;
         }
-        self.stored().await?;
+        self.wait_for_write().await?;
         let lanes = self.positions.0.iter().map(|(&lane, &reached)| LaneEntry {
             lane,
             reached,
-            first: self.beginnings.first(lane, &self.lacking),
+            first: self.lane_starts.start(lane, &self.gaps),
         });
         let lanes: Vec<LaneEntry> = lanes.collect();
         let mut deferred = std::mem::take(&mut self.deferred);
         // A transaction may have ended while other lanes were read.
-        deferred.retain_mut(|lack| {
-            let reached = self.positions.0.get(&lack.lane).map_or(Offset::ZERO, |reached| reached.next);
-            lack.first = lack.first.max(reached);
-            lack.first < lack.next
+        deferred.retain_mut(|gap| {
+            let reached = self.positions.0.get(&gap.lane).map_or(Offset::ZERO, |reached| reached.next);
+            gap.first = gap.first.max(reached);
+            gap.first < gap.next
         });
-        deferred.sort_by_key(|lack| lack.lane);
+        deferred.sort_by_key(|gap| gap.lane);
         Ok(StreamEntry {
             id: self.id,
             tenant: tenant.to_owned(),
             name: name.to_owned(),
             partitions: settings.partitions,
-            settings: kept(settings),
+            settings: encode_settings(settings),
             lanes,
             packs: self.packs,
-            lacking: self.lacking,
+            lacking: self.gaps,
             deferred,
             as_of: None,
             groups: Vec::new(),
@@ -676,27 +676,27 @@ impl<'a> Copying<'a> {
 }
 
 /// Removes `lane` from `remaining` if `next` has reached its end.
-fn pass(left: &mut HashMap<Lane, Offset>, lane: Lane, next: Offset) {
-    if left.get(&lane).is_some_and(|end| next >= *end) {
-        left.remove(&lane);
+fn advance_lane(remaining: &mut HashMap<Lane, Offset>, lane: Lane, next: Offset) {
+    if remaining.get(&lane).is_some_and(|end| next >= *end) {
+        remaining.remove(&lane);
     }
 }
 
 /// Builds the error for lanes that deliver nothing, although no transaction blocks them.
-fn stalled(
+fn stalled_error(
     name: &str,
-    left: &HashMap<Lane, Offset>,
+    remaining: &HashMap<Lane, Offset>,
     regions: &BTreeMap<RegionId, String>,
-    patience: Duration,
+    idle_timeout: Duration,
 ) -> BackupError {
-    let lane = left.keys().min().map(|lane| {
+    let lane = remaining.keys().min().map(|lane| {
         let region = regions.get(&lane.origin.region).cloned().unwrap_or_else(|| lane.origin.to_string());
         format!("partition {} from {region}", lane.partition)
     });
     BackupError::Stalled(format!(
         "timed out reading stream {name}: no event arrived for {} s, although {} has more events. Check \
          `meridian shard list`, then run the command again to resume",
-        patience.as_secs(),
+        idle_timeout.as_secs(),
         lane.unwrap_or_default()
     ))
 }

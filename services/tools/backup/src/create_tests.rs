@@ -9,43 +9,43 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::pack::tests::batch;
-use crate::{Keep, prunable, prune};
+use crate::{KeepPolicy, plan_prune, prune};
 
 const STREAM: StreamId = StreamId(7);
 
-fn place(folder: &TempDir) -> Place {
-    Place::new(folder.path().to_str().unwrap(), Duration::from_secs(9)).unwrap()
+fn location(dir: &TempDir) -> Location {
+    Location::new(dir.path().to_str().unwrap(), Duration::from_secs(9)).unwrap()
 }
 
-async fn archive(folder: &TempDir) -> Archive {
-    Archive::of_cluster(&place(folder), "c").await.unwrap()
+async fn archive(dir: &TempDir) -> Archive {
+    Archive::open_or_create(&location(dir), "c").await.unwrap()
 }
 
 /// Starts copying a stream for a backup.
-async fn copying<'a>(
+async fn new_copier<'a>(
     archive: &'a Archive,
     id: StreamId,
     backup: u64,
-    before: Option<&StreamEntry>,
-) -> Copying<'a> {
-    Copying::new(archive, id, backup, before, &archive.packs().await.unwrap()).await.unwrap()
+    previous: Option<&StreamEntry>,
+) -> StreamCopier<'a> {
+    StreamCopier::new(archive, id, backup, previous, &archive.list_packs().await.unwrap()).await.unwrap()
 }
 
-impl Copying<'_> {
+impl StreamCopier<'_> {
     /// Writes `batches` as one pack and waits until it is stored.
-    async fn stores(&mut self, batches: &[StoredBatch]) {
-        batches.iter().for_each(|batch| self.packer.add(batch, &self.positions));
-        self.store().await.unwrap();
-        self.stored().await.unwrap();
+    async fn store_pack(&mut self, batches: &[StoredBatch]) {
+        batches.iter().for_each(|batch| self.packer.add_batch(batch, &self.positions));
+        self.flush_pack().await.unwrap();
+        self.wait_for_write().await.unwrap();
     }
 
-    async fn ends(self) -> StreamEntry {
+    async fn into_entry(self) -> StreamEntry {
         let name = format!("s{}", self.id);
         self.finish("default", &name, &v1::StreamSettings::default()).await.unwrap()
     }
 }
 
-fn backup(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
+fn manifest(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
     Manifest {
         number,
         cluster: "c".into(),
@@ -64,368 +64,368 @@ fn backup(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Manifest {
 }
 
 /// Reads a backed-up stream. Returns its offsets by partition, or the first error.
-async fn read(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap<u32, Vec<u64>>, String> {
-    let packs: Vec<_> = archive.read(entry).try_collect().await.unwrap();
+async fn read_offsets(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap<u32, Vec<u64>>, String> {
+    let packs: Vec<_> = archive.read_packs(entry).try_collect().await.unwrap();
     let mut offsets: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
     for pack in packs {
         for batch in pack?.batches() {
             let batch = batch?;
-            offsets.entry(batch.lane.partition.0).or_default().extend(batch.base.0..batch.next().0);
+            offsets.entry(batch.lane.partition.0).or_default().extend(batch.base.0..batch.end_offset().0);
         }
     }
     Ok(offsets)
 }
 
 #[tokio::test]
-async fn two_that_ran_at_once_and_were_interrupted_leave_no_hole() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
+async fn concurrent_interrupted_runs_leave_no_gap() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
     // The two runs start with different partitions.
-    let mut one = copying(&archive, STREAM, 1, None).await;
-    let mut other = copying(&archive, STREAM, 1, None).await;
-    one.stores(&[batch(0, 0, 10)]).await;
-    other.stores(&[batch(1, 0, 5)]).await;
-    other.stores(&[batch(1, 5, 4), batch(0, 0, 3)]).await;
+    let mut one = new_copier(&archive, STREAM, 1, None).await;
+    let mut other = new_copier(&archive, STREAM, 1, None).await;
+    one.store_pack(&[batch(0, 0, 10)]).await;
+    other.store_pack(&[batch(1, 0, 5)]).await;
+    other.store_pack(&[batch(1, 5, 4), batch(0, 0, 3)]).await;
 
-    let next = copying(&archive, STREAM, 1, None).await;
+    let next = new_copier(&archive, STREAM, 1, None).await;
     assert_eq!(next.packs, other.packs, "the longer one is taken up");
     assert_eq!(next.positions, other.positions);
-    let whole = next.ends().await;
-    let all = BTreeMap::from([(0, vec![0, 1, 2]), (1, (0..9).collect())]);
-    assert_eq!(read(&archive, &whole).await, Ok(all));
+    let complete = next.into_entry().await;
+    let expected = BTreeMap::from([(0, vec![0, 1, 2]), (1, (0..9).collect())]);
+    assert_eq!(read_offsets(&archive, &complete).await, Ok(expected));
 
     // Reading detects a backup that mixes the two chains.
-    let mut mixed = whole.clone();
+    let mut mixed = complete.clone();
     mixed.packs[0] = one.packs[0].clone();
-    assert!(read(&archive, &mixed).await.unwrap_err().contains("events are missing"));
+    assert!(read_offsets(&archive, &mixed).await.unwrap_err().contains("events are missing"));
     mixed.packs.remove(0);
-    assert!(read(&archive, &mixed).await.unwrap_err().contains("events are missing"));
+    assert!(read_offsets(&archive, &mixed).await.unwrap_err().contains("events are missing"));
 }
 
 #[tokio::test]
-async fn what_only_old_backups_need_goes_and_a_run_that_goes_on_misses_nothing() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
-    let (place, deleted) = (&place(&folder), StreamId(8));
-    let mut first = copying(&archive, STREAM, 1, None).await;
-    first.stores(&[batch(0, 0, 10)]).await;
-    let first = first.ends().await;
-    let mut gone = copying(&archive, deleted, 1, None).await;
-    gone.stores(&[batch(0, 0, 2)]).await;
-    let gone = gone.ends().await;
-    archive.seal(&backup(1, 1000, &[&first, &gone])).await.unwrap();
+async fn prune_removes_unneeded_packs_but_spares_running_backup() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
+    let (location, deleted) = (&location(&dir), StreamId(8));
+    let mut first = new_copier(&archive, STREAM, 1, None).await;
+    first.store_pack(&[batch(0, 0, 10)]).await;
+    let first = first.into_entry().await;
+    let mut deleted_entry = new_copier(&archive, deleted, 1, None).await;
+    deleted_entry.store_pack(&[batch(0, 0, 2)]).await;
+    let deleted_entry = deleted_entry.into_entry().await;
+    archive.commit(&manifest(1, 1000, &[&first, &deleted_entry])).await.unwrap();
 
     // Two runs create backup 2, and only one of them commits.
-    let mut late = copying(&archive, STREAM, 2, Some(&first)).await;
-    let mut second = copying(&archive, STREAM, 2, Some(&first)).await;
-    late.stores(&[batch(0, 10, 1)]).await;
-    second.stores(&[batch(0, 10, 2)]).await;
-    let second = second.ends().await;
-    archive.seal(&backup(2, 2000, &[&second])).await.unwrap();
+    let mut late = new_copier(&archive, STREAM, 2, Some(&first)).await;
+    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
+    late.store_pack(&[batch(0, 10, 1)]).await;
+    second.store_pack(&[batch(0, 10, 2)]).await;
+    let second = second.into_entry().await;
+    archive.commit(&manifest(2, 2000, &[&second])).await.unwrap();
 
     // Backup 3 is in progress, with the existing stream and a new one.
-    let mut third = copying(&archive, STREAM, 3, Some(&second)).await;
-    third.stores(&[batch(0, 12, 3)]).await;
-    let mut new = copying(&archive, StreamId(9), 3, None).await;
-    new.stores(&[batch(0, 0, 4)]).await;
+    let mut third = new_copier(&archive, STREAM, 3, Some(&second)).await;
+    third.store_pack(&[batch(0, 12, 3)]).await;
+    let mut new = new_copier(&archive, StreamId(9), 3, None).await;
+    new.store_pack(&[batch(0, 0, 4)]).await;
 
-    let all = Keep { last: NonZeroUsize::new(2), within: None };
-    let found = prunable(place, all).await.unwrap();
-    assert!(found.backups.iter().all(|backup| backup.is_kept));
-    assert_eq!(found.packs, [(STREAM, late.packs[1].clone())], "that of the one that was too late");
-    let found = prunable(place, Keep { within: Some(Duration::from_millis(1000)), ..Keep::default() }).await;
-    assert_eq!(found.unwrap().going(), [0; 0]);
+    let keep_two = KeepPolicy { last: NonZeroUsize::new(2), within: None };
+    let plan = plan_prune(location, keep_two).await.unwrap();
+    assert!(plan.backups.iter().all(|backup| backup.is_kept));
+    assert_eq!(plan.packs, [(STREAM, late.packs[1].clone())], "that of the one that was too late");
+    let plan = plan_prune(location, KeepPolicy { within: Some(Duration::from_millis(1000)), ..KeepPolicy::default() }).await;
+    assert_eq!(plan.unwrap().removed_backups(), [0; 0]);
 
-    let one = Keep { last: NonZeroUsize::new(1), within: Some(Duration::from_millis(999)) };
-    let found = prunable(place, one).await.unwrap();
-    assert_eq!(found.going(), [1]);
-    assert_eq!(found.packs, [(STREAM, late.packs[1].clone()), (deleted, gone.packs[0].clone())]);
+    let keep_one = KeepPolicy { last: NonZeroUsize::new(1), within: Some(Duration::from_millis(999)) };
+    let plan = plan_prune(location, keep_one).await.unwrap();
+    assert_eq!(plan.removed_backups(), [1]);
+    assert_eq!(plan.packs, [(STREAM, late.packs[1].clone()), (deleted, deleted_entry.packs[0].clone())]);
     // Simulate a prune that was killed after removing the manifests. The next one removes the packs.
-    archive.remove(&found.going(), &[]).await.unwrap();
-    let found = prunable(place, one).await.unwrap();
-    assert_eq!((found.going().len(), found.packs.len(), found.is_empty()), (0, 2, false));
-    prune(&found).await.unwrap();
-    prune(&found).await.unwrap();
-    assert!(prunable(place, one).await.unwrap().is_empty());
-    assert!(!folder.path().join("streams/8").exists());
+    archive.remove(&plan.removed_backups(), &[]).await.unwrap();
+    let plan = plan_prune(location, keep_one).await.unwrap();
+    assert_eq!((plan.removed_backups().len(), plan.packs.len(), plan.is_empty()), (0, 2, false));
+    prune(&plan).await.unwrap();
+    prune(&plan).await.unwrap();
+    assert!(plan_prune(location, keep_one).await.unwrap().is_empty());
+    assert!(!dir.path().join("streams/8").exists());
 
     // The run that lost the race cannot take the number that pruning has freed.
-    let late = late.ends().await;
+    let late = late.into_entry().await;
     assert!(
-        archive.seal(&backup(1, 1500, &[&late])).await.unwrap_err().to_string().contains("another process")
+        archive.commit(&manifest(1, 1500, &[&late])).await.unwrap_err().to_string().contains("another process")
     );
-    let (third, new) = (third.ends().await, new.ends().await);
-    archive.seal(&backup(3, 3000, &[&third, &new])).await.unwrap();
-    let there = archive.packs().await.unwrap();
-    assert_eq!(archive.missing(&third, &there).or(archive.missing(&new, &there)), None);
-    assert_eq!(read(&archive, &third).await, Ok(BTreeMap::from([(0, (0..15).collect())])));
-    assert_eq!(archive.numbers().await.unwrap(), [2, 3]);
+    let (third, new) = (third.into_entry().await, new.into_entry().await);
+    archive.commit(&manifest(3, 3000, &[&third, &new])).await.unwrap();
+    let stored = archive.list_packs().await.unwrap();
+    assert_eq!(archive.find_missing_pack(&third, &stored).or(archive.find_missing_pack(&new, &stored)), None);
+    assert_eq!(read_offsets(&archive, &third).await, Ok(BTreeMap::from([(0, (0..15).collect())])));
+    assert_eq!(archive.backup_numbers().await.unwrap(), [2, 3]);
 }
 
 #[tokio::test]
-async fn the_next_backup_goes_on_behind_what_was_dropped_before_the_first() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
+async fn next_backup_skips_events_trimmed_before_first() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
     // Partition 0 was trimmed in part, partition 1 entirely, and partition 2 never had events.
-    let kept = batch(0, 8, 2);
-    let origin = kept.lane.origin;
+    let retained = batch(0, 8, 2);
+    let origin = retained.lane.origin;
     let mut cursor = Cursor::start(STREAM);
     cursor.set(origin, Partition(0), Offset(10));
     cursor.set(origin, Partition(1), Offset(5));
-    let mut first = copying(&archive, STREAM, 1, None).await;
-    first.packer.add(&kept, &first.positions);
-    first.packer.begin_at(&cursor, &first.positions);
-    let first = first.ends().await;
+    let mut first = new_copier(&archive, STREAM, 1, None).await;
+    first.packer.add_batch(&retained, &first.positions);
+    first.packer.set_lane_starts(&cursor, &first.positions);
+    let first = first.into_entry().await;
 
-    let mut second = copying(&archive, STREAM, 2, Some(&first)).await;
+    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
     assert_eq!(second.positions.cursor(STREAM), cursor);
-    second.stores(&[batch(1, 5, 1), batch(2, 0, 1)]).await;
-    let second = second.ends().await;
+    second.store_pack(&[batch(1, 5, 1), batch(2, 0, 1)]).await;
+    let second = second.into_entry().await;
     assert_eq!((second.events(), second.lacking.len()), (4, 0));
-    let all = BTreeMap::from([(0, vec![8, 9]), (1, vec![5]), (2, vec![0])]);
-    assert_eq!(read(&archive, &second).await, Ok(all));
+    let expected = BTreeMap::from([(0, vec![8, 9]), (1, vec![5]), (2, vec![0])]);
+    assert_eq!(read_offsets(&archive, &second).await, Ok(expected));
 }
 
 #[tokio::test]
-async fn a_full_backup_begins_anew_and_frees_what_was_before() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
-    let mut first = copying(&archive, STREAM, 1, None).await;
-    first.stores(&[batch(0, 0, 10)]).await;
-    let first = first.ends().await;
-    archive.seal(&backup(1, 1000, &[&first])).await.unwrap();
+async fn full_backup_makes_earlier_packs_prunable() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
+    let mut first = new_copier(&archive, STREAM, 1, None).await;
+    first.store_pack(&[batch(0, 0, 10)]).await;
+    let first = first.into_entry().await;
+    archive.commit(&manifest(1, 1000, &[&first])).await.unwrap();
     // The full backup is interrupted and then resumed.
-    let mut full = copying(&archive, STREAM, 2, None).await;
-    full.stores(&[batch(0, 8, 2)]).await;
-    let mut full = copying(&archive, STREAM, 2, None).await;
-    full.stores(&[batch(0, 10, 5)]).await;
-    let full = full.ends().await;
+    let mut full = new_copier(&archive, STREAM, 2, None).await;
+    full.store_pack(&[batch(0, 8, 2)]).await;
+    let mut full = new_copier(&archive, STREAM, 2, None).await;
+    full.store_pack(&[batch(0, 10, 5)]).await;
+    let full = full.into_entry().await;
     assert_eq!((full.packs.len(), full.events()), (2, 7));
-    archive.seal(&backup(2, 2000, &[&full])).await.unwrap();
-    let found = prunable(&place(&folder), Keep::default()).await.unwrap();
-    assert_eq!((found.going(), found.packs), (vec![1], vec![(STREAM, first.packs[0].clone())]));
+    archive.commit(&manifest(2, 2000, &[&full])).await.unwrap();
+    let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
+    assert_eq!((plan.removed_backups(), plan.packs), (vec![1], vec![(STREAM, first.packs[0].clone())]));
 }
 
 #[tokio::test]
-async fn what_a_narrower_key_is_not_shown_outlives_the_backups_that_have_read_it() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
+async fn inaccessible_stream_survives_pruning() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
     let (hidden, deleted) = (StreamId(8), StreamId(9));
     let mut first = Vec::new();
     for id in [STREAM, hidden, deleted] {
-        let mut stream = copying(&archive, id, 1, None).await;
-        stream.stores(&[batch(0, 0, 4)]).await;
-        first.push(stream.ends().await);
+        let mut stream = new_copier(&archive, id, 1, None).await;
+        stream.store_pack(&[batch(0, 0, 4)]).await;
+        first.push(stream.into_entry().await);
     }
-    archive.seal(&backup(1, 1000, &first.iter().collect::<Vec<_>>())).await.unwrap();
+    archive.commit(&manifest(1, 1000, &first.iter().collect::<Vec<_>>())).await.unwrap();
     for number in [2, 3] {
-        let mut before = Before::new(archive.backup(None).await.unwrap());
+        let mut previous = PreviousBackup::new(archive.find_backup(None).await.unwrap());
         let mut streams = vec![first[0].clone()];
-        for entry in before.take_unlisted(&[STREAM].into()) {
+        for entry in previous.take_unlisted(&[STREAM].into()) {
             let reason = if entry.id == deleted { Reason::StreamNotFound } else { Reason::PermissionDenied };
-            let said = Err(SdkError::Refused(ApiError::new(reason, "no")).into());
-            streams.extend(Before::take_over(before.number, entry, said).unwrap());
+            let result = Err(SdkError::Refused(ApiError::new(reason, "no")).into());
+            streams.extend(PreviousBackup::carry_forward(previous.number, entry, result).unwrap());
         }
-        archive.seal(&backup(number, number * 1000, &streams.iter().collect::<Vec<_>>())).await.unwrap();
+        archive.commit(&manifest(number, number * 1000, &streams.iter().collect::<Vec<_>>())).await.unwrap();
     }
 
-    let found = prunable(&place(&folder), Keep::default()).await.unwrap();
-    assert_eq!((found.going(), &found.packs[..]), (vec![1, 2], &[(deleted, first[2].packs[0].clone())][..]));
-    prune(&found).await.unwrap();
+    let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
+    assert_eq!((plan.removed_backups(), &plan.packs[..]), (vec![1, 2], &[(deleted, first[2].packs[0].clone())][..]));
+    prune(&plan).await.unwrap();
     // With credentials that can see the stream, the backup resumes where it stopped.
-    let last = archive.existing(None).await.unwrap();
+    let last = archive.require_backup(None).await.unwrap();
     assert_eq!((last.streams.len(), last.streams[1].as_of), (2, Some(1)));
-    let mut again = copying(&archive, hidden, 4, Some(&last.streams[1])).await;
-    again.stores(&[batch(0, 4, 2)]).await;
-    let again = again.ends().await;
-    assert_eq!((again.as_of, again.events()), (None, 6));
-    assert_eq!(read(&archive, &again).await, Ok(BTreeMap::from([(0, (0..6).collect())])));
+    let mut resumed = new_copier(&archive, hidden, 4, Some(&last.streams[1])).await;
+    resumed.store_pack(&[batch(0, 4, 2)]).await;
+    let resumed = resumed.into_entry().await;
+    assert_eq!((resumed.as_of, resumed.events()), (None, 6));
+    assert_eq!(read_offsets(&archive, &resumed).await, Ok(BTreeMap::from([(0, (0..6).collect())])));
 }
 
 #[tokio::test]
-async fn the_last_whole_backup_stays_and_what_only_the_others_have_is_named() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
-    let (place, deleted) = (&place(&folder), StreamId(8));
-    let mut first = copying(&archive, STREAM, 1, None).await;
-    first.stores(&[batch(0, 0, 10)]).await;
-    let first = first.ends().await;
-    let mut gone = copying(&archive, deleted, 1, None).await;
-    gone.stores(&[batch(0, 0, 2)]).await;
-    let gone = gone.ends().await;
-    archive.seal(&backup(1, 1000, &[&first, &gone])).await.unwrap();
+async fn prune_keeps_last_complete_backup_and_reports_losses() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
+    let (location, deleted) = (&location(&dir), StreamId(8));
+    let mut first = new_copier(&archive, STREAM, 1, None).await;
+    first.store_pack(&[batch(0, 0, 10)]).await;
+    let first = first.into_entry().await;
+    let mut deleted_entry = new_copier(&archive, deleted, 1, None).await;
+    deleted_entry.store_pack(&[batch(0, 0, 2)]).await;
+    let deleted_entry = deleted_entry.into_entry().await;
+    archive.commit(&manifest(1, 1000, &[&first, &deleted_entry])).await.unwrap();
     // The region had deleted the first events by the time of the full backup.
-    let mut full = copying(&archive, STREAM, 2, None).await;
-    full.stores(&[batch(0, 7, 5)]).await;
-    let full = full.ends().await;
-    archive.seal(&backup(2, 2000, &[&full])).await.unwrap();
+    let mut full = new_copier(&archive, STREAM, 2, None).await;
+    full.store_pack(&[batch(0, 7, 5)]).await;
+    let full = full.into_entry().await;
+    archive.commit(&manifest(2, 2000, &[&full])).await.unwrap();
 
-    let keep = |last| Keep { last: NonZeroUsize::new(last), within: None };
+    let keep = |last| KeepPolicy { last: NonZeroUsize::new(last), within: None };
     let lost = [("default/s7", 7), ("default/s8", 2)]
-        .map(|(stream, events)| EventsOf { stream: stream.to_owned(), events });
-    assert_eq!(prunable(place, keep(1)).await.unwrap().lost, lost);
-    assert!(prunable(place, keep(2)).await.unwrap().lost.is_empty());
+        .map(|(stream, events)| StreamEventCount { stream: stream.to_owned(), events });
+    assert_eq!(plan_prune(location, keep(1)).await.unwrap().lost, lost);
+    assert!(plan_prune(location, keep(2)).await.unwrap().lost.is_empty());
 
     // Truncate a pack of the latest backup.
-    let file = folder.path().join(format!("streams/7/00000002-{}", full.packs[0].blake3));
+    let file = dir.path().join(format!("streams/7/00000002-{}", full.packs[0].blake3));
     let bytes = std::fs::read(&file).unwrap();
     std::fs::write(&file, &bytes[1..]).unwrap();
-    let refused = prunable(place, keep(1)).await.err().unwrap().to_string();
-    assert!(refused.contains("nothing was deleted") && refused.contains("create --full"), "{refused}");
-    assert_eq!(archive.numbers().await.unwrap(), [1, 2]);
+    let message = plan_prune(location, keep(1)).await.err().unwrap().to_string();
+    assert!(message.contains("nothing was deleted") && message.contains("create --full"), "{message}");
+    assert_eq!(archive.backup_numbers().await.unwrap(), [1, 2]);
 
     // Once a complete backup follows it, the damaged one does not count towards the two to keep.
-    let mut third = copying(&archive, STREAM, 3, None).await;
-    third.stores(&[batch(0, 7, 6)]).await;
-    archive.seal(&backup(3, 3000, &[&third.ends().await])).await.unwrap();
-    let found = prunable(place, keep(2)).await.unwrap();
-    assert_eq!(found.going(), [0; 0]);
-    assert_eq!(found.backups.iter().map(|backup| backup.is_whole).collect::<Vec<_>>(), [true, false, true]);
-    assert_eq!(prunable(place, keep(1)).await.unwrap().going(), [1, 2]);
+    let mut third = new_copier(&archive, STREAM, 3, None).await;
+    third.store_pack(&[batch(0, 7, 6)]).await;
+    archive.commit(&manifest(3, 3000, &[&third.into_entry().await])).await.unwrap();
+    let plan = plan_prune(location, keep(2)).await.unwrap();
+    assert_eq!(plan.removed_backups(), [0; 0]);
+    assert_eq!(plan.backups.iter().map(|backup| backup.is_complete).collect::<Vec<_>>(), [true, false, true]);
+    assert_eq!(plan_prune(location, keep(1)).await.unwrap().removed_backups(), [1, 2]);
 }
 
 #[tokio::test]
-async fn offsets_that_transactions_took_are_not_taken_for_lost_events() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
+async fn transaction_offsets_do_not_count_as_lost_events() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
     // The offsets between batches are markers and aborted events, which readers never receive.
-    let mut first = copying(&archive, STREAM, 1, None).await;
-    first.stores(&[batch(0, 0, 10), batch(0, 11, 4)]).await;
-    let first = first.ends().await;
-    archive.seal(&backup(1, 1000, &[&first])).await.unwrap();
-    let mut second = copying(&archive, STREAM, 2, Some(&first)).await;
-    second.stores(&[batch(0, 20, 5)]).await;
-    let second = second.ends().await;
-    archive.seal(&backup(2, 2000, &[&second])).await.unwrap();
+    let mut first = new_copier(&archive, STREAM, 1, None).await;
+    first.store_pack(&[batch(0, 0, 10), batch(0, 11, 4)]).await;
+    let first = first.into_entry().await;
+    archive.commit(&manifest(1, 1000, &[&first])).await.unwrap();
+    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
+    second.store_pack(&[batch(0, 20, 5)]).await;
+    let second = second.into_entry().await;
+    archive.commit(&manifest(2, 2000, &[&second])).await.unwrap();
 
-    assert!(Extents::of(&second).are_from_the_start(&second.positions().cursor(STREAM)));
-    let found = prunable(&place(&folder), Keep::default()).await.unwrap();
-    assert_eq!(found.going(), [1]);
-    assert!(found.lost.is_empty(), "{:?}", found.lost);
+    assert!(Extents::from_entry(&second).start_at_zero(&second.positions().cursor(STREAM)));
+    let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
+    assert_eq!(plan.removed_backups(), [1]);
+    assert!(plan.lost.is_empty(), "{:?}", plan.lost);
 }
 
 #[tokio::test]
-async fn the_next_backup_does_not_ask_for_what_transactions_left_at_the_end() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
+async fn next_backup_skips_trailing_transaction_offsets() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
     // Partition 0 ends with a marker, and partition 1 has nothing but an aborted transaction.
     let committed = batch(0, 0, 2);
     let mut end = Cursor::start(STREAM);
     end.set(committed.lane.origin, Partition(0), Offset(3));
     end.set(committed.lane.origin, Partition(1), Offset(5));
     let mark = || StoredItem::Mark(Mark { cursor: end.clone(), caught_up: true });
-    let mut left = end.lanes().collect();
-    let mut first = copying(&archive, STREAM, 1, None).await;
-    first.add(StoredItem::Batch(committed), &mut left);
-    first.add(mark(), &mut left);
-    assert!(left.is_empty());
-    let first = first.ends().await;
+    let mut remaining = end.lanes().collect();
+    let mut first = new_copier(&archive, STREAM, 1, None).await;
+    first.add_item(StoredItem::Batch(committed), &mut remaining);
+    first.add_item(mark(), &mut remaining);
+    assert!(remaining.is_empty());
+    let first = first.into_entry().await;
 
-    let mut second = copying(&archive, STREAM, 2, Some(&first)).await;
+    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
     assert_eq!(second.positions.cursor(STREAM), end, "a region that has dropped these would name a gap");
-    second.add(mark(), &mut left);
+    second.add_item(mark(), &mut remaining);
     assert!(second.packer.is_empty(), "nothing is new");
-    second.add(StoredItem::Batch(batch(1, 5, 1)), &mut left);
-    second.add(mark(), &mut left);
-    let second = second.ends().await;
+    second.add_item(StoredItem::Batch(batch(1, 5, 1)), &mut remaining);
+    second.add_item(mark(), &mut remaining);
+    let second = second.into_entry().await;
     assert_eq!((second.events(), second.lacking.len()), (3, 0));
-    assert_eq!(read(&archive, &second).await, Ok(BTreeMap::from([(0, vec![0, 1]), (1, vec![5])])));
+    assert_eq!(read_offsets(&archive, &second).await, Ok(BTreeMap::from([(0, vec![0, 1]), (1, vec![5])])));
 }
 
 #[tokio::test]
-async fn nothing_goes_on_behind_a_pack_that_has_changed() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
-    let mut first = copying(&archive, STREAM, 1, None).await;
-    first.stores(&[batch(0, 0, 10)]).await;
-    let first = first.ends().await;
-    let next = copying(&archive, STREAM, 2, Some(&first)).await;
-    next.check_last().await.unwrap();
-    let file = folder.path().join(format!("streams/7/00000001-{}", first.packs[0].blake3));
+async fn refuses_to_build_on_corrupt_pack() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
+    let mut first = new_copier(&archive, STREAM, 1, None).await;
+    first.store_pack(&[batch(0, 0, 10)]).await;
+    let first = first.into_entry().await;
+    let next = new_copier(&archive, STREAM, 2, Some(&first)).await;
+    next.check_last_pack().await.unwrap();
+    let file = dir.path().join(format!("streams/7/00000001-{}", first.packs[0].blake3));
     let mut bytes = std::fs::read(&file).unwrap();
     *bytes.last_mut().unwrap() ^= 1;
     std::fs::write(&file, &bytes).unwrap();
-    let refused = next.check_last().await.unwrap_err().to_string();
-    assert!(refused.contains("the file has changed") && refused.contains("create --full"), "{refused}");
+    let message = next.check_last_pack().await.unwrap_err().to_string();
+    assert!(message.contains("the file has changed") && message.contains("create --full"), "{message}");
 }
 
 #[tokio::test]
-async fn a_backup_of_a_newer_version_is_left_where_it_is() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
-    archive.seal(&backup(1, 1000, &[])).await.unwrap();
-    std::fs::write(folder.path().join("backups/00000002.json"), r#"{"format":2,"parts":[]}"#).unwrap();
-    let refused = archive.existing(None).await.unwrap_err().to_string();
-    assert!(refused.contains("format 2") && refused.contains("Do not remove the file"), "{refused}");
-    assert!(prunable(&place(&folder), Keep::default()).await.is_err());
-    assert_eq!(archive.existing(Some(1)).await.unwrap().number, 1);
+async fn newer_format_is_rejected_and_not_pruned() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
+    archive.commit(&manifest(1, 1000, &[])).await.unwrap();
+    std::fs::write(dir.path().join("backups/00000002.json"), r#"{"format":2,"parts":[]}"#).unwrap();
+    let message = archive.require_backup(None).await.unwrap_err().to_string();
+    assert!(message.contains("format 2") && message.contains("Do not remove the file"), "{message}");
+    assert!(plan_prune(&location(&dir), KeepPolicy::default()).await.is_err());
+    assert_eq!(archive.require_backup(Some(1)).await.unwrap().number, 1);
 }
 
 #[tokio::test]
-async fn a_lane_behind_an_open_transaction_is_left_to_the_next_backup() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
+async fn defers_lane_blocked_by_open_transaction() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
     let lane = batch(3, 0, 1).lane;
     let regions = BTreeMap::from([(lane.origin.region, "eu".to_owned())]);
-    let mut left = HashMap::from([(lane, Offset(10))]);
-    let mut first = copying(&archive, STREAM, 1, None).await;
-    first.add(StoredItem::Batch(batch(3, 0, 4)), &mut left);
-    assert!(!first.defer_open(&[(lane, Offset(10))], &mut left), "it began after what is waited for");
-    assert!(stalled("s", &left, &regions, Duration::from_secs(9)).to_string().contains("shard list"));
-    assert!(first.defer_open(&[(lane, Offset(4))], &mut left) && left.is_empty());
-    let first = first.ends().await;
-    let said: Vec<String> = first.lacking(0, &regions).collect();
-    assert_eq!(said, [format!("default/s7: offsets 4 to 9 of partition 3 from eu: {OPEN}")]);
+    let mut remaining = HashMap::from([(lane, Offset(10))]);
+    let mut first = new_copier(&archive, STREAM, 1, None).await;
+    first.add_item(StoredItem::Batch(batch(3, 0, 4)), &mut remaining);
+    assert!(!first.defer_open(&[(lane, Offset(10))], &mut remaining), "it began after what is waited for");
+    assert!(stalled_error("s", &remaining, &regions, Duration::from_secs(9)).to_string().contains("shard list"));
+    assert!(first.defer_open(&[(lane, Offset(4))], &mut remaining) && remaining.is_empty());
+    let first = first.into_entry().await;
+    let result: Vec<String> = first.omissions(0, &regions).collect();
+    assert_eq!(result, [format!("default/s7: offsets 4 to 9 of partition 3 from eu: {OPEN_TRANSACTION_REASON}")]);
 
-    let mut second = copying(&archive, STREAM, 2, Some(&first)).await;
-    second.stores(&[batch(3, 4, 6)]).await;
-    let second = second.ends().await;
-    assert_eq!((second.events(), second.lacking(0, &regions).count()), (10, 0));
+    let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
+    second.store_pack(&[batch(3, 4, 6)]).await;
+    let second = second.into_entry().await;
+    assert_eq!((second.events(), second.omissions(0, &regions).count()), (10, 0));
 }
 
 #[tokio::test]
-async fn a_gap_is_filled_by_copying_again_unless_that_loses_other_events() {
-    let folder = TempDir::new().unwrap();
-    let archive = archive(&folder).await;
+async fn recopies_to_fill_gap_unless_events_would_be_lost() {
+    let dir = TempDir::new().unwrap();
+    let archive = archive(&dir).await;
     let events = |partition, base, count| StoredItem::Batch(batch(partition, base, count));
     let gap = |partition, first, next| {
         let (lane, reason) = (batch(partition, 0, 1).lane, "skipped".to_owned());
         StoredItem::Gap(Gap { lane, first: Offset(first), next: Offset(next), reason })
     };
-    let mut first = copying(&archive, STREAM, 1, None).await;
-    first.stores(&[batch(0, 0, 4)]).await;
+    let mut first = new_copier(&archive, STREAM, 1, None).await;
+    first.store_pack(&[batch(0, 0, 4)]).await;
     // Partition 1 begins with the gap, in the second pack.
     for item in [events(0, 4, 2), gap(1, 0, 2), events(1, 2, 3)] {
-        first.add(item, &mut HashMap::new());
+        first.add_item(item, &mut HashMap::new());
     }
-    let first = first.ends().await;
+    let first = first.into_entry().await;
     let copy_again = async |items: Vec<StoredItem>| {
-        let mut again = Copying::rewound(&archive, 2, &first, &first.lacking).await.unwrap();
-        let starts: Vec<u64> = again.positions.0.values().map(|reached| reached.next.0).collect();
+        let mut resumed = StreamCopier::rewound(&archive, 2, &first, &first.lacking).await.unwrap();
+        let starts: Vec<u64> = resumed.positions.0.values().map(|reached| reached.next.0).collect();
         assert_eq!(starts, [4, 0]);
         for item in items {
-            again.add(item, &mut HashMap::new());
+            resumed.add_item(item, &mut HashMap::new());
         }
-        if again.replaces_earlier().await.unwrap() { Some((again.events, again.ends().await)) } else { None }
+        if resumed.replaces_earlier().await.unwrap() { Some((resumed.events, resumed.into_entry().await)) } else { None }
     };
 
     let dropped = vec![gap(0, 4, 5), events(0, 5, 9), events(1, 0, 5)];
     assert!(copy_again(dropped).await.is_none(), "retention has dropped an event of the second pack");
     assert!(copy_again(vec![events(1, 0, 5)]).await.is_none(), "partition 0 was not read to its end");
-    let (_, partly) = copy_again(vec![events(0, 4, 2), gap(1, 0, 1), events(1, 1, 4)]).await.unwrap();
-    assert_eq!(partly.lacking.len(), 1);
+    let (_, partly_filled) = copy_again(vec![events(0, 4, 2), gap(1, 0, 1), events(1, 1, 4)]).await.unwrap();
+    assert_eq!(partly_filled.lacking.len(), 1);
     let (new_events, filled) = copy_again(vec![events(0, 4, 2), events(1, 0, 5)]).await.unwrap();
     assert_eq!((new_events, filled.lacking.len(), &filled.packs[0]), (2, 0, &first.packs[0]));
-    let all = BTreeMap::from([(0, (0..6).collect()), (1, (0..5).collect())]);
-    assert_eq!(read(&archive, &filled).await, Ok(all));
+    let expected = BTreeMap::from([(0, (0..6).collect()), (1, (0..5).collect())]);
+    assert_eq!(read_offsets(&archive, &filled).await, Ok(expected));
 }
 
 #[test]
-fn a_file_is_no_place() {
-    let folder = TempDir::new().unwrap();
-    let file = folder.path().join("file");
+fn rejects_file_as_location() {
+    let dir = TempDir::new().unwrap();
+    let file = dir.path().join("file");
     std::fs::write(&file, "x").unwrap();
     let file = file.to_str().unwrap();
-    let said = [Place::make(file).err(), Place::new(file, Duration::from_secs(1)).err()];
-    assert!(said.into_iter().all(|error| error.unwrap().to_string().contains("is a file")));
+    let result = [Location::create_dir(file).err(), Location::new(file, Duration::from_secs(1)).err()];
+    assert!(result.into_iter().all(|error| error.unwrap().to_string().contains("is a file")));
 }

@@ -8,12 +8,12 @@ use meridian_types::{Cursor, NodeId};
 use tokio::time::timeout;
 
 use crate::extents::Extents;
-use crate::{BackupError, EventsOf};
+use crate::{BackupError, StreamEventCount};
 
 /// How long to wait for another region's response.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const REGION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of streams that are queried concurrently in a region.
-const ASKED_AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 
 /// A region other than the one that the client is connected to.
 pub(crate) struct OtherRegion {
@@ -23,13 +23,13 @@ pub(crate) struct OtherRegion {
 
 /// A stream whose earliest events were deleted in the region that was read.
 #[derive(Clone)]
-pub(crate) struct Shortened {
+pub(crate) struct TrimmedStream {
     /// A client for the stream's tenant.
     pub client: Client,
     pub tenant: String,
     pub name: String,
     /// The offset ranges that remain.
-    pub left: Extents,
+    pub extents: Extents,
     /// The end of each lane in the region that was read.
     pub end: Cursor,
 }
@@ -45,30 +45,30 @@ impl OtherRegion {
     }
 
     /// Returns the streams of which this region retains older events, or `None` if it could not be queried.
-    pub async fn has_more(&self, shortened: &[Shortened]) -> Option<Vec<EventsOf>> {
+    pub async fn count_older_events(&self, trimmed: &[TrimmedStream]) -> Option<Vec<StreamEventCount>> {
         if self.nodes.is_empty() {
             return None;
         }
-        let asked = shortened.iter().cloned().map(|stream| has_more(stream, self.nodes.clone()));
-        let more: Vec<EventsOf> = stream::iter(asked).buffered(ASKED_AT_ONCE).try_collect().await.ok()?;
-        Some(more.into_iter().filter(|of| of.events > 0).collect())
+        let requests = trimmed.iter().cloned().map(|stream| count_older_events(stream, self.nodes.clone()));
+        let counts: Vec<StreamEventCount> = stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await.ok()?;
+        Some(counts.into_iter().filter(|count| count.events > 0).collect())
     }
 }
 
-async fn has_more(stream: Shortened, nodes: Vec<NodeId>) -> Result<EventsOf, BackupError> {
-    let Shortened { client, tenant, name, left, end } = stream;
+async fn count_older_events(stream: TrimmedStream, nodes: Vec<NodeId>) -> Result<StreamEventCount, BackupError> {
+    let TrimmedStream { client, tenant, name, extents, end } = stream;
     let admin = client.admin().at(nodes);
-    let Ok(answer) = timeout(ANSWER_WITHIN, admin.retention(&name, None)).await else {
+    let Ok(response) = timeout(REGION_TIMEOUT, admin.retention(&name, None)).await else {
         return Err(BackupError::Stalled(format!(
             "timed out reading the retention state of {tenant}/{name}"
         )));
     };
-    let events = match answer.map_err(BackupError::from) {
-        Ok(answer) if answer.stream_id == end.stream.0 => left.kept_before(&end, &answer.lanes),
+    let events = match response.map_err(BackupError::from) {
+        Ok(response) if response.stream_id == end.stream.0 => extents.retained_before(&end, &response.lanes),
         Ok(_) => 0,
         // Give no warning if the stream is deleted or the client lacks permission.
-        Err(error) if error.is_gone() || error.is_denied() => 0,
+        Err(error) if error.is_not_found() || error.is_denied() => 0,
         Err(error) => return Err(error),
     };
-    Ok(EventsOf { stream: format!("{tenant}/{name}"), events })
+    Ok(StreamEventCount { stream: format!("{tenant}/{name}"), events })
 }

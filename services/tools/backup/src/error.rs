@@ -28,65 +28,65 @@ pub enum BackupError {
     #[error("{0}")]
     Damaged(String),
     /// An operation on the store failed.
-    #[error("{place}: {}", fault.words(doing, why))]
+    #[error("{location}: {}", fault.describe(doing, why))]
     Store {
         /// The name of the backup location.
-        place: String,
+        location: String,
         /// The failed operation, such as `read backups/1.json`.
-        doing: String,
-        fault: StoreFault,
+        operation: String,
+        kind: StoreErrorKind,
         /// The store's error message.
-        why: String,
+        message: String,
     },
 }
 
 /// The category of a store error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoreFault {
+pub enum StoreErrorKind {
     /// The object or bucket does not exist.
-    Missing,
+    NotFound,
     /// The credentials or the user lack permission.
     Forbidden,
     /// The store is out of space.
     Full,
     /// The connection failed or timed out.
-    Silent,
+    Unreachable,
     Other,
 }
 
-impl StoreFault {
-    fn words(self, doing: &str, why: &str) -> String {
+impl StoreErrorKind {
+    fn describe(self, operation: &str, message: &str) -> String {
         match self {
-            Self::Missing => format!("cannot {doing}: not found: {why}"),
+            Self::NotFound => format!("cannot {operation}: not found: {message}"),
             Self::Forbidden => {
-                let rights = if doing.starts_with("delete") {
+                let permissions = if operation.starts_with("delete") {
                     "list, read and delete"
                 } else {
                     "list, read and write"
                 };
                 format!(
-                    "permission denied to {doing}: {why}. The command needs {rights} permissions on this location"
+                    "permission denied to {operation}: {message}. The command needs {permissions} permissions on this location"
                 )
             }
             Self::Full => {
                 format!(
-                    "cannot {doing}: the store is full ({why}). Free some space, then run the command \
+                    "cannot {operation}: the store is full ({message}). Free some space, then run the command \
                      again to resume"
                 )
             }
-            Self::Silent => {
+            Self::Unreachable => {
                 format!(
-                    "cannot {doing}: the store is unreachable ({why}). Check the store's address and the \
+                    "cannot {operation}: the store is unreachable ({message}). Check the store's address and the \
                      network, then run the command again to resume"
                 )
             }
-            Self::Other => format!("failed to {doing}: {why}"),
+            Self::Other => format!("failed to {operation}: {message}"),
         }
     }
 
-    fn of(error: &object_store::Error) -> Self {
+    fn classify(error: &object_store::Error) -> Self {
         match error {
-            object_store::Error::NotFound { .. } => return Self::Missing,
+            object_store::Error::NotFound { .. } => return Self::NotFound,
             object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. } => {
                 return Self::Forbidden;
             }
@@ -103,7 +103,7 @@ impl StoreFault {
             }
             let kind = cause.downcast_ref::<HttpError>().map(HttpError::kind);
             if let Some(HttpErrorKind::Connect | HttpErrorKind::Timeout | HttpErrorKind::Interrupted) = kind {
-                return Self::Silent;
+                return Self::Unreachable;
             }
         }
         let text = error.to_string();
@@ -129,10 +129,10 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 }
 
 impl BackupError {
-    pub(crate) fn store(place: &str, doing: String, error: &object_store::Error) -> Self {
+    pub(crate) fn store(location: &str, operation: String, error: &object_store::Error) -> Self {
         // Use the root cause, which omits the library's retry details. For errors that a server returned, its response
         // is two levels down.
-        let why = match error {
+        let message = match error {
             object_store::Error::NotFound { source, .. }
             | object_store::Error::PermissionDenied { source, .. }
             | object_store::Error::Unauthenticated { source, .. } => {
@@ -141,10 +141,10 @@ impl BackupError {
             error => causes(error).last().unwrap_or(error),
         };
         Self::Store {
-            place: place.to_owned(),
-            doing,
-            fault: StoreFault::of(error),
-            why: one_line(&why.to_string()),
+            location: location.to_owned(),
+            operation,
+            kind: StoreErrorKind::classify(error),
+            message: summarise_response(&message.to_string()),
         }
     }
 
@@ -154,21 +154,21 @@ impl BackupError {
     }
 
     /// Returns whether the stream does not exist, or was deleted or recreated.
-    pub(crate) fn is_gone(&self) -> bool {
+    pub(crate) fn is_not_found(&self) -> bool {
         use Reason::{StreamNotFound, StreamRecreated, TenantNotFound};
-        let refused = match self {
+        let rejection = match self {
             Self::Client(SdkError::Refused(error))
             | Self::Consume(ConsumeError::Client(SdkError::Refused(error))) => Some(error.reason),
             Self::Consume(ConsumeError::OtherStream { .. }) => return true,
             _ => None,
         };
-        matches!(refused, Some(StreamNotFound | StreamRecreated | TenantNotFound))
+        matches!(rejection, Some(StreamNotFound | StreamRecreated | TenantNotFound))
     }
 }
 
 /// Reduces a store's error to one line: the `Code` and `Message` of an XML response, or else the truncated text.
-fn one_line(text: &str) -> String {
-    const MOST: usize = 300;
+fn summarise_response(text: &str) -> String {
+    const MAX_CHARS: usize = 300;
     let element = |name: &str| {
         let (_, rest) = text.split_once(&format!("<{name}>"))?;
         Some(rest.split_once("</")?.0)
@@ -178,8 +178,8 @@ fn one_line(text: &str) -> String {
     }
     let text: Vec<&str> = text.split_whitespace().collect();
     let text = text.join(" ");
-    match text.char_indices().nth(MOST) {
-        Some((at, _)) => format!("{}…", &text[..at]),
+    match text.char_indices().nth(MAX_CHARS) {
+        Some((index, _)) => format!("{}…", &text[..index]),
         None => text,
     }
 }
@@ -188,27 +188,27 @@ fn one_line(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn said(error: object_store::Error) -> String {
+    fn error_message(error: object_store::Error) -> String {
         BackupError::store("/backups", "write it".to_owned(), &error).to_string()
     }
 
     #[test]
-    fn each_trouble_says_what_to_do() {
+    fn store_errors_suggest_a_remedy() {
         let generic =
             |source: Box<dyn Error + Send + Sync>| object_store::Error::Generic { store: "x", source };
-        let of_disk = |kind: io::ErrorKind| said(generic(Box::new(io::Error::from(kind))));
-        assert!(of_disk(io::ErrorKind::StorageFull).contains("cannot write it: the store is full"));
-        assert!(of_disk(io::ErrorKind::QuotaExceeded).contains("Free some space"));
-        assert!(of_disk(io::ErrorKind::ReadOnlyFilesystem).contains("permission denied to write it"));
-        let silent = HttpError::new(HttpErrorKind::Timeout, io::Error::from(io::ErrorKind::TimedOut));
-        assert!(said(generic(Box::new(silent))).contains("is unreachable"));
+        let io_message = |kind: io::ErrorKind| error_message(generic(Box::new(io::Error::from(kind))));
+        assert!(io_message(io::ErrorKind::StorageFull).contains("cannot write it: the store is full"));
+        assert!(io_message(io::ErrorKind::QuotaExceeded).contains("Free some space"));
+        assert!(io_message(io::ErrorKind::ReadOnlyFilesystem).contains("permission denied to write it"));
+        let timeout = HttpError::new(HttpErrorKind::Timeout, io::Error::from(io::ErrorKind::TimedOut));
+        assert!(error_message(generic(Box::new(timeout))).contains("is unreachable"));
         let xml = "403 <Error><Code>AccessDenied</Code><Message>Access Denied.</Message></Error>";
         let path = "a".to_owned();
-        let refused = said(object_store::Error::PermissionDenied { path, source: xml.into() });
+        let rejection = error_message(object_store::Error::PermissionDenied { path, source: xml.into() });
         assert!(
-            refused
+            rejection
                 .contains("permission denied to write it: AccessDenied (Access Denied). The command needs"),
-            "{refused}"
+            "{rejection}"
         );
     }
 }

@@ -6,95 +6,95 @@ use meridian_sdk::v1;
 use meridian_types::{Cursor, Lane, Offset};
 
 use crate::manifest::{LaneEntry, StreamEntry};
-use crate::pack::{Lack, LaneName, Reached};
+use crate::pack::{LaneGap, LaneKey, LanePosition};
 
 /// The half-open offset range of each lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Extents(BTreeMap<LaneName, (Offset, Offset)>);
+pub(crate) struct Extents(BTreeMap<LaneKey, (Offset, Offset)>);
 
-impl FromIterator<(LaneName, (Offset, Offset))> for Extents {
-    fn from_iter<I: IntoIterator<Item = (LaneName, (Offset, Offset))>>(lanes: I) -> Self {
+impl FromIterator<(LaneKey, (Offset, Offset))> for Extents {
+    fn from_iter<I: IntoIterator<Item = (LaneKey, (Offset, Offset))>>(lanes: I) -> Self {
         Self(lanes.into_iter().collect())
     }
 }
 
 impl Extents {
     /// Returns the ranges that a backup has of a stream.
-    pub fn of(entry: &StreamEntry) -> Self {
-        entry.lanes.iter().map(|of| (of.lane, (first_of(of, &entry.lacking), of.reached.next))).collect()
+    pub fn from_entry(entry: &StreamEntry) -> Self {
+        entry.lanes.iter().map(|item| (item.lane, (start_offset(item, &entry.lacking), item.reached.next))).collect()
     }
 
     /// Counts the offsets that are not in `others`, which is an upper bound on the number of events.
-    pub fn beyond(&self, others: &Self) -> u64 {
-        let beyond = self.0.iter().map(|(lane, (first, next))| {
+    pub fn offsets_not_in(&self, others: &Self) -> u64 {
+        let excess = self.0.iter().map(|(lane, (first, next))| {
             let (from, to) = others.0.get(lane).copied().unwrap_or((*next, *next));
             let before = from.0.min(next.0).saturating_sub(first.0);
             before + next.0.saturating_sub(to.0.max(first.0))
         });
-        beyond.sum()
+        excess.sum()
     }
 
     /// Returns whether every lane starts at offset 0, so that no region can have older events. `end` is the end of each
     /// lane.
-    pub fn are_from_the_start(&self, end: &Cursor) -> bool {
-        end.lanes().all(|(lane, next)| self.first(lane).unwrap_or(next) == Offset::ZERO)
+    pub fn start_at_zero(&self, end: &Cursor) -> bool {
+        end.lanes().all(|(lane, next)| self.start(lane).unwrap_or(next) == Offset::ZERO)
     }
 
     /// Counts the events that a region retains before these ranges. `end` stands in for the start of lanes that have no
     /// range here.
-    pub fn kept_before(&self, end: &Cursor, kept: &[v1::KeptLane]) -> u64 {
-        let before = kept.iter().filter_map(|kept| {
-            let lane = Lane::try_from(kept.lane.as_ref()?).ok()?;
-            let first = self.first(lane).unwrap_or_else(|| end.next(lane.origin, lane.partition));
+    pub fn retained_before(&self, end: &Cursor, retained: &[v1::KeptLane]) -> u64 {
+        let before = retained.iter().filter_map(|retained| {
+            let lane = Lane::try_from(retained.lane.as_ref()?).ok()?;
+            let first = self.start(lane).unwrap_or_else(|| end.next(lane.origin, lane.partition));
             // Events that are about to be deleted do not count.
-            Some(first.0.min(kept.next).saturating_sub(kept.kept_from))
+            Some(first.0.min(retained.next).saturating_sub(retained.kept_from))
         });
         before.sum()
     }
 
-    fn first(&self, lane: Lane) -> Option<Offset> {
-        self.0.get(&LaneName::from(lane)).map(|(first, _)| *first)
+    fn start(&self, lane: Lane) -> Option<Offset> {
+        self.0.get(&LaneKey::from(lane)).map(|(first, _)| *first)
     }
 }
 
 /// The lowest offset from which each lane was read while copying a stream.
 #[derive(Debug, Default)]
-pub(crate) struct Beginnings(BTreeMap<LaneName, Offset>);
+pub(crate) struct LaneStarts(BTreeMap<LaneKey, Offset>);
 
-impl Beginnings {
+impl LaneStarts {
     /// Returns the lane starts of an earlier backup.
-    pub fn of(entry: &StreamEntry) -> Self {
-        Self(entry.lanes.iter().map(|of| (of.lane, first_of(of, &entry.lacking))).collect())
+    pub fn from_entry(entry: &StreamEntry) -> Self {
+        Self(entry.lanes.iter().map(|item| (item.lane, start_offset(item, &entry.lacking))).collect())
     }
 
     /// Records that a lane was read from `from`, unless an earlier start is known.
-    pub fn note(&mut self, lane: LaneName, from: Offset) {
+    pub fn record(&mut self, lane: LaneKey, from: Offset) {
         let first = self.0.entry(lane).or_insert(from);
         *first = from.min(*first);
     }
 
     /// Returns the start of a lane in the backup, after any leading gaps.
-    pub fn first(&self, lane: LaneName, lacking: &[Lack]) -> Option<Offset> {
-        let behind = |at: Offset, lack: &Lack| if lack.first <= at { at.max(lack.next) } else { at };
-        Some(lacking.iter().filter(|lack| lack.lane == lane).fold(*self.0.get(&lane)?, behind))
+    pub fn start(&self, lane: LaneKey, gaps: &[LaneGap]) -> Option<Offset> {
+        let skip_gap = |offset: Offset, gap: &LaneGap| if gap.first <= offset { offset.max(gap.next) } else { offset };
+        Some(gaps.iter().filter(|gap| gap.lane == lane).fold(*self.0.get(&lane)?, skip_gap))
     }
 }
 
-fn first_of(entry: &LaneEntry, lacking: &[Lack]) -> Offset {
-    entry.first.unwrap_or_else(|| first(entry.lane, entry.reached, lacking))
+fn start_offset(entry: &LaneEntry, gaps: &[LaneGap]) -> Offset {
+    entry.first.unwrap_or_else(|| infer_start(entry.lane, entry.reached, gaps))
 }
 
 /// Infers a lane's start from its end, its event count and its gaps, assuming that it has no transactions.
-fn first(lane: LaneName, reached: Reached, lacking: &[Lack]) -> Offset {
-    let (mut at, mut left) = (reached.next.0, reached.events);
-    for lack in lacking.iter().rev().filter(|lack| lack.lane == lane) {
-        let run = at.saturating_sub(lack.next.0);
-        if run >= left {
+fn infer_start(lane: LaneKey, position: LanePosition, gaps: &[LaneGap]) -> Offset {
+    let (mut offset, mut remaining) = (position.next.0, position.events);
+    for gap in gaps.iter().rev().filter(|gap| gap.lane == lane) {
+        let run = offset.saturating_sub(gap.next.0);
+        if run >= remaining {
             break;
         }
-        (at, left) = (lack.first.0, left - run);
+        (offset, remaining) = (gap.first.0, remaining - run);
     }
-    Offset(at.saturating_sub(left))
+    Offset(offset.saturating_sub(remaining))
 }
 
 #[cfg(test)]
@@ -103,84 +103,84 @@ mod tests {
 
     use super::*;
 
-    fn lane(partition: u32) -> LaneName {
-        LaneName { partition: Partition(partition), region: RegionId(1), incarnation: Incarnation(1) }
+    fn lane(partition: u32) -> LaneKey {
+        LaneKey { partition: Partition(partition), region: RegionId(1), incarnation: Incarnation(1) }
     }
 
     fn extents(lanes: &[(u32, u64, u64)]) -> Extents {
-        lanes.iter().map(|(of, first, next)| (lane(*of), (Offset(*first), Offset(*next)))).collect()
+        lanes.iter().map(|(item, first, next)| (lane(*item), (Offset(*first), Offset(*next)))).collect()
     }
 
     #[test]
-    fn a_lane_begins_behind_what_it_never_had() {
-        let lack = |first, next| {
+    fn infers_lane_start_from_event_count_and_gaps() {
+        let gap = |first, next| {
             let (first, next) = (Offset(first), Offset(next));
-            Lack { lane: lane(0), first, next, reason: "gone".into() }
+            LaneGap { lane: lane(0), first, next, reason: "gone".into() }
         };
-        let first = |next, events, lacking: &[Lack]| {
-            first(lane(0), Reached { next: Offset(next), events }, lacking).0
+        let first = |next, events, gaps: &[LaneGap]| {
+            infer_start(lane(0), LanePosition { next: Offset(next), events }, gaps).0
         };
         assert_eq!(first(100, 100, &[]), 0);
         assert_eq!(first(100, 40, &[]), 60);
-        assert_eq!(first(102, 2, &[lack(0, 100)]), 100);
-        assert_eq!(first(100, 90, &[lack(50, 60)]), 0);
-        assert_eq!(first(110, 2, &[lack(0, 100), lack(102, 110)]), 100);
-        assert_eq!(first(100, 0, &[lack(0, 100)]), 100);
-        let other = Lack { lane: lane(1), ..lack(50, 60) };
+        assert_eq!(first(102, 2, &[gap(0, 100)]), 100);
+        assert_eq!(first(100, 90, &[gap(50, 60)]), 0);
+        assert_eq!(first(110, 2, &[gap(0, 100), gap(102, 110)]), 100);
+        assert_eq!(first(100, 0, &[gap(0, 100)]), 100);
+        let other = LaneGap { lane: lane(1), ..gap(50, 60) };
         assert_eq!(first(100, 90, &[other]), 10);
     }
 
     #[test]
-    fn a_lane_begins_where_it_was_first_read_or_behind_what_was_gone_there() {
-        let lack = |of, first, next| Lack {
-            lane: lane(of),
+    fn lane_starts_at_first_read_or_after_leading_gaps() {
+        let gap = |item, first, next| LaneGap {
+            lane: lane(item),
             first: Offset(first),
             next: Offset(next),
             reason: "gone".into(),
         };
-        let mut beginnings = Beginnings::default();
+        let mut starts = LaneStarts::default();
         for from in [7, 5, 60] {
-            beginnings.note(lane(0), Offset(from));
+            starts.record(lane(0), Offset(from));
         }
-        assert_eq!(beginnings.first(lane(0), &[lack(1, 0, 9), lack(0, 50, 60)]), Some(Offset(5)));
+        assert_eq!(starts.start(lane(0), &[gap(1, 0, 9), gap(0, 50, 60)]), Some(Offset(5)));
         assert_eq!(
-            beginnings.first(lane(0), &[lack(0, 5, 9), lack(0, 9, 20), lack(0, 50, 60)]),
+            starts.start(lane(0), &[gap(0, 5, 9), gap(0, 9, 20), gap(0, 50, 60)]),
             Some(Offset(20))
         );
-        assert_eq!(beginnings.first(lane(1), &[]), None);
+        assert_eq!(starts.start(lane(1), &[]), None);
     }
 
     #[test]
-    fn what_one_has_beyond_another_is_counted() {
-        let beyond =
-            |one: &[(u32, u64, u64)], other: &[(u32, u64, u64)]| extents(one).beyond(&extents(other));
-        assert_eq!(beyond(&[(0, 0, 10)], &[(0, 0, 20)]), 0, "it has grown");
-        assert_eq!(beyond(&[(0, 0, 10)], &[(0, 4, 20)]), 4, "it was copied anew");
-        assert_eq!(beyond(&[(0, 0, 10)], &[(0, 30, 40)]), 10);
-        assert_eq!(beyond(&[(0, 10, 20)], &[(0, 0, 15)]), 5);
-        assert_eq!(beyond(&[(0, 0, 10), (1, 5, 8)], &[(0, 0, 10)]), 3);
+    fn counts_offsets_missing_from_other_extents() {
+        let excess =
+            |one: &[(u32, u64, u64)], other: &[(u32, u64, u64)]| extents(one).offsets_not_in(&extents(other));
+        assert_eq!(excess(&[(0, 0, 10)], &[(0, 0, 20)]), 0, "it has grown");
+        assert_eq!(excess(&[(0, 0, 10)], &[(0, 4, 20)]), 4, "it was copied anew");
+        assert_eq!(excess(&[(0, 0, 10)], &[(0, 30, 40)]), 10);
+        assert_eq!(excess(&[(0, 10, 20)], &[(0, 0, 15)]), 5);
+        assert_eq!(excess(&[(0, 0, 10), (1, 5, 8)], &[(0, 0, 10)]), 3);
     }
 
     #[test]
-    fn another_region_may_keep_what_is_before() {
+    fn counts_older_events_retained_in_other_region() {
         let stream = StreamId(7);
         let mut end = Cursor::start(stream);
         for (partition, next) in [(0, 100), (1, 50), (2, 0)] {
             let lane = lane(partition);
             end.set(lane.origin(), lane.partition, Offset(next));
         }
-        let kept = |partition: u32, kept_from, next| v1::KeptLane {
-            lane: Some(lane(partition).of(stream).into()),
+        let retained = |partition: u32, kept_from, next| v1::KeptLane {
+            lane: Some(lane(partition).to_lane(stream).into()),
             kept_from,
             next,
             ..v1::KeptLane::default()
         };
-        assert!(extents(&[(0, 0, 100), (1, 0, 50)]).are_from_the_start(&end));
-        assert!(!extents(&[(0, 0, 100)]).are_from_the_start(&end), "nothing is left of the other one");
+        assert!(extents(&[(0, 0, 100), (1, 0, 50)]).start_at_zero(&end));
+        assert!(!extents(&[(0, 0, 100)]).start_at_zero(&end), "nothing is left of the other one");
         let copied = extents(&[(0, 60, 100)]);
-        assert_eq!(copied.kept_before(&end, &[kept(0, 60, 100)]), 0);
-        assert_eq!(copied.kept_before(&end, &[kept(0, 20, 130), kept(1, 0, 50)]), 40 + 50);
+        assert_eq!(copied.retained_before(&end, &[retained(0, 60, 100)]), 0);
+        assert_eq!(copied.retained_before(&end, &[retained(0, 20, 130), retained(1, 0, 50)]), 40 + 50);
         // These events have not been mirrored here yet, so they do not count.
-        assert_eq!(copied.kept_before(&end, &[kept(1, 50, 70), kept(2, 0, 9)]), 0);
+        assert_eq!(copied.retained_before(&end, &[retained(1, 50, 70), retained(2, 0, 9)]), 0);
     }
 }

@@ -12,7 +12,7 @@ use meridian_types::{Cursor, Offset};
 use tokio::time::timeout;
 
 use crate::manifest::StreamEntry;
-use crate::pack::{Lack, LaneName};
+use crate::pack::{LaneGap, LaneKey};
 
 /// The number of lanes that are checked concurrently. Each check is a subscription.
 const CONCURRENCY: usize = 16;
@@ -23,9 +23,9 @@ pub(crate) async fn find(
     client: &Client,
     earlier: &StreamEntry,
     end: &Cursor,
-    patience: Duration,
-) -> Option<Vec<Lack>> {
-    let mut lanes: BTreeMap<LaneName, Vec<Lack>> = BTreeMap::new();
+    check_timeout: Duration,
+) -> Option<Vec<LaneGap>> {
+    let mut lanes: BTreeMap<LaneKey, Vec<LaneGap>> = BTreeMap::new();
     for gap in &earlier.lacking {
         lanes.entry(gap.lane).or_default().push(gap.clone());
     }
@@ -37,7 +37,7 @@ pub(crate) async fn find(
                 continue;
             }
             let check = Box::pin(unreadable_until(client, &earlier.name, &gap, end));
-            match timeout(patience, check).await.ok()?.ok()? {
+            match timeout(check_timeout, check).await.ok()?.ok()? {
                 Some(offset) => unreadable_before = offset,
                 None => return Some(Some(gap)),
             }
@@ -46,8 +46,8 @@ pub(crate) async fn find(
     });
     let mut checks = std::pin::pin!(stream::iter(checks).buffered(CONCURRENCY));
     let mut filled = Vec::new();
-    while let Some(checked) = checks.next().await {
-        filled.extend(checked?);
+    while let Some(result) = checks.next().await {
+        filled.extend(result?);
     }
     Some(filled)
 }
@@ -57,10 +57,10 @@ pub(crate) async fn find(
 async fn unreadable_until(
     client: &Client,
     stream: &str,
-    gap: &Lack,
+    gap: &LaneGap,
     end: &Cursor,
 ) -> Result<Option<Offset>, ConsumeError> {
-    let (lane, mut from) = (gap.lane.of(end.stream), end.clone());
+    let (lane, mut from) = (gap.lane.to_lane(end.stream), end.clone());
     from.set(lane.origin, lane.partition, gap.first);
     let options = ConsumerOptions { from: StartFrom::Cursor(from), ..ConsumerOptions::default() };
     let mut consumer = client.consumer(stream, options)?;
@@ -68,7 +68,7 @@ async fn unreadable_until(
         let reached = match consumer.next_batch().await? {
             StoredItem::Batch(batch) if batch.lane == lane && batch.base < gap.next => return Ok(None),
             StoredItem::Batch(batch) if batch.lane == lane => batch.base,
-            StoredItem::Gap(still) if still.lane == lane => still.next,
+            StoredItem::Gap(reported) if reported.lane == lane => reported.next,
             StoredItem::Mark(mark) if mark.caught_up => gap.next,
             StoredItem::Mark(mark) => mark.cursor.next(lane.origin, lane.partition),
             StoredItem::Batch(_) | StoredItem::Gap(_) => continue,
@@ -81,10 +81,10 @@ async fn unreadable_until(
 
 /// Returns whether a gap met while recopying covers offsets that the earlier backup has.
 pub(crate) fn loses_events(earlier: &StreamEntry, gap: &Gap) -> bool {
-    let lane = LaneName::from(gap.lane);
+    let lane = LaneKey::from(gap.lane);
     let Some(entry) = earlier.lanes.iter().find(|entry| entry.lane == lane) else { return false };
     let known = earlier.lacking.iter().filter(|known| known.lane == lane);
-    let first_held =
-        known.fold(gap.first, |at, known| if known.first <= at { at.max(known.next) } else { at });
-    first_held < gap.next.min(entry.reached.next)
+    let first_backed_up =
+        known.fold(gap.first, |offset, known| if known.first <= offset { offset.max(known.next) } else { offset });
+    first_backed_up < gap.next.min(entry.reached.next)
 }

@@ -39,12 +39,12 @@ pub(crate) async fn save(
             Err(error) => Err(error),
         }
     });
-    let read: Vec<_> = match stream::iter(reads).buffered(CONCURRENT_READS).try_collect().await {
+    let results: Vec<_> = match stream::iter(reads).buffered(CONCURRENT_READS).try_collect().await {
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(None),
-        read => read?,
+        results => results?,
     };
     let mut groups: HashMap<String, Vec<GroupEntry>> = HashMap::new();
-    for (stream, group) in read.into_iter().flatten() {
+    for (stream, group) in results.into_iter().flatten() {
         groups.entry(stream).or_default().push(group);
     }
     Ok(Some(groups))
@@ -90,13 +90,13 @@ pub(crate) struct GroupRestore<'a> {
 }
 
 /// Maps restored events to their offsets in the new stream.
-struct Placement {
+struct RestoredOffsets {
     end: Latest,
     /// Restored events per partition. They are the last ones of their lane.
     events: BTreeMap<Partition, u64>,
 }
 
-impl Placement {
+impl RestoredOffsets {
     fn offset(&self, partition: Partition, number: u64) -> Offset {
         let end = self.end.cursor.next(self.end.confirmed, partition);
         Offset(end.0.saturating_sub(self.events.get(&partition).copied().unwrap_or(0)) + number)
@@ -113,12 +113,12 @@ impl GroupRestore<'_> {
         let groups = &self.entry.groups;
         let mut progress: Vec<GroupProgress> =
             groups.iter().map(|group| GroupProgress::new(&group.state)).collect();
-        let mut placement = Placement { end, events: BTreeMap::new() };
+        let mut offsets = RestoredOffsets { end, events: BTreeMap::new() };
         let mut batches = MergedBatches::new(self.archive, self.entry);
         while let Some(batch) = batches.next().await? {
-            let number = placement.events.entry(batch.lane.partition).or_default();
+            let number = offsets.events.entry(batch.lane.partition).or_default();
             for group in &mut progress {
-                group.add_batch(batch.lane, batch.base.0..batch.next().0, *number);
+                group.add_batch(batch.lane, batch.base.0..batch.end_offset().0, *number);
             }
             *number += u64::from(batch.events);
         }
@@ -129,17 +129,17 @@ impl GroupRestore<'_> {
             let is_global = group.settings().scope() == v1::GroupScope::Global;
             let result = match (self.regions.get(region), unavailable.get(region)) {
                 // A global group moves to the region where its members run.
-                _ if is_global => self.restore(self.client, group, progress, &placement).await,
-                (Some(client), None) => self.restore(client, group, progress, &placement).await,
-                (Some(_), Some(why)) => Err(BackupError::Input(why.clone())),
+                _ if is_global => self.restore(self.client, group, progress, &offsets).await,
+                (Some(client), None) => self.restore(client, group, progress, &offsets).await,
+                (Some(_), Some(reason)) => Err(BackupError::Input(reason.clone())),
                 (None, _) => Err(BackupError::Input("the cluster has no nodes in that region".to_owned())),
             };
             match result {
                 Ok(None) => {}
                 Ok(Some(repeated)) => {
                     outcome.count += 1;
-                    let letters = progress.letters_without_events();
-                    outcome.not_redrivable.extend((letters > 0).then(|| (title.clone(), letters)));
+                    let dead_letters = progress.orphaned_dead_letters();
+                    outcome.not_redrivable.extend((dead_letters > 0).then(|| (title.clone(), dead_letters)));
                     outcome.repeated.extend((repeated > 0).then_some((title, repeated)));
                 }
                 Err(error) => {
@@ -165,9 +165,9 @@ impl GroupRestore<'_> {
         client: &Client,
         group: &GroupEntry,
         progress: &GroupProgress,
-        placement: &Placement,
+        offsets: &RestoredOffsets,
     ) -> Result<Option<u64>, BackupError> {
-        self.wait_until_mirrored(client, &placement.end.cursor).await?;
+        self.wait_until_mirrored(client, &offsets.end.cursor).await?;
         let (admin, stream, name, settings) = (client.admin(), self.name, &group.name, group.settings());
         let exists = match admin.get_group(stream, name).await {
             Ok(_) if self.if_exists == IfExists::Keep => return Ok(None),
@@ -176,12 +176,12 @@ impl GroupRestore<'_> {
             Err(error) => return Err(error.into()),
         };
         // Other lanes are empty, or were emptied before the restore.
-        let mut cursor = placement.end.cursor.clone();
-        for &partition in placement.events.keys() {
+        let mut cursor = offsets.end.cursor.clone();
+        for &partition in offsets.events.keys() {
             cursor.set(
-                placement.end.confirmed,
+                offsets.end.confirmed,
                 partition,
-                placement.offset(partition, progress.position(partition)),
+                offsets.offset(partition, progress.position(partition)),
             );
         }
         let start = || StartFrom::Cursor(cursor.clone());
@@ -205,8 +205,8 @@ impl GroupRestore<'_> {
             }
         }
         let repeated = match settings.queue {
-            Some(_) => self.restore_jobs(&admin, name, progress, placement).await?,
-            None => self.restore_positions(&admin, group, progress, placement, &cursor).await?,
+            Some(_) => self.restore_jobs(&admin, name, progress, offsets).await?,
+            None => self.restore_positions(&admin, group, progress, offsets, &cursor).await?,
         };
         // This comes last, so that a group whose restore has failed can be deleted.
         if settings.deletion_protection && (!exists || self.if_exists == IfExists::Overwrite) {
@@ -221,12 +221,12 @@ impl GroupRestore<'_> {
         admin: &Admin,
         group: &GroupEntry,
         progress: &GroupProgress,
-        placement: &Placement,
+        offsets: &RestoredOffsets,
         cursor: &Cursor,
     ) -> Result<u64, BackupError> {
         let mut committed = Cursor::start(cursor.stream);
         for partition in group.state.committed_partitions.iter().copied().map(Partition) {
-            let origin = placement.end.confirmed;
+            let origin = offsets.end.confirmed;
             committed.set(origin, partition, cursor.next(origin, partition));
         }
         if committed.lanes().next().is_some()
@@ -242,31 +242,31 @@ impl GroupRestore<'_> {
         admin: &Admin,
         queue: &str,
         progress: &GroupProgress,
-        placement: &Placement,
+        offsets: &RestoredOffsets,
     ) -> Result<u64, SdkError> {
         let mut done = Vec::new();
         for (partition, range) in progress.handled_ahead() {
-            let [first, next] = [range.start, range.end].map(|number| placement.offset(partition, number).0);
-            done.push(v1::OffsetRange { lane: Some(placement.lane(partition).into()), first, next });
+            let [first, next] = [range.start, range.end].map(|number| offsets.offset(partition, number).0);
+            done.push(v1::OffsetRange { lane: Some(offsets.lane(partition).into()), first, next });
         }
         let mut jobs = progress.jobs.clone();
         for job in &mut jobs {
-            job.origin = Some(placement.end.confirmed.into());
-            job.offset = placement.offset(Partition(job.partition), job.offset).0;
+            job.origin = Some(offsets.end.confirmed.into());
+            job.offset = offsets.offset(Partition(job.partition), job.offset).0;
         }
         admin.restore_queue(self.name, queue, &done, &jobs).await
     }
 
     /// Waits until a region holds the restored events: a queue reads them to write its dead letters.
     async fn wait_until_mirrored(&self, client: &Client, end: &Cursor) -> Result<(), BackupError> {
-        let (mut deadline, mut seen) = (Instant::now() + self.timeout, None);
+        let (mut deadline, mut last_seen) = (Instant::now() + self.timeout, None);
         loop {
             match client.latest(self.name).await.map_err(BackupError::from) {
                 Ok(latest) if latest.cursor.has_reached(end) => return Ok(()),
-                Ok(latest) if seen.as_ref() != Some(&latest) => {
-                    (deadline, seen) = (Instant::now() + self.timeout, Some(latest));
+                Ok(latest) if last_seen.as_ref() != Some(&latest) => {
+                    (deadline, last_seen) = (Instant::now() + self.timeout, Some(latest));
                 }
-                Err(error) if !error.is_gone() => return Err(error),
+                Err(error) if !error.is_not_found() => return Err(error),
                 _ => {}
             }
             if Instant::now() >= deadline {

@@ -27,39 +27,39 @@ pub(crate) struct Connector {
     /// The TLS dialer, or the reason why the trusted CAs could not be read.
     tls: Result<HttpDialer, String>,
     /// The longest time for which no data may be transferred.
-    patience: Duration,
+    idle_timeout: Duration,
 }
 
 impl Connector {
     /// Trusts the CAs in `ca`, or else those of the system. Unless the store `needs_tls`, missing CAs only fail an `https://` request.
-    pub fn new(needs_tls: bool, ca: Option<PathBuf>, patience: Duration) -> Result<Self, String> {
+    pub fn new(needs_tls: bool, ca: Option<PathBuf>, idle_timeout: Duration) -> Result<Self, String> {
         let tls = match ClientTls::read(TlsFiles { ca, ..TlsFiles::default() }) {
-            Ok(tls) => Ok(HttpDialer::new(Some(tls.for_http1()), patience)),
+            Ok(tls) => Ok(HttpDialer::new(Some(tls.for_http1()), idle_timeout)),
             Err(error) if needs_tls => return Err(error.to_string()),
             Err(error) => Err(error.to_string()),
         };
-        Ok(Self { tls, patience })
+        Ok(Self { tls, idle_timeout })
     }
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = |dialer: HttpDialer| Client::builder(TokioExecutor::new()).build(dialer);
-        let (plain, tls) = (client(HttpDialer::new(None, self.patience)), self.tls.clone().map(client));
-        Ok(HttpClient::new(Requests { plain, tls, patience: self.patience }))
+        let (plain, tls) = (client(HttpDialer::new(None, self.idle_timeout)), self.tls.clone().map(client));
+        Ok(HttpClient::new(StoreHttpService { plain, tls, idle_timeout: self.idle_timeout }))
     }
 }
 
 /// Sends each request over plain HTTP or TLS, according to its scheme.
 #[derive(Debug)]
-struct Requests {
+struct StoreHttpService {
     /// Instance and pod credential endpoints speak plain HTTP even when the store does not.
-    plain: Client<HttpDialer, Sent>,
-    tls: Result<Client<HttpDialer, Sent>, String>,
-    patience: Duration,
+    plain: Client<HttpDialer, RequestBody>,
+    tls: Result<Client<HttpDialer, RequestBody>, String>,
+    idle_timeout: Duration,
 }
 
-impl HttpService for Requests {
+impl HttpService for StoreHttpService {
     fn call<'life0, 'async_trait>(
         &'life0 self,
         request: HttpRequest,
@@ -72,46 +72,46 @@ impl HttpService for Requests {
             let client = match (request.uri().scheme_str(), &self.tls) {
                 (Some("http"), _) => &self.plain,
                 (_, Ok(tls)) => tls,
-                (_, Err(why)) => {
-                    return Err(HttpError::new(HttpErrorKind::Unknown, io::Error::other(why.clone())));
+                (_, Err(reason)) => {
+                    return Err(HttpError::new(HttpErrorKind::Unknown, io::Error::other(reason.clone())));
                 }
             };
-            let moved = Arc::new(Mutex::new(Instant::now()));
-            let request = request.map(|body| Sent { body, moved: moved.clone() });
-            let mut answer = std::pin::pin!(client.request(request));
-            let answer = loop {
-                let until = *moved.lock() + self.patience;
-                match timeout_at(until, &mut answer).await {
-                    Ok(answer) => break answer,
-                    Err(_) if *moved.lock() + self.patience > Instant::now() => {}
-                    Err(_) => return Err(silent(self.patience)),
+            let last_activity = Arc::new(Mutex::new(Instant::now()));
+            let request = request.map(|body| RequestBody { body, last_activity: last_activity.clone() });
+            let mut response = std::pin::pin!(client.request(request));
+            let response = loop {
+                let deadline = *last_activity.lock() + self.idle_timeout;
+                match timeout_at(deadline, &mut response).await {
+                    Ok(response) => break response,
+                    Err(_) if *last_activity.lock() + self.idle_timeout > Instant::now() => {}
+                    Err(_) => return Err(idle_timeout_error(self.idle_timeout)),
                 }
             };
-            let answer = answer.map_err(|error| {
+            let response = response.map_err(|error| {
                 let kind =
                     if error.is_connect() { HttpErrorKind::Connect } else { HttpErrorKind::Interrupted };
                 HttpError::new(kind, error)
             })?;
-            let patience = self.patience;
-            Ok(answer.map(|body| {
-                HttpResponseBody::new(Received { body, patience, silent: Box::pin(sleep(patience)) })
+            let idle_timeout = self.idle_timeout;
+            Ok(response.map(|body| {
+                HttpResponseBody::new(ResponseBody { body, idle_timeout, idle_timer: Box::pin(sleep(idle_timeout)) })
             }))
         })
     }
 }
 
-fn silent(patience: Duration) -> HttpError {
-    let what = format!("no data was transferred for {} s", patience.as_secs_f64());
-    HttpError::new(HttpErrorKind::Timeout, io::Error::new(io::ErrorKind::TimedOut, what))
+fn idle_timeout_error(idle_timeout: Duration) -> HttpError {
+    let message = format!("no data was transferred for {} s", idle_timeout.as_secs_f64());
+    HttpError::new(HttpErrorKind::Timeout, io::Error::new(io::ErrorKind::TimedOut, message))
 }
 
 /// A request body that records when the connection last polled it.
-struct Sent {
+struct RequestBody {
     body: HttpRequestBody,
-    moved: Arc<Mutex<Instant>>,
+    last_activity: Arc<Mutex<Instant>>,
 }
 
-impl Body for Sent {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = HttpError;
 
@@ -119,7 +119,7 @@ impl Body for Sent {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
-        *self.moved.lock() = Instant::now();
+        *self.last_activity.lock() = Instant::now();
         Pin::new(&mut self.body).poll_frame(context)
     }
 
@@ -133,13 +133,13 @@ impl Body for Sent {
 }
 
 /// A response body that fails if no data arrives within `idle_timeout`.
-struct Received<B> {
+struct ResponseBody<B> {
     body: B,
-    patience: Duration,
-    silent: Pin<Box<Sleep>>,
+    idle_timeout: Duration,
+    idle_timer: Pin<Box<Sleep>>,
 }
 
-impl<B> Body for Received<B>
+impl<B> Body for ResponseBody<B>
 where
     B: Body<Data = Bytes, Error: Error + Send + Sync + 'static> + Unpin,
 {
@@ -151,14 +151,14 @@ where
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
-            let until = Instant::now() + self.patience;
-            self.silent.as_mut().reset(until);
+            let deadline = Instant::now() + self.idle_timeout;
+            self.idle_timer.as_mut().reset(deadline);
             return Poll::Ready(
                 frame.map(|frame| frame.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))),
             );
         }
-        ready!(self.silent.as_mut().poll(context));
-        Poll::Ready(Some(Err(silent(self.patience))))
+        ready!(self.idle_timer.as_mut().poll(context));
+        Poll::Ready(Some(Err(idle_timeout_error(self.idle_timeout))))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -18,7 +18,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(1);
 const MAX_KEYS: usize = 1 << 20;
 
 /// A publisher wrapper that preserves each key's order across partitions.
-pub(crate) struct KeyOrder<'a> {
+pub(crate) struct KeyOrderedPublisher<'a> {
     publisher: &'a Publisher,
     hasher: RandomState,
     /// The partition of each key hash that was sent since the last barrier.
@@ -28,7 +28,7 @@ pub(crate) struct KeyOrder<'a> {
     clocks: PartitionClocks,
 }
 
-impl<'a> KeyOrder<'a> {
+impl<'a> KeyOrderedPublisher<'a> {
     pub fn new(publisher: &'a Publisher) -> Self {
         let (hasher, keys, last_sent, clocks) = Default::default();
         Self { publisher, hasher, keys, last_sent, clocks }
@@ -36,14 +36,14 @@ impl<'a> KeyOrder<'a> {
 
     /// Sends an event to the partition that it names.
     pub async fn send(&mut self, event: Event) -> Result<(), PublishError> {
-        self.wait_for_turn(&event).await?;
+        self.wait_for_key_order(&event).await?;
         let partition = event.partition.unwrap_or_default();
         self.last_sent.insert(partition, Either::Left(self.publisher.send(event).await?));
         Ok(())
     }
 
     /// Waits until `event` would be stamped later than the earlier events of its key in other partitions.
-    pub async fn wait_for_turn(&mut self, event: &Event) -> Result<(), PublishError> {
+    pub async fn wait_for_key_order(&mut self, event: &Event) -> Result<(), PublishError> {
         let Some(key) = event.key.as_ref().map(|key| self.hasher.hash_one(key)) else { return Ok(()) };
         let partition = event.partition.unwrap_or_default();
         if self.keys.len() >= MAX_KEYS || self.keys.get(&key).is_some_and(|last| *last != partition) {
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_partition_with_a_slow_clock_waits_until_it_has_passed_the_others() {
+    fn partition_with_slow_clock_waits_to_pass_barrier() {
         let (mut clocks, now) = (PartitionClocks::default(), Instant::now());
         assert_eq!(clocks.passes_barrier_at(Partition(0)), None);
         for (partition, time) in [(0, 5000), (1, 4960), (2, 100)] {

@@ -10,92 +10,92 @@ use tokio::time::{Instant, sleep};
 use crate::BackupError;
 
 /// The delay between attempts while the new limit propagates to the nodes.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Raises and resets the event size limit of a stream that is being restored.
-pub(crate) struct Limit<'a> {
+pub(crate) struct SizeLimitOverride<'a> {
     client: &'a Client,
     tenant: &'a str,
     name: &'a str,
-    patience: Duration,
+    timeout: Duration,
     is_raised: bool,
     /// The value of the size label before the limit was raised.
-    before: Option<String>,
+    original_label: Option<String>,
 }
 
-impl<'a> Limit<'a> {
-    pub fn new(client: &'a Client, tenant: &'a str, name: &'a str, patience: Duration) -> Self {
-        Self { client, tenant, name, patience, is_raised: false, before: None }
+impl<'a> SizeLimitOverride<'a> {
+    pub fn new(client: &'a Client, tenant: &'a str, name: &'a str, timeout: Duration) -> Self {
+        Self { client, tenant, name, timeout, is_raised: false, original_label: None }
     }
 
     /// Publishes an event that exceeds the stream's limit. No other event may be in flight, because it would overtake
     /// this one after a rejection. The inner error says why the stream rejects the event and how to fix that.
     pub async fn publish(&mut self, event: &Event) -> Result<Result<Ack, String>, BackupError> {
         if !self.is_raised {
-            match self.set(Some(LARGE_EVENT_BYTES.to_string())).await {
-                Ok(before) => (self.is_raised, self.before) = (true, before),
-                Err(SdkError::Refused(error)) => return Ok(Err(self.not_taken(&error.to_string()))),
+            match self.set_label(Some(LARGE_EVENT_BYTES.to_string())).await {
+                Ok(original_label) => (self.is_raised, self.original_label) = (true, original_label),
+                Err(SdkError::Refused(error)) => return Ok(Err(self.too_large_message(&error.to_string()))),
                 Err(error) => return Err(error.into()),
             }
         }
-        let until = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.timeout;
         loop {
             match self.send(event.clone()).await {
                 Ok(ack) => return Ok(Ok(ack)),
                 Err(error) if !is_too_large(&error) => return Err(error.into()),
-                Err(error) if Instant::now() >= until => return Ok(Err(self.not_taken(&error.to_string()))),
-                Err(_) => sleep(PAUSE).await,
+                Err(error) if Instant::now() >= deadline => return Ok(Err(self.too_large_message(&error.to_string()))),
+                Err(_) => sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     /// Restores the original limit, if it was raised.
-    pub async fn put_back(&self) -> Result<(), BackupError> {
+    pub async fn reset(&self) -> Result<(), BackupError> {
         if !self.is_raised {
             return Ok(());
         }
-        self.set(self.before.clone()).await.map(drop).map_err(|error| {
+        self.set_label(self.original_label.clone()).await.map(drop).map_err(|error| {
             let (tenant, name) = (self.tenant, self.name);
             BackupError::Input(format!(
                 "cannot reset the event size limit of {tenant}/{name}: {error}. The restore had raised \
                  the limit temporarily. Run `{}`, then run the restore again to resume",
-                command(tenant, name, self.before.as_deref())
+                label_command(tenant, name, self.original_label.as_deref())
             ))
         })
     }
 
     /// Sends an event through a new publisher, because a publisher reads the limit only when it starts.
     async fn send(&self, event: Event) -> Result<Ack, PublishError> {
-        let options = PublisherOptions { progress_timeout: self.patience, ..PublisherOptions::default() };
+        let options = PublisherOptions { progress_timeout: self.timeout, ..PublisherOptions::default() };
         let publisher = self.client.publisher(self.name, options).await?;
         let delivery = publisher.send(event).await?;
         delivery.await
     }
 
     /// Sets or removes the size label, and returns its previous value.
-    async fn set(&self, label: Option<String>) -> Result<Option<String>, SdkError> {
+    async fn set_label(&self, label: Option<String>) -> Result<Option<String>, SdkError> {
         let admin = self.client.admin();
-        let until = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.timeout;
         loop {
             let row = admin.get_stream(self.name).await?;
             let mut settings = row.settings.unwrap_or_default();
-            let before = match &label {
+            let original_label = match &label {
                 Some(label) => settings.labels.insert(MESSAGE_BYTES_LABEL.to_owned(), label.clone()),
                 None => settings.labels.remove(MESSAGE_BYTES_LABEL),
             };
             match admin.update_stream(self.name, settings, row.version).await {
                 Err(SdkError::Refused(error))
-                    if error.reason == Reason::VersionConflict && Instant::now() < until => {}
-                updated => return updated.map(|_| before),
+                    if error.reason == Reason::VersionConflict && Instant::now() < deadline => {}
+                updated => return updated.map(|_| original_label),
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
-    fn not_taken(&self, why: &str) -> String {
-        let raise = command(self.tenant, self.name, Some(&LARGE_EVENT_BYTES.to_string()));
+    fn too_large_message(&self, reason: &str) -> String {
+        let raise = label_command(self.tenant, self.name, Some(&LARGE_EVENT_BYTES.to_string()));
         format!(
-            "an event exceeds the stream's size limit, and the limit could not be raised ({why}). Run \
+            "an event exceeds the stream's size limit, and the limit could not be raised ({reason}). Run \
              `{raise}`, then run the restore again to resume"
         )
     }
@@ -110,7 +110,7 @@ fn is_too_large(error: &PublishError) -> bool {
 }
 
 /// Returns the CLI command that sets or removes a stream's size label.
-fn command(tenant: &str, name: &str, label: Option<&str>) -> String {
+fn label_command(tenant: &str, name: &str, label: Option<&str>) -> String {
     let option = match label {
         Some(bytes) => format!("--label {MESSAGE_BYTES_LABEL}={bytes}"),
         None => format!("--remove-label {MESSAGE_BYTES_LABEL}"),
@@ -125,22 +125,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_refusal_of_the_size_is_waited_out() {
-        let refused =
+    fn retries_only_size_errors() {
+        let rejected =
             |reason| PublishError::Refused { error: ApiError::new(reason, "no"), stored: Stored::No };
-        assert!(is_too_large(&refused(Reason::EventTooLarge)));
+        assert!(is_too_large(&rejected(Reason::EventTooLarge)));
         assert!(is_too_large(&PublishError::Event(BatchError::EventTooLarge {
             index: 0,
             bytes: 2,
             limit: 1
         })));
-        assert!(!is_too_large(&refused(Reason::PermissionDenied)));
+        assert!(!is_too_large(&rejected(Reason::PermissionDenied)));
     }
 
     #[test]
-    fn the_command_names_the_stream_and_what_its_label_is_to_be() {
+    fn command_sets_or_removes_size_label() {
         let update = "meridian stream update big --tenant shop";
-        assert_eq!(command("shop", "big", Some("9")), format!("{update} --label kafka.max.message.bytes=9"));
-        assert_eq!(command("shop", "big", None), format!("{update} --remove-label kafka.max.message.bytes"));
+        assert_eq!(label_command("shop", "big", Some("9")), format!("{update} --label kafka.max.message.bytes=9"));
+        assert_eq!(label_command("shop", "big", None), format!("{update} --remove-label kafka.max.message.bytes"));
     }
 }

@@ -39,25 +39,25 @@ mod terms;
 mod usage;
 mod verify;
 
-pub use create::{Created, create};
-pub use error::{BackupError, StoreFault};
+pub use create::{BackupSummary, create};
+pub use error::{BackupError, StoreErrorKind};
 pub use groups::RestoredGroups;
-pub use place::Place;
-pub use prune::{BackupRow, Keep, Pruning, prunable, prune};
-pub use restore::{Plan, Restored, State, StreamPlan, Wanted, plan, restore};
+pub use place::Location;
+pub use prune::{BackupInfo, KeepPolicy, PrunePlan, plan_prune, prune};
+pub use restore::{RestorePlan, RestoreSummary, StreamState, StreamPlan, RestoreOptions, plan, restore};
 pub use terms::TermsBack;
 pub use usage::{FrameVisitor, InvoiceNumbers, InvoicedThrough, read_usage};
-pub use verify::{Finding, Verified, verify};
+pub use verify::{Finding, VerifyReport, verify};
 
 /// Awaits a spawned task and propagates its panic. Requests are spawned so that they progress while the caller does
 /// other work, which can take minutes and would make them time out.
-async fn started<T: Send + 'static>(task: tokio::task::JoinHandle<T>) -> T {
+async fn join_task<T: Send + 'static>(task: tokio::task::JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// A number of events in a named stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EventsOf {
+pub struct StreamEventCount {
     /// The stream's name as `TENANT/STREAM`.
     pub stream: String,
     pub events: u64,
@@ -68,7 +68,7 @@ pub struct EventsOf {
 pub struct Progress {
     /// The number of completed streams.
     pub streams: usize,
-    pub of_streams: usize,
+    pub total_streams: usize,
     /// The number of events processed so far.
     pub events: u64,
     /// The number of batch bytes processed so far.
@@ -76,4 +76,4 @@ pub struct Progress {
 }
 
 /// A callback that receives progress updates.
-pub type Told<'a> = &'a (dyn Fn(Progress) + Sync);
+pub type ProgressCallback<'a> = &'a (dyn Fn(Progress) + Sync);

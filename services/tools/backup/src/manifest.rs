@@ -12,13 +12,13 @@ use meridian_wire::Message as _;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::EventsOf;
-use crate::pack::{Lack, LaneName, Positions, Reached};
+use crate::StreamEventCount;
+use crate::pack::{LaneGap, LaneKey, LanePositions, LanePosition};
 use crate::share_groups::ShareGroups;
 use crate::terms::Terms;
 
 /// The format version of all written files. Newer versions are rejected.
-pub(crate) const FORMAT: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 1;
 /// The stream of tenant `system` that holds usage and invoices.
 pub(crate) const USAGE_STREAM: &str = "usage";
 
@@ -36,7 +36,7 @@ pub(crate) struct Manifest {
     pub regions: BTreeMap<RegionId, String>,
     pub tenants: Vec<String>,
     /// `None` if no backup so far had permission to read it.
-    pub access: Option<Access>,
+    pub access: Option<AccessControl>,
     /// The number of the backup that `access` was carried over from, if this one lacked permission to read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_as_of: Option<u64>,
@@ -50,30 +50,30 @@ pub(crate) struct Manifest {
 }
 
 /// The reason why a backup lacks service accounts and grants.
-const FOR_OWNERS: &str = "only a cluster owner can list them";
+const OWNER_ONLY_REASON: &str = "only a cluster owner can list them";
 
 impl Manifest {
     /// Returns whether any tenant has a stream with this name.
-    pub fn has(&self, stream: &str) -> bool {
+    pub fn has_stream(&self, stream: &str) -> bool {
         self.streams.iter().any(|entry| entry.name == stream)
     }
 
     /// Returns messages on everything that the backup omits, and why.
-    pub fn lacking(&self) -> Vec<String> {
-        self.unseen().chain(self.gaps()).collect()
+    pub fn omissions(&self) -> Vec<String> {
+        self.inaccessible_parts().chain(self.gaps()).collect()
     }
 
     /// Returns messages on the events that the backup's streams lack, and why.
     pub fn gaps(&self) -> Vec<String> {
-        self.streams.iter().flat_map(|entry| entry.lacking(0, &self.regions)).collect()
+        self.streams.iter().flat_map(|entry| entry.omissions(0, &self.regions)).collect()
     }
 
     /// Returns messages on what the backup omits because its credentials lacked permission.
-    pub fn unseen(&self) -> impl Iterator<Item = String> {
+    pub fn inaccessible_parts(&self) -> impl Iterator<Item = String> {
         let access = match (&self.access, self.access_as_of) {
-            (None, _) => Some(format!("service accounts and grants: {FOR_OWNERS}")),
+            (None, _) => Some(format!("service accounts and grants: {OWNER_ONLY_REASON}")),
             (_, Some(backup)) => {
-                Some(format!("changes to service accounts and grants since backup {backup}: {FOR_OWNERS}"))
+                Some(format!("changes to service accounts and grants since backup {backup}: {OWNER_ONLY_REASON}"))
             }
             _ => None,
         };
@@ -84,13 +84,13 @@ impl Manifest {
                  could not access the stream"
             ))
         });
-        access.into_iter().chain(self.terms.as_ref().and_then(Terms::unseen)).chain(streams)
+        access.into_iter().chain(self.terms.as_ref().and_then(Terms::omission_message)).chain(streams)
     }
 }
 
 /// Service accounts, grants and home tenants. API keys cannot be read, so they are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Access {
+pub(crate) struct AccessControl {
     /// The description of each service account, by name.
     pub service_accounts: BTreeMap<String, String>,
     pub grants: Vec<GrantEntry>,
@@ -124,10 +124,10 @@ pub(crate) struct StreamEntry {
     /// The stream's packs, in the order in which they were written.
     pub packs: Vec<PackEntry>,
     /// The gaps recorded in the packs, in pack order.
-    pub lacking: Vec<Lack>,
+    pub lacking: Vec<LaneGap>,
     /// The ends of lanes that an open transaction kept from being read. The next backup continues there.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub deferred: Vec<Lack>,
+    pub deferred: Vec<LaneGap>,
     /// The number of the last backup that read the stream, if this backup's credentials could not see it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub as_of: Option<u64>,
@@ -152,21 +152,21 @@ impl GroupEntry {
     }
 }
 
-fn encode_state<S: serde::Serializer>(state: &v1::GroupState, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&STANDARD.encode(state.encode_to_vec()))
+fn encode_state<S: serde::Serializer>(state: &v1::GroupState, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&STANDARD.encode(state.encode_to_vec()))
 }
 
-fn decode_state<'a, D: serde::Deserializer<'a>>(from: D) -> Result<v1::GroupState, D::Error> {
-    let bytes = STANDARD.decode(String::deserialize(from)?).map_err(serde::de::Error::custom)?;
+fn decode_state<'a, D: serde::Deserializer<'a>>(deserializer: D) -> Result<v1::GroupState, D::Error> {
+    let bytes = STANDARD.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
     v1::GroupState::decode(bytes.as_slice()).map_err(serde::de::Error::custom)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LaneEntry {
     #[serde(flatten)]
-    pub lane: LaneName,
+    pub lane: LaneKey,
     #[serde(flatten)]
-    pub reached: Reached,
+    pub reached: LanePosition,
     /// The lane's first offset, or `None` if an earlier release wrote the backup. It cannot be derived from the event
     /// count, because transaction markers and aborted events take offsets too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -183,7 +183,7 @@ pub(crate) struct PackEntry {
 
 impl StreamEntry {
     /// Returns `TENANT/STREAM`.
-    pub fn title(&self) -> String {
+    pub fn qualified_name(&self) -> String {
         format!("{}/{}", self.tenant, self.name)
     }
 
@@ -191,12 +191,12 @@ impl StreamEntry {
         self.tenant == TenantName::system().as_str() && self.name == USAGE_STREAM
     }
 
-    pub fn all(&self) -> EventsOf {
-        EventsOf { stream: self.title(), events: self.events() }
+    pub fn event_count(&self) -> StreamEventCount {
+        StreamEventCount { stream: self.qualified_name(), events: self.events() }
     }
 
-    pub fn positions(&self) -> Positions {
-        Positions(self.lanes.iter().map(|entry| (entry.lane, entry.reached)).collect())
+    pub fn positions(&self) -> LanePositions {
+        LanePositions(self.lanes.iter().map(|entry| (entry.lane, entry.reached)).collect())
     }
 
     pub fn events(&self) -> u64 {
@@ -204,17 +204,17 @@ impl StreamEntry {
     }
 
     /// Marks the entry as carried over from `backup`, because the next backup cannot see the stream.
-    pub fn unread_since(self, backup: u64) -> Self {
+    pub fn carried_over_from(self, backup: u64) -> Self {
         Self { as_of: self.as_of.or(Some(backup)), ..self }
     }
 
     /// Returns messages on the stream's gaps from index `from` on, and on its deferred ranges.
-    pub fn lacking<'a>(
+    pub fn omissions<'a>(
         &'a self,
         from: usize,
         regions: &'a BTreeMap<RegionId, String>,
     ) -> impl Iterator<Item = String> + 'a {
-        self.lacking.iter().skip(from).chain(&self.deferred).map(|Lack { lane, first, next, reason }| {
+        self.lacking.iter().skip(from).chain(&self.deferred).map(|LaneGap { lane, first, next, reason }| {
             let region = regions.get(&lane.region).cloned().unwrap_or_else(|| lane.origin().to_string());
             format!(
                 "{}/{}: offsets {first} to {} of partition {} from {region}: {reason}",
@@ -233,28 +233,28 @@ impl StreamEntry {
 }
 
 /// Encodes settings for `StreamEntry::settings`.
-pub(crate) fn kept(settings: &v1::StreamSettings) -> String {
+pub(crate) fn encode_settings(settings: &v1::StreamSettings) -> String {
     STANDARD.encode(settings.encode_to_vec())
 }
 
 /// An error reading a manifest file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Unread {
+pub(crate) enum ManifestError {
     /// A later release wrote the file, in the given format.
-    Newer(u32),
+    NewerFormat(u32),
     /// The file is corrupt, for the given reason.
     Damaged(String),
 }
 
 /// The field that manifest files of every format have.
 #[derive(Deserialize)]
-struct Format {
+struct FormatHeader {
     format: u32,
 }
 
 /// The top-level structure of a manifest file.
 #[derive(Serialize, Deserialize)]
-struct File<'a> {
+struct ManifestFile<'a> {
     format: u32,
     /// The hash of the raw JSON text of `backup`.
     blake3: String,
@@ -270,7 +270,7 @@ struct UsageField {
 }
 
 #[derive(Serialize)]
-struct Written {
+struct ManifestBody {
     #[serde(flatten)]
     manifest: Manifest,
     #[serde(flatten)]
@@ -281,25 +281,25 @@ impl Manifest {
     pub fn to_bytes(&self) -> Bytes {
         let mut manifest = self.clone();
         let usage = manifest.streams.extract_if(.., |entry| entry.is_usage()).next();
-        let written = Written { manifest, usage: UsageField { usage } };
-        let text = serde_json::to_string(&written).expect("a manifest serialises to JSON");
+        let body = ManifestBody { manifest, usage: UsageField { usage } };
+        let text = serde_json::to_string(&body).expect("a manifest serialises to JSON");
         let blake3 = blake3::hash(text.as_bytes()).to_hex().to_string();
         let backup = RawValue::from_string(text).expect("the text is valid JSON");
-        let file = File { format: FORMAT, blake3, backup: &backup };
+        let file = ManifestFile { format: FORMAT_VERSION, blake3, backup: &backup };
         serde_json::to_vec(&file).expect("a manifest serialises to JSON").into()
     }
 
     /// Parses a manifest file and verifies its checksum.
-    pub fn read(bytes: &[u8]) -> Result<Self, Unread> {
-        let damaged = |error: serde_json::Error| Unread::Damaged(error.to_string());
+    pub fn read(bytes: &[u8]) -> Result<Self, ManifestError> {
+        let damaged = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
         // Check the version first, because a newer format may share no other field.
-        let Format { format } = serde_json::from_slice(bytes).map_err(damaged)?;
-        if format > FORMAT {
-            return Err(Unread::Newer(format));
+        let FormatHeader { format } = serde_json::from_slice(bytes).map_err(damaged)?;
+        if format > FORMAT_VERSION {
+            return Err(ManifestError::NewerFormat(format));
         }
-        let file: File<'_> = serde_json::from_slice(bytes).map_err(damaged)?;
+        let file: ManifestFile<'_> = serde_json::from_slice(bytes).map_err(damaged)?;
         if format == 0 || blake3::hash(file.backup.get().as_bytes()).to_hex().as_str() != file.blake3 {
-            return Err(Unread::Damaged("the file has changed since it was written".to_owned()));
+            return Err(ManifestError::Damaged("the file has changed since it was written".to_owned()));
         }
         let mut manifest: Self = serde_json::from_str(file.backup.get()).map_err(damaged)?;
         let UsageField { usage } = serde_json::from_str(file.backup.get()).map_err(damaged)?;
@@ -309,9 +309,9 @@ impl Manifest {
 }
 
 /// Returns the error message for a file in a newer format.
-pub(crate) fn newer(format: u32) -> String {
+pub(crate) fn newer_format_message(format: u32) -> String {
     format!(
-        "the file has format {format}, but this release supports only formats up to {FORMAT}; use the \
+        "the file has format {format}, but this release supports only formats up to {FORMAT_VERSION}; use the \
          release that wrote the file, or a later release"
     )
 }
@@ -325,20 +325,20 @@ mod tests {
     fn manifest() -> Manifest {
         let labels = [("team".to_owned(), "a \"b\"".to_owned())].into();
         let settings = v1::StreamSettings { partitions: 4, labels, ..Default::default() };
-        let lane = LaneName { partition: Partition(3), region: RegionId(1), incarnation: Incarnation(2) };
+        let lane = LaneKey { partition: Partition(3), region: RegionId(1), incarnation: Incarnation(2) };
         let stream = StreamEntry {
             id: StreamId(17),
             tenant: "default".into(),
             name: "orders".into(),
             partitions: 4,
-            settings: kept(&settings),
+            settings: encode_settings(&settings),
             lanes: vec![LaneEntry {
                 lane,
-                reached: Reached { next: Offset(120), events: 110 },
+                reached: LanePosition { next: Offset(120), events: 110 },
                 first: Some(Offset::ZERO),
             }],
             packs: vec![PackEntry { backup: 1, blake3: "00".into(), bytes: 9 }],
-            lacking: vec![Lack { lane, first: Offset(4), next: Offset(14), reason: "gone".into() }],
+            lacking: vec![LaneGap { lane, first: Offset(4), next: Offset(14), reason: "gone".into() }],
             deferred: Vec::new(),
             as_of: None,
             groups: Vec::new(),
@@ -353,7 +353,7 @@ mod tests {
             version: "v".into(),
             regions: [(RegionId(1), "us".to_owned())].into(),
             tenants: vec!["default".into()],
-            access: Some(Access::default()),
+            access: Some(AccessControl::default()),
             access_as_of: None,
             terms: None,
             share_groups: BTreeMap::new(),
@@ -362,13 +362,13 @@ mod tests {
     }
 
     #[test]
-    fn a_manifest_is_read_as_it_was_written_or_not_at_all() {
+    fn manifest_round_trips_and_detects_any_changed_byte() {
         let (manifest, bytes) = (manifest(), manifest().to_bytes());
         assert_eq!(Manifest::read(&bytes), Ok(manifest));
-        for at in 0..bytes.len() {
+        for index in 0..bytes.len() {
             let mut changed = bytes.to_vec();
-            changed[at] ^= 1;
-            assert!(Manifest::read(&changed).is_err(), "byte {at}");
+            changed[index] ^= 1;
+            assert!(Manifest::read(&changed).is_err(), "byte {index}");
         }
     }
 
@@ -385,28 +385,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lacking_is_said_in_words() {
+    fn describes_omissions() {
         let mut manifest = manifest();
         let events = "default/orders: offsets 4 to 13 of partition 3 from us: gone";
-        assert_eq!(manifest.lacking(), [events]);
+        assert_eq!(manifest.omissions(), [events]);
         manifest.access = None;
         let access = "service accounts and grants: only a cluster owner can list them";
-        assert_eq!(manifest.lacking(), [access, events]);
-        (manifest.access, manifest.access_as_of) = (Some(Access::default()), Some(1));
+        assert_eq!(manifest.omissions(), [access, events]);
+        (manifest.access, manifest.access_as_of) = (Some(AccessControl::default()), Some(1));
         let stream = manifest.streams.remove(0);
-        manifest.streams.push(stream.unread_since(2).unread_since(3));
+        manifest.streams.push(stream.carried_over_from(2).carried_over_from(3));
         let changes =
             "changes to service accounts and grants since backup 1: only a cluster owner can list them";
         let since = "default/orders: events since backup 2: the credentials used for the backup could not access the stream";
-        assert_eq!(manifest.lacking(), [changes, since, events]);
+        assert_eq!(manifest.omissions(), [changes, since, events]);
     }
 
     #[test]
-    fn a_newer_format_is_told_apart_whatever_else_it_has() {
+    fn detects_newer_format_regardless_of_other_fields() {
         let text = String::from_utf8(manifest().to_bytes().to_vec()).unwrap();
         let newer = text.replacen("\"format\":1", "\"format\":2", 1);
-        assert_eq!(Manifest::read(newer.as_bytes()), Err(Unread::Newer(2)));
-        assert_eq!(Manifest::read(br#"{"format":3,"parts":[]}"#), Err(Unread::Newer(3)));
-        assert!(matches!(Manifest::read(br#"{"format":1}"#), Err(Unread::Damaged(_))));
+        assert_eq!(Manifest::read(newer.as_bytes()), Err(ManifestError::NewerFormat(2)));
+        assert_eq!(Manifest::read(br#"{"format":3,"parts":[]}"#), Err(ManifestError::NewerFormat(3)));
+        assert!(matches!(Manifest::read(br#"{"format":1}"#), Err(ManifestError::Damaged(_))));
     }
 }

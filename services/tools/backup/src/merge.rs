@@ -16,7 +16,7 @@ use meridian_types::{Hlc, Origin, Partition};
 use crate::BackupError;
 use crate::archive::Archive;
 use crate::manifest::StreamEntry;
-use crate::pack::{LaneName, Pack, PackedBatch};
+use crate::pack::{LaneKey, Pack, PackedBatch};
 
 /// The memory limit for batches that wait for another lane. Further batches go to a temporary file.
 const MEMORY_BYTES: usize = 256 << 20;
@@ -30,7 +30,7 @@ pub(crate) struct MergedBatches<'a> {
 impl<'a> MergedBatches<'a> {
     pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
         let events = entry.lanes.iter().map(|lane| (lane.lane, lane.reached.events));
-        Self { packs: archive.read(entry).boxed(), lanes: LaneQueues::new(events, MEMORY_BYTES) }
+        Self { packs: archive.read_packs(entry).boxed(), lanes: LaneQueues::new(events, MEMORY_BYTES) }
     }
 
     /// Returns the next batch, or `None` at the end.
@@ -45,29 +45,29 @@ impl<'a> MergedBatches<'a> {
                 ));
             };
             for batch in pack?.map_err(BackupError::Damaged)?.batches() {
-                self.lanes.push(batch.map_err(BackupError::Damaged)?).map_err(spill_failed)?;
+                self.lanes.push(batch.map_err(BackupError::Damaged)?).map_err(spill_error)?;
             }
         }
-        self.lanes.pop().map_err(spill_failed)
+        self.lanes.pop().map_err(spill_error)
     }
 }
 
 /// Decodes the events of a batch.
-pub(crate) fn records(batch: PackedBatch) -> Result<impl Iterator<Item = Record>, BackupError> {
+pub(crate) fn decode_records(batch: PackedBatch) -> Result<impl Iterator<Item = Record>, BackupError> {
     decode(batch.bytes, &Limits::STORED).map_err(|error| BackupError::Damaged(error.to_string()))
 }
 
-fn spill_failed(error: io::Error) -> BackupError {
-    let folder = std::env::temp_dir();
+fn spill_error(error: io::Error) -> BackupError {
+    let dir = std::env::temp_dir();
     BackupError::Input(format!(
         "cannot use a temporary file in {} to sort events: {error}. Set TMPDIR to a directory with free \
          space, and run the command again",
-        folder.display()
+        dir.display()
     ))
 }
 
 /// A batch that waits in a lane's queue.
-struct Queued {
+struct QueuedBatch {
     batch: PackedBatch,
     /// The position and length of the batch in the temporary file, if it is not in memory.
     spilled: Option<(u64, usize)>,
@@ -75,30 +75,30 @@ struct Queued {
 
 #[derive(Default)]
 struct LaneQueue {
-    batches: VecDeque<Queued>,
+    batches: VecDeque<QueuedBatch>,
     /// The number of events that have not been pushed yet.
     unread: u64,
 }
 
 /// A k-way merge whose inputs arrive interleaved.
 struct LaneQueues {
-    lanes: HashMap<LaneName, LaneQueue>,
+    lanes: HashMap<LaneKey, LaneQueue>,
     /// The first queued batch of each lane.
-    heads: BTreeSet<(Hlc, Origin, Partition, LaneName)>,
+    heads: BTreeSet<(Hlc, Origin, Partition, LaneKey)>,
     /// Lanes with unread events and an empty queue. The next batch in order may belong to one of them.
-    starved: BTreeSet<LaneName>,
+    starved: BTreeSet<LaneKey>,
     free_memory: usize,
     spill: Option<File>,
 }
 
-fn head(batch: &PackedBatch) -> (Hlc, Origin, Partition, LaneName) {
+fn sort_key(batch: &PackedBatch) -> (Hlc, Origin, Partition, LaneKey) {
     (batch.hlc, batch.lane.origin(), batch.lane.partition, batch.lane)
 }
 
 impl LaneQueues {
     /// Creates the queues, given the number of events in each lane.
-    fn new(events: impl Iterator<Item = (LaneName, u64)>, free_memory: usize) -> Self {
-        let lanes: HashMap<LaneName, LaneQueue> = events
+    fn new(events: impl Iterator<Item = (LaneKey, u64)>, free_memory: usize) -> Self {
+        let lanes: HashMap<LaneKey, LaneQueue> = events
             .filter(|(_, events)| *events > 0)
             .map(|(lane, unread)| (lane, LaneQueue { unread, ..LaneQueue::default() }))
             .collect();
@@ -125,10 +125,10 @@ impl LaneQueues {
         let queue = self.lanes.entry(batch.lane).or_default();
         if queue.batches.is_empty() {
             self.starved.remove(&batch.lane);
-            self.heads.insert(head(&batch));
+            self.heads.insert(sort_key(&batch));
         }
         queue.unread = queue.unread.saturating_sub(batch.events.into());
-        queue.batches.push_back(Queued { batch, spilled });
+        queue.batches.push_back(QueuedBatch { batch, spilled });
         Ok(())
     }
 
@@ -136,9 +136,9 @@ impl LaneQueues {
     fn pop(&mut self) -> io::Result<Option<PackedBatch>> {
         let Some((.., lane)) = self.heads.pop_first() else { return Ok(None) };
         let queue = self.lanes.entry(lane).or_default();
-        let Queued { mut batch, spilled } = queue.batches.pop_front().expect("a head is a queued batch");
+        let QueuedBatch { mut batch, spilled } = queue.batches.pop_front().expect("a head is a queued batch");
         if let Some(next) = queue.batches.front() {
-            self.heads.insert(head(&next.batch));
+            self.heads.insert(sort_key(&next.batch));
         } else if queue.unread > 0 {
             self.starved.insert(lane);
         }
@@ -167,15 +167,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn batches_come_out_in_storage_order_however_lanes_interleave(
+        fn merges_any_interleaving_into_storage_order(
             steps in prop::collection::vec((0u32..2, 1u16..3, 1u16..3, 0u64..50), 0..60),
             memory in 0usize..100,
         ) {
-            let (mut clocks, mut events) = (HashMap::<LaneName, u64>::new(), HashMap::<LaneName, u64>::new());
+            let (mut clocks, mut events) = (HashMap::<LaneKey, u64>::new(), HashMap::<LaneKey, u64>::new());
             let mut batches = Vec::new();
             for (number, (partition, region, incarnation, elapsed)) in (0u64..).zip(steps) {
                 let (region, incarnation) = (RegionId(region), Incarnation(incarnation));
-                let lane = LaneName { partition: Partition(partition), region, incarnation };
+                let lane = LaneKey { partition: Partition(partition), region, incarnation };
                 *clocks.entry(lane).or_default() += elapsed;
                 *events.entry(lane).or_default() += 1;
                 let bytes = Bytes::copy_from_slice(&number.to_be_bytes());
@@ -190,7 +190,7 @@ mod tests {
                 let Some(batch) = queues.pop().unwrap() else { break };
                 merged.push(batch);
             }
-            batches.sort_by_key(head);
+            batches.sort_by_key(sort_key);
             prop_assert_eq!(merged, batches);
             prop_assert_eq!(queues.free_memory, memory);
         }

@@ -14,41 +14,41 @@ use meridian_types::{Cursor, Hlc, Incarnation, Lane, Offset, Origin, Partition, 
 use serde::{Deserialize, Serialize};
 
 const MAGIC: &[u8; 16] = b"MERIDIAN PACK 1\n";
-const HEAD: usize = MAGIC.len() + 4;
-const BATCH_HEAD: usize = 16;
+const HEADER_BYTES: usize = MAGIC.len() + 4;
+const BATCH_HEADER_BYTES: usize = 16;
 /// A pack is stored once it reaches this size. An interrupted backup loses at most two packs.
-const FULL: usize = 32 * 1024 * 1024;
+const TARGET_PACK_BYTES: usize = 32 * 1024 * 1024;
 
 /// Identifies a lane within its stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct LaneName {
+pub(crate) struct LaneKey {
     pub partition: Partition,
     pub region: RegionId,
     pub incarnation: Incarnation,
 }
 
-impl From<Lane> for LaneName {
+impl From<Lane> for LaneKey {
     fn from(lane: Lane) -> Self {
         let Origin { region, incarnation } = lane.origin;
         Self { partition: lane.partition, region, incarnation }
     }
 }
 
-impl LaneName {
+impl LaneKey {
     pub fn origin(self) -> Origin {
         Origin { region: self.region, incarnation: self.incarnation }
     }
 
-    pub fn of(self, stream: StreamId) -> Lane {
+    pub fn to_lane(self, stream: StreamId) -> Lane {
         Lane { stream, partition: self.partition, origin: self.origin() }
     }
 }
 
 /// The offset range and event count that a pack has of one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Part {
+pub(crate) struct LaneSegment {
     #[serde(flatten)]
-    pub lane: LaneName,
+    pub lane: LaneKey,
     /// The offset at which the previous packs end.
     pub from: Offset,
     /// The offset at which this pack ends. If `events` is less than the range, the other offsets were unavailable.
@@ -58,9 +58,9 @@ pub(crate) struct Part {
 
 /// A range of events that no reachable region had at the time of the backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Lack {
+pub(crate) struct LaneGap {
     #[serde(flatten)]
-    pub lane: LaneName,
+    pub lane: LaneKey,
     pub first: Offset,
     pub next: Offset,
     /// The reason that the region reported.
@@ -69,28 +69,28 @@ pub(crate) struct Lack {
 
 /// The end offset and event count of a lane in a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Reached {
+pub(crate) struct LanePosition {
     pub next: Offset,
     pub events: u64,
 }
 
 /// The position of each lane of a stream in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Positions(pub BTreeMap<LaneName, Reached>);
+pub(crate) struct LanePositions(pub BTreeMap<LaneKey, LanePosition>);
 
-impl Positions {
-    pub fn take(&mut self, parts: &[Part]) {
-        for part in parts {
-            let reached = self.0.entry(part.lane).or_insert(Reached { next: part.from, events: 0 });
-            reached.next = part.next;
-            reached.events += part.events;
+impl LanePositions {
+    pub fn advance(&mut self, segments: &[LaneSegment]) {
+        for segment in segments {
+            let position = self.0.entry(segment.lane).or_insert(LanePosition { next: segment.from, events: 0 });
+            position.next = segment.next;
+            position.events += segment.events;
         }
     }
 
     pub fn cursor(&self, stream: StreamId) -> Cursor {
         let mut cursor = Cursor::start(stream);
-        for (lane, reached) in &self.0 {
-            cursor.set(lane.origin(), lane.partition, reached.next);
+        for (lane, position) in &self.0 {
+            cursor.set(lane.origin(), lane.partition, position.next);
         }
         cursor
     }
@@ -98,39 +98,39 @@ impl Positions {
 
 /// The index at the start of a pack, which lists its lanes and gaps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Contents {
+pub(crate) struct PackIndex {
     pub stream: StreamId,
     /// The BLAKE3 hash of the previous pack, or `None` for the first pack.
     pub after: Option<String>,
-    pub lanes: Vec<Part>,
-    pub lacking: Vec<Lack>,
+    pub lanes: Vec<LaneSegment>,
+    pub lacking: Vec<LaneGap>,
 }
 
 /// A pack that is being filled.
 #[derive(Debug, Default)]
-pub(crate) struct Packer {
+pub(crate) struct PackBuilder {
     batches: Vec<u8>,
-    parts: Vec<Part>,
-    numbers: HashMap<LaneName, usize>,
-    lacking: Vec<Lack>,
+    segments: Vec<LaneSegment>,
+    segment_indexes: HashMap<LaneKey, usize>,
+    gaps: Vec<LaneGap>,
 }
 
 /// A finished pack that is ready to be stored.
 #[derive(Debug)]
-pub(crate) struct Sealed {
-    pub contents: Contents,
+pub(crate) struct SealedPack {
+    pub index: PackIndex,
     pub blake3: blake3::Hash,
     /// The header with the index, followed by the batches.
     pub bytes: [Bytes; 2],
 }
 
-impl Packer {
+impl PackBuilder {
     /// Appends a batch, which must follow what `positions` and this pack have of its lane.
-    pub fn add(&mut self, batch: &StoredBatch, before: &Positions) {
-        let number = self.part(batch.lane.into(), batch.base, before);
-        let part = &mut self.parts[number];
-        part.next = batch.base.plus(u64::from(batch.events));
-        part.events += u64::from(batch.events);
+    pub fn add_batch(&mut self, batch: &StoredBatch, positions: &LanePositions) {
+        let number = self.segment_index(batch.lane.into(), batch.base, positions);
+        let segment = &mut self.segments[number];
+        segment.next = batch.base.plus(u64::from(batch.events));
+        segment.events += u64::from(batch.events);
         // Lane counts and batch lengths are far below 2³².
         self.batches.extend_from_slice(&(number as u32).to_le_bytes());
         self.batches.extend_from_slice(&batch.hlc.0.to_le_bytes());
@@ -139,75 +139,75 @@ impl Packer {
     }
 
     /// Records a range of unavailable events.
-    pub fn skip(&mut self, gap: Gap, before: &Positions) {
+    pub fn add_gap(&mut self, gap: Gap, positions: &LanePositions) {
         let Gap { lane, first, next, reason } = gap;
-        let number = self.part(lane.into(), next, before);
-        self.parts[number].next = next;
-        self.lacking.push(Lack { lane: lane.into(), first, next, reason });
+        let number = self.segment_index(lane.into(), next, positions);
+        self.segments[number].next = next;
+        self.gaps.push(LaneGap { lane: lane.into(), first, next, reason });
     }
 
     /// Sets the start of lanes that have no position yet, so that events trimmed earlier are not reported as a gap
     /// later.
-    pub fn begin_at(&mut self, cursor: &Cursor, before: &Positions) {
+    pub fn set_lane_starts(&mut self, cursor: &Cursor, positions: &LanePositions) {
         for (lane, first) in cursor.lanes() {
-            if first > Offset::ZERO && !before.0.contains_key(&LaneName::from(lane)) {
-                self.part(lane.into(), first, before);
+            if first > Offset::ZERO && !positions.0.contains_key(&LaneKey::from(lane)) {
+                self.segment_index(lane.into(), first, positions);
             }
         }
     }
 
     /// Advances the lanes to a cursor up to which everything was delivered. This skips trailing transaction markers and
     /// aborted events, so that they are not reported as a gap once they are trimmed.
-    pub fn pass(&mut self, cursor: &Cursor, before: &Positions) {
+    pub fn advance_to(&mut self, cursor: &Cursor, positions: &LanePositions) {
         for (lane, next) in cursor.lanes() {
-            let lane = LaneName::from(lane);
-            if next > before.0.get(&lane).map_or(Offset::ZERO, |reached| reached.next) {
-                let number = self.part(lane, next, before);
-                let part = &mut self.parts[number];
-                part.next = part.next.max(next);
+            let lane = LaneKey::from(lane);
+            if next > positions.0.get(&lane).map_or(Offset::ZERO, |position| position.next) {
+                let number = self.segment_index(lane, next, positions);
+                let segment = &mut self.segments[number];
+                segment.next = segment.next.max(next);
             }
         }
     }
 
-    fn part(&mut self, lane: LaneName, begins: Offset, before: &Positions) -> usize {
-        *self.numbers.entry(lane).or_insert_with(|| {
-            let from = before.0.get(&lane).map_or(begins, |reached| reached.next);
-            self.parts.push(Part { lane, from, next: from, events: 0 });
-            self.parts.len() - 1
+    fn segment_index(&mut self, lane: LaneKey, start: Offset, positions: &LanePositions) -> usize {
+        *self.segment_indexes.entry(lane).or_insert_with(|| {
+            let from = positions.0.get(&lane).map_or(start, |position| position.next);
+            self.segments.push(LaneSegment { lane, from, next: from, events: 0 });
+            self.segments.len() - 1
         })
     }
 
     pub fn is_empty(&self) -> bool {
-        self.parts.is_empty()
+        self.segments.is_empty()
     }
 
     pub fn is_full(&self) -> bool {
-        self.batches.len() >= FULL
+        self.batches.len() >= TARGET_PACK_BYTES
     }
 
-    pub fn seal(self, stream: StreamId, after: Option<String>) -> Sealed {
-        let contents = Contents { stream, after, lanes: self.parts, lacking: self.lacking };
-        let json = serde_json::to_vec(&contents).expect("a pack index serialises to JSON");
-        let mut head = Vec::with_capacity(HEAD + json.len());
-        head.extend_from_slice(MAGIC);
-        head.extend_from_slice(&(json.len() as u32).to_le_bytes());
-        head.extend_from_slice(&json);
-        let blake3 = blake3::Hasher::new().update(&head).update(&self.batches).finalize();
-        Sealed { contents, blake3, bytes: [head.into(), self.batches.into()] }
+    pub fn seal(self, stream: StreamId, after: Option<String>) -> SealedPack {
+        let index = PackIndex { stream, after, lanes: self.segments, lacking: self.gaps };
+        let json = serde_json::to_vec(&index).expect("a pack index serialises to JSON");
+        let mut header = Vec::with_capacity(HEADER_BYTES + json.len());
+        header.extend_from_slice(MAGIC);
+        header.extend_from_slice(&(json.len() as u32).to_le_bytes());
+        header.extend_from_slice(&json);
+        let blake3 = blake3::Hasher::new().update(&header).update(&self.batches).finalize();
+        SealedPack { index, blake3, bytes: [header.into(), self.batches.into()] }
     }
 }
 
 /// A parsed pack.
 #[derive(Clone, Debug)]
 pub(crate) struct Pack {
-    pub contents: Contents,
+    pub index: PackIndex,
     batches: Bytes,
 }
 
 /// A batch in a pack.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PackedBatch {
-    pub lane: LaneName,
+    pub lane: LaneKey,
     pub hlc: Hlc,
     pub base: Offset,
     pub events: u32,
@@ -215,56 +215,56 @@ pub(crate) struct PackedBatch {
 }
 
 impl PackedBatch {
-    pub fn next(&self) -> Offset {
+    pub fn end_offset(&self) -> Offset {
         self.base.plus(u64::from(self.events))
     }
 }
 
 /// Returns the byte offset at which a pack's index ends, given the pack's first bytes.
-pub(crate) fn contents_end(start: &[u8]) -> Result<usize, String> {
+pub(crate) fn index_end(start: &[u8]) -> Result<usize, String> {
     let rest = start.strip_prefix(MAGIC).ok_or("the file is not a pack that this release can read")?;
     let length = rest.first_chunk().ok_or("the pack is truncated")?;
-    Ok(HEAD + u32::from_le_bytes(*length) as usize)
+    Ok(HEADER_BYTES + u32::from_le_bytes(*length) as usize)
 }
 
 /// Parses a pack's index from the pack's first bytes.
-pub(crate) fn contents(start: &[u8]) -> Result<Contents, String> {
-    let json = start.get(HEAD..contents_end(start)?).ok_or("the pack is truncated")?;
+pub(crate) fn parse_index(start: &[u8]) -> Result<PackIndex, String> {
+    let json = start.get(HEADER_BYTES..index_end(start)?).ok_or("the pack is truncated")?;
     serde_json::from_slice(json).map_err(|error| format!("cannot read the pack's index: {error}"))
 }
 
 impl Pack {
     /// Parses a pack's index. The batches are validated only when they are iterated.
     pub fn read(bytes: &Bytes) -> Result<Self, String> {
-        Ok(Self { contents: contents(bytes)?, batches: bytes.slice(contents_end(bytes)?..) })
+        Ok(Self { index: parse_index(bytes)?, batches: bytes.slice(index_end(bytes)?..) })
     }
 
     /// Iterates over the batches in order, and ends with an error if they do not match the index.
     pub fn batches(self) -> impl Iterator<Item = Result<PackedBatch, String>> {
-        let Self { contents, mut batches } = self;
-        let lanes = contents.lanes.into_iter();
-        let mut left: Vec<(Part, Offset)> = lanes.map(|part| (part, part.from)).collect();
-        let mut is_over = false;
+        let Self { index, mut batches } = self;
+        let lanes = index.lanes.into_iter();
+        let mut remaining: Vec<(LaneSegment, Offset)> = lanes.map(|segment| (segment, segment.from)).collect();
+        let mut is_done = false;
         std::iter::from_fn(move || {
-            if is_over {
+            if is_done {
                 return None;
             }
             let batch = match batches.is_empty() {
                 true => {
-                    let is_short = left.iter().any(|(part, _)| part.events > 0);
+                    let is_short = remaining.iter().any(|(segment, _)| segment.events > 0);
                     is_short.then(|| Err("the pack contains fewer events than its index lists".to_owned()))
                 }
-                false => Some(next_batch(&mut batches, &mut left)),
+                false => Some(next_batch(&mut batches, &mut remaining)),
             };
-            is_over = !matches!(batch, Some(Ok(_)));
+            is_done = !matches!(batch, Some(Ok(_)));
             batch
         })
     }
 }
 
 /// Parses the next batch. `remaining` has each lane's outstanding event count and its next offset.
-fn next_batch(batches: &mut Bytes, left: &mut [(Part, Offset)]) -> Result<PackedBatch, String> {
-    if batches.len() < BATCH_HEAD {
+fn next_batch(batches: &mut Bytes, remaining: &mut [(LaneSegment, Offset)]) -> Result<PackedBatch, String> {
+    if batches.len() < BATCH_HEADER_BYTES {
         return Err("the pack is truncated".to_owned());
     }
     let (number, hlc, length) = (batches.get_u32_le(), batches.get_u64_le(), batches.get_u32_le() as usize);
@@ -274,16 +274,16 @@ fn next_batch(batches: &mut Bytes, left: &mut [(Part, Offset)]) -> Result<Packed
     let bytes = batches.split_to(length);
     let view = BatchView::new(&bytes).map_err(|error| error.to_string())?;
     let (base, events) = (view.base_offset(), u32::try_from(view.records_count()).unwrap_or(0));
-    let (part, next) = left.get_mut(number as usize).ok_or("the pack contains a batch of an unknown lane")?;
-    let batch = PackedBatch { lane: part.lane, hlc: Hlc(hlc), base, events, bytes };
-    let rest = part.events.checked_sub(u64::from(events));
-    match rest.filter(|_| base >= *next && batch.next() <= part.next) {
+    let (segment, next) = remaining.get_mut(number as usize).ok_or("the pack contains a batch of an unknown lane")?;
+    let batch = PackedBatch { lane: segment.lane, hlc: Hlc(hlc), base, events, bytes };
+    let rest = segment.events.checked_sub(u64::from(events));
+    match rest.filter(|_| base >= *next && batch.end_offset() <= segment.next) {
         Some(rest) => {
-            (part.events, *next) = (rest, batch.next());
+            (segment.events, *next) = (rest, batch.end_offset());
             Ok(batch)
         }
         None => {
-            Err(format!("offset {base} of partition {} does not match the pack's index", part.lane.partition))
+            Err(format!("offset {base} of partition {} does not match the pack's index", segment.lane.partition))
         }
     }
 }
@@ -307,7 +307,7 @@ pub(crate) mod tests {
         StoredBatch { lane, base: Offset(base), events, hlc: Hlc(base + 9), bytes }
     }
 
-    fn whole(sealed: &Sealed) -> Bytes {
+    fn pack_bytes(sealed: &SealedPack) -> Bytes {
         sealed.bytes.concat().into()
     }
 
@@ -316,17 +316,17 @@ pub(crate) mod tests {
 
         /// Batches round-trip regardless of gaps, and each pack starts where the previous one ends.
         #[test]
-        fn packs_give_back_their_batches(steps in prop::collection::vec((0u32..3, 1u32..5, 0u64..3, any::<bool>()), 1..40)) {
-            let (mut ends, mut positions, mut packer) = ([0u64; 3], Positions::default(), Packer::default());
+        fn batches_round_trip_through_packs(steps in prop::collection::vec((0u32..3, 1u32..5, 0u64..3, any::<bool>()), 1..40)) {
+            let (mut ends, mut positions, mut builder) = ([0u64; 3], LanePositions::default(), PackBuilder::default());
             let (mut written, mut read) = (Vec::new(), Vec::new());
-            let mut store = |packer: &mut Packer, positions: &mut Positions| {
-                let sealed = std::mem::take(packer).seal(STREAM, None);
-                let pack = Pack::read(&whole(&sealed)).unwrap();
-                assert_eq!(pack.contents, sealed.contents);
-                for part in &pack.contents.lanes {
-                    assert!(positions.0.get(&part.lane).is_none_or(|reached| reached.next == part.from));
+            let mut store = |builder: &mut PackBuilder, positions: &mut LanePositions| {
+                let sealed = std::mem::take(builder).seal(STREAM, None);
+                let pack = Pack::read(&pack_bytes(&sealed)).unwrap();
+                assert_eq!(pack.index, sealed.index);
+                for segment in &pack.index.lanes {
+                    assert!(positions.0.get(&segment.lane).is_none_or(|position| position.next == segment.from));
                 }
-                positions.take(&pack.contents.lanes);
+                positions.advance(&pack.index.lanes);
                 read.extend(pack.batches().map(|batch| batch.unwrap()));
             };
             for (partition, events, gap, is_last) in steps {
@@ -334,53 +334,53 @@ pub(crate) mod tests {
                 *end += gap;
                 let batch = batch(partition, *end, events);
                 *end += u64::from(events);
-                packer.add(&batch, &positions);
+                builder.add_batch(&batch, &positions);
                 written.push(batch);
                 if is_last {
-                    store(&mut packer, &mut positions);
+                    store(&mut builder, &mut positions);
                 }
             }
-            store(&mut packer, &mut positions);
+            store(&mut builder, &mut positions);
             prop_assert_eq!(written.len(), read.len());
             for (written, read) in written.iter().zip(&read) {
                 prop_assert_eq!((written.base, written.events, written.hlc), (read.base, read.events, read.hlc));
-                prop_assert_eq!((LaneName::from(written.lane), &written.bytes), (read.lane, &read.bytes));
+                prop_assert_eq!((LaneKey::from(written.lane), &written.bytes), (read.lane, &read.bytes));
             }
             let events: u64 = written.iter().map(|batch| u64::from(batch.events)).sum();
-            prop_assert_eq!(positions.0.values().map(|reached| reached.events).sum::<u64>(), events);
+            prop_assert_eq!(positions.0.values().map(|position| position.events).sum::<u64>(), events);
         }
     }
 
     #[test]
-    fn what_is_cut_short_is_no_pack() {
-        let mut packer = Packer::default();
-        packer.add(&batch(0, 0, 2), &Positions::default());
-        packer.add(&batch(1, 5, 3), &Positions::default());
-        let bytes = whole(&packer.seal(STREAM, None));
+    fn rejects_truncated_pack() {
+        let mut builder = PackBuilder::default();
+        builder.add_batch(&batch(0, 0, 2), &LanePositions::default());
+        builder.add_batch(&batch(1, 5, 3), &LanePositions::default());
+        let bytes = pack_bytes(&builder.seal(STREAM, None));
         for length in 0..bytes.len() {
             let read = Pack::read(&bytes.slice(..length));
-            let is_whole = read.is_ok_and(|pack| pack.batches().all(|batch| batch.is_ok()));
-            assert!(!is_whole, "{length} of {} bytes", bytes.len());
+            let is_valid = read.is_ok_and(|pack| pack.batches().all(|batch| batch.is_ok()));
+            assert!(!is_valid, "{length} of {} bytes", bytes.len());
         }
     }
 
     #[test]
-    fn what_nobody_had_lies_between_two_packs_and_is_named() {
+    fn records_gaps_in_pack_index() {
         let lane = batch(0, 0, 1).lane;
         let gap = |first, next| Gap { lane, first: Offset(first), next: Offset(next), reason: "gone".into() };
-        let mut packer = Packer::default();
-        packer.skip(gap(0, 100), &Positions::default());
-        packer.add(&batch(0, 100, 2), &Positions::default());
-        let contents = packer.seal(STREAM, None).contents;
-        assert_eq!((contents.lanes[0].from, contents.lanes[0].next), (Offset(100), Offset(102)));
-        let mut positions = Positions::default();
-        positions.take(&contents.lanes);
-        let mut packer = Packer::default();
-        packer.skip(gap(102, 110), &positions);
-        let contents = packer.seal(STREAM, None).contents;
-        let part = contents.lanes[0];
-        assert_eq!((part.from, part.next, part.events), (Offset(102), Offset(110), 0));
-        let lack = &contents.lacking[0];
-        assert_eq!((lack.lane, lack.first, lack.next), (lane.into(), Offset(102), Offset(110)));
+        let mut builder = PackBuilder::default();
+        builder.add_gap(gap(0, 100), &LanePositions::default());
+        builder.add_batch(&batch(0, 100, 2), &LanePositions::default());
+        let index = builder.seal(STREAM, None).index;
+        assert_eq!((index.lanes[0].from, index.lanes[0].next), (Offset(100), Offset(102)));
+        let mut positions = LanePositions::default();
+        positions.advance(&index.lanes);
+        let mut builder = PackBuilder::default();
+        builder.add_gap(gap(102, 110), &positions);
+        let index = builder.seal(STREAM, None).index;
+        let segment = index.lanes[0];
+        assert_eq!((segment.from, segment.next, segment.events), (Offset(102), Offset(110), 0));
+        let recorded_gap = &index.lacking[0];
+        assert_eq!((recorded_gap.lane, recorded_gap.first, recorded_gap.next), (lane.into(), Offset(102), Offset(110)));
     }
 }

@@ -13,36 +13,36 @@ use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMo
 use crate::BackupError;
 use crate::s3::S3Settings;
 
-const S3: &str = "s3://";
+const S3_SCHEME: &str = "s3://";
 /// Uploads are split into chunks of this size, so that a slow connection still shows progress.
-const CHUNK: usize = 128 * 1024;
+const UPLOAD_CHUNK_BYTES: usize = 128 * 1024;
 /// An entry that a file system may create in an otherwise empty directory.
-const NOT_OURS: &str = "lost+found";
+const LOST_AND_FOUND: &str = "lost+found";
 
 /// A handle to a backup location. Clones share the same store.
 #[derive(Clone)]
-pub struct Place {
+pub struct Location {
     store: Arc<dyn ObjectStore>,
     /// The prefix of all object names.
     root: Path,
     name: Arc<str>,
 }
 
-impl Place {
+impl Location {
     /// Opens a directory, or `s3://BUCKET/PREFIX` configured by the `AWS_…` variables. `idle_timeout` limits how long
     /// the store may be unresponsive.
     ///
     /// # Errors
     /// If `text` is neither, or there are no credentials for the store.
-    pub fn new(text: &str, patience: Duration) -> Result<Self, BackupError> {
-        match text.strip_prefix(S3) {
-            Some(rest) => Self::s3(text, rest, patience),
+    pub fn new(text: &str, idle_timeout: Duration) -> Result<Self, BackupError> {
+        match text.strip_prefix(S3_SCHEME) {
+            Some(rest) => Self::open_s3(text, rest, idle_timeout),
             None if text.contains("://") => {
                 let message =
-                    format!("unsupported backup location {text}: expected a directory or {S3}BUCKET/PREFIX");
+                    format!("unsupported backup location {text}: expected a directory or {S3_SCHEME}BUCKET/PREFIX");
                 Err(BackupError::Input(message))
             }
-            None => Self::folder(text),
+            None => Self::open_dir(text),
         }
     }
 
@@ -50,16 +50,16 @@ impl Place {
     ///
     /// # Errors
     /// If the directory cannot be created.
-    pub fn make(text: &str) -> Result<(), BackupError> {
+    pub fn create_dir(text: &str) -> Result<(), BackupError> {
         if text.contains("://") {
             return Ok(());
         }
-        Self::check_no_file(text)?;
-        let failed = |error| BackupError::Input(format!("cannot create directory {text}: {error}"));
-        std::fs::create_dir_all(text).map_err(failed)
+        Self::reject_file(text)?;
+        let to_error = |error| BackupError::Input(format!("cannot create directory {text}: {error}"));
+        std::fs::create_dir_all(text).map_err(to_error)
     }
 
-    fn check_no_file(text: &str) -> Result<(), BackupError> {
+    fn reject_file(text: &str) -> Result<(), BackupError> {
         if FilePath::new(text).is_file() {
             return Err(BackupError::Input(format!(
                 "{text} is a file: specify the directory that contains the backups"
@@ -68,8 +68,8 @@ impl Place {
         Ok(())
     }
 
-    fn folder(text: &str) -> Result<Self, BackupError> {
-        Self::check_no_file(text)?;
+    fn open_dir(text: &str) -> Result<Self, BackupError> {
+        Self::reject_file(text)?;
         if !FilePath::new(text).is_dir() {
             return Err(BackupError::Input(format!("directory {text} does not exist")));
         }
@@ -80,16 +80,16 @@ impl Place {
         Ok(Self { store: Arc::new(store), root: Path::default(), name: text.into() })
     }
 
-    fn s3(text: &str, rest: &str, patience: Duration) -> Result<Self, BackupError> {
+    fn open_s3(text: &str, rest: &str, idle_timeout: Duration) -> Result<Self, BackupError> {
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let root = Path::parse(prefix.trim_matches('/'))
             .map_err(|error| BackupError::Input(format!("{text}: {error}")))?;
         if bucket.is_empty() {
             return Err(BackupError::Input(format!(
-                "{text} does not specify a bucket: expected {S3}BUCKET/PREFIX"
+                "{text} does not specify a bucket: expected {S3_SCHEME}BUCKET/PREFIX"
             )));
         }
-        let store = S3Settings::from_env().client(bucket, patience);
+        let store = S3Settings::from_env().client(bucket, idle_timeout);
         let store = store.map_err(|error| BackupError::Input(format!("{text}: {error}")))?;
         Ok(Self { store: Arc::new(store), root, name: text.into() })
     }
@@ -103,8 +103,8 @@ impl Place {
         self.root.parts().chain(Path::from(name).parts()).collect()
     }
 
-    fn failed(&self, doing: &str, name: &str) -> impl Fn(object_store::Error) -> BackupError {
-        move |error| BackupError::store(&self.name, format!("{doing} {name}"), &error)
+    fn store_error(&self, operation: &str, name: &str) -> impl Fn(object_store::Error) -> BackupError {
+        move |error| BackupError::store(&self.name, format!("{operation} {name}"), &error)
     }
 
     /// Reads an object, or returns `None` if it does not exist.
@@ -113,31 +113,31 @@ impl Place {
         match read.await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.failed("read", name)(error)),
+            Err(error) => Err(self.store_error("read", name)(error)),
         }
     }
 
     /// Reads up to `bytes` bytes from the start of an existing object.
-    pub(crate) async fn read_start(&self, name: &str, bytes: u64) -> Result<Bytes, BackupError> {
+    pub(crate) async fn read_prefix(&self, name: &str, bytes: u64) -> Result<Bytes, BackupError> {
         let options = GetOptions { range: Some(GetRange::Bounded(0..bytes)), ..GetOptions::default() };
         let read = async { self.store.get_opts(&self.path(name), options).await?.bytes().await };
-        read.await.map_err(self.failed("read", name))
+        read.await.map_err(self.store_error("read", name))
     }
 
     /// Writes a content-addressed object, so writing it twice is harmless.
     pub(crate) async fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), BackupError> {
         let payload = PutPayload::from_iter(parts.into_iter().flat_map(chunks));
-        self.store.put(&self.path(name), payload).await.map(drop).map_err(self.failed("write", name))
+        self.store.put(&self.path(name), payload).await.map(drop).map_err(self.store_error("write", name))
     }
 
     /// Creates an object. Returns `false` if it already exists with different content.
-    pub(crate) async fn write_new(&self, name: &str, bytes: Bytes) -> Result<bool, BackupError> {
+    pub(crate) async fn write_if_absent(&self, name: &str, bytes: Bytes) -> Result<bool, BackupError> {
         let payload = PutPayload::from_iter(chunks(bytes.clone()));
         match self.store.put_opts(&self.path(name), payload, PutOptions::from(PutMode::Create)).await {
             Ok(_) => Ok(true),
             // An interrupted attempt of this call may have written it.
             Err(object_store::Error::AlreadyExists { .. }) => Ok(self.read(name).await? == Some(bytes)),
-            Err(error) => Err(self.failed("write", name)(error)),
+            Err(error) => Err(self.store_error("write", name)(error)),
         }
     }
 
@@ -148,34 +148,34 @@ impl Place {
         while let Some(result) = removed.next().await {
             match result {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.failed("delete", "old backups")(error)),
+                Err(error) => return Err(self.store_error("delete", "old backups")(error)),
             }
         }
         Ok(())
     }
 
     /// Lists the objects under a directory, with their relative names and sizes.
-    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>, BackupError> {
-        let folder_path = self.path(folder);
-        let named = |meta: object_store::ObjectMeta| {
-            let below: Vec<String> =
-                meta.location.prefix_match(&folder_path)?.map(|part| part.as_ref().to_owned()).collect();
-            Some((below.join("/"), meta.size))
+    pub(crate) async fn list(&self, dir: &str) -> Result<Vec<(String, u64)>, BackupError> {
+        let dir_path = self.path(dir);
+        let to_entry = |meta: object_store::ObjectMeta| {
+            let segments: Vec<String> =
+                meta.location.prefix_match(&dir_path)?.map(|part| part.as_ref().to_owned()).collect();
+            Some((segments.join("/"), meta.size))
         };
-        let listed = self.store.list(Some(&folder_path)).try_filter_map(|meta| async { Ok(named(meta)) });
-        listed.try_collect().await.map_err(self.failed("list", folder))
+        let listed = self.store.list(Some(&dir_path)).try_filter_map(|meta| async { Ok(to_entry(meta)) });
+        listed.try_collect().await.map_err(self.store_error("list", dir))
     }
 
     /// Returns the name of any entry in the location, or `None` if it is empty.
-    pub(crate) async fn any(&self) -> Result<Option<String>, BackupError> {
+    pub(crate) async fn first_entry(&self) -> Result<Option<String>, BackupError> {
         let root = (!self.root.is_root()).then_some(&self.root);
-        let found = self.store.list_with_delimiter(root).await.map_err(self.failed("list", "it"))?;
-        let names = found.objects.iter().map(|meta| &meta.location).chain(&found.common_prefixes);
+        let listing = self.store.list_with_delimiter(root).await.map_err(self.store_error("list", "it"))?;
+        let names = listing.objects.iter().map(|meta| &meta.location).chain(&listing.common_prefixes);
         let names = names.filter_map(|path| path.filename());
-        Ok(names.filter(|name| *name != NOT_OURS).map(str::to_owned).next())
+        Ok(names.filter(|name| *name != LOST_AND_FOUND).map(str::to_owned).next())
     }
 }
 
 fn chunks(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
-    std::iter::from_fn(move || (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(CHUNK))))
+    std::iter::from_fn(move || (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(UPLOAD_CHUNK_BYTES))))
 }

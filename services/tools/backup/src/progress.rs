@@ -9,7 +9,7 @@ use std::ops::Range;
 use meridian_sdk::v1;
 use meridian_types::{Lane, Partition};
 
-use crate::pack::LaneName;
+use crate::pack::LaneKey;
 
 /// Sorted offset ranges that neither overlap nor touch.
 type Ranges = Vec<Range<u64>>;
@@ -24,7 +24,7 @@ fn append(ranges: &mut Ranges, range: Range<u64>) {
 }
 
 /// Returns the ranges that overlap `window`, clipped to it.
-fn within(ranges: &[Range<u64>], window: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+fn clip(ranges: &[Range<u64>], window: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let Range { start, end } = window;
     let rest = &ranges[ranges.partition_point(|range| range.end <= start)..];
     rest.iter()
@@ -32,30 +32,30 @@ fn within(ranges: &[Range<u64>], window: Range<u64>) -> impl Iterator<Item = Ran
         .map(move |range| range.start.max(start)..range.end.min(end))
 }
 
-fn name(lane: &v1::Lane) -> Option<LaneName> {
-    Lane::try_from(lane).ok().map(LaneName::from)
+fn lane_key(lane: &v1::Lane) -> Option<LaneKey> {
+    Lane::try_from(lane).ok().map(LaneKey::from)
 }
 
-fn by_lane(ranges: &[v1::OffsetRange]) -> BTreeMap<LaneName, Ranges> {
-    let named = |range: &v1::OffsetRange| Some((name(range.lane.as_ref()?)?, range.first, range.next));
-    let mut sorted: Vec<(LaneName, u64, u64)> = ranges.iter().filter_map(named).collect();
+fn group_by_lane(ranges: &[v1::OffsetRange]) -> BTreeMap<LaneKey, Ranges> {
+    let to_tuple = |range: &v1::OffsetRange| Some((lane_key(range.lane.as_ref()?)?, range.first, range.next));
+    let mut sorted: Vec<(LaneKey, u64, u64)> = ranges.iter().filter_map(to_tuple).collect();
     sorted.sort_unstable();
-    let mut lanes: BTreeMap<LaneName, Ranges> = BTreeMap::new();
+    let mut lanes: BTreeMap<LaneKey, Ranges> = BTreeMap::new();
     for (lane, first, next) in sorted {
         append(lanes.entry(lane).or_default(), first..next);
     }
     lanes
 }
 
-fn of_lane(lanes: &BTreeMap<LaneName, Ranges>, lane: LaneName) -> &[Range<u64>] {
+fn lane_ranges(lanes: &BTreeMap<LaneKey, Ranges>, lane: LaneKey) -> &[Range<u64>] {
     lanes.get(&lane).map_or(&[], Vec::as_slice)
 }
 
 /// The progress of one group. Restored events are numbered from 0 in each partition.
 #[derive(Default)]
 pub(crate) struct GroupProgress {
-    old_handled: BTreeMap<LaneName, Ranges>,
-    old_jobs: BTreeMap<(LaneName, u64), v1::StoredJob>,
+    old_handled: BTreeMap<LaneKey, Ranges>,
+    old_jobs: BTreeMap<(LaneKey, u64), v1::StoredJob>,
     handled: BTreeMap<Partition, Ranges>,
     /// Unfinished jobs in restore order, with their new numbers as offsets.
     pub jobs: Vec<v1::StoredJob>,
@@ -63,13 +63,13 @@ pub(crate) struct GroupProgress {
 
 impl GroupProgress {
     pub fn new(state: &v1::GroupState) -> Self {
-        let (mut progress, lost) = (Self::default(), by_lane(&state.lost));
+        let (mut progress, lost) = (Self::default(), group_by_lane(&state.lost));
         // Lost jobs are delivered if the backup has their events.
-        for (lane, handled) in by_lane(&state.handled) {
-            let (ranges, lost) = (progress.old_handled.entry(lane).or_default(), of_lane(&lost, lane));
+        for (lane, handled) in group_by_lane(&state.handled) {
+            let (ranges, lost) = (progress.old_handled.entry(lane).or_default(), lane_ranges(&lost, lane));
             for range in handled {
                 let mut start = range.start;
-                for gap in within(lost, range.clone()) {
+                for gap in clip(lost, range.clone()) {
                     append(ranges, start..gap.start);
                     start = gap.end;
                 }
@@ -78,9 +78,9 @@ impl GroupProgress {
         }
         for job in &state.jobs {
             let lane = v1::Lane { stream_id: 1, partition: job.partition, origin: job.origin };
-            let Some(lane) = name(&lane) else { continue };
-            let handled = of_lane(&progress.old_handled, lane);
-            if job.again == within(handled, job.offset..job.offset + 1).next().is_some() {
+            let Some(lane) = lane_key(&lane) else { continue };
+            let handled = lane_ranges(&progress.old_handled, lane);
+            if job.again == clip(handled, job.offset..job.offset + 1).next().is_some() {
                 progress.old_jobs.insert((lane, job.offset), job.clone());
             }
         }
@@ -88,9 +88,9 @@ impl GroupProgress {
     }
 
     /// Records that the events at these `offsets` of a lane are restored as the events from `number` on.
-    pub fn add_batch(&mut self, lane: LaneName, offsets: Range<u64>, number: u64) {
+    pub fn add_batch(&mut self, lane: LaneKey, offsets: Range<u64>, number: u64) {
         let renumber = |offset: u64| offset - offsets.start + number;
-        for range in within(of_lane(&self.old_handled, lane), offsets.clone()) {
+        for range in clip(lane_ranges(&self.old_handled, lane), offsets.clone()) {
             append(
                 self.handled.entry(lane.partition).or_default(),
                 renumber(range.start)..renumber(range.end),
@@ -102,7 +102,7 @@ impl GroupProgress {
     }
 
     /// Counts the dead letters, redriven or not, whose events were in none of the batches.
-    pub fn letters_without_events(&self) -> usize {
+    pub fn orphaned_dead_letters(&self) -> usize {
         let saved = self.old_jobs.values().filter(|job| job.again).count();
         saved.saturating_sub(self.jobs.iter().filter(|job| job.again).count())
     }
@@ -115,11 +115,11 @@ impl GroupProgress {
 
     /// Returns the ranges of handled events that lie after their partition's position.
     pub fn handled_ahead(&self) -> impl Iterator<Item = (Partition, &Range<u64>)> {
-        let all = self
+        let handled = self
             .handled
             .iter()
             .flat_map(|(partition, ranges)| ranges.iter().map(|range| (*partition, range)));
-        all.filter(|(_, range)| range.start > 0)
+        handled.filter(|(_, range)| range.start > 0)
     }
 }
 
@@ -129,14 +129,14 @@ mod tests {
 
     use super::*;
 
-    fn lane(region: u16) -> LaneName {
-        LaneName { partition: Partition(0), region: RegionId(region), incarnation: Incarnation(1) }
+    fn lane(region: u16) -> LaneKey {
+        LaneKey { partition: Partition(0), region: RegionId(region), incarnation: Incarnation(1) }
     }
 
     #[test]
     fn progress_follows_events_into_the_merged_lane() {
         let range = |region, first, next| v1::OffsetRange {
-            lane: Some(lane(region).of(StreamId(7)).into()),
+            lane: Some(lane(region).to_lane(StreamId(7)).into()),
             first,
             next,
         };
@@ -167,6 +167,6 @@ mod tests {
         let ahead: Vec<_> = progress.handled_ahead().map(|(_, range)| range.clone()).collect();
         assert_eq!(ahead, [12..13, 14..17]);
         assert_eq!(progress.jobs.iter().map(|job| job.offset).collect::<Vec<_>>(), [11, 15]);
-        assert_eq!(progress.letters_without_events(), 1);
+        assert_eq!(progress.orphaned_dead_letters(), 1);
     }
 }

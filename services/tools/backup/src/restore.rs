@@ -13,21 +13,21 @@ use meridian_types::{Cursor, Lane, Offset, Partition};
 use tokio::time::{Instant, timeout_at};
 
 use crate::archive::Archive;
-use crate::create::of_tenant;
-use crate::elsewhere::{OtherRegion, Shortened};
+use crate::create::tenant_client;
+use crate::elsewhere::{OtherRegion, TrimmedStream};
 use crate::groups::{GroupRestore, IfExists, RestoredGroups};
-use crate::key_order::KeyOrder;
-use crate::large::Limit;
+use crate::key_order::KeyOrderedPublisher;
+use crate::large::SizeLimitOverride;
 use crate::manifest::{Manifest, StreamEntry};
-use crate::merge::{MergedBatches, records};
-use crate::pack::LaneName;
+use crate::merge::{MergedBatches, decode_records};
+use crate::pack::LaneKey;
 use crate::terms::{Terms, TermsBack};
 use crate::usage::{InvoiceHistory, InvoiceNumbers, InvoicedThrough};
-use crate::{BackupError, Finding, Place, Progress, Told};
+use crate::{BackupError, Finding, Location, Progress, ProgressCallback};
 
 /// Selects what to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct RestoreOptions {
     /// The backup's number, or `None` for the latest.
     pub backup: Option<u64>,
     /// Restore only this tenant.
@@ -41,7 +41,7 @@ pub struct Wanted {
 }
 
 /// The changes that a restore would make.
-pub struct Plan {
+pub struct RestorePlan {
     /// The plan for each selected stream.
     pub streams: Vec<StreamPlan>,
     /// The backup's number.
@@ -57,11 +57,11 @@ pub struct Plan {
     /// The number of consumer groups and work queues in the selected streams.
     pub groups: usize,
     /// Messages on the events of the selected streams that the backup lacks, and why.
-    pub lacking: Vec<String>,
+    pub gaps: Vec<String>,
     /// The regions that the groups belong to.
     pub group_regions: BTreeSet<String>,
     /// Whether conflicting streams are skipped instead of failing the restore.
-    pub passes_by: bool,
+    pub skips_conflicts: bool,
     archive: Archive,
     /// The manifest, filtered to the selected entries.
     manifest: Manifest,
@@ -80,53 +80,53 @@ pub struct StreamPlan {
     /// The stream's settings in the backup. Retention settings are not restored.
     pub settings: v1::StreamSettings,
     /// The stream's current state in the cluster.
-    pub state: State,
+    pub state: StreamState,
     /// The stream's settings in the cluster, if it exists.
-    pub present: Option<v1::StreamSettings>,
-    held: Held,
+    pub existing_settings: Option<v1::StreamSettings>,
+    existing: ExistingEvents,
     /// The end of the restored events in a dead-letter stream that has received more dead letters since.
     restored_end: Option<Cursor>,
 }
 
 /// The events that a target stream already has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Held {
+struct ExistingEvents {
     /// The number of events in each partition.
-    events: Events,
+    events: EventCounts,
     /// The number of earlier events that were deleted.
     dropped: u64,
 }
 
-type Events = BTreeMap<Partition, u64>;
+type EventCounts = BTreeMap<Partition, u64>;
 
 /// The state of a restore's target stream, compared with the backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum StreamState {
     /// The stream does not exist.
     New,
     /// The stream exists and has no events.
     Empty,
     /// The stream has this many events, which are a prefix of the backup.
-    Begun(u64),
+    Partial(u64),
     /// The stream has all events of the backup.
-    Whole,
+    Complete,
     /// The stream cannot be restored into, for the given reason.
-    InTheWay(String),
+    Conflict(String),
     /// The backup is corrupt, for the given reason.
     Damaged(String),
 }
 
-impl State {
+impl StreamState {
     /// Replaces a restorable state with an error if something blocks the restore. `is_emptied` means that retention or
     /// a trim deleted events and the stream was not selected by name. `missing_pack` describes a missing file.
-    fn judged(self, is_emptied: bool, lost: Option<String>) -> Self {
-        match (self, lost) {
+    fn with_blockers(self, is_emptied: bool, missing_pack: Option<String>) -> Self {
+        match (self, missing_pack) {
             // The deletion was probably intended, and the stream's readers do not expect old events.
-            (Self::New | Self::Empty | Self::Begun(_), _) if is_emptied => Self::InTheWay(
+            (Self::New | Self::Empty | Self::Partial(_), _) if is_emptied => Self::Conflict(
                 "the stream's events were deleted by retention or a trim; to restore them, pass --stream NAME"
                     .to_owned(),
             ),
-            (Self::New | Self::Empty | Self::Begun(_), Some(lost)) => Self::Damaged(lost),
+            (Self::New | Self::Empty | Self::Partial(_), Some(missing_pack)) => Self::Damaged(missing_pack),
             (state, _) => state,
         }
     }
@@ -134,19 +134,19 @@ impl State {
 
 /// The outcome of a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Restored {
+pub struct RestoreSummary {
     /// The number of restored streams, including those that were already complete.
     pub streams: usize,
     /// The number of events that this run published.
     pub events: u64,
     /// The streams that were left unchanged because of a conflict.
-    pub passed_by: Vec<Finding>,
+    pub skipped: Vec<Finding>,
     /// The streams that were not fully restored because the backup is damaged.
     pub damaged: Vec<Finding>,
     /// The streams that were not fully restored because their size limit could not be raised for an event.
     pub too_large: Vec<Finding>,
     /// Messages on the organisations, quotas, budgets and rate cards that the cluster rejected.
-    pub refused: Vec<String>,
+    pub rejected: Vec<String>,
     /// The outcome for consumer groups and work queues.
     pub groups: RestoredGroups,
     /// The invoice numbers after which the cluster now continues, if the restore set them.
@@ -156,7 +156,7 @@ pub struct Restored {
 }
 
 /// A failure that stops the restore of one stream, but not of the others.
-enum Stopped {
+enum StreamFailure {
     Damaged(String),
     TooLarge(String),
 }
@@ -166,137 +166,137 @@ enum Stopped {
 /// # Errors
 /// [`BackupError`]
 pub async fn plan(
-    place: &Place,
+    location: &Location,
     client: &Client,
-    wanted: &Wanted,
-    patience: Duration,
-    told: Told<'_>,
-) -> Result<Plan, BackupError> {
-    let archive = Archive::open(place).await?;
-    let mut manifest = archive.existing(wanted.backup).await?;
+    options: &RestoreOptions,
+    idle_timeout: Duration,
+    on_progress: ProgressCallback<'_>,
+) -> Result<RestorePlan, BackupError> {
+    let archive = Archive::open(location).await?;
+    let mut manifest = archive.require_backup(options.backup).await?;
     let usage = manifest.streams.extract_if(.., |entry| entry.is_usage()).next();
-    let is_all = wanted.tenant.is_none() && wanted.stream.is_none() && !wanted.is_missing_only;
+    let is_full_restore = options.tenant.is_none() && options.stream.is_none() && !options.is_missing_only;
     let is_other_cluster = client.admin().topology().await?.cluster_uuid != manifest.cluster;
     // Treat an empty stream as absent, unless the user chose the backup explicitly.
-    let has = |manifest: &Manifest, name: &str| {
-        let is_wanted = |entry: &StreamEntry| wanted.backup.is_some() || !by_partition(entry).is_empty();
+    let has_stream = |manifest: &Manifest, name: &str| {
+        let is_wanted = |entry: &StreamEntry| options.backup.is_some() || !events_by_partition(entry).is_empty();
         manifest.streams.iter().any(|entry| entry.name == name && is_wanted(entry))
     };
-    if let Some(name) = wanted.stream.as_ref().filter(|name| !has(&manifest, name)) {
+    if let Some(name) = options.stream.as_ref().filter(|name| !has_stream(&manifest, name)) {
         // The stream was probably deleted before this backup, and perhaps recreated. Look for an earlier backup that
         // has it.
-        let lacks = if manifest.has(name) { "no events of stream" } else { "no stream" };
-        let numbers = archive.numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
+        let missing = if manifest.has_stream(name) { "no events of stream" } else { "no stream" };
+        let numbers = archive.backup_numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
         let mut earlier = std::pin::pin!(archive.manifests(numbers));
         while let Some(earlier) = earlier.next().await {
-            if let Some(Manifest { number, .. }) = earlier.ok().filter(|earlier| has(earlier, name)) {
+            if let Some(Manifest { number, .. }) = earlier.ok().filter(|earlier| has_stream(earlier, name)) {
                 return Err(BackupError::Input(format!(
-                    "backup {} in {} has {lacks} {name}; to restore the stream from backup {number}, add \
+                    "backup {} in {} has {missing} {name}; to restore the stream from backup {number}, add \
                      --backup {number}",
                     manifest.number,
-                    place.name()
+                    location.name()
                 )));
             }
         }
     }
-    choose(&mut manifest, wanted, place.name())?;
-    let packs = archive.packs().await?;
+    filter_manifest(&mut manifest, options, location.name())?;
+    let packs = archive.list_packs().await?;
     let mut streams = Vec::with_capacity(manifest.streams.len());
-    let mut looked = Progress { of_streams: manifest.streams.len(), ..Progress::default() };
+    let mut progress = Progress { total_streams: manifest.streams.len(), ..Progress::default() };
     let mut dead_letter_streams = BTreeSet::new();
     for entry in &manifest.streams {
         let queues = entry.groups.iter().filter_map(|group| group.settings().queue);
         dead_letter_streams.extend(queues.map(|queue| (entry.tenant.clone(), queue.dead_letters)));
     }
     for entry in &manifest.streams {
-        let client = of_tenant(client, &entry.tenant, patience)?;
-        let name = wanted.rename.clone().unwrap_or_else(|| entry.name.clone());
-        let there = There { archive: &archive, entry, client: &client, name: &name, patience };
-        let (mut state, present, held) = there.look(&mut looked, told).await?;
+        let client = tenant_client(client, &entry.tenant, idle_timeout)?;
+        let name = options.rename.clone().unwrap_or_else(|| entry.name.clone());
+        let target = RestoreTarget { archive: &archive, entry, client: &client, name: &name, idle_timeout };
+        let (mut state, existing_settings, existing) = target.inspect(&mut progress, on_progress).await?;
         let mut restored_end = None;
         // Restored queues append their dead letters, which must not block a second run of the same restore.
-        if matches!(state, State::InTheWay(_))
+        if matches!(state, StreamState::Conflict(_))
             && dead_letter_streams.contains(&(entry.tenant.clone(), name.clone()))
-            && let Some(end) = Box::pin(there.restored_end(&mut looked, told)).await?
+            && let Some(end) = Box::pin(target.restored_end(&mut progress, on_progress)).await?
         {
-            (state, restored_end) = (State::Whole, Some(end));
+            (state, restored_end) = (StreamState::Complete, Some(end));
         }
-        let is_emptied = held.dropped > 0 && wanted.stream.is_none();
-        let state = state.judged(is_emptied, archive.missing(entry, &packs));
-        looked.streams += 1;
-        let settings = entry.settings().map_err(|why| {
-            BackupError::Damaged(format!("cannot read the settings of {}: {why}", entry.name))
+        let is_emptied = existing.dropped > 0 && options.stream.is_none();
+        let state = state.with_blockers(is_emptied, archive.find_missing_pack(entry, &packs));
+        progress.streams += 1;
+        let settings = entry.settings().map_err(|reason| {
+            BackupError::Damaged(format!("cannot read the settings of {}: {reason}", entry.name))
         })?;
         let (tenant, events) = (entry.tenant.clone(), entry.events());
-        streams.push(StreamPlan { tenant, name, events, settings, state, present, held, restored_end });
+        streams.push(StreamPlan { tenant, name, events, settings, state, existing_settings, existing, restored_end });
     }
     if let Some(terms) = manifest.terms.take() {
-        manifest.terms = Some(Box::pin(terms.missing(client, patience)).await?);
+        manifest.terms = Some(Box::pin(terms.missing_from_cluster(client, idle_timeout)).await?);
     }
     let access = manifest.access.as_ref();
     let groups = || manifest.streams.iter().flat_map(|entry| &entry.groups);
-    Ok(Plan {
+    Ok(RestorePlan {
         streams,
         groups: groups().count(),
-        lacking: manifest.gaps(),
+        gaps: manifest.gaps(),
         group_regions: groups().map(|group| group.region.clone()).collect(),
-        usage: usage.filter(|_| is_all && is_other_cluster),
+        usage: usage.filter(|_| is_full_restore && is_other_cluster),
         backup: manifest.number,
         cluster: manifest.cluster.clone(),
         service_accounts: access.map_or(0, |access| access.service_accounts.len()),
         grants: access.map_or(0, |access| access.grants.len()),
         terms: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
-        passes_by: wanted.is_missing_only,
+        skips_conflicts: options.is_missing_only,
         archive,
         manifest,
     })
 }
 
 /// Removes the entries that `options` does not select.
-fn choose(manifest: &mut Manifest, wanted: &Wanted, place: &str) -> Result<(), BackupError> {
-    let is_whose = |tenant: &str| wanted.tenant.as_ref().is_none_or(|wanted| wanted == tenant);
-    let is_it = |entry: &StreamEntry| {
-        is_whose(&entry.tenant) && wanted.stream.as_ref().is_none_or(|name| *name == entry.name)
+fn filter_manifest(manifest: &mut Manifest, options: &RestoreOptions, location: &str) -> Result<(), BackupError> {
+    let matches_tenant = |tenant: &str| options.tenant.as_ref().is_none_or(|options| options == tenant);
+    let matches_stream = |entry: &StreamEntry| {
+        matches_tenant(&entry.tenant) && options.stream.as_ref().is_none_or(|name| *name == entry.name)
     };
-    let refused = |message| Err(BackupError::Input(message));
+    let reject = |message| Err(BackupError::Input(message));
     let number = manifest.number;
-    if let Some(tenant) = wanted.tenant.as_ref().filter(|tenant| !manifest.tenants.contains(tenant)) {
+    if let Some(tenant) = options.tenant.as_ref().filter(|tenant| !manifest.tenants.contains(tenant)) {
         let all = manifest.tenants.join(", ");
-        return refused(format!(
-            "backup {number} in {place} has no tenant {tenant}; available tenants: {all}"
+        return reject(format!(
+            "backup {number} in {location} has no tenant {tenant}; available tenants: {all}"
         ));
     }
-    manifest.tenants.retain(|tenant| is_whose(tenant));
-    manifest.share_groups.retain(|tenant, _| is_whose(tenant));
-    if let Some(name) = &wanted.stream {
+    manifest.tenants.retain(|tenant| matches_tenant(tenant));
+    manifest.share_groups.retain(|tenant, _| matches_tenant(tenant));
+    if let Some(name) = &options.stream {
         let tenants: Vec<&str> =
-            manifest.streams.iter().filter(|entry| is_it(entry)).map(|entry| entry.tenant.as_str()).collect();
+            manifest.streams.iter().filter(|entry| matches_stream(entry)).map(|entry| entry.tenant.as_str()).collect();
         match &tenants[..] {
-            [] => return refused(format!("backup {number} in {place} has no stream {name}")),
+            [] => return reject(format!("backup {number} in {location} has no stream {name}")),
             [_] => {}
             several => {
                 let several = several.join(", ");
-                return refused(format!(
+                return reject(format!(
                     "stream {name} exists in several tenants: add --tenant with one of {several}"
                 ));
             }
         }
-    } else if wanted.rename.is_some() {
-        return refused("only a single stream can be renamed: select it with --stream".to_owned());
+    } else if options.rename.is_some() {
+        return reject("only a single stream can be renamed: select it with --stream".to_owned());
     }
-    manifest.streams.retain(is_it);
-    if wanted.stream.is_some() || wanted.is_missing_only {
+    manifest.streams.retain(matches_stream);
+    if options.stream.is_some() || options.is_missing_only {
         // Permissions and billing apply to a whole tenant. A partial restore must not bring back entries that were
         // removed since.
         manifest.access = None;
         manifest.terms = None;
         manifest.share_groups.clear();
     }
-    if let Some(tenant) = &wanted.tenant {
+    if let Some(tenant) = &options.tenant {
         manifest.terms = manifest.terms.take().map(|terms| terms.of_tenant(tenant));
     }
-    if let (Some(tenant), Some(access)) = (&wanted.tenant, &mut manifest.access) {
-        access.grants.retain(|grant| grant.resource.split_once('/').is_some_and(|(of, _)| of == tenant));
+    if let (Some(tenant), Some(access)) = (&options.tenant, &mut manifest.access) {
+        access.grants.retain(|grant| grant.resource.split_once('/').is_some_and(|(grant_tenant, _)| grant_tenant == tenant));
         let grants = &access.grants;
         let has_grants = |name: &String| grants.iter().any(|grant| grant.principal == *name);
         access.service_accounts.retain(|name, _| has_grants(name));
@@ -306,148 +306,148 @@ fn choose(manifest: &mut Manifest, wanted: &Wanted, place: &str) -> Result<(), B
 }
 
 /// A stream in the cluster, and the backed-up stream to restore into it.
-struct There<'a> {
+struct RestoreTarget<'a> {
     archive: &'a Archive,
     entry: &'a StreamEntry,
     client: &'a Client,
     name: &'a str,
-    patience: Duration,
+    idle_timeout: Duration,
 }
 
 /// A target stream's state, settings and existing events.
-type Seen = (State, Option<v1::StreamSettings>, Held);
+type Inspection = (StreamState, Option<v1::StreamSettings>, ExistingEvents);
 
-impl There<'_> {
-    async fn look(&self, looked: &mut Progress, told: Told<'_>) -> Result<Seen, BackupError> {
+impl RestoreTarget<'_> {
+    async fn inspect(&self, progress: &mut Progress, on_progress: ProgressCallback<'_>) -> Result<Inspection, BackupError> {
         let row = match self.client.admin().get_stream(self.name).await {
             Ok(row) => row,
             Err(error) => {
                 let error = BackupError::from(error);
-                return if error.is_gone() { Ok((State::New, None, Held::default())) } else { Err(error) };
+                return if error.is_not_found() { Ok((StreamState::New, None, ExistingEvents::default())) } else { Err(error) };
             }
         };
         let settings = row.settings.unwrap_or_default();
-        let (here, there) = (settings.partitions, self.entry.partitions);
-        let (state, held) = match here == there {
-            true => self.compare(looked, told).await?,
+        let (cluster_partitions, backup_partitions) = (settings.partitions, self.entry.partitions);
+        let (state, existing) = match cluster_partitions == backup_partitions {
+            true => self.compare(progress, on_progress).await?,
             false => {
-                let why =
-                    format!("the stream has {here} partitions in the cluster but {there} in the backup");
-                (State::InTheWay(why), Held::default())
+                let reason =
+                    format!("the stream has {cluster_partitions} partitions in the cluster but {backup_partitions} in the backup");
+                (StreamState::Conflict(reason), ExistingEvents::default())
             }
         };
-        Ok((state, Some(settings), held))
+        Ok((state, Some(settings), existing))
     }
 
     /// Compares the stream's retained events with the backup. Deleted events are ignored, because retention or a trim
     /// may have removed them by mistake.
-    async fn compare(&self, looked: &mut Progress, told: Told<'_>) -> Result<(State, Held), BackupError> {
-        let in_the_way = |why: String| Ok((State::InTheWay(why), Held::default()));
+    async fn compare(&self, progress: &mut Progress, on_progress: ProgressCallback<'_>) -> Result<(StreamState, ExistingEvents), BackupError> {
+        let conflict = |reason: String| Ok((StreamState::Conflict(reason), ExistingEvents::default()));
         let latest = self.client.latest(self.name).await?;
         if latest.cursor.lanes().all(|(_, next)| next == Offset::ZERO) {
-            return Ok((State::Empty, Held::default()));
+            return Ok((StreamState::Empty, ExistingEvents::default()));
         }
         // Use the retention state, because events that are about to be deleted may still be on disk.
-        let kept = self.client.admin().retention(self.name, None).await?.lanes;
-        let kept = kept.into_iter().filter_map(|of| Some((Lane::try_from(of.lane.as_ref()?).ok()?, of)));
-        let kept: HashMap<Lane, v1::KeptLane> = kept.collect();
-        let start = |lane: &Lane| Offset(kept.get(lane).map_or(0, |of| of.kept_from));
+        let retained = self.client.admin().retention(self.name, None).await?.lanes;
+        let retained = retained.into_iter().filter_map(|retention| Some((Lane::try_from(retention.lane.as_ref()?).ok()?, retention)));
+        let retained: HashMap<Lane, v1::KeptLane> = retained.collect();
+        let start = |lane: &Lane| Offset(retained.get(lane).map_or(0, |retention| retention.kept_from));
         let lanes: Vec<(Lane, Offset, Offset)> =
             latest.cursor.lanes().map(|(lane, next)| (lane, start(&lane).min(next), next)).collect();
-        let is_elsewhere = |lane: Lane| lane.origin != latest.confirmed;
-        if lanes.iter().any(|(lane, first, next)| first < next && is_elsewhere(*lane)) {
-            let own = lanes.iter().any(|(lane, first, next)| first < next && !is_elsewhere(*lane));
-            let others = kept
+        let is_remote = |lane: Lane| lane.origin != latest.confirmed;
+        if lanes.iter().any(|(lane, first, next)| first < next && is_remote(*lane)) {
+            let has_local = lanes.iter().any(|(lane, first, next)| first < next && !is_remote(*lane));
+            let others = retained
                 .iter()
-                .filter(|(lane, of)| of.kept_from < of.next && lane.origin.region != latest.confirmed.region);
-            let others: BTreeSet<&str> = others.map(|(_, of)| of.origin_region.as_str()).collect();
-            return in_the_way(written_by(own, &others));
+                .filter(|(lane, retention)| retention.kept_from < retention.next && lane.origin.region != latest.confirmed.region);
+            let others: BTreeSet<&str> = others.map(|(_, retention)| retention.origin_region.as_str()).collect();
+            return conflict(foreign_events_message(has_local, &others));
         }
         let dropped: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
         if dropped > 0
-            && let Some(why) = self.kept_elsewhere(&latest.cursor, &lanes).await?
+            && let Some(reason) = self.retained_elsewhere(&latest.cursor, &lanes).await?
         {
-            return in_the_way(why);
+            return conflict(reason);
         }
-        let held = lanes.iter().filter(|(_, first, next)| first < next);
-        let held: Events = held.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
-        let wanted = by_partition(self.entry);
-        if held.is_empty() {
-            let state = if wanted.is_empty() { State::Whole } else { State::Empty };
-            return Ok((state, Held { events: held, dropped }));
+        let existing = lanes.iter().filter(|(_, first, next)| first < next);
+        let existing: EventCounts = existing.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
+        let expected = events_by_partition(self.entry);
+        if existing.is_empty() {
+            let state = if expected.is_empty() { StreamState::Complete } else { StreamState::Empty };
+            return Ok((state, ExistingEvents { events: existing, dropped }));
         }
         let has_more =
-            held.iter().any(|(partition, events)| wanted.get(partition).is_none_or(|all| events > all));
+            existing.iter().any(|(partition, events)| expected.get(partition).is_none_or(|all| events > all));
         if has_more {
-            return in_the_way("the stream already contains other events".to_owned());
+            return conflict("the stream already contains other events".to_owned());
         }
         let mut from = Cursor::start(latest.cursor.stream);
         lanes.iter().for_each(|(lane, first, _)| from.set(lane.origin, lane.partition, *first));
         // Compare each partition's first event first, which usually finds a conflict without reading everything.
-        let firsts: Events = held.keys().map(|partition| (*partition, 1)).collect();
-        for events in [&firsts, &held] {
-            let kept = match self.digests_kept(events, looked, told).await {
-                Err(BackupError::Damaged(why)) => return Ok((State::Damaged(why), Held::default())),
-                kept => kept?,
+        let first_events: EventCounts = existing.keys().map(|partition| (*partition, 1)).collect();
+        for events in [&first_events, &existing] {
+            let retained = match self.backup_digests(events, progress, on_progress).await {
+                Err(BackupError::Damaged(reason)) => return Ok((StreamState::Damaged(reason), ExistingEvents::default())),
+                retained => retained?,
             };
-            if self.digests_there(events, &from).await? != kept {
-                return in_the_way("the stream already contains other events".to_owned());
+            if self.cluster_digests(events, &from).await? != retained {
+                return conflict("the stream already contains other events".to_owned());
             }
         }
-        let state = if held == wanted { State::Whole } else { State::Begun(held.values().sum()) };
-        Ok((state, Held { events: held, dropped }))
+        let state = if existing == expected { StreamState::Complete } else { StreamState::Partial(existing.values().sum()) };
+        Ok((state, ExistingEvents { events: existing, dropped }))
     }
 
     /// Returns where the backup's events end, if this region's lanes start with all of them.
     async fn restored_end(
         &self,
-        looked: &mut Progress,
-        told: Told<'_>,
+        progress: &mut Progress,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<Option<Cursor>, BackupError> {
-        let (latest, wanted) = (self.client.latest(self.name).await?, by_partition(self.entry));
-        let (own, mut from) = (latest.confirmed, latest.cursor);
-        let kept = self.client.admin().retention(self.name, None).await?.lanes;
-        let is_short = wanted.iter().any(|(partition, events)| from.next(own, *partition).0 < *events);
-        if is_short || kept.iter().any(|lane| lane.kept_from > 0) {
+        let (latest, expected) = (self.client.latest(self.name).await?, events_by_partition(self.entry));
+        let (local_origin, mut from) = (latest.confirmed, latest.cursor);
+        let retained = self.client.admin().retention(self.name, None).await?.lanes;
+        let is_short = expected.iter().any(|(partition, events)| from.next(local_origin, *partition).0 < *events);
+        if is_short || retained.iter().any(|lane| lane.kept_from > 0) {
             return Ok(None);
         }
         let mut end = Cursor::start(from.stream);
-        for (&partition, &events) in &wanted {
-            from.set(own, partition, Offset::ZERO);
-            end.set(own, partition, Offset(events));
+        for (&partition, &events) in &expected {
+            from.set(local_origin, partition, Offset::ZERO);
+            end.set(local_origin, partition, Offset(events));
         }
-        let backed_up = match self.digests_kept(&wanted, looked, told).await {
+        let backed_up = match self.backup_digests(&expected, progress, on_progress).await {
             Err(BackupError::Damaged(_)) => return Ok(None),
             digests => digests?,
         };
-        Ok((self.digests_there(&wanted, &from).await? == backed_up).then_some(end))
+        Ok((self.cluster_digests(&expected, &from).await? == backed_up).then_some(end))
     }
 
     /// Returns a conflict message if another region may still have events that this one deleted, because the restore
     /// would duplicate them there.
-    async fn kept_elsewhere(
+    async fn retained_elsewhere(
         &self,
         end: &Cursor,
         lanes: &[(Lane, Offset, Offset)],
     ) -> Result<Option<String>, BackupError> {
-        let left = lanes.iter().map(|(lane, first, next)| (LaneName::from(*lane), (*first, *next))).collect();
-        let shortened = [Shortened {
+        let remaining = lanes.iter().map(|(lane, first, next)| (LaneKey::from(*lane), (*first, *next))).collect();
+        let trimmed = [TrimmedStream {
             client: self.client.clone(),
             tenant: self.entry.tenant.clone(),
             name: self.name.to_owned(),
-            left,
+            extents: remaining,
             end: end.clone(),
         }];
         let topology = self.client.admin().topology().await?;
         for region in OtherRegion::all(&topology) {
-            let more = region.has_more(&shortened).await;
-            match more.as_deref() {
+            let older = region.count_older_events(&trimmed).await;
+            match older.as_deref() {
                 None => {
                     let name = &region.name;
                     return Ok(Some(format!("cannot check whether region {name} has events of the stream")));
                 }
-                Some([more, ..]) => {
-                    let (name, events) = (&region.name, more.events);
+                Some([older, ..]) => {
+                    let (name, events) = (&region.name, older.events);
                     return Ok(Some(format!(
                         "{events} events were deleted in this region, but region {name} still stores them"
                     )));
@@ -459,93 +459,93 @@ impl There<'_> {
     }
 
     /// Returns a digest per partition of the first `existing` events in the cluster, starting at `from`.
-    async fn digests_there(&self, held: &Events, from: &Cursor) -> Result<Vec<blake3::Hash>, BackupError> {
+    async fn cluster_digests(&self, existing: &EventCounts, from: &Cursor) -> Result<Vec<blake3::Hash>, BackupError> {
         let from = StartFrom::Cursor(from.clone());
-        let options = ConsumerOptions { from, timeout: self.patience, ..ConsumerOptions::default() };
+        let options = ConsumerOptions { from, timeout: self.idle_timeout, ..ConsumerOptions::default() };
         let mut consumer = self.client.consumer(self.name, options)?;
-        let mut beginning = Beginning::new(held);
-        let mut came = Instant::now();
-        while !beginning.is_reached() {
-            let Ok(item) = timeout_at(came + self.patience, consumer.next()).await else {
+        let mut prefix = PrefixHasher::new(existing);
+        let mut last_progress = Instant::now();
+        while !prefix.is_complete() {
+            let Ok(item) = timeout_at(last_progress + self.idle_timeout, consumer.next()).await else {
                 // Some events were deleted in the meantime. An empty result matches nothing.
                 return Ok(Vec::new());
             };
             if let Item::Event(event) = item? {
-                came = Instant::now();
+                last_progress = Instant::now();
                 let (key, value, headers) = (event.key, event.value, event.headers);
                 let timestamp = event.timestamp;
-                beginning.add(event.lane.partition, &BatchEvent { key, value, headers, timestamp });
+                prefix.add(event.lane.partition, &BatchEvent { key, value, headers, timestamp });
             }
         }
-        Ok(beginning.digests())
+        Ok(prefix.digests())
     }
 
     /// Returns a digest per partition of the first `existing` events in the backup.
-    async fn digests_kept(
+    async fn backup_digests(
         &self,
-        held: &Events,
-        looked: &mut Progress,
-        told: Told<'_>,
+        existing: &EventCounts,
+        progress: &mut Progress,
+        on_progress: ProgressCallback<'_>,
     ) -> Result<Vec<blake3::Hash>, BackupError> {
-        let mut beginning = Beginning::new(held);
+        let mut prefix = PrefixHasher::new(existing);
         let mut batches = MergedBatches::new(self.archive, self.entry);
-        while !beginning.is_reached()
+        while !prefix.is_complete()
             && let Some(batch) = batches.next().await?
         {
             let partition = batch.lane.partition;
-            for record in records(batch)? {
-                looked.events += u64::from(beginning.add(partition, &record.event));
+            for record in decode_records(batch)? {
+                progress.events += u64::from(prefix.add(partition, &record.event));
             }
-            told(*looked);
+            on_progress(*progress);
         }
-        Ok(beginning.digests())
+        Ok(prefix.digests())
     }
 }
 
 /// Hashes a given number of leading events in each partition.
-struct Beginning {
-    left: BTreeMap<Partition, (u64, blake3::Hasher)>,
+struct PrefixHasher {
+    remaining: BTreeMap<Partition, (u64, blake3::Hasher)>,
 }
 
-impl Beginning {
-    fn new(held: &Events) -> Self {
-        let left = held.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));
-        Self { left: left.collect() }
+impl PrefixHasher {
+    fn new(existing: &EventCounts) -> Self {
+        let remaining = existing.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));
+        Self { remaining: remaining.collect() }
     }
 
-    fn is_reached(&self) -> bool {
-        self.left.values().all(|(left, _)| *left == 0)
+    fn is_complete(&self) -> bool {
+        self.remaining.values().all(|(remaining, _)| *remaining == 0)
     }
 
     /// Hashes an event. Returns `false` if it lies beyond the prefix.
     fn add(&mut self, partition: Partition, event: &BatchEvent) -> bool {
-        let Some((left, hasher)) = self.left.get_mut(&partition).filter(|(left, _)| *left > 0) else {
+        let Some((remaining, hasher)) = self.remaining.get_mut(&partition).filter(|(remaining, _)| *remaining > 0) else {
             return false;
         };
-        *left -= 1;
-        let mut part = |bytes: Option<&[u8]>| {
+        *remaining -= 1;
+        let mut hash_field = |bytes: Option<&[u8]>| {
             let length = bytes.map_or(u64::MAX, |bytes| bytes.len() as u64);
             hasher.update(&length.to_le_bytes()).update(bytes.unwrap_or_default());
         };
-        part(Some(&event.timestamp.0.to_le_bytes()));
-        part(event.key.as_deref());
-        part(event.value.as_deref());
-        part(Some(&(event.headers.len() as u64).to_le_bytes()));
+        hash_field(Some(&event.timestamp.0.to_le_bytes()));
+        hash_field(event.key.as_deref());
+        hash_field(event.value.as_deref());
+        hash_field(Some(&(event.headers.len() as u64).to_le_bytes()));
         for header in &event.headers {
-            part(Some(header.key.as_bytes()));
-            part(header.value.as_deref());
+            hash_field(Some(header.key.as_bytes()));
+            hash_field(header.value.as_deref());
         }
         true
     }
 
     fn digests(&self) -> Vec<blake3::Hash> {
-        self.left.values().map(|(_, hasher)| hasher.finalize()).collect()
+        self.remaining.values().map(|(_, hasher)| hasher.finalize()).collect()
     }
 }
 
 /// Counts a backup's events in each partition, over all regions.
-fn by_partition(entry: &StreamEntry) -> Events {
-    let mut events = Events::new();
+fn events_by_partition(entry: &StreamEntry) -> EventCounts {
+    let mut events = EventCounts::new();
     for lane in entry.lanes.iter().filter(|lane| lane.reached.events > 0) {
         *events.entry(lane.lane.partition).or_default() += lane.reached.events;
     }
@@ -554,9 +554,9 @@ fn by_partition(entry: &StreamEntry) -> Events {
 
 /// Returns the conflict message for a stream with events from other regions. `has_local` means that it also has events
 /// from this region.
-fn written_by(own: bool, others: &BTreeSet<&str>) -> String {
+fn foreign_events_message(has_local: bool, others: &BTreeSet<&str>) -> String {
     let mut others = others.iter();
-    match (own, others.next(), others.next()) {
+    match (has_local, others.next(), others.next()) {
         (false, Some(region), None) => format!(
             "the stream is not empty: it has events that were published in region {region}. If a restore \
              was interrupted in that region, resume it with --region {region}"
@@ -566,15 +566,15 @@ fn written_by(own: bool, others: &BTreeSet<&str>) -> String {
 }
 
 /// Lists the conflicts, and suggests a remedy that deletes no data.
-fn refusal(in_the_way: &[String], has_more: bool) -> String {
-    let advice = if has_more {
+fn conflict_message(conflicts: &[String], has_several_streams: bool) -> String {
+    let advice = if has_several_streams {
         "Add --missing-only to skip these streams and restore the others"
     } else {
         "Restore the stream under another name with --stream and --as"
     };
     format!(
         "cannot restore: the backup conflicts with existing streams; nothing was changed.\n{}\n{advice}",
-        in_the_way.join("\n")
+        conflicts.join("\n")
     )
 }
 
@@ -585,20 +585,20 @@ fn refusal(in_the_way: &[String], has_more: bool) -> String {
 /// [`BackupError`]. Nothing is changed if there is a conflict that is not to be skipped. A stream that is damaged in
 /// the backup, or that rejects a large event, is reported in the summary while the others are restored.
 pub async fn restore(
-    plan: &Plan,
+    plan: &RestorePlan,
     client: &Client,
     regions: &BTreeMap<String, Client>,
-    patience: Duration,
-    told: Told<'_>,
-) -> Result<Restored, BackupError> {
-    let mut in_the_way = Vec::new();
+    idle_timeout: Duration,
+    on_progress: ProgressCallback<'_>,
+) -> Result<RestoreSummary, BackupError> {
+    let mut conflicts = Vec::new();
     for stream in &plan.streams {
-        if let State::InTheWay(why) = &stream.state {
-            in_the_way.push(format!("{}/{}: {why}", stream.tenant, stream.name));
+        if let StreamState::Conflict(reason) = &stream.state {
+            conflicts.push(format!("{}/{}: {reason}", stream.tenant, stream.name));
         }
     }
-    if !in_the_way.is_empty() && !plan.passes_by {
-        return Err(BackupError::Input(refusal(&in_the_way, plan.streams.len() > 1)));
+    if !conflicts.is_empty() && !plan.skips_conflicts {
+        return Err(BackupError::Input(conflict_message(&conflicts, plan.streams.len() > 1)));
     }
     let admin = client.admin();
     let existing: Vec<String> = admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
@@ -630,39 +630,39 @@ pub async fn restore(
             admin.create_grant(v1::Grant { principal, role, resource }).await?;
         }
     }
-    let (mut restored, mut complete) = (Restored::default(), Vec::new());
+    let (mut restored, mut complete) = (RestoreSummary::default(), Vec::new());
     for (stream, entry) in plan.streams.iter().zip(&plan.manifest.streams) {
-        let finding = |why: &String| Finding {
+        let finding = |reason: &String| Finding {
             stream: format!("{}/{}", stream.tenant, stream.name),
-            what: why.clone(),
+            message: reason.clone(),
         };
         let before = restored.streams;
         match &stream.state {
-            State::InTheWay(why) => restored.passed_by.push(finding(why)),
-            State::Damaged(why) => restored.damaged.push(finding(why)),
-            State::Whole => restored.streams += 1,
-            State::New | State::Empty | State::Begun(_) => {
-                let client = of_tenant(client, &stream.tenant, patience)?;
-                let of_streams = plan.streams.len();
-                let mut so_far =
-                    Progress { streams: restored.streams, of_streams, events: restored.events, bytes: 0 };
-                let there =
-                    There { archive: &plan.archive, entry, client: &client, name: &stream.name, patience };
-                let mut limit = Limit::new(&client, &stream.tenant, &stream.name, patience);
-                let stopped = Box::pin(publish(&there, stream, &mut limit, &mut so_far, told)).await;
+            StreamState::Conflict(reason) => restored.skipped.push(finding(reason)),
+            StreamState::Damaged(reason) => restored.damaged.push(finding(reason)),
+            StreamState::Complete => restored.streams += 1,
+            StreamState::New | StreamState::Empty | StreamState::Partial(_) => {
+                let client = tenant_client(client, &stream.tenant, idle_timeout)?;
+                let total_streams = plan.streams.len();
+                let mut progress =
+                    Progress { streams: restored.streams, total_streams, events: restored.events, bytes: 0 };
+                let target =
+                    RestoreTarget { archive: &plan.archive, entry, client: &client, name: &stream.name, idle_timeout };
+                let mut limit = SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
+                let failure = Box::pin(publish_missing(&target, stream, &mut limit, &mut progress, on_progress)).await;
                 // Reset the limit even after a failure, or the next run would take the raised limit for the original
                 // one.
-                Box::pin(limit.put_back()).await?;
-                restored.events = so_far.events;
-                match stopped? {
-                    Some(Stopped::Damaged(why)) => restored.damaged.push(finding(&why)),
-                    Some(Stopped::TooLarge(why)) => restored.too_large.push(finding(&why)),
+                Box::pin(limit.reset()).await?;
+                restored.events = progress.events;
+                match failure? {
+                    Some(StreamFailure::Damaged(reason)) => restored.damaged.push(finding(&reason)),
+                    Some(StreamFailure::TooLarge(reason)) => restored.too_large.push(finding(&reason)),
                     None => restored.streams += 1,
                 }
             }
         }
         if restored.streams > before && !entry.groups.is_empty() {
-            let mut end = of_tenant(client, &stream.tenant, patience)?.latest(&stream.name).await?;
+            let mut end = tenant_client(client, &stream.tenant, idle_timeout)?.latest(&stream.name).await?;
             if let Some(cursor) = &stream.restored_end {
                 end.cursor = cursor.clone();
             }
@@ -671,35 +671,35 @@ pub async fn restore(
     }
     // Restore groups after all streams, because a queue writes to its dead-letter stream.
     for (stream, entry, end) in complete {
-        let of_stream = |client| of_tenant(client, &stream.tenant, patience);
-        let mut clients = BTreeMap::from([(plan.manifest.region.clone(), of_stream(client)?)]);
+        let for_tenant = |client| tenant_client(client, &stream.tenant, idle_timeout);
+        let mut clients = BTreeMap::from([(plan.manifest.region.clone(), for_tenant(client)?)]);
         for (region, client) in regions {
-            clients.insert(region.clone(), of_stream(client)?);
+            clients.insert(region.clone(), for_tenant(client)?);
         }
         let if_exists = match stream.state {
-            State::New => IfExists::Overwrite,
-            State::Empty | State::Begun(_) if stream.events > 0 => IfExists::SetPosition,
+            StreamState::New => IfExists::Overwrite,
+            StreamState::Empty | StreamState::Partial(_) if stream.events > 0 => IfExists::SetPosition,
             _ => IfExists::Keep,
         };
-        let (archive, name, client) = (&plan.archive, stream.name.as_str(), &of_stream(client)?);
+        let (archive, name, client) = (&plan.archive, stream.name.as_str(), &for_tenant(client)?);
         let groups =
-            GroupRestore { archive, entry, name, client, regions: &clients, if_exists, timeout: patience };
+            GroupRestore { archive, entry, name, client, regions: &clients, if_exists, timeout: idle_timeout };
         Box::pin(groups.run(end, &mut restored.groups)).await?;
     }
     // Restore billing last, so that no quota throttles the events, and a cluster that is not metering yet does not
     // bill them again.
     if let Some(terms) = &plan.manifest.terms {
-        restored.refused = Box::pin(terms.put(&admin)).await?;
+        restored.rejected = Box::pin(terms.put(&admin)).await?;
     }
     for (tenant, groups) in &plan.manifest.share_groups {
-        let admin = of_tenant(client, tenant, patience)?.admin();
-        restored.refused.extend(Box::pin(crate::share_groups::restore(&admin, groups)).await?);
+        let admin = tenant_client(client, tenant, idle_timeout)?.admin();
+        restored.rejected.extend(Box::pin(crate::share_groups::from_snapshot(&admin, groups)).await?);
     }
     if let Some(usage) = &plan.usage {
         let mut history = InvoiceHistory::default();
         match Box::pin(history.restore(&plan.archive, usage, &admin)).await {
             Ok(numbers) => restored.invoice_numbers = numbers,
-            Err(error) => restored.refused.push(format!("cannot restore the billing state: {error}")),
+            Err(error) => restored.rejected.push(format!("cannot restore the billing state: {error}")),
         }
         restored.invoiced_through = history.last_months;
     }
@@ -707,21 +707,21 @@ pub async fn restore(
 }
 
 /// Publishes the events that a stream does not have yet. Returns the failure if not all could be restored.
-async fn publish(
-    there: &There<'_>,
+async fn publish_missing(
+    target: &RestoreTarget<'_>,
     stream: &StreamPlan,
-    limit: &mut Limit<'_>,
-    so_far: &mut Progress,
-    told: Told<'_>,
-) -> Result<Option<Stopped>, BackupError> {
-    let There { archive, entry, client, patience, .. } = *there;
+    limit: &mut SizeLimitOverride<'_>,
+    progress: &mut Progress,
+    on_progress: ProgressCallback<'_>,
+) -> Result<Option<StreamFailure>, BackupError> {
+    let RestoreTarget { archive, entry, client, idle_timeout, .. } = *target;
     let mut batches = MergedBatches::new(archive, entry);
     let mut next = batches.next().await;
-    if let Err(BackupError::Damaged(why)) = &next {
+    if let Err(BackupError::Damaged(reason)) = &next {
         // Fail before creating the stream, because an empty stream would look as if it had been restored.
-        return Ok(Some(Stopped::Damaged(format!("{why}; none of the stream's events were restored"))));
+        return Ok(Some(StreamFailure::Damaged(format!("{reason}; none of the stream's events were restored"))));
     }
-    if stream.state == State::New {
+    if stream.state == StreamState::New {
         // Leave retention to the operator, because it could delete restored events immediately.
         let settings = v1::StreamSettings {
             retention_ms: None,
@@ -731,30 +731,30 @@ async fn publish(
         };
         client.admin().create_stream(&stream.name, settings).await?;
     }
-    let options = PublisherOptions { progress_timeout: patience, ..PublisherOptions::default() };
+    let options = PublisherOptions { progress_timeout: idle_timeout, ..PublisherOptions::default() };
     let publisher = client.publisher(&stream.name, options).await?;
-    let mut there = stream.held.events.clone();
-    let mut back: u64 = there.values().sum();
-    let in_part = |why: &str, back: u64| {
-        format!("{why}; only the first {back} of {} events were restored", stream.events)
+    let mut target = stream.existing.events.clone();
+    let mut restored_count: u64 = target.values().sum();
+    let partial_message = |reason: &str, restored_count: u64| {
+        format!("{reason}; only the first {restored_count} of {} events were restored", stream.events)
     };
     let event_bytes = publisher.event_bytes();
-    let mut ordered = KeyOrder::new(&publisher);
+    let mut ordered = KeyOrderedPublisher::new(&publisher);
     let damage = loop {
-        let decoded = next.and_then(|batch| batch.map(|batch| Ok((batch.lane, records(batch)?))).transpose());
+        let decoded = next.and_then(|batch| batch.map(|batch| Ok((batch.lane, decode_records(batch)?))).transpose());
         let (partition, events) = match decoded {
             Ok(Some((lane, records))) => (lane.partition, records.map(|record| record.event)),
             Ok(None) => break None,
-            Err(BackupError::Damaged(why)) => break Some(why),
+            Err(BackupError::Damaged(reason)) => break Some(reason),
             Err(error) => return Err(error),
         };
         for event in events {
-            if let Some(left) = there.get_mut(&partition).filter(|left| **left > 0) {
-                *left -= 1;
+            if let Some(remaining) = target.get_mut(&partition).filter(|remaining| **remaining > 0) {
+                *remaining -= 1;
                 continue;
             }
             let bytes = event.bytes();
-            so_far.bytes += bytes as u64;
+            progress.bytes += bytes as u64;
             let BatchEvent { key, value, headers, timestamp } = event;
             let (timestamp, partition) = (Some(timestamp), Some(partition));
             let event = Event { key, value, headers, timestamp, partition };
@@ -762,29 +762,29 @@ async fn publish(
                 ordered.send(event).await?;
             } else {
                 publisher.flush().await?;
-                ordered.wait_for_turn(&event).await?;
+                ordered.wait_for_key_order(&event).await?;
                 match Box::pin(limit.publish(&event)).await? {
                     Ok(ack) => ordered.record(ack),
-                    Err(why) => return Ok(Some(Stopped::TooLarge(in_part(&why, back)))),
+                    Err(reason) => return Ok(Some(StreamFailure::TooLarge(partial_message(&reason, restored_count)))),
                 }
             }
-            so_far.events += 1;
-            back += 1;
-            if so_far.events.is_multiple_of(1000) {
-                told(*so_far);
+            progress.events += 1;
+            restored_count += 1;
+            if progress.events.is_multiple_of(1000) {
+                on_progress(*progress);
             }
         }
         next = batches.next().await;
     };
     publisher.flush().await?;
-    if let Some(why) = damage {
-        return Ok(Some(Stopped::Damaged(in_part(&why, back))));
+    if let Some(reason) = damage {
+        return Ok(Some(StreamFailure::Damaged(partial_message(&reason, restored_count))));
     }
     let ends = client.latest(&stream.name).await?.cursor;
-    let held = ends.lanes().map(|(_, next)| next.0).sum::<u64>().saturating_sub(stream.held.dropped);
-    if held != stream.events {
+    let existing = ends.lanes().map(|(_, next)| next.0).sum::<u64>().saturating_sub(stream.existing.dropped);
+    if existing != stream.events {
         return Err(BackupError::Input(format!(
-            "another client published to {}/{} during the restore: the stream has {held} events, but the \
+            "another client published to {}/{} during the restore: the stream has {existing} events, but the \
              backup has {}. Stop all publishers, then restore the stream under another name with \
              --stream and --as",
             stream.tenant, stream.name, stream.events

@@ -48,7 +48,7 @@ impl S3Settings {
         // A bucket with Object Lock rejects uploads without a checksum. The opt-out variable is the same as in the AWS
         // SDKs.
         let checksums = self.0.get("AWS_REQUEST_CHECKSUM_CALCULATION");
-        if !checksums.is_some_and(|when| when.eq_ignore_ascii_case("when_required")) {
+        if !checksums.is_some_and(|mode| mode.eq_ignore_ascii_case("when_required")) {
             builder = builder.with_checksum_algorithm(Checksum::SHA256);
         }
         for (name, value) in &self.0 {
@@ -87,7 +87,7 @@ mod tests {
 
     /// Starts a loopback mock of the store and both credential services. Returns its URL and the request heads in lower
     /// case.
-    fn stand_in() -> (String, Receiver<String>) {
+    fn mock_server() -> (String, Receiver<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (heads, received) = channel();
@@ -114,17 +114,17 @@ mod tests {
 
     /// Builds a client that ignores the process environment. Every address, including the credential fallback, points
     /// to the mock.
-    fn client(stand_in: &str, more: &[(&str, &str)]) -> AmazonS3 {
+    fn client(mock_url: &str, extra: &[(&str, &str)]) -> AmazonS3 {
         let loopback = ["AWS_METADATA_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_STS"];
-        let variables = [&loopback.map(|name| (name, stand_in))[..], more].concat();
+        let variables = [&loopback.map(|name| (name, mock_url))[..], extra].concat();
         settings(&variables).client("bucket", Duration::from_secs(5)).unwrap()
     }
 
     #[tokio::test]
     async fn roles_are_fetched_over_plain_http_for_a_store_behind_tls() {
-        let (url, heads) = stand_in();
-        let folder = tempfile::TempDir::new().unwrap();
-        let (token, ca) = (folder.path().join("token"), folder.path().join("ca.crt"));
+        let (url, heads) = mock_server();
+        let dir = tempfile::TempDir::new().unwrap();
+        let (token, ca) = (dir.path().join("token"), dir.path().join("ca.crt"));
         std::fs::write(&token, "pod-token").unwrap();
         let authority = Authority::new("test", Validity::lasting(Duration::from_secs(3600))).unwrap();
         std::fs::write(&ca, authority.issued().certificate).unwrap();
@@ -146,11 +146,11 @@ mod tests {
 
     #[tokio::test]
     async fn uploads_carry_a_checksum_unless_it_is_turned_off() {
-        let (url, heads) = stand_in();
+        let (url, heads) = mock_server();
         // SHA-256 of "abc".
         let checksum = "x-amz-checksum-sha256: ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=".to_lowercase();
-        for (when, is_sent) in [("", true), ("when_required", false)] {
-            let client = client(&url, &[("AWS_REQUEST_CHECKSUM_CALCULATION", when)]);
+        for (mode, is_sent) in [("", true), ("when_required", false)] {
+            let client = client(&url, &[("AWS_REQUEST_CHECKSUM_CALCULATION", mode)]);
             client.put(&Path::from("a"), PutPayload::from_static(b"abc")).await.unwrap();
             let upload = heads.try_iter().last().unwrap();
             assert!(upload.starts_with("put /bucket/a ") && upload.contains("credential=role/"), "{upload}");
@@ -160,7 +160,7 @@ mod tests {
 
     /// Builds no client, so a failure cannot cause a request.
     #[test]
-    fn an_incomplete_role_is_not_a_source_of_credentials() {
+    fn incomplete_role_is_not_a_credential_source() {
         for name in ["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_REGION"] {
             assert!(!settings(&[(name, "x"), ("AWS_METADATA_ENDPOINT", "")]).has_credentials(), "{name}");
         }

@@ -28,7 +28,7 @@ pub(crate) async fn read(admin: &Admin) -> Result<ShareGroups, SdkError> {
 }
 
 /// Stores the settings of the groups that have none. Returns a message for each group that the cluster rejects.
-pub(crate) async fn restore(admin: &Admin, groups: &ShareGroups) -> Result<Vec<String>, SdkError> {
+pub(crate) async fn from_snapshot(admin: &Admin, groups: &ShareGroups) -> Result<Vec<String>, SdkError> {
     let (existing, mut rejections) = (read(admin).await?, Vec::new());
     for (group, entry) in groups.iter().filter(|(group, _)| !existing.contains_key(*group)) {
         let ShareGroupEntry { lease_ms, max_tries } = *entry;

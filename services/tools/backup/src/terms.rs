@@ -20,7 +20,7 @@ macro_rules! define_terms {
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
         pub(crate) struct Terms {
             /// `None` if usage is not metered.
-            window_ms: Option<u64>,
+            metering_window_ms: Option<u64>,
             $(#[serde(default, with = "encoded")] $field: Vec<v1::$kind>,)*
             /// If this backup's key could not list all resources: the backup that last read them, or 0 if none has.
             #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,7 +50,7 @@ macro_rules! define_terms {
                     (terms.$field, has_billing) = (rows, true);
                 })*
                 if has_billing {
-                    terms.window_ms = window_ms(client, timeout).await?;
+                    terms.metering_window_ms = metering_window_ms(client, timeout).await?;
                 }
                 Ok(terms)
             }
@@ -58,27 +58,27 @@ macro_rules! define_terms {
             /// Retains only the resources that belong to `tenant`.
             pub fn of_tenant(mut self, tenant: &str) -> Self {
                 $(self.$field.retain(|row| row.owning_tenant() == Some(tenant));)*
-                Self { window_ms: self.window_ms.filter(|_| self.has_metered_quota()), as_of: None, ..self }
+                Self { metering_window_ms: self.metering_window_ms.filter(|_| self.has_metered_quota()), as_of: None, ..self }
             }
 
             /// Removes the resources that also exist in `existing`.
-            fn without(mut self, existing: &Self) -> Self {
+            fn without(mut self, require_backup: &Self) -> Self {
                 $(let names: BTreeSet<String> = existing.$field.iter().map(Resource::describe).collect();
                 self.$field.retain(|row| !names.contains(&row.describe()));)*
                 // A tenant's owner can see the tenant's quota, but not the usage stream.
-                let is_metered = existing.window_ms.is_some() || existing.has_metered_quota();
-                Self { window_ms: self.window_ms.filter(|_| !is_metered), ..self }
+                let is_metered = existing.metering_window_ms.is_some() || existing.has_metered_quota();
+                Self { metering_window_ms: self.metering_window_ms.filter(|_| !is_metered), ..self }
             }
 
             /// Counts the resources of each kind.
             pub fn count(&self) -> TermsBack {
-                TermsBack { $($field: self.$field.len(),)* begins_metering: self.window_ms.is_some() }
+                TermsBack { $($field: self.$field.len(),)* begins_metering: self.metering_window_ms.is_some() }
             }
 
             /// Creates the resources, each after those that it refers to. Continues if the cluster rejects one, and returns the rejections.
             pub async fn put(&self, admin: &Admin) -> Result<Vec<String>, BackupError> {
                 let mut rejections = Vec::new();
-                if let Some(window) = self.window_ms.map(Duration::from_millis) {
+                if let Some(window) = self.metering_window_ms.map(Duration::from_millis) {
                     rejections.extend(rejection("metering", admin.start_metering(window).await.map(drop))?);
                 }
                 $(for row in &self.$field {
@@ -108,30 +108,30 @@ mod encoded {
     use serde::de::Error as _;
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    pub(super) fn serialize<S: Serializer, T: Message>(rows: &[T], to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(rows.iter().map(|row| STANDARD.encode(row.encode_to_vec())))
+    pub(super) fn serialize<S: Serializer, T: Message>(rows: &[T], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(rows.iter().map(|row| STANDARD.encode(row.encode_to_vec())))
     }
 
     pub(super) fn deserialize<'a, D: Deserializer<'a>, T: Message + Default>(
-        from: D,
+        deserializer: D,
     ) -> Result<Vec<T>, D::Error> {
         let row = |text: String| {
             T::decode(&STANDARD.decode(text).map_err(D::Error::custom)?[..]).map_err(D::Error::custom)
         };
-        Vec::<String>::deserialize(from)?.into_iter().map(row).collect()
+        Vec::<String>::deserialize(deserializer)?.into_iter().map(row).collect()
     }
 }
 
 /// Reads the metering window from the labels of system/usage, or returns `None` if this client sees no such stream.
 /// `GetMetering` is avoided because it makes a node read all usage, and fails if the node cannot.
-async fn window_ms(client: &Client, patience: Duration) -> Result<Option<u64>, SdkError> {
+async fn metering_window_ms(client: &Client, timeout: Duration) -> Result<Option<u64>, SdkError> {
     let tenant = TenantName::system();
     let tenants = client.admin().list_tenants().await?;
     if !tenants.iter().any(|row| row.name == tenant.as_str()) {
         return Ok(None);
     }
     let system =
-        client.with_options(ClientOptions { tenant, retry_for: patience, ..ClientOptions::default() })?;
+        client.with_options(ClientOptions { tenant, retry_for: timeout, ..ClientOptions::default() })?;
     let streams = system.admin().list_streams().await?;
     let is_usage = |row: &v1::Stream| row.name.as_ref().is_some_and(|name| name.stream == "usage");
     let settings = streams.into_iter().find(is_usage).and_then(|row| row.settings);
@@ -143,35 +143,35 @@ impl Terms {
     /// configuration. Returns `None` if there is no configuration.
     pub async fn read(
         client: &Client,
-        patience: Duration,
+        timeout: Duration,
         last: u64,
-        before: Option<Self>,
+        previous: Option<Self>,
     ) -> Result<Option<Self>, BackupError> {
-        let seen = Self::list(client, patience).await?;
-        if seen == Self::default() && before.is_none() {
+        let visible = Self::list(client, timeout).await?;
+        if visible == Self::default() && previous.is_none() {
             return Ok(None);
         }
         let sees_all = client.admin().check_access(None, "manage-billing", "cluster").await?.allowed;
-        Ok(Some(if sees_all { seen } else { Self::unread_since(last, before) }))
+        Ok(Some(if sees_all { visible } else { Self::carry_over(last, previous) }))
     }
 
     /// Keeps the previous configuration, because a partial view would make the hidden entries look deleted.
-    fn unread_since(last: u64, before: Option<Self>) -> Self {
-        match before {
-            Some(before) => Self { as_of: before.as_of.or(Some(last)), ..before },
+    fn carry_over(last: u64, previous: Option<Self>) -> Self {
+        match previous {
+            Some(previous) => Self { as_of: previous.as_of.or(Some(last)), ..previous },
             None => Self { as_of: Some(0), ..Self::default() },
         }
     }
 
     /// Returns a message on what the backup omits for lack of permission.
-    pub fn unseen(&self) -> Option<String> {
-        let (what, why) = (
+    pub fn omission_message(&self) -> Option<String> {
+        let (subject, reason) = (
             "organisations, quotas, budgets and rate cards",
             "listing them all requires the billing or owner role on the cluster",
         );
         Some(match self.as_of? {
-            0 => format!("{what}: {why}"),
-            backup => format!("changes to {what} since backup {backup}: {why}"),
+            0 => format!("{subject}: {reason}"),
+            backup => format!("changes to {subject} since backup {backup}: {reason}"),
         })
     }
 
@@ -186,8 +186,8 @@ impl Terms {
     }
 
     /// Keeps only the entries that the cluster does not have.
-    pub async fn missing(self, client: &Client, patience: Duration) -> Result<Self, BackupError> {
-        Ok(self.without(&Self::list(client, patience).await?))
+    pub async fn missing_from_cluster(self, client: &Client, timeout: Duration) -> Result<Self, BackupError> {
+        Ok(self.without(&Self::list(client, timeout).await?))
     }
 }
 
@@ -195,7 +195,7 @@ impl Terms {
 mod tests {
     use super::*;
 
-    fn terms(price: &str) -> Terms {
+    fn config(price: &str) -> Terms {
         let tenants = vec![v1::OrganisationTenant { name: "lab".into(), ..Default::default() }];
         let quota =
             |tenant: &str| v1::Quota { tenant: tenant.into(), streams: Some(0), ..Default::default() };
@@ -214,37 +214,37 @@ mod tests {
     }
 
     #[test]
-    fn they_are_read_as_they_were_written() {
-        let text = serde_json::to_string(&terms("1")).unwrap();
-        assert_eq!(serde_json::from_str::<Terms>(&text).unwrap(), terms("1"));
+    fn round_trips_through_json() {
+        let text = serde_json::to_string(&config("1")).unwrap();
+        assert_eq!(serde_json::from_str::<Terms>(&text).unwrap(), config("1"));
     }
 
     #[test]
-    fn only_what_is_missing_comes_back() {
-        let mut there = terms("2");
-        there.quotas.remove(0);
-        assert_eq!(terms("1").without(&there).count(), TermsBack { quotas: 1, ..Default::default() });
-        assert_eq!(terms("1").without(&Terms::default()), terms("1"));
-        assert_eq!(terms("1").of_tenant("lab").count(), TermsBack { quotas: 1, ..Default::default() });
+    fn restores_only_missing_entries() {
+        let mut existing = config("2");
+        existing.quotas.remove(0);
+        assert_eq!(config("1").without(&existing).count(), TermsBack { quotas: 1, ..Default::default() });
+        assert_eq!(config("1").without(&Terms::default()), config("1"));
+        assert_eq!(config("1").of_tenant("lab").count(), TermsBack { quotas: 1, ..Default::default() });
     }
 
     #[test]
-    fn a_quota_on_stored_bytes_shows_that_usage_is_metered() {
-        let mut shop = terms("1");
+    fn stored_bytes_quota_implies_metering() {
+        let mut shop = config("1");
         shop.quotas[0].stored_bytes = Some(1);
         let shop = shop.of_tenant("shop");
         assert!(shop.clone().without(&Terms::default()).count().begins_metering);
-        let seen = Terms { window_ms: None, ..shop.clone() };
-        assert_eq!(shop.without(&seen).count(), TermsBack::default());
+        let visible = Terms { window_ms: None, ..shop.clone() };
+        assert_eq!(shop.without(&visible).count(), TermsBack::default());
     }
 
     #[test]
-    fn a_key_that_does_not_see_them_all_keeps_those_of_the_backup_before() {
-        assert_eq!(terms("1").unseen(), None);
-        let kept = Terms::unread_since(4, Some(Terms::unread_since(3, Some(terms("1")))));
-        assert_eq!(kept.count(), terms("1").count());
-        assert!(kept.unseen().unwrap().contains("since backup 3"));
-        let never = Terms::unread_since(2, Some(Terms::unread_since(1, None)));
-        assert!(never.unseen().unwrap().starts_with("organisations, quotas"));
+    fn carries_over_previous_config_without_permission() {
+        assert_eq!(config("1").omission_message(), None);
+        let carried = Terms::carry_over(4, Some(Terms::carry_over(3, Some(config("1")))));
+        assert_eq!(carried.count(), config("1").count());
+        assert!(carried.omission_message().unwrap().contains("since backup 3"));
+        let never_read = Terms::carry_over(2, Some(Terms::carry_over(1, None)));
+        assert!(never_read.omission_message().unwrap().starts_with("organisations, quotas"));
     }
 }

@@ -11,8 +11,8 @@ use v1::billing_fact::Fact;
 
 use crate::archive::Archive;
 use crate::manifest::StreamEntry;
-use crate::merge::records;
-use crate::{BackupError, Place};
+use crate::merge::decode_records;
+use crate::{BackupError, Location};
 
 /// Receives usage frames: the lane's origin, the offset and the value.
 pub type FrameVisitor<'a> = &'a mut (dyn FnMut(Origin, Offset, &[u8]) + Send);
@@ -23,21 +23,21 @@ pub type FrameVisitor<'a> = &'a mut (dyn FnMut(Origin, Offset, &[u8]) + Send);
 /// # Errors
 /// [`BackupError`], including if the backup has no usage or only a part of it.
 pub async fn read_usage(
-    place: &Place,
+    location: &Location,
     number: Option<u64>,
     visit: FrameVisitor<'_>,
 ) -> Result<Timestamp, BackupError> {
-    let archive = Archive::open(place).await?;
-    let manifest = archive.existing(number).await?;
+    let archive = Archive::open(location).await?;
+    let manifest = archive.require_backup(number).await?;
     let entry = manifest.streams.iter().find(|entry| entry.is_usage()).ok_or_else(|| {
         BackupError::Input(format!(
             "backup {} in {} contains no usage. Possible causes: metering was not enabled, the \
              credentials could not read system/usage, or a release before 0.3.0 wrote the backup",
             manifest.number,
-            place.name()
+            location.name()
         ))
     })?;
-    if let Some(gap) = entry.lacking(0, &manifest.regions).next() {
+    if let Some(gap) = entry.omissions(0, &manifest.regions).next() {
         return Err(BackupError::Damaged(format!(
             "cannot compute usage totals, because the backup is missing some usage: {gap}"
         )));
@@ -53,13 +53,13 @@ async fn visit_frames(
     visit: FrameVisitor<'_>,
 ) -> Result<(), BackupError> {
     for incarnation in entry.lanes.iter().map(|lane| lane.lane.incarnation).collect::<BTreeSet<_>>() {
-        let mut packs = std::pin::pin!(archive.read(entry));
+        let mut packs = std::pin::pin!(archive.read_packs(entry));
         while let Some(pack) = packs.next().await {
             for batch in pack?.map_err(BackupError::Damaged)?.batches() {
                 let batch = batch.map_err(BackupError::Damaged)?;
                 if batch.lane.incarnation == incarnation {
                     let origin = batch.lane.origin();
-                    for record in records(batch)? {
+                    for record in decode_records(batch)? {
                         visit(origin, record.offset, record.event.value.as_deref().unwrap_or_default());
                     }
                 }
@@ -120,10 +120,10 @@ impl InvoiceHistory {
             admin.restore_opening_balance(name, balance.clone()).await?;
         }
         let rows = admin.list_organisations().await?;
-        let set: BTreeMap<_, _> =
+        let current_balances: BTreeMap<_, _> =
             rows.into_iter().filter_map(|row| Some((row.name, row.opening_balance?))).collect();
         for (name, balance) in balances {
-            let carried_over = set.get(&name) == Some(&balance);
+            let carried_over = current_balances.get(&name) == Some(&balance);
             self.last_months.insert(name, InvoicedThrough { month: balance.invoiced_through, carried_over });
         }
         Ok(is_changed.then_some(self.numbers))
@@ -134,8 +134,8 @@ impl InvoiceHistory {
         let InvoiceNumbers { invoices, credit_notes } = self.numbers;
         let mut balances = BTreeMap::new();
         for row in self.organisations.values().filter(|row| !self.deleted.contains(&row.id)) {
-            let own = self.invoices.get(&row.id).into_iter().flat_map(BTreeMap::values);
-            let balance = meridian_invoice::opening_balance(row, own).map_err(|error| {
+            let its_invoices = self.invoices.get(&row.id).into_iter().flat_map(BTreeMap::values);
+            let balance = meridian_invoice::opening_balance(row, its_invoices).map_err(|error| {
                 BackupError::Input(format!("organisation {}: {}", row.name, error.message))
             })?;
             if let Some(balance) = balance {
@@ -170,7 +170,7 @@ impl InvoiceHistory {
                     *invoices = balance.invoices.max(*invoices);
                     *credit_notes = balance.credit_notes.max(*credit_notes);
                 }
-                if self.organisations.get(&row.id).is_none_or(|known| known.version < row.version) {
+                if self.organisations.get(&row.id).is_none_or(|existing| existing.version < row.version) {
                     self.organisations.insert(row.id, row);
                 }
             }
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_history_keeps_the_highest_numbers_and_each_last_invoiced_month() {
+    fn tracks_highest_numbers_and_last_invoiced_months() {
         use v1::invoice::Kind::{CreditNote, Invoice};
 
         let mut history = InvoiceHistory::default();

@@ -8,14 +8,14 @@ use meridian_sdk::{Client, LaneRange, SdkError};
 use meridian_types::{Lane, Offset, RegionId, StreamId};
 
 use crate::archive::Archive;
-use crate::create::of_tenant;
+use crate::create::tenant_client;
 use crate::manifest::{Manifest, StreamEntry};
-use crate::pack::{LaneName, PackedBatch, Positions};
-use crate::{BackupError, Place, Progress, Told};
+use crate::pack::{LaneKey, PackedBatch, LanePositions};
+use crate::{BackupError, Location, Progress, ProgressCallback};
 
 /// The result of verifying a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifyReport {
     /// The backup's number in its location.
     pub number: u64,
     /// The id of the backed-up cluster.
@@ -27,9 +27,9 @@ pub struct Verified {
     /// The size of the batches read.
     pub bytes: u64,
     /// The number of events that are identical in the cluster, or `None` if there was no comparison.
-    pub proven: Option<u64>,
+    pub matched_events: Option<u64>,
     /// Messages on what the backup omits, because it was unavailable or the credentials could not read it.
-    pub lacking: Vec<String>,
+    pub omissions: Vec<String>,
     /// Whether any file of the backup is missing or corrupt.
     pub is_damaged: bool,
     /// The problems found.
@@ -41,7 +41,7 @@ pub struct Verified {
 pub struct Finding {
     /// The stream's name as `TENANT/STREAM`.
     pub stream: String,
-    pub what: String,
+    pub message: String,
 }
 
 /// Reads a backup, by default the latest, and checks every byte against its stored digests. With a client, also
@@ -50,98 +50,98 @@ pub struct Finding {
 /// # Errors
 /// [`BackupError`]. Damage is reported as a finding, not as an error.
 pub async fn verify(
-    place: &Place,
+    location: &Location,
     number: Option<u64>,
-    against: Option<&Client>,
-    patience: Duration,
-    told: Told<'_>,
-) -> Result<Verified, BackupError> {
-    let archive = Archive::open(place).await?;
-    let manifest = archive.existing(number).await?;
-    let mut cluster = match against {
-        Some(client) => Some(Cluster::of(client, &manifest, place, patience).await?),
+    compare_with: Option<&Client>,
+    idle_timeout: Duration,
+    on_progress: ProgressCallback<'_>,
+) -> Result<VerifyReport, BackupError> {
+    let archive = Archive::open(location).await?;
+    let manifest = archive.require_backup(number).await?;
+    let mut cluster = match compare_with {
+        Some(client) => Some(LiveCluster::connect(client, &manifest, location, idle_timeout).await?),
         None => None,
     };
-    let mut verified = Verified {
+    let mut report = VerifyReport {
         number: manifest.number,
         cluster: manifest.cluster.clone(),
         streams: manifest.streams.len(),
-        proven: against.map(|_| 0),
-        lacking: manifest.lacking(),
-        ..Verified::default()
+        matched_events: compare_with.map(|_| 0),
+        omissions: manifest.omissions(),
+        ..VerifyReport::default()
     };
-    for (at, entry) in manifest.streams.iter().enumerate() {
+    for (index, entry) in manifest.streams.iter().enumerate() {
         let mut runs = match &mut cluster {
-            Some(cluster) => cluster.runs(entry).await?,
-            None => Runs::default(),
+            Some(cluster) => cluster.comparable_ranges(entry).await?,
+            None => RangeHasher::default(),
         };
         let mut findings = Vec::new();
-        let mut positions = Positions::default();
-        let mut packs = std::pin::pin!(archive.read(entry).enumerate());
+        let mut positions = LanePositions::default();
+        let mut packs = std::pin::pin!(archive.read_packs(entry).enumerate());
         while let Some((number, pack)) = packs.next().await {
             let pack = match pack? {
                 Ok(pack) => pack,
-                Err(why) => {
-                    findings.push(why);
+                Err(reason) => {
+                    findings.push(reason);
                     continue;
                 }
             };
-            positions.take(&pack.contents.lanes);
+            positions.advance(&pack.index.lanes);
             for batch in pack.batches() {
                 match batch {
                     Ok(batch) => {
-                        verified.events += u64::from(batch.events);
-                        verified.bytes += batch.bytes.len() as u64;
+                        report.events += u64::from(batch.events);
+                        report.bytes += batch.bytes.len() as u64;
                         runs.add(&batch);
                     }
-                    Err(why) => findings.push(format!("pack {}: {why}", number + 1)),
+                    Err(reason) => findings.push(format!("pack {}: {reason}", number + 1)),
                 }
             }
-            let (events, bytes) = (verified.events, verified.bytes);
-            told(Progress { streams: at, of_streams: manifest.streams.len(), events, bytes });
+            let (events, bytes) = (report.events, report.bytes);
+            on_progress(Progress { streams: index, total_streams: manifest.streams.len(), events, bytes });
         }
         if findings.is_empty() && positions != entry.positions() {
             findings
                 .push("the stream's backup files do not contain the events that the backup lists".to_owned());
         }
-        verified.is_damaged |= !findings.is_empty();
-        if let (Some(cluster), Some(proven)) = (&cluster, &mut verified.proven) {
-            *proven += cluster.prove(entry, runs, &mut findings).await?;
+        report.is_damaged |= !findings.is_empty();
+        if let (Some(cluster), Some(matched_events)) = (&cluster, &mut report.matched_events) {
+            *matched_events += cluster.compare(entry, runs, &mut findings).await?;
         }
         let stream = format!("{}/{}", entry.tenant, entry.name);
-        verified.findings.extend(findings.into_iter().map(|what| Finding { stream: stream.clone(), what }));
+        report.findings.extend(findings.into_iter().map(|message| Finding { stream: stream.clone(), message }));
     }
-    Ok(verified)
+    Ok(report)
 }
 
 /// The cluster that a backup is compared with.
-struct Cluster {
+struct LiveCluster {
     /// The tenant client and current name of each stream. Deleted streams have no entry.
     names: HashMap<StreamId, (Client, String)>,
     regions: BTreeMap<RegionId, String>,
 }
 
-impl Cluster {
-    async fn of(
+impl LiveCluster {
+    async fn connect(
         client: &Client,
         manifest: &Manifest,
-        place: &Place,
-        patience: Duration,
+        location: &Location,
+        idle_timeout: Duration,
     ) -> Result<Self, BackupError> {
         let cluster = client.admin().topology().await?.cluster_uuid;
         if cluster != manifest.cluster {
             return Err(BackupError::Input(format!(
                 "cannot compare the backup with the cluster: {} contains backups of cluster {}, but you \
                  are connected to cluster {cluster}",
-                place.name(),
+                location.name(),
                 manifest.cluster
             )));
         }
         let mut names = HashMap::new();
         for tenant in manifest.streams.iter().map(|entry| &entry.tenant).collect::<BTreeSet<_>>() {
-            let client = of_tenant(client, tenant, patience)?;
+            let client = tenant_client(client, tenant, idle_timeout)?;
             let rows = match client.admin().list_streams().await.map_err(BackupError::from) {
-                Err(error) if error.is_gone() => continue,
+                Err(error) if error.is_not_found() => continue,
                 rows => rows?,
             };
             for row in rows {
@@ -152,105 +152,105 @@ impl Cluster {
     }
 
     /// Returns a hasher limited to the offset ranges that this region stores of a stream.
-    async fn runs(&mut self, entry: &StreamEntry) -> Result<Runs, BackupError> {
-        let Some((client, name)) = self.names.get(&entry.id) else { return Ok(Runs::default()) };
+    async fn comparable_ranges(&mut self, entry: &StreamEntry) -> Result<RangeHasher, BackupError> {
+        let Some((client, name)) = self.names.get(&entry.id) else { return Ok(RangeHasher::default()) };
         let extents = match client.admin().list_lanes(name).await {
             Ok(extents) => extents,
             Err(error) => {
                 let error = BackupError::from(error);
-                if !error.is_gone() {
+                if !error.is_not_found() {
                     return Err(error);
                 }
                 self.names.remove(&entry.id);
-                return Ok(Runs::default());
+                return Ok(RangeHasher::default());
             }
         };
-        let held = extents.into_iter().map(|extent| (extent.lane.into(), (extent.start, extent.end)));
-        Ok(Runs { held: held.collect(), runs: Vec::new(), last: HashMap::new() })
+        let stored_ranges = extents.into_iter().map(|extent| (extent.lane.into(), (extent.start, extent.end)));
+        Ok(RangeHasher { stored_ranges: stored_ranges.collect(), runs: Vec::new(), last_run: HashMap::new() })
     }
 
     /// Compares the hashed ranges with the region's disks, and returns the number of matching events.
-    async fn prove(
+    async fn compare(
         &self,
         entry: &StreamEntry,
-        runs: Runs,
+        runs: RangeHasher,
         findings: &mut Vec<String>,
     ) -> Result<u64, BackupError> {
         let Some((client, name)) = self.names.get(&entry.id) else { return Ok(0) };
-        let range = |run: &Run| LaneRange { lane: run.lane.of(entry.id), start: run.first, end: run.next };
+        let range = |run: &HashedRange| LaneRange { lane: run.lane.to_lane(entry.id), start: run.first, end: run.next };
         let ranges: Vec<LaneRange> = runs.runs.iter().map(range).collect();
         if ranges.is_empty() {
             return Ok(0);
         }
         let digests = client.admin().batch_digests(name, &ranges, &|_| {}).await;
-        let (mut proven, mut other) = (0, Vec::new());
+        let (mut matched_events, mut mismatches) = (0, Vec::new());
         for (run, digest) in runs.runs.into_iter().zip(digests) {
-            let Lane { partition, origin, .. } = run.lane.of(entry.id);
+            let Lane { partition, origin, .. } = run.lane.to_lane(entry.id);
             let region = self.regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
-            let which =
+            let description =
                 format!("offsets {} to {} of partition {partition} from {region}", run.first, run.next);
             match digest {
-                Ok(digest) if digest.blake3 == *run.hasher.finalize().as_bytes() => proven += digest.events,
+                Ok(digest) if digest.blake3 == *run.hasher.finalize().as_bytes() => matched_events += digest.events,
                 Ok(digest) => match digest.damaged {
-                    Some((at, why)) => {
-                        findings.push(format!("{which} are damaged in the cluster, at {at}: {why}"));
+                    Some((index, reason)) => {
+                        findings.push(format!("{description} are damaged in the cluster, at {index}: {reason}"));
                     }
-                    None => other.push((run, which)),
+                    None => mismatches.push((run, description)),
                 },
                 Err(SdkError::Refused(error)) => {
-                    findings.push(format!("cannot verify {which}: the cluster returned {error}"))
+                    findings.push(format!("cannot verify {description}: the cluster returned {error}"))
                 }
                 Err(error) => return Err(error.into()),
             }
         }
-        if !other.is_empty() {
+        if !mismatches.is_empty() {
             // Events that the cluster deleted in the meantime are not a difference.
             let extents = client.admin().list_lanes(name).await?;
-            let is_there = |run: &Run| {
-                let extent = extents.iter().find(|extent| LaneName::from(extent.lane) == run.lane);
+            let is_retained = |run: &HashedRange| {
+                let extent = extents.iter().find(|extent| LaneKey::from(extent.lane) == run.lane);
                 extent.is_some_and(|extent| extent.start <= run.first)
             };
-            other.retain(|(run, _)| is_there(run));
+            mismatches.retain(|(run, _)| is_retained(run));
             findings.extend(
-                other.into_iter().map(|(_, which)| format!("{which} differ from the events in the cluster")),
+                mismatches.into_iter().map(|(_, description)| format!("{description} differ from the events in the cluster")),
             );
         }
-        Ok(proven)
+        Ok(matched_events)
     }
 }
 
 /// Hashes the backup's batches in the ranges that the region also stores.
 #[derive(Default)]
-struct Runs {
+struct RangeHasher {
     /// The offset range that the region stores of each lane.
-    held: HashMap<LaneName, (Offset, Offset)>,
-    runs: Vec<Run>,
+    stored_ranges: HashMap<LaneKey, (Offset, Offset)>,
+    runs: Vec<HashedRange>,
     /// The index in `runs` of each lane's last run.
-    last: HashMap<LaneName, usize>,
+    last_run: HashMap<LaneKey, usize>,
 }
 
 /// A contiguous range of a lane, and the hash of its batches.
-struct Run {
-    lane: LaneName,
+struct HashedRange {
+    lane: LaneKey,
     first: Offset,
     next: Offset,
     hasher: blake3::Hasher,
 }
 
-impl Runs {
+impl RangeHasher {
     fn add(&mut self, batch: &PackedBatch) {
         let (lane, base) = (batch.lane, batch.base);
-        if !self.held.get(&lane).is_some_and(|(start, end)| (*start..*end).contains(&base)) {
+        if !self.stored_ranges.get(&lane).is_some_and(|(start, end)| (*start..*end).contains(&base)) {
             return;
         }
-        let last = self.last.get(&lane).copied().filter(|&last| self.runs[last].next == base);
-        let at = last.unwrap_or_else(|| {
-            self.runs.push(Run { lane, first: base, next: base, hasher: blake3::Hasher::new() });
+        let last = self.last_run.get(&lane).copied().filter(|&last| self.runs[last].next == base);
+        let index = last.unwrap_or_else(|| {
+            self.runs.push(HashedRange { lane, first: base, next: base, hasher: blake3::Hasher::new() });
             self.runs.len() - 1
         });
-        self.last.insert(lane, at);
-        let run = &mut self.runs[at];
-        run.next = batch.next();
+        self.last_run.insert(lane, index);
+        let run = &mut self.runs[index];
+        run.next = batch.end_offset();
         run.hasher.update(&batch.hlc.0.to_le_bytes()).update(&batch.bytes);
     }
 }

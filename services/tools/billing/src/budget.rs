@@ -9,8 +9,8 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Value, json};
 
-use super::asking::{Asked, IfThere, Name, about, check_listed, failure, missing};
-use super::words::{self, not_among};
+use super::asking::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, with_suggestions, check_empty_list, to_failure, not_found};
+use super::words::{self, unknown_item};
 
 /// Subcommands of `meridian budget`.
 #[derive(Debug, Subcommand)]
@@ -25,7 +25,7 @@ pub enum Command {
 
 /// Arguments that identify a budget.
 #[derive(Debug, Args)]
-struct Which {
+struct BudgetRef {
     /// Organisation that owns the budget.
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     organisation: String,
@@ -37,7 +37,7 @@ struct Which {
 #[derive(Debug, Args)]
 pub struct Set {
     #[command(flatten)]
-    which: Which,
+    which: BudgetRef,
     /// Monthly amount in the currency of the organisation's rate card, such as 2500 or 99.50. Required for a new
     /// budget.
     #[arg(long, value_name = "AMOUNT")]
@@ -52,7 +52,7 @@ pub struct Set {
     #[arg(long, value_name = "PERCENT", value_delimiter = ',', value_parser = parse_percent)]
     thresholds: Vec<u32>,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `budget list`.
@@ -64,18 +64,18 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `budget delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     #[command(flatten)]
-    which: Which,
+    which: BudgetRef,
     #[command(flatten)]
-    if_there: IfThere,
+    if_there: IgnoreNotFoundArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 fn parse_percent(text: &str) -> Result<u32, String> {
@@ -85,11 +85,11 @@ fn parse_percent(text: &str) -> Result<u32, String> {
         .map_err(|_| format!("invalid percentage {text:?}: expected whole numbers, such as 50,80,100"))
 }
 
-impl Which {
+impl BudgetRef {
     /// Lists all budgets of this budget's organisation.
-    async fn siblings(&self, admin: &Admin) -> Result<Vec<v1::Budget>, Failure> {
-        let all = of(admin, &self.organisation, true).await?;
-        Ok(all.into_iter().filter_map(|row| row.budget).collect())
+    async fn list_siblings(&self, admin: &Admin) -> Result<Vec<v1::Budget>, Failure> {
+        let budgets = fetch_budgets(admin, &self.organisation, true).await?;
+        Ok(budgets.into_iter().filter_map(|row| row.budget).collect())
     }
 
     fn title(&self) -> String {
@@ -98,24 +98,24 @@ impl Which {
 }
 
 impl Set {
-    fn among(&self, siblings: Vec<v1::Budget>) -> Result<v1::Budget, Failure> {
-        let Which { organisation, budget: name } = &self.which;
+    fn build_budget(&self, siblings: Vec<v1::Budget>) -> Result<v1::Budget, Failure> {
+        let BudgetRef { organisation, budget: name } = &self.which;
         let mut budget = match siblings.iter().find(|budget| budget.name == *name) {
-            Some(there) => there.clone(),
+            Some(existing) => existing.clone(),
             None if self.amount.is_some() => {
                 v1::Budget { organisation: organisation.clone(), name: name.clone(), ..Default::default() }
             }
             None => {
-                let like =
+                let suggestion =
                     meridian_terminal::near::among(name, siblings.iter().map(|budget| budget.name.as_str()));
                 return Err(Failure::input(format!(
-                    "{} does not exist{like}; add --amount to create it",
+                    "{} does not exist{suggestion}; add --amount to create it",
                     self.which.title()
                 )));
             }
         };
         for key in &self.remove_label {
-            budget.labels.remove(key).ok_or_else(|| not_among("label", key, budget.labels.keys()))?;
+            budget.labels.remove(key).ok_or_else(|| unknown_item("label", key, budget.labels.keys()))?;
         }
         budget.labels.extend(self.label.iter().cloned());
         budget.amount = self.amount.clone().unwrap_or(budget.amount);
@@ -128,54 +128,54 @@ impl Set {
     }
 }
 
-async fn of(
+async fn fetch_budgets(
     admin: &Admin,
     organisation: &str,
     without_spend: bool,
 ) -> Result<Vec<v1::BudgetStanding>, Failure> {
     let request =
         v1::ListBudgetsRequest { organisation: organisation.to_owned(), without_spend, ..Default::default() };
-    let all = admin.list_budgets(request).await.map_err(failure)?;
-    check_listed(admin, organisation, &all).await?;
-    Ok(all)
+    let budgets = admin.list_budgets(request).await.map_err(to_failure)?;
+    check_empty_list(admin, organisation, &budgets).await?;
+    Ok(budgets)
 }
 
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Set(args) => {
             let admin = args.asked.admin()?;
-            let budget = args.among(args.which.siblings(&admin).await?)?;
-            let put = admin.put_budget(budget.clone()).await;
-            let put = about(&admin, [Name::Organisation(&args.which.organisation)], put).await?;
-            eprintln!("{} {}", args.which.title(), if put.changed { "was saved" } else { "is unchanged" });
+            let budget = args.build_budget(args.which.list_siblings(&admin).await?)?;
+            let response = admin.put_budget(budget.clone()).await;
+            let response = with_suggestions(&admin, [ResourceName::Organisation(&args.which.organisation)], response).await?;
+            eprintln!("{} {}", args.which.title(), if response.changed { "was saved" } else { "is unchanged" });
             if let Ok(Some(organisation)) = admin.organisation(&budget.organisation).await
-                && fits_nobody(&budget.labels, &organisation)
+                && matches_no_tenant(&budget.labels, &organisation)
             {
                 let warning = format!(
                     "the budget tracks no cost, because no tenant of {} has the labels {}; run `meridian \
                      organisation describe` to see the existing labels",
                     organisation.name,
-                    words::labels(&budget.labels)
+                    words::format_labels(&budget.labels)
                 );
-                eprintln!("meridian: {}", human::plain(&warning));
+                eprintln!("meridian: {}", human::escape(&warning));
             }
         }
         Command::List(List { organisation, json, asked }) => {
-            let all = of(&asked.admin()?, &organisation.unwrap_or_default(), false).await?;
+            let budgets = fetch_budgets(&asked.admin()?, &organisation.unwrap_or_default(), false).await?;
             match json {
-                true => all.iter().try_for_each(|row| output::json(&as_json(row)))?,
-                false => output::text(listed(&all).text())?,
+                true => budgets.iter().try_for_each(|row| output::json(&to_json(row)))?,
+                false => output::text(list_page(&budgets).text())?,
             }
-            if !json && all.iter().any(|row| !row.spent.is_empty() && row.forecast.is_empty()) {
+            if !json && budgets.iter().any(|row| !row.spent.is_empty() && row.forecast.is_empty()) {
                 eprintln!("a forecast is available once a full day of the month has been metered");
             }
         }
         Command::Delete(Delete { which, if_there, asked }) => {
             let admin = asked.admin()?;
-            if !admin.delete_budget(&which.organisation, &which.budget).await.map_err(failure)? {
-                let siblings = which.siblings(&admin).await.unwrap_or_default();
-                let others: Vec<String> = siblings.into_iter().map(|budget| budget.name).collect();
-                return if_there.is_not(missing(&which.title(), &which.budget, &others, "budget"));
+            if !admin.delete_budget(&which.organisation, &which.budget).await.map_err(to_failure)? {
+                let siblings = which.list_siblings(&admin).await.unwrap_or_default();
+                let names: Vec<String> = siblings.into_iter().map(|budget| budget.name).collect();
+                return if_there.handle_missing(not_found(&which.title(), &which.budget, &names, "budget"));
             }
             eprintln!("deleted {}", which.title());
         }
@@ -184,21 +184,21 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 /// Returns whether `labels` is non-empty and no tenant has all of them.
-fn fits_nobody(labels: &words::Labels, organisation: &v1::Organisation) -> bool {
+fn matches_no_tenant(labels: &words::Labels, organisation: &v1::Organisation) -> bool {
     let has_all = |tenant: &v1::OrganisationTenant| {
         labels.iter().all(|(key, value)| {
-            let its = tenant.labels.get(key).or_else(|| organisation.labels.get(key));
-            its.or_else(|| (key == "project").then_some(&tenant.name)) == Some(value)
+            let label = tenant.labels.get(key).or_else(|| organisation.labels.get(key));
+            label.or_else(|| (key == "project").then_some(&tenant.name)) == Some(value)
         })
     };
     !labels.is_empty() && !organisation.tenants.iter().any(has_all)
 }
 
-fn listed(all: &[v1::BudgetStanding]) -> Page {
-    let rows = all.iter().cloned().map(|row| {
+fn list_page(budgets: &[v1::BudgetStanding]) -> Page {
+    let rows = budgets.iter().cloned().map(|row| {
         let budget = row.budget.unwrap_or_default();
         let reached = if row.reached == 0 { String::new() } else { format!("{}%", row.reached) };
-        let labels = words::labels(&budget.labels);
+        let labels = words::format_labels(&budget.labels);
         vec![
             budget.organisation,
             budget.name,
@@ -215,7 +215,7 @@ fn listed(all: &[v1::BudgetStanding]) -> Page {
     table::page(&[&[Text("organisation"), Text("budget")], &amounts[..], &[Text("labels")]].concat(), rows)
 }
 
-fn as_json(row: &v1::BudgetStanding) -> Value {
+fn to_json(row: &v1::BudgetStanding) -> Value {
     let v1::Budget { organisation, name, amount, labels, thresholds } =
         row.budget.clone().unwrap_or_default();
     json!({
@@ -231,31 +231,31 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         set: Set,
     }
 
-    fn set(words: &str, there: &[v1::Budget]) -> Result<v1::Budget, String> {
-        let line = Line::parse_from(format!("set acme {words}").split(' '));
-        line.set.among(there.to_vec()).map_err(|failure| failure.message)
+    fn set(args: &str, existing: &[v1::Budget]) -> Result<v1::Budget, String> {
+        let cli = TestCli::parse_from(format!("set acme {args}").split(' '));
+        cli.set.build_budget(existing.to_vec()).map_err(|failure| failure.message)
     }
 
     #[test]
-    fn a_budget_keeps_what_is_not_named() {
-        let there = [set("monthly --amount 100 --label team=web --thresholds 100%,50", &[]).unwrap()];
-        assert_eq!(there[0].thresholds, [50, 100]);
+    fn set_preserves_omitted_fields() {
+        let existing = [set("monthly --amount 100 --label team=web --thresholds 100%,50", &[]).unwrap()];
+        assert_eq!(existing[0].thresholds, [50, 100]);
         assert_eq!(
-            set("monthly --amount 200", &there),
-            Ok(v1::Budget { amount: "200".into(), ..there[0].clone() })
+            set("monthly --amount 200", &existing),
+            Ok(v1::Budget { amount: "200".into(), ..existing[0].clone() })
         );
-        assert!(set("monthly --remove-label team", &there).unwrap().labels.is_empty());
-        let said = set("montly --thresholds 90", &there).unwrap_err();
-        assert!(said.contains("did you mean monthly?") && said.contains("--amount"), "{said}");
+        assert!(set("monthly --remove-label team", &existing).unwrap().labels.is_empty());
+        let message = set("montly --thresholds 90", &existing).unwrap_err();
+        assert!(message.contains("did you mean monthly?") && message.contains("--amount"), "{message}");
     }
 
     #[test]
-    fn labels_that_no_tenant_has_are_noticed() {
+    fn detects_labels_that_match_no_tenant() {
         let labels = |key: &str, value: &str| words::Labels::from([(key.to_owned(), value.to_owned())]);
         let shop = v1::OrganisationTenant {
             name: "shop".into(),
@@ -264,15 +264,15 @@ mod tests {
         };
         let acme =
             v1::Organisation { tenants: vec![shop], labels: labels("team", "all"), ..Default::default() };
-        let asked =
+        let filters =
             [labels("team", "web"), labels("project", "shop"), words::Labels::new(), labels("team", "all")];
-        assert_eq!(asked.map(|asked| fits_nobody(&asked, &acme)), [false, false, false, true]);
+        assert_eq!(filters.map(|filters| matches_no_tenant(&filters, &acme)), [false, false, false, true]);
     }
 
     #[test]
-    fn one_without_prices_has_spent_nothing_that_can_be_said() {
+    fn shows_no_spend_without_rate_card() {
         let budget = set("monthly --amount 100", &[]).ok();
-        let page = listed(&[v1::BudgetStanding { budget, ..Default::default() }]);
+        let page = list_page(&[v1::BudgetStanding { budget, ..Default::default() }]);
         let row: Vec<&str> = page.text().lines().nth(1).unwrap().split_whitespace().collect();
         assert_eq!(row, ["acme", "monthly", "100", "-", "-", "-", "-", "-"]);
     }

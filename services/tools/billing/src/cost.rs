@@ -8,7 +8,7 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Value, json};
 
-use super::asking::{Asked, Name, about};
+use super::asking::{ConnectionArgs, ResourceName, with_suggestions};
 use super::words;
 
 /// Arguments for `meridian cost`.
@@ -27,13 +27,13 @@ pub struct Args {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 pub async fn run(args: Args) -> Outcome {
     let by = if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
     let request = v1::GetCostRequest {
-        month: words::month_asked(args.month),
+        month: words::month_param(args.month),
         by: by.to_owned(),
         organisation: args.organisation.unwrap_or_default(),
         page_size: 10_000,
@@ -41,17 +41,17 @@ pub async fn run(args: Args) -> Outcome {
     };
     let admin = args.asked.admin()?;
     let cost =
-        about(&admin, [Name::Organisation(&request.organisation)], admin.cost(request.clone()).await).await?;
+        with_suggestions(&admin, [ResourceName::Organisation(&request.organisation)], admin.cost(request.clone()).await).await?;
     if args.json {
-        output::json(&as_json(by, &cost))?;
+        output::json(&to_json(by, &cost))?;
     } else {
-        output::text(page(by, &cost).text())?;
-        notes(by, &cost).iter().for_each(|note| eprintln!("{}", human::plain(note)));
+        output::text(cost_page(by, &cost).text())?;
+        notes(by, &cost).iter().for_each(|note| eprintln!("{}", human::escape(note)));
     }
     Ok(Exit::Ok)
 }
 
-fn page(by: &str, cost: &v1::GetCostResponse) -> Page {
+fn cost_page(by: &str, cost: &v1::GetCostResponse) -> Page {
     let rows = cost.rows.iter().cloned().map(|row| vec![row.key, row.amount, row.currency]);
     let totals = cost
         .totals
@@ -68,14 +68,14 @@ fn notes(by: &str, cost: &v1::GetCostResponse) -> Vec<String> {
     };
     let mut notes = vec![format!("{}: {state}", cost.month)];
     if cost.rows.is_empty() && cost.totals.is_empty() && cost.left_out.is_empty() {
-        let whose = "only an organisation's owners and the billing role can see its cost";
+        let hint = "only an organisation's owners and the billing role can see its cost";
         return vec![format!(
-            "cannot show the cost for {}: {whose}. Run `meridian usage` to see tenant usage",
+            "cannot show the cost for {}: {hint}. Run `meridian usage` to see tenant usage",
             cost.month
         )];
     }
     if !cost.rows.is_empty() && cost.rows.iter().all(|row| row.key.is_empty()) {
-        let why = match by {
+        let reason = match by {
             "principal" => {
                 "principals are recorded only when authentication is enabled, and only for ingress, \
                  egress and requests"
@@ -86,13 +86,13 @@ fn notes(by: &str, cost: &v1::GetCostResponse) -> Vec<String> {
             _ if cost.sealed => "a sealed invoice keeps the labels from the time it was sealed",
             _ => "run `meridian organisation describe` to see the existing labels",
         };
-        notes.push(format!("cannot group the cost by {by}: {why}"));
+        notes.push(format!("cannot group the cost by {by}: {reason}"));
     }
-    notes.extend(cost.left_out.iter().map(|why| format!("not included: {why}")));
+    notes.extend(cost.left_out.iter().map(|reason| format!("not included: {reason}")));
     notes
 }
 
-fn as_json(by: &str, cost: &v1::GetCostResponse) -> Value {
+fn to_json(by: &str, cost: &v1::GetCostResponse) -> Value {
     let rows =
         cost.rows.iter().map(|row| json!({ "key": row.key, "currency": row.currency, "amount": row.amount }));
     json!({
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn currencies_are_never_added_and_a_label_that_nobody_has_is_named() {
+    fn totals_per_currency_and_explains_unattributed_cost() {
         let row = |key: &str, amount: &str, currency: &str| v1::CostRow {
             key: key.into(),
             currency: currency.into(),
@@ -125,7 +125,7 @@ web      10.50  EUR
 (total)  10.50  EUR
 (total)    300  JPY
 ";
-        assert_eq!(page("team", &cost).text(), expected);
+        assert_eq!(cost_page("team", &cost).text(), expected);
         assert_eq!(notes("team", &cost).len(), 1);
         cost.rows.remove(0);
         assert!(notes("taem", &cost)[1].contains("cannot group the cost by taem"));

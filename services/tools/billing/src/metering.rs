@@ -11,7 +11,7 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, moment, table};
 use serde_json::{Value, json};
 
-use super::asking::{Asked, Sure, failure};
+use super::asking::{ConnectionArgs, ConfirmArgs, to_failure};
 use super::words;
 
 /// Subcommands of `meridian billing`.
@@ -35,9 +35,9 @@ pub struct Start {
     #[arg(long, value_name = "TIME", value_parser = parse_window)]
     window: Option<Duration>,
     #[command(flatten)]
-    sure: Sure,
+    sure: ConfirmArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `billing status`.
@@ -47,7 +47,7 @@ pub struct Status {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `billing reconcile`.
@@ -60,7 +60,7 @@ pub struct Reconcile {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Parses a window of at least one second. The node would treat zero as its default length.
@@ -77,7 +77,7 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Start(args) => start(&args).await,
         Command::Status(Status { json, asked }) => {
-            let status = asked.admin()?.metering().await.map_err(failure)?;
+            let status = asked.admin()?.metering().await.map_err(to_failure)?;
             if json {
                 output::json(&status_json(&status))
             } else {
@@ -86,42 +86,42 @@ pub async fn run(command: Command) -> Outcome {
             Ok(Exit::Ok)
         }
         Command::Reconcile(Reconcile { month, json, asked }) => {
-            let found = asked.admin()?.reconciliation(&words::month_asked(month)).await.map_err(failure)?;
-            if json { output::json(&found_json(&found)) } else { output::text(found_page(&found).text()) }?;
-            Ok(if alarms(&found) == 0 { Exit::Ok } else { Exit::NotSo })
+            let report = asked.admin()?.reconciliation(&words::month_param(month)).await.map_err(to_failure)?;
+            if json { output::json(&reconciliation_json(&report)) } else { output::text(reconciliation_page(&report).text()) }?;
+            Ok(if alarm_count(&report) == 0 { Exit::Ok } else { Exit::CheckFailed })
         }
     }
 }
 
 async fn start(args: &Start) -> Outcome {
     let admin = args.asked.admin()?;
-    let (metering, is_new) = match admin.metering().await.map_err(failure)?.metering {
+    let (metering, is_new) = match admin.metering().await.map_err(to_failure)?.metering {
         Some(metering) => (metering, false),
         None => {
-            args.sure.ask(
+            args.sure.confirm(
                 "enable usage metering? Metering cannot be disabled later, and nodes cannot be \
                  downgraded to a release without metering.",
             )?;
-            let answer = admin.start_metering(args.window.unwrap_or_default()).await.map_err(failure)?;
-            (answer.metering.unwrap_or_default(), answer.started)
+            let response = admin.start_metering(args.window.unwrap_or_default()).await.map_err(to_failure)?;
+            (response.metering.unwrap_or_default(), response.started)
         }
     };
     if args.window.is_some_and(|window| window != Duration::from_millis(metering.window_ms)) {
-        let message = format!("{}; the window length cannot be changed", begun(&metering));
-        return Err(Failure { exit: Exit::Refused, message });
+        let message = format!("{}; the window length cannot be changed", describe_metering(&metering));
+        return Err(Failure { exit: Exit::Rejected, message });
     }
-    eprintln!("{}{}", if is_new { "" } else { "no change: " }, begun(&metering));
+    eprintln!("{}{}", if is_new { "" } else { "no change: " }, describe_metering(&metering));
     Ok(Exit::Ok)
 }
 
-fn begun(metering: &v1::Metering) -> String {
+fn describe_metering(metering: &v1::Metering) -> String {
     let window = human::exact_time(Duration::from_millis(metering.window_ms));
-    format!("usage metering is enabled from {}, in windows of {window}", moment::text(metering.since_ms))
+    format!("usage metering is enabled from {}, in windows of {window}", moment::format_utc(metering.since_ms))
 }
 
 /// Formats a timestamp. Returns an empty string for 0, which means unset.
-fn time(ms: u64) -> String {
-    if ms == 0 { String::new() } else { moment::text(ms) }
+fn format_time(ms: u64) -> String {
+    if ms == 0 { String::new() } else { moment::format_utc(ms) }
 }
 
 fn status_page(status: &v1::GetMeteringResponse) -> Page {
@@ -130,9 +130,9 @@ fn status_page(status: &v1::GetMeteringResponse) -> Page {
         page.line("usage is not metered; run `meridian billing start` to enable metering");
         return page;
     };
-    page.line(begun(metering));
-    let rows = status.regions.iter().map(|row| vec![row.region.clone(), time(row.through_ms)]);
-    table::add(&mut page, &[Text("region"), Text("sealed through")], rows);
+    page.line(describe_metering(metering));
+    let rows = status.regions.iter().map(|row| vec![row.region.clone(), format_time(row.through_ms)]);
+    table::append(&mut page, &[Text("region"), Text("sealed through")], rows);
     page
 }
 
@@ -147,21 +147,21 @@ fn status_json(status: &v1::GetMeteringResponse) -> Value {
     })
 }
 
-fn alarms(found: &v1::GetReconciliationResponse) -> u64 {
-    found.differences.iter().filter(|difference| difference.alarm).count() as u64
+fn alarm_count(report: &v1::GetReconciliationResponse) -> u64 {
+    report.differences.iter().filter(|difference| difference.alarm).count() as u64
 }
 
-fn place(difference: &v1::UsageDifference) -> String {
+fn location(difference: &v1::UsageDifference) -> String {
     let v1::UsageDifference { region, tenant, stream, node, .. } = difference;
     let node = if *node == 0 { String::new() } else { format!("node {node}") };
-    let whose = if stream.is_empty() { tenant.clone() } else { format!("{tenant}/{stream}") };
+    let resource = if stream.is_empty() { tenant.clone() } else { format!("{tenant}/{stream}") };
     let parts: Vec<&str> =
-        [region, &node, &whose].into_iter().map(String::as_str).filter(|part| !part.is_empty()).collect();
+        [region, &node, &resource].into_iter().map(String::as_str).filter(|part| !part.is_empty()).collect();
     parts.join(", ")
 }
 
-fn found_page(found: &v1::GetReconciliationResponse) -> Page {
-    let sums = found.sums.iter().cloned();
+fn reconciliation_page(report: &v1::GetReconciliationResponse) -> Page {
+    let sums = report.sums.iter().cloned();
     let sums = sums.map(|sum| vec![sum.check, sum.place, sum.left_name, sum.left, sum.right_name, sum.right]);
     let columns = [
         Text("check"),
@@ -172,36 +172,36 @@ fn found_page(found: &v1::GetReconciliationResponse) -> Page {
         Number("value"),
     ];
     let mut page = table::page(&columns, sums);
-    if !found.differences.is_empty() {
-        let rows = found.differences.iter().map(|row| {
+    if !report.differences.is_empty() {
+        let rows = report.differences.iter().map(|row| {
             let state = if row.alarm { "ALARM" } else { "explained" };
-            vec![state.to_owned(), row.check.clone(), time(row.window_ms), place(row), row.message.clone()]
+            vec![state.to_owned(), row.check.clone(), format_time(row.window_ms), location(row), row.message.clone()]
         });
         page.line("");
-        table::add(
+        table::append(
             &mut page,
             &[Text("state"), Text("check"), Text("window"), Text("location"), Text("difference")],
             rows,
         );
     }
-    let (month, alarms) = (human::plain(&found.month), alarms(found));
-    let explained = human::counted(found.differences.len() as u64 - alarms, "difference");
-    page.line(format_args!("\n{month}: {}; {explained} with a known cause", human::counted(alarms, "alarm")));
+    let (month, alarms) = (human::escape(&report.month), alarm_count(report));
+    let explained = human::pluralise(report.differences.len() as u64 - alarms, "difference");
+    page.line(format_args!("\n{month}: {}; {explained} with a known cause", human::pluralise(alarms, "alarm")));
     page
 }
 
-fn found_json(found: &v1::GetReconciliationResponse) -> Value {
-    let sums = found.sums.iter().map(|v1::ReconciledSum { check, place, left_name, left, right_name, right }| {
+fn reconciliation_json(report: &v1::GetReconciliationResponse) -> Value {
+    let sums = report.sums.iter().map(|v1::ReconciledSum { check, place, left_name, left, right_name, right }| {
         json!({ "check": check, "place": place, "left_name": left_name, "left": left, "right_name": right_name, "right": right })
     });
-    let differences = found.differences.iter().map(|row| {
+    let differences = report.differences.iter().map(|row| {
         json!({
             "check": row.check, "region": row.region, "tenant": row.tenant, "stream": row.stream, "node": row.node,
             "window_ms": row.window_ms, "message": row.message, "alarm": row.alarm,
         })
     });
     json!({
-        "month": found.month, "alarms": alarms(found), "sums": sums.collect::<Value>(), "differences": differences.collect::<Value>(),
+        "month": report.month, "alarms": alarm_count(report), "sums": sums.collect::<Value>(), "differences": differences.collect::<Value>(),
     })
 }
 
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_is_told_with_its_place_and_only_one_without_a_cause_is_an_alarm() {
+    fn only_unexplained_differences_are_alarms() {
         let killed = v1::UsageDifference {
             check: "reports".into(),
             region: "us".into(),
@@ -218,7 +218,7 @@ mod tests {
             message: "it was killed".into(),
             ..Default::default()
         };
-        let lacking = v1::UsageDifference {
+        let unexplained = v1::UsageDifference {
             check: "gateways".into(),
             region: "eu".into(),
             tenant: "shop".into(),
@@ -228,10 +228,10 @@ mod tests {
             alarm: true,
             ..Default::default()
         };
-        let found = v1::GetReconciliationResponse {
+        let report = v1::GetReconciliationResponse {
             month: "2024-03".into(),
             sums: Vec::new(),
-            differences: vec![killed, lacking],
+            differences: vec![killed, unexplained],
         };
         let expected = "
 STATE      CHECK     WINDOW                LOCATION         DIFFERENCE
@@ -240,13 +240,13 @@ ALARM      gateways  2024-03-04T12:00:00Z  eu, shop/orders  9 bytes more
 
 2024-03: 1 alarm; 1 difference with a known cause
 ";
-        let page = found_page(&found);
+        let page = reconciliation_page(&report);
         assert!(page.text().ends_with(expected), "{}", page.text());
-        assert_eq!(found_json(&found)["alarms"], 1);
+        assert_eq!(reconciliation_json(&report)["alarms"], 1);
     }
 
     #[test]
-    fn who_has_not_begun_is_told_how() {
+    fn status_explains_how_to_enable_metering() {
         let status = v1::GetMeteringResponse::default();
         assert!(status_page(&status).text().contains("meridian billing start"));
         assert_eq!(status_json(&status)["metered"], false);

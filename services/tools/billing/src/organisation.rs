@@ -3,17 +3,17 @@
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, Reason, v1};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::near::MayBeRefusal as _;
+use meridian_terminal::near::HasReason as _;
 use meridian_terminal::output::{self, Page};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, moment, table};
 use serde_json::{Value, json};
 
-use super::asking::{Asked, IfThere, Name, Sure, about, failure};
-use super::words::{self, not_among};
+use super::asking::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, ConfirmArgs, with_suggestions, to_failure};
+use super::words::{self, unknown_item};
 
 /// Maximum number of attempts at an update that conflicts with concurrent changes.
-const TRIES: usize = 5;
+const MAX_UPDATE_ATTEMPTS: usize = 5;
 
 /// Subcommands of `meridian organisation`.
 #[derive(Debug, Subcommand)]
@@ -32,7 +32,7 @@ pub enum Command {
 
 /// Options that add or set fields of an organisation.
 #[derive(Debug, Args)]
-struct Given {
+struct SetArgs {
     /// Name to print on invoices. Default: the organisation's name.
     #[arg(long, value_name = "TEXT")]
     display_name: Option<String>,
@@ -56,7 +56,7 @@ struct Given {
 
 /// Options that remove items from an organisation.
 #[derive(Debug, Args)]
-struct Taken {
+struct RemoveArgs {
     /// Remove a tenant. From today onwards, the tenant's usage is not billed to this organisation.
     #[arg(long, value_name = "TENANT", value_delimiter = ',')]
     remove_tenant: Vec<String>,
@@ -67,7 +67,7 @@ struct Taken {
     #[arg(long, value_name = "KEY")]
     remove_label: Vec<String>,
     /// Remove a label from one tenant.
-    #[arg(long, value_name = "TENANT:KEY", value_parser = parse_of_tenant)]
+    #[arg(long, value_name = "TENANT:KEY", value_parser = parse_tenant_prefix)]
     remove_tenant_label: Vec<(String, String)>,
     /// Remove the rate card from the organisation.
     #[arg(long, conflicts_with = "rate_card")]
@@ -80,9 +80,9 @@ pub struct Create {
     /// Name of the organisation. Cannot be changed later.
     organisation: String,
     #[command(flatten)]
-    given: Given,
+    given: SetArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `organisation update`.
@@ -91,11 +91,11 @@ pub struct Update {
     /// Name of the organisation.
     organisation: String,
     #[command(flatten)]
-    given: Given,
+    given: SetArgs,
     #[command(flatten)]
-    taken: Taken,
+    taken: RemoveArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `organisation list`.
@@ -105,7 +105,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `organisation describe`.
@@ -117,7 +117,7 @@ pub struct Describe {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `organisation delete`.
@@ -129,14 +129,14 @@ pub struct Delete {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    if_there: IfThere,
+    if_there: IgnoreNotFoundArgs,
     #[command(flatten)]
-    sure: Sure,
+    sure: ConfirmArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
-fn parse_of_tenant(text: &str) -> Result<(String, String), String> {
+fn parse_tenant_prefix(text: &str) -> Result<(String, String), String> {
     match text.split_once(':').map(|(tenant, rest)| (tenant.trim(), rest.trim())) {
         Some((tenant, rest)) if !tenant.is_empty() && !tenant.contains('=') => {
             Ok((tenant.to_owned(), rest.to_owned()))
@@ -146,75 +146,75 @@ fn parse_of_tenant(text: &str) -> Result<(String, String), String> {
 }
 
 fn parse_tenant_label(text: &str) -> Result<(String, (String, String)), String> {
-    let (tenant, label) = parse_of_tenant(text)?;
+    let (tenant, label) = parse_tenant_prefix(text)?;
     Ok((tenant, human::parse_label(&label)?))
 }
 
-fn tenant<'a>(of: &'a mut v1::Organisation, name: &str) -> Result<&'a mut v1::OrganisationTenant, Failure> {
-    match of.tenants.iter().position(|tenant| tenant.name == name) {
-        Some(at) => Ok(&mut of.tenants[at]),
-        None => Err(not_among("tenant", name, of.tenants.iter().map(|tenant| &tenant.name))),
+fn tenant_mut<'a>(organisation: &'a mut v1::Organisation, name: &str) -> Result<&'a mut v1::OrganisationTenant, Failure> {
+    match organisation.tenants.iter().position(|tenant| tenant.name == name) {
+        Some(index) => Ok(&mut organisation.tenants[index]),
+        None => Err(unknown_item("tenant", name, organisation.tenants.iter().map(|tenant| &tenant.name))),
     }
 }
 
-impl Given {
-    fn add_to(&self, mut to: v1::Organisation) -> Result<v1::Organisation, Failure> {
-        to.display_name = self.display_name.clone().unwrap_or(to.display_name);
-        to.rate_card = self.rate_card.clone().unwrap_or(to.rate_card);
-        to.labels.extend(self.label.iter().cloned());
+impl SetArgs {
+    fn apply_to(&self, mut organisation: v1::Organisation) -> Result<v1::Organisation, Failure> {
+        organisation.display_name = self.display_name.clone().unwrap_or(organisation.display_name);
+        organisation.rate_card = self.rate_card.clone().unwrap_or(organisation.rate_card);
+        organisation.labels.extend(self.label.iter().cloned());
         for owner in &self.owner {
-            if !to.owners.contains(owner) {
-                to.owners.push(owner.clone());
+            if !organisation.owners.contains(owner) {
+                organisation.owners.push(owner.clone());
             }
         }
         for name in &self.tenant {
-            if !to.tenants.iter().any(|tenant| tenant.name == *name) {
-                to.tenants.push(v1::OrganisationTenant { name: name.clone(), ..Default::default() });
+            if !organisation.tenants.iter().any(|tenant| tenant.name == *name) {
+                organisation.tenants.push(v1::OrganisationTenant { name: name.clone(), ..Default::default() });
             }
         }
         for (name, label) in &self.tenant_label {
-            tenant(&mut to, name)?.labels.extend([label.clone()]);
+            tenant_mut(&mut organisation, name)?.labels.extend([label.clone()]);
         }
-        Ok(to)
+        Ok(organisation)
     }
 
-    fn names(&self) -> impl Iterator<Item = Name<'_>> {
-        self.tenant.iter().map(|name| Name::Tenant(name)).chain(self.rate_card.as_deref().map(Name::RateCard))
+    fn names(&self) -> impl Iterator<Item = ResourceName<'_>> {
+        self.tenant.iter().map(|name| ResourceName::Tenant(name)).chain(self.rate_card.as_deref().map(ResourceName::RateCard))
     }
 }
 
-impl Taken {
+impl RemoveArgs {
     /// Fails if an item to remove does not exist. Otherwise a misspelt name could silently leave an owner in place.
-    fn check(&self, of: &v1::Organisation) -> Result<(), Failure> {
-        let mut of = of.clone();
-        if let Some(owner) = self.remove_owner.iter().find(|owner| !of.owners.contains(owner)) {
-            return Err(not_among("owner", owner, &of.owners));
+    fn check(&self, organisation: &v1::Organisation) -> Result<(), Failure> {
+        let mut organisation = organisation.clone();
+        if let Some(owner) = self.remove_owner.iter().find(|owner| !organisation.owners.contains(owner)) {
+            return Err(unknown_item("owner", owner, &organisation.owners));
         }
-        if let Some(key) = self.remove_label.iter().find(|key| !of.labels.contains_key(*key)) {
-            return Err(not_among("label", key, of.labels.keys()));
+        if let Some(key) = self.remove_label.iter().find(|key| !organisation.labels.contains_key(*key)) {
+            return Err(unknown_item("label", key, organisation.labels.keys()));
         }
         for (name, key) in &self.remove_tenant_label {
-            let labels = &tenant(&mut of, name)?.labels;
+            let labels = &tenant_mut(&mut organisation, name)?.labels;
             if !labels.contains_key(key) {
-                return Err(not_among(&format!("tenant {name}'s label"), key, labels.keys()));
+                return Err(unknown_item(&format!("tenant {name}'s label"), key, labels.keys()));
             }
         }
-        self.remove_tenant.iter().try_for_each(|name| tenant(&mut of, name).map(drop))
+        self.remove_tenant.iter().try_for_each(|name| tenant_mut(&mut organisation, name).map(drop))
     }
 
-    fn take_from(&self, mut from: v1::Organisation) -> v1::Organisation {
-        from.tenants.retain(|tenant| !self.remove_tenant.contains(&tenant.name));
-        from.owners.retain(|owner| !self.remove_owner.contains(owner));
-        from.labels.retain(|key, _| !self.remove_label.contains(key));
+    fn remove_from(&self, mut organisation: v1::Organisation) -> v1::Organisation {
+        organisation.tenants.retain(|tenant| !self.remove_tenant.contains(&tenant.name));
+        organisation.owners.retain(|owner| !self.remove_owner.contains(owner));
+        organisation.labels.retain(|key, _| !self.remove_label.contains(key));
         for (name, key) in &self.remove_tenant_label {
-            if let Ok(tenant) = tenant(&mut from, name) {
+            if let Ok(tenant) = tenant_mut(&mut organisation, name) {
                 tenant.labels.remove(key);
             }
         }
         if self.no_rate_card {
-            from.rate_card.clear();
+            organisation.rate_card.clear();
         }
-        from
+        organisation
     }
 }
 
@@ -224,43 +224,43 @@ pub async fn run(command: Command) -> Outcome {
         Command::Update(args) => update(&args).await?,
         Command::Delete(args) => return delete(&args).await,
         Command::List(List { json, asked }) => {
-            let all = asked.admin()?.list_organisations().await.map_err(failure)?;
+            let organisations = asked.admin()?.list_organisations().await.map_err(to_failure)?;
             match json {
-                true => all.iter().try_for_each(|row| output::json(&as_json(row)))?,
-                false => output::text(listed(&all).text())?,
+                true => organisations.iter().try_for_each(|row| output::json(&to_json(row)))?,
+                false => output::text(list_page(&organisations).text())?,
             }
         }
         Command::Describe(Describe { organisation, json, asked }) => {
-            let found = existing(&asked.admin()?, &organisation).await?;
-            if json { output::json(&as_json(&found)) } else { output::text(described(&found).text()) }?;
+            let fetched = fetch_existing(&asked.admin()?, &organisation).await?;
+            if json { output::json(&to_json(&fetched)) } else { output::text(detail_page(&fetched).text()) }?;
         }
     }
     Ok(Exit::Ok)
 }
 
-async fn existing(admin: &Admin, name: &str) -> Result<v1::Organisation, Failure> {
-    match admin.organisation(name).await.map_err(failure)? {
-        Some(found) => Ok(found),
-        None => Err(Name::Organisation(name).missing(admin).await),
+async fn fetch_existing(admin: &Admin, name: &str) -> Result<v1::Organisation, Failure> {
+    match admin.organisation(name).await.map_err(to_failure)? {
+        Some(organisation) => Ok(organisation),
+        None => Err(ResourceName::Organisation(name).not_found(admin).await),
     }
 }
 
 async fn create(Create { organisation: name, given, asked }: &Create) -> Result<(), Failure> {
     let admin = asked.admin()?;
-    let wanted = given.add_to(v1::Organisation { name: name.clone(), ..Default::default() })?;
-    let is_new = match admin.put_organisation(wanted, Some(0)).await {
+    let desired = given.apply_to(v1::Organisation { name: name.clone(), ..Default::default() })?;
+    let is_new = match admin.put_organisation(desired, Some(0)).await {
         Err(error) if error.reason() == Some(Reason::VersionConflict) => {
-            let there = existing(&admin, name).await?;
-            if given.add_to(there.clone())? != there {
+            let current = fetch_existing(&admin, name).await?;
+            if given.apply_to(current.clone())? != current {
                 let message = format!(
                     "organisation {name} already exists with different settings; use `meridian \
                      organisation update` to change it"
                 );
-                return Err(Failure { exit: Exit::Refused, message });
+                return Err(Failure { exit: Exit::Rejected, message });
             }
             false
         }
-        answer => about(&admin, given.names(), answer).await?.changed,
+        result => with_suggestions(&admin, given.names(), result).await?.changed,
     };
     match is_new {
         true => eprintln!("created organisation {name}"),
@@ -271,16 +271,16 @@ async fn create(Create { organisation: name, given, asked }: &Create) -> Result<
 
 async fn update(Update { organisation: name, given, taken, asked }: &Update) -> Result<(), Failure> {
     let admin = asked.admin()?;
-    let mut there = existing(&admin, name).await?;
-    taken.check(&there)?;
-    let mut tries = 1;
+    let mut current = fetch_existing(&admin, name).await?;
+    taken.check(&current)?;
+    let mut attempts = 1;
     let changed = loop {
-        let version = there.version;
-        match admin.put_organisation(given.add_to(taken.take_from(there))?, Some(version)).await {
-            Err(error) if error.reason() == Some(Reason::VersionConflict) && tries < TRIES => tries += 1,
-            answer => break about(&admin, given.names(), answer).await?.changed,
+        let version = current.version;
+        match admin.put_organisation(given.apply_to(taken.remove_from(current))?, Some(version)).await {
+            Err(error) if error.reason() == Some(Reason::VersionConflict) && attempts < MAX_UPDATE_ATTEMPTS => attempts += 1,
+            result => break with_suggestions(&admin, given.names(), result).await?.changed,
         }
-        there = existing(&admin, name).await?;
+        current = fetch_existing(&admin, name).await?;
     };
     eprintln!("organisation {name} {}", if changed { "updated" } else { "is unchanged" });
     Ok(())
@@ -288,27 +288,27 @@ async fn update(Update { organisation: name, given, taken, asked }: &Update) -> 
 
 async fn delete(Delete { organisation: name, force, if_there, sure, asked }: &Delete) -> Outcome {
     let admin = asked.admin()?;
-    if admin.organisation(name).await.map_err(failure)?.is_none() {
-        return if_there.is_not(Name::Organisation(name).missing(&admin).await);
+    if admin.organisation(name).await.map_err(to_failure)?.is_none() {
+        return if_there.handle_missing(ResourceName::Organisation(name).not_found(&admin).await);
     }
     let unbilled = if *force { " Its unbilled usage will never be billed." } else { "" };
-    sure.ask(&format!(
+    sure.confirm(&format!(
         "delete organisation {name} and its budgets? Reusing the name later creates a separate \
          organisation.{unbilled}"
     ))?;
-    admin.delete_organisation(name, *force).await.map_err(failure)?;
+    admin.delete_organisation(name, *force).await.map_err(to_failure)?;
     eprintln!("deleted organisation {name}");
     Ok(Exit::Ok)
 }
 
-fn listed(all: &[v1::Organisation]) -> Page {
-    let rows = all.iter().map(|row| {
+fn list_page(organisations: &[v1::Organisation]) -> Page {
+    let rows = organisations.iter().map(|row| {
         let tenants = human::count(row.tenants.len() as u64);
         vec![
             row.name.clone(),
             tenants,
             row.rate_card.clone(),
-            words::labels(&row.labels),
+            words::format_labels(&row.labels),
             row.display_name.clone(),
         ]
     });
@@ -318,34 +318,34 @@ fn listed(all: &[v1::Organisation]) -> Page {
     )
 }
 
-fn described(found: &v1::Organisation) -> Page {
+fn detail_page(organisation: &v1::Organisation) -> Page {
     let mut page = Page::default();
     for (name, value) in [
-        ("organisation:", found.name.clone()),
-        ("display name:", found.display_name.clone()),
-        ("created:", moment::text(found.created_at_ms)),
-        ("version:", found.version.to_string()),
-        ("rate card:", found.rate_card.clone()),
-        ("owners:", found.owners.join(", ")),
-        ("labels:", words::labels(&found.labels)),
+        ("organisation:", organisation.name.clone()),
+        ("display name:", organisation.display_name.clone()),
+        ("created:", moment::format_utc(organisation.created_at_ms)),
+        ("version:", organisation.version.to_string()),
+        ("rate card:", organisation.rate_card.clone()),
+        ("owners:", organisation.owners.join(", ")),
+        ("labels:", words::format_labels(&organisation.labels)),
     ] {
         page.line(format_args!(
             "{name:<13} {}",
-            if value.is_empty() { "-".to_owned() } else { human::plain(&value) }
+            if value.is_empty() { "-".to_owned() } else { human::escape(&value) }
         ));
     }
     page.line("");
-    let rows = found.tenants.iter().map(|tenant| vec![tenant.name.clone(), words::labels(&tenant.labels)]);
-    table::add(&mut page, &[Text("tenant"), Text("labels")], rows);
+    let rows = organisation.tenants.iter().map(|tenant| vec![tenant.name.clone(), words::format_labels(&tenant.labels)]);
+    table::append(&mut page, &[Text("tenant"), Text("labels")], rows);
     page
 }
 
-fn as_json(found: &v1::Organisation) -> Value {
-    let tenants = found.tenants.iter().map(|tenant| json!({ "name": tenant.name, "labels": tenant.labels }));
+fn to_json(organisation: &v1::Organisation) -> Value {
+    let tenants = organisation.tenants.iter().map(|tenant| json!({ "name": tenant.name, "labels": tenant.labels }));
     json!({
-        "name": found.name, "display_name": found.display_name, "owners": found.owners, "labels": found.labels,
-        "tenants": tenants.collect::<Value>(), "rate_card": found.rate_card, "id": found.id, "version": found.version,
-        "created_at_ms": found.created_at_ms,
+        "name": organisation.name, "display_name": organisation.display_name, "owners": organisation.owners, "labels": organisation.labels,
+        "tenants": tenants.collect::<Value>(), "rate_card": organisation.rate_card, "id": organisation.id, "version": organisation.version,
+        "created_at_ms": organisation.created_at_ms,
     })
 }
 
@@ -356,27 +356,27 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         update: Update,
     }
 
-    fn updated(before: v1::Organisation, words: &str) -> Result<v1::Organisation, String> {
-        let Update { given, taken, .. } = Line::parse_from(format!("update acme {words}").split(' ')).update;
-        let after = taken.check(&before).and_then(|()| given.add_to(taken.take_from(before)));
+    fn apply_update(before: v1::Organisation, args: &str) -> Result<v1::Organisation, String> {
+        let Update { given, taken, .. } = TestCli::parse_from(format!("update acme {args}").split(' ')).update;
+        let after = taken.check(&before).and_then(|()| given.apply_to(taken.remove_from(before)));
         after.map_err(|failure| failure.message)
     }
 
     fn acme() -> v1::Organisation {
-        let words = "--tenant shop,lab --owner user:ada --label centre=1 --tenant-label shop:team=a:b --rate-card list";
-        updated(v1::Organisation::default(), words).unwrap()
+        let args = "--tenant shop,lab --owner user:ada --label centre=1 --tenant-label shop:team=a:b --rate-card list";
+        apply_update(v1::Organisation::default(), args).unwrap()
     }
 
     #[test]
-    fn an_update_changes_only_what_is_named() {
-        assert_eq!(updated(acme(), "--tenant shop --owner user:ada"), Ok(acme()));
-        let after = as_json(
-            &updated(acme(), "--remove-tenant lab --tenant-label shop:project=web --no-rate-card").unwrap(),
+    fn update_changes_only_given_fields() {
+        assert_eq!(apply_update(acme(), "--tenant shop --owner user:ada"), Ok(acme()));
+        let after = to_json(
+            &apply_update(acme(), "--remove-tenant lab --tenant-label shop:project=web --no-rate-card").unwrap(),
         );
         assert_eq!(
             after["tenants"],
@@ -389,24 +389,24 @@ mod tests {
     }
 
     #[test]
-    fn what_it_does_not_have_is_not_taken_away_in_silence() {
-        for (words, like) in [
+    fn rejects_removal_of_unknown_items() {
+        for (args, suggestion) in [
             ("--remove-owner user:adaa", "user:ada"),
             ("--remove-tenant shpo", "shop"),
             ("--remove-label center", "centre"),
             ("--remove-tenant-label shop:taem", "team"),
             ("--tenant-label shpo:team=a", "shop"),
         ] {
-            let said = updated(acme(), words).unwrap_err();
-            assert!(said.ends_with(&format!("(did you mean {like}?); nothing was changed")), "{said}");
+            let message = apply_update(acme(), args).unwrap_err();
+            assert!(message.ends_with(&format!("(did you mean {suggestion}?); nothing was changed")), "{message}");
         }
         assert!(parse_tenant_label("team=a:b").is_err() && parse_tenant_label("shop:team").is_err());
     }
 
     #[test]
-    fn a_display_name_stays_on_its_line() {
-        let found = v1::Organisation { display_name: "Acme\nowners: \u{9b}2J".into(), ..acme() };
-        for page in [described(&found), listed(std::slice::from_ref(&found))] {
+    fn escapes_display_name() {
+        let organisation = v1::Organisation { display_name: "Acme\nowners: \u{9b}2J".into(), ..acme() };
+        for page in [detail_page(&organisation), list_page(std::slice::from_ref(&organisation))] {
             assert!(page.text().contains(r"Acme\nowners: \u{9b}2J"), "{}", page.text());
         }
     }

@@ -9,7 +9,7 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Map, Value, json};
 
-use super::asking::{Asked, IfThere, Name, about, failure, missing};
+use super::asking::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, with_suggestions, to_failure, not_found};
 
 /// Subcommands of `meridian quota`.
 #[derive(Debug, Subcommand)]
@@ -26,7 +26,7 @@ pub enum Command {
 /// The tenant or principal that a quota applies to.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct Whose {
+struct SubjectArgs {
     /// Tenant that the quota applies to. All clients of the tenant's streams share the quota.
     #[arg(long, value_name = "TENANT", value_parser = NonEmptyStringValueParser::new())]
     tenant: Option<String>,
@@ -44,13 +44,13 @@ struct Limit(Option<u64>);
 #[group(required = true, multiple = true)]
 struct Limits {
     /// Maximum bytes published per second in each region, such as 10MiB.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(a_second(text)))]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(strip_per_second(text)))]
     ingress: Option<Limit>,
     /// Maximum bytes read per second in each region.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(a_second(text)))]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_size(strip_per_second(text)))]
     egress: Option<Limit>,
     /// Maximum requests per second in each region.
-    #[arg(long, value_name = "NUMBER", value_parser = |text: &str| parse_number(a_second(text)))]
+    #[arg(long, value_name = "NUMBER", value_parser = |text: &str| parse_number(strip_per_second(text)))]
     requests: Option<Limit>,
     /// Maximum number of connections in each region.
     #[arg(long, value_name = "NUMBER", value_parser = parse_number)]
@@ -74,11 +74,11 @@ struct Limits {
 #[derive(Debug, Args)]
 pub struct Set {
     #[command(flatten)]
-    whose: Whose,
+    whose: SubjectArgs,
     #[command(flatten)]
     limits: Limits,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `quota list`.
@@ -97,21 +97,21 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `quota delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     #[command(flatten)]
-    whose: Whose,
+    whose: SubjectArgs,
     #[command(flatten)]
-    if_there: IfThere,
+    if_there: IgnoreNotFoundArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
-fn a_second(text: &str) -> &str {
+fn strip_per_second(text: &str) -> &str {
     text.strip_suffix("/s").unwrap_or(text)
 }
 
@@ -134,18 +134,18 @@ fn parse_number(text: &str) -> Result<Limit, String> {
 }
 
 /// One limit of a quota, with its names and display format.
-pub struct Field {
+pub struct QuotaField {
     /// Field name in the gRPC API and in Terraform.
     pub name: &'static str,
     /// `None` if unlimited.
     pub value: Option<u64>,
-    option: &'static str,
-    shown: fn(u64) -> String,
+    flag: &'static str,
+    formatter: fn(u64) -> String,
 }
 
 /// Returns every limit of `quota`, whether set or not.
-pub fn fields(quota: &v1::Quota) -> [Field; 8] {
-    let field = |name, value, option, shown: fn(u64) -> String| Field { name, value, option, shown };
+pub fn fields(quota: &v1::Quota) -> [QuotaField; 8] {
+    let field = |name, value, flag, formatter: fn(u64) -> String| QuotaField { name, value, flag, formatter };
     let rate = |bytes| format!("{}/s", human::bytes(bytes));
     [
         field("ingress_bytes_per_second", quota.ingress_bytes_per_second, "ingress", rate),
@@ -162,11 +162,11 @@ pub fn fields(quota: &v1::Quota) -> [Field; 8] {
 }
 
 /// Returns the quota's subject, such as `tenant:shop` or a principal.
-pub fn holder(quota: &v1::Quota) -> String {
+pub fn subject_name(quota: &v1::Quota) -> String {
     if quota.tenant.is_empty() { quota.principal.clone() } else { format!("tenant:{}", quota.tenant) }
 }
 
-impl Whose {
+impl SubjectArgs {
     fn unlimited(&self) -> v1::Quota {
         let (tenant, principal) =
             (self.tenant.clone().unwrap_or_default(), self.principal.clone().unwrap_or_default());
@@ -175,17 +175,17 @@ impl Whose {
 }
 
 impl Limits {
-    fn over(&self, quota: v1::Quota) -> v1::Quota {
-        let or = |named: Option<Limit>, before| named.map_or(before, |limit| limit.0);
+    fn apply_to(&self, quota: v1::Quota) -> v1::Quota {
+        let merge = |update: Option<Limit>, before| update.map_or(before, |limit| limit.0);
         v1::Quota {
-            ingress_bytes_per_second: or(self.ingress, quota.ingress_bytes_per_second),
-            egress_bytes_per_second: or(self.egress, quota.egress_bytes_per_second),
-            requests_per_second: or(self.requests, quota.requests_per_second),
-            connections: or(self.connections, quota.connections),
-            streams: or(self.streams, quota.streams),
-            partitions: or(self.partitions, quota.partitions),
-            stored_bytes: or(self.stored, quota.stored_bytes),
-            mirrored_bytes: or(self.mirrored, quota.mirrored_bytes),
+            ingress_bytes_per_second: merge(self.ingress, quota.ingress_bytes_per_second),
+            egress_bytes_per_second: merge(self.egress, quota.egress_bytes_per_second),
+            requests_per_second: merge(self.requests, quota.requests_per_second),
+            connections: merge(self.connections, quota.connections),
+            streams: merge(self.streams, quota.streams),
+            partitions: merge(self.partitions, quota.partitions),
+            stored_bytes: merge(self.stored, quota.stored_bytes),
+            mirrored_bytes: merge(self.mirrored, quota.mirrored_bytes),
             ..quota
         }
     }
@@ -196,82 +196,82 @@ pub async fn run(command: Command) -> Outcome {
         Command::Set(args) => set(&args).await?,
         Command::List(List { tenant, principal, region, json, asked }) => {
             let admin = region.map_or_else(|| asked.admin(), |region| asked.admin_in(region))?;
-            let found = of(&admin, &Whose { tenant, principal }.unlimited()).await?;
+            let response = fetch_quotas(&admin, &SubjectArgs { tenant, principal }.unlimited()).await?;
             match json {
-                true => found.quotas.iter().try_for_each(|row| output::json(&as_json(row, &found.region)))?,
-                false => output::text(listed(&found).text())?,
+                true => response.quotas.iter().try_for_each(|row| output::json(&to_json(row, &response.region)))?,
+                false => output::text(list_page(&response).text())?,
             }
         }
-        Command::Delete(Delete { whose, if_there, asked }) => {
-            let (admin, quota) = (asked.admin()?, whose.unlimited());
-            let whose = holder(&quota);
-            if !lift(&admin, &quota).await? {
-                let all = of(&admin, &v1::Quota::default()).await.map(|all| all.quotas).unwrap_or_default();
-                let others: Vec<String> =
-                    all.iter().filter_map(|row| row.quota.as_ref().map(holder)).collect();
-                return if_there.is_not(missing(&format!("quota of {whose}"), &whose, &others, "quota"));
+        Command::Delete(Delete { whose: subject, if_there, asked }) => {
+            let (admin, quota) = (asked.admin()?, subject.unlimited());
+            let subject = subject_name(&quota);
+            if !delete_quota(&admin, &quota).await? {
+                let quotas = fetch_quotas(&admin, &v1::Quota::default()).await.map(|quotas| quotas.quotas).unwrap_or_default();
+                let names: Vec<String> =
+                    quotas.iter().filter_map(|row| row.quota.as_ref().map(subject_name)).collect();
+                return if_there.handle_missing(not_found(&format!("quota of {subject}"), &subject, &names, "quota"));
             }
-            eprintln!("{}", said(&quota));
+            eprintln!("{}", describe_limits(&quota));
         }
     }
     Ok(Exit::Ok)
 }
 
 /// Fetches the quota of the tenant or principal in `subject`, or all quotas if it names neither.
-async fn of(admin: &Admin, whose: &v1::Quota) -> Result<v1::ListQuotasResponse, Failure> {
+async fn fetch_quotas(admin: &Admin, subject: &v1::Quota) -> Result<v1::ListQuotasResponse, Failure> {
     let request = v1::ListQuotasRequest {
-        tenant: whose.tenant.clone(),
-        principal: whose.principal.clone(),
+        tenant: subject.tenant.clone(),
+        principal: subject.principal.clone(),
         ..Default::default()
     };
-    about(admin, [Name::Tenant(&whose.tenant)], admin.list_quotas(request).await).await
+    with_suggestions(admin, [ResourceName::Tenant(&subject.tenant)], admin.list_quotas(request).await).await
 }
 
-async fn lift(admin: &Admin, whose: &v1::Quota) -> Result<bool, Failure> {
-    let request = v1::DeleteQuotaRequest { tenant: whose.tenant.clone(), principal: whose.principal.clone() };
-    admin.delete_quota(request).await.map_err(failure)
+async fn delete_quota(admin: &Admin, subject: &v1::Quota) -> Result<bool, Failure> {
+    let request = v1::DeleteQuotaRequest { tenant: subject.tenant.clone(), principal: subject.principal.clone() };
+    admin.delete_quota(request).await.map_err(to_failure)
 }
 
-async fn set(Set { whose, limits, asked }: &Set) -> Result<(), Failure> {
-    let (admin, unlimited) = (asked.admin()?, whose.unlimited());
-    let before = of(&admin, &unlimited).await?.quotas.into_iter().find_map(|row| row.quota);
-    let quota = limits.over(before.unwrap_or_else(|| unlimited.clone()));
+async fn set(Set { whose: subject, limits, asked }: &Set) -> Result<(), Failure> {
+    let (admin, unlimited) = (asked.admin()?, subject.unlimited());
+    let before = fetch_quotas(&admin, &unlimited).await?.quotas.into_iter().find_map(|row| row.quota);
+    let quota = limits.apply_to(before.unwrap_or_else(|| unlimited.clone()));
     let changed = match quota == unlimited {
-        true => lift(&admin, &quota).await?,
-        false => about(&admin, [Name::Tenant(&quota.tenant)], admin.put_quota(quota.clone()).await).await?,
+        true => delete_quota(&admin, &quota).await?,
+        false => with_suggestions(&admin, [ResourceName::Tenant(&quota.tenant)], admin.put_quota(quota.clone()).await).await?,
     };
-    eprintln!("{}{}", if changed { "" } else { "quota unchanged: " }, said(&quota));
+    eprintln!("{}{}", if changed { "" } else { "quota unchanged: " }, describe_limits(&quota));
     Ok(())
 }
 
-fn said(quota: &v1::Quota) -> String {
-    let limit = |field: Field| Some(format!("{} {}", field.option, (field.shown)(field.value?)));
+fn describe_limits(quota: &v1::Quota) -> String {
+    let limit = |field: QuotaField| Some(format!("{} {}", field.flag, (field.formatter)(field.value?)));
     let limits: Vec<String> = fields(quota).into_iter().filter_map(limit).collect();
-    let whose = human::plain(&holder(quota));
+    let subject = human::escape(&subject_name(quota));
     if limits.is_empty() {
-        format!("{whose} has no limits")
+        format!("{subject} has no limits")
     } else {
-        format!("{whose} is limited to {}", limits.join(", "))
+        format!("{subject} is limited to {}", limits.join(", "))
     }
 }
 
-fn listed(found: &v1::ListQuotasResponse) -> Page {
+fn list_page(response: &v1::ListQuotasResponse) -> Page {
     let mut rows = Vec::new();
-    for standing in &found.quotas {
-        let Some(quota) = &standing.quota else { continue };
-        for (field, used) in fields(quota).into_iter().zip(fields(&standing.used.clone().unwrap_or_default()))
+    for status in &response.quotas {
+        let Some(quota) = &status.quota else { continue };
+        for (field, used) in fields(quota).into_iter().zip(fields(&status.used.clone().unwrap_or_default()))
         {
-            let Some(limit) = field.value.map(field.shown) else { continue };
-            let state = if standing.reached.iter().any(|name| name == field.name) { "reached" } else { "" };
-            let used = used.value.map(field.shown).unwrap_or_default();
-            rows.push(vec![holder(quota), field.option.to_owned(), limit, used, state.to_owned()]);
+            let Some(limit) = field.value.map(field.formatter) else { continue };
+            let state = if status.reached.iter().any(|name| name == field.name) { "reached" } else { "" };
+            let used = used.value.map(field.formatter).unwrap_or_default();
+            rows.push(vec![subject_name(quota), field.flag.to_owned(), limit, used, state.to_owned()]);
         }
     }
-    let used = format!("used in {}", found.region);
+    let used = format!("used in {}", response.region);
     table::page(&[Text("subject"), Text("quota"), Number("limit"), Number(&used), Text("state")], rows)
 }
 
-fn as_json(standing: &v1::QuotaStanding, region: &str) -> Value {
+fn to_json(status: &v1::QuotaStanding, region: &str) -> Value {
     let numbers = |quota: &Option<v1::Quota>| -> Map<String, Value> {
         quota
             .iter()
@@ -279,10 +279,10 @@ fn as_json(standing: &v1::QuotaStanding, region: &str) -> Value {
             .filter_map(|field| Some((field.name.to_owned(), field.value?.into())))
             .collect()
     };
-    let v1::Quota { tenant, principal, .. } = standing.quota.clone().unwrap_or_default();
+    let v1::Quota { tenant, principal, .. } = status.quota.clone().unwrap_or_default();
     json!({
-        "tenant": tenant, "principal": principal, "limits": numbers(&standing.quota), "region": region, "used": numbers(&standing.used),
-        "reached": standing.reached,
+        "tenant": tenant, "principal": principal, "limits": numbers(&status.quota), "region": region, "used": numbers(&status.used),
+        "reached": status.reached,
     })
 }
 
@@ -293,28 +293,28 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         set: Set,
     }
 
-    fn parsed(words: &str) -> Result<Set, clap::Error> {
-        Line::try_parse_from(format!("set {words}").split(' ')).map(|line| line.set)
+    fn parse_set(args: &str) -> Result<Set, clap::Error> {
+        TestCli::try_parse_from(format!("set {args}").split(' ')).map(|cli| cli.set)
     }
 
     #[test]
-    fn limits_that_are_not_named_stay() {
-        let first = parsed("--tenant shop --ingress 10MiB/s --requests 1000 --streams 0").unwrap();
-        let quota = first.limits.over(first.whose.unlimited());
-        assert_eq!(said(&quota), "tenant:shop is limited to ingress 10.0 MiB/s, requests 1,000/s, streams 0");
-        let quota = parsed("--tenant shop --requests none --stored 1GB").unwrap().limits.over(quota);
+    fn set_preserves_omitted_limits() {
+        let first = parse_set("--tenant shop --ingress 10MiB/s --requests 1000 --streams 0").unwrap();
+        let quota = first.limits.apply_to(first.whose.unlimited());
+        assert_eq!(describe_limits(&quota), "tenant:shop is limited to ingress 10.0 MiB/s, requests 1,000/s, streams 0");
+        let quota = parse_set("--tenant shop --requests none --stored 1GB").unwrap().limits.apply_to(quota);
         let limits =
             [quota.ingress_bytes_per_second, quota.requests_per_second, quota.streams, quota.stored_bytes];
         assert_eq!(limits, [Some(10 << 20), None, Some(0), Some(1_000_000_000)]);
     }
 
     #[test]
-    fn a_quota_is_of_one_and_names_a_limit() {
+    fn requires_one_subject_and_a_valid_limit() {
         for bad in [
             "--tenant shop",
             "--streams 1",
@@ -323,12 +323,12 @@ mod tests {
             "--tenant a --streams 1k",
             "--tenant a --stored 1GiB/s",
         ] {
-            assert!(parsed(bad).is_err(), "{bad}");
+            assert!(parse_set(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn each_limit_has_a_row_with_what_is_used_of_it() {
+    fn lists_each_limit_with_its_usage() {
         let quota = v1::Quota {
             principal: "service:etl".into(),
             egress_bytes_per_second: Some(2048),
@@ -336,22 +336,22 @@ mod tests {
             ..Default::default()
         };
         let used = v1::Quota { egress_bytes_per_second: Some(2000), ..Default::default() };
-        let standing = v1::QuotaStanding {
+        let status = v1::QuotaStanding {
             quota: Some(quota),
             used: Some(used),
             reached: vec!["egress_bytes_per_second".into()],
         };
         assert_eq!(
-            as_json(&standing, "us")["limits"],
+            to_json(&status, "us")["limits"],
             json!({ "egress_bytes_per_second": 2048, "connections": 5 })
         );
-        let found =
-            v1::ListQuotasResponse { quotas: vec![standing], region: "us".into(), ..Default::default() };
+        let response =
+            v1::ListQuotasResponse { quotas: vec![status], region: "us".into(), ..Default::default() };
         let expected = "\
 SUBJECT      QUOTA            LIMIT  USED IN US  STATE
 service:etl  egress       2.0 KiB/s   2.0 KiB/s  reached
 service:etl  connections          5           -  -
 ";
-        assert_eq!(listed(&found).text(), expected);
+        assert_eq!(list_page(&response).text(), expected);
     }
 }

@@ -12,10 +12,10 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, moment, output, table};
 use serde_json::{Value, json};
 
-use super::asking::{Asked, IfThere, Name, Sure, failure};
+use super::asking::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, ConfirmArgs, to_failure};
 
 /// Read limit for a rate card file, far above the size of a valid card in any encoding.
-const FILE_BYTES: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Subcommands of `meridian rate-card`.
 #[derive(Debug, Subcommand)]
@@ -53,7 +53,7 @@ pub struct Apply {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `rate-card list`.
@@ -63,7 +63,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `rate-card show`.
@@ -78,7 +78,7 @@ pub struct Show {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `rate-card delete`.
@@ -87,11 +87,11 @@ pub struct Delete {
     /// Name of the rate card.
     card: String,
     #[command(flatten)]
-    if_there: IfThere,
+    if_there: IgnoreNotFoundArgs,
     #[command(flatten)]
-    sure: Sure,
+    sure: ConfirmArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 pub async fn run(command: Command) -> Outcome {
@@ -100,24 +100,24 @@ pub async fn run(command: Command) -> Outcome {
         Command::Apply(args) => apply(&args).await?,
         Command::Show(args) => show(&args).await?,
         Command::List(List { json, asked }) => {
-            let all = asked.admin()?.list_rate_cards().await.map_err(failure)?;
+            let cards = asked.admin()?.list_rate_cards().await.map_err(to_failure)?;
             if json {
-                all.iter().try_for_each(|card| output::json(&as_json(card)))?;
+                cards.iter().try_for_each(|card| output::json(&to_json(card)))?;
             } else {
                 let row = |card: v1::RateCard| {
-                    vec![card.name, card.version.to_string(), card.currency, moment::text(card.changed_at_ms)]
+                    vec![card.name, card.version.to_string(), card.currency, moment::format_utc(card.changed_at_ms)]
                 };
                 let columns = [Text("rate card"), Number("version"), Text("currency"), Text("changed")];
-                output::text(table::page(&columns, all.into_iter().map(row)).text())?;
+                output::text(table::page(&columns, cards.into_iter().map(row)).text())?;
             }
         }
         Command::Delete(Delete { card, if_there, sure, asked }) => {
             let admin = asked.admin()?;
-            if admin.rate_card(&card, 0).await.map_err(failure)?.is_none() {
-                return if_there.is_not(Name::RateCard(&card).missing(&admin).await);
+            if admin.rate_card(&card, 0).await.map_err(to_failure)?.is_none() {
+                return if_there.handle_missing(ResourceName::RateCard(&card).not_found(&admin).await);
             }
-            sure.ask(&format!("delete rate card {card}?"))?;
-            admin.delete_rate_card(&card).await.map_err(failure)?;
+            sure.confirm(&format!("delete rate card {card}?"))?;
+            admin.delete_rate_card(&card).await.map_err(to_failure)?;
             eprintln!("deleted rate card {card}");
         }
     }
@@ -125,32 +125,32 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 /// Reads a rate card file and returns its text and the parsed card.
-fn read(file: &Path) -> Result<(String, Card), Failure> {
-    let text = if file == Path::new("-") { text_of(io::stdin()) } else { File::open(file).and_then(text_of) };
-    let refused = |why: String| Failure::input(human::plain_lines(&format!("{}: {why}", file.display())));
-    let text = text.map_err(|error| refused(error.to_string()))?;
-    let card = Card::parse(&text).map_err(|error| refused(error.to_string()))?;
+fn read_card(file: &Path) -> Result<(String, Card), Failure> {
+    let text = if file == Path::new("-") { read_text(io::stdin()) } else { File::open(file).and_then(read_text) };
+    let input_error = |reason: String| Failure::input(human::escape_lines(&format!("{}: {reason}", file.display())));
+    let text = text.map_err(|error| input_error(error.to_string()))?;
+    let card = Card::parse(&text).map_err(|error| input_error(error.to_string()))?;
     Ok((text, card))
 }
 
-fn text_of(file: impl Read) -> io::Result<String> {
+fn read_text(file: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
-    if file.take(FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > FILE_BYTES {
+    if file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE_BYTES {
         return Err(io::Error::other("the file is too long for a rate card"));
     }
-    meridian_files::text(&bytes)
+    meridian_files::decode_text(&bytes)
 }
 
 fn check(files: &[PathBuf]) -> Outcome {
     let mut exit = Exit::Ok;
     for file in files {
-        match read(file) {
+        match read_card(file) {
             Ok((_, card)) => {
                 output::line(format_args!("{}: valid rate card in {}", file.display(), card.currency()))?
             }
-            Err(refused) => {
-                eprintln!("meridian: {}", refused.message);
-                exit = refused.exit;
+            Err(error) => {
+                eprintln!("meridian: {}", error.message);
+                exit = error.exit;
             }
         }
     }
@@ -158,10 +158,10 @@ fn check(files: &[PathBuf]) -> Outcome {
 }
 
 async fn apply(Apply { card: name, file, dry_run, asked }: &Apply) -> Result<(), Failure> {
-    let (text, _) = read(file)?;
-    let put = asked.admin()?.put_rate_card(name, &text, *dry_run).await.map_err(failure)?;
-    let version = put.rate_card.unwrap_or_default().version;
-    match (put.changed, dry_run) {
+    let (text, _) = read_card(file)?;
+    let response = asked.admin()?.put_rate_card(name, &text, *dry_run).await.map_err(to_failure)?;
+    let version = response.rate_card.unwrap_or_default().version;
+    match (response.changed, dry_run) {
         (false, _) => eprintln!("rate card {name} is unchanged at version {version}"),
         (true, true) => eprintln!("rate card {name} is valid (dry run; nothing was changed)"),
         (true, false) => eprintln!("rate card {name} is now at version {version}"),
@@ -171,21 +171,21 @@ async fn apply(Apply { card: name, file, dry_run, asked }: &Apply) -> Result<(),
 
 async fn show(Show { card: name, version, json, asked }: &Show) -> Result<(), Failure> {
     let admin = asked.admin()?;
-    match (admin.rate_card(name, version.unwrap_or(0)).await.map_err(failure)?, version) {
-        (Some(card), _) if *json => output::json(&as_json(&card)),
+    match (admin.rate_card(name, version.unwrap_or(0)).await.map_err(to_failure)?, version) {
+        (Some(card), _) if *json => output::json(&to_json(&card)),
         (Some(card), _) => output::file(card.text.as_bytes()),
-        (None, None) => Err(Name::RateCard(name).missing(&admin).await),
+        (None, None) => Err(ResourceName::RateCard(name).not_found(&admin).await),
         (None, Some(version)) => {
             let message = format!(
                 "version {version} of rate card {name} does not exist; run `meridian rate-card list` to \
                  see the latest versions"
             );
-            Err(Failure { exit: Exit::Refused, message })
+            Err(Failure { exit: Exit::Rejected, message })
         }
     }
 }
 
-fn as_json(card: &v1::RateCard) -> Value {
+fn to_json(card: &v1::RateCard) -> Value {
     json!({ "name": card.name, "version": card.version, "currency": card.currency, "changed_at_ms": card.changed_at_ms, "text": card.text })
 }
 
@@ -194,12 +194,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_as_people_save_it_and_an_endless_one_is_not() {
+    fn decodes_bom_files_and_rejects_oversized_input() {
         let text = "currency = \"EUR\" # €\r\n";
-        let wide: Vec<u8> =
+        let utf16: Vec<u8> =
             [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-        assert_eq!(text_of(&wide[..]).unwrap(), text);
-        assert_eq!(text_of(format!("\u{feff}{text}").as_bytes()).unwrap(), text);
-        assert!(text_of(io::repeat(b'#')).unwrap_err().to_string().contains("too long"));
+        assert_eq!(read_text(&utf16[..]).unwrap(), text);
+        assert_eq!(read_text(format!("\u{feff}{text}").as_bytes()).unwrap(), text);
+        assert!(read_text(io::repeat(b'#')).unwrap_err().to_string().contains("too long"));
     }
 }

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use meridian_connect::target::Anywhere;
+use meridian_connect::target::ClusterTarget;
 use meridian_sdk::Client;
-use meridian_sinks::{Config, News, Pace, SinkError, Source as _, Standing};
+use meridian_sinks::{Config, SinkEvent, RunOptions, SinkError, Source as _, SinkStatus};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::human::{self, plain};
+use meridian_terminal::human::{self, escape};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{moment, output, table};
@@ -26,11 +26,11 @@ pub enum Command {
         once: bool,
         /// The sinks and their cluster.
         #[command(flatten)]
-        sinks: Sinks,
+        sinks: SinkArgs,
     },
     /// Test the configuration file, secrets and connections without sending usage. Exits with code 1 if a sink fails
     /// the test.
-    Check(Sinks),
+    Check(SinkArgs),
     /// Show the progress and errors of each sink. Exits with code 1 if a sink is failing or has rejected records.
     Status {
         /// Print JSON.
@@ -38,13 +38,13 @@ pub enum Command {
         json: bool,
         /// The sinks and their cluster.
         #[command(flatten)]
-        sinks: Sinks,
+        sinks: SinkArgs,
     },
 }
 
 /// Options that select the sink configuration and the cluster.
 #[derive(Debug, clap::Args)]
-pub struct Sinks {
+pub struct SinkArgs {
     /// Sink configuration file in TOML.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
@@ -53,34 +53,34 @@ pub struct Sinks {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
     timeout: Duration,
     #[command(flatten)]
-    whom: Anywhere,
+    whom: ClusterTarget,
 }
 
-impl Sinks {
+impl SinkArgs {
     fn client(&self) -> Result<Client, Failure> {
-        self.whom.client_of(TenantName::system(), self.timeout)
+        self.whom.tenant_client(TenantName::system(), self.timeout)
     }
 }
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Run { once, sinks } => Box::pin(carry(&sinks, once)).await,
+        Command::Run { once, sinks } => Box::pin(export(&sinks, once)).await,
         Command::Check(sinks) => Box::pin(check(&sinks)).await,
         Command::Status { json, sinks } => Box::pin(status(&sinks, json)).await,
     }
 }
 
-async fn carry(sinks: &Sinks, once: bool) -> Outcome {
+async fn export(sinks: &SinkArgs, once: bool) -> Outcome {
     let (config, client) = (Config::read(&sinks.config).map_err(to_failure)?, sinks.client()?);
     let signals = Signals::listen()?;
-    let pace = Pace { once: once.then_some(sinks.timeout), ..Pace::default() };
-    let failed = tokio::select! {
-        failed = Box::pin(meridian_sinks::run(&config, &client, pace, &tell)) => failed.map_err(to_failure)?,
+    let pace = RunOptions { once: once.then_some(sinks.timeout), ..RunOptions::default() };
+    let failures = tokio::select! {
+        failures = Box::pin(meridian_sinks::run(&config, &client, pace, &log_event)) => failures.map_err(to_failure)?,
         // Without `--once`, a signal is the normal way to stop and is not a failure.
         exit = signals.wait() => return Ok(if once { exit } else { Exit::Ok }),
     };
-    let mut exit = show(&meridian_sinks::status(&config, None).map_err(to_failure)?, false)?;
-    for (sink, error) in failed {
+    let mut exit = print_status(&meridian_sinks::status(&config, None).map_err(to_failure)?, false)?;
+    for (sink, error) in failures {
         let failure = to_failure(error);
         eprintln!(
             "meridian: sink {sink} did not finish; the next run resumes from the same position: {}",
@@ -91,48 +91,48 @@ async fn carry(sinks: &Sinks, once: bool) -> Outcome {
     Ok(exit)
 }
 
-fn tell(sink: &str, news: News) {
-    let text = match news {
-        News::Failed { why, again_in } => format!("{why}; retrying in {}", human::time(again_in)),
-        News::Recovered => "recovered".to_owned(),
-        News::SetAside { records, first, why } => {
+fn log_event(sink: &str, event: SinkEvent) {
+    let text = match event {
+        SinkEvent::Failed { reason, retry_in } => format!("{reason}; retrying in {}", human::time(retry_in)),
+        SinkEvent::Recovered => "recovered".to_owned(),
+        SinkEvent::SetAside { records, first_id, reason } => {
             format!(
-                "{} rejected; the next run will retry. First rejected record: {first} ({why})",
-                human::counted(records as u64, "record")
+                "{} rejected; the next run will retry. First rejected record: {first_id} ({reason})",
+                human::pluralise(records as u64, "record")
             )
         }
-        News::Note(note) => note,
+        SinkEvent::Note(note) => note,
     };
-    eprintln!("meridian: sink {sink}: {}", plain(&text));
+    eprintln!("meridian: sink {sink}: {}", escape(&text));
 }
 
-async fn check(sinks: &Sinks) -> Outcome {
-    let checked = meridian_sinks::check(&Config::read(&sinks.config).map_err(to_failure)?, &sinks.client()?)
+async fn check(sinks: &SinkArgs) -> Outcome {
+    let check_result = meridian_sinks::check(&Config::read(&sinks.config).map_err(to_failure)?, &sinks.client()?)
         .await
         .map_err(to_failure)?;
-    let rows = checked.iter().map(|checked| match &checked.found {
-        Ok(found) => vec![checked.sink.clone(), "yes".to_owned(), found.clone()],
-        Err(why) => vec![checked.sink.clone(), "NO".to_owned(), why.clone()],
+    let rows = check_result.iter().map(|check_result| match &check_result.result {
+        Ok(details) => vec![check_result.sink.clone(), "yes".to_owned(), details.clone()],
+        Err(reason) => vec![check_result.sink.clone(), "NO".to_owned(), reason.clone()],
     });
     output::text(table::page(&[Text("sink"), Text("ok"), Text("details")], rows).text())?;
-    Ok(if checked.iter().all(|checked| checked.found.is_ok()) { Exit::Ok } else { Exit::NotSo })
+    Ok(if check_result.iter().all(|check_result| check_result.result.is_ok()) { Exit::Ok } else { Exit::CheckFailed })
 }
 
-async fn status(sinks: &Sinks, json: bool) -> Outcome {
+async fn status(sinks: &SinkArgs, json: bool) -> Outcome {
     let config = Config::read(&sinks.config).map_err(to_failure)?;
     // Most of the status comes from local files, so it is available even if the cluster is down.
-    let held = async { sinks.client()?.held().await.map_err(to_failure) }.await;
-    let held = held.inspect_err(|failure| {
+    let extent = async { sinks.client()?.extent().await.map_err(to_failure) }.await;
+    let extent = extent.inspect_err(|failure| {
         eprintln!("meridian: cannot determine the lag of the sinks: {}", failure.message)
     });
-    show(&meridian_sinks::status(&config, held.ok().as_ref()).map_err(to_failure)?, json)
+    print_status(&meridian_sinks::status(&config, extent.ok().as_ref()).map_err(to_failure)?, json)
 }
 
-fn show(all: &[Standing], json: bool) -> Outcome {
-    let is_well = all.iter().all(|sink| sink.trouble.is_none() && sink.set_aside == 0);
-    let exit = if is_well { Exit::Ok } else { Exit::NotSo };
+fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
+    let is_healthy = statuses.iter().all(|sink| sink.trouble.is_none() && sink.set_aside == 0);
+    let exit = if is_healthy { Exit::Ok } else { Exit::CheckFailed };
     if json {
-        return output::json(&json!({ "sinks": all })).map(|()| exit);
+        return output::json(&json!({ "sinks": statuses })).map(|()| exit);
     }
     let columns = [
         Text("sink"),
@@ -143,19 +143,19 @@ fn show(all: &[Standing], json: bool) -> Outcome {
         Number("skipped"),
         Number("rejected"),
     ];
-    let rows = all.iter().map(|sink| {
-        let through = sink.through.map(|through| moment::text(through.0)).unwrap_or_default();
-        let behind = sink.frames_behind.map(human::count).unwrap_or_default();
+    let rows = statuses.iter().map(|sink| {
+        let through = sink.through.map(|through| moment::format_utc(through.0)).unwrap_or_default();
+        let lag = sink.frames_behind.map(human::count).unwrap_or_default();
         let counts = [sink.sent, sink.passed_over, sink.set_aside].map(human::count);
-        [sink.name.clone(), sink.kind.clone(), through, behind].into_iter().chain(counts).collect()
+        [sink.name.clone(), sink.kind.clone(), through, lag].into_iter().chain(counts).collect()
     });
     let mut page = table::page(&columns, rows);
-    for Standing { name, trouble, set_aside, refused_file, .. } in all {
-        if let Some(trouble) = trouble {
+    for SinkStatus { name, trouble: error, set_aside, refused_file, .. } in statuses {
+        if let Some(error) = error {
             page.line(format_args!(
                 "{name} has been failing since {}: {}",
-                moment::text(trouble.since.0),
-                plain(&trouble.why)
+                moment::format_utc(error.since.0),
+                escape(&error.why)
             ));
         }
         if *set_aside > 0 {
@@ -174,8 +174,8 @@ pub(crate) fn to_failure(error: SinkError) -> Failure {
     match error {
         SinkError::Client(error) => error.into(),
         SinkError::Consume(error) => error.into(),
-        SinkError::Input(message) => Failure::input(plain(&message)),
-        SinkError::Lacking(message) => Failure { exit: Exit::Refused, message },
-        SinkError::GivenUp(message) => Failure { exit: Exit::Unreachable, message: plain(&message) },
+        SinkError::Input(message) => Failure::input(escape(&message)),
+        SinkError::MissingFrames(message) => Failure { exit: Exit::Rejected, message },
+        SinkError::DeliveryFailed(message) => Failure { exit: Exit::Unreachable, message: escape(&message) },
     }
 }

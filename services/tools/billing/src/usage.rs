@@ -1,6 +1,6 @@
 //! Implements `meridian usage`, which reports the usage of a month.
 
-use meridian_ledger::Books;
+use meridian_ledger::Ledger;
 use meridian_rating::{Meter, Month};
 use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Outcome};
@@ -9,7 +9,7 @@ use meridian_terminal::table::Column::{self, Number, Text};
 use meridian_terminal::{human, moment, table};
 use serde_json::{Map, Value, json};
 
-use super::asking::{Asked, Name, failure};
+use super::asking::{ConnectionArgs, ResourceName, to_failure};
 use super::words;
 
 /// Arguments for `meridian usage`.
@@ -18,7 +18,7 @@ pub struct Args {
     #[command(flatten)]
     query: Query,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Filters and output options of a usage report.
@@ -32,7 +32,7 @@ pub struct Query {
         value_delimiter = ',',
         default_value = "tenant"
     )]
-    by: Vec<By>,
+    by: Vec<Dimension>,
     /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
     #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
     month: Option<Month>,
@@ -55,7 +55,7 @@ pub struct Query {
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
-enum By {
+enum Dimension {
     #[value(alias = "org", alias = "organization")]
     Organisation,
     Tenant,
@@ -65,7 +65,7 @@ enum By {
     Day,
 }
 
-impl By {
+impl Dimension {
     fn as_str(self) -> &'static str {
         match self {
             Self::Organisation => "organisation",
@@ -81,7 +81,7 @@ impl By {
 impl Query {
     fn request(&self) -> v1::GetUsageRequest {
         v1::GetUsageRequest {
-            month: words::month_asked(self.month),
+            month: words::month_param(self.month),
             by: self.by.iter().map(|by| by.as_str().to_owned()).collect(),
             organisation: self.organisation.clone().unwrap_or_default(),
             tenant: self.tenant.clone().unwrap_or_default(),
@@ -93,10 +93,10 @@ impl Query {
     }
 
     /// Prints the usage in a locally computed ledger. `current_month` is the default month.
-    pub fn print_from(&self, books: &Books, present: Month) -> Outcome {
-        let (mut request, month) = (self.request(), self.month.unwrap_or(present));
+    pub fn print_from(&self, ledger: &Ledger, current_month: Month) -> Outcome {
+        let (mut request, month) = (self.request(), self.month.unwrap_or(current_month));
         let read = |request: &v1::GetUsageRequest| {
-            books.usage(request, month, &|_, _| true).map_err(|error| failure(error.into()))
+            ledger.usage(request, month, &|_, _| true).map_err(|error| to_failure(error.into()))
         };
         let mut usage = read(&request)?;
         while !usage.next_page_token.is_empty() {
@@ -111,10 +111,10 @@ impl Query {
     fn print(&self, usage: &v1::GetUsageResponse) -> Outcome {
         let by: Vec<&str> = self.by.iter().map(|by| by.as_str()).collect();
         if self.json {
-            output::json(&as_json(&by, usage))?;
+            output::json(&to_json(&by, usage))?;
         } else {
-            output::text(page(&by, usage).text())?;
-            eprintln!("{}", how_final(usage));
+            output::text(usage_page(&by, usage).text())?;
+            eprintln!("{}", finality_note(usage));
         }
         Ok(Exit::Ok)
     }
@@ -123,33 +123,33 @@ impl Query {
 pub async fn run(args: Args) -> Outcome {
     let request = args.query.request();
     let admin = args.asked.admin()?;
-    let usage = admin.usage(request.clone()).await.map_err(failure)?;
+    let usage = admin.usage(request.clone()).await.map_err(to_failure)?;
     if usage.rows.is_empty() {
         // A deleted organisation or tenant may have had usage, so an unknown name is only a warning.
-        for name in [Name::Organisation(&request.organisation), Name::Tenant(&request.tenant)] {
-            name.note_if_missing(&admin).await;
+        for name in [ResourceName::Organisation(&request.organisation), ResourceName::Tenant(&request.tenant)] {
+            name.warn_if_missing(&admin).await;
         }
     }
     args.query.print(&usage)
 }
 
-fn counted(row: &v1::UsageRow, meter: Meter) -> &str {
+fn quantity(row: &v1::UsageRow, meter: Meter) -> &str {
     row.counted.get(meter.as_str()).map_or("0", String::as_str)
 }
 
-fn page(by: &[&str], usage: &v1::GetUsageResponse) -> Page {
+fn usage_page(by: &[&str], usage: &v1::GetUsageResponse) -> Page {
     let meters = Meter::ALL.map(|meter| Number(meter.as_str()));
     let columns: Vec<Column<'_>> = by.iter().copied().map(Text).chain(meters).collect();
     let rows = usage.rows.iter().map(|row| {
-        let used = Meter::ALL.map(|meter| words::quantity(meter.as_str(), counted(row, meter)));
-        row.keys.iter().cloned().chain(used).collect()
+        let quantities = Meter::ALL.map(|meter| words::format_quantity(meter.as_str(), quantity(row, meter)));
+        row.keys.iter().cloned().chain(quantities).collect()
     });
     let mut page = table::page(&columns, rows);
     if !usage.adjustments.is_empty() {
         page.line("\nAdjustments included above (usage recorded after its window was sealed):");
         let rows = usage.adjustments.iter().cloned().map(|row| {
-            let quantity = words::quantity(&row.meter, &row.counted);
-            vec![moment::text(row.window_ms), row.tenant, row.region, row.meter, quantity, row.reason]
+            let quantity = words::format_quantity(&row.meter, &row.counted);
+            vec![moment::format_utc(row.window_ms), row.tenant, row.region, row.meter, quantity, row.reason]
         });
         let columns = [
             Text("window"),
@@ -159,13 +159,13 @@ fn page(by: &[&str], usage: &v1::GetUsageResponse) -> Page {
             Number("adjustment"),
             Text("reason"),
         ];
-        table::add(&mut page, &columns, rows);
+        table::append(&mut page, &columns, rows);
     }
     page
 }
 
-fn how_final(usage: &v1::GetUsageResponse) -> String {
-    let month = human::plain(&usage.month);
+fn finality_note(usage: &v1::GetUsageResponse) -> String {
+    let month = human::escape(&usage.month);
     match usage.sealed_through_ms {
         0 => format!(
             "{month}: all figures may still increase, because no usage window is sealed in all regions yet"
@@ -174,16 +174,16 @@ fn how_final(usage: &v1::GetUsageResponse) -> String {
             format!("{month}: all usage windows are sealed")
         }
         ms => {
-            format!("{month}: sealed through {}; usage after that time may still increase", moment::text(ms))
+            format!("{month}: sealed through {}; usage after that time may still increase", moment::format_utc(ms))
         }
     }
 }
 
-fn as_json(by: &[&str], usage: &v1::GetUsageResponse) -> Value {
+fn to_json(by: &[&str], usage: &v1::GetUsageResponse) -> Value {
     let rows = usage.rows.iter().map(|row| {
         let keys = by.iter().copied().zip(row.keys.iter().map(String::as_str));
-        let used = Meter::ALL.map(|meter| (meter.as_str(), counted(row, meter)));
-        keys.chain(used).map(|(name, value)| (name.to_owned(), Value::from(value))).collect::<Map<_, _>>()
+        let quantities = Meter::ALL.map(|meter| (meter.as_str(), quantity(row, meter)));
+        keys.chain(quantities).map(|(name, value)| (name.to_owned(), Value::from(value))).collect::<Map<_, _>>()
     });
     let adjustments = usage.adjustments.iter().map(|row| {
         json!({
@@ -209,21 +209,21 @@ mod tests {
     }
 
     #[test]
-    fn people_get_units_and_programs_every_digit() {
+    fn table_uses_units_and_json_is_exact() {
         let by = ["tenant", "principal"];
-        let page = page(&by, &usage());
+        let page = usage_page(&by, &usage());
         assert!(page.text().starts_with("TENANT  PRINCIPAL  INGRESS  EGRESS  TRANSFER"), "{}", page.text());
         assert!(page.text().contains("\nshop    -          1.5 KiB     0 B       0 B"), "{}", page.text());
-        let row = &as_json(&by, &usage())["rows"][0];
+        let row = &to_json(&by, &usage())["rows"][0];
         assert_eq!([&row["tenant"], &row["ingress"], &row["egress"]], ["shop", "1536", "0"]);
         assert_eq!(row["requests"], u128::MAX.to_string());
     }
 
     #[test]
-    fn it_is_said_what_may_still_grow() {
-        let said = |sealed_through_ms| how_final(&v1::GetUsageResponse { sealed_through_ms, ..usage() });
-        assert!(said(0).contains("no usage window"));
-        assert!(said(1_709_553_600_000).contains("sealed through 2024-03-04T12:00:00Z"));
-        assert!(said(1_711_929_600_000).contains("all usage windows"));
+    fn notes_which_usage_may_still_increase() {
+        let note = |sealed_through_ms| finality_note(&v1::GetUsageResponse { sealed_through_ms, ..usage() });
+        assert!(note(0).contains("no usage window"));
+        assert!(note(1_709_553_600_000).contains("sealed through 2024-03-04T12:00:00Z"));
+        assert!(note(1_711_929_600_000).contains("all usage windows"));
     }
 }

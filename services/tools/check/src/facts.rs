@@ -1,6 +1,6 @@
 //! The data collected from a cluster for `meridian check`. Anything that could not be collected is absent.
 
-use meridian_connect::names::Names;
+use meridian_connect::names::NodeNames;
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
     GetNodeResponse, GetTopologyResponse, GetWorldResponse, ListShardsResponse, Node, NodeCondition,
@@ -8,14 +8,14 @@ use meridian_sdk::v1::{
 };
 
 /// Everything collected about a cluster's regions and nodes.
-pub struct Facts {
+pub struct ClusterFacts {
     /// Overview of all regions, as reported by one node.
-    pub world: GetWorldResponse,
+    pub overview: GetWorldResponse,
     /// The reachable regions, each as reported by one of its own nodes.
     pub regions: Vec<RegionFacts>,
     pub nodes: Vec<NodeFacts>,
     /// Display names of the nodes.
-    pub names: Names,
+    pub names: NodeNames,
 }
 
 /// A region's topology and shards, as reported by one of its nodes.
@@ -31,42 +31,42 @@ pub struct RegionFacts {
 /// A node and its diagnostic report.
 pub struct NodeFacts {
     /// The node's entry in its region's topology.
-    pub row: Node,
+    pub info: Node,
     /// The node's diagnostics, or the reason that they are missing.
-    pub told: Result<Told, Silence>,
+    pub report: Result<NodeReport, NoReport>,
 }
 
 /// The reason why a node provided no report.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Silence {
+pub enum NoReport {
     /// The node sends no heartbeats to its region.
     Dead,
     /// The node was added to the cluster but has not joined yet.
     NotJoined,
     /// The node's whole region is unreachable.
-    OfRegion,
+    RegionUnreachable,
     /// The node runs version 0.1.0, which has no diagnostics.
-    Older,
+    OldVersion,
     /// The request failed with this error message.
-    Because(String),
+    RequestFailed(String),
 }
 
-impl std::fmt::Display for Silence {
+impl std::fmt::Display for NoReport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Dead => "unreachable: the node sends no heartbeats to its region",
             Self::NotJoined => "added to the cluster, but has not joined yet",
-            Self::OfRegion => "its region is unreachable",
-            Self::Older => "runs version 0.1.0, which does not report diagnostics",
-            Self::Because(why) => why,
+            Self::RegionUnreachable => "its region is unreachable",
+            Self::OldVersion => "runs version 0.1.0, which does not report diagnostics",
+            Self::RequestFailed(reason) => reason,
         })
     }
 }
 
 /// The diagnostics that a node reported about itself.
-pub struct Told {
+pub struct NodeReport {
     /// The node's response to `GetNode`.
-    pub answer: GetNodeResponse,
+    pub response: GetNodeResponse,
     /// `None` if this version of the CLI does not recognise all of the node's settings.
     pub settings: Option<NodeConfig>,
     /// The offset of the node's clock, if it was measured.
@@ -79,47 +79,47 @@ pub struct ClockReading {
     /// The clock offset in milliseconds; negative if the node's clock is behind.
     pub ahead_ms: i64,
     /// Maximum error of `ahead_ms` in either direction.
-    pub unsure_ms: u64,
+    pub uncertainty_ms: u64,
 }
 
 impl ClockReading {
     /// Computes the offset as NTP does (RFC 5905). `sent_ms` and `returned_ms` are local times; `received_ms` and
     /// `replied_ms` are the node's times.
-    pub fn new(left: u64, came: u64, answered: u64, back: u64) -> Self {
-        let [left, came, answered, back] = [left, came, answered, back].map(u64::cast_signed);
-        let on_the_way = (back - left) - (answered - came);
+    pub fn new(sent_ms: u64, received_ms: u64, replied_ms: u64, returned_ms: u64) -> Self {
+        let [sent_ms, received_ms, replied_ms, returned_ms] = [sent_ms, received_ms, replied_ms, returned_ms].map(u64::cast_signed);
+        let round_trip_ms = (returned_ms - sent_ms) - (replied_ms - received_ms);
         Self {
-            ahead_ms: ((came - left) + (answered - back)) / 2,
-            unsure_ms: on_the_way.max(0).cast_unsigned().div_ceil(2),
+            ahead_ms: ((received_ms - sent_ms) + (replied_ms - returned_ms)) / 2,
+            uncertainty_ms: round_trip_ms.max(0).cast_unsigned().div_ceil(2),
         }
     }
 }
 
 impl NodeFacts {
     /// Returns the node's report, if it provided one.
-    pub fn told(&self) -> Option<&Told> {
-        self.told.as_ref().ok()
+    pub fn report(&self) -> Option<&NodeReport> {
+        self.report.as_ref().ok()
     }
 
     /// Returns the reported state of the node's process and machine.
     pub fn condition(&self) -> Option<&NodeCondition> {
-        self.told()?.answer.condition.as_ref()
+        self.report()?.response.condition.as_ref()
     }
 
     pub fn settings(&self) -> Option<&NodeConfig> {
-        self.told()?.settings.as_ref()
+        self.report()?.settings.as_ref()
     }
 
     /// Returns whether the node has joined and is not draining.
-    pub fn is_in_use(&self) -> bool {
-        self.row.joined != Some(false) && self.row.draining != Some(true)
+    pub fn is_in_service(&self) -> bool {
+        self.info.joined != Some(false) && self.info.draining != Some(true)
     }
 }
 
-impl Facts {
+impl ClusterFacts {
     /// Returns the nodes of `region` that have joined and are not draining.
-    pub fn in_use<'a>(&'a self, region: &'a str) -> impl Iterator<Item = &'a NodeFacts> {
-        self.nodes.iter().filter(move |node| node.row.region == region && node.is_in_use())
+    pub fn nodes_in_service<'a>(&'a self, region: &'a str) -> impl Iterator<Item = &'a NodeFacts> {
+        self.nodes.iter().filter(move |node| node.info.region == region && node.is_in_service())
     }
 
     /// Returns a region's own report, if it is reachable.
@@ -128,9 +128,9 @@ impl Facts {
     }
 
     /// Returns whether the overview lists the region as reachable.
-    pub fn speaks(&self, name: &str) -> bool {
-        let is_it = |region: &&WorldRegion| region.name == name;
-        self.world.regions.iter().find(is_it).is_some_and(|region| region.unreachable.is_empty())
+    pub fn is_reachable(&self, name: &str) -> bool {
+        let has_name = |region: &&WorldRegion| region.name == name;
+        self.overview.regions.iter().find(has_name).is_some_and(|region| region.unreachable.is_empty())
     }
 }
 
@@ -139,12 +139,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_read_over_a_line_and_a_slow_answer() {
+    fn clock_offset_excludes_network_and_processing_delay() {
         // The network takes 40 ms each way, and the node takes 500 ms to reply.
         let reading = ClockReading::new(1_000, 6_040, 6_540, 1_580);
-        assert_eq!(reading, ClockReading { ahead_ms: 5_000, unsure_ms: 40 });
+        assert_eq!(reading, ClockReading { ahead_ms: 5_000, uncertainty_ms: 40 });
         let behind = ClockReading::new(10_000, 7_001, 7_001, 10_002);
-        assert_eq!(behind, ClockReading { ahead_ms: -3_000, unsure_ms: 1 });
-        assert_eq!(ClockReading::new(9, 0, 5, 9).unsure_ms, 0, "a clock was corrected meanwhile");
+        assert_eq!(behind, ClockReading { ahead_ms: -3_000, uncertainty_ms: 1 });
+        assert_eq!(ClockReading::new(9, 0, 5, 9).uncertainty_ms, 0, "a clock was corrected meanwhile");
     }
 }

@@ -63,7 +63,7 @@ pub struct Finding {
     pub found: String,
     /// The measured value and its warning threshold. The fields are `None` if the check is not numeric.
     #[serde(flatten)]
-    pub figure: Figure,
+    pub figure: Measurement,
     /// Recommended action. Empty if none is needed.
     pub advice: String,
     /// Link to the relevant section of the manual.
@@ -72,7 +72,7 @@ pub struct Finding {
 
 /// A measured value and its limit, both in `unit`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub struct Figure {
+pub struct Measurement {
     pub value: Option<f64>,
     pub limit: Option<f64>,
     /// `seconds`, `bytes`, `bytes/second`, or the name of the counted item.
@@ -88,7 +88,7 @@ impl Finding {
             region: None,
             node: None,
             found: found.into(),
-            figure: Figure::default(),
+            figure: Measurement::default(),
             advice: String::new(),
             manual: None,
         }
@@ -102,19 +102,19 @@ impl Finding {
 
     /// Scopes the finding to a node.
     #[must_use]
-    pub fn at(self, region: &str, node: u32) -> Self {
+    pub fn at_node(self, region: &str, node: u32) -> Self {
         Self { node: Some(node), ..self.in_region(region) }
     }
 
     /// Attaches the measured value and its limit.
     #[must_use]
-    pub fn measured(self, value: f64, limit: f64, unit: &'static str) -> Self {
-        Self { figure: Figure { value: Some(value), limit: Some(limit), unit: Some(unit) }, ..self }
+    pub fn with_measurement(self, value: f64, limit: f64, unit: &'static str) -> Self {
+        Self { figure: Measurement { value: Some(value), limit: Some(limit), unit: Some(unit) }, ..self }
     }
 
     /// Attaches advice and a manual link, unless the verdict is `Ok`.
     #[must_use]
-    pub fn advise(self, advice: impl Into<String>, manual: &'static str) -> Self {
+    pub fn with_advice(self, advice: impl Into<String>, manual: &'static str) -> Self {
         if self.verdict == Verdict::Ok {
             return self;
         }
@@ -123,7 +123,7 @@ impl Finding {
 }
 
 /// Returns the verdict for a value that should stay below the `warning` and `problem` thresholds.
-pub fn above<T: PartialOrd>(value: T, warning: T, problem: T) -> Verdict {
+pub fn threshold_verdict<T: PartialOrd>(value: T, warning: T, problem: T) -> Verdict {
     if value >= problem {
         Verdict::Problem
     } else if value >= warning {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures::future::{join, join_all, try_join};
-use meridian_connect::target::{Region, Target};
+use meridian_connect::target::{RegionClient, Target};
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
     GetNodeRequest, GetNodeResponse, GetTopologyResponse, GetWorldResponse, WorldNode, WorldRegion,
@@ -14,48 +14,48 @@ use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::Failure;
 use meridian_types::{Clock as _, NodeId, SystemClock};
 
-use super::facts::{ClockReading, Facts, NodeFacts, RegionFacts, Silence, Told};
+use super::facts::{ClockReading, ClusterFacts, NodeFacts, RegionFacts, NoReport, NodeReport};
 
 /// Maximum number of extra clock readings taken to get the uncertainty within `CLOCK_TOLERANCE_MS`.
-const READINGS: usize = 2;
-const NEAR_MS: u64 = 100;
+const MAX_CLOCK_RETRIES: usize = 2;
+const CLOCK_TOLERANCE_MS: u64 = 100;
 /// Length of the history from which the peak publish rate is taken.
-const PAST: Duration = Duration::from_secs(3600);
+const HISTORY_WINDOW: Duration = Duration::from_secs(3600);
 
 /// Collects the facts about a cluster, including `log_lines` lines of each node's log. Unreachable nodes are recorded
 /// as such.
 ///
 /// # Errors
 /// Fails if no node responds or the caller lacks permission.
-pub async fn gather(target: &Target, timeout: Duration, log_lines: u32) -> Result<Facts, Failure> {
-    let admin = target.any(timeout)?.admin();
+pub async fn gather(target: &Target, timeout: Duration, log_lines: u32) -> Result<ClusterFacts, Failure> {
+    let admin = target.any_region(timeout)?.admin();
     let topology = admin.topology().await?;
-    let names = target.names(&topology)?;
-    let world = match admin.world(PAST).await {
-        Err(error) if is_older(&error) => world_of(topology),
-        world => world?,
+    let names = target.node_names(&topology)?;
+    let overview = match admin.world(HISTORY_WINDOW).await {
+        Err(error) if is_unimplemented(&error) => overview_from_topology(topology),
+        overview => overview?,
     };
-    let ways = target.all(timeout).await?;
-    let speaking = world.regions.iter().filter(|region| region.unreachable.is_empty());
-    let ways = speaking.filter_map(|region| ways.iter().find(|way| way.name == region.name));
+    let clients = target.all_regions(timeout).await?;
+    let reachable = overview.regions.iter().filter(|region| region.unreachable.is_empty());
+    let clients = reachable.filter_map(|region| clients.iter().find(|client| client.name == region.name));
     let request = GetNodeRequest { measure: true, log_lines };
-    let nodes = world.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
-    let nodes = nodes.map(|(region, node)| ask_node(&admin, region, node, request));
-    let (regions, nodes) = join(join_all(ways.map(ask_region)), join_all(nodes)).await;
-    Ok(Facts { regions: regions.into_iter().flatten().collect(), nodes, names, world })
+    let nodes = overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
+    let nodes = nodes.map(|(region, node)| query_node(&admin, region, node, request));
+    let (regions, nodes) = join(join_all(clients.map(query_region)), join_all(nodes)).await;
+    Ok(ClusterFacts { regions: regions.into_iter().flatten().collect(), nodes, names, overview })
 }
 
-fn is_older(error: &SdkError) -> bool {
+fn is_unimplemented(error: &SdkError) -> bool {
     matches!(error, SdkError::Foreign { code, .. } if code == "Unimplemented")
 }
 
 /// Builds a partial overview from the topology, for nodes of version 0.1.0.
-fn world_of(topology: GetTopologyResponse) -> GetWorldResponse {
+fn overview_from_topology(topology: GetTopologyResponse) -> GetWorldResponse {
     let GetTopologyResponse { cluster_uuid, regions, nodes, node, region, .. } = topology;
     let regions = regions.into_iter().map(|row| {
-        let own = nodes.iter().filter(|node| node.region == row.name);
+        let region_nodes = nodes.iter().filter(|node| node.region == row.name);
         WorldRegion {
-            nodes: own.map(|node| WorldNode { node: Some(node.clone()), usage: None }).collect(),
+            nodes: region_nodes.map(|node| WorldNode { node: Some(node.clone()), usage: None }).collect(),
             id: row.id,
             name: row.name,
             incarnation: row.incarnation,
@@ -67,47 +67,47 @@ fn world_of(topology: GetTopologyResponse) -> GetWorldResponse {
 }
 
 /// Returns `None` if the region does not respond. Its nodes are then reported as unreachable too.
-async fn ask_region(region: &Region) -> Option<RegionFacts> {
+async fn query_region(region: &RegionClient) -> Option<RegionFacts> {
     let (topology, shards) = try_join(region.admin.topology(), region.admin.list_shards()).await.ok()?;
     Some(RegionFacts { name: region.name.clone(), topology, shards })
 }
 
-async fn ask_node(
+async fn query_node(
     admin: &Admin,
     region: &WorldRegion,
     node: &WorldNode,
     request: GetNodeRequest,
 ) -> NodeFacts {
-    let row = node.node.clone().unwrap_or_default();
-    let told = if !region.unreachable.is_empty() {
-        Err(Silence::OfRegion)
-    } else if row.joined == Some(false) {
-        Err(Silence::NotJoined)
-    } else if row.live == Some(false) {
-        Err(Silence::Dead)
+    let info = node.node.clone().unwrap_or_default();
+    let report = if !region.unreachable.is_empty() {
+        Err(NoReport::RegionUnreachable)
+    } else if info.joined == Some(false) {
+        Err(NoReport::NotJoined)
+    } else if info.live == Some(false) {
+        Err(NoReport::Dead)
     } else {
-        ask(&admin.at([NodeId(row.id)]), request).await
+        fetch_report(&admin.at([NodeId(info.id)]), request).await
     };
-    NodeFacts { row, told }
+    NodeFacts { info, report }
 }
 
-async fn ask(admin: &Admin, request: GetNodeRequest) -> Result<Told, Silence> {
-    let (answer, mut clock) = examine(admin, request).await.map_err(|error| match is_older(&error) {
-        true => Silence::Older,
-        false => Silence::Because(error.to_string()),
+async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeReport, NoReport> {
+    let (response, mut clock) = examine(admin, request).await.map_err(|error| match is_unimplemented(&error) {
+        true => NoReport::OldVersion,
+        false => NoReport::RequestFailed(error.to_string()),
     })?;
     // The first request may have waited for a connection, which inflates the uncertainty.
-    for _ in 0..READINGS {
-        if clock.is_none_or(|clock| clock.unsure_ms <= NEAR_MS) {
+    for _ in 0..MAX_CLOCK_RETRIES {
+        if clock.is_none_or(|clock| clock.uncertainty_ms <= CLOCK_TOLERANCE_MS) {
             break;
         }
-        let again = examine(admin, GetNodeRequest::default()).await.ok().and_then(|(_, clock)| clock);
-        clock = clock.into_iter().chain(again).min_by_key(|clock| clock.unsure_ms);
+        let retry = examine(admin, GetNodeRequest::default()).await.ok().and_then(|(_, clock)| clock);
+        clock = clock.into_iter().chain(retry).min_by_key(|clock| clock.uncertainty_ms);
     }
-    Ok(Told {
+    Ok(NodeReport {
         clock,
-        settings: NodeConfig::parse(Path::new("node.toml"), &answer.configuration).ok(),
-        answer,
+        settings: NodeConfig::parse(Path::new("node.toml"), &response.configuration).ok(),
+        response,
     })
 }
 
@@ -116,10 +116,10 @@ async fn examine(
     admin: &Admin,
     request: GetNodeRequest,
 ) -> Result<(GetNodeResponse, Option<ClockReading>), SdkError> {
-    let left = SystemClock.now().0;
-    let answer = admin.examine(request).await?;
-    let back = SystemClock.now().0;
-    let told = answer.condition.as_ref();
-    let clock = told.map(|told| ClockReading::new(left, told.asked_at_ms, told.answered_at_ms, back));
-    Ok((answer, clock))
+    let sent_ms = SystemClock.now().0;
+    let response = admin.examine(request).await?;
+    let returned_ms = SystemClock.now().0;
+    let condition = response.condition.as_ref();
+    let clock = condition.map(|condition| ClockReading::new(sent_ms, condition.asked_at_ms, condition.answered_at_ms, returned_ms));
+    Ok((response, clock))
 }

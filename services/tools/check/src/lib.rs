@@ -11,7 +11,7 @@ mod page;
 
 use std::time::Duration;
 
-use meridian_connect::names::Names;
+use meridian_connect::names::NodeNames;
 use meridian_connect::target::Target;
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{human, output};
@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use self::finding::{Check, Finding, Verdict};
 
-pub use self::facts::{Facts, NodeFacts};
+pub use self::facts::{ClusterFacts, NodeFacts};
 pub use self::gather::gather;
 
 /// Arguments for `meridian check`.
@@ -51,8 +51,8 @@ pub struct Report {
 
 impl Report {
     /// Runs all checks except those in `skip`.
-    pub fn new(facts: &Facts, skip: &[Check]) -> Self {
-        let mut findings = judge::judge(facts, skip);
+    pub fn new(facts: &ClusterFacts, skip: &[Check]) -> Self {
+        let mut findings = judge::evaluate(facts, skip);
         // The sort is stable, so findings with the same verdict stay in check order.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.verdict);
@@ -60,8 +60,8 @@ impl Report {
     }
 
     /// Formats the report as text. With `all`, passed checks are included.
-    pub fn text(&self, names: &Names, all: bool) -> String {
-        page::page(&self.findings, names, all)
+    pub fn text(&self, names: &NodeNames, all: bool) -> String {
+        page::render(&self.findings, names, all)
     }
 }
 
@@ -73,5 +73,5 @@ pub async fn run(args: Args) -> Outcome {
     } else {
         output::text(&report.text(&facts.names, args.all))?;
     }
-    Ok(if report.verdict == Verdict::Problem { Exit::NotSo } else { Exit::Ok })
+    Ok(if report.verdict == Verdict::Problem { Exit::CheckFailed } else { Exit::Ok })
 }

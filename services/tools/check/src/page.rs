@@ -1,71 +1,71 @@
 //! Formats findings as text: warnings and problems with advice, then one line that lists the passed checks.
 
 use clap::ValueEnum as _;
-use meridian_connect::names::Names;
+use meridian_connect::names::NodeNames;
 use meridian_terminal::colour::Tone;
 use meridian_terminal::human;
 
 use super::finding::{Check, Finding, Verdict};
 
 /// Width of the verdict column, which fits the longest label.
-const MARGIN: usize = 9;
+const LABEL_WIDTH: usize = 9;
 
 /// Formats the findings. With `all`, each passed finding gets its own line too.
-pub fn page(findings: &[Finding], names: &Names, all: bool) -> String {
+pub fn render(findings: &[Finding], names: &NodeNames, all: bool) -> String {
     let mut page = String::new();
-    let shown: Vec<&Finding> =
+    let visible: Vec<&Finding> =
         findings.iter().filter(|finding| all || finding.verdict != Verdict::Ok).collect();
     // Print advice that applies to several nodes only once.
-    for same in shown.chunk_by(|one, next| (one.verdict, &one.advice) == (next.verdict, &next.advice)) {
-        same.iter().for_each(|finding| page += &told(finding, names));
-        if let Some(Finding { advice, manual, .. }) = same.first().filter(|first| !first.advice.is_empty()) {
+    for group in visible.chunk_by(|previous, next| (previous.verdict, &previous.advice) == (next.verdict, &next.advice)) {
+        group.iter().for_each(|finding| page += &format_finding(finding, names));
+        if let Some(Finding { advice, manual, .. }) = group.first().filter(|first| !first.advice.is_empty()) {
             let manual = manual.map(|manual| format!(" ({manual})")).unwrap_or_default();
-            page += &format!("{:MARGIN$}{advice}{manual}\n", "");
+            page += &format!("{:LABEL_WIDTH$}{advice}{manual}\n", "");
         }
     }
-    let fine = fine(findings);
-    if !all && !fine.is_empty() {
-        page += &format!("{:<MARGIN$}{}\n", "fine", fine.join(", "));
+    let passed = passed_checks(findings);
+    if !all && !passed.is_empty() {
+        page += &format!("{:<LABEL_WIDTH$}{}\n", "fine", passed.join(", "));
     }
-    page + &counted(findings) + "\n"
+    page + &summary(findings) + "\n"
 }
 
-fn told(finding: &Finding, names: &Names) -> String {
-    let (tone, word) = match finding.verdict {
-        Verdict::Ok => (Tone::Well, "fine"),
-        Verdict::Warning => (Tone::Unsettled, "WARNING"),
-        Verdict::Problem => (Tone::Bad, "PROBLEM"),
+fn format_finding(finding: &Finding, names: &NodeNames) -> String {
+    let (tone, label) = match finding.verdict {
+        Verdict::Ok => (Tone::Normal, "fine"),
+        Verdict::Warning => (Tone::Warning, "WARNING"),
+        Verdict::Problem => (Tone::Error, "PROBLEM"),
     };
-    let place = match (finding.node, &finding.region) {
-        (Some(node), _) => format!("node {}: ", names.both(node)),
+    let location = match (finding.node, &finding.region) {
+        (Some(node), _) => format!("node {}: ", names.label(node)),
         (None, Some(region)) => format!("region {region}: "),
         (None, None) => String::new(),
     };
-    format!("{}{place}{}\n", tone.paint(format_args!("{word:<MARGIN$}")), finding.found)
+    format!("{}{location}{}\n", tone.paint(format_args!("{label:<LABEL_WIDTH$}")), finding.found)
 }
 
 /// Returns the names of the checks that ran without a warning or problem.
-fn fine(findings: &[Finding]) -> Vec<String> {
-    let of = |check: Check| findings.iter().filter(move |finding| finding.check == check);
-    let is_fine = |check: &Check| {
-        of(*check).next().is_some() && of(*check).all(|finding| finding.verdict == Verdict::Ok)
+fn passed_checks(findings: &[Finding]) -> Vec<String> {
+    let findings_of = |check: Check| findings.iter().filter(move |finding| finding.check == check);
+    let has_passed = |check: &Check| {
+        findings_of(*check).next().is_some() && findings_of(*check).all(|finding| finding.verdict == Verdict::Ok)
     };
-    Check::value_variants().iter().copied().filter(is_fine).map(name).collect()
+    Check::value_variants().iter().copied().filter(has_passed).map(check_name).collect()
 }
 
 /// Returns the name of a check as `--skip` accepts it.
-fn name(check: Check) -> String {
+fn check_name(check: Check) -> String {
     check.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-fn counted(findings: &[Finding]) -> String {
+fn summary(findings: &[Finding]) -> String {
     let count = |verdict| findings.iter().filter(|finding| finding.verdict == verdict).count() as u64;
     match (count(Verdict::Problem), count(Verdict::Warning)) {
         (0, 0) => "no problems or warnings".to_owned(),
-        (0, warnings) => format!("{}, no problems", human::counted(warnings, "warning")),
-        (problems, 0) => human::counted(problems, "problem"),
+        (0, warnings) => format!("{}, no problems", human::pluralise(warnings, "warning")),
+        (problems, 0) => human::pluralise(problems, "problem"),
         (problems, warnings) => {
-            format!("{}, {}", human::counted(problems, "problem"), human::counted(warnings, "warning"))
+            format!("{}, {}", human::pluralise(problems, "problem"), human::pluralise(warnings, "warning"))
         }
     }
 }
@@ -75,24 +75,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_needs_somebody_comes_with_what_to_do() {
-        let fine = Finding::new(Check::Clocks, Verdict::Ok, "they agree");
-        let slow = Finding::new(Check::DiskSync, Verdict::Problem, "a sync takes 200 ms").at("us", 3);
-        let slow = slow.advise("Take a local disk", "docs/operate/nodes.md");
+    fn groups_findings_with_their_advice() {
+        let passed = Finding::new(Check::Clocks, Verdict::Ok, "they agree");
+        let slow = Finding::new(Check::DiskSync, Verdict::Problem, "a sync takes 200 ms").at_node("us", 3);
+        let slow = slow.with_advice("Take a local disk", "docs/operate/nodes.md");
         let even = Finding::new(Check::Quorum, Verdict::Warning, "two nodes").in_region("eu");
         let other = Finding::new(Check::Quorum, Verdict::Ok, "three nodes").in_region("us");
         let slow_too = Finding { node: Some(4), ..slow.clone() };
-        let findings = [slow, slow_too, even, fine, other];
+        let findings = [slow, slow_too, even, passed, other];
         assert_eq!(
-            page(&findings, &Names::default(), false),
+            render(&findings, &NodeNames::default(), false),
             "PROBLEM  node 3: a sync takes 200 ms\nPROBLEM  node 4: a sync takes 200 ms\n         Take a local disk (docs/operate/nodes.md)\n\
              WARNING  region eu: two nodes\n\
              fine     clocks\n\
              2 problems, 1 warning\n"
         );
-        let all = page(&findings, &Names::default(), true);
+        let all = render(&findings, &NodeNames::default(), true);
         assert!(all.contains("fine     they agree\nfine     region us: three nodes\n"), "{all}");
-        assert_eq!(counted(&findings[3..]), "no problems or warnings");
-        assert_eq!(counted(&findings[2..]), "1 warning, no problems");
+        assert_eq!(summary(&findings[3..]), "no problems or warnings");
+        assert_eq!(summary(&findings[2..]), "1 warning, no problems");
     }
 }

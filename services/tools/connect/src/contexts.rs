@@ -11,43 +11,43 @@ use meridian_terminal::exit::Failure;
 use meridian_terminal::private_file;
 
 /// Maximum number of symbolic links to follow.
-const LINKS: usize = 40;
+const MAX_SYMLINKS: usize = 40;
 
 /// Follows symbolic links, because users may store the file elsewhere and link to it. The target need not exist yet.
-fn behind_links(path: &Path) -> PathBuf {
+fn resolve_symlinks(path: &Path) -> PathBuf {
     let mut path = path.to_owned();
-    for _ in 0..LINKS {
-        let Ok(to) = std::fs::read_link(&path) else { break };
-        path = path.parent().unwrap_or(Path::new("")).join(to);
+    for _ in 0..MAX_SYMLINKS {
+        let Ok(target) = std::fs::read_link(&path) else { break };
+        path = path.parent().unwrap_or(Path::new("")).join(target);
     }
     path
 }
 
 /// Applies `change` to the user's contexts and saves them. A lock serialises concurrent commands.
-pub fn change<T>(
-    variable: &dyn Fn(&str) -> Option<String>,
-    change: impl FnOnce(&mut Contexts) -> Result<T, SettingsError>,
+pub fn update<T>(
+    env_var: &dyn Fn(&str) -> Option<String>,
+    apply: impl FnOnce(&mut Contexts) -> Result<T, SettingsError>,
 ) -> Result<T, Failure> {
-    let path = path(variable)
+    let path = path(env_var)
         .ok_or_else(|| Failure::input("cannot locate the contexts file: set HOME or XDG_CONFIG_HOME"))?;
-    private_file::make_folder(&path)?;
-    let failed = |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
+    private_file::create_parent_dir(&path)?;
+    let file_error = |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
     // The lock is held until this function returns.
-    let lock = File::open(path.parent().unwrap_or(Path::new("."))).map_err(|error| failed(&error))?;
-    lock.lock().map_err(|error| failed(&error))?;
+    let lock = File::open(path.parent().unwrap_or(Path::new("."))).map_err(|error| file_error(&error))?;
+    lock.lock().map_err(|error| file_error(&error))?;
     let (before, text) = load_from(&path)?;
     let mut contexts = before.clone();
-    let answer = change(&mut contexts)?;
+    let result = apply(&mut contexts)?;
     if contexts != before {
-        let edited = edit::edit(&text, &before, &contexts).map_err(|error| failed(&error))?;
+        let edited = edit::edit(&text, &before, &contexts).map_err(|error| file_error(&error))?;
         // Keep the edited text only if it parses to the intended contexts. Otherwise rewrite the whole file.
         let text = match parse(&edited) {
-            Ok(said) if said == contexts => edited,
-            _ => toml::to_string_pretty(&contexts).map_err(|error| failed(&error))?,
+            Ok(parsed) if parsed == contexts => edited,
+            _ => toml::to_string_pretty(&contexts).map_err(|error| file_error(&error))?,
         };
-        private_file::replace(&behind_links(&path), &text)?;
+        private_file::replace(&resolve_symlinks(&path), &text)?;
     }
-    Ok(answer)
+    Ok(result)
 }
 
 #[cfg(test)]
@@ -61,52 +61,52 @@ mod tests {
         text.parse().unwrap()
     }
 
-    fn at(endpoint: &str) -> Context {
+    fn with_endpoint(endpoint: &str) -> Context {
         Context { endpoints: vec![endpoint.to_owned()], ..Context::default() }
     }
 
     #[test]
-    fn a_link_to_the_file_stays_one() {
+    fn preserves_symlink_to_file() {
         let home = tempfile::tempdir().unwrap();
-        let (own, kept) =
+        let (link, target) =
             (home.path().join(".config/meridian/contexts.toml"), home.path().join("dotfiles/m.toml"));
-        private_file::make_folder(&own).unwrap();
-        std::os::unix::fs::symlink("../../dotfiles/m.toml", &own).unwrap();
+        private_file::create_parent_dir(&link).unwrap();
+        std::os::unix::fs::symlink("../../dotfiles/m.toml", &link).unwrap();
         let home = home.path().to_str().unwrap().to_owned();
-        let variable = |variable: &str| (variable == "HOME").then(|| home.clone());
+        let env_var = |env_var: &str| (env_var == "HOME").then(|| home.clone());
         // The link's target does not exist in the first iteration.
         for context in ["prod", "lab"] {
-            change(&variable, |contexts| contexts.add(name(context), at("a:1"), false)).unwrap();
-            assert!(own.is_symlink() && kept.is_file());
+            update(&env_var, |contexts| contexts.add(name(context), with_endpoint("a:1"), false)).unwrap();
+            assert!(link.is_symlink() && target.is_file());
         }
-        assert_eq!(load(&variable).unwrap().iter().count(), 2);
+        assert_eq!(load(&env_var).unwrap().iter().count(), 2);
     }
 
     #[test]
-    fn they_are_kept_in_a_file_that_is_found_again() {
+    fn persists_contexts_in_config_directory() {
         let home = tempfile::tempdir().unwrap();
         let home = home.path().to_str().unwrap().to_owned();
-        let variable = |variable: &str| (variable == "HOME").then(|| home.clone());
-        assert_eq!(load(&variable).unwrap(), Contexts::default());
-        let mut context = at("https://a.example:7401");
+        let env_var = |env_var: &str| (env_var == "HOME").then(|| home.clone());
+        assert_eq!(load(&env_var).unwrap(), Contexts::default());
+        let mut context = with_endpoint("https://a.example:7401");
         context.credentials.tls_ca = Some("/etc/ca.pem".into());
         context.tenant = Some(TenantName::new("shop").unwrap());
-        change(&variable, |contexts| contexts.add(name("ada@prod"), context.clone(), false)).unwrap();
-        let stored = load(&variable).unwrap();
+        update(&env_var, |contexts| contexts.add(name("ada@prod"), context.clone(), false)).unwrap();
+        let stored = load(&env_var).unwrap();
         assert_eq!(stored.current().unwrap(), Some(&name("ada@prod")));
         assert_eq!(stored.get(&name("ada@prod")).unwrap(), &context);
 
         let file = Path::new(&home).join(".config/meridian/contexts.toml");
-        assert_eq!(path(&variable), Some(file.clone()));
+        assert_eq!(path(&env_var), Some(file.clone()));
         private_file::replace(&file, "curent = \"prod\"").unwrap();
-        let refused = load(&variable).unwrap_err().to_string();
-        assert!(refused.contains("contexts.toml: unknown key curent in this file"), "{refused}");
-        assert!(refused.contains("(did you mean current?)"), "{refused}");
-        assert!(change(&variable, |_| Ok(())).is_err(), "what cannot be read is not written over");
+        let message = load(&env_var).unwrap_err().to_string();
+        assert!(message.contains("contexts.toml: unknown key curent in this file"), "{message}");
+        assert!(message.contains("(did you mean current?)"), "{message}");
+        assert!(update(&env_var, |_| Ok(())).is_err(), "what cannot be read is not written over");
 
-        let elsewhere =
-            |name: &str| (name == "XDG_CONFIG_HOME").then(|| "/x".to_owned()).or_else(|| variable(name));
-        assert_eq!(path(&elsewhere), Some("/x/meridian/contexts.toml".into()));
+        let xdg_env =
+            |name: &str| (name == "XDG_CONFIG_HOME").then(|| "/x".to_owned()).or_else(|| env_var(name));
+        assert_eq!(path(&xdg_env), Some("/x/meridian/contexts.toml".into()));
         assert_eq!(path(&|_| None), None);
     }
 }

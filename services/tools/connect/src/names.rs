@@ -29,16 +29,16 @@ impl FromStr for NodeArg {
 
 /// Display names by node ID. Some nodes have no name.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Names(BTreeMap<u32, Option<String>>);
+pub struct NodeNames(BTreeMap<u32, Option<String>>);
 
-impl Names {
+impl NodeNames {
     /// Names in the cluster file take precedence over host names.
     pub fn new(file: Option<&ClusterFile>, nodes: &[v1::Node]) -> Self {
         let mut names: BTreeMap<u32, Option<String>> =
-            nodes.iter().map(|node| (node.id, machine(node, nodes))).collect();
+            nodes.iter().map(|node| (node.id, unique_host_name(node, nodes))).collect();
         for node in nodes.iter().filter(|node| !is_local(&node.endpoint)) {
             let name = Some(format!("{}-{}", node.region, node.id));
-            if names[&node.id].is_none() && !names.values().any(|taken| *taken == name) {
+            if names[&node.id].is_none() && !names.values().any(|existing| *existing == name) {
                 names.insert(node.id, name);
             }
         }
@@ -55,41 +55,41 @@ impl Names {
     }
 
     /// Formats a node as `us-1 (3)`, or as `3` if it has no name.
-    pub fn both(&self, node: u32) -> String {
+    pub fn label(&self, node: u32) -> String {
         self.get(node).map_or_else(|| node.to_string(), |name| format!("{name} ({node})"))
     }
 
     /// Formats several nodes as a comma-separated list.
-    pub fn list(&self, nodes: &[u32]) -> String {
+    pub fn labels(&self, nodes: &[u32]) -> String {
         if nodes.is_empty() {
             return "none".to_owned();
         }
-        nodes.iter().map(|node| self.both(*node)).collect::<Vec<_>>().join(", ")
+        nodes.iter().map(|node| self.label(*node)).collect::<Vec<_>>().join(", ")
     }
 
     /// Formats all nodes as a comma-separated list.
-    pub fn all(&self) -> String {
-        self.list(&self.0.keys().copied().collect::<Vec<_>>())
+    pub fn all_labels(&self) -> String {
+        self.labels(&self.0.keys().copied().collect::<Vec<_>>())
     }
 
     /// Resolves a command-line argument to a node ID.
-    pub fn id(&self, node: &NodeArg) -> Result<NodeId, Failure> {
+    pub fn resolve(&self, node: &NodeArg) -> Result<NodeId, Failure> {
         let name = match node {
             NodeArg::Id(id) => return Ok(*id),
             NodeArg::Name(name) => name,
         };
-        let mut found = self.0.iter().filter(|(_, known)| known.as_ref() == Some(name));
-        match (found.next(), found.next()) {
+        let mut matches = self.0.iter().filter(|(_, candidate)| candidate.as_ref() == Some(name));
+        match (matches.next(), matches.next()) {
             (Some((id, _)), None) => Ok(NodeId(*id)),
             (Some(_), Some(_)) => Err(Failure::input(format!(
                 "several nodes are named {name:?}; specify one by its ID: {}",
-                self.all()
+                self.all_labels()
             ))),
             (None, _) => {
-                let like = near::among(name, self.0.values().flatten().map(String::as_str));
+                let suggestion = near::among(name, self.0.values().flatten().map(String::as_str));
                 Err(Failure::input(format!(
-                    "node {name:?} does not exist{like}; available nodes: {}",
-                    self.all()
+                    "node {name:?} does not exist{suggestion}; available nodes: {}",
+                    self.all_labels()
                 )))
             }
         }
@@ -97,11 +97,11 @@ impl Names {
 }
 
 /// Returns the node's short or else full host name, if no other node has the same one.
-fn machine(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
-    let full = host(&node.endpoint)?;
+fn unique_host_name(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
+    let full = host_name(&node.endpoint)?;
     let short = full.split('.').next().unwrap_or(full);
-    let is_unique = |name: &str, of: fn(&str) -> &str| {
-        nodes.iter().filter_map(|other| host(&other.endpoint)).filter(|other| of(other) == name).count() == 1
+    let is_unique = |name: &str, shorten: fn(&str) -> &str| {
+        nodes.iter().filter_map(|other| host_name(&other.endpoint)).filter(|other| shorten(other) == name).count() == 1
     };
     let name = if is_unique(short, |host| host.split('.').next().unwrap_or(host)) {
         short
@@ -115,7 +115,7 @@ fn machine(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
 }
 
 /// Returns the endpoint's host, unless it is an IP address or `localhost`.
-fn host(endpoint: &str) -> Option<&str> {
+fn host_name(endpoint: &str) -> Option<&str> {
     let host = host_or_address(endpoint);
     (host.parse::<IpAddr>().is_err() && !["localhost", ""].contains(&host)).then_some(host)
 }
@@ -142,27 +142,27 @@ mod tests {
         v1::Node { id, region: "us".into(), endpoint: endpoint.to_owned(), ..v1::Node::default() }
     }
 
-    fn id(names: &Names, arg: &str) -> Result<NodeId, String> {
-        names.id(&arg.parse().unwrap()).map_err(|failure| failure.message)
+    fn id(names: &NodeNames, arg: &str) -> Result<NodeId, String> {
+        names.resolve(&arg.parse().unwrap()).map_err(|failure| failure.message)
     }
 
     #[test]
-    fn a_node_is_found_by_its_name_in_the_file_and_by_its_number() {
+    fn resolves_node_by_name_or_id() {
         let file: ClusterFile = serde_json::from_str(
             r#"{"regions":[{"name":"eu","nodes":[{"id":4,"name":"eu-1","endpoint":"http://127.0.0.1:1"},
             {"endpoint":"http://127.0.0.1:2"}]}]}"#,
         )
         .unwrap();
         let nodes = [node(4, "http://127.0.0.1:1"), node(5, "http://127.0.0.1:2")];
-        let names = Names::new(Some(&file), &nodes);
-        assert_eq!(names.all(), "eu-1 (4), 5");
+        let names = NodeNames::new(Some(&file), &nodes);
+        assert_eq!(names.all_labels(), "eu-1 (4), 5");
         assert_eq!((id(&names, "eu-1"), id(&names, "4")), (Ok(NodeId(4)), Ok(NodeId(4))));
         assert_eq!(id(&names, "9"), Ok(NodeId(9)), "the cluster says what it thinks of that");
         assert!(id(&names, "eu-4").unwrap_err().contains("available nodes: eu-1 (4), 5"));
     }
 
     #[test]
-    fn machines_are_called_by_as_little_as_tells_them_apart() {
+    fn uses_shortest_unique_host_name() {
         let nodes = [
             node(1, "http://a.us.example:7401"),
             node(2, "http://b.us.example:7401"),
@@ -176,10 +176,10 @@ mod tests {
             node(10, "http://127.0.0.1:7401"),
             node(11, "http://us-6.example:7401"),
         ];
-        let names = Names::new(None, &nodes);
-        let called: Vec<&str> = (1..=11).map(|id| names.get(id).unwrap_or("-")).collect();
+        let names = NodeNames::new(None, &nodes);
+        let assigned: Vec<&str> = (1..=11).map(|id| names.get(id).unwrap_or("-")).collect();
         let machines = ["a", "b.us.example", "b.eu.example"];
-        assert_eq!(called[..3], machines);
-        assert_eq!(called[3..], ["us-4", "us-5", "-", "us-7", "us-8", "-", "-", "us-6"]);
+        assert_eq!(assigned[..3], machines);
+        assert_eq!(assigned[3..], ["us-4", "us-5", "-", "us-7", "us-8", "-", "-", "us-6"]);
     }
 }

@@ -5,72 +5,72 @@ use std::sync::Once;
 use std::time::Duration;
 
 use meridian_sdk::settings::cluster_file::RegionEntry;
-use meridian_sdk::settings::{Resolved, Whom, variable};
+use meridian_sdk::settings::{Resolved, Destination, env_var};
 use meridian_sdk::v1::GetTopologyResponse;
 use meridian_sdk::{Admin, Client, ClientOptions, ContextName, Settings, SettingsError};
-use meridian_terminal::exit::{Failure, advise_strangers};
+use meridian_terminal::exit::{Failure, set_auth_advice};
 use meridian_terminal::human;
 use meridian_types::{NodeId, TenantName};
 
-use crate::names::{Names, NodeArg};
-use crate::options::{CredentialArgs, Options, WHOM};
+use crate::names::{NodeNames, NodeArg};
+use crate::options::{CredentialArgs, ConnectionOptions, CONNECTION_HEADING};
 
 /// Interval between checks for unresponsive nodes. A notice is printed after `STALL_POLLS` consecutive failed checks.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-const SILENT_LOOKS: u32 = 4;
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const STALL_POLLS: u32 = 4;
 
 /// Environment variable that suppresses the warning about sending an API key without TLS.
-const PLAIN_KEY: &str = "MERIDIAN_ALLOW_PLAIN_KEY";
+const ALLOW_PLAIN_KEY_VAR: &str = "MERIDIAN_ALLOW_PLAIN_KEY";
 /// Ensures that the unencrypted key warning is printed at most once.
-static WARNED: Once = Once::new();
+static PLAIN_KEY_WARNING: Once = Once::new();
 
 /// Connection options that select a cluster, and optionally a region and a tenant.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Target {
     #[command(flatten)]
-    options: Options,
+    options: ConnectionOptions,
 }
 
 /// Connection options for commands that any node of the cluster can serve.
 #[derive(Clone, Debug, clap::Args)]
-pub struct Anywhere {
+pub struct ClusterTarget {
     /// Path to the cluster.json written by `meridian dev`. Default: the value of MERIDIAN_CLUSTER.
-    #[arg(long, value_name = "FILE", conflicts_with = "endpoint", help_heading = WHOM)]
+    #[arg(long, value_name = "FILE", conflicts_with = "endpoint", help_heading = CONNECTION_HEADING)]
     cluster: Option<PathBuf>,
     /// Node to connect to: https://HOST:PORT or http://HOST:PORT. To list several nodes, separate them with commas or
     /// repeat the option. Default: the value of MERIDIAN_ENDPOINT.
-    #[arg(long, value_name = "URL", value_delimiter = ',', help_heading = WHOM)]
+    #[arg(long, value_name = "URL", value_delimiter = ',', help_heading = CONNECTION_HEADING)]
     endpoint: Vec<String>,
     /// Context (saved connection settings) to use for the options that you omit. Default: the value of
     /// MERIDIAN_CONTEXT, or the current context (see `meridian context`).
-    #[arg(long, value_name = "CONTEXT", help_heading = WHOM)]
+    #[arg(long, value_name = "CONTEXT", help_heading = CONNECTION_HEADING)]
     context: Option<ContextName>,
     #[command(flatten)]
     credentials: CredentialArgs,
 }
 
-impl Anywhere {
+impl ClusterTarget {
     /// Returns a client for the specified nodes, or for the `fallback` endpoints if none were specified.
-    pub fn client(&self, or: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
+    pub fn client(&self, fallback: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
-        if target.settings()?.whom == Whom::Nobody {
-            target.options.endpoint = or;
+        if target.settings()?.whom == Destination::Unspecified {
+            target.options.endpoint = fallback;
         }
-        target.any(retry_for)
+        target.any_region(retry_for)
     }
 
     /// Returns a client for the streams of `tenant`.
-    pub fn client_of(&self, tenant: TenantName, retry_for: Duration) -> Result<Client, Failure> {
+    pub fn tenant_client(&self, tenant: TenantName, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
         target.options.tenant = Some(tenant);
-        target.any(retry_for)
+        target.any_region(retry_for)
     }
 
     /// Returns a client for each region, for the streams of `tenant`.
-    pub async fn regions_of(&self, tenant: TenantName, retry_for: Duration) -> Result<Vec<Region>, Failure> {
+    pub async fn tenant_regions(&self, tenant: TenantName, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
         let mut target = self.target();
         target.options.tenant = Some(tenant);
-        target.all(retry_for).await
+        target.all_regions(retry_for).await
     }
 
     /// Returns a client for one region in the default tenant, for commands that go through all tenants.
@@ -91,14 +91,14 @@ impl Anywhere {
     ) -> Result<Client, Failure> {
         let settings = self.target().in_tenant(TenantName::default()).settings()?;
         let endpoints = match &settings.whom {
-            Whom::Cluster(file) => file.region(name).ok().map(|region| region.endpoints()),
+            Destination::Cluster(file) => file.region(name).ok().map(|region| region.endpoints()),
             _ => None,
         };
         client(&settings, endpoints.unwrap_or(advertised), retry_for)
     }
 
     /// Returns a client for one region, for the streams of `tenant`.
-    pub fn region_of(
+    pub fn tenant_region(
         &self,
         tenant: TenantName,
         region: String,
@@ -110,50 +110,50 @@ impl Anywhere {
     }
 
     /// Returns the display names of the nodes.
-    pub fn names(&self, topology: &GetTopologyResponse) -> Result<Names, Failure> {
-        self.target().names(topology)
+    pub fn node_names(&self, topology: &GetTopologyResponse) -> Result<NodeNames, Failure> {
+        self.target().node_names(topology)
     }
 
     fn target(&self) -> Target {
         let Self { cluster, endpoint, context, credentials } = self.clone();
-        Target { options: Options { cluster, endpoint, context, credentials, ..Options::default() } }
+        Target { options: ConnectionOptions { cluster, endpoint, context, credentials, ..ConnectionOptions::default() } }
     }
 }
 
 /// An admin client for a named region.
-pub struct Region {
+pub struct RegionClient {
     pub name: String,
     pub admin: Admin,
 }
 
 /// A node given on the command line, with a client for its region.
-pub struct Node {
+pub struct ResolvedNode {
     pub id: NodeId,
-    pub region: Region,
+    pub region: RegionClient,
     /// Display names of all nodes in the cluster.
-    pub names: Names,
+    pub names: NodeNames,
 }
 
 impl Target {
     /// Extracts the connection options from an incomplete command line, for shell completion.
-    pub fn of_words(words: &[String]) -> Self {
+    pub fn from_partial_args(words: &[String]) -> Self {
         // Suppress the unencrypted key warning during completion.
-        WARNED.call_once(|| {});
-        let said = |option: &str| {
-            let at = words.iter().rposition(|word| {
+        PLAIN_KEY_WARNING.call_once(|| {});
+        let option_value = |option: &str| {
+            let index = words.iter().rposition(|word| {
                 word.strip_prefix(option).is_some_and(|rest| rest.is_empty() || rest.starts_with('='))
             })?;
-            let value = words[at].split_once('=').map(|(_, value)| value.to_owned());
-            value.or_else(|| words.get(at + 1).cloned()).filter(|value| !value.is_empty())
+            let value = words[index].split_once('=').map(|(_, value)| value.to_owned());
+            value.or_else(|| words.get(index + 1).cloned()).filter(|value| !value.is_empty())
         };
-        let file = |option| said(option).map(PathBuf::from);
-        let endpoint = said("--endpoint").map(|list| list.split(',').map(str::to_owned).collect());
-        let options = Options {
+        let file = |option| option_value(option).map(PathBuf::from);
+        let endpoint = option_value("--endpoint").map(|list| list.split(',').map(str::to_owned).collect());
+        let options = ConnectionOptions {
             cluster: file("--cluster"),
             region: None,
             endpoint: endpoint.unwrap_or_default(),
-            context: said("--context").and_then(|name| name.parse().ok()),
-            tenant: said("--tenant").and_then(|name| TenantName::new(name).ok()),
+            context: option_value("--context").and_then(|name| name.parse().ok()),
+            tenant: option_value("--tenant").and_then(|name| TenantName::new(name).ok()),
             credentials: CredentialArgs {
                 tls_ca: file("--tls-ca"),
                 tls_cert: file("--tls-cert"),
@@ -167,12 +167,12 @@ impl Target {
     /// Returns the same target with a different tenant.
     #[must_use]
     pub fn in_tenant(&self, tenant: TenantName) -> Self {
-        Self { options: Options { tenant: Some(tenant), ..self.options.clone() } }
+        Self { options: ConnectionOptions { tenant: Some(tenant), ..self.options.clone() } }
     }
 
     /// Returns the target that `--cluster FILE` alone selects.
-    pub fn of_file(cluster: &Path) -> Self {
-        Self { options: Options { cluster: Some(cluster.to_owned()), ..Options::default() } }
+    pub fn from_cluster_file(cluster: &Path) -> Self {
+        Self { options: ConnectionOptions { cluster: Some(cluster.to_owned()), ..ConnectionOptions::default() } }
     }
 
     fn settings(&self) -> Result<Resolved, Failure> {
@@ -186,110 +186,110 @@ impl Target {
     }
 
     /// Returns the value of `--region`.
-    pub fn region_named(&self) -> Option<&str> {
+    pub fn region_name(&self) -> Option<&str> {
         self.options.region.as_deref()
     }
 
     /// Returns whether a `cluster.json` lists every region's endpoints, so that each can be queried directly.
-    pub fn knows_all(&self) -> Result<bool, Failure> {
-        Ok(matches!(self.settings()?.whom, Whom::Cluster(_)))
+    pub fn has_cluster_file(&self) -> Result<bool, Failure> {
+        Ok(matches!(self.settings()?.whom, Destination::Cluster(_)))
     }
 
     /// Returns a client for data that is the same in all regions. It uses the selected region, or else the nodes of all
     /// regions.
-    pub fn any(&self, retry_for: Duration) -> Result<Client, Failure> {
+    pub fn any_region(&self, retry_for: Duration) -> Result<Client, Failure> {
         let settings = self.settings()?;
         match &settings.whom {
-            Whom::Cluster(file) if settings.region.is_none() => {
-                let all = file.regions.iter().flat_map(|region| region.endpoints()).collect();
-                client(&settings, all, retry_for)
+            Destination::Cluster(file) if settings.region.is_none() => {
+                let endpoints = file.regions.iter().flat_map(|region| region.endpoints()).collect();
+                client(&settings, endpoints, retry_for)
             }
             _ => self.region(retry_for),
         }
     }
 
     /// Returns the selected region or the endpoint's region, or all regions of the cluster file if none was selected.
-    pub async fn named_or_all(&self, retry_for: Duration) -> Result<Vec<Region>, Failure> {
+    pub async fn selected_regions(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
         let settings = self.settings()?;
         match &settings.whom {
-            Whom::Cluster(_) if settings.region.is_none() => self.all(retry_for).await,
+            Destination::Cluster(_) if settings.region.is_none() => self.all_regions(retry_for).await,
             _ => {
                 let admin = self.region(retry_for)?.admin();
                 let name = admin.topology().await?.region;
-                Ok(vec![Region { name, admin }])
+                Ok(vec![RegionClient { name, admin }])
             }
         }
     }
 
     /// Returns the display names of the nodes in `topology`.
-    pub fn names(&self, topology: &GetTopologyResponse) -> Result<Names, Failure> {
-        let whom = self.settings()?.whom;
-        let file = if let Whom::Cluster(file) = &whom { Some(file) } else { None };
-        Ok(Names::new(file, &topology.nodes))
+    pub fn node_names(&self, topology: &GetTopologyResponse) -> Result<NodeNames, Failure> {
+        let destination = self.settings()?.whom;
+        let file = if let Destination::Cluster(file) = &destination { Some(file) } else { None };
+        Ok(NodeNames::new(file, &topology.nodes))
     }
 
     /// Resolves a node and finds its region. An unknown ID is paired with the selected region, which then accepts or
     /// rejects it.
-    pub async fn node(&self, node: &NodeArg, retry_for: Duration) -> Result<Node, Failure> {
-        let topology = self.any(retry_for)?.admin().topology().await?;
-        let names = self.names(&topology)?;
-        let id = names.id(node)?;
+    pub async fn resolve_node(&self, node: &NodeArg, retry_for: Duration) -> Result<ResolvedNode, Failure> {
+        let topology = self.any_region(retry_for)?.admin().topology().await?;
+        let names = self.node_names(&topology)?;
+        let id = names.resolve(node)?;
         if let Some(row) = topology.nodes.iter().find(|row| row.id == id.0) {
-            let regions = self.all(retry_for).await?;
+            let regions = self.all_regions(retry_for).await?;
             if let Some(region) = regions.into_iter().find(|region| region.name == row.region) {
-                return Ok(Node { id, region, names });
+                return Ok(ResolvedNode { id, region, names });
             }
         }
         let settings = self.settings()?;
-        if matches!(settings.whom, Whom::Cluster(_)) && settings.region.is_none() {
+        if matches!(settings.whom, Destination::Cluster(_)) && settings.region.is_none() {
             return Err(Failure::input(format!(
                 "node {id} does not exist in this cluster; available nodes: {} (for a removed node, \
                  specify --region)",
-                names.all()
+                names.all_labels()
             )));
         }
         let admin = self.region(retry_for)?.admin();
         let name = admin.topology().await?.region;
-        Ok(Node { id, region: Region { name, admin }, names })
+        Ok(ResolvedNode { id, region: RegionClient { name, admin }, names })
     }
 
     /// Returns a client for every region: directly with a cluster file, or else routed through the given endpoint.
-    pub async fn all(&self, retry_for: Duration) -> Result<Vec<Region>, Failure> {
+    pub async fn all_regions(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
         let settings = self.settings()?;
         let file = match &settings.whom {
-            Whom::Nobody => return Err(SettingsError::NoCluster.into()),
-            Whom::Cluster(file) => file,
-            Whom::Nodes(nodes) => {
-                let (admin, regions) = behind(client(&settings, nodes.clone(), retry_for)?).await?;
-                let region = |(name, nodes)| Region { name, admin: admin.at(nodes) };
+            Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
+            Destination::Cluster(file) => file,
+            Destination::Nodes(nodes) => {
+                let (admin, regions) = discover_regions(client(&settings, nodes.clone(), retry_for)?).await?;
+                let region = |(name, nodes)| RegionClient { name, admin: admin.at(nodes) };
                 return Ok(regions.into_iter().map(region).collect());
             }
         };
         let region = |region: &RegionEntry| {
             let admin = client(&settings, region.endpoints(), retry_for)?.admin();
-            Ok(Region { name: region.name.clone(), admin })
+            Ok(RegionClient { name: region.name.clone(), admin })
         };
         file.regions.iter().map(region).collect()
     }
 
     /// Returns one client per node, grouped by region.
-    pub async fn nodes(&self, retry_for: Duration) -> Result<Vec<(String, Vec<Admin>)>, Failure> {
+    pub async fn node_clients(&self, retry_for: Duration) -> Result<Vec<(String, Vec<Admin>)>, Failure> {
         let settings = self.settings()?;
         let file = match &settings.whom {
-            Whom::Nobody => return Err(SettingsError::NoCluster.into()),
-            Whom::Cluster(file) => file,
-            Whom::Nodes(nodes) => {
-                let (admin, regions) = behind(client(&settings, nodes.clone(), retry_for)?).await?;
-                let alone = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| admin.at([node])).collect();
-                return Ok(regions.into_iter().map(|(name, nodes)| (name, alone(nodes))).collect());
+            Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
+            Destination::Cluster(file) => file,
+            Destination::Nodes(nodes) => {
+                let (admin, regions) = discover_regions(client(&settings, nodes.clone(), retry_for)?).await?;
+                let single_node = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| admin.at([node])).collect();
+                return Ok(regions.into_iter().map(|(name, nodes)| (name, single_node(nodes))).collect());
             }
         };
-        let alone = |endpoint| {
+        let single_node = |endpoint| {
             let options = ClientOptions { retry_for, discover: false, ..ClientOptions::default() };
             Ok(connect(&settings, vec![endpoint], options)?.admin())
         };
         let region = |region: &RegionEntry| {
-            let nodes = region.endpoints().into_iter().map(alone).collect::<Result<_, Failure>>()?;
+            let nodes = region.endpoints().into_iter().map(single_node).collect::<Result<_, Failure>>()?;
             Ok((region.name.clone(), nodes))
         };
         file.regions.iter().map(region).collect()
@@ -297,7 +297,7 @@ impl Target {
 }
 
 /// Returns an admin client and the nodes of each region, according to the connected node.
-async fn behind(client: Client) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), Failure> {
+async fn discover_regions(client: Client) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), Failure> {
     let admin = client.admin();
     let topology = admin.topology().await?;
     let regions = topology.regions.iter().map(|region| {
@@ -324,33 +324,33 @@ fn client(settings: &Resolved, endpoints: Vec<String>, retry_for: Duration) -> R
 /// survive a restart, while users learn promptly of a wrong address.
 fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
     if let Some(name) = &settings.left_out {
-        advise_strangers(format!(
+        set_auth_advice(format!(
             "ignoring context {name} and its credentials and CA, because you specified the cluster \
              directly. If the context is for the same cluster, add --context {name}"
         ));
     }
     let retry_for = human::time(options.retry_for);
     let client = settings.connect(endpoints, options)?;
-    warn_of_plain_key(&client);
-    let asked = client.clone();
+    warn_if_key_unencrypted(&client);
+    let monitored = client.clone();
     tokio::spawn(async move {
-        let (mut looks, mut said) = (0, String::new());
+        let (mut failed_polls, mut last_notice) = (0, String::new());
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            let Some(trouble) = asked.trouble() else {
-                looks = 0;
+            tokio::time::sleep(STALL_POLL_INTERVAL).await;
+            let Some(error) = monitored.trouble() else {
+                failed_polls = 0;
                 continue;
             };
-            looks += 1;
-            if looks == SILENT_LOOKS {
-                let what = match asked.refusal() {
-                    Some(why) => format!("request not completed yet ({why})"),
-                    None => format!("no response from {} yet ({trouble})", asked.endpoints()),
+            failed_polls += 1;
+            if failed_polls == STALL_POLLS {
+                let notice = match monitored.refusal() {
+                    Some(reason) => format!("request not completed yet ({reason})"),
+                    None => format!("no response from {} yet ({error})", monitored.endpoints()),
                 };
                 // Do not repeat the same notice just because a node served other requests in between.
-                if what != said {
-                    eprintln!("meridian: {what}; retrying for up to {retry_for} in total");
-                    said = what;
+                if notice != last_notice {
+                    eprintln!("meridian: {notice}; retrying for up to {retry_for} in total");
+                    last_notice = notice;
                 }
             }
         }
@@ -359,14 +359,14 @@ fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) 
 }
 
 /// Warns once if the API key would be sent without TLS, where it can be intercepted.
-fn warn_of_plain_key(client: &Client) {
-    let Some(endpoint) = client.shows_key_in_plain_to().filter(|_| variable(PLAIN_KEY).is_none()) else {
+fn warn_if_key_unencrypted(client: &Client) {
+    let Some(endpoint) = client.shows_key_in_plain_to().filter(|_| env_var(ALLOW_PLAIN_KEY_VAR).is_none()) else {
         return;
     };
-    WARNED.call_once(|| {
+    PLAIN_KEY_WARNING.call_once(|| {
         eprintln!(
             "meridian: warning: your API key is sent to {endpoint} unencrypted and can be intercepted; \
-             use https://, or set {PLAIN_KEY}=1 if the network is trusted"
+             use https://, or set {ALLOW_PLAIN_KEY_VAR}=1 if the network is trusted"
         );
     });
 }
@@ -376,15 +376,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_that_is_still_written_says_whom_it_is_for() {
-        let of = |line: &str| {
+    fn reads_target_from_partial_command_line() {
+        let parse = |line: &str| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            let Options { cluster, endpoint, .. } = Target::of_words(&words).options;
+            let ConnectionOptions { cluster, endpoint, .. } = Target::from_partial_args(&words).options;
             (cluster, endpoint)
         };
-        assert_eq!(of("meridian consume --cluster c.json --region"), (Some("c.json".into()), vec![]));
-        assert_eq!(of("meridian consume --endpoint=a:1,b:1 x"), (None, vec!["a:1".into(), "b:1".into()]));
-        assert_eq!(of("meridian consume --cluster "), (None, vec![]));
-        assert_eq!(of("meridian node list"), (None, vec![]));
+        assert_eq!(parse("meridian consume --cluster c.json --region"), (Some("c.json".into()), vec![]));
+        assert_eq!(parse("meridian consume --endpoint=a:1,b:1 x"), (None, vec!["a:1".into(), "b:1".into()]));
+        assert_eq!(parse("meridian consume --cluster "), (None, vec![]));
+        assert_eq!(parse("meridian node list"), (None, vec![]));
     }
 }

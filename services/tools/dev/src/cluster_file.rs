@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use super::error::io;
+use super::error::io_error;
 use super::{DevError, DevEvent};
 
 /// The contents of `cluster.json`.
@@ -55,8 +55,8 @@ impl ClusterFile {
     /// # Errors
     /// The file cannot be written.
     pub fn write(&self, path: &Path) -> Result<(), DevError> {
-        let text = serde_json::to_vec_pretty(self).map_err(|e| io(path)(e.into()))?;
-        replace(path, &text, Readers::All).map_err(io(path))
+        let text = serde_json::to_vec_pretty(self).map_err(|e| io_error(path)(e.into()))?;
+        replace(path, &text, Readers::All).map_err(io_error(path))
     }
 
     /// Reads and parses the file.
@@ -64,8 +64,8 @@ impl ClusterFile {
     /// # Errors
     /// The file cannot be read or is malformed.
     pub fn read(path: &Path) -> Result<Self, DevError> {
-        let text = std::fs::read(path).map_err(io(path))?;
-        serde_json::from_slice(&text).map_err(|e| io(path)(e.into()))
+        let text = std::fs::read(path).map_err(io_error(path))?;
+        serde_json::from_slice(&text).map_err(|e| io_error(path)(e.into()))
     }
 
     pub(super) fn set_pid(&mut self, id: NodeId, pid: u32) {
@@ -105,7 +105,7 @@ impl ClusterFileWriter {
         if inner.1
             && let Err(error) = inner.0.write(&self.path)
         {
-            let _ = self.events.send(DevEvent::ClusterFile { error: error.to_string() });
+            let _ = self.events.send(DevEvent::ClusterFileError { error: error.to_string() });
         }
     }
 

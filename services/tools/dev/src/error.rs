@@ -4,8 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use meridian_node::config::{ConfigError, MOST_NODES, WanError};
-use meridian_node::folder::FolderError;
+use meridian_node::config::{ConfigError, MAX_FOUNDERS, WanError};
+use meridian_node::folder::DataDirError;
 use meridian_node::lock::LockError;
 use meridian_tls::TlsError;
 use meridian_types::{RegionName, counted};
@@ -14,58 +14,58 @@ use meridian_types::{RegionName, counted};
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
     /// The total number of nodes is zero or too large.
-    #[error("--nodes {nodes}: with {}, the total is {} nodes; a local cluster must have 1 to {MOST_NODES}", counted(*regions, "region"), u64::from(*nodes) * *regions as u64)]
-    Nodes {
+    #[error("--nodes {nodes}: with {}, the total is {} nodes; a local cluster must have 1 to {MAX_FOUNDERS}", counted(*regions, "region"), u64::from(*nodes) * *regions as u64)]
+    InvalidNodeCount {
         /// Nodes per region.
         nodes: u32,
         regions: usize,
     },
     /// The list of regions is empty or has a duplicate.
     #[error("--regions: {0}")]
-    Regions(String),
+    InvalidRegions(String),
     /// The directory is a single node's data directory.
     #[error("{} is the data directory of a single node; pass the directory of the whole local cluster, or a new directory", folder.display())]
-    NodeFolder {
-        folder: PathBuf,
+    NodeDataDir {
+        dir: PathBuf,
     },
     /// The directory contains a cluster with different regions.
     #[error(
-        "{} contains a local cluster with regions {kept}, not {asked}: omit --regions to resume that \
+        "{} contains a local cluster with regions {existing}, not {requested}: omit --regions to resume that \
          cluster, or use another --data directory",
         folder.display()
     )]
-    OtherRegions {
-        folder: PathBuf,
-        kept: String,
-        asked: String,
+    RegionsMismatch {
+        dir: PathBuf,
+        existing: String,
+        requested: String,
     },
     /// The directory contains a cluster with a different number of nodes.
     #[error(
-        "{} contains a local cluster with {kept} in region {region}, not {asked}. An existing cluster \
+        "{} contains a local cluster with {existing} in region {region}, not {requested}. An existing cluster \
          cannot be resized with --nodes; omit --nodes to resume the cluster, or use another --data \
          directory",
         folder.display()
     )]
-    OtherNodes {
-        folder: PathBuf,
+    NodeCountMismatch {
+        dir: PathBuf,
         region: RegionName,
-        kept: usize,
-        asked: u32,
+        existing: usize,
+        requested: u32,
     },
     /// The directory contains a cluster with a different base port.
     #[error(
-        "{} contains a local cluster with base port {kept}, not {asked}. The ports of an existing \
+        "{} contains a local cluster with base port {existing}, not {requested}. The ports of an existing \
          cluster cannot change; omit --base-port to resume the cluster, or use another --data directory",
         folder.display()
     )]
-    OtherPorts {
-        folder: PathBuf,
-        kept: u16,
-        asked: u16,
+    BasePortMismatch {
+        dir: PathBuf,
+        existing: u16,
+        requested: u16,
     },
     /// The port range would extend beyond 65535.
     #[error("--base-port {base}: with {}, the highest port would be {last}, which exceeds 65535; choose a lower base port", counted(*nodes, "node"))]
-    BasePort {
+    BasePortTooHigh {
         base: u16,
         nodes: usize,
         /// The highest port needed.
@@ -97,19 +97,19 @@ pub enum DevError {
     Tls(#[from] TlsError),
     /// A node's data directory is unusable.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// A node's configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// An edited `node.toml` no longer matches the cluster's plan.
-    #[error("{}: {key} is {found}, but the local cluster's layout (dev.json) requires {wanted}", file.display())]
-    OtherConfig {
+    #[error("{}: {key} is {found}, but the local cluster's layout (dev.json) requires {expected}", file.display())]
+    ConfigMismatch {
         file: PathBuf,
         key: &'static str,
         /// The value in `node.toml`.
         found: String,
         /// The value in the plan.
-        wanted: String,
+        expected: String,
     },
     /// The plan cannot be read.
     #[error("{}: this release cannot read the local cluster's layout: {reason}", file.display())]
@@ -118,15 +118,15 @@ pub enum DevError {
         reason: String,
     },
     /// A node died before it was ready.
-    #[error("{node} exited before it was ready: {how}{}", tail(log_tail))]
+    #[error("{node} exited before it was ready: {reason}{}", format_log_tail(log_tail))]
     Died {
         node: String,
-        how: String,
+        reason: String,
         /// The last lines of the node's log.
         log_tail: String,
     },
     /// A node did not become ready in time.
-    #[error("{node} was not ready after {:.0} s{}", after.as_secs_f64(), tail(log_tail))]
+    #[error("{node} was not ready after {:.0} s{}", after.as_secs_f64(), format_log_tail(log_tail))]
     NotReady {
         node: String,
         /// The timeout that expired.
@@ -140,7 +140,7 @@ pub enum DevError {
     #[error("{0} runs inside this process and cannot be killed separately; use --processes")]
     NotAProcess(String),
     #[error("{0} is already running")]
-    Running(String),
+    AlreadyRunning(String),
     #[error("{}: {source}", path.display())]
     Io {
         path: PathBuf,
@@ -148,12 +148,12 @@ pub enum DevError {
     },
 }
 
-fn tail(log: &str) -> String {
+fn format_log_tail(log: &str) -> String {
     if log.is_empty() { String::new() } else { format!("; its log ends with:\n{log}") }
 }
 
 /// Returns a function that adds `path` to an I/O error.
-pub(super) fn io(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> DevError {
+pub(super) fn io_error(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> DevError {
     let path = path.into();
     move |source| DevError::Io { path, source }
 }

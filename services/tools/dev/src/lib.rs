@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 pub use cluster_file::{ClusterFile, ClusterNode, ClusterRegion};
 pub use error::DevError;
 pub use plan::{Plan, PlannedNode, PlannedRegion};
-pub use world::World;
+pub use world::LocalCluster;
 
 /// Options of `meridian dev`. A `None` field takes its value from the existing cluster, or the default for a new one.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub struct DevOptions {
     /// Whether to restart a node that dies.
     pub respawn: bool,
     /// Maximum time for a node to become ready.
-    pub ready_within: Duration,
+    pub ready_timeout: Duration,
 }
 
 impl DevOptions {
@@ -65,7 +65,7 @@ impl DevOptions {
             secure: false,
             kafka: false,
             respawn: false,
-            ready_within: Duration::from_secs(60),
+            ready_timeout: Duration::from_secs(60),
         }
     }
 }
@@ -105,11 +105,11 @@ impl std::fmt::Debug for Launcher {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DevEvent {
     /// A region has two nodes, so it cannot tolerate a failure.
-    NoneMayFail {
+    NoFaultTolerance {
         region: RegionName,
     },
     /// The CA of a secure cluster was missing and has been recreated.
-    NewAuthority {
+    CaRecreated {
         /// Path of the new CA certificate.
         certificate: PathBuf,
     },
@@ -135,7 +135,7 @@ pub enum DevEvent {
     /// A node exited unexpectedly or failed to start.
     Died {
         node: String,
-        how: String,
+        reason: String,
     },
     /// A node was removed from the cluster and will not be restarted.
     Removed {
@@ -148,11 +148,11 @@ pub enum DevEvent {
         after: Duration,
     },
     /// A node stopped on request.
-    Ended {
+    Stopped {
         node: String,
     },
     /// `cluster.json` could not be written.
-    ClusterFile {
+    ClusterFileError {
         error: String,
     },
 }
@@ -160,12 +160,12 @@ pub enum DevEvent {
 impl std::fmt::Display for DevEvent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::NoneMayFail { region } => write!(
+            Self::NoFaultTolerance { region } => write!(
                 f,
                 "{region}: warning: a region with two nodes cannot tolerate a node failure, because a \
                  majority needs both; use 3 nodes to tolerate one"
             ),
-            Self::NewAuthority { certificate } => write!(
+            Self::CaRecreated { certificate } => write!(
                 f,
                 "{}: warning: the local cluster's CA was missing, so the CA and the node certificates \
                  were recreated. Give clients the new CA file. Certificates signed by the old CA are no \
@@ -179,13 +179,13 @@ impl std::fmt::Display for DevEvent {
             Self::NotReady { node, after } => {
                 write!(f, "{node}: not ready after {:.0} s; still trying, see its log", after.as_secs_f64())
             }
-            Self::Died { node, how } => write!(f, "{node}: died: {how}"),
+            Self::Died { node, reason } => write!(f, "{node}: died: {reason}"),
             Self::Removed { node } => write!(f, "{node}: removed from the cluster; it will not be restarted"),
             Self::Respawning { node, after } => {
                 write!(f, "{node}: restarting in {:.1} s", after.as_secs_f64())
             }
-            Self::Ended { node } => write!(f, "{node}: stopped"),
-            Self::ClusterFile { error } => write!(f, "cannot write cluster.json: {error}"),
+            Self::Stopped { node } => write!(f, "{node}: stopped"),
+            Self::ClusterFileError { error } => write!(f, "cannot write cluster.json: {error}"),
         }
     }
 }

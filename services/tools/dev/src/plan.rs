@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use meridian_files::{Readers, replace};
 use meridian_node::config::{
-    AuthSection, ByteSize, ClusterSection, LimitsSection, ListenSection, MOST_NODES, NodeConfig, NodeEntry,
+    AuthSection, ByteSize, ClusterSection, LimitsSection, ListenSection, MAX_FOUNDERS, NodeConfig, NodeEntry,
     NodeSection, RaftSection, RegionEntry, RuntimeSection, Span, StorageSection, TlsSection, WanTable,
 };
 use meridian_node::folder;
@@ -13,14 +13,14 @@ use meridian_types::limits::DEFAULT_SHARDS;
 use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
 use serde::{Deserialize, Serialize};
 
-use super::error::io;
+use super::error::io_error;
 use super::{DevError, DevOptions, security};
 
 const FILE: &str = "dev.json";
 /// Offsets of a node's other ports from its client port, when a base port is given.
-const PEER_PORTS: u16 = 100;
-const ADMIN_PORTS: u16 = 200;
-const KAFKA_PORTS: u16 = 300;
+const PEER_PORT_OFFSET: u16 = 100;
+const ADMIN_PORT_OFFSET: u16 = 200;
+const KAFKA_PORT_OFFSET: u16 = 300;
 const DEFAULT_REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
 /// The contents of `dev.json`.
@@ -40,13 +40,13 @@ pub struct Plan {
 }
 
 /// A local cluster that is ready to be started.
-pub(super) struct LaidOut {
+pub(super) struct PreparedCluster {
     /// The plan, without removed nodes and with manually added ones.
     pub plan: Plan,
     /// One configuration per node of `plan`, in the same order.
     pub configs: Vec<NodeConfig>,
     /// Path of the CA certificate, if a missing CA had to be recreated.
-    pub new_authority: Option<PathBuf>,
+    pub new_ca: Option<PathBuf>,
 }
 
 /// A region of the plan.
@@ -75,30 +75,30 @@ pub struct PlannedNode {
 }
 
 impl PlannedNode {
-    pub fn admin(&self) -> String {
+    pub fn admin_url(&self) -> String {
         url(self.admin_port)
     }
 
-    pub fn folder(&self, world: &Path) -> PathBuf {
-        world.join(&self.name)
+    pub fn dir(&self, cluster_dir: &Path) -> PathBuf {
+        cluster_dir.join(&self.name)
     }
 
-    pub fn config_file(&self, world: &Path) -> PathBuf {
-        self.folder(world).join("node.toml")
+    pub fn config_file(&self, cluster_dir: &Path) -> PathBuf {
+        self.dir(cluster_dir).join("node.toml")
     }
 
-    pub fn log_file(&self, world: &Path) -> PathBuf {
-        self.folder(world).join("log")
+    pub fn log_file(&self, cluster_dir: &Path) -> PathBuf {
+        self.dir(cluster_dir).join("log")
     }
 
     /// The Kafka listener's address, or `None` if it is disabled.
-    pub fn kafka(&self) -> Option<String> {
+    pub fn kafka_address(&self) -> Option<String> {
         self.kafka_port.map(|port| format!("127.0.0.1:{port}"))
     }
 
     fn ports(&self) -> Vec<(&'static str, u16)> {
-        let always = [("client", self.client_port), ("peer", self.peer_port), ("admin", self.admin_port)];
-        always.into_iter().chain(self.kafka_port.map(|port| ("kafka", port))).collect()
+        let required = [("client", self.client_port), ("peer", self.peer_port), ("admin", self.admin_port)];
+        required.into_iter().chain(self.kafka_port.map(|port| ("kafka", port))).collect()
     }
 }
 
@@ -111,24 +111,24 @@ impl Plan {
     ///
     /// # Errors
     /// The options are invalid or conflict with the existing cluster.
-    pub(super) fn of(options: &DevOptions) -> Result<Self, DevError> {
+    pub(super) fn load_or_create(options: &DevOptions) -> Result<Self, DevError> {
         let file = options.data.join(FILE);
         let mut plan = match std::fs::read(&file) {
             Ok(text) => {
                 let plan: Self = serde_json::from_slice(&text)
                     .map_err(|error| DevError::Plan { file: file.clone(), reason: error.to_string() })?;
-                plan.check_asked(options)?;
+                plan.check_matches_options(options)?;
                 plan
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Self::new(options)?,
-            Err(error) => return Err(io(&file)(error)),
+            Err(error) => return Err(io_error(&file)(error)),
         };
         if let Some(wan) = &options.wan {
             plan.wan.clone_from(wan);
         }
         plan.secure |= options.secure;
         if options.kafka {
-            plan.listen_for_kafka(options.base_port)?;
+            plan.assign_kafka_ports(options.base_port)?;
         }
         let regions: Vec<_> = plan.regions.iter().map(|r| r.name.clone()).collect();
         plan.wan.resolve(&regions)?;
@@ -142,18 +142,18 @@ impl Plan {
                 .into_iter()
                 .map(RegionName::new)
                 .collect::<Result<_, _>>()
-                .map_err(|error| DevError::Regions(error.to_string()))?,
+                .map_err(|error| DevError::InvalidRegions(error.to_string()))?,
         };
         if names.is_empty() {
-            return Err(DevError::Regions("expected at least one region".to_owned()));
+            return Err(DevError::InvalidRegions("expected at least one region".to_owned()));
         }
         if let Some((i, name)) = names.iter().enumerate().find(|(i, name)| names[..*i].contains(name)) {
-            return Err(DevError::Regions(format!("{name} is listed twice (again at position {})", i + 1)));
+            return Err(DevError::InvalidRegions(format!("{name} is listed twice (again at position {})", i + 1)));
         }
         let nodes = options.nodes.unwrap_or(1);
-        let (each, regions) = (nodes as usize, names.len());
-        if !(1..=MOST_NODES).contains(&each.saturating_mul(regions)) {
-            return Err(DevError::Nodes { nodes, regions });
+        let (nodes_per_region, regions) = (nodes as usize, names.len());
+        if !(1..=MAX_FOUNDERS).contains(&nodes_per_region.saturating_mul(regions)) {
+            return Err(DevError::InvalidNodeCount { nodes, regions });
         }
         let mut plan = Self {
             cluster: ClusterUuid(uuid::Uuid::new_v4()),
@@ -163,8 +163,8 @@ impl Plan {
             secure: false,
             formatted: false,
         };
-        let ports = choose_ports(options.base_port, each * regions)?;
-        for ((region, name), ports) in (1u16..).zip(names).zip(ports.chunks_exact(each)) {
+        let ports = choose_ports(options.base_port, nodes_per_region * regions)?;
+        for ((region, name), ports) in (1u16..).zip(names).zip(ports.chunks_exact(nodes_per_region)) {
             for (number, &[client, peer, admin]) in (1..).zip(ports) {
                 plan.nodes.push(PlannedNode {
                     // Unique over all regions.
@@ -183,21 +183,21 @@ impl Plan {
     }
 
     /// Assigns a Kafka port to each node that has none.
-    fn listen_for_kafka(&mut self, base: Option<u16>) -> Result<(), DevError> {
+    fn assign_kafka_ports(&mut self, base: Option<u16>) -> Result<(), DevError> {
         let nodes = self.nodes.len();
         let ports: Vec<u16> = match base {
             Some(base) => {
-                let first = u32::from(base) + u32::from(KAFKA_PORTS);
+                let first = u32::from(base) + u32::from(KAFKA_PORT_OFFSET);
                 let ports = (first..).take(nodes).map(u16::try_from).collect::<Result<_, _>>();
-                ports.map_err(|_| DevError::BasePort { base, nodes, last: first + nodes as u32 - 1 })?
+                ports.map_err(|_| DevError::BasePortTooHigh { base, nodes, last: first + nodes as u32 - 1 })?
             }
             None => {
                 // The plan's other ports are not bound yet, so the search may return them again.
-                let taken: Vec<u16> =
+                let assigned: Vec<u16> =
                     self.nodes.iter().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
-                let count = nodes + taken.len();
-                let free = ports::free(count).ok_or(DevError::NoFreePorts(count))?;
-                free.into_iter().filter(|port| !taken.contains(port)).collect()
+                let count = nodes + assigned.len();
+                let free = ports::reserve_free(count).ok_or(DevError::NoFreePorts(count))?;
+                free.into_iter().filter(|port| !assigned.contains(port)).collect()
             }
         };
         for (node, port) in self.nodes.iter_mut().zip(ports) {
@@ -207,29 +207,29 @@ impl Plan {
     }
 
     /// Checks that the options agree with the existing cluster.
-    fn check_asked(&self, options: &DevOptions) -> Result<(), DevError> {
+    fn check_matches_options(&self, options: &DevOptions) -> Result<(), DevError> {
         let list = |names: &mut dyn Iterator<Item = &RegionName>| {
             names.map(RegionName::as_str).collect::<Vec<_>>().join(",")
         };
-        let kept = list(&mut self.regions.iter().map(|r| &r.name));
-        if let Some(asked) = &options.regions {
-            let asked = list(&mut asked.iter());
-            if asked != kept {
-                return Err(DevError::OtherRegions { folder: options.data.clone(), kept, asked });
+        let existing = list(&mut self.regions.iter().map(|r| &r.name));
+        if let Some(requested) = &options.regions {
+            let requested = list(&mut requested.iter());
+            if requested != existing {
+                return Err(DevError::RegionsMismatch { dir: options.data.clone(), existing, requested });
             }
         }
-        if let Some(asked) = options.nodes {
+        if let Some(requested) = options.nodes {
             for PlannedRegion { name, .. } in &self.regions {
-                let kept = self.nodes_of(name).count();
-                if kept != asked as usize {
-                    let (folder, region) = (options.data.clone(), name.clone());
-                    return Err(DevError::OtherNodes { folder, region, kept, asked });
+                let existing = self.nodes_in(name).count();
+                if existing != requested as usize {
+                    let (dir, region) = (options.data.clone(), name.clone());
+                    return Err(DevError::NodeCountMismatch { dir, region, existing, requested });
                 }
             }
         }
         match (options.base_port, self.nodes.first()) {
-            (Some(asked), Some(first)) if first.client_port != asked => {
-                Err(DevError::OtherPorts { folder: options.data.clone(), kept: first.client_port, asked })
+            (Some(requested), Some(first)) if first.client_port != requested => {
+                Err(DevError::BasePortMismatch { dir: options.data.clone(), existing: first.client_port, requested })
             }
             _ => Ok(()),
         }
@@ -241,30 +241,30 @@ impl Plan {
         format!("{scheme}://127.0.0.1:{}", node.client_port)
     }
 
-    pub(super) fn nodes_of(&self, region: &RegionName) -> impl Iterator<Item = &PlannedNode> {
+    pub(super) fn nodes_in(&self, region: &RegionName) -> impl Iterator<Item = &PlannedNode> {
         self.nodes.iter().filter(move |node| node.region == *region)
     }
 
     /// The regions with exactly two nodes, which lose their majority when either node fails.
-    pub(super) fn none_may_fail(&self) -> impl Iterator<Item = &RegionName> {
-        self.regions.iter().map(|region| &region.name).filter(|name| self.nodes_of(name).count() == 2)
+    pub(super) fn two_node_regions(&self) -> impl Iterator<Item = &RegionName> {
+        self.regions.iter().map(|region| &region.name).filter(|name| self.nodes_in(name).count() == 2)
     }
 
     /// Saves the plan, writes each node's configuration and formats new data directories.
     ///
     /// # Errors
     /// An edited configuration no longer matches the plan, or a formatted directory was lost.
-    pub(super) fn lay_out(mut self, world: &Path) -> Result<LaidOut, DevError> {
-        let gone = |node: &PlannedNode| folder::is_removed(&node.folder(world));
+    pub(super) fn prepare(mut self, cluster_dir: &Path) -> Result<PreparedCluster, DevError> {
+        let is_removed = |node: &PlannedNode| folder::is_removed(&node.dir(cluster_dir));
         let mut present =
-            Self { nodes: self.nodes.iter().filter(|node| !gone(node)).cloned().collect(), ..self.clone() };
-        let added = present.added(world);
+            Self { nodes: self.nodes.iter().filter(|node| !is_removed(node)).cloned().collect(), ..self.clone() };
+        let added = present.find_added_nodes(cluster_dir);
         present.nodes.extend(added.iter().map(|(node, _)| node.clone()));
         present.check_ports()?;
         // Save first, so that the ports and UUID stay the same even if this run is interrupted.
-        self.save(world)?;
-        let planned = self.nodes.iter().filter(|node| !gone(node));
-        let mut configs = planned.map(|node| self.configure(node, world)).collect::<Result<Vec<_>, _>>()?;
+        self.save(cluster_dir)?;
+        let planned = self.nodes.iter().filter(|node| !is_removed(node));
+        let mut configs = planned.map(|node| self.configure(node, cluster_dir)).collect::<Result<Vec<_>, _>>()?;
         if !self.formatted {
             for config in &configs {
                 if !folder::is_formatted(config)? {
@@ -273,30 +273,30 @@ impl Plan {
                 }
             }
         }
-        let new_authority =
-            if self.secure { security::lay_out(world, &configs, !self.formatted)? } else { None };
+        let new_ca =
+            if self.secure { security::provision(cluster_dir, &configs, !self.formatted)? } else { None };
         if !self.formatted {
             self.formatted = true;
-            self.save(world)?;
+            self.save(cluster_dir)?;
         }
         for config in &configs {
             // Reject a previously formatted directory that is now empty, before any node starts.
-            drop(folder::Folder::take(config)?);
+            drop(folder::DataDir::open(config)?);
         }
         configs.extend(added.into_iter().map(|(_, config)| config));
         present.formatted = true;
-        Ok(LaidOut { plan: present, configs, new_authority })
+        Ok(PreparedCluster { plan: present, configs, new_ca })
     }
 
     /// Finds manually added nodes whose directories are in `cluster_dir`. Nodes that are already running are skipped.
-    fn added(&self, world: &Path) -> Vec<(PlannedNode, NodeConfig)> {
-        let Ok(entries) = std::fs::read_dir(world) else { return Vec::new() };
+    fn find_added_nodes(&self, cluster_dir: &Path) -> Vec<(PlannedNode, NodeConfig)> {
+        let Ok(entries) = std::fs::read_dir(cluster_dir) else { return Vec::new() };
         let mut names: Vec<String> =
             entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
         names.sort();
-        let known = |name: &String| self.nodes.iter().any(|node| node.name == *name);
-        let added = names.into_iter().filter(|name| !known(name)).filter_map(|name| {
-            let config = NodeConfig::load(&world.join(&name).join("node.toml")).ok()?;
+        let is_planned = |name: &String| self.nodes.iter().any(|node| node.name == *name);
+        let added = names.into_iter().filter(|name| !is_planned(name)).filter_map(|name| {
+            let config = NodeConfig::load(&cluster_dir.join(&name).join("node.toml")).ok()?;
             let node = PlannedNode {
                 id: config.node.id,
                 region: config.node.region.clone(),
@@ -306,67 +306,67 @@ impl Plan {
                 kafka_port: config.listen.kafka.map(|address| address.port()),
                 name,
             };
-            let is_ours =
+            let is_new_member =
                 config.cluster.uuid == self.cluster && !self.nodes.iter().any(|other| other.id == node.id);
-            (is_ours && folder::is_formatted(&config).unwrap_or(false)).then_some((node, config))
+            (is_new_member && folder::is_formatted(&config).unwrap_or(false)).then_some((node, config))
         });
         added.collect()
     }
 
-    fn save(&self, world: &Path) -> Result<(), DevError> {
-        let file = world.join(FILE);
-        let text = serde_json::to_vec_pretty(self).map_err(|e| io(&file)(e.into()))?;
-        replace(&file, &text, Readers::All).map_err(io(&file))
+    fn save(&self, cluster_dir: &Path) -> Result<(), DevError> {
+        let file = cluster_dir.join(FILE);
+        let text = serde_json::to_vec_pretty(self).map_err(|e| io_error(&file)(e.into()))?;
+        replace(&file, &text, Readers::All).map_err(io_error(&file))
     }
 
     /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and Kafka
     /// settings.
-    fn configure(&self, node: &PlannedNode, world: &Path) -> Result<NodeConfig, DevError> {
-        let file = node.config_file(world);
-        let folder = node.folder(world);
-        std::fs::create_dir_all(&folder).map_err(io(&folder))?;
+    fn configure(&self, node: &PlannedNode, cluster_dir: &Path) -> Result<NodeConfig, DevError> {
+        let file = node.config_file(cluster_dir);
+        let dir = node.dir(cluster_dir);
+        std::fs::create_dir_all(&dir).map_err(io_error(&dir))?;
         if !file.exists() {
-            let config = self.config(node, &file);
+            let config = self.build_config(node, &file);
             config.check()?;
-            write(&config)?;
+            write_config(&config)?;
             return Ok(config);
         }
         let mut config = NodeConfig::load(&file)?;
-        let wanted = self.config(node, &file);
+        let expected = self.build_config(node, &file);
         // The Kafka listener may be missing on either side: in the file if it is being enabled now, or in the plan if
         // it was added manually.
         let kafka =
-            [config.listen.kafka.or(wanted.listen.kafka), wanted.listen.kafka.or(config.listen.kafka)];
-        let [own_kafka, planned_kafka] = kafka.map(|at| at.map_or_else(String::new, |at| at.to_string()));
-        let same = [
-            ("node.id", config.node.id.to_string(), wanted.node.id.to_string()),
-            ("cluster.uuid", config.cluster.uuid.to_string(), wanted.cluster.uuid.to_string()),
-            ("listen.client", config.listen.client.to_string(), wanted.listen.client.to_string()),
-            ("listen.peer", config.listen.peer.to_string(), wanted.listen.peer.to_string()),
-            ("listen.admin", config.listen.admin.to_string(), wanted.listen.admin.to_string()),
-            ("listen.kafka", own_kafka, planned_kafka),
+            [config.listen.kafka.or(expected.listen.kafka), expected.listen.kafka.or(config.listen.kafka)];
+        let [configured_kafka, planned_kafka] = kafka.map(|address| address.map_or_else(String::new, |address| address.to_string()));
+        let fixed_settings = [
+            ("node.id", config.node.id.to_string(), expected.node.id.to_string()),
+            ("cluster.uuid", config.cluster.uuid.to_string(), expected.cluster.uuid.to_string()),
+            ("listen.client", config.listen.client.to_string(), expected.listen.client.to_string()),
+            ("listen.peer", config.listen.peer.to_string(), expected.listen.peer.to_string()),
+            ("listen.admin", config.listen.admin.to_string(), expected.listen.admin.to_string()),
+            ("listen.kafka", configured_kafka, planned_kafka),
         ];
-        if let Some((key, found, wanted)) = same.into_iter().find(|(_, found, wanted)| found != wanted) {
-            return Err(DevError::OtherConfig { file, key, found, wanted });
+        if let Some((key, found, expected)) = fixed_settings.into_iter().find(|(_, found, expected)| found != expected) {
+            return Err(DevError::ConfigMismatch { file, key, found, expected });
         }
-        let was = config.clone();
-        config.listen.kafka = config.listen.kafka.or(wanted.listen.kafka);
+        let original = config.clone();
+        config.listen.kafka = config.listen.kafka.or(expected.listen.kafka);
         if config.wan != self.wan {
             config.wan.clone_from(&self.wan);
-            config.raft = config.raft.over(self.wan.longest());
+            config.raft = config.raft.adjusted_for_rtt(self.wan.max_round_trip());
         }
         if self.secure && config.tls == TlsSection::default() {
-            (config.tls, config.auth, config.cluster) = (wanted.tls, wanted.auth, wanted.cluster);
+            (config.tls, config.auth, config.cluster) = (expected.tls, expected.auth, expected.cluster);
         }
-        if config != was {
+        if config != original {
             config.check()?;
-            write(&config)?;
+            write_config(&config)?;
         }
         Ok(config)
     }
 
     /// Resource settings for a new node. They are reduced if regions have several nodes, which all share one machine.
-    fn sizes(&self) -> (LimitsSection, StorageSection, RuntimeSection) {
+    fn resource_settings(&self) -> (LimitsSection, StorageSection, RuntimeSection) {
         if self.nodes.len() <= self.regions.len() {
             return Default::default();
         }
@@ -379,11 +379,11 @@ impl Plan {
         (limits, storage, RuntimeSection { workers: 1 })
     }
 
-    fn config(&self, node: &PlannedNode, file: &Path) -> NodeConfig {
+    fn build_config(&self, node: &PlannedNode, file: &Path) -> NodeConfig {
         let local = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
         let regions = self.regions.iter();
         let nodes = self.nodes.iter();
-        let (limits, storage, runtime) = self.sizes();
+        let (limits, storage, runtime) = self.resource_settings();
         NodeConfig {
             node: NodeSection {
                 id: node.id,
@@ -417,13 +417,13 @@ impl Plan {
                 kafka: node.kafka_port.map(local),
                 insecure_non_loopback: false,
             },
-            tls: if self.secure { security::section() } else { TlsSection::default() },
+            tls: if self.secure { security::tls_section() } else { TlsSection::default() },
             auth: AuthSection { required: self.secure },
             console: Default::default(),
             kafka: Default::default(),
             limits,
             storage,
-            raft: RaftSection::default().over(self.wan.longest()),
+            raft: RaftSection::default().adjusted_for_rtt(self.wan.max_round_trip()),
             placement: Default::default(),
             wan: self.wan.clone(),
             log: Default::default(),
@@ -438,7 +438,7 @@ impl Plan {
         let remedy = "--base-port with a new --data directory";
         for node in &self.nodes {
             for (listener, port) in node.ports() {
-                ports::check(port).map_err(|source| DevError::PortInUse {
+                ports::check_free(port).map_err(|source| DevError::PortInUse {
                     port,
                     listener,
                     node: node.name.clone(),
@@ -451,26 +451,26 @@ impl Plan {
     }
 }
 
-fn write(config: &NodeConfig) -> Result<(), DevError> {
-    let text = config.to_toml().map_err(|e| io(&config.file)(std::io::Error::other(e)))?;
+fn write_config(config: &NodeConfig) -> Result<(), DevError> {
+    let text = config.to_toml().map_err(|e| io_error(&config.file)(std::io::Error::other(e)))?;
     let text = format!(
         "# A node of a local cluster created by `meridian dev`. To start it manually: meridian serve \
          --config node.toml\n\n{text}"
     );
-    replace(&config.file, text.as_bytes(), Readers::All).map_err(io(&config.file))
+    replace(&config.file, text.as_bytes(), Readers::All).map_err(io_error(&config.file))
 }
 
 /// Chooses each node's client, peer and admin ports.
 fn choose_ports(base: Option<u16>, nodes: usize) -> Result<Vec<[u16; 3]>, DevError> {
     if let Some(base) = base {
-        let last = u32::from(base) + u32::from(ADMIN_PORTS) + nodes as u32 - 1;
-        if last > u32::from(u16::MAX) || nodes > usize::from(PEER_PORTS) || base == 0 {
-            return Err(DevError::BasePort { base, nodes, last });
+        let last = u32::from(base) + u32::from(ADMIN_PORT_OFFSET) + nodes as u32 - 1;
+        if last > u32::from(u16::MAX) || nodes > usize::from(PEER_PORT_OFFSET) || base == 0 {
+            return Err(DevError::BasePortTooHigh { base, nodes, last });
         }
         return Ok((0..nodes as u16)
-            .map(|i| [base + i, base + PEER_PORTS + i, base + ADMIN_PORTS + i])
+            .map(|i| [base + i, base + PEER_PORT_OFFSET + i, base + ADMIN_PORT_OFFSET + i])
             .collect());
     }
-    let free = ports::free(3 * nodes).ok_or(DevError::NoFreePorts(3 * nodes))?;
+    let free = ports::reserve_free(3 * nodes).ok_or(DevError::NoFreePorts(3 * nodes))?;
     Ok(free.chunks_exact(3).map(|p| [p[0], p[1], p[2]]).collect())
 }

@@ -5,65 +5,65 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use meridian_node::certificates::{self, AuthorityFolder};
+use meridian_node::certificates::{self, AuthorityDir};
 use meridian_node::config::{NodeConfig, TlsSection};
 use meridian_node::owner_key;
 use meridian_tls::{Audience, NodeName, ServerTls, TlsFiles};
 
 use super::DevError;
-use super::error::io;
+use super::error::io_error;
 
 /// Relative to the cluster's directory.
-const AUTHORITY: &str = "pki";
-const OWNER_KEY: &str = "owner.key";
+const CA_DIR: &str = "pki";
+const OWNER_KEY_FILE: &str = "owner.key";
 /// Relative to a node's directory.
-const CERTIFICATES: &str = "tls";
+const CERTIFICATE_DIR: &str = "tls";
 /// Longer than any local cluster is kept.
-const LASTING: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The `[tls]` section for a node of a secure cluster.
-pub(super) fn section() -> TlsSection {
-    certificates::section(Path::new(CERTIFICATES), &Path::new("..").join(AUTHORITY))
+pub(super) fn tls_section() -> TlsSection {
+    certificates::tls_section(Path::new(CERTIFICATE_DIR), &Path::new("..").join(CA_DIR))
 }
 
 /// Paths of the CA certificate and the owner key, as listed in `cluster.json`.
-pub(super) fn files() -> (PathBuf, PathBuf) {
-    (Path::new(AUTHORITY).join("ca.crt"), OWNER_KEY.into())
+pub(super) fn client_files() -> (PathBuf, PathBuf) {
+    (Path::new(CA_DIR).join("ca.crt"), OWNER_KEY_FILE.into())
 }
 
 /// Creates any missing CA, certificates and owner key. A new cluster always gets a new key, because it does not know
 /// keys left by an earlier cluster. Returns the CA certificate's path if a lost CA was replaced.
-pub(super) fn lay_out(
-    world: &Path,
+pub(super) fn provision(
+    cluster_dir: &Path,
     nodes: &[NodeConfig],
-    are_new: bool,
+    is_new_cluster: bool,
 ) -> Result<Option<PathBuf>, DevError> {
-    let folder = world.join(AUTHORITY);
-    let authority = match AuthorityFolder::is_there(&folder) {
+    let ca_dir = cluster_dir.join(CA_DIR);
+    let authority = match AuthorityDir::exists(&ca_dir) {
         true => None,
-        false => Some(AuthorityFolder::found(&folder, "dev.meridian.internal", LASTING)?),
+        false => Some(AuthorityDir::create(&ca_dir, "dev.meridian.internal", CERTIFICATE_LIFETIME)?),
     };
-    let had_one = !are_new && nodes.iter().any(|node| node.beside(Path::new(CERTIFICATES)).exists());
-    let replaced = authority.as_ref().filter(|_| had_one).map(AuthorityFolder::certificate);
-    let lacking: Vec<&NodeConfig> =
+    let had_ca = !is_new_cluster && nodes.iter().any(|node| node.resolve_path(Path::new(CERTIFICATE_DIR)).exists());
+    let replaced = authority.as_ref().filter(|_| had_ca).map(AuthorityDir::certificate_path);
+    let missing: Vec<&NodeConfig> =
         nodes.iter().filter(|node| authority.is_some() || !has_certificates(node)).collect();
-    if !lacking.is_empty() {
-        let authority = authority.map_or_else(|| AuthorityFolder::open(&folder), Ok)?;
-        for node in lacking {
+    if !missing.is_empty() {
+        let authority = authority.map_or_else(|| AuthorityDir::open(&ca_dir), Ok)?;
+        for node in missing {
             let hosts = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
-            authority.issue_node(name(node), hosts, LASTING, &node.beside(Path::new(CERTIFICATES)))?;
+            authority.issue_node(node_name(node), hosts, CERTIFICATE_LIFETIME, &node.resolve_path(Path::new(CERTIFICATE_DIR)))?;
         }
     }
-    let key = world.join(OWNER_KEY);
-    if are_new || !key.exists() {
+    let key = cluster_dir.join(OWNER_KEY_FILE);
+    if is_new_cluster || !key.exists() {
         let Some(founder) = nodes.iter().find(|node| node.is_founder()) else { return Ok(replaced) };
-        owner_key::make(founder).map_err(io(&key))?;
-        std::fs::rename(owner_key::path(founder), &key).map_err(io(&key))?;
+        owner_key::create(founder).map_err(io_error(&key))?;
+        std::fs::rename(owner_key::path(founder), &key).map_err(io_error(&key))?;
     }
     Ok(replaced)
 }
 
-fn name(node: &NodeConfig) -> NodeName {
+fn node_name(node: &NodeConfig) -> NodeName {
     NodeName { cluster: node.cluster.uuid, node: node.node.id }
 }
 
@@ -71,11 +71,11 @@ fn name(node: &NodeConfig) -> NodeName {
 /// certificate is not replaced.
 fn has_certificates(node: &NodeConfig) -> bool {
     let tls = &node.tls;
-    let at = |file: &Option<PathBuf>| file.as_deref().map(|file| node.beside(file));
-    let is_good = |audience, certificate, key, ca| {
-        let files = TlsFiles { certificate: at(certificate), key: at(key), ca: at(ca), crl: None };
+    let resolve = |file: &Option<PathBuf>| file.as_deref().map(|file| node.resolve_path(file));
+    let is_valid = |audience, certificate, key, ca| {
+        let files = TlsFiles { certificate: resolve(certificate), key: resolve(key), ca: resolve(ca), crl: None };
         ServerTls::check(audience, files).is_ok()
     };
-    is_good(Audience::Clients, &tls.client_cert, &tls.client_key, &tls.client_ca)
-        && is_good(Audience::Nodes(name(node)), &tls.peer_cert, &tls.peer_key, &tls.peer_ca)
+    is_valid(Audience::Clients, &tls.client_cert, &tls.client_key, &tls.client_ca)
+        && is_valid(Audience::Nodes(node_name(node)), &tls.peer_cert, &tls.peer_key, &tls.peer_ca)
 }

@@ -5,44 +5,44 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_node::config::NodeConfig;
-use meridian_node::folder::is_of_node;
-use meridian_node::lock::FolderLock;
+use meridian_node::folder::is_node_dir;
+use meridian_node::lock::DirLock;
 use meridian_node::owner_key;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use super::cluster_file::ClusterFileWriter;
-use super::error::io;
-use super::member::{Member, Order, State, tail_of};
-use super::plan::LaidOut;
+use super::error::io_error;
+use super::member::{NodeSupervisor, NodeCommand, State, read_log_tail};
+use super::plan::PreparedCluster;
 use super::{
     ClusterFile, ClusterNode, ClusterRegion, DevError, DevEvent, DevOptions, Launcher, Plan, security,
 };
 
-const LOCK: &str = "dev.lock";
+const LOCK_FILE: &str = "dev.lock";
 const CLUSTER_FILE: &str = "cluster.json";
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running local cluster. Stop it with [`LocalCluster::stop`]. Dropping it also stops the nodes, but does not wait
 /// for them.
 #[derive(Debug)]
-pub struct World {
-    folder: PathBuf,
+pub struct LocalCluster {
+    dir: PathBuf,
     plan: Plan,
-    handles: Vec<Handle>,
+    handles: Vec<NodeHandle>,
     cluster_file: Arc<ClusterFileWriter>,
-    _lock: FolderLock,
+    _lock: DirLock,
 }
 
 #[derive(Debug)]
-struct Handle {
-    orders: mpsc::UnboundedSender<Order>,
+struct NodeHandle {
+    commands: mpsc::UnboundedSender<NodeCommand>,
     state: watch::Receiver<State>,
     task: JoinHandle<()>,
     is_founder: bool,
 }
 
-impl World {
+impl LocalCluster {
     /// Starts the cluster, waits until its founders are ready, and writes `cluster.json`.
     ///
     /// # Errors
@@ -52,72 +52,72 @@ impl World {
         launcher: Launcher,
         events: mpsc::UnboundedSender<DevEvent>,
     ) -> Result<Self, DevError> {
-        if is_of_node(&options.data) {
-            return Err(DevError::NodeFolder { folder: options.data });
+        if is_node_dir(&options.data) {
+            return Err(DevError::NodeDataDir { dir: options.data });
         }
-        std::fs::create_dir_all(&options.data).map_err(io(&options.data))?;
+        std::fs::create_dir_all(&options.data).map_err(io_error(&options.data))?;
         // Paths in `cluster.json` and in child process arguments must work from any directory.
-        let folder = options.data.canonicalize().map_err(io(&options.data))?;
-        let lock = FolderLock::acquire(&folder, LOCK)?;
-        let options = DevOptions { data: folder.clone(), ..options };
-        let LaidOut { plan, configs, new_authority } = Plan::of(&options)?.lay_out(&folder)?;
+        let dir = options.data.canonicalize().map_err(io_error(&options.data))?;
+        let lock = DirLock::acquire(&dir, LOCK_FILE)?;
+        let options = DevOptions { data: dir.clone(), ..options };
+        let PreparedCluster { plan, configs, new_ca } = Plan::load_or_create(&options)?.prepare(&dir)?;
 
-        let no_spare = plan.none_may_fail().map(|region| DevEvent::NoneMayFail { region: region.clone() });
-        let new_authority = new_authority.map(|certificate| DevEvent::NewAuthority { certificate });
-        for event in no_spare.chain(new_authority) {
+        let warnings = plan.two_node_regions().map(|region| DevEvent::NoFaultTolerance { region: region.clone() });
+        let new_ca = new_ca.map(|certificate| DevEvent::CaRecreated { certificate });
+        for event in warnings.chain(new_ca) {
             // The receiver may have been dropped.
             let _ = events.send(event);
         }
 
-        let path = folder.join(CLUSTER_FILE);
+        let path = dir.join(CLUSTER_FILE);
         // Delete the previous run's file, which would signal readiness too early.
         match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(io(&path)(error)),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(io_error(&path)(error)),
             _ => {}
         }
-        let file = file_of(&plan, &folder);
+        let file = build_cluster_file(&plan, &dir);
         let cluster_file = Arc::new(ClusterFileWriter::new(path, file, events.clone()));
 
-        let owners = configs.iter().find(|config| plan.secure && owner_key::is_waiting(config)).cloned();
+        let owner_key_node = configs.iter().find(|config| plan.secure && owner_key::is_pending(config)).cloned();
         let mut handles = Vec::with_capacity(plan.nodes.len());
         for (node, config) in plan.nodes.iter().zip(configs) {
             let is_founder = config.is_founder();
-            let (orders, inbox) = mpsc::unbounded_channel();
+            let (commands, inbox) = mpsc::unbounded_channel();
             let (state, watcher) = watch::channel(State::Starting);
-            let member = Member {
+            let supervisor = NodeSupervisor {
                 node: node.clone(),
-                world: folder.clone(),
+                cluster_dir: dir.clone(),
                 config,
                 launcher: launcher.clone(),
                 respawn: options.respawn,
-                ready_within: options.ready_within,
+                ready_timeout: options.ready_timeout,
                 cluster_file: Arc::clone(&cluster_file),
                 events: events.clone(),
                 state,
-                orders: inbox,
+                commands: inbox,
                 log: None,
             };
-            handles.push(Handle { orders, state: watcher, task: tokio::spawn(member.run()), is_founder });
+            handles.push(NodeHandle { commands, state: watcher, task: tokio::spawn(supervisor.run()), is_founder });
         }
-        let world = Self { folder, plan, handles, cluster_file, _lock: lock };
-        let ready = world.all_ready(&options).await;
-        if let (Ok(()), Some(node)) = (&ready, owners) {
-            until_known(&node, options.ready_within).await;
+        let cluster = Self { dir, plan, handles, cluster_file, _lock: lock };
+        let ready = cluster.wait_all_ready(&options).await;
+        if let (Ok(()), Some(node)) = (&ready, owner_key_node) {
+            wait_for_owner_key(&node, options.ready_timeout).await;
         }
-        match ready.and_then(|()| world.cluster_file.publish()) {
-            Ok(()) => Ok(world),
+        match ready.and_then(|()| cluster.cluster_file.publish()) {
+            Ok(()) => Ok(cluster),
             Err(error) => {
-                world.end().await;
+                cluster.stop().await;
                 Err(error)
             }
         }
     }
 
-    async fn all_ready(&self, options: &DevOptions) -> Result<(), DevError> {
+    async fn wait_all_ready(&self, options: &DevOptions) -> Result<(), DevError> {
         for (node, handle) in self.plan.nodes.iter().zip(&self.handles) {
             // A manually added node may still need to be admitted, which requires a running cluster.
             if handle.is_founder {
-                self.ready(&node.name, options.ready_within).await?;
+                self.wait_ready(&node.name, options.ready_timeout).await?;
             }
         }
         Ok(())
@@ -127,38 +127,38 @@ impl World {
     ///
     /// # Errors
     /// The node died or did not become ready in time.
-    pub async fn ready(&self, name: &str, within: Duration) -> Result<(), DevError> {
+    pub async fn wait_ready(&self, name: &str, timeout: Duration) -> Result<(), DevError> {
         let mut state = self.handle(name)?.state.clone();
         let node = name.to_owned();
-        let seen = state.wait_for(|state| *state != State::Starting).await;
-        let seen = seen.map(|s| s.clone()).unwrap_or(State::Ended);
-        match seen {
+        let current = state.wait_for(|state| *state != State::Starting).await;
+        let current = current.map(|s| s.clone()).unwrap_or(State::Stopped);
+        match current {
             State::Ready | State::Removed => Ok(()),
-            State::Dead(how, log_tail) => Err(DevError::Died { node, how, log_tail }),
-            State::Ended => {
-                Err(DevError::Died { node, how: "it was stopped".into(), log_tail: String::new() })
+            State::Dead(reason, log_tail) => Err(DevError::Died { node, reason, log_tail }),
+            State::Stopped => {
+                Err(DevError::Died { node, reason: "it was stopped".into(), log_tail: String::new() })
             }
             State::Starting | State::NotReady => {
                 let log_tail = self.log_tail(name);
-                Err(DevError::NotReady { node, after: within, log_tail })
+                Err(DevError::NotReady { node, after: timeout, log_tail })
             }
         }
     }
 
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
-    pub fn cluster_path(&self) -> &Path {
+    pub fn cluster_file_path(&self) -> &Path {
         self.cluster_file.path()
     }
 
     /// The current contents of `cluster.json`.
-    pub fn cluster(&self) -> ClusterFile {
+    pub fn cluster_file(&self) -> ClusterFile {
         self.cluster_file.file()
     }
 
@@ -167,8 +167,8 @@ impl World {
     /// # Errors
     /// The node does not exist or runs in this process.
     pub async fn kill(&self, name: &str) -> Result<(), DevError> {
-        let (answer, killed) = oneshot::channel();
-        self.order(name, Order::Kill(answer))?;
+        let (reply, killed) = oneshot::channel();
+        self.send_command(name, NodeCommand::Kill(reply))?;
         killed.await.map_err(|_| DevError::NoSuchNode(name.to_owned()))?
     }
 
@@ -177,70 +177,70 @@ impl World {
     /// # Errors
     /// The node does not exist, is already running, or fails to start.
     pub async fn start_node(&self, name: &str) -> Result<(), DevError> {
-        let (answer, started) = oneshot::channel();
-        self.order(name, Order::Start(answer))?;
+        let (reply, started) = oneshot::channel();
+        self.send_command(name, NodeCommand::Start(reply))?;
         started.await.map_err(|_| DevError::NoSuchNode(name.to_owned()))?
     }
 
     /// Stops all nodes. Each may drain for 10 s before it is killed.
-    pub async fn end(self) {
-        let mut answers = Vec::new();
+    pub async fn stop(self) {
+        let mut replies = Vec::new();
         for handle in &self.handles {
-            let (answer, ended) = oneshot::channel();
-            if handle.orders.send(Order::End(answer)).is_ok() {
-                answers.push(ended);
+            let (reply, stopped) = oneshot::channel();
+            if handle.commands.send(NodeCommand::Stop(reply)).is_ok() {
+                replies.push(stopped);
             }
         }
-        for ended in answers {
-            let _ = ended.await;
+        for stopped in replies {
+            let _ = stopped.await;
         }
         for handle in self.handles {
             let _ = handle.task.await;
         }
     }
 
-    fn order(&self, name: &str, order: Order) -> Result<(), DevError> {
-        self.handle(name)?.orders.send(order).map_err(|_| DevError::NoSuchNode(name.to_owned()))
+    fn send_command(&self, name: &str, command: NodeCommand) -> Result<(), DevError> {
+        self.handle(name)?.commands.send(command).map_err(|_| DevError::NoSuchNode(name.to_owned()))
     }
 
-    fn handle(&self, name: &str) -> Result<&Handle, DevError> {
-        let at = self.plan.nodes.iter().position(|node| node.name == name);
-        at.and_then(|at| self.handles.get(at)).ok_or_else(|| DevError::NoSuchNode(name.to_owned()))
+    fn handle(&self, name: &str) -> Result<&NodeHandle, DevError> {
+        let index = self.plan.nodes.iter().position(|node| node.name == name);
+        index.and_then(|index| self.handles.get(index)).ok_or_else(|| DevError::NoSuchNode(name.to_owned()))
     }
 
     fn log_tail(&self, name: &str) -> String {
         let node = self.plan.nodes.iter().find(|node| node.name == name);
-        node.map(|node| tail_of(&node.log_file(&self.folder))).unwrap_or_default()
+        node.map(|node| read_log_tail(&node.log_file(&self.dir))).unwrap_or_default()
     }
 }
 
 /// Waits until the catalog has registered the owner key, which the user's first command needs.
-async fn until_known(node: &NodeConfig, within: Duration) {
-    let known = async {
-        while owner_key::is_waiting(node) {
-            tokio::time::sleep(LOOK_EVERY).await;
+async fn wait_for_owner_key(node: &NodeConfig, timeout: Duration) {
+    let registered = async {
+        while owner_key::is_pending(node) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     // On timeout, the node logs the reason and keeps retrying.
-    let _ = tokio::time::timeout(within, known).await;
+    let _ = tokio::time::timeout(timeout, registered).await;
 }
 
-fn file_of(plan: &Plan, folder: &Path) -> ClusterFile {
+fn build_cluster_file(plan: &Plan, dir: &Path) -> ClusterFile {
     let regions = plan.regions.iter().map(|region| ClusterRegion {
         name: region.name.clone(),
         nodes: plan
-            .nodes_of(&region.name)
+            .nodes_in(&region.name)
             .map(|node| ClusterNode {
                 id: node.id,
                 name: node.name.clone(),
                 endpoint: plan.endpoint(node),
-                admin: node.admin(),
-                kafka: node.kafka(),
+                admin: node.admin_url(),
+                kafka: node.kafka_address(),
                 pid: 0,
-                dir: node.folder(folder).display().to_string(),
+                dir: node.dir(dir).display().to_string(),
             })
             .collect(),
     });
-    let (tls_ca, api_key_file) = plan.secure.then(security::files).unzip();
+    let (tls_ca, api_key_file) = plan.secure.then(security::client_files).unzip();
     ClusterFile { regions: regions.collect(), tls_ca, api_key_file }
 }

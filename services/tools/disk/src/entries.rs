@@ -9,12 +9,12 @@ use meridian_terminal::{human, moment, output};
 use meridian_types::{ShardId, listed};
 use serde_json::{Value, json};
 
-use super::names::Names;
-use crate::inspect::{DataFolder, Record, ScannedEntry, ScannedRound, files, scan};
+use super::names::DiskNames;
+use crate::inspect::{DataDirInspector, Record, ScannedEntry, ScannedRound, list_files, scan_file};
 
 /// Options that select the rounds and entries to show.
 #[derive(Debug, Args)]
-pub struct Wanted {
+pub struct EntryFilter {
     /// Show the rounds (group commits) in this volume file, with their entries.
     #[arg(long, value_name = "N")]
     file: Option<u64>,
@@ -27,42 +27,42 @@ pub struct Wanted {
     shard: Option<String>,
 }
 
-impl Wanted {
+impl EntryFilter {
     /// Returns whether any filter option was given.
-    pub fn is_some(&self) -> bool {
+    pub fn is_set(&self) -> bool {
         self.file.is_some() || self.round.is_some() || self.shard.is_some()
     }
 }
 
 /// Prints the matching rounds, file by file.
-pub fn print(folder: &DataFolder, wanted: &Wanted, names: &Names, is_json: bool) -> Outcome {
-    let failed = |error: std::io::Error| Failure {
-        exit: Exit::NotSo,
+pub fn print(folder: &DataDirInspector, filter: &EntryFilter, names: &DiskNames, is_json: bool) -> Outcome {
+    let read_error = |error: std::io::Error| Failure {
+        exit: Exit::CheckFailed,
         message: format!("cannot read the volume in {}: {error}", folder.root.display()),
     };
-    let shard = wanted.shard.as_deref().map(|text| names.find(text)).transpose()?;
-    let there = files(folder.volume()).map_err(failed)?;
-    if let Some(file) = wanted.file.filter(|file| !there.contains(file)) {
+    let shard = filter.shard.as_deref().map(|text| names.parse_shard(text)).transpose()?;
+    let file_numbers = list_files(folder.volume()).map_err(read_error)?;
+    if let Some(file) = filter.file.filter(|file| !file_numbers.contains(file)) {
         return Err(Failure::input(format!(
             "the volume has no file {file}; its files are: {}",
-            listed(there.iter().map(u64::to_string))
+            listed(file_numbers.iter().map(u64::to_string))
         )));
     }
     let mut found = false;
-    for file in there.into_iter().filter(|file| wanted.file.is_none_or(|wanted| wanted == *file)) {
-        let scanned = scan(folder.volume(), &folder.identity.secret, file).map_err(failed)?;
+    for file in file_numbers.into_iter().filter(|file| filter.file.is_none_or(|filter| filter == *file)) {
+        let scanned = scan_file(folder.volume(), &folder.identity.secret, file).map_err(read_error)?;
         for round in
-            scanned.rounds.iter().filter(|round| wanted.round.is_none_or(|no| no == round.header.number))
+            scanned.rounds.iter().filter(|round| filter.round.is_none_or(|number| number == round.header.number))
         {
-            let entries = of_shard(round, shard);
+            let entries = shard_entries(round, shard);
             if shard.is_some() && entries.is_empty() {
                 continue;
             }
             found = true;
             if is_json {
-                output::json(&row(file, round, &entries, names))?;
+                output::json(&round_json(file, round, &entries, names))?;
             } else {
-                output::text(page(file, round, &entries, names).text())?;
+                output::text(round_page(file, round, &entries, names).text())?;
             }
         }
     }
@@ -72,44 +72,44 @@ pub fn print(folder: &DataFolder, wanted: &Wanted, names: &Names, is_json: bool)
     Ok(Exit::Ok)
 }
 
-fn of_shard(round: &ScannedRound, shard: Option<ShardId>) -> Vec<&ScannedEntry> {
+fn shard_entries(round: &ScannedRound, shard: Option<ShardId>) -> Vec<&ScannedEntry> {
     round.entries.iter().filter(|entry| shard.is_none_or(|shard| entry.shard() == shard)).collect()
 }
 
-fn page(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &Names) -> Page {
+fn round_page(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Page {
     let header = &round.header;
     let mut page = Page::default();
-    let damage = if round.is_whole { String::new() } else { Tone::Bad.paint("  DAMAGED") };
+    let damage = if round.is_intact { String::new() } else { Tone::Error.paint("  DAMAGED") };
     page.line(format_args!(
         "round {} in file {file} at byte {}: {}, {}{damage}",
         header.number,
-        header.at,
-        entries_of(u64::from(header.entries)),
+        header.offset,
+        format_entry_count(u64::from(header.entries)),
         human::bytes(u64::from(header.body_len))
     ));
     for entry in entries {
-        page.line(format_args!("  {}", told(entry, names)));
+        page.line(format_args!("  {}", format_entry(entry, names)));
     }
-    if round.hidden() > 0 {
-        page.line(format_args!("  {} unreadable", entries_of(round.hidden())));
+    if round.unreadable_entries() > 0 {
+        page.line(format_args!("  {} unreadable", format_entry_count(round.unreadable_entries())));
     }
     page
 }
 
-fn entries_of(count: u64) -> String {
+fn format_entry_count(count: u64) -> String {
     if count == 1 { "1 entry".to_owned() } else { format!("{} entries", human::count(count)) }
 }
 
 /// Formats an entry as one line.
-fn told(entry: &ScannedEntry, names: &Names) -> String {
+fn format_entry(entry: &ScannedEntry, names: &DiskNames) -> String {
     let shard = names.shard(entry.shard());
     match entry {
-        ScannedEntry::Frame { header, place, is_moved, is_whole } => {
+        ScannedEntry::Frame { header, location, is_moved, is_intact } => {
             let mut text = format!(
                 "{shard} frame {}, epoch {}, {}: ",
                 header.seq,
                 header.log_epoch,
-                moment::text(header.hlc.time().0)
+                moment::format_utc(header.hlc.time().0)
             );
             if header.events > 0 {
                 text += &format!(
@@ -122,12 +122,12 @@ fn told(entry: &ScannedEntry, names: &Names) -> String {
             } else {
                 text += &format!("{:?}, ", header.kind);
             }
-            text += &format!("{} at byte {}", human::bytes(u64::from(place.len)), place.at);
+            text += &format!("{} at byte {}", human::bytes(u64::from(location.len)), location.offset);
             if *is_moved {
                 text += ", rewritten";
             }
-            if !is_whole {
-                text += &Tone::Bad.paint("  DAMAGED");
+            if !is_intact {
+                text += &Tone::Error.paint("  DAMAGED");
             }
             text
         }
@@ -146,22 +146,22 @@ fn told(entry: &ScannedEntry, names: &Names) -> String {
     }
 }
 
-fn row(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &Names) -> Value {
+fn round_json(file: u64, round: &ScannedRound, entries: &[&ScannedEntry], names: &DiskNames) -> Value {
     json!({
         "file": file,
         "round": round.header.number,
-        "at": round.header.at,
+        "at": round.header.offset,
         "bytes": round.header.body_len,
-        "whole": round.is_whole,
-        "hidden": round.hidden(),
-        "entries": entries.iter().map(|entry| entry_row(entry, names)).collect::<Vec<_>>(),
+        "whole": round.is_intact,
+        "hidden": round.unreadable_entries(),
+        "entries": entries.iter().map(|entry| entry_json(entry, names)).collect::<Vec<_>>(),
     })
 }
 
-fn entry_row(entry: &ScannedEntry, names: &Names) -> Value {
+fn entry_json(entry: &ScannedEntry, names: &DiskNames) -> Value {
     let shard = names.shard(entry.shard());
     match entry {
-        ScannedEntry::Frame { header, place, is_moved, is_whole } => json!({
+        ScannedEntry::Frame { header, location, is_moved, is_intact } => json!({
             "entry": "frame",
             "shard": shard,
             "seq": header.seq,
@@ -172,10 +172,10 @@ fn entry_row(entry: &ScannedEntry, names: &Names) -> Value {
             "partition": header.partition,
             "offset": header.base_offset,
             "events": header.events,
-            "at": place.at,
-            "bytes": place.len,
+            "at": location.offset,
+            "bytes": location.len,
             "again": is_moved,
-            "whole": is_whole,
+            "whole": is_intact,
         }),
         ScannedEntry::Record(record) => match record {
             Record::Promise(promise) => {

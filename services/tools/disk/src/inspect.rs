@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_metadata::Machine;
+use meridian_metadata::StateMachine;
 use meridian_metadata::catalog::StreamRow;
 use meridian_metadata::placement::Placement;
 use meridian_node::folder::{self, Layout};
@@ -22,10 +22,10 @@ use nix::unistd::{AccessFlags, access};
 pub use meridian_metadata::catalog::Catalog;
 pub use meridian_metadata::{StoreError, StoredGroup};
 pub use meridian_node::folder::LostPart;
-pub use meridian_shard::Opening;
+pub use meridian_shard::OpenPlan;
 pub use meridian_storage::index::IndexError;
 pub use meridian_storage::inspect::{
-    FileContents, Finished, LaneContents, StoredIndex, StoredVolume, files, scan,
+    FileContents, SealedFilesReport, LaneContents, StoredIndex, StoredVolume, list_files, scan_file,
 };
 pub use meridian_storage::record::Record;
 pub use meridian_storage::{
@@ -33,24 +33,24 @@ pub use meridian_storage::{
 };
 
 /// Maximum number of attempts to read data that a running node may be modifying.
-const TRIES: usize = 5;
-const PAUSE: Duration = Duration::from_millis(100);
+const MAX_READ_ATTEMPTS: usize = 5;
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An error that prevents a directory from being inspected.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
     #[error("directory {} does not exist", .0.display())]
-    NoFolder(PathBuf),
+    NotFound(PathBuf),
     /// The directory contains several nodes' directories.
     #[error("{} contains several nodes; pass the directory of one of them: {}", folder.display(), nodes.join(", "))]
     SeveralNodes {
-        folder: PathBuf,
+        dir: PathBuf,
         /// Paths of the nodes' directories.
         nodes: Vec<String>,
     },
     /// The directory contains unrelated files.
     #[error("{} is not a node's data directory: it has no `volume` subdirectory", .0.display())]
-    Other(PathBuf),
+    NotDataDir(PathBuf),
     /// The directory contains no node data.
     #[error(
         "{}: this directory contains no node data. For a new node, run `meridian format`. If the node \
@@ -61,15 +61,15 @@ pub enum InspectError {
     /// The volume is missing, and the other parts cannot be read without it.
     #[error("{}: {part}", folder.display())]
     Lost {
-        folder: PathBuf,
+        dir: PathBuf,
         part: LostPart,
     },
     #[error("permission denied for {}: run the command as the node's user, or as root", .0.display())]
-    Denied(PathBuf),
+    PermissionDenied(PathBuf),
     /// The disk identity is unreadable, and nothing else can be read without it.
     #[error("{}: {source}", folder.display())]
     Identity {
-        folder: PathBuf,
+        dir: PathBuf,
         source: IdentityError,
     },
     #[error("{}: {source}", path.display())]
@@ -81,7 +81,7 @@ pub enum InspectError {
 
 /// Disk usage of a data directory, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct DiskUsage {
     /// The volume, including preallocated and quarantined files.
     pub volume: u64,
     pub index: u64,
@@ -90,26 +90,26 @@ pub struct Room {
     /// Available space on the file system.
     pub free: u64,
     /// Total size of the file system.
-    pub disk: u64,
+    pub capacity: u64,
 }
 
 /// A read-only view of a data directory.
-pub struct DataFolder {
+pub struct DataDirInspector {
     pub root: PathBuf,
     /// The process that has locked the directory. If set, the data may change while it is read.
-    pub holder: Option<String>,
+    pub lock_holder: Option<String>,
     /// Whether the directory is marked as belonging to a removed node.
     pub is_removed: bool,
     pub identity: DiskIdentity,
     /// The boot counter: how many times the node has started.
-    pub boots: Result<Boot, IdentityError>,
-    pub room: Room,
+    pub last_boot: Result<Boot, IdentityError>,
+    pub usage: DiskUsage,
     volume: Arc<ReadOnlyDisk>,
     layout: Layout,
 }
 
 /// The result of reading each part of a data directory.
-pub struct Parts {
+pub struct DataDirContents {
     pub index: Result<StoredIndex, IndexError>,
     /// Raft groups that the node had joined but whose data is missing.
     pub lost: Vec<LostPart>,
@@ -119,37 +119,37 @@ pub struct Parts {
     pub placement: Result<Option<StoredGroup<Placement>>, StoreError>,
     pub volume: Result<StoredVolume, VolumeError>,
     /// The state in which startup would open each shard.
-    pub openings: BTreeMap<ShardId, Opening>,
+    pub openings: BTreeMap<ShardId, OpenPlan>,
 }
 
-impl DataFolder {
+impl DataDirInspector {
     /// Opens a data directory for inspection.
     ///
     /// # Errors
     /// See [`InspectError`].
     pub fn open(root: &Path) -> Result<Self, InspectError> {
         let io = |source| InspectError::Io { path: root.to_owned(), source };
-        let layout = Layout::at(root.to_owned());
+        let layout = Layout::new(root.to_owned());
         if !root.is_dir() {
-            return Err(refused(root).unwrap_or_else(|| InspectError::NoFolder(root.to_owned())));
+            return Err(permission_error(root).unwrap_or_else(|| InspectError::NotFound(root.to_owned())));
         }
         if !layout.volume.is_dir() {
-            return Err(refused(root).unwrap_or_else(|| what_else(root)));
+            return Err(permission_error(root).unwrap_or_else(|| diagnose_non_data_dir(root)));
         }
-        let room = Room::of(&layout)?;
+        let usage = DiskUsage::measure(&layout)?;
         let volume = ReadOnlyDisk::open(&layout.volume).map_err(io)?;
         let identity = match DiskIdentity::read(&volume) {
             Ok(identity) => identity,
-            Err(IdentityError::Absent) => return Err(without_volume(root)),
-            Err(source) => return Err(InspectError::Identity { folder: root.to_owned(), source }),
+            Err(IdentityError::NotFormatted) => return Err(missing_volume_error(root)),
+            Err(source) => return Err(InspectError::Identity { dir: root.to_owned(), source }),
         };
         Ok(Self {
             root: root.to_owned(),
-            holder: holder(root)?,
+            lock_holder: lock_holder(root)?,
             is_removed: folder::is_removed(root),
             identity,
-            boots: DiskIdentity::last_boot(&volume),
-            room,
+            last_boot: DiskIdentity::last_boot(&volume),
+            usage,
             volume: Arc::new(volume),
             layout,
         })
@@ -162,40 +162,40 @@ impl DataFolder {
 
     /// Reads the stored catalog.
     pub fn catalog(&self) -> Result<Option<StoredGroup<Catalog>>, StoreError> {
-        self.group(&self.layout.catalog)
+        self.read_raft_group(&self.layout.catalog)
     }
 
     /// Reads the whole directory. `on_progress` receives the number of volume bytes read since its previous call.
     ///
     /// # Errors
     /// The directory or its lock cannot be checked.
-    pub fn read(&mut self, read: &dyn Fn(u64)) -> Result<Parts, InspectError> {
+    pub fn read(&mut self, on_progress: &dyn Fn(u64)) -> Result<DataDirContents, InspectError> {
         // Read the index first, so that it is not ahead of the volume.
-        let index = self.settled(|| StoredIndex::read(&self.layout.index), Result::is_ok);
+        let index = self.read_with_retry(|| StoredIndex::read(&self.layout.index), Result::is_ok);
         let catalog = self.catalog();
-        let lost = self.lost_groups(&catalog)?;
-        let home = catalog.as_ref().ok().and_then(|catalog| home(&catalog.as_ref()?.machine, &self.identity));
+        let lost = self.lost_raft_groups(&catalog)?;
+        let home = catalog.as_ref().ok().and_then(|catalog| local_origin(&catalog.as_ref()?.machine, &self.identity));
         let incarnation = home.map_or(Incarnation(1), |(origin, _)| origin.incarnation);
-        let placement = self.group(&self.layout.placement_of(incarnation));
+        let placement = self.read_raft_group(&self.layout.placement_dir(incarnation));
         // Without a usable index, read the whole volume, as startup does after a damaged index is removed.
-        let none = StoredIndex::default();
-        let known = index.as_ref().unwrap_or(&none);
-        let volume = self.settled(
-            || StoredVolume::read(&self.volume, known, read),
+        let empty_index = StoredIndex::default();
+        let stored_index = index.as_ref().unwrap_or(&empty_index);
+        let volume = self.read_with_retry(
+            || StoredVolume::read(&self.volume, stored_index, on_progress),
             |volume| volume.as_ref().is_ok_and(|volume| !is_damaged_at_end(volume)),
         );
-        let openings = volume.as_ref().map(|volume| openings(volume, known, home)).unwrap_or_default();
+        let openings = volume.as_ref().map(|volume| openings(volume, stored_index, home)).unwrap_or_default();
         // The node may have been started in the meantime.
-        self.holder = self.holder.take().or(holder(&self.root)?);
-        Ok(Parts { index, lost, catalog, placement, volume, openings })
+        self.lock_holder = self.lock_holder.take().or(lock_holder(&self.root)?);
+        Ok(DataDirContents { index, lost, catalog, placement, volume, openings })
     }
 
-    fn lost_groups(
+    fn lost_raft_groups(
         &self,
         catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
     ) -> Result<Vec<LostPart>, InspectError> {
         let io = |source| InspectError::Io { path: self.root.clone(), source };
-        let mut lost = folder::lost_groups(&self.root, &*self.volume).map_err(io)?;
+        let mut lost = folder::lost_raft_groups(&self.root, &*self.volume).map_err(io)?;
         // An empty catalog that an earlier start created in place of a lost one also counts as lost.
         let is_blank =
             catalog.as_ref().is_ok_and(|found| found.as_ref().is_none_or(|group| group.applied == 0));
@@ -205,33 +205,33 @@ impl DataFolder {
         Ok(lost)
     }
 
-    fn group<M: Machine>(&self, folder: &Path) -> Result<Option<StoredGroup<M>>, StoreError> {
-        let read = || StoredGroup::read(folder, self.identity.node, self.identity.disk);
-        self.settled(read, Result::is_ok)
+    fn read_raft_group<M: StateMachine>(&self, dir: &Path) -> Result<Option<StoredGroup<M>>, StoreError> {
+        let read = || StoredGroup::read(dir, self.identity.node, self.identity.disk);
+        self.read_with_retry(read, Result::is_ok)
     }
 
     /// Retries `read` while a node is running, because files may be deleted or half written during the read. Real
     /// damage persists across attempts.
-    fn settled<T>(&self, mut read: impl FnMut() -> T, is_well: impl Fn(&T) -> bool) -> T {
-        let mut found = read();
-        for _ in 1..TRIES {
-            if self.holder.is_none() || is_well(&found) {
+    fn read_with_retry<T>(&self, mut read: impl FnMut() -> T, is_ok: impl Fn(&T) -> bool) -> T {
+        let mut result = read();
+        for _ in 1..MAX_READ_ATTEMPTS {
+            if self.lock_holder.is_none() || is_ok(&result) {
                 break;
             }
-            std::thread::sleep(PAUSE);
-            found = read();
+            std::thread::sleep(RETRY_INTERVAL);
+            result = read();
         }
-        found
+        result
     }
 }
 
 /// The name and current incarnation of each region in the catalog.
-pub fn regions(catalog: &Catalog) -> BTreeMap<RegionId, (String, Incarnation)> {
+pub fn region_names(catalog: &Catalog) -> BTreeMap<RegionId, (String, Incarnation)> {
     catalog.regions().map(|region| (region.id, (region.name.to_string(), region.incarnation))).collect()
 }
 
 /// The name of each stream in the catalog, prefixed with its tenant unless that is the default one.
-pub fn streams(catalog: &Catalog) -> BTreeMap<StreamId, String> {
+pub fn stream_names(catalog: &Catalog) -> BTreeMap<StreamId, String> {
     let name = |stream: &StreamRow| {
         let tenant = catalog.tenant(stream.tenant).filter(|tenant| tenant.id != TenantId::DEFAULT);
         tenant.map_or_else(|| stream.name.to_string(), |tenant| format!("{}/{}", tenant.name, stream.name))
@@ -239,55 +239,55 @@ pub fn streams(catalog: &Catalog) -> BTreeMap<StreamId, String> {
     catalog.streams().map(|stream| (stream.id, name(stream))).collect()
 }
 
-impl Room {
+impl DiskUsage {
     /// Measures the disk usage, and checks that all files are readable.
-    fn of(layout: &Layout) -> Result<Self, InspectError> {
+    fn measure(layout: &Layout) -> Result<Self, InspectError> {
         let io = |source| InspectError::Io { path: layout.root.clone(), source };
         let disk = statvfs(&layout.root).map_err(|error| io(error.into()))?;
-        let mut raft = bytes(&layout.catalog)?;
+        let mut raft = total_bytes(&layout.catalog)?;
         for entry in std::fs::read_dir(&layout.root).map_err(io)? {
             let entry = entry.map_err(io)?;
             // Each incarnation of the region has its own placement directory.
             if entry.file_name().to_string_lossy().starts_with("placement") {
-                raft += bytes(&entry.path())?;
+                raft += total_bytes(&entry.path())?;
             }
         }
         Ok(Self {
-            volume: bytes(&layout.volume)?,
-            index: bytes(&layout.index)?,
+            volume: total_bytes(&layout.volume)?,
+            index: total_bytes(&layout.index)?,
             raft,
             free: disk.blocks_available().saturating_mul(disk.fragment_size()),
-            disk: disk.blocks().saturating_mul(disk.fragment_size()),
+            capacity: disk.blocks().saturating_mul(disk.fragment_size()),
         })
     }
 }
 
 /// Total size of the files under `path`, or 0 if it does not exist.
-fn bytes(path: &Path) -> Result<u64, InspectError> {
-    let Ok(found) = path.symlink_metadata() else { return Ok(0) };
-    if let Some(error) = refused(path) {
+fn total_bytes(path: &Path) -> Result<u64, InspectError> {
+    let Ok(metadata) = path.symlink_metadata() else { return Ok(0) };
+    if let Some(error) = permission_error(path) {
         return Err(error);
     }
     if !path.is_dir() {
-        return Ok(found.len());
+        return Ok(metadata.len());
     }
     let io = |source| InspectError::Io { path: path.to_owned(), source };
     let mut sum = 0;
     for entry in std::fs::read_dir(path).map_err(io)? {
-        sum += bytes(&entry.map_err(io)?.path())?;
+        sum += total_bytes(&entry.map_err(io)?.path())?;
     }
     Ok(sum)
 }
 
 /// Returns an error if the current user may not read `path`.
-fn refused(path: &Path) -> Option<InspectError> {
+fn permission_error(path: &Path) -> Option<InspectError> {
     let needed = if path.is_dir() { AccessFlags::R_OK | AccessFlags::X_OK } else { AccessFlags::R_OK };
     matches!(access(path, needed), Err(nix::errno::Errno::EACCES))
-        .then(|| InspectError::Denied(path.to_owned()))
+        .then(|| InspectError::PermissionDenied(path.to_owned()))
 }
 
 /// Chooses the error that best describes a directory without a volume.
-fn what_else(root: &Path) -> InspectError {
+fn diagnose_non_data_dir(root: &Path) -> InspectError {
     let names: Vec<String> = std::fs::read_dir(root)
         .into_iter()
         .flatten()
@@ -296,36 +296,36 @@ fn what_else(root: &Path) -> InspectError {
     let mut nodes: Vec<String> = names
         .iter()
         .map(|name| root.join(name))
-        .filter(|folder| folder.is_dir() && folder::is_of_node(folder))
-        .map(|folder| folder.display().to_string())
+        .filter(|dir| dir.is_dir() && folder::is_node_dir(dir))
+        .map(|dir| dir.display().to_string())
         .collect();
     nodes.sort();
     if !nodes.is_empty() {
-        return InspectError::SeveralNodes { folder: root.to_owned(), nodes };
+        return InspectError::SeveralNodes { dir: root.to_owned(), nodes };
     }
     // A new file system contains only `lost+found`.
     let is_empty = names.iter().all(|name| name == "lost+found");
-    if is_empty || folder::is_of_node(root) {
-        return without_volume(root);
+    if is_empty || folder::is_node_dir(root) {
+        return missing_volume_error(root);
     }
-    InspectError::Other(root.to_owned())
+    InspectError::NotDataDir(root.to_owned())
 }
 
 /// The error for a node's directory without a volume, which distinguishes an unformatted directory from a lost volume.
-fn without_volume(root: &Path) -> InspectError {
-    let folder = root.to_owned();
-    match folder::parts_beside_volume(root) {
-        Ok(parts) if parts.is_empty() => InspectError::Empty(folder),
-        Ok(_) => InspectError::Lost { folder, part: LostPart::Volume },
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => InspectError::Denied(folder),
-        Err(source) => InspectError::Io { path: folder, source },
+fn missing_volume_error(root: &Path) -> InspectError {
+    let dir = root.to_owned();
+    match folder::non_volume_parts(root) {
+        Ok(parts) if parts.is_empty() => InspectError::Empty(dir),
+        Ok(_) => InspectError::Lost { dir, part: LostPart::Volume },
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => InspectError::PermissionDenied(dir),
+        Err(source) => InspectError::Io { path: dir, source },
     }
 }
 
-fn holder(root: &Path) -> Result<Option<String>, InspectError> {
-    folder::holder(root).map_err(|error| match error {
-        LockError::Io { folder, source } if source.kind() == io::ErrorKind::PermissionDenied => {
-            InspectError::Denied(folder)
+fn lock_holder(root: &Path) -> Result<Option<String>, InspectError> {
+    folder::lock_holder(root).map_err(|error| match error {
+        LockError::Io { dir, source } if source.kind() == io::ErrorKind::PermissionDenied => {
+            InspectError::PermissionDenied(dir)
         }
         other => InspectError::Io { path: root.to_owned(), source: io::Error::other(other) },
     })
@@ -334,11 +334,11 @@ fn holder(root: &Path) -> Result<Option<String>, InspectError> {
 /// Whether the last file is damaged. On a running node, this may just be a write in progress.
 fn is_damaged_at_end(volume: &StoredVolume) -> bool {
     let last = volume.contents.files.last().map(|file| file.number);
-    volume.all.damage.iter().any(|damage| Some(damage.file) == last)
+    volume.full_recovery.damage.iter().any(|damage| Some(damage.file) == last)
 }
 
 /// The current origin and shard count of the node's region.
-fn home(catalog: &Catalog, identity: &DiskIdentity) -> Option<(Origin, u16)> {
+fn local_origin(catalog: &Catalog, identity: &DiskIdentity) -> Option<(Origin, u16)> {
     let region = catalog.region(catalog.node(identity.node)?.region)?;
     Some((region.origin(), region.shards))
 }
@@ -348,12 +348,12 @@ fn openings(
     volume: &StoredVolume,
     index: &StoredIndex,
     home: Option<(Origin, u16)>,
-) -> BTreeMap<ShardId, Opening> {
-    let start = &volume.start;
-    let own = home
+) -> BTreeMap<ShardId, OpenPlan> {
+    let start = &volume.startup_recovery;
+    let local_shards = home
         .into_iter()
         .flat_map(|(origin, shards)| (0..shards).map(move |no| ShardId { origin, no: ShardNo(no) }));
-    let shards: BTreeSet<ShardId> = own
+    let shards: BTreeSet<ShardId> = local_shards
         .chain(start.shards.keys().copied())
         .chain(index.marks.keys().copied())
         .chain(start.promises.keys().copied())
@@ -361,8 +361,8 @@ fn openings(
     let opening = |shard: ShardId| {
         let applied = index.marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
         let promised = start.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
-        let is_past = home.is_some_and(|(origin, _)| Opening::is_past(shard, origin, promised));
-        (shard, Opening::of(start.shards.get(&shard), applied, start.hidden, is_past))
+        let is_past = home.is_some_and(|(origin, _)| OpenPlan::is_past_incarnation(shard, origin, promised));
+        (shard, OpenPlan::new(start.shards.get(&shard), applied, start.has_hidden_entries, is_past))
     };
     shards.into_iter().map(opening).collect()
 }

@@ -16,11 +16,11 @@ use clap::{Args, Subcommand};
 use meridian_node::config::NodeConfig;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
-use meridian_terminal::reading::Reading;
+use meridian_terminal::reading::ReadProgress;
 
-use self::entries::Wanted;
-use self::inspect::{DataFolder, Finished, IdentityError, InspectError, Parts, VolumeError};
-use self::names::Names;
+use self::entries::EntryFilter;
+use self::inspect::{DataDirInspector, SealedFilesReport, IdentityError, InspectError, DataDirContents, VolumeError};
+use self::names::DiskNames;
 
 /// Disk commands.
 #[derive(Debug, Subcommand)]
@@ -37,9 +37,9 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct Inspect {
     #[command(flatten)]
-    folder: Folder,
+    folder: DataDirArgs,
     #[command(flatten)]
-    wanted: Wanted,
+    wanted: EntryFilter,
     /// Print JSON. With --file, --round or --shard, print one round per line.
     #[arg(long)]
     json: bool,
@@ -49,7 +49,7 @@ pub struct Inspect {
 #[derive(Debug, Args)]
 pub struct Check {
     #[command(flatten)]
-    folder: Folder,
+    folder: DataDirArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -57,7 +57,7 @@ pub struct Check {
 
 /// Options that select the data directory.
 #[derive(Debug, Args)]
-struct Folder {
+struct DataDirArgs {
     /// The node's data directory. Default: the directory set in the configuration file.
     #[arg(long, visible_alias = "data-dir", value_name = "DIR", conflicts_with = "config")]
     data: Option<PathBuf>,
@@ -66,9 +66,9 @@ struct Folder {
     config: PathBuf,
 }
 
-impl Folder {
+impl DataDirArgs {
     /// Opens the data directory. Also returns the configuration, if one was used to locate it.
-    fn open(&self) -> Result<(DataFolder, Option<NodeConfig>), Failure> {
+    fn open(&self) -> Result<(DataDirInspector, Option<NodeConfig>), Failure> {
         let config = match &self.data {
             Some(_) => None,
             None => Some(NodeConfig::load(&self.config).map_err(|error| {
@@ -78,7 +78,7 @@ impl Folder {
             })?),
         };
         let root = self.data.clone().or(config.as_ref().map(NodeConfig::data_dir)).unwrap_or_default();
-        Ok((DataFolder::open(&root)?, config))
+        Ok((DataDirInspector::open(&root)?, config))
     }
 }
 
@@ -92,7 +92,7 @@ impl From<InspectError> for Failure {
             } | InspectError::Lost { .. }
                 | InspectError::Io { .. }
         );
-        Self { exit: if is_damage { Exit::NotSo } else { Exit::BadInput }, message: error.to_string() }
+        Self { exit: if is_damage { Exit::CheckFailed } else { Exit::BadInput }, message: error.to_string() }
     }
 }
 
@@ -104,65 +104,65 @@ pub fn run(command: &Command) -> Outcome {
 }
 
 fn inspect(args: &Inspect) -> Outcome {
-    let (mut folder, config) = args.folder.open()?;
-    if let Some(holder) = &folder.holder {
+    let (mut data_dir, config) = args.folder.open()?;
+    if let Some(holder) = &data_dir.lock_holder {
         eprintln!("the node is running ({holder}), so the data on the disk may change during this command");
     }
-    if args.wanted.is_some() {
-        let names = Names::new(&folder.catalog(), config.as_ref());
-        return entries::print(&folder, &args.wanted, &names, args.json);
+    if args.wanted.is_set() {
+        let names = DiskNames::new(&data_dir.catalog(), config.as_ref());
+        return entries::print(&data_dir, &args.wanted, &names, args.json);
     }
-    let parts = read(&mut folder)?;
-    let names = Names::new(&parts.catalog, config.as_ref());
+    let parts = read_parts(&mut data_dir)?;
+    let names = DiskNames::new(&parts.catalog, config.as_ref());
     if args.json {
-        output::json(&overview::json(&folder, &parts, &names))?;
+        output::json(&overview::json(&data_dir, &parts, &names))?;
     } else {
-        output::text(overview::page(&folder, &parts, &names).text())?;
+        output::text(overview::page(&data_dir, &parts, &names).text())?;
     }
     // Errors in the other parts are already shown in their sections of the output.
     parts.volume.map(|_| Exit::Ok).map_err(|error| {
-        let advice = match folder.holder {
+        let advice = match data_dir.lock_holder {
             Some(_) => ". The running node may have just deleted the file; try again, or stop the node first",
             None => "",
         };
-        Failure { exit: Exit::NotSo, message: format!("{error}{advice}") }
+        Failure { exit: Exit::CheckFailed, message: format!("{error}{advice}") }
     })
 }
 
 fn check(args: &Check) -> Outcome {
-    let (mut folder, config) = args.folder.open()?;
-    let parts = if folder.holder.is_none() { Some(read(&mut folder)?) } else { None };
+    let (mut data_dir, config) = args.folder.open()?;
+    let parts = if data_dir.lock_holder.is_none() { Some(read_parts(&mut data_dir)?) } else { None };
     // The node may have started during the read. In that case apparent damage may be a write in progress.
-    let report = match (parts, &folder.holder) {
+    let report = match (parts, &data_dir.lock_holder) {
         (Some(parts), None) => {
-            let names = Names::new(&parts.catalog, config.as_ref());
-            judge::judge(&folder, &parts, config.as_ref(), &names)
+            let names = DiskNames::new(&parts.catalog, config.as_ref());
+            judge::diagnose(&data_dir, &parts, config.as_ref(), &names)
         }
-        _ => judge::beside_node(&folder, &finished(&folder), config.as_ref()),
+        _ => judge::diagnose_running(&data_dir, &read_finished(&data_dir), config.as_ref()),
     };
     if args.json {
         output::json(&report)?;
     } else {
         output::text(report.page().text())?;
     }
-    Ok(if report.is_well() { Exit::Ok } else { Exit::NotSo })
+    Ok(if report.is_healthy() { Exit::Ok } else { Exit::CheckFailed })
 }
 
-fn read(folder: &mut DataFolder) -> Result<Parts, Failure> {
-    Ok(telling(folder.room.volume, |told| folder.read(told))?)
+fn read_parts(data_dir: &mut DataDirInspector) -> Result<DataDirContents, Failure> {
+    Ok(with_progress(data_dir.usage.volume, |on_progress| data_dir.read(on_progress))?)
 }
 
-fn finished(folder: &DataFolder) -> Result<Finished, VolumeError> {
-    telling(folder.room.volume, |told| Finished::read(folder.volume(), told))
+fn read_finished(data_dir: &DataDirInspector) -> Result<SealedFilesReport, VolumeError> {
+    with_progress(data_dir.usage.volume, |on_progress| SealedFilesReport::read(data_dir.volume(), on_progress))
 }
 
 /// Runs `read` while showing its progress towards `total_bytes`.
-fn telling<T>(of: u64, read: impl FnOnce(&dyn Fn(u64)) -> T) -> T {
-    let (reading, bytes) = (Reading::new(), Cell::new(0));
-    let found = read(&|read| {
+fn with_progress<T>(total_bytes: u64, read: impl FnOnce(&dyn Fn(u64)) -> T) -> T {
+    let (progress, bytes) = (ReadProgress::new(), Cell::new(0));
+    let result = read(&|read| {
         bytes.set(bytes.get() + read);
-        reading.show_part(bytes.get(), of, bytes.get());
+        progress.set_progress(bytes.get(), total_bytes, bytes.get());
     });
-    reading.finish();
-    found
+    progress.finish();
+    result
 }

@@ -8,38 +8,38 @@ use meridian_terminal::exit::Failure;
 use meridian_terminal::near;
 use meridian_types::{Incarnation, Origin, RegionId, ShardId, StreamId, writer_name};
 
-use crate::inspect::{Catalog, StoreError, StoredGroup, regions, streams};
+use crate::inspect::{Catalog, StoreError, StoredGroup, region_names, stream_names};
 
 /// Region and stream names found on a node's disk.
 #[derive(Debug, Default)]
-pub struct Names {
+pub struct DiskNames {
     /// Name and current incarnation of each region.
     regions: BTreeMap<RegionId, (String, Incarnation)>,
     streams: BTreeMap<StreamId, String>,
 }
 
-impl Names {
+impl DiskNames {
     /// Names in the catalog take precedence over those in the configuration.
     pub fn new(
         catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
         config: Option<&NodeConfig>,
     ) -> Self {
-        let founded = config.iter().flat_map(|config| &config.cluster.regions);
+        let configured = config.iter().flat_map(|config| &config.cluster.regions);
         let mut names = Self {
-            regions: founded.map(|region| (region.id, (region.name.to_string(), Incarnation(1)))).collect(),
+            regions: configured.map(|region| (region.id, (region.name.to_string(), Incarnation(1)))).collect(),
             streams: BTreeMap::new(),
         };
         if let Ok(Some(group)) = catalog {
-            names.regions.extend(regions(&group.machine));
-            names.streams = streams(&group.machine);
+            names.regions.extend(region_names(&group.machine));
+            names.streams = stream_names(&group.machine);
         }
         names
     }
 
     /// Formats an origin as `us`, or as `us@1` if the region has been restored since.
     pub fn origin(&self, origin: Origin) -> String {
-        let known = self.regions.get(&origin.region);
-        known.map_or_else(|| origin.to_string(), |(name, now)| writer_name(name, origin.incarnation, *now))
+        let region = self.regions.get(&origin.region);
+        region.map_or_else(|| origin.to_string(), |(name, current)| writer_name(name, origin.incarnation, *current))
     }
 
     /// Formats a shard as `us/3`.
@@ -53,26 +53,26 @@ impl Names {
     }
 
     /// Parses a shard in display form (`us/3`) or log form (`r1.1/3`).
-    pub fn find(&self, text: &str) -> Result<ShardId, Failure> {
+    pub fn parse_shard(&self, text: &str) -> Result<ShardId, Failure> {
         if let Ok(shard) = text.parse() {
             return Ok(shard);
         }
-        let wrong = || {
+        let invalid = || {
             Failure::input(format!("invalid shard {text:?}: expected ORIGIN/NUMBER, such as us/3 or r1.1/3"))
         };
-        let (origin, no) = text.rsplit_once('/').ok_or_else(wrong)?;
-        let no = no.parse().map(meridian_types::ShardNo).map_err(|_| wrong())?;
-        let mut origins = self.regions.iter().flat_map(|(region, (_, now))| {
-            (1..=now.0).map(|no| Origin { region: *region, incarnation: Incarnation(no) })
+        let (origin, number) = text.rsplit_once('/').ok_or_else(invalid)?;
+        let number = number.parse().map(meridian_types::ShardNo).map_err(|_| invalid())?;
+        let mut origins = self.regions.iter().flat_map(|(region, (_, current))| {
+            (1..=current.0).map(|number| Origin { region: *region, incarnation: Incarnation(number) })
         });
-        match origins.find(|known| self.origin(*known) == origin) {
-            Some(origin) => Ok(ShardId { origin, no }),
+        match origins.find(|candidate| self.origin(*candidate) == origin) {
+            Some(origin) => Ok(ShardId { origin, no: number }),
             None if self.regions.is_empty() => Err(Failure::input(format!(
-                "cannot resolve region {origin:?} from this disk; use the form that logs use, such as r1.1/{no}"
+                "cannot resolve region {origin:?} from this disk; use the form that logs use, such as r1.1/{number}"
             ))),
             None => {
                 let names: Vec<&str> = self.regions.values().map(|(name, _)| name.as_str()).collect();
-                Err(near::no_region(origin, &names))
+                Err(near::unknown_region(origin, &names))
             }
         }
     }
@@ -85,19 +85,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_is_found_by_what_it_is_called() {
+    fn parses_shard_from_display_name() {
         let regions = BTreeMap::from([(RegionId(1), ("us".to_owned(), Incarnation(2)))]);
-        let names = Names { regions, streams: BTreeMap::from([(StreamId(7), "orders".to_owned())]) };
+        let names = DiskNames { regions, streams: BTreeMap::from([(StreamId(7), "orders".to_owned())]) };
         for (incarnation, name) in [(1, "us@1/3"), (2, "us/3")] {
             let origin = Origin { region: RegionId(1), incarnation: Incarnation(incarnation) };
             let shard = ShardId { origin, no: ShardNo(3) };
             assert_eq!(names.shard(shard), name);
-            assert_eq!(names.find(name).unwrap(), shard);
-            assert_eq!(names.find(&shard.to_string()).unwrap(), shard);
+            assert_eq!(names.parse_shard(name).unwrap(), shard);
+            assert_eq!(names.parse_shard(&shard.to_string()).unwrap(), shard);
         }
         assert_eq!([names.stream(StreamId(7)), names.stream(StreamId(8))], ["orders (7)", "8"]);
-        assert!(names.find("use/3").unwrap_err().message.contains("did you mean us?"));
-        assert!(names.find("us").unwrap_err().message.contains("expected ORIGIN/NUMBER"));
-        assert!(Names::default().find("us/3").unwrap_err().message.contains("as r1.1/3"));
+        assert!(names.parse_shard("use/3").unwrap_err().message.contains("did you mean us?"));
+        assert!(names.parse_shard("us").unwrap_err().message.contains("expected ORIGIN/NUMBER"));
+        assert!(DiskNames::default().parse_shard("us/3").unwrap_err().message.contains("as r1.1/3"));
     }
 }

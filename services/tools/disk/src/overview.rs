@@ -9,8 +9,8 @@ use meridian_types::{Lane, Offset, Seq, ShardId};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::names::Names;
-use crate::inspect::{DataFolder, FileContents, LaneContents, Parts, StoreError, StoredGroup, StoredVolume};
+use super::names::DiskNames;
+use crate::inspect::{DataDirInspector, FileContents, LaneContents, DataDirContents, StoreError, StoredGroup, StoredVolume};
 
 /// Summary of one volume file.
 #[derive(Debug, Serialize)]
@@ -66,25 +66,25 @@ struct GroupRow {
     applied: u64,
 }
 
-fn files(volume: &StoredVolume) -> Vec<FileRow> {
+fn file_rows(volume: &StoredVolume) -> Vec<FileRow> {
     let row = |file: &FileContents| {
-        let FileContents { number, generation, bytes, used, rounds, frames, records, .. } = *file;
+        let FileContents { number, generation, bytes, used_bytes, rounds, frames, records, .. } = *file;
         let (first_round, last_round) = rounds.unzip();
-        FileRow { file: number, generation, first_round, last_round, frames, records, used, bytes }
+        FileRow { file: number, generation, first_round, last_round, frames, records, used: used_bytes, bytes }
     };
     volume.contents.files.iter().map(row).collect()
 }
 
-fn shards(parts: &Parts, volume: &StoredVolume, names: &Names) -> Vec<ShardRow> {
-    let (contents, all) = (&volume.contents, &volume.all);
-    let known: BTreeSet<ShardId> =
-        contents.shards.keys().chain(all.shards.keys()).chain(all.promises.keys()).copied().collect();
+fn shard_rows(parts: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<ShardRow> {
+    let (contents, scan) = (&volume.contents, &volume.full_recovery);
+    let shard_ids: BTreeSet<ShardId> =
+        contents.shards.keys().chain(scan.shards.keys()).chain(scan.promises.keys()).copied().collect();
     let row = |id: ShardId| {
         let stored = contents.shards.get(&id).cloned().unwrap_or_default();
-        let found = all.shards.get(&id);
-        let last = found.and_then(|found| found.last);
+        let scanned = scan.shards.get(&id);
+        let last = scanned.and_then(|scanned| scanned.last);
         let mark = parts.index.as_ref().ok().and_then(|index| index.marks.get(&id));
-        let applied = found.map_or(Seq::ZERO, |found| found.applied);
+        let applied = scanned.map_or(Seq::ZERO, |scanned| scanned.applied);
         ShardRow {
             shard: names.shard(id),
             first: last.map(|_| stored.first),
@@ -92,18 +92,18 @@ fn shards(parts: &Parts, volume: &StoredVolume, names: &Names) -> Vec<ShardRow> 
             last_ms: last.map(|last| last.hlc.time().0),
             first_epoch: stored.epochs.first().map(|(epoch, _)| epoch.0),
             last_epoch: stored.epochs.last().map(|(epoch, _)| epoch.0),
-            promised: all.promises.get(&id).map(|promise| promise.epoch.0),
+            promised: scan.promises.get(&id).map(|promise| promise.epoch.0),
             applied: mark.map_or(applied, |mark| mark.seq.max(applied)),
             truncations: stored.truncations,
             frames: stored.frames,
             bytes: stored.bytes,
-            doubt: parts.openings.get(&id).and_then(|opening| opening.unsure),
+            doubt: parts.openings.get(&id).and_then(|opening| opening.doubt_from),
         }
     };
-    known.into_iter().map(row).collect()
+    shard_ids.into_iter().map(row).collect()
 }
 
-fn lanes(parts: &Parts, volume: &StoredVolume, names: &Names) -> Vec<LaneRow> {
+fn lane_rows(parts: &DataDirContents, volume: &StoredVolume, names: &DiskNames) -> Vec<LaneRow> {
     let indexed = parts.index.as_ref().ok().map(|index| &index.lanes);
     let row = |(lane, stored): (&Lane, &LaneContents)| {
         let state = indexed.and_then(|lanes| lanes.get(lane));
@@ -121,110 +121,110 @@ fn lanes(parts: &Parts, volume: &StoredVolume, names: &Names) -> Vec<LaneRow> {
     volume.contents.lanes.iter().map(row).collect()
 }
 
-fn group<M>(group: &StoredGroup<M>) -> GroupRow {
+fn to_group_row<M>(group: &StoredGroup<M>) -> GroupRow {
     let StoredGroup { term, entries, purged, applied, .. } = *group;
     GroupRow { term, entries, purged, applied }
 }
 
 /// Returns the node's region according to the catalog.
-fn region(folder: &DataFolder, parts: &Parts) -> Option<String> {
+fn region_name(data_dir: &DataDirInspector, parts: &DataDirContents) -> Option<String> {
     let catalog = &parts.catalog.as_ref().ok()?.as_ref()?.machine;
-    let region = catalog.region(catalog.node(folder.identity.node)?.region)?;
+    let region = catalog.region(catalog.node(data_dir.identity.node)?.region)?;
     Some(region.name.to_string())
 }
 
 /// Returns the summary as JSON. An unreadable part becomes an object with an `error` field.
-pub fn json(folder: &DataFolder, parts: &Parts, names: &Names) -> Value {
-    fn or_why(value: Result<Value, String>) -> Value {
-        value.unwrap_or_else(|why| json!({ "error": why }))
+pub fn json(data_dir: &DataDirInspector, parts: &DataDirContents, names: &DiskNames) -> Value {
+    fn or_error(value: Result<Value, String>) -> Value {
+        value.unwrap_or_else(|reason| json!({ "error": reason }))
     }
-    fn group_row<M>(found: &Result<Option<StoredGroup<M>>, StoreError>) -> Value {
-        or_why(found.as_ref().map(|found| json!(found.as_ref().map(group))).map_err(ToString::to_string))
+    fn group_json<M>(stored: &Result<Option<StoredGroup<M>>, StoreError>) -> Value {
+        or_error(stored.as_ref().map(|stored| json!(stored.as_ref().map(to_group_row))).map_err(ToString::to_string))
     }
-    let (identity, room) = (&folder.identity, &folder.room);
+    let (identity, space) = (&data_dir.identity, &data_dir.usage);
     let volume = parts.volume.as_ref().map(|volume| {
         json!({
-            "files": files(volume),
-            "shards": shards(parts, volume, names),
-            "lanes": lanes(parts, volume, names),
+            "files": file_rows(volume),
+            "shards": shard_rows(parts, volume, names),
+            "lanes": lane_rows(parts, volume, names),
         })
     });
     json!({
-        "folder": folder.root,
+        "folder": data_dir.root,
         "cluster": identity.cluster,
         "node": identity.node,
-        "region": region(folder, parts),
+        "region": region_name(data_dir, parts),
         "disk": identity.disk,
-        "boots": or_why(folder.boots.as_ref().map(|boot| json!(boot)).map_err(ToString::to_string)),
-        "running": folder.holder,
-        "removed": folder.is_removed,
-        "bytes": { "volume": room.volume, "index": room.index, "raft": room.raft, "free": room.free, "disk": room.disk },
-        "index_format": or_why(parts.index.as_ref().map(|index| json!(index.format)).map_err(ToString::to_string)),
-        "catalog": group_row(&parts.catalog),
-        "placement": group_row(&parts.placement),
-        "volume": or_why(volume.map_err(ToString::to_string)),
+        "boots": or_error(data_dir.last_boot.as_ref().map(|boot| json!(boot)).map_err(ToString::to_string)),
+        "running": data_dir.lock_holder,
+        "removed": data_dir.is_removed,
+        "bytes": { "volume": space.volume, "index": space.index, "raft": space.raft, "free": space.free, "disk": space.capacity },
+        "index_format": or_error(parts.index.as_ref().map(|index| json!(index.format)).map_err(ToString::to_string)),
+        "catalog": group_json(&parts.catalog),
+        "placement": group_json(&parts.placement),
+        "volume": or_error(volume.map_err(ToString::to_string)),
     })
 }
 
 /// Formats the summary as text.
-pub fn page(folder: &DataFolder, parts: &Parts, names: &Names) -> Page {
+pub fn page(data_dir: &DataDirInspector, parts: &DataDirContents, names: &DiskNames) -> Page {
     let mut page = Page::default();
-    let (identity, room) = (&folder.identity, &folder.room);
-    let region = region(folder, parts).map(|name| format!(" of region {name}")).unwrap_or_default();
+    let (identity, space) = (&data_dir.identity, &data_dir.usage);
+    let region = region_name(data_dir, parts).map(|name| format!(" of region {name}")).unwrap_or_default();
     page.line(format_args!("node {}{region}, cluster {}", identity.node, identity.cluster));
     page.line(format_args!(
         "disk {}, {}",
         identity.disk,
-        match &folder.boots {
-            Ok(boot) => format!("started {}", human::counted(boot.0, "time")),
-            Err(error) => Tone::Bad.paint(error),
+        match &data_dir.last_boot {
+            Ok(boot) => format!("started {}", human::pluralise(boot.0, "time")),
+            Err(error) => Tone::Error.paint(error),
         }
     ));
-    if folder.is_removed {
+    if data_dir.is_removed {
         page.line("this node was permanently removed from its cluster");
     }
     page.line(format_args!(
         "volume {}, index {}, Raft logs {}; disk has {} of {} free",
-        human::bytes(room.volume),
-        human::bytes(room.index),
-        human::bytes(room.raft),
-        human::bytes(room.free),
-        human::bytes(room.disk)
+        human::bytes(space.volume),
+        human::bytes(space.index),
+        human::bytes(space.raft),
+        human::bytes(space.free),
+        human::bytes(space.capacity)
     ));
     page.line(format_args!(
         "index: {}",
         match &parts.index {
             Ok(index) => index.format.map_or_else(|| "none".to_owned(), |format| format!("format {format}")),
-            Err(error) => Tone::Bad.paint(error),
+            Err(error) => Tone::Error.paint(error),
         }
     ));
     page.line(format_args!("catalog: {}", group_line(&parts.catalog)));
     page.line(format_args!("placement: {}", group_line(&parts.placement)));
     if let Ok(volume) = &parts.volume {
-        file_table(&mut page, &files(volume));
-        shard_table(&mut page, &shards(parts, volume, names));
-        lane_table(&mut page, &lanes(parts, volume, names));
+        file_table(&mut page, &file_rows(volume));
+        shard_table(&mut page, &shard_rows(parts, volume, names));
+        lane_table(&mut page, &lane_rows(parts, volume, names));
     }
     page
 }
 
-fn group_line<M>(found: &Result<Option<StoredGroup<M>>, StoreError>) -> String {
-    match found.as_ref().map(|found| found.as_ref().map(group)) {
+fn group_line<M>(stored: &Result<Option<StoredGroup<M>>, StoreError>) -> String {
+    match stored.as_ref().map(|stored| stored.as_ref().map(to_group_row)) {
         Ok(Some(GroupRow { term, entries, purged, applied })) => {
-            let gone = if purged > 0 {
+            let purged_note = if purged > 0 {
                 format!(" (the first {purged} compacted into a snapshot)")
             } else {
                 String::new()
             };
-            format!("term {term}, {entries} entries{gone}, {applied} applied")
+            format!("term {term}, {entries} entries{purged_note}, {applied} applied")
         }
         Ok(None) => "none".to_owned(),
-        Err(error) => Tone::Bad.paint(error),
+        Err(error) => Tone::Error.paint(error),
     }
 }
 
 /// Formats a range as `3..7`, a single value as `3`, and an empty range as `-`.
-fn span<T: PartialEq + std::fmt::Display>(first: Option<T>, last: Option<T>) -> String {
+fn format_range<T: PartialEq + std::fmt::Display>(first: Option<T>, last: Option<T>) -> String {
     match (first, last) {
         (Some(first), Some(last)) if first == last => first.to_string(),
         (Some(first), Some(last)) => format!("{first}..{last}"),
@@ -246,7 +246,7 @@ fn file_table(page: &mut Page, rows: &[FileRow]) {
             "{:>6} {:>10} {:>17} {:>9} {:>9} {:>10} {:>10}",
             row.file,
             or_dash(row.generation),
-            span(row.first_round, row.last_round),
+            format_range(row.first_round, row.last_round),
             row.frames,
             row.records,
             human::bytes(row.used),
@@ -264,17 +264,17 @@ fn shard_table(page: &mut Page, rows: &[ShardRow]) {
         "SHARD", "FRAMES", "EPOCHS", "PROMISED", "APPLIED", "TRUNCATED", "STORED"
     ));
     for row in rows {
-        let doubt = row.doubt.map(|from| Tone::Bad.paint(format_args!("  in doubt from frame {from}")));
+        let doubt = row.doubt.map(|from| Tone::Error.paint(format_args!("  in doubt from frame {from}")));
         page.line(format_args!(
             "{:<10} {:>17} {:>9} {:>8} {:>9} {:>9} {:>10}  {}{}",
             row.shard,
-            span(row.first, row.last),
-            span(row.first_epoch, row.last_epoch),
+            format_range(row.first, row.last),
+            format_range(row.first_epoch, row.last_epoch),
             or_dash(row.promised),
             row.applied,
             row.truncations,
             human::bytes(row.bytes),
-            or_dash(row.last_ms.map(moment::text)),
+            or_dash(row.last_ms.map(moment::format_utc)),
             doubt.unwrap_or_default()
         ));
     }

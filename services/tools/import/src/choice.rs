@@ -14,16 +14,16 @@ impl FromStr for Pattern {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let whole = Regex::new(text).and_then(|_| Regex::new(&format!("^(?:{text})$")));
-        whole
-            .map(|whole| Self(whole, text.to_owned()))
+        let anchored = Regex::new(text).and_then(|_| Regex::new(&format!("^(?:{text})$")));
+        anchored
+            .map(|anchored| Self(anchored, text.to_owned()))
             .map_err(|error| format!("invalid regular expression ({error}); use .* to match any characters"))
     }
 }
 
 /// The topics and groups to import.
 #[derive(Clone, Debug, Default)]
-pub struct Choice {
+pub struct Selection {
     /// Topics selected by name, which must exist.
     pub topics: Vec<String>,
     /// Patterns that select further topics. If this and `topics` are empty, all topics are selected.
@@ -40,14 +40,14 @@ pub struct Choice {
     pub global_groups: Vec<Pattern>,
 }
 
-impl Choice {
-    pub(crate) fn has_topic(&self, name: &str, is_internal: bool) -> bool {
+impl Selection {
+    pub(crate) fn includes_topic(&self, name: &str, is_internal: bool) -> bool {
         let is_all = self.topics.is_empty() && self.include.is_empty();
         let is_matched = (is_all || matches(&self.include, name)) && !matches(&self.exclude, name);
-        self.topics.iter().any(|named| named == name) || (is_matched && !is_internal && !is_of_a_tool(name))
+        self.topics.iter().any(|named| named == name) || (is_matched && !is_internal && !is_tool_topic(name))
     }
 
-    pub(crate) fn has_group(&self, name: &str) -> bool {
+    pub(crate) fn includes_group(&self, name: &str) -> bool {
         self.groups.is_empty() || matches(&self.groups, name)
     }
 
@@ -57,22 +57,22 @@ impl Choice {
 
     /// Returns a warning for each pattern that matches nothing, which is probably a typo. `groups` are the groups that
     /// have read the `selected` topics.
-    pub(crate) fn idle(&self, all: &[&str], chosen: &[&str], groups: &[&str]) -> Vec<String> {
-        let mut remarks = Vec::new();
-        for (option, patterns, names, what) in [
-            ("--include", &self.include, chosen, "imported topic"),
+    pub(crate) fn unmatched_patterns(&self, all: &[&str], selected: &[&str], groups: &[&str]) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (option, patterns, names, kind) in [
+            ("--include", &self.include, selected, "imported topic"),
             ("--exclude", &self.exclude, all, "topic"),
             ("--groups", &self.groups, groups, "group with committed offsets in these topics"),
             ("--global-groups", &self.global_groups, groups, "group with committed offsets in these topics"),
         ] {
-            let idle = patterns.iter().filter(|pattern| !names.iter().any(|name| pattern.0.is_match(name)));
-            remarks.extend(idle.map(|pattern| format!("{option} '{}' matches no {what}", pattern.1)));
+            let unmatched = patterns.iter().filter(|pattern| !names.iter().any(|name| pattern.0.is_match(name)));
+            warnings.extend(unmatched.map(|pattern| format!("{option} '{}' matches no {kind}", pattern.1)));
         }
-        remarks
+        warnings
     }
 
     /// Returns the stream name for a topic, or the reason why it has no valid one.
-    pub(crate) fn stream(&self, topic: &str) -> Result<StreamName, String> {
+    pub(crate) fn stream_name(&self, topic: &str) -> Result<StreamName, String> {
         match self.renames.get(topic) {
             Some(name) => Ok(name.clone()),
             None => StreamName::new(topic)
@@ -86,7 +86,7 @@ fn matches(patterns: &[Pattern], name: &str) -> bool {
 }
 
 /// Returns whether a topic belongs to the brokers or MirrorMaker, although it is not flagged as internal.
-fn is_of_a_tool(name: &str) -> bool {
+fn is_tool_topic(name: &str) -> bool {
     name.starts_with("__") || name.starts_with("_confluent") || name.ends_with(".internal")
 }
 
@@ -94,47 +94,47 @@ fn is_of_a_tool(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    const THERE: [&str; 6] = ["orders", "orders-dead", "my-orders", "_schemas", "__state", "mm2.a.internal"];
+    const TOPICS: [&str; 6] = ["orders", "orders-dead", "my-orders", "_schemas", "__state", "mm2.a.internal"];
 
-    fn chosen(choice: &Choice) -> Vec<&'static str> {
-        THERE.into_iter().filter(|name| choice.has_topic(name, false)).collect()
+    fn selected_topics(selection: &Selection) -> Vec<&'static str> {
+        TOPICS.into_iter().filter(|name| selection.includes_topic(name, false)).collect()
     }
 
     #[test]
-    fn without_a_word_all_but_internal_topics_are_meant() {
-        assert_eq!(chosen(&Choice::default()), THERE[..4]);
-        assert!(!Choice::default().has_topic("orders", true));
+    fn selects_all_but_internal_topics_by_default() {
+        assert_eq!(selected_topics(&Selection::default()), TOPICS[..4]);
+        assert!(!Selection::default().includes_topic("orders", true));
     }
 
     #[test]
-    fn patterns_are_for_whole_names_and_a_name_goes_before_them() {
-        let choice = Choice {
+    fn patterns_match_whole_names_and_explicit_names_win() {
+        let selection = Selection {
             topics: vec!["__state".to_owned()],
             include: vec!["orders.*|x".parse().unwrap()],
             exclude: vec![".*-dead".parse().unwrap(), "__.*".parse().unwrap()],
-            ..Choice::default()
+            ..Selection::default()
         };
-        assert_eq!(chosen(&choice), ["orders", "__state"]);
+        assert_eq!(selected_topics(&selection), ["orders", "__state"]);
         assert!("*".parse::<Pattern>().unwrap_err().contains(".*"));
     }
 
     #[test]
-    fn a_name_that_no_stream_can_have_takes_another() {
-        let mut choice = Choice::default();
-        assert!(choice.stream(".hidden").unwrap_err().contains("--rename=.hidden=NAME"));
-        choice.renames.insert(".hidden".to_owned(), "shown".parse().unwrap());
-        assert_eq!(choice.stream(".hidden").unwrap().as_str(), "shown");
+    fn invalid_stream_name_requires_rename() {
+        let mut selection = Selection::default();
+        assert!(selection.stream_name(".hidden").unwrap_err().contains("--rename=.hidden=NAME"));
+        selection.renames.insert(".hidden".to_owned(), "shown".parse().unwrap());
+        assert_eq!(selection.stream_name(".hidden").unwrap().as_str(), "shown");
     }
 
     #[test]
-    fn a_pattern_that_matches_nothing_is_named() {
-        let choice = Choice {
+    fn warns_about_unmatched_patterns() {
+        let selection = Selection {
             include: vec!["orders".parse().unwrap(), "ordres.*".parse().unwrap()],
             groups: vec!["biling".parse().unwrap()],
-            ..Choice::default()
+            ..Selection::default()
         };
-        let idle = choice.idle(&THERE, &chosen(&choice), &["billing"]);
-        assert_eq!(idle.len(), 2, "{idle:?}");
-        assert!(idle[0].starts_with("--include 'ordres.*'") && idle[1].starts_with("--groups 'biling'"));
+        let unmatched = selection.unmatched_patterns(&TOPICS, &selected_topics(&selection), &["billing"]);
+        assert_eq!(unmatched.len(), 2, "{unmatched:?}");
+        assert!(unmatched[0].starts_with("--include 'ordres.*'") && unmatched[1].starts_with("--groups 'biling'"));
     }
 }

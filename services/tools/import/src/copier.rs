@@ -7,53 +7,53 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kafka_protocol::messages::BrokerId;
 use tokio::sync::watch;
 
-use crate::kafka::Read;
-use crate::partition::{PartitionCopy, Shared};
-use crate::{AT_ONCE, ImportError};
+use crate::kafka::FetchResult;
+use crate::partition::{PartitionCopier, ImportContext};
+use crate::{MAX_CONCURRENT_CALLS, ImportError};
 
 /// The delay after a failed fetch, or when the broker leads no partition.
-const PAUSE: Duration = Duration::from_millis(200);
+const IDLE_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The copiers of all partitions, with those of one topic adjacent.
-pub(crate) type Copies = Vec<Arc<PartitionCopy>>;
+pub(crate) type PartitionCopiers = Vec<Arc<PartitionCopier>>;
 
 /// Copies from one broker until a non-retryable error occurs, and returns that error.
-pub(crate) async fn copy_from(
-    shared: Arc<Shared>,
+pub(crate) async fn copy_from_broker(
+    shared: Arc<ImportContext>,
     broker: BrokerId,
-    all: watch::Receiver<Copies>,
+    copiers: watch::Receiver<PartitionCopiers>,
 ) -> ImportError {
-    let mut turn = 0_usize;
+    let mut rotation = 0_usize;
     loop {
-        let mut led: Copies =
-            all.borrow().iter().filter(|copy| copy.state().leader == Some(broker)).cloned().collect();
+        let mut partitions: PartitionCopiers =
+            copiers.borrow().iter().filter(|copier| copier.state().leader == Some(broker)).cloned().collect();
         // Rotate the order, because only the first partition gets its batch regardless of size.
-        turn = turn.wrapping_add(1);
-        let first = turn.checked_rem(led.len()).unwrap_or_default();
-        led.rotate_left(first);
-        match round(&shared, broker, &led).await {
+        rotation = rotation.wrapping_add(1);
+        let first = rotation.checked_rem(partitions.len()).unwrap_or_default();
+        partitions.rotate_left(first);
+        match fetch_and_store(&shared, broker, &partitions).await {
             Ok(true) => {}
-            Ok(false) => tokio::time::sleep(PAUSE).await,
+            Ok(false) => tokio::time::sleep(IDLE_BACKOFF).await,
             Err(error) => return error,
         }
     }
 }
 
 /// Fetches once and stores the results. Returns `false` if the caller should back off.
-async fn round(shared: &Shared, broker: BrokerId, led: &Copies) -> Result<bool, ImportError> {
-    if led.is_empty() {
+async fn fetch_and_store(shared: &ImportContext, broker: BrokerId, partitions: &PartitionCopiers) -> Result<bool, ImportError> {
+    if partitions.is_empty() {
         return Ok(false);
     }
-    let wanted: Vec<_> = led.iter().map(|copy| (&copy.place, copy.topic_id, copy.state().next)).collect();
-    let reads = match shared.kafka.fetch(broker, &wanted).await {
-        Err(ImportError::Unreachable(why)) => {
-            led.iter().map(|_| Read::Failed(ImportError::Unreachable(why.clone()))).collect()
+    let requests: Vec<_> = partitions.iter().map(|copier| (&copier.topic_partition, copier.topic_id, copier.state().next)).collect();
+    let results = match shared.kafka.fetch(broker, &requests).await {
+        Err(ImportError::Unreachable(reason)) => {
+            partitions.iter().map(|_| FetchResult::Failed(ImportError::Unreachable(reason.clone()))).collect()
         }
-        reads => reads?,
+        results => results?,
     };
-    let has_more = reads.iter().any(|read| matches!(read, Read::Given(given) if !given.records.is_empty()));
-    let taken: Vec<_> =
-        led.iter().zip(&wanted).zip(reads).map(|((copy, of), read)| copy.take(of.2, read)).collect();
-    let are_read: Vec<bool> = stream::iter(taken).buffer_unordered(AT_ONCE).try_collect().await?;
-    Ok(has_more || !are_read.contains(&false))
+    let has_more = results.iter().any(|result| matches!(result, FetchResult::Records(fetched) if !fetched.records.is_empty()));
+    let stores: Vec<_> =
+        partitions.iter().zip(&requests).zip(results).map(|((copier, request), result)| copier.on_fetch(request.2, result)).collect();
+    let successes: Vec<bool> = stream::iter(stores).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await?;
+    Ok(has_more || !successes.contains(&false))
 }

@@ -10,15 +10,15 @@ pub enum ImportError {
     Input(String),
     /// A requested topic is not visible in Kafka.
     #[error("topic {name} does not exist in Kafka")]
-    NoTopic {
+    TopicNotFound {
         /// The requested topic.
         name: String,
         /// The topics that are visible.
-        there: Vec<String>,
+        available: Vec<String>,
     },
     /// Kafka rejected a request, or continuing would be unsafe.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// Kafka is unreachable or temporarily unavailable, so a retry may succeed.
     #[error("{0}")]
     Unreachable(String),
@@ -34,9 +34,9 @@ pub enum ImportError {
 }
 
 /// Converts a rejection with the reason `absent` into `Ok(None)`.
-pub(crate) fn unless<T>(absent: Reason, answer: Result<T, SdkError>) -> Result<Option<T>, SdkError> {
-    match answer {
+pub(crate) fn none_if<T>(absent: Reason, result: Result<T, SdkError>) -> Result<Option<T>, SdkError> {
+    match result {
         Err(SdkError::Refused(error)) if error.reason == absent => Ok(None),
-        answer => answer.map(Some),
+        result => result.map(Some),
     }
 }

@@ -9,20 +9,20 @@ use meridian_batch::group_ids;
 use meridian_sdk::{GroupScope, Reason, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset, Partition, StreamName};
 
-use crate::choice::Choice;
-use crate::error::{ImportError, unless};
-use crate::kafka::{Committed, Group, Place};
-use crate::notes::{NotedGroup, Says};
+use crate::choice::Selection;
+use crate::error::{ImportError, none_if};
+use crate::kafka::{CommittedOffset, Group, TopicPartition};
+use crate::notes::{GroupRecord, JournalRecord};
 use crate::offset_map::KafkaOffset;
-use crate::partition::{PartitionCopy, Shared};
+use crate::partition::{PartitionCopier, ImportContext};
 
 /// The minimum time between position updates of a group that has members in Kafka. Such a group cannot switch yet, and
 /// each update writes two journal entries.
-const FOLLOW_EVERY: Duration = Duration::from_secs(10);
+const POSITION_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The migration status of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupRow {
+pub struct GroupStatus {
     /// The group's id in Kafka.
     pub group: String,
     /// Whether the group can switch to Meridian.
@@ -31,10 +31,10 @@ pub struct GroupRow {
     pub has_members: bool,
 }
 
-impl GroupRow {
+impl GroupStatus {
     /// Returns whether the group is known to still need the topics in Kafka.
-    pub(crate) fn holds_publishers(&self) -> bool {
-        self.state == GroupState::Waits || (self.has_members && self.state != GroupState::Unknown)
+    pub(crate) fn blocks_publishers(&self) -> bool {
+        self.state == GroupState::AwaitingCopy || (self.has_members && self.state != GroupState::Unknown)
     }
 }
 
@@ -44,7 +44,7 @@ pub enum GroupState {
     /// The group has members in Kafka.
     InKafka,
     /// The group has no members, but has read events that are not copied yet.
-    Waits,
+    AwaitingCopy,
     /// The group has no members, and would resume on Meridian at the same event.
     Ready,
     /// The group reads or has read from Meridian, so its positions are no longer updated.
@@ -62,84 +62,84 @@ pub enum GroupState {
 /// A group's offset and commit metadata in each lane of a stream.
 type Positions = BTreeMap<Lane, (Offset, String)>;
 /// A stream name and a group name.
-type Key = (String, String);
+type GroupKey = (String, String);
 /// The earliest retained offset of each lane of a stream.
-type Starts = HashMap<Lane, Offset>;
+type LaneStarts = HashMap<Lane, Offset>;
 
 /// This run's state for synchronising group positions.
 #[derive(Default)]
-pub(crate) struct Groups {
+pub(crate) struct GroupSync {
     /// The positions last set for each group, and when.
-    set: HashMap<Key, (Instant, Positions)>,
+    last_set: HashMap<GroupKey, (Instant, Positions)>,
     /// Groups that were seen with members on Meridian. They are left alone even while those members restart.
-    used: HashSet<Key>,
+    had_members: HashSet<GroupKey>,
     /// Groups that the journal records as switched to Meridian.
-    moved: HashSet<Key>,
+    moved: HashSet<GroupKey>,
     /// The cached lane starts of each stream, and when they were fetched.
-    starts: HashMap<String, (Instant, Starts)>,
+    starts: HashMap<String, (Instant, LaneStarts)>,
     /// Groups that were already reported for being behind the retained events.
-    behind: HashSet<Key>,
+    warned_behind: HashSet<GroupKey>,
 }
 
-impl Groups {
+impl GroupSync {
     /// Updates the groups' positions. `copiers` has each imported partition with its end offset in Kafka.
-    pub async fn copy(
+    pub async fn sync(
         &mut self,
-        shared: &Shared,
-        choice: &Choice,
+        shared: &ImportContext,
+        selection: &Selection,
         groups: Vec<Group>,
-        copies: &HashMap<&Place, (&Arc<PartitionCopy>, KafkaOffset)>,
-    ) -> Result<Vec<GroupRow>, ImportError> {
+        copiers: &HashMap<&TopicPartition, (&Arc<PartitionCopier>, KafkaOffset)>,
+    ) -> Result<Vec<GroupStatus>, ImportError> {
         let listed = shared.client.admin().list_groups(None).await?.into_iter();
         let listed =
-            listed.map(|of| ((of.stream.unwrap_or_default().stream, of.group), (of.members, of.is_queue)));
-        let here: HashMap<Key, (u32, bool)> = listed.collect();
+            listed.map(|item| ((item.stream.unwrap_or_default().stream, item.group), (item.members, item.is_queue)));
+        let local: HashMap<GroupKey, (u32, bool)> = listed.collect();
         // A group that was deleted on Meridian is imported again.
-        self.set.retain(|key, _| here.contains_key(key));
-        self.used.retain(|key| here.contains_key(key));
-        self.moved.retain(|key| here.contains_key(key));
-        self.used.extend(here.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
+        self.last_set.retain(|key, _| local.contains_key(key));
+        self.had_members.retain(|key| local.contains_key(key));
+        self.moved.retain(|key| local.contains_key(key));
+        self.had_members.extend(local.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
 
         // Do not cache the starts of streams with other publishers. A group's position there stops advancing, so
         // retention catches up with it.
-        let mixed = copies.values().filter(|(copy, _)| copy.state().tail.mixed_from.is_some());
-        let mixed: HashSet<&str> = mixed.map(|(copy, _)| copy.stream.as_str()).collect();
-        self.starts.retain(|stream, (at, _)| at.elapsed() < FOLLOW_EVERY && !mixed.contains(stream.as_str()));
+        let mixed = copiers.values().filter(|(copier, _)| copier.state().tail.mixed_from.is_some());
+        let mixed: HashSet<&str> = mixed.map(|(copier, _)| copier.stream.as_str()).collect();
+        self.starts.retain(|stream, (at, _)| at.elapsed() < POSITION_SYNC_INTERVAL && !mixed.contains(stream.as_str()));
 
         let ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
         let mut rows = Vec::new();
         for Group { name, has_members, positions, .. } in groups {
             if has_members && positions.is_empty() {
-                rows.push(GroupRow { group: name, state: GroupState::Unknown, has_members });
+                rows.push(GroupStatus { group: name, state: GroupState::Unknown, has_members });
                 continue;
             }
-            let (mut by_stream, mut waits) = (BTreeMap::<&str, Positions>::new(), false);
-            for (place, Committed { next, note }) in positions {
-                let Some((copy, end)) = copies.get(&place) else { continue };
-                waits |= copy.state().next < next.min(*end);
-                by_stream.entry(&copy.stream).or_default().insert(copy.lane, (copy.position(next), note));
+            let (mut by_stream, mut is_awaiting_copy) = (BTreeMap::<&str, Positions>::new(), false);
+            for (partition_id, CommittedOffset { next, metadata }) in positions {
+                let Some((copier, end)) = copiers.get(&partition_id) else { continue };
+                is_awaiting_copy |= copier.state().next < next.min(*end);
+                by_stream.entry(&copier.stream).or_default().insert(copier.lane, (copier.translate_offset(next), metadata));
             }
             if by_stream.is_empty() {
                 continue;
             }
-            let Some(own) = name_here(&name, &ids) else {
-                rows.push(GroupRow { group: name, state: GroupState::BadName, has_members });
+            let Some(local_name) = local_group_name(&name, &ids) else {
+                rows.push(GroupStatus { group: name, state: GroupState::BadName, has_members });
                 continue;
             };
             let (mut has_moved, mut is_queue) = (false, false);
-            for (stream, mut wanted) in by_stream {
-                let key = (stream.to_owned(), own.to_string());
-                if here.get(&key).is_some_and(|(_, is_queue)| *is_queue) {
+            for (stream, mut desired) in by_stream {
+                let key = (stream.to_owned(), local_name.to_string());
+                if local.get(&key).is_some_and(|(_, is_queue)| *is_queue) {
                     is_queue = true;
                     continue;
                 }
                 let is_behind = !self.moved.contains(&key)
-                    && keep_within(&mut wanted, self.starts(shared, stream).await?);
-                let scope = choice.is_global(&name).then_some(GroupScope::Global);
-                if !self.set(shared, key.clone(), scope, wanted, has_members).await? {
+                    && clamp_to_retained(&mut desired, self.lane_starts(shared, stream).await?);
+                let scope = selection.is_global(&name).then_some(GroupScope::Global);
+                if !self.set_positions(shared, key.clone(), scope, desired, has_members).await? {
                     has_moved = true;
-                } else if is_behind && self.behind.insert(key) {
-                    shared.remark(format!(
+                } else if is_behind && self.warned_behind.insert(key) {
+                    shared.warn(format!(
                         "group {name} resumes at the earliest retained event of stream {stream}, because \
                          some of the group's unread events were already deleted. Configure the group's \
                          members with auto.offset.reset=earliest, in case more events are deleted before \
@@ -152,32 +152,32 @@ impl Groups {
                 (true, true) => GroupState::InBoth,
                 (true, false) => GroupState::Moved,
                 (false, true) => GroupState::InKafka,
-                (false, false) if waits => GroupState::Waits,
+                (false, false) if is_awaiting_copy => GroupState::AwaitingCopy,
                 (false, false) => GroupState::Ready,
             };
-            rows.push(GroupRow { group: name, state, has_members });
+            rows.push(GroupStatus { group: name, state, has_members });
         }
         Ok(rows)
     }
 
-    async fn starts(&mut self, shared: &Shared, stream: &str) -> Result<&Starts, ImportError> {
+    async fn lane_starts(&mut self, shared: &ImportContext, stream: &str) -> Result<&LaneStarts, ImportError> {
         if !self.starts.contains_key(stream) {
-            let kept = shared.client.admin().retention(stream, None).await?.lanes;
-            let starts = kept
+            let retained = shared.client.admin().retention(stream, None).await?.lanes;
+            let starts = retained
                 .iter()
-                .filter_map(|of| Some((Lane::try_from(of.lane.as_ref()?).ok()?, Offset(of.first))));
+                .filter_map(|item| Some((Lane::try_from(item.lane.as_ref()?).ok()?, Offset(item.first))));
             self.starts.insert(stream.to_owned(), (Instant::now(), starts.collect()));
         }
         Ok(&self.starts[stream].1)
     }
 
     /// Sets a group's positions in one stream. Returns `false` if the group already reads from Meridian.
-    async fn set(
+    async fn set_positions(
         &mut self,
-        shared: &Shared,
-        key: Key,
+        shared: &ImportContext,
+        key: GroupKey,
         scope: Option<GroupScope>,
-        wanted: Positions,
+        desired: Positions,
         can_wait: bool,
     ) -> Result<bool, ImportError> {
         let (admin, journal) = (shared.client.admin(), &shared.journal);
@@ -185,59 +185,59 @@ impl Groups {
         if self.moved.contains(&key) {
             return Ok(false);
         }
-        let is_used = self.used.contains(&key);
+        let is_used = self.had_members.contains(&key);
         let is_fresh = self
-            .set
+            .last_set
             .get(&key)
-            .is_some_and(|(at, set)| *set == wanted || (can_wait && at.elapsed() < FOLLOW_EVERY));
-        let Some(first) = wanted.keys().next().copied().filter(|_| is_used || !is_fresh) else {
+            .is_some_and(|(offsets, last)| *last == desired || (can_wait && offsets.elapsed() < POSITION_SYNC_INTERVAL));
+        let Some(first) = desired.keys().next().copied().filter(|_| is_used || !is_fresh) else {
             return Ok(true);
         };
-        let (here, is_new) = match unless(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
-            Some(here) => (here, false),
+        let (local, is_new) = match none_if(Reason::GroupNotFound, admin.get_group(stream, group).await)? {
+            Some(local) => (local, false),
             None => admin.create_group(stream, group, StartFrom::Start, scope).await?,
         };
-        if let Some(scope) = scope.filter(|_| here.scope() != v1::GroupScope::Global) {
+        if let Some(scope) = scope.filter(|_| local.scope() != v1::GroupScope::Global) {
             // An earlier run created the group without `--global-groups`.
             admin.set_group_scope(stream, group, scope).await?;
         }
-        let (target, created_ms) = ((stream, first.stream), here.created_ms);
-        let says = |at, has_moved| Says::Group {
+        let (target, created_ms) = ((stream, first.stream), local.created_ms);
+        let to_record = |offsets, has_moved| JournalRecord::Group {
             name: group.to_owned(),
-            is: NotedGroup { created_ms, at, has_moved },
+            is: GroupRecord { created_ms, at: offsets, has_moved },
         };
-        let noted = journal.book().of(first.stream).and_then(|noted| noted.groups.get(group).cloned());
-        let noted = noted.filter(|noted| !is_new && noted.created_ms == created_ms);
-        let (had_moved, put) = noted.map(|noted| (noted.has_moved, noted.at)).unwrap_or_default();
-        let committed = here
+        let recorded = journal.state().stream(first.stream).and_then(|recorded| recorded.groups.get(group).cloned());
+        let recorded = recorded.filter(|recorded| !is_new && recorded.created_ms == created_ms);
+        let (had_moved, imported) = recorded.map(|recorded| (recorded.has_moved, recorded.at)).unwrap_or_default();
+        let committed = local
             .committed
             .iter()
-            .filter_map(|of| Some((Lane::try_from(of.lane.as_ref()?).ok()?, Offset(of.next))));
+            .filter_map(|item| Some((Lane::try_from(item.lane.as_ref()?).ok()?, Offset(item.next))));
         let committed: Vec<(Lane, Offset)> =
-            committed.filter(|(lane, _)| wanted.contains_key(lane)).collect();
-        if had_moved || (!is_new && (is_used || has_gone_on(&committed, &put, &wanted))) {
+            committed.filter(|(lane, _)| desired.contains_key(lane)).collect();
+        if had_moved || (!is_new && (is_used || has_moved_locally(&committed, &imported, &desired))) {
             if !had_moved {
-                journal.note(target, says(Vec::new(), true)).await?;
+                journal.append(target, to_record(Vec::new(), true)).await?;
             }
             self.moved.insert(key);
             return Ok(false);
         }
         // Record both the old and new positions first, so that the journal has the group's position whenever this run
         // is killed.
-        let at: Vec<(Partition, Offset)> =
-            wanted.iter().map(|(lane, (next, _))| (lane.partition, *next)).collect();
-        let mut both = at.clone();
-        both.extend(committed.iter().map(|(lane, next)| (lane.partition, *next)));
-        journal.note(target, says(both, false)).await?;
+        let offsets: Vec<(Partition, Offset)> =
+            desired.iter().map(|(lane, (next, _))| (lane.partition, *next)).collect();
+        let mut old_and_new = offsets.clone();
+        old_and_new.extend(committed.iter().map(|(lane, next)| (lane.partition, *next)));
+        journal.append(target, to_record(old_and_new, false)).await?;
         let mut cursor = Cursor::start(first.stream);
-        wanted.iter().for_each(|(lane, (next, _))| cursor.set(lane.origin, lane.partition, *next));
-        let notes = wanted.iter().filter(|(_, (_, note))| !note.is_empty());
+        desired.iter().for_each(|(lane, (next, _))| cursor.set(lane.origin, lane.partition, *next));
+        let notes = desired.iter().filter(|(_, (_, note))| !note.is_empty());
         let notes =
             notes.map(|(lane, (_, note))| v1::LaneNote { lane: Some((*lane).into()), note: note.clone() });
         let is_set = admin.set_positions(stream, group, &cursor, notes.collect()).await?;
         if is_set {
-            journal.note(target, says(at, false)).await?;
-            self.set.insert(key, (Instant::now(), wanted));
+            journal.append(target, to_record(offsets, false)).await?;
+            self.last_set.insert(key, (Instant::now(), desired));
         }
         Ok(is_set)
     }
@@ -245,31 +245,31 @@ impl Groups {
 
 /// Advances positions to the earliest retained offsets, and returns whether any changed. Otherwise Kafka clients would
 /// be out of range, and by default skip to the end past unread events.
-fn keep_within(positions: &mut Positions, starts: &Starts) -> bool {
-    let mut was_before = false;
+fn clamp_to_retained(positions: &mut Positions, starts: &LaneStarts) -> bool {
+    let mut was_clamped = false;
     for (lane, (next, _)) in positions {
         if let Some(start) = starts.get(lane).filter(|start| **start > *next) {
-            (*next, was_before) = (*start, true);
+            (*next, was_clamped) = (*start, true);
         }
     }
-    was_before
+    was_clamped
 }
 
 /// Returns a group's name on Meridian, which the Kafka listener also uses. `ids` has all group ids, so that no two
 /// groups map to the same name.
-fn name_here(id: &str, ids: &HashSet<String>) -> Option<StreamName> {
+fn local_group_name(id: &str, ids: &HashSet<String>) -> Option<StreamName> {
     group_ids::name_of(id).ok().filter(|name| name.as_str() == id || !ids.contains(name.as_str()))
 }
 
 /// Returns whether something other than an import moved the group: unobserved members, a commit without membership, or
 /// a reset. In a partition with no `imported` position, this is detected only if the group is further ahead than in
 /// Kafka.
-fn has_gone_on(here: &[(Lane, Offset)], put: &[(Partition, Offset)], wanted: &Positions) -> bool {
-    here.iter().any(|(lane, next)| {
-        if put.iter().any(|(partition, _)| *partition == lane.partition) {
-            !put.contains(&(lane.partition, *next))
+fn has_moved_locally(local: &[(Lane, Offset)], imported: &[(Partition, Offset)], desired: &Positions) -> bool {
+    local.iter().any(|(lane, next)| {
+        if imported.iter().any(|(partition, _)| *partition == lane.partition) {
+            !imported.contains(&(lane.partition, *next))
         } else {
-            wanted.get(lane).is_some_and(|(wanted, _)| wanted < next)
+            desired.get(lane).is_some_and(|(desired, _)| desired < next)
         }
     })
 }
@@ -279,23 +279,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_that_is_no_name_is_escaped_unless_another_group_is_called_so() {
+    fn escapes_invalid_group_id_unless_name_collides() {
         let ids = HashSet::from(["billing", "my group", "a b", "_kafka.a_20b"].map(str::to_owned));
-        let here = |id: &str| name_here(id, &ids).map(|name| name.to_string());
-        assert_eq!(here("billing").as_deref(), Some("billing"));
-        assert_eq!(here("my group").as_deref(), Some("_kafka.my_20group"));
-        assert_eq!(here("_kafka.a_20b").as_deref(), Some("_kafka.a_20b"));
-        assert_eq!((here("a b"), here(&" ".repeat(81))), (None, None));
+        let local = |id: &str| local_group_name(id, &ids).map(|name| name.to_string());
+        assert_eq!(local("billing").as_deref(), Some("billing"));
+        assert_eq!(local("my group").as_deref(), Some("_kafka.my_20group"));
+        assert_eq!(local("_kafka.a_20b").as_deref(), Some("_kafka.a_20b"));
+        assert_eq!((local("a b"), local(&" ".repeat(81))), (None, None));
     }
 
     #[test]
-    fn a_group_goes_back_only_from_where_the_import_has_put_it() {
+    fn rewinds_group_only_from_imported_position() {
         let lane = Lane::default();
-        let has_moved = |put: &[u64], in_kafka| {
-            let put: Vec<_> = put.iter().map(|next| (lane.partition, Offset(*next))).collect();
-            has_gone_on(
+        let has_moved = |imported: &[u64], in_kafka| {
+            let imported: Vec<_> = imported.iter().map(|next| (lane.partition, Offset(*next))).collect();
+            has_moved_locally(
                 &[(lane, Offset(10))],
-                &put,
+                &imported,
                 &Positions::from([(lane, (Offset(in_kafka), String::new()))]),
             )
         };
@@ -307,27 +307,27 @@ mod tests {
     }
 
     #[test]
-    fn no_group_is_put_before_what_is_kept() {
+    fn clamps_positions_to_retained_events() {
         let lane = |partition| Lane { partition: Partition(partition), ..Lane::default() };
         let at = |offsets: [u64; 3]| -> Positions {
-            (0..).zip(offsets).map(|(of, next)| (lane(of), (Offset(next), "note".to_owned()))).collect()
+            (0..).zip(offsets).map(|(item, next)| (lane(item), (Offset(next), "note".to_owned()))).collect()
         };
-        let starts = Starts::from([(lane(0), Offset(7)), (lane(1), Offset(7))]);
+        let starts = LaneStarts::from([(lane(0), Offset(7)), (lane(1), Offset(7))]);
         let mut positions = at([3, 9, 0]);
-        assert!(keep_within(&mut positions, &starts));
+        assert!(clamp_to_retained(&mut positions, &starts));
         assert_eq!(positions, at([7, 9, 0]));
-        assert!(!keep_within(&mut positions, &starts));
+        assert!(!clamp_to_retained(&mut positions, &starts));
     }
 
     #[test]
-    fn members_in_kafka_hold_publishers_back_if_they_are_known_to_read_the_topics() {
-        let holds =
-            |state, has_members| GroupRow { group: String::new(), state, has_members }.holds_publishers();
+    fn known_kafka_readers_block_publishers() {
+        let blocks =
+            |state, has_members| GroupStatus { group: String::new(), state, has_members }.blocks_publishers();
         assert!(
-            holds(GroupState::Queue, true)
-                && holds(GroupState::BadName, true)
-                && holds(GroupState::Waits, false)
+            blocks(GroupState::Queue, true)
+                && blocks(GroupState::BadName, true)
+                && blocks(GroupState::AwaitingCopy, false)
         );
-        assert!(!holds(GroupState::Queue, false) && !holds(GroupState::Unknown, true));
+        assert!(!blocks(GroupState::Queue, false) && !blocks(GroupState::Unknown, true));
     }
 }

@@ -12,22 +12,22 @@ use meridian_types::limits::event_bytes;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::copier::{Copies, copy_from};
-use crate::error::unless;
-use crate::groups::{GroupRow, Groups};
-use crate::kafka::{Edge, Place, Topic};
-use crate::notes::{Says, Source};
+use crate::copier::{PartitionCopiers, copy_from_broker};
+use crate::error::none_if;
+use crate::groups::{GroupStatus, GroupSync};
+use crate::kafka::{OffsetSpec, TopicPartition, Topic};
+use crate::notes::{JournalRecord, SourceTopic};
 use crate::offset_map::KafkaOffset;
-use crate::partition::{PartitionCopy, Shared};
-use crate::plan::{Plan, Planner, State, TopicPlan, places};
-use crate::readiness::{Facts, Phase};
-use crate::{AT_ONCE, ImportError};
+use crate::partition::{PartitionCopier, ImportContext};
+use crate::plan::{ImportPlan, Planner, StreamState, TopicPlan, topic_partitions};
+use crate::readiness::{PhaseInputs, Phase};
+use crate::{MAX_CONCURRENT_CALLS, ImportError};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A partition's copied count is recorded after it has been idle for this long, which is before retention can empty it.
-const REST_AFTER: Duration = Duration::from_secs(30);
+const CHECKPOINT_IDLE_TIME: Duration = Duration::from_secs(30);
 /// How long a stopping import tries to record the copied counts.
-const END_WITHIN: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The progress of an import.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,16 +37,16 @@ pub struct Progress {
     /// Whether all events that Kafka had committed at the start, and the group positions, are copied.
     pub has_caught_up: bool,
     /// The progress of each topic, sorted by name.
-    pub topics: Vec<TopicRow>,
+    pub topics: Vec<TopicProgress>,
     /// The status of each group, sorted by name.
-    pub groups: Vec<GroupRow>,
+    pub groups: Vec<GroupStatus>,
     /// New topics that cannot be imported, and topics that were deleted before they were fully copied.
-    pub left_out: Vec<String>,
+    pub skipped_topics: Vec<String>,
 }
 
 /// The progress of one topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TopicRow {
+pub struct TopicProgress {
     pub topic: String,
     /// The name of the destination stream.
     pub stream: String,
@@ -55,47 +55,47 @@ pub struct TopicRow {
     /// The number of Kafka offsets not copied yet, which is an upper bound on the events.
     pub lag: u64,
     /// The part of `lag` that waits for a transaction to end.
-    pub undecided: u64,
+    pub uncommitted: u64,
 }
 
 /// A topic that is being imported.
-struct Taken {
-    source: Source,
-    copies: Copies,
+struct ImportedTopic {
+    source: SourceTopic,
+    partitions: PartitionCopiers,
 }
 
-impl Taken {
+impl ImportedTopic {
     /// Counts the offsets before `ends` that are not copied.
-    fn missing(&self, ends: &Ends) -> u64 {
-        self.copies.iter().filter_map(|copy| Some(copy.state().next.until(*ends.get(&copy.place)?))).sum()
+    fn uncopied_offsets(&self, ends: &EndOffsets) -> u64 {
+        self.partitions.iter().filter_map(|copier| Some(copier.state().next.distance_to(*ends.get(&copier.topic_partition)?))).sum()
     }
 }
 
 /// The end offset of each partition in Kafka.
-type Ends = HashMap<Place, KafkaOffset>;
+type EndOffsets = HashMap<TopicPartition, KafkaOffset>;
 
 /// A running import.
 pub struct Import {
     planner: Planner,
-    taken: BTreeMap<String, Taken>,
+    imported: BTreeMap<String, ImportedTopic>,
     /// Imported topics that are no longer visible in Kafka.
-    gone: BTreeSet<String>,
-    left_out: BTreeSet<String>,
-    groups: Groups,
-    copies: watch::Sender<Copies>,
-    copiers: JoinSet<ImportError>,
+    deleted_topics: BTreeSet<String>,
+    skipped_topics: BTreeSet<String>,
+    groups: GroupSync,
+    partitions: watch::Sender<PartitionCopiers>,
+    broker_tasks: JoinSet<ImportError>,
     brokers: BTreeSet<BrokerId>,
     /// The stable offsets to reach next, and when they were observed.
-    goal: Option<(Instant, Ends)>,
+    target: Option<(Instant, EndOffsets)>,
     /// The observation time of the last target that was reached.
-    reached: Option<Instant>,
+    reached_at: Option<Instant>,
     /// The current end offsets, and the time since which they are unchanged.
-    ends: (Instant, Ends),
+    ends: (Instant, EndOffsets),
     /// The last known end offsets, including those of deleted topics.
-    last_ends: Ends,
+    last_ends: EndOffsets,
     /// When the next poll is due. `last_poll_at` is the time of the last successful one.
-    due: Instant,
-    looked: Instant,
+    next_poll_at: Instant,
+    last_poll_at: Instant,
 }
 
 impl Import {
@@ -103,37 +103,37 @@ impl Import {
     ///
     /// # Errors
     /// [`ImportError`]. Nothing is changed if any topic has a conflict.
-    pub async fn begin(Plan { topics, planner, .. }: Plan) -> Result<Self, ImportError> {
-        let in_the_way = topics.iter().filter_map(|plan| match &plan.state {
-            State::InTheWay(why) => Some(format!("\ntopic {}: {why}", plan.topic)),
+    pub async fn start(ImportPlan { topics, planner, .. }: ImportPlan) -> Result<Self, ImportError> {
+        let conflicts = topics.iter().filter_map(|plan| match &plan.state {
+            StreamState::Conflict(reason) => Some(format!("\ntopic {}: {reason}", plan.topic)),
             _ => None,
         });
-        let in_the_way: String = in_the_way.collect();
-        if !in_the_way.is_empty() {
+        let conflicts: String = conflicts.collect();
+        if !conflicts.is_empty() {
             return Err(ImportError::Input(format!(
-                "cannot import the following topics; nothing was changed.{in_the_way}"
+                "cannot import the following topics; nothing was changed.{conflicts}"
             )));
         }
-        let mut taken = BTreeMap::new();
+        let mut imported = BTreeMap::new();
         for plan in &topics {
-            taken.insert(plan.topic.clone(), take(&planner, plan, None).await?);
+            imported.insert(plan.topic.clone(), open_topic(&planner, plan, None).await?);
         }
         let now = Instant::now();
         Ok(Self {
             planner,
-            taken,
-            gone: BTreeSet::new(),
-            left_out: BTreeSet::new(),
-            groups: Groups::default(),
-            copies: watch::Sender::default(),
-            copiers: JoinSet::new(),
+            imported,
+            deleted_topics: BTreeSet::new(),
+            skipped_topics: BTreeSet::new(),
+            groups: GroupSync::default(),
+            partitions: watch::Sender::default(),
+            broker_tasks: JoinSet::new(),
             brokers: BTreeSet::new(),
-            goal: None,
-            reached: None,
-            ends: (now, Ends::new()),
-            last_ends: Ends::new(),
-            due: now,
-            looked: now,
+            target: None,
+            reached_at: None,
+            ends: (now, EndOffsets::new()),
+            last_ends: EndOffsets::new(),
+            next_poll_at: now,
+            last_poll_at: now,
         })
     }
 
@@ -144,179 +144,179 @@ impl Import {
     pub async fn next(&mut self) -> Result<Result<Progress, String>, ImportError> {
         tokio::select! {
             biased;
-            Some(ended) = self.copiers.join_next() => {
-                return Err(ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())));
+            Some(joined) = self.broker_tasks.join_next() => {
+                return Err(joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())));
             }
-            () = tokio::time::sleep_until(self.due.into()) => {}
+            () = tokio::time::sleep_until(self.next_poll_at.into()) => {}
         }
-        let looked = Box::pin(self.look()).await;
-        self.due = Instant::now() + LOOK_EVERY;
-        let (since, why) = match looked {
+        let result = Box::pin(self.poll()).await;
+        self.next_poll_at = Instant::now() + POLL_INTERVAL;
+        let (since, reason) = match result {
             Ok(progress) => {
-                self.looked = Instant::now();
-                let troubles = self.copies.borrow().iter().filter_map(|copy| copy.state().trouble).min();
+                self.last_poll_at = Instant::now();
+                let errors = self.partitions.borrow().iter().filter_map(|copier| copier.state().read_error).min();
                 // Ignore brief errors, such as those from a leader change.
-                match troubles.filter(|(since, _)| since.elapsed() > 2 * LOOK_EVERY) {
-                    Some(trouble) => trouble,
+                match errors.filter(|(since, _)| since.elapsed() > 2 * POLL_INTERVAL) {
+                    Some(failure) => failure,
                     None => return Ok(Ok(progress)),
                 }
             }
-            Err(ImportError::Unreachable(why)) => (self.looked, why),
+            Err(ImportError::Unreachable(reason)) => (self.last_poll_at, reason),
             Err(error) => return Err(error),
         };
-        if since.elapsed() > self.planner.shared.patience {
+        if since.elapsed() > self.planner.shared.timeout {
             let waited = since.elapsed().as_secs();
             return Err(ImportError::Unreachable(format!(
-                "{why}; gave up after {waited} s. Run the same command again to resume"
+                "{reason}; gave up after {waited} s. Run the same command again to resume"
             )));
         }
-        Ok(Err(why))
+        Ok(Err(reason))
     }
 
     /// Stops the import and records the copied counts. A failure to record has the same effect as a kill, and a later
     /// run reports it if it matters.
-    pub async fn end(self) {
-        let copies = self.all();
-        copies.iter().for_each(|copy| copy.end());
-        let rests: Vec<_> = copies.iter().map(|copy| copy.rest(Duration::ZERO)).collect();
-        let rests = stream::iter(rests).buffer_unordered(AT_ONCE).count();
-        let _ = tokio::time::timeout(END_WITHIN, rests).await;
+    pub async fn stop(self) {
+        let partitions = self.all_partitions();
+        partitions.iter().for_each(|copier| copier.stop());
+        let checkpoints: Vec<_> = partitions.iter().map(|copier| copier.checkpoint(Duration::ZERO)).collect();
+        let checkpoints = stream::iter(checkpoints).buffer_unordered(MAX_CONCURRENT_CALLS).count();
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, checkpoints).await;
     }
 
-    fn all(&self) -> Copies {
-        self.taken.values().flat_map(|taken| taken.copies.iter().cloned()).collect()
+    fn all_partitions(&self) -> PartitionCopiers {
+        self.imported.values().flat_map(|imported| imported.partitions.iter().cloned()).collect()
     }
 
     /// Takes the messages for the user that have accumulated since the last call.
-    pub fn remarks(&self) -> Vec<String> {
-        self.planner.remarks()
+    pub fn take_warnings(&self) -> Vec<String> {
+        self.planner.take_warnings()
     }
 
-    async fn look(&mut self) -> Result<Progress, ImportError> {
+    async fn poll(&mut self) -> Result<Progress, ImportError> {
         let shared = Arc::clone(&self.planner.shared);
-        check_streams(&shared, &self.taken).await?;
-        let there = shared.kafka.topics().await?;
+        check_streams(&shared, &self.imported).await?;
+        let kafka_topics = shared.kafka.topics().await?;
         // Update leaders first, so that a new topic that is not ready delays no other.
-        self.follow(&there)?;
-        if self.take_new(&there).await? {
-            self.follow(&there)?;
+        self.update_leaders(&kafka_topics)?;
+        if self.add_new_topics(&kafka_topics).await? {
+            self.update_leaders(&kafka_topics)?;
         }
-        let copies = self.copies.borrow().clone();
-        let led: Vec<_> = copies.iter().map(|copy| (copy.place.clone(), copy.state().leader)).collect();
-        note_edges(&shared, &copies).await?;
+        let partitions = self.partitions.borrow().clone();
+        let leaders: Vec<_> = partitions.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
+        checkpoint_partitions(&shared, &partitions).await?;
         let now = Instant::now();
         // Read the ends before the stable offsets, or events that arrive in between would appear uncommitted.
-        let ends = shared.kafka.edges(&led, Edge::End).await?;
-        let stable = shared.kafka.edges(&led, Edge::Stable).await?;
+        let ends = shared.kafka.list_offsets(&leaders, OffsetSpec::End).await?;
+        let stable = shared.kafka.list_offsets(&leaders, OffsetSpec::Stable).await?;
         self.last_ends.extend(ends.clone());
         if self.ends.1 != ends {
             self.ends = (now, ends.clone());
         }
         // Update the target before syncing groups, so that their positions cover everything that was reached.
-        let has_reached = |goal: &Ends| {
-            copies.iter().all(|copy| goal.get(&copy.place).is_some_and(|end| *end <= copy.state().next))
+        let has_reached = |target: &EndOffsets| {
+            partitions.iter().all(|copier| target.get(&copier.topic_partition).is_some_and(|end| *end <= copier.state().next))
         };
-        let is_of_all = |goal: &Ends| copies.iter().all(|copy| goal.contains_key(&copy.place));
-        match &self.goal {
-            _ if has_reached(&stable) => (self.reached, self.goal) = (Some(now), Some((now, stable.clone()))),
-            Some((at, goal)) if has_reached(goal) => {
-                (self.reached, self.goal) = (Some(*at), Some((now, stable.clone())))
+        let covers_all = |target: &EndOffsets| partitions.iter().all(|copier| target.contains_key(&copier.topic_partition));
+        match &self.target {
+            _ if has_reached(&stable) => (self.reached_at, self.target) = (Some(now), Some((now, stable.clone()))),
+            Some((observed_at, target)) if has_reached(target) => {
+                (self.reached_at, self.target) = (Some(*observed_at), Some((now, stable.clone())))
             }
-            Some((_, goal)) if is_of_all(goal) => {}
-            _ => self.goal = Some((now, stable.clone())),
+            Some((_, target)) if covers_all(target) => {}
+            _ => self.target = Some((now, stable.clone())),
         }
 
-        let choice = &self.planner.choice;
-        let in_kafka = if choice.no_groups {
+        let selection = &self.planner.selection;
+        let in_kafka = if selection.no_groups {
             Vec::new()
         } else {
-            shared.kafka.groups(|name| choice.has_group(name)).await?
+            shared.kafka.groups(|name| selection.includes_group(name)).await?
         };
         shared.journal.refresh().await?;
-        copies.iter().try_for_each(|copy| shared.journal.check_own((&copy.stream, copy.lane.stream)))?;
-        let by_place = copies.iter().map(|copy| (&copy.place, (copy, ends[&copy.place]))).collect();
-        let groups = self.groups.copy(&shared, choice, in_kafka, &by_place).await?;
+        partitions.iter().try_for_each(|copier| shared.journal.check_ownership((&copier.stream, copier.lane.stream)))?;
+        let by_partition = partitions.iter().map(|copier| (&copier.topic_partition, (copier, ends[&copier.topic_partition]))).collect();
+        let groups = self.groups.sync(&shared, selection, in_kafka, &by_partition).await?;
 
-        let topics: Vec<TopicRow> =
-            self.taken.iter().map(|(name, taken)| row(name, taken, &stable, &ends)).collect();
-        let facts = Facts {
-            behind: self.reached.map(|reached| now - reached),
+        let topics: Vec<TopicProgress> =
+            self.imported.iter().map(|(name, imported)| topic_progress(name, imported, &stable, &ends)).collect();
+        let inputs = PhaseInputs {
+            time_lag: self.reached_at.map(|reached| now - reached),
             lag: topics.iter().map(|topic| topic.lag).sum(),
-            quiet: now - self.ends.0,
-            has_readers: groups.iter().any(GroupRow::holds_publishers),
+            idle_for: now - self.ends.0,
+            has_readers: groups.iter().any(GroupStatus::blocks_publishers),
         };
-        let cut_short = self.gone.iter().filter(|name| self.taken[*name].missing(&self.last_ends) > 0);
-        let left_out = self.left_out.iter().chain(cut_short).cloned().collect();
-        Ok(Progress { phase: facts.phase(), has_caught_up: self.reached.is_some(), topics, groups, left_out })
+        let incomplete = self.deleted_topics.iter().filter(|name| self.imported[*name].uncopied_offsets(&self.last_ends) > 0);
+        let skipped_topics = self.skipped_topics.iter().chain(incomplete).cloned().collect();
+        Ok(Progress { phase: inputs.phase(), has_caught_up: self.reached_at.is_some(), topics, groups, skipped_topics })
     }
 
     /// Points each partition at its current leader, and starts a task for each new broker.
-    fn follow(&mut self, there: &BTreeMap<String, Topic>) -> Result<(), ImportError> {
+    fn update_leaders(&mut self, kafka_topics: &BTreeMap<String, Topic>) -> Result<(), ImportError> {
         let shared = &self.planner.shared;
-        let mut all = Copies::new();
-        for (name, taken) in &self.taken {
-            let Some(topic) = there.get(name) else {
-                if self.gone.insert(name.clone()) {
-                    shared.remark(of_gone(name, taken.missing(&self.last_ends)));
+        let mut all = PartitionCopiers::new();
+        for (name, imported) in &self.imported {
+            let Some(topic) = kafka_topics.get(name) else {
+                if self.deleted_topics.insert(name.clone()) {
+                    shared.warn(deleted_topic_message(name, imported.uncopied_offsets(&self.last_ends)));
                 }
                 continue;
             };
-            self.gone.remove(name);
-            if let Some(why) = taken.source.differs(&topic.source) {
+            self.deleted_topics.remove(name);
+            if let Some(reason) = imported.source.mismatch(&topic.source) {
                 return Err(ImportError::Input(format!(
-                    "cannot resume the import of topic {name}, because {why}; delete the stream, or \
+                    "cannot resume the import of topic {name}, because {reason}; delete the stream, or \
                      choose another stream with --rename {name}=NAME"
                 )));
             }
-            for (at, copy) in taken.copies.iter().enumerate() {
-                copy.follow(topic.leaders.get(at).copied().flatten());
-                all.push(Arc::clone(copy));
+            for (index, copier) in imported.partitions.iter().enumerate() {
+                copier.set_leader(topic.leaders.get(index).copied().flatten());
+                all.push(Arc::clone(copier));
             }
         }
-        let leaders: BTreeSet<BrokerId> = all.iter().filter_map(|copy| copy.state().leader).collect();
-        self.copies.send_replace(all);
+        let leaders: BTreeSet<BrokerId> = all.iter().filter_map(|copier| copier.state().leader).collect();
+        self.partitions.send_replace(all);
         for broker in leaders.into_iter().filter(|broker| self.brokers.insert(*broker)) {
-            self.copiers.spawn(copy_from(Arc::clone(shared), broker, self.copies.subscribe()));
+            self.broker_tasks.spawn(copy_from_broker(Arc::clone(shared), broker, self.partitions.subscribe()));
         }
         Ok(())
     }
 
     /// Starts importing new topics and partitions. Returns whether there were any.
-    async fn take_new(&mut self, there: &BTreeMap<String, Topic>) -> Result<bool, ImportError> {
-        let (planner, mut has_more) = (&self.planner, false);
-        self.left_out.retain(|name| there.contains_key(name));
-        for (name, topic) in there {
-            let before = self.taken.get(name);
-            let is_known = before.is_some_and(|taken| taken.copies.len() >= topic.leaders.len());
-            if is_known || self.left_out.contains(name) || !planner.wants(topic) {
+    async fn add_new_topics(&mut self, kafka_topics: &BTreeMap<String, Topic>) -> Result<bool, ImportError> {
+        let (planner, mut has_new) = (&self.planner, false);
+        self.skipped_topics.retain(|name| kafka_topics.contains_key(name));
+        for (name, topic) in kafka_topics {
+            let existing = self.imported.get(name);
+            let is_known = existing.is_some_and(|imported| imported.partitions.len() >= topic.leaders.len());
+            if is_known || self.skipped_topics.contains(name) || !planner.is_selected(topic) {
                 continue;
             }
-            let plan = planner.look(topic, there).await?;
+            let plan = planner.plan_topic(topic, kafka_topics).await?;
             match &plan.state {
-                State::InTheWay(why) if before.is_some() => {
-                    return Err(ImportError::Input(format!("topic {name}: {why}")));
+                StreamState::Conflict(reason) if existing.is_some() => {
+                    return Err(ImportError::Input(format!("topic {name}: {reason}")));
                 }
-                State::InTheWay(why) => {
-                    planner.shared.remark(format!("skipping new topic {name}: {why}"));
-                    self.left_out.insert(name.clone());
+                StreamState::Conflict(reason) => {
+                    planner.shared.warn(format!("skipping new topic {name}: {reason}"));
+                    self.skipped_topics.insert(name.clone());
                 }
                 _ => {
-                    planner.shared.remark(match before {
+                    planner.shared.warn(match existing {
                         Some(_) => format!("topic {name} now has {} partitions", plan.partitions),
                         None => format!("importing new topic {name}"),
                     });
-                    let taken = take(planner, &plan, before).await?;
-                    self.taken.insert(name.clone(), taken);
-                    has_more = true;
+                    let imported = open_topic(planner, &plan, existing).await?;
+                    self.imported.insert(name.clone(), imported);
+                    has_new = true;
                 }
             }
         }
-        Ok(has_more)
+        Ok(has_new)
     }
 }
 
-fn of_gone(topic: &str, missing: u64) -> String {
-    let rest = match missing {
+fn deleted_topic_message(topic: &str, missing: u64) -> String {
+    let detail = match missing {
         0 => "all of the topic's known events were copied and remain in the stream".to_owned(),
         _ => {
             format!(
@@ -324,26 +324,26 @@ fn of_gone(topic: &str, missing: u64) -> String {
             )
         }
     };
-    format!("topic {topic} is no longer visible in Kafka: {rest}")
+    format!("topic {topic} is no longer visible in Kafka: {detail}")
 }
 
 /// Fails if a destination stream was deleted or recreated, which would go unnoticed while no events are stored.
-async fn check_streams(shared: &Shared, taken: &BTreeMap<String, Taken>) -> Result<(), ImportError> {
+async fn check_streams(shared: &ImportContext, imported: &BTreeMap<String, ImportedTopic>) -> Result<(), ImportError> {
     let admin = shared.client.admin();
     let listed: BTreeSet<u64> = admin.list_streams().await?.into_iter().map(|row| row.id).collect();
-    for taken in taken.values() {
-        let Some(copy) = taken.copies.first() else { continue };
-        let id = copy.lane.stream.0;
+    for imported in imported.values() {
+        let Some(copier) = imported.partitions.first() else { continue };
+        let id = copier.lane.stream.0;
         if listed.contains(&id) {
             continue;
         }
-        if unless(Reason::StreamNotFound, admin.get_stream(&copy.stream).await)?
+        if none_if(Reason::StreamNotFound, admin.get_stream(&copier.stream).await)?
             .is_none_or(|row| row.id != id)
         {
-            return Err(ImportError::Refused(format!(
+            return Err(ImportError::Rejected(format!(
                 "stream {} was deleted, along with the events copied from topic {}. Run the same command \
                  again to copy the topic from the start, or exclude the topic",
-                copy.stream, copy.place.topic
+                copier.stream, copier.topic_partition.topic
             )));
         }
     }
@@ -351,44 +351,44 @@ async fn check_streams(shared: &Shared, taken: &BTreeMap<String, Taken>) -> Resu
 }
 
 /// Records the start offsets of new partitions, and the copied counts of idle ones.
-async fn note_edges(shared: &Shared, copies: &Copies) -> Result<(), ImportError> {
-    let new: Vec<_> = copies.iter().filter(|copy| !copy.has_begun()).collect();
-    let led: Vec<_> = new.iter().map(|copy| (copy.place.clone(), copy.state().leader)).collect();
-    let starts = shared.kafka.edges(&led, Edge::Start).await?;
-    let begins: Vec<_> = new.iter().map(|copy| copy.begin(starts[&copy.place])).collect();
-    stream::iter(begins).buffer_unordered(AT_ONCE).try_collect::<Vec<()>>().await?;
-    let rests: Vec<_> = copies.iter().map(|copy| copy.rest(REST_AFTER)).collect();
-    stream::iter(rests).buffer_unordered(AT_ONCE).try_collect::<Vec<()>>().await?;
+async fn checkpoint_partitions(shared: &ImportContext, partitions: &PartitionCopiers) -> Result<(), ImportError> {
+    let new: Vec<_> = partitions.iter().filter(|copier| !copier.has_start_offset()).collect();
+    let leaders: Vec<_> = new.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
+    let starts = shared.kafka.list_offsets(&leaders, OffsetSpec::Start).await?;
+    let inits: Vec<_> = new.iter().map(|copier| copier.record_start(starts[&copier.topic_partition])).collect();
+    stream::iter(inits).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
+    let checkpoints: Vec<_> = partitions.iter().map(|copier| copier.checkpoint(CHECKPOINT_IDLE_TIME)).collect();
+    stream::iter(checkpoints).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
     Ok(())
 }
 
 /// Prepares a topic's stream, and opens a copier for each partition that this run does not have yet.
-async fn take(planner: &Planner, plan: &TopicPlan, before: Option<&Taken>) -> Result<Taken, ImportError> {
+async fn open_topic(planner: &Planner, plan: &TopicPlan, existing: Option<&ImportedTopic>) -> Result<ImportedTopic, ImportError> {
     let (shared, source) = (&planner.shared, plan.source.clone());
     let id = planner.prepare(plan).await?;
-    if before.is_none() {
-        shared.journal.note((&plan.stream, id), Says::Takes(source.clone())).await?;
+    if existing.is_none() {
+        shared.journal.append((&plan.stream, id), JournalRecord::Takes(source.clone())).await?;
     }
     let latest = shared.client.latest(&plan.stream).await?;
-    let mut copies = before.map(|taken| taken.copies.clone()).unwrap_or_default();
-    let opened = places(&plan.topic).take(plan.partitions as usize).skip(copies.len());
-    let most = event_bytes(&plan.settings.labels);
+    let mut partitions = existing.map(|imported| imported.partitions.clone()).unwrap_or_default();
+    let opened = topic_partitions(&plan.topic).take(plan.partitions as usize).skip(partitions.len());
+    let max_event_bytes = event_bytes(&plan.settings.labels);
     let opened =
-        opened.map(|place| PartitionCopy::open(shared, (place, source.id), (&plan.stream, &latest), most));
-    let opened: Copies = stream::iter(opened).buffered(AT_ONCE).try_collect().await?;
-    copies.extend(opened);
-    Ok(Taken { source, copies })
+        opened.map(|partition| PartitionCopier::open(shared, (partition, source.id), (&plan.stream, &latest), max_event_bytes));
+    let opened: PartitionCopiers = stream::iter(opened).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
+    partitions.extend(opened);
+    Ok(ImportedTopic { source, partitions })
 }
 
-fn row(topic: &str, taken: &Taken, stable: &Ends, ends: &Ends) -> TopicRow {
-    let mut row = TopicRow { topic: topic.to_owned(), ..TopicRow::default() };
-    for copy in &taken.copies {
-        let state = copy.state();
-        row.stream.clone_from(&copy.stream);
+fn topic_progress(topic: &str, imported: &ImportedTopic, stable: &EndOffsets, ends: &EndOffsets) -> TopicProgress {
+    let mut row = TopicProgress { topic: topic.to_owned(), ..TopicProgress::default() };
+    for copier in &imported.partitions {
+        let state = copier.state();
+        row.stream.clone_from(&copier.stream);
         row.copied += state.tail.copied;
-        if let (Some(stable), Some(end)) = (stable.get(&copy.place), ends.get(&copy.place)) {
-            row.lag += state.next.until(*end);
-            row.undecided += state.next.max(*stable).until(*end);
+        if let (Some(stable), Some(end)) = (stable.get(&copier.topic_partition), ends.get(&copier.topic_partition)) {
+            row.lag += state.next.distance_to(*end);
+            row.uncommitted += state.next.max(*stable).distance_to(*end);
         }
     }
     row
@@ -399,11 +399,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_missing_of_a_deleted_topic_is_named() {
+    fn reports_uncopied_offsets_of_deleted_topic() {
         assert!(
-            of_gone("t", 7).contains("7 of the topic's known offsets")
-                && !of_gone("t", 7).contains("were copied and remain")
+            deleted_topic_message("t", 7).contains("7 of the topic's known offsets")
+                && !deleted_topic_message("t", 7).contains("were copied and remain")
         );
-        assert!(of_gone("t", 0).contains("were copied and remain"));
+        assert!(deleted_topic_message("t", 0).contains("were copied and remain"));
     }
 }

@@ -9,19 +9,19 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-use crate::error::{ImportError, unless};
-use crate::notes::{Book, Note, Says};
+use crate::error::{ImportError, none_if};
+use crate::notes::{JournalState, JournalEntry, JournalRecord};
 use crate::offset_map::OffsetMap;
 
 /// The stream in which imports record their progress.
-pub const NOTES: &str = "_kafka-import";
+pub const JOURNAL_STREAM: &str = "_kafka-import";
 
 /// The journal entries written in this region.
 pub(crate) struct Journal {
     client: Client,
-    patience: Duration,
+    timeout: Duration,
     run: Uuid,
-    book: Mutex<Book>,
+    state: Mutex<JournalState>,
     reader: tokio::sync::Mutex<Reader>,
     publisher: OnceCell<Publisher>,
 }
@@ -33,14 +33,14 @@ struct Reader {
 
 impl Journal {
     /// Reads the existing entries without changing anything.
-    pub async fn open(client: &Client, patience: Duration) -> Result<Self, ImportError> {
-        let options = ConsumerOptions { timeout: patience, ..ConsumerOptions::default() };
-        let reader = Reader { consumer: client.consumer(NOTES, options)?, next: Offset::ZERO };
+    pub async fn open(client: &Client, timeout: Duration) -> Result<Self, ImportError> {
+        let options = ConsumerOptions {  timeout, ..ConsumerOptions::default() };
+        let reader = Reader { consumer: client.consumer(JOURNAL_STREAM, options)?, next: Offset::ZERO };
         let journal = Self {
             client: client.clone(),
-            patience,
+            timeout,
             run: Uuid::new_v4(),
-            book: Mutex::default(),
+            state: Mutex::default(),
             reader: reader.into(),
             publisher: OnceCell::new(),
         };
@@ -50,81 +50,81 @@ impl Journal {
 
     /// Reads the entries that other runs have appended since the last read.
     pub async fn refresh(&self) -> Result<(), ImportError> {
-        let Some(latest) = unless(Reason::StreamNotFound, self.client.latest(NOTES).await)? else {
+        let Some(latest) = none_if(Reason::StreamNotFound, self.client.latest(JOURNAL_STREAM).await)? else {
             return Ok(());
         };
-        self.read(latest.confirmed, latest.cursor.next(latest.confirmed, Partition(0))).await
+        self.read_until(latest.confirmed, latest.cursor.next(latest.confirmed, Partition(0))).await
     }
 
     /// Appends an entry and waits until it is read back.
     ///
     /// # Errors
     /// Also fails if another run has taken over the stream.
-    pub async fn note(&self, (name, stream): (&str, StreamId), says: Says) -> Result<(), ImportError> {
-        let publisher = self.publisher.get_or_try_init(|| self.publisher()).await?;
-        let note = serde_json::to_vec(&Note { run: self.run, stream, says }).map_err(spoiled)?;
-        let event = Event { partition: Some(Partition(0)), ..Event::new(note) };
-        let stored = publisher.send(event).await?.await?;
-        self.read(stored.lane.origin, stored.offset.plus(1)).await?;
-        self.check_own((name, stream))
+    pub async fn append(&self, (name, stream): (&str, StreamId), record: JournalRecord) -> Result<(), ImportError> {
+        let publisher = self.publisher.get_or_try_init(|| self.create_publisher()).await?;
+        let entry = serde_json::to_vec(&JournalEntry { run: self.run, stream, says: record }).map_err(corrupt_state)?;
+        let event = Event { partition: Some(Partition(0)), ..Event::new(entry) };
+        let ack = publisher.send(event).await?.await?;
+        self.read_until(ack.lane.origin, ack.offset.plus(1)).await?;
+        self.check_ownership((name, stream))
     }
 
     /// Fails if the entries read so far show that another run owns the stream.
-    pub fn check_own(&self, (name, stream): (&str, StreamId)) -> Result<(), ImportError> {
-        if self.book().of(stream).is_some_and(|noted| noted.run == self.run) {
+    pub fn check_ownership(&self, (name, stream): (&str, StreamId)) -> Result<(), ImportError> {
+        if self.state().stream(stream).is_some_and(|recorded| recorded.run == self.run) {
             return Ok(());
         }
-        Err(ImportError::Refused(format!(
+        Err(ImportError::Rejected(format!(
             "another import has taken over stream {name}, so this import is stopping; no events were duplicated"
         )))
     }
 
-    pub fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock()
+    pub fn state(&self) -> MutexGuard<'_, JournalState> {
+        self.state.lock()
     }
 
     /// Runs `query` on a partition's offset map.
-    pub fn map<T>(&self, stream: StreamId, partition: Partition, ask: impl FnOnce(&OffsetMap) -> T) -> T {
-        match self.book().of(stream).and_then(|noted| noted.maps.get(&partition)) {
-            Some(map) => ask(map),
-            None => ask(&OffsetMap::default()),
+    pub fn with_offset_map<T>(&self, stream: StreamId, partition: Partition, query: impl FnOnce(&OffsetMap) -> T) -> T {
+        match self.state().stream(stream).and_then(|recorded| recorded.offset_maps.get(&partition)) {
+            Some(map) => query(map),
+            None => query(&OffsetMap::default()),
         }
     }
 
-    async fn publisher(&self) -> Result<Publisher, ImportError> {
+    async fn create_publisher(&self) -> Result<Publisher, ImportError> {
         let admin = self.client.admin();
-        if unless(Reason::StreamNotFound, admin.get_stream(NOTES).await)?.is_none() {
-            admin.create_stream(NOTES, v1::StreamSettings { partitions: 1, ..Default::default() }).await?;
+        if none_if(Reason::StreamNotFound, admin.get_stream(JOURNAL_STREAM).await)?.is_none() {
+            admin.create_stream(JOURNAL_STREAM, v1::StreamSettings { partitions: 1, ..Default::default() }).await?;
         }
-        let options = PublisherOptions { progress_timeout: self.patience, ..PublisherOptions::default() };
-        Ok(self.client.publisher(NOTES, options).await?)
+        let options = PublisherOptions { progress_timeout: self.timeout, ..PublisherOptions::default() };
+        Ok(self.client.publisher(JOURNAL_STREAM, options).await?)
     }
 
-    async fn read(&self, origin: Origin, end: Offset) -> Result<(), ImportError> {
+    async fn read_until(&self, origin: Origin, end: Offset) -> Result<(), ImportError> {
         let mut reader = self.reader.lock().await;
         while reader.next < end {
-            let item = tokio::time::timeout(self.patience, reader.consumer.next()).await;
+            let item = tokio::time::timeout(self.timeout, reader.consumer.next()).await;
             match item
-                .map_err(|_| ImportError::Unreachable(format!("timed out reading stream {NOTES}")))??
+                .map_err(|_| ImportError::Unreachable(format!("timed out reading stream {JOURNAL_STREAM}")))??
             {
                 Item::Event(event) if event.lane.origin == origin && event.offset == reader.next => {
-                    let note = serde_json::from_slice(&event.value.unwrap_or_default()).map_err(spoiled)?;
-                    self.book().add(note);
+                    let entry = serde_json::from_slice(&event.value.unwrap_or_default()).map_err(corrupt_state)?;
+                    self.state().apply(entry);
                     reader.next = event.offset.plus(1);
                 }
                 Item::Event(event) if event.lane.origin != origin => {}
                 Item::Gap(gap) if gap.lane.origin != origin => {}
                 Item::Mark(mark) if mark.cursor.next(origin, Partition(0)) <= reader.next => {}
-                _ => return Err(spoiled("some of the state was deleted")),
+                _ => return Err(corrupt_state("some of the state was deleted")),
             }
         }
         Ok(())
     }
 }
 
-fn spoiled(why: impl std::fmt::Display) -> ImportError {
-    ImportError::Refused(format!(
-        "the import state in stream {NOTES} is corrupt ({why}); to start again, delete that stream and \
+fn corrupt_state(reason: impl std::fmt::Display) -> ImportError {
+    ImportError::Rejected(format!(
+        "the import state in stream {JOURNAL_STREAM} is corrupt ({reason}); to start again, delete that stream and \
          the imported streams"
     ))
 }

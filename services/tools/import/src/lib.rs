@@ -34,15 +34,15 @@ mod settings;
 mod sift;
 mod tail;
 
-pub use choice::{Choice, Pattern};
+pub use choice::{Selection, Pattern};
 pub use error::ImportError;
-pub use groups::{GroupRow, GroupState};
-pub use import::{Import, Progress, TopicRow};
-pub use journal::NOTES;
-pub use partition::Skips;
-pub use plan::{Plan, State, TopicPlan};
+pub use groups::{GroupStatus, GroupState};
+pub use import::{Import, Progress, TopicProgress};
+pub use journal::JOURNAL_STREAM;
+pub use partition::SkipOptions;
+pub use plan::{ImportPlan, StreamState, TopicPlan};
 pub use readiness::Phase;
-pub use settings::Settings;
+pub use settings::KafkaSettings;
 
 /// The concurrency limit for calls that are made per partition, topic or group.
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_CALLS: usize = 32;

@@ -15,176 +15,176 @@ use uuid::Uuid;
 
 use crate::ImportError;
 use crate::journal::Journal;
-use crate::kafka::{Edge, Kafka, Place, Read};
-use crate::notes::{Count, Says};
-use crate::offset_map::{KafkaOffset, Step};
-use crate::sift::{Fetched, Obstacle, Piece, sift};
-use crate::tail::{self, Session, Tail};
+use crate::kafka::{OffsetSpec, KafkaClient, TopicPartition, FetchResult};
+use crate::notes::{CopiedCount, JournalRecord};
+use crate::offset_map::{KafkaOffset, OffsetRun};
+use crate::sift::{FetchedRecords, ConvertError, ConvertedBatch, convert};
+use crate::tail::{self, ProducerSession, CopiedTail};
 
 /// Problems to skip that would otherwise stop the import.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Skips {
+pub struct SkipOptions {
     /// Skip events that exceed the stream's size limit.
     pub too_large: bool,
     /// Skip events that Kafka deleted before they were copied.
     pub dropped: bool,
     /// Assume that all events deleted from a stream had been imported, and not published by others.
-    pub only_copies: bool,
+    pub assume_import_only: bool,
 }
 
 /// The clients and options shared by all partition copiers.
-pub(crate) struct Shared {
-    pub kafka: Kafka,
+pub(crate) struct ImportContext {
+    pub kafka: KafkaClient,
     pub client: Client,
     pub journal: Journal,
-    pub patience: Duration,
-    pub skips: Skips,
+    pub timeout: Duration,
+    pub skips: SkipOptions,
     /// Messages that have not been shown to the user yet.
-    pub remarks: Mutex<Vec<String>>,
+    pub warnings: Mutex<Vec<String>>,
 }
 
-impl Shared {
-    pub fn remark(&self, text: String) {
-        self.remarks.lock().push(text);
+impl ImportContext {
+    pub fn warn(&self, text: String) {
+        self.warnings.lock().push(text);
     }
 }
 
-pub(crate) struct PartitionCopy {
-    shared: Arc<Shared>,
-    pub place: Place,
+pub(crate) struct PartitionCopier {
+    shared: Arc<ImportContext>,
+    pub topic_partition: TopicPartition,
     pub topic_id: Uuid,
     pub stream: String,
     pub lane: Lane,
     /// The largest event that the stream accepts.
     event_bytes: usize,
-    state: Mutex<State>,
+    state: Mutex<CopierState>,
     /// Held while storing, because a partition's old and new leader may both respond. The value is true once this run
     /// has stored a batch.
-    turn: tokio::sync::Mutex<bool>,
+    store_lock: tokio::sync::Mutex<bool>,
 }
 
 /// The progress of one partition's copy.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct State {
-    pub tail: Tail,
+pub(crate) struct CopierState {
+    pub tail: CopiedTail,
     /// The Kafka offset before which everything is copied.
     pub next: KafkaOffset,
     pub leader: Option<BrokerId>,
     /// The time since which fetching has failed, and the latest error.
-    pub trouble: Option<(Instant, String)>,
+    pub read_error: Option<(Instant, String)>,
     /// When `tail` last changed, or `None` while batches that it does not count may be in flight.
-    settled: Option<Instant>,
+    stable_since: Option<Instant>,
     /// True if the journal may hold an exact count, which must be invalidated before more is stored.
-    rests: bool,
-    has_ended: bool,
+    is_checkpointed: bool,
+    is_stopped: bool,
 }
 
-impl PartitionCopy {
+impl PartitionCopier {
     /// Creates a copier, and finds out how much of the partition is already copied.
     pub async fn open(
-        shared: &Arc<Shared>,
-        (place, topic_id): (Place, Uuid),
+        shared: &Arc<ImportContext>,
+        (topic_partition, topic_id): (TopicPartition, Uuid),
         (stream, latest): (&str, &Latest),
         event_bytes: usize,
     ) -> Result<Arc<Self>, ImportError> {
         let lane =
-            Lane { stream: latest.cursor.stream, partition: place.partition, origin: latest.confirmed };
+            Lane { stream: latest.cursor.stream, partition: topic_partition.partition, origin: latest.confirmed };
         let (shared, stream) = (Arc::clone(shared), stream.to_owned());
-        let copy = Self {
+        let copier = Self {
             shared,
-            place,
+            topic_partition,
             topic_id,
             stream,
             lane,
             event_bytes,
             state: Mutex::default(),
-            turn: false.into(),
+            store_lock: false.into(),
         };
-        let noted = copy.count();
-        copy.state.lock().rests = noted.is_exact;
-        copy.look(latest, noted).await?;
-        Ok(Arc::new(copy))
+        let recorded = copier.recorded_count();
+        copier.state.lock().is_checkpointed = recorded.is_exact;
+        copier.load_tail(latest, recorded).await?;
+        Ok(Arc::new(copier))
     }
 
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> CopierState {
         self.state.lock().clone()
     }
 
-    pub fn follow(&self, leader: Option<BrokerId>) {
+    pub fn set_leader(&self, leader: Option<BrokerId>) {
         self.state.lock().leader = leader;
     }
 
     /// Returns whether the journal records the copy's start offset. Events that Kafka deletes after that offset count
     /// as lost.
-    pub fn has_begun(&self) -> bool {
+    pub fn has_start_offset(&self) -> bool {
         let copied = self.state().tail.copied;
-        self.shared.journal.map(self.lane.stream, self.lane.partition, |map| map.offset_of(copied).is_some())
+        self.shared.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(copied).is_some())
     }
 
     /// Records the Kafka partition's start offset, even if it has no events.
-    pub async fn begin(&self, start: KafkaOffset) -> Result<(), ImportError> {
-        let _turn = self.turn.lock().await;
-        if self.has_begun() { Ok(()) } else { self.pass(start).await }
+    pub async fn record_start(&self, start: KafkaOffset) -> Result<(), ImportError> {
+        let _guard = self.store_lock.lock().await;
+        if self.has_start_offset() { Ok(()) } else { self.skip_to(start).await }
     }
 
     /// Stops storing new batches. Those in flight still complete.
-    pub fn end(&self) {
-        self.state.lock().has_ended = true;
+    pub fn stop(&self) {
+        self.state.lock().is_stopped = true;
     }
 
     /// Records the copied count, if nothing was stored for the duration `after`.
-    pub async fn rest(&self, after: Duration) -> Result<(), ImportError> {
-        let is_due = |state: &State| {
-            let is_noted = self.count() == Count { copied: state.tail.copied, is_exact: true };
-            !is_noted && state.settled.is_some_and(|since| since.elapsed() >= after)
+    pub async fn checkpoint(&self, after: Duration) -> Result<(), ImportError> {
+        let is_due = |state: &CopierState| {
+            let is_recorded = self.recorded_count() == CopiedCount { copied: state.tail.copied, is_exact: true };
+            !is_recorded && state.stable_since.is_some_and(|since| since.elapsed() >= after)
         };
         // Only a stopped copier waits for batches in flight.
         let before = self.state();
-        if !before.has_ended && !is_due(&before) {
+        if !before.is_stopped && !is_due(&before) {
             return Ok(());
         }
-        let _turn = self.turn.lock().await;
+        let _guard = self.store_lock.lock().await;
         let state = self.state();
         if !is_due(&state) {
             return Ok(());
         }
-        self.shared.journal.check_own(self.target())?;
-        self.state.lock().rests = true;
-        let says = Says::Rests { partition: self.lane.partition, copied: state.tail.copied };
-        self.shared.journal.note(self.target(), says).await
+        self.shared.journal.check_ownership(self.target())?;
+        self.state.lock().is_checkpointed = true;
+        let record = JournalRecord::Rests { partition: self.lane.partition, copied: state.tail.copied };
+        self.shared.journal.append(self.target(), record).await
     }
 
-    fn count(&self) -> Count {
-        self.shared.journal.book().count(self.lane.stream, self.lane.partition)
+    fn recorded_count(&self) -> CopiedCount {
+        self.shared.journal.state().count(self.lane.stream, self.lane.partition)
     }
 
     /// Translates a reader's Kafka offset into a stream offset, capped at the copied end. It is also capped at the
     /// first event of another publisher, so the reader may get duplicates but misses nothing.
-    pub fn position(&self, next: KafkaOffset) -> Offset {
-        let Tail { copied, mixed_from, .. } = self.state().tail;
+    pub fn translate_offset(&self, next: KafkaOffset) -> Offset {
+        let CopiedTail { copied, mixed_from, .. } = self.state().tail;
         let number =
-            self.shared.journal.map(self.lane.stream, self.lane.partition, |map| map.number_at(next));
+            self.shared.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.number_at(next));
         Offset(number.min(copied).min(mixed_from.map_or(copied, |from| from.0)))
     }
 
     /// Handles the result of a fetch from offset `from`. Returns `false` if the partition is temporarily unreadable.
-    pub async fn take(&self, from: KafkaOffset, read: Read) -> Result<bool, ImportError> {
-        let mut has_stored = self.turn.lock().await;
+    pub async fn on_fetch(&self, from: KafkaOffset, read: FetchResult) -> Result<bool, ImportError> {
+        let mut has_stored = self.store_lock.lock().await;
         let outcome = match read {
-            _ if self.state().next != from || self.state().has_ended => Ok(()),
-            Read::Given(fetched) => self.store(from, fetched, &mut has_stored).await,
-            Read::OutOfRange => self.find_range(from).await,
-            Read::Failed(error) => Err(error),
+            _ if self.state().next != from || self.state().is_stopped => Ok(()),
+            FetchResult::Records(fetched) => self.store(from, fetched, &mut has_stored).await,
+            FetchResult::OutOfRange => self.on_out_of_range(from).await,
+            FetchResult::Failed(error) => Err(error),
         };
         let mut state = self.state.lock();
-        state.trouble = match outcome {
+        state.read_error = match outcome {
             Ok(()) => None,
-            Err(ImportError::Unreachable(why)) => {
-                Some((state.trouble.as_ref().map_or_else(Instant::now, |(since, _)| *since), why))
+            Err(ImportError::Unreachable(reason)) => {
+                Some((state.read_error.as_ref().map_or_else(Instant::now, |(since, _)| *since), reason))
             }
             Err(error) => return Err(error),
         };
-        Ok(state.trouble.is_none())
+        Ok(state.read_error.is_none())
     }
 
     fn target(&self) -> (&str, StreamId) {
@@ -192,100 +192,100 @@ impl PartitionCopy {
     }
 
     /// Resumes after the events that the stream already has.
-    async fn look(&self, latest: &Latest, noted: Count) -> Result<(), ImportError> {
-        let Shared { client, journal, patience, skips, .. } = &*self.shared;
-        let known = (noted, skips.only_copies);
-        let tail = tail::read(client, &self.stream, self.lane.partition, latest, known, *patience).await?;
-        let next = journal.map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied));
+    async fn load_tail(&self, latest: &Latest, recorded: CopiedCount) -> Result<(), ImportError> {
+        let ImportContext { client, journal, timeout, skips, .. } = &*self.shared;
+        let checkpoint = (recorded, skips.assume_import_only);
+        let tail = tail::read_tail(client, &self.stream, self.lane.partition, latest, checkpoint, *timeout).await?;
+        let next = journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied));
         if next.is_none() && tail.copied > 0 {
-            let why =
-                format!("stream {} contains events that were not imported from {}", self.stream, self.place);
-            return Err(ImportError::Input(why));
+            let reason =
+                format!("stream {} contains events that were not imported from {}", self.stream, self.topic_partition);
+            return Err(ImportError::Input(reason));
         }
         let mut state = self.state.lock();
         (state.tail, state.next) = (tail, next.unwrap_or_default());
-        state.settled = Some(Instant::now());
+        state.stable_since = Some(Instant::now());
         Ok(())
     }
 
     async fn store(
         &self,
         from: KafkaOffset,
-        fetched: Fetched,
+        fetched: FetchedRecords,
         has_stored: &mut bool,
     ) -> Result<(), ImportError> {
-        let sifted = sift(fetched, from, self.event_bytes, self.shared.skips.too_large);
-        for offset in &sifted.left_out {
+        let converted = convert(fetched, from, self.event_bytes, self.shared.skips.too_large);
+        for offset in &converted.skipped {
             self.shared
-                .remark(format!("skipped an event that is too large: offset {} in {}", offset.0, self.place));
+                .warn(format!("skipped an event that is too large: offset {} in {}", offset.0, self.topic_partition));
         }
-        if sifted.pieces.is_empty() && sifted.next != from {
-            self.pass(sifted.next).await?;
+        if converted.batches.is_empty() && converted.next != from {
+            self.skip_to(converted.next).await?;
         }
-        let mut rest = &sifted.pieces[..];
+        let mut rest = &converted.batches[..];
         while !rest.is_empty() {
             // Send the first batch alone, so that it is stored entirely or not at all if the previous run had batches
             // in flight.
-            let now;
-            (now, rest) =
+            let chunk;
+            (chunk, rest) =
                 rest.split_at(rest.len().min(if *has_stored { Client::BATCHES_AT_ONCE } else { 1 }));
-            let next = rest.first().and_then(|piece| piece.steps.first()).map_or(sifted.next, |step| step.1);
-            if !self.send(now, next, *has_stored).await? {
+            let next = rest.first().and_then(|batch| batch.steps.first()).map_or(converted.next, |run| run.1);
+            if !self.send(chunk, next, *has_stored).await? {
                 return Ok(());
             }
             *has_stored = true;
         }
-        sifted.obstacle.map_or(Ok(()), |obstacle| Err(self.explain(&obstacle, sifted.next)))
+        converted.error.map_or(Ok(()), |blocker| Err(self.to_error(&blocker, converted.next)))
     }
 
     /// Advances to a later Kafka offset. The skip is recorded, or a later run would report lost events once Kafka
     /// deletes the range.
-    async fn pass(&self, next: KafkaOffset) -> Result<(), ImportError> {
+    async fn skip_to(&self, next: KafkaOffset) -> Result<(), ImportError> {
         let copied = self.state().tail.copied;
-        self.note(vec![Step(copied, next)], copied).await?;
+        self.record_offsets(vec![OffsetRun(copied, next)], copied).await?;
         self.state.lock().next = next;
         Ok(())
     }
 
     /// Records offset runs in the journal. Returns `false` if they were already recorded.
-    async fn note(&self, steps: Vec<Step>, last: u64) -> Result<bool, ImportError> {
+    async fn record_offsets(&self, steps: Vec<OffsetRun>, last: u64) -> Result<bool, ImportError> {
         let (journal, partition) = (&self.shared.journal, self.lane.partition);
-        journal.check_own(self.target())?;
-        if journal.map(self.lane.stream, partition, |map| map.agrees(&steps, last)) {
+        journal.check_ownership(self.target())?;
+        if journal.with_offset_map(self.lane.stream, partition, |map| map.matches(&steps, last)) {
             return Ok(false);
         }
-        journal.note(self.target(), Says::Offsets { partition, steps }).await.map(|()| true)
+        journal.append(self.target(), JournalRecord::Offsets { partition, steps }).await.map(|()| true)
     }
 
     /// Publishes batches, after which reading continues at `next`. Returns `false` if another run stored them first, in
     /// which case the copy resumes after its events.
-    async fn send(&self, pieces: &[Piece], next: KafkaOffset, has_stored: bool) -> Result<bool, ImportError> {
-        let Shared { client, journal, .. } = &*self.shared;
-        let Tail { copied, mut session, mut mixed_from } = self.state().tail;
+    async fn send(&self, converted: &[ConvertedBatch], next: KafkaOffset, has_stored: bool) -> Result<bool, ImportError> {
+        let ImportContext { client, journal, .. } = &*self.shared;
+        let CopiedTail { copied, mut session, mut mixed_from } = self.state().tail;
         let (mut steps, mut numbers, mut end) = (Vec::new(), Vec::new(), copied);
-        for piece in pieces {
-            piece.steps.iter().for_each(|step| Step(end + step.0, step.1).add_to(&mut steps));
+        for converted_batch in converted {
+            converted_batch.steps.iter().for_each(|run| OffsetRun(end + run.0, run.1).append_to(&mut steps));
             numbers.push(end);
-            end += u64::from(piece.events);
+            end += u64::from(converted_batch.events);
         }
-        Step(end, next).add_to(&mut steps);
-        if self.state().rests {
-            journal.note(self.target(), Says::Stores { partition: self.lane.partition }).await?;
-            self.state.lock().rests = false;
+        OffsetRun(end, next).append_to(&mut steps);
+        if self.state().is_checkpointed {
+            journal.append(self.target(), JournalRecord::Stores { partition: self.lane.partition }).await?;
+            self.state.lock().is_checkpointed = false;
         }
-        let has_noted = self.note(steps, end).await?;
+        let has_recorded = self.record_offsets(steps, end).await?;
         // The count is exact, because anything stored from now on is too recent to have been deleted.
-        let known = Count { copied, is_exact: true };
+        let checkpoint = CopiedCount { copied, is_exact: true };
         if session.producer(end).is_none() {
-            session = Session(copied);
+            session = ProducerSession(copied);
         }
         let stored = loop {
             let batches =
-                pieces.iter().zip(&numbers).map(|(of, number)| reissue(&of.batch, session.producer(*number)));
+                converted.iter().zip(&numbers).map(|(item, number)| reissue(&item.batch, session.producer(*number)));
             let batches: Vec<Bytes> =
-                batches.collect::<Result<_, _>>().map_err(|error| self.explain(&error.into(), next))?;
-            self.state.lock().settled = None;
-            let refused = match client.publish_batches(self.target(), self.lane.partition, &batches).await {
+                batches.collect::<Result<_, _>>().map_err(|error| self.to_error(&error.into(), next))?;
+            self.state.lock().stable_since = None;
+            let rejection = match client.publish_batches(self.target(), self.lane.partition, &batches).await {
                 Ok(stored) if has_stored || stored.iter().all(|batch| !batch.was_there) => break stored,
                 Ok(_) => None,
                 Err(SdkError::Refused(error))
@@ -296,90 +296,90 @@ impl PartitionCopy {
                 Err(error) => return Err(error.into()),
             };
             journal.refresh().await?;
-            journal.check_own(self.target())?;
+            journal.check_ownership(self.target())?;
             let latest = client.latest(&self.stream).await?;
-            self.look(&latest, known).await?;
-            match refused {
+            self.load_tail(&latest, checkpoint).await?;
+            match rejection {
                 // The producer was idle for so long that the cluster has forgotten it.
                 Some(error) if self.state().tail.copied == copied => match error.reason {
-                    Reason::ProducerExpired if session != Session(copied) => session = Session(copied),
+                    Reason::ProducerExpired if session != ProducerSession(copied) => session = ProducerSession(copied),
                     _ => return Err(SdkError::Refused(error).into()),
                 },
-                _ if has_noted && !has_stored => {
-                    journal.note(self.target(), Says::Undo { partition: self.lane.partition }).await?;
-                    return self.look(&latest, known).await.map(|()| false);
+                _ if has_recorded && !has_stored => {
+                    journal.append(self.target(), JournalRecord::Undo { partition: self.lane.partition }).await?;
+                    return self.load_tail(&latest, checkpoint).await.map(|()| false);
                 }
                 _ => return Ok(false),
             }
         };
         for (batch, number) in stored.iter().zip(numbers) {
             if batch.lane != self.lane {
-                let why = format!(
+                let reason = format!(
                     "the destination region was restored during the import; delete stream {} and import \
                      the topic again",
                     self.stream
                 );
-                return Err(ImportError::Refused(why));
+                return Err(ImportError::Rejected(reason));
             }
             if batch.first.0 != number && mixed_from.is_none() {
                 mixed_from = Some(Offset(number));
-                self.shared.remark(format!(
+                self.shared.warn(format!(
                     "other clients are publishing to stream {} while {} still receives events. Order \
                      between the two sources is not preserved. If you switch a group to Meridian from \
                      now on, the group will receive some events twice",
-                    self.stream, self.place
+                    self.stream, self.topic_partition
                 ));
             }
         }
         let mut state = self.state.lock();
-        (state.tail, state.next) = (Tail { copied: end, session, mixed_from }, next);
-        state.settled = Some(Instant::now());
+        (state.tail, state.next) = (CopiedTail { copied: end, session, mixed_from }, next);
+        state.stable_since = Some(Instant::now());
         Ok(true)
     }
 
     /// Handles an out-of-range offset by checking whether Kafka deleted or lost events.
-    async fn find_range(&self, from: KafkaOffset) -> Result<(), ImportError> {
-        let (State { leader, .. }, place) = (self.state(), &self.place);
-        let asked = [(place.clone(), leader)];
-        let start = self.shared.kafka.edges(&asked, Edge::Start).await?[place];
+    async fn on_out_of_range(&self, from: KafkaOffset) -> Result<(), ImportError> {
+        let (CopierState { leader, .. }, topic_partition) = (self.state(), &self.topic_partition);
+        let query = [(topic_partition.clone(), leader)];
+        let start = self.shared.kafka.list_offsets(&query, OffsetSpec::Start).await?[topic_partition];
         if from < start {
-            if self.has_begun() {
-                let lost = format!(
-                    "Kafka deleted offsets {} to {} of {place} before they were copied",
+            if self.has_start_offset() {
+                let message = format!(
+                    "Kafka deleted offsets {} to {} of {topic_partition} before they were copied",
                     from.0,
                     start.0 - 1
                 );
                 if !self.shared.skips.dropped {
-                    return Err(ImportError::Refused(format!(
-                        "{lost}. Increase the topic's retention, then add --skip-dropped to continue \
+                    return Err(ImportError::Rejected(format!(
+                        "{message}. Increase the topic's retention, then add --skip-dropped to continue \
                          without the deleted events"
                     )));
                 }
-                self.shared.remark(lost);
+                self.shared.warn(message);
             }
-            return self.pass(start).await;
+            return self.skip_to(start).await;
         }
-        let end = self.shared.kafka.edges(&asked, Edge::End).await?[place];
+        let end = self.shared.kafka.list_offsets(&query, OffsetSpec::End).await?[topic_partition];
         if end < from {
-            return Err(ImportError::Refused(format!(
-                "{place} ends at offset {}, but the import has already reached offset {}. Either the \
+            return Err(ImportError::Rejected(format!(
+                "{topic_partition} ends at offset {}, but the import has already reached offset {}. Either the \
                  topic was recreated, or Kafka has lost events. Delete stream {} and import the topic \
                  again",
                 end.0, from.0, self.stream
             )));
         }
         Err(ImportError::Unreachable(format!(
-            "Kafka is temporarily unable to return offset {} of {place}",
+            "Kafka is temporarily unable to return offset {} of {topic_partition}",
             from.0
         )))
     }
 
-    fn explain(&self, obstacle: &Obstacle, at: KafkaOffset) -> ImportError {
-        let at = format!("offset {} in {}", at.0, self.place);
-        match obstacle {
-            Obstacle::TooLarge { bytes, headers } => {
-                let (stream, most) = (&self.stream, self.event_bytes);
-                let allow = match (most + 1..=LARGE_EVENT_BYTES).contains(bytes) {
+    fn to_error(&self, blocker: &ConvertError, location: KafkaOffset) -> ImportError {
+        let location = format!("offset {} in {}", location.0, self.topic_partition);
+        match blocker {
+            ConvertError::TooLarge { bytes, headers } => {
+                let (stream, max_bytes) = (&self.stream, self.event_bytes);
+                let raise_hint = match (max_bytes + 1..=LARGE_EVENT_BYTES).contains(bytes) {
                     true => format!(
                         ", or raise the limit with `meridian stream update {stream} --label \
                          {MESSAGE_BYTES_LABEL}={LARGE_EVENT_BYTES}`"
@@ -387,18 +387,18 @@ impl PartitionCopy {
                     false => String::new(),
                 };
                 ImportError::Input(format!(
-                    "the event at {at} has {bytes} bytes and {headers} headers, but stream {stream} \
-                     accepts at most {most} bytes and {} headers. All earlier events were copied; skip \
-                     such events with --skip-too-large{allow}",
+                    "the event at {location} has {bytes} bytes and {headers} headers, but stream {stream} \
+                     accepts at most {max_bytes} bytes and {} headers. All earlier events were copied; skip \
+                     such events with --skip-too-large{raise_hint}",
                     meridian_batch::Limits::DEFAULT.event_headers
                 ))
             }
-            Obstacle::OldFormat => ImportError::Input(format!(
-                "the events at {at} use a message format older than Kafka 0.11: copy this topic with \
+            ConvertError::OldFormat => ImportError::Input(format!(
+                "the events at {location} use a message format older than Kafka 0.11: copy this topic with \
                  MirrorMaker 2"
             )),
-            Obstacle::Damaged(error) => {
-                ImportError::Refused(format!("cannot decode the Kafka batch at {at}: {error}"))
+            ConvertError::Damaged(error) => {
+                ImportError::Rejected(format!("cannot decode the Kafka batch at {location}: {error}"))
             }
         }
     }

@@ -14,30 +14,30 @@ pub(crate) fn parse(text: &str) -> Properties {
             continue;
         }
         let mut line = first.to_owned();
-        while goes_on(&line) {
+        while is_continued(&line) {
             line.truncate(line.trim_end().len() - 1);
             let Some(next) = lines.next() else { break };
             line += next;
         }
         let mut rest = line.chars();
-        let (key, end) = until(&mut rest, |next| next.is_whitespace() || matches!(next, '=' | ':'));
+        let (key, end) = unescape_until(&mut rest, |next| next.is_whitespace() || matches!(next, '=' | ':'));
         let mut value = rest.as_str().trim_start();
         if end.is_some_and(char::is_whitespace) {
             value = value.strip_prefix(['=', ':']).unwrap_or(value);
         }
-        properties.insert(key, until(&mut value.chars(), |_| false).0.trim().to_owned());
+        properties.insert(key, unescape_until(&mut value.chars(), |_| false).0.trim().to_owned());
     }
     properties
 }
 
 /// Returns whether a line continues on the next one. Whitespace after the backslash is tolerated, because it is
 /// invisible.
-fn goes_on(line: &str) -> bool {
+fn is_continued(line: &str) -> bool {
     line.trim_end().chars().rev().take_while(|last| *last == '\\').count() % 2 == 1
 }
 
 /// Unescapes text up to the first unescaped delimiter. Returns the text and that delimiter.
-fn until(rest: &mut Chars<'_>, ends: impl Fn(char) -> bool) -> (String, Option<char>) {
+fn unescape_until(rest: &mut Chars<'_>, is_delimiter: impl Fn(char) -> bool) -> (String, Option<char>) {
     // Collect UTF-16 units, because two Java escapes can form one character.
     let mut units = Vec::new();
     let end = loop {
@@ -55,7 +55,7 @@ fn until(rest: &mut Chars<'_>, ends: impl Fn(char) -> bool) -> (String, Option<c
                 Some(other) => other,
                 None => break None,
             },
-            Some(next) if !ends(next) => next,
+            Some(next) if !is_delimiter(next) => next,
             end => break end,
         };
         units.extend_from_slice(next.encode_utf16(&mut [0; 2]));
@@ -72,9 +72,9 @@ pub(crate) fn jaas_options(entry: &str) -> Properties {
         let (value, _) = match after.clone().next() {
             Some(quote @ ('"' | '\'')) => {
                 after.next();
-                until(&mut after, |next| next == quote)
+                unescape_until(&mut after, |next| next == quote)
             }
-            _ => until(&mut after, |next| next.is_whitespace() || next == ';'),
+            _ => unescape_until(&mut after, |next| next.is_whitespace() || next == ';'),
         };
         options.insert(key.to_owned(), value);
         rest = after.as_str();
@@ -91,22 +91,22 @@ mod tests {
     }
 
     #[test]
-    fn every_way_to_write_a_value_is_read() {
+    fn parses_all_separators_and_escapes() {
         let text = "# no\r\n! nor \\\r\n\r\n  a = 1  \r\nb:x=y\nc 3\nd\ne=old\ne==\nf\\ g=C:\\\\ca\\u00e9\\ud83d\\ude00\\\\\nh=\\";
-        let wanted =
+        let expected =
             [("a", "1"), ("b", "x=y"), ("c", "3"), ("d", ""), ("e", "="), ("f g", "C:\\caé😀\\"), ("h", "")];
-        assert_eq!(pairs(&parse(text)), wanted);
+        assert_eq!(pairs(&parse(text)), expected);
     }
 
     #[test]
-    fn an_entry_goes_over_lines() {
+    fn joins_continued_lines() {
         let text = "sasl.jaas.config=a.b.ScramLoginModule required \\\r\n   username=\"ada\" \\ \r\n  password='x y=\";#';\r\n";
         let options = jaas_options(&parse(text)["sasl.jaas.config"]);
         assert_eq!(pairs(&options), [("password", "x y=\";#"), ("username", "ada")]);
     }
 
     #[test]
-    fn options_need_no_quotes_and_may_have_some() {
+    fn parses_quoted_and_unquoted_jaas_options() {
         let options = jaas_options(r#"Module required password = "a\"b\\" username=ada;"#);
         assert_eq!(pairs(&options), [("password", "a\"b\\"), ("username", "ada")]);
     }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 /// The copy counts as caught up if it has everything that Kafka had this long ago. Under load it never has everything.
-const NEAR: Duration = Duration::from_secs(10);
+const MAX_CAUGHT_UP_LAG: Duration = Duration::from_secs(10);
 /// Topics without a new event for this long are assumed to have no active publisher.
-const QUIET: Duration = Duration::from_secs(10);
+const DRAINED_IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// The phase of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,24 +22,24 @@ pub enum Phase {
 
 /// The measurements that determine the phase.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Facts {
+pub(crate) struct PhaseInputs {
     /// The age of the newest state of Kafka that is fully copied, or `None` if the copy has never caught up.
-    pub behind: Option<Duration>,
+    pub time_lag: Option<Duration>,
     /// The number of offsets not copied, including those of open transactions.
     pub lag: u64,
     /// The time since any partition last grew.
-    pub quiet: Duration,
+    pub idle_for: Duration,
     /// Whether any group has members in Kafka, or has read past the copied events.
     pub has_readers: bool,
 }
 
-impl Facts {
+impl PhaseInputs {
     pub fn phase(&self) -> Phase {
-        if self.behind.is_none_or(|behind| behind > NEAR) {
+        if self.time_lag.is_none_or(|behind| behind > MAX_CAUGHT_UP_LAG) {
             Phase::Copying
         } else if self.has_readers {
             Phase::ReadersCanSwitch
-        } else if self.lag > 0 || self.quiet < QUIET {
+        } else if self.lag > 0 || self.idle_for < DRAINED_IDLE_TIME {
             Phase::PublishersCanSwitch
         } else {
             Phase::Drained
@@ -52,14 +52,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_go_first_and_the_end_comes_only_when_nothing_is_left() {
-        let done = Facts { behind: Some(Duration::ZERO), lag: 0, quiet: QUIET, has_readers: false };
+    fn readers_switch_first_and_drained_requires_no_lag() {
+        let done = PhaseInputs { time_lag: Some(Duration::ZERO), lag: 0, idle_for: DRAINED_IDLE_TIME, has_readers: false };
         assert_eq!(done.phase(), Phase::Drained);
-        assert_eq!(Facts { lag: 1, ..done }.phase(), Phase::PublishersCanSwitch, "a transaction is open");
-        assert_eq!(Facts { quiet: QUIET / 2, ..done }.phase(), Phase::PublishersCanSwitch);
-        assert_eq!(Facts { has_readers: true, lag: 900, ..done }.phase(), Phase::ReadersCanSwitch);
-        for behind in [None, Some(NEAR * 2)] {
-            assert_eq!(Facts { behind, ..done }.phase(), Phase::Copying);
+        assert_eq!(PhaseInputs { lag: 1, ..done }.phase(), Phase::PublishersCanSwitch, "a transaction is open");
+        assert_eq!(PhaseInputs { idle_for: DRAINED_IDLE_TIME / 2, ..done }.phase(), Phase::PublishersCanSwitch);
+        assert_eq!(PhaseInputs { has_readers: true, lag: 900, ..done }.phase(), Phase::ReadersCanSwitch);
+        for time_lag in [None, Some(MAX_CAUGHT_UP_LAG * 2)] {
+            assert_eq!(PhaseInputs { time_lag, ..done }.phase(), Phase::Copying);
         }
     }
 }

@@ -11,13 +11,13 @@ use crate::ImportError;
 use crate::properties::{self, Properties};
 
 /// The port used if a broker address has none.
-const PORT: u16 = 9092;
+const DEFAULT_PORT: u16 = 9092;
 
 /// The settings for connecting to Kafka.
-pub struct Settings {
+pub struct KafkaSettings {
     pub(crate) servers: Vec<Address>,
     pub(crate) tls: Option<ClientTls>,
-    pub(crate) login: Option<Login>,
+    pub(crate) credentials: Option<SaslCredentials>,
     pub(crate) client_id: String,
 }
 
@@ -29,21 +29,21 @@ pub(crate) struct Address {
 }
 
 /// A SASL mechanism, user name and password.
-pub(crate) struct Login {
-    pub mechanism: Mechanism,
+pub(crate) struct SaslCredentials {
+    pub mechanism: SaslMechanism,
     pub user: String,
     pub password: String,
 }
 
 /// The supported SASL mechanisms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mechanism {
+pub(crate) enum SaslMechanism {
     Plain,
     ScramSha256,
     ScramSha512,
 }
 
-impl Mechanism {
+impl SaslMechanism {
     pub fn name(self) -> &'static str {
         match self {
             Self::Plain => "PLAIN",
@@ -53,7 +53,7 @@ impl Mechanism {
     }
 }
 
-impl Settings {
+impl KafkaSettings {
     /// Reads `--bootstrap-server`, which overrides the file's `bootstrap.servers`, and `--command-config`. Accepts the
     /// keys of Kafka's Java client and of librdkafka, and ignores irrelevant ones.
     ///
@@ -61,26 +61,26 @@ impl Settings {
     /// [`ImportError::Input`].
     pub fn read(servers: Option<&str>, file: Option<&Path>) -> Result<Self, ImportError> {
         let Some(file) = file else {
-            return Self::of(servers, &Properties::new()).map_err(ImportError::Input);
+            return Self::parse_settings(servers, &Properties::new()).map_err(ImportError::Input);
         };
-        let at = |why: String| ImportError::Input(format!("{}: {why}", file.display()));
-        let bytes = std::fs::read(file).map_err(|error| at(format!("cannot read the file: {error}")))?;
+        let file_error = |reason: String| ImportError::Input(format!("{}: {reason}", file.display()));
+        let bytes = std::fs::read(file).map_err(|error| file_error(format!("cannot read the file: {error}")))?;
         // Fall back to Latin-1, as Java does.
         let text =
-            meridian_files::text(&bytes).unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
-        Self::of(servers, &properties::parse(&text)).map_err(at)
+            meridian_files::decode_text(&bytes).unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
+        Self::parse_settings(servers, &properties::parse(&text)).map_err(file_error)
     }
 
-    fn of(servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
-        let servers = servers.or(first(properties, &["bootstrap.servers", "metadata.broker.list"]));
-        let servers = servers.unwrap_or_default().split(',').map(str::trim).filter(|one| !one.is_empty());
+    fn parse_settings(servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
+        let servers = servers.or(first_value(properties, &["bootstrap.servers", "metadata.broker.list"]));
+        let servers = servers.unwrap_or_default().split(',').map(str::trim).filter(|item| !item.is_empty());
         let servers: Vec<Address> = servers.map(Address::parse).collect::<Result<_, _>>()?;
         if servers.is_empty() {
             return Err("no Kafka broker is specified: add --bootstrap-server HOST:PORT".to_owned());
         }
-        let protocol = first(properties, &["security.protocol"]).map(str::to_uppercase);
-        let (signs_in, encrypts) = match protocol.as_deref() {
-            None if first(properties, &["sasl.jaas.config", "sasl.password"]).is_some() => {
+        let protocol = first_value(properties, &["security.protocol"]).map(str::to_uppercase);
+        let (uses_sasl, uses_tls) = match protocol.as_deref() {
+            None if first_value(properties, &["sasl.jaas.config", "sasl.password"]).is_some() => {
                 return Err(
                     "the configuration has a password but no security.protocol; set security.protocol to \
                      SASL_SSL or SASL_PLAINTEXT"
@@ -98,49 +98,49 @@ impl Settings {
         };
         Ok(Self {
             servers,
-            login: signs_in.then(|| login(properties)).transpose()?,
-            tls: encrypts.then(|| tls(properties)).transpose()?,
-            client_id: first(properties, &["client.id"]).unwrap_or("meridian-import").to_owned(),
+            credentials: uses_sasl.then(|| read_credentials(properties)).transpose()?,
+            tls: uses_tls.then(|| read_tls(properties)).transpose()?,
+            client_id: first_value(properties, &["client.id"]).unwrap_or("meridian-import").to_owned(),
         })
     }
 }
 
 /// Returns the first non-empty value among `keys`.
-fn first<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str> {
+fn first_value<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str> {
     keys.iter().filter_map(|key| properties.get(*key)).map(String::as_str).find(|value| !value.is_empty())
 }
 
-fn login(properties: &Properties) -> Result<Login, String> {
-    let named = first(properties, &["sasl.mechanism", "sasl.mechanisms"]).unwrap_or_default();
-    let spoken = [Mechanism::Plain, Mechanism::ScramSha256, Mechanism::ScramSha512];
-    let mechanism = spoken.into_iter().find(|one| one.name().eq_ignore_ascii_case(named)).ok_or(
+fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> {
+    let configured = first_value(properties, &["sasl.mechanism", "sasl.mechanisms"]).unwrap_or_default();
+    let supported = [SaslMechanism::Plain, SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
+    let mechanism = supported.into_iter().find(|item| item.name().eq_ignore_ascii_case(configured)).ok_or(
         "set sasl.mechanism to PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512; if Kafka accepts none of these, \
          copy with MirrorMaker 2",
     )?;
-    let jaas = properties::jaas_options(first(properties, &["sasl.jaas.config"]).unwrap_or_default());
-    let said = |key: &str| first(&jaas, &[key]).or(first(properties, &[&format!("sasl.{key}")]));
-    let (Some(user), Some(password)) = (said("username"), said("password")) else {
+    let jaas = properties::jaas_options(first_value(properties, &["sasl.jaas.config"]).unwrap_or_default());
+    let lookup = |key: &str| first_value(&jaas, &[key]).or(first_value(properties, &[&format!("sasl.{key}")]));
+    let (Some(user), Some(password)) = (lookup("username"), lookup("password")) else {
         return Err("the SASL username or password is missing: set username=\"…\" password=\"…\" in \
              sasl.jaas.config (end each continued line with \\), or set sasl.username and sasl.password"
             .to_owned());
     };
-    Ok(Login { mechanism, user: user.to_owned(), password: password.to_owned() })
+    Ok(SaslCredentials { mechanism, user: user.to_owned(), password: password.to_owned() })
 }
 
-fn tls(properties: &Properties) -> Result<ClientTls, String> {
+fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
     for (inline, file) in [
         ("ssl.truststore.certificates", "ssl.truststore.location"),
         ("ssl.ca.pem", "ssl.ca.location"),
         ("ssl.keystore.key", "ssl.keystore.location"),
         ("ssl.key.pem", "ssl.key.location"),
     ] {
-        if first(properties, &[inline]).is_some() {
+        if first_value(properties, &[inline]).is_some() {
             return Err(format!(
                 "{inline} is not supported: save its value to a file, and set {file} to that file"
             ));
         }
     }
-    let file = |keys: &[&str]| first(properties, keys).map(PathBuf::from);
+    let file = |keys: &[&str]| first_value(properties, keys).map(PathBuf::from);
     let files = TlsFiles {
         ca: file(&["ssl.ca.location", "ssl.truststore.location"]),
         certificate: file(&["ssl.certificate.location", "ssl.keystore.location"]),
@@ -167,9 +167,9 @@ fn tls(properties: &Properties) -> Result<ClientTls, String> {
 
 /// Returns whether a file starts like a JKS or PKCS #12 store.
 fn is_java_store(file: &Path) -> bool {
-    let mut begins = [0; 2];
-    let read = std::fs::File::open(file).and_then(|mut file| file.read_exact(&mut begins));
-    read.is_ok() && matches!(begins, [0xfe, 0xed] | [0x30, 0x80..=0xff])
+    let mut magic = [0; 2];
+    let read = std::fs::File::open(file).and_then(|mut file| file.read_exact(&mut magic));
+    read.is_ok() && matches!(magic, [0xfe, 0xed] | [0x30, 0x80..=0xff])
 }
 
 impl Address {
@@ -180,10 +180,10 @@ impl Address {
                 "a broker address must not contain a username or password: put them in the --command-config file".to_owned()
             );
         }
-        let bare = text.split_once("://").map_or(text, |(_, bare)| bare).trim_end_matches('/');
-        let (host, port) = match bare.rsplit_once(':').filter(|_| !bare.ends_with(']')) {
+        let host_port = text.split_once("://").map_or(text, |(_, host_port)| host_port).trim_end_matches('/');
+        let (host, port) = match host_port.rsplit_once(':').filter(|_| !host_port.ends_with(']')) {
             Some((host, port)) => (host, port.parse().ok()),
-            None => (bare, Some(PORT)),
+            None => (host_port, Some(DEFAULT_PORT)),
         };
         match (host.trim_matches(['[', ']']), port) {
             (host, Some(port)) if !host.is_empty() => Ok(Self { host: host.to_owned(), port }),
@@ -203,36 +203,36 @@ impl fmt::Display for Address {
 mod tests {
     use super::*;
 
-    fn of(text: &str) -> Result<Settings, String> {
-        Settings::of(None, &properties::parse(&format!("bootstrap.servers=k:1\n{text}")))
+    fn parse_settings(text: &str) -> Result<KafkaSettings, String> {
+        KafkaSettings::parse_settings(None, &properties::parse(&format!("bootstrap.servers=k:1\n{text}")))
     }
 
     #[test]
-    fn brokers_are_named_as_for_kafka() {
-        let named = Some("a, SASL_SSL://b:9093,[::1]:7,[::2],");
-        let settings = Settings::of(named, &properties::parse("bootstrap.servers=c:1")).unwrap();
+    fn parses_broker_addresses_like_kafka() {
+        let configured = Some("a, SASL_SSL://b:9093,[::1]:7,[::2],");
+        let settings = KafkaSettings::parse_settings(configured, &properties::parse("bootstrap.servers=c:1")).unwrap();
         let servers: Vec<String> = settings.servers.iter().map(Address::to_string).collect();
         assert_eq!(servers, ["a:9092", "b:9093", "[::1]:7", "[::2]:9092"]);
         for bad in ["", "a:b", ":1", "a:70000", "ada:secret@a:1"] {
-            let why = Settings::of(Some(bad), &Properties::new()).err().unwrap();
-            assert!(!why.contains("secret"), "{why}");
+            let reason = KafkaSettings::parse_settings(Some(bad), &Properties::new()).err().unwrap();
+            assert!(!reason.contains("secret"), "{reason}");
         }
     }
 
     #[test]
-    fn both_families_of_clients_are_understood() {
+    fn accepts_java_and_librdkafka_keys() {
         for text in [
             "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-512\nsasl.jaas.config=M required username=\"u\" password=\"p\";",
             "security.protocol=sasl_plaintext\nsasl.mechanisms=scram-sha-512\nsasl.username=u\nsasl.password=p",
         ] {
-            let Login { mechanism, user, password } = of(text).unwrap().login.unwrap();
-            assert_eq!((mechanism, &*user, &*password), (Mechanism::ScramSha512, "u", "p"));
+            let SaslCredentials { mechanism, user, password } = parse_settings(text).unwrap().credentials.unwrap();
+            assert_eq!((mechanism, &*user, &*password), (SaslMechanism::ScramSha512, "u", "p"));
         }
     }
 
     #[test]
-    fn what_is_missing_is_named_and_no_password() {
-        for (text, wanted) in [
+    fn errors_name_missing_setting_without_leaking_password() {
+        for (text, expected) in [
             ("sasl.password=secret", "security.protocol"),
             ("security.protocol=SASL sasl.password=secret", "SASL_SSL"),
             ("security.protocol=SASL_SSL\nsasl.mechanism=GSSAPI", "MirrorMaker"),
@@ -242,8 +242,8 @@ mod tests {
             ),
             ("security.protocol=SSL\nssl.keystore.key=secret", "ssl.keystore.location"),
         ] {
-            let why = of(text).err().unwrap();
-            assert!(why.contains(wanted) && !why.to_lowercase().contains("secret"), "{why}");
+            let reason = parse_settings(text).err().unwrap();
+            assert!(reason.contains(expected) && !reason.to_lowercase().contains("secret"), "{reason}");
         }
     }
 }

@@ -29,90 +29,90 @@ fn batch(offsets: &[i64], compression: Compression, change: impl Fn(&mut records
         change(&mut record);
         record
     };
-    let (all, mut bytes): (Vec<_>, _) = (offsets.iter().map(record).collect(), BytesMut::new());
-    RecordBatchEncoder::encode(&mut bytes, &all, &RecordEncodeOptions { version: 2, compression }).unwrap();
+    let (encoded_records, mut bytes): (Vec<_>, _) = (offsets.iter().map(record).collect(), BytesMut::new());
+    RecordBatchEncoder::encode(&mut bytes, &encoded_records, &RecordEncodeOptions { version: 2, compression }).unwrap();
     bytes.to_vec()
 }
 
-fn plain(offsets: &[i64]) -> Vec<u8> {
+fn plain_batch(offsets: &[i64]) -> Vec<u8> {
     batch(offsets, Compression::None, |_| {})
 }
 
-fn of_transaction(producer: i64, offsets: &[i64], is_marker: bool) -> Vec<u8> {
+fn transactional_batch(producer: i64, offsets: &[i64], is_marker: bool) -> Vec<u8> {
     batch(offsets, Compression::None, |record| {
         (record.transactional, record.control, record.producer_id) = (true, is_marker, producer);
     })
 }
 
-fn sifted(batches: &[Vec<u8>], from: u64) -> Sifted {
-    sift(
-        Fetched { records: batches.concat().into(), aborted: Vec::new() },
+fn convert_batches(batches: &[Vec<u8>], from: u64) -> Conversion {
+    convert(
+        FetchedRecords { records: batches.concat().into(), aborted: Vec::new() },
         KafkaOffset(from),
         EVENT_BYTES,
         false,
     )
 }
 
-fn events(sifted: &Sifted) -> Vec<Event> {
+fn events(conversion: &Conversion) -> Vec<Event> {
     let records =
-        sifted.pieces.iter().flat_map(|piece| decode(piece.batch.clone(), &Limits::STORED).unwrap());
+        conversion.batches.iter().flat_map(|converted| decode(converted.batch.clone(), &Limits::STORED).unwrap());
     records.map(|record| record.event).collect()
 }
 
 /// Returns the offsets from the batches' runs, and asserts that they match the events' values.
-fn offsets(sifted: &Sifted) -> Vec<u64> {
-    let of = |piece: &Piece| {
-        let at =
-            |number| piece.steps.iter().rfind(|step| step.0 <= number).map(|step| step.1.0 + number - step.0);
-        (0..u64::from(piece.events)).filter_map(at).collect::<Vec<u64>>()
+fn offsets(conversion: &Conversion) -> Vec<u64> {
+    let batch_offsets = |converted: &ConvertedBatch| {
+        let offset_of =
+            |number| converted.steps.iter().rfind(|run| run.0 <= number).map(|run| run.1.0 + number - run.0);
+        (0..u64::from(converted.events)).filter_map(offset_of).collect::<Vec<u64>>()
     };
-    let offsets: Vec<u64> = sifted.pieces.iter().flat_map(of).collect();
-    let values: Vec<_> = events(sifted).into_iter().map(|event| event.value.unwrap()).collect();
+    let offsets: Vec<u64> = conversion.batches.iter().flat_map(batch_offsets).collect();
+    let values: Vec<_> = events(conversion).into_iter().map(|event| event.value.unwrap()).collect();
     assert_eq!(values, offsets.iter().map(u64::to_string).collect::<Vec<_>>());
     offsets
 }
 
 #[test]
-fn records_stay_as_they_are_in_every_compression_and_lose_their_holes() {
+fn preserves_records_and_removes_holes_for_every_codec() {
     use Compression::{Gzip, Lz4, None, Snappy, Zstd};
     for compression in [None, Gzip, Snappy, Lz4, Zstd] {
-        let whole = [batch(&[5, 6, 7], compression, |record| record.transactional = true)];
-        let copied = sifted(&whole, 5);
+        let contiguous = [batch(&[5, 6, 7], compression, |record| record.transactional = true)];
+        let copied = convert_batches(&contiguous, 5);
         assert_eq!(offsets(&copied), [5, 6, 7]);
-        assert_eq!(copied.pieces[0].batch[HEADER_BYTES..], whole[0][HEADER_BYTES..]);
-        assert_eq!(offsets(&sifted(&whole, 6)), [6, 7]);
-        assert_eq!(offsets(&sifted(&[batch(&[5, 9, 10], compression, |_| {})], 2)), [5, 9, 10]);
+        assert_eq!(copied.batches[0].batch[HEADER_BYTES..], contiguous[0][HEADER_BYTES..]);
+        assert_eq!(offsets(&convert_batches(&contiguous, 6)), [6, 7]);
+        assert_eq!(offsets(&convert_batches(&[batch(&[5, 9, 10], compression, |_| {})], 2)), [5, 9, 10]);
     }
 }
 
 #[test]
-fn only_what_is_committed_is_copied() {
+fn copies_only_committed_events() {
     let log = [
-        of_transaction(1, &[10, 11], false),
-        of_transaction(2, &[12], false),
-        plain(&[13]),
-        of_transaction(1, &[14], true),
-        of_transaction(1, &[15], false),
-        of_transaction(2, &[16], true),
-        of_transaction(1, &[17], true),
-        of_transaction(2, &[18], false),
-        of_transaction(2, &[19], true),
+        transactional_batch(1, &[10, 11], false),
+        transactional_batch(2, &[12], false),
+        plain_batch(&[13]),
+        transactional_batch(1, &[14], true),
+        transactional_batch(1, &[15], false),
+        transactional_batch(2, &[16], true),
+        transactional_batch(1, &[17], true),
+        transactional_batch(2, &[18], false),
+        transactional_batch(2, &[19], true),
     ];
     // Producer 1's aborted transaction started before the fetch offset.
     let aborted = vec![(ProducerId(2), KafkaOffset(18)), (ProducerId(1), KafkaOffset(4))];
-    let copied = sift(Fetched { records: log.concat().into(), aborted }, KafkaOffset(10), EVENT_BYTES, false);
+    let copied = convert(FetchedRecords { records: log.concat().into(), aborted }, KafkaOffset(10), EVENT_BYTES, false);
     assert_eq!((offsets(&copied), copied.next), (vec![12, 13, 15], KafkaOffset(20)));
-    assert_eq!(copied.pieces.len(), 1, "tiny batches are joined");
+    assert_eq!(copied.batches.len(), 1, "tiny batches are joined");
 }
 
 #[test]
-fn a_batch_that_is_cut_short_waits() {
-    let copied = sifted(&[plain(&[0]), plain(&[1, 2])[..70].to_vec()], 0);
-    assert_eq!((offsets(&copied), copied.next, copied.obstacle), (vec![0], KafkaOffset(1), None));
+fn defers_truncated_batch() {
+    let copied = convert_batches(&[plain_batch(&[0]), plain_batch(&[1, 2])[..70].to_vec()], 0);
+    assert_eq!((offsets(&copied), copied.next, copied.error), (vec![0], KafkaOffset(1), None));
 }
 
 #[test]
-fn tombstones_and_headers_of_one_name_stay_and_times_are_those_that_readers_see() {
+fn preserves_tombstones_duplicate_headers_and_append_times() {
     let header = |value: Option<&'static str>| Header { key: "h".to_owned(), value: value.map(Bytes::from) };
     let headers = vec![header(Some("")), header(None)];
     let event = Event { key: Some("k".into()), value: None, headers, timestamp: Timestamp(5) };
@@ -123,55 +123,55 @@ fn tombstones_and_headers_of_one_name_stay_and_times_are_those_that_readers_see(
     appended[layout::MAX_TIMESTAMP + 7] = 99;
     let crc = crc32c::crc32c(&appended[layout::ATTRIBUTES..]);
     appended[layout::CRC..layout::ATTRIBUTES].copy_from_slice(&crc.to_be_bytes());
-    assert_eq!(events(&sifted(&[appended], 0)), [Event { timestamp: Timestamp(99), ..event }]);
+    assert_eq!(events(&convert_batches(&[appended], 0)), [Event { timestamp: Timestamp(99), ..event }]);
 
-    let timeless = batch(&[0], Compression::None, |record| record.timestamp = -1);
-    assert_eq!(events(&sifted(&[timeless], 0))[0].timestamp, Timestamp(0));
+    let no_timestamp = batch(&[0], Compression::None, |record| record.timestamp = -1);
+    assert_eq!(events(&convert_batches(&[no_timestamp], 0))[0].timestamp, Timestamp(0));
 }
 
 #[test]
-fn all_is_copied_up_to_an_event_that_is_too_large() {
+fn stops_at_or_skips_oversized_event() {
     let log = [batch(&[0, 1, 2], Compression::Lz4, |record| {
         record.key = (record.offset == 1).then(|| vec![0; 1 << 20].into());
     })];
-    let stopped = sifted(&log, 0);
+    let stopped = convert_batches(&log, 0);
     assert_eq!((offsets(&stopped), stopped.next), (vec![0], KafkaOffset(1)));
-    assert_eq!(stopped.obstacle, Some(Obstacle::TooLarge { bytes: (1 << 20) + 1, headers: 0 }));
-    let passed = sift(
-        Fetched { records: log.concat().into(), aborted: Vec::new() },
+    assert_eq!(stopped.error, Some(ConvertError::TooLarge { bytes: (1 << 20) + 1, headers: 0 }));
+    let with_skip = convert(
+        FetchedRecords { records: log.concat().into(), aborted: Vec::new() },
         KafkaOffset(0),
         EVENT_BYTES,
         true,
     );
-    assert_eq!((offsets(&passed), passed.left_out), (vec![0, 2], vec![KafkaOffset(1)]));
+    assert_eq!((offsets(&with_skip), with_skip.skipped), (vec![0, 2], vec![KafkaOffset(1)]));
 }
 
 #[test]
-fn large_events_are_copied_into_a_stream_that_takes_them() {
+fn copies_large_events_within_raised_limit() {
     let with_key = |offsets: &[i64], bytes: usize| {
         batch(offsets, Compression::None, |record| record.key = Some(vec![0; bytes].into()))
     };
     // The first batch is reused unchanged. The second has holes, and its events do not fit in one batch.
-    let holed = batch(&[1, 3], Compression::None, |record| {
+    let with_holes = batch(&[1, 3], Compression::None, |record| {
         record.key = Some(vec![0; if record.offset == 1 { 100_000 } else { LARGE_EVENT_BYTES - 1 }].into());
     });
-    let log = [with_key(&[0], 5 << 20), holed, with_key(&[4], LARGE_EVENT_BYTES)];
-    let fetched = Fetched { records: log.concat().into(), aborted: Vec::new() };
-    let copied = sift(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
+    let log = [with_key(&[0], 5 << 20), with_holes, with_key(&[4], LARGE_EVENT_BYTES)];
+    let fetched = FetchedRecords { records: log.concat().into(), aborted: Vec::new() };
+    let copied = convert(fetched, KafkaOffset(0), LARGE_EVENT_BYTES, false);
     assert_eq!(offsets(&copied), [0, 1, 3]);
-    assert_eq!(copied.obstacle, Some(Obstacle::TooLarge { bytes: LARGE_EVENT_BYTES + 1, headers: 0 }));
+    assert_eq!(copied.error, Some(ConvertError::TooLarge { bytes: LARGE_EVENT_BYTES + 1, headers: 0 }));
 }
 
 #[test]
-fn damage_and_old_formats_are_not_copied() {
-    for (at, byte) in [(HEADER_BYTES + 6, b'x'), (layout::MAGIC, 1)] {
-        let mut bad = plain(&[1]);
-        bad[at] = byte;
-        let copied = sifted(&[plain(&[0]), bad], 0);
+fn stops_at_damaged_or_old_format_batch() {
+    for (index, byte) in [(HEADER_BYTES + 6, b'x'), (layout::MAGIC, 1)] {
+        let mut bad = plain_batch(&[1]);
+        bad[index] = byte;
+        let copied = convert_batches(&[plain_batch(&[0]), bad], 0);
         assert_eq!((offsets(&copied), copied.next), (vec![0], KafkaOffset(1)));
         assert!(matches!(
-            (byte, copied.obstacle),
-            (1, Some(Obstacle::OldFormat)) | (b'x', Some(Obstacle::Damaged(BatchError::Crc { .. })))
+            (byte, copied.error),
+            (1, Some(ConvertError::OldFormat)) | (b'x', Some(ConvertError::Damaged(BatchError::Crc { .. })))
         ));
     }
 }

@@ -8,38 +8,38 @@ use meridian_sdk::{Client, ConsumerOptions, Latest, StartFrom, StoredItem};
 use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId};
 
 use crate::ImportError;
-use crate::notes::Count;
+use crate::notes::CopiedCount;
 
 /// Imports use producer ids from this value up to twice it. Ids issued by nodes have the node's number in higher bits.
-const IDS: u64 = 1 << 47;
+const PRODUCER_ID_BASE: u64 = 1 << 47;
 
 /// The events sent under one producer id, identified by the number of the first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Session(pub u64);
+pub(crate) struct ProducerSession(pub u64);
 
-impl Session {
+impl ProducerSession {
     /// Returns the producer and sequence of a batch that starts at event `number`, or `None` if the sequence would
     /// overflow.
     pub fn producer(self, number: u64) -> Option<Producer> {
         let sequence = Sequence::new(i32::try_from(number.checked_sub(self.0)?).ok()?)?;
-        Some(Producer { id: ProducerId((IDS + self.0).cast_signed()), epoch: ProducerEpoch(0), sequence })
+        Some(Producer { id: ProducerId((PRODUCER_ID_BASE + self.0).cast_signed()), epoch: ProducerEpoch(0), sequence })
     }
 
     /// Returns a batch's session and first event number, or `None` if no import sent it.
-    fn of(batch: &[u8]) -> Option<(Self, u64)> {
+    fn from_batch(batch: &[u8]) -> Option<(Self, u64)> {
         let view = BatchView::new(batch).ok()?;
         let first =
-            u64::try_from(view.producer_id().0).ok()?.checked_sub(IDS).filter(|first| *first < IDS)?;
+            u64::try_from(view.producer_id().0).ok()?.checked_sub(PRODUCER_ID_BASE).filter(|first| *first < PRODUCER_ID_BASE)?;
         Some((Self(first), first + u64::try_from(view.base_sequence()).ok()?))
     }
 }
 
 /// The copied state of a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tail {
+pub(crate) struct CopiedTail {
     /// The number of copied events, which is also the number of the next one.
     pub copied: u64,
-    pub session: Session,
+    pub session: ProducerSession,
     /// The offset at which events of other publishers start to interleave. From there on, an event's number differs
     /// from its offset.
     pub mixed_from: Option<Offset>,
@@ -47,102 +47,102 @@ pub(crate) struct Tail {
 
 /// The state of a backward search from the end of a lane.
 #[derive(Debug, Default)]
-struct Search {
+struct TailSearch {
     /// The session and end number of the last imported batch.
-    last: Option<(Session, u64)>,
+    last: Option<(ProducerSession, u64)>,
     /// The end of the last batch whose event number equals its offset.
-    unmixed: Option<Offset>,
+    aligned_end: Option<Offset>,
     /// The lowest retained offset read. It may hold a transaction marker or an aborted event.
     first: Option<Offset>,
 }
 
-impl Search {
-    fn is_kept(&mut self, offset: Offset) {
+impl TailSearch {
+    fn record_retained(&mut self, offset: Offset) {
         self.first = Some(self.first.map_or(offset, |first| first.min(offset)));
     }
 
     /// Records a batch. Batches can be observed in any order.
-    fn see(&mut self, offset: Offset, events: u32, batch: &[u8]) {
-        self.is_kept(offset);
-        let Some((session, number)) = Session::of(batch) else { return };
+    fn observe(&mut self, offset: Offset, events: u32, batch: &[u8]) {
+        self.record_retained(offset);
+        let Some((session, number)) = ProducerSession::from_batch(batch) else { return };
         let next = number + u64::from(events);
         if self.last.is_none_or(|(_, last)| last < next) {
             self.last = Some((session, next));
         }
         if number == offset.0 {
-            self.unmixed = self.unmixed.max(Some(Offset(next)));
+            self.aligned_end = self.aligned_end.max(Some(Offset(next)));
         }
     }
 
     /// Returns the result, or `None` if the copied events were deleted and their count is unknown. `assume_import_only`
     /// means that the user vouches that no one else has published.
-    fn tail(&self, end: Offset, noted: Count, only_copies: bool) -> Option<Tail> {
+    fn tail(&self, end: Offset, recorded: CopiedCount, assume_import_only: bool) -> Option<CopiedTail> {
         if let Some((session, copied)) = self.last {
-            let mixed_from = self.unmixed.or(self.first).filter(|_| self.unmixed != Some(Offset(copied)));
-            return Some(Tail { copied, session, mixed_from });
+            let mixed_from = self.aligned_end.or(self.first).filter(|_| self.aligned_end != Some(Offset(copied)));
+            return Some(CopiedTail { copied, session, mixed_from });
         }
         // All imported events were deleted, but the deleted range may also include events of other publishers.
         let dropped = self.first.unwrap_or(end).0;
-        let copied = if noted.is_exact || dropped <= noted.copied {
-            noted.copied.min(dropped)
-        } else if only_copies && self.first.is_none() {
+        let copied = if recorded.is_exact || dropped <= recorded.copied {
+            recorded.copied.min(dropped)
+        } else if assume_import_only && self.first.is_none() {
             dropped
         } else {
             return None;
         };
-        Some(Tail { copied, session: Session(copied), mixed_from: None })
+        Some(CopiedTail { copied, session: ProducerSession(copied), mixed_from: None })
     }
 }
 
 /// Reads backwards from the end of this region's lane in growing windows, until the copied state is known.
-pub(crate) async fn read(
+pub(crate) async fn read_tail(
     client: &Client,
     stream: &str,
     partition: Partition,
     Latest { cursor, confirmed: origin }: &Latest,
-    (noted, only_copies): (Count, bool),
-    patience: Duration,
-) -> Result<Tail, ImportError> {
+    (recorded, assume_import_only): (CopiedCount, bool),
+    timeout: Duration,
+) -> Result<CopiedTail, ImportError> {
     let end = cursor.next(*origin, partition);
-    let (mut search, mut until, mut reach) = (Search::default(), end, 1_u64);
-    while search.unmixed.is_none() && until > Offset::ZERO {
-        let from = Offset(until.0.saturating_sub(reach));
+    let (mut search, mut until, mut window) = (TailSearch::default(), end, 1_u64);
+    while search.aligned_end.is_none() && until > Offset::ZERO {
+        let from = Offset(until.0.saturating_sub(window));
         let mut start = cursor.clone();
         start.set(*origin, partition, from);
         let options =
-            ConsumerOptions { from: StartFrom::Cursor(start), timeout: patience, ..Default::default() };
+            ConsumerOptions { from: StartFrom::Cursor(start),  timeout, ..Default::default() };
         let mut consumer = client.consumer(stream, options)?.only_partitions([partition]);
-        let (mut next, mut kept) = (from, from);
+        let (mut next, mut retained_from) = (from, from);
         while next < until {
-            let silent = |_| ImportError::Unreachable(format!("timed out reading stream {stream}"));
-            match tokio::time::timeout(patience, consumer.next_batch()).await.map_err(silent)?? {
+            let timed_out = |_| ImportError::Unreachable(format!("timed out reading stream {stream}"));
+            match tokio::time::timeout(timeout, consumer.next_batch()).await.map_err(timed_out)?? {
                 StoredItem::Batch(batch) if batch.lane.origin == *origin => {
-                    search.see(batch.base, batch.events, &batch.bytes);
+                    search.observe(batch.base, batch.events, &batch.bytes);
                     next = batch.base.plus(batch.events.into());
                 }
                 StoredItem::Gap(gap) if gap.lane.origin == *origin => {
-                    (next, kept) = (next.max(gap.next), kept.max(gap.next))
+                    (next, retained_from) = (next.max(gap.next), retained_from.max(gap.next))
                 }
                 StoredItem::Mark(mark) => next = next.max(mark.cursor.next(*origin, partition)),
                 _ => {}
             }
         }
         // Readers never receive markers or aborted events, so only a gap shows that events were deleted.
-        if kept < until {
-            search.is_kept(kept);
+        if retained_from < until {
+            search.record_retained(retained_from);
         }
         // Everything before a deleted event is deleted too.
         let Some(first) = search.first.filter(|first| *first <= from) else { break };
-        (until, reach) = (first, reach.saturating_mul(16));
+        (until, window) = (first, window.saturating_mul(16));
     }
-    search.tail(end, noted, only_copies).ok_or_else(|| {
-        let vouch = match search.first {
+    search.tail(end, recorded, assume_import_only).ok_or_else(|| {
+        let hint = match search.first {
             None => "If only imports have published to the stream, resume with --assume-import-only. ",
             Some(_) => "",
         };
         ImportError::Input(format!(
             "cannot resume the import into partition {partition} of stream {stream}: the imported events \
-             were deleted, and the previous import did not record its progress. {vouch}If the migration \
+             were deleted, and the previous import did not record its progress. {hint}If the migration \
              is finished, exclude the topic. Otherwise, import the topic into another stream with \
              --rename"
         ))
@@ -160,26 +160,26 @@ mod tests {
         let mut builder = BatchBuilder::new(Codec::None);
         builder.push(&Event::default()).unwrap();
         let batch = builder.build().unwrap();
-        let mut search = Search::default();
-        for (at, number) in batches.iter().enumerate().rev() {
-            let producer = number.map(|number| Session(number / 2).producer(number).unwrap());
-            search.see(Offset(first + 10 * at as u64), 10, &reissue(&batch, producer).unwrap());
+        let mut search = TailSearch::default();
+        for (index, number) in batches.iter().enumerate().rev() {
+            let producer = number.map(|number| ProducerSession(number / 2).producer(number).unwrap());
+            search.observe(Offset(first + 10 * index as u64), 10, &reissue(&batch, producer).unwrap());
         }
-        let tail = search.tail(Offset(first + 10 * batches.len() as u64), Count::default(), false)?;
+        let tail = search.tail(Offset(first + 10 * batches.len() as u64), CopiedCount::default(), false)?;
         Some((tail.copied, tail.mixed_from.map(|from| from.0)))
     }
 
     #[test]
-    fn the_last_batch_says_how_much_is_copied() {
+    fn last_batch_gives_copied_count() {
         assert_eq!(tail(0, &[]), Some((0, None)));
         assert_eq!(tail(0, &[Some(0), Some(10)]), Some((20, None)));
     }
 
     #[test]
-    fn events_that_are_gone_count_as_copies_only_by_the_notes_or_the_users_word() {
-        let copied = |first: Option<u64>, end, is_exact, only_copies| {
-            let search = Search { first: first.map(Offset), ..Search::default() };
-            search.tail(Offset(end), Count { copied: 10, is_exact }, only_copies).map(|tail| tail.copied)
+    fn deleted_events_count_only_with_journal_or_user_assumption() {
+        let copied = |first: Option<u64>, end, is_exact, assume_import_only| {
+            let search = TailSearch { first: first.map(Offset), ..TailSearch::default() };
+            search.tail(Offset(end), CopiedCount { copied: 10, is_exact }, assume_import_only).map(|tail| tail.copied)
         };
         assert_eq!(copied(None, 10, true, false), Some(10));
         assert_eq!(copied(None, 60, true, false), Some(10), "others have published 50");
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_have_published_does_not_count() {
+    fn ignores_events_of_other_publishers() {
         assert_eq!(tail(0, &[None]), Some((0, None)));
         assert_eq!(tail(0, &[Some(0), None]), Some((10, None)));
         assert_eq!(tail(0, &[Some(0), None, Some(10), None]), Some((20, Some(10))));
@@ -202,8 +202,8 @@ mod tests {
     }
 
     #[test]
-    fn a_session_ends_before_sequences_begin_anew() {
-        assert!(Session(7).producer(6 + (1 << 31)).is_some());
-        assert_eq!(Session(7).producer(7 + (1 << 31)), None);
+    fn session_ends_before_sequence_wraps() {
+        assert!(ProducerSession(7).producer(6 + (1 << 31)).is_some());
+        assert_eq!(ProducerSession(7).producer(7 + (1 << 31)), None);
     }
 }

@@ -9,137 +9,137 @@ use meridian_sdk::Event;
 use meridian_types::limits::{EVENT_BYTES, LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::there_are;
 
-use super::values::{Fault, Next, Value, Values};
-use super::{Broken, Form, Line, Reading, fields, format, unpack};
+use super::values::{SyntaxError, Next, Value, ValueSplitter};
+use super::{InputError, InputFormat, InputEvent, ReadOptions, fields, format, unpack};
 use crate::row;
 
 const CHUNK_LINES: usize = 256;
 const CHUNK_BYTES: usize = 128 * 1024;
-const BUFFER: usize = 256 * 1024;
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 /// Maximum number of events searched for a requested field before anything is published.
-const FIRST_LINES: usize = 1000;
-const FIRST_BYTES: usize = 8 * EVENT_BYTES;
+const FIELD_SEARCH_EVENTS: usize = 1000;
+const FIELD_SEARCH_BYTES: usize = 8 * EVENT_BYTES;
 /// How many times larger an event may be in the file than when published, because of whitespace, escapes and base64.
-const IN_A_FILE: usize = 8;
+const MAX_ENCODING_FACTOR: usize = 8;
 
 /// Hint appended to errors for input that may be plain text.
-const AS_TEXT: &str = "; use `meridian publish --text` to publish plain text lines unchanged";
+const TEXT_HINT: &str = "; use `meridian publish --text` to publish plain text lines unchanged";
 
 /// The reason why reading ended.
 #[derive(Debug, PartialEq, Eq)]
-pub enum End {
+pub enum ReadEnd {
     /// The whole input was read.
-    Whole,
+    Complete,
     /// The next value is not a valid event.
-    Broken(Broken),
+    Invalid(InputError),
 }
 
 /// Reads events from a byte stream.
-pub struct Events {
+pub struct EventReader {
     /// The raw input. The first read detects its compression and encoding, and moves it to `text`.
-    bytes: Option<unpack::Bytes>,
-    text: Option<unpack::Bytes>,
+    raw: Option<unpack::BoxedReader>,
+    text: Option<unpack::BoxedReader>,
     buffer: Vec<u8>,
-    values: Values,
+    values: ValueSplitter,
     /// Read options. An `Auto` format is resolved by the first event.
-    pub reading: Reading,
-    event_bytes: usize,
+    pub options: ReadOptions,
+    max_event_bytes: usize,
     /// Number of values read so far, including skipped ones.
     count: u64,
     /// Whether an event had the key field, or none is required.
     has_key: bool,
     has_time: bool,
     /// Whether the first events are being buffered until one has the requested fields.
-    holds_back: Arc<AtomicBool>,
+    is_buffering: Arc<AtomicBool>,
 }
 
-impl Events {
+impl EventReader {
     /// Creates a reader. No input is read until the first chunk is requested.
-    pub fn new(bytes: unpack::Bytes, reading: Reading, holds_back: Arc<AtomicBool>) -> Self {
-        let event_bytes = reading.event_bytes.unwrap_or(EVENT_BYTES);
+    pub fn new(bytes: unpack::BoxedReader, options: ReadOptions, is_buffering: Arc<AtomicBool>) -> Self {
+        let max_event_bytes = options.max_event_bytes.unwrap_or(EVENT_BYTES);
         Self {
-            bytes: Some(bytes),
+            raw: Some(bytes),
             text: None,
-            buffer: vec![0; BUFFER],
-            values: match reading.form {
-                Form::Text => Values::of_lines(IN_A_FILE * event_bytes),
-                form => Values::new(form == Form::Verbatim, IN_A_FILE * event_bytes),
+            buffer: vec![0; READ_BUFFER_BYTES],
+            values: match options.format {
+                InputFormat::Text => ValueSplitter::for_lines(MAX_ENCODING_FACTOR * max_event_bytes),
+                form => ValueSplitter::new(form == InputFormat::Verbatim, MAX_ENCODING_FACTOR * max_event_bytes),
             },
-            has_key: reading.may_lack_fields || reading.named.key.is_none(),
-            has_time: reading.may_lack_fields || reading.named.time.is_none(),
-            holds_back,
-            reading,
-            event_bytes,
+            has_key: options.allow_missing || options.fields.key.is_none(),
+            has_time: options.allow_missing || options.fields.time.is_none(),
+            is_buffering,
+            options,
+            max_event_bytes,
             count: 0,
         }
     }
 
     /// Returns the next events, stopping when the chunk is full, more input is needed, or the input ends. If a field
     /// was requested, the first events are buffered until one has it.
-    pub fn chunk(&mut self) -> (Vec<Line>, Option<End>) {
+    pub fn next_chunk(&mut self) -> (Vec<InputEvent>, Option<ReadEnd>) {
         let (mut lines, mut bytes) = (Vec::new(), 0);
         loop {
             let end = match self.values.next() {
-                Next::Value(value) => match self.event(value) {
+                Next::Value(value) => match self.parse_event(value) {
                     Ok(line) => {
-                        bytes += line.as_ref().map_or(0, |line| size(&line.event));
+                        bytes += line.as_ref().map_or(0, |line| event_size(&line.event));
                         lines.extend(line);
                         None
                     }
-                    Err(broken) => Some(End::Broken(broken)),
+                    Err(invalid) => Some(ReadEnd::Invalid(invalid)),
                 },
-                Next::More if lines.is_empty() || self.lacks_field() => {
-                    self.holds_back.store(!lines.is_empty(), Ordering::Relaxed);
-                    let failed = self.fill().err();
-                    failed.map(|error| {
-                        self.broken(self.values.line(), format!("failed to read the input: {error}"), false)
+                Next::NeedMore if lines.is_empty() || self.lacks_field() => {
+                    self.is_buffering.store(!lines.is_empty(), Ordering::Relaxed);
+                    let read_error = self.fill().err();
+                    read_error.map(|error| {
+                        self.invalid(self.values.line(), format!("failed to read the input: {error}"), false)
                     })
                 }
-                Next::More => return (lines, None),
-                Next::End if self.count < self.reading.skip => {
-                    let Reading { skip, .. } = self.reading;
+                Next::NeedMore => return (lines, None),
+                Next::End if self.count < self.options.skip => {
+                    let ReadOptions { skip, .. } = self.options;
                     let reason = format!(
                         "--skip {skip} is past the end of the input: {}",
                         there_are(self.count, "event")
                     );
-                    let (number, before) = (self.values.line(), 0);
-                    Some(End::Broken(Broken { number, reason, before, can_be_skipped: false }))
+                    let (number, events_before) = (self.values.line(), 0);
+                    Some(ReadEnd::Invalid(InputError { number, reason, events_before, is_skippable: false }))
                 }
-                Next::End => Some(End::Whole),
-                Next::Broken(fault) if fault.is_line && self.count < self.reading.skip => {
-                    self.values.pass_line();
+                Next::End => Some(ReadEnd::Complete),
+                Next::Invalid(syntax_error) if syntax_error.is_line && self.count < self.options.skip => {
+                    self.values.skip_line();
                     self.count += 1;
                     None
                 }
-                Next::Broken(Fault { line, reason, is_line }) => {
+                Next::Invalid(SyntaxError { line, reason, is_line }) => {
                     // After valid values, treat the error as invalid JSON instead of as another format.
-                    let begin: &[u8] = if self.count == 0 { self.values.rest() } else { b"" };
-                    let other = format::name(begin);
-                    let can_be_skipped = is_line && other.is_none();
-                    let mut reason = other.map_or(reason, str::to_owned);
-                    if (is_line || other.is_some()) && format::may_be_text(begin) {
-                        reason += AS_TEXT;
+                    let prefix: &[u8] = if self.count == 0 { self.values.remaining() } else { b"" };
+                    let format_hint = format::detect(prefix);
+                    let can_be_skipped = is_line && format_hint.is_none();
+                    let mut reason = format_hint.map_or(reason, str::to_owned);
+                    if (is_line || format_hint.is_some()) && format::may_be_text(prefix) {
+                        reason += TEXT_HINT;
                     }
-                    Some(self.broken(line, reason, can_be_skipped))
+                    Some(self.invalid(line, reason, can_be_skipped))
                 }
             };
-            let (most, most_bytes) =
-                if self.lacks_field() { (FIRST_LINES, FIRST_BYTES) } else { (CHUNK_LINES, CHUNK_BYTES) };
-            if end.is_some() || lines.len() >= most || bytes >= most_bytes {
-                return self.checked(lines, end);
+            let (max_events, max_bytes) =
+                if self.lacks_field() { (FIELD_SEARCH_EVENTS, FIELD_SEARCH_BYTES) } else { (CHUNK_LINES, CHUNK_BYTES) };
+            if end.is_some() || lines.len() >= max_events || bytes >= max_bytes {
+                return self.check_fields(lines, end);
             }
         }
     }
 
     fn fill(&mut self) -> io::Result<()> {
-        if let Some(bytes) = self.bytes.take() {
-            self.text = Some(unpack::text(bytes)?);
+        if let Some(bytes) = self.raw.take() {
+            self.text = Some(unpack::utf8_reader(bytes)?);
         }
         let Some(text) = &mut self.text else { return Ok(()) };
         loop {
             match text.read(&mut self.buffer) {
-                Ok(0) => self.values.end(),
-                Ok(read) => self.values.put(&self.buffer[..read]),
+                Ok(0) => self.values.finish(),
+                Ok(read) => self.values.feed(&self.buffer[..read]),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => return Err(error),
             }
@@ -148,46 +148,46 @@ impl Events {
     }
 
     /// Converts a value to an event. Returns `None` if the value is skipped.
-    fn event(&mut self, value: Value) -> Result<Option<Line>, Broken> {
+    fn parse_event(&mut self, value: Value) -> Result<Option<InputEvent>, InputError> {
         let Value { line: number, text } = value;
         self.count += 1;
-        if self.count <= self.reading.skip {
+        if self.count <= self.options.skip {
             return Ok(None);
         }
-        let broken = |reason| Broken { number, reason, before: self.count - 1, can_be_skipped: true };
-        let Reading { named, form, headers, trace, .. } = &mut self.reading;
-        if *form == Form::AsItLooks {
+        let invalid = |reason| InputError { number, reason, events_before: self.count - 1, is_skippable: true };
+        let ReadOptions { fields, format, headers, trace, .. } = &mut self.options;
+        if *format == InputFormat::Auto {
             // A requested field refers to the JSON object itself, so do not detect metadata in that case.
-            let is_row = named.key.is_none() && named.time.is_none() && row::is_printed(&text);
-            *form = if is_row { Form::Rows } else { Form::Verbatim };
+            let is_row = fields.key.is_none() && fields.time.is_none() && row::is_metadata_row(&text);
+            *format = if is_row { InputFormat::WithMetadata } else { InputFormat::Verbatim };
         }
-        let mut event = match *form {
-            Form::Rows => {
-                let event = row::parse(&text).map_err(|error| broken(error.to_string()))?;
+        let mut event = match *format {
+            InputFormat::WithMetadata => {
+                let event = row::parse(&text).map_err(|error| invalid(error.to_string()))?;
                 let Some(event) = event else { return Ok(None) };
                 event
             }
-            Form::Text => Event::new(text),
-            Form::AsItLooks | Form::Verbatim => {
-                let said = named.read(&text).map_err(|error| broken(error.to_string()))?;
-                self.has_key |= said.has_key;
-                self.has_time |= said.has_time;
-                let value = Some(on_one_line(text));
-                Event { key: said.key, value, timestamp: said.time, ..Event::default() }
+            InputFormat::Text => Event::new(text),
+            InputFormat::Auto | InputFormat::Verbatim => {
+                let extracted = fields.extract(&text).map_err(|error| invalid(error.to_string()))?;
+                self.has_key |= extracted.has_key;
+                self.has_time |= extracted.has_time;
+                let value = Some(compact_json(text));
+                Event { key: extracted.key, value, timestamp: extracted.time, ..Event::default() }
             }
         };
         event.headers.extend_from_slice(headers);
         if let Some(trace) = trace {
             event = event.with_trace(trace);
         }
-        if size(&event) > self.event_bytes {
-            return Err(broken(too_large(self.event_bytes)));
+        if event_size(&event) > self.max_event_bytes {
+            return Err(invalid(too_large_message(self.max_event_bytes)));
         }
-        Ok(Some(Line { number, index: self.count, event }))
+        Ok(Some(InputEvent { number, index: self.count, event }))
     }
 
-    fn broken(&self, number: u64, reason: String, can_be_skipped: bool) -> End {
-        End::Broken(Broken { number, reason, before: self.count, can_be_skipped })
+    fn invalid(&self, number: u64, reason: String, is_skippable: bool) -> ReadEnd {
+        ReadEnd::Invalid(InputError { number, reason, events_before: self.count, is_skippable })
     }
 
     /// Returns whether a requested field has not appeared in any event yet.
@@ -196,48 +196,48 @@ impl Events {
     }
 
     /// Returns the chunk, or an error without any events if none of them has a requested field.
-    fn checked(&mut self, lines: Vec<Line>, end: Option<End>) -> (Vec<Line>, Option<End>) {
-        self.holds_back.store(false, Ordering::Relaxed);
+    fn check_fields(&mut self, lines: Vec<InputEvent>, end: Option<ReadEnd>) -> (Vec<InputEvent>, Option<ReadEnd>) {
+        self.is_buffering.store(false, Ordering::Relaxed);
         let Some(first) = lines.first().filter(|_| self.lacks_field()) else { return (lines, end) };
-        let field = if self.has_key { &self.reading.named.time } else { &self.reading.named.key };
+        let field = if self.has_key { &self.options.fields.time } else { &self.options.fields.key };
         let field = field.as_deref().unwrap_or_default();
-        let which = match lines.len() {
+        let scope = match lines.len() {
             1 => "the first event has no".to_owned(),
             events => format!("none of the first {events} events has a"),
         };
-        let names = fields::names(first.event.value.as_deref().unwrap_or_default());
+        let names = fields::field_names(first.event.value.as_deref().unwrap_or_default());
         let subject = if lines.len() == 1 { "it" } else { "the first event" };
-        let has = match names[..] {
+        let detail = match names[..] {
             [] => format!("{subject} is not a JSON object"),
             _ => format!("{subject} has the fields {}", names.join(", ")),
         };
         let reason = format!(
-            "{which} field {field:?}: {has}; nothing was published (use --allow-missing to publish \
+            "{scope} field {field:?}: {detail}; nothing was published (use --allow-missing to publish \
              events without the field)"
         );
-        let broken = Broken { number: first.number, reason, before: first.index - 1, can_be_skipped: false };
-        (Vec::new(), Some(End::Broken(broken)))
+        let invalid = InputError { number: first.number, reason, events_before: first.index - 1, is_skippable: false };
+        (Vec::new(), Some(ReadEnd::Invalid(invalid)))
     }
 }
 
 /// Returns the size that counts towards the event size limit.
-fn size(event: &Event) -> usize {
+fn event_size(event: &Event) -> usize {
     let length = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
     let headers: usize = event.headers.iter().map(|header| header.key.len() + length(&header.value)).sum();
     length(&event.key) + length(&event.value) + headers
 }
 
 /// Removes the whitespace between the tokens of a multi-line value, so that each event prints as one line.
-fn on_one_line(text: Bytes) -> Bytes {
+fn compact_json(text: Bytes) -> Bytes {
     if !text.contains(&b'\n') {
         return text;
     }
-    let (mut is_text, mut is_escaped) = (false, false);
+    let (mut in_string, mut is_escaped) = (false, false);
     let mut line = text.to_vec();
     line.retain(|&byte| {
         match byte {
-            b'"' if !is_escaped => is_text = !is_text,
-            _ if !is_text => return !byte.is_ascii_whitespace(),
+            b'"' if !is_escaped => in_string = !in_string,
+            _ if !in_string => return !byte.is_ascii_whitespace(),
             _ => {}
         }
         is_escaped = byte == b'\\' && !is_escaped;
@@ -246,13 +246,13 @@ fn on_one_line(text: Bytes) -> Bytes {
     Bytes::from(line)
 }
 
-fn too_large(limit: usize) -> String {
-    let said = format!("event exceeds the size limit of {limit} bytes (key, value and headers combined)");
+fn too_large_message(limit: usize) -> String {
+    let message = format!("event exceeds the size limit of {limit} bytes (key, value and headers combined)");
     if limit >= LARGE_EVENT_BYTES {
-        return said;
+        return message;
     }
     format!(
-        "{said}; raise the limit, up to {LARGE_EVENT_BYTES}, with `meridian stream update STREAM --label \
+        "{message}; raise the limit, up to {LARGE_EVENT_BYTES}, with `meridian stream update STREAM --label \
          {MESSAGE_BYTES_LABEL}=BYTES` (read docs/get-started/guarantees.md#large-events first)"
     )
 }
@@ -262,188 +262,188 @@ mod tests {
     use meridian_types::Timestamp;
 
     use super::*;
-    use crate::Named;
+    use crate::FieldNames;
 
-    fn events(bytes: impl io::Read + Send + 'static, reading: Reading) -> Events {
-        Events::new(Box::new(bytes), reading, Arc::default())
+    fn events(bytes: impl io::Read + Send + 'static, options: ReadOptions) -> EventReader {
+        EventReader::new(Box::new(bytes), options, Arc::default())
     }
 
-    fn read_with(bytes: impl AsRef<[u8]>, reading: Reading) -> (Vec<Line>, Option<Broken>) {
-        let mut events = events(io::Cursor::new(bytes.as_ref().to_vec()), reading);
-        let mut all = Vec::new();
+    fn read_with(bytes: impl AsRef<[u8]>, options: ReadOptions) -> (Vec<InputEvent>, Option<InputError>) {
+        let mut events = events(io::Cursor::new(bytes.as_ref().to_vec()), options);
+        let mut lines = Vec::new();
         loop {
-            let (chunk, end) = events.chunk();
-            all.extend(chunk);
+            let (chunk, end) = events.next_chunk();
+            lines.extend(chunk);
             match end {
                 None => {}
-                Some(End::Whole) => return (all, None),
-                Some(End::Broken(broken)) => return (all, Some(broken)),
+                Some(ReadEnd::Complete) => return (lines, None),
+                Some(ReadEnd::Invalid(invalid)) => return (lines, Some(invalid)),
             }
         }
     }
 
-    fn read(bytes: impl AsRef<[u8]>) -> (Vec<(u64, String)>, Option<Broken>) {
-        let (lines, broken) = read_with(bytes, Reading::default());
-        let text = |line: Line| String::from_utf8(line.event.value.unwrap().to_vec()).unwrap();
-        (lines.into_iter().map(|line| (line.number, text(line))).collect(), broken)
+    fn read(bytes: impl AsRef<[u8]>) -> (Vec<(u64, String)>, Option<InputError>) {
+        let (lines, invalid) = read_with(bytes, ReadOptions::default());
+        let text = |line: InputEvent| String::from_utf8(line.event.value.unwrap().to_vec()).unwrap();
+        (lines.into_iter().map(|line| (line.number, text(line))).collect(), invalid)
     }
 
     fn texts(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
         lines.iter().map(|(number, text)| (*number, (*text).to_owned())).collect()
     }
 
-    fn keyed(field: &str) -> Reading {
-        Reading { named: Named { key: Some(field.to_owned()), time: None }, ..Reading::default() }
+    fn with_key_field(field: &str) -> ReadOptions {
+        ReadOptions { fields: FieldNames { key: Some(field.to_owned()), time: None }, ..ReadOptions::default() }
     }
 
     #[test]
-    fn bytes_stay_as_they_are_but_for_line_ends_and_empty_lines_are_skipped() {
-        let (lines, broken) = read("{\"a\": 1}\n\n  \r\n {\"b\":2} \r\n3");
+    fn preserves_bytes_and_skips_empty_lines() {
+        let (lines, invalid) = read("{\"a\": 1}\n\n  \r\n {\"b\":2} \r\n3");
         assert_eq!(lines, texts(&[(1, "{\"a\": 1}"), (4, " {\"b\":2} "), (5, "3")]));
-        assert_eq!(broken, None);
+        assert_eq!(invalid, None);
         assert_eq!(read(""), (vec![], None));
     }
 
     #[test]
-    fn a_value_over_several_lines_is_published_as_one_line() {
+    fn compacts_multi_line_value() {
         let (lines, _) = read("{\n  \"a b\": \"x  \\\" y\",\r\n\t\"c\": [1, 2]\n}\n");
         assert_eq!(lines, texts(&[(1, r#"{"a b":"x  \" y","c":[1,2]}"#)]));
     }
 
     #[test]
-    fn stops_at_the_first_broken_line_and_goes_on_from_there() {
+    fn stops_at_invalid_line_and_resumes_with_skip() {
         let text = "1\n\n2\n{\"a\":\n4\n";
-        let (lines, broken) = read(text);
+        let (lines, invalid) = read(text);
         assert_eq!(lines, texts(&[(1, "1"), (3, "2")]));
-        let broken = broken.unwrap();
-        assert_eq!((broken.number, broken.before, broken.can_be_skipped), (4, 2, true));
-        assert!(broken.reason.contains("invalid JSON"), "{}", broken.reason);
+        let invalid = invalid.unwrap();
+        assert_eq!((invalid.number, invalid.events_before, invalid.is_skippable), (4, 2, true));
+        assert!(invalid.reason.contains("invalid JSON"), "{}", invalid.reason);
         // Resume after fixing the line, and after skipping it.
         let rest = |text: &str, skip| {
-            let (lines, broken) = read_with(text, Reading { skip, ..Reading::default() });
-            assert_eq!(broken, None);
+            let (lines, invalid) = read_with(text, ReadOptions { skip, ..ReadOptions::default() });
+            assert_eq!(invalid, None);
             lines.iter().map(|line| (line.number, line.index)).collect::<Vec<_>>()
         };
         assert_eq!(rest("1\n\n2\n{\"a\":3}\n4\n", 2), [(4, 3), (5, 4)]);
         assert_eq!(rest(text, 3), [(5, 4)]);
         assert_eq!(rest("[1,2,3,4]", 2), [(1, 3), (1, 4)]);
         // An error that only the JSON parser detects can be skipped too.
-        let (lines, broken) = read("1\n{\"a\":01}\n3");
+        let (lines, invalid) = read("1\n{\"a\":01}\n3");
         assert_eq!(
-            (lines.len(), broken.map(|broken| (broken.before, broken.can_be_skipped))),
+            (lines.len(), invalid.map(|invalid| (invalid.events_before, invalid.is_skippable))),
             (1, Some((1, true)))
         );
     }
 
     #[test]
-    fn other_formats_are_named_before_anything_is_published() {
-        for (text, named) in
+    fn detects_other_formats_before_publishing() {
+        for (text, expected) in
             [("a,b\n1,2\n", "CSV"), ("PAR1....", "Parquet"), ("{\"a\":\"\u{0}\"}", "invalid JSON")]
         {
-            let (lines, broken) = read(text);
-            let broken = broken.unwrap();
-            assert!(lines.is_empty() && broken.reason.contains(named), "{text}: {}", broken.reason);
+            let (lines, invalid) = read(text);
+            let invalid = invalid.unwrap();
+            assert!(lines.is_empty() && invalid.reason.contains(expected), "{text}: {}", invalid.reason);
         }
         let latin = read(b"{\"a\":\"\xe9\"}").1.unwrap();
         assert!(latin.reason.contains("invalid UTF-8 at byte 7"), "{}", latin.reason);
     }
 
     #[test]
-    fn plain_text_is_published_where_it_is_asked_for_and_proposed_where_it_may_be_meant() {
-        let text = Reading { form: Form::Text, ..Reading::default() };
-        let (lines, broken) = read_with(b"hello, w\xf6rld\n{\"a\":\n", text);
+    fn reads_text_mode_and_suggests_it_for_plain_text() {
+        let text = ReadOptions { format: InputFormat::Text, ..ReadOptions::default() };
+        let (lines, invalid) = read_with(b"hello, w\xf6rld\n{\"a\":\n", text);
         let values: Vec<Event> = lines.into_iter().map(|line| line.event).collect();
         assert_eq!(values, [Event::new(&b"hello, w\xf6rld"[..]), Event::new("{\"a\":")]);
-        assert_eq!(broken, None);
-        let proposes = |text: &str| read(text).1.unwrap().reason.ends_with(AS_TEXT);
+        assert_eq!(invalid, None);
+        let suggests_text = |text: &str| read(text).1.unwrap().reason.ends_with(TEXT_HINT);
         for text in ["hello\n", "hello, world\n", "2024-03-04 12:00:00 INFO up\n", "two words\nand more\n"] {
-            assert!(proposes(text), "{text}");
+            assert!(suggests_text(text), "{text}");
         }
         for json in
             ["{\"a\":1,}\n", "{a: 1}\n", "'{\"a\":1}'\n", "[1,2\n", "\"a\n", "1\nhello\n", "PAR1\u{0}"]
         {
-            assert!(!proposes(json), "{json}");
+            assert!(!suggests_text(json), "{json}");
         }
     }
 
     #[test]
-    fn what_is_cut_while_packed_is_read_as_far_as_it_goes() {
-        let mut packed = zstd::encode_all(&b"1\n2\n"[..], 1).unwrap();
-        packed.extend(zstd::encode_all(&b"3\n"[..], 1).unwrap());
-        assert_eq!(read(&packed), (texts(&[(1, "1"), (2, "2"), (3, "3")]), None));
-        packed.truncate(packed.len() - 3);
-        let (lines, broken) = read(&packed);
+    fn reads_truncated_compressed_input_up_to_error() {
+        let mut compressed = zstd::encode_all(&b"1\n2\n"[..], 1).unwrap();
+        compressed.extend(zstd::encode_all(&b"3\n"[..], 1).unwrap());
+        assert_eq!(read(&compressed), (texts(&[(1, "1"), (2, "2"), (3, "3")]), None));
+        compressed.truncate(compressed.len() - 3);
+        let (lines, invalid) = read(&compressed);
         assert_eq!(lines[..2], texts(&[(1, "1"), (2, "2")]));
-        assert!(broken.unwrap().reason.contains("failed to read the input"));
+        assert!(invalid.unwrap().reason.contains("failed to read the input"));
     }
 
     #[test]
-    fn an_event_over_the_limit_is_refused_and_what_has_no_end_is_not_read_to_it() {
+    fn rejects_oversized_and_endless_values() {
         let fits = format!("\"{}\"", "x".repeat(EVENT_BYTES - 2));
-        let (lines, broken) = read(format!("1\n{fits}\n"));
-        assert_eq!((lines.len(), broken), (2, None));
-        let (lines, broken) = read(format!("1\n\"{}\"\n", "x".repeat(EVENT_BYTES - 1)));
+        let (lines, invalid) = read(format!("1\n{fits}\n"));
+        assert_eq!((lines.len(), invalid), (2, None));
+        let (lines, invalid) = read(format!("1\n\"{}\"\n", "x".repeat(EVENT_BYTES - 1)));
         assert_eq!(lines.len(), 1);
-        assert_eq!(broken.map(|b| (b.number, b.reason)), Some((2, too_large(EVENT_BYTES))));
+        assert_eq!(invalid.map(|b| (b.number, b.reason)), Some((2, too_large_message(EVENT_BYTES))));
         // The key counts towards the limit.
-        let (_, broken) = read_with(format!("{{\"k\":\"{}\"}}", "x".repeat(EVENT_BYTES / 2)), keyed("k"));
-        assert_eq!(broken.map(|b| b.reason), Some(too_large(EVENT_BYTES)));
+        let (_, invalid) = read_with(format!("{{\"k\":\"{}\"}}", "x".repeat(EVENT_BYTES / 2)), with_key_field("k"));
+        assert_eq!(invalid.map(|b| b.reason), Some(too_large_message(EVENT_BYTES)));
         // Endless input without a newline.
-        let mut endless = events(io::repeat(b'1'), Reading::default());
+        let mut endless = events(io::repeat(b'1'), ReadOptions::default());
         assert!(
-            matches!(endless.chunk(), (lines, Some(End::Broken(Broken { number: 1, .. }))) if lines.is_empty())
+            matches!(endless.next_chunk(), (lines, Some(ReadEnd::Invalid(InputError { number: 1, .. }))) if lines.is_empty())
         );
     }
 
     #[test]
-    fn the_label_is_named_where_it_can_raise_the_limit() {
-        assert!(too_large(EVENT_BYTES).contains("--label kafka.max.message.bytes="));
-        assert!(!too_large(LARGE_EVENT_BYTES).contains("--label"));
+    fn suggests_label_if_limit_can_be_raised() {
+        assert!(too_large_message(EVENT_BYTES).contains("--label kafka.max.message.bytes="));
+        assert!(!too_large_message(LARGE_EVENT_BYTES).contains("--label"));
     }
 
     #[test]
-    fn the_limit_is_that_of_the_stream() {
+    fn uses_stream_size_limit() {
         let limit = 2 * EVENT_BYTES;
-        let reading = Reading { form: Form::Text, event_bytes: Some(limit), ..Reading::default() };
+        let options = ReadOptions { format: InputFormat::Text, max_event_bytes: Some(limit), ..ReadOptions::default() };
         let fits = "x".repeat(limit);
-        let (lines, broken) = read_with(format!("{fits}\n{fits}x\n"), reading);
+        let (lines, invalid) = read_with(format!("{fits}\n{fits}x\n"), options);
         assert_eq!(lines.len(), 1);
-        assert_eq!(broken.map(|b| (b.number, b.reason)), Some((2, too_large(limit))));
+        assert_eq!(invalid.map(|b| (b.number, b.reason)), Some((2, too_large_message(limit))));
     }
 
     #[test]
-    fn a_field_that_the_first_events_lack_stops_it_before_anything_is_published() {
+    fn fails_early_if_key_field_is_missing() {
         let text = "{\"customer\":1}\n".repeat(3 * CHUNK_LINES);
-        let (lines, broken) = read_with(&text, keyed("custmer"));
-        let broken = broken.unwrap();
-        assert!(lines.is_empty() && broken.before == 0);
+        let (lines, invalid) = read_with(&text, with_key_field("custmer"));
+        let invalid = invalid.unwrap();
+        assert!(lines.is_empty() && invalid.events_before == 0);
         assert!(
-            broken.reason.contains("\"custmer\"") && broken.reason.contains("customer"),
+            invalid.reason.contains("\"custmer\"") && invalid.reason.contains("customer"),
             "{}",
-            broken.reason
+            invalid.reason
         );
         // One event with the field is enough, even if its value is null.
-        assert_eq!(read_with(format!("{text}{{\"custmer\":null}}"), keyed("custmer")).1, None);
-        assert_eq!(read_with(&text, Reading { may_lack_fields: true, ..keyed("custmer") }).1, None);
+        assert_eq!(read_with(format!("{text}{{\"custmer\":null}}"), with_key_field("custmer")).1, None);
+        assert_eq!(read_with(&text, ReadOptions { allow_missing: true, ..with_key_field("custmer") }).1, None);
         // Events that arrive one at a time are buffered until one has the field.
-        let coming =
+        let streaming =
             io::Cursor::new("{\"a\":1}\n").chain(io::Cursor::new("{\"b\":1}\n")).chain(io::repeat(b' '));
-        let mut coming = events(coming, keyed("b"));
-        assert_eq!(coming.chunk().0.len(), 2);
+        let mut streaming = events(streaming, with_key_field("b"));
+        assert_eq!(streaming.next_chunk().0.len(), 2);
     }
 
     #[test]
-    fn printed_events_are_known_unless_they_are_to_be_values() {
+    fn detects_events_with_metadata_unless_verbatim() {
         let printed =
             r#"{"partition":0,"origin":"us","offset":1,"hlc":"1.0","timestamp":5,"key":"k","value":null}"#;
         let event = Event::default().with_key("k").at(Timestamp(5));
-        assert_eq!(read_with(printed, Reading::default()).0[0].event, event);
-        let key = read_with(printed, keyed("offset")).0.remove(0).event;
+        assert_eq!(read_with(printed, ReadOptions::default()).0[0].event, event);
+        let key = read_with(printed, with_key_field("offset")).0.remove(0).event;
         assert_eq!((key.key, key.value), (Some(Bytes::from("1")), Some(Bytes::from(printed))));
-        let verbatim = Reading { form: Form::Verbatim, ..Reading::default() };
+        let verbatim = ReadOptions { format: InputFormat::Verbatim, ..ReadOptions::default() };
         assert_eq!(read_with(printed, verbatim.clone()).0[0].event, Event::new(printed));
         assert_eq!(read_with("[{},{}]", verbatim).0[0].event, Event::new("[{},{}]"));
-        let rows = Reading { form: Form::Rows, ..Reading::default() };
+        let rows = ReadOptions { format: InputFormat::WithMetadata, ..ReadOptions::default() };
         assert_eq!(read_with(r#"{"value":"a"}"#, rows.clone()).0[0].event, Event::new("a"));
         assert!(read_with("{}", rows).1.unwrap().reason.contains("value"));
     }

@@ -38,7 +38,7 @@ pub enum ValueError {
 
 /// Names of the top-level JSON fields that provide the key and the timestamp.
 #[derive(Clone, Debug, Default)]
-pub struct Named {
+pub struct FieldNames {
     /// Name of the key field.
     pub key: Option<String>,
     /// Name of the timestamp field.
@@ -47,7 +47,7 @@ pub struct Named {
 
 /// The key and timestamp extracted from a value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Said {
+pub struct FieldValues {
     /// The contents of a string, or the JSON text of a number or boolean. `None` if the field is null or missing.
     pub key: Option<Bytes>,
     /// The event's timestamp. `None` if the field is null or missing.
@@ -58,39 +58,39 @@ pub struct Said {
     pub has_time: bool,
 }
 
-impl Named {
+impl FieldNames {
     /// Extracts the fields from a JSON value. If a field occurs twice, the last occurrence wins.
-    pub fn read(&self, value: &[u8]) -> Result<Said, ValueError> {
+    pub fn extract(&self, value: &[u8]) -> Result<FieldValues, ValueError> {
         let text = std::str::from_utf8(value).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
         let names = [self.key.as_deref(), self.time.as_deref()];
         if names == [None; 2] {
-            return Ok(Said::default());
+            return Ok(FieldValues::default());
         }
         let mut json = serde_json::Deserializer::from_str(text);
-        let [key, time] = FieldsOf(names).deserialize(&mut json).map_err(|error| of_json(&error))?;
-        let mut said = Said { has_key: key.is_some(), has_time: time.is_some(), ..Said::default() };
+        let [key, time] = FieldsVisitor(names).deserialize(&mut json).map_err(|error| from_json_error(&error))?;
+        let mut values = FieldValues { has_key: key.is_some(), has_time: time.is_some(), ..FieldValues::default() };
         if let (Some(raw), Some(name)) = (key, &self.key) {
-            said.key = text_of(raw)?;
+            values.key = raw_to_bytes(raw)?;
             if raw.get().starts_with(['{', '[']) {
                 return Err(ValueError::Key(name.clone()));
             }
         }
         if let (Some(raw), Some(name)) = (time, &self.time) {
-            let wrong = |why| ValueError::Time(name.clone(), why);
-            let text = text_of(raw)?;
-            let time = text.map(|text| moment::absolute(&String::from_utf8_lossy(&text)));
-            said.time = time.transpose().map_err(wrong)?;
+            let time_error = |reason| ValueError::Time(name.clone(), reason);
+            let text = raw_to_bytes(raw)?;
+            let time = text.map(|text| moment::parse_absolute(&String::from_utf8_lossy(&text)));
+            values.time = time.transpose().map_err(time_error)?;
         }
-        Ok(said)
+        Ok(values)
     }
 }
 
 /// Converts a JSON value to bytes: the contents of a string, `None` for null, and the JSON text otherwise.
-pub fn text_of(raw: &RawValue) -> Result<Option<Bytes>, ValueError> {
+pub fn raw_to_bytes(raw: &RawValue) -> Result<Option<Bytes>, ValueError> {
     match raw.get().as_bytes().first() {
         Some(b'"') => {
             let text = serde_json::from_str::<String>(raw.get());
-            text.map(|text| Some(Bytes::from(text))).map_err(|error| of_json(&error))
+            text.map(|text| Some(Bytes::from(text))).map_err(|error| from_json_error(&error))
         }
         Some(b'n') => Ok(None),
         _ => Ok(Some(Bytes::copy_from_slice(raw.get().as_bytes()))),
@@ -98,14 +98,14 @@ pub fn text_of(raw: &RawValue) -> Result<Option<Bytes>, ValueError> {
 }
 
 /// Returns the field names of a JSON object, for error messages.
-pub fn names(text: &[u8]) -> Vec<String> {
+pub fn field_names(text: &[u8]) -> Vec<String> {
     let fields = serde_json::from_slice::<std::collections::BTreeMap<String, IgnoredAny>>(text);
     fields.map(|fields| fields.into_keys().collect()).unwrap_or_default()
 }
 
 /// Converts a JSON parser error to a `ValueError`.
-pub fn of_json(error: &serde_json::Error) -> ValueError {
-    let reason = reason_of(error);
+pub fn from_json_error(error: &serde_json::Error) -> ValueError {
+    let reason = json_error_reason(error);
     if error.is_data() {
         ValueError::Row(reason)
     } else {
@@ -114,7 +114,7 @@ pub fn of_json(error: &serde_json::Error) -> ValueError {
 }
 
 /// Returns the parser's error message without its position.
-pub fn reason_of(error: &serde_json::Error) -> String {
+pub fn json_error_reason(error: &serde_json::Error) -> String {
     let text = error.to_string();
     match text.split(" at line ").next().unwrap_or(&text) {
         // This error follows a trailing comma or a name in other quotes.
@@ -124,39 +124,39 @@ pub fn reason_of(error: &serde_json::Error) -> String {
 }
 
 /// Raw JSON of the key and time fields.
-type Raw<'de> = [Option<&'de RawValue>; 2];
+type RawFields<'de> = [Option<&'de RawValue>; 2];
 
 /// Accepts any JSON and captures two fields of the top-level object. The two names may be equal.
-struct FieldsOf<'a>([Option<&'a str>; 2]);
+struct FieldsVisitor<'a>([Option<&'a str>; 2]);
 
-impl<'de> DeserializeSeed<'de> for FieldsOf<'_> {
-    type Value = Raw<'de>;
+impl<'de> DeserializeSeed<'de> for FieldsVisitor<'_> {
+    type Value = RawFields<'de>;
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<Self::Value, D::Error> {
         json.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for FieldsOf<'_> {
-    type Value = Raw<'de>;
+impl<'de> Visitor<'de> for FieldsVisitor<'_> {
+    type Value = RawFields<'de>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JSON")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut found = [None; 2];
-        while let Some(are_it) = map.next_key_seed(Are(self.0))? {
-            if are_it == [false; 2] {
+        let mut fields = [None; 2];
+        while let Some(matches) = map.next_key_seed(NameMatcher(self.0))? {
+            if matches == [false; 2] {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             }
             let value = map.next_value()?;
-            for (found, _) in found.iter_mut().zip(are_it).filter(|(_, is_it)| *is_it) {
-                *found = Some(value);
+            for (fields, _) in fields.iter_mut().zip(matches).filter(|(_, is_match)| *is_match) {
+                *fields = Some(value);
             }
         }
-        Ok(found)
+        Ok(fields)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Self::Value, A::Error> {
@@ -190,9 +190,9 @@ impl<'de> Visitor<'de> for FieldsOf<'_> {
 }
 
 /// Compares an unescaped field name with each of two expected names.
-struct Are<'a>([Option<&'a str>; 2]);
+struct NameMatcher<'a>([Option<&'a str>; 2]);
 
-impl<'de> DeserializeSeed<'de> for Are<'_> {
+impl<'de> DeserializeSeed<'de> for NameMatcher<'_> {
     type Value = [bool; 2];
 
     fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<[bool; 2], D::Error> {
@@ -200,7 +200,7 @@ impl<'de> DeserializeSeed<'de> for Are<'_> {
     }
 }
 
-impl Visitor<'_> for Are<'_> {
+impl Visitor<'_> for NameMatcher<'_> {
     type Value = [bool; 2];
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -208,7 +208,7 @@ impl Visitor<'_> for Are<'_> {
     }
 
     fn visit_str<E>(self, name: &str) -> Result<[bool; 2], E> {
-        Ok(self.0.map(|wanted| wanted == Some(name)))
+        Ok(self.0.map(|expected| expected == Some(name)))
     }
 }
 
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     fn key_of(line: &[u8], field: Option<&str>) -> Result<Option<Bytes>, ValueError> {
-        Named { key: field.map(str::to_owned), time: None }.read(line).map(|said| said.key)
+        FieldNames { key: field.map(str::to_owned), time: None }.extract(line).map(|values| values.key)
     }
 
     fn key(line: &str) -> Result<Option<String>, ValueError> {
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_what_the_field_says() {
+    fn extracts_key_from_field() {
         assert_eq!(key(r#"{"a":1,"k":"N14228"}"#), some("N14228"));
         assert_eq!(key(r#"{"k":""}"#), some(""));
         assert_eq!(key(r#"{"k":"a\"b\u00e9\n"}"#), some("a\"bé\n"));
@@ -244,30 +244,30 @@ mod tests {
     }
 
     #[test]
-    fn a_number_keeps_its_text() {
+    fn numeric_key_keeps_its_text() {
         for number in ["0", "-0", "1.0", "1.50", "1e3", "1E+3", "123456789012345678901234567890"] {
             assert_eq!(key(&format!(r#"{{"k":{number}}}"#)), some(number));
         }
     }
 
     #[test]
-    fn lines_that_are_no_object_have_no_key() {
+    fn non_objects_have_no_key() {
         for line in ["1", "-1", "1.5", "\"k\"", "null", "true", "[{\"k\":1}]", "{}"] {
             assert_eq!(key(line), Ok(None), "{line}");
         }
     }
 
     #[test]
-    fn a_key_is_one_value() {
+    fn rejects_array_or_object_as_key() {
         assert_eq!(key(r#"{"k":[1]}"#), Err(ValueError::Key("k".into())));
         assert_eq!(key(r#"{"k":{}}"#), Err(ValueError::Key("k".into())));
     }
 
     #[test]
-    fn a_time_is_what_the_field_says() {
+    fn extracts_timestamp_from_field() {
         let time = |line: &str, key: Option<&str>| {
-            let named = Named { key: key.map(str::to_owned), time: Some("t".to_owned()) };
-            named.read(line.as_bytes())
+            let names = FieldNames { key: key.map(str::to_owned), time: Some("t".to_owned()) };
+            names.extract(line.as_bytes())
         };
         for noon in [
             r#""2024-03-04T12:00:00Z""#,
@@ -276,9 +276,9 @@ mod tests {
             "1709553600000",
             "\"1709553600\"",
         ] {
-            let said = time(&format!(r#"{{"k":1,"t":{noon}}}"#), Some("k")).unwrap();
+            let result = time(&format!(r#"{{"k":1,"t":{noon}}}"#), Some("k")).unwrap();
             assert_eq!(
-                (said.time, said.key),
+                (result.time, result.key),
                 (Some(Timestamp(1_709_553_600_000)), Some(Bytes::from("1"))),
                 "{noon}"
             );
@@ -287,20 +287,20 @@ mod tests {
         let absent = time(r#"{"t":null}"#, None).unwrap();
         assert!(absent.time.is_none() && absent.has_time && !time("{}", None).unwrap().has_time);
         for bad in [r#""noon""#, "true", "{}", "-5"] {
-            let said = time(&format!(r#"{{"t":{bad}}}"#), None).unwrap_err().to_string();
-            assert!(said.contains(r#"field "t""#), "{bad}: {said}");
+            let result = time(&format!(r#"{{"t":{bad}}}"#), None).unwrap_err().to_string();
+            assert!(result.contains(r#"field "t""#), "{bad}: {result}");
         }
     }
 
     #[test]
-    fn json_is_utf_8() {
+    fn rejects_invalid_utf8() {
         for field in [None, Some("k")] {
             assert_eq!(key_of(b"{\"a\":\"\xff\"}", field), Err(ValueError::Utf8(7)));
         }
     }
 
     #[test]
-    fn deep_nesting_is_no_way_to_the_end_of_the_stack() {
+    fn deep_nesting_does_not_overflow_stack() {
         let deep = "[".repeat(200_000);
         assert!(key(&deep).is_err());
         let inside = format!("{{\"a\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
@@ -309,7 +309,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_string_key_comes_back(text in ".*") {
+        fn string_key_round_trips(text in ".*") {
             let line = serde_json::to_string(&serde_json::json!({ "a": 1, "k": text })).unwrap();
             prop_assert_eq!(key(&line), some(&text));
         }

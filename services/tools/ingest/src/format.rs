@@ -1,7 +1,7 @@
 //! Detects non-JSON input formats from their first bytes, and suggests how to convert them.
 
 /// Leading bytes of known formats, each with its conversion hint.
-const MARKS: &[(&[u8], &str)] = &[
+const SIGNATURES: &[(&[u8], &str)] = &[
     (
         b"BZh",
         "the input is compressed with bzip2; decompress it with bzip2 -dc FILE | meridian publish STREAM --file -",
@@ -50,20 +50,20 @@ const MARKS: &[(&[u8], &str)] = &[
 ];
 
 /// Offset and value of the magic bytes in a tar archive.
-const TAR: (usize, &[u8]) = (257, b"ustar");
+const TAR_SIGNATURE: (usize, &[u8]) = (257, b"ustar");
 
 /// A heuristic that tests whether text is in a particular format.
-type Looks = fn(&[u8]) -> bool;
+type Detector = fn(&[u8]) -> bool;
 
 /// Returns a conversion hint for the detected format, or `None` if the format is unknown.
-pub fn name(text: &[u8]) -> Option<&'static str> {
-    if text.get(TAR.0..).is_some_and(|text| text.starts_with(TAR.1)) {
+pub fn detect(text: &[u8]) -> Option<&'static str> {
+    if text.get(TAR_SIGNATURE.0..).is_some_and(|text| text.starts_with(TAR_SIGNATURE.1)) {
         return Some(
             "the input is a tar archive; extract it with tar -xOf FILE | meridian publish STREAM --file -",
         );
     }
-    let marked = MARKS.iter().find(|(mark, _)| text.starts_with(mark)).map(|(_, what)| *what);
-    let looks: [(Looks, &str); 3] = [
+    let by_signature = SIGNATURES.iter().find(|(signature, _)| text.starts_with(signature)).map(|(_, hint)| *hint);
+    let detectors: [(Detector, &str); 3] = [
         (
             is_yaml,
             "the input looks like YAML; convert it to JSON first with yq -o json FILE | meridian publish \
@@ -75,23 +75,23 @@ pub fn name(text: &[u8]) -> Option<&'static str> {
              '{line: .}' FILE | meridian publish STREAM --file -",
         ),
         (
-            is_table,
+            is_csv,
             "the input looks like CSV; convert it to JSON first with mlr --icsv --ojsonl cat FILE \
              (--itsv for tab-separated input)",
         ),
     ];
-    marked.or_else(|| looks.iter().find(|(is_it, _)| is_it(text)).map(|(_, what)| *what))
+    by_signature.or_else(|| detectors.iter().find(|(is_match, _)| is_match(text)).map(|(_, hint)| *hint))
 }
 
 /// Returns whether the input may be plain text: its first line does not start like JSON and has no control characters.
 pub fn may_be_text(text: &[u8]) -> bool {
     let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    let is_of_text = |byte: &u8| !byte.is_ascii_control() || b"\t\r".contains(byte);
-    line.first().is_some_and(|first| !b"{[\"'".contains(first)) && line.iter().all(is_of_text)
+    let is_text_byte = |byte: &u8| !byte.is_ascii_control() || b"\t\r".contains(byte);
+    line.first().is_some_and(|first| !b"{[\"'".contains(first)) && line.iter().all(is_text_byte)
 }
 
 /// Returns the first non-empty lines. The last line may be truncated, so it is dropped unless it is the only one.
-fn lines(text: &[u8]) -> Vec<String> {
+fn leading_lines(text: &[u8]) -> Vec<String> {
     let mut lines: Vec<&[u8]> = text.split(|byte| *byte == b'\n').take(8).collect();
     if lines.len() > 1 {
         lines.pop();
@@ -102,7 +102,7 @@ fn lines(text: &[u8]) -> Vec<String> {
 
 /// Returns whether the lines look like YAML: `name:` or `name: value` entries at any depth, possibly in a list.
 fn is_yaml(text: &[u8]) -> bool {
-    let lines = lines(text);
+    let lines = leading_lines(text);
     let is_entry = |line: &str| {
         let line = line.trim_start().trim_start_matches("- ");
         let Some((name, rest)) = line.split_once(':') else { return false };
@@ -111,7 +111,7 @@ fn is_yaml(text: &[u8]) -> bool {
         !name.is_empty()
             && name.bytes().all(is_name)
             && name.bytes().any(|byte| byte.is_ascii_alphabetic())
-            && !LEVELS.contains(&name.to_ascii_uppercase().as_str())
+            && !LOG_LEVELS.contains(&name.to_ascii_uppercase().as_str())
             && (rest.is_empty() || rest.starts_with(' '))
     };
     let is_item = |line: &str| line.trim_start().starts_with("- ");
@@ -120,44 +120,44 @@ fn is_yaml(text: &[u8]) -> bool {
         && lines.iter().all(|line| is_entry(line) || is_item(line) || is_comment(line))
 }
 
-const LEVELS: [&str; 9] =
+const LOG_LEVELS: [&str; 9] =
     ["TRACE", "DEBUG", "INFO", "NOTICE", "WARN", "WARNING", "ERROR", "FATAL", "CRITICAL"];
 
 /// Returns whether the first line looks like a log line. It starts with a time, has a level among its first words, or
 /// has a bracketed time as in web server logs.
 fn is_log(text: &[u8]) -> bool {
-    let lines = lines(text);
+    let lines = leading_lines(text);
     let Some(line) = lines.first() else { return false };
     let is_month = |word: &str| {
         "JanFebMarAprMayJunJulAugSepOctNovDec"
             .match_indices(word)
-            .any(|(at, _)| at % 3 == 0 && word.len() == 3)
+            .any(|(index, _)| index % 3 == 0 && word.len() == 3)
     };
     let is_time = |word: &str| {
         let digits = word.bytes().filter(u8::is_ascii_digit).count();
-        let marks = word.bytes().filter(|byte| b":-/.TZ+,".contains(byte)).count();
-        digits >= 4 && marks >= 2 && digits + marks == word.len()
+        let separators = word.bytes().filter(|byte| b":-/.TZ+,".contains(byte)).count();
+        digits >= 4 && separators >= 2 && digits + separators == word.len()
     };
-    let bare = |word: &str| word.trim_matches(['[', ']', ':', '<', '>', '(', ')', '|']).to_owned();
-    let words: Vec<String> = line.split_whitespace().take(4).map(bare).collect();
+    let strip_punctuation = |word: &str| word.trim_matches(['[', ']', ':', '<', '>', '(', ')', '|']).to_owned();
+    let words: Vec<String> = line.split_whitespace().take(4).map(strip_punctuation).collect();
     // A line with only a time is more likely CSV or a value.
     words.len() > 1
         && !line.starts_with(['{', '"'])
         && (is_time(&words[0])
             || is_month(&words[0])
-            || words.iter().any(|word| LEVELS.contains(&word.as_str()))
+            || words.iter().any(|word| LOG_LEVELS.contains(&word.as_str()))
             || line.split_once(" [").is_some_and(|(_, rest)| rest.contains(':') && rest.contains("] \"")))
 }
 
 /// Returns whether the first line is a CSV header: names with a common separator and no JSON syntax.
-fn is_table(text: &[u8]) -> bool {
+fn is_csv(text: &[u8]) -> bool {
     let line = text.split(|byte| matches!(byte, b'\n' | b'\r')).next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);
     let is_name = |name: &str| {
         let name = name.trim().trim_matches('"');
         !name.is_empty() && !name.contains(['{', '}', '[', ']', '"'])
     };
-    ['\t', ';', ','].into_iter().any(|by| line.contains(by) && line.split(by).all(is_name))
+    ['\t', ';', ','].into_iter().any(|separator| line.contains(separator) && line.split(separator).all(is_name))
 }
 
 #[cfg(test)]
@@ -165,8 +165,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_are_named_with_what_to_do() {
-        for (text, named) in [
+    fn detects_formats_and_suggests_conversion() {
+        for (text, expected) in [
             (&b"order,customer\n1,ada\n"[..], "mlr --icsv"),
             (b"\"order\";\"customer\"\r\n1;ada", "mlr --icsv"),
             (b"order\tcustomer\n", "--itsv"),
@@ -188,16 +188,16 @@ mod tests {
             (b"1709553600 WARN low\n", "jq -cR"),
             (b"10.0.0.1 - - [04/Mar/2024:12:00:00 +0000] \"GET / HTTP/1.1\" 200 5\n", "jq -cR"),
         ] {
-            let said = name(text).unwrap_or_default();
-            assert!(said.contains(named), "{text:?}: {said}");
+            let hint = detect(text).unwrap_or_default();
+            assert!(hint.contains(expected), "{text:?}: {hint}");
         }
         let mut tar = vec![b'a'; 600];
         tar[257..262].copy_from_slice(b"ustar");
-        assert!(name(&tar).unwrap().contains("tar -xOf"));
+        assert!(detect(&tar).unwrap().contains("tar -xOf"));
     }
 
     #[test]
-    fn json_with_a_fault_is_no_other_format() {
+    fn invalid_json_is_not_detected_as_other_format() {
         for text in [
             "{\"a\":1,}",
             "{'a': 1, 'b': 2}",
@@ -209,7 +209,7 @@ mod tests {
             "{\"a\":1},",
             "nul",
         ] {
-            assert_eq!(name(text.as_bytes()), None, "{text}");
+            assert_eq!(detect(text.as_bytes()), None, "{text}");
         }
     }
 }

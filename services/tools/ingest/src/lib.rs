@@ -20,13 +20,13 @@ use meridian_sdk::{Event, Header, Trace};
 use meridian_terminal::exit::Failure;
 use tokio::sync::mpsc;
 
-use self::events::{End, Events};
+use self::events::{ReadEnd, EventReader};
 
-pub use self::fields::{Named, ValueError};
+pub use self::fields::{FieldNames, ValueError};
 
 /// An event and its position in the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Line {
+pub struct InputEvent {
     /// Line on which the event starts, counted from 1.
     pub number: u64,
     /// Position among the input's events, counted from 1.
@@ -36,25 +36,25 @@ pub struct Line {
 
 /// An error that stopped reading, and its position in the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Broken {
+pub struct InputError {
     /// Line number, counted from 1.
     pub number: u64,
     /// Description of the error.
     pub reason: String,
     /// Number of events before the error.
-    pub before: u64,
+    pub events_before: u64,
     /// Whether `--skip` can pass over the invalid value as if it were an event.
-    pub can_be_skipped: bool,
+    pub is_skippable: bool,
 }
 
 /// Options that control how the input is converted to events.
 #[derive(Clone, Debug, Default)]
-pub struct Reading {
+pub struct ReadOptions {
     /// JSON fields that provide the key and the timestamp.
-    pub named: Named,
+    pub fields: FieldNames,
     /// Whether to publish even if no event has those fields.
-    pub may_lack_fields: bool,
-    pub form: Form,
+    pub allow_missing: bool,
+    pub format: InputFormat,
     /// Headers added to every event.
     pub headers: Vec<Header>,
     /// Trace context for events that have none.
@@ -62,25 +62,25 @@ pub struct Reading {
     /// Number of events to skip at the start.
     pub skip: u64,
     /// The stream's event size limit. `None` selects the default limit.
-    pub event_bytes: Option<usize>,
+    pub max_event_bytes: Option<usize>,
 }
 
 /// How the values in the input are interpreted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Form {
+pub enum InputFormat {
     /// Detect the format from the first value.
     #[default]
-    AsItLooks,
+    Auto,
     /// Each JSON value, including an array, is one event value.
     Verbatim,
     /// Each value is an event with its key, timestamp and headers.
-    Rows,
+    WithMetadata,
     /// Each line of plain text is one event value.
     Text,
 }
 
 /// Number of chunks buffered between the reader thread and the publisher.
-const CHUNKS: usize = 8;
+const CHANNEL_CAPACITY: usize = 8;
 
 /// An open file or stdin from which events are read.
 pub struct Input {
@@ -93,8 +93,8 @@ pub struct Input {
     /// Whether the values were detected as events with metadata.
     pub has_metadata: Arc<AtomicBool>,
     /// Whether events are being buffered until one has the requested field.
-    pub holds_back: Arc<AtomicBool>,
-    bytes: unpack::Bytes,
+    pub is_buffering: Arc<AtomicBool>,
+    bytes: unpack::BoxedReader,
 }
 
 impl Input {
@@ -104,9 +104,9 @@ impl Input {
         if name == "-" {
             return Ok(Self::new("stdin".to_owned(), None, io::stdin()));
         }
-        let failed = |error: io::Error| Failure::input(format!("cannot read {name}: {error}"));
-        let file = File::open(path).map_err(failed)?;
-        let metadata = file.metadata().map_err(failed)?;
+        let read_error = |error: io::Error| Failure::input(format!("cannot read {name}: {error}"));
+        let file = File::open(path).map_err(read_error)?;
+        let metadata = file.metadata().map_err(read_error)?;
         if metadata.is_dir() {
             return Err(Failure::input(format!("{name} is a directory; specify a file, or - for stdin")));
         }
@@ -116,27 +116,27 @@ impl Input {
 
     fn new(name: String, size: Option<u64>, inner: impl Read + Send + 'static) -> Self {
         let position = Arc::new(AtomicU64::new(0));
-        let bytes = Box::new(Counted { inner, position: Arc::clone(&position) });
-        Self { name, size, position, has_metadata: Arc::default(), holds_back: Arc::default(), bytes }
+        let bytes = Box::new(CountingReader { inner, position: Arc::clone(&position) });
+        Self { name, size, position, has_metadata: Arc::default(), is_buffering: Arc::default(), bytes }
     }
 
     /// Reads on a new thread until the end of the input, the first invalid value, or the receiver is dropped.
-    pub fn read(self, reading: Reading) -> mpsc::Receiver<Result<Vec<Line>, Broken>> {
-        let (chunks, receiver) = mpsc::channel(CHUNKS);
+    pub fn read(self, options: ReadOptions) -> mpsc::Receiver<Result<Vec<InputEvent>, InputError>> {
+        let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         std::thread::spawn(move || {
-            let mut events = Events::new(self.bytes, reading, Arc::clone(&self.holds_back));
+            let mut events = EventReader::new(self.bytes, options, Arc::clone(&self.is_buffering));
             loop {
-                let (chunk, end) = events.chunk();
-                self.has_metadata.store(events.reading.form == Form::Rows, Ordering::Relaxed);
+                let (chunk, end) = events.next_chunk();
+                self.has_metadata.store(events.options.format == InputFormat::WithMetadata, Ordering::Relaxed);
                 // Stop if the receiver was dropped.
-                if !chunk.is_empty() && chunks.blocking_send(Ok(chunk)).is_err() {
+                if !chunk.is_empty() && sender.blocking_send(Ok(chunk)).is_err() {
                     return;
                 }
                 match end {
                     None => {}
-                    Some(End::Whole) => return,
-                    Some(End::Broken(broken)) => {
-                        let _ = chunks.blocking_send(Err(broken));
+                    Some(ReadEnd::Complete) => return,
+                    Some(ReadEnd::Invalid(error)) => {
+                        let _ = sender.blocking_send(Err(error));
                         return;
                     }
                 }
@@ -147,12 +147,12 @@ impl Input {
 }
 
 /// A reader that counts the bytes read through it.
-struct Counted<R> {
+struct CountingReader<R> {
     inner: R,
     position: Arc<AtomicU64>,
 }
 
-impl<R: Read> Read for Counted<R> {
+impl<R: Read> Read for CountingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(buffer)?;
         self.position.fetch_add(read as u64, Ordering::Relaxed);

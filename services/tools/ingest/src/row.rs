@@ -12,12 +12,12 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::fields::{ValueError, of_json, text_of};
+use crate::fields::{ValueError, from_json_error, raw_to_bytes};
 
 /// Region names by ID.
-pub type Regions = HashMap<RegionId, String>;
+pub type RegionNames = HashMap<RegionId, String>;
 
-fn name_of(regions: &Regions, region: RegionId) -> &str {
+fn region_name(regions: &RegionNames, region: RegionId) -> &str {
     regions.get(&region).map_or("?", String::as_str)
 }
 
@@ -94,14 +94,14 @@ fn text_or_base64<'a, T>(
 }
 
 impl<'a> EventRow<'a> {
-    pub fn new(event: &'a ConsumedEvent, regions: &'a Regions) -> Self {
+    pub fn new(event: &'a ConsumedEvent, regions: &'a RegionNames) -> Self {
         let headers = event.headers.iter().map(|header| HeaderRow {
             name: &header.key,
             value: text_or_base64(header.value.as_deref(), Value::Text, Value::Base64),
         });
         Self {
             partition: event.lane.partition.0,
-            origin: name_of(regions, event.lane.origin.region),
+            origin: region_name(regions, event.lane.origin.region),
             incarnation: event.lane.origin.incarnation.0,
             offset: event.offset.0,
             hlc: event.hlc.to_string(),
@@ -115,11 +115,11 @@ impl<'a> EventRow<'a> {
 }
 
 impl<'a> GapRow<'a> {
-    pub fn new(gap: &'a Gap, regions: &'a Regions) -> Self {
+    pub fn new(gap: &'a Gap, regions: &'a RegionNames) -> Self {
         Self {
             gap: true,
             partition: gap.lane.partition.0,
-            origin: name_of(regions, gap.lane.origin.region),
+            origin: region_name(regions, gap.lane.origin.region),
             first: gap.first.0,
             next: gap.next.0,
             reason: &gap.reason,
@@ -130,7 +130,7 @@ impl<'a> GapRow<'a> {
 /// An event in JSON input. The position fields are accepted but ignored.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct Given<'a> {
+struct InputRow<'a> {
     partition: Option<IgnoredAny>,
     origin: Option<IgnoredAny>,
     incarnation: Option<IgnoredAny>,
@@ -145,7 +145,7 @@ struct Given<'a> {
     value: Option<&'a RawValue>,
     value_base64: Option<String>,
     #[serde(borrow)]
-    headers: Vec<GivenHeader<'a>>,
+    headers: Vec<InputHeader<'a>>,
     may_be_repeated: Option<IgnoredAny>,
     gap: bool,
     first: Option<IgnoredAny>,
@@ -155,7 +155,7 @@ struct Given<'a> {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct GivenHeader<'a> {
+struct InputHeader<'a> {
     name: String,
     #[serde(borrow, default, deserialize_with = "as_it_stands")]
     value: Option<&'a RawValue>,
@@ -169,8 +169,8 @@ fn as_it_stands<'de, D: Deserializer<'de>>(json: D) -> Result<Option<&'de RawVal
 }
 
 /// Returns whether `text` is a complete row of `consume --with-metadata` output.
-pub fn is_printed(text: &[u8]) -> bool {
-    let Ok(row) = serde_json::from_slice::<Given<'_>>(text) else { return false };
+pub fn is_metadata_row(text: &[u8]) -> bool {
+    let Ok(row) = serde_json::from_slice::<InputRow<'_>>(text) else { return false };
     let is_event = row.offset.is_some()
         && row.hlc.is_some()
         && row.timestamp.is_some()
@@ -187,53 +187,53 @@ pub fn is_printed(text: &[u8]) -> bool {
 pub fn parse(text: &[u8]) -> Result<Option<Event>, ValueError> {
     let text = std::str::from_utf8(text).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
     if !text.trim_start().starts_with('{') {
-        return wrong("not a JSON object");
+        return row_error("not a JSON object");
     }
-    let row: Given<'_> = serde_json::from_str(text).map_err(|error| of_json(&error))?;
+    let row: InputRow<'_> = serde_json::from_str(text).map_err(|error| from_json_error(&error))?;
     if row.gap {
         return Ok(None);
     }
     if row.value.is_none() && row.value_base64.is_none() {
-        return wrong("missing field \"value\"; use \"value\":null for an event without a value");
+        return row_error("missing field \"value\"; use \"value\":null for an event without a value");
     }
     let headers = row.headers.into_iter().map(|header| {
-        let value = bytes(header.value, header.value_base64)?;
+        let value = decode_bytes(header.value, header.value_base64)?;
         Ok(Header { key: header.name, value })
     });
     Ok(Some(Event {
-        key: bytes(row.key, row.key_base64)?,
-        value: bytes(row.value, row.value_base64)?,
+        key: decode_bytes(row.key, row.key_base64)?,
+        value: decode_bytes(row.value, row.value_base64)?,
         headers: headers.collect::<Result<_, ValueError>>()?,
-        timestamp: row.timestamp.map(time).transpose()?.flatten(),
+        timestamp: row.timestamp.map(parse_timestamp).transpose()?.flatten(),
         partition: None,
     }))
 }
 
-fn wrong<T>(why: impl Into<String>) -> Result<T, ValueError> {
-    Err(ValueError::Row(why.into()))
+fn row_error<T>(reason: impl Into<String>) -> Result<T, ValueError> {
+    Err(ValueError::Row(reason.into()))
 }
 
-fn bytes(text: Option<&RawValue>, base64: Option<String>) -> Result<Option<Bytes>, ValueError> {
+fn decode_bytes(text: Option<&RawValue>, base64: Option<String>) -> Result<Option<Bytes>, ValueError> {
     match (text, base64) {
-        (Some(_), Some(_)) => wrong("a key or value is given both as text and in base64; use only one form"),
-        (Some(text), None) => text_of(text),
+        (Some(_), Some(_)) => row_error("a key or value is given both as text and in base64; use only one form"),
+        (Some(text), None) => raw_to_bytes(text),
         (None, Some(base64)) => match BASE64.decode(&base64) {
             Ok(bytes) => Ok(Some(Bytes::from(bytes))),
-            Err(error) => wrong(format!("invalid base64 {base64:?}: {error}")),
+            Err(error) => row_error(format!("invalid base64 {base64:?}: {error}")),
         },
         (None, None) => Ok(None),
     }
 }
 
 /// Parses a row's timestamp. A number is always in milliseconds, as `consume` prints it.
-fn time(raw: &RawValue) -> Result<Option<Timestamp>, ValueError> {
+fn parse_timestamp(raw: &RawValue) -> Result<Option<Timestamp>, ValueError> {
     if let Ok(ms) = raw.get().parse() {
         return Ok(Some(Timestamp(ms)));
     }
-    let Some(text) = text_of(raw)? else { return Ok(None) };
-    match moment::absolute(&String::from_utf8_lossy(&text)) {
+    let Some(text) = raw_to_bytes(raw)? else { return Ok(None) };
+    match moment::parse_absolute(&String::from_utf8_lossy(&text)) {
         Ok(time) => Ok(Some(time)),
-        Err(why) => wrong(format!("field \"timestamp\": {why}")),
+        Err(reason) => row_error(format!("field \"timestamp\": {reason}")),
     }
 }
 
@@ -256,16 +256,16 @@ mod tests {
         }
     }
 
-    fn printed(event: &ConsumedEvent) -> String {
-        let regions = Regions::from([(RegionId(3), "ap".to_owned())]);
+    fn to_json(event: &ConsumedEvent) -> String {
+        let regions = RegionNames::from([(RegionId(3), "ap".to_owned())]);
         serde_json::to_string(&EventRow::new(event, &regions)).unwrap()
     }
 
     #[test]
-    fn a_row_gives_back_the_bytes() {
+    fn serialises_text_and_base64_fields() {
         let mut event = event(None, Some(br#"{"a":"b"}"#), vec![]);
         assert_eq!(
-            printed(&event),
+            to_json(&event),
             r#"{"partition":2,"origin":"ap","offset":4,"hlc":"5.6","timestamp":7,"key":null,"value":"{\"a\":\"b\"}"}"#
         );
         event.key = Some(Bytes::from_static(b"\xff"));
@@ -273,15 +273,15 @@ mod tests {
         event.headers.push(Header { key: "h".into(), value: Some(Bytes::from_static(b"v")) });
         event.lane.origin.incarnation.0 = 2;
         assert_eq!(
-            printed(&event),
+            to_json(&event),
             r#"{"partition":2,"origin":"ap","incarnation":2,"offset":4,"hlc":"5.6","timestamp":7,"key_base64":"/w==","value":null,"headers":[{"name":"h","value":"v"}]}"#
         );
     }
 
     #[test]
-    fn a_row_may_be_written_by_hand() {
+    fn parses_hand_written_rows() {
         let parse = |text: &str| parse(text.as_bytes()).map(Option::unwrap);
-        let whole = parse(
+        let full = parse(
             r#"{"key":7,"value":{"a": 1},"timestamp":"2024-03-04T12:00:00Z","headers":[{"name":"h"},{"name":"h","value":""}]}"#,
         );
         let headers = [None, Some(Bytes::new())].map(|value| Header { key: "h".into(), value }).to_vec();
@@ -292,9 +292,9 @@ mod tests {
             timestamp: Some(Timestamp(1_709_553_600_000)),
             partition: None,
         };
-        assert_eq!(whole, Ok(expected));
+        assert_eq!(full, Ok(expected));
         assert_eq!(parse(r#"{"key":"a","value":null}"#), Ok(Event::default().with_key("a")));
-        for (bad, named) in [
+        for (bad, fragment) in [
             (r#"{"key":"a"}"#, "value"),
             (r#"{"value":1,"vlaue":2}"#, "vlaue"),
             (r#"{"value":1,"value_base64":"AA=="}"#, "base64"),
@@ -302,30 +302,30 @@ mod tests {
             (r#"{"value":1,"timestamp":"noon"}"#, "timestamp"),
             ("[1]", "invalid event (expected the format of consume"),
         ] {
-            let said = parse(bad).unwrap_err().to_string();
-            assert!(said.contains(named), "{bad}: {said}");
+            let message = parse(bad).unwrap_err().to_string();
+            assert!(message.contains(fragment), "{bad}: {message}");
         }
     }
 
     #[test]
-    fn rows_are_known_and_gaps_are_no_events() {
+    fn detects_rows_and_skips_gaps() {
         let event = event(Some(b"k"), None, vec![]);
-        assert!(is_printed(printed(&event).as_bytes()));
-        let regions = Regions::new();
+        assert!(is_metadata_row(to_json(&event).as_bytes()));
+        let regions = RegionNames::new();
         let mut row = EventRow::new(&event, &regions);
         row.may_be_repeated = true;
         let marked = serde_json::to_string(&row).unwrap();
-        assert!(marked.ends_with(r#""may_be_repeated":true}"#) && is_printed(marked.as_bytes()), "{marked}");
+        assert!(marked.ends_with(r#""may_be_repeated":true}"#) && is_metadata_row(marked.as_bytes()), "{marked}");
         let gap = Gap { lane: event.lane, first: Offset(1), next: Offset(2), reason: "gone".into() };
         let gap = serde_json::to_string(&GapRow::new(&gap, &regions)).unwrap();
-        assert!(is_printed(gap.as_bytes()));
+        assert!(is_metadata_row(gap.as_bytes()));
         assert_eq!(parse(gap.as_bytes()), Ok(None));
         for other in [r#"{"key":"a","value":1}"#, r#"{"partition":1,"origin":"ap","offset":2}"#, "1", "{}"] {
-            assert!(!is_printed(other.as_bytes()), "{other}");
+            assert!(!is_metadata_row(other.as_bytes()), "{other}");
         }
     }
 
-    fn some_bytes() -> impl Strategy<Value = Option<Vec<u8>>> {
+    fn optional_bytes() -> impl Strategy<Value = Option<Vec<u8>>> {
         let text = ".{0,12}".prop_map(String::into_bytes);
         prop_oneof![Just(None), text.prop_map(Some), prop::collection::vec(any::<u8>(), 0..12).prop_map(Some)]
     }
@@ -333,21 +333,21 @@ mod tests {
     proptest! {
         /// Publishing a printed row reproduces the same event.
         #[test]
-        fn an_event_comes_back_from_its_row(
-            key in some_bytes(),
-            value in some_bytes(),
-            headers in prop::collection::vec(("[a-c]|.{0,5}", some_bytes()), 0..4),
+        fn event_round_trips(
+            key in optional_bytes(),
+            value in optional_bytes(),
+            headers in prop::collection::vec(("[a-c]|.{0,5}", optional_bytes()), 0..4),
             time in prop_oneof![any::<u64>(), 0..10_u64],
         ) {
             let headers: Vec<Header> =
                 headers.into_iter().map(|(key, value)| Header { key, value: value.map(Bytes::from) }).collect();
             let mut event = event(key.as_deref(), value.as_deref(), headers);
             event.timestamp = Timestamp(time);
-            let row = printed(&event);
-            prop_assert!(is_printed(row.as_bytes()));
+            let row = to_json(&event);
+            prop_assert!(is_metadata_row(row.as_bytes()));
             let ConsumedEvent { key, value, headers, .. } = event;
-            let same = Event { key, value, headers, timestamp: Some(Timestamp(time)), partition: None };
-            prop_assert_eq!(parse(row.as_bytes()), Ok(Some(same)));
+            let expected = Event { key, value, headers, timestamp: Some(Timestamp(time)), partition: None };
+            prop_assert_eq!(parse(row.as_bytes()), Ok(Some(expected)));
         }
     }
 }

@@ -7,34 +7,34 @@ use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_16BE, UTF_16LE};
 use flate2::bufread::MultiGzDecoder;
 
 /// A type-erased byte source.
-pub type Bytes = Box<dyn Read + Send>;
+pub type BoxedReader = Box<dyn Read + Send>;
 
-const BUFFER: usize = 64 * 1024;
-const GZIP: &[u8] = &[0x1f, 0x8b];
-const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
-const UTF_8_MARK: &[u8] = &[0xef, 0xbb, 0xbf];
-const UTF_16LE_MARK: &[u8] = &[0xff, 0xfe];
-const UTF_16BE_MARK: &[u8] = &[0xfe, 0xff];
+const BUFFER_BYTES: usize = 64 * 1024;
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+const ZSTD_MAGIC: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
+const UTF_8_BOM: &[u8] = &[0xef, 0xbb, 0xbf];
+const UTF_16LE_BOM: &[u8] = &[0xff, 0xfe];
+const UTF_16BE_BOM: &[u8] = &[0xfe, 0xff];
 /// The UTF-32 byte order marks are the UTF-16 marks with two zero bytes after or before them.
-const UTF_32LE_MARK: &[u8] = &[0xff, 0xfe, 0, 0];
-const UTF_32BE_MARK: &[u8] = &[0, 0, 0xfe, 0xff];
+const UTF_32LE_BOM: &[u8] = &[0xff, 0xfe, 0, 0];
+const UTF_32BE_BOM: &[u8] = &[0, 0, 0xfe, 0xff];
 
 /// Wraps the input in a reader that yields decompressed UTF-8.
-pub fn text(bytes: Bytes) -> io::Result<Bytes> {
-    let (head, bytes) = begin(bytes, &[GZIP, ZSTD])?;
-    let bytes: Bytes = if head.starts_with(GZIP) {
-        Box::new(MultiGzDecoder::new(BufReader::with_capacity(BUFFER, bytes)))
-    } else if head.starts_with(ZSTD) {
+pub fn utf8_reader(bytes: BoxedReader) -> io::Result<BoxedReader> {
+    let (head, bytes) = peek_prefix(bytes, &[GZIP_MAGIC, ZSTD_MAGIC])?;
+    let bytes: BoxedReader = if head.starts_with(GZIP_MAGIC) {
+        Box::new(MultiGzDecoder::new(BufReader::with_capacity(BUFFER_BYTES, bytes)))
+    } else if head.starts_with(ZSTD_MAGIC) {
         Box::new(zstd::Decoder::new(bytes)?)
     } else {
         bytes
     };
-    let marks = [UTF_8_MARK, UTF_16LE_MARK, UTF_16BE_MARK, UTF_32LE_MARK, UTF_32BE_MARK];
-    let (head, mut bytes) = begin(bytes, &marks)?;
-    if head.starts_with(UTF_32LE_MARK) || head.starts_with(UTF_32BE_MARK) {
+    let signatures = [UTF_8_BOM, UTF_16LE_BOM, UTF_16BE_BOM, UTF_32LE_BOM, UTF_32BE_BOM];
+    let (head, mut bytes) = peek_prefix(bytes, &signatures)?;
+    if head.starts_with(UTF_32LE_BOM) || head.starts_with(UTF_32BE_BOM) {
         return Err(io::Error::other("UTF-32 is not supported; convert it with iconv -f UTF-32 -t UTF-8"));
     }
-    if head.starts_with(UTF_8_MARK) {
+    if head.starts_with(UTF_8_BOM) {
         bytes.read_exact(&mut [0; 3])?;
         return Ok(bytes);
     }
@@ -47,16 +47,16 @@ pub fn text(bytes: Bytes) -> io::Result<Bytes> {
         [0, 1..=0x7f, ..] => UTF_16BE,
         _ => return Ok(bytes),
     };
-    Ok(Box::new(Decoded::new(bytes, encoding)))
+    Ok(Box::new(Transcoder::new(bytes, encoding)))
 }
 
 /// Returns the first bytes and a reader for the whole input. Reads at least two bytes, and enough to tell the
 /// `signatures` apart.
-fn begin(mut bytes: Bytes, marks: &[&[u8]]) -> io::Result<(Vec<u8>, Bytes)> {
-    let mut head = vec![0; BUFFER];
+fn peek_prefix(mut bytes: BoxedReader, signatures: &[&[u8]]) -> io::Result<(Vec<u8>, BoxedReader)> {
+    let mut head = vec![0; BUFFER_BYTES];
     let mut len = 0;
-    let may_be = |head: &[u8]| marks.iter().any(|mark| mark.len() > head.len() && mark.starts_with(head));
-    while len < 2 || may_be(&head[..len]) {
+    let is_ambiguous = |head: &[u8]| signatures.iter().any(|signature| signature.len() > head.len() && signature.starts_with(head));
+    while len < 2 || is_ambiguous(&head[..len]) {
         match bytes.read(&mut head[len..]) {
             Ok(0) => break,
             Ok(read) => len += read,
@@ -69,37 +69,37 @@ fn begin(mut bytes: Bytes, marks: &[&[u8]]) -> io::Result<(Vec<u8>, Bytes)> {
 }
 
 /// A reader that converts text in another encoding to UTF-8.
-struct Decoded {
-    bytes: Bytes,
-    name: &'static str,
+struct Transcoder {
+    bytes: BoxedReader,
+    encoding_name: &'static str,
     decoder: Decoder,
     raw: Vec<u8>,
     /// Decoded text that has not been read yet.
     text: Cursor<Vec<u8>>,
-    is_all: bool,
+    is_eof: bool,
 }
 
-impl Decoded {
-    fn new(bytes: Bytes, encoding: &'static Encoding) -> Self {
+impl Transcoder {
+    fn new(bytes: BoxedReader, encoding: &'static Encoding) -> Self {
         let decoder = encoding.new_decoder_with_bom_removal();
-        let (raw, text) = (vec![0; BUFFER], Cursor::default());
-        Self { bytes, name: encoding.name(), decoder, raw, text, is_all: false }
+        let (raw, text) = (vec![0; BUFFER_BYTES], Cursor::default());
+        Self { bytes, encoding_name: encoding.name(), decoder, raw, text, is_eof: false }
     }
 }
 
-impl Read for Decoded {
+impl Read for Transcoder {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.text.fill_buf()?.is_empty() && !self.is_all {
+        while self.text.fill_buf()?.is_empty() && !self.is_eof {
             let read = self.bytes.read(&mut self.raw)?;
-            self.is_all = read == 0;
-            let room = self.decoder.max_utf8_buffer_length_without_replacement(read);
-            let mut text = String::with_capacity(room.unwrap_or_default());
+            self.is_eof = read == 0;
+            let capacity = self.decoder.max_utf8_buffer_length_without_replacement(read);
+            let mut text = String::with_capacity(capacity.unwrap_or_default());
             let raw = &self.raw[..read];
-            let (result, _) = self.decoder.decode_to_string_without_replacement(raw, &mut text, self.is_all);
+            let (result, _) = self.decoder.decode_to_string_without_replacement(raw, &mut text, self.is_eof);
             if result != DecoderResult::InputEmpty {
                 return Err(io::Error::other(format!(
                     "the input starts as {} but contains invalid bytes",
-                    self.name
+                    self.encoding_name
                 )));
             }
             self.text = Cursor::new(text.into_bytes());
@@ -118,25 +118,25 @@ mod tests {
     use super::*;
 
     /// A reader that returns one byte per call.
-    struct Slow(Cursor<Vec<u8>>);
+    struct OneByteReader(Cursor<Vec<u8>>);
 
-    impl Read for Slow {
+    impl Read for OneByteReader {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-            let most = buffer.len().min(1);
-            self.0.read(&mut buffer[..most])
+            let len = buffer.len().min(1);
+            self.0.read(&mut buffer[..len])
         }
     }
 
     fn read(bytes: &[u8]) -> io::Result<String> {
-        let all = |bytes: Bytes| -> io::Result<String> {
+        let read_all = |bytes: BoxedReader| -> io::Result<String> {
             let mut read = String::new();
-            text(bytes)?.read_to_string(&mut read)?;
+            utf8_reader(bytes)?.read_to_string(&mut read)?;
             Ok(read)
         };
-        let at_once = all(Box::new(Cursor::new(bytes.to_vec())));
-        let slowly = all(Box::new(Slow(Cursor::new(bytes.to_vec()))));
-        assert_eq!(at_once.as_ref().ok(), slowly.as_ref().ok());
-        at_once
+        let whole = read_all(Box::new(Cursor::new(bytes.to_vec())));
+        let bytewise = read_all(Box::new(OneByteReader(Cursor::new(bytes.to_vec()))));
+        assert_eq!(whole.as_ref().ok(), bytewise.as_ref().ok());
+        whole
     }
 
     fn utf_16(text: &str, bytes: impl Fn(u16) -> [u8; 2]) -> Vec<u8> {
@@ -146,13 +146,13 @@ mod tests {
     const TEXT: &str = "{\"a\":\"zoë 李娜 🦀\"}\r\n1";
 
     #[test]
-    fn encodings_are_known_by_their_marks_or_their_zeros() {
+    fn detects_encoding_by_bom_or_zero_bytes() {
         assert_eq!(read(TEXT.as_bytes()).unwrap(), TEXT);
-        let marked = format!("\u{feff}{TEXT}");
+        let with_bom = format!("\u{feff}{TEXT}");
         for bytes in [
-            marked.clone().into_bytes(),
-            utf_16(&marked, u16::to_le_bytes),
-            utf_16(&marked, u16::to_be_bytes),
+            with_bom.clone().into_bytes(),
+            utf_16(&with_bom, u16::to_le_bytes),
+            utf_16(&with_bom, u16::to_be_bytes),
             utf_16(TEXT, u16::to_le_bytes),
             utf_16(TEXT, u16::to_be_bytes),
         ] {
@@ -161,17 +161,17 @@ mod tests {
         for short in ["", "1", "1\n"] {
             assert_eq!(read(short.as_bytes()).unwrap(), short);
         }
-        let utf_32: Vec<u8> = marked.chars().flat_map(|char| (char as u32).to_le_bytes()).collect();
+        let utf_32: Vec<u8> = with_bom.chars().flat_map(|char| (char as u32).to_le_bytes()).collect();
         assert!(read(&utf_32).unwrap_err().to_string().contains("UTF-32"));
-        let mut cut = utf_16(&marked, u16::to_le_bytes);
-        cut.pop();
+        let mut truncated = utf_16(&with_bom, u16::to_le_bytes);
+        truncated.pop();
         assert!(
-            read(&cut).unwrap_err().to_string().contains("starts as UTF-16LE but contains invalid bytes")
+            read(&truncated).unwrap_err().to_string().contains("starts as UTF-16LE but contains invalid bytes")
         );
     }
 
     #[test]
-    fn what_is_packed_is_unpacked_also_in_several_parts() {
+    fn decompresses_concatenated_streams() {
         let (mut gzip, mut zstd) = (Vec::new(), Vec::new());
         for text in ["\u{feff}1\n2\n", "3\n"] {
             let mut encoder = GzEncoder::new(&mut gzip, Compression::fast());
@@ -181,9 +181,9 @@ mod tests {
         }
         assert_eq!(read(&gzip).unwrap(), "1\n2\n3\n");
         assert_eq!(read(&zstd).unwrap(), "1\n2\n3\n");
-        for packed in [&mut gzip, &mut zstd] {
-            packed.truncate(packed.len() - 3);
-            assert!(read(packed).is_err(), "it was cut");
+        for compressed in [&mut gzip, &mut zstd] {
+            compressed.truncate(compressed.len() - 3);
+            assert!(read(compressed).is_err(), "it was cut");
         }
     }
 }

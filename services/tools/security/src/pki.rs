@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use meridian_access::PrincipalName;
-use meridian_node::certificates::{self, AuthorityFolder, Made};
+use meridian_node::certificates::{self, AuthorityDir, IssuedCertificate};
 use meridian_node::config::TlsSection;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, moment, output};
@@ -14,11 +14,11 @@ use meridian_tls::{CertificateNames, NodeName, Subject};
 use meridian_types::{ClusterUuid, NodeId};
 use serde::Deserialize;
 
-const FOLDER: &str = "pki";
+const DEFAULT_CA_DIR: &str = "pki";
 /// Directory of a node's certificates, relative to its `node.toml`.
-const BESIDE: &str = "tls";
+const NODE_TLS_DIR: &str = "tls";
 /// Hosts added to every node certificate, for connections from the same machine.
-const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Certificate commands.
 #[derive(Debug, Subcommand)]
@@ -38,9 +38,9 @@ pub enum Command {
 
 /// The option that selects the CA directory.
 #[derive(Debug, Args)]
-struct Where {
+struct CaDirArgs {
     /// Directory of the CA.
-    #[arg(long, value_name = "DIR", default_value = FOLDER)]
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_CA_DIR)]
     dir: PathBuf,
 }
 
@@ -48,7 +48,7 @@ struct Where {
 #[derive(Debug, Args)]
 pub struct Init {
     #[command(flatten)]
-    ca: Where,
+    ca: CaDirArgs,
     /// Trust domain of the SPIFFE IDs in the certificates. Use a domain that you own.
     #[arg(long, value_name = "DOMAIN", default_value = "meridian.internal")]
     trust_domain: String,
@@ -66,16 +66,16 @@ pub enum Issue {
     /// Issue a server certificate, for an admin listener or a proxy in front of the nodes.
     Server(Server),
     /// Issue a client certificate for a user.
-    User(Caller),
+    User(PrincipalArgs),
     /// Issue a client certificate for a service account.
-    Service(Caller),
+    Service(PrincipalArgs),
 }
 
 /// Options shared by all `pki issue` subcommands.
 #[derive(Debug, Args)]
-struct Signing {
+struct SigningArgs {
     #[command(flatten)]
-    ca: Where,
+    ca: CaDirArgs,
     /// Validity period of the certificate.
     #[arg(long, value_name = "TIME", default_value = "365d", value_parser = human::parse_time)]
     valid_for: Duration,
@@ -97,7 +97,7 @@ pub struct Node {
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     host: Vec<String>,
     #[command(flatten)]
-    signing: Signing,
+    signing: SigningArgs,
 }
 
 /// Arguments for `pki issue server`.
@@ -107,17 +107,17 @@ pub struct Server {
     #[arg(value_name = "HOST", required = true)]
     hosts: Vec<String>,
     #[command(flatten)]
-    signing: Signing,
+    signing: SigningArgs,
 }
 
 /// Arguments for `pki issue user` and `pki issue service`.
 #[derive(Debug, Args)]
-pub struct Caller {
+pub struct PrincipalArgs {
     /// Name of the principal as used in grants, such as ada@example.com or billing.
     #[arg(value_name = "NAME")]
     name: String,
     #[command(flatten)]
-    signing: Signing,
+    signing: SigningArgs,
 }
 
 /// Arguments for `pki revoke`.
@@ -128,7 +128,7 @@ pub struct Revoke {
     #[arg(value_name = "CERTIFICATE", required = true)]
     certificates: Vec<PathBuf>,
     #[command(flatten)]
-    ca: Where,
+    ca: CaDirArgs,
 }
 
 /// Arguments for `pki show`.
@@ -151,30 +151,30 @@ pub fn run(command: Command) -> Outcome {
             issue(&signing, &Subject::Server(hosts), &name)?;
             Ok(Exit::Ok)
         }
-        Command::Issue(Issue::User(args)) => issue_caller(&args, "user", Subject::User),
-        Command::Issue(Issue::Service(args)) => issue_caller(&args, "service", Subject::Service),
+        Command::Issue(Issue::User(args)) => issue_principal(&args, "user", Subject::User),
+        Command::Issue(Issue::Service(args)) => issue_principal(&args, "service", Subject::Service),
         Command::Revoke(args) => revoke(&args),
         Command::Show(args) => show(&args),
     }
 }
 
-impl Where {
-    fn open(&self) -> Result<AuthorityFolder, Failure> {
-        if !AuthorityFolder::is_there(&self.dir) {
+impl CaDirArgs {
+    fn open(&self) -> Result<AuthorityDir, Failure> {
+        if !AuthorityDir::exists(&self.dir) {
             let dir = self.dir.display();
             return Err(Failure::input(format!(
                 "no CA found in {dir}; create one with `meridian pki init`, or set --dir"
             )));
         }
-        Ok(AuthorityFolder::open(&self.dir)?)
+        Ok(AuthorityDir::open(&self.dir)?)
     }
 
     /// Prints how to revoke replaced certificates, and warns if the CA's expiry shortened the new ones.
-    fn say_what_else(&self, made: &[Made]) {
-        let replaced = made.iter().filter_map(|made| made.replaced.as_ref());
+    fn print_notes(&self, issued: &[IssuedCertificate]) {
+        let replaced = issued.iter().filter_map(|issued| issued.replaced.as_ref());
         let replaced: Vec<String> = replaced.map(CertificateNames::serial_text).collect();
         if !replaced.is_empty() {
-            let dir = match self.dir.as_path() == Path::new(FOLDER) {
+            let dir = match self.dir.as_path() == Path::new(DEFAULT_CA_DIR) {
                 true => String::new(),
                 false => format!(" --dir {}", self.dir.display()),
             };
@@ -184,164 +184,164 @@ impl Where {
                 replaced.join(" ")
             );
         }
-        if let Some(end) = made.iter().find_map(|made| made.cut_at) {
+        if let Some(expiry) = issued.iter().find_map(|issued| issued.capped_expiry) {
             eprintln!(
                 "the new certificates are valid only until {}, because the CA expires then",
-                moment::text(ms(end))
+                moment::format_utc(unix_millis(expiry))
             );
         }
     }
 }
 
-fn ms(at: SystemTime) -> u64 {
-    u64::try_from(at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+fn unix_millis(time: SystemTime) -> u64 {
+    u64::try_from(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
 fn init(args: &Init) -> Outcome {
     let dir = &args.ca.dir;
-    if AuthorityFolder::is_there(dir) {
+    if AuthorityDir::exists(dir) {
         return Err(Failure::input(format!(
             "{} already contains a CA, and a new CA would invalidate the existing certificates; choose \
              another --dir",
             dir.display()
         )));
     }
-    let made = AuthorityFolder::found(dir, &args.trust_domain, args.valid_for)?;
-    eprintln!("{}: CA certificate; distribute it to all nodes and clients", made.certificate().display());
+    let authority = AuthorityDir::create(dir, &args.trust_domain, args.valid_for)?;
+    eprintln!("{}: CA certificate; distribute it to all nodes and clients", authority.certificate_path().display());
     eprintln!(
         "{}: CA private key; do not store it on a node, because the key can sign a certificate for any identity",
-        made.certificate().with_extension("key").display()
+        authority.certificate_path().with_extension("key").display()
     );
-    eprintln!("{}: certificate revocation list (empty)", made.revoked().display());
+    eprintln!("{}: certificate revocation list (empty)", authority.crl_path().display());
     Ok(Exit::Ok)
 }
 
 /// The node list of a `node.toml`. The rest is ignored, because it may refer to files that have not been created yet.
 #[derive(Debug, Deserialize)]
 struct NodeFile {
-    node: Option<Own>,
-    cluster: Cluster,
+    node: Option<NodeSection>,
+    cluster: ClusterSection,
 }
 
 #[derive(Debug, Deserialize)]
-struct Own {
+struct NodeSection {
     id: u32,
     advertise_client: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Cluster {
+struct ClusterSection {
     uuid: ClusterUuid,
     #[serde(default)]
-    nodes: Vec<Entry>,
+    nodes: Vec<NodeEntry>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Entry {
+struct NodeEntry {
     id: u32,
     client: String,
 }
 
 /// A node to issue certificates for, and the hosts that clients use to reach it.
 #[derive(Debug, PartialEq, Eq)]
-struct Wanted {
+struct NodeRequest {
     node: NodeName,
     hosts: Vec<String>,
 }
 
 impl NodeFile {
     fn read(path: &Path) -> Result<Self, Failure> {
-        let failed = |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
-        let text = meridian_files::read_text(path).map_err(|error| failed(&error))?;
-        toml::from_str(&text).map_err(|error| failed(&error))
+        let file_error = |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
+        let text = meridian_files::read_text(path).map_err(|error| file_error(&error))?;
+        toml::from_str(&text).map_err(|error| file_error(&error))
     }
 
     /// Returns the nodes with these IDs, or all nodes if `ids` is empty.
-    fn wanted(&self, ids: &[u32]) -> Result<Vec<Wanted>, Failure> {
+    fn node_requests(&self, ids: &[u32]) -> Result<Vec<NodeRequest>, Failure> {
         let cluster = self.cluster.uuid;
-        let added = self.node.as_ref().and_then(|own| Some((own.id, own.advertise_client.as_deref()?)));
-        let known = self.cluster.nodes.iter().map(|node| (node.id, node.client.as_str())).chain(added);
-        let known: Vec<(u32, &str)> = known.collect();
-        let all: BTreeSet<u32> = known.iter().map(|(id, _)| *id).collect();
-        if let Some(id) = ids.iter().find(|id| !all.contains(id)) {
-            let all = all.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
+        let added = self.node.as_ref().and_then(|section| Some((section.id, section.advertise_client.as_deref()?)));
+        let nodes = self.cluster.nodes.iter().map(|node| (node.id, node.client.as_str())).chain(added);
+        let nodes: Vec<(u32, &str)> = nodes.collect();
+        let known_ids: BTreeSet<u32> = nodes.iter().map(|(id, _)| *id).collect();
+        if let Some(id) = ids.iter().find(|id| !known_ids.contains(id)) {
+            let known_ids = known_ids.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
             return Err(Failure::input(format!(
-                "node {id} is not in the configuration file, which lists nodes {all}"
+                "node {id} is not in the configuration file, which lists nodes {known_ids}"
             )));
         }
-        let wanted = known.into_iter().filter(|(id, _)| ids.is_empty() || ids.contains(id));
-        let wanted = wanted.map(|(id, client)| {
-            Ok(Wanted { node: NodeName { cluster, node: NodeId(id) }, hosts: vec![host(client)?] })
+        let requests = nodes.into_iter().filter(|(id, _)| ids.is_empty() || ids.contains(id));
+        let requests = requests.map(|(id, client)| {
+            Ok(NodeRequest { node: NodeName { cluster, node: NodeId(id) }, hosts: vec![host(client)?] })
         });
-        wanted.collect()
+        requests.collect()
     }
 }
 
 fn host(url: &str) -> Result<String, Failure> {
-    meridian_wire::endpoint(url).map_err(Failure::input)
+    meridian_wire::endpoint_host(url).map_err(Failure::input)
 }
 
 fn issue_nodes(args: &Node) -> Outcome {
-    let wanted = match &args.config {
-        Some(file) => NodeFile::read(file)?.wanted(&args.nodes)?,
+    let requests = match &args.config {
+        Some(file) => NodeFile::read(file)?.node_requests(&args.nodes)?,
         None => {
             // clap guarantees that `--cluster-uuid` is present.
             let cluster = args.cluster_uuid.unwrap_or_default();
-            let node = |id: &u32| Wanted { node: NodeName { cluster, node: NodeId(*id) }, hosts: Vec::new() };
+            let node = |id: &u32| NodeRequest { node: NodeName { cluster, node: NodeId(*id) }, hosts: Vec::new() };
             args.nodes.iter().map(node).collect()
         }
     };
     let authority = args.signing.ca.open()?;
-    let mut all = Vec::new();
-    for Wanted { node, mut hosts } in wanted {
+    let mut issued = Vec::new();
+    for NodeRequest { node, mut hosts } in requests {
         hosts.extend(args.host.iter().cloned());
-        let said = format!("certificates for node {}, with client addresses {}", node.node, hosts.join(", "));
-        for local in LOCAL.map(str::to_owned) {
+        let summary = format!("certificates for node {}, with client addresses {}", node.node, hosts.join(", "));
+        for local in LOCAL_HOSTS.map(str::to_owned) {
             if !hosts.contains(&local) {
                 hosts.push(local);
             }
         }
-        let into = args.signing.ca.dir.join(format!("node-{}", node.node));
-        all.extend(authority.issue_node(node, hosts, args.signing.valid_for, &into)?);
-        for file in [authority.certificate(), authority.revoked()] {
-            let to = into.join(file.file_name().unwrap_or_default());
-            std::fs::copy(&file, &to)
-                .map_err(|error| Failure::input(format!("{}: {error}", to.display())))?;
+        let node_dir = args.signing.ca.dir.join(format!("node-{}", node.node));
+        issued.extend(authority.issue_node(node, hosts, args.signing.valid_for, &node_dir)?);
+        for file in [authority.certificate_path(), authority.crl_path()] {
+            let destination = node_dir.join(file.file_name().unwrap_or_default());
+            std::fs::copy(&file, &destination)
+                .map_err(|error| Failure::input(format!("{}: {error}", destination.display())))?;
         }
-        eprintln!("{}: {said}", into.display());
+        eprintln!("{}: {summary}", node_dir.display());
     }
-    args.signing.ca.say_what_else(&all);
+    args.signing.ca.print_notes(&issued);
     eprintln!(
-        "copy each directory to its node, next to node.toml, and name the copy `{BESIDE}`. Make the copy \
+        "copy each directory to its node, next to node.toml, and name the copy `{NODE_TLS_DIR}`. Make the copy \
          readable only by the node's user. Then add this to node.toml:"
     );
-    output::text(&format!("\n[tls]\n{}", section()?))?;
+    output::text(&format!("\n[tls]\n{}", tls_section()?))?;
     Ok(Exit::Ok)
 }
 
 /// Returns the `[tls]` settings for certificates in `NODE_TLS_DIR`, omitting default values.
-fn section() -> Result<String, Failure> {
+fn tls_section() -> Result<String, Failure> {
     let text =
         |section: &TlsSection| toml::to_string(section).map_err(|error| Failure::input(error.to_string()));
-    let said = text(&certificates::section(Path::new(BESIDE), Path::new(BESIDE)))?;
-    let unsaid = text(&TlsSection::default())?;
-    let lines = said.lines().filter(|line| !unsaid.lines().any(|unsaid| unsaid == *line));
+    let configured = text(&certificates::tls_section(Path::new(NODE_TLS_DIR), Path::new(NODE_TLS_DIR)))?;
+    let defaults = text(&TlsSection::default())?;
+    let lines = configured.lines().filter(|line| !defaults.lines().any(|defaults| defaults == *line));
     Ok(lines.map(|line| format!("{line}\n")).collect())
 }
 
 /// Issues one certificate, and prints and returns the paths of the certificate and its key.
-fn issue(signing: &Signing, subject: &Subject, name: &str) -> Result<(PathBuf, PathBuf), Failure> {
+fn issue(signing: &SigningArgs, subject: &Subject, name: &str) -> Result<(PathBuf, PathBuf), Failure> {
     let authority = signing.ca.open()?;
-    let made = authority.issue(subject, signing.valid_for, name)?;
-    let files = made.files.clone();
+    let issued = authority.issue(subject, signing.valid_for, name)?;
+    let files = issued.files.clone();
     let (certificate, key) = (files.certificate.unwrap_or_default(), files.key.unwrap_or_default());
     eprintln!("{}: certificate", certificate.display());
     eprintln!("{}: private key, readable only by you", key.display());
-    signing.ca.say_what_else(&[made]);
+    signing.ca.print_notes(&[issued]);
     Ok((certificate, key))
 }
 
-fn issue_caller(args: &Caller, kind: &str, subject: fn(String) -> Subject) -> Outcome {
+fn issue_principal(args: &PrincipalArgs, kind: &str, subject: fn(String) -> Subject) -> Outcome {
     let name = args.name.strip_prefix(&format!("{kind}:")).unwrap_or(&args.name);
     let principal =
         PrincipalName::new(format!("{kind}:{name}")).map_err(|error| Failure::input(error.to_string()))?;
@@ -360,7 +360,7 @@ fn revoke(args: &Revoke) -> Outcome {
     for names in authority.revoke(&args.certificates)? {
         eprintln!("revoked the certificate of {names}, serial number {}", names.serial_text());
     }
-    let list = authority.revoked();
+    let list = authority.crl_path();
     eprintln!(
         "updated {}. Nodes that read this file (tls.client_crl, tls.peer_crl) apply the change within \
          seconds. Copy the file to all other nodes",
@@ -371,10 +371,10 @@ fn revoke(args: &Revoke) -> Outcome {
 
 fn show(args: &Show) -> Outcome {
     for file in &args.files {
-        let names = CertificateNames::of_file(file)?;
-        let (from, until) = (ms(names.not_before), ms(names.not_after));
+        let names = CertificateNames::from_file(file)?;
+        let (from, until) = (unix_millis(names.not_before), unix_millis(names.not_after));
         let is_revoked = || certificates::is_revoked(file, &names);
-        let state = if is_revoked() { "revoked" } else { state(&names, SystemTime::now()) };
+        let state = if is_revoked() { "revoked" } else { validity(&names, SystemTime::now()) };
         if args.json {
             output::json(&serde_json::json!({
                 "file": file,
@@ -392,8 +392,8 @@ fn show(args: &Show) -> Outcome {
         output::line(format_args!(
             "{}: {names}, {state}, from {} until {}, serial number {}",
             file.display(),
-            moment::text(from),
-            moment::text(until),
+            moment::format_utc(from),
+            moment::format_utc(until),
             names.serial_text()
         ))?;
     }
@@ -401,7 +401,7 @@ fn show(args: &Show) -> Outcome {
 }
 
 /// Returns the validity state of a certificate at `now`.
-fn state(names: &CertificateNames, now: SystemTime) -> &'static str {
+fn validity(names: &CertificateNames, now: SystemTime) -> &'static str {
     if now < names.not_before {
         "not valid yet"
     } else if now > names.not_after {
@@ -430,34 +430,34 @@ mod tests {
             { id = 2, region = "eu", peer = "http://b.example:7501", client = "https://b.example:7401" },
         ]"#;
 
-    fn wanted(ids: &[u32]) -> Result<Vec<(u32, Vec<String>)>, String> {
+    fn node_requests(ids: &[u32]) -> Result<Vec<(u32, Vec<String>)>, String> {
         let file: NodeFile = toml::from_str(FILE).unwrap();
-        let wanted = file.wanted(ids).map_err(|failure| failure.message)?;
-        Ok(wanted.into_iter().map(|wanted| (wanted.node.node.0, wanted.hosts)).collect())
+        let requests = file.node_requests(ids).map_err(|failure| failure.message)?;
+        Ok(requests.into_iter().map(|requests| (requests.node.node.0, requests.hosts)).collect())
     }
 
     #[test]
-    fn a_node_file_says_which_nodes_there_are_and_where_clients_dial_them() {
+    fn reads_nodes_and_hosts_from_config() {
         let host = |host: &str| vec![host.to_owned()];
         let all = vec![(1, host("10.0.0.1")), (2, host("b.example")), (4, host("d.example"))];
-        assert_eq!(wanted(&[]), Ok(all));
-        assert_eq!(wanted(&[2]), Ok(vec![(2, host("b.example"))]));
-        assert!(wanted(&[3]).unwrap_err().contains("lists nodes 1, 2, 4"));
+        assert_eq!(node_requests(&[]), Ok(all));
+        assert_eq!(node_requests(&[2]), Ok(vec![(2, host("b.example"))]));
+        assert!(node_requests(&[3]).unwrap_err().contains("lists nodes 1, 2, 4"));
     }
 
     #[test]
-    fn what_is_issued_names_its_holder_until_it_is_revoked() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = folder.path().join("pki");
+    fn issues_shows_and_revokes_certificates() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path().join("pki");
         let line = |line: &str| {
             let words = line.split(' ').map(|word| if word == "DIR" { dir.to_str().unwrap() } else { word });
             #[derive(clap::Parser)]
-            struct Line {
+            struct TestCli {
                 #[command(subcommand)]
                 command: Command,
             }
             let words = ["pki"].into_iter().chain(words);
-            run(<Line as clap::Parser>::try_parse_from(words).unwrap().command)
+            run(<TestCli as clap::Parser>::try_parse_from(words).unwrap().command)
                 .map_err(|failure| failure.message)
         };
         assert!(line("issue service billing --dir DIR").unwrap_err().contains("meridian pki init"));
@@ -467,9 +467,9 @@ mod tests {
         line("issue user ada@example.com --dir DIR").unwrap();
         line("issue server lb.example.com 10.0.0.9 --dir DIR").unwrap();
         assert!(line("issue service no/name --dir DIR").unwrap_err().contains("invalid principal"));
-        let names = |file: &str| CertificateNames::of_file(&dir.join(file)).unwrap();
-        assert_eq!(names("service-billing.crt").caller().as_deref(), Some("service:billing"));
-        assert_eq!(names("user-ada@example.com.crt").caller().as_deref(), Some("user:ada@example.com"));
+        let names = |file: &str| CertificateNames::from_file(&dir.join(file)).unwrap();
+        assert_eq!(names("service-billing.crt").principal().as_deref(), Some("service:billing"));
+        assert_eq!(names("user-ada@example.com.crt").principal().as_deref(), Some("user:ada@example.com"));
         assert_eq!(names("server-lb.example.com.crt").to_string(), "lb.example.com, 10.0.0.9");
 
         line("issue node 3 --cluster-uuid 0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e21 --host c.example --dir DIR")
@@ -480,15 +480,15 @@ mod tests {
 
         let (billing, day) = (names("service-billing.crt"), Duration::from_secs(24 * 3600));
         let states = [billing.not_before - day, billing.not_before + day, billing.not_after + day];
-        assert_eq!(states.map(|at| state(&billing, at)), ["not valid yet", "valid", "expired"]);
+        assert_eq!(states.map(|time| validity(&billing, time)), ["not valid yet", "valid", "expired"]);
 
         let before = std::fs::read(dir.join("ca.crl")).unwrap();
         let certificate = dir.join("service-billing.crt");
         line(&format!("revoke {} --dir DIR", certificate.display())).unwrap();
-        line(&format!("init --dir {}", folder.path().join("other").display())).unwrap();
-        let elsewhere =
-            format!("revoke {} --dir {}", certificate.display(), folder.path().join("other").display());
-        assert!(line(&elsewhere).unwrap_err().contains("was not issued by the CA"));
+        line(&format!("init --dir {}", temp_dir.path().join("other").display())).unwrap();
+        let other_ca =
+            format!("revoke {} --dir {}", certificate.display(), temp_dir.path().join("other").display());
+        assert!(line(&other_ca).unwrap_err().contains("was not issued by the CA"));
         assert_ne!(std::fs::read(dir.join("ca.crl")).unwrap(), before);
         line("revoke node-3 user:ada@example.com --dir DIR").unwrap();
         assert!(line("revoke node-4 --dir DIR").unwrap_err().contains("node-4: is not a file"));

@@ -6,25 +6,25 @@ use std::sync::LazyLock;
 use anstream::{AutoStream, ColorChoice};
 use clap::builder::styling::AnsiColor;
 
-static IS_ON: LazyLock<bool> = LazyLock::new(|| AutoStream::choice(&std::io::stdout()) != ColorChoice::Never);
+static COLOUR_ENABLED: LazyLock<bool> = LazyLock::new(|| AutoStream::choice(&std::io::stdout()) != ColorChoice::Never);
 
 /// Severity of a piece of output, which selects its colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
     /// A healthy state, printed without colour.
-    Well,
+    Normal,
     /// A transient or unknown state, printed in yellow.
-    Unsettled,
+    Warning,
     /// A state that needs attention, printed in red.
-    Bad,
+    Error,
 }
 
 impl Tone {
     /// Colours `text`. Pad the text first, because escape codes would count towards the width.
     pub fn paint(self, text: impl Display) -> String {
         let colour = match self {
-            Self::Unsettled if *IS_ON => AnsiColor::Yellow,
-            Self::Bad if *IS_ON => AnsiColor::Red,
+            Self::Warning if *COLOUR_ENABLED => AnsiColor::Yellow,
+            Self::Error if *COLOUR_ENABLED => AnsiColor::Red,
             _ => return text.to_string(),
         };
         let style = colour.on_default();

@@ -8,7 +8,7 @@ use meridian_tls::TlsError;
 use nix::sys::signal::{SigHandler, Signal, raise, signal};
 
 /// The exit code table shown in `--help`.
-pub const TABLE: &str = "\
+pub const EXIT_CODES_HELP: &str = "\
 Exit codes:
   0    success
   1    a check failed (verify: a mirror differs, lags or is unreachable; check, disk check, billing reconcile,
@@ -20,7 +20,7 @@ Exit codes:
   143  terminated by SIGTERM";
 
 /// The exit code table for server commands, for which a shutdown signal is not a failure.
-pub const SERVER_TABLE: &str = "\
+pub const SERVER_EXIT_CODES_HELP: &str = "\
 Exit codes:
   0    clean shutdown, including after Ctrl-C or SIGTERM
   2    usage error or invalid input (such as a setting, a directory or a port that is in use)
@@ -34,11 +34,11 @@ pub enum Exit {
     /// The command succeeded.
     Ok = 0,
     /// A check or verification found a problem.
-    NotSo = 1,
+    CheckFailed = 1,
     /// Usage error or invalid input.
     BadInput = 2,
     /// The server rejected the request.
-    Refused = 3,
+    Rejected = 3,
     /// No node responded in time.
     Unreachable = 4,
     /// Interrupted by Ctrl-C.
@@ -67,31 +67,31 @@ impl Failure {
 
 /// Advice for errors in which the cluster cannot authenticate the caller or the caller cannot verify the cluster. Set
 /// before the first request.
-static HOW_TO_COME_IN: OnceLock<String> = OnceLock::new();
+static AUTH_ADVICE: OnceLock<String> = OnceLock::new();
 
 /// Sets the advice appended to errors caused by a missing API key, certificate or CA.
-pub fn advise_strangers(advice: String) {
+pub fn set_auth_advice(advice: String) {
     // All clients of a command use the same credentials, so the first advice is kept.
-    let _ = HOW_TO_COME_IN.set(advice);
+    let _ = AUTH_ADVICE.set(advice);
 }
 
 impl From<SdkError> for Failure {
     fn from(error: SdkError) -> Self {
-        Self { exit: of_client(&error), message: told(&error, Some(&error), HOW_TO_COME_IN.get()) }
+        Self { exit: client_exit_code(&error), message: error_message(&error, Some(&error), AUTH_ADVICE.get()) }
     }
 }
 
 impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Self {
-        let of_client = if let PublishError::Client(error) = &error { Some(error) } else { None };
-        Self { exit: of_publish(&error), message: told(&error, of_client, HOW_TO_COME_IN.get()) }
+        let client_error = if let PublishError::Client(error) = &error { Some(error) } else { None };
+        Self { exit: publish_exit_code(&error), message: error_message(&error, client_error, AUTH_ADVICE.get()) }
     }
 }
 
 /// Formats an error with its request ID, for lookup in the audit stream, and with `advice` if authentication failed.
-fn told(error: &dyn std::error::Error, of_client: Option<&SdkError>, advice: Option<&String>) -> String {
-    let (id, is_stranger) = match of_client {
-        Some(SdkError::Refused(refused)) => (refused.request_id(), refused.reason == Reason::Unauthenticated),
+fn error_message(error: &dyn std::error::Error, client_error: Option<&SdkError>, advice: Option<&String>) -> String {
+    let (id, is_auth_failure) = match client_error {
+        Some(SdkError::Refused(rejection)) => (rejection.request_id(), rejection.reason == Reason::Unauthenticated),
         Some(SdkError::Foreign { code, .. }) => (None, code.is_empty()),
         _ => (None, false),
     };
@@ -99,7 +99,7 @@ fn told(error: &dyn std::error::Error, of_client: Option<&SdkError>, advice: Opt
     if let Some(id) = id {
         text += &format!("\nrequest id: {id}");
     }
-    if let Some(advice) = advice.filter(|_| is_stranger) {
+    if let Some(advice) = advice.filter(|_| is_auth_failure) {
         text += &format!("\n{advice}");
     }
     text
@@ -108,13 +108,13 @@ fn told(error: &dyn std::error::Error, of_client: Option<&SdkError>, advice: Opt
 impl From<ConsumeError> for Failure {
     fn from(error: ConsumeError) -> Self {
         let exit = match &error {
-            ConsumeError::Client(error) => of_client(error),
+            ConsumeError::Client(error) => client_exit_code(error),
             ConsumeError::OtherStream { .. } => Exit::BadInput,
-            ConsumeError::Hole { .. } | ConsumeError::Damaged { .. } => Exit::NotSo,
-            ConsumeError::Protocol(_) => Exit::Refused,
+            ConsumeError::Hole { .. } | ConsumeError::Damaged { .. } => Exit::CheckFailed,
+            ConsumeError::Protocol(_) => Exit::Rejected,
         };
-        let of_client = if let ConsumeError::Client(error) = &error { Some(error) } else { None };
-        Self { exit, message: told(&error, of_client, HOW_TO_COME_IN.get()) }
+        let client_error = if let ConsumeError::Client(error) = &error { Some(error) } else { None };
+        Self { exit, message: error_message(&error, client_error, AUTH_ADVICE.get()) }
     }
 }
 
@@ -160,17 +160,17 @@ impl From<GroupError> for Failure {
         match error {
             GroupError::Client(error) => error.into(),
             GroupError::Consume(error) => error.into(),
-            error => Self { exit: Exit::Refused, message: error.to_string() },
+            error => Self { exit: Exit::Rejected, message: error.to_string() },
         }
     }
 }
 
 /// Returns the exit code for an SDK error.
-pub fn of_client(error: &SdkError) -> Exit {
+pub fn client_exit_code(error: &SdkError) -> Exit {
     match error {
         SdkError::NoEndpoints | SdkError::Endpoint { .. } | SdkError::Name(_) => Exit::BadInput,
         SdkError::Refused(error) if is_bad_input(error.reason) => Exit::BadInput,
-        SdkError::Refused(_) | SdkError::Foreign { .. } | SdkError::Protocol(_) => Exit::Refused,
+        SdkError::Refused(_) | SdkError::Foreign { .. } | SdkError::Protocol(_) => Exit::Rejected,
         SdkError::Unreachable { .. } => Exit::Unreachable,
     }
 }
@@ -188,18 +188,18 @@ fn is_bad_input(reason: Reason) -> bool {
     )
 }
 
-fn of_publish(error: &PublishError) -> Exit {
+fn publish_exit_code(error: &PublishError) -> Exit {
     match error {
-        PublishError::Client(error) => of_client(error),
+        PublishError::Client(error) => client_exit_code(error),
         PublishError::Event(_) | PublishError::NoSuchPartition { .. } => Exit::BadInput,
-        PublishError::Abandoned { earlier, .. } => of_publish(earlier),
+        PublishError::Abandoned { earlier, .. } => publish_exit_code(earlier),
         PublishError::Stalled { .. } => Exit::Unreachable,
         PublishError::ProducerExpired { .. }
         | PublishError::ProducerFenced { .. }
         | PublishError::OutOfSequence { .. }
         | PublishError::Refused { .. }
         | PublishError::Protocol(_)
-        | PublishError::Closed => Exit::Refused,
+        | PublishError::Closed => Exit::Rejected,
     }
 }
 
@@ -215,17 +215,17 @@ pub fn finish(outcome: Outcome) -> ! {
         }
     };
     if exit == Exit::Terminated {
-        end_terminated();
+        exit_by_sigterm();
     }
     // An incomplete line may still be buffered.
     let _ = std::io::stdout().flush();
-    end_at_once(exit)
+    exit_immediately(exit)
 }
 
 /// Exits without running exit handlers. Those include RocksDB's destructors, which abort if other threads still use the
 /// database.
 #[allow(unsafe_code, reason = "the standard library has no exit without destructors")]
-pub fn end_at_once(exit: Exit) -> ! {
+pub fn exit_immediately(exit: Exit) -> ! {
     // SAFETY: `_exit` takes only an integer and never returns, so no process state is used afterwards.
     unsafe { nix::libc::_exit(exit as i32) }
 }
@@ -233,7 +233,7 @@ pub fn end_at_once(exit: Exit) -> ! {
 /// Terminates the process with SIGTERM as if it had not been caught, because service managers distinguish a signal from
 /// an exit code.
 #[allow(unsafe_code, reason = "the standard library sets no signal handlers")]
-pub fn end_terminated() {
+pub fn exit_by_sigterm() {
     // SAFETY: this only restores the default handler.
     if unsafe { signal(Signal::SIGTERM, SigHandler::SigDfl) }.is_ok() {
         let _ = raise(Signal::SIGTERM);
@@ -249,16 +249,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_error_has_its_code() {
-        let refused = SdkError::Refused(ApiError::new(Reason::StreamNotFound, "no stream of that name"));
+    fn maps_errors_to_exit_codes() {
+        let rejection = SdkError::Refused(ApiError::new(Reason::StreamNotFound, "no stream of that name"));
         let unreachable =
             SdkError::Unreachable { endpoints: "a".into(), waited: Duration::ZERO, last: "b".into() };
-        assert_eq!(Failure::from(refused.clone()).exit, Exit::Refused);
+        assert_eq!(Failure::from(rejection.clone()).exit, Exit::Rejected);
         let limit = SdkError::Refused(ApiError::new(Reason::BadPartitionCount, "at most 1024"));
         assert_eq!(Failure::from(limit).exit, Exit::BadInput);
         assert_eq!(Failure::from(unreachable).exit, Exit::Unreachable);
         assert_eq!(Failure::from(SdkError::NoEndpoints).exit, Exit::BadInput);
-        assert_eq!(Failure::from(PublishError::Client(refused.clone())).exit, Exit::Refused);
+        assert_eq!(Failure::from(PublishError::Client(rejection.clone())).exit, Exit::Rejected);
         let abandoned = PublishError::Abandoned {
             earlier: std::sync::Arc::new(PublishError::Stalled {
                 waited: Duration::ZERO,
@@ -273,49 +273,49 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_told_with_the_id_of_its_request() {
-        let refused = ApiError::new(Reason::PermissionDenied, "no").with("request_id", "7f");
+    fn includes_request_id_in_message() {
+        let rejection = ApiError::new(Reason::PermissionDenied, "no").with("request_id", "7f");
         for failure in [
-            Failure::from(SdkError::Refused(refused.clone())),
-            Failure::from(PublishError::Client(SdkError::Refused(refused.clone()))),
-            Failure::from(ConsumeError::Client(SdkError::Refused(refused))),
+            Failure::from(SdkError::Refused(rejection.clone())),
+            Failure::from(PublishError::Client(SdkError::Refused(rejection.clone()))),
+            Failure::from(ConsumeError::Client(SdkError::Refused(rejection))),
         ] {
             assert_eq!(failure.message, "PERMISSION_DENIED: no\nrequest id: 7f");
         }
     }
 
     #[test]
-    fn who_is_not_known_hears_what_would_help() {
+    fn adds_advice_to_authentication_errors() {
         let advice = "add --context prod".to_owned();
-        let said =
-            |error: SdkError| told(&error, Some(&error), Some(&advice)).ends_with(&format!("\n{advice}"));
+        let has_advice =
+            |error: SdkError| error_message(&error, Some(&error), Some(&advice)).ends_with(&format!("\n{advice}"));
         let foreign =
             |code: &str| SdkError::Foreign { endpoints: "a".into(), code: code.into(), message: "b".into() };
-        assert!(said(SdkError::Refused(ApiError::new(Reason::Unauthenticated, "no"))));
-        assert!(said(foreign("")), "its CA is not trusted");
-        assert!(!said(SdkError::Refused(ApiError::new(Reason::PermissionDenied, "no"))));
-        assert!(!said(foreign("NotFound")));
+        assert!(has_advice(SdkError::Refused(ApiError::new(Reason::Unauthenticated, "no"))));
+        assert!(has_advice(foreign("")), "its CA is not trusted");
+        assert!(!has_advice(SdkError::Refused(ApiError::new(Reason::PermissionDenied, "no"))));
+        assert!(!has_advice(foreign("NotFound")));
     }
 
     #[test]
-    fn a_server_that_ends_as_it_is_told_has_not_failed() {
-        for exit in [Exit::Ok, Exit::BadInput, Exit::Refused, Exit::Unreachable, Exit::Interrupted] {
-            assert!(SERVER_TABLE.contains(&format!("\n  {:<3}  ", exit as u8)), "{exit:?}");
+    fn server_help_lists_its_exit_codes() {
+        for exit in [Exit::Ok, Exit::BadInput, Exit::Rejected, Exit::Unreachable, Exit::Interrupted] {
+            assert!(SERVER_EXIT_CODES_HELP.contains(&format!("\n  {:<3}  ", exit as u8)), "{exit:?}");
         }
     }
 
     #[test]
-    fn the_table_names_every_code() {
+    fn help_lists_every_exit_code() {
         for exit in [
             Exit::Ok,
-            Exit::NotSo,
+            Exit::CheckFailed,
             Exit::BadInput,
-            Exit::Refused,
+            Exit::Rejected,
             Exit::Unreachable,
             Exit::Interrupted,
             Exit::Terminated,
         ] {
-            assert!(TABLE.contains(&format!("\n  {:<3}  ", exit as u8)), "{exit:?}");
+            assert!(EXIT_CODES_HELP.contains(&format!("\n  {:<3}  ", exit as u8)), "{exit:?}");
         }
     }
 

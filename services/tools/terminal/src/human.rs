@@ -19,12 +19,12 @@ pub fn count(number: u64) -> String {
 
 /// Formats an event count, such as `1 event`.
 pub fn events(number: u64) -> String {
-    counted(number, "event")
+    pluralise(number, "event")
 }
 
 /// Formats a count with a noun in singular or plural, such as `2 lanes`.
-pub fn counted(number: u64, thing: &str) -> String {
-    format!("{} {thing}{}", count(number), if number == 1 { "" } else { "s" })
+pub fn pluralise(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
 /// Joins words as `a, b or c`.
@@ -75,7 +75,7 @@ pub fn exact_time(time: Duration) -> String {
 }
 
 /// Formats an approximate duration compactly: `0.3 s`, `42 s`, `12 min`, `5 h`, `12 d`.
-pub fn about(time: Duration) -> String {
+pub fn approx_time(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
         0..10 => format!("{:.1} s", time.as_secs_f64()),
@@ -87,7 +87,7 @@ pub fn about(time: Duration) -> String {
 }
 
 /// Formats a number in about six characters: `9,999`, `238k`, `1.2M`.
-pub fn short(number: u64) -> String {
+pub fn short_count(number: u64) -> String {
     match number {
         0..10_000 => count(number),
         10_000..1_000_000 => format!("{}k", number / 1_000),
@@ -101,7 +101,7 @@ pub fn short(number: u64) -> String {
 /// # Errors
 /// Returns a message that describes the accepted forms.
 pub fn parse_time(text: &str) -> Result<Duration, String> {
-    let (number, unit) = split(text);
+    let (number, unit) = split_unit(text);
     let factor = match unit {
         "ms" => 0.001,
         "s" => 1.0,
@@ -134,25 +134,25 @@ pub fn parse_label(text: &str) -> Result<(String, String), String> {
 }
 
 /// Escapes control characters, so that untrusted text cannot move the terminal's cursor or fake another line.
-pub fn plain(text: &str) -> String {
-    let shown = |c: char| {
+pub fn escape(text: &str) -> String {
+    let escape_char = |c: char| {
         let escaped = c.escape_debug();
-        let is_text = escaped.len() == 1 || matches!(c, '"' | '\'' | '\\');
-        if is_text { c.to_string() } else { escaped.to_string() }
+        let is_printable = escaped.len() == 1 || matches!(c, '"' | '\'' | '\\');
+        if is_printable { c.to_string() } else { escaped.to_string() }
     };
-    text.chars().map(shown).collect()
+    text.chars().map(escape_char).collect()
 }
 
 /// Like `escape`, but keeps line breaks and tabs.
-pub fn plain_lines(text: &str) -> String {
-    let line = |line: &str| line.split('\t').map(plain).collect::<Vec<_>>().join("\t");
+pub fn escape_lines(text: &str) -> String {
+    let line = |line: &str| line.split('\t').map(escape).collect::<Vec<_>>().join("\t");
     text.replace("\r\n", "\n").split('\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
-fn split(text: &str) -> (&str, &str) {
+fn split_unit(text: &str) -> (&str, &str) {
     let text = text.trim();
-    let at = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(at);
+    let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
+    let (number, unit) = text.split_at(unit_start);
     (number, unit.trim())
 }
 
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_read_well() {
+    fn formats_counts_sizes_and_durations() {
         assert_eq!([count(0), count(999), count(1000), count(336_776)], ["0", "999", "1,000", "336,776"]);
         assert_eq!([bytes(5), bytes(1536), bytes(83 << 20)], ["5 B", "1.5 KiB", "83.0 MiB"]);
         assert_eq!(time(Duration::from_micros(250)), "250 µs");
@@ -171,28 +171,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_in_passing_is_short() {
-        let about = |seconds: f64| about(Duration::from_secs_f64(seconds));
-        let said = [0.25, 9.9, 119.0, 120.0, 7_199.0, 7_200.0, 90_000.0, 1e7].map(about);
-        assert_eq!(said, ["0.2 s", "9.9 s", "119 s", "2 min", "119 min", "2 h", "25 h", "115 d"]);
-        let said = [7, 9_999, 10_000, 999_999, 1_250_000, 100_000_000].map(short);
-        assert_eq!(said, ["7", "9,999", "10k", "999k", "1.2M", "100M"]);
+    fn formats_approximate_values_compactly() {
+        let approx = |seconds: f64| approx_time(Duration::from_secs_f64(seconds));
+        let formatted = [0.25, 9.9, 119.0, 120.0, 7_199.0, 7_200.0, 90_000.0, 1e7].map(approx);
+        assert_eq!(formatted, ["0.2 s", "9.9 s", "119 s", "2 min", "119 min", "2 h", "25 h", "115 d"]);
+        let formatted = [7, 9_999, 10_000, 999_999, 1_250_000, 100_000_000].map(short_count);
+        assert_eq!(formatted, ["7", "9,999", "10k", "999k", "1.2M", "100M"]);
     }
 
     #[test]
-    fn a_file_keeps_its_lines_and_moves_no_cursor() {
-        assert_eq!(plain_lines("a\t\"é\"\r\nb\r\u{1b}[2J\n"), "a\t\"é\"\nb\\r\\u{1b}[2J\n");
+    fn escape_lines_keeps_newlines_and_tabs() {
+        assert_eq!(escape_lines("a\t\"é\"\r\nb\r\u{1b}[2J\n"), "a\t\"é\"\nb\\r\\u{1b}[2J\n");
     }
 
     #[test]
-    fn an_exact_time_reads_back_as_it_was() {
+    fn exact_time_round_trips() {
         for text in ["7d", "36h", "90m", "61s", "1500ms", "0ms"] {
             assert_eq!(exact_time(parse_time(text).unwrap()), text);
         }
     }
 
     #[test]
-    fn times_and_sizes_need_to_be_meant() {
+    fn parses_valid_and_rejects_invalid_units() {
         assert_eq!(parse_time("2m"), Ok(Duration::from_secs(120)));
         assert_eq!(parse_time("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(parse_time("1.5s"), Ok(Duration::from_millis(1500)));

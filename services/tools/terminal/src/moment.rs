@@ -6,7 +6,7 @@ use jiff::{Span, SpanRelativeTo};
 use meridian_types::Timestamp;
 
 /// Examples of the accepted forms, for error messages.
-const FORMS: &str = "2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or milliseconds such as 1709553600";
+const ACCEPTED_FORMS: &str = "2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or milliseconds such as 1709553600";
 
 /// Parses a time in any form that [`parse_absolute`] accepts, `now`, or a relative time such as `-5m` or `2 hours ago`.
 ///
@@ -15,7 +15,7 @@ const FORMS: &str = "2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or millis
 pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("now") {
-        return since_1970(text, now);
+        return to_timestamp(text, now);
     }
     if let Ok(span) = text.parse::<Span>() {
         if !text.starts_with(['-', '+']) && !span.is_negative() {
@@ -23,71 +23,71 @@ pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
                 "{text:?} is a duration, not a point in time; for a time in the past, write -{text}"
             ));
         }
-        let moment = span.to_duration(SpanRelativeTo::days_are_24_hours()).and_then(|by| now.checked_add(by));
-        let moment = moment.map_err(|_| {
+        let time = span.to_duration(SpanRelativeTo::days_are_24_hours()).and_then(|offset| now.checked_add(offset));
+        let time = time.map_err(|_| {
             format!("invalid relative time {text:?}: use weeks, days, hours, minutes and seconds")
         })?;
-        return since_1970(text, moment);
+        return to_timestamp(text, time);
     }
-    read(text, &format!("expected now, -5m, {FORMS}"))
+    parse_time(text, &format!("expected now, -5m, {ACCEPTED_FORMS}"))
 }
 
 /// Parses a date, a date and time (UTC if it has no offset), or a Unix timestamp.
 ///
 /// # Errors
 /// Returns a message that describes the accepted forms.
-pub fn absolute(text: &str) -> Result<Timestamp, String> {
-    read(text.trim(), &format!("expected {FORMS}"))
+pub fn parse_absolute(text: &str) -> Result<Timestamp, String> {
+    parse_time(text.trim(), &format!("expected {ACCEPTED_FORMS}"))
 }
 
 /// Formats Unix milliseconds as a UTC time with second precision.
-pub fn text(ms: u64) -> String {
-    let moment = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    moment.map_or_else(|| ms.to_string(), |moment| moment.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
+pub fn format_utc(ms: u64) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    time.map_or_else(|| ms.to_string(), |time| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
-fn read(text: &str, forms: &str) -> Result<Timestamp, String> {
+fn parse_time(text: &str, hint: &str) -> Result<Timestamp, String> {
     // Prefer to read eight digits as a date, because as Unix seconds they would be in the early 1970s.
     let date = Some(text).filter(|text| text.len() == 8).and_then(|text| text.parse::<Date>().ok());
     if let Some(date) = date.filter(|date| date.year() >= 1970) {
-        let midnight = date.to_zoned(TimeZone::UTC).map_err(|_| format!("invalid time {text:?}: {forms}"))?;
-        return since_1970(text, midnight.timestamp());
+        let midnight = date.to_zoned(TimeZone::UTC).map_err(|_| format!("invalid time {text:?}: {hint}"))?;
+        return to_timestamp(text, midnight.timestamp());
     }
     if text.starts_with(|first: char| first.is_ascii_digit())
         && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.')
     {
-        return counted(text).ok_or_else(|| format!("invalid time {text:?}: {forms}"));
+        return parse_unix(text).ok_or_else(|| format!("invalid time {text:?}: {hint}"));
     }
-    if let Ok(moment) = text.parse::<jiff::Timestamp>() {
-        return since_1970(text, moment);
+    if let Ok(time) = text.parse::<jiff::Timestamp>() {
+        return to_timestamp(text, time);
     }
     let in_utc = text.parse::<DateTime>().and_then(|date| date.to_zoned(TimeZone::UTC));
     match in_utc {
-        Ok(moment) => since_1970(text, moment.timestamp()),
-        Err(_) => Err(format!("invalid time {text:?}: {forms}")),
+        Ok(time) => to_timestamp(text, time.timestamp()),
+        Err(_) => Err(format!("invalid time {text:?}: {hint}")),
     }
 }
 
-fn since_1970(text: &str, moment: jiff::Timestamp) -> Result<Timestamp, String> {
-    let ms = u64::try_from(moment.as_millisecond());
+fn to_timestamp(text: &str, time: jiff::Timestamp) -> Result<Timestamp, String> {
+    let ms = u64::try_from(time.as_millisecond());
     ms.map(Timestamp).map_err(|_| format!("invalid time {text:?}: times before 1970 are not supported"))
 }
 
 /// Parses Unix seconds, milliseconds, microseconds or nanoseconds, distinguished by magnitude. Each unit covers the
 /// years 1973 to 5138. Seconds may have a fraction.
-fn counted(text: &str) -> Option<Timestamp> {
-    const SECONDS: u64 = 100_000_000_000;
-    const MILLIS: u64 = SECONDS * 1000;
-    const MICROS: u64 = MILLIS * 1000;
+fn parse_unix(text: &str) -> Option<Timestamp> {
+    const SECONDS_LIMIT: u64 = 100_000_000_000;
+    const MILLIS_LIMIT: u64 = SECONDS_LIMIT * 1000;
+    const MICROS_LIMIT: u64 = MILLIS_LIMIT * 1000;
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let whole: u64 = whole.parse().ok()?;
-    if !fraction.bytes().all(|byte| byte.is_ascii_digit()) || (text.contains('.') && whole >= SECONDS) {
+    if !fraction.bytes().all(|byte| byte.is_ascii_digit()) || (text.contains('.') && whole >= SECONDS_LIMIT) {
         return None;
     }
     let ms = match whole {
-        ..SECONDS => whole * 1000 + format!("{fraction:0<3}")[..3].parse::<u64>().ok()?,
-        SECONDS..MILLIS => whole,
-        MILLIS..MICROS => whole / 1000,
+        ..SECONDS_LIMIT => whole * 1000 + format!("{fraction:0<3}")[..3].parse::<u64>().ok()?,
+        SECONDS_LIMIT..MILLIS_LIMIT => whole,
+        MILLIS_LIMIT..MICROS_LIMIT => whole / 1000,
         _ => whole / 1_000_000,
     };
     Some(Timestamp(ms))
@@ -100,26 +100,26 @@ mod tests {
     /// 2024-03-04T12:00:00Z.
     const NOON: u64 = 1_709_553_600_000;
 
-    fn read(text: &str) -> Result<u64, String> {
+    fn parse_time(text: &str) -> Result<u64, String> {
         parse(text, jiff::Timestamp::from_millisecond(NOON as i64).unwrap()).map(|time| time.0)
     }
 
     #[test]
-    fn a_number_counts_from_1970_in_the_unit_that_its_size_tells() {
+    fn infers_unix_time_unit_from_magnitude() {
         for text in ["1709553600", "1709553600000", "1709553600000000", "1709553600000000000", "1709553600.0"]
         {
-            assert_eq!(read(text), Ok(NOON), "{text}");
+            assert_eq!(parse_time(text), Ok(NOON), "{text}");
         }
-        assert_eq!(read("1709553600.25"), Ok(NOON + 250));
-        assert_eq!(read("1709553600.123456789"), Ok(NOON + 123));
-        assert_eq!(read("0"), Ok(0));
+        assert_eq!(parse_time("1709553600.25"), Ok(NOON + 250));
+        assert_eq!(parse_time("1709553600.123456789"), Ok(NOON + 123));
+        assert_eq!(parse_time("0"), Ok(0));
         for bad in ["99999999999999999999999", "1.2.3", "1709553600000.5", "1709553600,5"] {
-            assert!(read(bad).unwrap_err().contains("invalid time"), "{bad}");
+            assert!(parse_time(bad).unwrap_err().contains("invalid time"), "{bad}");
         }
     }
 
     #[test]
-    fn dates_are_in_utc_unless_they_say_otherwise() {
+    fn dates_default_to_utc() {
         for text in [
             "2024-03-04T12:00:00Z",
             "2024-03-04T07:00:00-05:00",
@@ -127,32 +127,32 @@ mod tests {
             "2024-03-04T12:00:00",
             "2024-03-04 12:00:00Z",
         ] {
-            assert_eq!(read(text), Ok(NOON), "{text}");
+            assert_eq!(parse_time(text), Ok(NOON), "{text}");
         }
-        assert_eq!(read("2024-03-04"), Ok(NOON - 12 * 3_600_000));
-        assert_eq!(read("20240304"), Ok(NOON - 12 * 3_600_000), "and not seconds");
-        assert!(read("1969-12-31").unwrap_err().contains("before 1970"));
+        assert_eq!(parse_time("2024-03-04"), Ok(NOON - 12 * 3_600_000));
+        assert_eq!(parse_time("20240304"), Ok(NOON - 12 * 3_600_000), "and not seconds");
+        assert!(parse_time("1969-12-31").unwrap_err().contains("before 1970"));
     }
 
     #[test]
-    fn so_long_before_now() {
-        assert_eq!(read("now"), Ok(NOON));
+    fn parses_relative_times() {
+        assert_eq!(parse_time("now"), Ok(NOON));
         for text in ["-5m", "-300s", "5 minutes ago", "5m ago"] {
-            assert_eq!(read(text), Ok(NOON - 300_000), "{text}");
+            assert_eq!(parse_time(text), Ok(NOON - 300_000), "{text}");
         }
-        assert_eq!(read("-1h30m"), Ok(NOON - 5_400_000));
-        assert_eq!(read("-7d"), Ok(NOON - 7 * 86_400_000));
-        assert_eq!(read("+1h"), Ok(NOON + 3_600_000));
-        assert!(read("5m").unwrap_err().contains("write -5m"));
-        assert!(read("-1mo").unwrap_err().contains("use weeks, days"));
-        assert!(read("-100000d").unwrap_err().contains("before 1970"));
+        assert_eq!(parse_time("-1h30m"), Ok(NOON - 5_400_000));
+        assert_eq!(parse_time("-7d"), Ok(NOON - 7 * 86_400_000));
+        assert_eq!(parse_time("+1h"), Ok(NOON + 3_600_000));
+        assert!(parse_time("5m").unwrap_err().contains("write -5m"));
+        assert!(parse_time("-1mo").unwrap_err().contains("use weeks, days"));
+        assert!(parse_time("-100000d").unwrap_err().contains("before 1970"));
     }
 
     #[test]
-    fn the_rest_is_refused_in_words_about_time() {
+    fn rejects_invalid_times_with_examples() {
         for bad in ["", "yesterday", "noon", "2024-02-30", "2024-13-01", "04.03.2024", "12:00", "-5", "-"] {
-            let said = read(bad).unwrap_err();
-            assert!(said.contains("invalid time") && said.contains("2024-03-04T12:00:00Z"), "{bad}: {said}");
+            let message = parse_time(bad).unwrap_err();
+            assert!(message.contains("invalid time") && message.contains("2024-03-04T12:00:00Z"), "{bad}: {message}");
         }
     }
 }

@@ -10,17 +10,17 @@ pub use meridian_types::did_you_mean as among;
 use crate::exit::Failure;
 
 /// The minimum similarity, from 0 to 1, at which a valid word counts as a typo of a keyword: about one wrong letter in seven.
-const SLIP: f64 = 0.8;
+const TYPO_SIMILARITY: f64 = 0.8;
 /// Maximum time that an error is delayed to look up suggestions.
-pub const ANSWER_WITHIN: Duration = Duration::from_millis(900);
+pub const LOOKUP_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// An error that may carry a node's rejection reason.
-pub trait MayBeRefusal: Into<Failure> {
+pub trait HasReason: Into<Failure> {
     /// Returns the reason if a node rejected the request.
     fn reason(&self) -> Option<Reason>;
 }
 
-impl MayBeRefusal for SdkError {
+impl HasReason for SdkError {
     fn reason(&self) -> Option<Reason> {
         match self {
             Self::Refused(error) => Some(error.reason),
@@ -29,7 +29,7 @@ impl MayBeRefusal for SdkError {
     }
 }
 
-impl MayBeRefusal for PublishError {
+impl HasReason for PublishError {
     fn reason(&self) -> Option<Reason> {
         match self {
             Self::Client(error) => error.reason(),
@@ -38,7 +38,7 @@ impl MayBeRefusal for PublishError {
     }
 }
 
-impl MayBeRefusal for ConsumeError {
+impl HasReason for ConsumeError {
     fn reason(&self) -> Option<Reason> {
         match self {
             Self::Client(error) => error.reason(),
@@ -47,7 +47,7 @@ impl MayBeRefusal for ConsumeError {
     }
 }
 
-impl MayBeRefusal for GroupError {
+impl HasReason for GroupError {
     fn reason(&self) -> Option<Reason> {
         match self {
             Self::Client(error) => error.reason(),
@@ -58,66 +58,66 @@ impl MayBeRefusal for GroupError {
 }
 
 /// Returns whether `word` is probably a misspelling of `intended`.
-pub fn is_slip(word: &str, meant: &str) -> bool {
-    word != meant && strsim::normalized_damerau_levenshtein(&word.to_lowercase(), meant) >= SLIP
+pub fn is_typo(word: &str, intended: &str) -> bool {
+    word != intended && strsim::normalized_damerau_levenshtein(&word.to_lowercase(), intended) >= TYPO_SIMILARITY
 }
 
 /// Builds the error for a region that does not exist.
-pub fn no_region(name: &str, regions: &[&str]) -> Failure {
+pub fn unknown_region(name: &str, regions: &[&str]) -> Failure {
     meridian_sdk::settings::cluster_file::unknown_region(name, regions).into()
 }
 
 /// Converts the result of a request about a stream; see [`stream_failure`].
-pub async fn stream<T>(
+pub async fn for_stream<T>(
     admin: &Admin,
     name: &str,
-    answer: Result<T, impl MayBeRefusal>,
+    result: Result<T, impl HasReason>,
 ) -> Result<T, Failure> {
-    match answer {
-        Ok(answer) => Ok(answer),
-        Err(error) => Err(refused(admin, name, error).await),
+    match result {
+        Ok(result) => Ok(result),
+        Err(error) => Err(stream_failure(admin, name, error).await),
     }
 }
 
 /// Converts an error about a stream, and suggests similar names if the stream does not exist.
-pub async fn refused(admin: &Admin, name: &str, error: impl MayBeRefusal) -> Failure {
+pub async fn stream_failure(admin: &Admin, name: &str, error: impl HasReason) -> Failure {
     let is_missing = error.reason() == Some(Reason::StreamNotFound);
     let mut failure: Failure = error.into();
-    if is_missing && let Ok(Ok(streams)) = tokio::time::timeout(ANSWER_WITHIN, admin.list_streams()).await {
+    if is_missing && let Ok(Ok(streams)) = tokio::time::timeout(LOOKUP_TIMEOUT, admin.list_streams()).await {
         let names: Vec<String> = streams.into_iter().filter_map(|stream| Some(stream.name?.stream)).collect();
-        propose(&mut failure, name, &names);
+        add_suggestions(&mut failure, name, &names);
     }
     failure
 }
 
 /// Converts the result of a request about a consumer group, and suggests similar group or stream names.
-pub async fn group<T>(
+pub async fn for_group<T>(
     admin: &Admin,
     stream: &str,
     name: &str,
-    answer: Result<T, SdkError>,
+    result: Result<T, SdkError>,
 ) -> Result<T, Failure> {
-    let error = match answer {
-        Ok(answer) => return Ok(answer),
+    let error = match result {
+        Ok(result) => return Ok(result),
         Err(error) if error.reason() == Some(Reason::GroupNotFound) => error,
-        Err(error) => return Err(refused(admin, stream, error).await),
+        Err(error) => return Err(stream_failure(admin, stream, error).await),
     };
     let mut failure = Failure::from(error);
-    if let Ok(Ok(groups)) = tokio::time::timeout(ANSWER_WITHIN, admin.list_groups(Some(stream))).await {
+    if let Ok(Ok(groups)) = tokio::time::timeout(LOOKUP_TIMEOUT, admin.list_groups(Some(stream))).await {
         let names: Vec<String> = groups.into_iter().map(|group| group.group).collect();
-        propose(&mut failure, name, &names);
+        add_suggestions(&mut failure, name, &names);
     }
     Err(failure)
 }
 
 /// Converts the result of a request about a grant or an API key, and suggests similar names for an unknown service
 /// account or tenant.
-pub async fn grant<T>(admin: &Admin, grant: &Grant, answer: Result<T, SdkError>) -> Result<T, Failure> {
-    let error = match answer {
-        Ok(answer) => return Ok(answer),
+pub async fn for_grant<T>(admin: &Admin, grant: &Grant, result: Result<T, SdkError>) -> Result<T, Failure> {
+    let error = match result {
+        Ok(result) => return Ok(result),
         Err(error) => error,
     };
-    let known = async {
+    let candidates = async {
         Some(match error.reason()? {
             Reason::CatalogRefused if grant.principal.starts_with("service:") => {
                 let accounts = admin.list_service_accounts().await.ok()?;
@@ -131,19 +131,19 @@ pub async fn grant<T>(admin: &Admin, grant: &Grant, answer: Result<T, SdkError>)
             _ => return None,
         })
     };
-    let known = tokio::time::timeout(ANSWER_WITHIN, known).await.ok().flatten();
+    let candidates = tokio::time::timeout(LOOKUP_TIMEOUT, candidates).await.ok().flatten();
     let mut failure = Failure::from(error);
-    if let Some((name, known)) = known.filter(|(name, known)| !known.iter().any(|known| known == name)) {
-        propose(&mut failure, name, &known);
+    if let Some((name, candidates)) = candidates.filter(|(name, candidates)| !candidates.iter().any(|candidates| candidates == name)) {
+        add_suggestions(&mut failure, name, &candidates);
     }
     Err(failure)
 }
 
 /// Adds the candidates that resemble `name` to the failure's message.
-pub fn propose(failure: &mut Failure, name: &str, known: &[String]) {
+pub fn add_suggestions(failure: &mut Failure, name: &str, candidates: &[String]) {
     // Append to the first line, because the request ID follows on its own line.
-    let first = failure.message.find('\n').unwrap_or(failure.message.len());
-    failure.message.insert_str(first, &among(name, known.iter().map(String::as_str)));
+    let line_end = failure.message.find('\n').unwrap_or(failure.message.len());
+    failure.message.insert_str(line_end, &among(name, candidates.iter().map(String::as_str)));
 }
 
 #[cfg(test)]
@@ -151,34 +151,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_nearly_that_is_proposed_and_nothing_else() {
+    fn suggests_only_similar_names() {
         let streams = ["flights", "flights.eu", "Orders", "orders-eu", "payments", "us"];
-        let near = |name: &str| among(name, streams);
-        assert_eq!(near("flihgts"), " (did you mean flights?)");
-        assert_eq!(near("orders"), " (did you mean Orders or orders-eu?)");
-        assert_eq!(near("orders.eu"), " (did you mean orders-eu or Orders?)");
-        assert_eq!(near("fli"), " (did you mean flights or flights.eu?)");
-        assert_eq!(near("paymnet"), " (did you mean payments?)");
+        let suggest = |name: &str| among(name, streams);
+        assert_eq!(suggest("flihgts"), " (did you mean flights?)");
+        assert_eq!(suggest("orders"), " (did you mean Orders or orders-eu?)");
+        assert_eq!(suggest("orders.eu"), " (did you mean orders-eu or Orders?)");
+        assert_eq!(suggest("fli"), " (did you mean flights or flights.eu?)");
+        assert_eq!(suggest("paymnet"), " (did you mean payments?)");
         for other in ["clicks", "x", "", "eu"] {
-            assert_eq!(near(other), "", "{other:?}");
+            assert_eq!(suggest(other), "", "{other:?}");
         }
     }
 
     #[test]
-    fn a_word_that_may_be_meant_is_no_slip() {
-        for slip in ["clustr", "clsuter", "Cluster", "clusters", "custer"] {
-            assert!(is_slip(slip, "cluster"), "{slip}");
+    fn distinguishes_typos_from_other_words() {
+        for typo in ["clustr", "clsuter", "Cluster", "clusters", "custer"] {
+            assert!(is_typo(typo, "cluster"), "{typo}");
         }
         for other in ["cluster", "customers", "cluster-events", "clicks", "clu", "muster"] {
-            assert!(!is_slip(other, "cluster"), "{other}");
+            assert!(!is_typo(other, "cluster"), "{other}");
         }
     }
 
     #[test]
-    fn a_region_is_one_of_few() {
-        let said = no_region("uss", &["us", "eu"]).message;
+    fn unknown_region_lists_available_regions() {
+        let message = unknown_region("uss", &["us", "eu"]).message;
         assert_eq!(
-            said,
+            message,
             "region \"uss\" does not exist in this cluster (did you mean us?); available regions: us, eu"
         );
     }

@@ -11,20 +11,20 @@ use crate::human;
 
 /// Prints a line.
 pub fn line(text: impl fmt::Display) -> Result<(), Failure> {
-    writeln!(io::stdout().lock(), "{text}").map_err(failed)
+    writeln!(io::stdout().lock(), "{text}").map_err(write_failure)
 }
 
 /// Prints text without adding a newline.
 pub fn text(text: &str) -> Result<(), Failure> {
-    io::stdout().lock().write_all(text.as_bytes()).map_err(failed)
+    io::stdout().lock().write_all(text.as_bytes()).map_err(write_failure)
 }
 
 /// Prints untrusted file contents unchanged, or with control characters escaped if stdout is a terminal.
 pub fn file(bytes: &[u8]) -> Result<(), Failure> {
     if io::stdout().is_terminal() {
-        return text(&human::plain_lines(&String::from_utf8_lossy(bytes)));
+        return text(&human::escape_lines(&String::from_utf8_lossy(bytes)));
     }
-    io::stdout().lock().write_all(bytes).map_err(failed)
+    io::stdout().lock().write_all(bytes).map_err(write_failure)
 }
 
 /// A buffer of text lines that are printed or saved together.
@@ -51,25 +51,25 @@ pub fn json(value: &impl serde::Serialize) -> Result<(), Failure> {
 }
 
 /// Completes when the reader closes stdout, which a command with nothing to print would not notice otherwise.
-pub async fn reader_gone() {
-    let (gone, told) = tokio::sync::oneshot::channel();
+pub async fn stdout_closed() {
+    let (closed_tx, closed_rx) = tokio::sync::oneshot::channel();
     // `poll` cannot be cancelled, so it runs on a detached thread that ends with the process.
     std::thread::spawn(move || {
         let stdout = io::stdout();
         // Errors and hang-ups are reported even with an empty event mask.
-        let mut watched = [PollFd::new(&stdout, PollFlags::empty())];
-        while poll(&mut watched, None) == Err(Errno::INTR) {}
-        if !watched[0].revents().is_empty() {
-            let _ = gone.send(());
+        let mut fds = [PollFd::new(&stdout, PollFlags::empty())];
+        while poll(&mut fds, None) == Err(Errno::INTR) {}
+        if !fds[0].revents().is_empty() {
+            let _ = closed_tx.send(());
         }
     });
-    if told.await.is_err() {
+    if closed_rx.await.is_err() {
         std::future::pending().await
     }
 }
 
 /// Converts a stdout write error to a `Failure`. A broken pipe counts as success.
-pub fn failed(error: io::Error) -> Failure {
+pub fn write_failure(error: io::Error) -> Failure {
     if error.kind() == io::ErrorKind::BrokenPipe {
         return Failure { exit: Exit::Ok, message: String::new() };
     }

@@ -12,23 +12,23 @@ use crate::exit::Failure;
 /// Creates a new file with mode 0600. Fails if the file exists.
 pub fn create(path: &Path) -> Result<File, Failure> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    file.map_err(|error| failed(path, &error))
+    file.map_err(|error| io_failure(path, &error))
 }
 
 /// Replaces a file atomically, creating its directory if needed.
 pub fn replace(path: &Path, text: &str) -> Result<(), Failure> {
-    make_folder(path)?;
-    meridian_files::replace(path, text.as_bytes(), Readers::Owner).map_err(|error| failed(path, &error))
+    create_parent_dir(path)?;
+    meridian_files::replace(path, text.as_bytes(), Readers::Owner).map_err(|error| io_failure(path, &error))
 }
 
 /// Creates the parent directory of `path` with mode 0700.
-pub fn make_folder(path: &Path) -> Result<(), Failure> {
-    let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) else { return Ok(()) };
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    made.map_err(|error| failed(folder, &error))
+pub fn create_parent_dir(path: &Path) -> Result<(), Failure> {
+    let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) else { return Ok(()) };
+    let result = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    result.map_err(|error| io_failure(dir, &error))
 }
 
-fn failed(path: &Path, error: &io::Error) -> Failure {
+fn io_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::input(format!("{}: {error}", path.display()))
 }
 

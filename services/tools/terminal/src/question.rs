@@ -12,10 +12,10 @@ use nix::sys::socket::{MsgFlags, recv};
 use crate::exit::Failure;
 
 /// Time to wait for piped input. A script that pipes in an answer has it ready immediately.
-const PIPED_WITHIN: u16 = 500;
+const PIPED_INPUT_TIMEOUT_MS: u16 = 500;
 
 /// Returns whether a user is at the terminal. Scripts are not prompted.
-pub fn can_ask() -> bool {
+pub fn is_interactive() -> bool {
     stdin().is_terminal() && stderr().is_terminal()
 }
 
@@ -31,8 +31,8 @@ pub fn confirm(question: &str) -> Result<(), Failure> {
 }
 
 /// Fails if "no" was piped to a non-interactive command.
-pub fn heed_no() -> Result<(), Failure> {
-    match peek() {
+pub fn abort_on_piped_no() -> Result<(), Failure> {
+    match peek_stdin() {
         Ok(answer) if is_no(&answer) => Err(Failure::input(
             "cancelled because standard input contains the answer \"no\"; nothing was changed. Use --yes \
              to ignore standard input",
@@ -43,30 +43,30 @@ pub fn heed_no() -> Result<(), Failure> {
 
 /// Returns the first bytes of stdin without consuming them, because later commands in a shell loop may need to read
 /// them.
-fn peek() -> io::Result<Vec<u8>> {
+fn peek_stdin() -> io::Result<Vec<u8>> {
     let stdin = stdin();
     let mut file = File::from(stdin.as_fd().try_clone_to_owned()?);
     let kind = file.metadata()?.file_type();
-    let mut first = [0; 16];
+    let mut prefix = [0; 16];
     let read = if kind.is_file() {
-        let at = file.stream_position()?;
-        file.read_at(&mut first, at)?
-    } else if kind.is_fifo() && has_come(&file)? {
-        let (mut copy, into) = io::pipe()?;
-        let copied = tee(&file, &into, first.len(), SpliceFFlags::SPLICE_F_NONBLOCK)?;
-        copy.read(&mut first[..copied])?
-    } else if kind.is_socket() && has_come(&file)? {
-        recv(file.as_raw_fd(), &mut first, MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT)?
+        let position = file.stream_position()?;
+        file.read_at(&mut prefix, position)?
+    } else if kind.is_fifo() && wait_readable(&file)? {
+        let (mut pipe_reader, pipe_writer) = io::pipe()?;
+        let copied = tee(&file, &pipe_writer, prefix.len(), SpliceFFlags::SPLICE_F_NONBLOCK)?;
+        pipe_reader.read(&mut prefix[..copied])?
+    } else if kind.is_socket() && wait_readable(&file)? {
+        recv(file.as_raw_fd(), &mut prefix, MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT)?
     } else {
         0
     };
-    Ok(first[..read].to_vec())
+    Ok(prefix[..read].to_vec())
 }
 
-fn has_come(file: &File) -> io::Result<bool> {
-    let mut waited = [PollFd::new(file.as_fd(), PollFlags::POLLIN)];
-    poll(&mut waited, PIPED_WITHIN)?;
-    Ok(waited[0].revents().is_some_and(|events| events.contains(PollFlags::POLLIN)))
+fn wait_readable(file: &File) -> io::Result<bool> {
+    let mut fds = [PollFd::new(file.as_fd(), PollFlags::POLLIN)];
+    poll(&mut fds, PIPED_INPUT_TIMEOUT_MS)?;
+    Ok(fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLIN)))
 }
 
 fn is_yes(answer: &str) -> bool {
@@ -84,13 +84,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_yes_is_yes() {
+    fn accepts_only_y_or_yes() {
         assert!(is_yes("y\n") && is_yes(" Yes \n"));
         assert!(!is_yes("") && !is_yes("\n") && !is_yes("no\n") && !is_yes("yesterday\n"));
     }
 
     #[test]
-    fn only_a_no_of_its_own_is_no() {
+    fn detects_no_only_as_whole_first_line() {
         assert!(is_no(b"n\n") && is_no(b" No \r\n") && is_no(b"n") && is_no(b"no\nn\n"));
         assert!(!is_no(b"") && !is_no(b"\nn\n") && !is_no(b"orders\n") && !is_no(b"north\n"));
     }

@@ -9,22 +9,22 @@ use parking_lot::Mutex;
 
 use crate::human;
 
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A progress display for a verification.
-pub struct Reading {
+pub struct ReadProgress {
     bar: Option<ProgressBar>,
-    begun: Instant,
-    said: Mutex<Instant>,
+    started_at: Instant,
+    last_printed: Mutex<Instant>,
 }
 
-impl Default for Reading {
+impl Default for ReadProgress {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Reading {
+impl ReadProgress {
     /// Starts the display.
     pub fn new() -> Self {
         let bar = std::io::stderr().is_terminal().then(|| {
@@ -37,28 +37,28 @@ impl Reading {
             bar
         });
         let now = Instant::now();
-        Self { bar, begun: now, said: Mutex::new(now) }
+        Self { bar, started_at: now, last_printed: Mutex::new(now) }
     }
 
     /// Shows the progress of a stream's verification.
-    pub fn show(&self, progress: Progress) {
-        self.show_part(progress.events, progress.of, progress.bytes);
+    pub fn update(&self, progress: Progress) {
+        self.set_progress(progress.events, progress.of, progress.bytes);
     }
 
     /// Reports that `done` of `total` units are complete and `bytes` have been read.
-    pub fn show_part(&self, done: u64, of: u64, bytes: u64) {
-        let rate = bytes as f64 / self.begun.elapsed().as_secs_f64().max(0.001);
+    pub fn set_progress(&self, done: u64, total: u64, bytes: u64) {
+        let rate = bytes as f64 / self.started_at.elapsed().as_secs_f64().max(0.001);
         let message = format!("{} read, {}/s", human::bytes(bytes), human::bytes(rate as u64));
         if let Some(bar) = &self.bar {
-            bar.set_length(of);
-            bar.set_position(done.min(of));
+            bar.set_length(total);
+            bar.set_position(done.min(total));
             bar.set_message(message);
             return;
         }
-        let mut said = self.said.lock();
-        if said.elapsed() >= LINE_EVERY {
-            *said = Instant::now();
-            eprintln!("{}% verified: {message}", percent(done, of));
+        let mut last_printed = self.last_printed.lock();
+        if last_printed.elapsed() >= PLAIN_OUTPUT_INTERVAL {
+            *last_printed = Instant::now();
+            eprintln!("{}% verified: {message}", percent(done, total));
         }
     }
 
@@ -71,6 +71,6 @@ impl Reading {
 }
 
 /// Clamps to 100, because the last frame can extend past the compared range.
-fn percent(done: u64, of: u64) -> u64 {
-    (done.saturating_mul(100) / of.max(1)).min(100)
+fn percent(done: u64, total: u64) -> u64 {
+    (done.saturating_mul(100) / total.max(1)).min(100)
 }

@@ -7,10 +7,10 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::exit::{Exit, Failure, end_at_once, end_terminated};
+use crate::exit::{Exit, Failure, exit_immediately, exit_by_sigterm};
 
 /// Time after a signal before a client command is forced to exit, since it may be blocked writing its output.
-const PATIENCE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Records the first signal. A second signal exits the process immediately.
 #[derive(Clone)]
@@ -22,21 +22,21 @@ pub struct Signals {
 impl Signals {
     /// Starts listening for a command that exits promptly. The process is terminated after `GRACE_PERIOD`.
     pub fn listen() -> Result<Self, Failure> {
-        Self::new(CancellationToken::new(), Some(PATIENCE))
+        Self::new(CancellationToken::new(), Some(GRACE_PERIOD))
     }
 
     /// Starts listening for a command that shuts down slowly. The first signal cancels `stop`, and there is no
     /// deadline.
-    pub fn stopping(stop: CancellationToken) -> Result<Self, Failure> {
+    pub fn cancel_on_signal(stop: CancellationToken) -> Result<Self, Failure> {
         Self::new(stop, None)
     }
 
-    fn new(stop: CancellationToken, patience: Option<Duration>) -> Result<Self, Failure> {
-        let failed = |error: std::io::Error| Failure::input(format!("cannot listen for signals: {error}"));
-        let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    fn new(stop: CancellationToken, grace_period: Option<Duration>) -> Result<Self, Failure> {
+        let listen_error = |error: std::io::Error| Failure::input(format!("cannot listen for signals: {error}"));
+        let mut terminate = signal(SignalKind::terminate()).map_err(listen_error)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(listen_error)?;
         let signals = Self { stop, first: Arc::default() };
-        let heard = signals.clone();
+        let shared = signals.clone();
         tokio::spawn(async move {
             let mut next = async || {
                 tokio::select! {
@@ -45,29 +45,29 @@ impl Signals {
                 }
             };
             let first = next().await;
-            let _ = heard.first.set(first);
-            heard.stop.cancel();
-            if let Some(patience) = patience {
-                let exit = timeout(patience, next()).await.unwrap_or(first);
+            let _ = shared.first.set(first);
+            shared.stop.cancel();
+            if let Some(grace_period) = grace_period {
+                let exit = timeout(grace_period, next()).await.unwrap_or(first);
                 if exit == Exit::Terminated {
-                    end_terminated();
+                    exit_by_sigterm();
                 }
-                end_at_once(exit);
+                exit_immediately(exit);
             }
             next().await;
-            end_at_once(Exit::Interrupted);
+            exit_immediately(Exit::Interrupted);
         });
         Ok(signals)
     }
 
     /// Returns the exit code for the first signal, if one has arrived.
-    pub fn came(&self) -> Option<Exit> {
+    pub fn received(&self) -> Option<Exit> {
         self.first.get().copied()
     }
 
     /// Waits for a signal and returns its exit code.
     pub async fn wait(&self) -> Exit {
         self.stop.cancelled().await;
-        self.came().unwrap_or(Exit::Interrupted)
+        self.received().unwrap_or(Exit::Interrupted)
     }
 }

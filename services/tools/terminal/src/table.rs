@@ -13,19 +13,19 @@ pub enum Column<'a> {
 }
 
 /// Appends a table to a page. An empty cell is shown as `-`, so that scripts can count columns.
-pub fn add(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) {
-    let shown = |cell: &str| if cell.is_empty() { "-".to_owned() } else { human::plain(cell) };
-    let head = columns.iter().map(|(Column::Text(name) | Column::Number(name))| shown(&name.to_uppercase()));
-    let mut lines: Vec<Vec<String>> = vec![head.collect()];
-    lines.extend(rows.into_iter().map(|row| row.iter().map(|cell| shown(cell)).collect()));
-    let width = |at: usize| lines.iter().filter_map(|line| Some(line.get(at)?.chars().count())).max();
-    let widths: Vec<usize> = (0..columns.len()).map(|at| width(at).unwrap_or(0)).collect();
+pub fn append(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) {
+    let format_cell = |cell: &str| if cell.is_empty() { "-".to_owned() } else { human::escape(cell) };
+    let header = columns.iter().map(|(Column::Text(name) | Column::Number(name))| format_cell(&name.to_uppercase()));
+    let mut lines: Vec<Vec<String>> = vec![header.collect()];
+    lines.extend(rows.into_iter().map(|row| row.iter().map(|cell| format_cell(cell)).collect()));
+    let width = |index: usize| lines.iter().filter_map(|line| Some(line.get(index)?.chars().count())).max();
+    let widths: Vec<usize> = (0..columns.len()).map(|index| width(index).unwrap_or(0)).collect();
     for line in &lines {
         let cells = line.iter().zip(columns).zip(&widths).map(|((cell, column), width)| {
-            let gap = " ".repeat(width - cell.chars().count());
+            let padding = " ".repeat(width - cell.chars().count());
             match column {
-                Column::Text(_) => format!("{cell}{gap}"),
-                Column::Number(_) => format!("{gap}{cell}"),
+                Column::Text(_) => format!("{cell}{padding}"),
+                Column::Number(_) => format!("{padding}{cell}"),
             }
         });
         page.line(cells.collect::<Vec<_>>().join("  ").trim_end());
@@ -35,7 +35,7 @@ pub fn add(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item
 /// Returns a page that contains only the table.
 pub fn page(columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) -> Page {
     let mut page = Page::default();
-    add(&mut page, columns, rows);
+    append(&mut page, columns, rows);
     page
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_stand_below_each_other_and_text_stays_text() {
+    fn aligns_columns_and_escapes_cells() {
         let rows = [["größer", "1.50", ""], ["a\u{1b}[2J\n", "100.00", "x"]];
         let page =
             page(&[Text("team"), Number("cost"), Text("note")], rows.map(|row| row.map(String::from).into()));

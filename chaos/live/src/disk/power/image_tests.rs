@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 
 use super::*;
 
-impl Durable for Vec<u8> {
+impl BackingStore for Vec<u8> {
     fn read(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
         let from = self.get(at as usize..).unwrap_or_default();
         let len = from.len().min(buf.len());
@@ -43,90 +43,90 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    const MOST: u64 = 5 * BLOCK;
+    const MAX_OFFSET: u64 = 5 * BLOCK_BYTES;
     prop_oneof![
-        4 => (0..MOST, 0..9000usize, 1..=255u8).prop_map(|(at, len, byte)| Step::Write { at, len, byte }),
-        1 => (0..MOST).prop_map(Step::SetLen),
+        4 => (0..MAX_OFFSET, 0..9000usize, 1..=255u8).prop_map(|(at, len, byte)| Step::Write { at, len, byte }),
+        1 => (0..MAX_OFFSET).prop_map(Step::SetLen),
         1 => Just(Step::Sync),
         1 => Just(Step::LosePower),
-        2 => (0..MOST, 0..9000usize).prop_map(|(at, len)| Step::Read { at, len }),
+        2 => (0..MAX_OFFSET, 0..9000usize).prop_map(|(at, len)| Step::Read { at, len }),
     ]
 }
 
 proptest! {
     #[test]
-    fn readers_see_the_newest_and_power_loss_leaves_the_last_sync(steps in prop::collection::vec(step(), 1..60)) {
-        let (mut image, mut disk) = (Image::new(0), Vec::new());
-        let (mut seen, mut synced): (Vec<u8>, Vec<u8>) = Default::default();
+    fn reads_see_latest_write_and_power_loss_reverts_to_sync(steps in prop::collection::vec(step(), 1..60)) {
+        let (mut cache, mut disk) = (PageCache::new(0), Vec::new());
+        let (mut visible, mut synced): (Vec<u8>, Vec<u8>) = Default::default();
         for step in steps {
             match step {
                 Step::Write { at, len, byte } => {
-                    image.write(&disk, &vec![byte; len], at).unwrap();
+                    cache.write(&disk, &vec![byte; len], at).unwrap();
                     if len > 0 {
                         let end = at as usize + len;
-                        seen.resize(seen.len().max(end), 0);
-                        seen[at as usize..end].fill(byte);
+                        visible.resize(visible.len().max(end), 0);
+                        visible[at as usize..end].fill(byte);
                     } else {
-                        image.set_len(image.len().max(seen.len() as u64));
-                        seen.resize(image.len() as usize, 0);
+                        cache.set_len(cache.len().max(visible.len() as u64));
+                        visible.resize(cache.len() as usize, 0);
                     }
                 }
                 Step::SetLen(len) => {
-                    image.set_len(len);
-                    seen.resize(len as usize, 0);
+                    cache.set_len(len);
+                    visible.resize(len as usize, 0);
                 }
                 Step::Sync => {
-                    image.sync(&mut disk).unwrap();
-                    synced.clone_from(&seen);
-                    prop_assert!(image.is_synced() && disk == synced);
+                    cache.sync(&mut disk).unwrap();
+                    synced.clone_from(&visible);
+                    prop_assert!(cache.is_synced() && disk == synced);
                 }
                 Step::LosePower => {
-                    image.lose_power(&mut disk, Loss::<StdRng>::All).unwrap();
-                    seen.clone_from(&synced);
+                    cache.lose_power(&mut disk, BlockLoss::<StdRng>::All).unwrap();
+                    visible.clone_from(&synced);
                 }
                 Step::Read { at, len } => {
-                    let end = seen.len().min(at as usize + len);
-                    let wanted = seen.get(at as usize..end).unwrap_or_default();
-                    prop_assert_eq!(image.read(&disk, at, len).unwrap(), wanted);
+                    let end = visible.len().min(at as usize + len);
+                    let expected = visible.get(at as usize..end).unwrap_or_default();
+                    prop_assert_eq!(cache.read(&disk, at, len).unwrap(), expected);
                 }
             }
-            prop_assert_eq!(image.len(), seen.len() as u64);
+            prop_assert_eq!(cache.len(), visible.len() as u64);
             prop_assert!(disk == synced, "only a sync changes the disk");
         }
-        prop_assert_eq!(image.read(&disk, 0, 1 << 20).unwrap(), seen);
+        prop_assert_eq!(cache.read(&disk, 0, 1 << 20).unwrap(), visible);
     }
 
     #[test]
-    fn a_partial_loss_leaves_each_sector_old_or_new(seed in any::<u64>(), blocks in prop::collection::btree_set(0..16u64, 0..16)) {
-        let (mut image, mut disk) = (Image::new(0), Vec::new());
-        image.write(&disk, &vec![1; 10 * BLOCK as usize], 0).unwrap();
-        image.sync(&mut disk).unwrap();
+    fn partial_loss_leaves_each_sector_old_or_new(seed in any::<u64>(), blocks in prop::collection::btree_set(0..16u64, 0..16)) {
+        let (mut cache, mut disk) = (PageCache::new(0), Vec::new());
+        cache.write(&disk, &vec![1; 10 * BLOCK_BYTES as usize], 0).unwrap();
+        cache.sync(&mut disk).unwrap();
         for block in &blocks {
-            image.write(&disk, &vec![2; BLOCK as usize], block * BLOCK).unwrap();
+            cache.write(&disk, &vec![2; BLOCK_BYTES as usize], block * BLOCK_BYTES).unwrap();
         }
-        let longest = image.len() as usize;
-        image.lose_power(&mut disk, Loss::Some(&mut StdRng::seed_from_u64(seed))).unwrap();
-        prop_assert!(image.is_synced() && image.len() == disk.len() as u64);
-        prop_assert!(disk.len() == longest || disk.len() == 10 * BLOCK as usize);
-        for (number, sector) in disk.chunks(SECTOR).enumerate() {
-            let at = (number * SECTOR) as u64;
-            let written = blocks.contains(&(at / BLOCK));
-            let old = if at < 10 * BLOCK { 1 } else { 0 };
+        let cached_len = cache.len() as usize;
+        cache.lose_power(&mut disk, BlockLoss::Some(&mut StdRng::seed_from_u64(seed))).unwrap();
+        prop_assert!(cache.is_synced() && cache.len() == disk.len() as u64);
+        prop_assert!(disk.len() == cached_len || disk.len() == 10 * BLOCK_BYTES as usize);
+        for (number, sector) in disk.chunks(SECTOR_BYTES).enumerate() {
+            let at = (number * SECTOR_BYTES) as u64;
+            let written = blocks.contains(&(at / BLOCK_BYTES));
+            let old = if at < 10 * BLOCK_BYTES { 1 } else { 0 };
             prop_assert!(sector.iter().all(|byte| *byte == old) || written && sector.iter().all(|byte| *byte == 2));
         }
     }
 }
 
 #[test]
-fn a_failed_sync_is_seen_and_never_written() {
-    let (mut image, mut disk) = (Image::new(0), Vec::new());
-    image.write(&disk, b"old", 0).unwrap();
-    image.sync(&mut disk).unwrap();
-    image.write(&disk, b"new", 0).unwrap();
-    image.fail_sync();
-    assert_eq!(image.read(&disk, 0, 9).unwrap(), b"new");
-    image.sync(&mut disk).unwrap();
-    assert_eq!((disk.as_slice(), image.is_synced()), (&b"old"[..], false), "the next sync says yes and lies");
-    image.lose_power(&mut disk, Loss::<StdRng>::All).unwrap();
-    assert_eq!(image.read(&disk, 0, 9).unwrap(), b"old");
+fn failed_sync_stays_readable_but_is_never_written() {
+    let (mut cache, mut disk) = (PageCache::new(0), Vec::new());
+    cache.write(&disk, b"old", 0).unwrap();
+    cache.sync(&mut disk).unwrap();
+    cache.write(&disk, b"new", 0).unwrap();
+    cache.fail_sync();
+    assert_eq!(cache.read(&disk, 0, 9).unwrap(), b"new");
+    cache.sync(&mut disk).unwrap();
+    assert_eq!((disk.as_slice(), cache.is_synced()), (&b"old"[..], false), "the next sync says yes and lies");
+    cache.lose_power(&mut disk, BlockLoss::<StdRng>::All).unwrap();
+    assert_eq!(cache.read(&disk, 0, 9).unwrap(), b"old");
 }

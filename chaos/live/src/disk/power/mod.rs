@@ -22,20 +22,20 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use crate::shell::run;
-use crate::trouble::{Context as _, Trouble};
+use crate::trouble::{Context as _, ChaosError};
 
-pub use faults::Release;
-use serve::Served;
-use tree::Tree;
+pub use faults::ReleaseMode;
+use serve::FuseAdapter;
+use tree::FileTree;
 
 /// File system name in the mount table, used to find leftover mounts.
-const NAME: &str = "mlive-power";
+const FS_NAME: &str = "mlive-power";
 /// Several threads, so that a sync waiting for the disk does not block other requests.
-const THREADS: usize = 4;
+const FUSE_THREADS: usize = 4;
 
 /// The unsynced data that a power loss discards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum PowerLoss {
     /// Everything that was not synced.
     All,
     /// A random subset of the unsynced blocks, some of them torn, chosen by this seed.
@@ -45,7 +45,7 @@ pub enum Loss {
 /// A mounted file system that can simulate power loss. It is unmounted on drop.
 #[derive(Debug)]
 pub struct PowerFs {
-    tree: Arc<Tree>,
+    tree: Arc<FileTree>,
     mount: PathBuf,
     session: Option<BackgroundSession>,
 }
@@ -55,18 +55,18 @@ impl PowerFs {
     ///
     /// # Errors
     /// Returns [`ChaosError::Skip`] without FUSE or root.
-    pub fn mount(backing: &Path, mount: &Path) -> Result<Self, Trouble> {
+    pub fn mount(backing: &Path, mount: &Path) -> Result<Self, ChaosError> {
         if !Path::new("/dev/fuse").exists() || !rustix::process::geteuid().is_root() {
-            return Err(Trouble::Skip("a file system of our own needs FUSE and root".to_owned()));
+            return Err(ChaosError::Skip("a file system of our own needs FUSE and root".to_owned()));
         }
         std::fs::create_dir_all(backing).context(backing.display())?;
         std::fs::create_dir_all(mount).context(mount.display())?;
-        let tree = Arc::new(Tree::new(backing).context(backing.display())?);
+        let tree = Arc::new(FileTree::new(backing).context(backing.display())?);
         let mut config = Config::default();
-        config.mount_options = vec![MountOption::FSName(NAME.to_owned()), MountOption::DefaultPermissions];
-        config.n_threads = Some(THREADS);
-        let session = fuser::spawn_mount(Served(Arc::clone(&tree)), mount, &config)
-            .map_err(|error| Trouble::Skip(format!("FUSE cannot be mounted: {error}")))?;
+        config.mount_options = vec![MountOption::FSName(FS_NAME.to_owned()), MountOption::DefaultPermissions];
+        config.n_threads = Some(FUSE_THREADS);
+        let session = fuser::spawn_mount(FuseAdapter(Arc::clone(&tree)), mount, &config)
+            .map_err(|error| ChaosError::Skip(format!("FUSE cannot be mounted: {error}")))?;
         Ok(Self { tree, mount: mount.to_owned(), session: Some(session) })
     }
 
@@ -74,11 +74,11 @@ impl PowerFs {
     ///
     /// # Errors
     /// Fails if the mount table cannot be read or an unmount fails.
-    pub fn remove_leftovers() -> Result<(), Trouble> {
+    pub fn remove_leftovers() -> Result<(), ChaosError> {
         let table = std::fs::read_to_string("/proc/self/mounts").context("the table of mounts")?;
         for line in table.lines() {
             let mut fields = line.split(' ');
-            if let (Some(NAME), Some(mount)) = (fields.next(), fields.next()) {
+            if let (Some(FS_NAME), Some(mount)) = (fields.next(), fields.next()) {
                 run("umount", &["--lazy", mount])?;
             }
         }
@@ -92,27 +92,27 @@ impl PowerFs {
 
     /// Turns in-progress syncs into no-ops. Call it right after killing the processes that use this file system;
     /// otherwise a process killed during a sync exits only after the sync has completed.
-    pub fn power_goes(&self) {
-        self.tree.faults.power_goes();
+    pub fn begin_power_loss(&self) {
+        self.tree.faults.begin_power_loss();
     }
 
     /// Discards unsynced data. All processes with files open here must have exited.
     ///
     /// # Errors
     /// Fails on an I/O error in the backing directory.
-    pub fn lose_power(&self, loss: Loss) -> Result<(), Trouble> {
+    pub fn lose_power(&self, loss: PowerLoss) -> Result<(), ChaosError> {
         let mut rng = match loss {
-            Loss::All => None,
-            Loss::Some(seed) => Some(StdRng::seed_from_u64(seed)),
+            PowerLoss::All => None,
+            PowerLoss::Some(seed) => Some(StdRng::seed_from_u64(seed)),
         };
-        let lost = self.tree.lose_power(rng.as_mut());
-        self.tree.faults.power_is_back();
-        lost.context(format!("power loss of {}", self.mount.display()))
+        let result = self.tree.lose_power(rng.as_mut());
+        self.tree.faults.end_power_loss();
+        result.context(format!("power loss of {}", self.mount.display()))
     }
 
     /// Makes the next `times` syncs of paths that contain `pattern` fail with EIO.
-    pub fn fail_syncs(&self, part: &str, times: u32) {
-        self.tree.faults.fail(part, times);
+    pub fn fail_syncs(&self, pattern: &str, times: u32) {
+        self.tree.faults.fail(pattern, times);
     }
 
     /// Returns the number of injected sync failures.
@@ -127,43 +127,43 @@ impl PowerFs {
 
     /// Makes syncs of paths that contain `pattern` succeed without effect. No application can survive this, so the
     /// checks must detect it.
-    pub fn lie_about_syncs(&self, part: &str) {
-        self.tree.faults.lie(part);
+    pub fn ignore_syncs(&self, pattern: &str) {
+        self.tree.faults.ignore(pattern);
     }
 
-    pub fn tell_the_truth(&self) {
-        self.tree.faults.tell_the_truth();
+    pub fn stop_ignoring_syncs(&self) {
+        self.tree.faults.stop_ignoring();
     }
 
     /// Blocks syncs of paths that contain `pattern` until `release_syncs` is called.
-    pub fn hold_syncs(&self, part: &str) {
-        self.tree.faults.hold(part);
+    pub fn block_syncs(&self, pattern: &str) {
+        self.tree.faults.block(pattern);
     }
 
     /// Returns the number of syncs that are currently blocked.
-    pub fn held_syncs(&self) -> u64 {
-        self.tree.faults.held()
+    pub fn blocked_syncs(&self) -> u64 {
+        self.tree.faults.blocked()
     }
 
     /// Unblocks all blocked syncs.
-    pub fn release_syncs(&self, how: Release) {
-        self.tree.faults.release(how);
+    pub fn release_syncs(&self, mode: ReleaseMode) {
+        self.tree.faults.release(mode);
     }
 
     /// Returns the unsynced bytes of files whose path contains `pattern`.
-    pub fn unsynced_bytes(&self, part: &str) -> u64 {
-        self.tree.unsynced_bytes(part)
+    pub fn unsynced_bytes(&self, pattern: &str) -> u64 {
+        self.tree.unsynced_bytes(pattern)
     }
 
     /// Returns the number of file syncs so far.
-    pub fn syncs(&self) -> u64 {
-        self.tree.syncs()
+    pub fn sync_count(&self) -> u64 {
+        self.tree.sync_count()
     }
 }
 
 impl Drop for PowerFs {
     fn drop(&mut self) {
-        self.tree.faults.release(Release::Sync);
+        self.tree.faults.release(ReleaseMode::Sync);
         if let Some(session) = self.session.take() {
             let _ = run("umount", &["--lazy", &self.mount.to_string_lossy()]);
             drop(session);

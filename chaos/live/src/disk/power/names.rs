@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// Hidden directory that holds removed and replaced files until their removal is durable.
-pub const KEPT: &str = ".power-kept";
+pub const TRASH_DIR: &str = ".power-kept";
 
 /// The action that reverts one name change.
 #[derive(Debug)]
@@ -19,36 +19,36 @@ enum Undo {
     /// Reverts the creation of a file or directory.
     Remove(PathBuf),
     /// Reverts the removal or replacement of a file.
-    PutBack { kept: PathBuf, path: PathBuf },
+    Restore { trashed: PathBuf, path: PathBuf },
     /// Reverts a rename.
     RenameBack { from: PathBuf, to: PathBuf },
     /// Reverts the removal of an empty directory.
-    MakeFolder(PathBuf),
+    CreateDir(PathBuf),
 }
 
 /// Maps inodes to paths and holds the undo log. Paths are relative to the backing directory.
 #[derive(Debug)]
-pub struct Names {
+pub struct NameTable {
     root: PathBuf,
     paths: HashMap<u64, PathBuf>,
     /// Undo records, oldest first, each with the directory whose sync discards it.
-    undos: Vec<(PathBuf, Undo)>,
-    kept: u64,
+    undo_log: Vec<(PathBuf, Undo)>,
+    trash_count: u64,
 }
 
-impl Names {
+impl NameTable {
     /// Creates a table for the backing directory `root`.
     pub fn new(root: &Path) -> io::Result<Self> {
-        let kept = root.join(KEPT);
-        if kept.exists() {
-            fs::remove_dir_all(&kept)?;
+        let trash_dir = root.join(TRASH_DIR);
+        if trash_dir.exists() {
+            fs::remove_dir_all(&trash_dir)?;
         }
-        fs::create_dir(&kept)?;
-        Ok(Self { root: root.to_owned(), paths: HashMap::new(), undos: Vec::new(), kept: 0 })
+        fs::create_dir(&trash_dir)?;
+        Ok(Self { root: root.to_owned(), paths: HashMap::new(), undo_log: Vec::new(), trash_count: 0 })
     }
 
     /// Resolves `path` against the backing directory.
-    pub fn real(&self, path: &Path) -> PathBuf {
+    pub fn backing_path(&self, path: &Path) -> PathBuf {
         self.root.join(path)
     }
 
@@ -58,116 +58,116 @@ impl Names {
     }
 
     /// Records the inode at `path` and returns it with its metadata.
-    pub fn remember(&mut self, path: &Path) -> io::Result<(u64, fs::Metadata)> {
-        let metadata = fs::symlink_metadata(self.real(path))?;
+    pub fn register(&mut self, path: &Path) -> io::Result<(u64, fs::Metadata)> {
+        let metadata = fs::symlink_metadata(self.backing_path(path))?;
         self.paths.insert(metadata.ino(), path.to_owned());
         Ok((metadata.ino(), metadata))
     }
 
     /// Records that `path` was created.
-    pub fn made(&mut self, path: &Path) {
-        self.note(path, Undo::Remove(path.to_owned()));
+    pub fn record_create(&mut self, path: &Path) {
+        self.push_undo(path, Undo::Remove(path.to_owned()));
     }
 
     /// Removes a file.
     pub fn remove_file(&mut self, path: &Path) -> io::Result<()> {
-        let kept = self.keep(path)?;
-        self.note(path, Undo::PutBack { kept, path: path.to_owned() });
+        let trashed = self.move_to_trash(path)?;
+        self.push_undo(path, Undo::Restore { trashed, path: path.to_owned() });
         Ok(())
     }
 
     /// Removes an empty directory.
-    pub fn remove_folder(&mut self, path: &Path) -> io::Result<()> {
-        fs::remove_dir(self.real(path))?;
-        self.note(path, Undo::MakeFolder(path.to_owned()));
+    pub fn remove_dir(&mut self, path: &Path) -> io::Result<()> {
+        fs::remove_dir(self.backing_path(path))?;
+        self.push_undo(path, Undo::CreateDir(path.to_owned()));
         Ok(())
     }
 
     /// Renames `from` to `to`, replacing any existing file.
     pub fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
-        if self.real(to).is_file() {
-            let kept = self.keep(to)?;
-            self.note(to, Undo::PutBack { kept, path: to.to_owned() });
+        if self.backing_path(to).is_file() {
+            let trashed = self.move_to_trash(to)?;
+            self.push_undo(to, Undo::Restore { trashed, path: to.to_owned() });
         }
-        fs::rename(self.real(from), self.real(to))?;
-        self.moved(from, to);
-        self.note(to, Undo::RenameBack { from: from.to_owned(), to: to.to_owned() });
+        fs::rename(self.backing_path(from), self.backing_path(to))?;
+        self.update_paths(from, to);
+        self.push_undo(to, Undo::RenameBack { from: from.to_owned(), to: to.to_owned() });
         Ok(())
     }
 
     /// Makes the changes in `directory` durable. Returns the inodes that this deleted permanently.
     pub fn sync(&mut self, directory: &Path) -> io::Result<Vec<u64>> {
-        let mut gone = Vec::new();
-        let (durable, left) =
-            std::mem::take(&mut self.undos).into_iter().partition(|(of, _)| of.as_path() == directory);
-        self.undos = left;
+        let mut deleted = Vec::new();
+        let (durable, pending) =
+            std::mem::take(&mut self.undo_log).into_iter().partition(|(parent, _)| parent.as_path() == directory);
+        self.undo_log = pending;
         let durable: Vec<(PathBuf, Undo)> = durable;
         for (_, undo) in durable {
-            if let Undo::PutBack { kept, .. } = undo {
-                let real = self.real(&kept);
-                gone.push(fs::symlink_metadata(&real)?.ino());
-                fs::remove_file(real)?;
+            if let Undo::Restore { trashed, .. } = undo {
+                let backing = self.backing_path(&trashed);
+                deleted.push(fs::symlink_metadata(&backing)?.ino());
+                fs::remove_file(backing)?;
             }
         }
-        Ok(gone)
+        Ok(deleted)
     }
 
     /// Reverts all unsynced name changes. Returns the inodes that no longer exist.
     pub fn lose_power(&mut self) -> io::Result<Vec<u64>> {
-        let mut gone = Vec::new();
-        while let Some((_, undo)) = self.undos.pop() {
+        let mut deleted = Vec::new();
+        while let Some((_, undo)) = self.undo_log.pop() {
             match undo {
                 Undo::Remove(path) => {
-                    let real = self.real(&path);
-                    match fs::symlink_metadata(&real) {
-                        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(real)?,
+                    let backing = self.backing_path(&path);
+                    match fs::symlink_metadata(&backing) {
+                        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(backing)?,
                         Ok(metadata) => {
-                            gone.push(metadata.ino());
-                            fs::remove_file(real)?;
+                            deleted.push(metadata.ino());
+                            fs::remove_file(backing)?;
                         }
                         // The entry was moved to a directory that has been synced.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         Err(error) => return Err(error),
                     }
                 }
-                Undo::PutBack { kept, path } => {
-                    fs::rename(self.real(&kept), self.real(&path))?;
-                    self.moved(&kept, &path);
+                Undo::Restore { trashed, path } => {
+                    fs::rename(self.backing_path(&trashed), self.backing_path(&path))?;
+                    self.update_paths(&trashed, &path);
                 }
                 Undo::RenameBack { from, to } => {
-                    if self.real(&to).exists() {
-                        fs::rename(self.real(&to), self.real(&from))?;
-                        self.moved(&to, &from);
+                    if self.backing_path(&to).exists() {
+                        fs::rename(self.backing_path(&to), self.backing_path(&from))?;
+                        self.update_paths(&to, &from);
                     }
                 }
-                Undo::MakeFolder(path) => fs::create_dir(self.real(&path))?,
+                Undo::CreateDir(path) => fs::create_dir(self.backing_path(&path))?,
             }
         }
-        Ok(gone)
+        Ok(deleted)
     }
 
-    fn note(&mut self, path: &Path, undo: Undo) {
+    fn push_undo(&mut self, path: &Path, undo: Undo) {
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
-        self.undos.push((directory, undo));
+        self.undo_log.push((directory, undo));
     }
 
     /// Moves a file to the trash directory. Open handles stay valid.
-    fn keep(&mut self, path: &Path) -> io::Result<PathBuf> {
-        self.kept += 1;
-        let kept = Path::new(KEPT).join(self.kept.to_string());
-        fs::rename(self.real(path), self.real(&kept))?;
-        self.moved(path, &kept);
-        Ok(kept)
+    fn move_to_trash(&mut self, path: &Path) -> io::Result<PathBuf> {
+        self.trash_count += 1;
+        let trashed = Path::new(TRASH_DIR).join(self.trash_count.to_string());
+        fs::rename(self.backing_path(path), self.backing_path(&trashed))?;
+        self.update_paths(path, &trashed);
+        Ok(trashed)
     }
 
     /// Updates the recorded paths after a rename, including those of descendants.
-    fn moved(&mut self, from: &Path, to: &Path) {
+    fn update_paths(&mut self, from: &Path, to: &Path) {
         for path in self.paths.values_mut() {
             if let Ok(rest) = path.strip_prefix(from) {
                 *path = if rest.as_os_str().is_empty() { to.to_owned() } else { to.join(rest) };
             }
         }
-        for (directory, _) in &mut self.undos {
+        for (directory, _) in &mut self.undo_log {
             if let Ok(rest) = directory.strip_prefix(from) {
                 *directory = if rest.as_os_str().is_empty() { to.to_owned() } else { to.join(rest) };
             }
@@ -179,18 +179,18 @@ impl Names {
 mod tests {
     use super::*;
 
-    fn folder() -> (tempfile::TempDir, Names) {
-        let folder = tempfile::tempdir().unwrap();
-        let names = Names::new(folder.path()).unwrap();
-        (folder, names)
+    fn fixture() -> (tempfile::TempDir, NameTable) {
+        let dir = tempfile::tempdir().unwrap();
+        let names = NameTable::new(dir.path()).unwrap();
+        (dir, names)
     }
 
-    fn make(names: &mut Names, name: &str, text: &str) {
-        fs::write(names.real(Path::new(name)), text).unwrap();
-        names.made(Path::new(name));
+    fn create(names: &mut NameTable, name: &str, text: &str) {
+        fs::write(names.backing_path(Path::new(name)), text).unwrap();
+        names.record_create(Path::new(name));
     }
 
-    fn listed(names: &Names) -> Vec<(String, String)> {
+    fn list_files(names: &NameTable) -> Vec<(String, String)> {
         let entries = fs::read_dir(&names.root).unwrap().map(|entry| entry.unwrap().path());
         let mut files: Vec<_> = entries
             .filter(|path| path.is_file())
@@ -202,35 +202,35 @@ mod tests {
         files
     }
 
-    fn is(names: &Names, wanted: &[(&str, &str)]) {
-        let wanted: Vec<_> =
-            wanted.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
-        assert_eq!(listed(names), wanted);
+    fn assert_files(names: &NameTable, expected: &[(&str, &str)]) {
+        let expected: Vec<_> =
+            expected.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect();
+        assert_eq!(list_files(names), expected);
     }
 
     #[test]
-    fn names_that_were_not_synced_go_and_removed_ones_come_back() {
-        let (_folder, mut names) = folder();
-        make(&mut names, "a", "one");
-        make(&mut names, "b", "two");
+    fn power_loss_undoes_unsynced_name_changes() {
+        let (_dir, mut names) = fixture();
+        create(&mut names, "a", "one");
+        create(&mut names, "b", "two");
         names.sync(Path::new("")).unwrap();
-        make(&mut names, "c", "three");
+        create(&mut names, "c", "three");
         names.rename(Path::new("c"), Path::new("a")).unwrap();
         names.remove_file(Path::new("b")).unwrap();
-        is(&names, &[("a", "three")]);
+        assert_files(&names, &[("a", "three")]);
         names.lose_power().unwrap();
-        is(&names, &[("a", "one"), ("b", "two")]);
+        assert_files(&names, &[("a", "one"), ("b", "two")]);
     }
 
     #[test]
-    fn synced_names_stay() {
-        let (_folder, mut names) = folder();
-        make(&mut names, "CURRENT", "old");
+    fn synced_names_survive_power_loss() {
+        let (_dir, mut names) = fixture();
+        create(&mut names, "CURRENT", "old");
         names.sync(Path::new("")).unwrap();
-        make(&mut names, "tmp", "new");
+        create(&mut names, "tmp", "new");
         names.rename(Path::new("tmp"), Path::new("CURRENT")).unwrap();
         assert_eq!(names.sync(Path::new("")).unwrap().len(), 1, "the replaced one is gone for good");
         names.lose_power().unwrap();
-        is(&names, &[("CURRENT", "new")]);
+        assert_files(&names, &[("CURRENT", "new")]);
     }
 }

@@ -14,8 +14,8 @@ use fuser::{
     ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
 
-use super::names::KEPT;
-use super::tree::{ROOT, Tree};
+use super::names::TRASH_DIR;
+use super::tree::{ROOT_INODE, FileTree};
 
 /// Disables kernel caching of entries and attributes, which would be stale after a power loss.
 const TTL: Duration = Duration::ZERO;
@@ -24,7 +24,7 @@ const O_DSYNC: i32 = 0o10000;
 const FALLOC_KEEP_SIZE: i32 = 1;
 
 /// Implements FUSE's `Filesystem` for a file tree.
-pub struct Served(pub Arc<Tree>);
+pub struct FuseAdapter(pub Arc<FileTree>);
 
 fn attributes(metadata: &Metadata, len: u64, inode: u64) -> FileAttr {
     let kind = metadata.file_type();
@@ -62,14 +62,14 @@ fn errno(error: &io::Error) -> Errno {
     error.raw_os_error().map_or(Errno::EIO, Errno::from_i32)
 }
 
-fn done(reply: ReplyEmpty, result: io::Result<()>) {
+fn reply_empty(reply: ReplyEmpty, result: io::Result<()>) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(errno(&error)),
     }
 }
 
-impl Served {
+impl FuseAdapter {
     fn reply_attr(&self, inode: u64, reply: ReplyAttr) {
         match self.0.metadata(inode) {
             Ok((metadata, len)) => reply.attr(&TTL, &attributes(&metadata, len, inode)),
@@ -82,18 +82,18 @@ impl Served {
         &self,
         path: &Path,
         reply: ReplyEmpty,
-        sync: impl FnOnce(&Tree) -> io::Result<()> + Send + 'static,
+        sync: impl FnOnce(&FileTree) -> io::Result<()> + Send + 'static,
     ) {
         let tree = Arc::clone(&self.0);
         if tree.faults.may_wait(path) {
-            std::thread::spawn(move || done(reply, sync(&tree)));
+            std::thread::spawn(move || reply_empty(reply, sync(&tree)));
         } else {
-            done(reply, sync(&tree));
+            reply_empty(reply, sync(&tree));
         }
     }
 }
 
-impl Filesystem for Served {
+impl Filesystem for FuseAdapter {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         match self.0.lookup(parent.0, Path::new(name)) {
             Ok((metadata, len)) => {
@@ -125,27 +125,27 @@ impl Filesystem for Served {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let sized = size.map_or(Ok(()), |size| self.0.set_len(inode.0, size));
-        let moded = mode.map_or(Ok(()), |mode| self.0.set_mode(inode.0, mode));
-        match sized.and(moded) {
+        let size_result = size.map_or(Ok(()), |size| self.0.set_len(inode.0, size));
+        let mode_result = mode.map_or(Ok(()), |mode| self.0.set_mode(inode.0, mode));
+        match size_result.and(mode_result) {
             Ok(()) => self.reply_attr(inode.0, reply),
             Err(error) => reply.error(errno(&error)),
         }
     }
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        match self.0.make_folder(parent.0, Path::new(name), mode & !umask) {
+        match self.0.create_dir(parent.0, Path::new(name), mode & !umask) {
             Ok(metadata) => reply.entry(&TTL, &attributes(&metadata, 4096, metadata.ino()), Generation(0)),
             Err(error) => reply.error(errno(&error)),
         }
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        done(reply, self.0.remove(parent.0, Path::new(name), false));
+        reply_empty(reply, self.0.remove(parent.0, Path::new(name), false));
     }
 
     fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        done(reply, self.0.remove(parent.0, Path::new(name), true));
+        reply_empty(reply, self.0.remove(parent.0, Path::new(name), true));
     }
 
     fn rename(
@@ -161,7 +161,7 @@ impl Filesystem for Served {
         if !flags.is_empty() {
             return reply.error(Errno::EINVAL);
         }
-        done(reply, self.0.rename((parent.0, Path::new(name)), (new_parent.0, Path::new(new_name))));
+        reply_empty(reply, self.0.rename((parent.0, Path::new(name)), (new_parent.0, Path::new(new_name))));
     }
 
     fn open(&self, _: &Request, inode: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
@@ -255,19 +255,19 @@ impl Filesystem for Served {
 
     fn fsyncdir(&self, _: &Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
         let path = self.0.path(inode.0).unwrap_or_default();
-        self.sync(&path, reply, move |tree| tree.sync_folder(inode.0));
+        self.sync(&path, reply, move |tree| tree.sync_dir(inode.0));
     }
 
     fn readdir(&self, _: &Request, inode: INodeNo, _: FileHandle, offset: u64, mut reply: ReplyDirectory) {
-        let listed = self.0.path(inode.0).and_then(|path| std::fs::read_dir(self.0.real(&path)));
-        let listed = match listed {
-            Ok(listed) => listed,
+        let listing = self.0.path(inode.0).and_then(|path| std::fs::read_dir(self.0.backing_path(&path)));
+        let listing = match listing {
+            Ok(listing) => listing,
             Err(error) => return reply.error(errno(&error)),
         };
-        let dots = [".", ".."].map(|name| (INodeNo(ROOT), FileType::Directory, name.into()));
-        let mut entries: Vec<_> = listed
+        let dots = [".", ".."].map(|name| (INodeNo(ROOT_INODE), FileType::Directory, name.into()));
+        let mut entries: Vec<_> = listing
             .flatten()
-            .filter(|entry| entry.file_name() != KEPT)
+            .filter(|entry| entry.file_name() != TRASH_DIR)
             .filter_map(|entry| {
                 let kind = entry.file_type().ok()?;
                 let kind = if kind.is_dir() { FileType::Directory } else { FileType::RegularFile };
@@ -285,16 +285,16 @@ impl Filesystem for Served {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        match rustix::fs::statvfs(self.0.real(Path::new(""))) {
-            Ok(s) => reply.statfs(
-                s.f_blocks,
-                s.f_bfree,
-                s.f_bavail,
-                s.f_files,
-                s.f_ffree,
-                s.f_bsize as u32,
-                s.f_namemax as u32,
-                s.f_frsize as u32,
+        match rustix::fs::statvfs(self.0.backing_path(Path::new(""))) {
+            Ok(stats) => reply.statfs(
+                stats.f_blocks,
+                stats.f_bfree,
+                stats.f_bavail,
+                stats.f_files,
+                stats.f_ffree,
+                stats.f_bsize as u32,
+                stats.f_namemax as u32,
+                stats.f_frsize as u32,
             ),
             Err(error) => reply.error(errno(&error.into())),
         }
@@ -312,7 +312,7 @@ impl Filesystem for Served {
     ) {
         match mode {
             FALLOC_KEEP_SIZE => reply.ok(),
-            0 => done(reply, self.0.reach(handle.0, offset + length)),
+            0 => reply_empty(reply, self.0.extend_to(handle.0, offset + length)),
             _ => reply.error(Errno::EOPNOTSUPP),
         }
     }

@@ -11,49 +11,49 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rand::Rng;
 
-use super::faults::{Fate, SyncFaults};
-use super::image::{Durable, Image, Loss};
-use super::names::{KEPT, Names};
+use super::faults::{SyncOutcome, SyncFaults};
+use super::image::{BackingStore, PageCache, BlockLoss};
+use super::names::{TRASH_DIR, NameTable};
 
 /// FUSE's inode number for the root, regardless of the backing inode.
-pub const ROOT: u64 = 1;
+pub const ROOT_INODE: u64 = 1;
 
 /// A file that is open or has unsynced data. All its handles share one page cache.
 #[derive(Debug)]
-pub struct Cached {
+pub struct CachedFile {
     inode: u64,
     file: File,
-    image: Mutex<Image>,
+    page_cache: Mutex<PageCache>,
 }
 
 /// The state of one mounted file system.
 #[derive(Debug)]
-pub struct Tree {
-    names: Mutex<Names>,
-    caches: Mutex<HashMap<u64, Arc<Cached>>>,
-    handles: Mutex<HashMap<u64, Arc<Cached>>>,
-    next: AtomicU64,
+pub struct FileTree {
+    names: Mutex<NameTable>,
+    caches: Mutex<HashMap<u64, Arc<CachedFile>>>,
+    handles: Mutex<HashMap<u64, Arc<CachedFile>>>,
+    next_handle: AtomicU64,
     syncs: AtomicU64,
     /// Fault rules applied to syncs.
     pub faults: SyncFaults,
 }
 
-struct OnDisk<'a>(&'a File);
+struct BackingFile<'a>(&'a File);
 
-impl Durable for OnDisk<'_> {
-    fn read(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        let mut done = 0;
-        while done < buf.len() {
-            match self.0.read_at(&mut buf[done..], at + done as u64)? {
+impl BackingStore for BackingFile<'_> {
+    fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        let mut filled = 0;
+        while filled < buf.len() {
+            match self.0.read_at(&mut buf[filled..], offset + filled as u64)? {
                 0 => break,
-                read => done += read,
+                read => filled += read,
             }
         }
         Ok(())
     }
 
-    fn write(&mut self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.0.write_all_at(bytes, at)
+    fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_all_at(bytes, offset)
     }
 
     fn set_len(&mut self, len: u64) -> io::Result<()> {
@@ -70,34 +70,34 @@ fn not_found() -> io::Error {
     io::Error::from_raw_os_error(2)
 }
 
-impl Tree {
+impl FileTree {
     /// Creates a tree over the backing directory `root`.
     pub fn new(root: &Path) -> io::Result<Self> {
         Ok(Self {
-            names: Mutex::new(Names::new(root)?),
+            names: Mutex::new(NameTable::new(root)?),
             caches: Mutex::default(),
             handles: Mutex::default(),
-            next: AtomicU64::new(1),
+            next_handle: AtomicU64::new(1),
             syncs: AtomicU64::new(0),
             faults: SyncFaults::default(),
         })
     }
 
     pub fn path(&self, inode: u64) -> io::Result<PathBuf> {
-        if inode == ROOT {
+        if inode == ROOT_INODE {
             return Ok(PathBuf::new());
         }
         self.names.lock().path(inode).ok_or_else(not_found)
     }
 
     /// Resolves `path` against the backing directory.
-    pub fn real(&self, path: &Path) -> PathBuf {
-        self.names.lock().real(path)
+    pub fn backing_path(&self, path: &Path) -> PathBuf {
+        self.names.lock().backing_path(path)
     }
 
     /// Returns the path of `name` in the directory `parent`.
-    pub fn child(&self, parent: u64, name: &Path) -> io::Result<PathBuf> {
-        if parent == ROOT && name == Path::new(KEPT) {
+    pub fn child_path(&self, parent: u64, name: &Path) -> io::Result<PathBuf> {
+        if parent == ROOT_INODE && name == Path::new(TRASH_DIR) {
             return Err(not_found());
         }
         Ok(self.path(parent)?.join(name))
@@ -105,9 +105,9 @@ impl Tree {
 
     /// Returns the metadata and visible length of `name` in `parent`.
     pub fn lookup(&self, parent: u64, name: &Path) -> io::Result<(fs::Metadata, u64)> {
-        let path = self.child(parent, name)?;
-        let (inode, metadata) = self.names.lock().remember(&path)?;
-        Ok((self.seen_len(inode, &metadata), metadata)).map(|(len, metadata)| (metadata, len))
+        let path = self.child_path(parent, name)?;
+        let (inode, metadata) = self.names.lock().register(&path)?;
+        Ok((self.visible_len(inode, &metadata), metadata)).map(|(len, metadata)| (metadata, len))
     }
 
     /// Returns an inode's metadata and visible length.
@@ -115,43 +115,43 @@ impl Tree {
         let cached = self.caches.lock().get(&inode).cloned();
         let metadata = match &cached {
             Some(cached) => cached.file.metadata()?,
-            None => fs::symlink_metadata(self.real(&self.path(inode)?))?,
+            None => fs::symlink_metadata(self.backing_path(&self.path(inode)?))?,
         };
-        let len = self.seen_len(inode, &metadata);
+        let len = self.visible_len(inode, &metadata);
         Ok((metadata, len))
     }
 
-    fn seen_len(&self, inode: u64, metadata: &fs::Metadata) -> u64 {
+    fn visible_len(&self, inode: u64, metadata: &fs::Metadata) -> u64 {
         let cached = self.caches.lock().get(&inode).cloned();
-        cached.map_or(metadata.len(), |cached| cached.image.lock().len())
+        cached.map_or(metadata.len(), |cached| cached.page_cache.lock().len())
     }
 
     /// Opens a file and returns its handle.
     pub fn open(&self, inode: u64, truncate: bool) -> io::Result<u64> {
-        let cached = self.cached(inode)?;
+        let cached = self.cached_file(inode)?;
         if truncate {
-            cached.image.lock().set_len(0);
+            cached.page_cache.lock().set_len(0);
         }
-        Ok(self.handle(cached))
+        Ok(self.new_handle(cached))
     }
 
     /// Creates and opens a file.
     pub fn create(&self, parent: u64, name: &Path, mode: u32) -> io::Result<(u64, fs::Metadata)> {
-        let path = self.child(parent, name)?;
+        let path = self.child_path(parent, name)?;
         let file = {
             let mut names = self.names.lock();
-            let real = names.real(&path);
-            let file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(real)?;
-            names.made(&path);
-            names.remember(&path)?;
+            let backing = names.backing_path(&path);
+            let file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(backing)?;
+            names.record_create(&path);
+            names.register(&path)?;
             file
         };
         let metadata = file.metadata()?;
-        let cached = Cached { inode: metadata.ino(), file, image: Mutex::new(Image::new(0)) };
+        let cached = CachedFile { inode: metadata.ino(), file, page_cache: Mutex::new(PageCache::new(0)) };
         let cached = Arc::new(cached);
         // The inode number may be reused from a deleted file, so replace any old entry.
         self.caches.lock().insert(metadata.ino(), Arc::clone(&cached));
-        Ok((self.handle(cached), metadata))
+        Ok((self.new_handle(cached), metadata))
     }
 
     /// Closes a handle. The page cache is kept while it has unsynced data.
@@ -160,67 +160,67 @@ impl Tree {
         let mut caches = self.caches.lock();
         let inode = cached.inode;
         // Two references mean that only the map and this function hold the file.
-        if Arc::strong_count(&cached) <= 2 && cached.image.lock().is_synced() {
+        if Arc::strong_count(&cached) <= 2 && cached.page_cache.lock().is_synced() {
             caches.remove(&inode);
         }
     }
 
-    fn handle(&self, cached: Arc<Cached>) -> u64 {
-        let handle = self.next.fetch_add(1, Ordering::Relaxed);
+    fn new_handle(&self, cached: Arc<CachedFile>) -> u64 {
+        let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
         self.handles.lock().insert(handle, cached);
         handle
     }
 
-    fn of_handle(&self, handle: u64) -> io::Result<Arc<Cached>> {
+    fn file_of_handle(&self, handle: u64) -> io::Result<Arc<CachedFile>> {
         self.handles.lock().get(&handle).cloned().ok_or_else(not_found)
     }
 
-    fn cached(&self, inode: u64) -> io::Result<Arc<Cached>> {
-        let real = self.real(&self.path(inode)?);
+    fn cached_file(&self, inode: u64) -> io::Result<Arc<CachedFile>> {
+        let backing = self.backing_path(&self.path(inode)?);
         let mut caches = self.caches.lock();
         if let Some(cached) = caches.get(&inode) {
             return Ok(Arc::clone(cached));
         }
-        let file = OpenOptions::new().read(true).write(true).open(real)?;
-        let image = Mutex::new(Image::new(file.metadata()?.len()));
-        let cached = Arc::new(Cached { inode, file, image });
+        let file = OpenOptions::new().read(true).write(true).open(backing)?;
+        let page_cache = Mutex::new(PageCache::new(file.metadata()?.len()));
+        let cached = Arc::new(CachedFile { inode, file, page_cache });
         caches.insert(inode, Arc::clone(&cached));
         Ok(cached)
     }
 
-    pub fn read(&self, handle: u64, at: u64, len: usize) -> io::Result<Vec<u8>> {
-        let cached = self.of_handle(handle)?;
-        let image = cached.image.lock();
-        image.read(&OnDisk(&cached.file), at, len)
+    pub fn read(&self, handle: u64, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        let cached = self.file_of_handle(handle)?;
+        let page_cache = cached.page_cache.lock();
+        page_cache.read(&BackingFile(&cached.file), offset, len)
     }
 
     /// Writes to the page cache, and also syncs if `dsync` (O_DSYNC) is set.
-    pub fn write(&self, handle: u64, bytes: &[u8], at: u64, through: bool) -> io::Result<()> {
-        let cached = self.of_handle(handle)?;
-        cached.image.lock().write(&OnDisk(&cached.file), bytes, at)?;
-        if through { self.sync(handle) } else { Ok(()) }
+    pub fn write(&self, handle: u64, bytes: &[u8], offset: u64, dsync: bool) -> io::Result<()> {
+        let cached = self.file_of_handle(handle)?;
+        cached.page_cache.lock().write(&BackingFile(&cached.file), bytes, offset)?;
+        if dsync { self.sync(handle) } else { Ok(()) }
     }
 
     /// Truncates or extends a file in the page cache.
     pub fn set_len(&self, inode: u64, len: u64) -> io::Result<()> {
-        let cached = self.cached(inode)?;
-        cached.image.lock().set_len(len);
+        let cached = self.cached_file(inode)?;
+        cached.page_cache.lock().set_len(len);
         Ok(())
     }
 
     /// Extends the file to at least `len` bytes, like fallocate.
-    pub fn reach(&self, handle: u64, len: u64) -> io::Result<()> {
-        let cached = self.of_handle(handle)?;
-        let mut image = cached.image.lock();
-        if image.len() < len {
-            image.set_len(len);
+    pub fn extend_to(&self, handle: u64, len: u64) -> io::Result<()> {
+        let cached = self.file_of_handle(handle)?;
+        let mut page_cache = cached.page_cache.lock();
+        if page_cache.len() < len {
+            page_cache.set_len(len);
         }
         Ok(())
     }
 
     /// Changes permissions. The change is durable immediately.
     pub fn set_mode(&self, inode: u64, mode: u32) -> io::Result<()> {
-        fs::set_permissions(self.real(&self.path(inode)?), fs::Permissions::from_mode(mode))
+        fs::set_permissions(self.backing_path(&self.path(inode)?), fs::Permissions::from_mode(mode))
     }
 
     /// Returns the path of an open file, for matching against the fault rules.
@@ -231,90 +231,90 @@ impl Tree {
 
     /// Syncs a file, subject to the fault rules.
     pub fn sync(&self, handle: u64) -> io::Result<()> {
-        let cached = self.of_handle(handle)?;
-        let fate = self.faults.fate(&self.path_of_handle(handle));
+        let cached = self.file_of_handle(handle)?;
+        let outcome = self.faults.await_outcome(&self.path_of_handle(handle));
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        let mut image = cached.image.lock();
-        match fate {
-            Fate::Sync => image.sync(&mut OnDisk(&cached.file)),
-            Fate::Fail => {
-                image.fail_sync();
+        let mut page_cache = cached.page_cache.lock();
+        match outcome {
+            SyncOutcome::Sync => page_cache.sync(&mut BackingFile(&cached.file)),
+            SyncOutcome::Fail => {
+                page_cache.fail_sync();
                 // EIO
                 Err(io::Error::from_raw_os_error(5))
             }
-            Fate::Abandon => Ok(()),
+            SyncOutcome::Abandon => Ok(()),
         }
     }
 
     /// Makes a directory's entries durable.
-    pub fn sync_folder(&self, inode: u64) -> io::Result<()> {
+    pub fn sync_dir(&self, inode: u64) -> io::Result<()> {
         let path = self.path(inode)?;
-        if self.faults.fate(&path) == Fate::Fail {
+        if self.faults.await_outcome(&path) == SyncOutcome::Fail {
             return Err(io::Error::from_raw_os_error(5));
         }
-        let gone = self.names.lock().sync(&path)?;
-        self.forget(&gone);
+        let deleted = self.names.lock().sync(&path)?;
+        self.evict(&deleted);
         Ok(())
     }
 
-    fn forget(&self, inodes: &[u64]) {
+    fn evict(&self, inodes: &[u64]) {
         let mut caches = self.caches.lock();
         for inode in inodes {
             caches.remove(inode);
         }
     }
 
-    pub fn make_folder(&self, parent: u64, name: &Path, mode: u32) -> io::Result<fs::Metadata> {
-        let path = self.child(parent, name)?;
+    pub fn create_dir(&self, parent: u64, name: &Path, mode: u32) -> io::Result<fs::Metadata> {
+        let path = self.child_path(parent, name)?;
         let mut names = self.names.lock();
-        fs::create_dir(names.real(&path))?;
-        fs::set_permissions(names.real(&path), fs::Permissions::from_mode(mode))?;
-        names.made(&path);
-        names.remember(&path).map(|(_, metadata)| metadata)
+        fs::create_dir(names.backing_path(&path))?;
+        fs::set_permissions(names.backing_path(&path), fs::Permissions::from_mode(mode))?;
+        names.record_create(&path);
+        names.register(&path).map(|(_, metadata)| metadata)
     }
 
     /// Removes a file or an empty directory.
-    pub fn remove(&self, parent: u64, name: &Path, folder: bool) -> io::Result<()> {
-        let path = self.child(parent, name)?;
+    pub fn remove(&self, parent: u64, name: &Path, is_dir: bool) -> io::Result<()> {
+        let path = self.child_path(parent, name)?;
         let mut names = self.names.lock();
-        if folder { names.remove_folder(&path) } else { names.remove_file(&path) }
+        if is_dir { names.remove_dir(&path) } else { names.remove_file(&path) }
     }
 
     /// Renames an entry, replacing any existing file.
     pub fn rename(&self, from: (u64, &Path), to: (u64, &Path)) -> io::Result<()> {
-        let (from, to) = (self.child(from.0, from.1)?, self.child(to.0, to.1)?);
+        let (from, to) = (self.child_path(from.0, from.1)?, self.child_path(to.0, to.1)?);
         self.names.lock().rename(&from, &to)
     }
 
     /// Returns the unsynced bytes of files whose path contains `pattern`.
-    pub fn unsynced_bytes(&self, part: &str) -> u64 {
+    pub fn unsynced_bytes(&self, pattern: &str) -> u64 {
         let cached: Vec<_> = self.caches.lock().values().cloned().collect();
         let names = self.names.lock();
-        let of = |cached: &&Arc<Cached>| {
-            names.path(cached.inode).is_some_and(|path| path.to_string_lossy().contains(part))
+        let matches_pattern = |cached: &&Arc<CachedFile>| {
+            names.path(cached.inode).is_some_and(|path| path.to_string_lossy().contains(pattern))
         };
-        cached.iter().filter(of).map(|cached| cached.image.lock().dirty_bytes()).sum()
+        cached.iter().filter(matches_pattern).map(|cached| cached.page_cache.lock().dirty_bytes()).sum()
     }
 
     /// Returns the number of file syncs so far.
-    pub fn syncs(&self) -> u64 {
+    pub fn sync_count(&self) -> u64 {
         self.syncs.load(Ordering::Relaxed)
     }
 
     /// Simulates a power loss. Names are reverted first, so that files whose name was never durable are simply dropped.
     pub fn lose_power<R: Rng>(&self, mut rng: Option<&mut R>) -> io::Result<()> {
-        let gone = self.names.lock().lose_power()?;
-        self.forget(&gone);
+        let deleted = self.names.lock().lose_power()?;
+        self.evict(&deleted);
         let mut caches = self.caches.lock();
-        let mut all: Vec<_> = caches.values().cloned().collect();
+        let mut files: Vec<_> = caches.values().cloned().collect();
         // Sort so that the same seed gives the same result.
-        all.sort_by_key(|cached| cached.inode);
-        for cached in all {
+        files.sort_by_key(|cached| cached.inode);
+        for cached in files {
             let loss = match &mut rng {
-                Some(rng) => Loss::Some(&mut **rng),
-                None => Loss::All,
+                Some(rng) => BlockLoss::Some(&mut **rng),
+                None => BlockLoss::All,
             };
-            cached.image.lock().lose_power(&mut OnDisk(&cached.file), loss)?;
+            cached.page_cache.lock().lose_power(&mut BackingFile(&cached.file), loss)?;
         }
         let handles = self.handles.lock();
         caches.retain(|inode, _| handles.values().any(|open| open.inode == *inode));

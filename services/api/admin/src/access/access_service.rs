@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use meridian_access::{
-    ApiKey, AuditEvent, AuditStage, Grant, HomeTenant, KeyId, Kind, Permission, PrincipalName, Resource,
+    ApiKey, AuditEvent, AuditStage, Grant, HomeTenant, KeyId, PrincipalKind, Permission, PrincipalName, Resource,
     Role, StoredKey,
 };
 use meridian_metadata::catalog::FeatureLevel;
@@ -14,43 +14,43 @@ use meridian_types::{TenantName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
-use super::pages::page;
-use crate::access::new_key::to_be_stored;
+use super::pages::paginate;
+use crate::access::new_key::build_stored_key;
 use meridian_gateway::Gateway;
-use meridian_gateway::audit::changes::Ended;
-use meridian_gateway::audit::request::NewKey;
-use meridian_gateway::gateway::caller::{Caller, KnownBy};
+use meridian_gateway::audit::changes::CallOutcome;
+use meridian_gateway::audit::request::NewKeyId;
+use meridian_gateway::gateway::caller::{Caller, AuthMethod};
 use meridian_transport::connections::Connection;
 
 /// Maximum number of grants in a `WhoAmI` response.
-const GRANTS: usize = 1000;
+const MAX_GRANTS: usize = 1000;
 
 /// Implements AccessService.
 pub struct AccessApi(pub Gateway);
 
-fn read<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
+fn parse_arg<T: FromStr<Err: Display>>(text: &str) -> Result<T, ApiError> {
     text.parse().map_err(|error: T::Err| ApiError::new(Reason::InvalidArgument, error.to_string()))
 }
 
 /// Parses a page token, which names the last row of the previous page. Returns `None` for an empty token.
-fn read_token<T: FromStr>(token: &str) -> Result<Option<T>, ApiError> {
-    let bad = |_| {
+fn parse_page_token<T: FromStr>(token: &str) -> Result<Option<T>, ApiError> {
+    let invalid_token = |_| {
         ApiError::new(
             Reason::InvalidArgument,
             "invalid page_token: use the token from the previous page of this list",
         )
     };
-    if token.is_empty() { Ok(None) } else { token.parse().map(Some).map_err(bad) }
+    if token.is_empty() { Ok(None) } else { token.parse().map(Some).map_err(invalid_token) }
 }
 
-fn read_grant(grant: Option<v1::Grant>) -> Result<Grant, ApiError> {
+fn parse_grant(grant: Option<v1::Grant>) -> Result<Grant, ApiError> {
     let grant = grant.ok_or_else(|| {
         ApiError::new(Reason::InvalidArgument, "invalid request: the `grant` field is required")
     })?;
     Ok(Grant {
-        principal: read(&grant.principal)?,
-        role: read(&grant.role)?,
-        resource: read(&grant.resource)?,
+        principal: parse_arg(&grant.principal)?,
+        role: parse_arg(&grant.role)?,
+        resource: parse_arg(&grant.resource)?,
     })
 }
 
@@ -62,9 +62,9 @@ fn grant_message(grant: &Grant) -> v1::Grant {
     }
 }
 
-fn millis(at: SystemTime) -> u64 {
-    let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+fn unix_millis(time: SystemTime) -> u64 {
+    let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn key_message(key: &StoredKey) -> v1::ApiKey {
@@ -81,32 +81,32 @@ fn key_message(key: &StoredKey) -> v1::ApiKey {
 ///
 /// # Errors
 /// Fails if the catalog is unavailable or rejects the change.
-pub async fn make_owner(gateway: &Gateway, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
+pub async fn add_cluster_owner(gateway: &Gateway, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
     gateway.raise_feature_level(FeatureLevel::Access).await?;
     let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
-    let (on, details) =
+    let (resource, details) =
         (Some(principal.to_string()), serde_json::json!({ "new_api_key": key.id().to_string() }));
-    let key = to_be_stored(gateway, key, principal, None).await?;
-    let made = async {
+    let key = build_stored_key(gateway, key, principal, None).await?;
+    let apply = async {
         for change in [AccessChange::CreateGrant(grant), AccessChange::CreateApiKey(key)] {
             gateway.propose_change(Change::ChangeAccess(change)).await?;
         }
         Ok(())
     };
-    if !gateway.keeps_audit() {
-        return made.await;
+    if !gateway.is_audit_enabled() {
+        return apply.await;
     }
     // This change comes from a file and not from an RPC, so the audit record names the CLI command.
     let call = Some("auth new-owner".to_owned());
-    let event = AuditEvent { call, on, details, ..gateway.audit_event(AuditStage::Requested) };
+    let event = AuditEvent { call, on: resource, details, ..gateway.audit_event(AuditStage::Requested) };
     // Boxed so that this rare operation does not enlarge the node's startup future.
-    Box::pin(gateway.recorded(event, made, Ended::of)).await?
+    Box::pin(gateway.run_audited(event, apply, CallOutcome::outcome_of)).await?
 }
 
 impl AccessApi {
     /// Commits an access change and waits until all reachable nodes have applied it. Returns `false` for a no-op.
-    async fn change(&self, change: AccessChange) -> Result<bool, ApiError> {
-        self.0.raise_feature_level(change.level()).await?;
+    async fn commit_access_change(&self, change: AccessChange) -> Result<bool, ApiError> {
+        self.0.raise_feature_level(change.required_level()).await?;
         match self.0.commit_change(Change::ChangeAccess(change)).await? {
             Outcome::AccessChanged(changed) => Ok(changed),
             other => Err(ApiError::new(
@@ -117,44 +117,44 @@ impl AccessApi {
     }
 
     fn who_am_i(&self) -> v1::WhoAmIResponse {
-        let tenant = self.0.own_tenant().map(|tenant| tenant.to_string()).unwrap_or_default();
-        let Caller::Known(known) = self.0.caller() else {
+        let tenant = self.0.default_tenant().map(|tenant| tenant.to_string()).unwrap_or_default();
+        let Caller::Authenticated(caller) = self.0.caller() else {
             return v1::WhoAmIResponse { tenant, ..v1::WhoAmIResponse::default() };
         };
         let state = self.0.catalog().state();
-        let own = state.access().grants().of(&known.principal);
-        let key = known.key().and_then(|id| state.access().key(id));
-        let certificate = known.connection.as_ref().and_then(Connection::certificate);
-        let certificate = certificate.filter(|_| known.by == KnownBy::Certificate);
+        let caller_grants = state.access().grants().for_principal(&caller.principal);
+        let key = caller.key().and_then(|id| state.access().key(id));
+        let certificate = caller.connection.as_ref().and_then(Connection::certificate);
+        let certificate = certificate.filter(|_| caller.auth_method == AuthMethod::Certificate);
         v1::WhoAmIResponse {
-            principal: known.principal.to_string(),
-            api_key_id: known.key().map(|id| id.to_string()).unwrap_or_default(),
+            principal: caller.principal.to_string(),
+            api_key_id: caller.key().map(|id| id.to_string()).unwrap_or_default(),
             api_key_expires_at_ms: key.and_then(|key| key.expires_at).map_or(0, |at| at.0),
-            grants: own.iter().take(GRANTS).map(grant_message).collect(),
+            grants: caller_grants.iter().take(MAX_GRANTS).map(grant_message).collect(),
             tenant,
-            certificate_expires_at_ms: certificate.map_or(0, |shown| millis(shown.names().not_after)),
+            certificate_expires_at_ms: certificate.map_or(0, |cert| unix_millis(cert.names().not_after)),
         }
     }
 
     fn check(&self, request: &v1::CheckAccessRequest) -> Result<v1::CheckAccessResponse, ApiError> {
         let (permission, resource): (Permission, Resource) =
-            (read(&request.permission)?, read(&request.resource)?);
+            (parse_arg(&request.permission)?, parse_arg(&request.resource)?);
         let state = self.0.catalog().state();
-        let own = self.0.principal();
-        let named: Option<PrincipalName> =
-            Some(&request.principal).filter(|name| !name.is_empty()).map(|name| read(name)).transpose()?;
-        let decided = match (named, own) {
-            (Some(named), Some(own)) if named != *own => {
-                let asks = state.access().decide(own, Permission::ManageAccess, &Resource::Cluster);
-                asks.map_err(|denied| ApiError::new(Reason::PermissionDenied, denied.to_string()))?;
-                state.access().decide(&named, permission, &resource)
+        let caller = self.0.principal();
+        let subject: Option<PrincipalName> =
+            Some(&request.principal).filter(|name| !name.is_empty()).map(|name| parse_arg(name)).transpose()?;
+        let decision = match (subject, caller) {
+            (Some(subject), Some(caller)) if subject != *caller => {
+                let caller_decision = state.access().authorize(caller, Permission::ManageAccess, &Resource::Cluster);
+                caller_decision.map_err(|denied| ApiError::new(Reason::PermissionDenied, denied.to_string()))?;
+                state.access().authorize(&subject, permission, &resource)
             }
-            (Some(named), _) => state.access().decide(&named, permission, &resource),
-            (None, Some(own)) => state.access().decide(own, permission, &resource),
+            (Some(subject), _) => state.access().authorize(&subject, permission, &resource),
+            (None, Some(caller)) => state.access().authorize(caller, permission, &resource),
             // Authentication is disabled, so everything is allowed.
             (None, None) => Ok(()),
         };
-        Ok(match decided {
+        Ok(match decision {
             Ok(()) => v1::CheckAccessResponse { allowed: true, ..v1::CheckAccessResponse::default() },
             Err(denied) => v1::CheckAccessResponse {
                 allowed: false,
@@ -165,19 +165,19 @@ impl AccessApi {
     }
 
     async fn create_tenant(&self, name: &str) -> Result<v1::CreateTenantResponse, ApiError> {
-        Ok(v1::CreateTenantResponse { created: self.change(AccessChange::CreateTenant(read(name)?)).await? })
+        Ok(v1::CreateTenantResponse { created: self.commit_access_change(AccessChange::CreateTenant(parse_arg(name)?)).await? })
     }
 
     async fn delete_tenant(&self, name: &str) -> Result<v1::DeleteTenantResponse, ApiError> {
-        Ok(v1::DeleteTenantResponse { deleted: self.change(AccessChange::DeleteTenant(read(name)?)).await? })
+        Ok(v1::DeleteTenantResponse { deleted: self.commit_access_change(AccessChange::DeleteTenant(parse_arg(name)?)).await? })
     }
 
     fn list_tenants(&self, request: &v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, ApiError> {
-        let after: Option<TenantName> = read_token(&request.page_token)?;
+        let after: Option<TenantName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
-        let rows = state.tenants_after(after.as_ref()).filter(|row| self.0.sees_any_of(&row.name));
+        let rows = state.tenants_after(after.as_ref()).filter(|row| self.0.can_see_tenant(&row.name));
         let rows = rows.map(|row| v1::Tenant { name: row.name.to_string() });
-        let (tenants, next_page_token) = page(rows, request.page_size, |row| row.name.clone());
+        let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
         Ok(v1::ListTenantsResponse { tenants, next_page_token })
     }
 
@@ -185,22 +185,22 @@ impl AccessApi {
         &self,
         request: v1::CreateServiceAccountRequest,
     ) -> Result<v1::CreateServiceAccountResponse, ApiError> {
-        let name: PrincipalName = read(&request.name)?;
-        let clears = request.has_description && request.description.is_empty();
-        let is_described =
+        let name: PrincipalName = parse_arg(&request.name)?;
+        let clears_description = request.has_description && request.description.is_empty();
+        let has_description =
             |access: &Access| access.account(&name).is_some_and(|row| !row.description.is_empty());
-        if clears && is_described(self.0.catalog().state().access()) {
-            let changed = self.change(AccessChange::ClearDescription(name.clone())).await?;
+        if clears_description && has_description(self.0.catalog().state().access()) {
+            let changed = self.commit_access_change(AccessChange::ClearDescription(name.clone())).await?;
             return Ok(v1::CreateServiceAccountResponse { changed });
         }
         let (description, created_at) = (request.description, self.0.clock().now());
         let row = ServiceAccountRow { name: name.clone(), description, created_at };
-        let changed = self.change(AccessChange::CreateServiceAccount(row)).await?;
+        let changed = self.commit_access_change(AccessChange::CreateServiceAccount(row)).await?;
         Ok(v1::CreateServiceAccountResponse { changed })
     }
 
     async fn delete_account(&self, name: &str) -> Result<v1::DeleteServiceAccountResponse, ApiError> {
-        let deleted = self.change(AccessChange::DeleteServiceAccount(read(name)?)).await?;
+        let deleted = self.commit_access_change(AccessChange::DeleteServiceAccount(parse_arg(name)?)).await?;
         Ok(v1::DeleteServiceAccountResponse { deleted })
     }
 
@@ -208,23 +208,23 @@ impl AccessApi {
         &self,
         request: &v1::ListServiceAccountsRequest,
     ) -> Result<v1::ListServiceAccountsResponse, ApiError> {
-        let after: Option<PrincipalName> = read_token(&request.page_token)?;
+        let after: Option<PrincipalName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
         let rows = state.access().accounts_after(after.as_ref()).map(|row| v1::ServiceAccount {
             name: row.name.to_string(),
             description: row.description.clone(),
             created_at_ms: row.created_at.0,
         });
-        let (service_accounts, next_page_token) = page(rows, request.page_size, |row| row.name.clone());
+        let (service_accounts, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
         Ok(v1::ListServiceAccountsResponse { service_accounts, next_page_token })
     }
 
-    async fn set_home(&self, wanted: Option<v1::HomeTenant>) -> Result<v1::SetHomeTenantResponse, ApiError> {
-        let v1::HomeTenant { principal, tenant, automatic } = wanted.unwrap_or_default();
-        let principal: PrincipalName = read(&principal)?;
+    async fn set_home(&self, requested: Option<v1::HomeTenant>) -> Result<v1::SetHomeTenantResponse, ApiError> {
+        let v1::HomeTenant { principal, tenant, automatic } = requested.unwrap_or_default();
+        let principal: PrincipalName = parse_arg(&principal)?;
         let home =
-            if tenant.is_empty() { None } else { Some(HomeTenant { tenant: read(&tenant)?, automatic }) };
-        let changed = self.change(AccessChange::SetHomeTenant(principal, home)).await?;
+            if tenant.is_empty() { None } else { Some(HomeTenant { tenant: parse_arg(&tenant)?, automatic }) };
+        let changed = self.commit_access_change(AccessChange::SetHomeTenant(principal, home)).await?;
         Ok(v1::SetHomeTenantResponse { changed })
     }
 
@@ -232,25 +232,25 @@ impl AccessApi {
         &self,
         request: &v1::ListHomeTenantsRequest,
     ) -> Result<v1::ListHomeTenantsResponse, ApiError> {
-        let after: Option<PrincipalName> = read_token(&request.page_token)?;
+        let after: Option<PrincipalName> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
         let rows = state.access().homes_after(after.as_ref()).map(|(principal, home)| v1::HomeTenant {
             principal: principal.to_string(),
             tenant: home.tenant.to_string(),
             automatic: home.automatic,
         });
-        let (home_tenants, next_page_token) = page(rows, request.page_size, |row| row.principal.clone());
+        let (home_tenants, next_page_token) = paginate(rows, request.page_size, |row| row.principal.clone());
         Ok(v1::ListHomeTenantsResponse { home_tenants, next_page_token })
     }
 
     /// Before a grant outside a principal's only tenant, records that tenant as its home, so that its running clients are not affected.
-    async fn keep_tenant(&self, grant: &Grant) -> Result<(), ApiError> {
+    async fn preserve_home_tenant(&self, grant: &Grant) -> Result<(), ApiError> {
         let state = self.0.catalog().state();
         let (access, principal) = (state.access(), &grant.principal);
         let Some(tenant) = access.tenant_displaced_by(grant) else { return Ok(()) };
-        let by_cluster_owner = self.0.sees(&Resource::Cluster);
+        let by_cluster_owner = self.0.can_see(&Resource::Cluster);
         let may_be_running = access.keys().any(|key| key.principal == *principal)
-            || (principal.kind() == Kind::Service && self.0.config().client_certificates);
+            || (principal.kind() == PrincipalKind::Service && self.0.config().client_certificates);
         // A principal is being set up for several tenants: the order of its grants must not choose one.
         if by_cluster_owner && !may_be_running {
             return Ok(());
@@ -280,63 +280,63 @@ impl AccessApi {
     ) -> Result<v1::CreateApiKeyResponse, ApiError> {
         let now = self.0.clock().now();
         let expires_at = (request.expires_at_ms > 0).then_some(Timestamp(request.expires_at_ms));
-        if let Some(end) = expires_at.filter(|end| *end <= now) {
+        if let Some(expiry) = expires_at.filter(|expiry| *expiry <= now) {
             let message = format!(
                 "the API key's expiry time is in the past: expires_at_ms is {}, and the current time on \
                  this node is {}. Specify a later time, and check the client's clock",
-                end.0, now.0
+                expiry.0, now.0
             );
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         let key = ApiKey::new(id, rand::random());
-        let stored = to_be_stored(&self.0, &key, read(&request.principal)?, expires_at).await?;
+        let stored = build_stored_key(&self.0, &key, parse_arg(&request.principal)?, expires_at).await?;
         let message = key_message(&stored);
-        self.change(AccessChange::CreateApiKey(stored)).await?;
+        self.commit_access_change(AccessChange::CreateApiKey(stored)).await?;
         Ok(v1::CreateApiKeyResponse { key: Some(message), secret: key.reveal() })
     }
 
     async fn revoke_key(&self, id: &str) -> Result<v1::RevokeApiKeyResponse, ApiError> {
-        let id: KeyId = read(id)?;
-        let revoked = self.change(AccessChange::RevokeApiKey(id)).await?;
+        let id: KeyId = parse_arg(id)?;
+        let revoked = self.commit_access_change(AccessChange::RevokeApiKey(id)).await?;
         Ok(v1::RevokeApiKeyResponse { revoked })
     }
 
     fn list_keys(&self, request: &v1::ListApiKeysRequest) -> Result<v1::ListApiKeysResponse, ApiError> {
-        let after: Option<KeyId> = read_token(&request.page_token)?;
+        let after: Option<KeyId> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
         let rows = state.access().keys_after(after).map(|key| {
             // Include uses that this node has not yet recorded in the catalog, such as the current call.
-            let last_used = self.0.used_keys().seen(key.id).max(key.last_used);
+            let last_used = self.0.used_keys().last_used(key.id).max(key.last_used);
             key_message(&StoredKey { last_used, ..StoredKey::clone(key) })
         });
-        let (keys, next_page_token) = page(rows, request.page_size, |key| key.id.clone());
+        let (keys, next_page_token) = paginate(rows, request.page_size, |key| key.id.clone());
         Ok(v1::ListApiKeysResponse { keys, next_page_token })
     }
 
     async fn create_grant(&self, grant: Option<v1::Grant>) -> Result<v1::CreateGrantResponse, ApiError> {
-        let grant = read_grant(grant)?;
-        self.0.may(&grant.resource)?;
+        let grant = parse_grant(grant)?;
+        self.0.authorize(&grant.resource)?;
         // The catalog also rejects an invalid grant, but only after the feature level has been raised for it.
         grant.check().map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
-        self.keep_tenant(&grant).await?;
-        let created = self.change(AccessChange::CreateGrant(grant)).await?;
+        self.preserve_home_tenant(&grant).await?;
+        let created = self.commit_access_change(AccessChange::CreateGrant(grant)).await?;
         Ok(v1::CreateGrantResponse { created })
     }
 
     async fn delete_grant(&self, grant: Option<v1::Grant>) -> Result<v1::DeleteGrantResponse, ApiError> {
-        let grant = read_grant(grant)?;
-        self.0.may(&grant.resource)?;
-        let deleted = self.change(AccessChange::DeleteGrant(grant)).await?;
+        let grant = parse_grant(grant)?;
+        self.0.authorize(&grant.resource)?;
+        let deleted = self.commit_access_change(AccessChange::DeleteGrant(grant)).await?;
         Ok(v1::DeleteGrantResponse { deleted })
     }
 
     fn list_grants(&self, request: &v1::ListGrantsRequest) -> Result<v1::ListGrantsResponse, ApiError> {
-        let after: Option<Grant> = read_token(&request.page_token)?;
+        let after: Option<Grant> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
         let rows = state.access().grants().iter_after(after.as_ref());
-        let is_own = |grant: &Grant| self.0.principal() == Some(&grant.principal);
-        let rows = rows.filter(|grant| is_own(grant) || self.0.sees(&grant.resource));
-        let (grants, next_page_token) = page(rows, request.page_size, Grant::to_string);
+        let is_callers = |grant: &Grant| self.0.principal() == Some(&grant.principal);
+        let rows = rows.filter(|grant| is_callers(grant) || self.0.can_see(&grant.resource));
+        let (grants, next_page_token) = paginate(rows, request.page_size, Grant::to_string);
         Ok(v1::ListGrantsResponse { grants: grants.iter().map(grant_message).collect(), next_page_token })
     }
 }
@@ -354,63 +354,63 @@ impl v1::access_service_server::AccessService for AccessApi {
         &self,
         request: Request<v1::CheckAccessRequest>,
     ) -> Result<Response<v1::CheckAccessResponse>, Status> {
-        self.0.answer(self.check(request.get_ref()))
+        self.0.respond(self.check(request.get_ref()))
     }
 
     async fn create_tenant(
         &self,
         request: Request<v1::CreateTenantRequest>,
     ) -> Result<Response<v1::CreateTenantResponse>, Status> {
-        self.0.answer(self.create_tenant(&request.get_ref().name).await)
+        self.0.respond(self.create_tenant(&request.get_ref().name).await)
     }
 
     async fn list_tenants(
         &self,
         request: Request<v1::ListTenantsRequest>,
     ) -> Result<Response<v1::ListTenantsResponse>, Status> {
-        self.0.answer(self.list_tenants(request.get_ref()))
+        self.0.respond(self.list_tenants(request.get_ref()))
     }
 
     async fn delete_tenant(
         &self,
         request: Request<v1::DeleteTenantRequest>,
     ) -> Result<Response<v1::DeleteTenantResponse>, Status> {
-        self.0.answer(self.delete_tenant(&request.get_ref().name).await)
+        self.0.respond(self.delete_tenant(&request.get_ref().name).await)
     }
 
     async fn create_service_account(
         &self,
         request: Request<v1::CreateServiceAccountRequest>,
     ) -> Result<Response<v1::CreateServiceAccountResponse>, Status> {
-        self.0.answer(self.create_account(request.into_inner()).await)
+        self.0.respond(self.create_account(request.into_inner()).await)
     }
 
     async fn list_service_accounts(
         &self,
         request: Request<v1::ListServiceAccountsRequest>,
     ) -> Result<Response<v1::ListServiceAccountsResponse>, Status> {
-        self.0.answer(self.list_accounts(request.get_ref()))
+        self.0.respond(self.list_accounts(request.get_ref()))
     }
 
     async fn delete_service_account(
         &self,
         request: Request<v1::DeleteServiceAccountRequest>,
     ) -> Result<Response<v1::DeleteServiceAccountResponse>, Status> {
-        self.0.answer(self.delete_account(&request.get_ref().name).await)
+        self.0.respond(self.delete_account(&request.get_ref().name).await)
     }
 
     async fn set_home_tenant(
         &self,
         request: Request<v1::SetHomeTenantRequest>,
     ) -> Result<Response<v1::SetHomeTenantResponse>, Status> {
-        self.0.answer(self.set_home(request.into_inner().home_tenant).await)
+        self.0.respond(self.set_home(request.into_inner().home_tenant).await)
     }
 
     async fn list_home_tenants(
         &self,
         request: Request<v1::ListHomeTenantsRequest>,
     ) -> Result<Response<v1::ListHomeTenantsResponse>, Status> {
-        self.0.answer(self.list_homes(request.get_ref()))
+        self.0.respond(self.list_homes(request.get_ref()))
     }
 
     async fn create_api_key(
@@ -418,43 +418,43 @@ impl v1::access_service_server::AccessService for AccessApi {
         request: Request<v1::CreateApiKeyRequest>,
     ) -> Result<Response<v1::CreateApiKeyResponse>, Status> {
         // If auditing is on, the key id was chosen in advance and is already in the audit record.
-        let chosen = request.extensions().get::<NewKey>().map(|key| key.0);
-        let id = chosen.unwrap_or_else(|| KeyId(rand::random()));
-        self.0.answer(self.create_key(request.get_ref(), id).await)
+        let preassigned_id = request.extensions().get::<NewKeyId>().map(|key| key.0);
+        let id = preassigned_id.unwrap_or_else(|| KeyId(rand::random()));
+        self.0.respond(self.create_key(request.get_ref(), id).await)
     }
 
     async fn list_api_keys(
         &self,
         request: Request<v1::ListApiKeysRequest>,
     ) -> Result<Response<v1::ListApiKeysResponse>, Status> {
-        self.0.answer(self.list_keys(request.get_ref()))
+        self.0.respond(self.list_keys(request.get_ref()))
     }
 
     async fn revoke_api_key(
         &self,
         request: Request<v1::RevokeApiKeyRequest>,
     ) -> Result<Response<v1::RevokeApiKeyResponse>, Status> {
-        self.0.answer(self.revoke_key(&request.get_ref().id).await)
+        self.0.respond(self.revoke_key(&request.get_ref().id).await)
     }
 
     async fn create_grant(
         &self,
         request: Request<v1::CreateGrantRequest>,
     ) -> Result<Response<v1::CreateGrantResponse>, Status> {
-        self.0.answer(self.create_grant(request.into_inner().grant).await)
+        self.0.respond(self.create_grant(request.into_inner().grant).await)
     }
 
     async fn list_grants(
         &self,
         request: Request<v1::ListGrantsRequest>,
     ) -> Result<Response<v1::ListGrantsResponse>, Status> {
-        self.0.answer(self.list_grants(request.get_ref()))
+        self.0.respond(self.list_grants(request.get_ref()))
     }
 
     async fn delete_grant(
         &self,
         request: Request<v1::DeleteGrantRequest>,
     ) -> Result<Response<v1::DeleteGrantResponse>, Status> {
-        self.0.answer(self.delete_grant(request.into_inner().grant).await)
+        self.0.respond(self.delete_grant(request.into_inner().grant).await)
     }
 }

@@ -12,13 +12,13 @@ use meridian_wire::{ApiError, Reason};
 use meridian_gateway::Gateway;
 
 /// Interval between attempts to enable SCRAM.
-const AGAIN: Duration = Duration::from_secs(1);
+const SCRAM_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Builds the catalog row for `key`, with SCRAM verifiers if the feature level allows them.
 ///
 /// # Errors
 /// Fails if the node is shutting down.
-pub(super) async fn to_be_stored(
+pub(super) async fn build_stored_key(
     gateway: &Gateway,
     key: &ApiKey,
     principal: PrincipalName,
@@ -26,8 +26,8 @@ pub(super) async fn to_be_stored(
 ) -> Result<StoredKey, ApiError> {
     let scram = if gateway.catalog().state().has_level(FeatureLevel::Scram) {
         let (key, principal) = (key.clone(), principal.clone());
-        let made = tokio::task::spawn_blocking(move || key.verifiers(&principal)).await;
-        Some(made.map_err(|error| {
+        let verifiers = tokio::task::spawn_blocking(move || key.verifiers(&principal)).await;
+        Some(verifiers.map_err(|error| {
             ApiError::new(Reason::Internal, format!("failed to create the API key: {error}"))
         })?)
     } else {
@@ -39,14 +39,14 @@ pub(super) async fn to_be_stored(
 
 /// Enables SCRAM for keys created from now on. Returns `false` if a node does not support SCRAM or the catalog has no
 /// leader.
-pub async fn allow_scram(gateway: &Gateway) -> bool {
-    let raised = gateway.raise_feature_level(FeatureLevel::Scram).await;
-    raised.inspect_err(|error| tracing::debug!(%error, "new API keys do not support SCRAM yet")).is_ok()
+pub async fn try_enable_scram(gateway: &Gateway) -> bool {
+    let result = gateway.raise_feature_level(FeatureLevel::Scram).await;
+    result.inspect_err(|error| tracing::debug!(%error, "new API keys do not support SCRAM yet")).is_ok()
 }
 
 /// Retries [`Gateway::try_enable_scram`] until it succeeds.
-pub async fn until_scram_is_allowed(gateway: &Gateway) {
-    while !allow_scram(gateway).await {
-        tokio::time::sleep(AGAIN).await;
+pub async fn enable_scram(gateway: &Gateway) {
+    while !try_enable_scram(gateway).await {
+        tokio::time::sleep(SCRAM_RETRY_INTERVAL).await;
     }
 }

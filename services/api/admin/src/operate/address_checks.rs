@@ -9,7 +9,7 @@ use futures::future::join_all;
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use meridian_metadata::catalog::NodeRow;
-use meridian_mirror::{PeerHello, Vetting};
+use meridian_mirror::{PeerHello, PeerValidator};
 use meridian_tls::MaybeTlsStream;
 use meridian_types::NodeId;
 use meridian_wire::v1::address_service_client::AddressServiceClient;
@@ -26,28 +26,28 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::admin::Admin;
-use crate::operate::root_cause::causes;
+use crate::operate::root_cause::root_cause;
 use meridian_transport::metrics::AddressLabel;
 
 /// Interval between checks. Until a node responds, checks back off from `INITIAL_BACKOFF` to this.
-const ASK_EVERY: Duration = Duration::from_secs(60);
-const ASK_FIRST: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that are asked to dial. One success is enough.
-const ASKED: usize = 5;
+const MAX_CHECKERS: usize = 5;
 /// Timeouts for dialling one address and for the whole check request.
-const TRY_WITHIN: Duration = Duration::from_secs(3);
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the addresses that every responding node failed to reach.
-fn reached_by_nobody(answers: &[Vec<UnreachedAddress>]) -> Vec<UnreachedAddress> {
-    let Some((first, others)) = answers.split_first() else { return Vec::new() };
-    let by_all = |one: &&UnreachedAddress| {
-        others.iter().all(|other| other.iter().any(|known| known.listener == one.listener))
+fn unreachable_from_all(responses: &[Vec<UnreachedAddress>]) -> Vec<UnreachedAddress> {
+    let Some((first, others)) = responses.split_first() else { return Vec::new() };
+    let reported_by_all = |entry: &&UnreachedAddress| {
+        others.iter().all(|other| other.iter().any(|reported| reported.listener == entry.listener))
     };
-    first.iter().filter(by_all).cloned().collect()
+    first.iter().filter(reported_by_all).cloned().collect()
 }
 
-fn whom(listener: Listener) -> &'static str {
+fn audience(listener: Listener) -> &'static str {
     match listener {
         Listener::Peer => "other nodes",
         Listener::Client | Listener::Unspecified => "clients",
@@ -58,12 +58,12 @@ fn whom(listener: Listener) -> &'static str {
 #[derive(Clone)]
 pub struct AddressServer {
     admin: Arc<OnceLock<Admin>>,
-    vetting: Vetting,
+    vetting: PeerValidator,
 }
 
 impl AddressServer {
     /// Creates a server for the nodes that pass `vetting`.
-    pub fn new(admin: Arc<OnceLock<Admin>>, vetting: Vetting) -> Self {
+    pub fn new(admin: Arc<OnceLock<Admin>>, vetting: PeerValidator) -> Self {
         Self { admin, vetting }
     }
 
@@ -81,16 +81,16 @@ impl AddressService for AddressServer {
     ) -> Result<Response<v1::CheckAddressesResponse>, Status> {
         let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
         let admin = self.admin.get().ok_or_else(not_ready)?;
-        let peer = PeerHello::received(request.get_ref(), request.extensions())?;
-        peer.check(admin.me())?;
+        let peer = PeerHello::from_inbound(request.get_ref(), request.extensions())?;
+        peer.check(admin.local_node())?;
         (self.vetting)(&peer)?;
         let node = peer.identity.node;
-        let unreached = admin.try_addresses(node).await;
-        let (lost, back) = admin.addresses().note(node, unreached.clone(), Instant::now());
-        for UnreachedAddress { address, why, .. } in &lost {
+        let unreached = admin.probe_addresses(node).await;
+        let (failed, recovered) = admin.unreachable_addresses().record(node, unreached.clone(), Instant::now());
+        for UnreachedAddress { address, why, .. } in &failed {
             tracing::warn!(%node, address, why, "a running node is unreachable at its advertised address");
         }
-        for UnreachedAddress { address, .. } in &back {
+        for UnreachedAddress { address, .. } in &recovered {
             tracing::info!(%node, address, "the node is reachable again, or advertises a different address");
         }
         Ok(Response::new(v1::CheckAddressesResponse { unreached }))
@@ -104,113 +104,113 @@ impl Admin {
         unreached.clear();
         let now = Instant::now();
         for node in self.catalog().state().nodes() {
-            for one in self.addresses().unreached(node.id, now) {
-                let listener = if one.listener() == Listener::Peer { "peer" } else { "client" };
+            for entry in self.unreachable_addresses().failed_address(node.id, now) {
+                let listener = if entry.listener() == Listener::Peer { "peer" } else { "client" };
                 unreached.get_or_create(&AddressLabel { node: node.id.0, listener }).set(1);
             }
         }
     }
 
     /// Periodically asks other nodes to dial this one, and logs a warning if none can. Never returns.
-    pub async fn keep_addresses_checked(self) {
-        let mut wait = ASK_FIRST;
+    pub async fn run_address_checks(self) {
+        let mut delay = INITIAL_BACKOFF;
         loop {
-            match self.ask_others().await {
+            match self.request_checks().await {
                 Some(unreached) => {
-                    self.note_own(unreached);
-                    wait = ASK_EVERY;
+                    self.record_local_result(unreached);
+                    delay = CHECK_INTERVAL;
                 }
-                None => wait = (2 * wait).min(ASK_EVERY),
+                None => delay = (2 * delay).min(CHECK_INTERVAL),
             }
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(delay).await;
         }
     }
 
     /// Returns this node's addresses that no other node reaches, or `None` if no node responded.
-    async fn ask_others(&self) -> Option<Vec<UnreachedAddress>> {
-        let me = self.me();
+    async fn request_checks(&self) -> Option<Vec<UnreachedAddress>> {
+        let local = self.local_node();
         let state = self.catalog().state();
-        let home = state.node(me.node)?.region;
-        let mut others: Vec<_> = state.nodes().filter(|node| node.id != me.node).collect();
+        let home = state.node(local.node)?.region;
+        let mut others: Vec<_> = state.nodes().filter(|node| node.id != local.node).collect();
         if others.is_empty() {
             // A single node dials itself, and only its client address matters.
-            let mut own = self.try_addresses(me.node).await;
-            own.retain(|one| one.listener() == Listener::Client);
-            return Some(own);
+            let mut unreached = self.probe_addresses(local.node).await;
+            unreached.retain(|entry| entry.listener() == Listener::Client);
+            return Some(unreached);
         }
         others.sort_by_key(|node| (node.region != home, node.id));
-        let asked = others.into_iter().take(ASKED).map(|node| async {
+        let requests = others.into_iter().take(MAX_CHECKERS).map(|node| async {
             let channel = self.channels().channel(node.id).ok()?;
             let mut client = AddressServiceClient::new(channel);
-            let answer = tokio::time::timeout(ANSWER_WITHIN, client.check_addresses(me.to_hello()));
-            Some(answer.await.ok()?.ok()?.into_inner().unreached)
+            let response = tokio::time::timeout(CHECK_TIMEOUT, client.check_addresses(local.to_hello()));
+            Some(response.await.ok()?.ok()?.into_inner().unreached)
         });
-        let answers: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-        (!answers.is_empty()).then(|| reached_by_nobody(&answers))
+        let responses: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
+        (!responses.is_empty()).then(|| unreachable_from_all(&responses))
     }
 
-    fn note_own(&self, unreached: Vec<UnreachedAddress>) {
-        let node = self.me().node;
-        let (lost, back) = self.addresses().note(node, unreached, Instant::now());
-        for one in &lost {
-            let (whom, UnreachedAddress { address, why, .. }) = (whom(one.listener()), one);
+    fn record_local_result(&self, unreached: Vec<UnreachedAddress>) {
+        let node = self.local_node().node;
+        let (failed, recovered) = self.unreachable_addresses().record(node, unreached, Instant::now());
+        for entry in &failed {
+            let (audience_name, UnreachedAddress { address, why, .. }) = (audience(entry.listener()), entry);
             tracing::warn!(
                 address,
                 why,
-                "this node is unreachable at the address that it advertises to {whom}. Correct the \
+                "this node is unreachable at the address that it advertises to {audience_name}. Correct the \
                  address in node.toml, register the new address with `meridian node add --config FILE`, \
                  and restart the node"
             );
         }
-        for UnreachedAddress { address, .. } in &back {
+        for UnreachedAddress { address, .. } in &recovered {
             tracing::info!(address, "this node is reachable at its advertised address again");
         }
     }
 
     /// Dials a node's addresses, as recorded in the catalog, and returns the unreachable ones.
-    async fn try_addresses(&self, node: NodeId) -> Vec<UnreachedAddress> {
+    async fn probe_addresses(&self, node: NodeId) -> Vec<UnreachedAddress> {
         let Some(row) = self.catalog().state().node(node).cloned() else { return Vec::new() };
         let addresses = [(Listener::Peer, &row.peer_address), (Listener::Client, &row.client_address)];
-        let tried = addresses.map(|(listener, address)| {
+        let probe = addresses.map(|(listener, address)| {
             let row = &row;
             async move {
-                let tried = tokio::time::timeout(TRY_WITHIN, self.try_address(row, listener, address)).await;
+                let probe = tokio::time::timeout(DIAL_TIMEOUT, self.probe_address(row, listener, address)).await;
                 let why =
-                    tried.unwrap_or_else(|_| Err("timed out waiting for a response".to_owned())).err()?;
+                    probe.unwrap_or_else(|_| Err("timed out waiting for a response".to_owned())).err()?;
                 Some(UnreachedAddress { listener: listener.into(), address: address.clone(), why })
             }
         });
-        join_all(tried).await.into_iter().flatten().collect()
+        join_all(probe).await.into_iter().flatten().collect()
     }
 
-    async fn try_address(&self, node: &NodeRow, listener: Listener, address: &str) -> Result<(), String> {
+    async fn probe_address(&self, node: &NodeRow, listener: Listener, address: &str) -> Result<(), String> {
         let channel = match listener {
             Listener::Peer => {
                 let connecting = self.channels().connect_at(node.id, address);
-                connecting.await.map_err(|error| error.why)?
+                connecting.await.map_err(|error| error.reason)?
             }
             Listener::Client | Listener::Unspecified => connect_as_client(address).await?,
         };
-        if listener == Listener::Client && self.gateway().config().authentication {
-            return is_meridian(channel).await;
+        if listener == Listener::Client && self.gateway().config().auth_required {
+            return check_health(channel).await;
         }
         let mut request = Request::new(v1::GetTopologyRequest {});
         if listener == Listener::Peer {
             // The call must not be proxied: then any node could answer it.
-            let cluster = self.me().cluster.to_string();
+            let cluster = self.local_node().cluster.to_string();
             let cluster =
                 cluster.parse().map_err(|_| "the cluster UUID is not a valid header value".to_owned())?;
             request.metadata_mut().insert(CLUSTER_KEY, cluster);
             request.metadata_mut().insert(NODE_KEY, node.id.0.into());
         }
         match ClusterServiceClient::new(channel).get_topology(request).await {
-            Ok(answer) => {
-                let (there, cluster) = (answer.get_ref().node, &answer.get_ref().cluster_uuid);
-                let is_it = there == node.id.0 && *cluster == self.me().cluster.to_string();
-                if is_it {
+            Ok(response) => {
+                let (responder, cluster) = (response.get_ref().node, &response.get_ref().cluster_uuid);
+                let is_expected = responder == node.id.0 && *cluster == self.local_node().cluster.to_string();
+                if is_expected {
                     Ok(())
                 } else {
-                    Err(format!("the address belongs to node {there} of cluster {cluster}"))
+                    Err(format!("the address belongs to node {responder} of cluster {cluster}"))
                 }
             }
             // The node was reached and is only busy.
@@ -226,25 +226,25 @@ impl Admin {
 
 /// Connects as a client but accepts any CA, because the node does not know which CAs its clients trust.
 pub(crate) async fn connect_as_client(address: &str) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(address.to_owned()).map_err(|error| causes(&error))?;
+    let endpoint = Endpoint::from_shared(address.to_owned()).map_err(|error| root_cause(&error))?;
     let connector = tower::service_fn(|address: Uri| async move {
         let host = address.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let tcp = TcpStream::connect((host.as_str(), address.port_u16().unwrap_or_default())).await?;
         let stream = match address.scheme_str() {
-            Some("https") => meridian_tls::reach(tcp, &host).await.map_err(io::Error::other)?,
+            Some("https") => meridian_tls::probe(tcp, &host).await.map_err(io::Error::other)?,
             _ => MaybeTlsStream::plain(tcp),
         };
         Ok::<_, io::Error>(TokioIo::new(stream))
     });
-    endpoint.connect_with_connector(connector).await.map_err(|error| causes(&error))
+    endpoint.connect_with_connector(connector).await.map_err(|error| root_cause(&error))
 }
 
 /// Checks that some Meridian node responds. Without an API key nothing more is available, and other calls would be
 /// rejected at every check.
-async fn is_meridian(channel: Channel) -> Result<(), String> {
+async fn check_health(channel: Channel) -> Result<(), String> {
     let service = v1::cluster_service_server::SERVICE_NAME.to_owned();
-    let answer = HealthClient::new(channel).check(HealthCheckRequest { service }).await;
-    answer.map(drop).map_err(|status| status.message().to_owned())
+    let response = HealthClient::new(channel).check(HealthCheckRequest { service }).await;
+    response.map(drop).map_err(|status| status.message().to_owned())
 }
 
 #[cfg(test)]
@@ -256,12 +256,12 @@ mod tests {
     }
 
     #[test]
-    fn one_that_reaches_it_is_enough() {
+    fn address_is_reachable_if_any_node_reaches_it() {
         let (peer, client) = (unreached(Listener::Peer, "p"), unreached(Listener::Client, "c"));
-        assert_eq!(reached_by_nobody(&[]), []);
-        let (both, one) = (vec![peer, client.clone()], vec![client.clone()]);
-        assert_eq!(reached_by_nobody(std::slice::from_ref(&both)), both);
-        assert_eq!(reached_by_nobody(&[both.clone(), one.clone()]), one);
-        assert_eq!(reached_by_nobody(&[one, both, vec![]]), []);
+        assert_eq!(unreachable_from_all(&[]), []);
+        let (both, client_only) = (vec![peer, client.clone()], vec![client.clone()]);
+        assert_eq!(unreachable_from_all(std::slice::from_ref(&both)), both);
+        assert_eq!(unreachable_from_all(&[both.clone(), client_only.clone()]), client_only);
+        assert_eq!(unreachable_from_all(&[client_only, both, vec![]]), []);
     }
 }

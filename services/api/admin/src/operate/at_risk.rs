@@ -7,50 +7,50 @@ use meridian_types::{ShardId, ShardNo};
 use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
-use crate::operate::gauges::show_at_risk;
-use meridian_reads::backlog::at_risk_here;
+use crate::operate::gauges::set_at_risk_gauges;
+use meridian_reads::backlog::local_at_risk;
 use meridian_reads::backlog::read_at_risk;
-use meridian_reads::backlog::{AtRisk, add_backlog, add_risk};
-use meridian_reads::gather::{Gathered, not_here};
+use meridian_reads::backlog::{RiskReport, add_backlog, add_risk};
+use meridian_reads::gather::{Gathered, unserved_shards};
 
 /// Interval at which the ends of this region's shards are sampled.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Admin {
     /// Records when this region's shards grow, so that the age of their events is known. Never returns.
-    pub async fn keep_looking_at_growth(self) {
-        let mut looks = tokio::time::interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    pub async fn run_shard_age_sampler(self) {
+        let mut ticker = tokio::time::interval(SAMPLE_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            looks.tick().await;
-            let home = self.host().home();
+            ticker.tick().await;
+            let home = self.host().local_origin();
             for shard in self.host().all().iter().filter(|shard| shard.id.origin == home) {
-                self.reads().shard_ages().look(shard);
+                self.reads().shard_ages().observe(shard);
             }
         }
     }
 
     /// Sets the data-at-risk gauges for the shards that this node leads. The sum over all nodes is the region's total.
     pub(crate) async fn collect_at_risk(&self) {
-        let home = self.host().home();
+        let home = self.host().local_origin();
         let (mut led, mut leaderless) = (Vec::new(), 0);
         for shard in self.host().all().iter().filter(|shard| shard.id.origin == home) {
             let progress = shard.progress();
-            if progress.leads.is_some() {
+            if progress.leader_epoch.is_some() {
                 led.push(shard.id);
-            } else if progress.follows.is_none() && !self.is_placed_elsewhere(shard.id) {
+            } else if progress.following.is_none() && !self.is_placed_elsewhere(shard.id) {
                 leaderless += 1;
             }
         }
-        if let Ok((_, mut at_risk)) = at_risk_here(self.reads(), led).await {
+        if let Ok((_, mut at_risk)) = local_at_risk(self.reads(), led).await {
             at_risk.unknown_shards += leaderless;
-            show_at_risk(self.metrics(), self.me().region.as_str(), &at_risk);
+            set_at_risk_gauges(self.metrics(), self.local_node().region.as_str(), &at_risk);
         }
     }
 
     /// Returns the other regions' backlog over all shards of this region.
-    pub(crate) async fn at_risk(&self) -> Result<AtRisk, ApiError> {
-        let origin = self.host().home();
+    pub(crate) async fn at_risk(&self) -> Result<RiskReport, ApiError> {
+        let origin = self.host().local_origin();
         let state = self.catalog().state();
         let shards = state.region(origin.region).map_or(0, |region| region.shards);
         self.at_risk_of((0..shards).map(|no| ShardId { origin, no: ShardNo(no) })).await
@@ -60,48 +60,48 @@ impl Admin {
     pub(crate) async fn at_risk_of(
         &self,
         shards: impl IntoIterator<Item = ShardId>,
-    ) -> Result<AtRisk, ApiError> {
-        let here = |shards| at_risk_here(self.reads(), shards);
-        let there = |node, shards: Vec<ShardId>| async move {
-            let answer = self.reads().peers().at_risk(node, &shards).await?;
-            let not_here = not_here(&answer.not_here);
-            Ok(((answer.outbound, answer.at_risk.unwrap_or_default()), not_here))
+    ) -> Result<RiskReport, ApiError> {
+        let local = |shards| local_at_risk(self.reads(), shards);
+        let remote = |node, shards: Vec<ShardId>| async move {
+            let response = self.reads().peers().at_risk(node, &shards).await?;
+            let not_hosted = unserved_shards(&response.not_here);
+            Ok(((response.outbound, response.at_risk.unwrap_or_default()), not_hosted))
         };
         let Gathered { mut parts, missing } =
-            self.reads().gather(shards, Duration::ZERO, here, there).await?;
+            self.reads().gather(shards, Duration::ZERO, local, remote).await?;
         // Add an empty report so that every region has a row.
         parts.push(read_at_risk(self.reads(), &[]));
-        let (links, mut at_risk) = add_up(parts);
+        let (links, mut at_risk) = merge_reports(parts);
         at_risk.unknown_shards += u32::try_from(missing.len()).unwrap_or(u32::MAX);
         Ok((links, at_risk))
     }
 }
 
 /// Sums the reports of several nodes.
-fn add_up(parts: Vec<AtRisk>) -> AtRisk {
+fn merge_reports(parts: Vec<RiskReport>) -> RiskReport {
     let mut links: BTreeMap<String, v1::Link> = BTreeMap::new();
-    let mut all = v1::AtRisk::default();
+    let mut total = v1::AtRisk::default();
     for (outbound, at_risk) in parts {
         for link in outbound {
-            let Some(known) = links.get_mut(&link.region) else {
+            let Some(merged) = links.get_mut(&link.region) else {
                 links.insert(link.region.clone(), link);
                 continue;
             };
-            add_backlog(known.backlog.get_or_insert_default(), &link.backlog.unwrap_or_default());
-            known.known = known.known.zip(link.known).map(|(one, other)| one && other);
+            add_backlog(merged.backlog.get_or_insert_default(), &link.backlog.unwrap_or_default());
+            merged.known = merged.known.zip(link.known).map(|(left, right)| left && right);
         }
-        add_risk(&mut all, &at_risk);
+        add_risk(&mut total, &at_risk);
     }
-    (links.into_values().collect(), all)
+    (links.into_values().collect(), total)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use meridian_reads::backlog::of_backlog;
+    use meridian_reads::backlog::risk_from_backlog;
 
     #[test]
-    fn parts_add_up_by_region() {
+    fn merges_reports_by_region() {
         let backlog =
             |events| v1::Backlog { events, bytes: 10 * events, oldest_ms: events, age_unknown: false };
         let link = |region: &str, events, known| v1::Link {
@@ -110,17 +110,17 @@ mod tests {
             known,
             ..v1::Link::default()
         };
-        let risk = |events| v1::AtRisk { unknown_shards: 1, ..of_backlog(backlog(events)) };
+        let risk = |events| v1::AtRisk { unknown_shards: 1, ..risk_from_backlog(backlog(events)) };
         let parts = vec![
             (vec![link("eu", 1, Some(true)), link("ap", 2, Some(true))], risk(1)),
             (vec![link("eu", 5, Some(false))], risk(7)),
         ];
-        let (links, all) = add_up(parts);
-        let both = v1::Backlog { oldest_ms: 5, ..backlog(6) };
+        let (links, total) = merge_reports(parts);
+        let combined = v1::Backlog { oldest_ms: 5, ..backlog(6) };
         assert_eq!(
             links,
-            [link("ap", 2, Some(true)), v1::Link { backlog: Some(both), ..link("eu", 0, Some(false)) }]
+            [link("ap", 2, Some(true)), v1::Link { backlog: Some(combined), ..link("eu", 0, Some(false)) }]
         );
-        assert_eq!(all, v1::AtRisk { oldest_ms: 7, unknown_shards: 2, ..of_backlog(backlog(8)) });
+        assert_eq!(total, v1::AtRisk { oldest_ms: 7, unknown_shards: 2, ..risk_from_backlog(backlog(8)) });
     }
 }

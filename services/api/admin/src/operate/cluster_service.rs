@@ -10,26 +10,26 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use crate::admin::Admin;
-use crate::digest_stream::{DigestAnswers, tell_digests};
-use crate::operate::overview::get_node::node_sheet;
-use crate::operate::overview::get_world::world;
+use crate::digest_stream::{DigestResponses, stream_digests};
+use crate::operate::overview::get_node::describe_node;
+use crate::operate::overview::get_world::cluster_overview;
 use meridian_reads::digest_progress::DigestProgress;
-use meridian_reads::digests::{ranges_of, unknown_writer};
+use meridian_reads::digests::{parse_ranges, unknown_origin};
 use meridian_reads::node_word::inbound_links;
 
 /// Implements ClusterService.
-pub(crate) struct Cluster(pub Admin);
+pub(crate) struct ClusterApi(pub Admin);
 
-impl Cluster {
+impl ClusterApi {
     async fn topology(&self) -> v1::GetTopologyResponse {
-        let deciders = self.0.deciders().await;
+        let deciders = self.0.placement_voters().await;
         let supported = self.0.catalog().state().nodes().map(|node| node.max_feature_level).min();
         v1::GetTopologyResponse {
-            cluster_uuid: self.0.me().cluster.to_string(),
+            cluster_uuid: self.0.local_node().cluster.to_string(),
             regions: self.0.region_rows(),
             nodes: self.0.node_rows(),
-            node: self.0.me().node.0,
-            region: self.0.me().region.to_string(),
+            node: self.0.local_node().node.0,
+            region: self.0.local_node().region.to_string(),
             catalog_leader: self.0.catalog().status().leader.map(|node| node.0),
             replication: u32::try_from(self.0.region().placement().replication()).unwrap_or(u32::MAX),
             deciders,
@@ -51,15 +51,15 @@ impl Cluster {
         let state = self.0.catalog().state();
         let lanes = lanes
             .into_iter()
-            .map(|held| v1::LaneEnds {
-                lane: Some(held.lane.into()),
+            .map(|extent| v1::LaneEnds {
+                lane: Some(extent.lane.into()),
                 origin_region: state
-                    .region(held.lane.origin.region)
+                    .region(extent.lane.origin.region)
                     .map(|region| region.name.to_string())
                     .unwrap_or_default(),
-                start: held.start.0,
-                end: held.end.0,
-                bytes: held.bytes,
+                start: extent.start.0,
+                end: extent.end.0,
+                bytes: extent.bytes,
             })
             .collect();
         Ok(v1::ListLanesResponse { stream_id: row.id.0, partitions: row.settings.partitions, lanes })
@@ -72,29 +72,29 @@ impl Cluster {
             .as_ref()
             .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a lane"))?;
         let lane = Lane::try_from(lane)?;
-        check_of(&row, lane)?;
+        check_lane_in_stream(&row, lane)?;
         let range =
-            LaneRange { lane, start: Offset(request.start), end: Offset(request.end), of_batches: false };
-        let shard = self.0.reads().shard_of(lane).ok_or_else(|| unknown_writer(lane))?;
-        let here = |_| self.0.reads().digest_here(range);
-        let there =
+            LaneRange { lane, start: Offset(request.start), end: Offset(request.end), batches_only: false };
+        let shard = self.0.reads().shard_of(lane).ok_or_else(|| unknown_origin(lane))?;
+        let local = |_| self.0.reads().local_digest(range);
+        let remote =
             |node, _| async move { Ok((self.0.reads().peers().digest(node, range).await?, BTreeSet::new())) };
-        let digest = self.0.reads().gather_all([shard], here, there).await?.pop();
+        let digest = self.0.reads().gather_all([shard], local, remote).await?.pop();
         digest.ok_or_else(|| ApiError::new(Reason::Internal, "no node returned a digest"))
     }
 
-    async fn digests(&self, request: v1::DigestLanesRequest) -> Result<DigestAnswers, ApiError> {
+    async fn digests(&self, request: v1::DigestLanesRequest) -> Result<DigestResponses, ApiError> {
         let (_, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
-        let ranges = ranges_of(&request.ranges)?;
-        ranges.iter().try_for_each(|range| check_of(&row, range.lane))?;
-        let (admin, tally) = (self.0.clone(), Arc::new(DigestProgress::default()));
-        let counted = tally.clone();
-        let work = async move { admin.reads().digest_ranges(&ranges, &counted).await };
-        Ok(tell_digests(&self.0, tally, work))
+        let ranges = parse_ranges(&request.ranges)?;
+        ranges.iter().try_for_each(|range| check_lane_in_stream(&row, range.lane))?;
+        let (admin, progress) = (self.0.clone(), Arc::new(DigestProgress::default()));
+        let task_progress = progress.clone();
+        let work = async move { admin.reads().digest_ranges(&ranges, &task_progress).await };
+        Ok(stream_digests(&self.0, progress, work))
     }
 }
 
-fn check_of(row: &StreamRow, lane: Lane) -> Result<(), ApiError> {
+fn check_lane_in_stream(row: &StreamRow, lane: Lane) -> Result<(), ApiError> {
     if lane.stream == row.id {
         return Ok(());
     }
@@ -103,8 +103,8 @@ fn check_of(row: &StreamRow, lane: Lane) -> Result<(), ApiError> {
 }
 
 #[tonic::async_trait]
-impl v1::cluster_service_server::ClusterService for Cluster {
-    type DigestLanesStream = DigestAnswers;
+impl v1::cluster_service_server::ClusterService for ClusterApi {
+    type DigestLanesStream = DigestResponses;
 
     async fn get_topology(
         &self,
@@ -117,63 +117,63 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         &self,
         _request: Request<v1::GetLagRequest>,
     ) -> Result<Response<v1::GetLagResponse>, Status> {
-        self.0.gateway().answer(self.lag().await)
+        self.0.gateway().respond(self.lag().await)
     }
 
     async fn get_world(
         &self,
         request: Request<v1::GetWorldRequest>,
     ) -> Result<Response<v1::GetWorldResponse>, Status> {
-        self.0.gateway().answer(world(&self.0, &request.into_inner()).await)
+        self.0.gateway().respond(cluster_overview(&self.0, &request.into_inner()).await)
     }
 
     async fn get_node(
         &self,
         request: Request<v1::GetNodeRequest>,
     ) -> Result<Response<v1::GetNodeResponse>, Status> {
-        self.0.gateway().answer(node_sheet(&self.0, &request.into_inner()).await)
+        self.0.gateway().respond(describe_node(&self.0, &request.into_inner()).await)
     }
 
     async fn list_lanes(
         &self,
         request: Request<v1::ListLanesRequest>,
     ) -> Result<Response<v1::ListLanesResponse>, Status> {
-        self.0.gateway().answer(self.lanes(request.into_inner()).await)
+        self.0.gateway().respond(self.lanes(request.into_inner()).await)
     }
 
     async fn get_retention(
         &self,
         request: Request<v1::GetRetentionRequest>,
     ) -> Result<Response<v1::GetRetentionResponse>, Status> {
-        self.0.gateway().answer(self.0.retention(request.into_inner()).await)
+        self.0.gateway().respond(self.0.retention(request.into_inner()).await)
     }
 
     async fn list_gaps(
         &self,
         request: Request<v1::ListGapsRequest>,
     ) -> Result<Response<v1::ListGapsResponse>, Status> {
-        self.0.gateway().answer(self.0.list_gaps(request.get_ref()))
+        self.0.gateway().respond(self.0.list_gaps(request.get_ref()))
     }
 
     async fn skip_transactions(
         &self,
         request: Request<v1::SkipTransactionsRequest>,
     ) -> Result<Response<v1::SkipTransactionsResponse>, Status> {
-        self.0.gateway().answer(self.0.skip_transactions(request.into_inner()).await)
+        self.0.gateway().respond(self.0.skip_transactions(request.into_inner()).await)
     }
 
     async fn digest_lane(
         &self,
         request: Request<v1::DigestLaneRequest>,
     ) -> Result<Response<v1::DigestLaneResponse>, Status> {
-        self.0.gateway().answer(self.digest(request.into_inner()).await)
+        self.0.gateway().respond(self.digest(request.into_inner()).await)
     }
 
     async fn digest_lanes(
         &self,
         request: Request<v1::DigestLanesRequest>,
-    ) -> Result<Response<DigestAnswers>, Status> {
-        self.0.gateway().answer(self.digests(request.into_inner()).await)
+    ) -> Result<Response<DigestResponses>, Status> {
+        self.0.gateway().respond(self.digests(request.into_inner()).await)
     }
 
     async fn list_shards(
@@ -193,7 +193,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::AddNodeRequest>,
     ) -> Result<Response<v1::AddNodeResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().answer(self.0.add_node(&request).await)
+        self.0.gateway().respond(self.0.add_node(&request).await)
     }
 
     async fn drain_node(
@@ -201,7 +201,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().answer(self.0.drain_node(&request).await)
+        self.0.gateway().respond(self.0.drain_node(&request).await)
     }
 
     async fn remove_node(
@@ -209,7 +209,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().answer(self.0.remove_node(&request).await)
+        self.0.gateway().respond(self.0.remove_node(&request).await)
     }
 
     async fn move_shard(
@@ -217,7 +217,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::MoveShardRequest>,
     ) -> Result<Response<v1::MoveShardResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().answer(self.0.move_replica(&request).await)
+        self.0.gateway().respond(self.0.move_replica(&request).await)
     }
 
     async fn set_replication(
@@ -225,7 +225,7 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::SetReplicationRequest>,
     ) -> Result<Response<v1::SetReplicationResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().answer(self.0.set_replication(&request).await)
+        self.0.gateway().respond(self.0.set_replication(&request).await)
     }
 
     async fn restore_region(
@@ -233,6 +233,6 @@ impl v1::cluster_service_server::ClusterService for Cluster {
         request: Request<v1::RestoreRegionRequest>,
     ) -> Result<Response<v1::RestoreRegionResponse>, Status> {
         let request = request.into_inner();
-        self.0.gateway().answer(self.0.restore_region(request).await)
+        self.0.gateway().respond(self.0.restore_region(request).await)
     }
 }

@@ -21,16 +21,16 @@ pub async fn collect_metrics(admin: &Admin) {
     admin.collect_at_risk().await;
     collect_shards(admin);
     admin.collect_addresses();
-    admin.collect_gaps();
+    admin.update_gap_metrics();
     collect_groups(admin).await;
-    show_links(metrics, &admin.links().statuses());
-    admin.gateway().stream_counts().show(&admin.catalog().state(), metrics);
-    show_group(metrics, "catalog", &admin.catalog().status(), admin.catalog().leader());
-    let (status, leader) = admin.region().group();
-    show_group(metrics, "placement", &status, leader);
-    let in_hand = whole(admin.gateway().request_budget().taken());
-    metrics.requests_in_hand_bytes.set(in_hand);
-    metrics.request_bytes_in_hand.set(in_hand);
+    set_link_gauges(metrics, &admin.links().statuses());
+    admin.gateway().stream_counts().export(&admin.catalog().state(), metrics);
+    set_raft_gauges(metrics, "catalog", &admin.catalog().status(), admin.catalog().leader());
+    let (status, leader) = admin.region().group_status();
+    set_raft_gauges(metrics, "placement", &status, leader);
+    let in_flight = saturating_i64(admin.gateway().request_budget().used());
+    metrics.requests_in_hand_bytes.set(in_flight);
+    metrics.request_bytes_in_hand.set(in_flight);
 }
 
 /// Sets the shard and storage gauges. Shards that are placed only on other nodes do not count as damaged.
@@ -41,78 +41,78 @@ fn collect_shards(admin: &Admin) {
         let progress = shard.progress();
         damaged += i64::from(progress.damaged && !admin.is_placed_elsewhere(shard.id));
         stored += progress.totals.bytes;
-        let (still, mended) = shard.quarantined();
-        quarantined += still;
-        repaired += mended;
+        let (outstanding, repairs) = shard.quarantine_counts();
+        quarantined += outstanding;
+        repaired += repairs;
     }
     metrics.damaged_shards.set(damaged);
-    metrics.quarantined_frames.set(whole(quarantined));
+    metrics.quarantined_frames.set(saturating_i64(quarantined));
     metrics.frame_repairs.set(repaired);
-    metrics.repaired_frames.set(whole(repaired));
-    metrics.stored_bytes.set(whole(stored));
-    metrics.leaderless_shards.set(whole(admin.region().leaderless()));
+    metrics.repaired_frames.set(saturating_i64(repaired));
+    metrics.stored_bytes.set(saturating_i64(stored));
+    metrics.leaderless_shards.set(saturating_i64(admin.region().leaderless_count()));
     metrics.disk_full.set(i64::from(admin.host().is_full()));
-    let volume = admin.host().volume_use();
-    metrics.volume_size_bytes.set(whole(volume.bytes));
-    metrics.volume_dead_bytes.set(whole(volume.dead_bytes));
+    let volume = admin.host().volume_usage();
+    metrics.volume_size_bytes.set(saturating_i64(volume.bytes));
+    metrics.volume_dead_bytes.set(saturating_i64(volume.dead_bytes));
     metrics.volume_written_bytes.set(volume.written_bytes);
     metrics.volume_reused_files.set(volume.reused_files);
     let reader = admin.host().reader();
-    metrics.held_bytes.set(whole(reader.held().bytes()));
-    metrics.held_limit_bytes.set(whole(reader.held().most_bytes()));
+    metrics.held_bytes.set(saturating_i64(reader.holds().bytes()));
+    metrics.held_limit_bytes.set(saturating_i64(reader.holds().max_bytes()));
 }
 
 /// Sets the data-at-risk gauges of a region.
-pub(crate) fn show_at_risk(metrics: &Metrics, region: &str, at_risk: &AtRisk) {
+pub(crate) fn set_at_risk_gauges(metrics: &Metrics, region: &str, at_risk: &AtRisk) {
     let label = RegionLabel { region: region.to_owned() };
     let age = (!at_risk.age_unknown).then_some(Duration::from_millis(at_risk.oldest_ms));
-    show(&metrics.at_risk_events, &label, Some(whole(at_risk.events)));
-    show(&metrics.at_risk_bytes, &label, Some(whole(at_risk.bytes)));
-    show(&metrics.at_risk_seconds, &label, age.map(|age| age.as_secs_f64()));
-    show(&metrics.at_risk_ms, &label, age.map(|age| whole(age.as_millis())));
-    show(&metrics.at_risk_unknown_shards, &label, Some(at_risk.unknown_shards.into()));
+    set_or_remove(&metrics.at_risk_events, &label, Some(saturating_i64(at_risk.events)));
+    set_or_remove(&metrics.at_risk_bytes, &label, Some(saturating_i64(at_risk.bytes)));
+    set_or_remove(&metrics.at_risk_seconds, &label, age.map(|age| age.as_secs_f64()));
+    set_or_remove(&metrics.at_risk_ms, &label, age.map(|age| saturating_i64(age.as_millis())));
+    set_or_remove(&metrics.at_risk_unknown_shards, &label, Some(at_risk.unknown_shards.into()));
 }
 
-fn show_links(metrics: &Metrics, links: &[LinkStatus]) {
+fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
     for link in links {
         let source = link.source.as_ref().map(ToString::to_string).unwrap_or_default();
         let label = SourceLabel { source };
-        let if_known = |count| link.is_known.then(|| whole(count));
-        let age = link.oldest.filter(|_| link.is_known);
-        for (family, is) in [
-            (&metrics.link_backlog_known, link.is_known),
+        let if_known = |count| link.is_lag_known.then(|| saturating_i64(count));
+        let age = link.oldest_age.filter(|_| link.is_lag_known);
+        for (family, flag) in [
+            (&metrics.link_backlog_known, link.is_lag_known),
             (&metrics.link_live, link.state == LinkState::Live),
             (&metrics.link_relayed, link.relay.is_some()),
         ] {
-            family.get_or_create(&label).set(is.into());
+            family.get_or_create(&label).set(flag.into());
         }
-        show(&metrics.link_backlog_events, &label, if_known(link.events));
-        show(&metrics.link_backlog_bytes, &label, if_known(link.bytes));
-        show(&metrics.link_backlog_seconds, &label, age.map(|age| age.as_secs_f64()));
-        show(&metrics.link_backlog_ms, &label, age.map(|age| whole(age.as_millis())));
-        show(&metrics.link_round_trip_seconds, &label, link.round_trip.map(|took| took.as_secs_f64()));
-        metrics.link_faulted_shards.get_or_create(&label).set(whole(link.faults.len()));
+        set_or_remove(&metrics.link_backlog_events, &label, if_known(link.lag_events));
+        set_or_remove(&metrics.link_backlog_bytes, &label, if_known(link.lag_bytes));
+        set_or_remove(&metrics.link_backlog_seconds, &label, age.map(|age| age.as_secs_f64()));
+        set_or_remove(&metrics.link_backlog_ms, &label, age.map(|age| saturating_i64(age.as_millis())));
+        set_or_remove(&metrics.link_round_trip_seconds, &label, link.round_trip.map(|rtt| rtt.as_secs_f64()));
+        metrics.link_faulted_shards.get_or_create(&label).set(saturating_i64(link.faults.len()));
         metrics.link_legs.get_or_create(&label).set(link.extra_connections.into());
         metrics.link_stalled_connections.get_or_create(&label).set(link.stalls);
-        metrics.link_stalls.get_or_create(&label).set(whole(link.stalls));
-        metrics.link_stalled_seconds.get_or_create(&label).set(link.stalled.as_secs_f64());
-        metrics.link_stalled_ms.get_or_create(&label).set(whole(link.stalled.as_millis()));
+        metrics.link_stalls.get_or_create(&label).set(saturating_i64(link.stalls));
+        metrics.link_stalled_seconds.get_or_create(&label).set(link.stalled_time.as_secs_f64());
+        metrics.link_stalled_ms.get_or_create(&label).set(saturating_i64(link.stalled_time.as_millis()));
     }
 }
 
-fn show_group(metrics: &Metrics, group: &'static str, status: &Status, leader: Option<NodeId>) {
+fn set_raft_gauges(metrics: &Metrics, group: &'static str, status: &Status, leader: Option<NodeId>) {
     let label = GroupLabel { group };
     metrics.raft_leader_known.get_or_create(&label).set(leader.is_some().into());
     // A stopped group does not know its term, and the counter must not decrease.
     if status.role != Role::Stopped {
         metrics.raft_elections.get_or_create(&label).set(status.term);
         let unapplied = status.last_index.unwrap_or(0).saturating_sub(status.applied_index.unwrap_or(0));
-        metrics.raft_unapplied_entries.get_or_create(&label).set(whole(unapplied));
+        metrics.raft_unapplied_entries.get_or_create(&label).set(saturating_i64(unapplied));
     }
 }
 
 /// Sets a gauge, or removes it if the value is unknown, so that no stale value is exported.
-fn show<L, N, A>(family: &Family<L, Gauge<N, A>>, label: &L, value: Option<N>)
+fn set_or_remove<L, N, A>(family: &Family<L, Gauge<N, A>>, label: &L, value: Option<N>)
 where
     L: Clone + Debug + Eq + Hash,
     A: Atomic<N> + Default,
@@ -127,7 +127,7 @@ where
     }
 }
 
-fn whole(value: impl TryInto<i64>) -> i64 {
+fn saturating_i64(value: impl TryInto<i64>) -> i64 {
     value.try_into().unwrap_or(i64::MAX)
 }
 
@@ -138,12 +138,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_has_no_series() {
+    fn unknown_values_have_no_series() {
         let metrics = Metrics::default();
-        let shown = |is_known, oldest| {
+        let exported = |is_lag_known, oldest_age| {
             let source = Some(RegionName::new("eu").unwrap());
-            let link = LinkStatus { source, is_known, oldest, events: 7, ..LinkStatus::default() };
-            show_links(&metrics, &[link]);
+            let link = LinkStatus { source, is_lag_known, oldest_age, lag_events: 7, ..LinkStatus::default() };
+            set_link_gauges(&metrics, &[link]);
             let text = metrics.encode();
             ["known", "events", "seconds", "ms"].map(|name| {
                 let name = format!("meridian_link_backlog_{name}{{source=\"eu\"}} ");
@@ -152,9 +152,9 @@ mod tests {
         };
         let text = |value: &str| Some(value.to_owned());
         let age = Some(Duration::from_millis(2_500));
-        assert_eq!(shown(true, age), [text("1"), text("7"), text("2.5"), text("2500")]);
-        assert_eq!(shown(false, age), [text("0"), None, None, None]);
-        assert_eq!(shown(true, None), [text("1"), text("7"), None, None], "a clock was corrected");
+        assert_eq!(exported(true, age), [text("1"), text("7"), text("2.5"), text("2500")]);
+        assert_eq!(exported(false, age), [text("0"), None, None, None]);
+        assert_eq!(exported(true, None), [text("1"), text("7"), None, None], "a clock was corrected");
 
         let strays = |value| {
             metrics.stray_events.set(value);
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(strays(None), None);
 
         let at_risk = AtRisk { events: 3, age_unknown: true, unknown_shards: 1, ..AtRisk::default() };
-        show_at_risk(&metrics, "us", &at_risk);
+        set_at_risk_gauges(&metrics, "us", &at_risk);
         let text = metrics.encode();
         assert!(text.contains("meridian_at_risk_events{region=\"us\"} 3\n"), "{text}");
         assert!(
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_is_stopped_keeps_its_count_of_elections() {
+    fn stopped_raft_group_keeps_election_count() {
         let metrics = Metrics::default();
         let status = |role, term| Status {
             node: NodeId(1),
@@ -188,10 +188,10 @@ mod tests {
             snapshot_index: None,
             voters: Vec::new(),
             learners: Vec::new(),
-            is_changing: false,
+            is_joint: false,
         };
-        show_group(&metrics, "catalog", &status(Role::Follower, 5), Some(NodeId(2)));
-        show_group(&metrics, "catalog", &status(Role::Stopped, 0), None);
+        set_raft_gauges(&metrics, "catalog", &status(Role::Follower, 5), Some(NodeId(2)));
+        set_raft_gauges(&metrics, "catalog", &status(Role::Stopped, 0), None);
         let text = metrics.encode();
         for line in ["leader_known{group=\"catalog\"} 0", "elections_total{group=\"catalog\"} 5"] {
             assert!(text.contains(&format!("meridian_raft_{line}\n")), "{text}");

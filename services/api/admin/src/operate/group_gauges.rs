@@ -14,22 +14,22 @@ use meridian_wire::v1::{GetGroupRequest, GroupLag, QueueCounts};
 use tokio::time::{Instant, timeout_at};
 
 use crate::admin::Admin;
-use meridian_gateway::gateway::stream_counts::name_of_stream;
-use meridian_groups::runtime::coordinator::{Cell, Coordinator};
+use meridian_gateway::gateway::stream_counts::qualified_stream_name;
+use meridian_groups::runtime::coordinator::{GroupCell, Coordinator};
 use meridian_transport::metrics::{Metrics, StreamGroupLabel};
 
 /// Maximum number of groups that are exported.
-const GROUPS: usize = 100;
+const MAX_GROUPS: usize = 100;
 /// Maximum number of groups whose lag is computed concurrently.
-const LOOKS: usize = 16;
+const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// A lag that takes longer to compute is omitted, so that the scrape does not time out.
-const WITHIN: Duration = Duration::from_millis(500);
+const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a scrape waits for [`Gateway::refresh_group`]. A later result appears in the next scrape.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A group's position at scrape time.
-struct Seen {
+struct GroupSnapshot {
     label: StreamGroupLabel,
     stream: Arc<StreamRow>,
     cursor: Cursor,
@@ -38,7 +38,7 @@ struct Seen {
 }
 
 /// The exported values of a group.
-struct Figures {
+struct GroupMetrics {
     label: StreamGroupLabel,
     /// The number of events and the age of the oldest in milliseconds, or `None` if unknown.
     lag: Option<(u64, u64)>,
@@ -54,25 +54,25 @@ pub(super) async fn collect_groups(admin: &Admin) {
         refreshes.push(tokio::spawn(refresh));
     }
     let _ = tokio::time::timeout(REFRESH_TIMEOUT, join_all(refreshes)).await;
-    let seen: Vec<Seen> = cells.iter().filter_map(|(_, id, cell)| see(admin, id, cell)).collect();
-    let until = Instant::now() + WITHIN;
-    let looks = futures::stream::iter(seen).map(|seen| async move {
-        let Seen { label, stream, cursor, queue } = seen;
-        let lag = timeout_at(until, admin.groups().group_lag(&stream, &cursor)).await;
-        let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| left(&lag, queue.as_ref()));
-        Figures { label, lag, queue: queue.map(|(_, counts)| counts) }
+    let snapshots: Vec<GroupSnapshot> = cells.iter().filter_map(|(_, id, cell)| snapshot_group(admin, id, cell)).collect();
+    let deadline = Instant::now() + LAG_TIMEOUT;
+    let lookups = futures::stream::iter(snapshots).map(|snapshots| async move {
+        let GroupSnapshot { label, stream, cursor, queue } = snapshots;
+        let lag = timeout_at(deadline, admin.groups().group_lag(&stream, &cursor)).await;
+        let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| unprocessed(&lag, queue.as_ref()));
+        GroupMetrics { label, lag, queue: queue.map(|(_, counts)| counts) }
     });
-    let groups: Vec<Figures> = looks.buffer_unordered(LOOKS).collect().await;
-    show(admin.metrics(), &groups);
+    let groups: Vec<GroupMetrics> = lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).collect().await;
+    set_gauges(admin.metrics(), &groups);
 }
 
 /// Detects what otherwise only member activity would reveal: that another region has taken the group over, or that
 /// events were deleted.
-async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId, cell: Arc<Cell>) {
+async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId, cell: Arc<GroupCell>) {
     let is_global =
         cell.lock().is_some_and(|state| state.group.as_ref().is_some_and(|group| group.is_global));
     if is_global
-        && admin.groups().ask_group(&id, Vec::new(), Ask::Get(GetGroupRequest::default())).await.is_err()
+        && admin.groups().call_coordinator(&id, Vec::new(), Ask::Get(GetGroupRequest::default())).await.is_err()
     {
         return;
     }
@@ -81,7 +81,7 @@ async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId,
 }
 
 /// Returns the oldest groups, so that a new group never displaces an exported one.
-fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<Cell>)> {
+fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<GroupCell>)> {
     let mut by_age: BTreeMap<(Timestamp, GroupId), _> = BTreeMap::new();
     for coordinator in admin.groups().coordinators().all() {
         by_age.extend(coordinator.cells().into_iter().filter_map(|(id, cell)| {
@@ -89,46 +89,46 @@ fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<Cell>)> {
             Some(((created, id.clone()), (coordinator.clone(), id, cell)))
         }));
     }
-    by_age.into_values().take(GROUPS).collect()
+    by_age.into_values().take(MAX_GROUPS).collect()
 }
 
-fn see(admin: &Admin, id: &GroupId, cell: &Cell) -> Option<Seen> {
+fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<GroupSnapshot> {
     let catalog = admin.catalog().state();
     let stream = catalog.stream(id.stream)?.clone();
-    let label = StreamGroupLabel { stream: name_of_stream(&catalog, id.stream), group: id.name.clone() };
+    let label = StreamGroupLabel { stream: qualified_stream_name(&catalog, id.stream), group: id.name.clone() };
     // Locking keeps the group in memory. A group whose members have all died gets no requests, and that is when its
     // lag matters.
     let state = cell.lock()?;
-    let Some(work) = &state.work else {
+    let Some(work) = &state.queue_state else {
         let cursor = state.group.as_ref()?.cursor(|_| true);
-        return Some(Seen { label, stream, cursor, queue: None });
+        return Some(GroupSnapshot { label, stream, cursor, queue: None });
     };
-    let done = work.queue.settled_behind().into_values().sum();
+    let settled = work.queue.settled_after_cursor().into_values().sum();
     let counts = work.queue.counts(|stream| catalog.is_deleted(stream));
-    Some(Seen { label, stream, cursor: work.queue.cursor(), queue: Some((done, counts)) })
+    Some(GroupSnapshot { label, stream, cursor: work.queue.cursor(), queue: Some((settled, counts)) })
 }
 
 /// Returns the number of unprocessed events and the age of the oldest in milliseconds.
-fn left(lag: &GroupLag, queue: Option<&(u64, QueueCounts)>) -> (u64, u64) {
-    let (done, again) = queue.map_or((0, 0), |(done, counts)| (*done, counts.redriven));
-    let events = lag.events.saturating_sub(done);
+fn unprocessed(lag: &GroupLag, queue: Option<&(u64, QueueCounts)>) -> (u64, u64) {
+    let (settled, redriven) = queue.map_or((0, 0), |(settled, counts)| (*settled, counts.redriven));
+    let events = lag.events.saturating_sub(settled);
     // Redriven events were dead-lettered earlier, so the cursor has already passed them.
-    (events + again, if events > 0 { lag.oldest_ms } else { 0 })
+    (events + redriven, if events > 0 { lag.oldest_ms } else { 0 })
 }
 
-fn show(metrics: &Metrics, groups: &[Figures]) {
+fn set_gauges(metrics: &Metrics, groups: &[GroupMetrics]) {
     let lags = || groups.iter().filter_map(|group| Some((&group.label, group.lag?)));
     metrics.group_lag_events.set(lags().map(|(label, (events, _))| (label.clone(), events)).collect());
     let seconds = |ms| Duration::from_millis(ms).as_secs_f64();
     metrics.group_lag_seconds.set(lags().map(|(label, (_, age))| (label.clone(), seconds(age))).collect());
-    let of_queues = |count: fn(&QueueCounts) -> u64| -> Vec<(StreamGroupLabel, u64)> {
+    let queue_series = |count: fn(&QueueCounts) -> u64| -> Vec<(StreamGroupLabel, u64)> {
         let queues = groups.iter().filter_map(|group| Some((&group.label, group.queue.as_ref()?)));
         queues.map(|(label, counts)| (label.clone(), count(counts))).collect()
     };
-    metrics.queue_leased_events.set(of_queues(|counts| counts.leased));
-    metrics.queue_delayed_events.set(of_queues(|counts| counts.delayed));
-    metrics.queue_dead_events.set(of_queues(|counts| counts.dead));
-    metrics.queue_lost_events.set(of_queues(|counts| counts.dropped + counts.lost));
+    metrics.queue_leased_events.set(queue_series(|counts| counts.leased));
+    metrics.queue_delayed_events.set(queue_series(|counts| counts.delayed));
+    metrics.queue_dead_events.set(queue_series(|counts| counts.dead));
+    metrics.queue_lost_events.set(queue_series(|counts| counts.dropped + counts.lost));
 }
 
 #[cfg(test)]
@@ -140,30 +140,30 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_behind_by_what_it_has_not_done() {
-        let queue = |done, redriven| Some((done, QueueCounts { redriven, ..QueueCounts::default() }));
-        assert_eq!(left(&lag(7), None), (7, 2_500));
-        assert_eq!(left(&lag(7), queue(5, 0).as_ref()), (2, 2_500));
-        assert_eq!(left(&lag(7), queue(7, 3).as_ref()), (3, 0));
+    fn queue_lag_excludes_settled_and_includes_redriven() {
+        let queue = |settled, redriven| Some((settled, QueueCounts { redriven, ..QueueCounts::default() }));
+        assert_eq!(unprocessed(&lag(7), None), (7, 2_500));
+        assert_eq!(unprocessed(&lag(7), queue(5, 0).as_ref()), (2, 2_500));
+        assert_eq!(unprocessed(&lag(7), queue(7, 3).as_ref()), (3, 0));
     }
 
     #[test]
-    fn what_is_not_known_or_gone_has_no_series() {
+    fn unknown_lag_and_deleted_groups_have_no_series() {
         let metrics = Metrics::default();
         let group = |name: &str, lag, queue| {
             let label = StreamGroupLabel { stream: "orders".into(), group: name.into() };
-            Figures { label, lag, queue }
+            GroupMetrics { label, lag, queue }
         };
-        let shown = |groups: &[Figures]| -> Vec<String> {
-            show(&metrics, groups);
-            let of_groups =
+        let exported = |groups: &[GroupMetrics]| -> Vec<String> {
+            set_gauges(&metrics, groups);
+            let is_group_metric =
                 |line: &&str| line.starts_with("meridian_group_") || line.starts_with("meridian_queue_");
-            metrics.encode().lines().filter(of_groups).map(str::to_owned).collect()
+            metrics.encode().lines().filter(is_group_metric).map(str::to_owned).collect()
         };
         let counts =
             QueueCounts { leased: 2, delayed: 3, dead: 5, dropped: 4, lost: 2, ..QueueCounts::default() };
         assert_eq!(
-            shown(&[group("billing", Some((7, 2_500)), None), group("mails", None, Some(counts))]),
+            exported(&[group("billing", Some((7, 2_500)), None), group("mails", None, Some(counts))]),
             [
                 "meridian_group_lag_events{stream=\"orders\",group=\"billing\"} 7",
                 "meridian_group_lag_seconds{stream=\"orders\",group=\"billing\"} 2.5",
@@ -173,6 +173,6 @@ mod tests {
                 "meridian_queue_lost_events{stream=\"orders\",group=\"mails\"} 6",
             ]
         );
-        assert!(shown(&[]).is_empty(), "all were deleted");
+        assert!(exported(&[]).is_empty(), "all were deleted");
     }
 }

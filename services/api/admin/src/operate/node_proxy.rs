@@ -18,8 +18,8 @@ use tonic::{Code, Status};
 use tower::Service;
 
 use crate::admin::Admin;
-use crate::operate::cluster_service::Cluster;
-use crate::operate::root_cause::causes;
+use crate::operate::cluster_service::ClusterApi;
+use crate::operate::root_cause::root_cause;
 
 const NODE: HeaderName = HeaderName::from_static(NODE_KEY);
 const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_KEY);
@@ -53,7 +53,7 @@ impl NodeProxy {
 }
 
 impl NamedService for NodeProxy {
-    const NAME: &'static str = <ClusterServiceServer<Cluster> as NamedService>::NAME;
+    const NAME: &'static str = <ClusterServiceServer<ClusterApi> as NamedService>::NAME;
 }
 
 impl Service<Request<Body>> for NodeProxy {
@@ -72,33 +72,33 @@ impl Service<Request<Body>> for NodeProxy {
         };
         let caller = self.caller;
         // A removed node's certificate may remain valid for a long time.
-        if let Some(node) = ConnectedNode::of(request.extensions())
+        if let Some(node) = ConnectedNode::from_extensions(request.extensions())
             && admin.catalog().state().is_removed(node)
         {
             let error = ApiError::new(Reason::NodeRemoved, format!("node {node} was permanently removed"));
             return Box::pin(std::future::ready(Ok(Status::from(error).into_http())));
         }
         Box::pin(async move {
-            let answer = match answering(&admin, caller, request.headers()) {
-                Ok(None) => answer_here(&admin, caller, request).await,
-                Ok(Some(node)) => match pass_on(&admin, &node, request).await {
-                    Ok(answer) => {
-                        admin.gateway().note_refused_there(&answer);
-                        return Ok(answer);
+            let response = match forward_target(&admin, caller, request.headers()) {
+                Ok(None) => handle_locally(&admin, caller, request).await,
+                Ok(Some(node)) => match forward(&admin, &node, request).await {
+                    Ok(response) => {
+                        admin.gateway().record_remote_denial(&response);
+                        return Ok(response);
                     }
                     Err(error) => Err(error),
                 },
                 Err(error) => Err(error),
             };
-            let mut answer = answer.unwrap_or_else(|error| Status::from(error).into_http());
-            answer.headers_mut().insert(NODE, HeaderValue::from(admin.me().node.0));
-            Ok(answer)
+            let mut response = response.unwrap_or_else(|error| Status::from(error).into_http());
+            response.headers_mut().insert(NODE, HeaderValue::from(admin.local_node().node.0));
+            Ok(response)
         })
     }
 }
 
 /// Handles a call that was authenticated by this node's client listener or by the node that forwarded it.
-async fn answer_here(
+async fn handle_locally(
     admin: &Admin,
     caller: Caller,
     request: Request<Body>,
@@ -106,17 +106,17 @@ async fn answer_here(
     let admin = match caller {
         Caller::Client => admin.clone(),
         Caller::Peer => {
-            admin.with_gateway(admin.gateway().admit_passed_on(request.uri().path(), request.headers())?)
+            admin.with_gateway(admin.gateway().admit_forwarded(request.uri().path(), request.headers())?)
         }
     };
-    let Ok(answer) = ClusterServiceServer::new(Cluster(admin)).call(request).await;
-    Ok(answer)
+    let Ok(response) = ClusterServiceServer::new(ClusterApi(admin)).call(request).await;
+    Ok(response)
 }
 
 /// Returns the node to forward a call to, or `None` if the call is for this node.
-fn answering(admin: &Admin, caller: Caller, headers: &HeaderMap) -> Result<Option<Arc<NodeRow>>, ApiError> {
-    let me = admin.me();
-    let named = headers.get(NODE).map(|value| {
+fn forward_target(admin: &Admin, caller: Caller, headers: &HeaderMap) -> Result<Option<Arc<NodeRow>>, ApiError> {
+    let local = admin.local_node();
+    let target = headers.get(NODE).map(|value| {
         let id = value.to_str().ok().and_then(|text| text.parse().ok()).map(NodeId);
         id.ok_or_else(|| {
             ApiError::new(
@@ -125,21 +125,21 @@ fn answering(admin: &Admin, caller: Caller, headers: &HeaderMap) -> Result<Optio
             )
         })
     });
-    let named = named.transpose()?;
+    let target = target.transpose()?;
     if caller == Caller::Peer {
-        let of_mine = headers.get(CLUSTER).is_some_and(|value| *value == me.cluster.to_string());
-        return match named {
-            Some(node) if node == me.node && of_mine => Ok(None),
+        let is_same_cluster = headers.get(CLUSTER).is_some_and(|value| *value == local.cluster.to_string());
+        return match target {
+            Some(node) if node == local.node && is_same_cluster => Ok(None),
             _ => Err(ApiError::new(
                 Reason::PeerRefused,
                 format!(
                     "this is node {} of cluster {}, but the request is addressed to a different node",
-                    me.node, me.cluster
+                    local.node, local.cluster
                 ),
             )),
         };
     }
-    let Some(node) = named.filter(|node| *node != me.node) else { return Ok(None) };
+    let Some(node) = target.filter(|node| *node != local.node) else { return Ok(None) };
     let state = admin.catalog().state();
     match state.node(node) {
         Some(row) => Ok(Some(row.clone())),
@@ -153,13 +153,13 @@ fn answering(admin: &Admin, caller: Caller, headers: &HeaderMap) -> Result<Optio
 }
 
 /// Forwards a call with its headers, including the deadline.
-async fn pass_on(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Result<Response<Body>, ApiError> {
-    let unreachable = |why: String| {
+async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Result<Response<Body>, ApiError> {
+    let unreachable = |reason: String| {
         let message = format!(
-            "node {} is unreachable from node {} at {} ({why}); check that the unreachable node is \
+            "node {} is unreachable from node {} at {} ({reason}); check that the unreachable node is \
              running and that its advertised address is correct",
             node.id,
-            admin.me().node,
+            admin.local_node().node,
             node.peer_address
         );
         ApiError::new(Reason::NodeUnreachable, message)
@@ -167,38 +167,38 @@ async fn pass_on(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
             .with("address", &node.peer_address)
     };
     let (parts, body) = request.into_parts();
-    let mut passed = Request::new(body);
-    (*passed.method_mut(), *passed.uri_mut(), *passed.version_mut()) =
+    let mut forwarded = Request::new(body);
+    (*forwarded.method_mut(), *forwarded.uri_mut(), *forwarded.version_mut()) =
         (parts.method, parts.uri, parts.version);
-    *passed.headers_mut() = parts.headers;
-    let cluster = admin.me().cluster.to_string();
+    *forwarded.headers_mut() = parts.headers;
+    let cluster = admin.local_node().cluster.to_string();
     let cluster = HeaderValue::try_from(cluster).map_err(|error| unreachable(error.to_string()))?;
-    passed.headers_mut().insert(CLUSTER, cluster);
+    forwarded.headers_mut().insert(CLUSTER, cluster);
     // The other node authorizes by principal name and never sees the credentials.
-    passed.headers_mut().remove(AUTHORIZATION);
-    passed.headers_mut().remove(PRINCIPAL);
+    forwarded.headers_mut().remove(AUTHORIZATION);
+    forwarded.headers_mut().remove(PRINCIPAL);
     if let Some(principal) = admin.gateway().principal() {
         let principal =
             HeaderValue::try_from(principal.as_str()).map_err(|error| unreachable(error.to_string()))?;
-        passed.headers_mut().insert(PRINCIPAL, principal);
+        forwarded.headers_mut().insert(PRINCIPAL, principal);
     }
-    let mut channel = admin.channels().channel(node.id).map_err(|error| unreachable(error.why))?;
-    let answer = async {
+    let mut channel = admin.channels().channel(node.id).map_err(|error| unreachable(error.reason))?;
+    let response = async {
         std::future::poll_fn(|context| channel.poll_ready(context)).await?;
-        channel.call(passed).await
+        channel.call(forwarded).await
     };
-    let answer = answer.await.map_err(|error| unreachable(causes(&error)))?;
-    if !answer.headers().contains_key(NODE) {
+    let response = response.await.map_err(|error| unreachable(root_cause(&error)))?;
+    if !response.headers().contains_key(NODE) {
         // The responder is not a node that serves forwarded calls.
-        let status = Status::from_header_map(answer.headers());
-        let why = match status {
+        let status = Status::from_header_map(response.headers());
+        let reason = match status {
             Some(status) if status.code() == Code::Unimplemented => {
                 "that node's release does not accept forwarded requests".to_owned()
             }
             Some(status) => status.message().to_owned(),
             None => "a different service is listening at that address".to_owned(),
         };
-        return Err(unreachable(why));
+        return Err(unreachable(reason));
     }
-    Ok(answer)
+    Ok(response)
 }

@@ -5,31 +5,31 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{self, Command, NodeRow, Past, RestoreRegion};
-use meridian_metadata::placement::{Change, Join, NodeState};
-use meridian_region::{Presence, left, who_hears};
+use meridian_metadata::catalog::{self, Command, NodeRow, PastIncarnation, RestoreRegion};
+use meridian_metadata::placement::{ChangeMembers, Join, NodeState};
+use meridian_region::{Presence, survey_surviving_data, find_live_suspect};
 use meridian_types::limits::NODE_IDS;
 use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
 use meridian_wire::{ApiError, Reason, endpoint, parse_uuid, v1};
 use tokio::time::{Instant, timeout_at};
 
 use crate::admin::Admin;
-use meridian_gateway::catalog_changes::SPREAD_DEFAULT;
+use meridian_gateway::catalog_changes::DEFAULT_PROPAGATION_TIMEOUT;
 
 /// Timeout for a catalog change.
-const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum timeout of a call, and the default if the request has none.
-const PATIENCE: Duration = Duration::from_secs(20);
+const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for other nodes to report whose heartbeats they receive.
-const HEARD_WITHIN: Duration = Duration::from_secs(3);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a removed node to leave the Raft groups.
-const LET_GO_WITHIN: Duration = Duration::from_secs(10);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the timeout to use for a call. It is shorter than the caller's, so that the caller receives the error.
-fn patience(timeout_ms: u64) -> Duration {
+fn call_timeout(timeout_ms: u64) -> Duration {
     match timeout_ms {
-        0 => PATIENCE,
-        told => (Duration::from_millis(told) * 4 / 5).min(PATIENCE),
+        0 => MAX_CALL_TIMEOUT,
+        millis => (Duration::from_millis(millis) * 4 / 5).min(MAX_CALL_TIMEOUT),
     }
 }
 
@@ -43,15 +43,15 @@ impl Admin {
     /// Returns whether a node has joined this region, or `None` if it is in another region.
     pub(crate) fn is_joined_node(&self, node: &NodeRow) -> Option<bool> {
         let state = self.region().placement();
-        let here = state.founded().is_some_and(|founded| founded.region == node.region);
-        here.then(|| state.node(node.id).is_some())
+        let is_local = state.region_info().is_some_and(|founded| founded.region == node.region);
+        is_local.then(|| state.node(node.id).is_some())
     }
 
     /// Returns the placement group's voter sets, according to this node's Raft state.
-    pub(crate) async fn deciders(&self) -> Vec<v1::Deciders> {
-        let standing = self.region().standing().await.unwrap_or_default();
+    pub(crate) async fn placement_voters(&self) -> Vec<v1::Deciders> {
+        let membership = self.region().group_config().await.unwrap_or_default();
         let nodes = |voters: &BTreeSet<NodeId>| voters.iter().map(|node| node.0).collect();
-        standing.configs.iter().map(|voters| v1::Deciders { nodes: nodes(voters) }).collect()
+        membership.voter_sets.iter().map(|voters| v1::Deciders { nodes: nodes(voters) }).collect()
     }
 
     /// Returns a node's liveness, or `None` if it is in another region.
@@ -65,8 +65,8 @@ impl Admin {
         request: &v1::AddNodeRequest,
     ) -> Result<v1::AddNodeResponse, ApiError> {
         self.check_ready()?;
-        let within = patience(request.timeout_ms);
-        let cluster = self.me().cluster;
+        let timeout = call_timeout(request.timeout_ms);
+        let cluster = self.local_node().cluster;
         if !request.cluster_uuid.is_empty() && request.cluster_uuid != cluster.to_string() {
             return Err(ApiError::new(
                 Reason::PeerRefused,
@@ -77,19 +77,19 @@ impl Admin {
                 ),
             ));
         }
-        let bad = |message: String| ApiError::new(Reason::InvalidArgument, message);
+        let invalid = |message: String| ApiError::new(Reason::InvalidArgument, message);
         if !(1..=NODE_IDS).contains(&request.node) {
-            return Err(bad(format!("invalid node id {}: expected 1 to {NODE_IDS}", request.node)));
+            return Err(invalid(format!("invalid node id {}: expected 1 to {NODE_IDS}", request.node)));
         }
         let disk = DiskUuid(parse_uuid("disk_uuid", &request.disk_uuid)?);
         let mut addresses =
             [&request.peer, &request.client].map(|address| address.trim_end_matches('/').to_owned());
-        for (what, address) in ["peer", "client"].into_iter().zip(&addresses) {
-            endpoint(address).map_err(|why| bad(format!("the {what} address {why}")))?;
+        for (listener, address) in ["peer", "client"].into_iter().zip(&addresses) {
+            endpoint_host(address).map_err(|problem| invalid(format!("the {listener} address {problem}")))?;
         }
         let state = self.catalog().state();
         let region = RegionName::new(request.region.as_str()).ok();
-        let Some(region) = region.as_ref().and_then(|name| state.region_named(name)) else {
+        let Some(region) = region.as_ref().and_then(|name| state.region_by_name(name)) else {
             let names: Vec<&str> = state.regions().map(|row| row.name.as_str()).collect();
             return Err(ApiError::new(
                 Reason::CatalogRefused,
@@ -102,15 +102,15 @@ impl Admin {
         };
         let region = region.id;
         let replaces = (request.replaces > 0).then_some(NodeId(request.replaces));
-        let is_said = |old| state.node(NodeId(request.node)).is_some_and(|row| row.replaces == Some(old));
-        if let Some(old) = replaces.filter(|old| !is_said(*old)) {
-            let instead = format!(
+        let is_recorded = |old| state.node(NodeId(request.node)).is_some_and(|row| row.replaces == Some(old));
+        if let Some(old) = replaces.filter(|old| !is_recorded(*old)) {
+            let alternative = format!(
                 "add node {} without replacing it, then run `meridian node drain {old}`",
                 request.node
             );
-            self.refuse_where_alive([old], &instead, within / 3).await?;
+            self.reject_if_alive([old], &alternative, timeout / 3).await?;
         }
-        self.allow_changes(within / 3).await?;
+        self.enable_membership_changes(timeout / 3).await?;
         if let Some(old) = replaces.and_then(|old| state.node(old))
             && addresses.iter().any(|address| [&old.peer_address, &old.client_address].contains(&address))
         {
@@ -123,7 +123,7 @@ impl Admin {
             })?;
         }
         let state = self.catalog().state();
-        let known = state.node(NodeId(request.node));
+        let existing = state.node(NodeId(request.node));
         let [peer_address, client_address] = addresses.each_mut().map(std::mem::take);
         let row = NodeRow {
             id: NodeId(request.node),
@@ -132,12 +132,12 @@ impl Admin {
             peer_address,
             client_address,
             // The node reports its own level once it has joined.
-            max_feature_level: known.map_or(state.feature_level(), |known| known.max_feature_level),
-            added: known.is_none_or(|known| known.added),
+            max_feature_level: existing.map_or(state.feature_level(), |existing| existing.max_feature_level),
+            added_after_genesis: existing.is_none_or(|existing| existing.added_after_genesis),
             replaces,
         };
-        self.change_catalog(catalog::Change::RegisterNode(row), within / 3).await?;
-        Ok(v1::AddNodeResponse { added: known.is_none() })
+        self.change_catalog(catalog::Change::RegisterNode(row), timeout / 3).await?;
+        Ok(v1::AddNodeResponse { added: existing.is_none() })
     }
 
     /// Drains a node, or undoes that.
@@ -146,7 +146,7 @@ impl Admin {
         request: &v1::DrainNodeRequest,
     ) -> Result<v1::DrainNodeResponse, ApiError> {
         let node = NodeId(request.node);
-        self.wish(if request.undo { Change::Undrain { node } } else { Change::Drain { node } }).await?;
+        self.propose_placement(if request.undo { ChangeMembers::Undrain { node } } else { ChangeMembers::Drain { node } }).await?;
         Ok(v1::DrainNodeResponse {})
     }
 
@@ -156,25 +156,25 @@ impl Admin {
         request: &v1::RemoveNodeRequest,
     ) -> Result<v1::RemoveNodeResponse, ApiError> {
         let node = NodeId(request.node);
-        match self.never_joined(node) {
+        match self.pending_join(node) {
             // Use one proposal, so that no shard is placed on the node in between.
             Some(join) => {
                 self.check_ready()?;
-                let changes = vec![Change::Join(join), Change::Drain { node }, Change::Remove { node }];
-                self.region().wish_all(changes).await.map_err(|error| self.wish_refused(error))?;
+                let changes = vec![ChangeMembers::Join(join), ChangeMembers::Drain { node }, ChangeMembers::Remove { node }];
+                self.region().request_changes(changes).await.map_err(|error| self.placement_error(error))?;
             }
-            None => self.wish(Change::Remove { node }).await?,
+            None => self.propose_placement(ChangeMembers::Remove { node }).await?,
         }
-        self.allow_changes(PROPOSE_WITHIN).await?;
-        self.change_catalog(catalog::Change::RemoveNode(node), PROPOSE_WITHIN).await?;
-        if node == self.me().node {
+        self.enable_membership_changes(PROPOSE_TIMEOUT).await?;
+        self.change_catalog(catalog::Change::RemoveNode(node), PROPOSE_TIMEOUT).await?;
+        if node == self.local_node().node {
             let message = format!(
                 "node {node} was removed and cannot report further progress; send the request to another \
                  node of its region"
             );
             return Err(ApiError::new(Reason::NotReady, message).retry_after(Duration::from_millis(200)));
         }
-        self.until_let_go(node).await?;
+        self.wait_left_raft_groups(node).await?;
         Ok(v1::RemoveNodeResponse {})
     }
 
@@ -185,22 +185,22 @@ impl Admin {
     ) -> Result<v1::RestoreRegionResponse, ApiError> {
         let state = self.catalog().state();
         let region = RegionName::new(request.region.as_str()).ok();
-        let region = region.as_ref().and_then(|name| state.region_named(name)).ok_or_else(|| {
+        let region = region.as_ref().and_then(|name| state.region_by_name(name)).ok_or_else(|| {
             ApiError::new(Reason::CatalogRefused, format!("region {:?} does not exist", request.region))
         })?;
         let incarnation = u16::try_from(request.incarnation).map_err(|_| {
             let message = format!("incarnation {} does not exist", request.incarnation);
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-        let before = Origin { region: region.id, incarnation: Incarnation(incarnation) };
-        let recovered = Past {
-            origin: before,
-            elsewhere: request.recovered.into_iter().map(Seq).collect(),
-            ..Past::default()
+        let origin_to_restore = Origin { region: region.id, incarnation: Incarnation(incarnation) };
+        let recovered = PastIncarnation {
+            origin: origin_to_restore,
+            remote_seqs: request.recovered.into_iter().map(Seq).collect(),
+            ..PastIncarnation::default()
         };
-        let past = request.past.into_iter().map(Past::try_from).collect::<Result<Vec<_>, _>>()?;
+        let past = request.past.into_iter().map(PastIncarnation::try_from).collect::<Result<Vec<_>, _>>()?;
         // Older clients send `recovered` instead of `past`.
-        let past = past.into_iter().chain((!recovered.elsewhere.is_empty()).then_some(recovered)).collect();
+        let past = past.into_iter().chain((!recovered.remote_seqs.is_empty()).then_some(recovered)).collect();
         let nodes = |ids: Vec<u32>| ids.into_iter().map(NodeId).collect::<Vec<_>>();
         let restore = RestoreRegion {
             region: region.id,
@@ -209,19 +209,19 @@ impl Admin {
             lost: nodes(request.lost),
             past,
         };
-        let within = patience(request.timeout_ms);
-        let (of, lost) = (region.id, restore.lost.clone());
-        self.refuse_where_alive(lost.clone(), "start or drain the nodes that are down", within / 4).await?;
+        let timeout = call_timeout(request.timeout_ms);
+        let (region_id, lost) = (region.id, restore.lost.clone());
+        self.reject_if_alive(lost.clone(), "start or drain the nodes that are down", timeout / 4).await?;
         // The caller may reach fewer nodes than this one.
-        let (known, _) = left(&state, &restore, &BTreeSet::new(), within / 4).await;
-        let restore = RestoreRegion { past: add_up(restore.past, known), ..restore };
+        let (discovered, _) = survey_surviving_data(&state, &restore, &BTreeSet::new(), timeout / 4).await;
+        let restore = RestoreRegion { past: merge_past(restore.past, discovered), ..restore };
         tracing::warn!(%restore, "restoring a region at an operator's request");
-        self.allow_changes(within / 4).await?;
-        let changed = self.change_catalog(catalog::Change::RestoreRegion(restore), within / 4).await;
+        self.enable_membership_changes(timeout / 4).await?;
+        let changed = self.change_catalog(catalog::Change::RestoreRegion(restore), timeout / 4).await;
         // An earlier call may have succeeded although its response was lost.
         let state = self.catalog().state();
         let is_next =
-            state.region(of).is_some_and(|row| row.incarnation.0.checked_sub(1) == Some(incarnation));
+            state.region(region_id).is_some_and(|row| row.incarnation.0.checked_sub(1) == Some(incarnation));
         if !is_next || !lost.iter().all(|node| state.is_removed(*node)) {
             changed?;
         }
@@ -229,28 +229,28 @@ impl Admin {
     }
 
     /// Fails if any node can still reach one of the nodes that are declared lost.
-    async fn refuse_where_alive(
+    async fn reject_if_alive(
         &self,
         lost: impl IntoIterator<Item = NodeId>,
-        instead: &str,
-        within: Duration,
+        alternative: &str,
+        timeout: Duration,
     ) -> Result<(), ApiError> {
-        let within = within.min(HEARD_WITHIN);
-        let Some((node, by)) = who_hears(self.catalog(), lost, within).await else { return Ok(()) };
-        let by = if by == self.me().node { "this node".to_owned() } else { format!("node {by}") };
+        let timeout = timeout.min(LIVENESS_TIMEOUT);
+        let Some((node, witness)) = find_live_suspect(self.catalog(), lost, timeout).await else { return Ok(()) };
+        let witness = if witness == self.local_node().node { "this node".to_owned() } else { format!("node {witness}") };
         let message = format!(
-            "node {node} is still running ({by} can reach it), so its disk is not lost; {instead}. To \
+            "node {node} is still running ({witness} can reach it), so its disk is not lost; {alternative}. To \
              abandon node {node} permanently, stop it first"
         );
         Err(ApiError::new(Reason::CatalogRefused, message).with("node", node))
     }
 
     /// Returns the `Join` for a node that was admitted to this region but never joined.
-    fn never_joined(&self, node: NodeId) -> Option<Join> {
+    fn pending_join(&self, node: NodeId) -> Option<Join> {
         let (state, catalog) = (self.region().placement(), self.catalog().state());
         let row = catalog.node(node)?;
-        let here = state.founded().is_some_and(|founded| founded.region == row.region);
-        (here && state.node(node).is_none() && !state.is_removed(node)).then(|| Join {
+        let is_local = state.region_info().is_some_and(|founded| founded.region == row.region);
+        (is_local && state.node(node).is_none() && !state.is_removed(node)).then(|| Join {
             node,
             disk: row.disk,
             peer_address: row.peer_address.clone(),
@@ -259,32 +259,32 @@ impl Admin {
     }
 
     /// Raises an older cluster's feature level to the one that allows nodes to come and go.
-    async fn allow_changes(&self, within: Duration) -> Result<(), ApiError> {
+    async fn enable_membership_changes(&self, timeout: Duration) -> Result<(), ApiError> {
         while !self.catalog().state().has_level(FeatureLevel::NodeChanges) {
             let next = self.catalog().state().feature_level() + 1;
             let command = Command::new(self.clock().now(), catalog::Change::RaiseFeatureLevel(next));
-            self.catalog().propose(command, within).await??;
+            self.catalog().propose(command, timeout).await??;
         }
         Ok(())
     }
 
-    async fn change_catalog(&self, change: catalog::Change, within: Duration) -> Result<(), ApiError> {
+    async fn change_catalog(&self, change: catalog::Change, timeout: Duration) -> Result<(), ApiError> {
         self.gateway()
-            .commit_change_by(change, within, Instant::now() + within.min(SPREAD_DEFAULT))
+            .commit_change_with_limits(change, timeout, Instant::now() + timeout.min(DEFAULT_PROPAGATION_TIMEOUT))
             .await
             .map(drop)
     }
 
     /// Waits until a node is a member of neither Raft group. Only then is it safe to stop.
-    async fn until_let_go(&self, node: NodeId) -> Result<(), ApiError> {
-        let deadline = Instant::now() + LET_GO_WITHIN;
-        let (mut catalog, mut placement) = (self.catalog().changed(), self.region().changed());
+    async fn wait_left_raft_groups(&self, node: NodeId) -> Result<(), ApiError> {
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        let (mut catalog, mut placement) = (self.catalog().watch_applied(), self.region().changed());
         loop {
             catalog.mark_unchanged();
             placement.mark_unchanged();
             let status = self.catalog().status();
-            let counts = status.voters.contains(&node) || status.learners.contains(&node);
-            if !counts && self.region().has_let_go_of(node) {
+            let is_member = status.voters.contains(&node) || status.learners.contains(&node);
+            if !is_member && self.region().has_left_group(node) {
                 return Ok(());
             }
             let changed = async {
@@ -306,11 +306,11 @@ impl Admin {
 }
 
 /// Merges two reports of the data that survives from past incarnations.
-fn add_up(mut past: Vec<Past>, known: Vec<Past>) -> Vec<Past> {
-    for known in known {
-        match past.iter_mut().find(|past| past.origin == known.origin) {
-            Some(past) => past.add(&known),
-            None => past.push(known),
+fn merge_past(mut past: Vec<PastIncarnation>, discovered: Vec<PastIncarnation>) -> Vec<PastIncarnation> {
+    for discovered in discovered {
+        match past.iter_mut().find(|past| past.origin == discovered.origin) {
+            Some(past) => past.merge(&discovered),
+            None => past.push(discovered),
         }
     }
     past
@@ -321,23 +321,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_holds_more_counts_whoever_found_out() {
-        let past = |incarnation: u16, elsewhere: &[u64], held: &[u64]| Past {
+    fn merge_takes_highest_seq_from_either_report() {
+        let past = |incarnation: u16, elsewhere: &[u64], held: &[u64]| PastIncarnation {
             origin: Origin { region: meridian_types::RegionId(1), incarnation: Incarnation(incarnation) },
-            elsewhere: elsewhere.iter().copied().map(Seq).collect(),
-            held: [(NodeId(3), held.iter().copied().map(Seq).collect())].into(),
+            remote_seqs: elsewhere.iter().copied().map(Seq).collect(),
+            node_seqs: [(NodeId(3), held.iter().copied().map(Seq).collect())].into(),
         };
-        let said = vec![past(1, &[5, 0], &[1, 9])];
-        let known = vec![past(1, &[4, 7], &[2, 8]), past(2, &[1], &[1])];
-        assert_eq!(add_up(said, known.clone()), [past(1, &[5, 7], &[2, 9]), past(2, &[1], &[1])]);
-        assert_eq!(add_up(Vec::new(), known.clone()), known, "who asked reached nobody");
+        let reported = vec![past(1, &[5, 0], &[1, 9])];
+        let discovered = vec![past(1, &[4, 7], &[2, 8]), past(2, &[1], &[1])];
+        assert_eq!(merge_past(reported, discovered.clone()), [past(1, &[5, 7], &[2, 9]), past(2, &[1], &[1])]);
+        assert_eq!(merge_past(Vec::new(), discovered.clone()), discovered, "who asked reached nobody");
     }
 
     #[test]
-    fn whoever_waits_is_answered_before_it_gives_up() {
+    fn call_timeout_is_shorter_than_callers() {
         for timeout in [100, 2_000, 5_000, 60_000] {
-            assert!(patience(timeout) < Duration::from_millis(timeout));
+            assert!(call_timeout(timeout) < Duration::from_millis(timeout));
         }
-        assert_eq!((patience(0), patience(u64::MAX)), (PATIENCE, PATIENCE), "older clients do not say");
+        assert_eq!((call_timeout(0), call_timeout(u64::MAX)), (MAX_CALL_TIMEOUT, MAX_CALL_TIMEOUT), "older clients do not say");
     }
 }

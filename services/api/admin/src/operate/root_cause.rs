@@ -1,6 +1,6 @@
 //! Finds the cause of a transport error, whose own message says little.
 
-pub(crate) fn causes(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut last = error;
     while let Some(cause) = last.source() {
         last = cause;

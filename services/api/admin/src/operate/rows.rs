@@ -20,9 +20,9 @@ impl Admin {
 
     fn node_row(&self, row: &NodeRow, region: String) -> v1::Node {
         let presence = self.presence(row);
-        let mut unreached = self.addresses().unreached(row.id, Instant::now());
+        let mut unreached = self.unreachable_addresses().failed_address(row.id, Instant::now());
         // Ignore addresses that the node no longer advertises.
-        unreached.retain(|one| [&row.peer_address, &row.client_address].contains(&&one.address));
+        unreached.retain(|entry| [&row.peer_address, &row.client_address].contains(&&entry.address));
         v1::Node {
             id: row.id.0,
             region,
@@ -37,7 +37,7 @@ impl Admin {
                 Presence::Joining | Presence::Unknown => None,
             }),
             unreached,
-            cut_off: row.id == self.me().node && self.catalog().leader().is_none(),
+            cut_off: row.id == self.local_node().node && self.catalog().leader().is_none(),
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use meridian_metadata::placement::{Change, ShardRow};
-use meridian_region::WishError;
+use meridian_metadata::placement::{ChangeMembers, ShardRow};
+use meridian_region::PlacementChangeError;
 use meridian_shard::{Progress, ShardHandle};
 use meridian_types::{NodeId, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
@@ -13,19 +13,19 @@ use crate::admin::Admin;
 impl Admin {
     /// Lists the region's shards with the progress of this node's replicas. `include_unplaced` adds the shards on its
     /// disk that placement does not assign to it.
-    pub(crate) fn shards(&self, all: bool) -> v1::ListShardsResponse {
-        let here: BTreeMap<ShardId, ShardHandle> =
+    pub(crate) fn shards(&self, include_unplaced: bool) -> v1::ListShardsResponse {
+        let local: BTreeMap<ShardId, ShardHandle> =
             self.host().all().into_iter().map(|shard| (shard.id, shard)).collect();
         let state = self.region().placement();
-        let me = self.me().node;
+        let self_id = self.local_node().node;
         let placed = state.shards().map(|(shard, row)| {
-            let is_replica = row.members.contains(&me) || row.learner == Some(me);
-            let progress = here.get(&shard).filter(|_| all || is_replica).map(ShardHandle::progress);
-            shard_to_wire(shard, row, me, progress.as_ref())
+            let is_replica = row.members.contains(&self_id) || row.learner == Some(self_id);
+            let progress = local.get(&shard).filter(|_| include_unplaced || is_replica).map(ShardHandle::progress);
+            shard_to_wire(shard, row, self_id, progress.as_ref())
         });
         let mut shards: Vec<v1::Shard> = placed.collect();
-        let besides = here.iter().filter(|(shard, _)| all && state.shard(**shard).is_none());
-        shards.extend(besides.map(|(shard, handle)| {
+        let unplaced = local.iter().filter(|(shard, _)| include_unplaced && state.shard(**shard).is_none());
+        shards.extend(unplaced.map(|(shard, handle)| {
             let progress = handle.progress();
             let damaged = progress.damaged;
             let [appended, committed, applied] =
@@ -34,7 +34,7 @@ impl Admin {
             let role = v1::shard::Role::Idle.into();
             v1::Shard { origin, number, role, appended, committed, applied, damaged, ..v1::Shard::default() }
         }));
-        v1::ListShardsResponse { node: me.0, region: self.me().region.to_string(), shards }
+        v1::ListShardsResponse { node: self_id.0, region: self.local_node().region.to_string(), shards }
     }
 
     /// Moves a replica.
@@ -42,13 +42,13 @@ impl Admin {
         &self,
         request: &v1::MoveShardRequest,
     ) -> Result<v1::MoveShardResponse, ApiError> {
-        let origin = meridian_wire::origin(request.origin.as_ref())?;
+        let origin = meridian_wire::parse_origin(request.origin.as_ref())?;
         let no = u16::try_from(request.number).map_err(|_| {
             ApiError::new(Reason::InvalidArgument, format!("shard {} does not exist", request.number))
         })?;
         let shard = ShardId { origin, no: ShardNo(no) };
         let (from, to) = (NodeId(request.from), NodeId(request.to));
-        self.wish(Change::Move { shard, from, to }).await?;
+        self.propose_placement(ChangeMembers::Move { shard, from, to }).await?;
         Ok(v1::MoveShardResponse {})
     }
 
@@ -58,45 +58,45 @@ impl Admin {
         request: &v1::SetReplicationRequest,
     ) -> Result<v1::SetReplicationResponse, ApiError> {
         let replicas = u8::try_from(request.replicas).map_err(|_| {
-            let why = format!(
+            let message = format!(
                 "invalid replica count {}: out of range; typical values are 3 and 5",
                 request.replicas
             );
-            ApiError::new(Reason::InvalidArgument, why)
+            ApiError::new(Reason::InvalidArgument, message)
         })?;
-        self.wish(Change::SetReplication { replicas }).await?;
+        self.propose_placement(ChangeMembers::SetReplication { replicas }).await?;
         Ok(v1::SetReplicationResponse {})
     }
 
-    pub(crate) async fn wish(&self, change: Change) -> Result<(), ApiError> {
+    pub(crate) async fn propose_placement(&self, change: ChangeMembers) -> Result<(), ApiError> {
         self.check_ready()?;
-        self.region().wish(change).await.map_err(|error| self.wish_refused(error))
+        self.region().request_change(change).await.map_err(|error| self.placement_error(error))
     }
 
     /// Converts a placement error to an API error. It adds region names, which placement does not know.
-    pub(crate) fn wish_refused(&self, error: WishError) -> ApiError {
+    pub(crate) fn placement_error(&self, error: PlacementChangeError) -> ApiError {
         match error {
-            WishError::Refused(why) => {
-                ApiError::new(Reason::PlacementRefused, self.catalog().state().with_names(&why))
+            PlacementChangeError::Rejected(reason) => {
+                ApiError::new(Reason::PlacementRefused, self.catalog().state().with_names(&reason))
             }
-            WishError::Group(error) => ApiError::from(error),
+            PlacementChangeError::Group(error) => ApiError::from(error),
         }
     }
 }
 
-fn shard_to_wire(shard: ShardId, row: &ShardRow, me: NodeId, here: Option<&Progress>) -> v1::Shard {
+fn shard_to_wire(shard: ShardId, row: &ShardRow, self_id: NodeId, local: Option<&Progress>) -> v1::Shard {
     use v1::shard::Role;
     let placed = row.leader().map(|elected| (elected.node, elected.epoch));
     // This node's replica may know a newer or an older leader than its view of placement does.
-    let known = here.and_then(|p| p.leads.map(|epoch| (me, epoch)).or(p.follows));
-    let leader = placed.into_iter().chain(known).max_by_key(|(_, epoch)| *epoch);
-    let leader = leader.filter(|(_, epoch)| *epoch >= row.begun);
-    let epoch = leader.map_or(row.begun, |(_, epoch)| epoch);
-    let role = match here {
+    let local_leader = local.and_then(|p| p.leader_epoch.map(|epoch| (self_id, epoch)).or(p.following));
+    let leader = placed.into_iter().chain(local_leader).max_by_key(|(_, epoch)| *epoch);
+    let leader = leader.filter(|(_, epoch)| *epoch >= row.latest_epoch);
+    let epoch = leader.map_or(row.latest_epoch, |(_, epoch)| epoch);
+    let role = match local {
         None => Role::NotHere,
         // A deposed leader may still consider itself the leader, so require the newest epoch.
-        Some(progress) if progress.leads == Some(epoch) => Role::Leader,
-        Some(progress) if progress.follows.is_some() => Role::Follower,
+        Some(progress) if progress.leader_epoch == Some(epoch) => Role::Leader,
+        Some(progress) if progress.following.is_some() => Role::Follower,
         Some(_) => Role::Idle,
     };
     v1::Shard {
@@ -107,11 +107,11 @@ fn shard_to_wire(shard: ShardId, row: &ShardRow, me: NodeId, here: Option<&Progr
         members: row.members.iter().map(|node| node.0).collect(),
         learner: row.learner.map(|node| node.0),
         version: row.version.0,
-        changing: row.previous.is_some() || row.learner.is_some() || row.moving.is_some(),
+        changing: row.previous_members.is_some() || row.learner.is_some() || row.pending_move.is_some(),
         role: role.into(),
-        appended: here.map_or(0, |progress| progress.appended.0),
-        committed: here.map_or(0, |progress| progress.committed.0),
-        applied: here.map_or(0, |progress| progress.applied.0),
-        damaged: here.is_some_and(|progress| progress.damaged),
+        appended: local.map_or(0, |progress| progress.appended.0),
+        committed: local.map_or(0, |progress| progress.committed.0),
+        applied: local.map_or(0, |progress| progress.applied.0),
+        damaged: local.is_some_and(|progress| progress.damaged),
     }
 }

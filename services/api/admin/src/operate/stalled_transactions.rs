@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::placement::{Change, Skip};
+use meridian_metadata::placement::{ChangeMembers, Skip};
 use meridian_storage::index::OpenTransaction;
 use meridian_types::stall_setting::skip_stalled_after;
 use meridian_types::{Lane, NodeId, Offset, ProducerId, RegionId};
@@ -17,11 +17,11 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::admin::Admin;
-use crate::operate::overview::own_region::word_of;
+use crate::operate::overview::own_region::fetch_node_report;
 use meridian_gateway::subscribe::subscription::stalls::describe_skip;
 use meridian_gateway::subscribe::subscription::stalls::describe_transaction;
 use meridian_overview::review_skip;
-use meridian_reads::own_replicas::blocking;
+use meridian_reads::own_replicas::run_blocking;
 use meridian_transport::metrics::SourceLabel;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ const REPORT_LIMIT: usize = 1000;
 /// Maximum changes in one placement command.
 const CHANGES_PER_COMMAND: usize = 500;
 /// How long a skipped transaction that was committed counts in the metric, in milliseconds.
-const ALERT_FOR_MS: u64 = 24 * 60 * 60 * 1000;
+const ALERT_DURATION_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The end offset and open transactions of each lane whose readers are blocked.
 type BlockedLanes = BTreeMap<Lane, (Offset, Vec<OpenTransaction>)>;
@@ -38,10 +38,10 @@ type BlockedLanes = BTreeMap<Lane, (Offset, Vec<OpenTransaction>)>;
 impl Admin {
     /// Polls for stalled transactions until the node stops.
     pub async fn watch_stalls(self) {
-        let mut polls = interval(POLL_INTERVAL);
-        polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            polls.tick().await;
+            ticker.tick().await;
             if let Err(error) = Box::pin(self.poll_stalls()).await {
                 tracing::debug!(%error, "failed to check for stalled transactions; will retry");
             }
@@ -49,61 +49,61 @@ impl Admin {
     }
 
     async fn poll_stalls(&self) -> Result<(), ApiError> {
-        let (catalog, notes) = (self.catalog().state(), self.reads().world_notes());
-        let links = self.links().statuses().into_iter().filter(|link| !link.is_known || link.relay.is_some());
+        let (catalog, tracker) = (self.catalog().state(), self.reads().overview_state());
+        let links = self.links().statuses().into_iter().filter(|link| !link.is_lag_known || link.relay.is_some());
         let names: BTreeSet<_> = links.filter_map(|link| link.source).collect();
         let unreachable: BTreeSet<RegionId> =
             catalog.regions().filter(|row| names.contains(&row.name)).map(|row| row.id).collect();
         let blocked = self.blocked_lanes(&unreachable).await?;
-        let now = notes.now();
-        notes.stalls.lock().observe(now, &unreachable, blocked.iter().map(|(lane, (end, _))| (*lane, *end)));
+        let now = tracker.now();
+        tracker.stalls.lock().observe(now, &unreachable, blocked.iter().map(|(lane, (end, _))| (*lane, *end)));
 
         let (mut report, mut overdue, mut stalled) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (lane, (end, open)) in blocked.into_iter().filter(|(lane, _)| self.leads_lane(*lane)) {
-            let stalled_for = notes.stalls.lock().stalled_for(lane, now);
+            let stalled_for = tracker.stalls.lock().stalled_for(lane, now);
             let (Some(age), Some(stream)) = (stalled_for, catalog.stream(lane.stream)) else { continue };
             let is_overdue = skip_stalled_after(&stream.settings.labels).is_some_and(|limit| age >= limit);
-            for OpenTransaction { producer, first, .. } in open {
+            for OpenTransaction { producer, first_offset, .. } in open {
                 let row = v1::StalledTransaction {
                     producer_id: producer.0,
                     next: end.0,
                     age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
-                    ..describe_transaction(self.gateway(), lane, first, State::Stalled)
+                    ..describe_transaction(self.gateway(), lane, first_offset, State::Stalled)
                 };
                 overdue.extend(is_overdue.then(|| row.clone()));
-                stalled.insert((lane, first));
+                stalled.insert((lane, first_offset));
                 report.push(row);
             }
         }
         let skips: Vec<Skip> =
             self.region().placement().skips().filter(|skip| self.leads_lane(skip.lane)).copied().collect();
-        let listed = skips.iter().filter(|skip| !stalled.contains(&(skip.lane, skip.first)));
-        report.extend(listed.map(|skip| describe_skip(self.gateway(), skip)));
-        self.show_stalls(&report);
+        let unreported = skips.iter().filter(|skip| !stalled.contains(&(skip.lane, skip.first)));
+        report.extend(unreported.map(|skip| describe_skip(self.gateway(), skip)));
+        self.update_stall_metrics(&report);
         report.truncate(REPORT_LIMIT);
-        notes.stalls.lock().report = report;
+        tracker.stalls.lock().report = report;
 
         self.review_skips(skips).await?;
-        self.skip(&overdue).await
+        self.record_skips(&overdue).await
     }
 
     fn leads_lane(&self, lane: Lane) -> bool {
         let shard = self.reads().shard_of(lane).and_then(|shard| self.host().get(shard));
-        shard.is_some_and(|shard| shard.progress().leads.is_some())
+        shard.is_some_and(|shard| shard.progress().leader_epoch.is_some())
     }
 
     /// Finds the local lanes from `origins` that an open transaction blocks.
     async fn blocked_lanes(&self, origins: &BTreeSet<RegionId>) -> Result<BlockedLanes, ApiError> {
-        if origins.is_empty() || !self.gateway().knows_transactions() {
+        if origins.is_empty() || !self.gateway().transactions_enabled() {
             return Ok(BlockedLanes::new());
         }
         let (admin, origins) = (self.clone(), origins.clone());
-        blocking(move || {
+        run_blocking(move || {
             let (reader, mut blocked) = (admin.host().reader(), BlockedLanes::new());
             for (lane, open) in reader.open_transactions()? {
                 if origins.contains(&lane.origin.region)
                     && let Some(state) = reader.lane(lane)?
-                    && admin.reads().stable_offset(lane, reader.stable(lane, &state)?, state.end) < state.end
+                    && admin.reads().stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end) < state.end
                 {
                     blocked.entry(lane).or_insert((state.end, Vec::new())).1.push(open);
                 }
@@ -113,14 +113,14 @@ impl Admin {
         .await
     }
 
-    fn show_stalls(&self, report: &[v1::StalledTransaction]) {
+    fn update_stall_metrics(&self, report: &[v1::StalledTransaction]) {
         let metrics = self.metrics();
         for source in self.links().statuses().into_iter().filter_map(|link| link.source) {
             let label = SourceLabel { source: source.to_string() };
             for (family, state, max_age_ms) in [
                 (&metrics.stalled_transactions, State::Stalled, u64::MAX),
                 (&metrics.skipped_transactions, State::Skipped, u64::MAX),
-                (&metrics.skipped_committed_transactions, State::Committed, ALERT_FOR_MS),
+                (&metrics.skipped_committed_transactions, State::Committed, ALERT_DURATION_MS),
             ] {
                 let rows = report.iter().filter(|row| row.origin_region == label.source);
                 let count = rows.filter(|row| row.state() == state && row.age_ms <= max_age_ms).count();
@@ -135,31 +135,31 @@ impl Admin {
             return Ok(());
         }
         let (admin, now) = (self.clone(), self.clock().now());
-        let changes = blocking(move || {
+        let changes = run_blocking(move || {
             let (reader, mut changes) = (admin.host().reader(), Vec::new());
             for skip in skips {
                 let Skip { lane, producer, first, next, .. } = skip;
                 if admin.catalog().state().is_deleted(lane.stream) {
-                    changes.push(Change::ForgetSkip(skip));
+                    changes.push(ChangeMembers::RemoveSkip(skip));
                     continue;
                 }
                 // The index treats a batch without a row as committed, even if it is not applied yet or was dropped.
                 if reader.lane(lane)?.is_none_or(|state| state.end < next) {
                     continue;
                 }
-                let fate = reader.fates(lane, first, next)?.of(producer, first);
+                let outcome = reader.transaction_outcomes(lane, first, next)?.status(producer, first);
                 let is_stored = reader.lane(lane)?.is_some_and(|state| state.start < next);
                 changes.extend(review_skip(
                     skip,
-                    is_stored.then_some(fate),
-                    admin.reads().is_written(lane),
+                    is_stored.then_some(outcome),
+                    admin.reads().has_live_origin(lane),
                     now,
                 ));
             }
             Ok(changes)
         })
         .await?;
-        self.change_skips(&changes).await
+        self.propose_skip_changes(&changes).await
     }
 
     /// Implements `SkipTransactions`.
@@ -169,7 +169,7 @@ impl Admin {
     ) -> Result<v1::SkipTransactionsResponse, ApiError> {
         self.check_ready()?;
         let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
-        let (origin, region) = (request.origin_region, self.me().region.to_string());
+        let (origin, region) = (request.origin_region, self.local_node().region.to_string());
         if !origin.is_empty() && !self.catalog().state().regions().any(|row| row.name.as_str() == origin) {
             let message = format!("region {origin:?} does not exist; `meridian lag` lists the regions");
             return Err(ApiError::new(Reason::InvalidArgument, message));
@@ -183,28 +183,28 @@ impl Admin {
             );
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
-        let links = self.check_skips_supported().await?.into_iter().flat_map(|word| word.inbound);
+        let links = self.check_skips_supported().await?.into_iter().flat_map(|status| status.inbound);
         let mut transactions: Vec<_> = links.flat_map(|link| link.transactions).collect();
         let placement = self.region().placement();
-        transactions.retain(|found| {
-            let Some(Ok(lane)) = found.lane.as_ref().map(Lane::try_from) else { return false };
+        transactions.retain(|transaction| {
+            let Some(Ok(lane)) = transaction.lane.as_ref().map(Lane::try_from) else { return false };
             // A report is up to a second old, and may not show the last skip yet.
-            let is_stalled = found.state() == State::Stalled && placement.skipped_before(lane).0 < found.next;
+            let is_stalled = transaction.state() == State::Stalled && placement.skipped_before(lane).0 < transaction.next;
             is_stalled
                 && lane.stream == row.id
-                && (origin.is_empty() || found.origin_region == origin)
+                && (origin.is_empty() || transaction.origin_region == origin)
                 && (request.partitions.is_empty() || request.partitions.contains(&lane.partition.0))
         });
         if !request.dry_run {
-            self.skip(&transactions).await?;
+            self.record_skips(&transactions).await?;
         }
         Ok(v1::SkipTransactionsResponse { region, transactions })
     }
 
-    async fn skip(&self, stalled: &[v1::StalledTransaction]) -> Result<(), ApiError> {
+    async fn record_skips(&self, stalled: &[v1::StalledTransaction]) -> Result<(), ApiError> {
         let skipped_at = self.clock().now();
         let change = |row: &v1::StalledTransaction| {
-            Some(Change::PutSkip(Skip {
+            Some(ChangeMembers::PutSkip(Skip {
                 lane: Lane::try_from(row.lane.as_ref()?).ok()?,
                 producer: ProducerId(row.producer_id),
                 first: Offset(row.first),
@@ -213,16 +213,16 @@ impl Admin {
                 committed_at: None,
             }))
         };
-        let changes: Vec<Change> = stalled.iter().filter_map(change).collect();
-        self.change_skips(&changes).await
+        let changes: Vec<ChangeMembers> = stalled.iter().filter_map(change).collect();
+        self.propose_skip_changes(&changes).await
     }
 
-    async fn change_skips(&self, changes: &[Change]) -> Result<(), ApiError> {
+    async fn propose_skip_changes(&self, changes: &[ChangeMembers]) -> Result<(), ApiError> {
         for changes in changes.chunks(CHANGES_PER_COMMAND) {
             self.check_skips_supported().await?;
-            self.region().wish_all(changes.to_vec()).await.map_err(|error| self.wish_refused(error))?;
+            self.region().request_changes(changes.to_vec()).await.map_err(|error| self.placement_error(error))?;
             for change in changes {
-                let Change::PutSkip(Skip { lane, first, committed_at, .. }) = change else { continue };
+                let ChangeMembers::PutSkip(Skip { lane, first, committed_at, .. }) = change else { continue };
                 if committed_at.is_some() {
                     tracing::warn!(%lane, %first, "a skipped transaction was committed: some readers may have missed its events");
                 } else {
@@ -236,13 +236,13 @@ impl Admin {
     /// Checks that every node of this region supports skipping, and returns the status of the reachable ones. A node's
     /// own status takes precedence, because the catalog cannot record an upgrade without a majority.
     async fn check_skips_supported(&self) -> Result<Vec<v1::NodeWord>, ApiError> {
-        let (mut nodes, region) = (self.node_rows(), self.me().region.to_string());
+        let (mut nodes, region) = (self.node_rows(), self.local_node().region.to_string());
         nodes.retain(|node| node.region == region);
-        let words = join_all(nodes.iter().map(|node| word_of(self, node))).await;
+        let statuses = join_all(nodes.iter().map(|node| fetch_node_report(self, node))).await;
         let catalog = self.catalog().state();
-        for (node, word) in nodes.iter().zip(&words) {
+        for (node, status) in nodes.iter().zip(&statuses) {
             let recorded = catalog.node(NodeId(node.id)).map_or(0, |row| row.max_feature_level);
-            if word.as_ref().map_or(recorded, |word| word.max_feature_level) < FeatureLevel::V0_3.number() {
+            if status.as_ref().map_or(recorded, |status| status.max_feature_level) < FeatureLevel::V0_3.number() {
                 let message = format!(
                     "cannot skip transactions: node {} runs a release that does not support skipping; \
                      upgrade the node",
@@ -251,6 +251,6 @@ impl Admin {
                 return Err(ApiError::new(Reason::PlacementRefused, message));
             }
         }
-        Ok(words.into_iter().flatten().collect())
+        Ok(statuses.into_iter().flatten().collect())
     }
 }

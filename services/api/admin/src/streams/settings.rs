@@ -8,26 +8,26 @@ use meridian_types::{RegionName, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
 /// Minimum retention time. A smaller value usually means that the caller mistook the unit.
-const SHORTEST: u64 = 60_000;
+const MIN_RETENTION_MS: u64 = 60_000;
 
 /// Validates requested settings and converts them to their catalog form.
 ///
 /// # Errors
 /// BAD_PARTITION_COUNT or INVALID_ARGUMENT if a setting is invalid.
-pub(crate) fn settings_of(
+pub(crate) fn parse_settings(
     settings: Option<v1::StreamSettings>,
     catalog: &Catalog,
 ) -> Result<StreamSettings, ApiError> {
     let regions: Vec<&RegionName> = catalog.regions().map(|row| &row.name).collect();
-    checked(settings, &regions)
+    validate(settings, &regions)
 }
 
-fn checked(
+fn validate(
     settings: Option<v1::StreamSettings>,
     regions: &[&RegionName],
 ) -> Result<StreamSettings, ApiError> {
     let mut settings =
-        settings.ok_or_else(|| refused("invalid request: the `settings` field is required"))?;
+        settings.ok_or_else(|| invalid_argument("invalid request: the `settings` field is required"))?;
     if settings.partitions == 0 || settings.partitions > PARTITIONS {
         return Err(ApiError::new(
             Reason::BadPartitionCount,
@@ -35,23 +35,23 @@ fn checked(
         )
         .with("limit", PARTITIONS));
     }
-    check_bounds(settings.retention_ms, settings.retention_bytes)?;
-    for (region, own) in &settings.region_retention {
+    check_retention(settings.retention_ms, settings.retention_bytes)?;
+    for (region, retention) in &settings.region_retention {
         if !regions.iter().any(|name| name.as_str() == region) {
             let message = format!(
                 "unknown region {region:?} in region_retention; the regions are: {}",
                 listed(regions)
             );
-            return Err(refused(message));
+            return Err(invalid_argument(message));
         }
-        if own.retention_ms.is_none() && own.retention_bytes.is_none() {
+        if retention.retention_ms.is_none() && retention.retention_bytes.is_none() {
             let message = format!(
                 "region_retention has no limit for {region}: specify a limit, or omit the region to use \
                  the stream's retention"
             );
-            return Err(refused(message));
+            return Err(invalid_argument(message));
         }
-        check_bounds(own.retention_ms, own.retention_bytes)?;
+        check_retention(retention.retention_ms, retention.retention_bytes)?;
     }
     if settings.min_regions as usize > regions.len() {
         let message = format!(
@@ -60,14 +60,14 @@ fn checked(
             settings.min_regions,
             listed(regions)
         );
-        return Err(refused(message));
+        return Err(invalid_argument(message));
     }
     store_as_labels(&mut settings)?;
-    MaxMessageBytes::validate(&settings.labels).map_err(refused)?;
+    MaxMessageBytes::validate(&settings.labels).map_err(invalid_argument)?;
     if let Some(value) = settings.labels.get(SKIP_STALLED_LABEL)
         && skip_stalled_after(&settings.labels).is_none()
     {
-        return Err(refused(format!(
+        return Err(invalid_argument(format!(
             "invalid value {value:?} for label {SKIP_STALLED_LABEL}: expected at least \
              {SKIP_STALLED_MIN_MS} milliseconds, such as 1200000 for 20 minutes"
         )));
@@ -88,7 +88,7 @@ fn store_as_labels(settings: &mut v1::StreamSettings) -> Result<(), ApiError> {
         Ok(v1::CleanupPolicy::CompactDelete) => (true, true),
         Err(_) => {
             let value = settings.cleanup_policy;
-            return Err(refused(format!(
+            return Err(invalid_argument(format!(
                 "invalid value {value} for cleanup_policy: expected DELETE, COMPACT or COMPACT_DELETE"
             )));
         }
@@ -97,16 +97,16 @@ fn store_as_labels(settings: &mut v1::StreamSettings) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn check_bounds(ms: Option<u64>, bytes: Option<u64>) -> Result<(), ApiError> {
-    if let Some(ms) = ms.filter(|ms| *ms < SHORTEST) {
-        return Err(refused(format!(
-            "retention_ms {ms} is less than a minute: use at least {SHORTEST}, such as 604800000 for 7 \
+fn check_retention(ms: Option<u64>, bytes: Option<u64>) -> Result<(), ApiError> {
+    if let Some(ms) = ms.filter(|ms| *ms < MIN_RETENTION_MS) {
+        return Err(invalid_argument(format!(
+            "retention_ms {ms} is less than a minute: use at least {MIN_RETENTION_MS}, such as 604800000 for 7 \
              days. To retain events indefinitely, omit retention_ms. To delete existing events, trim the \
              stream"
         )));
     }
     if bytes == Some(0) {
-        return Err(refused(
+        return Err(invalid_argument(
             "retention_bytes 0 would retain nothing: specify the bytes to retain per lane, such as \
              10737418240 for 10 GiB. For no limit, omit retention_bytes",
         ));
@@ -114,7 +114,7 @@ fn check_bounds(ms: Option<u64>, bytes: Option<u64>) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn refused(message: impl Into<String>) -> ApiError {
+fn invalid_argument(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::InvalidArgument, message)
 }
 
@@ -123,21 +123,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_keep_nothing_is_refused_and_the_refusal_says_what_to_write() {
+    fn rejects_invalid_retention_with_advice() {
         let eu = RegionName::new("eu").unwrap();
-        let said = |ms: Option<u64>, bytes: Option<u64>, regions: &[(&str, Option<u64>)]| {
-            let own = |(name, ms): &(&str, Option<u64>)| {
-                let own = v1::RegionRetention { retention_ms: *ms, retention_bytes: None };
-                ((*name).to_owned(), own)
+        let check = |ms: Option<u64>, bytes: Option<u64>, regions: &[(&str, Option<u64>)]| {
+            let retention = |(name, ms): &(&str, Option<u64>)| {
+                let retention = v1::RegionRetention { retention_ms: *ms, retention_bytes: None };
+                ((*name).to_owned(), retention)
             };
             let settings = v1::StreamSettings {
                 partitions: 1,
                 retention_ms: ms,
                 retention_bytes: bytes,
-                region_retention: regions.iter().map(own).collect(),
+                region_retention: regions.iter().map(retention).collect(),
                 ..v1::StreamSettings::default()
             };
-            checked(Some(settings), &[&eu]).map_err(|error| error.message)
+            validate(Some(settings), &[&eu]).map_err(|error| error.message)
         };
         for (ms, bytes, regions, advice) in [
             (Some(0), None, &[][..], "at least 60000"),
@@ -147,32 +147,32 @@ mod tests {
             (None, None, &[("eu", None)], "omit the region"),
             (None, None, &[("eu", Some(7))], "at least 60000"),
         ] {
-            let refused = said(ms, bytes, regions).unwrap_err();
-            assert!(refused.contains(advice), "{refused}");
+            let message = check(ms, bytes, regions).unwrap_err();
+            assert!(message.contains(advice), "{message}");
         }
-        assert!(said(Some(60_000), Some(1), &[("eu", Some(u64::MAX))]).unwrap().have_retention());
-        assert!(!said(None, None, &[]).unwrap().have_retention());
-        let most = |min_regions| v1::StreamSettings { partitions: 1, min_regions, ..Default::default() };
-        assert_eq!(checked(Some(most(1)), &[&eu]).unwrap().min_regions, 1);
-        assert!(checked(Some(most(2)), &[&eu]).unwrap_err().message.contains("number of regions (eu)"));
+        assert!(check(Some(60_000), Some(1), &[("eu", Some(u64::MAX))]).unwrap().has_retention());
+        assert!(!check(None, None, &[]).unwrap().has_retention());
+        let with_min_regions = |min_regions| v1::StreamSettings { partitions: 1, min_regions, ..Default::default() };
+        assert_eq!(validate(Some(with_min_regions(1)), &[&eu]).unwrap().min_regions, 1);
+        assert!(validate(Some(with_min_regions(2)), &[&eu]).unwrap_err().message.contains("number of regions (eu)"));
     }
 
     #[test]
-    fn the_time_before_a_skip_is_a_number_of_milliseconds() {
-        let with = |value: &str| {
+    fn skip_stalled_label_must_be_milliseconds() {
+        let with_label = |value: &str| {
             let labels = [(SKIP_STALLED_LABEL.to_owned(), value.to_owned())].into();
-            checked(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[]).is_ok()
+            validate(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[]).is_ok()
         };
-        assert_eq!(["5000", "4999", "20m", ""].map(with), [true, false, false, false]);
+        assert_eq!(["5000", "4999", "20m", ""].map(with_label), [true, false, false, false]);
     }
 
     #[test]
-    fn the_size_of_events_is_a_number_of_bytes() {
-        let with = |value: &str| {
+    fn message_size_label_must_be_bytes() {
+        let with_label = |value: &str| {
             let labels = [(MaxMessageBytes::LABEL.to_owned(), value.to_owned())].into();
-            checked(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
+            validate(Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() }), &[])
         };
-        assert!(with("10485760").is_ok());
-        assert!(with("5MiB").unwrap_err().message.contains("5242880 for 5 MiB"));
+        assert!(with_label("10485760").is_ok());
+        assert!(with_label("5MiB").unwrap_err().message.contains("5242880 for 5 MiB"));
     }
 }

@@ -5,7 +5,7 @@ use meridian_types::limits::message_bytes;
 use meridian_types::settings::CleanupPolicy;
 use meridian_wire::v1;
 
-pub(crate) fn message(tenant: &str, row: &StreamRow) -> v1::Stream {
+pub(crate) fn stream_to_wire(tenant: &str, row: &StreamRow) -> v1::Stream {
     let settings = &row.settings;
     let has_retention = settings.retention_ms.or(settings.retention_bytes).is_some();
     let policy = match CleanupPolicy::effective(&settings.labels, has_retention) {

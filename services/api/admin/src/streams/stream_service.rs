@@ -12,41 +12,41 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::stream_message::message;
+use super::stream_message::stream_to_wire;
 use crate::admin::Admin;
-use crate::streams::settings::settings_of;
-use meridian_gateway::catalog_changes::{PROPOSE_WITHIN, SPREAD_DEFAULT};
+use crate::streams::settings::parse_settings;
+use meridian_gateway::catalog_changes::{PROPOSE_TIMEOUT, DEFAULT_PROPAGATION_TIMEOUT};
 use meridian_groups::protection::check_no_protected_groups;
-use meridian_transport::pages::PageRoom;
+use meridian_transport::pages::PageBudget;
 
 /// Maximum time that a call waits for other nodes to confirm a change.
-const SPREAD_WITHIN: Duration = Duration::from_secs(5);
-const PAGE: u32 = 1000;
+const MAX_PROPAGATION_WAIT: Duration = Duration::from_secs(5);
+const MAX_PAGE_SIZE: u32 = 1000;
 
 /// Returns the deadline for other nodes' confirmations, given the call's timeout.
-fn spread_until(timeout_ms: u64) -> Instant {
-    let told = Duration::from_millis(timeout_ms) * 4 / 5;
-    Instant::now() + if timeout_ms == 0 { SPREAD_DEFAULT } else { told.min(SPREAD_WITHIN) }
+fn propagation_deadline(timeout_ms: u64) -> Instant {
+    let requested = Duration::from_millis(timeout_ms) * 4 / 5;
+    Instant::now() + if timeout_ms == 0 { DEFAULT_PROPAGATION_TIMEOUT } else { requested.min(MAX_PROPAGATION_WAIT) }
 }
 
 /// Implements StreamService.
-pub struct Streams(pub Admin);
+pub struct StreamApi(pub Admin);
 
-impl Streams {
-    fn told(&self, unheard: &BTreeSet<NodeId>) -> Vec<v1::UnheardNode> {
+impl StreamApi {
+    fn nodes_to_wire(&self, unconfirmed: &BTreeSet<NodeId>) -> Vec<v1::UnheardNode> {
         let state = self.0.catalog().state();
         let region = |node: &NodeRow| state.region(node.region).map(|row| row.name.to_string());
-        let nodes = unheard.iter().filter_map(|node| state.node(*node));
+        let nodes = unconfirmed.iter().filter_map(|node| state.node(*node));
         nodes
             .map(|node| v1::UnheardNode { id: node.id.0, region: region(node).unwrap_or_default() })
             .collect()
     }
 
     /// Validates the settings and raises the cluster's feature level if they require it.
-    async fn settings(&self, asked: Option<v1::StreamSettings>) -> Result<StreamSettings, ApiError> {
-        let settings = settings_of(asked, &self.0.catalog().state())?;
-        if settings.level() > FeatureLevel::Initial {
-            self.0.gateway().raise_feature_level(settings.level()).await?;
+    async fn prepare_settings(&self, requested: Option<v1::StreamSettings>) -> Result<StreamSettings, ApiError> {
+        let settings = parse_settings(requested, &self.0.catalog().state())?;
+        if settings.required_level() > FeatureLevel::Initial {
+            self.0.gateway().raise_feature_level(settings.required_level()).await?;
         }
         if event_bytes(&settings.labels) > EVENT_BYTES {
             self.0.gateway().raise_feature_level(FeatureLevel::LargeEvents).await?;
@@ -55,64 +55,64 @@ impl Streams {
     }
 
     async fn create(&self, request: v1::CreateStreamRequest) -> Result<v1::CreateStreamResponse, ApiError> {
-        let (principal, name) = self.0.gateway().named(request.stream.as_ref())?;
-        let until = spread_until(request.timeout_ms);
-        let settings = self.settings(request.settings).await?;
+        let (principal, name) = self.0.gateway().authorize_stream(request.stream.as_ref())?;
+        let deadline = propagation_deadline(request.timeout_ms);
+        let settings = self.prepare_settings(request.settings).await?;
         let change = Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings });
-        let (outcome, unheard) = self.0.gateway().commit_change_by(change, PROPOSE_WITHIN, until).await?;
+        let (outcome, unconfirmed) = self.0.gateway().commit_change_with_limits(change, PROPOSE_TIMEOUT, deadline).await?;
         match outcome {
             Outcome::StreamCreated { stream, created } => {
-                let stream = Some(message(principal.tenant_name.as_str(), &stream));
-                Ok(v1::CreateStreamResponse { stream, created, unheard: self.told(&unheard) })
+                let stream = Some(stream_to_wire(principal.tenant_name.as_str(), &stream));
+                Ok(v1::CreateStreamResponse { stream, created, unheard: self.nodes_to_wire(&unconfirmed) })
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_outcome(&other)),
         }
     }
 
     async fn update(&self, request: v1::UpdateStreamRequest) -> Result<v1::UpdateStreamResponse, ApiError> {
         let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
-        let mut asked = request.settings;
-        if let Some(asked) = asked.as_mut().filter(|_| !request.has_region_retention) {
+        let mut requested = request.settings;
+        if let Some(requested) = requested.as_mut().filter(|_| !request.has_region_retention) {
             // An older client does not know this field and did not mean to clear it.
-            asked.region_retention = v1::StreamSettings::from(&row.settings).region_retention;
+            requested.region_retention = v1::StreamSettings::from(&row.settings).region_retention;
         }
-        if let Some(asked) = asked.as_mut().filter(|_| !request.has_min_regions) {
-            asked.min_regions = row.settings.min_regions;
+        if let Some(requested) = requested.as_mut().filter(|_| !request.has_min_regions) {
+            requested.min_regions = row.settings.min_regions;
         }
-        if let Some(asked) = asked.as_mut() {
-            asked.deletion_protection.get_or_insert(row.settings.deletion_protection);
+        if let Some(requested) = requested.as_mut() {
+            requested.deletion_protection.get_or_insert(row.settings.deletion_protection);
         }
-        let settings = self.settings(asked).await?;
+        let settings = self.prepare_settings(requested).await?;
         let expected_version = (request.expected_version > 0).then_some(request.expected_version);
         let change = Change::UpdateStream(UpdateStream { id: row.id, settings, expected_version });
         match self.0.gateway().commit_change(change).await? {
             Outcome::StreamUpdated(stream) => Ok(v1::UpdateStreamResponse {
-                stream: Some(message(principal.tenant_name.as_str(), &stream)),
+                stream: Some(stream_to_wire(principal.tenant_name.as_str(), &stream)),
             }),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_outcome(&other)),
         }
     }
 
     async fn delete(&self, request: &v1::DeleteStreamRequest) -> Result<v1::DeleteStreamResponse, ApiError> {
-        let until = spread_until(request.timeout_ms);
-        let (_, row) = self.0.gateway().stream_meant(request.stream.as_ref(), request.stream_id).await?;
+        let deadline = propagation_deadline(request.timeout_ms);
+        let (_, row) = self.0.gateway().stream_with_id(request.stream.as_ref(), request.stream_id).await?;
         Box::pin(check_no_protected_groups(self.0.groups(), &row)).await?;
-        self.0.keep_deletions().await;
-        let held = self.0.held_of(&row).await;
-        let (outcome, unheard) =
-            self.0.gateway().commit_change_by(Change::DeleteStream(row.id), PROPOSE_WITHIN, until).await?;
+        self.0.enable_deletion_tracking().await;
+        let ends = self.0.ends_before_deletion(&row).await;
+        let (outcome, unconfirmed) =
+            self.0.gateway().commit_change_with_limits(Change::DeleteStream(row.id), PROPOSE_TIMEOUT, deadline).await?;
         match outcome {
             Outcome::StreamDeleted(stream) => {
-                let told = self.told(&unheard);
-                self.0.note_heard(stream.id, unheard, held).await;
-                Ok(v1::DeleteStreamResponse { unheard: told })
+                let unconfirmed_nodes = self.nodes_to_wire(&unconfirmed);
+                self.0.record_deletion_acks(stream.id, unconfirmed, ends).await;
+                Ok(v1::DeleteStreamResponse { unheard: unconfirmed_nodes })
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_outcome(&other)),
         }
     }
 
     fn list(&self, request: &v1::ListStreamsRequest) -> Result<v1::ListStreamsResponse, ApiError> {
-        let principal = self.0.gateway().admit(&request.tenant)?;
+        let principal = self.0.gateway().admit_tenant(&request.tenant)?;
         let after = match request.page_token.as_str() {
             "" => None,
             token => Some(StreamName::new(token).map_err(|_| {
@@ -122,20 +122,20 @@ impl Streams {
                 )
             })?),
         };
-        let size = if request.page_size == 0 { PAGE } else { request.page_size.min(PAGE) } as usize;
+        let size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) } as usize;
         let state = self.0.catalog().state();
         let tenant = &principal.tenant_name;
-        let sees_all = self.0.gateway().sees(&Resource::Tenant(tenant.clone()));
+        let sees_all = self.0.gateway().can_see(&Resource::Tenant(tenant.clone()));
         let is_listed = |name: &StreamName| {
-            has_part(name.as_str(), &request.name_contains)
-                && (sees_all || self.0.gateway().sees_stream(tenant, name))
+            contains_ignore_case(name.as_str(), &request.name_contains)
+                && (sees_all || self.0.gateway().can_see_stream(tenant, name))
         };
         let listed = |after| {
             let names = state.stream_names(principal.tenant, after);
             names.filter(|(name, _)| is_listed(name))
         };
         let rows = listed(after.as_ref()).filter_map(|(_, id)| state.stream(id));
-        let page = page(rows.map(|row| message(tenant.as_str(), row)), size);
+        let page = first_page(rows.map(|row| stream_to_wire(tenant.as_str(), row)), size);
         let total = match sees_all && request.name_contains.is_empty() {
             true => state.stream_count(principal.tenant),
             false => listed(None).count(),
@@ -145,15 +145,15 @@ impl Streams {
 }
 
 /// Returns whether `name` contains `part`, ignoring case. Names are ASCII.
-fn has_part(name: &str, part: &str) -> bool {
-    let is_part = |some: &[u8]| some.eq_ignore_ascii_case(part.as_bytes());
-    part.is_empty() || name.as_bytes().windows(part.len()).any(is_part)
+fn contains_ignore_case(name: &str, part: &str) -> bool {
+    let is_match = |window: &[u8]| window.eq_ignore_ascii_case(part.as_bytes());
+    part.is_empty() || name.as_bytes().windows(part.len()).any(is_match)
 }
 
-fn page(streams: impl Iterator<Item = v1::Stream>, size: usize) -> v1::ListStreamsResponse {
-    let (mut page, mut room) = (v1::ListStreamsResponse::default(), PageRoom::of(size));
+fn first_page(streams: impl Iterator<Item = v1::Stream>, size: usize) -> v1::ListStreamsResponse {
+    let (mut page, mut budget) = (v1::ListStreamsResponse::default(), PageBudget::new(size));
     for stream in streams {
-        if !room.takes(&stream) {
+        if !budget.try_reserve(&stream) {
             let last = page.streams.last().and_then(|last| last.name.as_ref());
             page.next_page_token = last.map(|name| name.stream.clone()).unwrap_or_default();
             break;
@@ -163,26 +163,26 @@ fn page(streams: impl Iterator<Item = v1::Stream>, size: usize) -> v1::ListStrea
     page
 }
 
-fn unexpected(outcome: &Outcome) -> ApiError {
+fn unexpected_outcome(outcome: &Outcome) -> ApiError {
     ApiError::new(Reason::Internal, format!("unexpected response from the catalog: {outcome:?}"))
 }
 
 #[tonic::async_trait]
-impl v1::stream_service_server::StreamService for Streams {
+impl v1::stream_service_server::StreamService for StreamApi {
     async fn create_stream(
         &self,
         request: Request<v1::CreateStreamRequest>,
     ) -> Result<Response<v1::CreateStreamResponse>, Status> {
-        self.0.gateway().answer(self.create(request.into_inner()).await)
+        self.0.gateway().respond(self.create(request.into_inner()).await)
     }
 
     async fn get_stream(
         &self,
         request: Request<v1::GetStreamRequest>,
     ) -> Result<Response<v1::GetStreamResponse>, Status> {
-        let found = self.0.gateway().stream(request.get_ref().stream.as_ref()).await;
-        self.0.gateway().answer(found.map(|(principal, row)| {
-            let stream = Some(message(principal.tenant_name.as_str(), &row));
+        let result = self.0.gateway().stream(request.get_ref().stream.as_ref()).await;
+        self.0.gateway().respond(result.map(|(principal, row)| {
+            let stream = Some(stream_to_wire(principal.tenant_name.as_str(), &row));
             v1::GetStreamResponse { stream }
         }))
     }
@@ -191,42 +191,42 @@ impl v1::stream_service_server::StreamService for Streams {
         &self,
         request: Request<v1::ListStreamsRequest>,
     ) -> Result<Response<v1::ListStreamsResponse>, Status> {
-        self.0.gateway().answer(self.list(request.get_ref()))
+        self.0.gateway().respond(self.list(request.get_ref()))
     }
 
     async fn update_stream(
         &self,
         request: Request<v1::UpdateStreamRequest>,
     ) -> Result<Response<v1::UpdateStreamResponse>, Status> {
-        self.0.gateway().answer(self.update(request.into_inner()).await)
+        self.0.gateway().respond(self.update(request.into_inner()).await)
     }
 
     async fn delete_stream(
         &self,
         request: Request<v1::DeleteStreamRequest>,
     ) -> Result<Response<v1::DeleteStreamResponse>, Status> {
-        self.0.gateway().answer(self.delete(request.get_ref()).await)
+        self.0.gateway().respond(self.delete(request.get_ref()).await)
     }
 
     async fn trim_stream(
         &self,
         request: Request<v1::TrimStreamRequest>,
     ) -> Result<Response<v1::TrimStreamResponse>, Status> {
-        self.0.gateway().answer(self.0.trim(request.into_inner()).await)
+        self.0.gateway().respond(self.0.trim(request.into_inner()).await)
     }
 
     async fn list_deletions(
         &self,
         request: Request<v1::ListDeletionsRequest>,
     ) -> Result<Response<v1::ListDeletionsResponse>, Status> {
-        self.0.gateway().answer(self.0.list_deletions(request.get_ref()).await)
+        self.0.gateway().respond(self.0.list_deletions(request.get_ref()).await)
     }
 
     async fn settle_deletion(
         &self,
         request: Request<v1::SettleDeletionRequest>,
     ) -> Result<Response<v1::SettleDeletionResponse>, Status> {
-        self.0.gateway().answer(self.0.settle_deletion(request.into_inner()).await)
+        self.0.gateway().respond(self.0.settle_deletion(request.into_inner()).await)
     }
 }
 
@@ -235,7 +235,7 @@ mod tests {
     use meridian_wire::Message as _;
 
     use super::*;
-    use meridian_transport::pages::PAGE_BYTES;
+    use meridian_transport::pages::MAX_PAGE_BYTES;
 
     fn stream(number: usize, label: usize) -> v1::Stream {
         let labels = [("about".to_owned(), "x".repeat(label))].into();
@@ -245,11 +245,11 @@ mod tests {
     }
 
     /// Pages through `all` and returns the number of streams on each page.
-    fn pages(all: &[v1::Stream], size: usize) -> Vec<usize> {
+    fn page_sizes(all: &[v1::Stream], size: usize) -> Vec<usize> {
         let (mut pages, mut token) = (Vec::new(), String::new());
         loop {
             let rest = all.iter().filter(|stream| stream.name.as_ref().unwrap().stream > token);
-            let page = page(rest.cloned(), size);
+            let page = first_page(rest.cloned(), size);
             assert!(page.encoded_len() < 4 << 20);
             pages.push(page.streams.len());
             token = page.next_page_token;
@@ -260,25 +260,25 @@ mod tests {
     }
 
     #[test]
-    fn a_part_of_a_name_is_found_wherever_it_is() {
+    fn name_filter_matches_any_substring() {
         for part in ["", "orders", "EU-", "s.e", "Orders.eu-1"] {
-            assert!(has_part("orders.EU-1", part), "{part}");
+            assert!(contains_ignore_case("orders.EU-1", part), "{part}");
         }
         for part in ["order ", "orders.eu-12", "ü"] {
-            assert!(!has_part("orders.EU-1", part), "{part}");
+            assert!(!contains_ignore_case("orders.EU-1", part), "{part}");
         }
     }
 
     #[test]
-    fn a_page_has_no_more_than_was_asked_for_and_than_a_client_takes() {
+    fn page_respects_row_and_byte_limits() {
         let short: Vec<_> = (0..10).map(|number| stream(number, 1)).collect();
-        assert_eq!(pages(&short, 1000), [10]);
-        assert_eq!(pages(&short, 5), [5, 5]);
-        assert_eq!(pages(&short, 4), [4, 4, 2]);
-        assert_eq!(pages(&[], 4), [0]);
+        assert_eq!(page_sizes(&short, 1000), [10]);
+        assert_eq!(page_sizes(&short, 5), [5, 5]);
+        assert_eq!(page_sizes(&short, 4), [4, 4, 2]);
+        assert_eq!(page_sizes(&[], 4), [0]);
         let long: Vec<_> = (0..400).map(|number| stream(number, 20_000)).collect();
-        assert_eq!(pages(&long, 1000), [156, 156, 88]);
-        let mut room = PageRoom::of(5);
-        assert!(room.takes(&stream(1, 2 * PAGE_BYTES)) && !room.takes(&stream(2, 1)));
+        assert_eq!(page_sizes(&long, 1000), [156, 156, 88]);
+        let mut budget = PageBudget::new(5);
+        assert!(budget.try_reserve(&stream(1, 2 * MAX_PAGE_BYTES)) && !budget.try_reserve(&stream(2, 1)));
     }
 }

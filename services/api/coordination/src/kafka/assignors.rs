@@ -16,11 +16,11 @@ pub struct TopicPartition {
 
 /// A group member, as input to an assignor.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reader<'a> {
+pub(super) struct Subscriber<'a> {
     /// The subscribed topics and their partition counts.
     pub topics: &'a BTreeMap<Uuid, i32>,
     /// The member's previous target assignment.
-    pub had: &'a BTreeSet<TopicPartition>,
+    pub previous: &'a BTreeSet<TopicPartition>,
 }
 
 /// An assignment strategy, named as in Kafka.
@@ -34,7 +34,7 @@ pub enum Assignor {
 }
 
 impl Assignor {
-    pub fn of(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         [Self::Uniform, Self::Range].into_iter().find(|assignor| assignor.name() == name)
     }
 
@@ -47,93 +47,93 @@ impl Assignor {
     }
 
     /// Returns the new assignment of each member, in input order.
-    pub(super) fn share(self, readers: &[Reader<'_>]) -> Vec<BTreeSet<TopicPartition>> {
-        let mut topics: BTreeMap<Uuid, Topic> = BTreeMap::new();
-        for (number, reader) in readers.iter().enumerate() {
-            for (id, partitions) in reader.topics {
+    pub(super) fn assign(self, members: &[Subscriber<'_>]) -> Vec<BTreeSet<TopicPartition>> {
+        let mut topics: BTreeMap<Uuid, SubscribedTopic> = BTreeMap::new();
+        for (index, member) in members.iter().enumerate() {
+            for (id, partitions) in member.topics {
                 let topic = topics.entry(*id).or_default();
                 topic.partitions = topic.partitions.max(*partitions);
-                topic.readers.push(number);
+                topic.members.push(index);
             }
         }
         match self {
-            Self::Uniform => uniform(readers, &topics),
-            Self::Range => range(readers.len(), &topics),
+            Self::Uniform => uniform(members, &topics),
+            Self::Range => range(members.len(), &topics),
         }
     }
 }
 
 /// A topic's partition count and the indices of its subscribers.
 #[derive(Debug, Default)]
-struct Topic {
+struct SubscribedTopic {
     partitions: i32,
-    readers: Vec<usize>,
+    members: Vec<usize>,
 }
 
-impl Topic {
+impl SubscribedTopic {
     /// Returns the subscriber with the fewest assigned partitions.
-    fn least(&self, shares: &[BTreeSet<TopicPartition>]) -> usize {
-        self.readers.iter().copied().min_by_key(|reader| shares[*reader].len()).unwrap_or_default()
+    fn least_loaded(&self, assignments: &[BTreeSet<TopicPartition>]) -> usize {
+        self.members.iter().copied().min_by_key(|member| assignments[*member].len()).unwrap_or_default()
     }
 }
 
-fn range(readers: usize, topics: &BTreeMap<Uuid, Topic>) -> Vec<BTreeSet<TopicPartition>> {
-    let mut shares = vec![BTreeSet::new(); readers];
+fn range(members: usize, topics: &BTreeMap<Uuid, SubscribedTopic>) -> Vec<BTreeSet<TopicPartition>> {
+    let mut assignments = vec![BTreeSet::new(); members];
     for (&id, topic) in topics {
-        let count = topic.readers.len();
+        let count = topic.members.len();
         for partition in 0..topic.partitions {
             // The first members get one extra partition if the count does not divide evenly.
-            let (least, more) = (topic.partitions as usize / count, topic.partitions as usize % count);
-            let number = partition as usize;
-            let at = if number < more * (least + 1) {
-                number / (least + 1)
+            let (per_member, extra) = (topic.partitions as usize / count, topic.partitions as usize % count);
+            let index = partition as usize;
+            let position = if index < extra * (per_member + 1) {
+                index / (per_member + 1)
             } else {
-                more + (number - more * (least + 1)) / least
+                extra + (index - extra * (per_member + 1)) / per_member
             };
-            shares[topic.readers[at]].insert(TopicPartition { topic: id, partition });
+            assignments[topic.members[position]].insert(TopicPartition { topic: id, partition });
         }
     }
-    shares
+    assignments
 }
 
-fn uniform(readers: &[Reader<'_>], topics: &BTreeMap<Uuid, Topic>) -> Vec<BTreeSet<TopicPartition>> {
-    let all = topics.iter().flat_map(|(&topic, known)| {
-        (0..known.partitions).map(move |partition| TopicPartition { topic, partition })
+fn uniform(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, SubscribedTopic>) -> Vec<BTreeSet<TopicPartition>> {
+    let all = topics.iter().flat_map(|(&topic, info)| {
+        (0..info.partitions).map(move |partition| TopicPartition { topic, partition })
     });
-    let mut free: BTreeSet<TopicPartition> = all.collect();
-    let keep = |reader: &Reader<'_>| {
-        let reads = |had: &&TopicPartition| reader.topics.contains_key(&had.topic);
-        reader.had.iter().filter(reads).filter(|had| free.remove(*had)).copied().collect()
+    let mut unassigned: BTreeSet<TopicPartition> = all.collect();
+    let retain_previous = |member: &Subscriber<'_>| {
+        let is_subscribed = |previous: &&TopicPartition| member.topics.contains_key(&previous.topic);
+        member.previous.iter().filter(is_subscribed).filter(|previous| unassigned.remove(*previous)).copied().collect()
     };
-    let mut shares: Vec<BTreeSet<TopicPartition>> = readers.iter().map(keep).collect();
-    for partition in free {
-        let to = topics[&partition.topic].least(&shares);
-        shares[to].insert(partition);
+    let mut assignments: Vec<BTreeSet<TopicPartition>> = members.iter().map(retain_previous).collect();
+    for partition in unassigned {
+        let to = topics[&partition.topic].least_loaded(&assignments);
+        assignments[to].insert(partition);
     }
-    while let Some((from, to, partition)) = next_move(topics, &shares) {
-        shares[from].remove(&partition);
-        shares[to].insert(partition);
+    while let Some((from, to, partition)) = next_move(topics, &assignments) {
+        assignments[from].remove(&partition);
+        assignments[to].insert(partition);
     }
-    shares
+    assignments
 }
 
 /// Returns the next `(from, to, partition)` move needed for balance. Moves go from the most to the least loaded member,
 /// so that none is unnecessary.
 fn next_move(
-    topics: &BTreeMap<Uuid, Topic>,
-    shares: &[BTreeSet<TopicPartition>],
+    topics: &BTreeMap<Uuid, SubscribedTopic>,
+    assignments: &[BTreeSet<TopicPartition>],
 ) -> Option<(usize, usize, TopicPartition)> {
-    let least: Vec<(Uuid, usize)> = topics.iter().map(|(id, topic)| (*id, topic.least(shares))).collect();
-    let mut by_share: Vec<usize> = (0..shares.len()).collect();
-    by_share.sort_by_key(|reader| Reverse(shares[*reader].len()));
-    by_share.into_iter().find_map(|from| {
-        let moves = least.iter().filter(|(_, to)| shares[*to].len() + 1 < shares[from].len());
+    let least_loaded: Vec<(Uuid, usize)> = topics.iter().map(|(id, topic)| (*id, topic.least_loaded(assignments))).collect();
+    let mut by_load: Vec<usize> = (0..assignments.len()).collect();
+    by_load.sort_by_key(|member| Reverse(assignments[*member].len()));
+    by_load.into_iter().find_map(|from| {
+        let moves = least_loaded.iter().filter(|(_, to)| assignments[*to].len() + 1 < assignments[from].len());
         let moves = moves.filter_map(|&(topic, to)| {
             let first = TopicPartition { topic, partition: 0 };
-            let partition = shares[from].range(first..).next().filter(|found| found.topic == topic)?;
+            let partition = assignments[from].range(first..).next().filter(|candidate| candidate.topic == topic)?;
             Some((from, to, *partition))
         });
-        moves.min_by_key(|(_, to, _)| shares[*to].len())
+        moves.min_by_key(|(_, to, _)| assignments[*to].len())
     })
 }
 
@@ -145,72 +145,72 @@ mod tests {
 
     type Topics = BTreeMap<Uuid, i32>;
 
-    fn topics(of: &[(u128, i32)]) -> Topics {
-        of.iter().map(|&(id, partitions)| (Uuid::from_u128(id), partitions)).collect()
+    fn topics(pairs: &[(u128, i32)]) -> Topics {
+        pairs.iter().map(|&(id, partitions)| (Uuid::from_u128(id), partitions)).collect()
     }
 
-    fn share(
+    fn assign(
         assignor: Assignor,
-        readers: &[Topics],
-        had: &[BTreeSet<TopicPartition>],
+        members: &[Topics],
+        previous: &[BTreeSet<TopicPartition>],
     ) -> Vec<BTreeSet<TopicPartition>> {
-        let readers: Vec<Reader<'_>> =
-            readers.iter().zip(had).map(|(topics, had)| Reader { topics, had }).collect();
-        assignor.share(&readers)
+        let members: Vec<Subscriber<'_>> =
+            members.iter().zip(previous).map(|(topics, previous)| Subscriber { topics, previous }).collect();
+        assignor.assign(&members)
     }
 
-    fn nothing(readers: usize) -> Vec<BTreeSet<TopicPartition>> {
-        vec![BTreeSet::new(); readers]
+    fn empty_assignments(members: usize) -> Vec<BTreeSet<TopicPartition>> {
+        vec![BTreeSet::new(); members]
     }
 
-    fn numbers(share: &BTreeSet<TopicPartition>) -> Vec<(u128, i32)> {
-        share.iter().map(|one| (one.topic.as_u128(), one.partition)).collect()
+    fn to_pairs(assignment: &BTreeSet<TopicPartition>) -> Vec<(u128, i32)> {
+        assignment.iter().map(|assigned| (assigned.topic.as_u128(), assigned.partition)).collect()
     }
 
     #[test]
-    fn a_range_has_the_same_numbers_in_each_topic() {
-        let readers = [topics(&[(1, 5), (2, 5)]), topics(&[(1, 5), (2, 5)]), topics(&[(3, 1)])];
-        let shares = share(Assignor::Range, &readers, &nothing(3));
-        assert_eq!(numbers(&shares[0]), [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (2, 2)]);
-        assert_eq!(numbers(&shares[1]), [(1, 3), (1, 4), (2, 3), (2, 4)]);
-        assert_eq!(numbers(&shares[2]), [(3, 0)]);
+    fn range_assigns_same_partitions_across_topics() {
+        let members = [topics(&[(1, 5), (2, 5)]), topics(&[(1, 5), (2, 5)]), topics(&[(3, 1)])];
+        let assignments = assign(Assignor::Range, &members, &empty_assignments(3));
+        assert_eq!(to_pairs(&assignments[0]), [(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (2, 2)]);
+        assert_eq!(to_pairs(&assignments[1]), [(1, 3), (1, 4), (2, 3), (2, 4)]);
+        assert_eq!(to_pairs(&assignments[2]), [(3, 0)]);
         let too_many = [topics(&[(1, 1)]), topics(&[(1, 1)])];
-        assert!(share(Assignor::Range, &too_many, &nothing(2))[1].is_empty());
+        assert!(assign(Assignor::Range, &too_many, &empty_assignments(2))[1].is_empty());
     }
 
     proptest! {
         #[test]
-        fn each_partition_has_one_reader_who_reads_its_topic(
-            reads in prop::collection::vec(prop::collection::btree_map(1_u128..5, 1_i32..7, 0..4), 1..6),
+        fn assigns_each_partition_to_one_subscriber(
+            subscriptions in prop::collection::vec(prop::collection::btree_map(1_u128..5, 1_i32..7, 0..4), 1..6),
             is_uniform: bool,
         ) {
             let assignor = if is_uniform { Assignor::Uniform } else { Assignor::Range };
-            let reads = reads.into_iter().map(|reads| topics(&Vec::from_iter(reads)));
-            let readers: Vec<Topics> = reads.collect();
-            let shares = share(assignor, &readers, &nothing(readers.len()));
+            let subscriptions = subscriptions.into_iter().map(|subscriptions| topics(&Vec::from_iter(subscriptions)));
+            let members: Vec<Topics> = subscriptions.collect();
+            let assignments = assign(assignor, &members, &empty_assignments(members.len()));
             let mut all = BTreeMap::new();
-            for (id, partitions) in readers.iter().flatten() {
-                all.entry(*id).and_modify(|most: &mut i32| *most = (*most).max(*partitions)).or_insert(*partitions);
+            for (id, partitions) in members.iter().flatten() {
+                all.entry(*id).and_modify(|max: &mut i32| *max = (*max).max(*partitions)).or_insert(*partitions);
             }
-            let count: usize = shares.iter().map(BTreeSet::len).sum();
+            let count: usize = assignments.iter().map(BTreeSet::len).sum();
             prop_assert_eq!(count, all.values().sum::<i32>() as usize);
-            prop_assert_eq!(count, shares.iter().flatten().collect::<BTreeSet<_>>().len());
-            for (reader, share) in readers.iter().zip(&shares) {
-                prop_assert!(share.iter().all(|one| reader.contains_key(&one.topic)));
+            prop_assert_eq!(count, assignments.iter().flatten().collect::<BTreeSet<_>>().len());
+            for (member, assignment) in members.iter().zip(&assignments) {
+                prop_assert!(assignment.iter().all(|assigned| member.contains_key(&assigned.topic)));
             }
         }
 
         #[test]
-        fn uniform_shares_are_even_and_little_moves(before in 1_usize..6, after in 1_usize..8, partitions in 1_i32..30) {
-            let reads = topics(&[(1, partitions), (2, 3)]);
-            let old = share(Assignor::Uniform, &vec![reads.clone(); before], &nothing(before));
-            let mut had = old.clone();
-            had.resize(after, BTreeSet::new());
-            let new = share(Assignor::Uniform, &vec![reads; after], &had);
+        fn uniform_is_balanced_and_sticky(before in 1_usize..6, after in 1_usize..8, partitions in 1_i32..30) {
+            let subscriptions = topics(&[(1, partitions), (2, 3)]);
+            let old = assign(Assignor::Uniform, &vec![subscriptions.clone(); before], &empty_assignments(before));
+            let mut previous = old.clone();
+            previous.resize(after, BTreeSet::new());
+            let new = assign(Assignor::Uniform, &vec![subscriptions; after], &previous);
             let sizes: Vec<usize> = new.iter().map(BTreeSet::len).collect();
             prop_assert!(sizes.iter().max().unwrap() - sizes.iter().min().unwrap() <= 1, "{:?}", sizes);
-            for (had, has) in had.iter().zip(&new) {
-                prop_assert_eq!(had.intersection(has).count(), had.len().min(has.len()), "it gives up no more than it must");
+            for (previous, current) in previous.iter().zip(&new) {
+                prop_assert_eq!(previous.intersection(current).count(), previous.len().min(current.len()), "it gives up no more than it must");
             }
         }
     }

@@ -25,13 +25,13 @@ pub type Claims = BTreeSet<Claim>;
 
 /// Whether common claims connect all these members, directly or through others.
 pub fn are_connected<'a>(members: impl Iterator<Item = &'a Claims>) -> bool {
-    let mut rest: BTreeSet<&Claims> = members.collect();
-    let mut reached = rest.pop_first().cloned().unwrap_or_default();
-    while let Some(next) = rest.iter().copied().find(|claims| !claims.is_disjoint(&reached)) {
-        rest.remove(next);
+    let mut unvisited: BTreeSet<&Claims> = members.collect();
+    let mut reached = unvisited.pop_first().cloned().unwrap_or_default();
+    while let Some(next) = unvisited.iter().copied().find(|claims| !claims.is_disjoint(&reached)) {
+        unvisited.remove(next);
         reached.extend(next.iter().cloned());
     }
-    rest.is_empty()
+    unvisited.is_empty()
 }
 
 #[cfg(test)]
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_connected_by_principals_and_streams() {
+    fn connects_members_by_principal_or_stream() {
         let (invoices, search) = (member("invoices", &[1]), member("search", &[2]));
         assert!(are_connected([].iter()));
         assert!(!are_connected([&invoices, &search].into_iter()));

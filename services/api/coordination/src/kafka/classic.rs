@@ -13,20 +13,20 @@ use kafka_protocol::ResponseError;
 use meridian_wire::v1;
 use v1::stored_classic_group::Phase as StoredPhase;
 
-use super::{MEMBER_BYTES, MEMBERS};
+use super::{MEMBER_OVERHEAD_BYTES, MAX_MEMBERS};
 use crate::queue_settings::millis;
 
 /// How long a new group waits for further members, so that instances of a service that start together join one
 /// generation.
-const SETTLE: Duration = Duration::from_millis(100);
+const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(100);
 /// Upper bound on the initial delay while members keep arriving.
-const SETTLE_IN_ALL: Duration = Duration::from_secs(1);
+const MAX_INITIAL_REBALANCE_DELAY: Duration = Duration::from_secs(1);
 /// How long a rebalance waits for a client that was given a member ID but has not joined with it yet.
-const EXPECTED: Duration = Duration::from_secs(1);
+const PENDING_MEMBER_WAIT: Duration = Duration::from_secs(1);
 
 /// The member ID and instance ID in a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Who {
+pub struct MemberIds {
     /// The member ID assigned by the coordinator. Empty if there is none yet.
     pub member: Arc<str>,
     /// The `group.instance.id` of a static member, which survives restarts.
@@ -42,56 +42,56 @@ pub struct Protocol {
 
 /// The settings that a member reports when it joins.
 #[derive(Clone, Debug)]
-pub struct Profile {
+pub struct MemberProfile {
     /// The client ID.
     pub client: Arc<str>,
     pub host: Arc<str>,
     /// The member is removed after this long without a heartbeat.
-    pub session: Duration,
+    pub session_timeout: Duration,
     /// How long a rebalance waits for the member to rejoin.
-    pub patience: Duration,
+    pub rebalance_timeout: Duration,
     /// The supported protocols, most preferred first.
     pub protocols: Vec<Protocol>,
 }
 
 /// A `JoinGroup` request from a new or existing member.
 #[derive(Clone, Debug)]
-pub struct Join {
-    pub who: Who,
+pub struct JoinRequest {
+    pub identity: MemberIds,
     /// The ID to assign if the member has none.
     pub new_id: Arc<str>,
     /// Whether the client must first receive its ID and then join with it, so that a retry leaves no orphaned member.
     pub needs_id: bool,
     /// Whether the client, as leader, supports being told to skip the assignment.
-    pub may_skip: bool,
+    pub can_skip_assignment: bool,
     /// `consumer`, except for Kafka Connect and similar clients.
     pub protocol_type: Arc<str>,
-    pub profile: Profile,
+    pub profile: MemberProfile,
 }
 
 /// A request from a group member.
 #[derive(Clone, Debug)]
-pub enum Ask {
-    Join(Join),
+pub enum GroupRequest {
+    JoinRequest(JoinRequest),
     /// Fetches the member's assignment. The leader's request supplies the assignments of all members.
-    Share {
-        who: Who,
+    Sync {
+        identity: MemberIds,
         generation: i32,
         /// The protocol type and protocol name that the member expects, if it sends them.
         protocols: [Option<Arc<str>>; 2],
-        shares: Vec<(Arc<str>, Bytes)>,
+        assignments: Vec<(Arc<str>, Bytes)>,
     },
     /// Keeps the session alive and checks for a rebalance.
-    Beat {
-        who: Who,
+    Heartbeat {
+        identity: MemberIds,
         generation: i32,
     },
-    Leave(Who),
+    Leave(MemberIds),
 }
 
 /// The result of a join, as sent to one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Joined {
+pub struct JoinResult {
     pub generation: i32,
     pub protocol_type: Arc<str>,
     pub protocol: Arc<str>,
@@ -99,29 +99,29 @@ pub struct Joined {
     /// The ID of the member that receives this result.
     pub member: Arc<str>,
     /// Whether the leader must keep the existing assignments.
-    pub skips: bool,
+    pub skip_assignment: bool,
     /// All members with their protocol metadata. Empty except for the leader.
-    pub members: Vec<(Who, Bytes)>,
+    pub members: Vec<(MemberIds, Bytes)>,
 }
 
 /// The response to a [`GroupRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    Joined(Joined),
+pub enum GroupResponse {
+    JoinResult(JoinResult),
     /// The client must join again with this member ID.
-    Named(Arc<str>),
-    Share {
+    MemberIdRequired(Arc<str>),
+    Synced {
         protocol_type: Arc<str>,
         protocol: Arc<str>,
-        share: Bytes,
+        assignment: Bytes,
     },
     Done,
-    Refused(ResponseError),
+    Rejected(ResponseError),
 }
 
-impl From<Result<(), ResponseError>> for Answer {
+impl From<Result<(), ResponseError>> for GroupResponse {
     fn from(result: Result<(), ResponseError>) -> Self {
-        result.map_or_else(Self::Refused, |()| Self::Done)
+        result.map_or_else(Self::Rejected, |()| Self::Done)
     }
 }
 
@@ -130,9 +130,9 @@ enum Phase {
     /// There are no members.
     Empty,
     /// Waiting for all members to join. The phase does not end before `not_before`.
-    Joining { since: Instant, quiet: Instant },
+    Joining { since: Instant, not_before: Instant },
     /// Waiting for the leader's assignment.
-    Sharing { since: Instant },
+    Syncing { since: Instant },
     /// The assignment is final and members can fetch it.
     Stable { since: Instant },
 }
@@ -140,116 +140,116 @@ enum Phase {
 #[derive(Clone, Debug)]
 pub struct Member<W> {
     pub instance: Option<Arc<str>>,
-    pub profile: Profile,
-    pub share: Bytes,
-    heard: Instant,
+    pub profile: MemberProfile,
+    pub assignment: Bytes,
+    last_seen: Instant,
     /// The member's pending join request.
-    joins: Option<W>,
+    join_waiter: Option<W>,
     /// The member's pending sync request.
-    asks: Option<W>,
+    sync_waiter: Option<W>,
     /// Whether the member has sent a sync request in this generation.
-    has_asked: bool,
+    has_synced: bool,
 }
 
 impl<W> Member<W> {
-    fn knows(&self, protocol: &str) -> bool {
-        self.profile.protocols.iter().any(|known| *known.name == *protocol)
+    fn supports(&self, protocol: &str) -> bool {
+        self.profile.protocols.iter().any(|supported| *supported.name == *protocol)
     }
 
     /// Returns when the member's session expires, or `None` while it has a pending request.
-    fn ends(&self) -> Option<Instant> {
-        let waits = self.joins.is_some() || self.asks.is_some();
-        (!waits).then(|| self.heard + self.profile.session)
+    fn session_deadline(&self) -> Option<Instant> {
+        let is_waiting = self.join_waiter.is_some() || self.sync_waiter.is_some();
+        (!is_waiting).then(|| self.last_seen + self.profile.session_timeout)
     }
 
     /// Returns the member's metadata for `protocol`.
     pub fn metadata(&self, protocol: &str) -> Bytes {
-        let known = self.profile.protocols.iter().find(|known| *known.name == *protocol);
-        known.map(|known| known.metadata.clone()).unwrap_or_default()
+        let supported = self.profile.protocols.iter().find(|supported| *supported.name == *protocol);
+        supported.map(|supported| supported.metadata.clone()).unwrap_or_default()
     }
 }
 
 /// A client that was given a member ID but has not joined with it yet.
 #[derive(Clone, Copy, Debug)]
-struct Expected {
+struct PendingMember {
     since: Instant,
-    until: Instant,
+    expires_at: Instant,
 }
 
 /// A group that uses the classic protocol. `W` identifies a request that awaits its response.
 #[derive(Clone, Debug)]
-pub struct Classic<W> {
+pub struct ClassicGroup<W> {
     phase: Phase,
     generation: i32,
     protocol_type: Arc<str>,
     protocol: Arc<str>,
     leader: Arc<str>,
     members: BTreeMap<Arc<str>, Member<W>>,
-    expected: BTreeMap<Arc<str>, Expected>,
+    pending: BTreeMap<Arc<str>, PendingMember>,
     /// Responses not yet returned to the caller.
-    due: Vec<(W, Answer)>,
+    responses: Vec<(W, GroupResponse)>,
 }
 
-impl<W> Classic<W> {
+impl<W> ClassicGroup<W> {
     /// Creates an empty group whose first generation follows `generation`.
     pub fn new(generation: i32) -> Self {
         let (protocol_type, protocol, leader) = Default::default();
-        let (members, expected, due) = Default::default();
-        Self { phase: Phase::Empty, generation, protocol_type, protocol, leader, members, expected, due }
+        let (members, pending, responses) = Default::default();
+        Self { phase: Phase::Empty, generation, protocol_type, protocol, leader, members, pending, responses }
     }
 
     /// Handles a request and returns the responses that are now ready, possibly for other members too.
-    pub fn step(&mut self, ask: Ask, waiter: W, now: Instant) -> Vec<(W, Answer)> {
-        match ask {
-            Ask::Join(join) => self.join(join, waiter, now),
-            Ask::Share { who, generation, protocols, shares } => {
-                match self.check_share(&who, generation, &protocols) {
-                    Ok(()) => self.share(&who.member, shares, waiter, now),
-                    Err(refused) => self.due.push((waiter, Answer::Refused(refused))),
+    pub fn step(&mut self, request: GroupRequest, waiter: W, now: Instant) -> Vec<(W, GroupResponse)> {
+        match request {
+            GroupRequest::JoinRequest(join) => self.join(join, waiter, now),
+            GroupRequest::Sync { identity, generation, protocols, assignments } => {
+                match self.check_sync(&identity, generation, &protocols) {
+                    Ok(()) => self.sync(&identity.member, assignments, waiter, now),
+                    Err(error) => self.responses.push((waiter, GroupResponse::Rejected(error))),
                 }
             }
-            Ask::Beat { who, generation } => {
-                let answer = self.beat(&who, generation, now);
-                self.due.push((waiter, answer.into()));
+            GroupRequest::Heartbeat { identity, generation } => {
+                let result = self.heartbeat(&identity, generation, now);
+                self.responses.push((waiter, result.into()));
             }
-            Ask::Leave(who) => {
-                let answer = self.leave(&who, now);
-                self.due.push((waiter, answer.into()));
+            GroupRequest::Leave(identity) => {
+                let result = self.leave(&identity, now);
+                self.responses.push((waiter, result.into()));
             }
         }
-        self.go_on(now);
-        std::mem::take(&mut self.due)
+        self.try_complete_join(now);
+        std::mem::take(&mut self.responses)
     }
 
     /// Removes members whose session or sync has timed out, and returns the responses that are now ready.
-    pub fn pass(&mut self, now: Instant) -> Vec<(W, Answer)> {
-        self.expected.retain(|_, expected| now < expected.until);
+    pub fn tick(&mut self, now: Instant) -> Vec<(W, GroupResponse)> {
+        self.pending.retain(|_, pending| now < pending.expires_at);
         let is_late = match self.phase {
-            Phase::Sharing { since } | Phase::Stable { since } => now >= since + self.patience(),
+            Phase::Syncing { since } | Phase::Stable { since } => now >= since + self.rebalance_timeout(),
             Phase::Empty | Phase::Joining { .. } => false,
         };
-        let is_gone =
-            |member: &Member<W>| member.ends().is_some_and(|end| now >= end) || is_late && !member.has_asked;
-        let gone: Vec<Arc<str>> =
-            self.members.iter().filter(|(_, member)| is_gone(member)).map(|(id, _)| id.clone()).collect();
-        for id in gone {
+        let is_expired =
+            |member: &Member<W>| member.session_deadline().is_some_and(|end| now >= end) || is_late && !member.has_synced;
+        let expired: Vec<Arc<str>> =
+            self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
+        for id in expired {
             self.remove(&id, now);
         }
-        self.go_on(now);
-        std::mem::take(&mut self.due)
+        self.try_complete_join(now);
+        std::mem::take(&mut self.responses)
     }
 
     /// Returns when [`ClassicGroup::tick`] must next be called.
-    pub fn due_at(&self, now: Instant) -> Option<Instant> {
-        let sessions = self.members.values().filter_map(Member::ends);
-        let expected =
-            self.expected.values().flat_map(|expected| [expected.since + EXPECTED, expected.until]);
+    pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
+        let sessions = self.members.values().filter_map(Member::session_deadline);
+        let pending =
+            self.pending.values().flat_map(|pending| [pending.since + PENDING_MEMBER_WAIT, pending.expires_at]);
         let phase = match self.phase {
             Phase::Empty => None,
-            Phase::Joining { since, quiet } => Some([quiet, since + self.patience()]),
-            Phase::Sharing { since } | Phase::Stable { since } => Some([since + self.patience(); 2]),
+            Phase::Joining { since, not_before } => Some([not_before, since + self.rebalance_timeout()]),
+            Phase::Syncing { since } | Phase::Stable { since } => Some([since + self.rebalance_timeout(); 2]),
         };
-        let all = sessions.chain(expected).chain(phase.into_iter().flatten());
+        let all = sessions.chain(pending).chain(phase.into_iter().flatten());
         all.filter(|at| *at > now).min()
     }
 
@@ -258,36 +258,36 @@ impl<W> Classic<W> {
     ///
     /// # Errors
     /// Returns the Kafka error code for the client.
-    pub fn check_commit(&mut self, who: &Who, generation: i32, now: Instant) -> Result<(), ResponseError> {
+    pub fn check_commit(&mut self, identity: &MemberIds, generation: i32, now: Instant) -> Result<(), ResponseError> {
         if generation < 0 && self.members.is_empty() {
             return Ok(());
         }
         let (phase, current) = (self.phase, self.generation);
-        let member = self.member(who)?;
+        let member = self.member(identity)?;
         if generation != current {
             return Err(ResponseError::IllegalGeneration);
         }
-        if matches!(phase, Phase::Sharing { .. }) {
+        if matches!(phase, Phase::Syncing { .. }) {
             // The member may be about to lose its partitions.
             return Err(ResponseError::RebalanceInProgress);
         }
-        member.heard = now;
+        member.last_seen = now;
         Ok(())
     }
 
     /// Removes all members and fails their pending requests with `error`.
-    pub fn disband(&mut self, why: ResponseError) -> Vec<(W, Answer)> {
-        self.expected.clear();
+    pub fn disband(&mut self, error: ResponseError) -> Vec<(W, GroupResponse)> {
+        self.pending.clear();
         let members = std::mem::take(&mut self.members).into_values();
-        let waiters = members.flat_map(|member| member.joins.into_iter().chain(member.asks));
-        let told = waiters.map(|waiter| (waiter, Answer::Refused(why))).collect();
+        let waiters = members.flat_map(|member| member.join_waiter.into_iter().chain(member.sync_waiter));
+        let responses = waiters.map(|waiter| (waiter, GroupResponse::Rejected(error))).collect();
         self.phase = Phase::Empty;
-        told
+        responses
     }
 
     /// Returns whether the group has no current or pending members.
     pub fn is_unused(&self) -> bool {
-        self.members.is_empty() && self.expected.is_empty()
+        self.members.is_empty() && self.pending.is_empty()
     }
 
     /// All members, by their ids.
@@ -305,155 +305,155 @@ impl<W> Classic<W> {
         match self.phase {
             Phase::Empty => "Empty",
             Phase::Joining { .. } => "PreparingRebalance",
-            Phase::Sharing { .. } => "CompletingRebalance",
+            Phase::Syncing { .. } => "CompletingRebalance",
             Phase::Stable { .. } => "Stable",
         }
     }
 
     /// Estimates the group's memory usage.
     pub fn bytes(&self) -> usize {
-        let of = |member: &Member<W>| {
+        let member_bytes = |member: &Member<W>| {
             let protocols = member.profile.protocols.iter();
-            MEMBER_BYTES + member.share.len() + protocols.map(|known| known.metadata.len()).sum::<usize>()
+            MEMBER_OVERHEAD_BYTES + member.assignment.len() + protocols.map(|supported| supported.metadata.len()).sum::<usize>()
         };
-        self.members.values().map(of).sum::<usize>() + self.expected.len() * MEMBER_BYTES
+        self.members.values().map(member_bytes).sum::<usize>() + self.pending.len() * MEMBER_OVERHEAD_BYTES
     }
 
     /// Returns the ID of the member that has this instance ID.
-    fn holder(&self, instance: &str) -> Option<&Arc<str>> {
-        let has = |member: &Member<W>| member.instance.as_deref() == Some(instance);
-        self.members.iter().find(|(_, member)| has(member)).map(|(id, _)| id)
+    fn static_member_id(&self, instance: &str) -> Option<&Arc<str>> {
+        let has_instance = |member: &Member<W>| member.instance.as_deref() == Some(instance);
+        self.members.iter().find(|(_, member)| has_instance(member)).map(|(id, _)| id)
     }
 
-    fn member(&mut self, who: &Who) -> Result<&mut Member<W>, ResponseError> {
-        if let Some(instance) = &who.instance {
-            match self.holder(instance) {
-                Some(holder) if *holder != who.member => return Err(ResponseError::FencedInstanceId),
+    fn member(&mut self, identity: &MemberIds) -> Result<&mut Member<W>, ResponseError> {
+        if let Some(instance) = &identity.instance {
+            match self.static_member_id(instance) {
+                Some(static_id) if *static_id != identity.member => return Err(ResponseError::FencedInstanceId),
                 Some(_) => {}
                 None => return Err(ResponseError::UnknownMemberId),
             }
         }
-        self.members.get_mut(&who.member).ok_or(ResponseError::UnknownMemberId)
+        self.members.get_mut(&identity.member).ok_or(ResponseError::UnknownMemberId)
     }
 
     /// Returns whether the joining member shares a protocol type and a protocol with all other members.
-    fn suits(&self, join: &Join, own_id: Option<&Arc<str>>) -> bool {
+    fn is_compatible(&self, join: &JoinRequest, member_id: Option<&Arc<str>>) -> bool {
         let others: Vec<_> =
-            self.members.iter().filter(|(id, _)| Some(*id) != own_id).map(|(_, member)| member).collect();
+            self.members.iter().filter(|(id, _)| Some(*id) != member_id).map(|(_, member)| member).collect();
         let protocols = &join.profile.protocols;
         !join.protocol_type.is_empty()
             && (others.is_empty() || join.protocol_type == self.protocol_type)
-            && protocols.iter().any(|own| others.iter().all(|other| other.knows(&own.name)))
+            && protocols.iter().any(|offered| others.iter().all(|other| other.supports(&offered.name)))
     }
 
-    fn join(&mut self, join: Join, waiter: W, now: Instant) {
-        let holder = join.who.instance.as_deref().and_then(|instance| self.holder(instance)).cloned();
-        let id = join.who.member.clone();
-        let own_id = if id.is_empty() { holder.clone() } else { Some(id.clone()) };
-        if !self.suits(&join, own_id.as_ref()) {
-            self.due.push((waiter, Answer::Refused(ResponseError::InconsistentGroupProtocol)));
-        } else if holder.is_none() && self.expected.remove(&id).is_some() {
+    fn join(&mut self, join: JoinRequest, waiter: W, now: Instant) {
+        let static_id = join.identity.instance.as_deref().and_then(|instance| self.static_member_id(instance)).cloned();
+        let id = join.identity.member.clone();
+        let member_id = if id.is_empty() { static_id.clone() } else { Some(id.clone()) };
+        if !self.is_compatible(&join, member_id.as_ref()) {
+            self.responses.push((waiter, GroupResponse::Rejected(ResponseError::InconsistentGroupProtocol)));
+        } else if static_id.is_none() && self.pending.remove(&id).is_some() {
             self.add(id, join, waiter, now);
         } else if !id.is_empty() {
-            self.join_again(join, waiter, now);
-        } else if let Some(before) = holder {
-            self.replace(&before, join, waiter, now);
-        } else if self.members.len() + self.expected.len() >= MEMBERS {
-            self.due.push((waiter, Answer::Refused(ResponseError::GroupMaxSizeReached)));
-        } else if join.needs_id && join.who.instance.is_none() {
-            let expected = Expected { since: now, until: now + join.profile.session };
-            self.expected.insert(join.new_id.clone(), expected);
-            self.due.push((waiter, Answer::Named(join.new_id)));
+            self.rejoin(join, waiter, now);
+        } else if let Some(old_id) = static_id {
+            self.replace_static_member(&old_id, join, waiter, now);
+        } else if self.members.len() + self.pending.len() >= MAX_MEMBERS {
+            self.responses.push((waiter, GroupResponse::Rejected(ResponseError::GroupMaxSizeReached)));
+        } else if join.needs_id && join.identity.instance.is_none() {
+            let pending = PendingMember { since: now, expires_at: now + join.profile.session_timeout };
+            self.pending.insert(join.new_id.clone(), pending);
+            self.responses.push((waiter, GroupResponse::MemberIdRequired(join.new_id)));
         } else {
             self.add(join.new_id.clone(), join, waiter, now);
         }
     }
 
-    fn add(&mut self, id: Arc<str>, join: Join, waiter: W, now: Instant) {
+    fn add(&mut self, id: Arc<str>, join: JoinRequest, waiter: W, now: Instant) {
         if self.members.is_empty() {
             self.protocol_type = join.protocol_type;
         }
         let member = Member {
-            instance: join.who.instance,
+            instance: join.identity.instance,
             profile: join.profile,
-            share: Bytes::new(),
-            heard: now,
-            joins: Some(waiter),
-            asks: None,
-            has_asked: false,
+            assignment: Bytes::new(),
+            last_seen: now,
+            join_waiter: Some(waiter),
+            sync_waiter: None,
+            has_synced: false,
         };
         self.members.insert(id, member);
         self.rebalance(now);
-        if let Phase::Joining { since, quiet } = &mut self.phase
-            && now < *quiet
+        if let Phase::Joining { since, not_before } = &mut self.phase
+            && now < *not_before
         {
-            *quiet = (now + SETTLE).min(*since + SETTLE_IN_ALL);
+            *not_before = (now + INITIAL_REBALANCE_DELAY).min(*since + MAX_INITIAL_REBALANCE_DELAY);
         }
     }
 
     /// Handles a join from an existing member. It causes a rebalance only if something has changed.
-    fn join_again(&mut self, join: Join, waiter: W, now: Instant) {
-        let (phase, is_leader) = (self.phase, self.leader == join.who.member);
-        let member = match self.member(&join.who) {
+    fn rejoin(&mut self, join: JoinRequest, waiter: W, now: Instant) {
+        let (phase, is_leader) = (self.phase, self.leader == join.identity.member);
+        let member = match self.member(&join.identity) {
             Ok(member) => member,
-            Err(refused) => return self.due.push((waiter, Answer::Refused(refused))),
+            Err(error) => return self.responses.push((waiter, GroupResponse::Rejected(error))),
         };
         let is_same = member.profile.protocols == join.profile.protocols;
-        (member.profile, member.heard) = (join.profile, now);
-        let goes_on = match phase {
-            Phase::Sharing { .. } => is_same,
+        (member.profile, member.last_seen) = (join.profile, now);
+        let keeps_generation = match phase {
+            Phase::Syncing { .. } => is_same,
             // A leader rejoins when the partitions to assign have changed, so that always causes a rebalance.
             Phase::Stable { .. } => is_same && !is_leader,
             Phase::Empty | Phase::Joining { .. } => false,
         };
-        if goes_on {
-            let joined = self.joined(&join.who.member);
-            return self.due.push((waiter, Answer::Joined(joined)));
+        if keeps_generation {
+            let joined = self.join_result(&join.identity.member);
+            return self.responses.push((waiter, GroupResponse::JoinResult(joined)));
         }
-        if let Some(before) = member.joins.replace(waiter) {
-            self.due.push((before, Answer::Refused(ResponseError::RebalanceInProgress)));
+        if let Some(old_waiter) = member.join_waiter.replace(waiter) {
+            self.responses.push((old_waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
         }
         self.rebalance(now);
     }
 
     /// Replaces the member that has the same instance ID. In a stable group this needs no rebalance.
-    fn replace(&mut self, before: &str, join: Join, waiter: W, now: Instant) {
-        let Join { new_id: id, may_skip, profile, .. } = join;
+    fn replace_static_member(&mut self, old_id: &str, join: JoinRequest, waiter: W, now: Instant) {
+        let JoinRequest { new_id: id, can_skip_assignment, profile, .. } = join;
         let leader = self.leader.clone();
-        let Some(old) = self.members.remove(before) else {
-            return self.due.push((waiter, Answer::Refused(ResponseError::UnknownMemberId)));
+        let Some(old) = self.members.remove(old_id) else {
+            return self.responses.push((waiter, GroupResponse::Rejected(ResponseError::UnknownMemberId)));
         };
-        let waiters = old.joins.into_iter().chain(old.asks);
-        self.due.extend(waiters.map(|waiter| (waiter, Answer::Refused(ResponseError::FencedInstanceId))));
-        self.members.insert(id.clone(), Member { profile, heard: now, joins: None, asks: None, ..old });
-        if *leader == *before {
+        let waiters = old.join_waiter.into_iter().chain(old.sync_waiter);
+        self.responses.extend(waiters.map(|waiter| (waiter, GroupResponse::Rejected(ResponseError::FencedInstanceId))));
+        self.members.insert(id.clone(), Member { profile, last_seen: now, join_waiter: None, sync_waiter: None, ..old });
+        if *leader == *old_id {
             self.leader = id.clone();
         }
-        if matches!(self.phase, Phase::Stable { .. }) && self.common_protocol() == self.protocol {
-            let mut joined = self.joined(&id);
-            if may_skip {
-                joined.skips = self.leader == id;
+        if matches!(self.phase, Phase::Stable { .. }) && self.select_protocol() == self.protocol {
+            let mut joined = self.join_result(&id);
+            if can_skip_assignment {
+                joined.skip_assignment = self.leader == id;
             } else {
                 // Do not tell this client that it leads: it would compute a new assignment that no other member would
                 // receive.
                 (joined.leader, joined.members) = (leader, Vec::new());
             }
-            return self.due.push((waiter, Answer::Joined(joined)));
+            return self.responses.push((waiter, GroupResponse::JoinResult(joined)));
         }
         if let Some(member) = self.members.get_mut(&id) {
-            member.joins = Some(waiter);
+            member.join_waiter = Some(waiter);
         }
         self.rebalance(now);
     }
 
-    fn check_share(
+    fn check_sync(
         &mut self,
-        who: &Who,
+        identity: &MemberIds,
         generation: i32,
         [protocol_type, protocol]: &[Option<Arc<str>>; 2],
     ) -> Result<(), ResponseError> {
-        self.member(who)?;
-        let differs = |said: &Option<Arc<str>>, is: &Arc<str>| said.as_ref().is_some_and(|said| said != is);
+        self.member(identity)?;
+        let differs = |claimed: &Option<Arc<str>>, actual: &Arc<str>| claimed.as_ref().is_some_and(|claimed| claimed != actual);
         if generation != self.generation {
             return Err(ResponseError::IllegalGeneration);
         }
@@ -467,19 +467,19 @@ impl<W> Classic<W> {
     }
 
     /// Responds with the member's assignment once the leader has supplied it.
-    fn share(&mut self, id: &Arc<str>, shares: Vec<(Arc<str>, Bytes)>, waiter: W, now: Instant) {
+    fn sync(&mut self, id: &Arc<str>, assignments: Vec<(Arc<str>, Bytes)>, waiter: W, now: Instant) {
         if let Some(member) = self.members.get_mut(id) {
-            (member.heard, member.has_asked) = (now, true);
-            if let Some(before) = member.asks.replace(waiter) {
-                self.due.push((before, Answer::Refused(ResponseError::RebalanceInProgress)));
+            (member.last_seen, member.has_synced) = (now, true);
+            if let Some(old_waiter) = member.sync_waiter.replace(waiter) {
+                self.responses.push((old_waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
             }
         }
-        if let Phase::Sharing { since } = self.phase
+        if let Phase::Syncing { since } = self.phase
             && self.leader == *id
         {
-            for (id, share) in shares {
+            for (id, assignment) in assignments {
                 if let Some(member) = self.members.get_mut(&id) {
-                    member.share = share;
+                    member.assignment = assignment;
                 }
             }
             self.phase = Phase::Stable { since };
@@ -488,31 +488,31 @@ impl<W> Classic<W> {
             return;
         }
         for member in self.members.values_mut() {
-            let Some(waiter) = member.asks.take() else { continue };
-            member.heard = now;
+            let Some(waiter) = member.sync_waiter.take() else { continue };
+            member.last_seen = now;
             let (protocol_type, protocol) = (self.protocol_type.clone(), self.protocol.clone());
-            self.due.push((waiter, Answer::Share { protocol_type, protocol, share: member.share.clone() }));
+            self.responses.push((waiter, GroupResponse::Synced { protocol_type, protocol, assignment: member.assignment.clone() }));
         }
     }
 
-    fn beat(&mut self, who: &Who, generation: i32, now: Instant) -> Result<(), ResponseError> {
+    fn heartbeat(&mut self, identity: &MemberIds, generation: i32, now: Instant) -> Result<(), ResponseError> {
         let (phase, current) = (self.phase, self.generation);
-        let member = self.member(who)?;
+        let member = self.member(identity)?;
         if generation != current {
             return Err(ResponseError::IllegalGeneration);
         }
-        member.heard = now;
+        member.last_seen = now;
         if matches!(phase, Phase::Joining { .. }) { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
     }
 
     /// Removes a member. Admin tools identify it by instance ID alone.
-    fn leave(&mut self, who: &Who, now: Instant) -> Result<(), ResponseError> {
-        if self.expected.remove(&who.member).is_some() {
+    fn leave(&mut self, identity: &MemberIds, now: Instant) -> Result<(), ResponseError> {
+        if self.pending.remove(&identity.member).is_some() {
             return Ok(());
         }
-        let id = match &who.instance {
-            Some(instance) if who.member.is_empty() => self.holder(instance).cloned(),
-            _ => self.member(who).map(|_| Some(who.member.clone()))?,
+        let id = match &identity.instance {
+            Some(instance) if identity.member.is_empty() => self.static_member_id(instance).cloned(),
+            _ => self.member(identity).map(|_| Some(identity.member.clone()))?,
         };
         let id = id.ok_or(ResponseError::UnknownMemberId)?;
         self.remove(&id, now);
@@ -521,90 +521,90 @@ impl<W> Classic<W> {
 
     fn remove(&mut self, id: &str, now: Instant) {
         let Some(member) = self.members.remove(id) else { return };
-        let waiters = member.joins.into_iter().chain(member.asks);
-        self.due.extend(waiters.map(|waiter| (waiter, Answer::Refused(ResponseError::UnknownMemberId))));
+        let waiters = member.join_waiter.into_iter().chain(member.sync_waiter);
+        self.responses.extend(waiters.map(|waiter| (waiter, GroupResponse::Rejected(ResponseError::UnknownMemberId))));
         self.rebalance(now);
     }
 
     /// Starts a rebalance, in which all members must rejoin.
     fn rebalance(&mut self, now: Instant) {
-        let quiet = match self.phase {
+        let not_before = match self.phase {
             Phase::Joining { .. } => return,
-            Phase::Empty => now + SETTLE,
-            Phase::Sharing { .. } | Phase::Stable { .. } => now,
+            Phase::Empty => now + INITIAL_REBALANCE_DELAY,
+            Phase::Syncing { .. } | Phase::Stable { .. } => now,
         };
-        self.phase = Phase::Joining { since: now, quiet };
+        self.phase = Phase::Joining { since: now, not_before };
         for member in self.members.values_mut() {
-            let Some(waiter) = member.asks.take() else { continue };
-            member.heard = now;
-            self.due.push((waiter, Answer::Refused(ResponseError::RebalanceInProgress)));
+            let Some(waiter) = member.sync_waiter.take() else { continue };
+            member.last_seen = now;
+            self.responses.push((waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
         }
     }
 
     /// Starts the next generation once all members have joined or the rebalance has timed out.
-    fn go_on(&mut self, now: Instant) {
-        let Phase::Joining { since, quiet } = self.phase else { return };
-        let is_expected = |expected: &Expected| now < expected.since + EXPECTED;
-        let has_all = self.members.values().all(|member| member.joins.is_some())
-            && !self.expected.values().any(is_expected);
-        let is_late = now >= since + self.patience();
-        if !self.members.is_empty() && (now < quiet || !has_all && !is_late) {
+    fn try_complete_join(&mut self, now: Instant) {
+        let Phase::Joining { since, not_before } = self.phase else { return };
+        let is_awaited = |pending: &PendingMember| now < pending.since + PENDING_MEMBER_WAIT;
+        let all_joined = self.members.values().all(|member| member.join_waiter.is_some())
+            && !self.pending.values().any(is_awaited);
+        let is_late = now >= since + self.rebalance_timeout();
+        if !self.members.is_empty() && (now < not_before || !all_joined && !is_late) {
             return;
         }
         // Static members that did not rejoin keep their place until their sessions expire.
-        self.members.retain(|_, member| member.joins.is_some() || member.instance.is_some());
+        self.members.retain(|_, member| member.join_waiter.is_some() || member.instance.is_some());
         if self.members.is_empty() {
             (self.phase, self.leader, self.protocol) = (Phase::Empty, Arc::default(), Arc::default());
             return;
         }
-        let joins = |member: &Member<W>| member.joins.is_some();
-        let Some(first) = self.members.iter().find(|(_, member)| joins(member)).map(|(id, _)| id.clone())
+        let has_joined = |member: &Member<W>| member.join_waiter.is_some();
+        let Some(first) = self.members.iter().find(|(_, member)| has_joined(member)).map(|(id, _)| id.clone())
         else {
-            self.phase = Phase::Joining { since: now, quiet: now };
+            self.phase = Phase::Joining { since: now, not_before: now };
             return;
         };
-        if !self.members.get(&self.leader).is_some_and(joins) {
+        if !self.members.get(&self.leader).is_some_and(has_joined) {
             self.leader = first;
         }
         self.generation = self.generation.wrapping_add(1).max(1);
-        self.protocol = self.common_protocol();
-        self.phase = Phase::Sharing { since: now };
-        let have_joined = self.members.iter().filter(|(_, member)| joins(member));
-        let told: Vec<Joined> = have_joined.map(|(id, _)| self.joined(id)).collect();
+        self.protocol = self.select_protocol();
+        self.phase = Phase::Syncing { since: now };
+        let have_joined = self.members.iter().filter(|(_, member)| has_joined(member));
+        let results: Vec<JoinResult> = have_joined.map(|(id, _)| self.join_result(id)).collect();
         for member in self.members.values_mut() {
-            (member.share, member.has_asked) = (Bytes::new(), false);
+            (member.assignment, member.has_synced) = (Bytes::new(), false);
         }
-        for joined in told {
+        for joined in results {
             let Some(member) = self.members.get_mut(&joined.member) else { continue };
-            member.heard = now;
-            self.due.extend(member.joins.take().map(|waiter| (waiter, Answer::Joined(joined))));
+            member.last_seen = now;
+            self.responses.extend(member.join_waiter.take().map(|waiter| (waiter, GroupResponse::JoinResult(joined))));
         }
     }
 
     /// Builds the join result for member `id`.
-    fn joined(&self, id: &Arc<str>) -> Joined {
-        let seen = |(id, member): (&Arc<str>, &Member<W>)| {
-            let who = Who { member: id.clone(), instance: member.instance.clone() };
-            (who, member.metadata(&self.protocol))
+    fn join_result(&self, id: &Arc<str>) -> JoinResult {
+        let describe = |(id, member): (&Arc<str>, &Member<W>)| {
+            let identity = MemberIds { member: id.clone(), instance: member.instance.clone() };
+            (identity, member.metadata(&self.protocol))
         };
         let is_leader = self.leader == *id;
-        Joined {
+        JoinResult {
             generation: self.generation,
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
             member: id.clone(),
-            skips: false,
-            members: if is_leader { self.members.iter().map(seen).collect() } else { Vec::new() },
+            skip_assignment: false,
+            members: if is_leader { self.members.iter().map(describe).collect() } else { Vec::new() },
         }
     }
 
     /// Selects the protocol that most members prefer among those that all support.
-    fn common_protocol(&self) -> Arc<str> {
+    fn select_protocol(&self) -> Arc<str> {
         let first = self.members.values().next().into_iter().flat_map(|member| &member.profile.protocols);
         let common: BTreeSet<&Arc<str>> = first
             .map(|protocol| &protocol.name)
-            .filter(|name| self.members.values().all(|member| member.knows(name)))
+            .filter(|name| self.members.values().all(|member| member.supports(name)))
             .collect();
         let mut votes: BTreeMap<&Arc<str>, usize> = BTreeMap::new();
         for member in self.members.values() {
@@ -618,12 +618,12 @@ impl<W> Classic<W> {
     }
 
     /// Returns the longest rebalance timeout of any member.
-    fn patience(&self) -> Duration {
-        self.members.values().map(|member| member.profile.patience).max().unwrap_or_default()
+    fn rebalance_timeout(&self) -> Duration {
+        self.members.values().map(|member| member.profile.rebalance_timeout).max().unwrap_or_default()
     }
 }
 
-impl<W> Classic<W> {
+impl<W> ClassicGroup<W> {
     /// The state that another coordinator needs to continue the current generation.
     pub fn to_stored(&self) -> v1::StoredClassicGroup {
         let protocol = |protocol: &Protocol| v1::StoredClassicProtocol {
@@ -634,14 +634,14 @@ impl<W> Classic<W> {
             instance: member.instance.as_deref().map(str::to_owned),
             client_id: member.profile.client.to_string(),
             host: member.profile.host.to_string(),
-            session_timeout_ms: millis(member.profile.session),
-            rebalance_timeout_ms: millis(member.profile.patience),
+            session_timeout_ms: millis(member.profile.session_timeout),
+            rebalance_timeout_ms: millis(member.profile.rebalance_timeout),
             protocols: member.profile.protocols.iter().map(protocol).collect(),
-            assignment: member.share.clone(),
+            assignment: member.assignment.clone(),
         };
         let phase = match self.phase {
             Phase::Empty | Phase::Joining { .. } => StoredPhase::Joining,
-            Phase::Sharing { .. } => StoredPhase::Syncing,
+            Phase::Syncing { .. } => StoredPhase::Syncing,
             Phase::Stable { .. } => StoredPhase::Stable,
         };
         v1::StoredClassicGroup {
@@ -657,8 +657,8 @@ impl<W> Classic<W> {
     /// Restores a group. All timeouts start again at `now`.
     pub fn from_stored(stored: v1::StoredClassicGroup, now: Instant) -> Self {
         let phase = match stored.phase() {
-            StoredPhase::Unspecified | StoredPhase::Joining => Phase::Joining { since: now, quiet: now },
-            StoredPhase::Syncing => Phase::Sharing { since: now },
+            StoredPhase::Unspecified | StoredPhase::Joining => Phase::Joining { since: now, not_before: now },
+            StoredPhase::Syncing => Phase::Syncing { since: now },
             StoredPhase::Stable => Phase::Stable { since: now },
         };
         // Bytes are copied, so that a member does not keep the whole row in memory.
@@ -668,19 +668,19 @@ impl<W> Classic<W> {
         };
         let member = |member: v1::StoredClassicMember| Member {
             instance: member.instance.map(Arc::from),
-            profile: Profile {
+            profile: MemberProfile {
                 client: member.client_id.into(),
                 host: member.host.into(),
-                session: Duration::from_millis(member.session_timeout_ms),
-                patience: Duration::from_millis(member.rebalance_timeout_ms),
+                session_timeout: Duration::from_millis(member.session_timeout_ms),
+                rebalance_timeout: Duration::from_millis(member.rebalance_timeout_ms),
                 protocols: member.protocols.into_iter().map(protocol).collect(),
             },
-            share: Bytes::copy_from_slice(&member.assignment),
-            heard: now,
-            joins: None,
-            asks: None,
+            assignment: Bytes::copy_from_slice(&member.assignment),
+            last_seen: now,
+            join_waiter: None,
+            sync_waiter: None,
             // The members of a stable group do not send SyncGroup again.
-            has_asked: matches!(phase, Phase::Stable { .. }),
+            has_synced: matches!(phase, Phase::Stable { .. }),
         };
         Self {
             phase,

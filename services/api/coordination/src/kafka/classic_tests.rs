@@ -4,84 +4,84 @@ use proptest::prelude::*;
 
 use super::*;
 
-const SESSION: Duration = Duration::from_secs(10);
-const PATIENCE: Duration = Duration::from_secs(20);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn who(member: &str, instance: Option<&str>) -> Who {
-    Who { member: member.into(), instance: instance.map(Into::into) }
+fn identity(member: &str, instance: Option<&str>) -> MemberIds {
+    MemberIds { member: member.into(), instance: instance.map(Into::into) }
 }
 
 /// Builds a join request in which each protocol's metadata is its name.
-fn join(who: Who, new_id: &str, protocols: &[&str]) -> Join {
+fn join(member_identity: MemberIds, new_id: &str, protocols: &[&str]) -> JoinRequest {
     let protocol =
         |name: &&str| Protocol { name: (*name).into(), metadata: Bytes::copy_from_slice(name.as_bytes()) };
-    let profile = Profile {
+    let profile = MemberProfile {
         client: "test".into(),
         host: "here".into(),
-        session: SESSION,
-        patience: PATIENCE,
+        session_timeout: SESSION_TIMEOUT,
+        rebalance_timeout: REBALANCE_TIMEOUT,
         protocols: protocols.iter().map(protocol).collect(),
     };
-    Join {
-        who,
+    JoinRequest {
+        identity: member_identity,
         new_id: new_id.into(),
         needs_id: false,
-        may_skip: true,
+        can_skip_assignment: true,
         protocol_type: "consumer".into(),
         profile,
     }
 }
 
 /// A group under test. Pending requests are identified by strings.
-struct Rig {
-    group: Classic<&'static str>,
+struct Fixture {
+    group: ClassicGroup<&'static str>,
     now: Instant,
-    answers: BTreeMap<&'static str, Answer>,
+    responses: BTreeMap<&'static str, GroupResponse>,
 }
 
-impl Rig {
+impl Fixture {
     fn new() -> Self {
-        Self { group: Classic::new(0), now: Instant::now(), answers: BTreeMap::new() }
+        Self { group: ClassicGroup::new(0), now: Instant::now(), responses: BTreeMap::new() }
     }
 
-    fn ask(&mut self, caller: &'static str, ask: Ask) -> Option<Answer> {
-        let answers = self.group.step(ask, caller, self.now);
-        self.answers.extend(answers);
-        self.answers.remove(caller)
+    fn send(&mut self, caller: &'static str, request: GroupRequest) -> Option<GroupResponse> {
+        let responses = self.group.step(request, caller, self.now);
+        self.responses.extend(responses);
+        self.responses.remove(caller)
     }
 
-    fn join(&mut self, member: &'static str, protocols: &[&str]) -> Option<Answer> {
+    fn join(&mut self, member: &'static str, protocols: &[&str]) -> Option<GroupResponse> {
         let id = if self.group.members().contains_key(member) { member } else { "" };
-        self.ask(member, Ask::Join(join(who(id, None), member, protocols)))
+        self.send(member, GroupRequest::JoinRequest(join(identity(id, None), member, protocols)))
     }
 
-    fn share(&mut self, member: &'static str, generation: i32, shares: &[&str]) -> Option<Answer> {
-        let share = |of: &&str| ((*of).into(), Bytes::copy_from_slice(of.as_bytes()));
-        let shares = shares.iter().map(share).collect();
-        self.ask(member, Ask::Share { who: who(member, None), generation, protocols: [None, None], shares })
+    fn sync(&mut self, member: &'static str, generation: i32, assignments: &[&str]) -> Option<GroupResponse> {
+        let share = |member_id: &&str| ((*member_id).into(), Bytes::copy_from_slice(member_id.as_bytes()));
+        let assignments = assignments.iter().map(share).collect();
+        self.send(member, GroupRequest::Sync { identity: identity(member, None), generation, protocols: [None, None], assignments })
     }
 
-    fn beat(&mut self, member: &'static str, generation: i32) -> Option<Answer> {
-        self.ask(member, Ask::Beat { who: who(member, None), generation })
+    fn heartbeat(&mut self, member: &'static str, generation: i32) -> Option<GroupResponse> {
+        self.send(member, GroupRequest::Heartbeat { identity: identity(member, None), generation })
     }
 
-    fn commits(&mut self, member: &str, generation: i32) -> Result<(), ResponseError> {
-        self.group.check_commit(&who(member, None), generation, self.now)
+    fn check_commit(&mut self, member: &str, generation: i32) -> Result<(), ResponseError> {
+        self.group.check_commit(&identity(member, None), generation, self.now)
     }
 
     /// Advances the clock, stopping at each of the group's deadlines.
-    fn wait(&mut self, time: Duration) {
-        let until = self.now + time;
-        while let Some(next) = self.group.due_at(self.now).filter(|next| *next <= until) {
+    fn advance(&mut self, time: Duration) {
+        let deadline = self.now + time;
+        while let Some(next) = self.group.next_deadline(self.now).filter(|next| *next <= deadline) {
             self.now = next;
-            self.answers.extend(self.group.pass(self.now));
+            self.responses.extend(self.group.tick(self.now));
         }
-        self.now = until;
+        self.now = deadline;
     }
 
-    fn joined(&mut self, member: &str) -> Joined {
-        match self.answers.remove(member) {
-            Some(Answer::Joined(joined)) => joined,
+    fn take_join_response(&mut self, member: &str) -> JoinResult {
+        match self.responses.remove(member) {
+            Some(GroupResponse::JoinResult(joined)) => joined,
             other => panic!("{member} has not joined: {other:?}"),
         }
     }
@@ -89,224 +89,224 @@ impl Rig {
     /// Replaces the group with one that is restored from its stored form.
     fn fail_over(&mut self) {
         let stored = self.group.to_stored();
-        self.group = Classic::from_stored(stored.clone(), self.now);
+        self.group = ClassicGroup::from_stored(stored.clone(), self.now);
         assert_eq!(self.group.to_stored(), stored);
     }
 
     /// Creates a stable group with these members.
     fn stable(members: &[&'static str]) -> Self {
-        let mut rig = Self::new();
-        members.iter().for_each(|&member| assert_eq!(rig.join(member, &["range"]), None));
-        rig.wait(SETTLE);
-        let leader = rig.joined(members[0]);
+        let mut fixture = Self::new();
+        members.iter().for_each(|&member| assert_eq!(fixture.join(member, &["range"]), None));
+        fixture.advance(INITIAL_REBALANCE_DELAY);
+        let leader = fixture.take_join_response(members[0]);
         assert_eq!(
             (leader.generation, &*leader.leader, leader.members.len()),
             (1, members[0], members.len())
         );
         for &member in members.iter().rev() {
             let shares = if member == members[0] { members } else { &[] };
-            rig.share(member, 1, shares);
+            fixture.sync(member, 1, shares);
         }
-        assert_eq!(rig.group.state(), "Stable");
-        rig.answers.clear();
-        rig
+        assert_eq!(fixture.group.state(), "Stable");
+        fixture.responses.clear();
+        fixture
     }
 }
 
-fn refused(error: ResponseError) -> Option<Answer> {
-    Some(Answer::Refused(error))
+fn rejected(error: ResponseError) -> Option<GroupResponse> {
+    Some(GroupResponse::Rejected(error))
 }
 
 #[test]
 fn stable_group_survives_failover_until_a_session_expires() {
-    let mut rig = Rig::stable(&["a", "b"]);
-    rig.now += SESSION * 2;
+    let mut rig = Fixture::stable(&["a", "b"]);
+    rig.now += SESSION_TIMEOUT * 2;
     rig.fail_over();
     // Longer than the rebalance timeout.
     for _ in 0..6 {
-        rig.wait(SESSION / 2);
-        assert_eq!([rig.beat("a", 1), rig.beat("b", 1)], [Some(Answer::Done), Some(Answer::Done)]);
+        rig.advance(SESSION_TIMEOUT / 2);
+        assert_eq!([rig.heartbeat("a", 1), rig.heartbeat("b", 1)], [Some(GroupResponse::Done), Some(GroupResponse::Done)]);
     }
-    assert_eq!(rig.commits("b", 1), Ok(()));
-    assert_eq!(&rig.group.members()["b"].share[..], b"b");
+    assert_eq!(rig.check_commit("b", 1), Ok(()));
+    assert_eq!(&rig.group.members()["b"].assignment[..], b"b");
 
     rig.fail_over();
-    rig.wait(SESSION / 2);
-    rig.beat("a", 1);
-    rig.wait(SESSION / 2);
-    assert_eq!(rig.beat("a", 1), refused(ResponseError::RebalanceInProgress), "b has timed out");
+    rig.advance(SESSION_TIMEOUT / 2);
+    rig.heartbeat("a", 1);
+    rig.advance(SESSION_TIMEOUT / 2);
+    assert_eq!(rig.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress), "b has timed out");
 }
 
 #[test]
 fn rebalance_continues_after_failover() {
-    let mut rig = Rig::stable(&["a", "b"]);
+    let mut rig = Fixture::stable(&["a", "b"]);
     assert_eq!(rig.join("a", &["range"]), None);
     rig.fail_over();
-    assert_eq!(rig.beat("b", 1), refused(ResponseError::RebalanceInProgress));
+    assert_eq!(rig.heartbeat("b", 1), rejected(ResponseError::RebalanceInProgress));
     assert_eq!(rig.join("a", &["range"]), None);
-    assert!(matches!(rig.join("b", &["range"]), Some(Answer::Joined(Joined { generation: 2, .. }))));
+    assert!(matches!(rig.join("b", &["range"]), Some(GroupResponse::JoinResult(JoinResult { generation: 2, .. }))));
     rig.fail_over();
-    assert_eq!(rig.commits("b", 2), Err(ResponseError::RebalanceInProgress));
-    assert!(matches!(rig.share("a", 2, &["a", "b"]), Some(Answer::Share { .. })));
+    assert_eq!(rig.check_commit("b", 2), Err(ResponseError::RebalanceInProgress));
+    assert!(matches!(rig.sync("a", 2, &["a", "b"]), Some(GroupResponse::Synced { .. })));
     assert_eq!(rig.group.state(), "Stable");
 }
 
 #[test]
 fn static_member_keeps_its_generation_after_failover() {
-    let mut rig = Rig::new();
-    let start = |id| Ask::Join(join(who("", Some("pod")), id, &["range"]));
-    rig.ask("a", start("a"));
-    rig.wait(SETTLE);
-    rig.share("a", 1, &["a"]);
+    let mut rig = Fixture::new();
+    let start = |id| GroupRequest::JoinRequest(join(identity("", Some("pod")), id, &["range"]));
+    rig.send("a", start("a"));
+    rig.advance(INITIAL_REBALANCE_DELAY);
+    rig.sync("a", 1, &["a"]);
     rig.fail_over();
-    let joined = rig.ask("b", start("b"));
-    assert!(matches!(joined, Some(Answer::Joined(Joined { generation: 1, skips: true, .. }))));
-    assert_eq!(&rig.group.members()["b"].share[..], b"a");
+    let joined = rig.send("b", start("b"));
+    assert!(matches!(joined, Some(GroupResponse::JoinResult(JoinResult { generation: 1, skip_assignment: true, .. }))));
+    assert_eq!(&rig.group.members()["b"].assignment[..], b"a");
 }
 
-fn share_of(text: &str) -> Answer {
-    let share = Bytes::copy_from_slice(text.as_bytes());
-    Answer::Share { protocol_type: "consumer".into(), protocol: "range".into(), share }
+fn sync_response(text: &str) -> GroupResponse {
+    let assignment = Bytes::copy_from_slice(text.as_bytes());
+    GroupResponse::Synced { protocol_type: "consumer".into(), protocol: "range".into(), assignment }
 }
 
 #[test]
-fn members_that_start_together_begin_together_and_hear_what_their_leader_says() {
-    let mut rig = Rig::new();
-    assert_eq!((rig.join("a", &["range"]), rig.group.state()), (None, "PreparingRebalance"));
-    rig.wait(SETTLE / 2);
-    assert_eq!(rig.join("b", &["range"]), None);
-    rig.wait(SETTLE / 2);
-    assert!(rig.answers.is_empty(), "more may come");
-    rig.wait(SETTLE);
-    let (a, b) = (rig.joined("a"), rig.joined("b"));
+fn concurrent_joins_share_generation_and_get_leader_assignment() {
+    let mut fixture = Fixture::new();
+    assert_eq!((fixture.join("a", &["range"]), fixture.group.state()), (None, "PreparingRebalance"));
+    fixture.advance(INITIAL_REBALANCE_DELAY / 2);
+    assert_eq!(fixture.join("b", &["range"]), None);
+    fixture.advance(INITIAL_REBALANCE_DELAY / 2);
+    assert!(fixture.responses.is_empty(), "more may come");
+    fixture.advance(INITIAL_REBALANCE_DELAY);
+    let (a, b) = (fixture.take_join_response("a"), fixture.take_join_response("b"));
     assert_eq!((&*a.leader, &*b.leader, a.generation, b.generation), ("a", "a", 1, 1));
     assert_eq!((a.members.len(), b.members.len()), (2, 0), "the leader alone decides");
-    assert_eq!(rig.share("b", 1, &[]), None, "it waits for the leader");
-    assert_eq!(rig.commits("b", 1), Err(ResponseError::RebalanceInProgress));
-    assert_eq!(rig.share("a", 1, &["a", "b"]), Some(share_of("a")));
-    assert_eq!(rig.answers.remove("b"), Some(share_of("b")));
-    assert_eq!((rig.beat("b", 1), rig.commits("b", 1)), (Some(Answer::Done), Ok(())));
-    assert_eq!(rig.share("b", 1, &[]), Some(share_of("b")), "the first answer may have been lost");
+    assert_eq!(fixture.sync("b", 1, &[]), None, "it waits for the leader");
+    assert_eq!(fixture.check_commit("b", 1), Err(ResponseError::RebalanceInProgress));
+    assert_eq!(fixture.sync("a", 1, &["a", "b"]), Some(sync_response("a")));
+    assert_eq!(fixture.responses.remove("b"), Some(sync_response("b")));
+    assert_eq!((fixture.heartbeat("b", 1), fixture.check_commit("b", 1)), (Some(GroupResponse::Done), Ok(())));
+    assert_eq!(fixture.sync("b", 1, &[]), Some(sync_response("b")), "the first answer may have been lost");
 }
 
 #[test]
-fn who_needs_an_id_hears_it_before_it_joins() {
-    let mut rig = Rig::new();
-    let first = Join { needs_id: true, ..join(who("", None), "a", &["range"]) };
-    assert_eq!(rig.ask("a", Ask::Join(first)), Some(Answer::Named("a".into())));
-    assert_eq!(rig.ask("a", Ask::Join(join(who("a", None), "x", &["range"]))), None);
-    rig.wait(SETTLE);
-    assert_eq!(&*rig.joined("a").member, "a");
-    let unknown = rig.ask("b", Ask::Join(join(who("b", None), "x", &["range"])));
-    assert_eq!(unknown, refused(ResponseError::UnknownMemberId), "it is of another life of the group");
+fn returns_member_id_before_first_join() {
+    let mut fixture = Fixture::new();
+    let first = JoinRequest { needs_id: true, ..join(identity("", None), "a", &["range"]) };
+    assert_eq!(fixture.send("a", GroupRequest::JoinRequest(first)), Some(GroupResponse::MemberIdRequired("a".into())));
+    assert_eq!(fixture.send("a", GroupRequest::JoinRequest(join(identity("a", None), "x", &["range"]))), None);
+    fixture.advance(INITIAL_REBALANCE_DELAY);
+    assert_eq!(&*fixture.take_join_response("a").member, "a");
+    let unknown = fixture.send("b", GroupRequest::JoinRequest(join(identity("b", None), "x", &["range"])));
+    assert_eq!(unknown, rejected(ResponseError::UnknownMemberId), "it is of another life of the group");
 }
 
 #[test]
-fn who_joins_has_all_begin_anew_and_the_old_generation_commits_until_then() {
-    let mut rig = Rig::stable(&["a", "b"]);
-    assert_eq!(rig.join("c", &["range"]), None);
-    assert_eq!(rig.beat("a", 1), refused(ResponseError::RebalanceInProgress));
-    assert_eq!(rig.commits("a", 1), Ok(()));
-    assert_eq!((rig.join("a", &["range"]), rig.join("b", &["range"]).is_some()), (None, true));
-    assert_eq!((rig.joined("a").generation, rig.joined("c").generation), (2, 2));
-    assert_eq!(rig.commits("a", 1), Err(ResponseError::IllegalGeneration));
-    assert_eq!(rig.beat("a", 1), refused(ResponseError::IllegalGeneration));
+fn join_triggers_rebalance_and_old_generation_commits_until_it_ends() {
+    let mut fixture = Fixture::stable(&["a", "b"]);
+    assert_eq!(fixture.join("c", &["range"]), None);
+    assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress));
+    assert_eq!(fixture.check_commit("a", 1), Ok(()));
+    assert_eq!((fixture.join("a", &["range"]), fixture.join("b", &["range"]).is_some()), (None, true));
+    assert_eq!((fixture.take_join_response("a").generation, fixture.take_join_response("c").generation), (2, 2));
+    assert_eq!(fixture.check_commit("a", 1), Err(ResponseError::IllegalGeneration));
+    assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::IllegalGeneration));
 }
 
 #[test]
-fn who_does_not_come_back_is_left_behind() {
-    let mut rig = Rig::stable(&["a", "b", "c"]);
-    rig.ask("c", Ask::Leave(who("c", None)));
-    assert_eq!(rig.join("a", &["range"]), None);
+fn removes_member_that_does_not_rejoin() {
+    let mut fixture = Fixture::stable(&["a", "b", "c"]);
+    fixture.send("c", GroupRequest::Leave(identity("c", None)));
+    assert_eq!(fixture.join("a", &["range"]), None);
     for _ in 0..10 {
-        rig.wait(SESSION / 4);
+        fixture.advance(SESSION_TIMEOUT / 4);
         // The member still sends heartbeats, but its application does not poll.
-        rig.beat("b", 1);
+        fixture.heartbeat("b", 1);
     }
-    assert_eq!((rig.joined("a").members.len(), rig.group.members().len()), (1, 1));
-    assert_eq!(rig.beat("b", 1), refused(ResponseError::UnknownMemberId));
+    assert_eq!((fixture.take_join_response("a").members.len(), fixture.group.members().len()), (1, 1));
+    assert_eq!(fixture.heartbeat("b", 1), rejected(ResponseError::UnknownMemberId));
 }
 
 #[test]
-fn who_falls_silent_is_gone_after_its_session() {
-    let mut rig = Rig::stable(&["a", "b"]);
-    rig.wait(SESSION / 2);
-    rig.beat("a", 1);
-    rig.wait(SESSION / 2);
-    assert_eq!(rig.beat("a", 1), refused(ResponseError::RebalanceInProgress), "b has gone");
-    assert_eq!(rig.join("a", &["range"]).map(|_| rig.group.members().len()), Some(1));
-    rig.wait(SESSION + PATIENCE);
-    assert!(rig.group.is_unused());
-    assert_eq!((rig.group.state(), rig.commits("", -1)), ("Empty", Ok(())), "tools may commit now");
+fn removes_member_after_session_timeout() {
+    let mut fixture = Fixture::stable(&["a", "b"]);
+    fixture.advance(SESSION_TIMEOUT / 2);
+    fixture.heartbeat("a", 1);
+    fixture.advance(SESSION_TIMEOUT / 2);
+    assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress), "b has gone");
+    assert_eq!(fixture.join("a", &["range"]).map(|_| fixture.group.members().len()), Some(1));
+    fixture.advance(SESSION_TIMEOUT + REBALANCE_TIMEOUT);
+    assert!(fixture.group.is_unused());
+    assert_eq!((fixture.group.state(), fixture.check_commit("", -1)), ("Empty", Ok(())), "tools may commit now");
 }
 
 #[test]
-fn a_member_whose_leader_never_decides_begins_anew_without_it() {
-    let mut rig = Rig::new();
+fn rebalances_without_leader_that_never_syncs() {
+    let mut fixture = Fixture::new();
     for member in ["a", "b"] {
-        rig.join(member, &["range"]);
+        fixture.join(member, &["range"]);
     }
-    rig.wait(SETTLE);
-    rig.answers.clear();
-    assert_eq!(rig.share("b", 1, &[]), None);
+    fixture.advance(INITIAL_REBALANCE_DELAY);
+    fixture.responses.clear();
+    assert_eq!(fixture.sync("b", 1, &[]), None);
     for _ in 0..9 {
-        rig.wait(SESSION / 4);
-        rig.beat("a", 1);
+        fixture.advance(SESSION_TIMEOUT / 4);
+        fixture.heartbeat("a", 1);
     }
-    assert_eq!(rig.answers.remove("b"), refused(ResponseError::RebalanceInProgress));
-    assert!(matches!(rig.join("b", &["range"]), Some(Answer::Joined(joined)) if &*joined.leader == "b"));
+    assert_eq!(fixture.responses.remove("b"), rejected(ResponseError::RebalanceInProgress));
+    assert!(matches!(fixture.join("b", &["range"]), Some(GroupResponse::JoinResult(joined)) if &*joined.leader == "b"));
 }
 
 #[test]
-fn a_process_that_starts_anew_takes_its_place_and_nobody_notices() {
-    let mut rig = Rig::stable(&["a", "b"]);
-    let named = |member: &str, id: &str| join(who(member, Some("pod-0")), id, &["range"]);
-    assert_eq!(rig.ask("c", Ask::Join(named("", "c"))), None);
+fn static_member_restarts_without_rebalance() {
+    let mut fixture = Fixture::stable(&["a", "b"]);
+    let static_join = |member: &str, id: &str| join(identity(member, Some("pod-0")), id, &["range"]);
+    assert_eq!(fixture.send("c", GroupRequest::JoinRequest(static_join("", "c"))), None);
     for member in ["a", "b"] {
-        rig.join(member, &["range"]);
+        fixture.join(member, &["range"]);
     }
-    let shares = |id: &str| {
-        let (who, shares) = (who(id, Some("pod-0")), Vec::new());
-        Ask::Share { who, generation: 2, protocols: [None, None], shares }
+    let assignments = |id: &str| {
+        let (member_identity, assignments) = (identity(id, Some("pod-0")), Vec::new());
+        GroupRequest::Sync { identity: member_identity, generation: 2, protocols: [None, None], assignments }
     };
-    assert!(matches!(rig.answers.remove("c"), Some(Answer::Joined(_))));
-    assert_eq!(rig.ask("c", shares("c")), None);
-    rig.share("b", 2, &[]);
-    rig.share("a", 2, &["a", "b", "c"]);
-    let Some(Answer::Joined(again)) = rig.ask("d", Ask::Join(named("", "d"))) else { panic!("it waits") };
-    assert_eq!((again.generation, &*again.member, again.skips), (2, "d", false));
-    assert_eq!(rig.ask("d", shares("d")), Some(share_of("c")), "it has what the one before it had");
-    assert_eq!((rig.beat("a", 2), rig.beat("b", 2)), (Some(Answer::Done), Some(Answer::Done)));
-    let old = Ask::Beat { who: who("c", Some("pod-0")), generation: 2 };
-    assert_eq!(rig.ask("c", old), refused(ResponseError::FencedInstanceId));
+    assert!(matches!(fixture.responses.remove("c"), Some(GroupResponse::JoinResult(_))));
+    assert_eq!(fixture.send("c", assignments("c")), None);
+    fixture.sync("b", 2, &[]);
+    fixture.sync("a", 2, &["a", "b", "c"]);
+    let Some(GroupResponse::JoinResult(rejoined)) = fixture.send("d", GroupRequest::JoinRequest(static_join("", "d"))) else { panic!("it waits") };
+    assert_eq!((rejoined.generation, &*rejoined.member, rejoined.skip_assignment), (2, "d", false));
+    assert_eq!(fixture.send("d", assignments("d")), Some(sync_response("c")), "it has what the one before it had");
+    assert_eq!((fixture.heartbeat("a", 2), fixture.heartbeat("b", 2)), (Some(GroupResponse::Done), Some(GroupResponse::Done)));
+    let old = GroupRequest::Heartbeat { identity: identity("c", Some("pod-0")), generation: 2 };
+    assert_eq!(fixture.send("c", old), rejected(ResponseError::FencedInstanceId));
 }
 
 #[test]
-fn a_leader_that_starts_anew_decides_nothing() {
-    let mut rig = Rig::new();
-    let named = |id: &str, may_skip| Join { may_skip, ..join(who("", Some("pod-0")), id, &["range"]) };
-    rig.ask("a", Ask::Join(named("a", true)));
-    rig.wait(SETTLE);
-    let shares = vec![("a".into(), Bytes::from_static(b"all"))];
-    let asks = Ask::Share { who: who("a", Some("pod-0")), generation: 1, protocols: [None, None], shares };
-    assert_eq!(rig.ask("a", asks), Some(share_of("all")));
-    let Some(Answer::Joined(new)) = rig.ask("b", Ask::Join(named("b", true))) else { panic!("it waits") };
-    assert_eq!((&*new.leader, new.skips, new.members.len()), ("b", true, 1));
-    let Some(Answer::Joined(old)) = rig.ask("c", Ask::Join(named("c", false))) else { panic!("it waits") };
-    assert_eq!((&*old.leader, old.skips, old.members.len()), ("b", false, 0), "an older client would decide");
+fn restarted_static_leader_skips_assignment() {
+    let mut fixture = Fixture::new();
+    let static_join = |id: &str, can_skip_assignment| JoinRequest { can_skip_assignment, ..join(identity("", Some("pod-0")), id, &["range"]) };
+    fixture.send("a", GroupRequest::JoinRequest(static_join("a", true)));
+    fixture.advance(INITIAL_REBALANCE_DELAY);
+    let assignments = vec![("a".into(), Bytes::from_static(b"all"))];
+    let request = GroupRequest::Sync { identity: identity("a", Some("pod-0")), generation: 1, protocols: [None, None], assignments };
+    assert_eq!(fixture.send("a", request), Some(sync_response("all")));
+    let Some(GroupResponse::JoinResult(new)) = fixture.send("b", GroupRequest::JoinRequest(static_join("b", true))) else { panic!("it waits") };
+    assert_eq!((&*new.leader, new.skip_assignment, new.members.len()), ("b", true, 1));
+    let Some(GroupResponse::JoinResult(old)) = fixture.send("c", GroupRequest::JoinRequest(static_join("c", false))) else { panic!("it waits") };
+    assert_eq!((&*old.leader, old.skip_assignment, old.members.len()), ("b", false, 0), "an older client would decide");
 }
 
 #[test]
-fn members_agree_on_what_all_know_and_most_like() {
-    let mut rig = Rig::new();
-    rig.join("a", &["sticky", "range"]);
-    rig.join("b", &["range", "sticky"]);
-    rig.join("c", &["other", "range", "sticky"]);
-    assert_eq!(rig.join("d", &["other"]), refused(ResponseError::InconsistentGroupProtocol));
-    let connect = Join { protocol_type: "connect".into(), ..join(who("", None), "e", &["range"]) };
-    assert_eq!(rig.ask("e", Ask::Join(connect)), refused(ResponseError::InconsistentGroupProtocol));
-    rig.wait(SETTLE);
-    let a = rig.joined("a");
+fn selects_most_preferred_common_protocol() {
+    let mut fixture = Fixture::new();
+    fixture.join("a", &["sticky", "range"]);
+    fixture.join("b", &["range", "sticky"]);
+    fixture.join("c", &["other", "range", "sticky"]);
+    assert_eq!(fixture.join("d", &["other"]), rejected(ResponseError::InconsistentGroupProtocol));
+    let connect = JoinRequest { protocol_type: "connect".into(), ..join(identity("", None), "e", &["range"]) };
+    assert_eq!(fixture.send("e", GroupRequest::JoinRequest(connect)), rejected(ResponseError::InconsistentGroupProtocol));
+    fixture.advance(INITIAL_REBALANCE_DELAY);
+    let a = fixture.take_join_response("a");
     assert_eq!((&*a.protocol, a.members[2].1.clone()), ("range", Bytes::from_static(b"range")));
 }
 
@@ -317,156 +317,156 @@ struct Client {
     generation: Option<i32>,
     /// The members to assign partitions to, if this client is the leader.
     members: Vec<Arc<str>>,
-    share: Option<Bytes>,
-    waits: bool,
+    assignment: Option<Bytes>,
+    is_waiting: bool,
     /// Number of the latest request. Responses to earlier ones are ignored.
-    asked: u32,
+    request_seq: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Act {
-    GoOn(usize),
+enum Action {
+    Step(usize),
     Crash(usize),
     Leave(usize),
     Wait(u64),
 }
 
 struct Sim {
-    group: Classic<(usize, u32)>,
+    group: ClassicGroup<(usize, u32)>,
     clients: Vec<Client>,
     now: Instant,
-    ids: u32,
+    last_id: u32,
     /// The assignment that each client received in each generation.
-    shares: BTreeMap<(i32, usize), Bytes>,
+    assignments: BTreeMap<(i32, usize), Bytes>,
     /// Every member id and generation seen so far.
-    was: BTreeSet<(Arc<str>, i32)>,
+    memberships: BTreeSet<(Arc<str>, i32)>,
 }
 
 impl Sim {
     fn new() -> Self {
-        let (shares, was) = Default::default();
+        let (assignments, membership) = Default::default();
         let clients = vec![Client::default(); 4];
-        Self { group: Classic::new(0), clients, now: Instant::now(), ids: 0, shares, was }
+        Self { group: ClassicGroup::new(0), clients, now: Instant::now(), last_id: 0, assignments, memberships: membership }
     }
 
     /// Returns a client's identity. Client 0 is a static member.
-    fn who(&self, at: usize) -> Who {
-        Who { member: self.clients[at].id.clone(), instance: (at == 0).then(|| "pod-0".into()) }
+    fn identity(&self, index: usize) -> MemberIds {
+        MemberIds { member: self.clients[index].id.clone(), instance: (index == 0).then(|| "pod-0".into()) }
     }
 
-    fn act(&mut self, act: Act) {
-        match act {
-            Act::GoOn(at) if !self.clients[at].waits => {
-                let (who, client) = (self.who(at), self.clients[at].clone());
-                let ask = match (client.generation, &client.share) {
+    fn apply(&mut self, action: Action) {
+        match action {
+            Action::Step(index) if !self.clients[index].is_waiting => {
+                let (member_identity, client) = (self.identity(index), self.clients[index].clone());
+                let request = match (client.generation, &client.assignment) {
                     (None, _) => {
-                        self.ids += 1;
-                        let new_id = format!("{at}-{}", self.ids);
-                        Ask::Join(Join { needs_id: at % 2 == 1, ..join(who, &new_id, &["range"]) })
+                        self.last_id += 1;
+                        let new_id = format!("{index}-{}", self.last_id);
+                        GroupRequest::JoinRequest(JoinRequest { needs_id: index % 2 == 1, ..join(member_identity, &new_id, &["range"]) })
                     }
                     (Some(generation), None) => {
                         let count = client.members.len().max(1);
                         let share = |part: usize| {
-                            (0..6).filter(|no| usize::from(*no) % count == part).collect::<Vec<u8>>()
+                            (0..6).filter(|partition| usize::from(*partition) % count == part).collect::<Vec<u8>>()
                         };
                         let shares = (0..).zip(client.members).map(|(part, id)| (id, share(part).into()));
-                        Ask::Share { who, generation, protocols: [None, None], shares: shares.collect() }
+                        GroupRequest::Sync { identity: member_identity, generation, protocols: [None, None], assignments: shares.collect() }
                     }
-                    (Some(generation), Some(_)) => Ask::Beat { who, generation },
+                    (Some(generation), Some(_)) => GroupRequest::Heartbeat { identity: member_identity, generation },
                 };
-                self.ask(at, ask);
+                self.send(index, request);
             }
-            Act::GoOn(_) => {}
-            Act::Crash(at) => {
-                let asked = self.clients[at].asked + 1;
-                self.clients[at] = Client { asked, ..Client::default() };
+            Action::Step(_) => {}
+            Action::Crash(index) => {
+                let request_seq = self.clients[index].request_seq + 1;
+                self.clients[index] = Client { request_seq, ..Client::default() };
             }
-            Act::Leave(at) => {
-                let who = self.who(at);
-                self.act(Act::Crash(at));
-                self.ask(at, Ask::Leave(who));
-                self.act(Act::Crash(at));
+            Action::Leave(index) => {
+                let member_identity = self.identity(index);
+                self.apply(Action::Crash(index));
+                self.send(index, GroupRequest::Leave(member_identity));
+                self.apply(Action::Crash(index));
             }
-            Act::Wait(ms) => {
+            Action::Wait(ms) => {
                 self.now += Duration::from_millis(ms);
-                let told = self.group.pass(self.now);
-                self.hear(told);
+                let responses = self.group.tick(self.now);
+                self.deliver(responses);
             }
         }
     }
 
-    fn check(&self) {
-        let commits = |(id, generation): &&(Arc<str>, i32)| {
-            self.group.clone().check_commit(&who(id, None), *generation, self.now).is_ok()
+    fn check_invariants(&self) {
+        let can_commit = |(id, generation): &&(Arc<str>, i32)| {
+            self.group.clone().check_commit(&identity(id, None), *generation, self.now).is_ok()
         };
-        let generations: BTreeSet<i32> = self.was.iter().filter(commits).map(|was| was.1).collect();
+        let generations: BTreeSet<i32> = self.memberships.iter().filter(can_commit).map(|membership| membership.1).collect();
         assert!(generations.len() <= 1, "members of generations {generations:?} commit");
     }
 
-    fn ask(&mut self, at: usize, ask: Ask) {
-        let client = &mut self.clients[at];
-        (client.asked, client.waits) = (client.asked + 1, true);
-        let told = self.group.step(ask, (at, client.asked), self.now);
-        self.hear(told);
+    fn send(&mut self, index: usize, request: GroupRequest) {
+        let client = &mut self.clients[index];
+        (client.request_seq, client.is_waiting) = (client.request_seq + 1, true);
+        let responses = self.group.step(request, (index, client.request_seq), self.now);
+        self.deliver(responses);
     }
 
-    fn hear(&mut self, told: Vec<((usize, u32), Answer)>) {
-        for ((at, asked), answer) in told {
-            let client = &mut self.clients[at];
-            if client.asked != asked {
+    fn deliver(&mut self, responses: Vec<((usize, u32), GroupResponse)>) {
+        for ((index, request_seq), response) in responses {
+            let client = &mut self.clients[index];
+            if client.request_seq != request_seq {
                 continue;
             }
-            client.waits = false;
-            match answer {
-                Answer::Joined(joined) => {
-                    let leads = joined.leader == joined.member && !joined.skips;
-                    let members = joined.members.into_iter().map(|(who, _)| who.member);
-                    client.members = if leads { members.collect() } else { Vec::new() };
+            client.is_waiting = false;
+            match response {
+                GroupResponse::JoinResult(joined) => {
+                    let is_leader = joined.leader == joined.member && !joined.skip_assignment;
+                    let members = joined.members.into_iter().map(|(member_identity, _)| member_identity.member);
+                    client.members = if is_leader { members.collect() } else { Vec::new() };
                     (client.id, client.generation) = (joined.member.clone(), Some(joined.generation));
-                    self.was.insert((joined.member, joined.generation));
+                    self.memberships.insert((joined.member, joined.generation));
                 }
-                Answer::Named(id) => client.id = id,
-                Answer::Share { share, .. } => {
-                    client.share = Some(share.clone());
+                GroupResponse::MemberIdRequired(id) => client.id = id,
+                GroupResponse::Synced { assignment, .. } => {
+                    client.assignment = Some(assignment.clone());
                     let generation = client.generation.unwrap();
-                    let before = self.shares.insert((generation, at), share.clone());
+                    let previous = self.assignments.insert((generation, index), assignment.clone());
                     assert!(
-                        before.is_none_or(|before| before == share),
+                        previous.is_none_or(|previous| previous == assignment),
                         "a second share in generation {generation}"
                     );
                     let others = self
-                        .shares
+                        .assignments
                         .range((generation, 0)..(generation + 1, 0))
-                        .filter(|(key, _)| key.1 != at);
-                    for (other, theirs) in others {
+                        .filter(|(key, _)| key.1 != index);
+                    for (other, other_assignment) in others {
                         assert!(
-                            !share.iter().any(|part| theirs.contains(part)),
-                            "{at} has a part of {other:?}"
+                            !assignment.iter().any(|part| other_assignment.contains(part)),
+                            "{index} has a part of {other:?}"
                         );
                     }
                 }
-                Answer::Done => {}
-                Answer::Refused(ResponseError::RebalanceInProgress) => {
-                    (client.generation, client.share) = (None, None);
+                GroupResponse::Done => {}
+                GroupResponse::Rejected(ResponseError::RebalanceInProgress) => {
+                    (client.generation, client.assignment) = (None, None);
                 }
-                Answer::Refused(_) => *client = Client { asked, ..Client::default() },
+                GroupResponse::Rejected(_) => *client = Client { request_seq, ..Client::default() },
             }
         }
     }
 
-    fn all_work(&self) -> bool {
+    fn is_converged(&self) -> bool {
         let first = self.clients[0].generation;
-        self.clients.iter().all(|client| client.share.is_some() && client.generation == first)
+        self.clients.iter().all(|client| client.assignment.is_some() && client.generation == first)
             && self.group.members().len() == self.clients.len()
     }
 }
 
-fn any_act() -> impl Strategy<Value = Act> {
+fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
-        8 => (0_usize..4).prop_map(Act::GoOn),
-        1 => (0_usize..4).prop_map(Act::Crash),
-        1 => (0_usize..4).prop_map(Act::Leave),
-        3 => (0_u64..8000).prop_map(Act::Wait),
+        8 => (0_usize..4).prop_map(Action::Step),
+        1 => (0_usize..4).prop_map(Action::Crash),
+        1 => (0_usize..4).prop_map(Action::Leave),
+        3 => (0_u64..8000).prop_map(Action::Wait),
     ]
 }
 
@@ -474,16 +474,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn one_generation_commits_and_who_keeps_joining_works_in_the_end(acts in prop::collection::vec(any_act(), 0..120)) {
+    fn only_one_generation_commits_and_group_converges(actions in prop::collection::vec(any_action(), 0..120)) {
         let mut sim = Sim::new();
-        for act in acts {
-            sim.act(act);
-            sim.check();
+        for action in actions {
+            sim.apply(action);
+            sim.check_invariants();
         }
         for _ in 0..300 {
-            (0..4).for_each(|at| sim.act(Act::GoOn(at)));
-            sim.act(Act::Wait(250));
+            (0..4).for_each(|index| sim.apply(Action::Step(index)));
+            sim.apply(Action::Wait(250));
         }
-        prop_assert!(sim.all_work(), "{:?} {:?}", sim.group, sim.clients);
+        prop_assert!(sim.is_converged(), "{:?} {:?}", sim.group, sim.clients);
     }
 }

@@ -16,43 +16,43 @@ use kafka_protocol::ResponseError;
 use meridian_wire::v1;
 use uuid::Uuid;
 
-use super::assignors::{Assignor, Reader, TopicPartition};
-use super::{MEMBER_BYTES, MEMBERS};
+use super::assignors::{Assignor, Subscriber, TopicPartition};
+use super::{MEMBER_OVERHEAD_BYTES, MAX_MEMBERS};
 use crate::queue_settings::millis;
 
 /// A member is removed after this long without a heartbeat.
-const SESSION: Duration = Duration::from_secs(45);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 /// Heartbeat interval, as in Kafka. librdkafka also uses it as the heartbeat's timeout, and then closes the connection. If that cancels an
 /// OffsetFetch during a revocation, the client hangs until its rebalance timeout.
-const STEADY: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Heartbeat interval of a member that waits for its first partition, and so has no other request in flight.
-const SOON: Duration = Duration::from_secs(1);
+const FAST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// The epoch that a static member sends to leave temporarily.
-pub const AWAY: i32 = -2;
+pub const STATIC_LEAVE_EPOCH: i32 = -2;
 /// Highest epoch; the next one is 1. librdkafka reads a member id up to the next zero byte, so the epoch's first byte
 /// must be zero.
-const LAST: i32 = 0xff_ffff;
+const MAX_EPOCH: i32 = 0xff_ffff;
 
 /// A member's subscription pattern and the topics that it matched.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Matched {
+pub struct PatternMatch {
     pub pattern: Arc<str>,
     /// The catalog revision at which `names` was looked up.
     pub revision: u64,
-    pub names: Arc<[Arc<str>]>,
+    pub topic_names: Arc<[Arc<str>]>,
 }
 
-impl Matched {
+impl PatternMatch {
     /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
-        const NAME: usize = 32;
-        self.pattern.len() + self.names.iter().map(|name| NAME + name.len()).sum::<usize>()
+        const NAME_OVERHEAD_BYTES: usize = 32;
+        self.pattern.len() + self.topic_names.iter().map(|name| NAME_OVERHEAD_BYTES + name.len()).sum::<usize>()
     }
 }
 
 /// A member's heartbeat. Fields that are `None` are unchanged.
 #[derive(Clone, Debug)]
-pub struct Beat {
+pub struct Heartbeat {
     pub member: Arc<str>,
     /// Epoch from the last response, or 0 if the member is joining and owns nothing.
     pub epoch: i32,
@@ -62,25 +62,25 @@ pub struct Beat {
     pub client: Arc<str>,
     pub host: Arc<str>,
     /// Time that the member may take to release revoked partitions.
-    pub patience: Option<Duration>,
+    pub rebalance_timeout: Option<Duration>,
     /// Topics subscribed to by name.
-    pub names: Option<Vec<Arc<str>>>,
+    pub topic_names: Option<Vec<Arc<str>>>,
     /// Topics subscribed to by pattern. `None` if the member has no pattern.
-    pub matched: Option<Matched>,
+    pub pattern_match: Option<PatternMatch>,
     /// Partition count of each subscribed topic that exists.
     pub topics: BTreeMap<Uuid, i32>,
     pub assignor: Option<Assignor>,
     /// Partitions that the member reports as owned.
-    pub owns: Option<BTreeSet<TopicPartition>>,
+    pub owned: Option<BTreeSet<TopicPartition>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct HeartbeatResponse {
     pub epoch: i32,
     /// The member's full assignment. `None` once the member has acknowledged it.
-    pub has: Option<BTreeSet<TopicPartition>>,
+    pub assignment: Option<BTreeSet<TopicPartition>>,
     /// Time until the next heartbeat is due.
-    pub next: Duration,
+    pub heartbeat_interval: Duration,
 }
 
 #[derive(Clone, Debug)]
@@ -89,53 +89,53 @@ pub struct Member {
     pub rack: Option<Arc<str>>,
     pub client: Arc<str>,
     pub host: Arc<str>,
-    pub names: Vec<Arc<str>>,
-    pub matched: Option<Matched>,
+    pub topic_names: Vec<Arc<str>>,
+    pub pattern_match: Option<PatternMatch>,
     pub epoch: i32,
     /// Target assignment.
     pub target: BTreeSet<TopicPartition>,
     /// Assigned partitions, each with the epoch in which it was assigned.
-    has: BTreeMap<TopicPartition, i32>,
+    assigned: BTreeMap<TopicPartition, i32>,
     /// Revoked partitions that the member may not have released yet.
-    gives_up: BTreeMap<TopicPartition, i32>,
+    revoking: BTreeMap<TopicPartition, i32>,
     /// Start of the pending revocation.
-    asked_back: Option<Instant>,
+    revoking_since: Option<Instant>,
     /// Partitions that the member last reported as owned.
     reported: BTreeSet<TopicPartition>,
     topics: BTreeMap<Uuid, i32>,
     assignor: Option<Assignor>,
-    patience: Duration,
-    heard: Instant,
+    rebalance_timeout: Duration,
+    last_heartbeat: Instant,
     /// Still accepted, because the member may have missed the last response.
-    before: i32,
+    previous_epoch: i32,
 }
 
 impl Member {
     /// Returns the partitions assigned to the member.
-    pub fn has(&self) -> impl Iterator<Item = &TopicPartition> {
-        self.has.keys()
+    pub fn assignment(&self) -> impl Iterator<Item = &TopicPartition> {
+        self.assigned.keys()
     }
 
-    fn is_settled(&self) -> bool {
-        self.gives_up.is_empty() && self.has.len() == self.target.len()
+    fn is_reconciled(&self) -> bool {
+        self.revoking.is_empty() && self.assigned.len() == self.target.len()
     }
 
     /// Whether the member has reported its current assignment. A response can be lost, and the epoch does not change
     /// with every assignment.
     fn has_acknowledged(&self) -> bool {
-        self.reported.iter().eq(self.has.keys())
+        self.reported.iter().eq(self.assigned.keys())
     }
 
     /// Whether the member owned the partition in `epoch` and still does.
-    fn has_since(&self, partition: &TopicPartition, epoch: i32) -> bool {
-        let since = self.has.get(partition).or_else(|| self.gives_up.get(partition));
+    fn has_owned_since(&self, partition: &TopicPartition, epoch: i32) -> bool {
+        let since = self.assigned.get(partition).or_else(|| self.revoking.get(partition));
         since.is_some_and(|since| *since <= epoch)
     }
 
     /// Returns the session deadline or the revocation deadline, whichever is earlier.
-    fn ends(&self) -> Instant {
-        let silent = self.heard + SESSION;
-        self.asked_back.map_or(silent, |since| silent.min(since + self.patience))
+    fn expires_at(&self) -> Instant {
+        let session_deadline = self.last_heartbeat + SESSION_TIMEOUT;
+        self.revoking_since.map_or(session_deadline, |since| session_deadline.min(since + self.rebalance_timeout))
     }
 
     /// The member's state without its timers. A heartbeat that leaves this unchanged needs no write.
@@ -147,42 +147,42 @@ impl Member {
             client_id: self.client.to_string(),
             host: self.host.to_string(),
             epoch: self.epoch,
-            previous_epoch: self.before,
-            rebalance_timeout_ms: millis(self.patience),
+            previous_epoch: self.previous_epoch,
+            rebalance_timeout_ms: millis(self.rebalance_timeout),
             assignor: self.assignor.map_or("", Assignor::name).to_owned(),
-            topic_names: strings(&self.names),
-            pattern: self.matched.as_ref().map(|matched| matched.pattern.to_string()),
-            matched_names: self.matched.as_ref().map(|matched| strings(&matched.names)).unwrap_or_default(),
+            topic_names: strings(&self.topic_names),
+            pattern: self.pattern_match.as_ref().map(|matched| matched.pattern.to_string()),
+            matched_names: self.pattern_match.as_ref().map(|matched| strings(&matched.topic_names)).unwrap_or_default(),
             partition_counts: self.topics.iter().map(|(topic, count)| (topic.to_string(), *count)).collect(),
             target: encode_partitions(self.target.iter().map(|partition| (partition, &0))),
-            assigned: encode_partitions(self.has.iter()),
-            revoking: encode_partitions(self.gives_up.iter()),
+            assigned: encode_partitions(self.assigned.iter()),
+            revoking: encode_partitions(self.revoking.iter()),
             reported: encode_partitions(self.reported.iter().map(|partition| (partition, &0))),
         }
     }
 
     fn from_stored(stored: v1::StoredModernMember, now: Instant) -> Self {
-        let names: Arc<[Arc<str>]> = stored.matched_names.into_iter().map(Arc::<str>::from).collect();
+        let topic_names: Arc<[Arc<str>]> = stored.matched_names.into_iter().map(Arc::<str>::from).collect();
         let topic = |(topic, count): (String, i32)| Some((Uuid::parse_str(&topic).ok()?, count));
         Self {
             instance: stored.instance.map(Arc::from),
             rack: stored.rack.map(Arc::from),
             client: stored.client_id.into(),
             host: stored.host.into(),
-            names: stored.topic_names.into_iter().map(Arc::from).collect(),
+            topic_names: stored.topic_names.into_iter().map(Arc::from).collect(),
             // Revision 0 makes the next heartbeat match the pattern again.
-            matched: stored.pattern.map(|pattern| Matched { pattern: pattern.into(), revision: 0, names }),
+            pattern_match: stored.pattern.map(|pattern| PatternMatch { pattern: pattern.into(), revision: 0, topic_names }),
             epoch: stored.epoch,
             target: decode_partitions(&stored.target).into_keys().collect(),
-            has: decode_partitions(&stored.assigned),
-            gives_up: decode_partitions(&stored.revoking),
-            asked_back: (!stored.revoking.is_empty()).then_some(now),
+            assigned: decode_partitions(&stored.assigned),
+            revoking: decode_partitions(&stored.revoking),
+            revoking_since: (!stored.revoking.is_empty()).then_some(now),
             reported: decode_partitions(&stored.reported).into_keys().collect(),
             topics: stored.partition_counts.into_iter().filter_map(topic).collect(),
-            assignor: Assignor::of(&stored.assignor),
-            patience: Duration::from_millis(stored.rebalance_timeout_ms),
-            heard: now,
-            before: stored.previous_epoch,
+            assignor: Assignor::from_name(&stored.assignor),
+            rebalance_timeout: Duration::from_millis(stored.rebalance_timeout_ms),
+            last_heartbeat: now,
+            previous_epoch: stored.previous_epoch,
         }
     }
 }
@@ -215,20 +215,20 @@ fn decode_partitions(lists: &[v1::StoredKafkaPartitions]) -> BTreeMap<TopicParti
     epochs
 }
 
-fn following(epoch: i32) -> i32 {
-    epoch % LAST + 1
+fn next_epoch(epoch: i32) -> i32 {
+    epoch % MAX_EPOCH + 1
 }
 
 /// A group that uses the consumer protocol (KIP-848).
 #[derive(Clone, Debug)]
-pub struct Modern {
+pub struct ConsumerGroup {
     /// Group epoch, incremented whenever the target assignment is recomputed.
     epoch: i32,
     assignor: Assignor,
     members: BTreeMap<Arc<str>, Member>,
 }
 
-impl Modern {
+impl ConsumerGroup {
     /// Creates an empty group whose first epoch follows `epoch`.
     pub fn new(epoch: i32) -> Self {
         Self { epoch, assignor: Assignor::default(), members: BTreeMap::new() }
@@ -248,7 +248,7 @@ impl Modern {
         let members = stored.members.into_iter();
         Self {
             epoch: stored.epoch,
-            assignor: Assignor::of(&stored.assignor).unwrap_or_default(),
+            assignor: Assignor::from_name(&stored.assignor).unwrap_or_default(),
             members: members.map(|(id, member)| (id.into(), Member::from_stored(member, now))).collect(),
         }
     }
@@ -257,36 +257,36 @@ impl Modern {
     ///
     /// # Errors
     /// The Kafka error to return to the client.
-    pub fn hear(&mut self, beat: Beat, now: Instant) -> Result<Told, ResponseError> {
-        let comes = beat.epoch == 0;
-        let is_new = if comes { self.admit(&beat, now)? } else { false };
-        self.check(&beat)?;
-        let says_what = beat.names.is_some() || beat.matched.is_some();
-        let is_whole = comes || beat.patience.is_some() && says_what && beat.owns.is_some();
-        let member = self.members.get_mut(&beat.member).ok_or(ResponseError::UnknownMemberId)?;
-        let is_whole = is_whole || beat.epoch != member.epoch;
-        let reads_as_before = member.topics == beat.topics;
-        let assignor = beat.assignor.or(member.assignor);
-        let has_changed = is_new || !reads_as_before || assignor != member.assignor;
-        (member.topics, member.assignor, member.heard) = (beat.topics, assignor, now);
-        (member.client, member.host, member.matched) = (beat.client, beat.host, beat.matched);
-        member.rack = beat.rack.or(member.rack.take());
-        member.names = beat.names.unwrap_or_else(|| std::mem::take(&mut member.names));
-        member.patience = beat.patience.unwrap_or(member.patience);
+    pub fn handle_heartbeat(&mut self, heartbeat: Heartbeat, now: Instant) -> Result<HeartbeatResponse, ResponseError> {
+        let is_join = heartbeat.epoch == 0;
+        let is_new = if is_join { self.admit(&heartbeat, now)? } else { false };
+        self.check_heartbeat(&heartbeat)?;
+        let has_subscription = heartbeat.topic_names.is_some() || heartbeat.pattern_match.is_some();
+        let is_full = is_join || heartbeat.rebalance_timeout.is_some() && has_subscription && heartbeat.owned.is_some();
+        let member = self.members.get_mut(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
+        let is_full = is_full || heartbeat.epoch != member.epoch;
+        let is_same_subscription = member.topics == heartbeat.topics;
+        let assignor = heartbeat.assignor.or(member.assignor);
+        let has_changed = is_new || !is_same_subscription || assignor != member.assignor;
+        (member.topics, member.assignor, member.last_heartbeat) = (heartbeat.topics, assignor, now);
+        (member.client, member.host, member.pattern_match) = (heartbeat.client, heartbeat.host, heartbeat.pattern_match);
+        member.rack = heartbeat.rack.or(member.rack.take());
+        member.topic_names = heartbeat.topic_names.unwrap_or_else(|| std::mem::take(&mut member.topic_names));
+        member.rebalance_timeout = heartbeat.rebalance_timeout.unwrap_or(member.rebalance_timeout);
         if has_changed {
             self.assign();
         }
-        let has_news = self.settle(&beat.member, beat.owns.as_ref(), now);
-        let member = self.members.get_mut(&beat.member).ok_or(ResponseError::UnknownMemberId)?;
-        if let Some(owns) = beat.owns {
-            member.reported = owns;
+        let assignment_changed = self.reconcile(&heartbeat.member, heartbeat.owned.as_ref(), now);
+        let member = self.members.get_mut(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
+        if let Some(owned) = heartbeat.owned {
+            member.reported = owned;
         }
-        let is_settled = member.is_settled() && member.has_acknowledged();
-        let is_waiting = !is_settled && member.has.is_empty() && member.gives_up.is_empty();
-        Ok(Told {
+        let is_reconciled = member.is_reconciled() && member.has_acknowledged();
+        let is_waiting = !is_reconciled && member.assigned.is_empty() && member.revoking.is_empty();
+        Ok(HeartbeatResponse {
             epoch: member.epoch,
-            has: (is_whole || has_news || !is_settled).then(|| member.has.keys().copied().collect()),
-            next: if is_waiting { SOON } else { STEADY },
+            assignment: (is_full || assignment_changed || !is_reconciled).then(|| member.assigned.keys().copied().collect()),
+            heartbeat_interval: if is_waiting { FAST_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL },
         })
     }
 
@@ -298,17 +298,17 @@ impl Modern {
         &mut self,
         id: &Arc<str>,
         instance: Option<&Arc<str>>,
-        comes_back: bool,
+        is_temporary: bool,
     ) -> Result<(), ResponseError> {
         // Admin tools identify a member by its instance id only.
-        let is_named =
+        let matches_instance =
             |member: &Member| id.is_empty() && instance.is_some() && member.instance.as_ref() == instance;
-        let id = &self.members.iter().find(|(_, member)| is_named(member)).map_or(id, |(id, _)| id).clone();
+        let id = &self.members.iter().find(|(_, member)| matches_instance(member)).map_or(id, |(id, _)| id).clone();
         self.check_instance(id, instance)?;
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
-        if comes_back && member.instance.is_some() {
-            (member.epoch, member.before, member.asked_back) = (AWAY, AWAY, None);
-            member.gives_up.clear();
+        if is_temporary && member.instance.is_some() {
+            (member.epoch, member.previous_epoch, member.revoking_since) = (STATIC_LEAVE_EPOCH, STATIC_LEAVE_EPOCH, None);
+            member.revoking.clear();
         } else {
             self.members.remove(id);
             self.assign();
@@ -317,10 +317,10 @@ impl Modern {
     }
 
     /// Removes members whose session timeout or rebalance timeout has expired.
-    pub fn pass(&mut self, now: Instant) {
-        let before = self.members.len();
-        self.members.retain(|_, member| now < member.ends());
-        if self.members.len() < before {
+    pub fn tick(&mut self, now: Instant) {
+        let previous_len = self.members.len();
+        self.members.retain(|_, member| now < member.expires_at());
+        if self.members.len() < previous_len {
             self.assign();
         }
     }
@@ -331,8 +331,8 @@ impl Modern {
     }
 
     /// Returns when `tick` must be called next.
-    pub fn due_at(&self) -> Option<Instant> {
-        self.members.values().map(Member::ends).min()
+    pub fn next_deadline(&self) -> Option<Instant> {
+        self.members.values().map(Member::expires_at).min()
     }
 
     /// Checks that a member may commit these partitions, and refreshes its session. Non-members may commit only while
@@ -352,11 +352,11 @@ impl Modern {
         }
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
         // The commit may have been in flight while the member's epoch changed.
-        let had = |partition| epoch < member.epoch && member.has_since(partition, epoch);
-        if epoch != member.epoch && !partitions.iter().all(had) {
+        let still_owns = |partition| epoch < member.epoch && member.has_owned_since(partition, epoch);
+        if epoch != member.epoch && !partitions.iter().all(still_owns) {
             return Err(ResponseError::StaleMemberEpoch);
         }
-        member.heard = now;
+        member.last_heartbeat = now;
         Ok(())
     }
 
@@ -385,7 +385,7 @@ impl Modern {
     /// Returns Kafka's name for the group state.
     pub fn state(&self) -> &'static str {
         let is_current = |member: &Member| member.epoch == self.epoch && member.has_acknowledged();
-        let is_done = |member: &Member| member.is_settled() && (member.epoch == AWAY || is_current(member));
+        let is_done = |member: &Member| member.is_reconciled() && (member.epoch == STATIC_LEAVE_EPOCH || is_current(member));
         if self.members.is_empty() {
             "Empty"
         } else if self.members.values().all(is_done) {
@@ -397,90 +397,90 @@ impl Modern {
 
     /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
-        const PARTITION: usize = 64;
-        let of = |member: &Member| {
-            let names: usize = member.names.iter().map(|name| name.len()).sum();
-            MEMBER_BYTES
+        const PARTITION_BYTES: usize = 64;
+        let member_bytes = |member: &Member| {
+            let names: usize = member.topic_names.iter().map(|name| name.len()).sum();
+            MEMBER_OVERHEAD_BYTES
                 + names
-                + member.matched.as_ref().map_or(0, Matched::bytes)
-                + PARTITION
-                    * (member.has.len() + member.gives_up.len() + member.target.len() + member.reported.len())
+                + member.pattern_match.as_ref().map_or(0, PatternMatch::bytes)
+                + PARTITION_BYTES
+                    * (member.assigned.len() + member.revoking.len() + member.target.len() + member.reported.len())
         };
-        self.members.values().map(of).sum()
+        self.members.values().map(member_bytes).sum()
     }
 
     /// Adds a joining member, or resets a rejoining one. Returns whether the member is new, which requires a new
     /// assignment.
-    fn admit(&mut self, beat: &Beat, now: Instant) -> Result<bool, ResponseError> {
-        let holder = beat.instance.as_deref().and_then(|instance| self.holder(instance)).cloned();
+    fn admit(&mut self, heartbeat: &Heartbeat, now: Instant) -> Result<bool, ResponseError> {
+        let holder = heartbeat.instance.as_deref().and_then(|instance| self.find_static_member(instance)).cloned();
         let mut is_new = false;
-        if let Some(holder) = holder.filter(|holder| *holder != beat.member) {
-            if self.members.get(&holder).is_some_and(|holder| holder.epoch != AWAY) {
+        if let Some(holder) = holder.filter(|holder| *holder != heartbeat.member) {
+            if self.members.get(&holder).is_some_and(|holder| holder.epoch != STATIC_LEAVE_EPOCH) {
                 return Err(ResponseError::UnreleasedInstanceId);
             }
-            let before = self.members.remove(&holder);
-            self.members.extend(before.map(|before| (beat.member.clone(), before)));
-        } else if !self.members.contains_key(&beat.member) {
-            if self.members.len() >= MEMBERS {
+            let previous = self.members.remove(&holder);
+            self.members.extend(previous.map(|previous| (heartbeat.member.clone(), previous)));
+        } else if !self.members.contains_key(&heartbeat.member) {
+            if self.members.len() >= MAX_MEMBERS {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             is_new = true;
             let member = Member {
-                instance: beat.instance.clone(),
+                instance: heartbeat.instance.clone(),
                 rack: None,
-                client: beat.client.clone(),
-                host: beat.host.clone(),
-                names: Vec::new(),
-                matched: None,
+                client: heartbeat.client.clone(),
+                host: heartbeat.host.clone(),
+                topic_names: Vec::new(),
+                pattern_match: None,
                 epoch: 0,
                 target: BTreeSet::new(),
-                has: BTreeMap::new(),
-                gives_up: BTreeMap::new(),
-                asked_back: None,
+                assigned: BTreeMap::new(),
+                revoking: BTreeMap::new(),
+                revoking_since: None,
                 reported: BTreeSet::new(),
                 topics: BTreeMap::new(),
                 assignor: None,
-                patience: SESSION,
-                heard: now,
-                before: 0,
+                rebalance_timeout: SESSION_TIMEOUT,
+                last_heartbeat: now,
+                previous_epoch: 0,
             };
-            self.members.insert(beat.member.clone(), member);
+            self.members.insert(heartbeat.member.clone(), member);
         }
-        if let Some(member) = self.members.get_mut(&beat.member) {
-            (member.epoch, member.before, member.asked_back) = (0, 0, None);
-            member.has.clear();
-            member.gives_up.clear();
+        if let Some(member) = self.members.get_mut(&heartbeat.member) {
+            (member.epoch, member.previous_epoch, member.revoking_since) = (0, 0, None);
+            member.assigned.clear();
+            member.revoking.clear();
         }
         Ok(is_new)
     }
 
     /// Returns the id of the member with this instance id.
-    fn holder(&self, instance: &str) -> Option<&Arc<str>> {
-        let has = |member: &Member| member.instance.as_deref() == Some(instance);
-        self.members.iter().find(|(_, member)| has(member)).map(|(id, _)| id)
+    fn find_static_member(&self, instance: &str) -> Option<&Arc<str>> {
+        let has_instance = |member: &Member| member.instance.as_deref() == Some(instance);
+        self.members.iter().find(|(_, member)| has_instance(member)).map(|(id, _)| id)
     }
 
     fn check_instance(&self, id: &Arc<str>, instance: Option<&Arc<str>>) -> Result<(), ResponseError> {
         let Some(instance) = instance else { return Ok(()) };
-        match self.holder(instance) {
+        match self.find_static_member(instance) {
             Some(holder) if holder != id => Err(ResponseError::FencedInstanceId),
             Some(_) => Ok(()),
             None => Err(ResponseError::UnknownMemberId),
         }
     }
 
-    fn check(&self, beat: &Beat) -> Result<(), ResponseError> {
-        self.check_instance(&beat.member, beat.instance.as_ref())?;
-        let member = self.members.get(&beat.member).ok_or(ResponseError::UnknownMemberId)?;
+    fn check_heartbeat(&self, heartbeat: &Heartbeat) -> Result<(), ResponseError> {
+        self.check_instance(&heartbeat.member, heartbeat.instance.as_ref())?;
+        let member = self.members.get(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
         // The last response may have been lost.
-        let owns = |owns: &BTreeSet<TopicPartition>| owns.iter().all(|own| member.has.contains_key(own));
-        let missed_one = beat.epoch == member.before && beat.owns.as_ref().is_some_and(owns);
-        if beat.epoch == member.epoch || missed_one { Ok(()) } else { Err(ResponseError::FencedMemberEpoch) }
+        let owned = |owned: &BTreeSet<TopicPartition>| owned.iter().all(|partition| member.assigned.contains_key(partition));
+        let missed_response = heartbeat.epoch == member.previous_epoch && heartbeat.owned.as_ref().is_some_and(owned);
+        if heartbeat.epoch == member.epoch || missed_response { Ok(()) } else { Err(ResponseError::FencedMemberEpoch) }
     }
 
     /// Increments the group epoch and recomputes the target assignment.
     fn assign(&mut self) {
-        self.epoch = following(self.epoch);
+        self.epoch = next_epoch(self.epoch);
         let mut votes: BTreeMap<Assignor, usize> = BTreeMap::new();
         for assignor in self.members.values().filter_map(|member| member.assignor) {
             *votes.entry(assignor).or_default() += 1;
@@ -491,53 +491,53 @@ impl Modern {
         // Sort by instance id where there is one, so that ranges are stable across restarts.
         members.sort_by_cached_key(|(id, member)| member.instance.clone().unwrap_or_else(|| (*id).clone()));
         let readers =
-            members.iter().map(|(_, member)| Reader { topics: &member.topics, had: &member.target });
-        let targets = self.assignor.share(&readers.collect::<Vec<_>>());
+            members.iter().map(|(_, member)| Subscriber { topics: &member.topics, previous: &member.target });
+        let targets = self.assignor.assign(&readers.collect::<Vec<_>>());
         for ((_, member), target) in members.into_iter().zip(targets) {
             member.target = target;
         }
     }
 
     /// Moves a member towards its target assignment. Returns whether its assignment changed.
-    fn settle(&mut self, id: &Arc<str>, owns: Option<&BTreeSet<TopicPartition>>, now: Instant) -> bool {
-        let has = |member: &Member, wanted: &TopicPartition| {
-            member.has.contains_key(wanted) || member.gives_up.contains_key(wanted)
+    fn reconcile(&mut self, id: &Arc<str>, owned: Option<&BTreeSet<TopicPartition>>, now: Instant) -> bool {
+        let holds = |member: &Member, candidate: &TopicPartition| {
+            member.assigned.contains_key(candidate) || member.revoking.contains_key(candidate)
         };
-        let is_free = |wanted: &TopicPartition| {
-            !self.members.iter().any(|(other, member)| other != id && has(member, wanted))
+        let is_free = |candidate: &TopicPartition| {
+            !self.members.iter().any(|(other, member)| other != id && holds(member, candidate))
         };
         let Some(member) = self.members.get(id) else { return false };
-        let wanted = member.target.iter().filter(|wanted| !member.has.contains_key(*wanted));
-        let free: Vec<TopicPartition> = wanted.filter(|wanted| is_free(wanted)).copied().collect();
+        let candidate = member.target.iter().filter(|candidate| !member.assigned.contains_key(*candidate));
+        let free: Vec<TopicPartition> = candidate.filter(|candidate| is_free(candidate)).copied().collect();
         let Some(member) = self.members.get_mut(id) else { return false };
-        let told = member.epoch;
-        let has_given_up =
-            |owns: &BTreeSet<TopicPartition>| !member.gives_up.keys().any(|one| owns.contains(one));
-        if !member.gives_up.is_empty() && owns.is_some_and(has_given_up) {
-            member.gives_up.clear();
+        let old_epoch = member.epoch;
+        let has_released =
+            |owned: &BTreeSet<TopicPartition>| !member.revoking.keys().any(|topic_partition| owned.contains(topic_partition));
+        if !member.revoking.is_empty() && owned.is_some_and(has_released) {
+            member.revoking.clear();
             // The released partitions go to other members now, so commits with the old epoch must be rejected.
-            (member.epoch, member.asked_back) = (following(told), None);
+            (member.epoch, member.revoking_since) = (next_epoch(old_epoch), None);
         }
         let target = &member.target;
-        let lost: Vec<_> = member.has.extract_if(.., |one, _| !target.contains(one)).collect();
-        let found: Vec<_> = member.gives_up.extract_if(.., |one, _| target.contains(one)).collect();
-        let mut has_news = !lost.is_empty() || !found.is_empty();
-        member.gives_up.extend(lost);
-        member.has.extend(found);
-        if member.gives_up.is_empty() {
-            (member.epoch, member.asked_back) = (self.epoch, None);
+        let revoked: Vec<_> = member.assigned.extract_if(.., |topic_partition, _| !target.contains(topic_partition)).collect();
+        let restored: Vec<_> = member.revoking.extract_if(.., |topic_partition, _| target.contains(topic_partition)).collect();
+        let mut assignment_changed = !revoked.is_empty() || !restored.is_empty();
+        member.revoking.extend(revoked);
+        member.assigned.extend(restored);
+        if member.revoking.is_empty() {
+            (member.epoch, member.revoking_since) = (self.epoch, None);
             for partition in free {
-                has_news |= !member.has.contains_key(&partition);
-                member.has.entry(partition).or_insert(self.epoch);
+                assignment_changed |= !member.assigned.contains_key(&partition);
+                member.assigned.entry(partition).or_insert(self.epoch);
             }
         } else {
             // The member must release its revoked partitions before it gets new ones.
-            member.asked_back.get_or_insert(now);
+            member.revoking_since.get_or_insert(now);
         }
-        if member.epoch != told {
-            member.before = told;
+        if member.epoch != old_epoch {
+            member.previous_epoch = old_epoch;
         }
-        has_news
+        assignment_changed
     }
 }
 

@@ -6,7 +6,7 @@
 use std::hash::{DefaultHasher, Hasher as _};
 
 use bytes::Bytes;
-use meridian_storage::KeptRow;
+use meridian_storage::StateRow;
 use meridian_types::TenantId;
 use meridian_wire::{Message as _, v1};
 
@@ -34,7 +34,7 @@ pub fn versioned(groups: Vec<v1::StoredKafkaGroup>) -> Option<v1::StoredKafkaMem
 }
 
 /// Decodes a row. A missing, deleted or unreadable row has no members, so its clients rejoin.
-pub fn read(row: Option<&KeptRow>) -> v1::StoredKafkaMembership {
+pub fn read(row: Option<&StateRow>) -> v1::StoredKafkaMembership {
     row.and_then(|row| v1::StoredKafkaMembership::decode(&row.value[..]).ok()).unwrap_or_default()
 }
 
@@ -45,15 +45,15 @@ pub fn replace(
     current: u64,
     expected: u64,
     new: &v1::StoredKafkaMembership,
-) -> Option<KeptRow> {
-    let row = || KeptRow { key: key.into(), value: Bytes::from(new.encode_to_vec()) };
+) -> Option<StateRow> {
+    let row = || StateRow { key: key.into(), value: Bytes::from(new.encode_to_vec()) };
     (current == expected || current == new.version).then(row)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::census::Census;
+    use crate::census::CompactionPlan;
 
     fn groups(leader: &str) -> Vec<v1::StoredKafkaGroup> {
         let classic = v1::StoredClassicGroup { leader: leader.to_owned(), ..Default::default() };
@@ -80,9 +80,9 @@ mod tests {
     #[test]
     fn row_survives_compaction_until_the_last_member_leaves() {
         let write = |groups| replace(key(TenantId(1), "app"), 0, 0, &versioned(groups).unwrap()).unwrap();
-        assert!(Census::default().stays(&write(groups("a"))));
+        assert!(CompactionPlan::default().retains(&write(groups("a"))));
         let deleted = write(Vec::new());
-        assert!(!Census::default().stays(&deleted));
+        assert!(!CompactionPlan::default().retains(&deleted));
         assert_eq!(read(Some(&deleted)), read(None));
     }
 

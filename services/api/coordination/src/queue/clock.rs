@@ -14,15 +14,15 @@ pub struct Tick(u64);
 /// The monotonic and wall-clock time of the last update.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
-    began: Option<Instant>,
+    origin: Option<Instant>,
     now: Tick,
-    time: Timestamp,
+    wall_time: Timestamp,
 }
 
 impl Clock {
-    pub fn hear(&mut self, now: Now) {
-        self.began = self.began.or(Some(now.instant));
-        (self.now, self.time) = (Tick(millis(self.since(now.instant))), now.time);
+    pub fn update(&mut self, now: Now) {
+        self.origin = self.origin.or(Some(now.instant));
+        (self.now, self.wall_time) = (Tick(millis(self.elapsed_at(now.instant))), now.time);
     }
 
     pub fn now(&self) -> Tick {
@@ -30,24 +30,24 @@ impl Clock {
     }
 
     /// Converts an instant to a tick, rounding up.
-    pub fn tick(&self, at: Instant) -> Tick {
-        let since = self.since(at);
-        let whole = millis(since);
-        Tick(whole + u64::from(since > Duration::from_millis(whole)))
+    pub fn to_tick(&self, at: Instant) -> Tick {
+        let elapsed = self.elapsed_at(at);
+        let whole_ms = millis(elapsed);
+        Tick(whole_ms + u64::from(elapsed > Duration::from_millis(whole_ms)))
     }
 
     /// Converts a tick to an instant. Returns `None` before the first update.
-    pub fn instant(&self, at: Tick) -> Option<Instant> {
-        Some(self.began? + Duration::from_millis(at.0))
+    pub fn to_instant(&self, at: Tick) -> Option<Instant> {
+        Some(self.origin? + Duration::from_millis(at.0))
     }
 
     /// Converts a tick to wall-clock time, assuming that the wall clock does not jump.
-    pub fn time(&self, at: Tick) -> Timestamp {
-        Timestamp(self.time.0.saturating_add(at.0).saturating_sub(self.now.0))
+    pub fn wall_time(&self, at: Tick) -> Timestamp {
+        Timestamp(self.wall_time.0.saturating_add(at.0).saturating_sub(self.now.0))
     }
 
-    fn since(&self, at: Instant) -> Duration {
-        self.began.map_or(Duration::ZERO, |began| at.saturating_duration_since(began))
+    fn elapsed_at(&self, at: Instant) -> Duration {
+        self.origin.map_or(Duration::ZERO, |origin| at.saturating_duration_since(origin))
     }
 }
 
@@ -56,19 +56,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_comes_neither_early_nor_with_another_date() {
-        let begun = Instant::now();
-        let at = |micros: u64| begun + Duration::from_micros(micros);
+    fn rounds_deadlines_up_and_follows_wall_clock() {
+        let start = Instant::now();
+        let at = |micros: u64| start + Duration::from_micros(micros);
         let mut clock = Clock::default();
-        assert_eq!(clock.instant(Tick(0)), None);
-        clock.hear(Now { instant: begun, time: Timestamp(1_000_000) });
-        let due = clock.tick(at(5_001));
-        assert_eq!((clock.instant(due), clock.time(due)), (Some(at(6_000)), Timestamp(1_000_006)));
-        clock.hear(Now { instant: at(5_999), time: Timestamp(500_000) });
+        assert_eq!(clock.to_instant(Tick(0)), None);
+        clock.update(Now { instant: start, time: Timestamp(1_000_000) });
+        let due = clock.to_tick(at(5_001));
+        assert_eq!((clock.to_instant(due), clock.wall_time(due)), (Some(at(6_000)), Timestamp(1_000_006)));
+        clock.update(Now { instant: at(5_999), time: Timestamp(500_000) });
         assert!(clock.now() < due);
-        assert_eq!(clock.time(due), Timestamp(500_001), "that clock was set back");
-        clock.hear(Now { instant: at(6_000), time: Timestamp(500_001) });
+        assert_eq!(clock.wall_time(due), Timestamp(500_001), "that clock was set back");
+        clock.update(Now { instant: at(6_000), time: Timestamp(500_001) });
         assert_eq!(clock.now(), due);
-        assert_eq!(clock.tick(begun), Tick(0));
+        assert_eq!(clock.to_tick(start), Tick(0));
     }
 }

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use super::jobs::{Job, Place, Stand};
-use super::{Leased, Queue, Wish};
+use super::jobs::{Job, EventPosition, JobState};
+use super::{LeasedEvent, Queue, LeaseRequest};
 use crate::group::Now;
 
 /// A single expiry does not make a suspect: most are restarts, and isolation costs throughput.
@@ -18,7 +18,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 impl Queue {
     pub(super) fn is_suspect(&self, job: &Job) -> bool {
         let tries = SUSPECT_AFTER_TRIES.min(self.settings.max_tries.saturating_sub(1));
-        matches!(job.stand, Stand::Overdue { .. }) && u32::from(job.tries) >= tries
+        matches!(job.state, JobState::Expired { .. }) && u32::from(job.tries) >= tries
     }
 
     /// Whether isolation may withhold jobs from some workers that others would get.
@@ -28,41 +28,41 @@ impl Queue {
 
     /// Returns the complete response for a worker affected by isolation: one suspect, or no events. Returns `None` if
     /// the worker may lease ordinary jobs.
-    pub(super) fn take_isolated(&mut self, wish: &Wish, now: Now) -> Option<Vec<Leased>> {
+    pub(super) fn lease_isolated(&mut self, request: &LeaseRequest, now: Now) -> Option<Vec<LeasedEvent>> {
         let jobs = &self.jobs;
-        self.isolated.retain(|_, (place, number)| {
-            jobs.get(place)
-                .is_some_and(|job| job.number == *number && matches!(job.stand, Stand::Leased { .. }))
+        self.isolated.retain(|_, (position, lease_id)| {
+            jobs.get(position)
+                .is_some_and(|job| job.lease_id == *lease_id && matches!(job.state, JobState::Leased { .. }))
         });
-        if self.isolated.contains_key(&wish.worker) {
+        if self.isolated.contains_key(&request.worker) {
             return Some(Vec::new());
         }
-        let place = self.next_suspect(wish)?;
-        if self.jobs.leased_to(&wish.worker) == 0 {
-            let leased = self.lease(place, None, None, wish, now);
-            self.isolated.insert(wish.worker.clone(), (place, leased.number));
+        let position = self.next_suspect(request)?;
+        if self.jobs.leased_to(&request.worker) == 0 {
+            let leased = self.lease(position, None, None, request, now);
+            self.isolated.insert(request.worker.clone(), (position, leased.lease_id));
             self.draining = None;
             return Some(vec![leased]);
         }
-        self.offer(place);
+        self.enqueue(position);
         // Under load no worker is ever idle, so one of them gets no new jobs until it is.
         let is_another_draining = self
             .draining
             .as_ref()
-            .is_some_and(|(worker, polled)| *worker != wish.worker && now.instant < *polled + DRAIN_TIMEOUT);
+            .is_some_and(|(worker, polled_at)| *worker != request.worker && now.instant < *polled_at + DRAIN_TIMEOUT);
         if is_another_draining {
             return None;
         }
-        self.draining = Some((wish.worker.clone(), now.instant));
+        self.draining = Some((request.worker.clone(), now.instant));
         Some(Vec::new())
     }
 
-    fn next_suspect(&mut self, wish: &Wish) -> Option<Place> {
-        while let Some(place) = self.suspects.pop(&wish.lanes) {
-            self.jobs.list(&place, false);
-            match self.jobs.get(&place).filter(|job| job.is_free() && self.has_turn(place, job.key)) {
-                Some(job) if self.is_suspect(&job) => return Some(place),
-                Some(_) => self.offer(place),
+    fn next_suspect(&mut self, request: &LeaseRequest) -> Option<EventPosition> {
+        while let Some(position) = self.suspects.pop(&request.lanes) {
+            self.jobs.set_enqueued(&position, false);
+            match self.jobs.get(&position).filter(|job| job.is_available() && self.is_first_for_key(position, job.key)) {
+                Some(job) if self.is_suspect(&job) => return Some(position),
+                Some(_) => self.enqueue(position),
                 None => {}
             }
         }

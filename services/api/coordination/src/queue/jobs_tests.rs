@@ -8,141 +8,141 @@ use proptest::prelude::*;
 use super::*;
 use crate::group::Now;
 
-fn place(offset: u64) -> Place {
-    Place { lane: Lane::default(), offset: Offset(offset) }
+fn position(offset: u64) -> EventPosition {
+    EventPosition { lane: Lane::default(), offset: Offset(offset) }
 }
 
-fn job(number: u64) -> Job {
-    Job { number, tries: 1, ..Job::new(None) }
+fn job(lease_id: u64) -> Job {
+    Job { lease_id, tries: 1, ..Job::new(None) }
 }
 
-fn sizes(jobs: &mut Jobs) -> Vec<(u16, usize)> {
-    jobs.take_changed().iter().map(|(page, jobs)| (*page, jobs.len())).collect()
+fn dirty_page_sizes(jobs: &mut JobTable) -> Vec<(u16, usize)> {
+    jobs.take_dirty_pages().iter().map(|(page, jobs)| (*page, jobs.len())).collect()
 }
 
-impl Jobs {
+impl JobTable {
     /// Asserts that the incremental counts match a scan of all jobs.
-    pub fn check(&self) {
-        let (mut tally, mut timers, mut dying) = (Tally::default(), BTreeSet::new(), BTreeSet::new());
-        let mut workers: HashMap<Text, u32> = HashMap::new();
-        for (place, job) in self.iter() {
-            let slot = self.slot(&place).unwrap();
-            match job.stand {
-                Stand::Leased { worker, until } => {
-                    tally.leased += 1;
+    pub fn check_invariants(&self) {
+        let (mut counts, mut timers, mut failed) = (JobCounts::default(), BTreeSet::new(), BTreeSet::new());
+        let mut workers: HashMap<StringId, u32> = HashMap::new();
+        for (position, job) in self.iter() {
+            let slot = self.slot(&position).unwrap();
+            match job.state {
+                JobState::Leased { worker, until } => {
+                    counts.leased += 1;
                     timers.insert((until, slot));
                     *workers.entry(worker).or_default() += 1;
                 }
-                Stand::Delayed { until } => {
-                    tally.delayed += 1;
+                JobState::Delayed { until } => {
+                    counts.delayed += 1;
                     timers.insert((until, slot));
                 }
-                Stand::Dying => {
-                    dying.insert(place);
+                JobState::Failed => {
+                    failed.insert(position);
                 }
-                Stand::Waiting | Stand::Overdue { .. } => {}
+                JobState::Waiting | JobState::Expired { .. } => {}
             }
-            tally.again += u64::from(job.again && job.stand != Stand::Dying);
+            counts.redriven += u64::from(job.is_redriven && job.state != JobState::Failed);
         }
-        assert_eq!((self.tally, &self.timers, &self.dying), (tally, &timers, &dying));
-        let counted: HashMap<Text, u32> =
-            self.workers.iter().map(|(worker, at_work)| (*worker, at_work.events)).collect();
+        assert_eq!((self.counts, &self.timers, &self.failed), (counts, &timers, &failed));
+        let counted: HashMap<StringId, u32> =
+            self.workers.iter().map(|(worker, load)| (*worker, load.leases)).collect();
         assert_eq!((counted, self.len), (workers, self.iter().count()));
         let is_open = |page: &u16| self.pages.get(page).is_none_or(|jobs| jobs.iter().any(Option::is_none));
-        assert!(self.open.iter().all(is_open), "{:?}", self.open);
+        assert!(self.open_pages.iter().all(is_open), "{:?}", self.open_pages);
     }
 }
 
 #[test]
-fn pages_are_filled_from_the_first_on_and_used_again() {
-    let mut jobs = Jobs::default();
-    (0..17).for_each(|offset| assert!(jobs.add(place(offset), job(offset))));
-    assert_eq!(sizes(&mut jobs), [(0, 16), (1, 1)]);
-    assert_eq!(sizes(&mut jobs), []);
-    jobs.look_at(&place(1), |job, _| job.tries = 2).unwrap();
-    assert_eq!(sizes(&mut jobs), [], "this need not be kept");
-    jobs.change(&place(16), |job, _| job.tries = 2).unwrap();
-    assert_eq!(jobs.remove(&place(3)), Some(job(3)));
-    assert_eq!(sizes(&mut jobs), [(0, 15), (1, 1)]);
-    assert!(jobs.add(place(70), job(70)));
-    assert_eq!(sizes(&mut jobs), [(0, 16)]);
-    jobs.remove(&place(16));
-    assert_eq!(sizes(&mut jobs), [(1, 0)], "a page without events is kept as such");
+fn fills_pages_in_order_and_reuses_slots() {
+    let mut jobs = JobTable::default();
+    (0..17).for_each(|offset| assert!(jobs.add(position(offset), job(offset))));
+    assert_eq!(dirty_page_sizes(&mut jobs), [(0, 16), (1, 1)]);
+    assert_eq!(dirty_page_sizes(&mut jobs), []);
+    jobs.update_in_memory(&position(1), |job, _| job.tries = 2).unwrap();
+    assert_eq!(dirty_page_sizes(&mut jobs), [], "this need not be kept");
+    jobs.update(&position(16), |job, _| job.tries = 2).unwrap();
+    assert_eq!(jobs.remove(&position(3)), Some(job(3)));
+    assert_eq!(dirty_page_sizes(&mut jobs), [(0, 15), (1, 1)]);
+    assert!(jobs.add(position(70), job(70)));
+    assert_eq!(dirty_page_sizes(&mut jobs), [(0, 16)]);
+    jobs.remove(&position(16));
+    assert_eq!(dirty_page_sizes(&mut jobs), [(1, 0)], "a page without events is kept as such");
 }
 
 #[test]
-fn a_million_events_are_under_way_at_most_and_take_little_memory() {
-    let mut jobs = Jobs::default();
-    (0..EVENTS as u64).for_each(|offset| assert!(jobs.add(place(offset), job(1))));
-    assert_eq!(EVENTS, 1_048_576);
-    assert!(!jobs.has_room() && !jobs.add(place(EVENTS as u64), job(1)));
-    let each = jobs.memory() / EVENTS;
-    assert!(each <= 154, "{each} bytes each");
-    jobs.remove(&place(7));
-    assert!(jobs.has_room() && jobs.add(place(EVENTS as u64), job(1)));
+fn limits_job_count_and_memory() {
+    let mut jobs = JobTable::default();
+    (0..MAX_JOBS as u64).for_each(|offset| assert!(jobs.add(position(offset), job(1))));
+    assert_eq!(MAX_JOBS, 1_048_576);
+    assert!(!jobs.has_capacity() && !jobs.add(position(MAX_JOBS as u64), job(1)));
+    let bytes_per_job = jobs.memory() / MAX_JOBS;
+    assert!(bytes_per_job <= 154, "{bytes_per_job} bytes each");
+    jobs.remove(&position(7));
+    assert!(jobs.has_capacity() && jobs.add(position(MAX_JOBS as u64), job(1)));
 }
 
 /// Relies on undocumented details of the standard B-tree: a node has capacity for 11 entries and holds at least 5, and
 /// an inner node has at least 6 children.
 #[test]
-fn an_event_takes_as_much_as_it_is_counted_as() {
-    let in_a_tree = |entry: usize| (11 * entry + 16) / 5 + (11 * entry + 16 + 12 * 8) / (6 * 5);
-    let slot = size_of::<Option<Kept>>();
+fn memory_estimate_covers_job_size() {
+    let btree_bytes = |entry: usize| (11 * entry + 16) / 5 + (11 * entry + 16 + 12 * 8) / (6 * 5);
+    let slot = size_of::<Option<JobEntry>>();
     assert!(slot <= SLOT_BYTES, "{slot}");
-    let listed = in_a_tree(size_of::<Offset>() + size_of::<Slot>()) + in_a_tree(size_of::<(Tick, Slot)>());
-    assert!(listed <= LISTED_BYTES, "{listed}");
+    let index_bytes = btree_bytes(size_of::<Offset>() + size_of::<Slot>()) + btree_bytes(size_of::<(Tick, Slot)>());
+    assert!(index_bytes <= INDEX_BYTES_PER_JOB, "{index_bytes}");
 }
 
 #[test]
-fn of_two_rows_for_one_event_the_later_lease_counts() {
-    let mut jobs = Jobs::default();
-    jobs.restore(4, place(1), job(7), |_, _| {});
-    jobs.restore(5, place(1), job(6), |_, _| {});
-    assert_eq!(jobs.get(&place(1)), Some(job(7)));
-    jobs.restore(6, place(1), job(8), |_, _| {});
-    assert_eq!(jobs.get(&place(1)), Some(job(8)));
-    assert_eq!(sizes(&mut jobs), [(4, 0), (5, 0), (6, 1)]);
-    assert!(jobs.add(place(2), job(9)));
-    assert_eq!(sizes(&mut jobs), [(0, 1)], "pages before it are used, too");
-    jobs.restore(65_535, place(3), job(1), |_, _| {});
-    assert!(jobs.has_room() && jobs.add(place(4), job(1)));
-    jobs.check();
+fn restore_prefers_later_lease() {
+    let mut jobs = JobTable::default();
+    jobs.restore(4, position(1), job(7), |_, _| {});
+    jobs.restore(5, position(1), job(6), |_, _| {});
+    assert_eq!(jobs.get(&position(1)), Some(job(7)));
+    jobs.restore(6, position(1), job(8), |_, _| {});
+    assert_eq!(jobs.get(&position(1)), Some(job(8)));
+    assert_eq!(dirty_page_sizes(&mut jobs), [(4, 0), (5, 0), (6, 1)]);
+    assert!(jobs.add(position(2), job(9)));
+    assert_eq!(dirty_page_sizes(&mut jobs), [(0, 1)], "pages before it are used, too");
+    jobs.restore(65_535, position(3), job(1), |_, _| {});
+    assert!(jobs.has_capacity() && jobs.add(position(4), job(1)));
+    jobs.check_invariants();
 }
 
 proptest! {
     #[test]
-    fn what_is_counted_is_what_is_there(steps in prop::collection::vec((0_u8..8, 0_u64..40, 0_u64..5), 1..200)) {
-        let (mut jobs, begun) = (Jobs::default(), Instant::now());
-        for (number, (step, offset, other)) in (1..).zip(steps) {
-            let now = begun + Duration::from_millis(number);
-            jobs.clock.hear(Now { instant: now, time: Timestamp(number) });
-            let until = jobs.clock.tick(now + Duration::from_millis(other));
-            let name = format!("w{other}");
-            let stand = |texts: &mut Texts| match step {
-                0 | 1 => Stand::Leased { worker: texts.note(&name), until },
-                2 => Stand::Overdue { worker: texts.note(&name) },
-                3 => Stand::Delayed { until },
-                4 => Stand::Dying,
-                _ => Stand::Waiting,
+    fn counts_match_table_contents(steps in prop::collection::vec((0_u8..8, 0_u64..40, 0_u64..5), 1..200)) {
+        let (mut jobs, start) = (JobTable::default(), Instant::now());
+        for (lease_id, (step, offset, variant)) in (1..).zip(steps) {
+            let now = start + Duration::from_millis(lease_id);
+            jobs.clock.update(Now { instant: now, time: Timestamp(lease_id) });
+            let until = jobs.clock.to_tick(now + Duration::from_millis(variant));
+            let name = format!("w{variant}");
+            let state = |strings: &mut StringPool| match step {
+                0 | 1 => JobState::Leased { worker: strings.intern(&name), until },
+                2 => JobState::Expired { worker: strings.intern(&name) },
+                3 => JobState::Delayed { until },
+                4 => JobState::Failed,
+                _ => JobState::Waiting,
             };
-            let place = place(offset);
+            let job_position = position(offset);
             if step == 7 {
-                jobs.remove(&place);
-            } else if jobs.get(&place).is_some() {
-                jobs.change(&place, |job, texts| {
-                    job.stand = stand(texts);
-                    job.reason = texts.note(&name);
+                jobs.remove(&job_position);
+            } else if jobs.get(&job_position).is_some() {
+                jobs.update(&job_position, |job, strings| {
+                    job.state = state(strings);
+                    job.reason = strings.intern(&name);
                 });
-                prop_assert_eq!(jobs.text(jobs.get(&place).unwrap().reason), name.as_str());
+                prop_assert_eq!(jobs.text(jobs.get(&job_position).unwrap().reason), name.as_str());
             } else {
-                jobs.add(place, Job { again: other == 0, ..job(number) });
+                jobs.add(job_position, Job { is_redriven: variant == 0, ..job(lease_id) });
             }
-            jobs.check();
+            jobs.check_invariants();
         }
         for offset in 0..40 {
-            jobs.remove(&place(offset));
+            jobs.remove(&position(offset));
         }
-        jobs.check();
+        jobs.check_invariants();
         prop_assert_eq!(jobs.memory(), 0);
     }
 }

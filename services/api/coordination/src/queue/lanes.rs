@@ -6,57 +6,57 @@ use std::time::{Duration, Instant};
 
 use meridian_types::{Lane, Offset, Origin};
 
-use super::jobs::Place;
+use super::jobs::EventPosition;
 
 /// A worker that is waiting for events polls at least once in this interval.
-const ROUND: Duration = Duration::from_secs(1);
+const ROUND_DURATION: Duration = Duration::from_secs(1);
 
 /// The lanes from which a worker leases events. An empty set matches all lanes.
 #[derive(Clone, Debug, Default)]
-pub struct Lanes(pub BTreeSet<Lane>);
+pub struct LaneFilter(pub BTreeSet<Lane>);
 
-impl Lanes {
-    pub fn are_all(&self) -> bool {
+impl LaneFilter {
+    pub fn matches_all(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn have(&self, lane: Lane) -> bool {
-        self.are_all() || self.0.contains(&lane)
+    pub fn matches(&self, lane: Lane) -> bool {
+        self.matches_all() || self.0.contains(&lane)
     }
 }
 
 /// A FIFO list of events. It is indexed by lane, so that a filtered pop does not scan the events of other lanes.
 #[derive(Debug, Default)]
-pub(super) struct Line {
+pub(super) struct ReadyList {
     /// Each lane's offsets with their tickets, which give the order of insertion. No list is empty.
     by_lane: BTreeMap<Lane, VecDeque<(u64, Offset)>>,
     /// The ticket of each lane's first entry.
     heads: BTreeMap<u64, Lane>,
-    last: u64,
+    last_ticket: u64,
 }
 
-impl Line {
-    pub fn push(&mut self, place: Place) {
-        self.last += 1;
-        let of_lane = self.by_lane.entry(place.lane).or_default();
-        if of_lane.is_empty() {
-            self.heads.insert(self.last, place.lane);
+impl ReadyList {
+    pub fn push(&mut self, position: EventPosition) {
+        self.last_ticket += 1;
+        let entries = self.by_lane.entry(position.lane).or_default();
+        if entries.is_empty() {
+            self.heads.insert(self.last_ticket, position.lane);
         }
-        of_lane.push_back((self.last, place.offset));
+        entries.push_back((self.last_ticket, position.offset));
     }
 
     /// Removes the oldest event in any of the given lanes.
-    pub fn pop(&mut self, lanes: &Lanes) -> Option<Place> {
-        let lane = *self.heads.values().find(|lane| lanes.have(**lane))?;
-        let of_lane = self.by_lane.get_mut(&lane)?;
-        let (number, offset) = of_lane.pop_front()?;
-        self.heads.remove(&number);
-        if let Some((next, _)) = of_lane.front() {
+    pub fn pop(&mut self, lanes: &LaneFilter) -> Option<EventPosition> {
+        let lane = *self.heads.values().find(|lane| lanes.matches(**lane))?;
+        let entries = self.by_lane.get_mut(&lane)?;
+        let (ticket, offset) = entries.pop_front()?;
+        self.heads.remove(&ticket);
+        if let Some((next, _)) = entries.front() {
             self.heads.insert(*next, lane);
         } else {
             self.by_lane.remove(&lane);
         }
-        Some(Place { lane, offset })
+        Some(EventPosition { lane, offset })
     }
 
     pub fn is_empty(&self) -> bool {
@@ -67,37 +67,37 @@ impl Line {
 /// Tracks the lanes that workers have requested recently. Time is counted in rounds, which advance only on requests, so
 /// a worker that is busy for long and then requests its lanes in parts loses none of them.
 #[derive(Debug, Default)]
-pub(super) struct Demand {
-    began: Option<Instant>,
+pub(super) struct LaneDemand {
+    round_start: Option<Instant>,
     round: u64,
     /// The last round in which a worker requested all lanes. The maps below hold that round per lane and per origin.
-    all: u64,
+    all_lanes_round: u64,
     by_lane: BTreeMap<Lane, u64>,
     by_origin: BTreeMap<Origin, u64>,
 }
 
-impl Demand {
+impl LaneDemand {
     /// Records a worker's request. Lanes that do not exist are ignored.
-    pub fn note(&mut self, lanes: &Lanes, is_there: impl Fn(&Lane) -> bool, now: Instant) {
-        if self.began.is_none_or(|began| began + ROUND <= now) {
-            (self.began, self.round) = (Some(now), self.round + 1);
+    pub fn record(&mut self, lanes: &LaneFilter, exists: impl Fn(&Lane) -> bool, now: Instant) {
+        if self.round_start.is_none_or(|round_start| round_start + ROUND_DURATION <= now) {
+            (self.round_start, self.round) = (Some(now), self.round + 1);
         }
-        if lanes.are_all() {
-            self.all = self.round;
+        if lanes.matches_all() {
+            self.all_lanes_round = self.round;
         }
-        for lane in lanes.0.iter().filter(|lane| is_there(lane)) {
+        for lane in lanes.0.iter().filter(|lane| exists(lane)) {
             self.by_lane.insert(*lane, self.round);
             self.by_origin.insert(lane.origin, self.round);
         }
     }
 
     /// Like [`LaneDemand::is_requested`], for any lane of an origin. Kafka clients see each origin as a topic.
-    pub fn has_origin(&self, origin: Origin) -> bool {
-        self.all.max(self.by_origin.get(&origin).copied().unwrap_or(0)) + 1 >= self.round
+    pub fn is_origin_requested(&self, origin: Origin) -> bool {
+        self.all_lanes_round.max(self.by_origin.get(&origin).copied().unwrap_or(0)) + 1 >= self.round
     }
 
     /// Whether a worker has requested the lane in this round or the previous one.
-    pub fn has(&self, lane: Lane) -> bool {
-        self.all.max(self.by_lane.get(&lane).copied().unwrap_or(0)) + 1 >= self.round
+    pub fn is_requested(&self, lane: Lane) -> bool {
+        self.all_lanes_round.max(self.by_lane.get(&lane).copied().unwrap_or(0)) + 1 >= self.round
     }
 }

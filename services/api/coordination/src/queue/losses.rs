@@ -29,10 +29,10 @@ impl Losses {
 
     pub fn add(&mut self, first: u64, next: u64) {
         self.count += next - first;
-        let at = self.ranges.partition_point(|(_, end)| *end < first);
-        match self.ranges.get_mut(at) {
+        let index = self.ranges.partition_point(|(_, end)| *end < first);
+        match self.ranges.get_mut(index) {
             Some(range) if range.0 <= next => *range = (range.0.min(first), range.1.max(next)),
-            _ => self.ranges.insert(at, (first, next)),
+            _ => self.ranges.insert(index, (first, next)),
         }
         if self.ranges.len() > MAX_RANGES {
             self.ranges[0].1 = self.ranges.remove(1).1;
@@ -41,8 +41,8 @@ impl Losses {
     }
 
     pub fn find(&self, offset: u64) -> Option<Loss> {
-        let at = self.ranges.iter().position(|(first, next)| (*first..*next).contains(&offset))?;
-        Some(if at == 0 && self.is_first_merged { Loss::Possible } else { Loss::Certain })
+        let index = self.ranges.iter().position(|(first, next)| (*first..*next).contains(&offset))?;
+        Some(if index == 0 && self.is_first_merged { Loss::Possible } else { Loss::Certain })
     }
 
     pub fn memory(&self) -> usize {
@@ -58,7 +58,7 @@ impl Losses {
         })
     }
 
-    pub fn of_stored(stored: &v1::StoredLosses) -> Self {
+    pub fn from_stored(stored: &v1::StoredLosses) -> Self {
         let ranges = stored.ranges.as_chunks::<2>().0.iter().map(|[first, next]| (*first, *next)).collect();
         Self { count: stored.count, ranges, is_first_merged: stored.merged }
     }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_count_stays_exact_when_old_ranges_are_merged() {
+    fn count_stays_exact_when_ranges_merge() {
         let mut losses = Losses::default();
         losses.add(0, 2);
         losses.add(2, 3);
@@ -78,6 +78,6 @@ mod tests {
         assert_eq!((losses.count(), losses.ranges.len()), (3 + MAX_RANGES as u64, MAX_RANGES));
         let found = [5, 10, 15, 20].map(|offset| losses.find(offset));
         assert_eq!(found, [Some(Loss::Possible), Some(Loss::Possible), None, Some(Loss::Certain)]);
-        assert_eq!(Losses::of_stored(&losses.to_stored().unwrap()), losses);
+        assert_eq!(Losses::from_stored(&losses.to_stored().unwrap()), losses);
     }
 }

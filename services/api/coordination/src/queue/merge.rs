@@ -12,40 +12,40 @@ use std::time::Instant;
 
 use meridian_types::{Hlc, Lane, Offset};
 
-use super::lanes::Lanes;
-use super::{AHEAD_BYTES, AHEAD_EVENTS, Admission, Content, Queue, Untried, Wants};
+use super::lanes::LaneFilter;
+use super::{READ_AHEAD_BYTES, READ_AHEAD_EVENTS, Admission, EventContent, Queue, UntriedEvent, ReadAction};
 use crate::group::Now;
 
 impl Queue {
     /// Records the end offsets of the lanes, and whether partitions were ever added. Call it before
     /// [`Queue::on_events`], with ends that were looked up after the arriving events were stored, so that they include
     /// every earlier event.
-    pub fn set_ends(&mut self, ends: impl IntoIterator<Item = (Lane, Offset)>, has_grown: bool) {
-        self.has_grown = has_grown;
+    pub fn set_ends(&mut self, ends: impl IntoIterator<Item = (Lane, Offset)>, has_added_partitions: bool) {
+        self.has_added_partitions = has_added_partitions;
         for (lane, end) in ends {
-            self.on_lane(lane, |reading| reading.end = reading.end.max(end));
+            self.update_lane(lane, |lane_state| lane_state.end = lane_state.end.max(end));
         }
     }
 
     /// Returns the earliest untried event whose key is not blocked.
     pub(super) fn next_in_order(
         &mut self,
-        lanes: &Lanes,
+        lanes: &LaneFilter,
         now: Now,
         next_at: &mut Option<Instant>,
-    ) -> Option<Untried> {
+    ) -> Option<UntriedEvent> {
         let (mut stalled, mut after) = (BTreeSet::new(), Bound::Unbounded);
         loop {
-            let (hlc, lane) = *self.pending.range::<(Hlc, Lane), _>((after, Bound::Unbounded)).next()?;
-            if !stalled.contains(&lane.partition) && self.demand.has_origin(lane.origin) {
-                if !self.filled.contains(&lane) && !self.stuck.contains_key(&lane) {
+            let (hlc, lane) = *self.pending_lanes.range::<(Hlc, Lane), _>((after, Bound::Unbounded)).next()?;
+            if !stalled.contains(&lane.partition) && self.demand.is_origin_requested(lane.origin) {
+                if !self.buffered_lanes.contains(&lane) && !self.stalled_lanes.contains_key(&lane) {
                     // The lane must be read first.
                     return None;
                 }
-                match if lanes.have(lane) { self.admit(lane, now, next_at) } else { Admission::Stalled } {
-                    Admission::Free(untried) => return Some(untried),
-                    Admission::Behind => continue,
-                    Admission::Stalled if self.has_grown => return None,
+                match if lanes.matches(lane) { self.admit(lane, now, next_at) } else { Admission::Stalled } {
+                    Admission::Ready(untried) => return Some(untried),
+                    Admission::Blocked => continue,
+                    Admission::Stalled if self.has_added_partitions => return None,
                     Admission::Stalled => stalled.insert(lane.partition),
                 };
             }
@@ -55,17 +55,17 @@ impl Queue {
 
     /// Frees buffer space for the lane that the merge waits for, and resumes that lane. Returns `None` if the merge
     /// needs nothing from the reader.
-    pub(super) fn balance(&mut self, now: Now) -> Option<Wants> {
+    pub(super) fn balance_buffer(&mut self, now: Now) -> Option<ReadAction> {
         if !self.settings.ordered_by_key {
-            return (!std::mem::take(&mut self.paused).is_empty()).then_some(Wants::Anew);
+            return (!std::mem::take(&mut self.paused_lanes).is_empty()).then_some(ReadAction::Restart);
         }
         let (mut stalled, mut blocked, mut runnable) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
-        for &(_, lane) in &self.pending {
-            let is_held_back = stalled.contains(&lane.partition) || self.has_grown && !stalled.is_empty();
-            if !self.demand.has_origin(lane.origin) {
+        for &(_, lane) in &self.pending_lanes {
+            let is_held_back = stalled.contains(&lane.partition) || self.has_added_partitions && !stalled.is_empty();
+            if !self.demand.is_origin_requested(lane.origin) {
                 blocked.insert(lane);
             } else if is_held_back
-                || self.stuck.contains_key(&lane)
+                || self.stalled_lanes.contains_key(&lane)
                 || self.stalled_since(lane, now).is_some()
             {
                 stalled.insert(lane.partition);
@@ -74,41 +74,41 @@ impl Queue {
                 runnable.push(lane);
             }
         }
-        let awaited = runnable.first().copied().filter(|lane| !self.filled.contains(lane));
-        let needs_room = awaited.is_some() || !blocked.is_disjoint(&self.filled);
-        let mut has_changed = needs_room && self.is_full() && self.evict(&blocked);
-        if awaited.is_some_and(|lane| self.paused.contains_key(&lane)) {
+        let awaited = runnable.first().copied().filter(|lane| !self.buffered_lanes.contains(lane));
+        let needs_space = awaited.is_some() || !blocked.is_disjoint(&self.buffered_lanes);
+        let mut has_changed = needs_space && self.is_full() && self.evict(&blocked);
+        if awaited.is_some_and(|lane| self.paused_lanes.contains_key(&lane)) {
             self.resume(&runnable);
             has_changed = true;
         }
-        if has_changed { Some(Wants::Anew) } else { awaited.map(|_| Wants::More) }
+        if has_changed { Some(ReadAction::Restart) } else { awaited.map(|_| ReadAction::Continue) }
     }
 
     /// Keeps the earliest batches, about half of the buffer, and pauses the lanes that lose events. Returns whether it paused another lane.
     fn evict(&mut self, blocked: &BTreeSet<Lane>) -> bool {
         let mut buffered: Vec<(Hlc, Lane, usize)> = Vec::new();
-        for &lane in self.filled.difference(blocked) {
-            let ahead = self.lanes.get(&lane).into_iter().flat_map(|reading| &reading.ahead);
-            buffered.extend(ahead.map(|content| (content.hlc, lane, content.bytes())));
+        for &lane in self.buffered_lanes.difference(blocked) {
+            let buffer = self.lanes.get(&lane).into_iter().flat_map(|lane_state| &lane_state.buffer);
+            buffered.extend(buffer.map(|content| (content.hlc, lane, content.bytes())));
         }
         buffered.sort_unstable();
-        let (mut last_kept, mut bytes) = (None, 0);
-        for (hlc, lane, size) in buffered.into_iter().take(AHEAD_EVENTS / 2) {
-            (last_kept, bytes) = (Some((hlc, lane)), bytes + size);
-            if bytes >= AHEAD_BYTES / 2 {
+        let (mut last_retained, mut bytes) = (None, 0);
+        for (hlc, lane, size) in buffered.into_iter().take(READ_AHEAD_EVENTS / 2) {
+            (last_retained, bytes) = (Some((hlc, lane)), bytes + size);
+            if bytes >= READ_AHEAD_BYTES / 2 {
                 break;
             }
         }
         let mut has_paused = false;
-        for lane in self.filled.clone() {
-            let Some(reading) = self.lanes.get(&lane) else { continue };
-            let is_kept =
-                |content: &Content| !blocked.contains(&lane) && Some((content.hlc, lane)) <= last_kept;
-            let kept = reading.ahead.partition_point(is_kept);
-            let Some(first) = reading.ahead.get(kept) else { continue };
-            let batch = reading.ahead.range(kept..).take_while(|content| content.hlc == first.hlc);
-            has_paused |= self.paused.insert(lane, batch.map(Content::bytes).sum()).is_none();
-            self.rewind(lane, kept);
+        for lane in self.buffered_lanes.clone() {
+            let Some(lane_state) = self.lanes.get(&lane) else { continue };
+            let is_retained =
+                |content: &EventContent| !blocked.contains(&lane) && Some((content.hlc, lane)) <= last_retained;
+            let keep_count = lane_state.buffer.partition_point(is_retained);
+            let Some(first) = lane_state.buffer.get(keep_count) else { continue };
+            let batch = lane_state.buffer.range(keep_count..).take_while(|content| content.hlc == first.hlc);
+            has_paused |= self.paused_lanes.insert(lane, batch.map(EventContent::bytes).sum()).is_none();
+            self.rewind(lane, keep_count);
         }
         has_paused
     }
@@ -116,9 +116,9 @@ impl Queue {
     /// Resumes the first paused lanes, until their next batches would fill the buffer.
     fn resume(&mut self, runnable: &[Lane]) {
         let mut bytes = 0;
-        for lane in runnable.iter().filter(|lane| !self.filled.contains(*lane)) {
-            bytes += self.paused.remove(lane).unwrap_or(0);
-            if bytes >= AHEAD_BYTES {
+        for lane in runnable.iter().filter(|lane| !self.buffered_lanes.contains(*lane)) {
+            bytes += self.paused_lanes.remove(lane).unwrap_or(0);
+            if bytes >= READ_AHEAD_BYTES {
                 break;
             }
         }

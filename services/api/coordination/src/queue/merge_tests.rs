@@ -10,35 +10,35 @@ fn drain(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usize) {
     let (mut queue, now) = (queue(true), at(Instant::now(), 0));
     let end = |batches: &Vec<(u64, u64)>| Offset(batches.iter().map(|(_, events)| events).sum());
     queue.set_ends((0..).map(lane).zip(lanes.iter().map(end)), true);
-    let (mut cursor, mut order, mut peak) = (queue.reading(), Vec::new(), 0);
+    let (mut cursor, mut order, mut peak) = (queue.read_cursor(), Vec::new(), 0);
     for partition in (0..lanes.len()).cycle().take(2_000) {
-        match queue.wants(now) {
-            Wants::Anew => cursor = queue.reading(),
-            Wants::Nothing => {}
-            Wants::More => {
-                let (lane, mut base, mut left) = (lane(partition as u32), 0, batches_per_read);
+        match queue.read_action(now) {
+            ReadAction::Restart => cursor = queue.read_cursor(),
+            ReadAction::Pause => {}
+            ReadAction::Continue => {
+                let (lane, mut base, mut batches_left) = (lane(partition as u32), 0, batches_per_read);
                 for &(time, events) in &lanes[partition] {
                     let first = cursor.next(lane.origin, lane.partition).0.max(base);
                     base += events;
-                    if first < base && left > 0 {
-                        left -= 1;
-                        queue.arrive(lane, Hlc(time), (first..base).map(|at| event(at, "k")).collect(), now);
+                    if first < base && batches_left > 0 {
+                        batches_left -= 1;
+                        queue.on_events(lane, Hlc(time), (first..base).map(|at| event(at, "k")).collect(), now);
                         cursor.set(lane.origin, lane.partition, Offset(base));
                     }
                 }
             }
         }
-        peak = peak.max(queue.load.events);
-        while let Some(leased) = take(&mut queue, 1, now).pop() {
+        peak = peak.max(queue.buffered.events);
+        while let Some(leased) = lease_events(&mut queue, 1, now).pop() {
             order.push(leased.content.unwrap().hlc.0);
-            queue.settle(leased.place, leased.number, Outcome::Done, now).unwrap();
+            queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
         }
     }
     (order, peak)
 }
 
 #[test]
-fn a_backlog_larger_than_the_buffer_is_merged_by_storage_time() {
+fn merges_large_backlog_by_storage_time() {
     let interleaved: Batches =
         (0..6).map(|lane| (0..200).map(|at| (at * 6 + lane + 1, 10)).collect()).collect();
     let oldest_last: Batches = (0..6).map(|lane| vec![(20 - lane, 1_500), (40 - lane, 500)]).collect();
@@ -46,45 +46,45 @@ fn a_backlog_larger_than_the_buffer_is_merged_by_storage_time() {
         let (order, peak) = drain(&lanes, batches_per_read);
         assert!(order.is_sorted());
         assert_eq!(order.len(), 12_000);
-        assert!(peak < 2 * AHEAD_EVENTS, "{peak}");
+        assert!(peak < 2 * READ_AHEAD_EVENTS, "{peak}");
     }
 }
 
 #[test]
-fn an_event_waits_until_earlier_lanes_are_read_or_lost() {
+fn event_waits_until_earlier_lanes_are_read_or_lost() {
     let (mut queue, now) = (queue(true), at(Instant::now(), 0));
     queue.set_ends([(lane(0), Offset(5))], false);
-    queue.arrive(lane(1), Hlc(9), vec![event(0, "k")], now);
-    assert_eq!(take(&mut queue, 1, now), []);
-    queue.lose(lane(0), Offset(5));
-    assert_eq!(places(&take(&mut queue, 1, now)), [(1, 0)]);
+    queue.on_events(lane(1), Hlc(9), vec![event(0, "k")], now);
+    assert_eq!(lease_events(&mut queue, 1, now), []);
+    queue.on_gap(lane(0), Offset(5));
+    assert_eq!(positions(&lease_events(&mut queue, 1, now)), [(1, 0)]);
 }
 
 #[test]
-fn a_stalled_lane_holds_back_only_lanes_that_may_share_its_keys() {
+fn stalled_lane_blocks_only_lanes_that_may_share_keys() {
     let restored_region = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
     for (has_grown, expected) in [(false, vec![(1, 0)]), (true, vec![])] {
         let (mut queue, now) = (queue(true), at(Instant::now(), 0));
         queue.set_ends([], has_grown);
         for (time, lane) in (1..).zip([lane(0), restored_region, lane(1)]) {
-            queue.arrive(lane, Hlc(time), vec![event(0, "")], now);
+            queue.on_events(lane, Hlc(time), vec![event(0, "")], now);
         }
-        let lanes = Lanes([restored_region, lane(1)].into());
-        assert_eq!(places(&queue.take(&Wish { lanes, ..wish("w", 9) }, now).0), expected);
+        let lanes = LaneFilter([restored_region, lane(1)].into());
+        assert_eq!(positions(&queue.lease_events(&LeaseRequest { lanes, ..lease_request("w", 9) }, now).0), expected);
     }
 }
 
 #[test]
-fn an_origin_that_no_worker_asks_for_holds_back_nothing() {
-    let (mut queue, begun) = (queue(true), Instant::now());
+fn unrequested_origin_blocks_nothing() {
+    let (mut queue, start) = (queue(true), Instant::now());
     let other_region = Lane { origin: Origin::first(RegionId(2)), ..lane(0) };
     queue.set_ends([], true);
     for (time, lane) in (1..).zip([other_region, lane(0), lane(1)]) {
-        queue.arrive(lane, Hlc(time), vec![event(0, "")], at(begun, 0));
+        queue.on_events(lane, Hlc(time), vec![event(0, "")], at(start, 0));
     }
-    let own = Wish { lanes: Lanes([lane(0), lane(1)].into()), ..wish("w", 9) };
-    assert_eq!(queue.take(&own, at(begun, 0)).0, [], "another worker may be about to ask for it");
-    assert_eq!(places(&queue.take(&own, at(begun, 1_000)).0), [(0, 0), (1, 0)]);
-    let rest = take(&mut queue, 9, at(begun, 1_000));
-    assert_eq!(rest.iter().map(|leased| leased.place.lane).collect::<Vec<_>>(), [other_region]);
+    let local_request = LeaseRequest { lanes: LaneFilter([lane(0), lane(1)].into()), ..lease_request("w", 9) };
+    assert_eq!(queue.lease_events(&local_request, at(start, 0)).0, [], "another worker may be about to ask for it");
+    assert_eq!(positions(&queue.lease_events(&local_request, at(start, 1_000)).0), [(0, 0), (1, 0)]);
+    let remaining = lease_events(&mut queue, 9, at(start, 1_000));
+    assert_eq!(remaining.iter().map(|leased| leased.position.lane).collect::<Vec<_>>(), [other_region]);
 }

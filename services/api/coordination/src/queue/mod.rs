@@ -33,61 +33,61 @@ use bytes::Bytes;
 use meridian_types::{Cursor, Hlc, Lane, Offset, murmur2};
 use meridian_wire::v1;
 
-use self::jobs::{Job, Jobs, KeyHash, Place, Stand};
-use self::keys::Keys;
-use self::lanes::{Demand, Lanes, Line};
-use self::letters::Letters;
-use self::progress::Progress;
-use self::seen::{MARKS_BYTES, Seen};
+use self::jobs::{Job, JobTable, KeyHash, EventPosition, JobState};
+use self::keys::KeyOrder;
+use self::lanes::{LaneDemand, LaneFilter, ReadyList};
+use self::letters::DeadLetters;
+use self::progress::LaneProgress;
+use self::seen::{MAX_SPANS_BYTES, ArrivalTimes};
 pub use self::texts::worker_key;
 use self::texts::worker_name;
 use super::group::Now;
 use super::queue_settings::Settings;
 
 /// Number of events that are buffered for future lease requests.
-const AHEAD_EVENTS: usize = 4096;
-const AHEAD_BYTES: usize = 1 << 20;
+const READ_AHEAD_EVENTS: usize = 4096;
+const READ_AHEAD_BYTES: usize = 1 << 20;
 /// Maximum number of events that wait for an earlier event with the same key.
-const BEHIND: usize = 65_536;
+const MAX_BLOCKED_EVENTS: usize = 65_536;
 /// Maximum size of the blocked events' content in memory. Content beyond this is read again.
-const BEHIND_BYTES: usize = 4 << 20;
+const MAX_BLOCKED_BYTES: usize = 4 << 20;
 /// Assumed size of an event whose content is not in memory.
-const UNREAD_BYTES: usize = 16 * 1024;
+const ESTIMATED_EVENT_BYTES: usize = 16 * 1024;
 /// Memory that an event uses in addition to its key, value and headers.
-const EVENT_MEMORY: usize = 200;
+const EVENT_OVERHEAD_BYTES: usize = 200;
 /// A lane whose next event is delayed for longer than this is evicted from a full buffer, and read again later.
-const WAITS_LONG: Duration = Duration::from_secs(5);
+const LONG_DELAY_THRESHOLD: Duration = Duration::from_secs(5);
 /// An evicted lane is read again this long before its next event is due.
-const READ_BEFORE: Duration = Duration::from_secs(2);
+const PREFETCH_LEAD_TIME: Duration = Duration::from_secs(2);
 /// Number of consecutive terms that the low bits of a lease id distinguish. Must be a power of two.
-const LIVES: u64 = 16;
+const LEASE_TERM_MODULUS: u64 = 16;
 /// Failure reasons are truncated to this length.
-const REASON_BYTES: usize = 500;
+const MAX_REASON_BYTES: usize = 500;
 /// Maximum number of leases and delays that one tick expires, so that a mass expiry does not starve other work.
-const PASSED_AT_ONCE: usize = 1000;
+const MAX_EXPIRIES_PER_TICK: usize = 1000;
 /// Estimated memory per lane and, below, per blocked event.
 const LANE_BYTES: usize = 500;
-const WAITING_BYTES: usize = 160;
+const BLOCKED_ENTRY_BYTES: usize = 160;
 /// Memory of an entry of `Queue::redriven_from`.
-const REDRIVEN_BYTES: usize = 80;
+const REDRIVEN_ENTRY_BYTES: usize = 80;
 
 /// An event and the HLC at which it was stored.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Content {
+pub struct EventContent {
     pub hlc: Hlc,
     pub event: v1::StoredEvent,
 }
 
-impl Content {
+impl EventContent {
     pub fn bytes(&self) -> usize {
         let len = |part: &Option<Bytes>| part.as_ref().map_or(0, Bytes::len);
         let headers = self.event.headers.iter().map(|header| header.key.len() + len(&header.value) + 64);
-        EVENT_MEMORY + len(&self.event.key) + len(&self.event.value) + headers.sum::<usize>()
+        EVENT_OVERHEAD_BYTES + len(&self.event.key) + len(&self.event.value) + headers.sum::<usize>()
     }
 }
 
 /// Copies an event's buffers, so that it does not keep the rest of its batch in memory.
-pub fn set_apart(event: &mut v1::StoredEvent) {
+pub fn detach_buffers(event: &mut v1::StoredEvent) {
     let parts = event.headers.iter_mut().map(|header| &mut header.value);
     for part in parts.chain([&mut event.key, &mut event.value]).flatten() {
         *part = Bytes::copy_from_slice(part);
@@ -95,31 +95,31 @@ pub fn set_apart(event: &mut v1::StoredEvent) {
 }
 
 /// Hashes an event's key, if it has one.
-pub fn hash_of(key: Option<&Bytes>) -> Option<KeyHash> {
+pub fn key_hash(key: Option<&Bytes>) -> Option<KeyHash> {
     key.map(|key| KeyHash::new(u64::from(murmur2(key)) << 32 | u64::from(key.len() as u32)))
 }
 
 /// A worker's request for events.
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct LeaseRequest {
     pub worker: Arc<str>,
-    pub events: usize,
+    pub max_events: usize,
     /// Approximate limit on the total size of the events.
-    pub bytes: usize,
+    pub max_bytes: usize,
     /// Lease duration, or `None` for the queue's setting.
     pub lease: Option<Duration>,
-    pub lanes: Lanes,
+    pub lanes: LaneFilter,
 }
 
 /// An event that has just been leased to a worker.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Leased {
-    pub place: Place,
-    pub number: u64,
+pub struct LeasedEvent {
+    pub position: EventPosition,
+    pub lease_id: u64,
     pub tries: u32,
-    pub until: Instant,
+    pub expires_at: Instant,
     /// `None` if the event must be read from the stream.
-    pub content: Option<Content>,
+    pub content: Option<EventContent>,
 }
 
 /// A worker's report on a leased event.
@@ -129,7 +129,7 @@ pub enum Outcome {
     /// Extends the lease to this long from now.
     Extend(Duration),
     /// Retries the event after `delay`, or after the configured backoff. If `untried` is set, this try does not count.
-    GiveBack {
+    Retry {
         delay: Option<Duration>,
         reason: String,
         untried: bool,
@@ -144,62 +144,62 @@ pub struct LeaseLost;
 
 /// The next action for the task that reads the queue's stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wants {
-    More,
+pub enum ReadAction {
+    Continue,
     /// Stop reading until a worker has leased some events.
-    Nothing,
+    Pause,
     /// Read again from [`Queue::read_cursor`], because a suspended lane has resumed.
-    Anew,
+    Restart,
 }
 
 /// An event that was read, and waits for an earlier one of its key.
 #[derive(Debug)]
-struct Behind {
+struct BlockedEvent {
     key: KeyHash,
-    content: Option<Box<Content>>,
+    content: Option<Box<EventContent>>,
 }
 
 /// An event that is about to be leased for the first time.
-type Untried = (Place, Option<KeyHash>, Option<Content>);
+type UntriedEvent = (EventPosition, Option<KeyHash>, Option<EventContent>);
 
 /// Result of trying to admit a lane's next buffered event.
 enum Admission {
-    Free(Untried),
+    Ready(UntriedEvent),
     /// The event now waits for an earlier event with the same key.
-    Behind,
+    Blocked,
     /// The event stays in the buffer, or the buffer is empty.
     Stalled,
 }
 
 /// The read position, buffer and progress of one lane.
 #[derive(Debug, Default)]
-struct Reading {
-    progress: Progress,
+struct LaneState {
+    progress: LaneProgress,
     /// The next offset expected from the reader.
     next: Offset,
-    ahead: VecDeque<Content>,
+    buffer: VecDeque<EventContent>,
     /// Start times of the delivery delay of untried events.
-    seen: Seen,
+    arrivals: ArrivalTimes,
     /// The lane is known to have events up to here.
     end: Offset,
     /// No event from `next` on was stored before this time.
     unread_since: Hlc,
     /// The lane's entry in `Queue::pending_lanes`.
-    position: Option<Hlc>,
+    pending_hlc: Option<Hlc>,
     /// See [`Queue::set_retained`].
     retained: Offset,
     untrimmed: Offset,
 }
 
-impl Reading {
-    fn new(progress: Progress) -> Self {
+impl LaneState {
+    fn new(progress: LaneProgress) -> Self {
         Self { next: progress.floor(), progress, ..Self::default() }
     }
 }
 
 /// Size of the read-ahead buffers of all lanes.
 #[derive(Debug, Default)]
-struct Load {
+struct BufferUsage {
     events: usize,
     bytes: usize,
 }
@@ -212,48 +212,48 @@ pub struct Queue {
     pub term: u64,
     /// The start position of each lane.
     start: Cursor,
-    lanes: BTreeMap<Lane, Reading>,
+    lanes: BTreeMap<Lane, LaneState>,
     /// Memory that the lanes use to track settled events.
     settled_bytes: usize,
     /// Lanes with events in their read-ahead buffer.
-    filled: BTreeSet<Lane>,
+    buffered_lanes: BTreeSet<Lane>,
     /// Round-robin position among the lanes.
-    turn: Lane,
+    last_served_lane: Lane,
     /// Lanes that are not read for now, to leave buffer space for others, with the time since which their next event
     /// has waited.
-    stuck: BTreeMap<Lane, Instant>,
+    stalled_lanes: BTreeMap<Lane, Instant>,
     /// Lanes with buffered or unread events, by the earliest time at which their next event can have been stored.
-    pending: BTreeSet<(Hlc, Lane)>,
+    pending_lanes: BTreeSet<(Hlc, Lane)>,
     /// Lanes that are not read until the merge reaches them, and the size of their next batch.
-    paused: BTreeMap<Lane, usize>,
+    paused_lanes: BTreeMap<Lane, usize>,
     /// Whether partitions were ever added, in which case any two lanes may share keys.
-    has_grown: bool,
-    demand: Demand,
+    has_added_partitions: bool,
+    demand: LaneDemand,
     /// The worker that polled last, and the time of that poll.
     last_poll: Option<(Arc<str>, Instant)>,
     /// When a worker last polled or settled, or a job's last lease expired.
     last_active: Option<Instant>,
-    load: Load,
-    jobs: Jobs,
-    behind: BTreeMap<Place, Behind>,
-    behind_bytes: usize,
-    keys: Keys,
+    buffered: BufferUsage,
+    jobs: JobTable,
+    blocked: BTreeMap<EventPosition, BlockedEvent>,
+    blocked_bytes: usize,
+    keys: KeyOrder,
     /// Jobs that are leased before any untried event. Entries may be stale.
-    free: Line,
+    retries: ReadyList,
     /// Formerly blocked events, which are leased once the job table has capacity. Entries may be stale.
-    ready: Line,
+    unblocked: ReadyList,
     /// Jobs that wait for a worker without other jobs.
-    suspects: Line,
+    suspects: ReadyList,
     /// Workers that run a suspect, and its lease.
-    isolated: BTreeMap<Arc<str>, (Place, u64)>,
+    isolated: BTreeMap<Arc<str>, (EventPosition, u64)>,
     /// The worker that gets no jobs until it is free for a suspect, and the time of its last poll.
     draining: Option<(Arc<str>, Instant)>,
-    letters: Letters,
+    dead_letters: DeadLetters,
     /// The dead letter of each redriven job.
-    redriven_from: BTreeMap<Place, Place>,
-    last: u64,
+    redriven_from: BTreeMap<EventPosition, EventPosition>,
+    last_lease_id: u64,
     /// Lanes with progress that is not yet in the log.
-    touched: BTreeSet<Lane>,
+    dirty_lanes: BTreeSet<Lane>,
 }
 
 impl Queue {
@@ -265,308 +265,308 @@ impl Queue {
             start,
             lanes: BTreeMap::new(),
             settled_bytes: 0,
-            filled: BTreeSet::new(),
-            turn: Lane::default(),
-            stuck: BTreeMap::new(),
-            pending: BTreeSet::new(),
-            paused: BTreeMap::new(),
-            has_grown: false,
-            demand: Demand::default(),
+            buffered_lanes: BTreeSet::new(),
+            last_served_lane: Lane::default(),
+            stalled_lanes: BTreeMap::new(),
+            pending_lanes: BTreeSet::new(),
+            paused_lanes: BTreeMap::new(),
+            has_added_partitions: false,
+            demand: LaneDemand::default(),
             last_poll: None,
             last_active: None,
-            load: Load::default(),
-            jobs: Jobs::default(),
-            behind: BTreeMap::new(),
-            behind_bytes: 0,
-            keys: Keys::default(),
-            free: Line::default(),
-            ready: Line::default(),
-            suspects: Line::default(),
+            buffered: BufferUsage::default(),
+            jobs: JobTable::default(),
+            blocked: BTreeMap::new(),
+            blocked_bytes: 0,
+            keys: KeyOrder::default(),
+            retries: ReadyList::default(),
+            unblocked: ReadyList::default(),
+            suspects: ReadyList::default(),
             isolated: BTreeMap::new(),
             draining: None,
-            letters: Letters::default(),
+            dead_letters: DeadLetters::default(),
             redriven_from: BTreeMap::new(),
-            last: 0,
-            touched: BTreeSet::new(),
+            last_lease_id: 0,
+            dirty_lanes: BTreeSet::new(),
         }
     }
 
     /// Returns a queue with the same settings and dead letters that reads from `start`.
-    pub fn begin_at(&self, term: u64, start: Cursor) -> Self {
-        let mut letters = Letters { changed: true, batch: None, ..self.letters.clone() };
+    pub fn reset_to(&self, term: u64, start: Cursor) -> Self {
+        let mut dead_letters = DeadLetters { is_dirty: true, batch: None, ..self.dead_letters.clone() };
         let reached = self.cursor();
-        letters.graves.values_mut().for_each(|grave| grave.note_reset(&reached, &start));
-        Self { letters, last: self.last, ..Self::new(self.settings.clone(), term, start) }
+        dead_letters.streams.values_mut().for_each(|record| record.record_reset(&reached, &start));
+        Self { dead_letters, last_lease_id: self.last_lease_id, ..Self::new(self.settings.clone(), term, start) }
     }
 
     /// Replaces the settings, and rebuilds the lease order if key ordering was switched.
-    pub fn set(&mut self, settings: Settings) {
-        let is_ordered = settings.ordered_by_key != self.settings.ordered_by_key;
+    pub fn set_settings(&mut self, settings: Settings) {
+        let ordering_changed = settings.ordered_by_key != self.settings.ordered_by_key;
         self.settings = settings;
-        if is_ordered {
-            self.put_in_order();
+        if ordering_changed {
+            self.rebuild_order();
         }
     }
 
     /// Buffers events of a lane, given in stream order. Each must have been passed to [`detach_buffers`].
-    pub fn arrive(&mut self, lane: Lane, hlc: Hlc, events: Vec<v1::StoredEvent>, now: Now) {
+    pub fn on_events(&mut self, lane: Lane, hlc: Hlc, events: Vec<v1::StoredEvent>, now: Now) {
         if let Some(last) = events.last() {
             let delay = self.settings.delay;
-            self.reading_of(lane).seen.note(Offset(last.offset).plus(1), hlc, delay, now);
+            self.lane_state_mut(lane).arrivals.record(Offset(last.offset).plus(1), hlc, delay, now);
         }
         if self.is_suspended(lane) {
             return;
         }
-        let Some(reading) = self.lanes.get_mut(&lane) else { return };
-        let before = reading.progress.memory();
+        let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
+        let before = lane_state.progress.memory();
         for event in events {
             let offset = Offset(event.offset);
-            if offset < reading.next {
+            if offset < lane_state.next {
                 continue;
             }
             // Transaction markers and aborted events take offsets too.
-            reading.progress.pass_over(reading.next, offset);
-            (reading.next, reading.unread_since) = (offset.plus(1), hlc);
-            let place = Place { lane, offset };
-            let is_known = self.jobs.get(&place).is_some() || self.behind.contains_key(&place);
-            if is_known || reading.progress.is_settled(offset) {
+            lane_state.progress.mark_skipped(lane_state.next, offset);
+            (lane_state.next, lane_state.unread_since) = (offset.plus(1), hlc);
+            let position = EventPosition { lane, offset };
+            let is_known = self.jobs.get(&position).is_some() || self.blocked.contains_key(&position);
+            if is_known || lane_state.progress.is_settled(offset) {
                 continue;
             }
-            let content = Content { hlc, event };
-            self.load.events += 1;
-            self.load.bytes += content.bytes();
-            reading.ahead.push_back(content);
-            self.filled.insert(lane);
+            let content = EventContent { hlc, event };
+            self.buffered.events += 1;
+            self.buffered.bytes += content.bytes();
+            lane_state.buffer.push_back(content);
+            self.buffered_lanes.insert(lane);
         }
-        self.settled_bytes = self.settled_bytes + reading.progress.memory() - before;
+        self.settled_bytes = self.settled_bytes + lane_state.progress.memory() - before;
         self.reindex(lane);
     }
 
     /// Advances a lane's read position to `next`, over offsets that hold only transaction markers and aborted events.
-    pub fn pass_over(&mut self, lane: Lane, next: Offset) {
+    pub fn skip_to(&mut self, lane: Lane, next: Offset) {
         if self.is_suspended(lane) {
             return;
         }
-        self.on_lane(lane, |reading| {
-            reading.progress.pass_over(reading.next, next);
-            reading.next = reading.next.max(next);
+        self.update_lane(lane, |lane_state| {
+            lane_state.progress.mark_skipped(lane_state.next, next);
+            lane_state.next = lane_state.next.max(next);
         });
     }
 
     /// Whether incoming events of a lane are currently ignored.
     fn is_suspended(&self, lane: Lane) -> bool {
-        self.stuck.contains_key(&lane) || self.paused.contains_key(&lane)
+        self.stalled_lanes.contains_key(&lane) || self.paused_lanes.contains_key(&lane)
     }
 
     /// Returns a lane's state. A new lane is created at the queue's start position.
-    fn reading_of(&mut self, lane: Lane) -> &mut Reading {
-        let begin = || Reading::new(Progress::new(self.start.next(lane.origin, lane.partition)));
-        self.lanes.entry(lane).or_insert_with(begin)
+    fn lane_state_mut(&mut self, lane: Lane) -> &mut LaneState {
+        let init = || LaneState::new(LaneProgress::new(self.start.next(lane.origin, lane.partition)));
+        self.lanes.entry(lane).or_insert_with(init)
     }
 
     /// Applies `change` to a lane's state, and updates the memory accounting and the indexes.
-    fn on_lane(&mut self, lane: Lane, change: impl FnOnce(&mut Reading)) {
-        let reading = self.reading_of(lane);
-        let before = reading.progress.memory();
-        change(reading);
-        let after = reading.progress.memory();
+    fn update_lane(&mut self, lane: Lane, change: impl FnOnce(&mut LaneState)) {
+        let lane_state = self.lane_state_mut(lane);
+        let before = lane_state.progress.memory();
+        change(lane_state);
+        let after = lane_state.progress.memory();
         self.settled_bytes = self.settled_bytes + after - before;
         self.reindex(lane);
     }
 
     /// Updates `pending_lanes` and `dirty_lanes` after a lane has changed.
     fn reindex(&mut self, lane: Lane) {
-        let Some(reading) = self.lanes.get_mut(&lane) else { return };
-        if reading.progress.has_changed() {
-            self.touched.insert(lane);
+        let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
+        if lane_state.progress.is_dirty() {
+            self.dirty_lanes.insert(lane);
         }
-        let unread = (reading.next < reading.end).then_some(reading.unread_since);
-        let position = reading.ahead.front().map(|first| first.hlc).or(unread);
-        let before = std::mem::replace(&mut reading.position, position);
-        if before != position {
+        let unread = (lane_state.next < lane_state.end).then_some(lane_state.unread_since);
+        let pending_hlc = lane_state.buffer.front().map(|first| first.hlc).or(unread);
+        let before = std::mem::replace(&mut lane_state.pending_hlc, pending_hlc);
+        if before != pending_hlc {
             if let Some(hlc) = before {
-                self.pending.remove(&(hlc, lane));
+                self.pending_lanes.remove(&(hlc, lane));
             }
-            self.pending.extend(position.map(|hlc| (hlc, lane)));
+            self.pending_lanes.extend(pending_hlc.map(|hlc| (hlc, lane)));
         }
     }
 
     /// Drops a lane's buffered events after the first `keep_count`. They are read again.
-    fn rewind(&mut self, lane: Lane, kept: usize) {
-        let Some(reading) = self.lanes.get_mut(&lane) else { return };
-        let dropped = reading.ahead.split_off(kept);
-        reading.ahead.shrink_to_fit();
+    fn rewind(&mut self, lane: Lane, keep_count: usize) {
+        let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
+        let dropped = lane_state.buffer.split_off(keep_count);
+        lane_state.buffer.shrink_to_fit();
         if let Some(first) = dropped.front() {
-            reading.end = reading.end.max(reading.next);
-            (reading.next, reading.unread_since) = (Offset(first.event.offset), first.hlc);
+            lane_state.end = lane_state.end.max(lane_state.next);
+            (lane_state.next, lane_state.unread_since) = (Offset(first.event.offset), first.hlc);
         }
-        self.load.events -= dropped.len();
-        self.load.bytes -= dropped.iter().map(Content::bytes).sum::<usize>();
-        if kept == 0 {
-            self.filled.remove(&lane);
+        self.buffered.events -= dropped.len();
+        self.buffered.bytes -= dropped.iter().map(EventContent::bytes).sum::<usize>();
+        if keep_count == 0 {
+            self.buffered_lanes.remove(&lane);
         }
         self.reindex(lane);
     }
 
     /// Drops the read-ahead buffers of an idle queue. The events are read again when needed.
-    pub fn rest(&mut self) {
-        for lane in self.filled.clone() {
+    pub fn clear_buffers(&mut self) {
+        for lane in self.buffered_lanes.clone() {
             self.rewind(lane, 0);
         }
     }
 
     /// Returns the queue's estimated memory use in bytes.
     pub fn memory(&self) -> usize {
-        let marks = if self.settings.delay.is_zero() { 0 } else { MARKS_BYTES };
-        let lists = self.jobs.memory() + self.keys.memory() + self.lanes.len() * (LANE_BYTES + marks);
-        let events = self.load.bytes + self.behind.len() * WAITING_BYTES + self.behind_bytes;
-        lists + events + self.settled_bytes + self.redriven_from.len() * REDRIVEN_BYTES
+        let marks = if self.settings.delay.is_zero() { 0 } else { MAX_SPANS_BYTES };
+        let indexes = self.jobs.memory() + self.keys.memory() + self.lanes.len() * (LANE_BYTES + marks);
+        let events = self.buffered.bytes + self.blocked.len() * BLOCKED_ENTRY_BYTES + self.blocked_bytes;
+        indexes + events + self.settled_bytes + self.redriven_from.len() * REDRIVEN_ENTRY_BYTES
     }
 
     /// Returns the position from which to continue reading the stream.
-    pub fn reading(&self) -> Cursor {
+    pub fn read_cursor(&self) -> Cursor {
         let mut cursor = self.start.clone();
-        for (lane, reading) in &self.lanes {
+        for (lane, lane_state) in &self.lanes {
             // Events read from a paused lane would be discarded.
-            let next = if self.paused.contains_key(lane) { reading.end } else { reading.next };
+            let next = if self.paused_lanes.contains_key(lane) { lane_state.end } else { lane_state.next };
             cursor.set(lane.origin, lane.partition, next);
         }
         cursor
     }
 
     /// Suspends and resumes lanes as needed, and returns the reader's next action.
-    pub fn wants(&mut self, now: Now) -> Wants {
-        let goes_on = |(lane, since): &(&Lane, &Instant)| {
-            let reading = self.lanes.get(*lane);
-            **since + self.settings.delay <= now.instant + READ_BEFORE
-                && self.demand.has(**lane)
-                && self.behind.len() < BEHIND / 2
-                && reading.is_none_or(|reading| reading.progress.has_room(reading.next))
+    pub fn read_action(&mut self, now: Now) -> ReadAction {
+        let can_resume = |(lane, since): &(&Lane, &Instant)| {
+            let lane_state = self.lanes.get(*lane);
+            **since + self.settings.delay <= now.instant + PREFETCH_LEAD_TIME
+                && self.demand.is_requested(**lane)
+                && self.blocked.len() < MAX_BLOCKED_EVENTS / 2
+                && lane_state.is_none_or(|lane_state| lane_state.progress.is_in_window(lane_state.next))
         };
-        let free: Vec<Lane> = self.stuck.iter().filter(goes_on).map(|(lane, _)| *lane).collect();
-        if !free.is_empty() {
-            self.stuck.retain(|lane, _| !free.contains(lane));
-            return Wants::Anew;
+        let resumable: Vec<Lane> = self.stalled_lanes.iter().filter(can_resume).map(|(lane, _)| *lane).collect();
+        if !resumable.is_empty() {
+            self.stalled_lanes.retain(|lane, _| !resumable.contains(lane));
+            return ReadAction::Restart;
         }
         if self.is_full() {
-            for lane in self.filled.clone() {
+            for lane in self.buffered_lanes.clone() {
                 if let Some(since) = self.stalled_since(lane, now) {
                     self.rewind(lane, 0);
-                    self.stuck.insert(lane, since);
+                    self.stalled_lanes.insert(lane, since);
                 }
             }
         }
-        let for_merge = self.balance(now);
-        for_merge.unwrap_or(if self.is_full() { Wants::Nothing } else { Wants::More })
+        let merge_action = self.balance_buffer(now);
+        merge_action.unwrap_or(if self.is_full() { ReadAction::Pause } else { ReadAction::Continue })
     }
 
     fn is_full(&self) -> bool {
-        self.load.events >= AHEAD_EVENTS || self.load.bytes >= AHEAD_BYTES
+        self.buffered.events >= READ_AHEAD_EVENTS || self.buffered.bytes >= READ_AHEAD_BYTES
     }
 
     /// Returns the time since which a lane's next buffered event has waited, if it cannot be leased soon or no worker
     /// requests its lane.
     fn stalled_since(&self, lane: Lane, now: Now) -> Option<Instant> {
-        let reading = self.lanes.get(&lane)?;
-        let first = reading.ahead.front()?;
+        let lane_state = self.lanes.get(&lane)?;
+        let first = lane_state.buffer.front()?;
         let offset = Offset(first.event.offset);
-        let key = hash_of(first.event.key.as_ref()).filter(|_| self.settings.ordered_by_key);
-        let is_behind = key.is_some_and(|key| self.keys.first(key).is_some());
-        let is_full = !reading.progress.has_room(offset) || is_behind && self.behind.len() >= BEHIND;
-        let since = reading.seen.since(offset, first.hlc, now);
-        let is_delayed = since + self.settings.delay > now.instant + WAITS_LONG;
-        (is_full || is_delayed || !self.demand.has(lane)).then_some(since)
+        let key = key_hash(first.event.key.as_ref()).filter(|_| self.settings.ordered_by_key);
+        let is_blocked = key.is_some_and(|key| self.keys.first(key).is_some());
+        let is_full = !lane_state.progress.is_in_window(offset) || is_blocked && self.blocked.len() >= MAX_BLOCKED_EVENTS;
+        let since = lane_state.arrivals.waiting_since(offset, first.hlc, now);
+        let is_delayed = since + self.settings.delay > now.instant + LONG_DELAY_THRESHOLD;
+        (is_full || is_delayed || !self.demand.is_requested(lane)).then_some(since)
     }
 
     /// Leases events to a worker. Also returns the time at which more may become available, if known.
-    pub fn take(&mut self, wish: &Wish, now: Now) -> (Vec<Leased>, Option<Instant>) {
-        self.pass(now);
-        self.demand.note(&wish.lanes, |lane| self.lanes.contains_key(lane), now.instant);
-        self.last_poll = Some((wish.worker.clone(), now.instant));
+    pub fn lease_events(&mut self, request: &LeaseRequest, now: Now) -> (Vec<LeasedEvent>, Option<Instant>) {
+        self.tick(now);
+        self.demand.record(&request.lanes, |lane| self.lanes.contains_key(lane), now.instant);
+        self.last_poll = Some((request.worker.clone(), now.instant));
         self.last_active = Some(now.instant);
-        if let Some(leased) = self.take_isolated(wish, now) {
+        if let Some(leased) = self.lease_isolated(request, now) {
             return (leased, self.jobs.next_timer());
         }
         let (mut leased, mut bytes, mut next_at) = (Vec::new(), 0, None);
-        while leased.len() < wish.events && bytes < wish.bytes {
-            let found = match self.next_free(&wish.lanes) {
-                Some(place) => {
-                    let behind = self.behind.remove(&place);
-                    let key = behind.as_ref().map(|behind| behind.key);
-                    let content = behind.and_then(|behind| behind.content).map(|content| *content);
-                    self.behind_bytes -= content.as_ref().map_or(0, Content::bytes);
-                    Some((place, key, content))
+        while leased.len() < request.max_events && bytes < request.max_bytes {
+            let candidate = match self.next_available(&request.lanes) {
+                Some(position) => {
+                    let blocked = self.blocked.remove(&position);
+                    let key = blocked.as_ref().map(|blocked| blocked.key);
+                    let content = blocked.and_then(|blocked| blocked.content).map(|content| *content);
+                    self.blocked_bytes -= content.as_ref().map_or(0, EventContent::bytes);
+                    Some((position, key, content))
                 }
-                None if self.jobs.has_room() => self.next_new(&wish.lanes, now, &mut next_at),
+                None if self.jobs.has_capacity() => self.next_untried(&request.lanes, now, &mut next_at),
                 None => None,
             };
-            let Some((place, key, content)) = found else { break };
-            bytes += content.as_ref().map_or(UNREAD_BYTES, Content::bytes);
-            leased.push(self.lease(place, key, content, wish, now));
+            let Some((position, key, content)) = candidate else { break };
+            bytes += content.as_ref().map_or(ESTIMATED_EVENT_BYTES, EventContent::bytes);
+            leased.push(self.lease(position, key, content, request, now));
         }
         (leased, [next_at, self.jobs.next_timer()].into_iter().flatten().min())
     }
 
     fn lease(
         &mut self,
-        place: Place,
+        position: EventPosition,
         key: Option<KeyHash>,
-        content: Option<Content>,
-        wish: &Wish,
+        content: Option<EventContent>,
+        request: &LeaseRequest,
         now: Now,
-    ) -> Leased {
+    ) -> LeasedEvent {
         // Consecutive terms never share a lease id, even if the clock goes back.
-        self.last = Hlc(self.last | (LIVES - 1)).tick(now.time).0 | (self.term % LIVES);
-        let (number, until) = (self.last, now.instant + wish.lease.unwrap_or(self.settings.lease));
-        if self.jobs.get(&place).is_none() {
-            self.jobs.add(place, Job::new(key));
+        self.last_lease_id = Hlc(self.last_lease_id | (LEASE_TERM_MODULUS - 1)).tick(now.time).0 | (self.term % LEASE_TERM_MODULUS);
+        let (lease_id, expires_at) = (self.last_lease_id, now.instant + request.lease.unwrap_or(self.settings.lease));
+        if self.jobs.get(&position).is_none() {
+            self.jobs.add(position, Job::new(key));
         }
-        let ends = self.jobs.clock.tick(until);
-        let tries = self.jobs.change(&place, |job, texts| {
-            job.stand = Stand::Leased { worker: texts.note(&wish.worker), until: ends };
-            (job.number, job.tries) = (number, job.tries.saturating_add(1));
+        let deadline = self.jobs.clock.to_tick(expires_at);
+        let tries = self.jobs.update(&position, |job, strings| {
+            job.state = JobState::Leased { worker: strings.intern(&request.worker), until: deadline };
+            (job.lease_id, job.tries) = (lease_id, job.tries.saturating_add(1));
             job.tries
         });
-        Leased { place, number, tries: u32::from(tries.unwrap_or(1)), until, content }
+        LeasedEvent { position, lease_id, tries: u32::from(tries.unwrap_or(1)), expires_at, content }
     }
 
     /// Returns the next retry or unblocked event. A retry needs no free job slot, because a full queue would otherwise
     /// deadlock.
-    fn next_free(&mut self, lanes: &Lanes) -> Option<Place> {
-        while let Some(place) = self.free.pop(lanes) {
-            self.jobs.list(&place, false);
-            let job = self.jobs.get(&place).filter(Job::is_free);
-            if job.is_some_and(|job| self.has_turn(place, job.key)) {
-                return Some(place);
+    fn next_available(&mut self, lanes: &LaneFilter) -> Option<EventPosition> {
+        while let Some(position) = self.retries.pop(lanes) {
+            self.jobs.set_enqueued(&position, false);
+            let job = self.jobs.get(&position).filter(Job::is_available);
+            if job.is_some_and(|job| self.is_first_for_key(position, job.key)) {
+                return Some(position);
             }
         }
-        while self.jobs.has_room()
-            && let Some(place) = self.ready.pop(lanes)
+        while self.jobs.has_capacity()
+            && let Some(position) = self.unblocked.pop(lanes)
         {
-            let behind = self.behind.get(&place);
-            if behind.is_some_and(|behind| self.has_turn(place, Some(behind.key))) {
-                return Some(place);
+            let blocked = self.blocked.get(&position);
+            if blocked.is_some_and(|blocked| self.is_first_for_key(position, Some(blocked.key))) {
+                return Some(position);
             }
         }
         None
     }
 
-    fn has_turn(&self, place: Place, key: Option<KeyHash>) -> bool {
-        !self.settings.ordered_by_key || key.is_none_or(|key| self.keys.first(key) == Some(place))
+    fn is_first_for_key(&self, position: EventPosition, key: Option<KeyHash>) -> bool {
+        !self.settings.ordered_by_key || key.is_none_or(|key| self.keys.first(key) == Some(position))
     }
 
     /// Returns the next untried event, taking the lanes in turn. Sets `next_at` to the time at which a delayed event is
     /// due.
-    fn next_new(&mut self, lanes: &Lanes, now: Now, next_at: &mut Option<Instant>) -> Option<Untried> {
+    fn next_untried(&mut self, lanes: &LaneFilter, now: Now, next_at: &mut Option<Instant>) -> Option<UntriedEvent> {
         if self.settings.ordered_by_key {
             return self.next_in_order(lanes, now, next_at);
         }
-        for _ in 0..self.filled.len() {
-            let after = (Bound::Excluded(self.turn), Bound::Unbounded);
-            let lane = *self.filled.range(after).next().or_else(|| self.filled.first())?;
-            self.turn = lane;
-            if lanes.have(lane)
-                && let Admission::Free(untried) = self.admit(lane, now, next_at)
+        for _ in 0..self.buffered_lanes.len() {
+            let after = (Bound::Excluded(self.last_served_lane), Bound::Unbounded);
+            let lane = *self.buffered_lanes.range(after).next().or_else(|| self.buffered_lanes.first())?;
+            self.last_served_lane = lane;
+            if lanes.matches(lane)
+                && let Admission::Ready(untried) = self.admit(lane, now, next_at)
             {
                 return Some(untried);
             }
@@ -576,196 +576,196 @@ impl Queue {
 
     /// Takes a lane's next event out of the buffer, unless it has to wait.
     fn admit(&mut self, lane: Lane, now: Now, next_at: &mut Option<Instant>) -> Admission {
-        let Some(reading) = self.lanes.get_mut(&lane) else { return Admission::Stalled };
-        let Some(first) = reading.ahead.front() else { return Admission::Stalled };
-        let place = Place { lane, offset: Offset(first.event.offset) };
-        if !reading.progress.has_room(place.offset) {
+        let Some(lane_state) = self.lanes.get_mut(&lane) else { return Admission::Stalled };
+        let Some(first) = lane_state.buffer.front() else { return Admission::Stalled };
+        let position = EventPosition { lane, offset: Offset(first.event.offset) };
+        if !lane_state.progress.is_in_window(position.offset) {
             return Admission::Stalled;
         }
-        let at = reading.seen.since(place.offset, first.hlc, now) + self.settings.delay;
-        if at > now.instant {
-            *next_at = Some(next_at.map_or(at, |known| known.min(at)));
+        let due_at = lane_state.arrivals.waiting_since(position.offset, first.hlc, now) + self.settings.delay;
+        if due_at > now.instant {
+            *next_at = Some(next_at.map_or(due_at, |earliest| earliest.min(due_at)));
             return Admission::Stalled;
         }
-        let key = hash_of(first.event.key.as_ref());
+        let key = key_hash(first.event.key.as_ref());
         let ordered = key.filter(|_| self.settings.ordered_by_key);
-        let is_behind = ordered.is_some_and(|key| self.keys.first(key).is_some());
-        if is_behind && self.behind.len() >= BEHIND {
+        let is_blocked = ordered.is_some_and(|key| self.keys.first(key).is_some());
+        if is_blocked && self.blocked.len() >= MAX_BLOCKED_EVENTS {
             return Admission::Stalled;
         }
-        let Some(content) = reading.ahead.pop_front() else { return Admission::Stalled };
-        self.load.events -= 1;
-        self.load.bytes -= content.bytes();
-        if reading.ahead.is_empty() {
-            self.filled.remove(&lane);
+        let Some(content) = lane_state.buffer.pop_front() else { return Admission::Stalled };
+        self.buffered.events -= 1;
+        self.buffered.bytes -= content.bytes();
+        if lane_state.buffer.is_empty() {
+            self.buffered_lanes.remove(&lane);
         }
         self.reindex(lane);
         if let Some(key) = ordered
-            && !self.keys.enter(key, place)
+            && !self.keys.insert(key, position)
         {
-            let all = self.behind_bytes + content.bytes();
-            let content = (all <= BEHIND_BYTES).then(|| Box::new(content));
+            let total_bytes = self.blocked_bytes + content.bytes();
+            let content = (total_bytes <= MAX_BLOCKED_BYTES).then(|| Box::new(content));
             if content.is_some() {
-                self.behind_bytes = all;
+                self.blocked_bytes = total_bytes;
             }
-            self.behind.insert(place, Behind { key, content });
-            return Admission::Behind;
+            self.blocked.insert(position, BlockedEvent { key, content });
+            return Admission::Blocked;
         }
-        Admission::Free((place, key, Some(content)))
+        Admission::Ready((position, key, Some(content)))
     }
 
     /// Applies a worker's outcome for a lease. An expired lease is accepted until the event is leased again.
-    pub fn settle(&mut self, place: Place, number: u64, outcome: Outcome, now: Now) -> Result<(), LeaseLost> {
-        self.pass(now);
+    pub fn settle(&mut self, position: EventPosition, lease_id: u64, outcome: Outcome, now: Now) -> Result<(), LeaseLost> {
+        self.tick(now);
         self.last_active = Some(now.instant);
-        let job = self.jobs.get(&place).filter(|job| job.number == number).ok_or(LeaseLost)?;
-        let (Stand::Leased { worker, .. } | Stand::Overdue { worker }) = job.stand else {
+        let job = self.jobs.get(&position).filter(|job| job.lease_id == lease_id).ok_or(LeaseLost)?;
+        let (JobState::Leased { worker, .. } | JobState::Expired { worker }) = job.state else {
             return Err(LeaseLost);
         };
         let tries = u32::from(job.tries);
         match outcome {
-            Outcome::Done => self.finish(place),
+            Outcome::Done => self.finish(position),
             Outcome::Extend(time) => {
-                let until = self.jobs.clock.tick(now.instant + time);
-                self.jobs.change(&place, |job, _| job.stand = Stand::Leased { worker, until });
+                let until = self.jobs.clock.to_tick(now.instant + time);
+                self.jobs.update(&position, |job, _| job.state = JobState::Leased { worker, until });
             }
-            Outcome::GiveBack { delay, reason, untried } => {
-                let wait = if untried { Duration::ZERO } else { self.settings.retry_in(tries) };
+            Outcome::Retry { delay, reason, untried } => {
+                let wait = if untried { Duration::ZERO } else { self.settings.retry_backoff(tries) };
                 let is_last = !untried && tries >= self.settings.max_tries;
-                self.jobs.change(&place, |job, texts| {
+                self.jobs.update(&position, |job, strings| {
                     job.tries = job.tries.saturating_sub(u16::from(untried));
                     if !reason.is_empty() {
-                        job.reason = texts.note(shortened(&reason));
+                        job.reason = strings.intern(truncate_reason(&reason));
                     }
                 });
-                if is_last { self.condemn(place) } else { self.delay(place, delay.unwrap_or(wait), now) }
+                if is_last { self.mark_failed(position) } else { self.schedule_retry(position, delay.unwrap_or(wait), now) }
             }
             Outcome::Reject(reason) => {
-                self.jobs.change(&place, |job, texts| job.reason = texts.note(shortened(&reason)));
-                self.condemn(place);
+                self.jobs.update(&position, |job, strings| job.reason = strings.intern(truncate_reason(&reason)));
+                self.mark_failed(position);
             }
         }
         Ok(())
     }
 
-    fn delay(&mut self, place: Place, wait: Duration, now: Now) {
+    fn schedule_retry(&mut self, position: EventPosition, wait: Duration, now: Now) {
         if wait.is_zero() {
-            self.jobs.change(&place, |job, _| job.stand = Stand::Waiting);
-            self.offer(place);
+            self.jobs.update(&position, |job, _| job.state = JobState::Waiting);
+            self.enqueue(position);
         } else {
-            let until = self.jobs.clock.tick(now.instant + wait);
-            self.jobs.change(&place, |job, _| job.stand = Stand::Delayed { until });
+            let until = self.jobs.clock.to_tick(now.instant + wait);
+            self.jobs.update(&position, |job, _| job.state = JobState::Delayed { until });
         }
     }
 
     /// Expires up to `MAX_EXPIRIES_PER_TICK` leases and delays. Returns whether any expired.
-    pub fn pass(&mut self, now: Now) -> bool {
-        self.jobs.clock.hear(now);
-        let (max_tries, mut any) = (self.settings.max_tries, false);
-        for _ in 0..PASSED_AT_ONCE {
-            let Some(place) = self.jobs.due() else { break };
-            any = true;
-            let was_shared = self.jobs.was_shared(&place);
-            let was_last = self.jobs.look_at(&place, |job, texts| {
-                let Stand::Leased { worker, .. } = job.stand else {
-                    job.stand = Stand::Waiting;
+    pub fn tick(&mut self, now: Now) -> bool {
+        self.jobs.clock.update(now);
+        let (max_tries, mut has_expired) = (self.settings.max_tries, false);
+        for _ in 0..MAX_EXPIRIES_PER_TICK {
+            let Some(position) = self.jobs.next_due() else { break };
+            has_expired = true;
+            let was_shared = self.jobs.was_shared(&position);
+            let was_last = self.jobs.update_in_memory(&position, |job, strings| {
+                let JobState::Leased { worker, .. } = job.state else {
+                    job.state = JobState::Waiting;
                     return false;
                 };
-                let reason = format!("the lease of worker {} expired", worker_name(texts.get(worker)));
-                (job.stand, job.reason) = (Stand::Overdue { worker }, texts.note(&reason));
+                let reason = format!("the lease of worker {} expired", worker_name(strings.get(worker)));
+                (job.state, job.reason) = (JobState::Expired { worker }, strings.intern(&reason));
                 u32::from(job.tries) >= max_tries
             });
             if was_last != Some(true) {
-                self.offer(place);
+                self.enqueue(position);
             } else if was_shared && max_tries > 1 {
                 // Another job may have crashed the worker: the last try is repeated in isolation.
-                self.jobs.change(&place, |job, _| job.tries -= 1);
-                self.offer(place);
+                self.jobs.update(&position, |job, _| job.tries -= 1);
+                self.enqueue(position);
             } else {
                 self.last_active = Some(now.instant);
-                self.condemn(place);
+                self.mark_failed(position);
             }
         }
-        any
+        has_expired
     }
 
     /// Whether the event was handled or dead-lettered, or lies before the queue's start.
-    fn is_settled(&self, place: Place) -> bool {
-        match self.lanes.get(&place.lane) {
-            Some(reading) => reading.progress.is_settled(place.offset),
-            None => place.offset < self.start.next(place.lane.origin, place.lane.partition),
+    fn is_settled(&self, position: EventPosition) -> bool {
+        match self.lanes.get(&position.lane) {
+            Some(lane_state) => lane_state.progress.is_settled(position.offset),
+            None => position.offset < self.start.next(position.lane.origin, position.lane.partition),
         }
     }
 
     /// Removes a job and marks its event as settled.
-    fn finish(&mut self, place: Place) {
-        let Some(job) = self.jobs.remove(&place) else { return };
-        if job.again {
-            self.redriven_from.remove(&place);
+    fn finish(&mut self, position: EventPosition) {
+        let Some(job) = self.jobs.remove(&position) else { return };
+        if job.is_redriven {
+            self.redriven_from.remove(&position);
         } else {
-            self.on_lane(place.lane, |reading| reading.progress.settle(place.offset));
+            self.update_lane(position.lane, |lane_state| lane_state.progress.settle(position.offset));
         }
-        self.leave(job.key, place);
+        self.release_key(job.key, position);
     }
 
     /// Marks a job for dead-lettering and releases its key.
-    fn condemn(&mut self, place: Place) {
-        let key = self.jobs.change(&place, |job, _| {
-            job.stand = Stand::Dying;
+    fn mark_failed(&mut self, position: EventPosition) {
+        let key = self.jobs.update(&position, |job, _| {
+            job.state = JobState::Failed;
             job.key
         });
-        self.leave(key.flatten(), place);
+        self.release_key(key.flatten(), position);
     }
 
     /// Removes an event from its key's queue, and makes the key's next event available.
-    fn leave(&mut self, key: Option<KeyHash>, place: Place) {
-        if let Some(next) = key.and_then(|key| self.keys.leave(key, place)) {
-            self.offer(next);
+    fn release_key(&mut self, key: Option<KeyHash>, position: EventPosition) {
+        if let Some(next) = key.and_then(|key| self.keys.remove(key, position)) {
+            self.enqueue(next);
         }
     }
 
     /// Makes an event available for leasing.
-    fn offer(&mut self, place: Place) {
-        if self.behind.contains_key(&place) {
-            self.ready.push(place);
-        } else if !self.jobs.list(&place, true) {
-            let is_suspect = self.jobs.get(&place).is_some_and(|job| self.is_suspect(&job));
-            if is_suspect { self.suspects.push(place) } else { self.free.push(place) }
+    fn enqueue(&mut self, position: EventPosition) {
+        if self.blocked.contains_key(&position) {
+            self.unblocked.push(position);
+        } else if !self.jobs.set_enqueued(&position, true) {
+            let is_suspect = self.jobs.get(&position).is_some_and(|job| self.is_suspect(&job));
+            if is_suspect { self.suspects.push(position) } else { self.retries.push(position) }
         }
     }
 
     /// Rebuilds the per-key order and the lists of events that can be leased.
-    fn put_in_order(&mut self) {
+    fn rebuild_order(&mut self) {
         self.keys.clear();
-        (self.free, self.ready, self.suspects) = Default::default();
-        self.jobs.list_none();
+        (self.retries, self.unblocked, self.suspects) = Default::default();
+        self.jobs.clear_enqueued();
         let is_ordered = self.settings.ordered_by_key;
-        let mut free = Vec::new();
+        let mut available = Vec::new();
         // Leased jobs are inserted first, so that they stay first for their key.
-        for is_at_work in [true, false] {
-            for (place, job) in self.jobs.iter().filter(|(_, job)| job.stand != Stand::Dying) {
-                if matches!(job.stand, Stand::Leased { .. }) != is_at_work {
+        for is_leased in [true, false] {
+            for (position, job) in self.jobs.iter().filter(|(_, job)| job.state != JobState::Failed) {
+                if matches!(job.state, JobState::Leased { .. }) != is_leased {
                     continue;
                 }
-                let has_turn = !is_ordered || job.key.is_none_or(|key| self.keys.enter(key, place));
-                if has_turn && job.is_free() {
-                    free.push(place);
+                let is_first_for_key = !is_ordered || job.key.is_none_or(|key| self.keys.insert(key, position));
+                if is_first_for_key && job.is_available() {
+                    available.push(position);
                 }
             }
         }
-        for place in free {
-            self.offer(place);
+        for position in available {
+            self.enqueue(position);
         }
-        for (place, behind) in &self.behind {
-            if !is_ordered || self.keys.enter(behind.key, *place) {
-                self.ready.push(*place);
+        for (position, blocked) in &self.blocked {
+            if !is_ordered || self.keys.insert(blocked.key, *position) {
+                self.unblocked.push(*position);
             }
         }
     }
 }
 
-fn shortened(reason: &str) -> &str {
-    &reason[..reason.floor_char_boundary(REASON_BYTES)]
+fn truncate_reason(reason: &str) -> &str {
+    &reason[..reason.floor_char_boundary(MAX_REASON_BYTES)]
 }
 
 #[cfg(test)]

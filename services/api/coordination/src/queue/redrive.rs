@@ -7,167 +7,167 @@ use bytes::Bytes;
 use meridian_types::{Cursor, Lane, Offset, StreamId};
 
 use super::Queue;
-use super::jobs::{Job, KeyHash, Place, Stand};
-use super::letters::{Call, Grave, Redriven};
+use super::jobs::{Job, KeyHash, EventPosition, JobState};
+use super::letters::{RedriveCall, DeadLetterStream, RedriveResult};
 use super::losses::Loss;
 
 /// One of this queue's dead letters, read for a redrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Driven {
-    pub place: Place,
+pub struct RedriveEntry {
+    pub position: EventPosition,
     pub key: Option<KeyHash>,
     /// Whether the stream has deleted the event and the dead letter lacks its content.
-    pub is_gone: bool,
+    pub is_lost: bool,
 }
 
 /// Consecutive events of a dead-letter lane. A redrive may stop after any of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Part {
+pub struct RedriveBatch {
     pub lane: Lane,
     pub from: Offset,
     /// For each event, the offset after it and its entry. The entry is `None` if the event is not a dead letter of this
     /// queue.
-    pub letters: Vec<(Offset, Option<Driven>)>,
+    pub letters: Vec<(Offset, Option<RedriveEntry>)>,
 }
 
 /// The next step of a redrive after a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
-    More,
+pub enum RedriveStep {
+    Continue,
     /// The next dead letter is stored, but the queue has not recorded that yet. It can be redriven shortly.
-    Early,
+    RetryLater,
     /// The job table is full, or the requested limit is reached.
-    Over,
+    Done,
 }
 
 impl Queue {
     /// Returns the streams that have held the queue's dead letters, in order of id.
-    pub fn graves(&self) -> Vec<StreamId> {
-        self.letters.graves.keys().copied().collect()
+    pub fn dead_letter_streams(&self) -> Vec<StreamId> {
+        self.dead_letters.streams.keys().copied().collect()
     }
 
     /// Returns the number of dead letters that can be redriven.
-    pub fn dead(&self) -> u64 {
-        self.letters.graves.values().map(Grave::left).sum()
+    pub fn dead_letter_count(&self) -> u64 {
+        self.dead_letters.streams.values().map(DeadLetterStream::remaining).sum()
     }
 
     /// Records the first retained offsets of a dead-letter stream.
-    pub fn begins(&mut self, stream: StreamId, lanes: &BTreeMap<Lane, Offset>) {
-        let Some(grave) = self.letters.graves.get_mut(&stream) else { return };
-        grave.begin = Cursor::start(stream);
+    pub fn set_dead_letters_start(&mut self, stream: StreamId, lanes: &BTreeMap<Lane, Offset>) {
+        let Some(record) = self.dead_letters.streams.get_mut(&stream) else { return };
+        record.retained_from = Cursor::start(stream);
         for (lane, first) in lanes {
-            grave.begin.set(lane.origin, lane.partition, *first);
+            record.retained_from.set(lane.origin, lane.partition, *first);
         }
     }
 
     /// Returns the position up to which a stream's dead letters have been redriven.
-    pub fn driven(&self, stream: StreamId) -> Cursor {
-        self.letters.graves.get(&stream).map_or_else(|| Cursor::start(stream), |grave| grave.driven.clone())
+    pub fn redrive_cursor(&self, stream: StreamId) -> Cursor {
+        self.dead_letters.streams.get(&stream).map_or_else(|| Cursor::start(stream), |record| record.redrive_cursor.clone())
     }
 
     /// Returns the queue's record of its dead letters in a stream.
-    pub fn grave(&self, stream: StreamId) -> Grave {
-        self.letters.graves.get(&stream).cloned().unwrap_or_else(|| Grave::new(stream))
+    pub fn dead_letter_record(&self, stream: StreamId) -> DeadLetterStream {
+        self.dead_letters.streams.get(&stream).cloned().unwrap_or_else(|| DeadLetterStream::new(stream))
     }
 
     /// Corrects the count after a reset: `valid` of the dead letters counted in `snapshot` can still be redriven.
-    pub fn recount(&mut self, counted: &Grave, valid: u64) {
-        let Some(grave) = self.letters.graves.get_mut(&counted.driven.stream) else { return };
-        if grave.needs_recount && grave.driven == counted.driven {
-            grave.dead = valid + grave.dead.saturating_sub(counted.dead);
-            (grave.needs_recount, self.letters.changed) = (false, true);
+    pub fn recount_dead_letters(&mut self, snapshot: &DeadLetterStream, valid: u64) {
+        let Some(record) = self.dead_letters.streams.get_mut(&snapshot.redrive_cursor.stream) else { return };
+        if record.needs_recount && record.redrive_cursor == snapshot.redrive_cursor {
+            record.count = valid + record.count.saturating_sub(snapshot.count);
+            (record.needs_recount, self.dead_letters.is_dirty) = (false, true);
         }
     }
 
     /// The dead letter that a job was redriven from.
-    pub fn redriven_from(&self, place: Place) -> Option<Place> {
-        self.redriven_from.get(&place).copied()
+    pub fn redriven_from(&self, position: EventPosition) -> Option<EventPosition> {
+        self.redriven_from.get(&position).copied()
     }
 
     /// Removes the records of dead-letter streams that have been deleted.
-    pub fn forget_graves(&mut self, is_deleted: impl Fn(StreamId) -> bool) {
-        let before = self.letters.graves.len();
-        self.letters.graves.retain(|stream, _| !is_deleted(*stream));
-        self.letters.changed |= self.letters.graves.len() < before;
+    pub fn remove_dead_letter_streams(&mut self, is_deleted: impl Fn(StreamId) -> bool) {
+        let old_len = self.dead_letters.streams.len();
+        self.dead_letters.streams.retain(|stream, _| !is_deleted(*stream));
+        self.dead_letters.is_dirty |= self.dead_letters.streams.len() < old_len;
     }
 
     /// Finishes a redrive call and returns its result. Repeats of the call get the same result.
-    pub fn answer(&mut self, call: &Bytes) -> Redriven {
-        self.letters.changed = true;
-        let Call { told, is_over, .. } = self.letters.call(call);
-        *is_over = true;
-        *told
+    pub fn finish_redrive(&mut self, call_id: &Bytes) -> RedriveResult {
+        self.dead_letters.is_dirty = true;
+        let RedriveCall { result, is_finished, .. } = self.dead_letters.call_mut(call_id);
+        *is_finished = true;
+        *result
     }
 
     /// Requeues the events of a batch, up to `limit` across all batches of the call. Returns `None` if another call has
     /// already redriven this batch.
-    pub fn drive(&mut self, part: Part, most: u32, call: &Bytes) -> Option<Next> {
-        let Part { lane, from, letters } = part;
-        let mut cursor = self.driven(lane.stream);
+    pub fn redrive(&mut self, batch: RedriveBatch, limit: u32, call_id: &Bytes) -> Option<RedriveStep> {
+        let RedriveBatch { lane, from, letters } = batch;
+        let mut cursor = self.redrive_cursor(lane.stream);
         if cursor.next(lane.origin, lane.partition) > from {
             return None;
         }
-        let Call { mut told, is_over, .. } = self.letters.call(call).clone();
-        if is_over {
-            return Some(Next::Over);
+        let RedriveCall { mut result, is_finished, .. } = self.dead_letters.call_mut(call_id).clone();
+        if is_finished {
+            return Some(RedriveStep::Done);
         }
-        let (mut driven, mut goes_on) = (0, Next::More);
+        let (mut processed, mut step) = (0, RedriveStep::Continue);
         for (next, letter) in letters {
-            if let Some(Driven { place, key, is_gone }) = letter {
+            if let Some(RedriveEntry { position, key, is_lost }) = letter {
                 // If the cursor moved past this dead letter now, it could never be redriven.
-                if self.jobs.get(&place).is_some_and(|job| job.stand == Stand::Dying) {
-                    goes_on = Next::Early;
+                if self.jobs.get(&position).is_some_and(|job| job.state == JobState::Failed) {
+                    step = RedriveStep::RetryLater;
                     break;
                 }
-                if told.redriven >= most || !self.jobs.has_room() {
-                    goes_on = Next::Over;
+                if result.redriven >= limit || !self.jobs.has_capacity() {
+                    step = RedriveStep::Done;
                     break;
                 }
-                driven += 1;
-                if is_gone {
-                    told.gone += 1;
-                    self.lose_dead(place);
-                } else if self.give_again(place, key) {
+                processed += 1;
+                if is_lost {
+                    result.gone += 1;
+                    self.mark_dead_job_lost(position);
+                } else if self.requeue(position, key) {
                     self.redriven_from
-                        .insert(place, Place { lane, offset: Offset(next.0.saturating_sub(1)) });
-                    told.redriven += 1;
+                        .insert(position, EventPosition { lane, offset: Offset(next.0.saturating_sub(1)) });
+                    result.redriven += 1;
                 }
             }
             cursor.set(lane.origin, lane.partition, next);
         }
-        let grave = self.letters.grave(lane.stream);
+        let record = self.dead_letters.stream_mut(lane.stream);
         // Dead letters deleted by retention are not reported individually, so the count is reset at the end of the
         // stream.
-        let is_empty = grave.end.lanes().next().is_some() && cursor.has_reached(&grave.end);
-        grave.dead = if is_empty { 0 } else { grave.dead.saturating_sub(driven) };
-        grave.driven = cursor;
-        self.letters.call(call).told = told;
-        self.letters.changed = true;
-        Some(goes_on)
+        let is_empty = record.end.lanes().next().is_some() && cursor.has_reached(&record.end);
+        record.count = if is_empty { 0 } else { record.count.saturating_sub(processed) };
+        record.redrive_cursor = cursor;
+        self.dead_letters.call_mut(call_id).result = result;
+        self.dead_letters.is_dirty = true;
+        Some(step)
     }
 
     /// Records a dead job as lost, because neither the stream nor its dead letter has the content.
-    fn lose_dead(&mut self, place: Place) {
-        let is_counted = self.loss(place) == Some(Loss::Certain);
-        if self.is_settled(place) && self.jobs.get(&place).is_none() && !is_counted {
-            self.on_lane(place.lane, |reading| reading.progress.lose_settled(place.offset));
+    fn mark_dead_job_lost(&mut self, position: EventPosition) {
+        let is_counted = self.loss(position) == Some(Loss::Certain);
+        if self.is_settled(position) && self.jobs.get(&position).is_none() && !is_counted {
+            self.update_lane(position.lane, |lane_state| lane_state.progress.mark_settled_lost(position.offset));
         }
     }
 
     /// Creates a job for a settled event. Returns `false` if the event is unsettled or already has a job, or if the
     /// table is full.
-    fn give_again(&mut self, place: Place, key: Option<KeyHash>) -> bool {
-        if !self.is_settled(place) || self.jobs.get(&place).is_some() {
+    fn requeue(&mut self, position: EventPosition, key: Option<KeyHash>) -> bool {
+        if !self.is_settled(position) || self.jobs.get(&position).is_some() {
             return false;
         }
         let mut job = Job::new(key);
-        job.again = true;
-        if !self.jobs.add(place, job) {
+        job.is_redriven = true;
+        if !self.jobs.add(position, job) {
             return false;
         }
         let ordered = key.filter(|_| self.settings.ordered_by_key);
-        if ordered.is_none_or(|key| self.keys.enter(key, place)) {
-            self.offer(place);
+        if ordered.is_none_or(|key| self.keys.insert(key, position)) {
+            self.enqueue(position);
         }
         true
     }

@@ -6,114 +6,114 @@
 
 use meridian_types::{Cursor, Lane, Offset};
 
-use super::jobs::{Job, Place, Stand};
+use super::jobs::{Job, EventPosition, JobState};
 use super::losses::Loss;
-use super::{Queue, Reading};
+use super::{Queue, LaneState};
 
 impl Queue {
     /// Records a gap: the lane's events from the read position up to `next` have been deleted.
-    pub fn lose(&mut self, lane: Lane, next: Offset) {
+    pub fn on_gap(&mut self, lane: Lane, next: Offset) {
         if self.is_suspended(lane) {
             return;
         }
-        let from = self.reading_of(lane).next;
+        let from = self.lane_state_mut(lane).next;
         // A worker may still finish a job in progress. Otherwise the job is abandoned at its next try.
-        let under_way: Vec<Offset> = self.jobs.within(lane, from, next).map(|(offset, _)| offset).collect();
-        self.on_lane(lane, |reading| {
-            for offset in under_way {
-                reading.progress.lose(reading.next, offset);
-                reading.next = offset.plus(1);
+        let job_offsets: Vec<Offset> = self.jobs.range(lane, from, next).map(|(offset, _)| offset).collect();
+        self.update_lane(lane, |lane_state| {
+            for offset in job_offsets {
+                lane_state.progress.mark_lost(lane_state.next, offset);
+                lane_state.next = offset.plus(1);
             }
-            reading.progress.lose(reading.next, next);
-            reading.next = reading.next.max(next);
+            lane_state.progress.mark_lost(lane_state.next, next);
+            lane_state.next = lane_state.next.max(next);
         });
     }
 
     /// Counts a leased job as lost, because its event can no longer be read.
-    pub fn give_up(&mut self, place: Place, number: u64) {
+    pub fn abandon(&mut self, position: EventPosition, lease_id: u64) {
         // If its last lease has expired meanwhile, the dead letter reports it.
-        let is_its = |job: &Job| job.number == number && job.stand != Stand::Dying;
-        let Some(job) = self.jobs.get(&place).filter(is_its) else { return };
-        self.on_lane(place.lane, |reading| match job.again {
-            true => reading.progress.lose_settled(place.offset),
-            false => reading.progress.lose(place.offset, place.offset.plus(1)),
+        let is_same_lease = |job: &Job| job.lease_id == lease_id && job.state != JobState::Failed;
+        let Some(job) = self.jobs.get(&position).filter(is_same_lease) else { return };
+        self.update_lane(position.lane, |lane_state| match job.is_redriven {
+            true => lane_state.progress.mark_settled_lost(position.offset),
+            false => lane_state.progress.mark_lost(position.offset, position.offset.plus(1)),
         });
-        self.finish(place);
+        self.finish(position);
     }
 
     /// Records the first offset of a lane that any reachable region still has, and the first that was not trimmed.
     pub fn set_retained(&mut self, lane: Lane, retained: Offset, untrimmed: Offset) {
-        let reading = self.reading_of(lane);
-        (reading.retained, reading.untrimmed) = (retained.max(untrimmed), untrimmed);
+        let lane_state = self.lane_state_mut(lane);
+        (lane_state.retained, lane_state.untrimmed) = (retained.max(untrimmed), untrimmed);
     }
 
     /// Skips the offsets in `first..next`, which hold only transaction markers and aborted events. Has no effect unless
     /// the lane's read position is `first`.
     pub fn skip_hidden(&mut self, lane: Lane, first: Offset, next: Offset) {
-        if self.reading_of(lane).next == first {
-            self.pass_over(lane, next);
+        if self.lane_state_mut(lane).next == first {
+            self.skip_to(lane, next);
         }
     }
 
     /// Like [`Queue::cursor`], but past lost events that the reader has not met yet.
     pub fn next_offsets(&self) -> Cursor {
         let mut cursor = self.cursor();
-        for (lane, reading) in &self.lanes {
-            let next = self.surviving(*lane, reading).fold(reading.retained, Offset::min);
-            cursor.set(lane.origin, lane.partition, next.max(reading.progress.floor()));
+        for (lane, lane_state) in &self.lanes {
+            let next = self.surviving_offsets(*lane, lane_state).fold(lane_state.retained, Offset::min);
+            cursor.set(lane.origin, lane.partition, next.max(lane_state.progress.floor()));
         }
         cursor
     }
 
     /// Number of events that were dropped before they were handled. It includes any unread markers and aborted events among them.
-    pub(super) fn dropped(&self) -> u64 {
-        let of_lane =
-            |(lane, reading): (&Lane, &Reading)| reading.progress.lost() + self.unread_losses(*lane, reading);
-        self.lanes.iter().map(of_lane).sum()
+    pub(super) fn dropped_count(&self) -> u64 {
+        let lane_losses =
+            |(lane, lane_state): (&Lane, &LaneState)| lane_state.progress.lost_count() + self.unread_losses(*lane, lane_state);
+        self.lanes.iter().map(lane_losses).sum()
     }
 
-    pub(super) fn loss(&self, place: Place) -> Option<Loss> {
-        let reading = self.lanes.get(&place.lane)?;
-        let is_lost = match self.jobs.get(&place) {
-            Some(job) => !job.again && !is_taken(&job),
-            None if reading.progress.is_settled(place.offset) => return reading.progress.loss(place.offset),
+    pub(super) fn loss(&self, position: EventPosition) -> Option<Loss> {
+        let lane_state = self.lanes.get(&position.lane)?;
+        let is_lost = match self.jobs.get(&position) {
+            Some(job) => !job.is_redriven && !is_claimed(&job),
+            None if lane_state.progress.is_settled(position.offset) => return lane_state.progress.loss(position.offset),
             None => {
-                let ahead =
-                    reading.ahead.binary_search_by_key(&place.offset.0, |content| content.event.offset);
-                let is_behind = self.behind.get(&place).is_some_and(|behind| behind.content.is_some());
-                place.offset < reading.untrimmed || !(ahead.is_ok() || is_behind)
+                let buffered =
+                    lane_state.buffer.binary_search_by_key(&position.offset.0, |content| content.event.offset);
+                let is_blocked = self.blocked.get(&position).is_some_and(|blocked| blocked.content.is_some());
+                position.offset < lane_state.untrimmed || !(buffered.is_ok() || is_blocked)
             }
         };
-        (is_lost && place.offset < reading.retained).then_some(Loss::Certain)
+        (is_lost && position.offset < lane_state.retained).then_some(Loss::Certain)
     }
 
     /// Counts the unsettled offsets for which [`Queue::loss`] reports a loss.
-    fn unread_losses(&self, lane: Lane, reading: &Reading) -> u64 {
-        let (floor, retained) = (reading.progress.floor(), reading.retained);
+    fn unread_losses(&self, lane: Lane, lane_state: &LaneState) -> u64 {
+        let (floor, retained) = (lane_state.progress.floor(), lane_state.retained);
         if retained <= floor {
             return 0;
         }
-        let open: u64 =
-            reading.progress.open_runs(floor, retained).iter().map(|(first, next)| next - first).sum();
-        open.saturating_sub(self.surviving(lane, reading).count() as u64)
+        let unsettled: u64 =
+            lane_state.progress.unsettled_ranges(floor, retained).iter().map(|(first, next)| next - first).sum();
+        unsettled.saturating_sub(self.surviving_offsets(lane, lane_state).count() as u64)
     }
 
     /// The unsettled offsets that the stream has dropped, but that a worker can still finish.
-    fn surviving(&self, lane: Lane, reading: &Reading) -> impl Iterator<Item = Offset> {
-        let (floor, retained) = (reading.progress.floor(), reading.retained);
-        let taken = self.jobs.within(lane, floor, retained).filter(|(_, job)| !job.again && is_taken(job));
+    fn surviving_offsets(&self, lane: Lane, lane_state: &LaneState) -> impl Iterator<Item = Offset> {
+        let (floor, retained) = (lane_state.progress.floor(), lane_state.retained);
+        let claimed = self.jobs.range(lane, floor, retained).filter(|(_, job)| !job.is_redriven && is_claimed(job));
         // Events in memory are still delivered, unless they were trimmed.
-        let deliverable = reading.untrimmed..retained;
-        let ahead = reading.ahead.iter().map(|content| Offset(content.event.offset));
-        let ahead = ahead.filter(move |offset| deliverable.contains(offset));
-        let behind =
-            self.behind.range(Place { lane, offset: reading.untrimmed }..Place { lane, offset: retained });
-        let behind = behind.filter(|(_, behind)| behind.content.is_some()).map(|(place, _)| place.offset);
-        taken.map(|(offset, _)| offset).chain(ahead).chain(behind)
+        let deliverable = lane_state.untrimmed..retained;
+        let buffered = lane_state.buffer.iter().map(|content| Offset(content.event.offset));
+        let buffered = buffered.filter(move |offset| deliverable.contains(offset));
+        let blocked =
+            self.blocked.range(EventPosition { lane, offset: lane_state.untrimmed }..EventPosition { lane, offset: retained });
+        let blocked = blocked.filter(|(_, blocked)| blocked.content.is_some()).map(|(position, _)| position.offset);
+        claimed.map(|(offset, _)| offset).chain(buffered).chain(blocked)
     }
 }
 
 /// Whether a job can end without its event being read again.
-fn is_taken(job: &Job) -> bool {
-    matches!(job.stand, Stand::Leased { .. } | Stand::Dying)
+fn is_claimed(job: &Job) -> bool {
+    matches!(job.state, JobState::Leased { .. } | JobState::Failed)
 }

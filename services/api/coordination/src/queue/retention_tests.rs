@@ -3,38 +3,38 @@
 use super::*;
 
 fn states(queue: &Queue, end: u64) -> Vec<State> {
-    (0..end).map(|offset| queue.look_up(place(0, offset)).state()).collect()
+    (0..end).map(|offset| queue.event_status(position(0, offset)).state()).collect()
 }
 
 #[test]
-fn a_gap_loses_only_unhandled_events_and_counts_them_once() {
+fn gap_counts_unhandled_events_as_lost_once() {
     let (mut queue, now) = (queue(false), at(Instant::now(), 0));
-    arrive(&mut queue, 0, 0, &[""; 2]);
-    let leased = take(&mut queue, 2, now);
-    queue.settle(leased[1].place, leased[1].number, Outcome::Done, now).unwrap();
+    feed_events(&mut queue, 0, 0, &[""; 2]);
+    let leased = lease_events(&mut queue, 2, now);
+    queue.settle(leased[1].position, leased[1].lease_id, Outcome::Done, now).unwrap();
     let mut log = BTreeMap::new();
     let mut restart = |queue: &mut Queue| {
         log.extend(queue.take_rows(&id()).into_iter().map(|row| (row.key.clone(), row)));
-        *queue = restored(queue, &log.values().cloned().collect::<Vec<KeptRow>>(), now);
+        *queue = restored(queue, &log.values().cloned().collect::<Vec<StateRow>>(), now);
     };
     for _ in 0..2 {
         restart(&mut queue);
-        queue.lose(lane(0), Offset(4));
+        queue.on_gap(lane(0), Offset(4));
         assert_eq!(counts(&queue).dropped, 2);
         assert_eq!(states(&queue, 5), [State::Leased, State::Done, State::Lost, State::Lost, State::Waiting]);
     }
-    queue.give_up(leased[0].place, leased[0].number);
+    queue.abandon(leased[0].position, leased[0].lease_id);
     restart(&mut queue);
-    queue.lose(lane(0), Offset(4));
+    queue.on_gap(lane(0), Offset(4));
     assert_eq!(counts(&queue).dropped, 3);
     assert_eq!(states(&queue, 4), [State::Lost, State::Done, State::Lost, State::Lost]);
 }
 
 #[test]
-fn losses_show_before_any_worker_reads_the_gap() {
+fn reports_losses_before_gap_is_read() {
     let (mut queue, now) = (queue(false), at(Instant::now(), 0));
-    arrive(&mut queue, 0, 0, &[""; 2]);
-    take(&mut queue, 1, now);
+    feed_events(&mut queue, 0, 0, &[""; 2]);
+    lease_events(&mut queue, 1, now);
     queue.set_retained(lane(0), Offset(3), Offset(0));
     assert_eq!(states(&queue, 4), [State::Leased, State::Waiting, State::Lost, State::Waiting]);
     assert_eq!(counts(&queue).dropped, 1, "the buffered event is still delivered");
@@ -45,31 +45,31 @@ fn losses_show_before_any_worker_reads_the_gap() {
 }
 
 #[test]
-fn the_next_offset_is_the_first_event_that_can_still_be_handled() {
+fn next_offset_is_first_deliverable_event() {
     let (mut queue, now) = (queue(false), at(Instant::now(), 0));
     let next = |queue: &Queue| queue.next_offsets().next(lane(0).origin, Partition(0)).0;
-    arrive(&mut queue, 0, 0, &[""; 2]);
-    let leased = take(&mut queue, 1, now).remove(0);
+    feed_events(&mut queue, 0, 0, &[""; 2]);
+    let leased = lease_events(&mut queue, 1, now).remove(0);
     queue.set_retained(lane(0), Offset(5), Offset(0));
     assert_eq!(next(&queue), 0, "the leased event");
-    queue.settle(leased.place, leased.number, Outcome::Done, now).unwrap();
+    queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
     assert_eq!(next(&queue), 1, "the buffered event");
     queue.set_retained(lane(0), Offset(5), Offset(5));
     assert_eq!(next(&queue), 5);
 }
 
 #[test]
-fn a_dead_job_that_cannot_be_redriven_is_lost() {
+fn dead_job_without_content_is_lost() {
     let (mut queue, now) = (queue(false), at(Instant::now(), 0));
-    arrive(&mut queue, 0, 0, &[""]);
+    feed_events(&mut queue, 0, 0, &[""]);
     reject(&mut queue, now);
-    bury(&mut queue, DEAD, 2);
+    dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
     // After a takeover, one job can have two dead letters.
-    let mut letters = part(DEAD, 0, &[Some(place(0, 0)); 2]);
+    let mut letters = redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)); 2]);
     for (_, letter) in &mut letters.letters {
-        letter.as_mut().unwrap().is_gone = true;
+        letter.as_mut().unwrap().is_lost = true;
     }
-    queue.drive(letters, 9, &Bytes::from("call")).unwrap();
+    queue.redrive(letters, 9, &Bytes::from("call")).unwrap();
     let rows = queue.take_rows(&id());
     let queue = restored(&queue, &rows, now);
     assert_eq!((states(&queue, 1), counts(&queue).dropped), (vec![State::Lost], 1));
@@ -85,40 +85,40 @@ fn hidden_offsets_are_skipped_only_at_the_read_position() {
 }
 
 #[test]
-fn a_transaction_marker_is_no_loss() {
+fn transaction_marker_is_not_counted_as_lost() {
     let (mut queue, now) = (queue(false), at(Instant::now(), 0));
-    queue.pass_over(lane(0), Offset(1));
+    queue.skip_to(lane(0), Offset(1));
     let rows = queue.take_rows(&id());
     let mut queue = restored(&queue, &rows, now);
-    queue.lose(lane(0), Offset(1));
+    queue.on_gap(lane(0), Offset(1));
     assert_eq!(counts(&queue).dropped, 0);
 }
 
 #[test]
-fn a_reset_makes_the_letters_of_replayed_events_obsolete() {
+fn reset_makes_replayed_dead_letters_obsolete() {
     let (mut queue, now) = (queue(false), at(Instant::now(), 0));
-    arrive(&mut queue, 0, 0, &[""; 3]);
+    feed_events(&mut queue, 0, 0, &[""; 3]);
     (0..3).for_each(|_| reject(&mut queue, now));
-    bury(&mut queue, DEAD, 3);
+    dead_letter(&mut queue, DEAD_LETTER_STREAM, 3);
     let cursor = |offset| {
         let mut cursor = Cursor::start(STREAM);
         cursor.set(lane(0).origin, Partition(0), Offset(offset));
         cursor
     };
-    let letter = |offset| Place { lane: Lane { stream: DEAD, ..lane(0) }, offset: Offset(offset) };
+    let letter = |offset| EventPosition { lane: Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, offset: Offset(offset) };
     let obsolete =
-        |queue: &Queue| [0, 1, 2].map(|at| queue.grave(DEAD).is_obsolete(letter(at), place(0, at)));
-    let mut queue = queue.begin_at(1, cursor(1));
+        |queue: &Queue| [0, 1, 2].map(|at| queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(letter(at), position(0, at)));
+    let mut queue = queue.reset_to(1, cursor(1));
     assert_eq!(obsolete(&queue), [false, true, true]);
     assert!(
-        !queue.grave(DEAD).is_obsolete(letter(3), place(0, 1)),
+        !queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(letter(3), position(0, 1)),
         "a later letter of the same event counts"
     );
 
-    arrive(&mut queue, 0, 1, &[""]);
-    let leased = take(&mut queue, 1, now).remove(0);
-    queue.settle(leased.place, leased.number, Outcome::Done, now).unwrap();
-    let mut queue = queue.begin_at(1, cursor(3));
+    feed_events(&mut queue, 0, 1, &[""]);
+    let leased = lease_events(&mut queue, 1, now).remove(0);
+    queue.settle(leased.position, leased.lease_id, Outcome::Done, now).unwrap();
+    let mut queue = queue.reset_to(1, cursor(3));
     let rows = queue.take_rows(&id());
     let queue = restored(&queue, &rows, now);
     assert_eq!(obsolete(&queue), [false, true, false], "the second reset skipped the last event");

@@ -12,16 +12,16 @@ use crate::group::Now;
 
 /// Events that arrive within the delay divided by this number share one span. That is the precision when clocks are
 /// wrong.
-const PART: u32 = 25;
+const SPANS_PER_DELAY: u32 = 25;
 /// Upper bound on the number of spans per lane.
-const MARKS: usize = 32;
+const MAX_SPANS: usize = 32;
 /// Estimated memory of one lane's spans.
-pub const MARKS_BYTES: usize = MARKS * size_of::<Mark>();
+pub const MAX_SPANS_BYTES: usize = MAX_SPANS * size_of::<ArrivalSpan>();
 
 /// The events from the end of the previous span up to `end`, exclusive. Their delays started between `first` and
 /// `last`.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct ArrivalSpan {
     end: Offset,
     first: Instant,
     last: Instant,
@@ -29,45 +29,45 @@ struct Mark {
 
 /// The start times of the delays of a lane's events, as spans in offset order.
 #[derive(Debug, Default)]
-pub struct Seen(VecDeque<Mark>);
+pub struct ArrivalTimes(VecDeque<ArrivalSpan>);
 
-impl Seen {
+impl ArrivalTimes {
     /// Records that all events before `end` have arrived, and that the last was stored at `stored_at`. `delay` is the
     /// queue's delivery delay.
-    pub fn note(&mut self, end: Offset, stored: Hlc, delay: Duration, now: Now) {
-        let mut since = by_clocks(stored, now);
-        if let Some(known) = self.0.back_mut() {
-            if end <= known.end {
+    pub fn record(&mut self, end: Offset, stored_at: Hlc, delay: Duration, now: Now) {
+        let mut since = stored_instant(stored_at, now);
+        if let Some(last_span) = self.0.back_mut() {
+            if end <= last_span.end {
                 return;
             }
             // Events are stored in offset order, even if the clocks disagree.
-            since = since.max(known.last);
-            if since <= known.first + delay / PART {
-                (known.end, known.last) = (end, since);
+            since = since.max(last_span.last);
+            if since <= last_span.first + delay / SPANS_PER_DELAY {
+                (last_span.end, last_span.last) = (end, since);
                 return;
             }
         }
-        self.0.push_back(Mark { end, first: since, last: since });
+        self.0.push_back(ArrivalSpan { end, first: since, last: since });
         // Spans whose delay has passed are merged into one.
-        while let [passed, next, ..] = self.0.make_contiguous()
+        while let [oldest, next, ..] = self.0.make_contiguous()
             && next.last + delay <= now.instant
         {
-            next.first = passed.first;
+            next.first = oldest.first;
             self.0.pop_front();
         }
     }
 
     /// Returns the time at which an event's delay started.
-    pub fn since(&self, offset: Offset, stored: Hlc, now: Now) -> Instant {
-        let since = by_clocks(stored, now);
-        let mark = self.0.get(self.0.partition_point(|mark| mark.end <= offset));
-        mark.map_or(since, |mark| since.clamp(mark.first, mark.last))
+    pub fn waiting_since(&self, offset: Offset, stored_at: Hlc, now: Now) -> Instant {
+        let since = stored_instant(stored_at, now);
+        let span = self.0.get(self.0.partition_point(|span| span.end <= offset));
+        span.map_or(since, |span| since.clamp(span.first, span.last))
     }
 }
 
 /// Converts a storage time to an instant. A time in the future counts as now.
-fn by_clocks(stored: Hlc, now: Now) -> Instant {
-    let age = Duration::from_millis(now.time.0.saturating_sub(stored.time().0));
+fn stored_instant(stored_at: Hlc, now: Now) -> Instant {
+    let age = Duration::from_millis(now.time.0.saturating_sub(stored_at.time().0));
     now.instant.checked_sub(age).unwrap_or(now.instant)
 }
 
@@ -79,44 +79,44 @@ mod tests {
     use super::*;
 
     /// The node's wall-clock time at the start of a test.
-    const TIME: u64 = 1_000_000;
+    const START_TIME_MS: u64 = 1_000_000;
     const DELAY: Duration = Duration::from_secs(5);
 
     proptest! {
         /// Clocks jump and differ by up to 20 s, and events come at any time.
         #[test]
-        fn whatever_clocks_do_a_delay_ends_in_time(
+        fn delay_is_accurate_despite_clock_skew(
             steps in prop::collection::vec((0_u64..1_000, 0_u64..40_000, 0_u64..40_000), 1..100),
         ) {
-            let (begun, mut seen, mut passed) = (Instant::now(), Seen::default(), 0);
+            let (start, mut arrivals, mut elapsed_ms) = (Instant::now(), ArrivalTimes::default(), 0);
             let mut waits_since: Vec<Instant> = Vec::new();
-            for (offset, (later, time, stored)) in (0..).zip(steps) {
-                passed += later;
-                let now = Now { instant: begun + Duration::from_millis(passed), time: Timestamp(TIME + time) };
-                let stored = Hlc::at(Timestamp(TIME + stored));
-                let since = by_clocks(stored, now);
+            for (offset, (step_ms, time, stored_at)) in (0..).zip(steps) {
+                elapsed_ms += step_ms;
+                let now = Now { instant: start + Duration::from_millis(elapsed_ms), time: Timestamp(START_TIME_MS + time) };
+                let stored_at = Hlc::at(Timestamp(START_TIME_MS + stored_at));
+                let since = stored_instant(stored_at, now);
                 waits_since.push(waits_since.last().map_or(since, |last| since.max(*last)));
-                seen.note(Offset(offset + 1), stored, DELAY, now);
-                prop_assert!(seen.0.len() <= MARKS);
+                arrivals.record(Offset(offset + 1), stored_at, DELAY, now);
+                prop_assert!(arrivals.0.len() <= MAX_SPANS);
                 for (offset, since) in (0..).zip(&waits_since) {
-                    let left = |since: Instant| (since + DELAY).saturating_duration_since(now.instant);
-                    let told = left(seen.since(Offset(offset), stored, now));
-                    prop_assert!(told.abs_diff(left(*since)) <= DELAY / PART, "{}: {:?}", offset, told);
+                    let remaining = |since: Instant| (since + DELAY).saturating_duration_since(now.instant);
+                    let actual = remaining(arrivals.waiting_since(Offset(offset), stored_at, now));
+                    prop_assert!(actual.abs_diff(remaining(*since)) <= DELAY / SPANS_PER_DELAY, "{}: {:?}", offset, actual);
                 }
             }
         }
     }
 
     #[test]
-    fn without_a_delay_one_mark_is_enough() {
-        let (begun, mut seen) = (Instant::now(), Seen::default());
+    fn uses_one_span_without_delay() {
+        let (start, mut arrivals) = (Instant::now(), ArrivalTimes::default());
         for offset in 1..100 {
-            let now = Now { instant: begun + Duration::from_millis(offset), time: Timestamp(TIME + offset) };
-            seen.note(Offset(offset), Hlc::at(now.time), Duration::ZERO, now);
+            let now = Now { instant: start + Duration::from_millis(offset), time: Timestamp(START_TIME_MS + offset) };
+            arrivals.record(Offset(offset), Hlc::at(now.time), Duration::ZERO, now);
         }
-        assert_eq!(seen.0.len(), 1);
-        let now = Now { instant: begun + Duration::from_millis(200), time: Timestamp(TIME + 200) };
-        let since = seen.since(Offset(50), Hlc::at(Timestamp(TIME + 51)), now);
-        assert_eq!(since, begun + Duration::from_millis(51), "right clocks are believed");
+        assert_eq!(arrivals.0.len(), 1);
+        let now = Now { instant: start + Duration::from_millis(200), time: Timestamp(START_TIME_MS + 200) };
+        let since = arrivals.waiting_since(Offset(50), Hlc::at(Timestamp(START_TIME_MS + 51)), now);
+        assert_eq!(since, start + Duration::from_millis(51), "right clocks are believed");
     }
 }

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Memory limit of the pool. Further strings are replaced by the empty string, since they are only informational.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_POOL_BYTES: usize = 16 << 20;
 /// Memory that an entry uses in all indexes, in addition to the string's bytes.
-const TEXT_BYTES: usize = 200;
+const ENTRY_OVERHEAD_BYTES: usize = 200;
 
 /// Separates a worker's name from the id of its process.
 const ID_SEPARATOR: char = '\u{1f}';
@@ -23,82 +23,82 @@ pub fn worker_name(key: &str) -> &str {
 
 /// The id of an interned string. The default id stands for the empty string.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Text(u32);
+pub struct StringId(u32);
 
 #[derive(Debug)]
-struct Shared {
+struct PoolEntry {
     text: Arc<str>,
     /// Number of references from jobs.
-    events: u32,
+    ref_count: u32,
 }
 
 /// A reference-counted string interner with a memory limit.
 #[derive(Debug, Default)]
-pub struct Texts {
-    numbers: HashMap<Arc<str>, Text>,
+pub struct StringPool {
+    ids: HashMap<Arc<str>, StringId>,
     /// Entries indexed by id minus 1.
-    all: Vec<Option<Shared>>,
+    entries: Vec<Option<PoolEntry>>,
     /// Ids that can be reused.
-    vacant: Vec<Text>,
+    free_ids: Vec<StringId>,
     bytes: usize,
 }
 
-impl Texts {
+impl StringPool {
     /// Interns a string. The caller must then [acquire](StringPool::acquire) the returned id.
-    pub fn note(&mut self, text: &str) -> Text {
-        if let Some(known) = self.numbers.get(text) {
-            return *known;
+    pub fn intern(&mut self, text: &str) -> StringId {
+        if let Some(id) = self.ids.get(text) {
+            return *id;
         }
-        let bytes = self.bytes + text.len() + TEXT_BYTES;
-        if text.is_empty() || bytes > MOST_BYTES {
-            return Text::default();
+        let bytes = self.bytes + text.len() + ENTRY_OVERHEAD_BYTES;
+        if text.is_empty() || bytes > MAX_POOL_BYTES {
+            return StringId::default();
         }
         self.bytes = bytes;
         let text: Arc<str> = text.into();
-        let shared = Some(Shared { text: text.clone(), events: 0 });
-        let number = match self.vacant.pop() {
-            Some(number) => {
-                self.all[number.0 as usize - 1] = shared;
-                number
+        let entry = Some(PoolEntry { text: text.clone(), ref_count: 0 });
+        let new_id = match self.free_ids.pop() {
+            Some(new_id) => {
+                self.entries[new_id.0 as usize - 1] = entry;
+                new_id
             }
             None => {
-                self.all.push(shared);
-                Text(self.all.len() as u32)
+                self.entries.push(entry);
+                StringId(self.entries.len() as u32)
             }
         };
-        self.numbers.insert(text, number);
-        number
+        self.ids.insert(text, new_id);
+        new_id
     }
 
     /// Returns the id of a string, if it is interned.
-    pub fn find(&self, text: &str) -> Option<Text> {
-        if text.is_empty() { Some(Text::default()) } else { self.numbers.get(text).copied() }
+    pub fn find(&self, text: &str) -> Option<StringId> {
+        if text.is_empty() { Some(StringId::default()) } else { self.ids.get(text).copied() }
     }
 
-    pub fn get(&self, text: Text) -> &str {
-        let shared = (text.0 as usize).checked_sub(1).and_then(|at| self.all.get(at)?.as_ref());
-        shared.map_or("", |shared| &*shared.text)
+    pub fn get(&self, id: StringId) -> &str {
+        let entry = (id.0 as usize).checked_sub(1).and_then(|index| self.entries.get(index)?.as_ref());
+        entry.map_or("", |entry| &*entry.text)
     }
 
     /// Increments a string's reference count.
-    pub fn hold(&mut self, text: Text) {
-        if let Some(shared) = self.shared(text) {
-            shared.events += 1;
+    pub fn acquire(&mut self, id: StringId) {
+        if let Some(entry) = self.entry_mut(id) {
+            entry.ref_count += 1;
         }
     }
 
     /// Decrements a string's reference count, and frees the string at zero.
-    pub fn release(&mut self, text: Text) {
-        let Some(shared) = self.shared(text) else { return };
-        shared.events -= 1;
-        if shared.events > 0 {
+    pub fn release(&mut self, id: StringId) {
+        let Some(entry) = self.entry_mut(id) else { return };
+        entry.ref_count -= 1;
+        if entry.ref_count > 0 {
             return;
         }
-        let gone = shared.text.clone();
-        self.all[text.0 as usize - 1] = None;
-        self.vacant.push(text);
-        self.bytes -= gone.len() + TEXT_BYTES;
-        self.numbers.remove(&gone);
+        let removed = entry.text.clone();
+        self.entries[id.0 as usize - 1] = None;
+        self.free_ids.push(id);
+        self.bytes -= removed.len() + ENTRY_OVERHEAD_BYTES;
+        self.ids.remove(&removed);
     }
 
     /// Returns the estimated memory use in bytes.
@@ -106,8 +106,8 @@ impl Texts {
         self.bytes
     }
 
-    fn shared(&mut self, text: Text) -> Option<&mut Shared> {
-        self.all.get_mut((text.0 as usize).checked_sub(1)?)?.as_mut()
+    fn entry_mut(&mut self, id: StringId) -> Option<&mut PoolEntry> {
+        self.entries.get_mut((id.0 as usize).checked_sub(1)?)?.as_mut()
     }
 }
 
@@ -116,31 +116,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_there_once_and_as_long_as_an_event_has_it() {
-        let mut texts = Texts::default();
-        let busy = texts.note("busy");
-        texts.hold(busy);
-        texts.hold(busy);
-        let late = texts.note("late");
-        texts.hold(late);
-        assert_eq!((texts.note("busy"), texts.get(busy), texts.get(late)), (busy, "busy", "late"));
-        texts.release(busy);
-        assert_eq!(texts.get(busy), "busy");
-        texts.release(busy);
-        assert_eq!(texts.memory(), "late".len() + TEXT_BYTES);
-        assert_eq!((texts.note("new"), texts.get(late)), (busy, "late"), "its number is used again");
-        let none = texts.note("");
-        texts.hold(none);
-        texts.release(none);
-        assert_eq!((none, texts.get(none)), (Text::default(), ""));
+    fn interns_string_until_last_release() {
+        let mut pool = StringPool::default();
+        let busy = pool.intern("busy");
+        pool.acquire(busy);
+        pool.acquire(busy);
+        let late = pool.intern("late");
+        pool.acquire(late);
+        assert_eq!((pool.intern("busy"), pool.get(busy), pool.get(late)), (busy, "busy", "late"));
+        pool.release(busy);
+        assert_eq!(pool.get(busy), "busy");
+        pool.release(busy);
+        assert_eq!(pool.memory(), "late".len() + ENTRY_OVERHEAD_BYTES);
+        assert_eq!((pool.intern("new"), pool.get(late)), (busy, "late"), "its number is used again");
+        let none = pool.intern("");
+        pool.acquire(none);
+        pool.release(none);
+        assert_eq!((none, pool.get(none)), (StringId::default(), ""));
     }
 
     #[test]
-    fn texts_have_an_end() {
-        let mut texts = Texts::default();
+    fn limits_pool_memory() {
+        let mut pool = StringPool::default();
         let long = "x".repeat(1 << 20);
-        let noted = (0..20).map(|number| texts.note(&format!("{number}{long}")));
-        assert_eq!(noted.filter(|text| *text != Text::default()).count(), 15);
-        assert!(texts.memory() <= MOST_BYTES);
+        let ids = (0..20).map(|number| pool.intern(&format!("{number}{long}")));
+        assert_eq!(ids.filter(|text| *text != StringId::default()).count(), 15);
+        assert!(pool.memory() <= MAX_POOL_BYTES);
     }
 }

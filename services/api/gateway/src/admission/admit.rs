@@ -15,19 +15,19 @@ use crate::gateway::Gateway;
 use meridian_types::Cursor;
 
 /// Maximum number of tenants listed in an error message.
-const NAMED: usize = 20;
+const MAX_LISTED_TENANTS: usize = 20;
 
 impl Gateway {
     /// Checks that the caller owns `organisation` or has the call's permission on the cluster.
     ///
     /// # Errors
     /// PERMISSION_DENIED, whether or not the organisation exists.
-    pub fn may_as_owner(&self, state: &Catalog, organisation: &str) -> Result<(), ApiError> {
+    pub fn authorize_org_owner(&self, state: &Catalog, organisation: &str) -> Result<(), ApiError> {
         let row = state.billing().organisation(organisation);
         if self.principal().zip(row).is_some_and(|(principal, row)| row.is_owned_by(principal)) {
             return Ok(());
         }
-        self.may(&Resource::Cluster).map_err(|mut denied| {
+        self.authorize(&Resource::Cluster).map_err(|mut denied| {
             denied.message += "; alternatively, make the principal an owner of the organisation";
             denied
         })
@@ -37,17 +37,17 @@ impl Gateway {
     ///
     /// # Errors
     /// NOT_READY, BAD_NAME, INVALID_ARGUMENT, PERMISSION_DENIED, TENANT_NOT_FOUND.
-    pub fn admit(&self, tenant: &str) -> Result<Principal, ApiError> {
+    pub fn admit_tenant(&self, tenant: &str) -> Result<Principal, ApiError> {
         let name = self.tenant_name(tenant)?;
-        self.may(&Resource::Tenant(name.clone()))?;
-        self.acting_for(name)
+        self.authorize(&Resource::Tenant(name.clone()))?;
+        self.principal_for_tenant(name)
     }
 
     fn tenant_name(&self, tenant: &str) -> Result<TenantName, ApiError> {
         // Calls that need a fully ready node check that themselves.
         self.check_readable()?;
         if tenant.is_empty() {
-            return self.own_tenant();
+            return self.default_tenant();
         }
         TenantName::new(tenant).map_err(|error| ApiError::new(Reason::BadName, error.to_string()))
     }
@@ -58,7 +58,7 @@ impl Gateway {
     ///
     /// # Errors
     /// INVALID_ARGUMENT if several tenants qualify.
-    pub fn own_tenant(&self) -> Result<TenantName, ApiError> {
+    pub fn default_tenant(&self) -> Result<TenantName, ApiError> {
         let Some(principal) = self.principal() else { return Ok(TenantName::default()) };
         let state = self.catalog().state();
         if let Some(home) = state.access().home(principal) {
@@ -67,29 +67,29 @@ impl Gateway {
         let mut tenants: Vec<TenantName> = match state.access().grants().tenants_of(principal) {
             Some(tenants) => tenants,
             // Prefer `default`, so that the choice does not change when other tenants are created.
-            None if state.tenant_named(&TenantName::default()).is_some() => return Ok(TenantName::default()),
+            None if state.tenant_by_name(&TenantName::default()).is_some() => return Ok(TenantName::default()),
             None => {
                 // The system tenant is never chosen implicitly.
                 let names = state.tenants_after(None).map(|row| &row.name);
-                names.filter(|name| !name.is_system()).take(NAMED + 1).cloned().collect()
+                names.filter(|name| !name.is_system()).take(MAX_LISTED_TENANTS + 1).cloned().collect()
             }
         };
         if tenants.len() < 2 {
             return Ok(tenants.pop().unwrap_or_default());
         }
-        let more = if tenants.len() > NAMED { ", …" } else { "" };
-        let names: Vec<&str> = tenants.iter().take(NAMED).map(TenantName::as_str).collect();
+        let ellipsis = if tenants.len() > MAX_LISTED_TENANTS { ", …" } else { "" };
+        let names: Vec<&str> = tenants.iter().take(MAX_LISTED_TENANTS).map(TenantName::as_str).collect();
         let message = format!(
             "the request does not specify a tenant, and {principal} has access to several tenants; \
-             specify one of {}{more}",
+             specify one of {}{ellipsis}",
             names.join(", ")
         );
         Err(ApiError::new(Reason::InvalidArgument, message))
     }
 
-    fn acting_for(&self, name: TenantName) -> Result<Principal, ApiError> {
-        let row = self.catalog().state();
-        let tenant = row.tenant_named(&name).ok_or_else(|| {
+    fn principal_for_tenant(&self, name: TenantName) -> Result<Principal, ApiError> {
+        let state = self.catalog().state();
+        let tenant = state.tenant_by_name(&name).ok_or_else(|| {
             let message = if name.is_system() {
                 "the audit and usage streams do not exist. To create the audit stream, enable \
                  authentication (`auth.required`). To create the usage stream, run `meridian billing \
@@ -112,23 +112,23 @@ impl Gateway {
         &self,
         stream: Option<&v1::StreamRef>,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
-        self.stream_meant(stream, 0).await
+        self.stream_with_id(stream, 0).await
     }
 
     /// Like [`Gateway::stream`], but also checks the stream's id. An `id` of 0 matches any stream of that name.
     ///
     /// # Errors
     /// The errors of [`Gateway::stream`], and STREAM_RECREATED if the name now belongs to a newer stream.
-    pub async fn stream_meant(
+    pub async fn stream_with_id(
         &self,
         stream: Option<&v1::StreamRef>,
         id: u64,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
-        let (principal, name) = self.named(stream)?;
+        let (principal, name) = self.authorize_stream(stream)?;
         let state = self.catalog().state();
-        match state.stream_named(principal.tenant, &name) {
-            Some(row) if row.id.0 >= id => is_meant(row, id).map(|()| (principal, row.clone())),
-            _ if id > 0 && !state.is_given(StreamId(id)) => self.newest_stream(stream, id).await,
+        match state.stream_by_name(principal.tenant, &name) {
+            Some(row) if row.id.0 >= id => check_stream_id(row, id).map(|()| (principal, row.clone())),
+            _ if id > 0 && !state.is_assigned(StreamId(id)) => self.newest_stream(stream, id).await,
             _ => self.current_stream(stream, id).await,
         }
     }
@@ -143,10 +143,10 @@ impl Gateway {
         stream: Option<&v1::StreamRef>,
         id: u64,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
-        let (principal, name) = self.named(stream)?;
-        Box::pin(self.catalog().confirm_current()).await.map_err(|why| lookup_unavailable(&name, &why))?;
+        let (principal, name) = self.authorize_stream(stream)?;
+        Box::pin(self.catalog().confirm_current()).await.map_err(|cause| lookup_unavailable(&name, &cause))?;
         let row = self.local_stream(&principal, &name)?;
-        is_meant(&row, id).map(|()| (principal, row))
+        check_stream_id(&row, id).map(|()| (principal, row))
     }
 
     /// Looks up a stream after a round trip to the catalog leader, for a client that has seen a newer catalog than this
@@ -159,10 +159,10 @@ impl Gateway {
         stream: Option<&v1::StreamRef>,
         id: u64,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
-        let (principal, name) = self.named(stream)?;
-        Box::pin(self.catalog().sync()).await.map_err(|why| lookup_unavailable(&name, &why))?;
+        let (principal, name) = self.authorize_stream(stream)?;
+        Box::pin(self.catalog().sync()).await.map_err(|cause| lookup_unavailable(&name, &cause))?;
         let row = self.local_stream(&principal, &name)?;
-        is_meant(&row, id).map(|()| (principal, row))
+        check_stream_id(&row, id).map(|()| (principal, row))
     }
 
     /// Looks up a stream in this node's catalog replica.
@@ -171,10 +171,10 @@ impl Gateway {
     /// STREAM_NOT_FOUND.
     pub fn local_stream(&self, principal: &Principal, name: &StreamName) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
-        state.stream_named(principal.tenant, name).cloned().ok_or_else(|| {
+        state.stream_by_name(principal.tenant, name).cloned().ok_or_else(|| {
             let regions: Vec<&str> = state.regions().map(|region| region.name.as_str()).collect();
             let tenant = &principal.tenant_name;
-            let remedy = how_made(tenant, name, &regions);
+            let remedy = missing_stream_hint(tenant, name, &regions);
             ApiError::new(
                 Reason::StreamNotFound,
                 format!("stream {name} does not exist in tenant {tenant}; {remedy}"),
@@ -184,28 +184,28 @@ impl Gateway {
     }
 
     /// Authorizes the call on a stream without looking the stream up. Returns the principal and the stream name.
-    pub fn named(&self, stream: Option<&v1::StreamRef>) -> Result<(Principal, StreamName), ApiError> {
-        let (tenant, name) = self.names(stream)?;
-        self.may(&Resource::Stream(tenant.clone(), name.clone()))?;
-        Ok((self.acting_for(tenant)?, name))
+    pub fn authorize_stream(&self, stream: Option<&v1::StreamRef>) -> Result<(Principal, StreamName), ApiError> {
+        let (tenant, name) = self.parse_stream_ref(stream)?;
+        self.authorize(&Resource::Stream(tenant.clone(), name.clone()))?;
+        Ok((self.principal_for_tenant(tenant)?, name))
     }
 
     /// Authorizes the call on a consumer group. Returns the principal, the stream name and the group name.
-    pub(crate) fn named_group(
+    pub(crate) fn authorize_group(
         &self,
         stream: Option<&v1::StreamRef>,
         group: &str,
     ) -> Result<(Principal, StreamName, StreamName), ApiError> {
-        let (tenant, name) = self.names(stream)?;
+        let (tenant, name) = self.parse_stream_ref(stream)?;
         let group = StreamName::new(group).map_err(|error| {
             let message = format!("invalid consumer group name (the rules for stream names apply): {error}");
             ApiError::new(Reason::BadName, message)
         })?;
-        self.may(&Resource::Group(tenant.clone(), name.clone(), group.clone()))?;
-        Ok((self.acting_for(tenant)?, name, group))
+        self.authorize(&Resource::Group(tenant.clone(), name.clone(), group.clone()))?;
+        Ok((self.principal_for_tenant(tenant)?, name, group))
     }
 
-    fn names(&self, stream: Option<&v1::StreamRef>) -> Result<(TenantName, StreamName), ApiError> {
+    fn parse_stream_ref(&self, stream: Option<&v1::StreamRef>) -> Result<(TenantName, StreamName), ApiError> {
         let stream = stream
             .ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a stream"))?;
         let tenant = self.tenant_name(&stream.tenant)?;
@@ -215,14 +215,14 @@ impl Gateway {
     }
 
     /// Returns a cursor positioned at a deleted stream's stray events, after all its other events.
-    pub(crate) async fn before_strays(&self, stream: StreamId) -> Result<Cursor, ApiError> {
+    pub(crate) async fn cursor_before_strays(&self, stream: StreamId) -> Result<Cursor, ApiError> {
         let state = self.catalog().state();
-        let deletion = state.deletion(stream).ok_or_else(|| settled(stream))?;
+        let deletion = state.deletion(stream).ok_or_else(|| no_pending_deletion(stream))?;
         let mut cursor = Cursor::start(stream);
         for extent in
             self.reads().extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await?
         {
-            let first = deletion.strays_from(extent.lane).map_or(extent.end, |first| first.max(extent.start));
+            let first = deletion.first_stray_offset(extent.lane).map_or(extent.end, |first| first.max(extent.start));
             cursor.set(extent.lane.origin, extent.lane.partition, first);
         }
         Ok(cursor)
@@ -231,20 +231,20 @@ impl Gateway {
     /// Returns a deleted stream whose deletion is not settled yet.
     pub fn deleted_stream(&self, stream: StreamId) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
-        state.deletion(stream).map(|deletion| deletion.stream.clone()).ok_or_else(|| settled(stream))
+        state.deletion(stream).map(|deletion| deletion.stream.clone()).ok_or_else(|| no_pending_deletion(stream))
     }
 
     /// Like `deleted_stream`, but also checks the stream name that the caller gave.
     pub(crate) fn deleted_stream_named(
         &self,
-        named: Option<&v1::StreamRef>,
+        stream_ref: Option<&v1::StreamRef>,
         stream: StreamId,
     ) -> Result<Arc<StreamRow>, ApiError> {
-        let (principal, name) = self.named(named)?;
+        let (principal, name) = self.authorize_stream(stream_ref)?;
         let row = self.deleted_stream(stream)?;
         // Do not reveal the name to a caller who is not allowed to read the stream.
-        if row.tenant != principal.tenant || !self.sees_stream(&principal.tenant_name, &row.name) {
-            return Err(settled(stream));
+        if row.tenant != principal.tenant || !self.can_see_stream(&principal.tenant_name, &row.name) {
+            return Err(no_pending_deletion(stream));
         }
         if row.name != name {
             let message = format!("the deleted stream {stream} was named {}, not {name}", row.name);
@@ -254,14 +254,14 @@ impl Gateway {
     }
 
     /// Returns the stream that a subscription reads, or `None` if it no longer exists.
-    pub fn row_to_read(&self, stream: StreamId, is_deleted: bool) -> Option<Arc<StreamRow>> {
+    pub fn readable_stream(&self, stream: StreamId, is_deleted: bool) -> Option<Arc<StreamRow>> {
         let state = self.catalog().state();
         let deleted = state.deletion(stream).filter(|_| is_deleted).map(|deletion| &deletion.stream);
         state.stream(stream).or(deleted).cloned()
     }
 }
 
-pub fn settled(stream: StreamId) -> ApiError {
+pub fn no_pending_deletion(stream: StreamId) -> ApiError {
     let message = format!(
         "stream {stream} has no pending deletion. Either the stream was not deleted, or every node has \
          already applied the deletion. To list deletions, run `meridian stream list --deleted`"
@@ -270,16 +270,16 @@ pub fn settled(stream: StreamId) -> ApiError {
 }
 
 /// The retriable error of a node that cannot tell whether a stream or partition exists.
-fn lookup_unavailable(name: &StreamName, why: &dyn Display) -> ApiError {
+fn lookup_unavailable(name: &StreamName, cause: &dyn Display) -> ApiError {
     let message = format!(
         "cannot look up stream {name}: this node does not know the stream or partition, and the catalog \
-         is unavailable ({why}). Check the name, or retry when a majority of the regions is reachable"
+         is unavailable ({cause}). Check the name, or retry when a majority of the regions is reachable"
     );
     ApiError::new(Reason::CatalogUnavailable, message).retry_after(Duration::from_secs(1))
 }
 
 /// The remedy for a stream that does not exist. It does not depend on other streams, which the principal may not be allowed to see.
-fn how_made(tenant: &TenantName, name: &StreamName, regions: &[&str]) -> String {
+fn missing_stream_hint(tenant: &TenantName, name: &StreamName, regions: &[&str]) -> String {
     // A stream with such a name would hide the Kafka topic, so do not suggest creating it.
     for region in regions {
         let stream = name.as_str().strip_prefix(*region).and_then(|rest| rest.strip_prefix('.'));
@@ -303,12 +303,12 @@ fn how_made(tenant: &TenantName, name: &StreamName, regions: &[&str]) -> String 
 }
 
 /// Checks that `id` is 0 or the id of `row`.
-fn is_meant(row: &StreamRow, id: u64) -> Result<(), ApiError> {
+fn check_stream_id(row: &StreamRow, id: u64) -> Result<(), ApiError> {
     if id == 0 || id == row.id.0 {
         return Ok(());
     }
     if id < row.id.0 {
-        return Err(recreated(row, StreamId(id)));
+        return Err(recreated_error(row, StreamId(id)));
     }
     let message =
         format!("stream {} with id {id} does not exist; the current stream has id {}", row.name, row.id);
@@ -317,9 +317,9 @@ fn is_meant(row: &StreamRow, id: u64) -> Result<(), ApiError> {
 
 /// Returns the error for a deleted stream whose name was reused. Publishers use its details to switch to the new
 /// stream.
-pub(crate) fn recreated(row: &StreamRow, meant: StreamId) -> ApiError {
+pub(crate) fn recreated_error(row: &StreamRow, requested_id: StreamId) -> ApiError {
     let message =
-        format!("stream {} was deleted and created again: its id is now {}, not {meant}", row.name, row.id);
+        format!("stream {} was deleted and created again: its id is now {}, not {requested_id}", row.name, row.id);
     ApiError::new(Reason::StreamRecreated, message)
         .with("stream_id", row.id)
         .with("partitions", row.settings.partitions)
@@ -327,12 +327,12 @@ pub(crate) fn recreated(row: &StreamRow, meant: StreamId) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use super::{StreamName, TenantName, how_made};
+    use super::{StreamName, TenantName, missing_stream_hint};
 
     #[test]
-    fn the_remedy_for_a_regional_topic_name_is_the_stream_name() {
+    fn suggests_stream_name_for_regional_topic() {
         let remedy =
-            |name: &str| how_made(&TenantName::default(), &StreamName::new(name).unwrap(), &["us", "eu"]);
+            |name: &str| missing_stream_hint(&TenantName::default(), &StreamName::new(name).unwrap(), &["us", "eu"]);
         let topic = remedy("eu.orders");
         assert!(topic.contains("Kafka topic") && topic.contains("region eu"), "{topic}");
         assert!(topic.contains("use the stream name orders") && !topic.contains("create"), "{topic}");

@@ -2,40 +2,40 @@
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request};
-use meridian_access::{ApiKey, KeyError, KeyId, KeyRefused, Kind, Permission, PrincipalName, Resource};
+use meridian_access::{ApiKey, KeyError, KeyId, KeyAuthError, PrincipalKind, Permission, PrincipalName, Resource};
 use meridian_metadata::catalog::Catalog;
 use meridian_tls::CertificateNames;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Reason};
 
-use crate::gateway::caller::{KnownBy, LoggedIn};
+use crate::gateway::caller::{AuthMethod, SessionCredential};
 use meridian_transport::connections::Connection;
 
 /// The reason why authentication failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CallerRefused {
+pub enum AuthError {
     #[error(
         "authentication is required: provide an API key in MERIDIAN_API_KEY or as metadata \
          `authorization: Bearer mk_…`. A TLS listener also accepts a client certificate"
     )]
-    NothingShown,
+    MissingCredentials,
     #[error("invalid authorization metadata: expected `authorization: Bearer mk_…`")]
-    NoBearer,
+    NotBearer,
     #[error(transparent)]
-    NoKey(#[from] KeyError),
+    MalformedKey(#[from] KeyError),
     #[error(transparent)]
-    Key(#[from] KeyRefused),
+    Key(#[from] KeyAuthError),
     #[error(
         "the certificate was issued for {0}, which is not a client principal: use a certificate issued \
          for a service or a user, or an API key"
     )]
-    NoCaller(String),
+    NotClientPrincipal(String),
     /// A certificate can outlive the service account that it names.
     #[error(
         "the certificate was issued for {0}, but that service account does not exist; create it with \
          `meridian service-account create {0}`"
     )]
-    NoAccount(PrincipalName),
+    UnknownAccount(PrincipalName),
     /// The SCRAM proof is wrong. The message does not reveal whether the principal exists or which keys it has.
     #[error(
         "the password is mistyped, revoked or expired, or does not work with SCRAM. The password must be \
@@ -44,49 +44,49 @@ pub enum CallerRefused {
          accepted Kafka clients or before all nodes supported SCRAM. In that case, create a new key with \
          `meridian api-key create {0}`, or set sasl.mechanism to PLAIN"
     )]
-    NotProven(String),
+    InvalidProof(String),
     #[error(
         "authentication is disabled on this node, but SCRAM only works with a valid API key: disable \
          SASL in the client"
     )]
-    NotAsked,
+    AuthDisabled,
 }
 
-impl CallerRefused {
+impl AuthError {
     /// Whether the error could come from an outdated catalog on a node that has just started.
-    pub fn may_be_news(&self) -> bool {
-        matches!(self, Self::Key(KeyRefused::Unknown(_)) | Self::NoAccount(_) | Self::NotProven(_))
+    pub fn may_be_stale_catalog(&self) -> bool {
+        matches!(self, Self::Key(KeyAuthError::Unknown(_)) | Self::UnknownAccount(_) | Self::InvalidProof(_))
     }
 }
 
-impl From<CallerRefused> for ApiError {
-    fn from(refused: CallerRefused) -> Self {
-        Self::new(Reason::Unauthenticated, refused.to_string())
+impl From<AuthError> for ApiError {
+    fn from(error: AuthError) -> Self {
+        Self::new(Reason::Unauthenticated, error.to_string())
     }
 }
 
 /// Returns the API key in a call's metadata, if there is one.
-fn key_of(headers: &HeaderMap) -> Result<Option<ApiKey>, CallerRefused> {
+fn bearer_key(headers: &HeaderMap) -> Result<Option<ApiKey>, AuthError> {
     let Some(value) = headers.get(AUTHORIZATION) else { return Ok(None) };
     let text = value.to_str().ok().and_then(|text| text.split_once(' '));
     let key = text.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")).map(|(_, key)| key.trim());
-    Ok(Some(key.ok_or(CallerRefused::NoBearer)?.parse()?))
+    Ok(Some(key.ok_or(AuthError::NotBearer)?.parse()?))
 }
 
 /// Returns the client principal that a certificate was issued for.
-fn principal_of(names: &CertificateNames) -> Result<PrincipalName, CallerRefused> {
-    let caller = names.caller().and_then(|name| caller_named(&name).ok());
-    caller.ok_or_else(|| CallerRefused::NoCaller(names.to_string()))
+fn certificate_principal(names: &CertificateNames) -> Result<PrincipalName, AuthError> {
+    let caller = names.principal().and_then(|name| parse_client_principal(&name).ok());
+    caller.ok_or_else(|| AuthError::NotClientPrincipal(names.to_string()))
 }
 
 /// Parses the name in a certificate as a client principal.
 ///
 /// # Errors
 /// Fails if the name is invalid or identifies a node.
-pub(crate) fn caller_named(name: &str) -> Result<PrincipalName, CallerRefused> {
+pub(crate) fn parse_client_principal(name: &str) -> Result<PrincipalName, AuthError> {
     // Nodes call each other on the peer listener, not here.
-    let caller = PrincipalName::new(name).ok().filter(|principal| principal.kind() != Kind::Node);
-    caller.ok_or_else(|| CallerRefused::NoCaller(name.to_owned()))
+    let caller = PrincipalName::new(name).ok().filter(|principal| principal.kind() != PrincipalKind::Node);
+    caller.ok_or_else(|| AuthError::NotClientPrincipal(name.to_owned()))
 }
 
 /// Identifies the caller. An API key takes precedence over a certificate, because the key belongs to this call and the
@@ -94,48 +94,48 @@ pub(crate) fn caller_named(name: &str) -> Result<PrincipalName, CallerRefused> {
 ///
 /// # Errors
 /// [`AuthError`] if credentials are missing or invalid.
-pub(crate) fn caller_of<B>(
+pub(crate) fn authenticate<B>(
     state: &Catalog,
     now: Timestamp,
     request: &Request<B>,
-) -> Result<(PrincipalName, KnownBy), CallerRefused> {
-    if let Some(key) = key_of(request.headers())? {
-        return Ok((state.access().principal_of(&key, now)?.clone(), KnownBy::Key(key.id())));
+) -> Result<(PrincipalName, AuthMethod), AuthError> {
+    if let Some(key) = bearer_key(request.headers())? {
+        return Ok((state.access().principal_of(&key, now)?.clone(), AuthMethod::Key(key.id())));
     }
-    if let Some(login) = request.extensions().get::<LoggedIn>() {
-        return known_by(state, now, login);
+    if let Some(login) = request.extensions().get::<SessionCredential>() {
+        return authenticate_session(state, now, login);
     }
     let connection = request.extensions().get::<Connection>();
-    let certificate = connection.and_then(Connection::certificate).ok_or(CallerRefused::NothingShown)?;
-    let principal = principal_of(certificate.names())?;
-    still_known(state, now, &principal, KnownBy::Certificate)?;
-    Ok((principal, KnownBy::Certificate))
+    let certificate = connection.and_then(Connection::certificate).ok_or(AuthError::MissingCredentials)?;
+    let principal = certificate_principal(certificate.names())?;
+    revalidate(state, now, &principal, AuthMethod::Certificate)?;
+    Ok((principal, AuthMethod::Certificate))
 }
 
 /// Identifies the caller of an existing login session, and checks that its credential is still valid.
 ///
 /// # Errors
 /// [`AuthError`] if the key or the account is gone.
-pub(crate) fn known_by(
+pub(crate) fn authenticate_session(
     state: &Catalog,
     now: Timestamp,
-    login: &LoggedIn,
-) -> Result<(PrincipalName, KnownBy), CallerRefused> {
+    login: &SessionCredential,
+) -> Result<(PrincipalName, AuthMethod), AuthError> {
     match login {
-        LoggedIn::Key(id) => Ok((holder_of(state, now, *id)?.clone(), KnownBy::Key(*id))),
-        LoggedIn::Certificate(principal) => {
-            still_known(state, now, principal, KnownBy::Certificate)?;
-            Ok((principal.clone(), KnownBy::Certificate))
+        SessionCredential::Key(id) => Ok((key_principal(state, now, *id)?.clone(), AuthMethod::Key(*id))),
+        SessionCredential::Certificate(principal) => {
+            revalidate(state, now, principal, AuthMethod::Certificate)?;
+            Ok((principal.clone(), AuthMethod::Certificate))
         }
     }
 }
 
 /// Returns the principal of a previously verified key, if the key is still valid.
-fn holder_of(state: &Catalog, now: Timestamp, id: KeyId) -> Result<&PrincipalName, KeyRefused> {
+fn key_principal(state: &Catalog, now: Timestamp, id: KeyId) -> Result<&PrincipalName, KeyAuthError> {
     match state.access().key(id) {
         Some(key) if key.is_valid_at(now) => Ok(&key.principal),
-        Some(_) => Err(KeyRefused::Expired(id)),
-        None => Err(KeyRefused::Unknown(id)),
+        Some(_) => Err(KeyAuthError::Expired(id)),
+        None => Err(KeyAuthError::Unknown(id)),
     }
 }
 
@@ -144,18 +144,18 @@ fn holder_of(state: &Catalog, now: Timestamp, id: KeyId) -> Result<&PrincipalNam
 ///
 /// # Errors
 /// [`AuthError`] if the key or the account is gone.
-pub(crate) fn still_known(
+pub(crate) fn revalidate(
     state: &Catalog,
     now: Timestamp,
     principal: &PrincipalName,
-    by: KnownBy,
-) -> Result<(), CallerRefused> {
+    method: AuthMethod,
+) -> Result<(), AuthError> {
     let has_account = || state.access().account(principal).is_some();
-    match by {
-        KnownBy::Node => Ok(()),
-        KnownBy::Certificate if principal.kind() != Kind::Service || has_account() => Ok(()),
-        KnownBy::Certificate => Err(CallerRefused::NoAccount(principal.clone())),
-        KnownBy::Key(id) => Ok(holder_of(state, now, id).map(drop)?),
+    match method {
+        AuthMethod::Forwarded => Ok(()),
+        AuthMethod::Certificate if principal.kind() != PrincipalKind::Service || has_account() => Ok(()),
+        AuthMethod::Certificate => Err(AuthError::UnknownAccount(principal.clone())),
+        AuthMethod::Key(id) => Ok(key_principal(state, now, id).map(drop)?),
     }
 }
 
@@ -170,10 +170,10 @@ pub fn admit_operator(
     headers: &HeaderMap,
     permission: Permission,
 ) -> Result<KeyId, ApiError> {
-    let key = key_of(headers)?.ok_or(CallerRefused::NothingShown)?;
-    let principal = state.access().principal_of(&key, now).map_err(CallerRefused::from)?;
-    let decided = state.access().decide(principal, permission, &Resource::Cluster);
-    decided.map_err(|denied| {
+    let key = bearer_key(headers)?.ok_or(AuthError::MissingCredentials)?;
+    let principal = state.access().principal_of(&key, now).map_err(AuthError::from)?;
+    let decision = state.access().authorize(principal, permission, &Resource::Cluster);
+    decision.map_err(|denied| {
         let error = ApiError::new(Reason::PermissionDenied, denied.to_string());
         error.with("principal", &denied.principal).with("resource", &denied.resource)
     })?;
@@ -185,27 +185,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_read_from_metadata_and_each_fault_has_its_message() {
-        let read = |value: &str| key_of(&HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())]));
+    fn parses_bearer_key_and_explains_errors() {
+        let parse = |value: &str| bearer_key(&HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())]));
         let key = ApiKey::new(KeyId(7), [3; 32]).reveal();
         for scheme in ["Bearer", "bearer"] {
-            assert_eq!(read(&format!("{scheme} {key}")).unwrap().map(|key| key.id()), Some(KeyId(7)));
+            assert_eq!(parse(&format!("{scheme} {key}")).unwrap().map(|key| key.id()), Some(KeyId(7)));
         }
-        assert!(key_of(&HeaderMap::new()).unwrap().is_none());
-        for (value, says) in [
+        assert!(bearer_key(&HeaderMap::new()).unwrap().is_none());
+        for (value, expected) in [
             (key.as_str(), "authorization: Bearer"),
             ("Basic abc", "authorization: Bearer"),
             ("Bearer abc", "invalid API key"),
         ] {
-            let error = ApiError::from(read(value).unwrap_err());
+            let error = ApiError::from(parse(value).unwrap_err());
             assert_eq!(error.reason, Reason::Unauthenticated);
-            assert!(error.message.contains(says) && !error.message.contains(&key), "{error}");
+            assert!(error.message.contains(expected) && !error.message.contains(&key), "{error}");
         }
     }
 
     #[test]
-    fn a_password_that_is_not_proven_is_first_told_what_is_likely() {
-        let said = CallerRefused::NotProven("service:billing".to_owned()).to_string();
-        assert!(said.starts_with("the password is mistyped, revoked or expired"), "{said}");
+    fn invalid_proof_error_starts_with_likely_cause() {
+        let message = AuthError::InvalidProof("service:billing".to_owned()).to_string();
+        assert!(message.starts_with("the password is mistyped, revoked or expired"), "{message}");
     }
 }

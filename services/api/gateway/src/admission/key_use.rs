@@ -10,39 +10,39 @@ use meridian_metadata::catalog::{AccessChange, Catalog, Change};
 use crate::gateway::Gateway;
 
 /// Precision of a key's `last_used` time.
-const TO_THE: Duration = Duration::from_secs(3600);
+const LAST_USED_RESOLUTION: Duration = Duration::from_secs(3600);
 /// Interval at which key uses are written to the catalog, many keys per command.
-const NOTE_EVERY: Duration = Duration::from_secs(30);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum pause between flushes, however many keys are used for the first time.
-const GAP: Duration = Duration::from_secs(1);
-const AT_ONCE: usize = 1000;
+const MIN_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_KEYS_PER_COMMAND: usize = 1000;
 
 /// Queues a use of the key for the catalog, unless its `last_used` time is recent.
-pub fn note_used(gateway: &Gateway, state: &Catalog, id: KeyId) {
+pub fn record_key_use(gateway: &Gateway, state: &Catalog, id: KeyId) {
     let now = gateway.clock().now();
-    let is_noted = |last: u64| now.0 < last.saturating_add(TO_THE.as_millis() as u64);
-    let last = state.access().key(id).and_then(|key| key.last_used);
-    if !last.is_some_and(|last| is_noted(last.0)) {
-        gateway.used_keys().insert(id, now, last.is_none());
+    let is_recent = |last_used: u64| now.0 < last_used.saturating_add(LAST_USED_RESOLUTION.as_millis() as u64);
+    let last_used = state.access().key(id).and_then(|key| key.last_used);
+    if !last_used.is_some_and(|last_used| is_recent(last_used.0)) {
+        gateway.used_keys().insert(id, now, last_used.is_none());
     }
 }
 
 /// Writes queued key uses to the catalog for as long as the node runs.
-pub async fn keep_noting_keys(gateway: Gateway) {
+pub async fn run_key_usage_writer(gateway: Gateway) {
     loop {
         tokio::select! {
-            () = tokio::time::sleep(NOTE_EVERY) => {}
-            () = gateway.used_keys().first_use() => {}
+            () = tokio::time::sleep(FLUSH_INTERVAL) => {}
+            () = gateway.used_keys().until_first_use() => {}
         }
-        let used = gateway.used_keys().ids();
-        for ids in used.chunks(AT_ONCE) {
-            let change = Change::ChangeAccess(AccessChange::NoteKeysUsed(ids.to_vec()));
+        let pending_ids = gateway.used_keys().ids();
+        for ids in pending_ids.chunks(MAX_KEYS_PER_COMMAND) {
+            let change = Change::ChangeAccess(AccessChange::RecordKeyUse(ids.to_vec()));
             match gateway.propose_change(change).await {
-                Ok(_) => gateway.used_keys().noted(ids),
+                Ok(_) => gateway.used_keys().mark_recorded(ids),
                 // The ids stay queued for the next flush.
                 Err(error) => tracing::debug!(%error, "failed to record API key usage; will retry"),
             }
         }
-        tokio::time::sleep(GAP).await;
+        tokio::time::sleep(MIN_FLUSH_INTERVAL).await;
     }
 }

@@ -6,29 +6,29 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use http::HeaderMap;
-use meridian_access::{ApiKey, KeyRefused, PrincipalName, Proof, Signature, StoredKey, without_secrets};
+use meridian_access::{ApiKey, KeyAuthError, PrincipalName, Proof, Signature, StoredKey, redact_secrets};
 use meridian_metadata::catalog::Catalog;
 use meridian_types::Timestamp;
 use meridian_wire::ApiError;
 
-use super::credentials::{CallerRefused, caller_named, known_by};
-use crate::admission::key_use::note_used;
+use super::credentials::{AuthError, parse_client_principal, authenticate_session};
+use crate::admission::key_use::record_key_use;
 use crate::gateway::Gateway;
-use crate::gateway::caller::LoggedIn;
+use crate::gateway::caller::SessionCredential;
 
 impl Gateway {
     /// Logs in with an API key. Failures are recorded for the audit stream.
     ///
     /// # Errors
     /// UNAUTHENTICATED if the key is invalid. NOT_READY.
-    pub fn log_in(&self, key: &str, from: SocketAddr) -> Result<Arc<StoredKey>, ApiError> {
+    pub fn log_in(&self, key: &str, remote_addr: SocketAddr) -> Result<Arc<StoredKey>, ApiError> {
         let state = self.catalog().state();
-        match valid_key(&state, self.clock().now(), key) {
+        match verify_key(&state, self.clock().now(), key) {
             Ok(key) => {
-                note_used(self, &state, key.id);
+                record_key_use(self, &state, key.id);
                 Ok(key)
             }
-            Err(refused) => Err(self.refuse_login(refused, from)),
+            Err(auth_error) => Err(self.reject_login(auth_error, remote_addr)),
         }
     }
 
@@ -36,47 +36,47 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`Gateway::log_in`].
-    pub fn log_in_by(
+    pub fn log_in_with_proof(
         &self,
         proof: &Proof,
-        from: SocketAddr,
+        remote_addr: SocketAddr,
     ) -> Result<(Arc<StoredKey>, Signature), ApiError> {
         let state = self.catalog().state();
-        let refused = match state.access().key_proven_by(proof) {
+        let auth_error = match state.access().verify_scram_proof(proof) {
             Some((key, signature)) if key.is_valid_at(self.clock().now()) => {
-                note_used(self, &state, key.id);
+                record_key_use(self, &state, key.id);
                 return Ok((key.clone(), signature));
             }
-            Some((key, _)) => KeyRefused::Expired(key.id).into(),
+            Some((key, _)) => KeyAuthError::Expired(key.id).into(),
             // SCRAM cannot succeed without a key: the client expects a signature derived from it.
-            None if !self.config().authentication => CallerRefused::NotAsked,
-            None => CallerRefused::NotProven(without_secrets(proof.principal.as_str())),
+            None if !self.config().auth_required => AuthError::AuthDisabled,
+            None => AuthError::InvalidProof(redact_secrets(proof.principal.as_str())),
         };
-        Err(self.refuse_login(refused, from))
+        Err(self.reject_login(auth_error, remote_addr))
     }
 
     /// Logs in with the principal name from a client certificate.
     ///
     /// # Errors
     /// UNAUTHENTICATED if the name is not a valid client principal. NOT_READY.
-    pub fn log_in_as(&self, name: &str, from: SocketAddr) -> Result<PrincipalName, ApiError> {
-        let known = caller_named(name).and_then(|caller| {
-            known_by(&self.catalog().state(), self.clock().now(), &LoggedIn::Certificate(caller))
+    pub fn log_in_with_certificate(&self, name: &str, remote_addr: SocketAddr) -> Result<PrincipalName, ApiError> {
+        let result = parse_client_principal(name).and_then(|caller| {
+            authenticate_session(&self.catalog().state(), self.clock().now(), &SessionCredential::Certificate(caller))
         });
-        known.map(|(principal, _)| principal).map_err(|refused| self.refuse_login(refused, from))
+        result.map(|(principal, _)| principal).map_err(|auth_error| self.reject_login(auth_error, remote_addr))
     }
 
     /// Records a failed login for the audit stream and returns the error for the client.
-    pub fn refuse_login(&self, refused: CallerRefused, from: SocketAddr) -> ApiError {
-        let error = self.unknown(refused);
-        self.for_call("/session", &HeaderMap::new(), Some(from)).refused(&error);
+    pub fn reject_login(&self, auth_error: AuthError, remote_addr: SocketAddr) -> ApiError {
+        let error = self.authentication_error(auth_error);
+        self.for_call("/session", &HeaderMap::new(), Some(remote_addr)).record_rejection(&error);
         error
     }
 }
 
-fn valid_key(state: &Catalog, now: Timestamp, text: &str) -> Result<Arc<StoredKey>, CallerRefused> {
+fn verify_key(state: &Catalog, now: Timestamp, text: &str) -> Result<Arc<StoredKey>, AuthError> {
     let key: ApiKey = text.trim().parse()?;
-    let stored = state.access().key(key.id()).ok_or(KeyRefused::Unknown(key.id()))?;
+    let stored = state.access().key(key.id()).ok_or(KeyAuthError::Unknown(key.id()))?;
     stored.check(&key, now)?;
     Ok(stored.clone())
 }

@@ -4,19 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, Request};
-use meridian_access::{Needs, PrincipalName, Resource, Scope, needs_of};
+use meridian_access::{Requirement, PrincipalName, Resource, Scope, requirement_for};
 use meridian_types::{StreamName, TenantName};
 use meridian_wire::{ApiError, PRINCIPAL_KEY, Reason};
 use parking_lot::Mutex;
 
-use super::credentials::{CallerRefused, caller_of, still_known};
-use crate::admission::key_use::note_used;
+use super::credentials::{AuthError, authenticate, revalidate};
+use crate::admission::key_use::record_key_use;
 use crate::gateway::Gateway;
-use crate::gateway::caller::{Caller, Known, KnownBy};
+use crate::gateway::caller::{Caller, AuthenticatedCaller, AuthMethod};
 use meridian_transport::connections::Connection;
 
 /// Interval at which an open call is authorized again.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Gateway {
     /// Authenticates a client call and returns a gateway scoped to its caller.
@@ -25,36 +25,36 @@ impl Gateway {
     /// UNAUTHENTICATED. PERMISSION_DENIED if the call needs a cluster-wide permission that the caller lacks.
     pub(crate) fn admit_call<B>(&self, request: &Request<B>) -> Result<Self, ApiError> {
         let connection = request.extensions().get::<Connection>().cloned();
-        if !self.config().authentication {
-            return Ok(self.on_behalf_of(Caller::Anyone(connection)));
+        if !self.config().auth_required {
+            return Ok(self.on_behalf_of(Caller::Anonymous(connection)));
         }
         let state = self.catalog().state();
-        let known = caller_of(&state, self.clock().now(), request);
-        let (principal, by) = known.map_err(|refused| self.unknown(refused))?;
-        if let KnownBy::Key(id) = by {
-            note_used(self, &state, id);
+        let identity = authenticate(&state, self.clock().now(), request);
+        let (principal, method) = identity.map_err(|error| self.authentication_error(error))?;
+        if let AuthMethod::Key(id) = method {
+            record_key_use(self, &state, id);
         }
-        self.admit_principal(request.uri().path(), principal, by, connection)
+        self.admit_principal(request.uri().path(), principal, method, connection)
     }
 
     /// Converts an authentication failure into an API error: NOT_READY if this node may just not know the caller yet.
-    pub(super) fn unknown(&self, refused: CallerRefused) -> ApiError {
-        if refused.may_be_news() && !self.is_ready() { self.not_ready() } else { refused.into() }
+    pub(super) fn authentication_error(&self, error: AuthError) -> ApiError {
+        if error.may_be_stale_catalog() && !self.is_ready() { self.not_ready() } else { error.into() }
     }
 
     /// Admits a call forwarded by another node, which has already authenticated the caller.
     ///
     /// # Errors
     /// See [`Gateway::admit_call`].
-    pub fn admit_passed_on(&self, path: &str, headers: &HeaderMap) -> Result<Self, ApiError> {
-        if !self.config().authentication {
-            return Ok(self.on_behalf_of(Caller::Anyone(None)));
+    pub fn admit_forwarded(&self, path: &str, headers: &HeaderMap) -> Result<Self, ApiError> {
+        if !self.config().auth_required {
+            return Ok(self.on_behalf_of(Caller::Anonymous(None)));
         }
         let name = headers.get(PRINCIPAL_KEY).and_then(|value| value.to_str().ok()?.parse().ok());
         match name {
-            Some(name) => self.admit_principal(path, name, KnownBy::Node, None),
+            Some(name) => self.admit_principal(path, name, AuthMethod::Forwarded, None),
             // Nodes also call each other on their own behalf, but only methods that need no permission.
-            None if needs_of(path) == Some(Needs::Name) => Ok(self.on_behalf_of(Caller::Nobody)),
+            None if requirement_for(path) == Some(Requirement::Authenticated) => Ok(self.on_behalf_of(Caller::Internal)),
             None => Err(ApiError::new(
                 Reason::Unauthenticated,
                 "the forwarding node did not identify the principal of this request; set `auth.required` \
@@ -71,20 +71,20 @@ impl Gateway {
         &self,
         path: &str,
         principal: PrincipalName,
-        by: KnownBy,
+        method: AuthMethod,
         connection: Option<Connection>,
     ) -> Result<Self, ApiError> {
-        let Some(needs) = needs_of(path) else {
+        let Some(needs) = requirement_for(path) else {
             // Deny methods that are missing from the permission table, although the service would reject them too.
             return Err(ApiError::new(
                 Reason::PermissionDenied,
                 format!("cannot call {path}: this method is not available to any principal"),
             ));
         };
-        let known = Known { principal, by, connection, needs, on: Mutex::new(None) };
-        let admitted = self.on_behalf_of(Caller::Known(Arc::new(known)));
-        if matches!(needs, Needs::Permission(_, Scope::Cluster)) {
-            admitted.may(&Resource::Cluster)?;
+        let caller = AuthenticatedCaller { principal, auth_method: method, connection, needs, last_resource: Mutex::new(None) };
+        let admitted = self.on_behalf_of(Caller::Authenticated(Arc::new(caller)));
+        if matches!(needs, Requirement::Permission(_, Scope::Cluster)) {
+            admitted.authorize(&Resource::Cluster)?;
         }
         Ok(admitted)
     }
@@ -93,26 +93,26 @@ impl Gateway {
     ///
     /// # Errors
     /// PERMISSION_DENIED, whether or not the resource exists.
-    pub fn may(&self, on: &Resource) -> Result<(), ApiError> {
-        let Caller::Known(known) = self.caller() else { return Ok(()) };
-        self.decide(known, on)?;
-        let mut last = known.on.lock();
-        if last.as_ref() != Some(on) {
-            *last = Some(on.clone());
+    pub fn authorize(&self, resource: &Resource) -> Result<(), ApiError> {
+        let Caller::Authenticated(caller) = self.caller() else { return Ok(()) };
+        self.check_permission(caller, resource)?;
+        let mut last_resource = caller.last_resource.lock();
+        if last_resource.as_ref() != Some(resource) {
+            *last_resource = Some(resource.clone());
         }
         Ok(())
     }
 
-    fn decide(&self, known: &Known, on: &Resource) -> Result<(), ApiError> {
-        let Needs::Permission(permission, scope) = known.needs else { return Ok(()) };
+    fn check_permission(&self, caller: &AuthenticatedCaller, resource: &Resource) -> Result<(), ApiError> {
+        let Requirement::Permission(permission, scope) = caller.needs else { return Ok(()) };
         let state = self.catalog().state();
         let grants = state.access().grants();
         if scope == Scope::Rows
-            && on.tenant().is_some_and(|tenant| grants.has_any_in(&known.principal, tenant))
+            && resource.tenant().is_some_and(|tenant| grants.has_any_in(&caller.principal, tenant))
         {
             return Ok(());
         }
-        grants.decide(&known.principal, permission, on).map_err(|denied| {
+        grants.decide(&caller.principal, permission, resource).map_err(|denied| {
             let error = ApiError::new(Reason::PermissionDenied, denied.to_string())
                 .with("principal", &denied.principal)
                 .with("permission", denied.permission)
@@ -125,19 +125,19 @@ impl Gateway {
     }
 
     /// Whether `resource` is visible to the caller in list results.
-    pub fn sees(&self, on: &Resource) -> bool {
-        let Caller::Known(known) = self.caller() else { return true };
-        let Needs::Permission(permission, _) = known.needs else { return true };
-        self.catalog().state().access().decide(&known.principal, permission, on).is_ok()
+    pub fn can_see(&self, resource: &Resource) -> bool {
+        let Caller::Authenticated(caller) = self.caller() else { return true };
+        let Requirement::Permission(permission, _) = caller.needs else { return true };
+        self.catalog().state().access().authorize(&caller.principal, permission, resource).is_ok()
     }
 
     /// Whether the stream is visible to the caller in list results.
-    pub fn sees_stream(&self, tenant: &TenantName, stream: &StreamName) -> bool {
-        self.principal().is_none() || self.sees(&Resource::Stream(tenant.clone(), stream.clone()))
+    pub fn can_see_stream(&self, tenant: &TenantName, stream: &StreamName) -> bool {
+        self.principal().is_none() || self.can_see(&Resource::Stream(tenant.clone(), stream.clone()))
     }
 
     /// Whether the caller has any grant that applies to `tenant`.
-    pub fn sees_any_of(&self, tenant: &TenantName) -> bool {
+    pub fn can_see_tenant(&self, tenant: &TenantName) -> bool {
         let Some(principal) = self.principal() else { return true };
         self.catalog().state().access().grants().has_any_in(principal, tenant)
     }
@@ -145,17 +145,17 @@ impl Gateway {
     /// Returns the caller's principal, or `None` for anonymous and internal calls.
     pub fn principal(&self) -> Option<&PrincipalName> {
         match self.caller() {
-            Caller::Known(known) => Some(&known.principal),
-            Caller::Nobody | Caller::Anyone(_) => None,
+            Caller::Authenticated(caller) => Some(&caller.principal),
+            Caller::Internal | Caller::Anonymous(_) => None,
         }
     }
 
     /// Resolves when a long-running call loses access because its key was revoked or expired, or a grant was removed.
-    pub async fn until_refused(&self) -> ApiError {
-        let Caller::Known(known) = self.caller() else { return std::future::pending().await };
+    pub async fn until_access_revoked(&self) -> ApiError {
+        let Caller::Authenticated(caller) = self.caller() else { return std::future::pending().await };
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            if let Err(error) = self.still_allowed(known) {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            if let Err(error) = self.reauthorize(caller) {
                 return error;
             }
         }
@@ -163,20 +163,20 @@ impl Gateway {
 
     /// Like [`Gateway::until_access_revoked`], but also resolves when the TLS connection is too old. For streams that
     /// can resume on a new connection.
-    pub(crate) async fn until_moved(&self) -> ApiError {
-        let too_old = async {
+    pub(crate) async fn until_reconnect_needed(&self) -> ApiError {
+        let connection_expired = async {
             let connection = self.caller().connection().filter(|connection| connection.is_encrypted());
             let Some(connection) = connection else { return std::future::pending().await };
             loop {
-                tokio::time::sleep(LOOK_EVERY).await;
-                if let Some(end) = connection.end() {
-                    return end;
+                tokio::time::sleep(RECHECK_INTERVAL).await;
+                if let Some(end_error) = connection.expiry_error() {
+                    return end_error;
                 }
             }
         };
         tokio::select! {
-            error = self.until_refused() => error,
-            end = too_old => end,
+            error = self.until_access_revoked() => error,
+            end_error = connection_expired => end_error,
         }
     }
 
@@ -184,14 +184,14 @@ impl Gateway {
     ///
     /// # Errors
     /// UNAUTHENTICATED if the key was revoked or has expired, or the account is gone.
-    pub fn check_still_known(&self) -> Result<(), ApiError> {
-        let Caller::Known(known) = self.caller() else { return Ok(()) };
-        Ok(still_known(&self.catalog().state(), self.clock().now(), &known.principal, known.by)?)
+    pub fn check_credential_valid(&self) -> Result<(), ApiError> {
+        let Caller::Authenticated(caller) = self.caller() else { return Ok(()) };
+        Ok(revalidate(&self.catalog().state(), self.clock().now(), &caller.principal, caller.auth_method)?)
     }
 
-    fn still_allowed(&self, known: &Known) -> Result<(), ApiError> {
-        still_known(&self.catalog().state(), self.clock().now(), &known.principal, known.by)?;
-        let on = known.on.lock().clone();
-        on.map_or(Ok(()), |on| self.decide(known, &on))
+    fn reauthorize(&self, caller: &AuthenticatedCaller) -> Result<(), ApiError> {
+        revalidate(&self.catalog().state(), self.clock().now(), &caller.principal, caller.auth_method)?;
+        let resource = caller.last_resource.lock().clone();
+        resource.map_or(Ok(()), |resource| self.check_permission(caller, &resource))
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_access::{Call, KeyId, PrincipalName};
+use meridian_access::{RpcMethod, KeyId, PrincipalName};
 use meridian_metadata::catalog::{Billing, Catalog};
 use meridian_types::{Cursor, StreamId, TenantName};
 use meridian_wire::audit::{RequestSummary, summarise_request};
@@ -26,19 +26,19 @@ pub(super) struct AuditContext<'a> {
     pub catalog: &'a Catalog,
     /// The region of the node that makes the change.
     pub region: &'a str,
-    pub new_key: NewKey,
+    pub new_key: NewKeyId,
 }
 
 /// The ID for an API key that the call creates. The ID is chosen in advance, so that the record of the request contains it.
 #[derive(Clone, Copy, Debug)]
-pub struct NewKey(pub KeyId);
+pub struct NewKeyId(pub KeyId);
 
 /// Summarises the request of an audited call.
 ///
 /// # Errors
 /// INVALID_ARGUMENT if the request cannot be decoded.
 pub(super) fn summarise(
-    call: &Call,
+    call: &RpcMethod,
     message: Bytes,
     context: AuditContext<'_>,
 ) -> Result<RequestSummary, ApiError> {
@@ -64,7 +64,7 @@ pub(super) fn truncate(text: &str, max_chars: usize) -> String {
 /// Adds the values that an `audit` option cannot express. Most calls have none.
 fn add_computed_values(
     summary: &mut RequestSummary,
-    call: &Call,
+    call: &RpcMethod,
     message: Bytes,
     context: AuditContext<'_>,
 ) -> Result<(), ApiError> {
@@ -96,7 +96,7 @@ fn add_computed_values(
         "MoveShard" => {
             let v1::MoveShardRequest { origin, number, .. } = decode(message)?;
             let row =
-                meridian_wire::origin(origin.as_ref()).ok().and_then(|origin| catalog.region(origin.region));
+                meridian_wire::parse_origin(origin.as_ref()).ok().and_then(|origin| catalog.region(origin.region));
             *target = format!("shard {}/{number}", row.map_or("?", |row| row.name.as_str()));
         }
         "SetReplication" => *target = format!("region {region}"),
@@ -105,7 +105,7 @@ fn add_computed_values(
                 let grants = catalog.access().grants().iter_after(None);
                 add_names(details, "grants", grants.filter(|grant| grant.resource.tenant() == Some(&tenant)));
                 let row =
-                    catalog.tenant_named(&tenant).and_then(|row| catalog.billing().organisation_of(row.id));
+                    catalog.tenant_by_name(&tenant).and_then(|row| catalog.billing().organisation_of(row.id));
                 add_names(details, "organisations", row.map(|row| &row.organisation.name));
             }
         }
@@ -121,7 +121,7 @@ fn add_computed_values(
             {
                 let keys = catalog.access().keys().filter(|key| key.principal == account);
                 add_names(details, "api_keys", keys.map(|key| key.id));
-                let grants = catalog.access().grants().of(&account).into_iter();
+                let grants = catalog.access().grants().for_principal(&account).into_iter();
                 add_names(
                     details,
                     "grants",
@@ -234,7 +234,7 @@ fn add_tenant_changes(details: &mut Value, organisation: &v1::Organisation, bill
 
 #[cfg(test)]
 mod tests {
-    use meridian_access::{ApiKey, CALLS, Grant, Needs, Scope, StoredKey};
+    use meridian_access::{ApiKey, CALLS, Grant, Requirement, Scope, StoredKey};
     use meridian_metadata::catalog::{
         AccessChange, BillingChange, Change, Command, CreateStream, Genesis, MAX_FEATURE_LEVEL, NodeRow,
         RegionRow, ServiceAccountRow, StreamSettings,
@@ -255,7 +255,7 @@ mod tests {
             peer_address: "http://a:1".to_owned(),
             client_address: "http://a:2".to_owned(),
             max_feature_level: MAX_FEATURE_LEVEL,
-            added: false,
+            added_after_genesis: false,
             replaces: None,
         };
         let genesis = Genesis {
@@ -271,24 +271,24 @@ mod tests {
         catalog
     }
 
-    fn read_in(catalog: &Catalog, path: &str, message: &impl Message) -> RequestSummary {
-        let call = Call::of(&format!("/meridian.v1.{path}")).expect(path);
-        let context = AuditContext { catalog, region: "eu", new_key: NewKey(KeyId(7)) };
+    fn parse_with_catalog(catalog: &Catalog, path: &str, message: &impl Message) -> RequestSummary {
+        let call = RpcMethod::from_path(&format!("/meridian.v1.{path}")).expect(path);
+        let context = AuditContext { catalog, region: "eu", new_key: NewKeyId(KeyId(7)) };
         summarise(call, message.encode_to_vec().into(), context).unwrap()
     }
 
     fn read(path: &str, message: &impl Message) -> RequestSummary {
-        read_in(&catalog([]), path, message)
+        parse_with_catalog(&catalog([]), path, message)
     }
 
     #[test]
-    fn every_change_says_what_it_is_about_and_what_it_takes() {
+    fn every_change_parses_with_matching_scope() {
         let catalog = Catalog::default();
-        let context = AuditContext { catalog: &catalog, region: "us", new_key: NewKey(KeyId(1)) };
+        let context = AuditContext { catalog: &catalog, region: "us", new_key: NewKeyId(KeyId(1)) };
         for call in CALLS.iter().filter(|call| call.is_change) {
-            let asked = summarise(call, Bytes::new(), context).unwrap_or_else(|error| panic!("{error}"));
-            let Needs::Permission(_, scope) = call.needs else { panic!("{}", call.name()) };
-            let is_alike = match asked.resource {
+            let request = summarise(call, Bytes::new(), context).unwrap_or_else(|error| panic!("{error}"));
+            let Requirement::Permission(_, scope) = call.requirement else { panic!("{}", call.name()) };
+            let scopes_match = match request.resource {
                 RequestResource::Cluster => scope == Scope::Cluster,
                 RequestResource::Tenant(_) => scope == Scope::Tenant,
                 RequestResource::Stream(_) => scope == Scope::Stream,
@@ -296,23 +296,23 @@ mod tests {
                 RequestResource::Grant(_) => scope == Scope::Grant,
                 RequestResource::Organisation(_) => scope == Scope::Owned,
             };
-            assert!(is_alike, "{}", call.name());
+            assert!(scopes_match, "{}", call.name());
         }
     }
 
     #[test]
-    fn a_record_tells_what_was_asked_for() {
+    fn records_target_and_details() {
         let stream = Some(v1::StreamRef { tenant: "shop".into(), stream: "orders".into() });
         let labels = [("team".to_owned(), "a".to_owned())].into();
-        let wanted = v1::StreamSettings { partitions: 4, labels, ..v1::StreamSettings::default() };
-        let create = v1::CreateStreamRequest { stream, settings: Some(wanted), timeout_ms: 5 };
-        let asked = read("StreamService/CreateStream", &create);
-        assert_eq!(asked.target, "shop/orders");
-        assert_eq!(asked.details, json!({ "partitions": 4, "labels": { "team": "a" } }));
+        let requested = v1::StreamSettings { partitions: 4, labels, ..v1::StreamSettings::default() };
+        let create = v1::CreateStreamRequest { stream, settings: Some(requested), timeout_ms: 5 };
+        let request = read("StreamService/CreateStream", &create);
+        assert_eq!(request.target, "shop/orders");
+        assert_eq!(request.details, json!({ "partitions": 4, "labels": { "team": "a" } }));
 
         let origin = Some(v1::Origin { region: 1, incarnation: 2 });
-        let moved = v1::MoveShardRequest { origin, number: 3, from: 4, to: 5 };
-        assert_eq!(read("ClusterService/MoveShard", &moved).target, "shard us/3");
+        let move_shard = v1::MoveShardRequest { origin, number: 3, from: 4, to: 5 };
+        assert_eq!(read("ClusterService/MoveShard", &move_shard).target, "shard us/3");
         let replicas = v1::SetReplicationRequest { replicas: 3 };
         assert_eq!(read("ClusterService/SetReplication", &replicas).target, "region eu", "where it is done");
 
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_tells_whose_a_key_is_and_what_goes_with_an_account_or_a_tenant() {
+    fn records_key_owner_and_deleted_dependents() {
         let billing = || "service:billing".parse::<PrincipalName>().unwrap();
         let id = KeyId(0xab);
         let account =
@@ -358,35 +358,35 @@ mod tests {
         );
         let name = || "service:billing".to_owned();
         let created = v1::CreateApiKeyRequest { principal: name(), expires_at_ms: 9 };
-        let created = read_in(&catalog, "AccessService/CreateApiKey", &created);
+        let created = parse_with_catalog(&catalog, "AccessService/CreateApiKey", &created);
         assert_eq!(created.target, name());
         assert_eq!(created.details, json!({ "new_api_key": "0000000000000007", "expires_at_ms": 9 }));
 
         let revoked = |id: &str| {
-            let asked = v1::RevokeApiKeyRequest { id: id.to_owned() };
-            let asked = read_in(&catalog, "AccessService/RevokeApiKey", &asked);
-            (asked.target, asked.details)
+            let request = v1::RevokeApiKeyRequest { id: id.to_owned() };
+            let request = parse_with_catalog(&catalog, "AccessService/RevokeApiKey", &request);
+            (request.target, request.details)
         };
-        let own = json!({ "principal": "service:billing" });
-        assert_eq!(revoked("00000000000000ab"), ("API key 00000000000000ab".to_owned(), own));
+        let expected = json!({ "principal": "service:billing" });
+        assert_eq!(revoked("00000000000000ab"), ("API key 00000000000000ab".to_owned(), expected));
         assert_eq!(revoked("ab"), ("API key ab".to_owned(), Value::Null));
 
-        let dropped = v1::DeleteServiceAccountRequest { name: name() };
+        let delete = v1::DeleteServiceAccountRequest { name: name() };
         assert_eq!(
-            read_in(&catalog, "AccessService/DeleteServiceAccount", &dropped).details,
+            parse_with_catalog(&catalog, "AccessService/DeleteServiceAccount", &delete).details,
             json!({ "api_keys": ["00000000000000ab"], "grants": ["publisher shop/orders"] })
         );
-        let dropped = v1::DeleteTenantRequest { name: "shop".to_owned() };
+        let delete = v1::DeleteTenantRequest { name: "shop".to_owned() };
         assert_eq!(
-            read_in(&catalog, "AccessService/DeleteTenant", &dropped).details,
+            parse_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details,
             json!({ "grants": ["service:billing publisher shop/orders"] })
         );
-        let dropped = v1::DeleteTenantRequest { name: "default".to_owned() };
-        assert_eq!(read_in(&catalog, "AccessService/DeleteTenant", &dropped).details, Value::Null);
+        let delete = v1::DeleteTenantRequest { name: "default".to_owned() };
+        assert_eq!(parse_with_catalog(&catalog, "AccessService/DeleteTenant", &delete).details, Value::Null);
     }
 
     #[test]
-    fn a_record_of_billing_tells_what_changes_and_a_card_by_its_hash() {
+    fn records_billing_diff_and_rate_card_hash() {
         let organisation = |tenants: &[(&str, &str)]| {
             let tenant = |(name, team): &(&str, &str)| v1::OrganisationTenant {
                 name: (*name).to_owned(),
@@ -402,23 +402,23 @@ mod tests {
         let catalog = catalog(tenants.map(Change::ChangeAccess).into_iter().chain([put]));
         let organisation = Some(organisation(&[("a", "x"), ("b", "y"), ("d", "x")]));
         let put = v1::PutOrganisationRequest { organisation, expected_version: None };
-        let put = read_in(&catalog, "BillingService/PutOrganisation", &put);
-        let told = json!({ "tenants": 3, "tenants_added": ["d"], "tenants_relabelled": ["b"], "tenants_removed": ["c"] });
-        assert_eq!((put.target.as_str(), put.details), ("organisation acme", told));
+        let put = parse_with_catalog(&catalog, "BillingService/PutOrganisation", &put);
+        let expected = json!({ "tenants": 3, "tenants_added": ["d"], "tenants_relabelled": ["b"], "tenants_removed": ["c"] });
+        assert_eq!((put.target.as_str(), put.details), ("organisation acme", expected));
 
         let quota = Some(v1::Quota { tenant: "a".into(), streams: Some(0), ..v1::Quota::default() });
         let put = read("BillingService/PutQuota", &v1::PutQuotaRequest { quota });
         assert_eq!((put.target.as_str(), put.details), ("quota of tenant a", json!({ "streams": 0 })));
 
         let text = "x".repeat(60_000);
-        let told =
+        let expected =
             json!({ "bytes": 60_000, "blake3": blake3::hash(text.as_bytes()).to_string(), "dry_run": false });
         let card = v1::PutRateCardRequest { name: "list".into(), text, dry_run: false };
-        assert_eq!(read("BillingService/PutRateCard", &card).details, told);
+        assert_eq!(read("BillingService/PutRateCard", &card).details, expected);
     }
 
     #[test]
-    fn a_deleted_stream_is_told_by_the_name_that_it_had() {
+    fn records_former_name_of_deleted_stream() {
         let orders = CreateStream {
             tenant: TenantId::DEFAULT,
             name: StreamName::new("orders").unwrap(),
@@ -426,37 +426,37 @@ mod tests {
         };
         let catalog = catalog([Change::CreateStream(orders), Change::DeleteStream(StreamId(1))]);
         let settled = v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 1, strays: vec![] };
-        let settled = read_in(&catalog, "StreamService/SettleDeletion", &settled);
+        let settled = parse_with_catalog(&catalog, "StreamService/SettleDeletion", &settled);
         assert_eq!(settled.target, "default, deleted stream 1");
         assert_eq!(settled.details, json!({ "lanes": 0, "name": "orders" }));
     }
 
     #[test]
-    fn a_record_is_short_whatever_is_sent() {
+    fn truncates_oversized_requests() {
         let long = "é".repeat(20_000);
         let account =
             v1::CreateServiceAccountRequest { name: long.clone(), description: long, has_description: true };
-        let asked = read("AccessService/CreateServiceAccount", &account);
-        assert_eq!(asked.target.chars().count(), MAX_TARGET_CHARS + 1);
-        assert!(asked.details["left_out_bytes"].as_u64().unwrap() > 40_000);
+        let request = read("AccessService/CreateServiceAccount", &account);
+        assert_eq!(request.target.chars().count(), MAX_TARGET_CHARS + 1);
+        assert!(request.details["left_out_bytes"].as_u64().unwrap() > 40_000);
     }
 
     /// Every new method that creates or deletes an object must be handled in `was_noop`.
     #[test]
-    fn what_makes_and_drops_things_tells_whether_it_did() {
+    fn create_and_delete_calls_report_noops() {
         /// Methods for which an empty response is not a no-op. A key is always new, deleting a missing stream or group
         /// is an error, `CreateGroup` reports `existed`, and no-ops of `PutQueue` are not detected.
-        const ALWAYS_DO: [&str; 5] =
+        const EXCEPTIONS: [&str; 5] =
             ["CreateApiKey", "DeleteStream", "CreateGroup", "DeleteGroup", "PutQueue"];
         for call in CALLS.iter().filter(|call| call.is_change) {
-            let makes_or_drops = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome"]
+            let creates_or_deletes = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome"]
                 .iter()
                 .any(|verb| call.method().starts_with(verb));
             // What has no field says false.
-            let is_told = is_unchanged(call.path, Bytes::new()).unwrap();
-            assert_eq!(is_told, makes_or_drops && !ALWAYS_DO.contains(&call.method()), "{}", call.name());
+            let reports_noop = is_unchanged(call.path, Bytes::new()).unwrap();
+            assert_eq!(reports_noop, creates_or_deletes && !EXCEPTIONS.contains(&call.method()), "{}", call.name());
         }
-        let create = Call::of("/meridian.v1.GroupService/CreateGroup").unwrap();
+        let create = RpcMethod::from_path("/meridian.v1.GroupService/CreateGroup").unwrap();
         let existed = v1::CreateGroupResponse { group: None, existed: true };
         assert_eq!(is_unchanged(create.path, existed.encode_to_vec().into()).ok(), Some(true));
     }

@@ -13,7 +13,7 @@ pub const CURSOR_BYTES: u64 = 48 << 20;
 
 /// Memory for unpacking batches for subscribers, in addition to the batches themselves. Fits several of the maximum
 /// size.
-pub const OPENED_BYTES: u64 = 64 << 20;
+pub const UNPACKED_BYTES: u64 = 64 << 20;
 
 /// Memory for metering, excluding the ledger: reports that wait for a second region, and frames being written or read.
 pub const USAGE_BYTES: u64 = 32 << 20;
@@ -29,7 +29,7 @@ pub struct Budgets {
     /// Large cursors.
     pub cursors: Arc<ByteBudget>,
     /// Batches being unpacked for subscribers.
-    pub opened: Arc<ByteBudget>,
+    pub unpacked: Arc<ByteBudget>,
     /// The keys of latest-by-key reads.
     pub keys: Arc<ByteBudget>,
 }
@@ -42,7 +42,7 @@ impl Budgets {
             decoded: ByteBudget::new(DECODED_BYTES),
             delivery: ByteBudget::new(delivery_bytes),
             cursors: ByteBudget::new(CURSOR_BYTES),
-            opened: ByteBudget::new(OPENED_BYTES),
+            unpacked: ByteBudget::new(UNPACKED_BYTES),
             keys: ByteBudget::new(key_bytes),
         }
     }

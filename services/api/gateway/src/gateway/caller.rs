@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meridian_access::{KeyId, Needs, PrincipalName, Resource};
+use meridian_access::{KeyId, Requirement, PrincipalName, Resource};
 use parking_lot::Mutex;
 
 use meridian_transport::connections::Connection;
@@ -12,39 +12,39 @@ use meridian_transport::connections::Connection;
 pub enum Caller {
     /// The node's own work, which needs no permissions.
     #[default]
-    Nobody,
+    Internal,
     /// A client of a node that has authentication disabled.
-    Anyone(Option<Connection>),
+    Anonymous(Option<Connection>),
     /// An authenticated principal, for one call.
-    Known(Arc<Known>),
+    Authenticated(Arc<AuthenticatedCaller>),
 }
 
 /// An authenticated principal and the authorization state of its call.
 #[derive(Debug)]
-pub struct Known {
+pub struct AuthenticatedCaller {
     pub principal: PrincipalName,
-    pub by: KnownBy,
+    pub auth_method: AuthMethod,
     /// `None` if another node forwarded the call.
     pub connection: Option<Connection>,
-    pub needs: Needs,
+    pub needs: Requirement,
     /// The resource last authorized. It is rechecked so that the call ends when access is revoked.
-    pub on: Mutex<Option<Resource>>,
+    pub last_resource: Mutex<Option<Resource>>,
 }
 
 /// The way in which a principal was authenticated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KnownBy {
+pub enum AuthMethod {
     Key(KeyId),
     /// The client certificate of the connection.
     Certificate,
     /// The forwarding node authenticated the caller.
-    Node,
+    Forwarded,
 }
 
 /// The credential used to log in at the console or over a non-gRPC protocol. Stored in the request extensions of the
 /// session's calls.
 #[derive(Clone, Debug)]
-pub enum LoggedIn {
+pub enum SessionCredential {
     Key(KeyId),
     /// The principal named by a client certificate. Valid for the lifetime of the connection.
     Certificate(PrincipalName),
@@ -54,19 +54,19 @@ impl Caller {
     /// Returns the client connection of the call, if it came directly from a client.
     pub fn connection(&self) -> Option<&Connection> {
         match self {
-            Self::Nobody => None,
-            Self::Anyone(connection) => connection.as_ref(),
-            Self::Known(known) => known.connection.as_ref(),
+            Self::Internal => None,
+            Self::Anonymous(connection) => connection.as_ref(),
+            Self::Authenticated(caller) => caller.connection.as_ref(),
         }
     }
 }
 
-impl Known {
+impl AuthenticatedCaller {
     /// Returns the id of the API key, if the caller authenticated with one.
     pub fn key(&self) -> Option<KeyId> {
-        match self.by {
-            KnownBy::Key(id) => Some(id),
-            KnownBy::Certificate | KnownBy::Node => None,
+        match self.auth_method {
+            AuthMethod::Key(id) => Some(id),
+            AuthMethod::Certificate | AuthMethod::Forwarded => None,
         }
     }
 }

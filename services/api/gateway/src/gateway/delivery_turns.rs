@@ -10,26 +10,26 @@ use tokio::sync::Semaphore;
 
 /// A semaphore that admits deliveries in arrival order.
 #[derive(Debug)]
-pub(crate) struct DeliveryTurns(Semaphore);
+pub(crate) struct DeliveryScheduler(Semaphore);
 
-impl Default for DeliveryTurns {
+impl Default for DeliveryScheduler {
     /// Allows one delivery per two cores, because connections need as much CPU to send the data.
     fn default() -> Self {
         Self(Semaphore::new(std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))))
     }
 }
 
-impl DeliveryTurns {
+impl DeliveryScheduler {
     /// Runs `delivery` after the earlier ones. The permit is released as soon as the delivery waits for its reader, the
     /// disk or another node.
-    pub async fn take<T>(&self, delivery: impl Future<Output = T>) -> T {
+    pub async fn run<T>(&self, delivery: impl Future<Output = T>) -> T {
         let mut delivery = pin!(delivery);
-        let turn = self.0.acquire().await;
+        let permit = self.0.acquire().await;
         // Let the worker thread run its other tasks and poll its sockets first.
         tokio::task::yield_now().await;
-        let begun = futures::poll!(&mut delivery);
-        drop(turn);
-        match begun {
+        let first_poll = futures::poll!(&mut delivery);
+        drop(permit);
+        match first_poll {
             Poll::Ready(delivered) => delivered,
             Poll::Pending => delivery.await,
         }
@@ -45,25 +45,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn other_work_passes_a_crowd_and_a_stuck_reader_holds_up_nobody() {
-        let (turns, done) = (Arc::new(DeliveryTurns(Semaphore::new(1))), Arc::new(Mutex::new(Vec::new())));
-        let reader = |number: u32| {
-            let (turns, done) = (turns.clone(), done.clone());
+    async fn many_readers_or_a_stuck_one_do_not_block_other_tasks() {
+        let (scheduler, completed) = (Arc::new(DeliveryScheduler(Semaphore::new(1))), Arc::new(Mutex::new(Vec::new())));
+        let spawn_reader = |number: u32| {
+            let (scheduler, completed) = (scheduler.clone(), completed.clone());
             tokio::spawn(async move {
                 let delivery = async {
                     if number == 0 {
                         std::future::pending::<()>().await;
                     }
-                    done.lock().push(number);
+                    completed.lock().push(number);
                 };
-                turns.take(delivery).await;
+                scheduler.run(delivery).await;
             })
         };
-        let mut readers: Vec<_> = (0..100).map(reader).collect();
-        let done_before = done.clone();
-        let passed = tokio::spawn(async move { done_before.lock().len() }).await.unwrap();
-        assert!(passed < 5, "{passed} readers came before what was spawned behind them");
+        let mut readers: Vec<_> = (0..100).map(spawn_reader).collect();
+        let observed = completed.clone();
+        let completed_count = tokio::spawn(async move { observed.lock().len() }).await.unwrap();
+        assert!(completed_count < 5, "{completed_count} readers came before what was spawned behind them");
         readers.pop().unwrap().await.unwrap();
-        assert_eq!(*done.lock(), (1..100).collect::<Vec<_>>());
+        assert_eq!(*completed.lock(), (1..100).collect::<Vec<_>>());
     }
 }

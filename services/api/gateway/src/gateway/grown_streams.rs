@@ -14,67 +14,67 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Maximum time for which a live node with a lagging catalog can delay publishers.
-const PATIENCE: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(20);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Period in which a `Publish` that began before a partition increase may still be retried. Only the client's timeout
 /// limits retries, so this assumes that a client gives up within a day.
-const RETRIED_WITHIN: Duration = Duration::from_secs(24 * 60 * 60);
+const RETRY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of cached streams, not counting those whose increase is still propagating.
-const KEPT: usize = 16 * 1024;
+const MAX_CACHED_STREAMS: usize = 16 * 1024;
 
 /// The partition increases of streams that have since received a keyed publish.
 #[derive(Default)]
-pub(crate) struct GrownStreams(Mutex<HashMap<StreamId, Growth>>);
+pub(crate) struct PartitionIncreases(Mutex<HashMap<StreamId, PartitionIncrease>>);
 
-struct Growth {
+struct PartitionIncrease {
     partitions: u32,
     /// The catalog revision at which this node first saw the increase.
     revision: u64,
-    met: Instant,
-    known_to_all: bool,
+    first_seen_at: Instant,
+    is_propagated: bool,
 }
 
-impl GrownStreams {
+impl PartitionIncreases {
     /// Waits until all live nodes of the region know how many partitions a stream has.
-    pub async fn until_all_know(&self, row: &StreamRow, catalog: &CatalogHandle, region: &Region) {
-        let have_applied = |revision| region.have_applied(revision);
-        while !self.are_known(row, catalog.state().revision(), Instant::now(), have_applied) {
-            tokio::time::sleep(LOOK).await;
+    pub async fn until_propagated(&self, row: &StreamRow, catalog: &CatalogHandle, region: &Region) {
+        let have_applied = |revision| region.peers_have_applied(revision);
+        while !self.check_propagated(row, catalog.state().revision(), Instant::now(), have_applied) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Whether all nodes know the stream's partition count. `revision` is this node's catalog revision, and
     /// `have_applied` reports whether the other nodes have reached a revision.
-    fn are_known(
+    fn check_propagated(
         &self,
         row: &StreamRow,
         revision: u64,
         now: Instant,
         have_applied: impl Fn(u64) -> bool,
     ) -> bool {
-        if row.grown_from.is_empty() {
+        if row.past_partition_counts.is_empty() {
             return true;
         }
-        let mut grown_streams = self.0.lock();
-        if grown_streams.len() > KEPT {
-            grown_streams.retain(|_, growth| !growth.known_to_all);
+        let mut increases = self.0.lock();
+        if increases.len() > MAX_CACHED_STREAMS {
+            increases.retain(|_, increase| !increase.is_propagated);
         }
         let partitions = row.settings.partitions;
-        let met = || Growth { partitions, revision, met: now, known_to_all: false };
-        let growth = grown_streams.entry(row.id).or_insert_with(met);
-        if growth.partitions < partitions {
-            *growth = met();
+        let new_increase = || PartitionIncrease { partitions, revision, first_seen_at: now, is_propagated: false };
+        let increase = increases.entry(row.id).or_insert_with(new_increase);
+        if increase.partitions < partitions {
+            *increase = new_increase();
         }
-        growth.known_to_all =
-            growth.known_to_all || now >= growth.met + PATIENCE || have_applied(growth.revision);
-        growth.known_to_all
+        increase.is_propagated =
+            increase.is_propagated || now >= increase.first_seen_at + PROPAGATION_TIMEOUT || have_applied(increase.revision);
+        increase.is_propagated
     }
 
     /// Whether a publish from before the increase may still be retried. The window starts when this node first sees the
     /// increase, so it restarts with the node.
-    pub(crate) fn may_bring_retries(&self, row: &StreamRow, now: Instant) -> bool {
-        let growths = self.0.lock();
-        growths.get(&row.id).is_none_or(|growth| now < growth.met + RETRIED_WITHIN)
+    pub(crate) fn is_in_retry_window(&self, row: &StreamRow, now: Instant) -> bool {
+        let increases = self.0.lock();
+        increases.get(&row.id).is_none_or(|increase| now < increase.first_seen_at + RETRY_WINDOW)
     }
 }
 
@@ -93,53 +93,53 @@ mod tests {
             settings: StreamSettings { partitions, ..StreamSettings::default() },
             created_at: Timestamp(1),
             version: 1 + grown_from.len() as u64,
-            grown_from: grown_from.to_vec(),
+            past_partition_counts: grown_from.to_vec(),
         }
     }
 
     #[test]
-    fn a_growth_counts_once_all_know_of_it_or_in_two_seconds() {
-        let (grown_streams, now) = (GrownStreams::default(), Instant::now());
-        let known = |row: &StreamRow, revision, now, applied| {
-            grown_streams.are_known(row, revision, now, |wanted| applied >= wanted)
+    fn increase_takes_effect_after_propagation_or_timeout() {
+        let (increases, now) = (PartitionIncreases::default(), Instant::now());
+        let is_propagated = |row: &StreamRow, revision, now, applied| {
+            increases.check_propagated(row, revision, now, |required| applied >= required)
         };
-        assert!(known(&row(1, 4, &[]), 9, now, 0), "it never grew");
-        let grown = row(1, 8, &[4]);
-        assert!(!known(&grown, 10, now, 9));
+        assert!(is_propagated(&row(1, 4, &[]), 9, now, 0), "it never grew");
+        let increased = row(1, 8, &[4]);
+        assert!(!is_propagated(&increased, 10, now, 9));
         // Later catalog changes do not matter.
-        assert!(!known(&grown, 12, now, 9));
-        assert!(known(&grown, 12, now, 10));
-        assert!(known(&grown, 13, now, 0), "it stays so");
-        let again = row(1, 9, &[4, 8]);
-        assert!(!known(&again, 14, now, 13));
-        assert!(!known(&again, 14, now + PATIENCE / 2, 13));
-        assert!(known(&again, 14, now + PATIENCE, 13), "one node alone holds nobody up");
+        assert!(!is_propagated(&increased, 12, now, 9));
+        assert!(is_propagated(&increased, 12, now, 10));
+        assert!(is_propagated(&increased, 13, now, 0), "it stays so");
+        let increased_again = row(1, 9, &[4, 8]);
+        assert!(!is_propagated(&increased_again, 14, now, 13));
+        assert!(!is_propagated(&increased_again, 14, now + PROPAGATION_TIMEOUT / 2, 13));
+        assert!(is_propagated(&increased_again, 14, now + PROPAGATION_TIMEOUT, 13), "one node alone holds nobody up");
         // An outdated row is not a new increase.
-        assert!(known(&grown, 14, now, 13));
+        assert!(is_propagated(&increased, 14, now, 13));
     }
 
     #[test]
-    fn retries_from_before_a_growth_come_for_a_day_after_the_last() {
-        let (growths, now) = (GrownStreams::default(), Instant::now());
-        let meet = |row: &StreamRow, now| growths.are_known(row, 1, now, |_| true);
+    fn retry_window_restarts_with_each_increase() {
+        let (increases, now) = (PartitionIncreases::default(), Instant::now());
+        let observe = |row: &StreamRow, now| increases.check_propagated(row, 1, now, |_| true);
         let (once, twice) = (row(1, 8, &[4]), row(1, 9, &[4, 8]));
-        assert!(growths.may_bring_retries(&once, now), "not met yet");
-        meet(&once, now);
-        let later = now + RETRIED_WITHIN;
-        assert!(growths.may_bring_retries(&once, later - LOOK) && !growths.may_bring_retries(&once, later));
-        meet(&twice, later);
-        assert!(growths.may_bring_retries(&twice, later));
-        assert!(!growths.may_bring_retries(&twice, later + RETRIED_WITHIN));
+        assert!(increases.is_in_retry_window(&once, now), "not met yet");
+        observe(&once, now);
+        let later = now + RETRY_WINDOW;
+        assert!(increases.is_in_retry_window(&once, later - POLL_INTERVAL) && !increases.is_in_retry_window(&once, later));
+        observe(&twice, later);
+        assert!(increases.is_in_retry_window(&twice, later));
+        assert!(!increases.is_in_retry_window(&twice, later + RETRY_WINDOW));
     }
 
     #[test]
-    fn those_that_all_know_do_not_pile_up() {
-        let (grown_streams, now) = (GrownStreams::default(), Instant::now());
-        assert!(!grown_streams.are_known(&row(0, 8, &[4]), 1, now, |_| false));
-        for id in 1..10 * KEPT as u64 {
-            assert!(grown_streams.are_known(&row(id, 8, &[4]), 1, now, |_| true));
+    fn evicts_propagated_entries() {
+        let (increases, now) = (PartitionIncreases::default(), Instant::now());
+        assert!(!increases.check_propagated(&row(0, 8, &[4]), 1, now, |_| false));
+        for id in 1..10 * MAX_CACHED_STREAMS as u64 {
+            assert!(increases.check_propagated(&row(id, 8, &[4]), 1, now, |_| true));
         }
-        let kept = grown_streams.0.lock();
-        assert!(kept.len() <= KEPT + 1 && kept.contains_key(&StreamId(0)), "{}", kept.len());
+        let entries = increases.0.lock();
+        assert!(entries.len() <= MAX_CACHED_STREAMS + 1 && entries.contains_key(&StreamId(0)), "{}", entries.len());
     }
 }

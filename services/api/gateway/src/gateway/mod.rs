@@ -27,18 +27,18 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use self::audience::Audiences;
+use self::audience::SharedReaders;
 use self::budgets::Budgets;
 use self::caller::Caller;
-use self::delivery_turns::DeliveryTurns;
-use self::grown_streams::GrownStreams;
-use self::incoming::Incoming;
+use self::delivery_turns::DeliveryScheduler;
+use self::grown_streams::PartitionIncreases;
+use self::incoming::CallContext;
 use self::producer_ids::ProducerIds;
 use self::quota_table::QuotaTable;
-use self::refusals::Refusals;
+use self::refusals::DenialAggregator;
 use self::stream_counts::StreamCounts;
-use self::subscriber_places::SubscriberPlaces;
-use self::tally::Tally;
+use self::subscriber_places::SubscriberSlots;
+use self::tally::UsageCounters;
 use self::used_keys::UsedKeys;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::metering::MeteringLayer;
@@ -58,19 +58,19 @@ pub struct GatewayConfig {
     /// Memory for accepted requests, held until the shard has processed them.
     pub request_bytes: u64,
     /// Maximum number of concurrent requests, including streaming calls.
-    pub requests: usize,
+    pub max_requests: usize,
     /// Memory for batches being sent to subscribers, held until HTTP/2 has taken them.
     pub delivery_bytes: u64,
     /// Maximum number of concurrent subscriptions.
-    pub subscribers: usize,
+    pub max_subscribers: usize,
     /// Bytes read ahead for one subscription.
     pub subscriber_buffer_bytes: usize,
     /// Total memory for the keys of all latest-by-key reads.
     pub latest_by_key_bytes: u64,
     /// A subscriber that has credit but reads nothing for this long is disconnected.
-    pub slow_reader: Duration,
+    pub slow_reader_timeout: Duration,
     /// Whether callers must authenticate.
-    pub authentication: bool,
+    pub auth_required: bool,
     /// Whether clients can authenticate with a certificate.
     pub client_certificates: bool,
     /// `None` if no environment is configured.
@@ -82,16 +82,16 @@ struct Inner {
     config: GatewayConfig,
     budgets: Budgets,
     metering: MeteringLayer,
-    producers: ProducerIds,
-    subscribers: SubscriberPlaces,
-    audiences: Audiences,
-    delivery_turns: DeliveryTurns,
-    grown_streams: GrownStreams,
+    producer_ids: ProducerIds,
+    subscriber_slots: SubscriberSlots,
+    shared_readers: SharedReaders,
+    delivery_scheduler: DeliveryScheduler,
+    partition_increases: PartitionIncreases,
     stream_counts: StreamCounts,
     used_keys: UsedKeys,
-    refusals: Mutex<Refusals>,
+    denials: Mutex<DenialAggregator>,
     quota_table: QuotaTable,
-    tally: Tally,
+    usage_counters: UsageCounters,
 }
 
 /// A handle to the node's shared state, with the caller, audit context and deadline of the current call. Cheap to
@@ -100,7 +100,7 @@ struct Inner {
 pub struct Gateway {
     shared: ErasedArc<Inner>,
     caller: Caller,
-    incoming: Option<Arc<Incoming>>,
+    incoming: Option<Arc<CallContext>>,
     deadline: Option<Instant>,
 }
 
@@ -108,22 +108,22 @@ impl Gateway {
     pub fn new(reads: Reads, config: GatewayConfig) -> Self {
         let budgets = Budgets::new(config.request_bytes, config.delivery_bytes, config.latest_by_key_bytes);
         let inner = Inner {
-            metering: MeteringLayer::new(config.requests, budgets.requests.clone(), reads.metrics().clone()),
+            metering: MeteringLayer::new(config.max_requests, budgets.requests.clone(), reads.metrics().clone()),
             budgets,
-            producers: ProducerIds::new(reads.me().node, reads.me().boot),
-            subscribers: SubscriberPlaces::new(config.subscribers, reads.metrics().clone()),
-            audiences: Audiences::default(),
-            delivery_turns: DeliveryTurns::default(),
+            producer_ids: ProducerIds::new(reads.local_node().node, reads.local_node().boot),
+            subscriber_slots: SubscriberSlots::new(config.max_subscribers, reads.metrics().clone()),
+            shared_readers: SharedReaders::default(),
+            delivery_scheduler: DeliveryScheduler::default(),
             reads,
             config,
-            grown_streams: GrownStreams::default(),
+            partition_increases: PartitionIncreases::default(),
             stream_counts: StreamCounts::default(),
             used_keys: UsedKeys::default(),
-            refusals: Mutex::default(),
+            denials: Mutex::default(),
             quota_table: QuotaTable::default(),
-            tally: Tally::default(),
+            usage_counters: UsageCounters::default(),
         };
-        Self { shared: ErasedArc::new(inner), caller: Caller::Nobody, incoming: None, deadline: None }
+        Self { shared: ErasedArc::new(inner), caller: Caller::Internal, incoming: None, deadline: None }
     }
 
     pub fn reads(&self) -> &Reads {
@@ -132,7 +132,7 @@ impl Gateway {
 
     /// Returns a gateway for the node's own work, which needs no permission and is not audited.
     pub fn as_node(&self) -> Self {
-        Self { caller: Caller::Nobody, incoming: None, ..self.clone() }
+        Self { caller: Caller::Internal, incoming: None, ..self.clone() }
     }
 
     /// Returns a handle that acts for `caller`.
@@ -141,7 +141,7 @@ impl Gateway {
     }
 
     /// Returns a handle with the given audit context. With `None`, rejections are not audited as denials.
-    pub fn with_incoming(&self, call: Option<Incoming>) -> Self {
+    pub fn with_call_context(&self, call: Option<CallContext>) -> Self {
         Self { incoming: call.map(Arc::new), ..self.clone() }
     }
 
@@ -157,13 +157,13 @@ impl Gateway {
     }
 
     /// Returns the audit context of the current call, if calls are audited.
-    pub(crate) fn incoming(&self) -> Option<&Incoming> {
+    pub(crate) fn call_context(&self) -> Option<&CallContext> {
         self.incoming.as_deref()
     }
 
     /// Denials that are not in the audit stream yet.
-    pub(crate) fn refusals(&self) -> &Mutex<Refusals> {
-        &self.shared.refusals
+    pub(crate) fn denials(&self) -> &Mutex<DenialAggregator> {
+        &self.shared.denials
     }
 
     pub fn caller(&self) -> &Caller {
@@ -189,27 +189,27 @@ impl Gateway {
         &self.shared.budgets
     }
 
-    pub fn producers(&self) -> &ProducerIds {
-        &self.shared.producers
+    pub fn producer_ids(&self) -> &ProducerIds {
+        &self.shared.producer_ids
     }
 
-    pub(crate) fn subscribers(&self) -> &SubscriberPlaces {
-        &self.shared.subscribers
+    pub(crate) fn subscriber_slots(&self) -> &SubscriberSlots {
+        &self.shared.subscriber_slots
     }
 
     /// The state shared by the readers of each stream.
-    pub(crate) fn audiences(&self) -> &Audiences {
-        &self.shared.audiences
+    pub(crate) fn shared_readers(&self) -> &SharedReaders {
+        &self.shared.shared_readers
     }
 
     /// Schedules deliveries for streams with many readers.
-    pub(crate) fn delivery_turns(&self) -> &DeliveryTurns {
-        &self.shared.delivery_turns
+    pub(crate) fn delivery_scheduler(&self) -> &DeliveryScheduler {
+        &self.shared.delivery_scheduler
     }
 
     /// The streams whose partition count was increased.
-    pub(crate) fn grown_streams(&self) -> &GrownStreams {
-        &self.shared.grown_streams
+    pub(crate) fn partition_increases(&self) -> &PartitionIncreases {
+        &self.shared.partition_increases
     }
 
     /// The quotas as this node enforces them.
@@ -218,8 +218,8 @@ impl Gateway {
     }
 
     /// Usage counted since the last usage report.
-    pub fn tally(&self) -> &Tally {
-        &self.shared.tally
+    pub fn usage_counters(&self) -> &UsageCounters {
+        &self.shared.usage_counters
     }
 
     /// Per-stream throughput counters.
@@ -232,17 +232,17 @@ impl Gateway {
     }
 
     /// Converts the result of a unary call into a gRPC response, and records errors.
-    pub fn answer<T>(&self, answer: Result<T, ApiError>) -> Result<Response<T>, Status> {
-        answer.map(Response::new).map_err(|error| {
-            self.refused(&error);
+    pub fn respond<T>(&self, result: Result<T, ApiError>) -> Result<Response<T>, Status> {
+        result.map(Response::new).map_err(|error| {
+            self.record_rejection(&error);
             error.into()
         })
     }
 
     /// Counts a rejected request in the metrics, and queues it for the audit stream if it is a denial.
-    pub fn refused(&self, error: &ApiError) {
-        self.metrics().count_refusal(error);
-        self.note_refusal(error);
+    pub fn record_rejection(&self, error: &ApiError) {
+        self.metrics().count_rejection(error);
+        self.record_denial(error);
     }
 }
 

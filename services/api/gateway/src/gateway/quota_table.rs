@@ -10,22 +10,22 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use meridian_access::PrincipalName;
-use meridian_quota::TOLD_FOR;
+use meridian_quota::REPORT_TTL;
 use meridian_types::{NodeId, TenantId};
 use meridian_wire::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::account::{Account, Payer};
+use self::account::{Account, CallerQuotas};
 use self::allowance::Allowance;
 use meridian_transport::byte_budget::ByteBudget;
 
 /// Total memory for the first batches of throttled publish streams. A stream's tenant is known only after its first
 /// batch is read.
-pub const HELD_BACK_BYTES: u64 = 16 << 20;
+pub const THROTTLED_BATCH_BYTES: u64 = 16 << 20;
 
 /// The quota demand that one node reported, by subject.
-pub(crate) type Demands = HashMap<String, Vec<v1::QuotaDemand>>;
+pub(crate) type DemandsBySubject = HashMap<String, Vec<v1::QuotaDemand>>;
 
 /// The accounts of all tenants and principals that have a quota.
 #[derive(Default)]
@@ -49,15 +49,15 @@ impl Accounts {
 pub struct QuotaTable {
     accounts: ArcSwap<Accounts>,
     /// Time origin of the rate limiters.
-    began: Instant,
-    heard: Mutex<BTreeMap<NodeId, (Instant, Arc<Demands>)>>,
-    held_back: Arc<ByteBudget>,
+    started_at: Instant,
+    peer_demands: Mutex<BTreeMap<NodeId, (Instant, Arc<DemandsBySubject>)>>,
+    throttled_budget: Arc<ByteBudget>,
 }
 
 impl Default for QuotaTable {
     fn default() -> Self {
-        let held_back = ByteBudget::new(HELD_BACK_BYTES);
-        Self { accounts: ArcSwap::default(), began: Instant::now(), heard: Mutex::default(), held_back }
+        let throttled_budget = ByteBudget::new(THROTTLED_BATCH_BYTES);
+        Self { accounts: ArcSwap::default(), started_at: Instant::now(), peer_demands: Mutex::default(), throttled_budget }
     }
 }
 
@@ -68,11 +68,11 @@ impl QuotaTable {
     }
 
     /// Returns the quotas that apply to a principal acting in a tenant.
-    pub fn payer(&self, tenant: Option<TenantId>, principal: Option<&PrincipalName>) -> Payer {
+    pub fn quotas_for(&self, tenant: Option<TenantId>, principal: Option<&PrincipalName>) -> CallerQuotas {
         let accounts = self.accounts.load();
-        let of_tenant = tenant.and_then(|tenant| accounts.tenants.get(&tenant));
-        let of_principal = principal.and_then(|principal| accounts.principals.get(principal));
-        Payer::new([of_tenant.cloned(), of_principal.cloned()], self.began)
+        let tenant_account = tenant.and_then(|tenant| accounts.tenants.get(&tenant));
+        let principal_account = principal.and_then(|principal| accounts.principals.get(principal));
+        CallerQuotas::new([tenant_account.cloned(), principal_account.cloned()], self.started_at)
     }
 
     /// Returns a snapshot of all accounts.
@@ -87,27 +87,27 @@ impl QuotaTable {
 
     /// Returns the current time on the rate limiters' clock.
     pub fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.started_at.elapsed()
     }
 
     /// The budget of [`THROTTLED_BATCH_BYTES`].
-    pub fn held_back(&self) -> &ByteBudget {
-        &self.held_back
+    pub fn throttled_budget(&self) -> &ByteBudget {
+        &self.throttled_budget
     }
 
     /// Stores the demand reported by another node of the region.
-    pub fn hear(&self, node: NodeId, told: Vec<v1::QuotaDemand>) {
-        let mut demands = Demands::new();
-        for mut demand in told {
+    pub fn record_peer_demands(&self, node: NodeId, reported: Vec<v1::QuotaDemand>) {
+        let mut demands = DemandsBySubject::new();
+        for mut demand in reported {
             demands.entry(std::mem::take(&mut demand.subject)).or_default().push(demand);
         }
-        self.heard.lock().insert(node, (Instant::now(), Arc::new(demands)));
+        self.peer_demands.lock().insert(node, (Instant::now(), Arc::new(demands)));
     }
 
     /// Returns the recent demand reports of other nodes, in node id order.
-    pub fn heard(&self) -> Vec<(NodeId, Arc<Demands>)> {
-        let mut heard = self.heard.lock();
-        heard.retain(|_, (at, _)| at.elapsed() < TOLD_FOR);
-        heard.iter().map(|(node, (_, demands))| (*node, demands.clone())).collect()
+    pub fn peer_demands(&self) -> Vec<(NodeId, Arc<DemandsBySubject>)> {
+        let mut peer_demands = self.peer_demands.lock();
+        peer_demands.retain(|_, (at, _)| at.elapsed() < REPORT_TTL);
+        peer_demands.iter().map(|(node, (_, demands))| (*node, demands.clone())).collect()
     }
 }

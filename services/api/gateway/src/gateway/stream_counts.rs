@@ -12,45 +12,45 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::time::Instant;
 
-use super::busiest_streams::{BusiestStreams, Passed};
+use super::busiest_streams::{BusiestStreams, Throughput};
 use meridian_transport::metrics::{Metrics, SetCounter as _, StreamLabel};
 
-const GROUP: usize = 256;
+const STREAMS_PER_CHUNK: usize = 256;
 /// The catalog assigns consecutive stream ids from an arbitrary start. Streams beyond the first million share one
 /// counter.
-const GROUPS: usize = 4096;
+const MAX_CHUNKS: usize = 4096;
 /// Label of the series shared by all other streams. It is not a valid stream name.
-const OTHERS: &str = "(others)";
+const OTHERS_LABEL: &str = "(others)";
 
 /// A stream's traffic since the last export.
 #[derive(Debug, Default)]
-pub struct Counts {
+pub struct StreamCounters {
     published_events: AtomicU64,
     published_bytes: AtomicU64,
     delivered_events: AtomicU64,
     delivered_bytes: AtomicU64,
 }
 
-impl Counts {
+impl StreamCounters {
     /// Counts an acknowledged batch.
-    pub fn published(&self, events: u64, bytes: u64) {
+    pub fn record_published(&self, events: u64, bytes: u64) {
         self.published_events.fetch_add(events, Ordering::Relaxed);
         self.published_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts a batch sent to a subscriber.
-    pub fn delivered(&self, events: u64, bytes: u64) {
+    pub fn record_delivered(&self, events: u64, bytes: u64) {
         self.delivered_events.fetch_add(events, Ordering::Relaxed);
         self.delivered_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    fn take(&self) -> Passed {
+    fn take(&self) -> Throughput {
         // Most streams are idle, so load first to avoid writing to their memory.
         let take = |count: &AtomicU64| match count.load(Ordering::Relaxed) {
             0 => 0,
             _ => count.swap(0, Ordering::Relaxed),
         };
-        Passed {
+        Throughput {
             published_events: take(&self.published_events),
             published_bytes: take(&self.published_bytes),
             delivered_events: take(&self.delivered_events),
@@ -60,74 +60,74 @@ impl Counts {
 }
 
 /// The counters of a range of consecutive stream ids.
-struct Group {
-    first: u64,
-    counts: Box<[Counts]>,
+struct CounterChunk {
+    first_stream_id: u64,
+    counts: Box<[StreamCounters]>,
 }
 
 /// The throughput counters of all streams.
 pub struct StreamCounts {
-    groups: Box<[OnceLock<Group>]>,
-    beyond: Counts,
-    read: Mutex<Read>,
+    chunks: Box<[OnceLock<CounterChunk>]>,
+    overflow: StreamCounters,
+    export_state: Mutex<ExportState>,
 }
 
 /// State carried from one export to the next.
-struct Read {
-    at: Instant,
+struct ExportState {
+    exported_at: Instant,
     busiest: BusiestStreams,
     labels: HashMap<StreamId, StreamLabel>,
 }
 
 impl Default for StreamCounts {
     fn default() -> Self {
-        let read = Read { at: Instant::now(), busiest: BusiestStreams::default(), labels: HashMap::new() };
+        let export_state = ExportState { exported_at: Instant::now(), busiest: BusiestStreams::default(), labels: HashMap::new() };
         Self {
-            groups: (0..GROUPS).map(|_| OnceLock::new()).collect(),
-            beyond: Counts::default(),
-            read: Mutex::new(read),
+            chunks: (0..MAX_CHUNKS).map(|_| OnceLock::new()).collect(),
+            overflow: StreamCounters::default(),
+            export_state: Mutex::new(export_state),
         }
     }
 }
 
 impl StreamCounts {
     /// Returns the counters of a stream.
-    pub fn of(&self, stream: StreamId) -> &Counts {
-        let at = (stream.0 % GROUP as u64) as usize;
-        let first = stream.0 - at as u64;
-        let place = (first / GROUP as u64) as usize % GROUPS;
-        let made = || Group { first, counts: (0..GROUP).map(|_| Counts::default()).collect() };
-        let group = self.groups[place].get_or_init(made);
-        if group.first == first { &group.counts[at] } else { &self.beyond }
+    pub fn for_stream(&self, stream: StreamId) -> &StreamCounters {
+        let index = (stream.0 % STREAMS_PER_CHUNK as u64) as usize;
+        let first_stream_id = stream.0 - index as u64;
+        let chunk_index = (first_stream_id / STREAMS_PER_CHUNK as u64) as usize % MAX_CHUNKS;
+        let new_chunk = || CounterChunk { first_stream_id, counts: (0..STREAMS_PER_CHUNK).map(|_| StreamCounters::default()).collect() };
+        let chunk = self.chunks[chunk_index].get_or_init(new_chunk);
+        if chunk.first_stream_id == first_stream_id { &chunk.counts[index] } else { &self.overflow }
     }
 
     /// Adds the traffic since the last export to the metrics.
-    pub fn show(&self, catalog: &Catalog, metrics: &Metrics) {
-        let mut read = self.read.lock();
-        let Read { at, busiest, labels } = &mut *read;
+    pub fn export(&self, catalog: &Catalog, metrics: &Metrics) {
+        let mut export_state = self.export_state.lock();
+        let ExportState { exported_at, busiest, labels } = &mut *export_state;
         let now = Instant::now();
-        let within = now - std::mem::replace(at, now);
-        for gone in busiest.add(&self.take(), within, |id| catalog.stream(id).is_some()) {
-            if let Some(label) = labels.remove(&gone) {
+        let elapsed = now - std::mem::replace(exported_at, now);
+        for removed in busiest.add(&self.take(), elapsed, |id| catalog.stream(id).is_some()) {
+            if let Some(label) = labels.remove(&removed) {
                 families(metrics).iter().for_each(|family| _ = family.remove(&label));
             }
         }
-        for (id, sum) in busiest.shown() {
-            set(metrics, labels.entry(id).or_insert_with(|| label(catalog, id)), sum);
+        for (id, sum) in busiest.exported() {
+            set_counters(metrics, labels.entry(id).or_insert_with(|| stream_label(catalog, id)), sum);
         }
-        if busiest.others() != Passed::default() {
-            set(metrics, &StreamLabel { stream: OTHERS.to_owned() }, busiest.others());
+        if busiest.others() != Throughput::default() {
+            set_counters(metrics, &StreamLabel { stream: OTHERS_LABEL.to_owned() }, busiest.others());
         }
     }
 
-    fn take(&self) -> Vec<(StreamId, Passed)> {
-        let counts = self.groups.iter().filter_map(OnceLock::get).flat_map(|group| {
-            group.counts.iter().zip(group.first..).map(|(counts, id)| (StreamId(id), counts))
+    fn take(&self) -> Vec<(StreamId, Throughput)> {
+        let counts = self.chunks.iter().filter_map(OnceLock::get).flat_map(|chunk| {
+            chunk.counts.iter().zip(chunk.first_stream_id..).map(|(counts, id)| (StreamId(id), counts))
         });
         // Report the overflow counters under an id that no stream has.
-        let counts = counts.chain([(StreamId(u64::MAX), &self.beyond)]);
-        let passed = counts.map(|(id, counts)| (id, counts.take()));
-        passed.filter(|(_, passed)| *passed != Passed::default()).collect()
+        let counts = counts.chain([(StreamId(u64::MAX), &self.overflow)]);
+        let throughput = counts.map(|(id, counts)| (id, counts.take()));
+        throughput.filter(|(_, throughput)| *throughput != Throughput::default()).collect()
     }
 }
 
@@ -140,7 +140,7 @@ fn families(metrics: &Metrics) -> [&Family<StreamLabel, Counter>; 4] {
     ]
 }
 
-fn set(metrics: &Metrics, label: &StreamLabel, sum: Passed) {
+fn set_counters(metrics: &Metrics, label: &StreamLabel, sum: Throughput) {
     let sums = [sum.published_events, sum.published_bytes, sum.delivered_events, sum.delivered_bytes];
     for (family, sum) in families(metrics).into_iter().zip(sums) {
         family.get_or_create(label).set(sum);
@@ -148,13 +148,13 @@ fn set(metrics: &Metrics, label: &StreamLabel, sum: Passed) {
 }
 
 /// The label includes the tenant, because stream names are unique only within a tenant.
-fn label(catalog: &Catalog, id: StreamId) -> StreamLabel {
-    StreamLabel { stream: name_of_stream(catalog, id) }
+fn stream_label(catalog: &Catalog, id: StreamId) -> StreamLabel {
+    StreamLabel { stream: qualified_stream_name(catalog, id) }
 }
 
 /// Returns `tenant/stream`, or just the stream name in the default tenant. Returns an empty string for a deleted
 /// stream.
-pub fn name_of_stream(catalog: &Catalog, id: StreamId) -> String {
+pub fn qualified_stream_name(catalog: &Catalog, id: StreamId) -> String {
     let row = catalog.stream(id);
     let tenant = row.filter(|row| row.tenant != TenantId::DEFAULT).and_then(|row| catalog.tenant(row.tenant));
     let name = row.map(|row| row.name.to_string()).unwrap_or_default();
@@ -166,42 +166,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_stream_is_counted_apart_and_read_once() {
+    fn counts_per_stream_and_resets_on_take() {
         let counts = StreamCounts::default();
-        counts.of(StreamId(1)).published(3, 300);
-        counts.of(StreamId(1)).delivered(6, 600);
-        counts.of(StreamId(257)).published(1, 100);
-        let last = (GROUPS * GROUP) as u64;
-        counts.of(StreamId(last)).published(1, 1);
-        counts.of(StreamId(last + 1)).published(1, 1);
-        let passed = |published_events, published_bytes, delivered_events, delivered_bytes| Passed {
+        counts.for_stream(StreamId(1)).record_published(3, 300);
+        counts.for_stream(StreamId(1)).record_delivered(6, 600);
+        counts.for_stream(StreamId(257)).record_published(1, 100);
+        let capacity = (MAX_CHUNKS * STREAMS_PER_CHUNK) as u64;
+        counts.for_stream(StreamId(capacity)).record_published(1, 1);
+        counts.for_stream(StreamId(capacity + 1)).record_published(1, 1);
+        let throughput = |published_events, published_bytes, delivered_events, delivered_bytes| Throughput {
             published_events,
             published_bytes,
             delivered_events,
             delivered_bytes,
         };
-        let read = counts.take();
+        let taken = counts.take();
         assert_eq!(
-            read,
+            taken,
             [
-                (StreamId(1), passed(3, 300, 6, 600)),
-                (StreamId(257), passed(1, 100, 0, 0)),
-                (StreamId(u64::MAX), passed(2, 2, 0, 0)),
+                (StreamId(1), throughput(3, 300, 6, 600)),
+                (StreamId(257), throughput(1, 100, 0, 0)),
+                (StreamId(u64::MAX), throughput(2, 2, 0, 0)),
             ]
         );
         assert_eq!(counts.take(), []);
-        let elsewhere = StreamCounts::default();
-        elsewhere.of(StreamId(695_087_001)).published(1, 1);
+        let high_ids = StreamCounts::default();
+        high_ids.for_stream(StreamId(695_087_001)).record_published(1, 1);
         assert_eq!(
-            elsewhere.take(),
-            [(StreamId(695_087_001), passed(1, 1, 0, 0))],
+            high_ids.take(),
+            [(StreamId(695_087_001), throughput(1, 1, 0, 0))],
             "a cluster may begin there"
         );
-        assert_eq!(counts.groups.iter().filter(|group| group.get().is_some()).count(), 2);
+        assert_eq!(counts.chunks.iter().filter(|chunk| chunk.get().is_some()).count(), 2);
     }
 
     #[test]
-    fn others_have_a_name_that_no_stream_can_have() {
-        assert!(meridian_types::StreamName::new(OTHERS).is_err());
+    fn others_label_is_not_a_valid_stream_name() {
+        assert!(meridian_types::StreamName::new(OTHERS_LABEL).is_err());
     }
 }

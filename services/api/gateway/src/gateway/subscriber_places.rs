@@ -9,29 +9,29 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use meridian_transport::metrics::Metrics;
 
 /// A pool with one slot per allowed subscription.
-pub(crate) struct SubscriberPlaces {
+pub(crate) struct SubscriberSlots {
     limit: usize,
-    free: Arc<Semaphore>,
+    semaphore: Arc<Semaphore>,
     metrics: Arc<Metrics>,
 }
 
 /// A slot for one subscription, released on drop.
-pub(crate) struct SubscriberPlace {
+pub(crate) struct SubscriberSlot {
     metrics: Arc<Metrics>,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl SubscriberPlaces {
+impl SubscriberSlots {
     pub fn new(limit: usize, metrics: Arc<Metrics>) -> Self {
-        Self { limit, free: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))), metrics }
+        Self { limit, semaphore: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))), metrics }
     }
 
     /// Acquires a slot without waiting.
     ///
     /// # Errors
     /// OVERLOADED if all slots are in use.
-    pub fn take(&self) -> Result<SubscriberPlace, ApiError> {
-        let place = self.free.clone().try_acquire_owned().map_err(|_| {
+    pub fn try_acquire(&self) -> Result<SubscriberSlot, ApiError> {
+        let permit = self.semaphore.clone().try_acquire_owned().map_err(|_| {
             let limit = self.limit;
             ApiError::new(
                 Reason::Overloaded,
@@ -41,11 +41,11 @@ impl SubscriberPlaces {
             .retry_after(Duration::from_secs(5))
         })?;
         self.metrics.subscribers.inc();
-        Ok(SubscriberPlace { metrics: self.metrics.clone(), _place: place })
+        Ok(SubscriberSlot { metrics: self.metrics.clone(), _permit: permit })
     }
 }
 
-impl Drop for SubscriberPlace {
+impl Drop for SubscriberSlot {
     fn drop(&mut self) {
         self.metrics.subscribers.dec();
     }

@@ -10,38 +10,38 @@ use tokio::sync::Notify;
 /// The last use of each key that is not in the catalog yet.
 #[derive(Debug, Default)]
 pub struct UsedKeys {
-    seen: Mutex<BTreeMap<KeyId, Timestamp>>,
-    first: Notify,
+    last_used: Mutex<BTreeMap<KeyId, Timestamp>>,
+    first_use: Notify,
 }
 
 impl UsedKeys {
     /// Records a use of a key. `is_first` means that the catalog has no earlier use of it.
     pub fn insert(&self, id: KeyId, now: Timestamp, is_first: bool) {
-        if self.seen.lock().insert(id, now).is_none() && is_first {
-            self.first.notify_one();
+        if self.last_used.lock().insert(id, now).is_none() && is_first {
+            self.first_use.notify_one();
         }
     }
 
     /// Resolves when a key is used for the first time.
-    pub async fn first_use(&self) {
-        self.first.notified().await;
+    pub async fn until_first_use(&self) {
+        self.first_use.notified().await;
     }
 
     /// Returns the key's last use, if it is not in the catalog yet.
-    pub fn seen(&self, id: KeyId) -> Option<Timestamp> {
-        self.seen.lock().get(&id).copied()
+    pub fn last_used(&self, id: KeyId) -> Option<Timestamp> {
+        self.last_used.lock().get(&id).copied()
     }
 
     /// Returns the ids of all buffered keys.
     pub fn ids(&self) -> Vec<KeyId> {
-        self.seen.lock().keys().copied().collect()
+        self.last_used.lock().keys().copied().collect()
     }
 
     /// Removes keys whose use the catalog has recorded.
-    pub fn noted(&self, ids: &[KeyId]) {
-        let mut seen = self.seen.lock();
+    pub fn mark_recorded(&self, ids: &[KeyId]) {
+        let mut last_used = self.last_used.lock();
         for id in ids {
-            seen.remove(id);
+            last_used.remove(id);
         }
     }
 }
@@ -53,17 +53,17 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_first_use_is_told_once_until_it_is_noted() {
+    async fn notifies_first_use_once_while_pending() {
         let keys = UsedKeys::default();
-        let told = async || tokio::time::timeout(Duration::from_secs(1), keys.first_use()).await.is_ok();
+        let is_notified = async || tokio::time::timeout(Duration::from_secs(1), keys.until_first_use()).await.is_ok();
         keys.insert(KeyId(1), Timestamp(5), false);
-        assert!(!told().await, "its last use is known, and old");
+        assert!(!is_notified().await, "its last use is known, and old");
         keys.insert(KeyId(2), Timestamp(6), true);
-        assert!(told().await);
+        assert!(is_notified().await);
         keys.insert(KeyId(2), Timestamp(7), true);
-        assert!(!told().await, "the catalog may be out of reach");
-        assert_eq!((keys.ids(), keys.seen(KeyId(2))), (vec![KeyId(1), KeyId(2)], Some(Timestamp(7))));
-        keys.noted(&[KeyId(2)]);
-        assert_eq!((keys.ids(), keys.seen(KeyId(2))), (vec![KeyId(1)], None));
+        assert!(!is_notified().await, "the catalog may be out of reach");
+        assert_eq!((keys.ids(), keys.last_used(KeyId(2))), (vec![KeyId(1), KeyId(2)], Some(Timestamp(7))));
+        keys.mark_recorded(&[KeyId(2)]);
+        assert_eq!((keys.ids(), keys.last_used(KeyId(2))), (vec![KeyId(1)], None));
     }
 }

@@ -9,35 +9,35 @@ use meridian_batch::{
 };
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Route;
-use meridian_shard::{Ack, Choice, Publish, PublishError, Reject, RequestId, ShardHandle};
+use meridian_shard::{Ack, KeyPartitioning, Publish, PublishError, Rejection, RequestId, ShardHandle};
 use meridian_types::{Partition, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::gateway::quota_table::limit::Limit;
-use crate::gateway::tally::Handed;
-pub use crate::publish::limits::Sender;
-use crate::publish::limits::limits_of;
+use crate::gateway::quota_table::limit::LimitKind;
+use crate::gateway::tally::PendingBatchUsage;
+pub use crate::publish::limits::BatchSource;
+use crate::publish::limits::batch_limits;
 use crate::publish::sent_batch::SentBatch;
-use crate::quotas::counting::count_handed;
+use crate::quotas::counting::meter_publish;
 use meridian_transport::byte_budget::BytePermit;
 
-const DEADLINE: Duration = Duration::from_secs(30);
-const RETRY_SOON: Duration = Duration::from_millis(100);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long a batch waits for an election before its client gets NOT_LEADER.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
-const ELECTION_LOOK: Duration = Duration::from_millis(20);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the error for a shard queue that stayed full until the client's deadline.
 pub(crate) fn queue_full() -> ApiError {
     let message = "cannot publish the batch: the shard's queue stayed full until the deadline. Try again; nothing was stored";
-    ApiError::new(Reason::DeadlineExceeded, message).retry_after(RETRY_SOON)
+    ApiError::new(Reason::DeadlineExceeded, message).retry_after(RETRY_AFTER)
 }
 
 /// Returns the error for a batch whose outcome is unknown at the client's deadline.
-pub(crate) fn not_in_time() -> ApiError {
+pub(crate) fn deadline_exceeded() -> ApiError {
     ApiError::new(
         Reason::DeadlineExceeded,
         "the batch was not durable within the deadline, but may still be stored. To avoid duplicates, \
@@ -62,23 +62,23 @@ impl BatchMemory {
 /// A batch in its shard's queue. It holds its permits until the shard is done with it, even if the client has
 /// disconnected.
 pub struct QueuedBatch {
-    answer: Option<oneshot::Receiver<Result<Ack, Reject>>>,
-    held: BatchMemory,
+    ack_rx: Option<oneshot::Receiver<Result<Ack, Rejection>>>,
+    memory: BatchMemory,
     deadline: Instant,
     sent: SentBatch,
-    handed: Option<Handed>,
+    usage: Option<PendingBatchUsage>,
 }
 
 impl QueuedBatch {
     /// Returns the batch's permits for another attempt. Call this only after the shard has replied.
-    pub fn give_back(mut self) -> BatchMemory {
-        std::mem::take(&mut self.held)
+    pub fn into_memory(mut self) -> BatchMemory {
+        std::mem::take(&mut self.memory)
     }
 }
 
 /// The durability that a batch needs before it is acknowledged, and the deadline for reaching it.
 #[derive(Clone, Copy, Debug)]
-pub struct Awaited {
+pub struct AckPolicy {
     /// Number of regions that must store the batch, including this one.
     pub regions: u32,
     pub deadline: Instant,
@@ -89,13 +89,13 @@ pub struct CheckedBatch {
     pub publish: Publish,
     pub info: BatchInfo,
     pub shard: ShardId,
-    pub begun: Instant,
+    pub started: Instant,
     pub deadline: Instant,
-    pub held: BatchMemory,
+    pub memory: BatchMemory,
     /// Number of regions that must store the batch before it is acknowledged.
     pub regions: u32,
     /// False if the node itself publishes the batch.
-    pub is_callers: bool,
+    pub from_client: bool,
 }
 
 impl CheckedBatch {
@@ -104,31 +104,31 @@ impl CheckedBatch {
     }
 
     /// Returns the record of this batch that is retained until its shard replies.
-    pub fn sent(&self, gateway: &Gateway) -> SentBatch {
-        let Self { publish, info, begun, regions, .. } = self;
-        SentBatch::new(publish.stream, info, &publish.batch, *begun, gateway.traces()).for_regions(*regions)
+    pub fn to_sent(&self, gateway: &Gateway) -> SentBatch {
+        let Self { publish, info, started, regions, .. } = self;
+        SentBatch::new(publish.stream, info, &publish.batch, *started, gateway.traces()).with_regions(*regions)
     }
 }
 
 /// The reason why a batch was not queued.
-pub(crate) enum NotQueued {
+pub(crate) enum EnqueueError {
     /// The shard has no leader at the moment. The batch is returned for a retry.
     NoLeader(Box<CheckedBatch>),
     /// The batch was rejected and must not be queued again.
-    Refused(ApiError),
+    Rejected(ApiError),
 }
 
 impl Drop for QueuedBatch {
     fn drop(&mut self) {
-        if let Some(answer) = self.answer.take()
+        if let Some(reply) = self.ack_rx.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (held, handed) = (std::mem::take(&mut self.held), self.handed.take());
+            let (memory, usage) = (std::mem::take(&mut self.memory), self.usage.take());
             runtime.spawn(async move {
-                if let (Ok(answer), Some(handed)) = (answer.await, handed) {
-                    handed.answered(&answer);
+                if let (Ok(reply), Some(usage)) = (reply.await, usage) {
+                    usage.complete(&reply);
                 }
-                drop(held);
+                drop(memory);
             });
         }
     }
@@ -136,7 +136,7 @@ impl Drop for QueuedBatch {
 
 /// Converts a request's timeout in milliseconds to a deadline. 0 selects the default.
 pub(crate) fn deadline(millis: u64) -> Instant {
-    Instant::now() + if millis == 0 { DEADLINE } else { Duration::from_millis(millis.min(3_600_000)) }
+    Instant::now() + if millis == 0 { DEFAULT_TIMEOUT } else { Duration::from_millis(millis.min(3_600_000)) }
 }
 
 impl Gateway {
@@ -149,12 +149,12 @@ impl Gateway {
         stream: &StreamRow,
         partition: Partition,
         batch: Bytes,
-        awaited: Awaited,
-        held: BatchMemory,
-        sender: Sender,
+        ack_policy: AckPolicy,
+        memory: BatchMemory,
+        source: BatchSource,
     ) -> Result<CheckedBatch, ApiError> {
         self.admit_publish(stream, &batch)?;
-        self.check_admitted(stream, partition, batch, awaited, held, sender)
+        self.check_admitted(stream, partition, batch, ack_policy, memory, source)
     }
 
     /// Checks that the stream accepts publishes, and charges the batch to the caller's quotas. Call once per batch.
@@ -169,9 +169,9 @@ impl Gateway {
             return Err(ApiError::new(Reason::PermissionDenied, message));
         }
         let payer = self.payer(stream.tenant);
-        payer.check_booked()?;
-        payer.take(Limit::Ingress, batch.len() as u64);
-        payer.take(Limit::Requests, 1);
+        payer.check_ledger_limits()?;
+        payer.consume(LimitKind::Ingress, batch.len() as u64);
+        payer.consume(LimitKind::Requests, 1);
         Ok(())
     }
 
@@ -181,24 +181,24 @@ impl Gateway {
         stream: &StreamRow,
         partition: Partition,
         batch: Bytes,
-        awaited: Awaited,
+        awaited: AckPolicy,
         held: BatchMemory,
-        sender: Sender,
+        sender: BatchSource,
     ) -> Result<CheckedBatch, ApiError> {
-        let limits = limits_of(self, stream, sender);
+        let limits = batch_limits(self, stream, sender);
         let (accepted, choice) = match sender {
-            Sender::Client(choice) => (accept(batch, &limits), choice),
-            Sender::Guest => {
+            BatchSource::Client(choice) => (accept(batch, &limits), choice),
+            BatchSource::Kafka => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
-                if is_transactional && !self.knows_transactions() {
+                if is_transactional && !self.transactions_enabled() {
                     // The producer has just got its id from another node, and this node's catalog is behind.
                     return Err(self.not_ready());
                 }
                 (accept_in_transaction(batch, &limits), None)
             }
         };
-        let checked = self.checked(stream, partition, accepted, awaited, held, choice)?;
-        Ok(CheckedBatch { is_callers: true, ..checked })
+        let checked = self.build_checked(stream, partition, accepted, awaited, held, choice)?;
+        Ok(CheckedBatch { from_client: true, ..checked })
     }
 
     /// Builds the batch for the marker that ends a transaction.
@@ -210,17 +210,17 @@ impl Gateway {
         stream: &StreamRow,
         partition: Partition,
         marker: Marker,
-        awaited: Awaited,
+        ack_policy: AckPolicy,
     ) -> Result<CheckedBatch, ApiError> {
         let (max_timestamp, first) = (
             self.clock().now(),
             Producer { id: marker.producer, epoch: marker.epoch, sequence: Sequence::ZERO },
         );
-        let accepted = marker.batch(max_timestamp).map(|batch| {
+        let accepted = marker.to_batch(max_timestamp).map(|batch| {
             let (producer, uncompressed_bytes) = (marker.fences.then_some(first), batch.len() - HEADER_BYTES);
             (batch, BatchInfo { events: 1, producer, max_timestamp, codec: Codec::None, uncompressed_bytes })
         });
-        self.checked(stream, partition, accepted, awaited, BatchMemory::default(), None)
+        self.build_checked(stream, partition, accepted, ack_policy, BatchMemory::default(), None)
     }
 
     /// Validates a batch that the node itself publishes, which it may do before it serves clients.
@@ -232,20 +232,20 @@ impl Gateway {
         stream: &StreamRow,
         partition: Partition,
         batch: Bytes,
-        awaited: Awaited,
+        ack_policy: AckPolicy,
     ) -> Result<CheckedBatch, ApiError> {
-        let accepted = accept(batch, &limits_of(self, stream, Sender::Client(None)));
-        self.checked(stream, partition, accepted, awaited, BatchMemory::default(), None)
+        let accepted = accept(batch, &batch_limits(self, stream, BatchSource::Client(None)));
+        self.build_checked(stream, partition, accepted, ack_policy, BatchMemory::default(), None)
     }
 
-    fn checked(
+    fn build_checked(
         &self,
         stream: &StreamRow,
         partition: Partition,
         accepted: Result<(Bytes, BatchInfo), BatchError>,
-        awaited: Awaited,
-        held: BatchMemory,
-        choice: Option<Choice>,
+        ack_policy: AckPolicy,
+        memory: BatchMemory,
+        partitioning: Option<KeyPartitioning>,
     ) -> Result<CheckedBatch, ApiError> {
         if partition.0 >= stream.settings.partitions {
             return Err(ApiError::new(
@@ -268,32 +268,32 @@ impl Gateway {
             batch,
             events: info.events,
             producer: info.producer,
-            choice,
+            partitioning,
         };
-        let shard = self.host().home_shard_id(publish.stream, publish.partition);
-        let Awaited { regions, deadline } = awaited;
-        let begun = Instant::now();
-        Ok(CheckedBatch { publish, info, shard, begun, deadline, held, regions, is_callers: false })
+        let shard = self.host().local_shard_id(publish.stream, publish.partition);
+        let AckPolicy { regions, deadline } = ack_policy;
+        let started = Instant::now();
+        Ok(CheckedBatch { publish, info, shard, started, deadline, memory, regions, from_client: false })
     }
 
     /// Queues a batch at its shard's leader. It waits out a short election, so that most clients never notice one.
     ///
     /// # Errors
     /// The batch was not queued, so nothing was stored.
-    pub async fn queue_in_time(&self, mut batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
-        let patience = batch.begun + ELECTION_PATIENCE;
+    pub async fn enqueue(&self, mut batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
+        let election_deadline = batch.started + ELECTION_TIMEOUT;
         loop {
-            match self.queue_now(batch).await {
-                Ok(begun) => return Ok(begun),
-                Err(NotQueued::Refused(error)) => return Err(error),
-                Err(NotQueued::NoLeader(again)) if Instant::now() < patience.min(again.deadline) => {
-                    batch = *again
+            match self.try_enqueue(batch).await {
+                Ok(queued) => return Ok(queued),
+                Err(EnqueueError::Rejected(error)) => return Err(error),
+                Err(EnqueueError::NoLeader(unqueued)) if Instant::now() < election_deadline.min(unqueued.deadline) => {
+                    batch = *unqueued
                 }
-                Err(NotQueued::NoLeader(_)) => {
-                    return Err(publish_error(PublishError::Rejected(Reject::NotLeader)));
+                Err(EnqueueError::NoLeader(_)) => {
+                    return Err(publish_error(PublishError::Rejected(Rejection::NotLeader)));
                 }
             }
-            tokio::time::sleep(ELECTION_LOOK).await;
+            tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
         }
     }
 
@@ -302,18 +302,18 @@ impl Gateway {
     ///
     /// # Errors
     /// See [`EnqueueError`].
-    pub(crate) async fn queue_now(&self, batch: CheckedBatch) -> Result<QueuedBatch, NotQueued> {
-        self.check_room(batch.shard).map_err(NotQueued::Refused)?;
-        let queued = tokio::time::timeout_at(batch.deadline, self.hand_over(&batch));
-        let queued = queued.await.map_err(|_| NotQueued::Refused(queue_full()))?;
+    pub(crate) async fn try_enqueue(&self, batch: CheckedBatch) -> Result<QueuedBatch, EnqueueError> {
+        self.check_disk_space(batch.shard).map_err(EnqueueError::Rejected)?;
+        let queued = tokio::time::timeout_at(batch.deadline, self.send_to_leader(&batch));
+        let queued = queued.await.map_err(|_| EnqueueError::Rejected(queue_full()))?;
         match queued {
-            Ok(answer) => {
-                let (sent, handed) = (batch.sent(self), count_handed(self, &batch.publish, batch.is_callers));
-                let CheckedBatch { deadline, held, .. } = batch;
-                Ok(QueuedBatch { answer: Some(answer), held, deadline, sent, handed })
+            Ok(reply) => {
+                let (sent, usage) = (batch.to_sent(self), meter_publish(self, &batch.publish, batch.from_client));
+                let CheckedBatch { deadline, memory, .. } = batch;
+                Ok(QueuedBatch { ack_rx: Some(reply), memory, deadline, sent, usage })
             }
-            Err(PublishError::Rejected(Reject::NotLeader)) => Err(NotQueued::NoLeader(Box::new(batch))),
-            Err(error) => Err(NotQueued::Refused(publish_error(error))),
+            Err(PublishError::Rejected(Rejection::NotLeader)) => Err(EnqueueError::NoLeader(Box::new(batch))),
+            Err(error) => Err(EnqueueError::Rejected(publish_error(error))),
         }
     }
 
@@ -321,8 +321,8 @@ impl Gateway {
     ///
     /// # Errors
     /// DISK_FULL.
-    pub fn check_room(&self, shard: ShardId) -> Result<(), ApiError> {
-        if !self.region().is_out_of_room(shard) {
+    pub fn check_disk_space(&self, shard: ShardId) -> Result<(), ApiError> {
+        if !self.region().is_out_of_space(shard) {
             return Ok(());
         }
         let message = "the disk is full on this partition's leader, or on a majority of its replicas; publishing \
@@ -334,22 +334,22 @@ impl Gateway {
     ///
     /// # Errors
     /// DISK_FULL.
-    pub(crate) fn leader_here(&self, shard: ShardId) -> Result<Option<ShardHandle>, ApiError> {
-        self.check_room(shard)?;
+    pub(crate) fn local_leader(&self, shard: ShardId) -> Result<Option<ShardHandle>, ApiError> {
+        self.check_disk_space(shard)?;
         match self.region().route(shard) {
-            Route::Here(leader) => Ok(Some(leader)),
-            Route::There(_) | Route::Nowhere => Ok(None),
+            Route::Local(leader) => Ok(Some(leader)),
+            Route::Remote(_) | Route::NoLeader => Ok(None),
         }
     }
 
-    async fn hand_over(
+    async fn send_to_leader(
         &self,
         batch: &CheckedBatch,
-    ) -> Result<oneshot::Receiver<Result<Ack, Reject>>, PublishError> {
+    ) -> Result<oneshot::Receiver<Result<Ack, Rejection>>, PublishError> {
         match self.region().route(batch.shard) {
-            Route::Here(leader) => leader.begin_publish(batch.publish.clone()).await,
-            Route::There(node) => self.region().forward(node, batch.shard, batch.publish.clone()).await,
-            Route::Nowhere => Err(PublishError::Rejected(Reject::NotLeader)),
+            Route::Local(leader) => leader.begin_publish(batch.publish.clone()).await,
+            Route::Remote(node) => self.region().forward(node, batch.shard, batch.publish.clone()).await,
+            Route::NoLeader => Err(PublishError::Rejected(Rejection::NotLeader)),
         }
     }
 
@@ -357,9 +357,9 @@ impl Gateway {
     ///
     /// # Errors
     /// The batch was rejected, or its outcome is unknown at the deadline.
-    pub async fn finish_publish(&self, mut begun: QueuedBatch) -> Result<v1::PublishedBatch, ApiError> {
-        let result = self.outcome(&mut begun).await?;
-        self.finish_acknowledged(&begun, result).await
+    pub async fn finish_publish(&self, mut queued: QueuedBatch) -> Result<v1::PublishedBatch, ApiError> {
+        let result = self.wait_for_ack(&mut queued).await?;
+        self.finish_acknowledged(&queued, result).await
     }
 
     /// Builds the response from a shard's reply, after waiting for the required number of regions.
@@ -368,14 +368,14 @@ impl Gateway {
     /// The shard rejected the batch.
     pub async fn finish_acknowledged(
         &self,
-        begun: &QueuedBatch,
-        result: Result<Ack, Reject>,
+        queued: &QueuedBatch,
+        result: Result<Ack, Rejection>,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let (frame, wanted) = (result.as_ref().ok().map(|ack| self.frame_of(ack)), begun.sent.regions);
-        let mut published = self.published(result, &begun.sent)?;
-        if let (Some(frame), Some(first)) = (frame.filter(|_| wanted > 1), &mut published.first) {
-            self.until_in_regions(frame, wanted, begun.deadline).await;
-            self.place_regions(first, frame, wanted);
+        let (frame, min_regions) = (result.as_ref().ok().map(|ack| self.frame_of(ack)), queued.sent.regions);
+        let mut published = self.complete_publish(result, &queued.sent)?;
+        if let (Some(frame), Some(first)) = (frame.filter(|_| min_regions > 1), &mut published.first) {
+            self.wait_for_regions(frame, min_regions, queued.deadline).await;
+            self.fill_regions(first, frame, min_regions);
         }
         Ok(published)
     }
@@ -384,36 +384,36 @@ impl Gateway {
     ///
     /// # Errors
     /// The deadline passed or the shard stopped, so the outcome is unknown.
-    pub async fn outcome(&self, begun: &mut QueuedBatch) -> Result<Result<Ack, Reject>, ApiError> {
+    pub async fn wait_for_ack(&self, queued: &mut QueuedBatch) -> Result<Result<Ack, Rejection>, ApiError> {
         let stopped = || publish_error(PublishError::Stopped);
-        let answer = begun.answer.as_mut().ok_or_else(stopped)?;
-        let answer = tokio::time::timeout_at(begun.deadline, answer).await.map_err(|_| not_in_time())?;
-        begun.answer = None;
-        if let (Ok(answer), Some(handed)) = (&answer, begun.handed.take()) {
-            handed.answered(answer);
+        let reply = queued.ack_rx.as_mut().ok_or_else(stopped)?;
+        let reply = tokio::time::timeout_at(queued.deadline, reply).await.map_err(|_| deadline_exceeded())?;
+        queued.ack_rx = None;
+        if let (Ok(reply), Some(usage)) = (&reply, queued.usage.take()) {
+            usage.complete(reply);
         }
-        answer.map_err(|_| stopped())
+        reply.map_err(|_| stopped())
     }
 
     /// Builds the response from a shard's reply, and updates the publish metrics.
     ///
     /// # Errors
     /// The shard rejected the batch.
-    pub(crate) fn published(
+    pub(crate) fn complete_publish(
         &self,
-        result: Result<Ack, Reject>,
+        result: Result<Ack, Rejection>,
         sent: &SentBatch,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let ack = result.map_err(|reject| self.rejected(reject, sent.stream))?;
+        let ack = result.map_err(|reject| self.rejection_error(reject, sent.stream))?;
         let metrics = self.metrics();
-        sent.acknowledged(&ack, metrics, self.traces());
+        sent.record_ack(&ack, metrics, self.traces());
         if ack.duplicate {
             metrics.duplicate_batches.inc();
         } else {
             let (events, bytes) = (u64::from(sent.events), sent.bytes as u64);
             metrics.published_events.inc_by(events);
             metrics.published_bytes.inc_by(bytes);
-            self.stream_counts().of(sent.stream).published(events, bytes);
+            self.stream_counts().for_stream(sent.stream).record_published(events, bytes);
         }
         Ok(v1::PublishedBatch {
             first: Some(v1::Position {
@@ -430,15 +430,15 @@ impl Gateway {
 
     /// Converts a shard's rejection to an API error. It explains if the producer's session ended because the stream was
     /// deleted and recreated.
-    fn rejected(&self, reject: Reject, stream: StreamId) -> ApiError {
-        let is_unknown = matches!(reject, Reject::ProducerExpired);
+    fn rejection_error(&self, reject: Rejection, stream: StreamId) -> ApiError {
+        let is_expired = matches!(reject, Rejection::ProducerExpired);
         let mut error = publish_error(reject.into());
         let state = self.catalog().state();
-        let row = state.stream(stream).filter(|_| is_unknown);
-        if let Some((row, before)) = row.and_then(|row| Some((row, state.deleted_namesakes(row).next()?))) {
+        let row = state.stream(stream).filter(|_| is_expired);
+        if let Some((row, old_id)) = row.and_then(|row| Some((row, state.deleted_predecessors(row).next()?))) {
             let name = &row.name;
             error.message = format!(
-                "stream {name} was deleted and created again (old id {before}, new id {}), so the \
+                "stream {name} was deleted and created again (old id {old_id}, new id {}), so the \
                  producer session has ended; call InitProducer to start a new session",
                 row.id
             );
@@ -463,20 +463,20 @@ pub fn batch_error(error: BatchError) -> ApiError {
 pub(crate) fn publish_error(error: PublishError) -> ApiError {
     let message = error.to_string();
     match error {
-        PublishError::Stopped => ApiError::new(Reason::NotReady, message).retry_after(RETRY_SOON),
+        PublishError::Stopped => ApiError::new(Reason::NotReady, message).retry_after(RETRY_AFTER),
         PublishError::Rejected(reject) => match reject {
-            Reject::NotLeader => ApiError::new(Reason::NotLeader, message).retry_after(RETRY_SOON),
-            Reject::ProducerFenced { current, .. } => {
+            Rejection::NotLeader => ApiError::new(Reason::NotLeader, message).retry_after(RETRY_AFTER),
+            Rejection::ProducerFenced { current, .. } => {
                 ApiError::new(Reason::ProducerFenced, message).with("epoch", current)
             }
-            Reject::ProducerExpired => ApiError::new(Reason::ProducerExpired, message),
-            Reject::OutOfSequence { expected, .. } => {
+            Rejection::ProducerExpired => ApiError::new(Reason::ProducerExpired, message),
+            Rejection::OutOfSequence { expected, .. } => {
                 ApiError::new(Reason::OutOfSequence, message).with("expected", expected)
             }
-            Reject::PartitionsChanged { partitions, .. } => {
+            Rejection::PartitionsChanged { partitions, .. } => {
                 ApiError::new(Reason::PartitionsChanged, message).with("partitions", partitions)
             }
-            Reject::Damaged => ApiError::new(Reason::Damaged, message),
+            Rejection::Damaged => ApiError::new(Reason::Damaged, message),
         },
     }
 }

@@ -12,125 +12,125 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_metadata::catalog::{Catalog, StreamRow};
-use meridian_shard::{Choice, ShardHandle};
+use meridian_shard::{KeyPartitioning, ShardHandle};
 use meridian_types::{Partition, ShardId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::gateway::Gateway;
-use crate::gateway::quota_table::limit::{Limit, PUBLISHING};
+use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
 use crate::publish::batch::{
-    Awaited, BatchMemory, CheckedBatch, NotQueued, QueuedBatch, Sender, deadline, publish_error, queue_full,
+    AckPolicy, BatchMemory, CheckedBatch, EnqueueError, QueuedBatch, BatchSource, deadline, publish_error, queue_full,
 };
-use crate::publish::pending_answers::{BatchReply, Deadlines, PendingAnswer};
-use crate::quotas::counting::count_handed;
-use crate::quotas::holding::HELD_AT_MOST;
+use crate::publish::pending_answers::{BatchReply, Deadlines, PendingResponse};
+use crate::quotas::counting::meter_publish;
+use crate::quotas::holding::MAX_THROTTLE;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::request_messages::RequestStream;
 use meridian_transport::response_stream::ResponseStream;
 
 /// Limit on a stream's batches that are waiting for a leader. They count against the node's publish budget, so a
 /// leaderless shard must not block other publishers.
-const BESIDE_BYTES: u32 = 1024 * 1024;
+const MAX_PARKED_BYTES: u32 = 1024 * 1024;
 
 /// Maximum bytes in a request besides its batch: names, numbers and the gRPC frame.
-const BESIDE_A_BATCH: u64 = 4096;
+const MAX_REQUEST_OVERHEAD: u64 = 4096;
 
 /// Reads batches until the client closes its side or the node stops, and responds to each by its deadline.
-pub(crate) async fn take_batches(
+pub(crate) async fn serve_batch_stream(
     gateway: Gateway,
     requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
 ) {
     let mut deadlines = Deadlines::default();
-    take(&gateway, requests, responses, &mut deadlines).await;
+    read_requests(&gateway, requests, responses, &mut deadlines).await;
     // Pending responses keep the gateway alive, but waiting for their deadlines must not.
     drop(gateway);
-    deadlines.run_out().await;
+    deadlines.drain().await;
 }
 
-async fn take(
+async fn read_requests(
     gateway: &Gateway,
     mut requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
-    deadlines: &mut Deadlines<PendingAnswer>,
+    deadlines: &mut Deadlines<PendingResponse>,
 ) {
-    let under_way = Arc::new(());
-    let mut turns = Turns::default();
-    let (mut known, mut held_for) = (None, None);
-    let beside = Arc::new(Semaphore::new(BESIDE_BYTES as usize));
+    let in_flight = Arc::new(());
+    let mut queues = ShardQueues::default();
+    let (mut cached, mut throttled_for) = (None, None);
+    let parked_budget = Arc::new(Semaphore::new(MAX_PARKED_BYTES as usize));
     let draining = gateway.until_draining();
-    let refused = gateway.until_moved();
-    tokio::pin!(draining, refused);
+    let rejected = gateway.until_reconnect_needed();
+    tokio::pin!(draining, rejected);
     let end = 'taking: loop {
         // Reserve the response slot before reading the batch, so that a client that does not read its responses is not
         // read from and holds no memory.
         let permit = tokio::select! {
             // Deadlines first, or a client that sends without a pause would starve them.
             biased;
-            () = deadlines.passed() => continue,
+            () = deadlines.expire_next() => continue,
             () = &mut draining => break gateway.not_ready(),
-            error = &mut refused => {
-                gateway.refused(&error);
+            error = &mut rejected => {
+                gateway.record_rejection(&error);
                 break error;
             }
-            place = place_for_answer(gateway, &responses, &under_way) => match place {
-                Place::Free(permit) => permit,
-                Place::Gone => return,
-                Place::Slow => return responses.cut_off(gateway.config().slow_reader, gateway.metrics()),
+            slot = reserve_response_slot(gateway, &responses, &in_flight) => match slot {
+                ResponseSlot::Reserved(permit) => permit,
+                ResponseSlot::Closed => return,
+                ResponseSlot::SlowReader => return responses.end_slow_reader(gateway.config().slow_reader_timeout, gateway.metrics()),
             },
         };
         let message = loop {
             tokio::select! {
                 biased;
-                () = deadlines.passed() => {}
+                () = deadlines.expire_next() => {}
                 () = &mut draining => break 'taking gateway.not_ready(),
-                error = &mut refused => {
-                    gateway.refused(&error);
+                error = &mut rejected => {
+                    gateway.record_rejection(&error);
                     break 'taking error;
                 }
                 message = requests.message() => break message,
             }
         };
-        let (request, held) = match message {
+        let (request, message_permit) = match message {
             Ok(Some(message)) => message,
             Ok(None) => return,
             // The stream ends with this status after the responses to the queued batches.
             Err(status) => return responses.end_with(status),
         };
-        let mut pending = PendingAnswer::new(gateway.clone(), permit, request.request_id, under_way.clone());
-        let checked = check(gateway, request, held, &mut known, held_for, &mut pending.partitions);
-        let checked = deadlines.beside(checked).await;
-        held_for = known.as_ref().and_then(|known| hold_next(gateway, &requests, known.row.tenant));
+        let mut pending = PendingResponse::new(gateway.clone(), permit, request.request_id, in_flight.clone());
+        let checked = check_request(gateway, request, message_permit, &mut cached, throttled_for, &mut pending.partitions);
+        let checked = deadlines.run_during(checked).await;
+        throttled_for = cached.as_ref().and_then(|cached| throttle_next(gateway, &requests, cached.row.tenant));
         let queued = match checked {
             Err(error) if error.reason == Reason::QuotaExceeded => {
-                gateway.refused(&error);
+                gateway.record_rejection(&error);
                 break error;
             }
-            Err(error) => Err(NotQueued::Refused(error)),
-            Ok(batch) if turns.is_awaited(batch.shard) => Err(NotQueued::NoLeader(Box::new(batch))),
-            Ok(batch) => match gateway.leader_here(batch.shard) {
+            Err(error) => Err(EnqueueError::Rejected(error)),
+            Ok(batch) if queues.has_waiters(batch.shard) => Err(EnqueueError::NoLeader(Box::new(batch))),
+            Ok(batch) => match gateway.local_leader(batch.shard) {
                 Ok(Some(leader)) => {
-                    queue_here(&leader, batch, pending, deadlines).await;
+                    enqueue_local(&leader, batch, pending, deadlines).await;
                     continue;
                 }
-                Ok(None) => deadlines.beside(gateway.queue_now(batch)).await,
-                Err(error) => Err(NotQueued::Refused(error)),
+                Ok(None) => deadlines.run_during(gateway.try_enqueue(batch)).await,
+                Err(error) => Err(EnqueueError::Rejected(error)),
             },
         };
         match queued {
-            Ok(begun) => drop(tokio::spawn(finish(pending, Ok(begun)))),
-            Err(NotQueued::Refused(error)) => pending.send(Err(error)),
-            Err(NotQueued::NoLeader(batch)) => {
+            Ok(enqueued) => drop(tokio::spawn(finish(pending, Ok(enqueued)))),
+            Err(EnqueueError::Rejected(error)) => pending.send(Err(error)),
+            Err(EnqueueError::NoLeader(batch)) => {
                 // If the budget is exhausted, reading pauses until a parked batch is queued or rejected.
-                let room = beside.clone().acquire_many_owned(batch.bytes().min(BESIDE_BYTES));
-                let room = deadlines.beside(room).await;
-                let turn = turns.next(batch.shard);
+                let parked_permit = parked_budget.clone().acquire_many_owned(batch.bytes().min(MAX_PARKED_BYTES));
+                let parked_permit = deadlines.run_during(parked_permit).await;
+                let ticket = queues.push(batch.shard);
                 tokio::spawn(async move {
-                    let turn = turn.come().await;
-                    let begun = pending.gateway.queue_in_time(*batch).await;
-                    drop((turn, room));
-                    finish(pending, begun).await;
+                    let ticket = ticket.wait().await;
+                    let enqueued = pending.gateway.enqueue(*batch).await;
+                    drop((ticket, parked_permit));
+                    finish(pending, enqueued).await;
                 });
             }
         }
@@ -140,48 +140,48 @@ async fn take(
 
 /// Makes the next batch wait for a tenant's quotas before it is read. Returns the tenant, or `None` if no publish quota
 /// applies.
-fn hold_next(
+fn throttle_next(
     gateway: &Gateway,
     requests: &RequestStream<v1::PublishBatchesRequest>,
     tenant: TenantId,
 ) -> Option<TenantId> {
     let payer = gateway.payer(tenant);
-    payer.limit(Limit::Ingress).or_else(|| payer.limit(Limit::Requests))?;
+    payer.limit(LimitKind::Ingress).or_else(|| payer.limit(LimitKind::Requests))?;
     let gateway = gateway.clone();
-    requests.hold_next(Box::pin(async move { gateway.until_turn(tenant, PUBLISHING, HELD_AT_MOST).await }));
+    requests.gate_next(Box::pin(async move { gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE).await }));
     Some(tenant)
 }
 
 /// Throttles a batch that was read before its tenant was known. While it waits, its bytes are returned to the node's
 /// request budget.
-async fn hold_read(gateway: &Gateway, tenant: TenantId, message: BytePermit) -> Result<BytePermit, ApiError> {
+async fn throttle_received(gateway: &Gateway, tenant: TenantId, message: BytePermit) -> Result<BytePermit, ApiError> {
     let payer = gateway.payer(tenant);
-    gateway.check_quotas(&payer, PUBLISHING, HELD_AT_MOST)?;
-    if payer.wait(PUBLISHING).is_zero() {
+    gateway.check_quotas(&payer, PUBLISH_LIMITS, MAX_THROTTLE)?;
+    if payer.wait_time(PUBLISH_LIMITS).is_zero() {
         return Ok(message);
     }
-    let Some(aside) = gateway.quota_table().held_back().take(message.bytes()) else {
-        return payer.check(PUBLISHING, Duration::ZERO).map(|()| message);
+    let Some(throttle_permit) = gateway.quota_table().throttled_budget().try_acquire(message.bytes()) else {
+        return payer.check(PUBLISH_LIMITS, Duration::ZERO).map(|()| message);
     };
     drop(message);
-    Box::pin(gateway.until_turn(tenant, PUBLISHING, HELD_AT_MOST)).await.map(|()| aside)
+    Box::pin(gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE)).await.map(|()| throttle_permit)
 }
 
 /// Queues a batch at a leader on this node, whose task then sends the response.
-async fn queue_here(
+async fn enqueue_local(
     leader: &ShardHandle,
     batch: CheckedBatch,
-    pending: PendingAnswer,
-    deadlines: &mut Deadlines<PendingAnswer>,
+    pending: PendingResponse,
+    deadlines: &mut Deadlines<PendingResponse>,
 ) {
-    let sent = batch.sent(&pending.gateway);
-    let CheckedBatch { publish, deadline, held, .. } = batch;
-    let place = tokio::time::timeout_at(deadline, leader.queue_place());
-    match deadlines.beside(place).await {
-        Ok(Ok(place)) => {
-            let handed = count_handed(&pending.gateway, &publish, true);
-            let debt = deadlines.wait(pending, deadline);
-            place.publish(publish, Box::new(BatchReply::new(debt, sent, handed, held)));
+    let sent = batch.to_sent(&pending.gateway);
+    let CheckedBatch { publish, deadline, memory, .. } = batch;
+    let slot = tokio::time::timeout_at(deadline, leader.reserve());
+    match deadlines.run_during(slot).await {
+        Ok(Ok(slot)) => {
+            let usage = meter_publish(&pending.gateway, &publish, true);
+            let response = deadlines.insert(pending, deadline);
+            slot.publish(publish, Box::new(BatchReply::new(response, sent, usage, memory)));
         }
         Ok(Err(error)) => pending.send(Err(publish_error(error))),
         Err(_) => pending.send(Err(queue_full())),
@@ -189,74 +189,74 @@ async fn queue_here(
 }
 
 /// The last stream that was looked up, and the catalog state that it came from.
-struct Known {
-    named: v1::StreamRef,
+struct CachedStream {
+    stream_ref: v1::StreamRef,
     /// Weak, so that an idle client does not keep an old catalog in memory.
-    state: Weak<Catalog>,
+    catalog: Weak<Catalog>,
     row: Arc<StreamRow>,
 }
 
 /// Validates a batch, and writes its stream's partition count to `partitions`. `throttled_for` is the tenant whose
 /// quotas it has already waited for.
-async fn check(
+async fn check_request(
     gateway: &Gateway,
     request: v1::PublishBatchesRequest,
     mut message: BytePermit,
-    known: &mut Option<Known>,
-    held_for: Option<TenantId>,
+    cached: &mut Option<CachedStream>,
+    throttled_for: Option<TenantId>,
     partitions: &mut u32,
 ) -> Result<CheckedBatch, ApiError> {
     // The lookup is repeated whenever the catalog changes: while the connection is open, a stream can be deleted or
     // gain partitions, and a publisher can lose its permissions.
     let state = gateway.catalog().state();
-    let is_same = |known: &&Known| {
-        request.stream.as_ref() == Some(&known.named)
-            && (request.stream_id == 0 || request.stream_id == known.row.id.0)
-            && std::ptr::eq(known.state.as_ptr(), Arc::as_ptr(&state))
+    let is_same = |cached: &&CachedStream| {
+        request.stream.as_ref() == Some(&cached.stream_ref)
+            && (request.stream_id == 0 || request.stream_id == cached.row.id.0)
+            && std::ptr::eq(cached.catalog.as_ptr(), Arc::as_ptr(&state))
     };
-    let has_it = |row: &Arc<StreamRow>| {
+    let has_partition = |row: &Arc<StreamRow>| {
         request.partition < row.settings.partitions && request.partitions <= row.settings.partitions
     };
-    let row = match known.as_ref().filter(is_same).map(|known| known.row.clone()).filter(has_it) {
+    let row = match cached.as_ref().filter(is_same).map(|cached| cached.row.clone()).filter(has_partition) {
         Some(row) => row,
         None => {
-            let (_, mut row) = gateway.stream_meant(request.stream.as_ref(), request.stream_id).await?;
-            if !has_it(&row) {
+            let (_, mut row) = gateway.stream_with_id(request.stream.as_ref(), request.stream_id).await?;
+            if !has_partition(&row) {
                 // The client may have learnt of new partitions before this node.
                 (_, row) = gateway.newest_stream(request.stream.as_ref(), request.stream_id).await?;
             }
-            *known =
-                request.stream.map(|named| Known { named, state: Arc::downgrade(&state), row: row.clone() });
+            *cached =
+                request.stream.map(|stream_ref| CachedStream { stream_ref, catalog: Arc::downgrade(&state), row: row.clone() });
             row
         }
     };
-    if held_for != Some(row.tenant) {
-        message = hold_read(gateway, row.tenant, message).await?;
+    if throttled_for != Some(row.tenant) {
+        message = throttle_received(gateway, row.tenant, message).await?;
     }
     *partitions = row.settings.partitions;
     let choice =
-        (request.partitions > 0).then(|| Choice { of: *partitions, ..Choice::among(request.partitions) });
+        (request.partitions > 0).then(|| KeyPartitioning { current_partitions: *partitions, ..KeyPartitioning::new(request.partitions) });
     if choice.is_some() {
-        gateway.grown_streams().until_all_know(&row, gateway.catalog(), gateway.region()).await;
+        gateway.partition_increases().until_propagated(&row, gateway.catalog(), gateway.region()).await;
     }
-    let regions = gateway.regions_wanted(request.durability.as_ref(), &row)?;
-    let awaited = Awaited { regions, deadline: deadline(request.deadline_ms) };
+    let regions = gateway.required_regions(request.durability.as_ref(), &row)?;
+    let ack_policy = AckPolicy { regions, deadline: deadline(request.deadline_ms) };
     let partition = Partition(request.partition);
-    let batch = unpinned(request.batch, message.bytes());
-    let room = BatchMemory::new(message, BytePermit::default());
-    gateway.check_publish(&row, partition, batch, awaited, room, Sender::Client(choice))
+    let batch = copy_if_small(request.batch, message.bytes());
+    let memory = BatchMemory::new(message, BytePermit::default());
+    gateway.check_publish(&row, partition, batch, ack_policy, memory, BatchSource::Client(choice))
 }
 
 /// Copies a batch that is a small part of its message. Batches stay cached for readers long after the message's permit
 /// is released, and would keep the whole message alive.
-fn unpinned(batch: Bytes, message_bytes: u64) -> Bytes {
-    let is_most = message_bytes <= batch.len() as u64 + BESIDE_A_BATCH;
-    if is_most { batch } else { Bytes::copy_from_slice(&batch) }
+fn copy_if_small(batch: Bytes, message_bytes: u64) -> Bytes {
+    let fills_message = message_bytes <= batch.len() as u64 + MAX_REQUEST_OVERHEAD;
+    if fills_message { batch } else { Bytes::copy_from_slice(&batch) }
 }
 
-async fn finish(pending: PendingAnswer, begun: Result<QueuedBatch, ApiError>) {
-    let result = match begun {
-        Ok(begun) => pending.gateway.finish_publish(begun).await,
+async fn finish(pending: PendingResponse, enqueued: Result<QueuedBatch, ApiError>) {
+    let result = match enqueued {
+        Ok(enqueued) => pending.gateway.finish_publish(enqueued).await,
         Err(error) => Err(error),
     };
     pending.send(result);
@@ -264,64 +264,64 @@ async fn finish(pending: PendingAnswer, begun: Result<QueuedBatch, ApiError>) {
 
 /// The queues of batches that wait for their shards' leaders, by shard.
 #[derive(Default)]
-struct Turns(HashMap<ShardId, oneshot::Receiver<()>>);
+struct ShardQueues(HashMap<ShardId, oneshot::Receiver<()>>);
 
 /// A position in a shard's queue. Dropping it releases the next ticket.
-struct Turn {
-    before: Option<oneshot::Receiver<()>>,
-    _after: oneshot::Sender<()>,
+struct QueueTicket {
+    predecessor: Option<oneshot::Receiver<()>>,
+    _successor: oneshot::Sender<()>,
 }
 
-impl Turns {
+impl ShardQueues {
     /// Returns whether any batch is waiting for a shard.
-    fn is_awaited(&mut self, shard: ShardId) -> bool {
+    fn has_waiters(&mut self, shard: ShardId) -> bool {
         let last = self.0.get_mut(&shard).map(oneshot::Receiver::try_recv);
-        let waits = matches!(last, Some(Err(oneshot::error::TryRecvError::Empty)));
-        if !waits {
+        let has_waiters = matches!(last, Some(Err(oneshot::error::TryRecvError::Empty)));
+        if !has_waiters {
             self.0.remove(&shard);
         }
-        waits
+        has_waiters
     }
 
     /// Returns a ticket at the end of a shard's queue.
-    fn next(&mut self, shard: ShardId) -> Turn {
-        let (after, ended) = oneshot::channel();
-        Turn { before: self.0.insert(shard, ended), _after: after }
+    fn push(&mut self, shard: ShardId) -> QueueTicket {
+        let (successor, released) = oneshot::channel();
+        QueueTicket { predecessor: self.0.insert(shard, released), _successor: successor }
     }
 }
 
-impl Turn {
+impl QueueTicket {
     /// Waits until this ticket is at the front of its queue.
-    async fn come(mut self) -> Self {
-        if let Some(before) = self.before.take() {
+    async fn wait(mut self) -> Self {
+        if let Some(predecessor) = self.predecessor.take() {
             // The channel closes; nothing is ever sent.
-            let _ = before.await;
+            let _ = predecessor.await;
         }
         self
     }
 }
 
-enum Place {
-    Free(mpsc::OwnedPermit<v1::PublishBatchesResponse>),
-    Gone,
-    Slow,
+enum ResponseSlot {
+    Reserved(mpsc::OwnedPermit<v1::PublishBatchesResponse>),
+    Closed,
+    SlowReader,
 }
 
 /// Reserves a slot in the response stream. Returns `SlowReader` if all slots hold responses that the client does not
 /// read.
-async fn place_for_answer(
+async fn reserve_response_slot(
     gateway: &Gateway,
     responses: &ResponseStream<v1::PublishBatchesResponse>,
-    under_way: &Arc<()>,
-) -> Place {
+    in_flight: &Arc<()>,
+) -> ResponseSlot {
     loop {
-        let place = responses.answers.clone().reserve_owned();
-        match tokio::time::timeout(gateway.config().slow_reader, place).await {
-            Ok(Ok(permit)) => return Place::Free(permit),
-            Ok(Err(_)) => return Place::Gone,
+        let slot = responses.sender.clone().reserve_owned();
+        match tokio::time::timeout(gateway.config().slow_reader_timeout, slot).await {
+            Ok(Ok(permit)) => return ResponseSlot::Reserved(permit),
+            Ok(Err(_)) => return ResponseSlot::Closed,
             // Uncommitted batches occupy slots too, in which case the client is not the slow party.
-            Err(_) if Arc::strong_count(under_way) > 1 => {}
-            Err(_) => return Place::Slow,
+            Err(_) if Arc::strong_count(in_flight) > 1 => {}
+            Err(_) => return ResponseSlot::SlowReader,
         }
     }
 }
@@ -337,41 +337,41 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_does_not_keep_a_message_that_is_much_larger() {
+    fn small_batch_is_copied_out_of_large_message() {
         let message = Bytes::from(vec![7; 1 << 20]);
         let (small, large) = (message.slice(..100), message.slice(100..));
-        let kept = |batch: &Bytes| unpinned(batch.clone(), message.len() as u64).as_ptr() == batch.as_ptr();
-        assert!(!kept(&small) && kept(&large));
-        assert_eq!(unpinned(small.clone(), message.len() as u64), small);
+        let shares_buffer = |batch: &Bytes| copy_if_small(batch.clone(), message.len() as u64).as_ptr() == batch.as_ptr();
+        assert!(!shares_buffer(&small) && shares_buffer(&large));
+        assert_eq!(copy_if_small(small.clone(), message.len() as u64), small);
     }
 
     #[tokio::test]
-    async fn turns_of_a_shard_come_in_order_and_hold_up_no_other() {
-        let mut turns = Turns::default();
-        assert!(!turns.is_awaited(shard(1)));
-        let first = turns.next(shard(1)).come().await;
-        let second = turns.next(shard(1));
-        let third = turns.next(shard(1));
-        assert!(turns.is_awaited(shard(1)) && !turns.is_awaited(shard(2)));
+    async fn tickets_are_fifo_and_independent_per_shard() {
+        let mut queues = ShardQueues::default();
+        assert!(!queues.has_waiters(shard(1)));
+        let first = queues.push(shard(1)).wait().await;
+        let second = queues.push(shard(1));
+        let third = queues.push(shard(1));
+        assert!(queues.has_waiters(shard(1)) && !queues.has_waiters(shard(2)));
         let (ended, mut order) = mpsc::unbounded_channel();
-        let waits = |turn: Turn, number: u32| {
+        let spawn_waiter = |ticket: QueueTicket, number: u32| {
             let ended = ended.clone();
             tokio::spawn(async move {
-                let turn = turn.come().await;
+                let ticket = ticket.wait().await;
                 ended.send(number).expect("somebody looks");
-                drop(turn);
+                drop(ticket);
             })
         };
         // The order of the tickets counts, not the order in which they start waiting.
-        let third = waits(third, 3);
+        let third = spawn_waiter(third, 3);
         tokio::task::yield_now().await;
-        let second = waits(second, 2);
+        let second = spawn_waiter(second, 2);
         tokio::task::yield_now().await;
         assert!(order.try_recv().is_err(), "the first has its turn");
         drop(first);
         second.await.expect("it ends");
         third.await.expect("it ends");
         assert_eq!((order.recv().await, order.recv().await), (Some(2), Some(3)));
-        assert!(!turns.is_awaited(shard(1)), "all had their turn");
+        assert!(!queues.has_waiters(shard(1)), "all had their turn");
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::StreamRow;
-use meridian_mirror::AwaitsRegions;
+use meridian_mirror::DurabilityWaiter;
 use meridian_shard::Ack;
 use meridian_types::{Hlc, Lane, Offset, Seq, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -14,29 +14,29 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::publish::batch::deadline;
-use meridian_reads::own_replicas::blocking;
+use meridian_reads::own_replicas::run_blocking;
 
 /// The position of a frame in a shard that this region writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FramePlace {
+pub struct FramePosition {
     pub shard: ShardId,
     pub seq: Seq,
 }
 
-struct Told(oneshot::Sender<()>);
+struct RegionWaiter(oneshot::Sender<()>);
 
-impl AwaitsRegions for Told {
+impl DurabilityWaiter for RegionWaiter {
     fn is_waiting(&self) -> bool {
         !self.0.is_closed()
     }
 
-    fn tell(self: Box<Self>) {
+    fn notify(self: Box<Self>) {
         // The waiter may just have timed out.
         let _ = self.0.send(());
     }
 }
 
-fn refused(reason: Reason, message: impl Into<String>) -> ApiError {
+fn api_error(reason: Reason, message: impl Into<String>) -> ApiError {
     ApiError::new(reason, message)
 }
 
@@ -46,58 +46,58 @@ impl Gateway {
     /// # Errors
     /// INVALID_ARGUMENT, or DURABILITY_UNAVAILABLE if the cluster has too few regions. An unsupported durability is
     /// never ignored.
-    pub fn regions_wanted(
+    pub fn required_regions(
         &self,
         durability: Option<&v1::Durability>,
         row: &StreamRow,
     ) -> Result<u32, ApiError> {
-        let asked = durability.map_or(Ok(1), asked_for)?;
-        self.check_regions(asked)?;
-        Ok(asked.max(row.settings.min_regions))
+        let requested = durability.map_or(Ok(1), requested_regions)?;
+        self.check_regions(requested)?;
+        Ok(requested.max(row.settings.min_regions))
     }
 
-    fn check_regions(&self, asked: u32) -> Result<(), ApiError> {
+    fn check_regions(&self, requested: u32) -> Result<(), ApiError> {
         let state = self.catalog().state();
         let regions: BTreeSet<_> = state.nodes().map(|node| node.region).collect();
         // A node that has just started may know of no regions.
         let count = regions.len().max(1);
-        if asked as usize > count {
+        if requested as usize > count {
             let message = format!(
-                "cannot store events in {asked} regions: too few regions have nodes; request at most {count}"
+                "cannot store events in {requested} regions: too few regions have nodes; request at most {count}"
             );
-            return Err(refused(Reason::DurabilityUnavailable, message).with("limit", count));
+            return Err(api_error(Reason::DurabilityUnavailable, message).with("limit", count));
         }
         Ok(())
     }
 
     /// Returns the position of an acknowledged batch's frame.
-    pub fn frame_of(&self, ack: &Ack) -> FramePlace {
+    pub fn frame_of(&self, ack: &Ack) -> FramePosition {
         // A retry may find its original in a past incarnation's log, which has its own seqs.
-        let home = self.host().home_shard_id(ack.lane.stream, ack.lane.partition);
-        FramePlace { shard: ShardId { origin: ack.lane.origin, ..home }, seq: ack.seq }
+        let home = self.host().local_shard_id(ack.lane.stream, ack.lane.partition);
+        FramePosition { shard: ShardId { origin: ack.lane.origin, ..home }, seq: ack.seq }
     }
 
     /// Returns the names of this region and of those that have reported a frame as durable.
-    pub fn durable_in(&self, frame: FramePlace) -> Vec<String> {
-        let mut regions = self.board().that_have(frame.shard, frame.seq);
-        regions.insert(0, self.me().region.to_string());
+    pub fn durable_in(&self, frame: FramePosition) -> Vec<String> {
+        let mut regions = self.durable_board().regions_with(frame.shard, frame.seq);
+        regions.insert(0, self.local_node().region.to_string());
         regions
     }
 
     /// Waits until `min_regions` regions, including this one, store a frame, or until the deadline passes.
-    pub async fn until_in_regions(&self, frame: FramePlace, wanted: u32, deadline: Instant) {
-        if wanted > 1 {
-            let (told, reached) = oneshot::channel();
-            self.board().when_in(frame.shard, frame.seq, wanted as usize - 1, Box::new(Told(told)));
+    pub async fn wait_for_regions(&self, frame: FramePosition, min_regions: u32, deadline: Instant) {
+        if min_regions > 1 {
+            let (sender, reached) = oneshot::channel();
+            self.durable_board().notify_when_durable(frame.shard, frame.seq, min_regions as usize - 1, Box::new(RegionWaiter(sender)));
             let _ = tokio::time::timeout_at(deadline, reached).await;
         }
     }
 
     /// Sets in `position` the regions that store its event, and how many of `min_regions` are missing.
-    pub(crate) fn place_regions(&self, position: &mut v1::Position, frame: FramePlace, wanted: u32) {
+    pub(crate) fn fill_regions(&self, position: &mut v1::Position, frame: FramePosition, min_regions: u32) {
         position.regions = self.durable_in(frame);
-        let there = u32::try_from(position.regions.len()).unwrap_or(u32::MAX);
-        position.missing_regions = wanted.saturating_sub(there);
+        let stored_in = u32::try_from(position.regions.len()).unwrap_or(u32::MAX);
+        position.missing_regions = min_regions.saturating_sub(stored_in);
     }
 
     /// Implements AwaitDurable: waits until an event is stored in the requested number of regions.
@@ -106,9 +106,9 @@ impl Gateway {
         request: v1::AwaitDurableRequest,
     ) -> Result<v1::AwaitDurableResponse, ApiError> {
         self.check_ready()?;
-        let until = deadline(request.deadline_ms);
+        let wait_until = deadline(request.deadline_ms);
         let (_, row) = self.stream(request.stream.as_ref()).await?;
-        let invalid = |message: String| refused(Reason::InvalidArgument, message);
+        let invalid = |message: String| api_error(Reason::InvalidArgument, message);
         let position =
             request.position.ok_or_else(|| invalid("the request does not specify a position".to_owned()))?;
         let lane = position
@@ -120,7 +120,7 @@ impl Gateway {
             let message = format!("the position belongs to stream {}, not to stream {}", lane.stream, row.id);
             return Err(invalid(message));
         }
-        if lane.origin.region != self.host().home().region {
+        if lane.origin.region != self.host().local_origin().region {
             let message = format!(
                 "the event was published in region {}: send the request to that region",
                 self.catalog().state().origin_name(lane.origin)
@@ -136,10 +136,10 @@ impl Gateway {
                 "lane {lane} has no event at offset {offset}: the event was never written, or has been deleted"
             ))
         })?;
-        self.until_in_regions(frame, request.regions, until).await;
+        self.wait_for_regions(frame, request.regions, wait_until).await;
         let mut position =
             v1::Position { lane: Some(lane.into()), offset: offset.0, hlc: hlc.0, ..v1::Position::default() };
-        self.place_regions(&mut position, frame, request.regions);
+        self.fill_regions(&mut position, frame, request.regions);
         Ok(v1::AwaitDurableResponse { position: Some(position) })
     }
 
@@ -148,25 +148,25 @@ impl Gateway {
         &self,
         lane: Lane,
         offset: Offset,
-    ) -> Result<Option<(FramePlace, Hlc)>, ApiError> {
+    ) -> Result<Option<(FramePosition, Hlc)>, ApiError> {
         let Some(shard) = self.reads().shard_of(lane) else { return Ok(None) };
-        let here = |_| self.find_frame_here(lane, offset);
-        let there = |node, _| async move {
+        let local = |_| self.find_local_frame(lane, offset);
+        let remote = |node, _| async move {
             Ok((self.reads().peers().find_frame(node, lane, offset).await?, BTreeSet::new()))
         };
-        let found = self.reads().gather_all([shard], here, there).await?;
-        Ok(found.into_iter().flatten().next().map(|(seq, hlc)| (FramePlace { shard, seq }, hlc)))
+        let responses = self.reads().gather_all([shard], local, remote).await?;
+        Ok(responses.into_iter().flatten().next().map(|(seq, hlc)| (FramePosition { shard, seq }, hlc)))
     }
 
     /// Returns the frame that contains an event in this node's replica.
-    pub async fn find_frame_here(&self, lane: Lane, offset: Offset) -> Result<Option<(Seq, Hlc)>, ApiError> {
+    pub async fn find_local_frame(&self, lane: Lane, offset: Offset) -> Result<Option<(Seq, Hlc)>, ApiError> {
         let reader = self.host().reader();
-        blocking(move || Ok(reader.frame_with(lane, offset)?.map(|header| (header.seq, header.hlc)))).await
+        run_blocking(move || Ok(reader.header_at_offset(lane, offset)?.map(|header| (header.seq, header.hlc)))).await
     }
 }
 
 /// Returns the number of regions that a publish requests.
-fn asked_for(durability: &v1::Durability) -> Result<u32, ApiError> {
+fn requested_regions(durability: &v1::Durability) -> Result<u32, ApiError> {
     use v1::durability::Level;
     // An unknown level must not be taken for the default.
     match Level::try_from(durability.level) {
@@ -175,10 +175,10 @@ fn asked_for(durability: &v1::Durability) -> Result<u32, ApiError> {
         Ok(Level::Regions) => {
             let message = "LEVEL_REGIONS requires `regions`: the number of regions that must store the event, \
              including this one";
-            Err(refused(Reason::InvalidArgument, message))
+            Err(api_error(Reason::InvalidArgument, message))
         }
-        Ok(_) => Err(refused(Reason::InvalidArgument, "durability.regions is valid only with LEVEL_REGIONS")),
-        Err(_) => Err(refused(
+        Ok(_) => Err(api_error(Reason::InvalidArgument, "durability.regions is valid only with LEVEL_REGIONS")),
+        Err(_) => Err(api_error(
             Reason::DurabilityUnavailable,
             format!(
                 "this node does not support durability level {}; publish with LEVEL_REGION",
@@ -193,10 +193,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_for_is_understood_or_refused() {
-        let asked = |level, regions| asked_for(&v1::Durability { level, regions }).map_err(|e| e.reason);
-        assert_eq!([asked(0, 0), asked(1, 0), asked(2, 1), asked(2, 3)], [Ok(1), Ok(1), Ok(1), Ok(3)]);
-        assert_eq!([asked(2, 0), asked(0, 2), asked(1, 2)], [Err(Reason::InvalidArgument); 3]);
-        assert_eq!(asked(9, 2), Err(Reason::DurabilityUnavailable));
+    fn parses_durability_and_rejects_invalid_combinations() {
+        let requested = |level, regions| requested_regions(&v1::Durability { level, regions }).map_err(|e| e.reason);
+        assert_eq!([requested(0, 0), requested(1, 0), requested(2, 1), requested(2, 3)], [Ok(1), Ok(1), Ok(1), Ok(3)]);
+        assert_eq!([requested(2, 0), requested(0, 2), requested(1, 2)], [Err(Reason::InvalidArgument); 3]);
+        assert_eq!(requested(9, 2), Err(Reason::DurabilityUnavailable));
     }
 }

@@ -9,14 +9,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::{Limits, decode};
 use meridian_metadata::catalog::StreamRow;
-use meridian_shard::{Ack, Choice, Reject};
+use meridian_shard::{Ack, KeyPartitioning, Rejection};
 use meridian_types::{Partition, partition_for_key};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::publish::batch::{Awaited, BatchMemory, CheckedBatch, Sender};
-use meridian_reads::lane_read::read_with_room;
+use crate::publish::batch::{AckPolicy, BatchMemory, CheckedBatch, BatchSource};
+use meridian_reads::lane_read::read_with_permit;
 
 /// The partition of an event. `keyless` chooses for events that name neither a partition nor a key.
 pub(crate) fn partition_of(event: &v1::Event, keyless: u32, partitions: u32) -> Partition {
@@ -31,35 +31,35 @@ pub(crate) fn partition_of(event: &v1::Event, keyless: u32, partitions: u32) -> 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Candidate {
     partition: Partition,
-    among: u32,
+    partition_count: u32,
 }
 
 /// The partition of an idempotent publish, and those that it would have had before partitions were added.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Candidates {
     /// `None` if the events map to several partitions, which is rejected.
-    now: Option<Candidate>,
+    current: Option<Candidate>,
     /// The former partitions, newest first and without duplicates.
-    before: Vec<Candidate>,
+    previous: Vec<Candidate>,
     /// Whether the request specifies the partition.
-    is_named: bool,
+    is_explicit: bool,
 }
 
 impl Candidates {
     pub fn new(row: &StreamRow, events: &[v1::Event], keyless: u32) -> Self {
-        let candidate = |among: u32| {
-            let mut partitions = events.iter().map(|event| partition_of(event, keyless, among));
+        let candidate = |partition_count: u32| {
+            let mut partitions = events.iter().map(|event| partition_of(event, keyless, partition_count));
             let partition = partitions.next()?;
-            partitions.all(|other| other == partition).then_some(Candidate { partition, among })
+            partitions.all(|other| other == partition).then_some(Candidate { partition, partition_count })
         };
-        let now = candidate(row.settings.partitions);
-        let mut before: Vec<Candidate> = Vec::new();
-        for earlier in row.grown_from.iter().rev().filter_map(|among| candidate(*among)) {
-            if now.iter().chain(&before).all(|known| known.partition != earlier.partition) {
-                before.push(earlier);
+        let current = candidate(row.settings.partitions);
+        let mut previous: Vec<Candidate> = Vec::new();
+        for earlier in row.past_partition_counts.iter().rev().filter_map(|partition_count| candidate(*partition_count)) {
+            if current.iter().chain(&previous).all(|listed| listed.partition != earlier.partition) {
+                previous.push(earlier);
             }
         }
-        Self { now, before, is_named: events.iter().all(|event| event.partition.is_some()) }
+        Self { current, previous, is_explicit: events.iter().all(|event| event.partition.is_some()) }
     }
 }
 
@@ -67,88 +67,88 @@ impl Candidates {
 ///
 /// # Errors
 /// The batch was not stored, or its outcome is unknown at the deadline.
-pub(crate) async fn publish_once(
+pub(crate) async fn publish_idempotent(
     gateway: &Gateway,
     row: &StreamRow,
     candidates: Candidates,
     batch: Bytes,
-    awaited: Awaited,
-    mut room: BatchMemory,
+    ack_policy: AckPolicy,
+    mut memory: BatchMemory,
 ) -> Result<v1::PublishedBatch, ApiError> {
     gateway.admit_publish(row, &batch)?;
-    let of = row.settings.partitions;
-    if let Some(Candidate { partition, among }) = candidates.now
-        && !candidates.before.is_empty()
-        && !gateway.grown_streams().may_bring_retries(row, Instant::now())
+    let current_count = row.settings.partitions;
+    if let Some(Candidate { partition, partition_count }) = candidates.current
+        && !candidates.previous.is_empty()
+        && !gateway.partition_increases().is_in_retry_window(row, Instant::now())
     {
-        let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on: false });
-        let asked =
-            gateway.check_admitted(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
-        let mut begun = gateway.queue_in_time(asked).await?;
-        match gateway.outcome(&mut begun).await? {
+        let choice = (!candidates.is_explicit).then_some(KeyPartitioning { assumed_partitions: partition_count, current_partitions: current_count, continues_sequence: false });
+        let probe =
+            gateway.check_admitted(row, partition, batch.clone(), ack_policy, memory, BatchSource::Client(choice))?;
+        let mut queued = gateway.enqueue(probe).await?;
+        match gateway.wait_for_ack(&mut queued).await? {
             // The batch may continue a sequence that its producer started in the key's former partition.
-            Err(Reject::ProducerExpired) => room = begun.give_back(),
-            result => return gateway.finish_acknowledged(&begun, result).await.map_err(just_grown),
+            Err(Rejection::ProducerExpired) => memory = queued.into_memory(),
+            result => return gateway.finish_acknowledged(&queued, result).await.map_err(map_partitions_changed),
         }
     }
-    let mut goes_on = false;
-    for Candidate { partition, among } in candidates.before {
-        if !gateway.region().looks_up(gateway.host().home_shard_id(row.id, partition)) {
+    let mut continues_sequence = false;
+    for Candidate { partition, partition_count } in candidates.previous {
+        if !gateway.region().supports_batch_lookup(gateway.host().local_shard_id(row.id, partition)) {
             continue;
         }
-        let choice = Some(Choice { among, of, goes_on: false });
-        let asked =
-            gateway.check_admitted(row, partition, batch.clone(), awaited, room, Sender::Client(choice))?;
-        match look_up(gateway, asked).await? {
-            Lookup::Here(published) => return Ok(published),
-            Lookup::Not { is_next, held } => {
-                goes_on |= is_next;
-                room = held;
+        let choice = Some(KeyPartitioning { assumed_partitions: partition_count, current_partitions: current_count, continues_sequence: false });
+        let probe =
+            gateway.check_admitted(row, partition, batch.clone(), ack_policy, memory, BatchSource::Client(choice))?;
+        match find_duplicate(gateway, probe).await? {
+            Lookup::Found(published) => return Ok(published),
+            Lookup::NotFound { is_next, memory: returned } => {
+                continues_sequence |= is_next;
+                memory = returned;
             }
         }
     }
-    let Candidate { partition, among } = candidates.now.ok_or_else(|| {
+    let Candidate { partition, partition_count } = candidates.current.ok_or_else(|| {
             let message = "a publish request with a producer session must go to one partition: specify `partition`, or \
              send one request per partition";
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-    let choice = (!candidates.is_named).then_some(Choice { among, of, goes_on });
-    let checked = gateway.check_admitted(row, partition, batch, awaited, room, Sender::Client(choice))?;
-    gateway.finish_publish(gateway.queue_in_time(checked).await?).await.map_err(just_grown)
+    let choice = (!candidates.is_explicit).then_some(KeyPartitioning { assumed_partitions: partition_count, current_partitions: current_count, continues_sequence });
+    let checked = gateway.check_admitted(row, partition, batch, ack_policy, memory, BatchSource::Client(choice))?;
+    gateway.finish_publish(gateway.enqueue(checked).await?).await.map_err(map_partitions_changed)
 }
 
 /// Looks for a batch in a former partition of its keys, without ever storing it there.
-async fn look_up(gateway: &Gateway, asked: CheckedBatch) -> Result<Lookup, ApiError> {
-    let batch = asked.publish.batch.clone();
-    let mut begun = gateway.queue_in_time(asked).await?;
-    match gateway.outcome(&mut begun).await? {
-        Err(Reject::PartitionsChanged { is_next, .. }) => {
-            Ok(Lookup::Not { is_next, held: begun.give_back() })
+async fn find_duplicate(gateway: &Gateway, probe: CheckedBatch) -> Result<Lookup, ApiError> {
+    let batch = probe.publish.batch.clone();
+    let mut queued = gateway.enqueue(probe).await?;
+    match gateway.wait_for_ack(&mut queued).await? {
+        Err(Rejection::PartitionsChanged { is_next, .. }) => {
+            Ok(Lookup::NotFound { is_next, memory: queued.into_memory() })
         }
-        Ok(ack) if ack.duplicate && !is_at(gateway, &ack, batch).await? => {
-            Ok(Lookup::Not { is_next: false, held: begun.give_back() })
+        Ok(ack) if ack.duplicate && !matches_stored(gateway, &ack, batch).await? => {
+            Ok(Lookup::NotFound { is_next: false, memory: queued.into_memory() })
         }
-        result => gateway.finish_acknowledged(&begun, result).await.map(Lookup::Here),
+        result => gateway.finish_acknowledged(&queued, result).await.map(Lookup::Found),
     }
 }
 
 /// Returns whether the events at the acknowledged offset are those of `batch`. A client that numbers each partition's
 /// events from 0 may use the same sequence for different events.
-async fn is_at(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
-    let (lane, at) = (ack.lane, ack.base_offset);
+async fn matches_stored(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
+    let (lane, offset) = (ack.lane, ack.base_offset);
     let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
-    let here = |_| read_with_room(&gateway.budgets().delivery, 1, || gateway.reads().read_here(lane, at, 1));
-    let there = async |node, _| {
-        let read = || gateway.reads().peers().read_lane(node, lane, at, 1);
-        Ok((read_with_room(&gateway.budgets().delivery, 1, read).await?, BTreeSet::new()))
+    let local = |_| read_with_permit(&gateway.budgets().delivery, 1, || gateway.reads().read_local(lane, offset, 1));
+    let remote = async |node, _| {
+        let read = || gateway.reads().peers().read_lane(node, lane, offset, 1);
+        Ok((read_with_permit(&gateway.budgets().delivery, 1, read).await?, BTreeSet::new()))
     };
-    let read = gateway.reads().gather_all([shard], here, there).await?;
-    let mut found = read.iter().flat_map(|(batches, ..)| batches);
-    Ok(found.find(|found| found.base == at).is_none_or(|found| are_the_same(found.batch.clone(), batch)))
+    let read = gateway.reads().gather_all([shard], local, remote).await?;
+    let mut stored = read.iter().flat_map(|(batches, ..)| batches);
+    Ok(stored.find(|stored| stored.base == offset).is_none_or(|stored| have_same_events(stored.batch.clone(), batch)))
 }
 
 /// Makes PARTITIONS_CHANGED retryable. It means that the partition's leader knows of more partitions than this node.
-fn just_grown(error: ApiError) -> ApiError {
+fn map_partitions_changed(error: ApiError) -> ApiError {
     if error.reason != Reason::PartitionsChanged {
         return error;
     }
@@ -159,19 +159,19 @@ fn just_grown(error: ApiError) -> ApiError {
 
 /// Returns whether two batches have the same events. Timestamps are ignored, because they may be the time of the
 /// attempt.
-fn are_the_same(one: Bytes, other: Bytes) -> bool {
-    let events = |batch| decode(batch, &Limits::STORED).map(|all| all.map(|record| record.event));
-    let (Ok(one), Ok(other)) = (events(one), events(other)) else { return false };
-    one.map(|event| (event.key, event.value, event.headers))
-        .eq(other.map(|event| (event.key, event.value, event.headers)))
+fn have_same_events(left: Bytes, right: Bytes) -> bool {
+    let events = |batch| decode(batch, &Limits::STORED).map(|records| records.map(|record| record.event));
+    let (Ok(left), Ok(right)) = (events(left), events(right)) else { return false };
+    left.map(|event| (event.key, event.value, event.headers))
+        .eq(right.map(|event| (event.key, event.value, event.headers)))
 }
 
 enum Lookup {
-    Here(v1::PublishedBatch),
+    Found(v1::PublishedBatch),
     /// `is_next` is true if the batch's sequence would have been its producer's next in that partition.
-    Not {
+    NotFound {
         is_next: bool,
-        held: BatchMemory,
+        memory: BatchMemory,
     },
 }
 
@@ -190,7 +190,7 @@ mod tests {
             settings: StreamSettings { partitions, ..StreamSettings::default() },
             created_at: Timestamp(1),
             version: 1 + grown_from.len() as u64,
-            grown_from: grown_from.to_vec(),
+            past_partition_counts: grown_from.to_vec(),
         }
     }
 
@@ -199,49 +199,49 @@ mod tests {
     }
 
     #[test]
-    fn a_publish_is_looked_for_wherever_its_keys_were_once_a_partition() {
+    fn candidates_list_each_former_partition_once() {
         let row = row(12, &[1, 2, 4]);
         for key in 0..100 {
             let events = [keyed(key), keyed(key)];
             let candidates = Candidates::new(&row, &events, 0);
-            let of = |among| partition_for_key(events[0].key.as_ref().expect("a key"), among);
-            let mut expected = vec![of(12)];
-            for among in [4, 2, 1] {
-                if !expected.contains(&of(among)) {
-                    expected.push(of(among));
+            let partition_for = |partition_count| partition_for_key(events[0].key.as_ref().expect("a key"), partition_count);
+            let mut expected = vec![partition_for(12)];
+            for partition_count in [4, 2, 1] {
+                if !expected.contains(&partition_for(partition_count)) {
+                    expected.push(partition_for(partition_count));
                 }
             }
-            let found: Vec<Partition> = candidates
-                .now
+            let actual: Vec<Partition> = candidates
+                .current
                 .iter()
-                .chain(&candidates.before)
+                .chain(&candidates.previous)
                 .map(|candidate| candidate.partition)
                 .collect();
-            assert_eq!(found, expected);
+            assert_eq!(actual, expected);
         }
     }
 
     /// While the stream had one partition, all keys shared it.
     #[test]
-    fn keys_that_were_together_once_are_looked_for_there_alone() {
+    fn split_keys_have_only_their_former_partition() {
         let row = row(8, &[1, 8]);
         let other = (1..).find(|key| {
-            let of = |key| partition_of(&keyed(key), 0, 8);
-            of(*key) != of(0)
+            let partition_for = |key| partition_of(&keyed(key), 0, 8);
+            partition_for(*key) != partition_for(0)
         });
         let events = [keyed(0), keyed(other.expect("another partition"))];
         let candidates = Candidates::new(&row, &events, 0);
         assert_eq!(
-            (candidates.now, candidates.before),
-            (None, vec![Candidate { partition: Partition(0), among: 1 }])
+            (candidates.current, candidates.previous),
+            (None, vec![Candidate { partition: Partition(0), partition_count: 1 }])
         );
     }
 
     #[test]
-    fn a_named_partition_is_the_same_however_many_there_are() {
+    fn explicit_partition_has_no_former_candidates() {
         let events = [v1::Event { partition: Some(3), ..keyed(1) }];
         let candidates = Candidates::new(&row(8, &[4]), &events, 0);
-        assert!(candidates.is_named && candidates.before.is_empty());
-        assert_eq!(candidates.now.expect("one").partition, Partition(3));
+        assert!(candidates.is_explicit && candidates.previous.is_empty());
+        assert_eq!(candidates.current.expect("one").partition, Partition(3));
     }
 }

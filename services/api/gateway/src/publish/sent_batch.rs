@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use meridian_batch::{BatchInfo, Step, TakenStep, Traces};
+use meridian_batch::{BatchInfo, Step, CompletedStep, Traces};
 use meridian_shard::Ack;
 use meridian_types::StreamId;
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ pub struct SentBatch {
     pub bytes: usize,
     /// Number of regions that must store the batch before it is acknowledged.
     pub regions: u32,
-    begun: Instant,
+    started: Instant,
     /// The batch itself, if tracing is enabled.
     traced: Option<Bytes>,
 }
@@ -29,7 +29,7 @@ impl SentBatch {
         stream: StreamId,
         info: &BatchInfo,
         batch: &Bytes,
-        begun: Instant,
+        started: Instant,
         traces: Option<&Arc<dyn Traces>>,
     ) -> Self {
         Self {
@@ -37,21 +37,21 @@ impl SentBatch {
             events: info.events,
             bytes: batch.len(),
             regions: 1,
-            begun,
+            started,
             traced: traces.map(|_| batch.clone()),
         }
     }
 
     /// Sets the number of regions that must store the batch.
-    pub fn for_regions(self, regions: u32) -> Self {
+    pub fn with_regions(self, regions: u32) -> Self {
         Self { regions, ..self }
     }
 
     /// Records the time from receipt to acknowledgement.
-    pub fn acknowledged(&self, ack: &Ack, metrics: &Metrics, traces: Option<&Arc<dyn Traces>>) {
-        let took = self.begun.elapsed();
-        let is_taken = traces.zip(self.traced.as_ref()).is_some_and(|(traces, batch)| {
-            traces.take(TakenStep {
+    pub fn record_ack(&self, ack: &Ack, metrics: &Metrics, traces: Option<&Arc<dyn Traces>>) {
+        let elapsed = self.started.elapsed();
+        let is_traced = traces.zip(self.traced.as_ref()).is_some_and(|(traces, batch)| {
+            traces.record(CompletedStep {
                 step: Step::Publish,
                 lane: ack.lane,
                 base: ack.base_offset,
@@ -59,13 +59,13 @@ impl SentBatch {
                 batch: batch.clone(),
                 from: ack.base_offset,
                 not_before: None,
-                began: SystemTime::now() - took,
-                took,
-                latency: Some(took),
+                started_at: SystemTime::now() - elapsed,
+                duration: elapsed,
+                latency: Some(elapsed),
             })
         });
-        if !is_taken {
-            metrics.publish_seconds.observe(took.as_secs_f64(), None, None);
+        if !is_traced {
+            metrics.publish_seconds.observe(elapsed.as_secs_f64(), None, None);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use meridian_batch::{Step, TakenStep, Traces};
+use meridian_batch::{Step, CompletedStep, Traces};
 use meridian_types::{Clock, Hlc, Lane, Offset, StreamId, Timestamp};
 
 use crate::gateway::Gateway;
@@ -15,20 +15,20 @@ use meridian_transport::metrics::Metrics;
 pub fn count_delivered(gateway: &Gateway, stream: StreamId, events: u64, bytes: u64) {
     gateway.metrics().delivered_events.inc_by(events);
     gateway.metrics().delivered_bytes.inc_by(bytes);
-    gateway.stream_counts().of(stream).delivered(events, bytes);
+    gateway.stream_counts().for_stream(stream).record_delivered(events, bytes);
 }
 
 /// Tracks the batches from one read of a lane until they are sent.
-pub(crate) struct Delivered {
+pub(crate) struct DeliveryTracker {
     lane: Lane,
     /// Events older than this are filtered out.
     not_before: Option<Timestamp>,
     /// The tracer and the time at which delivery of these batches started.
     traces: Option<(Arc<dyn Traces>, SystemTime)>,
-    batches: Vec<Batch>,
+    batches: Vec<TrackedBatch>,
 }
 
-struct Batch {
+struct TrackedBatch {
     hlc: Hlc,
     base: Offset,
     from: Offset,
@@ -37,7 +37,7 @@ struct Batch {
     bytes: Option<Bytes>,
 }
 
-impl Delivered {
+impl DeliveryTracker {
     pub fn new(lane: Lane, not_before: Option<Timestamp>, traces: Option<&Arc<dyn Traces>>) -> Self {
         let traces = traces.map(|traces| (traces.clone(), SystemTime::now()));
         Self { lane, not_before, traces, batches: Vec::new() }
@@ -47,19 +47,19 @@ impl Delivered {
     pub fn add(&mut self, batch: &LaneBatch, from: Offset) {
         let bytes = self.traces.as_ref().map(|_| batch.batch.clone());
         let (hlc, base, events) = (Hlc(batch.hlc), batch.base, batch.events);
-        self.batches.push(Batch { hlc, base, from, events, bytes });
+        self.batches.push(TrackedBatch { hlc, base, from, events, bytes });
     }
 
     /// Records that the batches were sent. Batches published before `subscribed_at` are excluded from the latency
     /// metric.
-    pub fn sent(self, came: Timestamp, clock: &dyn Clock, metrics: &Metrics) {
+    pub fn record_sent(self, subscribed_at: Timestamp, clock: &dyn Clock, metrics: &Metrics) {
         let now = clock.now();
-        for Batch { hlc, base, from, events, bytes } in self.batches {
+        for TrackedBatch { hlc, base, from, events, bytes } in self.batches {
             let published = hlc.time();
             let age = Duration::from_millis(now.0.saturating_sub(published.0));
-            let latency = (published >= came).then_some(age);
-            let is_taken = self.traces.as_ref().zip(bytes).is_some_and(|((traces, began), batch)| {
-                traces.take(TakenStep {
+            let latency = (published >= subscribed_at).then_some(age);
+            let is_traced = self.traces.as_ref().zip(bytes).is_some_and(|((traces, began), batch)| {
+                traces.record(CompletedStep {
                     step: Step::Deliver,
                     lane: self.lane,
                     base,
@@ -67,12 +67,12 @@ impl Delivered {
                     batch,
                     from,
                     not_before: self.not_before,
-                    began: *began,
-                    took: began.elapsed().unwrap_or_default(),
+                    started_at: *began,
+                    duration: began.elapsed().unwrap_or_default(),
                     latency,
                 })
             });
-            if let Some(latency) = latency.filter(|_| !is_taken) {
+            if let Some(latency) = latency.filter(|_| !is_traced) {
                 metrics.end_to_end_seconds.observe(latency.as_secs_f64(), None, None);
             }
         }
@@ -87,10 +87,10 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Taken(Mutex<Vec<TakenStep>>);
+    struct RecordingTracer(Mutex<Vec<CompletedStep>>);
 
-    impl Traces for Taken {
-        fn take(&self, step: TakenStep) -> bool {
+    impl Traces for RecordingTracer {
+        fn record(&self, step: CompletedStep) -> bool {
             self.0.lock().push(step);
             self.0.lock().len() == 1
         }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     /// Returns the count and the sum, in seconds, of the end-to-end latency histogram.
-    fn observed(metrics: &Metrics) -> (String, String) {
+    fn latency_count_and_sum(metrics: &Metrics) -> (String, String) {
         let text = metrics.encode();
         let value = |name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -118,28 +118,28 @@ mod tests {
     }
 
     #[test]
-    fn only_what_came_after_the_subscriber_is_measured() {
+    fn measures_only_batches_published_after_subscribing() {
         let (metrics, clock) = (Metrics::default(), ManualClock::new(Timestamp(5_000)));
-        let mut delivered = Delivered::new(Lane::default(), None, None);
+        let mut tracker = DeliveryTracker::new(Lane::default(), None, None);
         for (base, published) in [(0, 999), (2, 1_000), (4, 4_500), (6, 5_001)] {
-            delivered.add(&batch(base, published), Offset(base));
+            tracker.add(&batch(base, published), Offset(base));
         }
-        delivered.sent(Timestamp(1_000), &clock, &metrics);
-        assert_eq!(observed(&metrics), ("3".to_owned(), "4.5".to_owned()));
+        tracker.record_sent(Timestamp(1_000), &clock, &metrics);
+        assert_eq!(latency_count_and_sum(&metrics), ("3".to_owned(), "4.5".to_owned()));
     }
 
     #[test]
-    fn who_traces_also_measures_what_it_takes() {
+    fn traced_batches_are_measured_by_the_tracer() {
         let (metrics, clock) = (Metrics::default(), ManualClock::new(Timestamp(5_000)));
-        let taken = Arc::new(Taken::default());
-        let traces: Arc<dyn Traces> = taken.clone();
-        let mut delivered = Delivered::new(Lane::default(), Some(Timestamp(7)), Some(&traces));
-        delivered.add(&batch(0, 4_000), Offset(1));
-        delivered.add(&batch(2, 3_000), Offset(2));
-        delivered.sent(Timestamp(0), &clock, &metrics);
-        assert_eq!(observed(&metrics), ("1".to_owned(), "2.0".to_owned()), "the one that was not taken");
-        let taken = taken.0.lock();
-        let first = &taken[0];
+        let recorder = Arc::new(RecordingTracer::default());
+        let traces: Arc<dyn Traces> = recorder.clone();
+        let mut tracker = DeliveryTracker::new(Lane::default(), Some(Timestamp(7)), Some(&traces));
+        tracker.add(&batch(0, 4_000), Offset(1));
+        tracker.add(&batch(2, 3_000), Offset(2));
+        tracker.record_sent(Timestamp(0), &clock, &metrics);
+        assert_eq!(latency_count_and_sum(&metrics), ("1".to_owned(), "2.0".to_owned()), "the one that was not taken");
+        let recorder = recorder.0.lock();
+        let first = &recorder[0];
         assert_eq!((first.step, first.base, first.from), (Step::Deliver, Offset(0), Offset(1)));
         assert_eq!((first.not_before, first.latency), (Some(Timestamp(7)), Some(Duration::from_secs(1))));
     }

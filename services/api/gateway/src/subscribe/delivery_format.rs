@@ -12,21 +12,21 @@ use meridian_wire::{ApiError, Message as _, Reason, v1};
 use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::{Format, From};
 
-use crate::gateway::audience::Form;
-use crate::subscribe::newest_by_key::{NewestByKey, StoredAt};
+use crate::gateway::audience::ResponseForm;
+use crate::subscribe::newest_by_key::{NewestByKey, EventPosition};
 use crate::subscribe::time_filter::TimeFilter;
 use meridian_reads::lane_read::LaneBatch;
 
 /// The default message size limit of gRPC clients.
-const DEFAULT_MESSAGE: u64 = 4 << 20;
+const DEFAULT_MESSAGE_BYTES: u64 = 4 << 20;
 /// Large enough for any cursor, and for any event of a stream with the default event size limit.
-const LEAST_MESSAGE: u64 = 2 << 20;
+const MIN_MESSAGE_BYTES: u64 = 2 << 20;
 /// Upper bound on the size of a response, excluding its batch.
-pub(crate) const ANSWER_OVERHEAD: usize = 96;
+pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 96;
 /// Maximum total size of the events in one response, unless a single event is larger.
-const EVENTS_TOGETHER: usize = 60 * 1024;
+const MAX_EVENTS_RESPONSE_BYTES: usize = 60 * 1024;
 /// Added to each event's size, so that an empty event still costs credit.
-const EVENT_PREFIX: usize = 4;
+const EVENT_OVERHEAD_BYTES: usize = 4;
 
 /// The format that a reader asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub(crate) struct DeliveryFormat {
 
 /// A response, and the credit that it costs.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub(crate) struct ResponsePart {
     pub response: Out,
     pub credit: u64,
 }
@@ -48,22 +48,22 @@ impl DeliveryFormat {
     ///
     /// # Errors
     /// INVALID_ARGUMENT if the format is unknown or the message limit is too small.
-    pub fn of(start: &v1::SubscribeStart) -> Result<Self, ApiError> {
-        let refused = |message: String| ApiError::new(Reason::InvalidArgument, message);
+    pub fn from_request(start: &v1::SubscribeStart) -> Result<Self, ApiError> {
+        let invalid = |message: String| ApiError::new(Reason::InvalidArgument, message);
         let format = Format::try_from(start.format).map_err(|_| {
-            refused(format!(
+            invalid(format!(
                 "this node does not support format {}; use FORMAT_EVENTS, or omit the format",
                 start.format
             ))
         })?;
         let message_bytes = match start.max_message_bytes {
-            0 => DEFAULT_MESSAGE,
-            bytes if bytes < LEAST_MESSAGE => {
+            0 => DEFAULT_MESSAGE_BYTES,
+            bytes if bytes < MIN_MESSAGE_BYTES => {
                 let message = format!(
                     "max_message_bytes is {bytes}, but a single event can be larger; set \
-                     max_message_bytes to at least {LEAST_MESSAGE}"
+                     max_message_bytes to at least {MIN_MESSAGE_BYTES}"
                 );
-                return Err(refused(message).with("least", LEAST_MESSAGE));
+                return Err(invalid(message).with("least", MIN_MESSAGE_BYTES));
             }
             bytes => bytes,
         };
@@ -82,7 +82,7 @@ impl DeliveryFormat {
     }
 
     /// Returns the timestamp below which events are omitted, if the reader receives individual events.
-    pub fn earliest(&self) -> Option<Timestamp> {
+    pub fn min_event_time(&self) -> Option<Timestamp> {
         self.time_filter.0.filter(|_| self.as_events)
     }
 
@@ -93,21 +93,21 @@ impl DeliveryFormat {
 
     /// Returns the form in which responses can be shared with other subscribers. `None` for time-filtered events, which
     /// hardly any other reader would share.
-    pub fn form(&self) -> Option<Form> {
-        match self.earliest() {
+    pub fn shared_form(&self) -> Option<ResponseForm> {
+        match self.min_event_time() {
             Some(_) => None,
-            None if self.as_events => Some(Form::Events),
-            None => Some(Form::Batches),
+            None if self.as_events => Some(ResponseForm::Events),
+            None => Some(ResponseForm::Batches),
         }
     }
 
     /// Returns whether `batch` can be sent unchanged.
-    pub fn takes_whole(&self, batch: &LaneBatch) -> bool {
-        !self.as_events && batch.batch.len().saturating_add(ANSWER_OVERHEAD) <= self.message_bytes
+    pub fn sends_whole(&self, batch: &LaneBatch) -> bool {
+        !self.as_events && batch.batch.len().saturating_add(RESPONSE_OVERHEAD_BYTES) <= self.message_bytes
     }
 
     /// Returns an upper bound on the extra memory needed to split `batch`, in bytes.
-    pub fn room_for_parts(&self, batch: &LaneBatch) -> u64 {
+    pub fn split_memory_bound(&self, batch: &LaneBatch) -> u64 {
         let codec = BatchView::new(&batch.batch).ok().and_then(|view| view.codec());
         let records = if codec == Some(Codec::None) { 0 } else { BATCH_BYTES };
         (records + self.part_bytes()) as u64
@@ -122,28 +122,28 @@ impl DeliveryFormat {
     ///
     /// # Errors
     /// Fails if the batch is damaged.
-    pub fn parts(self, lane: Lane, batch: LaneBatch, first: Offset) -> Result<Parts, BatchError> {
+    pub fn split(self, lane: Lane, batch: LaneBatch, first: Offset) -> Result<BatchSplitter, BatchError> {
         let epoch = BatchView::new(&batch.batch)?.partition_leader_epoch();
         let mut records = decode(batch.batch, &Limits::STORED)?;
         let info = *records.info();
         for _ in batch.base.0..first.0 {
             records.next();
         }
-        Ok(Parts {
+        Ok(BatchSplitter {
             format: self,
             lane,
             hlc: batch.hlc,
             base: batch.base,
             epoch,
             info,
-            left_out: LeftOut { first, events: Vec::new() },
+            omitted: OmittedEvents { first, mask: Vec::new() },
             records: records.peekable(),
         })
     }
 }
 
 /// Builds the response for an unchanged batch.
-pub(crate) fn whole(lane: Lane, batch: LaneBatch, first: Offset) -> Part {
+pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first: Offset) -> ResponsePart {
     let credit = batch.batch.len() as u64;
     let batch = v1::Batch {
         lane: Some(lane.into()),
@@ -153,96 +153,96 @@ pub(crate) fn whole(lane: Lane, batch: LaneBatch, first: Offset) -> Part {
         first_wanted: first.0,
         batch: batch.batch,
     };
-    Part { response: Out::Batch(batch), credit }
+    ResponsePart { response: Out::Batch(batch), credit }
 }
 
 /// Builds the response for offsets `[first, next)`, which contain no events for the reader.
-pub(crate) fn skipped(lane: Lane, first: Offset, next: Offset) -> Part {
+pub(crate) fn skipped_response(lane: Lane, first: Offset, next: Offset) -> ResponsePart {
     let skipped = v1::Skipped { lane: Some(lane.into()), first: first.0, next: next.0 };
-    Part { response: Out::Skipped(skipped), credit: 0 }
+    ResponsePart { response: Out::Skipped(skipped), credit: 0 }
 }
 
 /// Iterator over the responses into which a batch is split.
-pub(crate) struct Parts {
+pub(crate) struct BatchSplitter {
     format: DeliveryFormat,
     lane: Lane,
     hlc: u64,
     base: Offset,
     epoch: LogEpoch,
     info: BatchInfo,
-    left_out: LeftOut,
+    omitted: OmittedEvents,
     records: Peekable<Records>,
 }
 
 /// The events of a batch that the reader does not receive.
-struct LeftOut {
+struct OmittedEvents {
     first: Offset,
     /// One flag per event, starting at `first`. Empty if nothing is omitted.
-    events: Vec<bool>,
+    mask: Vec<bool>,
 }
 
-impl LeftOut {
-    fn has(&self, offset: Offset) -> bool {
-        usize::try_from(offset.0 - self.first.0).is_ok_and(|at| self.events.get(at) == Some(&true))
+impl OmittedEvents {
+    fn contains(&self, offset: Offset) -> bool {
+        usize::try_from(offset.0 - self.first.0).is_ok_and(|index| self.mask.get(index) == Some(&true))
     }
 }
 
-impl Parts {
+impl BatchSplitter {
     /// Omits the events that a latest-by-key reader must not receive. Must be called before iterating.
     ///
     /// # Errors
     /// Fails if there are too many keys.
-    pub fn sift(&mut self, newest: &mut NewestByKey) -> Result<(), ApiError> {
-        let mut left_out = Vec::with_capacity(self.records.len());
+    pub fn filter_superseded(&mut self, newest: &mut NewestByKey) -> Result<(), ApiError> {
+        let mut omitted = Vec::with_capacity(self.records.len());
         for record in self.records.clone() {
-            left_out.push(!newest.gives(&record.event, StoredAt::new(self.hlc, self.lane, record.offset))?);
+            omitted.push(!newest.should_deliver(&record.event, EventPosition::new(self.hlc, self.lane, record.offset))?);
         }
-        if left_out.contains(&true) {
-            self.left_out.events = left_out;
+        if omitted.contains(&true) {
+            self.omitted.mask = omitted;
         }
         Ok(())
     }
 
     /// Returns whether no event is omitted.
-    pub fn are_all_given(&self) -> bool {
-        self.left_out.events.is_empty()
+    pub fn delivers_all(&self) -> bool {
+        self.omitted.mask.is_empty()
     }
 
     /// Returns the number of events that are not omitted.
-    pub fn given(&self) -> u64 {
-        let left_out = self.left_out.events.iter().filter(|is_left_out| **is_left_out).count();
-        (self.records.len() - left_out) as u64
+    pub fn delivered_count(&self) -> u64 {
+        let omitted = self.omitted.mask.iter().filter(|is_omitted| **is_omitted).count();
+        (self.records.len() - omitted) as u64
     }
 
     /// Consumes the next run of omitted events and returns a `Skipped` response for it.
-    fn pass(&mut self) -> Option<Part> {
+    fn skip_omitted(&mut self) -> Option<ResponsePart> {
         let first = self.records.peek()?.offset;
         let mut next = first;
-        while let Some(record) = self.records.next_if(|record| self.left_out.has(record.offset)) {
+        while let Some(record) = self.records.next_if(|record| self.omitted.contains(record.offset)) {
             next = record.offset.plus(1);
         }
-        (next > first).then(|| skipped(self.lane, first, next))
+        (next > first).then(|| skipped_response(self.lane, first, next))
     }
 
     /// Returns the memory needed in addition to the batch itself.
-    pub fn bytes(&self) -> u64 {
+    pub fn memory_bytes(&self) -> u64 {
         let records = if self.info.codec == Codec::None { 0 } else { self.info.uncompressed_bytes };
         (records + self.format.part_bytes()) as u64
     }
 
     /// Builds the next smaller batch. Events keep their producer sequences.
-    fn batch(&mut self) -> Option<Result<Part, BatchError>> {
+    fn next_batch(&mut self) -> Option<Result<ResponsePart, BatchError>> {
         let Record { offset: first, event } = self.records.next()?;
-        let batch_bytes = self.format.message_bytes - ANSWER_OVERHEAD;
+        let batch_bytes = self.format.message_bytes - RESPONSE_OVERHEAD_BYTES;
         let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
-        if self.left_out.events.is_empty() {
-            builder = builder.with_room_for(self.info.uncompressed_bytes.min(batch_bytes));
+        if self.omitted.mask.is_empty() {
+            builder = builder.with_capacity(self.info.uncompressed_bytes.min(batch_bytes));
         }
         if let Some(producer) = self.info.producer {
             // Batches have far fewer events than `u32::MAX`.
-            let before = u32::try_from(first.0 - self.base.0).unwrap_or(u32::MAX);
+            let preceding = u32::try_from(first.0 - self.base.0).unwrap_or(u32::MAX);
             builder =
-                builder.with_producer(Producer { sequence: producer.sequence.plus(before), ..producer });
+                builder.with_producer(Producer { sequence: producer.sequence.plus(preceding), ..producer });
         }
         // An event larger than the message limit is sent alone. The reader either accepts it or gets a gRPC error that
         // states its size.
@@ -251,7 +251,7 @@ impl Parts {
         }
         builder = builder.with_limits(Limits { batch_bytes, ..Limits::STORED });
         while let Some(record) = self.records.peek()
-            && !self.left_out.has(record.offset)
+            && !self.omitted.contains(record.offset)
         {
             match builder.push(&record.event) {
                 Ok(()) => drop(self.records.next()),
@@ -262,7 +262,7 @@ impl Parts {
         let events = builder.events();
         Some(builder.build().map(|batch| {
             let batch = stamped(batch, first, self.epoch);
-            whole(
+            batch_response(
                 self.lane,
                 LaneBatch { base: first, events, hlc: self.hlc, batch, fate: Default::default() },
                 first,
@@ -270,18 +270,18 @@ impl Parts {
         }))
     }
 
-    fn events(&mut self) -> Option<Part> {
+    fn next_events(&mut self) -> Option<ResponsePart> {
         let (mut events, mut bytes) = (Vec::new(), 0);
-        while bytes < EVENTS_TOGETHER
+        while bytes < MAX_EVENTS_RESPONSE_BYTES
             && let Some(record) = self.records.peek()
         {
-            if self.left_out.has(record.offset) || !self.format.time_filter.wants(record.event.timestamp) {
+            if self.omitted.contains(record.offset) || !self.format.time_filter.matches(record.event.timestamp) {
                 self.records.next();
                 continue;
             }
-            let event = stored(record);
-            let size = event.encoded_len() + EVENT_PREFIX;
-            if bytes > 0 && bytes + size > EVENTS_TOGETHER {
+            let event = event_to_wire(record);
+            let size = event.encoded_len() + EVENT_OVERHEAD_BYTES;
+            if bytes > 0 && bytes + size > MAX_EVENTS_RESPONSE_BYTES {
                 break;
             }
             bytes += size;
@@ -290,12 +290,12 @@ impl Parts {
         }
         let credit = bytes as u64;
         let lane = Some(self.lane.into());
-        let answer = v1::Events { lane, hlc: self.hlc, credit_bytes: credit, events };
-        (bytes > 0).then_some(Part { response: Out::Events(answer), credit })
+        let response = v1::Events { lane, hlc: self.hlc, credit_bytes: credit, events };
+        (bytes > 0).then_some(ResponsePart { response: Out::Events(response), credit })
     }
 }
 
-fn stored(record: &Record) -> v1::StoredEvent {
+fn event_to_wire(record: &Record) -> v1::StoredEvent {
     let event = &record.event;
     let headers = event.headers.iter().map(|h| v1::Header { key: h.key.clone(), value: h.value.clone() });
     v1::StoredEvent {
@@ -307,14 +307,14 @@ fn stored(record: &Record) -> v1::StoredEvent {
     }
 }
 
-impl Iterator for Parts {
-    type Item = Result<Part, BatchError>;
+impl Iterator for BatchSplitter {
+    type Item = Result<ResponsePart, BatchError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.format.as_events {
-            return self.events().map(Ok);
+            return self.next_events().map(Ok);
         }
-        self.pass().map(Ok).or_else(|| self.batch())
+        self.skip_omitted().map(Ok).or_else(|| self.next_batch())
     }
 }
 

@@ -21,7 +21,7 @@ fn event(number: u32, bytes: usize) -> Event {
     }
 }
 
-fn run(events: u32, bytes: usize, codec: Codec) -> LaneBatch {
+fn lane_batch(events: u32, bytes: usize, codec: Codec) -> LaneBatch {
     let producer = Producer {
         id: ProducerId(4),
         epoch: ProducerEpoch(1),
@@ -40,42 +40,42 @@ fn run(events: u32, bytes: usize, codec: Codec) -> LaneBatch {
     }
 }
 
-fn shape(max_message_bytes: u64, format: Format) -> DeliveryFormat {
+fn delivery_format(max_message_bytes: u64, format: Format) -> DeliveryFormat {
     let start =
         v1::SubscribeStart { max_message_bytes, format: format.into(), ..v1::SubscribeStart::default() };
-    DeliveryFormat::of(&start).unwrap()
+    DeliveryFormat::from_request(&start).unwrap()
 }
 
-fn encoded(response: &Out) -> usize {
+fn encoded_len(response: &Out) -> usize {
     v1::SubscribeResponse { response: Some(response.clone()) }.encoded_len()
 }
 
 #[test]
-fn a_batch_stays_as_it_is_where_it_fits() {
-    let run = run(1000, 1000, Codec::None);
-    let size = run.batch.len() as u64;
-    assert!(shape(0, Format::Unspecified).takes_whole(&run));
-    let large = LaneBatch { batch: Bytes::from(vec![0; 4 << 20]), ..run.clone() };
-    assert!(!shape(0, Format::Unspecified).takes_whole(&large));
-    assert!(shape(5 << 20, Format::Unspecified).takes_whole(&large));
-    assert!(!shape(5 << 20, Format::Events).takes_whole(&run));
-    let Part { response, credit } = whole(LANE, run, BASE);
+fn sends_batch_unchanged_if_it_fits() {
+    let source = lane_batch(1000, 1000, Codec::None);
+    let size = source.batch.len() as u64;
+    assert!(delivery_format(0, Format::Unspecified).sends_whole(&source));
+    let large = LaneBatch { batch: Bytes::from(vec![0; 4 << 20]), ..source.clone() };
+    assert!(!delivery_format(0, Format::Unspecified).sends_whole(&large));
+    assert!(delivery_format(5 << 20, Format::Unspecified).sends_whole(&large));
+    assert!(!delivery_format(5 << 20, Format::Events).sends_whole(&source));
+    let ResponsePart { response, credit } = batch_response(LANE, source, BASE);
     assert_eq!(credit, size);
-    assert!(encoded(&response) <= size as usize + ANSWER_OVERHEAD, "with the largest numbers there are");
+    assert!(encoded_len(&response) <= size as usize + RESPONSE_OVERHEAD_BYTES, "with the largest numbers there are");
 }
 
 #[test]
-fn a_large_batch_comes_as_several_with_the_same_events_at_the_same_offsets() {
+fn splits_large_batch_preserving_events_and_offsets() {
     for codec in [Codec::None, Codec::Zstd] {
-        let run = run(7000, 1000, codec);
-        let shape = shape(2 << 20, Format::Unspecified);
+        let source = lane_batch(7000, 1000, codec);
+        let delivery_format = delivery_format(2 << 20, Format::Unspecified);
         for first in [0, 1, 4321, 6999] {
-            let parts = shape.parts(LANE, run.clone(), BASE.plus(first)).unwrap();
-            assert!(parts.bytes() <= shape.room_for_parts(&run));
+            let parts = delivery_format.split(LANE, source.clone(), BASE.plus(first)).unwrap();
+            assert!(parts.memory_bytes() <= delivery_format.split_memory_bound(&source));
             let (mut next, mut sizes) = (first as u32, Vec::new());
             for part in parts {
-                let Part { response, credit } = part.unwrap();
-                assert!(encoded(&response) <= 2 << 20);
+                let ResponsePart { response, credit } = part.unwrap();
+                assert!(encoded_len(&response) <= 2 << 20);
                 let Out::Batch(batch) = response else { panic!("{response:?}") };
                 assert_eq!(
                     (batch.lane, batch.hlc, batch.batch.len() as u64),
@@ -105,7 +105,7 @@ fn a_large_batch_comes_as_several_with_the_same_events_at_the_same_offsets() {
             assert_eq!(next, 7000);
             sizes.pop();
             // An event and its header have less than 1,100 bytes.
-            let full = (2 << 20) - ANSWER_OVERHEAD - 1100;
+            let full = (2 << 20) - RESPONSE_OVERHEAD_BYTES - 1100;
             assert!(sizes.iter().all(|size| *size > full), "as few as can be: {sizes:?}");
             assert!(first > 1 || sizes.len() > 1, "several");
         }
@@ -113,15 +113,15 @@ fn a_large_batch_comes_as_several_with_the_same_events_at_the_same_offsets() {
 }
 
 #[test]
-fn events_come_one_by_one_with_all_that_they_have() {
+fn events_format_preserves_all_fields() {
     for (count, bytes, codec) in [(1, 0, Codec::None), (5000, 100, Codec::Lz4), (7, 1_000_000, Codec::None)] {
-        let run = run(count, bytes, codec);
+        let source = lane_batch(count, bytes, codec);
         for first in [0, count / 2] {
             let mut next = first;
-            for part in shape(0, Format::Events).parts(LANE, run.clone(), BASE.plus(first.into())).unwrap() {
-                let Part { response, credit } = part.unwrap();
-                let size = encoded(&response);
-                assert!(size <= EVENTS_TOGETHER + ANSWER_OVERHEAD || size < bytes + 200, "{size}");
+            for part in delivery_format(0, Format::Events).split(LANE, source.clone(), BASE.plus(first.into())).unwrap() {
+                let ResponsePart { response, credit } = part.unwrap();
+                let size = encoded_len(&response);
+                assert!(size <= MAX_EVENTS_RESPONSE_BYTES + RESPONSE_OVERHEAD_BYTES || size < bytes + 200, "{size}");
                 let Out::Events(events) = response else { panic!("{response:?}") };
                 assert_eq!(
                     (events.lane, events.hlc, events.credit_bytes),
@@ -147,14 +147,14 @@ fn events_come_one_by_one_with_all_that_they_have() {
 }
 
 #[test]
-fn events_older_than_wanted_are_left_out_also_of_the_batch_where_the_time_begins() {
-    let run = run(1000, 10, Codec::Lz4);
+fn time_filter_omits_old_events_within_batch() {
+    let source = lane_batch(1000, 10, Codec::Lz4);
     let offsets = |start: v1::SubscribeStart, first: u64| {
         let start = v1::SubscribeStart { format: Format::Events.into(), ..start };
-        let parts = DeliveryFormat::of(&start).unwrap().parts(LANE, run.clone(), BASE.plus(first)).unwrap();
+        let parts = DeliveryFormat::from_request(&start).unwrap().split(LANE, source.clone(), BASE.plus(first)).unwrap();
         let mut offsets = Vec::new();
         for part in parts {
-            let Part { response: Out::Events(events), credit: 1.. } = part.unwrap() else { panic!("events") };
+            let ResponsePart { response: Out::Events(events), credit: 1.. } = part.unwrap() else { panic!("events") };
             offsets.extend(events.events.iter().map(|event| event.offset - BASE.0));
         }
         offsets
@@ -172,32 +172,32 @@ fn events_older_than_wanted_are_left_out_also_of_the_batch_where_the_time_begins
     assert_eq!(offsets(both, 0), [0, 1]);
     assert_eq!(offsets(v1::SubscribeStart::default(), 0).len(), 1000, "without a time all come");
     // A batch reader filters events itself. Whole batches are skipped only if it sets `not_before_ms`.
-    let as_batches = |start: &v1::SubscribeStart| DeliveryFormat::of(start).unwrap().time_filter();
+    let as_batches = |start: &v1::SubscribeStart| DeliveryFormat::from_request(start).unwrap().time_filter();
     assert_eq!(as_batches(&from_time), TimeFilter(None));
-    let asked = v1::SubscribeStart { not_before_ms: Some(time), ..from_time };
-    assert_eq!(as_batches(&asked), TimeFilter(Some(Timestamp(time))));
+    let filtered = v1::SubscribeStart { not_before_ms: Some(time), ..from_time };
+    assert_eq!(as_batches(&filtered), TimeFilter(Some(Timestamp(time))));
 }
 
 #[test]
-fn what_is_left_out_is_skipped_and_the_rest_stays_in_its_place() {
-    let run = run(100, 10, Codec::Lz4);
+fn skips_superseded_events_and_preserves_offsets() {
+    let source = lane_batch(100, 10, Codec::Lz4);
     let start = v1::SubscribeStart { latest_by_key: true, ..Default::default() };
     // These events are superseded by newer ones with the same key.
-    let old = [0, 4, 6, 8, 98];
-    let sifted = |format, first: u32| {
-        let mut newest = NewestByKey::of(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();
-        for (number, after) in old.iter().zip(100..) {
-            newest.gives(&event(*number, 10), StoredAt::new(u64::MAX, LANE, BASE.plus(after))).unwrap();
+    let superseded = [0, 4, 6, 8, 98];
+    let filtered_parts = |format, first: u32| {
+        let mut newest = NewestByKey::from_request(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();
+        for (number, after) in superseded.iter().zip(100..) {
+            newest.should_deliver(&event(*number, 10), EventPosition::new(u64::MAX, LANE, BASE.plus(after))).unwrap();
         }
-        let mut parts = shape(0, format).parts(LANE, run.clone(), BASE.plus(first.into())).unwrap();
-        parts.sift(&mut newest).unwrap();
+        let mut parts = delivery_format(0, format).split(LANE, source.clone(), BASE.plus(first.into())).unwrap();
+        parts.filter_superseded(&mut newest).unwrap();
         parts
     };
     for first in [0, 5, 99] {
-        let expected: Vec<u32> = (first..100).filter(|number| !old.contains(number)).collect();
-        let parts = sifted(Format::Unspecified, first);
-        assert_eq!((parts.given(), parts.are_all_given()), (expected.len() as u64, first == 99));
-        let (mut next, mut given) = (BASE.0 + u64::from(first), Vec::new());
+        let expected: Vec<u32> = (first..100).filter(|number| !superseded.contains(number)).collect();
+        let parts = filtered_parts(Format::Unspecified, first);
+        assert_eq!((parts.delivered_count(), parts.delivers_all()), (expected.len() as u64, first == 99));
+        let (mut next, mut delivered) = (BASE.0 + u64::from(first), Vec::new());
         for part in parts {
             match part.unwrap().response {
                 Out::Skipped(skipped) => {
@@ -208,17 +208,17 @@ fn what_is_left_out_is_skipped_and_the_rest_stays_in_its_place() {
                     assert_eq!((batch.base_offset, batch.first_wanted), (next, next));
                     next += u64::from(batch.events);
                     let records = decode(batch.batch, &Limits::DEFAULT).unwrap();
-                    given.extend(records.map(|record| (record.offset, record.event)));
+                    delivered.extend(records.map(|record| (record.offset, record.event)));
                 }
                 other => panic!("{other:?}"),
             }
         }
         let all = expected.iter().map(|number| (BASE.plus((*number).into()), event(*number, 10)));
-        assert_eq!((next, given), (BASE.0 + 100, all.collect()));
+        assert_eq!((next, delivered), (BASE.0 + 100, all.collect()));
 
         let mut offsets = Vec::new();
-        for part in sifted(Format::Events, first) {
-            let Part { response: Out::Events(events), .. } = part.unwrap() else { panic!("events") };
+        for part in filtered_parts(Format::Events, first) {
+            let ResponsePart { response: Out::Events(events), .. } = part.unwrap() else { panic!("events") };
             offsets.extend(events.events.iter().map(|event| (event.offset - BASE.0) as u32));
         }
         assert_eq!(offsets, expected);
@@ -226,49 +226,49 @@ fn what_is_left_out_is_skipped_and_the_rest_stays_in_its_place() {
 }
 
 #[test]
-fn an_event_that_is_larger_than_a_message_comes_alone() {
+fn sends_oversized_event_alone() {
     let mut builder = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
     for (number, bytes) in [(1, 10), (2, 10), (3, 5 << 20), (4, 10)] {
         builder.push(&event(number, bytes)).unwrap();
     }
     let batch = stamped(builder.build().unwrap(), BASE, EPOCH);
-    let run = LaneBatch { base: BASE, events: 4, hlc: 0, batch, fate: Default::default() };
+    let source = LaneBatch { base: BASE, events: 4, hlc: 0, batch, fate: Default::default() };
     for format in [Format::Unspecified, Format::Events] {
-        let parts = shape(0, format).parts(LANE, run.clone(), BASE).unwrap();
-        let told = parts.map(|part| {
+        let parts = delivery_format(0, format).split(LANE, source.clone(), BASE).unwrap();
+        let summary = parts.map(|part| {
             let response = part.unwrap().response;
             let events = match &response {
                 Out::Batch(batch) => decode(batch.batch.clone(), &Limits::STORED).unwrap().count(),
                 Out::Events(events) => events.events.len(),
                 _ => 0,
             };
-            (events, encoded(&response) >> 20)
+            (events, encoded_len(&response) >> 20)
         });
-        assert_eq!(told.collect::<Vec<_>>(), [(2, 0), (1, 5), (1, 0)], "{format:?}");
+        assert_eq!(summary.collect::<Vec<_>>(), [(2, 0), (1, 5), (1, 0)], "{format:?}");
     }
 }
 
 #[test]
-fn an_event_of_nothing_costs_something() {
+fn empty_event_costs_credit() {
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&Event::default()).unwrap();
-    let run = LaneBatch {
+    let source = LaneBatch {
         base: Offset::ZERO,
         events: 1,
         hlc: 0,
         batch: builder.build().unwrap(),
         fate: Default::default(),
     };
-    let parts: Vec<_> = shape(0, Format::Events).parts(LANE, run, Offset::ZERO).unwrap().collect();
-    let [Ok(Part { response: Out::Events(events), credit: 1.. })] = &parts[..] else { panic!("{parts:?}") };
+    let parts: Vec<_> = delivery_format(0, Format::Events).split(LANE, source, Offset::ZERO).unwrap().collect();
+    let [Ok(ResponsePart { response: Out::Events(events), credit: 1.. })] = &parts[..] else { panic!("{parts:?}") };
     assert_eq!(events.events, [v1::StoredEvent::default()]);
 }
 
 #[test]
-fn what_no_reader_can_take_is_refused() {
-    let refused = |start: v1::SubscribeStart| DeliveryFormat::of(&start).unwrap_err();
-    let small = refused(v1::SubscribeStart { max_message_bytes: 1 << 20, ..Default::default() });
+fn rejects_small_message_limit_and_unknown_format() {
+    let error_for = |start: v1::SubscribeStart| DeliveryFormat::from_request(&start).unwrap_err();
+    let small = error_for(v1::SubscribeStart { max_message_bytes: 1 << 20, ..Default::default() });
     assert_eq!((small.reason, small.metadata["least"].as_str()), (Reason::InvalidArgument, "2097152"));
-    let unknown = refused(v1::SubscribeStart { format: 99, ..Default::default() });
+    let unknown = error_for(v1::SubscribeStart { format: 99, ..Default::default() });
     assert_eq!(unknown.reason, Reason::InvalidArgument);
 }

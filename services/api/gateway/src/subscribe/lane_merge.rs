@@ -16,18 +16,18 @@ use meridian_reads::lane_read::LaneBatch;
 /// `metadata.max.age.ms`.
 const STALE_PUBLISHER_MS: u64 = 10 * 60 * 1000;
 /// The catalog keeps only this many earlier partition counts.
-const KEPT_GROWTHS: usize = 16;
+const MAX_PARTITION_HISTORY: usize = 16;
 
 /// The state of a lane's next undelivered batch.
 #[derive(Clone, Copy, Debug, Default)]
-struct Head {
+struct LaneHead {
     /// Lower bound of the batch's HLC. Exact if the batch is held back.
     hlc: Hlc,
     /// Whether the batch was read but not delivered.
-    is_held: bool,
+    is_held_back: bool,
 }
 
-type Family = BTreeMap<Lane, Head>;
+type Family = BTreeMap<Lane, LaneHead>;
 
 /// Orders the batches of lanes that may share keys.
 ///
@@ -47,16 +47,16 @@ pub(crate) struct LaneMerge {
 
 impl LaneMerge {
     /// Adds new partitions and incarnations.
-    pub fn follow(&mut self, stream: StreamId, origins: &[Origin], partitions: u32, grown_from: &[u32]) {
+    pub fn update_lanes(&mut self, stream: StreamId, origins: &[Origin], partitions: u32, grown_from: &[u32]) {
         if partitions <= self.partitions && origins.len() == self.origins {
             return;
         }
         (self.partitions, self.origins) = (partitions, origins.len());
         self.first_added = grown_from.last().copied();
-        let is_complete = grown_from.len() < KEPT_GROWTHS;
+        let is_complete = grown_from.len() < MAX_PARTITION_HISTORY;
         self.modulus = if is_complete { grown_from.iter().copied().fold(partitions, gcd) } else { 1 };
         self.horizons.clear();
-        let known: Family = std::mem::take(&mut self.families).into_values().flatten().collect();
+        let previous_heads: Family = std::mem::take(&mut self.families).into_values().flatten().collect();
         for &origin in origins {
             let is_restored = origins.iter().any(|other| other.region == origin.region && *other != origin);
             if grown_from.is_empty() && !is_restored {
@@ -64,8 +64,8 @@ impl LaneMerge {
             }
             for partition in (0..partitions).map(Partition) {
                 let lane = Lane { stream, partition, origin };
-                let key = self.key(lane);
-                let head = known.get(&lane).copied().unwrap_or_default();
+                let key = self.family_key(lane);
+                let head = previous_heads.get(&lane).copied().unwrap_or_default();
                 self.families.entry(key).or_default().insert(lane, head);
             }
         }
@@ -76,17 +76,17 @@ impl LaneMerge {
         self.partitions
     }
 
-    fn key(&self, lane: Lane) -> (RegionId, u32) {
+    fn family_key(&self, lane: Lane) -> (RegionId, u32) {
         (lane.origin.region, lane.partition.0 % self.modulus.max(1))
     }
 
-    fn head(&self, lane: Lane) -> Option<Head> {
-        self.families.get(&self.key(lane))?.get(&lane).copied()
+    fn head(&self, lane: Lane) -> Option<LaneHead> {
+        self.families.get(&self.family_key(lane))?.get(&lane).copied()
     }
 
     /// Returns the number of lanes in a lane's family, or 0 if the lane is not merged.
     pub fn family_size(&self, lane: Lane) -> usize {
-        self.families.get(&self.key(lane)).map_or(0, Family::len)
+        self.families.get(&self.family_key(lane)).map_or(0, Family::len)
     }
 
     /// Returns whether the last partition increase added this lane's partition.
@@ -96,11 +96,11 @@ impl LaneMerge {
 
     /// Records the HLC of any batch of a lane. A batch in an added partition proves that the origin knew of the
     /// increase by then.
-    pub fn note_stored(&mut self, lane: Lane, hlc: Hlc) {
+    pub fn record_batch(&mut self, lane: Lane, hlc: Hlc) {
         if self.is_added(lane) {
             let horizon = Hlc::at(Timestamp(hlc.time().0 + STALE_PUBLISHER_MS));
-            let known = self.horizons.entry(lane.origin).or_insert(horizon);
-            *known = horizon.min(*known);
+            let earliest = self.horizons.entry(lane.origin).or_insert(horizon);
+            *earliest = horizon.min(*earliest);
         }
     }
 
@@ -111,7 +111,7 @@ impl LaneMerge {
 
     /// Returns the position before which a lane's batches may be delivered, or `None` if there is no limit.
     pub fn barrier(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> Option<(Hlc, Partition)> {
-        let family = self.families.get(&self.key(lane))?;
+        let family = self.families.get(&self.family_key(lane))?;
         let horizon = self.horizons.get(&lane.origin).copied().unwrap_or(Hlc(u64::MAX));
         let barriers = family.iter().filter_map(|(&other, head)| {
             if other.origin.incarnation < lane.origin.incarnation {
@@ -127,13 +127,13 @@ impl LaneMerge {
     }
 
     /// The HLC of a lane's next batch, if that was read and held back.
-    pub fn held_at(&self, lane: Lane) -> Option<Hlc> {
-        self.head(lane).filter(|head| head.is_held).map(|head| head.hlc)
+    pub fn held_back_hlc(&self, lane: Lane) -> Option<Hlc> {
+        self.head(lane).filter(|head| head.is_held_back).map(|head| head.hlc)
     }
 
     /// Returns whether the lane's held-back batch must still wait, in which case reading the lane is pointless.
     pub fn must_wait(&self, lane: Lane, unread: impl Fn(Lane) -> Option<Hlc>) -> bool {
-        let Some(head) = self.head(lane).filter(|head| head.is_held) else { return false };
+        let Some(head) = self.head(lane).filter(|head| head.is_held_back) else { return false };
         self.barrier(lane, unread).is_some_and(|barrier| (head.hlc, lane.partition) >= barrier)
     }
 
@@ -147,36 +147,36 @@ impl LaneMerge {
         unread: impl Fn(Lane) -> Option<Hlc>,
     ) -> usize {
         if let Some(first) = batches.iter().find(|batch| batch.events > 0) {
-            self.note_stored(lane, Hlc(first.hlc));
+            self.record_batch(lane, Hlc(first.hlc));
         }
         let barrier = self.barrier(lane, unread);
         let (mut released, mut bytes) = (0, 0);
         for batch in batches {
             bytes += batch.batch.len();
-            let is_early = barrier.is_none_or(|barrier| (Hlc(batch.hlc), lane.partition) < barrier);
+            let is_before_barrier = barrier.is_none_or(|barrier| (Hlc(batch.hlc), lane.partition) < barrier);
             // A batch without events only reports a gap.
-            if batch.events > 0 && (!is_early || (released > 0 && bytes > max_bytes)) {
+            if batch.events > 0 && (!is_before_barrier || (released > 0 && bytes > max_bytes)) {
                 break;
             }
             released += 1;
         }
-        let key = self.key(lane);
+        let key = self.family_key(lane);
         if let Some(head) = self.families.get_mut(&key).and_then(|family| family.get_mut(&lane)) {
             let hlc = batches.get(released).or(batches.last()).map_or(Hlc::ZERO, |batch| Hlc(batch.hlc));
-            *head = Head { hlc: head.hlc.max(hlc), is_held: released < batches.len() };
+            *head = LaneHead { hlc: head.hlc.max(hlc), is_held_back: released < batches.len() };
         }
         released
     }
 
     /// Returns the held-back lane that is delivered next in `lane`'s family.
-    pub fn first_held(&self, lane: Lane) -> Option<Lane> {
-        let held = self.families.get(&self.key(lane))?.iter().filter(|(_, head)| head.is_held);
-        let first = held.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
+    pub fn first_held_back(&self, lane: Lane) -> Option<Lane> {
+        let held_back = self.families.get(&self.family_key(lane))?.iter().filter(|(_, head)| head.is_held_back);
+        let first = held_back.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
         first.map(|(lane, _)| *lane)
     }
 
-    pub fn held(&self) -> impl Iterator<Item = Lane> + '_ {
-        self.families.values().flatten().filter(|(_, head)| head.is_held).map(|(lane, _)| *lane)
+    pub fn held_back_lanes(&self) -> impl Iterator<Item = Lane> + '_ {
+        self.families.values().flatten().filter(|(_, head)| head.is_held_back).map(|(lane, _)| *lane)
     }
 }
 

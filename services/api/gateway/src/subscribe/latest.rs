@@ -14,33 +14,33 @@ use crate::gateway::Gateway;
 ///
 /// # Errors
 /// NOT_LEADER if a shard has no leader confirmed by a majority. SHARD_UNREACHABLE if no replica is reachable.
-pub async fn latest(gateway: &Gateway, row: &StreamRow) -> Result<Cursor, ApiError> {
-    Ok(latest_and_open(gateway, row).await?.0)
+pub async fn latest_cursor(gateway: &Gateway, row: &StreamRow) -> Result<Cursor, ApiError> {
+    Ok(latest_with_open_transactions(gateway, row).await?.0)
 }
 
 /// Like [`Gateway::latest_cursor`], but also returns the offsets at which open transactions block readers.
 ///
 /// # Errors
 /// Same as [`Gateway::latest_cursor`].
-pub(crate) async fn latest_and_open(
+pub(crate) async fn latest_with_open_transactions(
     gateway: &Gateway,
     row: &StreamRow,
 ) -> Result<(Cursor, Vec<(Lane, Offset)>), ApiError> {
-    let home = gateway.host().home();
+    let home = gateway.host().local_origin();
     // Query every shard of this region, because other nodes may know of added partitions that this node does not.
     let state = gateway.catalog().state();
-    let now = state.region(home.region).into_iter().flat_map(|region| region.shards_of(home));
-    let (own, held): (BTreeSet<ShardId>, BTreeSet<ShardId>) = gateway
+    let current_shards = state.region(home.region).into_iter().flat_map(|region| region.shards_of(home));
+    let (local, mirrored): (BTreeSet<ShardId>, BTreeSet<ShardId>) = gateway
         .reads()
         .shards_of_stream(row)
         .into_iter()
         .partition(|shard| shard.origin.region == home.region);
-    let written = gateway.reads().confirmed(row.id, now.chain(own).collect());
-    let (written, held) = tokio::try_join!(written, gateway.reads().extents(row.id, held, None))?;
+    let confirmed = gateway.reads().confirmed_extents(row.id, current_shards.chain(local).collect());
+    let (confirmed, mirrored) = tokio::try_join!(confirmed, gateway.reads().extents(row.id, mirrored, None))?;
     let (mut cursor, mut open) = (Cursor::start(row.id), Vec::new());
-    for extent in written.into_iter().chain(held) {
+    for extent in confirmed.into_iter().chain(mirrored) {
         cursor.set(extent.lane.origin, extent.lane.partition, extent.end);
-        open.extend(gateway.reads().held_up_at(&extent).map(|first| (extent.lane, first)));
+        open.extend(gateway.reads().blocked_at(&extent).map(|first| (extent.lane, first)));
     }
     Ok((cursor, open))
 }

@@ -22,24 +22,24 @@ use meridian_reads::lane_read::{LaneBatch, damaged};
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
 /// Memory per key: a 16-byte hash and a 24-byte position, in a tree whose nodes are two thirds full.
-const KEY_BYTES: u64 = 80;
+const BYTES_PER_KEY: u64 = 80;
 /// The smallest and largest single reservation. Reservations double, so that many readers of small streams use little
 /// memory.
-const STEPS: (u64, u64) = (16 << 10, 1 << 20);
+const RESERVATION_STEP_BYTES: (u64, u64) = (16 << 10, 1 << 20);
 /// Minimum time to index before a late event, since the next event is likely to be late too.
-const FURTHER_BACK: Duration = Duration::from_secs(10);
+const MIN_LOOKBACK: Duration = Duration::from_secs(10);
 
 /// When and where an event was stored. Greater means newer. Ordered by HLC, with ties broken by origin, partition and
 /// offset so that all nodes agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct StoredAt {
+pub(crate) struct EventPosition {
     hlc: Hlc,
     origin: Origin,
     partition: Partition,
     offset: Offset,
 }
 
-impl StoredAt {
+impl EventPosition {
     /// Returns the position of an event in a batch stored at `hlc`.
     pub fn new(hlc: u64, lane: Lane, offset: Offset) -> Self {
         Self { hlc: Hlc(hlc), origin: lane.origin, partition: lane.partition, offset }
@@ -50,17 +50,17 @@ impl StoredAt {
 #[derive(Debug)]
 pub(crate) struct NewestByKey {
     /// Keyed by a 128-bit hash, which is long enough to stand in for the key.
-    newest: BTreeMap<u128, StoredAt>,
+    newest: BTreeMap<u128, EventPosition>,
     /// Randomly seeded, so that a publisher cannot craft colliding keys.
-    hashes: [RandomState; 2],
+    hashers: [RandomState; 2],
     /// Whether the reader starts with no state, so that existing tombstones have nothing to delete.
-    begins_empty: bool,
+    starts_empty: bool,
     /// Events before the start cursor are indexed if they were stored at or after this HLC. `None` if none are indexed.
-    since: Option<Hlc>,
+    indexed_since: Option<Hlc>,
     budget: Arc<ByteBudget>,
     /// The permits that cover `reserved_bytes`.
-    room: Vec<BytePermit>,
-    bytes: u64,
+    permits: Vec<BytePermit>,
+    reserved_bytes: u64,
 }
 
 impl NewestByKey {
@@ -68,56 +68,56 @@ impl NewestByKey {
     ///
     /// # Errors
     /// INVALID_ARGUMENT if the request covers only part of the stream.
-    pub fn of(start: &v1::SubscribeStart, budget: &Arc<ByteBudget>) -> Result<Option<Self>, ApiError> {
+    pub fn from_request(start: &v1::SubscribeStart, budget: &Arc<ByteBudget>) -> Result<Option<Self>, ApiError> {
         if !start.latest_by_key {
             return Ok(None);
         }
-        let begins_empty = match start.from {
+        let starts_empty = match start.from {
             None | Some(From::Earliest(_)) => Some(true),
             Some(From::Cursor(_)) => Some(false),
             Some(From::Latest(_) | From::TimeMs(_)) => None,
         };
-        let is_whole = start.not_before_ms.is_none() && !start.deleted;
-        let Some(begins_empty) = begins_empty.filter(|_| is_whole) else {
+        let reads_whole_stream = start.not_before_ms.is_none() && !start.deleted;
+        let Some(starts_empty) = starts_empty.filter(|_| reads_whole_stream) else {
             let message = "latest_by_key must read the whole stream: begin at the start or at a cursor, and do not \
              specify a time. Deleted streams do not support latest_by_key";
             return Err(ApiError::new(Reason::InvalidArgument, message));
         };
-        Ok(Some(Self::new(begins_empty, budget.clone())))
+        Ok(Some(Self::new(starts_empty, budget.clone())))
     }
 
-    fn new(begins_empty: bool, budget: Arc<ByteBudget>) -> Self {
-        let hashes = [RandomState::new(), RandomState::new()];
-        let since = begins_empty.then_some(Hlc::ZERO);
-        Self { newest: BTreeMap::new(), hashes, begins_empty, since, budget, room: Vec::new(), bytes: 0 }
+    fn new(starts_empty: bool, budget: Arc<ByteBudget>) -> Self {
+        let hashers = [RandomState::new(), RandomState::new()];
+        let indexed_since = starts_empty.then_some(Hlc::ZERO);
+        Self { newest: BTreeMap::new(), hashers, starts_empty, indexed_since, budget, permits: Vec::new(), reserved_bytes: 0 }
     }
 
     /// Returns the HLC back to which already read events must be indexed before an event at `hlc` can be evaluated, or
     /// `None` if enough are indexed.
-    pub fn lacks(&self, hlc: Hlc) -> Option<Hlc> {
-        if self.since.is_some_and(|since| since <= hlc) {
+    pub fn required_lookback(&self, hlc: Hlc) -> Option<Hlc> {
+        if self.indexed_since.is_some_and(|since| since <= hlc) {
             return None;
         }
         // Double the lookback each time, because late lanes arrive in order.
-        let late = self.since.map_or(0, |since| since.time().0 - hlc.time().0);
-        let further = late.max(FURTHER_BACK.as_millis() as u64);
-        Some(Hlc::at(Timestamp(hlc.time().0.saturating_sub(further))))
+        let lateness_ms = self.indexed_since.map_or(0, |since| since.time().0 - hlc.time().0);
+        let lookback_ms = lateness_ms.max(MIN_LOOKBACK.as_millis() as u64);
+        Some(Hlc::at(Timestamp(hlc.time().0.saturating_sub(lookback_ms))))
     }
 
     /// Records that already read events are indexed back to `since`.
-    pub fn is_noted_since(&mut self, since: Hlc) {
-        self.since = Some(since);
+    pub fn set_indexed_since(&mut self, since: Hlc) {
+        self.indexed_since = Some(since);
     }
 
     /// Indexes the keys of a stored batch.
     ///
     /// # Errors
     /// Fails if the batch is damaged or there are too many keys.
-    pub fn note(&mut self, lane: Lane, batch: LaneBatch) -> Result<(), ApiError> {
+    pub fn index_batch(&mut self, lane: Lane, batch: LaneBatch) -> Result<(), ApiError> {
         let records = decode(batch.batch, &Limits::STORED);
         for record in records.map_err(|error| damaged(lane, batch.base, &error))? {
             if let Some(key) = &record.event.key {
-                self.weigh(key, StoredAt::new(batch.hlc, lane, record.offset))?;
+                self.compare_and_record(key, EventPosition::new(batch.hlc, lane, record.offset))?;
             }
         }
         Ok(())
@@ -127,45 +127,45 @@ impl NewestByKey {
     ///
     /// # Errors
     /// Fails if there are too many keys.
-    pub fn gives(&mut self, event: &Event, at: StoredAt) -> Result<bool, ApiError> {
+    pub fn should_deliver(&mut self, event: &Event, position: EventPosition) -> Result<bool, ApiError> {
         let Some(key) = &event.key else { return Ok(true) };
-        Ok(match self.weigh(key, at)? {
+        Ok(match self.compare_and_record(key, position)? {
             Ordering::Less => false,
             // The event was already stored when the subscription started.
-            Ordering::Equal => event.value.is_some() || !self.begins_empty,
+            Ordering::Equal => event.value.is_some() || !self.starts_empty,
             Ordering::Greater => true,
         })
     }
 
     /// Compares an event with the newest known event of its key, and records it if it is newer.
-    fn weigh(&mut self, key: &[u8], at: StoredAt) -> Result<Ordering, ApiError> {
-        let [high, low] = self.hashes.each_ref().map(|hash| u128::from(hash.hash_one(key)));
+    fn compare_and_record(&mut self, key: &[u8], position: EventPosition) -> Result<Ordering, ApiError> {
+        let [high, low] = self.hashers.each_ref().map(|hasher| u128::from(hasher.hash_one(key)));
         let key = high << 64 | low;
         if let Some(newest) = self.newest.get_mut(&key) {
-            let order = at.cmp(newest);
-            *newest = at.max(*newest);
+            let order = position.cmp(newest);
+            *newest = position.max(*newest);
             return Ok(order);
         }
-        self.make_room()?;
-        self.newest.insert(key, at);
+        self.reserve_key()?;
+        self.newest.insert(key, position);
         Ok(Ordering::Greater)
     }
 
     /// Reserves more memory if another key would not fit.
-    fn make_room(&mut self) -> Result<(), ApiError> {
+    fn reserve_key(&mut self) -> Result<(), ApiError> {
         let keys = self.newest.len() as u64;
-        if (keys + 1) * KEY_BYTES <= self.bytes {
+        if (keys + 1) * BYTES_PER_KEY <= self.reserved_bytes {
             return Ok(());
         }
-        let step = self.bytes.clamp(STEPS.0, STEPS.1);
-        if let Some(room) = self.budget.take(step) {
-            self.bytes += step;
-            self.room.push(room);
+        let step = self.reserved_bytes.clamp(RESERVATION_STEP_BYTES.0, RESERVATION_STEP_BYTES.1);
+        if let Some(permit) = self.budget.try_acquire(step) {
+            self.reserved_bytes += step;
+            self.permits.push(permit);
             return Ok(());
         }
         let limit = self.budget.capacity();
         let message = format!(
-            "not enough memory for latest_by_key: this reader tracks {keys} keys at {KEY_BYTES} bytes \
+            "not enough memory for latest_by_key: this reader tracks {keys} keys at {BYTES_PER_KEY} bytes \
              each, and the limit for all readers on this node is {limit} bytes. Raise \
              limits.latest_by_key_bytes, or read without latest_by_key"
         );

@@ -6,128 +6,128 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::v1;
 use v1::subscribe_response::Response as Out;
 
-use crate::gateway::audience::{Audience, Copied, Form};
-use crate::subscribe::delivery_format::ANSWER_OVERHEAD;
-use crate::subscribe::time_filter::Selected;
+use crate::gateway::audience::{StreamReaders, CopiedResponses, ResponseForm};
+use crate::subscribe::delivery_format::RESPONSE_OVERHEAD_BYTES;
+use crate::subscribe::time_filter::Selection;
 use meridian_transport::byte_budget::BytePermit;
 
 /// Maximum size of a chunk, unless it consists of a single larger response.
-const TOGETHER: usize = 64 * 1024;
+const MAX_CHUNK_BYTES: usize = 64 * 1024;
 
 /// Encoded responses with their gRPC prefixes, and the permit for their memory.
-pub(crate) type Answers = (Bytes, BytePermit);
+pub(crate) type ResponseChunk = (Bytes, BytePermit);
 
 /// Accumulates encoded responses, one lane after another.
 #[derive(Debug, Default)]
-pub(crate) struct Packing {
-    together: Vec<u8>,
+pub(crate) struct ResponsePacker {
+    buffer: Vec<u8>,
     /// The permit of all batches that were not sent yet.
-    room: BytePermit,
+    permit: BytePermit,
     /// The part of `permit` that is released with the next chunk.
-    done: u64,
+    packed_bytes: u64,
     /// Estimate of the bytes still to be added for the current lane.
-    left: usize,
+    expected_bytes: usize,
     /// A skipped range that is not encoded yet, because it may still be extended.
-    skipped: Option<v1::Skipped>,
+    pending_skip: Option<v1::Skipped>,
     /// The buffer offset and content size of the responses to share with other readers. `None` once any of them has
     /// been taken.
-    begun: Option<(usize, u64)>,
+    share_start: Option<(usize, u64)>,
 }
 
-impl Packing {
+impl ResponsePacker {
     /// Starts a lane whose responses total about `bytes`. `permit` covers its batches.
-    pub fn begin(&mut self, room: BytePermit, bytes: usize) {
-        self.end_skipping(None);
-        self.room.join(room);
-        self.left = bytes;
+    pub fn start_lane(&mut self, permit: BytePermit, bytes: usize) {
+        self.flush_skip(None);
+        self.permit.merge(permit);
+        self.expected_bytes = bytes;
     }
 
     /// Finishes a lane, and releases the permit for batches that produced no response.
-    pub fn end(&mut self) {
-        self.done = self.done.min(self.room.bytes());
-        drop(self.room.split(self.room.bytes() - self.done));
+    pub fn finish_lane(&mut self) {
+        self.packed_bytes = self.packed_bytes.min(self.permit.bytes());
+        drop(self.permit.split(self.permit.bytes() - self.packed_bytes));
     }
 
     /// Adds a response with `bytes` of content. Returns the previous chunk if the response does not fit in it.
-    pub fn add(&mut self, response: Out, bytes: usize) -> Option<Answers> {
-        if let Out::Skipped(more) = response {
-            match &mut self.skipped {
-                Some(skipped) if skipped.next == more.first => skipped.next = more.next,
-                _ => self.end_skipping(Some(more)),
+    pub fn add(&mut self, response: Out, bytes: usize) -> Option<ResponseChunk> {
+        if let Out::Skipped(new_skip) = response {
+            match &mut self.pending_skip {
+                Some(skipped) if skipped.next == new_skip.first => skipped.next = new_skip.next,
+                _ => self.flush_skip(Some(new_skip)),
             }
             return None;
         }
-        self.end_skipping(None);
-        let is_full = !self.together.is_empty() && self.together.len() + bytes > TOGETHER;
-        let before = if is_full { self.take() } else { None };
-        let size = bytes + ANSWER_OVERHEAD;
-        if self.together.is_empty() {
-            self.together.reserve(self.left.min(TOGETHER).max(size));
+        self.flush_skip(None);
+        let is_full = !self.buffer.is_empty() && self.buffer.len() + bytes > MAX_CHUNK_BYTES;
+        let full_chunk = if is_full { self.take() } else { None };
+        let size = bytes + RESPONSE_OVERHEAD_BYTES;
+        if self.buffer.is_empty() {
+            self.buffer.reserve(self.expected_bytes.min(MAX_CHUNK_BYTES).max(size));
         }
-        self.left = self.left.saturating_sub(size);
+        self.expected_bytes = self.expected_bytes.saturating_sub(size);
         let response = v1::SubscribeResponse { response: Some(response) };
-        meridian_wire::frame_into(&response, &mut self.together);
-        if let Some((_, content)) = &mut self.begun {
+        meridian_wire::frame_into(&response, &mut self.buffer);
+        if let Some((_, content)) = &mut self.share_start {
             *content += bytes as u64;
         }
-        before
+        full_chunk
     }
 
     /// Copies the responses for leading batches that another reader has already encoded, as far as they fit.
-    pub fn add_shared(&mut self, audience: &Audience, of: (Lane, Form), next: &[Selected]) -> Copied {
-        if next.first().and_then(Selected::whole).is_none() {
-            return Copied::default();
+    pub fn add_shared(&mut self, audience: &StreamReaders, key: (Lane, ResponseForm), batches: &[Selection]) -> CopiedResponses {
+        if batches.first().and_then(Selection::whole_range).is_none() {
+            return CopiedResponses::default();
         }
-        self.end_skipping(None);
-        if self.together.is_empty() {
-            self.together.reserve(self.left.min(TOGETHER));
+        self.flush_skip(None);
+        if self.buffer.is_empty() {
+            self.buffer.reserve(self.expected_bytes.min(MAX_CHUNK_BYTES));
         }
-        let before = self.together.len();
-        let whole = next.iter().map_while(Selected::whole);
-        let copied = audience.copy(of, whole, TOGETHER.saturating_sub(before), &mut self.together);
-        self.left = self.left.saturating_sub(self.together.len() - before);
+        let old_len = self.buffer.len();
+        let whole = batches.iter().map_while(Selection::whole_range);
+        let copied = audience.copy_cached(key, whole, MAX_CHUNK_BYTES.saturating_sub(old_len), &mut self.buffer);
+        self.expected_bytes = self.expected_bytes.saturating_sub(self.buffer.len() - old_len);
         copied
     }
 
     /// Marks the start of a batch's responses that will be shared with other readers.
-    pub fn begin_to_share(&mut self) {
-        self.end_skipping(None);
-        self.begun = Some((self.together.len(), 0));
+    pub fn start_sharing(&mut self) {
+        self.flush_skip(None);
+        self.share_start = Some((self.buffer.len(), 0));
     }
 
     /// Shares the responses added since `start_sharing`, if they are all still buffered.
-    pub fn share(&mut self, audience: &Audience, of: (Lane, Form), batch: (Offset, Offset)) {
-        if let Some((at, content)) = self.begun.take() {
-            audience.keep(of, batch, &self.together[at..], content);
+    pub fn finish_sharing(&mut self, audience: &StreamReaders, key: (Lane, ResponseForm), batch: (Offset, Offset)) {
+        if let Some((start, content)) = self.share_start.take() {
+            audience.cache_responses(key, batch, &self.buffer[start..], content);
         }
     }
 
     /// Encodes the pending skipped range and replaces it with `next`.
-    fn end_skipping(&mut self, next: Option<v1::Skipped>) {
-        if let Some(skipped) = std::mem::replace(&mut self.skipped, next) {
+    fn flush_skip(&mut self, next: Option<v1::Skipped>) {
+        if let Some(skipped) = std::mem::replace(&mut self.pending_skip, next) {
             let response = v1::SubscribeResponse { response: Some(Out::Skipped(skipped)) };
-            meridian_wire::frame_into(&response, &mut self.together);
+            meridian_wire::frame_into(&response, &mut self.buffer);
         }
     }
 
     /// Records that a batch of `bytes` has been fully packed.
-    pub fn is_done_with(&mut self, bytes: u64) {
-        self.done += bytes;
+    pub fn mark_packed(&mut self, bytes: u64) {
+        self.packed_bytes += bytes;
     }
 
     /// Takes the responses added since the last call.
-    pub fn take(&mut self) -> Option<Answers> {
-        self.end_skipping(None);
-        self.begun = None;
-        if self.together.is_empty() {
+    pub fn take(&mut self) -> Option<ResponseChunk> {
+        self.flush_skip(None);
+        self.share_start = None;
+        if self.buffer.is_empty() {
             return None;
         }
-        let mut together = std::mem::take(&mut self.together);
+        let mut buffer = std::mem::take(&mut self.buffer);
         // HTTP/2 may retain this allocation but accounts only for its length.
-        if together.capacity() > 2 * together.len() {
-            together.shrink_to_fit();
+        if buffer.capacity() > 2 * buffer.len() {
+            buffer.shrink_to_fit();
         }
-        Some((together.into(), self.room.split(std::mem::take(&mut self.done))))
+        Some((buffer.into(), self.permit.split(std::mem::take(&mut self.packed_bytes))))
     }
 }
 

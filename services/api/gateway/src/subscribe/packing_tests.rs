@@ -3,22 +3,22 @@
 use meridian_batch::{BatchBuilder, Codec, Event, stamped};
 use meridian_types::{LogEpoch, Origin, Partition, RegionId, StreamId, Timestamp};
 use meridian_wire::v1::subscribe_start::Format;
-use meridian_wire::{GRPC_PREFIX, decode};
+use meridian_wire::{GRPC_PREFIX_BYTES, decode};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
-use crate::gateway::audience::Audiences;
-use crate::subscribe::delivery_format::{DeliveryFormat, Part, skipped, whole};
+use crate::gateway::audience::SharedReaders;
+use crate::subscribe::delivery_format::{DeliveryFormat, ResponsePart, skipped_response, batch_response};
 use meridian_reads::lane_read::LaneBatch;
 use meridian_transport::byte_budget::ByteBudget;
 
 const LANE: Lane = Lane { stream: StreamId(1), partition: Partition(7), origin: Origin::first(RegionId(3)) };
 
-fn messages(mut framed: Bytes) -> Vec<v1::SubscribeResponse> {
+fn decode_messages(mut framed: Bytes) -> Vec<v1::SubscribeResponse> {
     let mut messages = Vec::new();
     while !framed.is_empty() {
-        let prefix = framed.split_to(GRPC_PREFIX);
+        let prefix = framed.split_to(GRPC_PREFIX_BYTES);
         let len = u32::from_be_bytes(prefix[1..].try_into().unwrap());
         messages.push(decode(framed.split_to(len as usize)).unwrap());
     }
@@ -26,7 +26,7 @@ fn messages(mut framed: Bytes) -> Vec<v1::SubscribeResponse> {
 }
 
 /// Generates mostly small batches with an occasional large one.
-fn lane(rng: &mut StdRng) -> Vec<LaneBatch> {
+fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
     let mut batches: Vec<LaneBatch> = Vec::new();
     for hlc in 0..60 {
         let mut builder = BatchBuilder::new(if rng.random_bool(0.5) { Codec::None } else { Codec::Lz4 });
@@ -44,63 +44,63 @@ fn lane(rng: &mut StdRng) -> Vec<LaneBatch> {
     batches
 }
 
-fn parts(format: DeliveryFormat, batch: &LaneBatch) -> Vec<Part> {
-    if format.takes_whole(batch) {
-        return vec![whole(LANE, batch.clone(), batch.base)];
+fn parts(format: DeliveryFormat, batch: &LaneBatch) -> Vec<ResponsePart> {
+    if format.sends_whole(batch) {
+        return vec![batch_response(LANE, batch.clone(), batch.base)];
     }
-    format.parts(LANE, batch.clone(), batch.base).unwrap().map(Result::unwrap).collect()
+    format.split(LANE, batch.clone(), batch.base).unwrap().map(Result::unwrap).collect()
 }
 
 /// The responses that a reader receives and the credit they cost.
 #[derive(Debug, PartialEq)]
-struct Given {
+struct ReaderOutput {
     messages: Vec<v1::SubscribeResponse>,
     credit: u64,
 }
 
 /// Returns the output of a reader that encodes every batch itself.
-fn alone(format: DeliveryFormat, batches: &[LaneBatch]) -> Given {
-    let mut given = Given { messages: Vec::new(), credit: 0 };
+fn encode_alone(format: DeliveryFormat, batches: &[LaneBatch]) -> ReaderOutput {
+    let mut output = ReaderOutput { messages: Vec::new(), credit: 0 };
     for part in batches.iter().flat_map(|batch| parts(format, batch)) {
-        given.messages.push(v1::SubscribeResponse { response: Some(part.response) });
-        given.credit += part.credit;
+        output.messages.push(v1::SubscribeResponse { response: Some(part.response) });
+        output.credit += part.credit;
     }
-    given
+    output
 }
 
 /// Returns the output of a reader that shares responses with others, and how many batches it encoded itself.
-fn among_others(audience: &Audience, format: DeliveryFormat, batches: &[LaneBatch]) -> (Given, usize) {
-    let form = format.form().map(|form| (LANE, form));
-    let next: Vec<_> = batches.iter().map(|batch| Selected::Sent(batch.clone(), batch.base)).collect();
-    let mut packing = Packing::default();
-    packing.begin(BytePermit::default(), batches.iter().map(|batch| batch.batch.len()).sum());
-    let (mut sent, mut credit, mut at, mut encoded) = (Vec::new(), 0, 0, 0);
+fn encode_shared(audience: &StreamReaders, format: DeliveryFormat, batches: &[LaneBatch]) -> (ReaderOutput, usize) {
+    let form = format.shared_form().map(|form| (LANE, form));
+    let next: Vec<_> = batches.iter().map(|batch| Selection::Deliver(batch.clone(), batch.base)).collect();
+    let mut packer = ResponsePacker::default();
+    packer.start_lane(BytePermit::default(), batches.iter().map(|batch| batch.batch.len()).sum());
+    let (mut sent, mut credit, mut index, mut encoded) = (Vec::new(), 0, 0, 0);
     loop {
         if let Some(form) = form {
-            let copied = packing.add_shared(audience, form, &next[at..]);
-            (credit, at) = (credit + copied.credit, at + copied.batches);
+            let copied = packer.add_shared(audience, form, &next[index..]);
+            (credit, index) = (credit + copied.credit, index + copied.batches);
         }
-        let Some(batch) = batches.get(at) else { break };
+        let Some(batch) = batches.get(index) else { break };
         if form.is_some() {
-            packing.begin_to_share();
+            packer.start_sharing();
         }
         for part in parts(format, batch) {
             credit += part.credit;
-            let before = packing.add(part.response, part.credit as usize);
-            sent.extend(before.into_iter().flat_map(|(before, _)| before));
+            let chunk = packer.add(part.response, part.credit as usize);
+            sent.extend(chunk.into_iter().flat_map(|(chunk, _)| chunk));
         }
         if let Some(form) = form {
-            packing.share(audience, form, (batch.base, batch.next()));
+            packer.finish_sharing(audience, form, (batch.base, batch.next()));
         }
-        (at, encoded) = (at + 1, encoded + 1);
+        (index, encoded) = (index + 1, encoded + 1);
     }
-    sent.extend(packing.take().into_iter().flat_map(|(last, _)| last));
-    (Given { messages: messages(sent.into()), credit }, encoded)
+    sent.extend(packer.take().into_iter().flat_map(|(last, _)| last));
+    (ReaderOutput { messages: decode_messages(sent.into()), credit }, encoded)
 }
 
 #[test]
-fn readers_of_one_form_are_given_what_one_of_them_encoded_and_others_their_own() {
-    let format = |start: v1::SubscribeStart| DeliveryFormat::of(&start).unwrap();
+fn readers_with_same_format_share_encoded_responses() {
+    let format = |start: v1::SubscribeStart| DeliveryFormat::from_request(&start).unwrap();
     let events = v1::SubscribeStart { format: Format::Events.into(), ..Default::default() };
     let formats = [
         format(v1::SubscribeStart::default()),
@@ -110,27 +110,27 @@ fn readers_of_one_form_are_given_what_one_of_them_encoded_and_others_their_own()
     ];
     for seed in 0..20 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (audience, batches) = (Audiences::default().join(LANE.stream), lane(&mut rng));
+        let (audience, batches) = (SharedReaders::default().join(LANE.stream), random_batches(&mut rng));
         let mut readers: Vec<_> = formats.iter().cycle().take(16).map(|format| (*format, 0)).collect();
-        let (mut all, mut encoded) = (0, 0);
+        let (mut total, mut encoded) = (0, 0);
         for end in 1..=batches.len() {
             for (format, next) in &mut readers {
                 if end < batches.len() && rng.random_bool(0.7) {
                     continue;
                 }
-                let new = &batches[std::mem::replace(next, end)..end];
-                let (given, by_itself) = among_others(&audience, *format, new);
-                assert_eq!(given, alone(*format, new), "seed {seed}");
-                (all, encoded) = (all + new.len(), encoded + by_itself);
+                let new_batches = &batches[std::mem::replace(next, end)..end];
+                let (output, self_encoded) = encode_shared(&audience, *format, new_batches);
+                assert_eq!(output, encode_alone(*format, new_batches), "seed {seed}");
+                (total, encoded) = (total + new_batches.len(), encoded + self_encoded);
             }
         }
         // A quarter of the readers encode everything, and every reader encodes the large batches.
-        assert!(3 * encoded < 2 * all, "seed {seed}: {encoded} of {all}");
+        assert!(3 * encoded < 2 * total, "seed {seed}: {encoded} of {total}");
     }
 }
 
 #[test]
-fn lanes_go_together_and_their_permits_with_them() {
+fn packs_lanes_and_permits_together() {
     let budget = ByteBudget::new(1000);
     let other = Lane { partition: Partition(8), ..LANE };
     let batch = |bytes| LaneBatch {
@@ -140,30 +140,30 @@ fn lanes_go_together_and_their_permits_with_them() {
         batch: vec![1; bytes].into(),
         fate: Default::default(),
     };
-    let mut packing = Packing::default();
-    packing.begin(budget.take(100).unwrap(), 100);
-    assert!(packing.add(skipped(LANE, Offset(0), Offset(5)).response, 0).is_none());
-    assert!(packing.add(whole(LANE, batch(60), Offset(5)).response, 60).is_none());
-    packing.is_done_with(60);
-    assert!(packing.add(skipped(LANE, Offset(7), Offset(9)).response, 0).is_none());
-    packing.end();
-    assert_eq!(budget.taken(), 60, "the rest was read for nothing");
-    packing.begin(budget.take(50).unwrap(), 50);
-    assert!(packing.add(skipped(other, Offset(9), Offset(10)).response, 0).is_none());
-    assert!(packing.add(whole(other, batch(50), Offset(5)).response, 50).is_none());
-    packing.is_done_with(50);
-    packing.end();
-    let (answers, room) = packing.take().unwrap();
-    assert_eq!((room.bytes(), budget.taken()), (110, 110));
+    let mut packer = ResponsePacker::default();
+    packer.start_lane(budget.try_acquire(100).unwrap(), 100);
+    assert!(packer.add(skipped_response(LANE, Offset(0), Offset(5)).response, 0).is_none());
+    assert!(packer.add(batch_response(LANE, batch(60), Offset(5)).response, 60).is_none());
+    packer.mark_packed(60);
+    assert!(packer.add(skipped_response(LANE, Offset(7), Offset(9)).response, 0).is_none());
+    packer.finish_lane();
+    assert_eq!(budget.used(), 60, "the rest was read for nothing");
+    packer.start_lane(budget.try_acquire(50).unwrap(), 50);
+    assert!(packer.add(skipped_response(other, Offset(9), Offset(10)).response, 0).is_none());
+    assert!(packer.add(batch_response(other, batch(50), Offset(5)).response, 50).is_none());
+    packer.mark_packed(50);
+    packer.finish_lane();
+    let (chunk, permit) = packer.take().unwrap();
+    assert_eq!((permit.bytes(), budget.used()), (110, 110));
     let expected = [
-        skipped(LANE, Offset(0), Offset(5)),
-        whole(LANE, batch(60), Offset(5)),
-        skipped(LANE, Offset(7), Offset(9)),
-        skipped(other, Offset(9), Offset(10)),
-        whole(other, batch(50), Offset(5)),
+        skipped_response(LANE, Offset(0), Offset(5)),
+        batch_response(LANE, batch(60), Offset(5)),
+        skipped_response(LANE, Offset(7), Offset(9)),
+        skipped_response(other, Offset(9), Offset(10)),
+        batch_response(other, batch(50), Offset(5)),
     ];
     let expected = expected.map(|part| v1::SubscribeResponse { response: Some(part.response) });
-    assert_eq!(messages(answers), expected);
-    drop(room);
-    assert!(packing.take().is_none() && budget.taken() == 0);
+    assert_eq!(decode_messages(chunk), expected);
+    drop(permit);
+    assert!(packer.take().is_none() && budget.used() == 0);
 }

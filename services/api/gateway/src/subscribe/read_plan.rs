@@ -8,11 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use meridian_region::Holders;
-use meridian_storage::index::Fate;
+use meridian_storage::index::TransactionStatus;
 use meridian_types::{Cursor, Hlc, Lane, NodeId, Offset, Origin, Partition, ShardId, shard_of};
 
 use meridian_reads::lane_read::LaneBatch;
-use meridian_reads::read_source::{ReadSource, choose};
+use meridian_reads::read_source::{ReadSource, choose_source};
 
 /// The part of a read that the reader has not received yet.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(crate) struct NewBatches {
 /// A range of offsets whose events are no longer retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
-    pub at: Offset,
+    pub first: Offset,
     pub next: Offset,
 }
 
@@ -41,21 +41,21 @@ pub(crate) struct DueRead {
 
 /// A change of a shard's source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Moved {
+pub(crate) struct SourceChange {
     pub from: ReadSource,
     pub to: ReadSource,
 }
 
 /// The read state of one shard.
 #[derive(Debug)]
-struct Shard {
+struct ShardState {
     /// The lanes' partitions in ascending order, each with the highest end offset that any replica has reported.
     lanes: Vec<(Partition, Offset)>,
     source: ReadSource,
     /// The shard's leader when the source was last chosen.
     leader: Option<NodeId>,
     /// Nodes that failed to serve the shard.
-    shunned: BTreeSet<NodeId>,
+    excluded: BTreeSet<NodeId>,
 }
 
 /// The cursor, shard sources and read queue of one subscription.
@@ -66,9 +66,9 @@ pub(crate) struct ReadPlan {
     is_from_start: bool,
     /// For each origin, its shard count and the number of partitions being read.
     origins: BTreeMap<Origin, (u16, u32)>,
-    shards: BTreeMap<ShardId, Shard>,
+    shards: BTreeMap<ShardId, ShardState>,
     /// Shards whose source has not confirmed yet that it serves them.
-    waiting: BTreeSet<ShardId>,
+    unconfirmed: BTreeSet<ShardId>,
     /// Queue of lanes that may have new events, without duplicates. All of their shards are served.
     due: VecDeque<Lane>,
     queued: BTreeSet<Lane>,
@@ -77,7 +77,7 @@ pub(crate) struct ReadPlan {
     /// Lanes whose last read hit an open transaction, with that batch's offset and HLC.
     blocked: BTreeMap<Lane, (Offset, Hlc)>,
     /// The partitions to read. Empty means all.
-    only: BTreeSet<Partition>,
+    partition_filter: BTreeSet<Partition>,
 }
 
 impl ReadPlan {
@@ -88,18 +88,18 @@ impl ReadPlan {
             is_from_start: true,
             origins: BTreeMap::new(),
             shards: BTreeMap::new(),
-            waiting: BTreeSet::new(),
+            unconfirmed: BTreeSet::new(),
             due: VecDeque::new(),
             queued: BTreeSet::new(),
             behind: BTreeSet::new(),
             blocked: BTreeMap::new(),
-            only: BTreeSet::new(),
+            partition_filter: BTreeSet::new(),
         }
     }
 
     /// Restricts reading to `partitions`, unless that is empty. Must be called before `add_lanes`.
-    pub fn read_only(&mut self, partitions: impl IntoIterator<Item = Partition>) {
-        self.only = partitions.into_iter().collect();
+    pub fn set_partitions(&mut self, partitions: impl IntoIterator<Item = Partition>) {
+        self.partition_filter = partitions.into_iter().collect();
     }
 
     /// The next offset of each lane.
@@ -113,29 +113,29 @@ impl ReadPlan {
     }
 
     /// Lets lanes that are absent from the cursor start at any offset without a gap.
-    pub fn begin_anywhere(&mut self) {
+    pub fn allow_any_start(&mut self) {
         self.is_from_start = false;
     }
 
     /// Adds an origin's lanes for the first `partitions` partitions. Existing lanes are unchanged.
-    pub fn follow(&mut self, origin: Origin, shards: u16, partitions: u32) {
+    pub fn add_lanes(&mut self, origin: Origin, shards: u16, partitions: u32) {
         let (_, followed) = self.origins.entry(origin).or_insert((shards, 0));
-        let new = *followed..partitions;
+        let added = *followed..partitions;
         *followed = partitions.max(*followed);
-        for partition in new.map(Partition) {
+        for partition in added.map(Partition) {
             let lane = Lane { stream: self.cursor.stream, partition, origin };
             let Some(id) = self.shard(lane) else { continue };
             if let Some(shard) = self.shards.get_mut(&id) {
                 shard.lanes.push((partition, Offset::ZERO));
-                if !self.waiting.contains(&id) {
-                    self.make_due(lane);
+                if !self.unconfirmed.contains(&id) {
+                    self.enqueue(lane);
                 }
                 continue;
             }
             let lanes = vec![(partition, Offset::ZERO)];
-            let shard = Shard { lanes, source: ReadSource::Nowhere, leader: None, shunned: BTreeSet::new() };
+            let shard = ShardState { lanes, source: ReadSource::Unavailable, leader: None, excluded: BTreeSet::new() };
             self.shards.insert(id, shard);
-            self.waiting.insert(id);
+            self.unconfirmed.insert(id);
         }
     }
 
@@ -145,104 +145,104 @@ impl ReadPlan {
     }
 
     /// Returns the other nodes from which shards are being read.
-    pub fn nodes(&self) -> BTreeSet<NodeId> {
-        let node = |shard: &Shard| match shard.source {
-            ReadSource::At(node) => Some(node),
-            ReadSource::Here | ReadSource::Nowhere => None,
+    pub fn source_nodes(&self) -> BTreeSet<NodeId> {
+        let node = |shard: &ShardState| match shard.source {
+            ReadSource::Peer(node) => Some(node),
+            ReadSource::Local | ReadSource::Unavailable => None,
         };
         self.shards.values().filter_map(node).collect()
     }
 
     /// Whether any shard has no source.
-    pub fn seeks(&self) -> bool {
-        self.waiting.iter().any(|shard| self.source_of(*shard) == ReadSource::Nowhere)
+    pub fn needs_source(&self) -> bool {
+        self.unconfirmed.iter().any(|shard| self.source_of(*shard) == ReadSource::Unavailable)
     }
 
     fn source_of(&self, shard: ShardId) -> ReadSource {
-        self.shards.get(&shard).map_or(ReadSource::Nowhere, |shard| shard.source)
+        self.shards.get(&shard).map_or(ReadSource::Unavailable, |shard| shard.source)
     }
 
     /// Returns a lane's shard, or `None` if the plan does not read the lane.
     pub fn shard(&self, lane: Lane) -> Option<ShardId> {
         let (shards, followed) = self.origins.get(&lane.origin)?;
-        let is_wanted = self.only.is_empty() || self.only.contains(&lane.partition);
-        let is_followed = lane.stream == self.cursor.stream && lane.partition.0 < *followed && is_wanted;
+        let is_selected = self.partition_filter.is_empty() || self.partition_filter.contains(&lane.partition);
+        let is_followed = lane.stream == self.cursor.stream && lane.partition.0 < *followed && is_selected;
         let no = shard_of(lane.stream, lane.partition, *shards);
         is_followed.then_some(ShardId { origin: lane.origin, no })
     }
 
     /// Chooses a shard's source and returns the change, if any. A new source is not read until [`ReadPlan::on_served`]
     /// is called.
-    pub fn look(&mut self, id: ShardId, holders: &Holders) -> Option<Moved> {
+    pub fn update_source(&mut self, id: ShardId, holders: &Holders) -> Option<SourceChange> {
         let shard = self.shards.get_mut(&id)?;
         if shard.leader != holders.leader {
             shard.leader = holders.leader;
             // A previously excluded node may serve the shard now that it is the leader.
-            shard.shunned.retain(|node| Some(*node) != holders.leader);
+            shard.excluded.retain(|node| Some(*node) != holders.leader);
         }
-        let to = choose(shard.source, holders, &shard.shunned);
-        if to == ReadSource::Nowhere {
+        let to = choose_source(shard.source, holders, &shard.excluded);
+        if to == ReadSource::Unavailable {
             // Try every node again next time.
-            shard.shunned.clear();
+            shard.excluded.clear();
         }
         let from = std::mem::replace(&mut shard.source, to);
         (from != to).then(|| {
             self.stop_reading(id);
-            Moved { from, to }
+            SourceChange { from, to }
         })
     }
 
     /// Records that `source` serves a shard, and queues all of the shard's lanes.
-    pub fn served(&mut self, id: ShardId, by: ReadSource) {
-        let Some(shard) = self.shards.get(&id).filter(|shard| shard.source == by) else { return };
-        self.waiting.remove(&id);
+    pub fn on_served(&mut self, id: ShardId, source: ReadSource) {
+        let Some(shard) = self.shards.get(&id).filter(|shard| shard.source == source) else { return };
+        self.unconfirmed.remove(&id);
         let lanes: Vec<Partition> = shard.lanes.iter().map(|(partition, _)| *partition).collect();
         for partition in lanes {
-            self.make_due(Lane { stream: self.cursor.stream, partition, origin: id.origin });
+            self.enqueue(Lane { stream: self.cursor.stream, partition, origin: id.origin });
         }
     }
 
     /// Queues a lane that has new events, if `source` is its current source.
-    pub fn grown(&mut self, lane: Lane, at: ReadSource) {
+    pub fn on_append(&mut self, lane: Lane, source: ReadSource) {
         if let Some(shard) = self.shard(lane)
-            && self.source_of(shard) == at
-            && !self.waiting.contains(&shard)
+            && self.source_of(shard) == source
+            && !self.unconfirmed.contains(&shard)
         {
-            self.make_due(lane);
+            self.enqueue(lane);
         }
     }
 
     /// Records that `node` does not serve a shard.
-    pub fn left(&mut self, id: ShardId, node: NodeId) {
+    pub fn on_not_served(&mut self, id: ShardId, node: NodeId) {
         let Some(shard) = self.shards.get_mut(&id) else { return };
-        shard.shunned.insert(node);
-        if shard.source == ReadSource::At(node) {
-            shard.source = ReadSource::Nowhere;
+        shard.excluded.insert(node);
+        if shard.source == ReadSource::Peer(node) {
+            shard.source = ReadSource::Unavailable;
             self.stop_reading(id);
         }
     }
 
     /// Abandons an unreachable node as the source of all its shards.
-    pub fn lost(&mut self, node: NodeId) {
+    pub fn on_node_lost(&mut self, node: NodeId) {
         for id in self.shards() {
-            if self.source_of(id) == ReadSource::At(node) {
-                self.left(id, node);
+            if self.source_of(id) == ReadSource::Peer(node) {
+                self.on_not_served(id, node);
             }
         }
     }
 
     fn stop_reading(&mut self, id: ShardId) {
-        self.waiting.insert(id);
+        self.unconfirmed.insert(id);
         let (origins, stream) = (&self.origins, self.cursor.stream);
-        let is_of = |lane: &Lane| {
+        let is_in_shard = |lane: &Lane| {
             let shards = origins.get(&lane.origin).map_or(1, |(shards, _)| *shards);
             lane.origin == id.origin && shard_of(stream, lane.partition, shards) == id.no
         };
-        self.due.retain(|lane| !is_of(lane));
-        self.queued.retain(|lane| !is_of(lane));
+        self.due.retain(|lane| !is_in_shard(lane));
+        self.queued.retain(|lane| !is_in_shard(lane));
     }
 
-    fn make_due(&mut self, lane: Lane) {
+    fn enqueue(&mut self, lane: Lane) {
         if self.queued.insert(lane) {
             self.due.push_back(lane);
         }
@@ -253,7 +253,7 @@ impl ReadPlan {
         !self.due.is_empty()
     }
 
-    pub fn due(&self) -> usize {
+    pub fn due_count(&self) -> usize {
         self.due.len()
     }
 
@@ -267,16 +267,16 @@ impl ReadPlan {
     }
 
     /// Returns whether the reader expects a specific next offset in `lane`.
-    pub fn is_begun(&self, lane: Lane) -> bool {
+    pub fn has_known_start(&self, lane: Lane) -> bool {
         self.is_from_start || self.cursor.has(lane.origin, lane.partition)
     }
 
     /// Advances the cursor past a read and returns the new batches. `end` is the lane's end offset at the time of the
     /// read. A lane with more events moves to the back of the queue.
-    pub fn take(&mut self, lane: Lane, batches: Vec<LaneBatch>, end: Offset) -> NewBatches {
+    pub fn apply_read(&mut self, lane: Lane, batches: Vec<LaneBatch>, end: Offset) -> NewBatches {
         let from = self.cursor.next(lane.origin, lane.partition);
-        let is_begun = self.is_begun(lane);
-        let (mut next, mut news) = (from, NewBatches::default());
+        let has_known_start = self.has_known_start(lane);
+        let (mut next, mut new_batches) = (from, NewBatches::default());
         for batch in batches {
             if batch.next() <= next {
                 continue;
@@ -285,13 +285,13 @@ impl ReadPlan {
                 // The next read starts at this gap and reports it.
                 break;
             }
-            if batch.base > next && (is_begun || batch.fate == Fate::Unknown) {
-                news.gap = Some(Gap { at: next, next: batch.base });
+            if batch.base > next && (has_known_start || batch.fate == TransactionStatus::Unknown) {
+                new_batches.gap = Some(Gap { first: next, next: batch.base });
             }
             let first = batch.base.max(next);
             next = batch.next();
             if batch.events > 0 {
-                news.batches.push((batch, first));
+                new_batches.batches.push((batch, first));
             }
         }
         if next > from {
@@ -305,14 +305,14 @@ impl ReadPlan {
             self.behind.remove(&lane);
         }
         if from < next && next < end {
-            self.make_due(lane);
+            self.enqueue(lane);
         }
-        news
+        new_batches
     }
 
     /// Records whether a read hit an open transaction.
-    pub fn note_open(&mut self, lane: Lane, stored: &[LaneBatch]) {
-        match stored.iter().find(|batch| batch.fate == Fate::Open) {
+    pub fn update_blocked(&mut self, lane: Lane, stored: &[LaneBatch]) {
+        match stored.iter().find(|batch| batch.fate == TransactionStatus::Open) {
             Some(open) => self.blocked.insert(lane, (open.base, Hlc(open.hlc))),
             None => self.blocked.remove(&lane),
         };
@@ -330,25 +330,25 @@ impl ReadPlan {
 
     /// Whether a lane is read, and its shard's source has confirmed that it serves it.
     pub fn is_served(&self, lane: Lane) -> bool {
-        self.shard(lane).is_some_and(|shard| !self.waiting.contains(&shard))
+        self.shard(lane).is_some_and(|shard| !self.unconfirmed.contains(&shard))
     }
 
     /// Whether a lane is read and may have events that were not sent, other than those behind an open transaction.
     pub fn may_have_more(&self, lane: Lane) -> bool {
         self.queued.contains(&lane)
             || self.behind.contains(&lane)
-            || self.shard(lane).is_some_and(|shard| self.waiting.contains(&shard))
+            || self.shard(lane).is_some_and(|shard| self.unconfirmed.contains(&shard))
     }
 
     /// Records that the lane's next batch cannot be read now, so the reader has not caught up.
-    pub fn unreadable(&mut self, lane: Lane) {
+    pub fn mark_behind(&mut self, lane: Lane) {
         self.behind.insert(lane);
     }
 
     /// Queues a lane for another read, if its shard is served.
-    pub fn again(&mut self, lane: Lane) {
+    pub fn requeue(&mut self, lane: Lane) {
         if self.is_served(lane) {
-            self.make_due(lane);
+            self.enqueue(lane);
         }
     }
 
@@ -357,17 +357,17 @@ impl ReadPlan {
         let Some(shard) = self.shard(lane).and_then(|shard| self.shards.get_mut(&shard)) else {
             return false;
         };
-        let Ok(place) = shard.lanes.binary_search_by_key(&lane.partition, |(partition, _)| *partition) else {
+        let Ok(index) = shard.lanes.binary_search_by_key(&lane.partition, |(partition, _)| *partition) else {
             return false;
         };
-        let known = &mut shard.lanes[place].1;
-        *known = end.max(*known);
-        end < *known
+        let highest_end = &mut shard.lanes[index].1;
+        *highest_end = end.max(*highest_end);
+        end < *highest_end
     }
 
     /// Whether all events were sent that the sources had at their last update.
     pub fn has_caught_up(&self) -> bool {
-        self.due.is_empty() && self.behind.is_empty() && self.waiting.is_empty()
+        self.due.is_empty() && self.behind.is_empty() && self.unconfirmed.is_empty()
     }
 }
 

@@ -25,187 +25,187 @@ fn shard(partition: u32) -> ShardId {
 
 fn plan(partitions: u32) -> ReadPlan {
     let mut plan = ReadPlan::new(Cursor::start(STREAM));
-    plan.follow(ORIGIN, SHARDS, partitions);
+    plan.add_lanes(ORIGIN, SHARDS, partitions);
     plan
 }
 
-fn held_by(leader: Option<NodeId>, others: &[NodeId]) -> Holders {
-    Holders { here: false, leader, others: others.to_vec(), members: others.to_vec() }
+fn remote_replicas(leader: Option<NodeId>, others: &[NodeId]) -> Holders {
+    Holders { is_local: false, leader, others: others.to_vec(), members: others.to_vec() }
 }
 
-fn here() -> Holders {
-    Holders { here: true, ..held_by(Some(A), &[A, B]) }
+fn local_replica() -> Holders {
+    Holders { is_local: true, ..remote_replicas(Some(A), &[A, B]) }
 }
 
-fn run(base: u64, events: u32) -> LaneBatch {
+fn batch(base: u64, events: u32) -> LaneBatch {
     LaneBatch { base: Offset(base), events, hlc: 1, batch: Bytes::new(), fate: Default::default() }
 }
 
-fn firsts(news: &NewBatches) -> Vec<u64> {
-    news.batches.iter().map(|(_, first)| first.0).collect()
+fn first_offsets(new_batches: &NewBatches) -> Vec<u64> {
+    new_batches.batches.iter().map(|(_, first)| first.0).collect()
 }
 
 #[test]
-fn here_before_the_leader_before_who_is_asked_now_before_others() {
-    let shunned = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<_>>();
-    let all = held_by(Some(B), &[A, B, C]);
-    assert_eq!(choose(ReadSource::At(A), &here(), &shunned(&[])), ReadSource::Here);
-    assert_eq!(choose(ReadSource::At(A), &all, &shunned(&[])), ReadSource::At(B));
-    assert_eq!(choose(ReadSource::At(C), &all, &shunned(&[B])), ReadSource::At(C));
-    assert_eq!(choose(ReadSource::Nowhere, &all, &shunned(&[B])), ReadSource::At(A));
-    assert_eq!(choose(ReadSource::Nowhere, &all, &shunned(&[A, B])), ReadSource::At(C));
+fn prefers_local_then_leader_then_current_source() {
+    let excluded = |nodes: &[NodeId]| nodes.iter().copied().collect::<BTreeSet<_>>();
+    let all = remote_replicas(Some(B), &[A, B, C]);
+    assert_eq!(choose_source(ReadSource::Peer(A), &local_replica(), &excluded(&[])), ReadSource::Local);
+    assert_eq!(choose_source(ReadSource::Peer(A), &all, &excluded(&[])), ReadSource::Peer(B));
+    assert_eq!(choose_source(ReadSource::Peer(C), &all, &excluded(&[B])), ReadSource::Peer(C));
+    assert_eq!(choose_source(ReadSource::Unavailable, &all, &excluded(&[B])), ReadSource::Peer(A));
+    assert_eq!(choose_source(ReadSource::Unavailable, &all, &excluded(&[A, B])), ReadSource::Peer(C));
     assert_eq!(
-        choose(ReadSource::At(A), &held_by(None, &[B]), &shunned(&[])),
-        ReadSource::At(B),
+        choose_source(ReadSource::Peer(A), &remote_replicas(None, &[B]), &excluded(&[])),
+        ReadSource::Peer(B),
         "it has left"
     );
-    assert_eq!(choose(ReadSource::Here, &Holders::default(), &shunned(&[])), ReadSource::Nowhere);
+    assert_eq!(choose_source(ReadSource::Local, &Holders::default(), &excluded(&[])), ReadSource::Unavailable);
 }
 
 #[test]
-fn nothing_is_read_and_nobody_has_caught_up_before_a_seat_says_that_it_serves() {
+fn waits_for_source_to_confirm_before_reading() {
     let mut plan = plan(1);
-    assert!(!plan.has_due() && !plan.has_caught_up() && plan.seeks());
-    let moved = plan.look(shard(0), &held_by(Some(A), &[A, B]));
-    assert_eq!(moved, Some(Moved { from: ReadSource::Nowhere, to: ReadSource::At(A) }));
-    assert!(!plan.has_due() && !plan.has_caught_up() && !plan.seeks());
-    plan.grown(lane(0), ReadSource::At(A));
-    plan.served(shard(0), ReadSource::At(B));
+    assert!(!plan.has_due() && !plan.has_caught_up() && plan.needs_source());
+    let change = plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B]));
+    assert_eq!(change, Some(SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(A) }));
+    assert!(!plan.has_due() && !plan.has_caught_up() && !plan.needs_source());
+    plan.on_append(lane(0), ReadSource::Peer(A));
+    plan.on_served(shard(0), ReadSource::Peer(B));
     assert!(!plan.has_due(), "another is asked by now");
-    plan.served(shard(0), ReadSource::At(A));
+    plan.on_served(shard(0), ReadSource::Peer(A));
     assert!(!plan.has_caught_up());
     let due = plan.next().unwrap();
-    assert_eq!((due.lane, due.from, due.source), (lane(0), Offset(0), ReadSource::At(A)));
-    assert_eq!(firsts(&plan.take(lane(0), vec![run(0, 3)], Offset(5))), [0]);
+    assert_eq!((due.lane, due.from, due.source), (lane(0), Offset(0), ReadSource::Peer(A)));
+    assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(0, 3)], Offset(5))), [0]);
     assert!(plan.has_due(), "there is more");
     assert_eq!(plan.next().unwrap().from, Offset(3));
-    assert_eq!(firsts(&plan.take(lane(0), vec![run(3, 2)], Offset(5))), [3]);
+    assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(3, 2)], Offset(5))), [3]);
     assert!(plan.has_caught_up());
 }
 
 #[test]
-fn a_lane_goes_on_at_another_node_without_what_was_had_and_waits_for_what_that_lacks() {
+fn failover_drops_duplicates_and_waits_for_lagging_replica() {
     let mut plan = plan(1);
-    let holders = held_by(Some(A), &[A, B]);
-    let _ = plan.look(shard(0), &holders);
-    plan.served(shard(0), ReadSource::At(A));
+    let holders = remote_replicas(Some(A), &[A, B]);
+    let _ = plan.update_source(shard(0), &holders);
+    plan.on_served(shard(0), ReadSource::Peer(A));
     let _ = plan.next().unwrap();
-    assert_eq!(firsts(&plan.take(lane(0), vec![run(0, 4), run(4, 4)], Offset(8))), [0, 4]);
+    assert_eq!(first_offsets(&plan.apply_read(lane(0), vec![batch(0, 4), batch(4, 4)], Offset(8))), [0, 4]);
     assert!(plan.has_caught_up());
 
-    plan.lost(A);
+    plan.on_node_lost(A);
     assert!(!plan.has_caught_up());
-    let moved = plan.look(shard(0), &holders).unwrap();
+    let change = plan.update_source(shard(0), &holders).unwrap();
     assert_eq!(
-        moved,
-        Moved { from: ReadSource::Nowhere, to: ReadSource::At(B) },
+        change,
+        SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(B) },
         "who is lost is asked last"
     );
-    plan.served(shard(0), ReadSource::At(B));
+    plan.on_served(shard(0), ReadSource::Peer(B));
     assert_eq!(plan.next().unwrap().from, Offset(8));
     // The new source has fewer events than were delivered, so the reader has not caught up.
-    assert_eq!(plan.take(lane(0), vec![], Offset(6)), NewBatches::default());
+    assert_eq!(plan.apply_read(lane(0), vec![], Offset(6)), NewBatches::default());
     assert!(!plan.has_due() && !plan.has_caught_up());
-    plan.grown(lane(0), ReadSource::At(B));
+    plan.on_append(lane(0), ReadSource::Peer(B));
     let _ = plan.next().unwrap();
     // The new source has different batch boundaries. Delivered events must not be repeated.
-    let news = plan.take(lane(0), vec![run(0, 6), run(6, 6)], Offset(12));
-    assert_eq!((firsts(&news), news.gap), (vec![8], None));
+    let new_batches = plan.apply_read(lane(0), vec![batch(0, 6), batch(6, 6)], Offset(12));
+    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![8], None));
     assert!(plan.has_caught_up());
 }
 
 #[test]
-fn what_a_replica_skips_is_said() {
+fn reports_missing_offsets_as_gaps() {
     let mut plan = plan(1);
-    let _ = plan.look(shard(0), &here());
-    plan.served(shard(0), ReadSource::Here);
+    let _ = plan.update_source(shard(0), &local_replica());
+    plan.on_served(shard(0), ReadSource::Local);
     let _ = plan.next();
-    let gap = |at, next| Some(Gap { at: Offset(at), next: Offset(next) });
+    let gap = |at, next| Some(Gap { first: Offset(at), next: Offset(next) });
     // Batches after a second gap wait for the next read, so that gaps are reported in order.
-    let news = plan.take(lane(0), vec![run(10, 2), run(15, 1)], Offset(16));
-    assert_eq!((firsts(&news), news.gap), (vec![10], gap(0, 10)));
+    let new_batches = plan.apply_read(lane(0), vec![batch(10, 2), batch(15, 1)], Offset(16));
+    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![10], gap(0, 10)));
     assert_eq!(plan.next().map(|due| due.from), Some(Offset(12)));
-    let news = plan.take(lane(0), vec![run(15, 1)], Offset(16));
-    assert_eq!((firsts(&news), news.gap), (vec![15], gap(12, 15)));
+    let new_batches = plan.apply_read(lane(0), vec![batch(15, 1)], Offset(16));
+    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![15], gap(12, 15)));
     assert!(plan.has_caught_up());
     // No events are retained up to the end of the lane.
-    let news = plan.take(lane(0), vec![LaneBatch::none_before(Offset(20))], Offset(20));
-    assert_eq!((firsts(&news), news.gap), (vec![], gap(16, 20)));
+    let new_batches = plan.apply_read(lane(0), vec![LaneBatch::gap_before(Offset(20))], Offset(20));
+    assert_eq!((first_offsets(&new_batches), new_batches.gap), (vec![], gap(16, 20)));
     assert_eq!(plan.cursor().next(ORIGIN, Partition(0)), Offset(20));
     assert!(plan.has_caught_up());
 }
 
 #[test]
-fn a_lane_that_cannot_be_read_is_tried_again_and_nobody_has_caught_up_meanwhile() {
+fn unreadable_lane_is_retried_and_not_caught_up() {
     let mut plan = plan(1);
-    let _ = plan.look(shard(0), &here());
-    plan.served(shard(0), ReadSource::Here);
+    let _ = plan.update_source(shard(0), &local_replica());
+    plan.on_served(shard(0), ReadSource::Local);
     assert!(plan.next().is_some());
-    plan.unreadable(lane(0));
+    plan.mark_behind(lane(0));
     assert!(!plan.has_due() && !plan.has_caught_up());
-    plan.again(lane(0));
-    assert_eq!(plan.next().map(|due| (due.from, due.source)), Some((Offset(0), ReadSource::Here)));
-    plan.unreadable(lane(0));
+    plan.requeue(lane(0));
+    assert_eq!(plan.next().map(|due| (due.from, due.source)), Some((Offset(0), ReadSource::Local)));
+    plan.mark_behind(lane(0));
     // The source changes in the meantime. The lane is read once the new source confirms.
-    let _ = plan.look(shard(0), &held_by(Some(B), &[B]));
-    plan.again(lane(0));
+    let _ = plan.update_source(shard(0), &remote_replicas(Some(B), &[B]));
+    plan.requeue(lane(0));
     assert!(!plan.has_due());
-    plan.served(shard(0), ReadSource::At(B));
-    assert_eq!(plan.next().map(|due| due.source), Some(ReadSource::At(B)));
-    let news = plan.take(lane(0), vec![run(0, 5)], Offset(5));
-    assert_eq!((firsts(&news), plan.has_caught_up()), (vec![0], true));
+    plan.on_served(shard(0), ReadSource::Peer(B));
+    assert_eq!(plan.next().map(|due| due.source), Some(ReadSource::Peer(B)));
+    let new_batches = plan.apply_read(lane(0), vec![batch(0, 5)], Offset(5));
+    assert_eq!((first_offsets(&new_batches), plan.has_caught_up()), (vec![0], true));
 }
 
 #[test]
-fn a_position_beyond_the_end_waits_there() {
+fn cursor_beyond_end_waits() {
     let mut cursor = Cursor::start(STREAM);
     cursor.set(ORIGIN, Partition(0), Offset(8));
     let mut plan = ReadPlan::new(cursor);
-    plan.follow(ORIGIN, SHARDS, 1);
-    let _ = plan.look(shard(0), &here());
-    plan.served(shard(0), ReadSource::Here);
+    plan.add_lanes(ORIGIN, SHARDS, 1);
+    let _ = plan.update_source(shard(0), &local_replica());
+    plan.on_served(shard(0), ReadSource::Local);
     assert_eq!(plan.next().unwrap().from, Offset(8));
-    assert_eq!(plan.take(lane(0), vec![], Offset(5)), NewBatches::default());
+    assert_eq!(plan.apply_read(lane(0), vec![], Offset(5)), NewBatches::default());
     assert!(plan.has_caught_up(), "the region holds no more");
 }
 
 #[test]
-fn a_node_that_does_not_serve_is_asked_again_once_all_were_asked_or_it_leads() {
+fn retries_excluded_node_when_leader_or_all_failed() {
     let mut plan = plan(1);
-    let holders = held_by(None, &[A, B]);
-    assert_eq!(plan.look(shard(0), &holders).unwrap().to, ReadSource::At(A));
-    plan.left(shard(0), A);
-    assert_eq!(plan.look(shard(0), &holders).unwrap().to, ReadSource::At(B));
-    assert_eq!(plan.look(shard(0), &held_by(Some(A), &[A, B])).unwrap().to, ReadSource::At(A));
-    plan.left(shard(0), A);
-    plan.left(shard(0), B);
-    assert_eq!(plan.look(shard(0), &held_by(Some(A), &[A, B])), None, "nobody is left");
-    assert!(plan.seeks());
-    assert_eq!(plan.look(shard(0), &held_by(Some(A), &[A, B])).unwrap().to, ReadSource::At(A));
+    let holders = remote_replicas(None, &[A, B]);
+    assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(A));
+    plan.on_not_served(shard(0), A);
+    assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(B));
+    assert_eq!(plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])).unwrap().to, ReadSource::Peer(A));
+    plan.on_not_served(shard(0), A);
+    plan.on_not_served(shard(0), B);
+    assert_eq!(plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])), None, "nobody is left");
+    assert!(plan.needs_source());
+    assert_eq!(plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])).unwrap().to, ReadSource::Peer(A));
 }
 
 #[test]
-fn new_partitions_and_writers_are_followed_from_their_start() {
+fn reads_new_partitions_and_origins_from_start() {
     let mut plan = plan(1);
     for shard in plan.shards() {
-        let _ = plan.look(shard, &here());
-        plan.served(shard, ReadSource::Here);
+        let _ = plan.update_source(shard, &local_replica());
+        plan.on_served(shard, ReadSource::Local);
     }
     let _ = plan.next().unwrap();
-    let _ = plan.take(lane(0), vec![], Offset(0));
+    let _ = plan.apply_read(lane(0), vec![], Offset(0));
     assert!(plan.has_caught_up());
-    plan.follow(ORIGIN, SHARDS, 40);
-    let again = Origin { incarnation: Incarnation(2), ..ORIGIN };
-    plan.follow(again, SHARDS, 40);
+    plan.add_lanes(ORIGIN, SHARDS, 40);
+    let restored = Origin { incarnation: Incarnation(2), ..ORIGIN };
+    plan.add_lanes(restored, SHARDS, 40);
     assert!(!plan.has_caught_up());
     for shard in plan.shards() {
-        let _ = plan.look(shard, &here());
-        plan.served(shard, ReadSource::Here);
+        let _ = plan.update_source(shard, &local_replica());
+        plan.on_served(shard, ReadSource::Local);
     }
     let mut lanes = BTreeSet::new();
     while let Some(due) = plan.next() {
         assert!(lanes.insert(due.lane), "once: {due:?}");
-        assert_eq!(plan.take(due.lane, vec![run(0, 1)], Offset(1)).batches.len(), 1);
+        assert_eq!(plan.apply_read(due.lane, vec![batch(0, 1)], Offset(1)).batches.len(), 1);
     }
     assert_eq!(lanes.len(), 80);
     assert!(plan.has_caught_up());
@@ -223,20 +223,20 @@ enum Step {
     /// Copies a number of a partition's batches to a replica.
     Replicate(ReadSource, u32, usize),
     /// Replaces a shard's replica set. The first replica is the leader.
-    Place(u16, Vec<ReadSource>),
+    SetReplicas(u16, Vec<ReadSource>),
     /// Makes a node reachable or unreachable.
-    Reach(NodeId, bool),
+    SetReachable(NodeId, bool),
     /// Chooses the source of every shard again.
-    Look,
+    UpdateSources,
     /// Delivers a source's report of the shards it serves, possibly a duplicate.
-    Tell(ReadSource),
+    Report(ReadSource),
     /// Reads `batches` new batches of a lane, preceded by `overlap` old ones. With `is_lost`, the node fails during the
     /// read.
-    Read { batches: usize, again: usize, is_lost: bool },
+    Read { batches: usize, overlap: usize, is_lost: bool },
 }
 
 fn source() -> impl Strategy<Value = ReadSource> {
-    prop_oneof![Just(ReadSource::Here), prop::sample::select(NODES.to_vec()).prop_map(ReadSource::At)]
+    prop_oneof![Just(ReadSource::Local), prop::sample::select(NODES.to_vec()).prop_map(ReadSource::Peer)]
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -244,111 +244,111 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (0..PARTITIONS, prop::collection::vec(1u32..4, 1..4)).prop_map(|(p, sizes)| Step::Publish(p, sizes)),
         4 => (source(), 0..PARTITIONS, 1usize..4).prop_map(|(source, p, n)| Step::Replicate(source, p, n)),
-        1 => (0..SHARDS, prop::collection::vec(source(), 0..3)).prop_map(|(shard, set)| Step::Place(shard, set)),
-        1 => (node(), any::<bool>()).prop_map(|(node, is_there)| Step::Reach(node, is_there)),
-        3 => Just(Step::Look),
-        4 => source().prop_map(Step::Tell),
+        1 => (0..SHARDS, prop::collection::vec(source(), 0..3)).prop_map(|(shard, set)| Step::SetReplicas(shard, set)),
+        1 => (node(), any::<bool>()).prop_map(|(node, is_reachable)| Step::SetReachable(node, is_reachable)),
+        3 => Just(Step::UpdateSources),
+        4 => source().prop_map(Step::Report),
         6 => (1usize..4, 0usize..3, prop::bool::weighted(0.1))
-            .prop_map(|(batches, again, is_lost)| Step::Read { batches, again, is_lost }),
+            .prop_map(|(batches, overlap, is_lost)| Step::Read { batches, overlap, is_lost }),
     ]
 }
 
 /// A model of the region's replicas and of the events delivered to the reader.
-struct World {
+struct Model {
     plan: ReadPlan,
     /// Each lane's batches.
-    truth: BTreeMap<u32, Vec<LaneBatch>>,
+    published: BTreeMap<u32, Vec<LaneBatch>>,
     /// The number of batches that each replica has of each partition.
-    held: BTreeMap<(ReadSource, u32), usize>,
-    sets: BTreeMap<u16, Vec<ReadSource>>,
-    reached: BTreeSet<NodeId>,
-    given: BTreeMap<u32, u64>,
+    replicated: BTreeMap<(ReadSource, u32), usize>,
+    replica_sets: BTreeMap<u16, Vec<ReadSource>>,
+    reachable: BTreeSet<NodeId>,
+    delivered: BTreeMap<u32, u64>,
 }
 
-impl World {
+impl Model {
     fn new() -> Self {
         Self {
             plan: plan(PARTITIONS),
-            truth: (0..PARTITIONS).map(|partition| (partition, Vec::new())).collect(),
-            held: BTreeMap::new(),
-            sets: (0..SHARDS).map(|no| (no, vec![ReadSource::At(A), ReadSource::At(B)])).collect(),
-            reached: NODES.into(),
-            given: BTreeMap::new(),
+            published: (0..PARTITIONS).map(|partition| (partition, Vec::new())).collect(),
+            replicated: BTreeMap::new(),
+            replica_sets: (0..SHARDS).map(|no| (no, vec![ReadSource::Peer(A), ReadSource::Peer(B)])).collect(),
+            reachable: NODES.into(),
+            delivered: BTreeMap::new(),
         }
     }
 
-    fn in_reach(&self, source: ReadSource) -> bool {
+    fn is_reachable(&self, source: ReadSource) -> bool {
         match source {
-            ReadSource::At(node) => self.reached.contains(&node),
-            ReadSource::Here => true,
-            ReadSource::Nowhere => false,
+            ReadSource::Peer(node) => self.reachable.contains(&node),
+            ReadSource::Local => true,
+            ReadSource::Unavailable => false,
         }
     }
 
     fn holders(&self, shard: ShardId) -> Holders {
-        let set = &self.sets[&shard.no.0];
+        let set = &self.replica_sets[&shard.no.0];
         let node = |source: &ReadSource| match source {
-            ReadSource::At(node) if self.reached.contains(node) => Some(*node),
+            ReadSource::Peer(node) if self.reachable.contains(node) => Some(*node),
             _ => None,
         };
         let others: Vec<NodeId> = set.iter().filter_map(node).collect();
         let leader = set.first().and_then(node);
-        Holders { here: set.contains(&ReadSource::Here), leader, members: others.clone(), others }
+        Holders { is_local: set.contains(&ReadSource::Local), leader, members: others.clone(), others }
     }
 
     fn serves(&self, source: ReadSource, shard: ShardId) -> bool {
-        self.in_reach(source) && self.sets[&shard.no.0].contains(&source)
+        self.is_reachable(source) && self.replica_sets[&shard.no.0].contains(&source)
     }
 
-    fn has(&self, source: ReadSource, partition: u32) -> usize {
-        self.held.get(&(source, partition)).copied().unwrap_or(0)
+    fn batch_count(&self, source: ReadSource, partition: u32) -> usize {
+        self.replicated.get(&(source, partition)).copied().unwrap_or(0)
     }
 
     fn end(&self, source: ReadSource, partition: u32) -> Offset {
-        self.truth[&partition][..self.has(source, partition)].last().map_or(Offset(0), LaneBatch::next)
+        self.published[&partition][..self.batch_count(source, partition)].last().map_or(Offset(0), LaneBatch::next)
     }
 
-    fn look(&mut self) {
+    fn update_sources(&mut self) {
         for shard in self.plan.shards() {
-            let moved = self.plan.look(shard, &self.holders(shard));
-            if let Some(Moved { to: ReadSource::Here, .. }) = moved {
-                self.plan.served(shard, ReadSource::Here);
+            let change = self.plan.update_source(shard, &self.holders(shard));
+            if let Some(SourceChange { to: ReadSource::Local, .. }) = change {
+                self.plan.on_served(shard, ReadSource::Local);
             }
         }
     }
 
-    fn tell(&mut self, source: ReadSource) {
+    fn report(&mut self, source: ReadSource) {
         for shard in self.plan.shards() {
             match source {
-                _ if self.serves(source, shard) => self.plan.served(shard, source),
-                ReadSource::At(node) if self.reached.contains(&node) => self.plan.left(shard, node),
-                ReadSource::At(node) => self.plan.lost(node),
-                ReadSource::Here | ReadSource::Nowhere => {}
+                _ if self.serves(source, shard) => self.plan.on_served(shard, source),
+                ReadSource::Peer(node) if self.reachable.contains(&node) => self.plan.on_not_served(shard, node),
+                ReadSource::Peer(node) => self.plan.on_node_lost(node),
+                ReadSource::Local | ReadSource::Unavailable => {}
             }
         }
     }
 
     /// Reads the next due lane. Returns `false` if none is due.
-    fn read(&mut self, batches: usize, again: usize, is_lost: bool) -> bool {
+    fn read(&mut self, batches: usize, overlap: usize, is_lost: bool) -> bool {
         let Some(due) = self.plan.next() else { return false };
         let partition = due.lane.partition.0;
-        assert_eq!(due.from.0, self.given.get(&partition).copied().unwrap_or(0));
-        if let ReadSource::At(node) = due.source
+        assert_eq!(due.from.0, self.delivered.get(&partition).copied().unwrap_or(0));
+        if let ReadSource::Peer(node) = due.source
             && (is_lost || !self.serves(due.source, due.shard))
         {
-            self.plan.left(due.shard, node);
+            self.plan.on_not_served(due.shard, node);
             return true;
         }
-        let held = &self.truth[&partition][..self.has(due.source, partition)];
-        let first = held.iter().position(|run| run.next() > due.from).unwrap_or(held.len());
-        let read = &held[first.saturating_sub(again)..(first + batches).min(held.len())];
+        let stored = &self.published[&partition][..self.batch_count(due.source, partition)];
+        let first = stored.iter().position(|batch| batch.next() > due.from).unwrap_or(stored.len());
+        let read = &stored[first.saturating_sub(overlap)..(first + batches).min(stored.len())];
         let (read, end) = (read.to_vec(), self.end(due.source, partition));
-        let news = self.plan.take(due.lane, read, end);
-        assert_eq!(news.gap, None);
-        let given = self.given.entry(partition).or_insert(0);
-        for (run, first) in news.batches {
-            assert_eq!(first.0, *given, "no gap and no twin");
-            *given = run.next().0;
+        let new_batches = self.plan.apply_read(due.lane, read, end);
+        assert_eq!(new_batches.gap, None);
+        let delivered = self.delivered.entry(partition).or_insert(0);
+        for (batch, first) in new_batches.batches {
+            assert_eq!(first.0, *delivered, "no gap and no twin");
+            *delivered = batch.next().0;
         }
         true
     }
@@ -356,39 +356,39 @@ impl World {
     fn step(&mut self, step: Step) {
         match step {
             Step::Publish(partition, sizes) => {
-                let lane = self.truth.get_mut(&partition).unwrap();
+                let lane = self.published.get_mut(&partition).unwrap();
                 for events in sizes {
-                    lane.push(run(lane.last().map_or(0, |run| run.next().0), events));
+                    lane.push(batch(lane.last().map_or(0, |batch| batch.next().0), events));
                 }
             }
             Step::Replicate(source, partition, batches) => {
-                let all = self.truth[&partition].len();
-                let held = self.held.entry((source, partition)).or_insert(0);
-                *held = (*held + batches).min(all);
+                let all = self.published[&partition].len();
+                let stored = self.replicated.entry((source, partition)).or_insert(0);
+                *stored = (*stored + batches).min(all);
             }
-            Step::Place(shard, set) => drop(self.sets.insert(shard, set)),
-            Step::Reach(node, true) => drop(self.reached.insert(node)),
-            Step::Reach(node, false) => {
-                self.reached.remove(&node);
+            Step::SetReplicas(shard, set) => drop(self.replica_sets.insert(shard, set)),
+            Step::SetReachable(node, true) => drop(self.reachable.insert(node)),
+            Step::SetReachable(node, false) => {
+                self.reachable.remove(&node);
             }
-            Step::Look => self.look(),
-            Step::Tell(source) => self.tell(source),
-            Step::Read { batches, again, is_lost } => drop(self.read(batches, again, is_lost)),
+            Step::UpdateSources => self.update_sources(),
+            Step::Report(source) => self.report(source),
+            Step::Read { batches, overlap, is_lost } => drop(self.read(batches, overlap, is_lost)),
         }
     }
 
     /// Asserts that the reader is not caught up while a shard has no source or its source has fewer events than were
     /// delivered.
-    fn check(&self) {
+    fn check_invariants(&self) {
         if !self.plan.has_caught_up() {
             return;
         }
         for partition in 0..PARTITIONS {
             let source = self.plan.source_of(shard(partition));
-            assert!(source != ReadSource::Nowhere, "partition {partition} is read nowhere");
-            let given = self.given.get(&partition).copied().unwrap_or(0);
+            assert!(source != ReadSource::Unavailable, "partition {partition} is read nowhere");
+            let delivered = self.delivered.get(&partition).copied().unwrap_or(0);
             assert!(
-                self.end(source, partition).0 >= given,
+                self.end(source, partition).0 >= delivered,
                 "partition {partition} was longer than its source has it"
             );
         }
@@ -397,64 +397,64 @@ impl World {
 
 proptest! {
     #[test]
-    fn every_schedule_gives_each_event_once_in_order_and_all_in_the_end(steps in prop::collection::vec(step(), 0..200)) {
-        let mut world = World::new();
+    fn delivers_every_event_once_in_order_under_any_schedule(steps in prop::collection::vec(step(), 0..200)) {
+        let mut model = Model::new();
         for step in steps {
-            world.step(step);
-            world.check();
+            model.step(step);
+            model.check_invariants();
         }
         // Heal the cluster: every shard has a replica, and every replica has all events.
-        world.reached = NODES.into();
+        model.reachable = NODES.into();
         for no in 0..SHARDS {
-            let set = world.sets.get_mut(&no).unwrap();
+            let set = model.replica_sets.get_mut(&no).unwrap();
             if set.is_empty() {
-                set.push(ReadSource::At(C));
+                set.push(ReadSource::Peer(C));
             }
         }
         for partition in 0..PARTITIONS {
-            for source in [ReadSource::Here, ReadSource::At(A), ReadSource::At(B), ReadSource::At(C)] {
-                world.held.insert((source, partition), world.truth[&partition].len());
+            for source in [ReadSource::Local, ReadSource::Peer(A), ReadSource::Peer(B), ReadSource::Peer(C)] {
+                model.replicated.insert((source, partition), model.published[&partition].len());
             }
         }
         for _ in 0..4 {
-            world.look();
-            for source in [ReadSource::Here, ReadSource::At(A), ReadSource::At(B), ReadSource::At(C)] {
-                world.tell(source);
+            model.update_sources();
+            for source in [ReadSource::Local, ReadSource::Peer(A), ReadSource::Peer(B), ReadSource::Peer(C)] {
+                model.report(source);
             }
         }
-        world.look();
-        for source in [ReadSource::Here, ReadSource::At(A), ReadSource::At(B), ReadSource::At(C)] {
-            world.tell(source);
+        model.update_sources();
+        for source in [ReadSource::Local, ReadSource::Peer(A), ReadSource::Peer(B), ReadSource::Peer(C)] {
+            model.report(source);
         }
-        while world.read(2, 1, false) {}
-        prop_assert!(world.plan.has_caught_up());
-        for (partition, runs) in &world.truth {
-            let end = runs.last().map_or(0, |run| run.next().0);
-            prop_assert_eq!(world.given.get(partition).copied().unwrap_or(0), end);
+        while model.read(2, 1, false) {}
+        prop_assert!(model.plan.has_caught_up());
+        for (partition, batches) in &model.published {
+            let end = batches.last().map_or(0, |batch| batch.next().0);
+            prop_assert_eq!(model.delivered.get(partition).copied().unwrap_or(0), end);
         }
     }
 }
 
 #[test]
-fn a_reader_behind_an_open_transaction_catches_up_and_gets_a_gap_once_it_is_skipped() {
+fn blocked_reader_catches_up_and_gets_gap_after_skip() {
     let mut plan = plan(1);
-    plan.look(shard(0), &here());
-    plan.served(shard(0), ReadSource::Here);
+    plan.update_source(shard(0), &local_replica());
+    plan.on_served(shard(0), ReadSource::Local);
     plan.next();
-    plan.take(lane(0), vec![run(0, 3)], Offset(9));
+    plan.apply_read(lane(0), vec![batch(0, 3)], Offset(9));
     plan.next();
-    plan.note_open(lane(0), &[LaneBatch { fate: Fate::Open, ..run(3, 2) }]);
-    plan.take(lane(0), Vec::new(), Offset(3));
+    plan.update_blocked(lane(0), &[LaneBatch { fate: TransactionStatus::Open, ..batch(3, 2) }]);
+    plan.apply_read(lane(0), Vec::new(), Offset(3));
     assert!(plan.has_caught_up(), "the end that the first read showed is out of reach");
     assert_eq!(plan.blocked().collect::<Vec<_>>(), [(lane(0), Offset(3), Hlc(1))]);
 
-    let skipped = || vec![LaneBatch { fate: Fate::Unknown, ..LaneBatch::none_before(Offset(5)) }];
-    plan.note_open(lane(0), &skipped());
-    assert_eq!(plan.take(lane(0), skipped(), Offset(9)).gap, Some(Gap { at: Offset(3), next: Offset(5) }));
+    let skipped = || vec![LaneBatch { fate: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) }];
+    plan.update_blocked(lane(0), &skipped());
+    assert_eq!(plan.apply_read(lane(0), skipped(), Offset(9)).gap, Some(Gap { first: Offset(3), next: Offset(5) }));
     assert_eq!(plan.blocked().count(), 0);
 
     // A reader that started at the end, before the lane had any events, also gets the gap.
     let mut late = self::plan(1);
-    late.begin_anywhere();
-    assert_eq!(late.take(lane(0), skipped(), Offset(9)).gap, Some(Gap { at: Offset(0), next: Offset(5) }));
+    late.allow_any_start();
+    assert_eq!(late.apply_read(lane(0), skipped(), Offset(9)).gap, Some(Gap { first: Offset(0), next: Offset(5) }));
 }

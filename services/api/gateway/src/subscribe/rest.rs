@@ -5,15 +5,15 @@ use std::time::Duration;
 
 /// Limits up to 100 readers to 20,000 wake-ups per second in total. Each wake-up costs several task switches and system
 /// calls.
-const EACH: Duration = Duration::from_micros(50);
-const MOST: Duration = Duration::from_millis(5);
+const LINGER_PER_READER: Duration = Duration::from_micros(50);
+const MAX_LINGER: Duration = Duration::from_millis(5);
 /// The resolution of the timer.
-const LEAST: Duration = Duration::from_millis(1);
+const MIN_LINGER: Duration = Duration::from_millis(1);
 
 /// Returns the pause for each of `readers` readers, or `None` if there are too few to need one.
-pub(crate) fn rest(readers: usize) -> Option<Duration> {
-    let rest = EACH.saturating_mul(u32::try_from(readers).unwrap_or(u32::MAX)).min(MOST);
-    (rest >= LEAST).then_some(rest)
+pub(crate) fn linger_for(readers: usize) -> Option<Duration> {
+    let linger = LINGER_PER_READER.saturating_mul(u32::try_from(readers).unwrap_or(u32::MAX)).min(MAX_LINGER);
+    (linger >= MIN_LINGER).then_some(linger)
 }
 
 #[cfg(test)]
@@ -21,12 +21,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_readers_do_not_rest_and_none_rests_for_long() {
-        assert!((0..20).all(|readers| rest(readers).is_none()));
-        assert_eq!(rest(20), Some(LEAST));
-        assert_eq!(rest(60), Some(Duration::from_millis(3)));
-        for many in [100, 1000, usize::MAX] {
-            assert_eq!(rest(many), Some(MOST));
+    fn linger_needs_many_readers_and_is_capped() {
+        assert!((0..20).all(|readers| linger_for(readers).is_none()));
+        assert_eq!(linger_for(20), Some(MIN_LINGER));
+        assert_eq!(linger_for(60), Some(Duration::from_millis(3)));
+        for reader_count in [100, 1000, usize::MAX] {
+            assert_eq!(linger_for(reader_count), Some(MAX_LINGER));
         }
     }
 }

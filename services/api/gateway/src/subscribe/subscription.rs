@@ -22,76 +22,76 @@ use v1::subscribe_request::Request as In;
 use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::From;
 
-use self::learn::KnownKeys;
-use self::merge::Merge;
-use crate::admission::admit::recreated;
+use self::learn::KeyIndex;
+use self::merge::MergeState;
+use crate::admission::admit::recreated_error;
 use crate::gateway::Gateway;
-use crate::gateway::audience::Audience;
-use crate::gateway::quota_table::account::Turn;
-use crate::gateway::quota_table::limit::Limit;
-use crate::gateway::subscriber_places::SubscriberPlace;
-use crate::quotas::counting::count_read;
-use crate::quotas::holding::GRACE;
-use crate::subscribe::awaited_repairs::AwaitedRepairs;
-use crate::subscribe::credits::{Credits, unreadable};
-use crate::subscribe::delivered::Delivered;
+use crate::gateway::audience::StreamReaders;
+use crate::gateway::quota_table::account::Throttle;
+use crate::gateway::quota_table::limit::LimitKind;
+use crate::gateway::subscriber_places::SubscriberSlot;
+use crate::quotas::counting::meter_read;
+use crate::quotas::holding::UNARY_GRACE;
+use crate::subscribe::awaited_repairs::PendingRepairs;
+use crate::subscribe::credits::{CreditSource, request_error};
+use crate::subscribe::delivered::DeliveryTracker;
 use crate::subscribe::delivery_format::DeliveryFormat;
 use crate::subscribe::newest_by_key::NewestByKey;
-use crate::subscribe::packing::{Answers, Packing};
-use crate::subscribe::read_plan::{Moved, ReadPlan};
-use crate::subscribe::rest::rest;
-use crate::subscribe::uneven_drops::unevenly_dropped;
-use meridian_reads::elsewhere::Lacking;
+use crate::subscribe::packing::{ResponseChunk, ResponsePacker};
+use crate::subscribe::read_plan::{SourceChange, ReadPlan};
+use crate::subscribe::rest::linger_for;
+use crate::subscribe::uneven_drops::unevenly_dropped_lanes;
+use meridian_reads::elsewhere::MissingHistory;
 use meridian_reads::extents::Extent;
 use meridian_reads::gap_search::LocalGap;
 use meridian_reads::lane_reader::HoldingsCache;
-use meridian_reads::lane_watch::{Grown, GrowthWatch};
-use meridian_reads::peers::{LaneUpdates, Upstream};
+use meridian_reads::lane_watch::{NewEvents, LaneWatch};
+use meridian_reads::peers::{LaneUpdates, PeerWatch};
 use meridian_reads::read_source::ReadSource;
 use meridian_transport::byte_budget::BytePermit;
-use meridian_transport::exchange::Reset;
+use meridian_transport::exchange::ResetHandle;
 use meridian_transport::request_messages::RequestStream;
-use meridian_transport::response_stream::{ResponseStream, StreamEnd, response_stream};
+use meridian_transport::response_stream::{ResponseStream, FinalStatus, response_stream};
 
 /// How often the catalog is checked for new partitions and deletion.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CATALOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often to retry finding a source for shards that have none.
-const SEEK_EVERY: Duration = Duration::from_millis(100);
+const SOURCE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two caught-up marks.
-const MARK_EVERY: Duration = Duration::from_millis(100);
+const MIN_MARK_INTERVAL: Duration = Duration::from_millis(100);
 /// A cursor up to this size needs no permit, because the fixed allowance per subscription covers it.
-const FREE_CURSOR: usize = 64 * 1024;
+const UNMETERED_CURSOR_BYTES: usize = 64 * 1024;
 /// Bytes of memory per byte of cursor, covering its received, decoded and re-encoded forms.
-const CURSOR_MEMORY: u64 = 6;
+const CURSOR_MEMORY_FACTOR: u64 = 6;
 
 /// The reason that a subscription ends.
-enum End {
-    Gone,
+enum CloseReason {
+    Disconnected,
     /// The reader stopped consuming responses.
-    Slow,
+    SlowReader,
     Error(ApiError),
 }
 
-impl std::convert::From<ApiError> for End {
+impl std::convert::From<ApiError> for CloseReason {
     fn from(error: ApiError) -> Self {
         Self::Error(error)
     }
 }
 
-fn stopping() -> End {
+fn stopping_error() -> CloseReason {
     ApiError::new(Reason::NotReady, "this node is stopping; resume from your cursor on another node").into()
 }
 
-fn signed(bytes: u64) -> i64 {
+fn saturating_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
 /// The response stream of a subscription and its final status.
-pub(crate) type Opened = (ReceiverStream<Answers>, StreamEnd);
+pub(crate) type SubscriptionOutput = (ReceiverStream<ResponseChunk>, FinalStatus);
 
 /// The ordering guarantee of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum DeliveryOrder {
     /// Each key's events from one region stay in order, even across lanes.
     ByKey,
     /// Like `ByKey`, but only for events from other regions, and without waiting for open transactions. For readers
@@ -105,102 +105,102 @@ pub enum Order {
 pub(crate) async fn open(
     gateway: Gateway,
     mut requests: RequestStream<v1::SubscribeRequest>,
-    reset: Option<Reset>,
-) -> Result<Opened, ApiError> {
+    reset: Option<ResetHandle>,
+) -> Result<SubscriptionOutput, ApiError> {
     gateway.check_readable()?;
     let first = match requests.message().await {
         // Hold the message's permit until it has been decoded.
-        Ok(message) => message.and_then(|(message, taken)| Some((message.request?, taken))),
-        Err(status) => return Err(unreadable(&status)),
+        Ok(message) => message.and_then(|(message, permit)| Some((message.request?, permit))),
+        Err(status) => return Err(request_error(&status)),
     };
-    let (first, _room) = first.unzip();
+    let (first, _permit) = first.unzip();
     let Some(In::Start(start)) = first else {
         return Err(ApiError::new(
             Reason::InvalidArgument,
             "the first message of a subscription must be `start`",
         ));
     };
-    begin(gateway, start, Order::ByKey, Credits::Given(Box::new(requests)), reset).await
+    spawn_subscription(gateway, start, DeliveryOrder::ByKey, CreditSource::Explicit(Box::new(requests)), reset).await
 }
 
 /// Opens a subscription for a reader that sends no further requests, and therefore no credit.
-pub async fn open_at_once(
+pub async fn open_with_auto_credit(
     gateway: Gateway,
     start: v1::SubscribeStart,
-    order: Order,
-    reset: Option<Reset>,
-) -> Result<Opened, ApiError> {
+    order: DeliveryOrder,
+    reset: Option<ResetHandle>,
+) -> Result<SubscriptionOutput, ApiError> {
     gateway.check_readable()?;
     let bytes = match start.credit_bytes {
         0 => gateway.config().subscriber_buffer_bytes as u64,
         bytes => bytes,
     };
     let start = v1::SubscribeStart { credit_bytes: bytes, ..start };
-    begin(gateway, start, order, Credits::AsTaken(signed(bytes)), reset).await
+    spawn_subscription(gateway, start, order, CreditSource::Automatic(saturating_i64(bytes)), reset).await
 }
 
-async fn begin(
+async fn spawn_subscription(
     gateway: Gateway,
     start: v1::SubscribeStart,
-    order: Order,
-    credits: Credits,
-    reset: Option<Reset>,
-) -> Result<Opened, ApiError> {
-    let format = DeliveryFormat::of(&start)?;
-    let newest = NewestByKey::of(&start, &gateway.budgets().keys)?;
+    order: DeliveryOrder,
+    credits: CreditSource,
+    reset: Option<ResetHandle>,
+) -> Result<SubscriptionOutput, ApiError> {
+    let format = DeliveryFormat::from_request(&start)?;
+    let newest = NewestByKey::from_request(&start, &gateway.budgets().keys)?;
     let stream = match start.deleted {
         true => gateway.deleted_stream_named(start.stream.as_ref(), StreamId(start.stream_id))?,
-        false => gateway.stream_meant(start.stream.as_ref(), start.stream_id).await?.1,
+        false => gateway.stream_with_id(start.stream.as_ref(), start.stream_id).await?.1,
     };
-    gateway.check_quotas(&gateway.payer(stream.tenant), &[Limit::Requests], GRACE)?;
-    let place = gateway.subscribers().take()?;
+    gateway.check_quotas(&gateway.payer(stream.tenant), &[LimitKind::Requests], UNARY_GRACE)?;
+    let slot = gateway.subscriber_slots().try_acquire()?;
     let mut subscription = Subscription {
         plan: ReadPlan::new(Cursor::start(stream.id)),
         stream: stream.id,
-        is_meant: start.stream_id > 0,
+        has_explicit_id: start.stream_id > 0,
         is_deleted: start.deleted,
         assigned_stream_partitions: start.assigned_stream_partitions,
         row: stream.clone(),
         format,
-        merge: (order != Order::ByLane && newest.is_none()).then(|| Merge::new(order)),
-        keys: newest.map(KnownKeys::new),
-        credit: signed(start.credit_bytes),
-        growth: GrowthWatch::new(stream.id, gateway.host()),
-        upstreams: BTreeMap::new(),
-        woken: Arc::default(),
-        repairs: AwaitedRepairs::default(),
+        merge: (order != DeliveryOrder::ByLane && newest.is_none()).then(|| MergeState::new(order)),
+        keys: newest.map(KeyIndex::new),
+        credit: saturating_i64(start.credit_bytes),
+        appends: LaneWatch::new(stream.id, gateway.host()),
+        peer_watches: BTreeMap::new(),
+        notify: Arc::default(),
+        repairs: PendingRepairs::default(),
         gaps: BTreeMap::new(),
         holdings: Arc::default(),
         stalled: Vec::new(),
-        marked: false,
-        marked_at: None,
-        audience: gateway.audiences().join(stream.id),
-        packing: Packing::default(),
-        delivered: Vec::new(),
-        came: gateway.clock().now(),
-        placed_at: Instant::now(),
-        said_at: Instant::now(),
-        cursor_room: BytePermit::default(),
-        turn: None,
-        _place: place,
+        caught_up_sent: false,
+        caught_up_sent_at: None,
+        audience: gateway.shared_readers().join(stream.id),
+        packer: ResponsePacker::default(),
+        deliveries: Vec::new(),
+        started_at: gateway.clock().now(),
+        last_mark_at: Instant::now(),
+        last_sent_at: Instant::now(),
+        cursor_permit: BytePermit::default(),
+        quota_ticket: None,
+        _slot: slot,
         gateway,
     };
-    subscription.plan.read_only(start.only_partitions.iter().copied().map(Partition));
-    subscription.begin(&stream, start.from).await?;
-    subscription.follow_lanes(&stream);
-    count_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
+    subscription.plan.set_partitions(start.only_partitions.iter().copied().map(Partition));
+    subscription.spawn_subscription(&stream, start.from).await?;
+    subscription.update_lanes(&stream);
+    meter_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
     // One message waits for the connection while the next is read. A longer queue would only take memory.
-    let patience = subscription.gateway.config().slow_reader;
-    let (out, queued, end) = response_stream::<Answers>(1, reset, patience);
+    let slow_timeout = subscription.gateway.config().slow_reader_timeout;
+    let (out, response_rx, end) = response_stream::<ResponseChunk>(1, reset, slow_timeout);
     tokio::spawn(subscription.run(credits, out, stream.settings.partitions));
-    Ok((queued, end))
+    Ok((response_rx, end))
 }
 
 struct Subscription {
     gateway: Gateway,
     stream: StreamId,
     /// Whether the request specified the stream's ID.
-    is_meant: bool,
+    has_explicit_id: bool,
     /// Whether the request is for a deleted stream.
     is_deleted: bool,
     /// The stream's partition count when a group assigned the partitions being read. 0 if there is no group.
@@ -210,219 +210,219 @@ struct Subscription {
     plan: ReadPlan,
     format: DeliveryFormat,
     /// Keeps each key's order across lanes. `None` if the reader or `keys` does that.
-    merge: Option<Merge>,
+    merge: Option<MergeState>,
     /// Set if the reader wants only the latest event of each key.
-    keys: Option<KnownKeys>,
+    keys: Option<KeyIndex>,
     /// Remaining credit in bytes. An oversized batch makes it negative until the reader repays it. Otherwise each such
     /// batch would widen the window permanently.
     credit: i64,
     /// Watches the local replicas for new events.
-    growth: GrowthWatch,
+    appends: LaneWatch,
     /// Watches of the other nodes that are read from.
-    upstreams: BTreeMap<NodeId, Upstream>,
+    peer_watches: BTreeMap<NodeId, PeerWatch>,
     /// Notified when a peer watch has updates or an origin has reported its end offsets.
-    woken: Arc<Notify>,
-    repairs: AwaitedRepairs,
+    notify: Arc<Notify>,
+    repairs: PendingRepairs,
     /// Lanes that are temporarily read from another region.
     gaps: BTreeMap<Lane, LocalGap>,
     holdings: Arc<HoldingsCache>,
     /// The stalled transactions reported in the last mark.
     stalled: Vec<v1::StalledTransaction>,
     /// Whether a caught-up mark was sent and no events have followed it.
-    marked: bool,
-    marked_at: Option<Instant>,
+    caught_up_sent: bool,
+    caught_up_sent_at: Option<Instant>,
     /// State shared by all readers of this stream on this node.
-    audience: Arc<Audience>,
+    audience: Arc<StreamReaders>,
     /// Responses waiting to be sent.
-    packing: Packing,
+    packer: ResponsePacker,
     /// Batches whose last response is in `packer`. Their latency is recorded once it is sent.
-    delivered: Vec<Delivered>,
-    came: Timestamp,
+    deliveries: Vec<DeliveryTracker>,
+    started_at: Timestamp,
     /// When a cursor was last sent in a mark.
-    placed_at: Instant,
-    said_at: Instant,
+    last_mark_at: Instant,
+    last_sent_at: Instant,
     /// The permit for a large cursor.
-    cursor_room: BytePermit,
+    cursor_permit: BytePermit,
     /// The subscription's position in the wait queue while it is over a quota.
-    turn: Option<Turn>,
-    _place: SubscriberPlace,
+    quota_ticket: Option<Throttle>,
+    _slot: SubscriberSlot,
 }
 
 impl Subscription {
     /// Adds new partitions, and origins of regions that were restored.
-    fn follow_lanes(&mut self, row: &StreamRow) {
+    fn update_lanes(&mut self, row: &StreamRow) {
         let state = self.gateway.catalog().state();
         let mut origins = Vec::new();
         for region in state.regions() {
             for origin in region.origins() {
-                self.plan.follow(origin, region.shards, row.settings.partitions);
+                self.plan.add_lanes(origin, region.shards, row.settings.partitions);
                 origins.push(origin);
             }
         }
-        self.follow_merge(row, &origins);
-        self.look();
+        self.update_merge(row, &origins);
+        self.update_sources();
     }
 
     /// Chooses each shard's source.
-    fn look(&mut self) {
+    fn update_sources(&mut self) {
         for shard in self.plan.shards() {
             let holders = self.gateway.region().holders(shard);
-            if let Some(moved) = self.plan.look(shard, &holders) {
-                self.read_from(shard, moved);
+            if let Some(change) = self.plan.update_source(shard, &holders) {
+                self.switch_source(shard, change);
             }
         }
-        let nodes = self.plan.nodes();
-        self.upstreams.retain(|node, _| nodes.contains(node));
+        let nodes = self.plan.source_nodes();
+        self.peer_watches.retain(|node, _| nodes.contains(node));
     }
 
     /// Moves a shard's watch to its new source.
-    fn read_from(&mut self, shard: ShardId, moved: Moved) {
-        match moved.from {
-            ReadSource::Here => self.growth.leave(shard),
-            ReadSource::At(node) => {
-                if let Some(upstream) = self.upstreams.get(&node) {
-                    upstream.leave(shard);
+    fn switch_source(&mut self, shard: ShardId, change: SourceChange) {
+        match change.from {
+            ReadSource::Local => self.appends.unwatch(shard),
+            ReadSource::Peer(node) => {
+                if let Some(watch) = self.peer_watches.get(&node) {
+                    watch.remove_shard(shard);
                 }
             }
-            ReadSource::Nowhere => {}
+            ReadSource::Unavailable => {}
         }
-        match moved.to {
-            ReadSource::Here => {
+        match change.to {
+            ReadSource::Local => {
                 if let Some(handle) = self.gateway.host().get(shard) {
-                    self.growth.watch(&handle);
-                    self.plan.served(shard, ReadSource::Here);
+                    self.appends.watch(&handle);
+                    self.plan.on_served(shard, ReadSource::Local);
                 }
             }
-            ReadSource::At(node) => {
-                let (gateway, stream, woken) = (&self.gateway, self.stream, &self.woken);
-                let upstream = self
-                    .upstreams
+            ReadSource::Peer(node) => {
+                let (gateway, stream, notify) = (&self.gateway, self.stream, &self.notify);
+                let watch = self
+                    .peer_watches
                     .entry(node)
-                    .or_insert_with(|| gateway.reads().peers().watch(node, stream, woken.clone()));
-                upstream.add(shard);
+                    .or_insert_with(|| gateway.reads().peers().watch(node, stream, notify.clone()));
+                watch.add_shard(shard);
             }
-            ReadSource::Nowhere => {
+            ReadSource::Unavailable => {
                 tracing::debug!(%shard, "a subscription is waiting: no reachable node serves the shard");
             }
         }
     }
 
     /// Queues the lanes that have new events in local replicas.
-    fn heard(&mut self, grown: Grown) {
-        match grown {
-            Grown::Lanes(lanes) => {
+    fn on_local_append(&mut self, appended: NewEvents) {
+        match appended {
+            NewEvents::Lanes(lanes) => {
                 for lane in lanes {
-                    self.plan.grown(lane, ReadSource::Here);
+                    self.plan.on_append(lane, ReadSource::Local);
                 }
             }
-            Grown::AnyOf(shard) => self.plan.served(shard, ReadSource::Here),
+            NewEvents::AnyOf(shard) => self.plan.on_served(shard, ReadSource::Local),
         }
     }
 
     /// Applies all pending append notifications from local replicas.
-    fn hear_all(&mut self) {
-        while let Some(Some(grown)) = self.growth.next().now_or_never() {
-            self.heard(grown);
+    fn drain_local_appends(&mut self) {
+        while let Some(Some(appended)) = self.appends.next().now_or_never() {
+            self.on_local_append(appended);
         }
     }
 
     /// Returns whether the reader has caught up but has not been notified. A node that is cut off from its region never
     /// reports this, because its data may be stale.
-    fn has_caught_up(&self) -> bool {
-        self.plan.has_caught_up() && !self.marked && self.gateway.is_ready()
+    fn needs_caught_up_mark(&self) -> bool {
+        self.plan.has_caught_up() && !self.caught_up_sent && self.gateway.is_ready()
     }
 
     /// Returns the earliest time for the next caught-up mark. Marks list every lane and are too large to send with each
     /// batch.
-    fn mark_at(&self) -> Instant {
-        self.marked_at.map_or_else(Instant::now, |at| at + MARK_EVERY)
+    fn next_mark_at(&self) -> Instant {
+        self.caught_up_sent_at.map_or_else(Instant::now, |at| at + MIN_MARK_INTERVAL)
     }
 
     /// Applies the pending updates of all peer watches.
-    fn hear_upstreams(&mut self) {
-        let told: Vec<(NodeId, LaneUpdates)> =
-            self.upstreams.iter().map(|(node, upstream)| (*node, upstream.told())).collect();
-        let mut must_look = false;
-        for (node, told) in told {
-            for shard in told.here {
-                self.plan.served(shard, ReadSource::At(node));
+    fn drain_peer_updates(&mut self) {
+        let updates: Vec<(NodeId, LaneUpdates)> =
+            self.peer_watches.iter().map(|(node, watch)| (*node, watch.take_updates())).collect();
+        let mut sources_changed = false;
+        for (node, updates) in updates {
+            for shard in updates.served {
+                self.plan.on_served(shard, ReadSource::Peer(node));
             }
-            for lane in told.grown {
-                self.plan.grown(lane, ReadSource::At(node));
+            for lane in updates.appended {
+                self.plan.on_append(lane, ReadSource::Peer(node));
             }
-            must_look |= told.is_lost || !told.not_here.is_empty();
-            for shard in told.not_here {
-                self.plan.left(shard, node);
+            sources_changed |= updates.is_disconnected || !updates.not_served.is_empty();
+            for shard in updates.not_served {
+                self.plan.on_not_served(shard, node);
             }
-            if told.is_lost {
-                self.lose(node);
+            if updates.is_disconnected {
+                self.on_node_lost(node);
             }
         }
-        if must_look {
-            self.look();
+        if sources_changed {
+            self.update_sources();
         }
     }
 
-    fn lose(&mut self, node: NodeId) {
-        self.upstreams.remove(&node);
-        self.plan.lost(node);
+    fn on_node_lost(&mut self, node: NodeId) {
+        self.peer_watches.remove(&node);
+        self.plan.on_node_lost(node);
     }
 
     /// Sets the cursor to the requested start.
-    async fn begin(&mut self, row: &StreamRow, from: Option<From>) -> Result<(), ApiError> {
+    async fn spawn_subscription(&mut self, row: &StreamRow, from: Option<From>) -> Result<(), ApiError> {
         match from {
             None | Some(From::Earliest(_)) if self.is_deleted => {
-                self.plan.start_at(self.gateway.before_strays(self.stream).await?);
+                self.plan.start_at(self.gateway.cursor_before_strays(self.stream).await?);
             }
-            None | Some(From::Earliest(_)) => self.begin_at_the_first(row).await,
+            None | Some(From::Earliest(_)) => self.seek_earliest(row).await,
             Some(From::Cursor(bytes)) => {
-                self.cursor_room = self.room_for_cursor(bytes.len()).await?;
+                self.cursor_permit = self.acquire_cursor_permit(bytes.len()).await?;
                 let cursor = Cursor::from_bytes(&bytes)
                     .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
                 if cursor.stream != self.stream {
-                    return Err(self.foreign_cursor(row, cursor.stream));
+                    return Err(self.foreign_cursor_error(row, cursor.stream));
                 }
                 self.plan.start_at(cursor);
             }
-            Some(From::Latest(_)) => self.begin_at(row, None).await?,
-            Some(From::TimeMs(time)) => self.begin_at(row, Some(Timestamp(time))).await?,
+            Some(From::Latest(_)) => self.seek_time_or_end(row, None).await?,
+            Some(From::TimeMs(time)) => self.seek_time_or_end(row, Some(Timestamp(time))).await?,
         }
         Ok(())
     }
 
     /// Builds the error for a cursor that belongs to another stream.
-    fn foreign_cursor(&self, row: &StreamRow, of: StreamId) -> ApiError {
+    fn foreign_cursor_error(&self, row: &StreamRow, cursor_stream: StreamId) -> ApiError {
         let state = self.gateway.catalog().state();
-        let why = if state.deleted_namesakes(row).any(|before| before == of) {
+        let hint = if state.deleted_predecessors(row).any(|earlier| earlier == cursor_stream) {
             ". The stream was deleted and created again; read the new stream from the start"
         } else {
             ""
         };
-        let message = format!("the cursor belongs to stream {of}, not to stream {}{why}", row.id);
+        let message = format!("the cursor belongs to stream {cursor_stream}, not to stream {}{hint}", row.id);
         ApiError::new(Reason::BadCursor, message)
     }
 
     /// Builds the error for a stream that was deleted while being read.
-    fn deleted(&self) -> ApiError {
+    fn deleted_error(&self) -> ApiError {
         let state = self.gateway.catalog().state();
-        match state.stream_named(self.row.tenant, &self.row.name) {
-            Some(row) if self.is_meant => recreated(row, self.stream),
+        match state.stream_by_name(self.row.tenant, &self.row.name) {
+            Some(row) if self.has_explicit_id => recreated_error(row, self.stream),
             Some(row) => ApiError::new(Reason::StreamNotFound, "the stream was deleted and created again")
                 .with("stream_id", row.id),
             None => ApiError::new(Reason::StreamNotFound, "the stream was deleted"),
         }
     }
 
-    async fn room_for_cursor(&self, bytes: usize) -> Result<BytePermit, ApiError> {
-        if bytes <= FREE_CURSOR {
+    async fn acquire_cursor_permit(&self, bytes: usize) -> Result<BytePermit, ApiError> {
+        if bytes <= UNMETERED_CURSOR_BYTES {
             return Ok(BytePermit::default());
         }
-        self.gateway.budgets().cursors.acquire_soon(bytes as u64 * CURSOR_MEMORY, "large cursors").await
+        self.gateway.budgets().cursors.acquire_with_timeout(bytes as u64 * CURSOR_MEMORY_FACTOR, "large cursors").await
     }
 
     /// Sets the cursor to the first retained offset of each lane. For lanes that cannot be queried now, the reader gets
     /// a gap when they are read.
-    async fn begin_at_the_first(&mut self, row: &StreamRow) {
+    async fn seek_earliest(&mut self, row: &StreamRow) {
         if self.gateway.check_ready().is_err() {
             return;
         }
@@ -431,45 +431,45 @@ impl Subscription {
         if self.keys.is_some() {
             // Unevenly dropped lanes are read from offset 0, so the reader gets a gap. If the check fails, all lanes
             // are.
-            let uneven = Box::pin(unevenly_dropped(&self.gateway, row, &extents)).await;
+            let uneven = Box::pin(unevenly_dropped_lanes(&self.gateway, row, &extents)).await;
             extents.retain(|extent| uneven.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
         }
-        let lacking = self.lacking(None).await;
+        let missing = self.missing_locally(None).await;
         let mut cursor = Cursor::start(self.stream);
         for Extent { lane, start, .. } in extents.into_iter().filter(|extent| extent.start > Offset::ZERO) {
-            cursor.set(lane.origin, lane.partition, lacking.begin(lane, start));
+            cursor.set(lane.origin, lane.partition, missing.reader_start(lane, start));
         }
         self.plan.start_at(cursor);
     }
 
     /// Sets the cursor to `time`, or to the end if `time` is `None`.
-    async fn begin_at(&mut self, row: &StreamRow, time: Option<Timestamp>) -> Result<(), ApiError> {
+    async fn seek_time_or_end(&mut self, row: &StreamRow, time: Option<Timestamp>) -> Result<(), ApiError> {
         // A node that is cut off from its region may not know either position.
         self.gateway.check_ready()?;
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut cursor = Cursor::start(self.stream);
         let extents = self.gateway.reads().extents(self.stream, shards, time).await?;
-        let lacking = if time.is_some() { self.lacking(time).await } else { Lacking::default() };
-        for Extent { lane, start, at, .. } in extents {
+        let missing = if time.is_some() { self.missing_locally(time).await } else { MissingHistory::default() };
+        for Extent { lane, start, time_offset, .. } in extents {
             // If the offset is past the lane's start, this region has older events and need not look elsewhere.
-            let first = if at == start { lacking.begin(lane, start) } else { at };
+            let first = if time_offset == start { missing.reader_start(lane, start) } else { time_offset };
             cursor.set(lane.origin, lane.partition, first);
         }
         self.plan.start_at(cursor);
-        self.plan.begin_anywhere();
+        self.plan.allow_any_start();
         Ok(())
     }
 
     /// Finds events that only other regions have. A latest-by-key reader uses local events only.
-    async fn lacking(&self, time: Option<Timestamp>) -> Lacking {
+    async fn missing_locally(&self, time: Option<Timestamp>) -> MissingHistory {
         match &self.keys {
-            Some(_) => Lacking::default(),
-            None => self.gateway.reads().lacking_since(self.stream, time).await,
+            Some(_) => MissingHistory::default(),
+            None => self.gateway.reads().missing_history(self.stream, time).await,
         }
     }
 
-    async fn run(mut self, mut credits: Credits, out: ResponseStream<Answers>, partitions: u32) {
-        let end = self.serve(&mut credits, &out, partitions).await;
+    async fn run(mut self, mut credits: CreditSource, out: ResponseStream<ResponseChunk>, partitions: u32) {
+        let reason = self.serve(&mut credits, &out, partitions).await;
         let gateway = self.gateway.clone();
         if let Some(keys) = self.keys.take() {
             // Freeing millions of keys is slow.
@@ -477,138 +477,138 @@ impl Subscription {
         }
         // Release the subscriber slot first, so that a reader can reconnect immediately.
         drop(self);
-        match end {
-            End::Gone => {}
-            End::Slow => out.cut_off(gateway.config().slow_reader, gateway.metrics()),
-            End::Error(error) => {
-                gateway.refused(&error);
+        match reason {
+            CloseReason::Disconnected => {}
+            CloseReason::SlowReader => out.end_slow_reader(gateway.config().slow_reader_timeout, gateway.metrics()),
+            CloseReason::Error(error) => {
+                gateway.record_rejection(&error);
                 out.end(error);
             }
         }
     }
 
-    async fn serve(&mut self, credits: &mut Credits, out: &ResponseStream<Answers>, partitions: u32) -> End {
+    async fn serve(&mut self, credits: &mut CreditSource, out: &ResponseStream<ResponseChunk>, partitions: u32) -> CloseReason {
         let started = v1::SubscribeStarted {
             stream_id: self.stream.0,
             partitions,
             cursor: self.plan.cursor().to_bytes().into(),
             latest_by_key: self.keys.is_some(),
         };
-        if let Err(end) = self.send(out, Out::Started(started)).await {
-            return end;
+        if let Err(reason) = self.send(out, Out::Started(started)).await {
+            return reason;
         }
         let gateway = self.gateway.clone();
         let draining = gateway.until_draining();
-        let refused = gateway.until_moved();
-        tokio::pin!(draining, refused);
-        let mut look = tokio::time::interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut seeks = tokio::time::interval(SEEK_EVERY);
-        seeks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut placed = self.gateway.region().changed();
+        let displaced = gateway.until_reconnect_needed();
+        tokio::pin!(draining, displaced);
+        let mut catalog_ticker = tokio::time::interval(CATALOG_POLL_INTERVAL);
+        catalog_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut source_ticker = tokio::time::interval(SOURCE_RETRY_INTERVAL);
+        source_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut placement_rx = self.gateway.region().changed();
         // A client that has closed its side still reads until its credit is used up.
-        let mut heard_all = false;
-        let mut rests_until: Option<Instant> = None;
+        let mut requests_closed = false;
+        let mut linger_until: Option<Instant> = None;
         loop {
-            if self.keys.as_ref().is_some_and(KnownKeys::must_learn) {
+            if self.keys.as_ref().is_some_and(KeyIndex::needs_scan) {
                 tokio::select! {
                     biased;
-                    () = &mut draining => return stopping(),
-                    error = &mut refused => return error.into(),
-                    learned = self.learn(out) => if let Err(end) = learned {
-                        return end;
+                    () = &mut draining => return stopping_error(),
+                    error = &mut displaced => return error.into(),
+                    result = self.scan_keys(out) => if let Err(reason) = result {
+                        return reason;
                     },
                 }
             }
-            let rests = rests_until.is_some();
-            let wants_to_read = !rests && self.credit > 0 && self.plan.has_due();
-            let held_until = if wants_to_read { self.held_until() } else { None };
-            let can_read = wants_to_read && held_until.is_none();
-            if heard_all && self.credit <= 0 {
-                return End::Gone;
+            let is_lingering = linger_until.is_some();
+            let wants_to_read = !is_lingering && self.credit > 0 && self.plan.has_due();
+            let throttled_until = if wants_to_read { self.throttled_until() } else { None };
+            let can_read = wants_to_read && throttled_until.is_none();
+            if requests_closed && self.credit <= 0 {
+                return CloseReason::Disconnected;
             }
-            let (has_caught_up, mark_at) = (!rests && self.has_caught_up(), self.mark_at());
-            let (woken, seeks_source) = (self.woken.clone(), self.plan.seeks());
-            let mend_at = self.repairs.next_at();
+            let (needs_mark, mark_at) = (!is_lingering && self.needs_caught_up_mark(), self.next_mark_at());
+            let (notify, needs_source) = (self.notify.clone(), self.plan.needs_source());
+            let retry_at = self.repairs.next_retry_at();
             tokio::select! {
                 biased;
-                () = &mut draining => return stopping(),
-                error = &mut refused => return error.into(),
-                credit = credits.next(), if !heard_all => match credit {
-                    Ok(Some(bytes)) => self.credit = self.credit.saturating_add(signed(bytes)),
-                    Ok(None) => heard_all = true,
+                () = &mut draining => return stopping_error(),
+                error = &mut displaced => return error.into(),
+                credit = credits.next(), if !requests_closed => match credit {
+                    Ok(Some(bytes)) => self.credit = self.credit.saturating_add(saturating_i64(bytes)),
+                    Ok(None) => requests_closed = true,
                     Err(error) => return error.into(),
                 },
-                _ = look.tick() => {
-                    match self.gateway.row_to_read(self.stream, self.is_deleted) {
-                        Some(row) => self.follow_lanes(&row),
-                        None => return self.deleted().into(),
+                _ = catalog_ticker.tick() => {
+                    match self.gateway.readable_stream(self.stream, self.is_deleted) {
+                        Some(row) => self.update_lanes(&row),
+                        None => return self.deleted_error().into(),
                     }
-                    if let Err(error) = self.payer().seat(gateway.caller().connection()) {
+                    if let Err(error) = self.payer().admit_connection(gateway.caller().connection()) {
                         return error.into();
                     }
                     self.resume_skipped();
-                    if self.stalled != self.stalled_now() {
-                        let mark = self.mark();
-                        if let Err(end) = self.send(out, mark).await {
-                            return end;
+                    if self.stalled != self.stalled_transactions() {
+                        let mark = self.build_mark();
+                        if let Err(reason) = self.send(out, mark).await {
+                            return reason;
                         }
                     }
                 }
-                Ok(()) = placed.changed() => self.look(),
-                _ = seeks.tick(), if seeks_source => self.look(),
-                () = woken.notified() => {
-                    self.hear_upstreams();
-                    self.hear_origins();
+                Ok(()) = placement_rx.changed() => self.update_sources(),
+                _ = source_ticker.tick(), if needs_source => self.update_sources(),
+                () = notify.notified() => {
+                    self.drain_peer_updates();
+                    self.refresh_origin_ends();
                 }
-                () = out.answers.closed() => return End::Gone,
-                () = tokio::time::sleep_until(mend_at.unwrap_or_else(Instant::now)), if mend_at.is_some() => {
-                    for lane in self.repairs.due(Instant::now()) {
-                        self.plan.again(lane);
+                () = out.sender.closed() => return CloseReason::Disconnected,
+                () = tokio::time::sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
+                    for lane in self.repairs.take_due(Instant::now()) {
+                        self.plan.requeue(lane);
                     }
                 }
-                () = tokio::time::sleep_until(rests_until.unwrap_or_else(Instant::now)), if rests => {
-                    rests_until = None;
+                () = tokio::time::sleep_until(linger_until.unwrap_or_else(Instant::now)), if is_lingering => {
+                    linger_until = None;
                     // Apply pending appends first, or the reader could wrongly be reported as caught up.
-                    self.hear_all();
+                    self.drain_local_appends();
                 }
-                () = tokio::time::sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => {}
+                () = tokio::time::sleep_until(throttled_until.unwrap_or_else(Instant::now)), if throttled_until.is_some() => {}
                 // Takes priority over append notifications, which never stop on a busy stream.
                 () = std::future::ready(()), if can_read => {
-                    self.turn = None;
-                    let rest = rest(self.audience.readers());
+                    self.quota_ticket = None;
+                    let linger = linger_for(self.audience.reader_count());
                     let sending = self.send_due(out);
-                    let sent = match rest {
-                        Some(_) => Box::pin(gateway.delivery_turns().take(sending)).await,
+                    let sent = match linger {
+                        Some(_) => Box::pin(gateway.delivery_scheduler().run(sending)).await,
                         None => sending.await,
                     };
-                    if let Err(end) = sent {
-                        return end;
+                    if let Err(reason) = sent {
+                        return reason;
                     }
                     // Send a due mark before lingering, because a busy stream always has more events afterwards.
-                    let is_marked_now = self.has_caught_up() && self.mark_at() <= Instant::now();
-                    if !is_marked_now && !self.plan.has_due() {
-                        rests_until = rest.map(|rest| Instant::now() + rest);
+                    let is_mark_due = self.needs_caught_up_mark() && self.next_mark_at() <= Instant::now();
+                    if !is_mark_due && !self.plan.has_due() {
+                        linger_until = linger.map(|linger| Instant::now() + linger);
                     }
-                    if let Credits::AsTaken(bytes) = credits {
-                        if let Err(end) = self.until_taken(out).await {
-                            return end;
+                    if let CreditSource::Automatic(bytes) = credits {
+                        if let Err(reason) = self.wait_for_drain(out).await {
+                            return reason;
                         }
                         self.credit = *bytes;
                     }
                 }
-                () = tokio::time::sleep_until(mark_at), if has_caught_up => {
-                    (self.marked, self.marked_at) = (true, Some(Instant::now()));
-                    let mark = self.mark();
-                    if let Err(end) = self.send(out, mark).await {
-                        return end;
+                () = tokio::time::sleep_until(mark_at), if needs_mark => {
+                    (self.caught_up_sent, self.caught_up_sent_at) = (true, Some(Instant::now()));
+                    let mark = self.build_mark();
+                    if let Err(reason) = self.send(out, mark).await {
+                        return reason;
                     }
                 }
-                () = tokio::time::sleep_until(self.quiet_until()) => {
-                    let mark = self.mark();
-                    self.give_sign_of_life(out, mark);
+                () = tokio::time::sleep_until(self.next_keepalive_at()) => {
+                    let mark = self.build_mark();
+                    self.send_keepalive(out, mark);
                 }
-                Some(grown) = self.growth.next(), if !rests => self.heard(grown),
+                Some(appended) = self.appends.next(), if !is_lingering => self.on_local_append(appended),
             }
         }
     }

@@ -11,45 +11,45 @@ pub(crate) struct TimeFilter(pub Option<Timestamp>);
 
 /// A batch that is sent, or consecutive ones that are skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Selected {
+pub(crate) enum Selection {
     /// A batch to deliver, starting at the given offset.
-    Sent(LaneBatch, Offset),
+    Deliver(LaneBatch, Offset),
     /// Offsets `[first, next)` contain no matching event.
     Skipped { first: Offset, next: Offset },
 }
 
-impl Selected {
+impl Selection {
     /// Returns the batch's offset range `[base, next)` if it is delivered in full.
-    pub fn whole(&self) -> Option<(Offset, Offset)> {
+    pub fn whole_range(&self) -> Option<(Offset, Offset)> {
         match self {
-            Self::Sent(batch, first) if *first == batch.base => Some((batch.base, batch.next())),
-            Self::Sent(..) | Self::Skipped { .. } => None,
+            Self::Deliver(batch, first) if *first == batch.base => Some((batch.base, batch.next())),
+            Self::Deliver(..) | Self::Skipped { .. } => None,
         }
     }
 }
 
 impl TimeFilter {
-    pub fn wants(self, time: Timestamp) -> bool {
+    pub fn matches(self, time: Timestamp) -> bool {
         self.0.is_none_or(|first| time >= first)
     }
 
     /// Returns whether a batch may contain matching events, judging by its header.
-    fn wants_of(self, batch: &[u8]) -> bool {
+    fn may_match_batch(self, batch: &[u8]) -> bool {
         let latest = BatchView::new(batch).ok().and_then(|view| u64::try_from(view.max_timestamp()).ok());
         // Without a maximum timestamp, the reader must check the events itself. A damaged batch is reported later.
-        latest.is_none_or(|latest| self.wants(Timestamp(latest)))
+        latest.is_none_or(|latest| self.matches(Timestamp(latest)))
     }
 
     /// Selects among a lane's batches, each with its first new offset.
-    pub fn select(self, batches: Vec<(LaneBatch, Offset)>) -> Vec<Selected> {
+    pub fn select(self, batches: Vec<(LaneBatch, Offset)>) -> Vec<Selection> {
         let mut selected = Vec::with_capacity(batches.len());
         for (batch, first) in batches {
-            if !batch.is_hidden() && self.wants_of(&batch.batch) {
-                selected.push(Selected::Sent(batch, first));
-            } else if let Some(Selected::Skipped { next, .. }) = selected.last_mut() {
+            if !batch.is_hidden() && self.may_match_batch(&batch.batch) {
+                selected.push(Selection::Deliver(batch, first));
+            } else if let Some(Selection::Skipped { next, .. }) = selected.last_mut() {
                 *next = batch.next();
             } else {
-                selected.push(Selected::Skipped { first, next: batch.next() });
+                selected.push(Selection::Skipped { first, next: batch.next() });
             }
         }
         selected
@@ -64,52 +64,52 @@ mod tests {
     use super::*;
 
     /// Builds a batch with one event per timestamp in `times`.
-    fn run(base: u64, times: &[u64]) -> (LaneBatch, Offset) {
+    fn batch_at(base: u64, times: &[u64]) -> (LaneBatch, Offset) {
         let mut batch = BatchBuilder::new(Codec::Lz4);
         for time in times {
             let event = Event { timestamp: Timestamp(*time), ..Event::default() };
             batch.push(&event).unwrap();
         }
-        let run = LaneBatch {
+        let lane_batch = LaneBatch {
             base: Offset(base),
             events: times.len() as u32,
             hlc: 1,
             batch: batch.build().unwrap(),
             fate: Default::default(),
         };
-        (run, Offset(base))
+        (lane_batch, Offset(base))
     }
 
     #[test]
-    fn a_batch_is_sent_if_its_latest_event_is_late_enough() {
-        let runs = vec![run(0, &[1]), run(1, &[9, 2]), run(3, &[10, 3]), run(5, &[4]), run(6, &[11])];
-        let [_, _, third, _, last] = &runs[..] else { panic!("five") };
-        let selected = TimeFilter(Some(Timestamp(10))).select(runs.clone());
+    fn selects_batches_by_max_timestamp() {
+        let batches = vec![batch_at(0, &[1]), batch_at(1, &[9, 2]), batch_at(3, &[10, 3]), batch_at(5, &[4]), batch_at(6, &[11])];
+        let [_, _, third, _, last] = &batches[..] else { panic!("five") };
+        let selected = TimeFilter(Some(Timestamp(10))).select(batches.clone());
         let expected = [
-            Selected::Skipped { first: Offset(0), next: Offset(3) },
-            Selected::Sent(third.0.clone(), Offset(3)),
-            Selected::Skipped { first: Offset(5), next: Offset(6) },
-            Selected::Sent(last.0.clone(), Offset(6)),
+            Selection::Skipped { first: Offset(0), next: Offset(3) },
+            Selection::Deliver(third.0.clone(), Offset(3)),
+            Selection::Skipped { first: Offset(5), next: Offset(6) },
+            Selection::Deliver(last.0.clone(), Offset(6)),
         ];
         assert_eq!(selected, expected);
-        assert_eq!(TimeFilter(None).select(runs).len(), 5, "without a time all are sent");
+        assert_eq!(TimeFilter(None).select(batches).len(), 5, "without a time all are sent");
     }
 
     #[test]
-    fn a_batch_that_was_read_in_part_is_skipped_from_there_on() {
-        let (old, _) = run(4, &[1, 2, 3]);
+    fn skips_partly_read_batch_from_first_new_offset() {
+        let (old, _) = batch_at(4, &[1, 2, 3]);
         let selected = TimeFilter(Some(Timestamp(10))).select(vec![(old, Offset(6))]);
-        assert_eq!(selected, [Selected::Skipped { first: Offset(6), next: Offset(7) }]);
+        assert_eq!(selected, [Selection::Skipped { first: Offset(6), next: Offset(7) }]);
     }
 
     #[test]
-    fn what_its_header_does_not_tell_is_the_readers_to_judge() {
-        let (mut untold, first) = run(0, &[1]);
-        let mut bytes = untold.batch.to_vec();
-        let at = meridian_batch::layout::MAX_TIMESTAMP;
-        bytes[at..at + 8].copy_from_slice(&(-1_i64).to_be_bytes());
-        untold.batch = Bytes::from(bytes);
-        let selected = TimeFilter(Some(Timestamp(10))).select(vec![(untold.clone(), first)]);
-        assert_eq!(selected, [Selected::Sent(untold, first)]);
+    fn delivers_batch_without_max_timestamp() {
+        let (mut undated, first) = batch_at(0, &[1]);
+        let mut bytes = undated.batch.to_vec();
+        let position = meridian_batch::layout::MAX_TIMESTAMP;
+        bytes[position..position + 8].copy_from_slice(&(-1_i64).to_be_bytes());
+        undated.batch = Bytes::from(bytes);
+        let selected = TimeFilter(Some(Timestamp(10))).select(vec![(undated.clone(), first)]);
+        assert_eq!(selected, [Selection::Deliver(undated, first)]);
     }
 }

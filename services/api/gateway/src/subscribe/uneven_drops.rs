@@ -17,17 +17,17 @@ use meridian_reads::extents::Extent;
 
 /// Whether two lanes are expected to hold events of the same key.
 fn share_keys(row: &StreamRow, a: Lane, b: Lane) -> bool {
-    a != b && (a.partition == b.partition || !row.grown_from.is_empty())
+    a != b && (a.partition == b.partition || !row.past_partition_counts.is_empty())
 }
 
 /// The lanes whose dropped events may have superseded an event that this region still holds.
-pub(crate) async fn unevenly_dropped(
+pub(crate) async fn unevenly_dropped_lanes(
     gateway: &Gateway,
     row: &StreamRow,
     extents: &[Extent],
 ) -> Result<Vec<Lane>, ApiError> {
     let state = gateway.catalog().state();
-    let size_limit = state.keeping(row.id, gateway.host().home().region).bytes;
+    let size_limit = state.retention_policy(row.id, gateway.host().local_origin().region).max_bytes;
     let mut dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
     for extent in extents.iter().filter(|extent| extent.start > Offset::ZERO) {
         let mut newest = state.trim_time(extent.lane);
@@ -42,16 +42,16 @@ pub(crate) async fn unevenly_dropped(
 
 /// Records in the catalog the trim times that [`Self::unevenly_dropped_lanes`] needs. Must be called before the events
 /// are dropped.
-pub async fn note_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Cursor) -> Result<(), ApiError> {
+pub async fn record_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Cursor) -> Result<(), ApiError> {
     let shards = gateway.reads().shards_of_stream(row);
     let mut extents =
-        gateway.reads().extents_in_reach(row.id, shards, None, Duration::ZERO).await?.parts.concat();
-    let held: Vec<Lane> = extents.iter().map(|extent| extent.lane).collect();
+        gateway.reads().reachable_extents(row.id, shards, None, Duration::ZERO).await?.parts.concat();
+    let stored_lanes: Vec<Lane> = extents.iter().map(|extent| extent.lane).collect();
     let mut dropped: BTreeMap<Lane, Hlc> = BTreeMap::new();
     for extent in &mut extents {
         let (lane, end) = (extent.lane, extent.end);
         let next = before.next(lane.origin, lane.partition).min(end);
-        if next > extent.start && held.iter().any(|other| share_keys(row, lane, *other)) {
+        if next > extent.start && stored_lanes.iter().any(|other| share_keys(row, lane, *other)) {
             dropped.extend(hlc_at(gateway, lane, Offset(next.0 - 1)).await?.map(|hlc| (lane, hlc)));
         }
         extent.start = extent.start.max(next);
@@ -59,7 +59,7 @@ pub async fn note_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Curso
     let lanes = with_older_survivors(gateway, row, &extents, dropped).await?;
     // If older nodes prevent raising the feature level, the trim proceeds without this record.
     if !lanes.is_empty() && gateway.raise_feature_level(FeatureLevel::V0_3).await.is_ok() {
-        gateway.propose_change(Change::NoteTrimTimes(TrimTimes { stream: row.id, lanes })).await?;
+        gateway.propose_change(Change::RecordTrimTimes(TrimTimes { stream: row.id, lanes })).await?;
     }
     Ok(())
 }

@@ -5,55 +5,55 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_coordination::colocation::Growth;
+use meridian_coordination::colocation::PartitionIncrease;
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::v1;
 
 use crate::manager::GroupManager;
-use crate::runtime::coordinator::{Cell, Coordinator};
+use crate::runtime::coordinator::{GroupCell, Coordinator};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Publishes that were in flight during a partition increase are stored within this time.
-const IN_FLIGHT_MS: u64 = 2000;
+const MAX_IN_FLIGHT_MS: u64 = 2000;
 
 /// The end of each lane.
-type Ends = BTreeMap<Lane, Offset>;
+type LaneEnds = BTreeMap<Lane, Offset>;
 
 /// Runs while a group with several members has not yet committed past a partition increase.
-pub(super) async fn watch(
+pub(super) async fn run_colocation_watch(
     manager: GroupManager,
     coordinator: Arc<Coordinator>,
-    cell: Arc<Cell>,
+    cell: Arc<GroupCell>,
     id: GroupId,
 ) {
-    let mut awaited = Ends::new();
-    while !coordinator.is_over()
-        && let Some((growth, term, committed)) = next_check(&cell)
+    let mut target_ends = LaneEnds::new();
+    while !coordinator.is_stale()
+        && let Some((increase, term, committed)) = next_check(&cell)
     {
-        if Box::pin(has_passed(&manager, growth, &committed, &mut awaited)).await != Some(true) {
+        if Box::pin(check_increase_passed(&manager, increase, &committed, &mut target_ends)).await != Some(true) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }
-        awaited.clear();
+        target_ends.clear();
         let Some(mut state) = cell.lock() else { return };
         let partitions = state.partitions;
         if let Some(group) = state.group.as_mut().filter(|group| group.term == term) {
-            group.colocation.pass(growth);
+            group.colocation.complete(increase);
             group.resume(partitions, manager.now());
-            coordinator.keep_group(&id, &mut state, &cell);
+            coordinator.persist_group(&id, &mut state, &cell);
         }
     }
 }
 
 /// Returns the increase to check, with the group's term and positions, or `None` if the task should exit.
-fn next_check(cell: &Cell) -> Option<(Growth, u64, Cursor)> {
+fn next_check(cell: &GroupCell) -> Option<(PartitionIncrease, u64, Cursor)> {
     let mut state = cell.lock()?;
     let group = state.group.as_mut()?;
-    let growth = group.colocation.oldest().filter(|_| group.members.len() > 1);
-    group.colocation.is_watched = growth.is_some();
-    Some((growth?, group.term, group.cursor(|_| true)))
+    let increase = group.colocation.oldest().filter(|_| group.members.len() > 1);
+    group.colocation.is_watched = increase.is_some();
+    Some((increase?, group.term, group.cursor(|_| true)))
 }
 
 /// Whether all events that the old partitions stored before the increase are committed or deleted. Returns `None` if
@@ -61,15 +61,15 @@ fn next_check(cell: &Cell) -> Option<(Growth, u64, Cursor)> {
 ///
 /// Waits for the events of reachable regions to be mirrored, but not for unreachable regions. `target_ends` pins the
 /// ends that their lanes had after the increase, so that a busy lane is not chased forever.
-async fn has_passed(
+async fn check_increase_passed(
     manager: &GroupManager,
-    growth: Growth,
+    increase: PartitionIncrease,
     committed: &Cursor,
-    awaited: &mut Ends,
+    target_ends: &mut LaneEnds,
 ) -> Option<bool> {
-    let row = manager.gateway().row_to_read(committed.stream, false)?;
-    let (now, home) = (manager.clock().now(), manager.host().home());
-    let at_origins = ends_at_origins(manager, &row).await;
+    let row = manager.gateway().readable_stream(committed.stream, false)?;
+    let (now, home) = (manager.clock().now(), manager.host().local_origin());
+    let origin_ends = ends_at_origins(manager, &row).await;
     let extents = manager.reads().extents(row.id, manager.reads().shards_of_stream(&row), None).await.ok()?;
     // A region that was cut off applies an increase late, so each origin has its own time of increase.
     let origins: BTreeSet<Origin> = extents.iter().map(|extent| extent.lane.origin).chain([home]).collect();
@@ -79,31 +79,31 @@ async fn has_passed(
             let (lane, partition) = (extent.lane, extent.lane.partition);
             if lane.origin != origin {
                 cursor.set(lane.origin, partition, Offset(u64::MAX));
-            } else if partition.0 < growth.from {
+            } else if partition.0 < increase.old_count {
                 let next = committed.next(origin, partition);
                 // Subscriptions do not wait for an open transaction of an unreachable region either.
                 let is_stalled = extent.stable < extent.end
                     && origin.region != home.region
-                    && !at_origins.contains_key(&lane)
-                    && manager.past_hidden(extent, next.max(extent.start)).await >= extent.stable;
+                    && !origin_ends.contains_key(&lane)
+                    && manager.next_visible_offset(extent, next.max(extent.start)).await >= extent.stable;
                 cursor.set(origin, partition, if is_stalled { extent.end } else { next });
             }
         }
         // The added partitions are measured from their first events, so their lag shows how long they have existed.
         let (lags, _) = manager.group_lag(&row, &cursor).await.ok()?;
-        if !is_past(growth, &lags, now) {
+        if !is_lag_past_increase(increase, &lags, now) {
             return Some(false);
         }
     }
-    let here = extents.iter().map(|extent| (extent.lane, extent.end)).collect();
-    Some(is_mirrored(growth, &here, &at_origins, awaited))
+    let local_ends = extents.iter().map(|extent| (extent.lane, extent.end)).collect();
+    Some(is_mirrored(increase, &local_ends, &origin_ends, target_ends))
 }
 
 /// Returns the ends of remote lanes as reported by their origin regions, if those are reachable.
-async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> Ends {
-    let held = manager.reads().held_elsewhere(row.id, &manager.reads().shards_of_stream(row), None).await;
+async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> LaneEnds {
+    let remote_holdings = manager.reads().remote_ranges(row.id, &manager.reads().shards_of_stream(row), None).await;
     let catalog = manager.catalog().state();
-    let ends = held.into_iter().filter(|(lane, _)| manager.reads().is_written(*lane)).filter_map(
+    let ends = remote_holdings.into_iter().filter(|(lane, _)| manager.reads().has_live_origin(*lane)).filter_map(
         |(lane, holdings)| {
             let origin = &catalog.region(lane.origin.region)?.name;
             let at_origin = holdings.iter().filter(|holding| holding.region == *origin);
@@ -114,21 +114,21 @@ async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> Ends {
 }
 
 /// Whether this region has the old partitions up to the ends that their origins first reported.
-fn is_mirrored(growth: Growth, here: &Ends, at_origins: &Ends, awaited: &mut Ends) -> bool {
+fn is_mirrored(increase: PartitionIncrease, local_ends: &LaneEnds, origin_ends: &LaneEnds, target_ends: &mut LaneEnds) -> bool {
     let mut is_mirrored = true;
-    for (&lane, &end) in at_origins.iter().filter(|(lane, _)| lane.partition.0 < growth.from) {
-        let end = *awaited.entry(lane).or_insert(end);
-        is_mirrored &= here.get(&lane).is_some_and(|here| *here >= end);
+    for (&lane, &end) in origin_ends.iter().filter(|(lane, _)| lane.partition.0 < increase.old_count) {
+        let end = *target_ends.entry(lane).or_insert(end);
+        is_mirrored &= local_ends.get(&lane).is_some_and(|local_ends| *local_ends >= end);
     }
     is_mirrored
 }
 
-fn is_past(growth: Growth, lags: &BTreeMap<Partition, v1::GroupLag>, now: Timestamp) -> bool {
-    let added = lags.range(Partition(growth.from)..).map(|(_, lag)| lag.oldest_ms);
-    let age_ms = added.fold(now.0.saturating_sub(growth.noticed.0), u64::max);
-    let Some(settled_ms) = age_ms.checked_sub(IN_FLIGHT_MS) else { return false };
+fn is_lag_past_increase(increase: PartitionIncrease, lags: &BTreeMap<Partition, v1::GroupLag>, now: Timestamp) -> bool {
+    let added = lags.range(Partition(increase.old_count)..).map(|(_, lag)| lag.oldest_ms);
+    let age_ms = added.fold(now.0.saturating_sub(increase.observed_at.0), u64::max);
+    let Some(settled_ms) = age_ms.checked_sub(MAX_IN_FLIGHT_MS) else { return false };
     // An age of 0 means that it could not be looked up.
-    lags.range(..Partition(growth.from))
+    lags.range(..Partition(increase.old_count))
         .all(|(_, lag)| lag.events == 0 || (1..settled_ms).contains(&lag.oldest_ms))
 }
 
@@ -139,28 +139,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_growth_waits_for_the_mirrors_of_reachable_regions_only() {
+    fn waits_only_for_mirrors_of_reachable_regions() {
         let origin = Origin::first(RegionId(2));
         let ends =
-            |end| Ends::from([(Lane { stream: StreamId(1), partition: Partition(0), origin }, Offset(end))]);
-        let (growth, awaited) = (Growth { from: 1, noticed: Timestamp(0) }, &mut Ends::new());
-        assert!(!is_mirrored(growth, &ends(3), &ends(5), awaited));
-        assert!(is_mirrored(growth, &ends(3), &Ends::new(), awaited), "the region is down");
-        assert!(is_mirrored(growth, &ends(5), &ends(9), awaited), "later events do not count");
+            |end| LaneEnds::from([(Lane { stream: StreamId(1), partition: Partition(0), origin }, Offset(end))]);
+        let (increase, target_ends) = (PartitionIncrease { old_count: 1, observed_at: Timestamp(0) }, &mut LaneEnds::new());
+        assert!(!is_mirrored(increase, &ends(3), &ends(5), target_ends));
+        assert!(is_mirrored(increase, &ends(3), &LaneEnds::new(), target_ends), "the region is down");
+        assert!(is_mirrored(increase, &ends(5), &ends(9), target_ends), "later events do not count");
     }
 
     #[test]
-    fn a_growth_is_passed_once_no_older_event_is_uncommitted() {
+    fn increase_is_passed_once_older_events_are_committed() {
         let lag = |events, oldest_ms| v1::GroupLag { events, oldest_ms, ..v1::GroupLag::default() };
-        let growth = Growth { from: 1, noticed: Timestamp(100_000) };
-        let passed = |old, added, now| {
-            is_past(growth, &BTreeMap::from([(Partition(0), old), (Partition(1), added)]), Timestamp(now))
+        let increase = PartitionIncrease { old_count: 1, observed_at: Timestamp(100_000) };
+        let is_past = |old, added, now| {
+            is_lag_past_increase(increase, &BTreeMap::from([(Partition(0), old), (Partition(1), added)]), Timestamp(now))
         };
-        assert!(!passed(lag(0, 0), lag(0, 0), 101_000), "publishes may be under way");
-        assert!(passed(lag(0, 0), lag(0, 0), 103_000));
-        assert!(!passed(lag(5, 11_000), lag(0, 0), 110_000));
-        assert!(passed(lag(5, 1_000), lag(0, 0), 110_000));
-        assert!(!passed(lag(5, 0), lag(0, 0), 110_000), "the age is unknown");
-        assert!(passed(lag(5, 11_000), lag(9, 60_000), 100_000), "it grew long before it was noticed");
+        assert!(!is_past(lag(0, 0), lag(0, 0), 101_000), "publishes may be under way");
+        assert!(is_past(lag(0, 0), lag(0, 0), 103_000));
+        assert!(!is_past(lag(5, 11_000), lag(0, 0), 110_000));
+        assert!(is_past(lag(5, 1_000), lag(0, 0), 110_000));
+        assert!(!is_past(lag(5, 0), lag(0, 0), 110_000), "the age is unknown");
+        assert!(is_past(lag(5, 11_000), lag(9, 60_000), 100_000), "it grew long before it was noticed");
     }
 }

@@ -2,98 +2,98 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_coordination::group::{Commit, Committed, Group};
+use meridian_coordination::group::{Commit, CommittedPosition, Group};
 use meridian_types::{Cursor, Lane, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::Asked;
-use crate::refusals::{RETRY_AFTER, invalid, not_kept};
+use super::GroupCall;
+use crate::refusals::{RETRY_AFTER, invalid, not_persisted};
 
 /// Maximum total size of a group's offset metadata, which is returned in a single message.
-const NOTES_BYTES: usize = 1 << 20;
+const MAX_METADATA_BYTES: usize = 1 << 20;
 /// Metadata up to this size is accepted even when memory is short. Most Kafka commits carry this much, for the leader
 /// epoch.
-const SHORT_NOTE_BYTES: usize = 16;
+const SMALL_METADATA_BYTES: usize = 16;
 
-type Notes = BTreeMap<Lane, String>;
+type OffsetMetadata = BTreeMap<Lane, String>;
 
-impl Asked<'_> {
+impl GroupCall<'_> {
     pub(super) async fn commit(&self, request: &v1::CommitRequest) -> Result<v1::CommitResponse, ApiError> {
         let cursor = Cursor::from_bytes(&request.cursor)
             .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
-        self.check_writers(&cursor)?;
-        let holds: Vec<(Partition, u64)> =
-            request.holds.iter().map(|held| (Partition(held.partition), held.epoch)).collect();
-        let notes = notes_of(&request.notes)?;
-        if notes.values().any(|note| note.len() > SHORT_NOTE_BYTES) {
-            self.coordinator.memory.check_for_groups()?;
+        self.check_origins(&cursor)?;
+        let assignments: Vec<(Partition, u64)> =
+            request.holds.iter().map(|assignment| (Partition(assignment.partition), assignment.epoch)).collect();
+        let metadata = parse_metadata(&request.notes)?;
+        if metadata.values().any(|note| note.len() > SMALL_METADATA_BYTES) {
+            self.coordinator.memory.check_group_capacity()?;
         }
         let (lost, ticket) = {
             let mut state = self.state()?;
             let Some(group) = &mut state.group else {
                 // The group is now active in another region, or was deleted.
                 return Ok(v1::CommitResponse {
-                    lost: request.holds.iter().map(|held| held.partition).collect(),
+                    lost: request.holds.iter().map(|assignment| assignment.partition).collect(),
                 });
             };
-            check_room(group, &notes)?;
+            check_metadata_size(group, &metadata)?;
             let commit =
-                Commit { holds: &holds, cursor: &cursor, notes: &notes, may_go_back: request.may_go_back };
+                Commit { owned_epochs: &assignments, cursor: &cursor, notes: &metadata, allow_rewind: request.may_go_back };
             let now = self.manager.clock().now();
             let (lost, changed) = group.commit(&request.member, commit, self.partitions, now);
             let rows: Vec<_> =
                 changed.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
             if !rows.is_empty() {
-                state.ticket = self.coordinator.keeper.keep(rows);
+                state.ticket = self.coordinator.writer.enqueue(rows);
             }
             (lost, state.ticket)
         };
-        self.coordinator.keeper.until_kept(ticket).await.map_err(not_kept)?;
+        self.coordinator.writer.until_committed(ticket).await.map_err(not_persisted)?;
         Ok(v1::CommitResponse { lost: lost.into_iter().map(|partition| partition.0).collect() })
     }
 
     /// Applies the offsets of a committed transaction. Ownership is not checked: the member owned the partitions when
     /// it sent the offsets, and new readers wait for transactions. The call is retried until it succeeds, so parts that
     /// can never succeed are skipped.
-    pub(super) async fn commit_of_transaction(
+    pub(super) async fn commit_transactional(
         &self,
         request: &v1::CommitRequest,
     ) -> Result<v1::CommitResponse, ApiError> {
         let cursor = Cursor::from_bytes(&request.cursor)
             .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
-        let mut notes = notes_of(&request.notes)?;
+        let mut metadata = parse_metadata(&request.notes)?;
         let ticket = {
             let mut state = self.state()?;
-            if state.work.is_some() || self.active_elsewhere(&state).is_some() {
+            if state.queue_state.is_some() || self.active_elsewhere(&state).is_some() {
                 tracing::warn!(group = %self.id.name, "ignored a transaction's offset commit: the group is a work queue, or is active in another region");
                 return Ok(v1::CommitResponse::default());
             }
             let (group, existed) =
-                self.group_or_new(&mut state, v1::GroupScope::Unspecified, Reason::Internal)?;
-            if check_room(group, &notes).is_err() {
-                notes.clear();
+                self.get_or_create_group(&mut state, v1::GroupScope::Unspecified, Reason::Internal)?;
+            if check_metadata_size(group, &metadata).is_err() {
+                metadata.clear();
             }
-            let commit = Commit { holds: &[], cursor: &cursor, notes: &notes, may_go_back: true };
-            let changed = group.move_to(commit, |_| true, self.manager.clock().now());
+            let commit = Commit { owned_epochs: &[], cursor: &cursor, notes: &metadata, allow_rewind: true };
+            let changed = group.store_positions(commit, |_| true, self.manager.clock().now());
             let rows =
                 changed.iter().filter_map(|partition| group.positions_row(&self.id, *partition)).collect();
             if !existed {
-                self.coordinator.keep_group(&self.id, &mut state, &self.cell);
+                self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             }
-            state.ticket = self.coordinator.keeper.keep(rows);
+            state.ticket = self.coordinator.writer.enqueue(rows);
             state.ticket
         };
-        self.until_kept(ticket).await.map(|()| v1::CommitResponse::default())
+        self.until_committed(ticket).await.map(|()| v1::CommitResponse::default())
     }
 
     /// Rejects a cursor with an unknown origin, because every position takes up space permanently.
-    fn check_writers(&self, cursor: &Cursor) -> Result<(), ApiError> {
+    fn check_origins(&self, cursor: &Cursor) -> Result<(), ApiError> {
         let state = self.manager.catalog().state();
-        let writers: BTreeSet<Origin> = cursor.lanes().map(|(lane, _)| lane.origin).collect();
-        let is_known = |writer: &Origin| {
-            state.region(writer.region).is_some_and(|region| region.origins().any(|origin| origin == *writer))
+        let origins: BTreeSet<Origin> = cursor.lanes().map(|(lane, _)| lane.origin).collect();
+        let is_known = |cursor_origin: &Origin| {
+            state.region(cursor_origin.region).is_some_and(|region| region.origins().any(|origin| origin == *cursor_origin))
         };
-        if writers.iter().all(is_known) {
+        if origins.iter().all(is_known) {
             return Ok(());
         }
         let message = "the cursor refers to an origin that the group coordinator has not seen yet; try again";
@@ -101,41 +101,41 @@ impl Asked<'_> {
     }
 }
 
-fn notes_of(notes: &[v1::LaneNote]) -> Result<Notes, ApiError> {
-    let note = |note: &v1::LaneNote| {
-        let lane = note
+fn parse_metadata(metadata: &[v1::LaneNote]) -> Result<OffsetMetadata, ApiError> {
+    let entry = |entry: &v1::LaneNote| {
+        let lane = entry
             .lane
             .as_ref()
             .ok_or_else(|| invalid("an offset metadata entry in `notes` does not specify a lane"))?;
-        Ok((Lane::try_from(lane)?, note.note.clone()))
+        Ok((Lane::try_from(lane)?, entry.note.clone()))
     };
-    notes.iter().map(note).collect()
+    metadata.iter().map(entry).collect()
 }
 
 /// Checks that this metadata, plus that of the group's other lanes, fits in `MAX_METADATA_BYTES`.
-fn check_room(group: &Group, notes: &Notes) -> Result<(), ApiError> {
-    if notes.is_empty() {
+fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), ApiError> {
+    if metadata.is_empty() {
         return Ok(());
     }
-    let others = group.committed_lanes().filter(|known| !notes.contains_key(&known.lane));
-    let bytes = others.map(|known| known.note.len()).chain(notes.values().map(String::len)).sum::<usize>();
-    if bytes <= NOTES_BYTES {
+    let other_lanes = group.committed_lanes().filter(|position| !metadata.contains_key(&position.lane));
+    let bytes = other_lanes.map(|position| position.note.len()).chain(metadata.values().map(String::len)).sum::<usize>();
+    if bytes <= MAX_METADATA_BYTES {
         return Ok(());
     }
     let message = format!(
         "the group's offset metadata is too large: {bytes} bytes across all lanes, and the limit is \
-         {NOTES_BYTES}; commit shorter metadata"
+         {MAX_METADATA_BYTES}; commit shorter metadata"
     );
-    Err(invalid(message).with("limit_bytes", NOTES_BYTES))
+    Err(invalid(message).with("limit_bytes", MAX_METADATA_BYTES))
 }
 
 /// Converts the group's committed positions to API messages.
-pub(super) fn committed(group: &Group) -> Vec<v1::CommittedLane> {
-    let told = |Committed { lane, next, at, note }: Committed<'_>| v1::CommittedLane {
+pub(super) fn committed_positions(group: &Group) -> Vec<v1::CommittedLane> {
+    let to_message = |CommittedPosition { lane, next, committed_at, note }: CommittedPosition<'_>| v1::CommittedLane {
         lane: Some(lane.into()),
         next: next.0,
-        committed_ms: at.0,
+        committed_ms: committed_at.0,
         note: note.to_owned(),
     };
-    group.committed_lanes().map(told).collect()
+    group.committed_lanes().map(to_message).collect()
 }

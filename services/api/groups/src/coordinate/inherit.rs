@@ -10,16 +10,16 @@ use meridian_types::StreamId;
 use meridian_wire::{ApiError, Reason, v1};
 use v1::ask_group_request::Ask;
 
-use super::Asked;
-use crate::runtime::coordinator::{Standing, Work};
+use super::GroupCall;
+use crate::runtime::coordinator::{ActiveRegion, QueueState};
 
 /// Number of earlier streams of the same name that are searched.
-const PREDECESSORS: usize = 4;
+const MAX_PREDECESSORS: usize = 4;
 
-impl Asked<'_> {
+impl GroupCall<'_> {
     /// If this request would create the group implicitly, creates it as it was on the deleted stream. Positions are not inherited.
-    pub(super) async fn inherit(&self, ask: &Ask) -> Result<(), ApiError> {
-        let (is_queue, scope) = match ask {
+    pub(super) async fn inherit_settings(&self, operation: &Ask) -> Result<(), ApiError> {
+        let (is_queue, scope) = match operation {
             Ask::Heartbeat(heartbeat) if !heartbeat.leaves => (false, heartbeat.scope()),
             // Kafka clients create a group in this way when they commit without joining. Only a global scope needs to be kept.
             Ask::Create(create)
@@ -33,23 +33,23 @@ impl Asked<'_> {
         if !self.is_new()? {
             return Ok(());
         }
-        let is_compatible = |old: &v1::StoredGroup| {
-            !old.deleted
-                && old.queue.is_some() == is_queue
-                && [v1::GroupScope::Unspecified, old.scope()].contains(&scope)
+        let is_compatible = |previous: &v1::StoredGroup| {
+            !previous.deleted
+                && previous.queue.is_some() == is_queue
+                && [v1::GroupScope::Unspecified, previous.scope()].contains(&scope)
         };
-        let Some(old) = self.predecessor().await?.filter(is_compatible) else { return Ok(()) };
-        self.look_before_work(old.scope() == v1::GroupScope::Global).await?;
+        let Some(previous) = self.predecessor().await?.filter(is_compatible) else { return Ok(()) };
+        self.check_regions_before_start(previous.scope() == v1::GroupScope::Global).await?;
 
         let mut state = self.state()?;
-        if state.group.is_some() || state.standing != Standing::Here {
+        if state.group.is_some() || state.active_region != ActiveRegion::Local {
             return Ok(());
         }
-        let (group, _) = self.group_or_new(&mut state, old.scope(), Reason::GroupExists)?;
-        group.queue = old.queue.as_ref().map(Settings::of);
+        let (group, _) = self.get_or_create_group(&mut state, previous.scope(), Reason::GroupExists)?;
+        group.queue = previous.queue.as_ref().map(Settings::from_message);
         let queue = group.queue.clone().map(|settings| Queue::new(settings, group.term, group.start.clone()));
-        state.work = queue.map(Work::new);
-        self.coordinator.keep_group(&self.id, &mut state, &self.cell);
+        state.queue_state = queue.map(QueueState::new);
+        self.coordinator.persist_group(&self.id, &mut state, &self.cell);
         tracing::info!(stream = %self.stream, group = %self.id.name, "the stream was recreated: the group keeps its settings");
         Ok(())
     }
@@ -57,7 +57,7 @@ impl Asked<'_> {
     /// Whether the group has never existed on this stream. One that was deleted here starts with default settings.
     fn is_new(&self) -> Result<bool, ApiError> {
         let state = self.state()?;
-        Ok(state.term == 0 && state.group.is_none() && state.standing == Standing::Here)
+        Ok(state.term == 0 && state.group.is_none() && state.active_region == ActiveRegion::Local)
     }
 
     /// The row of this group on the most recently deleted stream of the same name that had one.
@@ -65,12 +65,12 @@ impl Asked<'_> {
         let streams: Vec<StreamId> = {
             let catalog = self.manager.catalog().state();
             let Some(row) = catalog.stream(self.id.stream) else { return Ok(None) };
-            catalog.deleted_namesakes(row).take(PREDECESSORS).collect()
+            catalog.deleted_predecessors(row).take(MAX_PREDECESSORS).collect()
         };
         for stream in streams {
             let id = GroupId { stream, ..self.id.clone() };
-            if let Some(found) = self.manager.find_group(&id).await? {
-                return Ok(Some(found.stored));
+            if let Some(record) = self.manager.find_group(&id).await? {
+                return Ok(Some(record.stored));
             }
         }
         Ok(None)

@@ -3,35 +3,35 @@
 use meridian_coordination::group::Group;
 use meridian_wire::{ApiError, Reason};
 
-use super::super::protection::how_to_unprotect;
+use super::super::protection::unprotect_hint;
 use super::super::refusals::not_found;
-use super::{Asked, stands_by};
+use super::{GroupCall, active_elsewhere_error};
 
-impl Asked<'_> {
+impl GroupCall<'_> {
     /// Returns whether the setting changed.
     pub(super) async fn set_protection(&self, enabled: bool) -> Result<bool, ApiError> {
         let (changed, ticket) = {
             let mut state = self.state()?;
             if let Some(region) = self.active_elsewhere(&state) {
-                return Err(stands_by(&region));
+                return Err(active_elsewhere_error(&region));
             }
             let group = state.group.as_mut().ok_or_else(|| not_found(&self.id))?;
             let changed = group.deletion_protection != enabled;
             if changed {
                 group.deletion_protection = enabled;
-                self.coordinator.keep_group(&self.id, &mut state, &self.cell);
+                self.coordinator.persist_group(&self.id, &mut state, &self.cell);
             }
             (changed, state.ticket)
         };
-        self.until_kept(ticket).await?;
+        self.until_committed(ticket).await?;
         Ok(changed)
     }
 
     /// Rejects the deletion of a protected group.
     pub(super) fn check_unprotected(&self, group: Option<&Group>) -> Result<(), ApiError> {
         let Some(group) = group.filter(|group| group.deletion_protection) else { return Ok(()) };
-        let (catalog, home) = (self.manager.catalog().state(), self.manager.host().home().region);
-        let message = how_to_unprotect(&catalog, &self.id, group.queue.is_some(), home);
+        let (catalog, home) = (self.manager.catalog().state(), self.manager.host().local_origin().region);
+        let message = unprotect_hint(&catalog, &self.id, group.queue.is_some(), home);
         Err(ApiError::new(Reason::CatalogRefused, message).with("group", &self.id.name))
     }
 }

@@ -3,34 +3,34 @@
 use std::time::{Duration, Instant};
 
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::{complete, millis};
+use meridian_coordination::queue_settings::{resolve, millis};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::super::queue::desk::lease_lost;
 use super::super::refusals::{RETRY_AFTER, invalid};
-use super::{Asked, GLOBAL_WAIT};
+use super::{GroupCall, MAX_GLOBAL_WAIT};
 use crate::queue::exposure::exposes_dead_letters;
-use crate::runtime::coordinator::Standing;
+use crate::runtime::coordinator::ActiveRegion;
 
 /// A waiting worker polls every second, so it is considered gone after this long.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Asked<'_> {
+impl GroupCall<'_> {
     /// Leases events to a worker. Creates the queue if it does not exist.
     pub(super) async fn receive(
         &self,
         mut request: v1::ReceiveRequest,
     ) -> Result<v1::ReceiveResponse, ApiError> {
         loop {
-            let (is_global, stands_by) = {
+            let (is_global, is_standby) = {
                 let state = self.state()?;
-                (state.group.as_ref().map(|group| group.is_global), state.standing != Standing::Here)
+                (state.group.as_ref().map(|group| group.is_global), state.active_region != ActiveRegion::Local)
             };
-            if stands_by || is_global == Some(true) {
+            if is_standby || is_global == Some(true) {
                 // Limit the long poll, because the active region is only checked between requests.
-                request.wait_ms = request.wait_ms.min(millis(GLOBAL_WAIT));
+                request.wait_ms = request.wait_ms.min(millis(MAX_GLOBAL_WAIT));
             }
-            if stands_by {
+            if is_standby {
                 tokio::time::sleep(Duration::from_millis(request.wait_ms)).await;
                 return Ok(v1::ReceiveResponse::default());
             }
@@ -38,33 +38,33 @@ impl Asked<'_> {
                 self.check_default_dead_letters()?;
                 self.put_queue(None).await?;
             }
-            let desk = self.desk()?;
-            match desk.receive(&request).await {
-                Err(error) if error.reason == Reason::GroupNotFound && self.has_moved_on(desk.term)? => {}
-                answer => return answer,
+            let queue_handle = self.queue_handle()?;
+            match queue_handle.receive(&request).await {
+                Err(error) if error.reason == Reason::GroupNotFound && self.is_superseded(queue_handle.term)? => {}
+                result => return result,
             }
         }
     }
 
     /// Whether the queue was reset, or taken over by another region, since `term`.
-    fn has_moved_on(&self, term: u64) -> Result<bool, ApiError> {
+    fn is_superseded(&self, term: u64) -> Result<bool, ApiError> {
         let state = self.state()?;
-        Ok(state.standing != Standing::Here
-            || state.work.as_ref().is_some_and(|work| work.queue.term != term))
+        Ok(state.active_region != ActiveRegion::Local
+            || state.queue_state.as_ref().is_some_and(|queue_state| queue_state.queue.term != term))
     }
 
     /// Whether a worker of a global queue has just received a response and is about to poll again.
     pub(super) fn is_between_polls(&self) -> Result<bool, ApiError> {
         let state = self.state()?;
         let is_global = state.group.as_ref().is_some_and(|group| group.is_global);
-        let poll = state.work.as_ref().and_then(|work| work.queue.last_poll());
-        Ok(is_global && poll.is_some_and(|(_, polled)| polled.elapsed() < GLOBAL_WAIT / 2))
+        let poll = state.queue_state.as_ref().and_then(|queue_state| queue_state.queue.last_poll());
+        Ok(is_global && poll.is_some_and(|(_, polled_at)| polled_at.elapsed() < MAX_GLOBAL_WAIT / 2))
     }
 
     /// A worker needs no permission to publish dead letters, so it must not create a queue whose dead letters reach another team.
     fn check_default_dead_letters(&self) -> Result<(), ApiError> {
         let settings =
-            complete(v1::QueueSettings::default(), &self.stream, &self.id.name).map_err(invalid)?;
+            resolve(v1::QueueSettings::default(), &self.stream, &self.id.name).map_err(invalid)?;
         let catalog = self.manager.catalog().state();
         let row = catalog.stream(self.id.stream);
         if !row.is_some_and(|row| exposes_dead_letters(self.manager, row, &settings.dead_letters)) {
@@ -81,9 +81,9 @@ impl Asked<'_> {
     }
 
     pub(super) async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
-        let standing = self.state()?.standing;
-        let Standing::There(region, _) = standing else { return self.desk()?.settle(request).await };
-        if self.manager.group_seen_in(region, &self.id).await.is_none() {
+        let active_region = self.state()?.active_region;
+        let ActiveRegion::Remote(region, _) = active_region else { return self.queue_handle()?.settle(request).await };
+        if self.manager.group_status_in(region, &self.id).await.is_none() {
             // The leases stay valid if this region takes over.
             let message = format!(
                 "queue {} is active in region {}, which is unreachable: try again",
@@ -99,18 +99,18 @@ impl Asked<'_> {
 
 /// Lists the workers that hold leases. An idle worker of a global queue counts too, because another region takes over
 /// only if there is none.
-pub(super) fn members(queue: &Queue, is_global: bool) -> Vec<v1::GroupMember> {
-    let member = |worker: &str, heard: Instant| v1::GroupMember {
+pub(super) fn workers_as_members(queue: &Queue, is_global: bool) -> Vec<v1::GroupMember> {
+    let member = |worker: &str, last_seen: Instant| v1::GroupMember {
         member: worker.to_owned(),
         host: worker.to_owned(),
-        silent_ms: millis(heard.elapsed()),
+        silent_ms: millis(last_seen.elapsed()),
         ..v1::GroupMember::default()
     };
     let mut members: Vec<_> =
-        queue.workers().into_iter().map(|(name, (_, heard))| member(&name, heard)).collect();
+        queue.workers().into_iter().map(|(name, (_, last_seen))| member(&name, last_seen)).collect();
     if is_global && members.is_empty() {
-        let idle = queue.last_poll().filter(|(_, polled)| polled.elapsed() < POLL_TIMEOUT);
-        members.extend(idle.map(|(name, polled)| member(name, polled)));
+        let idle = queue.last_poll().filter(|(_, polled_at)| polled_at.elapsed() < POLL_TIMEOUT);
+        members.extend(idle.map(|(name, polled_at)| member(name, polled_at)));
     }
     members
 }

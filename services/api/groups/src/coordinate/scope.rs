@@ -5,10 +5,10 @@ use meridian_wire::{ApiError, v1};
 
 use super::super::find::highest_term;
 use super::super::refusals::{invalid, not_found};
-use super::Asked;
-use super::standing::{active, hear_regions, regional_elsewhere};
+use super::GroupCall;
+use super::standing::{find_active_region, apply_region_statuses, regional_conflict_error};
 
-impl Asked<'_> {
+impl GroupCall<'_> {
     /// Handles `UpdateGroup`.
     pub(super) async fn update(
         &self,
@@ -43,29 +43,29 @@ impl Asked<'_> {
             self.make_global().await?;
         }
         let ticket = self.state()?.ticket;
-        self.until_kept(ticket).await?;
+        self.until_committed(ticket).await?;
         Ok(changed)
     }
 
     async fn make_global(&self) -> Result<(), ApiError> {
-        let words = self.manager.ask_regions(&self.id, false).await;
-        let mirrored = self.manager.namesakes(&self.id).await?;
+        let statuses = self.manager.query_group_statuses(&self.id, false).await;
+        let mirrored = self.manager.same_name_groups(&self.id).await?;
         // For an unreachable region, use the last row that it replicated to this one.
-        let has_group = |region: &RegionId| mirrored.get(region).is_some_and(|found| !found.stored.deleted);
-        let unreachable = words.iter().filter(|(_, word)| word.is_err()).map(|(region, _)| *region);
-        let answered = [v1::GroupScope::Region, v1::GroupScope::Global]
+        let has_group = |region: &RegionId| mirrored.get(region).is_some_and(|record| !record.stored.deleted);
+        let unreachable = statuses.iter().filter(|(_, status)| status.is_err()).map(|(region, _)| *region);
+        let active_regions = [v1::GroupScope::Region, v1::GroupScope::Global]
             .into_iter()
-            .filter_map(|scope| Some(active(&words, scope)?.0));
-        if let Some(region) = answered.chain(unreachable.filter(has_group)).next() {
-            return Err(regional_elsewhere(&self.region_name(region), &self.id.name));
+            .filter_map(|scope| Some(find_active_region(&statuses, scope)?.0));
+        if let Some(region) = active_regions.chain(unreachable.filter(has_group)).next() {
+            return Err(regional_conflict_error(&self.region_name(region), &self.id.name));
         }
         {
             let mut state = self.state()?;
             let group = state.group.as_mut().ok_or_else(|| not_found(&self.id))?;
-            group.make_global(highest_term(&mirrored, &words));
-            self.coordinator.keep_group(&self.id, &mut state, &self.cell);
+            group.make_global(highest_term(&mirrored, &statuses));
+            self.coordinator.persist_group(&self.id, &mut state, &self.cell);
         }
-        hear_regions((self.manager, &self.coordinator), (&self.id, &self.cell), &words);
+        apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.cell), &statuses);
         Ok(())
     }
 }

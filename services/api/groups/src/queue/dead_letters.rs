@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::{Limits, Producer, Record, Sequence, decode, outside_transaction};
-use meridian_coordination::queue::hash_of;
-use meridian_coordination::queue::jobs::Place;
-use meridian_coordination::queue::letters::{Grave, Letter, LetterBatch, read_letter};
-use meridian_coordination::queue::redrive::{Driven, Next, Part};
+use meridian_coordination::queue::key_hash;
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_coordination::queue::letters::{DeadLetterStream, DeadLetterInfo, DeadLetterBatch, parse_dead_letter};
+use meridian_coordination::queue::redrive::{RedriveEntry, RedriveStep, RedriveBatch};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Change, CreateStream, Outcome, StreamRow, StreamSettings};
 use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES};
@@ -18,47 +18,47 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, Stream
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::desk::Desk;
-use super::events_at::Contents;
-use super::letter_batch::{Draft, FULL_BYTES, event_of, is_complete};
-use meridian_gateway::publish::batch::{Awaited, Sender, batch_error};
-use meridian_gateway::publish::limits::limits_of;
+use super::desk::QueueHandle;
+use super::events_at::FetchedEvents;
+use super::letter_batch::{DraftBatch, TARGET_BATCH_BYTES, into_event, is_complete};
+use meridian_gateway::publish::batch::{AckPolicy, BatchSource, batch_error};
+use meridian_gateway::publish::limits::batch_limits;
 use meridian_reads::lane_read::{LaneBatch, damaged};
 
 /// Maximum number of dead letters in one batch.
-const AT_ONCE: usize = 100;
-const STORED_WITHIN: Duration = Duration::from_secs(10);
-const KNOWN_WITHIN: Duration = Duration::from_secs(5);
+const MAX_BATCH_LETTERS: usize = 100;
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(10);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a redrive checks whether the queue has recorded a dead letter as stored.
-const EARLY: Duration = Duration::from_millis(50);
-const KEPT_FOR: Duration = Duration::from_secs(14 * 24 * 3600);
+const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const DEFAULT_RETENTION: Duration = Duration::from_secs(14 * 24 * 3600);
 
 /// A dead letter read from its stream, with the key of its event.
-struct Found {
-    letter: Letter,
+struct StoredDeadLetter {
+    letter: DeadLetterInfo,
     key: Option<Bytes>,
     /// Whether the dead letter contains the entire original event.
     is_complete: bool,
 }
 
 /// The parameters of one redrive request.
-struct Call {
+struct RedriveCall {
     id: Bytes,
-    most: u32,
+    max_events: u32,
     /// The first retained offset of each lane of the queue's stream.
-    begins: BTreeMap<Lane, Offset>,
+    first_retained: BTreeMap<Lane, Offset>,
     /// Deadline for waiting on dead letters that the queue has not yet recorded as stored.
-    patient_until: Instant,
+    confirm_deadline: Instant,
 }
 
-impl Call {
+impl RedriveCall {
     /// Returns whether this event is no longer retained in the queue's stream.
-    fn is_dropped(&self, place: Place) -> bool {
-        self.begins.get(&place.lane).is_none_or(|begin| place.offset < *begin)
+    fn is_dropped(&self, position: EventPosition) -> bool {
+        self.first_retained.get(&position.lane).is_none_or(|start| position.offset < *start)
     }
 }
 
-impl Desk {
+impl QueueHandle {
     /// Raises the feature level so that events can be delivered from their dead letters. Returns false if a node is too
     /// old: release 0.2.0 would report such a job as done.
     async fn enable_redrive_from_letters(&self) -> Result<bool, ApiError> {
@@ -70,62 +70,62 @@ impl Desk {
 
     /// Publishes the next batch of dead letters. The batch and its producer sequence are persisted first, so that a
     /// retry stores no duplicates.
-    pub async fn bury(&self) -> Result<(), ApiError> {
-        let ((dying, last, name), mut ticket) = self.change(|work, _| {
+    pub async fn publish_dead_letters(&self) -> Result<(), ApiError> {
+        let ((pending, last, name), mut ticket) = self.update(|work, _| {
             let queue = &work.queue;
-            (queue.dying(AT_ONCE), queue.last_letters().cloned(), queue.settings.dead_letters.clone())
+            (queue.pending_dead_letters(MAX_BATCH_LETTERS), queue.last_dead_letter_batch().cloned(), queue.settings.dead_letter_stream.clone())
         })?;
-        let Some((mut letters, before)) = dying else { return Ok(()) };
-        let row = match &before {
-            None => self.dead_stream(&name).await?,
+        let Some((mut letters, retried_batch)) = pending else { return Ok(()) };
+        let row = match &retried_batch {
+            None => self.ensure_dead_letter_stream(&name).await?,
             Some(batch) => match self.manager.catalog().state().stream(batch.stream).cloned() {
                 Some(row) => row,
-                None => return self.change(|work, _| work.queue.bury(None)).map(drop),
+                None => return self.update(|work, _| work.queue.set_dead_letter_batch(None)).map(drop),
             },
         };
         // A retried batch must contain the same dead letters as before.
-        let most = if before.is_none() { FULL_BYTES } else { usize::MAX };
-        let places = letters.iter().map(|letter| letter.place).collect();
-        let Contents { found, late, left } = self.contents(places, most).await;
-        if before.is_none() {
-            letters.retain(|letter| !late.contains(&letter.place.lane) && !left.contains(&letter.place));
+        let max_bytes = if retried_batch.is_none() { TARGET_BATCH_BYTES } else { usize::MAX };
+        let positions = letters.iter().map(|letter| letter.position).collect();
+        let FetchedEvents { found, unavailable, deferred } = self.fetch_events(positions, max_bytes).await;
+        if retried_batch.is_none() {
+            letters.retain(|letter| !unavailable.contains(&letter.position.lane) && !deferred.contains(&letter.position));
         }
-        if letters.is_empty() || before.is_some() && !late.is_empty() {
+        if letters.is_empty() || retried_batch.is_some() && !unavailable.is_empty() {
             return Err(ApiError::new(
                 Reason::NotReady,
                 "cannot read the original events of the dead letters at the moment",
             ));
         }
-        let (producer, sequence) = match (&before, last.filter(|last| last.stream == row.id)) {
+        let (producer, sequence) = match (&retried_batch, last.filter(|last| last.stream == row.id)) {
             (Some(batch), _) => (batch.producer, batch.sequence),
             // Lanes remember their producers permanently, so one producer id is reused.
             (None, Some(last)) => (last.producer, last.sequence.plus(last.letters.len() as u32)),
-            (None, None) => (self.manager.gateway().producers().next()?, Sequence::ZERO),
+            (None, None) => (self.manager.gateway().producer_ids().next()?, Sequence::ZERO),
         };
-        let by = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
-        let stream = self.own_stream().map(|row| row.name.to_string()).unwrap_or_default();
-        let events = found.into_iter().map(|(place, content)| (place, event_of(content))).collect();
-        let draft = Draft { stream: &stream, queue: &self.id.name, producer: by, letters: &letters, events };
-        let limits = limits_of(self.manager.gateway(), &row, Sender::Client(None));
-        let encoded = if before.is_none() { draft.encode(limits) } else { draft.encode_again(limits) };
+        let batch_producer = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
+        let stream = self.source_stream().map(|row| row.name.to_string()).unwrap_or_default();
+        let events = found.into_iter().map(|(position, content)| (position, into_event(content))).collect();
+        let draft = DraftBatch { stream: &stream, queue: &self.id.name, producer: batch_producer, letters: &letters, events };
+        let limits = batch_limits(self.manager.gateway(), &row, BatchSource::Client(None));
+        let encoded = if retried_batch.is_none() { draft.encode(limits) } else { draft.encode_retry(limits) };
         let (encoded, count) = encoded.map_err(batch_error)?;
         // Free the events before waiting for the batch to be stored.
         drop(draft);
         letters.truncate(count);
-        let letters = letters.iter().map(|letter| (letter.place, letter.number)).collect();
-        let batch = LetterBatch { stream: row.id, producer, sequence, letters };
-        if before.is_none() {
-            ticket = self.change(|work, _| work.queue.bury(Some(batch.clone())))?.1;
+        let letters = letters.iter().map(|letter| (letter.position, letter.lease_id)).collect();
+        let batch = DeadLetterBatch { stream: row.id, producer, sequence, letters };
+        if retried_batch.is_none() {
+            ticket = self.update(|work, _| work.queue.set_dead_letter_batch(Some(batch.clone())))?.1;
         }
         // A retried batch waits too, because persisting it may have timed out the first time.
-        self.until_kept(ticket).await?;
-        let awaited = Awaited { regions: 1, deadline: Instant::now() + STORED_WITHIN };
+        self.wait_persisted(ticket).await?;
+        let ack_policy = AckPolicy { regions: 1, deadline: Instant::now() + PUBLISH_TIMEOUT };
         let manager = &self.manager;
-        let checked = manager.gateway().check_batch(&row, Partition(0), encoded, awaited)?;
-        match manager.gateway().finish_publish(manager.gateway().queue_in_time(checked).await?).await {
+        let checked = manager.gateway().check_batch(&row, Partition(0), encoded, ack_policy)?;
+        match manager.gateway().finish_publish(manager.gateway().enqueue(checked).await?).await {
             Ok(published) => {
-                let end = end_of(&published)?;
-                self.change(|work, _| work.queue.buried(&batch, end)).map(drop)
+                let end = end_position(&published)?;
+                self.update(|work, _| work.queue.on_dead_letters_stored(&batch, end)).map(drop)
             }
             Err(error) => {
                 if matches!(
@@ -134,7 +134,7 @@ impl Desk {
                 ) {
                     // The stream rejected this producer state, so nothing of the batch was stored. A new producer
                     // publishes it.
-                    self.change(|work, _| work.queue.bury(None))?;
+                    self.update(|work, _| work.queue.set_dead_letter_batch(None))?;
                 }
                 Err(error)
             }
@@ -142,17 +142,17 @@ impl Desk {
     }
 
     /// Returns the queue's stream, or `None` if it was deleted.
-    pub(super) fn own_stream(&self) -> Option<Arc<StreamRow>> {
+    pub(super) fn source_stream(&self) -> Option<Arc<StreamRow>> {
         self.manager.catalog().state().stream(self.id.stream).cloned()
     }
 
     /// Returns the dead-letter stream if it exists.
-    async fn known_dead_stream(&self, name: &StreamName) -> Result<Option<Arc<StreamRow>>, ApiError> {
+    async fn find_dead_letter_stream(&self, name: &StreamName) -> Result<Option<Arc<StreamRow>>, ApiError> {
         let catalog = self.manager.catalog();
         let find = || {
             let state = catalog.state();
             let tenant = self.id.tenant;
-            state.stream_named(tenant, name).cloned()
+            state.stream_by_name(tenant, name).cloned()
         };
         if let Some(row) = find() {
             return Ok(Some(row));
@@ -165,17 +165,17 @@ impl Desk {
     }
 
     /// Returns the dead-letter stream, creating it if necessary.
-    async fn dead_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
+    async fn ensure_dead_letter_stream(&self, name: &str) -> Result<Arc<StreamRow>, ApiError> {
         let name = stream_name(name)?;
-        if let Some(row) = self.known_dead_stream(&name).await? {
+        if let Some(row) = self.find_dead_letter_stream(&name).await? {
             return Ok(row);
         }
-        let largest = self
-            .own_stream()
-            .map(|row| limits_of(self.manager.gateway(), &row, Sender::Client(None)).event_bytes);
-        let retention_ms = u64::try_from(KEPT_FOR.as_millis()).ok();
+        let max_event_bytes = self
+            .source_stream()
+            .map(|row| batch_limits(self.manager.gateway(), &row, BatchSource::Client(None)).event_bytes);
+        let retention_ms = u64::try_from(DEFAULT_RETENTION.as_millis()).ok();
         let mut settings = StreamSettings { partitions: 1, retention_ms, ..StreamSettings::default() };
-        if let Some(bytes) = largest.filter(|bytes| *bytes > EVENT_BYTES) {
+        if let Some(bytes) = max_event_bytes.filter(|bytes| *bytes > EVENT_BYTES) {
             MaxMessageBytes(bytes as u64).set(&mut settings.labels);
         }
         let change = Change::CreateStream(CreateStream { tenant: self.id.tenant, name, settings });
@@ -191,65 +191,65 @@ impl Desk {
     }
 
     /// Returns the streams that contain the queue's dead letters, oldest first. New dead letters go to the last one.
-    async fn graves(&self) -> Result<Vec<Arc<StreamRow>>, ApiError> {
-        let ((name, graves), _) =
-            self.change(|work, _| (work.queue.settings.dead_letters.clone(), work.queue.graves()))?;
-        let next = self.known_dead_stream(&stream_name(&name)?).await?;
+    async fn dead_letter_streams(&self) -> Result<Vec<Arc<StreamRow>>, ApiError> {
+        let ((name, streams), _) =
+            self.update(|work, _| (work.queue.settings.dead_letter_stream.clone(), work.queue.dead_letter_streams()))?;
+        let current = self.find_dead_letter_stream(&stream_name(&name)?).await?;
         let state = self.manager.catalog().state();
-        let is_next = |id: &StreamId| next.as_ref().is_some_and(|next| next.id == *id);
-        let before = graves.iter().filter(|id| !is_next(id)).filter_map(|id| state.stream(*id).cloned());
-        Ok(before.chain(next.clone()).collect())
+        let is_current = |id: &StreamId| current.as_ref().is_some_and(|current| current.id == *id);
+        let earlier = streams.iter().filter(|id| !is_current(id)).filter_map(|id| state.stream(*id).cloned());
+        Ok(earlier.chain(current.clone()).collect())
     }
 
     /// Returns the lanes that may contain the queue's dead letters: this region's, and those of regions in which a
     /// global queue was active before.
-    fn dead_lanes(&self, grave: &Grave) -> BTreeSet<Lane> {
-        let (state, home) = (self.manager.catalog().state(), self.manager.host().home());
+    fn dead_letter_lanes(&self, stream_state: &DeadLetterStream) -> BTreeSet<Lane> {
+        let (state, home) = (self.manager.catalog().state(), self.manager.host().local_origin());
         let origins = state.region(home.region).into_iter().flat_map(|region| region.origins());
-        let own = origins.map(|origin| Lane { stream: grave.driven.stream, partition: Partition(0), origin });
-        own.chain(grave.end.lanes().map(|(lane, _)| lane)).collect()
+        let local = origins.map(|origin| Lane { stream: stream_state.redrive_cursor.stream, partition: Partition(0), origin });
+        local.chain(stream_state.end.lanes().map(|(lane, _)| lane)).collect()
     }
 
-    fn grave(&self, stream: StreamId) -> Result<Grave, ApiError> {
-        self.change(|work, _| work.queue.grave(stream)).map(|(grave, _)| grave)
+    fn dead_letter_state(&self, stream: StreamId) -> Result<DeadLetterStream, ApiError> {
+        self.update(|work, _| work.queue.dead_letter_record(stream)).map(|(stream_state, _)| stream_state)
     }
 
     /// Reads the next events of a dead-letter lane, each with the offset that follows it. The result is empty at the
     /// end of the lane.
-    async fn read_letters(&self, lane: Lane, from: Offset) -> Result<Vec<(Offset, Option<Found>)>, ApiError> {
-        let (batches, end, _room) = self.manager.read_batches(lane, from).await?;
+    async fn read_dead_letters(&self, lane: Lane, from: Offset) -> Result<Vec<(Offset, Option<StoredDeadLetter>)>, ApiError> {
+        let (batches, end, _permit) = self.manager.read_batches(lane, from).await?;
         if from >= end {
             return Ok(Vec::new());
         }
-        let _opened = self.manager.gateway().budgets().opened.acquire(BATCH_BYTES as u64).await;
+        let _decode_permit = self.manager.gateway().budgets().unpacked.acquire(BATCH_BYTES as u64).await;
         let (stream, group, created) = (self.id.stream, self.id.name.clone(), self.created);
-        let grave = self.grave(lane.stream)?;
-        let is_own = move |letter: &Letter, offset: Offset, stored: Timestamp| {
+        let stream_state = self.dead_letter_state(lane.stream)?;
+        let belongs_to_queue = move |letter: &DeadLetterInfo, offset: Offset, stored_at: Timestamp| {
             // A deleted queue with the same name may have written earlier dead letters.
-            letter.place.lane.stream == stream
+            letter.position.lane.stream == stream
                 && letter.group == group
-                && stored >= created
-                && !grave.is_obsolete(Place { lane, offset }, letter.place)
+                && stored_at >= created
+                && !stream_state.is_obsolete(EventPosition { lane, offset }, letter.position)
         };
-        let read = tokio::task::spawn_blocking(move || letters_in(lane, from, batches, is_own)).await;
+        let read = tokio::task::spawn_blocking(move || decode_dead_letters(lane, from, batches, belongs_to_queue)).await;
         read.map_err(|_| self.manager.not_ready())?
     }
 
     /// Visits the valid dead letters in a stream that were not redriven, each with its position there.
-    async fn scan_letters(
+    async fn scan_dead_letters(
         &self,
-        grave: &Grave,
-        mut visit: impl FnMut(Place, Letter),
+        stream_state: &DeadLetterStream,
+        mut visit: impl FnMut(EventPosition, DeadLetterInfo),
     ) -> Result<(), ApiError> {
-        for lane in self.dead_lanes(grave) {
-            let mut from = grave.driven.next(lane.origin, lane.partition);
+        for lane in self.dead_letter_lanes(stream_state) {
+            let mut from = stream_state.redrive_cursor.next(lane.origin, lane.partition);
             loop {
-                let letters = self.read_letters(lane, from).await?;
+                let letters = self.read_dead_letters(lane, from).await?;
                 let Some((next, _)) = letters.last() else { break };
                 from = *next;
-                for (next, found) in letters {
-                    let Some(found) = found else { continue };
-                    visit(Place { lane, offset: Offset(next.0 - 1) }, found.letter);
+                for (next, stored) in letters {
+                    let Some(stored) = stored else { continue };
+                    visit(EventPosition { lane, offset: Offset(next.0 - 1) }, stored.letter);
                 }
             }
         }
@@ -257,35 +257,35 @@ impl Desk {
     }
 
     /// Returns the dead letter of an event, unless it has been redriven.
-    pub async fn find_letter(&self, place: Place) -> Result<Option<Letter>, ApiError> {
+    pub async fn find_dead_letter(&self, position: EventPosition) -> Result<Option<DeadLetterInfo>, ApiError> {
         let mut found = None;
-        for row in self.graves().await? {
-            let grave = self.grave(row.id)?;
-            let visit = |_: Place, letter: Letter| {
-                if letter.place == place {
+        for row in self.dead_letter_streams().await? {
+            let stream_state = self.dead_letter_state(row.id)?;
+            let visit = |_: EventPosition, letter: DeadLetterInfo| {
+                if letter.position == position {
                     found = Some(letter);
                 }
             };
-            self.scan_letters(&grave, visit).await?;
+            self.scan_dead_letters(&stream_state, visit).await?;
         }
         Ok(found)
     }
 
     /// After a reset, removes obsolete dead letters from the count. What cannot be read now is counted at the next call.
-    pub async fn recount_letters(&self) {
-        let Ok((streams, _)) = self.change(|work, _| work.queue.graves()) else { return };
+    pub async fn recount_dead_letters(&self) {
+        let Ok((streams, _)) = self.update(|work, _| work.queue.dead_letter_streams()) else { return };
         for stream in streams {
-            let is_there = self.manager.catalog().state().stream(stream).is_some();
-            let Some(grave) = self.grave(stream).ok().filter(|grave| is_there && grave.needs_recount) else {
+            let exists = self.manager.catalog().state().stream(stream).is_some();
+            let Some(stream_state) = self.dead_letter_state(stream).ok().filter(|stream_state| exists && stream_state.needs_recount) else {
                 continue;
             };
             let mut valid = 0;
-            let visit = |at: Place, _: Letter| {
-                valid += u64::from(at.offset < grave.end.next(at.lane.origin, at.lane.partition));
+            let visit = |position: EventPosition, _: DeadLetterInfo| {
+                valid += u64::from(position.offset < stream_state.end.next(position.lane.origin, position.lane.partition));
             };
-            if self.scan_letters(&grave, visit).await.is_ok() {
+            if self.scan_dead_letters(&stream_state, visit).await.is_ok() {
                 // If the queue was deleted or reset meanwhile, the count is obsolete.
-                let _ = self.change(|work, _| work.queue.recount(&grave, valid));
+                let _ = self.update(|work, _| work.queue.recount_dead_letters(&stream_state, valid));
             }
         }
     }
@@ -294,84 +294,84 @@ impl Desk {
     /// same response.
     pub async fn redrive(&self, request: &v1::RedriveRequest) -> Result<v1::RedriveResponse, ApiError> {
         let id = Some(request.call_id.clone()).filter(|id| !id.is_empty());
-        let call = Call {
+        let call = RedriveCall {
             id: id.unwrap_or_else(|| Bytes::copy_from_slice(&rand::random::<[u8; 16]>())),
-            most: if request.max_events == 0 { u32::MAX } else { request.max_events },
-            begins: self.manager.first_retained(&Cursor::start(self.id.stream)).await?,
-            patient_until: Instant::now() + KNOWN_WITHIN,
+            max_events: if request.max_events == 0 { u32::MAX } else { request.max_events },
+            first_retained: self.manager.first_retained(&Cursor::start(self.id.stream)).await?,
+            confirm_deadline: Instant::now() + CONFIRM_TIMEOUT,
         };
-        let graves = self.graves().await?;
+        let streams = self.dead_letter_streams().await?;
         let is_deleted = |stream| self.manager.catalog().state().is_deleted(stream);
-        self.change(|work, _| work.queue.forget_graves(is_deleted))?;
+        self.update(|work, _| work.queue.remove_dead_letter_streams(is_deleted))?;
         let mut lanes: Vec<Lane> = Vec::new();
-        for row in &graves {
-            lanes.extend(self.dead_lanes(&self.grave(row.id)?));
+        for row in &streams {
+            lanes.extend(self.dead_letter_lanes(&self.dead_letter_state(row.id)?));
         }
         for lane in lanes {
             if !self.redrive_lane(lane, &call).await? {
                 break;
             }
         }
-        let (told, ticket) = self.change(|work, _| work.queue.answer(&call.id))?;
-        self.until_kept(ticket).await?;
-        Ok(v1::RedriveResponse { redriven: told.redriven, gone: told.gone })
+        let (totals, ticket) = self.update(|work, _| work.queue.finish_redrive(&call.id))?;
+        self.wait_persisted(ticket).await?;
+        Ok(v1::RedriveResponse { redriven: totals.redriven, gone: totals.gone })
     }
 
     /// Redrives the dead letters of one lane. Returns false if the redrive must stop.
-    async fn redrive_lane(&self, lane: Lane, call: &Call) -> Result<bool, ApiError> {
+    async fn redrive_lane(&self, lane: Lane, call: &RedriveCall) -> Result<bool, ApiError> {
         loop {
-            let (driven, _) = self.change(|work, _| work.queue.driven(lane.stream))?;
-            let from = driven.next(lane.origin, lane.partition);
-            let letters = self.read_letters(lane, from).await?;
+            let (redriven, _) = self.update(|work, _| work.queue.redrive_cursor(lane.stream))?;
+            let from = redriven.next(lane.origin, lane.partition);
+            let letters = self.read_dead_letters(lane, from).await?;
             if letters.is_empty() {
                 return Ok(true);
             }
             if self.coordinator.memory.is_full() {
-                return Err(self.coordinator.memory.full());
+                return Err(self.coordinator.memory.full_error());
             }
             let needs_letters = letters
                 .iter()
-                .filter_map(|(_, found)| found.as_ref())
-                .any(|found| found.is_complete && call.is_dropped(found.letter.place));
+                .filter_map(|(_, stored)| stored.as_ref())
+                .any(|stored| stored.is_complete && call.is_dropped(stored.letter.position));
             let uses_letters = needs_letters && self.enable_redrive_from_letters().await?;
-            let driven = |Found { letter, key, is_complete }: Found| {
-                let place = letter.place;
-                let is_gone = call.is_dropped(place) && !(is_complete && uses_letters);
-                Driven { place, key: hash_of(key.as_ref()), is_gone }
+            let redriven = |StoredDeadLetter { letter, key, is_complete }: StoredDeadLetter| {
+                let position = letter.position;
+                let is_lost = call.is_dropped(position) && !(is_complete && uses_letters);
+                RedriveEntry { position, key: key_hash(key.as_ref()), is_lost }
             };
-            let letters = letters.into_iter().map(|(next, found)| (next, found.map(driven))).collect();
-            let part = Part { lane, from, letters };
-            let (next, ticket) = self.change(|work, _| work.queue.drive(part, call.most, &call.id))?;
-            self.cell.free.notify_one();
-            self.until_kept(ticket).await?;
+            let letters = letters.into_iter().map(|(next, stored)| (next, stored.map(redriven))).collect();
+            let part = RedriveBatch { lane, from, letters };
+            let (next, ticket) = self.update(|work, _| work.queue.redrive(part, call.max_events, &call.id))?;
+            self.cell.event_available.notify_one();
+            self.wait_persisted(ticket).await?;
             match next {
                 // `None` means that another request has redriven these dead letters.
-                None | Some(Next::More) => {}
-                Some(Next::Early) if Instant::now() < call.patient_until => tokio::time::sleep(EARLY).await,
-                Some(Next::Early | Next::Over) => return Ok(false),
+                None | Some(RedriveStep::Continue) => {}
+                Some(RedriveStep::RetryLater) if Instant::now() < call.confirm_deadline => tokio::time::sleep(CONFIRM_POLL_INTERVAL).await,
+                Some(RedriveStep::RetryLater | RedriveStep::Done) => return Ok(false),
             }
         }
     }
 
     /// Updates the counts of lost events and dead letters, since retention may have deleted some. A count stays
     /// unchanged if its stream is unreachable.
-    pub async fn count_letters(&self) {
+    pub async fn refresh_counts(&self) {
         self.manager.refresh_retention(&self.cell).await;
         Box::pin(self.manager.skip_hidden_events(&self.coordinator, &self.id, &self.cell)).await;
-        self.recount_letters().await;
-        let Ok((graves, _)) = self.change(|work, _| work.queue.graves()) else { return };
-        for stream in graves {
+        self.recount_dead_letters().await;
+        let Ok((streams, _)) = self.update(|work, _| work.queue.dead_letter_streams()) else { return };
+        for stream in streams {
             // A deleted stream has no lanes.
-            let lanes = self.begins(stream).await.unwrap_or_default();
+            let lanes = self.lane_starts(stream).await.unwrap_or_default();
             if !lanes.is_empty() {
                 // The update is irrelevant if the queue was deleted meanwhile.
-                let _ = self.change(|work, _| work.queue.begins(stream, &lanes));
+                let _ = self.update(|work, _| work.queue.set_dead_letters_start(stream, &lanes));
             }
         }
     }
 
     /// Returns the first offset of each lane of a stream in this region.
-    async fn begins(&self, stream: StreamId) -> Result<BTreeMap<Lane, Offset>, ApiError> {
+    async fn lane_starts(&self, stream: StreamId) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.manager.queue_extents(stream).await?;
         Ok(extents.iter().map(|extent| (extent.lane, extent.start)).collect())
     }
@@ -382,23 +382,23 @@ fn stream_name(name: &str) -> Result<StreamName, ApiError> {
 }
 
 /// Returns the lane of a published batch and the offset that follows the batch.
-fn end_of(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiError> {
+fn end_position(published: &v1::PublishedBatch) -> Result<(Lane, Offset), ApiError> {
     let first = published.first.as_ref().and_then(|first| Some((first.lane.as_ref()?, first.offset)));
-    let nowhere =
+    let no_position =
         || ApiError::new(Reason::Internal, "dead letters were published, but the response has no position");
-    let (lane, offset) = first.ok_or_else(nowhere)?;
+    let (lane, offset) = first.ok_or_else(no_position)?;
     Ok((Lane::try_from(lane)?, Offset(offset).plus(published.events.into())))
 }
 
-fn letters_in(
+fn decode_dead_letters(
     lane: Lane,
     from: Offset,
     batches: Vec<LaneBatch>,
-    is_own: impl Fn(&Letter, Offset, Timestamp) -> bool,
-) -> Result<Vec<(Offset, Option<Found>)>, ApiError> {
+    belongs_to_queue: impl Fn(&DeadLetterInfo, Offset, Timestamp) -> bool,
+) -> Result<Vec<(Offset, Option<StoredDeadLetter>)>, ApiError> {
     let mut letters = Vec::new();
     for batch in batches {
-        let (base, next, stored) = (batch.base, batch.next(), Hlc(batch.hlc).time());
+        let (base, next, stored_at) = (batch.base, batch.next(), Hlc(batch.hlc).time());
         // Other producers may write to this stream too.
         if batch.events == 0 || batch.is_hidden() {
             letters.push((next, None));
@@ -406,13 +406,13 @@ fn letters_in(
         }
         let records = decode(outside_transaction(batch.batch), &Limits::STORED)
             .map_err(|error| damaged(lane, base, &error))?;
-        for (place, Record { event, .. }) in (1..).zip(records) {
-            let behind = base.plus(place);
-            if behind > from {
+        for (number, Record { event, .. }) in (1..).zip(records) {
+            let next_offset = base.plus(number);
+            if next_offset > from {
                 let letter =
-                    read_letter(&event.headers).filter(|letter| is_own(letter, base.plus(place - 1), stored));
+                    parse_dead_letter(&event.headers).filter(|letter| belongs_to_queue(letter, base.plus(number - 1), stored_at));
                 let is_complete = is_complete(&event);
-                letters.push((behind, letter.map(|letter| Found { letter, key: event.key, is_complete })));
+                letters.push((next_offset, letter.map(|letter| StoredDeadLetter { letter, key: event.key, is_complete })));
             }
         }
     }

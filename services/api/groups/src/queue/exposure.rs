@@ -18,8 +18,8 @@ pub(crate) fn exposes_dead_letters(manager: &GroupManager, row: &StreamRow, dead
 fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_letters: &str) -> bool {
     let source = Resource::Stream(tenant.clone(), stream.clone());
     grants.iter_after(None).any(|grant| {
-        let Resource::Prefix(of, prefix) = &grant.resource else { return false };
-        of == tenant
+        let Resource::Prefix(grant_tenant, prefix) = &grant.resource else { return false };
+        grant_tenant == tenant
             && dead_letters.starts_with(prefix.as_str())
             && grant.role.allows(Permission::Consume)
             && grants.decide(&grant.principal, Permission::Consume, &source).is_err()
@@ -30,16 +30,16 @@ fn is_exposed(grants: &Grants, tenant: &TenantName, stream: &StreamName, dead_le
 mod tests {
     use super::*;
 
-    fn is_exposed_by(granted: &[&str]) -> bool {
+    fn is_exposed_by(specs: &[&str]) -> bool {
         let mut grants = Grants::default();
-        for grant in granted {
+        for grant in specs {
             grants.insert(&format!("service:europe {grant}").parse().unwrap());
         }
         is_exposed(&grants, &TenantName::default(), &StreamName::new("orders").unwrap(), "orders.eu.dead")
     }
 
     #[test]
-    fn only_a_prefix_of_somebody_who_may_not_read_the_stream_exposes_its_dead_letters() {
+    fn exposed_only_by_prefix_grant_without_stream_access() {
         assert!(is_exposed_by(&["developer default/orders.eu*"]));
         assert!(!is_exposed_by(&["developer default/orders.eu*", "consumer default/orders"]));
         for harmless in

@@ -3,52 +3,52 @@
 use std::sync::Arc;
 
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue::rows::Restoring;
+use meridian_coordination::queue::rows::QueueLoader;
 use meridian_coordination::queue_settings::Settings;
 use meridian_coordination::stored::GroupId;
-use meridian_storage::KeptRow;
+use meridian_storage::StateRow;
 use meridian_types::{Cursor, ShardId};
 use meridian_wire::ApiError;
 
 use crate::manager::GroupManager;
-use crate::runtime::memory::{Memory, Share};
-use meridian_reads::kept_rows::Wanted;
+use crate::runtime::memory::{GroupMemory, MemoryReservation};
+use meridian_reads::kept_rows::RowQuery;
 
 /// Rows per page. This many rows of a queue always fit into one message.
-const ROWS_AT_ONCE: usize = 100;
+const PAGE_ROWS: usize = 100;
 /// A queue with less in-flight state than this is loaded under the same memory limit as a consumer group.
-const SMALL_BYTES: usize = 64 << 10;
+const SMALL_QUEUE_BYTES: usize = 64 << 10;
 
 /// Pages through the rows of a shard whose keys share a prefix.
-struct Rows {
+struct RowPager {
     shard: ShardId,
     prefix: Vec<u8>,
     after: Option<Vec<u8>>,
-    is_over: bool,
+    is_done: bool,
 }
 
-impl Rows {
+impl RowPager {
     fn new(shard: ShardId, prefix: Vec<u8>) -> Self {
-        Self { shard, prefix, after: None, is_over: false }
+        Self { shard, prefix, after: None, is_done: false }
     }
 
     /// Returns the next page, or `None` after the last.
-    async fn next(&mut self, manager: &GroupManager) -> Result<Option<Vec<KeptRow>>, ApiError> {
-        if self.is_over {
+    async fn next_page(&mut self, manager: &GroupManager) -> Result<Option<Vec<StateRow>>, ApiError> {
+        if self.is_done {
             return Ok(None);
         }
         let shard = self.shard;
-        let wanted = Wanted { prefix: self.prefix.clone(), after: self.after.take(), limit: ROWS_AT_ONCE };
-        let parts = if shard.origin == manager.host().home() {
-            manager.reads().kept_here(vec![shard], wanted).await?
+        let query = RowQuery { prefix: self.prefix.clone(), after: self.after.take(), limit: PAGE_ROWS };
+        let pages = if shard.origin == manager.host().local_origin() {
+            manager.reads().read_local_rows(vec![shard], query).await?
         } else {
-            manager.reads().kept_rows([shard], &wanted).await?
+            manager.reads().read_rows([shard], &query).await?
         };
-        if parts.is_empty() {
+        if pages.is_empty() {
             return Err(manager.reads().shard_unreachable(shard));
         }
-        let rows: Vec<KeptRow> = parts.into_iter().flat_map(|(_, rows)| rows).collect();
-        self.is_over = rows.len() < ROWS_AT_ONCE;
+        let rows: Vec<StateRow> = pages.into_iter().flat_map(|(_, rows)| rows).collect();
+        self.is_done = rows.len() < PAGE_ROWS;
         self.after = rows.last().map(|row| row.key.to_vec());
         Ok(Some(rows))
     }
@@ -60,22 +60,22 @@ impl Rows {
 /// SHARD_UNREACHABLE if the log cannot be read. OVERLOADED if there is not enough memory for the queue.
 pub(crate) async fn restore_queue(
     manager: &GroupManager,
-    begins: (Settings, u64, Cursor),
+    initial: (Settings, u64, Cursor),
     id: &GroupId,
     shard: ShardId,
-    memory: &Arc<Memory>,
+    memory: &Arc<GroupMemory>,
 ) -> Result<Queue, ApiError> {
-    let (mut restoring, mut share) = (Restoring::new(begins, id, manager.now()), Share::new(memory));
-    for prefix in restoring.keys.clone() {
-        let mut rows = Rows::new(shard, prefix);
-        while let Some(part) = rows.next(manager).await? {
-            part.iter().for_each(|row| restoring.take(row));
-            share.set(restoring.memory());
-            if restoring.memory() > SMALL_BYTES && !share.has_room() {
-                return Err(memory.full());
+    let (mut restorer, mut reservation) = (QueueLoader::new(initial, id, manager.now()), MemoryReservation::new(memory));
+    for prefix in restorer.key_prefixes.clone() {
+        let mut pager = RowPager::new(shard, prefix);
+        while let Some(page) = pager.next_page(manager).await? {
+            page.iter().for_each(|row| restorer.load_row(row));
+            reservation.set(restorer.memory());
+            if restorer.memory() > SMALL_QUEUE_BYTES && !reservation.can_grow() {
+                return Err(memory.full_error());
             }
         }
     }
     // This can be slow for a queue with a million events.
-    tokio::task::spawn_blocking(move || restoring.finish()).await.map_err(|_| manager.not_ready())
+    tokio::task::spawn_blocking(move || restorer.finish()).await.map_err(|_| manager.not_ready())
 }

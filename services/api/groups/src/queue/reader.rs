@@ -6,27 +6,27 @@ use std::time::Duration;
 use bytes::{Buf as _, Bytes};
 use futures::StreamExt as _;
 use meridian_coordination::group::Now;
-use meridian_coordination::queue::{Wants, set_apart};
+use meridian_coordination::queue::{ReadAction, detach_buffers};
 use meridian_types::{Cursor, Hlc, Lane, Offset};
-use meridian_wire::{ApiError, GRPC_PREFIX, Reason, decode, v1};
+use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, Reason, decode, v1};
 use tokio::time::Instant;
 use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::{Format, From};
 
-use super::desk::Desk;
-use crate::runtime::coordinator::Work;
-use meridian_gateway::subscribe::subscription::{Order, open_at_once};
+use super::desk::QueueHandle;
+use crate::runtime::coordinator::QueueState;
+use meridian_gateway::subscribe::subscription::{DeliveryOrder, open_with_auto_credit};
 
 /// The reader stops after this long without a request. Longer than a worker may wait for an event.
-const UNASKED_AT_MOST: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The subscription is closed after the buffer has been full for this long, since it would eventually be disconnected
 /// as a slow consumer.
-const FULL_AT_MOST: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const BUFFER_FULL_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flow-control credit of the subscription.
-const CREDIT: u64 = 256 * 1024;
+const CREDIT_BYTES: u64 = 256 * 1024;
 /// A key-ordered queue needs the next events of all lanes at once, so they share the credit. Each gets at least this much.
-const MIN_MERGE_CREDIT: u64 = 8 * 1024;
+const MIN_MERGE_CREDIT_BYTES: u64 = 8 * 1024;
 
 /// The last two lookups of the lanes' ends. A lookup is not atomic, so it is complete only for events that an earlier one included.
 struct KnownEnds {
@@ -35,127 +35,127 @@ struct KnownEnds {
 }
 
 /// Reads the stream into the queue until no worker has requested events for `IDLE_TIMEOUT`.
-pub(super) async fn read(desk: Desk) {
+pub(super) async fn run_reader(queue: QueueHandle) {
     let mut ends =
-        KnownEnds { previous: Cursor::start(desk.id.stream), latest: Cursor::start(desk.id.stream) };
-    while let Some(from) = desk.reads_from().await {
-        if let Err(error) = Box::pin(desk.read_on(from, &mut ends)).await {
-            tracing::debug!(queue = %desk.id.name, %error, "failed to read a queue's stream; restarting the read");
-            tokio::time::sleep(LOOK_EVERY).await;
+        KnownEnds { previous: Cursor::start(queue.id.stream), latest: Cursor::start(queue.id.stream) };
+    while let Some(from) = queue.wait_for_demand().await {
+        if let Err(error) = Box::pin(queue.run_subscription(from, &mut ends)).await {
+            tracing::debug!(queue = %queue.id.name, %error, "failed to read a queue's stream; restarting the read");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     // Wake waiting workers so that they notice if the queue has moved to another node or was reset.
-    desk.cell.free.notify_waiters();
+    queue.cell.event_available.notify_waiters();
 }
 
-impl Desk {
+impl QueueHandle {
     /// Waits until the queue needs more events, and returns the cursor to read from. `None` if the reader should stop.
-    async fn reads_from(&self) -> Option<Cursor> {
+    async fn wait_for_demand(&self) -> Option<Cursor> {
         loop {
-            let looked = self.change(|work, now| {
-                let unasked = now.instant.saturating_duration_since(work.asked);
-                work.is_read = unasked < UNASKED_AT_MOST;
-                if !work.is_read {
-                    work.queue.rest();
+            let polled = self.update(|work, now| {
+                let idle = now.instant.saturating_duration_since(work.last_request_at);
+                work.is_reading = idle < IDLE_TIMEOUT;
+                if !work.is_reading {
+                    work.queue.clear_buffers();
                     return None;
                 }
-                Some((self.wants(work, now) != Wants::Nothing).then(|| work.queue.reading()))
+                Some((self.demand(work, now) != ReadAction::Pause).then(|| work.queue.read_cursor()))
             });
-            match looked.ok()?.0? {
-                _ if self.coordinator.is_over() => return None,
+            match polled.ok()?.0? {
+                _ if self.coordinator.is_stale() => return None,
                 Some(from) => return Some(from),
-                None => self.until_taken(LOOK_EVERY).await,
+                None => self.wait_for_lease(POLL_INTERVAL).await,
             }
         }
     }
 
     /// Returns the queue's demand for events, which is none while the node's memory budget is exhausted.
-    fn wants(&self, work: &mut Work, now: Now) -> Wants {
-        if self.coordinator.memory.is_full() { Wants::Nothing } else { work.queue.wants(now) }
+    fn demand(&self, work: &mut QueueState, now: Now) -> ReadAction {
+        if self.coordinator.memory.is_full() { ReadAction::Pause } else { work.queue.read_action(now) }
     }
 
-    async fn until_taken(&self, within: Duration) {
-        let _ = tokio::time::timeout(within, self.cell.taken.notified()).await;
+    async fn wait_for_lease(&self, timeout: Duration) {
+        let _ = tokio::time::timeout(timeout, self.cell.prefetch_consumed.notified()).await;
     }
 
     /// Runs one subscription. Returns `Ok` if it is no longer needed or must be reopened at another position.
-    async fn read_on(&self, from: Cursor, ends: &mut KnownEnds) -> Result<(), ApiError> {
-        let (is_ordered, _) = self.change(|work, _| work.queue.settings.ordered_by_key)?;
-        let partitions = self.own_stream().filter(|_| is_ordered).map_or(1, |row| row.settings.partitions);
+    async fn run_subscription(&self, from: Cursor, ends: &mut KnownEnds) -> Result<(), ApiError> {
+        let (is_ordered, _) = self.update(|work, _| work.queue.settings.ordered_by_key)?;
+        let partitions = self.source_stream().filter(|_| is_ordered).map_or(1, |row| row.settings.partitions);
         let start = v1::SubscribeStart {
             stream: self.stream_ref(),
             stream_id: self.id.stream.0,
             from: Some(From::Cursor(from.to_bytes().into())),
-            credit_bytes: (CREDIT / u64::from(partitions.max(1))).max(MIN_MERGE_CREDIT),
+            credit_bytes: (CREDIT_BYTES / u64::from(partitions.max(1))).max(MIN_MERGE_CREDIT_BYTES),
             format: Format::Events.into(),
             ..v1::SubscribeStart::default()
         };
-        let order = if is_ordered { Order::MirroredByKey } else { Order::ByLane };
-        let (mut answers, mut end) = open_at_once(self.manager.gateway().clone(), start, order, None).await?;
+        let order = if is_ordered { DeliveryOrder::MirroredByKey } else { DeliveryOrder::ByLane };
+        let (mut responses, mut end) = open_with_auto_credit(self.manager.gateway().clone(), start, order, None).await?;
         let mut full_since = None;
         loop {
-            let ((wants, is_ordered), _) = self.change(|work, now| {
-                let unasked = now.instant.saturating_duration_since(work.asked);
-                let wants = (unasked < UNASKED_AT_MOST).then(|| self.wants(work, now));
-                (wants, work.queue.settings.ordered_by_key)
+            let ((demand, is_ordered), _) = self.update(|work, now| {
+                let idle = now.instant.saturating_duration_since(work.last_request_at);
+                let demand = (idle < IDLE_TIMEOUT).then(|| self.demand(work, now));
+                (demand, work.queue.settings.ordered_by_key)
             })?;
-            match wants {
-                _ if self.coordinator.is_over() => return Ok(()),
-                None | Some(Wants::Anew) => return Ok(()),
-                Some(Wants::Nothing) => {
-                    if full_since.get_or_insert_with(Instant::now).elapsed() >= FULL_AT_MOST {
+            match demand {
+                _ if self.coordinator.is_stale() => return Ok(()),
+                None | Some(ReadAction::Restart) => return Ok(()),
+                Some(ReadAction::Pause) => {
+                    if full_since.get_or_insert_with(Instant::now).elapsed() >= BUFFER_FULL_TIMEOUT {
                         return Ok(());
                     }
-                    self.until_taken(LOOK_EVERY).await;
+                    self.wait_for_lease(POLL_INTERVAL).await;
                     continue;
                 }
-                Some(Wants::More) => full_since = None,
+                Some(ReadAction::Continue) => full_since = None,
             }
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
-                answer = answers.next() => answer,
+                response = responses.next() => response,
                 // The merge may now be waiting for a paused lane, or the workers may have left.
-                () = self.until_taken(LOOK_EVERY) => continue,
+                () = self.wait_for_lease(POLL_INTERVAL) => continue,
             };
-            let Some((framed, _room)) = answer else {
+            let Some((framed, _permit)) = response else {
                 let status = end.next().await;
                 let ended = || ApiError::new(Reason::NotReady, "the subscription has ended");
                 return Err(status.and_then(|status| ApiError::from_status(&status)).unwrap_or_else(ended));
             };
-            let messages = messages(framed)?;
+            let messages = decode_messages(framed)?;
             if is_ordered {
-                self.look_up_ends(&messages, ends).await?;
+                self.refresh_lane_ends(&messages, ends).await?;
             }
-            self.take_in(messages)?;
+            self.buffer_responses(messages)?;
         }
     }
 
     /// Gives a key-ordered queue the end offsets of all lanes, unless it already knows of every event stored before
     /// those in `received`.
-    async fn look_up_ends(
+    async fn refresh_lane_ends(
         &self,
-        arrived: &[v1::SubscribeResponse],
-        known: &mut KnownEnds,
+        received: &[v1::SubscribeResponse],
+        known_ends: &mut KnownEnds,
     ) -> Result<(), ApiError> {
-        let is_new = |answer: &v1::SubscribeResponse| {
-            let Some(Out::Events(v1::Events { lane: Some(lane), events, .. })) = &answer.response else {
+        let is_new = |response: &v1::SubscribeResponse| {
+            let Some(Out::Events(v1::Events { lane: Some(lane), events, .. })) = &response.response else {
                 return false;
             };
             let end =
-                Lane::try_from(lane).map_or(0, |lane| known.previous.next(lane.origin, lane.partition).0);
+                Lane::try_from(lane).map_or(0, |lane| known_ends.previous.next(lane.origin, lane.partition).0);
             events.last().is_some_and(|last| last.offset >= end)
         };
-        if !arrived.iter().any(is_new) {
+        if !received.iter().any(is_new) {
             return Ok(());
         }
         let mut ends = Cursor::start(self.id.stream);
         for extent in self.manager.queue_extents(self.id.stream).await? {
-            let end = self.manager.reads().held_up_at(&extent).unwrap_or(extent.end);
+            let end = self.manager.reads().blocked_at(&extent).unwrap_or(extent.end);
             ends.set(extent.lane.origin, extent.lane.partition, end);
         }
-        let has_grown = self.own_stream().is_some_and(|row| !row.grown_from.is_empty());
-        self.change(|work, _| work.queue.set_ends(ends.lanes(), has_grown))?;
-        known.previous = std::mem::replace(&mut known.latest, ends);
+        let has_added_partitions = self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());
+        self.update(|work, _| work.queue.set_ends(ends.lanes(), has_added_partitions))?;
+        known_ends.previous = std::mem::replace(&mut known_ends.latest, ends);
         Ok(())
     }
 
@@ -167,28 +167,28 @@ impl Desk {
         Some(v1::StreamRef { tenant, stream: row.name.to_string() })
     }
 
-    fn take_in(&self, mut answers: Vec<v1::SubscribeResponse>) -> Result<(), ApiError> {
-        for answer in &mut answers {
-            if let Some(Out::Events(events)) = &mut answer.response {
-                events.events.iter_mut().for_each(set_apart);
+    fn buffer_responses(&self, mut responses: Vec<v1::SubscribeResponse>) -> Result<(), ApiError> {
+        for response in &mut responses {
+            if let Some(Out::Events(events)) = &mut response.response {
+                events.events.iter_mut().for_each(detach_buffers);
             }
         }
-        let (has_caught_up, _) = self.change(|work, now| {
+        let (has_caught_up, _) = self.update(|work, now| {
             let mut has_caught_up = false;
-            for answer in answers {
-                match answer.response {
+            for response in responses {
+                match response.response {
                     Some(Out::Events(v1::Events { lane: Some(lane), hlc, events, .. })) => {
-                        work.queue.arrive(Lane::try_from(&lane)?, Hlc(hlc), events, now);
+                        work.queue.on_events(Lane::try_from(&lane)?, Hlc(hlc), events, now);
                     }
                     Some(Out::Gap(v1::Gap { lane: Some(lane), first, next, .. })) => {
                         let lane = Lane::try_from(&lane)?;
-                        work.queue.pass_over(lane, Offset(first));
-                        work.queue.lose(lane, Offset(next));
+                        work.queue.skip_to(lane, Offset(first));
+                        work.queue.on_gap(lane, Offset(next));
                     }
                     Some(Out::Mark(mark)) => {
                         // A lane may end with transaction markers, which must not count as lost once they are dropped.
                         if let Ok(cursor) = Cursor::from_bytes(&mark.cursor) {
-                            cursor.lanes().for_each(|(lane, next)| work.queue.pass_over(lane, next));
+                            cursor.lanes().for_each(|(lane, next)| work.queue.skip_to(lane, next));
                         }
                         has_caught_up |= mark.caught_up;
                         work.stalled = mark.stalled;
@@ -201,17 +201,17 @@ impl Desk {
         })?;
         if has_caught_up? {
             // Wake workers that did not ask to wait, so that they get an empty response.
-            self.cell.free.notify_waiters();
+            self.cell.event_available.notify_waiters();
         }
-        self.cell.free.notify_one();
+        self.cell.event_available.notify_one();
         Ok(())
     }
 }
 
 /// Decodes gRPC-framed messages without copying.
-fn messages(mut framed: Bytes) -> Result<Vec<v1::SubscribeResponse>, ApiError> {
+fn decode_messages(mut framed: Bytes) -> Result<Vec<v1::SubscribeResponse>, ApiError> {
     let mut messages = Vec::new();
-    while framed.len() >= GRPC_PREFIX {
+    while framed.len() >= GRPC_PREFIX_BYTES {
         // Skip the compression flag. Messages within a node are never compressed.
         framed.advance(1);
         let len = framed.get_u32() as usize;
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_taken_apart_as_they_were_put_together() {
+    fn framed_messages_round_trip() {
         let mark = |cursor: &'static [u8]| v1::SubscribeResponse {
             response: Some(Out::Mark(v1::Mark { cursor: cursor.into(), ..v1::Mark::default() })),
         };
@@ -237,8 +237,8 @@ mod tests {
             meridian_wire::frame_into(&mark(cursor), &mut framed);
         }
         let framed = Bytes::from(framed);
-        assert_eq!(messages(framed.clone()).unwrap(), [mark(b"one"), mark(b""), mark(b"three")]);
-        assert!(messages(framed.slice(..framed.len() - 1)).is_err());
-        assert_eq!(messages(Bytes::new()).unwrap(), []);
+        assert_eq!(decode_messages(framed.clone()).unwrap(), [mark(b"one"), mark(b""), mark(b"three")]);
+        assert!(decode_messages(framed.slice(..framed.len() - 1)).is_err());
+        assert_eq!(decode_messages(Bytes::new()).unwrap(), []);
     }
 }

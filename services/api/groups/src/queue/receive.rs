@@ -6,118 +6,118 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use meridian_coordination::queue::jobs::Place;
-use meridian_coordination::queue::lanes::Lanes;
-use meridian_coordination::queue::{Leased, Outcome, Wish, worker_key};
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_coordination::queue::lanes::LaneFilter;
+use meridian_coordination::queue::{LeasedEvent, Outcome, LeaseRequest, worker_key};
 use meridian_coordination::queue_settings::millis;
 use meridian_types::Lane;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use super::super::refusals::{RETRY_AFTER, not_leader};
-use super::desk::{Desk, lease_of};
-use super::events_at::Contents;
-use crate::runtime::coordinator::Cell;
-use crate::runtime::keeper::Ticket;
+use super::desk::{QueueHandle, encode_lease};
+use super::events_at::FetchedEvents;
+use crate::runtime::coordinator::GroupCell;
+use crate::runtime::keeper::WriteTicket;
 
 /// No more events are added to a response once it reaches this size.
-const ANSWER_BYTES: usize = 2 << 20;
+const TARGET_RESPONSE_BYTES: usize = 2 << 20;
 /// Maximum size of a response with more than one event. It is below gRPC's default limit of 4 MiB.
-const MOST_BYTES: usize = 7 << 19;
+const MAX_RESPONSE_BYTES: usize = 7 << 19;
 /// Minimum wait for events while the reader has not caught up, even if the worker did not ask to wait.
-const BEGIN_WITHIN: Duration = Duration::from_secs(1);
+const INITIAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before an event that could not be read is retried.
-const AGAIN: Duration = Duration::from_secs(1);
+const UNREADABLE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a waiting request checks that the stream still exists.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Counts a worker as waiting. On drop, it wakes another waiting worker to check for events.
-struct PassOn(Arc<Cell>);
+struct WaiterGuard(Arc<GroupCell>);
 
-impl PassOn {
-    fn new(cell: &Arc<Cell>) -> Self {
-        cell.waiting.fetch_add(1, Ordering::Relaxed);
+impl WaiterGuard {
+    fn new(cell: &Arc<GroupCell>) -> Self {
+        cell.waiting_workers.fetch_add(1, Ordering::Relaxed);
         Self(cell.clone())
     }
 }
 
-impl Drop for PassOn {
+impl Drop for WaiterGuard {
     fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
-        self.0.free.pass_on();
+        self.0.waiting_workers.fetch_sub(1, Ordering::Relaxed);
+        self.0.event_available.notify_next();
     }
 }
 
 /// Leases whose events have not been delivered yet. On drop, the remaining ones are released as untried.
-struct Claim<'a> {
-    desk: &'a Desk,
-    leases: BTreeMap<Place, u64>,
+struct LeaseGuard<'a> {
+    queue: &'a QueueHandle,
+    leases: BTreeMap<EventPosition, u64>,
 }
 
-impl Drop for Claim<'_> {
+impl Drop for LeaseGuard<'_> {
     fn drop(&mut self) {
         if !self.leases.is_empty() {
             // On failure, another coordinator owns the leases.
-            let _ = self.desk.give_back(std::mem::take(&mut self.leases), Duration::ZERO);
+            let _ = self.queue.release_untried(std::mem::take(&mut self.leases), Duration::ZERO);
         }
     }
 }
 
-impl Desk {
+impl QueueHandle {
     /// Returns events for a worker, or none once its wait time has elapsed. The service has validated the request.
     pub async fn receive(&self, request: &v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
-        let _next = PassOn::new(&self.cell);
-        let began = Instant::now();
-        let until = began + Duration::from_millis(request.wait_ms);
-        let wish = Wish {
+        let _waiter = WaiterGuard::new(&self.cell);
+        let started = Instant::now();
+        let deadline = started + Duration::from_millis(request.wait_ms);
+        let lease_request = LeaseRequest {
             worker: worker_key(&request.worker, &request.worker_id),
-            events: request.max_events.max(1) as usize,
-            bytes: ANSWER_BYTES,
+            max_events: request.max_events.max(1) as usize,
+            max_bytes: TARGET_RESPONSE_BYTES,
             lease: (request.lease_ms > 0).then(|| Duration::from_millis(request.lease_ms)),
-            lanes: Lanes(request.lanes.iter().map(Lane::try_from).collect::<Result<_, _>>()?),
+            lanes: LaneFilter(request.lanes.iter().map(Lane::try_from).collect::<Result<_, _>>()?),
         };
         let mut was_isolating = false;
         loop {
             // A worker that may not be eligible for an event must not consume the wake-up of one that is.
-            let news = self.cell.free.notified(wish.lanes.are_all() && !was_isolating);
-            self.begin(true)?;
+            let notified = self.cell.event_available.notified(lease_request.lanes.matches_all() && !was_isolating);
+            self.start_tasks(true)?;
             let ((leased, next_at, has_caught_up, stalled, is_isolating), ticket) =
-                self.change(|work, now| {
-                    let (leased, next_at) = work.queue.take(&wish, now);
+                self.update(|work, now| {
+                    let (leased, next_at) = work.queue.lease_events(&lease_request, now);
                     (leased, next_at, work.has_caught_up, work.stalled.clone(), work.queue.is_isolating())
                 })?;
             // Events may also have left the buffer to wait for their keys.
-            self.cell.taken.notify_one();
+            self.cell.prefetch_consumed.notify_one();
             if !leased.is_empty() {
                 // The next worker need not wait until this one has its events.
-                self.cell.free.pass_on();
+                self.cell.event_available.notify_next();
                 let events = self.deliver(leased, ticket).await?;
                 if !events.is_empty() {
                     return Ok(v1::ReceiveResponse { events, stalled, ..Default::default() });
                 }
             }
             if std::mem::replace(&mut was_isolating, is_isolating) != is_isolating {
-                self.cell.free.pass_on();
+                self.cell.event_available.notify_next();
                 continue;
             }
             // The reader pauses when memory is full, so the queue cannot be reported as empty.
             if self.coordinator.memory.is_full() {
-                return Err(self.coordinator.memory.full());
+                return Err(self.coordinator.memory.full_error());
             }
-            let until = if has_caught_up { until } else { until.max(began + BEGIN_WITHIN) };
+            let deadline = if has_caught_up { deadline } else { deadline.max(started + INITIAL_READ_TIMEOUT) };
             if self.manager.is_draining() {
                 return Err(self.manager.not_ready());
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Ok(v1::ReceiveResponse { stalled, ..Default::default() });
             }
-            let wake = next_at.map_or(until, |at| until.min(at.into())).min(Instant::now() + LOOK_EVERY);
+            let wake_at = next_at.map_or(deadline, |at| deadline.min(at.into())).min(Instant::now() + POLL_INTERVAL);
             tokio::select! {
-                () = news => {}
-                () = tokio::time::sleep_until(wake) => {}
+                () = notified => {}
+                () = tokio::time::sleep_until(wake_at) => {}
                 () = self.manager.until_draining() => {}
             }
-            if self.coordinator.is_over() {
+            if self.coordinator.is_stale() {
                 return Err(not_leader());
             }
             if self.manager.catalog().state().stream(self.id.stream).is_none() {
@@ -131,91 +131,91 @@ impl Desk {
     /// Returns the contents of leased events once their leases are persisted.
     async fn deliver(
         &self,
-        mut leased: Vec<Leased>,
-        ticket: Ticket,
+        mut leased: Vec<LeasedEvent>,
+        ticket: WriteTicket,
     ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
-        let leases = leased.iter().map(|leased| (leased.place, leased.number)).collect();
-        let mut claim = Claim { desk: self, leases };
+        let leases = leased.iter().map(|leased| (leased.position, leased.lease_id)).collect();
+        let mut guard = LeaseGuard { queue: self, leases };
         // The maintenance task must run to expire these leases.
-        self.begin(true)?;
+        self.start_tasks(true)?;
         let mut trimmed = BTreeMap::new();
-        for Leased { place, content, .. } in &mut leased {
+        for LeasedEvent { position, content, .. } in &mut leased {
             // The event may have been prefetched before it was trimmed.
-            if place.offset
+            if position.offset
                 < *trimmed
-                    .entry(place.lane)
-                    .or_insert_with(|| self.manager.reads().first_untrimmed(place.lane))
+                    .entry(position.lane)
+                    .or_insert_with(|| self.manager.reads().first_untrimmed(position.lane))
             {
                 *content = None;
             }
         }
-        let unread: Vec<Place> =
-            leased.iter().filter(|leased| leased.content.is_none()).map(|leased| leased.place).collect();
-        let (kept, read) = tokio::join!(self.until_kept(ticket), self.contents(unread, ANSWER_BYTES));
-        kept?;
-        let Contents { mut found, late, left } = read;
-        let (mut events, mut bytes, mut gone, mut delayed) =
-            (Vec::new(), 0, Vec::new(), BTreeMap::<Place, u64>::new());
+        let unread: Vec<EventPosition> =
+            leased.iter().filter(|leased| leased.content.is_none()).map(|leased| leased.position).collect();
+        let (persisted, fetched) = tokio::join!(self.wait_persisted(ticket), self.fetch_events(unread, TARGET_RESPONSE_BYTES));
+        persisted?;
+        let FetchedEvents { mut found, unavailable, deferred } = fetched;
+        let (mut events, mut bytes, mut lost, mut delayed) =
+            (Vec::new(), 0, Vec::new(), BTreeMap::<EventPosition, u64>::new());
         let now = std::time::Instant::now();
-        for Leased { place, number, tries, until, content } in leased {
+        for LeasedEvent { position, lease_id, tries, expires_at, content } in leased {
             // If persisting was slow, the lease may have expired and gone to another worker.
-            if left.contains(&place) || until <= now {
+            if deferred.contains(&position) || expires_at <= now {
                 continue;
             }
-            let Some(content) = content.or_else(|| found.remove(&place)) else {
-                claim.leases.remove(&place);
-                if late.contains(&place.lane) {
-                    delayed.insert(place, number);
+            let Some(content) = content.or_else(|| found.remove(&position)) else {
+                guard.leases.remove(&position);
+                if unavailable.contains(&position.lane) {
+                    delayed.insert(position, lease_id);
                 } else {
-                    gone.push((place, number));
+                    lost.push((position, lease_id));
                 }
                 continue;
             };
-            if !has_room(bytes, content.bytes()) {
+            if !fits_in_response(bytes, content.bytes()) {
                 // Mark the response as full, so that no later event overtakes this one.
-                bytes = ANSWER_BYTES;
+                bytes = TARGET_RESPONSE_BYTES;
                 continue;
             }
             bytes += content.bytes();
-            claim.leases.remove(&place);
+            guard.leases.remove(&position);
             events.push(v1::LeasedEvent {
-                lease: lease_of(&self.id, place, number).into(),
-                lane: Some(place.lane.into()),
+                lease: encode_lease(&self.id, position, lease_id).into(),
+                lane: Some(position.lane.into()),
                 hlc: content.hlc.0,
                 event: Some(content.event),
                 tries,
-                lease_ms: millis(until.saturating_duration_since(now)),
+                lease_ms: millis(expires_at.saturating_duration_since(now)),
             });
         }
         if !delayed.is_empty() {
-            self.give_back(delayed, AGAIN)?;
+            self.release_untried(delayed, UNREADABLE_RETRY_DELAY)?;
         }
-        if !gone.is_empty() {
-            tracing::warn!(queue = %self.id.name, events = gone.len(), "a queue lost events: the stream deleted them before a worker processed them");
-            self.change(|work, _| {
-                gone.into_iter().for_each(|(place, number)| work.queue.give_up(place, number));
+        if !lost.is_empty() {
+            tracing::warn!(queue = %self.id.name, events = lost.len(), "a queue lost events: the stream deleted them before a worker processed them");
+            self.update(|work, _| {
+                lost.into_iter().for_each(|(position, lease_id)| work.queue.abandon(position, lease_id));
             })?;
         }
         Ok(events)
     }
 
     /// Releases leases without counting them as delivery attempts.
-    fn give_back(&self, leases: BTreeMap<Place, u64>, delay: Duration) -> Result<(), ApiError> {
-        self.change(|work, now| {
-            for (place, number) in leases {
-                let outcome = Outcome::GiveBack { delay: Some(delay), reason: String::new(), untried: true };
+    fn release_untried(&self, leases: BTreeMap<EventPosition, u64>, delay: Duration) -> Result<(), ApiError> {
+        self.update(|work, now| {
+            for (position, number) in leases {
+                let outcome = Outcome::Retry { delay: Some(delay), reason: String::new(), untried: true };
                 // The lease may have expired already.
-                let _ = work.queue.settle(place, number, outcome, now);
+                let _ = work.queue.settle(position, number, outcome, now);
             }
         })?;
-        self.cell.free.notify_one();
+        self.cell.event_available.notify_one();
         Ok(())
     }
 }
 
 /// Returns whether another event fits into a response of the given size.
-const fn has_room(held: usize, event: usize) -> bool {
-    held == 0 || (held < ANSWER_BYTES && held + event <= MOST_BYTES)
+const fn fits_in_response(response_bytes: usize, event_bytes: usize) -> bool {
+    response_bytes == 0 || (response_bytes < TARGET_RESPONSE_BYTES && response_bytes + event_bytes <= MAX_RESPONSE_BYTES)
 }
 
 #[cfg(test)]
@@ -225,8 +225,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_event_has_an_answer_to_itself() {
-        assert!(has_room(ANSWER_BYTES - 1, EVENT_BYTES) && !has_room(ANSWER_BYTES, 1));
-        assert!(has_room(0, BATCH_BYTES) && !has_room(1, BATCH_BYTES) && !has_room(BATCH_BYTES, 1));
+    fn large_event_gets_its_own_response() {
+        assert!(fits_in_response(TARGET_RESPONSE_BYTES - 1, EVENT_BYTES) && !fits_in_response(TARGET_RESPONSE_BYTES, 1));
+        assert!(fits_in_response(0, BATCH_BYTES) && !fits_in_response(1, BATCH_BYTES) && !fits_in_response(BATCH_BYTES, 1));
     }
 }

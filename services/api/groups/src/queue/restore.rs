@@ -2,47 +2,47 @@
 
 use std::ops::Range;
 
-use meridian_coordination::queue::jobs::Place;
+use meridian_coordination::queue::jobs::EventPosition;
 use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::desk::Desk;
+use super::desk::QueueHandle;
 use crate::refusals::invalid;
 
-impl Desk {
+impl QueueHandle {
     /// Applies a RestoreQueue request at the queue's coordinator.
     pub async fn restore(
         &self,
         request: &v1::RestoreQueueRequest,
     ) -> Result<v1::RestoreQueueResponse, ApiError> {
         if self.coordinator.memory.is_full() {
-            return Err(self.coordinator.memory.full());
+            return Err(self.coordinator.memory.full_error());
         }
         let mut done: Vec<(Lane, Range<u64>)> = Vec::new();
         for range in &request.done {
-            done.push((self.known_lane(&range.lane.unwrap_or_default())?, range.first..range.next));
+            done.push((self.validate_lane(&range.lane.unwrap_or_default())?, range.first..range.next));
         }
         let mut jobs = Vec::new();
         for job in &request.jobs {
             let lane = v1::Lane { stream_id: self.id.stream.0, partition: job.partition, origin: job.origin };
-            jobs.push((Place { lane: self.known_lane(&lane)?, offset: Offset(job.offset) }, job.clone()));
+            jobs.push((EventPosition { lane: self.validate_lane(&lane)?, offset: Offset(job.offset) }, job.clone()));
         }
-        let (repeated, ticket) = self.change(|work, now| {
-            let is_unused = !work.is_read && work.queue.workers().is_empty();
-            is_unused.then(|| work.queue.restore(&done, &jobs, now))
+        let (repeated, ticket) = self.update(|queue_state, now| {
+            let is_unused = !queue_state.is_reading && queue_state.queue.workers().is_empty();
+            is_unused.then(|| queue_state.queue.restore(&done, &jobs, now))
         })?;
         let repeated = repeated.ok_or_else(|| {
             let message =
                 format!("queue {} has active workers: stop them before you restore the queue", self.id.name);
             ApiError::new(Reason::GroupInUse, message)
         })?;
-        self.begin(false)?;
-        self.cell.due.notify_one();
-        self.until_kept(ticket).await?;
+        self.start_tasks(false)?;
+        self.cell.maintenance_due.notify_one();
+        self.wait_persisted(ticket).await?;
         Ok(v1::RestoreQueueResponse { repeated })
     }
 
-    fn known_lane(&self, lane: &v1::Lane) -> Result<Lane, ApiError> {
+    fn validate_lane(&self, lane: &v1::Lane) -> Result<Lane, ApiError> {
         let (lane, state) = (Lane::try_from(lane)?, self.manager.catalog().state());
         let has_partition =
             state.stream(self.id.stream).is_some_and(|row| lane.partition.0 < row.settings.partitions);

@@ -7,7 +7,7 @@ use meridian_types::{Cursor, Lane, Offset, ShardId, StreamId};
 use meridian_wire::ApiError;
 
 use crate::manager::GroupManager;
-use crate::runtime::coordinator::{Cell, Coordinator};
+use crate::runtime::coordinator::{GroupCell, Coordinator};
 use meridian_reads::extents::Extent;
 
 impl GroupManager {
@@ -15,17 +15,17 @@ impl GroupManager {
     /// lanes that start after `needed` here.
     pub(super) async fn first_retained(&self, needed: &Cursor) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.queue_extents(needed.stream).await?;
-        let lacking = extents
+        let incomplete = extents
             .iter()
             .filter(|extent| extent.start > needed.next(extent.lane.origin, extent.lane.partition));
         let shards: BTreeSet<ShardId> =
-            lacking.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
-        let elsewhere = match shards.is_empty() {
+            incomplete.filter_map(|extent| self.reads().shard_of(extent.lane)).collect();
+        let remote = match shards.is_empty() {
             true => BTreeMap::new(),
-            false => self.reads().held_elsewhere(needed.stream, &shards, None).await,
+            false => self.reads().remote_ranges(needed.stream, &shards, None).await,
         };
         let first = |extent: &Extent| {
-            let starts = elsewhere.get(&extent.lane).into_iter().flatten().map(|holding| holding.start);
+            let starts = remote.get(&extent.lane).into_iter().flatten().map(|range| range.start);
             (
                 extent.lane,
                 starts.fold(extent.start, Offset::min).max(self.reads().first_untrimmed(extent.lane)),
@@ -54,32 +54,32 @@ impl GroupManager {
 
     /// Moves a queue without workers past the transaction markers and aborted events that come next. Once they are dropped, they cannot be
     /// told apart from lost events.
-    pub async fn skip_hidden_events(&self, coordinator: &Coordinator, id: &GroupId, cell: &Cell) {
+    pub async fn skip_hidden_events(&self, coordinator: &Coordinator, id: &GroupId, cell: &GroupCell) {
         let unread = cell.lock().and_then(|state| {
-            state.work.as_ref().filter(|work| !work.is_read).map(|work| work.queue.reading())
+            state.queue_state.as_ref().filter(|work| !work.is_reading).map(|work| work.queue.read_cursor())
         });
-        let Some(unread) = unread.filter(|_| self.gateway().knows_transactions()) else { return };
+        let Some(unread) = unread.filter(|_| self.gateway().transactions_enabled()) else { return };
         for extent in self.queue_extents(id.stream).await.unwrap_or_default() {
             let first = unread.next(extent.lane.origin, extent.lane.partition);
-            let next = if first < extent.start { first } else { self.past_hidden(&extent, first).await };
+            let next = if first < extent.start { first } else { self.next_visible_offset(&extent, first).await };
             if next > first
                 && let Some(mut state) = cell.lock()
-                && let Some(work) = &mut state.work
+                && let Some(work) = &mut state.queue_state
             {
                 work.queue.skip_hidden(extent.lane, first, next);
-                coordinator.keep_work(id, &mut state);
+                coordinator.persist_queue(id, &mut state);
             }
         }
     }
 
     /// Updates the first retained offsets of the queue in `cell`, if there is one. If the lookup fails, the previous
     /// values stay.
-    pub async fn refresh_retention(&self, cell: &Cell) {
-        let cursor = cell.lock().and_then(|state| Some(state.work.as_ref()?.queue.cursor()));
+    pub async fn refresh_retention(&self, cell: &GroupCell) {
+        let cursor = cell.lock().and_then(|state| Some(state.queue_state.as_ref()?.queue.cursor()));
         let Some(cursor) = cursor else { return };
         let Ok(retained) = self.first_retained(&cursor).await else { return };
         let Some(mut state) = cell.lock() else { return };
-        let Some(work) = &mut state.work else { return };
+        let Some(work) = &mut state.queue_state else { return };
         for (lane, first) in retained.into_iter().filter(|(_, first)| *first > Offset::ZERO) {
             work.queue.set_retained(lane, first, self.reads().first_untrimmed(lane));
         }

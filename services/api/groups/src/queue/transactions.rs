@@ -1,8 +1,8 @@
 //! Explains how transactions affect an offset that is looked up in a queue. The queue itself only sees committed
 //! events.
 
-use meridian_coordination::queue::jobs::Place;
-use meridian_storage::index::Fate;
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_storage::index::TransactionStatus;
 use meridian_wire::v1;
 use v1::get_queued_event_response::State;
 
@@ -11,34 +11,34 @@ use meridian_reads::lane_read::LaneBatch;
 
 /// Returns why a transaction withholds the event at `position` from workers. `None` if no transaction does, or if the
 /// lane cannot be read.
-pub(super) async fn kept_by_transaction(
+pub(super) async fn withheld_by_transaction(
     manager: &GroupManager,
-    place: Place,
+    position: EventPosition,
 ) -> Option<v1::GetQueuedEventResponse> {
-    let Place { lane, offset } = place;
-    if !manager.gateway().knows_transactions() {
+    let EventPosition { lane, offset } = position;
+    if !manager.gateway().transactions_enabled() {
         return None;
     }
-    let (batches, _, room) = manager.read_batches(lane, offset).await.ok()?;
-    let why_none = no_event(batches.iter().find(|batch| (batch.base..batch.next()).contains(&offset))?);
-    drop((batches, room));
-    if let Some(reason) = why_none {
+    let (batches, _, permit) = manager.read_batches(lane, offset).await.ok()?;
+    let hidden_reason = no_event_reason(batches.iter().find(|batch| (batch.base..batch.next()).contains(&offset))?);
+    drop((batches, permit));
+    if let Some(reason) = hidden_reason {
         let (state, reason) = (State::NoEvent.into(), reason.to_owned());
         return Some(v1::GetQueuedEventResponse { state, reason, ..Default::default() });
     }
     let extents = manager.reads().extents(lane.stream, [manager.reads().shard_of(lane)?], None).await.ok()?;
-    let first = manager.reads().held_up_at(extents.iter().find(|extent| extent.lane == lane)?)?;
+    let first = manager.reads().blocked_at(extents.iter().find(|extent| extent.lane == lane)?)?;
     let state = State::BehindTransaction.into();
     (first <= offset).then(|| v1::GetQueuedEventResponse { state, ..Default::default() })
 }
 
 /// Returns why a batch is never delivered, or `None` if it can be.
-fn no_event(batch: &LaneBatch) -> Option<&'static str> {
+fn no_event_reason(batch: &LaneBatch) -> Option<&'static str> {
     match batch.fate {
-        Fate::Aborted => Some("its transaction was aborted"),
-        Fate::Unknown => Some("the outcome of its transaction is unknown in this region"),
-        Fate::Committed if batch.is_hidden() => Some("this offset holds a transaction marker, not an event"),
-        Fate::Committed | Fate::Open => None,
+        TransactionStatus::Aborted => Some("its transaction was aborted"),
+        TransactionStatus::Unknown => Some("the outcome of its transaction is unknown in this region"),
+        TransactionStatus::Committed if batch.is_hidden() => Some("this offset holds a transaction marker, not an event"),
+        TransactionStatus::Committed | TransactionStatus::Open => None,
     }
 }
 
@@ -50,20 +50,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn markers_and_what_was_not_committed_are_told_apart_from_events() {
+    fn distinguishes_markers_and_uncommitted_batches_from_events() {
         let mut events = BatchBuilder::new(Codec::None);
         events.push(&Event::default()).unwrap();
         let events = within_transaction(events.build().unwrap());
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
         let marker = Marker { producer, epoch, is_committed: false, number: 1, fences: false };
-        let said = |batch, fate| no_event(&LaneBatch { base: Offset(0), events: 1, hlc: 1, batch, fate });
+        let reason_for = |batch, fate| no_event_reason(&LaneBatch { base: Offset(0), events: 1, hlc: 1, batch, fate });
         assert!(
-            said(marker.batch(Timestamp(1)).unwrap(), Fate::Committed)
+            reason_for(marker.to_batch(Timestamp(1)).unwrap(), TransactionStatus::Committed)
                 .unwrap()
                 .contains("transaction marker")
         );
-        assert!(said(events.clone(), Fate::Aborted).unwrap().contains("aborted"));
-        assert!(said(events.clone(), Fate::Unknown).unwrap().contains("is unknown"));
-        assert_eq!((said(events.clone(), Fate::Committed), said(events, Fate::Open)), (None, None));
+        assert!(reason_for(events.clone(), TransactionStatus::Aborted).unwrap().contains("aborted"));
+        assert!(reason_for(events.clone(), TransactionStatus::Unknown).unwrap().contains("is unknown"));
+        assert_eq!((reason_for(events.clone(), TransactionStatus::Committed), reason_for(events, TransactionStatus::Open)), (None, None));
     }
 }

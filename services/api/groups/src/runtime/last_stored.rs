@@ -7,22 +7,22 @@ use meridian_shard::ShardHost;
 use meridian_types::{Hlc, Partition, ShardId, StreamId, shard_of};
 
 /// Reads the latest HLCs from this node's shard replicas.
-pub struct LastStored {
+pub struct LatestHlcs {
     host: Arc<ShardHost>,
     catalog: CatalogHandle,
 }
 
-impl LastStored {
+impl LatestHlcs {
     pub fn new(host: Arc<ShardHost>, catalog: CatalogHandle) -> Self {
         Self { host, catalog }
     }
 
     /// Returns an upper bound on the HLC of all locally readable events of the partition, from any origin.
-    pub fn of(&self, stream: StreamId, partition: Partition) -> Hlc {
+    pub fn get(&self, stream: StreamId, partition: Partition) -> Hlc {
         let state = self.catalog.state();
         let shards = state.regions().flat_map(|region| {
-            let no = shard_of(stream, partition, region.shards);
-            region.origins().map(move |origin| ShardId { origin, no })
+            let shard_number = shard_of(stream, partition, region.shards);
+            region.origins().map(move |origin| ShardId { origin, no: shard_number })
         });
         shards.filter_map(|shard| Some(self.host.get(shard)?.progress().hlc)).max().unwrap_or_default()
     }

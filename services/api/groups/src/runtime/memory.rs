@@ -11,57 +11,57 @@ use meridian_coordination::group::Group;
 use meridian_wire::{ApiError, Reason};
 
 /// Memory that consumer groups may use above the limit.
-const FOR_GROUPS: u64 = 32 << 20;
+const GROUP_HEADROOM_BYTES: u64 = 32 << 20;
 /// Maximum memory use above the limit: the headroom for groups plus rows waiting to be written.
-pub const GROUPS_BEYOND_LIMIT: u64 = FOR_GROUPS + (64 << 20);
+pub const MAX_GROUP_OVERSHOOT_BYTES: u64 = GROUP_HEADROOM_BYTES + (64 << 20);
 
 /// Fixed cost of a group in memory, including its tasks.
-const GROUP: usize = 2 << 10;
+const GROUP_OVERHEAD_BYTES: usize = 2 << 10;
 /// Estimated size of a member with names of maximum length.
-const MEMBER: usize = 1 << 10;
+const MEMBER_BYTES: usize = 1 << 10;
 /// Estimated size of a partition's positions and start offsets, for a few regions.
-const PARTITION: usize = 512;
+const PARTITION_BYTES: usize = 512;
 
 /// Retry delay suggested to clients when memory is full.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Estimates a group's memory, excluding the events of its queue.
-pub(super) fn memory_of(group: Option<&Group>) -> usize {
-    GROUP
-        + group.map_or(0, |group| group.members.len() * MEMBER + group.owned.len() * PARTITION + group.noted)
+pub(super) fn estimate_group_bytes(group: Option<&Group>) -> usize {
+    GROUP_OVERHEAD_BYTES
+        + group.map_or(0, |group| group.members.len() * MEMBER_BYTES + group.ownership.len() * PARTITION_BYTES + group.note_bytes)
 }
 
 /// The memory budget for groups and queues across all shards of a node.
-pub struct Memory {
+pub struct GroupMemory {
     limit: u64,
-    taken: AtomicU64,
+    used: AtomicU64,
 }
 
-impl Memory {
+impl GroupMemory {
     pub fn new(limit: u64) -> Arc<Self> {
-        Arc::new(Self { limit, taken: AtomicU64::new(0) })
+        Arc::new(Self { limit, used: AtomicU64::new(0) })
     }
 
     /// Whether the limit is reached, so that queues must not read more events.
     pub fn is_full(&self) -> bool {
-        self.taken.load(Ordering::Relaxed) >= self.limit
+        self.used.load(Ordering::Relaxed) >= self.limit
     }
 
     /// Whether the headroom for consumer groups is used up too.
-    pub fn is_over(&self) -> bool {
-        self.taken.load(Ordering::Relaxed) >= self.limit.saturating_add(FOR_GROUPS)
+    pub fn is_exhausted(&self) -> bool {
+        self.used.load(Ordering::Relaxed) >= self.limit.saturating_add(GROUP_HEADROOM_BYTES)
     }
 
     /// Checks that there is memory for another group or member.
     ///
     /// # Errors
     /// OVERLOADED.
-    pub fn check_for_groups(&self) -> Result<(), ApiError> {
-        if self.is_over() { Err(self.full()) } else { Ok(()) }
+    pub fn check_group_capacity(&self) -> Result<(), ApiError> {
+        if self.is_exhausted() { Err(self.full_error()) } else { Ok(()) }
     }
 
     /// Returns the OVERLOADED error for a request that needs more memory.
-    pub fn full(&self) -> ApiError {
+    pub fn full_error(&self) -> ApiError {
         let limit = self.limit;
         let message = format!(
             "this node has reached its memory limit of {limit} bytes for consumer groups and work \
@@ -73,30 +73,30 @@ impl Memory {
 }
 
 /// One user's part of the [`GroupMemory`], released on drop.
-pub(crate) struct Share {
-    memory: Arc<Memory>,
+pub(crate) struct MemoryReservation {
+    memory: Arc<GroupMemory>,
     bytes: u64,
 }
 
-impl Share {
-    pub fn new(memory: &Arc<Memory>) -> Self {
+impl MemoryReservation {
+    pub fn new(memory: &Arc<GroupMemory>) -> Self {
         Self { memory: memory.clone(), bytes: 0 }
     }
 
     pub fn set(&mut self, bytes: usize) {
-        let before = std::mem::replace(&mut self.bytes, bytes as u64);
+        let previous = std::mem::replace(&mut self.bytes, bytes as u64);
         // Wrapping arithmetic turns the addition into a subtraction when the reservation shrinks.
-        self.memory.taken.fetch_add(self.bytes.wrapping_sub(before), Ordering::Relaxed);
+        self.memory.used.fetch_add(self.bytes.wrapping_sub(previous), Ordering::Relaxed);
     }
 
     /// Whether this reservation may grow. A sole user always may, because a lowered limit would otherwise block it
     /// permanently.
-    pub fn has_room(&self) -> bool {
-        !self.memory.is_full() || self.memory.taken.load(Ordering::Relaxed) <= self.bytes
+    pub fn can_grow(&self) -> bool {
+        !self.memory.is_full() || self.memory.used.load(Ordering::Relaxed) <= self.bytes
     }
 }
 
-impl Drop for Share {
+impl Drop for MemoryReservation {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -107,24 +107,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_all_take_together_has_a_limit() {
-        let memory = Memory::new(1000);
-        let (mut one, mut other) = (Share::new(&memory), Share::new(&memory));
-        one.set(900);
-        assert!(one.has_room() && !memory.is_full());
-        one.set(1100);
-        assert!(one.has_room() && memory.is_full(), "nobody else takes anything");
-        other.set(10);
-        assert!(!one.has_room() && !other.has_room());
-        assert!(memory.check_for_groups().is_ok(), "they take little");
-        assert!(memory.full().message.contains("limits.group_bytes"));
-        one.set(50);
-        assert!(other.has_room() && !memory.is_full());
-        one.set(usize::try_from(FOR_GROUPS).unwrap() + 1000);
-        assert_eq!(memory.check_for_groups().unwrap_err().reason, Reason::Overloaded);
-        drop(one);
-        assert!(memory.check_for_groups().is_ok());
-        drop(other);
-        assert_eq!(memory.taken.load(Ordering::Relaxed), 0);
+    fn limits_total_of_all_reservations() {
+        let memory = GroupMemory::new(1000);
+        let (mut first, mut second) = (MemoryReservation::new(&memory), MemoryReservation::new(&memory));
+        first.set(900);
+        assert!(first.can_grow() && !memory.is_full());
+        first.set(1100);
+        assert!(first.can_grow() && memory.is_full(), "nobody else takes anything");
+        second.set(10);
+        assert!(!first.can_grow() && !second.can_grow());
+        assert!(memory.check_group_capacity().is_ok(), "they take little");
+        assert!(memory.full_error().message.contains("limits.group_bytes"));
+        first.set(50);
+        assert!(second.can_grow() && !memory.is_full());
+        first.set(usize::try_from(GROUP_HEADROOM_BYTES).unwrap() + 1000);
+        assert_eq!(memory.check_group_capacity().unwrap_err().reason, Reason::Overloaded);
+        drop(first);
+        assert!(memory.check_group_capacity().is_ok());
+        drop(second);
+        assert_eq!(memory.used.load(Ordering::Relaxed), 0);
     }
 }

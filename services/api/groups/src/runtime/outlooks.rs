@@ -7,37 +7,37 @@ use meridian_coordination::stored::GroupId;
 use parking_lot::Mutex;
 
 /// Samples older than this are discarded.
-const WINDOW: Duration = Duration::from_secs(300);
+const SAMPLE_WINDOW: Duration = Duration::from_secs(300);
 /// Samples that are closer together than this do not give a useful rate.
-const LEAST: Duration = Duration::from_secs(2);
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of tracked groups. Exceeding it clears all samples.
-const GROUPS: usize = 4096;
+const MAX_GROUPS: usize = 4096;
 
 /// Recent lag samples per group.
 #[derive(Default)]
-pub struct Outlooks(Mutex<HashMap<GroupId, VecDeque<(Instant, u64)>>>);
+pub struct CatchUpEstimator(Mutex<HashMap<GroupId, VecDeque<(Instant, u64)>>>);
 
-impl Outlooks {
+impl CatchUpEstimator {
     /// Records a group's lag in events, and returns the estimated milliseconds until it reaches zero. Returns `None` if
     /// that is unknown or the lag is not shrinking.
-    pub fn see(&self, id: &GroupId, events: u64, now: Instant) -> Option<u64> {
+    pub fn observe(&self, id: &GroupId, lag: u64, now: Instant) -> Option<u64> {
         let mut groups = self.0.lock();
-        if groups.len() >= GROUPS && !groups.contains_key(id) {
+        if groups.len() >= MAX_GROUPS && !groups.contains_key(id) {
             groups.clear();
         }
-        let seen = groups.entry(id.clone()).or_default();
-        while seen.pop_front_if(|(at, _)| now.saturating_duration_since(*at) > WINDOW).is_some() {}
-        let first = seen.front().copied();
-        if seen.back().is_none_or(|(at, _)| now.saturating_duration_since(*at) >= LEAST) {
-            seen.push_back((now, events));
+        let samples = groups.entry(id.clone()).or_default();
+        while samples.pop_front_if(|(at, _)| now.saturating_duration_since(*at) > SAMPLE_WINDOW).is_some() {}
+        let oldest = samples.front().copied();
+        if samples.back().is_none_or(|(at, _)| now.saturating_duration_since(*at) >= MIN_SAMPLE_INTERVAL) {
+            samples.push_back((now, lag));
         }
-        if events == 0 {
+        if lag == 0 {
             return None;
         }
-        let (at, before) = first.filter(|(at, _)| now.saturating_duration_since(*at) >= LEAST)?;
-        let handled = before.checked_sub(events).filter(|handled| *handled > 0)?;
-        let passed = now.saturating_duration_since(at).as_millis();
-        u64::try_from(u128::from(events) * passed / u128::from(handled)).ok()
+        let (at, previous_lag) = oldest.filter(|(at, _)| now.saturating_duration_since(*at) >= MIN_SAMPLE_INTERVAL)?;
+        let handled = previous_lag.checked_sub(lag).filter(|handled| *handled > 0)?;
+        let elapsed_ms = now.saturating_duration_since(at).as_millis();
+        u64::try_from(u128::from(lag) * elapsed_ms / u128::from(handled)).ok()
     }
 }
 
@@ -48,15 +48,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lag_that_shrinks_has_an_end() {
-        let (outlooks, begun) = (Outlooks::default(), Instant::now());
+    fn estimates_catch_up_only_for_shrinking_lag() {
+        let (estimator, start) = (CatchUpEstimator::default(), Instant::now());
         let id = GroupId { tenant: TenantId(1), name: "billing".into(), stream: StreamId(1) };
-        let see = |events, seconds| outlooks.see(&id, events, begun + Duration::from_secs(seconds));
-        assert_eq!(see(1000, 0), None);
-        assert_eq!(see(900, 1), None, "too soon to say");
-        assert_eq!(see(500, 10), Some(10_000));
-        assert_eq!(see(1200, 20), None, "it grows");
-        assert_eq!(see(0, 30), None);
-        assert_eq!(see(100, 1000), None, "all that was seen is old");
+        let observe = |lag, seconds| estimator.observe(&id, lag, start + Duration::from_secs(seconds));
+        assert_eq!(observe(1000, 0), None);
+        assert_eq!(observe(900, 1), None, "too soon to say");
+        assert_eq!(observe(500, 10), Some(10_000));
+        assert_eq!(observe(1200, 20), None, "it grows");
+        assert_eq!(observe(0, 30), None);
+        assert_eq!(observe(100, 1000), None, "all that was seen is old");
     }
 }

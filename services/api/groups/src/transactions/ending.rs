@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_batch::Marker;
 use meridian_coordination::stored::GroupId;
-use meridian_coordination::transactions::Key;
+use meridian_coordination::transactions::TransactionKey;
 use meridian_types::{Cursor, Lane, Offset, Partition, ProducerEpoch, ProducerId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep};
@@ -17,49 +17,49 @@ use v1::stored_transaction::State;
 
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
-use crate::runtime::keeper::NotKept;
-use meridian_gateway::publish::batch::Awaited;
+use crate::runtime::keeper::CommitError;
+use meridian_gateway::publish::batch::AckPolicy;
 
 /// Maximum number of lanes and groups that are updated concurrently.
-const AT_ONCE: usize = 256;
-const STORED_WITHIN: Duration = Duration::from_secs(5);
-const AGAIN_AFTER: Duration = Duration::from_millis(200);
+const MAX_CONCURRENT_WRITES: usize = 256;
+const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// Failed attempts before a warning is logged. An election causes fewer.
-const TOLD_AFTER: u32 = 25;
+const WARN_AFTER_ATTEMPTS: u32 = 25;
 
 impl GroupManager {
     /// Completes a decided transaction. If leadership is lost, the next coordinator continues. `key` is `None` if no
     /// transactional id owns the transaction.
-    pub(super) fn end_transaction(
+    pub(super) fn complete_transaction(
         self,
         coordinator: Arc<Coordinator>,
-        key: Option<Key>,
+        key: Option<TransactionKey>,
         decided: v1::StoredTransaction,
     ) -> BoxFuture<'static, ()> {
         async move {
-            let told = tokio::select! {
+            let result = tokio::select! {
                 () = self.until_draining() => return,
-                told = self.tell_all(&coordinator, key.as_ref().map(|key| key.0), &decided) => told,
+                result = self.apply_outcome(&coordinator, key.as_ref().map(|key| key.0), &decided) => result,
             };
-            if let (Ok(()), Some(key), Some(table)) = (told, key, coordinator.transactions.get()) {
-                self.change_transactions(&coordinator, table, |table, now| table.ended(key, now));
-                coordinator.transaction_ends.send_replace(());
+            if let (Ok(()), Some(key), Some(table)) = (result, key, coordinator.transactions.get()) {
+                self.update_transactions(&coordinator, table, |table, now| table.on_completed(key, now));
+                coordinator.transaction_ended.send_replace(());
             }
         }
         .boxed()
     }
 
-    async fn tell_all(
+    async fn apply_outcome(
         &self,
         coordinator: &Coordinator,
         tenant: Option<TenantId>,
         decided: &v1::StoredTransaction,
-    ) -> Result<(), NotKept> {
+    ) -> Result<(), CommitError> {
         // Until the decision is persisted, the next coordinator could decide differently.
-        let ticket = coordinator.keeper.last();
-        while let Err(why) = coordinator.keeper.until_kept(ticket).await {
-            if why == NotKept::Over {
-                return Err(why);
+        let ticket = coordinator.writer.last_ticket();
+        while let Err(error) = coordinator.writer.until_committed(ticket).await {
+            if error == CommitError::NotLeader {
+                return Err(error);
             }
         }
         let producer = decided.producer.unwrap_or_default();
@@ -70,29 +70,29 @@ impl GroupManager {
             number: decided.number,
             fences: decided.fences,
         };
-        let mut all: Vec<BoxFuture<'_, Result<(), NotKept>>> = Vec::new();
+        let mut writes: Vec<BoxFuture<'_, Result<(), CommitError>>> = Vec::new();
         for lane in &decided.lanes {
-            let tell = move || self.mark(StreamId(lane.stream_id), Partition(lane.partition), marker);
-            all.push(until_done(coordinator, &decided.id, tell).boxed());
+            let write = move || self.write_marker(StreamId(lane.stream_id), Partition(lane.partition), marker);
+            writes.push(retry_until_done(coordinator, &decided.id, write).boxed());
         }
         if let Some(tenant) = tenant.filter(|_| marker.is_committed) {
             for positions in &decided.positions {
-                all.push(
-                    until_done(coordinator, &decided.id, move || self.move_group(tenant, positions)).boxed(),
+                writes.push(
+                    retry_until_done(coordinator, &decided.id, move || self.commit_group_positions(tenant, positions)).boxed(),
                 );
             }
         }
-        let told: Vec<_> = futures::stream::iter(all).buffer_unordered(AT_ONCE).collect().await;
-        told.into_iter().collect()
+        let results: Vec<_> = futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
+        results.into_iter().collect()
     }
 
-    async fn mark(&self, stream: StreamId, partition: Partition, marker: Marker) -> Result<(), ApiError> {
+    async fn write_marker(&self, stream: StreamId, partition: Partition, marker: Marker) -> Result<(), ApiError> {
         let state = self.catalog().state();
-        let Some(row) = state.stream(stream) else { return self.unless_deleted(stream) };
-        let awaited = Awaited { regions: row.settings.min_regions, deadline: Instant::now() + STORED_WITHIN };
+        let Some(row) = state.stream(stream) else { return self.ok_if_deleted(stream) };
+        let ack_policy = AckPolicy { regions: row.settings.min_regions, deadline: Instant::now() + MARKER_TIMEOUT };
         let queued = self
             .gateway()
-            .queue_in_time(self.gateway().check_marker(row, partition, marker, awaited)?)
+            .enqueue(self.gateway().check_marker(row, partition, marker, ack_policy)?)
             .await?;
         match self.gateway().finish_publish(queued).await {
             // The lane already has this epoch or a later one. Its open transaction must still be ended.
@@ -100,19 +100,19 @@ impl GroupManager {
                 if marker.fences
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
             {
-                let plain = self.gateway().check_marker(
+                let non_fencing = self.gateway().check_marker(
                     row,
                     partition,
                     Marker { fences: false, ..marker },
-                    awaited,
+                    ack_policy,
                 )?;
-                self.gateway().finish_publish(self.gateway().queue_in_time(plain).await?).await.map(drop)
+                self.gateway().finish_publish(self.gateway().enqueue(non_fencing).await?).await.map(drop)
             }
             published => published.map(drop),
         }
     }
 
-    async fn move_group(
+    async fn commit_group_positions(
         &self,
         tenant: TenantId,
         positions: &v1::TransactionPositions,
@@ -122,7 +122,7 @@ impl GroupManager {
             return Ok(());
         };
         if self.catalog().state().stream(stream).is_none() {
-            return self.unless_deleted(stream);
+            return self.ok_if_deleted(stream);
         }
         let (mut cursor, mut notes) = (Cursor::start(stream), Vec::new());
         for v1::CommittedLane { lane, next, note, .. } in &positions.lanes {
@@ -135,30 +135,30 @@ impl GroupManager {
         let commit =
             v1::CommitRequest { cursor: cursor.to_bytes().into(), notes, ..v1::CommitRequest::default() };
         let id = GroupId { tenant, name: positions.group.clone(), stream };
-        self.ask_group(&id, Vec::new(), Ask::CommitOfTransaction(commit)).await.map(drop)
+        self.call_coordinator(&id, Vec::new(), Ask::CommitOfTransaction(commit)).await.map(drop)
     }
 
     /// Succeeds if the unknown stream was deleted and so needs no update. Otherwise it may be new and not yet in this
     /// node's catalog.
-    fn unless_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
+    fn ok_if_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
         if self.catalog().state().is_deleted(stream) { Ok(()) } else { Err(self.not_ready()) }
     }
 }
 
-async fn until_done<F: Future<Output = Result<(), ApiError>>>(
+async fn retry_until_done<F: Future<Output = Result<(), ApiError>>>(
     coordinator: &Coordinator,
     id: &str,
-    tell: impl Fn() -> F,
-) -> Result<(), NotKept> {
-    for tries in 1_u32.. {
-        if coordinator.is_over() {
+    write: impl Fn() -> F,
+) -> Result<(), CommitError> {
+    for attempt in 1_u32.. {
+        if coordinator.is_stale() {
             break;
         }
-        let Err(error) = tell().await else { return Ok(()) };
-        if tries == TOLD_AFTER {
+        let Err(error) = write().await else { return Ok(()) };
+        if attempt == WARN_AFTER_ATTEMPTS {
             tracing::warn!(transactional_id = id, %error, "failed to end a transaction; readers are blocked until a retry succeeds");
         }
-        sleep(AGAIN_AFTER).await;
+        sleep(RETRY_BACKOFF).await;
     }
-    Err(NotKept::Over)
+    Err(CommitError::NotLeader)
 }

@@ -9,11 +9,11 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::MEMBER_BYTES;
+use meridian_coordination::kafka::MEMBER_OVERHEAD_BYTES;
 use meridian_coordination::kafka::assignors::TopicPartition;
 use meridian_coordination::kafka::claims::{Claim, Claims, are_connected};
-use meridian_coordination::kafka::classic::{Answer, Ask, Classic, Join, Who};
-use meridian_coordination::kafka::modern::{Beat, Member, Modern, Told};
+use meridian_coordination::kafka::classic::{GroupResponse, GroupRequest, ClassicGroup, JoinRequest, MemberIds};
+use meridian_coordination::kafka::modern::{Heartbeat, Member, ConsumerGroup, HeartbeatResponse};
 use meridian_types::{Clock as _, StreamId, StreamName, SystemClock};
 use meridian_wire::{Reason, v1};
 use parking_lot::Mutex;
@@ -21,27 +21,27 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use v1::stored_kafka_group::Protocol as StoredProtocol;
 
-use super::seat::{Life, Place, Seat};
-use super::{BYTES, GroupName};
+use super::seat::{MemberSession, ProxyStatus, ProxyMember};
+use super::{MAX_GROUPS_BYTES, GroupName};
 use crate::bus::Caller;
 use crate::refusals;
 
 /// How long the first member waits for the backend to confirm that the group may run in this region.
-const ADMIT_WITHIN: Duration = Duration::from_secs(3);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a client that was told to retry still counts as joining.
-const AT_DOOR: Duration = Duration::from_secs(10);
+const PENDING_JOIN_TTL: Duration = Duration::from_secs(10);
 /// Backoff after a transient backend error. Other errors use `REJECTION_BACKOFF`.
-const AGAIN: Duration = Duration::from_millis(500);
-const AFTER_REFUSAL: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Duration = Duration::from_millis(500);
+const REJECTION_BACKOFF: Duration = Duration::from_secs(10);
 /// Delay after each heartbeat response, because the backend may respond immediately.
-const PAUSE: Duration = Duration::from_millis(50);
+const MIN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time between checks for expired members.
-const LOOK: Duration = Duration::from_secs(5);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of member hosts shown in the native group.
-const HOSTS: usize = 5;
+const MAX_LISTED_HOSTS: usize = 5;
 /// Start of 2025 in Unix seconds. Generations start at the seconds elapsed since then, so they keep increasing when
 /// another node takes over a group.
-const FIRST: u64 = 1_735_689_600;
+const GENERATION_BASE_SECS: u64 = 1_735_689_600;
 
 /// State that the groups under one ID share.
 #[derive(Default)]
@@ -68,7 +68,7 @@ impl Shared {
 
 /// A member's credentials, host and subscriptions, as needed for backend calls.
 #[derive(Clone)]
-pub(crate) struct Guest<C> {
+pub(crate) struct MemberContext<C> {
     /// On its behalf the group does what the member may do. Credentials are not stored, so a restored member has `None` until its next request.
     pub caller: Option<C>,
     pub host: Arc<str>,
@@ -77,7 +77,7 @@ pub(crate) struct Guest<C> {
     pub claims: Claims,
 }
 
-impl<C> Guest<C> {
+impl<C> MemberContext<C> {
     fn to_stored(&self) -> v1::StoredKafkaClient {
         let streams = self.streams.iter().map(|(id, name)| (id.0, name.to_string())).collect();
         let mut stored = v1::StoredKafkaClient { host: self.host.to_string(), streams, ..Default::default() };
@@ -103,28 +103,28 @@ impl<C> Guest<C> {
 
 /// A group's membership state under one of Kafka's two group protocols.
 pub(crate) enum Members {
-    Classic(Classic<oneshot::Sender<Answer>>),
-    Modern(Modern),
+    Classic(ClassicGroup<oneshot::Sender<GroupResponse>>),
+    Modern(ConsumerGroup),
 }
 
 impl Members {
-    fn has(&self, id: &Arc<str>) -> bool {
+    fn contains(&self, id: &Arc<str>) -> bool {
         match self {
             Self::Classic(classic) => classic.members().contains_key(id),
             Self::Modern(modern) => modern.members().contains_key(id),
         }
     }
 
-    pub fn are_none(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         match self {
             Self::Classic(classic) => classic.members().is_empty(),
             Self::Modern(modern) => modern.members().is_empty(),
         }
     }
 
-    fn disband(&mut self, why: ResponseError) {
+    fn disband(&mut self, reason: ResponseError) {
         match self {
-            Self::Classic(classic) => tell(classic.disband(why)),
+            Self::Classic(classic) => send_responses(classic.disband(reason)),
             Self::Modern(modern) => modern.disband(),
         }
     }
@@ -140,38 +140,38 @@ impl Members {
 struct State<C> {
     members: Members,
     /// Keyed by member id.
-    guests: BTreeMap<Arc<str>, Guest<C>>,
+    contexts: BTreeMap<Arc<str>, MemberContext<C>>,
     /// The client that is waiting to become the first member, and the time of its last attempt.
-    at_door: Option<(Instant, Guest<C>)>,
+    pending_join: Option<(Instant, MemberContext<C>)>,
     /// When each claim was last made. It covers the time between a client's first request and its becoming a member.
     reserved: BTreeMap<Claim, Instant>,
     /// Proxy members that have joined, or are joining, a native group.
-    seats: BTreeMap<StreamId, Arc<Seat>>,
+    proxies: BTreeMap<StreamId, Arc<ProxyMember>>,
     /// Memory charged for this group, in bytes.
     bytes: usize,
 }
 
 impl<C> State<C> {
     /// Returns the members, and any joining client, whose credentials may be used for backend calls.
-    fn hosts(&self) -> impl Iterator<Item = &Guest<C>> {
-        let at_door = self.at_door.iter().filter(|(at, _)| at.elapsed() < AT_DOOR);
-        self.guests.values().chain(at_door.map(|(_, guest)| guest)).filter(|guest| guest.caller.is_some())
+    fn active_contexts(&self) -> impl Iterator<Item = &MemberContext<C>> {
+        let pending_join = self.pending_join.iter().filter(|(at, _)| at.elapsed() < PENDING_JOIN_TTL);
+        self.contexts.values().chain(pending_join.map(|(_, context)| context)).filter(|context| context.caller.is_some())
     }
 
     fn expire_reservations(&mut self) {
-        self.reserved.retain(|_, at| at.elapsed() < AT_DOOR);
+        self.reserved.retain(|_, at| at.elapsed() < PENDING_JOIN_TTL);
     }
 
     /// Forces all members to rejoin, which selects their group again.
     fn dissolve(&mut self) {
         self.members.disband(ResponseError::UnknownMemberId);
-        self.guests.clear();
+        self.contexts.clear();
         self.reserved.clear();
-        self.at_door = None;
+        self.pending_join = None;
     }
 
-    fn wants(&self, stream: StreamId) -> bool {
-        self.hosts().any(|guest| guest.streams.contains_key(&stream))
+    fn is_subscribed(&self, stream: StreamId) -> bool {
+        self.active_contexts().any(|context| context.streams.contains_key(&stream))
     }
 }
 
@@ -180,7 +180,7 @@ pub(crate) struct Group<C: Caller> {
     pub name: GroupName,
     state: Mutex<State<C>>,
     /// Notified when the next deadline may have moved earlier.
-    pub(super) sooner: Arc<Notify>,
+    pub(super) deadline_changed: Arc<Notify>,
     shared: Arc<Shared>,
 }
 
@@ -191,33 +191,33 @@ impl<C: Caller> Drop for Group<C> {
 }
 
 fn first_generation() -> i32 {
-    i32::try_from((SystemClock.now().0 / 1000).saturating_sub(FIRST)).unwrap_or(0)
+    i32::try_from((SystemClock.now().0 / 1000).saturating_sub(GENERATION_BASE_SECS)).unwrap_or(0)
 }
 
-fn tell(told: Vec<(oneshot::Sender<Answer>, Answer)>) {
-    for (waiter, answer) in told {
+fn send_responses(responses: Vec<(oneshot::Sender<GroupResponse>, GroupResponse)>) {
+    for (waiter, response) in responses {
         // The receiver is gone if the client has disconnected.
-        let _ = waiter.send(answer);
+        let _ = waiter.send(response);
     }
 }
 
 impl<C: Caller> Group<C> {
     pub(super) fn new(name: GroupName, shared: Arc<Shared>) -> Self {
-        let members = Members::Classic(Classic::new(first_generation()));
-        let (guests, reserved, seats) = Default::default();
-        let state = State { members, guests, at_door: None, reserved, seats, bytes: 0 };
-        Self { name, state: Mutex::new(state), sooner: Arc::default(), shared }
+        let members = Members::Classic(ClassicGroup::new(first_generation()));
+        let (contexts, reserved, proxies) = Default::default();
+        let state = State { members, contexts, pending_join: None, reserved, proxies, bytes: 0 };
+        Self { name, state: Mutex::new(state), deadline_changed: Arc::default(), shared }
     }
 
     /// The stored form of the group, or `None` if it has no members.
     pub(super) fn to_stored(&self) -> Option<v1::StoredKafkaGroup> {
         let state = self.state.lock();
         let protocol = match &state.members {
-            members if members.are_none() => return None,
+            members if members.is_empty() => return None,
             Members::Classic(classic) => StoredProtocol::Classic(classic.to_stored()),
             Members::Modern(modern) => StoredProtocol::Modern(modern.to_stored()),
         };
-        let clients = state.guests.iter().map(|(id, guest)| (id.to_string(), guest.to_stored())).collect();
+        let clients = state.contexts.iter().map(|(id, guest)| (id.to_string(), guest.to_stored())).collect();
         Some(v1::StoredKafkaGroup { protocol: Some(protocol), clients })
     }
 
@@ -225,14 +225,14 @@ impl<C: Caller> Group<C> {
     pub(super) fn restore(self: &Arc<Self>, stored: v1::StoredKafkaGroup) {
         let (mut state, now) = (self.state.lock(), Instant::now());
         state.members = match stored.protocol {
-            Some(StoredProtocol::Classic(classic)) => Members::Classic(Classic::from_stored(classic, now)),
-            Some(StoredProtocol::Modern(modern)) => Members::Modern(Modern::from_stored(modern, now)),
+            Some(StoredProtocol::Classic(classic)) => Members::Classic(ClassicGroup::from_stored(classic, now)),
+            Some(StoredProtocol::Modern(modern)) => Members::Modern(ConsumerGroup::from_stored(modern, now)),
             None => return,
         };
         let clients = stored.clients.into_iter();
-        state.guests = clients.map(|(id, client)| (id.into(), Guest::from_stored(client))).collect();
-        self.arrange(&mut state);
-        self.sooner.notify_one();
+        state.contexts = clients.map(|(id, client)| (id.into(), MemberContext::from_stored(client))).collect();
+        self.reconcile(&mut state);
+        self.deadline_changed.notify_one();
     }
 
     /// Whether this copy of the group is outdated, so that clients must look up the coordinator again.
@@ -241,93 +241,93 @@ impl<C: Caller> Group<C> {
     }
 
     /// Adds a classic-protocol member and waits for its generation to start.
-    pub async fn join(self: &Arc<Self>, guest: Guest<C>, join: Join) -> Answer {
-        let id = if join.who.member.is_empty() { &join.new_id } else { &join.who.member };
-        if let Err(refused) = self.admit(&guest, id).await {
-            return Answer::Refused(refused);
+    pub async fn join(self: &Arc<Self>, context: MemberContext<C>, join: JoinRequest) -> GroupResponse {
+        let id = if join.identity.member.is_empty() { &join.new_id } else { &join.identity.member };
+        if let Err(error) = self.admit(&context, id).await {
+            return GroupResponse::Rejected(error);
         }
         {
             let mut state = self.state.lock();
             if matches!(&state.members, Members::Modern(modern) if modern.members().is_empty()) {
-                state.members = Members::Classic(Classic::new(first_generation()));
+                state.members = Members::Classic(ClassicGroup::new(first_generation()));
             }
-            state.guests.insert(id.clone(), guest);
+            state.contexts.insert(id.clone(), context);
         }
-        self.ask(Ask::Join(join)).await
+        self.handle_classic(GroupRequest::JoinRequest(join)).await
     }
 
     /// Handles a classic-protocol request and waits for the response.
-    pub async fn ask(self: &Arc<Self>, ask: Ask) -> Answer {
-        let changes_nothing = matches!(ask, Ask::Beat { .. });
-        let (waiter, answer) = oneshot::channel();
+    pub async fn handle_classic(self: &Arc<Self>, request: GroupRequest) -> GroupResponse {
+        let is_heartbeat = matches!(request, GroupRequest::Heartbeat { .. });
+        let (waiter, response) = oneshot::channel();
         {
             let mut state = self.state.lock();
             let Members::Classic(classic) = &mut state.members else {
-                let joins = matches!(ask, Ask::Join(_));
-                self.arrange(&mut state);
-                return Answer::Refused(if joins {
+                let is_join = matches!(request, GroupRequest::JoinRequest(_));
+                self.reconcile(&mut state);
+                return GroupResponse::Rejected(if is_join {
                     ResponseError::InconsistentGroupProtocol
                 } else {
                     ResponseError::UnknownMemberId
                 });
             };
-            tell(classic.step(ask, waiter, Instant::now()));
-            if !changes_nothing {
-                self.arrange(&mut state);
-                self.sooner.notify_one();
+            send_responses(classic.step(request, waiter, Instant::now()));
+            if !is_heartbeat {
+                self.reconcile(&mut state);
+                self.deadline_changed.notify_one();
             }
         }
-        let answer = self.shared.unloaded.run_until_cancelled(answer).await;
-        if !changes_nothing {
+        let response = self.shared.unloaded.run_until_cancelled(response).await;
+        if !is_heartbeat {
             // The step that produced the answer may not have marked its change yet.
             self.shared.mark_changed();
         }
         // The sender is dropped if the listener has shut down.
-        answer.and_then(Result::ok).unwrap_or(Answer::Refused(ResponseError::NotCoordinator))
+        response.and_then(Result::ok).unwrap_or(GroupResponse::Rejected(ResponseError::NotCoordinator))
     }
 
     /// Handles a consumer-protocol heartbeat.
     ///
     /// # Errors
     /// The Kafka error to return to the client.
-    pub async fn hear(self: &Arc<Self>, guest: Guest<C>, beat: Beat) -> Result<Told, ResponseError> {
-        let joins = beat.epoch == 0;
-        if joins {
-            self.admit(&guest, &beat.member).await?;
+    pub async fn handle_heartbeat(self: &Arc<Self>, context: MemberContext<C>, heartbeat: Heartbeat) -> Result<HeartbeatResponse, ResponseError> {
+        let is_join = heartbeat.epoch == 0;
+        if is_join {
+            self.admit(&context, &heartbeat.member).await?;
         }
         let mut state = self.state.lock();
-        if joins && matches!(&state.members, Members::Classic(classic) if classic.is_unused()) {
-            state.members = Members::Modern(Modern::new(first_generation()));
+        if is_join && matches!(&state.members, Members::Classic(classic) if classic.is_unused()) {
+            state.members = Members::Modern(ConsumerGroup::new(first_generation()));
         }
         let Members::Modern(modern) = &mut state.members else {
-            let others = if joins { ResponseError::GroupIdNotFound } else { ResponseError::UnknownMemberId };
-            return Err(others);
+            let error = if is_join { ResponseError::GroupIdNotFound } else { ResponseError::UnknownMemberId };
+            return Err(error);
         };
-        let id = beat.member.clone();
+        let id = heartbeat.member.clone();
         let stored = modern.members().get(&id).map(Member::to_stored);
-        let told = modern.hear(beat, Instant::now())?;
+        let response = modern.handle_heartbeat(heartbeat, Instant::now())?;
         // A heartbeat changes other members only if it also changes its own.
         if stored != modern.members().get(&id).map(Member::to_stored) {
             self.shared.mark_changed();
         }
-        let is_same = |before: &Guest<C>| before.caller.is_some() && before.claims == guest.claims;
-        let reads_as_before = state.guests.get(&id).is_some_and(is_same);
-        state.guests.insert(id, guest);
-        if !reads_as_before {
-            self.arrange(&mut state);
+        let is_same = |previous: &MemberContext<C>| previous.caller.is_some() && previous.claims == context.claims;
+        let is_same_subscription = state.contexts.get(&id).is_some_and(is_same);
+        state.contexts.insert(id, context);
+        if !is_same_subscription {
+            self.reconcile(&mut state);
         }
-        Ok(told)
+        Ok(response)
     }
 
     /// Removes a consumer-protocol member.
     ///
     /// # Errors
     /// The Kafka error to return to the client.
-    pub fn leave(self: &Arc<Self>, who: &Who, comes_back: bool) -> Result<(), ResponseError> {
+    pub fn leave(self: &Arc<Self>, identity: &MemberIds, is_temporary: bool) -> Result<(), ResponseError> {
         let mut state = self.state.lock();
         let Members::Modern(modern) = &mut state.members else { return Err(ResponseError::UnknownMemberId) };
-        modern.leave(&who.member, who.instance.as_ref(), comes_back)?;
-        self.arrange(&mut state);
+        modern.leave(&identity.member, identity.instance.as_ref(), is_temporary)?;
+        self.reconcile(&mut state);
         Ok(())
     }
 
@@ -337,48 +337,48 @@ impl<C: Caller> Group<C> {
     /// The Kafka error to return to the client.
     pub fn check_commit(
         &self,
-        who: &Who,
+        identity: &MemberIds,
         generation: i32,
         partitions: &[TopicPartition],
     ) -> Result<(), ResponseError> {
         match &mut self.state.lock().members {
-            Members::Classic(classic) => classic.check_commit(who, generation, Instant::now()),
+            Members::Classic(classic) => classic.check_commit(identity, generation, Instant::now()),
             Members::Modern(modern) => {
-                modern.check_commit(&who.member, generation, partitions, Instant::now())
+                modern.check_commit(&identity.member, generation, partitions, Instant::now())
             }
         }
     }
 
     /// Calls `inspect` with the members, under the group's lock.
-    pub fn look<T>(&self, see: impl FnOnce(&Members) -> T) -> T {
-        see(&self.state.lock().members)
+    pub fn with_members<T>(&self, inspect: impl FnOnce(&Members) -> T) -> T {
+        inspect(&self.state.lock().members)
     }
 
     /// Returns whether the group has this member. If the member was restored and `caller` has its principal, the group acts through `caller`
     /// from now on, and takes over the seats of the member's streams.
     pub(super) fn attach(self: &Arc<Self>, member: &str, caller: &C) -> bool {
         let mut state = self.state.lock();
-        let Some(guest) = state.guests.get_mut(member) else { return false };
-        if guest.caller.is_none() && guest.claims.contains(&Claim::Principal(caller.sight().of)) {
+        let Some(guest) = state.contexts.get_mut(member) else { return false };
+        if guest.caller.is_none() && guest.claims.contains(&Claim::Principal(caller.view_key().principal)) {
             guest.caller = Some(caller.clone());
-            self.arrange(&mut state);
+            self.reconcile(&mut state);
         }
         true
     }
 
     /// Whether a member, or a client that is joining, has one of these claims.
-    pub(super) fn has_any(&self, claims: &Claims) -> bool {
+    pub(super) fn has_any_claim(&self, claims: &Claims) -> bool {
         let mut state = self.state.lock();
         state.expire_reservations();
         claims.iter().any(|claim| state.reserved.contains_key(claim))
-            || state.guests.values().any(|guest| !guest.claims.is_disjoint(claims))
+            || state.contexts.values().any(|context| !context.claims.is_disjoint(claims))
     }
 
     /// Whether any client may reuse the group.
     pub(super) fn is_unclaimed(&self) -> bool {
         let mut state = self.state.lock();
         state.expire_reservations();
-        state.reserved.is_empty() && state.guests.is_empty()
+        state.reserved.is_empty() && state.contexts.is_empty()
     }
 
     /// Holds the group for a client that is about to join.
@@ -391,233 +391,233 @@ impl<C: Caller> Group<C> {
     pub(super) fn dissolve(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.dissolve();
-        self.arrange(&mut state);
+        self.reconcile(&mut state);
     }
 
     /// Whether any member reads the stream.
-    pub fn reads(&self, stream: StreamId) -> bool {
-        self.state.lock().guests.values().any(|guest| guest.streams.contains_key(&stream))
+    pub fn reads_stream(&self, stream: StreamId) -> bool {
+        self.state.lock().contexts.values().any(|context| context.streams.contains_key(&stream))
     }
 
     /// Returns the streams that a member reads, or `None` if the member is unknown.
-    pub fn read_by(&self, member: &str) -> Option<BTreeMap<StreamId, StreamName>> {
-        self.state.lock().guests.get(member).map(|guest| guest.streams.clone())
+    pub fn member_streams(&self, member: &str) -> Option<BTreeMap<StreamId, StreamName>> {
+        self.state.lock().contexts.get(member).map(|context| context.streams.clone())
     }
 
     /// Returns the names of the streams that the members read.
     pub fn streams(&self) -> Vec<StreamName> {
         let state = self.state.lock();
-        let streams: BTreeMap<_, _> = state.guests.values().flat_map(|guest| &guest.streams).collect();
+        let streams: BTreeMap<_, _> = state.contexts.values().flat_map(|context| &context.streams).collect();
         streams.into_values().cloned().collect()
     }
 
     /// Returns the proxy member in a stream's native group, if there is one.
-    pub fn seat(&self, stream: StreamId) -> Option<Arc<Seat>> {
-        self.state.lock().seats.get(&stream).cloned()
+    pub fn proxy(&self, stream: StreamId) -> Option<Arc<ProxyMember>> {
+        self.state.lock().proxies.get(&stream).cloned()
     }
 
     /// Waits until unneeded proxy members have left their native groups, so that admin tools can modify those groups.
-    pub async fn until_left(&self) {
-        let seats: Vec<Arc<Seat>> = self.state.lock().seats.values().cloned().collect();
-        for seat in seats.into_iter().filter(|seat| !self.state.lock().wants(seat.stream)) {
-            seat.until(|place| *place == Place::Free, ADMIT_WITHIN).await;
+    pub async fn wait_for_released_proxies(&self) {
+        let proxies: Vec<Arc<ProxyMember>> = self.state.lock().proxies.values().cloned().collect();
+        for proxy in proxies.into_iter().filter(|proxy| !self.state.lock().is_subscribed(proxy.stream)) {
+            proxy.wait_for(|status| *status == ProxyStatus::Released, ADMISSION_TIMEOUT).await;
         }
     }
 
     /// Processes expired timers. Returns the next deadline, or `None` if there are no members.
-    pub(super) fn pass(self: &Arc<Self>) -> Option<Instant> {
+    pub(super) fn tick(self: &Arc<Self>) -> Option<Instant> {
         let (mut state, now) = (self.state.lock(), Instant::now());
         let next = match &mut state.members {
             Members::Classic(classic) => {
-                tell(classic.pass(now));
-                classic.due_at(now)
+                send_responses(classic.tick(now));
+                classic.next_deadline(now)
             }
             Members::Modern(modern) => {
-                modern.pass(now);
-                modern.due_at()
+                modern.tick(now);
+                modern.next_deadline()
             }
         };
-        self.arrange(&mut state);
-        next.map(|next| next.min(now + LOOK))
+        self.reconcile(&mut state);
+        next.map(|next| next.min(now + EXPIRY_CHECK_INTERVAL))
     }
 
     /// Whether the group has no members or proxy members, and can be dropped.
     pub(super) fn is_unused(&self) -> bool {
         let state = self.state.lock();
-        let has_nobody = match &state.members {
+        let is_empty = match &state.members {
             Members::Classic(classic) => classic.is_unused(),
             Members::Modern(modern) => modern.members().is_empty(),
         };
-        has_nobody && state.seats.is_empty()
+        is_empty && state.proxies.is_empty()
     }
 
     /// Checks that the group may run here before its first member joins. The native group may be active in another
     /// region.
-    async fn admit(self: &Arc<Self>, guest: &Guest<C>, id: &Arc<str>) -> Result<(), ResponseError> {
-        let seat = {
+    async fn admit(self: &Arc<Self>, context: &MemberContext<C>, id: &Arc<str>) -> Result<(), ResponseError> {
+        let proxy = {
             let mut state = self.state.lock();
-            if self.shared.taken.load(Ordering::Relaxed) >= BYTES && !state.members.has(id) {
+            if self.shared.taken.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES && !state.members.contains(id) {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             // Every region decides by the same stream. Otherwise each region could acquire some streams and wait for
             // the rest.
-            let Some((&stream, name)) = guest.streams.first_key_value() else { return Ok(()) };
-            if !state.members.are_none() {
+            let Some((&stream, name)) = context.streams.first_key_value() else { return Ok(()) };
+            if !state.members.is_empty() {
                 return Ok(());
             }
-            state.at_door = Some((Instant::now(), guest.clone()));
-            self.seat_in(&mut state, stream, name)
+            state.pending_join = Some((Instant::now(), context.clone()));
+            self.ensure_proxy(&mut state, stream, name)
         };
-        let is_decided = |place: &Place| !matches!(place, Place::Changing | Place::Elsewhere);
-        match seat.until(is_decided, ADMIT_WITHIN).await.1 {
-            Place::Taken { epochs, partitions } if epochs.len() >= partitions as usize => Ok(()),
-            Place::Taken { .. } => {
+        let is_decided = |status: &ProxyStatus| !matches!(status, ProxyStatus::Pending | ProxyStatus::Standby);
+        match proxy.wait_for(is_decided, ADMISSION_TIMEOUT).await.1 {
+            ProxyStatus::Joined { epochs, partitions } if epochs.len() >= partitions as usize => Ok(()),
+            ProxyStatus::Joined { .. } => {
                 // Native members own some partitions, so events would be consumed twice.
-                self.state.lock().at_door = None;
-                seat.news.notify_one();
+                self.state.lock().pending_join = None;
+                proxy.wakeup.notify_one();
                 Err(ResponseError::InconsistentGroupProtocol)
             }
-            Place::Refused(why) => Err(why),
-            Place::Free | Place::Changing | Place::Elsewhere => Err(ResponseError::NotCoordinator),
+            ProxyStatus::Rejected(reason) => Err(reason),
+            ProxyStatus::Released | ProxyStatus::Pending | ProxyStatus::Standby => Err(ResponseError::NotCoordinator),
         }
     }
 
-    fn seat_in(self: &Arc<Self>, state: &mut State<C>, stream: StreamId, name: &StreamName) -> Arc<Seat> {
-        if let Some(known) = state.seats.get(&stream) {
-            return known.clone();
+    fn ensure_proxy(self: &Arc<Self>, state: &mut State<C>, stream: StreamId, name: &StreamName) -> Arc<ProxyMember> {
+        if let Some(existing) = state.proxies.get(&stream) {
+            return existing.clone();
         }
-        let seat = Arc::new(Seat::new(stream, name.clone(), self.name.name.to_string()));
-        state.seats.insert(stream, seat.clone());
-        self.shared.spawn(sit(Arc::downgrade(self), seat.clone()));
-        seat
+        let proxy = Arc::new(ProxyMember::new(stream, name.clone(), self.name.name.to_string()));
+        state.proxies.insert(stream, proxy.clone());
+        self.shared.spawn(run_proxy(Arc::downgrade(self), proxy.clone()));
+        proxy
     }
 
     /// Keeps exactly one proxy member per subscribed stream, and updates the memory accounting.
-    fn arrange(self: &Arc<Self>, state: &mut State<C>) {
+    fn reconcile(self: &Arc<Self>, state: &mut State<C>) {
         let members = &state.members;
-        state.guests.retain(|id, _| members.has(id));
+        state.contexts.retain(|id, _| members.contains(id));
         // The member that connected two teams has left. Only the classic protocol lets one member assign the partitions of others.
         if matches!(members, Members::Classic(_))
-            && !are_connected(state.guests.values().map(|guest| &guest.claims))
+            && !are_connected(state.contexts.values().map(|context| &context.claims))
         {
             state.dissolve();
         }
-        if !state.guests.is_empty() {
-            state.at_door = None;
+        if !state.contexts.is_empty() {
+            state.pending_join = None;
         }
-        let attached = state.guests.values().filter(|guest| guest.caller.is_some());
-        let read: BTreeMap<_, _> = attached.flat_map(|guest| &guest.streams).collect();
-        let new = read.into_iter().filter(|(stream, _)| !state.seats.contains_key(stream));
+        let attached = state.contexts.values().filter(|context| context.caller.is_some());
+        let subscribed: BTreeMap<_, _> = attached.flat_map(|context| &context.streams).collect();
+        let new = subscribed.into_iter().filter(|(stream, _)| !state.proxies.contains_key(stream));
         let new: Vec<(StreamId, StreamName)> = new.map(|(stream, name)| (*stream, name.clone())).collect();
         for (stream, name) in new {
-            self.seat_in(state, stream, &name);
+            self.ensure_proxy(state, stream, &name);
         }
-        for seat in state.seats.values().filter(|seat| !state.wants(seat.stream)) {
-            seat.news.notify_one();
+        for proxy in state.proxies.values().filter(|proxy| !state.is_subscribed(proxy.stream)) {
+            proxy.wakeup.notify_one();
         }
-        let before = std::mem::replace(&mut state.bytes, MEMBER_BYTES + state.members.bytes());
+        let previous = std::mem::replace(&mut state.bytes, MEMBER_OVERHEAD_BYTES + state.members.bytes());
         // The wrapping addition subtracts if usage has shrunk.
-        self.shared.taken.fetch_add(state.bytes.wrapping_sub(before), Ordering::Relaxed);
+        self.shared.taken.fetch_add(state.bytes.wrapping_sub(previous), Ordering::Relaxed);
         self.shared.mark_changed();
     }
 
     /// Returns the caller and the host list for a proxy member's next heartbeat, or `None` if no member reads its
     /// stream any more.
-    fn host_of(&self, seat: &Seat, turn: usize) -> Option<(C, String)> {
+    fn heartbeat_context(&self, proxy: &ProxyMember, attempt: usize) -> Option<(C, String)> {
         let state = self.state.lock();
-        let guests: Vec<&Guest<C>> =
-            state.hosts().filter(|guest| guest.streams.contains_key(&seat.stream)).collect();
-        let caller = guests.get(turn % guests.len().max(1))?.caller.clone()?;
-        let mut hosts: Vec<&str> = guests.iter().map(|guest| &*guest.host).collect();
+        let contexts: Vec<&MemberContext<C>> =
+            state.active_contexts().filter(|context| context.streams.contains_key(&proxy.stream)).collect();
+        let caller = contexts.get(attempt % contexts.len().max(1))?.caller.clone()?;
+        let mut hosts: Vec<&str> = contexts.iter().map(|context| &*context.host).collect();
         hosts.sort_unstable();
         hosts.dedup();
-        let more = if hosts.len() > HOSTS { ", …" } else { "" };
-        hosts.truncate(HOSTS);
-        Some((caller, format!("{}{more}", hosts.join(", "))))
+        let ellipsis = if hosts.len() > MAX_LISTED_HOSTS { ", …" } else { "" };
+        hosts.truncate(MAX_LISTED_HOSTS);
+        Some((caller, format!("{}{ellipsis}", hosts.join(", "))))
     }
 
     /// Removes a proxy member that has left its native group. Returns `false` if it is needed again.
-    fn vacate(&self, seat: &Seat, life: &Life) -> bool {
+    fn remove_proxy(&self, proxy: &ProxyMember, session: &MemberSession) -> bool {
         let mut state = self.state.lock();
-        if state.wants(seat.stream) {
+        if state.is_subscribed(proxy.stream) {
             return false;
         }
-        state.seats.remove(&seat.stream);
-        seat.set(life, Place::Free);
+        state.proxies.remove(&proxy.stream);
+        proxy.set_status(session, ProxyStatus::Released);
         true
     }
 
     /// Removes the local members because the group is active in another region. One is kept as a pending join.
-    fn stand_by(self: &Arc<Self>, seat: &Seat) {
+    fn stand_by(self: &Arc<Self>, proxy: &ProxyMember) {
         let mut state = self.state.lock();
-        let decides = state.guests.values().filter_map(|guest| guest.streams.keys().next()).min();
-        if decides == Some(&seat.stream) {
-            let attached = state.guests.values().find(|guest| guest.caller.is_some()).cloned();
-            state.at_door = attached.map(|guest| (Instant::now(), guest));
+        let deciding_stream = state.contexts.values().filter_map(|context| context.streams.keys().next()).min();
+        if deciding_stream == Some(&proxy.stream) {
+            let attached = state.contexts.values().find(|context| context.caller.is_some()).cloned();
+            state.pending_join = attached.map(|context| (Instant::now(), context));
             state.members.disband(ResponseError::UnknownMemberId);
-            self.arrange(&mut state);
+            self.reconcile(&mut state);
         }
     }
 }
 
 /// Keeps a proxy member in its native group for as long as a Kafka member reads the stream.
-async fn sit<C: Caller>(group: Weak<Group<C>>, seat: Arc<Seat>) {
-    let (mut life, mut turn, mut last) = (Life::new(), 0, None);
-    seat.set(&life, Place::Changing);
+async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
+    let (mut session, mut attempt, mut last_caller) = (MemberSession::new(), 0, None);
+    proxy.set_status(&session, ProxyStatus::Pending);
     loop {
         // After the listener shuts down, another node takes over or the native session times out.
-        let Some(here) = group.upgrade() else { return };
-        let Some((caller, hosts)) = here.host_of(&seat, turn) else {
+        let Some(live_group) = group.upgrade() else { return };
+        let Some((caller, hosts)) = live_group.heartbeat_context(&proxy, attempt) else {
             // Commits wait until the proxy member has left.
-            seat.set(&life, Place::Changing);
-            if let Some(caller) = last.take() {
-                seat.leave::<C>(&caller, &life).await;
+            proxy.set_status(&session, ProxyStatus::Pending);
+            if let Some(caller) = last_caller.take() {
+                proxy.leave::<C>(&caller, &session).await;
             }
-            if here.vacate(&seat, &life) {
+            if live_group.remove_proxy(&proxy, &session) {
                 return;
             }
-            life = Life::new();
-            seat.set(&life, Place::Changing);
+            session = MemberSession::new();
+            proxy.set_status(&session, ProxyStatus::Pending);
             continue;
         };
-        drop(here);
-        last = Some(caller.clone());
-        let heard = tokio::select! {
-            heard = seat.beat(&caller, hosts, &mut life) => heard,
-            () = seat.news.notified() => continue,
+        drop(live_group);
+        last_caller = Some(caller.clone());
+        let result = tokio::select! {
+            result = proxy.heartbeat(&caller, hosts, &mut session) => result,
+            () = proxy.wakeup.notified() => continue,
         };
-        let Some(here) = group.upgrade() else { return };
-        match heard {
+        let Some(live_group) = group.upgrade() else { return };
+        match result {
             Ok(()) => {
-                if seat.place() == Place::Elsewhere {
-                    here.stand_by(&seat);
+                if proxy.status() == ProxyStatus::Standby {
+                    live_group.stand_by(&proxy);
                 }
-                drop(here);
-                tokio::time::sleep(PAUSE).await;
+                drop(live_group);
+                tokio::time::sleep(MIN_HEARTBEAT_INTERVAL).await;
             }
             Err(error) if error.reason == Reason::GroupMemberFenced => {
                 // An unwanted seat may have gone to another group under this ID, on this node.
-                if here.state.lock().wants(seat.stream) {
-                    tracing::debug!(group = %here.name.name, "another node now coordinates this Kafka consumer group");
-                    return here.shared.unloaded.cancel();
+                if live_group.state.lock().is_subscribed(proxy.stream) {
+                    tracing::debug!(group = %live_group.name.name, "another node now coordinates this Kafka consumer group");
+                    return live_group.shared.unloaded.cancel();
                 }
             }
             Err(error) => {
-                drop(here);
-                tracing::debug!(stream = %seat.name, %error, "failed to join the underlying group for a Kafka consumer group");
-                let why = match error.reason {
+                drop(live_group);
+                tracing::debug!(stream = %proxy.name, %error, "failed to join the underlying group for a Kafka consumer group");
+                let reason = match error.reason {
                     // The native group of this name is a work queue.
                     Reason::InvalidArgument => ResponseError::InconsistentGroupProtocol,
-                    _ => refusals::of_group(&error),
+                    _ => refusals::group_error(&error),
                 };
                 // A proxy member that has joined keeps its partitions until its session times out.
-                if !matches!(seat.place(), Place::Taken { .. }) {
-                    seat.set(&life, Place::Refused(why));
+                if !matches!(proxy.status(), ProxyStatus::Joined { .. }) {
+                    proxy.set_status(&session, ProxyStatus::Rejected(reason));
                 }
                 // Try the next member's credentials, because this one may have lost its permission.
-                turn += 1;
-                let pause = if error.reason.is_passing() { AGAIN } else { AFTER_REFUSAL };
-                let _ = tokio::time::timeout(pause, seat.news.notified()).await;
+                attempt += 1;
+                let backoff = if error.reason.is_passing() { RETRY_BACKOFF } else { REJECTION_BACKOFF };
+                let _ = tokio::time::timeout(backoff, proxy.wakeup.notified()).await;
             }
         }
     }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::group::{Group, Shared};
-use super::{BYTES, GroupName};
+use super::{MAX_GROUPS_BYTES, GroupName};
 use crate::bus::Caller;
 use crate::refusals;
 
@@ -54,7 +54,7 @@ impl<C: Caller> Membership<C> {
         let load = || async {
             let request = v1::KafkaMembershipRequest::default();
             let stored = caller.membership(self.name.name.as_str(), request).await;
-            let stored = stored.map_err(|error| refusals::of_group(&error))?;
+            let stored = stored.map_err(|error| refusals::group_error(&error))?;
             for group in stored.groups {
                 self.add(&mut self.groups.lock()).restore(group);
             }
@@ -102,7 +102,7 @@ impl<C: Caller> Membership<C> {
                     self.shared.unloaded.cancel();
                     return Err(ResponseError::NotCoordinator);
                 }
-                Err(error) => return Err(refusals::of_group(&error)),
+                Err(error) => return Err(refusals::group_error(&error)),
             }
         }
         self.saved_revision.store(revision, Ordering::SeqCst);
@@ -134,12 +134,12 @@ impl<C: Caller> Membership<C> {
     /// GROUP_MAX_SIZE_REACHED if the node has no memory for another group.
     pub fn open(self: &Arc<Self>, claims: &Claims) -> Result<Arc<Group<C>>, ResponseError> {
         let mut groups = self.groups.lock();
-        let related: Vec<_> = groups.iter().filter(|group| group.has_any(claims)).cloned().collect();
+        let related: Vec<_> = groups.iter().filter(|group| group.has_any_claim(claims)).cloned().collect();
         related.iter().skip(1).for_each(|group| group.dissolve());
         let found = related.first().or_else(|| groups.iter().find(|group| group.is_unclaimed())).cloned();
         let group = match found {
             Some(group) => group,
-            None if self.shared.taken.load(Ordering::Relaxed) >= BYTES => {
+            None if self.shared.taken.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES => {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
             None => self.add(&mut groups),
@@ -173,7 +173,7 @@ impl<C: Caller> Membership<C> {
 async fn run_timers<C: Caller>(membership: Weak<Membership<C>>, group: Weak<Group<C>>) {
     loop {
         let (sooner, next) = match group.upgrade() {
-            Some(group) => (group.sooner.clone(), group.pass()),
+            Some(group) => (group.deadline_changed.clone(), group.tick()),
             None => return,
         };
         let until = next.unwrap_or_else(|| Instant::now() + IDLE_TIMEOUT);

@@ -24,14 +24,14 @@ use crate::bus::Caller;
 use crate::{group_ids, refusals};
 use group::{Group, Members};
 use membership::Membership;
-use patterns::Patterns;
-use share::Shares;
-use share::room::Room;
+use patterns::PatternCache;
+use share::ShareGroups;
+use share::room::MemoryBudget;
 
 /// Memory limit for all groups on a node. Beyond it, new joins are rejected.
-const BYTES: usize = 64 << 20;
+const MAX_GROUPS_BYTES: usize = 64 << 20;
 /// Share groups, whose events also count, get no more memory beyond this, so that some remains for other groups.
-const SHARE_BYTES: usize = BYTES / 4 * 3;
+const MAX_SHARE_GROUPS_BYTES: usize = MAX_GROUPS_BYTES / 4 * 3;
 /// How often a loaded group ID is checked for a new coordinator and for unsaved changes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -48,40 +48,40 @@ impl GroupName {
     ///
     /// # Errors
     /// Returns the Kafka error code for the client.
-    pub fn of<C: Caller>(caller: &C, id: &str) -> Result<Self, ResponseError> {
+    pub fn resolve<C: Caller>(caller: &C, id: &str) -> Result<Self, ResponseError> {
         let name = group_ids::name_of(id).map_err(|_| ResponseError::InvalidGroupId)?;
-        if caller.coordinator(name.as_str()) != Some(caller.world().me) {
+        if caller.coordinator(name.as_str()) != Some(caller.cluster_info().local_node) {
             return Err(ResponseError::NotCoordinator);
         }
-        let tenant = caller.tenant().map_err(|error| refusals::of_group(&error))?;
+        let tenant = caller.tenant().map_err(|error| refusals::group_error(&error))?;
         Ok(Self { tenant, name })
     }
 
     /// Whether another node coordinates the group now. False during an election.
     pub fn has_moved<C: Caller>(&self, caller: &C) -> bool {
-        caller.coordinator(self.name.as_str()).is_some_and(|node| node != caller.world().me)
+        caller.coordinator(self.name.as_str()).is_some_and(|node| node != caller.cluster_info().local_node)
     }
 }
 
 /// All groups that this node coordinates.
-pub(crate) struct Groups<C: Caller> {
+pub(crate) struct GroupRegistry<C: Caller> {
     by_name: Mutex<HashMap<GroupName, Arc<Membership<C>>>>,
     /// Total memory of all groups, as estimated by each group.
-    taken: Arc<AtomicUsize>,
+    used_bytes: Arc<AtomicUsize>,
     /// The topics that match members' subscription patterns.
-    pub patterns: Patterns,
-    pub shares: Arc<Shares<C>>,
+    pub patterns: PatternCache,
+    pub shares: Arc<ShareGroups<C>>,
 }
 
-impl<C: Caller> Default for Groups<C> {
+impl<C: Caller> Default for GroupRegistry<C> {
     fn default() -> Self {
-        let taken = Arc::<AtomicUsize>::default();
-        let shares = Arc::new(Shares::new(Room::new(taken.clone(), SHARE_BYTES)));
-        Self { by_name: Mutex::default(), taken, patterns: Patterns::default(), shares }
+        let used_bytes = Arc::<AtomicUsize>::default();
+        let shares = Arc::new(ShareGroups::new(MemoryBudget::new(used_bytes.clone(), MAX_SHARE_GROUPS_BYTES)));
+        Self { by_name: Mutex::default(), used_bytes, patterns: PatternCache::default(), shares }
     }
 }
 
-impl<C: Caller> Groups<C> {
+impl<C: Caller> GroupRegistry<C> {
     /// Loads the members under an ID, unless they are in memory. The other methods see only loaded groups.
     ///
     /// # Errors
@@ -95,7 +95,7 @@ impl<C: Caller> Groups<C> {
             let mut by_name = self.by_name.lock();
             let loaded = by_name.get(name).filter(|known| !known.is_unloaded()).cloned();
             loaded.unwrap_or_else(|| {
-                let new = Arc::new(Membership::new(name.clone(), caller.clone(), self.taken.clone()));
+                let new = Arc::new(Membership::new(name.clone(), caller.clone(), self.used_bytes.clone()));
                 by_name.insert(name.clone(), new.clone());
                 tokio::spawn(maintain(Arc::downgrade(self), name.clone(), Arc::downgrade(&new)));
                 new
@@ -106,27 +106,27 @@ impl<C: Caller> Groups<C> {
     }
 
     /// Returns the recently used groups with this name.
-    pub fn all(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
+    pub fn with_name(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
         self.by_name.lock().get(name).map(|membership| membership.groups()).unwrap_or_default()
     }
 
     /// Returns the groups with this name that have members.
     pub fn active(&self, name: &GroupName) -> Vec<Arc<Group<C>>> {
-        self.all(name).into_iter().filter(|group| !group.look(Members::are_none)).collect()
+        self.with_name(name).into_iter().filter(|group| !group.with_members(Members::is_empty)).collect()
     }
 
     /// The group that has this member, or else the group of the caller's principal. Attaches the caller to a restored member.
     pub fn find(&self, name: &GroupName, caller: &C, member: &str) -> Option<Arc<Group<C>>> {
-        let all = self.all(name);
-        let of_caller = || {
-            let claims = Claims::from([Claim::Principal(caller.sight().of)]);
-            all.iter().find(|group| group.has_any(&claims))
+        let groups = self.with_name(name);
+        let by_principal = || {
+            let claims = Claims::from([Claim::Principal(caller.view_key().principal)]);
+            groups.iter().find(|group| group.has_any_claim(&claims))
         };
-        all.iter().find(|group| group.attach(member, caller)).or_else(of_caller).cloned()
+        groups.iter().find(|group| group.attach(member, caller)).or_else(by_principal).cloned()
     }
 
     /// Returns all of a tenant's groups on this node.
-    pub fn of(&self, tenant: &TenantName) -> Vec<Arc<Group<C>>> {
+    pub fn in_tenant(&self, tenant: &TenantName) -> Vec<Arc<Group<C>>> {
         let by_name = self.by_name.lock();
         let own = by_name.iter().filter(|(name, _)| name.tenant == *tenant);
         own.flat_map(|(_, membership)| membership.groups()).collect()
@@ -142,7 +142,7 @@ impl<C: Caller> Groups<C> {
 }
 
 /// Calls [`Membership::maintain`] periodically, until the ID is dropped from memory.
-async fn maintain<C: Caller>(groups: Weak<Groups<C>>, name: GroupName, membership: Weak<Membership<C>>) {
+async fn maintain<C: Caller>(groups: Weak<GroupRegistry<C>>, name: GroupName, membership: Weak<Membership<C>>) {
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         match membership.upgrade() {

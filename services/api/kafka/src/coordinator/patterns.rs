@@ -8,40 +8,40 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_coordination::kafka::modern::Matched;
+use meridian_coordination::kafka::modern::PatternMatch;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::bus::{Caller, Names, Sight};
+use crate::bus::{Caller, StreamNames, ViewKey};
 use crate::topic::names;
-use crate::topic::pattern::{BadPattern, Pattern};
+use crate::topic::pattern::{PatternError, Pattern};
 
 /// Limits the cost of a heartbeat, which checks every matched topic.
-const TOPICS: usize = 10_000;
+const MAX_MATCHED_TOPICS: usize = 10_000;
 /// A cached result is used for this long even if the metadata has changed.
-const GOOD_FOR: Duration = Duration::from_secs(2);
+const MAX_STALENESS: Duration = Duration::from_secs(2);
 /// Entries are evicted after this long. By then the members hold their own copy.
-const KEPT_FOR: Duration = Duration::from_secs(60);
-const BYTES: usize = 16 << 20;
+const CACHE_TTL: Duration = Duration::from_secs(60);
+const MAX_CACHE_BYTES: usize = 16 << 20;
 
 /// The client's visibility key and the pattern.
-type Key = (String, Arc<str>);
+type CacheKey = (String, Arc<str>);
 
 /// Cache of the topics that match each subscription pattern.
 #[derive(Default)]
-pub(crate) struct Patterns {
-    found: Mutex<HashMap<Key, Found>>,
+pub(crate) struct PatternCache {
+    entries: Mutex<HashMap<CacheKey, CacheEntry>>,
     /// Allows one scan of the topic names at a time.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    scan_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-struct Found {
-    matched: Matched,
-    at: Instant,
+struct CacheEntry {
+    matched: PatternMatch,
+    cached_at: Instant,
     bytes: usize,
 }
 
-impl Patterns {
+impl PatternCache {
     /// Returns the visible topics that match a pattern. `previous` is the member's last result, which is returned if
     /// nothing has changed or another scan is running.
     ///
@@ -51,65 +51,65 @@ impl Patterns {
         &self,
         caller: &C,
         pattern: Arc<str>,
-        had: Option<Matched>,
-    ) -> Result<Matched, BadPattern> {
-        let Sight { of, revision } = caller.sight();
-        let key = (of, pattern);
-        let had = had.filter(|had| had.pattern == key.1);
-        let turn = match (self.kept(&key, revision), had) {
-            (_, Some(had)) if had.revision == revision => return Ok(had),
-            (Some(kept), Some(had)) if had.revision == kept.revision => return Ok(had),
-            (Some(kept), _) => return Ok(kept),
-            (None, Some(had)) => match self.turn.clone().try_lock_owned() {
-                Ok(turn) => turn,
-                Err(_) => return Ok(had),
+        previous: Option<PatternMatch>,
+    ) -> Result<PatternMatch, PatternError> {
+        let ViewKey { principal, revision } = caller.view_key();
+        let key = (principal, pattern);
+        let previous = previous.filter(|previous| previous.pattern == key.1);
+        let guard = match (self.lookup(&key, revision), previous) {
+            (_, Some(previous)) if previous.revision == revision => return Ok(previous),
+            (Some(cached), Some(previous)) if previous.revision == cached.revision => return Ok(previous),
+            (Some(cached), _) => return Ok(cached),
+            (None, Some(previous)) => match self.scan_lock.clone().try_lock_owned() {
+                Ok(guard) => guard,
+                Err(_) => return Ok(previous),
             },
-            (None, None) => self.turn.clone().lock_owned().await,
+            (None, None) => self.scan_lock.clone().lock_owned().await,
         };
         // The previous holder of the lock may have resolved the same pattern.
-        if let Some(kept) = self.kept(&key, revision) {
-            return Ok(kept);
+        if let Some(cached) = self.lookup(&key, revision) {
+            return Ok(cached);
         }
-        let (asker, pattern) = (caller.clone(), key.1.clone());
+        let (scan_caller, pattern) = (caller.clone(), key.1.clone());
         // The guard moves into the task, which keeps running if the client disconnects.
-        let look =
-            move || (Pattern::new(&pattern).and_then(|pattern| matching(&pattern, &asker.names())), turn);
-        let (names, _turn) = tokio::task::spawn_blocking(look).await.map_err(|_| BadPattern::TooLarge)?;
-        let matched = Matched { pattern: key.1.clone(), revision, names: names? };
+        let scan =
+            move || (Pattern::new(&pattern).and_then(|pattern| matching_topics(&pattern, &scan_caller.stream_names())), guard);
+        let (names, _guard) = tokio::task::spawn_blocking(scan).await.map_err(|_| PatternError::TooLarge)?;
+        let matched = PatternMatch { pattern: key.1.clone(), revision, topic_names: names? };
         // A caller whose key has just expired sees no topics. Do not cache that for other callers with the same name.
-        if caller.check_known().is_ok() {
-            self.keep(key, matched.clone());
+        if caller.check_credentials().is_ok() {
+            self.insert(key, matched.clone());
         }
         Ok(matched)
     }
 
-    fn kept(&self, key: &Key, revision: u64) -> Option<Matched> {
-        let is_good = |found: &&Found| found.matched.revision == revision || found.at.elapsed() < GOOD_FOR;
-        self.found.lock().get(key).filter(is_good).map(|found| found.matched.clone())
+    fn lookup(&self, key: &CacheKey, revision: u64) -> Option<PatternMatch> {
+        let is_fresh = |entry: &&CacheEntry| entry.matched.revision == revision || entry.cached_at.elapsed() < MAX_STALENESS;
+        self.entries.lock().get(key).filter(is_fresh).map(|entry| entry.matched.clone())
     }
 
-    fn keep(&self, key: Key, matched: Matched) {
+    fn insert(&self, key: CacheKey, matched: PatternMatch) {
         /// Charged per entry in addition to its names, which also bounds the number of entries.
-        const ENTRY: usize = 4 << 10;
-        let bytes = ENTRY + matched.bytes();
-        let mut all = self.found.lock();
-        all.retain(|_, found| found.at.elapsed() < KEPT_FOR);
-        if bytes + all.values().map(|found| found.bytes).sum::<usize>() > BYTES {
-            all.clear();
+        const ENTRY_OVERHEAD_BYTES: usize = 4 << 10;
+        let bytes = ENTRY_OVERHEAD_BYTES + matched.bytes();
+        let mut entries = self.entries.lock();
+        entries.retain(|_, entry| entry.cached_at.elapsed() < CACHE_TTL);
+        if bytes + entries.values().map(|entry| entry.bytes).sum::<usize>() > MAX_CACHE_BYTES {
+            entries.clear();
         }
-        all.insert(key, Found { matched, at: Instant::now(), bytes });
+        entries.insert(key, CacheEntry { matched, cached_at: Instant::now(), bytes });
     }
 }
 
-fn matching(pattern: &Pattern, seen: &Names) -> Result<Arc<[Arc<str>]>, BadPattern> {
-    let mut found = BTreeSet::new();
-    for name in names::of(seen).filter(|name| pattern.matches(name)) {
-        found.insert(Arc::<str>::from(name));
-        if found.len() > TOPICS {
-            return Err(BadPattern::TooMany(TOPICS));
+fn matching_topics(pattern: &Pattern, visible: &StreamNames) -> Result<Arc<[Arc<str>]>, PatternError> {
+    let mut matches = BTreeSet::new();
+    for name in names::of(visible).filter(|name| pattern.matches(name)) {
+        matches.insert(Arc::<str>::from(name));
+        if matches.len() > MAX_MATCHED_TOPICS {
+            return Err(PatternError::TooMany(MAX_MATCHED_TOPICS));
         }
     }
-    Ok(found.into_iter().collect())
+    Ok(matches.into_iter().collect())
 }
 
 #[cfg(test)]
@@ -117,28 +117,28 @@ mod tests {
     use meridian_types::{RegionName, StreamName};
 
     use super::*;
-    use crate::fake::FakeBus;
+    use crate::fake::FakeBackend;
 
-    fn names(matched: &Matched) -> Vec<&str> {
-        matched.names.iter().map(|name| &**name).collect()
+    fn names(matched: &PatternMatch) -> Vec<&str> {
+        matched.topic_names.iter().map(|name| &**name).collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn names_are_gone_through_once_for_all_and_again_after_a_change() {
-        let (bus, patterns) = (FakeBus::default(), Patterns::default());
+    async fn caches_matches_until_topics_change() {
+        let (bus, patterns) = (FakeBackend::default(), PatternCache::default());
         let caller = bus.caller();
-        let find = |had: Option<&Matched>| patterns.find(&caller, "(eu.)?o.*".into(), had.cloned());
+        let find = |previous: Option<&PatternMatch>| patterns.find(&caller, "(eu.)?o.*".into(), previous.cloned());
         bus.stream("orders", 1);
         bus.stream("clicks", 1);
         let first = find(None).await.unwrap();
         assert_eq!(names(&first), ["eu.orders", "orders"]);
-        tokio::time::advance(GOOD_FOR).await;
-        assert!(Arc::ptr_eq(&find(None).await.unwrap().names, &first.names), "nothing has changed");
+        tokio::time::advance(MAX_STALENESS).await;
+        assert!(Arc::ptr_eq(&find(None).await.unwrap().topic_names, &first.topic_names), "nothing has changed");
 
         bus.stream("offers", 1);
-        let busy = patterns.turn.lock().await;
+        let guard = patterns.scan_lock.lock().await;
         assert_eq!(find(Some(&first)).await.unwrap(), first, "a member does not wait for news");
-        drop(busy);
+        drop(guard);
         let second = find(Some(&first)).await.unwrap();
         assert_eq!(names(&second), ["eu.offers", "eu.orders", "offers", "orders"]);
 
@@ -149,11 +149,11 @@ mod tests {
     }
 
     #[test]
-    fn of_very_many_topics_a_pattern_matches_some_and_not_all() {
+    fn limits_number_of_matched_topics() {
         let streams = (0..100_000).map(|number| StreamName::new(format!("shop-{number}")).unwrap());
-        let seen = Names { streams: streams.collect(), other_regions: vec![RegionName::new("eu").unwrap()] };
-        let found = |text| matching(&Pattern::new(text).unwrap(), &seen).map(|found| found.len());
+        let visible = StreamNames { streams: streams.collect(), other_regions: vec![RegionName::new("eu").unwrap()] };
+        let found = |text| matching_topics(&Pattern::new(text).unwrap(), &visible).map(|found| found.len());
         assert_eq!(found(r".*-9999\d"), Ok(20));
-        assert_eq!(found(".*"), Err(BadPattern::TooMany(TOPICS)));
+        assert_eq!(found(".*"), Err(PatternError::TooMany(MAX_MATCHED_TOPICS)));
     }
 }

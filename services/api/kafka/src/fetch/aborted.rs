@@ -12,27 +12,27 @@ use meridian_batch::{BatchView, Marker};
 
 /// The aborted transactions of one partition in a response.
 #[derive(Debug, Default)]
-pub(super) struct Aborted {
-    pub named: Vec<AbortedTransaction>,
+pub(super) struct AbortedList {
+    pub transactions: Vec<AbortedTransaction>,
     /// Producers whose batches the client is skipping at this point of the response.
-    left_out: BTreeSet<i64>,
+    skipped_producers: BTreeSet<i64>,
 }
 
-impl Aborted {
+impl AbortedList {
     /// Records the response's next batch. Returns `false` if the batch must wait for the next response, because the
     /// previous transaction's abort marker is missing.
     pub fn admit(&mut self, batch: &BatchView<'_>, is_aborted: bool) -> bool {
         let producer = batch.producer_id().0;
-        match Marker::of(batch) {
+        match Marker::from_batch(batch) {
             Some(marker) if marker.is_committed => {}
-            Some(_) => drop(self.left_out.remove(&producer)),
+            Some(_) => drop(self.skipped_producers.remove(&producer)),
             None if is_aborted => {
-                if self.left_out.insert(producer) {
-                    let named = AbortedTransaction::default().with_producer_id(ProducerId(producer));
-                    self.named.push(named.with_first_offset(batch.base_offset().0.cast_signed()));
+                if self.skipped_producers.insert(producer) {
+                    let transaction = AbortedTransaction::default().with_producer_id(ProducerId(producer));
+                    self.transactions.push(transaction.with_first_offset(batch.base_offset().0.cast_signed()));
                 }
             }
-            None => return !batch.is_transactional() || !self.left_out.contains(&producer),
+            None => return !batch.is_transactional() || !self.skipped_producers.contains(&producer),
         }
         true
     }
@@ -47,16 +47,16 @@ mod tests {
 
     /// Feeds in one producer's batches: `a`borted or `c`ommitted events, and markers `A` and `C`. Returns the first
     /// offsets of the listed transactions and the number of batches accepted.
-    fn answer(batches: &str) -> (Vec<i64>, usize) {
+    fn build_response(batches: &str) -> (Vec<i64>, usize) {
         let (mut aborted, producer, epoch) =
-            (Aborted::default(), meridian_types::ProducerId(7), ProducerEpoch(0));
+            (AbortedList::default(), meridian_types::ProducerId(7), ProducerEpoch(0));
         let admit = |(offset, kind): &(u64, char)| {
             let batch = if kind.is_uppercase() {
                 let marker = Marker { producer, epoch, is_committed: *kind == 'C', number: 1, fences: false };
-                marker.batch(Timestamp(1)).unwrap()
+                marker.to_batch(Timestamp(1)).unwrap()
             } else {
-                let by = Producer { id: producer, epoch, sequence: Sequence::ZERO };
-                let mut batch = BatchBuilder::new(Codec::None).with_producer(by);
+                let identity = Producer { id: producer, epoch, sequence: Sequence::ZERO };
+                let mut batch = BatchBuilder::new(Codec::None).with_producer(identity);
                 batch.push(&Event::default()).unwrap();
                 within_transaction(batch.build().unwrap())
             };
@@ -64,13 +64,13 @@ mod tests {
                 .admit(&BatchView::new(&stamped(batch, Offset(*offset), LogEpoch(1))).unwrap(), *kind == 'a')
         };
         let count = (0..).zip(batches.chars()).take_while(admit).count();
-        (aborted.named.iter().map(|named| named.first_offset).collect(), count)
+        (aborted.transactions.iter().map(|transaction| transaction.first_offset).collect(), count)
     }
 
     #[test]
-    fn each_is_named_once_and_nothing_committed_is_left_out_with_it() {
-        assert_eq!(answer("cCaaAcCaA"), (vec![2, 7], 9));
-        assert_eq!(answer("AaCaAc"), (vec![1], 6), "markers that came twice");
-        assert_eq!(answer("aacC"), (vec![0], 2), "its marker was lost");
+    fn lists_each_abort_once_without_hiding_committed_events() {
+        assert_eq!(build_response("cCaaAcCaA"), (vec![2, 7], 9));
+        assert_eq!(build_response("AaCaAc"), (vec![1], 6), "markers that came twice");
+        assert_eq!(build_response("aacC"), (vec![0], 2), "its marker was lost");
     }
 }

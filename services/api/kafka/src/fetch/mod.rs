@@ -17,17 +17,17 @@ use meridian_types::Offset;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::bus::{Caller, Extent, Flow};
-use crate::fetch::gathering::{Gathering, Held, Part};
-use crate::fetch::request::{Terms, asked};
-use crate::fetch_sessions::{Called, Place, Sessions, Told, Wish};
+use crate::bus::{Caller, Extent, Direction};
+use crate::fetch::gathering::{FetchCollector, MemoryPermits, PartitionRead};
+use crate::fetch::request::{FetchOptions, session_request};
+use crate::fetch_sessions::{TopicRef, PartitionKey, FetchSessions, PartitionResponses, FetchParams};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
 use crate::topic::names::{self, Topic};
 use crate::topic::{find, internal};
 
 /// Delay before retrying data that exists but could not be read.
-const AGAIN: Duration = Duration::from_millis(50);
+const READ_RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// Older clients get no notices about transactions: kafkajs, which stops at version 11, ends the whole consumer at that error.
 const TRANSACTION_NOTICES_FROM_VERSION: i16 = 12;
 
@@ -37,121 +37,121 @@ pub(crate) async fn fetch<C: Caller>(
     version: i16,
     request: FetchRequest,
 ) -> FetchResponse {
-    let (response, held) =
-        answer(session.caller(), session.fetches(), &session.gap_notices(), version, request).await;
-    held.into_iter().for_each(|held| session.hold(held));
+    let (response, permits) =
+        handle_fetch(session.caller(), session.fetch_sessions(), &session.gap_notices(), version, request).await;
+    permits.into_iter().for_each(|permits| session.attach_guard(permits));
     response
 }
 
-async fn answer<C: Caller>(
+async fn handle_fetch<C: Caller>(
     caller: &C,
-    sessions: &Mutex<Sessions>,
+    sessions: &Mutex<FetchSessions>,
     notices: &GapNotices,
     version: i16,
     request: FetchRequest,
-) -> (FetchResponse, Held) {
-    let terms = Terms::of(&request);
-    let deadline = Instant::now() + terms.wait;
-    let begun = sessions.lock().begin(asked(version, request));
-    let turn = match begun {
-        Ok(turn) => turn,
-        Err(error) => return (FetchResponse::default().with_error_code(error.code()), Held::new()),
+) -> (FetchResponse, MemoryPermits) {
+    let options = FetchOptions::from_request(&request);
+    let deadline = Instant::now() + options.max_wait;
+    let started = sessions.lock().start(session_request(version, request));
+    let pending = match started {
+        Ok(pending) => pending,
+        Err(error) => return (FetchResponse::default().with_error_code(error.code()), MemoryPermits::new()),
     };
     // A response above the egress limit would be followed by a long throttle.
     let allowed = caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-    let mut gathering = Gathering::new(parts(caller, &turn.wishes), terms.most_bytes.min(allowed));
-    if terms.read_committed {
-        gathering.read_committed();
+    let mut collector = FetchCollector::new(resolve_partitions(caller, &pending.fetches), options.max_bytes.min(allowed));
+    if options.read_committed {
+        collector.read_committed();
     }
-    gather(caller, &mut gathering, terms.least_bytes, deadline).await;
-    gathering.gaps().iter().for_each(|(lane, resume)| notices.note(*lane, *resume));
+    collect_batches(caller, &mut collector, options.min_bytes, deadline).await;
+    collector.gaps().iter().for_each(|(lane, resume)| notices.record_gap(*lane, *resume));
     if version >= TRANSACTION_NOTICES_FROM_VERSION {
-        gathering.report_transactions(|lane, from, found| notices.note_transactions(lane, from, found));
+        collector.report_transactions(|lane, from, transactions| notices.record_transactions(lane, from, transactions));
     }
-    let read = gathering.bytes_by_stream();
-    let (answers, held) = gathering.into_answers();
-    let ended = sessions.lock().end(turn, answers, new_id());
-    let response = match ended {
-        Ok((id, told)) => {
-            read.into_iter().for_each(|(stream, bytes)| caller.count_answered(stream, bytes));
-            FetchResponse::default().with_session_id(id).with_responses(by_topic(told))
+    let bytes_read = collector.bytes_by_stream();
+    let (responses, permits) = collector.into_responses();
+    let finished = sessions.lock().finish(pending, responses, new_session_id());
+    let response = match finished {
+        Ok((id, included)) => {
+            bytes_read.into_iter().for_each(|(stream, bytes)| caller.record_egress(stream, bytes));
+            FetchResponse::default().with_session_id(id).with_responses(group_by_topic(included))
         }
         Err(error) => FetchResponse::default().with_error_code(error.code()),
     };
-    (response.with_throttle_time_ms(Flow::Out.throttle_ms(caller)), held)
+    (response.with_throttle_time_ms(Direction::Fetch.throttle_ms(caller)), permits)
 }
 
 /// Returns a random session id, which is unlikely to match one from another connection.
-fn new_id() -> i32 {
+fn new_session_id() -> i32 {
     (rand::random::<i32>() & i32::MAX).max(1)
 }
 
 /// Resolves the requested partitions to lanes.
-fn parts<C: Caller>(caller: &C, wishes: &[(Place, Wish)]) -> Vec<Result<Part, ResponseError>> {
+fn resolve_partitions<C: Caller>(caller: &C, partitions: &[(PartitionKey, FetchParams)]) -> Vec<Result<PartitionRead, ResponseError>> {
     let mut topics = BTreeMap::new();
-    let found = |(place, wish): &(Place, Wish)| {
-        let topic = topics.entry(place.topic.clone()).or_insert_with_key(|called| topic(caller, called));
-        topic.as_ref().map_err(|error| *error).and_then(|topic| part(topic, place.partition, wish))
+    let resolve = |(key, params): &(PartitionKey, FetchParams)| {
+        let topic = topics.entry(key.topic.clone()).or_insert_with_key(|topic_ref| resolve_topic(caller, topic_ref));
+        topic.as_ref().map_err(|error| *error).and_then(|topic| resolve_partition(topic, key.partition, params))
     };
-    wishes.iter().map(found).collect()
+    partitions.iter().map(resolve).collect()
 }
 
 /// Looks a topic up on this node only. The client got it from its metadata, so other nodes are not queried.
-fn topic<C: Caller>(caller: &C, called: &Called) -> Result<Topic, ResponseError> {
-    match called {
-        Called::Name(name) => {
-            names::meant(name, |stream| caller.known(stream)).ok_or(ResponseError::UnknownTopicOrPartition)
+fn resolve_topic<C: Caller>(caller: &C, topic_ref: &TopicRef) -> Result<Topic, ResponseError> {
+    match topic_ref {
+        TopicRef::Name(name) => {
+            names::resolve(name, |stream| caller.cached_stream(stream)).ok_or(ResponseError::UnknownTopicOrPartition)
         }
-        Called::Id(id) => find::by_id(caller, *id).ok_or(ResponseError::UnknownTopicId),
+        TopicRef::Id(id) => find::by_id(caller, *id).ok_or(ResponseError::UnknownTopicId),
     }
 }
 
-fn part(topic: &Topic, partition: i32, wish: &Wish) -> Result<Part, ResponseError> {
+fn resolve_partition(topic: &Topic, partition: i32, params: &FetchParams) -> Result<PartitionRead, ResponseError> {
     let lane = topic.lane(partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
-    if wish.leader_epoch > topic.epoch() {
+    if params.leader_epoch > topic.epoch() {
         return Err(ResponseError::UnknownLeaderEpoch);
     }
     // The client then checks that its offset is valid in the lane that now backs the topic.
-    if (0..topic.epoch()).contains(&wish.leader_epoch) {
+    if (0..topic.epoch()).contains(&params.leader_epoch) {
         return Err(ResponseError::FencedLeaderEpoch);
     }
-    let from = u64::try_from(wish.offset).map_err(|_| ResponseError::OffsetOutOfRange)?;
+    let from = u64::try_from(params.offset).map_err(|_| ResponseError::OffsetOutOfRange)?;
     if topic.is_internal() && from > 0 {
         return Err(ResponseError::OffsetOutOfRange);
     }
-    Ok(Part::new(topic.clone(), lane, Offset(from), usize::try_from(wish.max_bytes).unwrap_or(0)))
+    Ok(PartitionRead::new(topic.clone(), lane, Offset(from), usize::try_from(params.max_bytes).unwrap_or(0)))
 }
 
 /// Reads until `min_bytes` are collected or the deadline passes.
-async fn gather<C: Caller>(caller: &C, gathering: &mut Gathering, least_bytes: usize, deadline: Instant) {
+async fn collect_batches<C: Caller>(caller: &C, collector: &mut FetchCollector, min_bytes: usize, deadline: Instant) {
     loop {
-        let reading = internal::read(caller, gathering.ask());
-        let given = if gathering.is_empty() {
+        let reading = internal::read(caller, collector.next_reads());
+        let results = if collector.is_empty() {
             reading.await
         } else {
             // A fetch that already holds read memory must not wait indefinitely for more.
-            let Ok(given) = timeout_at(deadline, reading).await else { return };
-            given
+            let Ok(results) = timeout_at(deadline, reading).await else { return };
+            results
         };
-        gathering.take(given);
-        refuse_ahead(caller, gathering).await;
-        if gathering.has(least_bytes) {
+        collector.add_results(results);
+        reject_offsets_past_end(caller, collector).await;
+        if collector.has_enough(min_bytes) {
             return;
         }
-        if gathering.has_more() {
+        if collector.has_more() {
             continue;
         }
-        if gathering.is_over() {
+        if collector.is_done() {
             return;
         }
-        let more = async {
-            if gathering.is_stuck() {
-                sleep(AGAIN).await;
+        let more_data = async {
+            if collector.is_stuck() {
+                sleep(READ_RETRY_BACKOFF).await;
             } else {
-                caller.until_grown(&internal::of_the_bus(gathering.awaited())).await;
+                caller.wait_for_events(&internal::without_internal(collector.pending_reads())).await;
             }
         };
-        if timeout_at(deadline, more).await.is_err() {
+        if timeout_at(deadline, more_data).await.is_err() {
             return;
         }
     }
@@ -160,31 +160,31 @@ async fn gather<C: Caller>(caller: &C, gathering: &mut Gathering, least_bytes: u
 /// Rejects offsets that this region has not written yet. A read may see an older end offset than the client saw on
 /// another node, so the extents are checked first: a wrongly rejected client resets its offset, and rereads or skips
 /// events.
-async fn refuse_ahead<C: Caller>(caller: &C, gathering: &mut Gathering) {
-    for ahead in gathering.ahead() {
+async fn reject_offsets_past_end<C: Caller>(caller: &C, collector: &mut FetchCollector) {
+    for ahead in collector.offsets_past_end() {
         let extents = caller.extents(ahead.topic.stream(), None).await;
         let ends_before = |extent: &Extent| extent.lane == ahead.lane && extent.end < ahead.from;
         if extents.is_ok_and(|extents| extents.iter().any(ends_before)) {
-            gathering.refuse(&ahead);
+            collector.reject(&ahead);
         }
     }
 }
 
-fn by_topic(told: Told) -> Vec<FetchableTopicResponse> {
-    let mut topics: Vec<(Called, FetchableTopicResponse)> = Vec::new();
-    for (place, answer) in told {
-        let answer = answer.with_partition_index(place.partition);
-        match topics.last_mut().filter(|(called, _)| *called == place.topic) {
-            Some((_, topic)) => topic.partitions.push(answer),
+fn group_by_topic(responses: PartitionResponses) -> Vec<FetchableTopicResponse> {
+    let mut topics: Vec<(TopicRef, FetchableTopicResponse)> = Vec::new();
+    for (key, response_data) in responses {
+        let response_data = response_data.with_partition_index(key.partition);
+        match topics.last_mut().filter(|(topic_ref, _)| *topic_ref == key.topic) {
+            Some((_, topic)) => topic.partitions.push(response_data),
             None => {
-                let topic = FetchableTopicResponse::default().with_partitions(vec![answer]);
-                let topic = match &place.topic {
-                    Called::Name(name) => {
+                let topic = FetchableTopicResponse::default().with_partitions(vec![response_data]);
+                let topic = match &key.topic {
+                    TopicRef::Name(name) => {
                         topic.with_topic(TopicName(StrBytes::from_string(name.to_string())))
                     }
-                    Called::Id(id) => topic.with_topic_id(*id),
+                    TopicRef::Id(id) => topic.with_topic_id(*id),
                 };
-                topics.push((place.topic, topic));
+                topics.push((key.topic, topic));
             }
         }
     }

@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::Caller;
 
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_CALLS: usize = 16;
 
 /// Builds a reference to a stream in the caller's tenant.
 pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
@@ -20,22 +20,22 @@ pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
 /// # Errors
 /// The backend cannot list all groups at the moment.
 pub(super) async fn list<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
-    Ok(both(caller, name).await?.0)
+    Ok(list_all(caller, name).await?.0)
 }
 
 /// Like [`list`], but for work queues.
 ///
 /// # Errors
 /// See [`list`].
-pub(super) async fn queues<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
-    Ok(both(caller, name).await?.1)
+pub(super) async fn list_queues<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
+    Ok(list_all(caller, name).await?.1)
 }
 
 /// Returns the results of [`list`] and [`list_queues`] from a single listing.
 ///
 /// # Errors
 /// See [`list`].
-pub(super) async fn both<C: Caller>(
+pub(super) async fn list_all<C: Caller>(
     caller: &C,
     name: &str,
 ) -> Result<(Vec<v1::GroupSummary>, Vec<v1::GroupSummary>), ApiError> {
@@ -56,7 +56,7 @@ pub(super) async fn both<C: Caller>(
     }
 }
 
-pub(super) fn stream_of(group: &v1::GroupSummary) -> &str {
+pub(super) fn stream_name(group: &v1::GroupSummary) -> &str {
     group.stream.as_ref().map_or("", |stream| &stream.stream)
 }
 
@@ -69,34 +69,34 @@ pub(super) async fn get<C: Caller>(
     stream: &str,
     name: &StreamName,
 ) -> Result<Option<v1::Group>, ApiError> {
-    Ok(either(caller, stream, name).await?.filter(|group| group.queue.is_none()))
+    Ok(get_any(caller, stream, name).await?.filter(|group| group.queue.is_none()))
 }
 
 /// Returns a stream's work queue, or `None` if it does not exist or is a consumer group.
 ///
 /// # Errors
 /// The backend call fails.
-pub(super) async fn queue<C: Caller>(
+pub(super) async fn get_queue<C: Caller>(
     caller: &C,
     stream: &str,
     name: &StreamName,
 ) -> Result<Option<v1::Group>, ApiError> {
-    Ok(either(caller, stream, name).await?.filter(|group| group.queue.is_some()))
+    Ok(get_any(caller, stream, name).await?.filter(|group| group.queue.is_some()))
 }
 
 /// Returns a stream's consumer group or work queue, if it exists.
 ///
 /// # Errors
 /// The backend call fails.
-pub(super) async fn either<C: Caller>(
+pub(super) async fn get_any<C: Caller>(
     caller: &C,
     stream: &str,
     name: &StreamName,
 ) -> Result<Option<v1::Group>, ApiError> {
     let request = v1::GetGroupRequest { stream: Some(stream_ref(stream)), group: name.to_string() };
-    let answer = caller.call(request).await;
-    match answer {
-        Ok(answer) => Ok(answer.group),
+    let response = caller.call(request).await;
+    match response {
+        Ok(response) => Ok(response.group),
         Err(error) if error.reason == Reason::GroupNotFound => Ok(None),
         Err(error) => Err(error),
     }
@@ -106,7 +106,7 @@ pub(super) async fn either<C: Caller>(
 ///
 /// # Errors
 /// The backend call fails.
-pub(super) async fn delete_on<C: Caller>(
+pub(super) async fn delete_group<C: Caller>(
     caller: &C,
     stream: &str,
     name: &StreamName,
@@ -119,7 +119,7 @@ pub(super) async fn delete_on<C: Caller>(
 /// Returns a group's committed positions by lane.
 pub(super) fn committed(group: Option<v1::Group>) -> BTreeMap<Lane, v1::CommittedLane> {
     let lanes = group.into_iter().flat_map(|group| group.committed);
-    lanes.filter_map(|known| Some((Lane::try_from(known.lane.as_ref()?).ok()?, known))).collect()
+    lanes.filter_map(|committed| Some((Lane::try_from(committed.lane.as_ref()?).ok()?, committed))).collect()
 }
 
 /// The committed positions, and for other lanes the start that was chosen when the group was created or reset.
@@ -135,6 +135,6 @@ pub(super) fn positions(group: Option<v1::Group>) -> BTreeMap<Lane, v1::Committe
 }
 
 /// Runs futures with bounded concurrency and returns their outputs in order.
-pub(super) fn at_once<F: Future>(all: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
-    stream::iter(all).buffered(AT_ONCE).collect()
+pub(super) fn run_concurrently<F: Future>(calls: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
+    stream::iter(calls).buffered(MAX_CONCURRENT_CALLS).collect()
 }

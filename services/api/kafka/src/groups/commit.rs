@@ -13,28 +13,28 @@ use kafka_protocol::messages::offset_commit_response::{
 };
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, TopicName};
 use meridian_coordination::kafka::assignors::TopicPartition;
-use meridian_coordination::kafka::classic::Who;
+use meridian_coordination::kafka::classic::MemberIds;
 use meridian_types::{Cursor, Lane, Offset, StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::bus_groups::{at_once, stream_ref};
-use super::kept;
-use super::notes::{self, Committed};
+use super::bus_groups::{run_concurrently, stream_ref};
+use super::owned_str;
+use super::notes::{self, CommittedOffset};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
-use crate::coordinator::seat::{Place, Seat};
+use crate::coordinator::seat::{ProxyStatus, ProxyMember};
 use crate::session::Session;
 use crate::topic::find;
 use crate::topic::names::Topic;
 use crate::{Caller, refusals};
 
 /// How long a commit waits for the proxy member to join the native group.
-const PLACED_WITHIN: Duration = Duration::from_secs(5);
+const PROXY_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of commit attempts, each with the proxy member's latest state.
-const TRIES: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 
 /// The offsets to commit for one stream: the next offset and a metadata note per lane.
-pub(super) struct Positions {
+pub(super) struct StreamOffsets {
     pub stream: StreamId,
     pub name: StreamName,
     pub lanes: BTreeMap<Lane, (Offset, String)>,
@@ -46,11 +46,11 @@ pub(crate) async fn offset_commit<C: Caller>(
     _version: i16,
     request: OffsetCommitRequest,
 ) -> OffsetCommitResponse {
-    let asked = Asked::of(session.caller(), &request).await;
-    let kept = keep_all(session, &asked).await;
-    let refused =
-        |lane: &Lane| kept.as_ref().map_or_else(|error| Some(*error), |refused| refused.get(lane).copied());
-    let topics = asked.codes(refused).map(|(name, partitions)| {
+    let resolved = ResolvedCommit::resolve(session.caller(), &request).await;
+    let result = commit_all(session, &resolved).await;
+    let errors =
+        |lane: &Lane| result.as_ref().map_or_else(|error| Some(*error), |errors| errors.get(lane).copied());
+    let topics = resolved.error_codes(errors).map(|(name, partitions)| {
         let partition = |(index, code)| {
             OffsetCommitResponsePartition::default().with_partition_index(index).with_error_code(code)
         };
@@ -61,50 +61,50 @@ pub(crate) async fn offset_commit<C: Caller>(
 }
 
 /// A commit request whose topics have been looked up.
-pub(super) struct Asked<'a> {
+pub(super) struct ResolvedCommit<'a> {
     request: &'a OffsetCommitRequest,
-    found: Vec<Result<Topic, ApiError>>,
+    topics: Vec<Result<Topic, ApiError>>,
     /// The lane or error of each requested partition, by topic.
     lanes: Vec<Vec<Result<Lane, ResponseError>>>,
 }
 
 /// The group's name, the group if it has members on this node, and the offsets by stream.
-type Admitted<C> = (GroupName, Option<Arc<Group<C>>>, Vec<Positions>);
+type ValidatedCommit<C> = (GroupName, Option<Arc<Group<C>>>, Vec<StreamOffsets>);
 
-impl<'a> Asked<'a> {
-    pub async fn of<C: Caller>(caller: &C, request: &'a OffsetCommitRequest) -> Self {
-        let found = request.topics.iter().map(|topic| find::by_name(caller, &topic.name)).collect();
-        let found: Vec<Result<Topic, ApiError>> = at_once(found).await;
-        let lanes = request.topics.iter().zip(&found).map(lanes_of).collect();
-        Self { request, found, lanes }
+impl<'a> ResolvedCommit<'a> {
+    pub async fn resolve<C: Caller>(caller: &C, request: &'a OffsetCommitRequest) -> Self {
+        let resolved_topic = request.topics.iter().map(|topic| find::by_name(caller, &topic.name)).collect();
+        let resolved_topic: Vec<Result<Topic, ApiError>> = run_concurrently(resolved_topic).await;
+        let lanes = request.topics.iter().zip(&resolved_topic).map(resolve_lanes).collect();
+        Self { request, topics: resolved_topic, lanes }
     }
 
     /// Returns the offsets to commit. With `check_membership`, also checks that the sender may commit now.
     ///
     /// # Errors
     /// The Kafka error to return to the client.
-    pub async fn admit<C: Caller>(
+    pub async fn validate<C: Caller>(
         &self,
         session: &Session<C>,
-        checks_member: bool,
-    ) -> Result<Admitted<C>, ResponseError> {
-        let Self { request, found, lanes } = self;
-        let name = GroupName::of(session.caller(), &request.group_id)?;
-        let (mut by_stream, mut partitions) = (BTreeMap::<StreamId, Positions>::new(), Vec::new());
-        for ((topic, found), lanes) in request.topics.iter().zip(found).zip(lanes) {
+        check_membership: bool,
+    ) -> Result<ValidatedCommit<C>, ResponseError> {
+        let Self { request, topics: resolved_topic, lanes } = self;
+        let name = GroupName::resolve(session.caller(), &request.group_id)?;
+        let (mut by_stream, mut partitions) = (BTreeMap::<StreamId, StreamOffsets>::new(), Vec::new());
+        for ((topic, resolved_topic), lanes) in request.topics.iter().zip(resolved_topic).zip(lanes) {
             // The internal topic has no events. Pattern subscribers commit it along with other topics, so ignore it
             // instead of failing.
-            let Some(found) = found.as_ref().ok().filter(|found| !found.is_internal()) else { continue };
-            let stream = found.stream();
-            let all = by_stream.entry(stream.id).or_insert_with(|| Positions {
+            let Some(resolved_topic) = resolved_topic.as_ref().ok().filter(|resolved_topic| !resolved_topic.is_internal()) else { continue };
+            let stream = resolved_topic.stream();
+            let offsets = by_stream.entry(stream.id).or_insert_with(|| StreamOffsets {
                 stream: stream.id,
                 name: stream.name.clone(),
                 lanes: BTreeMap::new(),
             });
             for (partition, lane) in topic.partitions.iter().zip(lanes) {
                 let Ok(lane) = lane else { continue };
-                all.lanes.insert(*lane, notes::kept(committed(partition)));
-                partitions.push(TopicPartition { topic: found.id(), partition: partition.partition_index });
+                offsets.lanes.insert(*lane, notes::encode(committed(partition)));
+                partitions.push(TopicPartition { topic: resolved_topic.id(), partition: partition.partition_index });
             }
         }
         // Without a member, the stored seat of a group that is not loaded rejects the commit.
@@ -112,17 +112,17 @@ impl<'a> Asked<'a> {
             session.groups().load(session.caller(), &name).await?;
         }
         // A tool that is not a member commits through the group that reads these streams.
-        let reads = |group: &Arc<Group<C>>| by_stream.keys().any(|stream| group.seat(*stream).is_some());
+        let reads_stream = |group: &Arc<Group<C>>| by_stream.keys().any(|stream| group.proxy(*stream).is_some());
         let group = session.groups().find(&name, session.caller(), &request.member_id);
-        let group = group.or_else(|| session.groups().all(&name).into_iter().find(reads));
+        let group = group.or_else(|| session.groups().with_name(&name).into_iter().find(reads_stream));
         let generation = request.generation_id_or_member_epoch;
-        let who = Who {
-            member: kept(&request.member_id),
-            instance: request.group_instance_id.as_deref().map(kept),
+        let identity = MemberIds {
+            member: owned_str(&request.member_id),
+            instance: request.group_instance_id.as_deref().map(owned_str),
         };
         match &group {
-            _ if !checks_member => {}
-            Some(group) => group.check_commit(&who, generation, &partitions)?,
+            _ if !check_membership => {}
+            Some(group) => group.check_commit(&identity, generation, &partitions)?,
             None if generation < 0 => {}
             None => return Err(ResponseError::UnknownMemberId),
         }
@@ -131,13 +131,13 @@ impl<'a> Asked<'a> {
     }
 
     /// Returns the error code of each partition, grouped by topic.
-    pub fn codes(
+    pub fn error_codes(
         &self,
-        refused: impl Fn(&Lane) -> Option<ResponseError>,
+        errors: impl Fn(&Lane) -> Option<ResponseError>,
     ) -> impl Iterator<Item = (TopicName, Vec<(i32, i16)>)> {
         self.request.topics.iter().zip(&self.lanes).map(move |(topic, lanes)| {
             let partitions = topic.partitions.iter().zip(lanes).map(|(partition, lane)| {
-                let error = lane.map_or_else(Some, |lane| refused(&lane));
+                let error = lane.map_or_else(Some, |lane| errors(&lane));
                 (partition.partition_index, error.map_or(0, |error| error.code()))
             });
             (topic.name.clone(), partitions.collect())
@@ -145,49 +145,49 @@ impl<'a> Asked<'a> {
     }
 }
 
-fn committed(partition: &OffsetCommitRequestPartition) -> Committed<'_> {
-    Committed {
+fn committed(partition: &OffsetCommitRequestPartition) -> CommittedOffset<'_> {
+    CommittedOffset {
         offset: partition.committed_offset,
         epoch: partition.committed_leader_epoch,
         metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
     }
 }
 
-fn lanes_of(
-    (topic, found): (&OffsetCommitRequestTopic, &Result<Topic, ApiError>),
+fn resolve_lanes(
+    (topic, resolved_topic): (&OffsetCommitRequestTopic, &Result<Topic, ApiError>),
 ) -> Vec<Result<Lane, ResponseError>> {
     let lane = |partition: &OffsetCommitRequestPartition| {
-        let found = found.as_ref().map_err(refusals::error)?;
+        let resolved_topic = resolved_topic.as_ref().map_err(refusals::error)?;
         if !notes::is_storable(committed(partition)) {
             return Err(ResponseError::OffsetMetadataTooLarge);
         }
-        found.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)
+        resolved_topic.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)
     };
     topic.partitions.iter().map(lane).collect()
 }
 
 /// Commits the offsets of all streams. Returns the errors of the lanes that failed.
-async fn keep_all<C: Caller>(
+async fn commit_all<C: Caller>(
     session: &Session<C>,
-    asked: &Asked<'_>,
+    resolved: &ResolvedCommit<'_>,
 ) -> Result<BTreeMap<Lane, ResponseError>, ResponseError> {
-    let (name, group, all) = asked.admit(session, true).await?;
-    let kept =
-        all.iter().map(|positions| keep(session.caller(), group.as_deref(), &name, positions)).collect();
-    let mut refused = BTreeMap::new();
-    for (positions, kept) in all.iter().zip(at_once(kept).await) {
+    let (name, group, streams) = resolved.validate(session, true).await?;
+    let result =
+        streams.iter().map(|positions| commit_stream(session.caller(), group.as_deref(), &name, positions)).collect();
+    let mut errors = BTreeMap::new();
+    for (positions, result) in streams.iter().zip(run_concurrently(result).await) {
         let lanes = positions.lanes.keys().copied();
-        match kept {
+        match result {
             // These partitions belong to native members or to the next coordinator.
-            Ok(lost) => refused.extend(
+            Ok(lost) => errors.extend(
                 lanes
                     .filter(|lane| lost.contains(&lane.partition.0))
                     .map(|lane| (lane, ResponseError::UnknownMemberId)),
             ),
-            Err(error) => refused.extend(lanes.map(|lane| (lane, refusals::of_group(&error)))),
+            Err(error) => errors.extend(lanes.map(|lane| (lane, refusals::group_error(&error)))),
         }
     }
-    Ok(refused)
+    Ok(errors)
 }
 
 /// Commits one stream's offsets as the group's proxy member, or without a member if there is none. Returns the
@@ -195,23 +195,23 @@ async fn keep_all<C: Caller>(
 ///
 /// # Errors
 /// A backend call fails.
-pub(super) async fn keep<C: Caller>(
+pub(super) async fn commit_stream<C: Caller>(
     caller: &C,
     group: Option<&Group<C>>,
     name: &GroupName,
-    positions: &Positions,
+    positions: &StreamOffsets,
 ) -> Result<BTreeSet<u32>, ApiError> {
     let partitions: BTreeSet<u32> = positions.lanes.keys().map(|lane| lane.partition.0).collect();
     let mut lost = partitions.clone();
-    for _ in 0..TRIES {
-        let seat: Option<Arc<Seat>> = group.and_then(|group| group.seat(positions.stream));
-        let placed = match &seat {
-            Some(seat) => seat.until(|place| place.lets_commit(&partitions), PLACED_WITHIN).await,
-            None => (String::new(), Place::Free),
+    for _ in 0..MAX_ATTEMPTS {
+        let proxy: Option<Arc<ProxyMember>> = group.and_then(|group| group.proxy(positions.stream));
+        let proxy_state = match &proxy {
+            Some(proxy) => proxy.wait_for(|status| status.allows_commit(&partitions), PROXY_JOIN_TIMEOUT).await,
+            None => (String::new(), ProxyStatus::Released),
         };
-        let (member, epochs) = match placed {
-            (member, Place::Taken { epochs, .. }) => (member, epochs),
-            (_, Place::Free) => Default::default(),
+        let (member, epochs) = match proxy_state {
+            (member, ProxyStatus::Joined { epochs, .. }) => (member, epochs),
+            (_, ProxyStatus::Released) => Default::default(),
             _ => {
                 return Err(ApiError::new(
                     Reason::NotReady,
@@ -219,18 +219,18 @@ pub(super) async fn keep<C: Caller>(
                 ));
             }
         };
-        let is_nobodys = member.is_empty();
-        let request = request(name, positions, member, &partitions, &epochs);
-        let kept = caller.call(request).await?;
-        if kept.lost.is_empty() {
+        let has_no_member = member.is_empty();
+        let request = commit_request(name, positions, member, &partitions, &epochs);
+        let response = caller.call(request).await?;
+        if response.lost.is_empty() {
             return Ok(BTreeSet::new());
         }
         if group.is_some_and(Group::is_unloaded) || name.has_moved(caller) {
             // The member still has its partitions at the new coordinator.
             return Err(ApiError::new(Reason::NotLeader, "another node now coordinates the group"));
         }
-        lost = kept.lost.into_iter().collect();
-        if is_nobodys {
+        lost = response.lost.into_iter().collect();
+        if has_no_member {
             // The stream's native group may not exist yet.
             let create = v1::CreateGroupRequest {
                 stream: Some(stream_ref(positions.name.as_str())),
@@ -243,9 +243,9 @@ pub(super) async fn keep<C: Caller>(
     Ok(lost)
 }
 
-fn request(
+fn commit_request(
     name: &GroupName,
-    positions: &Positions,
+    positions: &StreamOffsets,
     member: String,
     partitions: &BTreeSet<u32>,
     epochs: &BTreeMap<u32, u64>,

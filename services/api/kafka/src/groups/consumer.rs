@@ -15,42 +15,42 @@ use kafka_protocol::messages::{
     ConsumerGroupHeartbeatResponse, TopicName,
 };
 use meridian_coordination::kafka::assignors::{Assignor, TopicPartition};
-use meridian_coordination::kafka::classic::Who;
-use meridian_coordination::kafka::modern::{AWAY, Beat, Matched, Member, Told};
+use meridian_coordination::kafka::classic::MemberIds;
+use meridian_coordination::kafka::modern::{STATIC_LEAVE_EPOCH, Heartbeat, PatternMatch, Member, HeartbeatResponse};
 use uuid::Uuid;
 
-use super::{by_topic, kept, rights, text};
+use super::{partitions_by_topic, owned_str, rights, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
 use crate::session::Session;
-use crate::topic::pattern::BadPattern;
+use crate::topic::pattern::PatternError;
 use crate::topic::{find, names};
 
 /// The epoch that a member sends to leave the group.
-const LEAVES: i32 = -1;
+const LEAVE_EPOCH: i32 = -1;
 
 /// A Kafka error code, with a message if the code alone is unclear.
-struct Refused {
+struct HeartbeatError {
     error: ResponseError,
     message: Option<String>,
 }
 
-impl From<ResponseError> for Refused {
+impl From<ResponseError> for HeartbeatError {
     fn from(error: ResponseError) -> Self {
-        let others = "the group has members that use the classic protocol: stop those members first";
-        Self { error, message: (error == ResponseError::GroupIdNotFound).then(|| others.to_owned()) }
+        let hint = "the group has members that use the classic protocol: stop those members first";
+        Self { error, message: (error == ResponseError::GroupIdNotFound).then(|| hint.to_owned()) }
     }
 }
 
-impl From<BadPattern> for Refused {
-    fn from(why: BadPattern) -> Self {
-        Self { error: ResponseError::InvalidRegularExpression, message: Some(why.to_string()) }
+impl From<PatternError> for HeartbeatError {
+    fn from(error: PatternError) -> Self {
+        Self { error: ResponseError::InvalidRegularExpression, message: Some(error.to_string()) }
     }
 }
 
-fn invalid(message: &str) -> Refused {
-    Refused { error: ResponseError::InvalidRequest, message: Some(message.to_owned()) }
+fn invalid_request(message: &str) -> HeartbeatError {
+    HeartbeatError { error: ResponseError::InvalidRequest, message: Some(message.to_owned()) }
 }
 
 /// Handles ConsumerGroupHeartbeat.
@@ -61,134 +61,134 @@ pub(crate) async fn consumer_group_heartbeat<C: Caller>(
 ) -> ConsumerGroupHeartbeatResponse {
     let response = ConsumerGroupHeartbeatResponse::default();
     // Older clients expect the server to generate the member id.
-    let is_nameless = request.member_id.is_empty() && request.member_epoch == 0;
-    let member = if is_nameless { Uuid::new_v4().to_string().into() } else { kept(&request.member_id) };
-    match hear(session, &member, &request).await {
-        Ok(told) => response
-            .with_member_id(Some(text(member)))
-            .with_member_epoch(told.epoch)
-            .with_heartbeat_interval_ms(i32::try_from(told.next.as_millis()).unwrap_or(i32::MAX))
-            .with_assignment(told.has.map(|has| {
-                let own = by_topic(has.iter()).into_iter();
-                let own =
-                    own.map(|(id, own)| TopicPartitions::default().with_topic_id(id).with_partitions(own));
-                Assignment::default().with_topic_partitions(own.collect())
+    let needs_id = request.member_id.is_empty() && request.member_epoch == 0;
+    let member = if needs_id { Uuid::new_v4().to_string().into() } else { owned_str(&request.member_id) };
+    match handle_heartbeat(session, &member, &request).await {
+        Ok(result) => response
+            .with_member_id(Some(str_bytes(member)))
+            .with_member_epoch(result.epoch)
+            .with_heartbeat_interval_ms(i32::try_from(result.heartbeat_interval.as_millis()).unwrap_or(i32::MAX))
+            .with_assignment(result.assignment.map(|assignment| {
+                let partitions = partitions_by_topic(assignment.iter()).into_iter();
+                let partitions =
+                    partitions.map(|(id, partitions)| TopicPartitions::default().with_topic_id(id).with_partitions(partitions));
+                Assignment::default().with_topic_partitions(partitions.collect())
             })),
-        Err(Refused { error, message }) => {
-            response.with_error_code(error.code()).with_error_message(message.map(text))
+        Err(HeartbeatError { error, message }) => {
+            response.with_error_code(error.code()).with_error_message(message.map(str_bytes))
         }
     }
 }
 
-async fn hear<C: Caller>(
+async fn handle_heartbeat<C: Caller>(
     session: &Session<C>,
     member: &Arc<str>,
     request: &ConsumerGroupHeartbeatRequest,
-) -> Result<Told, Refused> {
-    let name = GroupName::of(session.caller(), &request.group_id)?;
-    let (epoch, joins) = (request.member_epoch, request.member_epoch == 0);
-    let who = Who { member: member.clone(), instance: request.instance_id.as_deref().map(kept) };
+) -> Result<HeartbeatResponse, HeartbeatError> {
+    let name = GroupName::resolve(session.caller(), &request.group_id)?;
+    let (epoch, is_join) = (request.member_epoch, request.member_epoch == 0);
+    let identity = MemberIds { member: member.clone(), instance: request.instance_id.as_deref().map(owned_str) };
     if member.is_empty() {
-        return Err(invalid(
+        return Err(invalid_request(
             "the member id is empty: the client must generate a member id and reuse it until the client exits",
         ));
     }
     let membership = session.groups().load(session.caller(), &name).await?;
-    if [LEAVES, AWAY].contains(&epoch) {
+    if [LEAVE_EPOCH, STATIC_LEAVE_EPOCH].contains(&epoch) {
         let group = session.groups().find(&name, session.caller(), member);
-        group.ok_or(ResponseError::UnknownMemberId)?.leave(&who, epoch == AWAY)?;
+        group.ok_or(ResponseError::UnknownMemberId)?.leave(&identity, epoch == STATIC_LEAVE_EPOCH)?;
         membership.save(session.caller()).await?;
-        return Ok(Told { epoch, has: None, next: Duration::ZERO });
+        return Ok(HeartbeatResponse { epoch, assignment: None, heartbeat_interval: Duration::ZERO });
     }
     if epoch < 0 {
-        return Err(invalid("invalid member epoch: expected the epoch from the last response, or 0 to join"));
+        return Err(invalid_request("invalid member epoch: expected the epoch from the last response, or 0 to join"));
     }
-    let says_what = request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
-    let says_all = request.rebalance_timeout_ms >= 0 && says_what;
-    if joins && !(says_all && request.topic_partitions.as_ref().is_some_and(Vec::is_empty)) {
-        return Err(invalid(
+    let has_subscription = request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
+    let is_full = request.rebalance_timeout_ms >= 0 && has_subscription;
+    if is_join && !(is_full && request.topic_partitions.as_ref().is_some_and(Vec::is_empty)) {
+        return Err(invalid_request(
             "a joining member must send its subscription, a rebalance timeout and an empty list of owned \
              partitions",
         ));
     }
     let assignor = match request.server_assignor.as_deref() {
-        Some(name) => Some(Assignor::of(name).ok_or(ResponseError::UnsupportedAssignor)?),
+        Some(name) => Some(Assignor::from_name(name).ok_or(ResponseError::UnsupportedAssignor)?),
         None => None,
     };
-    let (named, matched) = reads(session, &name, member, request).await?;
-    let all = named.iter().chain(matched.iter().flat_map(|matched| &*matched.names));
-    let all: Vec<&str> = all.map(|name| &**name).collect();
-    let guest = rights::guest(session, &name, member, &all).await?;
+    let (topic_names, pattern_match) = resolve_subscription(session, &name, member, request).await?;
+    let all_topics = topic_names.iter().chain(pattern_match.iter().flat_map(|pattern_match| &*pattern_match.topic_names));
+    let all_topics: Vec<&str> = all_topics.map(|name| &**name).collect();
+    let context = rights::authorize_member(session, &name, member, &all_topics).await?;
     let caller = session.caller();
-    let (mut topics, mut may_read) = (BTreeMap::new(), HashSet::new());
-    for name in all {
-        let topic = names::meant(name, |stream| caller.known(stream));
+    let (mut topics, mut readable) = (BTreeMap::new(), HashSet::new());
+    for name in all_topics {
+        let topic = names::resolve(name, |stream| caller.cached_stream(stream));
         if let Some(topic) =
-            topic.filter(|topic| topic.is_internal() || guest.streams.contains_key(&topic.stream().id))
+            topic.filter(|topic| topic.is_internal() || context.streams.contains_key(&topic.stream().id))
         {
             topics.insert(topic.id(), topic.stream().partitions.cast_signed());
-            may_read.insert(name);
+            readable.insert(name);
         }
     }
     // Drop the topics that the member can see but not read, so that they are not checked again until the metadata
     // changes.
-    let matched = matched.as_ref().map(|matched| {
-        let names = matched.names.iter().filter(|name| may_read.contains(&***name));
-        Matched { names: names.cloned().collect(), ..matched.clone() }
+    let pattern_match = pattern_match.as_ref().map(|pattern_match| {
+        let names = pattern_match.topic_names.iter().filter(|name| readable.contains(&***name));
+        PatternMatch { topic_names: names.cloned().collect(), ..pattern_match.clone() }
     });
-    let beat = Beat {
+    let heartbeat = Heartbeat {
         member: member.clone(),
         epoch,
-        instance: who.instance,
-        rack: request.rack_id.as_deref().map(kept),
-        client: kept(session.client_id()),
-        host: guest.host.clone(),
-        patience: u64::try_from(request.rebalance_timeout_ms).ok().map(Duration::from_millis),
+        instance: identity.instance,
+        rack: request.rack_id.as_deref().map(owned_str),
+        client: owned_str(session.client_id()),
+        host: context.host.clone(),
+        rebalance_timeout: u64::try_from(request.rebalance_timeout_ms).ok().map(Duration::from_millis),
         topics,
-        names: (joins || request.subscribed_topic_names.is_some()).then(|| named.clone()),
-        matched,
+        topic_names: (is_join || request.subscribed_topic_names.is_some()).then(|| topic_names.clone()),
+        pattern_match,
         assignor,
-        owns: request.topic_partitions.as_ref().map(|owns| {
-            let of = |owns: &OwnPartitions| {
-                let topic = owns.topic_id;
-                owns.partitions
+        owned: request.topic_partitions.as_ref().map(|owned| {
+            let to_partitions = |owned: &OwnPartitions| {
+                let topic = owned.topic_id;
+                owned.partitions
                     .iter()
                     .map(move |&partition| TopicPartition { topic, partition })
                     .collect::<Vec<_>>()
             };
-            owns.iter().flat_map(of).collect()
+            owned.iter().flat_map(to_partitions).collect()
         }),
     };
-    let group = membership.open(&guest.claims)?;
-    let response = group.hear(guest, beat).await?;
+    let group = membership.open(&context.claims)?;
+    let response = group.handle_heartbeat(context, heartbeat).await?;
     membership.save(caller).await?;
     Ok(response)
 }
 
 /// Returns a member's subscription by name and by pattern. Omitted fields keep their values, and an empty pattern
 /// removes the pattern.
-async fn reads<C: Caller>(
+async fn resolve_subscription<C: Caller>(
     session: &Session<C>,
     group: &GroupName,
     member: &Arc<str>,
     request: &ConsumerGroupHeartbeatRequest,
-) -> Result<(Vec<Arc<str>>, Option<Matched>), Refused> {
-    let of = |members: &Members| {
+) -> Result<(Vec<Arc<str>>, Option<PatternMatch>), HeartbeatError> {
+    let subscription = |members: &Members| {
         let Members::Modern(modern) = members else { return None };
-        modern.members().get(member).map(|member| (member.names.clone(), member.matched.clone()))
+        modern.members().get(member).map(|member| (member.topic_names.clone(), member.pattern_match.clone()))
     };
-    let (named, had) = if request.member_epoch == 0 {
+    let (topic_names, previous) = if request.member_epoch == 0 {
         (Vec::new(), None)
     } else {
         let group = session.groups().find(group, session.caller(), member);
-        group.and_then(|group| group.look(of)).ok_or(ResponseError::UnknownMemberId)?
+        group.and_then(|group| group.with_members(subscription)).ok_or(ResponseError::UnknownMemberId)?
     };
-    let said = request.subscribed_topic_names.as_ref();
-    let named = said.map_or(named, |names| names.iter().map(|name| kept(name)).collect());
-    let said = request.subscribed_topic_regex.as_deref().map(kept);
-    let pattern = said.or_else(|| had.as_ref().map(|had| had.pattern.clone()));
-    let Some(pattern) = pattern.filter(|pattern| !pattern.is_empty()) else { return Ok((named, None)) };
-    Ok((named, Some(session.groups().patterns.find(session.caller(), pattern, had).await?)))
+    let requested = request.subscribed_topic_names.as_ref();
+    let topic_names = requested.map_or(topic_names, |names| names.iter().map(|name| owned_str(name)).collect());
+    let requested = request.subscribed_topic_regex.as_deref().map(owned_str);
+    let pattern = requested.or_else(|| previous.as_ref().map(|previous| previous.pattern.clone()));
+    let Some(pattern) = pattern.filter(|pattern| !pattern.is_empty()) else { return Ok((topic_names, None)) };
+    Ok((topic_names, Some(session.groups().patterns.find(session.caller(), pattern, previous).await?)))
 }
 
 /// Handles ConsumerGroupDescribe.
@@ -199,58 +199,58 @@ pub(crate) async fn consumer_group_describe<C: Caller>(
 ) -> ConsumerGroupDescribeResponse {
     let mut groups = Vec::with_capacity(request.group_ids.len());
     for id in request.group_ids {
-        let shown = match describe(session, &id).await {
-            Ok(shown) => shown,
+        let described = match describe(session, &id).await {
+            Ok(described) => described,
             Err(error) => DescribedGroup::default().with_error_code(error.code()),
         };
-        groups.push(shown.with_group_id(id));
+        groups.push(described.with_group_id(id));
     }
     ConsumerGroupDescribeResponse::default().with_groups(groups)
 }
 
 async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ResponseError> {
     let caller = session.caller();
-    let name = GroupName::of(caller, id)?;
-    let of_members = |members: &Members| {
+    let name = GroupName::resolve(caller, id)?;
+    let describe_members = |members: &Members| {
         let Members::Modern(modern) = members else { return None };
-        let members = modern.members().iter().map(|(id, member)| shown(caller, id, member)).collect();
-        let shown = DescribedGroup::default()
-            .with_group_state(text(modern.state()))
+        let members = modern.members().iter().map(|(id, member)| describe_member(caller, id, member)).collect();
+        let described = DescribedGroup::default()
+            .with_group_state(str_bytes(modern.state()))
             .with_group_epoch(modern.epoch())
             .with_assignment_epoch(modern.epoch())
-            .with_assignor_name(text(modern.assignor().name()));
-        Some(shown.with_members(members))
+            .with_assignor_name(str_bytes(modern.assignor().name()));
+        Some(described.with_members(members))
     };
-    let visible = rights::permitted(session, rights::VIEW, &name).await?;
-    let merged = visible.iter().filter_map(|group| group.look(of_members)).reduce(|mut all, more| {
-        all.members.extend(more.members);
-        all
+    let visible = rights::permitted_groups(session, rights::VIEW, &name).await?;
+    let merged = visible.iter().filter_map(|group| group.with_members(describe_members)).reduce(|mut combined, other| {
+        combined.members.extend(other.members);
+        combined
     });
     // Clients fall back to DescribeGroups, which describes a classic group or rejects the request.
     merged.ok_or(ResponseError::GroupIdNotFound)
 }
 
-fn shown<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMember {
+fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMember {
     /// Kafka's member type code for the consumer protocol.
-    const MODERN: i8 = 1;
-    let partitions = |of: BTreeMap<Uuid, Vec<i32>>| {
-        let of = of.into_iter().filter_map(|(id, partitions)| {
-            let name = TopicName(text(find::by_id(caller, id)?.name()));
-            let shown = ShownPartitions::default().with_topic_id(id).with_topic_name(name);
-            Some(shown.with_partitions(partitions))
+    const CONSUMER_MEMBER_TYPE: i8 = 1;
+    let partitions = |topics: BTreeMap<Uuid, Vec<i32>>| {
+        let topics = topics.into_iter().filter_map(|(id, partitions)| {
+            let name = TopicName(str_bytes(find::by_id(caller, id)?.name()));
+            let described = ShownPartitions::default().with_topic_id(id).with_topic_name(name);
+            Some(described.with_partitions(partitions))
         });
-        ShownAssignment::default().with_topic_partitions(of.collect())
+        ShownAssignment::default().with_topic_partitions(topics.collect())
     };
     ShownMember::default()
-        .with_member_id(text(id))
-        .with_instance_id(member.instance.as_ref().map(text))
-        .with_rack_id(member.rack.as_ref().map(text))
+        .with_member_id(str_bytes(id))
+        .with_instance_id(member.instance.as_ref().map(str_bytes))
+        .with_rack_id(member.rack.as_ref().map(str_bytes))
         .with_member_epoch(member.epoch)
-        .with_client_id(text(&member.client))
-        .with_client_host(text(&member.host))
-        .with_subscribed_topic_names(member.names.iter().map(|name| TopicName(text(name))).collect())
-        .with_subscribed_topic_regex(member.matched.as_ref().map(|matched| text(&matched.pattern)))
-        .with_assignment(partitions(by_topic(member.has())))
-        .with_target_assignment(partitions(by_topic(member.target.iter())))
-        .with_member_type(MODERN)
+        .with_client_id(str_bytes(&member.client))
+        .with_client_host(str_bytes(&member.host))
+        .with_subscribed_topic_names(member.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect())
+        .with_subscribed_topic_regex(member.pattern_match.as_ref().map(|matched| str_bytes(&matched.pattern)))
+        .with_assignment(partitions(partitions_by_topic(member.assignment())))
+        .with_target_assignment(partitions(partitions_by_topic(member.target.iter())))
+        .with_member_type(CONSUMER_MEMBER_TYPE)
 }

@@ -16,9 +16,9 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_types::{Lane, Partition, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::bus_groups::{at_once, committed, get, list, positions, stream_of};
-use super::notes::{self, Committed, NO_EPOCH};
-use super::text;
+use super::bus_groups::{run_concurrently, committed, get, list, positions, stream_name};
+use super::notes::{self, CommittedOffset, NO_EPOCH};
+use super::str_bytes;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
 use crate::session::Session;
@@ -28,43 +28,43 @@ use crate::{Caller, StreamView, refusals, transactions};
 
 /// A topic and the partitions whose offsets are requested.
 #[derive(Clone)]
-struct Wanted {
+struct RequestedTopic {
     name: TopicName,
     partitions: Vec<i32>,
 }
 
 /// A group's offsets in one topic.
-struct Found {
+struct TopicOffsets {
     name: TopicName,
-    partitions: Vec<Position>,
+    partitions: Vec<PartitionOffset>,
 }
 
 /// A group's committed offset in one partition.
-struct Position {
+struct PartitionOffset {
     partition: i32,
     /// -1 if nothing was committed.
-    next: i64,
+    offset: i64,
     epoch: i32,
-    note: StrBytes,
+    metadata: StrBytes,
     error: i16,
 }
 
-impl Position {
-    fn none(partition: i32, error: i16) -> Self {
-        Self { partition, next: -1, epoch: NO_EPOCH, note: StrBytes::new(), error }
+impl PartitionOffset {
+    fn unset(partition: i32, error: i16) -> Self {
+        Self { partition, offset: -1, epoch: NO_EPOCH, metadata: StrBytes::new(), error }
     }
 
     /// Reports that an open transaction is about to change the offset. The client retries.
     fn unstable(partition: i32) -> Self {
-        Self::none(partition, ResponseError::UnstableOffsetCommit.code())
+        Self::unset(partition, ResponseError::UnstableOffsetCommit.code())
     }
 
-    fn of(topic: &Topic, partition: i32, known: &v1::CommittedLane) -> Self {
-        let Committed { offset, epoch, metadata } = notes::told(known.next, &known.note);
+    fn from_committed(topic: &Topic, partition: i32, entry: &v1::CommittedLane) -> Self {
+        let CommittedOffset { offset, epoch, metadata } = notes::decode(entry.next, &entry.note);
         // A client that gets an epoch asks where that epoch ends. A group that has moved here may be ahead of this
         // region's mirror; its members must wait for the rest, but would assume that the log was truncated.
-        let epoch = if topic.is_own() { epoch } else { NO_EPOCH };
-        Self { partition, next: offset, epoch, note: text(metadata), error: 0 }
+        let epoch = if topic.is_local() { epoch } else { NO_EPOCH };
+        Self { partition,  offset, epoch, metadata: str_bytes(metadata), error: 0 }
     }
 }
 
@@ -79,148 +79,148 @@ pub(crate) async fn offset_fetch<C: Caller>(
         let groups = request
             .groups
             .into_iter()
-            .map(|group| of_group(session, group, request.require_stable))
+            .map(|group| fetch_group(session, group, request.require_stable))
             .collect();
-        return response.with_groups(at_once(groups).await);
+        return response.with_groups(run_concurrently(groups).await);
     }
-    let wanted = request.topics.map(|topics| {
-        let wanted =
-            |topic: OffsetFetchRequestTopic| Wanted { name: topic.name, partitions: topic.partition_indexes };
-        topics.into_iter().map(wanted).collect::<Vec<Wanted>>()
+    let requested = request.topics.map(|topics| {
+        let requested =
+            |topic: OffsetFetchRequestTopic| RequestedTopic { name: topic.name, partitions: topic.partition_indexes };
+        topics.into_iter().map(requested).collect::<Vec<RequestedTopic>>()
     });
-    match fetch(session, &request.group_id, None, wanted.clone(), request.require_stable).await {
-        Ok(found) => response.with_topics(found.into_iter().map(topic).collect()),
+    match fetch(session, &request.group_id, None, requested.clone(), request.require_stable).await {
+        Ok(offsets) => response.with_topics(offsets.into_iter().map(topic_response).collect()),
         // Version 1 has no top-level error code.
         Err(error) if version == 1 => {
-            let none = |wanted: Wanted| {
-                let none = |partition| Position::none(partition, error.code());
-                let partitions = wanted.partitions.into_iter().map(none).collect();
-                topic(Found { name: wanted.name, partitions })
+            let failed = |requested: RequestedTopic| {
+                let failed = |partition| PartitionOffset::unset(partition, error.code());
+                let partitions = requested.partitions.into_iter().map(failed).collect();
+                topic_response(TopicOffsets { name: requested.name, partitions })
             };
-            response.with_topics(wanted.into_iter().flatten().map(none).collect())
+            response.with_topics(requested.into_iter().flatten().map(failed).collect())
         }
         Err(error) => response.with_error_code(error.code()),
     }
 }
 
-async fn of_group<C: Caller>(
+async fn fetch_group<C: Caller>(
     session: &Session<C>,
     group: OffsetFetchRequestGroup,
     only_stable: bool,
 ) -> OffsetFetchResponseGroup {
-    let wanted = group.topics.map(|topics| {
-        let wanted = |topic: OffsetFetchRequestTopics| Wanted {
+    let requested = group.topics.map(|topics| {
+        let requested = |topic: OffsetFetchRequestTopics| RequestedTopic {
             name: topic.name,
             partitions: topic.partition_indexes,
         };
-        topics.into_iter().map(wanted).collect()
+        topics.into_iter().map(requested).collect()
     });
     let member = group.member_id.as_deref().map(|member| (member, group.member_epoch));
-    let found = fetch(session, &group.group_id, member, wanted, only_stable).await;
+    let offsets = fetch(session, &group.group_id, member, requested, only_stable).await;
     let response = OffsetFetchResponseGroup::default().with_group_id(group.group_id);
-    let found = match found {
-        Ok(found) => found,
+    let offsets = match offsets {
+        Ok(offsets) => offsets,
         Err(error) => return response.with_error_code(error.code()),
     };
-    let topics = found.into_iter().map(|found| {
-        let partitions = found.partitions.into_iter().map(|known| {
+    let topics = offsets.into_iter().map(|offsets| {
+        let partitions = offsets.partitions.into_iter().map(|entry| {
             OffsetFetchResponsePartitions::default()
-                .with_partition_index(known.partition)
-                .with_committed_offset(known.next)
-                .with_committed_leader_epoch(known.epoch)
-                .with_metadata(Some(known.note))
-                .with_error_code(known.error)
+                .with_partition_index(entry.partition)
+                .with_committed_offset(entry.offset)
+                .with_committed_leader_epoch(entry.epoch)
+                .with_metadata(Some(entry.metadata))
+                .with_error_code(entry.error)
         });
-        OffsetFetchResponseTopics::default().with_name(found.name).with_partitions(partitions.collect())
+        OffsetFetchResponseTopics::default().with_name(offsets.name).with_partitions(partitions.collect())
     });
     response.with_topics(topics.collect())
 }
 
-fn topic(found: Found) -> OffsetFetchResponseTopic {
-    let partitions = found.partitions.into_iter().map(|known| {
+fn topic_response(offsets: TopicOffsets) -> OffsetFetchResponseTopic {
+    let partitions = offsets.partitions.into_iter().map(|entry| {
         OffsetFetchResponsePartition::default()
-            .with_partition_index(known.partition)
-            .with_committed_offset(known.next)
-            .with_committed_leader_epoch(known.epoch)
-            .with_metadata(Some(known.note))
-            .with_error_code(known.error)
+            .with_partition_index(entry.partition)
+            .with_committed_offset(entry.offset)
+            .with_committed_leader_epoch(entry.epoch)
+            .with_metadata(Some(entry.metadata))
+            .with_error_code(entry.error)
     });
-    OffsetFetchResponseTopic::default().with_name(found.name).with_partitions(partitions.collect())
+    OffsetFetchResponseTopic::default().with_name(offsets.name).with_partitions(partitions.collect())
 }
 
 async fn fetch<C: Caller>(
     session: &Session<C>,
     group: &str,
     member: Option<(&str, i32)>,
-    wanted: Option<Vec<Wanted>>,
+    requested: Option<Vec<RequestedTopic>>,
     only_stable: bool,
-) -> Result<Vec<Found>, ResponseError> {
+) -> Result<Vec<TopicOffsets>, ResponseError> {
     let caller = session.caller();
-    let name = GroupName::of(caller, group)?;
+    let name = GroupName::resolve(caller, group)?;
     if let Some((member, epoch)) = member.filter(|(_, epoch)| *epoch >= 0) {
         session.groups().load(caller, &name).await?;
         let group = session.groups().find(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
-        group.look(|members| match members {
+        group.with_members(|members| match members {
             Members::Modern(modern) => modern.check_fetch(member, epoch),
             // Classic members do not identify themselves in this request.
             Members::Classic(_) => Ok(()),
         })?;
     }
     // Check transactions before reading offsets, so that the offsets include any transaction that ends in between.
-    let moving = match only_stable {
-        true => transactions::moving(caller, name.name.as_str())
+    let unstable_lanes = match only_stable {
+        true => transactions::pending_offset_lanes(caller, name.name.as_str())
             .await
-            .map_err(|error| refusals::of_group(&error))?,
+            .map_err(|error| refusals::group_error(&error))?,
         false => Vec::new(),
     };
-    let Some(wanted) = wanted else {
-        return fetch_all(caller, &name, &moving).await.map_err(|error| refusals::of_group(&error));
+    let Some(requested) = requested else {
+        return fetch_all(caller, &name, &unstable_lanes).await.map_err(|error| refusals::group_error(&error));
     };
-    let topics = wanted.iter().map(|wanted| find::by_name(caller, &wanted.name)).collect();
-    let topics: Vec<Result<Topic, ApiError>> = at_once(topics).await;
-    let of_the_bus = topics.iter().flatten().filter(|topic| !topic.is_internal());
+    let topics = requested.iter().map(|requested| find::by_name(caller, &requested.name)).collect();
+    let topics: Vec<Result<Topic, ApiError>> = run_concurrently(topics).await;
+    let stream_topics = topics.iter().flatten().filter(|topic| !topic.is_internal());
     let streams: BTreeMap<StreamId, &Arc<StreamView>> =
-        of_the_bus.map(|topic| (topic.stream().id, topic.stream())).collect();
-    let groups = at_once(streams.values().map(|stream| resume_at(caller, stream, &name)).collect()).await;
+        stream_topics.map(|topic| (topic.stream().id, topic.stream())).collect();
+    let groups = run_concurrently(streams.values().map(|stream| resume_offsets(caller, stream, &name)).collect()).await;
     let mut by_stream: BTreeMap<StreamId, Result<BTreeMap<Lane, v1::CommittedLane>, ApiError>> =
         BTreeMap::from([(internal::ID, Ok(BTreeMap::new()))]);
     for (stream, group) in streams.into_keys().zip(groups) {
         if let Err(error) = &group
             && error.reason.is_passing()
         {
-            return Err(refusals::of_group(error));
+            return Err(refusals::group_error(error));
         }
         by_stream.insert(stream, group);
     }
-    let found = wanted.into_iter().zip(&topics).map(|(wanted, topic)| {
-        let known = topic.as_ref().map(|topic| (topic, &by_stream[&topic.stream().id]));
-        let position = |partition| match known {
-            Ok((topic, Ok(_))) if topic.lane(partition).is_some_and(|lane| moving.contains(&lane)) => {
-                Position::unstable(partition)
+    let offsets = requested.into_iter().zip(&topics).map(|(requested, topic)| {
+        let entry = topic.as_ref().map(|topic| (topic, &by_stream[&topic.stream().id]));
+        let position = |partition| match entry {
+            Ok((topic, Ok(_))) if topic.lane(partition).is_some_and(|lane| unstable_lanes.contains(&lane)) => {
+                PartitionOffset::unstable(partition)
             }
             Ok((topic, Ok(lanes))) => {
-                let known = topic.lane(partition).and_then(|lane| lanes.get(&lane));
-                known.map_or_else(
-                    || Position::none(partition, 0),
-                    |known| Position::of(topic, partition, known),
+                let entry = topic.lane(partition).and_then(|lane| lanes.get(&lane));
+                entry.map_or_else(
+                    || PartitionOffset::unset(partition, 0),
+                    |entry| PartitionOffset::from_committed(topic, partition, entry),
                 )
             }
-            Ok((_, Err(error))) => Position::none(partition, refusals::code(error)),
+            Ok((_, Err(error))) => PartitionOffset::unset(partition, refusals::code(error)),
             Err(error) if error.reason == Reason::PermissionDenied => {
-                Position::none(partition, refusals::code(error))
+                PartitionOffset::unset(partition, refusals::code(error))
             }
             // An unknown topic has no committed offset. Do not return an error, because clients would stop.
-            Err(_) => Position::none(partition, 0),
+            Err(_) => PartitionOffset::unset(partition, 0),
         };
-        Found { name: wanted.name, partitions: wanted.partitions.into_iter().map(position).collect() }
+        TopicOffsets { name: requested.name, partitions: requested.partitions.into_iter().map(position).collect() }
     });
-    Ok(found.collect())
+    Ok(offsets.collect())
 }
 
 /// A group's resume offsets in the lanes of a stream. For omitted lanes, the client applies its `auto.offset.reset`.
 ///
 /// A global group has a position in every lane. A lane may have been empty until a failover, and `latest` would skip what it has received since.
-async fn resume_at<C: Caller>(
+async fn resume_offsets<C: Caller>(
     caller: &C,
     stream: &Arc<StreamView>,
     name: &GroupName,
@@ -253,23 +253,23 @@ async fn resume_at<C: Caller>(
 }
 
 /// Returns all committed offsets of a group, except for deleted topics and those that the client may not see.
-async fn fetch_all<C: Caller>(caller: &C, name: &GroupName, moving: &[Lane]) -> Result<Vec<Found>, ApiError> {
+async fn fetch_all<C: Caller>(caller: &C, name: &GroupName, unstable_lanes: &[Lane]) -> Result<Vec<TopicOffsets>, ApiError> {
     let streams = list(caller, name.name.as_str()).await?;
-    let groups = streams.iter().map(|group| get(caller, stream_of(group), &name.name)).collect();
-    let mut topics: BTreeMap<String, Vec<Position>> = BTreeMap::new();
-    for group in at_once(groups).await {
-        for (lane, known) in committed(group?) {
+    let groups = streams.iter().map(|group| get(caller, stream_name(group), &name.name)).collect();
+    let mut topics: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
+    for group in run_concurrently(groups).await {
+        for (lane, entry) in committed(group?) {
             let Some(topic) = find::by_lane(caller, lane.stream, lane.origin) else { continue };
             let partition = lane.partition.0.cast_signed();
-            let position = if moving.contains(&lane) {
-                Position::unstable(partition)
+            let position = if unstable_lanes.contains(&lane) {
+                PartitionOffset::unstable(partition)
             } else {
-                Position::of(&topic, partition, &known)
+                PartitionOffset::from_committed(&topic, partition, &entry)
             };
             topics.entry(topic.name()).or_default().push(position);
         }
     }
-    let found =
-        topics.into_iter().map(|(name, partitions)| Found { name: TopicName(text(name)), partitions });
-    Ok(found.collect())
+    let offsets =
+        topics.into_iter().map(|(name, partitions)| TopicOffsets { name: TopicName(str_bytes(name)), partitions });
+    Ok(offsets.collect())
 }

@@ -4,16 +4,16 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
 
-use super::text;
+use super::str_bytes;
 use crate::session::Session;
 use crate::{Broker, Caller, group_ids, transactions};
 
 /// The coordinator key is a group id.
-const OF_GROUPS: i8 = 0;
+const KEY_TYPE_GROUP: i8 = 0;
 /// The coordinator key is a transactional id.
-const OF_TRANSACTIONS: i8 = 1;
+const KEY_TYPE_TRANSACTION: i8 = 1;
 /// Broker id in error responses.
-const NOBODY: BrokerId = BrokerId(-1);
+const NO_BROKER: BrokerId = BrokerId(-1);
 
 /// Handles FindCoordinator.
 pub(crate) async fn find_coordinator<C: Caller>(
@@ -21,35 +21,35 @@ pub(crate) async fn find_coordinator<C: Caller>(
     version: i16,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
-    let find = |key: &str| find(session.caller(), request.key_type, key);
+    let find = |key: &str| find_broker(session.caller(), request.key_type, key);
     let response = FindCoordinatorResponse::default();
     if version >= 4 {
-        let found = request.coordinator_keys.iter().map(|key| {
+        let coordinators = request.coordinator_keys.iter().map(|key| {
             let coordinator = Coordinator::default().with_key(key.clone());
             match find(key.as_str()) {
                 Ok(broker) => coordinator
                     .with_node_id(broker_id(&broker))
-                    .with_host(text(broker.host))
+                    .with_host(str_bytes(broker.host))
                     .with_port(broker.port.into())
                     .with_error_message(None),
                 Err((error, message)) => coordinator
-                    .with_node_id(NOBODY)
+                    .with_node_id(NO_BROKER)
                     .with_error_code(error.code())
-                    .with_error_message(Some(text(message))),
+                    .with_error_message(Some(str_bytes(message))),
             }
         });
-        return response.with_coordinators(found.collect());
+        return response.with_coordinators(coordinators.collect());
     }
     match find(request.key.as_str()) {
         Ok(broker) => response
             .with_node_id(broker_id(&broker))
-            .with_host(text(broker.host))
+            .with_host(str_bytes(broker.host))
             .with_port(broker.port.into())
             .with_error_message(None),
         Err((error, message)) => response
-            .with_node_id(NOBODY)
+            .with_node_id(NO_BROKER)
             .with_error_code(error.code())
-            .with_error_message(Some(text(message))),
+            .with_error_message(Some(str_bytes(message))),
     }
 }
 
@@ -57,10 +57,10 @@ fn broker_id(broker: &Broker) -> BrokerId {
     BrokerId(i32::try_from(broker.node.0).unwrap_or(i32::MAX))
 }
 
-fn find<C: Caller>(caller: &C, kind: i8, name: &str) -> Result<Broker, (ResponseError, String)> {
-    let name = match kind {
-        OF_GROUPS => name,
-        OF_TRANSACTIONS => transactions::COORDINATED_AS,
+fn find_broker<C: Caller>(caller: &C, key_type: i8, name: &str) -> Result<Broker, (ResponseError, String)> {
+    let name = match key_type {
+        KEY_TYPE_GROUP => name,
+        KEY_TYPE_TRANSACTION => transactions::COORDINATOR_KEY,
         _ => {
             return Err((
                 ResponseError::InvalidRequest,
@@ -70,7 +70,7 @@ fn find<C: Caller>(caller: &C, kind: i8, name: &str) -> Result<Broker, (Response
     };
     let name = group_ids::name_of(name).map_err(|error| (ResponseError::InvalidGroupId, error.message))?;
     let node = caller.coordinator(name.as_str());
-    let broker = caller.world().brokers.into_iter().find(|broker| Some(broker.node) == node);
+    let broker = caller.cluster_info().brokers.into_iter().find(|broker| Some(broker.node) == node);
     let message = "the group has no coordinator at the moment: try again";
     broker.ok_or_else(|| (ResponseError::CoordinatorNotAvailable, message.to_owned()))
 }

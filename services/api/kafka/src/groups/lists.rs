@@ -15,27 +15,27 @@ use kafka_protocol::messages::{
     ListGroupsResponse, TopicName,
 };
 use kafka_protocol::protocol::{Encodable as _, StrBytes};
-use meridian_coordination::kafka::modern::Modern;
+use meridian_coordination::kafka::modern::ConsumerGroup;
 use meridian_wire::v1;
 
-use super::bus_groups::{both, get, list, stream_of};
+use super::bus_groups::{list_all, get, list, stream_name};
 use super::share::has_members;
-use super::{CONSUMER, by_topic, rights, text};
+use super::{CONSUMER_PROTOCOL_TYPE, partitions_by_topic, rights, str_bytes};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
-use crate::coordinator::seat::INSTANCE;
+use crate::coordinator::seat::PROXY_INSTANCE_ID;
 use crate::session::Session;
 use crate::topic::{find, names};
 use crate::{Caller, group_ids, refusals};
 
 /// Group type and protocol type of share groups.
-const SHARE: &str = "share";
+const SHARE_TYPE: &str = "share";
 
 /// One group in a ListGroups response.
-struct Row {
+struct GroupListing {
     protocol_type: String,
     state: &'static str,
-    kind: &'static str,
+    group_type: &'static str,
 }
 
 /// Handles ListGroups. Clients query every node, so each lists only the groups that it coordinates.
@@ -44,61 +44,61 @@ pub(crate) async fn list_groups<C: Caller>(
     _version: i16,
     request: ListGroupsRequest,
 ) -> ListGroupsResponse {
-    let rows = match rows(session).await {
+    let rows = match collect_listings(session).await {
         Ok(rows) => rows,
         Err(error) => return ListGroupsResponse::default().with_error_code(error.code()),
     };
-    let is_one = |wanted: &[StrBytes], word: &str| {
-        wanted.is_empty() || wanted.iter().any(|wanted| wanted.eq_ignore_ascii_case(word))
+    let matches_filter = |filter: &[StrBytes], value: &str| {
+        filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
     };
-    let wanted = rows.into_iter().filter(|(_, row)| {
-        is_one(&request.states_filter, row.state) && is_one(&request.types_filter, row.kind)
+    let filter = rows.into_iter().filter(|(_, row)| {
+        matches_filter(&request.states_filter, row.state) && matches_filter(&request.types_filter, row.group_type)
     });
-    let listed = wanted.map(|(name, row)| {
+    let listed = filter.map(|(name, row)| {
         ListedGroup::default()
-            .with_group_id(GroupId(text(group_ids::id_of(&name))))
-            .with_protocol_type(text(row.protocol_type))
-            .with_group_state(text(row.state))
-            .with_group_type(text(row.kind))
+            .with_group_id(GroupId(str_bytes(group_ids::id_of(&name))))
+            .with_protocol_type(str_bytes(row.protocol_type))
+            .with_group_state(str_bytes(row.state))
+            .with_group_type(str_bytes(row.group_type))
     });
     ListGroupsResponse::default().with_groups(listed.collect())
 }
 
-async fn rows<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, Row>, ResponseError> {
+async fn collect_listings<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, GroupListing>, ResponseError> {
     let caller = session.caller();
-    let of_group = |error| refusals::of_group(&error);
-    let (me, tenant) = (caller.world().me, caller.tenant().map_err(of_group)?);
+    let group_error = |error| refusals::group_error(&error);
+    let (local_node, tenant) = (caller.cluster_info().local_node, caller.tenant().map_err(group_error)?);
     // Otherwise the backend would still count the proxy of a group whose last member has just left.
-    for group in session.groups().of(&tenant) {
-        group.until_left().await;
+    for group in session.groups().in_tenant(&tenant) {
+        group.wait_for_released_proxies().await;
     }
-    let mut rows: BTreeMap<String, Row> = BTreeMap::new();
-    let (groups, queues) = both(caller, "").await.map_err(of_group)?;
+    let mut rows: BTreeMap<String, GroupListing> = BTreeMap::new();
+    let (groups, queues) = list_all(caller, "").await.map_err(group_error)?;
     for group in groups {
-        if caller.coordinator(&group.group) != Some(me) {
+        if caller.coordinator(&group.group) != Some(local_node) {
             continue;
         }
-        let none = || Row { protocol_type: CONSUMER.to_owned(), state: "Empty", kind: "classic" };
-        let row = rows.entry(group.group).or_insert_with(none);
+        let empty_group = || GroupListing { protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(), state: "Empty", group_type: "classic" };
+        let row = rows.entry(group.group).or_insert_with(empty_group);
         if group.members > 0 {
             row.state = "Stable";
         }
     }
-    for group in session.groups().of(&tenant) {
-        let row = group.look(|members| match members {
-            _ if members.are_none() => None,
+    for group in session.groups().in_tenant(&tenant) {
+        let row = group.with_members(|members| match members {
+            _ if members.is_empty() => None,
             Members::Classic(classic) => {
                 let (protocol_type, state) = (classic.protocols().0.to_string(), classic.state());
-                Some(Row { protocol_type, state, kind: "classic" })
+                Some(GroupListing { protocol_type, state, group_type: "classic" })
             }
             Members::Modern(modern) => {
-                Some(Row { protocol_type: CONSUMER.to_owned(), state: modern.state(), kind: "consumer" })
+                Some(GroupListing { protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(), state: modern.state(), group_type: "consumer" })
             }
         });
         let name = group.name.name.to_string();
         // Hide groups whose native group the client may not see.
         let streams = group.streams();
-        let sees_stream = streams.iter().any(|stream| caller.known(stream.as_str()).is_some());
+        let sees_stream = streams.iter().any(|stream| caller.cached_stream(stream.as_str()).is_some());
         if let Some(row) = row
             && (rows.contains_key(&name) && sees_stream || streams.is_empty())
         {
@@ -107,10 +107,10 @@ async fn rows<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, Row>, 
     }
     for queue in queues {
         // Skip queues that another node coordinates.
-        let Ok(name) = GroupName::of(caller, &queue.group) else { continue };
+        let Ok(name) = GroupName::resolve(caller, &queue.group) else { continue };
         let state = if has_members(session, &name) { "Stable" } else { "Empty" };
         // Each name is listed once, and a consumer group takes precedence.
-        rows.entry(queue.group).or_insert(Row { protocol_type: SHARE.to_owned(), state, kind: SHARE });
+        rows.entry(queue.group).or_insert(GroupListing { protocol_type: SHARE_TYPE.to_owned(), state, group_type: SHARE_TYPE });
     }
     Ok(rows)
 }
@@ -123,119 +123,119 @@ pub(crate) async fn describe_groups<C: Caller>(
 ) -> DescribeGroupsResponse {
     let mut groups = Vec::with_capacity(request.groups.len());
     for id in request.groups {
-        let shown = match describe(session, &id).await {
-            Ok(shown) => shown,
+        let described = match describe(session, &id).await {
+            Ok(described) => described,
             Err(error) => DescribedGroup::default().with_error_code(error.code()),
         };
-        groups.push(shown.with_group_id(id));
+        groups.push(described.with_group_id(id));
     }
     DescribeGroupsResponse::default().with_groups(groups)
 }
 
 async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ResponseError> {
     let caller = session.caller();
-    let name = GroupName::of(caller, id)?;
-    let visible = rights::permitted(session, rights::VIEW, &name).await?;
-    let shown = visible.iter().filter_map(|group| group.look(|members| of_members(caller, members)));
-    let merged = shown.reduce(|mut all, more| {
-        all.members.extend(more.members);
-        all
+    let name = GroupName::resolve(caller, id)?;
+    let visible = rights::permitted_groups(session, rights::VIEW, &name).await?;
+    let described = visible.iter().filter_map(|group| group.with_members(|members| describe_members(caller, members)));
+    let merged = described.reduce(|mut combined, other| {
+        combined.members.extend(other.members);
+        combined
     });
     if let Some(merged) = merged {
         return Ok(merged);
     }
-    let of_group = |error| refusals::of_group(&error);
-    let listed = list(caller, name.name.as_str()).await.map_err(of_group)?;
+    let group_error = |error| refusals::group_error(&error);
+    let listed = list(caller, name.name.as_str()).await.map_err(group_error)?;
     if listed.is_empty() {
         if let Some(hidden) = session.groups().active(&name).pop() {
             rights::check_view(caller, &name, &hidden.streams()).await?;
         }
-        return Ok(DescribedGroup::default().with_group_state(text("Dead")));
+        return Ok(DescribedGroup::default().with_group_state(str_bytes("Dead")));
     }
     let mut members: BTreeMap<String, (String, Vec<TopicPartition>)> = BTreeMap::new();
     for group in listed.iter().filter(|group| group.members > 0) {
-        let stream = stream_of(group);
-        let Some(group) = get(caller, stream, &name.name).await.map_err(of_group)? else { continue };
+        let stream = stream_name(group);
+        let Some(group) = get(caller, stream, &name.name).await.map_err(group_error)? else { continue };
         let topics: Vec<String> = caller
-            .known(stream)
+            .cached_stream(stream)
             .map(|stream| names::all(&[stream]).into_keys().collect())
             .unwrap_or_default();
-        for member in group.members.iter().filter(|member| member.instance != INSTANCE) {
-            let (_, has) = members.entry(member.member.clone()).or_insert((member.host.clone(), Vec::new()));
-            has.extend(topics.iter().map(|topic| read_by(&group, member, topic)));
+        for member in group.members.iter().filter(|member| member.instance != PROXY_INSTANCE_ID) {
+            let (_, assigned) = members.entry(member.member.clone()).or_insert((member.host.clone(), Vec::new()));
+            assigned.extend(topics.iter().map(|topic| native_assignment(&group, member, topic)));
         }
     }
-    let shown = DescribedGroup::default()
-        .with_group_state(text(if members.is_empty() { "Empty" } else { "Stable" }))
-        .with_protocol_type(text(CONSUMER));
-    let members = members.into_iter().map(|(id, (host, has))| {
+    let described = DescribedGroup::default()
+        .with_group_state(str_bytes(if members.is_empty() { "Empty" } else { "Stable" }))
+        .with_protocol_type(str_bytes(CONSUMER_PROTOCOL_TYPE));
+    let members = members.into_iter().map(|(id, (host, assigned))| {
         DescribedGroupMember::default()
-            .with_member_id(text(id))
-            .with_client_host(text(host))
-            .with_member_assignment(assignment(has))
+            .with_member_id(str_bytes(id))
+            .with_client_host(str_bytes(host))
+            .with_member_assignment(encode_assignment(assigned))
     });
-    Ok(shown.with_members(members.collect()))
+    Ok(described.with_members(members.collect()))
 }
 
 /// Describes a group's Kafka members, or returns `None` if it has none. Newer tools use ConsumerGroupDescribe for
 /// consumer-protocol groups.
-fn of_members<C: Caller>(caller: &C, members: &Members) -> Option<DescribedGroup> {
+fn describe_members<C: Caller>(caller: &C, members: &Members) -> Option<DescribedGroup> {
     let classic = match members {
-        _ if members.are_none() => return None,
+        _ if members.is_empty() => return None,
         Members::Classic(classic) => classic,
-        Members::Modern(modern) => return Some(of_modern(caller, modern)),
+        Members::Modern(modern) => return Some(describe_consumer_group(caller, modern)),
     };
     let (protocol_type, protocol) = classic.protocols();
     let members = classic.members().iter().map(|(id, member)| {
         DescribedGroupMember::default()
-            .with_member_id(text(id))
-            .with_group_instance_id(member.instance.as_ref().map(text))
-            .with_client_id(text(&member.profile.client))
-            .with_client_host(text(&member.profile.host))
+            .with_member_id(str_bytes(id))
+            .with_group_instance_id(member.instance.as_ref().map(str_bytes))
+            .with_client_id(str_bytes(&member.profile.client))
+            .with_client_host(str_bytes(&member.profile.host))
             .with_member_metadata(member.metadata(protocol))
-            .with_member_assignment(member.share.clone())
+            .with_member_assignment(member.assignment.clone())
     });
-    let shown = DescribedGroup::default()
-        .with_group_state(text(classic.state()))
-        .with_protocol_type(text(protocol_type))
-        .with_protocol_data(text(protocol));
-    Some(shown.with_members(members.collect()))
+    let described = DescribedGroup::default()
+        .with_group_state(str_bytes(classic.state()))
+        .with_protocol_type(str_bytes(protocol_type))
+        .with_protocol_data(str_bytes(protocol));
+    Some(described.with_members(members.collect()))
 }
 
-fn of_modern<C: Caller>(caller: &C, modern: &Modern) -> DescribedGroup {
+fn describe_consumer_group<C: Caller>(caller: &C, modern: &ConsumerGroup) -> DescribedGroup {
     let members = modern.members().iter().map(|(id, member)| {
-        let has = by_topic(member.has()).into_iter().filter_map(|(id, partitions)| {
-            let name = TopicName(text(find::by_id(caller, id)?.name()));
+        let assigned = partitions_by_topic(member.assignment()).into_iter().filter_map(|(id, partitions)| {
+            let name = TopicName(str_bytes(find::by_id(caller, id)?.name()));
             Some(TopicPartition::default().with_topic(name).with_partitions(partitions))
         });
         DescribedGroupMember::default()
-            .with_member_id(text(id))
-            .with_group_instance_id(member.instance.as_ref().map(text))
-            .with_client_id(text(&member.client))
-            .with_client_host(text(&member.host))
-            .with_member_assignment(assignment(has.collect()))
+            .with_member_id(str_bytes(id))
+            .with_group_instance_id(member.instance.as_ref().map(str_bytes))
+            .with_client_id(str_bytes(&member.client))
+            .with_client_host(str_bytes(&member.host))
+            .with_member_assignment(encode_assignment(assigned.collect()))
     });
     DescribedGroup::default()
-        .with_group_state(text(modern.state()))
-        .with_protocol_type(text(CONSUMER))
-        .with_protocol_data(text(modern.assignor().name()))
+        .with_group_state(str_bytes(modern.state()))
+        .with_protocol_type(str_bytes(CONSUMER_PROTOCOL_TYPE))
+        .with_protocol_data(str_bytes(modern.assignor().name()))
         .with_members(members.collect())
 }
 
 /// Returns the partitions of a topic that a native member owns.
-fn read_by(group: &v1::Group, member: &v1::GroupMember, topic: &str) -> TopicPartition {
-    let its = group.partitions.iter().filter(|partition| partition.member == member.member);
-    let partitions = its.map(|partition| partition.partition.cast_signed()).collect();
-    TopicPartition::default().with_topic(TopicName(text(topic))).with_partitions(partitions)
+fn native_assignment(group: &v1::Group, member: &v1::GroupMember, topic: &str) -> TopicPartition {
+    let owned = group.partitions.iter().filter(|partition| partition.member == member.member);
+    let partitions = owned.map(|partition| partition.partition.cast_signed()).collect();
+    TopicPartition::default().with_topic(TopicName(str_bytes(topic))).with_partitions(partitions)
 }
 
 /// Encodes an assignment in the format that Kafka group leaders use.
-fn assignment(has: Vec<TopicPartition>) -> Bytes {
+fn encode_assignment(assigned: Vec<TopicPartition>) -> Bytes {
     const VERSION: i16 = 0;
     let mut bytes = BytesMut::new();
     bytes.put_i16(VERSION);
-    let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(has);
+    let assignment = ConsumerProtocolAssignment::default().with_assigned_partitions(assigned);
     // Encoding fails only for over-long strings, which topic names never are.
-    let is_written = assignment.encode(&mut bytes, VERSION).is_ok();
-    if is_written { bytes.freeze() } else { Bytes::new() }
+    let is_encoded = assignment.encode(&mut bytes, VERSION).is_ok();
+    if is_encoded { bytes.freeze() } else { Bytes::new() }
 }

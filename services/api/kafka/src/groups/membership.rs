@@ -13,10 +13,10 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use meridian_coordination::kafka::claims::Claim;
-use meridian_coordination::kafka::classic::{Answer, Ask, Join, Profile, Protocol, Who};
+use meridian_coordination::kafka::classic::{GroupResponse, GroupRequest, JoinRequest, MemberProfile, Protocol, MemberIds};
 use uuid::Uuid;
 
-use super::{CONSUMER, code, kept, rights, text};
+use super::{CONSUMER_PROTOCOL_TYPE, error_code, owned_str, rights, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
@@ -24,36 +24,36 @@ use crate::messages;
 use crate::session::Session;
 
 /// Session timeouts that clients may request.
-const SESSION: std::ops::RangeInclusive<i32> = 1_000..=1_800_000;
+const SESSION_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<i32> = 1_000..=1_800_000;
 
-fn who(member: &str, instance: Option<&StrBytes>) -> Who {
-    Who {
-        member: kept(member),
-        instance: instance.filter(|instance| !instance.is_empty()).map(|name| kept(name)),
+fn member_identity(member: &str, instance: Option<&StrBytes>) -> MemberIds {
+    MemberIds {
+        member: owned_str(member),
+        instance: instance.filter(|instance| !instance.is_empty()).map(|name| owned_str(name)),
     }
 }
 
 /// Passes a request to the member's group, and returns the answer once the change is stored.
-async fn ask<C: Caller>(session: &Session<C>, group: &str, member: &str, ask: Ask) -> Answer {
+async fn send_to_group<C: Caller>(session: &Session<C>, group: &str, member: &str, request: GroupRequest) -> GroupResponse {
     let caller = session.caller();
     let answer = async {
-        let name = GroupName::of(caller, group)?;
+        let name = GroupName::resolve(caller, group)?;
         let membership = session.groups().load(caller, &name).await?;
         let group = session.groups().find(&name, caller, member).ok_or(ResponseError::UnknownMemberId)?;
-        let is_heartbeat = matches!(ask, Ask::Beat { .. });
-        let answer = group.ask(ask).await;
+        let is_heartbeat = matches!(request, GroupRequest::Heartbeat { .. });
+        let answer = group.handle_classic(request).await;
         if !is_heartbeat {
             membership.save(caller).await?;
         }
         Ok::<_, ResponseError>(answer)
     };
-    answer.await.unwrap_or_else(Answer::Refused)
+    answer.await.unwrap_or_else(GroupResponse::Rejected)
 }
 
-fn done(answer: Answer) -> Result<(), ResponseError> {
-    match answer {
-        Answer::Done => Ok(()),
-        Answer::Refused(refused) => Err(refused),
+fn into_result(outcome: GroupResponse) -> Result<(), ResponseError> {
+    match outcome {
+        GroupResponse::Done => Ok(()),
+        GroupResponse::Rejected(error) => Err(error),
         _ => Err(ResponseError::UnknownServerError),
     }
 }
@@ -65,27 +65,27 @@ pub(crate) async fn join_group<C: Caller>(
     request: JoinGroupRequest,
 ) -> JoinGroupResponse {
     let response = JoinGroupResponse::default().with_member_id(request.member_id.clone());
-    match join(session, version, &request).await.unwrap_or_else(Answer::Refused) {
-        Answer::Joined(joined) => {
-            let members = joined.members.into_iter().map(|(who, metadata)| {
+    match join(session, version, &request).await.unwrap_or_else(GroupResponse::Rejected) {
+        GroupResponse::JoinResult(joined) => {
+            let members = joined.members.into_iter().map(|(identity, metadata)| {
                 JoinGroupResponseMember::default()
-                    .with_member_id(text(who.member))
-                    .with_group_instance_id(who.instance.map(text))
+                    .with_member_id(str_bytes(identity.member))
+                    .with_group_instance_id(identity.instance.map(str_bytes))
                     .with_metadata(metadata)
             });
             response
                 .with_generation_id(joined.generation)
-                .with_protocol_type(Some(text(joined.protocol_type)))
-                .with_protocol_name(Some(text(joined.protocol)))
-                .with_leader(text(joined.leader))
-                .with_skip_assignment(joined.skips)
-                .with_member_id(text(joined.member))
+                .with_protocol_type(Some(str_bytes(joined.protocol_type)))
+                .with_protocol_name(Some(str_bytes(joined.protocol)))
+                .with_leader(str_bytes(joined.leader))
+                .with_skip_assignment(joined.skip_assignment)
+                .with_member_id(str_bytes(joined.member))
                 .with_members(members.collect())
         }
-        Answer::Named(id) => {
-            response.with_member_id(text(id)).with_error_code(ResponseError::MemberIdRequired.code())
+        GroupResponse::MemberIdRequired(id) => {
+            response.with_member_id(str_bytes(id)).with_error_code(ResponseError::MemberIdRequired.code())
         }
-        answer => response.with_error_code(code(done(answer))),
+        outcome => response.with_error_code(error_code(into_result(outcome))),
     }
 }
 
@@ -93,56 +93,56 @@ async fn join<C: Caller>(
     session: &Session<C>,
     version: i16,
     request: &JoinGroupRequest,
-) -> Result<Answer, ResponseError> {
-    let name = GroupName::of(session.caller(), &request.group_id)?;
-    if !SESSION.contains(&request.session_timeout_ms) {
+) -> Result<GroupResponse, ResponseError> {
+    let name = GroupName::resolve(session.caller(), &request.group_id)?;
+    if !SESSION_TIMEOUT_RANGE_MS.contains(&request.session_timeout_ms) {
         return Err(ResponseError::InvalidSessionTimeout);
     }
     let millis = |millis: i32| Duration::from_millis(u64::try_from(millis).unwrap_or_default());
     // Version 0 uses the session timeout as the rebalance timeout.
-    let patience = if request.rebalance_timeout_ms > 0 {
+    let rebalance_timeout_ms = if request.rebalance_timeout_ms > 0 {
         request.rebalance_timeout_ms
     } else {
         request.session_timeout_ms
     };
-    let who = who(&request.member_id, request.group_instance_id.as_ref());
-    let called = who.instance.as_deref().unwrap_or(session.client_id());
+    let identity = member_identity(&request.member_id, request.group_instance_id.as_ref());
+    let id_prefix = identity.instance.as_deref().unwrap_or(session.client_id());
     let protocols = request.protocols.iter().map(|protocol| Protocol {
-        name: kept(&protocol.name),
+        name: owned_str(&protocol.name),
         metadata: Bytes::copy_from_slice(&protocol.metadata),
     });
-    let join = Join {
-        new_id: format!("{called}-{}", Uuid::new_v4()).into(),
+    let join = JoinRequest {
+        new_id: format!("{id_prefix}-{}", Uuid::new_v4()).into(),
         needs_id: version >= 4,
-        may_skip: version >= 9,
-        protocol_type: kept(&request.protocol_type),
-        profile: Profile {
-            client: kept(session.client_id()),
-            host: kept(&session.address().to_string()),
-            session: millis(request.session_timeout_ms),
-            patience: millis(patience),
+        can_skip_assignment: version >= 9,
+        protocol_type: owned_str(&request.protocol_type),
+        profile: MemberProfile {
+            client: owned_str(session.client_id()),
+            host: owned_str(&session.address().to_string()),
+            session_timeout: millis(request.session_timeout_ms),
+            rebalance_timeout: millis(rebalance_timeout_ms),
             protocols: protocols.collect(),
         },
-        who,
+        identity,
     };
-    let topics = subscribed(&join);
+    let topics = subscribed_topics(&join);
     let topics: Vec<&str> = topics.iter().map(|topic| &**topic).collect();
     let membership = session.groups().load(session.caller(), &name).await?;
-    let mut guest = rights::guest(session, &name, &join.who.member, &topics).await?;
-    if *join.protocol_type != *CONSUMER {
-        guest.claims.insert(Claim::Protocol(join.protocol_type.clone()));
+    let mut context = rights::authorize_member(session, &name, &join.identity.member, &topics).await?;
+    if *join.protocol_type != *CONSUMER_PROTOCOL_TYPE {
+        context.claims.insert(Claim::Protocol(join.protocol_type.clone()));
     }
-    let group = membership.open(&guest.claims)?;
-    let answer = group.join(guest, join).await;
-    if matches!(answer, Answer::Joined(_)) {
+    let group = membership.open(&context.claims)?;
+    let answer = group.join(context, join).await;
+    if matches!(answer, GroupResponse::JoinResult(_)) {
         membership.save(session.caller()).await?;
     }
     Ok(answer)
 }
 
 /// Returns the topics in a member's standard consumer subscription. Empty for other protocol types.
-fn subscribed(join: &Join) -> Vec<StrBytes> {
-    let first = join.profile.protocols.first().filter(|_| *join.protocol_type == *CONSUMER);
+fn subscribed_topics(join: &JoinRequest) -> Vec<StrBytes> {
+    let first = join.profile.protocols.first().filter(|_| *join.protocol_type == *CONSUMER_PROTOCOL_TYPE);
     let mut metadata = first.map(|protocol| protocol.metadata.clone()).unwrap_or_default();
     // Later versions only append fields, so decode as version 0.
     let subscription = metadata.try_get_i16().ok().and_then(|_| messages::read(metadata, 0).ok());
@@ -155,21 +155,21 @@ pub(crate) async fn sync_group<C: Caller>(
     _version: i16,
     request: SyncGroupRequest,
 ) -> SyncGroupResponse {
-    let shares = request.assignments.iter();
-    let shares = shares.map(|share| (kept(&share.member_id), Bytes::copy_from_slice(&share.assignment)));
-    let asks = Ask::Share {
-        who: who(&request.member_id, request.group_instance_id.as_ref()),
+    let assignments = request.assignments.iter();
+    let assignments = assignments.map(|assignment| (owned_str(&assignment.member_id), Bytes::copy_from_slice(&assignment.assignment)));
+    let sync = GroupRequest::Sync {
+        identity: member_identity(&request.member_id, request.group_instance_id.as_ref()),
         generation: request.generation_id,
-        protocols: [&request.protocol_type, &request.protocol_name].map(|said| said.as_deref().map(kept)),
-        shares: shares.collect(),
+        protocols: [&request.protocol_type, &request.protocol_name].map(|value| value.as_deref().map(owned_str)),
+        assignments: assignments.collect(),
     };
     let response = SyncGroupResponse::default();
-    match ask(session, &request.group_id, &request.member_id, asks).await {
-        Answer::Share { protocol_type, protocol, share } => response
-            .with_protocol_type(Some(text(protocol_type)))
-            .with_protocol_name(Some(text(protocol)))
-            .with_assignment(share),
-        answer => response.with_error_code(code(done(answer))),
+    match send_to_group(session, &request.group_id, &request.member_id, sync).await {
+        GroupResponse::Synced { protocol_type, protocol, assignment } => response
+            .with_protocol_type(Some(str_bytes(protocol_type)))
+            .with_protocol_name(Some(str_bytes(protocol)))
+            .with_assignment(assignment),
+        outcome => response.with_error_code(error_code(into_result(outcome))),
     }
 }
 
@@ -179,10 +179,10 @@ pub(crate) async fn heartbeat<C: Caller>(
     _version: i16,
     request: HeartbeatRequest,
 ) -> HeartbeatResponse {
-    let who = who(&request.member_id, request.group_instance_id.as_ref());
-    let beat = Ask::Beat { who, generation: request.generation_id };
+    let identity = member_identity(&request.member_id, request.group_instance_id.as_ref());
+    let group_request = GroupRequest::Heartbeat { identity, generation: request.generation_id };
     HeartbeatResponse::default()
-        .with_error_code(code(done(ask(session, &request.group_id, &request.member_id, beat).await)))
+        .with_error_code(error_code(into_result(send_to_group(session, &request.group_id, &request.member_id, group_request).await)))
 }
 
 /// Handles LeaveGroup. From version 3, admin tools can remove other members by instance id.
@@ -193,13 +193,13 @@ pub(crate) async fn leave_group<C: Caller>(
 ) -> LeaveGroupResponse {
     let response = LeaveGroupResponse::default();
     if version < 3 {
-        let leave = Ask::Leave(who(&request.member_id, None));
+        let leave = GroupRequest::Leave(member_identity(&request.member_id, None));
         return response
-            .with_error_code(code(done(ask(session, &request.group_id, &request.member_id, leave).await)));
+            .with_error_code(error_code(into_result(send_to_group(session, &request.group_id, &request.member_id, leave).await)));
     }
     match leave(session, &request.group_id, &request.members).await {
         Ok(members) => response.with_members(members),
-        Err(refused) => response.with_error_code(refused.code()),
+        Err(error) => response.with_error_code(error.code()),
     }
 }
 
@@ -208,42 +208,42 @@ async fn leave<C: Caller>(
     group: &str,
     members: &[MemberIdentity],
 ) -> Result<Vec<MemberResponse>, ResponseError> {
-    let name = GroupName::of(session.caller(), group)?;
+    let name = GroupName::resolve(session.caller(), group)?;
     let membership = session.groups().load(session.caller(), &name).await?;
     let mut permitted = Vec::new();
     if members.iter().any(|member| member.member_id.is_empty()) {
-        permitted = rights::permitted(session, rights::CONSUME, &name).await?;
+        permitted = rights::permitted_groups(session, rights::CONSUME, &name).await?;
         if permitted.is_empty() {
             let streams =
                 session.groups().active(&name).pop().map(|group| group.streams()).unwrap_or_default();
             rights::check_consume(session.caller(), &name, &streams).await?;
         }
     }
-    let mut told = Vec::with_capacity(members.len());
+    let mut responses = Vec::with_capacity(members.len());
     for member in members {
-        let who = who(&member.member_id, member.group_instance_id.as_ref());
-        let groups = if who.member.is_empty() {
+        let identity = member_identity(&member.member_id, member.group_instance_id.as_ref());
+        let groups = if identity.member.is_empty() {
             permitted.clone()
         } else {
-            Vec::from_iter(session.groups().find(&name, session.caller(), &who.member))
+            Vec::from_iter(session.groups().find(&name, session.caller(), &identity.member))
         };
-        let mut left = Err(ResponseError::UnknownMemberId);
+        let mut result = Err(ResponseError::UnknownMemberId);
         for group in groups {
-            left = if group.look(|members| matches!(members, Members::Modern(_))) {
+            result = if group.with_members(|members| matches!(members, Members::Modern(_))) {
                 // Consumer-protocol members leave by heartbeat, so this is an admin tool removing one permanently.
-                group.leave(&who, false)
+                group.leave(&identity, false)
             } else {
-                done(group.ask(Ask::Leave(who.clone())).await)
+                into_result(group.handle_classic(GroupRequest::Leave(identity.clone())).await)
             };
-            if left != Err(ResponseError::UnknownMemberId) {
+            if result != Err(ResponseError::UnknownMemberId) {
                 break;
             }
         }
         let response = MemberResponse::default()
             .with_member_id(member.member_id.clone())
             .with_group_instance_id(member.group_instance_id.clone());
-        told.push(response.with_error_code(code(left)));
+        responses.push(response.with_error_code(error_code(result)));
     }
     membership.save(session.caller()).await?;
-    Ok(told)
+    Ok(responses)
 }

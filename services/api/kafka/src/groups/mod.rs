@@ -24,8 +24,8 @@ pub(crate) use lists::{describe_groups, list_groups};
 pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
 pub(crate) use remove::{delete_groups, offset_delete};
 pub(crate) use share::{
-    alter_share_group_offsets, change_queues, delete_share_group_offsets, describe_share_group_offsets,
-    first_queue, settings_of_queues, share_acknowledge, share_fetch, share_group_describe,
+    alter_share_group_offsets, put_queue_settings, delete_share_group_offsets, describe_share_group_offsets,
+    preset_queue, list_queue_settings, share_acknowledge, share_fetch, share_group_describe,
     share_group_heartbeat, store_preset, stored_preset,
 };
 pub(crate) use transactional::txn_offset_commit;
@@ -39,33 +39,33 @@ use meridian_coordination::kafka::assignors::TopicPartition;
 use uuid::Uuid;
 
 /// Protocol type of groups whose members consume topics.
-const CONSUMER: &str = "consumer";
+const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
 
 /// Converts a value to the string type of Kafka messages.
-fn text(text: impl ToString) -> StrBytes {
+fn str_bytes(text: impl ToString) -> StrBytes {
     StrBytes::from_string(text.to_string())
 }
 
 /// Copies a string, so that group state does not keep the request buffer alive.
-fn kept(text: &str) -> Arc<str> {
+fn owned_str(text: &str) -> Arc<str> {
     text.into()
 }
 
 /// Groups partition numbers by topic id.
-fn by_topic<'a>(has: impl Iterator<Item = &'a TopicPartition>) -> BTreeMap<Uuid, Vec<i32>> {
-    per_topic(has.map(|has| (*has, has.partition)))
+fn partitions_by_topic<'a>(assigned: impl Iterator<Item = &'a TopicPartition>) -> BTreeMap<Uuid, Vec<i32>> {
+    group_by_topic(assigned.map(|assigned| (*assigned, assigned.partition)))
 }
 
 /// Groups per-partition values by topic id.
-fn per_topic<T>(all: impl Iterator<Item = (TopicPartition, T)>) -> BTreeMap<Uuid, Vec<T>> {
+fn group_by_topic<T>(entries: impl Iterator<Item = (TopicPartition, T)>) -> BTreeMap<Uuid, Vec<T>> {
     let mut topics: BTreeMap<Uuid, Vec<T>> = BTreeMap::new();
-    for (partition, one) in all {
-        topics.entry(partition.topic).or_default().push(one);
+    for (partition, value) in entries {
+        topics.entry(partition.topic).or_default().push(value);
     }
     topics
 }
 
-fn code(result: Result<(), ResponseError>) -> i16 {
+fn error_code(result: Result<(), ResponseError>) -> i16 {
     result.err().map_or(0, |error| error.code())
 }
 

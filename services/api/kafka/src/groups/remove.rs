@@ -13,10 +13,10 @@ use kafka_protocol::messages::{
 use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::{ApiError, v1};
 
-use super::bus_groups::{both, delete_on, either, get, list, positions, stream_of, stream_ref};
-use super::commit::{Positions, keep};
+use super::bus_groups::{list_all, delete_group, get_any, get, list, positions, stream_name, stream_ref};
+use super::commit::{StreamOffsets, commit_stream};
 use super::share::has_members;
-use super::{code, rights};
+use super::{error_code, rights};
 use crate::coordinator::GroupName;
 use crate::session::Session;
 use crate::topic::find;
@@ -31,22 +31,22 @@ pub(crate) async fn delete_groups<C: Caller>(
     let mut results = Vec::with_capacity(request.groups_names.len());
     for id in request.groups_names {
         let deleted = delete(session, &id).await;
-        results.push(DeletableGroupResult::default().with_error_code(code(deleted)).with_group_id(id));
+        results.push(DeletableGroupResult::default().with_error_code(error_code(deleted)).with_group_id(id));
     }
     DeleteGroupsResponse::default().with_results(results)
 }
 
 async fn delete<C: Caller>(session: &Session<C>, id: &str) -> Result<(), ResponseError> {
     let caller = session.caller();
-    let name = GroupName::of(caller, id)?;
-    if !rights::permitted(session, rights::VIEW, &name).await?.is_empty() {
+    let name = GroupName::resolve(caller, id)?;
+    if !rights::permitted_groups(session, rights::VIEW, &name).await?.is_empty() {
         return Err(ResponseError::NonEmptyGroup);
     }
-    for group in session.groups().all(&name) {
-        group.until_left().await;
+    for group in session.groups().with_name(&name) {
+        group.wait_for_released_proxies().await;
     }
-    let of_group = |error| refusals::of_group(&error);
-    let (groups, queues) = both(caller, name.name.as_str()).await.map_err(of_group)?;
+    let group_error = |error| refusals::group_error(&error);
+    let (groups, queues) = list_all(caller, name.name.as_str()).await.map_err(group_error)?;
     // As in ListGroups, a consumer group takes precedence over another stream's queue of the same name.
     if groups.is_empty() && has_members(session, &name) {
         return Err(ResponseError::NonEmptyGroup);
@@ -58,13 +58,13 @@ async fn delete<C: Caller>(session: &Session<C>, id: &str) -> Result<(), Respons
     // A protected group must not be partly deleted. The backend checks the first stream itself, before anything is
     // deleted.
     for group in listed.iter().skip(1) {
-        let found = either(caller, stream_of(group), &name.name).await.map_err(of_group)?;
-        if found.is_some_and(|found| found.deletion_protection) {
+        let details = get_any(caller, stream_name(group), &name.name).await.map_err(group_error)?;
+        if details.is_some_and(|details| details.deletion_protection) {
             return Err(ResponseError::PolicyViolation);
         }
     }
     for group in &listed {
-        delete_on(caller, stream_of(group), &name.name).await.map_err(of_group)?;
+        delete_group(caller, stream_name(group), &name.name).await.map_err(group_error)?;
     }
     Ok(())
 }
@@ -76,16 +76,16 @@ pub(crate) async fn offset_delete<C: Caller>(
     request: OffsetDeleteRequest,
 ) -> OffsetDeleteResponse {
     let response = OffsetDeleteResponse::default();
-    let name = match known(session, &request.group_id).await {
+    let name = match existing_group(session, &request.group_id).await {
         Ok(name) => name,
         Err(error) => return response.with_error_code(error.code()),
     };
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
-        let numbers: Vec<i32> = topic.partitions.iter().map(|partition| partition.partition_index).collect();
-        let forgotten = code(forget(session, &name, &topic.name, &numbers).await);
-        let partitions = numbers.into_iter().map(|number| {
-            OffsetDeleteResponsePartition::default().with_partition_index(number).with_error_code(forgotten)
+        let indexes: Vec<i32> = topic.partitions.iter().map(|partition| partition.partition_index).collect();
+        let status = error_code(delete_offsets(session, &name, &topic.name, &indexes).await);
+        let partitions = indexes.into_iter().map(|index| {
+            OffsetDeleteResponsePartition::default().with_partition_index(index).with_error_code(status)
         });
         let partitions = partitions.collect();
         topics.push(OffsetDeleteResponseTopic::default().with_name(topic.name).with_partitions(partitions));
@@ -94,16 +94,16 @@ pub(crate) async fn offset_delete<C: Caller>(
 }
 
 /// Resolves a group id, and checks that the group exists on some stream.
-async fn known<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ResponseError> {
-    let name = GroupName::of(session.caller(), id)?;
+async fn existing_group<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ResponseError> {
+    let name = GroupName::resolve(session.caller(), id)?;
     session.groups().load(session.caller(), &name).await?;
     let listed = list(session.caller(), name.name.as_str()).await;
-    let is_none = listed.map_err(|error| refusals::of_group(&error))?.is_empty();
-    if is_none { Err(ResponseError::GroupIdNotFound) } else { Ok(name) }
+    let is_missing = listed.map_err(|error| refusals::group_error(&error))?.is_empty();
+    if is_missing { Err(ResponseError::GroupIdNotFound) } else { Ok(name) }
 }
 
 /// Deletes the committed offsets of some partitions of a topic.
-async fn forget<C: Caller>(
+async fn delete_offsets<C: Caller>(
     session: &Session<C>,
     name: &GroupName,
     topic: &str,
@@ -114,29 +114,29 @@ async fn forget<C: Caller>(
     if topic.is_internal() {
         return Ok(());
     }
-    for group in session.groups().all(name) {
-        if group.reads(topic.stream().id) {
+    for group in session.groups().with_name(name) {
+        if group.reads_stream(topic.stream().id) {
             return Err(ResponseError::GroupSubscribedToTopic);
         }
-        group.until_left().await;
+        group.wait_for_released_proxies().await;
     }
     let lanes = partitions.iter().filter_map(|partition| topic.lane(*partition)).collect();
-    forget_lanes(caller, name, topic.stream(), &lanes).await.map_err(|error| refusals::of_group(&error))
+    delete_lane_offsets(caller, name, topic.stream(), &lanes).await.map_err(|error| refusals::group_error(&error))
 }
 
-async fn forget_lanes<C: Caller>(
+async fn delete_lane_offsets<C: Caller>(
     caller: &C,
     name: &GroupName,
     stream: &StreamView,
-    gone: &BTreeSet<Lane>,
+    deleted: &BTreeSet<Lane>,
 ) -> Result<(), ApiError> {
-    let known = positions(get(caller, stream.name.as_str(), &name.name).await?);
-    if !known.keys().any(|lane| gone.contains(lane)) {
+    let committed = positions(get(caller, stream.name.as_str(), &name.name).await?);
+    if !committed.keys().any(|lane| deleted.contains(lane)) {
         return Ok(());
     }
-    let others = known.into_iter().filter(|(lane, _)| !gone.contains(lane));
+    let remaining = committed.into_iter().filter(|(lane, _)| !deleted.contains(lane));
     let lanes: BTreeMap<Lane, (Offset, String)> =
-        others.map(|(lane, known)| (lane, (Offset(known.next), known.note))).collect();
+        remaining.map(|(lane, committed)| (lane, (Offset(committed.next), committed.note))).collect();
     // A reset clears all of a group's commits, so reset it to the remaining positions and commit them again. As in
     // Kafka, the group still exists if none remain.
     let mut cursor = Cursor::start(stream.id);
@@ -150,7 +150,7 @@ async fn forget_lanes<C: Caller>(
     };
     caller.call(reset).await?;
     if !lanes.is_empty() {
-        keep(caller, None, name, &Positions { stream: stream.id, name: stream.name.clone(), lanes }).await?;
+        commit_stream(caller, None, name, &StreamOffsets { stream: stream.id, name: stream.name.clone(), lanes }).await?;
     }
     Ok(())
 }

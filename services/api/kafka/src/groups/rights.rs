@@ -9,10 +9,10 @@ use meridian_coordination::kafka::claims::Claim;
 use meridian_types::{StreamId, StreamName};
 use meridian_wire::{ApiError, v1};
 
-use super::bus_groups::{at_once, get, stream_ref};
-use super::kept;
+use super::bus_groups::{run_concurrently, get, stream_ref};
+use super::owned_str;
 use crate::coordinator::GroupName;
-use crate::coordinator::group::{Group, Guest};
+use crate::coordinator::group::{Group, MemberContext};
 use crate::session::Session;
 use crate::topic::names;
 use crate::{Caller, refusals};
@@ -21,15 +21,15 @@ use crate::{Caller, refusals};
 pub(super) const CONSUME: &str = "consume";
 pub(super) const VIEW: &str = "view";
 /// Maximum number of streams tried in one permission check.
-const STREAMS: usize = 100;
+const MAX_CHECKED_STREAMS: usize = 100;
 /// The stream that an audit record names when the client has named none and sees none.
-const NO_STREAM: &str = "__consumer_offsets";
+const PLACEHOLDER_STREAM: &str = "__consumer_offsets";
 
-async fn may<C: Caller>(caller: &C, permission: &str, resource: String) -> Result<bool, ApiError> {
+async fn is_allowed<C: Caller>(caller: &C, permission: &str, resource: String) -> Result<bool, ApiError> {
     let (principal, permission) = (String::new(), permission.to_owned());
     let request = v1::CheckAccessRequest { principal, permission, resource };
-    let checked = caller.call(request).await?;
-    Ok(checked.allowed)
+    let result = caller.call(request).await?;
+    Ok(result.allowed)
 }
 
 fn resource(group: &GroupName, stream: &str) -> String {
@@ -54,7 +54,7 @@ async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName
 }
 
 /// Returns the streams to check a permission on: `streams`, or all visible streams if that is empty.
-fn candidates<C: Caller>(caller: &C, streams: Vec<String>) -> Vec<String> {
+fn candidate_streams<C: Caller>(caller: &C, streams: Vec<String>) -> Vec<String> {
     if !streams.is_empty() {
         return streams;
     }
@@ -69,34 +69,34 @@ async fn has_permission<C: Caller>(
     streams: &[String],
 ) -> Result<bool, ResponseError> {
     let mut resources: Vec<String> =
-        streams.iter().take(STREAMS).map(|stream| resource(group, stream)).collect();
+        streams.iter().take(MAX_CHECKED_STREAMS).map(|stream| resource(group, stream)).collect();
     if resources.is_empty() {
         resources.push(format!("{}/*", group.tenant));
     }
-    let mut denied = Ok(false);
+    let mut outcome = Ok(false);
     for resource in resources {
-        match may(caller, permission, resource).await {
+        match is_allowed(caller, permission, resource).await {
             Ok(true) => return Ok(true),
-            Err(error) if error.reason.is_passing() => denied = Err(refusals::of_group(&error)),
+            Err(error) if error.reason.is_passing() => outcome = Err(refusals::group_error(&error)),
             // A permanent error, such as an invalid stream name, counts as a denial.
             Ok(false) | Err(_) => {}
         }
     }
-    denied
+    outcome
 }
 
 /// Fails, and audits the denial, unless the client has the permission for the group on one of the streams.
-async fn check<C: Caller>(
+async fn require_permission<C: Caller>(
     caller: &C,
     permission: &str,
     group: &GroupName,
     streams: Vec<String>,
 ) -> Result<(), ResponseError> {
-    let streams = candidates(caller, streams);
+    let streams = candidate_streams(caller, streams);
     if has_permission(caller, permission, group, &streams).await? {
         return Ok(());
     }
-    audit_denial(caller, permission, group, streams.first().map_or(NO_STREAM, String::as_str)).await;
+    audit_denial(caller, permission, group, streams.first().map_or(PLACEHOLDER_STREAM, String::as_str)).await;
     Err(ResponseError::GroupAuthorizationFailed)
 }
 
@@ -104,7 +104,7 @@ async fn check<C: Caller>(
 ///
 /// # Errors
 /// The backend is temporarily unavailable.
-pub(super) async fn permitted<C: Caller>(
+pub(super) async fn permitted_groups<C: Caller>(
     session: &Session<C>,
     permission: &str,
     name: &GroupName,
@@ -112,7 +112,7 @@ pub(super) async fn permitted<C: Caller>(
     let (caller, mut permitted) = (session.caller(), Vec::new());
     session.groups().load(caller, name).await?;
     for group in session.groups().active(name) {
-        let streams = candidates(caller, group.streams().iter().map(ToString::to_string).collect());
+        let streams = candidate_streams(caller, group.streams().iter().map(ToString::to_string).collect());
         if has_permission(caller, permission, name, &streams).await? {
             permitted.push(group);
         }
@@ -129,7 +129,7 @@ pub(super) async fn check_view<C: Caller>(
     group: &GroupName,
     streams: &[StreamName],
 ) -> Result<(), ResponseError> {
-    check(caller, VIEW, group, streams.iter().map(ToString::to_string).collect()).await
+    require_permission(caller, VIEW, group, streams.iter().map(ToString::to_string).collect()).await
 }
 
 /// Checks that the client may consume as a group that reads these streams.
@@ -141,48 +141,48 @@ pub(super) async fn check_consume<C: Caller>(
     group: &GroupName,
     streams: &[StreamName],
 ) -> Result<(), ResponseError> {
-    check(caller, CONSUME, group, streams.iter().map(ToString::to_string).collect()).await
+    require_permission(caller, CONSUME, group, streams.iter().map(ToString::to_string).collect()).await
 }
 
 /// Builds a member's context from the requested topics that exist and that it may read as this group.
 ///
 /// # Errors
 /// The client may not consume as this group at all, or the backend is temporarily unavailable.
-pub(super) async fn guest<C: Caller>(
+pub(super) async fn authorize_member<C: Caller>(
     session: &Session<C>,
     group: &GroupName,
     member: &str,
     topics: &[&str],
-) -> Result<Guest<C>, ResponseError> {
+) -> Result<MemberContext<C>, ResponseError> {
     let caller = session.caller();
     // An existing member's streams were authorized earlier, and are not checked again.
-    let before = session.groups().find(group, caller, member).and_then(|group| group.read_by(member));
-    let is_known = |stream: &StreamId| before.as_ref().is_some_and(|before| before.contains_key(stream));
-    let wanted = topics.iter().filter_map(|topic| names::meant(topic, |stream| caller.known(stream)));
-    let wanted = wanted.filter(|topic| !topic.is_internal());
+    let previous_streams = session.groups().find(group, caller, member).and_then(|group| group.member_streams(member));
+    let is_known = |stream: &StreamId| previous_streams.as_ref().is_some_and(|previous_streams| previous_streams.contains_key(stream));
+    let requested = topics.iter().filter_map(|topic| names::resolve(topic, |stream| caller.cached_stream(stream)));
+    let requested = requested.filter(|topic| !topic.is_internal());
     let mut streams: BTreeMap<StreamId, StreamName> =
-        wanted.map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
-    let new: Vec<(StreamId, String)> = streams
+        requested.map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
+    let unchecked: Vec<(StreamId, String)> = streams
         .iter()
         .filter(|(stream, _)| !is_known(stream))
         .map(|(stream, name)| (*stream, resource(group, name.as_str())))
         .collect();
-    let checks = new.iter().map(|(_, resource)| may(caller, CONSUME, resource.clone())).collect();
+    let checks = unchecked.iter().map(|(_, resource)| is_allowed(caller, CONSUME, resource.clone())).collect();
     let mut denied = Vec::new();
-    for ((stream, _), checked) in new.iter().zip(at_once(checks).await) {
-        if !checked.map_err(|error| refusals::of_group(&error))? {
+    for ((stream, _), result) in unchecked.iter().zip(run_concurrently(checks).await) {
+        if !result.map_err(|error| refusals::group_error(&error))? {
             denied.extend(streams.remove(stream));
         }
     }
-    if streams.is_empty() && before.is_none() {
+    if streams.is_empty() && previous_streams.is_none() {
         // Treat an invalid stream name as a missing topic. A group authorization error would stop the client.
-        let possible = topics.iter().filter_map(|topic| StreamName::new(*topic).ok());
-        check(caller, CONSUME, group, possible.map(|name| name.to_string()).collect()).await?;
+        let valid_names = topics.iter().filter_map(|topic| StreamName::new(*topic).ok());
+        require_permission(caller, CONSUME, group, valid_names.map(|name| name.to_string()).collect()).await?;
     }
     for stream in denied {
         audit_denial(caller, CONSUME, group, stream.as_str()).await;
     }
     let claims =
-        streams.keys().copied().map(Claim::Stream).chain([Claim::Principal(caller.sight().of)]).collect();
-    Ok(Guest { caller: Some(caller.clone()), host: kept(&session.address().to_string()), streams, claims })
+        streams.keys().copied().map(Claim::Stream).chain([Claim::Principal(caller.view_key().principal)]).collect();
+    Ok(MemberContext { caller: Some(caller.clone()), host: owned_str(&session.address().to_string()), streams, claims })
 }

@@ -28,38 +28,38 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::Caller as _;
-use crate::fake::{ELSEWHERE, FakeBus, FakeCaller, HERE, batch};
+use crate::fake::{REMOTE_ORIGIN, FakeBackend, FakeCaller, LOCAL_ORIGIN, batch};
 use crate::session::Session;
 use crate::topic::find::by_id;
 
 /// State of the native group `billing` on the stream `orders`.
 #[derive(Default)]
-struct Kept {
+struct FakeGroup {
     member: String,
     committed: BTreeMap<Lane, (u64, String)>,
 }
 
-struct Rig {
-    bus: FakeBus,
+struct Fixture {
+    backend: FakeBackend,
     session: Session<FakeCaller>,
-    kept: Arc<Mutex<Kept>>,
+    native_group: Arc<Mutex<FakeGroup>>,
 }
 
-impl Rig {
+impl Fixture {
     /// Clients have all permissions for the group `billing` on streams whose names start with `orders`, and no others.
     fn new() -> Self {
-        let (bus, kept) = (FakeBus::default(), Arc::<Mutex<Kept>>::default());
-        bus.stream("orders", 2);
-        bus.on(|request: v1::CheckAccessRequest| {
+        let (backend, native_group) = (FakeBackend::default(), Arc::<Mutex<FakeGroup>>::default());
+        backend.stream("orders", 2);
+        backend.on(|request: v1::CheckAccessRequest| {
             let allowed = request.resource.contains("/orders") && request.resource.ends_with("@billing");
             Ok(v1::CheckAccessResponse { allowed, ..v1::CheckAccessResponse::default() })
         });
-        let group = kept.clone();
-        bus.on(move |request: v1::HeartbeatRequest| {
+        let group = native_group.clone();
+        backend.on(move |request: v1::HeartbeatRequest| {
             group.lock().member = if request.leaves { String::new() } else { request.member };
-            let part =
+            let assigned =
                 |partition| v1::AssignedPartition { partition, epoch: 1, ..v1::AssignedPartition::default() };
-            let partitions = (0..2).map(part).collect();
+            let partitions = (0..2).map(assigned).collect();
             Ok(v1::HeartbeatResponse {
                 generation: 1,
                 partitions,
@@ -67,22 +67,22 @@ impl Rig {
                 ..v1::HeartbeatResponse::default()
             })
         });
-        let group = kept.clone();
-        bus.on(move |request: v1::CommitRequest| {
+        let group = native_group.clone();
+        backend.on(move |request: v1::CommitRequest| {
             let mut group = group.lock();
             if group.member != request.member {
                 let lost = request.holds.iter().map(|held| held.partition).collect();
                 return Ok(v1::CommitResponse { lost });
             }
             for (lane, next) in Cursor::from_bytes(&request.cursor).unwrap().lanes() {
-                let of_lane = |note: &&v1::LaneNote| note.lane == Some(lane.into());
-                let note = request.notes.iter().find(of_lane).map(|note| note.note.clone());
+                let is_for_lane = |note: &&v1::LaneNote| note.lane == Some(lane.into());
+                let note = request.notes.iter().find(is_for_lane).map(|note| note.note.clone());
                 group.committed.insert(lane, (next.0, note.unwrap_or_default()));
             }
             Ok(v1::CommitResponse::default())
         });
-        let group = kept.clone();
-        bus.on(move |_: v1::GetGroupRequest| {
+        let group = native_group.clone();
+        backend.on(move |_: v1::GetGroupRequest| {
             let lane = |(lane, (next, note)): (&Lane, &(u64, String))| v1::CommittedLane {
                 lane: Some((*lane).into()),
                 next: *next,
@@ -92,53 +92,53 @@ impl Rig {
             let committed = group.lock().committed.iter().map(lane).collect();
             Ok(v1::GetGroupResponse { group: Some(v1::Group { committed, ..v1::Group::default() }) })
         });
-        bus.on(|request: v1::ListGroupsRequest| {
+        backend.on(|request: v1::ListGroupsRequest| {
             let stream = Some(v1::StreamRef { tenant: String::new(), stream: "orders".into() });
             let group = v1::GroupSummary { stream, group: "billing".into(), ..v1::GroupSummary::default() };
             let groups = if request.group == "billing" { vec![group] } else { Vec::new() };
             Ok(v1::ListGroupsResponse { groups, next_page_token: String::new() })
         });
-        let group = kept.clone();
-        bus.on(move |_: v1::ResetGroupRequest| {
+        let group = native_group.clone();
+        backend.on(move |_: v1::ResetGroupRequest| {
             group.lock().committed.clear();
             Ok(v1::ResetGroupResponse::default())
         });
-        bus.on(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
-        let session = Session::new(bus.caller(), IpAddr::V4(Ipv4Addr::LOCALHOST), Arc::default());
-        Self { bus, session: session.next(Some(text("shop"))), kept }
+        backend.on(|_: v1::DeleteGroupRequest| Ok(v1::DeleteGroupResponse {}));
+        let session = Session::new(backend.caller(), IpAddr::V4(Ipv4Addr::LOCALHOST), Arc::default());
+        Self { backend, session: session.for_request(Some(str_bytes("shop"))), native_group }
     }
 
     async fn join(&self, group: &str, member: &str) -> JoinGroupResponse {
         let mut metadata = BytesMut::new();
         metadata.put_i16(0);
-        let subscription = ConsumerProtocolSubscription::default().with_topics(vec![text("orders")]);
+        let subscription = ConsumerProtocolSubscription::default().with_topics(vec![str_bytes("orders")]);
         subscription.encode(&mut metadata, 0).unwrap();
         let range =
-            JoinGroupRequestProtocol::default().with_name(text("range")).with_metadata(metadata.freeze());
+            JoinGroupRequestProtocol::default().with_name(str_bytes("range")).with_metadata(metadata.freeze());
         let request = JoinGroupRequest::default()
-            .with_group_id(id(group))
-            .with_member_id(text(member))
+            .with_group_id(group_id(group))
+            .with_member_id(str_bytes(member))
             .with_session_timeout_ms(10_000)
             .with_rebalance_timeout_ms(10_000)
-            .with_protocol_type(text("consumer"))
+            .with_protocol_type(str_bytes("consumer"))
             .with_protocols(vec![range]);
         join_group(&self.session, 9, request).await
     }
 
     /// Joins and syncs as the only member. Returns the member id and generation.
-    async fn member(&self) -> (String, i32) {
-        let named = self.join("billing", "").await;
-        assert_eq!(named.error_code, ResponseError::MemberIdRequired.code());
-        let joined = self.join("billing", &named.member_id).await;
-        assert_eq!((joined.error_code, &joined.leader, joined.members.len()), (0, &named.member_id, 1));
-        let all = SyncGroupRequestAssignment::default()
+    async fn join_alone(&self) -> (String, i32) {
+        let first_join = self.join("billing", "").await;
+        assert_eq!(first_join.error_code, ResponseError::MemberIdRequired.code());
+        let joined = self.join("billing", &first_join.member_id).await;
+        assert_eq!((joined.error_code, &joined.leader, joined.members.len()), (0, &first_join.member_id, 1));
+        let assignment = SyncGroupRequestAssignment::default()
             .with_member_id(joined.member_id.clone())
             .with_assignment(Bytes::from_static(b"all"));
         let request = SyncGroupRequest::default()
-            .with_group_id(id("billing"))
+            .with_group_id(group_id("billing"))
             .with_generation_id(joined.generation_id)
             .with_member_id(joined.member_id.clone())
-            .with_assignments(vec![all]);
+            .with_assignments(vec![assignment]);
         let synced = sync_group(&self.session, 5, request).await;
         assert_eq!((synced.error_code, &synced.assignment[..]), (0, &b"all"[..]));
         (joined.member_id.to_string(), joined.generation_id)
@@ -150,316 +150,316 @@ impl Rig {
             OffsetCommitRequestPartition::default()
                 .with_partition_index(partition)
                 .with_committed_offset(next)
-                .with_committed_metadata(Some(text("here")))
+                .with_committed_metadata(Some(str_bytes("here")))
         };
         let orders = OffsetCommitRequestTopic::default()
-            .with_name(TopicName(text("orders")))
+            .with_name(TopicName(str_bytes("orders")))
             .with_partitions(vec![partition(0), partition(9)]);
         let request = OffsetCommitRequest::default()
-            .with_group_id(id("billing"))
-            .with_member_id(text(member))
+            .with_group_id(group_id("billing"))
+            .with_member_id(str_bytes(member))
             .with_generation_id_or_member_epoch(generation)
             .with_topics(vec![orders]);
-        let answer = offset_commit(&self.session, 8, request).await;
-        answer.topics[0].partitions.iter().map(|partition| partition.error_code).collect()
+        let response = offset_commit(&self.session, 8, request).await;
+        response.topics[0].partitions.iter().map(|partition| partition.error_code).collect()
     }
 
     /// Returns the committed offsets of these topics, or of all topics.
     async fn fetch(&self, topics: Option<&[&str]>) -> Vec<(String, i32, i64, String)> {
         let topics = topics.map(|topics| {
-            let wanted = |topic: &&str| {
-                let wanted = OffsetFetchRequestTopics::default().with_name(TopicName(text(topic)));
-                wanted.with_partition_indexes(vec![0, 1])
+            let requested = |topic: &&str| {
+                let requested = OffsetFetchRequestTopics::default().with_name(TopicName(str_bytes(topic)));
+                requested.with_partition_indexes(vec![0, 1])
             };
-            topics.iter().map(wanted).collect()
+            topics.iter().map(requested).collect()
         });
-        let group = OffsetFetchRequestGroup::default().with_group_id(id("billing")).with_topics(topics);
+        let group = OffsetFetchRequestGroup::default().with_group_id(group_id("billing")).with_topics(topics);
         let request = OffsetFetchRequest::default().with_groups(vec![group]);
-        let mut answer = offset_fetch(&self.session, 8, request).await;
-        let group = answer.groups.remove(0);
+        let mut response = offset_fetch(&self.session, 8, request).await;
+        let group = response.groups.remove(0);
         assert_eq!(group.error_code, 0);
-        let mut found = Vec::new();
+        let mut offsets = Vec::new();
         for topic in group.topics {
-            for at in topic.partitions {
-                assert_eq!(at.error_code, 0);
-                let note = at.metadata.unwrap().to_string();
-                found.push((topic.name.to_string(), at.partition_index, at.committed_offset, note));
+            for partition in topic.partitions {
+                assert_eq!(partition.error_code, 0);
+                let note = partition.metadata.unwrap().to_string();
+                offsets.push((topic.name.to_string(), partition.partition_index, partition.committed_offset, note));
             }
         }
-        found
+        offsets
     }
 }
 
-fn id(group: &str) -> GroupId {
-    GroupId(text(group))
+fn group_id(group: &str) -> GroupId {
+    GroupId(str_bytes(group))
 }
 
 #[tokio::test]
-async fn a_member_commits_for_its_group_and_whoever_comes_next_goes_on_there() {
-    let rig = Rig::new();
-    let (member, generation) = rig.member().await;
+async fn commits_fetches_and_deletes_group_offsets() {
+    let fixture = Fixture::new();
+    let (member, generation) = fixture.join_alone().await;
     let unknown = ResponseError::UnknownTopicOrPartition.code();
-    assert_eq!(rig.commit(&member, generation, 7).await, [0, unknown]);
-    assert!(!rig.kept.lock().member.is_empty(), "the group has its place on the bus");
+    assert_eq!(fixture.commit(&member, generation, 7).await, [0, unknown]);
+    assert!(!fixture.native_group.lock().member.is_empty(), "the group has its place on the bus");
     let stale = ResponseError::IllegalGeneration.code();
-    assert_eq!(rig.commit(&member, generation - 1, 9).await, [stale, unknown]);
-    let nobody = ResponseError::UnknownMemberId.code();
-    assert_eq!(rig.commit("", -1, 9).await, [nobody, unknown], "tools wait until there are no members");
-    let found =
+    assert_eq!(fixture.commit(&member, generation - 1, 9).await, [stale, unknown]);
+    let unknown_member = ResponseError::UnknownMemberId.code();
+    assert_eq!(fixture.commit("", -1, 9).await, [unknown_member, unknown], "tools wait until there are no members");
+    let fetched =
         |topic: &str, partition, next, note: &str| (topic.to_owned(), partition, next, note.to_owned());
     assert_eq!(
-        rig.fetch(Some(&["orders", "other"])).await,
+        fixture.fetch(Some(&["orders", "other"])).await,
         [
-            found("orders", 0, 7, "here"),
-            found("orders", 1, -1, ""),
-            found("other", 0, -1, ""),
-            found("other", 1, -1, "")
+            fetched("orders", 0, 7, "here"),
+            fetched("orders", 1, -1, ""),
+            fetched("other", 0, -1, ""),
+            fetched("other", 1, -1, "")
         ]
     );
-    assert_eq!(rig.fetch(None).await, [found("orders", 0, 7, "here")]);
-    let delete = || DeleteGroupsRequest::default().with_groups_names(vec![id("billing"), id("none")]);
-    let deleted = delete_groups(&rig.session, 2, delete()).await;
+    assert_eq!(fixture.fetch(None).await, [fetched("orders", 0, 7, "here")]);
+    let delete = || DeleteGroupsRequest::default().with_groups_names(vec![group_id("billing"), group_id("none")]);
+    let deleted = delete_groups(&fixture.session, 2, delete()).await;
     let codes = |response: kafka_protocol::messages::DeleteGroupsResponse| {
         response.results.iter().map(|result| result.error_code).collect::<Vec<_>>()
     };
     let (in_use, not_found) = (ResponseError::NonEmptyGroup.code(), ResponseError::GroupIdNotFound.code());
     assert_eq!(codes(deleted), [in_use, not_found]);
 
-    let leave = LeaveGroupRequest::default().with_group_id(id("billing")).with_member_id(text(&member));
-    assert_eq!(leave_group(&rig.session, 2, leave).await.error_code, 0);
-    assert_eq!(rig.commit("", -1, 3).await, [0, unknown], "a tool has it go back");
-    assert_eq!(rig.fetch(None).await, [found("orders", 0, 3, "here")]);
+    let leave = LeaveGroupRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes(&member));
+    assert_eq!(leave_group(&fixture.session, 2, leave).await.error_code, 0);
+    assert_eq!(fixture.commit("", -1, 3).await, [0, unknown], "a tool has it go back");
+    assert_eq!(fixture.fetch(None).await, [fetched("orders", 0, 3, "here")]);
     let first = OffsetDeleteRequestPartition::default().with_partition_index(0);
     let orders =
-        OffsetDeleteRequestTopic::default().with_name(TopicName(text("orders"))).with_partitions(vec![first]);
-    let forget = OffsetDeleteRequest::default().with_group_id(id("billing")).with_topics(vec![orders]);
-    let forgotten = offset_delete(&rig.session, 0, forget).await;
-    assert_eq!((forgotten.error_code, forgotten.topics[0].partitions[0].error_code), (0, 0));
-    assert!(rig.fetch(None).await.is_empty(), "positions are forgotten, and not with the whole group");
-    assert_eq!(codes(delete_groups(&rig.session, 2, delete()).await), [0, not_found]);
-    assert!(rig.kept.lock().member.is_empty(), "the group has left the bus");
+        OffsetDeleteRequestTopic::default().with_name(TopicName(str_bytes("orders"))).with_partitions(vec![first]);
+    let delete_offsets = OffsetDeleteRequest::default().with_group_id(group_id("billing")).with_topics(vec![orders]);
+    let offsets_deleted = offset_delete(&fixture.session, 0, delete_offsets).await;
+    assert_eq!((offsets_deleted.error_code, offsets_deleted.topics[0].partitions[0].error_code), (0, 0));
+    assert!(fixture.fetch(None).await.is_empty(), "positions are forgotten, and not with the whole group");
+    assert_eq!(codes(delete_groups(&fixture.session, 2, delete()).await), [0, not_found]);
+    assert!(fixture.native_group.lock().member.is_empty(), "the group has left the bus");
 }
 
 #[tokio::test]
-async fn a_lane_without_a_commit_resumes_at_the_start_of_the_group() {
-    let rig = Rig::new();
-    let stream = rig.session.caller().known("orders").unwrap().id;
+async fn uncommitted_lane_resumes_at_group_start() {
+    let fixture = Fixture::new();
+    let stream = fixture.session.caller().cached_stream("orders").unwrap().id;
     let mut cursor = Cursor::start(stream);
-    cursor.set(HERE, Partition(0), Offset(4));
-    let trimmed = Lane { stream, partition: Partition(1), origin: ELSEWHERE };
+    cursor.set(LOCAL_ORIGIN, Partition(0), Offset(4));
+    let trimmed = Lane { stream, partition: Partition(1), origin: REMOTE_ORIGIN };
     for _ in 0..3 {
-        rig.bus.append(trimmed, batch(&["old"])).unwrap();
+        fixture.backend.append(trimmed, batch(&["old"])).unwrap();
     }
-    rig.bus.trim(trimmed, Offset(2));
-    let set = |scope: v1::GroupScope, cursor: Vec<u8>| {
+    fixture.backend.trim(trimmed, Offset(2));
+    let set_group = |scope: v1::GroupScope, cursor: Vec<u8>| {
         let group = v1::Group { scope: scope.into(), cursor: cursor.into(), ..v1::Group::default() };
-        rig.bus.on(move |_: v1::GetGroupRequest| Ok(v1::GetGroupResponse { group: Some(group.clone()) }));
+        fixture.backend.on(move |_: v1::GetGroupRequest| Ok(v1::GetGroupResponse { group: Some(group.clone()) }));
     };
-    for (scope, wanted) in [(v1::GroupScope::Region, [4, -1, -1, -1]), (v1::GroupScope::Global, [4, 0, 0, 2])]
+    for (scope, expected) in [(v1::GroupScope::Region, [4, -1, -1, -1]), (v1::GroupScope::Global, [4, 0, 0, 2])]
     {
-        set(scope, cursor.to_bytes());
-        let found = rig.fetch(Some(&["orders", "eu.orders"])).await;
-        assert_eq!(found.iter().map(|found| found.2).collect::<Vec<_>>(), wanted, "{scope:?}");
+        set_group(scope, cursor.to_bytes());
+        let fetched = fixture.fetch(Some(&["orders", "eu.orders"])).await;
+        assert_eq!(fetched.iter().map(|fetched| fetched.2).collect::<Vec<_>>(), expected, "{scope:?}");
     }
 
-    set(v1::GroupScope::Global, Vec::new());
-    let orders = OffsetFetchRequestTopics::default().with_name(TopicName(text("orders")));
+    set_group(v1::GroupScope::Global, Vec::new());
+    let orders = OffsetFetchRequestTopics::default().with_name(TopicName(str_bytes("orders")));
     let group =
-        OffsetFetchRequestGroup::default().with_group_id(id("billing")).with_topics(Some(vec![orders]));
-    let answer = offset_fetch(&rig.session, 8, OffsetFetchRequest::default().with_groups(vec![group])).await;
-    assert_eq!(answer.groups[0].error_code, ResponseError::NotCoordinator.code(), "positions are unknown");
+        OffsetFetchRequestGroup::default().with_group_id(group_id("billing")).with_topics(Some(vec![orders]));
+    let response = offset_fetch(&fixture.session, 8, OffsetFetchRequest::default().with_groups(vec![group])).await;
+    assert_eq!(response.groups[0].error_code, ResponseError::NotCoordinator.code(), "positions are unknown");
 }
 
 #[tokio::test]
-async fn who_may_not_act_as_a_group_does_not_join_it() {
-    let rig = Rig::new();
-    let refused = rig.join("mails", "").await;
-    assert_eq!(refused.error_code, ResponseError::GroupAuthorizationFailed.code());
-    assert_eq!(rig.join("", "").await.error_code, ResponseError::InvalidGroupId.code());
-    let beat = HeartbeatRequest::default().with_group_id(id("billing")).with_member_id(text("nobody"));
+async fn rejects_unauthorized_join() {
+    let fixture = Fixture::new();
+    let rejected = fixture.join("mails", "").await;
+    assert_eq!(rejected.error_code, ResponseError::GroupAuthorizationFailed.code());
+    assert_eq!(fixture.join("", "").await.error_code, ResponseError::InvalidGroupId.code());
+    let request = HeartbeatRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes("nobody"));
     let unknown = ResponseError::UnknownMemberId.code();
-    assert_eq!(heartbeat(&rig.session, 4, beat).await.error_code, unknown);
-    let describe = DescribeGroupsRequest::default().with_groups(vec![id("billing"), id("mails")]);
-    let groups = describe_groups(&rig.session, 5, describe).await.groups;
+    assert_eq!(heartbeat(&fixture.session, 4, request).await.error_code, unknown);
+    let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("billing"), group_id("mails")]);
+    let groups = describe_groups(&fixture.session, 5, describe).await.groups;
     assert_eq!(groups.iter().map(|group| &*group.group_state).collect::<Vec<_>>(), ["Empty", "Dead"]);
 }
 
 #[tokio::test]
-async fn a_member_of_the_consumer_protocol_hears_what_it_has() {
-    let rig = Rig::new();
-    let joins = || {
+async fn consumer_protocol_member_receives_assignment() {
+    let fixture = Fixture::new();
+    let join_request = || {
         ConsumerGroupHeartbeatRequest::default()
-            .with_group_id(id("billing"))
-            .with_member_id(text("m"))
+            .with_group_id(group_id("billing"))
+            .with_member_id(str_bytes("m"))
             .with_rebalance_timeout_ms(1000)
-            .with_subscribed_topic_names(Some(vec![TopicName(text("orders"))]))
+            .with_subscribed_topic_names(Some(vec![TopicName(str_bytes("orders"))]))
             .with_topic_partitions(Some(Vec::new()))
     };
-    let joined = consumer_group_heartbeat(&rig.session, 1, joins()).await;
-    let own = joined.assignment.unwrap().topic_partitions;
-    assert_eq!((joined.error_code, &own[0].partitions[..]), (0, &[0, 1][..]));
-    let beats = ConsumerGroupHeartbeatRequest::default()
-        .with_group_id(id("billing"))
-        .with_member_id(text("m"))
+    let joined = consumer_group_heartbeat(&fixture.session, 1, join_request()).await;
+    let assigned = joined.assignment.unwrap().topic_partitions;
+    assert_eq!((joined.error_code, &assigned[0].partitions[..]), (0, &[0, 1][..]));
+    let heartbeat_request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("billing"))
+        .with_member_id(str_bytes("m"))
         .with_member_epoch(joined.member_epoch);
-    let owned = TopicPartitions::default().with_topic_id(own[0].topic_id).with_partitions(vec![0, 1]);
-    let acknowledges = beats.clone().with_topic_partitions(Some(vec![owned]));
-    let heard = consumer_group_heartbeat(&rig.session, 1, acknowledges).await;
-    assert_eq!((heard.error_code, heard.member_epoch, heard.assignment), (0, joined.member_epoch, None));
-    assert_eq!(rig.join("billing", "").await.error_code, ResponseError::InconsistentGroupProtocol.code());
-    consumer_group_heartbeat(&rig.session, 1, beats.with_member_epoch(-1)).await;
+    let owned = TopicPartitions::default().with_topic_id(assigned[0].topic_id).with_partitions(vec![0, 1]);
+    let ack = heartbeat_request.clone().with_topic_partitions(Some(vec![owned]));
+    let response = consumer_group_heartbeat(&fixture.session, 1, ack).await;
+    assert_eq!((response.error_code, response.member_epoch, response.assignment), (0, joined.member_epoch, None));
+    assert_eq!(fixture.join("billing", "").await.error_code, ResponseError::InconsistentGroupProtocol.code());
+    consumer_group_heartbeat(&fixture.session, 1, heartbeat_request.with_member_epoch(-1)).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(rig.kept.lock().member.is_empty(), "the group has left the bus");
+    assert!(fixture.native_group.lock().member.is_empty(), "the group has left the bus");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_has_what_its_pattern_matches_and_it_may_read() {
-    let rig = Rig::new();
-    rig.bus.stream("offers", 2);
-    let sign =
-        ConsumerGroupHeartbeatRequest::default().with_group_id(id("billing")).with_member_id(text("m"));
-    let joins = sign.clone().with_rebalance_timeout_ms(1000).with_topic_partitions(Some(Vec::new()));
-    let hear = async |request| {
-        let heard = consumer_group_heartbeat(&rig.session, 1, request).await;
-        assert_eq!(heard.error_code, 0, "{heard:?}");
-        let own = heard.assignment.iter().flat_map(|own| &own.topic_partitions);
-        let own = own.map(|own| by_id(rig.session.caller(), own.topic_id).unwrap().name());
-        (sign.clone().with_member_epoch(heard.member_epoch), own.collect::<Vec<_>>())
+async fn pattern_assigns_only_readable_topics() {
+    let fixture = Fixture::new();
+    fixture.backend.stream("offers", 2);
+    let base_request =
+        ConsumerGroupHeartbeatRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes("m"));
+    let join_request = base_request.clone().with_rebalance_timeout_ms(1000).with_topic_partitions(Some(Vec::new()));
+    let send_heartbeat = async |request| {
+        let response = consumer_group_heartbeat(&fixture.session, 1, request).await;
+        assert_eq!(response.error_code, 0, "{response:?}");
+        let assigned = response.assignment.iter().flat_map(|assigned| &assigned.topic_partitions);
+        let assigned = assigned.map(|assigned| by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
+        (base_request.clone().with_member_epoch(response.member_epoch), assigned.collect::<Vec<_>>())
     };
-    let bad = joins.clone().with_subscribed_topic_regex(Some(text("o(")));
-    let refused = consumer_group_heartbeat(&rig.session, 1, bad).await;
-    assert_eq!(refused.error_code, ResponseError::InvalidRegularExpression.code());
-    assert!(refused.error_message.unwrap().contains("unclosed group"));
+    let bad = join_request.clone().with_subscribed_topic_regex(Some(str_bytes("o(")));
+    let rejected = consumer_group_heartbeat(&fixture.session, 1, bad).await;
+    assert_eq!(rejected.error_code, ResponseError::InvalidRegularExpression.code());
+    assert!(rejected.error_message.unwrap().contains("unclosed group"));
 
-    let (beats, has) = hear(joins.with_subscribed_topic_regex(Some(text("o.*")))).await;
-    assert_eq!(has, ["orders"]);
-    let checks = || rig.bus.called().iter().filter(|path| path.ends_with("CheckAccess")).count();
-    let before = checks();
-    hear(beats.clone()).await;
-    assert_eq!(checks(), before, "nothing has changed");
-    let asked = ConsumerGroupDescribeRequest::default().with_group_ids(vec![id("billing")]);
-    let described = consumer_group_describe(&rig.session, 1, asked).await;
+    let (heartbeat_request, topics) = send_heartbeat(join_request.with_subscribed_topic_regex(Some(str_bytes("o.*")))).await;
+    assert_eq!(topics, ["orders"]);
+    let checks = || fixture.backend.calls().iter().filter(|path| path.ends_with("CheckAccess")).count();
+    let checks_before = checks();
+    send_heartbeat(heartbeat_request.clone()).await;
+    assert_eq!(checks(), checks_before, "nothing has changed");
+    let describe_request = ConsumerGroupDescribeRequest::default().with_group_ids(vec![group_id("billing")]);
+    let described = consumer_group_describe(&fixture.session, 1, describe_request).await;
     assert_eq!(described.groups[0].members[0].subscribed_topic_regex.as_deref(), Some("o.*"));
 
-    rig.bus.stream("orders-2", 2);
+    fixture.backend.stream("orders-2", 2);
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let (beats, has) = hear(beats).await;
-    assert_eq!(has, ["orders", "orders-2"]);
-    let by_name = beats.with_subscribed_topic_names(Some(vec![TopicName(text("orders-2"))]));
-    assert_eq!(hear(by_name.with_subscribed_topic_regex(Some(text("")))).await.1, ["orders-2"]);
+    let (heartbeat_request, topics) = send_heartbeat(heartbeat_request).await;
+    assert_eq!(topics, ["orders", "orders-2"]);
+    let by_name = heartbeat_request.with_subscribed_topic_names(Some(vec![TopicName(str_bytes("orders-2"))]));
+    assert_eq!(send_heartbeat(by_name.with_subscribed_topic_regex(Some(str_bytes("")))).await.1, ["orders-2"]);
 }
 
 #[tokio::test]
-async fn a_pattern_matches_the_internal_topic_and_the_bus_hears_nothing_of_it() {
-    let rig = Rig::new();
-    let joins = ConsumerGroupHeartbeatRequest::default()
-        .with_group_id(id("billing"))
-        .with_member_id(text("m"))
+async fn pattern_matches_internal_topic_and_its_commit_is_ignored() {
+    let fixture = Fixture::new();
+    let join_request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("billing"))
+        .with_member_id(str_bytes("m"))
         .with_rebalance_timeout_ms(1000)
         .with_topic_partitions(Some(Vec::new()))
-        .with_subscribed_topic_regex(Some(text("orders|__.*")));
-    let heard = consumer_group_heartbeat(&rig.session, 1, joins).await;
-    let has = heard.assignment.unwrap().topic_partitions;
-    let has = has.iter().map(|own| by_id(rig.session.caller(), own.topic_id).unwrap().name());
-    assert_eq!(has.collect::<Vec<_>>(), ["__consumer_offsets", "orders"]);
+        .with_subscribed_topic_regex(Some(str_bytes("orders|__.*")));
+    let response = consumer_group_heartbeat(&fixture.session, 1, join_request).await;
+    let topics = response.assignment.unwrap().topic_partitions;
+    let topics = topics.iter().map(|assigned| by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
+    assert_eq!(topics.collect::<Vec<_>>(), ["__consumer_offsets", "orders"]);
     let topic = OffsetCommitRequestTopic::default()
-        .with_name(TopicName(text("__consumer_offsets")))
+        .with_name(TopicName(str_bytes("__consumer_offsets")))
         .with_partitions(vec![OffsetCommitRequestPartition::default()]);
     let commit = OffsetCommitRequest::default()
-        .with_group_id(id("billing"))
-        .with_member_id(text("m"))
-        .with_generation_id_or_member_epoch(heard.member_epoch)
+        .with_group_id(group_id("billing"))
+        .with_member_id(str_bytes("m"))
+        .with_generation_id_or_member_epoch(response.member_epoch)
         .with_topics(vec![topic]);
-    assert_eq!(offset_commit(&rig.session, 9, commit).await.topics[0].partitions[0].error_code, 0);
-    assert!(!rig.bus.called().iter().any(|path| path.ends_with("/Commit")));
+    assert_eq!(offset_commit(&fixture.session, 9, commit).await.topics[0].partitions[0].error_code, 0);
+    assert!(!fixture.backend.calls().iter().any(|path| path.ends_with("/Commit")));
 }
 
 #[tokio::test]
-async fn a_transaction_is_refused_positions_of_a_group_that_works_elsewhere() {
+async fn rejects_txn_commit_for_group_active_in_other_region() {
     use kafka_protocol::messages::TxnOffsetCommitRequest;
     use kafka_protocol::messages::txn_offset_commit_request::{
         TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
     };
 
-    let rig = Rig::new();
-    let here = rig.session.caller().world().region.to_string();
-    for (active, error) in [(here, 0), ("far".to_owned(), ResponseError::UnknownMemberId.code())] {
-        rig.bus.on(move |_: v1::GetGroupRequest| {
+    let fixture = Fixture::new();
+    let local_region = fixture.session.caller().cluster_info().region.to_string();
+    for (active, error) in [(local_region, 0), ("far".to_owned(), ResponseError::UnknownMemberId.code())] {
+        fixture.backend.on(move |_: v1::GetGroupRequest| {
             let group = v1::Group { active_region: active.clone(), ..v1::Group::default() };
             Ok(v1::GetGroupResponse { group: Some(group) })
         });
         let topic = TxnOffsetCommitRequestTopic::default()
-            .with_name(TopicName(text("orders")))
+            .with_name(TopicName(str_bytes("orders")))
             .with_partitions(vec![TxnOffsetCommitRequestPartition::default().with_committed_offset(3)]);
         let request = TxnOffsetCommitRequest::default()
-            .with_transactional_id(text("copier").into())
-            .with_group_id(id("billing"))
+            .with_transactional_id(str_bytes("copier").into())
+            .with_group_id(group_id("billing"))
             .with_generation_id(-1)
             .with_topics(vec![topic]);
-        let answer = txn_offset_commit(&rig.session, 3, request).await;
-        assert_eq!(answer.topics[0].partitions[0].error_code, error);
+        let response = txn_offset_commit(&fixture.session, 3, request).await;
+        assert_eq!(response.topics[0].partitions[0].error_code, error);
     }
 }
 
 #[tokio::test]
-async fn an_epoch_is_given_back_where_this_region_knows_the_end() {
-    let rig = Rig::new();
+async fn returns_leader_epoch_only_for_local_topics() {
+    let fixture = Fixture::new();
     let topics = ["eu.orders", "orders"].map(|name| {
-        let at =
+        let partition =
             OffsetCommitRequestPartition::default().with_committed_offset(7).with_committed_leader_epoch(1);
-        OffsetCommitRequestTopic::default().with_name(TopicName(text(name))).with_partitions(vec![at])
+        OffsetCommitRequestTopic::default().with_name(TopicName(str_bytes(name))).with_partitions(vec![partition])
     });
     let request = OffsetCommitRequest::default()
-        .with_group_id(id("billing"))
+        .with_group_id(group_id("billing"))
         .with_generation_id_or_member_epoch(-1)
         .with_topics(topics.into());
-    offset_commit(&rig.session, 8, request).await;
-    let request = OffsetFetchRequest::default().with_group_id(id("billing")).with_topics(None);
-    let answer = offset_fetch(&rig.session, 7, request).await;
-    let told = answer.topics.iter().map(|topic| {
-        let at = &topic.partitions[0];
-        (topic.name.as_str(), at.committed_offset, at.committed_leader_epoch)
+    offset_commit(&fixture.session, 8, request).await;
+    let request = OffsetFetchRequest::default().with_group_id(group_id("billing")).with_topics(None);
+    let response = offset_fetch(&fixture.session, 7, request).await;
+    let offsets = response.topics.iter().map(|topic| {
+        let partition = &topic.partitions[0];
+        (topic.name.as_str(), partition.committed_offset, partition.committed_leader_epoch)
     });
-    assert_eq!(told.collect::<Vec<_>>(), [("eu.orders", 7, -1), ("orders", 7, 1)]);
+    assert_eq!(offsets.collect::<Vec<_>>(), [("eu.orders", 7, -1), ("orders", 7, 1)]);
 }
 
 #[tokio::test]
-async fn a_transaction_keeps_the_epoch_with_its_position() {
+async fn txn_commit_stores_leader_epoch() {
     use kafka_protocol::messages::TxnOffsetCommitRequest;
     use kafka_protocol::messages::txn_offset_commit_request::{
         TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
     };
 
-    let rig = Rig::new();
-    rig.bus.on_transaction(|asked: v1::TransactionRequest| {
-        let Some(v1::transaction_request::Ask::Add(add)) = asked.ask else { panic!("expected an Add request") };
+    let fixture = Fixture::new();
+    fixture.backend.on_transaction(|txn_request: v1::TransactionRequest| {
+        let Some(v1::transaction_request::Ask::Add(add)) = txn_request.ask else { panic!("expected an Add request") };
         let position = &add.positions[0].lanes[0];
-        assert_eq!(notes::told(position.next, &position.note).epoch, 1);
+        assert_eq!(notes::decode(position.next, &position.note).epoch, 1);
         Ok(v1::TransactionResponse::default())
     });
-    let at = TxnOffsetCommitRequestPartition::default().with_committed_leader_epoch(1);
+    let partition = TxnOffsetCommitRequestPartition::default().with_committed_leader_epoch(1);
     let topic =
-        TxnOffsetCommitRequestTopic::default().with_name(TopicName(text("orders"))).with_partitions(vec![at]);
+        TxnOffsetCommitRequestTopic::default().with_name(TopicName(str_bytes("orders"))).with_partitions(vec![partition]);
     let request = TxnOffsetCommitRequest::default()
-        .with_group_id(id("billing"))
+        .with_group_id(group_id("billing"))
         .with_generation_id(-1)
         .with_topics(vec![topic]);
-    txn_offset_commit(&rig.session, 3, request).await;
-    assert!(rig.bus.called().contains(&crate::fake::TRANSACT));
+    txn_offset_commit(&fixture.session, 3, request).await;
+    assert!(fixture.backend.calls().contains(&crate::fake::TRANSACT_PATH));
 }
 
 #[tokio::test]
-async fn a_group_whose_id_is_no_name_is_listed_by_its_id() {
-    let rig = Rig::new();
-    rig.bus.on(|request: v1::ListGroupsRequest| {
+async fn lists_escaped_group_under_its_kafka_id() {
+    let fixture = Fixture::new();
+    fixture.backend.on(|request: v1::ListGroupsRequest| {
         let group = v1::GroupSummary { group: "_kafka.my_20group".into(), ..v1::GroupSummary::default() };
-        let is_meant = request.group.is_empty() || request.group == group.group;
-        let groups = if is_meant { vec![group] } else { Vec::new() };
+        let is_match = request.group.is_empty() || request.group == group.group;
+        let groups = if is_match { vec![group] } else { Vec::new() };
         Ok(v1::ListGroupsResponse { groups, next_page_token: String::new() })
     });
-    let listed = list_groups(&rig.session, 4, kafka_protocol::messages::ListGroupsRequest::default()).await;
-    assert_eq!(listed.groups[0].group_id, id("my group"));
-    let describe = DescribeGroupsRequest::default().with_groups(vec![id("my group")]);
-    let shown = describe_groups(&rig.session, 5, describe).await.groups.remove(0);
-    assert_eq!((&shown.group_id, shown.group_state.as_str()), (&id("my group"), "Empty"));
+    let listed = list_groups(&fixture.session, 4, kafka_protocol::messages::ListGroupsRequest::default()).await;
+    assert_eq!(listed.groups[0].group_id, group_id("my group"));
+    let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("my group")]);
+    let described = describe_groups(&fixture.session, 5, describe).await.groups.remove(0);
+    assert_eq!((&described.group_id, described.group_state.as_str()), (&group_id("my group"), "Empty"));
 }

@@ -14,10 +14,10 @@ use meridian_wire::v1;
 use v1::transaction_request::{Add, Ask};
 
 use super::bus_groups;
-use super::commit::{Asked, Positions};
+use super::commit::{ResolvedCommit, StreamOffsets};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
-use crate::coordinator::seat::Place;
+use crate::coordinator::seat::ProxyStatus;
 use crate::session::Session;
 use crate::transactions::Producer;
 use crate::{Caller, refusals};
@@ -29,30 +29,30 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
     let (id, epoch) = (request.producer_id, request.producer_epoch);
-    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, knows_fenced: false };
+    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced: false };
     let commit = OffsetCommitRequest::default()
         .with_group_id(request.group_id.clone())
         .with_generation_id_or_member_epoch(request.generation_id)
         .with_member_id(request.member_id.clone())
         .with_group_instance_id(request.group_instance_id.clone())
-        .with_topics(request.topics.iter().map(as_in_a_commit).collect());
-    let asked = Asked::of(session.caller(), &commit).await;
+        .with_topics(request.topics.iter().map(to_commit_topic).collect());
+    let resolved = ResolvedCommit::resolve(session.caller(), &commit).await;
     // Producers before version 3, and those that are given only the group id, do not identify a member.
-    let names_member = request.generation_id >= 0 || !request.member_id.is_empty();
-    let admitted = match asked.admit(session, names_member).await {
+    let has_member = request.generation_id >= 0 || !request.member_id.is_empty();
+    let validated = match resolved.validate(session, has_member).await {
         // The generation is valid, and the next owner of the partitions waits until the transaction has ended.
-        Err(ResponseError::RebalanceInProgress) => asked.admit(session, false).await,
-        admitted => admitted,
+        Err(ResponseError::RebalanceInProgress) => resolved.validate(session, false).await,
+        validated => validated,
     };
-    let added = match admitted {
-        Ok((name, group, all)) if !all.is_empty() => {
+    let added = match validated {
+        Ok((name, group, streams)) if !streams.is_empty() => {
             let add = async {
-                for positions in &all {
-                    check_works_here(session.caller(), group.as_deref(), &name, positions).await?;
+                for positions in &streams {
+                    check_group_is_local(session.caller(), group.as_deref(), &name, positions).await?;
                 }
                 let positions =
-                    all.iter().map(|positions| of_transaction(name.name.as_str(), positions)).collect();
-                producer.ask(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions })).await.map(drop)
+                    streams.iter().map(|positions| to_txn_positions(name.name.as_str(), positions)).collect();
+                producer.send(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions })).await.map(drop)
             };
             add.await
         }
@@ -61,7 +61,7 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
         Err(ResponseError::StaleMemberEpoch) => Err(ResponseError::IllegalGeneration),
         Err(error) => Err(error),
     };
-    let topics = asked.codes(|_| added.err()).map(|(name, partitions)| {
+    let topics = resolved.error_codes(|_| added.err()).map(|(name, partitions)| {
         let partition = |(index, code)| {
             TxnOffsetCommitResponsePartition::default().with_partition_index(index).with_error_code(code)
         };
@@ -73,24 +73,24 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
 
 /// Rejects offsets that the backend would not store, while the transaction can still be aborted. Its events must not be
 /// committed without them.
-async fn check_works_here<C: Caller>(
+async fn check_group_is_local<C: Caller>(
     caller: &C,
     group: Option<&Group<C>>,
     name: &GroupName,
-    positions: &Positions,
+    positions: &StreamOffsets,
 ) -> Result<(), ResponseError> {
-    let seat = group.and_then(|group| group.seat(positions.stream));
-    if seat.is_some_and(|seat| matches!(seat.place(), Place::Taken { .. })) {
+    let proxy = group.and_then(|group| group.proxy(positions.stream));
+    if proxy.is_some_and(|proxy| matches!(proxy.status(), ProxyStatus::Joined { .. })) {
         return Ok(());
     }
-    let found = bus_groups::either(caller, positions.name.as_str(), &name.name).await;
-    let Some(found) = found.map_err(|error| refusals::of_group(&error))? else { return Ok(()) };
-    let is_elsewhere =
-        !found.active_region.is_empty() && found.active_region != caller.world().region.as_str();
-    if is_elsewhere || found.queue.is_some() { Err(ResponseError::UnknownMemberId) } else { Ok(()) }
+    let native_group = bus_groups::get_any(caller, positions.name.as_str(), &name.name).await;
+    let Some(native_group) = native_group.map_err(|error| refusals::group_error(&error))? else { return Ok(()) };
+    let is_remote =
+        !native_group.active_region.is_empty() && native_group.active_region != caller.cluster_info().region.as_str();
+    if is_remote || native_group.queue.is_some() { Err(ResponseError::UnknownMemberId) } else { Ok(()) }
 }
 
-fn as_in_a_commit(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTopic {
+fn to_commit_topic(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTopic {
     let partitions = topic.partitions.iter().map(|partition| {
         OffsetCommitRequestPartition::default()
             .with_partition_index(partition.partition_index)
@@ -101,7 +101,7 @@ fn as_in_a_commit(topic: &TxnOffsetCommitRequestTopic) -> OffsetCommitRequestTop
     OffsetCommitRequestTopic::default().with_name(topic.name.clone()).with_partitions(partitions.collect())
 }
 
-fn of_transaction(group: &str, positions: &Positions) -> v1::TransactionPositions {
+fn to_txn_positions(group: &str, positions: &StreamOffsets) -> v1::TransactionPositions {
     let lanes = positions.lanes.iter().map(|(lane, (next, note))| v1::CommittedLane {
         lane: Some((*lane).into()),
         next: next.0,

@@ -12,61 +12,61 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::door::{Door, Listener};
-use super::frames::Frames;
-use super::outbox::{Answer, Outbox};
+use super::door::{ConnectionAuth, Listener};
+use super::frames::FrameReader;
+use super::outbox::{Response, Outbox};
 use super::sasl::Handshake;
 use super::step::{Step, step};
-use super::trouble::Trouble;
-use crate::bus::{Bus, Caller, Peer};
-use crate::dispatch::{Unanswered, answer};
+use super::trouble::ConnectionError;
+use crate::bus::{Backend, Caller, Peer};
+use crate::dispatch::{DispatchError, answer};
 
 /// Maximum number of requests per connection that are being processed or whose responses are unsent.
-const AT_ONCE: usize = 16;
+const MAX_IN_FLIGHT: usize = 16;
 /// A client that reads no response bytes for this long is disconnected, because unsent responses hold memory.
-const TAKE_WITHIN: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long in-flight requests may continue after their connection ends. Some clients produce and disconnect
 /// immediately.
-const FINISH_WITHIN: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before replying to a client that uses another protocol. HTTP/2 clients show the error only for calls that they
 /// have already sent.
-const ANSWER_STRANGERS_AFTER: Duration = Duration::from_millis(100);
+const WRONG_PROTOCOL_DELAY: Duration = Duration::from_millis(100);
 /// Delay before reporting failed authentication, which limits the rate of attempts.
-const REFUSE_AFTER: Duration = Duration::from_millis(100);
+const AUTH_FAILURE_DELAY: Duration = Duration::from_millis(100);
 
 /// Serves a connection until the client closes it. After `shutdown`, it reads no more requests and finishes those in
 /// flight.
-pub(super) async fn serve<B: Bus>(
+pub(super) async fn serve<B: Backend>(
     io: impl AsyncRead + AsyncWrite + Send,
     peer: Peer,
     listener: Arc<Listener<B>>,
-    close: CancellationToken,
+    shutdown: CancellationToken,
 ) {
     let (reader, mut writer) = tokio::io::split(io);
-    let door = Door::new(listener, peer);
-    let mut frames = Frames::new(reader, &door);
-    if let Err(trouble) = converse(&mut frames, &mut writer, &door, &close).await {
-        if let Trouble::Stranger(stranger) = &trouble {
-            let (protocol, port) = (stranger.protocol(), door.listener().settings.client_port);
+    let auth = ConnectionAuth::new(listener, peer);
+    let mut frames = FrameReader::new(reader, &auth);
+    if let Err(error) = serve_requests(&mut frames, &mut writer, &auth, &shutdown).await {
+        if let ConnectionError::WrongProtocol(foreign) = &error {
+            let (protocol, port) = (foreign.name(), auth.listener().settings.client_port);
             let text = format!("this port serves the Kafka protocol, not {protocol}: connect to port {port}");
-            sleep(ANSWER_STRANGERS_AFTER).await;
-            let _ = writer.write_all(&stranger.answer(&text)).await;
+            sleep(WRONG_PROTOCOL_DELAY).await;
+            let _ = writer.write_all(&foreign.error_response(&text)).await;
         }
-        if matches!(trouble, Trouble::NotLetIn(_)) {
-            sleep(REFUSE_AFTER).await;
+        if matches!(error, ConnectionError::Unauthenticated(_)) {
+            sleep(AUTH_FAILURE_DELAY).await;
         }
-        door.listener().log.note(door.address(), &trouble);
+        auth.listener().log.record(auth.address(), &error);
     }
     let _ = writer.shutdown().await;
     frames.linger().await;
 }
 
-async fn converse<B: Bus, R: AsyncRead + Unpin + Send>(
-    frames: &mut Frames<'_, B, R>,
+async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
+    frames: &mut FrameReader<'_, B, R>,
     writer: &mut (impl AsyncWrite + Unpin + Send),
-    door: &Door<B>,
-    close: &CancellationToken,
-) -> Result<(), Trouble> {
+    auth: &ConnectionAuth<B>,
+    shutdown: &CancellationToken,
+) -> Result<(), ConnectionError> {
     // A stream makes reading cancel-safe: it keeps its progress, such as its position in the semaphore's queue, while
     // other branches run.
     let frames = futures::stream::unfold(frames, |frames| async move {
@@ -75,68 +75,68 @@ async fn converse<B: Bus, R: AsyncRead + Unpin + Send>(
     });
     tokio::pin!(frames);
     let mut handshake = Handshake::default();
-    let mut working: FuturesOrdered<BoxFuture<'static, Result<Option<Answer>, Unanswered>>> =
+    let mut in_flight: FuturesOrdered<BoxFuture<'static, Result<Option<Response>, DispatchError>>> =
         FuturesOrdered::new();
     let mut outbox = Outbox::default();
-    let mut lets_others_start = true;
-    let ended = loop {
-        let has_room = working.len() + outbox.len() < AT_ONCE && (lets_others_start || working.is_empty());
+    let mut allows_pipelining = true;
+    let outcome = loop {
+        let has_capacity = in_flight.len() + outbox.len() < MAX_IN_FLIGHT && (allows_pipelining || in_flight.is_empty());
         tokio::select! {
             biased;
-            Some(answered) = working.next(), if !working.is_empty() => match answered {
-                Ok(Some(answer)) => outbox.push(answer),
+            Some(result) = in_flight.next(), if !in_flight.is_empty() => match result {
+                Ok(Some(response)) => outbox.push(response),
                 Ok(None) => {}
-                Err(why) => {
+                Err(error) => {
                     // The client would mistake later responses for the missing one.
-                    working.clear();
-                    break Err(why.into());
+                    in_flight.clear();
+                    break Err(error.into());
                 }
             },
             sent = send(&mut outbox, writer), if !outbox.is_done() => sent?,
-            () = close.cancelled() => break Ok(()),
-            next = frames.next(), if has_room => match next {
-                Some(Ok(frame)) => match step(frame, &mut handshake, door) {
+            () = shutdown.cancelled() => break Ok(()),
+            next = frames.next(), if has_capacity => match next {
+                Some(Ok(frame)) => match step(frame, &mut handshake, auth) {
                     Ok(step) => {
-                        let is_last = matches!(step, Step::Refuse(_));
-                        lets_others_start = step.lets_others_start();
-                        working.push_back(work(step).boxed());
+                        let is_last = matches!(step, Step::Reject(_));
+                        allows_pipelining = step.allows_pipelining();
+                        in_flight.push_back(run_step(step).boxed());
                         if is_last {
                             break Ok(());
                         }
                     }
-                    Err(why) => break Err(why),
+                    Err(error) => break Err(error),
                 },
                 // The client is not idle: it is waiting for a response.
-                Some(Err(Trouble::Silent(_))) if !working.is_empty() => {}
-                Some(Err(why)) => break Err(why),
+                Some(Err(ConnectionError::IdleTimeout(_))) if !in_flight.is_empty() => {}
+                Some(Err(error)) => break Err(error),
                 None => break Ok(()),
             },
         }
     };
-    let finish = async {
-        while let Some(Ok(answer)) = working.next().await {
-            if let Some(answer) = answer {
-                outbox.push(answer);
+    let drain = async {
+        while let Some(Ok(response)) = in_flight.next().await {
+            if let Some(response) = response {
+                outbox.push(response);
             }
             send(&mut outbox, writer).await?;
         }
         send(&mut outbox, writer).await
     };
     // A failure to send the last responses does not change why the connection ended.
-    let _ = timeout(FINISH_WITHIN, finish).await;
-    ended
+    let _ = timeout(DRAIN_TIMEOUT, drain).await;
+    outcome
 }
 
-async fn work<C: Caller>(step: Step<C>) -> Result<Option<Answer>, Unanswered> {
-    if matches!(step, Step::Refuse(_)) {
-        sleep(REFUSE_AFTER).await;
+async fn run_step<C: Caller>(step: Step<C>) -> Result<Option<Response>, DispatchError> {
+    if matches!(step, Step::Reject(_)) {
+        sleep(AUTH_FAILURE_DELAY).await;
     }
     match step {
-        Step::Answer(bytes) | Step::Refuse(bytes) => Ok(Some(Answer { bytes, _held: Vec::new() })),
-        Step::Ask { session, request, room } => {
-            let answer = answer(&session, request).await?;
-            drop(room);
-            Ok(answer.map(|bytes| Answer { bytes, _held: session.into_held() }))
+        Step::Respond(bytes) | Step::Reject(bytes) => Ok(Some(Response { bytes, _permits: Vec::new() })),
+        Step::Dispatch { session, request, permit } => {
+            let response = answer(&session, request).await?;
+            drop(permit);
+            Ok(response.map(|bytes| Response { bytes, _permits: session.into_guards() }))
         }
     }
 }
@@ -144,7 +144,7 @@ async fn work<C: Caller>(step: Step<C>) -> Result<Option<Answer>, Unanswered> {
 /// Writes and flushes all queued responses. Cancel-safe: the next call continues where this one stopped.
 async fn send(outbox: &mut Outbox, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     while outbox.has_remaining() {
-        match timeout(TAKE_WITHIN, writer.write_buf(outbox)).await {
+        match timeout(WRITE_TIMEOUT, writer.write_buf(outbox)).await {
             Ok(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return Err(error),
@@ -152,6 +152,6 @@ async fn send(outbox: &mut Outbox, writer: &mut (impl AsyncWrite + Unpin)) -> io
         }
     }
     writer.flush().await?;
-    outbox.flushed();
+    outbox.mark_flushed();
     Ok(())
 }

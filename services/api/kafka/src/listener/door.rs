@@ -10,46 +10,46 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::Settings;
-use super::trouble::Log;
-use crate::bus::{Bus, Caller as _, Peer, Shown};
-use crate::coordinator::Groups;
+use super::trouble::ErrorLog;
+use crate::bus::{Backend, Caller as _, Peer, Credentials};
+use crate::coordinator::GroupRegistry;
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
 
 /// State shared by all connections of a listener.
-pub(super) struct Listener<B: Bus> {
-    pub bus: B,
+pub(super) struct Listener<B: Backend> {
+    pub backend: B,
     pub settings: Settings,
-    pub groups: Arc<Groups<B::Caller>>,
+    pub groups: Arc<GroupRegistry<B::Caller>>,
     pub gap_notices: GapNotices,
     /// One permit per byte of request memory that is still available.
-    pub room: Arc<Semaphore>,
-    pub log: Log,
+    pub request_budget: Arc<Semaphore>,
+    pub log: ErrorLog,
 }
 
-impl<B: Bus> Listener<B> {
-    pub fn new(bus: B, settings: Settings) -> Self {
-        let room = Arc::new(Semaphore::new(settings.request_bytes.min(Semaphore::MAX_PERMITS)));
+impl<B: Backend> Listener<B> {
+    pub fn new(backend: B, settings: Settings) -> Self {
+        let request_budget = Arc::new(Semaphore::new(settings.max_request_bytes.min(Semaphore::MAX_PERMITS)));
         Self {
-            bus,
+            backend,
             settings,
             groups: Arc::default(),
             gap_notices: GapNotices::default(),
-            room,
-            log: Log::default(),
+            request_budget,
+            log: ErrorLog::default(),
         }
     }
 }
 
 /// Authenticates a connection's client and holds its session.
-pub(super) struct Door<B: Bus> {
+pub(super) struct ConnectionAuth<B: Backend> {
     listener: Arc<Listener<B>>,
     peer: Peer,
     /// `None` until the client has authenticated.
     session: Mutex<Option<Session<B::Caller>>>,
 }
 
-impl<B: Bus> Door<B> {
+impl<B: Backend> ConnectionAuth<B> {
     /// Creates the state of an unauthenticated connection.
     pub fn new(listener: Arc<Listener<B>>, peer: Peer) -> Self {
         Self { listener, peer, session: Mutex::default() }
@@ -68,8 +68,8 @@ impl<B: Bus> Door<B> {
     ///
     /// # Errors
     /// The key is rejected.
-    pub fn let_in(&self, key: String) -> Result<(), ApiError> {
-        self.enter(self.listener.bus.sign_in(&self.peer, Shown::Key(key))?);
+    pub fn authenticate_key(&self, key: String) -> Result<(), ApiError> {
+        self.set_caller(self.listener.backend.authenticate(&self.peer, Credentials::ApiKey(key))?);
         Ok(())
     }
 
@@ -77,17 +77,17 @@ impl<B: Bus> Door<B> {
     ///
     /// # Errors
     /// The proof is rejected.
-    pub fn let_in_by(&self, proof: &Proof) -> Result<Signature, ApiError> {
-        let (caller, signature) = self.listener.bus.sign_in_by(&self.peer, proof)?;
-        self.enter(caller);
+    pub fn authenticate_scram(&self, proof: &Proof) -> Result<Signature, ApiError> {
+        let (caller, signature) = self.listener.backend.authenticate_scram(&self.peer, proof)?;
+        self.set_caller(caller);
         Ok(signature)
     }
 
-    fn enter(&self, caller: B::Caller) {
+    fn set_caller(&self, caller: B::Caller) {
         let mut session = self.session.lock();
         *session = Some(match session.take() {
-            Some(before) => before.renewed(caller),
-            None => self.first(caller),
+            Some(previous) => previous.reauthenticated(caller),
+            None => self.new_session(caller),
         });
     }
 
@@ -99,23 +99,23 @@ impl<B: Bus> Door<B> {
     /// it authenticates.
     pub fn session(&self, client_id: Option<StrBytes>) -> Result<Session<B::Caller>, ApiError> {
         let mut session = self.session.lock();
-        if let Some(known) = &*session {
-            known.caller().check_known()?;
-            return Ok(known.next(client_id));
+        if let Some(existing) = &*session {
+            existing.caller().check_credentials()?;
+            return Ok(existing.for_request(client_id));
         }
-        let first = self.first(self.listener.bus.sign_in(&self.peer, Shown::Nothing)?);
-        let next = first.next(client_id);
-        *session = Some(first);
+        let initial = self.new_session(self.listener.backend.authenticate(&self.peer, Credentials::Anonymous)?);
+        let next = initial.for_request(client_id);
+        *session = Some(initial);
         Ok(next)
     }
 
     /// Returns the caller if the client is authenticated or needs no key.
     pub fn caller(&self) -> Option<B::Caller> {
-        let known = self.session.lock().as_ref().map(|session| session.caller().clone());
-        known.or_else(|| Some(self.session(None).ok()?.caller().clone()))
+        let existing = self.session.lock().as_ref().map(|session| session.caller().clone());
+        existing.or_else(|| Some(self.session(None).ok()?.caller().clone()))
     }
 
-    fn first(&self, caller: B::Caller) -> Session<B::Caller> {
+    fn new_session(&self, caller: B::Caller) -> Session<B::Caller> {
         Session::new(caller, self.peer.address.ip(), self.listener.groups.clone())
             .with_gap_notices(self.listener.gap_notices.clone())
     }

@@ -23,16 +23,16 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::door::Listener;
-use crate::bus::{Bus, Peer};
+use crate::bus::{Backend, Peer};
 
 /// Configuration of the Kafka listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// Maximum total size of unanswered requests across all connections, and so also of a single request. At least 1
     /// MiB. Further requests are not read until memory is free.
-    pub request_bytes: usize,
+    pub max_request_bytes: usize,
     /// A connection that sends no request for this long is closed.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// The port suggested to gRPC and HTTP clients that connect here by mistake.
     pub client_port: u16,
 }
@@ -43,33 +43,33 @@ pub struct Settings {
 /// skipped. A transport is dropped when its connection ends.
 pub async fn serve<B, S, G>(
     incoming: impl Stream<Item = G> + Send,
-    bus: B,
+    backend: B,
     settings: Settings,
-    close: CancellationToken,
+    shutdown: CancellationToken,
 ) where
-    B: Bus,
+    B: Backend,
     S: AsyncRead + AsyncWrite + Send + 'static,
     G: Future<Output = Option<(S, Peer)>> + Send + 'static,
 {
-    let listener = Arc::new(Listener::new(bus, settings));
+    let listener = Arc::new(Listener::new(backend, settings));
     let mut connections = JoinSet::new();
     {
         // Drop `incoming` before waiting for in-flight requests, so that new connections are refused immediately.
         tokio::pin!(incoming);
         loop {
             tokio::select! {
-                () = close.cancelled() => break,
+                () = shutdown.cancelled() => break,
                 Some(_) = connections.join_next() => {}
-                greeted = incoming.next() => match greeted {
-                    Some(greeted) => {
-                        let (listener, close) = (listener.clone(), close.clone());
+                accepted = incoming.next() => match accepted {
+                    Some(accepted) => {
+                        let (listener, shutdown) = (listener.clone(), shutdown.clone());
                         connections.spawn(async move {
-                            let greeted = tokio::select! {
-                                greeted = greeted => greeted,
-                                () = close.cancelled() => None,
+                            let accepted = tokio::select! {
+                                accepted = accepted => accepted,
+                                () = shutdown.cancelled() => None,
                             };
-                            if let Some((io, peer)) = greeted {
-                                connection::serve(io, peer, listener, close).await;
+                            if let Some((io, peer)) = accepted {
+                                connection::serve(io, peer, listener, shutdown).await;
                             }
                         });
                     }

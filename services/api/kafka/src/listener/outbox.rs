@@ -7,68 +7,68 @@ use std::io::IoSlice;
 use bytes::{Buf, BytesMut};
 
 /// An encoded response.
-pub(super) struct Answer {
+pub(super) struct Response {
     pub bytes: BytesMut,
     /// Memory permits that the handler attached to the response, released on drop.
-    pub _held: Vec<Box<dyn Any + Send + Sync>>,
+    pub _permits: Vec<Box<dyn Any + Send + Sync>>,
 }
 
 /// Queue of unsent responses. Its [`Buf`] implementation yields the bytes to write.
 #[derive(Default)]
 pub(super) struct Outbox {
-    answers: VecDeque<Answer>,
+    responses: VecDeque<Response>,
     /// Set while the writer may have buffered data.
-    is_held_back: bool,
+    needs_flush: bool,
 }
 
 impl Outbox {
-    pub fn push(&mut self, answer: Answer) {
-        self.is_held_back = true;
-        self.answers.push_back(answer);
+    pub fn push(&mut self, response: Response) {
+        self.needs_flush = true;
+        self.responses.push_back(response);
     }
 
     /// Returns the number of responses not yet fully written.
     pub fn len(&self) -> usize {
-        self.answers.len()
+        self.responses.len()
     }
 
     /// Whether all responses have been written and flushed.
     pub fn is_done(&self) -> bool {
-        self.answers.is_empty() && !self.is_held_back
+        self.responses.is_empty() && !self.needs_flush
     }
 
-    pub fn flushed(&mut self) {
-        self.is_held_back = false;
+    pub fn mark_flushed(&mut self) {
+        self.needs_flush = false;
     }
 }
 
 impl Buf for Outbox {
     fn remaining(&self) -> usize {
-        self.answers.iter().map(|answer| answer.bytes.len()).sum()
+        self.responses.iter().map(|response| response.bytes.len()).sum()
     }
 
     fn chunk(&self) -> &[u8] {
-        self.answers.front().map_or(&[], |answer| &answer.bytes)
+        self.responses.front().map_or(&[], |response| &response.bytes)
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let mut count = 0;
-        for (slice, answer) in slices.iter_mut().zip(&self.answers) {
-            *slice = IoSlice::new(&answer.bytes);
+        for (slice, response) in slices.iter_mut().zip(&self.responses) {
+            *slice = IoSlice::new(&response.bytes);
             count += 1;
         }
         count
     }
 
-    fn advance(&mut self, mut by: usize) {
-        while let Some(answer) = self.answers.front_mut() {
-            let sent = by.min(answer.bytes.len());
-            answer.bytes.advance(sent);
-            by -= sent;
-            if !answer.bytes.is_empty() {
+    fn advance(&mut self, mut count: usize) {
+        while let Some(response) = self.responses.front_mut() {
+            let sent = count.min(response.bytes.len());
+            response.bytes.advance(sent);
+            count -= sent;
+            if !response.bytes.is_empty() {
                 return;
             }
-            self.answers.pop_front();
+            self.responses.pop_front();
         }
     }
 }
@@ -80,11 +80,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_answer_holds_is_let_go_with_its_last_byte() {
+    fn releases_permits_with_last_byte_of_response() {
         let memory = Arc::new(());
         let mut outbox = Outbox::default();
         for text in ["abc", "de"] {
-            outbox.push(Answer { bytes: text.as_bytes().into(), _held: vec![Box::new(memory.clone())] });
+            outbox.push(Response { bytes: text.as_bytes().into(), _permits: vec![Box::new(memory.clone())] });
         }
         let mut slices = [IoSlice::new(&[]); 4];
         assert_eq!((outbox.remaining(), outbox.chunks_vectored(&mut slices)), (5, 2));
@@ -95,7 +95,7 @@ mod tests {
         assert_eq!((outbox.chunk(), Arc::strong_count(&memory)), (&b"e"[..], 2));
         outbox.advance(1);
         assert!(!outbox.is_done() && outbox.len() == 0);
-        outbox.flushed();
+        outbox.mark_flushed();
         assert!(outbox.is_done());
     }
 }

@@ -10,7 +10,7 @@ pub(super) const MECHANISMS: [&str; 4] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-5
 
 /// The kind of token that the client must send next.
 #[derive(Debug)]
-enum Awaited {
+enum ExpectedToken {
     Password,
     Bearer,
     ScramUser(ScramHash),
@@ -18,7 +18,7 @@ enum Awaited {
 }
 
 /// Result of processing a SASL token.
-pub(super) enum Heard {
+pub(super) enum TokenOutcome {
     /// The client sent its API key.
     Key(String),
     /// A challenge to send to the client, which replies with another token.
@@ -30,55 +30,55 @@ pub(super) enum Heard {
 /// State of a connection's SASL exchange.
 #[derive(Debug, Default)]
 pub(super) struct Handshake {
-    awaited: Option<Awaited>,
+    expected: Option<ExpectedToken>,
     /// After a version 0 handshake, tokens are sent without a request header.
     is_token_bare: bool,
 }
 
 impl Handshake {
     /// Starts an exchange. Returns `false` if the mechanism is not supported.
-    pub fn choose(&mut self, mechanism: &str, version: i16) -> bool {
+    pub fn select_mechanism(&mut self, mechanism: &str, version: i16) -> bool {
         self.is_token_bare = version == 0;
-        self.awaited = match mechanism {
-            "PLAIN" => Some(Awaited::Password),
-            "SCRAM-SHA-256" => Some(Awaited::ScramUser(ScramHash::Sha256)),
-            "SCRAM-SHA-512" => Some(Awaited::ScramUser(ScramHash::Sha512)),
-            "OAUTHBEARER" => Some(Awaited::Bearer),
+        self.expected = match mechanism {
+            "PLAIN" => Some(ExpectedToken::Password),
+            "SCRAM-SHA-256" => Some(ExpectedToken::ScramUser(ScramHash::Sha256)),
+            "SCRAM-SHA-512" => Some(ExpectedToken::ScramUser(ScramHash::Sha512)),
+            "OAUTHBEARER" => Some(ExpectedToken::Bearer),
             _ => None,
         };
-        self.awaited.is_some()
+        self.expected.is_some()
     }
 
     /// Whether the next frame is a raw token instead of a request.
     pub fn awaits_bare_token(&self) -> bool {
-        self.awaited.is_some() && self.is_token_bare
+        self.expected.is_some() && self.is_token_bare
     }
 
     /// Processes a token. The exchange ends unless the result is a challenge.
     ///
     /// # Errors
     /// A message for the client if the token is unexpected or malformed.
-    pub fn hear(&mut self, token: &[u8]) -> Result<Heard, &'static str> {
-        let awaited =
-            self.awaited.take().ok_or("send a SaslHandshake request first to choose a mechanism")?;
+    pub fn handle_token(&mut self, token: &[u8]) -> Result<TokenOutcome, &'static str> {
+        let expected =
+            self.expected.take().ok_or("send a SaslHandshake request first to choose a mechanism")?;
         let token = std::str::from_utf8(token).map_err(|_| "the SASL token is not valid UTF-8")?;
-        match awaited {
-            Awaited::Password => password(token).map(Heard::Key),
-            Awaited::Bearer => bearer(token).map(Heard::Key),
-            Awaited::ScramUser(hash) => {
+        match expected {
+            ExpectedToken::Password => parse_plain(token).map(TokenOutcome::Key),
+            ExpectedToken::Bearer => parse_bearer(token).map(TokenOutcome::Key),
+            ExpectedToken::ScramUser(hash) => {
                 let nonce = format!("{:032x}", rand::random::<u128>());
-                let challenge = Challenge::new(hash, token, &nonce, Salt::of)?;
-                let answer = challenge.answer().to_owned();
-                self.awaited = Some(Awaited::ScramProof(challenge));
-                Ok(Heard::Challenge(answer))
+                let challenge = Challenge::new(hash, token, &nonce, Salt::for_principal)?;
+                let server_first = challenge.server_first().to_owned();
+                self.expected = Some(ExpectedToken::ScramProof(challenge));
+                Ok(TokenOutcome::Challenge(server_first))
             }
-            Awaited::ScramProof(challenge) => challenge.proof(token).map(Heard::Proof),
+            ExpectedToken::ScramProof(challenge) => challenge.parse_proof(token).map(TokenOutcome::Proof),
         }
     }
 }
 
 /// RFC 4616: `[authzid] NUL authcid NUL passwd`.
-fn password(token: &str) -> Result<String, &'static str> {
+fn parse_plain(token: &str) -> Result<String, &'static str> {
     let password =
         token.splitn(3, '\0').nth(2).ok_or("invalid PLAIN token: expected a username and a password")?;
     if password.is_empty() {
@@ -88,7 +88,7 @@ fn password(token: &str) -> Result<String, &'static str> {
 }
 
 /// RFC 7628: `n,,^A auth=Bearer <token> ^A … ^A ^A`, without the spaces around ^A.
-fn bearer(token: &str) -> Result<String, &'static str> {
+fn parse_bearer(token: &str) -> Result<String, &'static str> {
     let credentials = token.split('\x01').find_map(|pair| pair.strip_prefix("auth="));
     let (scheme, key) = credentials
         .and_then(|credentials| credentials.split_once(' '))
@@ -103,42 +103,42 @@ fn bearer(token: &str) -> Result<String, &'static str> {
 mod tests {
     use super::*;
 
-    fn shown(mechanism: &str, token: &str) -> Result<String, &'static str> {
+    fn extract_key(mechanism: &str, token: &str) -> Result<String, &'static str> {
         let mut handshake = Handshake::default();
-        assert!(handshake.choose(mechanism, 1) && !handshake.awaits_bare_token());
-        let Heard::Key(key) = handshake.hear(token.as_bytes())? else { panic!("expected a key after one token") };
+        assert!(handshake.select_mechanism(mechanism, 1) && !handshake.awaits_bare_token());
+        let TokenOutcome::Key(key) = handshake.handle_token(token.as_bytes())? else { panic!("expected a key after one token") };
         Ok(key)
     }
 
     #[test]
-    fn the_key_is_the_password_whoever_the_user_is() {
+    fn plain_uses_password_as_key_for_any_user() {
         for token in ["\0app\0mk_1", "admin\0app\0mk_1", "\0\0mk_1"] {
-            assert_eq!(shown("PLAIN", token), Ok("mk_1".to_owned()), "{token:?}");
+            assert_eq!(extract_key("PLAIN", token), Ok("mk_1".to_owned()), "{token:?}");
         }
         for token in ["", "mk_1", "\0app", "\0app\0"] {
-            assert!(shown("PLAIN", token).is_err(), "{token:?}");
+            assert!(extract_key("PLAIN", token).is_err(), "{token:?}");
         }
     }
 
     #[test]
-    fn the_key_is_the_bearers_token() {
+    fn oauthbearer_uses_token_as_key() {
         for token in
             ["n,,\x01auth=Bearer mk_1\x01\x01", "n,a=app,\x01host=h\x01auth=bearer mk_1\x01ext=1\x01\x01"]
         {
-            assert_eq!(shown("OAUTHBEARER", token), Ok("mk_1".to_owned()), "{token:?}");
+            assert_eq!(extract_key("OAUTHBEARER", token), Ok("mk_1".to_owned()), "{token:?}");
         }
         for token in ["", "\x01", "n,,\x01auth=Basic mk_1\x01\x01", "n,,\x01auth=Bearer \x01\x01"] {
-            assert!(shown("OAUTHBEARER", token).is_err(), "{token:?}");
+            assert!(extract_key("OAUTHBEARER", token).is_err(), "{token:?}");
         }
     }
 
     #[test]
-    fn a_mechanism_comes_first_and_old_clients_send_tokens_bare() {
+    fn requires_handshake_first_and_version_0_sends_bare_tokens() {
         let mut handshake = Handshake::default();
-        assert!(handshake.hear(b"\0app\0mk_1").is_err());
-        assert!(!handshake.choose("GSSAPI", 0) && !handshake.awaits_bare_token());
-        assert!(handshake.choose("PLAIN", 0) && handshake.awaits_bare_token());
-        assert!(handshake.hear(b"\0app\0mk_1").is_ok() && !handshake.awaits_bare_token());
-        assert!(MECHANISMS.iter().all(|mechanism| handshake.choose(mechanism, 1)));
+        assert!(handshake.handle_token(b"\0app\0mk_1").is_err());
+        assert!(!handshake.select_mechanism("GSSAPI", 0) && !handshake.awaits_bare_token());
+        assert!(handshake.select_mechanism("PLAIN", 0) && handshake.awaits_bare_token());
+        assert!(handshake.handle_token(b"\0app\0mk_1").is_ok() && !handshake.awaits_bare_token());
+        assert!(MECHANISMS.iter().all(|mechanism| handshake.select_mechanism(mechanism, 1)));
     }
 }

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use meridian_access::{PrincipalName, Proof, SCRAM_ITERATIONS, Salt, ScramHash, Signature};
 
 /// GS2 header of a client that uses neither channel binding nor an authorization id.
-const PLAIN_HEADER: &str = "n,,";
+const DEFAULT_GS2_HEADER: &str = "n,,";
 
 /// State of a SCRAM exchange after the server's first message.
 #[derive(Debug)]
@@ -15,10 +15,10 @@ pub(super) struct Challenge {
     principal: PrincipalName,
     header: String,
     /// The client's first message, without its GS2 header.
-    first: String,
+    client_first: String,
     /// The client nonce followed by the server nonce.
     nonce: String,
-    answer: String,
+    server_first: String,
 }
 
 impl Challenge {
@@ -35,7 +35,7 @@ impl Challenge {
     ) -> Result<Self, &'static str> {
         const MALFORMED: &str = "invalid first SCRAM message: expected n,,n=USER,r=NONCE";
         let (binding, rest) = message.split_once(',').ok_or(MALFORMED)?;
-        let (acts_for, first) = rest.split_once(',').ok_or(MALFORMED)?;
+        let (authzid, client_first) = rest.split_once(',').ok_or(MALFORMED)?;
         match binding {
             "n" | "y" => {}
             _ if binding.starts_with("p=") => {
@@ -44,55 +44,55 @@ impl Challenge {
             _ => return Err(MALFORMED),
         }
         // Extensions may follow.
-        let mut attributes = first.split(',');
+        let mut attributes = client_first.split(',');
         let mut next = |name| attributes.next()?.strip_prefix(name).filter(|value| !value.is_empty());
-        let (user, theirs) = (next("n=").ok_or(MALFORMED)?, next("r=").ok_or(MALFORMED)?);
-        if !acts_for.is_empty() && acts_for.strip_prefix("a=") != Some(user) {
+        let (user, client_nonce) = (next("n=").ok_or(MALFORMED)?, next("r=").ok_or(MALFORMED)?);
+        if !authzid.is_empty() && authzid.strip_prefix("a=") != Some(user) {
             return Err("acting as another user is not supported; omit the authorization id");
         }
-        let principal = principal(user)?;
-        let nonce = format!("{theirs}{nonce}");
-        let answer = format!("r={nonce},s={},i={SCRAM_ITERATIONS}", BASE64.encode(salt_of(&principal).0));
-        let header = format!("{binding},{acts_for},");
-        Ok(Self { hash, principal, header, first: first.to_owned(), nonce, answer })
+        let principal = parse_principal(user)?;
+        let nonce = format!("{client_nonce}{nonce}");
+        let server_first = format!("r={nonce},s={},i={SCRAM_ITERATIONS}", BASE64.encode(salt_of(&principal).0));
+        let header = format!("{binding},{authzid},");
+        Ok(Self { hash, principal, header, client_first: client_first.to_owned(), nonce, server_first })
     }
 
     /// Returns the server's first message.
-    pub fn answer(&self) -> &str {
-        &self.answer
+    pub fn server_first(&self) -> &str {
+        &self.server_first
     }
 
     /// Extracts the proof from the client's final message, `c=HEADER,r=NONCE,p=PROOF`.
     ///
     /// # Errors
     /// A message for the client if its message is malformed or does not match this exchange.
-    pub fn proof(self, message: &str) -> Result<Proof, &'static str> {
+    pub fn parse_proof(self, message: &str) -> Result<Proof, &'static str> {
         const MALFORMED: &str = "invalid final SCRAM message: expected c=HEADER,r=NONCE,p=PROOF";
-        let (last, proof) = message.rsplit_once(",p=").ok_or(MALFORMED)?;
-        let mut attributes = last.split(',');
+        let (without_proof, proof) = message.rsplit_once(",p=").ok_or(MALFORMED)?;
+        let mut attributes = without_proof.split(',');
         let mut next = |name| attributes.next()?.strip_prefix(name);
         let (header, nonce) = (next("c=").ok_or(MALFORMED)?, next("r=").ok_or(MALFORMED)?);
         // Some clients always send the default header here, and librdkafka before 2.6.1 prepends its own nonce a
         // second time.
-        let is_header = [self.header.as_str(), PLAIN_HEADER].iter().any(|one| BASE64.encode(one) == header);
-        if !is_header || !nonce.ends_with(&self.nonce) {
+        let header_matches = [self.header.as_str(), DEFAULT_GS2_HEADER].iter().any(|candidate| BASE64.encode(candidate) == header);
+        if !header_matches || !nonce.ends_with(&self.nonce) {
             return Err("the final SCRAM message does not match the header and nonce of this connection");
         }
         let bytes = BASE64.decode(proof).map_err(|_| MALFORMED)?;
-        let exchange = format!("{},{},{last}", self.first, self.answer);
-        Ok(Proof { principal: self.principal, hash: self.hash, exchange, bytes })
+        let auth_message = format!("{},{},{without_proof}", self.client_first, self.server_first);
+        Ok(Proof { principal: self.principal, hash: self.hash, auth_message, bytes })
     }
 }
 
 /// Builds the server's final message, which follows a valid proof.
-pub(super) fn last_word(signature: &Signature) -> String {
+pub(super) fn server_final(signature: &Signature) -> String {
     format!("v={}", BASE64.encode(&signature.0))
 }
 
 /// Maps a SCRAM username to a principal. The error does not echo the name, in case it is an API key.
-fn principal(user: &str) -> Result<PrincipalName, &'static str> {
-    let named = PrincipalName::new(user).or_else(|_| PrincipalName::new(format!("service:{user}")));
-    named.map_err(|_| {
+fn parse_principal(user: &str) -> Result<PrincipalName, &'static str> {
+    let parsed = PrincipalName::new(user).or_else(|_| PrincipalName::new(format!("service:{user}")));
+    parsed.map_err(|_| {
         "the SCRAM username must be the API key's principal: billing or service:billing for a service \
          account, user:ada@example.com for a user"
     })
@@ -104,36 +104,36 @@ mod tests {
 
     use super::*;
 
-    fn begun(message: &str) -> Result<Challenge, &'static str> {
-        Challenge::new(ScramHash::Sha512, message, "ours", Salt::of)
+    fn start_exchange(message: &str) -> Result<Challenge, &'static str> {
+        Challenge::new(ScramHash::Sha512, message, "ours", Salt::for_principal)
     }
 
     #[test]
-    fn the_exchange_of_rfc_7677_is_answered_as_it_is_there() {
+    fn matches_rfc_7677_example() {
         let salt = Salt(BASE64.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap().try_into().unwrap());
-        let (theirs, ours) = ("rOprNGfwEbeRWgbNEkqO", "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
-        let challenge = Challenge::new(ScramHash::Sha256, &format!("n,,n=user,r={theirs}"), ours, |_| salt);
+        let (client_nonce, server_nonce) = ("rOprNGfwEbeRWgbNEkqO", "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
+        let challenge = Challenge::new(ScramHash::Sha256, &format!("n,,n=user,r={client_nonce}"), server_nonce, |_| salt);
         let challenge = challenge.unwrap();
-        assert_eq!(challenge.answer(), format!("r={theirs}{ours},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096"));
-        let last = format!("c=biws,r={theirs}{ours},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
-        let signature = Verifiers::new("pencil", salt).check(&challenge.proof(&last).unwrap()).unwrap();
-        assert_eq!(last_word(&signature), "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
+        assert_eq!(challenge.server_first(), format!("r={client_nonce}{server_nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096"));
+        let client_final = format!("c=biws,r={client_nonce}{server_nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
+        let signature = Verifiers::new("pencil", salt).check(&challenge.parse_proof(&client_final).unwrap()).unwrap();
+        assert_eq!(server_final(&signature), "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
 
     #[test]
-    fn a_name_alone_is_a_service_accounts() {
-        for (message, meant) in [
+    fn bare_username_means_service_account() {
+        for (message, expected) in [
             ("n,,n=billing,r=x", "service:billing"),
             ("y,,n=service:billing,r=x,tokenauth=false", "service:billing"),
             ("n,a=user:owner,n=user:owner,r=x", "user:owner"),
         ] {
-            assert_eq!(begun(message).unwrap().principal.as_str(), meant);
+            assert_eq!(start_exchange(message).unwrap().principal.as_str(), expected);
         }
     }
 
     #[test]
-    fn what_is_wrong_with_a_message_is_said() {
-        for (message, says) in [
+    fn rejects_malformed_messages_with_reason() {
+        for (message, expected) in [
             ("", "n=USER"),
             ("\0billing\0mk_1", "n=USER"),
             ("n,,n=,r=x", "n=USER"),
@@ -143,15 +143,15 @@ mod tests {
             ("n,a=other,n=billing,r=x", "authorization id"),
             ("n,,n=ada@example.com,r=x", "user:ada@example.com"),
         ] {
-            assert!(begun(message).unwrap_err().contains(says), "{message:?}");
+            assert!(start_exchange(message).unwrap_err().contains(expected), "{message:?}");
         }
-        let refused = |last| begun("n,,n=billing,r=x").unwrap().proof(last).err();
-        for last in ["c=biws,r=xours,p=AAAA", "c=biws,r=xxours,p=AAAA", "c=biws,r=xours,more=1,p=AAAA"] {
-            assert_eq!(refused(last), None, "{last}");
+        let proof_error = |client_final| start_exchange("n,,n=billing,r=x").unwrap().parse_proof(client_final).err();
+        for client_final in ["c=biws,r=xours,p=AAAA", "c=biws,r=xxours,p=AAAA", "c=biws,r=xours,more=1,p=AAAA"] {
+            assert_eq!(proof_error(client_final), None, "{client_final}");
         }
-        for last in ["", "c=biws,r=xours", "c=biws,r=xours,p=?", "c=biws,r=x,p=AAAA", "c=eSws,r=xours,p=AAAA"]
+        for client_final in ["", "c=biws,r=xours", "c=biws,r=xours,p=?", "c=biws,r=x,p=AAAA", "c=eSws,r=xours,p=AAAA"]
         {
-            assert!(refused(last).is_some(), "{last}");
+            assert!(proof_error(client_final).is_some(), "{client_final}");
         }
     }
 }

@@ -13,12 +13,12 @@ use kafka_protocol::protocol::{Decodable as _, StrBytes};
 use meridian_wire::{ApiError, Reason};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::door::Door;
+use super::door::ConnectionAuth;
 use super::frames::Frame;
-use super::sasl::{Handshake, Heard, MECHANISMS};
+use super::sasl::{Handshake, TokenOutcome, MECHANISMS};
 use super::scram;
-use super::trouble::Trouble;
-use crate::bus::{Bus, Caller};
+use super::trouble::ConnectionError;
+use crate::bus::{Backend, Caller};
 use crate::dispatch::Request;
 use crate::session::Session;
 use crate::versions;
@@ -26,15 +26,15 @@ use crate::versions;
 /// The action to take for a frame.
 pub(super) enum Step<C: Caller> {
     /// Send this response.
-    Answer(BytesMut),
+    Respond(BytesMut),
     /// Send this response, then stop reading from the client.
-    Refuse(BytesMut),
+    Reject(BytesMut),
     /// Pass the request to a handler.
-    Ask {
+    Dispatch {
         session: Session<C>,
         request: Request,
         /// The frame's memory permit.
-        room: Option<OwnedSemaphorePermit>,
+        permit: Option<OwnedSemaphorePermit>,
     },
 }
 
@@ -43,10 +43,10 @@ impl<C: Caller> Step<C> {
     ///
     /// Clients pipeline Produce requests, and a Fetch waits for events. Any other request may be a prerequisite of the
     /// next one, as with consecutive commits.
-    pub fn lets_others_start(&self) -> bool {
+    pub fn allows_pipelining(&self) -> bool {
         match self {
-            Self::Answer(_) | Self::Refuse(_) => true,
-            Self::Ask { request, .. } => matches!(request.key, ApiKey::Produce | ApiKey::Fetch),
+            Self::Respond(_) | Self::Reject(_) => true,
+            Self::Dispatch { request, .. } => matches!(request.key, ApiKey::Produce | ApiKey::Fetch),
         }
     }
 }
@@ -55,74 +55,74 @@ impl<C: Caller> Step<C> {
 ///
 /// # Errors
 /// If the frame is rejected and no response can carry the error.
-pub(super) fn step<B: Bus>(
+pub(super) fn step<B: Backend>(
     frame: Frame,
     handshake: &mut Handshake,
-    door: &Door<B>,
-) -> Result<Step<B::Caller>, Trouble> {
-    let Frame { mut bytes, room } = frame;
+    auth: &ConnectionAuth<B>,
+) -> Result<Step<B::Caller>, ConnectionError> {
+    let Frame { mut bytes, permit } = frame;
     if handshake.awaits_bare_token() {
-        let token = authenticate(&bytes, handshake, door)?;
-        let mut answer = BytesMut::new();
+        let token = authenticate(&bytes, handshake, auth)?;
+        let mut token_frame = BytesMut::new();
         // The cast is safe: the token is about as long as the client's, which fitted in a frame.
-        answer.put_u32(token.len() as u32);
-        answer.put_slice(token.as_bytes());
-        return Ok(Step::Answer(answer));
+        token_frame.put_u32(token.len() as u32);
+        token_frame.put_slice(token.as_bytes());
+        return Ok(Step::Respond(token_frame));
     }
-    let (key, version, correlation_id) = numbers(&bytes).map_err(|_| Trouble::NoRequest)?;
+    let (key, version, correlation_id) = header_prefix(&bytes).map_err(|_| ConnectionError::MalformedRequest)?;
     let Some(key) = versions::find(key, version) else {
         if key != ApiKey::ApiVersions as i16 {
-            return Err(Trouble::NotOffered { key, version });
+            return Err(ConnectionError::UnsupportedApi { key, version });
         }
         // Every client can read version 0 of this response, and retries with a version listed in it (KIP-511).
         let request = Request { key: ApiKey::ApiVersions, version: 0, correlation_id, body: bytes };
-        let refusal = versions::offered().with_error_code(ResponseError::UnsupportedVersion.code());
-        return Ok(Step::Answer(request.framed(&refusal)?));
+        let rejection = versions::api_versions().with_error_code(ResponseError::UnsupportedVersion.code());
+        return Ok(Step::Respond(request.encode_response(&rejection)?));
     };
     let header = RequestHeader::decode(&mut bytes, key.request_header_version(version));
-    let client_id = header.map_err(|_| Trouble::NoRequest)?.client_id;
+    let client_id = header.map_err(|_| ConnectionError::MalformedRequest)?.client_id;
     let mut request = Request { key, version, correlation_id, body: bytes };
     match key {
-        ApiKey::ApiVersions => Ok(Step::Answer(request.framed(&versions::offered())?)),
+        ApiKey::ApiVersions => Ok(Step::Respond(request.encode_response(&versions::api_versions())?)),
         ApiKey::SaslHandshake => {
-            let asked: SaslHandshakeRequest = request.read()?;
+            let sasl_request: SaslHandshakeRequest = request.decode()?;
             let mechanisms = MECHANISMS.map(StrBytes::from_static_str).to_vec();
             let response = SaslHandshakeResponse::default().with_mechanisms(mechanisms);
-            if handshake.choose(&asked.mechanism, version) {
-                return Ok(Step::Answer(request.framed(&response)?));
+            if handshake.select_mechanism(&sasl_request.mechanism, version) {
+                return Ok(Step::Respond(request.encode_response(&response)?));
             }
             let response = response.with_error_code(ResponseError::UnsupportedSaslMechanism.code());
-            Ok(Step::Refuse(request.framed(&response)?))
+            Ok(Step::Reject(request.encode_response(&response)?))
         }
         ApiKey::SaslAuthenticate => {
-            let asked: SaslAuthenticateRequest = request.read()?;
+            let sasl_request: SaslAuthenticateRequest = request.decode()?;
             let response = SaslAuthenticateResponse::default();
-            let why = match authenticate(&asked.auth_bytes, handshake, door) {
+            let message = match authenticate(&sasl_request.auth_bytes, handshake, auth) {
                 Ok(token) => {
                     let response = response.with_error_message(None).with_auth_bytes(token.into());
-                    return Ok(Step::Answer(request.framed(&response)?));
+                    return Ok(Step::Respond(request.encode_response(&response)?));
                 }
-                Err(refused) => refused.message,
+                Err(error) => error.message,
             };
             let response = response.with_error_code(ResponseError::SaslAuthenticationFailed.code());
-            let response = response.with_error_message(Some(StrBytes::from_string(why)));
-            Ok(Step::Refuse(request.framed(&response)?))
+            let response = response.with_error_message(Some(StrBytes::from_string(message)));
+            Ok(Step::Reject(request.encode_response(&response)?))
         }
-        _ => Ok(Step::Ask { session: door.session(client_id)?, request, room }),
+        _ => Ok(Step::Dispatch { session: auth.session(client_id)?, request, permit }),
     }
 }
 
 /// Processes a client's SASL token and returns the server's token, which may be empty. The client's last token
 /// completes authentication.
-fn authenticate<B: Bus>(token: &[u8], handshake: &mut Handshake, door: &Door<B>) -> Result<String, ApiError> {
-    match handshake.hear(token).map_err(|why| ApiError::new(Reason::Unauthenticated, why))? {
-        Heard::Key(key) => door.let_in(key).map(|()| String::new()),
-        Heard::Challenge(challenge) => Ok(challenge),
-        Heard::Proof(proof) => door.let_in_by(&proof).map(|signature| scram::last_word(&signature)),
+fn authenticate<B: Backend>(token: &[u8], handshake: &mut Handshake, auth: &ConnectionAuth<B>) -> Result<String, ApiError> {
+    match handshake.handle_token(token).map_err(|reason| ApiError::new(Reason::Unauthenticated, reason))? {
+        TokenOutcome::Key(key) => auth.authenticate_key(key).map(|()| String::new()),
+        TokenOutcome::Challenge(challenge) => Ok(challenge),
+        TokenOutcome::Proof(proof) => auth.authenticate_scram(&proof).map(|signature| scram::server_final(&signature)),
     }
 }
 
 /// Reads the API key, version and correlation id at the start of every request.
-fn numbers(mut bytes: &[u8]) -> Result<(i16, i16, i32), TryGetError> {
+fn header_prefix(mut bytes: &[u8]) -> Result<(i16, i16, i32), TryGetError> {
     Ok((bytes.try_get_i16()?, bytes.try_get_i16()?, bytes.try_get_i32()?))
 }

@@ -2,18 +2,18 @@
 
 /// A protocol other than Kafka's that a client may send by mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stranger {
+pub(super) enum ForeignProtocol {
     /// HTTP/1, as sent by browsers and `curl`.
     Http,
     /// HTTP/2, as sent by gRPC clients.
     Http2,
 }
 
-impl Stranger {
+impl ForeignProtocol {
     /// Detects the protocol from a connection's first four bytes. Read as a Kafka length prefix, each pattern exceeds
     /// the maximum request size.
-    pub fn of(first: [u8; 4]) -> Option<Self> {
-        match &first {
+    pub fn detect(prefix: [u8; 4]) -> Option<Self> {
+        match &prefix {
             b"PRI " => Some(Self::Http2),
             b"GET " | b"HEAD" | b"POST" | b"PUT " | b"DELE" | b"OPTI" | b"PATC" | b"CONN" | b"TRAC" => {
                 Some(Self::Http)
@@ -22,7 +22,7 @@ impl Stranger {
         }
     }
 
-    pub fn protocol(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Http => "HTTP",
             Self::Http2 => "HTTP/2 (gRPC)",
@@ -30,7 +30,7 @@ impl Stranger {
     }
 
     /// Encodes `text` as an error that the client is likely to display.
-    pub fn answer(self, text: &str) -> Vec<u8> {
+    pub fn error_response(self, text: &str) -> Vec<u8> {
         match self {
             Self::Http => {
                 let length = text.len() + 1;
@@ -55,20 +55,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_request_of_kafka_is_taken_for_anothers() {
-        assert_eq!(Stranger::of(*b"GET "), Some(Stranger::Http));
-        assert_eq!(Stranger::of(*b"PRI "), Some(Stranger::Http2));
+    fn detects_http_but_not_kafka_requests() {
+        assert_eq!(ForeignProtocol::detect(*b"GET "), Some(ForeignProtocol::Http));
+        assert_eq!(ForeignProtocol::detect(*b"PRI "), Some(ForeignProtocol::Http2));
         for length in [0, 26, 1_048_576, 104_857_600_u32] {
-            assert_eq!(Stranger::of(length.to_be_bytes()), None);
+            assert_eq!(ForeignProtocol::detect(length.to_be_bytes()), None);
         }
     }
 
     #[test]
-    fn each_is_told_in_its_own_words() {
-        let said = Stranger::Http.answer("port 7400");
-        assert!(said.ends_with(b"Content-Length: 10\r\nConnection: close\r\n\r\nport 7400\n"));
-        let said = Stranger::Http2.answer("port 7400");
-        assert_eq!(said[9..13], [0, 0, 17, 7], "a GOAWAY frame of 8 bytes and the text");
-        assert!(said.ends_with(b"\x01port 7400"));
+    fn responds_in_client_protocol() {
+        let response = ForeignProtocol::Http.error_response("port 7400");
+        assert!(response.ends_with(b"Content-Length: 10\r\nConnection: close\r\n\r\nport 7400\n"));
+        let response = ForeignProtocol::Http2.error_response("port 7400");
+        assert_eq!(response[9..13], [0, 0, 17, 7], "a GOAWAY frame of 8 bytes and the text");
+        assert!(response.ends_with(b"\x01port 7400"));
     }
 }

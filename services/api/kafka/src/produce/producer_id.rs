@@ -14,30 +14,30 @@ pub(crate) async fn init_producer_id<C: Caller>(
     version: i16,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    answer(session.caller(), version, request).await
+    handle(session.caller(), version, request).await
 }
 
-pub(super) async fn answer<C: Caller>(
+pub(super) async fn handle<C: Caller>(
     caller: &C,
     version: i16,
     request: InitProducerIdRequest,
 ) -> InitProducerIdResponse {
-    let begun = caller.call(v1::InitProducerRequest::default()).await;
-    let given = match (begun, &request.transactional_id) {
-        (Err(error), _) => Err(refused(&error)),
-        (Ok(new), None) => Ok(v1::TransactionProducer { id: new.id, epoch: 0 }),
-        (Ok(new), Some(id)) => transactions::init(caller, version, (id, &request), new.id).await,
+    let allocated = caller.call(v1::InitProducerRequest::default()).await;
+    let producer = match (allocated, &request.transactional_id) {
+        (Err(error), _) => Err(kafka_error(&error)),
+        (Ok(fresh), None) => Ok(v1::TransactionProducer { id: fresh.id, epoch: 0 }),
+        (Ok(fresh), Some(id)) => transactions::init(caller, version, (id, &request), fresh.id).await,
     };
     let response = InitProducerIdResponse::default();
-    match given {
-        Ok(given) => response
-            .with_producer_id(ProducerId(given.id))
-            .with_producer_epoch(i16::try_from(given.epoch).unwrap_or(i16::MAX)),
+    match producer {
+        Ok(producer) => response
+            .with_producer_id(ProducerId(producer.id))
+            .with_producer_epoch(i16::try_from(producer.epoch).unwrap_or(i16::MAX)),
         Err(error) => response.with_error_code(error.code()).with_producer_epoch(-1),
     }
 }
 
-fn refused(error: &ApiError) -> ResponseError {
+fn kafka_error(error: &ApiError) -> ResponseError {
     match error.reason {
         // This is the only transient error that every producer retries.
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,

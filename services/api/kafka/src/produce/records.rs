@@ -4,27 +4,27 @@ use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use meridian_batch::{HEADER_BYTES, layout};
 
-use crate::produce::Refusal;
+use crate::produce::ProduceError;
 
 /// Splits `records` into one or more batches. Clients normally send one. The backend validates the contents.
 ///
 /// # Errors
 /// If a batch is incomplete or uses a legacy format.
-pub(super) fn batches(mut records: Bytes) -> Result<Vec<Bytes>, Refusal> {
+pub(super) fn split_batches(mut records: Bytes) -> Result<Vec<Bytes>, ProduceError> {
     let mut batches = Vec::new();
     while !records.is_empty() || batches.is_empty() {
-        let length = length(&records)?;
+        let length = first_batch_len(&records)?;
         batches.push(records.split_to(length));
     }
     Ok(batches)
 }
 
-fn length(records: &[u8]) -> Result<usize, Refusal> {
-    if let Some(old) = records.get(layout::MAGIC).filter(|magic| **magic < layout::MAGIC_V2) {
+fn first_batch_len(records: &[u8]) -> Result<usize, ProduceError> {
+    if let Some(old_magic) = records.get(layout::MAGIC).filter(|magic| **magic < layout::MAGIC_V2) {
         let message = format!(
-            "message format v{old} is not supported; use a client for Kafka 0.11 or later, which sends v2"
+            "message format v{old_magic} is not supported; use a client for Kafka 0.11 or later, which sends v2"
         );
-        return Err(Refusal::new(ResponseError::UnsupportedForMessageFormat, message));
+        return Err(ProduceError::new(ResponseError::UnsupportedForMessageFormat, message));
     }
     let declared = records.get(layout::BATCH_LENGTH..).and_then(|rest| rest.first_chunk());
     let declared = declared.map_or(0, |declared| u32::from_be_bytes(*declared) as usize);
@@ -34,7 +34,7 @@ fn length(records: &[u8]) -> Result<usize, Refusal> {
     }
     let message =
         format!("incomplete batch: its header declares {length} bytes, but {} were received", records.len());
-    Err(Refusal::new(ResponseError::InvalidRecord, message))
+    Err(ProduceError::new(ResponseError::InvalidRecord, message))
 }
 
 #[cfg(test)]
@@ -42,38 +42,38 @@ mod tests {
     use super::*;
     use crate::fake::batch;
 
-    fn refused(records: &[u8]) -> ResponseError {
-        batches(Bytes::copy_from_slice(records)).unwrap_err().error
+    fn split_error(records: &[u8]) -> ResponseError {
+        split_batches(Bytes::copy_from_slice(records)).unwrap_err().error
     }
 
     #[test]
-    fn each_batch_comes_by_itself() {
-        let (one, two) = (batch(&["a"]), batch(&["b", "c"]));
-        assert_eq!(batches(one.clone()), Ok(vec![one.clone()]));
-        assert_eq!(batches([&one[..], &two[..]].concat().into()), Ok(vec![one, two]));
+    fn splits_concatenated_batches() {
+        let (first, second) = (batch(&["a"]), batch(&["b", "c"]));
+        assert_eq!(split_batches(first.clone()), Ok(vec![first.clone()]));
+        assert_eq!(split_batches([&first[..], &second[..]].concat().into()), Ok(vec![first, second]));
     }
 
     #[test]
-    fn what_is_no_batch_is_refused() {
-        let whole = batch(&["a"]);
-        assert_eq!(refused(&[]), ResponseError::InvalidRecord);
-        assert_eq!(refused(&whole[..10]), ResponseError::InvalidRecord);
-        assert_eq!(refused(&whole[..whole.len() - 1]), ResponseError::InvalidRecord);
-        assert_eq!(refused(&[&whole[..], &[0][..]].concat()), ResponseError::InvalidRecord);
-        let mut lying = whole.to_vec();
+    fn rejects_malformed_batches() {
+        let valid = batch(&["a"]);
+        assert_eq!(split_error(&[]), ResponseError::InvalidRecord);
+        assert_eq!(split_error(&valid[..10]), ResponseError::InvalidRecord);
+        assert_eq!(split_error(&valid[..valid.len() - 1]), ResponseError::InvalidRecord);
+        assert_eq!(split_error(&[&valid[..], &[0][..]].concat()), ResponseError::InvalidRecord);
+        let mut bad_length = valid.to_vec();
         for length in [0, u32::MAX] {
-            lying[layout::BATCH_LENGTH..layout::LEADER_EPOCH].copy_from_slice(&length.to_be_bytes());
-            assert_eq!(refused(&lying), ResponseError::InvalidRecord);
+            bad_length[layout::BATCH_LENGTH..layout::LEADER_EPOCH].copy_from_slice(&length.to_be_bytes());
+            assert_eq!(split_error(&bad_length), ResponseError::InvalidRecord);
         }
     }
 
     #[test]
-    fn old_formats_are_named() {
+    fn reports_legacy_formats_as_unsupported() {
         for magic in [0, 1] {
             // 26 bytes is the shortest legacy message.
             let mut message = [0; 26];
             message[layout::MAGIC] = magic;
-            assert_eq!(refused(&message), ResponseError::UnsupportedForMessageFormat);
+            assert_eq!(split_error(&message), ResponseError::UnsupportedForMessageFormat);
         }
     }
 }

@@ -9,50 +9,50 @@ use meridian_batch::{
 use meridian_types::Timestamp;
 
 use crate::TopicRules;
-use crate::produce::Refusal;
+use crate::produce::ProduceError;
 
 /// Maximum number of invalid events that a response lists per batch.
-const NAMED: usize = 1000;
+const MAX_RECORD_ERRORS: usize = 1000;
 
 /// Returns the batch to store, decoding it only if a rule requires that. A malformed batch is returned unchanged, for
 /// the backend to reject.
 ///
 /// # Errors
 /// INVALID_RECORD or INVALID_TIMESTAMP, with the indexes of the invalid events; MESSAGE_TOO_LARGE.
-pub(super) fn apply(topic: &str, rules: TopicRules, batch: Bytes, now: Timestamp) -> Result<Bytes, Refusal> {
+pub(super) fn apply(topic: &str, rules: TopicRules, batch: Bytes, now: Timestamp) -> Result<Bytes, ProduceError> {
     let TopicRules { is_compacted, codec, max_past_ms, max_future_ms } = rules;
     let Ok(view) = BatchView::new(&batch) else { return Ok(batch) };
     let (codec, is_transactional) =
         (codec.filter(|codec| view.codec() != Some(*codec)), view.is_transactional());
-    let limits_time = max_past_ms.is_some() || max_future_ms.is_some();
+    let has_time_limits = max_past_ms.is_some() || max_future_ms.is_some();
     // Decoding a transactional batch recomputes its checksum, which would hide damage.
-    if !(is_compacted || limits_time || codec.is_some()) || view.crc() != view.computed_crc() {
+    if !(is_compacted || has_time_limits || codec.is_some()) || view.crc() != view.computed_crc() {
         return Ok(batch);
     }
-    let Ok(records) = records(batch.clone()) else { return Ok(batch) };
+    let Ok(records) = decode_records(batch.clone()) else { return Ok(batch) };
     if is_compacted {
-        refuse_where(&records, |event| event.key.is_none()).map_err(|events| {
+        reject_matching(&records, |event| event.key.is_none()).map_err(|invalid_events| {
             let message = format!("topic {topic} has cleanup.policy=compact: give each event a key");
-            Refusal { events, ..Refusal::new(ResponseError::InvalidRecord, message) }
+            ProduceError { invalid_events, ..ProduceError::new(ResponseError::InvalidRecord, message) }
         })?;
     }
-    if limits_time {
+    if has_time_limits {
         let earliest = max_past_ms.map_or(0, |limit| now.0.saturating_sub(limit));
         let latest = max_future_ms.map_or(u64::MAX, |limit| now.0.saturating_add(limit));
-        refuse_where(&records, |event| !(earliest..=latest).contains(&event.timestamp.0)).map_err(
-            |events| {
+        reject_matching(&records, |event| !(earliest..=latest).contains(&event.timestamp.0)).map_err(
+            |invalid_events| {
                 let message = format!(
                     "topic {topic} currently accepts timestamps from {earliest} to {latest}: check the \
                  producer's clock, or raise message.timestamp.before.max.ms or \
                  message.timestamp.after.max.ms"
                 );
-                Refusal { events, ..Refusal::new(ResponseError::InvalidTimestamp, message) }
+                ProduceError { invalid_events, ..ProduceError::new(ResponseError::InvalidTimestamp, message) }
             },
         )?;
     }
     let Some(codec) = codec else { return Ok(batch) };
     let encoded = encode(records, codec).map_err(|error| {
-        Refusal::new(
+        ProduceError::new(
             ResponseError::MessageTooLarge,
             format!("cannot encode the batch as {codec} for topic {topic}: {error}"),
         )
@@ -60,7 +60,7 @@ pub(super) fn apply(topic: &str, rules: TopicRules, batch: Bytes, now: Timestamp
     Ok(if is_transactional { within_transaction(encoded) } else { encoded })
 }
 
-fn records(batch: Bytes) -> Result<Records, BatchError> {
+fn decode_records(batch: Bytes) -> Result<Records, BatchError> {
     // The backend enforces the event size limit.
     let (batch, limits) = (outside_transaction(batch), &Limits::STORED);
     match decode(batch.clone(), limits) {
@@ -73,9 +73,9 @@ fn records(batch: Bytes) -> Result<Records, BatchError> {
 }
 
 /// Fails with the indexes of the events that match `is_invalid`, if there are any.
-fn refuse_where(records: &Records, is_at_fault: impl Fn(&Event) -> bool) -> Result<(), Vec<i32>> {
-    let faulty = (0..).zip(records.clone()).filter(|(_, record)| is_at_fault(&record.event));
-    let events: Vec<i32> = faulty.map(|(index, _)| index).take(NAMED).collect();
+fn reject_matching(records: &Records, is_invalid: impl Fn(&Event) -> bool) -> Result<(), Vec<i32>> {
+    let invalid = (0..).zip(records.clone()).filter(|(_, record)| is_invalid(&record.event));
+    let events: Vec<i32> = invalid.map(|(index, _)| index).take(MAX_RECORD_ERRORS).collect();
     if events.is_empty() { Ok(()) } else { Err(events) }
 }
 
@@ -112,36 +112,36 @@ mod tests {
     }
 
     #[test]
-    fn events_without_a_key_are_named_and_an_empty_key_is_one() {
+    fn reports_missing_keys_but_accepts_empty_key() {
         let rules = TopicRules { is_compacted: true, ..TopicRules::default() };
         for codec in [Codec::None, Codec::Zstd] {
             let keyed = batch(codec, &[(Some("a"), 1), (Some(""), 1)]);
             assert_eq!(apply("users", rules, keyed.clone(), NOW), Ok(keyed));
-            let refusal = apply("users", rules, batch(codec, &[(None, 1), (Some("a"), 1), (None, 1)]), NOW)
+            let error = apply("users", rules, batch(codec, &[(None, 1), (Some("a"), 1), (None, 1)]), NOW)
                 .unwrap_err();
-            assert_eq!((refusal.error, refusal.events), (ResponseError::InvalidRecord, vec![0, 2]));
+            assert_eq!((error.error, error.invalid_events), (ResponseError::InvalidRecord, vec![0, 2]));
         }
     }
 
     #[test]
-    fn timestamps_outside_the_limits_are_named() {
+    fn reports_out_of_range_timestamps() {
         let rules = TopicRules { max_past_ms: Some(100), max_future_ms: Some(10), ..TopicRules::default() };
-        let sent = batch(Codec::Lz4, &[899, 900, 1010, 1011].map(|time| (None, time)));
-        let refusal = apply("orders", rules, sent, NOW).unwrap_err();
-        assert_eq!((refusal.error, refusal.events), (ResponseError::InvalidTimestamp, vec![0, 3]));
+        let produced = batch(Codec::Lz4, &[899, 900, 1010, 1011].map(|time| (None, time)));
+        let error = apply("orders", rules, produced, NOW).unwrap_err();
+        assert_eq!((error.error, error.invalid_events), (ResponseError::InvalidTimestamp, vec![0, 3]));
     }
 
     #[test]
-    fn a_batch_gets_the_topics_codec_and_keeps_its_producer_and_transaction() {
+    fn recompression_preserves_producer_and_transaction() {
         let rules = TopicRules { codec: Some(Codec::Zstd), ..TopicRules::default() };
         let events = [(Some("a"), 5), (None, 3)];
-        let sent = within_transaction(batch(Codec::Gzip, &events));
-        let stored = apply("orders", rules, sent.clone(), NOW).unwrap();
+        let produced = within_transaction(batch(Codec::Gzip, &events));
+        let stored = apply("orders", rules, produced.clone(), NOW).unwrap();
         assert_eq!(stored, within_transaction(batch(Codec::Zstd, &events)));
         let (_, info) = accept_in_transaction(stored, &Limits::DEFAULT).unwrap();
         assert_eq!((info.codec, info.producer), (Codec::Zstd, Some(PRODUCER)));
-        let mut damaged = sent.to_vec();
-        *damaged.last_mut().unwrap() ^= 1;
-        assert_eq!(apply("orders", rules, damaged.clone().into(), NOW), Ok(damaged.into()));
+        let mut corrupt = produced.to_vec();
+        *corrupt.last_mut().unwrap() ^= 1;
+        assert_eq!(apply("orders", rules, corrupt.clone().into(), NOW), Ok(corrupt.into()));
     }
 }

@@ -15,10 +15,10 @@ use crate::{Caller, StreamView};
 /// # Errors
 /// As [`Caller::stream`].
 pub(crate) async fn by_name<C: Caller>(caller: &C, name: &str) -> Result<Topic, ApiError> {
-    if let Some(topic) = names::meant(name, |stream| caller.known(stream)) {
+    if let Some(topic) = names::resolve(name, |stream| caller.cached_stream(stream)) {
         return Ok(topic);
     }
-    own(name, caller.stream(name).await?)
+    local_topic(name, caller.stream(name).await?)
 }
 
 /// Like [`by_name`], but never waits for the catalog. Use it where clients repeatedly request names that do not exist.
@@ -26,30 +26,30 @@ pub(crate) async fn by_name<C: Caller>(caller: &C, name: &str) -> Result<Topic, 
 /// # Errors
 /// As [`Caller::local_stream`].
 pub(crate) fn by_name_locally<C: Caller>(caller: &C, name: &str) -> Result<Topic, ApiError> {
-    match names::meant(name, |stream| caller.known(stream)) {
+    match names::resolve(name, |stream| caller.cached_stream(stream)) {
         Some(topic) => Ok(topic),
-        None => own(name, caller.local_stream(name)?),
+        None => local_topic(name, caller.local_stream(name)?),
     }
 }
 
-fn own(name: &str, stream: Arc<StreamView>) -> Result<Topic, ApiError> {
-    Topic::own(stream).ok_or_else(|| {
+fn local_topic(name: &str, stream: Arc<StreamView>) -> Result<Topic, ApiError> {
+    Topic::local(stream).ok_or_else(|| {
         ApiError::new(Reason::NotReady, format!("stream {name} is not writable in any region yet"))
     })
 }
 
 /// Looks up a topic by id. `None` corresponds to UNKNOWN_TOPIC_ID.
 pub(crate) fn by_id<C: Caller>(caller: &C, id: Uuid) -> Option<Topic> {
-    let (stream, origin) = names::read_id(id)?;
+    let (stream, origin) = names::parse_id(id)?;
     if stream == internal::ID {
-        return names::meant(internal::NAME, |stream| caller.known(stream)).filter(|topic| topic.id() == id);
+        return names::resolve(internal::NAME, |stream| caller.cached_stream(stream)).filter(|topic| topic.id() == id);
     }
     by_lane(caller, stream, origin).filter(|topic| topic.id() == id)
 }
 
 /// Returns the topic for one origin's lanes, or `None` if the client may not see it or another stream has its name.
 pub(crate) fn by_lane<C: Caller>(caller: &C, stream: StreamId, origin: Origin) -> Option<Topic> {
-    let topic = Topic::of(caller.known_by_id(stream)?, origin)?;
-    let meant = topic.is_own() || caller.known(&topic.name()).is_none();
-    meant.then_some(topic)
+    let topic = Topic::for_origin(caller.cached_stream_by_id(stream)?, origin)?;
+    let is_addressable = topic.is_local() || caller.cached_stream(&topic.name()).is_none();
+    is_addressable.then_some(topic)
 }

@@ -16,7 +16,7 @@ use meridian_types::{Lane, Origin, Partition, RegionName, StreamId, StreamName};
 use uuid::Uuid;
 
 use super::internal;
-use crate::{Names, StreamView, Writer};
+use crate::{StreamNames, StreamView, WriterRegion};
 
 /// A topic: the lanes of a stream that one region writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,13 +28,13 @@ pub(crate) struct Topic {
 
 impl Topic {
     /// Returns the topic for the lanes that this region writes.
-    pub(crate) fn own(stream: Arc<StreamView>) -> Option<Self> {
-        Self::written(stream, |_| true)
+    pub(crate) fn local(stream: Arc<StreamView>) -> Option<Self> {
+        Self::find_writer(stream, |_| true)
     }
 
     /// The topic for one origin's lanes of a stream. `None` if the stream has no such origin.
-    pub(crate) fn of(stream: Arc<StreamView>, origin: Origin) -> Option<Self> {
-        Self::written(stream, |writer| writer.origin == origin)
+    pub(crate) fn for_origin(stream: Arc<StreamView>, origin: Origin) -> Option<Self> {
+        Self::find_writer(stream, |writer| writer.origin == origin)
     }
 
     /// Returns the synthetic `__consumer_offsets` topic.
@@ -49,11 +49,11 @@ impl Topic {
 
     /// Whether tools and clients should omit the topic unless it is requested explicitly.
     pub(crate) fn is_hidden(&self) -> bool {
-        self.is_internal() || self.stream.name.as_str() == internal::PRESETS
+        self.is_internal() || self.stream.name.as_str() == internal::SHARE_STATE_STREAM
     }
 
-    fn written(stream: Arc<StreamView>, by: impl Fn(&Writer) -> bool) -> Option<Self> {
-        let writer = stream.writers.iter().position(by)?;
+    fn find_writer(stream: Arc<StreamView>, predicate: impl Fn(&WriterRegion) -> bool) -> Option<Self> {
+        let writer = stream.writers.iter().position(predicate)?;
         Some(Self { stream, writer })
     }
 
@@ -62,26 +62,26 @@ impl Topic {
     }
 
     /// Returns the region and origin that write the topic.
-    pub(crate) fn writer(&self) -> &Writer {
+    pub(crate) fn writer(&self) -> &WriterRegion {
         &self.stream.writers[self.writer]
     }
 
     /// Whether this region writes the topic. All other topics are read-only here.
-    pub(crate) fn is_own(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         self.writer == 0 && !self.is_internal()
     }
 
     pub(crate) fn name(&self) -> String {
         let stream = &self.stream.name;
-        if self.writer == 0 { stream.to_string() } else { written_in(&self.writer().region, stream) }
+        if self.writer == 0 { stream.to_string() } else { remote_name(&self.writer().region, stream) }
     }
 
     /// Returns the Kafka topic id. It changes when the region is restored or the stream is recreated.
     pub(crate) fn id(&self) -> Uuid {
         let stream = u128::from(self.stream.id.0) << 32;
         // A client that cached the id of `orders` before a restore must not mistake the closed lanes for that topic.
-        let mark = if self.writer().is_closed { CLOSED_MARK } else { MARK };
-        Uuid::from_u128((mark << 96) | stream | u128::from(self.writer().origin.to_u32()))
+        let id_prefix = if self.writer().is_closed { CLOSED_ID_PREFIX } else { ID_PREFIX };
+        Uuid::from_u128((id_prefix << 96) | stream | u128::from(self.writer().origin.to_u32()))
     }
 
     /// Returns the leader epoch of all partitions, which is the region's incarnation. Elections within an incarnation
@@ -92,11 +92,11 @@ impl Topic {
 
     /// Returns the error that makes a client with a different leader epoch refresh its metadata. -1 means that the
     /// client has no epoch.
-    pub(crate) fn fenced(&self, epoch: i32) -> Option<ResponseError> {
-        let now = self.epoch();
-        if epoch < 0 || epoch == now {
+    pub(crate) fn epoch_error(&self, epoch: i32) -> Option<ResponseError> {
+        let current = self.epoch();
+        if epoch < 0 || epoch == current {
             None
-        } else if epoch < now {
+        } else if epoch < current {
             Some(ResponseError::FencedLeaderEpoch)
         } else {
             Some(ResponseError::UnknownLeaderEpoch)
@@ -111,49 +111,49 @@ impl Topic {
     }
 
     /// Length of the region prefix in the topic's name. If two topics have the same name, the shorter prefix wins.
-    fn prefix(&self) -> usize {
-        if self.is_own() { 0 } else { self.writer().region.as_str().len() }
+    fn prefix_len(&self) -> usize {
+        if self.is_local() { 0 } else { self.writer().region.as_str().len() }
     }
 }
 
 /// Returns the topic name for another region's part of a stream.
-fn written_in(region: &RegionName, stream: &StreamName) -> String {
+fn remote_name(region: &RegionName, stream: &StreamName) -> String {
     [region.as_str(), stream.as_str()].join(".")
 }
 
 /// The first bytes of each topic id. Never 0, because Kafka reserves the lowest ids.
-const MARK: u128 = 0x6d65_7231;
+const ID_PREFIX: u128 = 0x6d65_7231;
 /// The id prefix for topics of closed incarnations.
-const CLOSED_MARK: u128 = 0x6d65_7232;
+const CLOSED_ID_PREFIX: u128 = 0x6d65_7232;
 
 /// Decodes the stream and origin from a [`Topic::id`]. Returns `None` for an id that Meridian did not generate.
-pub(crate) fn read_id(id: Uuid) -> Option<(StreamId, Origin)> {
+pub(crate) fn parse_id(id: Uuid) -> Option<(StreamId, Origin)> {
     let id = id.as_u128();
-    matches!(id >> 96, MARK | CLOSED_MARK).then(|| (StreamId((id >> 32) as u64), Origin::from_u32(id as u32)))
+    matches!(id >> 96, ID_PREFIX | CLOSED_ID_PREFIX).then(|| (StreamId((id >> 32) as u64), Origin::from_u32(id as u32)))
 }
 
 /// Resolves a topic name, using `lookup` to find streams by name.
-pub(crate) fn meant(name: &str, known: impl Fn(&str) -> Option<Arc<StreamView>>) -> Option<Topic> {
-    let others = || {
+pub(crate) fn resolve(name: &str, lookup: impl Fn(&str) -> Option<Arc<StreamView>>) -> Option<Topic> {
+    let remote = || {
         name.match_indices('.').find_map(|(dot, _)| {
             let (region, stream) = (&name[..dot], &name[dot + 1..]);
-            Topic::written(known(stream)?, |writer| writer.region.as_str() == region)
-                .filter(|topic| !topic.is_own())
+            Topic::find_writer(lookup(stream)?, |writer| writer.region.as_str() == region)
+                .filter(|topic| !topic.is_local())
         })
     };
-    known(name)
-        .and_then(Topic::own)
-        .or_else(others)
+    lookup(name)
+        .and_then(Topic::local)
+        .or_else(remote)
         .or_else(|| (name == internal::NAME).then(Topic::internal))
 }
 
 /// Returns only the names of the [`listed`] topics, unordered and possibly with duplicates.
-pub(crate) fn of(seen: &Names) -> impl Iterator<Item = String> {
-    let all = seen.streams.iter().flat_map(|stream| {
-        let others = seen.other_regions.iter().map(|region| written_in(region, stream));
-        others.chain([stream.to_string()])
+pub(crate) fn of(visible: &StreamNames) -> impl Iterator<Item = String> {
+    let names = visible.streams.iter().flat_map(|stream| {
+        let remote = visible.other_regions.iter().map(|region| remote_name(region, stream));
+        remote.chain([stream.to_string()])
     });
-    all.filter(|name| name.len() <= NAME_BYTES).chain([internal::NAME.to_owned()])
+    names.filter(|name| name.len() <= NAME_BYTES).chain([internal::NAME.to_owned()])
 }
 
 /// Returns the topics to list for a client: [`all`], plus the internal topic.
@@ -174,11 +174,11 @@ pub(crate) fn all(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
                 continue;
             }
             match topics.entry(name) {
-                Entry::Vacant(free) => {
-                    free.insert(topic);
+                Entry::Vacant(vacant) => {
+                    vacant.insert(topic);
                 }
-                Entry::Occupied(mut taken) if topic.prefix() < taken.get().prefix() => {
-                    taken.insert(topic);
+                Entry::Occupied(mut occupied) if topic.prefix_len() < occupied.get().prefix_len() => {
+                    occupied.insert(topic);
                 }
                 Entry::Occupied(_) => {}
             }
@@ -195,7 +195,7 @@ mod tests {
 
     /// Builds a stream as region `us` sees it, with `eu` in its third incarnation.
     fn stream(id: u64, name: &str) -> Arc<StreamView> {
-        let writer = |region: u16, name: &str, incarnation: u16| Writer {
+        let writer = |region: u16, name: &str, incarnation: u16| WriterRegion {
             region: RegionName::new(name).unwrap(),
             origin: Origin { region: RegionId(region), incarnation: Incarnation(incarnation) },
             is_closed: false,
@@ -210,81 +210,81 @@ mod tests {
         })
     }
 
-    fn found(streams: &[Arc<StreamView>], name: &str) -> Option<(u64, String)> {
-        let known = |name: &str| streams.iter().find(|stream| stream.name.as_str() == name).cloned();
-        let topic = meant(name, known)?;
+    fn resolve_name(streams: &[Arc<StreamView>], name: &str) -> Option<(u64, String)> {
+        let lookup = |name: &str| streams.iter().find(|stream| stream.name.as_str() == name).cloned();
+        let topic = resolve(name, lookup)?;
         assert_eq!(topic.name(), name);
         Some((topic.stream().id.0, topic.writer().region.to_string()))
     }
 
     #[test]
-    fn a_name_says_whose_lanes_are_meant() {
+    fn name_prefix_selects_region() {
         let streams = [stream(7, "orders"), stream(8, "web.clicks")];
-        let found = |name| found(&streams, name);
-        assert_eq!(found("orders"), Some((7, "us".into())));
-        assert_eq!(found("eu.orders"), Some((7, "eu".into())));
-        assert_eq!(found("ap.east.orders"), Some((7, "ap.east".into())));
-        assert_eq!(found("eu.web.clicks"), Some((8, "eu".into())));
+        let lookup = |name| resolve_name(&streams, name);
+        assert_eq!(lookup("orders"), Some((7, "us".into())));
+        assert_eq!(lookup("eu.orders"), Some((7, "eu".into())));
+        assert_eq!(lookup("ap.east.orders"), Some((7, "ap.east".into())));
+        assert_eq!(lookup("eu.web.clicks"), Some((8, "eu".into())));
         for unknown in ["", ".", "eu.", ".orders", "clicks", "mars.orders", "eu.eu.orders", "us.orders", "eu"]
         {
-            assert_eq!(found(unknown), None, "{unknown}");
+            assert_eq!(lookup(unknown), None, "{unknown}");
         }
     }
 
     #[test]
-    fn a_stream_keeps_its_name_where_a_region_writes_another_under_it() {
+    fn stream_name_shadows_remote_topic() {
         let streams = [stream(7, "orders"), stream(9, "eu.orders")];
-        assert_eq!(found(&streams, "eu.orders"), Some((9, "us".into())));
-        let all = all(&streams);
-        let names: Vec<&str> = all.keys().map(String::as_str).collect();
+        assert_eq!(resolve_name(&streams, "eu.orders"), Some((9, "us".into())));
+        let all_topics = all(&streams);
+        let names: Vec<&str> = all_topics.keys().map(String::as_str).collect();
         assert_eq!(names, ["ap.east.eu.orders", "ap.east.orders", "eu.eu.orders", "eu.orders", "orders"]);
-        for (name, topic) in &all {
-            assert_eq!(found(&streams, name), Some((topic.stream().id.0, topic.writer().region.to_string())));
+        for (name, topic) in &all_topics {
+            assert_eq!(resolve_name(&streams, name), Some((topic.stream().id.0, topic.writer().region.to_string())));
         }
     }
 
     #[test]
-    fn a_topic_has_a_name_that_kafka_takes_or_is_not_listed() {
+    fn omits_names_too_long_for_kafka() {
         let longest = "x".repeat(NAME_BYTES);
-        let all = all(&[stream(7, &longest)]);
-        assert_eq!(all.keys().collect::<Vec<_>>(), [&longest]);
+        let all_topics = all(&[stream(7, &longest)]);
+        assert_eq!(all_topics.keys().collect::<Vec<_>>(), [&longest]);
     }
 
     #[test]
-    fn an_id_leads_back_to_the_stream_and_its_writer() {
+    fn id_encodes_stream_and_origin() {
         let orders = stream(u64::MAX, "orders");
         for writer in &orders.writers {
-            let topic = Topic::of(orders.clone(), writer.origin).unwrap();
-            assert_eq!(read_id(topic.id()), Some((orders.id, writer.origin)));
+            let topic = Topic::for_origin(orders.clone(), writer.origin).unwrap();
+            assert_eq!(parse_id(topic.id()), Some((orders.id, writer.origin)));
         }
         assert_ne!(
-            Topic::own(stream(1, "orders")).unwrap().id(),
-            Topic::own(stream(2, "orders")).unwrap().id()
+            Topic::local(stream(1, "orders")).unwrap().id(),
+            Topic::local(stream(2, "orders")).unwrap().id()
         );
-        assert_eq!((read_id(Uuid::nil()), read_id(Uuid::max())), (None, None));
-        assert_eq!(Topic::of(orders, Origin::first(RegionId(9))), None);
+        assert_eq!((parse_id(Uuid::nil()), parse_id(Uuid::max())), (None, None));
+        assert_eq!(Topic::for_origin(orders, Origin::first(RegionId(9))), None);
     }
 
     #[test]
-    fn what_a_region_wrote_before_a_restore_is_a_read_only_topic_with_a_new_id() {
-        let before = Topic::own(stream(7, "orders")).unwrap();
+    fn closed_incarnation_is_read_only_topic_with_new_id() {
+        let before = Topic::local(stream(7, "orders")).unwrap();
         let mut restored = StreamView::clone(before.stream());
-        restored.writers.extend(Writer::closed(&before.writer().region, before.writer().origin));
+        restored.writers.extend(WriterRegion::closed(&before.writer().region, before.writer().origin));
         restored.writers[0].origin.incarnation = Incarnation(2);
         let closed = all(&[Arc::new(restored)]).remove("us-v1.orders").unwrap();
-        assert_eq!((closed.lane(1), closed.is_own()), (before.lane(1), false));
+        assert_eq!((closed.lane(1), closed.is_local()), (before.lane(1), false));
         assert_ne!(closed.id(), before.id());
-        assert_eq!(read_id(closed.id()), read_id(before.id()));
+        assert_eq!(parse_id(closed.id()), parse_id(before.id()));
     }
 
     #[test]
-    fn a_partition_is_a_lane_of_the_writer() {
+    fn partition_maps_to_writer_lane() {
         let orders = stream(7, "orders");
-        let topic = Topic::of(orders.clone(), orders.writers[2].origin).unwrap();
+        let topic = Topic::for_origin(orders.clone(), orders.writers[2].origin).unwrap();
         let lane = Lane { stream: StreamId(7), partition: Partition(3), origin: orders.writers[2].origin };
         assert_eq!((topic.lane(3), topic.lane(4), topic.lane(-1)), (Some(lane), None, None));
-        assert_eq!((topic.epoch(), topic.is_own()), (3, false));
-        let fenced = [-1, 2, 3, 4].map(|epoch| topic.fenced(epoch).map_or(0, |error| error.code()));
-        assert_eq!(fenced, [0, 74, 0, 75]);
+        assert_eq!((topic.epoch(), topic.is_local()), (3, false));
+        let codes = [-1, 2, 3, 4].map(|epoch| topic.epoch_error(epoch).map_or(0, |error| error.code()));
+        assert_eq!(codes, [0, 74, 0, 75]);
     }
 }

@@ -8,13 +8,13 @@ use regex_automata::nfa::thompson;
 use regex_automata::util::syntax;
 use regex_automata::{Anchored, Input, MatchKind};
 
-const TEXT_BYTES: usize = 8 << 10;
+const MAX_PATTERN_BYTES: usize = 8 << 10;
 /// Memory limit for the DFA and for each stage of its compilation. It also bounds the compile time.
-const BYTES: usize = 2 << 20;
+const MAX_AUTOMATON_BYTES: usize = 2 << 20;
 
 /// The reason why a topic pattern is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum BadPattern {
+pub(crate) enum PatternError {
     #[error("invalid pattern: expected RE2 syntax without Unicode classes: {0}")]
     Syntax(String),
     #[error(
@@ -35,48 +35,48 @@ impl Pattern {
     ///
     /// # Errors
     /// [`PatternError`] if the pattern is invalid or too large.
-    pub fn new(text: &str) -> Result<Self, BadPattern> {
-        if text.len() > TEXT_BYTES {
-            return Err(BadPattern::TooLarge);
+    pub fn new(text: &str) -> Result<Self, PatternError> {
+        if text.len() > MAX_PATTERN_BYTES {
+            return Err(PatternError::TooLarge);
         }
         // Names are ASCII. Unicode mode must stay off: only test builds have the tables that it needs for `\w`, `\d` and `(?i)`.
         let syntax = syntax::Config::new().unicode(false).utf8(false);
-        let parsed = syntax::parse_with(&without_quotes(text), &syntax);
-        let parsed = parsed.map_err(|error| BadPattern::Syntax(error.to_string()))?;
-        let steps = thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None);
-        let steps =
-            thompson::Compiler::new().configure(steps.nfa_size_limit(Some(BYTES))).build_from_hir(&parsed);
+        let parsed = syntax::parse_with(&expand_quotes(text), &syntax);
+        let parsed = parsed.map_err(|error| PatternError::Syntax(error.to_string()))?;
+        let nfa = thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None);
+        let nfa =
+            thompson::Compiler::new().configure(nfa.nfa_size_limit(Some(MAX_AUTOMATON_BYTES))).build_from_hir(&parsed);
         // `MatchKind::All` finds the longest match, which is the whole name if that matches.
         let config = Config::new().match_kind(MatchKind::All).start_kind(StartKind::Anchored);
-        let config = config.dfa_size_limit(Some(BYTES)).determinize_size_limit(Some(BYTES));
-        let built = steps.ok().and_then(|steps| Builder::new().configure(config).build_from_nfa(&steps).ok());
-        built.map(Self).ok_or(BadPattern::TooLarge)
+        let config = config.dfa_size_limit(Some(MAX_AUTOMATON_BYTES)).determinize_size_limit(Some(MAX_AUTOMATON_BYTES));
+        let dfa = nfa.ok().and_then(|nfa| Builder::new().configure(config).build_from_nfa(&nfa).ok());
+        dfa.map(Self).ok_or(PatternError::TooLarge)
     }
 
     /// Whether the whole name matches.
     pub fn matches(&self, name: &str) -> bool {
-        let found = self.0.try_search_fwd(&Input::new(name).anchored(Anchored::Yes));
-        matches!(found, Ok(Some(end)) if end.offset() == name.len())
+        let matched = self.0.try_search_fwd(&Input::new(name).anchored(Anchored::Yes));
+        matches!(matched, Ok(Some(end)) if end.offset() == name.len())
     }
 }
 
 /// Rewrites `\Q…\E`, as produced by Java's `Pattern.quote`, to escapes that the parser supports.
-fn without_quotes(text: &str) -> String {
-    let (mut plain, mut rest) = (String::with_capacity(text.len()), text);
+fn expand_quotes(text: &str) -> String {
+    let (mut expanded, mut rest) = (String::with_capacity(text.len()), text);
     while let Some((before, escaped)) = rest.split_once('\\') {
-        plain.push_str(before);
+        expanded.push_str(before);
         if let Some(quoted) = escaped.strip_prefix('Q') {
-            let (quoted, behind) = quoted.split_once("\\E").unwrap_or((quoted, ""));
-            plain.extend(quoted.bytes().map(|byte| format!("\\x{byte:02x}")));
-            rest = behind;
+            let (quoted, tail) = quoted.split_once("\\E").unwrap_or((quoted, ""));
+            expanded.extend(quoted.bytes().map(|byte| format!("\\x{byte:02x}")));
+            rest = tail;
         } else {
-            let mut behind = escaped.chars();
-            plain.push('\\');
-            plain.extend(behind.next());
-            rest = behind.as_str();
+            let mut tail = escaped.chars();
+            expanded.push('\\');
+            expanded.extend(tail.next());
+            rest = tail.as_str();
         }
     }
-    plain + rest
+    expanded + rest
 }
 
 #[cfg(test)]
@@ -84,12 +84,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_matches_as_a_whole() {
+    fn matches_whole_name_only() {
         let names = ["orders", "orders-2", "eu.orders", "euXorders", "Orders"];
         let documented = Pattern::new(r"^((us|eu)\.)?orders$").unwrap();
         assert!(documented.matches("orders") && documented.matches("eu.orders"));
         assert!(!documented.matches("test.orders") && !documented.matches("orders-dlq"));
-        for (text, wanted) in [
+        for (text, expected) in [
             ("orders", &["orders"][..]),
             ("order", &[]),
             ("orders|orders-2", &["orders", "orders-2"]),
@@ -103,20 +103,20 @@ mod tests {
             (r"\\Q|orders", &["orders"]),
         ] {
             let pattern = Pattern::new(text).unwrap();
-            let found: Vec<&str> = names.into_iter().filter(|name| pattern.matches(name)).collect();
-            assert_eq!(found, wanted, "{text}");
+            let matched: Vec<&str> = names.into_iter().filter(|name| pattern.matches(name)).collect();
+            assert_eq!(matched, expected, "{text}");
         }
     }
 
     #[test]
-    fn what_is_no_pattern_or_too_large_is_refused() {
+    fn rejects_invalid_or_oversized_patterns() {
         for text in ["(", "a)|(b", "*", "(?!a).*", r"(a)\1", "a\\", r"\pL+"] {
-            assert!(matches!(Pattern::new(text), Err(BadPattern::Syntax(_))), "{text}");
+            assert!(matches!(Pattern::new(text), Err(PatternError::Syntax(_))), "{text}");
         }
-        for text in [".*a.{40}", "((a{1000}){1000}){1000}", &"a".repeat(TEXT_BYTES + 1)] {
-            assert_eq!(Pattern::new(text).err(), Some(BadPattern::TooLarge), "{text}");
+        for text in [".*a.{40}", "((a{1000}){1000}){1000}", &"a".repeat(MAX_PATTERN_BYTES + 1)] {
+            assert_eq!(Pattern::new(text).err(), Some(PatternError::TooLarge), "{text}");
         }
-        let many: Vec<String> = (0..100).map(|number| format!("shop-{number}.orders.created")).collect();
-        assert!(Pattern::new(&many.join("|")).unwrap().matches("shop-99.orders.created"));
+        let names: Vec<String> = (0..100).map(|number| format!("shop-{number}.orders.created")).collect();
+        assert!(Pattern::new(&names.join("|")).unwrap().matches("shop-99.orders.created"));
     }
 }

@@ -16,45 +16,45 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::grants::{Acl, Filter, TOPIC, acls_of, grants_for};
-use super::{Refused, at_once, names};
+use super::{TopicError, join_bounded, names};
 use crate::Caller;
 use crate::session::Session;
 
 /// Maximum number of ACLs per request. The meaning of one ACL can depend on all the others.
-const ACLS: usize = 1000;
+const MAX_ACLS: usize = 1000;
 
 /// Returns the caller's tenant. Grants name a tenant and ACLs do not, so ACLs apply to this one.
-async fn own_tenant<C: Caller>(caller: &C) -> Result<String, Refused> {
-    let who = caller.call(v1::WhoAmIRequest {}).await?;
-    if who.tenant.is_empty() {
+async fn caller_tenant<C: Caller>(caller: &C) -> Result<String, TopicError> {
+    let identity = caller.call(v1::WhoAmIRequest {}).await?;
+    if identity.tenant.is_empty() {
         let message = "cannot determine the ACL's tenant, because you have access to several tenants: use `meridian grant`";
-        return Err(Refused::new(ResponseError::InvalidRequest, message));
+        return Err(TopicError::new(ResponseError::InvalidRequest, message));
     }
-    Ok(who.tenant)
+    Ok(identity.tenant)
 }
 
 /// Converts an error, reporting a permission denial for the cluster rather than for a topic.
-fn denied(error: ApiError) -> Refused {
+fn cluster_error(error: ApiError) -> TopicError {
     match error.reason {
-        Reason::PermissionDenied => Refused::new(ResponseError::ClusterAuthorizationFailed, error.message),
+        Reason::PermissionDenied => TopicError::new(ResponseError::ClusterAuthorizationFailed, error.message),
         _ => error.into(),
     }
 }
 
 /// Lists the grants that the client can see, each with its equivalent ACLs.
-async fn granted<C: Caller>(caller: &C, tenant: &str) -> Result<Vec<(v1::Grant, Vec<Acl>)>, Refused> {
-    let (mut all, mut page_token) = (Vec::new(), String::new());
+async fn list_grants<C: Caller>(caller: &C, tenant: &str) -> Result<Vec<(v1::Grant, Vec<Acl>)>, TopicError> {
+    let (mut visible, mut page_token) = (Vec::new(), String::new());
     loop {
         let request = v1::ListGrantsRequest { page_size: 0, page_token };
-        let answer = caller.call(request).await.map_err(denied)?;
-        let grants = answer.grants.into_iter().map(|grant| {
+        let response = caller.call(request).await.map_err(cluster_error)?;
+        let grants = response.grants.into_iter().map(|grant| {
             let acls = acls_of(&grant, tenant);
             (grant, acls)
         });
-        all.extend(grants.filter(|(_, acls)| !acls.is_empty()));
-        page_token = answer.next_page_token;
+        visible.extend(grants.filter(|(_, acls)| !acls.is_empty()));
+        page_token = response.next_page_token;
         if page_token.is_empty() {
-            return Ok(all);
+            return Ok(visible);
         }
     }
 }
@@ -65,31 +65,31 @@ pub(crate) async fn describe_acls<C: Caller>(
     _version: i16,
     request: DescribeAclsRequest,
 ) -> DescribeAclsResponse {
-    describe(session.caller(), &request).await.unwrap_or_else(|refused| {
-        DescribeAclsResponse::default().with_error_code(refused.code()).with_error_message(refused.text())
+    describe(session.caller(), &request).await.unwrap_or_else(|rejection| {
+        DescribeAclsResponse::default().with_error_code(rejection.code()).with_error_message(rejection.into_message())
     })
 }
 
 async fn describe<C: Caller>(
     caller: &C,
     request: &DescribeAclsRequest,
-) -> Result<DescribeAclsResponse, Refused> {
-    let tenant = own_tenant(caller).await?;
+) -> Result<DescribeAclsResponse, TopicError> {
+    let tenant = caller_tenant(caller).await?;
     let filter = Filter::from(request);
     let mut resources: BTreeMap<(i8, i8, String), Vec<AclDescription>> = BTreeMap::new();
-    for acl in granted(caller, &tenant).await?.into_iter().flat_map(|(_, acls)| acls) {
-        if !filter.takes(&acl) {
+    for acl in list_grants(caller, &tenant).await?.into_iter().flat_map(|(_, acls)| acls) {
+        if !filter.matches(&acl) {
             continue;
         }
-        let told = AclDescription::default()
+        let description = AclDescription::default()
             .with_principal(StrBytes::from_string(acl.principal))
             .with_host(StrBytes::from_static_str(Acl::HOST))
             .with_operation(acl.operation)
             .with_permission_type(Acl::PERMISSION);
-        let of = resources.entry((acl.resource_type, acl.pattern_type, acl.name)).or_default();
+        let descriptions = resources.entry((acl.resource_type, acl.pattern_type, acl.name)).or_default();
         // Two grants can yield the same ACL, for example for two groups of one topic.
-        if !of.contains(&told) {
-            of.push(told);
+        if !descriptions.contains(&description) {
+            descriptions.push(description);
         }
     }
     let resources = resources.into_iter().map(|((resource_type, pattern_type, name), acls)| {
@@ -111,18 +111,18 @@ pub(crate) async fn create_acls<C: Caller>(
     create_all(session.caller(), &request.creations).await
 }
 
-async fn create_all<C: Caller>(caller: &C, all: &[AclCreation]) -> CreateAclsResponse {
-    let tenant = if all.len() > ACLS {
-        let message = format!("too many ACLs ({}): create at most {ACLS} per request", all.len());
-        Err(Refused::new(ResponseError::InvalidRequest, message))
+async fn create_all<C: Caller>(caller: &C, creations: &[AclCreation]) -> CreateAclsResponse {
+    let tenant = if creations.len() > MAX_ACLS {
+        let message = format!("too many ACLs ({}): create at most {MAX_ACLS} per request", creations.len());
+        Err(TopicError::new(ResponseError::InvalidRequest, message))
     } else {
-        own_tenant(caller).await
+        caller_tenant(caller).await
     };
-    let made = at_once(all.iter().map(|acl| create(caller, acl, all, &tenant)).collect()).await;
-    let results = made.into_iter().map(|made| match made {
+    let created = join_bounded(creations.iter().map(|acl| create(caller, acl, creations, &tenant)).collect()).await;
+    let results = created.into_iter().map(|created| match created {
         Ok(()) => AclCreationResult::default().with_error_message(None),
-        Err(refused) => {
-            AclCreationResult::default().with_error_code(refused.code()).with_error_message(refused.text())
+        Err(rejection) => {
+            AclCreationResult::default().with_error_code(rejection.code()).with_error_message(rejection.into_message())
         }
     });
     CreateAclsResponse::default().with_results(results.collect())
@@ -131,20 +131,20 @@ async fn create_all<C: Caller>(caller: &C, all: &[AclCreation]) -> CreateAclsRes
 async fn create<C: Caller>(
     caller: &C,
     acl: &AclCreation,
-    all: &[AclCreation],
-    tenant: &Result<String, Refused>,
-) -> Result<(), Refused> {
+    creations: &[AclCreation],
+    tenant: &Result<String, TopicError>,
+) -> Result<(), TopicError> {
     let tenant = tenant.as_ref().map_err(Clone::clone)?;
-    let topic = names::meant(&acl.resource_name, |stream| caller.known(stream));
-    if let Some(topic) = topic.filter(|topic| acl.resource_type == TOPIC && !topic.is_own()) {
-        return Err(Refused::elsewhere(
+    let topic = names::resolve(&acl.resource_name, |stream| caller.cached_stream(stream));
+    if let Some(topic) = topic.filter(|topic| acl.resource_type == TOPIC && !topic.is_local()) {
+        return Err(TopicError::read_only(
             &topic,
             "create the ACL on the stream's main topic, whose ACLs also apply to this topic",
         ));
     }
-    for grant in grants_for(acl, all, tenant)? {
+    for grant in grants_for(acl, creations, tenant)? {
         let request = v1::CreateGrantRequest { grant: Some(grant) };
-        caller.call(request).await.map_err(denied)?;
+        caller.call(request).await.map_err(cluster_error)?;
     }
     Ok(())
 }
@@ -160,9 +160,9 @@ pub(crate) async fn delete_acls<C: Caller>(
     for filter in &request.filters {
         results.push(match delete(session.caller(), filter).await {
             Ok(acls) => DeleteAclsFilterResult::default().with_error_message(None).with_matching_acls(acls),
-            Err(refused) => DeleteAclsFilterResult::default()
-                .with_error_code(refused.code())
-                .with_error_message(refused.text()),
+            Err(rejection) => DeleteAclsFilterResult::default()
+                .with_error_code(rejection.code())
+                .with_error_message(rejection.into_message()),
         });
     }
     DeleteAclsResponse::default().with_filter_results(results)
@@ -172,21 +172,21 @@ pub(crate) async fn delete_acls<C: Caller>(
 async fn delete<C: Caller>(
     caller: &C,
     filter: &DeleteAclsFilter,
-) -> Result<Vec<DeleteAclsMatchingAcl>, Refused> {
-    let tenant = own_tenant(caller).await?;
+) -> Result<Vec<DeleteAclsMatchingAcl>, TopicError> {
+    let tenant = caller_tenant(caller).await?;
     let filter = Filter::from(filter);
-    let mut gone = Vec::new();
-    for (grant, acls) in granted(caller, &tenant).await? {
-        if !acls.iter().any(|acl| filter.takes(acl)) {
+    let mut removed = Vec::new();
+    for (grant, acls) in list_grants(caller, &tenant).await? {
+        if !acls.iter().any(|acl| filter.matches(acl)) {
             continue;
         }
         let request = v1::DeleteGrantRequest { grant: Some(grant) };
-        let deleted = caller.call(request).await.map_err(denied);
+        let deleted = caller.call(request).await.map_err(cluster_error);
         let (error, message) = match deleted {
             Ok(_) => (0, None),
-            Err(refused) => (refused.code(), refused.text()),
+            Err(rejection) => (rejection.code(), rejection.into_message()),
         };
-        gone.extend(acls.into_iter().map(|acl| {
+        removed.extend(acls.into_iter().map(|acl| {
             DeleteAclsMatchingAcl::default()
                 .with_error_code(error)
                 .with_error_message(message.clone())
@@ -199,7 +199,7 @@ async fn delete<C: Caller>(
                 .with_permission_type(Acl::PERMISSION)
         }));
     }
-    Ok(gone)
+    Ok(removed)
 }
 
 #[cfg(test)]
@@ -211,42 +211,42 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::fake::FakeBus;
+    use crate::fake::FakeBackend;
 
     /// Creates a fake backend that stores grants.
-    fn bus() -> (FakeBus, Arc<Mutex<Vec<v1::Grant>>>) {
-        let (bus, grants) = (FakeBus::default(), Arc::new(Mutex::new(Vec::new())));
-        bus.on(|_: v1::WhoAmIRequest| {
+    fn backend_with_grants() -> (FakeBackend, Arc<Mutex<Vec<v1::Grant>>>) {
+        let (backend, grants) = (FakeBackend::default(), Arc::new(Mutex::new(Vec::new())));
+        backend.on(|_: v1::WhoAmIRequest| {
             Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..v1::WhoAmIResponse::default() })
         });
-        let kept = grants.clone();
-        bus.on(move |request: v1::CreateGrantRequest| {
-            kept.lock().push(request.grant.unwrap());
+        let stored = grants.clone();
+        backend.on(move |request: v1::CreateGrantRequest| {
+            stored.lock().push(request.grant.unwrap());
             Ok(v1::CreateGrantResponse { created: true })
         });
-        let kept = grants.clone();
+        let stored = grants.clone();
         // Return one grant per page.
-        bus.on(move |request: v1::ListGrantsRequest| {
-            let (kept, at) = (kept.lock(), request.page_token.parse::<usize>().unwrap_or_default());
-            let next_page_token = if at + 1 < kept.len() { (at + 1).to_string() } else { String::new() };
+        backend.on(move |request: v1::ListGrantsRequest| {
+            let (stored, index) = (stored.lock(), request.page_token.parse::<usize>().unwrap_or_default());
+            let next_page_token = if index + 1 < stored.len() { (index + 1).to_string() } else { String::new() };
             Ok(v1::ListGrantsResponse {
-                grants: kept.iter().skip(at).take(1).cloned().collect(),
+                grants: stored.iter().skip(index).take(1).cloned().collect(),
                 next_page_token,
             })
         });
-        let kept = grants.clone();
-        bus.on(move |request: v1::DeleteGrantRequest| {
-            kept.lock().retain(|grant| Some(grant) != request.grant.as_ref());
+        let stored = grants.clone();
+        backend.on(move |request: v1::DeleteGrantRequest| {
+            stored.lock().retain(|grant| Some(grant) != request.grant.as_ref());
             Ok(v1::DeleteGrantResponse { deleted: true })
         });
-        (bus, grants)
+        (backend, grants)
     }
 
     #[tokio::test]
-    async fn acls_are_made_found_and_taken_away() {
-        let (bus, grants) = bus();
-        let caller = bus.caller();
-        bus.stream("orders", 1);
+    async fn creates_describes_and_deletes_acls() {
+        let (backend, grants) = backend_with_grants();
+        let caller = backend.caller();
+        backend.stream("orders", 1);
         let acl = |name: &'static str, operation| {
             AclCreation::default()
                 .with_resource_type(TOPIC)
@@ -256,12 +256,12 @@ mod tests {
                 .with_operation(operation)
                 .with_permission_type(Acl::PERMISSION)
         };
-        let made = create_all(&caller, &[acl("orders", 3), acl("other", 4), acl("eu.orders", 3)]).await;
-        made.encode(&mut BytesMut::new(), 3).unwrap();
-        assert_eq!(made.results.iter().map(|one| one.error_code).collect::<Vec<_>>(), [0, 0, 29]);
+        let created = create_all(&caller, &[acl("orders", 3), acl("other", 4), acl("eu.orders", 3)]).await;
+        created.encode(&mut BytesMut::new(), 3).unwrap();
+        assert_eq!(created.results.iter().map(|entry| entry.error_code).collect::<Vec<_>>(), [0, 0, 29]);
         assert_eq!(grants.lock().len(), 2);
 
-        let any = DescribeAclsRequest::default()
+        let match_all = DescribeAclsRequest::default()
             .with_resource_type_filter(1)
             .with_pattern_type_filter(1)
             .with_operation(1)
@@ -269,10 +269,10 @@ mod tests {
             .with_resource_name_filter(None)
             .with_principal_filter(None)
             .with_host_filter(None);
-        let told = describe(&caller, &any).await.unwrap();
-        (1..=3).for_each(|version| told.encode(&mut BytesMut::new(), version).unwrap());
-        let told = told.resources.iter().map(|one| (one.resource_name.as_str(), one.acls[0].operation));
-        assert_eq!(told.collect::<Vec<_>>(), [("orders", 3), ("other", 4)]);
+        let described = describe(&caller, &match_all).await.unwrap();
+        (1..=3).for_each(|version| described.encode(&mut BytesMut::new(), version).unwrap());
+        let described = described.resources.iter().map(|entry| (entry.resource_name.as_str(), entry.acls[0].operation));
+        assert_eq!(described.collect::<Vec<_>>(), [("orders", 3), ("other", 4)]);
 
         let filter = DeleteAclsFilter::default()
             .with_resource_type_filter(TOPIC)

@@ -25,24 +25,24 @@ use meridian_types::{Cursor, Offset, StreamName, limits};
 use meridian_wire::v1;
 use uuid::Uuid;
 
-use super::configs::source_of;
+use super::configs::config_source;
 use super::names::{self, Topic};
 use super::offsets::{by_lane, extent_of};
-use super::places::{broker_id, copies};
-use super::rights::check_manages;
-use super::settings::{self, Configs, PARTITIONS};
-use super::stream_rows::{self, named};
-use super::{Refused, at_once, find};
+use super::places::{broker_id, replica_count};
+use super::rights::check_can_manage;
+use super::settings::{self, Configs, DEFAULT_PARTITIONS};
+use super::stream_rows::{self, stream_ref};
+use super::{TopicError, join_bounded, find};
 use crate::session::Session;
-use crate::{Caller, Extent, World};
+use crate::{Caller, Extent, ClusterInfo};
 
 /// The DeleteRecords offset that deletes all records.
-const ALL: i64 = -1;
+const HIGH_WATERMARK: i64 = -1;
 /// Time to wait for a change to reach the nodes, if the request has no timeout.
-const PATIENCE_MS: u64 = 2000;
+const DEFAULT_TIMEOUT_MS: u64 = 2000;
 
 /// Converts a request's timeout to the time to wait for a change to reach the nodes. Negative values become 0.
-fn patience(timeout_ms: i32) -> u64 {
+fn propagation_timeout_ms(timeout_ms: i32) -> u64 {
     u64::try_from(timeout_ms).unwrap_or_default()
 }
 
@@ -56,24 +56,24 @@ pub(crate) async fn create_topics<C: Caller>(
 }
 
 async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> CreateTopicsResponse {
-    let timeout_ms = (!request.validate_only).then(|| patience(request.timeout_ms));
-    let made = at_once(request.topics.iter().map(|topic| create(caller, topic, timeout_ms)).collect()).await;
-    let told = request.topics.iter().zip(made).map(|(topic, made)| {
-        made.unwrap_or_else(|refused| {
+    let timeout_ms = (!request.validate_only).then(|| propagation_timeout_ms(request.timeout_ms));
+    let created = join_bounded(request.topics.iter().map(|topic| create(caller, topic, timeout_ms)).collect()).await;
+    let results = request.topics.iter().zip(created).map(|(topic, created)| {
+        created.unwrap_or_else(|rejection| {
             CreatableTopicResult::default()
-                .with_error_code(refused.code_of_change())
-                .with_error_message(refused.text())
+                .with_error_code(rejection.controller_code())
+                .with_error_message(rejection.into_message())
         })
         .with_name(topic.name.clone())
     });
-    CreateTopicsResponse::default().with_topics(told.collect())
+    CreateTopicsResponse::default().with_topics(results.collect())
 }
 
 /// Creates a topic with default settings. Succeeds if the topic already exists.
-pub(super) async fn create_plain<C: Caller>(caller: &C, name: TopicName) -> Result<(), ResponseError> {
-    let asked = CreatableTopic::default().with_name(name).with_num_partitions(-1).with_replication_factor(-1);
-    match create(caller, &asked, Some(PATIENCE_MS)).await {
-        Err(refused) if refused.error != ResponseError::TopicAlreadyExists => Err(refused.error),
+pub(super) async fn create_default<C: Caller>(caller: &C, name: TopicName) -> Result<(), ResponseError> {
+    let requested = CreatableTopic::default().with_name(name).with_num_partitions(-1).with_replication_factor(-1);
+    match create(caller, &requested, Some(DEFAULT_TIMEOUT_MS)).await {
+        Err(rejection) if rejection.error != ResponseError::TopicAlreadyExists => Err(rejection.error),
         _ => Ok(()),
     }
 }
@@ -81,108 +81,108 @@ pub(super) async fn create_plain<C: Caller>(caller: &C, name: TopicName) -> Resu
 /// Creates a topic, or only validates the request if `timeout_ms` is `None`.
 async fn create<C: Caller>(
     caller: &C,
-    asked: &CreatableTopic,
+    requested: &CreatableTopic,
     timeout_ms: Option<u64>,
-) -> Result<CreatableTopicResult, Refused> {
-    let (world, name) = (caller.world(), asked.name.as_str());
+) -> Result<CreatableTopicResult, TopicError> {
+    let (cluster, name) = (caller.cluster_info(), requested.name.as_str());
     StreamName::new(name)
-        .map_err(|error| Refused::new(ResponseError::InvalidTopicException, error.to_string()))?;
-    match names::meant(name, |stream| caller.known(stream)) {
-        Some(topic) if topic.is_own() => return Err(is_there(name)),
+        .map_err(|error| TopicError::new(ResponseError::InvalidTopicException, error.to_string()))?;
+    match names::resolve(name, |stream| caller.cached_stream(stream)) {
+        Some(topic) if topic.is_local() => return Err(already_exists(name)),
         Some(topic) => {
-            let refused = Refused::elsewhere(&topic, "choose another name");
-            return Err(Refused { error: ResponseError::TopicAlreadyExists, ..refused });
+            let rejection = TopicError::read_only(&topic, "choose another name");
+            return Err(TopicError { error: ResponseError::TopicAlreadyExists, ..rejection });
         }
         None => {}
     }
-    let settings = wanted(asked, &world)?;
+    let settings = stream_settings(requested, &cluster)?;
     let mut id = Uuid::nil();
     if let Some(timeout_ms) = timeout_ms {
-        let (stream, settings) = (Some(named(name)), Some(settings.clone()));
+        let (stream, settings) = (Some(stream_ref(name)), Some(settings.clone()));
         let request = v1::CreateStreamRequest { stream, settings, timeout_ms };
-        let answer = caller.call(request).await.map_err(Refused::of_settings)?;
-        if !answer.created {
-            return Err(is_there(name));
+        let response = caller.call(request).await.map_err(TopicError::from_settings_error)?;
+        if !response.created {
+            return Err(already_exists(name));
         }
-        id = caller.stream(name).await.ok().and_then(Topic::own).map_or(id, |topic| topic.id());
+        id = caller.stream(name).await.ok().and_then(Topic::local).map_or(id, |topic| topic.id());
     } else {
-        check_manages(caller, name).await?;
+        check_can_manage(caller, name).await?;
     }
-    let told = settings::told(&settings, copies(&world)).into_iter().map(|one| {
+    let configs = settings::describe(&settings, replica_count(&cluster)).into_iter().map(|entry| {
         CreatableTopicConfigs::default()
-            .with_name(StrBytes::from_static_str(one.name))
-            .with_config_source(source_of(&one))
-            .with_value(Some(StrBytes::from_string(one.value)))
+            .with_name(StrBytes::from_static_str(entry.name))
+            .with_config_source(config_source(&entry))
+            .with_value(Some(StrBytes::from_string(entry.value)))
     });
     Ok(CreatableTopicResult::default()
         .with_error_message(None)
         .with_topic_id(id)
         .with_num_partitions(settings.partitions.cast_signed())
-        .with_replication_factor(i16::try_from(copies(&world)).unwrap_or(i16::MAX))
-        .with_configs(Some(told.collect())))
+        .with_replication_factor(i16::try_from(replica_count(&cluster)).unwrap_or(i16::MAX))
+        .with_configs(Some(configs.collect())))
 }
 
-fn is_there(name: &str) -> Refused {
-    Refused::new(ResponseError::TopicAlreadyExists, format!("topic {name} already exists"))
+fn already_exists(name: &str) -> TopicError {
+    TopicError::new(ResponseError::TopicAlreadyExists, format!("topic {name} already exists"))
 }
 
 /// Converts a topic creation request to stream settings.
-fn wanted(asked: &CreatableTopic, world: &World) -> Result<v1::StreamSettings, Refused> {
-    let partitions = match (asked.num_partitions, asked.replication_factor) {
-        (-1, -1) if !asked.assignments.is_empty() => {
-            let places: HashSet<i32> = asked.assignments.iter().map(|one| one.partition_index).collect();
-            let all = i32::try_from(asked.assignments.len()).unwrap_or(i32::MAX);
-            if !(0..all).all(|partition| places.contains(&partition)) {
+fn stream_settings(requested: &CreatableTopic, cluster: &ClusterInfo) -> Result<v1::StreamSettings, TopicError> {
+    let partitions = match (requested.num_partitions, requested.replication_factor) {
+        (-1, -1) if !requested.assignments.is_empty() => {
+            let indexes: HashSet<i32> = requested.assignments.iter().map(|entry| entry.partition_index).collect();
+            let entries = i32::try_from(requested.assignments.len()).unwrap_or(i32::MAX);
+            if !(0..entries).all(|partition| indexes.contains(&partition)) {
                 let message = "assign each partition exactly once, numbered consecutively from 0";
-                return Err(Refused::new(ResponseError::InvalidReplicaAssignment, message));
+                return Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
             }
-            asked.assignments.iter().try_for_each(|one| check_nodes(&one.broker_ids, world))?;
-            all
+            requested.assignments.iter().try_for_each(|entry| check_nodes(&entry.broker_ids, cluster))?;
+            entries
         }
-        _ if !asked.assignments.is_empty() => {
+        _ if !requested.assignments.is_empty() => {
             let message = "the partition count and the replication factor must both be -1 when the request has an \
                  explicit assignment";
-            return Err(Refused::new(ResponseError::InvalidRequest, message));
+            return Err(TopicError::new(ResponseError::InvalidRequest, message));
         }
         (_, replicas) if replicas == 0 || replicas < -1 => {
             let message = "the replication factor must be at least 1, or -1; the value is otherwise ignored, because \
              each region sets its own replica count";
-            return Err(Refused::new(ResponseError::InvalidReplicationFactor, message));
+            return Err(TopicError::new(ResponseError::InvalidReplicationFactor, message));
         }
-        (-1, _) => PARTITIONS.cast_signed(),
+        (-1, _) => DEFAULT_PARTITIONS.cast_signed(),
         (partitions, _) => partitions,
     };
-    let mut settings = v1::StreamSettings { partitions: count(partitions)?, ..v1::StreamSettings::default() };
+    let mut settings = v1::StreamSettings { partitions: partition_count(partitions)?, ..v1::StreamSettings::default() };
     let mut configs = Configs::new();
-    let mut all = asked.configs.iter();
-    all.try_for_each(|one| settings::change(&mut configs, &one.name, settings::SET, one.value.as_deref()))
-        .and_then(|()| settings::write(&configs, &mut settings, copies(world)))
-        .map_err(|why| Refused::new(ResponseError::InvalidConfig, why))?;
+    let mut entries = requested.configs.iter();
+    entries.try_for_each(|entry| settings::change(&mut configs, &entry.name, settings::SET, entry.value.as_deref()))
+        .and_then(|()| settings::write(&configs, &mut settings, replica_count(cluster)))
+        .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
     Ok(settings)
 }
 
 /// Validates a partition count.
-fn count(partitions: i32) -> Result<u32, Refused> {
+fn partition_count(partitions: i32) -> Result<u32, TopicError> {
     let count = u32::try_from(partitions).ok().filter(|count| (1..=limits::PARTITIONS).contains(count));
     count.ok_or_else(|| {
         let message = format!("a topic must have 1 to {} partitions, not {partitions}", limits::PARTITIONS);
-        Refused::new(ResponseError::InvalidPartitions, message)
+        TopicError::new(ResponseError::InvalidPartitions, message)
     })
 }
 
 /// Rejects an assignment that is empty, or names an unknown or duplicate broker.
-fn check_nodes(assigned: &[BrokerId], world: &World) -> Result<(), Refused> {
-    let refused = |message: String| Err(Refused::new(ResponseError::InvalidReplicaAssignment, message));
+fn check_nodes(assigned: &[BrokerId], cluster: &ClusterInfo) -> Result<(), TopicError> {
+    let reject = |message: String| Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
     let mut seen = HashSet::new();
     for id in assigned {
-        if !world.brokers.iter().any(|broker| broker_id(broker.node) == *id) {
-            return refused(format!("broker {} does not exist", id.0));
+        if !cluster.brokers.iter().any(|broker| broker_id(broker.node) == *id) {
+            return reject(format!("broker {} does not exist", id.0));
         }
         if !seen.insert(*id) {
-            return refused(format!("a partition is assigned to broker {} twice", id.0));
+            return reject(format!("a partition is assigned to broker {} twice", id.0));
         }
     }
-    if assigned.is_empty() { refused("a partition is not assigned to any broker".to_owned()) } else { Ok(()) }
+    if assigned.is_empty() { reject("a partition is not assigned to any broker".to_owned()) } else { Ok(()) }
 }
 
 /// Handles CreatePartitions.
@@ -191,54 +191,54 @@ pub(crate) async fn create_partitions<C: Caller>(
     _version: i16,
     request: CreatePartitionsRequest,
 ) -> CreatePartitionsResponse {
-    grow_all(session.caller(), request).await
+    add_partitions_to_all(session.caller(), request).await
 }
 
-async fn grow_all<C: Caller>(caller: &C, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
-    let grown = request.topics.iter().map(|topic| grow(caller, topic, request.validate_only)).collect();
-    let told = request.topics.iter().zip(at_once(grown).await).map(|(topic, grown)| {
+async fn add_partitions_to_all<C: Caller>(caller: &C, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
+    let outcome = request.topics.iter().map(|topic| add_partitions(caller, topic, request.validate_only)).collect();
+    let results = request.topics.iter().zip(join_bounded(outcome).await).map(|(topic, outcome)| {
         let (error, message) =
-            grown.map_or_else(|refused| (refused.code_of_change(), refused.text()), |()| (0, None));
+            outcome.map_or_else(|rejection| (rejection.controller_code(), rejection.into_message()), |()| (0, None));
         CreatePartitionsTopicResult::default()
             .with_name(topic.name.clone())
             .with_error_code(error)
             .with_error_message(message)
     });
-    CreatePartitionsResponse::default().with_results(told.collect())
+    CreatePartitionsResponse::default().with_results(results.collect())
 }
 
-async fn grow<C: Caller>(caller: &C, asked: &CreatePartitionsTopic, is_trial: bool) -> Result<(), Refused> {
-    let topic = find::by_name(caller, &asked.name).await?;
-    if !topic.is_own() {
-        return Err(Refused::elsewhere(
+async fn add_partitions<C: Caller>(caller: &C, requested: &CreatePartitionsTopic, validate_only: bool) -> Result<(), TopicError> {
+    let topic = find::by_name(caller, &requested.name).await?;
+    if !topic.is_local() {
+        return Err(TopicError::read_only(
             &topic,
             "add partitions to the stream's main topic instead; the change applies to all regions",
         ));
     }
     let (stream, mut settings) = stream_rows::read(caller, &topic).await?;
-    let (before, after) = (settings.partitions, count(asked.count)?);
-    if after <= before {
+    let (old_count, new_count) = (settings.partitions, partition_count(requested.count)?);
+    if new_count <= old_count {
         let message = format!(
-            "topic {} already has {before} partitions; the partition count can only be increased",
+            "topic {} already has {old_count} partitions; the partition count can only be increased",
             topic.name()
         );
-        return Err(Refused::new(ResponseError::InvalidPartitions, message));
+        return Err(TopicError::new(ResponseError::InvalidPartitions, message));
     }
-    if let Some(assignments) = &asked.assignments {
-        let new = (after - before) as usize;
-        if assignments.len() != new {
+    if let Some(assignments) = &requested.assignments {
+        let added = (new_count - old_count) as usize;
+        if assignments.len() != added {
             let message =
-                format!("the assignment lists {} partitions, but the request adds {new}", assignments.len());
-            return Err(Refused::new(ResponseError::InvalidReplicaAssignment, message));
+                format!("the assignment lists {} partitions, but the request adds {added}", assignments.len());
+            return Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
         }
-        let world = caller.world();
-        assignments.iter().try_for_each(|one| check_nodes(&one.broker_ids, &world))?;
+        let cluster = caller.cluster_info();
+        assignments.iter().try_for_each(|entry| check_nodes(&entry.broker_ids, &cluster))?;
     }
-    if is_trial {
-        return check_manages(caller, topic.stream().name.as_str()).await;
+    if validate_only {
+        return check_can_manage(caller, topic.stream().name.as_str()).await;
     }
-    settings.partitions = after;
-    stream_rows::update(caller, stream, settings).await.map_err(Refused::from)
+    settings.partitions = new_count;
+    stream_rows::update(caller, stream, settings).await.map_err(TopicError::from)
 }
 
 /// Handles DeleteTopics.
@@ -251,40 +251,40 @@ pub(crate) async fn delete_topics<C: Caller>(
 }
 
 async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
-    let timeout_ms = patience(request.timeout_ms);
+    let timeout_ms = propagation_timeout_ms(request.timeout_ms);
     // Up to version 5, topics are identified by name only.
-    let named = request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
-    let all: Vec<DeleteTopicState> = request.topics.into_iter().chain(named).collect();
-    let deleted = at_once(all.iter().map(|topic| delete(caller, topic, timeout_ms)).collect()).await;
-    let told = all.into_iter().zip(deleted).map(|(asked, deleted)| match deleted {
+    let by_name = request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
+    let topics: Vec<DeleteTopicState> = request.topics.into_iter().chain(by_name).collect();
+    let deleted = join_bounded(topics.iter().map(|topic| delete(caller, topic, timeout_ms)).collect()).await;
+    let results = topics.into_iter().zip(deleted).map(|(requested, deleted)| match deleted {
         Ok(topic) => DeletableTopicResult::default()
             .with_name(Some(TopicName(StrBytes::from_string(topic.name()))))
             .with_topic_id(topic.id()),
-        Err(refused) => DeletableTopicResult::default()
-            .with_name(asked.name)
-            .with_topic_id(asked.topic_id)
-            .with_error_code(refused.code_of_change())
-            .with_error_message(refused.text()),
+        Err(rejection) => DeletableTopicResult::default()
+            .with_name(requested.name)
+            .with_topic_id(requested.topic_id)
+            .with_error_code(rejection.controller_code())
+            .with_error_message(rejection.into_message()),
     });
-    DeleteTopicsResponse::default().with_responses(told.collect())
+    DeleteTopicsResponse::default().with_responses(results.collect())
 }
 
-async fn delete<C: Caller>(caller: &C, asked: &DeleteTopicState, timeout_ms: u64) -> Result<Topic, Refused> {
-    let topic = if asked.topic_id.is_nil() {
-        find::by_name(caller, asked.name.as_ref().map_or("", |name| name.as_str())).await?
+async fn delete<C: Caller>(caller: &C, requested: &DeleteTopicState, timeout_ms: u64) -> Result<Topic, TopicError> {
+    let topic = if requested.topic_id.is_nil() {
+        find::by_name(caller, requested.name.as_ref().map_or("", |name| name.as_str())).await?
     } else {
-        let unknown = || Refused::new(ResponseError::UnknownTopicId, "the requested topic id does not exist");
-        find::by_id(caller, asked.topic_id).ok_or_else(unknown)?
+        let unknown = || TopicError::new(ResponseError::UnknownTopicId, "the requested topic id does not exist");
+        find::by_id(caller, requested.topic_id).ok_or_else(unknown)?
     };
-    if !topic.is_own() {
-        return Err(Refused::elsewhere(
+    if !topic.is_local() {
+        return Err(TopicError::read_only(
             &topic,
             "to delete this topic, delete the stream's main topic, which deletes the stream in all regions",
         ));
     }
     let stream = topic.stream();
     let request = v1::DeleteStreamRequest {
-        stream: Some(named(stream.name.as_str())),
+        stream: Some(stream_ref(stream.name.as_str())),
         timeout_ms,
         // The id protects a stream that has since been recreated under the same name.
         stream_id: stream.id.0,
@@ -303,28 +303,28 @@ pub(crate) async fn delete_records<C: Caller>(
 }
 
 async fn trim_all<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
-    let trimmed = at_once(request.topics.iter().map(|topic| trim(caller, topic)).collect()).await;
-    let told = request.topics.into_iter().zip(trimmed).map(|(topic, trimmed)| {
-        let lows = trimmed.unwrap_or_else(|refused| vec![Err(refused.error); topic.partitions.len()]);
-        let partitions = topic.partitions.iter().zip(lows).map(|(one, low)| {
+    let trimmed = join_bounded(request.topics.iter().map(|topic| trim(caller, topic)).collect()).await;
+    let results = request.topics.into_iter().zip(trimmed).map(|(topic, trimmed)| {
+        let low_watermarks = trimmed.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
+        let partitions = topic.partitions.iter().zip(low_watermarks).map(|(entry, low_watermark)| {
             DeleteRecordsPartitionResult::default()
-                .with_partition_index(one.partition_index)
-                .with_low_watermark(low.map_or(-1, |low| low.0.cast_signed()))
-                .with_error_code(low.map_or_else(|error| error.code(), |_| 0))
+                .with_partition_index(entry.partition_index)
+                .with_low_watermark(low_watermark.map_or(-1, |low_watermark| low_watermark.0.cast_signed()))
+                .with_error_code(low_watermark.map_or_else(|error| error.code(), |_| 0))
         });
         DeleteRecordsTopicResult::default().with_name(topic.name).with_partitions(partitions.collect())
     });
-    DeleteRecordsResponse::default().with_topics(told.collect())
+    DeleteRecordsResponse::default().with_topics(results.collect())
 }
 
 /// Deletes records and returns each partition's new low watermark.
 async fn trim<C: Caller>(
     caller: &C,
-    asked: &DeleteRecordsTopic,
-) -> Result<Vec<Result<Offset, ResponseError>>, Refused> {
-    let topic = find::by_name(caller, &asked.name).await?;
-    if !topic.is_own() {
-        return Err(Refused::elsewhere(&topic, "delete the records in that region"));
+    requested: &DeleteRecordsTopic,
+) -> Result<Vec<Result<Offset, ResponseError>>, TopicError> {
+    let topic = find::by_name(caller, &requested.name).await?;
+    if !topic.is_local() {
+        return Err(TopicError::read_only(&topic, "delete the records in that region"));
     }
     if topic.stream().rules.is_compacted
         && !settings::cleanup_policy(&stream_rows::read(caller, &topic).await?.1).delete
@@ -333,27 +333,27 @@ async fn trim<C: Caller>(
             "topic {} has cleanup.policy=compact; to delete records, set cleanup.policy=compact,delete",
             topic.name()
         );
-        return Err(Refused::new(ResponseError::PolicyViolation, message));
+        return Err(TopicError::new(ResponseError::PolicyViolation, message));
     }
     let extents = by_lane(caller.extents(topic.stream(), None).await?);
-    let mut before = Cursor::start(topic.stream().id);
-    let lows = asked.partitions.iter().map(|one| -> Result<Offset, ResponseError> {
-        let lane = topic.lane(one.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
+    let mut trim_cursor = Cursor::start(topic.stream().id);
+    let low_watermarks = requested.partitions.iter().map(|entry| -> Result<Offset, ResponseError> {
+        let lane = topic.lane(entry.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
         let Extent { start, end, .. } = extent_of(lane, &extents)?;
-        let asked = if one.offset == ALL { Some(end) } else { u64::try_from(one.offset).ok().map(Offset) };
-        let low = asked.filter(|asked| *asked <= end).ok_or(ResponseError::OffsetOutOfRange)?.max(start);
-        if low > start {
-            before.set(lane.origin, lane.partition, low);
+        let requested = if entry.offset == HIGH_WATERMARK { Some(end) } else { u64::try_from(entry.offset).ok().map(Offset) };
+        let low_watermark = requested.filter(|requested| *requested <= end).ok_or(ResponseError::OffsetOutOfRange)?.max(start);
+        if low_watermark > start {
+            trim_cursor.set(lane.origin, lane.partition, low_watermark);
         }
-        Ok(low)
+        Ok(low_watermark)
     });
-    let lows = lows.collect();
-    if before.lanes().next().is_some() {
-        let stream = Some(named(topic.stream().name.as_str()));
-        let request = v1::TrimStreamRequest { stream, before: before.to_bytes().into() };
+    let low_watermarks = low_watermarks.collect();
+    if trim_cursor.lanes().next().is_some() {
+        let stream = Some(stream_ref(topic.stream().name.as_str()));
+        let request = v1::TrimStreamRequest { stream, before: trim_cursor.to_bytes().into() };
         caller.call(request).await?;
     }
-    Ok(lows)
+    Ok(low_watermarks)
 }
 
 #[cfg(test)]
@@ -366,13 +366,13 @@ mod tests {
     use meridian_wire::{ApiError, Reason};
 
     use super::*;
-    use crate::fake::{FakeBus, HERE, batch};
+    use crate::fake::{FakeBackend, LOCAL_ORIGIN, batch};
 
     fn topic_name(name: &str) -> TopicName {
         TopicName(StrBytes::from_string(name.to_owned()))
     }
 
-    fn asked(name: &str, partitions: i32, replicas: i16) -> CreatableTopic {
+    fn creatable_topic(name: &str, partitions: i32, replicas: i16) -> CreatableTopic {
         CreatableTopic::default()
             .with_name(topic_name(name))
             .with_num_partitions(partitions)
@@ -380,132 +380,132 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_has_the_partitions_that_are_asked_for_or_assigned() {
-        let world = FakeBus::default().caller().world();
-        let partitions = |topic: &CreatableTopic| wanted(topic, &world).map(|settings| settings.partitions);
-        let refused = |topic: &CreatableTopic| partitions(topic).unwrap_err().code();
-        assert_eq!(partitions(&asked("a", -1, -1)), Ok(PARTITIONS));
-        assert_eq!(partitions(&asked("a", 6, 3)), Ok(6));
-        assert_eq!([0, -2, 1025].map(|count| refused(&asked("a", count, 1))), [37; 3]);
-        assert_eq!([0, -2].map(|replicas| refused(&asked("a", 1, replicas))), [38; 2]);
-        let assigned = |all: &[(i32, i32)]| {
-            let all = all.iter().map(|(partition, broker)| {
+    fn partition_count_follows_request_or_assignment() {
+        let cluster = FakeBackend::default().caller().cluster_info();
+        let partitions = |topic: &CreatableTopic| stream_settings(topic, &cluster).map(|settings| settings.partitions);
+        let error_code = |topic: &CreatableTopic| partitions(topic).unwrap_err().code();
+        assert_eq!(partitions(&creatable_topic("a", -1, -1)), Ok(DEFAULT_PARTITIONS));
+        assert_eq!(partitions(&creatable_topic("a", 6, 3)), Ok(6));
+        assert_eq!([0, -2, 1025].map(|count| error_code(&creatable_topic("a", count, 1))), [37; 3]);
+        assert_eq!([0, -2].map(|replicas| error_code(&creatable_topic("a", 1, replicas))), [38; 2]);
+        let assigned = |items: &[(i32, i32)]| {
+            let items = items.iter().map(|(partition, broker)| {
                 CreatableReplicaAssignment::default()
                     .with_partition_index(*partition)
                     .with_broker_ids(vec![BrokerId(*broker)])
             });
-            asked("a", -1, -1).with_assignments(all.collect())
+            creatable_topic("a", -1, -1).with_assignments(items.collect())
         };
         assert_eq!(partitions(&assigned(&[(1, 1), (0, 1)])), Ok(2));
         for bad in [&[(1, 1)][..], &[(0, 1), (0, 1)], &[(0, 7)]] {
-            assert_eq!(refused(&assigned(bad)), 39, "{bad:?}");
+            assert_eq!(error_code(&assigned(bad)), 39, "{bad:?}");
         }
-        assert_eq!(refused(&assigned(&[(0, 1)]).with_num_partitions(1)), 42);
+        assert_eq!(error_code(&assigned(&[(0, 1)]).with_num_partitions(1)), 42);
     }
 
     #[tokio::test]
-    async fn a_topic_is_made_as_a_stream_and_its_name_is_taken_then() {
-        let bus = FakeBus::default();
-        let there = bus.clone();
-        bus.on(move |request: v1::CreateStreamRequest| {
+    async fn creates_stream_and_rejects_duplicate_name() {
+        let backend = FakeBackend::default();
+        let handler_backend = backend.clone();
+        backend.on(move |request: v1::CreateStreamRequest| {
             let settings = request.settings.unwrap();
             assert_eq!(settings.retention_ms, Some(60_000));
-            there.stream(&request.stream.unwrap().stream, settings.partitions);
+            handler_backend.stream(&request.stream.unwrap().stream, settings.partitions);
             Ok(v1::CreateStreamResponse { created: true, ..v1::CreateStreamResponse::default() })
         });
         let config = |name: &'static str, value: &'static str| {
             CreatableTopicConfig::default().with_name(name.into()).with_value(Some(value.into()))
         };
-        let orders = || asked("orders", 2, 1).with_configs(vec![config("retention.ms", "60000")]);
+        let orders = || creatable_topic("orders", 2, 1).with_configs(vec![config("retention.ms", "60000")]);
         let topics =
-            vec![orders(), asked("a/b", 1, 1), asked("c", 1, 1).with_configs(vec![config("x", "1")])];
-        let ask = async |topics: Vec<CreatableTopic>| {
-            let answer = create_all(&bus.caller(), CreateTopicsRequest::default().with_topics(topics)).await;
-            (2..=7).for_each(|version| answer.encode(&mut BytesMut::new(), version).unwrap());
-            answer.topics
+            vec![orders(), creatable_topic("a/b", 1, 1), creatable_topic("c", 1, 1).with_configs(vec![config("x", "1")])];
+        let send = async |topics: Vec<CreatableTopic>| {
+            let response = create_all(&backend.caller(), CreateTopicsRequest::default().with_topics(topics)).await;
+            (2..=7).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
+            response.topics
         };
-        let made = ask(topics).await;
-        assert_eq!(made.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 17, 40]);
-        let topic = Topic::own(bus.caller().stream("orders").await.unwrap()).unwrap();
-        assert_eq!((made[0].topic_id, made[0].num_partitions), (topic.id(), 2));
-        let taken = ask(vec![orders(), asked("eu.orders", 1, 1)]).await;
-        assert_eq!(taken.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [36, 36]);
+        let created = send(topics).await;
+        assert_eq!(created.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [0, 17, 40]);
+        let topic = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
+        assert_eq!((created[0].topic_id, created[0].num_partitions), (topic.id(), 2));
+        let duplicates = send(vec![orders(), creatable_topic("eu.orders", 1, 1)]).await;
+        assert_eq!(duplicates.iter().map(|topic| topic.error_code).collect::<Vec<_>>(), [36, 36]);
     }
 
     #[tokio::test]
-    async fn a_node_that_stops_sends_admin_clients_to_another() {
-        let bus = FakeBus::default();
-        bus.on(|_: v1::CreateStreamRequest| {
+    async fn stopping_node_returns_not_controller() {
+        let backend = FakeBackend::default();
+        backend.on(|_: v1::CreateStreamRequest| {
             Err::<v1::CreateStreamResponse, _>(ApiError::new(Reason::NotReady, "this node is stopping"))
         });
-        let request = CreateTopicsRequest::default().with_topics(vec![asked("orders", 1, 1)]);
-        let answer = create_all(&bus.caller(), request).await;
-        assert_eq!(answer.topics[0].error_code, ResponseError::NotController.code());
+        let request = CreateTopicsRequest::default().with_topics(vec![creatable_topic("orders", 1, 1)]);
+        let response = create_all(&backend.caller(), request).await;
+        assert_eq!(response.topics[0].error_code, ResponseError::NotController.code());
     }
 
     #[tokio::test]
-    async fn only_the_streams_own_topic_is_deleted() {
-        let bus = FakeBus::default();
-        let orders = bus.stream("orders", 1);
-        bus.on(move |request: v1::DeleteStreamRequest| {
+    async fn deletes_only_local_topic() {
+        let backend = FakeBackend::default();
+        let orders = backend.stream("orders", 1);
+        backend.on(move |request: v1::DeleteStreamRequest| {
             assert_eq!((request.stream_id, request.timeout_ms), (orders.id.0, 500));
             Ok(v1::DeleteStreamResponse::default())
         });
-        let own = Topic::own(bus.caller().stream("orders").await.unwrap()).unwrap();
+        let local = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
         let by_id = |id| DeleteTopicState::default().with_topic_id(id);
         let by_name = |name| DeleteTopicState::default().with_name(Some(topic_name(name)));
-        let topics = vec![by_id(own.id()), by_name("eu.orders"), by_name("none"), by_id(Uuid::from_u128(7))];
+        let topics = vec![by_id(local.id()), by_name("eu.orders"), by_name("none"), by_id(Uuid::from_u128(7))];
         let request = DeleteTopicsRequest::default().with_topics(topics).with_timeout_ms(500);
-        let answer = delete_all(&bus.caller(), request).await;
-        answer.encode(&mut BytesMut::new(), 6).unwrap();
-        let told = answer.responses.iter().map(|one| one.error_code);
-        assert_eq!(told.collect::<Vec<_>>(), [0, 29, 3, 100]);
-        assert_eq!(answer.responses[0].name, Some(topic_name("orders")));
+        let response = delete_all(&backend.caller(), request).await;
+        response.encode(&mut BytesMut::new(), 6).unwrap();
+        let results = response.responses.iter().map(|entry| entry.error_code);
+        assert_eq!(results.collect::<Vec<_>>(), [0, 29, 3, 100]);
+        assert_eq!(response.responses[0].name, Some(topic_name("orders")));
         let names = vec![topic_name("orders")];
         let request = DeleteTopicsRequest::default().with_topic_names(names).with_timeout_ms(500);
-        let answer = delete_all(&bus.caller(), request).await;
-        answer.encode(&mut BytesMut::new(), 1).unwrap();
-        assert_eq!(answer.responses[0].error_code, 0);
+        let response = delete_all(&backend.caller(), request).await;
+        response.encode(&mut BytesMut::new(), 1).unwrap();
+        assert_eq!(response.responses[0].error_code, 0);
     }
 
     #[tokio::test]
-    async fn records_of_a_compacted_topic_are_deleted_only_if_its_policy_allows_it() {
+    async fn delete_records_respects_cleanup_policy() {
         for (policy, error) in [("compact", ResponseError::PolicyViolation.code()), ("compact,delete", 0)] {
-            let bus = FakeBus::default();
-            let lane = Lane { stream: bus.stream("users", 1).id, partition: Partition(0), origin: HERE };
-            bus.append(lane, batch(&["a"])).unwrap();
-            bus.compact("users");
-            bus.on(move |_: v1::GetStreamRequest| {
+            let backend = FakeBackend::default();
+            let lane = Lane { stream: backend.stream("users", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+            backend.append(lane, batch(&["a"])).unwrap();
+            backend.compact("users");
+            backend.on(move |_: v1::GetStreamRequest| {
                 let labels = [("kafka.cleanup.policy".to_owned(), policy.to_owned())].into();
                 let settings = Some(v1::StreamSettings { labels, ..Default::default() });
                 let stream = Some(v1::Stream { settings, ..Default::default() });
                 Ok(v1::GetStreamResponse { stream })
             });
-            bus.on(|_: v1::TrimStreamRequest| Ok(v1::TrimStreamResponse {}));
-            let all = vec![DeleteRecordsPartition::default().with_offset(ALL)];
-            let topic = DeleteRecordsTopic::default().with_name(topic_name("users")).with_partitions(all);
-            let answer =
-                trim_all(&bus.caller(), DeleteRecordsRequest::default().with_topics(vec![topic])).await;
-            assert_eq!(answer.topics[0].partitions[0].error_code, error, "{policy}");
-            assert_eq!(bus.called().iter().any(|path| path.ends_with("/TrimStream")), error == 0, "{policy}");
+            backend.on(|_: v1::TrimStreamRequest| Ok(v1::TrimStreamResponse {}));
+            let items = vec![DeleteRecordsPartition::default().with_offset(HIGH_WATERMARK)];
+            let topic = DeleteRecordsTopic::default().with_name(topic_name("users")).with_partitions(items);
+            let response =
+                trim_all(&backend.caller(), DeleteRecordsRequest::default().with_topics(vec![topic])).await;
+            assert_eq!(response.topics[0].partitions[0].error_code, error, "{policy}");
+            assert_eq!(backend.calls().iter().any(|path| path.ends_with("/TrimStream")), error == 0, "{policy}");
         }
     }
 
     #[tokio::test]
-    async fn records_are_deleted_up_to_an_offset_in_the_lanes_of_this_region() {
-        let bus = FakeBus::default();
-        let stream = bus.stream("orders", 4);
+    async fn delete_records_trims_local_lanes() {
+        let backend = FakeBackend::default();
+        let stream = backend.stream("orders", 4);
         for partition in (0..4).map(Partition) {
-            let lane = Lane { stream: stream.id, partition, origin: HERE };
-            bus.append(lane, batch(&["a", "b", "c"])).unwrap();
+            let lane = Lane { stream: stream.id, partition, origin: LOCAL_ORIGIN };
+            backend.append(lane, batch(&["a", "b", "c"])).unwrap();
         }
-        bus.on(move |request: v1::TrimStreamRequest| {
+        backend.on(move |request: v1::TrimStreamRequest| {
             let before = Cursor::from_bytes(&request.before).unwrap();
             let lanes = before.lanes().map(|(lane, next)| (lane.partition.0, lane.origin, next.0));
-            assert_eq!(lanes.collect::<Vec<_>>(), [(0, HERE, 3), (1, HERE, 2)]);
+            assert_eq!(lanes.collect::<Vec<_>>(), [(0, LOCAL_ORIGIN, 3), (1, LOCAL_ORIGIN, 2)]);
             Ok(v1::TrimStreamResponse {})
         });
-        let offsets = [(0, ALL), (1, 2), (2, 0), (3, 4), (4, 0), (3, -7)];
+        let offsets = [(0, HIGH_WATERMARK), (1, 2), (2, 0), (3, 4), (4, 0), (3, -7)];
         let partitions = offsets.map(|(partition, offset)| {
             DeleteRecordsPartition::default().with_partition_index(partition).with_offset(offset)
         });
@@ -513,13 +513,13 @@ mod tests {
             DeleteRecordsTopic::default().with_name(topic_name(name)).with_partitions(partitions.to_vec())
         };
         let request = DeleteRecordsRequest::default().with_topics(vec![topic("orders"), topic("eu.orders")]);
-        let answer = trim_all(&bus.caller(), request).await;
-        (0..=2).for_each(|version| answer.encode(&mut BytesMut::new(), version).unwrap());
-        let told = |at: usize| {
-            let partitions = answer.topics[at].partitions.iter();
-            partitions.map(|one| (one.error_code, one.low_watermark)).collect::<Vec<_>>()
+        let response = trim_all(&backend.caller(), request).await;
+        (0..=2).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
+        let results = |index: usize| {
+            let partitions = response.topics[index].partitions.iter();
+            partitions.map(|entry| (entry.error_code, entry.low_watermark)).collect::<Vec<_>>()
         };
-        assert_eq!(told(0), [(0, 3), (0, 2), (0, 0), (1, -1), (3, -1), (1, -1)]);
-        assert_eq!(told(1), [(29, -1); 6]);
+        assert_eq!(results(0), [(0, 3), (0, 2), (0, 0), (1, -1), (3, -1), (1, -1)]);
+        assert_eq!(results(1), [(29, -1); 6]);
     }
 }

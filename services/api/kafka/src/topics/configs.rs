@@ -15,10 +15,10 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use meridian_wire::v1;
 
-use super::places::{broker_id, copies};
-use super::rights::check_manages;
-use super::settings::{self, Configs, Told};
-use super::{Refused, at_once, find, group_configs, stream_rows};
+use super::places::{broker_id, replica_count};
+use super::rights::check_can_manage;
+use super::settings::{self, Configs, ConfigEntry};
+use super::{TopicError, join_bounded, find, group_configs, stream_rows};
 use crate::Caller;
 use crate::session::Session;
 
@@ -27,9 +27,9 @@ const TOPIC: i8 = 2;
 const BROKER: i8 = 4;
 const GROUP: i8 = 32;
 /// Sources of a value (Kafka's `ConfigSource`).
-const OF_TOPIC: i8 = 1;
-const DEFAULT: i8 = 5;
-const OF_GROUP: i8 = 8;
+const SOURCE_TOPIC: i8 = 1;
+const SOURCE_DEFAULT: i8 = 5;
+const SOURCE_GROUP: i8 = 8;
 
 /// Handles DescribeConfigs.
 pub(crate) async fn describe_configs<C: Caller>(
@@ -42,26 +42,26 @@ pub(crate) async fn describe_configs<C: Caller>(
 
 async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) -> DescribeConfigsResponse {
     let mut seen = HashSet::new();
-    request.resources.retain(|one| seen.insert((one.resource_type, one.resource_name.clone())));
-    let looked = at_once(request.resources.iter().map(|asked| look(caller, asked)).collect()).await;
-    let results = request.resources.into_iter().zip(looked).map(|(asked, looked)| {
+    request.resources.retain(|item| seen.insert((item.resource_type, item.resource_name.clone())));
+    let lookup = join_bounded(request.resources.iter().map(|resource| read_configs(caller, resource)).collect()).await;
+    let results = request.resources.into_iter().zip(lookup).map(|(resource, lookup)| {
         let result = DescribeConfigsResult::default()
-            .with_resource_type(asked.resource_type)
-            .with_resource_name(asked.resource_name);
-        let (told, is_fixed) = match looked {
-            Ok(looked) => looked,
-            Err(refused) => {
-                return result.with_error_code(refused.code()).with_error_message(refused.text());
+            .with_resource_type(resource.resource_type)
+            .with_resource_name(resource.resource_name);
+        let (configs, is_read_only) = match lookup {
+            Ok(lookup) => lookup,
+            Err(rejection) => {
+                return result.with_error_code(rejection.code()).with_error_message(rejection.into_message());
             }
         };
         // An empty key list requests all keys, as a null list does.
-        let keys = asked.configuration_keys.filter(|keys| !keys.is_empty());
-        let is_asked =
-            |one: &Told| keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *one.name));
-        let set_in = if asked.resource_type == GROUP { OF_GROUP } else { OF_TOPIC };
-        let entries = told.into_iter().filter(is_asked).map(|one| {
-            let about = request.include_documentation.then(|| StrBytes::from_static_str(one.about));
-            entry(one, set_in, request.include_synonyms).with_read_only(is_fixed).with_documentation(about)
+        let keys = resource.configuration_keys.filter(|keys| !keys.is_empty());
+        let is_requested =
+            |item: &ConfigEntry| keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *item.name));
+        let source = if resource.resource_type == GROUP { SOURCE_GROUP } else { SOURCE_TOPIC };
+        let entries = configs.into_iter().filter(is_requested).map(|item| {
+            let documentation = request.include_documentation.then(|| StrBytes::from_static_str(item.documentation));
+            config_result(item, source, request.include_synonyms).with_read_only(is_read_only).with_documentation(documentation)
         });
         result.with_error_message(None).with_configs(entries.collect())
     });
@@ -69,50 +69,50 @@ async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) ->
 }
 
 /// Returns the `ConfigSource` of a topic's configuration value.
-pub(super) const fn source_of(told: &Told) -> i8 {
-    if told.is_set { OF_TOPIC } else { DEFAULT }
+pub(super) const fn config_source(config: &ConfigEntry) -> i8 {
+    if config.is_set { SOURCE_TOPIC } else { SOURCE_DEFAULT }
 }
 
-fn entry(told: Told, set_in: i8, with_synonyms: bool) -> DescribeConfigsResourceResult {
+fn config_result(config: ConfigEntry, set_source: i8, with_synonyms: bool) -> DescribeConfigsResourceResult {
     let text = |value: &str| Some(StrBytes::from_string(value.to_owned()));
-    let name = StrBytes::from_static_str(told.name);
+    let name = StrBytes::from_static_str(config.name);
     let synonym = |value: &str, source| {
         DescribeConfigsSynonym::default().with_name(name.clone()).with_value(text(value)).with_source(source)
     };
-    let own = told.is_set.then(|| synonym(&told.value, set_in));
-    let default = told.default.as_deref().map(|default| synonym(default, DEFAULT));
-    let synonyms = own.into_iter().chain(default).filter(|_| with_synonyms).collect();
+    let explicit = config.is_set.then(|| synonym(&config.value, set_source));
+    let default = config.default.as_deref().map(|default| synonym(default, SOURCE_DEFAULT));
+    let synonyms = explicit.into_iter().chain(default).filter(|_| with_synonyms).collect();
     DescribeConfigsResourceResult::default()
         .with_name(name.clone())
-        .with_value(text(&told.value))
-        .with_config_source(if told.is_set { set_in } else { DEFAULT })
+        .with_value(text(&config.value))
+        .with_config_source(if config.is_set { set_source } else { SOURCE_DEFAULT })
         .with_synonyms(synonyms)
-        .with_config_type(told.kind as i8)
+        .with_config_type(config.kind as i8)
 }
 
 /// Returns a resource's configuration, and whether it is read-only.
-async fn look<C: Caller>(caller: &C, asked: &DescribeConfigsResource) -> Result<(Vec<Told>, bool), Refused> {
-    let world = caller.world();
-    let named = asked.resource_name.as_str();
-    match asked.resource_type {
+async fn read_configs<C: Caller>(caller: &C, resource: &DescribeConfigsResource) -> Result<(Vec<ConfigEntry>, bool), TopicError> {
+    let cluster = caller.cluster_info();
+    let name = resource.resource_name.as_str();
+    match resource.resource_type {
         TOPIC => {
-            let topic = find::by_name(caller, named).await?;
+            let topic = find::by_name(caller, name).await?;
             let settings = match topic.is_internal() {
                 true => v1::StreamSettings::default(),
                 false => stream_rows::read(caller, &topic).await?.1,
             };
-            Ok((settings::told(&settings, copies(&world)), !topic.is_own()))
+            Ok((settings::describe(&settings, replica_count(&cluster)), !topic.is_local()))
         }
-        GROUP => Ok((group_configs::told(caller, named).await?, false)),
+        GROUP => Ok((group_configs::describe(caller, name).await?, false)),
         // An empty name requests the dynamic defaults for all brokers, of which there are none.
-        BROKER if named.is_empty() => Ok((Vec::new(), true)),
-        BROKER if world.brokers.iter().any(|broker| broker_id(broker.node).to_string() == named) => {
-            Ok((settings::of_nodes(copies(&world), &world), true))
+        BROKER if name.is_empty() => Ok((Vec::new(), true)),
+        BROKER if cluster.brokers.iter().any(|broker| broker_id(broker.node).to_string() == name) => {
+            Ok((settings::broker_configs(replica_count(&cluster), &cluster), true))
         }
         BROKER => {
-            Err(Refused::new(ResponseError::InvalidRequest, format!("broker {named:?} does not exist")))
+            Err(TopicError::new(ResponseError::InvalidRequest, format!("broker {name:?} does not exist")))
         }
-        _ => Err(Refused::new(
+        _ => Err(TopicError::new(
             ResponseError::InvalidRequest,
             "only topic, group and broker configurations can be described",
         )),
@@ -120,11 +120,11 @@ async fn look<C: Caller>(caller: &C, asked: &DescribeConfigsResource) -> Result<
 }
 
 /// The requested changes to one resource's configuration.
-struct Asked {
+struct Alteration {
     resource_type: i8,
     name: StrBytes,
     /// Whether keys that are not listed revert to their defaults.
-    is_whole: bool,
+    replace_all: bool,
     /// The key, operation and value of each change.
     changes: Vec<(StrBytes, i8, Option<StrBytes>)>,
 }
@@ -135,17 +135,17 @@ pub(crate) async fn alter_configs<C: Caller>(
     _version: i16,
     request: AlterConfigsRequest,
 ) -> AlterConfigsResponse {
-    let asked = request.resources.into_iter().map(|one| Asked {
-        resource_type: one.resource_type,
-        name: one.resource_name,
-        is_whole: true,
-        changes: one.configs.into_iter().map(|config| (config.name, settings::SET, config.value)).collect(),
+    let alteration = request.resources.into_iter().map(|item| Alteration {
+        resource_type: item.resource_type,
+        name: item.resource_name,
+        replace_all: true,
+        changes: item.configs.into_iter().map(|config| (config.name, settings::SET, config.value)).collect(),
     });
-    let altered = alter_all(session.caller(), asked.collect(), request.validate_only).await;
-    let responses = altered.into_iter().map(|(asked, error, message)| {
+    let altered = alter_all(session.caller(), alteration.collect(), request.validate_only).await;
+    let responses = altered.into_iter().map(|(alteration, error, message)| {
         alter_configs_response::AlterConfigsResourceResponse::default()
-            .with_resource_type(asked.resource_type)
-            .with_resource_name(asked.name)
+            .with_resource_type(alteration.resource_type)
+            .with_resource_name(alteration.name)
             .with_error_code(error)
             .with_error_message(message)
     });
@@ -158,21 +158,21 @@ pub(crate) async fn incremental_alter_configs<C: Caller>(
     _version: i16,
     request: IncrementalAlterConfigsRequest,
 ) -> IncrementalAlterConfigsResponse {
-    let asked = request.resources.into_iter().map(|one| Asked {
-        resource_type: one.resource_type,
-        name: one.resource_name,
-        is_whole: false,
-        changes: one
+    let alteration = request.resources.into_iter().map(|item| Alteration {
+        resource_type: item.resource_type,
+        name: item.resource_name,
+        replace_all: false,
+        changes: item
             .configs
             .into_iter()
             .map(|config| (config.name, config.config_operation, config.value))
             .collect(),
     });
-    let altered = alter_all(session.caller(), asked.collect(), request.validate_only).await;
-    let responses = altered.into_iter().map(|(asked, error, message)| {
+    let altered = alter_all(session.caller(), alteration.collect(), request.validate_only).await;
+    let responses = altered.into_iter().map(|(alteration, error, message)| {
         incremental_alter_configs_response::AlterConfigsResourceResponse::default()
-            .with_resource_type(asked.resource_type)
-            .with_resource_name(asked.name)
+            .with_resource_type(alteration.resource_type)
+            .with_resource_name(alteration.name)
             .with_error_code(error)
             .with_error_message(message)
     });
@@ -182,50 +182,50 @@ pub(crate) async fn incremental_alter_configs<C: Caller>(
 /// Applies the alterations, and returns each with its error code and message.
 async fn alter_all<C: Caller>(
     caller: &C,
-    all: Vec<Asked>,
-    is_trial: bool,
-) -> Vec<(Asked, i16, Option<StrBytes>)> {
-    let altered = at_once(all.iter().map(|asked| alter(caller, asked, is_trial)).collect()).await;
-    let told = all.into_iter().zip(altered).map(|(asked, altered)| match altered {
-        Ok(()) => (asked, 0, None),
-        Err(refused) => (asked, refused.code_of_change(), refused.text()),
+    alterations: Vec<Alteration>,
+    validate_only: bool,
+) -> Vec<(Alteration, i16, Option<StrBytes>)> {
+    let altered = join_bounded(alterations.iter().map(|alteration| alter(caller, alteration, validate_only)).collect()).await;
+    let results = alterations.into_iter().zip(altered).map(|(alteration, altered)| match altered {
+        Ok(()) => (alteration, 0, None),
+        Err(rejection) => (alteration, rejection.controller_code(), rejection.into_message()),
     });
-    told.collect()
+    results.collect()
 }
 
-async fn alter<C: Caller>(caller: &C, asked: &Asked, is_trial: bool) -> Result<(), Refused> {
-    if asked.resource_type == GROUP {
-        return group_configs::alter(caller, &asked.name, &asked.changes, asked.is_whole, is_trial).await;
+async fn alter<C: Caller>(caller: &C, alteration: &Alteration, validate_only: bool) -> Result<(), TopicError> {
+    if alteration.resource_type == GROUP {
+        return group_configs::alter(caller, &alteration.name, &alteration.changes, alteration.replace_all, validate_only).await;
     }
-    if asked.resource_type != TOPIC {
+    if alteration.resource_type != TOPIC {
         let message = "only topics and share groups can be configured through the Kafka API; configure a node in \
              its node.toml";
-        return Err(Refused::new(ResponseError::InvalidRequest, message));
+        return Err(TopicError::new(ResponseError::InvalidRequest, message));
     }
-    let topic = find::by_name(caller, &asked.name).await?;
-    if !topic.is_own() {
-        return Err(Refused::elsewhere(
+    let topic = find::by_name(caller, &alteration.name).await?;
+    if !topic.is_local() {
+        return Err(TopicError::read_only(
             &topic,
             "configure the stream's main topic instead; its settings apply to all regions",
         ));
     }
     let (stream, mut settings) = stream_rows::read(caller, &topic).await?;
     let before = settings.clone();
-    let mut configs = if asked.is_whole { Configs::new() } else { settings::read(&settings) };
+    let mut configs = if alteration.replace_all { Configs::new() } else { settings::read(&settings) };
     let change = |(name, operation, value): &(StrBytes, i8, Option<StrBytes>)| {
         settings::change(&mut configs, name, *operation, value.as_deref())
     };
-    let changed = asked.changes.iter().try_for_each(change);
+    let changed = alteration.changes.iter().try_for_each(change);
     changed
-        .and_then(|()| settings::write(&configs, &mut settings, copies(&caller.world())))
-        .map_err(|why| Refused::new(ResponseError::InvalidConfig, why))?;
-    if is_trial {
-        return check_manages(caller, topic.stream().name.as_str()).await;
+        .and_then(|()| settings::write(&configs, &mut settings, replica_count(&caller.cluster_info())))
+        .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
+    if validate_only {
+        return check_can_manage(caller, topic.stream().name.as_str()).await;
     }
     if settings == before {
         return Ok(());
     }
-    stream_rows::update(caller, stream, settings).await.map_err(Refused::of_settings)
+    stream_rows::update(caller, stream, settings).await.map_err(TopicError::from_settings_error)
 }
 
 #[cfg(test)]
@@ -234,30 +234,30 @@ mod tests {
     use kafka_protocol::protocol::Encodable as _;
 
     use super::*;
-    use crate::fake::FakeBus;
+    use crate::fake::FakeBackend;
 
     /// Creates a backend whose stream `orders` has a retention of one minute and accepts only an update to two minutes.
-    fn bus() -> FakeBus {
-        let bus = FakeBus::default();
-        bus.stream("orders", 2);
-        bus.on(|request: v1::GetStreamRequest| {
+    fn fake_backend() -> FakeBackend {
+        let backend = FakeBackend::default();
+        backend.stream("orders", 2);
+        backend.on(|request: v1::GetStreamRequest| {
             let settings =
                 v1::StreamSettings { partitions: 2, retention_ms: Some(60_000), ..Default::default() };
             let (name, settings) = (request.stream, Some(settings));
             let stream = Some(v1::Stream { name, settings, version: 5, ..v1::Stream::default() });
             Ok(v1::GetStreamResponse { stream })
         });
-        bus.on(|request: v1::UpdateStreamRequest| {
+        backend.on(|request: v1::UpdateStreamRequest| {
             let settings = request.settings.unwrap();
             assert_eq!((request.expected_version, settings.partitions), (5, 2));
             assert_eq!(settings.retention_ms, Some(120_000));
             Ok(v1::UpdateStreamResponse::default())
         });
-        bus
+        backend
     }
 
     #[tokio::test]
-    async fn tools_read_what_topics_and_nodes_are_configured_to() {
+    async fn describes_topic_and_broker_configs() {
         let resource = |resource_type, name: &'static str| {
             DescribeConfigsResource::default()
                 .with_resource_type(resource_type)
@@ -275,45 +275,45 @@ mod tests {
             resource(8, "1"),
         ];
         let request = DescribeConfigsRequest::default().with_resources(resources).with_include_synonyms(true);
-        let answer = describe(&bus().caller(), request).await;
-        (1..=4).for_each(|version| answer.encode(&mut BytesMut::new(), version).unwrap());
-        let errors = answer.results.iter().map(|one| one.error_code);
+        let response = describe(&fake_backend().caller(), request).await;
+        (1..=4).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
+        let errors = response.results.iter().map(|item| item.error_code);
         assert_eq!(errors.collect::<Vec<_>>(), [0, 0, 0, 42, 3, 42]);
-        let value = |at: usize, name: &str| {
-            let one = answer.results[at].configs.iter().find(|one| *one.name == *name).unwrap();
-            (one.value.as_deref().unwrap().to_owned(), one.config_source, one.read_only, one.synonyms.len())
+        let value = |index: usize, name: &str| {
+            let item = response.results[index].configs.iter().find(|item| *item.name == *name).unwrap();
+            (item.value.as_deref().unwrap().to_owned(), item.config_source, item.read_only, item.synonyms.len())
         };
-        assert_eq!(value(0, "retention.ms"), ("60000".to_owned(), OF_TOPIC, false, 2));
-        assert_eq!(value(0, "cleanup.policy"), ("delete".to_owned(), DEFAULT, false, 1));
-        assert_eq!(value(1, "retention.ms"), ("60000".to_owned(), OF_TOPIC, true, 2));
-        assert_eq!(answer.results[1].configs.len(), 1);
-        assert_eq!(value(2, "auto.create.topics.enable"), ("false".to_owned(), DEFAULT, true, 1));
+        assert_eq!(value(0, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, false, 2));
+        assert_eq!(value(0, "cleanup.policy"), ("delete".to_owned(), SOURCE_DEFAULT, false, 1));
+        assert_eq!(value(1, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, true, 2));
+        assert_eq!(response.results[1].configs.len(), 1);
+        assert_eq!(value(2, "auto.create.topics.enable"), ("false".to_owned(), SOURCE_DEFAULT, true, 1));
     }
 
     #[tokio::test]
-    async fn a_topic_is_configured_in_its_streams_settings() {
-        let asked =
-            |resource_type, name: &'static str, is_whole, key: &'static str, value: &'static str| Asked {
+    async fn altering_topic_updates_stream_settings() {
+        let alteration =
+            |resource_type, name: &'static str, replace_all, key: &'static str, value: &'static str| Alteration {
                 resource_type,
                 name: name.into(),
-                is_whole,
+                replace_all,
                 changes: vec![(key.into(), settings::SET, Some(value.into()))],
             };
-        let all = vec![
-            asked(TOPIC, "orders", false, "retention.ms", "120000"),
-            asked(TOPIC, "orders", true, "retention.ms", "120000"),
+        let alterations = vec![
+            alteration(TOPIC, "orders", false, "retention.ms", "120000"),
+            alteration(TOPIC, "orders", true, "retention.ms", "120000"),
             // The value is unchanged, so no update is sent.
-            asked(TOPIC, "orders", true, "retention.ms", "60000"),
-            asked(TOPIC, "orders", false, "retention.s", "1"),
-            asked(TOPIC, "eu.orders", false, "retention.ms", "120000"),
-            asked(BROKER, "1", false, "retention.ms", "120000"),
+            alteration(TOPIC, "orders", true, "retention.ms", "60000"),
+            alteration(TOPIC, "orders", false, "retention.s", "1"),
+            alteration(TOPIC, "eu.orders", false, "retention.ms", "120000"),
+            alteration(BROKER, "1", false, "retention.ms", "120000"),
         ];
-        let bus = bus();
-        let altered = alter_all(&bus.caller(), all, false).await;
+        let backend = fake_backend();
+        let altered = alter_all(&backend.caller(), alterations, false).await;
         let errors = altered.iter().map(|(_, error, message)| (*error, message.is_some()));
         let expected = [(0, false), (0, false), (0, false), (40, true), (29, true), (42, true)];
         assert_eq!(errors.collect::<Vec<_>>(), expected);
-        let updates = bus.called().into_iter().filter(|path| path.ends_with("/UpdateStream"));
+        let updates = backend.calls().into_iter().filter(|path| path.ends_with("/UpdateStream"));
         assert_eq!(updates.count(), 2);
     }
 }

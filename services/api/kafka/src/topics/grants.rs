@@ -20,7 +20,7 @@ use kafka_protocol::messages::create_acls_request::AclCreation;
 use kafka_protocol::messages::delete_acls_request::DeleteAclsFilter;
 use meridian_wire::v1;
 
-use super::Refused;
+use super::TopicError;
 use super::operations::{ALL, ANY, CREATE, DESCRIBE, IDEMPOTENT_WRITE, READ, WRITE};
 use crate::group_ids;
 
@@ -36,7 +36,7 @@ const PREFIXED: i8 = 4;
 const ALLOW: i8 = 3;
 
 /// Matches all topics, groups or hosts.
-const EVERY: &str = "*";
+const WILDCARD: &str = "*";
 
 const ROLES: [(&str, i8); 4] =
     [("viewer", DESCRIBE), ("publisher", WRITE), ("consumer", READ), ("developer", ALL)];
@@ -53,47 +53,47 @@ pub(super) struct Acl {
 
 impl Acl {
     /// Every ACL applies to all hosts.
-    pub const HOST: &'static str = EVERY;
+    pub const HOST: &'static str = WILDCARD;
     /// Every ACL is an ALLOW.
     pub const PERMISSION: i8 = ALLOW;
 }
 
 /// Converts Kafka's `User:ada` to `user:ada`. Service principals such as `service:billing` have the same form in both.
-fn principal_of(theirs: &str) -> String {
-    match theirs.strip_prefix("User:") {
+fn native_principal(kafka_name: &str) -> String {
+    match kafka_name.strip_prefix("User:") {
         Some(user) if user.starts_with("service:") => user.to_owned(),
         Some(user) => format!("user:{user}"),
-        None => theirs.to_owned(),
+        None => kafka_name.to_owned(),
     }
 }
 
-fn theirs_of(principal: &str) -> String {
+fn kafka_principal(principal: &str) -> String {
     principal.strip_prefix("user:").map_or_else(|| principal.to_owned(), |user| format!("User:{user}"))
 }
 
 /// Returns the ACLs that are equivalent to a grant, or none if Kafka cannot express it.
 pub(super) fn acls_of(grant: &v1::Grant, tenant: &str) -> Vec<Acl> {
     let operation = ROLES.iter().find(|(role, _)| *role == grant.role).map(|(_, operation)| *operation);
-    let within = grant.resource.strip_prefix(tenant).and_then(|resource| resource.strip_prefix('/'));
-    let (Some(operation), Some(within)) = (operation, within) else { return Vec::new() };
+    let scope = grant.resource.strip_prefix(tenant).and_then(|resource| resource.strip_prefix('/'));
+    let (Some(operation), Some(scope)) = (operation, scope) else { return Vec::new() };
     let acl = |resource_type, pattern_type, name: &str| Acl {
         resource_type,
         pattern_type,
         name: name.to_owned(),
-        principal: theirs_of(&grant.principal),
+        principal: kafka_principal(&grant.principal),
         operation,
     };
-    match (within.split_once('@'), within.strip_suffix('*')) {
+    match (scope.split_once('@'), scope.strip_suffix('*')) {
         (Some((stream, group)), _) => {
             // A group that is named `*` must not appear as the wildcard.
             let id = group_ids::id_of(group);
             vec![
                 acl(TOPIC, LITERAL, stream),
-                acl(GROUP, LITERAL, if id == EVERY { group } else { id.as_str() }),
+                acl(GROUP, LITERAL, if id == WILDCARD { group } else { id.as_str() }),
             ]
         }
         (None, Some(prefix)) if !prefix.is_empty() => vec![acl(TOPIC, PREFIXED, prefix)],
-        _ => vec![acl(TOPIC, LITERAL, within)],
+        _ => vec![acl(TOPIC, LITERAL, scope)],
     }
 }
 
@@ -130,21 +130,21 @@ filter_of!(DescribeAclsRequest);
 filter_of!(DeleteAclsFilter);
 
 impl Filter {
-    pub(super) fn takes(&self, acl: &Acl) -> bool {
-        let is = |asked: i8, own: i8| asked == ANY || asked == own;
-        let is_named = |name: &String| match (self.pattern_type, acl.pattern_type) {
+    pub(super) fn matches(&self, acl: &Acl) -> bool {
+        let field_matches = |requested: i8, actual: i8| requested == ANY || requested == actual;
+        let name_matches = |name: &String| match (self.pattern_type, acl.pattern_type) {
             // MATCH selects every ACL that would apply to a resource with this name.
             (MATCH, PREFIXED) => name.starts_with(&acl.name),
-            (MATCH, _) => *name == acl.name || acl.name == EVERY,
+            (MATCH, _) => *name == acl.name || acl.name == WILDCARD,
             _ => *name == acl.name,
         };
-        is(self.resource_type, acl.resource_type)
-            && (self.pattern_type == MATCH || is(self.pattern_type, acl.pattern_type))
-            && self.name.as_ref().is_none_or(is_named)
-            && self.principal.as_ref().is_none_or(|principal| *principal == principal_of(&acl.principal))
-            && self.host.as_ref().is_none_or(|host| host == EVERY)
-            && is(self.operation, acl.operation)
-            && is(self.permission, ALLOW)
+        field_matches(self.resource_type, acl.resource_type)
+            && (self.pattern_type == MATCH || field_matches(self.pattern_type, acl.pattern_type))
+            && self.name.as_ref().is_none_or(name_matches)
+            && self.principal.as_ref().is_none_or(|principal| *principal == native_principal(&acl.principal))
+            && self.host.as_ref().is_none_or(|host| host == WILDCARD)
+            && field_matches(self.operation, acl.operation)
+            && field_matches(self.permission, ALLOW)
     }
 }
 
@@ -154,48 +154,48 @@ impl Filter {
 /// If grants cannot express the ACL. The message suggests an alternative.
 pub(super) fn grants_for(
     acl: &AclCreation,
-    all: &[AclCreation],
+    creations: &[AclCreation],
     tenant: &str,
-) -> Result<Vec<v1::Grant>, Refused> {
-    let principal = principal_of(&acl.principal);
+) -> Result<Vec<v1::Grant>, TopicError> {
+    let principal = native_principal(&acl.principal);
     if acl.permission_type != ALLOW {
-        return refused("DENY ACLs are not supported: remove the grants that allow the operation instead");
+        return invalid_request("DENY ACLs are not supported: remove the grants that allow the operation instead");
     }
-    if &*acl.host != EVERY {
-        return refused("host-specific ACLs are not supported: omit the host");
+    if &*acl.host != WILDCARD {
+        return invalid_request("host-specific ACLs are not supported: omit the host");
     }
     if principal == "user:*" {
-        return refused("wildcard principals are not supported: specify each principal");
+        return invalid_request("wildcard principals are not supported: specify each principal");
     }
-    let beside = |resource_type: i8, operation: i8| -> Vec<&AclCreation> {
-        let is_meant = |other: &&AclCreation| {
+    let related_acls = |resource_type: i8, operation: i8| -> Vec<&AclCreation> {
+        let is_related = |other: &&AclCreation| {
             (other.resource_type, other.operation, other.permission_type) == (resource_type, operation, ALLOW)
                 && other.principal == acl.principal
         };
-        all.iter().filter(is_meant).collect()
+        creations.iter().filter(is_related).collect()
     };
-    let (topics, groups) = (beside(TOPIC, READ), beside(GROUP, READ));
-    let reads = acl.operation == READ || acl.resource_type == GROUP;
+    let (topics, groups) = (related_acls(TOPIC, READ), related_acls(GROUP, READ));
+    let is_read = acl.operation == READ || acl.resource_type == GROUP;
     match (acl.resource_type, acl.operation) {
         (TOPIC, CREATE)
-            if beside(TOPIC, WRITE).iter().any(|other| other.resource_name == acl.resource_name) =>
+            if related_acls(TOPIC, WRITE).iter().any(|other| other.resource_name == acl.resource_name) =>
         {
             // `kafka-acls --producer` adds CREATE, for brokers that create a topic on the first write.
             return Ok(Vec::new());
         }
         // Every principal that can write can also write idempotently.
         (CLUSTER, IDEMPOTENT_WRITE) => return Ok(Vec::new()),
-        (TOPIC | GROUP, _) if reads && !can_be_paired(&topics, &groups) => {
-            return refused(
+        (TOPIC | GROUP, _) if is_read && !can_be_paired(&topics, &groups) => {
+            return invalid_request(
                 "an ACL for a specific group requires a specific topic: use literal names for the group \
                  and the topic, or allow every group with `*`",
             );
         }
         (TOPIC, _) => {}
         // A specific group is granted together with its topics, and the wildcard group is implied by any topic.
-        (GROUP, READ | DESCRIBE) if !topics.is_empty() || is_every(acl) => return Ok(Vec::new()),
+        (GROUP, READ | DESCRIBE) if !topics.is_empty() || is_wildcard(acl) => return Ok(Vec::new()),
         (GROUP, _) => {
-            return refused(
+            return invalid_request(
                 "an ACL for a specific group must be in the same request as the topic's ACL, but \
                  `kafka-acls` sends two requests. Use `meridian grant create PRINCIPAL consumer \
                  TOPIC@GROUP`, or allow every group with `*`. A READ ACL on only the topic also allows \
@@ -203,51 +203,51 @@ pub(super) fn grants_for(
             );
         }
         _ => {
-            return refused(
+            return invalid_request(
                 "ACLs are supported only for topics and groups; for other resources see `meridian grant \
                  create --help`",
             );
         }
     }
     let Some((role, _)) = ROLES.iter().find(|(_, operation)| *operation == acl.operation) else {
-        return refused(
+        return invalid_request(
             "topic ACLs support only READ, WRITE, DESCRIBE and ALL; ALL includes creating, altering and \
              deleting the topic",
         );
     };
     let name = acl.resource_name.as_str();
-    let on = match acl.resource_pattern_type {
-        LITERAL if reads && !groups.is_empty() && !groups.iter().any(|group| is_every(group)) => {
-            let mut on = Vec::new();
+    let resources = match acl.resource_pattern_type {
+        LITERAL if is_read && !groups.is_empty() && !groups.iter().any(|group| is_wildcard(group)) => {
+            let mut resources = Vec::new();
             for group in &groups {
-                on.push(format!("{name}@{}", group_ids::name_of(&group.resource_name)?));
+                resources.push(format!("{name}@{}", group_ids::name_of(&group.resource_name)?));
             }
-            on
+            resources
         }
         LITERAL => vec![name.to_owned()],
         PREFIXED => vec![format!("{name}*")],
-        _ => return refused("the pattern type of an ACL must be LITERAL or PREFIXED"),
+        _ => return invalid_request("the pattern type of an ACL must be LITERAL or PREFIXED"),
     };
-    let grant = |on: String| v1::Grant {
+    let grant = |resources: String| v1::Grant {
         principal: principal.clone(),
         role: (*role).to_owned(),
-        resource: format!("{tenant}/{on}"),
+        resource: format!("{tenant}/{resources}"),
     };
-    Ok(on.into_iter().map(grant).collect())
+    Ok(resources.into_iter().map(grant).collect())
 }
 
-fn refused<T>(why: &str) -> Result<T, Refused> {
-    Err(Refused::new(ResponseError::InvalidRequest, why))
+fn invalid_request<T>(message: &str) -> Result<T, TopicError> {
+    Err(TopicError::new(ResponseError::InvalidRequest, message))
 }
 
-fn is_every(acl: &AclCreation) -> bool {
-    acl.resource_pattern_type == LITERAL && &*acl.resource_name == EVERY
+fn is_wildcard(acl: &AclCreation) -> bool {
+    acl.resource_pattern_type == LITERAL && &*acl.resource_name == WILDCARD
 }
 
 /// Whether grants can allow exactly these groups to read exactly these topics.
 fn can_be_paired(topics: &[&AclCreation], groups: &[&AclCreation]) -> bool {
-    let is_one = |acl: &&AclCreation| acl.resource_pattern_type == LITERAL && !is_every(acl);
-    groups.is_empty() || groups.iter().any(|group| is_every(group)) || topics.iter().chain(groups).all(is_one)
+    let is_specific = |acl: &&AclCreation| acl.resource_pattern_type == LITERAL && !is_wildcard(acl);
+    groups.is_empty() || groups.iter().any(|group| is_wildcard(group)) || topics.iter().chain(groups).all(is_specific)
 }
 
 #[cfg(test)]
@@ -262,101 +262,101 @@ mod tests {
             .with_resource_pattern_type(pattern_type)
             .with_resource_name(StrBytes::from_string(name.to_owned()))
             .with_principal("User:ada".into())
-            .with_host(EVERY.into())
+            .with_host(WILDCARD.into())
             .with_operation(operation)
             .with_permission_type(ALLOW)
     }
 
     /// Returns the role and resource of the grants for each ACL of a request.
-    fn granted(all: &[AclCreation]) -> Vec<Result<Vec<String>, i16>> {
-        let grants = all.iter().map(|acl| grants_for(acl, all, "shop"));
-        let told = |grant: v1::Grant| {
+    fn grants_of_request(creations: &[AclCreation]) -> Vec<Result<Vec<String>, i16>> {
+        let grants = creations.iter().map(|acl| grants_for(acl, creations, "shop"));
+        let summarise = |grant: v1::Grant| {
             assert_eq!(grant.principal, "user:ada");
             format!("{} {}", grant.role, grant.resource)
         };
-        let told = grants.map(|grants| match grants {
-            Ok(grants) => Ok(grants.into_iter().map(told).collect()),
-            Err(refused) => Err(refused.code()),
+        let summarise = grants.map(|grants| match grants {
+            Ok(grants) => Ok(grants.into_iter().map(summarise).collect()),
+            Err(error) => Err(error.code()),
         });
-        told.collect()
+        summarise.collect()
     }
 
-    fn some(all: &[&str]) -> Result<Vec<String>, i16> {
-        Ok(all.iter().map(|one| (*one).to_owned()).collect())
+    fn ok_grants(grants: &[&str]) -> Result<Vec<String>, i16> {
+        Ok(grants.iter().map(|grant| (*grant).to_owned()).collect())
     }
 
     #[test]
-    fn an_acl_on_a_topic_is_a_role_on_a_stream() {
+    fn topic_acl_maps_to_stream_role() {
         for (acl, grant) in [
             (acl(TOPIC, LITERAL, "orders", READ), "consumer shop/orders"),
             (acl(TOPIC, PREFIXED, "or", WRITE), "publisher shop/or*"),
             (acl(TOPIC, LITERAL, "*", DESCRIBE), "viewer shop/*"),
             (acl(TOPIC, LITERAL, "orders", ALL), "developer shop/orders"),
         ] {
-            assert_eq!(granted(std::slice::from_ref(&acl)), [some(&[grant])]);
-            let back = grants_for(&acl, &[], "shop").unwrap();
-            let told = Acl {
+            assert_eq!(grants_of_request(std::slice::from_ref(&acl)), [ok_grants(&[grant])]);
+            let grants = grants_for(&acl, &[], "shop").unwrap();
+            let expected = Acl {
                 resource_type: TOPIC,
                 pattern_type: acl.resource_pattern_type,
                 name: acl.resource_name.to_string(),
                 principal: "User:ada".to_owned(),
                 operation: acl.operation,
             };
-            assert_eq!(acls_of(&back[0], "shop"), [told]);
-            assert!(acls_of(&back[0], "sho").is_empty());
+            assert_eq!(acls_of(&grants[0], "shop"), [expected]);
+            assert!(acls_of(&grants[0], "sho").is_empty());
         }
     }
 
     #[test]
-    fn what_is_asked_for_at_once_gives_no_more_than_that() {
+    fn combined_acls_grant_no_more_than_requested() {
         let topic = |operation| acl(TOPIC, LITERAL, "orders", operation);
         let group = |name| acl(GROUP, LITERAL, name, READ);
-        let nothing = some(&[]);
-        let no: Result<Vec<String>, i16> = Err(42);
-        let own = some(&["consumer shop/orders@billing"]);
-        let viewer = some(&["viewer shop/orders"]);
+        let no_grants = ok_grants(&[]);
+        let rejected: Result<Vec<String>, i16> = Err(42);
+        let group_consumer = ok_grants(&["consumer shop/orders@billing"]);
+        let viewer = ok_grants(&["viewer shop/orders"]);
         assert_eq!(
-            granted(&[topic(READ), topic(DESCRIBE), group("billing")]),
-            [own, viewer.clone(), nothing.clone()]
+            grants_of_request(&[topic(READ), topic(DESCRIBE), group("billing")]),
+            [group_consumer, viewer.clone(), no_grants.clone()]
         );
         assert_eq!(
-            granted(&[
+            grants_of_request(&[
                 topic(WRITE),
                 topic(DESCRIBE),
                 topic(CREATE),
                 acl(CLUSTER, LITERAL, "kafka-cluster", IDEMPOTENT_WRITE)
             ]),
-            [some(&["publisher shop/orders"]), viewer, nothing.clone(), nothing.clone()]
+            [ok_grants(&["publisher shop/orders"]), viewer, no_grants.clone(), no_grants.clone()]
         );
-        assert_eq!(granted(&[topic(READ), group("*")]), [some(&["consumer shop/orders"]), nothing.clone()]);
-        assert_eq!(granted(&[group("*")]), [nothing], "the tool asks for its topic by itself");
-        let every = acl(TOPIC, LITERAL, "*", READ);
-        assert_eq!(granted(&[every, group("billing")]), [no.clone(), no.clone()]);
-        assert_eq!(granted(&[group("billing"), topic(CREATE)]), [no.clone(), no.clone()]);
+        assert_eq!(grants_of_request(&[topic(READ), group("*")]), [ok_grants(&["consumer shop/orders"]), no_grants.clone()]);
+        assert_eq!(grants_of_request(&[group("*")]), [no_grants], "the tool asks for its topic by itself");
+        let all_topics = acl(TOPIC, LITERAL, "*", READ);
+        assert_eq!(grants_of_request(&[all_topics, group("billing")]), [rejected.clone(), rejected.clone()]);
+        assert_eq!(grants_of_request(&[group("billing"), topic(CREATE)]), [rejected.clone(), rejected.clone()]);
         let denied = topic(READ).with_permission_type(2);
-        let near = topic(READ).with_host("10.0.0.1".into());
-        let everybody = topic(READ).with_principal("User:*".into());
-        assert_eq!(granted(&[denied, near, everybody]), [no.clone(), no.clone(), no]);
+        let host_specific = topic(READ).with_host("10.0.0.1".into());
+        let any_user = topic(READ).with_principal("User:*".into());
+        assert_eq!(grants_of_request(&[denied, host_specific, any_user]), [rejected.clone(), rejected.clone(), rejected]);
     }
 
     #[test]
-    fn a_group_is_granted_by_the_name_that_it_has_on_the_bus() {
-        let asked = [acl(TOPIC, LITERAL, "orders", READ), acl(GROUP, LITERAL, "my group", READ)];
+    fn grant_uses_native_group_name() {
+        let requested = [acl(TOPIC, LITERAL, "orders", READ), acl(GROUP, LITERAL, "my group", READ)];
         let resource = "shop/orders@_kafka.my_20group";
-        assert_eq!(granted(&asked)[0], Ok(vec![format!("consumer {resource}")]));
+        assert_eq!(grants_of_request(&requested)[0], Ok(vec![format!("consumer {resource}")]));
         let grant =
             v1::Grant { principal: "user:ada".into(), role: "consumer".into(), resource: resource.into() };
         assert_eq!(acls_of(&grant, "shop")[1].name, "my group");
     }
 
     #[test]
-    fn a_filter_takes_what_it_names() {
+    fn filter_selects_matching_acls() {
         let grant = |role: &str, resource: &str| v1::Grant {
             principal: "service:billing".into(),
             role: role.into(),
             resource: resource.into(),
         };
-        let all: Vec<Acl> = [
+        let acls: Vec<Acl> = [
             grant("consumer", "shop/orders@mail"),
             grant("publisher", "shop/or*"),
             grant("viewer", "shop/*"),
@@ -366,7 +366,7 @@ mod tests {
         .iter()
         .flat_map(|grant| acls_of(grant, "shop"))
         .collect();
-        let any = DescribeAclsRequest::default()
+        let match_all = DescribeAclsRequest::default()
             .with_resource_type_filter(ANY)
             .with_pattern_type_filter(ANY)
             .with_resource_name_filter(None)
@@ -374,17 +374,17 @@ mod tests {
             .with_host_filter(None)
             .with_operation(ANY)
             .with_permission_type(ANY);
-        let taken = |asked: &DescribeAclsRequest| {
-            let filter = Filter::from(asked);
-            all.iter().filter(|acl| filter.takes(acl)).map(|acl| acl.name.as_str()).collect::<Vec<_>>()
+        let matching = |requested: &DescribeAclsRequest| {
+            let filter = Filter::from(requested);
+            acls.iter().filter(|acl| filter.matches(acl)).map(|acl| acl.name.as_str()).collect::<Vec<_>>()
         };
-        assert_eq!(taken(&any), ["orders", "mail", "or", "*"]);
+        assert_eq!(matching(&match_all), ["orders", "mail", "or", "*"]);
         let topics =
-            any.clone().with_resource_type_filter(TOPIC).with_resource_name_filter(Some("orders".into()));
-        assert_eq!(taken(&topics), ["orders"]);
-        assert_eq!(taken(&topics.clone().with_pattern_type_filter(MATCH)), ["orders", "or", "*"]);
-        assert_eq!(taken(&any.clone().with_operation(WRITE)), ["or"]);
-        assert_eq!(taken(&any.clone().with_principal_filter(Some("service:mail".into()))), [""; 0]);
-        assert_eq!(taken(&any.with_principal_filter(Some("User:service:billing".into()))).len(), 4);
+            match_all.clone().with_resource_type_filter(TOPIC).with_resource_name_filter(Some("orders".into()));
+        assert_eq!(matching(&topics), ["orders"]);
+        assert_eq!(matching(&topics.clone().with_pattern_type_filter(MATCH)), ["orders", "or", "*"]);
+        assert_eq!(matching(&match_all.clone().with_operation(WRITE)), ["or"]);
+        assert_eq!(matching(&match_all.clone().with_principal_filter(Some("service:mail".into()))), [""; 0]);
+        assert_eq!(matching(&match_all.with_principal_filter(Some("User:service:billing".into()))).len(), 4);
     }
 }

@@ -5,56 +5,56 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_coordination::queue_settings::{check_lease, check_tries};
 use meridian_wire::{Reason, v1};
 
-use super::Refused;
+use super::TopicError;
 use super::rights::check_permission;
-use super::settings::{DELETE, Kind, SET, Told};
-use crate::groups::{change_queues, first_queue, settings_of_queues, store_preset, stored_preset};
-use crate::topic::internal::PRESETS;
+use super::settings::{DELETE, ConfigType, SET, ConfigEntry};
+use crate::groups::{put_queue_settings, preset_queue, list_queue_settings, store_preset, stored_preset};
+use crate::topic::internal::SHARE_STATE_STREAM;
 use crate::{Caller, group_ids};
 
-const RESET: &str = "share.auto.offset.reset";
-const LOCK: &str = "share.record.lock.duration.ms";
-const TRIES: &str = "share.delivery.count.limit";
-const ISOLATION: &str = "share.isolation.level";
+const OFFSET_RESET: &str = "share.auto.offset.reset";
+const LOCK_DURATION: &str = "share.record.lock.duration.ms";
+const DELIVERY_LIMIT: &str = "share.delivery.count.limit";
+const ISOLATION_LEVEL: &str = "share.isolation.level";
 /// The permission to change a queue.
 const CONSUME: &str = "consume";
 /// The only supported offset reset policy for new queues.
 const EARLIEST: &str = "earliest";
 /// The only isolation level that queues support.
-const COMMITTED: &str = "read_committed";
+const READ_COMMITTED: &str = "read_committed";
 
 /// Returns a share group's configuration. If the group has several queues, the values come from the first.
-pub(super) async fn told<C: Caller>(caller: &C, id: &str) -> Result<Vec<Told>, Refused> {
+pub(super) async fn describe<C: Caller>(caller: &C, id: &str) -> Result<Vec<ConfigEntry>, TopicError> {
     let name = group_ids::name_of(id)?;
-    let queue = match settings_of_queues(caller, name.as_str()).await?.into_iter().next() {
+    let queue = match list_queue_settings(caller, name.as_str()).await?.into_iter().next() {
         Some((_, settings)) => Some(settings),
         None => stored_preset(caller, &name).await?,
     };
-    let all = [
-        (RESET, Kind::Text, EARLIEST, None, "A new share group starts at the earliest retained event."),
-        (ISOLATION, Kind::Text, COMMITTED, None, "A share group receives only committed events."),
+    let definitions = [
+        (OFFSET_RESET, ConfigType::Text, EARLIEST, None, "A new share group starts at the earliest retained event."),
+        (ISOLATION_LEVEL, ConfigType::Text, READ_COMMITTED, None, "A share group receives only committed events."),
         (
-            LOCK,
-            Kind::Int,
+            LOCK_DURATION,
+            ConfigType::Int,
             "30000",
             queue.as_ref().map(|queue| queue.lease_ms),
             "Lease duration of the group's queues, in milliseconds.",
         ),
         (
-            TRIES,
-            Kind::Int,
+            DELIVERY_LIMIT,
+            ConfigType::Int,
             "5",
             queue.as_ref().map(|queue| queue.max_tries.into()),
             "Maximum number of delivery attempts before an event moves to the dead-letter queue.",
         ),
     ];
-    let told = all.into_iter().map(|(name, kind, usual, value, about)| {
+    let entries = definitions.into_iter().map(|(name, kind, default_value, value, documentation)| {
         let value = value
             .filter(|value: &u64| *value > 0)
-            .map_or_else(|| usual.to_owned(), |value| value.to_string());
-        Told { name, kind, is_set: value != usual, value, default: Some(usual.to_owned()), about }
+            .map_or_else(|| default_value.to_owned(), |value| value.to_string());
+        ConfigEntry { name, kind, is_set: value != default_value, value, default: Some(default_value.to_owned()), documentation }
     });
-    Ok(told.collect())
+    Ok(entries.collect())
 }
 
 /// Applies `(key, operation, value)` changes to a share group. With `replace_all`, keys that are not listed revert to
@@ -63,31 +63,31 @@ pub(super) async fn alter<C: Caller>(
     caller: &C,
     id: &str,
     changes: &[(StrBytes, i8, Option<StrBytes>)],
-    is_whole: bool,
-    is_trial: bool,
-) -> Result<(), Refused> {
-    let invalid = |why| Refused::new(ResponseError::InvalidConfig, why);
-    let mut wanted =
-        if is_whole { Wanted { lease_ms: Some(0), max_tries: Some(0) } } else { Wanted::default() };
+    replace_all: bool,
+    validate_only: bool,
+) -> Result<(), TopicError> {
+    let invalid = |why| TopicError::new(ResponseError::InvalidConfig, why);
+    let mut pending =
+        if replace_all { QueueChanges { lease_ms: Some(0), max_tries: Some(0) } } else { QueueChanges::default() };
     for (key, operation, value) in changes {
-        wanted.take(key, *operation, value.as_deref()).map_err(invalid)?;
+        pending.record(key, *operation, value.as_deref()).map_err(invalid)?;
     }
-    if wanted == Wanted::default() {
+    if pending == QueueChanges::default() {
         return Ok(());
     }
     let name = group_ids::name_of(id)?;
-    let mut queues = settings_of_queues(caller, name.as_str()).await?;
+    let mut queues = list_queue_settings(caller, name.as_str()).await?;
     let preset = stored_preset(caller, &name).await?;
-    let sets_value = [wanted.lease_ms, wanted.max_tries].into_iter().flatten().any(|number| number > 0);
+    let sets_value = [pending.lease_ms, pending.max_tries].into_iter().flatten().any(|number| number > 0);
     let is_new = queues.is_empty() && preset.is_none() && sets_value;
     // A grant on the placeholder's stream still allows a group to be configured.
-    let may_use_placeholder = is_new && caller.known(PRESETS).is_some();
-    if is_trial {
+    let may_use_placeholder = is_new && caller.cached_stream(SHARE_STATE_STREAM).is_some();
+    if validate_only {
         for (stream, _) in &queues {
             check_permission(caller, CONSUME, &format!("{stream}@{name}")).await?;
         }
         if may_use_placeholder {
-            check_permission(caller, CONSUME, &format!("{PRESETS}@{name}")).await?;
+            check_permission(caller, CONSUME, &format!("{SHARE_STATE_STREAM}@{name}")).await?;
         } else if queues.is_empty() && (is_new || preset.is_some()) {
             check_permission(caller, CONSUME, "*").await?;
         }
@@ -95,13 +95,13 @@ pub(super) async fn alter<C: Caller>(
     }
     if is_new || preset.is_some() {
         let mut preset = preset.unwrap_or_default();
-        wanted.write(&mut preset);
+        pending.apply_to(&mut preset);
         let result = store_preset(caller, &name, preset).await;
         let reason = result.as_ref().err().map(|error| error.reason);
         let (is_denied, has_old_nodes) =
             (reason == Some(Reason::PermissionDenied), reason == Some(Reason::CatalogRefused));
         let result = if is_new && has_old_nodes || may_use_placeholder && is_denied {
-            first_queue(caller).await.map(|placeholder| queues.push(placeholder))
+            preset_queue(caller).await.map(|placeholder| queues.push(placeholder))
         } else if is_denied && !queues.is_empty() {
             // The client can still change its own queues.
             Ok(())
@@ -116,22 +116,22 @@ pub(super) async fn alter<C: Caller>(
                     error.message
                 );
             }
-            Refused::of_settings(error)
+            TopicError::from_settings_error(error)
         })?;
     }
-    queues.iter_mut().for_each(|(_, settings)| wanted.write(settings));
-    change_queues(caller, name.as_str(), queues).await.map_err(Refused::of_settings)
+    queues.iter_mut().for_each(|(_, settings)| pending.apply_to(settings));
+    put_queue_settings(caller, name.as_str(), queues).await.map_err(TopicError::from_settings_error)
 }
 
 /// Changes to queue settings. `None` keeps a value, and 0 restores its default.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Wanted {
+struct QueueChanges {
     lease_ms: Option<u32>,
     max_tries: Option<u32>,
 }
 
-impl Wanted {
-    fn take(&mut self, key: &str, operation: i8, value: Option<&str>) -> Result<(), String> {
+impl QueueChanges {
+    fn record(&mut self, key: &str, operation: i8, value: Option<&str>) -> Result<(), String> {
         let value = match operation {
             SET => Some(value.ok_or_else(|| format!("{key} requires a value"))?.trim()),
             DELETE => None,
@@ -143,29 +143,29 @@ impl Wanted {
             Some(_) => Err(format!("{key} must be an integer above 0")),
         };
         match key {
-            LOCK => self.lease_ms = number(|ms, key| check_lease(ms.into(), key))?,
-            TRIES => self.max_tries = number(check_tries)?,
-            RESET if value.is_none_or(|value| value.eq_ignore_ascii_case(EARLIEST)) => {}
-            RESET => {
+            LOCK_DURATION => self.lease_ms = number(|ms, key| check_lease(ms.into(), key))?,
+            DELIVERY_LIMIT => self.max_tries = number(check_tries)?,
+            OFFSET_RESET if value.is_none_or(|value| value.eq_ignore_ascii_case(EARLIEST)) => {}
+            OFFSET_RESET => {
                 let advice = "kafka-share-groups --reset-offsets, or `meridian queue create --from`";
                 return Err(format!(
                     "a new share group starts at the {EARLIEST} event. To start elsewhere, use {advice}. \
-                     If you create the queue, also pass --max-tries for {TRIES} and --lease for {LOCK}, \
+                     If you create the queue, also pass --max-tries for {DELIVERY_LIMIT} and --lease for {LOCK_DURATION}, \
                      because the command ignores the group's settings"
                 ));
             }
-            ISOLATION if value.is_none_or(|value| value.eq_ignore_ascii_case(COMMITTED)) => {}
-            ISOLATION => {
+            ISOLATION_LEVEL if value.is_none_or(|value| value.eq_ignore_ascii_case(READ_COMMITTED)) => {}
+            ISOLATION_LEVEL => {
                 return Err(format!(
-                    "{key} is always {COMMITTED}; use a consumer group to read uncommitted events"
+                    "{key} is always {READ_COMMITTED}; use a consumer group to read uncommitted events"
                 ));
             }
-            _ => return Err(format!("cannot set {key} on a group: only {LOCK} and {TRIES} can be set")),
+            _ => return Err(format!("cannot set {key} on a group: only {LOCK_DURATION} and {DELIVERY_LIMIT} can be set")),
         }
         Ok(())
     }
 
-    fn write(&self, settings: &mut v1::QueueSettings) {
+    fn apply_to(&self, settings: &mut v1::QueueSettings) {
         settings.lease_ms = self.lease_ms.map_or(settings.lease_ms, u64::from);
         settings.max_tries = self.max_tries.unwrap_or(settings.max_tries);
     }
@@ -174,12 +174,12 @@ impl Wanted {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake::FakeBus;
+    use crate::fake::FakeBackend;
 
     #[tokio::test]
     async fn validate_only_needs_the_permission_of_the_change() {
         for (granted, is_allowed) in [("shop/orders@mails", true), ("shop/orders@other", false)] {
-            let bus = FakeBus::default();
+            let bus = FakeBackend::default();
             bus.on(|_: v1::WhoAmIRequest| {
                 Ok(v1::WhoAmIResponse { tenant: "shop".into(), ..Default::default() })
             });
@@ -197,7 +197,7 @@ mod tests {
                 let allowed = request.permission == "consume" && request.resource == granted;
                 Ok(v1::CheckAccessResponse { allowed, ..Default::default() })
             });
-            let changes = [(LOCK.into(), SET, Some("15000".into()))];
+            let changes = [(LOCK_DURATION.into(), SET, Some("15000".into()))];
             let result = alter(&bus.caller(), "mails", &changes, false, true).await;
             assert_eq!(result.is_ok(), is_allowed, "{granted}");
         }
@@ -206,7 +206,7 @@ mod tests {
     #[tokio::test]
     async fn a_placeholder_queue_is_created_only_while_the_cluster_has_old_nodes() {
         for has_old_nodes in [false, true] {
-            let bus = FakeBus::default();
+            let bus = FakeBackend::default();
             bus.on(|_: v1::ListGroupsRequest| Ok(Default::default()));
             bus.on(|_: v1::ListShareGroupSettingsRequest| Ok(Default::default()));
             bus.on(|_: v1::CreateStreamRequest| Ok(Default::default()));
@@ -218,42 +218,42 @@ mod tests {
                 }
                 Ok(v1::PutShareGroupSettingsResponse { changed: true })
             });
-            let changes = [(LOCK.into(), SET, Some("15000".into()))];
+            let changes = [(LOCK_DURATION.into(), SET, Some("15000".into()))];
             alter(&bus.caller(), "mails", &changes, false, false).await.unwrap();
-            assert_eq!(bus.called().iter().any(|path| path.ends_with("/PutQueue")), has_old_nodes);
+            assert_eq!(bus.calls().iter().any(|path| path.ends_with("/PutQueue")), has_old_nodes);
         }
     }
 
     #[test]
-    fn what_a_queue_has_is_taken_and_nothing_else() {
-        let mut wanted = Wanted::default();
-        let refused = [
-            (RESET, "latest"),
-            (LOCK, "0"),
-            (LOCK, "999"),
-            (TRIES, "1001"),
-            (TRIES, "many"),
-            (ISOLATION, "read_uncommitted"),
+    fn accepts_only_supported_queue_settings() {
+        let mut pending = QueueChanges::default();
+        let invalid = [
+            (OFFSET_RESET, "latest"),
+            (LOCK_DURATION, "0"),
+            (LOCK_DURATION, "999"),
+            (DELIVERY_LIMIT, "1001"),
+            (DELIVERY_LIMIT, "many"),
+            (ISOLATION_LEVEL, "read_uncommitted"),
             ("other", "x"),
         ];
-        for (key, value) in refused {
-            assert!(wanted.take(key, SET, Some(value)).is_err(), "{key}");
+        for (key, value) in invalid {
+            assert!(pending.record(key, SET, Some(value)).is_err(), "{key}");
         }
-        for (key, value) in [(RESET, "earliest"), (ISOLATION, "read_committed")] {
-            assert_eq!((wanted.take(key, SET, Some(value)), &wanted), (Ok(()), &Wanted::default()));
+        for (key, value) in [(OFFSET_RESET, "earliest"), (ISOLATION_LEVEL, "read_committed")] {
+            assert_eq!((pending.record(key, SET, Some(value)), &pending), (Ok(()), &QueueChanges::default()));
         }
-        wanted.take(LOCK, SET, Some("15000")).unwrap();
-        wanted.take(TRIES, DELETE, None).unwrap();
+        pending.record(LOCK_DURATION, SET, Some("15000")).unwrap();
+        pending.record(DELIVERY_LIMIT, DELETE, None).unwrap();
         let mut settings = v1::QueueSettings { max_tries: 9, delay_ms: 7, ..Default::default() };
-        wanted.write(&mut settings);
+        pending.apply_to(&mut settings);
         assert_eq!((settings.lease_ms, settings.max_tries, settings.delay_ms), (15_000, 0, 7));
     }
 
     #[test]
-    fn who_is_sent_to_make_a_queue_is_told_what_to_give_it() {
-        let said = Wanted::default().take(RESET, SET, Some("latest")).unwrap_err();
+    fn offset_reset_error_names_queue_create_flags() {
+        let message = QueueChanges::default().record(OFFSET_RESET, SET, Some("latest")).unwrap_err();
         for part in ["queue create --from", "--max-tries for share.delivery", "--lease for share.record"] {
-            assert!(said.contains(part), "{said}");
+            assert!(message.contains(part), "{message}");
         }
     }
 }

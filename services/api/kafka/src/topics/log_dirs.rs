@@ -11,12 +11,12 @@ use kafka_protocol::messages::describe_log_dirs_response::{
 use kafka_protocol::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse, TopicName};
 use kafka_protocol::protocol::StrBytes;
 
-use super::at_once;
+use super::join_bounded;
 use super::names::{self, Topic};
 use super::offsets::by_lane;
-use super::places::{broker_id, nodes_of};
+use super::places::{broker_id, replica_nodes};
 use crate::session::Session;
-use crate::{Caller, World};
+use crate::{Caller, ClusterInfo};
 
 /// The reported directory name. A node has one volume, and its real path is hidden from tenants.
 const LOG_DIR: &str = "/meridian";
@@ -31,25 +31,25 @@ pub(crate) async fn describe_log_dirs<C: Caller>(
 }
 
 async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
-    let (world, visible) = (caller.world(), names::all(&caller.streams()));
+    let (cluster, visible) = (caller.cluster_info(), names::all(&caller.streams()));
     let mut lookups = Vec::new();
     match request.topics {
         None => {
             for topic in visible.values() {
                 let partitions = (0..topic.stream().partitions.cast_signed()).collect();
-                lookups.push(sizes(caller, &world, topic, partitions));
+                lookups.push(partition_sizes(caller, &cluster, topic, partitions));
             }
         }
-        Some(asked) => {
+        Some(requested) => {
             let mut seen = HashSet::new();
-            for one in asked {
-                if let Some(topic) = visible.get(one.topic.as_str()).filter(|topic| seen.insert(topic.id())) {
-                    lookups.push(sizes(caller, &world, topic, one.partitions));
+            for entry in requested {
+                if let Some(topic) = visible.get(entry.topic.as_str()).filter(|topic| seen.insert(topic.id())) {
+                    lookups.push(partition_sizes(caller, &cluster, topic, entry.partitions));
                 }
             }
         }
     }
-    let mut topics = at_once(lookups).await;
+    let mut topics = join_bounded(lookups).await;
     topics.retain(|topic| !topic.partitions.is_empty());
     let dir = DescribeLogDirsResult::default().with_log_dir(StrBytes::from_static_str(LOG_DIR));
     DescribeLogDirsResponse::default().with_results(vec![dir.with_topics(topics)])
@@ -57,18 +57,18 @@ async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> Des
 
 /// Returns the sizes of a topic's partitions on this node. Unavailable partitions are omitted, as offline ones are in
 /// Kafka.
-async fn sizes<C: Caller>(
+async fn partition_sizes<C: Caller>(
     caller: &C,
-    world: &World,
+    cluster: &ClusterInfo,
     topic: &Topic,
     partitions: Vec<i32>,
 ) -> DescribeLogDirsTopic {
     let extents = by_lane(caller.extents(topic.stream(), None).await.unwrap_or_default());
     let partitions = partitions.into_iter().filter_map(|index| {
         let extent = extents.get(&topic.lane(index)?)?;
-        let is_here = nodes_of(topic, extent.lane.partition.0, world).contains(&broker_id(world.me));
+        let is_local = replica_nodes(topic, extent.lane.partition.0, cluster).contains(&broker_id(cluster.local_node));
         let partition = DescribeLogDirsPartition::default().with_partition_index(index);
-        is_here.then(|| partition.with_partition_size(extent.bytes.cast_signed()))
+        is_local.then(|| partition.with_partition_size(extent.bytes.cast_signed()))
     });
     DescribeLogDirsTopic::default()
         .with_name(TopicName(StrBytes::from_string(topic.name())))
@@ -83,32 +83,32 @@ mod tests {
     use meridian_types::{Lane, Partition};
 
     use super::*;
-    use crate::fake::{FakeBus, HERE, batch};
+    use crate::fake::{FakeBackend, LOCAL_ORIGIN, batch};
 
     #[tokio::test]
     async fn sizes_are_reported_for_all_partitions_or_the_requested_ones() {
-        let bus = FakeBus::default();
-        let lane = Lane { stream: bus.stream("orders", 2).id, partition: Partition(1), origin: HERE };
-        bus.append(lane, batch(&["a"])).unwrap();
-        let listed = async |topics: Option<Vec<DescribableLogDirTopic>>| {
-            let answer = describe(&bus.caller(), DescribeLogDirsRequest::default().with_topics(topics)).await;
-            (1..=4).for_each(|version| answer.encode(&mut BytesMut::new(), version).unwrap());
+        let backend = FakeBackend::default();
+        let lane = Lane { stream: backend.stream("orders", 2).id, partition: Partition(1), origin: LOCAL_ORIGIN };
+        backend.append(lane, batch(&["a"])).unwrap();
+        let list_sizes = async |topics: Option<Vec<DescribableLogDirTopic>>| {
+            let response = describe(&backend.caller(), DescribeLogDirsRequest::default().with_topics(topics)).await;
+            (1..=4).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
             let mut rows = Vec::new();
-            for topic in &answer.results[0].topics {
-                let row = |one: &DescribeLogDirsPartition| {
-                    format!("{}-{} {}", topic.name.as_str(), one.partition_index, one.partition_size)
+            for topic in &response.results[0].topics {
+                let row = |entry: &DescribeLogDirsPartition| {
+                    format!("{}-{} {}", topic.name.as_str(), entry.partition_index, entry.partition_size)
                 };
                 rows.extend(topic.partitions.iter().map(row));
             }
             rows
         };
-        let filled = format!("orders-1 {}", batch(&["a"]).len());
-        assert_eq!(listed(None).await, ["eu.orders-0 0", "eu.orders-1 0", "orders-0 0", filled.as_str()]);
-        let asked = ["orders", "none"].map(|name| {
+        let non_empty_row = format!("orders-1 {}", batch(&["a"]).len());
+        assert_eq!(list_sizes(None).await, ["eu.orders-0 0", "eu.orders-1 0", "orders-0 0", non_empty_row.as_str()]);
+        let requested = ["orders", "none"].map(|name| {
             DescribableLogDirTopic::default()
                 .with_topic(TopicName(StrBytes::from_static_str(name)))
                 .with_partitions(vec![1, 2])
         });
-        assert_eq!(listed(Some(asked.to_vec())).await, [filled]);
+        assert_eq!(list_sizes(Some(requested.to_vec())).await, [non_empty_row]);
     }
 }

@@ -31,29 +31,29 @@ mod times;
 pub use settings::topic_rules;
 
 /// Maximum number of items of one request that are processed concurrently.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENCY: usize = 16;
 
 /// Runs up to `MAX_CONCURRENCY` futures at a time and returns their outputs in order.
-fn at_once<F: Future>(all: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
-    stream::iter(all).buffered(AT_ONCE).collect()
+fn join_bounded<F: Future>(futures: Vec<F>) -> impl Future<Output = Vec<F::Output>> {
+    stream::iter(futures).buffered(MAX_CONCURRENCY).collect()
 }
 
 /// A Kafka error with a message for the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Refused {
+struct TopicError {
     error: ResponseError,
     message: String,
 }
 
-impl Refused {
+impl TopicError {
     fn new(error: ResponseError, message: impl Into<String>) -> Self {
         Self { error, message: message.into() }
     }
 
     /// Creates the error for an attempt to modify another region's topic or the internal topic.
-    fn elsewhere(topic: &names::Topic, advice: &str) -> Self {
+    fn read_only(topic: &names::Topic, advice: &str) -> Self {
         if topic.is_internal() {
-            return Self::new(ResponseError::TopicAuthorizationFailed, internal::ONLY_READ);
+            return Self::new(ResponseError::TopicAuthorizationFailed, internal::READ_ONLY_MESSAGE);
         }
         let (name, region, stream) = (topic.name(), &topic.writer().region, &topic.stream().name);
         let message = format!(
@@ -64,7 +64,7 @@ impl Refused {
     }
 
     /// Converts an error from applying a topic configuration to a stream's settings.
-    fn of_settings(error: ApiError) -> Self {
+    fn from_settings_error(error: ApiError) -> Self {
         match error.reason {
             Reason::InvalidArgument => Self::new(ResponseError::InvalidConfig, error.message),
             _ => error.into(),
@@ -77,19 +77,19 @@ impl Refused {
 
     /// Returns the error code for a controller request, where NOT_CONTROLLER is the only transient error that clients
     /// retry.
-    fn code_of_change(&self) -> i16 {
+    fn controller_code(&self) -> i16 {
         match self.error {
             ResponseError::NotLeaderOrFollower => ResponseError::NotController.code(),
             error => error.code(),
         }
     }
 
-    fn text(self) -> Option<StrBytes> {
+    fn into_message(self) -> Option<StrBytes> {
         Some(StrBytes::from_string(self.message))
     }
 }
 
-impl From<ApiError> for Refused {
+impl From<ApiError> for TopicError {
     fn from(error: ApiError) -> Self {
         Self::new(refusals::error(&error), error.message)
     }

@@ -20,7 +20,7 @@ use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::ApiError;
 
 use super::names::Topic;
-use super::{at_once, find, internal, time_lookup};
+use super::{join_bounded, find, internal, time_lookup};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
 use crate::{Caller, Extent, refusals};
@@ -28,15 +28,15 @@ use crate::{Caller, Extent, refusals};
 /// Special timestamp values in ListOffsets requests.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
-const LATEST_TIME: i64 = -3;
+const MAX_TIMESTAMP: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 /// The isolation level at which a partition ends at the first open transaction.
 const READ_COMMITTED: i8 = 1;
 /// First ListOffsets version whose response has the leader epoch.
-const WITH_EPOCH: i16 = 4;
+const FIRST_EPOCH_VERSION: i16 = 4;
 /// How far a producer's clock may be ahead of the receiving node's.
-const AHEAD: i64 = 1000;
+const MAX_CLOCK_SKEW_MS: i64 = 1000;
 
 /// Handles ListOffsets.
 pub(crate) async fn list_offsets<C: Caller>(
@@ -44,10 +44,10 @@ pub(crate) async fn list_offsets<C: Caller>(
     version: i16,
     request: ListOffsetsRequest,
 ) -> ListOffsetsResponse {
-    tell(session.caller(), &session.gap_notices(), version, request).await
+    build_response(session.caller(), &session.gap_notices(), version, request).await
 }
 
-async fn tell<C: Caller>(
+async fn build_response<C: Caller>(
     caller: &C,
     notices: &GapNotices,
     version: i16,
@@ -59,66 +59,66 @@ async fn tell<C: Caller>(
         .iter()
         .map(|topic| topic_offsets(caller, notices, (version, only_stable), topic))
         .collect();
-    ListOffsetsResponse::default().with_topics(at_once(topics).await)
+    ListOffsetsResponse::default().with_topics(join_bounded(topics).await)
 }
 
 async fn topic_offsets<C: Caller>(
     caller: &C,
     notices: &GapNotices,
-    terms: (i16, bool),
-    asked: &ListOffsetsTopic,
+    options: (i16, bool),
+    requested: &ListOffsetsTopic,
 ) -> ListOffsetsTopicResponse {
-    let told = look(caller, notices, terms, asked).await;
+    let result = lookup_offsets(caller, notices, options, requested).await;
     let partitions =
-        told.unwrap_or_else(|error| asked.partitions.iter().map(|one| refused(one, error)).collect());
-    ListOffsetsTopicResponse::default().with_name(asked.name.clone()).with_partitions(partitions)
+        result.unwrap_or_else(|error| requested.partitions.iter().map(|partition| error_response(partition, error)).collect());
+    ListOffsetsTopicResponse::default().with_name(requested.name.clone()).with_partitions(partitions)
 }
 
-fn refused(asked: &ListOffsetsPartition, error: ResponseError) -> ListOffsetsPartitionResponse {
+fn error_response(requested: &ListOffsetsPartition, error: ResponseError) -> ListOffsetsPartitionResponse {
     ListOffsetsPartitionResponse::default()
-        .with_partition_index(asked.partition_index)
+        .with_partition_index(requested.partition_index)
         .with_error_code(error.code())
 }
 
-async fn look<C: Caller>(
+async fn lookup_offsets<C: Caller>(
     caller: &C,
     notices: &GapNotices,
     (version, only_stable): (i16, bool),
-    asked: &ListOffsetsTopic,
+    requested: &ListOffsetsTopic,
 ) -> Result<Vec<ListOffsetsPartitionResponse>, ResponseError> {
     // All searches start from the earliest requested timestamp and read forward.
-    let earliest = asked.partitions.iter().map(|one| one.timestamp).filter(|time| *time >= 0).min();
-    let since = earliest.map(|time| Timestamp(time.saturating_sub(AHEAD).max(0).cast_unsigned()));
+    let earliest = requested.partitions.iter().map(|partition| partition.timestamp).filter(|time| *time >= 0).min();
+    let since = earliest.map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
     let (topic, mut extents) =
-        known(caller, &asked.name, since).await.map_err(|error| refusals::error(&error))?;
+        topic_extents(caller, &requested.name, since).await.map_err(|error| refusals::error(&error))?;
     if only_stable {
         for extent in extents.values_mut() {
-            (extent.end, extent.at) = (extent.stable, extent.at.filter(|at| *at < extent.stable));
+            (extent.end, extent.offset_at_time) = (extent.stable, extent.offset_at_time.filter(|position| *position < extent.stable));
         }
     }
     let (mut seen, mut lookups) = (HashSet::new(), Vec::new());
-    for one in &asked.partitions {
+    for partition in &requested.partitions {
         // As in Kafka, a duplicate partition is an error.
-        let extent = match seen.insert(one.partition_index) {
-            true => extent_for(&topic, one, &extents),
+        let extent = match seen.insert(partition.partition_index) {
+            true => extent_for(&topic, partition, &extents),
             false => Err(ResponseError::InvalidRequest),
         };
         let extent = extent.map(|extent| after_reported_gap(extent, notices));
-        lookups.push(locate(caller, extent, one.timestamp));
+        lookups.push(locate(caller, extent, partition.timestamp));
     }
-    let told = asked.partitions.iter().zip(at_once(lookups).await).map(|(one, located)| match located {
+    let result = requested.partitions.iter().zip(join_bounded(lookups).await).map(|(partition, located)| match located {
         Ok((offset, timestamp)) => ListOffsetsPartitionResponse::default()
-            .with_partition_index(one.partition_index)
+            .with_partition_index(partition.partition_index)
             .with_offset(offset)
             .with_timestamp(timestamp)
-            .with_leader_epoch(if version >= WITH_EPOCH { topic.epoch() } else { -1 }),
-        Err(error) => refused(one, error),
+            .with_leader_epoch(if version >= FIRST_EPOCH_VERSION { topic.epoch() } else { -1 }),
+        Err(error) => error_response(partition, error),
     });
-    Ok(told.collect())
+    Ok(result.collect())
 }
 
 /// Looks up a topic and the extents of its stream's lanes.
-async fn known<C: Caller>(
+async fn topic_extents<C: Caller>(
     caller: &C,
     name: &str,
     since: Option<Timestamp>,
@@ -137,18 +137,18 @@ pub(super) fn by_lane(extents: Vec<Extent>) -> Extents {
 
 fn extent_for(
     topic: &Topic,
-    asked: &ListOffsetsPartition,
+    requested: &ListOffsetsPartition,
     extents: &Extents,
 ) -> Result<Extent, ResponseError> {
-    let lane = topic.lane(asked.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
-    topic.fenced(asked.current_leader_epoch).map_or_else(|| extent_of(lane, extents), Err)
+    let lane = topic.lane(requested.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
+    topic.epoch_error(requested.current_leader_epoch).map_or_else(|| extent_of(lane, extents), Err)
 }
 
 /// Moves the extent's start past a gap that was reported to the client, so that its offset reset skips the gap.
 fn after_reported_gap(extent: Extent, notices: &GapNotices) -> Extent {
     let Some(resume) = notices.take(extent.lane) else { return extent };
     let start = extent.start.max(resume.min(extent.end));
-    Extent { start, at: extent.at.map(|at| at.max(start)), ..extent }
+    Extent { start, offset_at_time: extent.offset_at_time.map(|offset| offset.max(start)), ..extent }
 }
 
 /// Returns the offset and timestamp for a lookup, with -1 for a missing value.
@@ -161,7 +161,7 @@ async fn locate<C: Caller>(
     let found = match time {
         LATEST => return Ok((extent.end.0.cast_signed(), -1)),
         EARLIEST | EARLIEST_LOCAL => return Ok((extent.start.0.cast_signed(), -1)),
-        LATEST_TIME => time_lookup::highest(caller, extent).await?,
+        MAX_TIMESTAMP => time_lookup::max_timestamp_event(caller, extent).await?,
         // There is no tiered storage.
         LATEST_TIERED => None,
         0.. => time_lookup::first_since(caller, extent, time).await?,
@@ -184,41 +184,41 @@ pub(crate) async fn offset_for_leader_epoch<C: Caller>(
 ) -> OffsetForLeaderEpochResponse {
     let caller = session.caller();
     let topics = request.topics.iter().map(|topic| epoch_ends(caller, topic)).collect();
-    OffsetForLeaderEpochResponse::default().with_topics(at_once(topics).await)
+    OffsetForLeaderEpochResponse::default().with_topics(join_bounded(topics).await)
 }
 
-async fn epoch_ends<C: Caller>(caller: &C, asked: &OffsetForLeaderTopic) -> OffsetForLeaderTopicResult {
-    let known = known(caller, &asked.topic, None).await.map_err(|error| refusals::error(&error));
-    let partitions = asked.partitions.iter().map(|one| {
-        let end = match &known {
-            Ok((topic, extents)) => epoch_end(topic, one, extents),
+async fn epoch_ends<C: Caller>(caller: &C, requested: &OffsetForLeaderTopic) -> OffsetForLeaderTopicResult {
+    let lookup = topic_extents(caller, &requested.topic, None).await.map_err(|error| refusals::error(&error));
+    let partitions = requested.partitions.iter().map(|partition| {
+        let end = match &lookup {
+            Ok((topic, extents)) => epoch_end(topic, partition, extents),
             Err(error) => Err(*error),
         };
-        let told = EpochEndOffset::default().with_partition(one.partition);
+        let result = EpochEndOffset::default().with_partition(partition.partition);
         match end {
-            Ok(Some((epoch, end))) => told.with_leader_epoch(epoch).with_end_offset(end.0.cast_signed()),
-            Ok(None) => told,
-            Err(error) => told.with_error_code(error.code()),
+            Ok(Some((epoch, end))) => result.with_leader_epoch(epoch).with_end_offset(end.0.cast_signed()),
+            Ok(None) => result,
+            Err(error) => result.with_error_code(error.code()),
         }
     });
     OffsetForLeaderTopicResult::default()
-        .with_topic(asked.topic.clone())
+        .with_topic(requested.topic.clone())
         .with_partitions(partitions.collect())
 }
 
 /// Returns the requested epoch and its end offset, or `None` if there was no such epoch.
 fn epoch_end(
     topic: &Topic,
-    asked: &OffsetForLeaderPartition,
+    requested: &OffsetForLeaderPartition,
     extents: &Extents,
 ) -> Result<Option<(i32, Offset)>, ResponseError> {
-    let lane = topic.lane(asked.partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
-    if let Some(error) = topic.fenced(asked.current_leader_epoch) {
+    let lane = topic.lane(requested.partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
+    if let Some(error) = topic.epoch_error(requested.current_leader_epoch) {
         return Err(error);
     }
     let (extent, epoch) = (extent_of(lane, extents)?, topic.epoch());
-    Ok(match asked.leader_epoch {
-        now if now == epoch => Some((epoch, extent.end)),
+    Ok(match requested.leader_epoch {
+        requested_epoch if requested_epoch == epoch => Some((epoch, extent.end)),
         // No region has epoch 0. Clients without epoch support commit it, and resuming from their offsets misses
         // nothing.
         0 => Some((0, extent.end)),
@@ -237,39 +237,39 @@ mod tests {
     use meridian_types::Partition;
 
     use super::*;
-    use crate::fake::{ELSEWHERE, FakeBus, HERE, batch};
+    use crate::fake::{REMOTE_ORIGIN, FakeBackend, LOCAL_ORIGIN, batch};
 
     /// Returns the error code, offset, timestamp and epoch of each partition.
-    async fn ask(
-        bus: &FakeBus,
+    async fn query_offsets(
+        backend: &FakeBackend,
         version: i16,
         topic: &str,
-        asked: &[(i32, i64)],
+        requested: &[(i32, i64)],
     ) -> Vec<(i16, i64, i64, i32)> {
-        let partitions = asked.iter().map(|(partition, time)| {
+        let partitions = requested.iter().map(|(partition, time)| {
             ListOffsetsPartition::default().with_partition_index(*partition).with_timestamp(*time)
         });
         let topic = ListOffsetsTopic::default()
             .with_name(TopicName(topic.to_owned().into()))
             .with_partitions(partitions.collect());
-        let answer = tell(
-            &bus.caller(),
+        let response = build_response(
+            &backend.caller(),
             &GapNotices::default(),
             version,
             ListOffsetsRequest::default().with_topics(vec![topic]),
         )
         .await;
-        answer.encode(&mut BytesMut::new(), version).unwrap();
-        let told = answer.topics[0].partitions.iter();
-        told.map(|one| (one.error_code, one.offset, one.timestamp, one.leader_epoch)).collect()
+        response.encode(&mut BytesMut::new(), version).unwrap();
+        let result = response.topics[0].partitions.iter();
+        result.map(|entry| (entry.error_code, entry.offset, entry.timestamp, entry.leader_epoch)).collect()
     }
 
     #[tokio::test]
-    async fn a_partition_is_found_by_its_ends_and_by_the_times_of_its_events() {
-        let bus = FakeBus::default();
-        let lane = Lane { stream: bus.stream("orders", 2).id, partition: Partition(0), origin: HERE };
+    async fn lists_offsets_by_position_and_timestamp() {
+        let backend = FakeBackend::default();
+        let lane = Lane { stream: backend.stream("orders", 2).id, partition: Partition(0), origin: LOCAL_ORIGIN };
         for values in [&["a", "b", "c"][..], &["d"]] {
-            bus.append(lane, batch(values)).unwrap();
+            backend.append(lane, batch(values)).unwrap();
         }
         for version in 1..=10 {
             let epoch = if version < 4 { -1 } else { 1 };
@@ -278,53 +278,53 @@ mod tests {
                 (0, EARLIEST, 0, -1),
                 (0, 2, 1, 2),
                 (0, 4, -1, -1),
-                (0, LATEST_TIME, 2, 3),
+                (0, MAX_TIMESTAMP, 2, 3),
                 (1, LATEST, 0, -1),
                 (1, 2, -1, -1),
             ] {
-                let told = ask(&bus, version, "orders", &[(partition, time)]).await;
-                assert_eq!(told, [(0, offset, timestamp, epoch)], "{partition} {time} {version}");
+                let result = query_offsets(&backend, version, "orders", &[(partition, time)]).await;
+                assert_eq!(result, [(0, offset, timestamp, epoch)], "{partition} {time} {version}");
             }
         }
-        let refused = |error| (error, -1, -1, -1);
-        let twice = ask(&bus, 4, "orders", &[(0, LATEST), (0, EARLIEST), (2, LATEST)]).await;
-        assert_eq!(twice, [(0, 4, -1, 1), refused(42), refused(3)]);
-        assert_eq!(ask(&bus, 4, "eu.orders", &[(0, LATEST)]).await, [(0, 0, -1, 1)]);
-        assert_eq!(ask(&bus, 4, "none", &[(0, LATEST)]).await, [refused(3)]);
-        bus.trim(lane, Offset(2));
-        assert_eq!(ask(&bus, 4, "orders", &[(0, EARLIEST)]).await, [(0, 2, -1, 1)]);
-        assert_eq!(ask(&bus, 4, "orders", &[(0, 0)]).await, [(0, 2, 3, 1)]);
+        let error_row = |error| (error, -1, -1, -1);
+        let with_duplicate = query_offsets(&backend, 4, "orders", &[(0, LATEST), (0, EARLIEST), (2, LATEST)]).await;
+        assert_eq!(with_duplicate, [(0, 4, -1, 1), error_row(42), error_row(3)]);
+        assert_eq!(query_offsets(&backend, 4, "eu.orders", &[(0, LATEST)]).await, [(0, 0, -1, 1)]);
+        assert_eq!(query_offsets(&backend, 4, "none", &[(0, LATEST)]).await, [error_row(3)]);
+        backend.trim(lane, Offset(2));
+        assert_eq!(query_offsets(&backend, 4, "orders", &[(0, EARLIEST)]).await, [(0, 2, -1, 1)]);
+        assert_eq!(query_offsets(&backend, 4, "orders", &[(0, 0)]).await, [(0, 2, 3, 1)]);
     }
 
     #[test]
-    fn who_has_read_before_a_restore_begins_anew() {
-        let stream = FakeBus::default().stream("orders", 1);
+    fn epoch_before_restore_ends_at_lane_start() {
+        let stream = FakeBackend::default().stream("orders", 1);
         let mut restored = crate::StreamView::clone(&stream);
         restored.writers[1].origin.incarnation.0 = 3;
         let origin = restored.writers[1].origin;
-        assert_eq!(origin.region, ELSEWHERE.region);
-        let topic = Topic::of(restored.into(), origin).unwrap();
+        assert_eq!(origin.region, REMOTE_ORIGIN.region);
+        let topic = Topic::for_origin(restored.into(), origin).unwrap();
         let lane = topic.lane(0).unwrap();
         let extents = by_lane(vec![Extent {
             lane,
             start: Offset(5),
             end: Offset(9),
             stable: Offset(9),
-            at: None,
+            offset_at_time: None,
             bytes: 0,
         }]);
-        let ask = |epoch, current| {
-            let asked = OffsetForLeaderPartition::default()
+        let query = |epoch, current| {
+            let requested = OffsetForLeaderPartition::default()
                 .with_leader_epoch(epoch)
                 .with_current_leader_epoch(current);
-            epoch_end(&topic, &asked, &extents)
+            epoch_end(&topic, &requested, &extents)
         };
-        assert_eq!(ask(3, 3), Ok(Some((3, Offset(9)))));
-        assert_eq!(ask(1, 3), Ok(Some((1, Offset(5)))));
-        assert_eq!(ask(0, 3), Ok(Some((0, Offset(9)))));
-        assert_eq!(ask(4, -1), Ok(None));
-        assert_eq!(ask(1, 1), Err(ResponseError::FencedLeaderEpoch));
-        let nobody = epoch_end(&topic, &OffsetForLeaderPartition::default(), &Extents::new());
-        assert_eq!(nobody, Err(ResponseError::NotLeaderOrFollower));
+        assert_eq!(query(3, 3), Ok(Some((3, Offset(9)))));
+        assert_eq!(query(1, 3), Ok(Some((1, Offset(5)))));
+        assert_eq!(query(0, 3), Ok(Some((0, Offset(9)))));
+        assert_eq!(query(4, -1), Ok(None));
+        assert_eq!(query(1, 1), Err(ResponseError::FencedLeaderEpoch));
+        let unavailable = epoch_end(&topic, &OffsetForLeaderPartition::default(), &Extents::new());
+        assert_eq!(unavailable, Err(ResponseError::NotLeaderOrFollower));
     }
 }

@@ -8,14 +8,14 @@ use kafka_protocol::messages::BrokerId;
 use meridian_types::NodeId;
 
 use super::names::Topic;
-use crate::World;
+use crate::ClusterInfo;
 
 /// A region's default replication factor.
-const COPIES: usize = 3;
+const DEFAULT_REPLICAS: usize = 3;
 
 /// Returns the number of replicas to advertise for each partition.
-pub(super) fn copies(world: &World) -> usize {
-    world.brokers.len().min(COPIES)
+pub(super) fn replica_count(cluster: &ClusterInfo) -> usize {
+    cluster.brokers.len().min(DEFAULT_REPLICAS)
 }
 
 /// Converts a node id to a Kafka broker id.
@@ -24,14 +24,14 @@ pub(super) fn broker_id(node: NodeId) -> BrokerId {
 }
 
 /// Returns the replicas to advertise for a partition, leader first.
-pub(super) fn nodes_of(topic: &Topic, partition: u32, world: &World) -> Vec<BrokerId> {
-    let brokers = &world.brokers;
+pub(super) fn replica_nodes(topic: &Topic, partition: u32, cluster: &ClusterInfo) -> Vec<BrokerId> {
+    let brokers = &cluster.brokers;
     let leader = topic.stream().leaders.get(partition as usize).copied().flatten();
-    let leader = leader.filter(|_| topic.is_own());
-    let leads = brokers.iter().position(|broker| Some(broker.node) == leader);
+    let leader = leader.filter(|_| topic.is_local());
+    let leader_index = brokers.iter().position(|broker| Some(broker.node) == leader);
     // Without a leader, spread the partitions over the brokers to share the load.
-    let first = leads.unwrap_or_else(|| partition as usize % brokers.len().max(1));
-    let nodes = brokers.iter().cycle().skip(first).take(copies(world));
+    let first = leader_index.unwrap_or_else(|| partition as usize % brokers.len().max(1));
+    let nodes = brokers.iter().cycle().skip(first).take(replica_count(cluster));
     nodes.map(|broker| broker_id(broker.node)).collect()
 }
 
@@ -40,22 +40,22 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::fake::{ELSEWHERE, FakeBus};
+    use crate::fake::{REMOTE_ORIGIN, FakeBackend};
     use crate::{Broker, Caller as _, StreamView};
 
     #[test]
-    fn a_partition_is_asked_for_where_it_is_led_and_has_a_node_without_that() {
-        let bus = FakeBus::default();
+    fn lists_leader_first_or_falls_back_to_any_broker() {
+        let backend = FakeBackend::default();
         let broker = |node| Broker { node: NodeId(node), host: "localhost".into(), port: 9092 };
-        let world = World { brokers: [2, 3, 5, 7].map(broker).into(), ..bus.caller().world() };
+        let cluster = ClusterInfo { brokers: [2, 3, 5, 7].map(broker).into(), ..backend.caller().cluster_info() };
         let leaders = vec![Some(NodeId(5)), None, Some(NodeId(4))];
-        let orders = Arc::new(StreamView { leaders, ..StreamView::clone(&bus.stream("orders", 3)) });
-        let nodes = |topic: &Topic| [0, 1, 2].map(|partition| nodes_of(topic, partition, &world));
+        let orders = Arc::new(StreamView { leaders, ..StreamView::clone(&backend.stream("orders", 3)) });
+        let nodes = |topic: &Topic| [0, 1, 2].map(|partition| replica_nodes(topic, partition, &cluster));
         let ids = |ids: [i32; 3]| ids.map(BrokerId).to_vec();
-        let own = Topic::own(orders.clone()).unwrap();
-        assert_eq!(nodes(&own), [ids([5, 7, 2]), ids([3, 5, 7]), ids([5, 7, 2])]);
-        let other = Topic::of(orders, ELSEWHERE).unwrap();
-        assert_eq!(nodes(&other), [ids([2, 3, 5]), ids([3, 5, 7]), ids([5, 7, 2])]);
-        assert!(nodes_of(&own, 0, &World { brokers: Vec::new(), ..world.clone() }).is_empty());
+        let local = Topic::local(orders.clone()).unwrap();
+        assert_eq!(nodes(&local), [ids([5, 7, 2]), ids([3, 5, 7]), ids([5, 7, 2])]);
+        let remote = Topic::for_origin(orders, REMOTE_ORIGIN).unwrap();
+        assert_eq!(nodes(&remote), [ids([2, 3, 5]), ids([3, 5, 7]), ids([5, 7, 2])]);
+        assert!(replica_nodes(&local, 0, &ClusterInfo { brokers: Vec::new(), ..cluster.clone() }).is_empty());
     }
 }

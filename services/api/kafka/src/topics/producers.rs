@@ -10,7 +10,7 @@ use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersRespon
 use meridian_wire::v1;
 
 use super::names::Topic;
-use super::{Refused, at_once, find};
+use super::{TopicError, join_bounded, find};
 use crate::Caller;
 use crate::session::Session;
 
@@ -21,34 +21,34 @@ pub(crate) async fn describe_producers<C: Caller>(
     request: DescribeProducersRequest,
 ) -> DescribeProducersResponse {
     let mut topics = Vec::new();
-    for asked in &request.topics {
-        topics.push(describe_topic(session.caller(), asked).await);
+    for requested in &request.topics {
+        topics.push(describe_topic(session.caller(), requested).await);
     }
     DescribeProducersResponse::default().with_topics(topics)
 }
 
-async fn describe_topic<C: Caller>(caller: &C, asked: &TopicRequest) -> TopicResponse {
-    let topic = find::by_name(caller, &asked.name).await.map_err(Refused::from);
-    let lookups = asked.partition_indexes.iter().map(|index| producers(caller, &topic, *index)).collect();
-    let partitions = asked.partition_indexes.iter().zip(at_once(lookups).await).map(|(index, found)| {
+async fn describe_topic<C: Caller>(caller: &C, requested: &TopicRequest) -> TopicResponse {
+    let topic = find::by_name(caller, &requested.name).await.map_err(TopicError::from);
+    let lookups = requested.partition_indexes.iter().map(|index| partition_producers(caller, &topic, *index)).collect();
+    let partitions = requested.partition_indexes.iter().zip(join_bounded(lookups).await).map(|(index, result)| {
         let partition = PartitionResponse::default().with_partition_index(*index);
-        match found {
-            Ok(producers) => partition.with_active_producers(producers.iter().map(state).collect()),
-            Err(refused) => partition.with_error_code(refused.code()).with_error_message(refused.text()),
+        match result {
+            Ok(producers) => partition.with_active_producers(producers.iter().map(producer_state).collect()),
+            Err(error) => partition.with_error_code(error.code()).with_error_message(error.into_message()),
         }
     });
-    TopicResponse::default().with_name(asked.name.clone()).with_partitions(partitions.collect())
+    TopicResponse::default().with_name(requested.name.clone()).with_partitions(partitions.collect())
 }
 
-async fn producers<C: Caller>(
+async fn partition_producers<C: Caller>(
     caller: &C,
-    topic: &Result<Topic, Refused>,
+    topic: &Result<Topic, TopicError>,
     partition: i32,
-) -> Result<Vec<v1::LaneProducer>, Refused> {
-    let topic = topic.as_ref().map_err(Refused::clone)?;
+) -> Result<Vec<v1::LaneProducer>, TopicError> {
+    let topic = topic.as_ref().map_err(TopicError::clone)?;
     let lane = topic.lane(partition).ok_or_else(|| {
         let message = format!("topic {} has no partition {partition}", topic.name());
-        Refused::new(ResponseError::UnknownTopicOrPartition, message)
+        TopicError::new(ResponseError::UnknownTopicOrPartition, message)
     })?;
     if topic.is_internal() {
         return Ok(Vec::new());
@@ -56,7 +56,7 @@ async fn producers<C: Caller>(
     Ok(caller.producers(lane).await?)
 }
 
-fn state(producer: &v1::LaneProducer) -> ProducerState {
+fn producer_state(producer: &v1::LaneProducer) -> ProducerState {
     ProducerState::default()
         .with_producer_id(ProducerId(producer.id))
         .with_producer_epoch(producer.epoch)

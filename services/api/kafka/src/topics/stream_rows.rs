@@ -6,7 +6,7 @@ use super::names::Topic;
 use crate::Caller;
 
 /// Builds a reference to a stream in the client's tenant.
-pub(super) fn named(stream: &str) -> v1::StreamRef {
+pub(super) fn stream_ref(stream: &str) -> v1::StreamRef {
     v1::StreamRef { tenant: String::new(), stream: stream.to_owned() }
 }
 
@@ -18,9 +18,9 @@ pub(super) async fn read<C: Caller>(
     caller: &C,
     topic: &Topic,
 ) -> Result<(v1::Stream, v1::StreamSettings), ApiError> {
-    let request = v1::GetStreamRequest { stream: Some(named(topic.stream().name.as_str())) };
-    let answer = caller.call(request).await?;
-    let mut stream = answer.stream.unwrap_or_default();
+    let request = v1::GetStreamRequest { stream: Some(stream_ref(topic.stream().name.as_str())) };
+    let response = caller.call(request).await?;
+    let mut stream = response.stream.unwrap_or_default();
     let settings = stream.settings.take();
     let settings = settings.ok_or_else(|| ApiError::new(Reason::Internal, "the stream has no settings"))?;
     Ok((stream, settings))

@@ -9,8 +9,8 @@ use kafka_protocol::ResponseError;
 use meridian_batch::{BatchView, Limits, decode, outside_transaction};
 use meridian_types::{Lane, Offset, Timestamp};
 
-use super::times::{Found, Search, after};
-use crate::{Caller, Extent, Given, Wanted, refusals};
+use super::times::{TimestampedOffset, Search, end_offset};
+use crate::{Caller, Extent, ReadResult, ReadRequest, refusals};
 
 /// Bytes per read in the search for the highest timestamp.
 const SCAN_BYTES: usize = 256 << 10;
@@ -24,15 +24,15 @@ pub(super) async fn first_since<C: Caller>(
     caller: &C,
     extent: Extent,
     time: i64,
-) -> Result<Option<Found>, ResponseError> {
-    let mut search = Search::since(time, extent.at.unwrap_or(extent.end), extent.end);
+) -> Result<Option<TimestampedOffset>, ResponseError> {
+    let mut search = Search::since(time, extent.offset_at_time.unwrap_or(extent.end), extent.end);
     loop {
-        if let Some(found) = search.found() {
+        if let Some(found) = search.result() {
             return Ok(found);
         }
-        let (from, bytes) = search.wants();
-        let given = read(caller, extent.lane, from, bytes).await?;
-        search.read(&given.batches);
+        let (from, bytes) = search.next_read();
+        let fetched = read(caller, extent.lane, from, bytes).await?;
+        search.feed(&fetched.batches);
     }
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn first_since<C: Caller>(
 ///
 /// The index usually points to its batch, but that batch may be a transaction marker, deleted, or beyond the extent. So
 /// the search continues wherever the index allows a higher timestamp than the best so far.
-pub(super) async fn highest<C: Caller>(caller: &C, extent: Extent) -> Result<Option<Found>, ResponseError> {
+pub(super) async fn max_timestamp_event<C: Caller>(caller: &C, extent: Extent) -> Result<Option<TimestampedOffset>, ResponseError> {
     let search = async {
         let Extent { lane, start, end, .. } = extent;
         if start >= end {
@@ -55,7 +55,7 @@ pub(super) async fn highest<C: Caller>(caller: &C, extent: Extent) -> Result<Opt
         }
         let mut next = start;
         while next < end {
-            if let Some(Found { offset, timestamp }) = best {
+            if let Some(TimestampedOffset { offset, timestamp }) = best {
                 // Among equal timestamps, the first event wins.
                 let time = Timestamp(timestamp.cast_unsigned() + u64::from(next > offset));
                 next = next.max(offset_at(caller, lane, Some(time)).await?.unwrap_or(end));
@@ -82,13 +82,13 @@ async fn scan<C: Caller>(
     caller: &C,
     extent: Extent,
     from: Offset,
-    best: &mut Option<Found>,
+    best: &mut Option<TimestampedOffset>,
 ) -> Result<Offset, ResponseError> {
-    let given = read(caller, extent.lane, from, SCAN_BYTES).await?;
+    let fetched = read(caller, extent.lane, from, SCAN_BYTES).await?;
     let mut next = extent.end;
-    for batch in &given.batches {
+    for batch in &fetched.batches {
         let view = BatchView::new(batch).map_err(|_| ResponseError::KafkaStorageError)?;
-        next = after(&view);
+        next = end_offset(&view);
         if view.is_control() || best.is_some_and(|best| view.max_timestamp() < best.timestamp) {
             continue;
         }
@@ -96,7 +96,7 @@ async fn scan<C: Caller>(
             .map_err(|_| ResponseError::KafkaStorageError)?;
         let events = records
             .filter(|record| (extent.start..extent.end).contains(&record.offset))
-            .map(|record| Found { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() });
+            .map(|record| TimestampedOffset { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() });
         *best = events.chain(*best).max_by_key(|found| (found.timestamp, Reverse(found.offset)));
     }
     Ok(next)
@@ -107,19 +107,19 @@ async fn read<C: Caller>(
     caller: &C,
     lane: Lane,
     mut from: Offset,
-    bytes: usize,
-) -> Result<Given, ResponseError> {
+    max_bytes: usize,
+) -> Result<ReadResult, ResponseError> {
     loop {
-        let given = caller.read(vec![Wanted { lane, from, bytes, only_stable: false }]).await.pop();
-        let given =
-            given.ok_or(ResponseError::UnknownServerError)?.map_err(|error| refusals::error(&error))?;
-        if from < given.start {
-            from = given.start;
-        } else if given.batches.is_empty() && from < given.end {
+        let fetched = caller.read(vec![ReadRequest { lane, from, max_bytes, read_committed: false }]).await.pop();
+        let fetched =
+            fetched.ok_or(ResponseError::UnknownServerError)?.map_err(|error| refusals::error(&error))?;
+        if from < fetched.start {
+            from = fetched.start;
+        } else if fetched.batches.is_empty() && from < fetched.end {
             // The client is over its quota, or the replica is behind. Clients retry on this error.
             return Err(ResponseError::NotLeaderOrFollower);
         } else {
-            return Ok(given);
+            return Ok(fetched);
         }
     }
 }
@@ -130,12 +130,12 @@ mod tests {
     use meridian_types::Partition;
 
     use super::*;
-    use crate::fake::{FakeBus, HERE};
+    use crate::fake::{FakeBackend, LOCAL_ORIGIN};
 
     #[tokio::test]
-    async fn the_highest_timestamp_is_found_anywhere_in_the_extent() {
-        let bus = FakeBus::default();
-        let lane = Lane { stream: bus.stream("orders", 1).id, partition: Partition(0), origin: HERE };
+    async fn finds_max_timestamp_anywhere_in_extent() {
+        let backend = FakeBackend::default();
+        let lane = Lane { stream: backend.stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
         for offset in 0..5000 {
             let time = match offset {
                 7 | 900 => 90_000,
@@ -145,9 +145,9 @@ mod tests {
             let mut batch = BatchBuilder::new(Codec::None);
             let value = Some(vec![0; 500].into());
             batch.push(&Event { value, timestamp: Timestamp(time), ..Event::default() }).unwrap();
-            bus.append(lane, batch.build().unwrap()).unwrap();
+            backend.append(lane, batch.build().unwrap()).unwrap();
         }
-        for (start, end, wanted) in [
+        for (start, end, expected) in [
             (0, 5000, Some((7, 90_000))),
             (8, 5000, Some((900, 90_000))),
             (901, 5000, Some((2000, 80_000))),
@@ -156,9 +156,9 @@ mod tests {
             (5, 5, None),
         ] {
             let (start, end) = (Offset(start), Offset(end));
-            let extent = Extent { lane, start, end, stable: end, at: None, bytes: 0 };
-            let found = highest(&bus.caller(), extent).await.unwrap();
-            assert_eq!(found.map(|found| (found.offset.0, found.timestamp)), wanted, "{start}..{end}");
+            let extent = Extent { lane, start, end, stable: end, offset_at_time: None, bytes: 0 };
+            let found = max_timestamp_event(&backend.caller(), extent).await.unwrap();
+            assert_eq!(found.map(|found| (found.offset.0, found.timestamp)), expected, "{start}..{end}");
         }
     }
 }

@@ -10,12 +10,12 @@ use meridian_batch::{BatchView, Limits, decode, outside_transaction};
 use meridian_types::Offset;
 
 /// Number of sequential reads before the search switches to bisection.
-const WALKED: u32 = 16;
-const STEP: usize = 128 << 10;
+const MAX_SCAN_READS: u32 = 16;
+const SCAN_READ_BYTES: usize = 128 << 10;
 
 /// The offset and timestamp of a matching event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct TimestampedOffset {
     pub offset: Offset,
     pub timestamp: i64,
 }
@@ -31,98 +31,98 @@ pub(super) struct Search {
 #[derive(Debug)]
 enum Stage {
     /// Read sequentially from `at`, at most `reads_left` more times.
-    Walk {
+    Scan {
         at: Offset,
-        left: u32,
+        reads_left: u32,
     },
     /// The event is between `low` and `high`. It may not exist if `high` is the end of the lane.
-    Leap {
+    Bisect {
         low: Offset,
         high: Offset,
     },
     /// The event is in the batch that starts at `at`.
-    Pick {
+    FinalBatch {
         at: Offset,
     },
-    Done(Option<Found>),
+    Done(Option<TimestampedOffset>),
 }
 
 impl Search {
     /// Starts a search for the first event at or after `time`, between `from` and `end`. No event before `from` may
     /// match.
     pub fn since(time: i64, from: Offset, end: Offset) -> Self {
-        let stage = if from < end { Stage::Walk { at: from, left: WALKED } } else { Stage::Done(None) };
+        let stage = if from < end { Stage::Scan { at: from, reads_left: MAX_SCAN_READS } } else { Stage::Done(None) };
         Self { time, end, stage }
     }
 
     /// Returns the result, or `None` while more reads are needed.
-    pub fn found(&self) -> Option<Option<Found>> {
+    pub fn result(&self) -> Option<Option<TimestampedOffset>> {
         if let Stage::Done(found) = self.stage { Some(found) } else { None }
     }
 
     /// Returns the offset and approximate size in bytes of the next read.
-    pub fn wants(&self) -> (Offset, usize) {
-        let bytes = if matches!(self.stage, Stage::Walk { .. }) { STEP } else { 1 };
-        (self.at(), bytes)
+    pub fn next_read(&self) -> (Offset, usize) {
+        let bytes = if matches!(self.stage, Stage::Scan { .. }) { SCAN_READ_BYTES } else { 1 };
+        (self.next_offset(), bytes)
     }
 
-    fn at(&self) -> Offset {
+    fn next_offset(&self) -> Offset {
         match self.stage {
-            Stage::Walk { at, .. } | Stage::Pick { at } => at,
+            Stage::Scan { at, .. } | Stage::FinalBatch { at } => at,
             // Check the last event first, because usually no event is late enough.
-            Stage::Leap { high, .. } if high == self.end => Offset(self.end.0 - 1),
-            Stage::Leap { low, high } => low.plus((high.0 - low.0) / 2),
+            Stage::Bisect { high, .. } if high == self.end => Offset(self.end.0 - 1),
+            Stage::Bisect { low, high } => low.plus((high.0 - low.0) / 2),
             Stage::Done(_) => self.end,
         }
     }
 
     /// Advances the search with the batches returned by the requested read.
-    pub fn read(&mut self, batches: &[Bytes]) {
-        let from = self.at();
+    pub fn feed(&mut self, batches: &[Bytes]) {
+        let from = self.next_offset();
         // Stored batches were validated when they were written.
         let views = || batches.iter().filter_map(|batch| Some((batch, BatchView::new(batch).ok()?)));
         self.stage = match std::mem::replace(&mut self.stage, Stage::Done(None)) {
-            Stage::Walk { left, .. } => {
-                let mut late = views().filter(|(_, view)| view.max_timestamp() >= self.time);
-                let found = late.find_map(|(batch, _)| self.pick(batch, from));
-                match views().next_back().map(|(_, view)| after(&view)).filter(|at| *at < self.end) {
-                    Some(at) if found.is_none() && left > 1 => Stage::Walk { at, left: left - 1 },
-                    Some(at) if found.is_none() => Stage::Leap { low: at, high: self.end },
+            Stage::Scan { reads_left, .. } => {
+                let mut candidates = views().filter(|(_, view)| view.max_timestamp() >= self.time);
+                let found = candidates.find_map(|(batch, _)| self.first_match(batch, from));
+                match views().next_back().map(|(_, view)| end_offset(&view)).filter(|at| *at < self.end) {
+                    Some(at) if found.is_none() && reads_left > 1 => Stage::Scan { at, reads_left: reads_left - 1 },
+                    Some(at) if found.is_none() => Stage::Bisect { low: at, high: self.end },
                     _ => Stage::Done(found),
                 }
             }
-            Stage::Leap { low, high } => {
+            Stage::Bisect { low, high } => {
                 let (low, high) = match views().next() {
                     Some((_, view)) if view.max_timestamp() >= self.time => {
                         (low, view.base_offset().min(from))
                     }
-                    Some((_, view)) => (after(&view), high),
+                    Some((_, view)) => (end_offset(&view), high),
                     None => (from.plus(1), high),
                 };
                 match low < high {
-                    true => Stage::Leap { low, high },
+                    true => Stage::Bisect { low, high },
                     false if high == self.end => Stage::Done(None),
-                    false => Stage::Pick { at: high },
+                    false => Stage::FinalBatch { at: high },
                 }
             }
-            Stage::Pick { .. } => {
-                Stage::Done(batches.first().and_then(|batch| self.pick(batch, Offset::ZERO)))
+            Stage::FinalBatch { .. } => {
+                Stage::Done(batches.first().and_then(|batch| self.first_match(batch, Offset::ZERO)))
             }
             done @ Stage::Done(_) => done,
         };
     }
 
     /// Returns the first event in a batch that is at or after both the search time and `from`.
-    fn pick(&self, batch: &Bytes, from: Offset) -> Option<Found> {
+    fn first_match(&self, batch: &Bytes, from: Offset) -> Option<TimestampedOffset> {
         let records = decode(outside_transaction(batch.clone()), &Limits::STORED).ok()?;
         let mut times = records
-            .map(|record| Found { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() });
+            .map(|record| TimestampedOffset { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() });
         times.find(|found| found.timestamp >= self.time && found.offset >= from)
     }
 }
 
 /// Returns the offset after a batch's last event.
-pub(super) fn after(view: &BatchView<'_>) -> Offset {
+pub(super) fn end_offset(view: &BatchView<'_>) -> Offset {
     view.base_offset().plus(u64::try_from(view.records_count()).unwrap_or_default().max(1))
 }
 
@@ -151,18 +151,18 @@ mod tests {
     /// Runs a search with one batch per read. Returns the result and the number of reads.
     fn run(mut search: Search, lane: &[Bytes]) -> (Option<(u64, i64)>, usize) {
         for reads in 0.. {
-            if let Some(found) = search.found() {
+            if let Some(found) = search.result() {
                 return (found.map(|found| (found.offset.0, found.timestamp)), reads);
             }
-            let (from, _) = search.wants();
-            let there = lane.iter().position(|batch| after(&BatchView::new(batch).unwrap()) > from);
-            search.read(there.map_or(&[][..], |at| &lane[at..=at]));
+            let (from, _) = search.next_read();
+            let position = lane.iter().position(|batch| end_offset(&BatchView::new(batch).unwrap()) > from);
+            search.feed(position.map_or(&[][..], |at| &lane[at..=at]));
         }
         unreachable!("the loop is unbounded")
     }
 
     #[test]
-    fn the_first_event_of_a_time_is_found_also_where_times_go_back() {
+    fn finds_first_event_with_unordered_timestamps() {
         let lane = lane(&[&[100, 400], &[250], &[300, 500]]);
         let since = |time, from| run(Search::since(time, Offset(from), Offset(5)), &lane).0;
         assert_eq!(since(50, 0), Some((0, 100)));
@@ -174,11 +174,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_past_is_searched_in_few_reads() {
-        let times: Vec<[u64; 3]> = (0..10_000).map(|at| [at * 10, at * 10 + 3, at * 10 + 6]).collect();
+    fn searches_long_lane_in_few_reads() {
+        let times: Vec<[u64; 3]> = (0..10_000).map(|index| [index * 10, index * 10 + 3, index * 10 + 6]).collect();
         let lane = lane(&times.iter().map(<[u64; 3]>::as_slice).collect::<Vec<_>>());
         let end = Offset(30_000);
-        for (time, found) in [
+        for (time, expected) in [
             (0, Some((0, 0))),
             (4, Some((2, 6))),
             (50_003, Some((15_001, 50_003))),
@@ -186,8 +186,8 @@ mod tests {
             (99_996, Some((29_999, 99_996))),
             (99_997, None),
         ] {
-            let (what, reads) = run(Search::since(time, Offset::ZERO, end), &lane);
-            assert_eq!(what, found, "{time}");
+            let (actual, reads) = run(Search::since(time, Offset::ZERO, end), &lane);
+            assert_eq!(actual, expected, "{time}");
             assert!(reads <= 40, "{time}: {reads}");
         }
     }

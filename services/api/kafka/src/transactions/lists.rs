@@ -15,7 +15,7 @@ use meridian_wire::v1;
 use v1::stored_transaction::State;
 use v1::transaction_request::{Ask, List};
 
-use super::{COORDINATED_AS, code, refused};
+use super::{COORDINATOR_KEY, error_code, kafka_error};
 use crate::Caller;
 use crate::session::Session;
 use crate::topic::find;
@@ -30,9 +30,9 @@ const STATES: [(State, &str); 6] = [
     (State::Aborted, "CompleteAbort"),
 ];
 /// Kafka states that never occur in Meridian.
-const OTHER_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
+const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
-fn state_of(stored: &v1::StoredTransaction) -> StrBytes {
+fn state_name(stored: &v1::StoredTransaction) -> StrBytes {
     let name = STATES.iter().find(|(state, _)| *state == stored.state()).map_or("", |(_, name)| name);
     StrBytes::from_static_str(name)
 }
@@ -40,7 +40,7 @@ fn state_of(stored: &v1::StoredTransaction) -> StrBytes {
 async fn list<C: Caller>(caller: &C, ids: Vec<String>) -> Result<Vec<v1::StoredTransaction>, ResponseError> {
     let request =
         v1::TransactionRequest { ask: Some(Ask::List(List { ids })), ..v1::TransactionRequest::default() };
-    caller.transact(request).await.map(|answer| answer.listed).map_err(|error| refused(&error))
+    caller.transact(request).await.map(|response| response.listed).map_err(|error| kafka_error(&error))
 }
 
 /// Handles ListTransactions. Clients merge the responses of all nodes, so only the coordinator returns transactions.
@@ -50,28 +50,28 @@ pub(crate) async fn list_transactions<C: Caller>(
     request: ListTransactionsRequest,
 ) -> ListTransactionsResponse {
     let caller = session.caller();
-    let all = match caller.coordinator(COORDINATED_AS) {
-        Some(node) if node == caller.world().me => list(caller, Vec::new()).await,
+    let transactions = match caller.coordinator(COORDINATOR_KEY) {
+        Some(node) if node == caller.cluster_info().local_node => list(caller, Vec::new()).await,
         Some(_) => Ok(Vec::new()),
         None => Err(ResponseError::CoordinatorLoadInProgress),
     };
-    let (error_code, now) = (code(&all), SystemClock.now().0);
-    let is_wanted = |stored: &v1::StoredTransaction| {
+    let (error_code, now) = (error_code(&transactions), SystemClock.now().0);
+    let matches_filters = |stored: &v1::StoredTransaction| {
         let (states, producers) = (&request.state_filters, &request.producer_id_filters);
-        let runs_for = now.saturating_sub(stored.began_ms).cast_signed();
-        (states.is_empty() || states.contains(&state_of(stored)))
+        let age_ms = now.saturating_sub(stored.began_ms).cast_signed();
+        (states.is_empty() || states.contains(&state_name(stored)))
             && (producers.is_empty()
                 || producers.contains(&ProducerId(stored.producer.unwrap_or_default().id)))
-            && (request.duration_filter < 0 || stored.began_ms > 0 && runs_for > request.duration_filter)
+            && (request.duration_filter < 0 || stored.began_ms > 0 && age_ms > request.duration_filter)
     };
-    let states = all.unwrap_or_default().into_iter().filter(is_wanted).map(|stored| {
+    let states = transactions.unwrap_or_default().into_iter().filter(matches_filters).map(|stored| {
         listed::TransactionState::default()
             .with_producer_id(ProducerId(stored.producer.unwrap_or_default().id))
-            .with_transaction_state(state_of(&stored))
+            .with_transaction_state(state_name(&stored))
             .with_transactional_id(TransactionalId(StrBytes::from_string(stored.id)))
     });
     let is_known =
-        |name: &str| OTHER_STATES.contains(&name) || STATES.iter().any(|(_, known)| *known == name);
+        |name: &str| UNUSED_STATES.contains(&name) || STATES.iter().any(|(_, known_name)| *known_name == name);
     let unknown = request.state_filters.iter().filter(|name| !is_known(name)).cloned().collect();
     let response = ListTransactionsResponse::default().with_error_code(error_code);
     response.with_transaction_states(states.collect()).with_unknown_state_filters(unknown)
@@ -84,17 +84,17 @@ pub(crate) async fn describe_transactions<C: Caller>(
     request: DescribeTransactionsRequest,
 ) -> DescribeTransactionsResponse {
     let (caller, ids) = (session.caller(), request.transactional_ids);
-    let all = list(caller, ids.iter().map(|id| id.to_string()).collect()).await;
+    let transactions = list(caller, ids.iter().map(|id| id.to_string()).collect()).await;
     let states = ids.into_iter().map(|id| {
-        let found = all.as_ref().map_err(|error| *error).and_then(|all| {
-            all.iter().find(|stored| stored.id == id.as_str()).ok_or(ResponseError::TransactionalIdNotFound)
+        let found = transactions.as_ref().map_err(|error| *error).and_then(|transactions| {
+            transactions.iter().find(|stored| stored.id == id.as_str()).ok_or(ResponseError::TransactionalIdNotFound)
         });
         let state =
-            described::TransactionState::default().with_transactional_id(id).with_error_code(code(&found));
+            described::TransactionState::default().with_transactional_id(id).with_error_code(error_code(&found));
         let Ok(stored) = found else { return state };
         let producer = stored.producer.unwrap_or_default();
         state
-            .with_transaction_state(state_of(stored))
+            .with_transaction_state(state_name(stored))
             .with_transaction_timeout_ms(stored.timeout_ms.cast_signed())
             .with_transaction_start_time_ms(if stored.began_ms == 0 {
                 -1
@@ -103,13 +103,13 @@ pub(crate) async fn describe_transactions<C: Caller>(
             })
             .with_producer_id(ProducerId(producer.id))
             .with_producer_epoch(i16::try_from(producer.epoch).unwrap_or(i16::MAX))
-            .with_topics(topics_of(caller, &stored.lanes))
+            .with_topics(visible_topics(caller, &stored.lanes))
     });
     DescribeTransactionsResponse::default().with_transaction_states(states.collect())
 }
 
 /// Groups lanes by topic, omitting topics that the client cannot see.
-fn topics_of<C: Caller>(caller: &C, lanes: &[v1::Lane]) -> Vec<described::TopicData> {
+fn visible_topics<C: Caller>(caller: &C, lanes: &[v1::Lane]) -> Vec<described::TopicData> {
     let mut topics: BTreeMap<String, Vec<i32>> = BTreeMap::new();
     for lane in lanes.iter().filter_map(|lane| Lane::try_from(lane).ok()) {
         if let Some(topic) = find::by_lane(caller, lane.stream, lane.origin) {

@@ -29,10 +29,10 @@ use crate::{Caller, group_ids, refusals};
 
 /// The coordinator of the group with this name also coordinates the tenant's transactions. Sending clients there saves
 /// a hop.
-pub(crate) const COORDINATED_AS: &str = "transactions";
+pub(crate) const COORDINATOR_KEY: &str = "transactions";
 /// First request versions whose clients understand PRODUCER_FENCED.
-const INIT_KNOWS_FENCED: i16 = 4;
-const KNOWS_FENCED: i16 = 2;
+const INIT_FENCED_MIN_VERSION: i16 = 4;
+const FENCED_MIN_VERSION: i16 = 2;
 
 /// A transactional producer, as identified in its request.
 pub(crate) struct Producer<'a> {
@@ -40,7 +40,7 @@ pub(crate) struct Producer<'a> {
     pub id: ProducerId,
     pub epoch: i16,
     /// Whether the client understands PRODUCER_FENCED. Older clients get INVALID_PRODUCER_EPOCH.
-    pub knows_fenced: bool,
+    pub supports_fenced: bool,
 }
 
 impl Producer<'_> {
@@ -48,22 +48,22 @@ impl Producer<'_> {
     ///
     /// # Errors
     /// The Kafka error to return to the client.
-    pub async fn ask<C: Caller>(
+    pub async fn send<C: Caller>(
         &self,
         caller: &C,
-        ask: Ask,
+        operation: Ask,
     ) -> Result<v1::TransactionResponse, ResponseError> {
         let producer = v1::TransactionProducer { id: self.id.0, epoch: self.epoch.into() };
         let request = v1::TransactionRequest {
             id: self.transactional_id.to_owned(),
             producer: Some(producer).filter(|producer| producer.id >= 0),
-            ask: Some(ask),
+            ask: Some(operation),
             ..v1::TransactionRequest::default()
         };
-        let answer = caller.transact(request).await.map_err(|error| refused(&error))?;
-        Err(match answer.refusal() {
-            Refusal::Unspecified => return Ok(answer),
-            Refusal::Fenced if self.knows_fenced => ResponseError::ProducerFenced,
+        let response = caller.transact(request).await.map_err(|error| kafka_error(&error))?;
+        Err(match response.refusal() {
+            Refusal::Unspecified => return Ok(response),
+            Refusal::Fenced if self.supports_fenced => ResponseError::ProducerFenced,
             Refusal::Fenced => ResponseError::InvalidProducerEpoch,
             Refusal::UnknownProducer => ResponseError::InvalidProducerIdMapping,
             Refusal::Ending => ResponseError::ConcurrentTransactions,
@@ -75,7 +75,7 @@ impl Producer<'_> {
     }
 }
 
-fn refused(error: &ApiError) -> ResponseError {
+fn kafka_error(error: &ApiError) -> ResponseError {
     match error.reason {
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,
         // The publish permission was checked earlier, so the denial concerns a group.
@@ -84,7 +84,7 @@ fn refused(error: &ApiError) -> ResponseError {
     }
 }
 
-fn code<T>(result: &Result<T, ResponseError>) -> i16 {
+fn error_code<T>(result: &Result<T, ResponseError>) -> i16 {
     result.as_ref().err().map_or(0, ResponseError::code)
 }
 
@@ -96,16 +96,16 @@ pub(crate) async fn init<C: Caller>(
     caller: &C,
     version: i16,
     (transactional_id, request): (&str, &InitProducerIdRequest),
-    unused: i64,
+    unused_id: i64,
 ) -> Result<v1::TransactionProducer, ResponseError> {
     let (id, epoch) = (request.producer_id, request.producer_epoch);
-    let producer = Producer { transactional_id, id, epoch, knows_fenced: version >= INIT_KNOWS_FENCED };
+    let producer = Producer { transactional_id, id, epoch, supports_fenced: version >= INIT_FENCED_MIN_VERSION };
     let init = Init {
         timeout_ms: u32::try_from(request.transaction_timeout_ms).unwrap_or(0),
-        unused_producer: unused,
-        max_timeout_ms: caller.world().max_transaction_timeout_ms,
+        unused_producer: unused_id,
+        max_timeout_ms: caller.cluster_info().max_transaction_timeout_ms,
     };
-    producer.ask(caller, Ask::Init(init)).await?.producer.ok_or(ResponseError::UnknownServerError)
+    producer.send(caller, Ask::Init(init)).await?.producer.ok_or(ResponseError::UnknownServerError)
 }
 
 /// Handles AddPartitionsToTxn. Either all partitions are added or none.
@@ -118,21 +118,21 @@ pub(crate) async fn add_partitions<C: Caller>(
     for topic in &request.v3_and_below_topics {
         lanes.push(lanes_of(caller, topic).await);
     }
-    let all: Result<Vec<v1::Lane>, _> = lanes.iter().flatten().map(|lane| lane.map(v1::Lane::from)).collect();
+    let resolved: Result<Vec<v1::Lane>, _> = lanes.iter().flatten().map(|lane| lane.map(v1::Lane::from)).collect();
     let producer = Producer {
         transactional_id: &request.v3_and_below_transactional_id,
         id: request.v3_and_below_producer_id,
         epoch: request.v3_and_below_producer_epoch,
-        knows_fenced: version >= KNOWS_FENCED,
+        supports_fenced: version >= FENCED_MIN_VERSION,
     };
-    let added = match all {
-        Ok(lanes) => producer.ask(caller, Ask::Add(Add { lanes, positions: Vec::new() })).await.map(drop),
+    let added = match resolved {
+        Ok(lanes) => producer.send(caller, Ask::Add(Add { lanes, positions: Vec::new() })).await.map(drop),
         Err(_) => Err(ResponseError::OperationNotAttempted),
     };
     let topics = request.v3_and_below_topics.iter().zip(lanes).map(|(topic, lanes)| {
         let partitions = topic.partitions.iter().zip(lanes).map(|(partition, lane)| {
             let result = AddPartitionsToTxnPartitionResult::default().with_partition_index(*partition);
-            result.with_partition_error_code(code(&lane.and(added)))
+            result.with_partition_error_code(error_code(&lane.and(added)))
         });
         let result = AddPartitionsToTxnTopicResult::default().with_name(topic.name.clone());
         result.with_results_by_partition(partitions.collect())
@@ -142,13 +142,13 @@ pub(crate) async fn add_partitions<C: Caller>(
 
 async fn lanes_of<C: Caller>(
     caller: &C,
-    asked: &AddPartitionsToTxnTopic,
+    requested: &AddPartitionsToTxnTopic,
 ) -> Vec<Result<Lane, ResponseError>> {
-    let topic = match find::by_name(caller, &asked.name).await {
+    let topic = match find::by_name(caller, &requested.name).await {
         Err(error) if error.reason.is_passing() => Err(ResponseError::CoordinatorLoadInProgress),
         Err(error) => Err(refusals::error(&error)),
         // Another region's topic is read-only. This error makes the producer abort the transaction and continue.
-        Ok(topic) if !topic.is_own() || !caller.may_publish(topic.stream().id) => {
+        Ok(topic) if !topic.is_local() || !caller.can_publish(topic.stream().id) => {
             Err(ResponseError::TopicAuthorizationFailed)
         }
         Ok(topic) => Ok(topic),
@@ -156,7 +156,7 @@ async fn lanes_of<C: Caller>(
     let lane = |partition: &i32| {
         topic.as_ref().map_err(|error| *error)?.lane(*partition).ok_or(ResponseError::UnknownTopicOrPartition)
     };
-    asked.partitions.iter().map(lane).collect()
+    requested.partitions.iter().map(lane).collect()
 }
 
 /// Handles AddOffsetsToTxn, which starts a transaction. The group is recorded and authorized later, when the offsets
@@ -166,33 +166,33 @@ pub(crate) async fn add_offsets<C: Caller>(
     version: i16,
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
-    let (id, epoch, knows_fenced) = (request.producer_id, request.producer_epoch, version >= KNOWS_FENCED);
-    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, knows_fenced };
+    let (id, epoch, supports_fenced) = (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
+    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced };
     let added = match group_ids::name_of(&request.group_id) {
-        Ok(_) => producer.ask(session.caller(), Ask::Add(Add::default())).await,
+        Ok(_) => producer.send(session.caller(), Ask::Add(Add::default())).await,
         Err(_) => Err(ResponseError::InvalidGroupId),
     };
-    AddOffsetsToTxnResponse::default().with_error_code(code(&added))
+    AddOffsetsToTxnResponse::default().with_error_code(error_code(&added))
 }
 
 /// Handles EndTxn.
-pub(crate) async fn end<C: Caller>(
+pub(crate) async fn end_txn<C: Caller>(
     session: &Session<C>,
     version: i16,
     request: EndTxnRequest,
 ) -> EndTxnResponse {
-    let (id, epoch, knows_fenced) = (request.producer_id, request.producer_epoch, version >= KNOWS_FENCED);
-    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, knows_fenced };
-    let ended = producer.ask(session.caller(), Ask::Commit(request.committed)).await;
-    EndTxnResponse::default().with_error_code(code(&ended))
+    let (id, epoch, supports_fenced) = (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
+    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced };
+    let result = producer.send(session.caller(), Ask::Commit(request.committed)).await;
+    EndTxnResponse::default().with_error_code(error_code(&result))
 }
 
 /// Returns the lanes in which unfinished transactions have pending offsets for a group.
 ///
 /// # Errors
 /// If the backend is unavailable.
-pub(crate) async fn moving<C: Caller>(caller: &C, group: &str) -> Result<Vec<Lane>, ApiError> {
-    let ask = Some(Ask::MovingGroup(group.to_owned()));
-    let answer = caller.transact(v1::TransactionRequest { ask, ..v1::TransactionRequest::default() }).await?;
-    answer.moving.iter().map(|lane| Ok(Lane::try_from(lane)?)).collect()
+pub(crate) async fn pending_offset_lanes<C: Caller>(caller: &C, group: &str) -> Result<Vec<Lane>, ApiError> {
+    let operation = Some(Ask::MovingGroup(group.to_owned()));
+    let response = caller.transact(v1::TransactionRequest { ask: operation, ..v1::TransactionRequest::default() }).await?;
+    response.moving.iter().map(|lane| Ok(Lane::try_from(lane)?)).collect()
 }

@@ -9,18 +9,18 @@ use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::fake::{FakeBus, FakeCaller};
+use crate::fake::{FakeBackend, FakeCaller};
 
 /// Returns a session whose backend responds with `refusal`, and the requests that the backend receives.
 fn session(refusal: Refusal) -> (Session<FakeCaller>, Arc<Mutex<Vec<v1::TransactionRequest>>>) {
-    let (bus, asked) = (FakeBus::default(), Arc::new(Mutex::new(Vec::new())));
-    bus.stream("orders", 2);
-    let noted = asked.clone();
-    bus.on_transaction(move |request: v1::TransactionRequest| {
-        noted.lock().push(request);
+    let (backend, requests) = (FakeBackend::default(), Arc::new(Mutex::new(Vec::new())));
+    backend.stream("orders", 2);
+    let recorded = requests.clone();
+    backend.on_transaction(move |request: v1::TransactionRequest| {
+        recorded.lock().push(request);
         Ok(v1::TransactionResponse { refusal: refusal.into(), ..v1::TransactionResponse::default() })
     });
-    (Session::new(bus.caller(), Ipv4Addr::LOCALHOST.into(), Arc::default()), asked)
+    (Session::new(backend.caller(), Ipv4Addr::LOCALHOST.into(), Arc::default()), requests)
 }
 
 async fn add(session: &Session<FakeCaller>, topics: &[(&'static str, i32)]) -> Vec<Option<ResponseError>> {
@@ -39,21 +39,21 @@ async fn add(session: &Session<FakeCaller>, topics: &[(&'static str, i32)]) -> V
 }
 
 #[tokio::test]
-async fn all_partitions_are_added_or_none() {
-    let (session, asked) = session(Refusal::Unspecified);
-    let refused = add(&session, &[("orders", 0), ("orders", 2), ("eu.orders", 0), ("odrers", 0)]).await;
+async fn adds_all_partitions_or_none() {
+    let (session, requests) = session(Refusal::Unspecified);
+    let errors = add(&session, &[("orders", 0), ("orders", 2), ("eu.orders", 0), ("odrers", 0)]).await;
     let (unknown, read_only) =
         (ResponseError::UnknownTopicOrPartition, ResponseError::TopicAuthorizationFailed);
-    assert_eq!(refused, [ResponseError::OperationNotAttempted, unknown, read_only, unknown].map(Some));
-    assert!(asked.lock().is_empty());
+    assert_eq!(errors, [ResponseError::OperationNotAttempted, unknown, read_only, unknown].map(Some));
+    assert!(requests.lock().is_empty());
     assert_eq!(add(&session, &[("orders", 0), ("orders", 1)]).await, [None; 2]);
-    assert!(matches!(&asked.lock()[0].ask, Some(Ask::Add(add)) if add.lanes.len() == 2));
+    assert!(matches!(&requests.lock()[0].ask, Some(Ask::Add(add)) if add.lanes.len() == 2));
 }
 
 #[tokio::test]
-async fn a_fenced_producer_is_told_so_in_words_that_its_version_knows() {
+async fn fencing_error_depends_on_request_version() {
     let (session, _) = session(Refusal::Fenced);
     for (version, error) in [(1, ResponseError::InvalidProducerEpoch), (2, ResponseError::ProducerFenced)] {
-        assert_eq!(end(&session, version, EndTxnRequest::default()).await.error_code, error.code());
+        assert_eq!(end_txn(&session, version, EndTxnRequest::default()).await.error_code, error.code());
     }
 }

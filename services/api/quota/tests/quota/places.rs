@@ -2,43 +2,43 @@
 
 use std::sync::Arc;
 
-use meridian_quota::{Places, Seat, places_of};
+use meridian_quota::{ConnectionLimiter, ConnectionPermit, node_connection_limit};
 use proptest::prelude::*;
 
 #[test]
-fn a_connection_has_one_place_until_it_closes_or_there_are_fewer() {
-    let places = Arc::new(Places::default());
-    places.allow(2);
-    let mut connections: [Vec<Seat>; 3] = Default::default();
-    let seated = |connections: &mut [Vec<Seat>; 3]| connections.each_mut().map(|seats| places.seat(seats));
-    assert_eq!(seated(&mut connections), [true, true, false]);
-    assert_eq!((seated(&mut connections), places.open()), ([true, true, false], 2));
-    places.allow(1);
-    assert_eq!((seated(&mut connections), places.open()), ([false, true, false], 1));
+fn holds_permit_until_close_or_lower_limit() {
+    let limiter = Arc::new(ConnectionLimiter::default());
+    limiter.set_limit(2);
+    let mut connections: [Vec<ConnectionPermit>; 3] = Default::default();
+    let admit_all = |connections: &mut [Vec<ConnectionPermit>; 3]| connections.each_mut().map(|permits| limiter.ensure_permit(permits));
+    assert_eq!(admit_all(&mut connections), [true, true, false]);
+    assert_eq!((admit_all(&mut connections), limiter.open()), ([true, true, false], 2));
+    limiter.set_limit(1);
+    assert_eq!((admit_all(&mut connections), limiter.open()), ([false, true, false], 1));
     connections[1].clear();
-    assert_eq!((seated(&mut connections), places.open()), ([true, false, false], 1));
+    assert_eq!((admit_all(&mut connections), limiter.open()), ([true, false, false], 1));
 }
 
 #[test]
-fn seats_of_limits_that_are_gone_are_forgotten() {
-    let mut seats = Vec::new();
+fn drops_permits_of_removed_limits() {
+    let mut permits = Vec::new();
     for _ in 0..10 {
-        let places = Arc::new(Places::default());
-        places.allow(1);
-        assert!(places.seat(&mut seats));
+        let limiter = Arc::new(ConnectionLimiter::default());
+        limiter.set_limit(1);
+        assert!(limiter.ensure_permit(&mut permits));
     }
-    assert_eq!(seats.len(), 1);
+    assert_eq!(permits.len(), 1);
 }
 
 proptest! {
     #[test]
-    fn nodes_keep_as_many_as_the_limit_and_no_fewer(limit in 0..60u64, open in prop::collection::vec(0..30u64, 1..6)) {
-        let all: u64 = open.iter().sum();
-        let parts: Vec<u64> = (0..open.len()).map(|at| places_of(limit, &open, at)).collect();
-        let kept: u64 = parts.iter().zip(&open).map(|(part, open)| *part.min(open)).sum();
-        prop_assert_eq!(kept, all.min(limit));
-        for (part, open) in parts.iter().zip(&open) {
-            prop_assert_eq!(part.saturating_sub(*open), limit.saturating_sub(all));
+    fn nodes_retain_connections_up_to_limit(limit in 0..60u64, open in prop::collection::vec(0..30u64, 1..6)) {
+        let total: u64 = open.iter().sum();
+        let shares: Vec<u64> = (0..open.len()).map(|index| node_connection_limit(limit, &open, index)).collect();
+        let retained: u64 = shares.iter().zip(&open).map(|(share, open)| *share.min(open)).sum();
+        prop_assert_eq!(retained, total.min(limit));
+        for (share, open) in shares.iter().zip(&open) {
+            prop_assert_eq!(share.saturating_sub(*open), limit.saturating_sub(total));
         }
     }
 }

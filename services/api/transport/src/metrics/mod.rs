@@ -20,7 +20,7 @@ pub use table::{MetricRow, Metrics, list_metrics};
 
 impl Metrics {
     /// Counts a rejected request by its reason.
-    pub fn count_refusal(&self, error: &ApiError) {
+    pub fn count_rejection(&self, error: &ApiError) {
         let label = ReasonLabel { reason: error.reason.as_str().to_owned() };
         self.refused_requests.get_or_create(&label).inc();
     }

@@ -238,12 +238,12 @@ fn build_info() -> Family<BuildLabel, Gauge> {
 }
 
 /// Returns bucket bounds that double from `min_seconds` to 131,072 times that.
-fn buckets(shortest: f64) -> impl Iterator<Item = f64> {
-    exponential_buckets(shortest, 2.0, 18)
+fn buckets(min_seconds: f64) -> impl Iterator<Item = f64> {
+    exponential_buckets(min_seconds, 2.0, 18)
 }
 
-fn durations(shortest: f64) -> Histogram {
-    Histogram::new(buckets(shortest))
+fn durations(min_seconds: f64) -> Histogram {
+    Histogram::new(buckets(min_seconds))
 }
 
 /// Adds the `meridian_` prefix, except to Prometheus's standard `process_` metrics.
@@ -282,8 +282,8 @@ impl<L: Labels, M: TypedMetric> Series for Family<L, M> {
 
 fn row<S: Series>(name: &str, help: &'static str) -> MetricRow {
     let kind = S::TYPE.as_str().to_owned();
-    let ending = if kind == "counter" { "_total" } else { "" };
-    MetricRow { name: full_name(name) + ending, kind, labels: S::LABELS, help, renamed: None }
+    let suffix = if kind == "counter" { "_total" } else { "" };
+    MetricRow { name: full_name(name) + suffix, kind, labels: S::LABELS, help, renamed: None }
 }
 
 #[cfg(test)]
@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_as_prometheus_wants_them() {
+    fn names_follow_prometheus_conventions() {
         let rows = list_metrics();
         let names: BTreeSet<&str> = rows.iter().map(|row| row.name.as_str()).collect();
         assert_eq!(names.len(), rows.len(), "each once");
@@ -304,28 +304,28 @@ mod tests {
             for unit in ["_ms", "_millis", "_us_", "_kb", "_percent"] {
                 assert!(!name.contains(unit), "{name}: seconds and bytes");
             }
-            let measures = ["bytes", "seconds"].iter().find(|unit| name.contains(**unit));
-            let bare = name.trim_end_matches("_total");
-            assert!(measures.is_none_or(|unit| bare.ends_with(unit)), "{name}: the unit comes last");
+            let named_unit = ["bytes", "seconds"].iter().find(|unit| name.contains(**unit));
+            let base_name = name.trim_end_matches("_total");
+            assert!(named_unit.is_none_or(|unit| base_name.ends_with(unit)), "{name}: the unit comes last");
         }
         // In OpenMetrics the `_total` suffix is not part of a counter's name.
-        let bare: BTreeSet<&str> = names.iter().map(|name| name.trim_end_matches("_total")).collect();
-        assert_eq!(bare.len(), rows.len());
+        let base_name: BTreeSet<&str> = names.iter().map(|name| name.trim_end_matches("_total")).collect();
+        assert_eq!(base_name.len(), rows.len());
     }
 
     #[test]
-    fn an_exemplar_names_the_trace() {
+    fn exemplar_contains_trace_id() {
         let metrics = Metrics::default();
         let trace = TraceLabel { trace_id: "4bf92f3577b34da6a3ce929d0e0e4736".to_owned() };
         metrics.publish_seconds.observe(0.003, None, None);
         metrics.publish_seconds.observe(0.003, Some(trace), None);
         let line = "meridian_publish_seconds_bucket{le=\"0.0032\"} 2 # {trace_id=\"4bf92f3577b34da6a3ce929d0e0e4736\"} 0.003";
         let text = metrics.encode();
-        assert!(text.lines().any(|there| there.starts_with(line)), "{text}");
+        assert!(text.lines().any(|actual| actual.starts_with(line)), "{text}");
     }
 
     #[test]
-    fn the_rows_are_what_prometheus_reads() {
+    fn table_matches_encoded_metrics() {
         let metrics = Metrics::default();
         metrics.handshakes.get_or_create(&ListenerLabel { listener: "peer" }).set(7);
         metrics.link_stalled_seconds.get_or_create(&SourceLabel { source: "eu".into() }).inc_by(0.5);
@@ -339,14 +339,14 @@ mod tests {
             "# HELP meridian_handshakes Old name of meridian_tls_handshakes.",
             "meridian_handshakes{listener=\"peer\"} 7",
         ] {
-            assert!(text.lines().any(|there| there == line), "{line} is not in\n{text}");
+            assert!(text.lines().any(|actual| actual == line), "{line} is not in\n{text}");
         }
         let rows = list_metrics();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             let name = line.split(['{', ' ']).next().unwrap_or_default();
-            let is_of =
+            let matches_row =
                 |row: &MetricRow| name == row.name || row.kind == "histogram" && name.starts_with(&row.name);
-            assert!(rows.iter().any(is_of), "{line}");
+            assert!(rows.iter().any(matches_row), "{line}");
         }
         let old =
             rows.iter().find(|row| row.name == "meridian_handshakes").and_then(|row| row.renamed.clone());

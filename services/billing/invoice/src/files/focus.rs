@@ -6,12 +6,12 @@ use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, v1};
 
 use super::sheet::Cell::{Number, Text};
-use super::sheet::{Entry, Sheet};
-use crate::line::field;
+use super::sheet::{ShareEntry, Sheet};
+use crate::line::parse_field;
 
-const SERVICE: &str = "Meridian";
+const SERVICE_NAME: &str = "Meridian";
 /// The region of a usage line that sums several regions under one price.
-const GLOBAL: &str = "global";
+const GLOBAL_REGION: &str = "global";
 
 /// Tools for FOCUS versions before 1.3 require `ProviderName` and `PublisherName`. New columns go last, for scripts
 /// that read by position.
@@ -26,18 +26,18 @@ fn midnight(day: Day) -> String {
 }
 
 /// Converts a rate card's unit to FOCUS notation, such as `GiB-Months` or `1000000 Requests`.
-fn unit(ours: &str) -> String {
-    let capital = |word: &str| {
+fn focus_unit(card_unit: &str) -> String {
+    let capitalise = |word: &str| {
         word.char_indices()
-            .map(|(at, c)| if at == 0 { c.to_ascii_uppercase() } else { c })
+            .map(|(index, c)| if index == 0 { c.to_ascii_uppercase() } else { c })
             .collect::<String>()
     };
-    match (ours, ours.split_once('-')) {
-        (_, Some((what, span))) => format!("{}-{}s", capital(what), capital(span)),
+    match (card_unit, card_unit.split_once('-')) {
+        (_, Some((measure, period))) => format!("{}-{}s", capitalise(measure), capitalise(period)),
         ("thousand requests", _) => "1000 Requests".to_owned(),
         ("million requests", _) => "1000000 Requests".to_owned(),
         ("billion requests", _) => "1000000000 Requests".to_owned(),
-        (other, _) => capital(other),
+        (other, _) => capitalise(other),
     }
 }
 
@@ -47,7 +47,7 @@ fn unit_price(amount: &str, quantity: &str) -> Option<String> {
     Some(price.round_dp(20).normalize().to_string())
 }
 
-fn counted_in(meter: Meter) -> &'static str {
+fn consumed_unit(meter: Meter) -> &'static str {
     match meter {
         Meter::Ingress | Meter::Egress | Meter::Transfer => "B",
         Meter::Storage => "B-Seconds",
@@ -57,16 +57,16 @@ fn counted_in(meter: Meter) -> &'static str {
 }
 
 pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
-    let month: Month = field(&invoice.month)?;
+    let month: Month = parse_field(&invoice.month)?;
     let (start, end) = (midnight(month.first_day()), midnight(month.next().first_day()));
-    let issuer = if invoice.issuer.is_empty() { SERVICE } else { &invoice.issuer };
+    let issuer = if invoice.issuer.is_empty() { SERVICE_NAME } else { &invoice.issuer };
     let account = invoice.organisation_id.to_string();
     let name = if invoice.display_name.is_empty() { &invoice.organisation } else { &invoice.display_name };
 
-    Sheet::of(
+    Sheet::build(
         invoice,
         COLUMNS.split(' '),
-        |sheet, Entry { written, line, tenant, counted, quantity, amount }| {
+        |sheet, ShareEntry { wire_line, line, tenant, counted, quantity, amount }| {
             let subject = &line.subject;
             let (category, frequency) = match subject.item {
                 Item::Usage(..) => ("Usage", "Usage-Based"),
@@ -74,23 +74,23 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 Item::Commitment(_) => ("Adjustment", "One-Time"),
                 Item::Credit(_) => ("Credit", "One-Time"),
             };
-            let corrects = matches!(written.kind(), Kind::Adjustment | Kind::Correction);
-            let consumed = subject.meter().filter(|_| line.unit.is_some()).map_or("", counted_in);
-            let price = line.unit.map(|_| {
-                let region = if written.region.is_empty() { "*" } else { &written.region };
-                format!("{}/{}/{region}/{}", invoice.rate_card, written.meter, subject.first)
+            let is_correction = matches!(wire_line.kind(), Kind::Adjustment | Kind::Correction);
+            let consumed = subject.meter().filter(|_| line.unit.is_some()).map_or("", consumed_unit);
+            let sku_price_id = line.unit.map(|_| {
+                let region = if wire_line.region.is_empty() { "*" } else { &wire_line.region };
+                format!("{}/{}/{region}/{}", invoice.rate_card, wire_line.meter, subject.first_day)
             });
-            let (region, per_unit) = match (&subject.item, corrects) {
-                (Item::Usage(_, region), true) => (region.as_deref().unwrap_or(GLOBAL), String::new()),
+            let (region, per_unit) = match (&subject.item, is_correction) {
+                (Item::Usage(_, region), true) => (region.as_deref().unwrap_or(GLOBAL_REGION), String::new()),
                 (Item::Usage(_, region), false) => (
-                    region.as_deref().unwrap_or(GLOBAL),
+                    region.as_deref().unwrap_or(GLOBAL_REGION),
                     unit_price(&amount, &quantity).unwrap_or_else(|| "0".to_owned()),
                 ),
                 _ => ("", String::new()),
             };
             let id = if tenant.id == 0 { String::new() } else { tenant.id.to_string() };
             let tags = (!tenant.labels.is_empty()).then(|| serde_json::json!(tenant.labels).to_string());
-            sheet.row([
+            sheet.write_row([
                 Number(amount.clone()),
                 Text(&account),
                 Text(name),
@@ -98,11 +98,11 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 Text(&end),
                 Text(&start),
                 Text(category),
-                Text(if corrects { "Correction" } else { "" }),
-                Text(&written.description),
+                Text(if is_correction { "Correction" } else { "" }),
+                Text(&wire_line.description),
                 Text(frequency),
-                Text(&midnight(subject.last.next())),
-                Text(&midnight(subject.first)),
+                Text(&midnight(subject.last_day.next())),
+                Text(&midnight(subject.first_day)),
                 Number(counted),
                 Text(consumed),
                 Number(amount.clone()),
@@ -112,22 +112,22 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
                 Text(issuer),
                 Number(amount),
                 Number(quantity),
-                Text(&unit(&written.unit)),
+                Text(&focus_unit(&wire_line.unit)),
                 Text(issuer),
                 Text(issuer),
                 Text(region),
                 Text(region),
                 Text("Integration"),
-                Text(SERVICE),
+                Text(SERVICE_NAME),
                 Text(issuer),
                 Text("Messaging"),
-                Text(&written.meter),
-                Text(&written.meter),
-                Text(&price.unwrap_or_default()),
+                Text(&wire_line.meter),
+                Text(&wire_line.meter),
+                Text(&sku_price_id.unwrap_or_default()),
                 Text(&id),
                 Text(&tenant.name),
                 Text(&tags.unwrap_or_default()),
-                Number(written.number.to_string()),
+                Number(wire_line.number.to_string()),
                 Number(per_unit.clone()),
                 Number(per_unit),
             ])

@@ -16,7 +16,7 @@ use self::statement::Statement;
 
 /// A rendered invoice, ready to be saved or sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File {
+pub struct InvoiceFile {
     /// File name, such as `INV-000001.pdf` or `draft-acme-2026-03.csv`. Contains only letters, digits, `.`, `_` and
     /// `-`.
     pub name: String,
@@ -27,14 +27,14 @@ pub struct File {
 }
 
 /// Renders an invoice. Returns `None` if no format is specified, or if this release cannot read the invoice.
-pub fn render(invoice: &v1::Invoice, format: Format) -> Option<File> {
+pub fn render(invoice: &v1::Invoice, format: Format) -> Option<InvoiceFile> {
     const CSV: &str = "text/csv; charset=utf-8";
-    let (ending, media_type, bytes) = match format {
+    let (extension, media_type, bytes) = match format {
         Format::Unspecified => return None,
         Format::Html => {
-            ("html", "text/html; charset=utf-8", page::write(&Statement::of(invoice).ok()?).into_bytes())
+            ("html", "text/html; charset=utf-8", page::write(&Statement::from_invoice(invoice).ok()?).into_bytes())
         }
-        Format::Pdf => ("pdf", "application/pdf", pdf::write(&Statement::of(invoice).ok()?)),
+        Format::Pdf => ("pdf", "application/pdf", pdf::write(&Statement::from_invoice(invoice).ok()?)),
         Format::Csv => ("csv", CSV, sheet::write(invoice).ok()?),
         Format::Focus => ("focus.csv", CSV, focus::write(invoice).ok()?),
     };
@@ -43,5 +43,5 @@ pub fn render(invoice: &v1::Invoice, format: Format) -> Option<File> {
         number => number.to_owned(),
     };
     let stem = stem.replace(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c), "_");
-    Some(File { name: format!("{stem}.{ending}"), media_type, bytes: bytes.into() })
+    Some(InvoiceFile { name: format!("{stem}.{extension}"), media_type, bytes: bytes.into() })
 }

@@ -31,9 +31,9 @@ footer { margin-top: 2rem; font-size: .85rem }
 "#;
 
 /// Displays a string with HTML special characters escaped.
-struct Text<'a>(&'a str);
+struct Escaped<'a>(&'a str);
 
-impl fmt::Display for Text<'_> {
+impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.chars().try_for_each(|c| match c {
             '&' => f.write_str("&amp;"),
@@ -47,42 +47,42 @@ impl fmt::Display for Text<'_> {
 }
 
 pub(super) fn write(statement: &Statement) -> String {
-    let title = Text(&statement.title);
+    let title = Escaped(&statement.title);
     let mut page = format!("{HEAD}<title>{title}</title>\n</head>\n<body>\n<main>\n<h1>{title}</h1>\n<dl>\n");
-    for (name, value) in &statement.facts {
-        page += &format!("<dt>{name}</dt><dd>{}</dd>\n", Text(value));
+    for (name, value) in &statement.details {
+        page += &format!("<dt>{name}</dt><dd>{}</dd>\n", Escaped(value));
     }
     page += "</dl>\n";
-    for one in &statement.tables {
-        page += &table(one, statement);
+    for section in &statement.tables {
+        page += &render_table(section, statement);
     }
     page += "</main>\n<footer>\n";
     for note in &statement.notes {
-        page += &format!("<p>{}</p>\n", Text(note));
+        page += &format!("<p>{}</p>\n", Escaped(note));
     }
     page + "</footer>\n</body>\n</html>\n"
 }
 
-fn table(table: &Table, statement: &Statement) -> String {
+fn render_table(table: &Table, statement: &Statement) -> String {
     let numbered = table.rows.iter().any(|row| !row.number.is_empty());
     let (span, quantity) =
         if numbered { (2, "<th scope=\"col\" class=\"figure\">Quantity</th>") } else { (1, "") };
     let row = |row: &Row| {
-        let steps: String = row.steps.iter().map(|step| format!("<small>{}</small>", Text(step))).collect();
-        let mut cells = format!("<td>{}{steps}</td>", Text(&row.text));
+        let steps: String = row.steps.iter().map(|step| format!("<small>{}</small>", Escaped(step))).collect();
+        let mut cells = format!("<td>{}{steps}</td>", Escaped(&row.text));
         if numbered {
-            let (number, quantity) = (Text(&row.number), Text(&row.quantity));
+            let (number, quantity) = (Escaped(&row.number), Escaped(&row.quantity));
             cells = format!("<td class=\"number\">{number}</td>{cells}<td class=\"figure\">{quantity}</td>");
         }
-        format!("<tr>{cells}<td class=\"figure\">{}</td></tr>\n", Text(&row.amount))
+        format!("<tr>{cells}<td class=\"figure\">{}</td></tr>\n", Escaped(&row.amount))
     };
     format!(
         "<table>\n<thead><tr><th scope=\"col\" colspan=\"{span}\">{}</th>{quantity}<th scope=\"col\" class=\"figure\">{}</th></tr></thead>\n\
          <tbody>\n{}<tr class=\"total\"><th scope=\"row\" colspan=\"{}\">Total</th><th class=\"figure\">{}</th></tr>\n</tbody>\n</table>\n",
-        Text(&table.heading),
+        Escaped(&table.heading),
         statement.currency,
         table.rows.iter().map(row).collect::<String>(),
         2 * span - 1,
-        Text(&statement.total),
+        Escaped(&statement.total),
     )
 }

@@ -9,20 +9,20 @@ use super::pdf_font::{self, EmbeddedFont};
 use super::statement::{Row, Statement, Table};
 
 /// The page size in points. Coordinates start at the lower left corner.
-const PAGE: (f32, f32) = (595.0, 842.0);
+const PAGE_SIZE: (f32, f32) = (595.0, 842.0);
 const LEFT: f32 = 56.0;
-const RIGHT: f32 = PAGE.0 - 56.0;
-const TOP: f32 = PAGE.1 - 56.0;
+const RIGHT: f32 = PAGE_SIZE.0 - 56.0;
+const TOP: f32 = PAGE_SIZE.1 - 56.0;
 const BOTTOM: f32 = 64.0;
 /// The left edges of the table columns. Amounts are right-aligned.
-const TEXT: f32 = LEFT + 22.0;
-const QUANTITY: f32 = 335.0;
-const AMOUNT: f32 = 455.0;
+const TEXT_X: f32 = LEFT + 22.0;
+const QUANTITY_X: f32 = 335.0;
+const AMOUNT_X: f32 = 455.0;
 
 const FONTS: [&[u8]; 2] = [b"Helvetica", b"Helvetica-Bold"];
 
 /// The Windows-1252 characters from 0x80, where Latin-1 has control codes. A space marks an unassigned byte.
-const UPPER: &str = "€ ‚ƒ„…†‡ˆ‰Š‹Œ Ž  ‘’“”•–—˜™š›œ žŸ";
+const WIN_ANSI_HIGH: &str = "€ ‚ƒ„…†‡ˆ‰Š‹Œ Ž  ‘’“”•–—˜™š›œ žŸ";
 
 #[derive(Clone, Copy)]
 struct Style {
@@ -60,16 +60,16 @@ impl Style {
     }
 
     /// Wraps `text` to `max_width`, breaking between words, or inside a word that is too long.
-    fn wrap(self, mut text: &str, room: f32) -> Vec<String> {
+    fn wrap(self, mut text: &str, max_width: f32) -> Vec<String> {
         let mut lines = Vec::new();
         while let Some(first) = text.chars().next() {
             let mut width = 0.0;
-            let over = text.char_indices().find(|(_, c)| {
+            let overflow = text.char_indices().find(|(_, c)| {
                 width += self.width([*c]);
-                width > room
+                width > max_width
             });
-            let end = over.map_or(text.len(), |(over, c)| {
-                text[..over + c.len_utf8()].rfind(' ').unwrap_or(over).max(first.len_utf8())
+            let end = overflow.map_or(text.len(), |(overflow, c)| {
+                text[..overflow + c.len_utf8()].rfind(' ').unwrap_or(overflow).max(first.len_utf8())
             });
             lines.push(text[..end].to_owned());
             text = text[end..].trim_ascii_start();
@@ -82,22 +82,22 @@ impl Style {
 fn win_ansi(c: char) -> Option<u8> {
     match c {
         ' '..='~' | '\u{a0}'..='\u{ff}' => Some(c as u8),
-        _ => UPPER.chars().position(|known| known == c).map(|place| 0x80 + place as u8),
+        _ => WIN_ANSI_HIGH.chars().position(|candidate| candidate == c).map(|index| 0x80 + index as u8),
     }
 }
 
 /// Lays out text top to bottom, starting new pages as needed.
-struct Paper {
-    full: Vec<Content>,
+struct PageWriter {
+    finished_pages: Vec<Content>,
     page: Content,
     /// The baseline of the last printed line.
     y: f32,
     /// Whether any character was written as its code point.
-    coded: bool,
+    has_escapes: bool,
     font: EmbeddedFont,
 }
 
-impl Paper {
+impl PageWriter {
     /// Replaces characters that neither font has with their code points.
     fn printable(&mut self, text: &str) -> String {
         let mut printable = String::new();
@@ -106,7 +106,7 @@ impl Paper {
                 '\t' | '\n' | '\r' => printable.push(' '),
                 c if win_ansi(c).is_some() || pdf_font::glyph(c).is_some() => printable.push(c),
                 c => {
-                    self.coded = true;
+                    self.has_escapes = true;
                     printable += &format!("[U+{:04X}]", u32::from(c));
                 }
             }
@@ -115,10 +115,10 @@ impl Paper {
     }
 
     /// Starts a new page if less than `height` remains. Returns whether it did.
-    fn make_room(&mut self, height: f32) -> bool {
+    fn ensure_space(&mut self, height: f32) -> bool {
         let full = self.y - height < BOTTOM;
         if full {
-            self.full.push(std::mem::replace(&mut self.page, Content::new()));
+            self.finished_pages.push(std::mem::replace(&mut self.page, Content::new()));
             self.y = TOP;
         }
         full
@@ -133,24 +133,24 @@ impl Paper {
             .map(|&(text, left, right, style)| style.wrap(&self.printable(text), right - left))
             .collect();
         for line in 0..wrapped.iter().map(Vec::len).max().unwrap_or(0).max(1) {
-            self.make_room(style.height());
+            self.ensure_space(style.height());
             self.y -= style.height();
             for (lines, &(_, left, _, style)) in wrapped.iter().zip(columns) {
                 if let Some(text) = lines.get(line) {
-                    show(&mut self.page, &mut self.font, text, left, self.y, style);
+                    draw_text(&mut self.page, &mut self.font, text, left, self.y, style);
                 }
             }
             if line == 0 && !amount.is_empty() {
                 // Amounts are never wrapped, so shrink one that is too wide.
                 let text = self.printable(amount);
                 let width = |style: Style| style.width(text.chars());
-                let style = Style { size: style.size * ((RIGHT - AMOUNT) / width(style)).min(1.0), ..style };
-                show(&mut self.page, &mut self.font, &text, RIGHT - width(style), self.y, style);
+                let style = Style { size: style.size * ((RIGHT - AMOUNT_X) / width(style)).min(1.0), ..style };
+                draw_text(&mut self.page, &mut self.font, &text, RIGHT - width(style), self.y, style);
             }
         }
     }
 
-    fn rule(&mut self, gray: f32) {
+    fn draw_rule(&mut self, gray: f32) {
         self.y -= 5.0;
         self.page
             .set_stroke_gray(gray)
@@ -160,39 +160,39 @@ impl Paper {
             .stroke();
     }
 
-    fn heading(&mut self, table: &Table, statement: &Statement) {
-        self.print(&[(&table.heading, LEFT, AMOUNT, BOLD)], statement.currency.code());
-        self.rule(0.0);
+    fn print_heading(&mut self, table: &Table, statement: &Statement) {
+        self.print(&[(&table.heading, LEFT, AMOUNT_X, BOLD)], statement.currency.code());
+        self.draw_rule(0.0);
     }
 
-    fn table(&mut self, table: &Table, statement: &Statement) {
+    fn print_table(&mut self, table: &Table, statement: &Statement) {
         self.y -= 18.0;
-        self.make_room(6.0 * PLAIN.height());
-        self.heading(table, statement);
+        self.ensure_space(6.0 * PLAIN.height());
+        self.print_heading(table, statement);
         for Row { number, text, steps, quantity, amount } in &table.rows {
             // Reserve space for the total too, so that it is never alone on a page.
-            if self.make_room(3.0 * PLAIN.height() + steps.len().min(8) as f32 * SMALL.height()) {
-                self.heading(table, statement);
+            if self.ensure_space(3.0 * PLAIN.height() + steps.len().min(8) as f32 * SMALL.height()) {
+                self.print_heading(table, statement);
             }
-            let (left, right) = if number.is_empty() { (LEFT, AMOUNT - 8.0) } else { (TEXT, QUANTITY - 8.0) };
+            let (left, right) = if number.is_empty() { (LEFT, AMOUNT_X - 8.0) } else { (TEXT_X, QUANTITY_X - 8.0) };
             self.print(
                 &[
                     (text, left, right, PLAIN),
-                    (number, LEFT, TEXT, FAINT),
-                    (quantity, QUANTITY, AMOUNT, PLAIN),
+                    (number, LEFT, TEXT_X, FAINT),
+                    (quantity, QUANTITY_X, AMOUNT_X, PLAIN),
                 ],
                 amount,
             );
             for step in steps {
-                self.print(&[(step, TEXT, AMOUNT, SMALL)], "");
+                self.print(&[(step, TEXT_X, AMOUNT_X, SMALL)], "");
             }
-            self.rule(0.85);
+            self.draw_rule(0.85);
         }
-        self.print(&[("Total", LEFT, AMOUNT, BOLD)], &statement.total);
+        self.print(&[("Total", LEFT, AMOUNT_X, BOLD)], &statement.total);
     }
 }
 
-fn show(page: &mut Content, embedded: &mut EmbeddedFont, text: &str, x: f32, y: f32, style: Style) {
+fn draw_text(page: &mut Content, embedded: &mut EmbeddedFont, text: &str, x: f32, y: f32, style: Style) {
     let (font, bytes) = match text.chars().map(win_ansi).collect::<Option<Vec<u8>>>() {
         Some(bytes) => (Name(FONTS[usize::from(style.bold)]), bytes),
         None => (pdf_font::NAME, embedded.encode(text)),
@@ -206,31 +206,31 @@ fn show(page: &mut Content, embedded: &mut EmbeddedFont, text: &str, x: f32, y: 
 }
 
 fn lay_out(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
-    let mut paper =
-        Paper { full: Vec::new(), page: Content::new(), y: TOP, coded: false, font: EmbeddedFont::default() };
-    paper.print(&[(&statement.title, LEFT, RIGHT, TITLE)], "");
-    paper.y -= 12.0;
-    for (name, value) in &statement.facts {
-        paper.print(&[(value, LEFT + 64.0, RIGHT, PLAIN), (name, LEFT, LEFT + 64.0, FAINT)], "");
+    let mut writer =
+        PageWriter { finished_pages: Vec::new(), page: Content::new(), y: TOP, has_escapes: false, font: EmbeddedFont::default() };
+    writer.print(&[(&statement.title, LEFT, RIGHT, TITLE)], "");
+    writer.y -= 12.0;
+    for (name, value) in &statement.details {
+        writer.print(&[(value, LEFT + 64.0, RIGHT, PLAIN), (name, LEFT, LEFT + 64.0, FAINT)], "");
     }
     for table in &statement.tables {
-        paper.table(table, statement);
+        writer.print_table(table, statement);
     }
-    paper.y -= 18.0;
-    let coded = "[U+…] is the Unicode code point of a character that this font cannot display. The HTML version of \
+    writer.y -= 18.0;
+    let escape_note = "[U+…] is the Unicode code point of a character that this font cannot display. The HTML version of \
      the invoice shows the character.";
-    for note in statement.notes.iter().map(String::as_str).chain(paper.coded.then_some(coded)) {
-        paper.print(&[(note, LEFT, RIGHT, SMALL)], "");
+    for note in statement.notes.iter().map(String::as_str).chain(writer.has_escapes.then_some(escape_note)) {
+        writer.print(&[(note, LEFT, RIGHT, SMALL)], "");
     }
 
-    let title = paper.printable(&statement.title);
-    let mut pages = paper.full;
-    pages.push(paper.page);
+    let title = writer.printable(&statement.title);
+    let mut pages = writer.finished_pages;
+    pages.push(writer.page);
     let count = pages.len();
     for (number, page) in (1..).zip(&mut pages) {
-        show(page, &mut paper.font, &format!("{title}, page {number} of {count}"), LEFT, 36.0, SMALL);
+        draw_text(page, &mut writer.font, &format!("{title}, page {number} of {count}"), LEFT, 36.0, SMALL);
     }
-    (pages, paper.font)
+    (pages, writer.font)
 }
 
 pub(super) fn write(statement: &Statement) -> Vec<u8> {
@@ -248,7 +248,7 @@ pub(super) fn write(statement: &Statement) -> Vec<u8> {
         let (id, stream) = (next.bump(), next.bump());
         pdf.stream(stream, &content.finish());
         let mut page = pdf.page(id);
-        page.parent(tree).media_box(Rect::new(0.0, 0.0, PAGE.0, PAGE.1)).contents(stream);
+        page.parent(tree).media_box(Rect::new(0.0, 0.0, PAGE_SIZE.0, PAGE_SIZE.1)).contents(stream);
         page.resources().fonts().pair(Name(FONTS[0]), plain).pair(Name(FONTS[1]), bold).pairs(embedded);
         pages.push(id);
     }

@@ -26,7 +26,7 @@ fn offset_at(offset: usize) -> usize {
 }
 
 /// Returns the offset of a TrueType table in the font file.
-fn table(tag: &[u8; 4]) -> usize {
+fn table_offset(tag: &[u8; 4]) -> usize {
     let mut records = (0..usize::from(u16_at(4))).map(|index| 12 + 16 * index);
     offset_at(records.find(|record| FILE[*record..].starts_with(tag)).expect("the font has this table") + 8)
 }
@@ -34,7 +34,7 @@ fn table(tag: &[u8; 4]) -> usize {
 /// The glyph of a character, from the first `cmap` subtable, which has format 4.
 pub(super) fn glyph(character: char) -> Option<u16> {
     let code = u16::try_from(u32::from(character)).ok()?;
-    let cmap = table(b"cmap");
+    let cmap = table_offset(b"cmap");
     let subtable = cmap + offset_at(cmap + 8);
     let array_bytes = usize::from(u16_at(subtable + 6));
     let end = (subtable + 14..).step_by(2).take(array_bytes / 2).find(|end| u16_at(*end) >= code)?;
@@ -49,8 +49,8 @@ pub(super) fn glyph(character: char) -> Option<u16> {
 
 /// The advance of a glyph, in thousandths of the font size.
 pub(super) fn width(glyph: u16) -> f32 {
-    let last_metric = u16_at(table(b"hhea") + 34) - 1;
-    f32::from(u16_at(table(b"hmtx") + 4 * usize::from(glyph.min(last_metric)))) * 1000.0 / UNITS_PER_EM
+    let last_metric = u16_at(table_offset(b"hhea") + 34) - 1;
+    f32::from(u16_at(table_offset(b"hmtx") + 4 * usize::from(glyph.min(last_metric)))) * 1000.0 / UNITS_PER_EM
 }
 
 /// The glyphs that one document uses.

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use meridian_rating::Currency;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::line::{Line, field};
+use crate::line::{Line, parse_field};
 
 /// The maximum number of label columns. The labels used by the most tenants are chosen.
-const LABELS: usize = 100;
+const MAX_LABEL_COLUMNS: usize = 100;
 
 /// The value of a CSV cell.
 pub(super) enum Cell<'a> {
@@ -19,8 +19,8 @@ pub(super) enum Cell<'a> {
 }
 
 /// A tenant's share of a line.
-pub(super) struct Entry<'a> {
-    pub(super) written: &'a v1::InvoiceLine,
+pub(super) struct ShareEntry<'a> {
+    pub(super) wire_line: &'a v1::InvoiceLine,
     pub(super) line: &'a Line,
     pub(super) tenant: &'a v1::InvoiceTenant,
     pub(super) counted: String,
@@ -30,13 +30,13 @@ pub(super) struct Entry<'a> {
 
 pub(super) struct Sheet(csv::Writer<Vec<u8>>);
 
-fn unwritten(error: impl std::fmt::Display) -> ApiError {
+fn csv_error(error: impl std::fmt::Display) -> ApiError {
     ApiError::new(Reason::Internal, format!("cannot write CSV: {error}"))
 }
 
 impl Sheet {
-    pub(super) fn row<'a>(&mut self, cells: impl IntoIterator<Item = Cell<'a>>) -> Result<(), ApiError> {
-        let written = |cell| match cell {
+    pub(super) fn write_row<'a>(&mut self, cells: impl IntoIterator<Item = Cell<'a>>) -> Result<(), ApiError> {
+        let escape = |cell| match cell {
             Cell::Text(text)
                 if text.trim_start_matches(' ').starts_with(['=', '+', '-', '@', '\t', '\r', '\n']) =>
             {
@@ -45,36 +45,36 @@ impl Sheet {
             Cell::Text(text) => text.to_owned(),
             Cell::Number(number) => number,
         };
-        self.0.write_record(cells.into_iter().map(written)).map_err(unwritten)
+        self.0.write_record(cells.into_iter().map(escape)).map_err(csv_error)
     }
 
     /// Builds a CSV file with the given header, calling `row` for each tenant share.
-    pub(super) fn of<'a>(
+    pub(super) fn build<'a>(
         invoice: &v1::Invoice,
         columns: impl IntoIterator<Item = &'a str>,
-        mut row: impl FnMut(&mut Self, Entry) -> Result<(), ApiError>,
+        mut row: impl FnMut(&mut Self, ShareEntry) -> Result<(), ApiError>,
     ) -> Result<Vec<u8>, ApiError> {
         let mut builder = csv::WriterBuilder::new();
         builder.terminator(csv::Terminator::CRLF);
         let mut sheet = Self(builder.from_writer(Vec::new()));
-        sheet.row(columns.into_iter().map(Cell::Text))?;
-        let currency: Currency = field(&invoice.currency)?;
+        sheet.write_row(columns.into_iter().map(Cell::Text))?;
+        let currency: Currency = parse_field(&invoice.currency)?;
         let tenants: BTreeMap<u32, _> = invoice.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
-        let nobody = v1::InvoiceTenant::default();
-        for (written, line) in invoice.lines.iter().zip(&Line::read_all(invoice)?) {
+        let unknown_tenant = v1::InvoiceTenant::default();
+        for (wire_line, line) in invoice.lines.iter().zip(&Line::read_all(invoice)?) {
             for (tenant, share) in &line.shares {
-                let entry = Entry {
-                    written,
+                let entry = ShareEntry {
+                    wire_line,
                     line,
-                    tenant: tenants.get(&tenant.0).copied().unwrap_or(&nobody),
+                    tenant: tenants.get(&tenant.0).copied().unwrap_or(&unknown_tenant),
                     counted: line.unit.map(|_| share.counted.to_string()).unwrap_or_default(),
                     quantity: line.quantity(share.counted),
-                    amount: currency.write(share.amount),
+                    amount: currency.format(share.amount),
                 };
                 row(&mut sheet, entry)?;
             }
         }
-        sheet.0.into_inner().map_err(unwritten)
+        sheet.0.into_inner().map_err(csv_error)
     }
 }
 
@@ -85,14 +85,14 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
     }
     let mut keys: Vec<&str> = counts.keys().copied().collect();
     keys.sort_by_key(|key| Reverse(counts[key]));
-    keys.truncate(LABELS);
+    keys.truncate(MAX_LABEL_COLUMNS);
     keys.sort_unstable();
 
-    let fixed = "invoice,organisation,month,line,kind,description,meter,region,first_day,last_day,tenant,quantity,unit,counted,amount,currency";
+    let fixed_columns = "invoice,organisation,month,line,kind,description,meter,region,first_day,last_day,tenant,quantity,unit,counted,amount,currency";
     let labels: Vec<String> = keys.iter().map(|key| format!("label:{key}")).collect();
-    Sheet::of(invoice, fixed.split(',').chain(labels.iter().map(String::as_str)), |sheet, entry| {
+    Sheet::build(invoice, fixed_columns.split(',').chain(labels.iter().map(String::as_str)), |sheet, entry| {
         use Cell::{Number, Text};
-        let Entry { written: line, tenant, .. } = entry;
+        let ShareEntry { wire_line: line, tenant, .. } = entry;
         let kind = line.kind().as_str_name().trim_start_matches("KIND_").to_lowercase();
         let cells = [
             Text(&invoice.number),
@@ -113,6 +113,6 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
             Text(&invoice.currency),
         ];
         let label = |key: &&str| Text(tenant.labels.get(*key).map_or("", String::as_str));
-        sheet.row(cells.into_iter().chain(keys.iter().map(label)))
+        sheet.write_row(cells.into_iter().chain(keys.iter().map(label)))
     })
 }

@@ -7,11 +7,11 @@ use meridian_rating::{Amount, Currency, Day};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::line::{amount, field};
+use crate::line::{amount, parse_field};
 
 pub(super) struct Statement {
     pub(super) title: String,
-    pub(super) facts: Vec<(&'static str, String)>,
+    pub(super) details: Vec<(&'static str, String)>,
     pub(super) currency: Currency,
     pub(super) total: String,
     /// The invoice lines, then the cost by project and by each other label. Every table sums to the total.
@@ -34,23 +34,23 @@ pub(super) struct Row {
 }
 
 impl Statement {
-    pub(super) fn of(invoice: &v1::Invoice) -> Result<Self, ApiError> {
-        let currency = field(&invoice.currency)?;
+    pub(super) fn from_invoice(invoice: &v1::Invoice) -> Result<Self, ApiError> {
+        let currency = parse_field(&invoice.currency)?;
         let title = match (invoice.kind(), invoice.number.as_str()) {
             (v1::invoice::Kind::CreditNote, number) => format!("Credit note {number}"),
             (_, "") => "Draft invoice".to_owned(),
             (_, number) => format!("Invoice {number}"),
         };
-        let to = match invoice.display_name.as_str() {
+        let recipient = match invoice.display_name.as_str() {
             name if name.is_empty() || name == invoice.organisation => invoice.organisation.clone(),
             name => format!("{name} ({})", invoice.organisation),
         };
-        let sealed = (invoice.sealed_at_ms > 0).then(|| Day::of(Timestamp(invoice.sealed_at_ms)).to_string());
-        let facts = [
+        let seal_date = (invoice.sealed_at_ms > 0).then(|| Day::of(Timestamp(invoice.sealed_at_ms)).to_string());
+        let details = [
             ("From", invoice.issuer.clone()),
-            ("To", to),
+            ("To", recipient),
             ("Month", invoice.month.clone()),
-            ("Date", sealed.unwrap_or_default()),
+            ("Date", seal_date.unwrap_or_default()),
             ("Corrects", invoice.corrects.clone()),
             ("Reason", invoice.reason.clone()),
             ("Rate card", format!("{}, version {}", invoice.rate_card, invoice.rate_card_version)),
@@ -66,7 +66,7 @@ impl Statement {
         };
         let mut tables =
             vec![Table { heading: "Lines".to_owned(), rows: invoice.lines.iter().map(row).collect() }];
-        tables.extend(by_labels(invoice, currency)?);
+        tables.extend(label_tables(invoice, currency)?);
 
         let mut notes = vec![
             "Days are in UTC. Each line is rounded once, half to even. Taxes are not computed.".to_owned(),
@@ -91,12 +91,12 @@ impl Statement {
                 )
             }
         });
-        let facts = facts.into_iter().filter(|(_, value)| !value.is_empty()).collect();
-        Ok(Self { title, facts, currency, total: invoice.total.clone(), tables, notes })
+        let details = details.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+        Ok(Self { title, details, currency, total: invoice.total.clone(), tables, notes })
     }
 }
 
-fn by_labels(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<Table>, ApiError> {
+fn label_tables(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<Table>, ApiError> {
     let total = amount(currency, &invoice.total)?;
     let mut keys: BTreeMap<(bool, &str), BTreeMap<&str, Amount>> = BTreeMap::new();
     for tenant in &invoice.tenants {
@@ -106,13 +106,13 @@ fn by_labels(invoice: &v1::Invoice, currency: Currency) -> Result<Vec<Table>, Ap
         }
     }
     let table = |((_, key), values): ((bool, &str), BTreeMap<&str, Amount>)| {
-        let rest = total - values.values().copied().sum();
+        let unlabelled = total - values.values().copied().sum();
         let mut values = Vec::from_iter(values);
         values.sort_by_key(|(_, amount)| Reverse(*amount));
-        values.extend((rest != Amount::ZERO).then_some(("(none)", rest)));
+        values.extend((unlabelled != Amount::ZERO).then_some(("(none)", unlabelled)));
         let row = |(value, amount): (&str, Amount)| Row {
             text: value.to_owned(),
-            amount: currency.write(amount),
+            amount: currency.format(amount),
             ..Row::default()
         };
         Table { heading: format!("Cost by {key}"), rows: values.into_iter().map(row).collect() }

@@ -1,25 +1,25 @@
 //! Tests cost breakdowns and budgets.
 
-use meridian_invoice::{cost, standing};
+use meridian_invoice::{cost, budget_status};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::world::{CENTS, EU, LAB, SEARCH, SHOP, World, busy, cents, month, organisation, time};
+use crate::world::{CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, cents, month, organisation, day_start};
 
-fn ask(world: &World, of: &str, by: &str) -> Result<v1::GetCostResponse, ApiError> {
-    cost(&world.books, &v1::GetCostRequest { by: by.to_owned(), ..Default::default() }, month(of), &|_| true)
+fn query_cost(cluster: &TestCluster, month_name: &str, by: &str) -> Result<v1::GetCostResponse, ApiError> {
+    cost_report(&cluster.ledger, &v1::GetCostRequest { by: by.to_owned(), ..Default::default() }, month(month_name), &|_| true)
 }
 
-fn rows(answer: &v1::GetCostResponse) -> String {
-    Vec::from_iter(answer.rows.iter().map(|row| format!("{}={}", row.key, row.amount))).join(" ")
+fn format_rows(response: &v1::GetCostResponse) -> String {
+    Vec::from_iter(response.rows.iter().map(|row| format!("{}={}", row.key, row.amount))).join(" ")
 }
 
 #[test]
-fn cost_goes_to_who_caused_it() {
-    let mut world = World::new(CENTS);
-    world.put(organisation(1, "acme", "list", &[SHOP, SEARCH, LAB]));
-    world.on("01-09").requests(SHOP, 100).report(EU, time("01-09"), 21, 20);
-    world.on("01-10").requests(LAB, 400).publish(SEARCH, 3);
+fn attributes_cost_by_each_dimension() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, SEARCH, LAB]));
+    cluster.advance_to("01-09").requests(SHOP, 100).report(EU, day_start("01-09"), 21, 20);
+    cluster.advance_to("01-10").requests(LAB, 400).publish(SEARCH, 3);
     for (by, expected) in [
         ("", "acme=5.23"),
         ("tenant", "lab=4.00 shop=1.20 search=0.03"),
@@ -31,109 +31,109 @@ fn cost_goes_to_who_caused_it() {
         ("stream", "lab/a=4.00 shop/a=1.00 shop/b=0.20 search/a=0.03"),
         ("principal", "key:ann=5.00 key:bob=0.20 =0.03"),
     ] {
-        assert_eq!(rows(&ask(&world, "01", by).unwrap()), expected);
+        assert_eq!(format_rows(&query_cost(&cluster, "01", by).unwrap()), expected);
     }
-    let error = ask(&world, "01", "taem").unwrap_err();
+    let error = query_cost(&cluster, "01", "taem").unwrap_err();
     assert!(error.message.ends_with("or by a label: cost-centre, project, team"), "{error}");
-    assert!(ask(&world, "01", "team,day").unwrap_err().message.contains("more than one dimension"));
+    assert!(query_cost(&cluster, "01", "team,day").unwrap_err().message.contains("more than one dimension"));
 }
 
 #[test]
-fn what_came_after_a_seal_is_named_with_its_amount() {
-    let mut world = World::new(CENTS);
-    world.on("01-09").requests(SHOP, 100).seal(1, "01");
-    assert_eq!(ask(&world, "01", "").unwrap().left_out, [""; 0]);
-    let answer = ask(world.on("01-10").requests(SHOP, 25), "01", "").unwrap();
-    let said = "acme: 0.25 USD of late usage for sealed month 2026-01";
-    assert_eq!(rows(&answer), "acme=1.00");
-    assert_eq!(answer.left_out, [format!("{said} will be billed on the next invoice")]);
-    world.on("03-01").seal(1, "02");
+fn reports_amount_recorded_after_seal() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
+    assert_eq!(query_cost(&cluster, "01", "").unwrap().left_out, [""; 0]);
+    let response = query_cost(cluster.advance_to("01-10").requests(SHOP, 25), "01", "").unwrap();
+    let prefix = "acme: 0.25 USD of late usage for sealed month 2026-01";
+    assert_eq!(format_rows(&response), "acme=1.00");
+    assert_eq!(response.left_out, [format!("{prefix} will be billed on the next invoice")]);
+    cluster.advance_to("03-01").seal(1, "02");
     assert_eq!(
-        ask(&world, "01", "").unwrap().left_out,
-        [format!("{said} is billed on INV-000002 for 2026-02")]
+        query_cost(&cluster, "01", "").unwrap().left_out,
+        [format!("{prefix} is billed on INV-000002 for 2026-02")]
     );
 }
 
 #[test]
-fn streams_and_principals_of_days_that_are_nobodys_are_not_named() {
-    let mut world = World::new(CENTS);
-    world.on("01-05").report(EU, time("01-05"), 41, 9);
-    world.on("01-09").put(organisation(1, "acme", "list", &[SHOP, LAB]));
-    world.requests(LAB, 100).requests(SHOP, 5);
-    assert_eq!(rows(&ask(&world, "01", "stream").unwrap()), "=1.00 shop/a=0.05");
-    assert_eq!(rows(&ask(&world, "01", "principal").unwrap()), "=1.00 key:ann=0.05");
+fn hides_streams_and_principals_of_unowned_days() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("01-05").report(EU, day_start("01-05"), 41, 9);
+    cluster.advance_to("01-09").put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
+    cluster.requests(LAB, 100).requests(SHOP, 5);
+    assert_eq!(format_rows(&query_cost(&cluster, "01", "stream").unwrap()), "=1.00 shop/a=0.05");
+    assert_eq!(format_rows(&query_cost(&cluster, "01", "principal").unwrap()), "=1.00 key:ann=0.05");
 }
 
 #[test]
-fn there_is_no_forecast_before_a_day_of_the_month_is_metered() {
-    let mut world = World::new(CENTS);
-    world.on("04-01").requests(SHOP, 100);
-    let forecast = |now| standing(&world.books, 1, &v1::Budget::default(), Timestamp(now)).forecast;
-    assert_eq!([forecast(time("04-02").0 - 1), forecast(time("04-02").0)], ["", "30.00"]);
+fn forecast_needs_one_metered_day() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("04-01").requests(SHOP, 100);
+    let forecast = |now| budget_status(&cluster.ledger, 1, &v1::Budget::default(), Timestamp(now)).forecast;
+    assert_eq!([forecast(day_start("04-02").0 - 1), forecast(day_start("04-02").0)], ["", "30.00"]);
 }
 
 #[test]
-fn every_split_sums_to_invoices_less_their_notes() {
-    let (mut world, february) = busy();
-    world.credit(&february.number, 0, "1.01", "outage").unwrap();
-    world.on("03-09").requests(SHOP, 77);
-    let january = cents(&ask(&world, "01", "").unwrap().totals["EUR"]);
-    for (of, total) in
-        [("01", january), ("02", cents(&february.total) - 101), ("03", cents(&world.draft(1, "03").total))]
+fn breakdowns_sum_to_invoices_minus_credit_notes() {
+    let (mut cluster, february) = busy_cluster();
+    cluster.credit(&february.number, 0, "1.01", "outage").unwrap();
+    cluster.advance_to("03-09").requests(SHOP, 77);
+    let january = cents(&query_cost(&cluster, "01", "").unwrap().totals["EUR"]);
+    for (month_name, total) in
+        [("01", january), ("02", cents(&february.total) - 101), ("03", cents(&cluster.draft(1, "03").total))]
     {
         for by in "organisation tenant stream region principal meter day project team".split(' ') {
-            let answer = ask(&world, of, by).unwrap();
-            let sum: i64 = answer.rows.iter().map(|row| cents(&row.amount)).sum();
+            let response = query_cost(&cluster, month_name, by).unwrap();
+            let sum: i64 = response.rows.iter().map(|row| cents(&row.amount)).sum();
             assert_eq!(
-                (sum, cents(&answer.totals["EUR"]), answer.sealed),
-                (total, total, of != "03"),
-                "{of} {by}"
+                (sum, cents(&response.totals["EUR"]), response.sealed),
+                (total, total, month_name != "03"),
+                "{month_name} {by}"
             );
         }
     }
 }
 
 #[test]
-fn currencies_stay_apart_and_nobody_sees_what_is_anothers() {
-    let mut world = World::new(CENTS);
-    world.card("yen", &CENTS.replace("USD", "JPY").replace("0.01", "1"));
+fn separates_currencies_and_hides_other_organisations() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.put_card("yen", &CENT_CARD.replace("USD", "JPY").replace("0.01", "1"));
     let mut secret = organisation(2, "secret", "yen", &[LAB]);
     secret.labels.insert("hidden".to_owned(), "yes".to_owned());
-    world.put(secret);
-    world.put(organisation(3, "unpriced", "", &[]));
-    world.requests(SHOP, 5).requests(SEARCH, 6).requests(LAB, 7);
+    cluster.put_organisation(secret);
+    cluster.put_organisation(organisation(3, "unpriced", "", &[]));
+    cluster.requests(SHOP, 5).requests(SEARCH, 6).requests(LAB, 7);
 
     let mut request = v1::GetCostRequest { by: "tenant".to_owned(), page_size: 2, ..Default::default() };
-    let first = cost(&world.books, &request, month("01"), &|_| true).unwrap();
+    let first = cost_report(&cluster.ledger, &request, month("01"), &|_| true).unwrap();
     assert_eq!(
-        (rows(&first).as_str(), &first.totals["JPY"][..], &first.totals["USD"][..]),
+        (format_rows(&first).as_str(), &first.totals["JPY"][..], &first.totals["USD"][..]),
         ("lab=7 search=0.06", "7", "0.11")
     );
     assert!(first.left_out.len() == 1 && first.left_out[0].contains("unpriced"));
     request.page_token = first.next_page_token;
-    let last = cost(&world.books, &request, month("01"), &|_| true).unwrap();
-    assert_eq!((rows(&last).as_str(), last.next_page_token.as_str()), ("shop=0.05", ""));
+    let last = cost_report(&cluster.ledger, &request, month("01"), &|_| true).unwrap();
+    assert_eq!((format_rows(&last).as_str(), last.next_page_token.as_str()), ("shop=0.05", ""));
 
-    let of_acme = |by: &str, organisation: &str| {
+    let query_as_acme = |by: &str, organisation: &str| {
         let request = v1::GetCostRequest {
             by: by.to_owned(),
             organisation: organisation.to_owned(),
             ..Default::default()
         };
-        cost(&world.books, &request, month("01"), &|id| id == 1)
+        cost_report(&cluster.ledger, &request, month("01"), &|id| id == 1)
     };
     assert_eq!(
-        of_acme("", "").map(|answer| (rows(&answer), answer.left_out)),
+        query_as_acme("", "").map(|response| (format_rows(&response), response.left_out)),
         Ok(("acme=0.11".to_owned(), vec![]))
     );
-    assert!(of_acme("", "secret").is_err() && !of_acme("x", "").unwrap_err().message.contains("hidden"));
+    assert!(query_as_acme("", "secret").is_err() && !query_as_acme("x", "").unwrap_err().message.contains("hidden"));
 }
 
 #[test]
-fn a_budget_knows_what_is_spent_and_where_the_month_will_end() {
-    let mut world = World::new(&CENTS.replacen("[[period]]", "[[period]]\nminimum = 5", 1));
-    world.on("04-02").requests(SHOP, 300).requests(SEARCH, 100);
-    let told = |world: &World, amount: &str, team: Option<&str>, thresholds: &[u32]| {
+fn budget_reports_spend_and_forecast() {
+    let mut cluster = TestCluster::new(&CENT_CARD.replacen("[[period]]", "[[period]]\nminimum = 5", 1));
+    cluster.advance_to("04-02").requests(SHOP, 300).requests(SEARCH, 100);
+    let summary = |cluster: &TestCluster, amount: &str, team: Option<&str>, thresholds: &[u32]| {
         let labels = team.map(|team| ("team".to_owned(), team.to_owned())).into_iter().collect();
         let budget = v1::Budget {
             amount: amount.to_owned(),
@@ -141,15 +141,15 @@ fn a_budget_knows_what_is_spent_and_where_the_month_will_end() {
             thresholds: thresholds.to_vec(),
             ..Default::default()
         };
-        let standing = standing(&world.books, 1, &budget, time("04-11"));
-        format!("{} {} {} {}", standing.currency, standing.spent, standing.forecast, standing.reached)
+        let status = budget_status(&cluster.ledger, 1, &budget, day_start("04-11"));
+        format!("{} {} {} {}", status.currency, status.spent, status.forecast, status.reached)
     };
     // A third of April has passed, so the forecast triples the usage but not the minimum.
-    assert_eq!(told(&world, "6.25", None, &[]), "USD 5.00 12.00 80");
-    assert_eq!(told(&world, "6.26", None, &[]), "USD 5.00 12.00 0");
-    assert_eq!(told(&world, "1", Some("blue"), &[50, 125, 200]), "USD 1.25 3.00 125");
-    assert_eq!(told(&world, "999999999999999999", Some("green"), &[u32::MAX]), "USD 0.00 0.00 0");
-    let mut unpriced = World::new(CENTS);
-    unpriced.put(organisation(1, "acme", "", &[SHOP]));
-    assert_eq!(told(&unpriced, "1", None, &[]), "   0");
+    assert_eq!(summary(&cluster, "6.25", None, &[]), "USD 5.00 12.00 80");
+    assert_eq!(summary(&cluster, "6.26", None, &[]), "USD 5.00 12.00 0");
+    assert_eq!(summary(&cluster, "1", Some("blue"), &[50, 125, 200]), "USD 1.25 3.00 125");
+    assert_eq!(summary(&cluster, "999999999999999999", Some("green"), &[u32::MAX]), "USD 0.00 0.00 0");
+    let mut unpriced = TestCluster::new(CENT_CARD);
+    unpriced.put_organisation(organisation(1, "acme", "", &[SHOP]));
+    assert_eq!(summary(&unpriced, "1", None, &[]), "   0");
 }

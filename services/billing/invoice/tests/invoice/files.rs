@@ -6,12 +6,12 @@ use meridian_invoice::render;
 use meridian_wire::v1;
 use meridian_wire::v1::get_invoice_request::Format;
 
-use crate::world::{busy, cents};
+use crate::world::{busy_cluster, cents};
 
 const HOSTILE: &str = "=cmd|' /C calc'!A0 <script>\"&\", (Zoë) \\ € 東京\nnext";
 
-fn hostile() -> v1::Invoice {
-    let mut invoice = busy().1;
+fn hostile_invoice() -> v1::Invoice {
+    let mut invoice = busy_cluster().1;
     (invoice.display_name, invoice.issuer, invoice.reason) = (HOSTILE.into(), HOSTILE.into(), HOSTILE.into());
     invoice.lines[0].description = HOSTILE.into();
     invoice.lines[0].steps.push(HOSTILE.into());
@@ -20,22 +20,22 @@ fn hostile() -> v1::Invoice {
     invoice
 }
 
-fn text(invoice: &v1::Invoice, format: Format) -> String {
+fn render_text(invoice: &v1::Invoice, format: Format) -> String {
     String::from_utf8_lossy(&render(invoice, format).unwrap().bytes).into_owned()
 }
 
-fn sheet(invoice: &v1::Invoice, format: Format) -> Vec<BTreeMap<String, String>> {
-    csv::Reader::from_reader(text(invoice, format).as_bytes()).deserialize().map(Result::unwrap).collect()
+fn csv_rows(invoice: &v1::Invoice, format: Format) -> Vec<BTreeMap<String, String>> {
+    csv::Reader::from_reader(render_text(invoice, format).as_bytes()).deserialize().map(Result::unwrap).collect()
 }
 
 #[test]
-fn files_have_names_and_the_same_bytes_each_time() {
-    let (world, invoice) = busy();
+fn files_are_named_and_deterministic() {
+    let (cluster, invoice) = busy_cluster();
     let formats = [Format::Html, Format::Pdf, Format::Csv, Format::Focus];
     let names = formats.map(|format| render(&invoice, format).unwrap().name);
     assert_eq!(names, ["INV-000002.html", "INV-000002.pdf", "INV-000002.csv", "INV-000002.focus.csv"]);
-    assert_eq!(render(&world.draft(1, "03"), Format::Pdf).unwrap().name, "draft-acme-2026-03.pdf");
-    assert!(formats.into_iter().all(|format| render(&invoice, format) == render(&busy().1, format)));
+    assert_eq!(render(&cluster.draft(1, "03"), Format::Pdf).unwrap().name, "draft-acme-2026-03.pdf");
+    assert!(formats.into_iter().all(|format| render(&invoice, format) == render(&busy_cluster().1, format)));
     assert_eq!(
         (render(&invoice, Format::Unspecified), render(&v1::Invoice::default(), Format::Html)),
         (None, None)
@@ -43,21 +43,21 @@ fn files_have_names_and_the_same_bytes_each_time() {
 }
 
 #[test]
-fn the_page_shows_text_as_text_and_cost_by_label() {
-    let page = text(&hostile(), Format::Html);
+fn html_escapes_text_and_shows_cost_by_label() {
+    let page = render_text(&hostile_invoice(), Format::Html);
     assert!(!page.contains("<script") && !page.contains("src=") && !page.contains("href="));
     assert_eq!(page.matches("&lt;script&gt;&quot;&amp;&quot;, (Zoë) \\ € 東京").count(), 7);
-    let place = |text| page.find(text).unwrap();
-    assert!(place("Cost by project") < place("Cost by cost-centre") && page.contains("<td>(none)</td>"));
+    let position = |text| page.find(text).unwrap();
+    assert!(position("Cost by project") < position("Cost by cost-centre") && page.contains("<td>(none)</td>"));
 }
 
 #[test]
-fn sheets_sum_to_the_total_and_run_nothing() {
-    let (mut world, invoice) = busy();
-    let note = world.credit(&invoice.number, 0, "1.01", "sorry").unwrap();
-    for invoice in [hostile(), note] {
+fn csv_sums_to_total_and_escapes_formulas() {
+    let (mut cluster, invoice) = busy_cluster();
+    let note = cluster.credit(&invoice.number, 0, "1.01", "sorry").unwrap();
+    for invoice in [hostile_invoice(), note] {
         for (format, amount) in [(Format::Csv, "amount"), (Format::Focus, "BilledCost")] {
-            let rows = sheet(&invoice, format);
+            let rows = csv_rows(&invoice, format);
             assert_eq!(rows.iter().map(|row| cents(&row[amount])).sum::<i64>(), cents(&invoice.total));
             for cell in rows.iter().flat_map(|row| row.keys().chain(row.values())) {
                 assert!(
@@ -67,7 +67,7 @@ fn sheets_sum_to_the_total_and_run_nothing() {
             }
         }
     }
-    let first = &sheet(&hostile(), Format::Csv)[0];
+    let first = &csv_rows(&hostile_invoice(), Format::Csv)[0];
     assert_eq!(
         [&first["description"], &first["tenant"], &first["label:team"]],
         [&format!("'{HOSTILE}"), "'-shop", "'\t@red"]
@@ -75,9 +75,9 @@ fn sheets_sum_to_the_total_and_run_nothing() {
 }
 
 #[test]
-fn focus_has_what_its_specification_demands() {
-    let invoice = hostile();
-    let rows = sheet(&invoice, Format::Focus);
+fn focus_export_follows_specification() {
+    let invoice = hostile_invoice();
+    let rows = csv_rows(&invoice, Format::Focus);
     let never_null = "BilledCost BillingAccountId BillingCurrency BillingPeriodEnd BillingPeriodStart ChargeCategory ChargePeriodEnd \
         ChargePeriodStart ContractedCost EffectiveCost HostProviderName InvoiceIssuerName ListCost ServiceCategory ServiceName ServiceProviderName";
     for row in &rows {
@@ -96,7 +96,7 @@ fn focus_has_what_its_specification_demands() {
     }
     let tags: BTreeMap<String, String> = serde_json::from_str(&rows[0]["Tags"]).unwrap();
     assert_eq!(tags, invoice.tenants[0].labels);
-    let told = |row: &BTreeMap<String, String>| {
+    let summary = |row: &BTreeMap<String, String>| {
         let columns = [
             "BillingPeriodEnd",
             "ChargePeriodEnd",
@@ -107,21 +107,21 @@ fn focus_has_what_its_specification_demands() {
         ];
         columns.map(|column| row[column].as_str()).join("|")
     };
-    assert_eq!(told(&rows[0]), "2026-03-01T00:00:00Z|2026-03-01T00:00:00Z||0.777|KB|global");
+    assert_eq!(summary(&rows[0]), "2026-03-01T00:00:00Z|2026-03-01T00:00:00Z||0.777|KB|global");
     let late = rows.iter().find(|row| row["x_InvoiceLine"] == "5").unwrap();
-    assert_eq!(told(late), "2026-03-01T00:00:00Z|2026-01-16T00:00:00Z|Correction|17|Requests|eu");
+    assert_eq!(summary(late), "2026-03-01T00:00:00Z|2026-01-16T00:00:00Z|Correction|17|Requests|eu");
 }
 
 #[test]
-fn a_pdf_goes_over_pages_and_says_what_its_font_lacks() {
-    let plain = text(&busy().0.draft(1, "03"), Format::Pdf);
+fn pdf_paginates_and_notes_missing_glyphs() {
+    let plain = render_text(&busy_cluster().0.draft(1, "03"), Format::Pdf);
     assert!(plain.starts_with("%PDF-") && plain.contains("page 1 of 1") && !plain.contains("U+"));
 
-    let mut invoice = busy().1;
+    let mut invoice = busy_cluster().1;
     invoice.display_name = "Tokyo 東京".to_owned();
     invoice.lines[0].description = "W".repeat(500);
     invoice.lines = invoice.lines.iter().cycle().take(100).cloned().collect();
-    let long = text(&invoice, Format::Pdf);
+    let long = render_text(&invoice, Format::Pdf);
     assert!(
         long.contains("Tokyo [U+6771][U+4EAC]")
             && long.contains("page 5 of ")
@@ -134,11 +134,11 @@ fn a_pdf_goes_over_pages_and_says_what_its_font_lacks() {
 
 #[test]
 fn a_pdf_embeds_a_font_only_for_names_that_need_it() {
-    let mut invoice = busy().1;
+    let mut invoice = busy_cluster().1;
     invoice.display_name = "Zoë €".to_owned();
-    assert!(!text(&invoice, Format::Pdf).contains("/FontFile2"));
+    assert!(!render_text(&invoice, Format::Pdf).contains("/FontFile2"));
     invoice.display_name = "Łódź, Київ, Αθήνα, Việt Nam".to_owned();
-    let pdf = text(&invoice, Format::Pdf);
+    let pdf = render_text(&invoice, Format::Pdf);
     assert!(pdf.contains("/FontFile2") && !pdf.contains("[U+"));
     for code in ["<0141>", "<017A>", "<0457>", "<03B8>", "<1EC7>"] {
         assert!(pdf.contains(code), "{code} is missing from the map for copying and searching");

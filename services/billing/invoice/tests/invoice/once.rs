@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use meridian_invoice::{is_due, reconcile, replay};
+use meridian_invoice::{check_sealable, reconcile, replay};
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 use proptest::prelude::*;
 
-use crate::world::{CENTS, SEARCH, SHOP, US, World, cents, lines, month, organisation, tenants, time};
+use crate::world::{CENT_CARD, SEARCH, SHOP, US, TestCluster, cents, lines, month, organisation, tenants, day_start};
 
 /// A volume-priced card: 100 requests cost 5.00, and 101 cost 1.01.
-const VOLUME: &str = r#"
+const VOLUME_CARD: &str = r#"
 currency = "USD"
 [[period]]
 from = 2026-01-01
@@ -22,100 +22,100 @@ tiers = [{ up_to = 100, price = 0.05 }, { price = 0.01 }]
 "#;
 
 #[test]
-fn the_rest_of_a_billed_day_is_an_adjustment_of_who_was_billed() {
-    let mut world = World::new(CENTS);
-    world.on("01-09").requests(SHOP, 100).seal(1, "01");
-    world.put(organisation(1, "acme", "list", &[SEARCH]));
-    world.put(organisation(2, "other", "list", &[SHOP]));
-    world.requests(SHOP, 20).on("01-10").requests(SHOP, 3);
-    assert_eq!(tenants(&world.draft(1, "02")), ["shop 0.20"]);
-    assert_eq!(world.draft(2, "01").total, "0.03");
+fn rest_of_billed_day_goes_to_original_organisation() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
+    cluster.put_organisation(organisation(1, "acme", "list", &[SEARCH]));
+    cluster.put_organisation(organisation(2, "other", "list", &[SHOP]));
+    cluster.requests(SHOP, 20).advance_to("01-10").requests(SHOP, 3);
+    assert_eq!(tenants(&cluster.draft(1, "02")), ["shop 0.20"]);
+    assert_eq!(cluster.draft(2, "01").total, "0.03");
 }
 
 #[test]
-fn an_organisation_that_is_made_again_does_not_pay_again() {
-    let mut world = World::new(CENTS);
-    world.on("01-09").requests(SHOP, 100).seal(1, "01");
-    world.fact(Fact::OrganisationDeleted(1));
-    world.put(organisation(2, "acme", "list", &[SHOP]));
-    assert_eq!(world.requests(SHOP, 20).seal(2, "01").total, "0.00");
-    let mut found = v1::GetReconciliationResponse::default();
-    reconcile(&world.books, month("01"), &mut found);
-    let [named] = &found.differences[..] else { panic!("{found:?}") };
+fn recreated_organisation_is_not_billed_again() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
+    cluster.add_fact(Fact::OrganisationDeleted(1));
+    cluster.put_organisation(organisation(2, "acme", "list", &[SHOP]));
+    assert_eq!(cluster.requests(SHOP, 20).seal(2, "01").total, "0.00");
+    let mut response = v1::GetReconciliationResponse::default();
+    reconcile(&cluster.ledger, month("01"), &mut response);
+    let [difference] = &response.differences[..] else { panic!("{response:?}") };
     assert!(
-        ["has 120", "have 100", "was deleted"].iter().all(|said| named.message.contains(said)),
-        "{named:?}"
+        ["has 120", "have 100", "was deleted"].iter().all(|fragment| difference.message.contains(fragment)),
+        "{difference:?}"
     );
 }
 
 #[test]
-fn an_adjustment_does_not_give_back_what_a_credit_note_has() {
-    let mut world = World::new(VOLUME);
-    world.on("01-09").requests(SHOP, 100).on("02-01").seal(1, "01");
-    world.credit("INV-000001", 0, "4", "outage").unwrap();
-    let february = world.report(US, time("01-09"), 20, 1).on("03-01").seal(1, "02");
+fn adjustment_does_not_repeat_credit_note_refund() {
+    let mut cluster = TestCluster::new(VOLUME_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
+    cluster.credit("INV-000001", 0, "4", "outage").unwrap();
+    let february = cluster.report(US, day_start("01-09"), 20, 1).advance_to("03-01").seal(1, "02");
     assert_eq!(lines(&february), ["Adjustment for 2026-01: Requests -1.00"]);
     assert_eq!(february.lines[0].steps.last().unwrap(), "2.99 of that was given back by credit notes");
-    assert_eq!(lines(&world.draft(1, "03")), [""; 0]);
+    assert_eq!(lines(&cluster.draft(1, "03")), [""; 0]);
     // The total is 6.00 minus the credit note, as if all usage had been known from the start.
-    assert_eq!(world.report(US, time("01-09"), 20, 499).draft(1, "03").total, "2.00");
+    assert_eq!(cluster.report(US, day_start("01-09"), 20, 499).draft(1, "03").total, "2.00");
 }
 
 #[test]
-fn a_credit_note_does_not_give_back_what_an_adjustment_has() {
-    let mut world = World::new(VOLUME);
-    world.on("01-09").requests(SHOP, 100).on("02-01").seal(1, "01");
-    assert_eq!(world.report(US, time("01-09"), 20, 1).on("03-01").seal(1, "02").total, "-3.99");
+fn credit_note_does_not_repeat_adjustment_refund() {
+    let mut cluster = TestCluster::new(VOLUME_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
+    assert_eq!(cluster.report(US, day_start("01-09"), 20, 1).advance_to("03-01").seal(1, "02").total, "-3.99");
     for line in [0, 1] {
-        let error = world.credit("INV-000001", line, "1.02", "outage").unwrap_err();
+        let error = cluster.credit("INV-000001", line, "1.02", "outage").unwrap_err();
         assert!(error.message.contains("1.01 USD that can still be credited"), "{error}");
     }
-    assert_eq!(world.credit("INV-000001", 0, "", "outage").unwrap().total, "-1.01");
+    assert_eq!(cluster.credit("INV-000001", 0, "", "outage").unwrap().total, "-1.01");
 }
 
 /// Runs random steps, each a kind with two arguments. Returns the request count per month and tenant.
-fn live(world: &mut World, steps: &[(u8, usize, u64)]) -> BTreeMap<(String, u32), i64> {
+fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<(String, u32), i64> {
     let days = ["01-29", "01-30", "01-31", "02-01", "02-02", "03-01", "03-02"];
-    let (mut day, mut next, mut used) = (0, 2, BTreeMap::new());
-    let mut living = vec![(1, vec![SHOP, SEARCH])];
-    world.on(days[day]);
-    for &(kind, one, other) in steps {
-        let (tenant, at) = ([SHOP, SEARCH][one % 2], other as usize % (living.len() + 1));
+    let (mut day, mut next_id, mut used) = (0, 2, BTreeMap::new());
+    let mut organisations = vec![(1, vec![SHOP, SEARCH])];
+    cluster.advance_to(days[day]);
+    for &(kind, selector, value) in steps {
+        let (tenant, index) = ([SHOP, SEARCH][selector % 2], value as usize % (organisations.len() + 1));
         match kind {
             0..3 => {
-                let of = days[if kind == 0 { one % (day + 1) } else { day }];
-                world.report(US, time(of), u64::from(tenant) * 10, other);
-                *used.entry((format!("2026-{}", &of[..2]), tenant)).or_default() += other as i64;
+                let period = days[if kind == 0 { selector % (day + 1) } else { day }];
+                cluster.report(US, day_start(period), u64::from(tenant) * 10, value);
+                *used.entry((format!("2026-{}", &period[..2]), tenant)).or_default() += value as i64;
             }
             3 => {
                 day = (day + 1).min(days.len() - 1);
-                world.on(days[day]);
+                cluster.advance_to(days[day]);
             }
             4 => {
-                if at == living.len() {
-                    living.push((next, Vec::new()));
-                    next += 1;
+                if index == organisations.len() {
+                    organisations.push((next_id, Vec::new()));
+                    next_id += 1;
                 }
-                living.iter_mut().for_each(|(_, has)| has.retain(|had| *had != tenant));
-                living[at].1.push(tenant);
-                for (id, has) in &living {
-                    world.put(organisation(*id, &format!("o{id}"), "list", has));
+                organisations.iter_mut().for_each(|(_, members)| members.retain(|member| *member != tenant));
+                organisations[index].1.push(tenant);
+                for (id, members) in &organisations {
+                    cluster.put_organisation(organisation(*id, &format!("o{id}"), "list", members));
                 }
             }
-            5 if at < living.len() => world.fact(Fact::OrganisationDeleted(living.remove(at).0)),
+            5 if index < organisations.len() => cluster.add_fact(Fact::OrganisationDeleted(organisations.remove(index).0)),
             6 | 7 => {
-                for (id, _) in &living {
-                    for of in ["01", "02", "03"] {
-                        if month(of).start() <= world.now && is_due(&world.books, *id, month(of)).is_ok() {
-                            world.seal(*id, of);
+                for (id, _) in &organisations {
+                    for period in ["01", "02", "03"] {
+                        if month(period).start() <= cluster.now && check_sealable(&cluster.ledger, *id, month(period)).is_ok() {
+                            cluster.seal(*id, period);
                         }
                     }
                 }
             }
             // Many of these credit notes are rejected, which is fine.
             _ => {
-                let (line, amount) = (other as u32 % 2, ["", "0.50", "2"][other as usize % 3]);
-                _ = world.credit(&format!("INV-{:06}", 1 + one % 3), line, amount, &one.to_string());
+                let (line, amount) = (value as u32 % 2, ["", "0.50", "2"][value as usize % 3]);
+                _ = cluster.credit(&format!("INV-{:06}", 1 + selector % 3), line, amount, &selector.to_string());
             }
         }
     }
@@ -126,22 +126,22 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn no_more_is_billed_than_was_used_and_no_more_given_back_than_was_billed(
+    fn never_overbills_or_overrefunds(
         steps in prop::collection::vec((0..10u8, 0..12usize, 1..100u64), 0..40),
     ) {
-        let mut world = World::new(VOLUME);
-        let mut unbilled = live(&mut world, &steps);
-        let mut left: BTreeMap<_, i64> = BTreeMap::new();
-        for document in world.books.facts().invoices() {
+        let mut cluster = TestCluster::new(VOLUME_CARD);
+        let mut unbilled = run_steps(&mut cluster, &steps);
+        let mut balances: BTreeMap<_, i64> = BTreeMap::new();
+        for document in cluster.ledger.facts().invoices() {
             for line in &document.lines {
-                let of = line.first_day[..7].to_owned();
+                let period = line.first_day[..7].to_owned();
                 for share in &line.shares {
-                    *unbilled.entry((of.clone(), share.tenant_id)).or_default() -= share.counted.parse().unwrap_or(0);
+                    *unbilled.entry((period.clone(), share.tenant_id)).or_default() -= share.counted.parse().unwrap_or(0);
                 }
-                *left.entry((document.organisation_id, of)).or_default() += cents(&line.amount);
+                *balances.entry((document.organisation_id, period)).or_default() += cents(&line.amount);
             }
-            prop_assert!(unbilled.values().chain(left.values()).all(|rest| *rest >= 0), "{unbilled:?} {left:?}");
-            prop_assert_eq!(replay(&world.fold(document, &mut |_| {}), document).differences, [""; 0]);
+            prop_assert!(unbilled.values().chain(balances.values()).all(|remainder| *remainder >= 0), "{unbilled:?} {balances:?}");
+            prop_assert_eq!(replay(&cluster.ledger_at_cut(document, &mut |_| {}), document).differences, [""; 0]);
         }
     }
 }

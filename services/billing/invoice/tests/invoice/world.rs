@@ -1,7 +1,7 @@
 //! A simulated two-region cluster that only produces the frames of the `system/usage` stream.
 
-use meridian_invoice::{credit_note, draft, is_due, seal};
-use meridian_ledger::{Booked, Books};
+use meridian_invoice::{credit_note, draft, check_sealable, seal};
+use meridian_ledger::{LedgerEvent, Ledger};
 use meridian_rating::{Day, Month};
 use meridian_types::{Incarnation, Offset, Origin, RegionId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -19,7 +19,7 @@ pub const LAB: u32 = 4;
 const TENANTS: [(u32, &str); 3] = [(SHOP, "shop"), (SEARCH, "search"), (LAB, "lab")];
 
 /// A rate card that charges one cent per request and per published byte.
-pub const CENTS: &str = r#"
+pub const CENT_CARD: &str = r#"
 currency = "USD"
 [[period]]
 from = 2026-01-01
@@ -34,7 +34,7 @@ price = 0.01
 "#;
 
 /// A rate card that uses every pricing feature, with small numbers.
-pub const RICH: &str = r#"
+pub const FULL_CARD: &str = r#"
 currency = "EUR"
 issuer = "Platform team"
 [[period]]
@@ -82,7 +82,7 @@ pub fn month(text: &str) -> Month {
 }
 
 /// Returns the start of a day of 2026, given as `MM-DD`.
-pub fn time(day: &str) -> Timestamp {
+pub fn day_start(day: &str) -> Timestamp {
     format!("2026-{day}").parse::<Day>().unwrap().start()
 }
 
@@ -92,11 +92,11 @@ fn origin(region: usize) -> Origin {
 
 /// Builds an organisation whose first tenant is labelled team red and second team blue. A third has no team.
 pub fn organisation(id: u64, name: &str, card: &str, tenants: &[u32]) -> v1::Organisation {
-    let tenant = |(at, id): (usize, &u32)| v1::OrganisationTenant {
+    let tenant = |(index, id): (usize, &u32)| v1::OrganisationTenant {
         id: *id,
         name: TENANTS[*id as usize - 2].1.to_owned(),
         labels: ["red", "blue"]
-            .get(at)
+            .get(index)
             .map(|team| ("team".to_owned(), (*team).to_owned()))
             .into_iter()
             .collect(),
@@ -112,63 +112,63 @@ pub fn organisation(id: u64, name: &str, card: &str, tenants: &[u32]) -> v1::Org
 }
 
 #[derive(Clone, Default)]
-pub struct World {
-    pub books: Books,
+pub struct TestCluster {
+    pub ledger: Ledger,
     pub now: Timestamp,
     lanes: [Vec<Vec<u8>>; 2],
-    reports: [u64; 2],
-    published: [u64; 5],
-    facts: u64,
-    cards: std::collections::BTreeMap<String, u64>,
-    numbers: [u64; 2],
+    report_counts: [u64; 2],
+    published_bytes: [u64; 5],
+    fact_count: u64,
+    card_versions: std::collections::BTreeMap<String, u64>,
+    document_counts: [u64; 2],
 }
 
-impl World {
+impl TestCluster {
     /// Starts on 1 January with organisation 1 (acme), which owns shop and search and uses `card` under the name
     /// `list`.
     pub fn new(card: &str) -> Self {
-        let mut world = Self { now: time("01-01"), ..Self::default() };
-        world.fact(Fact::Metering(v1::Metering { since_ms: world.now.0, window_ms: HOUR }));
+        let mut cluster = Self { now: day_start("01-01"), ..Self::default() };
+        cluster.add_fact(Fact::Metering(v1::Metering { since_ms: cluster.now.0, window_ms: HOUR }));
         for (id, name) in [(1, "us"), (2, "eu")] {
-            world.fact(Fact::Region(v1::RegionFact { id, name: name.to_owned() }));
+            cluster.add_fact(Fact::Region(v1::RegionFact { id, name: name.to_owned() }));
         }
         for (id, name) in TENANTS {
-            world.fact(Fact::Tenant(v1::TenantFact { id, name: name.to_owned(), deleted: false }));
-            for (more, name) in [(0, "a"), (1, "b")] {
+            cluster.add_fact(Fact::Tenant(v1::TenantFact { id, name: name.to_owned(), deleted: false }));
+            for (offset, name) in [(0, "a"), (1, "b")] {
                 let stream = v1::StreamFact {
-                    id: u64::from(id) * 10 + more,
+                    id: u64::from(id) * 10 + offset,
                     tenant: id,
                     name: name.to_owned(),
                     deleted: false,
                 };
-                world.fact(Fact::Stream(stream));
+                cluster.add_fact(Fact::Stream(stream));
             }
         }
-        world.card("list", card);
-        world.put(organisation(1, "acme", "list", &[SHOP, SEARCH]));
-        world.on("01-01");
-        world
+        cluster.put_card("list", card);
+        cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, SEARCH]));
+        cluster.advance_to("01-01");
+        cluster
     }
 
-    fn frame(&mut self, region: usize, frame: Frame) {
+    fn append_frame(&mut self, region: usize, frame: Frame) {
         let value = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
-        self.books.apply(origin(region), Offset(self.lanes[region].len() as u64), &value).unwrap();
+        self.ledger.apply(origin(region), Offset(self.lanes[region].len() as u64), &value).unwrap();
         self.lanes[region].push(value);
     }
 
-    pub fn fact(&mut self, fact: Fact) {
-        self.facts += 1;
-        let fact = v1::BillingFact { number: self.facts, at_ms: self.now.0, fact: Some(fact) };
-        self.frame(US, Frame::Facts(v1::BillingFacts { facts: vec![fact] }));
+    pub fn add_fact(&mut self, fact: Fact) {
+        self.fact_count += 1;
+        let fact = v1::BillingFact { number: self.fact_count, at_ms: self.now.0, fact: Some(fact) };
+        self.append_frame(US, Frame::Facts(v1::BillingFacts { facts: vec![fact] }));
     }
 
-    pub fn put(&mut self, organisation: v1::Organisation) {
-        self.fact(Fact::Organisation(organisation));
+    pub fn put_organisation(&mut self, organisation: v1::Organisation) {
+        self.add_fact(Fact::Organisation(organisation));
     }
 
-    pub fn card(&mut self, name: &str, text: &str) {
-        let version = *self.cards.entry(name.to_owned()).and_modify(|version| *version += 1).or_insert(1);
-        self.fact(Fact::RateCard(v1::RateCard {
+    pub fn put_card(&mut self, name: &str, text: &str) {
+        let version = *self.card_versions.entry(name.to_owned()).and_modify(|version| *version += 1).or_insert(1);
+        self.add_fact(Fact::RateCard(v1::RateCard {
             name: name.to_owned(),
             text: text.to_owned(),
             version,
@@ -177,8 +177,8 @@ impl World {
     }
 
     /// Advances to the start of `day` and seals all earlier windows.
-    pub fn on(&mut self, day: &str) -> &mut Self {
-        self.now = time(day);
+    pub fn advance_to(&mut self, day: &str) -> &mut Self {
+        self.now = day_start(day);
         for region in [US, EU] {
             let seal = v1::WindowSeal {
                 through_ms: self.now.0,
@@ -186,7 +186,7 @@ impl World {
                 window_length_ms: HOUR,
                 ..Default::default()
             };
-            self.frame(region, Frame::Seal(seal));
+            self.append_frame(region, Frame::Seal(seal));
         }
         self
     }
@@ -194,7 +194,7 @@ impl World {
     /// Reports requests on a stream in the window that starts at `window`. The principal is Ann for the `a` streams and
     /// Bob otherwise.
     pub fn report(&mut self, region: usize, window: Timestamp, stream: u64, requests: u64) -> &mut Self {
-        self.reports[region] += 1;
+        self.report_counts[region] += 1;
         let row = v1::CountedRow {
             tenant: (stream / 10) as u32,
             stream,
@@ -205,14 +205,14 @@ impl World {
         let counts = v1::NodeCounts {
             node: region as u32 + 1,
             boot: 1,
-            number: self.reports[region],
+            number: self.report_counts[region],
             window_ms: window.0,
             at_ms: window.0,
             rows: vec![row],
             principals: vec![["key:ann", "key:bob"][stream as usize % 2].to_owned()],
             ..Default::default()
         };
-        self.frame(region, Frame::Counts(counts));
+        self.append_frame(region, Frame::Counts(counts));
         self
     }
 
@@ -228,12 +228,12 @@ impl World {
 
     /// Like `publish`, but the stream retains `kept_bytes` from now on.
     pub fn store(&mut self, tenant: u32, bytes: u64, kept_bytes: u64) -> &mut Self {
-        self.published[tenant as usize] += bytes;
-        let (stream, bytes) = (u64::from(tenant) * 10, self.published[tenant as usize]);
+        self.published_bytes[tenant as usize] += bytes;
+        let (stream, bytes) = (u64::from(tenant) * 10, self.published_bytes[tenant as usize]);
         let readings = v1::ShardReadings {
             origin: Some(origin(US).into()),
             node: 1,
-            seq: self.published.iter().sum(),
+            seq: self.published_bytes.iter().sum(),
             window_ms: self.now.0,
             at_ms: self.now.0,
             through_ms: self.now.0,
@@ -247,26 +247,26 @@ impl World {
             }],
             ..Default::default()
         };
-        self.frame(US, Frame::Readings(readings));
+        self.append_frame(US, Frame::Readings(readings));
         self
     }
 
-    pub fn draft(&self, id: u64, of: &str) -> v1::Invoice {
-        draft(&self.books, id, month(of)).unwrap()
+    pub fn draft(&self, id: u64, month_name: &str) -> v1::Invoice {
+        draft(&self.ledger, id, month(month_name)).unwrap()
     }
 
     /// Assigns the invoice a number and records it, as the catalog does.
-    pub fn keep(&mut self, mut invoice: v1::Invoice) -> v1::Invoice {
+    pub fn store_invoice(&mut self, mut invoice: v1::Invoice) -> v1::Invoice {
         let kind = usize::from(invoice.kind() == v1::invoice::Kind::CreditNote);
-        self.numbers[kind] += 1;
-        invoice.number = format!("{}-{:06}", ["INV", "CN"][kind], self.numbers[kind]);
-        self.fact(Fact::Invoice(invoice.clone()));
+        self.document_counts[kind] += 1;
+        invoice.number = format!("{}-{:06}", ["INV", "CN"][kind], self.document_counts[kind]);
+        self.add_fact(Fact::Invoice(invoice.clone()));
         invoice
     }
 
-    pub fn seal(&mut self, id: u64, of: &str) -> v1::Invoice {
-        is_due(&self.books, id, month(of)).unwrap();
-        self.keep(seal(self.draft(id, of), self.now, self.now < month(of).end()))
+    pub fn seal(&mut self, id: u64, month_name: &str) -> v1::Invoice {
+        check_sealable(&self.ledger, id, month(month_name)).unwrap();
+        self.store_invoice(seal(self.draft(id, month_name), self.now, self.now < month(month_name).end()))
     }
 
     pub fn credit(
@@ -278,23 +278,23 @@ impl World {
     ) -> Result<v1::Invoice, ApiError> {
         let (invoice, amount, reason) = (invoice.to_owned(), amount.to_owned(), reason.to_owned());
         let note = credit_note(
-            &self.books,
+            &self.ledger,
             &v1::CreateCreditNoteRequest { invoice, line, amount, reason },
             self.now,
         )?;
-        Ok(if note.number.is_empty() { self.keep(note) } else { note })
+        Ok(if note.number.is_empty() { self.store_invoice(note) } else { note })
     }
 
     /// Rebuilds the ledger up to an invoice's cut, applying the lanes in a different order.
-    pub fn fold(&self, invoice: &v1::Invoice, watch: &mut dyn FnMut(Booked)) -> Books {
-        let mut books = Books::default();
+    pub fn ledger_at_cut(&self, invoice: &v1::Invoice, watcher: &mut dyn FnMut(LedgerEvent)) -> Ledger {
+        let mut ledger = Ledger::default();
         for lane in invoice.cut.as_ref().unwrap().lanes.iter().rev() {
-            let origin = meridian_wire::origin(lane.origin.as_ref()).unwrap();
+            let origin = meridian_wire::parse_origin(lane.origin.as_ref()).unwrap();
             for (offset, value) in (0..lane.end).zip(&self.lanes[usize::from(origin.region.0) - 1]) {
-                books.apply_watched(origin, Offset(offset), value, watch).unwrap();
+                ledger.apply_watched(origin, Offset(offset), value, watcher).unwrap();
             }
         }
-        books
+        ledger
     }
 }
 
@@ -313,12 +313,12 @@ pub fn cents(amount: &str) -> i64 {
 }
 
 /// Bills two months with [`FULL_CARD`]. Returns the second invoice, which has an adjustment for the first month.
-pub fn busy() -> (World, v1::Invoice) {
-    let mut world = World::new(RICH);
-    world.on("01-05").requests(SHOP, 95).requests(SEARCH, 40).report(EU, time("01-05"), 21, 33);
-    world.on("01-20").requests(SHOP, 50).publish(SEARCH, 1_234);
-    world.on("02-01").seal(1, "01");
-    world.on("02-10").requests(SEARCH, 61).publish(SHOP, 777).report(EU, time("01-06"), 31, 17);
-    let invoice = world.on("03-01").seal(1, "02");
-    (world, invoice)
+pub fn busy_cluster() -> (TestCluster, v1::Invoice) {
+    let mut cluster = TestCluster::new(FULL_CARD);
+    cluster.advance_to("01-05").requests(SHOP, 95).requests(SEARCH, 40).report(EU, day_start("01-05"), 21, 33);
+    cluster.advance_to("01-20").requests(SHOP, 50).publish(SEARCH, 1_234);
+    cluster.advance_to("02-01").seal(1, "01");
+    cluster.advance_to("02-10").requests(SEARCH, 61).publish(SHOP, 777).report(EU, day_start("01-06"), 31, 17);
+    let invoice = cluster.advance_to("03-01").seal(1, "02");
+    (cluster, invoice)
 }

@@ -1,6 +1,6 @@
 //! Tests that facts apply in number order and that their history is retained.
 
-use meridian_ledger::Booked;
+use meridian_ledger::LedgerEvent;
 use meridian_rating::Day;
 use meridian_types::{TenantId, Timestamp};
 use meridian_wire::v1;
@@ -10,7 +10,7 @@ use meridian_wire::v1::usage_frame::Frame;
 use crate::kit::*;
 
 #[test]
-fn a_fact_waits_for_those_before_it_and_holds_once() {
+fn applies_facts_in_order_and_once() {
     let invoice =
         Fact::Invoice(v1::Invoice { number: "INV-000001".into(), organisation_id: 4, ..Default::default() });
     let frame = |facts: &[v1::BillingFact]| [Frame::Facts(v1::BillingFacts { facts: facts.to_vec() })];
@@ -19,26 +19,26 @@ fn a_fact_waits_for_those_before_it_and_holds_once() {
         v1::BillingFact { number: 2, ..Default::default() },
         fact(3, MARCH, invoice),
     ];
-    let mut ledger = Ledger::default();
+    let mut ledger = TestLedger::default();
     ledger.write(EU, frame(&all[1..]));
-    assert_eq!((ledger.books.facts().through(), ledger.told.len()), (0, 0));
+    assert_eq!((ledger.inner.facts().applied_through(), ledger.events.len()), (0, 0));
     ledger.write(US, frame(&all));
     ledger.write(US, frame(&all));
-    let facts = ledger.books.facts();
-    assert_eq!((facts.through(), facts.tenant_name(SHOP), facts.invoices_of(4).len()), (3, Some("shop"), 1));
-    assert_eq!(ledger.told, [Booked::Invoice(facts.invoice("INV-000001").unwrap().clone())]);
+    let facts = ledger.inner.facts();
+    assert_eq!((facts.applied_through(), facts.tenant_name(SHOP), facts.invoices_of(4).len()), (3, Some("shop"), 1));
+    assert_eq!(ledger.events, [LedgerEvent::Invoice(facts.invoice("INV-000001").unwrap().clone())]);
 }
 
 #[test]
-fn a_day_is_of_the_organisation_that_had_the_tenant_last_on_it() {
-    let mut ledger = Ledger::begun();
-    ledger.decide(MARCH + DAY + 23 * HOUR, [organisation(1, "acme", &[7])]);
-    ledger.decide(MARCH + 3 * DAY + HOUR, [organisation(1, "acme", &[]), organisation(2, "beta", &[7])]);
-    ledger.decide(MARCH + 4 * DAY, [organisation(2, "beta", &[7, 8])]);
-    ledger.decide(MARCH + 5 * DAY + HOUR, [Fact::OrganisationDeleted(2)]);
-    ledger.decide(MARCH + 7 * DAY, [organisation(3, "beta", &[7])]);
-    ledger.decide(MARCH + 8 * DAY, [organisation(3, "beta", &[]), tenant(7, "shop", true)]);
-    let facts = ledger.books.facts();
+fn day_belongs_to_last_owner_of_tenant() {
+    let mut ledger = TestLedger::with_defaults();
+    ledger.add_facts(MARCH + DAY + 23 * HOUR, [organisation(1, "acme", &[7])]);
+    ledger.add_facts(MARCH + 3 * DAY + HOUR, [organisation(1, "acme", &[]), organisation(2, "beta", &[7])]);
+    ledger.add_facts(MARCH + 4 * DAY, [organisation(2, "beta", &[7, 8])]);
+    ledger.add_facts(MARCH + 5 * DAY + HOUR, [Fact::OrganisationDeleted(2)]);
+    ledger.add_facts(MARCH + 7 * DAY, [organisation(3, "beta", &[7])]);
+    ledger.add_facts(MARCH + 8 * DAY, [organisation(3, "beta", &[]), tenant(7, "shop", true)]);
+    let facts = ledger.inner.facts();
     let owners = (0..9).map(|day| facts.owner(SHOP, Day::of(Timestamp(MARCH + day * DAY))).unwrap_or(0));
     assert_eq!(owners.collect::<Vec<_>>(), [0, 1, 1, 2, 2, 2, 0, 3, 0]);
     let deleted = facts.organisation(2).unwrap();
@@ -51,36 +51,36 @@ fn a_day_is_of_the_organisation_that_had_the_tenant_last_on_it() {
 }
 
 #[test]
-fn a_day_stays_with_who_has_sealed_an_invoice_while_it_was_its_own() {
+fn invoiced_day_keeps_its_owner() {
     let sealed = |organisation_id, kind: v1::invoice::Kind| {
         let month = Day::of(Timestamp(MARCH)).month().to_string();
         Fact::Invoice(v1::Invoice { organisation_id, month, kind: kind.into(), ..Default::default() })
     };
     let invoice = |id| sealed(id, v1::invoice::Kind::Invoice);
-    let mut ledger = Ledger::begun();
-    ledger.decide(MARCH, [organisation(1, "acme", &[7])]);
-    ledger.decide(MARCH + DAY + HOUR, [invoice(1), Fact::OrganisationDeleted(1)]);
+    let mut ledger = TestLedger::with_defaults();
+    ledger.add_facts(MARCH, [organisation(1, "acme", &[7])]);
+    ledger.add_facts(MARCH + DAY + HOUR, [invoice(1), Fact::OrganisationDeleted(1)]);
     // This fact is dated by a slow clock.
-    ledger.decide(MARCH + HOUR, [organisation(2, "acme", &[7])]);
-    ledger.decide(MARCH + 3 * DAY + HOUR, [organisation(3, "beta", &[7]), invoice(2)]);
-    ledger.decide(MARCH + 4 * DAY + HOUR, [sealed(3, v1::invoice::Kind::CreditNote)]);
-    ledger.decide(MARCH + 4 * DAY + HOUR, [organisation(4, "gamma", &[7])]);
-    let facts = ledger.books.facts();
+    ledger.add_facts(MARCH + HOUR, [organisation(2, "acme", &[7])]);
+    ledger.add_facts(MARCH + 3 * DAY + HOUR, [organisation(3, "beta", &[7]), invoice(2)]);
+    ledger.add_facts(MARCH + 4 * DAY + HOUR, [sealed(3, v1::invoice::Kind::CreditNote)]);
+    ledger.add_facts(MARCH + 4 * DAY + HOUR, [organisation(4, "gamma", &[7])]);
+    let facts = ledger.inner.facts();
     let owners = (0..6).map(|day| facts.owner(SHOP, Day::of(Timestamp(MARCH + day * DAY))).unwrap_or(0));
     assert_eq!(owners.collect::<Vec<_>>(), [1, 1, 2, 3, 4, 4]);
 }
 
 #[test]
-fn every_version_of_a_card_is_kept_also_one_that_cannot_be_read() {
-    let mut ledger = Ledger::begun();
+fn retains_all_card_versions_even_if_unparsable() {
+    let mut ledger = TestLedger::with_defaults();
     let card = |version| v1::RateCard {
         name: "list".into(),
         text: format!("{version} ="),
         version,
         ..Default::default()
     };
-    ledger.decide(MARCH, [1, 2].map(|version| Fact::RateCard(card(version))));
-    let facts = ledger.books.facts();
+    ledger.add_facts(MARCH, [1, 2].map(|version| Fact::RateCard(card(version))));
+    let facts = ledger.inner.facts();
     assert_eq!(
         (&facts.card("list").unwrap().row, &facts.card_version("list", 1).unwrap().row),
         (&card(2), &card(1))

@@ -7,9 +7,9 @@ use meridian_wire::v1::usage_frame::Frame;
 use crate::kit::*;
 
 #[test]
-fn frames_keep_their_bytes_and_their_meaning() {
+fn frame_encoding_is_stable() {
     let counted = v1::CountedRow { principal: 1, doubtful_bytes: 3, requests: 5, ..row(1, 2, 4) };
-    let read = v1::LaneReading {
+    let reading = v1::LaneReading {
         partition: 2,
         predates: true,
         unfetched_from: 6,
@@ -39,7 +39,7 @@ fn frames_keep_their_bytes_and_their_meaning() {
              0e08071001180120022803300438054a03616e6e",
         ),
         (
-            Frame::Readings(v1::ShardReadings { shard: 4, seq: 9, ..look(EU, MARCH, &[read]) }),
+            Frame::Readings(v1::ShardReadings { shard: 4, seq: 9, ..shard_readings(EU, MARCH, &[reading]) }),
             "12350a04080210011004180120092880b8c7b5ca333080b8c7b5ca333880b8c7\
              b5ca334212080710011802200328093005380140064808",
         ),
@@ -49,15 +49,15 @@ fn frames_keep_their_bytes_and_their_meaning() {
         ),
         (Frame::Seal(sealed), "2217088095a3b7ca3310e89ca3b7ca331880dddb0120012801"),
     ];
-    let mut ledger = Ledger::default();
-    for (frame, pinned) in frames {
-        let bytes = encoded(frame);
-        assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), pinned);
+    let mut ledger = TestLedger::default();
+    for (frame, expected_hex) in frames {
+        let bytes = encode_frame(frame);
+        assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), expected_hex);
         ledger.write_value(US, &bytes);
     }
-    assert_eq!(Meter::ALL.map(|meter| ledger.used(US, meter, MARCH)), [0, 4, 0, 5, 0, 5]);
+    assert_eq!(Meter::ALL.map(|meter| ledger.month_total(US, meter, MARCH)), [0, 4, 0, 5, 0, 5]);
     assert_eq!(
-        (ledger.books.facts().tenant_name(SHOP), ledger.books.watermark(US.region).0),
+        (ledger.inner.facts().tenant_name(SHOP), ledger.inner.watermark(US.region).0),
         (Some("shop"), MARCH + HOUR)
     );
 }

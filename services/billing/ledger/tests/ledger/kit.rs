@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_ledger::{Booked, Books};
+use meridian_ledger::{LedgerEvent, Ledger};
 use meridian_rating::{Counted, Day, Meter, Month};
 use meridian_types::{Origin, RegionId, TenantId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -27,9 +27,9 @@ pub fn month(ms: u64) -> Month {
 }
 
 /// A SplitMix64 random number generator.
-pub struct Dice(pub u64);
+pub struct Rng(pub u64);
 
-impl Dice {
+impl Rng {
     pub fn below(&mut self, limit: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -37,12 +37,12 @@ impl Dice {
         (mixed ^ (mixed >> 31)) % limit
     }
 
-    pub fn one_in(&mut self, chances: u64) -> bool {
-        self.below(chances) == 0
+    pub fn one_in(&mut self, odds: u64) -> bool {
+        self.below(odds) == 0
     }
 }
 
-pub fn encoded(frame: Frame) -> Vec<u8> {
+pub fn encode_frame(frame: Frame) -> Vec<u8> {
     v1::UsageFrame { frame: Some(frame) }.encode_to_vec()
 }
 
@@ -74,7 +74,7 @@ pub fn lane(stream: u64, end: u64, bytes: u64, kept_bytes: u64) -> v1::LaneReadi
 }
 
 /// Builds a complete scan of shard 0, using the time as its seq.
-pub fn look(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> v1::ShardReadings {
+pub fn shard_readings(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> v1::ShardReadings {
     v1::ShardReadings {
         origin: Some(origin.into()),
         shard: 0,
@@ -88,10 +88,10 @@ pub fn look(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> v1::ShardR
 }
 
 pub fn readings(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> Frame {
-    Frame::Readings(look(origin, at_ms, lanes))
+    Frame::Readings(shard_readings(origin, at_ms, lanes))
 }
 
-pub fn life(stream: u64, at_ms: u64, deleted: bool) -> Frame {
+pub fn lifecycle_frame(stream: u64, at_ms: u64, deleted: bool) -> Frame {
     let lives = vec![v1::StreamLife { tenant: SHOP.0, stream, at_ms, deleted }];
     Frame::Lives(v1::StreamLives { lives, ..Default::default() })
 }
@@ -122,123 +122,123 @@ pub fn organisation(id: u64, name: &str, tenants: &[u32]) -> Fact {
 }
 
 #[derive(Clone, Default)]
-pub struct Ledger {
-    pub books: Books,
-    pub told: Vec<Booked>,
+pub struct TestLedger {
+    pub inner: Ledger,
+    pub events: Vec<LedgerEvent>,
 }
 
 type ByDay = BTreeMap<(RegionId, TenantId, Meter, Day), i128>;
 
-impl Ledger {
+impl TestLedger {
     /// Starts on 1 March with regions us and eu, and tenant shop with streams orders (1) and clicks (2).
-    pub fn begun() -> Self {
+    pub fn with_defaults() -> Self {
         let mut ledger = Self::default();
         let metering = Fact::Metering(v1::Metering { since_ms: MARCH, window_ms: HOUR });
         let streams = [stream(1, SHOP.0, "orders", false), stream(2, SHOP.0, "clicks", false)];
-        ledger.decide(MARCH, [metering, region(US, "us"), region(EU, "eu"), tenant(SHOP.0, "shop", false)]);
-        ledger.decide(MARCH, streams);
+        ledger.add_facts(MARCH, [metering, region(US, "us"), region(EU, "eu"), tenant(SHOP.0, "shop", false)]);
+        ledger.add_facts(MARCH, streams);
         ledger.write(US, [seal(MARCH, MARCH)]);
         ledger.write(EU, [seal(MARCH, MARCH)]);
         ledger
     }
 
     pub fn write_value(&mut self, origin: Origin, value: &[u8]) {
-        let offset = self.books.next(origin);
-        self.books.apply_watched(origin, offset, value, &mut |booked| self.told.push(booked)).unwrap();
+        let offset = self.inner.next_offset(origin);
+        self.inner.apply_watched(origin, offset, value, &mut |event| self.events.push(event)).unwrap();
     }
 
     pub fn write(&mut self, origin: Origin, frames: impl IntoIterator<Item = Frame>) {
-        frames.into_iter().for_each(|frame| self.write_value(origin, &encoded(frame)));
+        frames.into_iter().for_each(|frame| self.write_value(origin, &encode_frame(frame)));
     }
 
     /// Writes a seal for time `at` that covers all earlier windows, followed by `frames`.
-    pub fn at(&mut self, origin: Origin, at: u64, frames: impl IntoIterator<Item = Frame>) {
+    pub fn write_at(&mut self, origin: Origin, at: u64, frames: impl IntoIterator<Item = Frame>) {
         self.write(origin, [seal(at / HOUR * HOUR, at)].into_iter().chain(frames));
     }
 
-    pub fn decide(&mut self, at_ms: u64, facts: impl IntoIterator<Item = Fact>) {
-        let numbered = facts.into_iter().zip(self.books.facts().through() + 1..);
-        let facts = numbered.map(|(decided, number)| fact(number, at_ms, decided)).collect();
+    pub fn add_facts(&mut self, at_ms: u64, facts: impl IntoIterator<Item = Fact>) {
+        let numbered = facts.into_iter().zip(self.inner.facts().applied_through() + 1..);
+        let facts = numbered.map(|(kind, number)| fact(number, at_ms, kind)).collect();
         self.write(US, [Frame::Facts(v1::BillingFacts { facts })]);
     }
 
     /// Returns the daily usage of tenant shop in the month of `at`.
-    pub fn days(&self, origin: Origin, meter: Meter, at: u64) -> [Counted; 31] {
-        let rows = self.books.days(SHOP, month(at));
+    pub fn daily_usage(&self, origin: Origin, meter: Meter, at: u64) -> [Counted; 31] {
+        let rows = self.inner.daily_usage(SHOP, month(at));
         rows.iter()
             .find(|row| (row.region, row.meter) == (origin.region, meter))
             .map_or([0; 31], |row| row.days)
     }
 
-    pub fn used(&self, origin: Origin, meter: Meter, at: u64) -> Counted {
-        self.days(origin, meter, at).iter().sum()
+    pub fn month_total(&self, origin: Origin, meter: Meter, at: u64) -> Counted {
+        self.daily_usage(origin, meter, at).iter().sum()
     }
 
     pub fn adjustments(&self) -> Vec<(Meter, u64, i128, &'static str)> {
-        let adjusted = self.told.iter().filter_map(|booked| match booked {
-            Booked::Adjusted(it) => Some((it.meter, it.window.0, it.counted, it.reason.as_str())),
+        let adjusted = self.events.iter().filter_map(|event| match event {
+            LedgerEvent::Adjusted(adjustment) => Some((adjustment.meter, adjustment.window.0, adjustment.counted, adjustment.reason.as_str())),
             _ => None,
         });
         adjusted.collect()
     }
 
     pub fn differences(&self) -> Vec<v1::UsageDifference> {
-        self.books.reconciliation(month(MARCH)).differences
+        self.inner.reconciliation(month(MARCH)).differences
     }
 
     pub fn alarms(&self) -> Vec<(String, u64)> {
-        self.books.alarms(Timestamp(0)).into_iter().collect()
+        self.inner.alarms(Timestamp(0)).into_iter().collect()
     }
 
     /// Checks that added usage sums to the daily totals, and those to the detailed totals. On sealed days, windows plus
     /// adjustments must match too. No event may be emitted twice.
-    pub fn check_laws(&self) {
-        let (mut added, mut passed_on, mut ids) = (ByDay::new(), ByDay::new(), BTreeSet::new());
-        let mut told = self.told.clone();
-        self.books.accruing(&mut |booked| told.push(booked));
-        for booked in told {
-            match booked {
-                Booked::Added(it) => {
-                    *added.entry((it.frame.origin.region, it.tenant, it.meter, it.day)).or_default() +=
-                        it.counted;
+    pub fn check_invariants(&self) {
+        let (mut added, mut exported, mut ids) = (ByDay::new(), ByDay::new(), BTreeSet::new());
+        let mut events = self.events.clone();
+        self.inner.report_accruing(&mut |event| events.push(event));
+        for event in events {
+            match event {
+                LedgerEvent::Added(item) => {
+                    *added.entry((item.frame.origin.region, item.tenant, item.meter, item.day)).or_default() +=
+                        item.counted;
                 }
-                Booked::Sealed(it) => {
-                    assert!(ids.insert(it.id()), "{it:?} was told before");
-                    let key = (it.region, it.tenant, it.meter, Day::of(it.from));
-                    *passed_on.entry(key).or_default() += i128::try_from(it.counted).unwrap();
+                LedgerEvent::Sealed(item) => {
+                    assert!(ids.insert(item.id()), "{item:?} was told before");
+                    let key = (item.region, item.tenant, item.meter, Day::of(item.from));
+                    *exported.entry(key).or_default() += i128::try_from(item.counted).unwrap();
                 }
-                Booked::Adjusted(it) => {
-                    assert!(ids.insert(it.id()), "{it:?} was told before");
-                    let key = (it.frame.origin.region, it.tenant, it.meter, Day::of(it.window));
-                    *passed_on.entry(key).or_default() += it.counted;
+                LedgerEvent::Adjusted(item) => {
+                    assert!(ids.insert(item.id()), "{item:?} was told before");
+                    let key = (item.frame.origin.region, item.tenant, item.meter, Day::of(item.window));
+                    *exported.entry(key).or_default() += item.counted;
                 }
-                Booked::Invoice(invoice) => assert!(ids.insert(invoice.number.clone())),
+                LedgerEvent::Invoice(invoice) => assert!(ids.insert(invoice.number.clone())),
             }
         }
 
         let months: BTreeSet<_> =
-            added.keys().map(|key| key.3.month()).flat_map(|it| [it, it.next()]).collect();
+            added.keys().map(|key| key.3.month()).flat_map(|item| [item, item.next()]).collect();
         let mut days = ByDay::new();
         for (tenant, month) in
-            self.books.tenants().into_iter().flat_map(|tenant| months.iter().map(move |it| (tenant, *it)))
+            self.inner.tenants().into_iter().flat_map(|tenant| months.iter().map(move |item| (tenant, *item)))
         {
             let (mut by_days, mut by_detail) = (BTreeMap::new(), BTreeMap::<_, Counted>::new());
-            for row in self.books.days(tenant, month) {
+            for row in self.inner.daily_usage(tenant, month) {
                 by_days.insert((row.region, row.meter), row.days.iter().sum::<Counted>());
                 for (day, counted) in month.days().zip(row.days).filter(|(_, counted)| *counted > 0) {
                     days.insert((row.region, tenant, row.meter, day), i128::try_from(counted).unwrap());
                 }
             }
-            for row in self.books.detail(tenant, month) {
+            for row in self.inner.detailed_usage(tenant, month) {
                 *by_detail.entry((row.region, row.meter)).or_default() += row.counted;
             }
             assert_eq!(by_detail, by_days, "the detail of tenant {tenant} in {month}");
         }
         added.retain(|_, counted| *counted != 0);
         assert_eq!(added, days, "what was added");
-        for sums in [&mut passed_on, &mut days] {
-            sums.retain(|key, counted| *counted != 0 && key.3.end() <= self.books.watermark(key.0));
+        for sums in [&mut exported, &mut days] {
+            sums.retain(|key, counted| *counted != 0 && key.3.end() <= self.inner.watermark(key.0));
         }
-        assert_eq!(passed_on, days, "windows and adjustments");
+        assert_eq!(exported, days, "windows and adjustments");
     }
 }

@@ -1,6 +1,6 @@
 //! Property tests that must hold for any frames, however malformed.
 
-use meridian_ledger::Books;
+use meridian_ledger::Ledger;
 use meridian_rating::Meter;
 use meridian_types::Timestamp;
 use meridian_wire::v1;
@@ -11,11 +11,11 @@ use proptest::sample::select;
 
 use crate::kit::*;
 
-fn number() -> impl Strategy<Value = u64> {
+fn any_number() -> impl Strategy<Value = u64> {
     prop_oneof![6 => 0..5_u64, 3 => 0..1_000_u64, 1 => select(vec![u64::MAX, u64::MAX - 1, 1 << 63])]
 }
 
-fn time() -> impl Strategy<Value = u64> {
+fn any_time() -> impl Strategy<Value = u64> {
     prop_oneof![
         12 => MARCH..MARCH + 3 * HOUR,
         4 => MARCH..MARCH + 40 * DAY,
@@ -23,8 +23,8 @@ fn time() -> impl Strategy<Value = u64> {
     ]
 }
 
-fn frame() -> impl Strategy<Value = Vec<u8>> {
-    let row = (6..9_u32, 0..3_u64, 0..3_u32, [number(), number(), number()]).prop_map(
+fn any_frame() -> impl Strategy<Value = Vec<u8>> {
+    let row = (6..9_u32, 0..3_u64, 0..3_u32, [any_number(), any_number(), any_number()]).prop_map(
         |(tenant, stream, principal, n)| v1::CountedRow {
             tenant,
             principal,
@@ -33,7 +33,7 @@ fn frame() -> impl Strategy<Value = Vec<u8>> {
             ..row(stream, n[0], n[1])
         },
     );
-    let counts = ([number(), number()], [time(), time(), time()], any::<bool>(), vec(row, 0..3)).prop_map(
+    let counts = ([any_number(), any_number()], [any_time(), any_time(), any_time()], any::<bool>(), vec(row, 0..3)).prop_map(
         |(n, at, last, rows)| {
             let principals = vec!["ann".to_owned()];
             Frame::Counts(v1::NodeCounts {
@@ -47,7 +47,7 @@ fn frame() -> impl Strategy<Value = Vec<u8>> {
         },
     );
     let lane =
-        (0..3_u64, 0..2_u32, any::<bool>(), vec(number(), 5)).prop_map(|(stream, partition, predates, n)| {
+        (0..3_u64, 0..2_u32, any::<bool>(), vec(any_number(), 5)).prop_map(|(stream, partition, predates, n)| {
             v1::LaneReading {
                 partition,
                 predates,
@@ -56,58 +56,58 @@ fn frame() -> impl Strategy<Value = Vec<u8>> {
                 ..lane(stream, n[0], n[1], n[2])
             }
         });
-    let readings = (select(vec![US, EU]), number(), [time(), time()], vec(lane, 0..3)).prop_map(
+    let readings = (select(vec![US, EU]), any_number(), [any_time(), any_time()], vec(lane, 0..3)).prop_map(
         |(origin, seq, at, lanes)| {
-            Frame::Readings(v1::ShardReadings { seq, through_ms: at[0], ..look(origin, at[1], &lanes) })
+            Frame::Readings(v1::ShardReadings { seq, through_ms: at[0], ..shard_readings(origin, at[1], &lanes) })
         },
     );
-    let lives = (0..3_u64, time(), any::<bool>()).prop_map(|(stream, at, deleted)| life(stream, at, deleted));
-    let seals = (time(), time()).prop_map(|(through, present)| seal(through, present));
-    let facts = (number(), time()).prop_map(|(number, at)| {
+    let lives = (0..3_u64, any_time(), any::<bool>()).prop_map(|(stream, at, deleted)| lifecycle_frame(stream, at, deleted));
+    let seals = (any_time(), any_time()).prop_map(|(through, present)| seal(through, present));
+    let facts = (any_number(), any_time()).prop_map(|(number, at)| {
         Frame::Facts(v1::BillingFacts {
             facts: vec![fact(number, at, organisation(number, "acme", &[7, 7]))],
         })
     });
     let frames = prop_oneof![3 => counts, 4 => readings, 2 => lives, 3 => seals, 1 => facts];
-    prop_oneof![20 => frames.prop_map(encoded), 1 => vec(any::<u8>(), 0..20)]
+    prop_oneof![20 => frames.prop_map(encode_frame), 1 => vec(any::<u8>(), 0..20)]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn no_frames_break_the_sums(frames in vec((select(vec![US, EU]), frame()), 0..40)) {
-        let (mut ledger, mut unwatched) = (Ledger::default(), Books::default());
+    fn arbitrary_frames_preserve_invariants(frames in vec((select(vec![US, EU]), any_frame()), 0..40)) {
+        let (mut ledger, mut unwatched) = (TestLedger::default(), Ledger::default());
         for (origin, value) in &frames {
             ledger.write_value(*origin, value);
-            unwatched.apply(*origin, unwatched.next(*origin), value).unwrap();
+            unwatched.apply(*origin, unwatched.next_offset(*origin), value).unwrap();
         }
-        prop_assert_eq!(&ledger.books, &unwatched);
-        ledger.check_laws();
+        prop_assert_eq!(&ledger.inner, &unwatched);
+        ledger.check_invariants();
         let request = v1::GetUsageRequest { by: vec!["organisation".into(), "principal".into()], ..Default::default() };
-        prop_assert!(ledger.books.usage(&request, month(MARCH), &|_, _| true).is_ok());
-        let shown = ledger.differences().iter().filter(|difference| difference.alarm).count() as u64;
-        prop_assert!(shown <= ledger.books.alarms(Timestamp(0)).values().sum());
+        prop_assert!(ledger.inner.usage(&request, month(MARCH), &|_, _| true).is_ok());
+        let listed_alarms = ledger.differences().iter().filter(|difference| difference.alarm).count() as u64;
+        prop_assert!(listed_alarms <= ledger.inner.alarms(Timestamp(0)).values().sum());
     }
 
     /// Compares with a model that sums the level minute by minute, wherever the seals fall.
     #[test]
-    fn storage_is_the_integral_of_what_is_kept(steps in vec((1..600_u64, 1..4_u64, 0..1_000_u64, 0..3_000_u64), 1..30)) {
-        let (mut ledger, mut minute, mut kept, mut expected) = (Ledger::begun(), 0, [0; 4], [0; 31]);
+    fn storage_is_integral_of_stored_bytes(steps in vec((1..600_u64, 1..4_u64, 0..1_000_u64, 0..3_000_u64), 1..30)) {
+        let (mut ledger, mut minute, mut stored, mut expected) = (TestLedger::with_defaults(), 0, [0; 4], [0; 31]);
         for (minutes, stream, bytes, late) in steps {
-            for passed in minute..minute + minutes {
-                expected[(passed / 1_440) as usize] += 60 * u128::from(kept.iter().sum::<u64>());
+            for past_minute in minute..minute + minutes {
+                expected[(past_minute / 1_440) as usize] += 60 * u128::from(stored.iter().sum::<u64>());
             }
             minute += minutes;
-            kept[stream as usize] = bytes;
+            stored[stream as usize] = bytes;
             let at = MARCH + minute * MINUTE;
-            ledger.at(US, at + late * MINUTE, [readings(US, at, &[lane(stream, 1, 1_000, bytes)])]);
+            ledger.write_at(US, at + late * MINUTE, [readings(US, at, &[lane(stream, 1, 1_000, bytes)])]);
         }
-        for passed in minute..31 * 1_440 {
-            expected[(passed / 1_440) as usize] += 60 * u128::from(kept.iter().sum::<u64>());
+        for past_minute in minute..31 * 1_440 {
+            expected[(past_minute / 1_440) as usize] += 60 * u128::from(stored.iter().sum::<u64>());
         }
-        ledger.at(US, APRIL, []);
-        prop_assert_eq!(ledger.days(US, Meter::Storage, MARCH), expected);
-        ledger.check_laws();
+        ledger.write_at(US, APRIL, []);
+        prop_assert_eq!(ledger.daily_usage(US, Meter::Storage, MARCH), expected);
+        ledger.check_invariants();
     }
 }

@@ -4,77 +4,77 @@ use meridian_metadata::catalog::BillingChange;
 use meridian_rating::{Decimal, parse_amount};
 use meridian_wire::{ApiError, v1};
 
-use super::requests::{PAGE, bad_token, given, invalid, page};
-use crate::billing::sight::sight;
+use super::requests::{MAX_PAGE_SIZE, invalid_page_token, required, invalid, paginate};
+use crate::billing::sight::billing_view;
 use crate::billing::state::Billing;
 
 /// Number of budgets evaluated per ledger read lock, which blocks ledger updates.
-const AT_ONCE: usize = 100;
+const BUDGETS_PER_LOCK: usize = 100;
 
 impl Billing {
     pub(super) async fn put_budget(
         &self,
         request: v1::PutBudgetRequest,
     ) -> Result<v1::PutBudgetResponse, ApiError> {
-        let budget = given(request.budget, "budget")?;
-        self.gateway().may_as_owner(&self.catalog().state(), &budget.organisation)?;
+        let budget = required(request.budget, "budget")?;
+        self.gateway().authorize_org_owner(&self.catalog().state(), &budget.organisation)?;
         let amount = parse_amount(&budget.amount)
             .map_err(|error| invalid(format!("invalid budget amount: {error}")))?;
         if amount <= Decimal::ZERO {
             return Err(invalid(format!("invalid budget amount {amount}: expected a value above 0")));
         }
-        let done = self.change_billing(BillingChange::PutBudget(budget.clone()), None).await?;
-        Ok(v1::PutBudgetResponse { budget: Some(budget), changed: done.changed })
+        let outcome = self.commit_billing_change(BillingChange::PutBudget(budget.clone()), None).await?;
+        Ok(v1::PutBudgetResponse { budget: Some(budget), changed: outcome.changed })
     }
 
     pub(super) async fn list_budgets(
         &self,
         request: v1::ListBudgetsRequest,
     ) -> Result<v1::ListBudgetsResponse, ApiError> {
-        let from = match request.page_token.as_str() {
+        let start_key = match request.page_token.as_str() {
             "" => ("", ""),
-            token => token.split_once('/').ok_or_else(bad_token)?,
+            token => token.split_once('/').ok_or_else(invalid_page_token)?,
         };
-        let sight = sight(self)?;
-        let rows = sight.organisations(from.0, &request.organisation).flat_map(|row| row.budgets());
-        let rows = rows.skip_while(|budget| (budget.organisation.as_str(), budget.name.as_str()) < from);
+        let view = billing_view(self)?;
+        let rows = view.organisations(start_key.0, &request.organisation).flat_map(|row| row.budgets());
+        let rows = rows.skip_while(|budget| (budget.organisation.as_str(), budget.name.as_str()) < start_key);
         let token = |budget: &v1::Budget| format!("{}/{}", budget.organisation, budget.name);
         let (rows, next_page_token) =
-            page(rows.map(|budget| v1::Budget::clone(budget)), (request.page_size, PAGE), token);
+            paginate(rows.map(|budget| v1::Budget::clone(budget)), (request.page_size, MAX_PAGE_SIZE), token);
         let budgets = if request.without_spend {
-            let month = self.present_month();
-            let bare = |budget| v1::BudgetStanding {
+            let month = self.current_month();
+            let without_spend = |budget| v1::BudgetStanding {
                 budget: Some(budget),
                 month: month.to_string(),
                 ..Default::default()
             };
-            rows.into_iter().map(bare).collect()
+            rows.into_iter().map(without_spend).collect()
         } else {
-            let billing = sight.state.billing();
+            let billing = view.state.billing();
             let with_id = |budget: v1::Budget| {
                 Some((billing.organisation(&budget.organisation)?.organisation.id, budget))
             };
-            self.standings(rows.into_iter().filter_map(with_id).collect()).await?
+            self.budget_statuses(rows.into_iter().filter_map(with_id).collect()).await?
         };
         Ok(v1::ListBudgetsResponse { budgets, next_page_token })
     }
 
     /// Computes the current spend of each budget. Each budget is paired with its organisation's id.
-    pub(super) async fn standings(
+    pub(super) async fn budget_statuses(
         &self,
         budgets: Vec<(u64, v1::Budget)>,
     ) -> Result<Vec<v1::BudgetStanding>, ApiError> {
-        let (now, mut all) = (self.clock().now(), Vec::new());
-        for some in budgets.chunks(AT_ONCE) {
-            let some = some.to_vec();
-            let standings = self.meter().with_books(move |books| {
-                some.iter()
-                    .map(|(id, budget)| meridian_invoice::standing(books, *id, budget, now))
+        let (now, mut statuses) = (self.clock().now(), Vec::new());
+        for chunk in budgets.chunks(BUDGETS_PER_LOCK) {
+            let chunk = chunk.to_vec();
+            let chunk_statuses = self.meter().with_fresh_ledger(move |ledger| {
+                chunk.iter()
+                    .map(|(id, budget)| meridian_invoice::budget_status(ledger, *id, budget, now))
                     .collect::<Vec<_>>()
             });
-            all.extend(standings.await?);
+            statuses.extend(chunk_statuses.await?);
         }
-        Ok(all)
+        Ok(statuses)
     }
 
     pub(super) async fn delete_budget(
@@ -82,9 +82,9 @@ impl Billing {
         request: v1::DeleteBudgetRequest,
     ) -> Result<v1::DeleteBudgetResponse, ApiError> {
         let v1::DeleteBudgetRequest { organisation, name } = request;
-        self.gateway().may_as_owner(&self.catalog().state(), &organisation)?;
+        self.gateway().authorize_org_owner(&self.catalog().state(), &organisation)?;
         let budget = v1::Budget { organisation, name, ..Default::default() };
-        let deleted = self.drop_billing(BillingChange::DeleteBudget(budget)).await?;
+        let deleted = self.commit_billing_delete(BillingChange::DeleteBudget(budget)).await?;
         Ok(v1::DeleteBudgetResponse { deleted })
     }
 }

@@ -8,40 +8,40 @@ use meridian_rating::Card;
 use meridian_types::listed;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::proposing::{again, until_not_overtaken};
-use super::requests::{invalid, page, read_month};
-use super::sight::Sight;
-use crate::billing::sight::sight;
+use super::proposing::{retry_error, retry_on_conflict};
+use super::requests::{invalid, paginate, parse_month};
+use super::sight::BillingView;
+use crate::billing::sight::billing_view;
 use crate::billing::state::Billing;
 
-const PAGE: u32 = 50;
+const MAX_CARDS_PER_PAGE: u32 = 50;
 
-fn refused(reason: Reason, name: &str, error: impl Display) -> ApiError {
+fn card_error(reason: Reason, name: &str, error: impl Display) -> ApiError {
     ApiError::new(reason, format!("rate card {name}: {error}"))
 }
 
 /// Rejects a card that would change the prices of an already sealed month.
-fn check_sealed(known: &CardRow, new: &Card) -> Result<(), ApiError> {
-    if known.sealed_through.is_empty() {
+fn check_sealed_months(existing: &CardRow, new: &Card) -> Result<(), ApiError> {
+    if existing.sealed_through.is_empty() {
         return Ok(());
     }
-    let name = &known.card.name;
-    let old = Card::parse(&known.card.text).map_err(|error| refused(Reason::Internal, name, error))?;
-    let billed = read_month(&known.sealed_through)?;
-    old.same_through(new, billed).map_err(|error| refused(Reason::MonthSealed, name, error))
+    let name = &existing.card.name;
+    let old = Card::parse(&existing.card.text).map_err(|error| card_error(Reason::Internal, name, error))?;
+    let sealed_through = parse_month(&existing.sealed_through)?;
+    old.check_unchanged_through(new, sealed_through).map_err(|error| card_error(Reason::MonthSealed, name, error))
 }
 
 /// Rejects a price for an unknown region, because a misspelt name would leave the intended region free of charge.
-fn check_regions(name: &str, prices: &Card, there: &[String]) -> Result<(), ApiError> {
-    let Some(unknown) = prices.regions().into_iter().find(|region| there.iter().all(|one| one != region))
+fn check_regions(name: &str, prices: &Card, regions: &[String]) -> Result<(), ApiError> {
+    let Some(unknown) = prices.regions().into_iter().find(|region| regions.iter().all(|candidate| candidate != region))
     else {
         return Ok(());
     };
     let error = format!(
         "the card has a price for region {unknown}, which does not exist in this cluster; use one of {}",
-        listed(there)
+        listed(regions)
     );
-    Err(refused(Reason::BadRateCard, name, error))
+    Err(card_error(Reason::BadRateCard, name, error))
 }
 
 impl Billing {
@@ -52,14 +52,14 @@ impl Billing {
         let v1::PutRateCardRequest { name, text, dry_run } = request;
         self.check_readable()?;
         check_name("a rate card", &name)?;
-        let prices = Card::parse(&text).map_err(|error| refused(Reason::BadRateCard, &name, error))?;
+        let prices = Card::parse(&text).map_err(|error| card_error(Reason::BadRateCard, &name, error))?;
         let regions: Vec<String> = self.catalog().state().regions().map(|row| row.name.to_string()).collect();
         check_regions(&name, &prices, &regions)?;
         let card = v1::RateCard { name, text, currency: prices.currency().to_string(), ..Default::default() };
-        until_not_overtaken(|| self.try_card(&card, &prices, dry_run)).await
+        retry_on_conflict(|| self.try_put_card(&card, &prices, dry_run)).await
     }
 
-    async fn try_card(
+    async fn try_put_card(
         &self,
         card: &v1::RateCard,
         prices: &Card,
@@ -67,21 +67,21 @@ impl Billing {
     ) -> Result<v1::PutRateCardResponse, ApiError> {
         let state = self.catalog().state();
         let billing = state.billing();
-        let known = billing.card(&card.name);
+        let existing = billing.card(&card.name);
         billing.check_card(card)?;
-        known.map_or(Ok(()), |known| check_sealed(known, prices))?;
+        existing.map_or(Ok(()), |existing| check_sealed_months(existing, prices))?;
         if dry_run {
-            let same = known.filter(|known| known.card.text == card.text);
-            let next = || v1::RateCard { version: billing.next_card_version(&card.name), ..card.clone() };
-            let rate_card = Some(same.map_or_else(next, |known| v1::RateCard::clone(&known.card)));
-            return Ok(v1::PutRateCardResponse { rate_card, changed: same.is_none() });
+            let unchanged = existing.filter(|existing| existing.card.text == card.text);
+            let next_version = || v1::RateCard { version: billing.next_card_version(&card.name), ..card.clone() };
+            let rate_card = Some(unchanged.map_or_else(next_version, |existing| v1::RateCard::clone(&existing.card)));
+            return Ok(v1::PutRateCardResponse { rate_card, changed: unchanged.is_none() });
         }
         let change = BillingChange::PutRateCard(card.clone());
-        let changed = self.change_billing(change, Some(billing.terms_version())).await?.changed;
+        let changed = self.commit_billing_change(change, Some(billing.terms_version())).await?.changed;
         let state = self.catalog().state();
         let row = state.billing().card(&card.name);
         let row = row
-            .ok_or_else(|| again(&format!("rate card {} was deleted by a concurrent request", card.name)))?;
+            .ok_or_else(|| retry_error(&format!("rate card {} was deleted by a concurrent request", card.name)))?;
         Ok(v1::PutRateCardResponse { rate_card: Some(v1::RateCard::clone(&row.card)), changed })
     }
 
@@ -95,42 +95,42 @@ impl Billing {
                 "invalid request: `version` requires `name`; specify the name of the rate card",
             ));
         }
-        let sight = sight(self)?;
-        let billing = sight.state.billing();
+        let view = billing_view(self)?;
+        let billing = view.state.billing();
         if version > 0 && billing.card(&name).is_none_or(|row| row.card.version != version) {
-            return self.past_card(sight, name, version).await;
+            return self.past_card_version(view, name, version).await;
         }
-        let own: BTreeSet<&str> =
-            sight.organisations("", "").map(|row| &*row.organisation.rate_card).collect();
+        let visible_cards: BTreeSet<&str> =
+            view.organisations("", "").map(|row| &*row.organisation.rate_card).collect();
         let rows = billing.cards_from(page_token.as_str().max(&name)).map(|row| &row.card);
         let rows = rows.take_while(|card| name.is_empty() || card.name == name);
-        let rows = rows.filter(|card| sight.is_of_all() || own.contains(card.name.as_str()));
+        let rows = rows.filter(|card| view.is_unrestricted() || visible_cards.contains(card.name.as_str()));
         let rows = rows.map(|card| v1::RateCard::clone(card));
-        let (rate_cards, next_page_token) = page(rows, (page_size, PAGE), |card| card.name.clone());
+        let (rate_cards, next_page_token) = paginate(rows, (page_size, MAX_CARDS_PER_PAGE), |card| card.name.clone());
         Ok(v1::ListRateCardsResponse { rate_cards, next_page_token })
     }
 
     /// Looks up an old card version, which only the ledger has. Owners see only the versions on their invoices, as
     /// others may have been written for another customer.
-    async fn past_card(
+    async fn past_card_version(
         &self,
-        sight: Sight,
+        view: BillingView,
         name: String,
         version: u64,
     ) -> Result<v1::ListRateCardsResponse, ApiError> {
-        if sight.state.billing().metering().is_none() {
+        if view.state.billing().metering().is_none() {
             return Ok(v1::ListRateCardsResponse::default());
         }
-        let found = self.meter().with_books(move |books| {
-            let names_it = |invoice: &v1::Invoice| {
-                sight.owns(invoice.organisation_id)
+        let lookup = self.meter().with_fresh_ledger(move |ledger| {
+            let uses_card = |invoice: &v1::Invoice| {
+                view.owns(invoice.organisation_id)
                     && invoice.rate_card == name
                     && invoice.rate_card_version == version
             };
-            let sees = sight.is_of_all() || books.facts().invoices().iter().map(AsRef::as_ref).any(names_it);
-            books.facts().card_version(&name, version).filter(|_| sees).map(|card| card.row.clone())
+            let is_visible = view.is_unrestricted() || ledger.facts().invoices().iter().map(AsRef::as_ref).any(uses_card);
+            ledger.facts().card_version(&name, version).filter(|_| is_visible).map(|card| card.row.clone())
         });
-        Ok(v1::ListRateCardsResponse { rate_cards: found.await?.into_iter().collect(), ..Default::default() })
+        Ok(v1::ListRateCardsResponse { rate_cards: lookup.await?.into_iter().collect(), ..Default::default() })
     }
 
     pub(super) async fn delete_rate_card(
@@ -138,7 +138,7 @@ impl Billing {
         request: v1::DeleteRateCardRequest,
     ) -> Result<v1::DeleteRateCardResponse, ApiError> {
         Ok(v1::DeleteRateCardResponse {
-            deleted: self.drop_billing(BillingChange::DeleteRateCard(request.name)).await?,
+            deleted: self.commit_billing_delete(BillingChange::DeleteRateCard(request.name)).await?,
         })
     }
 }

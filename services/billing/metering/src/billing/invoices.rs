@@ -1,46 +1,46 @@
 //! RPCs that return invoices and verify them against the ledger.
 
 use meridian_access::Resource;
-use meridian_invoice::Explanation;
-use meridian_ledger::Books;
+use meridian_invoice::LineExplainer;
+use meridian_ledger::Ledger;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::requests::{PAGE, bad_token, given, invalid, page, read_month};
-use super::sight::Sight;
-use crate::billing::sight::sight;
+use super::requests::{MAX_PAGE_SIZE, invalid_page_token, required, invalid, paginate, parse_month};
+use super::sight::BillingView;
+use crate::billing::sight::billing_view;
 use crate::billing::state::Billing;
-use meridian_reads::own_replicas::blocking;
+use meridian_reads::own_replicas::run_blocking;
 
 /// Whether a sealed invoice or credit note matches the request's filters and is visible to the caller.
-fn is_listed(invoice: &v1::Invoice, request: &v1::ListInvoicesRequest, sight: &Sight) -> bool {
-    let fits = |asked: &str, own: &str| asked.is_empty() || asked == own;
-    sight.owns(invoice.organisation_id)
-        && fits(&request.organisation, &invoice.organisation)
-        && fits(&request.month, &invoice.month)
+fn matches_list_request(invoice: &v1::Invoice, request: &v1::ListInvoicesRequest, view: &BillingView) -> bool {
+    let matches_filter = |filter: &str, value: &str| filter.is_empty() || filter == value;
+    view.owns(invoice.organisation_id)
+        && matches_filter(&request.organisation, &invoice.organisation)
+        && matches_filter(&request.month, &invoice.month)
 }
 
 /// Returns one page of invoices. The token is the number of the page's first invoice, so newly sealed invoices do not
 /// shift pages.
-fn list(
-    books: &Books,
+fn invoice_page(
+    ledger: &Ledger,
     request: &v1::ListInvoicesRequest,
-    sight: &Sight,
+    view: &BillingView,
 ) -> Result<v1::ListInvoicesResponse, ApiError> {
     let token = &request.page_token;
-    let rows = books
+    let rows = ledger
         .facts()
         .invoices()
         .iter()
         .rev()
         .map(AsRef::as_ref)
-        .filter(|invoice| is_listed(invoice, request, sight));
+        .filter(|invoice| matches_list_request(invoice, request, view));
     let rows = rows.skip_while(|invoice| !token.is_empty() && invoice.number != *token);
     let (invoices, next_page_token) =
-        page(rows.map(meridian_invoice::summary), (request.page_size, PAGE), |invoice| {
+        paginate(rows.map(meridian_invoice::summary), (request.page_size, MAX_PAGE_SIZE), |invoice| {
             invoice.number.clone()
         });
     if invoices.is_empty() && !token.is_empty() {
-        return Err(bad_token());
+        return Err(invalid_page_token());
     }
     Ok(v1::ListInvoicesResponse { invoices, next_page_token })
 }
@@ -52,31 +52,31 @@ impl Billing {
     /// PERMISSION_DENIED if the invoice is not the caller's, whether or not it exists.
     async fn with_invoice<T: Send + 'static>(
         &self,
-        named: Option<v1::InvoiceRef>,
-        f: impl FnOnce(&Books, v1::Invoice) -> Result<T, ApiError> + Send + 'static,
+        invoice_ref: Option<v1::InvoiceRef>,
+        f: impl FnOnce(&Ledger, v1::Invoice) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (named, sight) = (given(named, "invoice")?, sight(self)?);
-        let mut present = self.present_month();
-        if named.number.is_empty() {
-            if named.organisation.is_empty() {
+        let (invoice_ref, view) = (required(invoice_ref, "invoice")?, billing_view(self)?);
+        let mut current_month = self.current_month();
+        if invoice_ref.number.is_empty() {
+            if invoice_ref.organisation.is_empty() {
                 return Err(invalid("specify an invoice by its number, or by its organisation and month"));
             }
-            self.gateway().may_as_owner(&sight.state, &named.organisation)?;
-            self.metered_month(&sight.state, &named.month)?;
-            present = self.metered_month(&sight.state, "")?;
+            self.gateway().authorize_org_owner(&view.state, &invoice_ref.organisation)?;
+            self.metered_month(&view.state, &invoice_ref.month)?;
+            current_month = self.metered_month(&view.state, "")?;
         }
-        let found =
-            self.meter().with_books(move |books| match meridian_invoice::find(books, &named, present) {
-                Ok(invoice) => sight.owns(invoice.organisation_id).then(|| f(books, invoice)),
-                Err(error) if named.number.is_empty() => {
-                    let whose = meridian_invoice::whose(books, &named, present);
-                    whose.is_none_or(|id| sight.owns(id)).then_some(Err(error))
+        let lookup =
+            self.meter().with_fresh_ledger(move |ledger| match meridian_invoice::find(ledger, &invoice_ref, current_month) {
+                Ok(invoice) => view.owns(invoice.organisation_id).then(|| f(ledger, invoice)),
+                Err(error) if invoice_ref.number.is_empty() => {
+                    let organisation_id = meridian_invoice::resolve_organisation_id(ledger, &invoice_ref, current_month);
+                    organisation_id.is_none_or(|id| view.owns(id)).then_some(Err(error))
                 }
-                Err(error) => sight.is_of_all().then_some(Err(error)),
+                Err(error) => view.is_unrestricted().then_some(Err(error)),
             });
-        found.await?.unwrap_or_else(|| {
+        lookup.await?.unwrap_or_else(|| {
             // The caller may have been granted access in the meantime.
-            self.gateway().may(&Resource::Cluster)?;
+            self.gateway().authorize(&Resource::Cluster)?;
             Err(ApiError::new(
                 Reason::NotReady,
                 "the principal's grants changed during the request; try again",
@@ -93,27 +93,27 @@ impl Billing {
             invalid(format!("this node does not support invoice format {}; upgrade the node", request.format))
         })?;
         let wants_final = request.final_draft;
-        let found = self.with_invoice(request.invoice, move |books, mut invoice| {
+        let lookup = self.with_invoice(request.invoice, move |ledger, mut invoice| {
             if wants_final && invoice.number.is_empty() {
-                let month = read_month(&invoice.month)?;
-                invoice = meridian_invoice::final_draft(books, invoice.organisation_id, month)?;
+                let month = parse_month(&invoice.month)?;
+                invoice = meridian_invoice::final_draft(ledger, invoice.organisation_id, month)?;
             }
-            let all = books.facts().invoices_of(invoice.organisation_id).iter();
-            let notes = all.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
+            let org_invoices = ledger.facts().invoices_of(invoice.organisation_id).iter();
+            let notes = org_invoices.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
             let notes = notes.map(|note| meridian_invoice::summary(note)).collect();
             Ok((invoice, notes))
         });
-        let (invoice, credit_notes) = found.await?;
+        let (invoice, credit_notes) = lookup.await?;
         // Render outside the ledger lock, because a large file takes time.
-        blocking(move || {
+        run_blocking(move || {
             let file = meridian_invoice::render(&invoice, format);
-            let mut answer =
+            let mut response =
                 v1::GetInvoiceResponse { invoice: Some(invoice), credit_notes, ..Default::default() };
             if let Some(file) = file {
-                (answer.file, answer.file_name) = (file.bytes, file.name);
-                answer.media_type = file.media_type.to_owned();
+                (response.file, response.file_name) = (file.bytes, file.name);
+                response.media_type = file.media_type.to_owned();
             }
-            Ok(answer)
+            Ok(response)
         })
         .await
     }
@@ -122,14 +122,14 @@ impl Billing {
         &self,
         request: v1::ListInvoicesRequest,
     ) -> Result<v1::ListInvoicesResponse, ApiError> {
-        let sight = sight(self)?;
+        let view = billing_view(self)?;
         if !request.month.is_empty() {
-            read_month(&request.month)?;
+            parse_month(&request.month)?;
         }
-        if sight.state.billing().metering().is_none() {
+        if view.state.billing().metering().is_none() {
             return Ok(v1::ListInvoicesResponse::default());
         }
-        self.meter().with_books(move |books| list(books, &request, &sight)).await?
+        self.meter().with_fresh_ledger(move |ledger| invoice_page(ledger, &request, &view)).await?
     }
 
     pub(super) async fn check_invoice(
@@ -144,20 +144,20 @@ impl Billing {
             );
             return Err(ApiError::new(Reason::MonthOpen, message));
         }
-        let (books, ()) =
-            self.meter().fold_anew(sealed.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
-        blocking(move || Ok(meridian_invoice::replay(&books, &sealed))).await
+        let (ledger, ()) =
+            self.meter().replay_ledger(sealed.cut.clone().unwrap_or_default(), (), |(), _| ()).await?;
+        run_blocking(move || Ok(meridian_invoice::replay(&ledger, &sealed))).await
     }
 
     pub(super) async fn list_line_frames(
         &self,
         request: v1::ListLineFramesRequest,
     ) -> Result<v1::ListLineFramesResponse, ApiError> {
-        let begun = self.with_invoice(request.invoice.clone(), move |books, invoice| {
-            Ok((Explanation::new(books, &invoice, &request)?, invoice.cut.unwrap_or_default()))
+        let lookup = self.with_invoice(request.invoice.clone(), move |ledger, invoice| {
+            Ok((LineExplainer::new(ledger, &invoice, &request)?, invoice.cut.unwrap_or_default()))
         });
-        let (explanation, cut) = begun.await?;
-        let (books, explanation) = self.meter().fold_anew(cut, explanation, Explanation::note).await?;
-        blocking(move || Ok(explanation.finish(&books))).await
+        let (explanation, cut) = lookup.await?;
+        let (ledger, explanation) = self.meter().replay_ledger(cut, explanation, LineExplainer::on_ledger_entry).await?;
+        run_blocking(move || Ok(explanation.finish(&ledger))).await
     }
 }

@@ -3,9 +3,9 @@
 use meridian_metadata::catalog::{BillingChange, check_organisation};
 use meridian_wire::{ApiError, v1};
 
-use super::proposing::again;
-use super::requests::{PAGE, given, page};
-use crate::billing::sight::sight;
+use super::proposing::retry_error;
+use super::requests::{MAX_PAGE_SIZE, required, paginate};
+use crate::billing::sight::billing_view;
 use crate::billing::state::Billing;
 
 impl Billing {
@@ -13,28 +13,28 @@ impl Billing {
         &self,
         request: v1::PutOrganisationRequest,
     ) -> Result<v1::PutOrganisationResponse, ApiError> {
-        let organisation = given(request.organisation, "organisation")?;
+        let organisation = required(request.organisation, "organisation")?;
         // The catalog also rejects an invalid organisation, but only after every node has logged the command.
         check_organisation(&organisation)?;
         let (name, expected_version) = (organisation.name.clone(), request.expected_version);
-        let done =
-            self.change_billing(BillingChange::PutOrganisation(organisation), expected_version).await?;
+        let outcome =
+            self.commit_billing_change(BillingChange::PutOrganisation(organisation), expected_version).await?;
         let state = self.catalog().state();
         let row = state.billing().organisation(&name);
         let row =
-            row.ok_or_else(|| again(&format!("organisation {name} was deleted by a concurrent request")))?;
+            row.ok_or_else(|| retry_error(&format!("organisation {name} was deleted by a concurrent request")))?;
         let organisation = Some(v1::Organisation::clone(&row.organisation));
-        Ok(v1::PutOrganisationResponse { organisation, changed: done.changed })
+        Ok(v1::PutOrganisationResponse { organisation, changed: outcome.changed })
     }
 
     pub(super) async fn list_organisations(
         &self,
         request: v1::ListOrganisationsRequest,
     ) -> Result<v1::ListOrganisationsResponse, ApiError> {
-        let sight = sight(self)?;
-        let rows = sight.organisations(&request.page_token, &request.name);
+        let view = billing_view(self)?;
+        let rows = view.organisations(&request.page_token, &request.name);
         let rows = rows.map(|row| v1::Organisation::clone(&row.organisation));
-        let (organisations, next_page_token) = page(rows, (request.page_size, PAGE), |row| row.name.clone());
+        let (organisations, next_page_token) = paginate(rows, (request.page_size, MAX_PAGE_SIZE), |row| row.name.clone());
         Ok(v1::ListOrganisationsResponse { organisations, next_page_token })
     }
 
@@ -45,12 +45,12 @@ impl Billing {
         let v1::DeleteOrganisationRequest { name, force } = request;
         let id = self.catalog().state().billing().organisation(&name).map(|row| row.organisation.id);
         if let Some(id) = id.filter(|_| !force) {
-            let present = self.present_month();
+            let current_month = self.current_month();
             self.meter()
-                .with_books(move |books| meridian_invoice::check_billed(books, id, present))
+                .with_fresh_ledger(move |ledger| meridian_invoice::check_billed(ledger, id, current_month))
                 .await??;
         }
-        let deleted = self.drop_billing(BillingChange::DeleteOrganisation(name)).await?;
+        let deleted = self.commit_billing_delete(BillingChange::DeleteOrganisation(name)).await?;
         Ok(v1::DeleteOrganisationResponse { deleted })
     }
 }

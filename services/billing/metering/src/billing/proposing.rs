@@ -10,12 +10,12 @@ use tokio::time::Instant;
 use crate::billing::state::Billing;
 
 /// Total time for which a change is retried after version conflicts.
-const TRIED_FOR: Duration = Duration::from_secs(20);
-const PAUSE_MS: u64 = 100;
+const CONFLICT_RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_BACKOFF_MS: u64 = 100;
 
 /// The result of a committed billing change.
 #[derive(Clone, Copy)]
-pub(super) struct Done {
+pub(super) struct BillingOutcome {
     /// `false` if the change was a no-op.
     pub changed: bool,
     /// Sequence number of the first invoice or credit note that the change issued.
@@ -23,19 +23,19 @@ pub(super) struct Done {
 }
 
 impl Billing {
-    pub(super) async fn change_billing(
+    pub(super) async fn commit_billing_change(
         &self,
         change: BillingChange,
         expected_version: Option<u64>,
-    ) -> Result<Done, ApiError> {
+    ) -> Result<BillingOutcome, ApiError> {
         self.check_readable()?;
         self.gateway().raise_feature_level(FeatureLevel::Billing).await?;
         match self.gateway().commit_change(Change::billing(change, expected_version)).await? {
             Outcome::BillingChanged { changed, revision, first_number } => {
                 if self.catalog().state().revision() < revision {
-                    return Err(again("the change was committed, but this node has not applied it yet"));
+                    return Err(retry_error("the change was committed, but this node has not applied it yet"));
                 }
-                Ok(Done { changed, first_number })
+                Ok(BillingOutcome { changed, first_number })
             }
             other => Err(ApiError::new(
                 Reason::Internal,
@@ -62,44 +62,44 @@ impl Billing {
         self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         let restored = v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
         let change = BillingChange::ContinueNumbers(restored);
-        Ok(v1::RestoreInvoiceNumbersResponse { changed: self.change_billing(change, None).await?.changed })
+        Ok(v1::RestoreInvoiceNumbersResponse { changed: self.commit_billing_change(change, None).await?.changed })
     }
 
     /// Commits a deletion, and returns `false` if the object did not exist. Below the billing feature level nothing
     /// exists, so the level is not raised.
-    pub(super) async fn drop_billing(&self, change: BillingChange) -> Result<bool, ApiError> {
+    pub(super) async fn commit_billing_delete(&self, change: BillingChange) -> Result<bool, ApiError> {
         self.check_readable()?;
         if !self.catalog().state().has_level(FeatureLevel::Billing) {
             return Ok(false);
         }
-        Ok(self.change_billing(change, None).await?.changed)
+        Ok(self.commit_billing_change(change, None).await?.changed)
     }
 }
 
 /// Returns an error that asks the client to retry. Every `BillingService` call is safe to retry.
-pub(super) fn again(why: &str) -> ApiError {
-    ApiError::new(Reason::CatalogUnavailable, format!("{why}; retry the request"))
+pub(super) fn retry_error(reason: &str) -> ApiError {
+    ApiError::new(Reason::CatalogUnavailable, format!("{reason}; retry the request"))
         .retry_after(Duration::from_secs(1))
 }
 
 /// Retries `attempt` while it fails with VERSION_CONFLICT. Each attempt reads the billing terms and proposes a change
 /// against their version.
-pub(super) async fn until_not_overtaken<T, F>(attempt: impl Fn() -> F) -> Result<T, ApiError>
+pub(super) async fn retry_on_conflict<T, F>(attempt: impl Fn() -> F) -> Result<T, ApiError>
 where
     F: Future<Output = Result<T, ApiError>>,
 {
-    let deadline = Instant::now() + TRIED_FOR;
+    let deadline = Instant::now() + CONFLICT_RETRY_TIMEOUT;
     loop {
         match attempt().await {
             Err(error) if error.reason == Reason::VersionConflict => {}
-            done => return done,
+            result => return result,
         }
         if Instant::now() >= deadline {
-            return Err(again(
+            return Err(retry_error(
                 "the request kept conflicting with concurrent changes to organisations, rate cards or invoices",
             ));
         }
         // Jitter keeps conflicting callers from colliding again.
-        tokio::time::sleep(Duration::from_millis(rand::random_range(0..PAUSE_MS))).await;
+        tokio::time::sleep(Duration::from_millis(rand::random_range(0..MAX_BACKOFF_MS))).await;
     }
 }

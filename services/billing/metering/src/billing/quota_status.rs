@@ -7,18 +7,18 @@ use meridian_wire::v1;
 use crate::billing::state::Billing;
 
 /// Returns the names of the catalog-enforced limits that are exhausted.
-fn used_up(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
-    let both =
+fn exhausted_limits(quota: &v1::Quota, used: &v1::Quota) -> Vec<String> {
+    let limits =
         [("streams", quota.streams.zip(used.streams)), ("partitions", quota.partitions.zip(used.partitions))];
-    let full = both.into_iter().filter(|(_, both)| both.is_some_and(|(limit, used)| used >= limit));
+    let full = limits.into_iter().filter(|(_, limits)| limits.is_some_and(|(limit, used)| used >= limit));
     full.map(|(name, _)| name.to_owned()).collect()
 }
 
 /// Returns a quota's usage and the limits that have been reached.
-pub(crate) fn quota_standing(billing: &Billing, quota: &v1::Quota) -> v1::QuotaStanding {
+pub(crate) fn quota_status(billing: &Billing, quota: &v1::Quota) -> v1::QuotaStanding {
     let (state, accounts) = (billing.catalog().state(), billing.gateway().quota_table().accounts());
     let tenant = TenantName::new(quota.tenant.as_str()).ok();
-    let tenant = tenant.and_then(|name| state.tenant_named(&name).map(|row| row.id));
+    let tenant = tenant.and_then(|name| state.tenant_by_name(&name).map(|row| row.id));
     let account = match tenant {
         Some(tenant) => accounts.tenants.get(&tenant),
         None => PrincipalName::new(&quota.principal).ok().and_then(|name| accounts.principals.get(&name)),
@@ -30,14 +30,14 @@ pub(crate) fn quota_standing(billing: &Billing, quota: &v1::Quota) -> v1::QuotaS
         partitions: quota.partitions.and(tenant).map(|tenant| state.partition_count(tenant)),
         ..v1::Quota::default()
     };
-    let mut reached = used_up(quota, &used);
+    let mut reached = exhausted_limits(quota, &used);
     // The quota table may briefly lag behind the catalog.
     let allowances = account.into_iter().flat_map(|account| account.allowances());
-    for allowance in allowances.filter(|allowance| allowance.which.of(quota).is_some()) {
-        let standing = allowance.standing();
-        *allowance.which.in_quota(&mut used) = standing.used;
-        if standing.is_reached {
-            reached.push(allowance.which.name().to_owned());
+    for allowance in allowances.filter(|allowance| allowance.kind.value_in(quota).is_some()) {
+        let status = allowance.status();
+        *allowance.kind.field_mut(&mut used) = status.used;
+        if status.is_reached {
+            reached.push(allowance.kind.name().to_owned());
         }
     }
     v1::QuotaStanding { quota: Some(quota.clone()), used: Some(used), reached }
@@ -48,9 +48,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_and_partitions_are_reached_at_their_limits() {
-        let of = |streams, partitions| v1::Quota { streams, partitions, ..v1::Quota::default() };
-        assert_eq!(used_up(&of(Some(1), Some(8)), &of(Some(1), Some(7))), ["streams"]);
-        assert_eq!(used_up(&of(None, Some(8)), &of(None, Some(9))), ["partitions"]);
+    fn reports_exhausted_stream_and_partition_limits() {
+        let quota = |streams, partitions| v1::Quota { streams, partitions, ..v1::Quota::default() };
+        assert_eq!(exhausted_limits(&quota(Some(1), Some(8)), &quota(Some(1), Some(7))), ["streams"]);
+        assert_eq!(exhausted_limits(&quota(None, Some(8)), &quota(None, Some(9))), ["partitions"]);
     }
 }

@@ -5,29 +5,29 @@
 
 use std::sync::Arc;
 
-use meridian_ledger::Books;
+use meridian_ledger::Ledger;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    BILLING_COMMAND_BYTES, BillingChange, Catalog, OrganisationRow, invoice_number,
+    MAX_BILLING_COMMAND_BYTES, BillingChange, Catalog, OrganisationRow, invoice_number,
 };
 use meridian_rating::{Day, Month};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 
-use super::proposing::until_not_overtaken;
+use super::proposing::retry_on_conflict;
 use super::requests::invalid;
 use super::usage::metered_regions;
 use crate::billing::state::Billing;
 
 /// Invoices are added to one command until it reaches this size, because other catalog changes queue behind it.
-const COMMAND_BYTES: usize = 512 * 1024;
+const TARGET_COMMAND_BYTES: usize = 512 * 1024;
 /// Maximum size of one invoice, so that the last invoice still fits in the catalog's command size limit.
-const INVOICE_BYTES: usize = BILLING_COMMAND_BYTES - COMMAND_BYTES - 64 * 1024;
+const MAX_INVOICE_BYTES: usize = MAX_BILLING_COMMAND_BYTES - TARGET_COMMAND_BYTES - 64 * 1024;
 /// Maximum number of organisations billed per ledger read lock, which blocks ledger updates.
-const AT_ONCE: usize = 500;
+const MAX_ORGS_PER_BATCH: usize = 500;
 
 /// The validated parameters of a `SealInvoices` call.
-struct Wanted {
+struct SealRequest {
     month: Month,
     /// Empty to seal every organisation that has a rate card.
     organisation: String,
@@ -37,19 +37,19 @@ struct Wanted {
 
 /// The invoices that one catalog command seals.
 #[derive(Default)]
-struct Round {
+struct SealBatch {
     invoices: Vec<v1::Invoice>,
-    sealed_before: Vec<String>,
-    left_out: Vec<String>,
+    already_sealed: Vec<String>,
+    skipped: Vec<String>,
     /// The first organisation of the next batch, or `None` if this batch is the last.
-    next: Option<String>,
+    next_organisation: Option<String>,
 }
 
 /// Rejects a month that has started only by this node's clock. Months are sealed in order and permanently.
-fn check_begun(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiError> {
+fn check_month_started(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(), ApiError> {
     let since = state.billing().metering().map(|metering| Timestamp(metering.since_ms));
-    let mut reached = state.regions().map(|region| books.watermark(region.id)).chain(since);
-    if reached.any(|time| time >= month.start()) {
+    let mut watermarks = state.regions().map(|region| ledger.watermark(region.id)).chain(since);
+    if watermarks.any(|time| time >= month.start()) {
         return Ok(());
     }
     let message = format!(
@@ -60,16 +60,16 @@ fn check_begun(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiEr
 }
 
 /// Rejects a month for which some region may still record usage.
-fn check_over(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiError> {
-    let Some(region) = metered_regions(state).find(|region| books.watermark(region.id) < month.end()) else {
+fn check_month_ended(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(), ApiError> {
+    let Some(region) = metered_regions(state).find(|region| ledger.watermark(region.id) < month.end()) else {
         return Ok(());
     };
-    let has = match books.watermark(region.id) {
+    let progress = match ledger.watermark(region.id) {
         Timestamp(0) => "has not sealed any usage window yet".to_owned(),
         through => format!("has sealed its usage only up to {}", Day::of(through)),
     };
     let message = format!(
-        "{month} has not ended in all regions: region {} {has}. Wait until `meridian billing status` \
+        "{month} has not ended in all regions: region {} {progress}. Wait until `meridian billing status` \
          shows that region in the next month. If you seal early instead, the remaining usage is billed \
          on the next invoice",
         region.name
@@ -79,79 +79,79 @@ fn check_over(state: &Catalog, books: &Books, month: Month) -> Result<(), ApiErr
 
 fn check_size(invoice: v1::Invoice) -> Result<v1::Invoice, ApiError> {
     match invoice.encoded_len() {
-        ..=INVOICE_BYTES => Ok(invoice),
+        ..=MAX_INVOICE_BYTES => Ok(invoice),
         bytes => Err(invalid(format!(
-            "the invoice is too large to seal: {bytes} bytes, and the limit is {INVOICE_BYTES}; remove \
+            "the invoice is too large to seal: {bytes} bytes, and the limit is {MAX_INVOICE_BYTES}; remove \
              labels, or use fewer per-region prices in the rate card"
         ))),
     }
 }
 
-impl Wanted {
+impl SealRequest {
     /// Builds the next batch of invoices, starting at `first_organisation`.
-    fn round(&self, state: &Catalog, books: &Books, from: &str, at: Timestamp) -> Result<Round, ApiError> {
-        check_begun(state, books, self.month)?;
-        let over = check_over(state, books, self.month);
-        let mut round = Round::default();
+    fn build_batch(&self, state: &Catalog, ledger: &Ledger, first_organisation: &str, now: Timestamp) -> Result<SealBatch, ApiError> {
+        check_month_started(state, ledger, self.month)?;
+        let month_ended = check_month_ended(state, ledger, self.month);
+        let mut batch = SealBatch::default();
         if !self.organisation.is_empty() {
-            round.add(books, state.billing().known_organisation(&self.organisation)?, self, &over, at)?;
-            return Ok(round);
+            batch.add(ledger, state.billing().require_organisation(&self.organisation)?, self, &month_ended, now)?;
+            return Ok(batch);
         }
         if !self.early {
-            over.clone()?;
+            month_ended.clone()?;
         }
         let mut bytes = 0;
-        for (count, row) in state.billing().organisations_from(from).enumerate() {
+        for (count, row) in state.billing().organisations_from(first_organisation).enumerate() {
             let name = &row.organisation.name;
-            if count >= AT_ONCE || bytes >= COMMAND_BYTES {
-                round.next = Some(name.clone());
+            if count >= MAX_ORGS_PER_BATCH || bytes >= TARGET_COMMAND_BYTES {
+                batch.next_organisation = Some(name.clone());
                 break;
             }
-            match round.add(books, row, self, &over, at) {
-                Ok(more) => bytes += more,
+            match batch.add(ledger, row, self, &month_ended, now) {
+                Ok(invoice_bytes) => bytes += invoice_bytes,
                 // Skip silently. An organisation without a rate card is tried only because it may have had one in that
                 // month.
                 Err(error)
                     if error.reason == Reason::BadRateCard && row.organisation.rate_card.is_empty() => {}
-                Err(error) => round.left_out.push(format!("{name}: {}", error.message)),
+                Err(error) => batch.skipped.push(format!("{name}: {}", error.message)),
             }
         }
-        Ok(round)
+        Ok(batch)
     }
 }
 
-impl Round {
+impl SealBatch {
     /// Adds an organisation's invoice to the batch and returns its encoded size.
     fn add(
         &mut self,
-        books: &Books,
+        ledger: &Ledger,
         row: &OrganisationRow,
-        wanted: &Wanted,
-        over: &Result<(), ApiError>,
-        at: Timestamp,
+        seal_request: &SealRequest,
+        month_ended: &Result<(), ApiError>,
+        now: Timestamp,
     ) -> Result<usize, ApiError> {
         let id = row.organisation.id;
-        let (month, mut own) = (wanted.month.to_string(), books.facts().invoices_of(id).iter());
-        if let Some(sealed) = own.find(|one| one.kind() == v1::invoice::Kind::Invoice && one.month == month) {
-            if wanted.is_final && !sealed.is_final {
+        let (month, mut org_invoices) = (seal_request.month.to_string(), ledger.facts().invoices_of(id).iter());
+        if let Some(sealed) = org_invoices.find(|existing| existing.kind() == v1::invoice::Kind::Invoice && existing.month == month) {
+            if seal_request.is_final && !sealed.is_final {
                 let message = format!(
                     "{month} is already sealed as {}, which is not a final invoice. To issue a final \
                      invoice, wait until {} has started, then seal that month as final",
                     sealed.number,
-                    wanted.month.next()
+                    seal_request.month.next()
                 );
                 return Err(ApiError::new(Reason::MonthSealed, message));
             }
-            self.sealed_before.push(sealed.number.clone());
+            self.already_sealed.push(sealed.number.clone());
             return Ok(0);
         }
-        if !wanted.early {
-            over.clone()?;
+        if !seal_request.early {
+            month_ended.clone()?;
         }
-        meridian_invoice::is_due(books, id, wanted.month)?;
-        let draft = if wanted.is_final { meridian_invoice::final_draft } else { meridian_invoice::draft };
-        let draft = draft(books, id, wanted.month)?;
-        let invoice = check_size(meridian_invoice::seal(draft, at, over.is_err()))?;
+        meridian_invoice::check_sealable(ledger, id, seal_request.month)?;
+        let draft = if seal_request.is_final { meridian_invoice::final_draft } else { meridian_invoice::draft };
+        let draft = draft(ledger, id, seal_request.month)?;
+        let invoice = check_size(meridian_invoice::seal(draft, now, month_ended.is_err()))?;
         let bytes = invoice.encoded_len();
         self.invoices.push(invoice);
         Ok(bytes)
@@ -181,60 +181,60 @@ impl Billing {
         if is_final {
             self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         }
-        let wanted = Arc::new(Wanted { month, organisation, early, is_final });
-        let (mut answer, mut next) = (v1::SealInvoicesResponse::default(), Some(String::new()));
-        while let Some(from) = next {
-            let round = until_not_overtaken(|| self.seal_round(wanted.clone(), from.clone())).await?;
-            answer.sealed.extend(round.invoices);
-            answer.sealed_before.extend(round.sealed_before);
-            answer.left_out.extend(round.left_out);
-            next = round.next;
+        let seal_request = Arc::new(SealRequest { month, organisation, early, is_final });
+        let (mut response, mut next) = (v1::SealInvoicesResponse::default(), Some(String::new()));
+        while let Some(first_organisation) = next {
+            let batch = retry_on_conflict(|| self.seal_batch(seal_request.clone(), first_organisation.clone())).await?;
+            response.sealed.extend(batch.invoices);
+            response.sealed_before.extend(batch.already_sealed);
+            response.left_out.extend(batch.skipped);
+            next = batch.next_organisation;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Builds and commits one batch. The returned invoices are numbered summaries, ready for the response.
-    async fn seal_round(&self, wanted: Arc<Wanted>, from: String) -> Result<Round, ApiError> {
-        let (state, at) = (self.catalog().state(), self.clock().now());
-        let under = state.billing().terms_version();
-        let mut round =
-            self.meter().with_books(move |books| wanted.round(&state, books, &from, at)).await??;
+    async fn seal_batch(&self, seal_request: Arc<SealRequest>, first_organisation: String) -> Result<SealBatch, ApiError> {
+        let (state, now) = (self.catalog().state(), self.clock().now());
+        let terms_version = state.billing().terms_version();
+        let mut batch =
+            self.meter().with_fresh_ledger(move |ledger| seal_request.build_batch(&state, ledger, &first_organisation, now)).await??;
         // All invoices come from one ledger read, so they share a cut.
-        let Some(first) = round.invoices.first() else { return Ok(round) };
-        self.meter().until_cut_is_safe(first.cut.as_ref()).await?;
-        let told = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };
-        let told = round.invoices.iter().map(told).collect();
-        let invoices = std::mem::replace(&mut round.invoices, told);
-        let done =
-            self.change_billing(BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(under)).await?;
-        for (count, invoice) in (done.first_number..).zip(&mut round.invoices) {
+        let Some(first) = batch.invoices.first() else { return Ok(batch) };
+        self.meter().wait_for_cut_mirrored(first.cut.as_ref()).await?;
+        let summaries = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };
+        let summaries = batch.invoices.iter().map(summaries).collect();
+        let invoices = std::mem::replace(&mut batch.invoices, summaries);
+        let outcome =
+            self.commit_billing_change(BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(terms_version)).await?;
+        for (count, invoice) in (outcome.first_number..).zip(&mut batch.invoices) {
             invoice.number = invoice_number(invoice.kind(), count);
         }
-        Ok(round)
+        Ok(batch)
     }
 
     pub(super) async fn create_credit_note(
         &self,
         request: v1::CreateCreditNoteRequest,
     ) -> Result<v1::CreateCreditNoteResponse, ApiError> {
-        until_not_overtaken(|| self.try_credit_note(request.clone())).await
+        retry_on_conflict(|| self.try_create_credit_note(request.clone())).await
     }
 
-    async fn try_credit_note(
+    async fn try_create_credit_note(
         &self,
         request: v1::CreateCreditNoteRequest,
     ) -> Result<v1::CreateCreditNoteResponse, ApiError> {
-        let (under, at) = (self.catalog().state().billing().terms_version(), self.clock().now());
+        let (terms_version, now) = (self.catalog().state().billing().terms_version(), self.clock().now());
         let mut note = self
             .meter()
-            .with_books(move |books| meridian_invoice::credit_note(books, &request, at))
+            .with_fresh_ledger(move |ledger| meridian_invoice::credit_note(ledger, &request, now))
             .await??;
         let created = note.number.is_empty();
         if created {
-            self.meter().until_cut_is_safe(note.cut.as_ref()).await?;
+            self.meter().wait_for_cut_mirrored(note.cut.as_ref()).await?;
             let change = BillingChange::Credit(note.clone());
             note.number =
-                invoice_number(note.kind(), self.change_billing(change, Some(under)).await?.first_number);
+                invoice_number(note.kind(), self.commit_billing_change(change, Some(terms_version)).await?.first_number);
         }
         Ok(v1::CreateCreditNoteResponse { credit_note: Some(note), created })
     }

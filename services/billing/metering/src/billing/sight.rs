@@ -15,75 +15,75 @@ use crate::billing::state::Billing;
 
 /// The billing data visible to one call, based on a catalog snapshot.
 #[derive(Clone)]
-pub(super) struct Sight {
+pub(super) struct BillingView {
     pub state: Arc<Catalog>,
     /// `None` if the caller can see everything.
-    only: Option<Only>,
+    restriction: Option<Restriction>,
 }
 
 #[derive(Clone)]
-struct Only {
+struct Restriction {
     principal: PrincipalName,
     /// Tracked by id, because a recreated organisation of the same name may belong to someone else.
-    owned: BTreeSet<u64>,
-    views_all: bool,
+    owned_organisations: BTreeSet<u64>,
+    can_view_all_tenants: bool,
 }
 
 /// Returns the caller's view of the billing data.
 ///
 /// # Errors
 /// NOT_READY.
-pub(super) fn sight(billing: &Billing) -> Result<Sight, ApiError> {
+pub(super) fn billing_view(billing: &Billing) -> Result<BillingView, ApiError> {
     billing.check_readable()?;
     let state = billing.catalog().state();
-    let has = |who, what| state.access().decide(who, what, &Resource::Cluster).is_ok();
-    let only = billing.gateway().principal().filter(|who| !has(who, Permission::ManageBilling)).map(|who| {
-        let owned = state.billing().organisations().filter(|row| row.is_owned_by(who));
-        let owned = owned.map(|row| row.organisation.id).collect();
-        Only { principal: who.clone(), owned, views_all: has(who, Permission::View) }
+    let has_permission = |principal, permission| state.access().authorize(principal, permission, &Resource::Cluster).is_ok();
+    let restriction = billing.gateway().principal().filter(|principal| !has_permission(principal, Permission::ManageBilling)).map(|principal| {
+        let owned_organisations = state.billing().organisations().filter(|row| row.is_owned_by(principal));
+        let owned_organisations = owned_organisations.map(|row| row.organisation.id).collect();
+        Restriction { principal: principal.clone(), owned_organisations, can_view_all_tenants: has_permission(principal, Permission::View) }
     });
-    Ok(Sight { state, only })
+    Ok(BillingView { state, restriction })
 }
 
-impl Sight {
-    pub fn is_of_all(&self) -> bool {
-        self.only.is_none()
+impl BillingView {
+    pub fn is_unrestricted(&self) -> bool {
+        self.restriction.is_none()
     }
 
     /// Whether the caller can see all data of the organisation.
     pub fn owns(&self, organisation: u64) -> bool {
-        self.only.as_ref().is_none_or(|only| only.owned.contains(&organisation))
+        self.restriction.as_ref().is_none_or(|restriction| restriction.owned_organisations.contains(&organisation))
     }
 
     /// Returns the visible organisations from `start_name` on, or only the one called `name_filter` if that is not
     /// empty.
     pub fn organisations<'a>(
         &'a self,
-        from: &str,
-        named: &'a str,
+        start_name: &str,
+        name_filter: &'a str,
     ) -> impl Iterator<Item = &'a OrganisationRow> + use<'a> {
-        let rows = self.state.billing().organisations_from(from.max(named));
-        rows.take_while(move |row| named.is_empty() || row.organisation.name == named)
+        let rows = self.state.billing().organisations_from(start_name.max(name_filter));
+        rows.take_while(move |row| name_filter.is_empty() || row.organisation.name == name_filter)
             .filter(|row| self.owns(row.organisation.id))
     }
 
     /// Whether the caller may view the tenant, regardless of its organisation.
-    pub fn views(&self, tenant: TenantId) -> bool {
-        let Some(only) = self.only.as_ref().filter(|only| !only.views_all) else { return true };
+    pub fn can_view_tenant(&self, tenant: TenantId) -> bool {
+        let Some(restriction) = self.restriction.as_ref().filter(|restriction| !restriction.can_view_all_tenants) else { return true };
         self.state.tenant(tenant).is_some_and(|row| {
             let tenant = Resource::Tenant(row.name.clone());
-            self.state.access().decide(&only.principal, Permission::View, &tenant).is_ok()
+            self.state.access().authorize(&restriction.principal, Permission::View, &tenant).is_ok()
         })
     }
 
     /// Whether the caller may view the tenant, or owns the organisation that it currently belongs to.
-    pub fn views_or_owns(&self, tenant: TenantId) -> bool {
+    pub fn can_view_or_owns_tenant(&self, tenant: TenantId) -> bool {
         let organisation = self.state.billing().organisation_of(tenant);
-        organisation.is_some_and(|row| self.owns(row.organisation.id)) || self.views(tenant)
+        organisation.is_some_and(|row| self.owns(row.organisation.id)) || self.can_view_tenant(tenant)
     }
 
     /// Whether the caller can see the principal's quota. Every principal can see its own.
-    pub fn knows(&self, principal: &PrincipalName) -> bool {
-        self.only.as_ref().is_none_or(|only| only.principal == *principal)
+    pub fn can_view_quota_of(&self, principal: &PrincipalName) -> bool {
+        self.restriction.as_ref().is_none_or(|restriction| restriction.principal == *principal)
     }
 }

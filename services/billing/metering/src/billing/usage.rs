@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use meridian_ledger::Books;
+use meridian_ledger::Ledger;
 use meridian_metadata::catalog::{BillingChange, Catalog, HOUR_MS, RegionRow};
 use meridian_rating::Month;
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::billing::requests::{invalid, read_month};
-use crate::billing::sight::sight;
+use crate::billing::requests::{invalid, parse_month};
+use crate::billing::sight::billing_view;
 use crate::billing::state::Billing;
 use crate::usage::writing::not_metered;
 
@@ -18,23 +18,23 @@ pub(super) fn metered_regions(state: &Catalog) -> impl Iterator<Item = &Arc<Regi
     state.regions().filter(|region| state.nodes().any(|node| node.region == region.id))
 }
 
-fn watermarks(state: &Catalog, books: &Books) -> Vec<v1::RegionWatermark> {
-    let of = |region: &Arc<RegionRow>| v1::RegionWatermark {
+fn watermarks(state: &Catalog, ledger: &Ledger) -> Vec<v1::RegionWatermark> {
+    let to_watermark = |region: &Arc<RegionRow>| v1::RegionWatermark {
         region: region.name.to_string(),
-        through_ms: books.watermark(region.id).0,
+        through_ms: ledger.watermark(region.id).0,
     };
-    metered_regions(state).map(of).collect()
+    metered_regions(state).map(to_watermark).collect()
 }
 
 /// Runs all reconciliation checks for a month.
-fn reconciliation(books: &Books, month: Month) -> v1::GetReconciliationResponse {
-    let mut found = books.reconciliation(month);
-    meridian_invoice::reconcile(books, month, &mut found);
-    found
+fn reconciliation(ledger: &Ledger, month: Month) -> v1::GetReconciliationResponse {
+    let mut response = ledger.reconciliation(month);
+    meridian_invoice::reconcile(ledger, month, &mut response);
+    response
 }
 
 impl Billing {
-    pub(super) fn present_month(&self) -> Month {
+    pub(super) fn current_month(&self) -> Month {
         Month::of(self.clock().now())
     }
 
@@ -43,18 +43,18 @@ impl Billing {
     /// # Errors
     /// NOT_METERED. INVALID_ARGUMENT if the month is malformed, in the future, or before metering started.
     pub(super) fn metered_month(&self, state: &Catalog, text: &str) -> Result<Month, ApiError> {
-        let since = state.billing().metering().ok_or_else(not_metered)?.since_ms;
-        let first = Month::of(Timestamp(since));
+        let since_ms = state.billing().metering().ok_or_else(not_metered)?.since_ms;
+        let first_month = Month::of(Timestamp(since_ms));
         // The node that started metering may have a clock that is ahead of this node's.
-        let present = self.present_month().max(first);
-        let month = if text.is_empty() { present } else { read_month(text)? };
-        if month > present {
+        let current = self.current_month().max(first_month);
+        let month = if text.is_empty() { current } else { parse_month(text)? };
+        if month > current {
             return Err(invalid(format!(
-                "{month} has not started yet: the current month on this node's clock is {present}"
+                "{month} has not started yet: the current month on this node's clock is {current}"
             )));
         }
-        if month < first {
-            return Err(invalid(format!("usage was not metered in {month}: metering started in {first}")));
+        if month < first_month {
+            return Err(invalid(format!("usage was not metered in {month}: metering started in {first_month}")));
         }
         Ok(month)
     }
@@ -64,7 +64,7 @@ impl Billing {
         request: v1::StartMeteringRequest,
     ) -> Result<v1::StartMeteringResponse, ApiError> {
         let window_ms = if request.window_ms == 0 { HOUR_MS } else { request.window_ms };
-        let started = self.change_billing(BillingChange::StartMetering(window_ms), None).await?.changed;
+        let started = self.commit_billing_change(BillingChange::StartMetering(window_ms), None).await?.changed;
         Ok(v1::StartMeteringResponse {
             metering: self.catalog().state().billing().metering().copied(),
             started,
@@ -79,7 +79,7 @@ impl Billing {
         let state = self.catalog().state();
         let metering = state.billing().metering().copied();
         let regions = match metering {
-            Some(_) => self.meter().with_books(move |books| watermarks(&state, books)).await?,
+            Some(_) => self.meter().with_fresh_ledger(move |ledger| watermarks(&state, ledger)).await?,
             None => Vec::new(),
         };
         Ok(v1::GetMeteringResponse { metering, regions })
@@ -89,30 +89,30 @@ impl Billing {
         &self,
         request: v1::GetUsageRequest,
     ) -> Result<v1::GetUsageResponse, ApiError> {
-        let sight = sight(self)?;
-        let month = self.metered_month(&sight.state, &request.month)?;
-        let usage = move |books: &Books| {
-            let owns = |tenant, day| books.facts().owner(tenant, day).is_some_and(|id| sight.owns(id));
+        let view = billing_view(self)?;
+        let month = self.metered_month(&view.state, &request.month)?;
+        let usage = move |ledger: &Ledger| {
+            let owns = |tenant, day| ledger.facts().owner(tenant, day).is_some_and(|id| view.owns(id));
             let usage =
-                books.usage(&request, month, &|tenant, day| sight.views(tenant) || owns(tenant, day))?;
+                ledger.usage(&request, month, &|tenant, day| view.can_view_tenant(tenant) || owns(tenant, day))?;
             // Override the ledger's value, which would wait for regions that no longer have nodes.
-            let sealed = metered_regions(&sight.state).map(|region| books.watermark(region.id).0);
-            Ok(v1::GetUsageResponse { sealed_through_ms: sealed.min().unwrap_or_default(), ..usage })
+            let sealed_through = metered_regions(&view.state).map(|region| ledger.watermark(region.id).0);
+            Ok(v1::GetUsageResponse { sealed_through_ms: sealed_through.min().unwrap_or_default(), ..usage })
         };
-        self.meter().with_books(usage).await?
+        self.meter().with_fresh_ledger(usage).await?
     }
 
     pub(super) async fn get_cost(
         &self,
         request: v1::GetCostRequest,
     ) -> Result<v1::GetCostResponse, ApiError> {
-        let sight = sight(self)?;
+        let view = billing_view(self)?;
         if !request.organisation.is_empty() {
-            self.gateway().may_as_owner(&sight.state, &request.organisation)?;
+            self.gateway().authorize_org_owner(&view.state, &request.organisation)?;
         }
-        let month = self.metered_month(&sight.state, &request.month)?;
+        let month = self.metered_month(&view.state, &request.month)?;
         self.meter()
-            .with_books(move |books| meridian_invoice::cost(books, &request, month, &|id| sight.owns(id)))
+            .with_fresh_ledger(move |ledger| meridian_invoice::cost_report(ledger, &request, month, &|id| view.owns(id)))
             .await?
     }
 
@@ -122,6 +122,6 @@ impl Billing {
     ) -> Result<v1::GetReconciliationResponse, ApiError> {
         self.check_readable()?;
         let month = self.metered_month(&self.catalog().state(), &request.month)?;
-        self.meter().with_books(move |books| reconciliation(books, month)).await
+        self.meter().with_fresh_ledger(move |ledger| reconciliation(ledger, month)).await
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use meridian_ledger::Books;
+use meridian_ledger::Ledger;
 use meridian_types::{RegionId, Timestamp};
 use meridian_wire::ApiError;
 use tokio::sync::{Mutex, RwLock, watch};
@@ -12,33 +12,33 @@ use tokio_util::sync::CancellationToken;
 
 /// The result of reading the usage stream to its end.
 #[derive(Clone, Debug, Default)]
-pub struct BooksPass {
+pub struct LedgerSync {
     /// Number of sync requests made before this sync began.
-    pub asked: u64,
+    pub request_count: u64,
     /// Number of the last fact in the ledger.
-    pub facts: u64,
+    pub last_fact: u64,
     /// The watermark of this region.
-    pub sealed: Timestamp,
+    pub watermark: Timestamp,
     /// The regions whose lanes could not be read to the end, with the error for each.
-    pub unread: BTreeMap<RegionId, ApiError>,
+    pub read_errors: BTreeMap<RegionId, ApiError>,
 }
 
 /// The ledger and the signals shared by the metering tasks.
 #[derive(Default)]
-pub struct Bookkeeping {
+pub struct LedgerState {
     /// Empty until first needed. Only one task writes to it.
-    pub books: Arc<RwLock<Books>>,
+    pub ledger: Arc<RwLock<Ledger>>,
     /// Number of times a ledger sync has been requested.
-    pub asked: watch::Sender<u64>,
+    pub sync_requests: watch::Sender<u64>,
     /// The result of the most recent sync.
-    pub passed: watch::Sender<BooksPass>,
+    pub last_sync: watch::Sender<LedgerSync>,
     /// Held while a ledger is rebuilt from the start of the stream for a caller, which takes as much memory as the main
     /// ledger.
-    pub folding_anew: Arc<Mutex<()>>,
+    pub rebuild_lock: Arc<Mutex<()>>,
     /// Whether this node is its region's usage writer.
-    pub is_clerk: AtomicBool,
+    pub is_usage_writer: AtomicBool,
     /// Cancelled when the node has stopped serving callers and must send its final usage report.
-    pub last_is_due: CancellationToken,
+    pub final_report_due: CancellationToken,
     /// Cancelled when the final usage report is in the log or saved to disk.
-    pub last_is_told: CancellationToken,
+    pub final_report_stored: CancellationToken,
 }

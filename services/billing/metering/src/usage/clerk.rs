@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_ledger::{Clerk, ClerkView};
+use meridian_ledger::{UsageWriter, UsageWriterView};
 use meridian_metadata::catalog::{BillingChange, Change};
 use meridian_region::Route;
 use meridian_shard::ShardHandle;
@@ -14,119 +14,119 @@ use meridian_wire::ApiError;
 use tokio::time::Instant;
 
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{AGAIN, Metered, encoded, first_batch};
-use meridian_gateway::publish::durability::FramePlace;
+use crate::usage::writing::{RETRY_INTERVAL, MeteringContext, encode_frames, first_batch};
+use meridian_gateway::publish::durability::FramePosition;
 
 /// If applying takes longer than this, frames may be written twice, which is harmless.
-const APPLIED_WITHIN: Duration = Duration::from_secs(3);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl UsageMeter {
     /// Whether this node seals its region's windows.
-    pub(crate) fn is_clerk(&self) -> bool {
-        self.bookkeeping().is_clerk.load(Ordering::Relaxed)
+    pub(crate) fn is_usage_writer(&self) -> bool {
+        self.ledger_state().is_usage_writer.load(Ordering::Relaxed)
     }
 
     /// Acts as the usage writer whenever this node leads the usage shard. Never returns.
-    pub(super) async fn keep_clerking(&self, metered: &Metered) {
-        tokio::join!(self.keep_stepping(metered), self.keep_forgetting(metered), self.keep_showing(metered));
+    pub(super) async fn run_usage_writer(&self, metered: &MeteringContext) {
+        tokio::join!(self.run_writer_loop(metered), self.prune_published_facts(metered), self.update_writer_metrics(metered));
     }
 
     /// Returns the region's usage shard and its leader epoch, if this node leads it.
-    fn led_usage(&self, metered: &Metered) -> Option<(ShardHandle, LeaderEpoch)> {
-        let shard = self.host().home_shard_id(metered.stream.id, Partition(0));
-        let Route::Here(handle) = self.region().route(shard) else { return None };
-        let epoch = handle.progress().leads?;
+    fn led_usage_shard(&self, metered: &MeteringContext) -> Option<(ShardHandle, LeaderEpoch)> {
+        let shard = self.host().local_shard_id(metered.stream.id, Partition(0));
+        let Route::Local(handle) = self.region().route(shard) else { return None };
+        let epoch = handle.progress().leader_epoch?;
         Some((handle, epoch))
     }
 
-    async fn keep_stepping(&self, metered: &Metered) {
+    async fn run_writer_loop(&self, metered: &MeteringContext) {
         loop {
-            if let Some((shard, epoch)) = self.led_usage(metered)
-                && let Err(error) = self.step_while_leading(metered, &shard, epoch).await
+            if let Some((shard, epoch)) = self.led_usage_shard(metered)
+                && let Err(error) = self.write_while_leading(metered, &shard, epoch).await
             {
                 tracing::debug!(%error, "failed to write billing changes and window seals");
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Writes frames until leadership ends. After an error it is unknown what was written, so the next writer starts
     /// from the lane's contents.
-    async fn step_while_leading(
+    async fn write_while_leading(
         &self,
-        metered: &Metered,
+        metered: &MeteringContext,
         shard: &ShardHandle,
         epoch: LeaderEpoch,
     ) -> Result<(), ApiError> {
-        let (mut clerk, begun) = (Clerk::default(), Instant::now());
-        let mut changed = self.catalog().changed();
+        let (mut writer, started) = (UsageWriter::default(), Instant::now());
+        let mut changed = self.catalog().watch_applied();
         let mut written = Seq::ZERO;
-        while self.led_usage(metered).is_some_and(|(_, leads)| leads == epoch) {
+        while self.led_usage_shard(metered).is_some_and(|(_, current_epoch)| current_epoch == epoch) {
             changed.mark_unchanged();
             // A batch is acknowledged a moment before it can be read.
             let _ = tokio::time::timeout(
-                APPLIED_WITHIN,
-                shard.watch().wait_for(|shown| shown.applied >= written),
+                APPLY_TIMEOUT,
+                shard.watch().wait_for(|progress| progress.applied >= written),
             )
             .await;
-            if let Some(error) = self.read_books().await.unread.remove(&shard.id.origin.region) {
+            if let Some(error) = self.refresh_ledger().await.read_errors.remove(&shard.id.origin.region) {
                 return Err(error);
             }
-            let (view, now) = (self.clerk_view(metered, begun), self.clock().now());
+            let (view, now) = (self.writer_view(metered, started), self.clock().now());
             let frames: Vec<Bytes>;
-            (clerk, frames) = self
-                .in_books(move |books| {
-                    let frames = encoded(clerk.step(books, &view, now)).collect();
-                    (clerk, frames)
+            (writer, frames) = self
+                .with_ledger(move |ledger| {
+                    let frames = encode_frames(writer.step(ledger, &view, now)).collect();
+                    (writer, frames)
                 })
                 .await?;
-            let mut left = &frames[..];
-            while !left.is_empty() {
-                let batch = first_batch(left);
+            let mut remaining = &frames[..];
+            while !remaining.is_empty() {
+                let batch = first_batch(remaining);
                 written = self.write_usage(metered, &batch).await?.seq;
-                left = &left[batch.len()..];
+                remaining = &remaining[batch.len()..];
             }
-            let next_look = metered.until_next_look(self.clock().now());
-            if let Ok(Err(_)) = tokio::time::timeout(next_look, changed.changed()).await {
+            let poll_delay = metered.until_next_poll(self.clock().now());
+            if let Ok(Err(_)) = tokio::time::timeout(poll_delay, changed.changed()).await {
                 return Err(self.not_ready());
             }
         }
         Ok(())
     }
 
-    fn clerk_view(&self, metered: &Metered, begun: Instant) -> ClerkView {
+    fn writer_view(&self, metered: &MeteringContext, started: Instant) -> UsageWriterView {
         let state = self.catalog().state();
-        ClerkView {
-            node: self.me().node,
-            origin: self.host().home(),
+        UsageWriterView {
+            node: self.local_node().node,
+            origin: self.host().local_origin(),
             metering: metered.metering,
-            nodes: state.remaining(&self.me().region).into_iter().collect(),
+            nodes: state.remaining_nodes(&self.local_node().region).into_iter().collect(),
             shards: self.region().placement().shards().map(|(shard, _)| shard).collect(),
-            outbox: state.billing().waiting().cloned().collect(),
+            outbox: state.billing().pending_facts().cloned().collect(),
             last_fact: state.billing().last_fact(),
-            elapsed: begun.elapsed(),
+            elapsed: started.elapsed(),
         }
     }
 
     /// Removes facts from the catalog once two regions have them. A fact in the ledger is either in another region's
     /// lane or before the current end of this region's lane, so it is enough that a second region reaches that end.
-    async fn keep_forgetting(&self, metered: &Metered) {
-        let mut awaited: Option<(u64, FramePlace)> = None;
+    async fn prune_published_facts(&self, metered: &MeteringContext) {
+        let mut pending: Option<(u64, FramePosition)> = None;
         loop {
-            tokio::time::sleep(metered.until_next_look(self.clock().now())).await;
-            let first = self.catalog().state().billing().waiting().next().map(|fact| fact.number);
-            let (Some(first), Some((shard, _))) = (first, self.led_usage(metered)) else {
-                awaited = None;
+            tokio::time::sleep(metered.until_next_poll(self.clock().now())).await;
+            let first = self.catalog().state().billing().pending_facts().next().map(|fact| fact.number);
+            let (Some(first), Some((shard, _))) = (first, self.led_usage_shard(metered)) else {
+                pending = None;
                 continue;
             };
-            let (through, end) = *awaited.get_or_insert_with(|| {
-                let facts = self.bookkeeping().passed.borrow().facts;
-                (facts, FramePlace { shard: shard.id, seq: shard.progress().appended })
+            let (through, end) = *pending.get_or_insert_with(|| {
+                let facts = self.ledger_state().last_sync.borrow().last_fact;
+                (facts, FramePosition { shard: shard.id, seq: shard.progress().appended })
             });
             if through < first {
-                awaited = None;
+                pending = None;
             } else if self.is_in_second_region(end) {
-                awaited = None;
+                pending = None;
                 if let Err(error) = self
                     .gateway()
                     .propose_change(Change::billing(BillingChange::Published(through), None))
@@ -139,23 +139,23 @@ impl UsageMeter {
     }
 
     /// Runs separately from the other loops, which may be blocked exactly when the metric matters.
-    async fn keep_showing(&self, metered: &Metered) {
+    async fn update_writer_metrics(&self, metered: &MeteringContext) {
         loop {
-            let (is_clerk, now) = (self.led_usage(metered).is_some(), self.clock().now());
-            self.bookkeeping().is_clerk.store(is_clerk, Ordering::Relaxed);
+            let (is_usage_writer, now) = (self.led_usage_shard(metered).is_some(), self.clock().now());
+            self.ledger_state().is_usage_writer.store(is_usage_writer, Ordering::Relaxed);
             // Before its first pass a node does not know what is sealed.
-            let sealed = Some(self.bookkeeping().passed.borrow())
-                .filter(|pass| pass.asked > 0)
-                .map(|pass| pass.sealed);
-            let unsealed = sealed.filter(|_| is_clerk).map(|sealed| unsealed_seconds(metered, sealed, now));
+            let sealed = Some(self.ledger_state().last_sync.borrow())
+                .filter(|pass| pass.request_count > 0)
+                .map(|pass| pass.watermark);
+            let unsealed = sealed.filter(|_| is_usage_writer).map(|sealed| unsealed_seconds(metered, sealed, now));
             self.metrics().usage_unsealed_seconds.set(unsealed);
-            tokio::time::sleep(metered.until_next_look(now)).await;
+            tokio::time::sleep(metered.until_next_poll(now)).await;
         }
     }
 }
 
 /// Returns the seconds since the end of the first window after the `sealed` watermark.
-fn unsealed_seconds(metered: &Metered, sealed: Timestamp, now: Timestamp) -> u64 {
-    let (open, window) = (sealed.0.max(metered.metering.since_ms), metered.metering.window_ms.max(1));
-    now.0.saturating_sub((open - open % window).saturating_add(window)) / 1000
+fn unsealed_seconds(metered: &MeteringContext, sealed: Timestamp, now: Timestamp) -> u64 {
+    let (open_since_ms, window) = (sealed.0.max(metered.metering.since_ms), metered.metering.window_ms.max(1));
+    now.0.saturating_sub((open_since_ms - open_since_ms % window).saturating_add(window)) / 1000
 }

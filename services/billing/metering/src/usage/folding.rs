@@ -1,21 +1,21 @@
 //! Reads lanes of the usage stream into a ledger in chunks, from any node of the region that has them.
 
 use meridian_batch::{Limits, decode};
-use meridian_ledger::{Booked, Books};
+use meridian_ledger::{LedgerEvent, Ledger};
 use meridian_types::{Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{AGAIN, Metered, not_metered};
-use meridian_reads::anywhere::read_anywhere;
+use crate::usage::writing::{RETRY_INTERVAL, MeteringContext, not_metered};
+use meridian_reads::anywhere::read_in_region;
 use meridian_reads::lane_read::{LaneBatch, damaged};
-use meridian_reads::own_replicas::blocking;
+use meridian_reads::own_replicas::run_blocking;
 
 /// Bytes read from a lane at a time.
-const PART_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Consecutive batches of a lane, and the range of their offsets to apply.
-pub(super) struct LanePart {
+pub(super) struct LaneChunk {
     lane: Lane,
     batches: Vec<LaneBatch>,
     from: Offset,
@@ -25,12 +25,12 @@ pub(super) struct LanePart {
     pub end: Offset,
 }
 
-impl LanePart {
+impl LaneChunk {
     /// Passes each value to `apply` until it returns `false`. Returns whether all values were accepted. May be slow.
     ///
     /// # Errors
     /// DAMAGED if a batch cannot be decoded.
-    pub fn fold(self, mut apply: impl FnMut(Origin, Offset, &[u8]) -> bool) -> Result<bool, ApiError> {
+    pub fn apply_all(self, mut apply: impl FnMut(Origin, Offset, &[u8]) -> bool) -> Result<bool, ApiError> {
         for LaneBatch { base, batch, .. } in self.batches {
             let records = decode(batch, &Limits::STORED).map_err(|error| damaged(self.lane, base, &error))?;
             for (offset, record) in (base.0..).map(Offset).zip(records) {
@@ -49,16 +49,16 @@ impl UsageMeter {
     ///
     /// # Errors
     /// SHARD_UNREACHABLE, NOT_READY, or DAMAGED if frames are unreadable or missing.
-    pub(super) async fn usage_part(
+    pub(super) async fn read_usage_chunk(
         &self,
         lane: Lane,
         from: Offset,
         until: Offset,
-    ) -> Result<Option<LanePart>, ApiError> {
+    ) -> Result<Option<LaneChunk>, ApiError> {
         if from >= until {
             return Ok(None);
         }
-        let (batches, end) = read_anywhere(self.reads(), lane, from, PART_BYTES).await?;
+        let (batches, end) = read_in_region(self.reads(), lane, from, CHUNK_BYTES).await?;
         let mut next = from;
         for batch in &batches {
             if batch.base > next {
@@ -72,64 +72,64 @@ impl UsageMeter {
             }
             next = batch.next();
         }
-        Ok((next > from).then(|| LanePart { lane, batches, from, next: next.min(until), end }))
+        Ok((next > from).then(|| LaneChunk { lane, batches, from, next: next.min(until), end }))
     }
 
     /// Rebuilds the ledger from the first frame up to `cut`. `observe` is called with each entry that a frame adds.
     ///
     /// # Errors
     /// NOT_READY if this region does not have the whole cut yet. Also NOT_METERED, SHARD_UNREACHABLE and DAMAGED.
-    pub(crate) async fn fold_anew<W: Send + 'static>(
+    pub(crate) async fn replay_ledger<W: Send + 'static>(
         &self,
         cut: v1::UsageCut,
-        watcher: W,
-        note: fn(&mut W, Booked),
-    ) -> Result<(Books, W), ApiError> {
+        observer: W,
+        observe: fn(&mut W, LedgerEvent),
+    ) -> Result<(Ledger, W), ApiError> {
         self.check_readable()?;
-        let metered = Metered::of(&self.catalog().state()).ok_or_else(not_metered)?;
+        let metered = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered)?;
         let mut ends = Vec::new();
         for lane in &cut.lanes {
-            ends.push((meridian_wire::origin(lane.origin.as_ref())?, Offset(lane.end)));
+            ends.push((meridian_wire::parse_origin(lane.origin.as_ref())?, Offset(lane.end)));
         }
         // A region's incarnations must be applied in order.
         ends.sort_unstable();
         // The lock moves with the ledger, so that it stays held by the blocking thread if the caller is cancelled.
-        let turn = self.bookkeeping().folding_anew.clone().lock_owned().await;
-        let mut folded = (Books::default(), watcher, turn);
+        let lock = self.ledger_state().rebuild_lock.clone().lock_owned().await;
+        let mut replay_state = (Ledger::default(), observer, lock);
         for (origin, end) in ends {
             let mut next = Offset::ZERO;
-            while let Some(part) = self.usage_part(metered.lane(origin), next, end).await? {
-                next = part.next;
+            while let Some(chunk) = self.read_usage_chunk(metered.lane(origin), next, end).await? {
+                next = chunk.next;
                 let fold = move || {
-                    let (books, watcher, _) = &mut folded;
-                    let applied = part.fold(|origin, offset, value| {
-                        books
-                            .apply_watched(origin, offset, value, &mut |booked| note(watcher, booked))
+                    let (ledger, observer, _) = &mut replay_state;
+                    let applied = chunk.apply_all(|origin, offset, value| {
+                        ledger
+                            .apply_watched(origin, offset, value, &mut |entry| observe(observer, entry))
                             .is_ok()
                     });
-                    Ok(applied.map(|is_in_order| is_in_order.then_some(folded)))
+                    Ok(applied.map(|is_in_order| is_in_order.then_some(replay_state)))
                 };
-                folded = blocking(fold).await??.ok_or_else(out_of_order)?;
+                replay_state = run_blocking(fold).await??.ok_or_else(out_of_order_error)?;
             }
             if next < end {
-                return Err(self.short_of_cut(origin, next, end));
+                return Err(self.incomplete_cut_error(origin, next, end));
             }
         }
-        Ok((folded.0, folded.1))
+        Ok((replay_state.0, replay_state.1))
     }
 
-    fn short_of_cut(&self, origin: Origin, held: Offset, wanted: Offset) -> ApiError {
+    fn incomplete_cut_error(&self, origin: Origin, available: Offset, required: Offset) -> ApiError {
         let message = format!(
-            "cannot compute the invoice yet: it needs {wanted} usage frames from origin {}, but region \
-             {} has only {held}. Try again, or send the request to the region that sealed the invoice",
+            "cannot compute the invoice yet: it needs {required} usage frames from origin {}, but region \
+             {} has only {available}. Try again, or send the request to the region that sealed the invoice",
             self.catalog().state().origin_name(origin),
-            self.me().region
+            self.local_node().region
         );
-        ApiError::new(Reason::NotReady, message).retry_after(AGAIN)
+        ApiError::new(Reason::NotReady, message).retry_after(RETRY_INTERVAL)
     }
 }
 
 /// Builds the error for a frame that a freshly built ledger rejects.
-pub(super) fn out_of_order() -> ApiError {
+pub(super) fn out_of_order_error() -> ApiError {
     ApiError::new(Reason::Internal, "the ledger rejected usage frames that were in the correct order")
 }

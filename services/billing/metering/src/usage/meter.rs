@@ -7,18 +7,18 @@ use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::Reads;
 
-use super::bookkeeping::Bookkeeping;
+use super::bookkeeping::LedgerState;
 
 /// Writes this node's usage to `system/usage`, and reads that stream into the ledger. Cheap to clone.
 #[derive(Clone)]
 pub struct UsageMeter {
     gateway: Gateway,
-    bookkeeping: ErasedArc<Bookkeeping>,
+    bookkeeping: ErasedArc<LedgerState>,
 }
 
 impl UsageMeter {
     pub fn new(gateway: Gateway) -> Self {
-        Self { gateway, bookkeeping: ErasedArc::new(Bookkeeping::default()) }
+        Self { gateway, bookkeeping: ErasedArc::new(LedgerState::default()) }
     }
 
     /// Returns the same service, acting for the caller of `gateway`.
@@ -34,7 +34,7 @@ impl UsageMeter {
         self.gateway().reads()
     }
 
-    pub fn bookkeeping(&self) -> &Bookkeeping {
+    pub fn ledger_state(&self) -> &LedgerState {
         &self.bookkeeping
     }
 }

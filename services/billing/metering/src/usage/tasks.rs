@@ -6,31 +6,31 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::Metered;
+use crate::usage::writing::MeteringContext;
 
 /// How long a stopping node waits for its final report to be written or saved.
-const FINISHED_WITHIN: Duration = Duration::from_secs(4);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl UsageMeter {
     /// Waits until the catalog enables metering, then runs the metering tasks until the node stops.
-    pub async fn keep_metering(self) {
-        let mut changed = self.catalog().changed();
+    pub async fn run_metering(self) {
+        let mut changed = self.catalog().watch_applied();
         let metered = loop {
             changed.mark_unchanged();
-            if let Some(metered) = Metered::of(&self.catalog().state()) {
+            if let Some(metered) = MeteringContext::from_catalog(&self.catalog().state()) {
                 break metered;
             }
             if changed.changed().await.is_err() {
                 return;
             }
         };
-        let (saved_are_sent, (hand_over, last_readings)) = (CancellationToken::new(), oneshot::channel());
+        let (saved_reports_sent, (readings_tx, last_readings)) = (CancellationToken::new(), oneshot::channel());
         // Boxed, so that a node without metering does not allocate these futures.
         tokio::join!(
-            Box::pin(self.keep_counts(&metered, &saved_are_sent, last_readings)),
-            Box::pin(async { _ = hand_over.send(self.keep_readings(&metered, &saved_are_sent).await) }),
-            Box::pin(self.keep_books(&metered)),
-            Box::pin(self.keep_clerking(&metered)),
+            Box::pin(self.run_counter_reports(&metered, &saved_reports_sent, last_readings)),
+            Box::pin(async { _ = readings_tx.send(self.run_readings(&metered, &saved_reports_sent).await) }),
+            Box::pin(self.run_ledger_reader(&metered)),
+            Box::pin(self.run_usage_writer(&metered)),
         );
     }
 
@@ -40,8 +40,8 @@ impl UsageMeter {
         if self.catalog().state().billing().metering().is_none() {
             return;
         }
-        self.bookkeeping().last_is_due.cancel();
-        if tokio::time::timeout(FINISHED_WITHIN, self.bookkeeping().last_is_told.cancelled()).await.is_err() {
+        self.ledger_state().final_report_due.cancel();
+        if tokio::time::timeout(FINISH_TIMEOUT, self.ledger_state().final_report_stored.cancelled()).await.is_err() {
             tracing::warn!("timed out writing or saving the final usage report");
         }
     }

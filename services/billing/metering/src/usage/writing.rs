@@ -12,33 +12,33 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
 use crate::usage::meter::UsageMeter;
-use meridian_gateway::own_events::publish_own;
-use meridian_gateway::publish::durability::FramePlace;
+use meridian_gateway::own_events::publish_system_events;
+use meridian_gateway::publish::durability::FramePosition;
 
 /// Maximum size of a batch, unless it consists of a single larger frame.
-const BATCH_BYTES: usize = 512 << 10;
+const MAX_BATCH_BYTES: usize = 512 << 10;
 /// Deliberately long, because an abandoned write may still be stored and the retry then duplicates it.
-const STORED_WITHIN: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long sealing an invoice waits for a second region.
-const COPIED_WITHIN: Duration = Duration::from_secs(5);
+const MIRROR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a failed metering operation is retried.
-pub(super) const AGAIN: Duration = Duration::from_millis(250);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time between checks for due usage frames.
-const LOOK_EVERY_MS: u64 = 1000;
+const MAX_POLL_INTERVAL_MS: u64 = 1000;
 /// Minimum number of checks per metering window.
-const LOOKS: u64 = 4;
+const POLLS_PER_WINDOW: u64 = 4;
 
 /// The metering settings and usage stream, which do not change once metering has started.
-pub(super) struct Metered {
+pub(super) struct MeteringContext {
     /// The start time and window length.
     pub metering: v1::Metering,
     /// The `system/usage` stream.
     pub stream: Arc<StreamRow>,
 }
 
-impl Metered {
+impl MeteringContext {
     /// Returns `None` if metering has not been started.
-    pub fn of(state: &Catalog) -> Option<Self> {
+    pub fn from_catalog(state: &Catalog) -> Option<Self> {
         Some(Self { metering: *state.billing().metering()?, stream: state.usage_stream()?.clone() })
     }
 
@@ -48,10 +48,10 @@ impl Metered {
     }
 
     /// Returns the time until the next poll. A poll always falls on the end of each window.
-    pub fn until_next_look(&self, now: Timestamp) -> Duration {
-        let every = (self.metering.window_ms / LOOKS).clamp(1, LOOK_EVERY_MS);
+    pub fn until_next_poll(&self, now: Timestamp) -> Duration {
+        let interval_ms = (self.metering.window_ms / POLLS_PER_WINDOW).clamp(1, MAX_POLL_INTERVAL_MS);
         let window = self.metering.window_ms.max(1);
-        Duration::from_millis((every - now.0 % every).min(window - now.0 % window))
+        Duration::from_millis((interval_ms - now.0 % interval_ms).min(window - now.0 % window))
     }
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn not_metered() -> ApiError {
 }
 
 /// Encodes frames as event values.
-pub(super) fn encoded(frames: impl IntoIterator<Item = v1::UsageFrame>) -> impl Iterator<Item = Bytes> {
+pub(super) fn encode_frames(frames: impl IntoIterator<Item = v1::UsageFrame>) -> impl Iterator<Item = Bytes> {
     frames.into_iter().map(|frame| frame.encode_to_vec().into())
 }
 
@@ -71,20 +71,20 @@ pub(super) fn first_batch<'a>(frames: impl IntoIterator<Item = &'a Bytes>) -> Ve
     let fits = |frame: &&Bytes| {
         let is_first = bytes == 0;
         bytes += frame.len();
-        is_first || bytes <= BATCH_BYTES
+        is_first || bytes <= MAX_BATCH_BYTES
     };
     frames.into_iter().take_while(fits).cloned().collect()
 }
 
-fn last_of(cut: &v1::UsageCut, origin: Origin) -> Option<Offset> {
+fn last_offset_in_cut(cut: &v1::UsageCut, origin: Origin) -> Option<Offset> {
     let origin = Some(v1::Origin::from(origin));
     cut.lanes.iter().find(|lane| lane.origin == origin)?.end.checked_sub(1).map(Offset)
 }
 
 /// Adds a number of waiting frames to a gauge until dropped.
-struct Waiting<'a>(&'a Gauge, i64);
+struct GaugeGuard<'a>(&'a Gauge, i64);
 
-impl<'a> Waiting<'a> {
+impl<'a> GaugeGuard<'a> {
     fn new(gauge: &'a Gauge, frames: usize) -> Self {
         let frames = i64::try_from(frames).unwrap_or(0);
         gauge.inc_by(frames);
@@ -92,7 +92,7 @@ impl<'a> Waiting<'a> {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.dec_by(self.1);
     }
@@ -105,40 +105,40 @@ impl UsageMeter {
     /// Fails if the region has no disk space or no leader. The batch may have been stored anyway.
     pub(super) async fn write_usage(
         &self,
-        metered: &Metered,
+        metered: &MeteringContext,
         batch: &[Bytes],
-    ) -> Result<FramePlace, ApiError> {
+    ) -> Result<FramePosition, ApiError> {
         let timestamp = self.clock().now();
         let event = |frame: &Bytes| Event { value: Some(frame.clone()), timestamp, ..Event::default() };
-        publish_own(self.gateway(), &metered.stream, batch.iter().map(event).collect(), STORED_WITHIN).await
+        publish_system_events(self.gateway(), &metered.stream, batch.iter().map(event).collect(), WRITE_TIMEOUT).await
     }
 
     /// Like `write_usage`, but retries until it succeeds. While it retries, the waiting-reports gauge includes
     /// `pending_frames`.
     pub(super) async fn write_report(
         &self,
-        metered: &Metered,
+        metered: &MeteringContext,
         batch: &[Bytes],
-        waiting: usize,
-    ) -> FramePlace {
-        let mut shown = None;
+        pending_frames: usize,
+    ) -> FramePosition {
+        let mut gauge_guard = None;
         loop {
             match self.write_usage(metered, batch).await {
-                Ok(place) => return place,
+                Ok(position) => return position,
                 Err(error) => tracing::debug!(%error, "failed to report usage; will retry"),
             }
-            shown.get_or_insert_with(|| Waiting::new(&self.metrics().usage_reports_waiting, waiting));
-            tokio::time::sleep(AGAIN).await;
+            gauge_guard.get_or_insert_with(|| GaugeGuard::new(&self.metrics().usage_reports_waiting, pending_frames));
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Returns whether a second region has `frame`, or the cluster has only one region.
-    pub(super) fn is_in_second_region(&self, frame: FramePlace) -> bool {
-        !self.board().that_have(frame.shard, frame.seq).is_empty() || self.is_only_region()
+    pub(super) fn is_in_second_region(&self, frame: FramePosition) -> bool {
+        !self.durable_board().regions_with(frame.shard, frame.seq).is_empty() || self.is_only_region()
     }
 
     fn is_only_region(&self) -> bool {
-        let home = self.host().home().region;
+        let home = self.host().local_origin().region;
         self.catalog().state().nodes().all(|node| node.region == home)
     }
 
@@ -147,15 +147,15 @@ impl UsageMeter {
     ///
     /// # Errors
     /// NOT_READY if no region has it within `MIRROR_TIMEOUT`. Also NOT_METERED and SHARD_UNREACHABLE.
-    pub(crate) async fn until_cut_is_safe(&self, cut: Option<&v1::UsageCut>) -> Result<(), ApiError> {
-        let home = self.host().home();
-        let last = cut.and_then(|cut| last_of(cut, home)).filter(|_| !self.is_only_region());
+    pub(crate) async fn wait_for_cut_mirrored(&self, cut: Option<&v1::UsageCut>) -> Result<(), ApiError> {
+        let home = self.host().local_origin();
+        let last = cut.and_then(|cut| last_offset_in_cut(cut, home)).filter(|_| !self.is_only_region());
         let Some(last) = last else { return Ok(()) };
-        let lane = Metered::of(&self.catalog().state()).ok_or_else(not_metered)?.lane(home);
-        let region = &self.me().region;
-        let why = match self.gateway().find_frame(lane, last).await? {
+        let lane = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered)?.lane(home);
+        let region = &self.local_node().region;
+        let reason = match self.gateway().find_frame(lane, last).await? {
             Some((frame, _)) => {
-                self.gateway().until_in_regions(frame, 2, Instant::now() + COPIED_WITHIN).await;
+                self.gateway().wait_for_regions(frame, 2, Instant::now() + MIRROR_TIMEOUT).await;
                 if self.is_in_second_region(frame) {
                     return Ok(());
                 }
@@ -167,7 +167,7 @@ impl UsageMeter {
             }
             None => format!("some nodes of region {region} do not have the latest usage yet; wait"),
         };
-        Err(ApiError::new(Reason::NotReady, format!("{why}, and try again")).retry_after(AGAIN))
+        Err(ApiError::new(Reason::NotReady, format!("{reason}, and try again")).retry_after(RETRY_INTERVAL))
     }
 }
 
@@ -176,14 +176,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_has_what_fits_and_one_frame_at_least() {
-        let taken = |sizes: &[usize]| {
+    fn batch_respects_size_limit_but_is_never_empty() {
+        let batch_len = |sizes: &[usize]| {
             let frames: Vec<Bytes> = sizes.iter().map(|size| vec![0; *size].into()).collect();
             first_batch(&frames).len()
         };
-        assert_eq!(taken(&[]), 0);
-        assert_eq!(taken(&[1, 2, 3]), 3);
-        assert_eq!(taken(&[BATCH_BYTES - 1, 1, 1]), 2);
-        assert_eq!(taken(&[BATCH_BYTES + 1, 1]), 1);
+        assert_eq!(batch_len(&[]), 0);
+        assert_eq!(batch_len(&[1, 2, 3]), 3);
+        assert_eq!(batch_len(&[MAX_BATCH_BYTES - 1, 1, 1]), 2);
+        assert_eq!(batch_len(&[MAX_BATCH_BYTES + 1, 1]), 1);
     }
 }

@@ -1,18 +1,18 @@
 //! Rating examples whose amounts are calculated by hand in the comments.
 
 use meridian_rating::Meter::{Egress, Ingress, Requests, Storage};
-use meridian_rating::{Carried, Item, MonthUsage, RateError, Terms};
+use meridian_rating::{CarryOver, Item, MonthUsage, RateError, Terms};
 
-use crate::support::{GIB, amounts, card, manual, priced, rate, rate_on, total};
+use crate::support::{GIB, amounts, card, manual_cards, card_with_price, rate, try_rate, total};
 
 /// Returns the cost in cents of `requests` requests in one month.
-fn cents(price: &str, requests: u128) -> i128 {
-    total(&rate(&card(&priced(price)), "2026-01", &[(Requests, "us", "05", requests)])).0
+fn cost_in_cents(price: &str, requests: u128) -> i128 {
+    total(&rate(&card(&card_with_price(price)), "2026-01", &[(Requests, "us", "05", requests)])).0
 }
 
 #[test]
-fn the_manual_is_right() {
-    let [short, whole] = manual()[..] else { panic!("the manual has two cards") };
+fn manual_examples_are_correct() {
+    let [short, full] = manual_cards()[..] else { panic!("the manual has two cards") };
     assert_eq!(amounts(&rate(&card(short), "2026-01", &[(Ingress, "us", "01", 3 * GIB)])), [15]);
     let month = GIB * 31 * 86_400;
     let used = [
@@ -24,19 +24,19 @@ fn the_manual_is_right() {
         (Storage, "eu", "09", 15 * month),
         (Requests, "us", "09", 21_000_000),
     ];
-    let charges = rate(&card(whole), "2026-01", &used);
+    let charges = rate(&card(full), "2026-01", &used);
     assert_eq!(amounts(&charges), [7_000, 10_000, 1_600, 142, 1_200, -10_000]);
     assert_eq!(charges[0].steps, ["10 GiB free", "tier 1: 1000 GiB × 0.05", "tier 2: 500 GiB × 0.04"]);
     assert_eq!(charges[3].item, Item::Usage(Storage, Some("eu".to_owned())));
 }
 
 #[test]
-fn a_half_goes_to_the_even_cent_and_the_least_bit_more_goes_up() {
-    assert_eq!([1, 3, 5, 7].map(|count| cents("price = 0.005", count)), [0, 2, 2, 4]);
-    assert_eq!(cents("price = 0.005000000000000001", 1), 1);
+fn rounds_half_to_even_exactly() {
+    assert_eq!([1, 3, 5, 7].map(|count| cost_in_cents("price = 0.005", count)), [0, 2, 2, 4]);
+    assert_eq!(cost_in_cents("price = 0.005000000000000001", 1), 1);
     // At 10⁻¹⁸ dollars per PB, one byte beyond half a cent's worth adds 10⁻³³ dollars and must round up.
     let tiny =
-        card(&priced("price = 1e-18").replace("\"requests\"", "\"egress\"").replace("\"request\"", "\"PB\""));
+        card(&card_with_price("price = 1e-18").replace("\"requests\"", "\"egress\"").replace("\"request\"", "\"PB\""));
     let half = 5 * 10u128.pow(30);
     assert_eq!(
         [half, half + 1].map(|bytes| total(&rate(&tiny, "2026-01", &[(Egress, "us", "01", bytes)])).0),
@@ -44,7 +44,7 @@ fn a_half_goes_to_the_even_cent_and_the_least_bit_more_goes_up() {
     );
     // Two tiers of 0.4 cents each are rounded together.
     assert_eq!(
-        cents("model = \"graduated\"\ntiers = [{ up_to = 1, price = 0.004 }, { price = 0.004 }]", 2),
+        cost_in_cents("model = \"graduated\"\ntiers = [{ up_to = 1, price = 0.004 }, { price = 0.004 }]", 2),
         1
     );
 }
@@ -52,37 +52,37 @@ fn a_half_goes_to_the_even_cent_and_the_least_bit_more_goes_up() {
 #[test]
 fn each_currency_is_rounded_to_its_own_unit() {
     let cost = |code| {
-        let card = card(&priced("price = 2.4995").replace("USD", code));
-        card.currency().write(total(&rate(&card, "2026-01", &[(Requests, "us", "01", 1)])))
+        let card = card(&card_with_price("price = 2.4995").replace("USD", code));
+        card.currency().format(total(&rate(&card, "2026-01", &[(Requests, "us", "01", 1)])))
     };
     assert_eq!(["JPY", "USD", "KWD"].map(cost), ["2", "2.50", "2.500"]);
 }
 
 #[test]
-fn the_end_of_a_tier_is_in_it() {
+fn tier_limit_is_inclusive() {
     let tiers =
         "tiers = [{ up_to = 5, price = 7, flat = 1 }, { up_to = 10, price = 6.5 }, { price = 6, flat = 2 }]";
-    let at = |model: &str| {
-        [0, 1, 5, 6, 10, 11].map(|count| cents(&format!("model = \"{model}\"\n{tiers}"), count))
+    let costs_for = |model: &str| {
+        [0, 1, 5, 6, 10, 11].map(|count| cost_in_cents(&format!("model = \"{model}\"\n{tiers}"), count))
     };
     // 1 + 5 × 7 = 36; + 5 × 6.5 = 68.5; + 2 + 6 = 76.5.
-    assert_eq!(at("graduated"), [0, 800, 3_600, 4_250, 6_850, 7_650]);
+    assert_eq!(costs_for("graduated"), [0, 800, 3_600, 4_250, 6_850, 7_650]);
     // 6 × 6.5 = 39; 2 + 11 × 6 = 68.
-    assert_eq!(at("volume"), [0, 800, 3_600, 3_900, 6_500, 6_800]);
+    assert_eq!(costs_for("volume"), [0, 800, 3_600, 3_900, 6_500, 6_800]);
 }
 
 #[test]
-fn a_package_that_is_begun_is_paid() {
+fn partial_package_is_charged_in_full() {
     let price = "model = \"package\"\nsize = 100\nprice = 5\nfree = 100";
-    assert_eq!([100, 101, 200, 201].map(|count| cents(price, count)), [0, 500, 500, 1_000]);
+    assert_eq!([100, 101, 200, 201].map(|count| cost_in_cents(price, count)), [0, 500, 500, 1_000]);
 }
 
 #[test]
-fn counting_goes_on_where_prices_change_within_a_month() {
-    let both = |before: &str, after: &str| {
-        let later = priced(after).replace("currency = \"USD\"\n", "").replace("01-01", "01-16");
+fn usage_accumulates_across_mid_month_price_change() {
+    let rate_both_periods = |before: &str, after: &str| {
+        let later = card_with_price(after).replace("currency = \"USD\"\n", "").replace("01-01", "01-16");
         let used = [(Requests, "us", "15", 70), (Requests, "eu", "16", 70)];
-        amounts(&rate(&card(&(priced(before) + &later)), "2026-01", &used))
+        amounts(&rate(&card(&(card_with_price(before) + &later)), "2026-01", &used))
     };
     let tiers = |model: &str, first, second| {
         format!(
@@ -90,23 +90,23 @@ fn counting_goes_on_where_prices_change_within_a_month() {
         )
     };
     // 60 × 2; then 40 × 4 + 30 × 3 + 1.
-    assert_eq!(both(&tiers("graduated", 2, 1), &tiers("graduated", 4, 3)), [12_000, 25_100]);
+    assert_eq!(rate_both_periods(&tiers("graduated", 2, 1), &tiers("graduated", 4, 3)), [12_000, 25_100]);
     // The month has 130 billable requests, so 60 × 1; then 70 × 3 + 1.
-    assert_eq!(both(&tiers("volume", 2, 1), &tiers("volume", 4, 3)), [6_000, 21_100]);
+    assert_eq!(rate_both_periods(&tiers("volume", 2, 1), &tiers("volume", 4, 3)), [6_000, 21_100]);
     // The second package starts in the first period, and the third in the second.
     let package = |price| format!("model = \"package\"\nsize = 50\nprice = {price}");
-    assert_eq!(both(&package(5), &package(7)), [1_000, 700]);
+    assert_eq!(rate_both_periods(&package(5), &package(7)), [1_000, 700]);
 }
 
 #[test]
-fn a_meter_without_a_price_is_free_and_a_day_without_a_period_is_not() {
+fn unpriced_meter_is_free_but_uncovered_day_fails() {
     let card =
-        card(&priced("price = 1").replace("from = 2026-01-01", "from = 2026-01-10\nuntil = 2026-01-20"));
+        card(&card_with_price("price = 1").replace("from = 2026-01-01", "from = 2026-01-10\nuntil = 2026-01-20"));
     let free = rate(&card, "2026-01", &[(Egress, "us", "10", GIB)]);
     assert_eq!((amounts(&free), &free[0].steps[0][..]), (vec![0], "no price"));
     for day in ["09", "21"] {
         let error =
-            rate_on(&card, "2026-01", &[(Egress, "us", day, 1)], &mut Carried::default()).unwrap_err();
+            try_rate(&card, "2026-01", &[(Egress, "us", day, 1)], &mut CarryOver::default()).unwrap_err();
         assert!(
             error
                 .to_string()
@@ -117,7 +117,7 @@ fn a_meter_without_a_price_is_free_and_a_day_without_a_period_is_not() {
 }
 
 #[test]
-fn a_minimum_is_for_the_days_of_its_period() {
+fn prorates_minimum_by_day() {
     let card = card(
         "currency = \"USD\"\n[[period]]\nfrom = 2026-04-11\nminimum = 30\n[[period]]\nfrom = 2026-04-21\nminimum = 100",
     );
@@ -127,31 +127,31 @@ fn a_minimum_is_for_the_days_of_its_period() {
         [0, 4_333, 10_000]
     );
     let usage = MonthUsage::new("2026-05".parse().unwrap());
-    assert_eq!(card.rate(&usage, Terms::UsageOnly, &mut Carried::default()), Ok(Vec::new()));
+    assert_eq!(card.rate(&usage, Terms::UsageOnly, &mut CarryOver::default()), Ok(Vec::new()));
 }
 
 #[test]
 fn credits_last_until_they_are_used_up_and_a_commitment_is_billed_at_its_end() {
-    let card = card(&priced(
+    let card = card(&card_with_price(
         "price = 1
         [[commitment]]\nname = \"spring\"\nfrom = 2026-02-01\nuntil = 2026-04-30\namount = 100
         [[credit]]\nname = \"lasting\"\nfrom = 2026-01-01\namount = 45
         [[credit]]\nname = \"short\"\nfrom = 2026-01-31\nuntil = 2026-02-01\namount = 50",
     ));
-    let mut carried = Carried::default();
+    let mut carried = CarryOver::default();
     let months = ["2026-01", "2026-02", "2026-03", "2026-04", "2026-05"]
-        .map(|month| amounts(&rate_on(&card, month, &[(Requests, "us", "02", 20)], &mut carried).unwrap()));
+        .map(|month| amounts(&try_rate(&card, month, &[(Requests, "us", "02", 20)], &mut carried).unwrap()));
     // 10 of `short` expires unused. By April, 60 of the committed 100 is spent, and 25 of `lasting` remains.
     let credited = [2_000, -2_000];
     assert_eq!(months, [&credited[..], &credited, &credited, &[2_000, 4_000, -2_500], &[2_000]]);
 }
 
 #[test]
-fn an_amount_that_cannot_be_written_is_an_error() {
+fn rejects_oversized_amount() {
     for price in ["price = 999999999999999999", "model = \"package\"\nsize = 1\nprice = 1e17"] {
         for counts in [[10, 0], [u128::MAX, 0], [u128::MAX, u128::MAX]] {
             let used = [(Requests, "us", "01", counts[0]), (Requests, "us", "02", counts[1])];
-            let rated = rate_on(&card(&priced(price)), "2026-01", &used, &mut Carried::default());
+            let rated = try_rate(&card(&card_with_price(price)), "2026-01", &used, &mut CarryOver::default());
             assert!(matches!(rated, Err(RateError::TooLarge(_))), "{rated:?}");
         }
     }

@@ -4,7 +4,7 @@ use meridian_rating::Meter::Requests;
 use meridian_rating::{Amount, Charge, Decimal, Item, split};
 use proptest::prelude::*;
 
-use crate::support::{card, priced, rate, total};
+use crate::support::{card, card_with_price, rate, total};
 
 /// Generates a price in TOML. Amounts are multiples of `step` ten-thousandths.
 fn price(models: &'static [&'static str], step: i64) -> impl Strategy<Value = String> {
@@ -26,15 +26,15 @@ fn price(models: &'static [&'static str], step: i64) -> impl Strategy<Value = St
     })
 }
 
-const RISING: &[&str] = &["flat", "graduated", "package"];
-const ALL: &[&str] = &["flat", "graduated", "package", "volume"];
+const MONOTONIC_MODELS: &[&str] = &["flat", "graduated", "package"];
+const ALL_MODELS: &[&str] = &["flat", "graduated", "package", "volume"];
 
 /// Generates usage as (day of January, region, requests).
 fn usage() -> impl Strategy<Value = Vec<(u8, &'static str, u128)>> {
     prop::collection::vec((1..=31u8, prop::sample::select(&["us", "eu"][..]), 0..300u128), 0..12)
 }
 
-fn january(text: &str, usage: &[(u8, &str, u128)]) -> Vec<Charge> {
+fn rate_january(text: &str, usage: &[(u8, &str, u128)]) -> Vec<Charge> {
     let days: Vec<String> = usage.iter().map(|(day, ..)| format!("{day:02}")).collect();
     let used: Vec<_> = usage
         .iter()
@@ -45,62 +45,62 @@ fn january(text: &str, usage: &[(u8, &str, u128)]) -> Vec<Charge> {
 }
 
 /// Returns a period with the same price, starting on `day`.
-fn again(price: &str, day: u8) -> String {
-    priced(price).replace("currency = \"USD\"\n", "").replace("01-01", &format!("01-{day:02}"))
+fn repeated_period(price: &str, day: u8) -> String {
+    card_with_price(price).replace("currency = \"USD\"\n", "").replace("01-01", &format!("01-{day:02}"))
 }
 
 proptest! {
     #[test]
-    fn a_split_loses_no_cent_and_makes_none(whole in -100_000..100_000i128, weights in prop::collection::vec(0..1_000u128, 1..20)) {
-        let parts = split(Amount(whole), &weights);
-        prop_assert_eq!(parts.iter().copied().sum::<Amount>(), Amount(whole));
+    fn split_preserves_total(amount in -100_000..100_000i128, weights in prop::collection::vec(0..1_000u128, 1..20)) {
+        let parts = split(Amount(amount), &weights);
+        prop_assert_eq!(parts.iter().copied().sum::<Amount>(), Amount(amount));
         let sum = weights.iter().sum::<u128>() as i128;
         for (part, weight) in parts.iter().zip(&weights).filter(|_| sum > 0) {
-            prop_assert!((part.0 * sum - whole * *weight as i128).abs() < sum, "each is within a cent of its share");
+            prop_assert!((part.0 * sum - amount * *weight as i128).abs() < sum, "each is within a cent of its share");
         }
     }
 
     #[test]
-    fn so_it_is_with_the_largest_numbers(whole in any::<i128>(), weights in prop::collection::vec(prop_oneof![any::<u128>(), Just(0)], 1..6)) {
-        prop_assert_eq!(split(Amount(whole), &weights).into_iter().sum::<Amount>(), Amount(whole));
+    fn split_preserves_total_for_extreme_values(amount in any::<i128>(), weights in prop::collection::vec(prop_oneof![any::<u128>(), Just(0)], 1..6)) {
+        prop_assert_eq!(split(Amount(amount), &weights).into_iter().sum::<Amount>(), Amount(amount));
     }
 
     #[test]
-    fn a_line_is_rounded_as_another_library_does_it(price in 0..1_000_000i64, count in 0..1_000_000u32) {
+    fn rounding_matches_rust_decimal(price in 0..1_000_000i64, count in 0..1_000_000u32) {
         let price = Decimal::new(price, 5);
-        let ours = total(&january(&priced(&format!("price = {price}")), &[(1, "us", count.into())]));
-        prop_assert_eq!(Decimal::from_i128_with_scale(ours.0, 2), (price * Decimal::from(count)).round_dp(2));
+        let actual = total(&rate_january(&card_with_price(&format!("price = {price}")), &[(1, "us", count.into())]));
+        prop_assert_eq!(Decimal::from_i128_with_scale(actual.0, 2), (price * Decimal::from(count)).round_dp(2));
     }
 
     #[test]
-    fn more_usage_never_costs_less(price in price(RISING, 1), mut usage in usage(), day in 1..=31u8, more in 1..300u128, terms in (0..20u8, 1..20u8, 1..20u8)) {
+    fn more_usage_never_costs_less(price in price(MONOTONIC_MODELS, 1), mut usage in usage(), day in 1..=31u8, extra in 1..300u128, terms in (0..20u8, 1..20u8, 1..20u8)) {
         let (minimum, commitment, credit) = terms;
         let days = "from = 2026-01-01\nuntil = 2026-01-31";
-        let text = priced(&price).replace("[[period]]", &format!("[[period]]\nminimum = {minimum}"))
+        let text = card_with_price(&price).replace("[[period]]", &format!("[[period]]\nminimum = {minimum}"))
             + &format!("[[commitment]]\nname = \"a\"\n{days}\namount = {commitment}\n[[credit]]\nname = \"b\"\n{days}\namount = {credit}");
-        let before = total(&january(&text, &usage));
-        usage.push((day, "us", more));
-        prop_assert!(Amount::ZERO <= before && before <= total(&january(&text, &usage)));
+        let before = total(&rate_january(&text, &usage));
+        usage.push((day, "us", extra));
+        prop_assert!(Amount::ZERO <= before && before <= total(&rate_january(&text, &usage)));
     }
 
     #[test]
-    fn a_period_that_changes_nothing_changes_no_line(price in price(ALL, 1), usage in usage(), day in 2..=31u8) {
-        prop_assert_eq!(january(&(priced(&price) + &again(&price, day)), &usage), january(&priced(&price), &usage));
+    fn a_period_that_changes_nothing_changes_no_line(price in price(ALL_MODELS, 1), usage in usage(), day in 2..=31u8) {
+        prop_assert_eq!(rate_january(&(card_with_price(&price) + &repeated_period(&price, day)), &usage), rate_january(&card_with_price(&price), &usage));
     }
 
     /// Prices are whole cents here, so nothing is rounded. A price for an unused region forces separate lines.
     #[test]
-    fn a_month_split_at_any_day_sums_to_the_month(price in price(ALL, 100), usage in usage(), day in 2..=31u8) {
-        let elsewhere = "[[period.price]]\nmeter = \"requests\"\nregion = \"ap\"\nunit = \"request\"\nprice = 1";
-        let parts = january(&(priced(&price) + &again(&price, day) + elsewhere), &usage);
-        prop_assert!(parts.iter().all(|part| part.item == Item::Usage(Requests, None) && part.last.index() - part.first.index() < 30));
-        prop_assert_eq!(total(&parts), total(&january(&priced(&price), &usage)));
+    fn a_month_split_at_any_day_sums_to_the_month(price in price(ALL_MODELS, 100), usage in usage(), day in 2..=31u8) {
+        let regional_price = "[[period.price]]\nmeter = \"requests\"\nregion = \"ap\"\nunit = \"request\"\nprice = 1";
+        let parts = rate_january(&(card_with_price(&price) + &repeated_period(&price, day) + regional_price), &usage);
+        prop_assert!(parts.iter().all(|part| part.item == Item::Usage(Requests, None) && part.last_day.index() - part.first_day.index() < 30));
+        prop_assert_eq!(total(&parts), total(&rate_january(&card_with_price(&price), &usage)));
         let counted: u128 = parts.iter().map(|part| part.used.unwrap().0).sum();
         prop_assert_eq!(counted, usage.iter().map(|(.., count)| count).sum::<u128>());
     }
 
     #[test]
-    fn the_same_usage_in_any_order_gives_the_same_charges(price in price(ALL, 1), (usage, shuffled) in usage().prop_flat_map(|usage| (Just(usage.clone()), Just(usage).prop_shuffle()))) {
-        prop_assert_eq!(january(&priced(&price), &usage), january(&priced(&price), &shuffled));
+    fn the_same_usage_in_any_order_gives_the_same_charges(price in price(ALL_MODELS, 1), (usage, shuffled) in usage().prop_flat_map(|usage| (Just(usage.clone()), Just(usage).prop_shuffle()))) {
+        prop_assert_eq!(rate_january(&card_with_price(&price), &usage), rate_january(&card_with_price(&price), &shuffled));
     }
 }

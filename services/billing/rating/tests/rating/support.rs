@@ -1,44 +1,44 @@
 //! Helpers for building and rating cards in tests.
 
-use meridian_rating::{Amount, Card, Carried, Charge, Counted, Day, Meter, MonthUsage, RateError, Terms};
+use meridian_rating::{Amount, Card, CarryOver, Charge, Counted, Day, Meter, MonthUsage, RateError, Terms};
 
 pub const GIB: Counted = 1 << 30;
 
 /// Meter, region, day and quantity.
-pub type Use<'a> = (Meter, &'a str, &'a str, Counted);
+pub type UsageRow<'a> = (Meter, &'a str, &'a str, Counted);
 
 pub fn card(text: &str) -> Card {
     Card::parse(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
 }
 
 /// Returns the text of a USD card that starts in 2026 and has one per-request price.
-pub fn priced(price: &str) -> String {
+pub fn card_with_price(price: &str) -> String {
     format!(
         "currency = \"USD\"\n[[period]]\nfrom = 2026-01-01\n[[period.price]]\nmeter = \"requests\"\nunit = \"request\"\n{price}\n"
     )
 }
 
 /// Returns the example cards in docs/billing/rate-cards.md.
-pub fn manual() -> Vec<&'static str> {
+pub fn manual_cards() -> Vec<&'static str> {
     let page = include_str!("../../../../../docs/billing/rate-cards.md");
     page.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
 }
 
-pub fn rate_on(
+pub fn try_rate(
     card: &Card,
     month: &str,
-    used: &[Use],
-    carried: &mut Carried,
+    used: &[UsageRow],
+    carry_over: &mut CarryOver,
 ) -> Result<Vec<Charge>, RateError> {
     let mut usage = MonthUsage::new(month.parse().unwrap());
     for &(meter, region, day, counted) in used {
         usage.add(meter, region, format!("{month}-{day}").parse::<Day>().unwrap(), counted);
     }
-    card.rate(&usage, Terms::All, carried)
+    card.rate(&usage, Terms::All, carry_over)
 }
 
-pub fn rate(card: &Card, month: &str, used: &[Use]) -> Vec<Charge> {
-    rate_on(card, month, used, &mut Carried::default()).unwrap()
+pub fn rate(card: &Card, month: &str, used: &[UsageRow]) -> Vec<Charge> {
+    try_rate(card, month, used, &mut CarryOver::default()).unwrap()
 }
 
 pub fn amounts(charges: &[Charge]) -> Vec<i128> {

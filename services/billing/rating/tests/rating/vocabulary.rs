@@ -4,27 +4,27 @@ use meridian_rating::{Amount, AmountError, Currency, Day, Meter, Month, Unit, pa
 use meridian_types::Timestamp;
 
 #[test]
-fn days_are_those_of_another_calendar() {
-    let (mut day, mut theirs) = (Month::FIRST.first_day(), jiff::civil::date(1970, 1, 1));
+fn calendar_matches_jiff() {
+    let (mut day, mut jiff_date) = (Month::FIRST.first_day(), jiff::civil::date(1970, 1, 1));
     // Past 2100, which has no leap day, and 2400, which has one.
     for number in 0..160_000 {
         assert_eq!(day.start(), Timestamp(number * 86_400_000));
         assert_eq!((Day::of(day.start()), Day::of(Timestamp(day.end().0 - 1))), (day, day));
         assert_eq!(
             (day.index() + 1, day.month().length()),
-            (theirs.day() as usize, theirs.days_in_month() as usize)
+            (jiff_date.day() as usize, jiff_date.days_in_month() as usize)
         );
         if number % 97 == 0 {
-            assert_eq!((day.to_string(), theirs.to_string().parse()), (theirs.to_string(), Ok(day)));
+            assert_eq!((day.to_string(), jiff_date.to_string().parse()), (jiff_date.to_string(), Ok(day)));
             assert_eq!(day.next().previous(), day);
         }
-        (day, theirs) = (day.next(), theirs.tomorrow().unwrap());
+        (day, jiff_date) = (day.next(), jiff_date.tomorrow().unwrap());
     }
     assert_eq!(Day::of(Timestamp(u64::MAX)).to_string(), "9999-12-31");
 }
 
 #[test]
-fn what_is_no_day_or_month_is_refused() {
+fn rejects_invalid_days_and_months() {
     for bad in ["", "2026", "2026-3", "2026-13", "2026-00", "1969-12", "+026-01", "2026-03-01", "März"] {
         assert!(bad.parse::<Month>().unwrap_err().to_string().contains("as 2026-03"), "{bad}");
     }
@@ -35,14 +35,14 @@ fn what_is_no_day_or_month_is_refused() {
 }
 
 #[test]
-fn usage_is_shown_to_people() {
-    assert_eq!([0, 1023, 3 << 29].map(|one| Meter::Ingress.human(one)), ["0 B", "1023 B", "1.5 GiB"]);
-    assert_eq!(Meter::Storage.human(7_200 << 20), "2.0 MiB-hours");
-    assert_eq!([1, 5_400].map(|one| Meter::Streams.human(one)), ["<0.1 stream-hours", "1.5 stream-hours"]);
-    for (place, meter) in Meter::ALL.into_iter().enumerate() {
-        assert_eq!((meter as usize, meter.to_string().parse()), (place, Ok(meter)));
-        assert!(!meter.human(u128::MAX).is_empty());
-        assert_eq!(Unit::parse(meter, &Unit::usual(meter).to_string()), Some(Unit::usual(meter)));
+fn formats_usage_for_display() {
+    assert_eq!([0, 1023, 3 << 29].map(|counted| Meter::Ingress.format_human(counted)), ["0 B", "1023 B", "1.5 GiB"]);
+    assert_eq!(Meter::Storage.format_human(7_200 << 20), "2.0 MiB-hours");
+    assert_eq!([1, 5_400].map(|counted| Meter::Streams.format_human(counted)), ["<0.1 stream-hours", "1.5 stream-hours"]);
+    for (index, meter) in Meter::ALL.into_iter().enumerate() {
+        assert_eq!((meter as usize, meter.to_string().parse()), (index, Ok(meter)));
+        assert!(!meter.format_human(u128::MAX).is_empty());
+        assert_eq!(Unit::parse(meter, &Unit::default_for(meter).to_string()), Some(Unit::default_for(meter)));
     }
 }
 
@@ -58,40 +58,40 @@ fn units_have_their_sizes() {
         [size(Meter::Storage, "GiB"), size(Meter::Egress, "Gb"), size(Meter::Egress, "GB-hour")],
         [None; 3]
     );
-    let gib = Unit::usual(Meter::Ingress);
-    assert_eq!([0, 100, 3 << 29].map(|one| gib.quantity(one, february)), ["0", "0.000000093132", "1.5"]);
+    let gib = Unit::default_for(Meter::Ingress);
+    assert_eq!([0, 100, 3 << 29].map(|counted| gib.quantity(counted, february)), ["0", "0.000000093132", "1.5"]);
 }
 
 #[test]
 fn amounts_are_read_exactly() {
-    for (text, read) in
+    for (text, expected) in
         [("0.1", "0.1"), (" -1200.50", "-1200.50"), ("4e-7", "0.0000004"), ("1.5E3", "1500"), ("0e999", "0")]
     {
-        assert_eq!(parse_amount(text).unwrap().to_string(), read);
+        assert_eq!(parse_amount(text).unwrap().to_string(), expected);
     }
     for bad in ["", ".", "1,5", "$5", "nan", "inf", "0x10", "1e", "--1", "1.2.3", "1e99999"] {
-        assert!(matches!(parse_amount(bad), Err(AmountError::NoNumber(_))), "{bad}");
+        assert!(matches!(parse_amount(bad), Err(AmountError::NotANumber(_))), "{bad}");
     }
     assert!(matches!(parse_amount("1e18"), Err(AmountError::TooLarge(_))));
     assert!(matches!(parse_amount(&"9".repeat(60)), Err(AmountError::TooLarge(_))));
-    assert!(matches!(parse_amount("1e-19"), Err(AmountError::TooFine(_))));
+    assert!(matches!(parse_amount("1e-19"), Err(AmountError::TooManyDigits(_))));
 }
 
 #[test]
 fn currencies_have_their_minor_units() {
-    for (code, written) in [("JPY", "-1205"), ("usd", "-12.05"), ("KWD", "-1.205"), ("CLF", "-0.1205")] {
+    for (code, text) in [("JPY", "-1205"), ("usd", "-12.05"), ("KWD", "-1.205"), ("CLF", "-0.1205")] {
         let currency: Currency = code.parse().unwrap();
         assert_eq!(
-            (currency.write(Amount(-1205)).as_str(), currency.read(written)),
-            (written, Ok(Amount(-1205)))
+            (currency.format(Amount(-1205)).as_str(), currency.parse(text)),
+            (text, Ok(Amount(-1205)))
         );
-        assert!(matches!(currency.read("0.00001"), Err(AmountError::Unpayable { .. })));
+        assert!(matches!(currency.parse("0.00001"), Err(AmountError::TooPrecise { .. })));
     }
     assert!(["", " ", "XXX", "€", "EURO"].iter().all(|bad| bad.parse::<Currency>().is_err()));
 }
 
 #[test]
-fn a_product_may_be_larger_than_any_number() {
+fn scaled_handles_products_beyond_128_bits() {
     assert_eq!(scaled(u128::MAX, u128::MAX - 1, u128::MAX), u128::MAX - 1);
     assert_eq!(scaled(10u128.pow(25), 10u128.pow(25), 3 * 10u128.pow(30)), 33_333_333_333_333_333_333);
     assert_eq!((scaled(u128::MAX, 3, 2), scaled(1, 1, 0)), (u128::MAX, 0));

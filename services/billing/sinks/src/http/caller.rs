@@ -14,34 +14,34 @@ use meridian_tls::{ClientTls, HttpDialer};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::config::Sink;
+use crate::config::SinkConfig;
 use crate::error::with_causes;
-use crate::secret::{Secret, SecretAt};
-use crate::verdict::NotTaken;
+use crate::secret::{Secret, SecretSource};
+use crate::verdict::DeliveryError;
 
 /// Covers the whole request, as Standard Webhooks recommends.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Response bodies are truncated after this size.
-const ANSWER_BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// The length of the response excerpt in error messages.
-const TOLD_CHARACTERS: usize = 300;
+const MAX_SUMMARY_CHARS: usize = 300;
 
-pub(super) struct Caller {
+pub(super) struct HttpClient {
     client: Client<HttpDialer, Full<Bytes>>,
     pub url: Uri,
-    secret: Option<SecretAt>,
+    secret: Option<SecretSource>,
 }
 
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     pub status: StatusCode,
     pub text: String,
     /// The host, status and a redacted excerpt of the body, for error messages.
-    told: String,
+    summary: String,
     retry_after: Option<Duration>,
 }
 
-impl Caller {
-    pub fn new(sink: &Sink, url: &Uri) -> Result<Self, String> {
+impl HttpClient {
+    pub fn new(sink: &SinkConfig, url: &Uri) -> Result<Self, String> {
         let tls = (url.scheme_str() == Some("https")).then(|| ClientTls::read(sink.tls.clone()));
         let tls = tls.transpose().map_err(|error| error.to_string())?.map(ClientTls::for_http1);
         let client = Client::builder(TokioExecutor::new()).build(HttpDialer::new(tls, REQUEST_TIMEOUT));
@@ -49,35 +49,35 @@ impl Caller {
     }
 
     pub fn secret(&self) -> Result<Option<Secret>, String> {
-        self.secret.as_ref().map(SecretAt::read).transpose()
+        self.secret.as_ref().map(SecretSource::read).transpose()
     }
 
     /// Posts to `path` under the service's URL.
-    pub async fn post(&self, path: &str, media_type: &str, body: String) -> Result<Answer, NotTaken> {
-        self.try_post(path, media_type, body).await.map_err(NotTaken::later)
+    pub async fn post(&self, path: &str, media_type: &str, body: String) -> Result<HttpResponse, DeliveryError> {
+        self.try_post(path, media_type, body).await.map_err(DeliveryError::retryable)
     }
 
     /// Like [`Self::post`], for requests that are not retried.
-    pub async fn try_post(&self, path: &str, media_type: &str, body: String) -> Result<Answer, String> {
-        let request = Request::post(self.at(path)).header(CONTENT_TYPE, media_type);
+    pub async fn try_post(&self, path: &str, media_type: &str, body: String) -> Result<HttpResponse, String> {
+        let request = Request::post(self.url_for(path)).header(CONTENT_TYPE, media_type);
         self.call_with_key(request, body).await
     }
 
     /// Fetches JSON from `path` under the service's URL.
     pub async fn get(&self, path: &str) -> Result<Value, String> {
-        let answer = self.call_with_key(Request::get(self.at(path)), String::new()).await?;
-        if !answer.status.is_success() {
-            return Err(answer.told);
+        let response = self.call_with_key(Request::get(self.url_for(path)), String::new()).await?;
+        if !response.status.is_success() {
+            return Err(response.summary);
         }
-        serde_json::from_str(&answer.text)
-            .map_err(|_| format!("url does not point to the expected service: {}", answer.told))
+        serde_json::from_str(&response.text)
+            .map_err(|_| format!("url does not point to the expected service: {}", response.summary))
     }
 
-    fn at(&self, path: &str) -> String {
+    fn url_for(&self, path: &str) -> String {
         format!("{}{path}", self.url.to_string().trim_end_matches('/'))
     }
 
-    async fn call_with_key(&self, mut request: Builder, body: String) -> Result<Answer, String> {
+    async fn call_with_key(&self, mut request: Builder, body: String) -> Result<HttpResponse, String> {
         let secret = self.secret()?;
         if let Some(secret) = &secret {
             let bearer = HeaderValue::try_from(format!("Bearer {}", secret.reveal()));
@@ -94,36 +94,36 @@ impl Caller {
         request: Builder,
         body: String,
         secret: Option<&Secret>,
-    ) -> Result<Answer, String> {
+    ) -> Result<HttpResponse, String> {
         let host = self.url.authority().map(ToString::to_string).unwrap_or_default();
         let request = request.header(USER_AGENT, concat!("meridian/", env!("CARGO_PKG_VERSION")));
         let request =
             request.body(Full::from(body)).map_err(|error| format!("cannot build the request: {error}"))?;
         let exchange = async {
-            let answer = self.client.request(request).await;
+            let response = self.client.request(request).await;
             let (head, mut body) =
-                answer.map_err(|error| format!("{host}: {}", with_causes(&error)))?.into_parts();
+                response.map_err(|error| format!("{host}: {}", with_causes(&error)))?.into_parts();
             let mut bytes = Vec::new();
             // The status is valid even if the body is cut off.
-            while bytes.len() < ANSWER_BYTES
+            while bytes.len() < MAX_RESPONSE_BYTES
                 && let Some(Ok(frame)) = body.frame().await
             {
                 bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
             }
             Ok::<_, String>((head, String::from_utf8_lossy(&bytes).into_owned()))
         };
-        let silent = |_| format!("{host} did not respond within {} s", REQUEST_TIMEOUT.as_secs());
-        let (head, text) = Box::pin(timeout(REQUEST_TIMEOUT, exchange)).await.map_err(silent)??;
-        let harmless = secret.map_or_else(|| text.clone(), |secret| secret.strike_from(&text));
-        let words: String = harmless
+        let timed_out = |_| format!("{host} did not respond within {} s", REQUEST_TIMEOUT.as_secs());
+        let (head, text) = Box::pin(timeout(REQUEST_TIMEOUT, exchange)).await.map_err(timed_out)??;
+        let redacted = secret.map_or_else(|| text.clone(), |secret| secret.redact(&text));
+        let excerpt: String = redacted
             .split_whitespace()
             .flat_map(|word| " ".chars().chain(word.chars()))
-            .take(TOLD_CHARACTERS)
+            .take(MAX_SUMMARY_CHARS)
             .collect();
-        let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| pause(value.to_str().ok()?));
-        Ok(Answer {
+        let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| parse_retry_after(value.to_str().ok()?));
+        Ok(HttpResponse {
             status: head.status,
-            told: format!("{host} returned {}{words}", head.status),
+            summary: format!("{host} returned {}{excerpt}", head.status),
             text,
             retry_after,
         })
@@ -131,7 +131,7 @@ impl Caller {
 }
 
 /// Parses a `Retry-After` value, which is seconds or a date (RFC 9110, 10.2.3).
-fn pause(retry_after: &str) -> Option<Duration> {
+fn parse_retry_after(retry_after: &str) -> Option<Duration> {
     if let Ok(seconds) = retry_after.parse() {
         return Some(Duration::from_secs(seconds));
     }
@@ -139,19 +139,19 @@ fn pause(retry_after: &str) -> Option<Duration> {
     jiff::Timestamp::now().duration_until(until).try_into().ok()
 }
 
-impl Answer {
+impl HttpResponse {
     /// Only 400, 413 and 422 reject the records themselves. Any other failure, such as a wrong key or URL, would affect
     /// the next record too, so it is retried.
-    pub fn verdict(self) -> Result<(), NotTaken> {
+    pub fn into_result(self) -> Result<(), DeliveryError> {
         match self.status.as_u16() {
             200..300 => Ok(()),
-            400 | 413 | 422 => Err(NotTaken::Refused(self.told)),
-            _ => Err(NotTaken::Later { why: self.told, after: self.retry_after }),
+            400 | 413 | 422 => Err(DeliveryError::Rejected(self.summary)),
+            _ => Err(DeliveryError::Retryable { reason: self.summary, retry_after: self.retry_after }),
         }
     }
 
-    pub fn told(self) -> String {
-        self.told
+    pub fn into_summary(self) -> String {
+        self.summary
     }
 
     pub fn json(&self) -> Value {

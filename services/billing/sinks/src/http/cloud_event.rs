@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use crate::record::rfc3339;
 
-pub(super) const ONE: &str = "application/cloudevents+json";
-pub(super) const BATCH: &str = "application/cloudevents-batch+json";
+pub(super) const SINGLE_MEDIA_TYPE: &str = "application/cloudevents+json";
+pub(super) const BATCH_MEDIA_TYPE: &str = "application/cloudevents-batch+json";
 
 pub(super) fn event(
     cluster: &str,

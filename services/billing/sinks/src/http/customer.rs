@@ -5,80 +5,80 @@ use meridian_rating::Meter;
 use meridian_types::listed;
 use serde_json::{Value, json};
 
-use crate::config::Mapping;
+use crate::config::ServiceMapping;
 use crate::record::{Record, Usage};
-use crate::verdict::Fit;
+use crate::verdict::Eligibility;
 
 /// The label value for an organisation that is not billed through the service.
-const NOBODY: &str = "none";
+const NO_CUSTOMER: &str = "none";
 
-pub(super) struct Event<'a> {
+pub(super) struct BillingEvent<'a> {
     pub id: &'a str,
     pub customer: &'a str,
     /// The meter's name in the service.
-    pub name: String,
+    pub meter_name: String,
     pub usage: &'a Usage,
 }
 
-impl Mapping {
-    pub(super) fn event<'a>(&self, record: &'a Record) -> Result<Event<'a>, Fit> {
-        let usage = record.usage().ok_or(Fit::NotItsOwn)?;
-        let organisation = usage.organisation.as_ref().ok_or(Fit::Unassigned)?;
+impl ServiceMapping {
+    pub(super) fn event<'a>(&self, record: &'a Record) -> Result<BillingEvent<'a>, Eligibility> {
+        let usage = record.usage().ok_or(Eligibility::Skip)?;
+        let organisation = usage.organisation.as_ref().ok_or(Eligibility::Unassigned)?;
         let customer = match &self.label {
             None => &organisation.name,
             Some(label) => match organisation.labels.get(label).filter(|customer| !customer.is_empty()) {
-                Some(customer) if customer == NOBODY => return Err(Fit::NotItsOwn),
+                Some(customer) if customer == NO_CUSTOMER => return Err(Eligibility::Skip),
                 Some(customer) => customer,
                 None => {
-                    return Err(Fit::No(format!(
+                    return Err(Eligibility::Ineligible(format!(
                         "organisation {} has no label {label}; set the label to the customer ID, or to \
-                         `{NOBODY}` to skip the organisation",
+                         `{NO_CUSTOMER}` to skip the organisation",
                         organisation.name
                     )));
                 }
             },
         };
-        Ok(Event { id: &record.id, customer, name: self.name(usage.used.meter), usage })
+        Ok(BillingEvent { id: &record.id, customer, meter_name: self.meter_name(usage.used.meter), usage })
     }
 
     /// Returns the events of the eligible records.
-    pub(super) fn events<'a>(&self, records: &'a [Record]) -> Vec<Event<'a>> {
+    pub(super) fn events<'a>(&self, records: &'a [Record]) -> Vec<BillingEvent<'a>> {
         records.iter().filter_map(|record| self.event(record).ok()).collect()
     }
 
-    fn name(&self, meter: Meter) -> String {
+    fn meter_name(&self, meter: Meter) -> String {
         format!("{}{meter}", self.prefix)
     }
 
     /// All three services accept events for a meter that is missing or aggregates them wrongly, and then bill the wrong amount.
-    pub(super) fn check_meters(&self, meters: &[Meter], known: &[RemoteMeter]) -> Result<String, String> {
-        let (mut missing, mut faults) = (Vec::new(), Vec::new());
-        for name in meters.iter().map(|meter| self.name(*meter)) {
+    pub(super) fn check_meters(&self, meters: &[Meter], remote_meters: &[RemoteMeter]) -> Result<String, String> {
+        let (mut missing, mut problems) = (Vec::new(), Vec::new());
+        for name in meters.iter().map(|meter| self.meter_name(*meter)) {
             // OpenMeter can have several meters for one event type. One that sums is enough.
-            match known.iter().filter(|meter| meter.name == name).min_by_key(|meter| meter.faults.len()) {
+            match remote_meters.iter().filter(|meter| meter.name == name).min_by_key(|meter| meter.problems.len()) {
                 None => missing.push(name),
-                Some(meter) if meter.faults.is_empty() => {}
-                Some(meter) => faults.push(format!(
+                Some(meter) if meter.problems.is_empty() => {}
+                Some(meter) => problems.push(format!(
                     "the service's meter {name} would bill wrong amounts: {}",
-                    meter.faults.join(", and ")
+                    meter.problems.join(", and ")
                 )),
             }
         }
         if !missing.is_empty() {
-            faults.push(format!(
+            problems.push(format!(
                 "the service has no meter for {}; create the missing meters in the service, or remove \
                  them from `meters`",
                 listed(missing)
             ));
         }
-        if faults.is_empty() {
+        if problems.is_empty() {
             return Ok("the service is reachable and has a sum meter for each exported meter".to_owned());
         }
-        Err(faults.join("; "))
+        Err(problems.join("; "))
     }
 }
 
-impl Event<'_> {
+impl BillingEvent<'_> {
     /// Returns the value and its grouping dimensions as a flat object of strings.
     pub fn properties(&self) -> Value {
         let Usage { used, region, tenant, labels, .. } = self.usage;
@@ -98,24 +98,24 @@ impl Event<'_> {
 pub(super) struct RemoteMeter {
     name: String,
     /// The settings that prevent the meter from summing `value`.
-    faults: Vec<String>,
+    problems: Vec<String>,
 }
 
 impl RemoteMeter {
     /// Reads a service's list. `required` has the dotted path of each setting and the value that it needs; an empty value means unset.
-    pub fn all(list: &Value, name_field: &str, required: &[(&str, &str)]) -> Vec<Self> {
+    pub fn parse_list(list: &Value, name_field: &str, required: &[(&str, &str)]) -> Vec<Self> {
         let read = |meter: &Value| {
-            let faults = required.iter().filter_map(|&(path, needed)| {
-                let found = match path.split('.').fold(meter, |value, key| &value[key]) {
+            let problems = required.iter().filter_map(|&(path, expected)| {
+                let actual = match path.split('.').fold(meter, |value, key| &value[key]) {
                     Value::Null | Value::Bool(false) => String::new(),
                     Value::String(text) => text.clone(),
                     other => other.to_string(),
                 };
                 let show =
                     |value: &str| if value.is_empty() { "unset".to_owned() } else { format!("{value:?}") };
-                (found != needed).then(|| format!("{path} is {} but must be {}", show(&found), show(needed)))
+                (actual != expected).then(|| format!("{path} is {} but must be {}", show(&actual), show(expected)))
             });
-            Some(Self { name: meter[name_field].as_str()?.to_owned(), faults: faults.collect() })
+            Some(Self { name: meter[name_field].as_str()?.to_owned(), problems: problems.collect() })
         };
         list.as_array().into_iter().flatten().filter_map(read).collect()
     }

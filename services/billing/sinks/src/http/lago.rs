@@ -2,33 +2,33 @@
 
 use serde_json::{Value, json};
 
-use super::caller::Caller;
+use super::caller::HttpClient;
 use super::customer::RemoteMeter;
-use crate::config::Mapping;
+use crate::config::ServiceMapping;
 use crate::record::Record;
-use crate::verdict::NotTaken;
+use crate::verdict::DeliveryError;
 
-pub(super) async fn send(caller: &Caller, mapping: &Mapping, records: &[Record]) -> Result<(), NotTaken> {
+pub(super) async fn send(client: &HttpClient, mapping: &ServiceMapping, records: &[Record]) -> Result<(), DeliveryError> {
     let events = mapping.events(records).into_iter().map(|event| {
         json!({
-            "transaction_id": event.id, "external_subscription_id": event.customer, "code": event.name,
+            "transaction_id": event.id, "external_subscription_id": event.customer, "code": event.meter_name,
             "timestamp": event.usage.used.from.0 / 1000, "properties": event.properties(),
         })
     });
     let body = json!({ "events": events.collect::<Value>() });
-    let answer = caller.post("/api/v1/events/batch", "application/json", body.to_string()).await?;
+    let response = client.post("/api/v1/events/batch", "application/json", body.to_string()).await?;
     // Lago rejects a whole batch if it already has one of the events, so a duplicate error means success only for a
     // single event.
-    if records.len() == 1 && answer.status == 422 && answer.text.contains("\"value_already_exist\"") {
+    if records.len() == 1 && response.status == 422 && response.text.contains("\"value_already_exist\"") {
         return Ok(());
     }
-    answer.verdict()
+    response.into_result()
 }
 
 /// Lists Lago's first 100 billable metrics.
-pub(super) async fn meters(caller: &Caller) -> Result<Vec<RemoteMeter>, String> {
+pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
     // A recurring metric carries its sum into the next billing period.
     let required = [("aggregation_type", "sum_agg"), ("field_name", "value"), ("recurring", "")];
-    let list = caller.get("/api/v1/billable_metrics?per_page=100").await?;
-    Ok(RemoteMeter::all(&list["billable_metrics"], "code", &required))
+    let list = client.get("/api/v1/billable_metrics?per_page=100").await?;
+    Ok(RemoteMeter::parse_list(&list["billable_metrics"], "code", &required))
 }

@@ -13,67 +13,67 @@ use http::Uri;
 use meridian_rating::Meter;
 use meridian_types::Timestamp;
 
-use self::caller::Caller;
-use crate::config::{Shape, Sink};
+use self::caller::HttpClient;
+use crate::config::{HttpKind, SinkConfig};
 use crate::record::Record;
-use crate::verdict::{Fit, NotTaken};
+use crate::verdict::{Eligibility, DeliveryError};
 
-pub(crate) struct Service {
-    caller: Caller,
-    shape: Shape,
+pub(crate) struct HttpReceiver {
+    client: HttpClient,
+    kind: HttpKind,
     meters: Vec<Meter>,
 }
 
-impl Service {
-    pub fn new(sink: &Sink, url: &Uri, shape: &Shape) -> Result<Self, String> {
-        let caller = Caller::new(sink, url)?;
-        let secret = caller.secret()?;
-        if let Shape::Webhook(_) = shape {
-            webhook::keys(secret.as_ref())?;
+impl HttpReceiver {
+    pub fn new(sink: &SinkConfig, url: &Uri, kind: &HttpKind) -> Result<Self, String> {
+        let client = HttpClient::new(sink, url)?;
+        let secret = client.secret()?;
+        if let HttpKind::Webhook(_) = kind {
+            webhook::signing_keys(secret.as_ref())?;
         }
-        Ok(Self { caller, shape: shape.clone(), meters: sink.meters.clone() })
+        Ok(Self { client, kind: kind.clone(), meters: sink.meters.clone() })
     }
 
-    pub fn batch(&self) -> usize {
-        match self.shape {
-            Shape::Webhook(batch) => batch,
-            Shape::Stripe(_) => 1,
-            Shape::Lago(_) | Shape::OpenMeter(_) => 100,
+    pub fn batch_size(&self) -> usize {
+        match self.kind {
+            HttpKind::Webhook(batch) => batch,
+            HttpKind::Stripe(_) => 1,
+            HttpKind::Lago(_) | HttpKind::OpenMeter(_) => 100,
         }
     }
 
-    pub fn fit(&self, record: &Record, now: Timestamp) -> Fit {
-        match &self.shape {
-            Shape::Webhook(_) => Fit::Yes,
-            Shape::Stripe(mapping) => stripe::fit(mapping, record, now),
-            Shape::Lago(mapping) | Shape::OpenMeter(mapping) => {
-                mapping.event(record).err().unwrap_or(Fit::Yes)
+    pub fn classify(&self, record: &Record, now: Timestamp) -> Eligibility {
+        match &self.kind {
+            HttpKind::Webhook(_) => Eligibility::Eligible,
+            HttpKind::Stripe(mapping) => stripe::classify(mapping, record, now),
+            HttpKind::Lago(mapping) | HttpKind::OpenMeter(mapping) => {
+                mapping.event(record).err().unwrap_or(Eligibility::Eligible)
             }
         }
     }
 
-    pub async fn send(&self, cluster: &str, records: &[Record]) -> Result<(), NotTaken> {
-        let caller = &self.caller;
-        match &self.shape {
-            Shape::Webhook(batch) => webhook::send(caller, cluster, records, *batch > 1).await,
-            Shape::Stripe(mapping) => stripe::send(caller, mapping, records).await,
-            Shape::Lago(mapping) => lago::send(caller, mapping, records).await,
-            Shape::OpenMeter(mapping) => openmeter::send(caller, mapping, cluster, records).await,
+    pub async fn send(&self, cluster: &str, records: &[Record]) -> Result<(), DeliveryError> {
+        let client = &self.client;
+        match &self.kind {
+            HttpKind::Webhook(batch) => webhook::send(client, cluster, records, *batch > 1).await,
+            HttpKind::Stripe(mapping) => stripe::send(client, mapping, records).await,
+            HttpKind::Lago(mapping) => lago::send(client, mapping, records).await,
+            HttpKind::OpenMeter(mapping) => openmeter::send(client, mapping, cluster, records).await,
         }
     }
 
     pub async fn check(&self, cluster: &str) -> Result<String, String> {
-        let caller = &self.caller;
-        let (mapping, known) = match &self.shape {
-            Shape::Webhook(batch) => return webhook::check(caller, cluster, *batch > 1).await,
-            Shape::Stripe(mapping) => (mapping, stripe::meters(caller).await?),
-            Shape::Lago(mapping) => (mapping, lago::meters(caller).await?),
-            Shape::OpenMeter(mapping) => (mapping, openmeter::meters(caller).await?),
+        let client = &self.client;
+        let (mapping, remote_meters) = match &self.kind {
+            HttpKind::Webhook(batch) => return webhook::check(client, cluster, *batch > 1).await,
+            HttpKind::Stripe(mapping) => (mapping, stripe::list_meters(client).await?),
+            HttpKind::Lago(mapping) => (mapping, lago::list_meters(client).await?),
+            HttpKind::OpenMeter(mapping) => (mapping, openmeter::list_meters(client).await?),
         };
-        let found = mapping.check_meters(&self.meters, &known)?;
-        if let Shape::OpenMeter(_) = self.shape {
-            openmeter::check_deduplication(caller, cluster).await?;
+        let summary = mapping.check_meters(&self.meters, &remote_meters)?;
+        if let HttpKind::OpenMeter(_) = self.kind {
+            openmeter::check_deduplication(client, cluster).await?;
         }
-        Ok(found)
+        Ok(summary)
     }
 }

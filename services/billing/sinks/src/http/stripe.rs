@@ -5,27 +5,27 @@ use std::fmt::Write as _;
 use meridian_rating::{Decimal, Month, scaled};
 use meridian_types::{Clock as _, SystemClock, Timestamp};
 
-use super::caller::Caller;
+use super::caller::HttpClient;
 use super::customer::RemoteMeter;
-use crate::config::Mapping;
-use crate::record::{Record, Used, rfc3339};
-use crate::verdict::{Fit, NotTaken};
+use crate::config::ServiceMapping;
+use crate::record::{Record, UsageEntry, rfc3339};
+use crate::verdict::{Eligibility, DeliveryError};
 
 /// Stripe accepts events up to 35 days old. One hour is reserved for clock skew and retries.
-const OLDEST_MS: u64 = (35 * 24 - 1) * 3_600_000;
+const MAX_AGE_MS: u64 = (35 * 24 - 1) * 3_600_000;
 /// Stripe accepts timestamps up to five minutes in the future.
-const AHEAD_MS: u64 = 4 * 60_000;
+const MAX_AHEAD_MS: u64 = 4 * 60_000;
 /// Stripe values have at most 15 digits. Byte-seconds can exceed that, and are then split into several events.
-const LARGEST: i128 = 999_999_999_999_999;
+const MAX_VALUE: i128 = 999_999_999_999_999;
 /// The maximum number of events per record. Storing 1 PiB for an hour needs 4,054.
-const PARTS: i128 = 100_000;
+const MAX_PARTS: i128 = 100_000;
 
 /// Values in a configured unit have at most this many decimals.
-const DECIMALS: u32 = 12;
+const MAX_DECIMALS: u32 = 12;
 
 /// The quantity in the meter's configured unit, as digits and a number of decimals. It is rounded towards zero to fit into one value,
 /// unless its whole part alone is too long.
-fn convert(mapping: &Mapping, used: &Used) -> (i128, u32) {
+fn convert(mapping: &ServiceMapping, used: &UsageEntry) -> (i128, u32) {
     let Some((_, unit)) = mapping.units.iter().find(|(meter, _)| *meter == used.meter) else {
         return (used.quantity, 0);
     };
@@ -33,66 +33,66 @@ fn convert(mapping: &Mapping, used: &Used) -> (i128, u32) {
     let digits = |decimals: u32| {
         i128::try_from(scaled(used.quantity.unsigned_abs(), 10_u128.pow(decimals), size)).unwrap_or(i128::MAX)
     };
-    let decimals = (0..=DECIMALS).rev().find(|decimals| digits(*decimals) <= LARGEST).unwrap_or(0);
+    let decimals = (0..=MAX_DECIMALS).rev().find(|decimals| digits(*decimals) <= MAX_VALUE).unwrap_or(0);
     (digits(decimals) * used.quantity.signum(), decimals)
 }
 
-pub(super) fn fit(mapping: &Mapping, record: &Record, now: Timestamp) -> Fit {
+pub(super) fn classify(mapping: &ServiceMapping, record: &Record, now: Timestamp) -> Eligibility {
     match mapping.event(record).map(|event| &event.usage.used) {
-        Err(fit) => fit,
+        Err(eligibility) => eligibility,
         // Changing the timestamp would bill the usage in another period.
-        Ok(used) if now.0.saturating_sub(used.from.0) > OLDEST_MS => Fit::No(format!(
+        Ok(used) if now.0.saturating_sub(used.from.0) > MAX_AGE_MS => Eligibility::Ineligible(format!(
             "Stripe rejects usage older than 35 days, and this usage is from {}; bill this usage \
              manually, or skip it with `since`",
             rfc3339(used.from)
         )),
-        Ok(used) if convert(mapping, used).0.saturating_abs() > LARGEST * PARTS => Fit::No(format!(
+        Ok(used) if convert(mapping, used).0.saturating_abs() > MAX_VALUE * MAX_PARTS => Eligibility::Ineligible(format!(
             "a quantity of {} {} exceeds Stripe's maximum value; bill this usage manually",
             used.quantity,
             used.meter.unit()
         )),
-        Ok(_) => Fit::Yes,
+        Ok(_) => Eligibility::Eligible,
     }
 }
 
-pub(super) async fn send(caller: &Caller, mapping: &Mapping, records: &[Record]) -> Result<(), NotTaken> {
+pub(super) async fn send(client: &HttpClient, mapping: &ServiceMapping, records: &[Record]) -> Result<(), DeliveryError> {
     for event in mapping.events(records) {
         let used = &event.usage.used;
-        if used.from.0 > SystemClock.now().0.saturating_add(AHEAD_MS) {
-            let why = format!(
+        if used.from.0 > SystemClock.now().0.saturating_add(MAX_AHEAD_MS) {
+            let reason = format!(
                 "the usage from {} is ahead of this machine's clock, and Stripe rejects future timestamps",
                 rfc3339(used.from)
             );
-            return Err(NotTaken::later(why));
+            return Err(DeliveryError::retryable(reason));
         }
-        let ((mut rest, decimals), mut part) = (convert(mapping, used), 1);
-        while rest != 0 {
-            let value = rest.clamp(-LARGEST, LARGEST);
+        let ((mut remaining, decimals), mut part) = (convert(mapping, used), 1);
+        while remaining != 0 {
+            let value = remaining.clamp(-MAX_VALUE, MAX_VALUE);
             let identifier = if part == 1 { event.id.to_owned() } else { format!("{}-{part}", event.id) };
-            let body = form(&[
-                ("event_name", &event.name),
+            let body = encode_form(&[
+                ("event_name", &event.meter_name),
                 ("identifier", &identifier),
                 ("timestamp", &(used.from.0 / 1000).to_string()),
                 ("payload[stripe_customer_id]", event.customer),
                 ("payload[value]", &Decimal::from_i128_with_scale(value, decimals).normalize().to_string()),
             ]);
-            let answer =
-                caller.post("/v1/billing/meter_events", "application/x-www-form-urlencoded", body).await?;
+            let response =
+                client.post("/v1/billing/meter_events", "application/x-www-form-urlencoded", body).await?;
             // Stripe's duplicate error has no code, so match its message.
-            let is_there = answer.json()["error"]["message"].as_str().is_some_and(|message| {
+            let is_duplicate = response.json()["error"]["message"].as_str().is_some_and(|message| {
                 message.contains(&format!("already exists with identifier {identifier}"))
             });
-            if !is_there {
-                answer.verdict()?;
+            if !is_duplicate {
+                response.into_result()?;
             }
-            (rest, part) = (rest - value, part + 1);
+            (remaining, part) = (remaining - value, part + 1);
         }
     }
     Ok(())
 }
 
 /// Lists Stripe's first 100 active meters.
-pub(super) async fn meters(caller: &Caller) -> Result<Vec<RemoteMeter>, String> {
+pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
     let required = [
         ("default_aggregation.formula", "sum"),
         // With a window, Stripe keeps only the last event of each hour or day.
@@ -100,25 +100,25 @@ pub(super) async fn meters(caller: &Caller) -> Result<Vec<RemoteMeter>, String> 
         ("value_settings.event_payload_key", "value"),
         ("customer_mapping.event_payload_key", "stripe_customer_id"),
     ];
-    let list = caller.get("/v1/billing/meters?status=active&limit=100").await?;
-    Ok(RemoteMeter::all(&list["data"], "event_name", &required))
+    let list = client.get("/v1/billing/meters?status=active&limit=100").await?;
+    Ok(RemoteMeter::parse_list(&list["data"], "event_name", &required))
 }
 
-fn form(fields: &[(&str, &str)]) -> String {
-    let encoded = |text: &str| {
-        text.bytes().fold(String::new(), |mut all, byte| {
+fn encode_form(fields: &[(&str, &str)]) -> String {
+    let percent_encode = |text: &str| {
+        text.bytes().fold(String::new(), |mut output, byte| {
             if byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
-                all.push(byte.into());
+                output.push(byte.into());
             } else {
                 // Writing to a string does not fail.
-                let _ = write!(all, "%{byte:02X}");
+                let _ = write!(output, "%{byte:02X}");
             }
-            all
+            output
         })
     };
     fields
         .iter()
-        .map(|(key, value)| format!("{}={}", encoded(key), encoded(value)))
+        .map(|(key, value)| format!("{}={}", percent_encode(key), percent_encode(value)))
         .collect::<Vec<_>>()
         .join("&")
 }

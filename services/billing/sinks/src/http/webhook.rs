@@ -10,14 +10,14 @@ use meridian_types::{Clock as _, SystemClock};
 use meridian_wire::v1::invoice::Kind;
 use serde_json::{Value, json};
 
-use super::caller::{Answer, Caller};
-use super::cloud_event::{self, BATCH, ONE};
+use super::caller::{HttpResponse, HttpClient};
+use super::cloud_event::{self, BATCH_MEDIA_TYPE, SINGLE_MEDIA_TYPE};
 use crate::record::{Body, Record};
 use crate::secret::Secret;
-use crate::verdict::NotTaken;
+use crate::verdict::DeliveryError;
 
 /// Parses the signing keys. A secret has several during key rotation.
-pub(super) fn keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, String> {
+pub(super) fn signing_keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, String> {
     let key = |text: &str| {
         let bytes = STANDARD.decode(text.strip_prefix("whsec_")?).ok()?;
         (24..=64).contains(&bytes.len()).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
@@ -31,56 +31,56 @@ pub(super) fn keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, String> {
 }
 
 pub(super) async fn send(
-    caller: &Caller,
+    client: &HttpClient,
     cluster: &str,
     records: &[Record],
     in_batches: bool,
-) -> Result<(), NotTaken> {
+) -> Result<(), DeliveryError> {
     let events = records.iter().map(|record| {
         let (kind, subject) = match &record.body {
             Body::Usage(usage) if usage.used.reason.is_some() => ("meridian.usage.adjusted", &usage.tenant),
             Body::Usage(usage) => ("meridian.usage.sealed", &usage.tenant),
-            Body::Invoice(it) if it.kind() == Kind::CreditNote => {
-                ("meridian.credit_note.sealed", &it.organisation)
+            Body::Invoice(invoice) if invoice.kind() == Kind::CreditNote => {
+                ("meridian.credit_note.sealed", &invoice.organisation)
             }
-            Body::Invoice(it) => ("meridian.invoice.sealed", &it.organisation),
+            Body::Invoice(invoice) => ("meridian.invoice.sealed", &invoice.organisation),
         };
         cloud_event::event(cluster, &record.id, kind, subject, record.time(), record.data())
     });
-    post(caller, events.collect(), in_batches).await.map_err(NotTaken::later)?.verdict()
+    post(client, events.collect(), in_batches).await.map_err(DeliveryError::retryable)?.into_result()
 }
 
 /// Sends a test event, which is the only way to verify that the signature is accepted.
-pub(super) async fn check(caller: &Caller, cluster: &str, in_batches: bool) -> Result<String, String> {
+pub(super) async fn check(client: &HttpClient, cluster: &str, in_batches: bool) -> Result<String, String> {
     let now = SystemClock.now();
     let event =
         cloud_event::event(cluster, &format!("check-{}", now.0), "meridian.check", "check", now, json!({}));
-    let answer = post(caller, vec![event], in_batches).await?;
-    if answer.status.is_success() {
+    let response = post(client, vec![event], in_batches).await?;
+    if response.status.is_success() {
         Ok("the endpoint accepted a signed event of type meridian.check".to_owned())
     } else {
-        Err(answer.told())
+        Err(response.into_summary())
     }
 }
 
-async fn post(caller: &Caller, events: Vec<Value>, in_batches: bool) -> Result<Answer, String> {
+async fn post(client: &HttpClient, events: Vec<Value>, in_batches: bool) -> Result<HttpResponse, String> {
     let ids = events.iter().filter_map(|event| event["id"].as_str()).collect::<Vec<_>>().join(" ");
     let (id, media_type, body) = match &events[..] {
-        [event] if !in_batches => (ids, ONE, event.to_string()),
+        [event] if !in_batches => (ids, SINGLE_MEDIA_TYPE, event.to_string()),
         _ => {
-            let all = URL_SAFE_NO_PAD.encode(digest::digest(&digest::SHA256, ids.as_bytes()));
-            (format!("batch-{all}"), BATCH, Value::from(events).to_string())
+            let ids_digest = URL_SAFE_NO_PAD.encode(digest::digest(&digest::SHA256, ids.as_bytes()));
+            (format!("batch-{ids_digest}"), BATCH_MEDIA_TYPE, Value::from(events).to_string())
         }
     };
-    let secret = caller.secret()?;
+    let secret = client.secret()?;
     let seconds = SystemClock.now().0 / 1000;
     let signed = format!("{id}.{seconds}.{body}");
     let sign = |key: &hmac::Key| format!("v1,{}", STANDARD.encode(hmac::sign(key, signed.as_bytes())));
-    let signatures: Vec<String> = keys(secret.as_ref())?.iter().map(sign).collect();
-    let request = Request::post(&caller.url)
+    let signatures: Vec<String> = signing_keys(secret.as_ref())?.iter().map(sign).collect();
+    let request = Request::post(&client.url)
         .header(CONTENT_TYPE, format!("{media_type}; charset=utf-8"))
         .header("webhook-id", id)
         .header("webhook-timestamp", seconds)
         .header("webhook-signature", signatures.join(" "));
-    caller.call(request, body, secret.as_ref()).await
+    client.call(request, body, secret.as_ref()).await
 }

@@ -5,20 +5,20 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
-use meridian_tls::{ClientTls, MaybeTlsStream, Scrutiny, TlsError, Whom};
+use meridian_tls::{ClientTls, MaybeTlsStream, Verification, TlsError, ServerIdentity};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use tokio_postgres::{Client, config};
 
-use crate::config::{Database, Sink, SslMode};
+use crate::config::{DatabaseConfig, SinkConfig, SslMode};
 use crate::error::with_causes;
-use crate::secret::SecretAt;
+use crate::secret::SecretSource;
 
 pub(super) struct Dialer {
-    database: Database,
-    password: Option<SecretAt>,
+    database: DatabaseConfig,
+    password: Option<SecretSource>,
     tls: Option<ClientTls>,
 }
 
@@ -35,23 +35,23 @@ impl Drop for Connection {
 }
 
 impl Dialer {
-    pub fn new(sink: &Sink, database: &Database) -> Result<Self, String> {
-        sink.secret.as_ref().map(SecretAt::read).transpose()?;
-        let scrutiny = match database.sslmode {
+    pub fn new(sink: &SinkConfig, database: &DatabaseConfig) -> Result<Self, String> {
+        sink.secret.as_ref().map(SecretSource::read).transpose()?;
+        let verification = match database.sslmode {
             SslMode::Disable => None,
             // Like libpq, verify against the CA if one is configured.
-            SslMode::Prefer | SslMode::Require if sink.tls.ca.is_none() => Some(Scrutiny::Nothing),
-            SslMode::Prefer | SslMode::Require | SslMode::VerifyCa => Some(Scrutiny::Authority),
-            SslMode::VerifyFull => Some(Scrutiny::Whole),
+            SslMode::Prefer | SslMode::Require if sink.tls.ca.is_none() => Some(Verification::Disabled),
+            SslMode::Prefer | SslMode::Require | SslMode::VerifyCa => Some(Verification::CaOnly),
+            SslMode::VerifyFull => Some(Verification::Full),
         };
         let tls =
-            scrutiny.map(|scrutiny| ClientTls::read(sink.tls.clone()).map(|tls| tls.for_postgres(scrutiny)));
+            verification.map(|verification| ClientTls::read(sink.tls.clone()).map(|tls| tls.for_postgres(verification)));
         let tls = tls.transpose().map_err(|error| error.to_string())?;
         Ok(Self { database: database.clone(), password: sink.secret.clone(), tls })
     }
 
     pub async fn connect(&self) -> Result<Connection, String> {
-        let Database { host, port, name, user, schema, sslmode } = &self.database;
+        let DatabaseConfig { host, port, name, user, schema, sslmode } = &self.database;
         let mut settings = config::Config::new();
         settings.user(user).dbname(name).application_name("meridian sink").ssl_mode(match sslmode {
             SslMode::Disable => config::SslMode::Disable,
@@ -63,12 +63,12 @@ impl Dialer {
         if let Some(password) = &self.password {
             settings.password(password.read()?.reveal());
         }
-        let failed = |error: &dyn std::error::Error| format!("{host}:{port}: {}", with_causes(error));
-        let tcp = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| failed(&error))?;
-        tcp.set_nodelay(true).map_err(|error| failed(&error))?;
+        let describe_error = |error: &dyn std::error::Error| format!("{host}:{port}: {}", with_causes(error));
+        let tcp = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| describe_error(&error))?;
+        tcp.set_nodelay(true).map_err(|error| describe_error(&error))?;
         let handshake = Handshake { tls: self.tls.clone(), host: host.clone() };
         let (client, connection) =
-            settings.connect_raw(tcp, handshake).await.map_err(|error| failed(&error))?;
+            settings.connect_raw(tcp, handshake).await.map_err(|error| describe_error(&error))?;
         Ok(Connection { client, task: tokio::spawn(connection) })
     }
 }
@@ -79,37 +79,37 @@ struct Handshake {
 }
 
 impl TlsConnect<TcpStream> for Handshake {
-    type Stream = Encrypted;
+    type Stream = EncryptedStream;
     type Error = TlsError;
-    type Future = BoxFuture<'static, Result<Encrypted, TlsError>>;
+    type Future = BoxFuture<'static, Result<EncryptedStream, TlsError>>;
 
     fn connect(self, tcp: TcpStream) -> Self::Future {
         Box::pin(async move {
             let tls = self.tls.ok_or(TlsError::NoAuthority)?;
-            tls.connect(tcp, &Whom::Host(self.host)).await.map(Encrypted)
+            tls.connect(tcp, &ServerIdentity::Host(self.host)).await.map(EncryptedStream)
         })
     }
 }
 
-struct Encrypted(MaybeTlsStream<TcpStream>);
+struct EncryptedStream(MaybeTlsStream<TcpStream>);
 
-impl TlsStream for Encrypted {
+impl TlsStream for EncryptedStream {
     fn channel_binding(&self) -> ChannelBinding {
         ChannelBinding::none()
     }
 }
 
-impl AsyncRead for Encrypted {
+impl AsyncRead for EncryptedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, into)
+        Pin::new(&mut self.0).poll_read(context, buf)
     }
 }
 
-impl AsyncWrite for Encrypted {
+impl AsyncWrite for EncryptedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

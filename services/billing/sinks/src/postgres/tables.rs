@@ -6,11 +6,11 @@ use tokio_postgres::{Error, Transaction};
 use crate::record::{Body, Record};
 
 /// The SQL that leads to each schema version from the previous one.
-const STEPS: [&str; 1] = [include_str!("version_1.sql")];
-pub(super) const VERSION: i32 = STEPS.len() as i32;
+const MIGRATIONS: [&str; 1] = [include_str!("version_1.sql")];
+pub(super) const VERSION: i32 = MIGRATIONS.len() as i32;
 
 /// Returns the cluster that owns the tables and their version. `None` if the tables do not exist.
-pub(super) async fn found(transaction: &Transaction<'_>) -> Result<Option<(String, i32)>, Error> {
+pub(super) async fn read_metadata(transaction: &Transaction<'_>) -> Result<Option<(String, i32)>, Error> {
     if !transaction.query_one("SELECT to_regclass('sink') IS NOT NULL", &[]).await?.try_get::<_, bool>(0)? {
         return Ok(None);
     }
@@ -22,20 +22,20 @@ pub(super) async fn found(transaction: &Transaction<'_>) -> Result<Option<(Strin
 pub(super) async fn upgrade(
     transaction: &Transaction<'_>,
     schema: &str,
-    from: i32,
+    from_version: i32,
     cluster: &str,
-    start: &str,
+    initial_position: &str,
 ) -> Result<(), Error> {
     // Even `IF NOT EXISTS` needs the privilege to create schemas, which a schema's owner may lack.
     if transaction.query_one("SELECT current_schema() IS NULL", &[]).await?.try_get(0)? {
         transaction.batch_execute(&format!("CREATE SCHEMA \"{schema}\"")).await?;
     }
-    for (_, step) in (1..).zip(STEPS).filter(|(version, _)| *version > from) {
-        transaction.batch_execute(step).await?;
+    for (_, migration) in (1..).zip(MIGRATIONS).filter(|(version, _)| *version > from_version) {
+        transaction.batch_execute(migration).await?;
     }
-    let note = "INSERT INTO sink (version, cluster, position) VALUES ($1, $2, $3::text::jsonb) \
+    let upsert = "INSERT INTO sink (version, cluster, position) VALUES ($1, $2, $3::text::jsonb) \
                 ON CONFLICT (only_row) DO UPDATE SET version = $1";
-    transaction.execute(note, &[&VERSION, &cluster, &start]).await.map(drop)
+    transaction.execute(upsert, &[&VERSION, &cluster, &initial_position]).await.map(drop)
 }
 
 /// Inserts the records, leaving existing rows unchanged.
@@ -45,7 +45,7 @@ pub(super) async fn insert(transaction: &Transaction<'_>, records: &[Record]) ->
         let mut row = without_nul(record.data());
         row["id"] = record.id.as_str().into();
         match &record.body {
-            Body::Usage(its) if its.used.reason.is_some() => adjustments.push(row),
+            Body::Usage(record_usage) if record_usage.used.reason.is_some() => adjustments.push(row),
             Body::Usage(_) => usage.push(row),
             Body::Invoice(invoice) => {
                 for line in row["lines"].take().as_array_mut().into_iter().flatten() {
@@ -56,9 +56,9 @@ pub(super) async fn insert(transaction: &Transaction<'_>, records: &[Record]) ->
             }
         }
     }
-    let all =
+    let tables =
         [("usage", usage), ("adjustments", adjustments), ("invoices", invoices), ("invoice_lines", lines)];
-    for (table, rows) in all.into_iter().filter(|(_, rows)| !rows.is_empty()) {
+    for (table, rows) in tables.into_iter().filter(|(_, rows)| !rows.is_empty()) {
         // Fields map to columns by name, and decimal text becomes NUMERIC without passing through a float.
         let insert = format!(
             "INSERT INTO {table} SELECT * FROM jsonb_populate_recordset(NULL::{table}, $1::text::jsonb) ON CONFLICT DO NOTHING"
@@ -70,12 +70,12 @@ pub(super) async fn insert(transaction: &Transaction<'_>, records: &[Record]) ->
 
 /// Replaces U+0000, which PostgreSQL text cannot contain.
 fn without_nul(value: Value) -> Value {
-    let mended = |text: String| text.replace('\0', "\u{fffd}");
+    let sanitise = |text: String| text.replace('\0', "\u{fffd}");
     match value {
-        Value::String(text) => mended(text).into(),
+        Value::String(text) => sanitise(text).into(),
         Value::Array(items) => items.into_iter().map(without_nul).collect(),
         Value::Object(fields) => {
-            fields.into_iter().map(|(key, value)| (mended(key), without_nul(value))).collect()
+            fields.into_iter().map(|(key, value)| (sanitise(key), without_nul(value))).collect()
         }
         other => other,
     }

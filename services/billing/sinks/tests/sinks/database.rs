@@ -14,14 +14,14 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
-use crate::rig::KEY;
+use crate::rig::API_KEY;
 
 /// PostgreSQL refuses to run as root.
-const NOBODY: u32 = 65534;
+const NOBODY_UID: u32 = 65534;
 
-pub struct Database {
-    folder: TempDir,
-    programs: PathBuf,
+pub struct TestDatabase {
+    dir: TempDir,
+    bin_dir: PathBuf,
     is_root: bool,
     pub port: u16,
     /// Tests reserve a TCP port by holding the UDP port of the same number.
@@ -30,11 +30,11 @@ pub struct Database {
     pub ca: String,
 }
 
-impl Database {
+impl TestDatabase {
     pub fn start(test: &str) -> Option<Self> {
         let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".cache/meridian"));
         let build = std::env::var_os("MERIDIAN_BUILD").map(PathBuf::from).or_else(home);
-        let Some(programs) = build.and_then(|build| build.join("postgres/bin").canonicalize().ok()) else {
+        let Some(bin_dir) = build.and_then(|build| build.join("postgres/bin").canonicalize().ok()) else {
             writeln!(
                 std::io::stderr(),
                 "SKIPPED: {test}: there is no PostgreSQL: run infra/postgres/fetch.sh"
@@ -42,12 +42,12 @@ impl Database {
             .ok();
             return None;
         };
-        let folder = TempDir::new_in("/tmp").unwrap();
+        let dir = TempDir::new_in("/tmp").unwrap();
         let validity = Validity::lasting(Duration::from_secs(3600));
         let authority = Authority::new("db.test", validity).unwrap();
         let issued = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
-        let key = issued.write(folder.path(), "db").unwrap().key.unwrap();
-        std::fs::write(folder.path().join("password"), KEY).unwrap();
+        let key = issued.write(dir.path(), "db").unwrap().key.unwrap();
+        std::fs::write(dir.path().join("password"), API_KEY).unwrap();
         let is_root = key.metadata().unwrap().uid() == 0;
         // Stay below the ephemeral range, where an outgoing connection could take the port during a restart.
         let (port, _port_lock) = (20_000..32_000)
@@ -55,64 +55,64 @@ impl Database {
             .find(|(port, _)| TcpListener::bind(("127.0.0.1", *port)).is_ok())
             .unwrap();
         let database =
-            Self { folder, programs, is_root, port, _port_lock, ca: authority.issued().certificate };
+            Self { dir, bin_dir, is_root, port, _port_lock, ca: authority.issued().certificate };
         if is_root {
             for file in ["", "db.crt", "db.key", "password"] {
-                chown(database.folder.path().join(file), Some(NOBODY), Some(NOBODY)).unwrap();
+                chown(database.dir.path().join(file), Some(NOBODY_UID), Some(NOBODY_UID)).unwrap();
             }
         }
         database.run(
             "initdb",
             "-D data -U sink -A scram-sha-256 --pwfile password -E UTF8 --no-locale --no-sync",
         );
-        database.up(true);
+        database.start_server(true);
         Some(database)
     }
 
-    fn command(&self, program: &str, line: &str) -> Command {
-        let mut command = Command::new(self.programs.join(program));
-        command.args(line.split(' ')).current_dir(self.folder.path()).env_clear().stdin(Stdio::null());
+    fn command(&self, program: &str, args: &str) -> Command {
+        let mut command = Command::new(self.bin_dir.join(program));
+        command.args(args.split(' ')).current_dir(self.dir.path()).env_clear().stdin(Stdio::null());
         if self.is_root {
-            command.uid(NOBODY).gid(NOBODY);
+            command.uid(NOBODY_UID).gid(NOBODY_UID);
         }
         command
     }
 
-    fn run(&self, program: &str, line: &str) {
-        let output = self.command(program, line).output().unwrap();
-        let log = std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+    fn run(&self, program: &str, args: &str) {
+        let output = self.command(program, args).output().unwrap();
+        let log = std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
         assert!(
             output.status.success(),
-            "{program} {line}: {}{log}",
+            "{program} {args}: {}{log}",
             String::from_utf8_lossy(&output.stderr)
         );
     }
 
-    pub fn up(&self, ssl: bool) {
+    pub fn start_server(&self, ssl: bool) {
         let settings = format!(
             "listen_addresses = '127.0.0.1'\nport = {}\nunix_socket_directories = ''\nfsync = off\nshared_buffers = 16MB\n\
              ssl = {ssl}\nssl_cert_file = '../db.crt'\nssl_key_file = '../db.key'\n",
             self.port
         );
-        std::fs::write(self.folder.path().join("data/postgresql.conf"), settings).unwrap();
+        std::fs::write(self.dir.path().join("data/postgresql.conf"), settings).unwrap();
         self.run("pg_ctl", "start -w -D data -l log");
     }
 
     /// Stops the server immediately, like a crash.
-    pub fn down(&self) {
+    pub fn kill_server(&self) {
         self.run("pg_ctl", "stop -w -D data -m immediate");
     }
 
     /// Runs `sql` and returns the rows separated by `;`, with columns separated by `|`.
-    pub async fn ask(&self, sql: &str) -> String {
+    pub async fn query(&self, sql: &str) -> String {
         let tcp = TcpStream::connect(("127.0.0.1", self.port)).await.unwrap();
         let mut settings = tokio_postgres::Config::new();
-        settings.user("sink").password(KEY).dbname("postgres").options("-c search_path=meridian");
+        settings.user("sink").password(API_KEY).dbname("postgres").options("-c search_path=meridian");
         let (client, connection) = settings.connect_raw(tcp, NoTls).await.unwrap();
         tokio::spawn(connection);
         let row = |message| match message {
             SimpleQueryMessage::Row(row) => {
-                Some((0..row.len()).map(|at| row.get(at).unwrap_or("")).collect::<Vec<_>>().join("|"))
+                Some((0..row.len()).map(|index| row.get(index).unwrap_or("")).collect::<Vec<_>>().join("|"))
             }
             _ => None,
         };
@@ -120,7 +120,7 @@ impl Database {
     }
 }
 
-impl Drop for Database {
+impl Drop for TestDatabase {
     fn drop(&mut self) {
         let _ = self.command("pg_ctl", "stop -w -D data -m immediate").output();
     }

@@ -7,21 +7,21 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use meridian_files::Readers;
-use meridian_sinks::{Config, News, Pace, SinkError, Standing};
+use meridian_sinks::{Config, SinkEvent, RunOptions, SinkError, SinkStatus};
 use tempfile::TempDir;
 
-use crate::stream::Stream;
+use crate::stream::FakeStream;
 
 /// The API key of the mock services, and the database password.
-pub const KEY: &str = "sk_test_of_the_stand_ins";
+pub const API_KEY: &str = "sk_test_of_the_stand_ins";
 /// The key that webhook requests are signed with.
-pub const SIGNING: [u8; 32] = [b'k'; 32];
+pub const SIGNING_KEY: [u8; 32] = [b'k'; 32];
 /// The deadline for anything that a test waits for.
-const LONG: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-pub struct Rig {
-    pub folder: TempDir,
-    pub news: RefCell<Vec<News>>,
+pub struct Fixture {
+    pub dir: TempDir,
+    pub events: RefCell<Vec<SinkEvent>>,
 }
 
 pub fn whsec(key: &[u8]) -> String {
@@ -29,29 +29,29 @@ pub fn whsec(key: &[u8]) -> String {
 }
 
 /// Returns the configuration of a sink that is named after its kind.
-pub fn sink(kind: &str, url: &str, more: &str) -> String {
+pub fn sink_toml(kind: &str, url: &str, extra: &str) -> String {
     let secret = if kind == "webhook" { "signing" } else { "key" };
-    format!("[[sink]]\nname = '{kind}'\nkind = '{kind}'\nurl = '{url}'\nsecret_file = '{secret}'\n{more}\n")
+    format!("[[sink]]\nname = '{kind}'\nkind = '{kind}'\nurl = '{url}'\nsecret_file = '{secret}'\n{extra}\n")
 }
 
-impl Rig {
+impl Fixture {
     pub fn new(sinks: &str) -> Self {
-        let rig = Self { folder: TempDir::new().unwrap(), news: RefCell::default() };
-        rig.write("sinks.toml", sinks);
-        rig.write("key", &format!("{KEY}\n"));
-        rig.write("signing", &whsec(&SIGNING));
-        rig
+        let fixture = Self { dir: TempDir::new().unwrap(), events: RefCell::default() };
+        fixture.write("sinks.toml", sinks);
+        fixture.write("key", &format!("{API_KEY}\n"));
+        fixture.write("signing", &whsec(&SIGNING_KEY));
+        fixture
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     pub fn write(&self, name: &str, text: &str) {
         meridian_files::replace(&self.path(name), text.as_bytes(), Readers::Owner).unwrap();
     }
 
-    pub fn forget(&self) {
+    pub fn delete_state(&self) {
         std::fs::remove_file(self.path("sinks.state")).unwrap();
     }
 
@@ -60,56 +60,56 @@ impl Rig {
     }
 
     /// Runs the sinks and returns those that failed, each with its error.
-    pub async fn run(&self, stream: &Stream, once: Option<Duration>) -> Result<Vec<String>, SinkError> {
-        let [look_every, first_pause, longest_pause] = [5, 2, 20].map(Duration::from_millis);
-        let pace = Pace { once, look_every, first_pause, longest_pause };
-        let hear = |_: &str, news| self.news.borrow_mut().push(news);
-        let failed = Box::pin(meridian_sinks::run(&self.config()?, stream, pace, &hear)).await?;
+    pub async fn run(&self, stream: &FakeStream, once: Option<Duration>) -> Result<Vec<String>, SinkError> {
+        let [poll_interval, initial_backoff, max_backoff] = [5, 2, 20].map(Duration::from_millis);
+        let options = RunOptions { once, poll_interval, initial_backoff, max_backoff };
+        let listener = |_: &str, event| self.events.borrow_mut().push(event);
+        let failed = Box::pin(meridian_sinks::run(&self.config()?, stream, options, &listener)).await?;
         Ok(failed.iter().map(|(sink, error)| format!("{sink}: {error}")).collect())
     }
 
     /// Runs the sinks until they catch up, and asserts that none fails.
-    pub async fn once(&self, stream: &Stream) {
-        assert_eq!(self.run(stream, Some(LONG)).await.unwrap(), [""; 0]);
+    pub async fn run_once(&self, stream: &FakeStream) {
+        assert_eq!(self.run(stream, Some(TIMEOUT)).await.unwrap(), [""; 0]);
     }
 
     /// Runs without retries and returns the error of the one sink that fails.
-    pub async fn fails(&self, stream: &Stream) -> String {
+    pub async fn run_expecting_failure(&self, stream: &FakeStream) -> String {
         let failed = self.run(stream, Some(Duration::ZERO)).await.unwrap();
         assert_eq!(failed.len(), 1, "{failed:?}");
         failed.concat()
     }
 
     /// Runs the sinks until `scenario` completes, then drops the run as if it were killed.
-    pub async fn during(&self, stream: &Stream, other: impl Future<Output = ()>) {
+    pub async fn run_during(&self, stream: &FakeStream, scenario: impl Future<Output = ()>) {
         tokio::select! {
-            ended = self.run(stream, None) => panic!("the run has ended: {ended:?}"),
-            () = other => {}
+            result = self.run(stream, None) => panic!("the run has ended: {result:?}"),
+            () = scenario => {}
         }
     }
 
-    pub async fn check(&self, stream: &Stream) -> Result<String, String> {
-        meridian_sinks::check(&self.config().unwrap(), stream).await.unwrap().remove(0).found
+    pub async fn check(&self, stream: &FakeStream) -> Result<String, String> {
+        meridian_sinks::check(&self.config().unwrap(), stream).await.unwrap().remove(0).result
     }
 
     /// Returns the status of the first sink.
-    pub fn standing(&self) -> Standing {
+    pub fn status(&self) -> SinkStatus {
         meridian_sinks::status(&self.config().unwrap(), None).unwrap().remove(0)
     }
 
-    pub fn failures(&self) -> usize {
-        self.news.borrow().iter().filter(|news| matches!(news, News::Failed { .. })).count()
+    pub fn failure_count(&self) -> usize {
+        self.events.borrow().iter().filter(|event| matches!(event, SinkEvent::Failed { .. })).count()
     }
 
-    pub fn said(&self) -> String {
-        format!("{:?}", self.news.borrow())
+    pub fn event_log(&self) -> String {
+        format!("{:?}", self.events.borrow())
     }
 }
 
-pub async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let begun = std::time::Instant::now();
-    while !is_so() {
-        assert!(begun.elapsed() < LONG, "never: {what}");
+pub async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let start = std::time::Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TIMEOUT, "never: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -14,23 +14,23 @@ use http::{HeaderMap, StatusCode, Uri};
 use meridian_types::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 
-use crate::rig::{KEY, SIGNING};
+use crate::rig::{API_KEY, SIGNING_KEY};
 
 #[derive(Default)]
-pub struct Inside {
+pub struct MockState {
     /// The accepted events, by id.
-    pub taken: BTreeMap<String, Value>,
+    pub accepted: BTreeMap<String, Value>,
     /// The number of duplicate events received.
-    pub doubles: usize,
+    pub duplicates: usize,
     pub requests: usize,
     /// The mock returns 503 once it has accepted this many events.
-    pub down_at: Option<usize>,
+    pub down_after: Option<usize>,
     /// The status and `Retry-After` value of the next responses.
-    pub next: VecDeque<(u16, String)>,
+    pub scripted_responses: VecDeque<(u16, String)>,
     /// If set, the next request is processed but its response is lost.
-    pub loses_answer: bool,
+    pub loses_response: bool,
     /// Requests that contain this text are rejected.
-    pub dislikes: Option<&'static str>,
+    pub rejected_text: Option<&'static str>,
     /// Overrides settings of the listed meter.
     pub meter_settings: Value,
     /// Disables deduplication, like OpenMeter's default configuration.
@@ -39,60 +39,60 @@ pub struct Inside {
     pub probes: Vec<Value>,
 }
 
-pub struct StandIn {
+pub struct MockService {
     pub address: SocketAddr,
     pub url: String,
-    inside: Arc<Mutex<Inside>>,
+    state: Arc<Mutex<MockState>>,
 }
 
-pub struct Asked {
+pub struct MockRequest {
     path: String,
     headers: HeaderMap,
     body: String,
 }
 
-type Answer = (u16, Value);
+type MockResponse = (u16, Value);
 
-impl StandIn {
-    pub async fn start(serve: fn(&mut Inside, &Asked) -> Answer) -> Self {
+impl MockService {
+    pub async fn start(serve: fn(&mut MockState, &MockRequest) -> MockResponse) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, inside) = (listener.local_addr().unwrap(), Arc::<Mutex<Inside>>::default());
-        let shared = inside.clone();
+        let (address, state) = (listener.local_addr().unwrap(), Arc::<Mutex<MockState>>::default());
+        let shared = state.clone();
         let handle = move |uri: Uri, headers: HeaderMap, body: String| {
-            let asked = Asked { path: uri.path().to_owned(), headers, body };
-            std::future::ready(shared.lock().unwrap().answer(serve, &asked))
+            let request = MockRequest { path: uri.path().to_owned(), headers, body };
+            std::future::ready(shared.lock().unwrap().respond(serve, &request))
         };
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handle)).into_future());
-        Self { address, url: format!("http://{address}"), inside }
+        Self { address, url: format!("http://{address}"), state }
     }
 
-    pub fn inside(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap()
+    pub fn state(&self) -> MutexGuard<'_, MockState> {
+        self.state.lock().unwrap()
     }
 
     pub fn count(&self) -> usize {
-        self.inside().taken.len()
+        self.state().accepted.len()
     }
 
     /// Sums the numeric strings at `pointer` in the accepted events.
     pub fn sum(&self, pointer: &str) -> i128 {
         let number = |event: &Value| Some(event.pointer(pointer)?.as_str().unwrap().parse::<i128>().unwrap());
-        self.inside().taken.values().filter_map(number).sum()
+        self.state().accepted.values().filter_map(number).sum()
     }
 }
 
-impl Inside {
-    fn answer(&mut self, serve: fn(&mut Self, &Asked) -> Answer, asked: &Asked) -> Response {
+impl MockState {
+    fn respond(&mut self, serve: fn(&mut Self, &MockRequest) -> MockResponse, request: &MockRequest) -> Response {
         let status = |code| StatusCode::from_u16(code).unwrap();
         self.requests += 1;
-        if let Some((code, after)) = self.next.pop_front() {
-            return (status(code), [("retry-after", after)]).into_response();
+        if let Some((code, retry_after)) = self.scripted_responses.pop_front() {
+            return (status(code), [("retry-after", retry_after)]).into_response();
         }
-        if self.down_at.is_some_and(|count| self.taken.len() >= count) {
+        if self.down_after.is_some_and(|count| self.accepted.len() >= count) {
             return status(503).into_response();
         }
-        let (code, body) = serve(self, asked);
-        let code = if std::mem::take(&mut self.loses_answer) { 504 } else { code };
+        let (code, body) = serve(self, request);
+        let code = if std::mem::take(&mut self.loses_response) { 504 } else { code };
         (status(code), body.to_string()).into_response()
     }
 
@@ -103,14 +103,14 @@ impl Inside {
         json!([meter])
     }
 
-    fn take(&mut self, id: &Value, event: &Value) {
+    fn accept(&mut self, id: &Value, event: &Value) {
         let id = id.as_str().unwrap();
-        self.doubles += usize::from(self.taken.contains_key(id));
-        self.taken.entry(id.to_owned()).or_insert_with(|| event.clone());
+        self.duplicates += usize::from(self.accepted.contains_key(id));
+        self.accepted.entry(id.to_owned()).or_insert_with(|| event.clone());
     }
 }
 
-impl Asked {
+impl MockRequest {
     fn header(&self, name: &str) -> &str {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
@@ -119,25 +119,25 @@ impl Asked {
         self.header("content-type").split(';').next().unwrap()
     }
 
-    fn stranger(&self) -> Option<Answer> {
-        let shown = self.header("authorization");
-        (shown != format!("Bearer {KEY}"))
-            .then(|| (401, json!({ "error": format!("Invalid API Key: {shown}") })))
+    fn reject_bad_key(&self) -> Option<MockResponse> {
+        let credentials = self.header("authorization");
+        (credentials != format!("Bearer {API_KEY}"))
+            .then(|| (401, json!({ "error": format!("Invalid API Key: {credentials}") })))
     }
 
     /// Parses the body. `None` if it does not match its media type or lacks an attribute that CloudEvents 1.0 requires.
     fn cloud_events(&self) -> Option<Vec<Value>> {
         let events = match (self.media_type(), serde_json::from_str(&self.body).ok()?) {
-            ("application/cloudevents+json", one @ Value::Object(_)) => vec![one],
-            ("application/cloudevents-batch+json", Value::Array(all)) => all,
+            ("application/cloudevents+json", single @ Value::Object(_)) => vec![single],
+            ("application/cloudevents-batch+json", Value::Array(batch)) => batch,
             _ => return None,
         };
-        let is_good = |event: &Value| {
+        let is_valid = |event: &Value| {
             event["specversion"] == "1.0"
                 && ["id", "source", "type", "subject"].iter().all(|key| is_text(&event[key]))
                 && event["time"].as_str().is_some_and(|time| time.parse::<jiff::Timestamp>().is_ok())
         };
-        events.iter().all(is_good).then_some(events)
+        events.iter().all(is_valid).then_some(events)
     }
 }
 
@@ -147,133 +147,133 @@ fn is_text(value: &Value) -> bool {
 
 /// Implements HMAC-SHA256 from RFC 2104, independently of the library that the sink signs with.
 fn signature(key: &[u8], message: &str) -> String {
-    let padded = |pad: u8| (0..64).map(|at| key.get(at).unwrap_or(&0) ^ pad).collect::<Vec<u8>>();
+    let padded = |pad: u8| (0..64).map(|index| key.get(index).unwrap_or(&0) ^ pad).collect::<Vec<u8>>();
     let inner = digest(&SHA256, &[&padded(0x36), message.as_bytes()].concat());
     format!("v1,{}", STANDARD.encode(digest(&SHA256, &[&padded(0x5c), inner.as_ref()].concat())))
 }
 
 #[test]
-fn the_stand_in_signs_as_pythons_hmac_does() {
-    assert_eq!(signature(&SIGNING, "id.1.{}"), "v1,eqEradDQyJwjzx3o0+GZJuXoqg0ilMf1FVbgDmFiik4=");
+fn mock_signature_matches_python_hmac() {
+    assert_eq!(signature(&SIGNING_KEY, "id.1.{}"), "v1,eqEradDQyJwjzx3o0+GZJuXoqg0ilMf1FVbgDmFiik4=");
 }
 
-pub fn webhook(inside: &mut Inside, asked: &Asked) -> Answer {
+pub fn webhook(state: &mut MockState, request: &MockRequest) -> MockResponse {
     let [id, time, signatures] =
-        ["webhook-id", "webhook-timestamp", "webhook-signature"].map(|name| asked.header(name));
-    let expected = signature(&SIGNING, &format!("{id}.{time}.{}", asked.body));
+        ["webhook-id", "webhook-timestamp", "webhook-signature"].map(|name| request.header(name));
+    let expected = signature(&SIGNING_KEY, &format!("{id}.{time}.{}", request.body));
     let is_fresh = time.parse::<u64>().is_ok_and(|time| time.abs_diff(SystemClock.now().0 / 1000) < 300);
     if id.contains('.') || !is_fresh || !signatures.split(' ').any(|signature| signature == expected) {
         return (401, json!("no signature fits"));
     }
-    match asked.cloud_events() {
-        Some(_) if inside.dislikes.is_some_and(|word| asked.body.contains(word)) => {
+    match request.cloud_events() {
+        Some(_) if state.rejected_text.is_some_and(|text| request.body.contains(text)) => {
             (422, json!("not that one"))
         }
         Some(events) => {
-            events.iter().for_each(|event| inside.take(&event["id"], event));
+            events.iter().for_each(|event| state.accept(&event["id"], event));
             (200, Value::Null)
         }
         None => (400, json!("no CloudEvents")),
     }
 }
 
-pub fn stripe(inside: &mut Inside, asked: &Asked) -> Answer {
-    let refuse =
+pub fn stripe(state: &mut MockState, request: &MockRequest) -> MockResponse {
+    let reject =
         |message: &str| (400, json!({ "error": { "type": "invalid_request_error", "message": message } }));
-    if let Some(answer) = asked.stranger() {
-        return answer;
+    if let Some(response) = request.reject_bad_key() {
+        return response;
     }
-    match (asked.path.as_str(), asked.media_type()) {
+    match (request.path.as_str(), request.media_type()) {
         ("/v1/billing/meters", _) => {
             let meter = json!({
                 "event_name": "meridian_egress", "default_aggregation": { "formula": "sum" }, "event_time_window": null,
                 "value_settings": { "event_payload_key": "value" }, "customer_mapping": { "event_payload_key": "stripe_customer_id" },
             });
-            return (200, json!({ "data": inside.meters(meter) }));
+            return (200, json!({ "data": state.meters(meter) }));
         }
         ("/v1/billing/meter_events", "application/x-www-form-urlencoded") => {}
         _ => return (404, Value::Null),
     }
     let Query(form) =
-        Query::<BTreeMap<String, String>>::try_from_uri(&format!("/?{}", asked.body).parse().unwrap())
+        Query::<BTreeMap<String, String>>::try_from_uri(&format!("/?{}", request.body).parse().unwrap())
             .unwrap();
-    let known = ["event_name", "identifier", "payload[stripe_customer_id]", "payload[value]", "timestamp"];
-    if !form.keys().eq(known) || form["event_name"].len() > 100 || form["identifier"].len() > 100 {
-        return refuse("A parameter is unknown, missing or too long.");
+    let expected_keys = ["event_name", "identifier", "payload[stripe_customer_id]", "payload[value]", "timestamp"];
+    if !form.keys().eq(expected_keys) || form["event_name"].len() > 100 || form["identifier"].len() > 100 {
+        return reject("A parameter is unknown, missing or too long.");
     }
     if !form["payload[value]"]
         .replacen('.', "", 1)
         .parse::<i64>()
         .is_ok_and(|value| value.abs() < 10_i64.pow(15))
     {
-        return refuse("The value must be a number of at most 15 significant digits.");
+        return reject("The value must be a number of at most 15 significant digits.");
     }
     let now = SystemClock.now().0 / 1000;
     if !form["timestamp"].parse().is_ok_and(|time: u64| (now - 35 * 86_400..now + 300).contains(&time)) {
-        return refuse("The timestamp must be within the past 35 days.");
+        return reject("The timestamp must be within the past 35 days.");
     }
-    if inside.taken.contains_key(&form["identifier"]) {
-        inside.doubles += 1;
-        return refuse(&format!("An event already exists with identifier {}.", form["identifier"]));
+    if state.accepted.contains_key(&form["identifier"]) {
+        state.duplicates += 1;
+        return reject(&format!("An event already exists with identifier {}.", form["identifier"]));
     }
     let event = json!(form);
-    inside.take(&event["identifier"], &event);
+    state.accept(&event["identifier"], &event);
     (200, json!({ "object": "billing.meter_event" }))
 }
 
-pub fn lago(inside: &mut Inside, asked: &Asked) -> Answer {
-    let refuse = |details: Value| {
+pub fn lago(state: &mut MockState, request: &MockRequest) -> MockResponse {
+    let reject = |details: Value| {
         (422, json!({ "status": 422, "code": "validation_errors", "error_details": details }))
     };
-    if let Some(answer) = asked.stranger() {
-        return answer;
+    if let Some(response) = request.reject_bad_key() {
+        return response;
     }
-    match (asked.path.as_str(), asked.media_type()) {
+    match (request.path.as_str(), request.media_type()) {
         ("/api/v1/billable_metrics", _) => {
             let meter = json!({ "code": "meridian_egress", "aggregation_type": "sum_agg", "field_name": "value", "recurring": false });
-            return (200, json!({ "billable_metrics": inside.meters(meter) }));
+            return (200, json!({ "billable_metrics": state.meters(meter) }));
         }
         ("/api/v1/events/batch", "application/json") => {}
         _ => return (404, Value::Null),
     }
-    let body: Value = serde_json::from_str(&asked.body).unwrap();
+    let body: Value = serde_json::from_str(&request.body).unwrap();
     let events = body["events"].as_array().unwrap();
     if !(1..=100).contains(&events.len()) {
-        return refuse(json!({ "events": ["too_many_events"] }));
+        return reject(json!({ "events": ["too_many_events"] }));
     }
-    for (at, event) in events.iter().enumerate() {
-        let is_whole =
+    for (index, event) in events.iter().enumerate() {
+        let is_complete =
             ["transaction_id", "external_subscription_id", "code"].iter().all(|key| is_text(&event[key]));
-        if !is_whole || event["timestamp"].as_u64().is_none_or(|time| time >= SystemClock.now().0 / 100) {
-            return refuse(json!({ at.to_string(): { "timestamp": ["invalid_format"] } }));
+        if !is_complete || event["timestamp"].as_u64().is_none_or(|time| time >= SystemClock.now().0 / 100) {
+            return reject(json!({ index.to_string(): { "timestamp": ["invalid_format"] } }));
         }
         // A duplicate makes Lago discard the whole batch.
-        if inside.taken.contains_key(event["transaction_id"].as_str().unwrap()) {
-            inside.doubles += 1;
-            return refuse(json!({ at.to_string(): { "transaction_id": ["value_already_exist"] } }));
+        if state.accepted.contains_key(event["transaction_id"].as_str().unwrap()) {
+            state.duplicates += 1;
+            return reject(json!({ index.to_string(): { "transaction_id": ["value_already_exist"] } }));
         }
     }
-    events.iter().for_each(|event| inside.take(&event["transaction_id"], event));
+    events.iter().for_each(|event| state.accept(&event["transaction_id"], event));
     (200, body)
 }
 
-pub fn openmeter(inside: &mut Inside, asked: &Asked) -> Answer {
-    match (asked.stranger(), asked.path.as_str(), asked.cloud_events()) {
-        (Some(answer), ..) => answer,
+pub fn openmeter(state: &mut MockState, request: &MockRequest) -> MockResponse {
+    match (request.reject_bad_key(), request.path.as_str(), request.cloud_events()) {
+        (Some(response), ..) => response,
         (None, "/api/v1/meters", _) => {
             let meter = json!({ "slug": "egress", "eventType": "meridian_egress", "aggregation": "SUM", "valueProperty": "$.value" });
-            (200, inside.meters(meter))
+            (200, state.meters(meter))
         }
-        (None, "/api/v1/events", None) if asked.body.is_empty() => (200, json!(inside.probes)),
+        (None, "/api/v1/events", None) if request.body.is_empty() => (200, json!(state.probes)),
         (None, "/api/v1/events", Some(events)) if events[0]["type"] == "meridian.check" => {
             let stored = json!({ "event": events[0] });
-            if inside.keeps_duplicates || !inside.probes.contains(&stored) {
-                inside.probes.push(stored);
+            if state.keeps_duplicates || !state.probes.contains(&stored) {
+                state.probes.push(stored);
             }
             (204, Value::Null)
         }
         (None, "/api/v1/events", Some(events)) => {
-            events.iter().for_each(|event| inside.take(&event["id"], event));
+            events.iter().for_each(|event| state.accept(&event["id"], event));
             (204, Value::Null)
         }
         (None, "/api/v1/events", None) => (400, json!({ "title": "Bad Request" })),

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_sinks::{Held, SinkError, Source};
+use meridian_sinks::{StreamExtent, SinkError, Source};
 use meridian_types::{Clock as _, Incarnation, Offset, Origin, RegionId, StreamId, SystemClock};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
@@ -21,42 +21,42 @@ pub const CLUSTER: &str = "5f0c1d2e-0000-4000-8000-000000000001";
 pub const DAY: u64 = 86_400_000;
 pub const WINDOW: u64 = 60_000;
 /// A name that would inject SQL or markup, or end a C string, if it were not escaped.
-pub const ODD_NAME: &str = "Ä'); DROP TABLE usage; -- \"<b>\0";
+pub const HOSTILE_NAME: &str = "Ä'); DROP TABLE usage; -- \"<b>\0";
 
-pub struct Stream {
+pub struct FakeStream {
     pub cluster: String,
     /// The start of window 0, in Unix milliseconds.
     pub start: u64,
     pub lanes: RefCell<BTreeMap<Origin, Vec<Bytes>>>,
-    pub read: Cell<usize>,
-    pub is_away: Cell<bool>,
-    facts: Cell<u64>,
-    reports: RefCell<BTreeMap<Origin, u64>>,
+    pub frames_read: Cell<usize>,
+    pub is_unreachable: Cell<bool>,
+    fact_count: Cell<u64>,
+    report_counts: RefCell<BTreeMap<Origin, u64>>,
 }
 
-impl Stream {
+impl FakeStream {
     pub fn new() -> Self {
-        Self::begun_days_ago(1)
+        Self::started_days_ago(1)
     }
 
-    pub fn begun_days_ago(days: u64) -> Self {
+    pub fn started_days_ago(days: u64) -> Self {
         let stream = Self {
             cluster: CLUSTER.to_owned(),
             start: (SystemClock.now().0 / DAY - days) * DAY,
             lanes: RefCell::default(),
-            read: Cell::default(),
-            is_away: Cell::default(),
-            facts: Cell::default(),
-            reports: RefCell::default(),
+            frames_read: Cell::default(),
+            is_unreachable: Cell::default(),
+            fact_count: Cell::default(),
+            report_counts: RefCell::default(),
         };
-        stream.fact(Fact::Metering(v1::Metering { since_ms: stream.start, window_ms: WINDOW }));
+        stream.add_fact(Fact::Metering(v1::Metering { since_ms: stream.start, window_ms: WINDOW }));
         for (id, name) in [(1, "us"), (2, "eu")] {
-            stream.fact(Fact::Region(v1::RegionFact { id, name: name.into() }));
+            stream.add_fact(Fact::Region(v1::RegionFact { id, name: name.into() }));
         }
         for (id, name) in [(SHOP, "shop"), (LAB, "lab"), (STRAY, "stray")] {
-            stream.tenant(id, name);
+            stream.add_tenant(id, name);
         }
-        stream.acme(&[
+        stream.put_acme(&[
             ("stripe-customer", "cus_a&b=c d"),
             ("lago-subscription", "sub_acme"),
             ("team", "all"),
@@ -71,18 +71,18 @@ impl Stream {
     }
 
     /// Appends a fact to eu's lane, which is read after that of us.
-    fn fact(&self, fact: Fact) {
-        self.facts.set(self.facts.get() + 1);
-        let fact = v1::BillingFact { number: self.facts.get(), at_ms: self.start, fact: Some(fact) };
+    fn add_fact(&self, fact: Fact) {
+        self.fact_count.set(self.fact_count.get() + 1);
+        let fact = v1::BillingFact { number: self.fact_count.get(), at_ms: self.start, fact: Some(fact) };
         self.push(EU, Frame::Facts(v1::BillingFacts { facts: vec![fact] }));
     }
 
-    pub fn tenant(&self, id: u32, name: &str) {
-        self.fact(Fact::Tenant(v1::TenantFact { id, name: name.into(), deleted: false }));
+    pub fn add_tenant(&self, id: u32, name: &str) {
+        self.add_fact(Fact::Tenant(v1::TenantFact { id, name: name.into(), deleted: false }));
     }
 
-    pub fn acme(&self, labels: &[(&str, &str)]) {
-        let map = |all: &[(&str, &str)]| all.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+    pub fn put_acme(&self, labels: &[(&str, &str)]) {
+        let map = |pairs: &[(&str, &str)]| pairs.iter().map(|&(key, value)| (key.into(), value.into())).collect();
         let tenants = vec![
             v1::OrganisationTenant { name: "shop".into(), id: SHOP, labels: map(&[("team", "web")]) },
             v1::OrganisationTenant { name: "lab".into(), id: LAB, labels: map(&[]) },
@@ -94,14 +94,14 @@ impl Stream {
             tenants,
             ..Default::default()
         };
-        self.fact(Fact::Organisation(acme));
+        self.add_fact(Fact::Organisation(acme));
     }
 
     /// Creates a second organisation, which has the tenant stray.
     pub fn adopt_stray(&self) {
         let labels =
             ["stripe-customer", "lago-subscription"].map(|key| (key.to_owned(), "newcomer".to_owned()));
-        self.fact(Fact::Organisation(v1::Organisation {
+        self.add_fact(Fact::Organisation(v1::Organisation {
             name: "newcomer".into(),
             id: 2,
             labels: labels.into(),
@@ -111,8 +111,8 @@ impl Stream {
     }
 
     /// Appends a gateway report with each tenant's egress bytes in `window`.
-    pub fn egress(&self, origin: Origin, window: u64, rows: &[(u32, u64)]) {
-        let number = *self.reports.borrow_mut().entry(origin).and_modify(|number| *number += 1).or_insert(1);
+    pub fn report_egress(&self, origin: Origin, window: u64, rows: &[(u32, u64)]) {
+        let number = *self.report_counts.borrow_mut().entry(origin).and_modify(|number| *number += 1).or_insert(1);
         let row = |&(tenant, egress_bytes)| v1::CountedRow { tenant, egress_bytes, ..Default::default() };
         let window_ms = self.start + window * WINDOW;
         let counts = v1::NodeCounts {
@@ -140,26 +140,26 @@ impl Stream {
         self.push(origin, Frame::Seal(seal));
     }
 
-    pub fn window(&self, origin: Origin, window: u64, rows: &[(u32, u64)]) {
-        self.egress(origin, window, rows);
+    pub fn add_window(&self, origin: Origin, window: u64, rows: &[(u32, u64)]) {
+        self.report_egress(origin, window, rows);
         self.seal(origin, window + 1);
     }
 
-    pub fn invoice(&self, number: &str, kind: v1::invoice::Kind, total: &str) {
+    pub fn add_invoice(&self, number: &str, kind: v1::invoice::Kind, total: &str) {
         let line = v1::InvoiceLine {
             number: 1,
             kind: v1::invoice_line::Kind::Usage.into(),
-            description: ODD_NAME.into(),
+            description: HOSTILE_NAME.into(),
             first_day: "2026-01-01".into(),
             amount: total.into(),
             ..Default::default()
         };
-        self.fact(Fact::Invoice(v1::Invoice {
+        self.add_fact(Fact::Invoice(v1::Invoice {
             number: number.into(),
             kind: kind.into(),
             organisation: "acme".into(),
             organisation_id: 1,
-            display_name: ODD_NAME.into(),
+            display_name: HOSTILE_NAME.into(),
             month: "2026-01".into(),
             currency: "EUR".into(),
             total: total.into(),
@@ -171,35 +171,35 @@ impl Stream {
 
     /// Adds four window records, an adjustment, an invoice and a credit note. Of the egress, 1,527 bytes belong to acme
     /// and 1 to no organisation.
-    pub fn with_some_of_each(self) -> Self {
-        self.window(US, 0, &[(SHOP, 1000), (LAB, 20), (STRAY, 1)]);
-        self.window(EU, 0, &[(SHOP, 500)]);
-        self.egress(US, 0, &[(SHOP, 7)]);
-        self.invoice("INV-000001", v1::invoice::Kind::Invoice, "12345678901234567890.12");
-        self.invoice("CN-000001", v1::invoice::Kind::CreditNote, "-0.10");
+    pub fn with_sample_records(self) -> Self {
+        self.add_window(US, 0, &[(SHOP, 1000), (LAB, 20), (STRAY, 1)]);
+        self.add_window(EU, 0, &[(SHOP, 500)]);
+        self.report_egress(US, 0, &[(SHOP, 7)]);
+        self.add_invoice("INV-000001", v1::invoice::Kind::Invoice, "12345678901234567890.12");
+        self.add_invoice("CN-000001", v1::invoice::Kind::CreditNote, "-0.10");
         self
     }
 }
 
-impl Source for Stream {
-    async fn held(&self) -> Result<Held, SinkError> {
-        if self.is_away.get() {
-            return Err(SinkError::Lacking("no node answers".into()));
+impl Source for FakeStream {
+    async fn extent(&self) -> Result<StreamExtent, SinkError> {
+        if self.is_unreachable.get() {
+            return Err(SinkError::MissingFrames("no node answers".into()));
         }
         let ends =
             self.lanes.borrow().iter().map(|(origin, lane)| (*origin, Offset(lane.len() as u64))).collect();
-        Ok(Held { cluster: self.cluster.clone(), stream: StreamId(1), ends })
+        Ok(StreamExtent { cluster: self.cluster.clone(), stream: StreamId(1), ends })
     }
 
     async fn read(
         &self,
-        _: &Held,
+        _: &StreamExtent,
         origin: Origin,
         from: Offset,
         until: Offset,
     ) -> Result<Vec<Bytes>, SinkError> {
-        let part = self.lanes.borrow()[&origin][from.0 as usize..until.0.min(from.0 + 3) as usize].to_vec();
-        self.read.set(self.read.get() + part.len());
-        Ok(part)
+        let chunk = self.lanes.borrow()[&origin][from.0 as usize..until.0.min(from.0 + 3) as usize].to_vec();
+        self.frames_read.set(self.frames_read.get() + chunk.len());
+        Ok(chunk)
     }
 }

@@ -2,29 +2,29 @@
 
 use std::time::Duration;
 
-use meridian_sinks::{News, Source as _};
+use meridian_sinks::{SinkEvent, Source as _};
 use meridian_tls::{Audience, Authority, ServerTls, Subject, Validity};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::rig::{Rig, SIGNING, sink, until, whsec};
-use crate::stand_ins::{self, StandIn};
-use crate::stream::{CLUSTER, EU, LAB, ODD_NAME, SHOP, STRAY, Stream, US, WINDOW};
+use crate::rig::{Fixture, SIGNING_KEY, sink_toml, wait_until, whsec};
+use crate::stand_ins::{self, MockService};
+use crate::stream::{CLUSTER, EU, LAB, HOSTILE_NAME, SHOP, STRAY, FakeStream, US, WINDOW};
 
-pub const QUANTITY: &str = "/data/quantity";
+pub const QUANTITY_POINTER: &str = "/data/quantity";
 
-pub async fn hook(more: &str) -> (StandIn, Rig) {
-    let hook = StandIn::start(stand_ins::webhook).await;
-    let rig = Rig::new(&sink("webhook", &format!("{}/in?token=of-the-url", hook.url), more));
-    (hook, rig)
+pub async fn start_webhook(extra: &str) -> (MockService, Fixture) {
+    let hook = MockService::start(stand_ins::webhook).await;
+    let fixture = Fixture::new(&sink_toml("webhook", &format!("{}/in?token=of-the-url", hook.url), extra));
+    (hook, fixture)
 }
 
 #[tokio::test]
-async fn windows_adjustments_and_invoices_come_signed_and_named() {
-    let ((hook, rig), stream) = (hook("").await, Stream::new().with_some_of_each());
-    stream.egress(US, 1, &[(SHOP, 99)]);
-    rig.once(&stream).await;
-    let taken = hook.inside().taken.clone();
+async fn delivers_signed_windows_adjustments_and_invoices() {
+    let ((hook, fixture), stream) = (start_webhook("").await, FakeStream::new().with_sample_records());
+    stream.report_egress(US, 1, &[(SHOP, 99)]);
+    fixture.run_once(&stream).await;
+    let accepted = hook.state().accepted.clone();
     let time = |ms: u64| jiff::Timestamp::from_millisecond(ms as i64).unwrap().to_string();
     let id = format!("5f0c1d2e-window-1-{}-11-egress", stream.start);
     let expected = json!({
@@ -37,162 +37,162 @@ async fn windows_adjustments_and_invoices_come_signed_and_named() {
             "window_start": time(stream.start), "window_end": time(stream.start + WINDOW),
         },
     });
-    assert_eq!(taken[&id], expected);
-    let of = |kind: &str| &taken.values().find(|event| event["type"] == kind).unwrap()["data"];
-    let late = of("meridian.usage.adjusted");
+    assert_eq!(accepted[&id], expected);
+    let data_of = |kind: &str| &accepted.values().find(|event| event["type"] == kind).unwrap()["data"];
+    let late = data_of("meridian.usage.adjusted");
     assert_eq!([&late["quantity"], &late["reason"]], ["7", "late"]);
-    let invoice = of("meridian.invoice.sealed");
+    let invoice = data_of("meridian.invoice.sealed");
     assert_eq!(
         [&invoice["display_name"], &invoice["lines"][0]["amount"]],
-        [ODD_NAME, "12345678901234567890.12"]
+        [HOSTILE_NAME, "12345678901234567890.12"]
     );
-    assert_eq!(of("meridian.credit_note.sealed")["total"], "-0.10");
-    assert_eq!((taken.len(), hook.sum(QUANTITY)), (7, 1528), "nothing of the open window");
+    assert_eq!(data_of("meridian.credit_note.sealed")["total"], "-0.10");
+    assert_eq!((accepted.len(), hook.sum(QUANTITY_POINTER)), (7, 1528), "nothing of the open window");
 
-    rig.once(&stream).await;
-    assert_eq!(hook.inside().requests, 7, "a second run has nothing to send");
-    let standing = meridian_sinks::status(&rig.config().unwrap(), Some(&stream.held().await.unwrap()))
+    fixture.run_once(&stream).await;
+    assert_eq!(hook.state().requests, 7, "a second run has nothing to send");
+    let status = meridian_sinks::status(&fixture.config().unwrap(), Some(&stream.extent().await.unwrap()))
         .unwrap()
         .remove(0);
-    assert_eq!((standing.sent, standing.frames_behind), (7, Some(0)));
-    assert_eq!(standing.through, Some(meridian_types::Timestamp(stream.start + WINDOW)));
-    rig.forget();
-    rig.once(&stream).await;
-    assert_eq!((hook.count(), hook.inside().taken == taken), (7, true), "each run comes to the same ids");
+    assert_eq!((status.sent, status.frames_behind), (7, Some(0)));
+    assert_eq!(status.through, Some(meridian_types::Timestamp(stream.start + WINDOW)));
+    fixture.delete_state();
+    fixture.run_once(&stream).await;
+    assert_eq!((hook.count(), hook.state().accepted == accepted), (7, true), "each run comes to the same ids");
 }
 
 #[tokio::test]
-async fn a_sink_that_is_down_for_a_day_holds_up_no_other_and_loses_nothing() {
+async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
     let (hook, other) =
-        (StandIn::start(stand_ins::webhook).await, StandIn::start(stand_ins::openmeter).await);
-    let rig = Rig::new(&(sink("webhook", &hook.url, "") + &sink("openmeter", &other.url, "")));
-    let stream = Stream::new();
+        (MockService::start(stand_ins::webhook).await, MockService::start(stand_ins::openmeter).await);
+    let fixture = Fixture::new(&(sink_toml("webhook", &hook.url, "") + &sink_toml("openmeter", &other.url, "")));
+    let stream = FakeStream::new();
     // The receiver goes down between two records of one frame.
-    hook.inside().down_at = Some(1);
+    hook.state().down_after = Some(1);
     let day = async {
         for hour in 0..24 {
             stream.seal(US, hour * 60);
-            stream.window(US, hour * 60, &[(SHOP, 100), (LAB, 1)]);
-            until("the other has it", || other.count() as u64 == 2 * (hour + 1)).await;
+            stream.add_window(US, hour * 60, &[(SHOP, 100), (LAB, 1)]);
+            wait_until("the other has it", || other.count() as u64 == 2 * (hour + 1)).await;
         }
-        let (read, failures) = (stream.read.get(), rig.failures());
-        until("it tries on", || rig.failures() > failures + 3).await;
-        assert_eq!(stream.read.get(), read, "nothing is read ahead for it");
+        let (read, failures) = (stream.frames_read.get(), fixture.failure_count());
+        wait_until("it tries on", || fixture.failure_count() > failures + 3).await;
+        assert_eq!(stream.frames_read.get(), read, "nothing is read ahead for it");
     };
-    rig.during(&stream, day).await;
-    assert!(rig.standing().trouble.unwrap().why.contains("503"));
-    hook.inside().down_at = None;
-    rig.once(&stream).await;
-    assert_eq!((hook.count(), hook.sum(QUANTITY)), (48, 2424));
-    assert_eq!((hook.inside().doubles, rig.standing().trouble), (0, None));
+    fixture.run_during(&stream, day).await;
+    assert!(fixture.status().trouble.unwrap().why.contains("503"));
+    hook.state().down_after = None;
+    fixture.run_once(&stream).await;
+    assert_eq!((hook.count(), hook.sum(QUANTITY_POINTER)), (48, 2424));
+    assert_eq!((hook.state().duplicates, fixture.status().trouble), (0, None));
 }
 
 #[tokio::test]
-async fn a_run_outlasts_the_cluster_and_waits_for_names() {
-    let ((hook, rig), stream) = (hook("").await, Stream::new());
-    let story = async {
-        until("a round is through", || rig.standing().through.is_some()).await;
-        stream.is_away.set(true);
-        until("it says so", || rig.said().contains("no node answers")).await;
-        stream.is_away.set(false);
-        stream.window(US, 0, &[(14, 5)]);
-        until("it says so", || rig.said().contains("has not received the name")).await;
-        stream.tenant(14, "new");
-        until("it goes on", || rig.news.borrow().last() == Some(&News::Recovered) && hook.count() == 1).await;
+async fn run_survives_cluster_outage_and_waits_for_names() {
+    let ((hook, fixture), stream) = (start_webhook("").await, FakeStream::new());
+    let scenario = async {
+        wait_until("a round is through", || fixture.status().through.is_some()).await;
+        stream.is_unreachable.set(true);
+        wait_until("it says so", || fixture.event_log().contains("no node answers")).await;
+        stream.is_unreachable.set(false);
+        stream.add_window(US, 0, &[(14, 5)]);
+        wait_until("it says so", || fixture.event_log().contains("has not received the name")).await;
+        stream.add_tenant(14, "new");
+        wait_until("it goes on", || fixture.events.borrow().last() == Some(&SinkEvent::Recovered) && hook.count() == 1).await;
     };
-    rig.during(&stream, story).await;
+    fixture.run_during(&stream, scenario).await;
     assert!(
-        hook.inside()
-            .taken
+        hook.state()
+            .accepted
             .values()
             .all(|event| event["subject"] == "new" && event["data"]["organisation"].is_null())
     );
 }
 
 #[tokio::test]
-async fn pauses_grow_and_a_receiver_is_left_alone_for_as_long_as_it_asks() {
+async fn backoff_grows_and_honours_retry_after() {
     let in_ten_minutes = jiff::Timestamp::now() + Duration::from_secs(600);
     let date =
         jiff::fmt::rfc2822::DateTimePrinter::new().timestamp_to_rfc9110_string(&in_ten_minutes).unwrap();
-    for (asked, seconds) in [("120", 120..121), (&date, 400..601), ("18446744073709551615", 3600..3601)] {
-        let ((hook, rig), stream) = (hook("").await, Stream::new().with_some_of_each());
-        let answers = [(500, ""), (404, "soon"), (301, ""), (410, ""), (408, "-1"), (429, asked)];
-        hook.inside().next = answers.map(|(status, after)| (status, after.to_owned())).into();
-        rig.during(&stream, until("six failures", || rig.failures() == 6)).await;
-        let pause = |news: &News| {
-            if let News::Failed { again_in, .. } = news { *again_in } else { panic!("{news:?}") }
+    for (retry_after, seconds) in [("120", 120..121), (&date, 400..601), ("18446744073709551615", 3600..3601)] {
+        let ((hook, fixture), stream) = (start_webhook("").await, FakeStream::new().with_sample_records());
+        let responses = [(500, ""), (404, "soon"), (301, ""), (410, ""), (408, "-1"), (429, retry_after)];
+        hook.state().scripted_responses = responses.map(|(status, after)| (status, after.to_owned())).into();
+        fixture.run_during(&stream, wait_until("six failures", || fixture.failure_count() == 6)).await;
+        let delay = |event: &SinkEvent| {
+            if let SinkEvent::Failed { retry_in, .. } = event { *retry_in } else { panic!("{event:?}") }
         };
-        let pauses: Vec<Duration> = rig.news.borrow().iter().map(pause).collect();
-        for (pause, step) in pauses.iter().zip([2, 4, 8, 16, 20].map(Duration::from_millis)) {
-            assert!((step / 2..=step).contains(pause), "{pauses:?}");
+        let delays: Vec<Duration> = fixture.events.borrow().iter().map(delay).collect();
+        for (delay, step) in delays.iter().zip([2, 4, 8, 16, 20].map(Duration::from_millis)) {
+            assert!((step / 2..=step).contains(delay), "{delays:?}");
         }
-        assert!(seconds.contains(&pauses[5].as_secs()), "{asked}: {pauses:?}");
-        assert!(!rig.said().contains("of-the-url") && rig.standing().set_aside == 0, "{}", rig.said());
+        assert!(seconds.contains(&delays[5].as_secs()), "{retry_after}: {delays:?}");
+        assert!(!fixture.event_log().contains("of-the-url") && fixture.status().set_aside == 0, "{}", fixture.event_log());
     }
 }
 
 #[tokio::test]
-async fn what_is_refused_for_good_is_set_aside_told_and_tried_by_the_next_run() {
+async fn rejected_records_are_set_aside_and_retried_by_next_run() {
     for batch in ["", "batch = 50"] {
-        let ((hook, rig), stream) = (hook(batch).await, Stream::new());
-        stream.window(US, 0, &[(SHOP, 100), (LAB, 10), (STRAY, 1)]);
-        stream.window(EU, 0, &[(SHOP, 100), (LAB, 10)]);
-        hook.inside().dislikes = Some("\"lab\"");
+        let ((hook, fixture), stream) = (start_webhook(batch).await, FakeStream::new());
+        stream.add_window(US, 0, &[(SHOP, 100), (LAB, 10), (STRAY, 1)]);
+        stream.add_window(EU, 0, &[(SHOP, 100), (LAB, 10)]);
+        hook.state().rejected_text = Some("\"lab\"");
         for _ in 0..2 {
-            rig.once(&stream).await;
-            assert_eq!((hook.sum(QUANTITY), rig.standing().set_aside), (201, 2));
+            fixture.run_once(&stream).await;
+            assert_eq!((hook.sum(QUANTITY_POINTER), fixture.status().set_aside), (201, 2));
         }
-        assert!(rig.said().contains("SetAside") && rig.said().contains("not that one"), "{}", rig.said());
+        assert!(fixture.event_log().contains("SetAside") && fixture.event_log().contains("not that one"), "{}", fixture.event_log());
         // Append a partial line, as a crash would leave.
-        let file = rig.standing().refused_file;
+        let file = fixture.status().refused_file;
         std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + "{\"id\":\"5f").unwrap();
-        hook.inside().dislikes = None;
-        rig.once(&stream).await;
-        assert_eq!((hook.sum(QUANTITY), rig.standing().set_aside, file.exists()), (221, 0, false));
-        assert_eq!(hook.inside().doubles, 0);
+        hook.state().rejected_text = None;
+        fixture.run_once(&stream).await;
+        assert_eq!((hook.sum(QUANTITY_POINTER), fixture.status().set_aside, file.exists()), (221, 0, false));
+        assert_eq!(hook.state().duplicates, 0);
     }
 }
 
 #[tokio::test]
-async fn a_key_is_replaced_while_it_runs() {
-    let ((hook, rig), stream) = (hook("").await, Stream::new().with_some_of_each());
+async fn rotates_signing_key_during_run() {
+    let ((hook, fixture), stream) = (start_webhook("").await, FakeStream::new().with_sample_records());
     let old = whsec(&[b'o'; 32]);
-    rig.write("signing", &old);
-    assert!(rig.check(&stream).await.unwrap_err().contains("401"));
-    let story = async {
-        until("it is refused", || rig.said().contains("no signature fits")).await;
-        rig.write("signing", &format!("{old}\n{}\n", whsec(&SIGNING)));
-        until("all is there", || hook.count() == 7).await;
+    fixture.write("signing", &old);
+    assert!(fixture.check(&stream).await.unwrap_err().contains("401"));
+    let scenario = async {
+        wait_until("it is refused", || fixture.event_log().contains("no signature fits")).await;
+        fixture.write("signing", &format!("{old}\n{}\n", whsec(&SIGNING_KEY)));
+        wait_until("all is there", || hook.count() == 7).await;
     };
-    rig.during(&stream, story).await;
-    assert!(rig.check(&stream).await.is_ok());
+    fixture.run_during(&stream, scenario).await;
+    assert!(fixture.check(&stream).await.is_ok());
 }
 
 #[tokio::test]
 async fn https_needs_a_certificate_that_is_trusted() {
-    let ((hook, rig), stream) = (hook("").await, Stream::new().with_some_of_each());
+    let ((hook, fixture), stream) = (start_webhook("").await, FakeStream::new().with_sample_records());
     let validity = Validity::lasting(Duration::from_secs(3600));
     let [authority, other] = ["a.test", "b.test"].map(|domain| Authority::new(domain, validity).unwrap());
-    rig.write("ca.crt", &authority.issued().certificate);
-    rig.write("other.crt", &other.issued().certificate);
+    fixture.write("ca.crt", &authority.issued().certificate);
+    fixture.write("other.crt", &other.issued().certificate);
     let issued = authority.issue(&Subject::Server(vec!["127.0.0.1".into()]), validity).unwrap();
-    let tls = ServerTls::read(Audience::Operators, issued.write(rig.folder.path(), "hook").unwrap(), false)
+    let tls = ServerTls::read(Audience::Operators, issued.write(fixture.dir.path(), "hook").unwrap(), false)
         .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (url, behind) = (format!("https://{}", listener.local_addr().unwrap()), hook.address);
+    let (url, backend) = (format!("https://{}", listener.local_addr().unwrap()), hook.address);
     tokio::spawn(async move {
         while let Ok((tcp, from)) = listener.accept().await {
             if let Ok(mut front) = Box::pin(tls.accept(tcp, from)).await {
                 let _ =
-                    tokio::io::copy_bidirectional(&mut front, &mut TcpStream::connect(behind).await.unwrap())
+                    tokio::io::copy_bidirectional(&mut front, &mut TcpStream::connect(backend).await.unwrap())
                         .await;
             }
         }
     });
-    rig.write("sinks.toml", &sink("webhook", &url, "tls_ca = 'other.crt'"));
-    let why = rig.fails(&stream).await;
-    assert!(why.contains("certificate") && hook.count() == 0, "{why}");
-    rig.write("sinks.toml", &sink("webhook", &url, "tls_ca = 'ca.crt'"));
-    rig.once(&stream).await;
+    fixture.write("sinks.toml", &sink_toml("webhook", &url, "tls_ca = 'other.crt'"));
+    let error = fixture.run_expecting_failure(&stream).await;
+    assert!(error.contains("certificate") && hook.count() == 0, "{error}");
+    fixture.write("sinks.toml", &sink_toml("webhook", &url, "tls_ca = 'ca.crt'"));
+    fixture.run_once(&stream).await;
     assert_eq!(hook.count(), 7);
 }

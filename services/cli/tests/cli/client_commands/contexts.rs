@@ -4,25 +4,25 @@ use std::process::Output;
 
 use tempfile::TempDir;
 
-use super::{code, command, err, out};
+use super::{exit_code, command, stderr, stdout};
 
 #[test]
-fn list_and_show_mean_the_context_that_other_commands_mean() {
+fn list_and_show_follow_effective_context() {
     let home = TempDir::new().unwrap();
-    let run = |line: &str, set: Option<(&str, &str)>| -> Output {
+    let run = |line: &str, env_var: Option<(&str, &str)>| -> Output {
         let args: Vec<&str> = line.split(' ').collect();
-        let output = command(&args).env("XDG_CONFIG_HOME", home.path()).envs(set).output().unwrap();
-        assert_eq!(code(&output), 0, "{line}: {}", err(&output));
+        let output = command(&args).env("XDG_CONFIG_HOME", home.path()).envs(env_var).output().unwrap();
+        assert_eq!(exit_code(&output), 0, "{line}: {}", stderr(&output));
         output
     };
     for name in ["prod", "lab"] {
         run(&format!("context add {name} --endpoint https://{name}.example:7401"), None);
     }
-    assert!(out(&run("context list", None)).contains("* prod"));
-    assert!(out(&run("context show", None)).contains("https://prod.example:7401"));
+    assert!(stdout(&run("context list", None)).contains("* prod"));
+    assert!(stdout(&run("context show", None)).contains("https://prod.example:7401"));
     let lab = Some(("MERIDIAN_CONTEXT", "lab"));
     let listed = run("context list", lab);
-    assert!(out(&listed).contains("* lab") && err(&listed).contains("MERIDIAN_CONTEXT"), "{}", out(&listed));
-    assert!(out(&run("context show", lab)).contains("https://lab.example:7401"));
-    assert!(!out(&run("context list", Some(("MERIDIAN_ENDPOINT", "a:1")))).contains('*'));
+    assert!(stdout(&listed).contains("* lab") && stderr(&listed).contains("MERIDIAN_CONTEXT"), "{}", stdout(&listed));
+    assert!(stdout(&run("context show", lab)).contains("https://lab.example:7401"));
+    assert!(!stdout(&run("context list", Some(("MERIDIAN_ENDPOINT", "a:1")))).contains('*'));
 }

@@ -4,29 +4,29 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use super::support::FakeServer;
-use super::{Running, at, code, command, json};
+use super::{RunningCommand, run_against, exit_code, command, stdout_json};
 
 #[test]
-fn nobody_is_asked_without_a_terminal_but_a_no_that_is_piped_in_counts() {
+fn skips_prompt_without_terminal_but_honours_piped_no() {
     let server = FakeServer::start(22, 1);
     let endpoint = server.endpoint();
     let delete = |input: Option<&str>, options: &[&str]| {
-        assert_eq!(code(&at(&server, &["stream", "create", "t"])), 0);
+        assert_eq!(exit_code(&run_against(&server, &["stream", "create", "t"])), 0);
         let args = ["stream", "delete", "t", "--endpoint", &endpoint];
         let mut command = command(&[&args[..], options].concat());
-        let mut deleting = Running::start({
+        let mut process = RunningCommand::start({
             command.stdin(Stdio::piped());
             command
         });
-        let mut stdin = deleting.child().stdin.take().unwrap();
+        let mut stdin = process.child().stdin.take().unwrap();
         if let Some(input) = input {
             stdin.write_all(input.as_bytes()).unwrap();
         }
         // Keep stdin open until the command exits, like a service that holds the pipe and never writes.
-        let output = deleting.end();
+        let output = process.wait();
         drop(stdin);
-        let is_there = server.bus.snapshot("t").is_ok();
-        (code(&output), is_there)
+        let still_exists = server.bus.snapshot("t").is_ok();
+        (exit_code(&output), still_exists)
     };
     assert_eq!(delete(Some("n\n"), &[]), (2, true));
     assert_eq!(delete(Some("No\n"), &[]), (2, true));
@@ -35,14 +35,14 @@ fn nobody_is_asked_without_a_terminal_but_a_no_that_is_piped_in_counts() {
     assert_eq!(delete(None, &[]), (0, false));
     // The command must not consume input that is meant for a shell loop.
     for stream in ["one", "two"] {
-        assert_eq!(code(&at(&server, &["stream", "create", stream])), 0);
+        assert_eq!(exit_code(&run_against(&server, &["stream", "create", stream])), 0);
     }
     let script =
         r#"printf 'one\ntwo\n' | while read -r name; do "$0" stream delete "$name" --endpoint "$1"; done"#;
-    let looped = Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_meridian"), &endpoint]).output();
-    assert!(looped.unwrap().status.success());
-    let streams = json(&at(&server, &["stream", "list", "--json"]));
-    let left: Vec<&str> =
+    let loop_output = Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_meridian"), &endpoint]).output();
+    assert!(loop_output.unwrap().status.success());
+    let streams = stdout_json(&run_against(&server, &["stream", "list", "--json"]));
+    let remaining: Vec<&str> =
         streams.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
-    assert_eq!(left, ["s"]);
+    assert_eq!(remaining, ["s"]);
 }

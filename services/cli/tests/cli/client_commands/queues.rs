@@ -7,7 +7,7 @@ use meridian_wire::v1::settlement::Outcome;
 use tempfile::TempDir;
 
 use super::support::FakeServer;
-use super::{Running, code, command, err, text, wait_until};
+use super::{RunningCommand, exit_code, command, stderr, path_str, wait_until};
 
 const LEASE: Duration = Duration::from_secs(60);
 
@@ -20,23 +20,23 @@ esac
 "#;
 
 #[test]
-fn what_a_command_makes_of_its_event_is_told_also_after_ctrl_c() {
+fn reports_command_outcomes_even_after_ctrl_c() {
     let server = FakeServer::start(25, 1);
-    let folder = TempDir::new().unwrap();
-    let begun = folder.path().join("begun");
+    let dir = TempDir::new().unwrap();
+    let started_file = dir.path().join("begun");
     server.fill_queue("q", LEASE, ["good", "busy", "bad", "slow"]);
     let endpoint = server.endpoint();
-    let work =
-        ["queue", "work", "s", "q", "--endpoint", endpoint.as_str(), "--", "sh", "-c", SCRIPT, text(&begun)];
-    let mut working = Running::start(command(&work));
-    wait_until("it has begun with the last one", || begun.exists());
-    working.interrupt();
-    let output = working.end();
-    assert_eq!(code(&output), 130, "{}", err(&output));
+    let args =
+        ["queue", "work", "s", "q", "--endpoint", endpoint.as_str(), "--", "sh", "-c", SCRIPT, path_str(&started_file)];
+    let mut worker = RunningCommand::start(command(&args));
+    wait_until("it has begun with the last one", || started_file.exists());
+    worker.interrupt();
+    let output = worker.wait();
+    assert_eq!(exit_code(&output), 130, "{}", stderr(&output));
     assert!(
-        err(&output).contains("too much to do\nmeridian: attempt 1 for event 0/us/1 failed"),
+        stderr(&output).contains("too much to do\nmeridian: attempt 1 for event 0/us/1 failed"),
         "{}",
-        err(&output)
+        stderr(&output)
     );
 
     let busy = GiveBack { delay_ms: None, reason: "too much to do".into(), untried: false };
@@ -51,27 +51,27 @@ fn what_a_command_makes_of_its_event_is_told_also_after_ctrl_c() {
 }
 
 #[test]
-fn a_worker_with_a_limit_takes_no_event_beyond_it() {
+fn worker_stops_at_limit() {
     let server = FakeServer::start(27, 1);
     server.fill_queue("q", LEASE, 0..9);
     let endpoint = server.endpoint();
-    let work =
+    let args =
         ["queue", "work", "s", "q", "--concurrency", "2", "--limit", "5", "--endpoint", endpoint.as_str()];
-    let output = command(&[&work[..], &["--", "true"]].concat()).output().unwrap();
-    assert_eq!(code(&output), 0, "{}", err(&output));
+    let output = command(&[&args[..], &["--", "true"]].concat()).output().unwrap();
+    assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
     let outcomes = server.outcomes();
     let done = outcomes.iter().filter(|outcome| **outcome == Outcome::Done(true));
     assert_eq!(done.count(), 5, "{outcomes:?}");
 }
 
 #[test]
-fn a_command_that_is_not_there_wears_out_no_events() {
+fn missing_command_uses_no_attempts() {
     let server = FakeServer::start(26, 1);
     server.fill_queue("q", LEASE, 0..20);
     let endpoint = server.endpoint();
-    let work = ["queue", "work", "s", "q", "--endpoint", endpoint.as_str(), "--", "no-such-command"];
-    let output = command(&work).output().unwrap();
-    assert_eq!(code(&output), 2, "{}", err(&output));
-    assert!(err(&output).contains("command not found: no-such-command"), "{}", err(&output));
+    let args = ["queue", "work", "s", "q", "--endpoint", endpoint.as_str(), "--", "no-such-command"];
+    let output = command(&args).output().unwrap();
+    assert_eq!(exit_code(&output), 2, "{}", stderr(&output));
+    assert!(stderr(&output).contains("command not found: no-such-command"), "{}", stderr(&output));
     assert!(server.outcomes().is_empty(), "none was taken");
 }

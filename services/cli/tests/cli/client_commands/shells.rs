@@ -5,43 +5,43 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::support::FakeServer;
-use super::{command, err, out, run, text};
+use super::{command, stderr, stdout, run, path_str};
 
 #[test]
-fn a_shell_is_told_the_names_that_fit() {
+fn completes_matching_names() {
     let server = FakeServer::start(19, 1);
     let endpoint = server.endpoint();
-    let offered = |line: &[&str]| {
+    let completions = |line: &[&str]| {
         let mut shell = command(&[&["--", "meridian"][..], line].concat());
-        out(&shell.env("MERIDIAN_COMPLETE", "fish").output().unwrap())
+        stdout(&shell.env("MERIDIAN_COMPLETE", "fish").output().unwrap())
     };
-    assert_eq!(offered(&["consume", "--endpoint", &endpoint, "s"]), "s\n");
-    assert_eq!(offered(&["consume", "--endpoint", &endpoint, "--region", "u"]), "us\n");
-    assert!(offered(&["node", "drain", "--endpoint", &endpoint, "1"]).starts_with("1\tregion us"));
-    assert!(offered(&["str"]).starts_with("stream\t"));
+    assert_eq!(completions(&["consume", "--endpoint", &endpoint, "s"]), "s\n");
+    assert_eq!(completions(&["consume", "--endpoint", &endpoint, "--region", "u"]), "us\n");
+    assert!(completions(&["node", "drain", "--endpoint", &endpoint, "1"]).starts_with("1\tregion us"));
+    assert!(completions(&["str"]).starts_with("stream\t"));
     for shell in ["bash", "zsh", "fish"] {
         let script = run(&["completions", shell]);
-        assert!(out(&script).contains("MERIDIAN_COMPLETE"), "{shell}: {}", err(&script));
+        assert!(stdout(&script).contains("MERIDIAN_COMPLETE"), "{shell}: {}", stderr(&script));
     }
 }
 
 /// Returns bash's completions at the end of `line`, splitting it into words as bash does.
-fn proposed_by_bash(line: &str) -> Option<String> {
+fn bash_completions(line: &str) -> Option<String> {
     let mut pieces: Vec<String> = vec![String::new()];
-    for letter in line.chars() {
-        match letter {
+    for character in line.chars() {
+        match character {
             ' ' => pieces.push(String::new()),
-            ':' | '=' => pieces.extend([letter.to_string(), String::new()]),
-            _ => pieces.last_mut().unwrap().push(letter),
+            ':' | '=' => pieces.extend([character.to_string(), String::new()]),
+            _ => pieces.last_mut().unwrap().push(character),
         }
     }
     // Directly after `:` or `=`, that character is the last word and the current word is empty.
-    let begun = pieces.last().unwrap().clone();
+    let current_word = pieces.last().unwrap().clone();
     let is_new_word = line.ends_with(' ');
     let last = pieces.pop().unwrap();
     pieces.retain(|piece| !piece.is_empty());
     pieces.extend((is_new_word || !last.is_empty()).then_some(last));
-    let call = r#"
+    let script = r#"
         source <(meridian completions bash)
         COMP_LINE=$1 COMP_POINT=${#1} begun=$2
         shift 2
@@ -49,10 +49,10 @@ fn proposed_by_bash(line: &str) -> Option<String> {
         _meridian meridian "$begun"
         echo "${COMPREPLY[*]}""#;
     let program = Path::new(env!("CARGO_BIN_EXE_meridian"));
-    let path = format!("{}:{}", text(program.parent().unwrap()), std::env::var("PATH").unwrap());
+    let path = format!("{}:{}", path_str(program.parent().unwrap()), std::env::var("PATH").unwrap());
     let mut bash = Command::new("bash");
-    bash.args(["-c", call, "bash", line, &begun]).args(pieces).env("PATH", path).stdin(Stdio::null());
-    Some(out(&bash.output().ok()?).trim_end().to_owned())
+    bash.args(["-c", script, "bash", line, &current_word]).args(pieces).env("PATH", path).stdin(Stdio::null());
+    Some(stdout(&bash.output().ok()?).trim_end().to_owned())
 }
 
 #[test]
@@ -60,17 +60,17 @@ fn bash_completes_behind_colons_and_within_words_that_have_them() {
     let server = FakeServer::start(20, 1);
     let endpoint = server.endpoint();
     assert!(endpoint.starts_with("http://"), "{endpoint}");
-    for (line, proposed) in [
+    for (line, expected) in [
         (format!("meridian consume --endpoint {endpoint} s"), "s"),
         (format!("meridian consume --endpoint={endpoint} --region=u"), "us"),
         ("meridian grant create service:billing pub".to_owned(), "publisher"),
         ("meridian grant create service:billing publisher orders --end".to_owned(), "--endpoint"),
         ("meridian auth can pub".to_owned(), "publish"),
     ] {
-        let Some(found) = proposed_by_bash(&line) else {
+        let Some(actual) = bash_completions(&line) else {
             writeln!(std::io::stderr(), "SKIPPED: bash_completes_behind_colons: there is no bash").unwrap();
             return;
         };
-        assert_eq!(found, proposed, "{line}");
+        assert_eq!(actual, expected, "{line}");
     }
 }

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{User, World};
+use super::{User, DevCluster};
 
 /// A stream's events in order, by partition and origin, without the fields that a restore does not preserve.
 type Events = BTreeMap<(u64, String), Vec<Value>>;
 
-pub(super) fn events(user: &User, stream: &str, at: &str) -> Events {
+pub(super) fn read_events(user: &User, stream: &str, target: &str) -> Events {
     let mut events = Events::new();
-    for line in user.does(&format!("consume {stream} --json --until-latest {at}")).lines() {
+    for line in user.run_ok(&format!("consume {stream} --json --until-latest {target}")).lines() {
         let mut event: Value = serde_json::from_str(line).unwrap();
         let event = event.as_object_mut().unwrap();
         event.remove("offset");
@@ -32,15 +32,15 @@ pub(super) fn assert_restored(before: &Events, after: &Events) {
     assert!(count(before) > 0);
     assert_eq!(count(before), count(after));
     for ((partition, _), events) in before {
-        let restored = after.iter().filter(|((of, _), _)| of == partition).flat_map(|(_, events)| events);
-        let theirs: Vec<&Value> = restored.filter(|event| events.contains(event)).collect();
-        assert_eq!(theirs, events.iter().collect::<Vec<_>>(), "partition {partition}");
+        let restored = after.iter().filter(|((other_partition, _), _)| other_partition == partition).flat_map(|(_, events)| events);
+        let matching: Vec<&Value> = restored.filter(|event| events.contains(event)).collect();
+        assert_eq!(matching, events.iter().collect::<Vec<_>>(), "partition {partition}");
     }
 }
 
-pub(super) fn publish(user: &User, stream: &str, numbers: std::ops::Range<u32>, at: &str) {
+pub(super) fn publish(user: &User, stream: &str, numbers: std::ops::Range<u32>, target: &str) {
     let lines = numbers.map(|n| {
-        let value = if n % 7 == 0 { "null".to_owned() } else { format!("{{\"n\":{n},\"at\":\"{at}\"}}") };
+        let value = if n % 7 == 0 { "null".to_owned() } else { format!("{{\"n\":{n},\"at\":\"{target}\"}}") };
         let header = format!("{{\"name\":\"h\",\"value\":\"{n}\"}}");
         format!(
             "{{\"key\":\"{}\",\"value\":{value},\"timestamp\":{},\"headers\":[{header}]}}\n",
@@ -50,14 +50,14 @@ pub(super) fn publish(user: &User, stream: &str, numbers: std::ops::Range<u32>, 
     });
     let file = user.0.path().join("events.ndjson");
     std::fs::write(&file, lines.collect::<String>()).unwrap();
-    user.does(&format!("publish {stream} --with-metadata --file events.ndjson --batch-bytes 1KiB {at}"));
+    user.run_ok(&format!("publish {stream} --with-metadata --file events.ndjson --batch-bytes 1KiB {target}"));
 }
 
 pub(super) fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap()
 }
 
-fn packs(backups: &Path) -> Vec<std::path::PathBuf> {
+fn list_packs(backups: &Path) -> Vec<std::path::PathBuf> {
     let streams = std::fs::read_dir(backups.join("streams")).unwrap();
     let packs = streams.flat_map(|stream| std::fs::read_dir(stream.unwrap().path()).unwrap());
     let mut packs: Vec<_> = packs.map(|pack| pack.unwrap().path()).collect();
@@ -66,191 +66,191 @@ fn packs(backups: &Path) -> Vec<std::path::PathBuf> {
 }
 
 #[test]
-fn a_backup_grows_is_proven_and_comes_back() {
+fn incremental_backup_verifies_and_restores() {
     let user = User(TempDir::new().unwrap());
-    let (folder, backups) = (user.0.path().join("data"), user.0.path().join("backups"));
-    let world = World::start(&user, &folder, " --secure");
-    let cluster = format!("--cluster {}", folder.join("cluster.json").display());
+    let (dir, backups) = (user.0.path().join("data"), user.0.path().join("backups"));
+    let dev = DevCluster::start(&user, &dir, " --secure");
+    let cluster = format!("--cluster {}", dir.join("cluster.json").display());
     let (us, eu) = (format!("{cluster} --region us"), format!("{cluster} --region eu"));
-    user.does(&format!("tenant create shop {cluster}"));
-    user.does(&format!("service-account create billing --description bills {cluster}"));
-    user.does(&format!("grant create service:billing publisher shop/* {cluster}"));
-    user.does(&format!("stream create orders --partitions 3 --label team=a {cluster}"));
-    user.does(&format!("stream create carts --partitions 1 --tenant shop {cluster}"));
+    user.run_ok(&format!("tenant create shop {cluster}"));
+    user.run_ok(&format!("service-account create billing --description bills {cluster}"));
+    user.run_ok(&format!("grant create service:billing publisher shop/* {cluster}"));
+    user.run_ok(&format!("stream create orders --partitions 3 --label team=a {cluster}"));
+    user.run_ok(&format!("stream create carts --partitions 1 --tenant shop {cluster}"));
     publish(&user, "orders", 0..300, &us);
     publish(&user, "orders", 300..500, &eu);
     publish(&user, "carts", 0..20, &format!("{us} --tenant shop"));
-    user.does(&format!("verify orders --wait 30s {cluster}"));
+    user.run_ok(&format!("verify orders --wait 30s {cluster}"));
 
-    let create = |at: &str| json(&user.does(&format!("backup create backups --json {at}")));
+    let create = |target: &str| json(&user.run_ok(&format!("backup create backups --json {target}")));
     let first = create(&us);
     assert_eq!(
         (&first["backup"], &first["streams"], &first["new_events"]),
         (&1.into(), &2.into(), &520.into())
     );
     let verify = format!("backup verify backups --json --against-cluster {eu}");
-    let verified = json(&user.does(&verify));
+    let verified = json(&user.run_ok(&verify));
     assert_eq!((&verified["whole"], &verified["same_in_cluster"]), (&true.into(), &520.into()));
 
     // A principal that can only consume backs up the events, and is told what is missing.
-    user.does(&format!("grant create service:billing consumer cluster {cluster}"));
-    user.does(&format!("api-key create service:billing --file billing.key {cluster}"));
-    let theirs = json(&user.does(&format!("backup create theirs --json --api-key-file billing.key {us}")));
-    assert_eq!(theirs["events"], 520);
-    assert!(theirs["lacking"][0].as_str().unwrap().contains("only a cluster owner"), "{theirs}");
+    user.run_ok(&format!("grant create service:billing consumer cluster {cluster}"));
+    user.run_ok(&format!("api-key create service:billing --file billing.key {cluster}"));
+    let limited_backup = json(&user.run_ok(&format!("backup create theirs --json --api-key-file billing.key {us}")));
+    assert_eq!(limited_backup["events"], 520);
+    assert!(limited_backup["lacking"][0].as_str().unwrap().contains("only a cluster owner"), "{limited_backup}");
 
     // Streams that the key cannot see survive pruning, but the backup is reported as incomplete.
-    user.does(&format!("grant delete service:billing consumer cluster {cluster}"));
-    user.does(&format!("grant create service:billing consumer shop/* {cluster}"));
-    let said = user.is_refused(&format!("backup create theirs --api-key-file billing.key {us}"));
+    user.run_ok(&format!("grant delete service:billing consumer cluster {cluster}"));
+    user.run_ok(&format!("grant create service:billing consumer shop/* {cluster}"));
+    let error = user.run_err(&format!("backup create theirs --api-key-file billing.key {us}"));
     assert!(
-        said.contains("default/orders: events since backup 1") && said.contains("cannot back up 1 stream"),
-        "{said}"
+        error.contains("default/orders: events since backup 1") && error.contains("cannot back up 1 stream"),
+        "{error}"
     );
-    user.does("backup prune theirs --keep-last 1 --yes");
-    let kept = json(&user.does("backup verify theirs --json"));
-    assert_eq!((&kept["backup"], &kept["streams"], &kept["events"]), (&2.into(), &2.into(), &520.into()));
+    user.run_ok("backup prune theirs --keep-last 1 --yes");
+    let after_prune = json(&user.run_ok("backup verify theirs --json"));
+    assert_eq!((&after_prune["backup"], &after_prune["streams"], &after_prune["events"]), (&2.into(), &2.into(), &520.into()));
 
     // Only new events are stored, whichever region they are read from.
-    let (stored, orders) = (packs(&backups), events(&user, "orders", &us));
+    let (stored, orders) = (list_packs(&backups), read_events(&user, "orders", &us));
     publish(&user, "orders", 500..600, &eu);
-    user.does(&format!("verify orders --wait 30s {cluster}"));
+    user.run_ok(&format!("verify orders --wait 30s {cluster}"));
     let second = create(&eu);
     assert_eq!(
         (&second["backup"], &second["events"], &second["new_events"]),
         (&2.into(), &620.into(), &100.into())
     );
-    assert_eq!(packs(&backups).len(), stored.len() + 1);
+    assert_eq!(list_packs(&backups).len(), stored.len() + 1);
     assert!(stored.iter().all(|pack| pack.exists()));
 
     // Simulate a backup that was killed before it finished. The next one reuses the stored data.
     std::fs::remove_file(backups.join("backups/00000002.json")).unwrap();
-    assert_eq!(json(&user.does("backup verify backups --json"))["events"], 520);
-    let again = create(&us);
+    assert_eq!(json(&user.run_ok("backup verify backups --json"))["events"], 520);
+    let resumed = create(&us);
     assert_eq!(
-        (&again["backup"], &again["events"], &again["new_events"]),
+        (&resumed["backup"], &resumed["events"], &resumed["new_events"]),
         (&2.into(), &620.into(), &0.into())
     );
-    assert_eq!(packs(&backups).len(), stored.len() + 1);
+    assert_eq!(list_packs(&backups).len(), stored.len() + 1);
 
     // Restore under another name, then resume with the rest.
-    let all = events(&user, "orders", &us);
+    let all_events = read_events(&user, "orders", &us);
     let restore = format!("backup restore backups --stream orders --as again --json {us}");
-    let restored = json(&user.does(&format!("{restore} --backup 1")));
+    let restored = json(&user.run_ok(&format!("{restore} --backup 1")));
     assert_eq!(restored["published"], 500);
-    assert_restored(&orders, &events(&user, "again", &us));
-    let planned = json(&user.does(&format!("{restore} --dry-run")));
+    assert_restored(&orders, &read_events(&user, "again", &us));
+    let planned = json(&user.run_ok(&format!("{restore} --dry-run")));
     assert_eq!(planned["streams"][0]["what"], "goes on after 500 events");
-    assert_eq!(json(&user.does(&restore))["published"], 100);
-    assert_restored(&all, &events(&user, "again", &us));
-    assert_eq!(json(&user.does(&restore))["published"], 0);
+    assert_eq!(json(&user.run_ok(&restore))["published"], 100);
+    assert_restored(&all_events, &read_events(&user, "again", &us));
+    assert_eq!(json(&user.run_ok(&restore))["published"], 0);
 
     // A restore never writes into a stream that has other events.
-    let refused = user.is_refused(&format!("backup restore backups {us}"));
+    let message = user.run_err(&format!("backup restore backups {us}"));
     assert!(
-        refused.contains("nothing was changed")
-            && refused.contains("default/orders: the stream is not empty: it has events"),
-        "{refused}"
+        message.contains("nothing was changed")
+            && message.contains("default/orders: the stream is not empty: it has events"),
+        "{message}"
     );
     publish(&user, "again", 0..1, &us);
-    assert!(user.is_refused(&restore).contains("default/again: the stream already contains other events"));
+    assert!(user.run_err(&restore).contains("default/again: the stream already contains other events"));
 
     // `--missing-only` skips existing streams and restores the rest.
-    user.does(&format!("stream delete carts --tenant shop --yes {us}"));
-    let missing = json(&user.does(&format!("backup restore backups --missing-only --json {us}")));
+    user.run_ok(&format!("stream delete carts --tenant shop --yes {us}"));
+    let missing = json(&user.run_ok(&format!("backup restore backups --missing-only --json {us}")));
     assert_eq!((&missing["streams"], &missing["published"]), (&1.into(), &20.into()), "{missing}");
     assert_eq!(missing["passed_by"][0]["stream"], "default/orders");
 
     // A stream that was emptied by mistake is filled again.
-    user.does(&format!("stream trim again --before now --yes {us}"));
+    user.run_ok(&format!("stream trim again --before now --yes {us}"));
     let deadline = Instant::now() + Duration::from_secs(60);
-    while [&us, &eu].iter().any(|at| !events(&user, "again", at).is_empty()) {
+    while [&us, &eu].iter().any(|target| !read_events(&user, "again", target).is_empty()) {
         assert!(Instant::now() < deadline, "its events do not go");
         std::thread::sleep(Duration::from_millis(500));
     }
     // Events deleted before a location's first backup are not reported as missing by the second.
-    let later = || json(&user.does(&format!("backup create later --json {us}")));
+    let later = || json(&user.run_ok(&format!("backup create later --json {us}")));
     later();
     let second = later();
     assert!(second["lacking"].as_array().unwrap().is_empty(), "{second}");
-    assert_eq!(json(&user.does(&restore))["published"], 600);
-    assert_eq!(json(&user.does(&restore))["published"], 0, "it is as in the backup");
+    assert_eq!(json(&user.run_ok(&restore))["published"], 600);
+    assert_eq!(json(&user.run_ok(&restore))["published"], 0, "it is as in the backup");
 
     // Verification detects a flipped bit.
     let mut bytes = std::fs::read(&stored[0]).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&stored[0], &bytes).unwrap();
-    assert!(user.is_refused("backup verify backups").contains("the file has changed since it was written"));
+    assert!(user.run_err("backup verify backups").contains("the file has changed since it was written"));
     bytes[middle] ^= 1;
     std::fs::write(&stored[0], &bytes).unwrap();
-    user.does("backup verify backups");
+    user.run_ok("backup verify backups");
 
     // Reject a directory that is not a backup location.
-    let refused = user.is_refused(&format!("backup create data {us}"));
-    assert!(refused.contains("not a backup location and is not empty"), "{refused}");
-    assert!(user.is_refused("backup verify data").contains("contains no backups"));
+    let message = user.run_err(&format!("backup create data {us}"));
+    assert!(message.contains("not a backup location and is not empty"), "{message}");
+    assert!(user.run_err("backup verify data").contains("contains no backups"));
 
     // Pruning deletes old backups and, after a full backup, their data too.
-    user.does(&format!("stream delete again --yes {us}"));
+    user.run_ok(&format!("stream delete again --yes {us}"));
     let prune =
-        |options: &str| json(&user.does(&format!("backup prune backups --keep-last 1 --json {options}")));
-    let would = prune("--dry-run");
-    assert_eq!((&would["backups"][0]["kept"], &would["bytes"]), (&false.into(), &0.into()), "{would}");
-    let full = json(&user.does(&format!("backup create backups --full --json {us}")));
+        |options: &str| json(&user.run_ok(&format!("backup prune backups --keep-last 1 --json {options}")));
+    let plan = prune("--dry-run");
+    assert_eq!((&plan["backups"][0]["kept"], &plan["bytes"]), (&false.into(), &0.into()), "{plan}");
+    let full = json(&user.run_ok(&format!("backup create backups --full --json {us}")));
     assert_eq!((&full["backup"], &full["new_events"]), (&3.into(), &620.into()));
     assert_eq!(prune("--yes")["removed"], true);
     assert!(stored.iter().all(|pack| !pack.exists()));
-    assert_eq!(json(&user.does("backup verify backups --json"))["events"], 620);
+    assert_eq!(json(&user.run_ok("backup verify backups --json"))["events"], 620);
     assert!(
-        user.is_refused("backup verify backups --backup 1").contains("has no backup 1; available backups: 3")
+        user.run_err("backup verify backups --backup 1").contains("has no backup 1; available backups: 3")
     );
-    assert!(user.is_refused("backup prune backups").contains("--keep-last"));
-    world.end();
+    assert!(user.run_err("backup prune backups").contains("--keep-last"));
+    dev.stop();
 
     let other = user.0.path().join("other");
-    let world = World::start(&user, &other, " --secure");
+    let dev = DevCluster::start(&user, &other, " --secure");
     let cluster = format!("--cluster {}", other.join("cluster.json").display());
-    let there = format!("{cluster} --region eu");
-    assert!(user.is_refused(&format!("backup create backups {there}")).contains("another cluster"));
-    let refused = user.is_refused(&format!("backup verify backups --against-cluster {there}"));
-    assert!(refused.contains("cannot compare"), "{refused}");
-    let restored = json(&user.does(&format!("backup restore backups --json {there}")));
+    let other_eu = format!("{cluster} --region eu");
+    assert!(user.run_err(&format!("backup create backups {other_eu}")).contains("another cluster"));
+    let message = user.run_err(&format!("backup verify backups --against-cluster {other_eu}"));
+    assert!(message.contains("cannot compare"), "{message}");
+    let restored = json(&user.run_ok(&format!("backup restore backups --json {other_eu}")));
     assert_eq!((&restored["streams"], &restored["published"]), (&2.into(), &620.into()));
-    assert_restored(&all, &events(&user, "orders", &there));
-    let stream = json(&user.does(&format!("stream get orders --json {there}")));
+    assert_restored(&all_events, &read_events(&user, "orders", &other_eu));
+    let stream = json(&user.run_ok(&format!("stream get orders --json {other_eu}")));
     assert!(stream.to_string().contains("team"), "{stream}");
-    assert!(user.does(&format!("grant list {cluster}")).contains("service:billing"));
-    world.end();
+    assert!(user.run_ok(&format!("grant list {cluster}")).contains("service:billing"));
+    dev.stop();
 
     // Reject a newer backup format, whatever it contains.
     std::fs::write(backups.join("meridian-backup.json"), r#"{"format":9,"cluster":"x"}"#).unwrap();
-    assert!(user.is_refused("backup verify backups").contains("format 9"));
+    assert!(user.run_err("backup verify backups").contains("format 9"));
 }
 
 #[test]
-fn a_large_event_comes_back_though_its_stream_takes_none_any_more() {
+fn restores_large_event_after_size_limit_is_lowered() {
     const LABEL: &str = "kafka.max.message.bytes";
     let user = User(TempDir::new().unwrap());
-    let folder = user.0.path().join("data");
-    let world = World::start(&user, &folder, " --secure");
-    let us = format!("--cluster {} --region us", folder.join("cluster.json").display());
-    user.does(&format!("stream create big --partitions 1 --label {LABEL}=5242880 {us}"));
+    let dir = user.0.path().join("data");
+    let dev = DevCluster::start(&user, &dir, " --secure");
+    let us = format!("--cluster {} --region us", dir.join("cluster.json").display());
+    user.run_ok(&format!("stream create big --partitions 1 --label {LABEL}=5242880 {us}"));
     let large = "x".repeat(3_000_000);
     std::fs::write(user.0.path().join("big.txt"), format!("a\n{large}\nb\n{large}\nc\n")).unwrap();
-    user.does(&format!("publish big --text --file big.txt {us}"));
-    let before = events(&user, "big", &us);
+    user.run_ok(&format!("publish big --text --file big.txt {us}"));
+    let before = read_events(&user, "big", &us);
 
     let lowered = format!("--label {LABEL}=2000000");
     for (name, change) in [("lowered", lowered), ("removed", format!("--remove-label {LABEL}"))] {
-        user.does(&format!("stream update big {change} {us}"));
-        user.does(&format!("backup create backups {us}"));
+        user.run_ok(&format!("stream update big {change} {us}"));
+        user.run_ok(&format!("backup create backups {us}"));
         let restored =
-            json(&user.does(&format!("backup restore backups --stream big --as {name} --json {us}")));
+            json(&user.run_ok(&format!("backup restore backups --stream big --as {name} --json {us}")));
         assert_eq!(restored["published"], 5, "{restored}");
-        assert!(events(&user, name, &us).values().eq(before.values()), "{name} has other events");
-        let labels = |of: &str| json(&user.does(&format!("stream get {of} --json {us}")))["labels"].clone();
+        assert!(read_events(&user, name, &us).values().eq(before.values()), "{name} has other events");
+        let labels = |stream: &str| json(&user.run_ok(&format!("stream get {stream} --json {us}")))["labels"].clone();
         assert_eq!(labels(name), labels("big"));
     }
-    world.end();
+    dev.stop();
 }

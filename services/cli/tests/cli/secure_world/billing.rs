@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::backup::{json, publish};
-use super::{User, World, clock};
+use super::{User, DevCluster, clock};
 
 /// A cent for each byte, so that a few events cost something.
 const CARD: &str = r#"currency = "EUR"
@@ -22,64 +22,64 @@ price = 0.01
 
 /// A user together with the cluster that their commands go to.
 struct Operator {
-    world: World,
+    dev: DevCluster,
     user: User,
 }
 
 impl Operator {
     fn start() -> Self {
         let user = clock::mid_month_user();
-        let world = World::start(&user, &user.0.path().join("data"), " --secure");
+        let dev = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
         // Write the card as UTF-16 with a BOM, as PowerShell's `>` does.
-        let wide = [0xfeff].into_iter().chain(CARD.encode_utf16()).flat_map(u16::to_le_bytes);
-        std::fs::write(user.0.path().join("list.toml"), wide.collect::<Vec<u8>>()).unwrap();
-        Self { world, user }
+        let utf16 = [0xfeff].into_iter().chain(CARD.encode_utf16()).flat_map(u16::to_le_bytes);
+        std::fs::write(user.0.path().join("list.toml"), utf16.collect::<Vec<u8>>()).unwrap();
+        Self { dev, user }
     }
 
-    fn at(line: &str) -> String {
+    fn with_cluster(line: &str) -> String {
         format!("{line} --cluster data/cluster.json")
     }
 
-    fn does(&self, line: &str) -> String {
-        self.user.does(&Self::at(line))
+    fn run_ok(&self, line: &str) -> String {
+        self.user.run_ok(&Self::with_cluster(line))
     }
 
-    fn sees(&self, line: &str) -> Value {
-        json(&self.does(&format!("{line} --json")))
+    fn run_json(&self, line: &str) -> Value {
+        json(&self.run_ok(&format!("{line} --json")))
     }
 
     /// Asserts that the command exits with `code` and that its stderr contains `expected`.
-    fn hears(&self, line: &str, code: i32, words: &str) {
-        let output = self.user.run(&Self::at(line));
-        let said = String::from_utf8_lossy(&output.stderr);
+    fn assert_exit(&self, line: &str, code: i32, expected: &str) {
+        let output = self.user.run(&Self::with_cluster(line));
+        let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(
-            output.status.code() == Some(code) && said.contains(words),
-            "{line}: {}: {said}",
+            output.status.code() == Some(code) && stderr.contains(expected),
+            "{line}: {}: {stderr}",
             output.status
         );
     }
 
-    fn waits_for(&self, line: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-        let give_up = Instant::now() + Duration::from_secs(120);
+    fn wait_for(&self, line: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        let deadline = Instant::now() + Duration::from_secs(120);
         loop {
-            let seen = self.sees(line);
-            if is_so(&seen) {
-                return seen;
+            let value = self.run_json(line);
+            if condition(&value) {
+                return value;
             }
-            assert!(Instant::now() < give_up, "{line}: {seen}");
+            assert!(Instant::now() < deadline, "{line}: {value}");
             std::thread::sleep(Duration::from_millis(200));
         }
     }
 
     /// Creates organisation acme with two tenants in two teams, and an owner whose key is in `erp.key`.
-    fn makes_acme(&self) {
-        self.does("billing start --window 1s");
-        self.does("rate-card apply list list.toml");
-        self.does("tenant create shop");
-        self.does("tenant create lab");
-        self.does("service-account create erp");
-        self.does("api-key create service:erp --file erp.key");
-        self.does(
+    fn create_acme(&self) {
+        self.run_ok("billing start --window 1s");
+        self.run_ok("rate-card apply list list.toml");
+        self.run_ok("tenant create shop");
+        self.run_ok("tenant create lab");
+        self.run_ok("service-account create erp");
+        self.run_ok("api-key create service:erp --file erp.key");
+        self.run_ok(
             "org create acme --tenant shop,lab --owner service:erp --rate-card list --label centre=4711 --tenant-label shop:team=web \
              --tenant-label lab:team=data",
         );
@@ -87,136 +87,136 @@ impl Operator {
 }
 
 /// Parses a numeric string without its decimal point, which gives bytes or cents.
-fn number(text: &Value) -> i64 {
+fn parse_digits(text: &Value) -> i64 {
     text.as_str().unwrap().replace('.', "").parse().unwrap()
 }
 
 #[test]
 fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     let operator = Operator::start();
-    operator.hears("usage", 3, "meridian billing start");
-    operator.makes_acme();
-    operator.hears("billing start --window 10s", 3, "windows of 1s");
+    operator.assert_exit("usage", 3, "meridian billing start");
+    operator.create_acme();
+    operator.assert_exit("billing start --window 10s", 3, "windows of 1s");
     for (tenant, region, events) in [("shop", "us", 0..300), ("lab", "eu", 0..100)] {
-        operator.does(&format!("stream create orders --partitions 2 --tenant {tenant}"));
+        operator.run_ok(&format!("stream create orders --partitions 2 --tenant {tenant}"));
         publish(
             &operator.user,
             "orders",
             events,
-            &Operator::at(&format!("--tenant {tenant} --region {region}")),
+            &Operator::with_cluster(&format!("--tenant {tenant} --region {region}")),
         );
-        operator.does(&format!("verify orders --wait 30s --tenant {tenant}"));
+        operator.run_ok(&format!("verify orders --wait 30s --tenant {tenant}"));
     }
     let now = clock::now_ms();
     let usage = operator
-        .waits_for("usage --by tenant", |usage| usage["sealed_through_ms"].as_u64() > Some(now + 1000));
-    let of = |tenant: &str, meter: &str| {
-        number(&usage["rows"].as_array().unwrap().iter().find(|row| row["tenant"] == tenant).unwrap()[meter])
+        .wait_for("usage --by tenant", |usage| usage["sealed_through_ms"].as_u64() > Some(now + 1000));
+    let usage_of = |tenant: &str, meter: &str| {
+        parse_digits(&usage["rows"].as_array().unwrap().iter().find(|row| row["tenant"] == tenant).unwrap()[meter])
     };
-    let (shop, lab) = (of("shop", "ingress"), of("lab", "ingress"));
+    let (shop, lab) = (usage_of("shop", "ingress"), usage_of("lab", "ingress"));
     assert!(shop > lab && lab > 0, "{usage}");
     assert_eq!(
-        [of("shop", "transfer"), of("lab", "transfer")],
+        [usage_of("shop", "transfer"), usage_of("lab", "transfer")],
         [shop, lab],
         "the other region has fetched all"
     );
-    assert!(operator.does("usage --by tenant,region").contains("\nshop    us"));
+    assert!(operator.run_ok("usage --by tenant,region").contains("\nshop    us"));
 
-    let cost = operator.sees("cost --by team");
+    let cost = operator.run_json("cost --by team");
     let teams: Vec<_> = cost["rows"]
         .as_array()
         .unwrap()
         .iter()
-        .map(|row| (row["key"].as_str().unwrap(), number(&row["amount"])))
+        .map(|row| (row["key"].as_str().unwrap(), parse_digits(&row["amount"])))
         .collect();
     assert_eq!(teams, [("web", shop), ("data", lab)]);
-    operator.does("budget set acme web --amount 1 --label team=web --api-key-file erp.key");
-    let budget = operator.sees("budget list acme");
-    assert_eq!((number(&budget["spent"]), &budget["reached"]), (shop, &json!(100)));
+    operator.run_ok("budget set acme web --amount 1 --label team=web --api-key-file erp.key");
+    let budget = operator.run_json("budget list acme");
+    assert_eq!((parse_digits(&budget["spent"]), &budget["reached"]), (shop, &json!(100)));
 
-    let draft = operator.sees("invoice preview acme");
-    assert_eq!((number(&draft["total"]), &draft["number"]), (shop + lab, &json!("")));
-    let last = operator.sees("invoice preview acme --final");
-    assert_eq!((&draft["final"], &last["final"]), (&json!(false), &json!(true)));
-    assert_eq!((number(&last["total"]), &last["number"]), (shop + lab, &json!("")));
-    operator.hears("invoice preview acne", 3, "did you mean acme?");
-    operator.hears("invoice replay acme", 2, "is a draft");
-    operator.hears("invoice seal acme --month this", 3, "MONTH_OPEN");
+    let draft = operator.run_json("invoice preview acme");
+    assert_eq!((parse_digits(&draft["total"]), &draft["number"]), (shop + lab, &json!("")));
+    let final_draft = operator.run_json("invoice preview acme --final");
+    assert_eq!((&draft["final"], &final_draft["final"]), (&json!(false), &json!(true)));
+    assert_eq!((parse_digits(&final_draft["total"]), &final_draft["number"]), (shop + lab, &json!("")));
+    operator.assert_exit("invoice preview acne", 3, "did you mean acme?");
+    operator.assert_exit("invoice replay acme", 2, "is a draft");
+    operator.assert_exit("invoice seal acme --month this", 3, "MONTH_OPEN");
     let seal = "invoice seal acme --month this --early";
-    let sealed = &operator.sees(seal)["sealed"][0];
+    let sealed = &operator.run_json(seal)["sealed"][0];
     assert_eq!([&sealed["number"], &sealed["total"]], [&json!("INV-000001"), &draft["total"]]);
-    assert_eq!(operator.sees(seal)["sealed_before"], json!(["INV-000001"]));
+    assert_eq!(operator.run_json(seal)["sealed_before"], json!(["INV-000001"]));
 
     // Events published after sealing do not affect the replay.
-    publish(&operator.user, "orders", 300..310, &Operator::at("--tenant shop --region eu"));
-    let replayed = operator.sees("invoice replay INV-000001");
+    publish(&operator.user, "orders", 300..310, &Operator::with_cluster("--tenant shop --region eu"));
+    let replayed = operator.run_json("invoice replay INV-000001");
     assert_eq!([&replayed["same"], &replayed["replayed_digest"]], [&json!(true), &sealed["digest"]]);
-    assert_eq!(operator.sees("invoice replay INV-000001 --region eu")["same"], true);
-    let explained = operator.sees("invoice explain inv-1 1 --limit 10000");
+    assert_eq!(operator.run_json("invoice replay INV-000001 --region eu")["same"], true);
+    let explained = operator.run_json("invoice explain inv-1 1 --limit 10000");
     let frames = explained["frames"].as_array().unwrap();
-    assert_eq!(frames.iter().map(|frame| number(&frame["counted"])).sum::<i64>(), shop + lab);
-    let first = operator.sees("invoice explain INV-000001 1 --limit 1");
-    let second = operator.sees(&format!(
+    assert_eq!(frames.iter().map(|frame| parse_digits(&frame["counted"])).sum::<i64>(), shop + lab);
+    let first = operator.run_json("invoice explain INV-000001 1 --limit 1");
+    let second = operator.run_json(&format!(
         "invoice explain INV-000001 1 --limit 1 --after {}",
         first["after"].as_str().unwrap()
     ));
     assert_eq!([&first["frames"][0], &second["frames"][0]], [&frames[0], &frames[1]]);
 
     // An organisation's owner cannot read the usage stream, but gets the same result with `--at-node`.
-    operator.hears("invoice replay INV-000001 --api-key-file erp.key", 3, "--at-node");
+    operator.assert_exit("invoice replay INV-000001 --api-key-file erp.key", 3, "--at-node");
     assert_eq!(
-        operator.sees("invoice replay INV-000001 --at-node --api-key-file erp.key")["replayed_digest"],
+        operator.run_json("invoice replay INV-000001 --at-node --api-key-file erp.key")["replayed_digest"],
         sealed["digest"]
     );
     assert_eq!(
-        operator.sees("invoice explain INV-000001 1 --limit 10000 --at-node --api-key-file erp.key"),
+        operator.run_json("invoice explain INV-000001 1 --limit 10000 --at-node --api-key-file erp.key"),
         explained
     );
-    operator.hears("invoice credit INV-000001 --reason mine --api-key-file erp.key", 3, "PERMISSION_DENIED");
+    operator.assert_exit("invoice credit INV-000001 --reason mine --api-key-file erp.key", 3, "PERMISSION_DENIED");
 
-    operator.does("invoice show INV-000001 --out invoice.pdf");
+    operator.run_ok("invoice show INV-000001 --out invoice.pdf");
     assert!(std::fs::read(operator.user.0.path().join("invoice.pdf")).unwrap().starts_with(b"%PDF-"));
-    assert!(operator.does("invoice show acme --format focus").contains("BilledCost"));
+    assert!(operator.run_ok("invoice show acme --format focus").contains("BilledCost"));
     let credit = "invoice credit INV-000001 --line 1 --amount 0.50 --reason outage";
-    let note = operator.sees(credit);
+    let note = operator.run_json(credit);
     assert_eq!([&note["number"], &note["total"]], ["CN-000001", "-0.50"]);
-    assert_eq!(operator.sees(credit)["number"], "CN-000001", "the same again gives nothing more back");
-    assert_eq!(operator.sees("invoice replay CN-000001")["same"], true);
-    assert_eq!(operator.does("invoice list acme --json").lines().count(), 2);
-    assert_eq!(operator.sees("billing reconcile")["alarms"], 0);
+    assert_eq!(operator.run_json(credit)["number"], "CN-000001", "the same again gives nothing more back");
+    assert_eq!(operator.run_json("invoice replay CN-000001")["same"], true);
+    assert_eq!(operator.run_ok("invoice list acme --json").lines().count(), 2);
+    assert_eq!(operator.run_json("billing reconcile")["alarms"], 0);
 
     std::fs::write(operator.user.0.path().join("dearer.toml"), CARD.replace("0.01", "0.02")).unwrap();
-    operator.hears("rate-card apply list dearer.toml", 3, "MONTH_SEALED");
-    assert!(operator.does("audit").contains("SealInvoices"));
+    operator.assert_exit("rate-card apply list dearer.toml", 3, "MONTH_SEALED");
+    assert!(operator.run_ok("audit").contains("SealInvoices"));
 
     // A backup has the usage and the invoices, and a new cluster continues their numbers.
     let backups = operator.user.0.path().join("backups").display().to_string();
-    operator.does(&format!("backup create {backups} --region us"));
-    let shown = operator.sees("invoice show INV-000001");
-    operator.world.end();
-    let saved = |command: &str, more: &str| operator.user.does(&format!("backup {command} {backups} {more}"));
-    assert_eq!(json(&saved("invoice", "INV-000001 --json")), shown);
-    assert_eq!(saved("invoices", "--json").lines().count(), 2);
-    assert_eq!(number(&json(&saved("usage", "--tenant lab --json"))["rows"][0]["ingress"]), lab);
-    let anew = Operator::start();
-    anew.hears(&format!("backup restore {backups} --region us"), 0, "INV-000002 and CN-000002");
-    anew.hears(&format!("backup restore {backups} --region us"), 0, "commitments and credits continue");
-    assert_eq!(anew.sees(seal)["sealed"][0]["number"], "INV-000002");
-    assert_eq!(anew.sees("invoice replay INV-000002")["same"], true);
+    operator.run_ok(&format!("backup create {backups} --region us"));
+    let invoice = operator.run_json("invoice show INV-000001");
+    operator.dev.stop();
+    let from_backup = |command: &str, extra_args: &str| operator.user.run_ok(&format!("backup {command} {backups} {extra_args}"));
+    assert_eq!(json(&from_backup("invoice", "INV-000001 --json")), invoice);
+    assert_eq!(from_backup("invoices", "--json").lines().count(), 2);
+    assert_eq!(parse_digits(&json(&from_backup("usage", "--tenant lab --json"))["rows"][0]["ingress"]), lab);
+    let new_operator = Operator::start();
+    new_operator.assert_exit(&format!("backup restore {backups} --region us"), 0, "INV-000002 and CN-000002");
+    new_operator.assert_exit(&format!("backup restore {backups} --region us"), 0, "commitments and credits continue");
+    assert_eq!(new_operator.run_json(seal)["sealed"][0]["number"], "INV-000002");
+    assert_eq!(new_operator.run_json("invoice replay INV-000002")["same"], true);
 }
 
 #[test]
-fn terms_are_changed_exported_and_come_back_from_a_backup() {
+fn terms_are_updated_exported_and_restored() {
     let operator = Operator::start();
-    operator.makes_acme();
-    assert_eq!(operator.does("rate-card show list"), CARD);
-    operator.hears("rate-card show lits", 3, "did you mean list?");
-    operator.hears("org create acme --tenant shop", 0, "organisation acme already exists");
-    operator.hears("org create acme --label centre=1", 3, "organisation update");
-    operator.hears("org update acme --tenant shpo", 3, "did you mean shop?");
-    operator.hears("budget list acne", 3, "did you mean acme?");
-    operator.does("organization update acme --display-name Acme --tenant-label shop:project=store");
-    let acme = operator.sees("org describe acme");
+    operator.create_acme();
+    assert_eq!(operator.run_ok("rate-card show list"), CARD);
+    operator.assert_exit("rate-card show lits", 3, "did you mean list?");
+    operator.assert_exit("org create acme --tenant shop", 0, "organisation acme already exists");
+    operator.assert_exit("org create acme --label centre=1", 3, "organisation update");
+    operator.assert_exit("org update acme --tenant shpo", 3, "did you mean shop?");
+    operator.assert_exit("budget list acne", 3, "did you mean acme?");
+    operator.run_ok("organization update acme --display-name Acme --tenant-label shop:project=store");
+    let acme = operator.run_json("org describe acme");
     assert_eq!(
         acme["tenants"][1],
         json!({ "name": "shop", "labels": { "project": "store", "team": "web" } })
@@ -226,46 +226,46 @@ fn terms_are_changed_exported_and_come_back_from_a_backup() {
         ["list", "service:erp", "4711"]
     );
 
-    operator.does("quota set --tenant shop --ingress 10MiB --requests 100 --streams 1");
-    operator.does("quota set --tenant shop --requests none");
+    operator.run_ok("quota set --tenant shop --ingress 10MiB --requests 100 --streams 1");
+    operator.run_ok("quota set --tenant shop --requests none");
     let limits = json!({ "ingress_bytes_per_second": 10 << 20, "streams": 1 });
-    assert_eq!(operator.sees("quota list --region eu")["limits"], limits);
-    operator.does("stream create orders --tenant shop");
-    operator.hears("stream create carts --tenant shop", 3, "QUOTA_USED_UP");
-    operator.does("budget set acme all --amount 99.50 --thresholds 50,100");
+    assert_eq!(operator.run_json("quota list --region eu")["limits"], limits);
+    operator.run_ok("stream create orders --tenant shop");
+    operator.assert_exit("stream create carts --tenant shop", 3, "QUOTA_USED_UP");
+    operator.run_ok("budget set acme all --amount 99.50 --thresholds 50,100");
 
-    let exported = operator.does("export --hcl");
+    let exported = operator.run_ok("export --hcl");
     for id in ["list", "acme", "acme/all", "tenant:shop"] {
         assert!(exported.contains(&format!("  id = \"{id}\"\n")), "{id}: {exported}");
     }
 
     let backups = operator.user.0.path().join("backups").display().to_string();
-    assert_eq!(operator.sees(&format!("backup create {backups} --region us"))["lacking"], json!([]));
-    operator.does("quota delete --tenant shop");
-    operator.hears("quota delete --tenant shop", 3, "quota of tenant:shop does not exist");
-    operator.does("budget delete acme all");
-    operator.hears("tenant delete lab", 0, "organisation acme");
-    operator.hears("rate-card delete list", 3, "acme");
-    operator.does("org delete acme");
-    operator.does("org delete acme --ignore-not-found");
-    operator.does("rate-card delete list");
-    operator.world.end();
+    assert_eq!(operator.run_json(&format!("backup create {backups} --region us"))["lacking"], json!([]));
+    operator.run_ok("quota delete --tenant shop");
+    operator.assert_exit("quota delete --tenant shop", 3, "quota of tenant:shop does not exist");
+    operator.run_ok("budget delete acme all");
+    operator.assert_exit("tenant delete lab", 0, "organisation acme");
+    operator.assert_exit("rate-card delete list", 3, "acme");
+    operator.run_ok("org delete acme");
+    operator.run_ok("org delete acme --ignore-not-found");
+    operator.run_ok("rate-card delete list");
+    operator.dev.stop();
 
-    let anew = Operator::start();
+    let new_operator = Operator::start();
     let restore = format!("backup restore {backups} --region us");
-    anew.hears(&restore, 0, "restarts at INV-000001");
-    let back = anew.sees("org describe acme");
+    new_operator.assert_exit(&restore, 0, "restarts at INV-000001");
+    let restored = new_operator.run_json("org describe acme");
     for field in ["display_name", "owners", "labels", "tenants", "rate_card"] {
-        assert_eq!(back[field], acme[field], "{field}");
+        assert_eq!(restored[field], acme[field], "{field}");
     }
-    assert_eq!(anew.does("rate-card show list"), CARD);
-    assert_eq!(anew.sees("quota list")["limits"], limits);
-    assert_eq!(anew.sees("budget list")["thresholds"], json!([50, 100]));
-    assert_eq!(anew.sees("billing status")["window_ms"], 1000);
+    assert_eq!(new_operator.run_ok("rate-card show list"), CARD);
+    assert_eq!(new_operator.run_json("quota list")["limits"], limits);
+    assert_eq!(new_operator.run_json("budget list")["thresholds"], json!([50, 100]));
+    assert_eq!(new_operator.run_json("billing status")["window_ms"], 1000);
     // A restore leaves existing quotas unchanged.
-    anew.does("quota set --tenant shop --streams 5");
-    assert_eq!(anew.sees(&restore)["terms"]["quotas"], 0);
-    assert_eq!(anew.sees("quota list")["limits"]["streams"], 5);
+    new_operator.run_ok("quota set --tenant shop --streams 5");
+    assert_eq!(new_operator.run_json(&restore)["terms"]["quotas"], 0);
+    assert_eq!(new_operator.run_json("quota list")["limits"]["streams"], 5);
 }
 
 #[test]
@@ -274,13 +274,13 @@ fn a_rate_card_is_checked_without_a_cluster() {
     std::fs::write(user.0.path().join("list.toml"), format!("\u{feff}{}", CARD.replace('\n', "\r\n")))
         .unwrap();
     std::fs::write(user.0.path().join("bad.toml"), CARD.replace("currency = \"EUR\"", "")).unwrap();
-    assert_eq!(user.does("rate-card check list.toml"), "list.toml: valid rate card in EUR\n");
+    assert_eq!(user.run_ok("rate-card check list.toml"), "list.toml: valid rate card in EUR\n");
     let output = user.run("rate-card check bad.toml nowhere.toml list.toml");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
     assert!(
-        said.contains("bad.toml: ") && said.contains("currency") && said.contains("nowhere.toml: "),
-        "{said}"
+        stderr.contains("bad.toml: ") && stderr.contains("currency") && stderr.contains("nowhere.toml: "),
+        "{stderr}"
     );
     assert!(String::from_utf8_lossy(&output.stdout).starts_with("list.toml: "), "each file is looked at");
 }

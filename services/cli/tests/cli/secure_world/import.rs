@@ -5,21 +5,21 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::backup::json;
-use super::groups::{Member, publish, until};
-use super::{User, World};
+use super::groups::{Member, publish, wait_until};
+use super::{User, DevCluster};
 
 #[test]
-fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
+fn imports_topic_and_group_exactly_once_despite_restarts() {
     let user = User(TempDir::new().unwrap());
     let home = user.0.path();
-    let world = World::start(&user, &home.join("data"), " --secure --kafka");
-    let said = |file: &str| std::fs::read_to_string(home.join(file)).unwrap();
+    let dev = DevCluster::start(&user, &home.join("data"), " --secure --kafka");
+    let contents = |file: &str| std::fs::read_to_string(home.join(file)).unwrap();
     let broker =
-        || said("data.log").lines().find_map(|line| Some(line.strip_prefix("Kafka in us: ")?.to_owned()));
-    until("dev says where Kafka's clients go", || broker().is_some());
+        || contents("data.log").lines().find_map(|line| Some(line.strip_prefix("Kafka in us: ")?.to_owned()));
+    wait_until("dev says where Kafka's clients go", || broker().is_some());
     let broker = broker().unwrap();
     let us = "--cluster data/cluster.json --region us";
-    for (file, password) in [("good", said("data/owner.key").trim()), ("bad", "not-this-one")] {
+    for (file, password) in [("good", contents("data/owner.key").trim()), ("bad", "not-this-one")] {
         let text = format!(
             "\u{feff}security.protocol=SASL_SSL\r\nssl.truststore.location=data/pki/ca.crt\r\nsasl.mechanism=PLAIN\r\n\
              sasl.jaas.config=PlainLoginModule required \\\r\n  username=\"ada\" password=\"{password}\";\r\n"
@@ -29,25 +29,25 @@ fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
     let kafka = format!("import kafka --bootstrap-server {broker} {us}");
     let import = format!("{kafka} --command-config good --topic orders --rename orders=copy --json");
     // Reads each partition's events in order, without the fields that an import changes.
-    let events = |stream: &str, more: &str| {
-        let read = user.does(&format!("consume {stream} --until-caught-up --with-metadata {us}{more}"));
+    let events = |stream: &str, extra_args: &str| {
+        let printed_events = user.run_ok(&format!("consume {stream} --until-caught-up --with-metadata {us}{extra_args}"));
         let event =
             |row: Value| ["partition", "key", "value", "timestamp"].map(|field| row[field].to_string());
-        let mut events: Vec<_> = read.lines().map(json).map(event).collect();
+        let mut events: Vec<_> = printed_events.lines().map(json).map(event).collect();
         events.sort_by_key(|event| event[0].clone());
         events
     };
 
-    user.does(&format!("stream create orders --partitions 2 --retention 3d {us}"));
+    user.run_ok(&format!("stream create orders --partitions 2 --retention 3d {us}"));
     publish(&user, 0..50, us);
-    user.does(&format!("stream trim orders --before now --yes {us}"));
-    until("the first events are gone", || events("orders", "").is_empty());
-    user.does(&format!("group create orders billing --from end {us}"));
+    user.run_ok(&format!("stream trim orders --before now --yes {us}"));
+    wait_until("the first events are gone", || events("orders", "").is_empty());
+    user.run_ok(&format!("group create orders billing --from end {us}"));
     publish(&user, 50..100, us);
     assert_eq!(events("orders", " --group billing").len(), 50);
     publish(&user, 100..130, us);
 
-    for (line, code, why) in [
+    for (line, code, expected) in [
         (format!("{kafka} --command-config bad"), 3, "correct the username or password"),
         (kafka.clone(), 4, "whether it requires TLS"),
         (format!("{kafka} --command-config good --topic ordres"), 2, "did you mean orders"),
@@ -56,78 +56,78 @@ fn a_topic_and_its_group_come_over_once_whatever_becomes_of_the_command() {
         (format!("{kafka} --command-config good --topic orders"), 2, "a stream of the destination cluster"),
     ] {
         let output = user.run(&line);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert_eq!(output.status.code(), Some(code), "{line}: {said}");
-        assert!(said.contains(why) && !said.contains("not-this-one"), "{line}: {said}");
+        let contents = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {contents}");
+        assert!(contents.contains(expected) && !contents.contains("not-this-one"), "{line}: {contents}");
     }
-    let plan = json(&user.does(&format!("{import} --dry-run")));
+    let plan = json(&user.run_ok(&format!("{import} --dry-run")));
     assert_eq!(
         (&plan["topics"][0]["offsets"], &plan["groups"][0]),
         (&80.into(), &"billing".into()),
         "{plan}"
     );
-    assert!(!user.does(&format!("stream list {us}")).contains("copy"));
+    assert!(!user.run_ok(&format!("stream list {us}")).contains("copy"));
 
     // A second import takes over from the first. After it is killed, the next one resumes.
     let mut first =
         user.command(&import).stdout(std::fs::File::create(home.join("first")).unwrap()).spawn().unwrap();
-    until("the first has caught up", || said("first").contains("publishers_can_switch"));
+    wait_until("the first has caught up", || contents("first").contains("publishers_can_switch"));
     let second = Member::start(&user, "second", &import);
-    user.does(&format!("stream update orders --partitions 3 {us}"));
+    user.run_ok(&format!("stream update orders --partitions 3 {us}"));
     publish(&user, 130..200, us);
-    until("the first ends", || first.try_wait().unwrap().is_some());
+    wait_until("the first ends", || first.try_wait().unwrap().is_some());
     assert!(String::from_utf8(first.wait_with_output().unwrap().stderr).unwrap().contains("taken over"));
-    until("the second has all", || said("second").contains("\"copied\":150"));
+    wait_until("the second has all", || contents("second").contains("\"copied\":150"));
     drop(second);
     publish(&user, 200..220, us);
-    let last = |printed: String| json(printed.lines().last().unwrap());
-    let end = last(user.does(&format!("{import} --until-caught-up --global-groups bill.*")));
-    assert_eq!(json(&user.does(&format!("group describe copy billing --json {us}")))["scope"], "global");
-    assert_eq!((&end["copied"], &end["groups"][0]["state"]), (&170.into(), &"ready".into()), "{end}");
+    let last_json = |printed: String| json(printed.lines().last().unwrap());
+    let final_status = last_json(user.run_ok(&format!("{import} --until-caught-up --global-groups bill.*")));
+    assert_eq!(json(&user.run_ok(&format!("group describe copy billing --json {us}")))["scope"], "global");
+    assert_eq!((&final_status["copied"], &final_status["groups"][0]["state"]), (&170.into(), &"ready".into()), "{final_status}");
     let copied = events("copy", "");
     assert!(copied.iter().flatten().all(|field| field != "null"), "{:?}", copied[0]);
     assert_eq!(copied, events("orders", ""));
 
     // The group resumes at the same events, and a later import does not rewind it.
-    let read_on = events("copy", " --group billing");
-    assert_eq!(last(user.does(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
+    let resumed = events("copy", " --group billing");
+    assert_eq!(last_json(user.run_ok(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
     assert!(events("copy", " --group billing").is_empty());
-    assert_eq!((read_on.len(), read_on), (120, events("orders", " --group billing")));
+    assert_eq!((resumed.len(), resumed), (120, events("orders", " --group billing")));
 
     // An import does not advance the group after a local reset either.
-    user.does(&format!("group reset copy billing --to start {us}"));
-    assert_eq!(last(user.does(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
+    user.run_ok(&format!("group reset copy billing --to start {us}"));
+    assert_eq!(last_json(user.run_ok(&format!("{import} --until-caught-up")))["groups"][0]["state"], "moved");
     assert_eq!(events("copy", " --group billing").len(), 170);
 
     // Events from other publishers are not mistaken for imported ones after the stream is trimmed.
-    user.does(&format!("publish copy --file events.ndjson --key-field key {us}"));
-    user.does(&format!("stream trim copy --before now --yes {us}"));
-    until("the copies are gone", || events("copy", "").is_empty());
+    user.run_ok(&format!("publish copy --file events.ndjson --key-field key {us}"));
+    user.run_ok(&format!("stream trim copy --before now --yes {us}"));
+    wait_until("the copies are gone", || events("copy", "").is_empty());
     publish(&user, 220..225, us);
-    assert_eq!(last(user.does(&format!("{import} --until-caught-up")))["copied"], 175);
+    assert_eq!(last_json(user.run_ok(&format!("{import} --until-caught-up")))["copied"], 175);
     assert_eq!(events("copy", "").len(), 5);
 
-    let again =
+    let repeated =
         user.run(&format!("{kafka} --command-config good --topic orders --rename orders=other --dry-run"));
-    assert!(String::from_utf8(again.stderr).unwrap().contains("was already imported into stream copy"));
+    assert!(String::from_utf8(repeated.stderr).unwrap().contains("was already imported into stream copy"));
 
     // An idle import still ends when its stream is deleted.
     let mut idle =
         user.command(&import).stdout(std::fs::File::create(home.join("idle")).unwrap()).spawn().unwrap();
-    until("it has caught up", || said("idle").contains("publishers_can_switch"));
-    user.does(&format!("stream delete copy --yes {us}"));
-    until("it ends", || idle.try_wait().unwrap().is_some());
+    wait_until("it has caught up", || contents("idle").contains("publishers_can_switch"));
+    user.run_ok(&format!("stream delete copy --yes {us}"));
+    wait_until("it ends", || idle.try_wait().unwrap().is_some());
     assert!(String::from_utf8(idle.wait_with_output().unwrap().stderr).unwrap().contains("was deleted"));
 
     // Deleted events are reported even if the partition was empty at the previous import.
-    user.does(&format!("stream create late {us}"));
+    user.run_ok(&format!("stream create late {us}"));
     let late = format!("{kafka} --command-config good --topic late --rename late=later --until-caught-up");
-    user.does(&late);
-    user.does(&format!("publish late --file events.ndjson --key-field key {us}"));
-    user.does(&format!("stream trim late --before now --yes {us}"));
-    until("the events are gone", || events("late", "").is_empty());
+    user.run_ok(&late);
+    user.run_ok(&format!("publish late --file events.ndjson --key-field key {us}"));
+    user.run_ok(&format!("stream trim late --before now --yes {us}"));
+    wait_until("the events are gone", || events("late", "").is_empty());
     let dropped = user.run(&late);
     assert_eq!(dropped.status.code(), Some(3));
     assert!(String::from_utf8(dropped.stderr).unwrap().contains("Kafka deleted offsets"));
-    world.end();
+    dev.stop();
 }

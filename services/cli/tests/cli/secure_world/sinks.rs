@@ -12,18 +12,18 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::backup::{json, publish};
-use super::{World, clock};
+use super::{DevCluster, clock};
 
 const CARD: &str = "currency = 'EUR'\n[[period]]\nfrom = 2020-01-01\n[[period.price]]\nmeter = 'ingress'\nunit = 'B'\nprice = 0.01\n";
 
 #[derive(Default)]
-struct Hook {
+struct WebhookState {
     is_down: bool,
     events: BTreeMap<String, Value>,
-    doubles: usize,
+    duplicates: usize,
 }
 
-fn answer(mut stream: &TcpStream, hook: &Mutex<Hook>) {
+fn handle_request(mut stream: &TcpStream, hook: &Mutex<WebhookState>) {
     let mut reader = BufReader::new(stream);
     let head: Vec<String> =
         reader.by_ref().lines().map(Result::unwrap).take_while(|line| !line.is_empty()).collect();
@@ -33,8 +33,8 @@ fn answer(mut stream: &TcpStream, hook: &Mutex<Hook>) {
     let mut hook = hook.lock();
     if !hook.is_down {
         for event in serde_json::from_slice::<Vec<Value>>(&body).unwrap() {
-            let before = hook.events.insert(event["id"].as_str().unwrap().to_owned(), event);
-            hook.doubles += usize::from(before.is_some());
+            let previous = hook.events.insert(event["id"].as_str().unwrap().to_owned(), event);
+            hook.duplicates += usize::from(previous.is_some());
         }
     }
     let status = if hook.is_down { "503 Service Unavailable" } else { "200 OK" };
@@ -42,24 +42,24 @@ fn answer(mut stream: &TcpStream, hook: &Mutex<Hook>) {
 }
 
 #[test]
-fn a_webhook_gets_what_was_used_and_billed() {
+fn webhook_receives_usage_and_invoice() {
     let user = clock::mid_month_user();
-    let world = World::start(&user, &user.0.path().join("data"), " --secure");
-    let at = |line: &str| format!("{line} --cluster data/cluster.json");
-    let does = |line: &str| user.does(&at(line));
-    let hook = Arc::new(Mutex::new(Hook::default()));
+    let dev = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
+    let with_cluster = |line: &str| format!("{line} --cluster data/cluster.json");
+    let run_ok = |line: &str| user.run_ok(&with_cluster(line));
+    let hook = Arc::new(Mutex::new(WebhookState::default()));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let sinks = format!(
         "[[sink]]\nname = 'erp'\nkind = 'webhook'\nurl = 'http://{}'\nsecret_file = 'erp.secret'\nbatch = 100\n",
         listener.local_addr().unwrap()
     );
-    let serving = hook.clone();
-    std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| answer(&stream, &serving)));
+    let server_state = hook.clone();
+    std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| handle_request(&stream, &server_state)));
     let secret = format!("whsec_{}", "a".repeat(32));
     for (name, text) in [("sinks.toml", sinks.as_str()), ("erp.secret", &secret), ("list.toml", CARD)] {
         meridian_files::replace(&user.0.path().join(name), text.as_bytes(), Readers::Owner).unwrap();
     }
-    assert!(user.is_refused(&at("sink check --config sinks.toml")).contains("meridian billing start"));
+    assert!(user.run_err(&with_cluster("sink check --config sinks.toml")).contains("meridian billing start"));
 
     for line in [
         "billing start --window 1s",
@@ -70,29 +70,29 @@ fn a_webhook_gets_what_was_used_and_billed() {
         "service-account create sinks",
         "api-key create service:sinks --file sinks.key",
     ] {
-        does(line);
+        run_ok(line);
     }
     let grant = "grant create service:sinks auditor system/usage";
-    let refused = user.is_refused(&at("sink run --once --config sinks.toml --api-key-file sinks.key"));
-    assert!(refused.contains(grant), "{refused}");
-    does(grant);
+    let error = user.run_err(&with_cluster("sink run --once --config sinks.toml --api-key-file sinks.key"));
+    assert!(error.contains(grant), "{error}");
+    run_ok(grant);
     for region in ["us", "eu"] {
-        publish(&user, "orders", 0..100, &at(&format!("--tenant shop --region {region}")));
+        publish(&user, "orders", 0..100, &with_cluster(&format!("--tenant shop --region {region}")));
     }
     let now = clock::now_ms();
-    let give_up = Instant::now() + Duration::from_secs(120);
+    let deadline = Instant::now() + Duration::from_secs(120);
     let usage = loop {
-        let usage = json(&does("usage --by tenant --json"));
+        let usage = json(&run_ok("usage --by tenant --json"));
         if usage["sealed_through_ms"].as_u64() > Some(now + 2000) {
             break usage;
         }
-        assert!(Instant::now() < give_up, "{usage}");
+        assert!(Instant::now() < deadline, "{usage}");
         std::thread::sleep(Duration::from_millis(200));
     };
-    does("invoice seal acme --month this --early --yes");
+    run_ok("invoice seal acme --month this --early --yes");
 
-    let sink = |line: &str| at(&format!("sink {line} --config sinks.toml --api-key-file sinks.key"));
-    assert!(user.does(&sink("check")).contains("accepted a signed event"));
+    let sink = |line: &str| with_cluster(&format!("sink {line} --config sinks.toml --api-key-file sinks.key"));
+    assert!(user.run_ok(&sink("check")).contains("accepted a signed event"));
     hook.lock().is_down = true;
     let failed = user.run(&sink("run --once --timeout 3s"));
     assert_eq!(failed.status.code(), Some(4), "{}", String::from_utf8_lossy(&failed.stderr));
@@ -104,17 +104,17 @@ fn a_webhook_gets_what_was_used_and_billed() {
     hook.lock().is_down = false;
     // The invoice reaches the usage stream shortly after it is sealed.
     while !hook.lock().events.values().any(|event| event["data"]["number"] == "INV-000001") {
-        assert!(Instant::now() < give_up + Duration::from_secs(60), "no invoice comes");
-        user.does(&sink("run --once"));
+        assert!(Instant::now() < deadline + Duration::from_secs(60), "no invoice comes");
+        user.run_ok(&sink("run --once"));
     }
-    user.does(&sink("run --once"));
-    let status = json(&user.does(&sink("status --json")));
+    user.run_ok(&sink("run --once"));
+    let status = json(&user.run_ok(&sink("status --json")));
 
     let hook = hook.lock();
     let ingress = hook.events.values().map(|event| &event["data"]).filter(|data| data["meter"] == "ingress");
     let sum: i64 = ingress.map(|data| data["quantity"].as_str().unwrap().parse::<i64>().unwrap()).sum();
     let shop = usage["rows"].as_array().unwrap().iter().find(|row| row["tenant"] == "shop").unwrap();
     assert!(sum > 0 && shop["ingress"].as_str() == Some(&sum.to_string()), "{sum}: {usage}");
-    assert_eq!((hook.doubles, &status["sinks"][0]["sent"]), (0, &Value::from(hook.events.len() - 1)));
-    world.end();
+    assert_eq!((hook.duplicates, &status["sinks"][0]["sent"]), (0, &Value::from(hook.events.len() - 1)));
+    dev.stop();
 }

@@ -4,51 +4,51 @@
 use std::io::{self, Read, Write};
 use std::process::Command;
 
-use crate::common::raw;
+use crate::common::raw_batch;
 use meridian_batch::{BatchError, Codec, Limits, validate};
 
 /// Set in the child process that runs the test alone.
-const CHILD: &str = "MERIDIAN_TEST_ISOLATED";
+const CHILD_ENV: &str = "MERIDIAN_TEST_ISOLATED";
 const GIB: u64 = 1 << 30;
 const LIMITS: Limits = Limits::DEFAULT;
 /// Allows for the records, the decoder's window, and the overhead of growing and reading them.
-const ALLOWED: u64 = 40 << 20;
+const MAX_MEMORY_GROWTH: u64 = 40 << 20;
 
-fn status(field: &str) -> u64 {
+fn proc_status_bytes(field: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with(field)).unwrap();
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() * 1024
 }
 
 /// Returns the process's peak memory use during `work` above its current use, in bytes.
-fn peak_of(work: impl FnOnce()) -> u64 {
+fn peak_memory_growth(work: impl FnOnce()) -> u64 {
     // Reset the peak to the current usage (proc(5), clear_refs), or an earlier peak would hide this one.
     std::fs::write("/proc/self/clear_refs", "5").unwrap();
-    let before = status("VmRSS:");
+    let before = proc_status_bytes("VmRSS:");
     work();
-    status("VmHWM:").saturating_sub(before)
+    proc_status_bytes("VmHWM:").saturating_sub(before)
 }
 
-fn zeros(to: &mut impl Write, bytes: u64) {
-    io::copy(&mut io::repeat(0).take(bytes), to).unwrap();
+fn write_zeros(out: &mut impl Write, bytes: u64) {
+    io::copy(&mut io::repeat(0).take(bytes), out).unwrap();
 }
 
 fn gzip() -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    zeros(&mut encoder, GIB);
+    write_zeros(&mut encoder, GIB);
     encoder.finish().unwrap()
 }
 
 fn lz4(block: lz4_flex::frame::BlockSize) -> Vec<u8> {
     let frame = lz4_flex::frame::FrameInfo::new().block_size(block);
     let mut encoder = lz4_flex::frame::FrameEncoder::with_frame_info(frame, Vec::new());
-    zeros(&mut encoder, GIB);
+    write_zeros(&mut encoder, GIB);
     encoder.finish().unwrap()
 }
 
 fn zstd() -> Vec<u8> {
     let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), 1).unwrap();
-    zeros(&mut encoder, GIB);
+    write_zeros(&mut encoder, GIB);
     encoder.finish().unwrap()
 }
 
@@ -63,10 +63,10 @@ fn snappy() -> Vec<u8> {
 fn bombs_and_lying_lengths_take_no_memory() {
     use lz4_flex::frame::BlockSize;
     // Memory is measured for the whole process, so the test runs in its own.
-    if std::env::var_os(CHILD).is_none() {
+    if std::env::var_os(CHILD_ENV).is_none() {
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "bombs::bombs_and_lying_lengths_take_no_memory"])
-            .env(CHILD, "1")
+            .env(CHILD_ENV, "1")
             .output()
             .unwrap();
         let report = String::from_utf8_lossy(&output.stdout);
@@ -81,7 +81,7 @@ fn bombs_and_lying_lengths_take_no_memory() {
         (Codec::Lz4, lz4(BlockSize::Max64KB)),
         (Codec::Zstd, zstd()),
     ];
-    let lies: [(Codec, &[u8]); 7] = [
+    let forged_streams: [(Codec, &[u8]); 7] = [
         // An empty stored block, which Kafka treats as the end mark.
         (Codec::Lz4, b"\x04\x22\x4d\x18\x60\x40\x82\0\0\0\x80\0\0\0\0"),
         // Raw snappy that declares 4 GiB − 1, first in six bytes and then with trailing data.
@@ -97,19 +97,19 @@ fn bombs_and_lying_lengths_take_no_memory() {
         (Codec::Zstd, b"\x28\xb5\x2f\xfd\x00\xa8\x01\x00\x00"),
         (Codec::Zstd, b"\x28\xb5\x2f\xfd\xe0\0\0\0\0\0\x02\0\0\x01\x00\x00"),
     ];
-    let grown = peak_of(|| {
+    let growth = peak_memory_growth(|| {
         for (codec, bomb) in &bombs {
             assert!(bomb.len() + 61 < LIMITS.batch_bytes, "{codec}: {} bytes", bomb.len());
-            let batch = raw(i16::from(codec.id()), 1, bomb);
+            let batch = raw_batch(i16::from(codec.id()), 1, bomb);
             let capped = BatchError::Uncompressed { limit: LIMITS.uncompressed_bytes };
             assert_eq!(validate(&batch, &LIMITS), Err(capped), "{codec}");
         }
     });
-    assert!(grown < ALLOWED, "the bombs took {grown} bytes");
+    assert!(growth < MAX_MEMORY_GROWTH, "the bombs took {growth} bytes");
 
-    let grown = peak_of(|| {
-        for (codec, lie) in lies {
-            let error = validate(&raw(i16::from(codec.id()), 1, lie), &LIMITS).unwrap_err();
+    let growth = peak_memory_growth(|| {
+        for (codec, forged) in forged_streams {
+            let error = validate(&raw_batch(i16::from(codec.id()), 1, forged), &LIMITS).unwrap_err();
             assert!(
                 matches!(error, BatchError::Decompress { .. } | BatchError::Uncompressed { .. }),
                 "{codec}: {error:?}"
@@ -118,12 +118,12 @@ fn bombs_and_lying_lengths_take_no_memory() {
         // Maximal counts, sizes and lengths cause no allocation either.
         for records in [&[0xfe, 0xff, 0xff, 0xff, 0x0f][..], &[12, 0, 0, 0, 1, 0xfe, 0xff, 0xff, 0xff, 0x0f]]
         {
-            assert!(validate(&raw(0, LIMITS.events as i32, records), &LIMITS).is_err());
+            assert!(validate(&raw_batch(0, LIMITS.events as i32, records), &LIMITS).is_err());
         }
     });
-    assert!(grown < 1 << 20, "the lies took {grown} bytes");
+    assert!(growth < 1 << 20, "the lies took {growth} bytes");
 
     // Verify that the measurement detects a real allocation.
-    let grown = peak_of(|| assert!(vec![1u8; 64 << 20].iter().all(|byte| *byte == 1)));
-    assert!(grown > ALLOWED, "64 MiB were held, {grown} bytes were seen");
+    let growth = peak_memory_growth(|| assert!(vec![1u8; 64 << 20].iter().all(|byte| *byte == 1)));
+    assert!(growth > MAX_MEMORY_GROWTH, "64 MiB were held, {growth} bytes were seen");
 }

@@ -1,6 +1,6 @@
 //! Tests that batches with a valid CRC and one defect each are rejected with the matching error.
 
-use crate::common::{TINY, raw, sample, seal};
+use crate::common::{MINIMAL_RECORD, raw_batch, sample_batch, seal};
 use bytes::{BufMut, Bytes};
 use meridian_batch::layout::{
     ATTRIBUTES, BASE_OFFSET, BASE_SEQUENCE, BASE_TIMESTAMP, LAST_OFFSET_DELTA, MAX_TIMESTAMP, PRODUCER_EPOCH,
@@ -9,7 +9,7 @@ use meridian_batch::layout::{
 use meridian_batch::{BatchError, Codec, Limits, RecordFault, decode, validate};
 
 /// Asserts that `validate` and `decode` reject `batch` with the same error, and returns it.
-fn verdict(batch: &[u8]) -> BatchError {
+fn rejection(batch: &[u8]) -> BatchError {
     let error = validate(batch, &Limits::DEFAULT).expect_err("a lie");
     let decoded = decode(Bytes::copy_from_slice(batch), &Limits::DEFAULT).expect_err("a lie");
     assert_eq!(decoded, error);
@@ -18,30 +18,30 @@ fn verdict(batch: &[u8]) -> BatchError {
 }
 
 /// Returns the error for a one-event batch with `field` written at `offset`.
-fn with(at: usize, field: &[u8]) -> BatchError {
-    let mut batch = raw(0, 1, &TINY);
-    batch[at..at + field.len()].copy_from_slice(field);
+fn error_with_field(offset: usize, field: &[u8]) -> BatchError {
+    let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
+    batch[offset..offset + field.len()].copy_from_slice(field);
     seal(&mut batch);
-    verdict(&batch)
+    rejection(&batch)
 }
 
 /// Returns the fault reported for a batch that contains only `record`.
-fn fault(record: &[u8]) -> RecordFault {
-    match verdict(&raw(0, 1, record)) {
+fn record_fault(record: &[u8]) -> RecordFault {
+    match rejection(&raw_batch(0, 1, record)) {
         BatchError::Record { index: 0, fault } => fault,
         other => panic!("{other:?}"),
     }
 }
 
 /// Prefixes a record body with its length.
-fn framed(body: &[u8]) -> Vec<u8> {
+fn length_prefixed(body: &[u8]) -> Vec<u8> {
     assert!(body.len() < 64);
     [&[body.len() as u8 * 2], body].concat()
 }
 
 #[test]
-fn attributes() {
-    let attributes = |bits: i16| verdict(&raw(bits, 1, &TINY));
+fn rejects_invalid_attributes() {
+    let attributes = |bits: i16| rejection(&raw_batch(bits, 1, &MINIMAL_RECORD));
     for id in 5..=7 {
         assert_eq!(attributes(id), BatchError::UnknownCodec(id as u8));
     }
@@ -55,59 +55,59 @@ fn attributes() {
 }
 
 #[test]
-fn other_magics() {
+fn rejects_other_magic_bytes() {
     for magic in [0u8, 1, 3, 255] {
-        let mut batch = raw(0, 1, &TINY);
+        let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
         batch[16] = magic;
-        assert_eq!(verdict(&batch), BatchError::Magic(magic as i8));
+        assert_eq!(rejection(&batch), BatchError::Magic(magic as i8));
     }
 }
 
 #[test]
-fn counts() {
+fn rejects_wrong_counts() {
     for count in [0, -1, i32::MIN] {
-        assert_eq!(verdict(&raw(0, count, &TINY)), BatchError::Empty(count));
+        assert_eq!(rejection(&raw_batch(0, count, &MINIMAL_RECORD)), BatchError::Empty(count));
     }
     let limit = Limits::DEFAULT.events;
     for count in [limit as i32 + 1, i32::MAX] {
         assert_eq!(
-            verdict(&raw(0, count, &TINY)),
+            rejection(&raw_batch(0, count, &MINIMAL_RECORD)),
             BatchError::TooManyEvents { events: count as usize, limit }
         );
     }
     // Declare one event too many, a million too many, and one too few.
     let short = |index| BatchError::Record { index, fault: RecordFault::CutShort("length") };
-    assert_eq!(verdict(&raw(0, 2, &TINY)), short(1));
-    assert_eq!(verdict(&raw(0, limit as i32, &TINY)), short(1));
+    assert_eq!(rejection(&raw_batch(0, 2, &MINIMAL_RECORD)), short(1));
+    assert_eq!(rejection(&raw_batch(0, limit as i32, &MINIMAL_RECORD)), short(1));
     let second = [12, 0, 0, 2, 1, 1, 0];
     assert_eq!(
-        verdict(&raw(0, 1, &[TINY, second].concat())),
+        rejection(&raw_batch(0, 1, &[MINIMAL_RECORD, second].concat())),
         BatchError::RecordsTail { bytes: 7, events: 1 }
     );
-    assert!(validate(&raw(0, 2, &[TINY, second].concat()), &Limits::DEFAULT).is_ok());
+    assert!(validate(&raw_batch(0, 2, &[MINIMAL_RECORD, second].concat()), &Limits::DEFAULT).is_ok());
     // Header fields that contradict each other.
     assert_eq!(
-        with(LAST_OFFSET_DELTA, &1i32.to_be_bytes()),
+        error_with_field(LAST_OFFSET_DELTA, &1i32.to_be_bytes()),
         BatchError::LastOffsetDelta { delta: 1, events: 1 }
     );
-    assert_eq!(with(RECORDS_COUNT, &2i32.to_be_bytes()), BatchError::LastOffsetDelta { delta: 0, events: 2 });
+    assert_eq!(error_with_field(RECORDS_COUNT, &2i32.to_be_bytes()), BatchError::LastOffsetDelta { delta: 0, events: 2 });
 }
 
 #[test]
-fn offsets() {
+fn rejects_invalid_offsets() {
     for base in [-1, i64::MIN, i64::MAX] {
-        assert_eq!(with(BASE_OFFSET, &base.to_be_bytes()), BatchError::BaseOffset(base));
+        assert_eq!(error_with_field(BASE_OFFSET, &base.to_be_bytes()), BatchError::BaseOffset(base));
     }
-    assert_eq!(fault(&framed(&[0, 0, 2, 1, 1, 0])), RecordFault::OffsetDelta(1));
-    assert_eq!(fault(&framed(&[0, 0, 1, 1, 1, 0])), RecordFault::OffsetDelta(-1));
-    let twice = raw(0, 2, &[TINY, TINY].concat());
-    assert_eq!(verdict(&twice), BatchError::Record { index: 1, fault: RecordFault::OffsetDelta(0) });
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 2, 1, 1, 0])), RecordFault::OffsetDelta(1));
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 1, 1, 1, 0])), RecordFault::OffsetDelta(-1));
+    let twice = raw_batch(0, 2, &[MINIMAL_RECORD, MINIMAL_RECORD].concat());
+    assert_eq!(rejection(&twice), BatchError::Record { index: 1, fault: RecordFault::OffsetDelta(0) });
 }
 
 #[test]
-fn producers() {
+fn validates_producer_fields() {
     let fields = |id: i64, epoch: i16, sequence: i32| {
-        let mut batch = raw(0, 1, &TINY);
+        let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
         batch[PRODUCER_ID..PRODUCER_ID + 8].copy_from_slice(&id.to_be_bytes());
         batch[PRODUCER_EPOCH..PRODUCER_EPOCH + 2].copy_from_slice(&epoch.to_be_bytes());
         batch[BASE_SEQUENCE..BASE_SEQUENCE + 4].copy_from_slice(&sequence.to_be_bytes());
@@ -116,91 +116,91 @@ fn producers() {
     };
     for (id, epoch, sequence) in [(5, -1, -1), (5, 0, -1), (5, -1, 0), (-2, -2, -2), (-2, -1, -1), (-2, 0, 0)]
     {
-        assert_eq!(verdict(&fields(id, epoch, sequence)), BatchError::Producer { id, epoch, sequence });
+        assert_eq!(rejection(&fields(id, epoch, sequence)), BatchError::Producer { id, epoch, sequence });
     }
     // kafkajs writes epoch 0 where there is no producer; franz-go and sarama write sequences.
     for (epoch, sequence) in [(-1, -1), (-1, 0), (-1, 7), (0, 0), (0, -1)] {
-        let loose = validate(&fields(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
-        assert_eq!(loose.producer, None);
+        let info = validate(&fields(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
+        assert_eq!(info.producer, None);
     }
     let good = validate(&fields(i64::MAX, i16::MAX, i32::MAX), &Limits::DEFAULT).unwrap().producer.unwrap();
     assert_eq!((good.id.0, good.epoch.0, good.sequence.get()), (i64::MAX, i16::MAX, i32::MAX));
 }
 
 #[test]
-fn timestamps() {
+fn rejects_invalid_timestamps() {
     for base in [-1, 1 << 48, i64::MAX, i64::MIN] {
-        assert_eq!(with(BASE_TIMESTAMP, &base.to_be_bytes()), BatchError::BaseTimestamp(base));
+        assert_eq!(error_with_field(BASE_TIMESTAMP, &base.to_be_bytes()), BatchError::BaseTimestamp(base));
     }
     for max in [1, -1, i64::MAX] {
         assert_eq!(
-            with(MAX_TIMESTAMP, &max.to_be_bytes()),
+            error_with_field(MAX_TIMESTAMP, &max.to_be_bytes()),
             BatchError::MaxTimestamp { stored: max, computed: 0 }
         );
     }
-    assert_eq!(fault(&framed(&[0, 1, 0, 1, 1, 0])), RecordFault::Timestamp(-1));
+    assert_eq!(record_fault(&length_prefixed(&[0, 1, 0, 1, 1, 0])), RecordFault::Timestamp(-1));
     let mut huge = vec![0, 0xfe];
     huge.extend([0xff; 8]);
     huge.extend([1, 0, 1, 1, 0]);
-    assert_eq!(fault(&framed(&huge)), RecordFault::Timestamp(i128::from(i64::MAX)));
+    assert_eq!(record_fault(&length_prefixed(&huge)), RecordFault::Timestamp(i128::from(i64::MAX)));
 }
 
 #[test]
-fn lengths() {
+fn rejects_invalid_lengths() {
     use RecordFault::{Beyond, CutShort, Negative, Tail, Varint};
-    assert_eq!(fault(&[]), CutShort("length"));
-    assert_eq!(fault(&[1]), Negative { field: "length", length: -1 });
-    assert_eq!(fault(&[0]), CutShort("attributes"));
-    assert_eq!(fault(&[14, 0, 0, 0, 1, 1, 0]), Beyond { field: "length", length: 7, left: 6 });
+    assert_eq!(record_fault(&[]), CutShort("length"));
+    assert_eq!(record_fault(&[1]), Negative { field: "length", length: -1 });
+    assert_eq!(record_fault(&[0]), CutShort("attributes"));
+    assert_eq!(record_fault(&[14, 0, 0, 0, 1, 1, 0]), Beyond { field: "length", length: 7, left: 6 });
     assert_eq!(
-        fault(&[0xfe, 0xff, 0xff, 0xff, 0x0f]),
+        record_fault(&[0xfe, 0xff, 0xff, 0xff, 0x0f]),
         Beyond { field: "length", length: i32::MAX as usize, left: 0 }
     );
-    assert_eq!(fault(&[0xff, 0xff, 0xff, 0xff, 0x0f]), Negative { field: "length", length: i32::MIN });
-    assert_eq!(fault(&[0xff, 0xff, 0xff, 0xff, 0x1f]), Varint("length"));
-    assert_eq!(fault(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x01]), Varint("length"));
+    assert_eq!(record_fault(&[0xff, 0xff, 0xff, 0xff, 0x0f]), Negative { field: "length", length: i32::MIN });
+    assert_eq!(record_fault(&[0xff, 0xff, 0xff, 0xff, 0x1f]), Varint("length"));
+    assert_eq!(record_fault(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x01]), Varint("length"));
     // A length that ends before the last field, and one that leaves something after it.
-    assert_eq!(fault(&framed(&[0, 0, 0, 1, 1])), CutShort("count of headers"));
-    assert_eq!(fault(&framed(&[0, 0, 0, 1, 1, 0, 9])), Tail(1));
-    assert_eq!(fault(&framed(&[1, 0, 0, 1, 1, 0])), RecordFault::Attributes(1));
-    assert_eq!(fault(&framed(&[0, 0, 0, 3, 1, 0])), Negative { field: "key length", length: -2 });
-    assert_eq!(fault(&framed(&[0, 0, 0, 1, 5, 0])), Negative { field: "value length", length: -3 });
-    assert_eq!(fault(&framed(&[0, 0, 0, 8, 1, 0])), Beyond { field: "key length", length: 4, left: 2 });
-    assert_eq!(fault(&framed(&[0, 0, 0, 1, 1, 1])), Negative { field: "count of headers", length: -1 });
-    assert_eq!(fault(&framed(&[0, 0, 0, 1, 1, 4])), CutShort("length of a header's key"));
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1])), CutShort("count of headers"));
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 0, 9])), Tail(1));
+    assert_eq!(record_fault(&length_prefixed(&[1, 0, 0, 1, 1, 0])), RecordFault::Attributes(1));
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 3, 1, 0])), Negative { field: "key length", length: -2 });
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 5, 0])), Negative { field: "value length", length: -3 });
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 8, 1, 0])), Beyond { field: "key length", length: 4, left: 2 });
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 1])), Negative { field: "count of headers", length: -1 });
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 4])), CutShort("length of a header's key"));
     assert_eq!(
-        fault(&framed(&[0, 0, 0, 1, 1, 2, 1, 1])),
+        record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 1, 1])),
         Negative { field: "length of a header's key", length: -1 }
     );
     assert_eq!(
-        fault(&framed(&[0, 0, 0, 1, 1, 2, 2, b'h', 3])),
+        record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, b'h', 3])),
         Negative { field: "length of a header's value", length: -2 }
     );
-    assert_eq!(fault(&framed(&[0, 0, 0, 1, 1, 2, 2, 0xff, 1])), RecordFault::HeaderKey);
-    let mut endless = vec![0];
-    endless.extend([0xff; 12]);
-    assert_eq!(fault(&framed(&endless)), Varint("timestamp delta"));
+    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 2, 0xff, 1])), RecordFault::HeaderKey);
+    let mut unterminated = vec![0];
+    unterminated.extend([0xff; 12]);
+    assert_eq!(record_fault(&length_prefixed(&unterminated)), Varint("timestamp delta"));
 }
 
 #[test]
-fn too_many_headers() {
+fn rejects_too_many_headers() {
     let headers = i32::MAX as usize;
-    let record = framed(&[0, 0, 0, 1, 1, 0xfe, 0xff, 0xff, 0xff, 0x0f]);
+    let record = length_prefixed(&[0, 0, 0, 1, 1, 0xfe, 0xff, 0xff, 0xff, 0x0f]);
     assert_eq!(
-        verdict(&raw(0, 1, &record)),
+        rejection(&raw_batch(0, 1, &record)),
         BatchError::TooManyHeaders { index: 0, headers, limit: Limits::DEFAULT.event_headers }
     );
 }
 
 #[test]
-fn too_large() {
-    let batch = sample(Codec::None);
+fn enforces_size_limits() {
+    let batch = sample_batch(Codec::None);
     let bytes = batch.len();
     let tight = Limits { batch_bytes: bytes - 1, ..Limits::DEFAULT };
     assert_eq!(validate(&batch, &tight), Err(BatchError::TooLarge { bytes, limit: bytes - 1 }));
     let event = Limits { event_bytes: 100, ..Limits::DEFAULT };
     for codec in Codec::ALL {
-        let batch = sample(codec);
+        let batch = sample_batch(codec);
         assert!(matches!(
             validate(&batch, &event),
             Err(BatchError::EventTooLarge { index: 0, bytes: 258, limit: 100 })
@@ -214,24 +214,24 @@ fn too_large() {
 }
 
 #[test]
-fn streams_that_are_not_what_they_claim() {
+fn rejects_invalid_compressed_streams() {
     for codec in Codec::ALL.into_iter().filter(|codec| *codec != Codec::None) {
         let id = i16::from(codec.id());
-        for nonsense in [&b""[..], b"\0", b"nonsense, and not a stream of any codec", &[0xff; 64]] {
-            let error = verdict(&raw(id, 1, nonsense));
+        for garbage in [&b""[..], b"\0", b"nonsense, and not a stream of any codec", &[0xff; 64]] {
+            let error = rejection(&raw_batch(id, 1, garbage));
             assert!(
                 matches!(error, BatchError::Decompress { .. } | BatchError::Record { .. }),
                 "{codec}: {error:?}"
             );
         }
         // A complete stream followed by a second stream, or by one byte.
-        let stream = sample(codec)[61..].to_vec();
+        let stream = sample_batch(codec)[61..].to_vec();
         for tail in [&stream[..], &[0]] {
             let longer = [&stream[..], tail].concat();
-            let mut batch = sample(codec)[..61].to_vec();
+            let mut batch = sample_batch(codec)[..61].to_vec();
             batch.put_slice(&longer);
             seal(&mut batch);
-            let error = verdict(&batch);
+            let error = rejection(&batch);
             assert!(
                 matches!(error, BatchError::CompressedTail { .. } | BatchError::Decompress { .. }),
                 "{codec}: {error:?}"
@@ -241,9 +241,9 @@ fn streams_that_are_not_what_they_claim() {
 }
 
 #[test]
-fn bare_snappy_is_read_too() {
-    let framed = sample(Codec::Snappy);
-    let records = &sample(Codec::None)[61..];
+fn accepts_unframed_snappy() {
+    let framed = sample_batch(Codec::Snappy);
+    let records = &sample_batch(Codec::None)[61..];
     let mut bare = framed[..61].to_vec();
     // Encode one literal: the total length, tag 61 (a two-byte length follows), the length minus one, and the bytes.
     bare.put_slice(&[records.len() as u8 | 0x80, (records.len() >> 7) as u8]);
@@ -256,26 +256,26 @@ fn bare_snappy_is_read_too() {
 }
 
 #[test]
-fn lz4_frames_that_kafka_does_not_read() {
-    let good = sample(Codec::Lz4);
+fn rejects_lz4_frames_that_kafka_cannot_read() {
+    let good = sample_batch(Codec::Lz4);
     assert_eq!(good[61 + 4] & 0b0010_0000, 0b0010_0000, "independent blocks");
     let mut linked = good.to_vec();
     linked[61 + 4] &= !0b0010_0000;
     seal(&mut linked);
-    assert!(verdict(&linked).to_string().contains("independent"));
-    let mut endless = good[..good.len() - 4].to_vec();
-    seal(&mut endless);
-    assert!(verdict(&endless).to_string().contains("end mark"));
+    assert!(rejection(&linked).to_string().contains("independent"));
+    let mut unterminated = good[..good.len() - 4].to_vec();
+    seal(&mut unterminated);
+    assert!(rejection(&unterminated).to_string().contains("end mark"));
     let mut legacy = good.to_vec();
     legacy[61..65].copy_from_slice(&0x184C_2102_u32.to_le_bytes());
     seal(&mut legacy);
-    assert!(verdict(&legacy).to_string().contains("missing LZ4 frame header"));
+    assert!(rejection(&legacy).to_string().contains("missing LZ4 frame header"));
 }
 
 #[test]
-fn attributes_say_none_but_records_are_compressed() {
-    let mut batch = sample(Codec::Zstd).to_vec();
+fn rejects_compressed_records_marked_uncompressed() {
+    let mut batch = sample_batch(Codec::Zstd).to_vec();
     batch[ATTRIBUTES + 1] = 0;
     seal(&mut batch);
-    assert!(matches!(verdict(&batch), BatchError::Record { .. }));
+    assert!(matches!(rejection(&batch), BatchError::Record { .. }));
 }

@@ -1,6 +1,6 @@
 //! Tests interoperability with the `kafka-protocol` crate in both directions.
 
-use crate::common::{build, codecs, events, producers, sample, sample_events};
+use crate::common::{build, codecs, events, producers, sample_batch, sample_events};
 use bytes::{Bytes, BytesMut};
 use kafka_protocol::records::{
     Compression, Record as KafkaRecord, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions,
@@ -46,7 +46,7 @@ fn kafka_encode(codec: Codec, records: &[KafkaRecord]) -> Bytes {
 }
 
 /// `kafka-protocol` stores headers in a map, so their keys must be unique.
-fn unrepeated(mut events: Vec<Event>) -> Vec<Event> {
+fn with_unique_header_keys(mut events: Vec<Event>) -> Vec<Event> {
     for event in &mut events {
         for (i, header) in event.headers.iter_mut().enumerate() {
             header.key.push_str(&i.to_string());
@@ -59,8 +59,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn what_it_encodes_we_take(events in events(), codec in codecs(), producer in producers(), base in 0..i64::MAX / 2) {
-        let events = unrepeated(events);
+    fn decodes_kafka_protocol_batches(events in events(), codec in codecs(), producer in producers(), base in 0..i64::MAX / 2) {
+        let events = with_unique_header_keys(events);
         let records: Vec<_> =
             events.iter().enumerate().map(|(i, event)| kafka_record(event, i, base, producer)).collect();
         let batch = kafka_encode(codec, &records);
@@ -70,17 +70,17 @@ proptest! {
         prop_assert_eq!(info.events as usize, events.len());
         prop_assert_eq!(info.producer, producer);
         prop_assert_eq!(Some(info.max_timestamp), events.iter().map(|e| e.timestamp).max());
-        let (offsets, ours): (Vec<_>, Vec<_>) =
+        let (offsets, decoded): (Vec<_>, Vec<_>) =
             decode(batch, &Limits::DEFAULT).unwrap().map(|r| (r.offset.0 as i64, r.event)).unzip();
         prop_assert_eq!(offsets, (base..base + events.len() as i64).collect::<Vec<_>>());
-        prop_assert_eq!(ours, events);
+        prop_assert_eq!(decoded, events);
     }
 
     #[test]
-    fn what_we_encode_it_takes(events in events(), codec in codecs(), producer in producers(), base in 0..u64::MAX / 4) {
-        let events = unrepeated(events);
+    fn kafka_protocol_decodes_our_batches(events in events(), codec in codecs(), producer in producers(), base in 0..u64::MAX / 4) {
+        let events = with_unique_header_keys(events);
         let mut batch = stamped(build(codec, producer, &events), Offset(base), LogEpoch(7));
-        let theirs = RecordBatchDecoder::decode(&mut batch).unwrap();
+        let kafka_batch = RecordBatchDecoder::decode(&mut batch).unwrap();
         let expected: Vec<_> = events
             .iter()
             .enumerate()
@@ -89,20 +89,20 @@ proptest! {
                 ..kafka_record(event, i, base as i64, producer)
             })
             .collect();
-        prop_assert_eq!(theirs.records, expected);
+        prop_assert_eq!(kafka_batch.records, expected);
     }
 }
 
 /// Incompressible records stay uncompressed, so the property tests may miss a codec. This test covers each one.
 #[test]
-fn every_codec_is_met_both_ways() {
+fn every_codec_interoperates_both_ways() {
     for codec in Codec::ALL {
-        let mut batch = sample(codec);
-        let theirs = RecordBatchDecoder::decode(&mut batch).unwrap();
-        assert_eq!(theirs.compression, compression(codec));
-        let again = kafka_encode(codec, &theirs.records);
-        let ours = decode(again, &Limits::DEFAULT).unwrap();
-        assert_eq!(ours.info().codec, codec);
-        assert_eq!(ours.map(|r| r.event).collect::<Vec<_>>(), sample_events());
+        let mut batch = sample_batch(codec);
+        let kafka_batch = RecordBatchDecoder::decode(&mut batch).unwrap();
+        assert_eq!(kafka_batch.compression, compression(codec));
+        let reencoded = kafka_encode(codec, &kafka_batch.records);
+        let decoded = decode(reencoded, &Limits::DEFAULT).unwrap();
+        assert_eq!(decoded.info().codec, codec);
+        assert_eq!(decoded.map(|r| r.event).collect::<Vec<_>>(), sample_events());
     }
 }

@@ -1,6 +1,6 @@
 //! Properties that must hold for every batch.
 
-use crate::common::{TINY, build, codecs, events, producers, raw, sample, sample_events, seal};
+use crate::common::{MINIMAL_RECORD, build, codecs, events, producers, raw_batch, sample_batch, sample_events, seal};
 use bytes::Bytes;
 use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH, CRC, LEADER_EPOCH, MAGIC, MAX_TIMESTAMP};
 use meridian_batch::{
@@ -16,7 +16,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn comes_back_as_it_was(events in events(), codec in codecs(), producer in producers()) {
+    fn round_trips(events in events(), codec in codecs(), producer in producers()) {
         let batch = build(codec, producer, &events);
         let info = validate(&batch, &LIMITS).unwrap();
         prop_assert_eq!(info.events as usize, events.len());
@@ -28,14 +28,14 @@ proptest! {
     }
 
     #[test]
-    fn a_sealed_lie_never_panics(
-        events in events(), codec in codecs(), hits in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
+    fn corrupt_batch_with_valid_crc_never_panics(
+        events in events(), codec in codecs(), mutations in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
         cut in prop::option::of(any::<prop::sample::Index>()),
     ) {
         let mut batch = build(codec, None, &events).to_vec();
-        for (at, byte) in hits {
-            let at = at.index(batch.len());
-            batch[at] = byte;
+        for (position, byte) in mutations {
+            let position = position.index(batch.len());
+            batch[position] = byte;
         }
         if let Some(cut) = cut {
             batch.truncate(HEADER_BYTES + cut.index(batch.len() - HEADER_BYTES));
@@ -49,21 +49,21 @@ proptest! {
     }
 
     #[test]
-    fn a_maximum_timestamp_that_is_absent_or_wrong_is_written(
-        events in events(), codec in codecs(), said in prop_oneof![Just(-1), any::<i64>()],
+    fn accept_corrects_max_timestamp(
+        events in events(), codec in codecs(), declared in prop_oneof![Just(-1), any::<i64>()],
     ) {
-        let right = build(codec, None, &events);
-        let mut sent = right.to_vec();
-        sent[MAX_TIMESTAMP..MAX_TIMESTAMP + 8].copy_from_slice(&said.to_be_bytes());
+        let correct = build(codec, None, &events);
+        let mut sent = correct.to_vec();
+        sent[MAX_TIMESTAMP..MAX_TIMESTAMP + 8].copy_from_slice(&declared.to_be_bytes());
         seal(&mut sent);
-        let info = validate(&right, &LIMITS).unwrap();
-        prop_assert_eq!(accept(sent.into(), &LIMITS), Ok((right.clone(), info)));
-        prop_assert_eq!(accept(right.clone(), &LIMITS), Ok((right, info)));
+        let info = validate(&correct, &LIMITS).unwrap();
+        prop_assert_eq!(accept(sent.into(), &LIMITS), Ok((correct.clone(), info)));
+        prop_assert_eq!(accept(correct.clone(), &LIMITS), Ok((correct, info)));
     }
 
     #[test]
     fn stamping_changes_two_fields(codec in codecs(), base in 0..i64::MAX as u64 / 2, epoch: u32) {
-        let before = sample(codec);
+        let before = sample_batch(codec);
         let mut after = before.to_vec();
         stamp(&mut after, Offset(base), LogEpoch(epoch));
         prop_assert_eq!(&after[8..12], &before[8..12]);
@@ -74,7 +74,7 @@ proptest! {
 
         let shared = before.clone();
         prop_assert_eq!(&stamped(before, Offset(base), LogEpoch(epoch))[..], &after[..]);
-        prop_assert_eq!(shared, sample(codec), "those who share the bytes see no change");
+        prop_assert_eq!(shared, sample_batch(codec), "those who share the bytes see no change");
 
         let offsets: Vec<_> = decode(after.into(), &LIMITS).unwrap().map(|r| r.offset).collect();
         prop_assert_eq!(offsets, [Offset(base), Offset(base + 1), Offset(base + 2)]);
@@ -82,46 +82,46 @@ proptest! {
 }
 
 #[test]
-fn every_flipped_bit_is_seen_where_the_crc_covers_it() {
+fn detects_every_bit_flip_covered_by_crc() {
     for codec in Codec::ALL {
-        let batch = sample(codec);
+        let batch = sample_batch(codec);
         let info = validate(&batch, &LIMITS).unwrap();
         let events: Vec<_> = decode(batch.clone(), &LIMITS).unwrap().map(|r| r.event).collect();
         for bit in 0..batch.len() * 8 {
-            let at = bit / 8;
+            let position = bit / 8;
             let mut bad = batch.to_vec();
-            bad[at] ^= 1 << (bit % 8);
-            let verdict = validate(&bad, &LIMITS);
-            match at {
+            bad[position] ^= 1 << (bit % 8);
+            let result = validate(&bad, &LIMITS);
+            match position {
                 // A base offset is rejected if it is negative or the events would overflow it. Any other value is
                 // valid.
-                0..BATCH_LENGTH if verdict.is_err() => {
-                    assert!(matches!(verdict, Err(BatchError::BaseOffset(_))), "bit {bit}: {verdict:?}");
+                0..BATCH_LENGTH if result.is_err() => {
+                    assert!(matches!(result, Err(BatchError::BaseOffset(_))), "bit {bit}: {result:?}");
                 }
                 0..BATCH_LENGTH | LEADER_EPOCH..MAGIC => {
-                    assert_eq!(verdict, Ok(info), "bit {bit}");
-                    let got: Vec<_> = decode(bad.into(), &LIMITS).unwrap().map(|r| r.event).collect();
-                    assert_eq!(got, events, "bit {bit}");
+                    assert_eq!(result, Ok(info), "bit {bit}");
+                    let decoded: Vec<_> = decode(bad.into(), &LIMITS).unwrap().map(|r| r.event).collect();
+                    assert_eq!(decoded, events, "bit {bit}");
                 }
                 BATCH_LENGTH..LEADER_EPOCH => {
-                    assert!(matches!(verdict, Err(BatchError::Length { .. })), "bit {bit}: {verdict:?}");
+                    assert!(matches!(result, Err(BatchError::Length { .. })), "bit {bit}: {result:?}");
                 }
-                MAGIC => assert!(matches!(verdict, Err(BatchError::Magic(_))), "bit {bit}: {verdict:?}"),
-                CRC.. => assert!(matches!(verdict, Err(BatchError::Crc { .. })), "bit {bit}: {verdict:?}"),
+                MAGIC => assert!(matches!(result, Err(BatchError::Magic(_))), "bit {bit}: {result:?}"),
+                CRC.. => assert!(matches!(result, Err(BatchError::Crc { .. })), "bit {bit}: {result:?}"),
             }
         }
     }
 }
 
 #[test]
-fn every_cut_and_every_addition_is_refused() {
+fn rejects_truncated_or_extended_batches() {
     for codec in Codec::ALL {
-        let batch = sample(codec);
+        let batch = sample_batch(codec);
         for len in 0..batch.len() {
-            let verdict = validate(&batch[..len], &LIMITS);
+            let result = validate(&batch[..len], &LIMITS);
             assert!(
-                matches!(verdict, Err(BatchError::CutShort { .. } | BatchError::Length { .. })),
-                "{codec} {len}: {verdict:?}"
+                matches!(result, Err(BatchError::CutShort { .. } | BatchError::Length { .. })),
+                "{codec} {len}: {result:?}"
             );
             // The same truncation with the length and CRC corrected.
             if len >= HEADER_BYTES {
@@ -142,17 +142,17 @@ fn every_cut_and_every_addition_is_refused() {
 }
 
 #[test]
-fn keys_and_values_are_slices_of_what_was_given() {
-    let batch = sample(Codec::None);
-    let within = batch.as_ptr_range();
+fn decoding_is_zero_copy() {
+    let batch = sample_batch(Codec::None);
+    let buffer_range = batch.as_ptr_range();
     for record in decode(batch.clone(), &LIMITS).unwrap() {
         let value = record.event.value.unwrap();
-        assert!(within.contains(&value.as_ptr()));
+        assert!(buffer_range.contains(&value.as_ptr()));
     }
 }
 
 #[test]
-fn the_bytes_are_pinned() {
+fn encoding_matches_golden_bytes() {
     let event = Event {
         key: Some(Bytes::from_static(b"k")),
         value: Some(Bytes::from_static(b"v")),
@@ -177,7 +177,7 @@ fn the_bytes_are_pinned() {
 }
 
 #[test]
-fn a_codec_that_does_not_help_is_left_out() {
+fn skips_compression_that_saves_nothing() {
     let event = Event { value: Some(Bytes::from_static(b"short")), ..Event::default() };
     for codec in Codec::ALL {
         let batch = build(codec, None, std::slice::from_ref(&event));
@@ -186,7 +186,7 @@ fn a_codec_that_does_not_help_is_left_out() {
 }
 
 #[test]
-fn a_full_builder_says_so_and_stays_as_it_was() {
+fn full_builder_rejects_event_and_is_unchanged() {
     let event = Event { value: Some(Bytes::from(vec![7; 1000])), ..Event::default() };
     let by_bytes = Limits { batch_bytes: 5_000, ..LIMITS };
     let by_records = Limits { uncompressed_bytes: 5_000, ..LIMITS };
@@ -210,7 +210,7 @@ fn a_full_builder_says_so_and_stays_as_it_was() {
 }
 
 #[test]
-fn the_builder_takes_exactly_what_is_allowed() {
+fn builder_enforces_exact_limits() {
     let limits = Limits { event_bytes: 100, event_headers: 1, ..LIMITS };
     let push = |event: &Event| BatchBuilder::new(Codec::None).with_limits(limits).push(event);
     let mut event = sample_events().remove(0);
@@ -228,8 +228,8 @@ fn the_builder_takes_exactly_what_is_allowed() {
 }
 
 #[test]
-fn the_tiniest_batch() {
-    let batch = raw(0, 1, &TINY);
+fn minimal_batch_is_valid() {
+    let batch = raw_batch(0, 1, &MINIMAL_RECORD);
     assert_eq!(&batch[..], &build(Codec::None, None, &[Event::default()])[..]);
-    assert_eq!(validate(&batch, &LIMITS).unwrap().uncompressed_bytes, TINY.len());
+    assert_eq!(validate(&batch, &LIMITS).unwrap().uncompressed_bytes, MINIMAL_RECORD.len());
 }

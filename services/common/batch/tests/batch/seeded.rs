@@ -3,7 +3,7 @@
 #[path = "../../fuzz/harness.rs"]
 mod harness;
 
-use crate::common::{build, sample, sample_events, seal};
+use crate::common::{build, sample_batch, sample_events, seal};
 use meridian_batch::Codec;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
@@ -13,17 +13,17 @@ const SEED: u64 = 0x6d65_7269_6469_616e;
 #[test]
 fn mutated_batches() {
     let mut rng = StdRng::seed_from_u64(SEED);
-    let mut seeds: Vec<Vec<u8>> = Codec::ALL.iter().map(|codec| sample(*codec).to_vec()).collect();
+    let mut seeds: Vec<Vec<u8>> = Codec::ALL.iter().map(|codec| sample_batch(*codec).to_vec()).collect();
     seeds.push(build(Codec::None, None, &sample_events()[..1]).to_vec());
     for _ in 0..6_000 {
         let mut batch = seeds[rng.random_range(0..seeds.len())].clone();
         for _ in 0..rng.random_range(0..4) {
-            let at = rng.random_range(0..batch.len());
+            let position = rng.random_range(0..batch.len());
             match rng.random_range(0..4) {
-                0 => batch[at] = rng.random(),
-                1 => batch[at] ^= 1 << rng.random_range(0..8),
-                2 => batch.insert(at, rng.random()),
-                _ => drop(batch.remove(at)),
+                0 => batch[position] = rng.random(),
+                1 => batch[position] ^= 1 << rng.random_range(0..8),
+                2 => batch.insert(position, rng.random()),
+                _ => drop(batch.remove(position)),
             }
         }
         if rng.random_ratio(1, 8) {
@@ -46,11 +46,11 @@ fn random_bytes() {
 
 /// The harness uses the crate's CRC and the tests use an independent one. They must agree.
 #[test]
-fn the_harness_reaches_past_the_crc() {
-    let mut batch = sample(Codec::Gzip).to_vec();
+fn harness_and_tests_compute_same_crc() {
+    let mut batch = sample_batch(Codec::Gzip).to_vec();
     batch[100] ^= 1;
-    let mut ours = batch.clone();
-    seal(&mut ours);
+    let mut expected = batch.clone();
+    seal(&mut expected);
     harness::seal(&mut batch);
-    assert_eq!(batch, ours);
+    assert_eq!(batch, expected);
 }

@@ -15,12 +15,12 @@ use uuid::Uuid;
 
 use crate::{
     Audience, Authority, CertificateNames, ClientTls, MaybeTlsStream, NodeName, ServerTls, Subject, TlsError,
-    TlsFiles, Validity, Whom,
+    TlsFiles, Validity, ServerIdentity,
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn from() -> SocketAddr {
+fn client_address() -> SocketAddr {
     SocketAddr::from(([192, 0, 2, 7], 4711))
 }
 
@@ -28,26 +28,26 @@ fn node(id: u32) -> NodeName {
     NodeName { cluster: ClusterUuid(Uuid::from_u128(5)), node: NodeId(id) }
 }
 
-fn of_host(name: &str) -> Whom {
-    Whom::Host(name.to_owned())
+fn host_identity(name: &str) -> ServerIdentity {
+    ServerIdentity::Host(name.to_owned())
 }
 
 /// A CA and its files.
 struct Pki {
     authority: Authority,
-    folder: TempDir,
+    dir: TempDir,
 }
 
 impl Pki {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let authority = Authority::new("example.com", Validity::lasting(365 * DAY)).unwrap();
-        authority.issued().write(folder.path(), "ca").unwrap();
-        Self { authority, folder }
+        authority.issued().write(dir.path(), "ca").unwrap();
+        Self { authority, dir }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     /// Issues a certificate that is valid for a day, and returns files that trust this CA.
@@ -56,7 +56,7 @@ impl Pki {
     }
 
     fn issue_for(&self, name: &str, subject: &Subject, validity: Validity) -> TlsFiles {
-        let files = self.authority.issue(subject, validity).unwrap().write(self.folder.path(), name).unwrap();
+        let files = self.authority.issue(subject, validity).unwrap().write(self.dir.path(), name).unwrap();
         TlsFiles { ca: Some(self.path("ca.crt")), ..files }
     }
 
@@ -78,64 +78,64 @@ impl Pki {
     /// Revokes the certificates in the named files.
     fn revoke(&self, names: &[&str]) {
         let revoked: Vec<CertificateNames> =
-            names.iter().map(|name| CertificateNames::of_file(&self.path(name)).unwrap()).collect();
-        let before = std::fs::read_to_string(self.path("revoked.crl")).ok();
-        let list = self.authority.revocation_list(before.as_deref(), &revoked).unwrap();
+            names.iter().map(|name| CertificateNames::from_file(&self.path(name)).unwrap()).collect();
+        let previous = std::fs::read_to_string(self.path("revoked.crl")).ok();
+        let list = self.authority.revocation_list(previous.as_deref(), &revoked).unwrap();
         std::fs::write(self.path("revoked.crl"), list).unwrap();
     }
 }
 
-fn clients(files: TlsFiles) -> ServerTls {
+fn client_listener(files: TlsFiles) -> ServerTls {
     ServerTls::read(Audience::Clients, files, false).unwrap()
 }
 
-type End = Result<MaybeTlsStream<DuplexStream>, TlsError>;
+type ConnectResult = Result<MaybeTlsStream<DuplexStream>, TlsError>;
 
 /// Opens a connection and returns the server's and the client's result.
-async fn meet(server: &ServerTls, client: &ClientTls, whom: &Whom) -> (End, End) {
-    let (near, far) = duplex(64 * 1024);
-    tokio::join!(server.accept(far, from()), client.connect(near, whom))
+async fn connect_pair(server: &ServerTls, client: &ClientTls, identity: &ServerIdentity) -> (ConnectResult, ConnectResult) {
+    let (client_io, server_io) = duplex(64 * 1024);
+    tokio::join!(server.accept(server_io, client_address()), client.connect(client_io, identity))
 }
 
 /// Returns the server's and the client's error for a failed handshake. The client often sees its error only on the
 /// first read.
-async fn refused(server: &ServerTls, client: &ClientTls, whom: &Whom) -> (String, String) {
-    let (accepted, connected) = meet(server, client, whom).await;
-    let heard = match connected {
+async fn rejection_messages(server: &ServerTls, client: &ClientTls, identity: &ServerIdentity) -> (String, String) {
+    let (accepted, connected) = connect_pair(server, client, identity).await;
+    let client_error = match connected {
         Ok(mut stream) => stream.read_u8().await.unwrap_err().to_string(),
         Err(error) => error.to_string(),
     };
-    (accepted.err().expect("the server should reject the connection").to_string(), heard)
+    (accepted.err().expect("the server should reject the connection").to_string(), client_error)
 }
 
 /// Sends a short message in each direction.
-async fn talk(
-    near: &mut MaybeTlsStream<DuplexStream>,
-    far: &mut MaybeTlsStream<DuplexStream>,
+async fn ping_pong(
+    client_io: &mut MaybeTlsStream<DuplexStream>,
+    server_io: &mut MaybeTlsStream<DuplexStream>,
 ) -> std::io::Result<()> {
-    for (from, to) in [(&mut *near, &mut *far)] {
-        let mut word = [0; 4];
+    for (from, to) in [(&mut *client_io, &mut *server_io)] {
+        let mut buffer = [0; 4];
         from.write_all(b"ping").await?;
         from.flush().await?;
-        to.read_exact(&mut word).await?;
+        to.read_exact(&mut buffer).await?;
         to.write_all(b"pong").await?;
         to.flush().await?;
-        from.read_exact(&mut word).await?;
-        assert_eq!(&word, b"pong");
+        from.read_exact(&mut buffer).await?;
+        assert_eq!(&buffer, b"pong");
     }
     Ok(())
 }
 
-fn ago(span: Duration) -> SystemTime {
-    SystemTime::now() - span
+fn ago(duration: Duration) -> SystemTime {
+    SystemTime::now() - duration
 }
 
-fn ahead(span: Duration) -> SystemTime {
-    SystemTime::now() + span
+fn from_now(duration: Duration) -> SystemTime {
+    SystemTime::now() + duration
 }
 
 #[track_caller]
-fn assert_says(text: &str, parts: &[&str]) {
+fn assert_contains_all(text: &str, parts: &[&str]) {
     for part in parts {
         assert!(text.contains(part), "{part:?} is not in: {text}");
     }
@@ -145,7 +145,7 @@ fn assert_says(text: &str, parts: &[&str]) {
 #[track_caller]
 fn assert_reports_time(text: &str, since: SystemTime) {
     let (_, reported) = text.split_once(" (the local clock reads ").expect(text);
-    let (earliest, latest) = (crate::error::clock(since), crate::error::clock(SystemTime::now()));
+    let (earliest, latest) = (crate::error::format_time(since), crate::error::format_time(SystemTime::now()));
     // RFC 3339 times in UTC sort as text.
     assert!((earliest.as_str()..=latest.as_str()).contains(&&reported[..earliest.len()]), "{text}");
 }

@@ -18,7 +18,7 @@
 
 use meridian_types::{LeaderEpoch, Seq};
 
-use super::{Home, Replica, Role};
+use super::{ShardKind, Replica, Role};
 use crate::Effect;
 
 /// The first seq that is in doubt, and the progress of recovery.
@@ -26,7 +26,7 @@ use crate::Effect;
 pub(super) struct Doubt {
     from: Seq,
     /// Whether placement has reported the latest epoch.
-    begun: bool,
+    knows_latest_epoch: bool,
     stage: Stage,
 }
 
@@ -37,23 +37,23 @@ enum Stage {
     /// The doubt record has been submitted to the volume.
     Written,
     /// The record that clears the doubt is submitted, but not yet synced.
-    Ending,
+    Clearing,
 }
 
 impl Replica {
     /// Marks the frames starting at `from` as possibly missing or stale.
-    pub fn set_unsure(&mut self, from: Seq) {
-        let doubt = self.doubt.get_or_insert(Doubt { from, begun: false, stage: Stage::Unwritten });
+    pub fn set_doubt(&mut self, from: Seq) {
+        let doubt = self.doubt.get_or_insert(Doubt { from, knows_latest_epoch: false, stage: Stage::Unwritten });
         doubt.from = doubt.from.min(from);
     }
 
     /// Records that damage may hide a promise of this replica, although its log is intact.
-    pub fn set_promise_hidden(&mut self) {
-        self.promise_hidden = true;
+    pub fn set_promise_maybe_lost(&mut self) {
+        self.promise_maybe_lost = true;
     }
 
     /// Returns the first seq that damage may have destroyed.
-    pub fn unsure_from(&self) -> Option<Seq> {
+    pub fn doubt_from(&self) -> Option<Seq> {
         self.doubt.map(|doubt| doubt.from)
     }
 
@@ -63,75 +63,75 @@ impl Replica {
     }
 
     /// Returns whether a damaged replica still needs [`crate::Input::LatestEpoch`].
-    pub fn awaits_begun(&self) -> bool {
+    pub fn awaits_latest_epoch(&self) -> bool {
         !self.may_follow()
     }
 
     pub(super) fn may_follow(&self) -> bool {
-        !self.promise_hidden && self.doubt.is_none_or(|doubt| doubt.begun)
+        !self.promise_maybe_lost && self.doubt.is_none_or(|doubt| doubt.knows_latest_epoch)
     }
 
     /// Promises and persists the latest epoch again. Any lost promise was for this epoch or an earlier one.
-    pub(super) fn begun(&mut self, epoch: LeaderEpoch, untouched: bool, out: &mut Vec<Effect>) {
-        let was_hidden = std::mem::take(&mut self.promise_hidden);
+    pub(super) fn on_latest_epoch(&mut self, epoch: LeaderEpoch, never_led: bool, out: &mut Vec<Effect>) {
+        let was_maybe_lost = std::mem::take(&mut self.promise_maybe_lost);
         let Some(doubt) = &mut self.doubt else {
-            if was_hidden {
-                self.promise_again(epoch, out);
+            if was_maybe_lost {
+                self.renew_promise(epoch, out);
             }
             return;
         };
-        doubt.begun = true;
+        doubt.knows_latest_epoch = true;
         // A mirror may still have lost frames that were written under another placement group.
-        if untouched && self.home == Home::Origin && self.end().seq == Seq::ZERO {
-            self.go_on_without(out);
+        if never_led && self.kind == ShardKind::Origin && self.end().seq == Seq::ZERO {
+            self.discard_doubtful_frames(out);
         }
-        self.promise_again(epoch, out);
+        self.renew_promise(epoch, out);
     }
 
-    fn promise_again(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
+    fn renew_promise(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         if epoch > self.promised {
             self.promise(epoch, out);
         } else {
             self.write_promise(out);
         }
-        if let Some(fence) = self.fenced.take() {
-            self.fence(fence, out);
+        if let Some(fence) = self.deferred_fence.take() {
+            self.on_fence(fence, out);
         }
     }
 
     /// Persists the doubt and truncates everything after the last good frame, before the replica first follows.
-    pub(super) fn doubt_in_writing(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn persist_doubt(&mut self, out: &mut Vec<Effect>) {
         if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == Stage::Unwritten) {
             doubt.stage = Stage::Written;
-            out.push(Effect::Doubt { from: Some(doubt.from) });
+            out.push(Effect::WriteDoubt { from: Some(doubt.from) });
             out.push(Effect::Truncate { after: self.end() });
         }
     }
 
     /// Truncates after the last good frame and clears the doubt immediately. This is safe for a mirror's leader, which
     /// refetches from the origin, and for a shard that never had a leader.
-    pub(super) fn go_on_without(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn discard_doubtful_frames(&mut self, out: &mut Vec<Effect>) {
         if self.doubt.is_some() {
-            self.doubt_in_writing(out);
+            self.persist_doubt(out);
             self.doubt = None;
-            out.push(Effect::Doubt { from: None });
+            out.push(Effect::WriteDoubt { from: None });
         }
     }
 
     /// Starts to clear the doubt once no frame can be missing.
-    pub(super) fn mend(&mut self, out: &mut Vec<Effect>) {
-        let follows = matches!(self.role, Role::Follower(_));
-        let caught_up = follows && self.has_caught_up();
+    pub(super) fn clear_doubt_if_caught_up(&mut self, out: &mut Vec<Effect>) {
+        let is_follower = matches!(self.role, Role::Follower(_));
+        let caught_up = is_follower && self.has_caught_up();
         if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == Stage::Written)
             && caught_up
         {
-            doubt.stage = Stage::Ending;
-            out.push(Effect::Doubt { from: None });
+            doubt.stage = Stage::Clearing;
+            out.push(Effect::WriteDoubt { from: None });
         }
     }
 
     /// Ends the doubt after the clearing record is synced.
-    pub(super) fn sure(&mut self) {
-        self.doubt = self.doubt.filter(|doubt| doubt.stage != Stage::Ending);
+    pub(super) fn on_doubt_cleared(&mut self) {
+        self.doubt = self.doubt.filter(|doubt| doubt.stage != Stage::Clearing);
     }
 }

@@ -44,7 +44,7 @@ struct Node {
     boot: u64,
     replica: Replica,
     /// The node's log, including unsynced frames.
-    view: Vec<Frame>,
+    log: Vec<Frame>,
     queue: Vec<Entry>,
     disk: Disk,
     /// The leader epoch and next seq for each follower that this node feeds.
@@ -52,44 +52,44 @@ struct Node {
 }
 
 #[derive(Clone, Debug)]
-enum Word {
+enum Event {
     Replica(Message),
     Fence(LeaderEpoch),
     Elected(Election),
 }
 
 #[derive(Clone, Debug)]
-struct Answer {
+struct FenceReply {
     boot: u64,
     end: LogEnd,
-    unsure: bool,
+    in_doubt: bool,
 }
 
 /// Counts the situations that the seeds exercised, to check the test's coverage.
 #[derive(Debug, Default)]
-struct Met {
+struct Coverage {
     damaged: u64,
     lost_committed: u64,
     promise_lost: u64,
     doubts: u64,
-    over: u64,
+    doubts_cleared: u64,
     elected: u64,
     led_after_doubt: u64,
     committed: u64,
 }
 
-struct World {
+struct SimCluster {
     seed: u64,
     rng: Rng,
     nodes: Vec<Node>,
-    words: Vec<(usize, u64, NodeId, Word)>,
-    begun: LeaderEpoch,
-    answers: BTreeMap<NodeId, Answer>,
+    in_flight: Vec<(usize, u64, NodeId, Event)>,
+    latest_epoch: LeaderEpoch,
+    fence_replies: BTreeMap<NodeId, FenceReply>,
     elections: Vec<Election>,
     /// The chain hashes of all frames that any leader has committed.
-    truth: Vec<Chain>,
+    committed_chains: Vec<Chain>,
     ever_doubted: [bool; NODES],
-    met: Met,
+    coverage: Coverage,
 }
 
 fn point(frame: &Frame) -> LogPoint {
@@ -97,9 +97,9 @@ fn point(frame: &Frame) -> LogPoint {
     LogPoint { seq: header.seq, epoch: header.log_epoch, chain: header.chain }
 }
 
-fn opened(id: NodeId, boot: u64, disk: &Disk) -> Replica {
-    let applied = disk.applied.0.checked_sub(1).map(|at| {
-        let header = disk.log[at as usize].header;
+fn open_replica(id: NodeId, boot: u64, disk: &Disk) -> Replica {
+    let applied = disk.applied.0.checked_sub(1).map(|index| {
+        let header = disk.log[index as usize].header;
         AppliedMark { seq: header.seq, log_epoch: header.log_epoch, hlc: header.hlc, chain: header.chain }
     });
     let mut lanes = BTreeMap::new();
@@ -109,23 +109,23 @@ fn opened(id: NodeId, boot: u64, disk: &Disk) -> Replica {
         }
     }
     let recovery = Recovery { applied, lanes, promised: disk.promised };
-    let mut replica = Replica::recover(SHARD, id, Boot(boot), Home::Origin, recovery, 16);
+    let mut replica = Replica::recover(SHARD, id, Boot(boot), ShardKind::Origin, recovery, 16);
     for frame in &disk.log[disk.applied.0 as usize..] {
         replica.replay(frame).expect("stored frames should be contiguous");
     }
     for from in [disk.doubt, disk.damaged_from].into_iter().flatten() {
-        replica.set_unsure(from);
+        replica.set_doubt(from);
     }
     replica
 }
 
-impl World {
-    fn new(seed: u64, met: Met) -> Self {
+impl SimCluster {
+    fn new(seed: u64, coverage: Coverage) -> Self {
         let nodes = (1..=NODES as u32).map(|id| Node {
             id: NodeId(id),
             boot: 1,
-            replica: opened(NodeId(id), 1, &Disk::default()),
-            view: Vec::new(),
+            replica: open_replica(NodeId(id), 1, &Disk::default()),
+            log: Vec::new(),
             queue: Vec::new(),
             disk: Disk::default(),
             feeds: BTreeMap::new(),
@@ -134,114 +134,114 @@ impl World {
             seed,
             rng: Rng::seed_from_u64(seed),
             nodes: nodes.collect(),
-            words: Vec::new(),
-            begun: LeaderEpoch(0),
-            answers: BTreeMap::new(),
+            in_flight: Vec::new(),
+            latest_epoch: LeaderEpoch(0),
+            fence_replies: BTreeMap::new(),
             elections: Vec::new(),
-            truth: Vec::new(),
+            committed_chains: Vec::new(),
             ever_doubted: [false; NODES],
-            met,
+            coverage,
         }
     }
 
-    fn set() -> ReplicaSet {
+    fn replica_set() -> ReplicaSet {
         let members = (1..=NODES as u32).map(NodeId).collect();
         ReplicaSet { version: SetVersion(1), members }
     }
 
-    fn step(&mut self, at: usize, input: Input) {
+    fn step(&mut self, index: usize, input: Input) {
         let now = Timestamp(1_000_000);
         let mut out = Vec::new();
-        let led_before = self.nodes[at].replica.leads();
-        self.nodes[at].replica.step(input, now, &mut out);
+        let led_before = self.nodes[index].replica.leader_epoch();
+        self.nodes[index].replica.step(input, now, &mut out);
         for effect in out {
-            self.execute(at, effect);
+            self.execute(index, effect);
         }
-        let node = &self.nodes[at];
-        let leads = node.replica.leads();
+        let node = &self.nodes[index];
+        let leads = node.replica.leader_epoch();
         if leads.is_some() && leads != led_before {
             // Invariant: a new leader has every committed frame.
-            let lacks = (self.truth.iter().enumerate())
-                .find(|(i, chain)| node.view.get(*i).is_none_or(|frame| frame.header.chain != **chain));
+            let missing = (self.committed_chains.iter().enumerate())
+                .find(|(i, chain)| node.log.get(*i).is_none_or(|frame| frame.header.chain != **chain));
             assert!(
-                lacks.is_none(),
+                missing.is_none(),
                 "seed {}: {} leads in {leads:?} without committed frame {:?}",
                 self.seed,
                 node.id,
-                lacks.map(|(i, _)| i + 1)
+                missing.map(|(i, _)| i + 1)
             );
-            self.met.elected += 1;
-            self.met.led_after_doubt += u64::from(self.ever_doubted[at]);
+            self.coverage.elected += 1;
+            self.coverage.led_after_doubt += u64::from(self.ever_doubted[index]);
         }
         // A nested step can run before the outer step's appends are executed, so limit the check to the log.
-        let committed = node.view.len().min(node.replica.marks().committed.0 as usize);
+        let committed = node.log.len().min(node.replica.marks().committed.0 as usize);
         for i in 0..committed {
-            let chain = node.view[i].header.chain;
-            match self.truth.get(i) {
-                Some(known) => {
-                    assert_eq!(*known, chain, "seed {}: two frames {} are committed", self.seed, i + 1)
+            let chain = node.log[i].header.chain;
+            match self.committed_chains.get(i) {
+                Some(existing) => {
+                    assert_eq!(*existing, chain, "seed {}: two frames {} are committed", self.seed, i + 1)
                 }
                 None => {
                     assert!(leads.is_some(), "seed {}: only a leader commits", self.seed);
-                    self.truth.push(chain);
-                    self.met.committed += 1;
+                    self.committed_chains.push(chain);
+                    self.coverage.committed += 1;
                 }
             }
         }
     }
 
-    fn execute(&mut self, at: usize, effect: Effect) {
-        let node = &mut self.nodes[at];
+    fn execute(&mut self, index: usize, effect: Effect) {
+        let node = &mut self.nodes[index];
         match effect {
             Effect::Append(frame) => {
-                node.view.push(frame.clone());
+                node.log.push(frame.clone());
                 if let from @ Some(_) = node.replica.doubt_to_write() {
                     node.queue.push(Entry::Doubt(from));
                 }
                 node.queue.push(Entry::Frame(frame));
             }
             Effect::Truncate { after } => {
-                node.view.truncate(after.seq.0 as usize);
+                node.log.truncate(after.seq.0 as usize);
                 node.queue.retain(|entry| !matches!(entry, Entry::Frame(f) if f.header.seq > after.seq));
                 node.queue.push(Entry::Truncation(after));
             }
             Effect::Promise(promise) => node.queue.push(Entry::Promise(promise.epoch)),
-            Effect::Doubt { from } => {
-                self.ever_doubted[at] = true;
-                self.met.doubts += u64::from(from.is_some());
-                self.met.over += u64::from(from.is_none());
-                self.nodes[at].queue.push(Entry::Doubt(from));
+            Effect::WriteDoubt { from } => {
+                self.ever_doubted[index] = true;
+                self.coverage.doubts += u64::from(from.is_some());
+                self.coverage.doubts_cleared += u64::from(from.is_none());
+                self.nodes[index].queue.push(Entry::Doubt(from));
             }
-            Effect::Answer(FenceAnswer::Promised { epoch, end, unsure_from }) => {
-                if epoch == self.begun {
-                    let answer = Answer { boot: node.boot, end, unsure: unsure_from.is_some() };
-                    self.answers.insert(node.id, answer);
+            Effect::RespondToFence(FenceResponse::Promised { epoch, end, doubt_from }) => {
+                if epoch == self.latest_epoch {
+                    let reply = FenceReply { boot: node.boot, end, in_doubt: doubt_from.is_some() };
+                    self.fence_replies.insert(node.id, reply);
                 }
             }
             Effect::Apply { through } => {
-                self.step(at, Input::Applied(through));
+                self.step(index, Input::Applied(through));
             }
             Effect::Send { to, message } => {
                 let (from, to) = (node.id, to.0 as usize - 1);
                 let boot = self.nodes[to].boot;
-                self.words.push((to, boot, from, Word::Replica(message)));
+                self.in_flight.push((to, boot, from, Event::Replica(message)));
             }
             Effect::Feed { to, epoch, after } => drop(node.feeds.insert(to, (epoch, after.next()))),
             Effect::StopFeeding => node.feeds.clear(),
-            Effect::Fault(fault) => panic!("seed {}: {} is faulted: {fault}", self.seed, node.id),
-            Effect::Answer(FenceAnswer::Refused { .. })
+            Effect::Fault(error) => panic!("seed {}: {} is faulted: {error}", self.seed, node.id),
+            Effect::RespondToFence(FenceResponse::Rejected { .. })
             | Effect::Ack { .. }
             | Effect::Reject { .. }
-            | Effect::Readable { .. } => {}
+            | Effect::ReadConfirmed { .. } => {}
         }
     }
 
     /// Syncs a random prefix of the volume's queue, and reports it to the replica.
-    fn sync(&mut self, at: usize) {
-        let count = self.nodes[at].queue.len();
+    fn sync(&mut self, index: usize) {
+        let count = self.nodes[index].queue.len();
         let count = if self.rng.random_bool(0.5) { count } else { self.rng.random_range(0..=count) };
-        let entries: Vec<Entry> = self.nodes[at].queue.drain(..count).collect();
-        let disk = &mut self.nodes[at].disk;
+        let entries: Vec<Entry> = self.nodes[index].queue.drain(..count).collect();
+        let disk = &mut self.nodes[index].disk;
         let mut inputs = Vec::new();
         for entry in entries {
             match entry {
@@ -259,156 +259,156 @@ impl World {
                     inputs.push(Input::Promised { epoch });
                 }
                 Entry::Doubt(Some(from)) => {
-                    disk.doubt = Some(disk.doubt.map_or(from, |known| known.min(from)));
+                    disk.doubt = Some(disk.doubt.map_or(from, |existing| existing.min(from)));
                     disk.damaged_from = None;
                 }
                 Entry::Doubt(None) => {
                     disk.doubt = None;
-                    inputs.push(Input::Sure);
+                    inputs.push(Input::DoubtCleared);
                 }
             }
         }
         for input in inputs {
-            self.step(at, input);
+            self.step(index, input);
         }
     }
 
     /// Restarts a node. With `damage`, its disk loses the end of the log and possibly its promises.
-    fn restart(&mut self, at: usize, damage: bool) {
-        let committed = self.truth.len() as u64;
-        let node = &mut self.nodes[at];
+    fn restart(&mut self, index: usize, damage: bool) {
+        let committed = self.committed_chains.len() as u64;
+        let node = &mut self.nodes[index];
         let applied = node.replica.marks().applied;
         node.disk.applied = Seq(self.rng.random_range(node.disk.applied.0..=applied.0));
         if damage {
-            let kept = self.rng.random_range(node.disk.applied.0..=node.disk.log.len() as u64);
-            self.met.damaged += 1;
-            self.met.lost_committed += u64::from(kept < committed.min(node.disk.log.len() as u64));
-            node.disk.log.truncate(kept as usize);
-            let from = Seq(kept).next();
-            node.disk.damaged_from = Some(node.disk.damaged_from.map_or(from, |known| known.min(from)));
+            let surviving = self.rng.random_range(node.disk.applied.0..=node.disk.log.len() as u64);
+            self.coverage.damaged += 1;
+            self.coverage.lost_committed += u64::from(surviving < committed.min(node.disk.log.len() as u64));
+            node.disk.log.truncate(surviving as usize);
+            let from = Seq(surviving).next();
+            node.disk.damaged_from = Some(node.disk.damaged_from.map_or(from, |existing| existing.min(from)));
             if self.rng.random_bool(0.5) {
-                self.met.promise_lost += 1;
+                self.coverage.promise_lost += 1;
                 node.disk.promised = LeaderEpoch(0);
             }
         }
         node.boot += 1;
         node.queue.clear();
         node.feeds.clear();
-        node.view = node.disk.log.clone();
-        node.replica = opened(node.id, node.boot, &node.disk);
+        node.log = node.disk.log.clone();
+        node.replica = open_replica(node.id, node.boot, &node.disk);
         let boot = node.boot;
-        self.words.retain(|(to, of, ..)| *to != at || *of == boot);
+        self.in_flight.retain(|(to, target_boot, ..)| *to != index || *target_boot == boot);
     }
 
     fn deliver(&mut self) {
-        if self.words.is_empty() {
+        if self.in_flight.is_empty() {
             return;
         }
-        let which = self.rng.random_range(0..self.words.len().min(6));
-        let (to, _, from, word) = self.words.remove(which);
-        match word {
-            Word::Replica(message) => {
-                let held = self.nodes[to].replica.must_look_up(&message).map(|(seq, epoch)| {
-                    let fits = |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
-                    self.nodes[to].view.iter().rev().find(fits).map_or(LogPoint::START, point)
+        let choice = self.rng.random_range(0..self.in_flight.len().min(6));
+        let (to, _, from, event) = self.in_flight.remove(choice);
+        match event {
+            Event::Replica(message) => {
+                let applied_point = self.nodes[to].replica.required_lookup(&message).map(|(seq, epoch)| {
+                    let is_candidate = |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
+                    self.nodes[to].log.iter().rev().find(is_candidate).map_or(LogPoint::START, point)
                 });
-                self.step(to, Input::From { node: from, message, held });
+                self.step(to, Input::PeerMessage { node: from, message, applied_point });
             }
-            Word::Fence(epoch) => self.step(to, Input::Fence { epoch }),
-            Word::Elected(election) => self.step(to, Input::Elected(election)),
+            Event::Fence(epoch) => self.step(to, Input::Fence { epoch }),
+            Event::Elected(election) => self.step(to, Input::Elected(election)),
         }
     }
 
-    fn pump(&mut self, at: usize) {
-        let node = &mut self.nodes[at];
+    fn feed_followers(&mut self, index: usize) {
+        let node = &mut self.nodes[index];
         let committed = node.replica.marks().committed;
-        let mut said = Vec::new();
+        let mut messages = Vec::new();
         for (to, (epoch, next)) in &mut node.feeds {
-            let frames: Vec<Frame> = node.view.iter().skip(next.0 as usize - 1).take(3).cloned().collect();
+            let frames: Vec<Frame> = node.log.iter().skip(next.0 as usize - 1).take(3).cloned().collect();
             *next = Seq(next.0 + frames.len() as u64);
             let message = match frames.is_empty() {
                 true => Message::Committed { epoch: *epoch, seq: committed },
                 false => Message::Frames { epoch: *epoch, frames, committed },
             };
-            said.push((*to, message));
+            messages.push((*to, message));
         }
-        for (to, message) in said {
-            self.execute(at, Effect::Send { to, message });
+        for (to, message) in messages {
+            self.execute(index, Effect::Send { to, message });
         }
     }
 
-    fn tell(&mut self, at: usize, word: Word) {
-        let boot = self.nodes[at].boot;
-        self.words.push((at, boot, NodeId(0), word));
+    fn send_from_placement(&mut self, index: usize, event: Event) {
+        let boot = self.nodes[index].boot;
+        self.in_flight.push((index, boot, NodeId(0), event));
     }
 
     /// Runs one random placement action: start an epoch, fence, elect or announce. Messages may be lost or repeated.
-    fn place(&mut self) {
-        let led = self.elections.last().is_some_and(|election| election.epoch == self.begun);
+    fn step_placement(&mut self) {
+        let has_leader = self.elections.last().is_some_and(|election| election.epoch == self.latest_epoch);
         match self.rng.random_range(0..30) {
-            0 if led || self.begun == LeaderEpoch(0) => {
-                self.begun = LeaderEpoch(self.begun.0 + 1);
-                self.answers.clear();
+            0 if has_leader || self.latest_epoch == LeaderEpoch(0) => {
+                self.latest_epoch = LeaderEpoch(self.latest_epoch.0 + 1);
+                self.fence_replies.clear();
             }
-            1..=9 if !led => {
-                let at = self.rng.random_range(0..NODES);
-                self.ask_for(at);
-                self.tell(at, Word::Fence(self.begun));
+            1..=9 if !has_leader => {
+                let index = self.rng.random_range(0..NODES);
+                self.report_latest_epoch(index);
+                self.send_from_placement(index, Event::Fence(self.latest_epoch));
             }
-            10..=19 if !led => {
-                let backed = |candidate: &Answer| {
-                    let behind = self.answers.values().filter(|a| !a.unsure && a.end <= candidate.end);
-                    behind.count() + (NODES / 2 + 1) > NODES
+            10..=19 if !has_leader => {
+                let has_majority = |candidate: &FenceReply| {
+                    let not_ahead = self.fence_replies.values().filter(|a| !a.in_doubt && a.end <= candidate.end);
+                    not_ahead.count() + (NODES / 2 + 1) > NODES
                 };
-                let best = self.answers.iter().filter(|(_, answer)| !answer.unsure && backed(answer));
-                if let Some((leader, answer)) = best.max_by_key(|(_, answer)| answer.end) {
-                    let (epoch, boot) = (self.begun, Boot(answer.boot));
-                    self.elections.push(Election { epoch, leader: *leader, boot, set: Self::set() });
+                let best = self.fence_replies.iter().filter(|(_, reply)| !reply.in_doubt && has_majority(reply));
+                if let Some((leader, reply)) = best.max_by_key(|(_, reply)| reply.end) {
+                    let (epoch, boot) = (self.latest_epoch, Boot(reply.boot));
+                    self.elections.push(Election { epoch, leader: *leader, boot, set: Self::replica_set() });
                 }
             }
             _ if !self.elections.is_empty() => {
                 // Usually announce the latest election, but sometimes an old one.
                 let last = self.elections.len() - 1;
-                let which = if self.rng.random_bool(0.8) { last } else { self.rng.random_range(0..=last) };
-                let at = self.rng.random_range(0..NODES);
-                self.ask_for(at);
-                self.tell(at, Word::Elected(self.elections[which].clone()));
+                let choice = if self.rng.random_bool(0.8) { last } else { self.rng.random_range(0..=last) };
+                let index = self.rng.random_range(0..NODES);
+                self.report_latest_epoch(index);
+                self.send_from_placement(index, Event::Elected(self.elections[choice].clone()));
             }
             _ => {}
         }
     }
 
     /// Reports the latest epoch to the replica, if it is waiting for it.
-    fn ask_for(&mut self, at: usize) {
-        if self.nodes[at].replica.awaits_begun() {
-            let (epoch, untouched) = (self.begun, self.elections.is_empty());
-            self.step(at, Input::Begun { epoch, untouched });
+    fn report_latest_epoch(&mut self, index: usize) {
+        if self.nodes[index].replica.awaits_latest_epoch() {
+            let (epoch, never_led) = (self.latest_epoch, self.elections.is_empty());
+            self.step(index, Input::LatestEpoch { epoch, never_led });
         }
     }
 
-    fn live(&mut self) {
+    fn run(&mut self) {
         for _ in 0..STEPS {
-            let at = self.rng.random_range(0..NODES);
+            let index = self.rng.random_range(0..NODES);
             match self.rng.random_range(0..400) {
                 0..=159 => self.deliver(),
-                160..=239 => self.sync(at),
-                240..=299 => self.pump(at),
-                300..=359 => self.place(),
+                160..=239 => self.sync(index),
+                240..=299 => self.feed_followers(index),
+                300..=359 => self.step_placement(),
                 360..=389 => {
                     if let Some(leader) = self.nodes.iter().position(|node| node.replica.is_ready()) {
                         self.step(leader, Input::Publish(publish(0, 1, None)));
                     }
                 }
-                390..=394 => self.step(at, Input::Connected),
-                395..=396 => self.restart(at, false),
+                390..=394 => self.step(index, Input::Connected),
+                395..=396 => self.restart(index, false),
                 _ => {
                     // Rarely damage a second node: with two of three in doubt, no election can succeed, which is
                     // correct but tests little.
-                    let sure = |(i, node): (usize, &Node)| i == at || node.replica.unsure_from().is_none();
-                    let alone = self.nodes.iter().enumerate().all(sure);
-                    let damage = if alone { 0.6 } else { 0.01 };
+                    let is_intact = |(i, node): (usize, &Node)| i == index || node.replica.doubt_from().is_none();
+                    let others_intact = self.nodes.iter().enumerate().all(is_intact);
+                    let damage = if others_intact { 0.6 } else { 0.01 };
                     let damage = self.rng.random_bool(damage);
-                    self.restart(at, damage);
+                    self.restart(index, damage);
                 }
             }
         }
@@ -416,19 +416,19 @@ impl World {
 }
 
 #[test]
-fn whoever_leads_has_what_is_committed_whatever_was_lost() {
-    let mut met = Met::default();
-    let one = std::env::var("MERIDIAN_SEED").ok().map(|seed| seed.parse().expect("a number"));
-    let times: u64 = std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("a number"));
-    for seed in one.map_or(0..SEEDS * times, |seed: u64| seed..seed + 1) {
-        let mut world = World::new(seed, std::mem::take(&mut met));
-        world.live();
-        met = world.met;
+fn leader_has_all_committed_frames_despite_log_loss() {
+    let mut coverage = Coverage::default();
+    let fixed_seed = std::env::var("MERIDIAN_SEED").ok().map(|seed| seed.parse().expect("a number"));
+    let count: u64 = std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("a number"));
+    for seed in fixed_seed.map_or(0..SEEDS * count, |seed: u64| seed..seed + 1) {
+        let mut cluster = SimCluster::new(seed, std::mem::take(&mut coverage));
+        cluster.run();
+        coverage = cluster.coverage;
     }
-    println!("{met:?}");
-    if one.is_none() {
-        let often = [met.damaged, met.promise_lost, met.doubts, met.over, met.elected, met.committed];
-        assert!(often.into_iter().all(|times| times > SEEDS), "{met:?}");
-        assert!(met.lost_committed > SEEDS / 4 && met.led_after_doubt > SEEDS / 4, "{met:?}");
+    println!("{coverage:?}");
+    if fixed_seed.is_none() {
+        let counts = [coverage.damaged, coverage.promise_lost, coverage.doubts, coverage.doubts_cleared, coverage.elected, coverage.committed];
+        assert!(counts.into_iter().all(|count| count > SEEDS), "{coverage:?}");
+        assert!(coverage.lost_committed > SEEDS / 4 && coverage.led_after_doubt > SEEDS / 4, "{coverage:?}");
     }
 }

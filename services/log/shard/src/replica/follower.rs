@@ -4,9 +4,9 @@
 use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, SetVersion};
 
-use super::{Home, Replica, Role};
+use super::{ShardKind, Replica, Role};
 use crate::message::{LogPoint, Message};
-use crate::{CopyFault, Effect, Election, rules};
+use crate::{ReplicationError, Effect, Election, rules};
 
 #[derive(Debug)]
 pub(super) struct Follower {
@@ -16,21 +16,21 @@ pub(super) struct Follower {
     state: State,
     /// The last frame known to match the leader's log. It never decreases within an epoch, because a leader never
     /// truncates.
-    common: Seq,
-    reported: Seq,
+    matched_seq: Seq,
+    reported_seq: Seq,
     /// The highest committed mark received from the leader.
-    told: Seq,
+    leader_committed: Seq,
     /// The leader's log end when the logs first matched in this epoch and boot. Any counted frame that this node may
     /// have lost is at or below it.
-    pub goal: Option<Seq>,
+    pub catch_up_target: Option<Seq>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     /// Waiting for the leader's response to a probe for `point`.
-    Asking {
+    Probing {
         attempt: u32,
-        at: LogPoint,
+        point: LogPoint,
     },
     Matched,
 }
@@ -42,8 +42,8 @@ impl Follower {
     }
 
     /// Records that the log matches the leader's up to `seq`.
-    pub fn has_in_common(&mut self, seq: Seq) {
-        self.common = self.common.max(seq);
+    pub fn advance_matched(&mut self, seq: Seq) {
+        self.matched_seq = self.matched_seq.max(seq);
     }
 }
 
@@ -55,57 +55,57 @@ impl Replica {
             return;
         }
         self.step_down(out);
-        self.acted = election.epoch;
+        self.last_active_epoch = election.epoch;
         self.role = Role::Follower(Follower {
             epoch: election.epoch,
             leader: election.leader,
             set: election.set.version,
             state: State::Matched,
-            common: Seq::ZERO,
-            reported: Seq::ZERO,
-            told: Seq::ZERO,
-            goal: None,
+            matched_seq: Seq::ZERO,
+            reported_seq: Seq::ZERO,
+            leader_committed: Seq::ZERO,
+            catch_up_target: None,
         });
-        self.ask(self.end(), out);
+        self.probe(self.end(), out);
     }
 
     /// Probes the leader after a reconnect, because it feeds a follower only after a probe.
     pub(super) fn probe_again(&mut self, out: &mut Vec<Effect>) {
         if matches!(self.role, Role::Follower(_)) {
-            self.ask(self.end(), out);
+            self.probe(self.end(), out);
         }
     }
 
     /// Probes again when the leader announces itself: it ignored probes sent before it led, or its response was lost
     /// with a connection. A follower that was matched by frames alone also still needs the leader's log end.
-    pub(super) fn on_leads(&mut self, leader: NodeId, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
+    pub(super) fn on_new_leader(&mut self, leader: NodeId, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role
             && (follower.leader, follower.epoch) == (leader, epoch)
-            && (follower.state != State::Matched || follower.goal.is_none())
+            && (follower.state != State::Matched || follower.catch_up_target.is_none())
         {
-            self.ask(self.end(), out);
+            self.probe(self.end(), out);
         }
     }
 
-    fn ask(&mut self, at: LogPoint, out: &mut Vec<Effect>) {
-        self.attempts = self.attempts.wrapping_add(1);
-        let (attempt, doubt) = (self.attempts, self.doubt.is_some());
+    fn probe(&mut self, point: LogPoint, out: &mut Vec<Effect>) {
+        self.probe_attempts = self.probe_attempts.wrapping_add(1);
+        let (attempt, in_doubt) = (self.probe_attempts, self.doubt.is_some());
         if let Role::Follower(follower) = &mut self.role {
-            follower.state = State::Asking { attempt, at };
+            follower.state = State::Probing { attempt, point };
             // Frames from this leader are known to match, even if it has dropped them since.
-            let applied = at.seq <= self.marks.committed.max(follower.common);
-            let message = Message::Probe { epoch: follower.epoch, attempt, at, doubt, applied };
+            let is_trusted = point.seq <= self.marks.committed.max(follower.matched_seq);
+            let message = Message::Probe { epoch: follower.epoch, attempt, point, in_doubt, is_trusted };
             out.push(Effect::Send { to: follower.leader, message });
         }
     }
 
     /// Returns the probed point, if this replica is waiting for the response to `attempt` in `epoch`.
-    fn asking(&self, epoch: LeaderEpoch, attempt: u32) -> Option<LogPoint> {
+    fn pending_probe(&self, epoch: LeaderEpoch, attempt: u32) -> Option<LogPoint> {
         match &self.role {
-            Role::Follower(Follower { epoch: mine, state: State::Asking { attempt: asked, at }, .. })
-                if *mine == epoch && *asked == attempt =>
+            Role::Follower(Follower { epoch: current_epoch, state: State::Probing { attempt: current_attempt, point }, .. })
+                if *current_epoch == epoch && *current_attempt == attempt =>
             {
-                Some(*at)
+                Some(*point)
             }
             _ => None,
         }
@@ -115,39 +115,39 @@ impl Replica {
         &mut self,
         epoch: LeaderEpoch,
         attempt: u32,
-        mine: LogPoint,
+        leader_point: LogPoint,
         out: &mut Vec<Effect>,
     ) {
-        let Some(asked) = self.asking(epoch, attempt) else { return };
-        let next = match self.home {
+        let Some(probed) = self.pending_probe(epoch, attempt) else { return };
+        let next = match self.kind {
             // Next, probe the newest local frame that the leader may have. It is always below the last probe, so
             // probing terminates.
-            Home::Origin => {
-                let newest = self.log.newest(mine.seq.min(asked.seq.prev()), mine.epoch);
+            ShardKind::Origin => {
+                let newest = self.log.newest(leader_point.seq.min(probed.seq.prev()), leader_point.epoch);
                 newest.filter(|point| point.seq >= self.marks.committed)
             }
             // A mirror has only frames that its origin committed. A shorter leader is merely behind, and any other
             // difference is a fault.
-            Home::Copy if mine.seq < asked.seq => match self.log.point(mine.seq) {
-                None => return self.say_what_is_applied(out),
+            ShardKind::Mirror if leader_point.seq < probed.seq => match self.log.point(leader_point.seq) {
+                None => return self.report_applied(out),
                 next => next,
             },
-            Home::Copy => None,
+            ShardKind::Mirror => None,
         };
         match next {
-            Some(next) => self.ask(next, out),
+            Some(next) => self.probe(next, out),
             // The leader may have dropped the frame to compare. A committed point needs no comparison, so probe that.
-            None if self.home == Home::Origin && asked.seq > self.marks.committed => {
+            None if self.kind == ShardKind::Origin && probed.seq > self.marks.committed => {
                 let committed = self.log.point(self.marks.committed).unwrap_or(self.log.base());
-                self.ask(committed, out);
+                self.probe(committed, out);
             }
-            None => self.fault(CopyFault::LeaderLacks { seq: self.marks.committed.min(asked.seq) }, out),
+            None => self.fail(ReplicationError::LeaderMissingFrame { seq: self.marks.committed.min(probed.seq) }, out),
         }
     }
 
     /// Tells a mirror's leader that this replica has applied more than the leader has. Nothing is truncated or matched.
     /// The leader either steps down or catches up with the origin.
-    fn say_what_is_applied(&self, out: &mut Vec<Effect>) {
+    fn report_applied(&self, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role {
             let (epoch, set, seq) = (follower.epoch, follower.set, self.log.base().seq);
             out.push(Effect::Send { to: follower.leader, message: Message::Flushed { epoch, set, seq } });
@@ -158,58 +158,58 @@ impl Replica {
         &mut self,
         epoch: LeaderEpoch,
         attempt: u32,
-        at: LogPoint,
+        point: LogPoint,
         end: Option<Seq>,
         out: &mut Vec<Effect>,
     ) {
         if let Role::Follower(follower) = &mut self.role
             && follower.epoch == epoch
         {
-            follower.goal = follower.goal.or(end);
+            follower.catch_up_target = follower.catch_up_target.or(end);
             if follower.state == State::Matched {
                 // Frames already answered this probe. Report again, because the leader may have reset this node's
                 // flushed mark.
-                self.report(true, out);
-                return self.mend(out);
+                self.report_flushed(true, out);
+                return self.clear_doubt_if_caught_up(out);
             }
         }
-        let Some(asked) = self.asking(epoch, attempt) else { return };
-        if asked != at {
+        let Some(probed) = self.pending_probe(epoch, attempt) else { return };
+        if probed != point {
             return;
         }
-        if self.home == Home::Origin && at.seq < self.marks.committed {
-            return self.fault(CopyFault::LeaderLacks { seq: self.marks.committed }, out);
+        if self.kind == ShardKind::Origin && point.seq < self.marks.committed {
+            return self.fail(ReplicationError::LeaderMissingFrame { seq: self.marks.committed }, out);
         }
-        if self.home == Home::Origin && rules::must_truncate(self.end().seq, at.seq) {
-            self.log.truncate(at.seq);
-            self.marks.appended = at.seq;
-            self.marks.flushed = self.marks.flushed.min(at.seq);
-            out.push(Effect::Truncate { after: at });
+        if self.kind == ShardKind::Origin && rules::must_truncate(self.end().seq, point.seq) {
+            self.log.truncate(point.seq);
+            self.marks.appended = point.seq;
+            self.marks.flushed = self.marks.flushed.min(point.seq);
+            out.push(Effect::Truncate { after: point });
         }
         if let Role::Follower(follower) = &mut self.role {
             follower.state = State::Matched;
-            follower.common = follower.common.max(at.seq);
+            follower.matched_seq = follower.matched_seq.max(point.seq);
         }
-        self.report(true, out);
-        self.mend(out);
-        self.count_committed(out);
+        self.report_flushed(true, out);
+        self.clear_doubt_if_caught_up(out);
+        self.advance_committed(out);
     }
 
     /// Returns whether this replica has flushed everything that the leader had when their logs first matched.
     pub(super) fn has_caught_up(&self) -> bool {
-        matches!(&self.role, Role::Follower(Follower { state: State::Matched, goal: Some(goal), common, .. })
-            if self.marks.flushed.min(*common) >= *goal)
+        matches!(&self.role, Role::Follower(Follower { state: State::Matched, catch_up_target: Some(catch_up_target), matched_seq, .. })
+            if self.marks.flushed.min(*matched_seq) >= *catch_up_target)
     }
 
     pub(super) fn on_frames(&mut self, epoch: LeaderEpoch, frames: Vec<Frame>, out: &mut Vec<Effect>) {
-        if let Role::Follower(Follower { epoch: mine, state: State::Asking { attempt, at }, .. }) = self.role
-            && mine == epoch
+        if let Role::Follower(Follower { epoch: current_epoch, state: State::Probing { attempt, point }, .. }) = self.role
+            && current_epoch == epoch
             && frames
                 .first()
-                .is_some_and(|first| first.header.seq == at.seq.next() && first.follows(at.chain))
+                .is_some_and(|first| first.header.seq == point.seq.next() && first.follows(point.chain))
         {
             // The frames overtook the probe response. Their chain proves that the leader has the probed point.
-            self.on_match(epoch, attempt, at, None, out);
+            self.on_match(epoch, attempt, point, None, out);
         }
         for frame in frames {
             let Role::Follower(follower) = &mut self.role else { return };
@@ -221,46 +221,46 @@ impl Replica {
                 match self.log.point(seq) {
                     // The frame is already applied, and was verified on arrival.
                     None => {}
-                    Some(held) if rules::may_stay(held.is(seq, chain)) => {
-                        follower.common = follower.common.max(seq);
+                    Some(existing) if rules::may_keep_frame(existing.matches(seq, chain)) => {
+                        follower.matched_seq = follower.matched_seq.max(seq);
                     }
-                    Some(_) => return self.fault(CopyFault::ChainDiffers { seq, last: self.end().seq }, out),
+                    Some(_) => return self.fail(ReplicationError::ChainMismatch { seq, last: self.end().seq }, out),
                 }
                 continue;
             }
             if seq > self.marks.appended.next() {
                 // Earlier frames were lost in transit, so probe again.
-                return self.ask(self.end(), out);
+                return self.probe(self.end(), out);
             }
-            if self.home == Home::Origin && frame.header.log_epoch > epoch.in_origin() {
+            if self.kind == ShardKind::Origin && frame.header.log_epoch > epoch.in_origin() {
                 // The frame is from a later epoch, so the sender no longer leads that log.
                 return;
             }
-            if let Err(fault) = self.log.check_next(&frame) {
-                return self.fault(fault, out);
+            if let Err(error) = self.log.check_next(&frame) {
+                return self.fail(error, out);
             }
-            follower.common = seq;
+            follower.matched_seq = seq;
             self.append(frame, out);
         }
         // Newly matched frames may already be flushed.
-        self.report(false, out);
-        self.mend(out);
+        self.report_flushed(false, out);
+        self.clear_doubt_if_caught_up(out);
     }
 
     pub(super) fn on_committed(&mut self, epoch: LeaderEpoch, seq: Seq, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &mut self.role
             && follower.epoch == epoch
         {
-            follower.told = follower.told.max(seq);
-            self.count_committed(out);
+            follower.leader_committed = follower.leader_committed.max(seq);
+            self.advance_committed(out);
         }
     }
 
     /// Advances the committed mark to the leader's, but not past the matched frames. Later local frames may never have
     /// been committed.
-    fn count_committed(&mut self, out: &mut Vec<Effect>) {
+    fn advance_committed(&mut self, out: &mut Vec<Effect>) {
         let Role::Follower(follower) = &self.role else { return };
-        let seq = follower.told.min(follower.common);
+        let seq = follower.leader_committed.min(follower.matched_seq);
         if follower.state == State::Matched && seq > self.marks.committed {
             self.marks.committed = seq;
             self.advance(out);
@@ -274,30 +274,30 @@ impl Replica {
         round: u64,
         out: &mut Vec<Effect>,
     ) {
-        let follows = self.follows() == Some((leader, epoch));
-        if follows && epoch == self.promised {
+        let is_following = self.following() == Some((leader, epoch));
+        if is_following && epoch == self.promised {
             out.push(Effect::Send { to: leader, message: Message::Confirmed { epoch, round } });
         }
     }
 
     /// Reports the flushed mark to the leader if it has advanced, or always if `force` is set.
-    pub(super) fn report(&mut self, anew: bool, out: &mut Vec<Effect>) {
+    pub(super) fn report_flushed(&mut self, force: bool, out: &mut Vec<Effect>) {
         let flushed = self.marks.flushed;
         let Role::Follower(follower) = &mut self.role else { return };
         if follower.state != State::Matched {
             return;
         }
-        let seq = flushed.min(follower.common);
-        if anew || seq > follower.reported {
-            follower.reported = seq;
+        let seq = flushed.min(follower.matched_seq);
+        if force || seq > follower.reported_seq {
+            follower.reported_seq = seq;
             let message = Message::Flushed { epoch: follower.epoch, set: follower.set, seq };
             out.push(Effect::Send { to: follower.leader, message });
         }
     }
 
-    fn fault(&mut self, fault: CopyFault, out: &mut Vec<Effect>) {
+    fn fail(&mut self, error: ReplicationError, out: &mut Vec<Effect>) {
         self.faulted = true;
         self.step_down(out);
-        out.push(Effect::Fault(fault));
+        out.push(Effect::Fault(error));
     }
 }

@@ -3,70 +3,70 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use meridian_batch::{Producer, stamped};
-use meridian_storage::index::{ProducerState, RememberedBatch};
+use meridian_storage::index::{ProducerState, RecentBatch};
 use meridian_storage::{Chain, Frame, FrameHeader, FrameKind};
 use meridian_types::{
     Hlc, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, SetVersion, StreamId, TenantId, Timestamp,
 };
 
-use super::{Home, Replica, Role};
+use super::{ShardKind, Replica, Role};
 use crate::message::{LogPoint, Message};
 use crate::producers::ProducerKey;
-use crate::replicas::Majority;
-use crate::{Ack, Choice, Effect, Election, Keep, Producers, Publish, Reject, RequestId, Verdict, rules};
+use crate::replicas::QuorumTracker;
+use crate::{Ack, KeyPartitioning, Effect, Election, StoreRows, ProducerCache, Publish, Rejection, RequestId, SequenceCheck, rules};
 
 /// A publish whose frame is appended but not yet committed.
 #[derive(Clone, Copy, Debug)]
-struct Waiting {
+struct PendingAck {
     request: RequestId,
     ack: Ack,
 }
 
 /// A request that waits for a majority to confirm that this replica still leads.
 #[derive(Clone, Debug)]
-struct Read {
+struct PendingConfirmation {
     request: RequestId,
     round: u64,
     /// The effect to emit after the confirmation.
-    answer: Effect,
+    response: Effect,
 }
 
 /// An unapplied batch that was already in the log when this replica became leader.
 #[derive(Clone, Copy, Debug)]
-struct Inherited {
+struct InheritedBatch {
     producer: Producer,
     events: u32,
-    at: (Offset, Seq, Hlc),
+    position: (Offset, Seq, Hlc),
 }
 
 #[derive(Debug)]
 pub(super) struct Leader {
     pub epoch: LeaderEpoch,
-    pub majority: Majority,
+    pub majority: QuorumTracker,
     /// The lowest seq that this leader may commit: the epoch's first frame in the origin, or the applied mark in a
     /// mirror.
-    pub first: Seq,
+    pub first_seq: Seq,
     /// Once a majority has flushed this seq, the current set has everything that an earlier set may have committed.
     pub settled_at: Seq,
     /// Producer state for every appended frame: from the index, from inherited batches, and from this leader's appends.
     /// It is rebuilt in each epoch, so a truncation never has to roll it back.
-    pub producers: Producers,
-    inherited: BTreeMap<ProducerKey, Vec<Inherited>>,
+    pub producers: ProducerCache,
+    inherited: BTreeMap<ProducerKey, Vec<InheritedBatch>>,
     /// Sorted by seq.
-    waiting: VecDeque<Waiting>,
+    pending_acks: VecDeque<PendingAck>,
     /// Retries whose original batch is not committed yet. The list is short and unordered.
-    duplicates: Vec<Waiting>,
-    reads: VecDeque<Read>,
+    pending_duplicates: Vec<PendingAck>,
+    pending_confirmations: VecDeque<PendingConfirmation>,
     round: u64,
-    confirmed: BTreeMap<NodeId, u64>,
+    confirmed_rounds: BTreeMap<NodeId, u64>,
     /// For a mirror, the learners that have applied more than this leader has, with their applied marks. They are
     /// notified when the leader catches up.
-    pub beyond: BTreeMap<NodeId, Seq>,
+    pub learners_ahead: BTreeMap<NodeId, Seq>,
 }
 
 impl Leader {
     /// See [`Replica::load_producer`].
-    pub fn load(
+    pub fn load_producer(
         &mut self,
         key: ProducerKey,
         state: Option<ProducerState>,
@@ -74,119 +74,119 @@ impl Leader {
         applied: Seq,
     ) {
         let (stream, partition, id) = key;
-        self.producers.make_room(applied);
+        self.producers.evict_periodically(applied);
         self.producers.load(stream, partition, id, state);
         if let Some(past) = past {
             self.producers.load_past(stream, partition, id, past);
         }
         for batch in self.inherited.get(&key).into_iter().flatten() {
             // Applied batches are already in the state from the index.
-            if batch.at.1 > applied {
-                self.producers.appended((stream, partition), batch.producer, batch.events, batch.at);
+            if batch.position.1 > applied {
+                self.producers.record_append((stream, partition), batch.producer, batch.events, batch.position);
             }
         }
     }
 
-    pub fn forget(&mut self, applied: Seq) {
-        self.producers.forget(applied);
-        if applied >= self.first {
+    pub fn evict_applied(&mut self, applied: Seq) {
+        self.producers.evict(applied);
+        if applied >= self.first_seq {
             // Either `first_seq` is above all inherited batches, or they are all applied.
-            self.inherited.retain(|_, batches| batches.iter().any(|batch| batch.at.1 > applied));
+            self.inherited.retain(|_, batches| batches.iter().any(|batch| batch.position.1 > applied));
         }
     }
 
     pub fn acknowledge(&mut self, committed: Seq, out: &mut Vec<Effect>) {
-        let ack = |waiting: &Waiting| Effect::Ack { request: waiting.request, ack: waiting.ack };
-        while let Some(waiting) = self.waiting.pop_front_if(|waiting| waiting.ack.seq <= committed) {
-            out.push(ack(&waiting));
+        let to_effect = |pending: &PendingAck| Effect::Ack { request: pending.request, ack: pending.ack };
+        while let Some(pending) = self.pending_acks.pop_front_if(|pending| pending.ack.seq <= committed) {
+            out.push(to_effect(&pending));
         }
         out.extend(
-            self.duplicates
-                .extract_if(.., |waiting| waiting.ack.seq <= committed)
-                .map(|waiting| ack(&waiting)),
+            self.pending_duplicates
+                .extract_if(.., |pending| pending.ack.seq <= committed)
+                .map(|pending| to_effect(&pending)),
         );
     }
 
     /// Returns the IDs of all requests that await a response.
-    pub fn requests(&self) -> impl Iterator<Item = RequestId> {
-        let reads = self.reads.iter().map(|read| read.request);
-        self.waiting.iter().chain(&self.duplicates).map(|waiting| waiting.request).chain(reads)
+    pub fn pending_requests(&self) -> impl Iterator<Item = RequestId> {
+        let reads = self.pending_confirmations.iter().map(|read| read.request);
+        self.pending_acks.iter().chain(&self.pending_duplicates).map(|pending| pending.request).chain(reads)
     }
 }
 
 impl Replica {
-    pub(super) fn lead(&mut self, election: Election, now: Timestamp, out: &mut Vec<Effect>) {
+    pub(super) fn become_leader(&mut self, election: Election, now: Timestamp, out: &mut Vec<Effect>) {
         self.step_down(out);
-        let mut inherited: BTreeMap<ProducerKey, Vec<Inherited>> = BTreeMap::new();
+        let mut inherited: BTreeMap<ProducerKey, Vec<InheritedBatch>> = BTreeMap::new();
         for frame in self.log.unapplied() {
             if let (Some((stream, partition)), Some(producer)) = (frame.lane, frame.producer) {
-                let at = (frame.base_offset, frame.end.point.seq, frame.end.hlc);
-                let batch = Inherited { producer, events: frame.events, at };
+                let position = (frame.base_offset, frame.end.point.seq, frame.end.hlc);
+                let batch = InheritedBatch { producer, events: frame.events, position };
                 inherited.entry((stream, partition, producer.id)).or_default().push(batch);
             }
         }
         let end = self.end().seq;
-        let first = match self.home {
-            Home::Origin => end.next(),
+        let first_seq = match self.kind {
+            ShardKind::Origin => end.next(),
             // A mirror's frames are already committed in the origin, whichever node leads here.
-            Home::Copy => self.marks.applied,
+            ShardKind::Mirror => self.marks.applied,
         };
         let mut followers: BTreeSet<NodeId> = election.set.members.iter().copied().collect();
         followers.extend(
-            std::mem::take(&mut self.early)
+            std::mem::take(&mut self.early_probes)
                 .into_iter()
                 .filter(|(_, epoch)| *epoch == election.epoch)
                 .map(|(node, _)| node),
         );
-        followers.remove(&self.me);
+        followers.remove(&self.local_node);
         for to in followers {
-            out.push(Effect::Send { to, message: Message::Leads { epoch: election.epoch } });
+            out.push(Effect::Send { to, message: Message::NewLeader { epoch: election.epoch } });
         }
         self.role = Role::Leader(Box::new(Leader {
             epoch: election.epoch,
-            majority: Majority::new(self.me, election.set, self.marks.flushed),
-            first,
-            settled_at: first.max(end),
-            producers: Producers::new(self.producers),
+            majority: QuorumTracker::new(self.local_node, election.set, self.marks.flushed),
+            first_seq,
+            settled_at: first_seq.max(end),
+            producers: ProducerCache::new(self.producer_cache_size),
             inherited,
-            waiting: VecDeque::new(),
-            duplicates: Vec::new(),
-            reads: VecDeque::new(),
+            pending_acks: VecDeque::new(),
+            pending_duplicates: Vec::new(),
+            pending_confirmations: VecDeque::new(),
             round: 0,
-            confirmed: BTreeMap::new(),
-            beyond: BTreeMap::new(),
+            confirmed_rounds: BTreeMap::new(),
+            learners_ahead: BTreeMap::new(),
         }));
-        if self.home == Home::Origin {
-            let fields = FrameHeader {
+        if self.kind == ShardKind::Origin {
+            let header = FrameHeader {
                 kind: FrameKind::EpochStart,
                 log_epoch: election.epoch.in_origin(),
-                ..self.fields(now)
+                ..self.base_header(now)
             };
-            self.append(Frame::build(fields, self.end().chain, bytes::Bytes::new()), out);
+            self.append(Frame::build(header, self.end().chain, bytes::Bytes::new()), out);
         }
         self.advance(out);
     }
 
     pub(super) fn publish(&mut self, publish: Publish, now: Timestamp, out: &mut Vec<Effect>) {
-        let Publish { request, tenant, stream, partition, batch, events, producer, choice } = publish;
-        let mut refuse = |reject| out.push(Effect::Reject { request, reject });
+        let Publish { request, tenant, stream, partition, batch, events, producer, partitioning } = publish;
+        let mut send_rejection = |rejection| out.push(Effect::Reject { request, reason: rejection });
         if self.doubt.is_some() && matches!(self.role, Role::Idle) {
-            return refuse(Reject::Damaged);
+            return send_rejection(Rejection::Damaged);
         }
-        if !self.is_ready() || self.home != Home::Origin {
-            return refuse(Reject::NotLeader);
+        if !self.is_ready() || self.kind != ShardKind::Origin {
+            return send_rejection(Rejection::NotLeader);
         }
         let committed = self.marks.committed;
-        let Role::Leader(leader) = &mut self.role else { return refuse(Reject::NotLeader) };
+        let Role::Leader(leader) = &mut self.role else { return send_rejection(Rejection::NotLeader) };
         let epoch = leader.epoch;
         let lane = Lane { stream, partition, origin: self.shard.origin };
         let mut is_next = false;
         if let Some(producer) = producer {
-            match leader.producers.judge(stream, partition, producer, events) {
-                Verdict::New => is_next = true,
-                Verdict::Expired if choice.is_some_and(|choice| choice.goes_on) => {}
-                Verdict::Expired | Verdict::OutOfSequence(_) if choice.is_some_and(|c| c.is_outdated()) => {}
-                Verdict::Duplicate(original) => {
+            match leader.producers.check_sequence(stream, partition, producer, events) {
+                SequenceCheck::New => is_next = true,
+                SequenceCheck::Expired if partitioning.is_some_and(|partitioning| partitioning.continues_sequence) => {}
+                SequenceCheck::Expired | SequenceCheck::OutOfSequence(_) if partitioning.is_some_and(|c| c.is_outdated()) => {}
+                SequenceCheck::Duplicate(original) => {
                     let ack = Ack {
                         lane,
                         base_offset: original.base_offset,
@@ -198,33 +198,33 @@ impl Replica {
                     if rules::may_acknowledge_duplicate(original.seq, committed) {
                         out.push(Effect::Ack { request, ack });
                     } else {
-                        leader.duplicates.push(Waiting { request, ack });
+                        leader.pending_duplicates.push(PendingAck { request, ack });
                     }
                     return;
                 }
                 // An earlier incarnation no longer writes, so all its frames are committed.
-                Verdict::DuplicateOf(origin, RememberedBatch { base_offset, seq, hlc, .. }) => {
+                SequenceCheck::DuplicateInPast(origin, RecentBatch { base_offset, seq, hlc, .. }) => {
                     let lane = Lane { origin, ..lane };
                     let ack = Ack { lane, base_offset, seq, hlc, duplicate: true };
                     return out.push(Effect::Ack { request, ack });
                 }
-                Verdict::Fenced(current) => {
-                    return refuse(Reject::ProducerFenced { got: producer.epoch, current });
+                SequenceCheck::Fenced(current) => {
+                    return send_rejection(Rejection::ProducerFenced { received: producer.epoch, current });
                 }
-                Verdict::Expired => return self.reject_if_leading(request, Reject::ProducerExpired, out),
-                Verdict::OutOfSequence(expected) => {
-                    let reject = Reject::OutOfSequence { got: producer.sequence.get(), expected };
-                    return self.reject_if_leading(request, reject, out);
+                SequenceCheck::Expired => return self.reject_if_leading(request, Rejection::ProducerExpired, out),
+                SequenceCheck::OutOfSequence(expected) => {
+                    let rejection = Rejection::OutOfSequence { received: producer.sequence.get(), expected };
+                    return self.reject_if_leading(request, rejection, out);
                 }
             }
         }
-        if let Some(Choice { of, .. }) = choice.filter(Choice::is_outdated) {
-            let reject = Reject::PartitionsChanged { partitions: of, is_next };
-            return self.reject_if_leading(request, reject, out);
+        if let Some(KeyPartitioning { current_partitions, .. }) = partitioning.filter(KeyPartitioning::is_outdated) {
+            let rejection = Rejection::PartitionsChanged { partitions: current_partitions, is_next };
+            return self.reject_if_leading(request, rejection, out);
         }
         let base_offset = self.log.next_offset((stream, partition));
         let log_epoch = epoch.in_origin();
-        let fields = FrameHeader {
+        let header = FrameHeader {
             kind: FrameKind::Events,
             log_epoch,
             tenant,
@@ -232,15 +232,15 @@ impl Replica {
             partition,
             base_offset,
             events,
-            ..self.fields(now)
+            ..self.base_header(now)
         };
-        let frame = Frame::build(fields, self.end().chain, stamped(batch, base_offset, log_epoch));
+        let frame = Frame::build(header, self.end().chain, stamped(batch, base_offset, log_epoch));
         let FrameHeader { seq, hlc, .. } = frame.header;
         if let Role::Leader(leader) = &mut self.role {
             let ack = Ack { lane, base_offset, seq, hlc, duplicate: false };
-            leader.waiting.push_back(Waiting { request, ack });
+            leader.pending_acks.push_back(PendingAck { request, ack });
             if let Some(producer) = producer {
-                leader.producers.appended((stream, partition), producer, events, (base_offset, seq, hlc));
+                leader.producers.record_append((stream, partition), producer, events, (base_offset, seq, hlc));
             }
         }
         self.append(frame, out);
@@ -248,27 +248,27 @@ impl Replica {
 
     /// Rejects a batch, but only after a majority confirms that this replica still leads. A deposed leader may simply
     /// lack the batch, and the client would then publish it again with a new sequence or in another partition.
-    fn reject_if_leading(&mut self, request: RequestId, reject: Reject, out: &mut Vec<Effect>) {
-        self.confirm(request, Effect::Reject { request, reject }, out);
+    fn reject_if_leading(&mut self, request: RequestId, rejection: Rejection, out: &mut Vec<Effect>) {
+        self.confirm(request, Effect::Reject { request, reason: rejection }, out);
     }
 
     /// Appends a frame of rows that belongs to no lane. It is acknowledged like a batch.
-    pub(super) fn keep(&mut self, keep: Keep, now: Timestamp, out: &mut Vec<Effect>) {
-        let Keep { request, tenant, payload } = keep;
-        let is_ready = self.is_ready() && self.home == Home::Origin;
-        let (fields, chain) = (self.fields(now), self.end().chain);
+    pub(super) fn store_rows(&mut self, rows: StoreRows, now: Timestamp, out: &mut Vec<Effect>) {
+        let StoreRows { request, tenant, payload } = rows;
+        let is_ready = self.is_ready() && self.kind == ShardKind::Origin;
+        let (header, chain) = (self.base_header(now), self.end().chain);
         let Role::Leader(leader) = &mut self.role else {
-            return out.push(Effect::Reject { request, reject: Reject::NotLeader });
+            return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
         };
         if !is_ready {
-            return out.push(Effect::Reject { request, reject: Reject::NotLeader });
+            return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
         }
         let log_epoch = leader.epoch.in_origin();
-        let fields = FrameHeader { kind: FrameKind::CursorCommit, log_epoch, tenant, ..fields };
-        let frame = Frame::build(fields, chain, payload);
+        let header = FrameHeader { kind: FrameKind::CursorCommit, log_epoch, tenant, ..header };
+        let frame = Frame::build(header, chain, payload);
         let FrameHeader { seq, hlc, base_offset, .. } = frame.header;
         let ack = Ack { lane: frame.header.lane(), base_offset, seq, hlc, duplicate: false };
-        leader.waiting.push_back(Waiting { request, ack });
+        leader.pending_acks.push_back(PendingAck { request, ack });
         self.append(frame, out);
     }
 
@@ -276,34 +276,34 @@ impl Replica {
     ///
     /// Frames requested in an earlier epoch are ignored and do not count as a hole. The link requests them again once
     /// it learns of the current epoch.
-    pub(super) fn copy(&mut self, epoch: LeaderEpoch, frame: Frame, out: &mut Vec<Effect>) {
-        let leads = self.leads() == Some(epoch) && self.home == Home::Copy;
-        if !leads || self.faulted || frame.header.seq <= self.end().seq {
+    pub(super) fn mirror(&mut self, epoch: LeaderEpoch, frame: Frame, out: &mut Vec<Effect>) {
+        let is_leader = self.leader_epoch() == Some(epoch) && self.kind == ShardKind::Mirror;
+        if !is_leader || self.faulted || frame.header.seq <= self.end().seq {
             // Ignore the frame if this replica must not append it, or if it is a duplicate. The stored frame was
             // verified on arrival.
             return;
         }
-        if let Err(fault) = self.log.check_next(&frame) {
+        if let Err(error) = self.log.check_next(&frame) {
             self.faulted = true;
-            return out.push(Effect::Fault(fault));
+            return out.push(Effect::Fault(error));
         }
         self.append(frame, out);
-        self.ask_those_beyond(out);
+        self.notify_learners_ahead(out);
     }
 
     /// Prompts the learners that were ahead to probe again, once this leader has caught up with them.
-    pub(super) fn ask_those_beyond(&mut self, out: &mut Vec<Effect>) {
+    pub(super) fn notify_learners_ahead(&mut self, out: &mut Vec<Effect>) {
         let end = self.end().seq;
         if let Role::Leader(leader) = &mut self.role {
             let epoch = leader.epoch;
-            for (to, _) in leader.beyond.extract_if(.., |_, seq| *seq <= end) {
-                out.push(Effect::Send { to, message: Message::Leads { epoch } });
+            for (to, _) in leader.learners_ahead.extract_if(.., |_, seq| *seq <= end) {
+                out.push(Effect::Send { to, message: Message::NewLeader { epoch } });
             }
         }
     }
 
     /// Returns the header fields that are common to every frame that this leader writes.
-    fn fields(&self, now: Timestamp) -> FrameHeader {
+    fn base_header(&self, now: Timestamp) -> FrameHeader {
         let hlc = self.log.end().hlc;
         FrameHeader {
             kind: FrameKind::Tick,
@@ -328,38 +328,38 @@ impl Replica {
         &mut self,
         node: NodeId,
         epoch: LeaderEpoch,
-        (attempt, at, doubt): (u32, LogPoint, bool),
-        held: Option<LogPoint>,
+        (attempt, point, in_doubt): (u32, LogPoint, bool),
+        applied_point: Option<LogPoint>,
         out: &mut Vec<Effect>,
     ) {
         let end = self.end().seq;
         // Find the newest frame that both logs may have. Epochs never decrease in a log.
-        let mine = match at.seq {
+        let leader_point = match point.seq {
             Seq::ZERO => Some(LogPoint::START),
-            seq => self.log.newest(seq, at.epoch).or(held),
+            seq => self.log.newest(seq, point.epoch).or(applied_point),
         };
         let leader = match &mut self.role {
             Role::Leader(leader) if leader.epoch == epoch => leader,
             _ => {
-                self.early.insert(node, epoch);
+                self.early_probes.insert(node, epoch);
                 return;
             }
         };
-        if doubt {
-            leader.majority.forget(node);
+        if in_doubt {
+            leader.majority.reset(node);
         }
         // Do not respond if the frame was trimmed or is unreadable.
-        let Some(mine) = mine else { return };
-        if mine != at {
-            let message = Message::Mismatch { epoch, attempt, mine };
+        let Some(leader_point) = leader_point else { return };
+        if leader_point != point {
+            let message = Message::Mismatch { epoch, attempt, leader_point };
             return out.push(Effect::Send { to: node, message });
         }
-        leader.majority.matched(node);
+        leader.majority.mark_matched(node);
         let round = leader.round;
-        let asks = leader.reads.back().is_some();
-        out.push(Effect::Send { to: node, message: Message::Match { epoch, attempt, at, end: Some(end) } });
-        out.push(Effect::Feed { to: node, epoch, after: at.seq });
-        if asks {
+        let has_pending_reads = leader.pending_confirmations.back().is_some();
+        out.push(Effect::Send { to: node, message: Message::Match { epoch, attempt, point, end: Some(end) } });
+        out.push(Effect::Feed { to: node, epoch, after: point.seq });
+        if has_pending_reads {
             out.push(Effect::Send { to: node, message: Message::Confirm { epoch, round } });
         }
         self.advance(out);
@@ -375,21 +375,21 @@ impl Replica {
     ) {
         let end = self.end().seq;
         let Role::Leader(leader) = &mut self.role else { return };
-        let current = leader.epoch == epoch && leader.majority.set().version == set;
-        if current && self.home == Home::Copy && leader.majority.of(node).is_none() {
+        let is_current = leader.epoch == epoch && leader.majority.set().version == set;
+        if is_current && self.kind == ShardKind::Mirror && leader.majority.tracker_for(node).is_none() {
             // The node has applied more than this leader has. After placement is bootstrapped again, a majority may be
             // empty and that node may have the only copy, so it must lead. A learner first has to become a member.
             if seq <= end {
-                return out.push(Effect::Send { to: node, message: Message::Leads { epoch } });
+                return out.push(Effect::Send { to: node, message: Message::NewLeader { epoch } });
             }
             if leader.majority.set().members.contains(&node) {
                 return self.step_down(out);
             }
-            leader.beyond.insert(node, seq);
+            leader.learners_ahead.insert(node, seq);
             return;
         }
-        if current && node != self.me {
-            leader.majority.flushed(node, seq.min(end));
+        if is_current && node != self.local_node {
+            leader.majority.record_flush(node, seq.min(end));
             self.advance(out);
         }
     }
@@ -397,25 +397,25 @@ impl Replica {
     /// Responds with the current committed mark, after a majority confirms that this replica still leads.
     pub(super) fn read(&mut self, request: RequestId, out: &mut Vec<Effect>) {
         let committed = self.marks.committed;
-        self.confirm(request, Effect::Readable { request, committed }, out);
+        self.confirm(request, Effect::ReadConfirmed { request, committed }, out);
     }
 
     /// Emits `response` once a majority has confirmed, after this call, that no other replica can have become leader.
-    fn confirm(&mut self, request: RequestId, answer: Effect, out: &mut Vec<Effect>) {
-        let (ready, me) = (self.is_ready(), self.me);
+    fn confirm(&mut self, request: RequestId, response: Effect, out: &mut Vec<Effect>) {
+        let (ready, local_node) = (self.is_ready(), self.local_node);
         let Role::Leader(leader) = &mut self.role else {
-            return out.push(Effect::Reject { request, reject: Reject::NotLeader });
+            return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
         };
         if !ready {
-            return out.push(Effect::Reject { request, reject: Reject::NotLeader });
+            return out.push(Effect::Reject { request, reason: Rejection::NotLeader });
         }
         leader.round += 1;
         let (epoch, round) = (leader.epoch, leader.round);
-        leader.reads.push_back(Read { request, round, answer });
-        for &to in leader.majority.set().members.iter().filter(|&&node| node != me) {
+        leader.pending_confirmations.push_back(PendingConfirmation { request, round, response });
+        for &to in leader.majority.set().members.iter().filter(|&&node| node != local_node) {
             out.push(Effect::Send { to, message: Message::Confirm { epoch, round } });
         }
-        self.on_confirmed(me, epoch, round, out);
+        self.on_confirmed(local_node, epoch, round, out);
     }
 
     pub(super) fn on_confirmed(
@@ -429,12 +429,12 @@ impl Replica {
         if leader.epoch != epoch {
             return;
         }
-        let known = leader.confirmed.entry(node).or_default();
-        *known = round.max(*known);
-        let confirmed = &leader.confirmed;
-        let agreed = leader.majority.lowest_of_majority(|node| confirmed.get(&node).copied().unwrap_or(0));
-        while let Some(read) = leader.reads.pop_front_if(|read| read.round <= agreed) {
-            out.push(read.answer);
+        let latest_round = leader.confirmed_rounds.entry(node).or_default();
+        *latest_round = round.max(*latest_round);
+        let confirmed = &leader.confirmed_rounds;
+        let majority_round = leader.majority.majority_value(|node| confirmed.get(&node).copied().unwrap_or(0));
+        while let Some(read) = leader.pending_confirmations.pop_front_if(|read| read.round <= majority_round) {
+            out.push(read.response);
         }
     }
 }

@@ -8,19 +8,19 @@ use meridian_storage::{Chain, Frame, FrameHeader, FrameKind};
 use meridian_types::{Hlc, LogEpoch, Offset, Partition, Seq, ShardId, StreamId};
 
 use crate::message::LogPoint;
-use crate::{CopyFault, rules};
+use crate::{ReplicationError, rules};
 
 /// The point and HLC timestamp of a log's last frame.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct End {
+pub(super) struct LogTip {
     pub point: LogPoint,
     pub hlc: Hlc,
 }
 
 /// A frame above the applied mark.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Unapplied {
-    pub end: End,
+pub(super) struct UnappliedFrame {
+    pub end: LogTip,
     /// The lane of an Events frame. `None` for other frame kinds.
     pub lane: Option<(StreamId, Partition)>,
     pub base_offset: Offset,
@@ -32,17 +32,17 @@ pub(super) struct Unapplied {
 pub(super) struct Log {
     shard: ShardId,
     /// The last applied frame. It is committed, so it is never truncated.
-    base: End,
-    unapplied: VecDeque<Unapplied>,
-    lanes: BTreeMap<(StreamId, Partition), Offset>,
+    base: LogTip,
+    unapplied: VecDeque<UnappliedFrame>,
+    next_offsets: BTreeMap<(StreamId, Partition), Offset>,
 }
 
 impl Log {
-    pub fn new(shard: ShardId, base: End, lanes: BTreeMap<(StreamId, Partition), Offset>) -> Self {
-        Self { shard, base, unapplied: VecDeque::new(), lanes }
+    pub fn new(shard: ShardId, base: LogTip, next_offsets: BTreeMap<(StreamId, Partition), Offset>) -> Self {
+        Self { shard, base, unapplied: VecDeque::new(), next_offsets }
     }
 
-    pub fn end(&self) -> End {
+    pub fn end(&self) -> LogTip {
         self.unapplied.back().map_or(self.base, |last| last.end)
     }
 
@@ -52,7 +52,7 @@ impl Log {
     }
 
     pub fn next_offset(&self, lane: (StreamId, Partition)) -> Offset {
-        self.lanes.get(&lane).copied().unwrap_or(Offset::ZERO)
+        self.next_offsets.get(&lane).copied().unwrap_or(Offset::ZERO)
     }
 
     /// Returns the frame at `seq`, if it is between the applied mark and the log end.
@@ -60,35 +60,35 @@ impl Log {
         if seq == self.base.point.seq {
             return Some(self.base.point);
         }
-        let at = usize::try_from(seq.0.checked_sub(self.base.point.seq.0 + 1)?).ok()?;
-        self.unapplied.get(at).map(|frame| frame.end.point)
+        let position = usize::try_from(seq.0.checked_sub(self.base.point.seq.0 + 1)?).ok()?;
+        self.unapplied.get(position).map(|frame| frame.end.point)
     }
 
     /// Returns the newest frame at or below `seq` whose epoch is at most `epoch`. `None` if that frame is below the
     /// applied mark.
     pub fn newest(&self, seq: Seq, epoch: LogEpoch) -> Option<LogPoint> {
-        let fits = |point: &LogPoint| point.seq <= seq && point.epoch <= epoch;
+        let is_candidate = |point: &LogPoint| point.seq <= seq && point.epoch <= epoch;
         let unapplied = self.unapplied.iter().rev().map(|frame| frame.end.point);
-        unapplied.chain([self.base.point]).find(fits)
+        unapplied.chain([self.base.point]).find(is_candidate)
     }
 
-    pub fn unapplied(&self) -> impl Iterator<Item = &Unapplied> {
+    pub fn unapplied(&self) -> impl Iterator<Item = &UnappliedFrame> {
         self.unapplied.iter()
     }
 
     /// Checks that `frame` is a valid successor of the last frame.
-    pub fn check_next(&self, frame: &Frame) -> Result<(), CopyFault> {
+    pub fn check_next(&self, frame: &Frame) -> Result<(), ReplicationError> {
         let header = &frame.header;
-        let End { point: last, hlc } = self.end();
-        let out_of_order = |what| Err(CopyFault::OutOfOrder { seq: header.seq, what });
+        let LogTip { point: last, hlc } = self.end();
+        let out_of_order = |reason| Err(ReplicationError::OutOfOrder { seq: header.seq, reason });
         if header.shard_id() != self.shard {
             return out_of_order("it belongs to another shard");
         }
         if header.seq != last.seq.next() {
-            return rules::refuse_hole(out_of_order("its seq is not the next one"));
+            return rules::reject_hole(out_of_order("its seq is not the next one"));
         }
         if !frame.follows(last.chain) {
-            return Err(CopyFault::ChainDiffers { seq: header.seq, last: last.seq });
+            return Err(ReplicationError::ChainMismatch { seq: header.seq, last: last.seq });
         }
         if header.log_epoch < last.epoch {
             return out_of_order("its log epoch decreases");
@@ -115,11 +115,11 @@ impl Log {
     pub fn append(&mut self, header: &FrameHeader, producer: Option<Producer>) {
         let lane = (header.kind == FrameKind::Events).then_some((header.stream, header.partition));
         if let Some(lane) = lane {
-            self.lanes.insert(lane, header.next_offset());
+            self.next_offsets.insert(lane, header.next_offset());
         }
         let point = LogPoint { seq: header.seq, epoch: header.log_epoch, chain: header.chain };
-        self.unapplied.push_back(Unapplied {
-            end: End { point, hlc: header.hlc },
+        self.unapplied.push_back(UnappliedFrame {
+            end: LogTip { point, hlc: header.hlc },
             lane,
             base_offset: header.base_offset,
             events: header.events,
@@ -132,24 +132,24 @@ impl Log {
         assert!(seq >= self.base.point.seq, "a truncation after {seq} would drop applied frames");
         while let Some(frame) = self.unapplied.pop_back_if(|frame| frame.end.point.seq > seq) {
             match frame.lane {
-                Some(lane) if frame.base_offset == Offset::ZERO => drop(self.lanes.remove(&lane)),
-                Some(lane) => drop(self.lanes.insert(lane, frame.base_offset)),
+                Some(lane) if frame.base_offset == Offset::ZERO => drop(self.next_offsets.remove(&lane)),
+                Some(lane) => drop(self.next_offsets.insert(lane, frame.base_offset)),
                 None => {}
             }
         }
     }
 
     /// Advances the log past dropped frames. All earlier frames must be applied.
-    pub fn skip(&mut self, base: End, ends: impl Iterator<Item = ((StreamId, Partition), Offset)>) {
+    pub fn skip(&mut self, base: LogTip, ends: impl Iterator<Item = ((StreamId, Partition), Offset)>) {
         debug_assert!(self.unapplied.is_empty(), "what comes before is applied");
         self.base = base;
         for (lane, end) in ends {
-            let known = self.lanes.entry(lane).or_insert(end);
-            *known = end.max(*known);
+            let next_offset = self.next_offsets.entry(lane).or_insert(end);
+            *next_offset = end.max(*next_offset);
         }
     }
 
-    pub fn applied(&mut self, seq: Seq) {
+    pub fn mark_applied(&mut self, seq: Seq) {
         while let Some(frame) = self.unapplied.pop_front_if(|frame| frame.end.point.seq <= seq) {
             self.base = frame.end;
         }
@@ -157,7 +157,7 @@ impl Log {
 }
 
 /// The tip of an empty log.
-impl Default for End {
+impl Default for LogTip {
     fn default() -> Self {
         Self { point: LogPoint::START, hlc: Hlc::ZERO }
     }
@@ -165,7 +165,7 @@ impl Default for End {
 
 impl LogPoint {
     /// Returns whether this point identifies the frame with `seq` and `chain`.
-    pub(super) fn is(&self, seq: Seq, chain: Chain) -> bool {
+    pub(super) fn matches(&self, seq: Seq, chain: Chain) -> bool {
         self.seq == seq && self.chain == chain
     }
 }

@@ -13,21 +13,21 @@ impl Replica {
     ///
     /// Does nothing if the replica has promised a later epoch, because it is then in a set that this node does not know
     /// yet. The same applies to a learner, which follows without being in any set.
-    pub(super) fn removed(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
+    pub(super) fn on_removed(&mut self, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         // Leave a log that may be damaged untouched.
-        let is_sound = self.doubt.is_none() && !self.promise_hidden && !self.faulted;
-        if self.is_all_applied() || !is_sound {
+        let is_intact = self.doubt.is_none() && !self.promise_maybe_lost && !self.faulted;
+        if self.is_all_applied() || !is_intact {
             return;
         }
         if epoch > self.promised {
             self.promise(epoch, out);
         }
-        let is_idle = matches!(self.role, Role::Idle) && self.awaited.is_none();
+        let is_idle = matches!(self.role, Role::Idle) && self.pending_election.is_none();
         if epoch < self.promised || !is_idle {
             return;
         }
         // The log end is about to change, so any fence for this epoch must be rejected from now on.
-        self.acted = epoch;
+        self.last_active_epoch = epoch;
         // A mirror truncates too. Applied frames count as held by the region, but nobody can fetch them from outside the replica set.
         let last = self.log.point(self.marks.committed).unwrap_or_else(|| self.log.base());
         if last.seq < self.marks.appended {

@@ -8,13 +8,13 @@ use std::sync::mpsc;
 
 use bytes::Bytes;
 use meridian_shard::{
-    DigestPass, DigestPriority, Digested, LaneDigest, LaneRange, ReadError, Reader, frame_effects,
+    DigestPass, DigestPriority, DigestTotals, LaneDigest, LaneRange, ReadError, Reader, frame_effects,
 };
-use meridian_storage::disk::{Watch, WatchedDisk};
+use meridian_storage::disk::{DiskObserver, ObservedDisk};
 use meridian_storage::index::{Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    Chain, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, Place, SimDisk, Volume, VolumeConfig,
+    Chain, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, SimDisk, Volume, VolumeConfig,
 };
 use meridian_types::{
     ClusterUuid, DiskUuid, Hlc, Lane, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId,
@@ -25,46 +25,46 @@ use rand::{RngExt, SeedableRng};
 
 const SHARDS: u16 = 16;
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 1 << 20, max_round_bytes: 128 << 10, stock: 1, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 1 << 20, max_round_bytes: 128 << 10, spare_files: 1, reserve_bytes: 0 };
 
 /// Counts the bytes read from the disk, and can make file opens fail.
 #[derive(Default)]
-struct Reads {
+struct ReadCounter {
     bytes: AtomicU64,
-    refuses: AtomicBool,
+    fail_opens: AtomicBool,
 }
 
-impl Watch for Reads {
-    fn opens(&self) -> std::io::Result<()> {
-        const TOO_MANY: i32 = 24;
-        let refuses = self.refuses.load(Ordering::Relaxed);
-        if refuses { Err(std::io::Error::from_raw_os_error(TOO_MANY)) } else { Ok(()) }
+impl DiskObserver for ReadCounter {
+    fn before_open(&self) -> std::io::Result<()> {
+        const EMFILE: i32 = 24;
+        let fail_opens = self.fail_opens.load(Ordering::Relaxed);
+        if fail_opens { Err(std::io::Error::from_raw_os_error(EMFILE)) } else { Ok(()) }
     }
 
-    fn reads_uncached(&self, bytes: usize) {
+    fn before_uncached_read(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
 /// A node's volume and index, with a record of the frames written to them.
-struct World {
+struct Fixture {
     disk: SimDisk,
-    reads: Arc<Reads>,
+    reads: Arc<ReadCounter>,
     volume: Volume,
     index: Arc<Index>,
     rng: Rng,
     chains: BTreeMap<ShardId, (Seq, Chain)>,
     ends: BTreeMap<Lane, Offset>,
-    stored: BTreeMap<Lane, Vec<(Frame, Place)>>,
+    stored: BTreeMap<Lane, Vec<(Frame, FrameLocation)>>,
 }
 
-impl World {
+impl Fixture {
     fn new(seed: u64) -> Self {
         let disk = SimDisk::new(seed);
-        DiskIdentity::format_as(&disk, ClusterUuid::default(), NodeId(1), DiskUuid::default(), [7; 16])
+        DiskIdentity::format_with(&disk, ClusterUuid::default(), NodeId(1), DiskUuid::default(), [7; 16])
             .unwrap();
-        let reads = Arc::new(Reads::default());
-        let watched = WatchedDisk::new(Arc::new(disk.clone()), reads.clone());
+        let reads = Arc::new(ReadCounter::default());
+        let watched = ObservedDisk::new(Arc::new(disk.clone()), reads.clone());
         let (volume, _) = Volume::open(Arc::new(watched), CONFIG, &|_| Seq::ZERO).unwrap();
         let index = Arc::new(Index::open(Arc::new(MemoryKeyValue::new())).unwrap());
         let rng = Rng::seed_from_u64(seed);
@@ -78,10 +78,10 @@ impl World {
 
     /// Writes frames to random partitions of two streams and two origins, several in each round.
     fn write(&mut self, frames: usize, partitions: u32, bytes: usize) {
-        let mut left = frames;
-        while left > 0 {
-            let count = self.rng.random_range(1..=40).min(left);
-            left -= count;
+        let mut remaining = frames;
+        while remaining > 0 {
+            let count = self.rng.random_range(1..=40).min(remaining);
+            remaining -= count;
             let frames: Vec<Frame> = (0..count).map(|_| self.frame(partitions, bytes)).collect();
             let entries: Vec<Entry> = frames.iter().cloned().map(Entry::Frame).collect();
             let places = self.volume.write_round(&entries).unwrap();
@@ -128,10 +128,10 @@ impl World {
         frame
     }
 
-    fn whole(&self) -> Vec<LaneRange> {
+    fn full_ranges(&self) -> Vec<LaneRange> {
         let (start, end) = (Offset::ZERO, Offset(u64::MAX));
-        let whole = |lane: &Lane| LaneRange { lane: *lane, start, end, of_batches: false };
-        self.stored.keys().map(whole).collect()
+        let full_range = |lane: &Lane| LaneRange { lane: *lane, start, end, batches_only: false };
+        self.stored.keys().map(full_range).collect()
     }
 
     /// Returns the digests, and the number of bytes read from the disk.
@@ -139,15 +139,15 @@ impl World {
         let before = self.reads.bytes.load(Ordering::Relaxed);
         let mut pass = DigestPass::new(self.reader(), ranges);
         while pass.step() {}
-        let so_far = pass.so_far();
+        let progress = pass.progress();
         let digests: Vec<LaneDigest> = pass.finish().into_iter().map(|digest| digest.unwrap()).collect();
-        let sum = |of: fn(&LaneDigest) -> u64| digests.iter().map(of).sum::<u64>();
-        assert_eq!(so_far, Digested { events: sum(|d| d.events), bytes: sum(|d| d.bytes) });
+        let sum = |field: fn(&LaneDigest) -> u64| digests.iter().map(field).sum::<u64>();
+        assert_eq!(progress, DigestTotals { events: sum(|d| d.events), bytes: sum(|d| d.bytes) });
         (digests, self.reads.bytes.load(Ordering::Relaxed) - before)
     }
 
     /// Computes the reference digest over the frames whose first offset is in the range, up to the first damaged one.
-    fn expected(&self, range: &LaneRange, damaged: Option<Place>) -> (LaneDigest, Option<Offset>) {
+    fn expected(&self, range: &LaneRange, damaged: Option<FrameLocation>) -> (LaneDigest, Option<Offset>) {
         let mut hasher = blake3::Hasher::new();
         let mut digest = LaneDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None };
         let mut damaged_at = None;
@@ -160,7 +160,7 @@ impl World {
                 damaged_at = Some(base);
                 break;
             }
-            if range.of_batches {
+            if range.batches_only {
                 hasher.update(&frame.header.hlc.0.to_le_bytes()).update(&frame.payload);
             } else {
                 hasher.update(&frame.to_bytes());
@@ -175,35 +175,35 @@ impl World {
 }
 
 #[test]
-fn each_digest_is_that_of_its_own_frames_whatever_is_read_beside_them() {
+fn each_digest_covers_only_its_own_frames() {
     for seed in 0..20 {
-        let mut world = World::new(seed);
+        let mut fixture = Fixture::new(seed);
         let bytes = [10, 500, 9_000][seed as usize % 3];
-        world.write(400, 1 + seed as u32, bytes);
-        let mut ranges = world.whole();
+        fixture.write(400, 1 + seed as u32, bytes);
+        let mut ranges = fixture.full_ranges();
         // Use partial ranges for some lanes, and add a lane that has no data.
         for range in &mut ranges {
-            range.of_batches = world.rng.random();
-            if world.rng.random_bool(0.5) {
-                range.start = Offset(world.rng.random_range(0..60));
-                range.end = Offset(world.rng.random_range(0..90));
+            range.batches_only = fixture.rng.random();
+            if fixture.rng.random_bool(0.5) {
+                range.start = Offset(fixture.rng.random_range(0..60));
+                range.end = Offset(fixture.rng.random_range(0..90));
             }
         }
-        let nowhere = Lane { stream: StreamId(9), ..ranges[0].lane };
-        ranges.push(LaneRange { lane: nowhere, start: Offset::ZERO, end: Offset(5), of_batches: false });
-        let (digests, _) = world.digests(&ranges);
+        let unknown_lane = Lane { stream: StreamId(9), ..ranges[0].lane };
+        ranges.push(LaneRange { lane: unknown_lane, start: Offset::ZERO, end: Offset(5), batches_only: false });
+        let (digests, _) = fixture.digests(&ranges);
         for (range, digest) in ranges.iter().zip(&digests) {
-            assert_eq!(*digest, world.expected(range, None).0, "seed {seed}: {range:?}");
+            assert_eq!(*digest, fixture.expected(range, None).0, "seed {seed}: {range:?}");
         }
 
         // A corrupted byte damages its own lane and no other.
-        let lane = ranges[world.rng.random_range(0..ranges.len() - 1)].lane;
-        let frames = &world.stored[&lane];
+        let lane = ranges[fixture.rng.random_range(0..ranges.len() - 1)].lane;
+        let frames = &fixture.stored[&lane];
         let (_, place) = frames[seed as usize % frames.len()];
-        assert!(world.disk.flip(&file_name(place.file), place.at + u64::from(place.len) / 2, 4));
-        let ranges = world.whole();
-        for (range, mut digest) in ranges.iter().zip(world.digests(&ranges).0) {
-            let (expected, damaged_at) = world.expected(range, Some(place));
+        assert!(fixture.disk.flip_bits(&file_name(place.file), place.offset + u64::from(place.len) / 2, 4));
+        let ranges = fixture.full_ranges();
+        for (range, mut digest) in ranges.iter().zip(fixture.digests(&ranges).0) {
+            let (expected, damaged_at) = fixture.expected(range, Some(place));
             assert_eq!(digest.damaged.take().map(|(at, _)| at), damaged_at, "seed {seed}: {range:?}");
             assert_eq!(digest, expected, "seed {seed}: {range:?}");
         }
@@ -211,63 +211,63 @@ fn each_digest_is_that_of_its_own_frames_whatever_is_read_beside_them() {
 }
 
 #[test]
-fn what_cannot_be_read_now_is_not_called_damaged() {
-    let mut world = World::new(5);
-    world.write(60, 4, 100);
-    let (reader, ranges) = (world.reader(), world.whole());
-    world.reads.refuses.store(true, Ordering::Relaxed);
+fn transient_read_error_is_not_reported_as_damage() {
+    let mut fixture = Fixture::new(5);
+    fixture.write(60, 4, 100);
+    let (reader, ranges) = (fixture.reader(), fixture.full_ranges());
+    fixture.reads.fail_opens.store(true, Ordering::Relaxed);
     let mut pass = DigestPass::new(reader.clone(), &ranges);
     while pass.step() {}
     let digests = pass.finish();
-    assert!(digests.iter().all(|digest| digest.as_ref().is_err_and(ReadError::is_passing)), "{digests:?}");
-    assert_eq!(reader.quarantine().first_of_each(), [], "nothing is to be repaired");
-    world.reads.refuses.store(false, Ordering::Relaxed);
-    assert!(world.digests(&ranges).0.iter().all(|digest| digest.damaged.is_none()));
+    assert!(digests.iter().all(|digest| digest.as_ref().is_err_and(ReadError::is_transient)), "{digests:?}");
+    assert_eq!(reader.quarantine().first_per_shard(), [], "nothing is to be repaired");
+    fixture.reads.fail_opens.store(false, Ordering::Relaxed);
+    assert!(fixture.digests(&ranges).0.iter().all(|digest| digest.damaged.is_none()));
 }
 
 #[test]
-fn the_disk_is_read_once_whatever_the_number_of_partitions() {
+fn reads_disk_once_for_any_partition_count() {
     for partitions in [1, 1024] {
-        let mut world = World::new(7);
+        let mut fixture = Fixture::new(7);
         let mut reads = Vec::new();
         for frames in [2_000, 18_000] {
-            world.write(frames, partitions, 150);
-            let (digests, read) = world.digests(&world.whole());
-            let held: u64 = digests.iter().map(|digest| digest.bytes).sum();
+            fixture.write(frames, partitions, 150);
+            let (digests, bytes_read) = fixture.digests(&fixture.full_ranges());
+            let stored_bytes: u64 = digests.iter().map(|digest| digest.bytes).sum();
             // Rounds are padded to whole blocks, and begin with a header.
-            assert!(read < 2 * held, "{partitions} partitions: {read} bytes were read for {held}");
-            reads.push(read);
+            assert!(bytes_read < 2 * stored_bytes, "{partitions} partitions: {bytes_read} bytes were read for {stored_bytes}");
+            reads.push(bytes_read);
         }
-        let times = reads[1] as f64 / reads[0] as f64;
+        let ratio = reads[1] as f64 / reads[0] as f64;
         assert!(
-            (9.0..11.0).contains(&times),
-            "{partitions} partitions: {times} times for ten times the frames"
+            (9.0..11.0).contains(&ratio),
+            "{partitions} partitions: {ratio} times for ten times the frames"
         );
     }
 }
 
 #[test]
-fn what_nobody_waits_for_is_read_no_further() {
-    let mut world = World::new(3);
-    world.write(4_000, 8, 1_000);
-    let (reader, ranges) = (world.reader(), world.whole());
+fn dropping_the_future_stops_the_digest() {
+    let mut fixture = Fixture::new(3);
+    fixture.write(4_000, 8, 1_000);
+    let (reader, ranges) = (fixture.reader(), fixture.full_ranges());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let (reached, news) = mpsc::channel();
-    let (go_on, gone) = mpsc::channel::<()>();
-    let told = move |so_far: Digested| {
-        reached.send(so_far).unwrap();
+    let (progress_tx, progress_rx) = mpsc::channel();
+    let (resume_tx, resume_rx) = mpsc::channel::<()>();
+    let on_progress = move |progress: DigestTotals| {
+        progress_tx.send(progress).unwrap();
         // Block until the sender is dropped.
-        let _ = gone.recv();
+        let _ = resume_rx.recv();
     };
-    let mut digests = Box::pin(reader.digests(ranges, DigestPriority::Background, told));
+    let mut digests = Box::pin(reader.digests(ranges, DigestPriority::Background, on_progress));
     runtime.block_on(async {
         // After the first poll, the digest runs without being polled again.
         assert!(futures::poll!(&mut digests).is_pending());
     });
-    let first = news.recv().unwrap();
+    let first = progress_rx.recv().unwrap();
     drop(digests);
-    drop(go_on);
-    assert!(news.recv().is_err(), "it ends with the extent that it was at");
-    let all: u64 = world.stored.values().flatten().map(|(frame, _)| frame.encoded_len() as u64).sum();
-    assert!(first.bytes * 4 < all, "{first:?} of {all} bytes");
+    drop(resume_tx);
+    assert!(progress_rx.recv().is_err(), "it ends with the extent that it was at");
+    let total_bytes: u64 = fixture.stored.values().flatten().map(|(frame, _)| frame.encoded_len() as u64).sum();
+    assert!(first.bytes * 4 < total_bytes, "{first:?} of {total_bytes} bytes");
 }

@@ -5,21 +5,21 @@
 
 use std::time::Duration;
 
-use crate::node::{HOME, Machine, Process, STREAM, home, partition_in, publish, runtime};
+use crate::node::{LOCAL_ORIGIN, Machine, Process, STREAM, local_shard, partition_in, publish, runtime};
 use meridian_storage::{Frame, PowerLoss};
 use meridian_types::{Incarnation, Origin, Seq, ShardId, ShardNo};
 
-const NEXT: Origin = Origin { incarnation: Incarnation(2), ..HOME };
+const NEXT_ORIGIN: Origin = Origin { incarnation: Incarnation(2), ..LOCAL_ORIGIN };
 
 /// Publishes batches `from..to`, each of two events, to shard 0.
-async fn fill(process: &Process, from: i32, to: i32) {
-    let shard = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
-    for number in from..to {
-        shard.publish(publish(partition_in(0), number * 2, 2, 10)).await.expect("an ack");
+async fn publish_batches(process: &Process, from: i32, to: i32) {
+    let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+    for batch_index in from..to {
+        shard.publish(publish(partition_in(0), batch_index * 2, 2, 10)).await.expect("an ack");
     }
 }
 
-fn log_of(process: &Process, shard: ShardId) -> Vec<Frame> {
+fn read_log(process: &Process, shard: ShardId) -> Vec<Frame> {
     let end = process.host.get(shard).expect("open").progress().applied;
     let (reader, mut log) = (process.host.reader(), Vec::new());
     while log.len() < end.0 as usize {
@@ -30,116 +30,116 @@ fn log_of(process: &Process, shard: ShardId) -> Vec<Frame> {
 
 /// Runs a node of incarnation 1 and kills it. Three batches are flushed in the index and three are not, and the volume
 /// records two of the latter as applied. Returns the full log, as another region may have it.
-fn before(machine: &mut Machine) -> Vec<Frame> {
+fn run_first_incarnation(machine: &mut Machine) -> Vec<Frame> {
     let runtime = runtime();
-    let (process, whole) = runtime.block_on(async {
+    let (process, full_log) = runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
-        assert!(process.settled().await);
-        fill(&process, 0, 3).await;
+        assert!(process.wait_ready().await);
+        publish_batches(&process, 0, 3).await;
         process.host.flush_index().await;
-        fill(&process, 3, 6).await;
-        let whole = log_of(&process, home(0));
-        (process, whole)
+        publish_batches(&process, 3, 6).await;
+        let full_log = read_log(&process, local_shard(0));
+        (process, full_log)
     });
     drop(runtime);
     machine.kill(process);
     machine.disk.kill();
-    whole
+    full_log
 }
 
 #[test]
-fn what_is_above_the_applied_mark_is_given_up_and_comes_back_from_where_it_reached() {
+fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
     let mut machine = Machine::new(22);
-    let whole = before(&mut machine);
-    assert_eq!(whole.len(), 7, "an epoch's start and six batches");
-    machine.home = NEXT;
-    for life in 0..3 {
+    let full_log = run_first_incarnation(&mut machine);
+    assert_eq!(full_log.len(), 7, "an epoch's start and six batches");
+    machine.local_origin = NEXT_ORIGIN;
+    for boot in 0..3 {
         let runtime = runtime();
         let process = runtime.block_on(async {
             let process = machine.start().expect("the disk should work");
-            let past = process.host.get(home(0)).expect("the past incarnation's shard should be open");
-            let mut watch = past.watch();
-            watch.wait_for(|progress| progress.leads.is_some()).await.expect("a task");
-            let progress = past.progress();
-            assert_eq!((progress.appended, progress.applied), (Seq(6), Seq(6)), "life {life}");
-            assert!(log_of(&process, home(0)) == whole[..6], "life {life}: the same bytes");
-            if life == 2 {
+            let past_shard = process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
+            let mut watch = past_shard.watch();
+            watch.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
+            let progress = past_shard.progress();
+            assert_eq!((progress.appended, progress.applied), (Seq(6), Seq(6)), "life {boot}");
+            assert!(read_log(&process, local_shard(0)) == full_log[..6], "life {boot}: the same bytes");
+            if boot == 2 {
                 // Refetch from a region that has one more frame.
-                assert!(past.copy(progress.leads.expect("it leads"), whole[5..7].to_vec()).await);
+                assert!(past_shard.mirror(progress.leader_epoch.expect("it leads"), full_log[5..7].to_vec()).await);
                 watch.wait_for(|progress| progress.applied == Seq(7)).await.expect("a task");
-                assert!(log_of(&process, home(0)) == whole);
+                assert!(read_log(&process, local_shard(0)) == full_log);
                 process.host.flush_index().await;
             }
             process
         });
         drop(runtime);
         machine.kill(process);
-        machine.disk.lose_power(PowerLoss::Nothing);
+        machine.disk.lose_power(PowerLoss::KeepNone);
     }
     let runtime = runtime();
     runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
-        assert!(log_of(&process, home(0)) == whole, "what came back stays");
+        assert!(read_log(&process, local_shard(0)) == full_log, "what came back stays");
         assert!(process.recovered.damage.is_empty(), "{:?}", process.recovered.damage);
     });
 }
 
 /// The applied mark reaches the volume even if no further frame is written.
 #[test]
-fn what_was_applied_last_is_written_down_soon() {
+fn persists_applied_mark_when_idle() {
     let mut machine = Machine::new(24);
-    machine.mark_after = Duration::from_millis(1);
-    machine.idle = Duration::from_secs(3600);
+    machine.mark_delay = Duration::from_millis(1);
+    machine.writer_idle = Duration::from_secs(3600);
     let runtime = runtime();
     let process = runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
-        assert!(process.settled().await);
-        fill(&process, 0, 1).await;
-        let mut watch = process.host.get(home(0)).expect("the local shard should be open").watch();
-        watch.wait_for(|progress| progress.marked == Seq(2)).await.expect("a task");
+        assert!(process.wait_ready().await);
+        publish_batches(&process, 0, 1).await;
+        let mut watch = process.host.get(local_shard(0)).expect("the local shard should be open").watch();
+        watch.wait_for(|progress| progress.persisted_applied == Seq(2)).await.expect("a task");
         process
     });
     drop(runtime);
     machine.kill(process);
-    machine.disk.lose_power(PowerLoss::Nothing);
-    machine.home = NEXT;
+    machine.disk.lose_power(PowerLoss::KeepNone);
+    machine.local_origin = NEXT_ORIGIN;
     let runtime = self::runtime();
     runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
-        let mut watch = process.host.get(home(0)).expect("the past incarnation's shard should be open").watch();
+        let mut watch = process.host.get(local_shard(0)).expect("the past incarnation's shard should be open").watch();
         let applied = watch.wait_for(|progress| progress.applied == Seq(2)).await;
         applied.expect("the epoch start and one batch should be applied");
     });
 }
 
 #[test]
-fn a_retry_is_answered_from_the_incarnation_that_has_it_and_the_rest_goes_on() {
+fn acks_retries_from_past_incarnation_and_continues_sequence() {
     let mut machine = Machine::new(23);
-    let _ = before(&mut machine);
-    machine.home = NEXT;
+    let _ = run_first_incarnation(&mut machine);
+    machine.local_origin = NEXT_ORIGIN;
     let runtime = runtime();
     runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
-        assert!(process.settled().await);
-        let past = process.host.get(home(0)).expect("the past incarnation's shard should be open");
-        past.watch().wait_for(|progress| progress.applied == Seq(6)).await.expect("a task");
+        assert!(process.wait_ready().await);
+        let past_shard = process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
+        past_shard.watch().wait_for(|progress| progress.applied == Seq(6)).await.expect("a task");
 
-        let now = process.host.home_shard(STREAM, partition_in(0)).expect("the local shard should be open");
-        assert_eq!(now.id, ShardId { origin: NEXT, no: ShardNo(0) });
+        let current_shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        assert_eq!(current_shard.id, ShardId { origin: NEXT_ORIGIN, no: ShardNo(0) });
         // The client sent six batches and received no acknowledgement. Five survived, and one was lost with the
         // region.
-        for number in 0..6 {
-            let ack = now.publish(publish(partition_in(0), number * 2, 2, 10)).await.expect("an ack");
-            let is_past = number < 5;
-            assert_eq!((ack.duplicate, ack.lane.origin == HOME), (is_past, is_past), "batch {number}");
-            let offset = if is_past { number as u64 * 2 } else { 0 };
-            assert_eq!(ack.base_offset.0, offset, "batch {number}");
+        for batch_index in 0..6 {
+            let ack = current_shard.publish(publish(partition_in(0), batch_index * 2, 2, 10)).await.expect("an ack");
+            let is_past = batch_index < 5;
+            assert_eq!((ack.duplicate, ack.lane.origin == LOCAL_ORIGIN), (is_past, is_past), "batch {batch_index}");
+            let offset = if is_past { batch_index as u64 * 2 } else { 0 };
+            assert_eq!(ack.base_offset.0, offset, "batch {batch_index}");
         }
         // Retry the batches once more.
-        for number in 1..6 {
-            let again = now.publish(publish(partition_in(0), number * 2, 2, 10)).await.expect("an ack");
-            assert!(again.duplicate, "batch {number}");
+        for batch_index in 1..6 {
+            let retried = current_shard.publish(publish(partition_in(0), batch_index * 2, 2, 10)).await.expect("an ack");
+            assert!(retried.duplicate, "batch {batch_index}");
         }
-        assert_eq!(log_of(&process, now.id).len(), 2, "an epoch's start and the one that was lost");
+        assert_eq!(read_log(&process, current_shard.id).len(), 2, "an epoch's start and the one that was lost");
     });
 }

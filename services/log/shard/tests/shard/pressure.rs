@@ -5,166 +5,166 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::node::{HOME, Machine, Process, STREAM, partition_in, publish, runtime};
-use meridian_shard::{DroppingConfig, EarlyDrop, Keeping, KeepingOf, Publish, WhenFull};
+use crate::node::{LOCAL_ORIGIN, Machine, Process, STREAM, partition_in, publish, runtime};
+use meridian_shard::{CleanerConfig, EarlyDrop, LaneRetention, RetentionLookup, Publish, DiskFullPolicy};
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
 
 const FILE: u64 = 64 << 10;
 /// Six reserve pieces of half a file each, plus two pieces' worth that is only left free.
-const RESERVE: u64 = 4 * FILE;
+const RESERVE_BYTES: u64 = 4 * FILE;
 /// A stream without a retention limit.
 const ARCHIVE: StreamId = StreamId(2);
-const SOON: DroppingConfig = DroppingConfig {
-    every: Duration::from_millis(10),
-    at_last: Duration::from_secs(3600),
+const FAST_CLEANER: CleanerConfig = CleanerConfig {
+    interval: Duration::from_millis(10),
+    max_dead_age: Duration::from_secs(3600),
     grace: Duration::from_millis(10),
 };
-const LONG: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn lane(stream: StreamId, partition: Partition) -> Lane {
-    Lane { stream, partition, origin: HOME }
+    Lane { stream, partition, origin: LOCAL_ORIGIN }
 }
 
 /// Returns a lane's start and end offsets.
-fn extent(process: &Process, lane: Lane) -> (Offset, Offset) {
+fn lane_bounds(process: &Process, lane: Lane) -> (Offset, Offset) {
     let state = process.host.reader().lane(lane).expect("an index").expect("a lane");
     (state.start, state.end)
 }
 
 /// Publishes a two-event batch to a lane, and waits until it is stored.
-async fn store(process: &Process, lane: Lane, number: i32) {
-    let shard = process.host.home_shard(lane.stream, lane.partition).expect("the local shard should be open");
-    let batch = Publish { stream: lane.stream, ..publish(lane.partition, number * 2, 2, 1_000) };
-    tokio::time::timeout(LONG, shard.publish(batch)).await.expect("in time").expect("an ack");
+async fn store(process: &Process, lane: Lane, batch_index: i32) {
+    let shard = process.host.local_shard(lane.stream, lane.partition).expect("the local shard should be open");
+    let batch = Publish { stream: lane.stream, ..publish(lane.partition, batch_index * 2, 2, 1_000) };
+    tokio::time::timeout(TIMEOUT, shard.publish(batch)).await.expect("in time").expect("an ack");
 }
 
-async fn until(what: &str, is_so: impl Fn() -> bool) {
-    let waited = async {
-        while !is_so() {
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(LONG, waited).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"));
+    tokio::time::timeout(TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }
 
 /// Publishes until the disk is full, and returns the number of batches.
-async fn fill(process: &Process, lane: Lane) -> i32 {
-    let mut number = 0;
+async fn fill_disk(process: &Process, lane: Lane) -> i32 {
+    let mut batch_index = 0;
     while !process.host.is_full() {
         // A publish waits if there is no space. It may be stored later, and its retry is then a duplicate.
         tokio::select! {
-            () = store(process, lane, number) => number += 1,
-            () = until("it is full", || process.host.is_full()) => {}
+            () = store(process, lane, batch_index) => batch_index += 1,
+            () = wait_until("it is full", || process.host.is_full()) => {}
         }
     }
-    number
+    batch_index
 }
 
 /// Returns a retention of one year for `STREAM`, and no limit for other streams.
-fn a_year() -> KeepingOf {
+fn one_year_retention() -> RetentionLookup {
     let year = Duration::from_secs(365 * 24 * 3600);
-    Arc::new(move |stream| Some(Keeping { age: (stream == STREAM).then_some(year), ..Keeping::default() }))
+    Arc::new(move |stream| Some(LaneRetention { max_age: (stream == STREAM).then_some(year), ..LaneRetention::default() }))
 }
 
 fn start(machine: &mut Machine, capacity: u64) -> Process {
-    machine.reserve_bytes = RESERVE;
+    machine.reserve_bytes = RESERVE_BYTES;
     machine.disk.set_capacity(capacity);
     machine.start().expect("the disk should work")
 }
 
 #[test]
-fn the_oldest_events_make_room_and_what_is_kept_for_ever_stays() {
+fn drops_oldest_events_but_not_from_streams_without_retention() {
     const BATCHES: i32 = 300;
     let mut machine = Machine::new(21);
     let runtime = runtime();
     let process = runtime.block_on(async {
         let process = start(&mut machine, 20 * FILE);
-        assert!(process.settled().await);
-        let (host, early) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
-        let dropping = tokio::spawn({
-            let early = early.clone();
-            let told = move |dropped: meridian_shard::Dropped| {
+        assert!(process.wait_ready().await);
+        let (host, early_count) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
+        let cleaner = tokio::spawn({
+            let early_count = early_count.clone();
+            let on_report = move |report: meridian_shard::CleanupReport| {
                 assert!(
-                    dropped.early.iter().all(|gone| gone.lane.stream == STREAM && gone.oldest <= gone.newest)
+                    report.early_drops.iter().all(|deleted| deleted.lane.stream == STREAM && deleted.oldest <= deleted.newest)
                 );
-                early.fetch_add(dropped.early.iter().map(EarlyDrop::events).sum(), Ordering::Relaxed);
+                early_count.fetch_add(report.early_drops.iter().map(EarlyDrop::events).sum(), Ordering::Relaxed);
             };
-            let when_full = WhenFull::DropOldest(Arc::new(|_| None));
-            async move { host.keep_dropping(SOON, a_year(), when_full, told).await }
+            let policy = DiskFullPolicy::DropOldest(Arc::new(|_| None));
+            async move { host.run_cleaner(FAST_CLEANER, one_year_retention(), policy, on_report).await }
         });
         let lanes = [0, 1].map(|shard| lane(STREAM, partition_in(shard)));
         let archive = lane(ARCHIVE, partition_in(0));
-        for number in 0..BATCHES {
+        for batch_index in 0..BATCHES {
             // Wait for space before publishing, as the gateway does.
-            until("there is room", || !process.host.is_full()).await;
+            wait_until("there is room", || !process.host.is_full()).await;
             for lane in lanes {
-                store(&process, lane, number).await;
+                store(&process, lane, batch_index).await;
             }
-            if number % 10 == 0 {
-                store(&process, archive, number / 10).await;
+            if batch_index % 10 == 0 {
+                store(&process, archive, batch_index / 10).await;
             }
         }
-        let gone = || lanes.map(|lane| extent(&process, lane).0.0).iter().sum::<u64>();
-        until("all that went is counted", || early.load(Ordering::Relaxed) == gone()).await;
-        dropping.abort();
-        assert_eq!(extent(&process, archive), (Offset::ZERO, Offset(BATCHES as u64 / 5)));
-        let [(one, end), (other, _)] = lanes.map(|lane| extent(&process, lane));
+        let deleted = || lanes.map(|lane| lane_bounds(&process, lane).0.0).iter().sum::<u64>();
+        wait_until("all that went is counted", || early_count.load(Ordering::Relaxed) == deleted()).await;
+        cleaner.abort();
+        assert_eq!(lane_bounds(&process, archive), (Offset::ZERO, Offset(BATCHES as u64 / 5)));
+        let [(first_start, end), (second_start, _)] = lanes.map(|lane| lane_bounds(&process, lane));
         assert_eq!(end, Offset(2 * BATCHES as u64), "all were taken");
         assert!(
-            one > Offset(BATCHES as u64 / 2) && one < end,
-            "twice as much came as there is room for: {one}"
+            first_start > Offset(BATCHES as u64 / 2) && first_start < end,
+            "twice as much came as there is room for: {first_start}"
         );
-        assert!(one.0.abs_diff(other.0) < 60, "{one} and {other}: the oldest go, of whichever lane");
+        assert!(first_start.0.abs_diff(second_start.0) < 60, "{first_start} and {second_start}: the oldest go, of whichever lane");
         process
     });
     drop(runtime);
-    machine.end(process);
+    machine.shut_down(process);
 }
 
 #[test]
-fn what_another_region_has_not_read_stays_until_it_has() {
+fn does_not_drop_unmirrored_events_early() {
     let mut machine = Machine::new(22);
     let runtime = runtime();
     let process = runtime.block_on(async {
         let process = start(&mut machine, 24 * FILE);
-        assert!(process.settled().await);
-        let (host, read) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
-        let dropping = tokio::spawn({
-            let read = read.clone();
-            let when_full = WhenFull::DropOldest(Arc::new(move |_| Some(Seq(read.load(Ordering::Relaxed)))));
-            async move { host.keep_dropping(SOON, a_year(), when_full, |_| {}).await }
+        assert!(process.wait_ready().await);
+        let (host, mirrored) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
+        let cleaner = tokio::spawn({
+            let mirrored = mirrored.clone();
+            let policy = DiskFullPolicy::DropOldest(Arc::new(move |_| Some(Seq(mirrored.load(Ordering::Relaxed)))));
+            async move { host.run_cleaner(FAST_CLEANER, one_year_retention(), policy, |_| {}).await }
         });
         let lane = lane(STREAM, partition_in(0));
-        let stored = fill(&process, lane).await;
-        tokio::time::sleep(10 * SOON.every).await;
+        let stored = fill_disk(&process, lane).await;
+        tokio::time::sleep(10 * FAST_CLEANER.interval).await;
         assert!(process.host.is_full());
-        assert_eq!(extent(&process, lane).0, Offset::ZERO);
+        assert_eq!(lane_bounds(&process, lane).0, Offset::ZERO);
 
-        read.store(u64::MAX, Ordering::Relaxed);
-        until("there is room again", || !process.host.is_full()).await;
+        mirrored.store(u64::MAX, Ordering::Relaxed);
+        wait_until("there is room again", || !process.host.is_full()).await;
         store(&process, lane, stored).await;
-        assert!(extent(&process, lane).0 > Offset::ZERO);
-        dropping.abort();
+        assert!(lane_bounds(&process, lane).0 > Offset::ZERO);
+        cleaner.abort();
         process
     });
     drop(runtime);
-    machine.end(process);
+    machine.shut_down(process);
 }
 
 /// Another application has used all free space. Releasing files needs space too, for their live frames and for the next
 /// file.
 #[test]
-fn a_disk_without_a_byte_left_has_room_again_once_something_was_trimmed() {
+fn completely_full_disk_recovers_after_trim() {
     let mut machine = Machine::new(23);
     let runtime = runtime();
     let process = runtime.block_on(async {
         let process = start(&mut machine, u64::MAX);
-        assert!(process.settled().await);
+        assert!(process.wait_ready().await);
         let lane = lane(STREAM, partition_in(0));
-        for number in 0..600 {
-            store(&process, lane, number).await;
+        for batch_index in 0..600 {
+            store(&process, lane, batch_index).await;
         }
-        machine.disk.set_capacity(machine.disk.used());
+        machine.disk.set_capacity(machine.disk.used_bytes());
         // Unlike the gateway, keep publishing until the last file is full too.
         let stored = AtomicU64::new(600);
         let publishing = async {
@@ -174,18 +174,18 @@ fn a_disk_without_a_byte_left_has_room_again_once_something_was_trimmed() {
             }
         };
         let waiting = async {
-            until("it is full", || process.host.is_full()).await;
+            wait_until("it is full", || process.host.is_full()).await;
             let last = stored.load(Ordering::Relaxed);
-            let (host, newest) = (process.host.clone(), 20_000);
-            let trimmed: KeepingOf =
-                Arc::new(move |_| Some(Keeping { bytes: Some(newest), ..Keeping::default() }));
-            let dropping =
+            let (host, retained_bytes) = (process.host.clone(), 20_000);
+            let retention: RetentionLookup =
+                Arc::new(move |_| Some(LaneRetention { retained_bytes: Some(retained_bytes), ..LaneRetention::default() }));
+            let cleaner =
                 tokio::spawn(
-                    async move { host.keep_dropping(SOON, trimmed, WhenFull::Refuse, |_| {}).await },
+                    async move { host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await },
                 );
-            until("publishing goes on", || stored.load(Ordering::Relaxed) > last + 20).await;
-            until("there is room again", || !process.host.is_full()).await;
-            dropping.abort();
+            wait_until("publishing goes on", || stored.load(Ordering::Relaxed) > last + 20).await;
+            wait_until("there is room again", || !process.host.is_full()).await;
+            cleaner.abort();
         };
         tokio::select! {
             () = publishing => {}
@@ -194,5 +194,5 @@ fn a_disk_without_a_byte_left_has_room_again_once_something_was_trimmed() {
         process
     });
     drop(runtime);
-    machine.end(process);
+    machine.shut_down(process);
 }

@@ -12,23 +12,23 @@ use std::path::{Path, PathBuf};
      restart it with the new location",
     .0.display()
 )]
-pub struct FolderMoved(pub PathBuf);
+pub struct DirectoryMovedError(pub PathBuf);
 
-impl FolderMoved {
+impl DirectoryMovedError {
     /// Returns whether an I/O error was caused by a moved directory.
-    pub fn is_why(error: &io::Error) -> bool {
+    pub fn is_cause_of(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|inner| inner.is::<Self>())
     }
 }
 
 /// The path and open handle of a disk's directory.
 #[derive(Debug)]
-pub(super) struct Home {
+pub(super) struct DataDir {
     dir: PathBuf,
     handle: File,
 }
 
-impl Home {
+impl DataDir {
     pub fn open(dir: PathBuf) -> io::Result<Self> {
         let handle = File::open(&dir)?;
         Ok(Self { dir, handle })
@@ -44,17 +44,17 @@ impl Home {
     }
 
     /// Wraps a `NotFound` error in [`DirectoryMovedError`] if the directory itself is missing.
-    pub fn explain(&self, error: io::Error) -> io::Error {
-        if error.kind() == io::ErrorKind::NotFound && !self.is_in_place() {
-            return io::Error::new(io::ErrorKind::NotFound, FolderMoved(self.dir.clone()));
+    pub fn annotate_error(&self, error: io::Error) -> io::Error {
+        if error.kind() == io::ErrorKind::NotFound && !self.is_at_original_path() {
+            return io::Error::new(io::ErrorKind::NotFound, DirectoryMovedError(self.dir.clone()));
         }
         error
     }
 
-    fn is_in_place(&self) -> bool {
-        let is = |found: fs::Metadata| (found.dev(), found.ino());
+    fn is_at_original_path(&self) -> bool {
+        let file_id = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
         match (fs::metadata(&self.dir), self.handle.metadata()) {
-            (Ok(there), Ok(here)) => is(there) == is(here),
+            (Ok(at_path), Ok(opened)) => file_id(at_path) == file_id(opened),
             _ => false,
         }
     }

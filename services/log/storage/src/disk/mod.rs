@@ -13,15 +13,15 @@ mod watched;
 use std::io;
 use std::sync::Arc;
 
-pub use home::FolderMoved;
+pub use home::DirectoryMovedError;
 pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
 pub use sim::{PowerLoss, SimDisk};
-pub use watched::{Watch, WatchedDisk};
+pub use watched::{DiskObserver, ObservedDisk};
 
 use crate::aligned::AlignedBuf;
 
-const ZEROED_AT_ONCE: u64 = 1024 * 1024;
+const ZERO_CHUNK_BYTES: u64 = 1024 * 1024;
 
 /// Returns whether an error means that the disk is full or a quota is exceeded. Such an error is not a disk failure,
 /// and ends once space is freed.
@@ -100,20 +100,20 @@ pub trait DiskFile: Send + Sync {
     ///
     /// # Errors
     /// `UnexpectedEof` if the file is too short, or another I/O error.
-    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<()>;
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
 
     /// Fills `buf` with the bytes at `offset`, bypassing the page cache where possible. The result may include unsynced
     /// bytes, so sync first to read only durable data.
     ///
     /// # Errors
     /// Same as [`DiskFile::read_at`].
-    fn read_at_uncached(&self, buf: &mut [u8], at: u64) -> io::Result<()>;
+    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
 
     /// Writes all of `bytes` at `offset`. Durable after [`DiskFile::sync_data`].
     ///
     /// # Errors
     /// An error that matches [`is_full`], or another I/O error. Any part of the data may have been written.
-    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Extends an empty file to `len` zero bytes, and preallocates the space. Durable after [`DiskFile::sync_data`].
     ///
@@ -125,8 +125,8 @@ pub trait DiskFile: Send + Sync {
     ///
     /// # Errors
     /// Same as [`DiskFile::write_at`].
-    fn zero(&self, at: u64, len: u64) -> io::Result<()> {
-        write_zeros(at, len, |zeros, at| self.write_at(zeros, at))
+    fn zero(&self, offset: u64, len: u64) -> io::Result<()> {
+        write_zeros(offset, len, |zeros, offset| self.write_at(zeros, offset))
     }
 
     /// Makes the written data durable (fdatasync).
@@ -150,13 +150,13 @@ pub trait DiskFile: Send + Sync {
     }
 }
 
-fn write_zeros(at: u64, len: u64, write: impl Fn(&[u8], u64) -> io::Result<()>) -> io::Result<()> {
-    let zeros = AlignedBuf::zeroed(len.min(ZEROED_AT_ONCE) as usize);
-    let mut done = 0;
-    while done < len {
-        let part = (len - done).min(ZEROED_AT_ONCE);
-        write(&zeros.bytes()[..part as usize], at + done)?;
-        done += part;
+fn write_zeros(offset: u64, len: u64, write: impl Fn(&[u8], u64) -> io::Result<()>) -> io::Result<()> {
+    let zeros = AlignedBuf::zeroed(len.min(ZERO_CHUNK_BYTES) as usize);
+    let mut written = 0;
+    while written < len {
+        let chunk_len = (len - written).min(ZERO_CHUNK_BYTES);
+        write(&zeros.bytes()[..chunk_len as usize], offset + written)?;
+        written += chunk_len;
     }
     Ok(())
 }

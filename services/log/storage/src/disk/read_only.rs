@@ -8,14 +8,14 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::home::Home;
-use super::real::{available, names, read_uncached};
+use super::home::DataDir;
+use super::real::{available_bytes, list_files, read_uncached};
 use super::{Disk, DiskFile};
 
 /// A [`Disk`] that rejects all modifications and takes no lock.
 #[derive(Debug)]
 pub struct ReadOnlyDisk {
-    home: Arc<Home>,
+    data_dir: Arc<DataDir>,
 }
 
 impl ReadOnlyDisk {
@@ -24,35 +24,35 @@ impl ReadOnlyDisk {
     /// # Errors
     /// Any I/O error.
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
-        Ok(Self { home: Arc::new(Home::open(dir.as_ref().to_path_buf())?) })
+        Ok(Self { data_dir: Arc::new(DataDir::open(dir.as_ref().to_path_buf())?) })
     }
 }
 
-fn refused<T>() -> io::Result<T> {
+fn read_only_error<T>() -> io::Result<T> {
     Err(io::ErrorKind::ReadOnlyFilesystem.into())
 }
 
 impl Disk for ReadOnlyDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let path = self.home.dir().join(name);
-        let file = File::open(&path).map_err(|error| self.home.explain(error))?;
-        Ok(Arc::new(ReadOnlyFile { home: Arc::clone(&self.home), path, file }))
+        let path = self.data_dir.dir().join(name);
+        let file = File::open(&path).map_err(|error| self.data_dir.annotate_error(error))?;
+        Ok(Arc::new(ReadOnlyFile { data_dir: Arc::clone(&self.data_dir), path, file }))
     }
 
     fn create(&self, _: &str) -> io::Result<Arc<dyn DiskFile>> {
-        refused()
+        read_only_error()
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        names(&self.home)
+        list_files(&self.data_dir)
     }
 
     fn rename(&self, _: &str, _: &str) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn remove(&self, _: &str) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn sync_dir(&self) -> io::Result<()> {
@@ -60,31 +60,31 @@ impl Disk for ReadOnlyDisk {
     }
 
     fn available(&self) -> io::Result<u64> {
-        available(&self.home)
+        available_bytes(&self.data_dir)
     }
 }
 
 struct ReadOnlyFile {
-    home: Arc<Home>,
+    data_dir: Arc<DataDir>,
     path: PathBuf,
     file: File,
 }
 
 impl DiskFile for ReadOnlyFile {
-    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        self.file.read_exact_at(buf, at)
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(buf, offset)
     }
 
-    fn read_at_uncached(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        read_uncached(&self.home, &self.path, &self.file, buf, at)
+    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        read_uncached(&self.data_dir, &self.path, &self.file, buf, offset)
     }
 
     fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn allocate(&self, _: u64) -> io::Result<()> {
-        refused()
+        read_only_error()
     }
 
     fn sync_data(&self) -> io::Result<()> {

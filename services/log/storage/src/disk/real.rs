@@ -14,20 +14,20 @@ use nix::sys::statfs::{self, FsType, fstatfs};
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
-use super::home::Home;
-use super::io_mode::{Changed, IoMode, IoModes};
+use super::home::DataDir;
+use super::io_mode::{ModeChange, IoMode, IoModeSelector};
 use super::{Disk, DiskFile, write_zeros};
-use crate::aligned::{AlignedBuf, BLOCK, to_blocks};
+use crate::aligned::{AlignedBuf, BLOCK, align_up};
 
-const LOCK: &str = "volume.lock";
+const LOCK_FILE: &str = "volume.lock";
 
 /// A directory on the local file system, locked against other processes until this value is dropped.
 #[derive(Debug)]
 pub struct RealDisk {
-    home: Arc<Home>,
+    data_dir: Arc<DataDir>,
     // Kept open only for its lock, which the OS releases when the process exits, even on `kill -9`.
     lock: File,
-    modes: Arc<Mutex<IoModes>>,
+    mode_selector: Arc<Mutex<IoModeSelector>>,
 }
 
 impl RealDisk {
@@ -38,7 +38,7 @@ impl RealDisk {
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
         let dir = dir.as_ref().to_path_buf();
         fs::create_dir_all(&dir)?;
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(LOCK))?;
+        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(LOCK_FILE))?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => io::Error::new(
                 io::ErrorKind::WouldBlock,
@@ -53,36 +53,36 @@ impl RealDisk {
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { home: Arc::new(Home::open(dir)?), lock, modes: Arc::default() })
+        Ok(Self { data_dir: Arc::new(DataDir::open(dir)?), lock, mode_selector: Arc::default() })
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.home.dir().join(name)
+        self.data_dir.dir().join(name)
     }
 
-    fn file(&self, options: &OpenOptions, name: &str) -> io::Result<(PathBuf, File)> {
+    fn open_file(&self, options: &OpenOptions, name: &str) -> io::Result<(PathBuf, File)> {
         let path = self.path(name);
-        let file = options.open(&path).map_err(|error| self.home.explain(error))?;
+        let file = options.open(&path).map_err(|error| self.data_dir.annotate_error(error))?;
         Ok((path, file))
     }
 
-    fn open_direct(&self, name: &str, modes: Option<Arc<Mutex<IoModes>>>) -> io::Result<Arc<dyn DiskFile>> {
-        let (path, file) = self.file(OpenOptions::new().read(true).write(true), name)?;
-        let direct = if may_write_directly(fstatfs(&file)?.filesystem_type()) {
+    fn open_direct(&self, name: &str, mode_selector: Option<Arc<Mutex<IoModeSelector>>>) -> io::Result<Arc<dyn DiskFile>> {
+        let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
+        let direct = if is_direct_io_safe(fstatfs(&file)?.filesystem_type()) {
             match OpenOptions::new().write(true).custom_flags(OFlag::O_DIRECT.bits()).open(&path) {
-                Ok(file) => Some(Direct { file, refused: AtomicBool::new(false) }),
+                Ok(file) => Some(DirectWriter { file, unsupported: AtomicBool::new(false) }),
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => None,
                 Err(error) => return Err(error),
             }
         } else {
             None
         };
-        let rounds = modes.map(|modes| Rounds { modes, unsynced: Mutex::default() });
-        Ok(Arc::new(RealFile { home: Arc::clone(&self.home), path, file, direct, rounds }))
+        let round_timer = mode_selector.map(|mode_selector| RoundTimer { mode_selector, unsynced: Mutex::default() });
+        Ok(Arc::new(RealFile { data_dir: Arc::clone(&self.data_dir), path, file, direct, round_timer }))
     }
 
     pub fn dir(&self) -> &Path {
-        self.home.dir()
+        self.data_dir.dir()
     }
 }
 
@@ -95,8 +95,8 @@ impl Drop for RealDisk {
 
 impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let (path, file) = self.file(OpenOptions::new().read(true).write(true), name)?;
-        Ok(Arc::new(RealFile { home: Arc::clone(&self.home), path, file, direct: None, rounds: None }))
+        let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
+        Ok(Arc::new(RealFile { data_dir: Arc::clone(&self.data_dir), path, file, direct: None, round_timer: None }))
     }
 
     fn open_uncached(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -104,43 +104,43 @@ impl Disk for RealDisk {
     }
 
     fn open_for_rounds(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.open_direct(name, Some(Arc::clone(&self.modes)))
+        self.open_direct(name, Some(Arc::clone(&self.mode_selector)))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let (path, file) =
-            self.file(OpenOptions::new().read(true).write(true).create(true).truncate(true), name)?;
-        Ok(Arc::new(RealFile { home: Arc::clone(&self.home), path, file, direct: None, rounds: None }))
+            self.open_file(OpenOptions::new().read(true).write(true).create(true).truncate(true), name)?;
+        Ok(Arc::new(RealFile { data_dir: Arc::clone(&self.data_dir), path, file, direct: None, round_timer: None }))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        names(&self.home)
+        list_files(&self.data_dir)
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        fs::rename(self.path(from), self.path(to)).map_err(|error| self.home.explain(error))
+        fs::rename(self.path(from), self.path(to)).map_err(|error| self.data_dir.annotate_error(error))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        fs::remove_file(self.path(name)).map_err(|error| self.home.explain(error))
+        fs::remove_file(self.path(name)).map_err(|error| self.data_dir.annotate_error(error))
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        self.home.sync()
+        self.data_dir.sync()
     }
 
     fn available(&self) -> io::Result<u64> {
-        available(&self.home)
+        available_bytes(&self.data_dir)
     }
 }
 
 /// Returns the sorted names of the directory's files, without the lock file.
-pub(super) fn names(home: &Home) -> io::Result<Vec<String>> {
+pub(super) fn list_files(data_dir: &DataDir) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(home.dir()).map_err(|error| home.explain(error))? {
+    for entry in fs::read_dir(data_dir.dir()).map_err(|error| data_dir.annotate_error(error))? {
         // A name that is not UTF-8 cannot be one of our files.
         if let Ok(name) = entry?.file_name().into_string()
-            && name != LOCK
+            && name != LOCK_FILE
         {
             names.push(name);
         }
@@ -150,32 +150,32 @@ pub(super) fn names(home: &Home) -> io::Result<Vec<String>> {
 }
 
 /// Returns the free space on the directory's file system.
-pub(super) fn available(home: &Home) -> io::Result<u64> {
-    let stat = statvfs(home.dir()).map_err(|error| home.explain(error.into()))?;
+pub(super) fn available_bytes(data_dir: &DataDir) -> io::Result<u64> {
+    let stat = statvfs(data_dir.dir()).map_err(|error| data_dir.annotate_error(error.into()))?;
     Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
 }
 
 struct RealFile {
-    home: Arc<Home>,
+    data_dir: Arc<DataDir>,
     path: PathBuf,
     file: File,
-    direct: Option<Direct>,
+    direct: Option<DirectWriter>,
     /// `None` unless the file was opened for writing rounds.
-    rounds: Option<Rounds>,
+    round_timer: Option<RoundTimer>,
 }
 
 /// Times each round's write and sync, and feeds the result to the I/O mode selector.
-struct Rounds {
-    modes: Arc<Mutex<IoModes>>,
+struct RoundTimer {
+    mode_selector: Arc<Mutex<IoModeSelector>>,
     /// The mode, size and start time of the write that is not yet synced.
     unsynced: Mutex<Option<(IoMode, usize, Instant)>>,
 }
 
-impl Rounds {
-    fn synced(&self) {
-        let Some((mode, bytes, since)) = self.unsynced.lock().take() else { return };
-        let changed = self.modes.lock().wrote(mode, bytes, since.elapsed());
-        if let Some(Changed { is_large, mode, rate, other_rate }) = changed {
+impl RoundTimer {
+    fn record_sync(&self) {
+        let Some((mode, bytes, started)) = self.unsynced.lock().take() else { return };
+        let change = self.mode_selector.lock().record(mode, bytes, started.elapsed());
+        if let Some(ModeChange { is_large, mode, rate, other_rate }) = change {
             let (rounds, way) = (if is_large { "large" } else { "small" }, mode.name());
             let (rate, other_rate) = (rate.round(), other_rate.round());
             tracing::info!(
@@ -190,26 +190,26 @@ impl Rounds {
 }
 
 /// A file handle for writes that bypass the page cache.
-struct Direct {
+struct DirectWriter {
     file: File,
     /// Set once the OS has rejected a direct write, because its blocks are larger than ours.
-    refused: AtomicBool,
+    unsupported: AtomicBool,
 }
 
-impl Direct {
-    fn takes(&self, bytes: &[u8], at: u64) -> bool {
-        is_aligned(bytes, at) && !self.refused.load(Ordering::Relaxed)
+impl DirectWriter {
+    fn can_write(&self, bytes: &[u8], offset: u64) -> bool {
+        is_aligned(bytes, offset) && !self.unsupported.load(Ordering::Relaxed)
     }
 
     /// Writes with direct I/O. Returns `None` if that is not possible, and the caller must then write all the bytes
     /// with buffered I/O.
-    fn write(&self, bytes: &[u8], at: u64) -> Option<io::Result<()>> {
-        if !self.takes(bytes, at) {
+    fn write(&self, bytes: &[u8], offset: u64) -> Option<io::Result<()>> {
+        if !self.can_write(bytes, offset) {
             return None;
         }
-        match self.file.write_all_at(bytes, at) {
+        match self.file.write_all_at(bytes, offset) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                self.refused.store(true, Ordering::Relaxed);
+                self.unsupported.store(true, Ordering::Relaxed);
                 tracing::warn!(%error, "this file system does not support direct I/O with {BLOCK}-byte blocks; using buffered \
                  I/O, which costs more");
                 None
@@ -221,35 +221,35 @@ impl Direct {
 
 /// Fills `buf` from a file, bypassing the page cache where possible.
 pub(super) fn read_uncached(
-    home: &Home,
+    data_dir: &DataDir,
     path: &Path,
     file: &File,
     buf: &mut [u8],
-    at: u64,
+    offset: u64,
 ) -> io::Result<()> {
-    match read_direct(home, path, buf, at) {
+    match read_direct(data_dir, path, buf, offset) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             // O_DIRECT is unsupported (tmpfs, some network file systems), so evict the clean pages instead.
-            let (from, len) = (at as i64, buf.len() as i64);
+            let (from, len) = (offset as i64, buf.len() as i64);
             posix_fadvise(file, from, len, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
-            file.read_exact_at(buf, at)
+            file.read_exact_at(buf, offset)
         }
         other => other,
     }
 }
 
 /// Reads whole aligned blocks with O_DIRECT. Fails with `InvalidInput` if the file system does not support it.
-fn read_direct(home: &Home, path: &Path, buf: &mut [u8], at: u64) -> io::Result<()> {
+fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], offset: u64) -> io::Result<()> {
     // Opened on demand: only recovery and verification read this way, and a second descriptor for every file would add
     // up.
     let direct = OpenOptions::new().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path);
-    let direct = direct.map_err(|error| home.explain(error))?;
-    if is_aligned(buf, at) {
-        return read_blocks(&direct, buf, at);
+    let direct = direct.map_err(|error| data_dir.annotate_error(error))?;
+    if is_aligned(buf, offset) {
+        return read_blocks(&direct, buf, offset);
     }
-    let start = at / BLOCK as u64 * BLOCK as u64;
-    let skip = (at - start) as usize;
-    let mut blocks = AlignedBuf::zeroed(to_blocks((skip + buf.len()) as u64) as usize);
+    let start = offset / BLOCK as u64 * BLOCK as u64;
+    let skip = (offset - start) as usize;
+    let mut blocks = AlignedBuf::zeroed(align_up((skip + buf.len()) as u64) as usize);
     read_blocks(&direct, blocks.bytes_mut(), start)?;
     buf.copy_from_slice(&blocks.bytes()[skip..skip + buf.len()]);
     Ok(())
@@ -257,7 +257,7 @@ fn read_direct(home: &Home, path: &Path, buf: &mut [u8], at: u64) -> io::Result<
 
 /// Returns whether the file system is local. On other file systems, a direct write may outlive its process, and the
 /// next process cannot sync it. It could then overwrite that process's data.
-fn may_write_directly(kind: FsType) -> bool {
+fn is_direct_io_safe(kind: FsType) -> bool {
     const ZFS: FsType = FsType(0x2fc1_2fc1);
     [
         // Also matches ext2 and ext3.
@@ -275,18 +275,18 @@ fn may_write_directly(kind: FsType) -> bool {
 }
 
 /// Returns whether the buffer address, length and offset are aligned for direct I/O.
-fn is_aligned(bytes: &[u8], at: u64) -> bool {
-    let whole = |value: u64| value.is_multiple_of(BLOCK as u64);
-    whole(at) && whole(bytes.len() as u64) && bytes.as_ptr().align_offset(BLOCK) == 0
+fn is_aligned(bytes: &[u8], offset: u64) -> bool {
+    let is_block_multiple = |value: u64| value.is_multiple_of(BLOCK as u64);
+    is_block_multiple(offset) && is_block_multiple(bytes.len() as u64) && bytes.as_ptr().align_offset(BLOCK) == 0
 }
 
 /// Like `read_exact_at`, but a short read must end at a block boundary, so that the next read is aligned.
-fn read_blocks(file: &File, buf: &mut [u8], at: u64) -> io::Result<()> {
-    let mut done = 0;
-    while done < buf.len() {
-        match file.read_at(&mut buf[done..], at + done as u64) {
+fn read_blocks(file: &File, buf: &mut [u8], offset: u64) -> io::Result<()> {
+    let mut filled = 0;
+    while filled < buf.len() {
+        match file.read_at(&mut buf[filled..], offset + filled as u64) {
             Ok(n) if n == 0 || n % BLOCK != 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(n) => done += n,
+            Ok(n) => filled += n,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -295,11 +295,11 @@ fn read_blocks(file: &File, buf: &mut [u8], at: u64) -> io::Result<()> {
 }
 
 impl RealFile {
-    fn set_aside(&self, how: FallocateFlags, at: u64, len: u64) -> io::Result<()> {
-        let whole = |bytes: u64| i64::try_from(bytes).map_err(|_| io::ErrorKind::StorageFull);
-        let (at, len) = (whole(at)?, whole(len)?);
+    fn preallocate(&self, flags: FallocateFlags, offset: u64, len: u64) -> io::Result<()> {
+        let to_i64 = |bytes: u64| i64::try_from(bytes).map_err(|_| io::ErrorKind::StorageFull);
+        let (offset, len) = (to_i64(offset)?, to_i64(len)?);
         loop {
-            return match fallocate(&self.file, how, at, len) {
+            return match fallocate(&self.file, flags, offset, len) {
                 Ok(()) => Ok(()),
                 Err(Errno::EINTR) => continue,
                 Err(Errno::EOPNOTSUPP | Errno::ENOSYS | Errno::EINVAL) => {
@@ -312,46 +312,46 @@ impl RealFile {
 }
 
 impl DiskFile for RealFile {
-    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        self.file.read_exact_at(buf, at)
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_exact_at(buf, offset)
     }
 
-    fn read_at_uncached(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        read_uncached(&self.home, &self.path, &self.file, buf, at)
+    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        read_uncached(&self.data_dir, &self.path, &self.file, buf, offset)
     }
 
-    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        let direct = self.direct.as_ref().filter(|direct| direct.takes(bytes, at));
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let direct = self.direct.as_ref().filter(|direct| direct.can_write(bytes, offset));
         let mut mode = IoMode::Direct;
-        if let (Some(rounds), Some(_)) = (&self.rounds, direct) {
-            mode = rounds.modes.lock().choose(bytes.len());
-            *rounds.unsynced.lock() = Some((mode, bytes.len(), Instant::now()));
+        if let (Some(timer), Some(_)) = (&self.round_timer, direct) {
+            mode = timer.mode_selector.lock().choose(bytes.len());
+            *timer.unsynced.lock() = Some((mode, bytes.len(), Instant::now()));
         }
-        let direct = direct.filter(|_| mode == IoMode::Direct).and_then(|direct| direct.write(bytes, at));
-        direct.unwrap_or_else(|| self.file.write_all_at(bytes, at))
+        let direct = direct.filter(|_| mode == IoMode::Direct).and_then(|direct| direct.write(bytes, offset));
+        direct.unwrap_or_else(|| self.file.write_all_at(bytes, offset))
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        self.set_aside(FallocateFlags::empty(), 0, len)
+        self.preallocate(FallocateFlags::empty(), 0, len)
     }
 
-    fn zero(&self, at: u64, len: u64) -> io::Result<()> {
+    fn zero(&self, offset: u64, len: u64) -> io::Result<()> {
         if len == 0 {
             return Ok(());
         }
-        let as_it_is = FallocateFlags::FALLOC_FL_ZERO_RANGE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        match self.set_aside(as_it_is, at, len) {
+        let flags = FallocateFlags::FALLOC_FL_ZERO_RANGE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        match self.preallocate(flags, offset, len) {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                write_zeros(at, len, |zeros, at| self.write_at(zeros, at))
+                write_zeros(offset, len, |zeros, offset| self.write_at(zeros, offset))
             }
-            zeroed => zeroed,
+            result => result,
         }
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.file.sync_data()?;
-        if let Some(rounds) = &self.rounds {
-            rounds.synced();
+        if let Some(timer) = &self.round_timer {
+            timer.record_sync();
         }
         Ok(())
     }

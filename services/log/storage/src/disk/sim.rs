@@ -21,17 +21,17 @@ use rand::{RngExt, SeedableRng};
 
 use super::{Disk, DiskFile};
 
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// How much unsynced data survives a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PowerLoss {
     /// All unsynced data is lost.
-    Nothing,
+    KeepNone,
     /// All unsynced data survives, because the disk wrote out its cache in time.
-    Everything,
+    KeepAll,
     /// Each sector and name change survives at random, with a new probability for each power loss.
-    Any,
+    KeepRandom,
 }
 
 /// A simulated disk. Clones share the same state.
@@ -43,7 +43,7 @@ pub struct SimDisk {
 struct State {
     rng: Rng,
     /// Incremented at each restart, which invalidates the file handles of the previous process.
-    life: u64,
+    generation: u64,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
     name_changes: Vec<NameChange>,
@@ -73,7 +73,7 @@ struct Content {
     /// Writes since the last sync, in order.
     unsynced: Vec<(usize, Vec<u8>)>,
     /// Sectors that a failed fsync did not write. They are clean in the cache, but not on the disk.
-    lost: BTreeSet<usize>,
+    lost_sectors: BTreeSet<usize>,
 }
 
 impl SimDisk {
@@ -81,7 +81,7 @@ impl SimDisk {
     pub fn new(seed: u64) -> Self {
         let state = State {
             rng: Rng::seed_from_u64(seed),
-            life: 0,
+            generation: 0,
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
             name_changes: Vec::new(),
@@ -102,31 +102,31 @@ impl SimDisk {
     pub fn lose_power(&self, loss: PowerLoss) {
         let mut state = self.state.lock();
         let state = &mut *state;
-        let keep = match loss {
-            PowerLoss::Nothing => 0.0,
-            PowerLoss::Everything => 1.0,
-            PowerLoss::Any => [0.0, 0.05, 0.5, 0.95, 1.0][state.rng.random_range(0..5)],
+        let keep_probability = match loss {
+            PowerLoss::KeepNone => 0.0,
+            PowerLoss::KeepAll => 1.0,
+            PowerLoss::KeepRandom => [0.0, 0.05, 0.5, 0.95, 1.0][state.rng.random_range(0..5)],
         };
         for content in state.files.values_mut() {
-            content.persist_some(&mut state.rng, keep);
+            content.persist_some(&mut state.rng, keep_probability);
             content.cache = content.durable.clone();
             content.unsynced.clear();
-            content.lost.clear();
+            content.lost_sectors.clear();
         }
         for change in std::mem::take(&mut state.name_changes) {
-            if state.rng.random_bool(keep) {
+            if state.rng.random_bool(keep_probability) {
                 change.apply(&mut state.durable_names);
             }
         }
         state.names = state.durable_names.clone();
-        let named: BTreeSet<u64> = state.names.values().copied().collect();
-        state.files.retain(|file, _| named.contains(file));
-        state.revive();
+        let linked_files: BTreeSet<u64> = state.names.values().copied().collect();
+        state.files.retain(|file, _| linked_files.contains(file));
+        state.restart();
     }
 
     /// Simulates killing the process. Its unsynced writes stay in the page cache.
     pub fn kill(&self) {
-        self.state.lock().revive();
+        self.state.lock().restart();
     }
 
     /// Returns the number of mutating operations so far.
@@ -166,18 +166,18 @@ impl SimDisk {
     }
 
     /// Returns the total size of all files.
-    pub fn used(&self) -> u64 {
-        self.state.lock().used()
+    pub fn used_bytes(&self) -> u64 {
+        self.state.lock().used_bytes()
     }
 
     /// Flips the bits of `mask` in one byte, both on the disk and in the cache. Returns whether the byte exists.
-    pub fn flip(&self, name: &str, at: u64, mask: u8) -> bool {
+    pub fn flip_bits(&self, name: &str, offset: u64, mask: u8) -> bool {
         let mut state = self.state.lock();
-        let at = at as usize;
+        let offset = offset as usize;
         state.content_mut(name).is_some_and(|content| {
             let mut found = false;
             for bytes in [&mut content.cache, &mut content.durable] {
-                if let Some(byte) = bytes.get_mut(at) {
+                if let Some(byte) = bytes.get_mut(offset) {
                     *byte ^= mask;
                     found = true;
                 }
@@ -187,12 +187,12 @@ impl SimDisk {
     }
 
     /// Zeroes a range both on the disk and in the cache, to simulate a write that the disk confirmed but dropped.
-    pub fn zero(&self, name: &str, at: u64, len: u64) {
+    pub fn zero(&self, name: &str, offset: u64, len: u64) {
         let mut state = self.state.lock();
         if let Some(content) = state.content_mut(name) {
             for bytes in [&mut content.cache, &mut content.durable] {
-                let end = bytes.len().min((at + len) as usize);
-                bytes[(at as usize).min(end)..end].fill(0);
+                let end = bytes.len().min((offset + len) as usize);
+                bytes[(offset as usize).min(end)..end].fill(0);
             }
         }
     }
@@ -210,7 +210,7 @@ impl SimDisk {
     }
 
     fn file(&self, state: &State, file: u64) -> Arc<dyn DiskFile> {
-        Arc::new(SimFile { state: Arc::clone(&self.state), life: state.life, file })
+        Arc::new(SimFile { state: Arc::clone(&self.state), generation: state.generation, file })
     }
 }
 
@@ -225,15 +225,15 @@ impl fmt::Debug for SimDisk {
 }
 
 impl State {
-    fn revive(&mut self) {
-        self.life += 1;
+    fn restart(&mut self) {
+        self.generation += 1;
         self.crash_at = None;
         self.crashed = false;
         self.syncs_until_failure = None;
         self.writes_until_failure = None;
     }
 
-    fn used(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         self.names.values().filter_map(|file| self.files.get(file)).map(|c| c.cache.len() as u64).sum()
     }
 
@@ -242,27 +242,27 @@ impl State {
         self.files.get_mut(file)
     }
 
-    fn alive(&self) -> io::Result<()> {
+    fn check_alive(&self) -> io::Result<()> {
         if self.crashed { Err(io::Error::other("simulated crash")) } else { Ok(()) }
     }
 
     /// Counts an operation. Returns `Ok(true)` if the crash hits this operation, which must then be only partly done.
-    fn step(&mut self) -> io::Result<bool> {
-        self.alive()?;
+    fn begin_op(&mut self) -> io::Result<bool> {
+        self.check_alive()?;
         self.ops += 1;
-        self.crashed = self.crash_at.is_some_and(|at| self.ops >= at);
+        self.crashed = self.crash_at.is_some_and(|crash_op| self.ops >= crash_op);
         Ok(self.crashed)
     }
 
     /// Counts an all-or-nothing operation. If the crash hits it, it takes effect with probability one half.
-    fn atomic_step(&mut self) -> io::Result<()> {
-        if self.step()? && self.rng.random_bool(0.5) { self.alive() } else { Ok(()) }
+    fn begin_atomic_op(&mut self) -> io::Result<()> {
+        if self.begin_op()? && self.rng.random_bool(0.5) { self.check_alive() } else { Ok(()) }
     }
 
     fn change_name(&mut self, change: NameChange) -> io::Result<()> {
         change.apply(&mut self.names);
         self.name_changes.push(change);
-        self.alive()
+        self.check_alive()
     }
 }
 
@@ -285,74 +285,74 @@ impl NameChange {
 
 impl Content {
     /// Makes each sector of each unsynced write durable with the given probability, in write order.
-    fn persist_some(&mut self, rng: &mut Rng, keep: f64) {
-        for (at, bytes) in &self.unsynced {
-            for (sector, part) in sectors(*at, bytes) {
-                if rng.random_bool(keep) {
-                    put(&mut self.durable, sector, part);
+    fn persist_some(&mut self, rng: &mut Rng, keep_probability: f64) {
+        for (offset, bytes) in &self.unsynced {
+            for (sector, part) in sectors(*offset, bytes) {
+                if rng.random_bool(keep_probability) {
+                    write_into(&mut self.durable, sector, part);
                 }
             }
         }
     }
 
     fn sync(&mut self) {
-        for (at, bytes) in std::mem::take(&mut self.unsynced) {
-            put(&mut self.durable, at, &bytes);
+        for (offset, bytes) in std::mem::take(&mut self.unsynced) {
+            write_into(&mut self.durable, offset, &bytes);
         }
     }
 
     fn fail_sync(&mut self, rng: &mut Rng) {
-        for (at, bytes) in std::mem::take(&mut self.unsynced) {
-            for (position, part) in sectors(at, &bytes) {
+        for (offset, bytes) in std::mem::take(&mut self.unsynced) {
+            for (position, part) in sectors(offset, &bytes) {
                 if rng.random_bool(0.5) {
-                    put(&mut self.durable, position, part);
-                    self.lost.remove(&(position / SECTOR));
+                    write_into(&mut self.durable, position, part);
+                    self.lost_sectors.remove(&(position / SECTOR_BYTES));
                 } else {
-                    self.lost.insert(position / SECTOR);
+                    self.lost_sectors.insert(position / SECTOR_BYTES);
                 }
             }
         }
     }
 
-    fn write(&mut self, at: usize, bytes: &[u8]) {
-        put(&mut self.cache, at, bytes);
-        for (position, _) in sectors(at, bytes) {
-            self.lost.remove(&(position / SECTOR));
+    fn write(&mut self, offset: usize, bytes: &[u8]) {
+        write_into(&mut self.cache, offset, bytes);
+        for (position, _) in sectors(offset, bytes) {
+            self.lost_sectors.remove(&(position / SECTOR_BYTES));
         }
-        self.unsynced.push((at, bytes.to_vec()));
+        self.unsynced.push((offset, bytes.to_vec()));
     }
 }
 
 /// Splits a write at sector boundaries, and returns each part with its offset.
-fn sectors(at: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
-    let mut done = 0;
+fn sectors(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    let mut consumed = 0;
     std::iter::from_fn(move || {
-        let position = at + done;
-        let len = (SECTOR - position % SECTOR).min(bytes.len() - done);
-        let part = &bytes[done..done + len];
-        done += len;
+        let position = offset + consumed;
+        let len = (SECTOR_BYTES - position % SECTOR_BYTES).min(bytes.len() - consumed);
+        let part = &bytes[consumed..consumed + len];
+        consumed += len;
         (len > 0).then_some((position, part))
     })
 }
 
-fn put(to: &mut Vec<u8>, at: usize, bytes: &[u8]) {
-    if to.len() < at + bytes.len() {
-        to.resize(at + bytes.len(), 0);
+fn write_into(target: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
+    if target.len() < offset + bytes.len() {
+        target.resize(offset + bytes.len(), 0);
     }
-    to[at..at + bytes.len()].copy_from_slice(bytes);
+    target[offset..offset + bytes.len()].copy_from_slice(bytes);
 }
 
 impl Disk for SimDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let state = self.state.lock();
-        state.alive()?;
+        state.check_alive()?;
         let file = *state.names.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(self.file(&state, file))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
-        state.atomic_step()?;
+        state.begin_atomic_op()?;
         let file = state.next_file;
         state.next_file += 1;
         state.files.insert(file, Content::default());
@@ -362,20 +362,20 @@ impl Disk for SimDisk {
 
     fn list(&self) -> io::Result<Vec<String>> {
         let state = self.state.lock();
-        state.alive()?;
+        state.check_alive()?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.atomic_step()?;
+        state.begin_atomic_op()?;
         let file = *state.names.get(from).ok_or(io::ErrorKind::NotFound)?;
         state.change_name(NameChange::Rename(from.to_owned(), to.to_owned(), file))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.atomic_step()?;
+        state.begin_atomic_op()?;
         if !state.names.contains_key(name) {
             return Err(io::ErrorKind::NotFound.into());
         }
@@ -384,70 +384,70 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.atomic_step()?;
+        state.begin_atomic_op()?;
         state.durable_names = state.names.clone();
         state.name_changes.clear();
-        state.alive()
+        state.check_alive()
     }
 
     fn available(&self) -> io::Result<u64> {
         let state = self.state.lock();
-        state.alive()?;
-        Ok(state.capacity.saturating_sub(state.used()))
+        state.check_alive()?;
+        Ok(state.capacity.saturating_sub(state.used_bytes()))
     }
 }
 
 struct SimFile {
     state: Arc<Mutex<State>>,
-    life: u64,
+    generation: u64,
     file: u64,
 }
 
 impl SimFile {
-    fn with<T>(&self, act: impl FnOnce(&mut State, &mut Content) -> io::Result<T>) -> io::Result<T> {
+    fn with_content<T>(&self, action: impl FnOnce(&mut State, &mut Content) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.state.lock();
-        state.alive()?;
-        if state.life != self.life {
+        state.check_alive()?;
+        if state.generation != self.generation {
             return Err(io::Error::other("a handle of a process that has ended"));
         }
         // Remove the content during the call, so that it and the rest of the state can both be borrowed mutably. An
         // unlinked file lives on while it is open, as on Unix.
         let mut content = state.files.remove(&self.file).unwrap_or_default();
-        let result = act(&mut state, &mut content);
+        let result = action(&mut state, &mut content);
         state.files.insert(self.file, content);
         result
     }
 }
 
-fn read(from: &[u8], buf: &mut [u8], at: usize) -> io::Result<()> {
-    let bytes = from.get(at..at + buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+fn read(source: &[u8], buf: &mut [u8], offset: usize) -> io::Result<()> {
+    let bytes = source.get(offset..offset + buf.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
     buf.copy_from_slice(bytes);
     Ok(())
 }
 
 /// Counts down, and returns whether this operation is the one that must fail.
-fn fails(until: &mut Option<u64>) -> bool {
-    *until = match *until {
+fn should_fail(countdown: &mut Option<u64>) -> bool {
+    *countdown = match *countdown {
         Some(0) => {
-            *until = None;
+            *countdown = None;
             return true;
         }
-        left => left.map(|left| left - 1),
+        remaining => remaining.map(|remaining| remaining - 1),
     };
     false
 }
 
 impl DiskFile for SimFile {
-    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        self.with(|_, content| read(&content.cache, buf, at as usize))
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.with_content(|_, content| read(&content.cache, buf, offset as usize))
     }
 
-    fn read_at_uncached(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        self.with(|_, content| {
-            read(&content.cache, buf, at as usize)?;
-            let (from, to) = (at as usize, at as usize + buf.len());
-            for sector in content.lost.range(from / SECTOR..to.div_ceil(SECTOR)) {
-                for position in (sector * SECTOR).max(from)..((sector + 1) * SECTOR).min(to) {
+    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.with_content(|_, content| {
+            read(&content.cache, buf, offset as usize)?;
+            let (from, to) = (offset as usize, offset as usize + buf.len());
+            for sector in content.lost_sectors.range(from / SECTOR_BYTES..to.div_ceil(SECTOR_BYTES)) {
+                for position in (sector * SECTOR_BYTES).max(from)..((sector + 1) * SECTOR_BYTES).min(to) {
                     buf[position - from] = content.durable.get(position).copied().unwrap_or(0);
                 }
             }
@@ -455,30 +455,30 @@ impl DiskFile for SimFile {
         })
     }
 
-    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.with(|state, content| {
-            let at = at as usize;
-            let grows = (at + bytes.len()).saturating_sub(content.cache.len()) as u64;
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.with_content(|state, content| {
+            let offset = offset as usize;
+            let growth = (offset + bytes.len()).saturating_sub(content.cache.len()) as u64;
             // `used_bytes` excludes this file while its content is removed from the state.
-            let used = state.used() + content.cache.len() as u64;
-            let room = state.capacity.min(state.quota).saturating_sub(used);
-            if state.step()? {
-                let part = state.rng.random_range(0..=bytes.len());
-                content.write(at, &bytes[..part]);
-                return state.alive();
+            let used = state.used_bytes() + content.cache.len() as u64;
+            let free_bytes = state.capacity.min(state.quota).saturating_sub(used);
+            if state.begin_op()? {
+                let partial_len = state.rng.random_range(0..=bytes.len());
+                content.write(offset, &bytes[..partial_len]);
+                return state.check_alive();
             }
-            if fails(&mut state.writes_until_failure) {
-                let part = state.rng.random_range(0..=bytes.len());
-                content.write(at, &bytes[..part]);
+            if should_fail(&mut state.writes_until_failure) {
+                let partial_len = state.rng.random_range(0..=bytes.len());
+                content.write(offset, &bytes[..partial_len]);
                 return Err(io::Error::other("simulated EIO"));
             }
-            if grows > room {
-                content.write(at, &bytes[..bytes.len() - (grows - room) as usize]);
+            if growth > free_bytes {
+                content.write(offset, &bytes[..bytes.len() - (growth - free_bytes) as usize]);
                 let is_quota = state.quota < state.capacity;
-                let full = if is_quota { io::ErrorKind::QuotaExceeded } else { io::ErrorKind::StorageFull };
-                return Err(full.into());
+                let error_kind = if is_quota { io::ErrorKind::QuotaExceeded } else { io::ErrorKind::StorageFull };
+                return Err(error_kind.into());
             }
-            content.write(at, bytes);
+            content.write(offset, bytes);
             Ok(())
         })
     }
@@ -488,12 +488,12 @@ impl DiskFile for SimFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.with(|state, content| {
-            if state.step()? {
+        self.with_content(|state, content| {
+            if state.begin_op()? {
                 content.persist_some(&mut state.rng, 0.5);
-                return state.alive();
+                return state.check_alive();
             }
-            if fails(&mut state.syncs_until_failure) {
+            if should_fail(&mut state.syncs_until_failure) {
                 content.fail_sync(&mut state.rng);
                 return Err(io::Error::other("simulated EIO"));
             }
@@ -503,6 +503,6 @@ impl DiskFile for SimFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.with(|_, content| Ok(content.cache.len() as u64))
+        self.with_content(|_, content| Ok(content.cache.len() as u64))
     }
 }

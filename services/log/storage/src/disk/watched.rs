@@ -6,64 +6,64 @@ use std::sync::Arc;
 use super::{Disk, DiskFile};
 
 /// Hooks for disk operations. Each does nothing by default.
-pub trait Watch: Send + Sync + 'static {
+pub trait DiskObserver: Send + Sync + 'static {
     /// Called before a file is opened or created.
     ///
     /// # Errors
     /// An error prevents the open, and is returned to the caller.
-    fn opens(&self) -> io::Result<()> {
+    fn before_open(&self) -> io::Result<()> {
         Ok(())
     }
 
     /// Called when a file is closed, or when opening it failed.
-    fn closed(&self) {}
+    fn on_close(&self) {}
 
     /// Called before a read that bypasses all caches, with its size in bytes.
-    fn reads_uncached(&self, _bytes: usize) {}
+    fn before_uncached_read(&self, _bytes: usize) {}
 
     /// Called before a file is synced.
-    fn syncs(&self) {}
+    fn before_sync(&self) {}
 }
 
 /// A [`Disk`] that reports its operations to a [`DiskObserver`].
 #[derive(Clone)]
-pub struct WatchedDisk {
+pub struct ObservedDisk {
     disk: Arc<dyn Disk>,
-    watch: Arc<dyn Watch>,
+    observer: Arc<dyn DiskObserver>,
 }
 
-struct WatchedFile {
+struct ObservedFile {
     file: Arc<dyn DiskFile>,
-    watch: Arc<dyn Watch>,
+    observer: Arc<dyn DiskObserver>,
 }
 
-impl WatchedDisk {
-    pub fn new(disk: Arc<dyn Disk>, watch: Arc<dyn Watch>) -> Self {
-        Self { disk, watch }
+impl ObservedDisk {
+    pub fn new(disk: Arc<dyn Disk>, observer: Arc<dyn DiskObserver>) -> Self {
+        Self { disk, observer }
     }
 
-    fn watched(&self, open: impl FnOnce() -> io::Result<Arc<dyn DiskFile>>) -> io::Result<Arc<dyn DiskFile>> {
-        self.watch.opens()?;
-        let file = open().inspect_err(|_| self.watch.closed())?;
-        Ok(Arc::new(WatchedFile { file, watch: self.watch.clone() }))
+    fn open_observed(&self, open: impl FnOnce() -> io::Result<Arc<dyn DiskFile>>) -> io::Result<Arc<dyn DiskFile>> {
+        self.observer.before_open()?;
+        let file = open().inspect_err(|_| self.observer.on_close())?;
+        Ok(Arc::new(ObservedFile { file, observer: self.observer.clone() }))
     }
 }
 
-impl Disk for WatchedDisk {
+impl Disk for ObservedDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.watched(|| self.disk.open(name))
+        self.open_observed(|| self.disk.open(name))
     }
 
     fn open_uncached(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.watched(|| self.disk.open_uncached(name))
+        self.open_observed(|| self.disk.open_uncached(name))
     }
 
     fn open_for_rounds(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.watched(|| self.disk.open_for_rounds(name))
+        self.open_observed(|| self.disk.open_for_rounds(name))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.watched(|| self.disk.create(name))
+        self.open_observed(|| self.disk.create(name))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -87,24 +87,24 @@ impl Disk for WatchedDisk {
     }
 }
 
-impl Drop for WatchedFile {
+impl Drop for ObservedFile {
     fn drop(&mut self) {
-        self.watch.closed();
+        self.observer.on_close();
     }
 }
 
-impl DiskFile for WatchedFile {
-    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        self.file.read_at(buf, at)
+impl DiskFile for ObservedFile {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_at(buf, offset)
     }
 
-    fn read_at_uncached(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        self.watch.reads_uncached(buf.len());
-        self.file.read_at_uncached(buf, at)
+    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.observer.before_uncached_read(buf.len());
+        self.file.read_at_uncached(buf, offset)
     }
 
-    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.file.write_at(bytes, at)
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.file.write_at(bytes, offset)
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
@@ -112,7 +112,7 @@ impl DiskFile for WatchedFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.watch.syncs();
+        self.observer.before_sync();
         self.file.sync_data()
     }
 

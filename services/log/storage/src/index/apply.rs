@@ -9,20 +9,20 @@ use meridian_types::{
     Hlc, Lane, Offset, ProducerEpoch, ProducerId, Seq, ShardId, StreamId, TenantId, Timestamp,
 };
 
-use super::kept::KeptRun;
+use super::kept::StateRowUpdates;
 use super::row_cache::RowCache;
-use super::rows::{LaneFrame, LaneRow, OffsetsRow, PlacesRow, ROW_FRAMES, Row, TimeRow};
-use super::transactions::{TransactionStep, TransactionsRun};
+use super::rows::{LaneFrame, LaneRow, OffsetsRow, LocationsRow, MAX_FRAMES_PER_ROW, Row, TimeRow};
+use super::transactions::{TransactionStep, TransactionUpdates};
 use super::{
-    AppliedMark, Batch, IndexError, KeyValue, LaneState, ProducerState, RememberedBatch, Usage, keys,
+    AppliedMark, Batch, IndexError, KeyValue, LaneState, ProducerState, RecentBatch, Usage, keys,
 };
-use crate::{Chain, FrameHeader, FrameKind, Place};
+use crate::{Chain, FrameHeader, FrameKind, FrameLocation};
 
 /// The parts of a committed, flushed frame that the index needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameEffects {
     pub header: FrameHeader,
-    pub place: Place,
+    pub location: FrameLocation,
     /// The batch's idempotent producer, if any.
     pub producer: Option<ProducerBatch>,
     /// The batch's role in a transaction, if any.
@@ -30,7 +30,7 @@ pub struct FrameEffects {
     /// Highest timestamp in the batch; meaningful only for `Events` frames.
     pub max_timestamp: Timestamp,
     /// Encoded [`StateRow`](crate::StateRow)s; `None` for frame kinds that carry none.
-    pub kept: Option<Bytes>,
+    pub state_rows: Option<Bytes>,
 }
 
 /// Idempotent producer metadata of a batch.
@@ -45,50 +45,50 @@ pub struct ProducerBatch {
 }
 
 /// Accumulates the row changes of a run, so that a row touched by many frames is read and written once.
-pub(super) struct Run<'a> {
+pub(super) struct ApplyRun<'a> {
     kv: &'a dyn KeyValue,
     cache: &'a mut RowCache,
     shard: ShardId,
     mark: AppliedMark,
-    first: Seq,
-    places: Vec<Place>,
-    lanes: BTreeMap<Lane, LaneRun>,
+    first_seq: Seq,
+    locations: Vec<FrameLocation>,
+    lanes: BTreeMap<Lane, LaneUpdate>,
     producers: BTreeMap<(Lane, ProducerId), ProducerState>,
     usage: BTreeMap<(TenantId, StreamId), Usage>,
-    kept: KeptRun,
-    transactions: TransactionsRun,
+    state_rows: StateRowUpdates,
+    transactions: TransactionUpdates,
     batch: Batch,
 }
 
 /// The changes that a run makes to one lane.
-struct LaneRun {
+struct LaneUpdate {
     state: LaneState,
-    first: Offset,
+    first_offset: Offset,
     frames: Vec<LaneFrame>,
 }
 
-impl<'a> Run<'a> {
+impl<'a> ApplyRun<'a> {
     /// Starts a run after the shard's applied mark. Rows found in `cache` are not read from the store.
-    pub fn after(kv: &'a dyn KeyValue, cache: &'a mut RowCache, shard: ShardId) -> Result<Self, IndexError> {
-        let before_all = AppliedMark {
+    pub fn new(kv: &'a dyn KeyValue, cache: &'a mut RowCache, shard: ShardId) -> Result<Self, IndexError> {
+        let initial_mark = AppliedMark {
             seq: Seq::ZERO,
             log_epoch: Default::default(),
             hlc: Hlc::ZERO,
             chain: Chain::GENESIS,
         };
-        let mark = cache.mark(kv, shard)?.unwrap_or(before_all);
+        let mark = cache.mark(kv, shard)?.unwrap_or(initial_mark);
         Ok(Self {
             kv,
             cache,
             shard,
             mark,
-            first: mark.seq.next(),
-            places: Vec::new(),
+            first_seq: mark.seq.next(),
+            locations: Vec::new(),
             lanes: BTreeMap::new(),
             producers: BTreeMap::new(),
             usage: BTreeMap::new(),
-            kept: KeptRun::default(),
-            transactions: TransactionsRun::default(),
+            state_rows: StateRowUpdates::default(),
+            transactions: TransactionUpdates::default(),
             batch: Batch::default(),
         })
     }
@@ -98,27 +98,27 @@ impl<'a> Run<'a> {
         let header = &frame.header;
         let (shard, seq) = (self.shard, header.seq);
         if header.shard_id() != shard {
-            return Err(IndexError::OtherShard { shard, got: header.shard_id(), seq });
+            return Err(IndexError::WrongShard { shard, got: header.shard_id(), seq });
         }
         let expected = self.mark.seq.next();
         if seq != expected {
-            return Err(IndexError::NotNext { shard, expected, got: seq });
+            return Err(IndexError::OutOfOrder { shard, expected, got: seq });
         }
         if !header.follows(self.mark.chain) {
-            return Err(IndexError::Chain { shard, seq });
+            return Err(IndexError::ChainMismatch { shard, seq });
         }
-        self.places.push(frame.place);
+        self.locations.push(frame.location);
         if header.kind == FrameKind::Events {
             self.add_to_lane(frame)?;
             self.add_to_producer(frame)?;
             self.add_to_usage(header)?;
             if let Some(step) = frame.transaction {
-                let at = (header.lane(), header.base_offset, header.hlc);
-                self.transactions.add(self.kv, at, step, &mut self.batch)?;
+                let position = (header.lane(), header.base_offset, header.hlc);
+                self.transactions.add(self.kv, position, step, &mut self.batch)?;
             }
         }
-        if let Some(payload) = &frame.kept {
-            self.kept.add(seq, payload);
+        if let Some(payload) = &frame.state_rows {
+            self.state_rows.add(seq, payload);
         }
         self.mark = AppliedMark { seq, log_epoch: header.log_epoch, hlc: header.hlc, chain: header.chain };
         Ok(())
@@ -140,20 +140,20 @@ impl<'a> Run<'a> {
                 events: 0,
                 dropped_bytes: 0,
             });
-            self.lanes.insert(lane, LaneRun { state, first: state.end, frames: Vec::new() });
+            self.lanes.insert(lane, LaneUpdate { state, first_offset: state.end, frames: Vec::new() });
         }
-        let Some(LaneRun { state, frames, .. }) = self.lanes.get_mut(&lane) else { return Ok(()) };
+        let Some(LaneUpdate { state, frames, .. }) = self.lanes.get_mut(&lane) else { return Ok(()) };
         if state.shard != self.shard {
-            return Err(IndexError::LaneElsewhere { lane, home: state.shard, got: self.shard, seq });
+            return Err(IndexError::LaneShardMismatch { lane, home: state.shard, got: self.shard, seq });
         }
         if base != state.end {
             return Err(IndexError::LaneGap { lane, end: state.end, got: base, seq });
         }
         let end = match base.0.checked_add(u64::from(events)) {
             Some(end) if events > 0 => Offset(end),
-            _ => return Err(IndexError::EventCount { lane, seq, events }),
+            _ => return Err(IndexError::InvalidEventCount { lane, seq, events }),
         };
-        frames.push(LaneFrame { events, seq, place: frame.place });
+        frames.push(LaneFrame { events, seq, location: frame.location });
         // Only a batch with a new maximum timestamp can be the result of a time lookup.
         if state.events == 0 || frame.max_timestamp > state.max_timestamp {
             self.batch.put(TimeRow::FAMILY, keys::time(lane, frame.max_timestamp), TimeRow(base).encode());
@@ -169,21 +169,21 @@ impl<'a> Run<'a> {
 
     fn add_to_producer(&mut self, frame: &FrameEffects) -> Result<(), IndexError> {
         let Some(batch) = frame.producer.filter(|batch| batch.id.is_some()) else { return Ok(()) };
-        let at = (frame.header.lane(), batch.id);
-        let state = match self.producers.remove(&at) {
+        let key = (frame.header.lane(), batch.id);
+        let state = match self.producers.remove(&key) {
             Some(state) => Some(state),
-            None => self.cache.producer(self.kv, at)?,
+            None => self.cache.producer(self.kv, key)?,
         };
         let mut state = state.unwrap_or_else(|| ProducerState::new(batch.epoch));
-        let remembered = RememberedBatch {
+        let recent = RecentBatch {
             first_sequence: batch.first_sequence,
             last_sequence: batch.last_sequence,
             base_offset: frame.header.base_offset,
             seq: frame.header.seq,
             hlc: frame.header.hlc,
         };
-        state.add(batch.epoch, remembered);
-        self.producers.insert(at, state);
+        state.add(batch.epoch, recent);
+        self.producers.insert(key, state);
         Ok(())
     }
 
@@ -206,30 +206,30 @@ impl<'a> Run<'a> {
             cache,
             shard,
             mark,
-            first,
-            places,
+            first_seq,
+            locations,
             lanes,
             producers,
             usage,
-            kept,
+            state_rows,
             transactions,
             mut batch,
         } = self;
         transactions.write(&mut batch);
-        let dead = kept.write(kv, shard, (first, &places), &mut batch)?;
-        let mut seq = first;
-        for places in places.chunks(ROW_FRAMES) {
-            batch.put(PlacesRow::FAMILY, keys::place(shard, seq), PlacesRow::of(places).encode());
-            seq = Seq(seq.0 + places.len() as u64);
+        let dead_bytes = state_rows.write(kv, shard, (first_seq, &locations), &mut batch)?;
+        let mut seq = first_seq;
+        for locations in locations.chunks(MAX_FRAMES_PER_ROW) {
+            batch.put(LocationsRow::FAMILY, keys::location(shard, seq), LocationsRow::new(locations).encode());
+            seq = Seq(seq.0 + locations.len() as u64);
         }
-        for (lane, LaneRun { state, first, frames }) in &lanes {
-            let mut base = *first;
-            for frames in frames.chunks(ROW_FRAMES) {
-                let row = OffsetsRow { no: shard.no, frames: frames.to_vec() };
+        for (lane, LaneUpdate { state, first_offset: first_seq, frames }) in &lanes {
+            let mut base = *first_seq;
+            for frames in frames.chunks(MAX_FRAMES_PER_ROW) {
+                let row = OffsetsRow { shard_no: shard.no, frames: frames.to_vec() };
                 batch.put(OffsetsRow::FAMILY, keys::offset(*lane, base), row.encode());
                 base = base.plus(frames.iter().map(|frame| u64::from(frame.events)).sum());
             }
-            batch.put(LaneRow::FAMILY, keys::lane(*lane), LaneRow::of(*lane, state).encode());
+            batch.put(LaneRow::FAMILY, keys::lane(*lane), LaneRow::from_state(*lane, state).encode());
         }
         for ((lane, id), state) in &producers {
             batch.put(ProducerState::FAMILY, keys::producer(*lane, *id), state.encode());
@@ -240,12 +240,12 @@ impl<'a> Run<'a> {
         batch.put(AppliedMark::FAMILY, keys::shard(shard), mark.encode());
         if let Err(error) = kv.write(batch) {
             // The write may or may not have taken effect.
-            cache.forget();
+            cache.clear();
             return Err(error.into());
         }
         let lanes = lanes.into_iter().map(|(lane, run)| (lane, run.state));
         let usage = usage.into_iter().map(|((tenant, stream), usage)| ((tenant, stream, shard), usage));
-        cache.wrote((shard, mark), lanes, producers, usage);
-        Ok(dead)
+        cache.update((shard, mark), lanes, producers, usage);
+        Ok(dead_bytes)
     }
 }

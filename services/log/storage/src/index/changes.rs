@@ -22,7 +22,7 @@ impl LaneChanges {
         self.changed.lock().insert(shard, BTreeSet::new())
     }
 
-    pub fn leave(&self, shard: ShardId) {
+    pub fn unwatch(&self, shard: ShardId) {
         self.changed.lock().remove(&shard);
     }
 
@@ -33,17 +33,17 @@ impl LaneChanges {
     }
 
     /// Marks lanes as changed. Call this after writing their rows, because the watcher then reads them.
-    pub(super) fn note(&self, shard: ShardId, lanes: impl IntoIterator<Item = Lane>) {
+    pub(super) fn record_changed(&self, shard: ShardId, lanes: impl IntoIterator<Item = Lane>) {
         if let Some(changed) = self.changed.lock().get_mut(&shard) {
             changed.extend(lanes);
         }
     }
 
     /// Records a skipped range. Call this before writing the lane's row, so the bytes are never counted as received.
-    pub(super) fn note_skipped(&self, lane: Lane, bytes: Range<u64>) {
+    pub(super) fn record_skipped(&self, lane: Lane, bytes: Range<u64>) {
         let mut skipped = self.skipped.lock();
-        let before = skipped.get(&lane).filter(|before| before.end == bytes.start);
-        let start = before.map_or(bytes.start, |before| before.start);
+        let previous = skipped.get(&lane).filter(|previous| previous.end == bytes.start);
+        let start = previous.map_or(bytes.start, |previous| previous.start);
         skipped.insert(lane, start..bytes.end);
     }
 }
@@ -59,25 +59,25 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_told_once_and_only_to_who_watches() {
+    fn reports_changes_once_for_watched_shards() {
         let (changes, shard) = (LaneChanges::default(), ShardId::default());
-        changes.note(shard, [lane(1)]);
+        changes.record_changed(shard, [lane(1)]);
         assert_eq!(changes.take(shard), None);
-        changes.note(shard, [lane(2), lane(3), lane(2)]);
+        changes.record_changed(shard, [lane(2), lane(3), lane(2)]);
         assert_eq!(changes.take(shard), Some([lane(2), lane(3)].into()));
         assert_eq!(changes.take(shard), Some([].into()));
-        changes.leave(shard);
-        changes.note(shard, [lane(4)]);
+        changes.unwatch(shard);
+        changes.record_changed(shard, [lane(4)]);
         assert_eq!(changes.take(shard), None);
     }
 
     #[test]
-    fn skips_with_nothing_between_them_are_one() {
+    fn merges_adjacent_skips() {
         let changes = LaneChanges::default();
-        changes.note_skipped(lane(1), 10..20);
-        changes.note_skipped(lane(1), 20..50);
+        changes.record_skipped(lane(1), 10..20);
+        changes.record_skipped(lane(1), 20..50);
         assert_eq!((changes.skipped(lane(1)), changes.skipped(lane(2))), (Some(10..50), None));
-        changes.note_skipped(lane(1), 70..80);
+        changes.record_skipped(lane(1), 70..80);
         assert_eq!(changes.skipped(lane(1)), Some(70..80));
     }
 }

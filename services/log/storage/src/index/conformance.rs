@@ -6,7 +6,7 @@ use proptest::test_runner::{Config, TestRunner};
 use super::{Batch, Direction, Family, KeyRange, KeyValue, Pair};
 
 /// A key-value store under test that can simulate a crash.
-pub(super) trait Subject: Sized {
+pub(super) trait TestStore: Sized {
     fn kv(&self) -> &dyn KeyValue;
     /// Discards unflushed writes and reopens the store.
     #[must_use]
@@ -14,14 +14,14 @@ pub(super) trait Subject: Sized {
 }
 
 /// Runs every conformance check, each on a fresh store.
-pub(super) fn suite<S: Subject>(new: impl Fn() -> S) {
+pub(super) fn run_suite<S: TestStore>(new: impl Fn() -> S) {
     starts_empty(new());
-    the_later_change_holds(new());
-    families_are_apart(new());
-    scans_go_both_ways_within_their_range(new());
-    a_crash_goes_back_to_the_flush_over_all_families(new());
-    a_deletion_is_flushed_and_lost_like_a_put(new());
-    a_flush_without_changes_is_well(new());
+    last_write_wins(new());
+    families_are_independent(new());
+    scans_range_in_both_directions(new());
+    crash_rolls_back_to_last_flush(new());
+    delete_is_durable_only_after_flush(new());
+    empty_flush_succeeds(new());
 }
 
 fn put(kv: &dyn KeyValue, family: Family, key: &[u8], value: &[u8]) {
@@ -40,19 +40,19 @@ fn get(kv: &dyn KeyValue, family: Family, key: &[u8]) -> Option<Vec<u8>> {
     kv.get(family, key).expect("a read")
 }
 
-fn all(kv: &dyn KeyValue, family: Family) -> Vec<Pair> {
+fn scan_all(kv: &dyn KeyValue, family: Family) -> Vec<Pair> {
     kv.scan(family, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan")
 }
 
-fn starts_empty(subject: impl Subject) {
+fn starts_empty(store: impl TestStore) {
     for &family in Family::ALL {
-        assert_eq!(all(subject.kv(), family), []);
-        assert_eq!(get(subject.kv(), family, b"key"), None);
+        assert_eq!(scan_all(store.kv(), family), []);
+        assert_eq!(get(store.kv(), family, b"key"), None);
     }
 }
 
-fn the_later_change_holds(subject: impl Subject) {
-    let kv = subject.kv();
+fn last_write_wins(store: impl TestStore) {
+    let kv = store.kv();
     let mut batch = Batch::default();
     batch.put(Family::Lanes, *b"a", *b"1");
     batch.put(Family::Lanes, *b"a", *b"2");
@@ -62,22 +62,22 @@ fn the_later_change_holds(subject: impl Subject) {
     batch.put(Family::Lanes, *b"c", *b"");
     kv.write(batch).expect("a write");
     let rows = [(b"a".to_vec(), b"2".to_vec()), (b"c".to_vec(), Vec::new())];
-    assert_eq!(all(kv, Family::Lanes), rows);
+    assert_eq!(scan_all(kv, Family::Lanes), rows);
     assert_eq!(get(kv, Family::Lanes, b"c"), Some(Vec::new()), "an empty value is a value");
 }
 
-fn families_are_apart(subject: impl Subject) {
-    let kv = subject.kv();
+fn families_are_independent(store: impl TestStore) {
+    let kv = store.kv();
     for (number, &family) in (0u8..).zip(Family::ALL) {
         put(kv, family, b"key", &[number]);
     }
     for (number, &family) in (0u8..).zip(Family::ALL) {
-        assert_eq!(all(kv, family), [(b"key".to_vec(), vec![number])]);
+        assert_eq!(scan_all(kv, family), [(b"key".to_vec(), vec![number])]);
     }
 }
 
-fn scans_go_both_ways_within_their_range(subject: impl Subject) {
-    let kv = subject.kv();
+fn scans_range_in_both_directions(store: impl TestStore) {
+    let kv = store.kv();
     let keys: [&[u8]; 7] = [b"a", b"b", b"b\0", b"ba", b"b\xff", b"c", b"\xff\xff"];
     // Flush only half of the keys, so that a scan must merge flushed and unflushed rows.
     for key in keys.iter().step_by(2) {
@@ -109,8 +109,8 @@ fn scans_go_both_ways_within_their_range(subject: impl Subject) {
     assert_eq!(scan(&KeyRange::all(), Direction::Forward, usize::MAX), keys);
 }
 
-fn a_crash_goes_back_to_the_flush_over_all_families(subject: impl Subject) {
-    let subject = subject.crash();
+fn crash_rolls_back_to_last_flush(store: impl TestStore) {
+    let store = store.crash();
     let write = |kv: &dyn KeyValue, value: &[u8]| {
         let mut batch = Batch::default();
         for &family in Family::ALL {
@@ -118,41 +118,41 @@ fn a_crash_goes_back_to_the_flush_over_all_families(subject: impl Subject) {
         }
         kv.write(batch).expect("a write");
     };
-    write(subject.kv(), b"flushed");
-    subject.kv().flush().expect("a flush");
-    write(subject.kv(), b"lost");
-    put(subject.kv(), Family::Marks, b"lost", b"too");
-    let subject = subject.crash();
+    write(store.kv(), b"flushed");
+    store.kv().flush().expect("a flush");
+    write(store.kv(), b"lost");
+    put(store.kv(), Family::Marks, b"lost", b"too");
+    let store = store.crash();
     for &family in Family::ALL {
-        assert_eq!(all(subject.kv(), family), [(b"key".to_vec(), b"flushed".to_vec())]);
+        assert_eq!(scan_all(store.kv(), family), [(b"key".to_vec(), b"flushed".to_vec())]);
     }
-    write(subject.kv(), b"after");
-    subject.kv().flush().expect("a flush");
-    let subject = subject.crash().crash();
+    write(store.kv(), b"after");
+    store.kv().flush().expect("a flush");
+    let store = store.crash().crash();
     for &family in Family::ALL {
-        assert_eq!(get(subject.kv(), family, b"key"), Some(b"after".to_vec()));
+        assert_eq!(get(store.kv(), family, b"key"), Some(b"after".to_vec()));
     }
 }
 
-fn a_deletion_is_flushed_and_lost_like_a_put(subject: impl Subject) {
-    put(subject.kv(), Family::Usage, b"a", b"1");
-    put(subject.kv(), Family::Usage, b"b", b"1");
-    subject.kv().flush().expect("a flush");
-    delete(subject.kv(), Family::Usage, b"a");
-    subject.kv().flush().expect("a flush");
-    delete(subject.kv(), Family::Usage, b"b");
-    assert_eq!(all(subject.kv(), Family::Usage), []);
-    let subject = subject.crash();
-    assert_eq!(all(subject.kv(), Family::Usage), [(b"b".to_vec(), b"1".to_vec())]);
+fn delete_is_durable_only_after_flush(store: impl TestStore) {
+    put(store.kv(), Family::Usage, b"a", b"1");
+    put(store.kv(), Family::Usage, b"b", b"1");
+    store.kv().flush().expect("a flush");
+    delete(store.kv(), Family::Usage, b"a");
+    store.kv().flush().expect("a flush");
+    delete(store.kv(), Family::Usage, b"b");
+    assert_eq!(scan_all(store.kv(), Family::Usage), []);
+    let store = store.crash();
+    assert_eq!(scan_all(store.kv(), Family::Usage), [(b"b".to_vec(), b"1".to_vec())]);
 }
 
-fn a_flush_without_changes_is_well(subject: impl Subject) {
-    subject.kv().flush().expect("a flush");
-    put(subject.kv(), Family::Cursors, b"a", b"1");
-    subject.kv().flush().expect("a flush");
-    subject.kv().flush().expect("a flush");
-    let subject = subject.crash();
-    assert_eq!(get(subject.kv(), Family::Cursors, b"a"), Some(b"1".to_vec()));
+fn empty_flush_succeeds(store: impl TestStore) {
+    store.kv().flush().expect("a flush");
+    put(store.kv(), Family::Cursors, b"a", b"1");
+    store.kv().flush().expect("a flush");
+    store.kv().flush().expect("a flush");
+    let store = store.crash();
+    assert_eq!(get(store.kv(), Family::Cursors, b"a"), Some(b"1".to_vec()));
 }
 
 #[derive(Clone, Debug)]
@@ -182,9 +182,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Applies the same random steps to both stores and checks that results and final contents match.
-pub(super) fn compare<A: Subject, B: Subject>(a: impl Fn() -> A, b: impl Fn() -> B) {
+pub(super) fn compare<A: TestStore, B: TestStore>(a: impl Fn() -> A, b: impl Fn() -> B) {
     let mut runner = TestRunner::new(Config { cases: 48, source_file: Some(file!()), ..Config::default() });
-    let outcome = runner.run(&steps(), |steps| {
+    let result = runner.run(&steps(), |steps| {
         let (mut a, mut b) = (a(), b());
         for step in steps {
             match step {
@@ -202,8 +202,8 @@ pub(super) fn compare<A: Subject, B: Subject>(a: impl Fn() -> A, b: impl Fn() ->
                 Step::Scan(family, from, to, forward, limit) => {
                     let range = KeyRange { from, to };
                     let direction = if forward { Direction::Forward } else { Direction::Reverse };
-                    let one = a.kv().scan(family, &range, direction, limit);
-                    prop_assert_eq!(one, b.kv().scan(family, &range, direction, limit));
+                    let actual = a.kv().scan(family, &range, direction, limit);
+                    prop_assert_eq!(actual, b.kv().scan(family, &range, direction, limit));
                 }
                 Step::Flush => prop_assert_eq!(a.kv().flush(), b.kv().flush()),
                 Step::Crash => (a, b) = (a.crash(), b.crash()),
@@ -211,11 +211,11 @@ pub(super) fn compare<A: Subject, B: Subject>(a: impl Fn() -> A, b: impl Fn() ->
         }
         let (a, b) = (a.crash(), b.crash());
         for &family in Family::ALL {
-            prop_assert_eq!(all(a.kv(), family), all(b.kv(), family));
+            prop_assert_eq!(scan_all(a.kv(), family), scan_all(b.kv(), family));
         }
         Ok(())
     });
-    if let Err(failure) = outcome {
+    if let Err(failure) = result {
         panic!("{failure}");
     }
 }

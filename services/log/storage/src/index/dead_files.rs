@@ -17,24 +17,24 @@ pub struct DeadBytes {
 }
 
 /// Dead bytes, keyed by file number.
-pub(super) type DeadFiles = BTreeMap<u64, DeadBytes>;
+pub(super) type DeadBytesByFile = BTreeMap<u64, DeadBytes>;
 
 impl DeadBytes {
     /// Loads the counts of all files from the index.
-    pub(super) fn read_all(kv: &dyn KeyValue) -> Result<DeadFiles, IndexError> {
-        let range = KeyRange::prefix(&keys::cursor(keys::DEAD_FILES, &[]));
+    pub(super) fn read_all(kv: &dyn KeyValue) -> Result<DeadBytesByFile, IndexError> {
+        let range = KeyRange::prefix(&keys::cursor(keys::DEAD_BYTES, &[]));
         let pairs = kv.scan(Family::Cursors, &range, Direction::Forward, usize::MAX)?;
-        let row = |(key, value): (Vec<u8>, Vec<u8>)| {
-            let number = |bytes: &[u8]| Some(u64::from_be_bytes(bytes.try_into().ok()?));
-            let parsed = || {
+        let parse_row = |(key, value): (Vec<u8>, Vec<u8>)| {
+            let parse_u64 = |bytes: &[u8]| Some(u64::from_be_bytes(bytes.try_into().ok()?));
+            let parse = || {
                 let (file, bytes, since) =
-                    (number(key.get(1..)?)?, number(value.get(..8)?)?, number(value.get(8..)?)?);
+                    (parse_u64(key.get(1..)?)?, parse_u64(value.get(..8)?)?, parse_u64(value.get(8..)?)?);
                 Some((file, DeadBytes { bytes, since: Timestamp(since) }))
             };
             let error = RowError::Value("invalid record of a file's deleted data");
-            parsed().ok_or(IndexError::Row { family: Family::Cursors, key: key.clone(), error })
+            parse().ok_or(IndexError::InvalidRow { family: Family::Cursors, key: key.clone(), error })
         };
-        pairs.into_iter().map(row).collect()
+        pairs.into_iter().map(parse_row).collect()
     }
 
     pub(super) fn encode(self) -> Vec<u8> {

@@ -16,7 +16,7 @@ pub enum IndexError {
         "the index is damaged (a row of {}, key {}: {error}): run `meridian node rebuild-index` to \
          rebuild it from the volume, then restart the node", .family.name(), hex(.key)
     )]
-    Row {
+    InvalidRow {
         family: Family,
         key: Vec<u8>,
         error: RowError,
@@ -28,16 +28,16 @@ pub enum IndexError {
     )]
     NoFormat,
     /// The index was written by a newer version.
-    #[error("the index has format {found}, but this release supports up to {known}: run the newer release")]
+    #[error("the index has format {found}, but this release supports up to {supported}: run the newer release")]
     NewerFormat {
         /// The stored format.
         found: u32,
         /// The newest format that this build supports.
-        known: u32,
+        supported: u32,
     },
     /// A frame is not the next one in its shard.
     #[error("shard {shard} must be applied from {expected}, not from {got}: replay from the applied mark")]
-    NotNext {
+    OutOfOrder {
         shard: ShardId,
         /// The seq after the applied mark or the previous frame.
         expected: Seq,
@@ -48,7 +48,7 @@ pub enum IndexError {
     #[error(
         "frame {seq} of shard {shard} does not follow the previously applied frame: the replica must be fenced"
     )]
-    Chain {
+    ChainMismatch {
         shard: ShardId,
         seq: Seq,
     },
@@ -56,7 +56,7 @@ pub enum IndexError {
     #[error(
         "found a frame of shard {got} (seq {seq}) in a run of shard {shard}: a run must contain only one shard"
     )]
-    OtherShard {
+    WrongShard {
         /// The shard of the run.
         shard: ShardId,
         /// The shard of the frame.
@@ -80,7 +80,7 @@ pub enum IndexError {
     #[error(
         "lane {lane} belongs to shard {home}, but frame {seq} puts it in shard {got}: the replica must be fenced"
     )]
-    LaneElsewhere {
+    LaneShardMismatch {
         lane: Lane,
         /// The shard that holds the lane's earlier frames.
         home: ShardId,
@@ -98,7 +98,7 @@ pub enum IndexError {
     },
     /// An `Events` frame has no events, or would overflow the offset range.
     #[error("frame {seq} of lane {lane} has an invalid event count ({events}): the replica must be fenced")]
-    EventCount {
+    InvalidEventCount {
         lane: Lane,
         seq: Seq,
         /// The event count in the frame's header.

@@ -56,19 +56,19 @@ use meridian_types::{
 use super::row_error::RowError;
 
 /// The newest format that this build supports. A higher one is rejected before any write.
-pub const FORMAT: u32 = 4;
+pub const LATEST_FORMAT: u32 = 4;
 
 /// Format of an index with dropped frames or state rows, but no transactions.
-pub const DROPPING_FORMAT: u32 = 3;
+pub const COMPACTION_FORMAT: u32 = 3;
 
 /// Format of an index without dropped frames or state rows. The previous release can read it.
-pub const WHOLE_FORMAT: u32 = 2;
+pub const BASE_FORMAT: u32 = 2;
 
 /// Cursor kind for state rows.
-pub const KEPT_ROWS: u8 = 2;
+pub const STATE_ROWS: u8 = 2;
 
 /// Cursor kind for the dead-byte count of a volume file.
-pub const DEAD_FILES: u8 = 4;
+pub const DEAD_BYTES: u8 = 4;
 
 /// Cursor kind for a lane's open transactions.
 pub const OPEN_TRANSACTIONS: u8 = 6;
@@ -147,7 +147,7 @@ pub fn shard(shard: ShardId) -> [u8; SHARD_BYTES] {
 }
 
 /// Encodes a `places` key: `shard ‖ seq`.
-pub fn place(id: ShardId, seq: Seq) -> [u8; SHARD_BYTES + 8] {
+pub fn location(id: ShardId, seq: Seq) -> [u8; SHARD_BYTES + 8] {
     let mut key = [0; SHARD_BYTES + 8];
     key[..SHARD_BYTES].copy_from_slice(&shard(id));
     key[SHARD_BYTES..].copy_from_slice(&seq.0.to_be_bytes());
@@ -170,21 +170,21 @@ pub fn stream(stream: StreamId) -> [u8; 8] {
 
 /// Encodes an `offsets` key: `lane ‖ base offset`.
 pub fn offset(lane: Lane, base_offset: Offset) -> [u8; LANE_BYTES + 8] {
-    under_lane(lane, base_offset.0)
+    lane_scoped(lane, base_offset.0)
 }
 
 /// Encodes a `times` key: `lane ‖ timestamp`.
 pub fn time(lane: Lane, timestamp: Timestamp) -> [u8; LANE_BYTES + 8] {
-    under_lane(lane, timestamp.0)
+    lane_scoped(lane, timestamp.0)
 }
 
 /// Encodes a `producers` key: `lane ‖ producer id`. Idempotent producer ids are never negative, so they sort correctly.
 pub fn producer(lane: Lane, id: ProducerId) -> [u8; LANE_BYTES + 8] {
-    under_lane(lane, id.0.cast_unsigned())
+    lane_scoped(lane, id.0.cast_unsigned())
 }
 
 /// Encodes the prefix of a stream's `usage` keys: `tenant ‖ stream`.
-pub fn usage_of(tenant: TenantId, stream: StreamId) -> [u8; 12] {
+pub fn usage_prefix(tenant: TenantId, stream: StreamId) -> [u8; 12] {
     let mut key = [0; 12];
     key[..4].copy_from_slice(&tenant.0.to_be_bytes());
     key[4..].copy_from_slice(&stream.0.to_be_bytes());
@@ -194,7 +194,7 @@ pub fn usage_of(tenant: TenantId, stream: StreamId) -> [u8; 12] {
 /// Encodes a `usage` key: `tenant ‖ stream ‖ shard`.
 pub fn usage(tenant: TenantId, stream: StreamId, id: ShardId) -> [u8; 12 + SHARD_BYTES] {
     let mut key = [0; 12 + SHARD_BYTES];
-    key[..12].copy_from_slice(&usage_of(tenant, stream));
+    key[..12].copy_from_slice(&usage_prefix(tenant, stream));
     key[12..].copy_from_slice(&shard(id));
     key
 }
@@ -208,18 +208,18 @@ pub fn cursor(kind: u8, name: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes the `cursors` key of a lane's open transactions: `6 ‖ lane`.
-pub fn open_transactions(of: Lane) -> Vec<u8> {
-    cursor(OPEN_TRANSACTIONS, &lane(of))
+pub fn open_transactions(lane_id: Lane) -> Vec<u8> {
+    cursor(OPEN_TRANSACTIONS, &lane(lane_id))
 }
 
 /// Encodes the key prefix of a lane's aborted transactions: `7 ‖ lane`.
-pub fn aborted_in(of: Lane) -> Vec<u8> {
-    cursor(ABORTED_TRANSACTIONS, &lane(of))
+pub fn aborted_prefix(lane_id: Lane) -> Vec<u8> {
+    cursor(ABORTED_TRANSACTIONS, &lane(lane_id))
 }
 
 /// Encodes the `cursors` key of an aborted transaction: `7 ‖ lane ‖ offset ‖ producer id`.
-pub fn aborted(of: Lane, end: Offset, id: ProducerId) -> Vec<u8> {
-    [&aborted_in(of)[..], &end.0.to_be_bytes(), &id.0.to_be_bytes()].concat()
+pub fn aborted(lane_id: Lane, end: Offset, id: ProducerId) -> Vec<u8> {
+    [&aborted_prefix(lane_id)[..], &end.0.to_be_bytes(), &id.0.to_be_bytes()].concat()
 }
 
 /// Parses the end offset and producer from an aborted transaction's key.
@@ -237,7 +237,7 @@ pub fn parse_shard(key: &[u8]) -> Result<ShardId, RowError> {
 }
 
 /// Parses a `shard ‖ seq` key.
-pub fn parse_place(key: &[u8]) -> Result<(ShardId, Seq), RowError> {
+pub fn parse_location(key: &[u8]) -> Result<(ShardId, Seq), RowError> {
     let (id, seq) = key.split_at_checked(SHARD_BYTES).ok_or(RowError::Key)?;
     Ok((parse_shard(id)?, Seq(parse_u64(seq)?)))
 }
@@ -254,7 +254,7 @@ pub fn parse_lane(key: &[u8]) -> Result<Lane, RowError> {
 }
 
 /// Parses a `lane ‖ number` key, where the number is a base offset, timestamp or producer id.
-pub fn parse_under_lane(key: &[u8]) -> Result<(Lane, u64), RowError> {
+pub fn parse_lane_scoped(key: &[u8]) -> Result<(Lane, u64), RowError> {
     let (lane, number) = key.split_at_checked(LANE_BYTES).ok_or(RowError::Key)?;
     Ok((parse_lane(lane)?, parse_u64(number)?))
 }
@@ -271,22 +271,22 @@ pub enum StoredFormat {
     /// A format from a newer version.
     Newer(u32),
     /// The value is not a valid format number.
-    Garbled,
+    Invalid,
 }
 
 impl StoredFormat {
-    pub fn of(value: Option<&[u8]>) -> Self {
+    pub fn parse(value: Option<&[u8]>) -> Self {
         let Some(value) = value else { return Self::Absent };
         match value.try_into().map(u32::from_le_bytes) {
-            Ok(WHOLE_FORMAT..=FORMAT) => Self::Current,
-            Ok(1..WHOLE_FORMAT) => Self::Older,
-            Ok(0) | Err(_) => Self::Garbled,
+            Ok(BASE_FORMAT..=LATEST_FORMAT) => Self::Current,
+            Ok(1..BASE_FORMAT) => Self::Older,
+            Ok(0) | Err(_) => Self::Invalid,
             Ok(found) => Self::Newer(found),
         }
     }
 }
 
-fn under_lane(id: Lane, number: u64) -> [u8; LANE_BYTES + 8] {
+fn lane_scoped(id: Lane, number: u64) -> [u8; LANE_BYTES + 8] {
     let mut key = [0; LANE_BYTES + 8];
     key[..LANE_BYTES].copy_from_slice(&lane(id));
     key[LANE_BYTES..].copy_from_slice(&number.to_be_bytes());
@@ -327,7 +327,7 @@ mod tests {
         assert_eq!(names, on_disk);
         assert_eq!(FORMAT_KEY, b"format");
         assert_eq!(hex(&shard(SHARD)), "010203040506");
-        assert_eq!(hex(&place(SHARD, Seq(0xa1a2_a3a4_a5a6_a7a8))), "010203040506a1a2a3a4a5a6a7a8");
+        assert_eq!(hex(&location(SHARD, Seq(0xa1a2_a3a4_a5a6_a7a8))), "010203040506a1a2a3a4a5a6a7a8");
         assert_eq!(hex(&lane(LANE)), "11121314151617182122232401020304");
         assert_eq!(hex(&stream(LANE.stream)), "1112131415161718");
         assert_eq!(hex(&offset(LANE, Offset(0xb1))), "1112131415161718212223240102030400000000000000b1");
@@ -344,15 +344,15 @@ mod tests {
     }
 
     #[test]
-    fn formats() {
-        assert_eq!(StoredFormat::of(None), StoredFormat::Absent);
-        assert_eq!(StoredFormat::of(Some(&[1, 0, 0, 0])), StoredFormat::Older);
-        assert_eq!(StoredFormat::of(Some(&[2, 0, 0, 0])), StoredFormat::Current);
-        assert_eq!(StoredFormat::of(Some(&[3, 0, 0, 0])), StoredFormat::Current);
-        assert_eq!(StoredFormat::of(Some(&[4, 0, 0, 0])), StoredFormat::Current);
-        assert_eq!(StoredFormat::of(Some(&[5, 0, 0, 0])), StoredFormat::Newer(5));
-        assert_eq!(StoredFormat::of(Some(&[0, 0, 0, 0])), StoredFormat::Garbled);
-        assert_eq!(StoredFormat::of(Some(&[1])), StoredFormat::Garbled);
+    fn parses_stored_format() {
+        assert_eq!(StoredFormat::parse(None), StoredFormat::Absent);
+        assert_eq!(StoredFormat::parse(Some(&[1, 0, 0, 0])), StoredFormat::Older);
+        assert_eq!(StoredFormat::parse(Some(&[2, 0, 0, 0])), StoredFormat::Current);
+        assert_eq!(StoredFormat::parse(Some(&[3, 0, 0, 0])), StoredFormat::Current);
+        assert_eq!(StoredFormat::parse(Some(&[4, 0, 0, 0])), StoredFormat::Current);
+        assert_eq!(StoredFormat::parse(Some(&[5, 0, 0, 0])), StoredFormat::Newer(5));
+        assert_eq!(StoredFormat::parse(Some(&[0, 0, 0, 0])), StoredFormat::Invalid);
+        assert_eq!(StoredFormat::parse(Some(&[1])), StoredFormat::Invalid);
     }
 
     fn shards() -> impl Strategy<Value = ShardId> {
@@ -370,25 +370,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_sort_as_what_is_in_them(a in (shards(), any::<u64>()), b in (shards(), any::<u64>())) {
-            let key = |(id, seq): (ShardId, u64)| place(id, Seq(seq));
+        fn shard_keys_preserve_order(a in (shards(), any::<u64>()), b in (shards(), any::<u64>())) {
+            let key = |(id, seq): (ShardId, u64)| location(id, Seq(seq));
             prop_assert_eq!(key(a).cmp(&key(b)), a.cmp(&b));
-            prop_assert_eq!(parse_place(&key(a)), Ok((a.0, Seq(a.1))));
+            prop_assert_eq!(parse_location(&key(a)), Ok((a.0, Seq(a.1))));
         }
 
         #[test]
-        fn keys_of_lanes_too(a in (lanes(), any::<u64>()), b in (lanes(), any::<u64>())) {
+        fn lane_keys_preserve_order(a in (lanes(), any::<u64>()), b in (lanes(), any::<u64>())) {
             let key = |(id, number): (Lane, u64)| offset(id, Offset(number));
             prop_assert_eq!(key(a).cmp(&key(b)), a.cmp(&b));
-            prop_assert_eq!(parse_under_lane(&key(a)), Ok(a));
+            prop_assert_eq!(parse_lane_scoped(&key(a)), Ok(a));
         }
 
         #[test]
-        fn keys_of_another_length_are_refused(key in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn rejects_keys_of_wrong_length(key in prop::collection::vec(any::<u8>(), 0..40)) {
             prop_assert_eq!(parse_shard(&key).is_ok(), key.len() == SHARD_BYTES);
-            prop_assert_eq!(parse_place(&key).is_ok(), key.len() == SHARD_BYTES + 8);
+            prop_assert_eq!(parse_location(&key).is_ok(), key.len() == SHARD_BYTES + 8);
             prop_assert_eq!(parse_lane(&key).is_ok(), key.len() == LANE_BYTES);
-            prop_assert_eq!(parse_under_lane(&key).is_ok(), key.len() == LANE_BYTES + 8);
+            prop_assert_eq!(parse_lane_scoped(&key).is_ok(), key.len() == LANE_BYTES + 8);
         }
     }
 }

@@ -91,12 +91,12 @@ impl KeyRange {
 
     /// The keys that begin with `prefix`.
     pub fn prefix(prefix: &[u8]) -> Self {
-        Self { from: prefix.to_vec(), to: after_prefix(prefix) }
+        Self { from: prefix.to_vec(), to: prefix_end(prefix) }
     }
 
     /// Returns the keys that start with `prefix`, from `key` onwards.
     pub fn prefix_from(prefix: &[u8], key: &[u8]) -> Self {
-        Self { from: key.to_vec(), to: after_prefix(prefix) }
+        Self { from: key.to_vec(), to: prefix_end(prefix) }
     }
 
     /// Returns the keys that start with `prefix`, up to and including `key`.
@@ -113,11 +113,11 @@ impl KeyRange {
 }
 
 /// Returns the smallest key above all keys with `prefix`, or `None` if there is none.
-fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
+fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|&byte| byte != 0xff)?;
-    let mut after = prefix[..=last].to_vec();
-    after[last] += 1;
-    Some(after)
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    Some(end)
 }
 
 /// An error from the key-value store.
@@ -125,22 +125,22 @@ fn after_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
 pub enum KvError {
     /// Another process has the store open.
     #[error(
-        "the index in {folder} is in use by another process: stop that process, or use another data directory"
+        "the index in {dir} is in use by another process: stop that process, or use another data directory"
     )]
     InUse {
-        folder: String,
+        dir: String,
     },
     /// Written by a newer version. Nothing was changed.
     #[error(
-        "the index in {folder} has format {found}, but this release supports up to {known}: run the \
+        "the index in {dir} has format {found}, but this release supports up to {supported}: run the \
          newer release; nothing was changed"
     )]
     NewerFormat {
-        folder: String,
+        dir: String,
         /// The stored format.
         found: u32,
         /// The newest format that this build supports.
-        known: u32,
+        supported: u32,
     },
     /// The stored data is corrupt.
     #[error(
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_ends_before_the_next_one() {
+    fn prefix_range_ends_at_next_prefix() {
         assert_eq!(KeyRange::prefix(&[1, 2]).to, Some(vec![1, 3]));
         assert_eq!(KeyRange::prefix(&[1, 0xff, 0xff]).to, Some(vec![2]));
         assert_eq!(KeyRange::prefix(&[0xff, 0xff]).to, None);

@@ -19,7 +19,7 @@ struct State {
     live: Rows,
     durable: Rows,
     /// Changes from `durable` to `live`, so that a flush takes time proportional to the writes, not to the store size.
-    since: Vec<Change>,
+    unflushed: Vec<Change>,
 }
 
 impl MemoryKeyValue {
@@ -30,12 +30,12 @@ impl MemoryKeyValue {
     /// Simulates a crash by rolling all families back to the last flush.
     pub fn crash(&self) {
         let mut state = self.0.lock();
-        state.since.clear();
+        state.unflushed.clear();
         state.live = state.durable.clone();
     }
 }
 
-fn change(rows: &mut Rows, change: Change) {
+fn apply_change(rows: &mut Rows, change: Change) {
     match change {
         Change::Put { family, key, value } => {
             rows.entry(family).or_default().insert(key, value);
@@ -49,9 +49,9 @@ fn change(rows: &mut Rows, change: Change) {
 impl KeyValue for MemoryKeyValue {
     fn write(&self, batch: Batch) -> Result<(), KvError> {
         let mut state = self.0.lock();
-        for one in batch.changes {
-            state.since.push(one.clone());
-            change(&mut state.live, one);
+        for change in batch.changes {
+            state.unflushed.push(change.clone());
+            apply_change(&mut state.live, change);
         }
         Ok(())
     }
@@ -74,17 +74,17 @@ impl KeyValue for MemoryKeyValue {
         let Some(rows) = state.live.get(&family) else { return Ok(Vec::new()) };
         let to = range.to.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let rows = rows.range::<[u8], _>((Bound::Included(range.from.as_slice()), to));
-        let own = |(key, value): (&Vec<u8>, &Vec<u8>)| (key.clone(), value.clone());
+        let clone_pair = |(key, value): (&Vec<u8>, &Vec<u8>)| (key.clone(), value.clone());
         Ok(match direction {
-            Direction::Forward => rows.take(limit).map(own).collect(),
-            Direction::Reverse => rows.rev().take(limit).map(own).collect(),
+            Direction::Forward => rows.take(limit).map(clone_pair).collect(),
+            Direction::Reverse => rows.rev().take(limit).map(clone_pair).collect(),
         })
     }
 
     fn flush(&self) -> Result<(), KvError> {
         let state = &mut *self.0.lock();
-        for one in state.since.drain(..) {
-            change(&mut state.durable, one);
+        for change in state.unflushed.drain(..) {
+            apply_change(&mut state.durable, change);
         }
         Ok(())
     }
@@ -94,10 +94,10 @@ impl KeyValue for MemoryKeyValue {
 mod tests {
     use std::sync::Arc;
 
-    use super::super::conformance::{self, Subject};
+    use super::super::conformance::{self, TestStore};
     use super::*;
 
-    impl Subject for Arc<MemoryKeyValue> {
+    impl TestStore for Arc<MemoryKeyValue> {
         fn kv(&self) -> &dyn KeyValue {
             &**self
         }
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn conforms() {
-        conformance::suite(Arc::<MemoryKeyValue>::default);
+    fn passes_conformance_suite() {
+        conformance::run_suite(Arc::<MemoryKeyValue>::default);
     }
 }

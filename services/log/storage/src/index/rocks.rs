@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use meridian_files::endless_rocks_log;
+use meridian_files::find_hanging_rocks_log;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use rocksdb::{
@@ -15,11 +15,11 @@ use rocksdb::{
 };
 use rustix::process::{Pid, setpriority_process};
 
-use super::keys::{FORMAT, FORMAT_KEY, Family, StoredFormat};
+use super::keys::{LATEST_FORMAT, FORMAT_KEY, Family, StoredFormat};
 use super::kv::Operation;
 use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, Pair};
-use crate::disk::FolderMoved;
-use crate::priority::NICE;
+use crate::disk::DirectoryMovedError;
+use crate::priority::BACKGROUND_NICE;
 
 /// Resource limits of the index. Together with a few hundred KiB per open file, they bound its memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,65 +44,65 @@ impl Default for RocksConfig {
 /// A [`KeyValue`] store backed by a RocksDB directory.
 pub struct RocksKeyValue {
     db: DB,
-    compacts: Mutex<bool>,
+    compaction_enabled: Mutex<bool>,
 }
 
 impl RocksKeyValue {
     /// Opens or creates the store in `dir`. A newer format is rejected before anything is changed.
-    pub fn open(folder: &Path, config: &RocksConfig) -> Result<Self, KvError> {
-        refuse_newer(folder)?;
-        let opening = |error| failed(Operation::Open, folder, error);
+    pub fn open(dir: &Path, config: &RocksConfig) -> Result<Self, KvError> {
+        check_format(dir)?;
+        let open_error = |error| to_kv_error(Operation::Open, dir, error);
         let cache = Cache::new_lru_cache(config.block_cache_bytes);
-        let memory = WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false);
-        let compacts = has_room_to_compact(folder, true);
+        let write_buffers = WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false);
+        let compaction_enabled = has_room_to_compact(dir, true);
         let families = Family::ALL
             .iter()
             .map(|&family| {
                 let mut options = family_options(family, config, &cache)?;
-                options.set_disable_auto_compactions(!compacts);
+                options.set_disable_auto_compactions(!compaction_enabled);
                 Ok(ColumnFamilyDescriptor::new(family.name(), options))
             })
             .collect::<Result<Vec<_>, _>>()
-            .map_err(opening)?;
-        let options = database_options(config, &memory).map_err(opening)?;
-        let db = DB::open_cf_descriptors(&options, folder, families).map_err(opening)?;
-        step_back_with_compactions();
+            .map_err(open_error)?;
+        let options = database_options(config, &write_buffers).map_err(open_error)?;
+        let db = DB::open_cf_descriptors(&options, dir, families).map_err(open_error)?;
+        lower_compaction_priority();
         for family in Family::ALL {
             if db.cf_handle(family.name()).is_none() {
                 return Err(KvError::Damaged { detail: format!("no column family {}", family.name()) });
             }
         }
-        Ok(Self { db, compacts: Mutex::new(compacts) })
+        Ok(Self { db, compaction_enabled: Mutex::new(compaction_enabled) })
     }
 
     /// Opens the flushed state of a store that a running process may be using. Changes nothing, and all writes fail.
-    pub fn open_read_only(folder: &Path) -> Result<Self, KvError> {
-        refuse_newer(folder)?;
+    pub fn open_read_only(dir: &Path) -> Result<Self, KvError> {
+        check_format(dir)?;
         let mut options = Options::default();
         options.set_max_open_files(i32::from(RocksConfig::default().open_files));
         let families = Family::ALL.iter().map(|family| family.name());
-        let db = DB::open_cf_for_read_only(&options, folder, families, false)
-            .map_err(|error| failed(Operation::Open, folder, error))?;
-        Ok(Self { db, compacts: Mutex::new(false) })
+        let db = DB::open_cf_for_read_only(&options, dir, families, false)
+            .map_err(|error| to_kv_error(Operation::Open, dir, error))?;
+        Ok(Self { db, compaction_enabled: Mutex::new(false) })
     }
 
     /// Pauses compactions while the disk cannot fit the largest one. A compaction that fills the disk would make the
     /// index reject all writes.
-    fn mind_the_disk(&self) {
-        let mut compacts = self.compacts.lock();
-        let may = has_room_to_compact(self.db.path(), *compacts);
-        if may == *compacts {
+    fn throttle_compactions(&self) {
+        let mut compaction_enabled = self.compaction_enabled.lock();
+        let has_room = has_room_to_compact(self.db.path(), *compaction_enabled);
+        if has_room == *compaction_enabled {
             return;
         }
-        let held_back = if may { "false" } else { "true" };
-        let set = |family: &Family| {
+        let disabled = if has_room { "false" } else { "true" };
+        let set_option = |family: &Family| {
             let family = self.family(*family).ok()?;
-            self.db.set_options_cf(family, &[("disable_auto_compactions", held_back)]).ok()
+            self.db.set_options_cf(family, &[("disable_auto_compactions", disabled)]).ok()
         };
-        if Family::ALL.iter().all(|family| set(family).is_some()) {
-            *compacts = may;
+        if Family::ALL.iter().all(|family| set_option(family).is_some()) {
+            *compaction_enabled = has_room;
             tracing::info!(
-                held_back = !may,
+                held_back = !has_room,
                 "paused or resumed index compactions, which need free disk space"
             );
         }
@@ -113,8 +113,8 @@ impl RocksKeyValue {
         self.db.cf_handle(family.name()).ok_or_else(missing)
     }
 
-    fn failed(&self, operation: Operation, error: rocksdb::Error) -> KvError {
-        failed(operation, self.db.path(), error)
+    fn to_kv_error(&self, operation: Operation, error: rocksdb::Error) -> KvError {
+        to_kv_error(operation, self.db.path(), error)
     }
 }
 
@@ -129,11 +129,11 @@ impl KeyValue for RocksKeyValue {
         }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(rows, &options).map_err(|error| self.failed(Operation::Write, error))
+        self.db.write_opt(rows, &options).map_err(|error| self.to_kv_error(Operation::Write, error))
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        self.db.get_cf(self.family(family)?, key).map_err(|error| self.failed(Operation::Read, error))
+        self.db.get_cf(self.family(family)?, key).map_err(|error| self.to_kv_error(Operation::Read, error))
     }
 
     fn scan(
@@ -156,10 +156,10 @@ impl KeyValue for RocksKeyValue {
             Direction::Forward => rows.seek_to_first(),
             Direction::Reverse => rows.seek_to_last(),
         }
-        let mut found = Vec::new();
+        let mut pairs = Vec::new();
         while let Some((key, value)) = rows.item() {
-            found.push((key.to_vec(), value.to_vec()));
-            if found.len() == limit {
+            pairs.push((key.to_vec(), value.to_vec()));
+            if pairs.len() == limit {
                 break;
             }
             match direction {
@@ -168,96 +168,96 @@ impl KeyValue for RocksKeyValue {
             }
         }
         // A corrupt block ends the iterator just as the end of the range does; only the status distinguishes them.
-        rows.status().map_err(|error| self.failed(Operation::Read, error))?;
-        Ok(found)
+        rows.status().map_err(|error| self.to_kv_error(Operation::Read, error))?;
+        Ok(pairs)
     }
 
     fn flush(&self) -> Result<(), KvError> {
-        self.mind_the_disk();
+        self.throttle_compactions();
         let families =
             Family::ALL.iter().map(|&family| self.family(family)).collect::<Result<Vec<_>, _>>()?;
         let mut options = FlushOptions::default();
         options.set_wait(true);
         self.db
             .flush_cfs_opt(&families.iter().collect::<Vec<_>>(), &options)
-            .map_err(|error| self.failed(Operation::Flush, error))
+            .map_err(|error| self.to_kv_error(Operation::Flush, error))
     }
 }
 
 /// RocksDB's upper bound on the output of one compaction.
-const COMPACTED_MOST: u64 = 1600 << 20;
+const MAX_COMPACTION_BYTES: u64 = 1600 << 20;
 /// Disk space that the volume may consume before the next check.
-const TAKEN_MEANWHILE: u64 = 512 << 20;
+const VOLUME_HEADROOM_BYTES: u64 = 512 << 20;
 
 /// Returns whether the largest possible compaction fits on the disk. Resuming paused compactions requires 25% more
 /// space.
-fn has_room_to_compact(folder: &Path, did: bool) -> bool {
-    let tables = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn has_room_to_compact(dir: &Path, is_enabled: bool) -> bool {
+    let tables = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let tables = tables.filter(|entry| entry.path().extension().is_some_and(|extension| extension == "sst"));
     let bytes: u64 = tables.filter_map(|table| Some(table.metadata().ok()?.len())).sum();
     // A directory that does not exist yet has nothing to compact.
-    statvfs(folder).map_or(true, |disk| {
-        may_compact(disk.blocks_available().saturating_mul(disk.fragment_size()), bytes, did)
+    statvfs(dir).map_or(true, |disk| {
+        compaction_fits(disk.blocks_available().saturating_mul(disk.fragment_size()), bytes, is_enabled)
     })
 }
 
-fn may_compact(available: u64, index_bytes: u64, did: bool) -> bool {
-    let needed = index_bytes.min(COMPACTED_MOST) + TAKEN_MEANWHILE;
-    available >= if did { needed } else { needed + needed / 4 }
+fn compaction_fits(available: u64, index_bytes: u64, is_enabled: bool) -> bool {
+    let needed = index_bytes.min(MAX_COMPACTION_BYTES) + VOLUME_HEADROOM_BYTES;
+    available >= if is_enabled { needed } else { needed + needed / 4 }
 }
 
 /// Rejects a newer or invalid format. Opens the store read-only, since a writable open would create files.
-fn refuse_newer(folder: &Path) -> Result<(), KvError> {
+fn check_format(dir: &Path) -> Result<(), KvError> {
     // RocksDB names its current manifest in this file, from the first open on.
-    if !folder.join("CURRENT").exists() {
+    if !dir.join("CURRENT").exists() {
         return Ok(());
     }
     // RocksDB would hang on opening a log with this kind of corrupt record.
-    let endless = endless_rocks_log(folder)
+    let corrupt_log = find_hanging_rocks_log(dir)
         .map_err(|error| KvError::Failed { operation: Operation::Open, detail: error.to_string() })?;
-    if let Some(log) = endless {
+    if let Some(log) = corrupt_log {
         let detail = format!("{} contains a record of an unknown type", log.display());
         return Err(KvError::Damaged { detail });
     }
-    let reading = |error| failed(Operation::Open, folder, error);
-    let db = DB::open_for_read_only(&Options::default(), folder, false).map_err(reading)?;
-    let value = db.get(FORMAT_KEY).map_err(reading)?;
-    match StoredFormat::of(value.as_deref()) {
+    let open_error = |error| to_kv_error(Operation::Open, dir, error);
+    let db = DB::open_for_read_only(&Options::default(), dir, false).map_err(open_error)?;
+    let value = db.get(FORMAT_KEY).map_err(open_error)?;
+    match StoredFormat::parse(value.as_deref()) {
         StoredFormat::Absent | StoredFormat::Older | StoredFormat::Current => Ok(()),
         StoredFormat::Newer(found) => {
-            Err(KvError::NewerFormat { folder: folder.display().to_string(), found, known: FORMAT })
+            Err(KvError::NewerFormat { dir: dir.display().to_string(), found, supported: LATEST_FORMAT })
         }
-        StoredFormat::Garbled => Err(KvError::Damaged { detail: "its format is not a number".to_owned() }),
+        StoredFormat::Invalid => Err(KvError::Damaged { detail: "its format is not a number".to_owned() }),
     }
 }
 
-const COMPACTING: &str = "rocksdb:low";
+const COMPACTION_THREAD_NAME: &str = "rocksdb:low";
 
 /// Lowers the priority of the compaction threads below that of latency-sensitive work.
 ///
 /// RocksDB's own setting uses the lowest priority, which could starve compactions and eventually stall writes. Flush
 /// threads keep their priority, because writes wait for them sooner. The threads are process-wide and exist once a
 /// database is open. On failure they keep normal priority.
-fn step_back_with_compactions() {
+fn lower_compaction_priority() {
     let Ok(threads) = std::fs::read_dir("/proc/self/task") else { return };
     for thread in threads.flatten() {
         let name = std::fs::read_to_string(thread.path().join("comm"));
         let id = thread.file_name().to_str().and_then(|id| id.parse().ok());
         let (Ok(name), Some(id)) = (name, id.and_then(Pid::from_raw)) else { continue };
-        if name.trim_end() == COMPACTING {
+        if name.trim_end() == COMPACTION_THREAD_NAME {
             // On Linux, priorities are per thread.
-            let _ = setpriority_process(Some(id), NICE);
+            let _ = setpriority_process(Some(id), BACKGROUND_NICE);
         }
     }
 }
 
-fn database_options(config: &RocksConfig, memory: &WriteBufferManager) -> Result<Options, rocksdb::Error> {
+fn database_options(config: &RocksConfig, write_buffers: &WriteBufferManager) -> Result<Options, rocksdb::Error> {
     // The bindings have no setter for this option. The module documentation explains why it is set.
     let mut options = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_atomic_flush(true);
-    options.set_write_buffer_manager(memory);
+    options.set_write_buffer_manager(write_buffers);
     options.set_max_background_jobs(i32::from(config.background_jobs));
     options.set_max_open_files(i32::from(config.open_files));
     options.set_log_level(LogLevel::Warn);
@@ -288,7 +288,7 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result
     Ok(options)
 }
 
-fn failed(operation: Operation, folder: &Path, error: rocksdb::Error) -> KvError {
+fn to_kv_error(operation: Operation, dir: &Path, error: rocksdb::Error) -> KvError {
     let kind = error.kind();
     let detail = error.into_string();
     match kind {
@@ -298,10 +298,10 @@ fn failed(operation: Operation, folder: &Path, error: rocksdb::Error) -> KvError
         ErrorKind::IOError
             if operation == Operation::Open && detail.contains("lock") && detail.contains("LOCK") =>
         {
-            KvError::InUse { folder: folder.display().to_string() }
+            KvError::InUse { dir: dir.display().to_string() }
         }
-        ErrorKind::IOError if operation != Operation::Open && !folder.exists() => {
-            KvError::Failed { operation, detail: FolderMoved(folder.to_owned()).to_string() }
+        ErrorKind::IOError if operation != Operation::Open && !dir.exists() => {
+            KvError::Failed { operation, detail: DirectoryMovedError(dir.to_owned()).to_string() }
         }
         _ => KvError::Failed { operation, detail },
     }
@@ -313,27 +313,27 @@ mod tests {
     use std::path::PathBuf;
     use std::sync::Arc;
 
-    use super::super::conformance::{self, Subject};
+    use super::super::conformance::{self, TestStore};
     use super::super::{Index, IndexError, MemoryKeyValue};
     use super::*;
 
-    struct OnDisk {
+    struct TempStore {
         kv: Option<RocksKeyValue>,
-        folder: Arc<tempfile::TempDir>,
+        dir: Arc<tempfile::TempDir>,
     }
 
-    impl OnDisk {
+    impl TempStore {
         fn new() -> Self {
-            let folder = Arc::new(tempfile::tempdir().expect("create temp dir"));
-            Self { kv: Some(small(folder.path()).expect("create index")), folder }
+            let dir = Arc::new(tempfile::tempdir().expect("create temp dir"));
+            Self { kv: Some(open_small(dir.path()).expect("create index")), dir }
         }
     }
 
-    fn small(folder: &Path) -> Result<RocksKeyValue, KvError> {
-        RocksKeyValue::open(folder, &RocksConfig { memtable_bytes: 4 << 20, ..RocksConfig::default() })
+    fn open_small(dir: &Path) -> Result<RocksKeyValue, KvError> {
+        RocksKeyValue::open(dir, &RocksConfig { memtable_bytes: 4 << 20, ..RocksConfig::default() })
     }
 
-    impl Subject for OnDisk {
+    impl TestStore for TempStore {
         fn kv(&self) -> &dyn KeyValue {
             self.kv.as_ref().expect("open")
         }
@@ -341,27 +341,27 @@ mod tests {
         fn crash(mut self) -> Self {
             drop(self.kv.take());
             Self {
-                kv: Some(small(self.folder.path()).expect("reopen index after crash")),
-                folder: self.folder,
+                kv: Some(open_small(self.dir.path()).expect("reopen index after crash")),
+                dir: self.dir,
             }
         }
     }
 
     #[test]
-    fn conforms() {
-        conformance::suite(OnDisk::new);
+    fn passes_conformance_suite() {
+        conformance::run_suite(TempStore::new);
     }
 
     #[test]
-    fn does_what_its_twin_does() {
-        conformance::compare(OnDisk::new, Arc::<MemoryKeyValue>::default);
+    fn matches_memory_store() {
+        conformance::compare(TempStore::new, Arc::<MemoryKeyValue>::default);
     }
 
     #[test]
-    fn outgrowing_the_memtables_keeps_a_prefix() {
-        let folder = tempfile::tempdir().expect("create temp dir");
+    fn automatic_flush_persists_prefix_of_batches() {
+        let dir = tempfile::tempdir().expect("create temp dir");
         let config = RocksConfig { memtable_bytes: 512 << 10, ..RocksConfig::default() };
-        let kv = RocksKeyValue::open(folder.path(), &config).expect("create index");
+        let kv = RocksKeyValue::open(dir.path(), &config).expect("create index");
         // Each batch writes to two families. Several MiB of batches trigger repeated automatic flushes.
         let written = 20_000u32;
         for number in 0..written {
@@ -371,7 +371,7 @@ mod tests {
             kv.write(batch).expect("a write");
         }
         drop(kv);
-        let kv = RocksKeyValue::open(folder.path(), &config).expect("reopen index after crash");
+        let kv = RocksKeyValue::open(dir.path(), &config).expect("reopen index after crash");
         let mark = kv.get(Family::Marks, b"mark").expect("a read").expect("RocksDB should have flushed automatically");
         let mark = u32::from_le_bytes(mark.try_into().expect("four bytes"));
         let rows = kv.scan(Family::Places, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan");
@@ -381,58 +381,58 @@ mod tests {
     }
 
     #[test]
-    fn a_second_opening_is_told_so() {
-        let one = OnDisk::new();
-        assert!(matches!(small(one.folder.path()), Err(KvError::InUse { .. })));
+    fn second_open_fails_with_in_use() {
+        let store = TempStore::new();
+        assert!(matches!(open_small(store.dir.path()), Err(KvError::InUse { .. })));
     }
 
     #[test]
-    fn a_newer_format_is_refused_and_nothing_written() {
-        let one = OnDisk::new();
+    fn rejects_newer_format_without_writing() {
+        let store = TempStore::new();
         let mut batch = Batch::default();
-        batch.put(Family::Default, FORMAT_KEY, (FORMAT + 1).to_le_bytes());
-        one.kv().write(batch).expect("a write");
-        one.kv().flush().expect("a flush");
-        let OnDisk { kv, folder } = one;
+        batch.put(Family::Default, FORMAT_KEY, (LATEST_FORMAT + 1).to_le_bytes());
+        store.kv().write(batch).expect("a write");
+        store.kv().flush().expect("a flush");
+        let TempStore { kv, dir } = store;
         drop(kv);
-        let before = contents(folder.path());
-        let refused = small(folder.path()).err();
+        let before = contents(dir.path());
+        let error = open_small(dir.path()).err();
         assert!(
-            matches!(refused, Some(KvError::NewerFormat { found, known: FORMAT, .. }) if found == FORMAT + 1),
-            "{refused:?}"
+            matches!(error, Some(KvError::NewerFormat { found, supported: LATEST_FORMAT, .. }) if found == LATEST_FORMAT + 1),
+            "{error:?}"
         );
-        assert!(before == contents(folder.path()), "the folder was changed");
+        assert!(before == contents(dir.path()), "the folder was changed");
     }
 
     #[test]
-    fn the_typed_index_stamps_its_format_durably() {
-        let one = OnDisk::new();
-        let folder = Arc::clone(&one.folder);
-        let kv = Arc::new(one.kv.expect("open"));
+    fn index_persists_format_on_open() {
+        let store = TempStore::new();
+        let dir = Arc::clone(&store.dir);
+        let kv = Arc::new(store.kv.expect("open"));
         drop(Index::open(kv).expect("create index"));
-        let again = small(folder.path()).expect("opens again");
-        let stamped = again.get(Family::Default, FORMAT_KEY).expect("a read");
-        assert_eq!(StoredFormat::of(stamped.as_deref()), StoredFormat::Current);
+        let reopened = open_small(dir.path()).expect("opens again");
+        let format = reopened.get(Family::Default, FORMAT_KEY).expect("a read");
+        assert_eq!(StoredFormat::parse(format.as_deref()), StoredFormat::Current);
     }
 
     #[test]
-    fn a_folder_that_was_moved_is_said_to_be() {
-        let folder = tempfile::tempdir().expect("create temp dir");
-        let (home, elsewhere) = (folder.path().join("index"), folder.path().join("elsewhere"));
-        let kv = small(&home).expect("open");
+    fn reports_moved_directory() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (original, moved) = (dir.path().join("index"), dir.path().join("elsewhere"));
+        let kv = open_small(&original).expect("open");
         let mut batch = Batch::default();
         batch.put(Family::Marks, *b"key", *b"value");
         kv.write(batch).expect("a write");
-        std::fs::rename(&home, &elsewhere).expect("a move");
-        let why = kv.flush().expect_err("there is nothing to write to").to_string();
-        assert!(why.contains("was moved or deleted"), "{why}");
+        std::fs::rename(&original, &moved).expect("a move");
+        let message = kv.flush().expect_err("there is nothing to write to").to_string();
+        assert!(message.contains("was moved or deleted"), "{message}");
     }
 
     #[test]
-    fn damage_is_called_damage() {
-        let one = OnDisk::new();
-        let folder = Arc::clone(&one.folder);
-        let kv = Arc::new(one.kv.expect("open"));
+    fn reports_corrupt_table_as_damaged() {
+        let store = TempStore::new();
+        let dir = Arc::clone(&store.dir);
+        let kv = Arc::new(store.kv.expect("open"));
         let mut batch = Batch::default();
         for number in 0..1_000u32 {
             batch.put(Family::Marks, number.to_be_bytes(), number.to_le_bytes());
@@ -440,70 +440,70 @@ mod tests {
         kv.write(batch).expect("a write");
         kv.flush().expect("a flush");
         drop(kv);
-        for path in tables(folder.path()) {
+        for path in tables(dir.path()) {
             let mut bytes = std::fs::read(&path).expect("a table");
             bytes[40] ^= 1;
             std::fs::write(&path, bytes).expect("a table");
         }
-        let outcome = small(folder.path()).map_err(IndexError::from).and_then(|kv| {
+        let result = open_small(dir.path()).map_err(IndexError::from).and_then(|kv| {
             kv.scan(Family::Marks, &KeyRange::all(), Direction::Forward, usize::MAX).map_err(IndexError::from)
         });
-        assert!(matches!(outcome, Err(IndexError::Kv(KvError::Damaged { .. }))), "{outcome:?}");
+        assert!(matches!(result, Err(IndexError::Kv(KvError::Damaged { .. }))), "{result:?}");
     }
 
-    fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-        let entries = std::fs::read_dir(folder).expect("the folder");
+    fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+        let entries = std::fs::read_dir(dir).expect("the folder");
         let paths = entries.map(|entry| entry.expect("an entry").path());
         paths.map(|path| (path.clone(), std::fs::read(&path).expect("a file"))).collect()
     }
 
-    fn tables(folder: &Path) -> Vec<PathBuf> {
-        contents(folder).into_keys().filter(|path| path.extension().is_some_and(|ext| ext == "sst")).collect()
+    fn tables(dir: &Path) -> Vec<PathBuf> {
+        contents(dir).into_keys().filter(|path| path.extension().is_some_and(|ext| ext == "sst")).collect()
     }
 
     #[test]
-    fn no_compaction_begins_that_may_not_fit() {
+    fn compaction_requires_free_space() {
         const GIB: u64 = 1 << 30;
-        assert!(may_compact(GIB, 100 << 20, true));
-        assert!(!may_compact(GIB / 2, 100 << 20, true), "the volume may take that meanwhile");
-        assert!(!may_compact(GIB, GIB, true) && may_compact(3 * GIB, 100 * GIB, true));
+        assert!(compaction_fits(GIB, 100 << 20, true));
+        assert!(!compaction_fits(GIB / 2, 100 << 20, true), "the volume may take that meanwhile");
+        assert!(!compaction_fits(GIB, GIB, true) && compaction_fits(3 * GIB, 100 * GIB, true));
         // Hysteresis prevents flapping at the limit.
-        assert!(!may_compact(600 << 20, 80 << 20, false) && may_compact(600 << 20, 80 << 20, true));
+        assert!(!compaction_fits(600 << 20, 80 << 20, false) && compaction_fits(600 << 20, 80 << 20, true));
     }
 
     #[test]
-    fn compactions_are_held_back_and_let_go() {
-        let one = OnDisk::new();
-        let kv = one.kv.as_ref().expect("open");
+    fn flush_resumes_paused_compactions() {
+        let store = TempStore::new();
+        let kv = store.kv.as_ref().expect("open");
         // Pretend that the disk was full; the next flush checks again.
-        *kv.compacts.lock() = false;
+        *kv.compaction_enabled.lock() = false;
         kv.flush().expect("a flush");
-        let has_room = has_room_to_compact(one.folder.path(), false);
-        assert_eq!(*kv.compacts.lock(), has_room);
+        let has_room = has_room_to_compact(store.dir.path(), false);
+        assert_eq!(*kv.compaction_enabled.lock(), has_room);
     }
 
     #[test]
-    fn compactions_step_back() {
-        let folder = tempfile::tempdir().expect("create temp dir");
-        let _index = RocksKeyValue::open(folder.path(), &RocksConfig::default()).expect("an index");
+    fn compaction_threads_have_low_priority() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let _index = RocksKeyValue::open(dir.path(), &RocksConfig::default()).expect("an index");
         // proc_pid_stat(5): the name in brackets, the state, and the nice value as the 19th field. Threads may end meanwhile.
         let nice_of = |stat: &str| {
             let (name, fields) = stat.rsplit_once(')')?;
-            name.ends_with(COMPACTING).then(|| fields.split_whitespace().nth(16).map(str::to_owned))?
+            name.ends_with(COMPACTION_THREAD_NAME).then(|| fields.split_whitespace().nth(16).map(str::to_owned))?
         };
-        let nices = || -> Vec<String> {
+        let nice_values = || -> Vec<String> {
             let threads = std::fs::read_dir("/proc/self/task").expect("threads").flatten();
             let stats = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
             stats.filter_map(|stat| nice_of(&stat)).collect()
         };
         // Another test's index may have only just started the threads.
-        let begun = std::time::Instant::now();
-        let all_have = |nices: &[String]| nices.iter().all(|nice| *nice == NICE.to_string());
-        while !all_have(&nices()) && begun.elapsed().as_secs() < 10 {
+        let start = std::time::Instant::now();
+        let all_lowered = |nice_values: &[String]| nice_values.iter().all(|nice| *nice == BACKGROUND_NICE.to_string());
+        while !all_lowered(&nice_values()) && start.elapsed().as_secs() < 10 {
             std::thread::yield_now();
         }
-        let nices = nices();
-        assert!(all_have(&nices), "{nices:?}");
-        assert!(!nices.is_empty(), "RocksDB's threads have another name");
+        let nice_values = nice_values();
+        assert!(all_lowered(&nice_values), "{nice_values:?}");
+        assert!(!nice_values.is_empty(), "RocksDB's threads have another name");
     }
 }

@@ -7,8 +7,8 @@ use meridian_types::{
 use super::keys::{self, Family};
 use super::row_error::RowError;
 use super::{Direction, IndexError, KeyRange, KeyValue};
-use crate::producer_state::{PRODUCER_BATCHES, ProducerState, RememberedBatch};
-use crate::{Chain, Place};
+use crate::producer_state::{MAX_RECENT_BATCHES, ProducerState, RecentBatch};
+use crate::{Chain, FrameLocation};
 
 /// Identifies the last frame of a shard that was applied to the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,31 +52,31 @@ pub struct Usage {
 }
 
 /// Limits the size of `places` and `offsets` rows, because a lookup decodes the whole row.
-pub(super) const ROW_FRAMES: usize = 64;
+pub(super) const MAX_FRAMES_PER_ROW: usize = 64;
 
 /// A `places` row: the locations of consecutive frames of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct PlacesRow {
-    pub places: Vec<Place>,
+pub(super) struct LocationsRow {
+    pub locations: Vec<FrameLocation>,
     /// If the row holds a checkpoint, the last seq that it covers.
-    pub through: Option<Seq>,
+    pub checkpoint_end: Option<Seq>,
 }
 
-impl PlacesRow {
-    pub fn of(places: &[Place]) -> Self {
-        Self { places: places.to_vec(), through: None }
+impl LocationsRow {
+    pub fn new(locations: &[FrameLocation]) -> Self {
+        Self { locations: locations.to_vec(), checkpoint_end: None }
     }
 
     /// Returns the last seq that the row covers.
     pub fn last(&self, first: Seq) -> Seq {
-        self.through.unwrap_or(Seq(first.0 + self.places.len() as u64 - 1))
+        self.checkpoint_end.unwrap_or(Seq(first.0 + self.locations.len() as u64 - 1))
     }
 }
 
 /// An `offsets` row: consecutive frames of a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct OffsetsRow {
-    pub no: ShardNo,
+    pub shard_no: ShardNo,
     pub frames: Vec<LaneFrame>,
 }
 
@@ -85,7 +85,7 @@ pub(super) struct OffsetsRow {
 pub(super) struct LaneFrame {
     pub events: u32,
     pub seq: Seq,
-    pub place: Place,
+    pub location: FrameLocation,
 }
 
 /// A row of `times`.
@@ -95,7 +95,7 @@ pub(super) struct TimeRow(pub Offset);
 /// A row of `lanes`; the key has the origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LaneRow {
-    pub no: ShardNo,
+    pub shard_no: ShardNo,
     pub tenant: TenantId,
     pub start: Offset,
     pub end: Offset,
@@ -108,12 +108,12 @@ pub(super) struct LaneRow {
 }
 
 impl LaneRow {
-    pub fn of(lane: Lane, state: &LaneState) -> Self {
+    pub fn from_state(lane: Lane, state: &LaneState) -> Self {
         debug_assert_eq!(lane.origin, state.shard.origin, "a lane lives in a shard of its origin");
         let LaneState { tenant, start, end, last_hlc, last_timestamp, max_timestamp, .. } = *state;
         let LaneState { shard, bytes, events, dropped_bytes, .. } = *state;
         Self {
-            no: shard.no,
+            shard_no: shard.no,
             tenant,
             start,
             end,
@@ -127,9 +127,9 @@ impl LaneRow {
     }
 
     pub fn into_state(self, lane: Lane) -> LaneState {
-        let Self { no, tenant, start, end, last_hlc, last_timestamp, max_timestamp, .. } = self;
+        let Self { shard_no, tenant, start, end, last_hlc, last_timestamp, max_timestamp, .. } = self;
         let Self { bytes, events, dropped_bytes, .. } = self;
-        let shard = ShardId { origin: lane.origin, no };
+        let shard = ShardId { origin: lane.origin, no: shard_no };
         LaneState {
             shard,
             tenant,
@@ -152,10 +152,10 @@ pub(super) trait Row: Sized {
     /// The version that is written.
     const VERSION: u8 = 1;
 
-    fn put(&self, out: &mut Vec<u8>);
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError>;
+    fn encode_fields(&self, out: &mut Vec<u8>);
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError>;
     /// Decodes the fields of a version other than `VERSION`.
-    fn take_older(version: u8, _: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_other_version(version: u8, _: &mut FieldReader<'_>) -> Result<Self, RowError> {
         Err(RowError::Version(version))
     }
 
@@ -163,18 +163,18 @@ pub(super) trait Row: Sized {
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(72);
         out.push(Self::VERSION);
-        self.put(&mut out);
+        self.encode_fields(&mut out);
         out
     }
 
     /// The inverse of [`encode`](Self::encode).
     fn decode(value: &[u8]) -> Result<Self, RowError> {
         let (&version, rest) = value.split_first().ok_or(RowError::Short)?;
-        let mut fields = Fields(rest);
+        let mut fields = FieldReader(rest);
         let row = if version == Self::VERSION {
-            Self::take(&mut fields)?
+            Self::decode_fields(&mut fields)?
         } else {
-            Self::take_older(version, &mut fields)?
+            Self::decode_other_version(version, &mut fields)?
         };
         if fields.0.is_empty() { Ok(row) } else { Err(RowError::Long) }
     }
@@ -184,7 +184,7 @@ pub(super) trait Row: Sized {
 pub(super) fn read_row<R: Row>(kv: &dyn KeyValue, key: &[u8]) -> Result<Option<R>, IndexError> {
     let Some(value) = kv.get(R::FAMILY, key)? else { return Ok(None) };
     let row = R::decode(&value);
-    row.map(Some).map_err(|error| IndexError::Row { family: R::FAMILY, key: key.to_vec(), error })
+    row.map(Some).map_err(|error| IndexError::InvalidRow { family: R::FAMILY, key: key.to_vec(), error })
 }
 
 /// Scans a range, decoding each value and parsing each key with `parse`.
@@ -198,26 +198,26 @@ pub(super) fn read_rows<R: Row, K>(
     let pairs = kv.scan(R::FAMILY, range, direction, limit)?;
     let row = |(key, value): (Vec<u8>, Vec<u8>)| match (parse(&key), R::decode(&value)) {
         (Ok(parsed), Ok(row)) => Ok((parsed, row)),
-        (Err(error), _) | (_, Err(error)) => Err(IndexError::Row { family: R::FAMILY, key, error }),
+        (Err(error), _) | (_, Err(error)) => Err(IndexError::InvalidRow { family: R::FAMILY, key, error }),
     };
     pairs.into_iter().map(row).collect()
 }
 
 /// Returns the last location row that starts at or before `seq`, with its first seq.
-pub(super) fn places_row(
+pub(super) fn find_locations_row(
     kv: &dyn KeyValue,
     shard: ShardId,
     seq: Seq,
-) -> Result<Option<(Seq, PlacesRow)>, IndexError> {
-    let range = KeyRange::prefix_through(&keys::shard(shard), &keys::place(shard, seq));
-    let floor = read_rows(kv, &range, Direction::Reverse, 1, keys::parse_place)?.pop();
+) -> Result<Option<(Seq, LocationsRow)>, IndexError> {
+    let range = KeyRange::prefix_through(&keys::shard(shard), &keys::location(shard, seq));
+    let floor = read_rows(kv, &range, Direction::Reverse, 1, keys::parse_location)?.pop();
     Ok(floor.map(|((_, first), row)| (first, row)))
 }
 
 /// A cursor over the undecoded bytes of a value.
-pub(super) struct Fields<'a>(&'a [u8]);
+pub(super) struct FieldReader<'a>(&'a [u8]);
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], RowError> {
         let (head, rest) = self.0.split_first_chunk::<N>().ok_or(RowError::Short)?;
         self.0 = rest;
@@ -249,67 +249,67 @@ impl Fields<'_> {
     }
 }
 
-fn put_place(place: &Place, out: &mut Vec<u8>) {
-    out.extend_from_slice(&place.file.to_le_bytes());
-    out.extend_from_slice(&place.at.to_le_bytes());
-    out.extend_from_slice(&place.len.to_le_bytes());
+fn encode_location(location: &FrameLocation, out: &mut Vec<u8>) {
+    out.extend_from_slice(&location.file.to_le_bytes());
+    out.extend_from_slice(&location.offset.to_le_bytes());
+    out.extend_from_slice(&location.len.to_le_bytes());
 }
 
-fn take_place(fields: &mut Fields<'_>) -> Result<Place, RowError> {
-    Ok(Place { file: fields.u64()?, at: fields.u64()?, len: fields.u32()? })
+fn decode_location(fields: &mut FieldReader<'_>) -> Result<FrameLocation, RowError> {
+    Ok(FrameLocation { file: fields.u64()?, offset: fields.u64()?, len: fields.u32()? })
 }
 
-fn put_count(count: usize, out: &mut Vec<u8>) {
-    debug_assert!((1..=ROW_FRAMES).contains(&count), "a row has frames, and not too many");
+fn encode_count(count: usize, out: &mut Vec<u8>) {
+    debug_assert!((1..=MAX_FRAMES_PER_ROW).contains(&count), "a row has frames, and not too many");
     out.extend_from_slice(&(count as u16).to_le_bytes());
 }
 
-fn take_count(fields: &mut Fields<'_>) -> Result<usize, RowError> {
+fn decode_count(fields: &mut FieldReader<'_>) -> Result<usize, RowError> {
     match usize::from(fields.u16()?) {
         0 => Err(RowError::Value("a row of no frames")),
-        count if count > ROW_FRAMES => Err(RowError::Value("a row of too many frames")),
+        count if count > MAX_FRAMES_PER_ROW => Err(RowError::Value("a row of too many frames")),
         count => Ok(count),
     }
 }
 
-fn take_events(fields: &mut Fields<'_>) -> Result<u32, RowError> {
+fn decode_event_count(fields: &mut FieldReader<'_>) -> Result<u32, RowError> {
     match fields.u32()? {
         0 => Err(RowError::Value("a frame of no events")),
         events => Ok(events),
     }
 }
 
-impl Row for PlacesRow {
+impl Row for LocationsRow {
     const FAMILY: Family = Family::Places;
     const VERSION: u8 = 2;
 
-    fn put(&self, out: &mut Vec<u8>) {
-        put_count(self.places.len(), out);
-        self.places.iter().for_each(|place| put_place(place, out));
+    fn encode_fields(&self, out: &mut Vec<u8>) {
+        encode_count(self.locations.len(), out);
+        self.locations.iter().for_each(|location| encode_location(location, out));
     }
 
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError> {
-        let count = take_count(fields)?;
-        let places = (0..count).map(|_| take_place(fields)).collect::<Result<_, _>>()?;
-        Ok(Self { places, through: None })
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
+        let count = decode_count(fields)?;
+        let locations = (0..count).map(|_| decode_location(fields)).collect::<Result<_, _>>()?;
+        Ok(Self { locations, checkpoint_end: None })
     }
 
-    fn take_older(version: u8, fields: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_other_version(version: u8, fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         match version {
-            1 => Ok(Self { places: vec![take_place(fields)?], through: None }),
-            3 => Ok(Self { through: Some(Seq(fields.u64()?)), places: vec![take_place(fields)?] }),
+            1 => Ok(Self { locations: vec![decode_location(fields)?], checkpoint_end: None }),
+            3 => Ok(Self { checkpoint_end: Some(Seq(fields.u64()?)), locations: vec![decode_location(fields)?] }),
             _ => Err(RowError::Version(version)),
         }
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = vec![if self.through.is_some() { 3 } else { Self::VERSION }];
-        match (self.through, self.places.first()) {
-            (Some(through), Some(place)) => {
+        let mut out = vec![if self.checkpoint_end.is_some() { 3 } else { Self::VERSION }];
+        match (self.checkpoint_end, self.locations.first()) {
+            (Some(through), Some(location)) => {
                 out.extend_from_slice(&through.0.to_le_bytes());
-                put_place(place, &mut out);
+                encode_location(location, &mut out);
             }
-            _ => self.put(&mut out),
+            _ => self.encode_fields(&mut out),
         }
         out
     }
@@ -319,34 +319,34 @@ impl Row for OffsetsRow {
     const FAMILY: Family = Family::Offsets;
     const VERSION: u8 = 2;
 
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.no.0.to_le_bytes());
-        put_count(self.frames.len(), out);
+    fn encode_fields(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.shard_no.0.to_le_bytes());
+        encode_count(self.frames.len(), out);
         for frame in &self.frames {
             out.extend_from_slice(&frame.events.to_le_bytes());
             out.extend_from_slice(&frame.seq.0.to_le_bytes());
-            put_place(&frame.place, out);
+            encode_location(&frame.location, out);
         }
     }
 
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError> {
-        let no = ShardNo(fields.u16()?);
-        let count = take_count(fields)?;
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
+        let shard_no = ShardNo(fields.u16()?);
+        let count = decode_count(fields)?;
         let frame = |_| {
-            let events = take_events(fields)?;
-            Ok(LaneFrame { events, seq: Seq(fields.u64()?), place: take_place(fields)? })
+            let events = decode_event_count(fields)?;
+            Ok(LaneFrame { events, seq: Seq(fields.u64()?), location: decode_location(fields)? })
         };
-        Ok(Self { no, frames: (0..count).map(frame).collect::<Result<_, RowError>>()? })
+        Ok(Self { shard_no, frames: (0..count).map(frame).collect::<Result<_, RowError>>()? })
     }
 
-    fn take_older(version: u8, fields: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_other_version(version: u8, fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         if version != 1 {
             return Err(RowError::Version(version));
         }
-        let (events, no) = (take_events(fields)?, ShardNo(fields.u16()?));
+        let (events, shard_no) = (decode_event_count(fields)?, ShardNo(fields.u16()?));
         Ok(Self {
-            no,
-            frames: vec![LaneFrame { events, seq: Seq(fields.u64()?), place: take_place(fields)? }],
+            shard_no,
+            frames: vec![LaneFrame { events, seq: Seq(fields.u64()?), location: decode_location(fields)? }],
         })
     }
 }
@@ -354,11 +354,11 @@ impl Row for OffsetsRow {
 impl Row for TimeRow {
     const FAMILY: Family = Family::Times;
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.0.0.to_le_bytes());
     }
 
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         fields.u64().map(Offset).map(Self)
     }
 }
@@ -366,8 +366,8 @@ impl Row for TimeRow {
 impl Row for LaneRow {
     const FAMILY: Family = Family::Lanes;
 
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.no.0.to_le_bytes());
+    fn encode_fields(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.shard_no.0.to_le_bytes());
         out.extend_from_slice(&self.tenant.0.to_le_bytes());
         for number in [
             self.start.0,
@@ -385,9 +385,9 @@ impl Row for LaneRow {
         }
     }
 
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         let row = Self {
-            no: ShardNo(fields.u16()?),
+            shard_no: ShardNo(fields.u16()?),
             tenant: TenantId(fields.u32()?),
             start: Offset(fields.u64()?),
             end: Offset(fields.u64()?),
@@ -412,8 +412,8 @@ impl Row for LaneRow {
 impl Row for ProducerState {
     const FAMILY: Family = Family::Producers;
 
-    fn put(&self, out: &mut Vec<u8>) {
-        debug_assert!(self.batches.len() <= PRODUCER_BATCHES, "old batches are dropped before");
+    fn encode_fields(&self, out: &mut Vec<u8>) {
+        debug_assert!(self.batches.len() <= MAX_RECENT_BATCHES, "old batches are dropped before");
         out.extend_from_slice(&self.epoch.0.to_le_bytes());
         out.push(self.batches.len() as u8);
         for batch in &self.batches {
@@ -425,15 +425,15 @@ impl Row for ProducerState {
         }
     }
 
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         let epoch = ProducerEpoch(fields.i16()?);
         let count = usize::from(fields.u8()?);
-        if count > PRODUCER_BATCHES {
+        if count > MAX_RECENT_BATCHES {
             return Err(RowError::Value("more batches of a producer than are kept"));
         }
         let batches = (0..count)
             .map(|_| {
-                Ok(RememberedBatch {
+                Ok(RecentBatch {
                     first_sequence: fields.i32()?,
                     last_sequence: fields.i32()?,
                     base_offset: Offset(fields.u64()?),
@@ -449,12 +449,12 @@ impl Row for ProducerState {
 impl Row for Usage {
     const FAMILY: Family = Family::Usage;
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.events.to_le_bytes());
         out.extend_from_slice(&self.bytes.to_le_bytes());
     }
 
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         Ok(Self { events: fields.u64()?, bytes: fields.u64()? })
     }
 }
@@ -462,14 +462,14 @@ impl Row for Usage {
 impl Row for AppliedMark {
     const FAMILY: Family = Family::Marks;
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.seq.0.to_le_bytes());
         out.extend_from_slice(&self.log_epoch.0.to_le_bytes());
         out.extend_from_slice(&self.hlc.0.to_le_bytes());
         out.extend_from_slice(&self.chain.0);
     }
 
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         Ok(Self {
             seq: Seq(fields.u64()?),
             log_epoch: LogEpoch(fields.u32()?),
@@ -485,12 +485,12 @@ mod tests {
 
     use super::*;
 
-    const PLACE: Place = Place { file: 0x11, at: 0x22, len: 0x33 };
+    const LOCATION: FrameLocation = FrameLocation { file: 0x11, offset: 0x22, len: 0x33 };
 
-    const FRAME: LaneFrame = LaneFrame { events: 0x44, seq: Seq(0x77), place: PLACE };
+    const FRAME: LaneFrame = LaneFrame { events: 0x44, seq: Seq(0x77), location: LOCATION };
 
     fn producer(batches: usize) -> ProducerState {
-        let batch = RememberedBatch {
+        let batch = RecentBatch {
             first_sequence: 1,
             last_sequence: -2,
             base_offset: Offset(3),
@@ -502,7 +502,7 @@ mod tests {
 
     fn lane() -> LaneRow {
         LaneRow {
-            no: ShardNo(0x0102),
+            shard_no: ShardNo(0x0102),
             tenant: TenantId(3),
             start: Offset(4),
             end: Offset(5),
@@ -520,7 +520,7 @@ mod tests {
     }
 
     /// Asserts that `row` round-trips through `hex`, and that shorter or longer input is rejected.
-    fn golden<R: Row + PartialEq + std::fmt::Debug>(row: R, hex: &str) {
+    fn assert_golden<R: Row + PartialEq + std::fmt::Debug>(row: R, hex: &str) {
         let value = row.encode();
         assert_eq!(value.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), hex.replace(' ', ""));
         assert_eq!(R::decode(&value).as_ref(), Ok(&row));
@@ -537,84 +537,84 @@ mod tests {
     /// Pins the on-disk value encoding. Changing a value requires a new version and a reader for the old one.
     #[test]
     fn golden_values() {
-        let place = "1100000000000000 2200000000000000 33000000";
-        golden(PlacesRow::of(&[PLACE]), &format!("02 0100 {place}"));
-        golden(PlacesRow::of(&[PLACE; ROW_FRAMES]), &format!("02 4000 {}", place.repeat(ROW_FRAMES)));
-        golden(
-            OffsetsRow { no: ShardNo(0x5566), frames: vec![FRAME, FRAME] },
-            &format!("02 6655 0200 {}", format!("44000000 7700000000000000 {place}").repeat(2)),
+        let location = "1100000000000000 2200000000000000 33000000";
+        assert_golden(LocationsRow::new(&[LOCATION]), &format!("02 0100 {location}"));
+        assert_golden(LocationsRow::new(&[LOCATION; MAX_FRAMES_PER_ROW]), &format!("02 4000 {}", location.repeat(MAX_FRAMES_PER_ROW)));
+        assert_golden(
+            OffsetsRow { shard_no: ShardNo(0x5566), frames: vec![FRAME, FRAME] },
+            &format!("02 6655 0200 {}", format!("44000000 7700000000000000 {location}").repeat(2)),
         );
-        golden(TimeRow(Offset(0x88)), "01 8800000000000000");
-        golden(
+        assert_golden(TimeRow(Offset(0x88)), "01 8800000000000000");
+        assert_golden(
             lane(),
             "01 0201 03000000 0400000000000000 0500000000000000 0600000000000000 0700000000000000 \
              0800000000000000 0900000000000000 0a00000000000000",
         );
-        golden(
+        assert_golden(
             producer(1),
             "01 0201 01 01000000 feffffff 0300000000000000 0400000000000000 0500000000000000",
         );
-        golden(
-            producer(PRODUCER_BATCHES),
+        assert_golden(
+            producer(MAX_RECENT_BATCHES),
             &format!(
                 "01 0201 05 {}",
                 "01000000 feffffff 0300000000000000 0400000000000000 0500000000000000".repeat(5)
             ),
         );
-        golden(Usage { events: 1, bytes: 2 }, "01 0100000000000000 0200000000000000");
-        golden(mark(), "01 0100000000000000 02000000 0300000000000000 cccccccccccccccccccccccccccccccc");
+        assert_golden(Usage { events: 1, bytes: 2 }, "01 0100000000000000 0200000000000000");
+        assert_golden(mark(), "01 0100000000000000 02000000 0300000000000000 cccccccccccccccccccccccccccccccc");
     }
 
-    fn bytes(hex: &str) -> Vec<u8> {
+    fn from_hex(hex: &str) -> Vec<u8> {
         let digits: Vec<u8> = hex.bytes().filter(u8::is_ascii_hexdigit).collect();
         let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
         digits.chunks(2).map(byte).collect()
     }
 
     #[test]
-    fn rows_of_format_1_are_read() {
-        let place = bytes("01 1100000000000000 2200000000000000 33000000");
-        assert_eq!(PlacesRow::decode(&place), Ok(PlacesRow::of(&[PLACE])));
-        let offset = bytes("01 44000000 6655 7700000000000000 1100000000000000 2200000000000000 33000000");
+    fn decodes_format_1_rows() {
+        let location = from_hex("01 1100000000000000 2200000000000000 33000000");
+        assert_eq!(LocationsRow::decode(&location), Ok(LocationsRow::new(&[LOCATION])));
+        let offset = from_hex("01 44000000 6655 7700000000000000 1100000000000000 2200000000000000 33000000");
         let frames = vec![FRAME];
-        assert_eq!(OffsetsRow::decode(&offset), Ok(OffsetsRow { no: ShardNo(0x5566), frames }));
-        for (value, longer) in [(&place, false), (&offset, true)] {
+        assert_eq!(OffsetsRow::decode(&offset), Ok(OffsetsRow { shard_no: ShardNo(0x5566), frames }));
+        for (value, longer) in [(&location, false), (&offset, true)] {
             for len in 0..value.len() {
-                assert_eq!(PlacesRow::decode(&value[..len]).is_ok(), longer && len == place.len());
+                assert_eq!(LocationsRow::decode(&value[..len]).is_ok(), longer && len == location.len());
                 assert!(OffsetsRow::decode(&value[..len]).is_err());
             }
         }
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
-        let nothing = LaneFrame { events: 0, ..FRAME };
-        let empty = OffsetsRow { no: ShardNo(0), frames: vec![FRAME, nothing] };
+    fn rejects_invalid_values() {
+        let empty_frame = LaneFrame { events: 0, ..FRAME };
+        let empty = OffsetsRow { shard_no: ShardNo(0), frames: vec![FRAME, empty_frame] };
         assert!(matches!(OffsetsRow::decode(&empty.encode()), Err(RowError::Value(_))));
-        for count in [0, ROW_FRAMES as u16 + 1] {
-            let mut row = PlacesRow::of(&[PLACE]).encode();
+        for count in [0, MAX_FRAMES_PER_ROW as u16 + 1] {
+            let mut row = LocationsRow::new(&[LOCATION]).encode();
             row[1..3].copy_from_slice(&count.to_le_bytes());
-            assert!(matches!(PlacesRow::decode(&row), Err(RowError::Value(_))));
+            assert!(matches!(LocationsRow::decode(&row), Err(RowError::Value(_))));
         }
         let backwards = LaneRow { end: Offset(3), ..lane() };
         assert!(matches!(LaneRow::decode(&backwards.encode()), Err(RowError::Value(_))));
-        let mut many = producer(PRODUCER_BATCHES).encode();
-        many[3] += 1;
-        assert!(matches!(ProducerState::decode(&many), Err(RowError::Value(_))));
+        let mut too_many_batches = producer(MAX_RECENT_BATCHES).encode();
+        too_many_batches[3] += 1;
+        assert!(matches!(ProducerState::decode(&too_many_batches), Err(RowError::Value(_))));
     }
 
     proptest! {
         /// Disk bytes are untrusted: decoding must terminate, and accepted input must re-encode identically.
         #[test]
-        fn any_bytes(value in prop::collection::vec(any::<u8>(), 0..200)) {
-            fn one<R: Row>(value: &[u8]) -> bool {
+        fn arbitrary_bytes_fail_or_round_trip(value in prop::collection::vec(any::<u8>(), 0..200)) {
+            fn round_trips<R: Row>(value: &[u8]) -> bool {
                 // An older version is re-encoded as the current one.
                 let is_older = value.first().is_some_and(|version| *version < R::VERSION);
                 R::decode(value).map_or(true, |row| row.encode() == value || is_older)
             }
-            prop_assert!(one::<PlacesRow>(&value) && one::<OffsetsRow>(&value) && one::<TimeRow>(&value));
-            prop_assert!(one::<LaneRow>(&value) && one::<ProducerState>(&value) && one::<Usage>(&value));
-            prop_assert!(one::<AppliedMark>(&value));
+            prop_assert!(round_trips::<LocationsRow>(&value) && round_trips::<OffsetsRow>(&value) && round_trips::<TimeRow>(&value));
+            prop_assert!(round_trips::<LaneRow>(&value) && round_trips::<ProducerState>(&value) && round_trips::<Usage>(&value));
+            prop_assert!(round_trips::<AppliedMark>(&value));
         }
     }
 }

@@ -9,11 +9,11 @@ use std::collections::btree_map::Entry;
 use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId};
 
 use super::keys::{self, Family};
-use super::rows::{Fields, Row, read_row};
+use super::rows::{FieldReader, Row, read_row};
 use super::{Batch, IndexError, KeyValue, RowError};
 
 /// Number of markers retained per lane to detect duplicates.
-const REMEMBERED: usize = 64;
+const MAX_RECENT_MARKERS: usize = 64;
 
 /// The role of a batch in a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub enum TransactionStep {
 
 /// The status of the transaction that a batch belongs to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Fate {
+pub enum TransactionStatus {
     /// The transaction is committed, or the batch is not transactional.
     #[default]
     Committed,
@@ -50,81 +50,81 @@ pub struct OpenTransaction {
     pub producer: ProducerId,
     /// Producer epoch at the start of the transaction.
     pub epoch: ProducerEpoch,
-    pub first: Offset,
+    pub first_offset: Offset,
     /// Time at which the first batch was stored.
-    pub since: Hlc,
+    pub started_at: Hlc,
 }
 
 /// The stored transaction state of a lane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct OpenRow {
+pub(super) struct OpenTransactionsRow {
     /// Open transactions, ordered by first offset.
     pub(super) open: Vec<OpenTransaction>,
     /// Producer and transaction number of the latest markers.
-    pub(super) ended: Vec<(ProducerId, i32)>,
+    pub(super) recent_markers: Vec<(ProducerId, i32)>,
 }
 
 /// A transaction that ended without a commit. The key holds its producer and end offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AbortedRow {
-    pub(super) first: Offset,
+    pub(super) first_offset: Offset,
     /// Every transaction that starts before this offset had ended by then, so a scan can stop here.
-    pub(super) stable: Offset,
+    pub(super) stable_offset: Offset,
     pub(super) is_unknown: bool,
 }
 
-impl OpenRow {
+impl OpenTransactionsRow {
     /// Ends the open transaction at `index` without a commit, at the given lane offset.
     pub(super) fn abort(
         &mut self,
-        place: usize,
-        (lane, at): (Lane, Offset),
+        index: usize,
+        (lane, offset): (Lane, Offset),
         is_unknown: bool,
         batch: &mut Batch,
     ) {
-        let OpenTransaction { producer, first, .. } = self.open.remove(place);
-        let stable = self.open.first().map_or(at, |open| open.first);
+        let OpenTransaction { producer, first_offset, .. } = self.open.remove(index);
+        let stable_offset = self.open.first().map_or(offset, |open| open.first_offset);
         batch.put(
             AbortedRow::FAMILY,
-            keys::aborted(lane, at, producer),
-            AbortedRow { first, stable, is_unknown }.encode(),
+            keys::aborted(lane, offset, producer),
+            AbortedRow { first_offset, stable_offset, is_unknown }.encode(),
         );
     }
 }
 
 /// The per-lane transaction rows that a run of frames changes.
 #[derive(Default)]
-pub(super) struct TransactionsRun(BTreeMap<Lane, OpenRow>);
+pub(super) struct TransactionUpdates(BTreeMap<Lane, OpenTransactionsRow>);
 
-impl TransactionsRun {
+impl TransactionUpdates {
     /// Applies the transactional step of the batch at the given lane, offset and time.
     pub fn add(
         &mut self,
         kv: &dyn KeyValue,
-        (lane, at, since): (Lane, Offset, Hlc),
+        (lane, offset, started_at): (Lane, Offset, Hlc),
         step: TransactionStep,
         batch: &mut Batch,
     ) -> Result<(), IndexError> {
         let row = match self.0.entry(lane) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(open_row(kv, lane)?),
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(vacant) => vacant.insert(read_open_row(kv, lane)?),
         };
-        let place = |row: &OpenRow, producer| row.open.iter().position(|open| open.producer == producer);
+        let index = |row: &OpenTransactionsRow, producer| row.open.iter().position(|open| open.producer == producer);
         match step {
             TransactionStep::Events(producer, epoch) => {
-                if place(row, producer).is_none() {
-                    row.open.push(OpenTransaction { producer, epoch, first: at, since });
+                if index(row, producer).is_none() {
+                    row.open.push(OpenTransaction { producer, epoch, first_offset: offset, started_at });
                 }
             }
-            TransactionStep::End { producer, number, .. } if row.ended.contains(&(producer, number)) => {}
+            TransactionStep::End { producer, number, .. } if row.recent_markers.contains(&(producer, number)) => {}
             TransactionStep::End { producer, number, is_committed } => {
                 if number != 0 {
-                    row.ended.push((producer, number));
-                    row.ended.drain(..row.ended.len().saturating_sub(REMEMBERED));
+                    row.recent_markers.push((producer, number));
+                    row.recent_markers.drain(..row.recent_markers.len().saturating_sub(MAX_RECENT_MARKERS));
                 }
-                match place(row, producer) {
-                    Some(place) if is_committed => drop(row.open.remove(place)),
-                    Some(place) => row.abort(place, (lane, at), false, batch),
+                match index(row, producer) {
+                    Some(index) if is_committed => drop(row.open.remove(index)),
+                    Some(index) => row.abort(index, (lane, offset), false, batch),
                     None => {}
                 }
             }
@@ -135,71 +135,71 @@ impl TransactionsRun {
     /// Adds the changed rows to `batch`.
     pub fn write(self, batch: &mut Batch) {
         for (lane, row) in self.0 {
-            batch.put(OpenRow::FAMILY, keys::open_transactions(lane), row.encode());
+            batch.put(OpenTransactionsRow::FAMILY, keys::open_transactions(lane), row.encode());
         }
     }
 }
 
-pub(super) fn open_row(kv: &dyn KeyValue, lane: Lane) -> Result<OpenRow, IndexError> {
+pub(super) fn read_open_row(kv: &dyn KeyValue, lane: Lane) -> Result<OpenTransactionsRow, IndexError> {
     Ok(read_row(kv, &keys::open_transactions(lane))?.unwrap_or_default())
 }
 
 /// The open and aborted transactions that affect a range of a lane.
 #[derive(Clone, Debug, Default)]
-pub struct Fates {
+pub struct TransactionStatuses {
     pub(super) open: Vec<OpenTransaction>,
     /// Producer, end offset and row of each aborted transaction.
     pub(super) aborted: Vec<(ProducerId, Offset, AbortedRow)>,
 }
 
-impl Fates {
+impl TransactionStatuses {
     /// Returns the status of the producer's transactional batch at `base`.
-    pub fn of(&self, producer: ProducerId, base: Offset) -> Fate {
-        let holds = |(whose, end, row): &&(ProducerId, Offset, AbortedRow)| {
-            *whose == producer && (row.first..*end).contains(&base)
+    pub fn status(&self, producer: ProducerId, base: Offset) -> TransactionStatus {
+        let covers = |(owner, end, row): &&(ProducerId, Offset, AbortedRow)| {
+            *owner == producer && (row.first_offset..*end).contains(&base)
         };
-        match self.aborted.iter().find(holds) {
-            Some((.., row)) if row.is_unknown => Fate::Unknown,
-            Some(_) => Fate::Aborted,
-            None if self.open.iter().any(|open| open.producer == producer && open.first <= base) => {
-                Fate::Open
+        match self.aborted.iter().find(covers) {
+            Some((.., row)) if row.is_unknown => TransactionStatus::Unknown,
+            Some(_) => TransactionStatus::Aborted,
+            None if self.open.iter().any(|open| open.producer == producer && open.first_offset <= base) => {
+                TransactionStatus::Open
             }
-            None => Fate::Committed,
+            None => TransactionStatus::Committed,
         }
     }
 }
 
-impl Row for OpenRow {
+impl Row for OpenTransactionsRow {
     const FAMILY: Family = Family::Cursors;
 
-    fn put(&self, out: &mut Vec<u8>) {
+    fn encode_fields(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&(self.open.len() as u32).to_le_bytes());
         for open in &self.open {
             out.extend_from_slice(&open.producer.0.to_le_bytes());
             out.extend_from_slice(&open.epoch.0.to_le_bytes());
-            out.extend_from_slice(&open.first.0.to_le_bytes());
-            out.extend_from_slice(&open.since.0.to_le_bytes());
+            out.extend_from_slice(&open.first_offset.0.to_le_bytes());
+            out.extend_from_slice(&open.started_at.0.to_le_bytes());
         }
-        out.push(self.ended.len() as u8);
-        for (producer, number) in &self.ended {
+        out.push(self.recent_markers.len() as u8);
+        for (producer, number) in &self.recent_markers {
             out.extend_from_slice(&producer.0.to_le_bytes());
             out.extend_from_slice(&number.to_le_bytes());
         }
     }
 
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         let mut row = Self::default();
         for _ in 0..fields.u32()? {
             let (producer, epoch) = (ProducerId(fields.u64()?.cast_signed()), ProducerEpoch(fields.i16()?));
             row.open.push(OpenTransaction {
                 producer,
                 epoch,
-                first: Offset(fields.u64()?),
-                since: Hlc(fields.u64()?),
+                first_offset: Offset(fields.u64()?),
+                started_at: Hlc(fields.u64()?),
             });
         }
         for _ in 0..fields.u8()? {
-            row.ended.push((ProducerId(fields.u64()?.cast_signed()), fields.i32()?));
+            row.recent_markers.push((ProducerId(fields.u64()?.cast_signed()), fields.i32()?));
         }
         Ok(row)
     }
@@ -208,16 +208,16 @@ impl Row for OpenRow {
 impl Row for AbortedRow {
     const FAMILY: Family = Family::Cursors;
 
-    fn put(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.first.0.to_le_bytes());
-        out.extend_from_slice(&self.stable.0.to_le_bytes());
+    fn encode_fields(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.first_offset.0.to_le_bytes());
+        out.extend_from_slice(&self.stable_offset.0.to_le_bytes());
         out.push(self.is_unknown.into());
     }
 
-    fn take(fields: &mut Fields<'_>) -> Result<Self, RowError> {
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         Ok(Self {
-            first: Offset(fields.u64()?),
-            stable: Offset(fields.u64()?),
+            first_offset: Offset(fields.u64()?),
+            stable_offset: Offset(fields.u64()?),
             is_unknown: fields.u8()? != 0,
         })
     }

@@ -4,34 +4,34 @@ use meridian_types::{Lane, Offset, ProducerId};
 
 use super::keys;
 use super::rows::{Row, read_rows};
-use super::transactions::{AbortedRow, Fates, OpenRow, OpenTransaction, open_row};
+use super::transactions::{AbortedRow, TransactionStatuses, OpenTransactionsRow, OpenTransaction, read_open_row};
 use super::{Batch, Direction, Index, IndexError, KeyRange};
 
 /// Number of aborted-transaction rows read per scan.
-const ROWS: usize = 64;
+const SCAN_BATCH_ROWS: usize = 64;
 
 impl Index {
     /// Returns the transaction statuses of a lane's applied batches in `[from, to)`.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn fates(&self, lane: Lane, from: Offset, to: Offset) -> Result<Fates, IndexError> {
+    pub fn transaction_statuses(&self, lane: Lane, from: Offset, to: Offset) -> Result<TransactionStatuses, IndexError> {
         // Read open transactions first, so that one which ends concurrently appears in both lists instead of neither.
-        let mut fates = Fates { open: open_row(&*self.kv, lane)?.open, aborted: Vec::new() };
+        let mut statuses = TransactionStatuses { open: read_open_row(&*self.kv, lane)?.open, aborted: Vec::new() };
         let mut range =
-            KeyRange::prefix_from(&keys::aborted_in(lane), &keys::aborted(lane, from, ProducerId(0)));
+            KeyRange::prefix_from(&keys::aborted_prefix(lane), &keys::aborted(lane, from, ProducerId(0)));
         loop {
-            let rows = self.rows::<AbortedRow, _>(&range, Direction::Forward, ROWS, keys::parse_aborted)?;
-            let is_last = rows.len() < ROWS;
+            let rows = self.scan_rows::<AbortedRow, _>(&range, Direction::Forward, SCAN_BATCH_ROWS, keys::parse_aborted)?;
+            let is_last = rows.len() < SCAN_BATCH_ROWS;
             for ((end, producer), row) in rows {
-                fates.aborted.push((producer, end, row));
-                if row.stable >= to {
-                    return Ok(fates);
+                statuses.aborted.push((producer, end, row));
+                if row.stable_offset >= to {
+                    return Ok(statuses);
                 }
                 range.from = [&keys::aborted(lane, end, producer)[..], &[0]].concat();
             }
             if is_last {
-                return Ok(fates);
+                return Ok(statuses);
             }
         }
     }
@@ -40,11 +40,11 @@ impl Index {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn first_open(&self, lane: Lane) -> Result<Option<Offset>, IndexError> {
+    pub fn first_open_offset(&self, lane: Lane) -> Result<Option<Offset>, IndexError> {
         if !self.has_transactions() {
             return Ok(None);
         }
-        Ok(open_row(&*self.kv, lane)?.open.first().map(|open| open.first))
+        Ok(read_open_row(&*self.kv, lane)?.open.first().map(|open| open.first_offset))
     }
 
     /// The open transactions of all lanes.
@@ -54,7 +54,7 @@ impl Index {
     pub fn open_transactions(&self) -> Result<Vec<(Lane, OpenTransaction)>, IndexError> {
         let range = KeyRange::prefix(&[keys::OPEN_TRANSACTIONS]);
         let rows = self
-            .rows::<OpenRow, _>(&range, Direction::Forward, usize::MAX, |key| keys::parse_lane(&key[1..]))?;
+            .scan_rows::<OpenTransactionsRow, _>(&range, Direction::Forward, usize::MAX, |key| keys::parse_lane(&key[1..]))?;
         Ok(rows
             .into_iter()
             .flat_map(|(lane, row)| row.open.into_iter().map(move |open| (lane, open)))
@@ -63,15 +63,15 @@ impl Index {
 
     /// Marks the lane's open transactions as unknown when it skips frames at `offset`, since those may have held their
     /// markers.
-    pub(super) fn lose_markers(&self, lane: Lane, at: Offset, batch: &mut Batch) -> Result<(), IndexError> {
-        if self.first_open(lane)?.is_none() {
+    pub(super) fn mark_open_as_unknown(&self, lane: Lane, offset: Offset, batch: &mut Batch) -> Result<(), IndexError> {
+        if self.first_open_offset(lane)?.is_none() {
             return Ok(());
         }
-        let mut row = open_row(&*self.kv, lane)?;
+        let mut row = read_open_row(&*self.kv, lane)?;
         while !row.open.is_empty() {
-            row.abort(0, (lane, at), true, batch);
+            row.abort(0, (lane, offset), true, batch);
         }
-        batch.put(OpenRow::FAMILY, keys::open_transactions(lane), row.encode());
+        batch.put(OpenTransactionsRow::FAMILY, keys::open_transactions(lane), row.encode());
         Ok(())
     }
 
@@ -86,7 +86,7 @@ impl Index {
             return Ok(());
         }
         let range =
-            KeyRange { from: keys::aborted_in(lane), to: Some(keys::aborted(lane, start, ProducerId(0))) };
+            KeyRange { from: keys::aborted_prefix(lane), to: Some(keys::aborted(lane, start, ProducerId(0))) };
         for (key, _) in
             read_rows::<AbortedRow, _>(&*self.kv, &range, Direction::Forward, usize::MAX, |key| {
                 Ok(key.to_vec())
@@ -95,7 +95,7 @@ impl Index {
             batch.delete(AbortedRow::FAMILY, key);
         }
         if start == end {
-            batch.delete(OpenRow::FAMILY, keys::open_transactions(lane));
+            batch.delete(OpenTransactionsRow::FAMILY, keys::open_transactions(lane));
         }
         Ok(())
     }
@@ -108,21 +108,21 @@ mod tests {
     use meridian_types::{Hlc, ProducerEpoch};
     use proptest::prelude::*;
 
-    use super::super::transactions::{Fate, TransactionStep, TransactionsRun};
+    use super::super::transactions::{TransactionStatus, TransactionStep, TransactionUpdates};
     use super::super::{Family, MemoryKeyValue};
     use super::*;
 
     fn index() -> Index {
         let index = Index::open(Arc::new(MemoryKeyValue::default())).unwrap();
-        index.stamp_at_least(keys::FORMAT).unwrap();
+        index.upgrade_format(keys::LATEST_FORMAT).unwrap();
         index
     }
 
     /// Applies `steps` at consecutive offsets, starting at `from`.
     fn apply(index: &Index, from: u64, steps: &[TransactionStep]) {
-        let (mut run, mut batch) = (TransactionsRun::default(), Batch::default());
-        for (at, step) in (from..).zip(steps) {
-            run.add(&*index.kv, (Lane::default(), Offset(at), Hlc(at)), *step, &mut batch).unwrap();
+        let (mut run, mut batch) = (TransactionUpdates::default(), Batch::default());
+        for (offset, step) in (from..).zip(steps) {
+            run.add(&*index.kv, (Lane::default(), Offset(offset), Hlc(offset)), *step, &mut batch).unwrap();
         }
         run.write(&mut batch);
         index.kv.write(batch).unwrap();
@@ -136,63 +136,63 @@ mod tests {
         TransactionStep::End { producer: ProducerId(producer), number, is_committed }
     }
 
-    fn fate(index: &Index, producer: i64, at: u64) -> Fate {
-        index.fates(Lane::default(), Offset(at), Offset(at + 1)).unwrap().of(ProducerId(producer), Offset(at))
+    fn status(index: &Index, producer: i64, offset: u64) -> TransactionStatus {
+        index.transaction_statuses(Lane::default(), Offset(offset), Offset(offset + 1)).unwrap().status(ProducerId(producer), Offset(offset))
     }
 
     proptest! {
         #[test]
-        fn a_batch_has_the_fate_that_the_next_marker_of_its_producer_says(
-            drawn in prop::collection::vec((0_i64..4, prop::option::of(prop::bool::weighted(0.2))), 1..400),
+        fn next_marker_decides_batch_status(
+            inputs in prop::collection::vec((0_i64..4, prop::option::of(prop::bool::weighted(0.2))), 1..400),
             run in 1_usize..50,
         ) {
-            let step = |(number, (producer, ends)): (i32, &(i64, Option<bool>))| {
-                ends.map_or(events(*producer), |is_committed| end(*producer, number, is_committed))
+            let step = |(number, (producer, outcome)): (i32, &(i64, Option<bool>))| {
+                outcome.map_or(events(*producer), |is_committed| end(*producer, number, is_committed))
             };
-            let (steps, index): (Vec<_>, _) = ((1..).zip(&drawn).map(step).collect(), index());
+            let (steps, index): (Vec<_>, _) = ((1..).zip(&inputs).map(step).collect(), index());
             (0..).step_by(run).zip(steps.chunks(run)).for_each(|(from, steps)| apply(&index, from, steps));
-            let all = index.fates(Lane::default(), Offset(0), Offset(drawn.len() as u64)).unwrap();
-            let mut first_open = None;
-            for (at, (producer, _)) in drawn.iter().enumerate().filter(|(_, (_, ends))| ends.is_none()) {
-                let marker = drawn[at..].iter().find_map(|(whose, ends)| ends.filter(|_| whose == producer));
-                let expected = marker.map_or(Fate::Open, |yes| if yes { Fate::Committed } else { Fate::Aborted });
-                prop_assert_eq!(fate(&index, *producer, at as u64), expected);
-                prop_assert_eq!(all.of(ProducerId(*producer), Offset(at as u64)), expected);
-                first_open = first_open.or(marker.is_none().then_some(Offset(at as u64)));
+            let all = index.transaction_statuses(Lane::default(), Offset(0), Offset(inputs.len() as u64)).unwrap();
+            let mut first_open_offset = None;
+            for (offset, (producer, _)) in inputs.iter().enumerate().filter(|(_, (_, outcome))| outcome.is_none()) {
+                let marker = inputs[offset..].iter().find_map(|(owner, outcome)| outcome.filter(|_| owner == producer));
+                let expected = marker.map_or(TransactionStatus::Open, |committed| if committed { TransactionStatus::Committed } else { TransactionStatus::Aborted });
+                prop_assert_eq!(status(&index, *producer, offset as u64), expected);
+                prop_assert_eq!(all.status(ProducerId(*producer), Offset(offset as u64)), expected);
+                first_open_offset = first_open_offset.or(marker.is_none().then_some(Offset(offset as u64)));
             }
-            prop_assert_eq!(index.first_open(Lane::default()).unwrap(), first_open);
+            prop_assert_eq!(index.first_open_offset(Lane::default()).unwrap(), first_open_offset);
         }
     }
 
     #[test]
-    fn a_marker_that_comes_twice_does_not_end_the_next_transaction() {
+    fn duplicate_marker_does_not_end_next_transaction() {
         let index = index();
         apply(&index, 0, &[events(1), end(1, 1, true), events(1), end(1, 1, true)]);
-        assert_eq!([fate(&index, 1, 0), fate(&index, 1, 2)], [Fate::Committed, Fate::Open]);
+        assert_eq!([status(&index, 1, 0), status(&index, 1, 2)], [TransactionStatus::Committed, TransactionStatus::Open]);
         apply(&index, 4, &[end(1, 0, false), events(1), end(1, 0, false)]);
         assert_eq!(
-            [fate(&index, 1, 2), fate(&index, 1, 5)],
-            [Fate::Aborted; 2],
+            [status(&index, 1, 2), status(&index, 1, 5)],
+            [TransactionStatus::Aborted; 2],
             "one without a number always counts"
         );
     }
 
     #[test]
-    fn what_is_open_where_frames_are_missing_is_not_ended_by_a_later_marker() {
+    fn transaction_open_at_gap_stays_unknown() {
         let (index, mut batch) = (index(), Batch::default());
         apply(&index, 0, &[events(1), events(2)]);
         assert_eq!(index.open_transactions().unwrap().len(), 2);
-        index.lose_markers(Lane::default(), Offset(2), &mut batch).unwrap();
+        index.mark_open_as_unknown(Lane::default(), Offset(2), &mut batch).unwrap();
         index.kv.write(batch).unwrap();
         apply(&index, 10, &[events(1), end(1, 5, true)]);
         assert_eq!(
-            [fate(&index, 1, 0), fate(&index, 2, 1), fate(&index, 1, 10)],
-            [Fate::Unknown, Fate::Unknown, Fate::Committed]
+            [status(&index, 1, 0), status(&index, 2, 1), status(&index, 1, 10)],
+            [TransactionStatus::Unknown, TransactionStatus::Unknown, TransactionStatus::Committed]
         );
     }
 
     #[test]
-    fn of_a_lane_that_keeps_nothing_no_row_is_left() {
+    fn fully_trimmed_lane_leaves_no_rows() {
         let (index, mut batch) = (index(), Batch::default());
         apply(&index, 0, &[events(1), end(1, 1, false), events(2)]);
         index.trim_transactions(Lane::default(), (Offset(3), Offset(3)), &mut batch).unwrap();
@@ -206,11 +206,11 @@ mod tests {
         let open = OpenTransaction {
             producer: ProducerId(1),
             epoch: ProducerEpoch(2),
-            first: Offset(3),
-            since: Hlc(4),
+            first_offset: Offset(3),
+            started_at: Hlc(4),
         };
         let number = |number: u64| number.to_le_bytes().to_vec();
-        let row = OpenRow { open: vec![open], ended: vec![(ProducerId(5), 6)] };
+        let row = OpenTransactionsRow { open: vec![open], recent_markers: vec![(ProducerId(5), 6)] };
         let bytes = [
             vec![1, 1, 0, 0, 0],
             number(1),
@@ -222,7 +222,7 @@ mod tests {
             vec![6, 0, 0, 0],
         ];
         assert_eq!(row.encode(), bytes.concat());
-        let row = AbortedRow { first: Offset(7), stable: Offset(8), is_unknown: true };
+        let row = AbortedRow { first_offset: Offset(7), stable_offset: Offset(8), is_unknown: true };
         assert_eq!(row.encode(), [vec![1], number(7), number(8), vec![1]].concat());
     }
 }

@@ -7,23 +7,23 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId, StreamId, TenantId, Timestamp};
 use parking_lot::Mutex;
 
-use super::apply::{FrameEffects, Run};
+use super::apply::{FrameEffects, ApplyRun};
 use super::changes::LaneChanges;
-use super::dead_files::{DeadBytes, DeadFiles};
-use super::keys::{self, DROPPING_FORMAT, FORMAT, FORMAT_KEY, Family, StoredFormat, WHOLE_FORMAT};
+use super::dead_files::{DeadBytes, DeadBytesByFile};
+use super::keys::{self, COMPACTION_FORMAT, LATEST_FORMAT, FORMAT_KEY, Family, StoredFormat, BASE_FORMAT};
 use super::row_cache::RowCache;
-use super::rows::{LaneRow, OffsetsRow, PlacesRow, Row, TimeRow, places_row, read_row, read_rows};
+use super::rows::{LaneRow, OffsetsRow, LocationsRow, Row, TimeRow, find_locations_row, read_row, read_rows};
 use super::{
     AppliedMark, Batch, Direction, IndexError, KeyRange, KeyValue, KvError, LaneState, ProducerState,
     RowError, Usage,
 };
-use crate::{FrameHeader, FrameKind, Place};
+use crate::{FrameHeader, FrameKind, FrameLocation};
 
 /// Number of apply locks. Exceeds the number of applying threads, so shards rarely contend.
-const STRIPES: usize = 32;
+const LOCK_STRIPES: usize = 32;
 
 /// Maximum number of frame rows read per scan.
-const ROWS: usize = 16;
+const SCAN_BATCH_ROWS: usize = 16;
 
 /// Stores frame locations, lanes, producers, cursors, usage and marks in a [`KeyValue`] store.
 ///
@@ -31,11 +31,11 @@ const ROWS: usize = 16;
 pub struct Index {
     pub(super) kv: Arc<dyn KeyValue>,
     /// Serialises the runs of a shard, because a run validates against the rows that it then writes.
-    pub(super) applying: [Mutex<RowCache>; STRIPES],
+    pub(super) apply_locks: [Mutex<RowCache>; LOCK_STRIPES],
     /// Dead bytes in each volume file.
-    pub(super) dead: Mutex<DeadFiles>,
+    pub(super) dead_bytes: Mutex<DeadBytesByFile>,
     /// Marks known to be durable; a crash never rolls back further.
-    checkpointed: Mutex<BTreeMap<ShardId, AppliedMark>>,
+    durable_marks: Mutex<BTreeMap<ShardId, AppliedMark>>,
     /// The stored format number, and a lock held while upgrading it.
     format: (AtomicU32, Mutex<()>),
     changes: LaneChanges,
@@ -43,7 +43,7 @@ pub struct Index {
 
 /// A frame of a lane, with its offsets and location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Located {
+pub struct IndexedFrame {
     /// Offset of the frame's first event.
     pub base_offset: Offset,
     /// Number of events in the frame.
@@ -51,10 +51,10 @@ pub struct Located {
     /// With `seq`, identifies the frame that a read of the location must return.
     pub shard: ShardId,
     pub seq: Seq,
-    pub place: Place,
+    pub location: FrameLocation,
 }
 
-impl Located {
+impl IndexedFrame {
     /// Returns the offset after the frame's last event.
     pub fn next_offset(&self) -> Offset {
         Offset(self.base_offset.0.saturating_add(u64::from(self.events)))
@@ -68,11 +68,11 @@ pub enum CursorKind {
     /// A mirror's position.
     Mirror = 1,
     /// A consumer group's state.
-    Group = keys::KEPT_ROWS,
+    Group = keys::STATE_ROWS,
     /// The point at which volume recovery starts ([`ReplayPoint`](crate::volume::ReplayPoint)).
     ReplayPoint = 3,
     /// The dead-byte count of a volume file.
-    Dead = keys::DEAD_FILES,
+    DeadBytes = keys::DEAD_BYTES,
     /// The time of the last retention check.
     Clock = 5,
 }
@@ -81,14 +81,14 @@ impl Index {
     /// Opens the index on `kv`. Durably writes the format to a new store, and rejects a newer format without changing
     /// it.
     pub fn open(kv: Arc<dyn KeyValue>) -> Result<Self, IndexError> {
-        match StoredFormat::of(kv.get(Family::Default, FORMAT_KEY)?.as_deref()) {
+        match StoredFormat::parse(kv.get(Family::Default, FORMAT_KEY)?.as_deref()) {
             StoredFormat::Current => {}
             // Upgrade before writing any row that the older version cannot read.
-            StoredFormat::Older => stamp(&*kv, WHOLE_FORMAT)?,
-            StoredFormat::Newer(found) => return Err(IndexError::NewerFormat { found, known: FORMAT }),
-            StoredFormat::Garbled => {
+            StoredFormat::Older => write_format(&*kv, BASE_FORMAT)?,
+            StoredFormat::Newer(found) => return Err(IndexError::NewerFormat { found, supported: LATEST_FORMAT }),
+            StoredFormat::Invalid => {
                 let (family, key) = (Family::Default, FORMAT_KEY.to_vec());
-                return Err(IndexError::Row { family, key, error: RowError::Value("not a format") });
+                return Err(IndexError::InvalidRow { family, key, error: RowError::Value("not a format") });
             }
             StoredFormat::Absent => {
                 for &family in Family::ALL {
@@ -96,16 +96,16 @@ impl Index {
                         return Err(IndexError::NoFormat);
                     }
                 }
-                stamp(&*kv, WHOLE_FORMAT)?;
+                write_format(&*kv, BASE_FORMAT)?;
             }
         }
-        let dead = Mutex::new(DeadBytes::read_all(&*kv)?);
-        let stamped = kv.get(Family::Default, FORMAT_KEY)?.and_then(|value| value.try_into().ok());
-        let format = (AtomicU32::new(stamped.map_or(WHOLE_FORMAT, u32::from_le_bytes)), Mutex::default());
-        let (applying, checkpointed, changes) = Default::default();
-        let index = Self { kv, applying, dead, checkpointed, format, changes };
+        let dead_bytes = Mutex::new(DeadBytes::read_all(&*kv)?);
+        let stored_format = kv.get(Family::Default, FORMAT_KEY)?.and_then(|value| value.try_into().ok());
+        let format = (AtomicU32::new(stored_format.map_or(BASE_FORMAT, u32::from_le_bytes)), Mutex::default());
+        let (apply_locks, durable_marks, changes) = Default::default();
+        let index = Self { kv, apply_locks, dead_bytes, durable_marks, format, changes };
         // Nothing has been written since opening, so every stored mark is durable.
-        *index.checkpointed.lock() = index.shards()?.into_iter().collect();
+        *index.durable_marks.lock() = index.shards()?.into_iter().collect();
         Ok(index)
     }
 
@@ -118,23 +118,23 @@ impl Index {
         if frames.is_empty() {
             return Ok(());
         }
-        if frames.iter().any(|frame| frame.kept.is_some()) {
-            self.stamp_at_least(DROPPING_FORMAT)?;
+        if frames.iter().any(|frame| frame.state_rows.is_some()) {
+            self.upgrade_format(COMPACTION_FORMAT)?;
         }
         if frames.iter().any(|frame| frame.transaction.is_some()) {
-            self.stamp_at_least(FORMAT)?;
+            self.upgrade_format(LATEST_FORMAT)?;
         }
-        let mut cache = self.applying[stripe(shard)].lock();
-        let mut run = Run::after(&*self.kv, &mut cache, shard)?;
+        let mut cache = self.apply_locks[stripe(shard)].lock();
+        let mut run = ApplyRun::new(&*self.kv, &mut cache, shard)?;
         for frame in frames {
             run.add(frame)?;
         }
-        let dead = run.write()?;
+        let dead_bytes = run.write()?;
         let events = frames.iter().filter(|frame| frame.header.kind == FrameKind::Events);
-        self.changes.note(shard, events.map(|frame| frame.header.lane()));
-        let Some(last) = frames.last().filter(|_| !dead.is_empty()) else { return Ok(()) };
+        self.changes.record_changed(shard, events.map(|frame| frame.header.lane()));
+        let Some(last) = frames.last().filter(|_| !dead_bytes.is_empty()) else { return Ok(()) };
         let mut batch = Batch::default();
-        self.count_dead(dead, last.header.hlc.time(), &mut batch);
+        self.add_dead_bytes(dead_bytes, last.header.hlc.time(), &mut batch);
         Ok(self.kv.write(batch)?)
     }
 
@@ -142,41 +142,41 @@ impl Index {
     ///
     /// # Errors
     /// Fails without changes if a frame is not applied, or its lane or offset differs from the applied frame.
-    pub fn relocate(&self, shard: ShardId, frames: &[(FrameHeader, Place)]) -> Result<(), IndexError> {
-        let _alone = self.applying[stripe(shard)].lock();
+    pub fn relocate(&self, shard: ShardId, frames: &[(FrameHeader, FrameLocation)]) -> Result<(), IndexError> {
+        let _guard = self.apply_locks[stripe(shard)].lock();
         let applied = self.applied(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
-        let mut places = BTreeMap::new();
+        let mut locations = BTreeMap::new();
         let mut offsets = BTreeMap::new();
-        for (header, place) in frames {
+        for (header, location) in frames {
             let seq = header.seq;
-            let other = Err(IndexError::NotApplied { shard, seq });
+            let not_applied = Err(IndexError::NotApplied { shard, seq });
             if header.shard_id() != shard || seq > applied {
-                return other;
+                return not_applied;
             }
-            let known = self.places_row(shard, seq)?.filter(|(_, row)| row.through.is_none());
-            let Some((first, row)) = known else { return other };
-            let row = places.entry(first).or_insert(row);
-            let Some(known) = nth(seq.0 - first.0).and_then(|at| row.places.get_mut(at)) else {
-                return other;
+            let existing = self.locations_row(shard, seq)?.filter(|(_, row)| row.checkpoint_end.is_none());
+            let Some((first, row)) = existing else { return not_applied };
+            let row = locations.entry(first).or_insert(row);
+            let Some(existing) = row_index(seq.0 - first.0).and_then(|index| row.locations.get_mut(index)) else {
+                return not_applied;
             };
-            *known = *place;
+            *existing = *location;
             let (lane, base) = (header.lane(), header.base_offset);
             // A trimmed frame no longer has an offsets row.
-            let is_kept = |state: LaneState| header.next_offset() > state.start;
-            if header.kind == FrameKind::Events && self.lane(lane)?.is_none_or(is_kept) {
-                let Some((first, row)) = self.offsets_row(lane, base)? else { return other };
+            let is_retained = |state: LaneState| header.next_offset() > state.start;
+            if header.kind == FrameKind::Events && self.lane(lane)?.is_none_or(is_retained) {
+                let Some((first, row)) = self.offsets_row(lane, base)? else { return not_applied };
                 let row = offsets.entry((lane, first)).or_insert(row);
-                let known = located(lane, first, row).position(|frame| {
+                let existing = row_frames(lane, first, row).position(|frame| {
                     (frame.base_offset, frame.shard, frame.seq, frame.events)
                         == (base, shard, seq, header.events)
                 });
-                let Some(known) = known.and_then(|at| row.frames.get_mut(at)) else { return other };
-                known.place = *place;
+                let Some(existing) = existing.and_then(|index| row.frames.get_mut(index)) else { return not_applied };
+                existing.location = *location;
             }
         }
         let mut batch = Batch::default();
-        for (first, row) in places {
-            batch.put(PlacesRow::FAMILY, keys::place(shard, first), row.encode());
+        for (first, row) in locations {
+            batch.put(LocationsRow::FAMILY, keys::location(shard, first), row.encode());
         }
         for ((lane, first), row) in offsets {
             batch.put(OffsetsRow::FAMILY, keys::offset(lane, first), row.encode());
@@ -190,51 +190,51 @@ impl Index {
     }
 
     /// Returns the shard's last durably applied mark. A crash recovers to this mark or a later one.
-    pub fn checkpointed(&self, shard: ShardId) -> Option<AppliedMark> {
-        self.checkpointed.lock().get(&shard).copied()
+    pub fn durable_mark(&self, shard: ShardId) -> Option<AppliedMark> {
+        self.durable_marks.lock().get(&shard).copied()
     }
 
     /// Returns the applied marks of all shards, ordered by shard.
     pub fn shards(&self) -> Result<Vec<(ShardId, AppliedMark)>, IndexError> {
-        self.rows(&KeyRange::all(), Direction::Forward, usize::MAX, keys::parse_shard)
+        self.scan_rows(&KeyRange::all(), Direction::Forward, usize::MAX, keys::parse_shard)
     }
 
-    pub fn place(&self, shard: ShardId, seq: Seq) -> Result<Option<Place>, IndexError> {
-        let row = self.places_row(shard, seq)?;
-        Ok(row.and_then(|(first, row)| row.places.get(nth(seq.0 - first.0)?).copied()))
+    pub fn location(&self, shard: ShardId, seq: Seq) -> Result<Option<FrameLocation>, IndexError> {
+        let row = self.locations_row(shard, seq)?;
+        Ok(row.and_then(|(first, row)| row.locations.get(row_index(seq.0 - first.0)?).copied()))
     }
 
     /// Returns the first and last seq of the dropped range that contains `seq`, and the location of its checkpoint.
     /// `None` if the frame was not dropped.
-    pub fn dropped(&self, shard: ShardId, seq: Seq) -> Result<Option<(Seq, Seq, Place)>, IndexError> {
-        let Some((first, row)) = self.places_row(shard, seq)? else { return Ok(None) };
-        let run = row.through.zip(row.places.first()).map(|(last, place)| (first, last, *place));
+    pub fn dropped(&self, shard: ShardId, seq: Seq) -> Result<Option<(Seq, Seq, FrameLocation)>, IndexError> {
+        let Some((first, row)) = self.locations_row(shard, seq)? else { return Ok(None) };
+        let run = row.checkpoint_end.zip(row.locations.first()).map(|(last, location)| (first, last, *location));
         Ok(run.filter(|(_, last, _)| seq <= *last))
     }
 
     /// Returns up to `limit` frame locations from `from` onwards, in seq order. A dropped range appears as a checkpoint
     /// at its first seq, which may precede `from`.
-    pub fn places(&self, shard: ShardId, from: Seq, limit: usize) -> Result<Vec<(Seq, Place)>, IndexError> {
-        let mut next = self.places_row(shard, from)?.map_or(from, |(first, _)| first);
-        let mut found = Vec::new();
-        while found.len() < limit {
-            let range = KeyRange::prefix_from(&keys::shard(shard), &keys::place(shard, next));
-            let most = ROWS.min(limit);
-            let rows = self.rows::<PlacesRow, _>(&range, Direction::Forward, most, keys::parse_place)?;
-            let is_last = rows.len() < most;
+    pub fn locations(&self, shard: ShardId, from: Seq, limit: usize) -> Result<Vec<(Seq, FrameLocation)>, IndexError> {
+        let mut next = self.locations_row(shard, from)?.map_or(from, |(first, _)| first);
+        let mut locations = Vec::new();
+        while locations.len() < limit {
+            let range = KeyRange::prefix_from(&keys::shard(shard), &keys::location(shard, next));
+            let scan_limit = SCAN_BATCH_ROWS.min(limit);
+            let rows = self.scan_rows::<LocationsRow, _>(&range, Direction::Forward, scan_limit, keys::parse_location)?;
+            let is_last = rows.len() < scan_limit;
             for ((_, first), row) in rows {
                 let last = row.last(first);
                 next = last.next();
-                let is_checkpoint = row.through.is_some();
-                let frames = (first.0..).map(Seq).zip(row.places);
+                let is_checkpoint = row.checkpoint_end.is_some();
+                let frames = (first.0..).map(Seq).zip(row.locations);
                 let frames = frames.filter(|(seq, _)| *seq >= from || is_checkpoint && last >= from);
-                found.extend(frames.take(limit - found.len()));
+                locations.extend(frames.take(limit - locations.len()));
             }
             if is_last {
                 break;
             }
         }
-        Ok(found)
+        Ok(locations)
     }
 
     /// Returns the lane's state, or `None` if none of its frames has been applied.
@@ -258,27 +258,27 @@ impl Index {
     }
 
     /// Returns the frame that holds `offset`, or `None` if the offset is outside the lane's range.
-    pub fn locate(&self, lane: Lane, offset: Offset) -> Result<Option<Located>, IndexError> {
+    pub fn locate(&self, lane: Lane, offset: Offset) -> Result<Option<IndexedFrame>, IndexError> {
         let Some((first, row)) = self.offsets_row(lane, offset)? else { return Ok(None) };
-        let holds = |frame: &Located| (frame.base_offset..frame.next_offset()).contains(&offset);
-        Ok(located(lane, first, &row).find(holds))
+        let contains_offset = |frame: &IndexedFrame| (frame.base_offset..frame.next_offset()).contains(&offset);
+        Ok(row_frames(lane, first, &row).find(contains_offset))
     }
 
     /// Returns up to `limit` frames in order, starting with the one that holds `from`.
-    pub fn read_lane(&self, lane: Lane, from: Offset, limit: usize) -> Result<Vec<Located>, IndexError> {
+    pub fn read_lane(&self, lane: Lane, from: Offset, limit: usize) -> Result<Vec<IndexedFrame>, IndexError> {
         let mut next = self.offsets_row(lane, from)?.map_or(from, |(first, _)| first);
-        let mut found: Vec<Located> = Vec::new();
-        while found.len() < limit {
+        let mut frames: Vec<IndexedFrame> = Vec::new();
+        while frames.len() < limit {
             let range = KeyRange::prefix_from(&keys::lane(lane), &keys::offset(lane, next));
-            let most = ROWS.min(limit);
+            let scan_limit = SCAN_BATCH_ROWS.min(limit);
             let rows =
-                self.rows::<OffsetsRow, _>(&range, Direction::Forward, most, keys::parse_under_lane)?;
-            let is_last = rows.len() < most;
+                self.scan_rows::<OffsetsRow, _>(&range, Direction::Forward, scan_limit, keys::parse_lane_scoped)?;
+            let is_last = rows.len() < scan_limit;
             for ((_, first), row) in rows {
-                for frame in located(lane, Offset(first), &row) {
+                for frame in row_frames(lane, Offset(first), &row) {
                     next = frame.next_offset();
-                    if next > from && found.len() < limit {
-                        found.push(frame);
+                    if next > from && frames.len() < limit {
+                        frames.push(frame);
                     }
                 }
             }
@@ -286,14 +286,14 @@ impl Index {
                 break;
             }
         }
-        Ok(found)
+        Ok(frames)
     }
 
     /// Returns the base offset of the first batch with an event at or after `time`, like Kafka's `offsetsForTimes`, but
     /// never below the lane's start. `None` if there is no such batch yet.
     pub fn offset_at(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, IndexError> {
         let range = KeyRange::prefix_from(&keys::lane(lane), &keys::time(lane, time));
-        let rows = self.rows::<TimeRow, _>(&range, Direction::Forward, 1, keys::parse_under_lane)?;
+        let rows = self.scan_rows::<TimeRow, _>(&range, Direction::Forward, 1, keys::parse_lane_scoped)?;
         let (Some((_, TimeRow(offset))), Some(state)) = (rows.first(), self.lane(lane)?) else {
             return Ok(None);
         };
@@ -313,15 +313,15 @@ impl Index {
         limit: usize,
     ) -> Result<Vec<(ProducerId, ProducerState)>, IndexError> {
         let range = KeyRange::prefix_from(&keys::lane(lane), &keys::producer(lane, from));
-        self.rows(&range, Direction::Forward, limit, |key| {
-            Ok(ProducerId(keys::parse_under_lane(key)?.1.cast_signed()))
+        self.scan_rows(&range, Direction::Forward, limit, |key| {
+            Ok(ProducerId(keys::parse_lane_scoped(key)?.1.cast_signed()))
         })
     }
 
     /// Returns a tenant's usage of a stream on this node, summed over all shards.
     pub fn usage(&self, tenant: TenantId, stream: StreamId) -> Result<Usage, IndexError> {
-        let range = KeyRange::prefix(&keys::usage_of(tenant, stream));
-        let rows = self.rows::<Usage, _>(&range, Direction::Forward, usize::MAX, |_| Ok(()))?;
+        let range = KeyRange::prefix(&keys::usage_prefix(tenant, stream));
+        let rows = self.scan_rows::<Usage, _>(&range, Direction::Forward, usize::MAX, |_| Ok(()))?;
         Ok(rows.iter().fold(Usage::default(), |sum, (_, usage)| Usage {
             events: sum.events.saturating_add(usage.events),
             bytes: sum.bytes.saturating_add(usage.bytes),
@@ -345,11 +345,11 @@ impl Index {
         // Read the marks first: one that advances during the flush may not be included in it.
         let applied = self.shards()?;
         self.kv.flush()?;
-        let mut checkpointed = self.checkpointed.lock();
+        let mut durable_marks = self.durable_marks.lock();
         for (shard, mark) in applied {
-            let known = checkpointed.entry(shard).or_insert(mark);
-            if known.seq < mark.seq {
-                *known = mark;
+            let existing = durable_marks.entry(shard).or_insert(mark);
+            if existing.seq < mark.seq {
+                *existing = mark;
             }
         }
         Ok(())
@@ -357,34 +357,34 @@ impl Index {
 
     /// Whether a batch of a transaction was ever applied.
     pub fn has_transactions(&self) -> bool {
-        self.format.0.load(Ordering::Acquire) >= FORMAT
+        self.format.0.load(Ordering::Acquire) >= LATEST_FORMAT
     }
 
     /// Raises the stored format to at least `format`. Releases that lack this format can then no longer open the index.
-    pub(super) fn stamp_at_least(&self, format: u32) -> Result<(), IndexError> {
-        let (stamped, stamping) = &self.format;
-        if stamped.load(Ordering::Acquire) < format {
-            let _alone = stamping.lock();
-            if stamped.load(Ordering::Acquire) < format {
-                stamp(&*self.kv, format)?;
-                stamped.store(format, Ordering::Release);
+    pub(super) fn upgrade_format(&self, format: u32) -> Result<(), IndexError> {
+        let (stored_format, format_lock) = &self.format;
+        if stored_format.load(Ordering::Acquire) < format {
+            let _guard = format_lock.lock();
+            if stored_format.load(Ordering::Acquire) < format {
+                write_format(&*self.kv, format)?;
+                stored_format.store(format, Ordering::Release);
             }
         }
         Ok(())
     }
 
     fn lanes_in(&self, range: &KeyRange) -> Result<Vec<(Lane, LaneState)>, IndexError> {
-        let rows = self.rows::<LaneRow, _>(range, Direction::Forward, usize::MAX, keys::parse_lane)?;
+        let rows = self.scan_rows::<LaneRow, _>(range, Direction::Forward, usize::MAX, keys::parse_lane)?;
         Ok(rows.into_iter().map(|(lane, row)| (lane, row.into_state(lane))).collect())
     }
 
     /// Returns the last location row that starts at or before `seq`, with its first seq.
-    pub(super) fn places_row(
+    pub(super) fn locations_row(
         &self,
         shard: ShardId,
         seq: Seq,
-    ) -> Result<Option<(Seq, PlacesRow)>, IndexError> {
-        places_row(&*self.kv, shard, seq)
+    ) -> Result<Option<(Seq, LocationsRow)>, IndexError> {
+        find_locations_row(&*self.kv, shard, seq)
     }
 
     /// Returns the last offsets row that starts at or before `offset`, with its first offset.
@@ -394,11 +394,11 @@ impl Index {
         offset: Offset,
     ) -> Result<Option<(Offset, OffsetsRow)>, IndexError> {
         let range = KeyRange::prefix_through(&keys::lane(lane), &keys::offset(lane, offset));
-        let floor = self.rows(&range, Direction::Reverse, 1, keys::parse_under_lane)?.pop();
+        let floor = self.scan_rows(&range, Direction::Reverse, 1, keys::parse_lane_scoped)?.pop();
         Ok(floor.map(|((_, first), row)| (Offset(first), row)))
     }
 
-    pub(super) fn rows<R: Row, K>(
+    pub(super) fn scan_rows<R: Row, K>(
         &self,
         range: &KeyRange,
         direction: Direction,
@@ -410,7 +410,7 @@ impl Index {
 }
 
 /// Durably stores the format number.
-fn stamp(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
+fn write_format(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
     let mut batch = Batch::default();
     batch.put(Family::Default, FORMAT_KEY, format.to_le_bytes());
     kv.write(batch)?;
@@ -418,21 +418,21 @@ fn stamp(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
 }
 
 /// Iterates over the frames of a row that starts at offset `first`.
-pub(super) fn located(lane: Lane, first: Offset, row: &OffsetsRow) -> impl Iterator<Item = Located> {
-    let shard = ShardId { origin: lane.origin, no: row.no };
+pub(super) fn row_frames(lane: Lane, first: Offset, row: &OffsetsRow) -> impl Iterator<Item = IndexedFrame> {
+    let shard = ShardId { origin: lane.origin, no: row.shard_no };
     row.frames.iter().scan(first, move |next, frame| {
-        let located =
-            Located { base_offset: *next, events: frame.events, shard, seq: frame.seq, place: frame.place };
-        *next = located.next_offset();
-        Some(located)
+        let indexed =
+            IndexedFrame { base_offset: *next, events: frame.events, shard, seq: frame.seq, location: frame.location };
+        *next = indexed.next_offset();
+        Some(indexed)
     })
 }
 
 /// Converts a frame's distance from the row's first seq to an index.
-fn nth(behind: u64) -> Option<usize> {
-    usize::try_from(behind).ok()
+fn row_index(distance: u64) -> Option<usize> {
+    usize::try_from(distance).ok()
 }
 
 pub(super) fn stripe(shard: ShardId) -> usize {
-    (shard.origin.to_u32() as usize).wrapping_mul(31).wrapping_add(usize::from(shard.no.0)) % STRIPES
+    (shard.origin.to_u32() as usize).wrapping_mul(31).wrapping_add(usize::from(shard.no.0)) % LOCK_STRIPES
 }

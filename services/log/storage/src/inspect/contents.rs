@@ -11,13 +11,13 @@ use crate::aligned::BLOCK;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::identity::Secret;
 use crate::index::AppliedMark;
-use crate::place::Place;
+use crate::place::FrameLocation;
 use crate::record::Record;
-use crate::volume::{Released, ScannedEntry, ScannedFile, ScannedRound};
+use crate::volume::{ReleasedFiles, ScannedEntry, ScannedFile, ScannedRound};
 
 /// A summary of a volume's files, shards and lanes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Contents {
+pub struct VolumeContents {
     /// The files, in ascending order.
     pub files: Vec<FileContents>,
     /// Per-shard totals. Some include truncated frames; see [`ShardContents`].
@@ -25,9 +25,9 @@ pub struct Contents {
     /// The stored offset range of each lane.
     pub lanes: BTreeMap<Lane, LaneContents>,
     /// Frames that were corrupted before being written: their round's CRC matches but their own does not.
-    pub spoilt: Vec<(ShardId, Seq, Place)>,
+    pub corrupt_frames: Vec<(ShardId, Seq, FrameLocation)>,
     /// Files that were deliberately released, according to the newest header.
-    released: Released,
+    released: ReleasedFiles,
 }
 
 /// A summary of one volume file.
@@ -39,9 +39,9 @@ pub struct FileContents {
     /// File length.
     pub bytes: u64,
     /// The file is shorter than its header states.
-    pub is_cut: bool,
+    pub is_truncated: bool,
     /// End position of the last round.
-    pub used: u64,
+    pub used_bytes: u64,
     /// Numbers of the file's first and last round.
     pub rounds: Option<(u64, u64)>,
     /// Number of frames.
@@ -66,7 +66,7 @@ pub struct ShardContents {
     /// Number of frames rewritten by repair or compaction.
     pub moved: u64,
     /// Whether the frame at the applied mark has the chain that the index recorded; `None` if that frame was not found.
-    pub fits_index: Option<bool>,
+    pub matches_index: Option<bool>,
     last: Seq,
     /// Event frames that may still be truncated, each with its lane's previous end offset.
     tail: VecDeque<(Seq, Lane, Offset)>,
@@ -85,7 +85,7 @@ pub struct LaneContents {
 
 impl LaneContents {
     /// Returns an empty range at the frame's base offset.
-    fn before(header: &FrameHeader) -> Self {
+    fn empty_at(header: &FrameHeader) -> Self {
         Self {
             shard: header.shard_id(),
             tenant: header.tenant,
@@ -95,16 +95,16 @@ impl LaneContents {
     }
 }
 
-impl Contents {
+impl VolumeContents {
     /// Adds a file to the summary. `marks` holds each shard's applied mark.
-    pub fn add(
+    pub fn add_file(
         &mut self,
         number: u64,
         bytes: &[u8],
         secret: &Secret,
         marks: &BTreeMap<ShardId, AppliedMark>,
     ) {
-        let scanned = ScannedFile::of(bytes, secret, number);
+        let scanned = ScannedFile::parse(bytes, secret, number);
         let header = scanned.header.ok();
         if let Some(header) = &header {
             self.released = header.released.clone();
@@ -117,8 +117,8 @@ impl Contents {
                 .map(|header| header.generation)
                 .or(rounds.first().map(|round| round.header.generation)),
             bytes: bytes.len() as u64,
-            is_cut: header.is_some_and(|header| header.len > bytes.len() as u64),
-            used: rounds.last().map_or(BLOCK as u64, ScannedRound::end).min(bytes.len() as u64),
+            is_truncated: header.is_some_and(|header| header.len > bytes.len() as u64),
+            used_bytes: rounds.last().map_or(BLOCK as u64, ScannedRound::end).min(bytes.len() as u64),
             rounds: rounds
                 .first()
                 .zip(rounds.last())
@@ -129,16 +129,16 @@ impl Contents {
         for round in rounds {
             for entry in &round.entries {
                 match entry {
-                    ScannedEntry::Frame { header, place, is_moved, .. } => {
+                    ScannedEntry::Frame { header, location, is_moved, .. } => {
                         file.frames += 1;
-                        self.frame(header, *place, *is_moved, marks.get(&header.shard_id()));
-                        if round.is_whole && !is_sound(header, *place, bytes) {
-                            self.spoilt.push((header.shard_id(), header.seq, *place));
+                        self.add_frame(header, *location, *is_moved, marks.get(&header.shard_id()));
+                        if round.is_intact && !payload_crc_matches(header, *location, bytes) {
+                            self.corrupt_frames.push((header.shard_id(), header.seq, *location));
                         }
                     }
                     ScannedEntry::Record(record) => {
                         file.records += 1;
-                        self.record(*record);
+                        self.add_record(*record);
                     }
                 }
             }
@@ -147,10 +147,10 @@ impl Contents {
     }
 
     /// Returns the missing files that held rounds `first..=last`. Empty if an existing file lost those rounds.
-    pub fn missing(&self, first: u64, last: u64) -> Vec<RangeInclusive<u64>> {
+    pub fn missing_files(&self, first: u64, last: u64) -> Vec<RangeInclusive<u64>> {
         let (mut next, mut missing) = (1, Vec::new());
         for file in &self.files {
-            missing.extend(self.released.others(next, file.number));
+            missing.extend(self.released.unreleased(next, file.number));
             next = file.number.saturating_add(1);
             match file.rounds {
                 Some((begin, end)) if begin < first && last < end => return Vec::new(),
@@ -163,13 +163,13 @@ impl Contents {
         missing
     }
 
-    fn frame(&mut self, header: &FrameHeader, place: Place, is_moved: bool, mark: Option<&AppliedMark>) {
+    fn add_frame(&mut self, header: &FrameHeader, location: FrameLocation, is_moved: bool, mark: Option<&AppliedMark>) {
         let id = header.shard_id();
         let shard = self.shards.entry(id).or_default();
         shard.frames += 1;
-        shard.bytes += u64::from(place.len);
+        shard.bytes += u64::from(location.len);
         if let Some(mark) = mark.filter(|mark| mark.seq == header.seq) {
-            shard.fits_index = Some(mark.chain == header.chain);
+            shard.matches_index = Some(mark.chain == header.chain);
         }
         if is_moved {
             shard.moved += 1;
@@ -178,9 +178,9 @@ impl Contents {
                 shard.first = header.seq;
             }
             if header.kind == FrameKind::Events {
-                let known = self.lanes.entry(header.lane()).or_insert(LaneContents::before(header));
-                (known.start, known.end) =
-                    (known.start.min(header.base_offset), known.end.max(header.next_offset()));
+                let contents = self.lanes.entry(header.lane()).or_insert(LaneContents::empty_at(header));
+                (contents.start, contents.end) =
+                    (contents.start.min(header.base_offset), contents.end.max(header.next_offset()));
             }
             return;
         }
@@ -200,15 +200,15 @@ impl Contents {
             return;
         }
         let lane = header.lane();
-        let known = self.lanes.entry(lane).or_insert(LaneContents::before(header));
+        let contents = self.lanes.entry(lane).or_insert(LaneContents::empty_at(header));
         // Applied frames are committed and are never truncated.
         if mark.is_none_or(|mark| mark.seq < header.seq) {
-            shard.tail.push_back((header.seq, lane, known.end));
+            shard.tail.push_back((header.seq, lane, contents.end));
         }
-        known.end = header.next_offset();
+        contents.end = header.next_offset();
     }
 
-    fn record(&mut self, record: Record) {
+    fn add_record(&mut self, record: Record) {
         match record {
             Record::Truncation { shard, from } => {
                 self.shards.entry(shard).or_default().truncations += 1;
@@ -227,7 +227,7 @@ impl Contents {
         while shard.epochs.pop_if(|(_, first)| *first >= from).is_some() {}
         while let Some((_, lane, end)) = shard.tail.pop_back_if(|(seq, _, _)| *seq >= from) {
             match self.lanes.get_mut(&lane) {
-                Some(known) if known.start < end => known.end = end,
+                Some(contents) if contents.start < end => contents.end = end,
                 _ => _ = self.lanes.remove(&lane),
             }
         }
@@ -240,8 +240,8 @@ impl Contents {
 }
 
 /// Checks a frame's payload against the CRC in its header. The location may extend past the end of a truncated file.
-fn is_sound(header: &FrameHeader, place: Place, file: &[u8]) -> bool {
-    let from = place.at as usize + FRAME_HEADER_BYTES;
-    let payload = file.get(from..place.at as usize + place.len as usize);
+fn payload_crc_matches(header: &FrameHeader, location: FrameLocation, file: &[u8]) -> bool {
+    let from = location.offset as usize + FRAME_HEADER_BYTES;
+    let payload = file.get(from..location.offset as usize + location.len as usize);
     payload.is_some_and(|payload| crc32c::crc32c(payload) == header.payload_crc)
 }

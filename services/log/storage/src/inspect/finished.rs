@@ -6,17 +6,17 @@
 use std::io;
 use std::ops::RangeInclusive;
 
-use super::{files, scan};
+use super::{list_files, scan_file};
 use crate::aligned::BLOCK;
-use crate::disk::{FolderMoved, ReadOnlyDisk};
+use crate::disk::{DirectoryMovedError, ReadOnlyDisk};
 use crate::identity::DiskIdentity;
 use crate::volume::{
-    Damage, DamageKind, FileHeaderError, ScannedEntry, ScannedFile, VolumeError, file_name, released_by,
+    Damage, DamageKind, FileHeaderError, ScannedEntry, ScannedFile, VolumeError, file_name, read_released_files,
 };
 
 /// The result of checking a volume's sealed files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Finished {
+pub struct SealedFilesReport {
     /// Number of files read.
     pub files: usize,
     /// Total size of the files read.
@@ -27,102 +27,102 @@ pub struct Finished {
 }
 
 /// The position after a file's last round.
-struct End {
+struct RoundsEnd {
     file: u64,
-    at: u64,
+    offset: u64,
     next_round: u64,
 }
 
-impl Finished {
+impl SealedFilesReport {
     /// Checks all sealed files. `on_progress` receives the bytes read since its last call.
     ///
     /// # Errors
     /// Fails if a file is unreadable or from a newer version.
-    pub fn read(disk: &ReadOnlyDisk, read: &dyn Fn(u64)) -> Result<Self, VolumeError> {
+    pub fn read(disk: &ReadOnlyDisk, on_progress: &dyn Fn(u64)) -> Result<Self, VolumeError> {
         let list = || {
-            let failed =
+            let list_error =
                 |source| VolumeError::Io { action: "list", name: "the data directory".into(), source };
-            files(disk).map_err(failed)
+            list_files(disk).map_err(list_error)
         };
         let secret = DiskIdentity::read(disk)?.secret;
-        let (mut found, mut before) = (Self::default(), None);
+        let (mut report, mut prev_end) = (Self::default(), None);
         let numbers = list()?;
         for number in &numbers {
             let name = file_name(*number);
-            let scanned = match scan(disk, &secret, *number) {
+            let scanned = match scan_file(disk, &secret, *number) {
                 Ok(scanned) => scanned,
-                Err(error) if error.kind() == io::ErrorKind::NotFound && !FolderMoved::is_why(&error) => {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && !DirectoryMovedError::is_cause_of(&error) => {
                     continue;
                 }
                 Err(source) => return Err(VolumeError::Io { action: "read", name, source }),
             };
             if let Err(FileHeaderError::Newer(version)) = scanned.header {
-                return Err(VolumeError::Newer { name, what: format!("on-disk format {version}") });
+                return Err(VolumeError::Newer { name, detail: format!("on-disk format {version}") });
             }
             // A file is started only after all earlier rounds are synced.
-            if let (Some(End { file, at, next_round }), Ok(header)) = (before.take(), &scanned.header)
+            if let (Some(RoundsEnd { file, offset, next_round }), Ok(header)) = (prev_end.take(), &scanned.header)
                 && file + 1 == *number
             {
-                found.lost(file, at, next_round, header.first_round);
+                report.record_lost_rounds(file, offset, next_round, header.first_round);
             }
             if Some(number) == numbers.last() {
                 break;
             }
-            before = found.file(*number, &scanned);
+            prev_end = report.check_file(*number, &scanned);
             let bytes = scanned.header.map_or(0, |header| header.len);
-            found.files += 1;
-            found.bytes += bytes;
-            read(bytes);
+            report.files += 1;
+            report.bytes += bytes;
+            on_progress(bytes);
         }
         // A file released during the scan may already have been reused, so ignore its damage.
-        let there = list()?;
-        found.damage.retain(|damage| there.contains(&damage.file));
+        let existing = list()?;
+        report.damage.retain(|damage| existing.contains(&damage.file));
         // A file is removed only after a newer header lists it as released, so all files absent from the first listing
         // are covered by now.
-        let released = released_by(disk, &secret, &there);
+        let released = read_released_files(disk, &secret, &existing);
         let mut next = 1;
         for number in numbers {
-            found.missing.extend(released.others(next, number));
+            report.missing.extend(released.unreleased(next, number));
             next = number.saturating_add(1);
         }
-        Ok(found)
+        Ok(report)
     }
 
     /// Records a file's damage and returns where its rounds end, or `None` if its round numbers are unknown.
-    fn file(&mut self, number: u64, scanned: &ScannedFile) -> Option<End> {
+    fn check_file(&mut self, number: u64, scanned: &ScannedFile) -> Option<RoundsEnd> {
         let header = scanned.header.as_ref().ok();
         if header.is_none() {
-            self.damage.push(Damage { file: number, at: 0, what: DamageKind::FileHeader });
+            self.damage.push(Damage { file: number, offset: 0, kind: DamageKind::FileHeader });
         }
         let first = scanned.rounds.first().map(|round| round.header.number);
-        let mut end = End {
+        let mut end = RoundsEnd {
             file: number,
-            at: BLOCK as u64,
+            offset: BLOCK as u64,
             next_round: header.map(|header| header.first_round).or(first)?,
         };
         for round in &scanned.rounds {
             let header = &round.header;
-            self.lost(number, end.at, end.next_round, header.number);
-            if !round.is_whole {
+            self.record_lost_rounds(number, end.offset, end.next_round, header.number);
+            if !round.is_intact {
                 let damaged = round.entries.iter().filter_map(|entry| match entry {
-                    ScannedEntry::Frame { header, is_whole: false, .. } => {
+                    ScannedEntry::Frame { header, is_intact: false, .. } => {
                         Some((header.shard_id(), header.seq))
                     }
                     _ => None,
                 });
-                let (frames, hidden) = (damaged.collect(), round.hidden() > 0);
-                let what = DamageKind::Round { number: header.number, frames, hidden };
-                self.damage.push(Damage { file: number, at: header.at, what });
+                let (frames, hidden) = (damaged.collect(), round.unreadable_entries() > 0);
+                let kind = DamageKind::Round { number: header.number, frames, hidden };
+                self.damage.push(Damage { file: number, offset: header.offset, kind });
             }
-            end = End { file: number, at: round.end(), next_round: header.number + 1 };
+            end = RoundsEnd { file: number, offset: round.end(), next_round: header.number + 1 };
         }
         Some(end)
     }
 
     /// Records the rounds `first..next` as lost, if there are any.
-    fn lost(&mut self, file: u64, at: u64, first: u64, next: u64) {
+    fn record_lost_rounds(&mut self, file: u64, offset: u64, first: u64, next: u64) {
         if first < next {
-            self.damage.push(Damage { file, at, what: DamageKind::Rounds { first, last: next - 1 } });
+            self.damage.push(Damage { file, offset, kind: DamageKind::Rounds { first, last: next - 1 } });
         }
     }
 }

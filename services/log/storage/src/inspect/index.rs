@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use meridian_types::{Lane, ShardId};
 
-use crate::index::keys::{FORMAT, FORMAT_KEY};
+use crate::index::keys::{LATEST_FORMAT, FORMAT_KEY};
 use crate::index::{
     AppliedMark, Batch, Direction, Family, Index, IndexError, KeyRange, KeyValue, KvError, LaneState, Pair,
     RocksKeyValue,
@@ -30,28 +30,28 @@ impl StoredIndex {
     ///
     /// # Errors
     /// Fails whenever a start would reject the index.
-    pub fn read(folder: &Path) -> Result<Self, IndexError> {
+    pub fn read(dir: &Path) -> Result<Self, IndexError> {
         // RocksDB names its current manifest in this file, from the first open on.
-        if !folder.join("CURRENT").exists() {
+        if !dir.join("CURRENT").exists() {
             return Ok(Self::default());
         }
-        let rocks = ReadOnly(RocksKeyValue::open_read_only(folder)?);
+        let rocks = ReadOnlyKeyValue(RocksKeyValue::open_read_only(dir)?);
         let format = rocks.get(Family::Default, FORMAT_KEY)?;
-        let format = format.and_then(|value| value.try_into().ok()).map_or(FORMAT, u32::from_le_bytes);
+        let format = format.and_then(|value| value.try_into().ok()).map_or(LATEST_FORMAT, u32::from_le_bytes);
         let index = Index::open(Arc::new(rocks))?;
         Ok(Self {
             format: Some(format),
             marks: index.shards()?.into_iter().collect(),
             lanes: index.all_lanes()?.into_iter().collect(),
-            replay_point: ReplayPoint::of(&index)?,
+            replay_point: ReplayPoint::load(&index)?,
         })
     }
 }
 
 /// Discards writes, because opening an index may write its format and only a real start should do that.
-struct ReadOnly(RocksKeyValue);
+struct ReadOnlyKeyValue(RocksKeyValue);
 
-impl KeyValue for ReadOnly {
+impl KeyValue for ReadOnlyKeyValue {
     fn write(&self, _: Batch) -> Result<(), KvError> {
         Ok(())
     }

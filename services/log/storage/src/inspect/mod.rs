@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use meridian_types::{Seq, ShardId};
 
-pub use contents::{Contents, FileContents, LaneContents, ShardContents};
-pub use finished::Finished;
+pub use contents::{VolumeContents, FileContents, LaneContents, ShardContents};
+pub use finished::SealedFilesReport;
 pub use index::StoredIndex;
 
 use crate::aligned::{AlignedBuf, BLOCK};
@@ -25,11 +25,11 @@ use crate::volume::{Recovered, ScannedFile, VolumeError, file_name, file_number,
 /// The result of reading a whole volume.
 #[derive(Debug)]
 pub struct StoredVolume {
-    pub contents: Contents,
+    pub contents: VolumeContents,
     /// Recovery result of a normal start, which skips files that the index fully covers.
-    pub start: Recovered,
+    pub startup_recovery: Recovered,
     /// Recovery result if no file is skipped.
-    pub all: Recovered,
+    pub full_recovery: Recovered,
 }
 
 impl StoredVolume {
@@ -41,25 +41,25 @@ impl StoredVolume {
     pub fn read(
         disk: &Arc<ReadOnlyDisk>,
         index: &StoredIndex,
-        read: &dyn Fn(u64),
+        on_progress: &dyn Fn(u64),
     ) -> Result<Self, VolumeError> {
         let secret = DiskIdentity::read(&**disk)?.secret;
         let applied = |shard: ShardId| index.marks.get(&shard).map_or(Seq::ZERO, |mark| mark.seq);
-        let look = |replay_point| {
-            let contents = RefCell::new(Contents::default());
-            let onlooker = |number, bytes: &[u8]| {
-                contents.borrow_mut().add(number, bytes, &secret, &index.marks);
-                read(bytes.len() as u64);
+        let run_survey = |replay_point| {
+            let contents = RefCell::new(VolumeContents::default());
+            let on_file = |number, bytes: &[u8]| {
+                contents.borrow_mut().add_file(number, bytes, &secret, &index.marks);
+                on_progress(bytes.len() as u64);
             };
-            let recovered = survey(disk, replay_point, &applied, &onlooker)?;
+            let recovered = survey(disk, replay_point, &applied, &on_file)?;
             Ok::<_, VolumeError>((recovered, contents.into_inner()))
         };
-        let (start, contents) = look(index.replay_point.as_ref())?;
-        if start.files_passed == 0 {
-            return Ok(Self { contents, all: start.clone(), start });
+        let (startup_recovery, contents) = run_survey(index.replay_point.as_ref())?;
+        if startup_recovery.files_skipped == 0 {
+            return Ok(Self { contents, full_recovery: startup_recovery.clone(), startup_recovery });
         }
-        let (all, contents) = look(None)?;
-        Ok(Self { contents, start, all })
+        let (full_recovery, contents) = run_survey(None)?;
+        Ok(Self { contents, startup_recovery, full_recovery })
     }
 }
 
@@ -67,7 +67,7 @@ impl StoredVolume {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn files(disk: &ReadOnlyDisk) -> io::Result<Vec<u64>> {
+pub fn list_files(disk: &ReadOnlyDisk) -> io::Result<Vec<u64>> {
     let mut numbers: Vec<u64> = disk.list()?.iter().filter_map(|name| file_number(name)).collect();
     numbers.sort_unstable();
     Ok(numbers)
@@ -77,10 +77,10 @@ pub fn files(disk: &ReadOnlyDisk) -> io::Result<Vec<u64>> {
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn scan(disk: &ReadOnlyDisk, secret: &Secret, number: u64) -> io::Result<ScannedFile> {
+pub fn scan_file(disk: &ReadOnlyDisk, secret: &Secret, number: u64) -> io::Result<ScannedFile> {
     let file = disk.open(&file_name(number))?;
     let len = file.len()?;
     let mut bytes = AlignedBuf::zeroed((len - len % BLOCK as u64) as usize);
     file.read_at_uncached(bytes.bytes_mut(), 0)?;
-    Ok(ScannedFile::of(bytes.bytes(), secret, number))
+    Ok(ScannedFile::parse(bytes.bytes(), secret, number))
 }

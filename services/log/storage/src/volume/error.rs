@@ -5,10 +5,10 @@ use std::io;
 use meridian_types::{Seq, ShardId};
 
 use super::files::is_out_of_files;
-use crate::disk::FolderMoved;
+use crate::disk::DirectoryMovedError;
 use crate::frame::FrameError;
 use crate::identity::IdentityError;
-use crate::place::Place;
+use crate::place::FrameLocation;
 
 /// An error from opening a volume.
 #[derive(Debug, thiserror::Error)]
@@ -20,19 +20,19 @@ pub enum VolumeError {
     #[error("volume configuration: {0}")]
     Config(&'static str),
     /// Written by a newer version of Meridian.
-    #[error("{name} was written by a newer release ({what}): upgrade the node; nothing was written")]
+    #[error("{name} was written by a newer release ({detail}): upgrade the node; nothing was written")]
     Newer {
         /// The file name.
         name: String,
         /// The unsupported format or version.
-        what: String,
+        detail: String,
     },
     /// The volume's files are gone.
     #[error(
         "the volume's files are missing from the data directory: restore them, or replace the node with \
          one that has a new id"
     )]
-    Lost,
+    FilesMissing,
     /// No room for the first file.
     #[error("not enough disk space for a volume file: free some space, then restart the node")]
     NoSpace,
@@ -81,27 +81,27 @@ pub enum WriteError {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// A disk read failed.
-    #[error("cannot read {place:?}: {source}")]
+    #[error("cannot read {location:?}: {source}")]
     Io {
-        place: Place,
+        location: FrameLocation,
         source: io::Error,
     },
     /// The bytes are damaged: quarantine the frame and fetch it elsewhere.
-    #[error("the frame at {place:?} is damaged: {source}")]
+    #[error("the frame at {location:?} is damaged: {source}")]
     Damaged {
-        place: Place,
+        location: FrameLocation,
         source: FrameError,
     },
     /// The location is in an unknown file or beyond the synced data.
     #[error("{0:?} is outside the volume")]
-    Outside(Place),
+    OutOfBounds(FrameLocation),
     /// The file was released. The index has the new locations of its live frames.
     #[error("{0:?} was in a file that has been released")]
-    Released(Place),
+    Released(FrameLocation),
     /// The location holds a different frame, so the index is wrong.
-    #[error("{place:?} holds frame {found_shard}:{found_seq}, not {shard}:{seq}")]
-    Other {
-        place: Place,
+    #[error("{location:?} holds frame {found_shard}:{found_seq}, not {shard}:{seq}")]
+    WrongFrame {
+        location: FrameLocation,
         /// The requested shard.
         shard: ShardId,
         /// The requested seq.
@@ -114,8 +114,8 @@ pub enum ReadError {
 impl ReadError {
     /// Returns whether the error says nothing about the frame itself: file descriptors ran out, the directory was
     /// moved, or the file was released.
-    pub fn is_passing(&self) -> bool {
-        matches!(self, Self::Io { source, .. } if is_out_of_files(source) || FolderMoved::is_why(source))
+    pub fn is_transient(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if is_out_of_files(source) || DirectoryMovedError::is_cause_of(source))
             || matches!(self, Self::Released(_))
     }
 }

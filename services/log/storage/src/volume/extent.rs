@@ -7,37 +7,37 @@ use bytes::Bytes;
 
 use super::error::ReadError;
 use super::reader::VolumeReader;
-use crate::aligned::{AlignedBuf, BLOCK, to_blocks};
+use crate::aligned::{AlignedBuf, BLOCK, align_up};
 use crate::frame::Frame;
-use crate::place::Place;
+use crate::place::FrameLocation;
 
 /// A buffered byte range of a volume file, returned by [`VolumeReader::read_extent`].
 pub struct Extent {
     reader: VolumeReader,
     file: u64,
-    at: u64,
+    offset: u64,
     /// Empty if the read failed.
     bytes: Bytes,
 }
 
 impl VolumeReader {
     /// Reads from the start of `first` to the end of `last`, in the same file, bypassing the page cache where possible.
-    pub fn extent(&self, first: Place, last: Place) -> Extent {
-        let at = first.at / BLOCK as u64 * BLOCK as u64;
-        let end = last.at.saturating_add(u64::from(last.len));
-        let bytes = self.blocks(first.file, at, end).unwrap_or_default();
-        Extent { reader: self.clone(), file: first.file, at, bytes }
+    pub fn read_extent(&self, first: FrameLocation, last: FrameLocation) -> Extent {
+        let offset = first.offset / BLOCK as u64 * BLOCK as u64;
+        let end = last.offset.saturating_add(u64::from(last.len));
+        let bytes = self.read_blocks(first.file, offset, end).unwrap_or_default();
+        Extent { reader: self.clone(), file: first.file, offset, bytes }
     }
 
     /// Reads whole blocks from the synced part of a file.
-    fn blocks(&self, file: u64, at: u64, end: u64) -> Option<Bytes> {
-        let open = self.file(file)?;
-        if at < BLOCK as u64 || end > open.synced() {
+    fn read_blocks(&self, file: u64, offset: u64, end: u64) -> Option<Bytes> {
+        let volume_file = self.file(file)?;
+        if offset < BLOCK as u64 || end > volume_file.synced_len() {
             return None;
         }
-        let len = usize::try_from(to_blocks(end).checked_sub(at)?).ok()?;
+        let len = usize::try_from(align_up(end).checked_sub(offset)?).ok()?;
         let mut blocks = AlignedBuf::zeroed(len);
-        open.read_at_uncached(blocks.bytes_mut(), at).ok()?;
+        volume_file.read_at_uncached(blocks.bytes_mut(), offset).ok()?;
         Some(Bytes::from_owner(blocks))
     }
 }
@@ -47,17 +47,17 @@ impl Extent {
     ///
     /// # Errors
     /// Same as [`VolumeReader::read`].
-    pub fn read(&self, place: Place) -> Result<Frame, ReadError> {
-        match self.held(place).map(Frame::parse) {
+    pub fn read(&self, location: FrameLocation) -> Result<Frame, ReadError> {
+        match self.slice(location).map(Frame::parse) {
             Some(Ok(frame)) => Ok(frame),
-            _ => self.reader.read_uncached(place),
+            _ => self.reader.read_uncached(location),
         }
     }
 
-    fn held(&self, place: Place) -> Option<Bytes> {
-        let from = place.at.checked_sub(self.at).filter(|_| place.file == self.file)?;
+    fn slice(&self, location: FrameLocation) -> Option<Bytes> {
+        let from = location.offset.checked_sub(self.offset).filter(|_| location.file == self.file)?;
         let from = usize::try_from(from).ok()?;
-        let end = from.checked_add(place.len as usize).filter(|end| *end <= self.bytes.len())?;
+        let end = from.checked_add(location.len as usize).filter(|end| *end <= self.bytes.len())?;
         Some(self.bytes.slice(from..end))
     }
 }

@@ -21,20 +21,20 @@
 //! A released file may be recycled. Its old contents have another generation and count as free space, because the
 //! generation is the file number and numbers are never reused.
 
-use super::released::{RUN_BYTES, RUNS_MAX, Released};
+use super::released::{RANGE_BYTES, MAX_RANGES, ReleasedFiles};
 use crate::aligned::{AlignedBuf, BLOCK};
 use crate::disk::DiskFile;
 use crate::identity::{DISK_FORMAT, Secret};
 
 /// Format version of headers that list released files.
-const RELEASING_FORMAT: u32 = 2;
-const RELEASED_AT: usize = 56;
-const _: () = assert!(RELEASED_AT + RUNS_MAX * RUN_BYTES <= CRC_AT, "all runs have room");
+const RELEASED_FILES_FORMAT: u32 = 2;
+const RELEASED_OFFSET: usize = 56;
+const _: () = assert!(RELEASED_OFFSET + MAX_RANGES * RANGE_BYTES <= CRC_OFFSET, "all runs have room");
 
 /// Number of copies of a header that lists released files.
-const COPIES: usize = 2;
+const HEADER_COPIES: usize = 2;
 const MAGIC: &[u8; 8] = b"MRDNFILE";
-const CRC_AT: usize = BLOCK - 4;
+const CRC_OFFSET: usize = BLOCK - 4;
 
 /// The header in the first one or two blocks of a volume file. It is synced before the file gets its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub struct FileHeader {
     /// The file's length in bytes.
     pub len: u64,
     /// The earlier files that have been released.
-    pub released: Released,
+    pub released: ReleasedFiles,
 }
 
 /// An error from decoding a file header.
@@ -62,17 +62,17 @@ pub enum FileHeaderError {
 
 impl FileHeader {
     /// Encodes all copies of the header.
-    pub fn blocks(&self, secret: &Secret) -> Vec<u8> {
+    pub fn to_blocks(&self, secret: &Secret) -> Vec<u8> {
         self.encode(secret).repeat(self.copies())
     }
 
     /// Returns the offset of the file's first round.
-    pub fn end(&self) -> u64 {
+    pub fn data_offset(&self) -> u64 {
         (self.copies() * BLOCK) as u64
     }
 
     fn copies(&self) -> usize {
-        if self.released.is_empty() { 1 } else { COPIES }
+        if self.released.is_empty() { 1 } else { HEADER_COPIES }
     }
 
     /// Returns the first intact header of file `number` at the start of `bytes`.
@@ -80,17 +80,17 @@ impl FileHeader {
     /// # Errors
     /// See [`FileHeaderError`].
     pub fn find(bytes: &[u8], secret: &Secret, number: u64) -> Result<Self, FileHeaderError> {
-        let mut copies = bytes.chunks(BLOCK).take(COPIES).map(|block| Self::decode(block, secret));
-        let is_told = |copy: &Result<Self, FileHeaderError>| match copy {
+        let mut copies = bytes.chunks(BLOCK).take(HEADER_COPIES).map(|block| Self::decode(block, secret));
+        let is_conclusive = |copy: &Result<Self, FileHeaderError>| match copy {
             Ok(header) => header.number == number,
             Err(error) => *error != FileHeaderError::Damaged,
         };
-        copies.find(is_told).unwrap_or(Err(FileHeaderError::Damaged))
+        copies.find(is_conclusive).unwrap_or(Err(FileHeaderError::Damaged))
     }
 
     /// Like [`FileHeader::find`], but reads from disk. `None` if no copy is readable.
     pub(super) fn read(file: &dyn DiskFile, secret: &Secret, number: u64) -> Option<Self> {
-        let mut blocks = AlignedBuf::zeroed(COPIES * BLOCK);
+        let mut blocks = AlignedBuf::zeroed(HEADER_COPIES * BLOCK);
         file.read_at_uncached(blocks.bytes_mut(), 0).ok()?;
         Self::find(blocks.bytes(), secret, number).ok()
     }
@@ -100,36 +100,36 @@ impl FileHeader {
         let mut block = [0u8; BLOCK];
         block[..8].copy_from_slice(MAGIC);
         let runs = self.released.encode();
-        let format = if runs.is_empty() { DISK_FORMAT } else { RELEASING_FORMAT };
+        let format = if runs.is_empty() { DISK_FORMAT } else { RELEASED_FILES_FORMAT };
         block[8..12].copy_from_slice(&format.to_le_bytes());
-        block[48..52].copy_from_slice(&((runs.len() / RUN_BYTES) as u32).to_le_bytes());
-        block[RELEASED_AT..RELEASED_AT + runs.len()].copy_from_slice(&runs);
+        block[48..52].copy_from_slice(&((runs.len() / RANGE_BYTES) as u32).to_le_bytes());
+        block[RELEASED_OFFSET..RELEASED_OFFSET + runs.len()].copy_from_slice(&runs);
         block[16..24].copy_from_slice(&self.number.to_le_bytes());
         block[24..32].copy_from_slice(&self.generation.to_le_bytes());
         block[32..40].copy_from_slice(&self.first_round.to_le_bytes());
         block[40..48].copy_from_slice(&self.len.to_le_bytes());
-        let crc = crc(secret, &block[..CRC_AT]);
-        block[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc(secret, &block[..CRC_OFFSET]);
+        block[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
         block
     }
 
     /// Reads a header block.
     pub fn decode(bytes: &[u8], secret: &Secret) -> Result<Self, FileHeaderError> {
         let block = bytes.first_chunk::<BLOCK>().ok_or(FileHeaderError::Damaged)?;
-        let u64_at = |at: usize| block[at..at + 8].iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b));
-        let u32_at = |at: usize| (u64_at(at) & 0xffff_ffff) as u32;
-        let stored =
-            u32::from_le_bytes([block[CRC_AT], block[CRC_AT + 1], block[CRC_AT + 2], block[CRC_AT + 3]]);
-        if block[..8] != *MAGIC || crc(secret, &block[..CRC_AT]) != stored {
+        let u64_at = |offset: usize| block[offset..offset + 8].iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b));
+        let u32_at = |offset: usize| (u64_at(offset) & 0xffff_ffff) as u32;
+        let stored_crc =
+            u32::from_le_bytes([block[CRC_OFFSET], block[CRC_OFFSET + 1], block[CRC_OFFSET + 2], block[CRC_OFFSET + 3]]);
+        if block[..8] != *MAGIC || crc(secret, &block[..CRC_OFFSET]) != stored_crc {
             return Err(FileHeaderError::Damaged);
         }
         match u32_at(8) {
-            DISK_FORMAT | RELEASING_FORMAT => Ok(Self {
+            DISK_FORMAT | RELEASED_FILES_FORMAT => Ok(Self {
                 number: u64_at(16),
                 generation: u64_at(24),
                 first_round: u64_at(32),
                 len: u64_at(40),
-                released: Released::decode(&block[RELEASED_AT..CRC_AT], u32_at(48) as usize)
+                released: ReleasedFiles::decode(&block[RELEASED_OFFSET..CRC_OFFSET], u32_at(48) as usize)
                     .ok_or(FileHeaderError::Damaged)?,
             }),
             newer => Err(FileHeaderError::Newer(newer)),
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_back_and_others_are_not_ours() {
+    fn parses_only_volume_file_names() {
         for number in [1, 0xabc, u64::MAX] {
             assert_eq!(file_number(&file_name(number)), Some(number));
         }

@@ -17,43 +17,43 @@ use crate::disk::{Disk, DiskFile};
 
 /// The cache uses 1/32 of the descriptor limit, within the bounds below. Reopening a file takes microseconds, whereas a
 /// connection without a descriptor is rejected.
-const PART: u64 = 32;
-const LEAST: u64 = 16;
-const MOST: u64 = 128;
+const FD_LIMIT_DIVISOR: u64 = 32;
+const MIN_OPEN_FILES: u64 = 16;
+const MAX_OPEN_FILES: u64 = 128;
 
 /// The files of a volume, by number.
-pub(super) struct Files {
-    known: RwLock<BTreeMap<u64, Arc<VolumeFile>>>,
+pub(super) struct VolumeFiles {
+    by_number: RwLock<BTreeMap<u64, Arc<VolumeFile>>>,
     /// Files removed since this process started.
     removed: RwLock<BTreeSet<u64>>,
-    open: Arc<OpenFiles>,
+    cache: Arc<OpenFileCache>,
 }
 
-impl Files {
+impl VolumeFiles {
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        let allowed = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
-        let most = (allowed / PART).clamp(LEAST, MOST) as usize;
+        let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
+        let capacity = (limit / FD_LIMIT_DIVISOR).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
         Self {
-            known: RwLock::default(),
+            by_number: RwLock::default(),
             removed: RwLock::default(),
-            open: Arc::new(OpenFiles { disk, most, held: Mutex::default() }),
+            cache: Arc::new(OpenFileCache { disk, capacity, lru: Mutex::default() }),
         }
     }
 
     /// Registers a file whose first `synced` bytes are durable.
     pub fn add(&self, number: u64, synced: u64) {
-        let file = VolumeFile { number, end: AtomicU64::new(synced), open: Arc::clone(&self.open) };
-        self.known.write().insert(number, Arc::new(file));
+        let file = VolumeFile { number, synced_len: AtomicU64::new(synced), cache: Arc::clone(&self.cache) };
+        self.by_number.write().insert(number, Arc::new(file));
     }
 
     /// Unregisters a released file; reads in progress complete. Returns whether it has no readers, and so can be
     /// reused.
     pub fn remove(&self, number: u64) -> bool {
         self.removed.write().insert(number);
-        let file = self.known.write().remove(&number);
-        let is_unread = file.is_some_and(|file| Arc::into_inner(file).is_some());
-        self.open.held.lock().retain(|(of, _)| *of != number);
-        is_unread
+        let file = self.by_number.write().remove(&number);
+        let has_no_readers = file.is_some_and(|file| Arc::into_inner(file).is_some());
+        self.cache.lru.lock().retain(|(file_number, _)| *file_number != number);
+        has_no_readers
     }
 
     /// Whether a file was there, and was removed.
@@ -63,26 +63,26 @@ impl Files {
 
     /// Returns each file's number and synced length in ascending order. The last is the current file.
     pub fn all(&self) -> Vec<(u64, u64)> {
-        self.known.read().values().map(|file| (file.number(), file.synced())).collect()
+        self.by_number.read().values().map(|file| (file.number(), file.synced_len())).collect()
     }
 
     pub fn get(&self, number: u64) -> Option<Arc<VolumeFile>> {
-        self.known.read().get(&number).cloned()
+        self.by_number.read().get(&number).cloned()
     }
 
     /// Returns the file that is being written.
     pub fn last(&self) -> Option<Arc<VolumeFile>> {
-        self.known.read().last_key_value().map(|(_, file)| Arc::clone(file))
+        self.by_number.read().last_key_value().map(|(_, file)| Arc::clone(file))
     }
 
     /// Returns the total synced length of all files.
     pub fn synced_bytes(&self) -> u64 {
-        self.known.read().values().map(|file| file.synced()).sum()
+        self.by_number.read().values().map(|file| file.synced_len()).sum()
     }
 
     /// Returns the cache of read handles, which also serves unregistered files.
-    pub fn open(&self) -> &OpenFiles {
-        &self.open
+    pub fn cache(&self) -> &OpenFileCache {
+        &self.cache
     }
 }
 
@@ -90,8 +90,8 @@ impl Files {
 pub(super) struct VolumeFile {
     number: u64,
     /// The end of what is synced; moved by the writer after each sync.
-    end: AtomicU64,
-    open: Arc<OpenFiles>,
+    synced_len: AtomicU64,
+    cache: Arc<OpenFileCache>,
 }
 
 impl VolumeFile {
@@ -99,65 +99,65 @@ impl VolumeFile {
         self.number
     }
 
-    pub fn synced(&self) -> u64 {
-        self.end.load(Ordering::Acquire)
+    pub fn synced_len(&self) -> u64 {
+        self.synced_len.load(Ordering::Acquire)
     }
 
     pub fn set_synced(&self, end: u64) {
-        self.end.store(end, Ordering::Release);
+        self.synced_len.store(end, Ordering::Release);
     }
 
     /// As [`DiskFile::read_at`].
-    pub fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        self.open.get(self.number)?.read_at(buf, at)
+    pub fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.cache.get(self.number)?.read_at(buf, offset)
     }
 
     /// As [`DiskFile::read_at_uncached`].
-    pub fn read_at_uncached(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        let file = self.open.get(self.number)?;
+    pub fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        let file = self.cache.get(self.number)?;
         // An uncached read may open an extra descriptor.
-        self.open.sparing(|| file.read_at_uncached(buf, at))
+        self.cache.retry_on_fd_limit(|| file.read_at_uncached(buf, offset))
     }
 }
 
 /// An LRU cache of read handles to volume files.
-pub(super) struct OpenFiles {
+pub(super) struct OpenFileCache {
     disk: Arc<dyn Disk>,
-    most: usize,
+    capacity: usize,
     /// Open files, most recently used last.
-    held: Mutex<VecDeque<(u64, Arc<dyn DiskFile>)>>,
+    lru: Mutex<VecDeque<(u64, Arc<dyn DiskFile>)>>,
 }
 
-impl OpenFiles {
+impl OpenFileCache {
     /// Returns a handle to the file, opening it if necessary.
     pub fn get(&self, number: u64) -> io::Result<Arc<dyn DiskFile>> {
-        if let Some(file) = self.used(number) {
+        if let Some(file) = self.touch(number) {
             return Ok(file);
         }
-        let file = self.sparing(|| self.disk.open(&file_name(number)))?;
-        let mut held = self.held.lock();
-        held.push_back((number, Arc::clone(&file)));
-        let closed = if held.len() > self.most { held.pop_front() } else { None };
+        let file = self.retry_on_fd_limit(|| self.disk.open(&file_name(number)))?;
+        let mut lru = self.lru.lock();
+        lru.push_back((number, Arc::clone(&file)));
+        let closed = if lru.len() > self.capacity { lru.pop_front() } else { None };
         // An evicted file stays open until its last reader drops it.
-        drop(held);
+        drop(lru);
         drop(closed);
         Ok(file)
     }
 
-    fn used(&self, number: u64) -> Option<Arc<dyn DiskFile>> {
-        let mut held = self.held.lock();
-        let at = held.iter().rposition(|(of, _)| *of == number)?;
-        let found = held.remove(at)?;
-        let file = Arc::clone(&found.1);
-        held.push_back(found);
+    fn touch(&self, number: u64) -> Option<Arc<dyn DiskFile>> {
+        let mut lru = self.lru.lock();
+        let index = lru.iter().rposition(|(file_number, _)| *file_number == number)?;
+        let entry = lru.remove(index)?;
+        let file = Arc::clone(&entry.1);
+        lru.push_back(entry);
         Some(file)
     }
 
     /// Runs `open`. If the process is out of descriptors, closes the cached files and retries once.
-    pub fn sparing<T>(&self, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    pub fn retry_on_fd_limit<T>(&self, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match open() {
             Err(error) if is_out_of_files(&error) => {
-                let closed = std::mem::take(&mut *self.held.lock());
+                let closed = std::mem::take(&mut *self.lru.lock());
                 tracing::warn!(closed = closed.len(), %error, "too many open files; closed cached files to continue. Raise the open file limit");
                 drop(closed);
                 open()
@@ -177,53 +177,53 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     use super::*;
-    use crate::disk::{SimDisk, Watch, WatchedDisk};
+    use crate::disk::{SimDisk, DiskObserver, ObservedDisk};
 
     /// Simulates a limit on open files.
-    struct Few {
-        open: AtomicUsize,
-        allowed: usize,
+    struct FdLimit {
+        open_count: AtomicUsize,
+        limit: usize,
     }
 
-    impl Watch for Few {
-        fn opens(&self) -> io::Result<()> {
-            if self.open.load(Ordering::Relaxed) >= self.allowed {
+    impl DiskObserver for FdLimit {
+        fn before_open(&self) -> io::Result<()> {
+            if self.open_count.load(Ordering::Relaxed) >= self.limit {
                 return Err(Errno::EMFILE.into());
             }
-            self.open.fetch_add(1, Ordering::Relaxed);
+            self.open_count.fetch_add(1, Ordering::Relaxed);
             Ok(())
         }
 
-        fn closed(&self) {
-            self.open.fetch_sub(1, Ordering::Relaxed);
+        fn on_close(&self) {
+            self.open_count.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
     #[test]
-    fn more_files_are_read_than_may_be_open() {
-        for (most, allowed) in [(4, 1000), (50, 4), (4, 1)] {
+    fn reads_more_files_than_fd_limit() {
+        for (capacity, limit) in [(4, 1000), (50, 4), (4, 1)] {
             let disk = SimDisk::new(1);
             for number in 0..40u64 {
                 disk.create(&file_name(number)).unwrap().write_at(&number.to_le_bytes(), 0).unwrap();
             }
-            let few = Arc::new(Few { open: AtomicUsize::new(0), allowed });
-            let disk = Arc::new(WatchedDisk::new(Arc::new(disk), few.clone()));
-            let files = Files::new(disk.clone());
-            let files = Files { open: Arc::new(OpenFiles { disk, most, held: Mutex::default() }), ..files };
+            let fd_limit = Arc::new(FdLimit { open_count: AtomicUsize::new(0), limit });
+            let disk = Arc::new(ObservedDisk::new(Arc::new(disk), fd_limit.clone()));
+            let files = VolumeFiles::new(disk.clone());
+            let files = VolumeFiles { cache: Arc::new(OpenFileCache { disk, capacity, lru: Mutex::default() }), ..files };
             for number in 0..40 {
                 files.add(number, 8);
             }
-            assert_eq!(few.open.load(Ordering::Relaxed), 0, "nothing is opened before it is read");
+            assert_eq!(fd_limit.open_count.load(Ordering::Relaxed), 0, "nothing is opened before it is read");
             for number in (0..40).chain([39, 38, 39, 0, 7, 0]) {
                 let mut read = [0; 8];
                 files.get(number).unwrap().read_at(&mut read, 0).unwrap();
                 assert_eq!(u64::from_le_bytes(read), number);
-                assert!(few.open.load(Ordering::Relaxed) <= most.min(allowed));
+                assert!(fd_limit.open_count.load(Ordering::Relaxed) <= capacity.min(limit));
             }
             // The most recently used files are still open.
-            let last: Vec<u64> = files.open.held.lock().iter().map(|(number, _)| *number).collect();
+            let last: Vec<u64> = files.cache.lru.lock().iter().map(|(number, _)| *number).collect();
             assert_eq!(last.last(), Some(&0));
-            assert!(most < 4 || allowed < 4 || last.contains(&7), "{last:?}");
+            assert!(capacity < 4 || limit < 4 || last.contains(&7), "{last:?}");
         }
     }
 }

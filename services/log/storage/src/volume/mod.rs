@@ -37,36 +37,36 @@ pub use extent::Extent;
 pub use file::{FileHeader, FileHeaderError, file_name, file_number};
 pub use reader::VolumeReader;
 pub use recovery::{Damage, DamageKind, Recovered, TornTail};
-pub use released::Released;
+pub use released::ReleasedFiles;
 pub use replay::RecoveredShard;
-pub use replay_point::{ReplayPoint, ReplayPoints};
-pub(crate) use reserve::make_room_to_start;
+pub use replay_point::{ReplayPoint, PendingReplayPoints};
+pub(crate) use reserve::free_space_for_startup;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};
 pub use span_reader::SpanReader;
-pub(crate) use stock::Stock;
+pub(crate) use stock::FilePool;
 use stock::has_leftovers;
-pub(crate) use survey::released_by;
+pub(crate) use survey::read_released_files;
 pub use survey::survey;
 
 use crate::aligned::BLOCK;
 use crate::disk::{Disk, is_full};
 use crate::identity::DiskIdentity;
-use crate::place::Place;
+use crate::place::FrameLocation;
 use crate::record::{Entry, Promise};
 use crate::round::RoundBuilder;
 use crate::rules;
-use files::{Files, is_out_of_files};
-use lent::Lent;
-use recovery::{Position, Recovery, longest_round, padded_round};
+use files::{VolumeFiles, is_out_of_files};
+use lent::ReserveLoan;
+use recovery::{WritePosition, Recovery, max_round_len, padded_round_len};
 use replay_point::EMPTY_LOG;
-use spans::Spans;
-use survey::Found;
+use spans::SpanCache;
+use survey::DirListing;
 
 /// The marker shows that the directory had volume files, which distinguishes data loss from a new volume.
-use crate::identity::VOLUME_MADE as MADE;
+use crate::identity::VOLUME_MARKER_FILE as MADE;
 
 /// Maximum number of records rewritten per round when files are released.
-const RESTATED_AT_ONCE: usize = 1024;
+const MAX_RECORDS_PER_ROUND: usize = 1024;
 
 /// Size settings of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +76,7 @@ pub struct VolumeConfig {
     /// Maximum bytes batched into one round. A larger entry gets its own round.
     pub max_round_bytes: usize,
     /// Number of prewritten (zeroed or recycled) files to keep ready.
-    pub stock: usize,
+    pub spare_files: usize,
     /// Disk space never used for volume files, left for index flushes and Raft. Most of it is held in reserve files.
     pub reserve_bytes: u64,
 }
@@ -86,7 +86,7 @@ impl Default for VolumeConfig {
         Self {
             file_bytes: 64 * 1024 * 1024,
             max_round_bytes: 4 * 1024 * 1024,
-            stock: 2,
+            spare_files: 2,
             reserve_bytes: 256 * 1024 * 1024,
         }
     }
@@ -98,7 +98,7 @@ impl VolumeConfig {
             return Err(VolumeError::Config("file_bytes must be a multiple of 4 KiB and at least 32 KiB"));
         }
         if self.max_round_bytes == 0
-            || padded_round(self.max_round_bytes as u64) > longest_round(self.file_bytes)
+            || padded_round_len(self.max_round_bytes as u64) > max_round_len(self.file_bytes)
         {
             return Err(VolumeError::Config("max_round_bytes must be greater than 0 and fit in file_bytes"));
         }
@@ -108,7 +108,7 @@ impl VolumeConfig {
 
 /// The result of adding an entry to the pending round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Staged {
+pub(crate) enum StageResult {
     Added,
     /// The round is full; the entry was not added.
     Full,
@@ -116,9 +116,9 @@ pub(crate) enum Staged {
 
 /// The timing of a non-empty round.
 #[derive(Clone, Copy, Debug)]
-pub struct RoundTime {
+pub struct RoundTiming {
     /// Time to write and sync the round.
-    pub whole: Duration,
+    pub total: Duration,
     /// Time spent in the sync alone.
     pub sync: Duration,
 }
@@ -128,7 +128,7 @@ pub struct RoundTime {
 struct Tail {
     seq: Seq,
     /// Location of the last frame; `None` if unknown, as after a truncation.
-    place: Option<Place>,
+    location: Option<FrameLocation>,
 }
 
 /// The single writer of a node's volume.
@@ -136,15 +136,15 @@ pub struct Volume {
     disk: Arc<dyn Disk>,
     config: VolumeConfig,
     identity: DiskIdentity,
-    files: Arc<Files>,
-    stock: Arc<Stock>,
+    files: Arc<VolumeFiles>,
+    pool: Arc<FilePool>,
     /// `None` until the first roll.
-    current: Option<Position>,
+    current: Option<WritePosition>,
     next_file: u64,
     next_round: u64,
     last_is_empty: bool,
     /// Whether the current file was borrowed from the reserve.
-    lent: Lent,
+    loan: ReserveLoan,
     /// The last frame of each shard that has frames here.
     tails: HashMap<ShardId, Tail>,
     promises: BTreeMap<ShardId, Promise>,
@@ -155,11 +155,11 @@ pub struct Volume {
     first_file: u64,
     /// The first round of each file, where it is known.
     first_rounds: BTreeMap<u64, u64>,
-    released: Released,
+    released: ReleasedFiles,
     /// Nothing is damaged or in doubt.
-    is_plain: bool,
-    replay_points: ReplayPoints,
-    spans: Arc<Spans>,
+    is_clean: bool,
+    replay_points: PendingReplayPoints,
+    spans: Arc<SpanCache>,
     round: RoundBuilder,
     staged: Vec<Option<(u64, u32)>>,
     /// Tails of the pending round, with offsets relative to the start of the round.
@@ -167,7 +167,7 @@ pub struct Volume {
     staged_promises: Vec<Promise>,
     staged_doubts: Vec<(ShardId, Option<Seq>)>,
     /// Called with the timing of each non-empty round.
-    watch: Option<Box<dyn Fn(RoundTime) + Send>>,
+    round_observer: Option<Box<dyn Fn(RoundTiming) + Send>>,
     /// The first fatal error. Once set, all writes fail.
     poison: Option<(io::ErrorKind, String)>,
 }
@@ -206,11 +206,11 @@ impl Volume {
         applied_from: &dyn Fn(ShardId) -> Seq,
     ) -> Result<(Self, Recovered), VolumeError> {
         config.check()?;
-        let folder =
+        let dir_error =
             |action| move |source| VolumeError::Io { action, name: "the data directory".into(), source };
-        let Found { identity, made, numbers, gone, released } = Found::on(&*disk)?;
+        let DirListing { identity, has_marker, numbers, awaiting_removal, released } = DirListing::read(&*disk)?;
         // Recovery relies on the file names, so make them durable first.
-        disk.sync_dir().map_err(folder("sync"))?;
+        disk.sync_dir().map_err(dir_error("sync"))?;
         let outcome = Recovery::run(
             &disk,
             &identity.secret,
@@ -221,39 +221,39 @@ impl Volume {
             &|_, _| {},
         )?;
         // Remove files that an earlier process released but did not get to delete.
-        for number in gone {
+        for number in awaiting_removal {
             let name = file_name(number);
             disk.remove(&name).map_err(|source| VolumeError::Io { action: "remove", name, source })?;
         }
 
-        let stock = Stock::open(Arc::clone(&disk), config.file_bytes, config.reserve_bytes, config.stock)
-            .map_err(folder("tidy"))?;
-        let lent = Lent::before(outcome.has_new_frames, stock.reserve()).map_err(folder("measure"))?;
+        let pool = FilePool::open(Arc::clone(&disk), config.file_bytes, config.reserve_bytes, config.spare_files)
+            .map_err(dir_error("tidy"))?;
+        let loan = ReserveLoan::detect(outcome.has_new_frames, pool.reserve()).map_err(dir_error("measure"))?;
         // Applied or moved frames once existed here, so the log continues after them even if they are lost.
-        let tail = |(id, found): (&ShardId, &RecoveredShard)| {
-            let last = found.last.map_or(Seq::ZERO, |header| header.last_seq());
-            let listed = found.frames.last().map_or(Seq::ZERO, |(seq, _)| *seq);
+        let tail = |(id, recovered_shard): (&ShardId, &RecoveredShard)| {
+            let last = recovered_shard.last.map_or(Seq::ZERO, |header| header.last_seq());
+            let listed = recovered_shard.frames.last().map_or(Seq::ZERO, |(seq, _)| *seq);
             let seq = last.max(listed).max(applied_from(*id));
-            (*id, Tail { seq, place: found.last_place.filter(|_| last == seq) })
+            (*id, Tail { seq, location: recovered_shard.last_location.filter(|_| last == seq) })
         };
         let recovered = &outcome.recovered;
         let tails = recovered.shards.iter().map(tail).collect();
-        let promise_hidden = recovered.shards.iter().filter(|(_, found)| found.promise_hidden);
+        let promise_hidden = recovered.shards.iter().filter(|(_, recovered_shard)| recovered_shard.promise_hidden);
         let promise_hidden = promise_hidden.map(|(shard, _)| *shard).collect();
         let doubts =
-            recovered.shards.iter().filter_map(|(shard, found)| Some((*shard, found.doubt?))).collect();
-        let is_plain = recovered.damage.is_empty() && recovered.shards.values().all(RecoveredShard::is_plain);
+            recovered.shards.iter().filter_map(|(shard, recovered_shard)| Some((*shard, recovered_shard.doubt?))).collect();
+        let is_clean = recovered.damage.is_empty() && recovered.shards.values().all(RecoveredShard::is_clean);
         let mut volume = Self {
             disk,
             config,
             identity,
             files: outcome.files,
-            stock: Arc::new(stock),
+            pool: Arc::new(pool),
             current: outcome.position,
             next_file: numbers.last().map_or(1, |last| last + 1),
             next_round: outcome.next_round,
             last_is_empty: outcome.last_is_empty,
-            lent,
+            loan,
             tails,
             promises: recovered.promises.clone(),
             promise_hidden,
@@ -261,24 +261,24 @@ impl Volume {
             first_file: numbers.first().copied().unwrap_or(1),
             first_rounds: outcome.first_rounds,
             released: outcome.released,
-            is_plain,
-            replay_points: ReplayPoints::default(),
-            spans: Arc::new(Spans::of(config.file_bytes)),
+            is_clean,
+            replay_points: PendingReplayPoints::default(),
+            spans: Arc::new(SpanCache::new(config.file_bytes)),
             round: RoundBuilder::new(config.max_round_bytes),
             staged: Vec::new(),
             staged_tails: HashMap::new(),
             staged_promises: Vec::new(),
             staged_doubts: Vec::new(),
-            watch: None,
+            round_observer: None,
             poison: None,
         };
-        volume.begin(made)?;
+        volume.start(has_marker)?;
         Ok((volume, outcome.recovered))
     }
 
     /// Performs the startup writes: creates a file if needed and appends an empty round.
-    fn begin(&mut self, made: bool) -> Result<(), VolumeError> {
-        let failed = |error| match error {
+    fn start(&mut self, has_marker: bool) -> Result<(), VolumeError> {
+        let to_volume_error = |error| match error {
             WriteError::NoSpace => VolumeError::NoSpace,
             WriteError::Fatal(source) => {
                 VolumeError::Io { action: "write to", name: "the volume".into(), source }
@@ -290,14 +290,14 @@ impl Volume {
             },
         };
         if self.current.is_none() {
-            self.stock.make_first().map_err(failed)?;
-            self.roll().map_err(failed)?;
+            self.pool.ensure_one_ready().map_err(to_volume_error)?;
+            self.roll().map_err(to_volume_error)?;
         }
-        if !made {
-            let marked = self.disk.create(MADE).and_then(|_| self.disk.sync_dir());
-            marked.map_err(|source| VolumeError::Io { action: "create", name: MADE.into(), source })?;
+        if !has_marker {
+            let result = self.disk.create(MADE).and_then(|_| self.disk.sync_dir());
+            result.map_err(|source| VolumeError::Io { action: "create", name: MADE.into(), source })?;
         }
-        self.write_empty().map_err(failed)?;
+        self.write_empty_round().map_err(to_volume_error)?;
         Ok(())
     }
 
@@ -315,13 +315,13 @@ impl Volume {
     }
 
     /// Returns a handle to the replay points that the volume produces as it grows.
-    pub fn replay_points(&self) -> ReplayPoints {
+    pub fn replay_points(&self) -> PendingReplayPoints {
         self.replay_points.clone()
     }
 
     /// Sets a callback that receives the timing of each round. Writing is blocked while it runs.
-    pub fn watch_rounds(&mut self, watch: impl Fn(RoundTime) + Send + 'static) {
-        self.watch = Some(Box::new(watch));
+    pub fn set_round_observer(&mut self, observer: impl Fn(RoundTiming) + Send + 'static) {
+        self.round_observer = Some(Box::new(observer));
     }
 
     /// Returns the number of the next round. All earlier rounds are synced.
@@ -331,27 +331,27 @@ impl Volume {
 
     /// Whether the disk has no room for another file. What is left of the current one can still be written.
     pub fn is_full(&self) -> bool {
-        self.stock.is_exhausted()
+        self.pool.is_exhausted()
     }
 
-    pub(crate) fn stock(&self) -> Arc<Stock> {
-        Arc::clone(&self.stock)
+    pub(crate) fn pool(&self) -> Arc<FilePool> {
+        Arc::clone(&self.pool)
     }
 
     /// Writes the entries as one round and syncs it. Returns each frame's location, and `None` for records.
     ///
     /// # Errors
     /// After [`WriteError::Fatal`] every later call fails too. After any other error nothing was written.
-    pub fn write_round(&mut self, entries: &[Entry]) -> Result<Vec<Option<Place>>, WriteError> {
-        let mut places = Vec::with_capacity(entries.len());
-        let result = self.stage_all(entries).and_then(|()| self.commit(&mut places));
+    pub fn write_round(&mut self, entries: &[Entry]) -> Result<Vec<Option<FrameLocation>>, WriteError> {
+        let mut locations = Vec::with_capacity(entries.len());
+        let result = self.stage_all(entries).and_then(|()| self.commit(&mut locations));
         self.discard();
-        result.map(|()| places)
+        result.map(|()| locations)
     }
 
     fn stage_all(&mut self, entries: &[Entry]) -> Result<(), WriteError> {
         for entry in entries {
-            if self.stage(entry, usize::MAX)? == Staged::Full {
+            if self.stage(entry, usize::MAX)? == StageResult::Full {
                 let body = (self.round.body_len() + entry.encoded_len()) as u64;
                 return Err(self.too_large(body));
             }
@@ -369,15 +369,15 @@ impl Volume {
         if self.last_is_empty || self.round.entries() > 0 {
             return Ok(false);
         }
-        self.write_empty()
+        self.write_empty_round()
     }
 
     /// Reuses a released file as a spare, or deletes it. Call this once no new reads of it are expected.
     ///
     /// # Errors
     /// Fails on an I/O error. The next start retries.
-    pub fn give_back(&self, file: u64) -> io::Result<()> {
-        self.stock.give_back(file, self.files.remove(file))
+    pub fn recycle(&self, file: u64) -> io::Result<()> {
+        self.pool.recycle(file, self.files.remove(file))
     }
 
     /// Erases old data from recycled files. Call this when they will not be overwritten soon, so that deleted events
@@ -385,23 +385,23 @@ impl Volume {
     ///
     /// # Errors
     /// [`WriteError::Fatal`].
-    pub fn forget_leftovers(&mut self) -> Result<(), WriteError> {
-        self.forget_leftovers_in_file()?;
-        self.stock.forget_used()
+    pub fn erase_leftovers(&mut self) -> Result<(), WriteError> {
+        self.erase_current_leftovers()?;
+        self.pool.remove_recycled()
     }
 
     /// Erases old data from the current file only.
-    pub(crate) fn forget_leftovers_in_file(&mut self) -> Result<(), WriteError> {
+    pub(crate) fn erase_current_leftovers(&mut self) -> Result<(), WriteError> {
         self.check_poison()?;
-        let result = self.clean_file();
-        self.poisoned_by(result)
+        let result = self.zero_unused_space();
+        self.poison_if_fatal(result)
     }
 
-    fn clean_file(&mut self) -> Result<(), WriteError> {
+    fn zero_unused_space(&mut self) -> Result<(), WriteError> {
         let Some(current) = self.current.as_mut().filter(|current| current.has_leftovers) else {
             return Ok(());
         };
-        let zeroed = current.file.zero(current.at, current.len.saturating_sub(current.at));
+        let zeroed = current.file.zero(current.offset, current.len.saturating_sub(current.offset));
         match zeroed.and_then(|()| current.file.sync_data()) {
             Ok(()) => current.has_leftovers = false,
             // Zeroing can itself need space. Ignore a full disk, so as not to block work that frees space.
@@ -415,56 +415,56 @@ impl Volume {
     ///
     /// # Errors
     /// [`WriteError::NoSpace`], which may be temporary, or [`WriteError::Fatal`].
-    pub fn prepare(&mut self) -> Result<(), WriteError> {
+    pub fn fill_pool(&mut self) -> Result<(), WriteError> {
         self.check_poison()?;
-        let result = self.stock.fill(100);
-        self.poisoned_by(result)
+        let result = self.pool.fill(100);
+        self.poison_if_fatal(result)
     }
 
     /// Adds an entry to the round that [`Volume::commit`] writes, unless the round would exceed `limit` bytes.
-    pub(crate) fn stage(&mut self, entry: &Entry, limit: usize) -> Result<Staged, WriteError> {
+    pub(crate) fn stage(&mut self, entry: &Entry, limit: usize) -> Result<StageResult, WriteError> {
         self.check_poison()?;
         let len = entry.encoded_len();
-        if padded_round(len as u64) > longest_round(self.config.file_bytes) {
+        if padded_round_len(len as u64) > max_round_len(self.config.file_bytes) {
             return Err(self.too_large(len as u64));
         }
         let body = self.round.body_len() + len;
-        let fits = padded_round(body as u64) <= longest_round(self.config.file_bytes);
+        let fits = padded_round_len(body as u64) <= max_round_len(self.config.file_bytes);
         if self.round.entries() > 0 && (body > limit || !fits) {
-            return Ok(Staged::Full);
+            return Ok(StageResult::Full);
         }
         let shard = entry.shard();
         let tail = self.staged_tails.get(&shard).or_else(|| self.tails.get(&shard)).map(|tail| tail.seq);
         match entry {
             Entry::Frame(frame) => {
-                let found = frame.header.seq;
+                let seq = frame.header.seq;
                 // A tail of 0 means an empty or fully truncated log, which may start at any seq.
                 if let Some(last) = tail.filter(|last| *last > Seq::ZERO)
-                    && found != last.next()
+                    && seq != last.next()
                 {
-                    return Err(WriteError::OutOfOrder { shard, last, found });
+                    return Err(WriteError::OutOfOrder { shard, last, found: seq });
                 }
-                let at = self.round.push(entry);
-                let place = Some(Place { file: 0, at, len: len as u32 });
-                self.staged_tails.insert(shard, Tail { seq: frame.header.last_seq(), place });
-                self.staged.push(Some((at, len as u32)));
+                let offset = self.round.push(entry);
+                let location = Some(FrameLocation { file: 0, offset, len: len as u32 });
+                self.staged_tails.insert(shard, Tail { seq: frame.header.last_seq(), location });
+                self.staged.push(Some((offset, len as u32)));
             }
             Entry::Truncation { from, .. } => {
                 if tail.is_some_and(|last| *from <= last) {
-                    self.staged_tails.insert(shard, Tail { seq: from.prev(), place: None });
+                    self.staged_tails.insert(shard, Tail { seq: from.prev(), location: None });
                 }
                 self.round.push(entry);
                 self.staged.push(None);
             }
             Entry::Moved(frame) => {
-                let at = self.round.push(entry);
+                let offset = self.round.push(entry);
                 let len = frame.encoded_len() as u32;
                 // Track the new location of the log's last frame, because replay points refer to it.
                 if tail == Some(frame.header.last_seq()) {
-                    let place = Some(Place { file: 0, at, len });
-                    self.staged_tails.insert(shard, Tail { seq: frame.header.last_seq(), place });
+                    let location = Some(FrameLocation { file: 0, offset, len });
+                    self.staged_tails.insert(shard, Tail { seq: frame.header.last_seq(), location });
                 }
-                self.staged.push(Some((at, len)));
+                self.staged.push(Some((offset, len)));
             }
             Entry::Promise(_) | Entry::Doubt { .. } | Entry::Applied { .. } => {
                 if let Entry::Promise(promise) = entry {
@@ -472,23 +472,23 @@ impl Volume {
                 }
                 if let Entry::Doubt { shard, from } = entry {
                     self.staged_doubts.push((*shard, *from));
-                    self.is_plain = false;
+                    self.is_clean = false;
                 }
                 self.round.push(entry);
                 self.staged.push(None);
             }
         }
-        Ok(Staged::Added)
+        Ok(StageResult::Added)
     }
 
     /// Returns whether the last round is empty, which proves that the one before it was synced.
-    pub(crate) fn is_proven(&self) -> bool {
+    pub(crate) fn last_round_is_empty(&self) -> bool {
         self.last_is_empty
     }
 
     /// Returns whether the current file has space for `bytes` more bytes.
     pub(crate) fn has_room_in_file(&self, bytes: u64) -> bool {
-        self.current.as_ref().is_some_and(|current| current.at + bytes < current.len)
+        self.current.as_ref().is_some_and(|current| current.offset + bytes < current.len)
     }
 
     pub(crate) fn staged_bytes(&self) -> usize {
@@ -497,26 +497,26 @@ impl Volume {
 
     /// Writes and syncs the staged round, and appends each entry's location to `locations`. After
     /// [`WriteError::NoSpace`] the round stays staged for a retry.
-    pub(crate) fn commit(&mut self, places: &mut Vec<Option<Place>>) -> Result<(), WriteError> {
+    pub(crate) fn commit(&mut self, locations: &mut Vec<Option<FrameLocation>>) -> Result<(), WriteError> {
         self.check_poison()?;
         if self.round.entries() == 0 {
             return Ok(());
         }
         let len = self.round.padded_len();
         // One block stays free for the empty round that follows this one.
-        if self.current.as_ref().is_none_or(|current| current.at + len + BLOCK as u64 > current.len) {
+        if self.current.as_ref().is_none_or(|current| current.offset + len + BLOCK as u64 > current.len) {
             let result = self.roll();
-            self.poisoned_by(result)?;
-            self.stock.file_filled();
+            self.poison_if_fatal(result)?;
+            self.pool.record_file_filled();
         }
         let (file, start) = self.write_staged()?;
         self.last_is_empty = false;
-        places.extend(
-            self.staged.iter().map(|staged| staged.map(|(at, len)| Place { file, at: start + at, len })),
+        locations.extend(
+            self.staged.iter().map(|staged| staged.map(|(offset, len)| FrameLocation { file, offset: start + offset, len })),
         );
-        let placed = |place: Place| Place { file, at: start + place.at, ..place };
+        let resolve_location = |location: FrameLocation| FrameLocation { file, offset: start + location.offset, ..location };
         let tails = self.staged_tails.drain();
-        self.tails.extend(tails.map(|(shard, tail)| (shard, Tail { place: tail.place.map(placed), ..tail })));
+        self.tails.extend(tails.map(|(shard, tail)| (shard, Tail { location: tail.location.map(resolve_location), ..tail })));
         for promise in self.staged_promises.drain(..) {
             self.promise_hidden.remove(&promise.shard);
             self.promises.insert(promise.shard, promise);
@@ -541,13 +541,13 @@ impl Volume {
     }
 
     fn too_large(&self, body: u64) -> WriteError {
-        WriteError::TooLarge { bytes: padded_round(body), max: longest_round(self.config.file_bytes) }
+        WriteError::TooLarge { bytes: padded_round_len(body), max: max_round_len(self.config.file_bytes) }
     }
 
     /// Writes an empty round if the file has space, which it always has after a non-empty round.
-    fn write_empty(&mut self) -> Result<bool, WriteError> {
-        let room = self.current.as_ref().is_some_and(|current| current.at + BLOCK as u64 <= current.len);
-        if !room {
+    fn write_empty_round(&mut self) -> Result<bool, WriteError> {
+        let has_room = self.current.as_ref().is_some_and(|current| current.offset + BLOCK as u64 <= current.len);
+        if !has_room {
             return Ok(false);
         }
         self.discard();
@@ -562,51 +562,51 @@ impl Volume {
             return Err(WriteError::Fatal(io::Error::other("no file to write to")));
         };
         let zeroed = if self.round.needs_zeroed_space() {
-            current.file.zero(current.at, self.round.padded_len()).and_then(|()| current.file.sync_data())
+            current.file.zero(current.offset, self.round.padded_len()).and_then(|()| current.file.sync_data())
         } else {
             Ok(())
         };
-        let bytes = self.round.seal(&self.identity.secret, current.generation, self.next_round, current.at);
+        let bytes = self.round.seal(&self.identity.secret, current.generation, self.next_round, current.offset);
         // A misaligned write would silently go through the page cache.
-        debug_assert!(current.at.is_multiple_of(BLOCK as u64) && bytes.as_ptr().align_offset(BLOCK) == 0);
-        let begun = Instant::now();
-        let written = zeroed.and_then(|()| current.file.write_at(bytes, current.at));
+        debug_assert!(current.offset.is_multiple_of(BLOCK as u64) && bytes.as_ptr().align_offset(BLOCK) == 0);
+        let started_at = Instant::now();
+        let written = zeroed.and_then(|()| current.file.write_at(bytes, current.offset));
         if let Err(error) = &written
             && is_full(error)
         {
             // A copy-on-write file system can run out of space here. These blocks hold no acknowledged data.
             return Err(WriteError::NoSpace);
         }
-        let wrote = begun.elapsed();
+        let write_time = started_at.elapsed();
         let synced = written.and_then(|()| current.file.sync_data());
-        let whole = begun.elapsed();
-        self.stock.wrote_round(bytes.len() as u64, whole, current.len.saturating_sub(current.at));
-        let start = current.at;
+        let total = started_at.elapsed();
+        self.pool.record_round(bytes.len() as u64, total, current.len.saturating_sub(current.offset));
+        let start = current.offset;
         if synced.is_ok() {
-            current.at += bytes.len() as u64;
+            current.offset += bytes.len() as u64;
             self.next_round += 1;
             if let Some(open) = self.files.get(current.number) {
-                open.set_synced(current.at);
+                open.set_synced(current.offset);
             }
         }
         let number = current.number;
-        self.poisoned_by(synced.map_err(WriteError::Fatal))?;
-        if let Some(watch) = self.watch.as_ref().filter(|_| !self.staged.is_empty()) {
-            watch(RoundTime { whole, sync: whole - wrote });
+        self.poison_if_fatal(synced.map_err(WriteError::Fatal))?;
+        if let Some(observer) = self.round_observer.as_ref().filter(|_| !self.staged.is_empty()) {
+            observer(RoundTiming { total, sync: total - write_time });
         }
         Ok((number, start))
     }
 
     /// Switches to a new file. Its header is synced before the rename, and the rename before the first round.
     fn roll(&mut self) -> Result<(), WriteError> {
-        let stocked = self.stock.take()?;
-        self.roll_to(stocked)?;
-        self.lent = Lent::No;
+        let spare_name = self.pool.take()?;
+        self.roll_to(spare_name)?;
+        self.loan = ReserveLoan::NotBorrowed;
         Ok(())
     }
 
-    fn roll_to(&mut self, stocked: String) -> Result<(), WriteError> {
-        self.clean_file()?;
+    fn roll_to(&mut self, spare_name: String) -> Result<(), WriteError> {
+        self.zero_unused_space()?;
         let header = FileHeader {
             number: self.next_file,
             generation: self.next_file,
@@ -615,15 +615,15 @@ impl Volume {
             released: self.released.clone(),
         };
         let name = file_name(header.number);
-        let opened = self.files.open().sparing(|| self.disk.open(&stocked));
-        let begun = opened.and_then(|file| {
-            file.write_at(&header.blocks(&self.identity.secret), 0)?;
+        let opened = self.files.cache().retry_on_fd_limit(|| self.disk.open(&spare_name));
+        let result = opened.and_then(|file| {
+            file.write_at(&header.to_blocks(&self.identity.secret), 0)?;
             file.sync_data()?;
-            self.disk.rename(&stocked, &name)
+            self.disk.rename(&spare_name, &name)
         });
-        match begun {
+        match result {
             Err(error) if is_full(&error) || is_out_of_files(&error) => {
-                self.stock.put_back(stocked);
+                self.pool.put_back(spare_name);
                 return Err(WriteError::NoSpace);
             }
             other => other.map_err(WriteError::Fatal)?,
@@ -631,17 +631,17 @@ impl Volume {
         self.disk.sync_dir().map_err(WriteError::Fatal)?;
         // Reopen the file under its final name.
         let file =
-            self.files.open().sparing(|| self.disk.open_for_rounds(&name)).map_err(WriteError::Fatal)?;
-        let (number, at) = (header.number, header.end());
-        self.files.add(number, at);
+            self.files.cache().retry_on_fd_limit(|| self.disk.open_for_rounds(&name)).map_err(WriteError::Fatal)?;
+        let (number, offset) = (header.number, header.data_offset());
+        self.files.add(number, offset);
         self.first_rounds.insert(number, header.first_round);
         self.next_file += 1;
         if let Some(replay_point) = self.replay_point_at(&header) {
-            self.replay_points.made(replay_point);
+            self.replay_points.push(replay_point);
         }
         let (generation, len, has_leftovers) =
-            (header.generation, self.config.file_bytes, has_leftovers(&stocked));
-        self.current = Some(Position { number, generation, file, at, len, has_leftovers });
+            (header.generation, self.config.file_bytes, has_leftovers(&spare_name));
+        self.current = Some(WritePosition { number, generation, file, offset, len, has_leftovers });
         Ok(())
     }
 
@@ -649,12 +649,12 @@ impl Volume {
     /// unknown.
     fn replay_point_at(&self, header: &FileHeader) -> Option<ReplayPoint> {
         // Include fully truncated logs, so that recovery from this point does not treat their old frames as valid.
-        let placed = |(shard, tail): (&ShardId, &Tail)| match tail.seq {
+        let resolve_location = |(shard, tail): (&ShardId, &Tail)| match tail.seq {
             Seq::ZERO => Some((*shard, EMPTY_LOG)),
-            seq => Some((*shard, (seq, tail.place?))),
+            seq => Some((*shard, (seq, tail.location?))),
         };
-        let tails = self.tails.iter().map(placed).collect::<Option<BTreeMap<_, _>>>();
-        let tails = tails.filter(|_| self.is_plain)?;
+        let tails = self.tails.iter().map(resolve_location).collect::<Option<BTreeMap<_, _>>>();
+        let tails = tails.filter(|_| self.is_clean)?;
         Some(ReplayPoint {
             first_file: self.first_file,
             file: header.number,
@@ -680,32 +680,32 @@ impl Volume {
         applied: &[(ShardId, Seq)],
     ) -> Result<Vec<u64>, WriteError> {
         self.check_poison()?;
-        let (mut released, mut gone) = (self.released.clone(), Vec::new());
+        let (mut released, mut released_files) = (self.released.clone(), Vec::new());
         for &(file, last_round) in files {
             // Frames in an unseen round were not rewritten, and a promise hidden by damage cannot be rewritten.
-            let rounds = self.rounds_of(file).filter(|rounds| rounds.1 == last_round);
+            let rounds = self.round_range(file).filter(|rounds| rounds.1 == last_round);
             if self.promise_hidden.is_empty() && rounds.is_some_and(|rounds| released.add(file, rounds)) {
-                gone.push(file);
+                released_files.push(file);
             }
         }
-        if gone.is_empty() && !files.is_empty() {
-            return Ok(gone);
+        if released_files.is_empty() && !files.is_empty() {
+            return Ok(released_files);
         }
         // A round that is waiting for disk space keeps waiting.
-        let waiting = self.set_aside();
-        let done = self.release_beside(released, applied);
-        self.take_up(waiting);
-        done?;
-        if !gone.is_empty() {
-            self.stock.files_released();
+        let suspended = self.suspend_round();
+        let result = self.write_release(released, applied);
+        self.resume_round(suspended);
+        result?;
+        if !released_files.is_empty() {
+            self.pool.update_recycle_limit();
         }
-        for file in &gone {
+        for file in &released_files {
             self.first_rounds.remove(file);
         }
-        Ok(gone)
+        Ok(released_files)
     }
 
-    fn release_beside(&mut self, released: Released, applied: &[(ShardId, Seq)]) -> Result<(), WriteError> {
+    fn write_release(&mut self, released: ReleasedFiles, applied: &[(ShardId, Seq)]) -> Result<(), WriteError> {
         let promises = self.promises.values().map(|promise| Entry::Promise(*promise));
         let ends = self.tails.iter().filter(|_| rules::must_restate_ends());
         let ends = ends.map(|(shard, tail)| (*shard, tail.seq.next()));
@@ -714,8 +714,8 @@ impl Volume {
             self.doubts.iter().map(|(shard, from)| Entry::Doubt { shard: *shard, from: Some(*from) });
         let applied =
             applied.iter().map(|(shard, through)| Entry::Applied { shard: *shard, through: *through });
-        let restated: Vec<Entry> = promises.chain(ends).chain(doubts).chain(applied).collect();
-        for entries in restated.chunks(RESTATED_AT_ONCE) {
+        let records: Vec<Entry> = promises.chain(ends).chain(doubts).chain(applied).collect();
+        for entries in records.chunks(MAX_RECORDS_PER_ROUND) {
             match self.write_round(entries) {
                 Err(WriteError::NoSpace) => self.roll_to_release().and_then(|()| self.write_round(entries)),
                 written => written,
@@ -727,44 +727,44 @@ impl Volume {
 
     /// Returns files to compact although they are live. The header has almost no space left for released ranges, and
     /// releasing these files merges two ranges.
-    pub fn in_the_way(&self) -> Option<RangeInclusive<u64>> {
-        self.released.between_closest()
+    pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
+        self.released.smallest_gap()
     }
 
     /// Returns the last seq of each known shard's log; 0 if it was fully truncated.
-    pub fn ends(&self) -> BTreeMap<ShardId, Seq> {
+    pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
         self.tails.iter().map(|(shard, tail)| (*shard, tail.seq)).collect()
     }
 
     fn roll_to_release(&mut self) -> Result<(), WriteError> {
-        let (stocked, lent) = match self.stock.take() {
-            Err(WriteError::NoSpace) => (self.stock.lend(0), Lent::Now),
-            taken => (taken, Lent::No),
+        let (spare_name, loan) = match self.pool.take() {
+            Err(WriteError::NoSpace) => (self.pool.lend(0), ReserveLoan::ThisProcess),
+            taken => (taken, ReserveLoan::NotBorrowed),
         };
-        let rolled = stocked.and_then(|stocked| self.roll_to(stocked));
-        self.lent = if rolled.is_ok() { lent } else { self.lent };
-        self.poisoned_by(rolled)
+        let rolled = spare_name.and_then(|spare_name| self.roll_to(spare_name));
+        self.loan = if rolled.is_ok() { loan } else { self.loan };
+        self.poison_if_fatal(rolled)
     }
 
     /// Returns the first and last round of a sealed file, or `None` if they are unknown.
-    fn rounds_of(&self, file: u64) -> Option<(u64, u64)> {
+    fn round_range(&self, file: u64) -> Option<(u64, u64)> {
         let first = *self.first_rounds.get(&file)?;
         if self.current.as_ref().is_none_or(|current| current.number == file) {
             return None;
         }
         let next = self.first_rounds.range(file + 1..).next().map(|(_, round)| *round)?;
-        let last = self.released.next_from(first + 1).map_or(next, |released| released.min(next)) - 1;
+        let last = self.released.next_released_round(first + 1).map_or(next, |released| released.min(next)) - 1;
         Some((first, last))
     }
 
     fn check_poison(&self) -> Result<(), WriteError> {
         match &self.poison {
-            Some((kind, what)) => Err(WriteError::Fatal(io::Error::new(*kind, what.clone()))),
+            Some((kind, message)) => Err(WriteError::Fatal(io::Error::new(*kind, message.clone()))),
             None => Ok(()),
         }
     }
 
-    fn poisoned_by<T>(&mut self, result: Result<T, WriteError>) -> Result<T, WriteError> {
+    fn poison_if_fatal<T>(&mut self, result: Result<T, WriteError>) -> Result<T, WriteError> {
         if let Err(WriteError::Fatal(error)) = &result {
             self.poison.get_or_insert((error.kind(), error.to_string()));
         }

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 /// Minimum zeroing rate, so that spare files are ready for a burst.
-const LEAST: f64 = 8e6;
+const MIN_BYTES_PER_SEC: f64 = 8e6;
 /// Time constant of the write rate's exponential moving average.
-const REMEMBERED: Duration = Duration::from_millis(250);
+const RATE_WINDOW: Duration = Duration::from_millis(250);
 
 /// The volume's recent write rate, in bytes per second.
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,23 +18,23 @@ pub struct FillRate {
 
 impl FillRate {
     /// Records that `bytes` were written in `elapsed`.
-    pub fn wrote(&mut self, bytes: u64, within: Duration) {
-        let now = bytes as f64 / within.as_secs_f64().max(1e-6);
-        let part = 1.0 - (-within.as_secs_f64() / REMEMBERED.as_secs_f64()).exp();
-        self.rate += (now - self.rate) * part;
+    pub fn record(&mut self, bytes: u64, elapsed: Duration) {
+        let sample = bytes as f64 / elapsed.as_secs_f64().max(1e-6);
+        let weight = 1.0 - (-elapsed.as_secs_f64() / RATE_WINDOW.as_secs_f64()).exp();
+        self.rate += (sample - self.rate) * weight;
     }
 
     /// Returns the rate, in bytes per second, that zeroes `remaining_bytes` before the volume takes
     /// `bytes_until_needed` more.
-    pub fn speed(self, missing: u64, left: u64) -> f64 {
-        let in_time = self.rate * missing as f64 / (left as f64).max(1.0);
-        in_time.max(LEAST)
+    pub fn zeroing_rate(self, remaining_bytes: u64, bytes_until_needed: u64) -> f64 {
+        let required_rate = self.rate * remaining_bytes as f64 / (bytes_until_needed as f64).max(1.0);
+        required_rate.max(MIN_BYTES_PER_SEC)
     }
 
     /// Returns the pause after zeroing one chunk. At most `duty_percent` of the time is spent writing.
-    pub fn pause(self, part: u64, took: Duration, missing: u64, left: u64, duty: u32) -> Duration {
-        let due = Duration::from_secs_f64(part as f64 / self.speed(missing, left));
-        due.saturating_sub(took).max(took * (100 - duty.min(100)) / duty.max(1))
+    pub fn pause(self, chunk_bytes: u64, write_time: Duration, remaining_bytes: u64, bytes_until_needed: u64, duty_percent: u32) -> Duration {
+        let target_time = Duration::from_secs_f64(chunk_bytes as f64 / self.zeroing_rate(remaining_bytes, bytes_until_needed));
+        target_time.saturating_sub(write_time).max(write_time * (100 - duty_percent.min(100)) / duty_percent.max(1))
     }
 }
 
@@ -43,30 +43,30 @@ mod tests {
     use super::*;
 
     const FILE: u64 = 64 << 20;
-    const PART: u64 = 256 << 10;
+    const CHUNK_BYTES: u64 = 256 << 10;
 
     /// Simulates zeroing a file on a 1 GB/s disk while the volume is written at `rate`. Returns the seconds taken and
     /// the fraction of disk time used.
-    fn write(rate: f64, left: u64) -> (f64, f64) {
-        let took = Duration::from_secs_f64(PART as f64 / 1e9);
-        let (mut filling, mut seconds, mut busy) = (FillRate::default(), 0.0, 0.0);
-        for part in 0..FILE / PART {
-            let left = left.saturating_sub((rate * seconds) as u64 + FILE / 4);
-            let pause = filling.pause(PART, took, FILE - part * PART, left, 50);
-            let all = took + pause;
-            filling.wrote((rate * all.as_secs_f64()) as u64, all);
-            seconds += all.as_secs_f64();
-            busy += took.as_secs_f64();
+    fn simulate_zeroing(rate: f64, bytes_until_needed: u64) -> (f64, f64) {
+        let write_time = Duration::from_secs_f64(CHUNK_BYTES as f64 / 1e9);
+        let (mut fill_rate, mut seconds, mut busy) = (FillRate::default(), 0.0, 0.0);
+        for chunk in 0..FILE / CHUNK_BYTES {
+            let bytes_until_needed = bytes_until_needed.saturating_sub((rate * seconds) as u64 + FILE / 4);
+            let pause = fill_rate.pause(CHUNK_BYTES, write_time, FILE - chunk * CHUNK_BYTES, bytes_until_needed, 50);
+            let elapsed = write_time + pause;
+            fill_rate.record((rate * elapsed.as_secs_f64()) as u64, elapsed);
+            seconds += elapsed.as_secs_f64();
+            busy += write_time.as_secs_f64();
         }
         (seconds, busy / seconds)
     }
 
     #[test]
-    fn a_file_is_ready_before_it_is_needed_and_hardly_sooner_than_that_takes() {
+    fn file_is_ready_just_in_time() {
         for rate in [5e6, 20e6, 100e6, 300e6] {
-            for left in [FILE, 2 * FILE] {
-                let (seconds, busy) = write(rate, left);
-                let needed = left as f64 / rate;
+            for bytes_until_needed in [FILE, 2 * FILE] {
+                let (seconds, busy) = simulate_zeroing(rate, bytes_until_needed);
+                let needed = bytes_until_needed as f64 / rate;
                 assert!(seconds < needed, "at {rate} a second it takes {seconds} s of {needed}");
                 assert!(seconds > needed / 10.0 || seconds > 4.0, "{seconds} s of {needed}");
                 assert!(busy < 0.02 + 3.0 * rate / 1e9, "{busy} of the disk's time at {rate}");
@@ -75,11 +75,11 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_disk_has_its_files_in_seconds_and_a_slow_one_keeps_half_of_its_time() {
-        let (seconds, busy) = write(0.0, 2 * FILE);
+    fn respects_minimum_rate_and_duty_cycle() {
+        let (seconds, busy) = simulate_zeroing(0.0, 2 * FILE);
         assert!((7.0..10.0).contains(&seconds) && busy < 0.01, "{seconds} s, {busy}");
-        let took = Duration::from_millis(90);
-        assert_eq!(FillRate { rate: 1e12 }.pause(PART, took, FILE, 0, 50), took);
-        assert_eq!(FillRate { rate: 1e12 }.pause(PART, took, FILE, 0, 100), Duration::ZERO);
+        let write_time = Duration::from_millis(90);
+        assert_eq!(FillRate { rate: 1e12 }.pause(CHUNK_BYTES, write_time, FILE, 0, 50), write_time);
+        assert_eq!(FillRate { rate: 1e12 }.pause(CHUNK_BYTES, write_time, FILE, 0, 100), Duration::ZERO);
     }
 }

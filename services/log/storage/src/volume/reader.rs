@@ -9,22 +9,22 @@ use bytes::Bytes;
 use meridian_types::{Seq, ShardId};
 
 use super::error::ReadError;
-use super::files::{Files, VolumeFile};
+use super::files::{VolumeFiles, VolumeFile};
 use super::scan::ScannedFile;
-use super::spans::{SPAN_MAX, Spans};
-use crate::aligned::{AlignedBuf, BLOCK, to_blocks};
+use super::spans::{MAX_SPAN_BYTES, SpanCache};
+use crate::aligned::{AlignedBuf, BLOCK, align_up};
 use crate::frame::{FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHeader};
 use crate::identity::Secret;
-use crate::place::Place;
+use crate::place::FrameLocation;
 
 /// Files are scanned in chunks, so that a round does not wait behind a whole-file read.
-const SCANNED_AT_ONCE: usize = 1024 * 1024;
+const SCAN_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// Reads frames from a volume on any thread, concurrently with the writer.
 #[derive(Clone)]
 pub struct VolumeReader {
-    files: Arc<Files>,
-    spans: Arc<Spans>,
+    files: Arc<VolumeFiles>,
+    spans: Arc<SpanCache>,
     secret: Secret,
 }
 
@@ -36,9 +36,9 @@ impl std::fmt::Debug for VolumeReader {
 
 impl VolumeReader {
     /// Maximum size of one span read.
-    pub const SPAN_BYTES_MAX: u64 = SPAN_MAX;
+    pub const SPAN_BYTES_MAX: u64 = MAX_SPAN_BYTES;
 
-    pub(super) fn new(files: Arc<Files>, spans: Arc<Spans>, secret: Secret) -> Self {
+    pub(super) fn new(files: Arc<VolumeFiles>, spans: Arc<SpanCache>, secret: Secret) -> Self {
         Self { files, spans, secret }
     }
 
@@ -48,7 +48,7 @@ impl VolumeReader {
     }
 
     /// Stops serving reads from a released file. Returns whether no read is in progress.
-    pub fn forget(&self, number: u64) -> bool {
+    pub fn remove_file(&self, number: u64) -> bool {
         self.files.remove(number)
     }
 
@@ -58,27 +58,27 @@ impl VolumeReader {
     /// Fails on an I/O error.
     pub fn scan(&self, number: u64) -> io::Result<Option<ScannedFile>> {
         let Some(file) = self.files.get(number) else { return Ok(None) };
-        let end = to_blocks(file.synced());
+        let end = align_up(file.synced_len());
         let mut bytes = AlignedBuf::with_capacity(0);
         bytes.set_len(end as usize);
-        for (part, at) in bytes.bytes_mut().chunks_mut(SCANNED_AT_ONCE).zip((0u64..).step_by(SCANNED_AT_ONCE))
+        for (chunk, offset) in bytes.bytes_mut().chunks_mut(SCAN_CHUNK_BYTES).zip((0u64..).step_by(SCAN_CHUNK_BYTES))
         {
-            file.read_at_uncached(part, at)?;
+            file.read_at_uncached(chunk, offset)?;
         }
-        Ok(Some(ScannedFile::of(bytes.bytes(), &self.secret, number)))
+        Ok(Some(ScannedFile::parse(bytes.bytes(), &self.secret, number)))
     }
 
     /// Returns the span size in bytes. Spans start at multiples of this size.
     pub fn span_bytes(&self) -> u64 {
-        self.spans.len
+        self.spans.span_bytes
     }
 
     /// Returns the number of spans in memory.
-    pub fn spans_held(&self) -> usize {
-        self.spans.held()
+    pub fn cached_spans(&self) -> usize {
+        self.spans.cached_count()
     }
 
-    pub(super) fn spans(&self) -> &Spans {
+    pub(super) fn spans(&self) -> &SpanCache {
         &self.spans
     }
 
@@ -90,30 +90,30 @@ impl VolumeReader {
     ///
     /// # Errors
     /// Fails on an I/O error, a corrupt frame, or a location outside the synced data.
-    pub fn read(&self, place: Place) -> Result<Frame, ReadError> {
-        self.read_by(place, |file, buf, at| file.read_at(buf, at))
+    pub fn read(&self, location: FrameLocation) -> Result<Frame, ReadError> {
+        self.read_with(location, |file, buf, offset| file.read_at(buf, offset))
     }
 
     /// Like [`VolumeReader::read`], but bypasses the page cache where possible, for verification.
     ///
     /// # Errors
     /// Same as [`VolumeReader::read`].
-    pub fn read_uncached(&self, place: Place) -> Result<Frame, ReadError> {
-        self.read_by(place, |file, buf, at| file.read_at_uncached(buf, at))
+    pub fn read_uncached(&self, location: FrameLocation) -> Result<Frame, ReadError> {
+        self.read_with(location, |file, buf, offset| file.read_at_uncached(buf, offset))
     }
 
     /// Like [`VolumeReader::read`], but checks the frame's shard and seq. Use this for locations from the index.
     ///
     /// # Errors
     /// Same as [`VolumeReader::read`], and [`ReadError::WrongFrame`].
-    pub fn read_expecting(&self, place: Place, shard: ShardId, seq: Seq) -> Result<Frame, ReadError> {
-        let frame = self.read(place)?;
-        expect(frame.header, place, shard, seq).map(|()| frame)
+    pub fn read_expecting(&self, location: FrameLocation, shard: ShardId, seq: Seq) -> Result<Frame, ReadError> {
+        let frame = self.read(location)?;
+        check_identity(frame.header, location, shard, seq).map(|()| frame)
     }
 
     /// Returns the newest file's number and synced length, which advance with every write.
     pub fn end(&self) -> (u64, u64) {
-        self.files.last().map_or((0, 0), |file| (file.number(), file.synced()))
+        self.files.last().map_or((0, 0), |file| (file.number(), file.synced_len()))
     }
 
     /// Returns the bytes stored in the volume, excluding spare files.
@@ -127,8 +127,8 @@ impl VolumeReader {
     }
 
     /// Frees the span cache if it has not been used since the last call.
-    pub fn forget_unused(&self) {
-        self.spans.forget_unused();
+    pub fn evict_idle_spans(&self) {
+        self.spans.evict_if_idle();
     }
 
     /// Like [`VolumeReader::read_expecting`], but bypasses the page cache.
@@ -137,60 +137,60 @@ impl VolumeReader {
     /// Same as [`VolumeReader::read_expecting`].
     pub fn read_expecting_uncached(
         &self,
-        place: Place,
+        location: FrameLocation,
         shard: ShardId,
         seq: Seq,
     ) -> Result<Frame, ReadError> {
-        let frame = self.read_uncached(place)?;
-        expect(frame.header, place, shard, seq).map(|()| frame)
+        let frame = self.read_uncached(location)?;
+        check_identity(frame.header, location, shard, seq).map(|()| frame)
     }
 
     /// Reads only a frame's header, whose chain is valid even if the payload is damaged.
     ///
     /// # Errors
     /// Same as [`VolumeReader::read_expecting`].
-    pub fn header_expecting(&self, place: Place, shard: ShardId, seq: Seq) -> Result<FrameHeader, ReadError> {
-        let head = Place { len: FRAME_HEADER_BYTES as u32, ..place };
-        let bytes = self.bytes(head, |file, buf, at| file.read_at(buf, at))?;
-        let header = FrameHeader::decode(&bytes).map_err(|source| ReadError::Damaged { place, source })?;
-        expect(header, place, shard, seq).map(|()| header)
+    pub fn read_header_expecting(&self, location: FrameLocation, shard: ShardId, seq: Seq) -> Result<FrameHeader, ReadError> {
+        let head = FrameLocation { len: FRAME_HEADER_BYTES as u32, ..location };
+        let bytes = self.read_bytes(head, |file, buf, offset| file.read_at(buf, offset))?;
+        let header = FrameHeader::decode(&bytes).map_err(|source| ReadError::Damaged { location, source })?;
+        check_identity(header, location, shard, seq).map(|()| header)
     }
 
-    fn read_by(
+    fn read_with(
         &self,
-        place: Place,
+        location: FrameLocation,
         read: impl FnOnce(&VolumeFile, &mut [u8], u64) -> io::Result<()>,
     ) -> Result<Frame, ReadError> {
-        let bytes = self.bytes(place, read)?;
-        Frame::parse(Bytes::from(bytes)).map_err(|source| ReadError::Damaged { place, source })
+        let bytes = self.read_bytes(location, read)?;
+        Frame::parse(Bytes::from(bytes)).map_err(|source| ReadError::Damaged { location, source })
     }
 
-    fn bytes(
+    fn read_bytes(
         &self,
-        place: Place,
+        location: FrameLocation,
         read: impl FnOnce(&VolumeFile, &mut [u8], u64) -> io::Result<()>,
     ) -> Result<Vec<u8>, ReadError> {
-        let Some(file) = self.files.get(place.file) else {
-            let was_removed = self.files.was_removed(place.file);
-            return Err(if was_removed { ReadError::Released(place) } else { ReadError::Outside(place) });
+        let Some(file) = self.files.get(location.file) else {
+            let was_removed = self.files.was_removed(location.file);
+            return Err(if was_removed { ReadError::Released(location) } else { ReadError::OutOfBounds(location) });
         };
-        let len = place.len as usize;
-        let end = place.at.checked_add(len as u64).ok_or(ReadError::Outside(place))?;
-        let plausible = FRAME_HEADER_BYTES..=FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX;
-        if place.at < BLOCK as u64 || end > file.synced() || !plausible.contains(&len) {
-            return Err(ReadError::Outside(place));
+        let len = location.len as usize;
+        let end = location.offset.checked_add(len as u64).ok_or(ReadError::OutOfBounds(location))?;
+        let valid_lengths = FRAME_HEADER_BYTES..=FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX;
+        if location.offset < BLOCK as u64 || end > file.synced_len() || !valid_lengths.contains(&len) {
+            return Err(ReadError::OutOfBounds(location));
         }
         let mut bytes = vec![0; len];
-        read(&file, &mut bytes, place.at).map_err(|source| ReadError::Io { place, source })?;
+        read(&file, &mut bytes, location.offset).map_err(|source| ReadError::Io { location, source })?;
         Ok(bytes)
     }
 }
 
-pub(super) fn expect(header: FrameHeader, place: Place, shard: ShardId, seq: Seq) -> Result<(), ReadError> {
+pub(super) fn check_identity(header: FrameHeader, location: FrameLocation, shard: ShardId, seq: Seq) -> Result<(), ReadError> {
     let (found_shard, found_seq) = (header.shard_id(), header.seq);
     if (found_shard, found_seq) == (shard, seq) {
         Ok(())
     } else {
-        Err(ReadError::Other { place, shard, seq, found_shard, found_seq })
+        Err(ReadError::WrongFrame { location, shard, seq, found_shard, found_seq })
     }
 }

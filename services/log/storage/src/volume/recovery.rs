@@ -13,18 +13,18 @@ use meridian_types::{Seq, ShardId, counted};
 
 use super::error::VolumeError;
 use super::file::{FileHeader, FileHeaderError, file_name};
-use super::files::Files;
-use super::released::Released;
+use super::files::VolumeFiles;
+use super::released::ReleasedFiles;
 use super::replay::{RecoveredShard, Replay};
 use super::replay_point::{EMPTY_LOG, ReplayPoint};
-use super::told::Told;
-use crate::aligned::{AlignedBuf, BLOCK, to_blocks};
+use super::told::RoundIntegrity;
+use crate::aligned::{AlignedBuf, BLOCK, align_up};
 use crate::disk::{Disk, DiskFile};
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use crate::identity::Secret;
-use crate::place::Place;
+use crate::place::FrameLocation;
 use crate::record::{Promise, RECORD_BYTES, RECORD_KIND_MIN, Record, RecordError};
-use crate::round::{ROUND_HEADER_BYTES, RoundError, RoundHeader, Seed};
+use crate::round::{ROUND_HEADER_BYTES, RoundError, RoundHeader, CrcSeed};
 
 /// The result of recovering a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,13 +35,13 @@ pub struct Recovered {
     /// All damage found; empty on a healthy disk.
     pub damage: Vec<Damage>,
     /// Damage made some entries unidentifiable, so promises, truncations or whole shards may have been lost.
-    pub hidden: bool,
+    pub has_hidden_entries: bool,
     /// Number of intact rounds read.
     pub rounds: u64,
     /// Number of files not read because the index fully covers them.
-    pub files_passed: usize,
+    pub files_skipped: usize,
     /// The unacknowledged round that the last process was writing when it stopped, if any.
-    pub torn: Option<TornTail>,
+    pub torn_tail: Option<TornTail>,
 }
 
 /// A final round that was only partly written.
@@ -49,7 +49,7 @@ pub struct Recovered {
 pub struct TornTail {
     pub file: u64,
     /// Byte offset of the round in the file.
-    pub at: u64,
+    pub offset: u64,
     /// The round's intended length, as far as it is known.
     pub bytes: u64,
 }
@@ -59,8 +59,8 @@ pub struct TornTail {
 pub struct Damage {
     pub file: u64,
     /// Byte offset at which the damage starts.
-    pub at: u64,
-    pub what: DamageKind,
+    pub offset: u64,
+    pub kind: DamageKind,
 }
 
 /// The kind of structure that is damaged.
@@ -85,71 +85,71 @@ pub enum DamageKind {
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.what {
+        match &self.kind {
             DamageKind::FileHeader => f.write_str("the header")?,
             DamageKind::Rounds { first, last } => write!(f, "rounds {first} to {last}")?,
             DamageKind::Round { number, frames, hidden } => {
                 write!(f, "{} of round {number}", counted(frames.len(), "frame"))?;
-                for (at, (shard, seq)) in frames.iter().enumerate() {
-                    write!(f, "{} {shard} at {seq}", if at == 0 { ":" } else { "," })?;
+                for (index, (shard, seq)) in frames.iter().enumerate() {
+                    write!(f, "{} {shard} at {seq}", if index == 0 { ":" } else { "," })?;
                 }
                 if *hidden {
                     f.write_str(", and any other data in that round")?;
                 }
             }
         }
-        write!(f, ", in file {} starting at byte {}", self.file, self.at)
+        write!(f, ", in file {} starting at byte {}", self.file, self.offset)
     }
 }
 
 /// The position at which the next round is written.
-pub(super) struct Position {
+pub(super) struct WritePosition {
     pub number: u64,
     pub generation: u64,
     pub file: Arc<dyn DiskFile>,
-    pub at: u64,
+    pub offset: u64,
     pub len: u64,
     /// The rest of the file may hold old data from before it was recycled.
     pub has_leftovers: bool,
 }
 
-pub(super) struct Outcome {
+pub(super) struct RecoveryOutcome {
     pub recovered: Recovered,
-    pub files: Arc<Files>,
+    pub files: Arc<VolumeFiles>,
     /// `None` if the volume must roll to a new file first.
-    pub position: Option<Position>,
+    pub position: Option<WritePosition>,
     pub next_round: u64,
     pub last_is_empty: bool,
     /// The last file holds new frames, not only rewritten ones.
     pub has_new_frames: bool,
     /// The first round of each file, as far as that is known.
     pub first_rounds: BTreeMap<u64, u64>,
-    pub released: Released,
+    pub released: ReleasedFiles,
 }
 
 /// Bytes that are not an intact round. They count as damage only if a later round follows.
-struct Pending {
+struct SuspectRange {
     file: u64,
-    at: u64,
+    offset: u64,
     /// The header and remaining body of a round whose header is intact.
-    bad: Option<(RoundHeader, Vec<u8>)>,
+    bad_round: Option<(RoundHeader, Vec<u8>)>,
 }
 
 pub(super) struct Recovery<'a> {
     secret: &'a Secret,
-    files: Files,
+    files: VolumeFiles,
     replay: Replay<'a>,
     recovered: Recovered,
     /// Number of the next expected round.
-    expected: u64,
-    pending: Option<Pending>,
+    expected_round: u64,
+    pending: Option<SuspectRange>,
     last_is_empty: bool,
     /// Whether the file being read holds new frames.
     has_new_frames: bool,
     first_rounds: BTreeMap<u64, u64>,
-    released: Released,
+    released: ReleasedFiles,
     /// Called with the number and contents of each file read.
-    onlooker: &'a dyn Fn(u64, &[u8]),
+    on_file: &'a dyn Fn(u64, &[u8]),
 }
 
 impl<'a> Recovery<'a> {
@@ -158,184 +158,184 @@ impl<'a> Recovery<'a> {
         disk: &Arc<dyn Disk>,
         secret: &'a Secret,
         numbers: &[u64],
-        released: &Released,
+        released: &ReleasedFiles,
         replay_point: Option<&ReplayPoint>,
         applied_from: &'a dyn Fn(ShardId) -> Seq,
-        onlooker: &'a dyn Fn(u64, &[u8]),
-    ) -> Result<Outcome, VolumeError> {
-        let new = || Self {
+        on_file: &'a dyn Fn(u64, &[u8]),
+    ) -> Result<RecoveryOutcome, VolumeError> {
+        let new_recovery = || Self {
             secret,
-            files: Files::new(Arc::clone(disk)),
+            files: VolumeFiles::new(Arc::clone(disk)),
             replay: Replay::new(applied_from),
             recovered: Recovered::default(),
-            expected: 1,
+            expected_round: 1,
             pending: None,
             last_is_empty: false,
             has_new_frames: false,
             first_rounds: BTreeMap::new(),
             released: released.clone(),
-            onlooker,
+            on_file,
         };
-        let mut this = new();
+        let mut recovery = new_recovery();
         let replay_point = replay_point.filter(|replay_point| replay_point.is_covered(applied_from));
-        if replay_point.is_some_and(|replay_point| this.pass(replay_point, numbers).is_none()) {
-            this = new();
+        if replay_point.is_some_and(|replay_point| recovery.skip_to(replay_point, numbers).is_none()) {
+            recovery = new_recovery();
         }
         let mut position = None;
         let mut buf = AlignedBuf::with_capacity(0);
-        for number in &numbers[this.recovered.files_passed..] {
-            position = this.file(*number, &mut buf)?;
+        for number in &numbers[recovery.recovered.files_skipped..] {
+            position = recovery.recover_file(*number, &mut buf)?;
         }
         if let Some(position) = &mut position {
             let name = file_name(position.number);
-            let opened = this.files.open().sparing(|| disk.open_for_rounds(&name));
+            let opened = recovery.files.cache().retry_on_fd_limit(|| disk.open_for_rounds(&name));
             position.file = opened.map_err(|source| VolumeError::Io { action: "open", name, source })?;
         }
-        Ok(this.finish(position))
+        Ok(recovery.finish(position))
     }
 
     /// Skips the files before a replay point. Returns `None` if the point does not match this volume's files.
-    fn pass(&mut self, replay_point: &ReplayPoint, numbers: &[u64]) -> Option<()> {
+    fn skip_to(&mut self, replay_point: &ReplayPoint, numbers: &[u64]) -> Option<()> {
         let count = numbers.iter().position(|number| *number == replay_point.file)?;
         // Every file that the replay point covers must exist, unless it has since been released.
-        let known =
+        let expected_files =
             (replay_point.first_file..=replay_point.file).filter(|file| !self.released.has_file(*file));
-        if !known.eq(numbers[..=count].iter().copied()) {
+        if !expected_files.eq(numbers[..=count].iter().copied()) {
             return None;
         }
         for number in &numbers[..count] {
-            let header = self.header(*number)?;
+            let header = self.read_file_header(*number)?;
             self.first_rounds.insert(*number, header.first_round);
             self.files.add(*number, header.len - header.len % BLOCK as u64);
         }
-        let header = self.header(replay_point.file)?;
+        let header = self.read_file_header(replay_point.file)?;
         if (header.generation, header.first_round) != (replay_point.generation, replay_point.first_round) {
             return None;
         }
-        for (shard, (seq, place)) in &replay_point.tails {
-            if (*seq, *place) == EMPTY_LOG {
+        for (shard, (seq, location)) in &replay_point.tails {
+            if (*seq, *location) == EMPTY_LOG {
                 self.replay.begin_empty(*shard);
                 continue;
             }
-            let header = read_header(&self.files, *place)?;
+            let header = read_header(&self.files, *location)?;
             if (header.shard_id(), header.last_seq()) != (*shard, *seq) {
                 return None;
             }
-            self.replay.begin_after(header, *place);
+            self.replay.begin_after(header, *location);
         }
         for promise in replay_point.promises.values() {
-            self.replay.record(Record::Promise(*promise), &|_| None);
+            self.replay.add_record(Record::Promise(*promise), &|_| None);
         }
-        self.expected = replay_point.first_round;
-        self.recovered.files_passed = count;
+        self.expected_round = replay_point.first_round;
+        self.recovered.files_skipped = count;
         Some(())
     }
 
     /// Returns the file's header if it is intact and matches the file's length.
-    fn header(&self, number: u64) -> Option<FileHeader> {
-        let file = self.files.open().get(number).ok()?;
+    fn read_file_header(&self, number: u64) -> Option<FileHeader> {
+        let file = self.files.cache().get(number).ok()?;
         let header = FileHeader::read(&*file, self.secret, number)?;
         (file.len().ok()? == header.len).then_some(header)
     }
 
     /// Replays one file, and returns the write position to use if it is the last.
-    fn file(&mut self, number: u64, buf: &mut AlignedBuf) -> Result<Option<Position>, VolumeError> {
+    fn recover_file(&mut self, number: u64, buf: &mut AlignedBuf) -> Result<Option<WritePosition>, VolumeError> {
         let name = file_name(number);
-        let io = |action| {
+        let io_error = |action| {
             let name = name.clone();
             move |source| VolumeError::Io { action, name, source }
         };
-        let file = self.files.open().get(number).map_err(io("open"))?;
+        let file = self.files.cache().get(number).map_err(io_error("open"))?;
         // An earlier process may have ended between a write and its sync: what is read next must be durable.
-        file.sync_data().map_err(io("sync"))?;
-        let len = file.len().map_err(io("read"))?;
+        file.sync_data().map_err(io_error("sync"))?;
+        let len = file.len().map_err(io_error("read"))?;
         buf.set_len((len - len % BLOCK as u64) as usize);
-        file.read_at_uncached(buf.bytes_mut(), 0).map_err(io("read"))?;
-        (self.onlooker)(number, buf.bytes());
+        file.read_at_uncached(buf.bytes_mut(), 0).map_err(io_error("read"))?;
+        (self.on_file)(number, buf.bytes());
         self.files.add(number, buf.len() as u64);
 
         let header = match FileHeader::find(buf.bytes(), self.secret, number) {
             Ok(header) => header,
             Err(FileHeaderError::Newer(version)) => {
-                return Err(VolumeError::Newer { name, what: format!("on-disk format {version}") });
+                return Err(VolumeError::Newer { name, detail: format!("on-disk format {version}") });
             }
             Err(FileHeaderError::Damaged) => {
-                self.damaged(number, 0, DamageKind::FileHeader);
-                self.headless(number, buf.bytes())?;
+                self.record_damage(number, 0, DamageKind::FileHeader);
+                self.recover_without_header(number, buf.bytes())?;
                 return Ok(None);
             }
         };
         self.first_rounds.insert(number, header.first_round);
-        self.proven(header.first_round, number, 0);
+        self.confirm_rounds_before(header.first_round, number, 0);
         self.has_new_frames = false;
-        self.rounds(number, header.generation, header.end() as usize, buf.bytes())?;
-        let at = match &self.pending {
-            Some(pending) => pending.at,
+        self.replay_rounds(number, header.generation, header.data_offset() as usize, buf.bytes())?;
+        let offset = match &self.pending {
+            Some(pending) => pending.offset,
             None => buf.len() as u64,
         };
         // A truncated file is read but no longer written.
-        let whole = header.len == len;
+        let has_full_length = header.len == len;
         let (generation, len) = (header.generation, header.len);
-        let mut rest = buf.bytes().chunks(BLOCK).skip(at as usize / BLOCK);
+        let mut rest = buf.bytes().chunks(BLOCK).skip(offset as usize / BLOCK);
         let has_leftovers = !self.released.is_empty() && rest.any(|block| *block != [0; BLOCK]);
-        Ok(whole.then_some(Position { number, generation, file, at, len, has_leftovers }))
+        Ok(has_full_length.then_some(WritePosition { number, generation, file, offset, len, has_leftovers }))
     }
 
     /// Replays a file whose header is damaged. Its existence proves that all earlier rounds were synced, and its
     /// generation equals its number.
-    fn headless(&mut self, number: u64, bytes: &[u8]) -> Result<(), VolumeError> {
+    fn recover_without_header(&mut self, number: u64, bytes: &[u8]) -> Result<(), VolumeError> {
         let mut blocks = bytes.chunks_exact(BLOCK).zip(0u64..);
         let is_round = |(block, i): (&[u8], u64)| {
             RoundHeader::decode(block, self.secret, number, i * BLOCK as u64).is_ok()
         };
         if blocks.any(is_round) {
-            return self.rounds(number, number, BLOCK, bytes);
+            return self.replay_rounds(number, number, BLOCK, bytes);
         }
         let next = self.next_number();
-        self.proven(next, number, 0);
-        self.hide();
+        self.confirm_rounds_before(next, number, 0);
+        self.mark_hidden();
         Ok(())
     }
 
-    fn rounds(&mut self, file: u64, generation: u64, mut at: usize, bytes: &[u8]) -> Result<(), VolumeError> {
-        let seed = Seed::new(self.secret, generation);
-        while at < bytes.len() {
-            let header = match RoundHeader::decode(&bytes[at..], self.secret, generation, at as u64) {
+    fn replay_rounds(&mut self, file: u64, generation: u64, mut offset: usize, bytes: &[u8]) -> Result<(), VolumeError> {
+        let seed = CrcSeed::new(self.secret, generation);
+        while offset < bytes.len() {
+            let header = match RoundHeader::decode(&bytes[offset..], self.secret, generation, offset as u64) {
                 Ok(header) if header.number >= self.next_number() => header,
                 Err(RoundError::Version(version)) => {
-                    let what = format!("round version {version}");
-                    return Err(VolumeError::Newer { name: file_name(file), what });
+                    let detail = format!("round version {version}");
+                    return Err(VolumeError::Newer { name: file_name(file), detail });
                 }
                 Ok(_) | Err(RoundError::NotARound) => {
-                    self.pending.get_or_insert(Pending { file, at: at as u64, bad: None });
-                    at += BLOCK;
+                    self.pending.get_or_insert(SuspectRange { file, offset: offset as u64, bad_round: None });
+                    offset += BLOCK;
                     continue;
                 }
             };
-            self.proven(header.number, file, at as u64);
-            let body_at = at + ROUND_HEADER_BYTES;
-            let body_end = body_at.saturating_add(header.body_len as usize).min(bytes.len());
-            let body = &bytes[body_at..body_end];
+            self.confirm_rounds_before(header.number, file, offset as u64);
+            let body_offset = offset + ROUND_HEADER_BYTES;
+            let body_end = body_offset.saturating_add(header.body_len as usize).min(bytes.len());
+            let body = &bytes[body_offset..body_end];
             if body.len() == header.body_len as usize && seed.crc(body) == header.body_crc {
-                let damage = self.entries(file, body_at as u64, body, Told::All)?;
+                let damage = self.replay_entries(file, body_offset as u64, body, RoundIntegrity::Intact)?;
                 if damage.1 {
-                    self.hide();
+                    self.mark_hidden();
                 }
                 if damage != (Vec::new(), false) {
                     // The round's CRC matches but an entry's does not, so the entry was corrupted in memory before the
                     // write.
-                    let what =
+                    let detail =
                         DamageKind::Round { number: header.number, frames: damage.0, hidden: damage.1 };
-                    self.damaged(file, at as u64, what);
+                    self.record_damage(file, offset as u64, detail);
                 }
-                self.expected = header.number + 1;
+                self.expected_round = header.number + 1;
                 self.recovered.rounds += 1;
                 self.last_is_empty = header.entries == 0;
             } else {
-                let bad = Some((header, body.to_vec()));
-                self.pending = Some(Pending { file, at: at as u64, bad });
+                let bad_round = Some((header, body.to_vec()));
+                self.pending = Some(SuspectRange { file, offset: offset as u64, bad_round });
             }
-            at += header.padded_len() as usize;
+            offset += header.padded_len() as usize;
         }
         Ok(())
     }
@@ -343,152 +343,152 @@ impl<'a> Recovery<'a> {
     /// Returns the lowest number that the next round found may have.
     fn next_number(&self) -> u64 {
         match &self.pending {
-            Some(Pending { bad: Some((header, _)), .. }) => header.number + 1,
-            _ => self.expected,
+            Some(SuspectRange { bad_round: Some((header, _)), .. }) => header.number + 1,
+            _ => self.expected_round,
         }
     }
 
     /// Handles finding round `number`, or the file rolled for it. All earlier rounds were synced, so any that are bad
     /// or absent are damage.
-    fn proven(&mut self, number: u64, file: u64, at: u64) {
-        let mut from = (file, at);
+    fn confirm_rounds_before(&mut self, number: u64, file: u64, offset: u64) {
+        let mut from = (file, offset);
         if let Some(pending) = self.pending.take() {
-            from = (pending.file, pending.at);
+            from = (pending.file, pending.offset);
             // If the next file reuses a round's number, that round's write failed and was never acknowledged.
-            if let Some((header, body)) = pending.bad.filter(|(header, _)| header.number < number) {
-                self.hide_rounds(header.number, from);
-                let body_at = pending.at + ROUND_HEADER_BYTES as u64;
-                let seed = Seed::new(self.secret, header.generation);
-                let told = Told::by_damaged(&header, seed, &body);
+            if let Some((header, body)) = pending.bad_round.filter(|(header, _)| header.number < number) {
+                self.report_lost_rounds(header.number, from);
+                let body_offset = pending.offset + ROUND_HEADER_BYTES as u64;
+                let seed = CrcSeed::new(self.secret, header.generation);
+                let integrity = RoundIntegrity::classify_damaged(&header, seed, &body);
                 // The round header is intact and of a supported version, so an entry that claims a newer version is
                 // damage.
                 let (frames, mut hidden) =
-                    self.entries(pending.file, body_at, &body, told).unwrap_or((Vec::new(), true));
-                hidden |= told == Told::Some;
+                    self.replay_entries(pending.file, body_offset, &body, integrity).unwrap_or((Vec::new(), true));
+                hidden |= integrity == RoundIntegrity::Unknown;
                 if hidden {
-                    self.hide();
+                    self.mark_hidden();
                 }
-                self.damaged(from.0, from.1, DamageKind::Round { number: header.number, frames, hidden });
-                self.expected = header.number + 1;
+                self.record_damage(from.0, from.1, DamageKind::Round { number: header.number, frames, hidden });
+                self.expected_round = header.number + 1;
                 from.1 += header.padded_len();
             }
         }
-        self.hide_rounds(number, from);
+        self.report_lost_rounds(number, from);
     }
 
     /// Reports the rounds from the expected one up to `before` as lost, except for released ones.
-    fn hide_rounds(&mut self, before: u64, (file, at): (u64, u64)) {
-        while self.expected < before {
-            if let Some(last) = self.released.last_with(self.expected) {
-                self.expected = last + 1;
+    fn report_lost_rounds(&mut self, before: u64, (file, offset): (u64, u64)) {
+        while self.expected_round < before {
+            if let Some(last) = self.released.range_end_for_round(self.expected_round) {
+                self.expected_round = last + 1;
                 continue;
             }
-            let end = self.released.next_from(self.expected).map_or(before, |next| next.min(before));
-            self.damaged(file, at, DamageKind::Rounds { first: self.expected, last: end - 1 });
-            self.hide();
-            self.expected = end;
+            let end = self.released.next_released_round(self.expected_round).map_or(before, |next| next.min(before));
+            self.record_damage(file, offset, DamageKind::Rounds { first: self.expected_round, last: end - 1 });
+            self.mark_hidden();
+            self.expected_round = end;
         }
     }
 
-    fn hide(&mut self) {
-        self.recovered.hidden = true;
-        self.replay.hidden();
+    fn mark_hidden(&mut self) {
+        self.recovered.has_hidden_entries = true;
+        self.replay.mark_hidden();
     }
 
-    fn damaged(&mut self, file: u64, at: u64, what: DamageKind) {
-        self.recovered.damage.push(Damage { file, at, what });
+    fn record_damage(&mut self, file: u64, offset: u64, kind: DamageKind) {
+        self.recovered.damage.push(Damage { file, offset, kind });
     }
 
     /// Replays a round's entries by following their headers. Returns the damaged frames and whether the walk stopped
     /// early. It also stops at an entry that may be stale data of a recycled file, unless the entry advances its
     /// shard's log.
-    fn entries(
+    fn replay_entries(
         &mut self,
         file: u64,
-        body_at: u64,
+        body_offset: u64,
         body: &[u8],
-        told: Told,
+        integrity: RoundIntegrity,
     ) -> Result<(Vec<(ShardId, Seq)>, bool), VolumeError> {
         let mut damaged = Vec::new();
-        let mut at = 0;
+        let mut offset = 0;
         // The frame announced by the preceding Moved record.
         let mut moved: Option<(ShardId, Seq)> = None;
-        let newer = |what: String| VolumeError::Newer { name: file_name(file), what };
-        let is_mixed = told == Told::Some && !self.released.is_empty();
-        while let Some(kind) = body.get(at) {
-            let rest = &body[at..];
+        let newer_error = |detail: String| VolumeError::Newer { name: file_name(file), detail };
+        let may_have_stale_entries = integrity == RoundIntegrity::Unknown && !self.released.is_empty();
+        while let Some(kind) = body.get(offset) {
+            let rest = &body[offset..];
             let files = &self.files;
-            let read = |place: Place| read_header(files, place);
+            let read = |location: FrameLocation| read_header(files, location);
             if *kind < RECORD_KIND_MIN {
                 let header = match FrameHeader::decode(rest) {
                     Ok(header) if header.frame_len() <= rest.len() => header,
                     Err(error @ (FrameError::Version(_) | FrameError::Kind(_) | FrameError::Reserved)) => {
-                        return Err(newer(error.to_string()));
+                        return Err(newer_error(error.to_string()));
                     }
                     Ok(_) | Err(_) => return Ok((damaged, true)),
                 };
-                if is_mixed && !self.replay.is_news(&header) {
+                if may_have_stale_entries && !self.replay.advances_log(&header) {
                     return Ok((damaged, true));
                 }
                 let len = header.frame_len();
                 // The round's CRC covers the payloads, so they need no second pass if it matched.
-                let good =
-                    told == Told::All || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
-                if !good {
+                let is_intact =
+                    integrity == RoundIntegrity::Intact || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
+                if !is_intact {
                     damaged.push((header.shard_id(), header.seq));
                 }
-                let place = Place { file, at: body_at + at as u64, len: len as u32 };
+                let location = FrameLocation { file, offset: body_offset + offset as u64, len: len as u32 };
                 match moved.take() {
                     None => {
                         self.has_new_frames = true;
-                        self.replay.frame(header, place, good, &read);
+                        self.replay.add_frame(header, location, is_intact, &read);
                     }
-                    Some(of) if of == (header.shard_id(), header.seq) => {
-                        self.replay.moved(header, place, good);
+                    Some(announced) if announced == (header.shard_id(), header.seq) => {
+                        self.replay.add_moved(header, location, is_intact);
                     }
                     Some(_) => return Ok((damaged, true)),
                 }
-                at += len;
+                offset += len;
             } else {
                 match Record::decode(rest) {
-                    Ok(_) if is_mixed => return Ok((damaged, true)),
+                    Ok(_) if may_have_stale_entries => return Ok((damaged, true)),
                     // A Moved record must be followed by its frame.
                     Ok(_) if moved.is_some() => return Ok((damaged, true)),
                     Ok(Record::Moved { shard, seq }) => moved = Some((shard, seq)),
-                    Ok(record) => self.replay.record(record, &read),
-                    Err(error @ RecordError::Unknown { .. }) => return Err(newer(error.to_string())),
+                    Ok(record) => self.replay.add_record(record, &read),
+                    Err(error @ RecordError::Unknown { .. }) => return Err(newer_error(error.to_string())),
                     Err(RecordError::Short(_) | RecordError::Crc) => return Ok((damaged, true)),
                 }
-                at += RECORD_BYTES;
+                offset += RECORD_BYTES;
             }
         }
         Ok((damaged, moved.is_some()))
     }
 
-    fn finish(mut self, position: Option<Position>) -> Outcome {
+    fn finish(mut self, position: Option<WritePosition>) -> RecoveryOutcome {
         if let Some(position) = &position {
             // No round follows the suspect range, so it is a torn write. Readers must not see it.
-            if let Some(Pending { bad: Some((header, _)), .. }) = &self.pending {
-                let (file, at) = (position.number, position.at);
-                self.recovered.torn = Some(TornTail { file, at, bytes: header.padded_len() });
+            if let Some(SuspectRange { bad_round: Some((header, _)), .. }) = &self.pending {
+                let (file, offset) = (position.number, position.offset);
+                self.recovered.torn_tail = Some(TornTail { file, offset, bytes: header.padded_len() });
             }
-            if let Some(open) = self.files.get(position.number) {
-                open.set_synced(position.at);
+            if let Some(volume_file) = self.files.get(position.number) {
+                volume_file.set_synced(position.offset);
             }
         } else {
             // The last file will not be written again, so its suspect range is never overwritten. The next file would
             // later prove it damaged, so report it as damage now.
             let next = self.next_number();
-            self.proven(next, 0, 0);
+            self.confirm_rounds_before(next, 0, 0);
         }
         let (shards, promises) = self.replay.finish();
         self.recovered.shards = shards;
         self.recovered.promises = promises;
-        Outcome {
+        RecoveryOutcome {
             recovered: self.recovered,
             files: Arc::new(self.files),
             position,
-            next_round: self.expected,
+            next_round: self.expected_round,
             last_is_empty: self.last_is_empty,
             has_new_frames: self.has_new_frames,
             first_rounds: self.first_rounds,
@@ -498,19 +498,19 @@ impl<'a> Recovery<'a> {
 }
 
 /// Re-reads a frame header. An unreadable header is treated as absent, so the log starts afresh.
-fn read_header(files: &Files, place: Place) -> Option<FrameHeader> {
+fn read_header(files: &VolumeFiles, location: FrameLocation) -> Option<FrameHeader> {
     let mut bytes = [0u8; FRAME_HEADER_BYTES];
-    files.get(place.file)?.read_at_uncached(&mut bytes, place.at).ok()?;
+    files.get(location.file)?.read_at_uncached(&mut bytes, location.offset).ok()?;
     FrameHeader::decode(&bytes).ok()
 }
 
 /// Returns the longest round that fits in a file of `len` bytes, leaving two blocks for the header and one for an empty
 /// round.
-pub(super) fn longest_round(len: u64) -> u64 {
+pub(super) fn max_round_len(len: u64) -> u64 {
     (len - len % BLOCK as u64).saturating_sub(3 * BLOCK as u64)
 }
 
 /// The length on disk of a round with `body` bytes of entries.
-pub(super) fn padded_round(body: u64) -> u64 {
-    to_blocks(ROUND_HEADER_BYTES as u64 + body)
+pub(super) fn padded_round_len(body: u64) -> u64 {
+    align_up(ROUND_HEADER_BYTES as u64 + body)
 }

@@ -3,15 +3,15 @@
 use std::ops::RangeInclusive;
 
 /// Encoded size of one range in a file header.
-pub(super) const RUN_BYTES: usize = 32;
+pub(super) const RANGE_BYTES: usize = 32;
 /// Maximum number of ranges that fit in a file header.
-pub(super) const RUNS_MAX: usize = 126;
+pub(super) const MAX_RANGES: usize = 126;
 /// Ranges are merged once this few slots remain.
-const RUNS_LEFT: usize = 26;
+const MIN_FREE_RANGES: usize = 26;
 
 /// Consecutive released files and the rounds that they held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct ReleasedRange {
     /// The first and the last file.
     pub files: (u64, u64),
     /// The first and the last round.
@@ -20,56 +20,56 @@ pub struct Run {
 
 /// All released files, as sorted ranges that do not touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Released(Vec<Run>);
+pub struct ReleasedFiles(Vec<ReleasedRange>);
 
-impl Released {
+impl ReleasedFiles {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     pub fn has_file(&self, number: u64) -> bool {
-        self.0.iter().any(|run| (run.files.0..=run.files.1).contains(&number))
+        self.0.iter().any(|range| (range.files.0..=range.files.1).contains(&number))
     }
 
     /// Returns the files in `from..to` that were not released.
-    pub fn others(&self, from: u64, to: u64) -> Vec<RangeInclusive<u64>> {
-        let (mut next, mut others) = (from, Vec::new());
-        for (first, last) in self.0.iter().map(|run| run.files).filter(|files| files.0 < to) {
+    pub fn unreleased(&self, from: u64, to: u64) -> Vec<RangeInclusive<u64>> {
+        let (mut next, mut unreleased) = (from, Vec::new());
+        for (first, last) in self.0.iter().map(|range| range.files).filter(|files| files.0 < to) {
             if next < first {
-                others.push(next..=first - 1);
+                unreleased.push(next..=first - 1);
             }
             next = next.max(last.saturating_add(1));
         }
         if next < to {
-            others.push(next..=to - 1);
+            unreleased.push(next..=to - 1);
         }
-        others
+        unreleased
     }
 
     /// Returns the last round of the released range that contains `round`.
-    pub(super) fn last_with(&self, round: u64) -> Option<u64> {
-        self.0.iter().find(|run| (run.rounds.0..=run.rounds.1).contains(&round)).map(|run| run.rounds.1)
+    pub(super) fn range_end_for_round(&self, round: u64) -> Option<u64> {
+        self.0.iter().find(|range| (range.rounds.0..=range.rounds.1).contains(&round)).map(|range| range.rounds.1)
     }
 
     /// Returns the first round of the next range that starts at or after `round`.
-    pub(super) fn next_from(&self, round: u64) -> Option<u64> {
-        self.0.iter().map(|run| run.rounds.0).find(|first| *first >= round)
+    pub(super) fn next_released_round(&self, round: u64) -> Option<u64> {
+        self.0.iter().map(|range| range.rounds.0).find(|first| *first >= round)
     }
 
     /// If the list is nearly full, returns the files between the two closest ranges. Releasing them merges those
     /// ranges.
-    pub(super) fn between_closest(&self) -> Option<RangeInclusive<u64>> {
-        if self.0.len() + RUNS_LEFT < RUNS_MAX {
+    pub(super) fn smallest_gap(&self) -> Option<RangeInclusive<u64>> {
+        if self.0.len() + MIN_FREE_RANGES < MAX_RANGES {
             return None;
         }
-        let between = self.0.windows(2).map(|pair| pair[0].files.1 + 1..=pair[1].files.0 - 1);
-        between.min_by_key(|files| files.end() - files.start())
+        let gaps = self.0.windows(2).map(|pair| pair[0].files.1 + 1..=pair[1].files.0 - 1);
+        gaps.min_by_key(|files| files.end() - files.start())
     }
 
     /// Adds a file with its rounds. Returns `false` if the list is full.
     pub(super) fn add(&mut self, file: u64, rounds: (u64, u64)) -> bool {
-        let before = self.0.iter().position(|run| run.files.1 + 1 == file && run.rounds.1 + 1 == rounds.0);
-        let after = self.0.iter().position(|run| file + 1 == run.files.0 && rounds.1 + 1 == run.rounds.0);
+        let before = self.0.iter().position(|range| range.files.1 + 1 == file && range.rounds.1 + 1 == rounds.0);
+        let after = self.0.iter().position(|range| file + 1 == range.files.0 && rounds.1 + 1 == range.rounds.0);
         match (before, after) {
             (Some(before), Some(after)) => {
                 let last = self.0.remove(after);
@@ -77,28 +77,28 @@ impl Released {
             }
             (Some(before), None) => (self.0[before].files.1, self.0[before].rounds.1) = (file, rounds.1),
             (None, Some(after)) => (self.0[after].files.0, self.0[after].rounds.0) = (file, rounds.0),
-            (None, None) if self.0.len() >= RUNS_MAX => return false,
+            (None, None) if self.0.len() >= MAX_RANGES => return false,
             (None, None) => {
-                let at = self.0.partition_point(|run| run.files.0 < file);
-                self.0.insert(at, Run { files: (file, file), rounds });
+                let index = self.0.partition_point(|range| range.files.0 < file);
+                self.0.insert(index, ReleasedRange { files: (file, file), rounds });
             }
         }
         true
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let numbers = self.0.iter().flat_map(|run| [run.files.0, run.files.1, run.rounds.0, run.rounds.1]);
+        let numbers = self.0.iter().flat_map(|range| [range.files.0, range.files.1, range.rounds.0, range.rounds.1]);
         numbers.flat_map(u64::to_le_bytes).collect()
     }
 
     pub(super) fn decode(bytes: &[u8], count: usize) -> Option<Self> {
         let number =
             |bytes: &[u8]| bytes.iter().rev().fold(0u64, |number, byte| number << 8 | u64::from(*byte));
-        let run = |run: &[u8]| Run {
-            files: (number(&run[..8]), number(&run[8..16])),
-            rounds: (number(&run[16..24]), number(&run[24..])),
+        let range = |range: &[u8]| ReleasedRange {
+            files: (number(&range[..8]), number(&range[8..16])),
+            rounds: (number(&range[16..24]), number(&range[24..])),
         };
-        Some(Self(bytes.get(..count * RUN_BYTES)?.chunks_exact(RUN_BYTES).map(run).collect()))
+        Some(Self(bytes.get(..count * RANGE_BYTES)?.chunks_exact(RANGE_BYTES).map(range).collect()))
     }
 }
 
@@ -107,23 +107,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_that_follow_each_other_are_one_run() {
-        let mut released = Released::default();
+    fn merges_consecutive_files_into_one_range() {
+        let mut released = ReleasedFiles::default();
         for (file, rounds) in [(3, (20, 29)), (5, (40, 49)), (1, (1, 9)), (4, (30, 39))] {
             assert!(released.add(file, rounds));
         }
-        let runs = [Run { files: (1, 1), rounds: (1, 9) }, Run { files: (3, 5), rounds: (20, 49) }];
-        assert_eq!(released.0, runs);
-        assert_eq!(Released::decode(&released.encode(), 2), Some(released.clone()));
+        let ranges = [ReleasedRange { files: (1, 1), rounds: (1, 9) }, ReleasedRange { files: (3, 5), rounds: (20, 49) }];
+        assert_eq!(released.0, ranges);
+        assert_eq!(ReleasedFiles::decode(&released.encode(), 2), Some(released.clone()));
         assert_eq!([1, 2, 4, 6].map(|file| released.has_file(file)), [true, false, true, false]);
-        assert_eq!(released.others(1, 8), [2..=2, 6..=7]);
-        assert!(released.others(3, 6).is_empty() && released.others(2, 2).is_empty());
+        assert_eq!(released.unreleased(1, 8), [2..=2, 6..=7]);
+        assert!(released.unreleased(3, 6).is_empty() && released.unreleased(2, 2).is_empty());
         assert_eq!(
-            (released.last_with(25), released.last_with(10), released.next_from(10)),
+            (released.range_end_for_round(25), released.range_end_for_round(10), released.next_released_round(10)),
             (Some(49), None, Some(20))
         );
-        let many = |file: u64| released.add(2 * file + 10, (100 * file, 100 * file));
-        assert!(!(1..200).all(many), "there is room for no more");
-        assert_eq!(released.between_closest(), Some(2..=2));
+        let add_isolated = |file: u64| released.add(2 * file + 10, (100 * file, 100 * file));
+        assert!(!(1..200).all(add_isolated), "there is room for no more");
+        assert_eq!(released.smallest_gap(), Some(2..=2));
     }
 }

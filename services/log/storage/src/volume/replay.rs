@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use meridian_types::{Seq, ShardId};
 
 use crate::frame::{FrameHeader, FrameKind};
-use crate::place::Place;
+use crate::place::FrameLocation;
 use crate::record::{Promise, Record};
 use crate::seq_ranges::SeqRanges;
 
@@ -18,11 +18,11 @@ use crate::seq_ranges::SeqRanges;
 pub struct RecoveredShard {
     /// The header of the last frame, whose payload may be missing.
     pub last: Option<FrameHeader>,
-    pub last_place: Option<Place>,
+    pub last_location: Option<FrameLocation>,
     /// The log's last seq according to its latest frame or truncation.
     pub end: Seq,
     /// The frames after the applied mark given to recovery, in order, excluding missing ones.
-    pub frames: Vec<(Seq, Place)>,
+    pub frames: Vec<(Seq, FrameLocation)>,
     /// Damaged frames, in order. They must be quarantined and fetched from another replica.
     pub missing: Vec<RangeInclusive<Seq>>,
     /// From this seq on, damage may have hidden frames or truncations, so frames may be missing or stale. Until another
@@ -34,7 +34,7 @@ pub struct RecoveredShard {
     pub promise_hidden: bool,
     /// New locations of rewritten frames at or below the applied mark. An index not flushed since must be updated
     /// again.
-    pub moved: Vec<(Seq, Place)>,
+    pub moved: Vec<(Seq, FrameLocation)>,
     /// An earlier process lost frames from this seq on that it may have reported as flushed, and had not yet caught up
     /// with a leader past them.
     pub doubt: Option<Seq>,
@@ -42,49 +42,49 @@ pub struct RecoveredShard {
 
 impl RecoveredShard {
     /// Whether nothing is damaged or in doubt.
-    pub(super) fn is_plain(&self) -> bool {
-        let is_whole = self.missing.is_empty() && self.unsure_from.is_none() && !self.promise_hidden;
-        is_whole && self.doubt.is_none()
+    pub(super) fn is_clean(&self) -> bool {
+        let is_intact = self.missing.is_empty() && self.unsure_from.is_none() && !self.promise_hidden;
+        is_intact && self.doubt.is_none()
     }
 }
 
 /// Re-reads a frame's header, to find the new last frame after a truncation.
-pub(super) type ReadHeader<'a> = &'a dyn Fn(Place) -> Option<FrameHeader>;
+pub(super) type ReadHeader<'a> = &'a dyn Fn(FrameLocation) -> Option<FrameHeader>;
 
 pub(super) struct Replay<'a> {
     applied_from: &'a dyn Fn(ShardId) -> Seq,
-    shards: BTreeMap<ShardId, Shard>,
+    shards: BTreeMap<ShardId, ShardReplay>,
     promises: BTreeMap<ShardId, Promise>,
     /// The value of `hidden_count` at each shard's last promise.
-    promised_at: BTreeMap<ShardId, u64>,
+    hidden_at_promise: BTreeMap<ShardId, u64>,
     /// Number of times that damage has hidden entries so far.
-    hidden: u64,
+    hidden_count: u64,
 }
 
-struct Shard {
+struct ShardReplay {
     applied: Seq,
     /// The frames after `applied`, and the last one at or before it.
-    known: Vec<Known>,
+    frames: Vec<ReplayedFrame>,
     last: Option<FrameHeader>,
     end: Seq,
     missing: SeqRanges,
     /// Rewritten frames whose latest copy is intact.
-    moved: BTreeMap<Seq, (FrameHeader, Place)>,
+    moved: BTreeMap<Seq, (FrameHeader, FrameLocation)>,
     unsure_from: Option<Seq>,
     doubt: Option<Seq>,
-    marked: Seq,
+    applied_record: Seq,
     /// Frames that do not chain to the frame read before them. Their real predecessor may have been rewritten later in
     /// the volume, with the truncation between them recorded in a released file.
-    loose: Vec<FrameHeader>,
+    unchained: Vec<FrameHeader>,
     /// The hidden count when this shard's last frame was read. Entries hidden earlier cannot follow that frame.
-    hidden: u64,
+    hidden_at_last_frame: u64,
 }
 
 #[derive(Clone, Copy)]
-struct Known {
+struct ReplayedFrame {
     seq: Seq,
-    place: Place,
-    good: bool,
+    location: FrameLocation,
+    is_intact: bool,
 }
 
 impl<'a> Replay<'a> {
@@ -93,15 +93,15 @@ impl<'a> Replay<'a> {
             applied_from,
             shards: BTreeMap::new(),
             promises: BTreeMap::new(),
-            promised_at: BTreeMap::new(),
-            hidden: 0,
+            hidden_at_promise: BTreeMap::new(),
+            hidden_count: 0,
         }
     }
 
     /// Starts a shard's log after a known last frame, taken from a replay point.
-    pub fn begin_after(&mut self, header: FrameHeader, place: Place) {
+    pub fn begin_after(&mut self, header: FrameHeader, location: FrameLocation) {
         let shard = self.shard(header.shard_id());
-        shard.known = vec![Known { seq: header.seq, place, good: true }];
+        shard.frames = vec![ReplayedFrame { seq: header.seq, location, is_intact: true }];
         (shard.last, shard.end) = (Some(header), header.last_seq());
     }
 
@@ -111,87 +111,87 @@ impl<'a> Replay<'a> {
     }
 
     /// Returns whether a frame's seq is beyond its shard's log so far. Stale frames in a recycled file never are.
-    pub fn is_news(&self, header: &FrameHeader) -> bool {
-        let known = self.shards.get(&header.shard_id());
-        known.is_none_or(|shard| {
-            header.seq > shard.marked.max(shard.last.map_or(Seq::ZERO, |last| last.last_seq()))
+    pub fn advances_log(&self, header: &FrameHeader) -> bool {
+        let existing = self.shards.get(&header.shard_id());
+        existing.is_none_or(|shard| {
+            header.seq > shard.applied_record.max(shard.last.map_or(Seq::ZERO, |last| last.last_seq()))
         })
     }
 
     /// Records that unidentified entries were lost at this point.
-    pub fn hidden(&mut self) {
-        self.hidden += 1;
+    pub fn mark_hidden(&mut self) {
+        self.hidden_count += 1;
     }
 
     /// Adds the next frame. If `is_intact` is false, its payload is lost.
-    pub fn frame(&mut self, header: FrameHeader, place: Place, good: bool, read: ReadHeader<'_>) {
-        let hidden = self.hidden;
-        self.shard(header.shard_id()).frame(header, place, good, hidden, read);
+    pub fn add_frame(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool, read_header: ReadHeader<'_>) {
+        let hidden_count = self.hidden_count;
+        self.shard(header.shard_id()).add_frame(header, location, is_intact, hidden_count, read_header);
     }
 
     /// Adds a rewritten frame. If `is_intact` is false, this copy is lost too.
-    pub fn moved(&mut self, header: FrameHeader, place: Place, good: bool) {
+    pub fn add_moved(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool) {
         let shard = self.shard(header.shard_id());
         // A frame that waited for disk space may be written after a checkpoint that already covers it.
-        let before = shard.moved.range(..=header.seq).next_back().map(|(_, (known, _))| known);
-        if before.is_some_and(|known| {
-            known.kind == FrameKind::Checkpoint
-                && known.last_seq() >= header.last_seq()
-                && (known.seq, known.last_seq()) != (header.seq, header.last_seq())
+        let previous = shard.moved.range(..=header.seq).next_back().map(|(_, (existing, _))| existing);
+        if previous.is_some_and(|existing| {
+            existing.kind == FrameKind::Checkpoint
+                && existing.last_seq() >= header.last_seq()
+                && (existing.seq, existing.last_seq()) != (header.seq, header.last_seq())
         }) {
             return;
         }
         // A checkpoint replaces all the frames that it covers.
         shard.moved.retain(|seq, _| !(header.seq..=header.last_seq()).contains(seq));
-        if good {
-            shard.moved.insert(header.seq, (header, place));
+        if is_intact {
+            shard.moved.insert(header.seq, (header, location));
         } else {
-            shard.lacks(header.seq..=header.last_seq());
+            shard.mark_missing(header.seq..=header.last_seq());
         }
     }
 
-    fn shard(&mut self, id: ShardId) -> &mut Shard {
+    fn shard(&mut self, id: ShardId) -> &mut ShardReplay {
         let applied_from = self.applied_from;
-        self.shards.entry(id).or_insert_with(|| Shard {
+        self.shards.entry(id).or_insert_with(|| ShardReplay {
             applied: applied_from(id),
-            known: Vec::new(),
+            frames: Vec::new(),
             last: None,
             end: Seq::ZERO,
             missing: SeqRanges::default(),
             moved: BTreeMap::new(),
             unsure_from: None,
             doubt: None,
-            marked: Seq::ZERO,
-            loose: Vec::new(),
+            applied_record: Seq::ZERO,
+            unchained: Vec::new(),
             // A shard first seen after hidden damage may have started inside it.
-            hidden: 0,
+            hidden_at_last_frame: 0,
         })
     }
 
-    pub fn record(&mut self, record: Record, read: ReadHeader<'_>) {
+    pub fn add_record(&mut self, record: Record, read_header: ReadHeader<'_>) {
         match record {
             Record::Promise(promise) => {
                 self.promises.insert(promise.shard, promise);
-                self.promised_at.insert(promise.shard, self.hidden);
+                self.hidden_at_promise.insert(promise.shard, self.hidden_count);
             }
             Record::Truncation { shard, from } => {
-                let hidden = self.hidden;
+                let hidden_count = self.hidden_count;
                 let shard = self.shard(shard);
-                shard.truncate(from, read);
+                shard.truncate(from, read_header);
                 shard.end = from.prev();
-                if hidden > 0 {
+                if hidden_count > 0 {
                     // Frames before the truncation point existed, regardless of any earlier doubt.
                     let first = shard.last.map_or(Seq::ZERO, |last| last.last_seq()).next();
-                    shard.lacks(first..=from.prev());
+                    shard.mark_missing(first..=from.prev());
                 }
             }
             Record::Doubt { shard, from } => {
-                let hidden = self.hidden;
-                self.shard(shard).doubt(from, hidden);
+                let hidden_count = self.hidden_count;
+                self.shard(shard).apply_doubt(from, hidden_count);
             }
             Record::Applied { shard, through } => {
                 let shard = self.shard(shard);
-                shard.marked = shard.marked.max(through);
+                shard.applied_record = shard.applied_record.max(through);
             }
             // Recovery passes the following frame to `add_moved`.
             Record::Moved { .. } => {}
@@ -199,81 +199,81 @@ impl<'a> Replay<'a> {
     }
 
     pub fn finish(self) -> (BTreeMap<ShardId, RecoveredShard>, BTreeMap<ShardId, Promise>) {
-        let hidden = self.hidden;
-        let promised_at = self.promised_at;
-        let finish = |(id, shard): (ShardId, Shard)| {
-            let promise_hidden = promised_at.get(&id).copied().unwrap_or(0) < hidden;
-            (id, RecoveredShard { promise_hidden, ..shard.finish(hidden) })
+        let hidden_count = self.hidden_count;
+        let hidden_at_promise = self.hidden_at_promise;
+        let finish = |(id, shard): (ShardId, ShardReplay)| {
+            let promise_hidden = hidden_at_promise.get(&id).copied().unwrap_or(0) < hidden_count;
+            (id, RecoveredShard { promise_hidden, ..shard.finish(hidden_count) })
         };
         let shards = self.shards.into_iter().map(finish).collect();
         (shards, self.promises)
     }
 }
 
-impl Shard {
-    fn frame(&mut self, header: FrameHeader, place: Place, good: bool, hidden: u64, read: ReadHeader<'_>) {
+impl ShardReplay {
+    fn add_frame(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool, hidden_count: u64, read_header: ReadHeader<'_>) {
         let seq = header.seq;
-        let since_hidden = self.hidden < hidden;
+        let hidden_since_last_frame = self.hidden_at_last_frame < hidden_count;
         if self.last.is_some_and(|last| seq <= last.last_seq()) {
             // A log goes backwards only through a truncation, so one was hidden.
-            self.truncate(seq, read);
+            self.truncate(seq, read_header);
         }
         match self.last {
             Some(last) if seq == last.last_seq().next() => {
                 if !header.follows(last.chain) {
-                    self.loose.push(header);
+                    self.unchained.push(header);
                 }
             }
             Some(last) => {
-                self.lacks(last.last_seq().next()..=seq.prev());
+                self.mark_missing(last.last_seq().next()..=seq.prev());
                 // Frames of one epoch come from one leader, which never truncates its own log, so equal epochs rule
                 // out a truncation in the gap. Applied frames are never truncated, and the chain from the applied mark
                 // validates the rest.
-                if since_hidden && last.log_epoch != header.log_epoch && seq.prev() > self.applied {
-                    self.unsure();
+                if hidden_since_last_frame && last.log_epoch != header.log_epoch && seq.prev() > self.applied {
+                    self.mark_unsure();
                 }
             }
             None => {
                 // The first frame of an empty log may have any seq. But if entries were hidden, earlier frames may
                 // have existed and been applied.
                 let first = Seq::ZERO.next();
-                if hidden > 0 && first < seq {
-                    self.lacks(first..=seq.prev());
+                if hidden_count > 0 && first < seq {
+                    self.mark_missing(first..=seq.prev());
                 }
             }
         }
         if seq <= self.applied {
-            self.known.clear();
+            self.frames.clear();
         }
-        self.known.push(Known { seq, place, good });
-        if good {
+        self.frames.push(ReplayedFrame { seq, location, is_intact });
+        if is_intact {
             // A doubt is rewritten with each frame, even after a truncation below it, so clear what it marked as
             // missing.
             self.missing.remove(seq..=header.last_seq());
         } else {
-            self.lacks(seq..=header.last_seq());
+            self.mark_missing(seq..=header.last_seq());
         }
         (self.last, self.end) = (Some(header), header.last_seq());
-        self.hidden = hidden;
+        self.hidden_at_last_frame = hidden_count;
     }
 
-    fn truncate(&mut self, from: Seq, read: ReadHeader<'_>) {
+    fn truncate(&mut self, from: Seq, read_header: ReadHeader<'_>) {
         if self.last.is_none_or(|last| last.last_seq() < from) {
             return;
         }
-        while self.known.pop_if(|known| known.seq >= from).is_some() {}
-        self.last = self.known.last().and_then(|known| read(known.place));
+        while self.frames.pop_if(|existing| existing.seq >= from).is_some() {}
+        self.last = self.frames.last().and_then(|existing| read_header(existing.location));
         self.missing.remove(from..=Seq(u64::MAX));
         self.moved.retain(|seq, _| *seq < from);
         if from <= self.applied.next() {
-            self.loose.clear();
+            self.unchained.clear();
         }
         self.unsure_from = self.unsure_from.filter(|unsure| *unsure < from);
     }
 
     /// Applies a doubt record. Its writer had seen all earlier damage, so that damage no longer makes the log unsure.
     /// Later damage to earlier data still shows up as missing frames.
-    fn doubt(&mut self, from: Option<Seq>, hidden: u64) {
+    fn apply_doubt(&mut self, from: Option<Seq>, hidden_count: u64) {
         let Some(from) = from else {
             // The replica has caught up with its leader. If that truncated its log, the doubt was about frames that no longer belong to it.
             self.missing.remove(self.end.next()..=Seq(u64::MAX));
@@ -281,73 +281,73 @@ impl Shard {
             return;
         };
         let first = self.last.map_or(Seq::ZERO, |last| last.last_seq()).next();
-        self.lacks(first..=from.prev());
-        self.doubt = Some(self.doubt.map_or(from, |known| known.min(from)));
+        self.mark_missing(first..=from.prev());
+        self.doubt = Some(self.doubt.map_or(from, |existing| existing.min(from)));
         self.unsure_from = None;
-        self.loose.clear();
-        self.hidden = hidden;
+        self.unchained.clear();
+        self.hidden_at_last_frame = hidden_count;
     }
 
-    fn lacks(&mut self, range: RangeInclusive<Seq>) {
+    fn mark_missing(&mut self, range: RangeInclusive<Seq>) {
         self.missing.insert(range);
     }
 
     /// Marks everything after the applied seq as unsure. Applied frames are committed and never truncated.
-    fn unsure(&mut self) {
+    fn mark_unsure(&mut self) {
         let from = self.applied.next();
         self.unsure_from = Some(self.unsure_from.map_or(from, |unsure| unsure.min(from)));
     }
 
-    fn finish(mut self, hidden: u64) -> RecoveredShard {
+    fn finish(mut self, hidden_count: u64) -> RecoveredShard {
         let moved = &self.moved;
         let follows_moved = |header: &FrameHeader| {
-            let before = moved.range(..header.seq).next_back().map(|(_, (before, _))| before);
-            before.is_some_and(|before| {
+            let previous = moved.range(..header.seq).next_back().map(|(_, (previous, _))| previous);
+            previous.is_some_and(|previous| {
                 // A checkpoint may also cover the frame while its file still exists. That does not prove the chain,
                 // but if nothing is hidden, only a released file can have held the truncation.
-                (hidden == 0 && before.last_seq() >= header.seq)
-                    || (before.last_seq() == header.seq.prev() && header.follows(before.chain))
+                (hidden_count == 0 && previous.last_seq() >= header.seq)
+                    || (previous.last_seq() == header.seq.prev() && header.follows(previous.chain))
             })
         };
-        if self.hidden < hidden || !self.loose.iter().all(follows_moved) {
-            self.unsure();
+        if self.hidden_at_last_frame < hidden_count || !self.unchained.iter().all(follows_moved) {
+            self.mark_unsure();
         }
-        if hidden > 0
+        if hidden_count > 0
             && let Some(newest) = self.moved.keys().next_back().copied()
         {
             // A repaired frame shows that the log reached it, though damage may hide all frames after the last one that was read.
-            self.lacks(self.last.map_or(Seq::ZERO, |last| last.last_seq()).next()..=newest.prev());
+            self.mark_missing(self.last.map_or(Seq::ZERO, |last| last.last_seq()).next()..=newest.prev());
         }
         for (header, _) in self.moved.values() {
             self.missing.remove(header.seq..=header.last_seq());
         }
-        let mut last_place = self.last.and(self.known.last()).map(|known| known.place);
+        let mut last_location = self.last.and(self.frames.last()).map(|existing| existing.location);
         // If the last frames were rewritten and their original files released, the copies define the log's end.
-        if let Some((header, place)) = self.moved.values().next_back()
+        if let Some((header, location)) = self.moved.values().next_back()
             && header.last_seq() >= self.end
             && self.last.is_none_or(|last| last.last_seq() <= header.last_seq())
         {
-            (self.last, self.end, last_place) = (Some(*header), header.last_seq(), Some(*place));
+            (self.last, self.end, last_location) = (Some(*header), header.last_seq(), Some(*location));
         }
-        let again = self.moved.split_off(&self.applied.next());
-        let mut frames: BTreeMap<Seq, Place> =
-            self.known.iter().filter(|k| k.good && k.seq > self.applied).map(|k| (k.seq, k.place)).collect();
-        for (seq, (header, place)) in again {
+        let unapplied_moved = self.moved.split_off(&self.applied.next());
+        let mut frames: BTreeMap<Seq, FrameLocation> =
+            self.frames.iter().filter(|frame| frame.is_intact && frame.seq > self.applied).map(|frame| (frame.seq, frame.location)).collect();
+        for (seq, (header, location)) in unapplied_moved {
             if header.last_seq() > seq {
-                frames.retain(|known, _| !(seq..=header.last_seq()).contains(known));
+                frames.retain(|existing, _| !(seq..=header.last_seq()).contains(existing));
             }
-            frames.insert(seq, place);
+            frames.insert(seq, location);
         }
         RecoveredShard {
             last: self.last,
-            last_place,
+            last_location,
             end: self.end,
-            applied: self.marked.max(self.applied),
+            applied: self.applied_record.max(self.applied),
             frames: frames.into_iter().collect(),
             missing: self.missing.iter().collect(),
             unsure_from: self.unsure_from,
             promise_hidden: false,
-            moved: self.moved.into_iter().map(|(seq, (_, place))| (seq, place)).collect(),
+            moved: self.moved.into_iter().map(|(seq, (_, location))| (seq, location)).collect(),
             doubt: self.doubt,
         }
     }

@@ -16,15 +16,15 @@ use meridian_types::{Boot, LeaderEpoch, Origin, Seq, ShardId, ShardNo};
 use parking_lot::Mutex;
 
 use crate::index::{CursorKind, Index, IndexError};
-use crate::place::Place;
+use crate::place::FrameLocation;
 use crate::record::Promise;
 
 const VERSION: u8 = 1;
 /// Maximum number of unsaved replay points; more than the files filled between two index flushes. Beyond it they are
 /// thinned out.
-const WAITING_MAX: usize = 256;
+const MAX_PENDING: usize = 256;
 /// The tail of a fully truncated log. An older version finds no frame there and falls back to reading everything.
-pub(super) const EMPTY_LOG: (Seq, Place) = (Seq::ZERO, Place { file: 0, at: 0, len: 0 });
+pub(super) const EMPTY_LOG: (Seq, FrameLocation) = (Seq::ZERO, FrameLocation { file: 0, offset: 0, len: 0 });
 
 /// A summary of all volume files before a given file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub struct ReplayPoint {
     /// Number of the first round in `file`.
     pub(super) first_round: u64,
     /// Seq and location of each shard's last frame before `file`, or [`EMPTY_LOG`].
-    pub(super) tails: BTreeMap<ShardId, (Seq, Place)>,
+    pub(super) tails: BTreeMap<ShardId, (Seq, FrameLocation)>,
     /// Each shard's last promise before `file`.
     pub(super) promises: BTreeMap<ShardId, Promise>,
 }
@@ -48,7 +48,7 @@ impl ReplayPoint {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn of(index: &Index) -> Result<Option<Self>, IndexError> {
+    pub fn load(index: &Index) -> Result<Option<Self>, IndexError> {
         Ok(index.cursor(CursorKind::ReplayPoint, &[])?.and_then(|bytes| Self::decode(&bytes)))
     }
 
@@ -63,12 +63,12 @@ impl ReplayPoint {
             out.put_u64_le(number);
         }
         out.put_u32_le(self.tails.len() as u32);
-        for (shard, (seq, place)) in &self.tails {
+        for (shard, (seq, location)) in &self.tails {
             put_shard(&mut out, *shard);
             out.put_u64_le(seq.0);
-            out.put_u64_le(place.file);
-            out.put_u64_le(place.at);
-            out.put_u32_le(place.len);
+            out.put_u64_le(location.file);
+            out.put_u64_le(location.offset);
+            out.put_u32_le(location.len);
         }
         out.put_u32_le(self.promises.len() as u32);
         for promise in self.promises.values() {
@@ -92,9 +92,9 @@ impl ReplayPoint {
         let (mut tails, mut promises) = (BTreeMap::new(), BTreeMap::new());
         for _ in 0..bytes.try_get_u32_le().ok()? {
             let (shard, seq) = (get_shard(bytes)?, Seq(bytes.try_get_u64_le().ok()?));
-            let (file, at) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
-            let place = Place { file, at, len: bytes.try_get_u32_le().ok()? };
-            tails.insert(shard, (seq, place));
+            let (file, offset) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+            let location = FrameLocation { file, offset, len: bytes.try_get_u32_le().ok()? };
+            tails.insert(shard, (seq, location));
         }
         for _ in 0..bytes.try_get_u32_le().ok()? {
             let shard = get_shard(bytes)?;
@@ -121,25 +121,25 @@ fn get_shard(bytes: &mut &[u8]) -> Option<ShardId> {
 /// While a replica holds unapplied frames, no later point is covered, so recovery starts at an earlier one. Once those
 /// frames are truncated, the next point is covered again.
 #[derive(Clone, Debug, Default)]
-pub struct ReplayPoints(Arc<Mutex<VecDeque<ReplayPoint>>>);
+pub struct PendingReplayPoints(Arc<Mutex<VecDeque<ReplayPoint>>>);
 
-impl ReplayPoints {
-    pub(super) fn made(&self, replay_point: ReplayPoint) {
-        let mut waiting = self.0.lock();
-        if waiting.len() == WAITING_MAX {
+impl PendingReplayPoints {
+    pub(super) fn push(&self, replay_point: ReplayPoint) {
+        let mut pending = self.0.lock();
+        if pending.len() == MAX_PENDING {
             // Retain every other point: the oldest may never be covered, and a lagging index may never reach the
             // newest.
-            let mut is_kept = false;
-            waiting.retain(|_| {
-                is_kept = !is_kept;
-                is_kept
+            let mut retain = false;
+            pending.retain(|_| {
+                retain = !retain;
+                retain
             });
         }
-        waiting.push_back(replay_point);
+        pending.push_back(replay_point);
     }
 
     /// Returns the number of files started since the last saved replay point.
-    pub fn waiting(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.0.lock().len()
     }
 
@@ -148,7 +148,7 @@ impl ReplayPoints {
     ///
     /// # Errors
     /// Fails if the index cannot be read or written.
-    pub fn keep_in(&self, index: &Index, is_damaged: bool) -> Result<(), IndexError> {
+    pub fn save_to(&self, index: &Index, is_damaged: bool) -> Result<(), IndexError> {
         if is_damaged {
             self.0.lock().clear();
             return index.put_cursor(CursorKind::ReplayPoint, &[], &[]);
@@ -160,12 +160,12 @@ impl ReplayPoints {
         let marks: BTreeMap<ShardId, Seq> =
             index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
         let applied = |shard: ShardId| marks.get(&shard).copied().unwrap_or(Seq::ZERO);
-        let mut waiting = self.0.lock();
+        let mut pending = self.0.lock();
         // Search from the end: an earlier point may refer to truncated frames and never be covered.
-        let last = waiting.iter().rposition(|replay_point| replay_point.is_covered(&applied));
-        let last = last.and_then(|last| waiting.drain(..=last).next_back());
+        let last = pending.iter().rposition(|replay_point| replay_point.is_covered(&applied));
+        let last = last.and_then(|last| pending.drain(..=last).next_back());
         // Release the lock so that a roll does not wait for the index.
-        drop(waiting);
+        drop(pending);
         match last {
             Some(replay_point) => index.put_cursor(CursorKind::ReplayPoint, &[], &replay_point.encode()),
             None => Ok(()),
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_encoded_is_decoded_and_nothing_else_is() {
+    fn round_trips_and_rejects_malformed_bytes() {
         let shard = |no| ShardId {
             origin: Origin { region: RegionId(2), incarnation: Incarnation(3) },
             no: ShardNo(no),
@@ -191,7 +191,7 @@ mod tests {
             file: 5,
             generation: 6,
             first_round: 77,
-            tails: [(shard(0), (Seq(8), Place { file: 4, at: 4096, len: 100 }))].into(),
+            tails: [(shard(0), (Seq(8), FrameLocation { file: 4, offset: 4096, len: 100 }))].into(),
             promises: [(shard(0), promise(0)), (shard(1), promise(1))].into(),
         };
         let bytes = replay_point.encode();

@@ -14,71 +14,71 @@ use parking_lot::{Condvar, Mutex};
 use crate::aligned::BLOCK;
 use crate::disk::{Disk, is_full};
 
-const NAME: &str = "reserve-";
+const FILE_PREFIX: &str = "reserve-";
 /// Temporary file used to test an allocation, because free-space figures ignore quotas.
-const PROBE: &str = "reserve-probe";
+const PROBE_FILE: &str = "reserve-probe";
 /// The reserve is split into this many parts. All but `FREE_PARTS` of them are files.
-const PARTS: u64 = 8;
-const FREE: u64 = 2;
+const RESERVE_PARTS: u64 = 8;
+const FREE_PARTS: u64 = 2;
 /// The disk counts as full when less than 1/8 of a piece is free.
-const NOTHING: u64 = 8;
+const EXHAUSTED_DIVISOR: u64 = 8;
 /// Interval between free-space checks while the disk has many times the reserve available.
-const SELDOM: Duration = Duration::from_secs(1);
-const OFTEN: Duration = Duration::from_millis(50);
-const MUCH: u64 = 8;
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const AMPLE_SPACE_FACTOR: u64 = 8;
 /// Space needed before the volume opens: the boot counter, and the databases' startup writes.
-const TO_START: u64 = 32 << 20;
+const STARTUP_BYTES: u64 = 32 << 20;
 
 /// Disk space held back for writes that must succeed on a full disk.
 pub struct Reserve {
     disk: Arc<dyn Disk>,
     bytes: u64,
-    piece: u64,
+    piece_bytes: u64,
     /// Number of existing pieces, which are numbered from zero.
-    held: AtomicU64,
+    piece_count: AtomicU64,
     /// Held while adding or removing pieces, and while using the space of a released piece.
-    changing: Mutex<()>,
+    resize_lock: Mutex<()>,
     /// The file system does not support preallocation.
     is_unsupported: AtomicBool,
     /// The disk rejected a write despite reporting enough free space.
-    is_misled: AtomicBool,
-    over: Mutex<bool>,
+    has_quota: AtomicBool,
+    stopped: Mutex<bool>,
     wake: Condvar,
 }
 
 /// The result of one check of the reserve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
-    Make,
-    GiveUp,
-    Nothing,
+enum ReserveAction {
+    Allocate,
+    Release,
+    Wait,
 }
 
 impl Reserve {
     /// Adopts existing pieces and creates missing ones if there is space. If `max_piece_bytes` caps the piece size, as
     /// with small volume files, the difference is left as free space.
-    pub fn open(disk: Arc<dyn Disk>, bytes: u64, most: u64) -> io::Result<Self> {
-        let piece = (bytes / PARTS).min(most) / BLOCK as u64 * BLOCK as u64;
-        let names = pieces(&*disk)?;
-        let is_whole = |number: &u64| {
+    pub fn open(disk: Arc<dyn Disk>, bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
+        let piece_bytes = (bytes / RESERVE_PARTS).min(max_piece_bytes) / BLOCK as u64 * BLOCK as u64;
+        let names = list_pieces(&*disk)?;
+        let is_complete = |number: &u64| {
             let name = piece_name(*number);
-            piece > 0
+            piece_bytes > 0
                 && names.contains(&name)
-                && disk.open(&name).and_then(|file| file.len()).is_ok_and(|len| len == piece)
+                && disk.open(&name).and_then(|file| file.len()).is_ok_and(|len| len == piece_bytes)
         };
-        let held = (0..PARTS - FREE).take_while(is_whole).count() as u64;
-        for name in names.iter().filter(|name| !(0..held).any(|number| piece_name(number) == **name)) {
+        let piece_count = (0..RESERVE_PARTS - FREE_PARTS).take_while(is_complete).count() as u64;
+        for name in names.iter().filter(|name| !(0..piece_count).any(|number| piece_name(number) == **name)) {
             disk.remove(name)?;
         }
         let reserve = Self {
             disk,
             bytes,
-            piece,
-            held: AtomicU64::new(held),
-            changing: Mutex::default(),
+            piece_bytes,
+            piece_count: AtomicU64::new(piece_count),
+            resize_lock: Mutex::default(),
             is_unsupported: AtomicBool::new(false),
-            is_misled: AtomicBool::new(false),
-            over: Mutex::default(),
+            has_quota: AtomicBool::new(false),
+            stopped: Mutex::default(),
             wake: Condvar::new(),
         };
         reserve.restore()?;
@@ -88,27 +88,27 @@ impl Reserve {
     /// Returns whether the volume can take `bytes` more while the reserve stays complete.
     pub fn leaves_room_for(&self, bytes: u64) -> io::Result<bool> {
         self.restore()?;
-        let held = self.held.load(Ordering::Acquire);
-        let is_whole = held == self.all() || self.is_unsupported.load(Ordering::Relaxed);
-        Ok(is_whole && self.disk.available()? >= bytes.saturating_add(self.bytes - held * self.piece))
+        let piece_count = self.piece_count.load(Ordering::Acquire);
+        let is_complete = piece_count == self.target_pieces() || self.is_unsupported.load(Ordering::Relaxed);
+        Ok(is_complete && self.disk.available()? >= bytes.saturating_add(self.bytes - piece_count * self.piece_bytes))
     }
 
     /// Returns how many bytes must be freed before the volume can take `bytes` with a complete reserve.
-    pub fn missing_room(&self, bytes: u64) -> io::Result<u64> {
-        let held = self.held.load(Ordering::Acquire) * self.piece;
-        Ok(bytes.saturating_add(self.bytes - held).saturating_sub(self.disk.available()?))
+    pub fn shortfall(&self, bytes: u64) -> io::Result<u64> {
+        let allocated_bytes = self.piece_count.load(Ordering::Acquire) * self.piece_bytes;
+        Ok(bytes.saturating_add(self.bytes - allocated_bytes).saturating_sub(self.disk.available()?))
     }
 
     /// Records that a quota applies: a write failed despite reported free space.
-    pub fn was_misled(&self) {
-        self.is_misled.store(true, Ordering::Relaxed);
+    pub fn mark_quota(&self) {
+        self.has_quota.store(true, Ordering::Relaxed);
     }
 
     /// Runs `write`, first releasing a piece if the disk is full. No piece is recreated while it runs.
-    pub fn with_room<T>(&self, write: impl FnOnce() -> T) -> T {
-        let _changing = self.changing.lock();
-        if self.held.load(Ordering::Relaxed) > 0 && !self.gives(self.piece) {
-            self.give_up();
+    pub fn with_free_space<T>(&self, write: impl FnOnce() -> T) -> T {
+        let _guard = self.resize_lock.lock();
+        if self.piece_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(self.piece_bytes) {
+            self.release_piece();
         }
         write()
     }
@@ -116,90 +116,90 @@ impl Reserve {
     /// Releases enough pieces to fit `bytes`, for a write that will free more. Fails without releasing any if `spare`
     /// bytes would not remain.
     pub fn lend<T>(&self, bytes: u64, spare: u64, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let _changing = self.changing.lock();
-        let most = self.disk.available()?.saturating_add(self.held.load(Ordering::Relaxed) * self.piece);
-        if most < bytes.saturating_add(spare) {
+        let _guard = self.resize_lock.lock();
+        let obtainable = self.disk.available()?.saturating_add(self.piece_count.load(Ordering::Relaxed) * self.piece_bytes);
+        if obtainable < bytes.saturating_add(spare) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        while self.held.load(Ordering::Relaxed) > 0 && !self.gives(bytes) {
-            self.give_up();
+        while self.piece_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(bytes) {
+            self.release_piece();
         }
         write()
     }
 
     /// Releases and recreates pieces as needed until [`Reserve::stop`] is called.
-    pub fn keep(&self) {
-        if self.piece == 0 {
+    pub fn maintain(&self) {
+        if self.piece_bytes == 0 {
             return;
         }
-        let mut was_nothing = false;
+        let mut was_exhausted = false;
         loop {
-            let next_look = self.next_look();
-            let mut over = self.over.lock();
-            if !*over {
-                self.wake.wait_for(&mut over, next_look);
+            let poll_interval = self.poll_interval();
+            let mut stopped = self.stopped.lock();
+            if !*stopped {
+                self.wake.wait_for(&mut stopped, poll_interval);
             }
-            if *over {
+            if *stopped {
                 return;
             }
-            drop(over);
+            drop(stopped);
             let Ok(available) = self.disk.available() else { continue };
-            match self.step(available, was_nothing) {
-                Step::GiveUp => {
-                    let _changing = self.changing.lock();
-                    self.give_up();
+            match self.next_action(available, was_exhausted) {
+                ReserveAction::Release => {
+                    let _guard = self.resize_lock.lock();
+                    self.release_piece();
                 }
                 // Ignore errors: the volume writer hits the same disk fault and ends the process.
-                Step::Make => _ = self.restore(),
-                Step::Nothing => {}
+                ReserveAction::Allocate => _ = self.restore(),
+                ReserveAction::Wait => {}
             }
-            was_nothing = self.is_nothing(available);
+            was_exhausted = self.is_exhausted(available);
         }
     }
 
     /// Stops [`Reserve::maintain`].
-    pub fn end(&self) {
-        *self.over.lock() = true;
+    pub fn stop(&self) {
+        *self.stopped.lock() = true;
         self.wake.notify_all();
     }
 
-    fn all(&self) -> u64 {
-        if self.piece > 0 { PARTS - FREE } else { 0 }
+    fn target_pieces(&self) -> u64 {
+        if self.piece_bytes > 0 { RESERVE_PARTS - FREE_PARTS } else { 0 }
     }
 
-    fn is_nothing(&self, available: u64) -> bool {
-        available < self.piece / NOTHING
+    fn is_exhausted(&self, available: u64) -> bool {
+        available < self.piece_bytes / EXHAUSTED_DIVISOR
     }
 
     /// Decides the next action. If the disk was also full at the last check, the process that filled it has hit the
     /// limit by now.
-    fn step(&self, available: u64, was_nothing: bool) -> Step {
-        let held = self.held.load(Ordering::Acquire);
-        if held > 0 && was_nothing && self.is_nothing(available) {
-            Step::GiveUp
-        } else if held < self.all() && available >= (FREE + 1) * self.piece {
-            Step::Make
+    fn next_action(&self, available: u64, was_exhausted: bool) -> ReserveAction {
+        let piece_count = self.piece_count.load(Ordering::Acquire);
+        if piece_count > 0 && was_exhausted && self.is_exhausted(available) {
+            ReserveAction::Release
+        } else if piece_count < self.target_pieces() && available >= (FREE_PARTS + 1) * self.piece_bytes {
+            ReserveAction::Allocate
         } else {
-            Step::Nothing
+            ReserveAction::Wait
         }
     }
 
-    fn next_look(&self) -> Duration {
-        let is_much = self.disk.available().is_ok_and(|available| available / MUCH >= self.bytes);
-        if is_much { SELDOM } else { OFTEN }
+    fn poll_interval(&self) -> Duration {
+        let has_ample_space = self.disk.available().is_ok_and(|available| available / AMPLE_SPACE_FACTOR >= self.bytes);
+        if has_ample_space { SLOW_POLL_INTERVAL } else { FAST_POLL_INTERVAL }
     }
 
     /// Recreates missing pieces as far as space allows, leaving the free parts free.
     fn restore(&self) -> io::Result<()> {
         // Another thread is using the space of a released piece.
-        let Some(_changing) = self.changing.try_lock() else { return Ok(()) };
-        while self.step(self.disk.available()?, false) == Step::Make
+        let Some(_guard) = self.resize_lock.try_lock() else { return Ok(()) };
+        while self.next_action(self.disk.available()?, false) == ReserveAction::Allocate
             && !self.is_unsupported.load(Ordering::Relaxed)
-            && self.gives((FREE + 1) * self.piece)
+            && self.can_allocate((FREE_PARTS + 1) * self.piece_bytes)
         {
-            let held = self.held.load(Ordering::Relaxed);
-            match self.allocate(&piece_name(held), self.piece) {
-                Ok(()) => self.held.store(held + 1, Ordering::Release),
+            let piece_count = self.piece_count.load(Ordering::Relaxed);
+            match self.allocate(&piece_name(piece_count), self.piece_bytes) {
+                Ok(()) => self.piece_count.store(piece_count + 1, Ordering::Release),
                 Err(error) if is_full(&error) => break,
                 Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                     self.is_unsupported.store(true, Ordering::Relaxed);
@@ -211,26 +211,26 @@ impl Reserve {
     }
 
     /// Returns whether `bytes` are available, testing with a real allocation if a quota applies.
-    fn gives(&self, bytes: u64) -> bool {
+    fn can_allocate(&self, bytes: u64) -> bool {
         self.disk.available().is_ok_and(|available| available >= bytes)
-            && (!self.is_misled.load(Ordering::Relaxed)
-                || self.allocate(PROBE, bytes).and_then(|()| self.disk.remove(PROBE)).is_ok())
+            && (!self.has_quota.load(Ordering::Relaxed)
+                || self.allocate(PROBE_FILE, bytes).and_then(|()| self.disk.remove(PROBE_FILE)).is_ok())
     }
 
     /// Creates a preallocated file, and removes it on failure.
     fn allocate(&self, name: &str, bytes: u64) -> io::Result<()> {
-        let made = self.disk.create(name).and_then(|file| file.allocate(bytes));
-        made.inspect_err(|_| _ = self.disk.remove(name))
+        let result = self.disk.create(name).and_then(|file| file.allocate(bytes));
+        result.inspect_err(|_| _ = self.disk.remove(name))
     }
 
-    fn give_up(&self) {
-        let Some(last) = self.held.load(Ordering::Relaxed).checked_sub(1) else { return };
+    fn release_piece(&self) {
+        let Some(last) = self.piece_count.load(Ordering::Relaxed).checked_sub(1) else { return };
         match self.disk.remove(&piece_name(last)) {
             Ok(()) => {
-                self.held.store(last, Ordering::Release);
+                self.piece_count.store(last, Ordering::Release);
                 tracing::warn!(
-                    given_up = self.piece,
-                    left = last * self.piece,
+                    given_up = self.piece_bytes,
+                    left = last * self.piece_bytes,
                     "the disk is full, so the node released part of its reserved space; free some space soon"
                 );
             }
@@ -242,9 +242,9 @@ impl Reserve {
 }
 
 /// Deletes pieces until the disk has enough free space for startup.
-pub(crate) fn make_room_to_start(disk: &dyn Disk) -> io::Result<()> {
-    let mut pieces = pieces(disk)?;
-    while disk.available()? < TO_START
+pub(crate) fn free_space_for_startup(disk: &dyn Disk) -> io::Result<()> {
+    let mut pieces = list_pieces(disk)?;
+    while disk.available()? < STARTUP_BYTES
         && let Some(last) = pieces.pop()
     {
         disk.remove(&last)?;
@@ -253,13 +253,13 @@ pub(crate) fn make_room_to_start(disk: &dyn Disk) -> io::Result<()> {
 }
 
 fn piece_name(number: u64) -> String {
-    format!("{NAME}{number}")
+    format!("{FILE_PREFIX}{number}")
 }
 
 /// Returns the names of the piece files, sorted.
-fn pieces(disk: &dyn Disk) -> io::Result<Vec<String>> {
+fn list_pieces(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut names = disk.list()?;
-    names.retain(|name| name.starts_with(NAME));
+    names.retain(|name| name.starts_with(FILE_PREFIX));
     names.sort();
     Ok(names)
 }
@@ -269,86 +269,86 @@ mod tests {
     use super::*;
     use crate::disk::SimDisk;
 
-    const PIECE: u64 = 4 * BLOCK as u64;
-    const BYTES: u64 = PARTS * PIECE;
+    const PIECE_BYTES: u64 = 4 * BLOCK as u64;
+    const RESERVE_BYTES: u64 = RESERVE_PARTS * PIECE_BYTES;
 
     fn open(disk: &SimDisk) -> Reserve {
-        Reserve::open(Arc::new(disk.clone()), BYTES, BYTES).unwrap()
+        Reserve::open(Arc::new(disk.clone()), RESERVE_BYTES, RESERVE_BYTES).unwrap()
     }
 
     #[test]
-    fn others_find_the_disk_full_and_the_index_does_not() {
+    fn index_can_write_on_full_disk() {
         let disk = SimDisk::new(1);
-        disk.set_capacity(2 * BYTES);
+        disk.set_capacity(2 * RESERVE_BYTES);
         let reserve = open(&disk);
-        assert_eq!(disk.used(), (PARTS - FREE) * PIECE);
-        assert!(reserve.leaves_room_for(BYTES).unwrap());
-        assert!(!reserve.leaves_room_for(BYTES + 1).unwrap());
-        assert_eq!([0, BYTES, BYTES + 1].map(|bytes| reserve.missing_room(bytes).unwrap()), [0, 0, 1]);
+        assert_eq!(disk.used_bytes(), (RESERVE_PARTS - FREE_PARTS) * PIECE_BYTES);
+        assert!(reserve.leaves_room_for(RESERVE_BYTES).unwrap());
+        assert!(!reserve.leaves_room_for(RESERVE_BYTES + 1).unwrap());
+        assert_eq!([0, RESERVE_BYTES, RESERVE_BYTES + 1].map(|bytes| reserve.shortfall(bytes).unwrap()), [0, 0, 1]);
         // Another process fills the disk.
         let other = disk.create("other").unwrap();
-        let left = disk.available().unwrap();
-        other.write_at(&vec![1; left as usize], 0).unwrap();
-        assert!(is_full(&other.write_at(&[1], left).unwrap_err()));
+        let available = disk.available().unwrap();
+        other.write_at(&vec![1; available as usize], 0).unwrap();
+        assert!(is_full(&other.write_at(&[1], available).unwrap_err()));
         assert!(!reserve.leaves_room_for(0).unwrap());
-        for piece in 1..=PARTS - FREE {
-            reserve.with_room(|| {
-                assert_eq!(disk.available().unwrap(), PIECE);
+        for piece in 1..=RESERVE_PARTS - FREE_PARTS {
+            reserve.with_free_space(|| {
+                assert_eq!(disk.available().unwrap(), PIECE_BYTES);
                 // The piece is not recreated while its space is in use.
                 assert!(!reserve.leaves_room_for(0).unwrap());
                 let table = disk.create(&format!("table-{piece}")).unwrap();
-                table.write_at(&vec![2; PIECE as usize], 0).unwrap();
+                table.write_at(&vec![2; PIECE_BYTES as usize], 0).unwrap();
             });
         }
         assert_eq!(disk.available().unwrap(), 0);
-        assert_eq!(reserve.missing_room(1).unwrap(), BYTES + 1);
-        reserve.with_room(|| {});
+        assert_eq!(reserve.shortfall(1).unwrap(), RESERVE_BYTES + 1);
+        reserve.with_free_space(|| {});
         disk.remove("other").unwrap();
         assert!(reserve.leaves_room_for(0).unwrap(), "made again");
-        assert_eq!(open(&disk).held.load(Ordering::Relaxed), PARTS - FREE, "and found by the next process");
+        assert_eq!(open(&disk).piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS, "and found by the next process");
     }
 
     #[test]
-    fn a_piece_is_given_up_only_after_whoever_filled_the_disk_has_met_its_end() {
+    fn releases_piece_only_after_disk_stays_full() {
         let disk = SimDisk::new(1);
         let reserve = open(&disk);
-        let nothing = PIECE / NOTHING - 1;
-        assert_eq!(reserve.step(nothing, false), Step::Nothing);
-        assert_eq!(reserve.step(nothing, true), Step::GiveUp);
-        assert_eq!(reserve.step(PIECE, true), Step::Nothing);
-        reserve.give_up();
+        let almost_empty = PIECE_BYTES / EXHAUSTED_DIVISOR - 1;
+        assert_eq!(reserve.next_action(almost_empty, false), ReserveAction::Wait);
+        assert_eq!(reserve.next_action(almost_empty, true), ReserveAction::Release);
+        assert_eq!(reserve.next_action(PIECE_BYTES, true), ReserveAction::Wait);
+        reserve.release_piece();
         // Recreating a piece needs more space than releasing it freed.
-        assert_eq!(reserve.step(nothing + PIECE, false), Step::Nothing);
-        assert_eq!(reserve.step((FREE + 1) * PIECE, false), Step::Make);
-        reserve.held.store(0, Ordering::Relaxed);
-        assert_eq!(reserve.step(0, true), Step::Nothing, "nothing is left to be given up");
+        assert_eq!(reserve.next_action(almost_empty + PIECE_BYTES, false), ReserveAction::Wait);
+        assert_eq!(reserve.next_action((FREE_PARTS + 1) * PIECE_BYTES, false), ReserveAction::Allocate);
+        reserve.piece_count.store(0, Ordering::Relaxed);
+        assert_eq!(reserve.next_action(0, true), ReserveAction::Wait, "nothing is left to be given up");
     }
 
     #[test]
-    fn a_start_on_a_full_disk_has_room() {
+    fn frees_space_for_startup_on_full_disk() {
         let disk = SimDisk::new(1);
         drop(open(&disk));
-        disk.set_capacity(disk.used() + TO_START);
-        make_room_to_start(&disk).unwrap();
-        assert_eq!(disk.used(), (PARTS - FREE) * PIECE, "there is room");
-        disk.set_capacity(disk.used() + TO_START - 2 * PIECE);
-        make_room_to_start(&disk).unwrap();
-        assert_eq!(disk.available().unwrap(), TO_START);
-        assert_eq!(open(&disk).held.load(Ordering::Relaxed), PARTS - FREE, "then it is made again");
+        disk.set_capacity(disk.used_bytes() + STARTUP_BYTES);
+        free_space_for_startup(&disk).unwrap();
+        assert_eq!(disk.used_bytes(), (RESERVE_PARTS - FREE_PARTS) * PIECE_BYTES, "there is room");
+        disk.set_capacity(disk.used_bytes() + STARTUP_BYTES - 2 * PIECE_BYTES);
+        free_space_for_startup(&disk).unwrap();
+        assert_eq!(disk.available().unwrap(), STARTUP_BYTES);
+        assert_eq!(open(&disk).piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS, "then it is made again");
     }
 
     /// Free-space figures do not reflect quotas.
     #[test]
-    fn where_the_disk_says_more_than_it_gives_it_is_tried() {
+    fn probes_free_space_under_quota() {
         let disk = SimDisk::new(1);
         let reserve = open(&disk);
-        disk.set_quota(disk.used());
-        reserve.with_room(|| {});
-        assert_eq!(reserve.held.load(Ordering::Relaxed), PARTS - FREE, "nobody knows yet");
-        assert!(is_full(&reserve.allocate("volume", BYTES).unwrap_err()));
-        reserve.was_misled();
-        reserve.with_room(|| {});
-        assert_eq!(reserve.held.load(Ordering::Relaxed), PARTS - FREE - 1);
+        disk.set_quota(disk.used_bytes());
+        reserve.with_free_space(|| {});
+        assert_eq!(reserve.piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS, "nobody knows yet");
+        assert!(is_full(&reserve.allocate("volume", RESERVE_BYTES).unwrap_err()));
+        reserve.mark_quota();
+        reserve.with_free_space(|| {});
+        assert_eq!(reserve.piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS - 1);
         assert!(!reserve.leaves_room_for(0).unwrap(), "nor is it taken back");
         disk.set_quota(u64::MAX);
         assert!(reserve.leaves_room_for(0).unwrap());

@@ -8,9 +8,9 @@ use super::file::{FileHeader, FileHeaderError};
 use crate::aligned::BLOCK;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::identity::Secret;
-use crate::place::Place;
+use crate::place::FrameLocation;
 use crate::record::{RECORD_BYTES, RECORD_KIND_MIN, Record};
-use crate::round::{ROUND_HEADER_BYTES, RoundHeader, Seed};
+use crate::round::{ROUND_HEADER_BYTES, RoundHeader, CrcSeed};
 
 /// The parsed contents of a volume file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct ScannedFile {
 pub struct ScannedRound {
     pub header: RoundHeader,
     /// Whether the CRC of the entries matches.
-    pub is_whole: bool,
+    pub is_intact: bool,
     /// The entries that could be parsed.
     pub entries: Vec<ScannedEntry>,
 }
@@ -35,11 +35,11 @@ pub struct ScannedRound {
 pub enum ScannedEntry {
     Frame {
         header: FrameHeader,
-        place: Place,
+        location: FrameLocation,
         /// Whether this is a rewritten copy of an earlier frame.
         is_moved: bool,
         /// Whether the payload is undamaged.
-        is_whole: bool,
+        is_intact: bool,
     },
     /// Any record except Moved, which is reported as `is_moved` on its frame.
     Record(Record),
@@ -47,19 +47,19 @@ pub enum ScannedEntry {
 
 impl ScannedFile {
     /// Parses the contents of file `number`.
-    pub fn of(bytes: &[u8], secret: &Secret, number: u64) -> Self {
+    pub fn parse(bytes: &[u8], secret: &Secret, number: u64) -> Self {
         let header = FileHeader::find(bytes, secret, number);
-        let (generation, mut at) =
-            header.as_ref().map_or((number, BLOCK), |header| (header.generation, header.end() as usize));
+        let (generation, mut offset) =
+            header.as_ref().map_or((number, BLOCK), |header| (header.generation, header.data_offset() as usize));
         let mut rounds = Vec::new();
-        while at < bytes.len() {
+        while offset < bytes.len() {
             // Rounds of another generation are leftovers from before the file was recycled.
-            let Ok(round) = RoundHeader::decode(&bytes[at..], secret, generation, at as u64) else {
-                at += BLOCK;
+            let Ok(round) = RoundHeader::decode(&bytes[offset..], secret, generation, offset as u64) else {
+                offset += BLOCK;
                 continue;
             };
-            rounds.push(ScannedRound::of(bytes, at, round, secret, number));
-            at += round.padded_len() as usize;
+            rounds.push(ScannedRound::parse(bytes, offset, round, secret, number));
+            offset += round.padded_len() as usize;
         }
         Self { header, rounds }
     }
@@ -83,46 +83,46 @@ impl ScannedEntry {
 impl ScannedRound {
     /// Returns the offset at which the next round starts.
     pub fn end(&self) -> u64 {
-        self.header.at + self.header.padded_len()
+        self.header.offset + self.header.padded_len()
     }
 
     /// Returns the number of entries that cannot be parsed because their header, or an earlier one, is damaged.
-    pub fn hidden(&self) -> u64 {
+    pub fn unreadable_entries(&self) -> u64 {
         u64::from(self.header.entries).saturating_sub(self.entries.len() as u64)
     }
 
-    fn of(bytes: &[u8], at: usize, header: RoundHeader, secret: &Secret, file: u64) -> Self {
-        let from = at + ROUND_HEADER_BYTES;
+    fn parse(bytes: &[u8], offset: usize, header: RoundHeader, secret: &Secret, file: u64) -> Self {
+        let from = offset + ROUND_HEADER_BYTES;
         let to = from.saturating_add(header.body_len as usize).min(bytes.len());
         let body = &bytes[from..to];
-        let seed = Seed::new(secret, header.generation);
-        let is_whole = body.len() == header.body_len as usize && seed.crc(body) == header.body_crc;
-        Self { header, is_whole, entries: entries(body, from as u64, file, is_whole) }
+        let seed = CrcSeed::new(secret, header.generation);
+        let is_intact = body.len() == header.body_len as usize && seed.crc(body) == header.body_crc;
+        Self { header, is_intact, entries: parse_entries(body, from as u64, file, is_intact) }
     }
 }
 
 /// Parses entries by following their headers, until one is unreadable.
-fn entries(body: &[u8], body_at: u64, file: u64, sound: bool) -> Vec<ScannedEntry> {
-    let (mut entries, mut at, mut is_moved) = (Vec::new(), 0, false);
-    while let Some(kind) = body.get(at) {
-        let rest = &body[at..];
+fn parse_entries(body: &[u8], body_offset: u64, file: u64, round_is_intact: bool) -> Vec<ScannedEntry> {
+    let (mut entries, mut offset, mut is_moved) = (Vec::new(), 0, false);
+    while let Some(kind) = body.get(offset) {
+        let rest = &body[offset..];
         if *kind < RECORD_KIND_MIN {
             let Some(header) = FrameHeader::decode(rest).ok().filter(|frame| frame.frame_len() <= rest.len())
             else {
                 break;
             };
             let len = header.frame_len();
-            let is_whole = sound || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
-            let place = Place { file, at: body_at + at as u64, len: len as u32 };
-            entries.push(ScannedEntry::Frame { header, place, is_moved, is_whole });
-            (is_moved, at) = (false, at + len);
+            let is_intact = round_is_intact || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
+            let location = FrameLocation { file, offset: body_offset + offset as u64, len: len as u32 };
+            entries.push(ScannedEntry::Frame { header, location, is_moved, is_intact });
+            (is_moved, offset) = (false, offset + len);
         } else {
             let Ok(record) = Record::decode(rest) else { break };
             is_moved = matches!(record, Record::Moved { .. });
             if !is_moved {
                 entries.push(ScannedEntry::Record(record));
             }
-            at += RECORD_BYTES;
+            offset += RECORD_BYTES;
         }
     }
     entries

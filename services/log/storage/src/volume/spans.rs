@@ -14,79 +14,79 @@ use parking_lot::Mutex;
 use super::files::VolumeFile;
 use crate::aligned::{AlignedBuf, BLOCK};
 
-pub(super) const SPAN_MAX: u64 = 2 * 1024 * 1024;
-const SPANS_OF_A_FILE: u64 = 16;
+pub(super) const MAX_SPAN_BYTES: u64 = 2 * 1024 * 1024;
+const MIN_SPANS_PER_FILE: u64 = 16;
 /// Maximum number of cached spans, and of pooled buffers.
-const HELD_MAX: usize = 6;
+const MAX_CACHED_SPANS: usize = 6;
 
 /// An LRU cache of fixed-size spans of volume files.
-pub(super) struct Spans {
+pub(super) struct SpanCache {
     /// Size of a span. Spans start at multiples of this size.
-    pub len: u64,
-    held: Mutex<VecDeque<Held>>,
+    pub span_bytes: u64,
+    cached: Mutex<VecDeque<CachedSpan>>,
     buffers: Arc<Mutex<Vec<AlignedBuf>>>,
     /// File and number of the span after the most recently used one.
-    next: Mutex<Option<(u64, u64)>>,
+    prefetch_target: Mutex<Option<(u64, u64)>>,
     is_used: AtomicBool,
 }
 
-struct Held {
+struct CachedSpan {
     file: u64,
     number: u64,
     /// Filled by the first reader while others wait. `None` if the read failed.
     bytes: Arc<OnceLock<Option<Bytes>>>,
 }
 
-impl Spans {
+impl SpanCache {
     /// Creates a cache for volume files of size `file_bytes`.
-    pub fn of(file_bytes: u64) -> Self {
+    pub fn new(file_bytes: u64) -> Self {
         let block = BLOCK as u64;
-        let len = (file_bytes / SPANS_OF_A_FILE / block * block).clamp(block, SPAN_MAX);
-        let (held, buffers, next) = Default::default();
-        Self { len, held, buffers, next, is_used: AtomicBool::new(false) }
+        let span_bytes = (file_bytes / MIN_SPANS_PER_FILE / block * block).clamp(block, MAX_SPAN_BYTES);
+        let (cached, buffers, prefetch_target) = Default::default();
+        Self { span_bytes, cached, buffers, prefetch_target, is_used: AtomicBool::new(false) }
     }
 
     /// Returns a span, or `None` if it is not fully synced or cannot be read.
-    pub fn get(&self, file: u64, number: u64, open: &VolumeFile) -> Option<Bytes> {
-        let from = number.checked_mul(self.len)?;
-        if from.checked_add(self.len)? > open.synced() {
+    pub fn get(&self, file: u64, number: u64, volume_file: &VolumeFile) -> Option<Bytes> {
+        let from = number.checked_mul(self.span_bytes)?;
+        if from.checked_add(self.span_bytes)? > volume_file.synced_len() {
             return None;
         }
         self.is_used.store(true, Ordering::Relaxed);
         let bytes = {
-            let mut held = self.held.lock();
-            let known = held.iter().position(|span| (span.file, span.number) == (file, number));
-            let span = known.and_then(|at| held.remove(at)).unwrap_or_else(|| Held {
+            let mut cached = self.cached.lock();
+            let position = cached.iter().position(|span| (span.file, span.number) == (file, number));
+            let span = position.and_then(|index| cached.remove(index)).unwrap_or_else(|| CachedSpan {
                 file,
                 number,
                 bytes: Arc::default(),
             });
             let bytes = Arc::clone(&span.bytes);
-            held.push_back(span);
-            if held.len() > HELD_MAX {
-                held.pop_front();
+            cached.push_back(span);
+            if cached.len() > MAX_CACHED_SPANS {
+                cached.pop_front();
             }
             bytes
         };
-        let read = bytes.get_or_init(|| self.read(open, from)).clone();
+        let read = bytes.get_or_init(|| self.read(volume_file, from)).clone();
         if read.is_none() {
-            self.held.lock().retain(|span| !Arc::ptr_eq(&span.bytes, &bytes));
+            self.cached.lock().retain(|span| !Arc::ptr_eq(&span.bytes, &bytes));
         }
         read
     }
 
     /// Marks the span after this one as the prefetch target.
-    pub fn used(&self, file: u64, number: u64) {
-        *self.next.lock() = Some((file, number.saturating_add(1)));
+    pub fn record_use(&self, file: u64, number: u64) {
+        *self.prefetch_target.lock() = Some((file, number.saturating_add(1)));
     }
 
     /// Prefetches the span after the most recently used one, at most once. At the end of a file, that is the first span
     /// of the next file.
     pub fn read_ahead(&self, open: impl Fn(u64) -> Option<Arc<VolumeFile>>) {
-        let Some((file, number)) = self.next.lock().take() else { return };
-        let is_in =
-            |open: &Arc<VolumeFile>| number.saturating_add(1).saturating_mul(self.len) <= open.synced();
-        let (file, number, open) = match open(file).filter(is_in) {
+        let Some((file, number)) = self.prefetch_target.lock().take() else { return };
+        let contains_span =
+            |open: &Arc<VolumeFile>| number.saturating_add(1).saturating_mul(self.span_bytes) <= open.synced_len();
+        let (file, number, open) = match open(file).filter(contains_span) {
             Some(open) => (file, number, Some(open)),
             None => (file + 1, 0, open(file + 1)),
         };
@@ -96,41 +96,41 @@ impl Spans {
     }
 
     /// Frees all memory if nothing was read since the last call.
-    pub fn forget_unused(&self) {
+    pub fn evict_if_idle(&self) {
         if !self.is_used.swap(false, Ordering::Relaxed) {
-            self.held.lock().clear();
+            self.cached.lock().clear();
             self.buffers.lock().clear();
         }
     }
 
-    pub fn held(&self) -> usize {
-        self.held.lock().len()
+    pub fn cached_count(&self) -> usize {
+        self.cached.lock().len()
     }
 
-    fn read(&self, open: &VolumeFile, from: u64) -> Option<Bytes> {
+    fn read(&self, volume_file: &VolumeFile, from: u64) -> Option<Bytes> {
         let buffer = self.buffers.lock().pop();
-        let mut buffer = buffer.unwrap_or_else(|| AlignedBuf::zeroed(self.len as usize));
-        open.read_at_uncached(buffer.bytes_mut(), from).ok()?;
-        Some(Bytes::from_owner(Lent { buffer: Some(buffer), to: Arc::clone(&self.buffers) }))
+        let mut buffer = buffer.unwrap_or_else(|| AlignedBuf::zeroed(self.span_bytes as usize));
+        volume_file.read_at_uncached(buffer.bytes_mut(), from).ok()?;
+        Some(Bytes::from_owner(PooledBuffer { buffer: Some(buffer), pool: Arc::clone(&self.buffers) }))
     }
 }
 
 /// A buffer that returns to its pool when dropped, because faulting in fresh memory is slower than the disk read.
-struct Lent {
+struct PooledBuffer {
     buffer: Option<AlignedBuf>,
-    to: Arc<Mutex<Vec<AlignedBuf>>>,
+    pool: Arc<Mutex<Vec<AlignedBuf>>>,
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         self.buffer.as_ref().map_or(&[], AlignedBuf::bytes)
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        let mut buffers = self.to.lock();
-        if buffers.len() < HELD_MAX {
+        let mut buffers = self.pool.lock();
+        if buffers.len() < MAX_CACHED_SPANS {
             buffers.extend(self.buffer.take());
         }
     }

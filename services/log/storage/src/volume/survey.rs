@@ -7,41 +7,41 @@ use meridian_types::{Seq, ShardId};
 use super::error::VolumeError;
 use super::file::{FileHeader, file_name, file_number};
 use super::recovery::{Recovered, Recovery};
-use super::released::Released;
+use super::released::ReleasedFiles;
 use super::replay_point::ReplayPoint;
 use crate::disk::{Disk, ReadOnlyDisk};
-use crate::identity::{DiskIdentity, Secret, VOLUME_MADE};
+use crate::identity::{DiskIdentity, Secret, VOLUME_MARKER_FILE};
 
 /// The files found in a volume's directory.
-pub(super) struct Found {
+pub(super) struct DirListing {
     pub identity: DiskIdentity,
     /// Whether the marker shows that the directory has had volume files.
-    pub made: bool,
+    pub has_marker: bool,
     /// Numbers of the unreleased files, in ascending order.
     pub numbers: Vec<u64>,
     /// Released files that still exist.
-    pub gone: Vec<u64>,
-    pub released: Released,
+    pub awaiting_removal: Vec<u64>,
+    pub released: ReleasedFiles,
 }
 
-impl Found {
+impl DirListing {
     /// Lists the directory. Fails if it has lost all its volume files.
-    pub fn on(disk: &dyn Disk) -> Result<Self, VolumeError> {
+    pub fn read(disk: &dyn Disk) -> Result<Self, VolumeError> {
         let identity = DiskIdentity::read(disk)?;
         let names = disk.list().map_err(|source| VolumeError::Io {
             action: "list",
             name: "the data directory".into(),
             source,
         })?;
-        let made = names.iter().any(|name| name == VOLUME_MADE);
+        let has_marker = names.iter().any(|name| name == VOLUME_MARKER_FILE);
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| file_number(name)).collect();
         numbers.sort_unstable();
-        if made && numbers.is_empty() {
-            return Err(VolumeError::Lost);
+        if has_marker && numbers.is_empty() {
+            return Err(VolumeError::FilesMissing);
         }
-        let released = released_by(disk, &identity.secret, &numbers);
-        let (gone, numbers) = numbers.into_iter().partition(|number| released.has_file(*number));
-        Ok(Self { identity, made, numbers, gone, released })
+        let released = read_released_files(disk, &identity.secret, &numbers);
+        let (awaiting_removal, numbers) = numbers.into_iter().partition(|number| released.has_file(*number));
+        Ok(Self { identity, has_marker, numbers, awaiting_removal, released })
     }
 }
 
@@ -54,17 +54,17 @@ pub fn survey(
     disk: &Arc<ReadOnlyDisk>,
     replay_point: Option<&ReplayPoint>,
     applied_from: &dyn Fn(ShardId) -> Seq,
-    onlooker: &dyn Fn(u64, &[u8]),
+    on_file: &dyn Fn(u64, &[u8]),
 ) -> Result<Recovered, VolumeError> {
     let disk: Arc<dyn Disk> = disk.clone();
-    let Found { identity, numbers, released, .. } = Found::on(&*disk)?;
+    let DirListing { identity, numbers, released, .. } = DirListing::read(&*disk)?;
     let secret = &identity.secret;
-    let outcome = Recovery::run(&disk, secret, &numbers, &released, replay_point, applied_from, onlooker)?;
+    let outcome = Recovery::run(&disk, secret, &numbers, &released, replay_point, applied_from, on_file)?;
     Ok(outcome.recovered)
 }
 
 /// Returns the released files listed in the newest readable header.
-pub(crate) fn released_by(disk: &dyn Disk, secret: &Secret, numbers: &[u64]) -> Released {
-    let read = |number: &u64| FileHeader::read(&*disk.open(&file_name(*number)).ok()?, secret, *number);
-    numbers.iter().rev().find_map(read).map(|header| header.released).unwrap_or_default()
+pub(crate) fn read_released_files(disk: &dyn Disk, secret: &Secret, numbers: &[u64]) -> ReleasedFiles {
+    let read_header = |number: &u64| FileHeader::read(&*disk.open(&file_name(*number)).ok()?, secret, *number);
+    numbers.iter().rev().find_map(read_header).map(|header| header.released).unwrap_or_default()
 }

@@ -7,41 +7,41 @@ use crc32c::{crc32c_append, crc32c_combine};
 
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::record::{RECORD_BYTES, RECORD_KIND_MIN};
-use crate::round::{RoundHeader, Seed};
+use crate::round::{RoundHeader, CrcSeed};
 
 /// The extent to which a round's entries are intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Told {
+pub(super) enum RoundIntegrity {
     /// The round's CRC matches.
-    All,
+    Intact,
     /// Only payloads are damaged; their own CRCs show which.
-    ButPayloads,
+    PayloadsDamaged,
     /// Any entry may be damaged or stale.
-    Some,
+    Unknown,
 }
 
-impl Told {
+impl RoundIntegrity {
     /// Classifies a round whose CRC does not match.
-    pub fn by_damaged(header: &RoundHeader, seed: Seed, body: &[u8]) -> Self {
-        if crc_by_headers(seed, body) == Some(header.body_crc) { Self::ButPayloads } else { Self::Some }
+    pub fn classify_damaged(header: &RoundHeader, seed: CrcSeed, body: &[u8]) -> Self {
+        if crc_from_headers(seed, body) == Some(header.body_crc) { Self::PayloadsDamaged } else { Self::Unknown }
     }
 }
 
 /// Computes the entries' CRC from the payload CRCs in their headers. `None` if the headers cannot be followed to the
 /// end.
-fn crc_by_headers(seed: Seed, body: &[u8]) -> Option<u32> {
-    let (mut crc, mut at) = (seed.crc(&[]), 0);
-    while let Some(kind) = body.get(at) {
-        let rest = &body[at..];
+fn crc_from_headers(seed: CrcSeed, body: &[u8]) -> Option<u32> {
+    let (mut crc, mut offset) = (seed.crc(&[]), 0);
+    while let Some(kind) = body.get(offset) {
+        let rest = &body[offset..];
         if *kind >= RECORD_KIND_MIN {
             crc = crc32c_append(crc, rest.get(..RECORD_BYTES)?);
-            at += RECORD_BYTES;
+            offset += RECORD_BYTES;
             continue;
         }
         let frame = FrameHeader::decode(rest).ok().filter(|frame| frame.frame_len() <= rest.len())?;
         crc = crc32c_append(crc, &rest[..FRAME_HEADER_BYTES]);
         crc = crc32c_combine(crc, frame.payload_crc, frame.frame_len() - FRAME_HEADER_BYTES);
-        at += frame.frame_len();
+        offset += frame.frame_len();
     }
     Some(crc)
 }
@@ -61,7 +61,7 @@ mod tests {
     use crate::{Chain, Frame, FrameKind};
 
     #[test]
-    fn damage_to_payloads_alone_is_told_from_any_other() {
+    fn distinguishes_payload_damage_from_other_damage() {
         let shard = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
         let fields = FrameHeader {
             kind: FrameKind::Events,
@@ -89,14 +89,14 @@ mod tests {
         let sealed = round.seal(&secret, 5, 6, 4096).to_vec();
         let header = RoundHeader::decode(&sealed, &secret, 5, 4096).unwrap();
         let end = ROUND_HEADER_BYTES + header.body_len as usize;
-        let seed = Seed::new(&secret, 5);
+        let seed = CrcSeed::new(&secret, 5);
         let payloads = [88..99, 99 + 32 + 88..99 + 32 + 88 + 7];
-        for at in 0..header.body_len as usize {
+        for offset in 0..header.body_len as usize {
             let mut body = sealed[ROUND_HEADER_BYTES..end].to_vec();
-            body[at] ^= 1 << (at % 8);
-            let is_payload = payloads.iter().any(|payload| payload.contains(&at));
-            let told = if is_payload { Told::ButPayloads } else { Told::Some };
-            assert_eq!(Told::by_damaged(&header, seed, &body), told, "byte {at}");
+            body[offset] ^= 1 << (offset % 8);
+            let is_payload = payloads.iter().any(|payload| payload.contains(&offset));
+            let expected = if is_payload { RoundIntegrity::PayloadsDamaged } else { RoundIntegrity::Unknown };
+            assert_eq!(RoundIntegrity::classify_damaged(&header, seed, &body), expected, "byte {offset}");
         }
     }
 }

@@ -6,45 +6,45 @@
 use std::time::Duration;
 
 /// Weight of the newest sample in the moving average.
-const NEW: f64 = 1.0 / 16.0;
+const SAMPLE_WEIGHT: f64 = 1.0 / 16.0;
 /// Samples are capped at this multiple of the average, to limit the effect of unrelated stalls.
-const OUTLIER: f64 = 4.0;
+const OUTLIER_FACTOR: f64 = 4.0;
 /// Zeroing plus writing must cost less than this fraction of a write to preallocated space.
-const SAVED: f64 = 0.9;
+const MAX_COST_RATIO: f64 = 0.9;
 
 /// Measured write costs, in seconds per byte.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ZeroingBenefit {
-    over_zeros: Cost,
-    into_room: Cost,
-    zeros: Cost,
+    zeroed_write: AverageCost,
+    preallocated_write: AverageCost,
+    zeroing: AverageCost,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Cost(Option<f64>);
+struct AverageCost(Option<f64>);
 
-impl Cost {
-    fn add(&mut self, bytes: u64, took: Duration) {
-        let now = took.as_secs_f64() / (bytes as f64).max(1.0);
-        self.0 = Some(self.0.map_or(now, |average| average + (now.min(average * OUTLIER) - average) * NEW));
+impl AverageCost {
+    fn add(&mut self, bytes: u64, elapsed: Duration) {
+        let sample = elapsed.as_secs_f64() / (bytes as f64).max(1.0);
+        self.0 = Some(self.0.map_or(sample, |average| average + (sample.min(average * OUTLIER_FACTOR) - average) * SAMPLE_WEIGHT));
     }
 }
 
 impl ZeroingBenefit {
     /// Records the time to write and sync a large round, over zeros or into preallocated space.
-    pub fn wrote_round(&mut self, is_over_zeros: bool, bytes: u64, took: Duration) {
-        if is_over_zeros { &mut self.over_zeros } else { &mut self.into_room }.add(bytes, took);
+    pub fn record_round(&mut self, is_over_zeros: bool, bytes: u64, elapsed: Duration) {
+        if is_over_zeros { &mut self.zeroed_write } else { &mut self.preallocated_write }.add(bytes, elapsed);
     }
 
     /// Records the time to write and sync zeros.
-    pub fn wrote_zeros(&mut self, bytes: u64, took: Duration) {
-        self.zeros.add(bytes, took);
+    pub fn record_zeroing(&mut self, bytes: u64, elapsed: Duration) {
+        self.zeroing.add(bytes, elapsed);
     }
 
     /// Returns whether zeroing first makes writes cheaper overall.
-    pub fn pays(&self) -> bool {
-        match (self.over_zeros.0, self.into_room.0, self.zeros.0) {
-            (Some(over), Some(room), Some(zeros)) => over + zeros < room * SAVED,
+    pub fn is_worthwhile(&self) -> bool {
+        match (self.zeroed_write.0, self.preallocated_write.0, self.zeroing.0) {
+            (Some(zeroed), Some(preallocated), Some(zeros)) => zeroed + zeros < preallocated * MAX_COST_RATIO,
             _ => false,
         }
     }
@@ -55,23 +55,23 @@ mod tests {
     use super::*;
 
     /// Measures a simulated disk with the given write rates in MB/s.
-    fn zeroing(over_zeros: f64, into_room: f64, zeros: f64) -> ZeroingBenefit {
-        let took = |rate: f64| Duration::from_secs_f64(1.0 / rate);
-        let mut zeroing = ZeroingBenefit::default();
+    fn simulate(zeroed_write: f64, preallocated_write: f64, zeros: f64) -> ZeroingBenefit {
+        let time_per_mb = |rate: f64| Duration::from_secs_f64(1.0 / rate);
+        let mut benefit = ZeroingBenefit::default();
         for round in 0..200 {
             let stall = if round % 40 == 9 { 50 } else { 1 };
-            assert!(round > 0 || !zeroing.pays());
-            zeroing.wrote_round(true, 1_000_000, took(over_zeros) * stall);
-            zeroing.wrote_round(false, 1_000_000, took(into_room));
-            zeroing.wrote_zeros(1_000_000, took(zeros));
+            assert!(round > 0 || !benefit.is_worthwhile());
+            benefit.record_round(true, 1_000_000, time_per_mb(zeroed_write) * stall);
+            benefit.record_round(false, 1_000_000, time_per_mb(preallocated_write));
+            benefit.record_zeroing(1_000_000, time_per_mb(zeros));
         }
-        zeroing
+        benefit
     }
 
     #[test]
-    fn zeros_pay_where_room_that_was_never_written_is_slow() {
-        assert!(zeroing(1180.0, 400.0, 1000.0).pays());
-        assert!(!zeroing(1180.0, 900.0, 1000.0).pays());
-        assert!(!zeroing(400.0, 1180.0, 400.0).pays());
+    fn zeroing_pays_only_if_unwritten_blocks_are_slow() {
+        assert!(simulate(1180.0, 400.0, 1000.0).is_worthwhile());
+        assert!(!simulate(1180.0, 900.0, 1000.0).is_worthwhile());
+        assert!(!simulate(400.0, 1180.0, 400.0).is_worthwhile());
     }
 }

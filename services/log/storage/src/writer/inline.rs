@@ -7,57 +7,57 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The most bytes of a round that may be written inline.
-pub(super) const SMALL_ROUND: u64 = 64 * 1024;
+pub(super) const MAX_INLINE_BYTES: u64 = 64 * 1024;
 /// An inline round slower than this delays the submitting thread's other work too much.
-const SLOW: Duration = Duration::from_micros(500);
+const SLOW_ROUND_THRESHOLD: Duration = Duration::from_micros(500);
 /// Pause in inline writing after a slow round; doubles with each further one.
-const PAUSE: Duration = Duration::from_millis(125);
-const SLOW_MAX: u32 = 6;
+const BASE_BACKOFF: Duration = Duration::from_millis(125);
+const MAX_BACKOFF_EXPONENT: u32 = 6;
 
 /// Callback that asks the inline writer to write the queue.
-pub(super) type Call = Arc<dyn Fn() + Send + Sync>;
+pub(super) type InlineNotifier = Arc<dyn Fn() + Send + Sync>;
 
 /// The inline writer's callback and backoff state.
 #[derive(Default)]
 pub(super) struct InlineWriter {
-    call: Option<Call>,
+    notify: Option<InlineNotifier>,
     /// Incremented by each slow round and decremented by each fast one.
-    slow: u32,
+    backoff_exponent: u32,
     paused_until: Option<Instant>,
 }
 
 impl InlineWriter {
     /// Enables inline writing with the given callback.
-    pub fn set(&mut self, call: Call) {
-        self.call = Some(call);
+    pub fn set(&mut self, notify: InlineNotifier) {
+        self.notify = Some(notify);
     }
 
     /// Disables inline writing and returns the callback.
-    pub fn end(&mut self) -> Option<Call> {
-        self.call.take()
+    pub fn disable(&mut self) -> Option<InlineNotifier> {
+        self.notify.take()
     }
 
     /// Returns the callback for a round of `bytes`, or `None` if the writer thread should write it.
-    pub fn for_round_of(&mut self, bytes: u64) -> Option<Call> {
-        if bytes > SMALL_ROUND {
+    pub fn notifier_for(&mut self, bytes: u64) -> Option<InlineNotifier> {
+        if bytes > MAX_INLINE_BYTES {
             return None;
         }
-        let call = self.call.as_ref()?;
+        let notify = self.notify.as_ref()?;
         if self.paused_until.is_some_and(|until| Instant::now() < until) {
             return None;
         }
         self.paused_until = None;
-        Some(call.clone())
+        Some(notify.clone())
     }
 
     /// Updates the backoff after an inline round that ended at `now`.
-    pub fn wrote(&mut self, took: Duration, now: Instant) {
-        if took <= SLOW {
-            self.slow = self.slow.saturating_sub(1);
+    pub fn record_round(&mut self, elapsed: Duration, now: Instant) {
+        if elapsed <= SLOW_ROUND_THRESHOLD {
+            self.backoff_exponent = self.backoff_exponent.saturating_sub(1);
             return;
         }
-        self.paused_until = Some(now + PAUSE * (1 << self.slow));
-        self.slow = (self.slow + 1).min(SLOW_MAX);
+        self.paused_until = Some(now + BASE_BACKOFF * (1 << self.backoff_exponent));
+        self.backoff_exponent = (self.backoff_exponent + 1).min(MAX_BACKOFF_EXPONENT);
     }
 }
 
@@ -66,27 +66,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_disk_pauses_it_for_longer_and_longer() {
+    fn slow_rounds_back_off_exponentially() {
         let mut inline = InlineWriter::default();
-        assert!(inline.for_round_of(1).is_none(), "there is none");
+        assert!(inline.notifier_for(1).is_none(), "there is none");
         inline.set(Arc::new(|| {}));
-        assert!(inline.for_round_of(SMALL_ROUND).is_some());
-        assert!(inline.for_round_of(SMALL_ROUND + 1).is_none());
+        assert!(inline.notifier_for(MAX_INLINE_BYTES).is_some());
+        assert!(inline.notifier_for(MAX_INLINE_BYTES + 1).is_none());
         let now = Instant::now();
         let mut paused = Vec::new();
         for _ in 0..9 {
-            inline.wrote(2 * SLOW, now);
+            inline.record_round(2 * SLOW_ROUND_THRESHOLD, now);
             paused.push(inline.paused_until.unwrap() - now);
         }
-        assert_eq!(paused[..3], [PAUSE, 2 * PAUSE, 4 * PAUSE]);
-        assert_eq!(paused[8], 64 * PAUSE, "and not for ever");
-        assert!(inline.for_round_of(1).is_none());
-        inline.paused_until = Some(now.checked_sub(SLOW).unwrap());
-        assert!(inline.for_round_of(1).is_some());
-        for _ in 0..SLOW_MAX {
-            inline.wrote(SLOW, now);
+        assert_eq!(paused[..3], [BASE_BACKOFF, 2 * BASE_BACKOFF, 4 * BASE_BACKOFF]);
+        assert_eq!(paused[8], 64 * BASE_BACKOFF, "and not for ever");
+        assert!(inline.notifier_for(1).is_none());
+        inline.paused_until = Some(now.checked_sub(SLOW_ROUND_THRESHOLD).unwrap());
+        assert!(inline.notifier_for(1).is_some());
+        for _ in 0..MAX_BACKOFF_EXPONENT {
+            inline.record_round(SLOW_ROUND_THRESHOLD, now);
         }
-        inline.wrote(2 * SLOW, now);
-        assert_eq!(inline.paused_until.unwrap() - now, PAUSE, "a quick disk is forgiven");
+        inline.record_round(2 * SLOW_ROUND_THRESHOLD, now);
+        assert_eq!(inline.paused_until.unwrap() - now, BASE_BACKOFF, "a quick disk is forgiven");
     }
 }

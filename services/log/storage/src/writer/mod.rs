@@ -21,29 +21,29 @@ use std::time::{Duration, Instant};
 use meridian_types::{Seq, ShardId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::place::Place;
+use crate::place::FrameLocation;
 use crate::record::Entry;
-use crate::volume::{ReplayPoints, Stock, Volume, VolumeReader, WriteError};
+use crate::volume::{PendingReplayPoints, FilePool, Volume, VolumeReader, WriteError};
 use inline::InlineWriter;
-use rounds::Rounds;
+use rounds::RoundWriter;
 
 /// Old data in recycled files is erased once no file has been filled for this long.
-const LEFTOVERS_FOR: Duration = Duration::from_secs(5);
+const LEFTOVER_ERASE_DELAY: Duration = Duration::from_secs(5);
 
 /// Timing settings of the writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriterConfig {
     /// Idle time after which an empty round is written.
-    pub idle: Duration,
+    pub idle_delay: Duration,
     /// Interval between retries while the disk is full.
-    pub retry_full: Duration,
+    pub full_retry_interval: Duration,
     /// Maximum share of its time that the pool thread spends zeroing files.
-    pub prepare_duty: u32,
+    pub zeroing_duty_percent: u32,
 }
 
 impl Default for WriterConfig {
     fn default() -> Self {
-        Self { idle: Duration::from_millis(20), retry_full: Duration::from_millis(100), prepare_duty: 50 }
+        Self { idle_delay: Duration::from_millis(20), full_retry_interval: Duration::from_millis(100), zeroing_duty_percent: 50 }
     }
 }
 
@@ -53,7 +53,7 @@ pub struct Submission {
     pub entries: Vec<Entry>,
     /// Called on the writing thread once all entries are synced; must not block. Dropped without a call if the disk
     /// fails, or is full at shutdown; no entry may then be acknowledged.
-    pub done: Box<dyn FnOnce(Flushed) + Send>,
+    pub on_flushed: Box<dyn FnOnce(Flushed) + Send>,
 }
 
 impl std::fmt::Debug for Submission {
@@ -69,7 +69,7 @@ impl std::fmt::Debug for Submission {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flushed {
     /// One location per entry. `None` for records, and for frames skipped because of a later queued truncation.
-    pub places: Vec<Option<Place>>,
+    pub locations: Vec<Option<FrameLocation>>,
 }
 
 /// Starts the writer.
@@ -90,15 +90,15 @@ impl std::fmt::Debug for WriterHandle {
 
 struct Shared {
     /// Held while writing; lock it before `queue`. `None` once the writer has stopped and closed the volume.
-    writing: Mutex<Option<Rounds>>,
+    round_writer: Mutex<Option<RoundWriter>>,
     queue: Mutex<Queue>,
     /// Wakes the writer thread.
     wake: Condvar,
     queued_bytes: AtomicU64,
-    rounds: AtomicU64,
+    synced_rounds: AtomicU64,
     blocked: AtomicBool,
-    stock: Arc<Stock>,
-    replay_points: ReplayPoints,
+    pool: Arc<FilePool>,
+    replay_points: PendingReplayPoints,
 }
 
 #[derive(Default)]
@@ -110,11 +110,11 @@ struct Queue {
     /// Time of the last round, from which the empty round is scheduled.
     last_round: Option<Instant>,
     /// The writer thread is waiting without a timeout.
-    asleep: bool,
+    parked: bool,
     /// Shutdown was requested: write the queue, then stop.
-    stop: bool,
+    stopping: bool,
     /// The writer has stopped and accepts no submissions.
-    dead: bool,
+    stopped: bool,
 }
 
 impl Queue {
@@ -136,38 +136,38 @@ impl VolumeWriter {
         on_fatal: Box<dyn Fn(io::Error) + Send + Sync>,
     ) -> io::Result<(WriterHandle, JoinHandle<()>)> {
         let shared = Arc::new(Shared {
-            stock: volume.stock(),
+            pool: volume.pool(),
             replay_points: volume.replay_points(),
-            writing: Mutex::new(Some(Rounds::of(volume))),
+            round_writer: Mutex::new(Some(RoundWriter::new(volume))),
             queue: Mutex::default(),
             wake: Condvar::new(),
             queued_bytes: AtomicU64::new(0),
-            rounds: AtomicU64::new(0),
+            synced_rounds: AtomicU64::new(0),
             blocked: AtomicBool::new(false),
         });
         let handle = WriterHandle { shared: Arc::clone(&shared) };
         let on_fatal: Arc<dyn Fn(io::Error) + Send + Sync> = Arc::from(on_fatal);
-        let preparer = {
+        let pool_thread = {
             let (shared, on_fatal) = (Arc::clone(&shared), Arc::clone(&on_fatal));
             thread::Builder::new()
                 .name("volume-prepare".into())
-                .spawn(move || prepare(&shared, config, &*on_fatal))?
+                .spawn(move || run_pool_filler(&shared, config, &*on_fatal))?
         };
-        let keeper = {
+        let reserve_thread = {
             let shared = Arc::clone(&shared);
             thread::Builder::new()
                 .name("volume-reserve".into())
-                .spawn(move || shared.stock.reserve().keep())?
+                .spawn(move || shared.pool.reserve().maintain())?
         };
         let writer = move || {
-            let result = write(&shared, config);
-            shared.end();
-            shared.stock.reserve().end();
+            let result = run_writer(&shared, config);
+            shared.close();
+            shared.pool.reserve().stop();
             if let Err(error) = result {
                 on_fatal(error);
             }
             // These threads hold at most a partial file, and a panic in them is already reported.
-            let _ = (preparer.join(), keeper.join());
+            let _ = (pool_thread.join(), reserve_thread.join());
         };
         let thread = thread::Builder::new().name("volume-writer".into()).spawn(writer)?;
         Ok((handle, thread))
@@ -176,7 +176,7 @@ impl VolumeWriter {
 
 impl WriterHandle {
     /// Returns the replay points that the index has not saved yet.
-    pub fn replay_points(&self) -> &ReplayPoints {
+    pub fn replay_points(&self) -> &PendingReplayPoints {
         &self.shared.replay_points
     }
 
@@ -184,17 +184,17 @@ impl WriterHandle {
     pub fn submit(&self, submission: Submission) {
         let bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
         let mut queue = self.shared.queue.lock();
-        if queue.stop || queue.dead {
+        if queue.stopping || queue.stopped {
             return; // the submission is dropped without calling `on_flushed`
         }
         self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         queue.submissions.push_back(submission);
         queue.bytes += bytes;
-        let round = queue.bytes;
-        let inline = queue.inline.for_round_of(round);
+        let round_bytes = queue.bytes;
+        let inline = queue.inline.notifier_for(round_bytes);
         drop(queue);
         match inline {
-            Some(call) => call(),
+            Some(notify) => notify(),
             None => _ = self.shared.wake.notify_one(),
         }
     }
@@ -203,22 +203,22 @@ impl WriterHandle {
     ///
     /// `notify` runs on the submitting thread and must arrange for [`WriterHandle::write_inline`] to be called soon;
     /// everything queued by then forms one round. It is called once more when the writer stops.
-    pub fn set_inline_writer(&self, call: impl Fn() + Send + Sync + 'static) {
-        self.shared.queue.lock().inline.set(Arc::new(call));
+    pub fn set_inline_writer(&self, notify: impl Fn() + Send + Sync + 'static) {
+        self.shared.queue.lock().inline.set(Arc::new(notify));
     }
 
     /// Writes the queue on this thread, blocking for one write and sync, and runs the callbacks before returning.
     /// Defers to the writer thread if that is busy, the queue is large, or the round cannot be written quickly. Returns
     /// `false` once the writer has stopped.
-    pub fn write_here(&self) -> bool {
-        let leave = match self.shared.writing.try_lock() {
-            Some(mut writing) => match writing.as_mut() {
-                Some(rounds) => rounds.write_small(&self.shared),
+    pub fn write_inline(&self) -> bool {
+        let wake_thread = match self.shared.round_writer.try_lock() {
+            Some(mut round_writer) => match round_writer.as_mut() {
+                Some(rounds) => rounds.write_inline(&self.shared),
                 None => return false,
             },
             None => true,
         };
-        if leave {
+        if wake_thread {
             // The writer thread checks the queue and starts waiting under this lock, so the wake-up cannot be lost.
             let _queue = self.shared.queue.lock();
             self.shared.wake.notify_one();
@@ -234,20 +234,20 @@ impl WriterHandle {
     /// Returns whether the disk has no space for another volume file, in which case publishing should stop. Clears
     /// automatically once space returns. The current file still accepts entries.
     pub fn is_full(&self) -> bool {
-        self.shared.blocked.load(Ordering::Acquire) || self.shared.stock.is_exhausted()
+        self.shared.blocked.load(Ordering::Acquire) || self.shared.pool.is_exhausted()
     }
 
     /// Returns how many bytes must be freed before `bytes` more can be written without touching the reserve.
     ///
     /// # Errors
     /// Fails if the disk's free space cannot be read.
-    pub fn missing_room(&self, bytes: u64) -> io::Result<u64> {
-        self.shared.stock.missing_room(bytes)
+    pub fn shortfall(&self, bytes: u64) -> io::Result<u64> {
+        self.shared.pool.shortfall(bytes)
     }
 
     /// Runs `write`, such as an index flush, with space from the reserve if the disk is full.
-    pub fn with_room<T>(&self, write: impl FnOnce() -> T) -> T {
-        self.shared.stock.reserve().with_room(write)
+    pub fn with_free_space<T>(&self, write: impl FnOnce() -> T) -> T {
+        self.shared.pool.reserve().with_free_space(write)
     }
 
     /// Rolls to a new file and releases `files`, into which no durable index may point. `applied` holds each shard's
@@ -257,10 +257,10 @@ impl WriterHandle {
     /// # Errors
     /// Fails if the disk fails. The writer thread then ends the process.
     pub fn release(&self, files: &[(u64, u64)], applied: &[(ShardId, Seq)]) -> io::Result<Option<Vec<u64>>> {
-        let mut writing = self.shared.writing.lock();
-        match writing.as_mut().map(|rounds| rounds.release(files, applied)) {
+        let mut round_writer = self.shared.round_writer.lock();
+        match round_writer.as_mut().map(|rounds| rounds.release(files, applied)) {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
-            Some(Ok(gone)) => Ok(Some(gone)),
+            Some(Ok(released)) => Ok(Some(released)),
             Some(Err(error)) => Err(into_io(error)),
         }
     }
@@ -271,127 +271,127 @@ impl WriterHandle {
     ///
     /// # Errors
     /// Fails if the disk fails. The writer thread then ends the process.
-    pub fn write_beside(
+    pub fn write_priority(
         &self,
         entries: &[Entry],
         may_borrow: bool,
-    ) -> io::Result<Option<Vec<Option<Place>>>> {
-        let mut writing = self.shared.writing.lock();
-        match writing.as_mut().map(|rounds| rounds.write_beside(entries, may_borrow)) {
+    ) -> io::Result<Option<Vec<Option<FrameLocation>>>> {
+        let mut round_writer = self.shared.round_writer.lock();
+        match round_writer.as_mut().map(|rounds| rounds.write_priority(entries, may_borrow)) {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
-            Some(Ok(places)) => Ok(Some(places)),
+            Some(Ok(locations)) => Ok(Some(locations)),
             Some(Err(error)) => Err(into_io(error)),
         }
     }
 
     /// See [`Volume::files_blocking_release`].
-    pub fn in_the_way(&self) -> Option<RangeInclusive<u64>> {
-        self.shared.writing.lock().as_ref().and_then(Rounds::in_the_way)
+    pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
+        self.shared.round_writer.lock().as_ref().and_then(RoundWriter::files_blocking_release)
     }
 
     /// Returns the synced [`Volume::log_ends`]; empty once the writer has stopped.
-    pub fn ends(&self) -> BTreeMap<ShardId, Seq> {
-        self.shared.writing.lock().as_ref().map(Rounds::ends).unwrap_or_default()
+    pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
+        self.shared.round_writer.lock().as_ref().map(RoundWriter::log_ends).unwrap_or_default()
     }
 
     /// The length of a volume file.
     pub fn file_bytes(&self) -> u64 {
-        self.shared.stock.file_bytes()
+        self.shared.pool.file_bytes()
     }
 
     /// See [`Volume::recycle`].
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn remove(&self, reader: &VolumeReader, file: u64) -> io::Result<()> {
-        self.shared.stock.give_back(file, reader.forget(file))
+    pub fn recycle(&self, reader: &VolumeReader, file: u64) -> io::Result<()> {
+        self.shared.pool.recycle(file, reader.remove_file(file))
     }
 
     /// Returns the bytes of rounds written since startup.
     pub fn written_bytes(&self) -> u64 {
-        self.shared.stock.written()
+        self.shared.pool.written_bytes()
     }
 
     /// Returns the number of files recycled since startup.
     pub fn reused_files(&self) -> u64 {
-        self.shared.stock.reused()
+        self.shared.pool.reused_count()
     }
 
     /// Returns the number of non-empty rounds synced since startup.
     pub fn synced_rounds(&self) -> u64 {
-        self.shared.rounds.load(Ordering::Relaxed)
+        self.shared.synced_rounds.load(Ordering::Relaxed)
     }
 
     /// Whether the writer's thread is waiting for work with no empty round due. Stays true after a wake-up until the thread runs.
     /// While it runs, the thread takes everything that is queued, including submissions that were offered to the inline writer.
     pub fn is_parked(&self) -> bool {
-        self.shared.queue.lock().asleep
+        self.shared.queue.lock().parked
     }
 
     /// Asks the writer to write its queue and stop. Later submissions are dropped.
     pub fn shutdown(&self) {
-        self.shared.queue.lock().stop = true;
+        self.shared.queue.lock().stopping = true;
         self.shared.wake.notify_one();
-        self.shared.stock.end();
+        self.shared.pool.stop();
     }
 }
 
 impl Shared {
-    fn is_over(&self) -> bool {
+    fn is_stopping(&self) -> bool {
         let queue = self.queue.lock();
-        queue.stop || queue.dead
+        queue.stopping || queue.stopped
     }
 
     /// Closes the volume and discards unwritten submissions. Their callbacks are dropped outside the locks.
-    fn end(&self) {
-        let rounds = self.writing.lock().take();
+    fn close(&self) {
+        let rounds = self.round_writer.lock().take();
         let mut queue = self.queue.lock();
-        queue.dead = true;
+        queue.stopped = true;
         let dropped = queue.take();
-        let inline = queue.inline.end();
+        let inline = queue.inline.disable();
         drop(queue);
         drop((rounds, dropped));
         self.queued_bytes.store(0, Ordering::Relaxed);
-        self.stock.end();
-        if let Some(call) = inline {
-            call();
+        self.pool.stop();
+        if let Some(notify) = inline {
+            notify();
         }
     }
 
     /// Waits for work or, if an empty round is still due, until its deadline.
-    fn wait(&self, mut queue: MutexGuard<'_, Queue>, proven: bool, idle: Duration) {
-        if proven {
-            queue.asleep = true;
+    fn wait(&self, mut queue: MutexGuard<'_, Queue>, last_round_is_empty: bool, idle_delay: Duration) {
+        if last_round_is_empty {
+            queue.parked = true;
             self.wake.wait(&mut queue);
-            queue.asleep = false;
+            queue.parked = false;
         } else {
             let since = queue.last_round.unwrap_or_else(Instant::now);
-            self.wake.wait_until(&mut queue, since + idle);
+            self.wake.wait_until(&mut queue, since + idle_delay);
         }
     }
 }
 
-fn write(shared: &Shared, config: WriterConfig) -> io::Result<()> {
+fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
     loop {
-        let mut writing = shared.writing.lock();
-        let Some(rounds) = writing.as_mut() else { return Ok(()) };
+        let mut round_writer = shared.round_writer.lock();
+        let Some(rounds) = round_writer.as_mut() else { return Ok(()) };
         let mut queue = shared.queue.lock();
-        if queue.dead {
+        if queue.stopped {
             return Ok(());
         }
-        let nothing_to_do = queue.submissions.is_empty() && rounds.are_done();
+        let nothing_to_do = queue.submissions.is_empty() && rounds.is_drained();
         if !nothing_to_do {
-            rounds.take(queue.take());
+            rounds.enqueue_all(queue.take());
             drop(queue);
             match rounds.write(shared) {
                 Ok(()) => {}
                 Err(WriteError::NoSpace) => {
                     // Release the lock so that compaction can write and free space.
-                    drop(writing);
-                    if shared.is_over() {
+                    drop(round_writer);
+                    if shared.is_stopping() {
                         return Ok(());
                     }
-                    thread::sleep(config.retry_full);
+                    thread::sleep(config.full_retry_interval);
                     continue;
                 }
                 Err(error) => return Err(into_io(error)),
@@ -399,9 +399,9 @@ fn write(shared: &Shared, config: WriterConfig) -> io::Result<()> {
             shared.queue.lock().last_round = Some(Instant::now());
             continue;
         }
-        let proven = rounds.are_proven();
-        let stop = queue.stop;
-        if stop || !proven && queue.last_round.is_none_or(|at| at.elapsed() >= config.idle) {
+        let last_round_is_empty = rounds.last_round_is_empty();
+        let stop = queue.stopping;
+        if stop || !last_round_is_empty && queue.last_round.is_none_or(|at| at.elapsed() >= config.idle_delay) {
             // Do not hold the queue lock during disk I/O.
             drop(queue);
             rounds.write_idle()?;
@@ -411,8 +411,8 @@ fn write(shared: &Shared, config: WriterConfig) -> io::Result<()> {
             shared.queue.lock().last_round = Some(Instant::now());
             continue;
         }
-        drop(writing);
-        shared.wait(queue, proven, config.idle);
+        drop(round_writer);
+        shared.wait(queue, last_round_is_empty, config.idle_delay);
     }
 }
 
@@ -425,31 +425,31 @@ fn into_io(error: WriteError) -> io::Error {
 }
 
 /// Refills the file pool, and erases old data from recycled files when the volume is idle.
-fn prepare(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io::Error) + Send + Sync)) {
+fn run_pool_filler(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io::Error) + Send + Sync)) {
     let (mut filled, mut since) = (0, Instant::now());
-    while !shared.is_over() {
-        let is_short = shared.stock.wait_until_short(config.retry_full);
-        if filled != shared.stock.filled() {
-            (filled, since) = (shared.stock.filled(), Instant::now());
+    while !shared.is_stopping() {
+        let is_short = shared.pool.wait_until_short(config.full_retry_interval);
+        if filled != shared.pool.filled_count() {
+            (filled, since) = (shared.pool.filled_count(), Instant::now());
         }
-        let mut done = Ok(());
-        if since.elapsed() >= LEFTOVERS_FOR {
+        let mut result = Ok(());
+        if since.elapsed() >= LEFTOVER_ERASE_DELAY {
             since = Instant::now();
-            done = shared.writing.lock().as_mut().map_or(Ok(()), Rounds::forget_leftovers);
+            result = shared.round_writer.lock().as_mut().map_or(Ok(()), RoundWriter::erase_leftovers);
             // Delete the files outside the writer's lock, so that no round waits.
-            done = done.and_then(|()| shared.stock.forget_used());
+            result = result.and_then(|()| shared.pool.remove_recycled());
         }
         if is_short {
-            done = done.and_then(|()| shared.stock.fill(config.prepare_duty));
+            result = result.and_then(|()| shared.pool.fill(config.zeroing_duty_percent));
         }
-        match done {
+        match result {
             Ok(()) => {}
             Err(WriteError::Fatal(error)) => {
-                shared.queue.lock().dead = true;
+                shared.queue.lock().stopped = true;
                 shared.wake.notify_one();
                 return on_fatal(error);
             }
-            Err(_) => thread::sleep(config.retry_full),
+            Err(_) => thread::sleep(config.full_retry_interval),
         }
     }
 }

@@ -8,47 +8,47 @@ use std::time::Instant;
 
 use meridian_types::{Seq, ShardId};
 
-use super::inline::SMALL_ROUND;
+use super::inline::MAX_INLINE_BYTES;
 use super::{Flushed, Shared, Submission, into_io};
-use crate::place::Place;
+use crate::place::FrameLocation;
 use crate::record::Entry;
-use crate::volume::{Staged, Volume, WriteError};
+use crate::volume::{StageResult, Volume, WriteError};
 
 /// A submission that is not yet completely written.
-struct Pending {
+struct PendingSubmission {
     submission: Submission,
     bytes: u64,
     /// Index of the first entry that is neither staged nor skipped.
-    next: usize,
+    next_entry: usize,
     /// Number of entries whose locations are known.
-    answered: usize,
+    written_entries: usize,
     /// Marks the skipped entries; empty in the usual case that none is skipped.
     skipped: Vec<bool>,
-    places: Vec<Option<Place>>,
+    locations: Vec<Option<FrameLocation>>,
 }
 
 /// Owns the volume and the submissions being written to it.
-pub(super) struct Rounds {
+pub(super) struct RoundWriter {
     volume: Volume,
-    pending: VecDeque<Pending>,
-    placed: Vec<Option<Place>>,
+    pending: VecDeque<PendingSubmission>,
+    round_locations: Vec<Option<FrameLocation>>,
     round_bytes: usize,
 }
 
-impl Rounds {
-    pub fn of(volume: Volume) -> Self {
+impl RoundWriter {
+    pub fn new(volume: Volume) -> Self {
         let round_bytes = volume.config().max_round_bytes;
-        Self { volume, pending: VecDeque::new(), placed: Vec::new(), round_bytes }
+        Self { volume, pending: VecDeque::new(), round_locations: Vec::new(), round_bytes }
     }
 
     /// Returns whether all accepted submissions are complete.
-    pub fn are_done(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.pending.is_empty()
     }
 
     /// Returns whether an empty round follows the last round with entries.
-    pub fn are_proven(&self) -> bool {
-        self.volume.is_proven()
+    pub fn last_round_is_empty(&self) -> bool {
+        self.volume.last_round_is_empty()
     }
 
     /// Writes the empty round. A lack of space is ignored, since the next round proves the previous one just as well.
@@ -69,62 +69,62 @@ impl Rounds {
     }
 
     /// See [`Volume::erase_current_leftovers`].
-    pub fn forget_leftovers(&mut self) -> Result<(), WriteError> {
-        self.volume.forget_leftovers_in_file()
+    pub fn erase_leftovers(&mut self) -> Result<(), WriteError> {
+        self.volume.erase_current_leftovers()
     }
 
     /// See [`Volume::write_priority`].
-    pub fn write_beside(
+    pub fn write_priority(
         &mut self,
         entries: &[Entry],
         may_borrow: bool,
-    ) -> Result<Vec<Option<Place>>, WriteError> {
-        self.volume.write_beside(entries, may_borrow)
+    ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
+        self.volume.write_priority(entries, may_borrow)
     }
 
     /// See [`Volume::files_blocking_release`].
-    pub fn in_the_way(&self) -> Option<RangeInclusive<u64>> {
-        self.volume.in_the_way()
+    pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
+        self.volume.files_blocking_release()
     }
 
     /// See [`Volume::log_ends`].
-    pub fn ends(&self) -> BTreeMap<ShardId, Seq> {
-        self.volume.ends()
+    pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
+        self.volume.log_ends()
     }
 
-    pub fn take(&mut self, arrived: VecDeque<Submission>) {
-        for submission in arrived {
-            self.arrive(submission);
+    pub fn enqueue_all(&mut self, submissions: VecDeque<Submission>) {
+        for submission in submissions {
+            self.enqueue(submission);
         }
     }
 
-    fn arrive(&mut self, submission: Submission) {
+    fn enqueue(&mut self, submission: Submission) {
         let entries = submission.entries.len();
         let bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
-        let mut pending = Pending {
+        let mut pending = PendingSubmission {
             submission,
             bytes,
-            next: 0,
-            answered: 0,
+            next_entry: 0,
+            written_entries: 0,
             skipped: Vec::new(),
-            places: vec![None; entries],
+            locations: vec![None; entries],
         };
-        for at in 0..entries {
-            if let Entry::Truncation { shard, from } = pending.submission.entries[at] {
+        for index in 0..entries {
+            if let Entry::Truncation { shard, from } = pending.submission.entries[index] {
                 self.pending.iter_mut().for_each(|earlier| earlier.skip(shard, from, usize::MAX));
-                pending.skip(shard, from, at);
+                pending.skip(shard, from, index);
             }
         }
         self.pending.push_back(pending);
     }
 
     /// Writes the queue if it is small and can be written quickly. Returns whether the writer thread must be woken.
-    pub fn write_small(&mut self, shared: &Shared) -> bool {
-        if !self.are_done() {
+    pub fn write_inline(&mut self, shared: &Shared) -> bool {
+        if !self.is_drained() {
             return true;
         }
         let mut queue = shared.queue.lock();
-        if queue.dead {
+        if queue.stopped {
             // The disk failed on another thread, so no submission may complete.
             return true;
         }
@@ -132,20 +132,20 @@ impl Rounds {
             return false;
         }
         // Rolling to a new file takes several syncs, which is too slow to do inline.
-        if queue.bytes > SMALL_ROUND || !self.volume.has_room_in_file(2 * SMALL_ROUND) {
+        if queue.bytes > MAX_INLINE_BYTES || !self.volume.has_room_in_file(2 * MAX_INLINE_BYTES) {
             return true;
         }
-        let arrived = queue.take();
+        let submissions = queue.take();
         drop(queue);
-        self.take(arrived);
-        let begun = Instant::now();
-        let written = self.write(shared);
+        self.enqueue_all(submissions);
+        let start = Instant::now();
+        let result = self.write(shared);
         let ended = Instant::now();
         let mut queue = shared.queue.lock();
-        queue.inline.wrote(ended - begun, ended);
+        queue.inline.record_round(ended - start, ended);
         queue.last_round = Some(ended);
         // The writer thread must retry and report a failure, and schedule the empty round.
-        written.is_err() || !self.are_done() || !queue.submissions.is_empty() || queue.asleep
+        result.is_err() || !self.is_drained() || !queue.submissions.is_empty() || queue.parked
     }
 
     /// Writes one round and completes the finished submissions. Call it again after [`WriteError::NoSpace`].
@@ -154,70 +154,70 @@ impl Rounds {
             self.stage()?;
         }
         let empty = self.volume.staged_bytes() == 0;
-        self.placed.clear();
-        let committed = self.volume.check_lent().and_then(|()| self.volume.commit(&mut self.placed));
+        self.round_locations.clear();
+        let committed = self.volume.reject_if_borrowed().and_then(|()| self.volume.commit(&mut self.round_locations));
         shared.blocked.store(matches!(committed, Err(WriteError::NoSpace)), Ordering::Release);
         committed?;
         if !empty {
-            shared.rounds.fetch_add(1, Ordering::Relaxed);
+            shared.synced_rounds.fetch_add(1, Ordering::Relaxed);
         }
-        self.answer(shared);
+        self.complete_submissions(shared);
         Ok(())
     }
 
     fn stage(&mut self) -> Result<(), WriteError> {
         for pending in &mut self.pending {
-            while let Some(entry) = pending.submission.entries.get(pending.next) {
-                if !pending.is_skipped(pending.next)
-                    && self.volume.stage(entry, self.round_bytes)? == Staged::Full
+            while let Some(entry) = pending.submission.entries.get(pending.next_entry) {
+                if !pending.is_skipped(pending.next_entry)
+                    && self.volume.stage(entry, self.round_bytes)? == StageResult::Full
                 {
                     return Ok(());
                 }
-                pending.next += 1;
+                pending.next_entry += 1;
             }
         }
         Ok(())
     }
 
     /// Assigns the round's locations and runs the callbacks of finished submissions.
-    fn answer(&mut self, shared: &Shared) {
-        let mut placed = self.placed.drain(..);
+    fn complete_submissions(&mut self, shared: &Shared) {
+        let mut round_locations = self.round_locations.drain(..);
         for pending in &mut self.pending {
-            for at in pending.answered..pending.next {
-                if !pending.is_skipped(at) {
-                    pending.places[at] = placed.next().flatten();
+            for index in pending.written_entries..pending.next_entry {
+                if !pending.is_skipped(index) {
+                    pending.locations[index] = round_locations.next().flatten();
                 }
             }
-            pending.answered = pending.next;
-            if pending.next < pending.submission.entries.len() {
+            pending.written_entries = pending.next_entry;
+            if pending.next_entry < pending.submission.entries.len() {
                 break;
             }
         }
-        drop(placed);
-        while let Some(done) =
-            self.pending.pop_front_if(|pending| pending.next == pending.submission.entries.len())
+        drop(round_locations);
+        while let Some(completed) =
+            self.pending.pop_front_if(|pending| pending.next_entry == pending.submission.entries.len())
         {
-            shared.queued_bytes.fetch_sub(done.bytes, Ordering::Relaxed);
-            (done.submission.done)(Flushed { places: done.places });
+            shared.queued_bytes.fetch_sub(completed.bytes, Ordering::Relaxed);
+            (completed.submission.on_flushed)(Flushed { locations: completed.locations });
         }
     }
 }
 
-impl Pending {
-    fn is_skipped(&self, at: usize) -> bool {
-        self.skipped.get(at).copied().unwrap_or(false)
+impl PendingSubmission {
+    fn is_skipped(&self, index: usize) -> bool {
+        self.skipped.get(index).copied().unwrap_or(false)
     }
 
     /// Skips the shard's unstaged frames from seq `from` on, among the entries before `until`.
     fn skip(&mut self, shard: ShardId, from: Seq, until: usize) {
         let until = until.min(self.submission.entries.len());
-        for at in self.next..until {
-            if let Entry::Frame(frame) = &self.submission.entries[at]
+        for index in self.next_entry..until {
+            if let Entry::Frame(frame) = &self.submission.entries[index]
                 && frame.header.shard_id() == shard
                 && frame.header.seq >= from
             {
                 self.skipped.resize(self.submission.entries.len(), false);
-                self.skipped[at] = true;
+                self.skipped[index] = true;
             }
         }
     }

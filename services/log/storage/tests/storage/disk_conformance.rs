@@ -3,10 +3,10 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use meridian_storage::disk::FolderMoved;
+use meridian_storage::disk::DirectoryMovedError;
 use meridian_storage::{BLOCK, Disk, RealDisk, SimDisk};
 
-fn conforms(disk: &dyn Disk) {
+fn check_conformance(disk: &dyn Disk) {
     assert!(disk.list().unwrap().is_empty());
     let kind = |result: std::io::Result<()>| result.map_err(|error| error.kind());
     assert_eq!(disk.open("none").map(drop).map_err(|error| error.kind()), Err(ErrorKind::NotFound));
@@ -19,34 +19,34 @@ fn conforms(disk: &dyn Disk) {
     file.write_at(&bytes, 0).unwrap();
     file.write_at(b"in the middle", 5000).unwrap();
     file.sync_data().unwrap();
-    let mut wanted = bytes;
-    wanted[5000..5013].copy_from_slice(b"in the middle");
-    assert_eq!(file.len().unwrap(), wanted.len() as u64);
+    let mut expected = bytes;
+    expected[5000..5013].copy_from_slice(b"in the middle");
+    assert_eq!(file.len().unwrap(), expected.len() as u64);
     // Read aligned and unaligned ranges, with and without the page cache.
-    for (at, len) in [(0, 4 * BLOCK), (4096, 4096), (1, 1), (4990, 40), (8191, 2), (16000, 384)] {
+    for (offset, len) in [(0, 4 * BLOCK), (4096, 4096), (1, 1), (4990, 40), (8191, 2), (16000, 384)] {
         let mut read = vec![0; len];
-        file.read_at(&mut read, at as u64).unwrap();
-        assert_eq!(read, wanted[at..at + len]);
+        file.read_at(&mut read, offset as u64).unwrap();
+        assert_eq!(read, expected[offset..offset + len]);
         read.fill(0);
-        file.read_at_uncached(&mut read, at as u64).unwrap();
-        assert_eq!(read, wanted[at..at + len]);
+        file.read_at_uncached(&mut read, offset as u64).unwrap();
+        assert_eq!(read, expected[offset..offset + len]);
     }
-    for at in [16380u64, 16384, 1 << 40] {
+    for offset in [16380u64, 16384, 1 << 40] {
         let mut read = [0; 10];
-        assert_eq!(kind(file.read_at(&mut read, at)), Err(ErrorKind::UnexpectedEof), "{at}");
-        assert_eq!(kind(file.read_at_uncached(&mut read, at)), Err(ErrorKind::UnexpectedEof), "{at}");
+        assert_eq!(kind(file.read_at(&mut read, offset)), Err(ErrorKind::UnexpectedEof), "{offset}");
+        assert_eq!(kind(file.read_at_uncached(&mut read, offset)), Err(ErrorKind::UnexpectedEof), "{offset}");
     }
 
     // Zero ranges in the middle and at the end of the file.
-    for (at, len) in [(4096, 0), (4096, 4096), (8192, 8192)] {
-        file.zero(at, len).unwrap();
+    for (offset, len) in [(4096, 0), (4096, 4096), (8192, 8192)] {
+        file.zero(offset, len).unwrap();
         file.sync_data().unwrap();
-        wanted[at as usize..(at + len) as usize].fill(0);
+        expected[offset as usize..(offset + len) as usize].fill(0);
         let mut read = vec![1; 4 * BLOCK];
         file.read_at(&mut read, 0).unwrap();
-        assert_eq!((&read, file.len().unwrap()), (&wanted, 4 * BLOCK as u64));
+        assert_eq!((&read, file.len().unwrap()), (&expected, 4 * BLOCK as u64));
         file.read_at_uncached(&mut read, 0).unwrap();
-        assert_eq!(read, wanted);
+        assert_eq!(read, expected);
     }
     file.write_at(b"in the middle", 5000).unwrap();
 
@@ -75,7 +75,7 @@ fn conforms(disk: &dyn Disk) {
 }
 
 /// Checks that readers see uncached writes, even to ranges that they read before.
-fn written_uncached_is_read(disk: &dyn Disk) {
+fn check_uncached_writes_are_visible(disk: &dyn Disk) {
     let raw = vec![7u8; 5 * BLOCK];
     let start = raw.as_ptr().align_offset(BLOCK);
     let blocks = &raw[start..start + 2 * BLOCK];
@@ -84,72 +84,72 @@ fn written_uncached_is_read(disk: &dyn Disk) {
     assert_eq!(disk.open_uncached("none").map(drop).map_err(|error| error.kind()), Err(ErrorKind::NotFound));
     let writer = disk.open_uncached("two").unwrap();
     let mut read = vec![0; 16 * BLOCK];
-    let mut wanted = vec![1; 16 * BLOCK];
-    for at in [0, 3, 7, 14] {
+    let mut expected = vec![1; 16 * BLOCK];
+    for offset in [0, 3, 7, 14] {
         reader.read_at(&mut read, 0).unwrap();
-        assert_eq!(read, wanted);
-        writer.write_at(blocks, (at * BLOCK) as u64).unwrap();
+        assert_eq!(read, expected);
+        writer.write_at(blocks, (offset * BLOCK) as u64).unwrap();
         writer.sync_data().unwrap();
-        wanted[at * BLOCK..(at + 2) * BLOCK].fill(7);
+        expected[offset * BLOCK..(offset + 2) * BLOCK].fill(7);
     }
     // Unaligned writes also succeed.
     writer.write_at(b"here", 5001).unwrap();
-    wanted[5001..5005].copy_from_slice(b"here");
+    expected[5001..5005].copy_from_slice(b"here");
     for file in [&reader, &writer] {
         file.read_at(&mut read, 0).unwrap();
-        assert_eq!(read, wanted);
+        assert_eq!(read, expected);
         file.read_at_uncached(&mut read, 0).unwrap();
-        assert_eq!(read, wanted);
+        assert_eq!(read, expected);
     }
     // Rounds may be written with or without the page cache; readers see them either way.
     let rounds = disk.open_for_rounds("two").unwrap();
     let mut raw = vec![0u8; 3 * BLOCK];
-    let own_start = raw.as_ptr().align_offset(BLOCK);
+    let aligned_start = raw.as_ptr().align_offset(BLOCK);
     for round in 0..100 {
-        let at = round * 5 % 14;
-        let blocks = &mut raw[own_start..][..2 * BLOCK];
+        let offset = round * 5 % 14;
+        let blocks = &mut raw[aligned_start..][..2 * BLOCK];
         blocks.fill(round as u8);
-        rounds.write_at(blocks, (at * BLOCK) as u64).unwrap();
+        rounds.write_at(blocks, (offset * BLOCK) as u64).unwrap();
         rounds.sync_data().unwrap();
-        wanted[at * BLOCK..(at + 2) * BLOCK].fill(round as u8);
+        expected[offset * BLOCK..(offset + 2) * BLOCK].fill(round as u8);
         for file in [&reader, &rounds] {
             file.read_at(&mut read, 0).unwrap();
-            assert_eq!(read, wanted);
+            assert_eq!(read, expected);
             file.read_at_uncached(&mut read, 0).unwrap();
-            assert_eq!(read, wanted);
+            assert_eq!(read, expected);
         }
     }
     disk.remove("two").unwrap();
 }
 
 #[test]
-fn the_simulated_disk() {
+fn sim_disk_conforms() {
     let disk = SimDisk::new(1);
-    conforms(&disk);
-    written_uncached_is_read(&disk);
+    check_conformance(&disk);
+    check_uncached_writes_are_visible(&disk);
 }
 
 #[test]
-fn the_real_disk() {
+fn real_disk_conforms() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RealDisk::open(dir.path().join("made")).unwrap();
-    conforms(&disk);
-    written_uncached_is_read(&disk);
+    check_conformance(&disk);
+    check_uncached_writes_are_visible(&disk);
 }
 
 /// Uses an in-memory file system, where support for direct I/O depends on the kernel.
 #[test]
-fn the_real_disk_without_direct_io() {
+fn real_disk_conforms_without_direct_io() {
     let dir =
         if Path::new("/dev/shm").is_dir() { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() };
     let dir = dir.unwrap();
     let disk = RealDisk::open(dir.path()).unwrap();
-    conforms(&disk);
-    written_uncached_is_read(&disk);
+    check_conformance(&disk);
+    check_uncached_writes_are_visible(&disk);
 }
 
 #[test]
-fn a_folder_has_one_process() {
+fn directory_lock_is_exclusive() {
     let dir = tempfile::tempdir().unwrap();
     let first = RealDisk::open(dir.path()).unwrap();
     let second = RealDisk::open(dir.path()).map(drop).map_err(|error| error.kind());
@@ -159,19 +159,19 @@ fn a_folder_has_one_process() {
 }
 
 #[test]
-fn a_folder_that_was_moved_is_told_from_a_file_that_is_gone() {
+fn distinguishes_moved_directory_from_missing_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (home, elsewhere) = (dir.path().join("home"), dir.path().join("elsewhere"));
-    let disk = RealDisk::open(&home).unwrap();
+    let (original, moved) = (dir.path().join("home"), dir.path().join("elsewhere"));
+    let disk = RealDisk::open(&original).unwrap();
     disk.create("one").unwrap();
-    let says_moved =
-        |name| disk.open(name).map(drop).map_err(|error| (error.kind(), FolderMoved::is_why(&error)));
-    assert_eq!(says_moved("two"), Err((ErrorKind::NotFound, false)));
-    std::fs::rename(&home, &elsewhere).unwrap();
-    assert_eq!(says_moved("one"), Err((ErrorKind::NotFound, true)));
-    std::fs::create_dir(&home).unwrap();
-    assert_eq!(says_moved("one"), Err((ErrorKind::NotFound, true)), "another folder has its name");
-    std::fs::remove_dir(&home).unwrap();
-    std::fs::rename(&elsewhere, &home).unwrap();
-    assert_eq!(says_moved("one"), Ok(()));
+    let open_status =
+        |name| disk.open(name).map(drop).map_err(|error| (error.kind(), DirectoryMovedError::is_cause_of(&error)));
+    assert_eq!(open_status("two"), Err((ErrorKind::NotFound, false)));
+    std::fs::rename(&original, &moved).unwrap();
+    assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)));
+    std::fs::create_dir(&original).unwrap();
+    assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)), "another folder has its name");
+    std::fs::remove_dir(&original).unwrap();
+    std::fs::rename(&moved, &original).unwrap();
+    assert_eq!(open_status("one"), Ok(()));
 }

@@ -3,18 +3,18 @@
 use meridian_storage::{Entry, PowerLoss, Promise, Volume, VolumeConfig, WriteError};
 use meridian_types::{Boot, LeaderEpoch, Seq};
 
-use crate::common::{formatted, seeds, shard};
+use crate::common::{formatted_disk, seeds, shard};
 
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, stock: 1, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
 
 #[test]
-fn a_file_stays_if_its_promises_cannot_be_written_again() {
+fn retains_file_if_rewriting_promises_fails() {
     let promise = |no| Promise { shard: shard(no), epoch: LeaderEpoch(2), boot: Boot(1) };
     // Enough for several sectors, so that the failed round can be torn.
     let promises: Vec<Promise> = (0..40).map(promise).collect();
     for seed in seeds(32) {
-        let disk = formatted(seed);
+        let disk = formatted_disk(seed);
         let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
         volume.write_round(&promises.iter().copied().map(Entry::Promise).collect::<Vec<_>>()).unwrap();
         volume.release(&[], &[]).unwrap();
@@ -28,7 +28,7 @@ fn a_file_stays_if_its_promises_cannot_be_written_again() {
         assert!(matches!(released, Err(WriteError::Fatal(_))), "seed {seed}: {released:?}");
 
         drop(volume);
-        disk.lose_power(PowerLoss::Any);
+        disk.lose_power(PowerLoss::KeepRandom);
         let (_, recovered) = Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap();
         assert_eq!(recovered.damage, [], "seed {seed}");
         assert!(promises.iter().all(|promise| recovered.promises[&promise.shard] == *promise), "seed {seed}");

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::common::{Model, formatted, lay_out, seeds, shard};
-use meridian_storage::inspect::{Finished, StoredIndex, StoredVolume};
+use crate::common::{VolumeModel, formatted_disk, export_files, seeds, shard};
+use meridian_storage::inspect::{SealedFilesReport, StoredIndex, StoredVolume};
 use meridian_storage::volume::file_name;
 use meridian_storage::{BLOCK, Entry, ReadOnlyDisk, SimDisk, Volume, VolumeConfig};
 use meridian_types::{LogEpoch, Seq};
@@ -12,76 +12,76 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, stock: 1, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
 
 /// Writes several files. Returns the open volume and the current file's number.
-fn written(rng: &mut Rng, disk: &Arc<SimDisk>) -> (Volume, u64) {
+fn write_volume(rng: &mut Rng, disk: &Arc<SimDisk>) -> (Volume, u64) {
     let mut volume = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap().0;
-    let (mut model, mut last) = (Model::default(), 0);
-    while last < 4 {
+    let (mut model, mut last_file) = (VolumeModel::default(), 0);
+    while last_file < 4 {
         let frame =
-            model.next(shard(rng.random_range(0..3)), LogEpoch(1), vec![7; rng.random_range(0..4000)]);
+            model.next_frame(shard(rng.random_range(0..3)), LogEpoch(1), vec![7; rng.random_range(0..4000)]);
         let entry = Entry::Frame(frame);
         model.apply(std::slice::from_ref(&entry), None);
-        last = volume.write_round(&[entry]).unwrap()[0].unwrap().file;
+        last_file = volume.write_round(&[entry]).unwrap()[0].unwrap().file;
     }
-    (volume, last)
+    (volume, last_file)
 }
 
-fn look(folder: &Path) -> Arc<ReadOnlyDisk> {
-    Arc::new(ReadOnlyDisk::open(folder).unwrap())
+fn open_read_only(dir: &Path) -> Arc<ReadOnlyDisk> {
+    Arc::new(ReadOnlyDisk::open(dir).unwrap())
 }
 
 #[test]
-fn damage_is_told_as_a_start_has_it_and_what_is_written_is_none() {
+fn reports_damage_like_recovery_and_ignores_current_file() {
     for seed in seeds(60) {
         let mut rng = Rng::seed_from_u64(seed);
-        let disk = formatted(seed);
-        let (volume, last) = written(&mut rng, &disk);
-        let folder = tempfile::tempdir().unwrap();
+        let disk = formatted_disk(seed);
+        let (volume, last_file) = write_volume(&mut rng, &disk);
+        let dir = tempfile::tempdir().unwrap();
         // Simulate a write in progress in the current file.
-        disk.zero(&file_name(last), BLOCK as u64 * rng.random_range(1..4), 2 * BLOCK as u64);
-        lay_out(&disk, folder.path());
-        let found = Finished::read(&look(folder.path()), &|_| {}).unwrap();
-        assert_eq!((found.files as u64, found.damage), (last - 1, vec![]), "seed {seed}");
-        assert!(found.missing.is_empty(), "seed {seed}: {:?}", found.missing);
+        disk.zero(&file_name(last_file), BLOCK as u64 * rng.random_range(1..4), 2 * BLOCK as u64);
+        export_files(&disk, dir.path());
+        let report = SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap();
+        assert_eq!((report.files as u64, report.damage), (last_file - 1, vec![]), "seed {seed}");
+        assert!(report.missing.is_empty(), "seed {seed}: {:?}", report.missing);
 
-        disk.flip(&file_name(rng.random_range(1..last)), rng.random_range(0..CONFIG.file_bytes), 1);
-        lay_out(&disk, folder.path());
-        let looked = look(folder.path());
-        let all = StoredVolume::read(&looked, &StoredIndex::default(), &|_| {}).unwrap().all;
-        let before: Vec<_> = all.damage.into_iter().filter(|damage| damage.file < last).collect();
-        assert_eq!(Finished::read(&looked, &|_| {}).unwrap().damage, before, "seed {seed}");
+        disk.flip_bits(&file_name(rng.random_range(1..last_file)), rng.random_range(0..CONFIG.file_bytes), 1);
+        export_files(&disk, dir.path());
+        let read_only = open_read_only(dir.path());
+        let recovered = StoredVolume::read(&read_only, &StoredIndex::default(), &|_| {}).unwrap().full_recovery;
+        let expected: Vec<_> = recovered.damage.into_iter().filter(|damage| damage.file < last_file).collect();
+        assert_eq!(SealedFilesReport::read(&read_only, &|_| {}).unwrap().damage, expected, "seed {seed}");
         drop(volume);
     }
 }
 
 #[test]
-fn what_is_given_back_meanwhile_is_no_damage() {
-    let disk = formatted(1);
-    let (_volume, last) = written(&mut Rng::seed_from_u64(1), &disk);
-    disk.flip(&file_name(1), BLOCK as u64 + 20, 1);
-    let folder = tempfile::tempdir().unwrap();
-    lay_out(&disk, folder.path());
-    assert_eq!(Finished::read(&look(folder.path()), &|_| {}).unwrap().damage.len(), 1);
-    let removes = |_| {
+fn ignores_files_removed_during_scan() {
+    let disk = formatted_disk(1);
+    let (_volume, last_file) = write_volume(&mut Rng::seed_from_u64(1), &disk);
+    disk.flip_bits(&file_name(1), BLOCK as u64 + 20, 1);
+    let dir = tempfile::tempdir().unwrap();
+    export_files(&disk, dir.path());
+    assert_eq!(SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap().damage.len(), 1);
+    let remove_files = |_| {
         for file in 1..3 {
-            let _ = std::fs::remove_file(folder.path().join(file_name(file)));
+            let _ = std::fs::remove_file(dir.path().join(file_name(file)));
         }
     };
-    let found = Finished::read(&look(folder.path()), &removes).unwrap();
-    assert_eq!((found.files as u64, found.damage), (last - 2, vec![]));
-    assert!(found.missing.is_empty(), "{:?}", found.missing);
+    let report = SealedFilesReport::read(&open_read_only(dir.path()), &remove_files).unwrap();
+    assert_eq!((report.files as u64, report.damage), (last_file - 2, vec![]));
+    assert!(report.missing.is_empty(), "{:?}", report.missing);
 }
 
 #[test]
-fn a_file_that_nobody_gave_back_is_missing() {
-    let disk = formatted(1);
-    let (_volume, last) = written(&mut Rng::seed_from_u64(1), &disk);
-    let folder = tempfile::tempdir().unwrap();
-    lay_out(&disk, folder.path());
-    std::fs::remove_file(folder.path().join(file_name(2))).unwrap();
-    let found = Finished::read(&look(folder.path()), &|_| {}).unwrap();
-    assert_eq!((found.files as u64, found.damage), (last - 2, vec![]));
-    assert_eq!(found.missing, [2..=2]);
+fn reports_unreleased_file_as_missing() {
+    let disk = formatted_disk(1);
+    let (_volume, last_file) = write_volume(&mut Rng::seed_from_u64(1), &disk);
+    let dir = tempfile::tempdir().unwrap();
+    export_files(&disk, dir.path());
+    std::fs::remove_file(dir.path().join(file_name(2))).unwrap();
+    let report = SealedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap();
+    assert_eq!((report.files as u64, report.damage), (last_file - 2, vec![]));
+    assert_eq!(report.missing, [2..=2]);
 }

@@ -5,14 +5,14 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use crate::common::{SECRET, fields, formatted, shard};
+use crate::common::{SECRET, header_fields, formatted_disk, shard};
 use bytes::Bytes;
-use meridian_storage::index::RememberedBatch;
+use meridian_storage::index::RecentBatch;
 use meridian_storage::record::Record;
-use meridian_storage::round::{RoundBuilder, RoundHeader, Seed};
-use meridian_storage::volume::{FileHeader, Released};
+use meridian_storage::round::{RoundBuilder, RoundHeader, CrcSeed};
+use meridian_storage::volume::{FileHeader, ReleasedFiles};
 use meridian_storage::{
-    Chain, DiskIdentity, Dropped, Entry, Frame, FrameHeader, FrameKind, Promise, Volume, VolumeConfig,
+    Chain, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, Promise, Volume, VolumeConfig,
 };
 use meridian_types::{
     Boot, Hlc, LeaderEpoch, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, StreamId,
@@ -22,29 +22,29 @@ use meridian_types::{
 /// Formats a hex dump of 32 bytes per line, omitting all-zero lines and ending with the length.
 fn to_hex(bytes: &[u8]) -> String {
     let mut out = String::new();
-    for (line, at) in bytes.chunks(32).zip((0..).step_by(32)) {
+    for (line, offset) in bytes.chunks(32).zip((0..).step_by(32)) {
         if line.iter().any(|byte| *byte != 0) {
             let hex: String = line.iter().map(|byte| format!("{byte:02x}")).collect();
-            writeln!(out, "{at:06x}: {hex}").unwrap();
+            writeln!(out, "{offset:06x}: {hex}").unwrap();
         }
     }
     writeln!(out, "length: {}", bytes.len()).unwrap();
     out
 }
 
-fn golden(name: &str, bytes: &[u8]) {
+fn assert_golden(name: &str, bytes: &[u8]) {
     // Use a relative path: Cargo runs tests in the crate's directory, but they may have been compiled in another
     // checkout.
     let path = PathBuf::from(format!("golden/{name}.hex"));
-    let found = to_hex(bytes);
+    let actual = to_hex(bytes);
     if std::env::var("MERIDIAN_GOLDEN").is_ok_and(|value| value == "write") {
-        std::fs::write(&path, &found).unwrap();
+        std::fs::write(&path, &actual).unwrap();
     }
-    let wanted = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(found, wanted, "{name}: what is written has changed; old volumes could not be read");
+    let expected = std::fs::read_to_string(&path).unwrap_or_default();
+    assert_eq!(actual, expected, "{name}: what is written has changed; old volumes could not be read");
 }
 
-fn sample(kind: FrameKind) -> Frame {
+fn sample_frame(kind: FrameKind) -> Frame {
     let fields = FrameHeader {
         kind,
         origin: Origin::from_u32(0x0102_0304),
@@ -65,10 +65,10 @@ fn sample(kind: FrameKind) -> Frame {
 }
 
 #[test]
-fn frames_of_every_kind() {
+fn frame_encoding_is_stable() {
     for kind in FrameKind::ALL {
-        let frame = sample(kind);
-        golden(&format!("frame_{kind:?}").to_lowercase(), &frame.to_bytes());
+        let frame = sample_frame(kind);
+        assert_golden(&format!("frame_{kind:?}").to_lowercase(), &frame.to_bytes());
         assert_eq!(Frame::parse(frame.to_bytes()).unwrap(), frame);
         let is_checkpoint = kind == FrameKind::Checkpoint;
         assert!(frame.follows(Chain([0xee; 16])) && frame.follows(Chain::GENESIS) == is_checkpoint);
@@ -76,9 +76,9 @@ fn frames_of_every_kind() {
 }
 
 #[test]
-fn what_a_checkpoint_says() {
-    let mut run = Dropped::new(&sample(FrameKind::Events).header, Timestamp(0x4142_4344_4546_4748));
-    let batch = RememberedBatch {
+fn checkpoint_encoding_is_stable() {
+    let mut run = DroppedRun::new(&sample_frame(FrameKind::Events).header, Timestamp(0x4142_4344_4546_4748));
+    let batch = RecentBatch {
         first_sequence: 0x5152_5354,
         last_sequence: 0x5556_5758,
         base_offset: Offset(0x595a_5b5c_5d5e_5f60),
@@ -86,18 +86,18 @@ fn what_a_checkpoint_says() {
         hlc: Hlc(0x6162_6364_6566_6768),
     };
     let producer = (StreamId(0x6970), Partition(0x7172), ProducerId(0x7374_7576_7778_797a));
-    run.remember(producer, ProducerEpoch(0x7b7c), batch);
-    golden("checkpoint", &run.frame().to_bytes());
+    run.record_batch(producer, ProducerEpoch(0x7b7c), batch);
+    assert_golden("checkpoint", &run.frame().to_bytes());
 }
 
 #[test]
-fn records() {
+fn record_encoding_is_stable() {
     let promise =
         Promise { shard: shard(3), epoch: LeaderEpoch(0x0102_0304), boot: Boot(0x0506_0708_090a_0b0c) };
     let truncation = Record::Truncation { shard: shard(4), from: Seq(0x0d0e_0f10_1112_1314) };
     let moved = Record::Moved { shard: shard(5), seq: Seq(0x1516_1718_191a_1b1c) };
     let doubt = Record::Doubt { shard: shard(6), from: Some(Seq(0x1d1e_1f20_2122_2324)) };
-    let all = [
+    let cases = [
         ("record_promise", Record::Promise(promise)),
         ("record_truncation", truncation),
         ("record_moved", moved),
@@ -105,88 +105,88 @@ fn records() {
         ("record_applied", Record::Applied { shard: shard(7), through: Seq(0x2526_2728_292a_2b2c) }),
         ("record_doubt_over", Record::Doubt { shard: shard(6), from: None }),
     ];
-    for (name, record) in all {
-        golden(name, &record.encode());
+    for (name, record) in cases {
+        assert_golden(name, &record.encode());
         assert_eq!(Record::decode(&record.encode()).unwrap(), record);
     }
 }
 
 #[test]
-fn rounds() {
-    let secret = DiskIdentity::read(&*formatted(1)).unwrap().secret;
+fn round_encoding_is_stable() {
+    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
     let mut round = RoundBuilder::new(4096);
-    golden("round_empty", round.seal(&secret, 5, 6, 4096));
+    assert_golden("round_empty", round.seal(&secret, 5, 6, 4096));
     round.push(&Entry::Promise(Promise { shard: shard(1), epoch: LeaderEpoch(2), boot: Boot(3) }));
     round.push(&Entry::Truncation { shard: shard(1), from: Seq(1) });
     round.push(&Entry::Frame(Frame::build(
-        fields(shard(1), Seq(1), LogEpoch(2)),
+        header_fields(shard(1), Seq(1), LogEpoch(2)),
         Chain::GENESIS,
         Bytes::from_static(b"an event"),
     )));
     let bytes = round.seal(&secret, 5, 7, 8192);
-    golden("round", bytes);
+    assert_golden("round", bytes);
     let header = RoundHeader::decode(bytes, &secret, 5, 8192).unwrap();
     assert_eq!((header.number, header.entries, header.body_len), (7, 3, 32 + 32 + 88 + 8));
-    assert_eq!(header.encode(Seed::new(&secret, 5)), bytes[..64]);
+    assert_eq!(header.encode(CrcSeed::new(&secret, 5)), bytes[..64]);
     assert!(RoundHeader::decode(bytes, &secret, 6, 8192).is_err(), "another generation");
     assert!(RoundHeader::decode(bytes, &secret, 5, 4096).is_err(), "another place");
 }
 
 #[test]
-fn a_round_with_a_frame_stored_again() {
-    let secret = DiskIdentity::read(&*formatted(1)).unwrap().secret;
+fn moved_frame_encoding_is_stable() {
+    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
     let mut round = RoundBuilder::new(4096);
     round.push(&Entry::Doubt { shard: shard(1), from: Some(Seq(9)) });
-    let again =
-        Frame::build(fields(shard(1), Seq(3), LogEpoch(2)), Chain([7; 16]), Bytes::from_static(b"again"));
-    assert_eq!(round.push(&Entry::Moved(again)), 64 + 32 + 32, "the place is the frame's");
+    let moved =
+        Frame::build(header_fields(shard(1), Seq(3), LogEpoch(2)), Chain([7; 16]), Bytes::from_static(b"again"));
+    assert_eq!(round.push(&Entry::Moved(moved)), 64 + 32 + 32, "the place is the frame's");
     let bytes = round.seal(&secret, 5, 7, 8192);
-    golden("round_moved", bytes);
+    assert_golden("round_moved", bytes);
     let header = RoundHeader::decode(bytes, &secret, 5, 8192).unwrap();
     assert_eq!((header.entries, header.body_len), (2, 32 + 32 + 88 + 5));
 }
 
 #[test]
-fn a_files_header() {
-    let secret = DiskIdentity::read(&*formatted(1)).unwrap().secret;
+fn file_header_encoding_is_stable() {
+    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
     let header = FileHeader {
         number: 0x0102_0304_0506_0708,
         generation: 0x090a_0b0c_0d0e_0f10,
         first_round: 0x1112_1314_1516_1718,
         len: 0x191a_1b1c_1d1e_1f20,
-        released: Released::default(),
+        released: ReleasedFiles::default(),
     };
-    golden("file_header", &header.encode(&secret));
+    assert_golden("file_header", &header.encode(&secret));
     assert_eq!(FileHeader::decode(&header.encode(&secret), &secret), Ok(header));
 }
 
 /// A header that lists released files is stored twice.
 #[test]
-fn a_files_header_that_names_released_files() {
-    let disk = formatted(1);
-    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, stock: 0, reserve_bytes: 0 };
+fn released_files_encoding_is_stable() {
+    let disk = formatted_disk(1);
+    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
     assert!(volume.release(&[], &[]).unwrap().is_empty());
     assert_eq!(volume.release(&[(1, 1)], &[]).unwrap(), [1]);
     let file = disk.contents("volume-0000000000000003.rounds").unwrap();
-    golden("file_header_released", &file[..2 * 4096]);
+    assert_golden("file_header_released", &file[..2 * 4096]);
 }
 
 /// Pins the file names and contents of a whole volume.
 #[test]
-fn a_volume() {
-    let disk = formatted(1);
-    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, stock: 0, reserve_bytes: 0 };
+fn volume_layout_is_stable() {
+    let disk = formatted_disk(1);
+    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
     assert_eq!(DiskIdentity::next_boot(&*disk).unwrap(), Boot(1));
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
-    let frame = Frame::build(fields(shard(0), Seq(1), LogEpoch(1)), Chain::GENESIS, Bytes::from_static(b"x"));
+    let frame = Frame::build(header_fields(shard(0), Seq(1), LogEpoch(1)), Chain::GENESIS, Bytes::from_static(b"x"));
     volume.write_round(&[Entry::Frame(frame)]).unwrap();
     volume.write_idle_round().unwrap();
     let names = meridian_storage::Disk::list(&*disk).unwrap();
     assert_eq!(names, ["volume-0000000000000001.rounds", "volume.boot", "volume.made", "volume.meta"]);
-    golden("volume", &disk.contents(&names[0]).unwrap());
-    golden("boot", &disk.contents("volume.boot").unwrap());
-    golden("meta", &disk.contents("volume.meta").unwrap());
+    assert_golden("volume", &disk.contents(&names[0]).unwrap());
+    assert_golden("boot", &disk.contents("volume.boot").unwrap());
+    assert_golden("meta", &disk.contents("volume.meta").unwrap());
     assert_eq!(volume.identity().secret, DiskIdentity::read(&*disk).unwrap().secret);
     assert!(!format!("{:?}", volume.identity()).contains("48"), "the secret {SECRET:?} is not shown");
 }

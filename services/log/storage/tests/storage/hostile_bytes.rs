@@ -1,9 +1,9 @@
 //! Property tests: arbitrary bytes never cause a panic, and every bit flip is detected.
 
-use crate::common::{fields, formatted, shard};
+use crate::common::{header_fields, formatted_disk, shard};
 use bytes::Bytes;
 use meridian_storage::record::Record;
-use meridian_storage::round::{RoundBuilder, RoundHeader, Seed};
+use meridian_storage::round::{RoundBuilder, RoundHeader, CrcSeed};
 use meridian_storage::volume::{FileHeader, file_name};
 use meridian_storage::{Chain, Disk, DiskIdentity, Entry, Frame, FrameHeader, Promise, Volume, VolumeConfig};
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq};
@@ -13,7 +13,7 @@ use proptest::prelude::*;
 fn frames() -> impl Strategy<Value = Frame> {
     (any::<u16>(), any::<u64>(), any::<u32>(), any::<[u8; 16]>(), vec(any::<u8>(), 0..600)).prop_map(
         |(no, seq, epoch, prev, payload)| {
-            Frame::build(fields(shard(no), Seq(seq), LogEpoch(epoch)), Chain(prev), Bytes::from(payload))
+            Frame::build(header_fields(shard(no), Seq(seq), LogEpoch(epoch)), Chain(prev), Bytes::from(payload))
         },
     )
 }
@@ -37,38 +37,38 @@ fn entries() -> impl Strategy<Value = Entry> {
 
 proptest! {
     #[test]
-    fn any_bytes_are_no_panic(bytes in vec(any::<u8>(), 0..300), at in any::<u64>()) {
-        let secret = DiskIdentity::read(&*formatted(1)).unwrap().secret;
+    fn decoders_never_panic(bytes in vec(any::<u8>(), 0..300), offset in any::<u64>()) {
+        let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
         let _ = Frame::parse(Bytes::from(bytes.clone()));
         let _ = FrameHeader::decode(&bytes);
         let _ = Record::decode(&bytes);
-        let _ = RoundHeader::decode_any(&bytes, &secret, at);
+        let _ = RoundHeader::decode_any(&bytes, &secret, offset);
         let _ = FileHeader::decode(&bytes.repeat(20), &secret);
     }
 
     #[test]
-    fn a_frame_is_itself_or_refused(frame in frames(), flip in any::<prop::sample::Index>(), bit in 0..8u8, cut in any::<prop::sample::Index>()) {
-        let whole = frame.to_bytes();
-        prop_assert_eq!(Frame::parse(whole.clone()).unwrap(), frame);
-        let mut flipped = whole.to_vec();
-        flipped[flip.index(whole.len())] ^= 1 << bit;
+    fn rejects_modified_frame(frame in frames(), flip in any::<prop::sample::Index>(), bit in 0..8u8, cut in any::<prop::sample::Index>()) {
+        let encoded = frame.to_bytes();
+        prop_assert_eq!(Frame::parse(encoded.clone()).unwrap(), frame);
+        let mut flipped = encoded.to_vec();
+        flipped[flip.index(encoded.len())] ^= 1 << bit;
         prop_assert!(Frame::parse(Bytes::from(flipped)).is_err());
-        prop_assert!(Frame::parse(whole.slice(..cut.index(whole.len()))).is_err());
-        let mut longer = whole.to_vec();
+        prop_assert!(Frame::parse(encoded.slice(..cut.index(encoded.len()))).is_err());
+        let mut longer = encoded.to_vec();
         longer.push(0);
         prop_assert!(Frame::parse(Bytes::from(longer)).is_err());
     }
 
     #[test]
-    fn a_flip_in_a_round_is_noticed(
-        all in vec(entries(), 0..6),
+    fn detects_bit_flip_in_round(
+        round_entries in vec(entries(), 0..6),
         flip in any::<prop::sample::Index>(),
         bit in 0..8u8,
         number in any::<u64>(),
     ) {
-        let secret = DiskIdentity::read(&*formatted(1)).unwrap().secret;
+        let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
         let mut round = RoundBuilder::new(10);
-        for entry in &all {
+        for entry in &round_entries {
             round.push(entry);
         }
         let mut bytes = round.seal(&secret, 3, number, 4096).to_vec();
@@ -77,7 +77,7 @@ proptest! {
         prop_assert!(bytes[covered..].iter().all(|byte| *byte == 0));
         let valid = |bytes: &[u8]| {
             RoundHeader::decode(bytes, &secret, 3, 4096)
-                .is_ok_and(|header| Seed::new(&secret, 3).crc(&bytes[64..covered]) == header.body_crc)
+                .is_ok_and(|header| CrcSeed::new(&secret, 3).crc(&bytes[64..covered]) == header.body_crc)
         };
         prop_assert!(valid(&bytes));
         bytes[flip.index(covered)] ^= 1 << bit;
@@ -86,33 +86,33 @@ proptest! {
 
     /// A volume with arbitrary contents either opens or returns an error.
     #[test]
-    fn a_volume_of_any_bytes_is_no_panic(
+    fn opening_garbage_volume_never_panics(
         garbage in vec((0..8u64, 0..4096u64, vec(any::<u8>(), 1..200)), 1..6),
         bodies in vec((vec(any::<u8>(), 0..300), any::<u32>()), 0..3),
     ) {
-        let disk = formatted(1);
-        let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, stock: 0, reserve_bytes: 0 };
+        let disk = formatted_disk(1);
+        let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
         let (volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
         let secret = volume.identity().secret;
         let (file, next) = (disk.open(&file_name(1)).unwrap(), volume.next_round());
         // Write rounds with valid CRCs but arbitrary entries and lengths.
         for (i, (body, len)) in bodies.iter().enumerate() {
-            let at = (2 + i as u64) * 4096;
-            let seed = Seed::new(&secret, 1);
+            let offset = (2 + i as u64) * 4096;
+            let seed = CrcSeed::new(&secret, 1);
             let body_len = if i == 0 { *len } else { body.len() as u32 };
             let header = RoundHeader {
-                generation: 1, number: next + i as u64, at, body_len, entries: 1, body_crc: seed.crc(body),
+                generation: 1, number: next + i as u64, offset, body_len, entries: 1, body_crc: seed.crc(body),
             };
-            file.write_at(&[&header.encode(seed)[..], body].concat(), at).unwrap();
+            file.write_at(&[&header.encode(seed)[..], body].concat(), offset).unwrap();
         }
         let _ = Volume::open(disk.clone(), config, &|_| Seq::ZERO);
-        for (block, at, bytes) in garbage {
-            let at = (block * 4096 + at).min(8 * 4096 - bytes.len() as u64);
-            file.write_at(&bytes, at).unwrap();
+        for (block, offset, bytes) in garbage {
+            let offset = (block * 4096 + offset).min(8 * 4096 - bytes.len() as u64);
+            file.write_at(&bytes, offset).unwrap();
         }
         if let Ok((mut volume, _)) = Volume::open(disk.clone(), config, &|_| Seq::ZERO) {
-            let written = volume.write_round(&[Entry::Truncation { shard: shard(0), from: Seq(1) }]);
-            prop_assert!(written.is_ok(), "{:?}", written);
+            let result = volume.write_round(&[Entry::Truncation { shard: shard(0), from: Seq(1) }]);
+            prop_assert!(result.is_ok(), "{:?}", result);
         }
     }
 }

@@ -14,58 +14,58 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::index_model::{World, shards};
+use crate::index_model::{Workload, shards};
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValue};
 use meridian_types::Seq;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// Set in the child process to "SEED ROUND DIR".
-const CHILD: &str = "MERIDIAN_TEST_INDEX_CHILD";
+const CHILD_ENV: &str = "MERIDIAN_TEST_INDEX_CHILD";
 /// The line that separates the output of the test harness from that of the child.
-const STARTED: &str = "started";
-const FIRST_LINE_WITHIN: Duration = Duration::from_secs(60);
+const START_MARKER: &str = "started";
+const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Marks keyed by index in [`shards`], which keeps the output lines short.
 type Marks = BTreeMap<usize, Seq>;
 
-fn number(text: &str) -> u64 {
+fn parse_number(text: &str) -> u64 {
     text.parse().expect("a number")
 }
 
-fn from_environment(name: &str, otherwise: impl FnOnce() -> u64) -> u64 {
-    std::env::var(name).map_or_else(|_| otherwise(), |text| number(&text))
+fn env_or(name: &str, default: impl FnOnce() -> u64) -> u64 {
+    std::env::var(name).map_or_else(|_| default(), |text| parse_number(&text))
 }
 
-fn open(folder: &Path) -> Index {
+fn open(dir: &Path) -> Index {
     // Small memtables make RocksDB also flush on its own, at arbitrary moments.
     let config =
         RocksConfig { memtable_bytes: 256 << 10, block_cache_bytes: 1 << 20, ..RocksConfig::default() };
-    let kv = RocksKeyValue::open(folder, &config).expect("open RocksDB");
+    let kv = RocksKeyValue::open(dir, &config).expect("open RocksDB");
     Index::open(Arc::new(kv)).expect("open index")
 }
 
 /// Applies and flushes until it is killed.
-fn child(folder: &Path, seed: u64, round: u64) -> ! {
-    let index = open(folder);
-    let mut world = World::new(seed);
+fn run_child(dir: &Path, seed: u64, round: u64) -> ! {
+    let index = open(dir);
+    let mut workload = Workload::new(seed);
     let mut rng = StdRng::seed_from_u64(seed.wrapping_add(round));
     let shards = shards();
     let mut out = std::io::stdout().lock();
-    writeln!(out, "\n{STARTED}").expect("write to parent");
+    writeln!(out, "\n{START_MARKER}").expect("write to parent");
     let applied = |shard| index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
     loop {
-        let at = rng.random_range(0..shards.len());
-        let from = applied(shards[at]).next();
-        let run = world.frames(shards[at], from, rng.random_range(1..30));
-        index.apply(shards[at], run).expect("apply frames");
-        let line = format!("applied {at} {}\n", applied(shards[at]));
+        let shard_index = rng.random_range(0..shards.len());
+        let from = applied(shards[shard_index]).next();
+        let run = workload.frames(shards[shard_index], from, rng.random_range(1..30));
+        index.apply(shards[shard_index], run).expect("apply frames");
+        let line = format!("applied {shard_index} {}\n", applied(shards[shard_index]));
         out.write_all(line.as_bytes()).expect("write to parent");
         if rng.random_bool(0.03) {
             index.flush().expect("a flush");
-            for (at, &shard) in shards.iter().enumerate() {
+            for (shard_index, &shard) in shards.iter().enumerate() {
                 let line =
-                    format!("flushed {at} {}\n", index.checkpointed(shard).map_or(0, |mark| mark.seq.0));
+                    format!("flushed {shard_index} {}\n", index.durable_mark(shard).map_or(0, |mark| mark.seq.0));
                 out.write_all(line.as_bytes()).expect("write to parent");
             }
         }
@@ -75,40 +75,40 @@ fn child(folder: &Path, seed: u64, round: u64) -> ! {
 
 #[test]
 fn flushed_rows_survive_kills() {
-    if let Ok(arguments) = std::env::var(CHILD) {
+    if let Ok(arguments) = std::env::var(CHILD_ENV) {
         let arguments: Vec<&str> = arguments.splitn(3, ' ').collect();
-        child(Path::new(arguments[2]), number(arguments[0]), number(arguments[1]));
+        run_child(Path::new(arguments[2]), parse_number(arguments[0]), parse_number(arguments[1]));
     }
-    let kills = from_environment("INDEX_KILLS", || 25);
-    let seed = from_environment("INDEX_KILL_SEED", rand::random);
+    let kills = env_or("INDEX_KILLS", || 25);
+    let seed = env_or("INDEX_KILL_SEED", rand::random);
     println!("index_kill: {kills} kills, INDEX_KILL_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let folder = tempfile::tempdir().expect("create temp dir");
-    let mut world = World::new(seed);
-    let (mut opened_at, mut lost, mut beyond_flush) = (Marks::new(), 0, 0);
+    let dir = tempfile::tempdir().expect("create temp dir");
+    let mut workload = Workload::new(seed);
+    let (mut marks_at_open, mut lost, mut beyond_flush) = (Marks::new(), 0, 0);
     for round in 0..kills {
         // Most children live until they have applied something, however slow the machine; the rest may die while
         // opening.
         let after_applied = rng.random_bool(0.8);
         let wait = Duration::from_millis(rng.random_range(0..250));
-        let (applied, flushed) = run_and_kill(folder.path(), seed, round, after_applied, wait);
-        let index = open(folder.path());
-        for (at, shard) in shards().into_iter().enumerate() {
-            let found = index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-            let known = |marks: &Marks| marks.get(&at).copied().unwrap_or(Seq::ZERO);
-            let durable = known(&flushed).max(known(&opened_at));
+        let (applied, flushed) = run_and_kill(dir.path(), seed, round, after_applied, wait);
+        let index = open(dir.path());
+        for (shard_index, shard) in shards().into_iter().enumerate() {
+            let actual = index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+            let mark_in = |marks: &Marks| marks.get(&shard_index).copied().unwrap_or(Seq::ZERO);
+            let durable = mark_in(&flushed).max(mark_in(&marks_at_open));
             let context = format!("seed {seed}, kill {round}, shard {shard}");
-            assert!(found >= durable, "{context}: {found} is applied, {durable} was flushed");
+            assert!(actual >= durable, "{context}: {actual} is applied, {durable} was flushed");
             // One run may have been applied but not yet reported.
-            let told = known(&applied).max(durable);
-            assert!(found.0 <= told.0 + 30, "{context}: {found} is applied, {told} was the last told of");
-            lost += u64::from(found < told);
-            beyond_flush += u64::from(found > durable);
-            opened_at.insert(at, found);
+            let reported = mark_in(&applied).max(durable);
+            assert!(actual.0 <= reported.0 + 30, "{context}: {actual} is applied, {reported} was the last told of");
+            lost += u64::from(actual < reported);
+            beyond_flush += u64::from(actual > durable);
+            marks_at_open.insert(shard_index, actual);
         }
-        world.check(&index);
+        workload.check(&index);
     }
-    let frames: u64 = opened_at.values().map(|seq| seq.0).sum();
+    let frames: u64 = marks_at_open.values().map(|seq| seq.0).sum();
     println!(
         "index_kill: ok: {frames} frames applied; {lost} marks fell back, {beyond_flush} were past the last flush"
     );
@@ -117,19 +117,19 @@ fn flushed_rows_survive_kills() {
 }
 
 /// Runs and kills a child. Returns the applied and flushed marks that it reported.
-fn run_and_kill(folder: &Path, seed: u64, round: u64, after_applied: bool, wait: Duration) -> (Marks, Marks) {
+fn run_and_kill(dir: &Path, seed: u64, round: u64, after_applied: bool, wait: Duration) -> (Marks, Marks) {
     let program = std::env::current_exe().expect("this program");
     let mut child = Command::new(program)
         .args(["--exact", "index_kill::flushed_rows_survive_kills", "--nocapture", "--test-threads", "1"])
-        .env(CHILD, format!("{seed} {round} {}", folder.display()))
+        .env(CHILD_ENV, format!("{seed} {round} {}", dir.display()))
         .stdout(Stdio::piped())
         .spawn()
         .expect("a child");
     let mut output = BufReader::new(child.stdout.take().expect("a pipe"));
-    let (told, hear) = std::sync::mpsc::channel();
+    let (progress_tx, progress_rx) = std::sync::mpsc::channel();
     let listener = std::thread::spawn(move || {
         let (mut applied, mut flushed) = (Marks::new(), Marks::new());
-        output.by_ref().lines().map_while(Result::ok).take_while(|line| line != STARTED).for_each(drop);
+        output.by_ref().lines().map_while(Result::ok).take_while(|line| line != START_MARKER).for_each(drop);
         let mut line = String::new();
         // The kill may truncate the last line; ignore an incomplete one.
         while output.read_line(&mut line).is_ok_and(|_| line.ends_with('\n')) {
@@ -139,16 +139,16 @@ fn run_and_kill(folder: &Path, seed: u64, round: u64, after_applied: bool, wait:
                 ["applied", _, _] => &mut applied,
                 _ => panic!("unexpected output from the child: {line:?}"),
             };
-            marks.insert(number(words[1]) as usize, Seq(number(words[2])));
+            marks.insert(parse_number(words[1]) as usize, Seq(parse_number(words[2])));
             // The parent waits only for the first line.
-            let _ = told.send(());
+            let _ = progress_tx.send(());
             line.clear();
         }
         (applied, flushed)
     });
-    if after_applied && hear.recv_timeout(FIRST_LINE_WITHIN).is_err() {
+    if after_applied && progress_rx.recv_timeout(FIRST_LINE_TIMEOUT).is_err() {
         let _ = child.kill();
-        panic!("the child has applied nothing in {FIRST_LINE_WITHIN:?} (seed {seed}, kill {round})");
+        panic!("the child has applied nothing in {FIRST_LINE_TIMEOUT:?} (seed {seed}, kill {round})");
     }
     let deadline = Instant::now() + wait;
     while Instant::now() < deadline {

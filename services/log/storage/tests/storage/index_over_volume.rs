@@ -13,8 +13,8 @@ use bytes::Bytes;
 use meridian_storage::index::{CursorKind, FrameEffects, Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    Chain, Disk, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, Place, PowerLoss, Promise, ReadError,
-    ReplayPoint, ReplayPoints, SimDisk, Volume, VolumeConfig, WriteError,
+    Chain, Disk, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, PowerLoss, Promise, ReadError,
+    ReplayPoint, PendingReplayPoints, SimDisk, Volume, VolumeConfig, WriteError,
 };
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, Hlc, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition, RegionId,
@@ -25,14 +25,14 @@ use rand::{RngExt, SeedableRng};
 
 const SHARDS: u16 = 3;
 const SEEDS: u64 = 500;
-const LIVES: u64 = 4;
+const RESTARTS: u64 = 4;
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, stock: 1, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, spare_files: 1, reserve_bytes: 0 };
 
 /// A shard's synced or replayed frames, by seq.
-type Log = BTreeMap<Seq, (FrameHeader, Place)>;
+type Log = BTreeMap<Seq, (FrameHeader, FrameLocation)>;
 
-struct World {
+struct Harness {
     seed: u64,
     rng: StdRng,
     disk: SimDisk,
@@ -40,64 +40,64 @@ struct World {
     index: Index,
     /// Frames that are synced and not truncated.
     logs: BTreeMap<ShardId, Log>,
-    found: Found,
+    coverage: Coverage,
     /// Replay points of the current process.
-    replay_points: ReplayPoints,
+    replay_points: PendingReplayPoints,
 }
 
 /// Counts the situations exercised, to check that the test covers them.
 #[derive(Default)]
-struct Found {
-    behind: u64,
+struct Coverage {
+    index_behind: u64,
     replayed: u64,
-    read: u64,
+    frames_read: u64,
     truncated: u64,
-    passed: u64,
-    whole: u64,
+    partial_recoveries: u64,
+    full_recoveries: u64,
 }
 
 #[test]
-fn the_index_never_points_past_its_volume() {
-    let mut found = Found::default();
+fn index_never_points_past_volume() {
+    let mut coverage = Coverage::default();
     for seed in 0..SEEDS {
-        let mut world = World::new(seed, std::mem::take(&mut found));
-        for _ in 0..LIVES {
-            world.live();
-            world.lose_power();
+        let mut harness = Harness::new(seed, std::mem::take(&mut coverage));
+        for _ in 0..RESTARTS {
+            harness.run_until_crash();
+            harness.lose_power();
         }
-        let mut volume = world.recover();
-        world.append(&mut volume).expect("append");
-        found = world.found;
+        let mut volume = harness.recover();
+        harness.append(&mut volume).expect("append");
+        coverage = harness.coverage;
     }
     assert!(
-        found.behind > SEEDS && found.replayed > SEEDS && found.read > SEEDS && found.truncated > SEEDS / 10
+        coverage.index_behind > SEEDS && coverage.replayed > SEEDS && coverage.frames_read > SEEDS && coverage.truncated > SEEDS / 10
     );
-    assert!(found.passed > SEEDS / 4 && found.whole > SEEDS, "{} and {}", found.passed, found.whole);
+    assert!(coverage.partial_recoveries > SEEDS / 4 && coverage.full_recoveries > SEEDS, "{} and {}", coverage.partial_recoveries, coverage.full_recoveries);
 }
 
 /// A read fails if the location holds another frame or none.
 #[test]
-fn a_place_of_another_frame_is_refused() {
-    let mut world = World::new(1, Found::default());
-    let mut volume = world.recover();
-    while world.logs.values().filter(|log| log.len() >= 2).count() < 2 {
-        world.append(&mut volume).expect("append");
+fn rejects_location_of_another_frame() {
+    let mut harness = Harness::new(1, Coverage::default());
+    let mut volume = harness.recover();
+    while harness.logs.values().filter(|log| log.len() >= 2).count() < 2 {
+        harness.append(&mut volume).expect("append");
     }
     let reader = volume.reader();
-    let places: Vec<(ShardId, Seq, Place)> = (world.logs.iter())
-        .flat_map(|(&shard, log)| log.iter().map(move |(&seq, &(_, place))| (shard, seq, place)))
+    let locations: Vec<(ShardId, Seq, FrameLocation)> = (harness.logs.iter())
+        .flat_map(|(&shard, log)| log.iter().map(move |(&seq, &(_, location))| (shard, seq, location)))
         .collect();
-    for &(shard, seq, place) in &places {
-        let past = Place { file: place.file + 99, ..place };
-        assert!(matches!(reader.read_expecting(past, shard, seq), Err(ReadError::Outside(_))));
-        let beside = Place { at: place.at + 8, ..place };
-        assert!(reader.read_expecting(beside, shard, seq).is_err());
-        for &(other_shard, other_seq, _) in &places {
-            let read = reader.read_expecting(place, other_shard, other_seq);
+    for &(shard, seq, location) in &locations {
+        let unknown_file = FrameLocation { file: location.file + 99, ..location };
+        assert!(matches!(reader.read_expecting(unknown_file, shard, seq), Err(ReadError::OutOfBounds(_))));
+        let misaligned = FrameLocation { offset: location.offset + 8, ..location };
+        assert!(reader.read_expecting(misaligned, shard, seq).is_err());
+        for &(other_shard, other_seq, _) in &locations {
+            let read = reader.read_expecting(location, other_shard, other_seq);
             if (other_shard, other_seq) == (shard, seq) {
                 assert_eq!(read.expect("read matching frame").header.seq, seq);
             } else {
-                assert!(matches!(read, Err(ReadError::Other { .. })), "{read:?}");
+                assert!(matches!(read, Err(ReadError::WrongFrame { .. })), "{read:?}");
             }
         }
     }
@@ -105,55 +105,55 @@ fn a_place_of_another_frame_is_refused() {
 
 /// With an invalid replay point, recovery reads everything and finds any damage.
 #[test]
-fn a_restart_that_does_not_hold_is_not_begun_at() {
-    type Spoil = fn(&World) -> bool;
-    let spoils: [(&str, Spoil); 6] = [
+fn ignores_invalid_replay_point() {
+    type Sabotage = fn(&Harness) -> bool;
+    let cases: [(&str, Sabotage); 6] = [
         ("nothing", |_| true),
-        ("a file is lost", |world| world.disk.lose_file(&file_name(1))),
-        ("a header is damaged", |world| world.disk.flip(&file_name(1), 9, 1)),
-        ("the file to begin at has another header", |world| {
-            let mut names: Vec<String> = world.disk.list().expect("a folder");
+        ("a file is lost", |harness| harness.disk.lose_file(&file_name(1))),
+        ("a header is damaged", |harness| harness.disk.flip_bits(&file_name(1), 9, 1)),
+        ("the file to begin at has another header", |harness| {
+            let mut names: Vec<String> = harness.disk.list().expect("a folder");
             names.retain(|name| name.ends_with(".rounds"));
-            names.iter().skip(1).all(|name| world.disk.flip(name, 9, 1))
+            names.iter().skip(1).all(|name| harness.disk.flip_bits(name, 9, 1))
         }),
-        ("the index holds another thing", |world| {
-            world.index.put_cursor(CursorKind::ReplayPoint, &[], &[7; 90]).is_ok()
+        ("the index holds another thing", |harness| {
+            harness.index.put_cursor(CursorKind::ReplayPoint, &[], &[7; 90]).is_ok()
         }),
-        ("a read has found damage", |world| world.replay_points.keep_in(&world.index, true).is_ok()),
+        ("a read has found damage", |harness| harness.replay_points.save_to(&harness.index, true).is_ok()),
     ];
-    for (what, spoil) in spoils {
-        let mut world = World::new(3, Found::default());
-        let mut volume = world.recover();
-        while ReplayPoint::of(&world.index).expect("an index").is_none() {
-            world.append(&mut volume).expect("append");
-            shards().for_each(|shard| world.apply(shard));
-            world.replay_points.keep_in(&world.index, false).expect("save replay point");
+    for (case, sabotage) in cases {
+        let mut harness = Harness::new(3, Coverage::default());
+        let mut volume = harness.recover();
+        while ReplayPoint::load(&harness.index).expect("an index").is_none() {
+            harness.append(&mut volume).expect("append");
+            shards().for_each(|shard| harness.apply(shard));
+            harness.replay_points.save_to(&harness.index, false).expect("save replay point");
         }
         drop(volume);
-        assert!(spoil(&world), "{what}");
-        let replay_point = ReplayPoint::of(&world.index).expect("an index");
+        assert!(sabotage(&harness), "{case}");
+        let replay_point = ReplayPoint::load(&harness.index).expect("an index");
         let open = |replay_point: Option<&ReplayPoint>| {
-            let applied = |shard| world.applied(shard);
-            Volume::open_at(Arc::new(world.disk.clone()), CONFIG, replay_point, &applied).expect(what).1
+            let applied = |shard| harness.applied(shard);
+            Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point, &applied).expect(case).1
         };
-        let (short, whole) = (open(replay_point.as_ref()), open(None));
-        assert_eq!((&short.shards, &short.promises), (&whole.shards, &whole.promises), "{what}");
-        assert_eq!(short.files_passed > 0, what == "nothing", "{what}");
-        let is_damaged = ["a file is lost", "a header is damaged", "the file to begin at has another header"];
-        assert_eq!(!short.damage.is_empty(), is_damaged.contains(&what), "{what}: {:?}", short.damage);
+        let (partial, full) = (open(replay_point.as_ref()), open(None));
+        assert_eq!((&partial.shards, &partial.promises), (&full.shards, &full.promises), "{case}");
+        assert_eq!(partial.files_skipped > 0, case == "nothing", "{case}");
+        let damaging_cases = ["a file is lost", "a header is damaged", "the file to begin at has another header"];
+        assert_eq!(!partial.damage.is_empty(), damaging_cases.contains(&case), "{case}: {:?}", partial.damage);
 
         // The replay point is also ignored if the index is behind it.
-        let none = |_: ShardId| Seq::ZERO;
-        let all = Volume::open_at(Arc::new(world.disk.clone()), CONFIG, replay_point.as_ref(), &none);
-        assert_eq!(all.expect(what).1.files_passed, 0, "{what}");
+        let nothing_applied = |_: ShardId| Seq::ZERO;
+        let all = Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point.as_ref(), &nothing_applied);
+        assert_eq!(all.expect(case).1.files_skipped, 0, "{case}");
     }
 }
 
-impl World {
-    fn new(seed: u64, found: Found) -> Self {
+impl Harness {
+    fn new(seed: u64, coverage: Coverage) -> Self {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-        DiskIdentity::format_as(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
+        DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
         let kv = Arc::new(MemoryKeyValue::new());
         let index = Index::open(kv.clone()).expect("create index");
         Self {
@@ -163,8 +163,8 @@ impl World {
             kv,
             index,
             logs: BTreeMap::new(),
-            found,
-            replay_points: ReplayPoints::default(),
+            coverage,
+            replay_points: PendingReplayPoints::default(),
         }
     }
 
@@ -173,7 +173,7 @@ impl World {
     }
 
     /// Runs one process until the disk crashes.
-    fn live(&mut self) {
+    fn run_until_crash(&mut self) {
         let mut volume = self.recover();
         self.disk.crash_at(self.disk.ops() + self.rng.random_range(1..60));
         loop {
@@ -184,7 +184,7 @@ impl World {
                 }
             }
             if self.rng.random_bool(0.2) {
-                self.replay_points.keep_in(&self.index, false).expect("save replay point");
+                self.replay_points.save_to(&self.index, false).expect("save replay point");
                 self.index.flush().expect("a flush");
             }
             if self.append(&mut volume).is_err() {
@@ -207,7 +207,7 @@ impl World {
                 entries.push(Entry::Truncation { shard, from });
                 headers.push(None);
                 log.retain(|seq, _| *seq < from);
-                self.found.truncated += 1;
+                self.coverage.truncated += 1;
             }
             if self.rng.random_bool(0.1) {
                 let (epoch, boot) = (LeaderEpoch(self.rng.random()), Boot(self.rng.random()));
@@ -217,15 +217,15 @@ impl World {
             for _ in 0..self.rng.random_range(0..4) {
                 let last = log.values().next_back().map(|(header, _)| *header);
                 let frame = next_frame(shard, last.as_ref(), &mut self.rng);
-                log.insert(frame.header.seq, (frame.header, Place { file: 0, at: 0, len: 0 }));
+                log.insert(frame.header.seq, (frame.header, FrameLocation { file: 0, offset: 0, len: 0 }));
                 headers.push(Some(frame.header));
                 entries.push(Entry::Frame(frame));
             }
         }
-        let places = volume.write_round(&entries)?;
-        for (header, place) in headers.into_iter().zip(places) {
-            let (Some(header), Some(place)) = (header, place) else { continue };
-            logs.entry(header.shard_id()).or_default().insert(header.seq, (header, place));
+        let locations = volume.write_round(&entries)?;
+        for (header, location) in headers.into_iter().zip(locations) {
+            let (Some(header), Some(location)) = (header, location) else { continue };
+            logs.entry(header.shard_id()).or_default().insert(header.seq, (header, location));
         }
         self.logs = logs;
         Ok(())
@@ -234,10 +234,10 @@ impl World {
     /// Applies some of the synced but unapplied frames.
     fn apply(&mut self, shard: ShardId) {
         let Some(log) = self.logs.get(&shard) else { return };
-        let waiting = log.range((Bound::Excluded(self.applied(shard)), Bound::Unbounded));
+        let unapplied = log.range((Bound::Excluded(self.applied(shard)), Bound::Unbounded));
         let count = self.rng.random_range(0..6);
         let run: Vec<FrameEffects> =
-            waiting.take(count).map(|(_, (header, place))| effects(header, *place)).collect();
+            unapplied.take(count).map(|(_, (header, location))| effects(header, *location)).collect();
         self.index.apply(shard, &run).expect("apply frames");
     }
 
@@ -246,7 +246,7 @@ impl World {
         if self.rng.random_bool(0.5) {
             self.index.flush().expect("a flush");
         }
-        let loss = [PowerLoss::Nothing, PowerLoss::Everything, PowerLoss::Any][self.rng.random_range(0..3)];
+        let loss = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][self.rng.random_range(0..3)];
         self.disk.lose_power(loss);
         self.kv.crash();
         self.index = Index::open(self.kv.clone()).expect("reopen index after crash");
@@ -256,19 +256,19 @@ impl World {
     fn recover(&mut self) -> Volume {
         let applied = |shard| self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let disk = || Arc::new(self.disk.clone());
-        let replay_point = ReplayPoint::of(&self.index).expect("an index");
-        let (_, whole) = Volume::open(disk(), CONFIG, &applied).expect("open volume after power cut");
+        let replay_point = ReplayPoint::load(&self.index).expect("an index");
+        let (_, full) = Volume::open(disk(), CONFIG, &applied).expect("open volume after power cut");
         // Recovery from a replay point must match a full recovery.
-        let (at_restart, short) =
+        let (partial_volume, partial) =
             Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied).expect("open volume at replay point");
-        assert_eq!(short.shards, whole.shards, "seed {}, {replay_point:?}", self.seed);
-        assert_eq!(short.promises, whole.promises, "seed {}, {replay_point:?}", self.seed);
-        self.found.passed += u64::from(short.files_passed > 0);
-        self.found.whole += u64::from(short.files_passed == 0);
+        assert_eq!(partial.shards, full.shards, "seed {}, {replay_point:?}", self.seed);
+        assert_eq!(partial.promises, full.promises, "seed {}, {replay_point:?}", self.seed);
+        self.coverage.partial_recoveries += u64::from(partial.files_skipped > 0);
+        self.coverage.full_recoveries += u64::from(partial.files_skipped == 0);
         let (volume, recovered) = if self.rng.random_bool(0.8) {
-            (at_restart, short)
+            (partial_volume, partial)
         } else {
-            drop(at_restart);
+            drop(partial_volume);
             Volume::open(disk(), CONFIG, &applied).expect("reopen volume")
         };
         self.replay_points = volume.replay_points();
@@ -283,15 +283,15 @@ impl World {
                 "seed {seed}: {shard} is applied to {}, stored to {last:?}",
                 mark.seq
             );
-            let places = self.index.places(shard, Seq(1), usize::MAX).expect("places");
-            assert_eq!(places.len() as u64, mark.seq.0, "seed {seed}: {shard}");
+            let locations = self.index.locations(shard, Seq(1), usize::MAX).expect("places");
+            assert_eq!(locations.len() as u64, mark.seq.0, "seed {seed}: {shard}");
             let mut chain = Chain::GENESIS;
-            for (seq, place) in places {
-                let frame = reader.read_expecting(place, shard, seq);
+            for (seq, location) in locations {
+                let frame = reader.read_expecting(location, shard, seq);
                 let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {seq}: {error}"));
                 assert!(frame.follows(chain), "seed {seed}: {shard} {seq} is of another history");
                 chain = frame.header.chain;
-                self.found.read += 1;
+                self.coverage.frames_read += 1;
             }
             assert_eq!(chain, mark.chain, "seed {seed}: {shard}");
         }
@@ -300,14 +300,14 @@ impl World {
         for (&shard, stored) in &recovered.shards {
             let mut log: Log = before.get(&shard).cloned().unwrap_or_default();
             log.retain(|seq, _| *seq <= applied(shard));
-            for &(seq, place) in &stored.frames {
-                let frame = reader.read_expecting(place, shard, seq).expect("read recovered frame");
-                log.insert(seq, (frame.header, place));
-                self.found.replayed += 1;
+            for &(seq, location) in &stored.frames {
+                let frame = reader.read_expecting(location, shard, seq).expect("read recovered frame");
+                log.insert(seq, (frame.header, location));
+                self.coverage.replayed += 1;
             }
-            self.found.behind += u64::from(!stored.frames.is_empty());
+            self.coverage.index_behind += u64::from(!stored.frames.is_empty());
             let run: Vec<FrameEffects> =
-                stored.frames.iter().map(|(seq, place)| effects(&log[seq].0, *place)).collect();
+                stored.frames.iter().map(|(seq, location)| effects(&log[seq].0, *location)).collect();
             // Leave some frames unapplied, as if they were not yet known to be committed.
             let run = &run[..self.rng.random_range(0..=run.len())];
             self.index.apply(shard, run).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -343,13 +343,13 @@ fn next_frame(shard: ShardId, last: Option<&FrameHeader>, rng: &mut StdRng) -> F
     Frame::build(fields, last.map_or(Chain::GENESIS, |last| last.chain), Bytes::from(payload))
 }
 
-fn effects(header: &FrameHeader, place: Place) -> FrameEffects {
+fn effects(header: &FrameHeader, location: FrameLocation) -> FrameEffects {
     FrameEffects {
         transaction: None,
         header: *header,
-        place,
+        location,
         producer: None,
         max_timestamp: Timestamp(header.seq.0),
-        kept: None,
+        state_rows: None,
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::{formatted, frame, lay_out, seeds, shard};
+use crate::common::{formatted_disk, frame, export_files, seeds, shard};
 use meridian_storage::inspect::{StoredIndex, StoredVolume};
 use meridian_storage::round::RoundHeader;
 use meridian_storage::volume::{file_name, file_number};
@@ -16,12 +16,12 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, stock: 0, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_files: 0, reserve_bytes: 0 };
 /// Aligns entries with blocks: a round takes two blocks, and the second starts with its promise.
-const PAYLOAD: usize = BLOCK - 64 - 88;
+const PAYLOAD_BYTES: usize = BLOCK - 64 - 88;
 
 /// The acknowledged contents of one shard's log.
-struct Log {
+struct TestLog {
     disk: Arc<SimDisk>,
     frames: Vec<Frame>,
     promise: Option<Promise>,
@@ -29,35 +29,35 @@ struct Log {
     applied: Seq,
 }
 
-fn id() -> ShardId {
+fn shard_id() -> ShardId {
     shard(0)
 }
 
 fn secret() -> Secret {
-    DiskIdentity::read(&*formatted(0)).expect("an identity").secret
+    DiskIdentity::read(&*formatted_disk(0)).expect("an identity").secret
 }
 
-impl Log {
+impl TestLog {
     fn new(seed: u64) -> Self {
-        Self { disk: formatted(seed), frames: Vec::new(), promise: None, applied: Seq::ZERO }
+        Self { disk: formatted_disk(seed), frames: Vec::new(), promise: None, applied: Seq::ZERO }
     }
 
     /// Two frames with a promise between them.
-    fn round(&self, payload: usize) -> (Vec<Frame>, Promise) {
+    fn next_round(&self, payload: usize) -> (Vec<Frame>, Promise) {
         let mut chain = self.frames.last().map_or(Chain::GENESIS, |last| last.header.chain);
         let mut next = |seq: u64| {
-            let next = frame(id(), Seq(seq), LogEpoch(1), chain, vec![seq as u8; payload]);
+            let next = frame(shard_id(), Seq(seq), LogEpoch(1), chain, vec![seq as u8; payload]);
             chain = next.header.chain;
             next
         };
         let len = self.frames.len() as u64;
         let frames = vec![next(len + 1), next(len + 2)];
-        (frames, Promise { shard: id(), epoch: LeaderEpoch(len as u32 + 2), boot: Boot(1) })
+        (frames, Promise { shard: shard_id(), epoch: LeaderEpoch(len as u32 + 2), boot: Boot(1) })
     }
 
     fn write(&mut self, volume: &mut Volume, payload: usize) -> Result<(), WriteError> {
-        let (frames, promise) = self.round(payload);
-        let [first, second] = [0, 1].map(|at| Entry::Frame(frames[at].clone()));
+        let (frames, promise) = self.next_round(payload);
+        let [first, second] = [0, 1].map(|index| Entry::Frame(frames[index].clone()));
         volume.write_round(&[first, Entry::Promise(promise), second])?;
         self.frames.extend(frames);
         self.promise = Some(promise);
@@ -69,15 +69,15 @@ impl Log {
         let reader = volume.reader();
         let mut files = reader.all_files();
         files.pop();
-        let seen = |(file, _): (u64, u64)| {
+        let with_last_round = |(file, _): (u64, u64)| {
             let scanned = reader.scan(file).ok().flatten()?;
             let before = scanned.header.ok()?.first_round - 1;
             Some((file, scanned.rounds.last().map_or(before, |round| round.header.number)))
         };
-        let files: Vec<(u64, u64)> = files.into_iter().filter_map(seen).collect();
+        let files: Vec<(u64, u64)> = files.into_iter().filter_map(with_last_round).collect();
         self.applied = Seq(self.frames.len() as u64);
-        for file in volume.release(&files, &[(id(), self.applied)])? {
-            volume.give_back(file).map_err(WriteError::Fatal)?;
+        for file in volume.release(&files, &[(shard_id(), self.applied)])? {
+            volume.recycle(file).map_err(WriteError::Fatal)?;
         }
         Ok(())
     }
@@ -88,23 +88,23 @@ impl Log {
     }
 
     /// Returns whether the recovered state matches this log exactly.
-    fn stands(&self, volume: &Volume, recovered: &Recovered) -> bool {
-        assert!(recovered.damage.is_empty() && !recovered.hidden, "{:?}", recovered.damage);
-        let found = recovered.shards.get(&id()).cloned().unwrap_or_default();
-        assert!(found.missing.is_empty() && found.unsure_from.is_none());
-        let read = |(seq, place): &(Seq, _)| volume.reader().read_expecting(*place, id(), *seq).ok();
-        let frames: Option<Vec<Frame>> = found.frames.iter().map(read).collect();
+    fn matches_recovered(&self, volume: &Volume, recovered: &Recovered) -> bool {
+        assert!(recovered.damage.is_empty() && !recovered.has_hidden_entries, "{:?}", recovered.damage);
+        let actual = recovered.shards.get(&shard_id()).cloned().unwrap_or_default();
+        assert!(actual.missing.is_empty() && actual.unsure_from.is_none());
+        let read = |(seq, location): &(Seq, _)| volume.reader().read_expecting(*location, shard_id(), *seq).ok();
+        let frames: Option<Vec<Frame>> = actual.frames.iter().map(read).collect();
         frames.as_deref() == Some(&self.frames[self.applied.0 as usize..])
-            && recovered.promises.get(&id()).copied() == self.promise
+            && recovered.promises.get(&shard_id()).copied() == self.promise
     }
 
     /// Counts the stale rounds in recycled files.
-    fn leftovers(&self) -> usize {
+    fn leftover_rounds(&self) -> usize {
         let names = self.disk.list().expect("a folder");
         let numbers = names.iter().filter_map(|name| file_number(name));
         let rounds = numbers.flat_map(|number| {
             let bytes = self.disk.contents(&file_name(number)).expect("a file");
-            let round = |at| RoundHeader::decode_any(&bytes[at..], &secret(), at as u64).ok();
+            let round = |offset| RoundHeader::decode_any(&bytes[offset..], &secret(), offset as u64).ok();
             let rounds: Vec<_> = (0..bytes.len()).step_by(BLOCK).filter_map(round).collect();
             rounds.into_iter().filter(move |round| round.generation != number)
         });
@@ -113,77 +113,77 @@ impl Log {
 }
 
 /// Inspects the disk as `disk check` does, which must agree with a start.
-fn look(disk: &SimDisk) -> Recovered {
-    let folder = tempfile::tempdir().expect("a folder");
-    lay_out(disk, folder.path());
-    let looked = Arc::new(ReadOnlyDisk::open(folder.path()).expect("a folder"));
-    let found = StoredVolume::read(&looked, &StoredIndex::default(), &|_| {}).expect("inspect volume");
-    assert!(found.contents.spoilt.is_empty());
-    found.all
+fn inspect(disk: &SimDisk) -> Recovered {
+    let dir = tempfile::tempdir().expect("a folder");
+    export_files(disk, dir.path());
+    let inspected = Arc::new(ReadOnlyDisk::open(dir.path()).expect("a folder"));
+    let actual = StoredVolume::read(&inspected, &StoredIndex::default(), &|_| {}).expect("inspect volume");
+    assert!(actual.contents.corrupt_frames.is_empty());
+    actual.full_recovery
 }
 
 /// After a power cut at any step, exactly the synced rounds are recovered, plus at most the one in flight.
 #[test]
-fn what_a_released_file_has_left_never_comes_back() {
-    let (mut used, mut torn, mut survived) = (0, 0, 0);
+fn stale_rounds_never_reappear() {
+    let (mut recycled, mut torn, mut survived) = (0, 0, 0);
     for seed in seeds(120) {
         let mut rng = Rng::seed_from_u64(seed);
-        let mut log = Log::new(seed);
+        let mut log = TestLog::new(seed);
         for _ in 0..6 {
             let (mut volume, recovered) = log.open();
-            if !log.stands(&volume, &recovered) {
+            if !log.matches_recovered(&volume, &recovered) {
                 // The in-flight round survived whole.
-                let payload = recovered.shards[&id()].last.expect("a frame").payload_len as usize;
-                let (frames, promise) = log.round(payload);
+                let payload = recovered.shards[&shard_id()].last.expect("a frame").payload_len as usize;
+                let (frames, promise) = log.next_round(payload);
                 log.frames.extend(frames);
                 log.promise = Some(promise);
-                assert!(log.stands(&volume, &recovered), "seed {seed}: {recovered:?}");
+                assert!(log.matches_recovered(&volume, &recovered), "seed {seed}: {recovered:?}");
                 survived += 1;
             }
-            torn += usize::from(recovered.torn.is_some());
+            torn += usize::from(recovered.torn_tail.is_some());
             log.disk.crash_at(log.disk.ops() + rng.random_range(40..250));
-            let mut payload = PAYLOAD;
+            let mut payload = PAYLOAD_BYTES;
             loop {
                 if rng.random_bool(0.1) {
-                    payload = [PAYLOAD, 0, 700, 2000][rng.random_range(0..4)];
+                    payload = [PAYLOAD_BYTES, 0, 700, 2000][rng.random_range(0..4)];
                 }
-                let done = match rng.random_range(0..12) {
+                let result = match rng.random_range(0..12) {
                     0 => log.release(&mut volume),
                     1 => volume.write_idle_round().map(drop),
-                    2 if rng.random_bool(0.1) => volume.forget_leftovers(),
+                    2 if rng.random_bool(0.1) => volume.erase_leftovers(),
                     _ => log.write(&mut volume, payload),
                 };
-                if done.is_err() {
+                if result.is_err() {
                     break;
                 }
             }
             assert!(log.disk.crashed(), "seed {seed}");
-            let loss = [PowerLoss::Nothing, PowerLoss::Everything, PowerLoss::Any][rng.random_range(0..3)];
+            let loss = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][rng.random_range(0..3)];
             log.disk.lose_power(loss);
-            used += usize::from(log.leftovers() > 0);
+            recycled += usize::from(log.leftover_rounds() > 0);
         }
         if seed.is_multiple_of(50) {
-            let looked = look(&log.disk);
-            let found = Volume::open(log.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open volume").1;
-            assert_eq!(looked, found, "seed {seed}");
+            let inspected = inspect(&log.disk);
+            let actual = Volume::open(log.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("open volume").1;
+            assert_eq!(inspected, actual, "seed {seed}");
         }
     }
-    println!("used again {used}, torn {torn}, survived {survived}");
-    let all = [used, torn, survived];
-    assert!(std::env::var("MERIDIAN_SEED").is_ok() || all.iter().all(|count| *count > 10), "{all:?}");
+    println!("used again {recycled}, torn {torn}, survived {survived}");
+    let counts = [recycled, torn, survived];
+    assert!(std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > 10), "{counts:?}");
 }
 
 /// Builds a log whose newest file has been recycled twice. Also returns that file's number and previous contents.
-fn over_leftovers() -> (Log, u64, Vec<u8>) {
-    let mut log = Log::new(1);
+fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
+    let mut log = TestLog::new(1);
     let (mut volume, _) = log.open();
     loop {
         for _ in 0..30 {
-            log.write(&mut volume, PAYLOAD).expect("write round");
+            log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
         }
         log.release(&mut volume).expect("release files");
         let names = log.disk.list().expect("a folder");
-        let stocked: BTreeMap<String, Vec<u8>> = names
+        let spare_files: BTreeMap<String, Vec<u8>> = names
             .into_iter()
             .filter(|name| name.ends_with("-used"))
             .map(|name| (name.clone(), log.disk.contents(&name).expect("a file")))
@@ -192,19 +192,19 @@ fn over_leftovers() -> (Log, u64, Vec<u8>) {
         let (mut last, synced) = volume.reader().end();
         assert!(synced <= CONFIG.file_bytes);
         while volume.reader().end().0 == last {
-            log.write(&mut volume, PAYLOAD).expect("write round");
+            log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
         }
         last = volume.reader().end().0;
         let written = log.disk.contents(&file_name(last)).expect("a file");
         // Pick a file whose old rounds had the same offsets, after a two-block header.
         let tail = 8 * BLOCK..;
-        let is_it = |bytes: &&Vec<u8>| {
+        let is_same_file = |bytes: &&Vec<u8>| {
             bytes[tail.clone()] == written[tail.clone()]
                 && RoundHeader::decode_any(&bytes[2 * BLOCK..], &secret(), 2 * BLOCK as u64).is_ok()
         };
-        if let Some(before) = stocked.values().find(is_it) {
+        if let Some(before) = spare_files.values().find(is_same_file) {
             for _ in 0..2 {
-                log.write(&mut volume, PAYLOAD).expect("write round");
+                log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
             }
             assert_eq!(volume.reader().end().0, last);
             volume.write_idle_round().expect("write idle round");
@@ -215,55 +215,55 @@ fn over_leftovers() -> (Log, u64, Vec<u8>) {
 
 /// A disk that acknowledges and then drops a write exposes the old data, which may be intact older entries.
 #[test]
-fn what_is_left_never_passes_for_entries_of_a_round() {
-    let (log, file, before) = over_leftovers();
+fn stale_entries_are_not_accepted_after_lost_write() {
+    let (log, file, before) = log_in_recycled_file();
     let name = file_name(file);
     let written = log.disk.contents(&name).expect("a file");
     let is_written = |block: &usize| written[block * BLOCK..][..BLOCK] != before[block * BLOCK..][..BLOCK];
     let blocks: Vec<usize> = (2..written.len() / BLOCK).filter(is_written).collect();
     assert!(blocks.len() >= 6);
-    let sound = look(&log.disk).shards[&id()].frames.clone();
+    let intact_frames = inspect(&log.disk).shards[&shard_id()].frames.clone();
     let mut begins_with_a_record = 0;
     // Skip the final empty round, since no later round proves that it was written.
     for block in &blocks[..blocks.len() - 1] {
-        let at = block * BLOCK;
-        begins_with_a_record += usize::from(before[at] == 0x81);
-        let put = |bytes: &[u8]| {
+        let offset = block * BLOCK;
+        begins_with_a_record += usize::from(before[offset] == 0x81);
+        let write_block = |bytes: &[u8]| {
             let open = log.disk.open(&name).expect("a file");
-            open.write_at(&bytes[at..at + BLOCK], at as u64).expect("write block");
+            open.write_at(&bytes[offset..offset + BLOCK], offset as u64).expect("write block");
         };
-        put(&before);
-        let looked = look(&log.disk);
-        put(&written);
-        assert!(looked.hidden && !looked.damage.is_empty(), "block {block}: {:?}", looked.damage);
-        let found = &looked.shards[&id()];
-        let promise = looked.promises.get(&id()).copied();
-        assert!(promise == log.promise || found.promise_hidden, "block {block}: {promise:?}");
+        write_block(&before);
+        let inspected = inspect(&log.disk);
+        write_block(&written);
+        assert!(inspected.has_hidden_entries && !inspected.damage.is_empty(), "block {block}: {:?}", inspected.damage);
+        let actual = &inspected.shards[&shard_id()];
+        let promise = inspected.promises.get(&shard_id()).copied();
+        assert!(promise == log.promise || actual.promise_hidden, "block {block}: {promise:?}");
         // Only that round's frames are lost, and the loss is reported.
         let lost: Vec<Seq> =
-            sound.iter().filter(|known| !found.frames.contains(known)).map(|(seq, _)| *seq).collect();
-        assert!(lost.len() <= 2 && found.frames.len() + lost.len() == sound.len(), "block {block}: {lost:?}");
+            intact_frames.iter().filter(|frame| !actual.frames.contains(frame)).map(|(seq, _)| *seq).collect();
+        assert!(lost.len() <= 2 && actual.frames.len() + lost.len() == intact_frames.len(), "block {block}: {lost:?}");
         for seq in lost {
-            let is_missing = found.missing.iter().any(|missing| missing.contains(&seq));
-            assert!(is_missing || found.unsure_from.is_some_and(|from| from <= seq), "block {block}: {seq}");
+            let is_missing = actual.missing.iter().any(|missing| missing.contains(&seq));
+            assert!(is_missing || actual.unsure_from.is_some_and(|from| from <= seq), "block {block}: {seq}");
         }
     }
     assert!(begins_with_a_record > 0, "the test aims right");
-    assert!(look(&log.disk).damage.is_empty());
+    assert!(inspect(&log.disk).damage.is_empty());
 }
 
 /// Deleted events are erased from the disk even if nothing more is written.
 #[test]
-fn leftovers_go() {
-    let mut log = Log::new(1);
+fn erases_leftovers() {
+    let mut log = TestLog::new(1);
     let (mut volume, _) = log.open();
-    let mut had_some = false;
+    let mut had_leftovers = false;
     for round in 0..200 {
-        log.write(&mut volume, PAYLOAD).expect("write round");
+        log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
         if round % 30 == 0 {
             log.release(&mut volume).expect("release files");
         }
-        had_some |= log.leftovers() > 0;
+        had_leftovers |= log.leftover_rounds() > 0;
         // Only the current file may hold leftovers.
         let newest = volume.reader().end().0;
         for (file, _) in volume.reader().all_files() {
@@ -273,35 +273,35 @@ fn leftovers_go() {
             assert!(file == newest || scanned[end..].iter().all(|byte| *byte == 0), "file {file}");
         }
     }
-    assert!(had_some);
+    assert!(had_leftovers);
     log.release(&mut volume).expect("release files");
-    volume.forget_leftovers().expect("erase leftovers");
-    assert_eq!(log.leftovers(), 0);
+    volume.erase_leftovers().expect("erase leftovers");
+    assert_eq!(log.leftover_rounds(), 0);
     assert!(log.disk.list().expect("a folder").iter().all(|name| !name.ends_with("-used")));
-    log.write(&mut volume, PAYLOAD).expect("write round");
-    log.disk.lose_power(PowerLoss::Nothing);
+    log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
+    log.disk.lose_power(PowerLoss::KeepNone);
     let (volume, recovered) = log.open();
-    assert!(log.stands(&volume, &recovered));
+    assert!(log.matches_recovered(&volume, &recovered));
 }
 
 /// The list of released files is stored twice, so one damaged block does not make their rounds appear lost.
 #[test]
-fn a_damaged_header_costs_no_released_file() {
-    let mut log = Log::new(1);
+fn released_list_survives_damaged_header_copy() {
+    let mut log = TestLog::new(1);
     let (mut volume, _) = log.open();
     for _ in 0..30 {
-        log.write(&mut volume, PAYLOAD).expect("write round");
+        log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
     }
     log.release(&mut volume).expect("release files");
-    log.write(&mut volume, PAYLOAD).expect("write round");
+    log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
     let name = file_name(volume.reader().end().0);
     drop(volume);
     for copy in [0, BLOCK as u64] {
-        for at in [0, 9, 17, 50, 60, 4094] {
-            assert!(log.disk.flip(&name, copy + at, 1));
+        for offset in [0, 9, 17, 50, 60, 4094] {
+            assert!(log.disk.flip_bits(&name, copy + offset, 1));
             let (volume, recovered) = log.open();
-            assert!(log.stands(&volume, &recovered), "byte {at} of {copy}");
-            assert!(log.disk.flip(&name, copy + at, 1));
+            assert!(log.matches_recovered(&volume, &recovered), "byte {offset} of {copy}");
+            assert!(log.disk.flip_bits(&name, copy + offset, 1));
         }
     }
 }
@@ -314,7 +314,7 @@ fn old_records_do_not_complete_a_torn_round() {
     };
     let file = file_name(1);
     for seed in seeds(200) {
-        let disk = formatted(seed);
+        let disk = formatted_disk(seed);
         let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
         // Blocks 0 and 1 are the file's header and an empty round.
         volume.write_round(&promises(1)).unwrap();
@@ -326,7 +326,7 @@ fn old_records_do_not_complete_a_torn_round() {
         disk.crash_at(disk.ops() + 1 + seed % 4);
         let _ = volume.write_round(&promises(3));
         drop(volume);
-        disk.lose_power(PowerLoss::Any);
+        disk.lose_power(PowerLoss::KeepRandom);
         let (_, recovered) = Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap();
         let epochs: Vec<u32> = recovered.promises.values().map(|promise| promise.epoch.0).collect();
         assert!(epochs == [2; 40] || epochs == [3; 40], "seed {seed}: {epochs:?}");

@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_storage::index::{
-    FrameEffects, Index, MemoryKeyValue, PRODUCER_BATCHES, ProducerBatch, ProducerState, RememberedBatch,
-    Settled,
+    FrameEffects, Index, MemoryKeyValue, MAX_RECENT_BATCHES, ProducerBatch, ProducerState, RecentBatch,
+    CompactionResult,
 };
-use meridian_storage::settling::Settling;
+use meridian_storage::settling::Compaction;
 use meridian_storage::{
-    Chain, Disk, DiskIdentity, Dropped, Entry, Frame, FrameHeader, FrameKind, KeptRow, Place, PowerLoss,
-    Recovered, ReplayPoint, ReplayPoints, SimDisk, Volume, VolumeConfig, WriteError,
+    Chain, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, StateRow, FrameLocation, PowerLoss,
+    Recovered, ReplayPoint, PendingReplayPoints, SimDisk, Volume, VolumeConfig, WriteError,
 };
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, Hlc, Lane, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition,
@@ -26,237 +26,237 @@ use rand::{RngExt, SeedableRng};
 
 const SHARDS: u16 = 2;
 const SEEDS: u64 = 100;
-const LIVES: u64 = 5;
-const KEPT: StreamId = StreamId(1);
-const SHORT: StreamId = StreamId(2);
+const RESTARTS: u64 = 5;
+const RETAINED_STREAM: StreamId = StreamId(1);
+const TRIMMED_STREAM: StreamId = StreamId(2);
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, stock: 0, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, spare_files: 0, reserve_bytes: 0 };
 
 #[derive(Default)]
-struct Found {
-    settled: u64,
+struct Coverage {
+    compacted: u64,
     released: u64,
     reused: usize,
     without_index: u64,
-    passed: u64,
-    read: u64,
+    partial_recoveries: u64,
+    frames_read: u64,
 }
 
-struct World {
+struct Harness {
     seed: u64,
     rng: StdRng,
     disk: SimDisk,
     kv: Arc<MemoryKeyValue>,
     index: Index,
-    replay_points: ReplayPoints,
+    replay_points: PendingReplayPoints,
     /// Every frame ever synced, in seq order.
     logs: BTreeMap<ShardId, Vec<Frame>>,
     /// Chain hashes of the truncated frames.
     truncated: BTreeSet<[u8; 16]>,
-    found: Found,
+    coverage: Coverage,
 }
 
 #[test]
-fn what_is_kept_outlives_settling_and_power_cuts() {
-    let mut found = Found::default();
+fn retained_data_survives_compaction_and_power_cuts() {
+    let mut coverage = Coverage::default();
     for seed in seeds() {
-        let mut world = World::new(seed, std::mem::take(&mut found));
-        for _ in 0..LIVES {
-            world.live();
-            if world.rng.random_bool(0.5) {
-                world.index.flush().expect("a flush");
+        let mut harness = Harness::new(seed, std::mem::take(&mut coverage));
+        for _ in 0..RESTARTS {
+            harness.run_until_crash();
+            if harness.rng.random_bool(0.5) {
+                harness.index.flush().expect("a flush");
             }
-            let losses = [PowerLoss::Nothing, PowerLoss::Everything, PowerLoss::Any];
-            let loss = losses[world.rng.random_range(0..3)];
-            world.end(Some(loss));
+            let losses = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom];
+            let loss = losses[harness.rng.random_range(0..3)];
+            harness.crash(Some(loss));
         }
-        let mut volume = world.recover();
-        world.append(&mut volume).expect("append");
-        found = world.found;
+        let mut volume = harness.recover();
+        harness.append(&mut volume).expect("append");
+        coverage = harness.coverage;
     }
-    let Found { settled, released, reused, without_index, passed, read } = found;
-    let all = [settled, released, reused as u64, without_index, passed, read];
-    assert!(std::env::var("MERIDIAN_SEED").is_ok() || all.iter().all(|count| *count > SEEDS / 2), "{all:?}");
+    let Coverage { compacted: result, released, reused, without_index, partial_recoveries: files_skipped, frames_read } = coverage;
+    let counts = [result, released, reused as u64, without_index, files_skipped, frames_read];
+    assert!(std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > SEEDS / 2), "{counts:?}");
 }
 
 /// Kills the process or cuts the power at each disk operation of compaction and release in turn.
 #[test]
-fn any_step_of_settling_can_be_the_last() {
+fn survives_crash_at_each_compaction_step() {
     let seed = seeds().start;
-    for loss in [None, Some(PowerLoss::Nothing), Some(PowerLoss::Any)] {
+    for loss in [None, Some(PowerLoss::KeepNone), Some(PowerLoss::KeepRandom)] {
         for step in 1.. {
-            let mut world = World::new(seed, Found::default());
-            let mut volume = world.recover();
+            let mut harness = Harness::new(seed, Coverage::default());
+            let mut volume = harness.recover();
             for _ in 0..12 {
-                world.append(&mut volume).expect("append");
-                world.append_in_vain(&mut volume).expect("append and truncate");
+                harness.append(&mut volume).expect("append");
+                harness.append_then_truncate(&mut volume).expect("append and truncate");
             }
-            world.trim(SHORT, 20);
-            world.disk.crash_at(world.disk.ops() + step);
-            let settled = world.settle(&mut volume, 1);
-            if !world.disk.crashed() {
+            harness.trim(TRIMMED_STREAM, 20);
+            harness.disk.crash_at(harness.disk.ops() + step);
+            let result = harness.compact(&mut volume, 1);
+            if !harness.disk.crashed() {
                 assert!(
-                    settled.is_ok() && world.found.released > 1 && step > 10,
-                    "{settled:?}, {step} steps"
+                    result.is_ok() && harness.coverage.released > 1 && step > 10,
+                    "{result:?}, {step} steps"
                 );
                 break;
             }
             drop(volume);
-            world.end(loss);
-            let mut volume = world.recover();
-            world.append(&mut volume).expect("append");
-            world.settle(&mut volume, 1).expect("compact");
+            harness.crash(loss);
+            let mut volume = harness.recover();
+            harness.append(&mut volume).expect("append");
+            harness.compact(&mut volume, 1).expect("compact");
             drop(volume);
-            world.end(loss);
-            world.recover();
+            harness.crash(loss);
+            harness.recover();
         }
     }
 }
 
 /// A volume that is trimmed and compacted continuously does not grow.
 #[test]
-fn the_volume_stays_small() {
-    let mut world = World::new(7, Found::default());
-    let mut volume = world.recover();
+fn compaction_bounds_volume_size() {
+    let mut harness = Harness::new(7, Coverage::default());
+    let mut volume = harness.recover();
     for round in 0..3_000 {
-        world.append(&mut volume).expect("append");
+        harness.append(&mut volume).expect("append");
         if round % 20 == 0 {
-            world.trim(SHORT, 20);
-            world.settle(&mut volume, 1).expect("compact");
+            harness.trim(TRIMMED_STREAM, 20);
+            harness.compact(&mut volume, 1).expect("compact");
         }
     }
     let live: u64 =
-        shards().flat_map(|shard| world.live_frames(shard)).map(|frame| frame.encoded_len() as u64).sum();
-    let held = volume.reader().stored_bytes();
+        shards().flat_map(|shard| harness.live_frames(shard)).map(|frame| frame.encoded_len() as u64).sum();
+    let stored_bytes = volume.reader().stored_bytes();
     // Rounds are padded to blocks; the frames are small here.
-    assert!(held < 3 * live + 8 * CONFIG.file_bytes, "{held} bytes hold {live}");
+    assert!(stored_bytes < 3 * live + 8 * CONFIG.file_bytes, "{stored_bytes} bytes hold {live}");
 }
 
 /// A replica removed from its set may hold frames that are never applied. Once truncated, they do not pin a file.
 #[test]
-fn what_was_truncated_keeps_no_file() {
-    let mut world = World::new(7, Found::default());
-    let mut volume = world.recover();
-    let frame = next_frame(left(), &[], &mut world.rng);
+fn truncated_frames_do_not_pin_file() {
+    let mut harness = Harness::new(7, Coverage::default());
+    let mut volume = harness.recover();
+    let frame = next_frame(removed_shard(), &[], &mut harness.rng);
     volume.write_round(&[Entry::Frame(frame)]).expect("write round");
     let (file, _) = volume.reader().end();
     while volume.reader().end().0 == file {
-        world.append(&mut volume).expect("append");
+        harness.append(&mut volume).expect("append");
     }
-    world.trim(SHORT, 0);
-    world.settle(&mut volume, 1).expect("compact");
-    assert_eq!(world.found.released, 0, "it may yet be committed");
-    volume.write_round(&[Entry::Truncation { shard: left(), from: Seq(1) }]).expect("write truncation");
-    world.settle(&mut volume, 1).expect("compact");
-    assert_eq!(world.found.released, 1);
+    harness.trim(TRIMMED_STREAM, 0);
+    harness.compact(&mut volume, 1).expect("compact");
+    assert_eq!(harness.coverage.released, 0, "it may yet be committed");
+    volume.write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }]).expect("write truncation");
+    harness.compact(&mut volume, 1).expect("compact");
+    assert_eq!(harness.coverage.released, 1);
     drop(volume);
-    assert!(world.recover().ends().get(&left()).is_none_or(|end| *end == Seq::ZERO));
+    assert!(harness.recover().log_ends().get(&removed_shard()).is_none_or(|end| *end == Seq::ZERO));
 }
 
 /// Earlier replay points wait for truncated frames that are never applied, but must not block later points.
 #[test]
-fn what_was_truncated_keeps_no_replay_point_back() {
+fn truncated_frames_do_not_block_replay_points() {
     for files in [1, 300] {
-        let mut world = World::new(7, Found::default());
-        let mut volume = world.open(None).0;
-        let frame = next_frame(left(), &[], &mut world.rng);
+        let mut harness = Harness::new(7, Coverage::default());
+        let mut volume = harness.open(None).0;
+        let frame = next_frame(removed_shard(), &[], &mut harness.rng);
         volume.write_round(&[Entry::Frame(frame)]).expect("write round");
         for _ in 0..files {
             volume.release(&[], &[]).expect("roll to a new file");
         }
         let replay_points = volume.replay_points();
-        replay_points.keep_in(&world.index, false).expect("an index");
-        let passed = |world: &World| {
-            let kept = ReplayPoint::of(&world.index).expect("an index");
-            world.open(kept.as_ref()).1.files_passed
+        replay_points.save_to(&harness.index, false).expect("an index");
+        let files_skipped = |harness: &Harness| {
+            let saved_point = ReplayPoint::load(&harness.index).expect("an index");
+            harness.open(saved_point.as_ref()).1.files_skipped
         };
-        assert_eq!(passed(&world), 0, "it may yet be committed");
-        volume.write_round(&[Entry::Truncation { shard: left(), from: Seq(1) }]).expect("write truncation");
+        assert_eq!(files_skipped(&harness), 0, "it may yet be committed");
+        volume.write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }]).expect("write truncation");
         volume.release(&[], &[]).expect("roll to a new file");
-        replay_points.keep_in(&world.index, false).expect("an index");
-        assert_eq!(passed(&world), files + 1);
-        assert_eq!(replay_points.waiting(), 0, "those before it are of no use any more");
+        replay_points.save_to(&harness.index, false).expect("an index");
+        assert_eq!(files_skipped(&harness), files + 1);
+        assert_eq!(replay_points.pending_count(), 0, "those before it are of no use any more");
     }
 }
 
 /// A recovery that starts after a truncation still knows of it: the truncated frames pin no file, and do not reappear
 /// when the record's file is released.
 #[test]
-fn what_was_truncated_before_a_start_stays_so() {
-    let mut world = World::new(7, Found::default());
-    let mut volume = world.open(None).0;
-    let frame = next_frame(left(), &[], &mut world.rng);
+fn truncation_survives_restart_at_replay_point() {
+    let mut harness = Harness::new(7, Coverage::default());
+    let mut volume = harness.open(None).0;
+    let frame = next_frame(removed_shard(), &[], &mut harness.rng);
     volume.write_round(&[Entry::Frame(frame)]).expect("write round");
-    let (holding, _) = volume.reader().end();
+    let (frame_file, _) = volume.reader().end();
     volume.release(&[], &[]).expect("roll to a new file");
-    let (telling, _) = volume.reader().end();
-    volume.write_round(&[Entry::Truncation { shard: left(), from: Seq(1) }]).expect("write truncation");
+    let (truncation_file, _) = volume.reader().end();
+    volume.write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }]).expect("write truncation");
     drop(volume);
 
-    let (mut volume, _) = world.open(None);
+    let (mut volume, _) = harness.open(None);
     volume.release(&[], &[]).expect("roll to a new file");
-    volume.replay_points().keep_in(&world.index, false).expect("an index");
+    volume.replay_points().save_to(&harness.index, false).expect("an index");
     drop(volume);
 
-    let kept = ReplayPoint::of(&world.index).expect("an index");
-    let (mut volume, recovered) = world.open(kept.as_ref());
-    assert_eq!(recovered.files_passed, 2);
+    let saved_point = ReplayPoint::load(&harness.index).expect("an index");
+    let (mut volume, recovered) = harness.open(saved_point.as_ref());
+    assert_eq!(recovered.files_skipped, 2);
     let reader = volume.reader();
-    let settling = |file, ends: &BTreeMap<ShardId, Seq>| {
+    let compaction = |file, ends: &BTreeMap<ShardId, Seq>| {
         let scanned = reader.scan(file).expect("scan file").expect("a file");
-        Settling::of(&scanned, ends, &world.index, &reader).expect("plan compaction")
+        Compaction::plan(&scanned, ends, &harness.index, &reader).expect("plan compaction")
     };
-    assert!(settling(holding, &BTreeMap::new()).is_none(), "a writer that has ended knows of no log");
-    assert!(settling(holding, &volume.ends()).is_some(), "it is held for ever");
-    let last_round = settling(telling, &volume.ends()).expect("records alone").last_round();
-    let gone = volume.release(&[(telling, last_round)], &[]).expect("release file");
-    assert_eq!(gone, [telling]);
-    volume.give_back(telling).expect("recycle file");
+    assert!(compaction(frame_file, &BTreeMap::new()).is_none(), "a writer that has ended knows of no log");
+    assert!(compaction(frame_file, &volume.log_ends()).is_some(), "it is held for ever");
+    let last_round = compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round();
+    let released = volume.release(&[(truncation_file, last_round)], &[]).expect("release file");
+    assert_eq!(released, [truncation_file]);
+    volume.recycle(truncation_file).expect("recycle file");
     drop(volume);
-    let (_, recovered) = world.open(None);
-    assert!(recovered.damage.is_empty() && recovered.shards[&left()].frames.is_empty(), "{recovered:?}");
+    let (_, recovered) = harness.open(None);
+    assert!(recovered.damage.is_empty() && recovered.shards[&removed_shard()].frames.is_empty(), "{recovered:?}");
 }
 
 /// A checkpoint may cover a released frame and the next one, whose file still exists. That frame does not chain to the
 /// truncated frame before it, which is not damage.
 #[test]
-fn what_a_checkpoint_stands_for_may_still_be_there() {
-    let mut world = World::new(7, Found::default());
-    let mut volume = world.open(None).0;
-    let in_vain = next_frame(left(), &[], &mut world.rng);
-    let first = next_frame(left(), &[], &mut world.rng);
-    let second = next_frame(left(), std::slice::from_ref(&first), &mut world.rng);
-    let mut both = Dropped::new(&first.header, Timestamp(1));
-    both.add(&second.header, Timestamp(1));
+fn checkpoint_may_cover_frame_still_on_disk() {
+    let mut harness = Harness::new(7, Coverage::default());
+    let mut volume = harness.open(None).0;
+    let uncommitted = next_frame(removed_shard(), &[], &mut harness.rng);
+    let first = next_frame(removed_shard(), &[], &mut harness.rng);
+    let second = next_frame(removed_shard(), std::slice::from_ref(&first), &mut harness.rng);
+    let mut checkpoint = DroppedRun::new(&first.header, Timestamp(1));
+    checkpoint.add(&second.header, Timestamp(1));
 
-    volume.write_round(&[Entry::Frame(in_vain)]).expect("write round");
+    volume.write_round(&[Entry::Frame(uncommitted)]).expect("write round");
     volume.release(&[], &[]).expect("roll to a new file");
-    let (telling, _) = volume.reader().end();
-    let truncation = Entry::Truncation { shard: left(), from: Seq(1) };
+    let (truncation_file, _) = volume.reader().end();
+    let truncation = Entry::Truncation { shard: removed_shard(), from: Seq(1) };
     volume.write_round(&[truncation, Entry::Frame(first)]).expect("write truncation");
     volume.release(&[], &[]).expect("roll to a new file");
     let last_round = volume.next_round() - 1;
-    let settled = [Entry::Frame(second), Entry::Moved(both.frame())];
-    let places = volume.write_round(&settled).expect("write round");
-    assert_eq!(volume.release(&[(telling, last_round)], &[]).expect("release file"), [telling]);
-    volume.give_back(telling).expect("recycle file");
+    let result = [Entry::Frame(second), Entry::Moved(checkpoint.frame())];
+    let locations = volume.write_round(&result).expect("write round");
+    assert_eq!(volume.release(&[(truncation_file, last_round)], &[]).expect("release file"), [truncation_file]);
+    volume.recycle(truncation_file).expect("recycle file");
     drop(volume);
 
-    let (_, recovered) = world.open(None);
-    let found = &recovered.shards[&left()];
-    assert!(recovered.damage.is_empty() && found.missing.is_empty(), "{recovered:?}");
-    assert_eq!((found.unsure_from, found.end), (None, Seq(2)));
-    assert_eq!(found.frames, [(Seq(1), places[1].expect("a place"))], "the checkpoint alone");
+    let (_, recovered) = harness.open(None);
+    let recovered_shard = &recovered.shards[&removed_shard()];
+    assert!(recovered.damage.is_empty() && recovered_shard.missing.is_empty(), "{recovered:?}");
+    assert_eq!((recovered_shard.unsure_from, recovered_shard.end), (None, Seq(2)));
+    assert_eq!(recovered_shard.frames, [(Seq(1), locations[1].expect("a place"))], "the checkpoint alone");
 }
 
 /// Returns a shard whose local replica was removed from its set.
-fn left() -> ShardId {
+fn removed_shard() -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(SHARDS) }
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    let one = std::env::var("MERIDIAN_SEED").ok().and_then(|seed| seed.parse().ok());
-    one.map_or(0..SEEDS, |seed: u64| seed..seed + 1)
+    let single_seed = std::env::var("MERIDIAN_SEED").ok().and_then(|seed| seed.parse().ok());
+    single_seed.map_or(0..SEEDS, |seed: u64| seed..seed + 1)
 }
 
 fn shards() -> impl Iterator<Item = ShardId> {
@@ -267,16 +267,16 @@ fn lane(shard: ShardId, stream: StreamId) -> Lane {
     Lane { stream, partition: Partition(u32::from(shard.no.0)), origin: shard.origin }
 }
 
-impl World {
-    fn new(seed: u64, found: Found) -> Self {
+impl Harness {
+    fn new(seed: u64, coverage: Coverage) -> Self {
         let disk = SimDisk::new(seed);
         let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
-        DiskIdentity::format_as(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
+        DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
         let kv = Arc::new(MemoryKeyValue::new());
         let index = Index::open(kv.clone()).expect("create index");
-        let (rng, replay_points) = (StdRng::seed_from_u64(seed), ReplayPoints::default());
+        let (rng, replay_points) = (StdRng::seed_from_u64(seed), PendingReplayPoints::default());
         let (logs, truncated) = Default::default();
-        Self { seed, rng, disk, kv, index, replay_points, logs, truncated, found }
+        Self { seed, rng, disk, kv, index, replay_points, logs, truncated, coverage }
     }
 
     /// Opens the volume without the replay that a shard does at startup.
@@ -285,25 +285,25 @@ impl World {
         Volume::open_at(disk, CONFIG, replay_point, &|_| Seq::ZERO).expect("open volume")
     }
 
-    fn live(&mut self) {
+    fn run_until_crash(&mut self) {
         let mut volume = self.recover();
         self.disk.crash_at(self.disk.ops() + self.rng.random_range(20..250));
         loop {
             if self.append(&mut volume).is_err() {
                 return;
             }
-            if self.rng.random_bool(0.2) && self.append_in_vain(&mut volume).is_err() {
+            if self.rng.random_bool(0.2) && self.append_then_truncate(&mut volume).is_err() {
                 return;
             }
             if self.rng.random_bool(0.3) {
-                let keep = self.rng.random_range(0..10);
-                self.trim(SHORT, keep);
+                let retained_events = self.rng.random_range(0..10);
+                self.trim(TRIMMED_STREAM, retained_events);
             }
             if self.rng.random_bool(0.2) {
-                self.replay_points.keep_in(&self.index, false).expect("save replay point");
+                self.replay_points.save_to(&self.index, false).expect("save replay point");
                 self.index.flush().expect("a flush");
             }
-            if self.rng.random_bool(0.3) && self.settle(&mut volume, 0).is_err() {
+            if self.rng.random_bool(0.3) && self.compact(&mut volume, 0).is_err() {
                 return;
             }
         }
@@ -314,21 +314,21 @@ impl World {
     }
 
     /// Writes uncommitted frames, then frames of other shards, and then truncates the uncommitted ones.
-    fn append_in_vain(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
-        let of: Vec<ShardId> = shards().collect();
-        let at = self.rng.random_range(0..of.len());
-        let mut log = self.logs.get(&of[at]).cloned().unwrap_or_default();
+    fn append_then_truncate(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
+        let shard_ids: Vec<ShardId> = shards().collect();
+        let index = self.rng.random_range(0..shard_ids.len());
+        let mut log = self.logs.get(&shard_ids[index]).cloned().unwrap_or_default();
         let from = log.last().map_or(Seq(1), |last| last.header.seq.next());
         let before = log.len();
         for _ in 0..self.rng.random_range(1..6) {
-            log.push(next_frame(of[at], &log, &mut self.rng));
+            log.push(next_frame(shard_ids[index], &log, &mut self.rng));
         }
         let entries: Vec<Entry> = log.drain(before..).map(Entry::Frame).collect();
         volume.write_round(&entries)?;
         for _ in 0..self.rng.random_range(0..8) {
-            self.append_to(volume, of.iter().copied().filter(|shard| *shard != of[at]))?;
+            self.append_to(volume, shard_ids.iter().copied().filter(|shard| *shard != shard_ids[index]))?;
         }
-        volume.write_round(&[Entry::Truncation { shard: of[at], from }])?;
+        volume.write_round(&[Entry::Truncation { shard: shard_ids[index], from }])?;
         self.truncated.extend(entries.iter().filter_map(|entry| match entry {
             Entry::Frame(frame) => Some(frame.header.chain.0),
             _ => None,
@@ -355,10 +355,10 @@ impl World {
             }
         }
         match volume.write_round(&entries) {
-            Ok(places) => {
-                for (entry, place) in entries.iter().zip(places) {
-                    if let (Entry::Frame(frame), Some(place)) = (entry, place) {
-                        self.waiting(frame, place);
+            Ok(locations) => {
+                for (entry, location) in entries.iter().zip(locations) {
+                    if let (Entry::Frame(frame), Some(location)) = (entry, location) {
+                        self.apply_frame(frame, location);
                     }
                 }
                 Ok(())
@@ -374,66 +374,66 @@ impl World {
         }
     }
 
-    fn waiting(&mut self, frame: &Frame, place: Place) {
-        self.index.apply(frame.header.shard_id(), &[effects(frame, place)]).expect("apply frame");
+    fn apply_frame(&mut self, frame: &Frame, location: FrameLocation) {
+        self.index.apply(frame.header.shard_id(), &[effects(frame, location)]).expect("apply frame");
     }
 
     /// Trims a stream's lanes down to their newest events.
-    fn trim(&mut self, stream: StreamId, keep: u64) {
+    fn trim(&mut self, stream: StreamId, retained_events: u64) {
         for shard in shards() {
             let lane = lane(shard, stream);
             let Some(state) = self.index.lane(lane).expect("a lane") else { continue };
-            let before = Offset(state.end.0.saturating_sub(keep));
-            while self.index.trim(lane, before, Timestamp(1)).expect("a trim").more {}
+            let before = Offset(state.end.0.saturating_sub(retained_events));
+            while self.index.trim(lane, before, Timestamp(1)).expect("a trim").has_more {}
         }
     }
 
     /// Compacts and releases the files with the most dead bytes.
-    fn settle(&mut self, volume: &mut Volume, least: u64) -> Result<(), WriteError> {
+    fn compact(&mut self, volume: &mut Volume, min_files: u64) -> Result<(), WriteError> {
         let reader = volume.reader();
         let (last, _) = reader.end();
         self.index.flush().expect("a flush");
-        let mut dead: Vec<_> = self.index.dead_files().into_iter().filter(|(file, _)| *file < last).collect();
+        let mut dead: Vec<_> = self.index.dead_bytes_by_file().into_iter().filter(|(file, _)| *file < last).collect();
         dead.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
-        let mut empty = Vec::new();
-        for (file, _) in dead.into_iter().take(if least > 0 { 100 } else { 2 }) {
+        let mut compacted_files = Vec::new();
+        for (file, _) in dead.into_iter().take(if min_files > 0 { 100 } else { 2 }) {
             let Some(scanned) = reader.scan(file).ok().flatten() else { continue };
-            let settling =
-                Settling::of(&scanned, &volume.ends(), &self.index, &reader).expect("plan compaction");
-            let Some(mut settling) = settling else { continue };
-            let last_round = settling.last_round();
-            while let Some(step) = settling.next(&reader, 8 << 10).expect("read compaction step") {
-                let places = volume.write_round(&step.entries)?;
+            let compaction =
+                Compaction::plan(&scanned, &volume.log_ends(), &self.index, &reader).expect("plan compaction");
+            let Some(mut compaction) = compaction else { continue };
+            let last_round = compaction.last_round();
+            while let Some(step) = compaction.next_step(&reader, 8 << 10).expect("read compaction step") {
+                let locations = volume.write_round(&step.entries)?;
                 let shard = step.shard;
-                self.index.settle(shard, &step.settled(&places), Timestamp(1)).expect("an index");
+                self.index.apply_compaction(shard, &step.into_result(&locations), Timestamp(1)).expect("an index");
             }
-            self.found.settled += 1;
-            empty.push((file, last_round));
+            self.coverage.compacted += 1;
+            compacted_files.push((file, last_round));
         }
-        if empty.is_empty() {
+        if compacted_files.is_empty() {
             return Ok(());
         }
-        self.replay_points.keep_in(&self.index, false).expect("save replay point");
+        self.replay_points.save_to(&self.index, false).expect("save replay point");
         self.index.flush().expect("a flush");
         let applied: Vec<_> =
             self.index.shards().expect("marks").into_iter().map(|(id, mark)| (id, mark.seq)).collect();
-        let gone = volume.release(&empty, &applied)?;
-        self.found.released += gone.len() as u64;
+        let released = volume.release(&compacted_files, &applied)?;
+        self.coverage.released += released.len() as u64;
         if self.rng.random_bool(0.7) {
-            self.replay_points.keep_in(&self.index, false).expect("save replay point");
+            self.replay_points.save_to(&self.index, false).expect("save replay point");
             self.index.flush().expect("a flush");
         }
-        for file in gone {
-            volume.give_back(file).map_err(WriteError::Fatal)?;
-            self.index.forget_file(file).expect("an index");
+        for file in released {
+            volume.recycle(file).map_err(WriteError::Fatal)?;
+            self.index.remove_file(file).expect("an index");
         }
         let names = self.disk.list().map_err(WriteError::Fatal)?;
-        self.found.reused += names.iter().filter(|name| name.ends_with("-used")).count();
+        self.coverage.reused += names.iter().filter(|name| name.ends_with("-used")).count();
         Ok(())
     }
 
     /// Cuts the power with the given data loss, or only kills the process if `loss` is `None`.
-    fn end(&mut self, loss: Option<PowerLoss>) {
+    fn crash(&mut self, loss: Option<PowerLoss>) {
         match loss {
             Some(loss) => self.disk.lose_power(loss),
             None => self.disk.kill(),
@@ -444,23 +444,23 @@ impl World {
 
     fn recover(&mut self) -> Volume {
         let seed = self.seed;
-        let is_lost = self.rng.random_bool(0.2);
-        if is_lost {
+        let index_is_lost = self.rng.random_bool(0.2);
+        if index_is_lost {
             self.kv = Arc::new(MemoryKeyValue::new());
             self.index = Index::open(self.kv.clone()).expect("create index");
-            self.found.without_index += 1;
+            self.coverage.without_index += 1;
         }
         let applied = |shard| self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-        let replay_point = ReplayPoint::of(&self.index).expect("an index");
+        let replay_point = ReplayPoint::load(&self.index).expect("an index");
         let opened = Volume::open_at(Arc::new(self.disk.clone()), CONFIG, replay_point.as_ref(), &applied);
         let (volume, recovered) = opened.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        self.found.passed += u64::from(recovered.files_passed > 0);
+        self.coverage.partial_recoveries += u64::from(recovered.files_skipped > 0);
         assert!(recovered.damage.is_empty(), "seed {seed}: {:?}", recovered.damage);
         self.replay_points = volume.replay_points();
-        for (shard, found) in &recovered.shards {
+        for (shard, recovered_shard) in &recovered.shards {
             assert!(
-                found.unsure_from.is_none() && found.missing.is_empty(),
-                "seed {seed}: {shard}: {found:?}"
+                recovered_shard.unsure_from.is_none() && recovered_shard.missing.is_empty(),
+                "seed {seed}: {shard}: {recovered_shard:?}"
             );
         }
         let reader = volume.reader();
@@ -471,27 +471,27 @@ impl World {
             // A round in flight at the power cut may have survived, although the model treats it as lost.
             assert!(mark.0 >= log.len() as u64, "seed {seed}: {shard} has {mark} of {}", log.len());
             let mut next = Seq(1);
-            for (first, place) in self.index.places(shard, Seq(1), usize::MAX).expect("places") {
+            for (first, location) in self.index.locations(shard, Seq(1), usize::MAX).expect("places") {
                 assert_eq!(first, next, "seed {seed}: {shard} has a hole");
-                let frame = reader.read_expecting(place, shard, first);
+                let frame = reader.read_expecting(location, shard, first);
                 let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {first}: {error}"));
                 if frame.header.kind != FrameKind::Checkpoint {
                     match log.get(first.0 as usize - 1) {
                         Some(written) => assert_eq!(frame, *written, "seed {seed}: {shard} {first}"),
                         None => {
-                            let is_back = self.truncated.contains(&frame.header.chain.0);
-                            assert!(!is_back, "seed {seed}: {shard} {first} was truncated");
+                            let reappeared = self.truncated.contains(&frame.header.chain.0);
+                            assert!(!reappeared, "seed {seed}: {shard} {first} was truncated");
                             log.push(frame.clone());
                         }
                     }
                 }
                 next = frame.header.last_seq().next();
-                self.found.read += 1;
+                self.coverage.frames_read += 1;
             }
             assert_eq!(next, mark.next(), "seed {seed}: {shard}");
-            let rows = self.index.kept(shard, &[], None, usize::MAX).expect("rows");
-            assert_eq!(rows, kept_by(log), "seed {seed}: {shard}");
-            for stream in [KEPT, SHORT] {
+            let rows = self.index.state_rows(shard, &[], None, usize::MAX).expect("rows");
+            assert_eq!(rows, expected_state_rows(log), "seed {seed}: {shard}");
+            for stream in [RETAINED_STREAM, TRIMMED_STREAM] {
                 let written: Vec<_> = log.iter().filter(|frame| frame.header.stream == stream).collect();
                 let end = written.last().map_or(Offset::ZERO, |frame| frame.header.next_offset());
                 let state = self.index.lane(lane(shard, stream)).expect("a lane");
@@ -503,23 +503,23 @@ impl World {
                 let producers = self.index.producers_of(lane(shard, stream), ProducerId(0), usize::MAX);
                 assert_eq!(
                     producers.expect("producers"),
-                    remembered(&written),
+                    expected_producers(&written),
                     "seed {seed}: {shard} {stream}"
                 );
                 let start =
-                    if stream == KEPT { Offset::ZERO } else { state.map_or(end, |state| state.start) };
+                    if stream == RETAINED_STREAM { Offset::ZERO } else { state.map_or(end, |state| state.start) };
                 assert!(
-                    stream == SHORT || state.is_none_or(|state| state.start == start),
+                    stream == TRIMMED_STREAM || state.is_none_or(|state| state.start == start),
                     "seed {seed}: {shard}"
                 );
-                let kept = written.iter().filter(|frame| frame.header.next_offset() > start);
-                let held = self.index.read_lane(lane(shard, stream), start, usize::MAX).expect("a lane");
+                let retained = written.iter().filter(|frame| frame.header.next_offset() > start);
+                let indexed = self.index.read_lane(lane(shard, stream), start, usize::MAX).expect("a lane");
                 assert!(
-                    kept.map(|frame| frame.header.seq).eq(held.iter().map(|frame| frame.seq)),
+                    retained.map(|frame| frame.header.seq).eq(indexed.iter().map(|frame| frame.seq)),
                     "seed {seed}: {shard} {stream}"
                 );
-                for located in held {
-                    let frame = reader.read_expecting(located.place, shard, located.seq);
+                for located in indexed {
+                    let frame = reader.read_expecting(located.location, shard, located.seq);
                     assert!(frame.is_ok(), "seed {seed}: {shard} {stream} {frame:?}");
                 }
             }
@@ -530,27 +530,27 @@ impl World {
     /// Replays the recovered frames into the index, as a shard does at startup.
     fn replay(&self, recovered: &Recovered, volume: &Volume) {
         let reader = volume.reader();
-        for (&shard, found) in &recovered.shards {
-            for &(seq, place) in &found.moved {
-                let known = self.index.place(shard, seq).expect("a place");
-                let frame = reader.read_expecting(place, shard, seq).expect("read rewritten frame");
-                let Some(known) = known.filter(|known| *known != place) else { continue };
+        for (&shard, recovered_shard) in &recovered.shards {
+            for &(seq, location) in &recovered_shard.moved {
+                let indexed_location = self.index.location(shard, seq).expect("a place");
+                let frame = reader.read_expecting(location, shard, seq).expect("read rewritten frame");
+                let Some(indexed_location) = indexed_location.filter(|indexed_location| *indexed_location != location) else { continue };
                 if frame.header.kind == FrameKind::Checkpoint {
-                    let dropped = vec![(Dropped::of(&frame).expect("a checkpoint"), place)];
-                    let settled = Settled { file: known.file, dropped, ..Settled::default() };
-                    self.index.settle(shard, &settled, Timestamp(1)).expect("an index");
+                    let dropped = vec![(DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)];
+                    let result = CompactionResult { file: indexed_location.file, dropped, ..CompactionResult::default() };
+                    self.index.apply_compaction(shard, &result, Timestamp(1)).expect("an index");
                 } else {
-                    self.index.relocate(shard, &[(frame.header, place)]).expect("an index");
+                    self.index.relocate(shard, &[(frame.header, location)]).expect("an index");
                 }
             }
-            for &(seq, place) in &found.frames {
-                let frame = reader.read_expecting(place, shard, seq).expect("read recovered frame");
+            for &(seq, location) in &recovered_shard.frames {
+                let frame = reader.read_expecting(location, shard, seq).expect("read recovered frame");
                 if frame.header.kind == FrameKind::Checkpoint {
                     self.index
-                        .skip(shard, &Dropped::of(&frame).expect("a checkpoint"), place)
+                        .skip(shard, &DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)
                         .expect("skip dropped range");
                 } else {
-                    let run = [effects(&frame, place)];
+                    let run = [effects(&frame, location)];
                     self.index
                         .apply(shard, &run)
                         .unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
@@ -568,21 +568,21 @@ impl World {
 }
 
 /// Computes a log's state rows: the last value of each key, unless it was purged.
-fn kept_by(log: &[Frame]) -> Vec<KeptRow> {
+fn expected_state_rows(log: &[Frame]) -> Vec<StateRow> {
     let mut last: BTreeMap<Bytes, (Seq, Bytes)> = BTreeMap::new();
     for frame in log.iter().filter(|frame| frame.header.kind == FrameKind::CursorCommit) {
-        for row in KeptRow::read(&frame.payload).expect("rows") {
-            if let Some(through) = row.forgets() {
+        for row in StateRow::decode_all(&frame.payload).expect("rows") {
+            if let Some(through) = row.purges_through() {
                 last.retain(|_, (seq, _)| *seq > through);
             }
             last.insert(row.key, (frame.header.seq, row.value));
         }
     }
-    last.into_iter().map(|(key, (_, value))| KeptRow { key, value }).collect()
+    last.into_iter().map(|(key, (_, value))| StateRow { key, value }).collect()
 }
 
 /// Builds a frame with random state rows.
-fn commit(fields: FrameHeader, chain: Chain, rng: &mut StdRng) -> Frame {
+fn cursor_commit_frame(fields: FrameHeader, chain: Chain, rng: &mut StdRng) -> Frame {
     let fields = FrameHeader {
         kind: FrameKind::CursorCommit,
         stream: StreamId(0),
@@ -591,22 +591,22 @@ fn commit(fields: FrameHeader, chain: Chain, rng: &mut StdRng) -> Frame {
         events: 0,
         ..fields
     };
-    let mut rows: Vec<KeptRow> = (0..rng.random_range(0..4))
-        .map(|_| KeptRow {
+    let mut rows: Vec<StateRow> = (0..rng.random_range(0..4))
+        .map(|_| StateRow {
             key: vec![rng.random_range(0..9)].into(),
             value: vec![rng.random(); rng.random_range(0..3) * 40].into(),
         })
         .collect();
     if rows.len() == 3 {
-        rows.push(KeptRow::forget(Seq(fields.seq.0 / 2)));
+        rows.push(StateRow::purge_marker(Seq(fields.seq.0 / 2)));
     }
-    Frame::build(fields, chain, KeptRow::payload(&rows))
+    Frame::build(fields, chain, StateRow::encode_all(&rows))
 }
 
 /// Builds a random next frame; few of them go to the retained lane.
 fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Frame {
     let last = log.last().map(|last| last.header);
-    let stream = if rng.random_bool(0.1) { KEPT } else { SHORT };
+    let stream = if rng.random_bool(0.1) { RETAINED_STREAM } else { TRIMMED_STREAM };
     let end = log.iter().rev().find(|frame| frame.header.stream == stream);
     let fields = FrameHeader {
         kind: FrameKind::Events,
@@ -626,17 +626,17 @@ fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Frame {
     };
     let chain = last.map_or(Chain::GENESIS, |last| last.chain);
     if rng.random_bool(0.1) {
-        return commit(fields, chain, rng);
+        return cursor_commit_frame(fields, chain, rng);
     }
     let payload = vec![rng.random(); rng.random_range(0..3_000)];
     Frame::build(fields, chain, Bytes::from(payload))
 }
 
-fn effects(frame: &Frame, place: Place) -> FrameEffects {
+fn effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     let header = frame.header;
-    let kept = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
+    let state_rows = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
     let producer = Some(producer_of(&header));
-    FrameEffects { transaction: None, header, place, producer, max_timestamp: Timestamp(header.seq.0), kept }
+    FrameEffects { transaction: None, header, location, producer, max_timestamp: Timestamp(header.seq.0), state_rows }
 }
 
 /// Assigns a producer: one publishes throughout with occasional new epochs, and the others publish a few batches each.
@@ -653,7 +653,7 @@ fn producer_of(header: &FrameHeader) -> ProducerBatch {
 }
 
 /// Computes the producer state that results from every frame written to a lane.
-fn remembered(written: &[&Frame]) -> Vec<(ProducerId, ProducerState)> {
+fn expected_producers(written: &[&Frame]) -> Vec<(ProducerId, ProducerState)> {
     let mut producers: BTreeMap<ProducerId, ProducerState> = BTreeMap::new();
     for Frame { header, .. } in written {
         let ProducerBatch { id, epoch, first_sequence, last_sequence } = producer_of(header);
@@ -662,8 +662,8 @@ fn remembered(written: &[&Frame]) -> Vec<(ProducerId, ProducerState)> {
             *state = ProducerState { epoch, batches: Vec::new() };
         }
         let FrameHeader { base_offset, seq, hlc, .. } = *header;
-        state.batches.push(RememberedBatch { first_sequence, last_sequence, base_offset, seq, hlc });
-        let old = state.batches.len().saturating_sub(PRODUCER_BATCHES);
+        state.batches.push(RecentBatch { first_sequence, last_sequence, base_offset, seq, hlc });
+        let old = state.batches.len().saturating_sub(MAX_RECENT_BATCHES);
         state.batches.drain(..old);
     }
     producers.into_iter().collect()

@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::common::{Model, formatted, seeds, shard};
+use crate::common::{VolumeModel, formatted_disk, seeds, shard};
 use meridian_storage::{
     Disk, DiskFile, Entry, PowerLoss, Promise, SimDisk, Volume, VolumeConfig, VolumeError, WriteError,
 };
@@ -17,58 +17,58 @@ use rand::{RngExt, SeedableRng};
 
 /// Counts the situations exercised over all seeds, to check that the test covers them.
 #[derive(Debug, Default)]
-struct Seen {
+struct Coverage {
     opened: u64,
     acknowledged: u64,
     torn: u64,
     survived_unacknowledged: u64,
     crashed_in_open: u64,
     crashed_in_write: u64,
-    eio: u64,
-    eio_of_write: u64,
+    sync_errors: u64,
+    write_errors: u64,
     no_space: u64,
     truncations: u64,
     files: u64,
 }
 
-struct World {
+struct Harness {
     seed: u64,
     rng: Rng,
     disk: Arc<SimDisk>,
     /// The disk given to the volume, which may have an injected bug.
-    view: Arc<dyn Disk>,
+    volume_disk: Arc<dyn Disk>,
     config: VolumeConfig,
-    acknowledged: Model,
+    acknowledged: VolumeModel,
     /// The expected state if the round in flight at the crash reached the disk.
-    with_in_flight: Option<Model>,
+    with_in_flight: Option<VolumeModel>,
     /// Each shard's applied seq; frames up to it are never truncated.
     applied: Vec<u64>,
     epoch: u32,
 }
 
-impl World {
-    fn new(seed: u64, lie: Option<Lie>) -> Self {
+impl Harness {
+    fn new(seed: u64, bug: Option<DiskBug>) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
         let blocks = rng.random_range(8..24);
         let config = VolumeConfig {
             file_bytes: blocks * 4096,
             max_round_bytes: 4096,
-            stock: rng.random_range(0..3),
+            spare_files: rng.random_range(0..3),
             reserve_bytes: [0, 16 * 4096][rng.random_range(0..2)],
         };
         let shards = rng.random_range(1..5);
-        let disk = formatted(seed);
-        let view: Arc<dyn Disk> = match lie {
-            Some(lie) => Arc::new(Liar { disk: disk.clone(), lie }),
+        let disk = formatted_disk(seed);
+        let volume_disk: Arc<dyn Disk> = match bug {
+            Some(bug) => Arc::new(BuggyDisk { disk: disk.clone(), bug }),
             None => disk.clone(),
         };
-        World {
+        Harness {
             seed,
             disk,
-            view,
+            volume_disk,
             rng,
             config,
-            acknowledged: Model::default(),
+            acknowledged: VolumeModel::default(),
             with_in_flight: None,
             applied: vec![0; shards],
             epoch: 1,
@@ -76,30 +76,30 @@ impl World {
     }
 
     /// Opens the volume and checks it against the model. `None` if a crash or I/O error interrupts the open.
-    fn open(&mut self, seen: &mut Seen) -> Option<Volume> {
+    fn open(&mut self, coverage: &mut Coverage) -> Option<Volume> {
         let from_start = self.rng.random_bool(0.5);
         let marks = self.applied.clone();
         let applied = move |id: ShardId| Seq(if from_start { 0 } else { marks[id.no.0 as usize] });
-        let (volume, recovered) = match Volume::open(self.view.clone(), self.config, &applied) {
+        let (volume, recovered) = match Volume::open(self.volume_disk.clone(), self.config, &applied) {
             Ok(opened) => opened,
             Err(VolumeError::Io { .. }) => return None,
             Err(error) => panic!("seed {}: {error}", self.seed),
         };
-        seen.opened += 1;
-        seen.torn += u64::from(recovered.torn.is_some());
+        coverage.opened += 1;
+        coverage.torn += u64::from(recovered.torn_tail.is_some());
         let reader = volume.reader();
-        if let Some(why) = self.acknowledged.differs(&recovered, &reader, &applied) {
-            let also = self.with_in_flight.take();
-            match also.map(|model| (model.differs(&recovered, &reader, &applied), model)) {
+        if let Some(difference) = self.acknowledged.first_difference(&recovered, &reader, &applied) {
+            let in_flight = self.with_in_flight.take();
+            match in_flight.map(|model| (model.first_difference(&recovered, &reader, &applied), model)) {
                 Some((None, model)) => {
-                    seen.survived_unacknowledged += 1;
+                    coverage.survived_unacknowledged += 1;
                     // Recovery reported the round, so it now counts as acknowledged.
                     self.acknowledged = model;
                 }
                 other => panic!(
-                    "seed {}: recovered state matches neither the acknowledged rounds ({why}) nor those plus the in-flight round ({:?})",
+                    "seed {}: recovered state matches neither the acknowledged rounds ({difference}) nor those plus the in-flight round ({:?})",
                     self.seed,
-                    other.map(|(why, _)| why)
+                    other.map(|(difference, _)| difference)
                 ),
             }
         }
@@ -107,7 +107,7 @@ impl World {
         Some(volume)
     }
 
-    fn entries(&mut self, seen: &mut Seen) -> Vec<Entry> {
+    fn random_entries(&mut self, coverage: &mut Coverage) -> Vec<Entry> {
         let mut after = self.acknowledged.clone();
         let mut entries = Vec::new();
         for _ in 0..self.rng.random_range(1..6) {
@@ -122,16 +122,16 @@ impl World {
                 }),
                 1 | 2 if len > self.applied[no] => {
                     self.epoch += 1;
-                    seen.truncations += 1;
+                    coverage.truncations += 1;
                     Entry::Truncation {
                         shard: id,
                         from: Seq(self.rng.random_range(self.applied[no] + 1..=len + 1)),
                     }
                 }
                 _ => {
-                    let most = [0, 10, 600, 4000, 9000][self.rng.random_range(0..5)];
-                    let payload = (0..self.rng.random_range(0..=most)).map(|_| self.rng.random()).collect();
-                    Entry::Frame(after.next(id, LogEpoch(self.epoch), payload))
+                    let max_len = [0, 10, 600, 4000, 9000][self.rng.random_range(0..5)];
+                    let payload = (0..self.rng.random_range(0..=max_len)).map(|_| self.rng.random()).collect();
+                    Entry::Frame(after.next_frame(id, LogEpoch(self.epoch), payload))
                 }
             };
             after.apply(std::slice::from_ref(&entry), None);
@@ -141,28 +141,28 @@ impl World {
     }
 
     /// Writes a random number of rounds, stopping at a fatal error.
-    fn write(&mut self, volume: &mut Volume, seen: &mut Seen) {
+    fn write(&mut self, volume: &mut Volume, coverage: &mut Coverage) {
         for _ in 0..self.rng.random_range(0..12) {
             match self.rng.random_range(0..8) {
                 0 if volume.write_idle_round().is_err() => return,
-                1 if matches!(volume.prepare(), Err(WriteError::Fatal(_))) => return,
+                1 if matches!(volume.fill_pool(), Err(WriteError::Fatal(_))) => return,
                 2 => {
                     for (no, applied) in self.applied.iter_mut().enumerate() {
                         let log = self.acknowledged.shards.get(&shard(no as u16)).map_or(0, Vec::len) as u64;
                         *applied = self.rng.random_range(*applied..=log);
                     }
                 }
-                3 => self.disk.set_capacity(self.disk.used() + self.rng.random_range(0..3) * 30_000),
+                3 => self.disk.set_capacity(self.disk.used_bytes() + self.rng.random_range(0..3) * 30_000),
                 _ => {}
             }
-            let entries = self.entries(seen);
+            let entries = self.random_entries(coverage);
             match volume.write_round(&entries) {
-                Ok(places) => {
-                    self.acknowledged.apply(&entries, Some(&places));
-                    seen.acknowledged += 1;
+                Ok(locations) => {
+                    self.acknowledged.apply(&entries, Some(&locations));
+                    coverage.acknowledged += 1;
                 }
                 Err(WriteError::NoSpace) => {
-                    seen.no_space += 1;
+                    coverage.no_space += 1;
                     self.disk.set_capacity(u64::MAX);
                 }
                 Err(WriteError::TooLarge { .. }) => {}
@@ -171,9 +171,9 @@ impl World {
                     model.apply(&entries, None);
                     self.with_in_flight = Some(model);
                     // Fault 9: the volume stays failed even though the disk works again.
-                    let again = volume.write_round(&entries);
-                    assert!(matches!(again, Err(WriteError::Fatal(_))), "seed {}: {again:?}", self.seed);
-                    assert!(volume.write_idle_round().is_err() && volume.prepare().is_err());
+                    let retry = volume.write_round(&entries);
+                    assert!(matches!(retry, Err(WriteError::Fatal(_))), "seed {}: {retry:?}", self.seed);
+                    assert!(volume.write_idle_round().is_err() && volume.fill_pool().is_err());
                     return;
                 }
                 Err(error) => panic!("seed {}: {error}", self.seed),
@@ -181,76 +181,76 @@ impl World {
         }
     }
 
-    fn life(&mut self, seen: &mut Seen) {
-        let trouble = self.rng.random_range(0..5);
-        match trouble {
+    fn run_one_process(&mut self, coverage: &mut Coverage) {
+        let fault = self.rng.random_range(0..5);
+        match fault {
             0 => self.disk.crash_at(self.disk.ops() + self.rng.random_range(1..60)),
             1 => self.disk.fail_sync(self.rng.random_range(0..20)),
             2 => self.disk.fail_write(self.rng.random_range(0..20)),
             _ => {}
         }
-        if let Some(mut volume) = self.open(seen) {
-            self.write(&mut volume, seen);
-            seen.crashed_in_write += u64::from(self.disk.crashed());
-            seen.eio += u64::from(trouble == 1 && self.with_in_flight.is_some());
-            seen.eio_of_write += u64::from(trouble == 2 && self.with_in_flight.is_some());
+        if let Some(mut volume) = self.open(coverage) {
+            self.write(&mut volume, coverage);
+            coverage.crashed_in_write += u64::from(self.disk.crashed());
+            coverage.sync_errors += u64::from(fault == 1 && self.with_in_flight.is_some());
+            coverage.write_errors += u64::from(fault == 2 && self.with_in_flight.is_some());
         } else {
-            assert!(trouble < 3, "seed {}: open failed on a disk without trouble", self.seed);
-            seen.crashed_in_open += 1;
+            assert!(fault < 3, "seed {}: open failed on a disk without trouble", self.seed);
+            coverage.crashed_in_open += 1;
         }
         self.disk.set_capacity(u64::MAX);
         match self.rng.random_range(0..5) {
             0 | 1 => self.disk.kill(),
-            2 => self.disk.lose_power(PowerLoss::Nothing),
-            3 => self.disk.lose_power(PowerLoss::Everything),
-            _ => self.disk.lose_power(PowerLoss::Any),
+            2 => self.disk.lose_power(PowerLoss::KeepNone),
+            3 => self.disk.lose_power(PowerLoss::KeepAll),
+            _ => self.disk.lose_power(PowerLoss::KeepRandom),
         }
     }
 }
 
-impl World {
-    fn run(mut self, seen: &mut Seen) {
+impl Harness {
+    fn run(mut self, coverage: &mut Coverage) {
         let seed = self.seed;
         for _ in 0..6 {
-            self.life(seen);
+            self.run_one_process(coverage);
         }
-        assert!(self.open(seen).is_some(), "seed {seed}: a disk without trouble opens");
+        assert!(self.open(coverage).is_some(), "seed {seed}: a disk without trouble opens");
         // Fault 37: the recovered state must not depend on the page cache.
-        self.disk.lose_power(PowerLoss::Nothing);
-        assert!(self.open(seen).is_some(), "seed {seed}");
+        self.disk.lose_power(PowerLoss::KeepNone);
+        assert!(self.open(coverage).is_some(), "seed {seed}");
         let names = self.disk.list().unwrap();
-        seen.files += names.iter().filter(|name| name.ends_with(".rounds")).count() as u64 - 1;
+        coverage.files += names.iter().filter(|name| name.ends_with(".rounds")).count() as u64 - 1;
     }
 }
 
 #[test]
-fn what_was_acknowledged_stands_and_nothing_else() {
-    let mut seen = Seen::default();
+fn recovers_exactly_the_acknowledged_rounds() {
+    let mut coverage = Coverage::default();
     for seed in seeds(2_000) {
-        World::new(seed, None).run(&mut seen);
+        Harness::new(seed, None).run(&mut coverage);
     }
-    println!("{seen:?}");
+    println!("{coverage:?}");
     if std::env::var("MERIDIAN_SEED").is_err() {
-        let least = [
-            seen.opened / 10,
-            seen.acknowledged,
-            seen.torn,
-            seen.survived_unacknowledged,
-            seen.crashed_in_open,
-            seen.crashed_in_write,
-            seen.eio,
-            seen.eio_of_write,
-            seen.no_space,
-            seen.truncations,
-            seen.files,
+        let counts = [
+            coverage.opened / 10,
+            coverage.acknowledged,
+            coverage.torn,
+            coverage.survived_unacknowledged,
+            coverage.crashed_in_open,
+            coverage.crashed_in_write,
+            coverage.sync_errors,
+            coverage.write_errors,
+            coverage.no_space,
+            coverage.truncations,
+            coverage.files,
         ];
-        assert!(least.iter().all(|count| *count > 50), "something hardly ever happened: {seen:?}");
+        assert!(counts.iter().all(|count| *count > 50), "something hardly ever happened: {coverage:?}");
     }
 }
 
 /// A durability bug injected between the volume and the disk.
 #[derive(Clone, Copy, Debug)]
-enum Lie {
+enum DiskBug {
     /// fdatasync does nothing.
     NoSync,
     /// A failed write is reported as successful.
@@ -261,23 +261,23 @@ enum Lie {
     CachedReads,
 }
 
-struct Liar {
+struct BuggyDisk {
     disk: Arc<SimDisk>,
-    lie: Lie,
+    bug: DiskBug,
 }
 
-struct LiarFile {
+struct BuggyFile {
     file: Arc<dyn DiskFile>,
-    lie: Lie,
+    bug: DiskBug,
 }
 
-impl Liar {
+impl BuggyDisk {
     fn file(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(LiarFile { file, lie: self.lie })
+        Arc::new(BuggyFile { file, bug: self.bug })
     }
 }
 
-impl Disk for Liar {
+impl Disk for BuggyDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.disk.open(name).map(|file| self.file(file))
     }
@@ -299,7 +299,7 @@ impl Disk for Liar {
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        if matches!(self.lie, Lie::NoSyncDir) { Ok(()) } else { self.disk.sync_dir() }
+        if matches!(self.bug, DiskBug::NoSyncDir) { Ok(()) } else { self.disk.sync_dir() }
     }
 
     fn available(&self) -> io::Result<u64> {
@@ -307,22 +307,22 @@ impl Disk for Liar {
     }
 }
 
-impl DiskFile for LiarFile {
-    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        self.file.read_at(buf, at)
+impl DiskFile for BuggyFile {
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.file.read_at(buf, offset)
     }
 
-    fn read_at_uncached(&self, buf: &mut [u8], at: u64) -> io::Result<()> {
-        if matches!(self.lie, Lie::CachedReads) {
-            self.file.read_at(buf, at)
+    fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        if matches!(self.bug, DiskBug::CachedReads) {
+            self.file.read_at(buf, offset)
         } else {
-            self.file.read_at_uncached(buf, at)
+            self.file.read_at_uncached(buf, offset)
         }
     }
 
-    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        let written = self.file.write_at(bytes, at);
-        if matches!(self.lie, Lie::NoWriteErrors) { Ok(()) } else { written }
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let written = self.file.write_at(bytes, offset);
+        if matches!(self.bug, DiskBug::NoWriteErrors) { Ok(()) } else { written }
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
@@ -330,7 +330,7 @@ impl DiskFile for LiarFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        if matches!(self.lie, Lie::NoSync) { Ok(()) } else { self.file.sync_data() }
+        if matches!(self.bug, DiskBug::NoSync) { Ok(()) } else { self.file.sync_data() }
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -340,67 +340,67 @@ impl DiskFile for LiarFile {
 
 /// Checks the test itself: the model must detect the omission of any step that makes a round durable.
 #[test]
-fn the_model_notices_what_is_left_out() {
-    for (lie, tries) in
-        [(Lie::NoSync, 20), (Lie::NoWriteErrors, 40), (Lie::NoSyncDir, 40), (Lie::CachedReads, 600)]
+fn model_detects_injected_disk_bugs() {
+    for (bug, tries) in
+        [(DiskBug::NoSync, 20), (DiskBug::NoWriteErrors, 40), (DiskBug::NoSyncDir, 40), (DiskBug::CachedReads, 600)]
     {
-        let found = (0..tries).find(|seed| {
-            let run = || World::new(*seed, Some(lie)).run(&mut Seen::default());
+        let failing_seed = (0..tries).find(|seed| {
+            let run = || Harness::new(*seed, Some(bug)).run(&mut Coverage::default());
             std::panic::catch_unwind(run).is_err()
         });
-        assert!(found.is_some(), "{lie:?} went unnoticed");
-        println!("{lie:?} noticed with seed {found:?}");
+        assert!(failing_seed.is_some(), "{bug:?} went unnoticed");
+        println!("{bug:?} noticed with seed {failing_seed:?}");
     }
 }
 
 /// Fault 8: crashes at each operation of creating a volume and rolling files, with every kind of power loss.
 #[test]
-fn a_crash_at_each_step_of_a_roll() {
-    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, stock: 1, reserve_bytes: 0 };
+fn survives_crash_at_each_step_of_roll() {
+    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
     let applied = |_: ShardId| Seq::ZERO;
     for seed in seeds(12) {
         for step in 1.. {
-            let disk = formatted(seed * 1000 + step);
+            let disk = formatted_disk(seed * 1000 + step);
             disk.crash_at(disk.ops() + step);
-            let mut model = Model::default();
-            let mut under_way = None;
+            let mut model = VolumeModel::default();
+            let mut in_flight = None;
             if let Ok((mut volume, _)) = Volume::open(disk.clone(), config, &applied) {
                 for _ in 0..14 {
-                    let entries = [Entry::Frame(model.next(shard(0), LogEpoch(1), vec![7; 3000]))];
+                    let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 3000]))];
                     let mut after = model.clone();
                     after.apply(&entries, None);
                     match volume.write_round(&entries) {
-                        Ok(places) => model.apply(&entries, Some(&places)),
+                        Ok(locations) => model.apply(&entries, Some(&locations)),
                         Err(_) => {
-                            under_way = Some(after);
+                            in_flight = Some(after);
                             break;
                         }
                     }
                 }
             }
             let crashed = disk.crashed();
-            let losses = [PowerLoss::Nothing, PowerLoss::Everything, PowerLoss::Any];
+            let losses = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom];
             match (seed % 4) as usize {
                 3 => disk.kill(),
                 n => disk.lose_power(losses[n]),
             }
             // Restart twice and write past the next roll, to check that file numbers, generations and rounds continue.
-            for life in 0..2 {
+            for restart in 0..2 {
                 let (mut volume, recovered) = Volume::open(disk.clone(), config, &applied)
                     .unwrap_or_else(|error| panic!("seed {seed}, step {step}: {error}"));
                 let reader = volume.reader();
-                if let Some(why) = model.differs(&recovered, &reader, &applied) {
-                    model = under_way.take().unwrap_or_else(|| panic!("seed {seed}, step {step}: {why}"));
-                    let why = model.differs(&recovered, &reader, &applied);
-                    assert_eq!(why, None, "seed {seed}, step {step}, life {life}");
+                if let Some(difference) = model.first_difference(&recovered, &reader, &applied) {
+                    model = in_flight.take().unwrap_or_else(|| panic!("seed {seed}, step {step}: {difference}"));
+                    let difference = model.first_difference(&recovered, &reader, &applied);
+                    assert_eq!(difference, None, "seed {seed}, step {step}, life {restart}");
                 }
-                under_way = None;
+                in_flight = None;
                 for _ in 0..8 {
-                    let entries = [Entry::Frame(model.next(shard(0), LogEpoch(2), vec![8; 3000]))];
-                    let places = volume.write_round(&entries).unwrap();
-                    model.apply(&entries, Some(&places));
+                    let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(2), vec![8; 3000]))];
+                    let locations = volume.write_round(&entries).unwrap();
+                    model.apply(&entries, Some(&locations));
                 }
-                disk.lose_power(PowerLoss::Nothing);
+                disk.lose_power(PowerLoss::KeepNone);
             }
             if !crashed {
                 assert!(step > 20, "the steps of three rolls were gone through");
@@ -412,23 +412,23 @@ fn a_crash_at_each_step_of_a_roll() {
 
 /// Fault 35: frames are truncated after an election and replaced in a later epoch, with a crash at each operation.
 #[test]
-fn a_truncated_frame_never_comes_back() {
-    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, stock: 1, reserve_bytes: 0 };
+fn truncated_frame_never_reappears() {
+    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
     let applied = |_: ShardId| Seq(2);
     for seed in seeds(30) {
         for step in 1..40 {
-            let disk = formatted(seed);
+            let disk = formatted_disk(seed);
             let (mut volume, _) = Volume::open(disk.clone(), config, &applied).unwrap();
-            let mut model = Model::default();
+            let mut model = VolumeModel::default();
             let mut epoch = 1;
-            let mut under_way = None;
+            let mut in_flight = None;
             disk.crash_at(disk.ops() + step);
             'writes: for _ in 0..4 {
                 let mut rounds = Vec::new();
                 let mut after = model.clone();
                 let mut round = Vec::new();
                 for _ in 0..4 {
-                    let frame = Entry::Frame(after.next(shard(0), LogEpoch(epoch), vec![epoch as u8; 900]));
+                    let frame = Entry::Frame(after.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 900]));
                     after.apply(std::slice::from_ref(&frame), None);
                     round.push(frame);
                 }
@@ -438,31 +438,31 @@ fn a_truncated_frame_never_comes_back() {
                 let last = after.shards[&shard(0)].len() as u64;
                 let truncation = Entry::Truncation { shard: shard(0), from: Seq(last - 1) };
                 after.apply(std::slice::from_ref(&truncation), None);
-                let again = Entry::Frame(after.next(shard(0), LogEpoch(epoch), vec![epoch as u8; 700]));
+                let replacement = Entry::Frame(after.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 700]));
                 if seed % 2 == 0 {
-                    rounds.push(vec![truncation, again]);
+                    rounds.push(vec![truncation, replacement]);
                 } else {
-                    rounds.extend([vec![truncation], vec![again]]);
+                    rounds.extend([vec![truncation], vec![replacement]]);
                 }
                 for round in rounds {
                     let mut after = model.clone();
                     after.apply(&round, None);
                     match volume.write_round(&round) {
-                        Ok(places) => model.apply(&round, Some(&places)),
+                        Ok(locations) => model.apply(&round, Some(&locations)),
                         Err(_) => {
-                            under_way = Some(after);
+                            in_flight = Some(after);
                             break 'writes;
                         }
                     }
                 }
             }
-            disk.lose_power(PowerLoss::Any);
+            disk.lose_power(PowerLoss::KeepRandom);
             let (volume, recovered) = Volume::open(disk.clone(), config, &applied).unwrap();
-            let why = model.differs(&recovered, &volume.reader(), &applied);
-            if let Some(why) = why {
-                let model = under_way.unwrap_or_else(|| panic!("seed {seed}, step {step}: {why}"));
+            let difference = model.first_difference(&recovered, &volume.reader(), &applied);
+            if let Some(difference) = difference {
+                let model = in_flight.unwrap_or_else(|| panic!("seed {seed}, step {step}: {difference}"));
                 assert_eq!(
-                    model.differs(&recovered, &volume.reader(), &applied),
+                    model.first_difference(&recovered, &volume.reader(), &applied),
                     None,
                     "seed {seed}, step {step}"
                 );

@@ -17,10 +17,10 @@ use meridian_types::{Boot, ClusterUuid, LogEpoch, NodeId, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
-const CHILD: &str = "MERIDIAN_TEST_KILLED_CHILD";
+const CHILD_ENV: &str = "MERIDIAN_TEST_KILLED_CHILD";
 const SHARDS: u16 = 4;
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 512 * 1024, max_round_bytes: 64 * 1024, stock: 1, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 512 * 1024, max_round_bytes: 64 * 1024, spare_files: 1, reserve_bytes: 0 };
 
 fn open(dir: &Path) -> (Volume, Recovered) {
     let disk = Arc::new(RealDisk::open(dir).unwrap());
@@ -35,7 +35,7 @@ fn payload(shard: ShardId, seq: Seq, epoch: LogEpoch) -> Vec<u8> {
 }
 
 /// Appends to the recovered volume until the process is killed.
-fn child(dir: &Path) {
+fn run_child(dir: &Path) {
     let disk = RealDisk::open(dir).unwrap();
     let epoch = LogEpoch(DiskIdentity::next_boot(&disk).unwrap().0 as u32);
     drop(disk);
@@ -45,7 +45,7 @@ fn child(dir: &Path) {
     // Each shard's last seq, and the chain hashes that this process knows.
     let mut logs: Vec<(ShardId, Seq, Vec<Chain>)> = (0..SHARDS)
         .map(|no| {
-            let last = recovered.shards.get(&shard(no)).and_then(|found| found.last);
+            let last = recovered.shards.get(&shard(no)).and_then(|recovered_shard| recovered_shard.last);
             let (seq, chain) = last.map_or((Seq::ZERO, Chain::GENESIS), |last| (last.seq, last.chain));
             (shard(no), seq, vec![chain])
         })
@@ -71,11 +71,11 @@ fn child(dir: &Path) {
             let first = Seq(last.0 + 1 - (entries.len() - usize::from(truncates)) as u64);
             let line = format!("{} {} {} {}", id.no, first, last, u8::from(truncates));
             println!("TRY {line}");
-            let done = Box::new(move |_| {
+            let on_flushed = Box::new(move |_| {
                 // Use a single write, so that the line is atomic.
                 let _ = std::io::stdout().lock().write_all(format!("ACK {line}\n").as_bytes());
             });
-            handle.submit(Submission { shard: id, entries, done });
+            handle.submit(Submission { shard: id, entries, on_flushed });
         }
         while handle.queued_bytes() > 256 * 1024 {
             std::thread::sleep(Duration::from_millis(1));
@@ -85,17 +85,17 @@ fn child(dir: &Path) {
 
 /// The parent's model of one shard.
 #[derive(Default)]
-struct Log {
+struct ShardModel {
     /// The epoch of each seq, as last acknowledged or recovered.
-    sure: BTreeMap<u64, u32>,
+    confirmed: BTreeMap<u64, u32>,
     /// The current child's submissions: (first seq, last seq, truncates, acknowledged).
-    tried: Vec<(u64, u64, bool, bool)>,
+    attempts: Vec<(u64, u64, bool, bool)>,
 }
 
 #[test]
 fn kill_minus_nine() {
-    if let Ok(dir) = std::env::var(CHILD) {
-        child(Path::new(&dir));
+    if let Ok(dir) = std::env::var(CHILD_ENV) {
+        run_child(Path::new(&dir));
     }
     let kills = seeds(32).end;
     let dir = tempfile::tempdir().unwrap();
@@ -106,12 +106,12 @@ fn kill_minus_nine() {
         std::env::var("VOLUME_KILL_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     println!("VOLUME_KILL_SEED={seed}");
     let mut rng = Rng::seed_from_u64(seed);
-    let mut logs: BTreeMap<u16, Log> = BTreeMap::new();
+    let mut logs: BTreeMap<u16, ShardModel> = BTreeMap::new();
     let (mut acknowledged, mut ready, mut lost_unacknowledged) = (0, 0, 0);
     for kill in 0..kills {
         let mut process = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "volume_kill::kill_minus_nine", "--nocapture", "--test-threads", "1"])
-            .env(CHILD, dir.path())
+            .env(CHILD_ENV, dir.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
@@ -121,7 +121,7 @@ fn kill_minus_nine() {
         // recovery.
         let after_ack = kill % 2 == 0;
         let after_ready = after_ack || rng.random_bool(0.8);
-        let mut told = Vec::new();
+        let mut output = Vec::new();
         if after_ready {
             let mut line = String::new();
             while !line.starts_with("READY") {
@@ -130,34 +130,34 @@ fn kill_minus_nine() {
             }
             ready += 1;
         }
-        while after_ack && !told.last().is_some_and(|line: &String| line.starts_with("ACK")) {
+        while after_ack && !output.last().is_some_and(|line: &String| line.starts_with("ACK")) {
             let mut line = String::new();
             assert!(lines.read_line(&mut line).unwrap() > 0, "kill {kill}: the child ended");
-            told.push(line.trim_end().to_owned());
+            output.push(line.trim_end().to_owned());
         }
         let wait = Duration::from_micros(rng.random_range(0..30_000));
         let reader = std::thread::spawn(move || {
             for line in lines.split(b'\n').map_while(Result::ok) {
-                told.push(String::from_utf8_lossy(&line).into_owned());
+                output.push(String::from_utf8_lossy(&line).into_owned());
             }
-            told
+            output
         });
         std::thread::sleep(wait);
         process.kill().unwrap();
         assert!(!process.wait().unwrap().success());
         for line in reader.join().unwrap() {
-            let Some((word, rest)) = line.split_once(' ') else { continue };
+            let Some((verb, rest)) = line.split_once(' ') else { continue };
             let numbers: Vec<u64> = rest.split(' ').filter_map(|n| n.parse().ok()).collect();
             let [no, first, last, truncates] = numbers[..] else { continue };
             let log = logs.entry(no as u16).or_default();
-            match word {
-                "TRY" => log.tried.push((first, last, truncates == 1, false)),
+            match verb {
+                "TRY" => log.attempts.push((first, last, truncates == 1, false)),
                 "ACK" => {
-                    let of = log
-                        .tried
+                    let pending_attempt = log
+                        .attempts
                         .iter_mut()
-                        .find(|tried| (tried.0, tried.1, tried.3) == (first, last, false));
-                    of.expect("an acknowledged submission must have been attempted").3 = true;
+                        .find(|attempt| (attempt.0, attempt.1, attempt.3) == (first, last, false));
+                    pending_attempt.expect("an acknowledged submission must have been attempted").3 = true;
                     acknowledged += 1;
                 }
                 _ => {}
@@ -170,7 +170,7 @@ fn kill_minus_nine() {
 }
 
 /// Checks the volume left by the killed child. Returns the number of unacknowledged submissions that were lost.
-fn verify(dir: &Path, logs: &mut BTreeMap<u16, Log>, seed: u64, kill: u64) -> u64 {
+fn verify(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, kill: u64) -> u64 {
     let disk = RealDisk::open(dir).unwrap();
     let epoch = DiskIdentity::next_boot(&disk).unwrap(); // a separate boot, so that no epoch is reused
     drop(disk);
@@ -183,40 +183,40 @@ fn verify(dir: &Path, logs: &mut BTreeMap<u16, Log>, seed: u64, kill: u64) -> u6
     for no in 0..SHARDS {
         let id = shard(no);
         let log = logs.entry(no).or_default();
-        let found = recovered.shards.get(&id).cloned().unwrap_or_default();
-        assert!(found.missing.is_empty() && found.unsure_from.is_none(), "{context}: {found:?}");
-        let stands: BTreeMap<u64, u32> = found
+        let recovered_shard = recovered.shards.get(&id).cloned().unwrap_or_default();
+        assert!(recovered_shard.missing.is_empty() && recovered_shard.unsure_from.is_none(), "{context}: {recovered_shard:?}");
+        let actual: BTreeMap<u64, u32> = recovered_shard
             .frames
             .iter()
-            .map(|(seq, place)| {
+            .map(|(seq, location)| {
                 let frame: Frame =
-                    reader.read_expecting(*place, id, *seq).expect("read recovered frame");
-                let of = frame.header.log_epoch;
-                assert_eq!(frame.payload, payload(id, *seq, of), "{context}: {id}:{seq} of epoch {of}");
-                (seq.0, of.0)
+                    reader.read_expecting(*location, id, *seq).expect("read recovered frame");
+                let frame_epoch = frame.header.log_epoch;
+                assert_eq!(frame.payload, payload(id, *seq, frame_epoch), "{context}: {id}:{seq} of epoch {frame_epoch}");
+                (seq.0, frame_epoch.0)
             })
             .collect();
         // The log must equal the previous state plus a prefix of the attempts that includes all acknowledged ones. A
         // submission can span rounds, so any of its frames may be the last.
-        let mut wanted = log.sure.clone();
-        let mut fits = Vec::from([(wanted.clone(), 0)]);
-        let sure = log.tried.iter().rposition(|tried| tried.3).map_or(0, |last| last + 1);
-        for (i, (first, last, truncates, _)) in log.tried.iter().enumerate() {
+        let mut expected = log.confirmed.clone();
+        let mut candidates = Vec::from([(expected.clone(), 0)]);
+        let acknowledged = log.attempts.iter().rposition(|attempt| attempt.3).map_or(0, |last| last + 1);
+        for (i, (first, last, truncates, _)) in log.attempts.iter().enumerate() {
             if *truncates {
-                wanted.split_off(first);
-                fits.push((wanted.clone(), i));
+                expected.split_off(first);
+                candidates.push((expected.clone(), i));
             }
             for seq in *first..=*last {
-                wanted.insert(seq, epoch);
-                fits.push((wanted.clone(), if seq == *last { i + 1 } else { i }));
+                expected.insert(seq, epoch);
+                candidates.push((expected.clone(), if seq == *last { i + 1 } else { i }));
             }
         }
-        let fit = fits.iter().rev().find(|(wanted, _)| *wanted == stands);
-        let (_, whole) = fit.unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
-        assert!(*whole >= sure, "{context}: {id}: {sure} submissions were acknowledged, {whole} are there");
-        lost += (log.tried.len() - whole) as u64;
-        log.sure = stands;
-        log.tried.clear();
+        let matching = candidates.iter().rev().find(|(expected, _)| *expected == actual);
+        let (_, complete) = matching.unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
+        assert!(*complete >= acknowledged, "{context}: {id}: {acknowledged} submissions were acknowledged, {complete} are there");
+        lost += (log.attempts.len() - complete) as u64;
+        log.confirmed = actual;
+        log.attempts.clear();
     }
     lost
 }

@@ -4,27 +4,27 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use crate::common::{Model, shard};
+use crate::common::{VolumeModel, shard};
 use meridian_storage::{Disk, DiskIdentity, Entry, RealDisk, Volume, VolumeConfig};
 use meridian_types::{ClusterUuid, LogEpoch, NodeId, Seq};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use uuid::Uuid;
 
 /// Set in the child process that runs the test alone.
-const CHILD: &str = "MERIDIAN_TEST_ISOLATED";
+const CHILD_ENV: &str = "MERIDIAN_TEST_ISOLATED";
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 16 * 1024, stock: 1, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 16 * 1024, spare_files: 1, reserve_bytes: 0 };
 /// Enough descriptors for the harness and one volume, but far fewer than the number of files.
-const ALLOWED: u64 = 64;
-const FILES: u64 = 3 * ALLOWED;
+const FD_LIMIT: u64 = 64;
+const FILE_COUNT: u64 = 3 * FD_LIMIT;
 
 #[test]
 fn is_written_opened_and_read() {
     // The limit applies to the whole process, so the test runs in its own.
-    if std::env::var_os(CHILD).is_none() {
+    if std::env::var_os(CHILD_ENV).is_none() {
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "volume_many_files::is_written_opened_and_read"])
-            .env(CHILD, "1")
+            .env(CHILD_ENV, "1")
             .output()
             .unwrap();
         let report = String::from_utf8_lossy(&output.stdout);
@@ -32,27 +32,27 @@ fn is_written_opened_and_read() {
         return;
     }
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-    setrlimit(Resource::RLIMIT_NOFILE, ALLOWED, hard).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, FD_LIMIT, hard).unwrap();
     // Prefer tmpfs, since hundreds of real syncs would add nothing to this test.
-    let memory = Path::new("/dev/shm");
-    let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() }.unwrap();
+    let tmpfs = Path::new("/dev/shm");
+    let dir = if tmpfs.is_dir() { tempfile::tempdir_in(tmpfs) } else { tempfile::tempdir() }.unwrap();
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir.path()).unwrap());
     DiskIdentity::format(&*disk, ClusterUuid(Uuid::from_u128(7)), NodeId(1)).unwrap();
-    let mut model = Model::default();
+    let mut model = VolumeModel::default();
     let (mut volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
-    for _ in 0..FILES {
-        let entries = [Entry::Frame(model.next(shard(0), LogEpoch(1), vec![7; 15 * 1024]))];
-        let places = volume.write_round(&entries).unwrap();
-        model.apply(&entries, Some(&places));
+    for _ in 0..FILE_COUNT {
+        let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 15 * 1024]))];
+        let locations = volume.write_round(&entries).unwrap();
+        model.apply(&entries, Some(&locations));
     }
-    for (frame, place) in &model.shards[&shard(0)] {
-        assert_eq!(volume.reader().read(place.unwrap()).unwrap(), *frame);
+    for (frame, location) in &model.shards[&shard(0)] {
+        assert_eq!(volume.reader().read(location.unwrap()).unwrap(), *frame);
     }
     drop(volume);
     for _ in 0..2 {
         let (volume, recovered) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
-        assert_eq!(model.differs(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
+        assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
     }
     let files = disk.list().unwrap().into_iter().filter(|name| name.ends_with(".rounds")).count();
-    assert!(files as u64 >= FILES, "{files} files");
+    assert!(files as u64 >= FILE_COUNT, "{files} files");
 }

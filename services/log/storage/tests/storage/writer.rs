@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::common::{Model, formatted, shard};
+use crate::common::{VolumeModel, formatted_disk, shard};
 use meridian_storage::{
     Disk, Entry, Flushed, Frame, PowerLoss, SimDisk, Submission, Volume, VolumeConfig, VolumeWriter,
     WriterConfig, WriterHandle,
@@ -15,10 +15,10 @@ use meridian_storage::{
 use meridian_types::{LogEpoch, Seq, ShardId};
 
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 64 * 4096, max_round_bytes: 8 * 4096, stock: 1, reserve_bytes: 0 };
-const LONG: Duration = Duration::from_secs(20);
+    VolumeConfig { file_bytes: 64 * 4096, max_round_bytes: 8 * 4096, spare_files: 1, reserve_bytes: 0 };
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-struct World {
+struct Fixture {
     disk: Arc<SimDisk>,
     handle: WriterHandle,
     thread: JoinHandle<()>,
@@ -27,7 +27,7 @@ struct World {
 
 /// Selects the thread that writes small rounds.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum WrittenBy {
+enum WriteMode {
     /// The writer thread writes all rounds.
     Thread,
     /// An inline writer writes the small rounds.
@@ -35,308 +35,308 @@ enum WrittenBy {
 }
 
 /// Runs each listed test in both write modes.
-macro_rules! whoever_writes {
+macro_rules! test_both_modes {
     ($($test:ident),* $(,)?) => {
         mod the_thread_writes {
-            $(#[test] fn $test() { super::$test(super::WrittenBy::Thread); })*
+            $(#[test] fn $test() { super::$test(super::WriteMode::Thread); })*
         }
         mod the_inline_writer_writes {
-            $(#[test] fn $test() { super::$test(super::WrittenBy::Inline); })*
+            $(#[test] fn $test() { super::$test(super::WriteMode::Inline); })*
         }
     };
 }
 
-whoever_writes! {
-    what_many_shards_submit_is_synced_in_few_rounds,
-    nothing_is_answered_before_it_is_synced,
-    a_sync_that_fails_ends_the_writer_and_answers_nothing,
-    a_full_disk_holds_submissions_up_and_goes_on_by_itself,
-    queued_frames_that_a_later_truncation_drops_are_skipped,
-    one_empty_round_follows_when_idle,
-    a_frame_out_of_order_is_a_bug_that_is_not_survived,
+test_both_modes! {
+    batches_submissions_into_few_rounds,
+    acknowledges_only_after_sync,
+    failed_sync_stops_writer_without_acknowledging,
+    blocks_on_full_disk_and_resumes,
+    skips_queued_frames_dropped_by_truncation,
+    writes_one_empty_round_when_idle,
+    out_of_order_frame_is_fatal,
 }
 
 /// Starts a thread that writes small rounds inline for the rest of the test.
-fn write_inline(handle: &WriterHandle) {
-    let (call, called) = channel();
-    handle.set_inline_writer(move || _ = call.send(()));
+fn spawn_inline_writer(handle: &WriterHandle) {
+    let (notify_tx, notify_rx) = channel();
+    handle.set_inline_writer(move || _ = notify_tx.send(()));
     let handle = handle.clone();
-    let write = move || while called.recv().is_ok() && handle.write_here() {};
+    let write = move || while notify_rx.recv().is_ok() && handle.write_inline() {};
     std::thread::Builder::new().name("inline".into()).spawn(write).unwrap();
 }
 
-fn start(disk: Arc<SimDisk>, by: WrittenBy) -> World {
+fn start(disk: Arc<SimDisk>, mode: WriteMode) -> Fixture {
     let (volume, _) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap();
-    let (send, fatal) = channel();
-    let on_fatal = Box::new(move |error| send.send(error).unwrap());
+    let (sender, fatal) = channel();
+    let on_fatal = Box::new(move |error| sender.send(error).unwrap());
     let (handle, thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
-    if by == WrittenBy::Inline {
-        write_inline(&handle);
+    if mode == WriteMode::Inline {
+        spawn_inline_writer(&handle);
     }
-    World { disk, handle, thread, fatal }
+    Fixture { disk, handle, thread, fatal }
 }
 
 fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<Entry>) -> Receiver<Flushed> {
-    let (send, receive) = channel();
+    let (sender, receiver) = channel();
     // The receiver may have been dropped.
-    let done = Box::new(move |flushed| drop(send.send(flushed)));
-    handle.submit(Submission { shard, entries, done });
-    receive
+    let on_flushed = Box::new(move |flushed| drop(sender.send(flushed)));
+    handle.submit(Submission { shard, entries, on_flushed });
+    receiver
 }
 
 /// The frames 1..=n of a shard.
-fn log(shard: ShardId, n: u64, len: usize) -> Vec<Frame> {
-    let mut model = Model::default();
+fn build_log(shard: ShardId, n: u64, len: usize) -> Vec<Frame> {
+    let mut model = VolumeModel::default();
     for _ in 0..n {
-        let frame = Entry::Frame(model.next(shard, LogEpoch(1), vec![shard.no.0 as u8; len]));
+        let frame = Entry::Frame(model.next_frame(shard, LogEpoch(1), vec![shard.no.0 as u8; len]));
         model.apply(&[frame], None);
     }
     model.shards.remove(&shard).unwrap_or_default().into_iter().map(|(frame, _)| frame).collect()
 }
 
-fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    let begun = Instant::now();
+fn wait_for(description: &str, condition: impl Fn() -> bool) {
+    let start = Instant::now();
     while !condition() {
-        assert!(begun.elapsed() < LONG, "{what} never happened");
+        assert!(start.elapsed() < TIMEOUT, "{description} never happened");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 /// Waits for a complete spare file. The rename is the last disk operation in creating it.
-fn wait_for_stock(world: &World) {
-    let stocked = |name: &String| name.starts_with("stock-") && !name.ends_with(".part");
-    wait_for("the stock", || world.disk.list().unwrap().iter().any(stocked));
+fn wait_for_spare_file(fixture: &Fixture) {
+    let is_spare = |name: &String| name.starts_with("stock-") && !name.ends_with(".part");
+    wait_for("the stock", || fixture.disk.list().unwrap().iter().any(is_spare));
 }
 
-fn what_many_shards_submit_is_synced_in_few_rounds(by: WrittenBy) {
-    let world = start(formatted(1), by);
+fn batches_submissions_into_few_rounds(mode: WriteMode) {
+    let fixture = start(formatted_disk(1), mode);
     let rounds = Arc::new(AtomicU64::new(0));
-    let logs: Vec<_> = (0..8).map(|no| (shard(no), log(shard(no), 100, 300))).collect();
+    let logs: Vec<_> = (0..8).map(|no| (shard(no), build_log(shard(no), 100, 300))).collect();
     std::thread::scope(|scope| {
         for (id, log) in &logs {
-            let (handle, rounds) = (world.handle.clone(), Arc::clone(&rounds));
+            let (handle, rounds) = (fixture.handle.clone(), Arc::clone(&rounds));
             scope.spawn(move || {
-                let mut waiting = Vec::new();
+                let mut receivers = Vec::new();
                 for frame in log {
-                    waiting.push(submit(&handle, *id, vec![Entry::Frame(frame.clone())]));
+                    receivers.push(submit(&handle, *id, vec![Entry::Frame(frame.clone())]));
                 }
-                for receive in waiting {
-                    let flushed = receive.recv_timeout(LONG).unwrap();
-                    assert!(matches!(flushed.places[..], [Some(_)]));
+                for receiver in receivers {
+                    let flushed = receiver.recv_timeout(TIMEOUT).unwrap();
+                    assert!(matches!(flushed.locations[..], [Some(_)]));
                     rounds.fetch_add(1, Ordering::Relaxed);
                 }
             });
         }
     });
     assert_eq!(rounds.load(Ordering::Relaxed), 800);
-    assert_eq!(world.handle.queued_bytes(), 0);
-    assert!(world.handle.synced_rounds() < 800, "{} rounds", world.handle.synced_rounds());
+    assert_eq!(fixture.handle.queued_bytes(), 0);
+    assert!(fixture.handle.synced_rounds() < 800, "{} rounds", fixture.handle.synced_rounds());
     // Everything was acknowledged, so it must survive losing the page cache.
-    world.handle.shutdown();
-    world.thread.join().unwrap();
-    world.disk.lose_power(PowerLoss::Nothing);
-    let (volume, recovered) = Volume::open(world.disk, CONFIG, &|_| Seq::ZERO).unwrap();
-    let model = Model {
+    fixture.handle.shutdown();
+    fixture.thread.join().unwrap();
+    fixture.disk.lose_power(PowerLoss::KeepNone);
+    let (volume, recovered) = Volume::open(fixture.disk, CONFIG, &|_| Seq::ZERO).unwrap();
+    let model = VolumeModel {
         shards: logs
             .into_iter()
             .map(|(id, log)| (id, log.into_iter().map(|f| (f, None)).collect()))
             .collect(),
-        ..Model::default()
+        ..VolumeModel::default()
     };
-    assert_eq!(model.differs(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
+    assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
 }
 
-fn nothing_is_answered_before_it_is_synced(by: WrittenBy) {
+fn acknowledges_only_after_sync(mode: WriteMode) {
     // Cut the power at the moment of the last acknowledgement.
     for n in 1..20 {
-        let world = start(formatted(n), by);
-        let log = log(shard(0), n, 2000);
-        let (send, receive) = channel();
+        let fixture = start(formatted_disk(n), mode);
+        let log = build_log(shard(0), n, 2000);
+        let (sender, receiver) = channel();
         for frame in &log {
-            let (disk, send) = (world.disk.clone(), send.clone());
+            let (disk, sender) = (fixture.disk.clone(), sender.clone());
             let last = frame.header.seq.0 == n;
-            let done = Box::new(move |_| {
+            let on_flushed = Box::new(move |_| {
                 if last {
-                    disk.lose_power(PowerLoss::Nothing);
-                    send.send(()).unwrap();
+                    disk.lose_power(PowerLoss::KeepNone);
+                    sender.send(()).unwrap();
                 }
             });
             let entries = vec![Entry::Frame(frame.clone())];
-            world.handle.submit(Submission { shard: shard(0), entries, done });
+            fixture.handle.submit(Submission { shard: shard(0), entries, on_flushed });
         }
-        receive.recv_timeout(LONG).unwrap();
-        world.handle.shutdown();
-        world.thread.join().unwrap();
-        let (_, recovered) = Volume::open(world.disk, CONFIG, &|_| Seq::ZERO).unwrap();
+        receiver.recv_timeout(TIMEOUT).unwrap();
+        fixture.handle.shutdown();
+        fixture.thread.join().unwrap();
+        let (_, recovered) = Volume::open(fixture.disk, CONFIG, &|_| Seq::ZERO).unwrap();
         assert_eq!(recovered.shards[&shard(0)].last, log.last().map(|frame| frame.header));
     }
 }
 
 /// Covers fault 9: a failed sync is never retried.
-fn a_sync_that_fails_ends_the_writer_and_answers_nothing(by: WrittenBy) {
-    let world = start(formatted(1), by);
-    let log = log(shard(0), 3, 10);
-    submit(&world.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(LONG).unwrap();
+fn failed_sync_stops_writer_without_acknowledging(mode: WriteMode) {
+    let fixture = start(formatted_disk(1), mode);
+    let log = build_log(shard(0), 3, 10);
+    submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(TIMEOUT).unwrap();
     // Otherwise the failing sync could belong to the file pool thread.
-    wait_for_stock(&world);
-    world.disk.fail_sync(0);
-    let second = submit(&world.handle, shard(0), vec![Entry::Frame(log[1].clone())]);
-    assert_eq!(world.fatal.recv_timeout(LONG).unwrap().to_string(), "simulated EIO");
-    world.thread.join().unwrap();
+    wait_for_spare_file(&fixture);
+    fixture.disk.fail_sync(0);
+    let second = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[1].clone())]);
+    assert_eq!(fixture.fatal.recv_timeout(TIMEOUT).unwrap().to_string(), "simulated EIO");
+    fixture.thread.join().unwrap();
     // The disk works again; the writer does not.
-    let third = submit(&world.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
-    assert_eq!(second.recv_timeout(LONG), Err(RecvTimeoutError::Disconnected));
-    assert_eq!(third.recv_timeout(LONG), Err(RecvTimeoutError::Disconnected));
-    assert!(world.fatal.try_recv().is_err(), "told once");
+    let third = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
+    assert_eq!(second.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    assert_eq!(third.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    assert!(fixture.fatal.try_recv().is_err(), "told once");
 }
 
-fn a_full_disk_holds_submissions_up_and_goes_on_by_itself(by: WrittenBy) {
-    let world = start(formatted(1), by);
-    let log = log(shard(0), 400, 2000);
-    wait_for_stock(&world);
-    world.disk.set_capacity(world.disk.used());
-    let waiting: Vec<_> =
-        log.iter().map(|frame| submit(&world.handle, shard(0), vec![Entry::Frame(frame.clone())])).collect();
-    wait_for("full", || world.handle.is_full());
+fn blocks_on_full_disk_and_resumes(mode: WriteMode) {
+    let fixture = start(formatted_disk(1), mode);
+    let log = build_log(shard(0), 400, 2000);
+    wait_for_spare_file(&fixture);
+    fixture.disk.set_capacity(fixture.disk.used_bytes());
+    let receivers: Vec<_> =
+        log.iter().map(|frame| submit(&fixture.handle, shard(0), vec![Entry::Frame(frame.clone())])).collect();
+    wait_for("full", || fixture.handle.is_full());
     wait_for("the room left is used", || {
-        let left = world.handle.queued_bytes();
-        left > 0 && left < 400 * 1500
+        let queued = fixture.handle.queued_bytes();
+        queued > 0 && queued < 400 * 1500
     });
-    let last = waiting.last().unwrap();
+    let last = receivers.last().unwrap();
     assert!(last.recv_timeout(Duration::from_millis(250)).is_err(), "not answered while the disk is full");
-    world.disk.set_capacity(u64::MAX);
-    for receive in &waiting[..399] {
-        receive.recv_timeout(LONG).unwrap();
+    fixture.disk.set_capacity(u64::MAX);
+    for receiver in &receivers[..399] {
+        receiver.recv_timeout(TIMEOUT).unwrap();
     }
-    last.recv_timeout(LONG).unwrap();
-    wait_for("room again", || !world.handle.is_full());
-    assert!(world.fatal.try_recv().is_err());
-    world.handle.shutdown();
-    world.thread.join().unwrap();
+    last.recv_timeout(TIMEOUT).unwrap();
+    wait_for("room again", || !fixture.handle.is_full());
+    assert!(fixture.fatal.try_recv().is_err());
+    fixture.handle.shutdown();
+    fixture.thread.join().unwrap();
 }
 
 /// Fault 35, in the queue: frames that a later truncation drops are not written at all.
-fn queued_frames_that_a_later_truncation_drops_are_skipped(by: WrittenBy) {
-    let world = start(formatted(1), by);
-    let old = log(shard(0), 6, 100);
+fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
+    let fixture = start(formatted_disk(1), mode);
+    let old = build_log(shard(0), 6, 100);
     // Block the writer in a callback while the rest is queued.
-    let (hold, held) = channel::<()>();
+    let (resume_tx, resume_rx) = channel::<()>();
     let entries = old[..2].iter().cloned().map(Entry::Frame).collect();
-    let done = Box::new(move |_| held.recv().unwrap());
-    world.handle.submit(Submission { shard: shard(0), entries, done });
-    wait_for("the first round", || world.handle.synced_rounds() == 1);
+    let on_flushed = Box::new(move |_| resume_rx.recv().unwrap());
+    fixture.handle.submit(Submission { shard: shard(0), entries, on_flushed });
+    wait_for("the first round", || fixture.handle.synced_rounds() == 1);
     let frames: Vec<_> = old[2..5].iter().cloned().map(Entry::Frame).collect();
-    let third = submit(&world.handle, shard(0), frames);
-    let other = submit(&world.handle, shard(1), log(shard(1), 2, 10).into_iter().map(Entry::Frame).collect());
-    let mut model = Model::default();
+    let third = submit(&fixture.handle, shard(0), frames);
+    let other = submit(&fixture.handle, shard(1), build_log(shard(1), 2, 10).into_iter().map(Entry::Frame).collect());
+    let mut model = VolumeModel::default();
     model.apply(&old[..3].iter().cloned().map(Entry::Frame).collect::<Vec<_>>(), None);
-    let again = model.next(shard(0), LogEpoch(2), vec![9; 50]);
+    let replacement = model.next_frame(shard(0), LogEpoch(2), vec![9; 50]);
     let truncation = submit(
-        &world.handle,
+        &fixture.handle,
         shard(0),
         vec![
             Entry::Frame(old[5].clone()),
             Entry::Truncation { shard: shard(0), from: Seq(4) },
-            Entry::Frame(again.clone()),
+            Entry::Frame(replacement.clone()),
         ],
     );
-    hold.send(()).unwrap();
-    let third = third.recv_timeout(LONG).unwrap().places;
+    resume_tx.send(()).unwrap();
+    let third = third.recv_timeout(TIMEOUT).unwrap().locations;
     assert!(matches!(third[..], [Some(_), None, None]), "{third:?}");
-    assert!(other.recv_timeout(LONG).unwrap().places.iter().all(Option::is_some));
-    let truncation = truncation.recv_timeout(LONG).unwrap().places;
+    assert!(other.recv_timeout(TIMEOUT).unwrap().locations.iter().all(Option::is_some));
+    let truncation = truncation.recv_timeout(TIMEOUT).unwrap().locations;
     assert!(matches!(truncation[..], [None, None, Some(_)]), "{truncation:?}");
-    world.handle.shutdown();
-    world.thread.join().unwrap();
-    let (volume, recovered) = Volume::open(world.disk, CONFIG, &|_| Seq::ZERO).unwrap();
-    let found = &recovered.shards[&shard(0)];
-    assert_eq!(found.frames.last(), Some(&(Seq(4), truncation[2].unwrap())));
+    fixture.handle.shutdown();
+    fixture.thread.join().unwrap();
+    let (volume, recovered) = Volume::open(fixture.disk, CONFIG, &|_| Seq::ZERO).unwrap();
+    let recovered_shard = &recovered.shards[&shard(0)];
+    assert_eq!(recovered_shard.frames.last(), Some(&(Seq(4), truncation[2].unwrap())));
     assert_eq!(volume.reader().read(third[0].unwrap()).unwrap(), old[2]);
-    assert_eq!(volume.reader().read(truncation[2].unwrap()).unwrap(), again);
+    assert_eq!(volume.reader().read(truncation[2].unwrap()).unwrap(), replacement);
 }
 
 /// Exactly one empty round, which distinguishes a torn tail from damage, follows 20 ms after the last write.
-fn one_empty_round_follows_when_idle(by: WrittenBy) {
-    let world = start(formatted(1), by);
-    let frame = log(shard(0), 1, 10).remove(0);
-    wait_for_stock(&world);
-    let before = world.disk.ops();
-    submit(&world.handle, shard(0), vec![Entry::Frame(frame)]).recv_timeout(LONG).unwrap();
+fn writes_one_empty_round_when_idle(mode: WriteMode) {
+    let fixture = start(formatted_disk(1), mode);
+    let frame = build_log(shard(0), 1, 10).remove(0);
+    wait_for_spare_file(&fixture);
+    let before = fixture.disk.ops();
+    submit(&fixture.handle, shard(0), vec![Entry::Frame(frame)]).recv_timeout(TIMEOUT).unwrap();
     // A write and a sync for the round, a write and a sync for the empty one.
-    wait_for("the empty round", || world.disk.ops() == before + 4);
+    wait_for("the empty round", || fixture.disk.ops() == before + 4);
     std::thread::sleep(Duration::from_millis(120));
-    assert_eq!(world.disk.ops(), before + 4);
-    assert_eq!(world.handle.synced_rounds(), 1);
-    world.handle.shutdown();
-    world.thread.join().unwrap();
+    assert_eq!(fixture.disk.ops(), before + 4);
+    assert_eq!(fixture.handle.synced_rounds(), 1);
+    fixture.handle.shutdown();
+    fixture.thread.join().unwrap();
 }
 
-fn a_frame_out_of_order_is_a_bug_that_is_not_survived(by: WrittenBy) {
-    let world = start(formatted(1), by);
-    let log = log(shard(0), 3, 10);
-    submit(&world.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(LONG).unwrap();
-    let hole = submit(&world.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
-    assert!(world.fatal.recv_timeout(LONG).unwrap().to_string().contains("frame 3 after 1"));
-    assert_eq!(hole.recv_timeout(LONG), Err(RecvTimeoutError::Disconnected));
-    world.thread.join().unwrap();
+fn out_of_order_frame_is_fatal(mode: WriteMode) {
+    let fixture = start(formatted_disk(1), mode);
+    let log = build_log(shard(0), 3, 10);
+    submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(TIMEOUT).unwrap();
+    let out_of_order = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
+    assert!(fixture.fatal.recv_timeout(TIMEOUT).unwrap().to_string().contains("frame 3 after 1"));
+    assert_eq!(out_of_order.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
+    fixture.thread.join().unwrap();
 }
 
 /// Submits `frames` and returns the name of the thread that completed them.
-fn answered_by(handle: &WriterHandle, frames: &[Frame]) -> String {
-    let (send, receive) = channel();
-    let by = move |_| send.send(std::thread::current().name().unwrap_or_default().to_owned()).unwrap();
+fn completing_thread(handle: &WriterHandle, frames: &[Frame]) -> String {
+    let (sender, receiver) = channel();
+    let report_thread = move |_| sender.send(std::thread::current().name().unwrap_or_default().to_owned()).unwrap();
     let entries = frames.iter().cloned().map(Entry::Frame).collect();
-    handle.submit(Submission { shard: shard(0), entries, done: Box::new(by) });
-    receive.recv_timeout(LONG).unwrap()
+    handle.submit(Submission { shard: shard(0), entries, on_flushed: Box::new(report_thread) });
+    receiver.recv_timeout(TIMEOUT).unwrap()
 }
 
 #[test]
-fn the_inline_writer_writes_what_is_small_and_the_thread_the_rest() {
-    let world = start(formatted(1), WrittenBy::Inline);
-    let log = log(shard(0), 80, 1000);
+fn writes_only_small_rounds_inline() {
+    let fixture = start(formatted_disk(1), WriteMode::Inline);
+    let log = build_log(shard(0), 80, 1000);
     // A running thread takes whatever is queued, so only a parked one is certain to leave a submission to the inline writer.
-    wait_for("the parking of the thread", || world.handle.is_parked());
-    assert_eq!(answered_by(&world.handle, &log[..1]), "inline");
+    wait_for("the parking of the thread", || fixture.handle.is_parked());
+    assert_eq!(completing_thread(&fixture.handle, &log[..1]), "inline");
     // Either may write these: the first round wakes the thread to schedule the empty round, and a slow round pauses inline writing.
     for frame in log[1..12].chunks(1) {
-        answered_by(&world.handle, frame);
+        completing_thread(&fixture.handle, frame);
     }
-    assert_eq!(answered_by(&world.handle, &log[12..79]), "volume-writer", "more than 64 KiB");
+    assert_eq!(completing_thread(&fixture.handle, &log[12..79]), "volume-writer", "more than 64 KiB");
     // The 256 KiB file now has less space left than two maximum-size inline rounds.
-    assert_eq!(answered_by(&world.handle, &log[79..]), "volume-writer", "the next file is near");
-    world.handle.shutdown();
-    world.thread.join().unwrap();
-    world.disk.lose_power(PowerLoss::Nothing);
-    let (_, recovered) = Volume::open(world.disk, CONFIG, &|_| Seq::ZERO).unwrap();
+    assert_eq!(completing_thread(&fixture.handle, &log[79..]), "volume-writer", "the next file is near");
+    fixture.handle.shutdown();
+    fixture.thread.join().unwrap();
+    fixture.disk.lose_power(PowerLoss::KeepNone);
+    let (_, recovered) = Volume::open(fixture.disk, CONFIG, &|_| Seq::ZERO).unwrap();
     assert_eq!(recovered.shards[&shard(0)].last, log.last().map(|frame| frame.header));
 }
 
 #[test]
-fn the_inline_writer_is_told_of_the_end() {
-    let world = start(formatted(1), WrittenBy::Thread);
-    let (call, called) = channel();
-    world.handle.set_inline_writer(move || _ = call.send(()));
-    world.handle.shutdown();
-    world.thread.join().unwrap();
-    called.recv_timeout(LONG).unwrap();
-    assert!(!world.handle.write_here());
-    assert!(called.recv_timeout(LONG).is_err(), "nobody can call any more");
+fn notifies_inline_writer_on_shutdown() {
+    let fixture = start(formatted_disk(1), WriteMode::Thread);
+    let (notify_tx, notify_rx) = channel();
+    fixture.handle.set_inline_writer(move || _ = notify_tx.send(()));
+    fixture.handle.shutdown();
+    fixture.thread.join().unwrap();
+    notify_rx.recv_timeout(TIMEOUT).unwrap();
+    assert!(!fixture.handle.write_inline());
+    assert!(notify_rx.recv_timeout(TIMEOUT).is_err(), "nobody can call any more");
 }
 
 #[test]
-fn the_thread_writes_what_comes_while_it_writes() {
-    let world = start(formatted(1), WrittenBy::Inline);
-    let log = log(shard(0), 80, 1000);
-    let (hold, held) = channel::<()>();
+fn busy_writer_thread_takes_new_submissions() {
+    let fixture = start(formatted_disk(1), WriteMode::Inline);
+    let log = build_log(shard(0), 80, 1000);
+    let (resume_tx, resume_rx) = channel::<()>();
     let entries = log[..70].iter().cloned().map(Entry::Frame).collect();
-    let done = Box::new(move |_| held.recv().unwrap());
-    world.handle.submit(Submission { shard: shard(0), entries, done });
-    wait_for("a round", || world.handle.synced_rounds() > 0);
-    let small = submit(&world.handle, shard(0), vec![Entry::Frame(log[70].clone())]);
+    let on_flushed = Box::new(move |_| resume_rx.recv().unwrap());
+    fixture.handle.submit(Submission { shard: shard(0), entries, on_flushed });
+    wait_for("a round", || fixture.handle.synced_rounds() > 0);
+    let small = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[70].clone())]);
     // The inline writer finds the volume locked and does not wait for it.
     assert!(small.recv_timeout(Duration::from_millis(100)).is_err());
-    hold.send(()).unwrap();
-    small.recv_timeout(LONG).unwrap();
-    world.handle.shutdown();
-    world.thread.join().unwrap();
+    resume_tx.send(()).unwrap();
+    small.recv_timeout(TIMEOUT).unwrap();
+    fixture.handle.shutdown();
+    fixture.thread.join().unwrap();
 }

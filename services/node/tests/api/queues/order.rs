@@ -8,29 +8,29 @@ use meridian_types::shard_of;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_keep_their_order_when_partitions_are_added_under_a_backlog() {
+async fn preserves_key_order_across_partition_increase() {
     let node = TestNode::start().await;
-    node.create("jobs", 2).await;
-    put(&node, v1::QueueSettings { ordered_by_key: true, ..Default::default() }).await;
+    node.create_stream("jobs", 2).await;
+    put_queue(&node, v1::QueueSettings { ordered_by_key: true, ..Default::default() }).await;
     // More events than the queue reads ahead.
     let (keys, steps) = (500, 12);
     for step in 0..steps {
         if step == steps / 2 {
             let settings = Some(v1::StreamSettings { partitions: 5, ..Default::default() });
-            let grow =
-                v1::UpdateStreamRequest { stream: Some(named("jobs")), settings, ..Default::default() };
-            node.streams().update_stream(grow).await.unwrap();
+            let update =
+                v1::UpdateStreamRequest { stream: Some(stream_ref("jobs")), settings, ..Default::default() };
+            node.streams().update_stream(update).await.unwrap();
         }
         let event = |key: usize| v1::Event {
             key: Some(key.to_string().into()),
             ..value_event(&format!("{step:02}"))
         };
-        node.publish(publish_of("jobs", (0..keys).map(event).collect())).await.unwrap();
+        node.publish(publish_request("jobs", (0..keys).map(event).collect())).await.unwrap();
     }
     let (mut handled, mut count) = (BTreeMap::<_, Vec<Vec<u8>>>::new(), 0);
     while count < keys * steps {
         let leased =
-            receive(queues(&node), v1::ReceiveRequest { max_events: 1_000, ..wish("a") }).await.unwrap();
+            receive(queues(&node), v1::ReceiveRequest { max_events: 1_000, ..receive_request("a") }).await.unwrap();
         assert!(!leased.is_empty(), "the queue stalled after {count} events");
         count += leased.len();
         let mut settlements = Vec::new();
@@ -41,7 +41,7 @@ async fn keys_keep_their_order_when_partitions_are_added_under_a_backlog() {
                 .push(value(&leased).to_vec());
             settlements.push(v1::Settlement { lease: leased.lease, outcome: Some(Outcome::Done(true)) });
         }
-        let (stream, group) = (Some(named("jobs")), "billing".to_owned());
+        let (stream, group) = (Some(stream_ref("jobs")), "billing".to_owned());
         queues(&node)
             .settle(v1::SettleRequest { stream, group, settlements, ..Default::default() })
             .await
@@ -52,27 +52,27 @@ async fn keys_keep_their_order_when_partitions_are_added_under_a_backlog() {
 
 /// A link serves shards with a small backlog first, so the key's newer event arrives long before its older one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_moved_key_keeps_its_order_while_a_mirror_catches_up() {
+async fn preserves_moved_key_order_during_mirror_catch_up() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
-    let stream = StreamId(us.create("jobs", 1).await.id);
-    crate::growth::grow(&us, "jobs", 16).await;
-    put(&eu, v1::QueueSettings { ordered_by_key: true, ..Default::default() }).await;
+    let stream = StreamId(us.create_stream("jobs", 1).await.id);
+    crate::growth::increase_partitions(&us, "jobs", 16).await;
+    put_queue(&eu, v1::QueueSettings { ordered_by_key: true, ..Default::default() }).await;
     let shard = |partition| shard_of(stream, Partition(partition), 4);
     let added = (1..16).find(|partition| shard(*partition) != shard(0)).unwrap();
-    let ballast = StreamId(us.create("ballast", 16).await.id);
-    let beside = (0..16).find(|partition| shard_of(ballast, Partition(*partition), 4) == shard(0)).unwrap();
-    eu.tell_to_stop();
-    eu.stopped().await;
+    let ballast = StreamId(us.create_stream("ballast", 16).await.id);
+    let same_shard_partition = (0..16).find(|partition| shard_of(ballast, Partition(*partition), 4) == shard(0)).unwrap();
+    eu.request_stop();
+    eu.wait_stopped().await;
     let large = "x".repeat(512 * 1024);
-    us.fill("ballast", beside, &[large.as_str(); 64]).await;
+    us.publish_values("ballast", same_shard_partition, &[large.as_str(); 64]).await;
     for (partition, value) in [(0, "older"), (added, "newer")] {
         // Between lanes, the order is only as exact as the clock.
         tokio::time::sleep(Duration::from_millis(5)).await;
         let event = v1::Event { key: Some("k".into()), partition: Some(partition), ..value_event(value) };
-        us.publish(publish_of("jobs", vec![event])).await.unwrap();
+        us.publish(publish_request("jobs", vec![event])).await.unwrap();
     }
-    eu.again().await;
+    eu.restart().await;
 
     let subscribed = async {
         let endpoints = vec![format!("http://{}", eu.config.listen.client)];
@@ -80,7 +80,7 @@ async fn a_moved_key_keeps_its_order_while_a_mirror_catches_up() {
         let options = ConsumerOptions { from: StartFrom::Start, ..ConsumerOptions::default() };
         let (mut consumer, mut values) = (client.consumer("jobs", options).unwrap(), Vec::new());
         while values.len() < 2 {
-            let item = tokio::time::timeout(WITHIN, consumer.next()).await.unwrap().unwrap();
+            let item = tokio::time::timeout(TEST_TIMEOUT, consumer.next()).await.unwrap().unwrap();
             if let Item::Event(event) = item {
                 values.push(event.value.unwrap().to_vec());
             }
@@ -90,7 +90,7 @@ async fn a_moved_key_keeps_its_order_while_a_mirror_catches_up() {
     let queued = async {
         let mut values = Vec::new();
         while values.len() < 2 {
-            let leased = one(&eu, wish("a")).await;
+            let leased = receive_one(&eu, receive_request("a")).await;
             values.push(value(&leased).to_vec());
             settle(queues(&eu), &leased, Outcome::Done(true)).await.unwrap();
         }

@@ -13,26 +13,26 @@ use crate::kafka_client::{KafkaClient, topic, with_kafka};
 async fn trim(node: &TestNode, stream: u64, first: u64) {
     let mut before = Cursor::start(StreamId(stream));
     before.set(Origin::first(RegionId(1)), Partition(0), Offset(first));
-    let trim = v1::TrimStreamRequest { stream: Some(named("jobs")), before: before.to_bytes().into() };
+    let trim = v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: before.to_bytes().into() };
     node.streams().trim_stream(trim).await.unwrap();
 }
 
 async fn counts(node: &TestNode) -> v1::QueueCounts {
-    group(node).await.queue_counts.unwrap()
+    get_group(node).await.queue_counts.unwrap()
 }
 
 async fn reset_to_start(node: &TestNode) {
     let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Earliest(v1::Earliest {})) });
     let reset =
-        v1::ResetGroupRequest { stream: Some(named("jobs")), group: "billing".into(), to, dry_run: false };
+        v1::ResetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into(), to, dry_run: false };
     groups(node).reset_group(reset).await.unwrap();
 }
 
-async fn reject_next(node: &TestNode, letters: u64) {
-    settle(queues(node), &one(node, wish("a")).await, Outcome::Reject("never".into())).await.unwrap();
-    until("its dead letter is stored", async || {
-        let group = group(node).await;
-        group.queue_counts.unwrap().dead == letters && group.lag.unwrap().events == 0
+async fn reject_next(node: &TestNode, dead_letters: u64) {
+    settle(queues(node), &receive_one(node, receive_request("a")).await, Outcome::Reject("never".into())).await.unwrap();
+    wait_until("its dead letter is stored", async || {
+        let group = get_group(node).await;
+        group.queue_counts.unwrap().dead == dead_letters && group.lag.unwrap().events == 0
     })
     .await;
 }
@@ -40,24 +40,24 @@ async fn reject_next(node: &TestNode, letters: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_jobs_are_lost_with_and_without_workers() {
     let mut node = TestNode::start().await;
-    let stream = node.create("jobs", 1).await.id;
-    node.fill("jobs", 0, &["before the queue", "dropped", "dropped too", "kept"]).await;
+    let stream = node.create_stream("jobs", 1).await.id;
+    node.publish_values("jobs", 0, &["before the queue", "dropped", "dropped too", "kept"]).await;
     trim(&node, stream, 1).await;
-    put(&node, v1::QueueSettings::default()).await;
+    put_queue(&node, v1::QueueSettings::default()).await;
     assert_eq!(counts(&node).await.dropped, 0);
 
     trim(&node, stream, 3).await;
     assert_eq!(node.metric(r#"meridian_queue_lost_events{stream="jobs",group="billing"}"#).await, 2);
     assert_eq!((counts(&node).await.dropped, state_at(&node, 1).await), (2, State::Lost));
-    let cursor = Cursor::from_bytes(&group(&node).await.cursor).unwrap();
+    let cursor = Cursor::from_bytes(&get_group(&node).await.cursor).unwrap();
     assert_eq!(cursor.next(Origin::first(RegionId(1)), Partition(0)), Offset(3));
-    let kept = one(&node, wish("a")).await;
-    assert_eq!(value(&kept), b"kept");
-    settle(queues(&node), &kept, Outcome::Done(true)).await.unwrap();
+    let retained = receive_one(&node, receive_request("a")).await;
+    assert_eq!(value(&retained), b"kept");
+    settle(queues(&node), &retained, Outcome::Done(true)).await.unwrap();
 
-    node.tell_to_stop();
-    node.stopped().await;
-    node.again().await;
+    node.request_stop();
+    node.wait_stopped().await;
+    node.restart().await;
     assert_eq!((state_at(&node, 2).await, state_at(&node, 3).await), (State::Lost, State::Done));
     assert_eq!(counts(&node).await.dropped, 2);
     reset_to_start(&node).await;
@@ -67,51 +67,51 @@ async fn dropped_jobs_are_lost_with_and_without_workers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dropped_event_is_redriven_from_its_dead_letter() {
     let node = TestNode::start().await;
-    let stream = node.create("jobs", 1).await.id;
-    node.fill("jobs", 0, &["fails at first"]).await;
+    let stream = node.create_stream("jobs", 1).await.id;
+    node.publish_values("jobs", 0, &["fails at first"]).await;
     reject_next(&node, 1).await;
     trim(&node, stream, 1).await;
     assert_eq!((state_at(&node, 0).await, redrive(&node, "").await), (State::Dead, (1, 0)));
     assert_eq!(state_at(&node, 0).await, State::Waiting);
-    let again = one(&node, wish("a")).await;
+    let again = receive_one(&node, receive_request("a")).await;
     let event = again.event.as_ref().unwrap();
     assert_eq!((value(&again), event.offset, event.headers.len()), (&b"fails at first"[..], 0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_job_whose_dead_letter_has_no_content_is_lost_after_a_redrive() {
+async fn redrive_of_empty_dead_letter_counts_as_lost() {
     let node = TestNode::start().await;
-    let stream = node.create("jobs", 1).await.id;
-    node.fill("jobs", 0, &["trimmed while leased"]).await;
-    let leased = one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..wish("a") }).await;
+    let stream = node.create_stream("jobs", 1).await.id;
+    node.publish_values("jobs", 0, &["trimmed while leased"]).await;
+    let leased = receive_one(&node, v1::ReceiveRequest { lease_ms: 600_000, ..receive_request("a") }).await;
     trim(&node, stream, 1).await;
     settle(queues(&node), &leased, Outcome::Reject("never".into())).await.unwrap();
     assert_eq!(state_at(&node, 0).await, State::Dead);
-    until("the redrive meets its letter", async || redrive(&node, "").await == (0, 1)).await;
+    wait_until("the redrive meets its letter", async || redrive(&node, "").await == (0, 1)).await;
     assert_eq!((state_at(&node, 0).await, counts(&node).await.dropped), (State::Lost, 1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redrive_skips_jobs_that_a_reset_has_handed_out_again() {
+async fn redrive_skips_jobs_redelivered_by_reset() {
     let node = TestNode::start().await;
-    node.create("jobs", 1).await;
-    for letters in 1..=2 {
-        node.fill("jobs", 0, &["job"]).await;
-        reject_next(&node, letters).await;
+    node.create_stream("jobs", 1).await;
+    for dead_letters in 1..=2 {
+        node.publish_values("jobs", 0, &["job"]).await;
+        reject_next(&node, dead_letters).await;
     }
     reset_to_start(&node).await;
-    settle(queues(&node), &one(&node, wish("a")).await, Outcome::Done(true)).await.unwrap();
+    settle(queues(&node), &receive_one(&node, receive_request("a")).await, Outcome::Done(true)).await.unwrap();
     reject_next(&node, 1).await;
     assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Done, State::Dead));
     assert_eq!(redrive(&node, "").await, (1, 0));
-    assert_eq!(one(&node, wish("a")).await.event.unwrap().offset, 1);
+    assert_eq!(receive_one(&node, receive_request("a")).await.event.unwrap().offset, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_aborted_transaction_is_no_loss_for_a_queue_without_workers() {
+async fn aborted_transaction_is_not_counted_as_lost() {
     let node = TestNode::start_with(with_kafka).await;
-    let stream = node.create("jobs", 1).await.id;
-    put(&node, v1::QueueSettings::default()).await;
+    let stream = node.create_stream("jobs", 1).await.id;
+    put_queue(&node, v1::QueueSettings::default()).await;
     let mut client = KafkaClient::connect(&node).await;
     let id = TransactionalId(StrBytes::from_static_str("writer"));
     let init = InitProducerIdRequest::default().with_transactional_id(Some(id.clone()));
@@ -128,12 +128,12 @@ async fn an_aborted_transaction_is_no_loss_for_a_queue_without_workers() {
     assert_eq!(client.produce("jobs", batch, 60_000).await, Ok(0));
     let end = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
     assert_eq!(client.call(3, end.with_producer_epoch(epoch).with_committed(false)).await.error_code, 0);
-    until("the queue has passed the events and the marker", async || {
-        let cursor = Cursor::from_bytes(&group(&node).await.cursor).unwrap();
+    wait_until("the queue has passed the events and the marker", async || {
+        let cursor = Cursor::from_bytes(&get_group(&node).await.cursor).unwrap();
         cursor.next(Origin::first(RegionId(1)), Partition(0)) == Offset(3)
     })
     .await;
-    node.fill("jobs", 0, &["lost"]).await;
+    node.publish_values("jobs", 0, &["lost"]).await;
     trim(&node, stream, 4).await;
     assert_eq!(counts(&node).await.dropped, 1);
 }

@@ -12,7 +12,7 @@ async fn settings_are_validated_stored_and_deleted() {
             .put_share_group_settings(request)
             .await
             .map(|response| response.get_ref().changed)
-            .map_err(refusal)
+            .map_err(api_error)
     };
     let leases = async |group: &str| {
         let request = v1::ListShareGroupSettingsRequest { tenant: String::new(), group: group.into() };

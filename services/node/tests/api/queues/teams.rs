@@ -7,24 +7,24 @@ use crate::access;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn default_dead_letters_do_not_reach_another_team() {
-    let node = access::start().await;
-    let owner = access::owner(&node);
-    owner.create_stream("jobs", access::one(1)).await.unwrap();
-    access::service(&owner, "europe", &[("developer", "default/jobs.eu*")]).await;
-    let key = access::service(&owner, "mailer", &[("consumer", "default/jobs")]).await;
+    let node = access::start_with_auth().await;
+    let owner = access::owner_admin(&node);
+    owner.create_stream("jobs", access::with_partitions(1)).await.unwrap();
+    access::create_service(&owner, "europe", &[("developer", "default/jobs.eu*")]).await;
+    let key = access::create_service(&owner, "mailer", &[("consumer", "default/jobs")]).await;
     let mailer = access::client(&node, &key).admin();
     let create =
         async |queue: &str| mailer.put_queue("jobs", queue, Default::default(), StartFrom::Start).await;
 
     assert_eq!(create("us.mails").await.unwrap().0.dead_letters, "jobs.us_mails.dead");
-    let refused = create("eu.mails").await.unwrap_err().to_string();
+    let error = create("eu.mails").await.unwrap_err().to_string();
     assert!(
-        refused.contains("does not have permission") && refused.contains("jobs.eu_mails.dead"),
-        "{refused}"
+        error.contains("does not have permission") && error.contains("jobs.eu_mails.dead"),
+        "{error}"
     );
-    let implicit = access::with_key(v1::ReceiveRequest { group: "eu".into(), ..wish("a") }, &key);
-    let refused = queues(&node).receive(implicit).await.map_err(refusal);
-    assert_reason(refused, Reason::PermissionDenied, "jobs.eu.dead is the other team's");
+    let implicit = access::with_key(v1::ReceiveRequest { group: "eu".into(), ..receive_request("a") }, &key);
+    let error = queues(&node).receive(implicit).await.map_err(api_error);
+    assert_reason(error, Reason::PermissionDenied, "jobs.eu.dead is the other team's");
 
     // A queue keeps the default name from release 0.2.0, which needs no extra permission.
     let old = v1::QueueSettings { dead_letters: "jobs.us.old.dead".into(), ..Default::default() };

@@ -4,17 +4,17 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use meridian_access::{
-    ApiKey, Denied, Grant, Grants, HomeTenant, KeyId, KeyRefused, Kind, Permission, PrincipalName, Proof,
+    ApiKey, AccessDenied, Grant, Grants, HomeTenant, KeyId, KeyAuthError, PrincipalKind, Permission, PrincipalName, Proof,
     Resource, Signature, StoredKey,
 };
 use meridian_types::{TenantName, Timestamp};
 use rpds::RedBlackTreeMapSync;
 
-use super::refusal::{Refusal, RefusalCode as Code};
+use super::refusal::{CatalogError, CatalogErrorCode as Code};
 use super::rows::ServiceAccountRow;
 
 /// Limited because every node holds all accounts in memory.
-const DESCRIPTION_BYTES: usize = 256;
+const MAX_DESCRIPTION_BYTES: usize = 256;
 
 /// Service accounts, API keys and grants. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub struct Access {
 
 impl Access {
     /// Rebuilds the state from the rows of a snapshot.
-    pub(super) fn of_rows(
+    pub(super) fn from_rows(
         accounts: impl IntoIterator<Item = ServiceAccountRow>,
         keys: impl IntoIterator<Item = StoredKey>,
         grants: impl IntoIterator<Item = Grant>,
@@ -50,23 +50,23 @@ impl Access {
     ///
     /// # Errors
     /// Fails if the key is unknown or not valid at `now`.
-    pub fn principal_of(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyRefused> {
-        self.keys.get(&key.id()).ok_or(KeyRefused::Unknown(key.id()))?.check(key, now)
+    pub fn principal_of(&self, key: &ApiKey, now: Timestamp) -> Result<&PrincipalName, KeyAuthError> {
+        self.keys.get(&key.id()).ok_or(KeyAuthError::Unknown(key.id()))?.check(key, now)
     }
 
     /// Returns the key that a SCRAM proof was made with, even if it has expired, and the server signature. `None` if no
     /// key of the principal matches.
-    pub fn key_proven_by(&self, proof: &Proof) -> Option<(&Arc<StoredKey>, Signature)> {
-        let mut own = self.keys().filter(|key| key.principal == proof.principal);
-        own.find_map(|key| Some((key, key.scram.as_ref()?.check(proof)?)))
+    pub fn verify_scram_proof(&self, proof: &Proof) -> Option<(&Arc<StoredKey>, Signature)> {
+        let mut candidates = self.keys().filter(|key| key.principal == proof.principal);
+        candidates.find_map(|key| Some((key, key.scram.as_ref()?.check(proof)?)))
     }
 
     /// Checks that `principal` has `permission` on `resource`.
     ///
     /// # Errors
     /// [`Denied`] names the missing permission.
-    pub fn decide(&self, who: &PrincipalName, what: Permission, on: &Resource) -> Result<(), Denied> {
-        self.grants.decide(who, what, on)
+    pub fn authorize(&self, principal: &PrincipalName, permission: Permission, resource: &Resource) -> Result<(), AccessDenied> {
+        self.grants.decide(principal, permission, resource)
     }
 
     pub fn grants(&self) -> &Grants {
@@ -106,10 +106,10 @@ impl Access {
 
     /// The tenant that a principal's requests use now, if this grant would change that.
     pub fn tenant_displaced_by(&self, grant: &Grant) -> Option<TenantName> {
-        let [only] = <[TenantName; 1]>::try_from(self.grants.tenants_of(&grant.principal)?).ok()?;
+        let [current] = <[TenantName; 1]>::try_from(self.grants.tenants_of(&grant.principal)?).ok()?;
         // A principal with a grant on the whole cluster uses the default tenant.
         let granted = grant.resource.tenant().cloned().unwrap_or_default();
-        (granted != only && self.home(&grant.principal).is_none()).then_some(only)
+        (granted != current && self.home(&grant.principal).is_none()).then_some(current)
     }
 
     pub fn key(&self, id: KeyId) -> Option<&Arc<StoredKey>> {
@@ -129,50 +129,50 @@ impl Access {
 
     /// Whether any principal that can manage access has an API key that is valid at `now`.
     pub fn has_owner(&self, now: Timestamp) -> bool {
-        let owns = |key: &Arc<StoredKey>| {
-            self.decide(&key.principal, Permission::ManageAccess, &Resource::Cluster).is_ok()
+        let is_owner = |key: &Arc<StoredKey>| {
+            self.authorize(&key.principal, Permission::ManageAccess, &Resource::Cluster).is_ok()
         };
-        self.keys().any(|key| key.is_valid_at(now) && owns(key))
+        self.keys().any(|key| key.is_valid_at(now) && is_owner(key))
     }
 
     /// Rejects node principals and service accounts that do not exist.
-    pub(super) fn check_principal(&self, name: &PrincipalName) -> Result<(), Refusal> {
-        let refuse = |code, message: String| Err(Refusal::new(code, message));
+    pub(super) fn check_principal(&self, name: &PrincipalName) -> Result<(), CatalogError> {
+        let reject = |code, message: String| Err(CatalogError::new(code, message));
         match name.kind() {
-            Kind::Service if self.account(name).is_none() => refuse(
+            PrincipalKind::Service if self.account(name).is_none() => reject(
                 Code::AccountNotFound,
                 format!("{name} does not exist; create it with `meridian service-account create {name}`"),
             ),
-            Kind::Node => refuse(
+            PrincipalKind::Node => reject(
                 Code::Malformed,
                 format!("{name} is a node; nodes need no grants and cannot have API keys"),
             ),
-            Kind::Service | Kind::User => Ok(()),
+            PrincipalKind::Service | PrincipalKind::User => Ok(()),
         }
     }
 
-    pub(super) fn create_account(&mut self, row: ServiceAccountRow, at: Timestamp) -> Result<bool, Refusal> {
-        if row.name.kind() != Kind::Service || row.description.len() > DESCRIPTION_BYTES {
-            return Err(Refusal::new(
+    pub(super) fn create_account(&mut self, row: ServiceAccountRow, at: Timestamp) -> Result<bool, CatalogError> {
+        if row.name.kind() != PrincipalKind::Service || row.description.len() > MAX_DESCRIPTION_BYTES {
+            return Err(CatalogError::new(
                 Code::Malformed,
                 format!(
                     "a service account must be named service:NAME and have a description of at most \
-                     {DESCRIPTION_BYTES} bytes"
+                     {MAX_DESCRIPTION_BYTES} bytes"
                 ),
             ));
         }
-        let known = self.account(&row.name);
-        if known.is_some_and(|known| row.description.is_empty() || known.description == row.description) {
+        let existing = self.account(&row.name);
+        if existing.is_some_and(|existing| row.description.is_empty() || existing.description == row.description) {
             return Ok(false);
         }
-        let created_at = known.map_or(at, |known| known.created_at);
+        let created_at = existing.map_or(at, |existing| existing.created_at);
         self.accounts.insert_mut(row.name.clone(), Arc::new(ServiceAccountRow { created_at, ..row }));
         Ok(true)
     }
 
     pub(super) fn delete_account(&mut self, name: &PrincipalName) -> bool {
-        let own: Vec<KeyId> = self.keys().filter(|key| key.principal == *name).map(|key| key.id).collect();
-        for id in own {
+        let key_ids: Vec<KeyId> = self.keys().filter(|key| key.principal == *name).map(|key| key.id).collect();
+        for id in key_ids {
             self.keys.remove_mut(&id);
         }
         self.grants.remove_principal(name);
@@ -191,10 +191,10 @@ impl Access {
         &mut self,
         principal: PrincipalName,
         home: Option<HomeTenant>,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, CatalogError> {
         let Some(home) = home else { return Ok(self.homes.remove_mut(&principal)) };
         self.check_principal(&principal)?;
-        if self.home(&principal).is_some_and(|known| home.automatic || *known == home) {
+        if self.home(&principal).is_some_and(|existing| home.automatic || *existing == home) {
             return Ok(false);
         }
         self.homes.insert_mut(principal, home);
@@ -203,9 +203,9 @@ impl Access {
 
     pub(super) fn delete_grant(&mut self, grant: &Grant) -> bool {
         let deleted = self.grants.remove(grant);
-        let has_left =
+        let is_orphaned =
             |home: &HomeTenant| home.automatic && !self.grants.has_any_in(&grant.principal, &home.tenant);
-        if deleted && self.home(&grant.principal).is_some_and(has_left) {
+        if deleted && self.home(&grant.principal).is_some_and(is_orphaned) {
             self.homes.remove_mut(&grant.principal);
         }
         deleted
@@ -218,11 +218,11 @@ impl Access {
         self.homes = others.map(|(principal, home)| (principal.clone(), home.clone())).collect();
     }
 
-    pub(super) fn create_key(&mut self, key: StoredKey, at: Timestamp) -> Result<bool, Refusal> {
+    pub(super) fn create_key(&mut self, key: StoredKey, at: Timestamp) -> Result<bool, CatalogError> {
         self.check_principal(&key.principal)?;
         match self.key(key.id) {
-            Some(known) if known.hash == key.hash && known.principal == key.principal => Ok(false),
-            Some(_) => Err(Refusal::new(
+            Some(existing) if existing.hash == key.hash && existing.principal == key.principal => Ok(false),
+            Some(_) => Err(CatalogError::new(
                 Code::Malformed,
                 format!("a different API key with id {} already exists", key.id),
             )),
@@ -237,7 +237,7 @@ impl Access {
         self.keys.remove_mut(&id)
     }
 
-    pub(super) fn note_used(&mut self, ids: &[KeyId], at: Timestamp) -> bool {
+    pub(super) fn record_key_use(&mut self, ids: &[KeyId], at: Timestamp) -> bool {
         let mut changed = false;
         for id in ids {
             // Skip keys that were revoked in the meantime.

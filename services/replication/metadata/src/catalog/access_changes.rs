@@ -6,8 +6,8 @@ use meridian_access::{Permission, PrincipalName, Role};
 use meridian_types::{TenantId, TenantName, Timestamp};
 
 use super::command::AccessChange;
-use super::metering::Life;
-use super::refusal::{Refusal, RefusalCode as Code};
+use super::metering::Lifecycle;
+use super::refusal::{CatalogError, CatalogErrorCode as Code};
 use super::reply::{Outcome, Reply};
 use super::rows::TenantRow;
 use super::state::Catalog;
@@ -15,7 +15,7 @@ use crate::catalog::FeatureLevel;
 
 impl AccessChange {
     /// The feature level that this change needs. Older builds lack some roles, group grants and SCRAM.
-    pub fn level(&self) -> FeatureLevel {
+    pub fn required_level(&self) -> FeatureLevel {
         match self {
             Self::CreateGrant(grant) | Self::DeleteGrant(grant) if grant.role == Role::Billing => {
                 FeatureLevel::Billing
@@ -34,19 +34,19 @@ impl AccessChange {
 }
 
 /// The error for an attempt to change the system tenant.
-pub(super) fn own_tenant() -> Refusal {
+pub(super) fn system_tenant_error() -> CatalogError {
     let message = format!(
         "tenant {} is reserved for the cluster and cannot be created or changed",
         TenantName::system()
     );
-    Refusal::new(Code::TenantInUse, message)
+    CatalogError::new(Code::TenantInUse, message)
 }
 
 impl Catalog {
     /// Whether `principal` may publish to at least one stream of `tenant`. False if it was deleted.
-    pub fn may_publish_in(&self, principal: &str, tenant: TenantId) -> bool {
-        let named = principal.parse::<PrincipalName>().ok().zip(self.tenant(tenant));
-        named.is_some_and(|(principal, tenant)| {
+    pub fn can_publish_in(&self, principal: &str, tenant: TenantId) -> bool {
+        let resolved = principal.parse::<PrincipalName>().ok().zip(self.tenant(tenant));
+        resolved.is_some_and(|(principal, tenant)| {
             self.access.grants.allows_any_in(&principal, Permission::Publish, &tenant.name)
         })
     }
@@ -64,24 +64,24 @@ impl Catalog {
             AccessChange::RevokeApiKey(id) => access.revoke_key(id),
             AccessChange::CreateGrant(grant) => {
                 access.check_principal(&grant.principal)?;
-                grant.check().map_err(|error| Refusal::new(Code::Malformed, error.to_string()))?;
+                grant.check().map_err(|error| CatalogError::new(Code::Malformed, error.to_string()))?;
                 if let Some(tenant) = grant.resource.tenant() {
-                    self.known_tenant(tenant)?;
+                    self.require_tenant(tenant)?;
                 }
                 access.grants.insert(&grant)
             }
             AccessChange::DeleteGrant(grant) => access.delete_grant(&grant),
-            AccessChange::NoteKeysUsed(ids) => access.note_used(&ids, at),
+            AccessChange::RecordKeyUse(ids) => access.record_key_use(&ids, at),
             AccessChange::SetHomeTenant(principal, home) => {
                 if let Some(home) = &home {
-                    self.known_tenant(&home.tenant)?;
+                    self.require_tenant(&home.tenant)?;
                 }
                 access.set_home(principal, home)?
             }
             AccessChange::ClearDescription(name) => access.clear_description(&name),
         };
         if changed && self.access.has_owner(at) && !access.has_owner(at) {
-            return Err(Refusal::new(
+            return Err(CatalogError::new(
                 Code::LastOwner,
                 "this change would leave the cluster without an owner that has a valid API key; first \
                  add another owner with `meridian grant create user:NAME owner cluster` and `meridian \
@@ -90,8 +90,8 @@ impl Catalog {
         }
         self.access = access;
         if let Some(account) = deleted.filter(|_| changed) {
-            self.billing.drop_principal_quota(&account);
-            self.billing.forget_owner(&account, at);
+            self.billing.remove_principal_quota(&account);
+            self.billing.remove_owner(&account, at);
         }
         Ok(Outcome::AccessChanged(changed))
     }
@@ -101,44 +101,44 @@ impl Catalog {
         self.tenants.insert_mut(row.id, Arc::new(row));
     }
 
-    pub(super) fn known_tenant(&self, name: &TenantName) -> Result<TenantId, Refusal> {
-        let row = self.tenant_named(name).map(|row| row.id);
+    pub(super) fn require_tenant(&self, name: &TenantName) -> Result<TenantId, CatalogError> {
+        let row = self.tenant_by_name(name).map(|row| row.id);
         row.ok_or_else(|| {
             let message =
                 format!("tenant {name} does not exist; create it with `meridian tenant create {name}`");
-            Refusal::new(Code::TenantNotFound, message)
+            CatalogError::new(Code::TenantNotFound, message)
         })
     }
 
     fn create_tenant(&mut self, name: TenantName, at: Timestamp) -> Reply {
         if name.is_system() {
-            return Err(own_tenant());
+            return Err(system_tenant_error());
         }
-        if self.tenant_named(&name).is_some() {
+        if self.tenant_by_name(&name).is_some() {
             return Ok(Outcome::AccessChanged(false));
         }
-        self.billing.outbox.check_room()?;
+        self.billing.outbox.check_capacity()?;
         let row = TenantRow { id: TenantId(self.next_tenant), name };
         self.next_tenant += 1;
-        self.billing.note_tenant(&row, Life::Begins, at);
+        self.billing.record_tenant(&row, Lifecycle::Created, at);
         self.insert_tenant(row);
         Ok(Outcome::AccessChanged(true))
     }
 
     fn delete_tenant(&mut self, name: &TenantName, at: Timestamp) -> Reply {
-        let Ok(id) = self.known_tenant(name) else { return Ok(Outcome::AccessChanged(false)) };
+        let Ok(id) = self.require_tenant(name) else { return Ok(Outcome::AccessChanged(false)) };
         if id == TenantId::SYSTEM {
-            return Err(own_tenant());
+            return Err(system_tenant_error());
         }
-        let refuse = |why: &str| Err(Refusal::new(Code::TenantInUse, format!("tenant {name} {why}")));
+        let reject = |reason: &str| Err(CatalogError::new(Code::TenantInUse, format!("tenant {name} {reason}")));
         if id == TenantId::DEFAULT {
-            return refuse("is built in and cannot be deleted");
+            return reject("is built in and cannot be deleted");
         }
         if self.streams_of(id, None).next().is_some() {
-            return refuse("has streams; delete them first");
+            return reject("has streams; delete them first");
         }
         if self.deletions().any(|deletion| deletion.stream.tenant == id) {
-            return refuse(
+            return reject(
                 "has a deleted stream that is still retained. Either the stream received events after \
                  its deletion, or the deletion has not reached every node. Check `meridian stream list \
                  --deleted`, then try again",
@@ -148,9 +148,9 @@ impl Catalog {
         self.tenant_names.remove_mut(name);
         self.access.remove_tenant(name);
         self.share_groups.remove_tenant(id);
-        self.billing.drop_tenant_quota(id);
-        self.billing.forget_member(id, at);
-        self.billing.note_tenant(&TenantRow { id, name: name.clone() }, Life::Ends, at);
+        self.billing.remove_tenant_quota(id);
+        self.billing.remove_member(id, at);
+        self.billing.record_tenant(&TenantRow { id, name: name.clone() }, Lifecycle::Deleted, at);
         Ok(Outcome::AccessChanged(true))
     }
 }

@@ -10,14 +10,14 @@ use meridian_wire::v1::catalog_change_access::Change as WireChange;
 
 use super::access::Access;
 use super::command::AccessChange;
-use super::refusal::{Refusal, RefusalCode};
+use super::refusal::{CatalogError, CatalogErrorCode};
 use super::rows::ServiceAccountRow;
 
-fn read<T: FromStr<Err: Display>>(text: &str) -> Result<T, Refusal> {
-    text.parse().map_err(|error: T::Err| Refusal::new(RefusalCode::Malformed, error.to_string()))
+fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, CatalogError> {
+    text.parse().map_err(|error: T::Err| CatalogError::new(CatalogErrorCode::Malformed, error.to_string()))
 }
 
-fn time(ms: u64) -> Option<Timestamp> {
+fn optional_timestamp(ms: u64) -> Option<Timestamp> {
     (ms > 0).then_some(Timestamp(ms))
 }
 
@@ -32,7 +32,7 @@ impl From<&AccessChange> for v1::CatalogChangeAccess {
             AccessChange::RevokeApiKey(id) => WireChange::RevokeApiKey(id.0),
             AccessChange::CreateGrant(grant) => WireChange::CreateGrant(grant_to_wire(grant)),
             AccessChange::DeleteGrant(grant) => WireChange::DeleteGrant(grant_to_wire(grant)),
-            AccessChange::NoteKeysUsed(ids) => {
+            AccessChange::RecordKeyUse(ids) => {
                 WireChange::NoteKeysUsed(v1::CatalogKeysUsed { ids: ids.iter().map(|id| id.0).collect() })
             }
             AccessChange::SetHomeTenant(principal, home) => {
@@ -45,28 +45,28 @@ impl From<&AccessChange> for v1::CatalogChangeAccess {
 }
 
 impl TryFrom<v1::CatalogChangeAccess> for AccessChange {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogChangeAccess) -> Result<Self, Refusal> {
-        let empty = || Refusal::new(RefusalCode::Malformed, "the access control change is empty");
-        Ok(match wire.change.ok_or_else(empty)? {
-            WireChange::CreateTenant(name) => Self::CreateTenant(read(&name)?),
-            WireChange::DeleteTenant(name) => Self::DeleteTenant(read(&name)?),
+    fn try_from(wire: v1::CatalogChangeAccess) -> Result<Self, CatalogError> {
+        let empty_error = || CatalogError::new(CatalogErrorCode::Malformed, "the access control change is empty");
+        Ok(match wire.change.ok_or_else(empty_error)? {
+            WireChange::CreateTenant(name) => Self::CreateTenant(parse(&name)?),
+            WireChange::DeleteTenant(name) => Self::DeleteTenant(parse(&name)?),
             WireChange::CreateServiceAccount(row) => Self::CreateServiceAccount(row.try_into()?),
-            WireChange::DeleteServiceAccount(name) => Self::DeleteServiceAccount(read(&name)?),
-            WireChange::CreateApiKey(key) => Self::CreateApiKey(key_of(&key)?),
+            WireChange::DeleteServiceAccount(name) => Self::DeleteServiceAccount(parse(&name)?),
+            WireChange::CreateApiKey(key) => Self::CreateApiKey(key_from_wire(&key)?),
             WireChange::RevokeApiKey(id) => Self::RevokeApiKey(KeyId(id)),
-            WireChange::CreateGrant(grant) => Self::CreateGrant(grant_of(&grant)?),
-            WireChange::DeleteGrant(grant) => Self::DeleteGrant(grant_of(&grant)?),
-            WireChange::NoteKeysUsed(used) => Self::NoteKeysUsed(used.ids.into_iter().map(KeyId).collect()),
+            WireChange::CreateGrant(grant) => Self::CreateGrant(grant_from_wire(&grant)?),
+            WireChange::DeleteGrant(grant) => Self::DeleteGrant(grant_from_wire(&grant)?),
+            WireChange::NoteKeysUsed(used) => Self::RecordKeyUse(used.ids.into_iter().map(KeyId).collect()),
             WireChange::SetHomeTenant(row) if row.tenant.is_empty() => {
-                Self::SetHomeTenant(read(&row.principal)?, None)
+                Self::SetHomeTenant(parse(&row.principal)?, None)
             }
             WireChange::SetHomeTenant(row) => {
-                let (principal, home) = home_of(&row)?;
+                let (principal, home) = home_from_wire(&row)?;
                 Self::SetHomeTenant(principal, Some(home))
             }
-            WireChange::ClearDescription(name) => Self::ClearDescription(read(&name)?),
+            WireChange::ClearDescription(name) => Self::ClearDescription(parse(&name)?),
         })
     }
 }
@@ -82,11 +82,11 @@ impl From<&ServiceAccountRow> for v1::CatalogServiceAccount {
 }
 
 impl TryFrom<v1::CatalogServiceAccount> for ServiceAccountRow {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogServiceAccount) -> Result<Self, Refusal> {
+    fn try_from(wire: v1::CatalogServiceAccount) -> Result<Self, CatalogError> {
         let created_at = Timestamp(wire.created_at_ms);
-        Ok(Self { name: read(&wire.name)?, description: wire.description, created_at })
+        Ok(Self { name: parse(&wire.name)?, description: wire.description, created_at })
     }
 }
 
@@ -107,10 +107,10 @@ fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
     }
 }
 
-fn key_of(wire: &v1::CatalogApiKey) -> Result<StoredKey, Refusal> {
+fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
     let hash = wire.blake3.as_ref().try_into();
     let hash =
-        hash.map_err(|_| Refusal::new(RefusalCode::Malformed, "an API key hash must have 32 bytes"))?;
+        hash.map_err(|_| CatalogError::new(CatalogErrorCode::Malformed, "an API key hash must have 32 bytes"))?;
     let verifier = |wire: &Option<v1::CatalogScramVerifier>| {
         let wire = wire.as_ref()?;
         Some(Verifier { stored_key: wire.stored_key.to_vec(), server_key: wire.server_key.to_vec() })
@@ -118,12 +118,12 @@ fn key_of(wire: &v1::CatalogApiKey) -> Result<StoredKey, Refusal> {
     let scram = verifier(&wire.scram_sha256).zip(verifier(&wire.scram_sha512));
     Ok(StoredKey {
         id: KeyId(wire.id),
-        principal: read(&wire.principal)?,
+        principal: parse(&wire.principal)?,
         hash: KeyHash(hash),
         scram: scram.map(|(sha256, sha512)| Box::new(Verifiers { sha256, sha512 })),
         created_at: Timestamp(wire.created_at_ms),
-        expires_at: time(wire.expires_at_ms),
-        last_used: time(wire.last_used_ms),
+        expires_at: optional_timestamp(wire.expires_at_ms),
+        last_used: optional_timestamp(wire.last_used_ms),
     })
 }
 
@@ -135,8 +135,8 @@ fn grant_to_wire(grant: &Grant) -> v1::CatalogGrant {
     }
 }
 
-fn grant_of(wire: &v1::CatalogGrant) -> Result<Grant, Refusal> {
-    Ok(Grant { principal: read(&wire.principal)?, role: read(&wire.role)?, resource: read(&wire.resource)? })
+fn grant_from_wire(wire: &v1::CatalogGrant) -> Result<Grant, CatalogError> {
+    Ok(Grant { principal: parse(&wire.principal)?, role: parse(&wire.role)?, resource: parse(&wire.resource)? })
 }
 
 fn home_to_wire(principal: &PrincipalName, home: Option<&HomeTenant>) -> v1::CatalogHomeTenant {
@@ -147,12 +147,12 @@ fn home_to_wire(principal: &PrincipalName, home: Option<&HomeTenant>) -> v1::Cat
     }
 }
 
-fn home_of(wire: &v1::CatalogHomeTenant) -> Result<(PrincipalName, HomeTenant), Refusal> {
-    Ok((read(&wire.principal)?, HomeTenant { tenant: read(&wire.tenant)?, automatic: wire.automatic }))
+fn home_from_wire(wire: &v1::CatalogHomeTenant) -> Result<(PrincipalName, HomeTenant), CatalogError> {
+    Ok((parse(&wire.principal)?, HomeTenant { tenant: parse(&wire.tenant)?, automatic: wire.automatic }))
 }
 
 /// Writes all access control rows into a snapshot.
-pub(super) fn store(access: &Access, state: &mut v1::CatalogState) {
+pub(super) fn write_snapshot(access: &Access, state: &mut v1::CatalogState) {
     state.service_accounts = access.accounts().map(|row| row.as_ref().into()).collect();
     state.api_keys = access.keys().map(|key| key_to_wire(key)).collect();
     state.grants = access.grants().iter_after(None).map(|grant| grant_to_wire(&grant)).collect();
@@ -161,11 +161,11 @@ pub(super) fn store(access: &Access, state: &mut v1::CatalogState) {
 }
 
 /// Reads the access control rows from a snapshot.
-pub(super) fn restore(state: &mut v1::CatalogState) -> Result<Access, Refusal> {
+pub(super) fn read_snapshot(state: &mut v1::CatalogState) -> Result<Access, CatalogError> {
     let accounts = std::mem::take(&mut state.service_accounts).into_iter().map(TryInto::try_into);
     let accounts: Vec<_> = accounts.collect::<Result<_, _>>()?;
-    let keys: Vec<_> = state.api_keys.iter().map(key_of).collect::<Result<_, _>>()?;
-    let grants: Vec<_> = state.grants.iter().map(grant_of).collect::<Result<_, _>>()?;
-    let homes: Vec<_> = state.home_tenants.iter().map(home_of).collect::<Result<_, _>>()?;
-    Ok(Access::of_rows(accounts, keys, grants, homes))
+    let keys: Vec<_> = state.api_keys.iter().map(key_from_wire).collect::<Result<_, _>>()?;
+    let grants: Vec<_> = state.grants.iter().map(grant_from_wire).collect::<Result<_, _>>()?;
+    let homes: Vec<_> = state.home_tenants.iter().map(home_from_wire).collect::<Result<_, _>>()?;
+    Ok(Access::from_rows(accounts, keys, grants, homes))
 }

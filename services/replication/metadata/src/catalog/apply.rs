@@ -10,35 +10,35 @@ use meridian_types::{
 };
 
 use super::MAX_FEATURE_LEVEL;
-use super::access_changes::own_tenant;
+use super::access_changes::system_tenant_error;
 use super::audit::change_audit;
 use super::billing_changes::{billing_level, change_billing};
 use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
-use super::deletions::{note_deletion, settle_deletion};
-use super::fields::{bad_name, check_labels};
-use super::metering::Life;
+use super::deletions::{record_deletion, settle_deletion};
+use super::fields::{invalid_name, check_labels};
+use super::metering::Lifecycle;
 use super::nodes::check_node;
-use super::quotas::{check_quota, count_partitions};
-use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
+use super::quotas::{check_quota, update_partition_count};
+use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
-use super::state::{Answered, Catalog, Founded, REMEMBERED};
+use super::state::{RecordedReply, Catalog, BootstrapInfo, MAX_RECORDED_REPLIES};
 use crate::catalog::FeatureLevel;
 
 /// A cluster's stream ids start at one of this many offsets, which are `STREAM_ID_RANGE_SIZE` apart.
-const CLUSTERS: u64 = 1_000_000;
-const STREAMS_APART: u64 = 1_000;
+const STREAM_ID_RANGES: u64 = 1_000_000;
+const STREAM_ID_RANGE_SIZE: u64 = 1_000;
 
 /// Number of earlier partition counts recorded per stream. A retry arrives long before this many further increases.
-const GROWTHS: usize = 16;
+const MAX_PARTITION_HISTORY: usize = 16;
 
 /// The feature level that `change` needs. A command added by a later build takes the next level.
-fn level_of(change: &Change) -> FeatureLevel {
+fn required_level(change: &Change) -> FeatureLevel {
     match change {
         Change::CreateStream(CreateStream { settings, .. })
-        | Change::UpdateStream(UpdateStream { settings, .. }) => settings.level(),
+        | Change::UpdateStream(UpdateStream { settings, .. }) => settings.required_level(),
         Change::TrimStream(_) => FeatureLevel::Retention,
-        Change::NoteTrimTimes(_) => FeatureLevel::V0_3,
+        Change::RecordTrimTimes(_) => FeatureLevel::V0_3,
         Change::PutShareGroup(_) => FeatureLevel::V0_3,
         Change::Genesis(_)
         | Change::DeleteStream(_)
@@ -46,7 +46,7 @@ fn level_of(change: &Change) -> FeatureLevel {
         | Change::RaiseFeatureLevel(_) => FeatureLevel::Initial,
         Change::RemoveNode(_) | Change::RestoreRegion(_) => FeatureLevel::NodeChanges,
         Change::SettleDeletion(_) => FeatureLevel::Deletions,
-        Change::ChangeAccess(change) => change.level(),
+        Change::ChangeAccess(change) => change.required_level(),
         Change::Audit(_) => FeatureLevel::Audit,
         Change::Billing(command) => billing_level(command),
     }
@@ -54,12 +54,12 @@ fn level_of(change: &Change) -> FeatureLevel {
 
 /// Returns the id of a cluster's first stream. It differs between most clusters, so a cluster restored from a backup
 /// rejects the cursors of the lost one.
-fn first_stream(cluster: ClusterUuid, feature_level: u32) -> u64 {
+fn first_stream_id(cluster: ClusterUuid, feature_level: u32) -> u64 {
     if feature_level < FeatureLevel::MinRegions.number() {
         return 1;
     }
     let (high, _) = cluster.0.as_u64_pair();
-    1 + (high >> 32) % CLUSTERS * STREAMS_APART
+    1 + (high >> 32) % STREAM_ID_RANGES * STREAM_ID_RANGE_SIZE
 }
 
 impl Catalog {
@@ -68,38 +68,38 @@ impl Catalog {
     /// # Errors
     /// [`CatalogError`] if the command is rejected. The state is then unchanged.
     pub fn apply(&mut self, command: Command) -> Reply {
-        if let Some(answered) = self.answered.iter().rev().find(|a| a.request == command.request) {
-            return Ok(answered.outcome.clone());
+        if let Some(recorded) = self.recent_replies.iter().rev().find(|entry| entry.request_id == command.request_id) {
+            return Ok(recorded.outcome.clone());
         }
-        let Command { request, at, change } = command;
+        let Command { request_id, at, change } = command;
         let outcome = match change {
-            Change::Genesis(genesis) => self.found(genesis, at)?,
+            Change::Genesis(genesis) => self.bootstrap(genesis, at)?,
             change => {
-                self.gate(&change)?;
-                self.change(change, at)?
+                self.check_available(&change)?;
+                self.apply_change(change, at)?
             }
         };
         self.revision += 1;
-        self.answered.push_back(Arc::new(Answered { request, outcome: outcome.clone() }));
-        while self.answered.len() > REMEMBERED {
-            self.answered.pop_front();
+        self.recent_replies.push_back(Arc::new(RecordedReply { request_id, outcome: outcome.clone() }));
+        while self.recent_replies.len() > MAX_RECORDED_REPLIES {
+            self.recent_replies.pop_front();
         }
         Ok(outcome)
     }
 
-    fn gate(&self, change: &Change) -> Result<(), Refusal> {
-        if self.founded.is_none() {
-            return Err(refuse(
+    fn check_available(&self, change: &Change) -> Result<(), CatalogError> {
+        if self.bootstrap_info.is_none() {
+            return Err(reject(
                 Code::NotFounded,
                 "the cluster is not bootstrapped yet; wait for its founders to start",
             ));
         }
-        let needs = level_of(change).number();
-        if needs > self.feature_level {
-            return Err(refuse(
+        let required = required_level(change).number();
+        if required > self.feature_level {
+            return Err(reject(
                 Code::FeatureLevel,
                 format!(
-                    "this operation needs feature level {needs}, but the cluster is at level {}; upgrade \
+                    "this operation needs feature level {required}, but the cluster is at level {}; upgrade \
                      every node, then raise the feature level",
                     self.feature_level
                 ),
@@ -108,16 +108,16 @@ impl Catalog {
         Ok(())
     }
 
-    fn change(&mut self, change: Change, at: Timestamp) -> Reply {
+    fn apply_change(&mut self, change: Change, at: Timestamp) -> Reply {
         match change {
-            Change::Genesis(genesis) => self.found(genesis, at),
+            Change::Genesis(genesis) => self.bootstrap(genesis, at),
             Change::CreateStream(create) => self.create_stream(create, at),
             Change::UpdateStream(update) => self.update_stream(update),
             Change::DeleteStream(id) => self.delete_stream(id, at),
             Change::TrimStream(before) => self.trim_stream(&before),
-            Change::NoteTrimTimes(times) => self.note_trim_times(times),
+            Change::RecordTrimTimes(times) => self.record_trim_times(times),
             Change::PutShareGroup(row) if self.tenant(TenantId(row.tenant_id)).is_none() => {
-                Err(refuse(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
+                Err(reject(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
             }
             Change::PutShareGroup(row) => self.share_groups.put(row).map(Outcome::ShareGroupStored),
             Change::SettleDeletion(settle) => settle_deletion(self, settle),
@@ -131,11 +131,11 @@ impl Catalog {
         }
     }
 
-    fn found(&mut self, genesis: Genesis, at: Timestamp) -> Reply {
-        if let Some(founded) = self.founded {
-            return Err(refuse(
+    fn bootstrap(&mut self, genesis: Genesis, at: Timestamp) -> Reply {
+        if let Some(bootstrap) = self.bootstrap_info {
+            return Err(reject(
                 Code::AlreadyFounded,
-                format!("cluster {} is already bootstrapped", founded.cluster),
+                format!("cluster {} is already bootstrapped", bootstrap.cluster),
             ));
         }
         if !(1..=MAX_FEATURE_LEVEL).contains(&genesis.feature_level) {
@@ -148,53 +148,53 @@ impl Catalog {
         let regions: BTreeSet<RegionId> = genesis.regions.iter().map(|region| region.id).collect();
         check_founders(&genesis, &regions)?;
 
-        self.founded = Some(Founded { cluster: genesis.cluster, at });
+        self.bootstrap_info = Some(BootstrapInfo { cluster: genesis.cluster, at });
         self.feature_level = genesis.feature_level;
         for region in genesis.regions {
             self.regions.insert_mut(region.id, Arc::new(region));
         }
         for node in genesis.nodes {
-            self.nodes.insert_mut(node.id, Arc::new(NodeRow { added: false, replaces: None, ..node }));
+            self.nodes.insert_mut(node.id, Arc::new(NodeRow { added_after_genesis: false, replaces: None, ..node }));
         }
         let tenant = TenantRow { id: TenantId::DEFAULT, name: TenantName::default() };
         self.insert_tenant(tenant);
         self.next_tenant = TenantId::DEFAULT.0 + 1;
-        self.next_stream = first_stream(genesis.cluster, genesis.feature_level);
-        Ok(Outcome::Founded(genesis.cluster))
+        self.next_stream = first_stream_id(genesis.cluster, genesis.feature_level);
+        Ok(Outcome::Bootstrapped(genesis.cluster))
     }
 
     fn create_stream(&mut self, create: CreateStream, at: Timestamp) -> Reply {
         if create.tenant == TenantId::SYSTEM {
-            return Err(own_tenant());
+            return Err(system_tenant_error());
         }
-        self.make_stream(create, at)
+        self.insert_stream(create, at)
     }
 
     /// Creates a system stream, and the system tenant if necessary. The stream has one partition, so each region's events stay in order.
-    pub(super) fn make_own_stream(&mut self, name: &str, settings: StreamSettings, at: Timestamp) -> Reply {
-        let name = StreamName::new(name).map_err(|error| bad_name(&error))?;
+    pub(super) fn create_system_stream(&mut self, name: &str, settings: StreamSettings, at: Timestamp) -> Reply {
+        let name = StreamName::new(name).map_err(|error| invalid_name(&error))?;
         self.insert_tenant(TenantRow { id: TenantId::SYSTEM, name: TenantName::system() });
         let settings = StreamSettings { partitions: 1, ..settings };
-        self.make_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, at)
+        self.insert_stream(CreateStream { tenant: TenantId::SYSTEM, name, settings }, at)
     }
 
-    fn make_stream(&mut self, create: CreateStream, at: Timestamp) -> Reply {
+    fn insert_stream(&mut self, create: CreateStream, at: Timestamp) -> Reply {
         let CreateStream { tenant, name, settings } = create;
         self.check_settings(&settings)?;
         if self.tenant(tenant).is_none() {
-            return Err(refuse(Code::TenantNotFound, format!("tenant {tenant} does not exist")));
+            return Err(reject(Code::TenantNotFound, format!("tenant {tenant} does not exist")));
         }
-        if let Some(stream) = self.stream_named(tenant, &name) {
+        if let Some(stream) = self.stream_by_name(tenant, &name) {
             // An application that creates its stream at every start need not know that it was protected since.
             let deletion_protection = settings.deletion_protection || stream.settings.deletion_protection;
             let settings = StreamSettings { deletion_protection, ..settings };
             if stream.settings != settings {
-                return Err(refuse(
+                return Err(reject(
                     Code::StreamExists,
                     format!(
                         "stream {name} already exists with different settings ({}); update the existing \
                          stream, or choose another name",
-                        stream.settings.unlike(&settings)
+                        stream.settings.describe_differences(&settings)
                     ),
                 ));
             }
@@ -202,30 +202,30 @@ impl Catalog {
         }
         if tenant != TenantId::SYSTEM {
             check_quota(self, tenant, 1, settings.partitions)?;
-            self.billing.outbox.check_room()?;
+            self.billing.outbox.check_capacity()?;
         }
         let id = StreamId(self.next_stream);
-        let grown_from = vec![];
+        let past_partition_counts = vec![];
         let (version, created_at) = (1, at);
-        let stream = StreamRow { id, tenant, name: name.clone(), settings, created_at, version, grown_from };
+        let stream = StreamRow { id, tenant, name: name.clone(), settings, created_at, version, past_partition_counts };
         let stream = Arc::new(stream);
         self.next_stream += 1;
         self.streams.insert_mut(id, Arc::clone(&stream));
-        let names = self.names.get(&tenant).cloned().unwrap_or_default().insert(name, id);
-        self.names.insert_mut(tenant, names);
-        count_partitions(self, tenant, 0, stream.settings.partitions);
-        self.billing.note_stream(&stream, Life::Begins, at);
+        let names = self.stream_ids.get(&tenant).cloned().unwrap_or_default().insert(name, id);
+        self.stream_ids.insert_mut(tenant, names);
+        update_partition_count(self, tenant, 0, stream.settings.partitions);
+        self.billing.record_stream(&stream, Lifecycle::Created, at);
         Ok(Outcome::StreamCreated { stream, created: true })
     }
 
     fn update_stream(&mut self, update: UpdateStream) -> Reply {
         let UpdateStream { id, settings, expected_version } = update;
         self.check_settings(&settings)?;
-        let stream = self.known_stream(id)?;
+        let stream = self.require_user_stream(id)?;
         if let Some(expected) = expected_version
             && expected != stream.version
         {
-            return Err(refuse(
+            return Err(reject(
                 Code::VersionConflict,
                 format!(
                     "stream {} is at version {}, not {expected}; fetch the stream's current settings and retry",
@@ -234,7 +234,7 @@ impl Catalog {
             ));
         }
         if settings.partitions < stream.settings.partitions {
-            return Err(refuse(
+            return Err(reject(
                 Code::BadPartitionCount,
                 format!(
                     "stream {} has {} and cannot shrink to {}; partitions can only be added",
@@ -248,25 +248,25 @@ impl Catalog {
             return Ok(Outcome::StreamUpdated(stream));
         }
         check_quota(self, stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
-        count_partitions(self, stream.tenant, stream.settings.partitions, settings.partitions);
-        let mut grown_from = stream.grown_from.clone();
+        update_partition_count(self, stream.tenant, stream.settings.partitions, settings.partitions);
+        let mut past_partition_counts = stream.past_partition_counts.clone();
         if settings.partitions > stream.settings.partitions {
-            grown_from.push(stream.settings.partitions);
-            let surplus = grown_from.len().saturating_sub(GROWTHS);
-            grown_from.drain(..surplus);
+            past_partition_counts.push(stream.settings.partitions);
+            let surplus = past_partition_counts.len().saturating_sub(MAX_PARTITION_HISTORY);
+            past_partition_counts.drain(..surplus);
         }
         let version = stream.version + 1;
-        let stream = Arc::new(StreamRow { settings, version, grown_from, ..StreamRow::clone(&stream) });
+        let stream = Arc::new(StreamRow { settings, version, past_partition_counts, ..StreamRow::clone(&stream) });
         self.streams.insert_mut(id, Arc::clone(&stream));
         Ok(Outcome::StreamUpdated(stream))
     }
 
     fn delete_stream(&mut self, id: StreamId, at: Timestamp) -> Reply {
-        let stream = self.known_stream(id)?;
+        let stream = self.require_user_stream(id)?;
         if stream.settings.deletion_protection {
             let name = &stream.name;
             let tenant = self.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default();
-            return Err(refuse(
+            return Err(reject(
                 Code::StreamProtected,
                 format!(
                     "stream {name} has deletion protection enabled; disable it first: `meridian stream \
@@ -277,33 +277,33 @@ impl Catalog {
         self.streams.remove_mut(&id);
         self.trimmed.remove_mut(&id);
         self.trim_times.remove_mut(&id);
-        if let Some(names) = self.names.get(&stream.tenant) {
+        if let Some(names) = self.stream_ids.get(&stream.tenant) {
             let names = names.remove(&stream.name);
             if names.is_empty() {
-                self.names.remove_mut(&stream.tenant);
+                self.stream_ids.remove_mut(&stream.tenant);
             } else {
-                self.names.insert_mut(stream.tenant, names);
+                self.stream_ids.insert_mut(stream.tenant, names);
             }
         }
-        count_partitions(self, stream.tenant, stream.settings.partitions, 0);
-        self.billing.note_stream(&stream, Life::Ends, at);
-        note_deletion(self, &stream, at);
+        update_partition_count(self, stream.tenant, stream.settings.partitions, 0);
+        self.billing.record_stream(&stream, Lifecycle::Deleted, at);
+        record_deletion(self, &stream, at);
         Ok(Outcome::StreamDeleted(stream))
     }
 
     /// Returns the stream, or an error if it does not exist or belongs to the system tenant.
-    pub(super) fn known_stream(&self, id: StreamId) -> Result<Arc<StreamRow>, Refusal> {
+    pub(super) fn require_user_stream(&self, id: StreamId) -> Result<Arc<StreamRow>, CatalogError> {
         match self.stream(id) {
-            Some(stream) if stream.tenant == TenantId::SYSTEM => Err(own_tenant()),
+            Some(stream) if stream.tenant == TenantId::SYSTEM => Err(system_tenant_error()),
             Some(stream) => Ok(stream.clone()),
-            None => Err(refuse(Code::StreamNotFound, format!("stream {id} does not exist"))),
+            None => Err(reject(Code::StreamNotFound, format!("stream {id} does not exist"))),
         }
     }
 
-    fn check_settings(&self, settings: &StreamSettings) -> Result<(), Refusal> {
+    fn check_settings(&self, settings: &StreamSettings) -> Result<(), CatalogError> {
         check_partitions_and_labels(settings)?;
-        match settings.region_retention.keys().find(|name| self.region_named(name).is_none()) {
-            Some(name) => Err(refuse(Code::RegionNotFound, format!("region {name} does not exist"))),
+        match settings.region_retention.keys().find(|name| self.region_by_name(name).is_none()) {
+            Some(name) => Err(reject(Code::RegionNotFound, format!("region {name} does not exist"))),
             None => Ok(()),
         }
     }
@@ -313,7 +313,7 @@ impl Catalog {
             return Ok(Outcome::FeatureLevelRaised(level));
         }
         if level != self.feature_level + 1 {
-            return Err(refuse(
+            return Err(reject(
                 Code::FeatureLevel,
                 format!(
                     "cannot raise the feature level from {} to {level}: it must be raised one level at a time",
@@ -322,7 +322,7 @@ impl Catalog {
             ));
         }
         if let Some(node) = self.nodes().find(|node| node.max_feature_level < level) {
-            return Err(refuse(
+            return Err(reject(
                 Code::FeatureLevel,
                 format!(
                     "node {} supports only feature level {}; upgrade it before raising the level to {level}",
@@ -335,9 +335,9 @@ impl Catalog {
     }
 }
 
-fn check_partitions_and_labels(settings: &StreamSettings) -> Result<(), Refusal> {
+fn check_partitions_and_labels(settings: &StreamSettings) -> Result<(), CatalogError> {
     if !(1..=PARTITIONS).contains(&settings.partitions) {
-        return Err(refuse(
+        return Err(reject(
             Code::BadPartitionCount,
             format!("a stream must have 1 to {PARTITIONS} partitions, not {}", settings.partitions),
         ));
@@ -345,7 +345,7 @@ fn check_partitions_and_labels(settings: &StreamSettings) -> Result<(), Refusal>
     check_labels("a stream", &settings.labels)
 }
 
-fn check_regions(regions: &[RegionRow]) -> Result<(), Refusal> {
+fn check_regions(regions: &[RegionRow]) -> Result<(), CatalogError> {
     if regions.is_empty() {
         return Err(malformed("the bootstrap configuration must list at least one region"));
     }
@@ -368,7 +368,7 @@ fn check_regions(regions: &[RegionRow]) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn check_founders(genesis: &Genesis, regions: &BTreeSet<RegionId>) -> Result<(), Refusal> {
+fn check_founders(genesis: &Genesis, regions: &BTreeSet<RegionId>) -> Result<(), CatalogError> {
     if genesis.nodes.is_empty() {
         return Err(malformed("the bootstrap configuration must list at least one node"));
     }
@@ -380,7 +380,7 @@ fn check_founders(genesis: &Genesis, regions: &BTreeSet<RegionId>) -> Result<(),
             return Err(malformed(format!("node {} or its disk is listed twice", node.id)));
         }
         if !regions.contains(&node.region) {
-            return Err(refuse(
+            return Err(reject(
                 Code::RegionNotFound,
                 format!(
                     "node {} is in region {}, which is not in the bootstrap configuration",
@@ -389,7 +389,7 @@ fn check_founders(genesis: &Genesis, regions: &BTreeSet<RegionId>) -> Result<(),
             ));
         }
         if node.max_feature_level < genesis.feature_level {
-            return Err(refuse(
+            return Err(reject(
                 Code::FeatureLevel,
                 format!("node {} does not support feature level {}", node.id, genesis.feature_level),
             ));

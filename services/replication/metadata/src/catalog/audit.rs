@@ -8,50 +8,50 @@ use meridian_access::AUDIT_STREAM;
 use meridian_types::Timestamp;
 
 use super::command::AuditChange;
-use super::refusal::{Refusal, RefusalCode as Code, refuse};
+use super::refusal::{CatalogError, CatalogErrorCode as Code, reject};
 use super::reply::{Outcome, Reply};
 use super::rows::StreamSettings;
 use super::state::Catalog;
 
 /// Pending events are limited in number and size, because every node holds them in memory.
-const WAITING: usize = 1000;
-const EVENT_BYTES: usize = 16 * 1024;
+const MAX_PENDING_EVENTS: usize = 1000;
+const MAX_EVENT_BYTES: usize = 16 * 1024;
 
 pub(super) fn change_audit(catalog: &mut Catalog, change: AuditChange, at: Timestamp) -> Reply {
     match change {
         AuditChange::Open => return open_audit(catalog, at),
-        AuditChange::Keep(event) => {
-            check_event(&event, catalog.audit_waiting.size())?;
+        AuditChange::Buffer(event) => {
+            check_event(&event, catalog.pending_audit_events.size())?;
             // Every successful command has its own revision, so the key is unique.
-            catalog.audit_waiting.insert_mut(catalog.revision + 1, event);
+            catalog.pending_audit_events.insert_mut(catalog.revision + 1, event);
         }
         AuditChange::Published(numbers) => {
             for number in numbers {
-                catalog.audit_waiting.remove_mut(&number);
+                catalog.pending_audit_events.remove_mut(&number);
             }
         }
     }
-    Ok(Outcome::AuditNoted)
+    Ok(Outcome::AuditUpdated)
 }
 
 fn open_audit(catalog: &mut Catalog, at: Timestamp) -> Reply {
     if let Some(stream) = catalog.audit_stream() {
         return Ok(Outcome::StreamCreated { stream: stream.clone(), created: false });
     }
-    catalog.make_own_stream(AUDIT_STREAM, StreamSettings::default(), at)
+    catalog.create_system_stream(AUDIT_STREAM, StreamSettings::default(), at)
 }
 
-fn check_event(event: &Bytes, waiting: usize) -> Result<(), Refusal> {
-    if event.len() > EVENT_BYTES {
-        let message = format!("the audit event has {} bytes; the maximum is {EVENT_BYTES}", event.len());
-        return Err(refuse(Code::Malformed, message));
+fn check_event(event: &Bytes, pending: usize) -> Result<(), CatalogError> {
+    if event.len() > MAX_EVENT_BYTES {
+        let message = format!("the audit event has {} bytes; the maximum is {MAX_EVENT_BYTES}", event.len());
+        return Err(reject(Code::Malformed, message));
     }
-    if waiting >= WAITING {
+    if pending >= MAX_PENDING_EVENTS {
         let message = format!(
-            "{WAITING} audit events are already pending, and no region is available to publish them; \
+            "{MAX_PENDING_EVENTS} audit events are already pending, and no region is available to publish them; \
              bring a region back online, then try again"
         );
-        return Err(refuse(Code::AuditFull, message));
+        return Err(reject(Code::AuditFull, message));
     }
     Ok(())
 }

@@ -10,18 +10,18 @@ use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 use rpds::RedBlackTreeMapSync;
 
-use super::fields::{narrow, principal};
+use super::fields::{to_u16, parse_principal};
 use super::outbox::Outbox;
-use super::refusal::{Refusal, malformed};
+use super::refusal::{CatalogError, malformed};
 
 /// The catalog's billing state. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Billing {
-    pub(super) started: Option<Arc<Started>>,
+    pub(super) metering_start: Option<Arc<MeteringStart>>,
     pub(super) outbox: Outbox,
     pub(super) organisations: RedBlackTreeMapSync<String, OrganisationRow>,
     /// The name of each tenant's organisation.
-    pub(super) members: RedBlackTreeMapSync<TenantId, String>,
+    pub(super) tenant_organisations: RedBlackTreeMapSync<TenantId, String>,
     pub(super) cards: RedBlackTreeMapSync<String, CardRow>,
     /// The last version of each deleted rate card. Invoices refer to a card by name and version, so a new card of that
     /// name continues from there.
@@ -31,9 +31,9 @@ pub struct Billing {
     pub(super) quota_version: u64,
     pub(super) terms_version: u64,
     /// Number of organisations ever created, which is also the last id assigned.
-    pub(super) organisations_made: u64,
-    pub(super) invoices: u64,
-    pub(super) credit_notes: u64,
+    pub(super) organisations_created: u64,
+    pub(super) invoice_count: u64,
+    pub(super) credit_note_count: u64,
 }
 
 /// `Eq` holds because the protobuf messages contain no floats.
@@ -41,7 +41,7 @@ impl Eq for Billing {}
 
 /// The metering settings, and the streams and incarnations that existed when metering started.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Started {
+pub(super) struct MeteringStart {
     pub metering: v1::Metering,
     /// The first stream id that was unassigned when metering started.
     pub next_stream: StreamId,
@@ -80,7 +80,7 @@ pub struct CardRow {
 }
 
 /// Iterates over the rows whose names sort at or after `name`.
-fn from<'a, T>(
+fn rows_from<'a, T>(
     rows: &'a RedBlackTreeMapSync<String, T>,
     name: &str,
 ) -> impl Iterator<Item = &'a T> + use<'a, T> {
@@ -90,25 +90,25 @@ fn from<'a, T>(
 impl Billing {
     /// The start time and window length of metering. `None` if usage is not metered.
     pub fn metering(&self) -> Option<&v1::Metering> {
-        self.started.as_ref().map(|started| &started.metering)
+        self.metering_start.as_ref().map(|start| &start.metering)
     }
 
     /// Whether both the stream and the origin existed before metering started.
-    pub fn predates(&self, stream: StreamId, origin: Origin) -> bool {
-        self.started.as_ref().is_some_and(|started| {
-            let then = started.incarnations.get(&origin.region);
-            stream < started.next_stream && then.is_some_and(|then| origin.incarnation <= *then)
+    pub fn predates_metering(&self, stream: StreamId, origin: Origin) -> bool {
+        self.metering_start.as_ref().is_some_and(|start| {
+            let at_start = start.incarnations.get(&origin.region);
+            stream < start.next_stream && at_start.is_some_and(|at_start| origin.incarnation <= *at_start)
         })
     }
 
     /// Number of the newest billing fact, or 0 if there is none.
     pub fn last_fact(&self) -> u64 {
-        self.outbox.last()
+        self.outbox.last_number()
     }
 
     /// Iterates over the facts not yet known to be durable in the usage stream, oldest first.
-    pub fn waiting(&self) -> impl Iterator<Item = &Arc<v1::BillingFact>> {
-        self.outbox.waiting()
+    pub fn pending_facts(&self) -> impl Iterator<Item = &Arc<v1::BillingFact>> {
+        self.outbox.pending()
     }
 
     /// Increases with each change to an organisation or rate card, and with each invoice and credit note. A proposal
@@ -123,7 +123,7 @@ impl Billing {
 
     /// Returns the organisation that `tenant` belongs to.
     pub fn organisation_of(&self, tenant: TenantId) -> Option<&OrganisationRow> {
-        self.organisation(self.members.get(&tenant)?)
+        self.organisation(self.tenant_organisations.get(&tenant)?)
     }
 
     /// Iterates over organisations in name order.
@@ -136,7 +136,7 @@ impl Billing {
         &'a self,
         name: &str,
     ) -> impl Iterator<Item = &'a OrganisationRow> + use<'a> {
-        from(&self.organisations, name)
+        rows_from(&self.organisations, name)
     }
 
     pub fn card(&self, name: &str) -> Option<&CardRow> {
@@ -145,7 +145,7 @@ impl Billing {
 
     /// Iterates over rate cards in name order, starting at `name`.
     pub fn cards_from<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a CardRow> + use<'a> {
-        from(&self.cards, name)
+        rows_from(&self.cards, name)
     }
 
     /// Returns the version that the next rate card called `name` will get.
@@ -178,79 +178,79 @@ impl Billing {
     }
 
     /// Queues a fact for the usage stream, if usage is metered.
-    pub(super) fn note(&mut self, fact: Fact, at: Timestamp) {
-        if self.started.is_some() {
-            self.outbox.put(fact, at);
+    pub(super) fn record_fact(&mut self, fact: Fact, at: Timestamp) {
+        if self.metering_start.is_some() {
+            self.outbox.push(fact, at);
         }
     }
 
     /// Queues a fact that affects invoices, and increments the terms version.
-    pub(super) fn note_terms(&mut self, fact: Fact, at: Timestamp) {
+    pub(super) fn record_terms_fact(&mut self, fact: Fact, at: Timestamp) {
         self.terms_version += 1;
-        self.note(fact, at);
+        self.record_fact(fact, at);
     }
 }
 
-fn owned<T: Clone>(row: &Arc<T>) -> T {
+fn clone_row<T: Clone>(row: &Arc<T>) -> T {
     T::clone(row)
 }
 
 /// Returns `None` if billing was never used, so that the snapshot has the same bytes as older builds write.
-pub(super) fn store(billing: &Billing) -> Option<v1::CatalogBillingState> {
-    let started = billing.started.as_deref();
+pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> {
+    let start = billing.metering_start.as_deref();
     let origin = |(region, incarnation): (&RegionId, &Incarnation)| v1::Origin {
         region: region.0.into(),
         incarnation: incarnation.0.into(),
     };
     let organisation = |row: &OrganisationRow| v1::CatalogOrganisation {
-        organisation: Some(owned(&row.organisation)),
+        organisation: Some(clone_row(&row.organisation)),
         sealed_through: row.sealed_through.clone(),
         currency: row.currency.clone(),
-        budgets: row.budgets().map(owned).collect(),
+        budgets: row.budgets().map(clone_row).collect(),
     };
     let card = |row: &CardRow| v1::CatalogRateCard {
-        card: Some(owned(&row.card)),
+        card: Some(clone_row(&row.card)),
         sealed_through: row.sealed_through.clone(),
     };
     (*billing != Billing::default()).then(|| v1::CatalogBillingState {
         metering: billing.metering().copied(),
-        first_metered_stream_id: started.map_or(0, |started| started.next_stream.0),
-        origins_at_start: started.iter().flat_map(|started| &started.incarnations).map(origin).collect(),
+        first_metered_stream_id: start.map_or(0, |start| start.next_stream.0),
+        origins_at_start: start.iter().flat_map(|start| &start.incarnations).map(origin).collect(),
         last_fact: billing.last_fact(),
-        waiting: billing.waiting().map(owned).collect(),
+        waiting: billing.pending_facts().map(clone_row).collect(),
         organisations: billing.organisations().map(organisation).collect(),
         rate_cards: billing.cards.values().map(card).collect(),
         deleted_rate_cards: billing.deleted_cards.iter().map(|(name, last)| (name.clone(), *last)).collect(),
-        tenant_quotas: billing.tenant_quotas().map(|(tenant, quota)| (tenant.0, owned(quota))).collect(),
-        principal_quotas: billing.principal_quotas.values().map(owned).collect(),
+        tenant_quotas: billing.tenant_quotas().map(|(tenant, quota)| (tenant.0, clone_row(quota))).collect(),
+        principal_quotas: billing.principal_quotas.values().map(clone_row).collect(),
         quota_version: billing.quota_version,
         terms_version: billing.terms_version,
-        organisations_made: billing.organisations_made,
-        invoices: billing.invoices,
-        credit_notes: billing.credit_notes,
+        organisations_made: billing.organisations_created,
+        invoices: billing.invoice_count,
+        credit_notes: billing.credit_note_count,
     })
 }
 
 /// The inverse of [`to_snapshot`].
-pub(super) fn restore(state: Option<v1::CatalogBillingState>) -> Result<Billing, Refusal> {
+pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Billing, CatalogError> {
     let state = state.unwrap_or_default();
     let incarnation = |origin: &v1::Origin| {
-        let region = RegionId(narrow("region", origin.region)?);
-        Ok((region, Incarnation(narrow("incarnation", origin.incarnation)?)))
+        let region = RegionId(to_u16("region", origin.region)?);
+        Ok((region, Incarnation(to_u16("incarnation", origin.incarnation)?)))
     };
-    let incarnations = state.origins_at_start.iter().map(incarnation).collect::<Result<_, Refusal>>()?;
+    let incarnations = state.origins_at_start.iter().map(incarnation).collect::<Result<_, CatalogError>>()?;
     let next_stream = StreamId(state.first_metered_stream_id);
     let tenant_quotas = state.tenant_quotas.into_iter();
     let mut billing = Billing {
-        started: state.metering.map(|metering| Arc::new(Started { metering, next_stream, incarnations })),
-        outbox: Outbox::of_rows(state.last_fact, state.waiting),
+        metering_start: state.metering.map(|metering| Arc::new(MeteringStart { metering, next_stream, incarnations })),
+        outbox: Outbox::from_rows(state.last_fact, state.waiting),
         deleted_cards: state.deleted_rate_cards.into_iter().collect(),
         tenant_quotas: tenant_quotas.map(|(tenant, quota)| (TenantId(tenant), Arc::new(quota))).collect(),
         quota_version: state.quota_version,
         terms_version: state.terms_version,
-        organisations_made: state.organisations_made,
-        invoices: state.invoices,
-        credit_notes: state.credit_notes,
+        organisations_created: state.organisations_made,
+        invoice_count: state.invoices,
+        credit_note_count: state.credit_notes,
         ..Billing::default()
     };
     for v1::CatalogOrganisation { organisation, sealed_through, currency, budgets } in state.organisations {
@@ -264,7 +264,7 @@ pub(super) fn restore(state: Option<v1::CatalogBillingState>) -> Result<Billing,
         billing.cards.insert_mut(card.name.clone(), CardRow { card, sealed_through });
     }
     for quota in state.principal_quotas {
-        billing.principal_quotas.insert_mut(principal(&quota.principal)?, Arc::new(quota));
+        billing.principal_quotas.insert_mut(parse_principal(&quota.principal)?, Arc::new(quota));
     }
     Ok(billing)
 }

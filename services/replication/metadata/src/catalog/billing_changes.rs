@@ -16,23 +16,23 @@ use super::fields::{check_labels, check_name};
 use super::metering::start_metering;
 use super::organisations::put_organisation;
 use super::quotas::{delete_quota, put_quota};
-use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
+use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::reply::{Outcome, Reply};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
 /// Size limit of a rate card's text.
-pub const CARD_BYTES: usize = 64 * 1024;
+pub const MAX_CARD_BYTES: usize = 64 * 1024;
 /// Limited because every node holds all rate cards in memory.
-const CARDS: usize = 1000;
+const MAX_CARDS: usize = 1000;
 
 /// The maximum number of budgets of an organisation.
-const BUDGETS: usize = 100;
+const MAX_BUDGETS: usize = 100;
 /// Maximum number of thresholds per budget.
-const THRESHOLDS: usize = 10;
-const HIGHEST_THRESHOLD: u32 = 1000;
+const MAX_THRESHOLDS: usize = 10;
+const MAX_THRESHOLD_PERCENT: u32 = 1000;
 /// Longer than any decimal number that prices are computed with.
-const AMOUNT_BYTES: usize = 40;
+const MAX_AMOUNT_BYTES: usize = 40;
 
 /// Formats the number of the `count`th invoice or credit note, such as `INV-000001`.
 pub fn invoice_number(kind: v1::invoice::Kind, count: u64) -> String {
@@ -69,88 +69,88 @@ pub(super) fn change_billing(catalog: &mut Catalog, command: v1::CatalogBilling,
         BillingChange::PutRateCard(card) => catalog.billing.put_card(card, terms_version()?, at)?,
         BillingChange::DeleteRateCard(name) => catalog.billing.delete_card(&name)?,
         BillingChange::Seal(sealed) => {
-            first_number = catalog.billing.invoices + 1;
-            catalog.billing.seal(sealed.invoices, terms_version()?, at)?
+            first_number = catalog.billing.invoice_count + 1;
+            catalog.billing.seal_invoices(sealed.invoices, terms_version()?, at)?
         }
         BillingChange::Credit(note) => {
-            first_number = catalog.billing.credit_notes + 1;
-            catalog.billing.credit(note, terms_version()?, at)?
+            first_number = catalog.billing.credit_note_count + 1;
+            catalog.billing.issue_credit_note(note, terms_version()?, at)?
         }
-        BillingChange::Published(through) => catalog.billing.outbox.forget(through),
+        BillingChange::Published(through) => catalog.billing.outbox.remove_through(through),
         BillingChange::ContinueNumbers(restored) => {
             let v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance } =
                 restored;
-            let is_opened = match opening_balance {
+            let balance_changed = match opening_balance {
                 Some(balance) => catalog.billing.set_opening_balance(&organisation, balance, at)?,
                 None => false,
             };
-            let is_unused = catalog.billing.invoices == 0 && invoices > 0;
-            if is_unused {
-                (catalog.billing.invoices, catalog.billing.credit_notes) = (invoices, credit_notes);
+            let adopts_numbers = catalog.billing.invoice_count == 0 && invoices > 0;
+            if adopts_numbers {
+                (catalog.billing.invoice_count, catalog.billing.credit_note_count) = (invoices, credit_notes);
             }
-            is_unused || is_opened
+            adopts_numbers || balance_changed
         }
     };
     Ok(Outcome::BillingChanged { changed, revision: catalog.revision + 1, first_number })
 }
 
 impl Billing {
-    fn check_terms(&self, under: u64) -> Result<(), Refusal> {
-        if under == self.terms_version {
-            return self.outbox.check_room();
+    fn check_terms_version(&self, terms_version: u64) -> Result<(), CatalogError> {
+        if terms_version == self.terms_version {
+            return self.outbox.check_capacity();
         }
         let message = "an organisation, rate card or invoice was changed concurrently; try again";
-        Err(refuse(Code::VersionConflict, message))
+        Err(reject(Code::VersionConflict, message))
     }
 
     /// Runs the catalog's checks on a rate card, without parsing its text.
     ///
     /// # Errors
     /// [`CatalogError`] if the card would be rejected.
-    pub fn check_card(&self, card: &v1::RateCard) -> Result<(), Refusal> {
+    pub fn check_card(&self, card: &v1::RateCard) -> Result<(), CatalogError> {
         let v1::RateCard { name, text, currency, .. } = card;
         check_name("a rate card", name)?;
-        if text.len() > CARD_BYTES {
-            let message = format!("the rate card has {} bytes; the maximum is {CARD_BYTES}", text.len());
+        if text.len() > MAX_CARD_BYTES {
+            let message = format!("the rate card has {} bytes; the maximum is {MAX_CARD_BYTES}", text.len());
             return Err(malformed(message));
         }
-        let Some(known) = self.card(name) else {
-            let message = format!("the limit of {CARDS} rate cards is reached; delete an unused one");
-            return if self.cards.size() < CARDS { Ok(()) } else { Err(malformed(message)) };
+        let Some(existing) = self.card(name) else {
+            let message = format!("the limit of {MAX_CARDS} rate cards is reached; delete an unused one");
+            return if self.cards.size() < MAX_CARDS { Ok(()) } else { Err(malformed(message)) };
         };
         // Late usage is billed on the next invoice, and an invoice has a single currency.
-        let is_billed = !known.sealed_through.is_empty()
+        let is_billed = !existing.sealed_through.is_empty()
             || self
                 .organisations()
                 .any(|row| row.organisation.rate_card == *name && !row.currency.is_empty());
-        if is_billed && known.card.currency != *currency {
+        if is_billed && existing.card.currency != *currency {
             let message = format!(
                 "cannot change the currency of rate card {name} to {currency}: organisations that use \
                  this rate card were already billed in {}; create another rate card",
-                known.card.currency
+                existing.card.currency
             );
-            return Err(refuse(Code::MonthSealed, message));
+            return Err(reject(Code::MonthSealed, message));
         }
         Ok(())
     }
 
-    fn put_card(&mut self, card: v1::RateCard, under: u64, at: Timestamp) -> Result<bool, Refusal> {
-        let known = self.card(&card.name);
-        if known.is_some_and(|known| known.card.text == card.text) {
+    fn put_card(&mut self, card: v1::RateCard, terms_version: u64, at: Timestamp) -> Result<bool, CatalogError> {
+        let existing = self.card(&card.name);
+        if existing.is_some_and(|existing| existing.card.text == card.text) {
             return Ok(false);
         }
         self.check_card(&card)?;
-        self.check_terms(under)?;
-        let sealed_through = known.map(|known| known.sealed_through.clone()).unwrap_or_default();
+        self.check_terms_version(terms_version)?;
+        let sealed_through = existing.map(|existing| existing.sealed_through.clone()).unwrap_or_default();
         let card = v1::RateCard { version: self.next_card_version(&card.name), changed_at_ms: at.0, ..card };
         // If metering has not started, the card's fact is recorded when it does.
-        self.note_terms(Fact::RateCard(card.clone()), at);
+        self.record_terms_fact(Fact::RateCard(card.clone()), at);
         self.deleted_cards.remove_mut(&card.name);
         self.cards.insert_mut(card.name.clone(), CardRow { card: Arc::new(card), sealed_through });
         Ok(true)
     }
 
-    fn delete_card(&mut self, name: &str) -> Result<bool, Refusal> {
+    fn delete_card(&mut self, name: &str) -> Result<bool, CatalogError> {
         let Some(version) = self.card(name).map(|row| row.card.version) else { return Ok(false) };
         if let Some(row) = self.organisations().find(|row| row.organisation.rate_card == name) {
             let message = format!(
@@ -158,7 +158,7 @@ impl Billing {
                  organisation first",
                 row.organisation.name
             );
-            return Err(refuse(Code::CardInUse, message));
+            return Err(reject(Code::CardInUse, message));
         }
         self.cards.remove_mut(name);
         self.deleted_cards.insert_mut(name.to_owned(), version);
@@ -166,28 +166,28 @@ impl Billing {
         Ok(true)
     }
 
-    fn put_budget(&mut self, budget: v1::Budget) -> Result<bool, Refusal> {
+    fn put_budget(&mut self, budget: v1::Budget) -> Result<bool, CatalogError> {
         let v1::Budget { organisation, name, amount, labels, thresholds } = &budget;
         check_name("a budget", name)?;
         check_labels("a budget", labels)?;
-        if !(1..=AMOUNT_BYTES).contains(&amount.len()) {
+        if !(1..=MAX_AMOUNT_BYTES).contains(&amount.len()) {
             return Err(malformed(
                 "a budget amount must be a decimal number greater than 0, such as 1500.00",
             ));
         }
-        let is_in_range = thresholds.iter().all(|threshold| (1..=HIGHEST_THRESHOLD).contains(threshold));
-        if thresholds.len() > THRESHOLDS || !is_in_range || !thresholds.is_sorted_by(|one, next| one < next) {
+        let is_in_range = thresholds.iter().all(|threshold| (1..=MAX_THRESHOLD_PERCENT).contains(threshold));
+        if thresholds.len() > MAX_THRESHOLDS || !is_in_range || !thresholds.is_sorted_by(|left, next| left < next) {
             return Err(malformed(format!(
-                "a budget can have at most {THRESHOLDS} thresholds, in ascending order, from 1 to \
-                 {HIGHEST_THRESHOLD} per cent"
+                "a budget can have at most {MAX_THRESHOLDS} thresholds, in ascending order, from 1 to \
+                 {MAX_THRESHOLD_PERCENT} per cent"
             )));
         }
-        let mut row = self.known_organisation(organisation)?.clone();
+        let mut row = self.require_organisation(organisation)?.clone();
         match row.budgets.get(name) {
-            Some(known) if **known == budget => return Ok(false),
-            None if row.budgets.size() >= BUDGETS => {
+            Some(existing) if **existing == budget => return Ok(false),
+            None if row.budgets.size() >= MAX_BUDGETS => {
                 let message = format!(
-                    "organisation {organisation} has reached the limit of {BUDGETS} budgets; delete one"
+                    "organisation {organisation} has reached the limit of {MAX_BUDGETS} budgets; delete one"
                 );
                 return Err(malformed(message));
             }
@@ -203,17 +203,17 @@ impl Billing {
         self.organisations.get_mut(organisation).is_some_and(|row| row.budgets.remove_mut(name))
     }
 
-    fn check_metered(&self) -> Result<(), Refusal> {
+    fn check_metered(&self) -> Result<(), CatalogError> {
         self.metering().map(drop).ok_or_else(|| malformed("cannot bill before usage metering has started"))
     }
 
-    fn seal(&mut self, invoices: Vec<v1::Invoice>, under: u64, at: Timestamp) -> Result<bool, Refusal> {
+    fn seal_invoices(&mut self, invoices: Vec<v1::Invoice>, terms_version: u64, at: Timestamp) -> Result<bool, CatalogError> {
         self.check_metered()?;
-        self.check_terms(under)?;
+        self.check_terms_version(terms_version)?;
         let mut billed = BTreeSet::new();
         for invoice in &invoices {
             let v1::Invoice { organisation: name, month, .. } = invoice;
-            let row = self.known_organisation(name)?;
+            let row = self.require_organisation(name)?;
             if row.organisation.id != invoice.organisation_id || invoice.kind() != v1::invoice::Kind::Invoice
             {
                 return Err(malformed(format!(
@@ -224,7 +224,7 @@ impl Billing {
             if *month <= row.sealed_through || !billed.insert(name) {
                 let message =
                     format!("organisation {name} already has an invoice for {month} or a later month");
-                return Err(refuse(Code::MonthSealed, message));
+                return Err(reject(Code::MonthSealed, message));
             }
         }
         let changed = !invoices.is_empty();
@@ -237,23 +237,23 @@ impl Billing {
             {
                 row.sealed_through.clone_from(&invoice.month);
             }
-            self.invoices += 1;
-            let number = invoice_number(invoice.kind(), self.invoices);
-            self.note_terms(Fact::Invoice(v1::Invoice { number, ..invoice }), at);
+            self.invoice_count += 1;
+            let number = invoice_number(invoice.kind(), self.invoice_count);
+            self.record_terms_fact(Fact::Invoice(v1::Invoice { number, ..invoice }), at);
         }
         Ok(changed)
     }
 
     /// Issues a credit note, even if the organisation has been deleted.
-    fn credit(&mut self, note: v1::Invoice, under: u64, at: Timestamp) -> Result<bool, Refusal> {
+    fn issue_credit_note(&mut self, note: v1::Invoice, terms_version: u64, at: Timestamp) -> Result<bool, CatalogError> {
         self.check_metered()?;
-        self.check_terms(under)?;
+        self.check_terms_version(terms_version)?;
         if note.kind() != v1::invoice::Kind::CreditNote || note.corrects.is_empty() {
             return Err(malformed("a credit note must specify the invoice that it corrects"));
         }
-        self.credit_notes += 1;
-        let number = invoice_number(note.kind(), self.credit_notes);
-        self.note_terms(Fact::Invoice(v1::Invoice { number, ..note }), at);
+        self.credit_note_count += 1;
+        let number = invoice_number(note.kind(), self.credit_note_count);
+        self.record_terms_fact(Fact::Invoice(v1::Invoice { number, ..note }), at);
         Ok(true)
     }
 }

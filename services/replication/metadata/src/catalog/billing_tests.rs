@@ -8,38 +8,38 @@ use crate::catalog::FeatureLevel;
 
 /// Applies an encoded change. Asserts that a rejection leaves the state unchanged and that the state survives a
 /// snapshot.
-fn change(catalog: &mut Catalog, change: Change) -> Reply {
+fn apply_checked(catalog: &mut Catalog, change: Change) -> Reply {
     let before = catalog.clone();
-    let reply = reply_from_bytes(&Machine::apply(catalog, &at(5, change).to_bytes()).unwrap()).unwrap();
+    let reply = reply_from_bytes(&StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap()).unwrap();
     assert!(reply.is_ok() || *catalog == before, "{reply:?}");
     assert_eq!(Catalog::restore(&catalog.snapshot()).as_ref(), Ok(&*catalog));
     reply
 }
 
 /// Applies a billing change and returns whether it changed anything.
-fn bill(catalog: &mut Catalog, what: BillingChange) -> Result<bool, RefusalCode> {
-    bill_at(catalog, what, None)
+fn apply_billing(catalog: &mut Catalog, change: BillingChange) -> Result<bool, CatalogErrorCode> {
+    bill_at(catalog, change, None)
 }
 
-fn bill_at(catalog: &mut Catalog, what: BillingChange, version: Option<u64>) -> Result<bool, RefusalCode> {
-    match change(catalog, Change::billing(what, version)).map_err(|refusal| refusal.code)? {
+fn bill_at(catalog: &mut Catalog, what: BillingChange, version: Option<u64>) -> Result<bool, CatalogErrorCode> {
+    match apply_checked(catalog, Change::billing(what, version)).map_err(|refusal| refusal.code)? {
         Outcome::BillingChanged { changed, revision, .. } if revision == catalog.revision() => Ok(changed),
         other => panic!("{other:?}"),
     }
 }
 
-fn access(catalog: &mut Catalog, what: AccessChange) {
-    change(catalog, Change::ChangeAccess(what)).unwrap();
+fn apply_access(catalog: &mut Catalog, change: AccessChange) {
+    apply_checked(catalog, Change::ChangeAccess(change)).unwrap();
 }
 
 fn with_tenants(names: &[&str]) -> Catalog {
-    let mut catalog = founded();
-    names.iter().for_each(|name| access(&mut catalog, AccessChange::CreateTenant(name.parse().unwrap())));
+    let mut catalog = bootstrapped_catalog();
+    names.iter().for_each(|name| apply_access(&mut catalog, AccessChange::CreateTenant(name.parse().unwrap())));
     catalog
 }
 
-fn stream(catalog: &mut Catalog, name: &str, partitions: u32) -> StreamId {
-    match change(catalog, create(name, partitions)) {
+fn create_stream(catalog: &mut Catalog, name: &str, partitions: u32) -> StreamId {
+    match apply_checked(catalog, create_stream_change(name, partitions)) {
         Ok(Outcome::StreamCreated { stream, .. }) => stream.id,
         other => panic!("{other:?}"),
     }
@@ -51,11 +51,11 @@ fn organisation(name: &str, card: &str, tenants: &[&str]) -> v1::Organisation {
     v1::Organisation { name: name.into(), rate_card: card.into(), tenants, ..Default::default() }
 }
 
-fn put(organisation: v1::Organisation) -> BillingChange {
+fn put_organisation(organisation: v1::Organisation) -> BillingChange {
     BillingChange::PutOrganisation(organisation)
 }
 
-fn put_card(catalog: &mut Catalog, name: &str, text: &str, currency: &str) -> Result<bool, RefusalCode> {
+fn put_card(catalog: &mut Catalog, name: &str, text: &str, currency: &str) -> Result<bool, CatalogErrorCode> {
     let (name, text, currency) = (name.into(), text.into(), currency.into());
     let card = v1::RateCard { name, text, currency, ..Default::default() };
     bill_at(catalog, BillingChange::PutRateCard(card), Some(catalog.billing().terms_version()))
@@ -74,7 +74,7 @@ fn invoice(catalog: &Catalog, name: &str, month: &str) -> v1::Invoice {
     }
 }
 
-fn seal(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<bool, RefusalCode> {
+fn seal(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<bool, CatalogErrorCode> {
     let invoices = invoices.iter().map(|(name, month)| invoice(catalog, name, month)).collect();
     bill_at(
         catalog,
@@ -84,52 +84,52 @@ fn seal(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<bool, Refusa
 }
 
 /// Returns a short description of each pending fact and marks them all as published.
-fn published(catalog: &mut Catalog) -> Vec<String> {
-    let gone = |deleted: bool| if deleted { " deleted" } else { "" };
-    let told = catalog.billing().waiting().map(|fact| match fact.fact.as_ref().unwrap() {
+fn drain_facts(catalog: &mut Catalog) -> Vec<String> {
+    let suffix = |deleted: bool| if deleted { " deleted" } else { "" };
+    let facts = catalog.billing().pending_facts().map(|fact| match fact.fact.as_ref().unwrap() {
         Fact::Metering(metering) => format!("metering {}", metering.window_ms),
         Fact::Region(region) => format!("region {}", region.name),
-        Fact::Tenant(tenant) => format!("tenant {}{}", tenant.name, gone(tenant.deleted)),
-        Fact::Stream(stream) => format!("stream {}{}", stream.name, gone(stream.deleted)),
-        Fact::Organisation(one) => format!("{} v{} of {}", one.name, one.version, one.tenants.len()),
+        Fact::Tenant(tenant) => format!("tenant {}{}", tenant.name, suffix(tenant.deleted)),
+        Fact::Stream(stream) => format!("stream {}{}", stream.name, suffix(stream.deleted)),
+        Fact::Organisation(organisation) => format!("{} v{} of {}", organisation.name, organisation.version, organisation.tenants.len()),
         Fact::OrganisationDeleted(id) => format!("organisation {id} deleted"),
         Fact::RateCard(card) => format!("card {} v{}", card.name, card.version),
         Fact::Invoice(invoice) => format!("{} {}", invoice.number, invoice.organisation),
     });
-    let (told, through): (Vec<String>, _) = (told.collect(), catalog.billing().last_fact());
-    let numbers = catalog.billing().waiting().map(|fact| fact.number);
-    assert!(numbers.eq(through + 1 - told.len() as u64..=through), "without gaps");
-    assert_eq!(bill(catalog, BillingChange::Published(through)), Ok(!told.is_empty()));
-    told
+    let (facts, through): (Vec<String>, _) = (facts.collect(), catalog.billing().last_fact());
+    let numbers = catalog.billing().pending_facts().map(|fact| fact.number);
+    assert!(numbers.eq(through + 1 - facts.len() as u64..=through), "without gaps");
+    assert_eq!(apply_billing(catalog, BillingChange::Published(through)), Ok(!facts.is_empty()));
+    facts
 }
 
 #[test]
-fn until_something_is_agreed_a_snapshot_is_as_earlier_builds_write_it() {
+fn snapshot_omits_unused_billing_state() {
     let mut catalog = with_tenants(&["shop"]);
-    let orders = stream(&mut catalog, "orders", 2);
-    change(&mut catalog, Change::DeleteStream(orders)).unwrap();
-    access(&mut catalog, AccessChange::DeleteTenant("shop".parse().unwrap()));
+    let orders = create_stream(&mut catalog, "orders", 2);
+    apply_checked(&mut catalog, Change::DeleteStream(orders)).unwrap();
+    apply_access(&mut catalog, AccessChange::DeleteTenant("shop".parse().unwrap()));
     assert_eq!(v1::CatalogState::decode(catalog.snapshot()).unwrap().billing, None);
 
     catalog.feature_level = FeatureLevel::Billing.number() - 1;
     let start = BillingChange::StartMetering(1000);
-    assert_eq!(bill(&mut catalog, start), Err(RefusalCode::FeatureLevel));
+    assert_eq!(apply_billing(&mut catalog, start), Err(CatalogErrorCode::FeatureLevel));
     let grant = AccessChange::CreateGrant("user:ada billing cluster".parse().unwrap());
-    assert_eq!(code(change(&mut catalog, Change::ChangeAccess(grant))), RefusalCode::FeatureLevel);
+    assert_eq!(error_code(apply_checked(&mut catalog, Change::ChangeAccess(grant))), CatalogErrorCode::FeatureLevel);
 }
 
 #[test]
-fn metering_begins_once_and_tells_of_all_that_there_is() {
+fn metering_starts_once_and_records_existing_objects() {
     let mut catalog = with_tenants(&["shop"]);
-    change(&mut catalog, Change::Audit(AuditChange::Open)).unwrap();
-    let old = stream(&mut catalog, "old", 1);
+    apply_checked(&mut catalog, Change::Audit(AuditChange::Open)).unwrap();
+    let old = create_stream(&mut catalog, "old", 1);
     assert_eq!(put_card(&mut catalog, "list", "a", "EUR"), Ok(true));
     let start = BillingChange::StartMetering;
-    for bad in [0, 500, 7000, 7_200_000] {
-        assert_eq!(bill(&mut catalog, start(bad)), Err(RefusalCode::Malformed), "{bad}");
+    for invalid in [0, 500, 7000, 7_200_000] {
+        assert_eq!(apply_billing(&mut catalog, start(invalid)), Err(CatalogErrorCode::Malformed), "{invalid}");
     }
-    assert_eq!((bill(&mut catalog, start(1000)), bill(&mut catalog, start(2000))), (Ok(true), Ok(false)));
-    let all = [
+    assert_eq!((apply_billing(&mut catalog, start(1000)), apply_billing(&mut catalog, start(2000))), (Ok(true), Ok(false)));
+    let expected = [
         "metering 1000",
         "region us",
         "region eu",
@@ -138,147 +138,147 @@ fn metering_begins_once_and_tells_of_all_that_there_is() {
         "stream old",
         "card list v1",
     ];
-    assert_eq!(published(&mut catalog), all);
+    assert_eq!(drain_facts(&mut catalog), expected);
 
     let usage = catalog.usage_stream().unwrap().clone();
-    assert_eq!((usage.settings.partitions, usage.settings.have_retention()), (1, false));
-    assert!(meridian_types::limits::event_bytes(&usage.settings.labels) > BILLING_COMMAND_BYTES);
+    assert_eq!((usage.settings.partitions, usage.settings.has_retention()), (1, false));
+    assert!(meridian_types::limits::event_bytes(&usage.settings.labels) > MAX_BILLING_COMMAND_BYTES);
     assert_eq!(usage.settings.labels["window.ms"], "1000");
-    assert_eq!(code(change(&mut catalog, Change::DeleteStream(usage.id))), RefusalCode::TenantInUse);
+    assert_eq!(error_code(apply_checked(&mut catalog, Change::DeleteStream(usage.id))), CatalogErrorCode::TenantInUse);
     assert_ne!(catalog.audit_stream(), Some(&usage));
 
-    let new = stream(&mut catalog, "new", 1);
-    change(&mut catalog, Change::DeleteStream(old)).unwrap();
-    assert_eq!(published(&mut catalog), ["stream new", "stream old deleted"]);
+    let new = create_stream(&mut catalog, "new", 1);
+    apply_checked(&mut catalog, Change::DeleteStream(old)).unwrap();
+    assert_eq!(drain_facts(&mut catalog), ["stream new", "stream old deleted"]);
     let first = Origin::first(RegionId(1));
     let restored = Origin { incarnation: Incarnation(2), ..first };
-    let predates = |stream, origin| catalog.billing().predates(stream, origin);
+    let predates = |stream, origin| catalog.billing().predates_metering(stream, origin);
     assert_eq!([predates(old, first), predates(new, first), predates(old, restored)], [true, false, false]);
 }
 
 #[test]
-fn a_tenant_is_in_one_organisation_until_either_goes() {
+fn tenant_belongs_to_one_organisation_until_deletion() {
     let mut catalog = with_tenants(&["a", "b"]);
-    assert_eq!(bill(&mut catalog, put(organisation("acme", "", &["b", "a"]))), Ok(true));
-    assert_eq!(published(&mut catalog).first().map(String::as_str), Some("metering 3600000"));
-    assert_eq!(bill(&mut catalog, put(organisation("acme", "", &["a", "b"]))), Ok(false));
-    let owned = |owner: &str| v1::Organisation { owners: vec![owner.into()], ..organisation("x", "", &[]) };
+    assert_eq!(apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["b", "a"]))), Ok(true));
+    assert_eq!(drain_facts(&mut catalog).first().map(String::as_str), Some("metering 3600000"));
+    assert_eq!(apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"]))), Ok(false));
+    let owned_by = |owner: &str| v1::Organisation { owners: vec![owner.into()], ..organisation("x", "", &[]) };
     let labels = [(String::new(), String::new())].into();
-    for (refused, why) in [
-        (organisation("no name", "", &[]), RefusalCode::BadName),
-        (organisation("x", "", &["a"]), RefusalCode::TenantInUse),
-        (organisation("x", "", &["system"]), RefusalCode::TenantInUse),
-        (organisation("x", "", &["c"]), RefusalCode::TenantNotFound),
-        (organisation("x", "", &["default", "default"]), RefusalCode::Malformed),
-        (organisation("x", "", &["a"; 5001]), RefusalCode::Malformed),
-        (organisation("x", "list", &[]), RefusalCode::BillingNotFound),
-        (owned("ada"), RefusalCode::Malformed),
-        (owned("service:gone"), RefusalCode::AccountNotFound),
-        (v1::Organisation { labels, ..organisation("x", "", &[]) }, RefusalCode::Malformed),
+    for (rejected, expected_code) in [
+        (organisation("no name", "", &[]), CatalogErrorCode::BadName),
+        (organisation("x", "", &["a"]), CatalogErrorCode::TenantInUse),
+        (organisation("x", "", &["system"]), CatalogErrorCode::TenantInUse),
+        (organisation("x", "", &["c"]), CatalogErrorCode::TenantNotFound),
+        (organisation("x", "", &["default", "default"]), CatalogErrorCode::Malformed),
+        (organisation("x", "", &["a"; 5001]), CatalogErrorCode::Malformed),
+        (organisation("x", "list", &[]), CatalogErrorCode::BillingNotFound),
+        (owned_by("ada"), CatalogErrorCode::Malformed),
+        (owned_by("service:gone"), CatalogErrorCode::AccountNotFound),
+        (v1::Organisation { labels, ..organisation("x", "", &[]) }, CatalogErrorCode::Malformed),
     ] {
-        assert_eq!(bill(&mut catalog, put(refused.clone())), Err(why), "{}", refused.name);
+        assert_eq!(apply_billing(&mut catalog, put_organisation(rejected.clone())), Err(expected_code), "{}", rejected.name);
     }
     for (expected, reply) in
-        [(0, Err(RefusalCode::VersionConflict)), (2, Err(RefusalCode::VersionConflict)), (1, Ok(false))]
+        [(0, Err(CatalogErrorCode::VersionConflict)), (2, Err(CatalogErrorCode::VersionConflict)), (1, Ok(false))]
     {
-        assert_eq!(bill_at(&mut catalog, put(organisation("acme", "", &["a", "b"])), Some(expected)), reply);
+        assert_eq!(bill_at(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"])), Some(expected)), reply);
     }
 
-    access(&mut catalog, AccessChange::DeleteTenant("a".parse().unwrap()));
-    assert_eq!(bill(&mut catalog, BillingChange::DeleteOrganisation("acme".into())), Ok(true));
-    assert_eq!(bill(&mut catalog, BillingChange::DeleteOrganisation("acme".into())), Ok(false));
-    assert_eq!(bill(&mut catalog, put(organisation("acme", "", &["b"]))), Ok(true));
-    let told = ["acme v2 of 1", "tenant a deleted", "organisation 1 deleted", "acme v1 of 1"];
-    assert_eq!(published(&mut catalog), told);
+    apply_access(&mut catalog, AccessChange::DeleteTenant("a".parse().unwrap()));
+    assert_eq!(apply_billing(&mut catalog, BillingChange::DeleteOrganisation("acme".into())), Ok(true));
+    assert_eq!(apply_billing(&mut catalog, BillingChange::DeleteOrganisation("acme".into())), Ok(false));
+    assert_eq!(apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["b"]))), Ok(true));
+    let facts = ["acme v2 of 1", "tenant a deleted", "organisation 1 deleted", "acme v1 of 1"];
+    assert_eq!(drain_facts(&mut catalog), facts);
     assert_eq!(catalog.billing().organisation("acme").unwrap().organisation.id, 2, "it is another");
 }
 
 #[test]
-fn budgets_go_with_their_organisation() {
-    let mut catalog = founded();
+fn deleting_organisation_deletes_budgets() {
+    let mut catalog = bootstrapped_catalog();
     let budget = |thresholds: &[u32]| {
         let (organisation, name, amount) = ("acme".into(), "all".into(), "10".into());
         let thresholds = thresholds.to_vec();
         BillingChange::PutBudget(v1::Budget { organisation, name, amount, thresholds, ..Default::default() })
     };
-    assert_eq!(bill(&mut catalog, budget(&[])), Err(RefusalCode::BillingNotFound));
-    bill(&mut catalog, put(organisation("acme", "", &[]))).unwrap();
-    for bad in [&[0][..], &[80, 80], &[100, 80], &[1001]] {
-        assert_eq!(bill(&mut catalog, budget(bad)), Err(RefusalCode::Malformed), "{bad:?}");
+    assert_eq!(apply_billing(&mut catalog, budget(&[])), Err(CatalogErrorCode::BillingNotFound));
+    apply_billing(&mut catalog, put_organisation(organisation("acme", "", &[]))).unwrap();
+    for invalid in [&[0][..], &[80, 80], &[100, 80], &[1001]] {
+        assert_eq!(apply_billing(&mut catalog, budget(invalid)), Err(CatalogErrorCode::Malformed), "{invalid:?}");
     }
-    assert_eq!((bill(&mut catalog, budget(&[50])), bill(&mut catalog, budget(&[50]))), (Ok(true), Ok(false)));
-    bill(&mut catalog, put(organisation("acme", "", &["default"]))).unwrap();
+    assert_eq!((apply_billing(&mut catalog, budget(&[50])), apply_billing(&mut catalog, budget(&[50]))), (Ok(true), Ok(false)));
+    apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["default"]))).unwrap();
     assert_eq!(catalog.billing().organisation("acme").unwrap().budgets().count(), 1);
-    bill(&mut catalog, BillingChange::DeleteOrganisation("acme".into())).unwrap();
-    bill(&mut catalog, put(organisation("acme", "", &[]))).unwrap();
+    apply_billing(&mut catalog, BillingChange::DeleteOrganisation("acme".into())).unwrap();
+    apply_billing(&mut catalog, put_organisation(organisation("acme", "", &[]))).unwrap();
     let delete = BillingChange::DeleteBudget(v1::Budget {
         organisation: "acme".into(),
         name: "all".into(),
         ..Default::default()
     });
-    assert_eq!(bill(&mut catalog, delete), Ok(false));
+    assert_eq!(apply_billing(&mut catalog, delete), Ok(false));
 }
 
 #[test]
-fn streams_and_partitions_stay_within_their_quota() {
-    let mut catalog = founded();
+fn enforces_stream_and_partition_quotas() {
+    let mut catalog = bootstrapped_catalog();
     let quota = |streams, partitions| {
         let quota = v1::Quota { tenant: "default".into(), streams, partitions, ..Default::default() };
         BillingChange::PutQuota(quota)
     };
-    let one = stream(&mut catalog, "one", 3);
-    assert_eq!(bill(&mut catalog, quota(Some(2), Some(5))), Ok(true));
-    assert_eq!(bill(&mut catalog, quota(Some(2), Some(5))), Ok(false));
+    let first_stream = create_stream(&mut catalog, "one", 3);
+    assert_eq!(apply_billing(&mut catalog, quota(Some(2), Some(5))), Ok(true));
+    assert_eq!(apply_billing(&mut catalog, quota(Some(2), Some(5))), Ok(false));
     assert_eq!((catalog.billing().quota_version(), catalog.billing().metering()), (1, None));
 
-    let refused = ApiError::from(change(&mut catalog, create("two", 4)).unwrap_err());
-    let said = ["subject", "quota", "limit", "excess"].map(|key| refused.metadata[key].as_str());
-    assert_eq!((refused.reason, said), (Reason::QuotaUsedUp, ["tenant:default", "partitions", "5", "2"]));
-    let two = stream(&mut catalog, "two", 1);
-    assert_eq!(stream(&mut catalog, "two", 1), two, "what is there is answered");
-    assert_eq!(code(change(&mut catalog, create("three", 1))), RefusalCode::QuotaUsedUp);
-    let update = |settings| Change::UpdateStream(UpdateStream { id: two, settings, expected_version: None });
-    assert_eq!(code(change(&mut catalog, update(settings(3)))), RefusalCode::QuotaUsedUp);
-    change(&mut catalog, update(settings(2))).unwrap();
+    let rejected = ApiError::from(apply_checked(&mut catalog, create_stream_change("two", 4)).unwrap_err());
+    let details = ["subject", "quota", "limit", "excess"].map(|key| rejected.metadata[key].as_str());
+    assert_eq!((rejected.reason, details), (Reason::QuotaUsedUp, ["tenant:default", "partitions", "5", "2"]));
+    let second_stream = create_stream(&mut catalog, "two", 1);
+    assert_eq!(create_stream(&mut catalog, "two", 1), second_stream, "what is there is answered");
+    assert_eq!(error_code(apply_checked(&mut catalog, create_stream_change("three", 1))), CatalogErrorCode::QuotaUsedUp);
+    let update = |settings| Change::UpdateStream(UpdateStream { id: second_stream, settings, expected_version: None });
+    assert_eq!(error_code(apply_checked(&mut catalog, update(settings(3)))), CatalogErrorCode::QuotaUsedUp);
+    apply_checked(&mut catalog, update(settings(2))).unwrap();
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 5);
 
     // A tenant above a lowered quota can do everything except grow.
-    bill(&mut catalog, quota(Some(0), Some(0))).unwrap();
-    change(&mut catalog, update(StreamSettings { retention_ms: Some(9), ..settings(2) })).unwrap();
-    change(&mut catalog, Change::DeleteStream(one)).unwrap();
+    apply_billing(&mut catalog, quota(Some(0), Some(0))).unwrap();
+    apply_checked(&mut catalog, update(StreamSettings { retention_ms: Some(9), ..settings(2) })).unwrap();
+    apply_checked(&mut catalog, Change::DeleteStream(first_stream)).unwrap();
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 2);
 }
 
 #[test]
-fn a_quota_and_ownership_go_with_whose_they_are() {
+fn deleting_holder_removes_quota_and_ownership() {
     let mut catalog = with_tenants(&["shop"]);
     let quota = |tenant: &str, principal: &str, stored_bytes| {
         let (tenant, principal) = (tenant.into(), principal.into());
         BillingChange::PutQuota(v1::Quota { tenant, principal, stored_bytes, ..Default::default() })
     };
-    for (refused, why) in [
-        (quota("", "", None), RefusalCode::Malformed),
-        (quota("shop", "user:ada", None), RefusalCode::Malformed),
-        (quota("", "user:ada", Some(1)), RefusalCode::Malformed),
-        (quota("", "node:1", None), RefusalCode::Malformed),
-        (quota("", "service:app", None), RefusalCode::AccountNotFound),
-        (quota("gone", "", Some(1)), RefusalCode::TenantNotFound),
-        (quota("system", "", None), RefusalCode::TenantInUse),
+    for (rejected, expected_code) in [
+        (quota("", "", None), CatalogErrorCode::Malformed),
+        (quota("shop", "user:ada", None), CatalogErrorCode::Malformed),
+        (quota("", "user:ada", Some(1)), CatalogErrorCode::Malformed),
+        (quota("", "node:1", None), CatalogErrorCode::Malformed),
+        (quota("", "service:app", None), CatalogErrorCode::AccountNotFound),
+        (quota("gone", "", Some(1)), CatalogErrorCode::TenantNotFound),
+        (quota("system", "", None), CatalogErrorCode::TenantInUse),
     ] {
-        assert_eq!(bill(&mut catalog, refused.clone()), Err(why), "{refused:?}");
+        assert_eq!(apply_billing(&mut catalog, rejected.clone()), Err(expected_code), "{rejected:?}");
     }
     let name: meridian_access::PrincipalName = "service:app".parse().unwrap();
     let account =
         ServiceAccountRow { name: name.clone(), description: String::new(), created_at: Timestamp(1) };
-    access(&mut catalog, AccessChange::CreateServiceAccount(account));
-    bill(&mut catalog, quota("", "service:app", None)).unwrap();
-    bill(&mut catalog, quota("shop", "", Some(1))).unwrap();
+    apply_access(&mut catalog, AccessChange::CreateServiceAccount(account));
+    apply_billing(&mut catalog, quota("", "service:app", None)).unwrap();
+    apply_billing(&mut catalog, quota("shop", "", Some(1))).unwrap();
     assert!(catalog.usage_stream().is_some(), "stored bytes are metered");
     let owners = vec![name.to_string()];
-    bill(&mut catalog, put(v1::Organisation { owners, ..organisation("acme", "", &[]) })).unwrap();
+    apply_billing(&mut catalog, put_organisation(v1::Organisation { owners, ..organisation("acme", "", &[]) })).unwrap();
 
-    access(&mut catalog, AccessChange::DeleteServiceAccount(name.clone()));
-    access(&mut catalog, AccessChange::DeleteTenant("shop".parse().unwrap()));
+    apply_access(&mut catalog, AccessChange::DeleteServiceAccount(name.clone()));
+    apply_access(&mut catalog, AccessChange::DeleteTenant("shop".parse().unwrap()));
     let billing = catalog.billing();
     assert_eq!(billing.tenant_quotas().count() + billing.principal_quotas().count(), 0);
     assert_eq!(billing.quota_version(), 4);
@@ -286,48 +286,48 @@ fn a_quota_and_ownership_go_with_whose_they_are() {
 }
 
 #[test]
-fn a_version_of_a_card_is_never_given_again() {
-    let mut catalog = founded();
+fn never_reuses_rate_card_version() {
+    let mut catalog = bootstrapped_catalog();
     assert_eq!(
-        put_card(&mut catalog, "list", &"x".repeat(CARD_BYTES + 1), "EUR"),
-        Err(RefusalCode::Malformed)
+        put_card(&mut catalog, "list", &"x".repeat(MAX_CARD_BYTES + 1), "EUR"),
+        Err(CatalogErrorCode::Malformed)
     );
     let changed = ["a", "a", "b"].map(|text| put_card(&mut catalog, "list", text, "EUR"));
     assert_eq!(changed, [Ok(true), Ok(false), Ok(true)]);
-    bill(&mut catalog, put(organisation("acme", "list", &[]))).unwrap();
+    apply_billing(&mut catalog, put_organisation(organisation("acme", "list", &[]))).unwrap();
     let delete = || BillingChange::DeleteRateCard("list".into());
-    assert_eq!(bill(&mut catalog, delete()), Err(RefusalCode::CardInUse));
-    bill(&mut catalog, put(organisation("acme", "", &[]))).unwrap();
-    assert_eq!((bill(&mut catalog, delete()), bill(&mut catalog, delete())), (Ok(true), Ok(false)));
+    assert_eq!(apply_billing(&mut catalog, delete()), Err(CatalogErrorCode::CardInUse));
+    apply_billing(&mut catalog, put_organisation(organisation("acme", "", &[]))).unwrap();
+    assert_eq!((apply_billing(&mut catalog, delete()), apply_billing(&mut catalog, delete())), (Ok(true), Ok(false)));
     put_card(&mut catalog, "list", "b", "USD").unwrap();
     assert_eq!(catalog.billing().card("list").unwrap().card.version, 3);
 }
 
 #[test]
-fn invoices_are_numbered_without_gaps_and_race_nothing() {
-    let mut catalog = founded();
+fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
+    let mut catalog = bootstrapped_catalog();
     put_card(&mut catalog, "list", "a", "EUR").unwrap();
     put_card(&mut catalog, "dollars", "a", "USD").unwrap();
     for name in ["a", "b"] {
-        bill(&mut catalog, put(organisation(name, "list", &[]))).unwrap();
+        apply_billing(&mut catalog, put_organisation(organisation(name, "list", &[]))).unwrap();
     }
     let (invoices, under) = (vec![invoice(&catalog, "a", "2026-01")], catalog.billing().terms_version());
     put_card(&mut catalog, "list", "b", "EUR").unwrap();
     assert_eq!(
         bill_at(&mut catalog, BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(under)),
-        Err(RefusalCode::VersionConflict)
+        Err(CatalogErrorCode::VersionConflict)
     );
-    published(&mut catalog);
+    drain_facts(&mut catalog);
 
     let under = catalog.billing().terms_version();
     assert_eq!(seal(&mut catalog, &[("a", "2026-01"), ("b", "2026-01")]), Ok(true));
     let card = v1::RateCard { name: "list".into(), currency: "EUR".into(), ..Default::default() };
     assert_eq!(
         bill_at(&mut catalog, BillingChange::PutRateCard(card), Some(under)),
-        Err(RefusalCode::VersionConflict)
+        Err(CatalogErrorCode::VersionConflict)
     );
-    for again in [[("a", "2026-02"), ("b", "2026-01")], [("a", "2026-02"), ("a", "2026-02")]] {
-        assert_eq!(seal(&mut catalog, &again), Err(RefusalCode::MonthSealed));
+    for duplicates in [[("a", "2026-02"), ("b", "2026-01")], [("a", "2026-02"), ("a", "2026-02")]] {
+        assert_eq!(seal(&mut catalog, &duplicates), Err(CatalogErrorCode::MonthSealed));
     }
     assert_eq!(seal(&mut catalog, &[("b", "2026-02")]), Ok(true));
     assert_eq!(catalog.billing().card("list").unwrap().sealed_through, "2026-02");
@@ -335,42 +335,42 @@ fn invoices_are_numbered_without_gaps_and_race_nothing() {
     let kind = v1::invoice::Kind::CreditNote.into();
     let note = v1::Invoice { kind, corrects: "INV-000001".into(), ..invoice(&catalog, "a", "2026-01") };
     let (credit, version) = (BillingChange::Credit(note), Some(catalog.billing().terms_version()));
-    assert_eq!(bill(&mut catalog, credit.clone(),), Err(RefusalCode::Malformed), "a version is required");
+    assert_eq!(apply_billing(&mut catalog, credit.clone(),), Err(CatalogErrorCode::Malformed), "a version is required");
     assert_eq!(bill_at(&mut catalog, credit.clone(), version), Ok(true));
     assert_eq!(
         bill_at(&mut catalog, credit, version),
-        Err(RefusalCode::VersionConflict),
+        Err(CatalogErrorCode::VersionConflict),
         "it may be too much by now"
     );
-    assert_eq!(published(&mut catalog), ["INV-000001 a", "INV-000002 b", "INV-000003 b", "CN-000001 a"]);
+    assert_eq!(drain_facts(&mut catalog), ["INV-000001 a", "INV-000002 b", "INV-000003 b", "CN-000001 a"]);
 
-    assert_eq!(put_card(&mut catalog, "list", "c", "USD"), Err(RefusalCode::MonthSealed));
-    assert_eq!(bill(&mut catalog, put(organisation("a", "dollars", &[]))), Err(RefusalCode::MonthSealed));
+    assert_eq!(put_card(&mut catalog, "list", "c", "USD"), Err(CatalogErrorCode::MonthSealed));
+    assert_eq!(apply_billing(&mut catalog, put_organisation(organisation("a", "dollars", &[]))), Err(CatalogErrorCode::MonthSealed));
 }
 
 #[test]
-fn while_too_many_facts_wait_nothing_is_made_and_all_can_be_deleted() {
-    let mut catalog = founded();
-    let orders = stream(&mut catalog, "orders", 1);
-    bill(&mut catalog, BillingChange::StartMetering(1000)).unwrap();
+fn full_outbox_blocks_creation_but_not_deletion() {
+    let mut catalog = bootstrapped_catalog();
+    let orders = create_stream(&mut catalog, "orders", 1);
+    apply_billing(&mut catalog, BillingChange::StartMetering(1000)).unwrap();
     let large = v1::RateCard { text: "x".repeat(64 << 20), ..Default::default() };
-    catalog.billing.note(Fact::RateCard(large), Timestamp(5));
+    catalog.billing.record_fact(Fact::RateCard(large), Timestamp(5));
     let shop = Change::ChangeAccess(AccessChange::CreateTenant("shop".parse().unwrap()));
-    for made in [create("more", 1), shop, Change::billing(put(organisation("acme", "", &[])), None)] {
-        assert_eq!(code(catalog.apply(at(6, made))), RefusalCode::FactsFull);
+    for creation in [create_stream_change("more", 1), shop, Change::billing(put_organisation(organisation("acme", "", &[])), None)] {
+        assert_eq!(error_code(catalog.apply(command_at(6, creation))), CatalogErrorCode::FactsFull);
     }
-    catalog.apply(at(6, Change::Audit(AuditChange::Open))).unwrap();
-    catalog.apply(at(6, Change::DeleteStream(orders))).unwrap();
-    catalog.apply(at(7, Change::billing(BillingChange::Published(u64::MAX), None))).unwrap();
-    stream(&mut catalog, "more", 1);
-    assert_eq!(published(&mut catalog), ["stream more"]);
+    catalog.apply(command_at(6, Change::Audit(AuditChange::Open))).unwrap();
+    catalog.apply(command_at(6, Change::DeleteStream(orders))).unwrap();
+    catalog.apply(command_at(7, Change::billing(BillingChange::Published(u64::MAX), None))).unwrap();
+    create_stream(&mut catalog, "more", 1);
+    assert_eq!(drain_facts(&mut catalog), ["stream more"]);
 }
 
 #[test]
-fn only_commands_of_billing_may_be_large() {
-    let most = |change| Catalog::most_bytes(&at(1, change).to_bytes());
-    assert_eq!(most(Change::billing(BillingChange::Published(1), None)), BILLING_COMMAND_BYTES);
-    assert_eq!(most(create("orders", 1)), 48 * 1024);
+fn only_billing_commands_may_be_large() {
+    let max_bytes = |change| Catalog::max_command_bytes(&command_at(1, change).to_bytes());
+    assert_eq!(max_bytes(Change::billing(BillingChange::Published(1), None)), MAX_BILLING_COMMAND_BYTES);
+    assert_eq!(max_bytes(create_stream_change("orders", 1)), 48 * 1024);
 }
 
 #[test]
@@ -387,13 +387,13 @@ fn only_a_restore_sets_an_opening_balance_and_only_before_the_first_invoice() {
         })
     };
     let forged =
-        || put(v1::Organisation { opening_balance: balance("2020-01"), ..organisation("acme", "", &[]) });
-    assert_eq!(bill(&mut catalog, restore("2026-01")), Ok(false), "there is no such organisation");
-    assert_eq!(bill(&mut catalog, forged()), Ok(true));
+        || put_organisation(v1::Organisation { opening_balance: balance("2020-01"), ..organisation("acme", "", &[]) });
+    assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(false), "there is no such organisation");
+    assert_eq!(apply_billing(&mut catalog, forged()), Ok(true));
     assert_eq!(catalog.billing().organisation("acme").unwrap().organisation.opening_balance, None);
-    assert_eq!(bill(&mut catalog, restore("2026-01")), Ok(true));
-    assert_eq!(bill(&mut catalog, restore("2026-01")), Ok(false));
-    assert_eq!(bill(&mut catalog, forged()), Ok(false));
+    assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(true));
+    assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(false));
+    assert_eq!(apply_billing(&mut catalog, forged()), Ok(false));
     assert_eq!(seal(&mut catalog, &[("acme", "2026-03")]), Ok(true));
-    assert_eq!(bill(&mut catalog, restore("2026-02")), Ok(false));
+    assert_eq!(apply_billing(&mut catalog, restore("2026-02")), Ok(false));
 }

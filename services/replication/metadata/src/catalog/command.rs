@@ -12,7 +12,7 @@ use meridian_wire::v1;
 pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
 use uuid::Uuid;
 
-use super::past::Past;
+use super::past::PastIncarnation;
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
 use super::trim_times::TrimTimes;
 
@@ -30,7 +30,7 @@ impl RequestId {
 /// A change together with the request id and time that are needed to apply it deterministically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    pub request: RequestId,
+    pub request_id: RequestId,
     /// Time of the proposal, by the proposer's clock.
     pub at: Timestamp,
     pub change: Change,
@@ -39,7 +39,7 @@ pub struct Command {
 impl Command {
     /// Creates a command with a random request id.
     pub fn new(at: Timestamp, change: Change) -> Self {
-        Self { request: RequestId::random(), at, change }
+        Self { request_id: RequestId::random(), at, change }
     }
 }
 
@@ -57,7 +57,7 @@ pub enum Change {
     /// Deletes a stream's events before the cursor, in all regions.
     TrimStream(Cursor),
     /// Records when the newest events that a trim is about to delete were stored.
-    NoteTrimTimes(TrimTimes),
+    RecordTrimTimes(TrimTimes),
     /// Store or delete the settings of a share group.
     PutShareGroup(v1::CatalogShareGroup),
     /// Adds a node, or updates a known node's addresses and feature level.
@@ -104,7 +104,7 @@ pub enum AccessChange {
     CreateGrant(Grant),
     DeleteGrant(Grant),
     /// Updates the last-used time of these API keys.
-    NoteKeysUsed(Vec<KeyId>),
+    RecordKeyUse(Vec<KeyId>),
     /// Sets or clears a principal's home tenant. An automatic home tenant never replaces an existing one.
     SetHomeTenant(PrincipalName, Option<HomeTenant>),
     /// Clears a service account's description.
@@ -117,7 +117,7 @@ pub enum AuditChange {
     /// Creates the audit stream if it does not exist.
     Open,
     /// Buffers an event that its region cannot publish now.
-    Keep(Bytes),
+    Buffer(Bytes),
     /// Removes the pending events with these numbers, which are now in the stream.
     Published(Vec<u64>),
 }
@@ -156,9 +156,9 @@ pub struct UpdateStream {
 pub struct SettleDeletion {
     pub stream: StreamId,
     /// Nodes that have seen the deletion and have no unresolved events.
-    pub heard: Vec<NodeId>,
+    pub acked_nodes: Vec<NodeId>,
     /// Events before this cursor were discarded or republished.
-    pub decided: Option<Cursor>,
+    pub resolved_before: Option<Cursor>,
 }
 
 /// The command that restores a region under a new incarnation.
@@ -174,7 +174,7 @@ pub struct RestoreRegion {
     /// Surviving data of the ending incarnation, of earlier ones, and of other regions' past incarnations. Publishing
     /// waits until the region has recovered this much of its own data, and nodes that hold some are put in the first
     /// replica sets. For an unlisted incarnation of this region, the record of an earlier restore applies, if any.
-    pub past: Vec<Past>,
+    pub past: Vec<PastIncarnation>,
 }
 
 impl fmt::Display for RestoreRegion {

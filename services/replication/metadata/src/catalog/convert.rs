@@ -17,9 +17,9 @@ use super::command::{
     AuditChange, Change, Command, CreateStream, Genesis, RequestId, RestoreRegion, SettleDeletion,
     UpdateStream,
 };
-use super::fields::{bad_name, cursor, narrow, uuid};
-use super::past::{Past, of_recovered};
-use super::refusal::{Refusal, RefusalCode, malformed};
+use super::fields::{invalid_name, parse_cursor, to_u16, parse_uuid};
+use super::past::{PastIncarnation, from_legacy};
+use super::refusal::{CatalogError, CatalogErrorCode, malformed};
 use super::reply::{Outcome, Reply};
 use super::rows::{Deletion, NodeRow, RegionRetention, RegionRow, StreamRow, StreamSettings, TenantRow};
 
@@ -42,7 +42,7 @@ impl From<&Command> for v1::CatalogCommand {
                 settings: Some((&update.settings).into()),
                 expected_version: update.expected_version.unwrap_or(0),
             }),
-            Change::NoteTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
+            Change::RecordTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
             Change::PutShareGroup(row) => WireChange::PutShareGroup(row.clone()),
             Change::TrimStream(before) => {
                 WireChange::TrimStream(v1::CatalogTrimStream { before: before.to_bytes().into() })
@@ -62,8 +62,8 @@ impl From<&Command> for v1::CatalogCommand {
             }),
             Change::SettleDeletion(settle) => WireChange::SettleDeletion(v1::CatalogSettleDeletion {
                 stream_id: settle.stream.0,
-                heard: settle.heard.iter().map(|node| node.0).collect(),
-                decided: settle.decided.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
+                heard: settle.acked_nodes.iter().map(|node| node.0).collect(),
+                decided: settle.resolved_before.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
             }),
             Change::ChangeAccess(change) => WireChange::ChangeAccess(change.into()),
             Change::Audit(change) => WireChange::Audit(change.into()),
@@ -73,7 +73,7 @@ impl From<&Command> for v1::CatalogCommand {
             }
         };
         Self {
-            request_id: Bytes::copy_from_slice(command.request.0.as_bytes()),
+            request_id: Bytes::copy_from_slice(command.request_id.0.as_bytes()),
             at_ms: command.at.0,
             change: Some(change),
         }
@@ -81,28 +81,28 @@ impl From<&Command> for v1::CatalogCommand {
 }
 
 impl TryFrom<v1::CatalogCommand> for Command {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogCommand) -> Result<Self, Refusal> {
+    fn try_from(wire: v1::CatalogCommand) -> Result<Self, CatalogError> {
         let change = match wire.change.ok_or_else(|| malformed("the command contains no change"))? {
             WireChange::Genesis(genesis) => Change::Genesis(Genesis {
-                cluster: ClusterUuid(uuid("cluster uuid", &genesis.cluster_uuid)?),
+                cluster: ClusterUuid(parse_uuid("cluster uuid", &genesis.cluster_uuid)?),
                 feature_level: genesis.feature_level,
                 regions: genesis.regions.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
                 nodes: genesis.nodes.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             }),
             WireChange::CreateStream(create) => Change::CreateStream(CreateStream {
                 tenant: TenantId(create.tenant_id),
-                name: StreamName::new(create.name).map_err(|e| bad_name(&e))?,
-                settings: settings(create.settings)?,
+                name: StreamName::new(create.name).map_err(|e| invalid_name(&e))?,
+                settings: settings_from_wire(create.settings)?,
             }),
             WireChange::UpdateStream(update) => Change::UpdateStream(UpdateStream {
                 id: StreamId(update.stream_id),
-                settings: settings(update.settings)?,
+                settings: settings_from_wire(update.settings)?,
                 expected_version: (update.expected_version > 0).then_some(update.expected_version),
             }),
-            WireChange::TrimStream(trim) => Change::TrimStream(cursor(&trim.before)?),
-            WireChange::NoteTrimTimes(times) => Change::NoteTrimTimes(times.try_into()?),
+            WireChange::TrimStream(trim) => Change::TrimStream(parse_cursor(&trim.before)?),
+            WireChange::NoteTrimTimes(times) => Change::RecordTrimTimes(times.try_into()?),
             WireChange::PutShareGroup(row) => Change::PutShareGroup(row),
             WireChange::DeleteStream(delete) => Change::DeleteStream(StreamId(delete.stream_id)),
             WireChange::RegisterNode(register) => Change::RegisterNode(
@@ -110,22 +110,22 @@ impl TryFrom<v1::CatalogCommand> for Command {
             ),
             WireChange::RemoveNode(remove) => Change::RemoveNode(NodeId(remove.id)),
             WireChange::RestoreRegion(restore) => {
-                let region = RegionId(narrow("region", restore.region)?);
-                let incarnation = Incarnation(narrow("incarnation", restore.incarnation)?);
+                let region = RegionId(to_u16("region", restore.region)?);
+                let incarnation = Incarnation(to_u16("incarnation", restore.incarnation)?);
                 Change::RestoreRegion(RestoreRegion {
                     region,
                     incarnation,
                     voters: restore.voters.into_iter().map(NodeId).collect(),
                     lost: restore.lost.into_iter().map(NodeId).collect(),
-                    past: past(region, incarnation.0, restore.recovered, restore.past)?,
+                    past: past_from_wire(region, incarnation.0, restore.recovered, restore.past)?,
                 })
             }
             WireChange::SettleDeletion(settle) => Change::SettleDeletion(SettleDeletion {
                 stream: StreamId(settle.stream_id),
-                heard: settle.heard.into_iter().map(NodeId).collect(),
-                decided: Some(settle.decided)
+                acked_nodes: settle.heard.into_iter().map(NodeId).collect(),
+                resolved_before: Some(settle.decided)
                     .filter(|bytes| !bytes.is_empty())
-                    .map(|b| cursor(&b))
+                    .map(|b| parse_cursor(&b))
                     .transpose()?,
             }),
             WireChange::ChangeAccess(change) => Change::ChangeAccess(change.try_into()?),
@@ -133,7 +133,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             WireChange::Billing(change) => Change::Billing(Box::new(change)),
             WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
         };
-        Ok(Self { request: request_id(&wire.request_id)?, at: Timestamp(wire.at_ms), change })
+        Ok(Self { request_id: parse_request_id(&wire.request_id)?, at: Timestamp(wire.at_ms), change })
     }
 }
 
@@ -141,7 +141,7 @@ impl From<&AuditChange> for v1::CatalogAudit {
     fn from(change: &AuditChange) -> Self {
         let change = match change {
             AuditChange::Open => WireAudit::Open(v1::CatalogOpenAudit {}),
-            AuditChange::Keep(event) => WireAudit::Keep(event.clone()),
+            AuditChange::Buffer(event) => WireAudit::Keep(event.clone()),
             AuditChange::Published(numbers) => {
                 WireAudit::Published(v1::CatalogAuditPublished { numbers: numbers.clone() })
             }
@@ -151,12 +151,12 @@ impl From<&AuditChange> for v1::CatalogAudit {
 }
 
 impl TryFrom<v1::CatalogAudit> for AuditChange {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogAudit) -> Result<Self, Refusal> {
+    fn try_from(wire: v1::CatalogAudit) -> Result<Self, CatalogError> {
         Ok(match wire.change.ok_or_else(|| malformed("the audit stream change is empty"))? {
             WireAudit::Open(_) => Self::Open,
-            WireAudit::Keep(event) => Self::Keep(event),
+            WireAudit::Keep(event) => Self::Buffer(event),
             WireAudit::Published(published) => Self::Published(published.numbers),
         })
     }
@@ -164,21 +164,21 @@ impl TryFrom<v1::CatalogAudit> for AuditChange {
 
 /// Decodes the surviving data of past incarnations. `recovered` is the legacy field, which describes only
 /// `ended_incarnation`.
-fn past(
+fn past_from_wire(
     region: RegionId,
-    over: u16,
+    ended_incarnation: u16,
     recovered: Vec<u64>,
     wire: Vec<v1::PastShards>,
-) -> Result<Vec<Past>, Refusal> {
-    let said = wire.into_iter().map(Past::try_from);
-    of_recovered(region, over, recovered).map(Ok).into_iter().chain(said).collect()
+) -> Result<Vec<PastIncarnation>, CatalogError> {
+    let reported = wire.into_iter().map(PastIncarnation::try_from);
+    from_legacy(region, ended_incarnation, recovered).map(Ok).into_iter().chain(reported).collect()
 }
 
-pub(super) fn request_id(bytes: &[u8]) -> Result<RequestId, Refusal> {
+pub(super) fn parse_request_id(bytes: &[u8]) -> Result<RequestId, CatalogError> {
     Uuid::from_slice(bytes).map(RequestId).map_err(|_| malformed("a request id must have 16 bytes"))
 }
 
-pub(super) fn settings(wire: Option<v1::StreamSettings>) -> Result<StreamSettings, Refusal> {
+pub(super) fn settings_from_wire(wire: Option<v1::StreamSettings>) -> Result<StreamSettings, CatalogError> {
     wire.ok_or_else(|| malformed("the stream has no settings"))?.try_into()
 }
 
@@ -192,8 +192,8 @@ impl From<&StreamSettings> for v1::StreamSettings {
             region_retention: settings
                 .region_retention
                 .iter()
-                .map(|(region, own)| {
-                    let RegionRetention { retention_ms, retention_bytes } = *own;
+                .map(|(region, retention)| {
+                    let RegionRetention { retention_ms, retention_bytes } = *retention;
                     (region.to_string(), v1::RegionRetention { retention_ms, retention_bytes })
                 })
                 .collect(),
@@ -206,12 +206,12 @@ impl From<&StreamSettings> for v1::StreamSettings {
 }
 
 impl TryFrom<v1::StreamSettings> for StreamSettings {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::StreamSettings) -> Result<Self, Refusal> {
-        let region = |(name, own): (String, v1::RegionRetention)| {
-            let v1::RegionRetention { retention_ms, retention_bytes } = own;
-            let name = RegionName::new(name).map_err(|e| bad_name(&e))?;
+    fn try_from(wire: v1::StreamSettings) -> Result<Self, CatalogError> {
+        let region = |(name, retention): (String, v1::RegionRetention)| {
+            let v1::RegionRetention { retention_ms, retention_bytes } = retention;
+            let name = RegionName::new(name).map_err(|e| invalid_name(&e))?;
             Ok((name, RegionRetention { retention_ms, retention_bytes }))
         };
         Ok(Self {
@@ -223,7 +223,7 @@ impl TryFrom<v1::StreamSettings> for StreamSettings {
                 .region_retention
                 .into_iter()
                 .map(region)
-                .collect::<Result<_, Refusal>>()?,
+                .collect::<Result<_, CatalogError>>()?,
             min_regions: wire.min_regions,
             deletion_protection: wire.deletion_protection.unwrap_or_default(),
         })
@@ -245,17 +245,17 @@ impl From<&RegionRow> for v1::CatalogRegion {
 }
 
 impl TryFrom<v1::CatalogRegion> for RegionRow {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogRegion) -> Result<Self, Refusal> {
-        let (id, incarnation) = (narrow("region", wire.id)?, narrow("incarnation", wire.incarnation)?);
+    fn try_from(wire: v1::CatalogRegion) -> Result<Self, CatalogError> {
+        let (id, incarnation) = (to_u16("region", wire.id)?, to_u16("incarnation", wire.incarnation)?);
         Ok(Self {
             id: RegionId(id),
-            name: RegionName::new(wire.name).map_err(|e| bad_name(&e))?,
+            name: RegionName::new(wire.name).map_err(|e| invalid_name(&e))?,
             incarnation: Incarnation(incarnation),
-            shards: narrow("shards", wire.shards)?,
+            shards: to_u16("shards", wire.shards)?,
             founders: wire.founders.into_iter().map(NodeId).collect(),
-            past: past(RegionId(id), incarnation.saturating_sub(1), wire.recovered, wire.past)?,
+            past: past_from_wire(RegionId(id), incarnation.saturating_sub(1), wire.recovered, wire.past)?,
         })
     }
 }
@@ -269,24 +269,24 @@ impl From<&NodeRow> for v1::CatalogNode {
             peer_address: node.peer_address.clone(),
             client_address: node.client_address.clone(),
             max_feature_level: node.max_feature_level,
-            added: node.added,
+            added: node.added_after_genesis,
             replaces: node.replaces.map_or(0, |old| old.0),
         }
     }
 }
 
 impl TryFrom<v1::CatalogNode> for NodeRow {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogNode) -> Result<Self, Refusal> {
+    fn try_from(wire: v1::CatalogNode) -> Result<Self, CatalogError> {
         Ok(Self {
             id: NodeId(wire.id),
-            region: RegionId(narrow("region", wire.region)?),
-            disk: DiskUuid(uuid("disk uuid", &wire.disk_uuid)?),
+            region: RegionId(to_u16("region", wire.region)?),
+            disk: DiskUuid(parse_uuid("disk uuid", &wire.disk_uuid)?),
             peer_address: wire.peer_address,
             client_address: wire.client_address,
             max_feature_level: wire.max_feature_level,
-            added: wire.added,
+            added_after_genesis: wire.added,
             replaces: (wire.replaces > 0).then_some(NodeId(wire.replaces)),
         })
     }
@@ -299,10 +299,10 @@ impl From<&TenantRow> for v1::CatalogTenant {
 }
 
 impl TryFrom<v1::CatalogTenant> for TenantRow {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogTenant) -> Result<Self, Refusal> {
-        Ok(Self { id: TenantId(wire.id), name: TenantName::new(wire.name).map_err(|e| bad_name(&e))? })
+    fn try_from(wire: v1::CatalogTenant) -> Result<Self, CatalogError> {
+        Ok(Self { id: TenantId(wire.id), name: TenantName::new(wire.name).map_err(|e| invalid_name(&e))? })
     }
 }
 
@@ -315,54 +315,54 @@ impl From<&StreamRow> for v1::CatalogStream {
             settings: Some((&stream.settings).into()),
             created_at_ms: stream.created_at.0,
             version: stream.version,
-            grown_from: stream.grown_from.clone(),
+            grown_from: stream.past_partition_counts.clone(),
         }
     }
 }
 
 impl TryFrom<v1::CatalogStream> for StreamRow {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogStream) -> Result<Self, Refusal> {
+    fn try_from(wire: v1::CatalogStream) -> Result<Self, CatalogError> {
         Ok(Self {
             id: StreamId(wire.id),
             tenant: TenantId(wire.tenant_id),
-            name: StreamName::new(wire.name).map_err(|e| bad_name(&e))?,
-            settings: settings(wire.settings)?,
+            name: StreamName::new(wire.name).map_err(|e| invalid_name(&e))?,
+            settings: settings_from_wire(wire.settings)?,
             created_at: Timestamp(wire.created_at_ms),
             version: wire.version,
-            grown_from: wire.grown_from,
+            past_partition_counts: wire.grown_from,
         })
     }
 }
 
 impl From<&Deletion> for v1::CatalogDeletion {
     fn from(deletion: &Deletion) -> Self {
-        let unheard = deletion.unheard.iter();
+        let pending_nodes = deletion.pending_nodes.iter();
         Self {
             stream: Some(deletion.stream.as_ref().into()),
             at_ms: deletion.at.0,
-            unheard: unheard
+            unheard: pending_nodes
                 .map(|(node, region)| v1::CatalogUnheard { node: node.0, region: u32::from(region.0) })
                 .collect(),
-            decided: deletion.decided.to_bytes().into(),
+            decided: deletion.resolved_before.to_bytes().into(),
         }
     }
 }
 
 impl TryFrom<v1::CatalogDeletion> for Deletion {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogDeletion) -> Result<Self, Refusal> {
+    fn try_from(wire: v1::CatalogDeletion) -> Result<Self, CatalogError> {
         let stream = wire.stream.ok_or_else(|| malformed("the deletion does not specify a stream"))?;
-        let unheard = wire.unheard.into_iter();
+        let pending_nodes = wire.unheard.into_iter();
         Ok(Self {
             stream: Arc::new(stream.try_into()?),
             at: Timestamp(wire.at_ms),
-            unheard: unheard
-                .map(|row| Ok((NodeId(row.node), RegionId(narrow("region", row.region)?))))
-                .collect::<Result<_, Refusal>>()?,
-            decided: cursor(&wire.decided)?,
+            pending_nodes: pending_nodes
+                .map(|row| Ok((NodeId(row.node), RegionId(to_u16("region", row.region)?))))
+                .collect::<Result<_, CatalogError>>()?,
+            resolved_before: parse_cursor(&wire.decided)?,
         })
     }
 }
@@ -370,7 +370,7 @@ impl TryFrom<v1::CatalogDeletion> for Deletion {
 impl From<&Outcome> for v1::CatalogReply {
     fn from(outcome: &Outcome) -> Self {
         let reply = match outcome {
-            Outcome::Founded(cluster) => {
+            Outcome::Bootstrapped(cluster) => {
                 WireReply::Founded(v1::CatalogFounded { cluster_uuid: cluster.to_string() })
             }
             Outcome::StreamCreated { stream, created } => {
@@ -401,7 +401,7 @@ impl From<&Outcome> for v1::CatalogReply {
             Outcome::AccessChanged(changed) => {
                 WireReply::AccessChanged(v1::CatalogAccessChanged { changed: *changed })
             }
-            Outcome::AuditNoted => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
+            Outcome::AuditUpdated => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
             Outcome::ShareGroupStored(changed) => {
                 WireReply::ShareGroupStored(v1::CatalogShareGroupStored { changed: *changed })
             }
@@ -419,28 +419,28 @@ impl From<&Outcome> for v1::CatalogReply {
 pub(super) fn reply_to_wire(reply: &Reply) -> v1::CatalogReply {
     match reply {
         Ok(outcome) => outcome.into(),
-        Err(refusal) => v1::CatalogReply {
+        Err(error) => v1::CatalogReply {
             reply: Some(WireReply::Refused(v1::CatalogRefused {
-                code: refusal.code.into(),
-                message: refusal.message.clone(),
-                details: refusal.details.clone(),
+                code: error.code.into(),
+                message: error.message.clone(),
+                details: error.details.clone(),
             })),
         },
     }
 }
 
 /// The outer error means that the reply is malformed. The inner error means that the command was rejected.
-pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, Refusal> {
-    let stream = |stream: Option<v1::CatalogStream>| -> Result<Arc<StreamRow>, Refusal> {
+pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogError> {
+    let stream = |stream: Option<v1::CatalogStream>| -> Result<Arc<StreamRow>, CatalogError> {
         Ok(Arc::new(stream.ok_or_else(|| malformed("the reply contains no stream"))?.try_into()?))
     };
     Ok(Ok(match wire.reply.ok_or_else(|| malformed("the reply is empty"))? {
         WireReply::Refused(refused) => {
-            let code = RefusalCode::try_from(refused.code).unwrap_or(RefusalCode::Unspecified);
-            return Ok(Err(Refusal { code, message: refused.message, details: refused.details }));
+            let code = CatalogErrorCode::try_from(refused.code).unwrap_or(CatalogErrorCode::Unspecified);
+            return Ok(Err(CatalogError { code, message: refused.message, details: refused.details }));
         }
         WireReply::Founded(founded) => {
-            Outcome::Founded(ClusterUuid(uuid("cluster uuid", &founded.cluster_uuid)?))
+            Outcome::Bootstrapped(ClusterUuid(parse_uuid("cluster uuid", &founded.cluster_uuid)?))
         }
         WireReply::StreamCreated(created) => {
             Outcome::StreamCreated { stream: stream(created.stream)?, created: created.created }
@@ -457,7 +457,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, Refusal> 
         )),
         WireReply::DeletionSettled(settled) => Outcome::DeletionSettled(StreamId(settled.stream_id)),
         WireReply::AccessChanged(access) => Outcome::AccessChanged(access.changed),
-        WireReply::AuditNoted(_) => Outcome::AuditNoted,
+        WireReply::AuditNoted(_) => Outcome::AuditUpdated,
         WireReply::ShareGroupStored(reply) => Outcome::ShareGroupStored(reply.changed),
         WireReply::BillingChanged(v1::CatalogBillingChanged { changed, revision, first_number }) => {
             Outcome::BillingChanged { changed, revision, first_number }

@@ -17,36 +17,36 @@ use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
 /// Starts tracking a deletion, with every node pending.
-pub(super) fn note_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, at: Timestamp) {
+pub(super) fn record_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, at: Timestamp) {
     if !catalog.has_level(FeatureLevel::Deletions) {
         return;
     }
-    let unheard = catalog.nodes().map(|node| (node.id, node.region)).collect();
+    let pending_nodes = catalog.nodes().map(|node| (node.id, node.region)).collect();
     let (id, stream) = (stream.id, Arc::clone(stream));
-    let deletion = Deletion { stream, at, unheard, decided: Cursor::start(id) };
+    let deletion = Deletion { stream, at, pending_nodes, resolved_before: Cursor::start(id) };
     catalog.deletions.insert_mut(id, Arc::new(deletion));
 }
 
 /// Records progress on a deletion. Does nothing if the deletion is settled or was never tracked.
 pub(super) fn settle_deletion(catalog: &mut Catalog, settle: SettleDeletion) -> Reply {
-    let SettleDeletion { stream, heard, decided } = settle;
-    if decided.as_ref().is_some_and(|decided| decided.stream != stream) {
+    let SettleDeletion { stream, acked_nodes, resolved_before } = settle;
+    if resolved_before.as_ref().is_some_and(|resolved_before| resolved_before.stream != stream) {
         return Err(malformed(format!("the cursor does not belong to stream {stream}")));
     }
     if let Some(deletion) = catalog.deletion(stream) {
-        let mut unheard = deletion.unheard.clone();
-        unheard.retain(|node, _| !heard.contains(node));
-        if unheard.is_empty() {
+        let mut pending_nodes = deletion.pending_nodes.clone();
+        pending_nodes.retain(|node, _| !acked_nodes.contains(node));
+        if pending_nodes.is_empty() {
             catalog.deletions.remove_mut(&stream);
         } else {
-            let regions: BTreeSet<RegionId> = unheard.values().copied().collect();
+            let regions: BTreeSet<RegionId> = pending_nodes.values().copied().collect();
             let mut merged = Cursor::start(stream);
-            for (lane, next) in deletion.decided.lanes().chain(decided.iter().flat_map(Cursor::lanes)) {
+            for (lane, next) in deletion.resolved_before.lanes().chain(resolved_before.iter().flat_map(Cursor::lanes)) {
                 if regions.contains(&lane.origin.region) {
                     merged.advance(lane.origin, lane.partition, next);
                 }
             }
-            let deletion = Deletion { unheard, decided: merged, ..Deletion::clone(deletion) };
+            let deletion = Deletion { pending_nodes, resolved_before: merged, ..Deletion::clone(deletion) };
             catalog.deletions.insert_mut(stream, Arc::new(deletion));
         }
     }

@@ -6,26 +6,26 @@ use meridian_access::{PrincipalError, PrincipalName};
 use meridian_types::{Cursor, NameError, TenantName};
 use uuid::Uuid;
 
-use super::refusal::{Refusal, RefusalCode, malformed};
+use super::refusal::{CatalogError, CatalogErrorCode, malformed};
 
 /// Labels are limited in number and size, because every node holds them in memory.
-const LABELS: usize = 64;
-const LABEL_KEY_BYTES: usize = 63;
-const LABEL_VALUE_BYTES: usize = 256;
+const MAX_LABELS: usize = 64;
+const MAX_LABEL_KEY_BYTES: usize = 63;
+const MAX_LABEL_VALUE_BYTES: usize = 256;
 
 /// Checks the label limits. `subject` names the owner in errors, such as "a stream".
-pub(super) fn check_labels(whose: &str, labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
-    if labels.len() > LABELS {
+pub(super) fn check_labels(subject: &str, labels: &BTreeMap<String, String>) -> Result<(), CatalogError> {
+    if labels.len() > MAX_LABELS {
         return Err(malformed(format!(
-            "too many labels ({}): {whose} can have at most {LABELS}",
+            "too many labels ({}): {subject} can have at most {MAX_LABELS}",
             labels.len()
         )));
     }
     for (key, value) in labels {
-        if key.is_empty() || key.len() > LABEL_KEY_BYTES || value.len() > LABEL_VALUE_BYTES {
+        if key.is_empty() || key.len() > MAX_LABEL_KEY_BYTES || value.len() > MAX_LABEL_VALUE_BYTES {
             return Err(malformed(format!(
-                "a label key must have 1 to {LABEL_KEY_BYTES} bytes, and a label value at most \
-                 {LABEL_VALUE_BYTES}"
+                "a label key must have 1 to {MAX_LABEL_KEY_BYTES} bytes, and a label value at most \
+                 {MAX_LABEL_VALUE_BYTES}"
             )));
         }
     }
@@ -36,35 +36,35 @@ pub(super) fn check_labels(whose: &str, labels: &BTreeMap<String, String>) -> Re
 ///
 /// # Errors
 /// [`CatalogError`] if the name is invalid.
-pub fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
-    let bad = |error| {
-        Refusal::new(
-            RefusalCode::BadName,
-            format!("invalid name for {what} (the rules for tenant names apply): {error}"),
+pub fn check_name(subject: &str, name: &str) -> Result<(), CatalogError> {
+    let to_error = |error| {
+        CatalogError::new(
+            CatalogErrorCode::BadName,
+            format!("invalid name for {subject} (the rules for tenant names apply): {error}"),
         )
     };
-    TenantName::new(name).map(drop).map_err(bad)
+    TenantName::new(name).map(drop).map_err(to_error)
 }
 
-pub(super) fn principal(name: &str) -> Result<PrincipalName, Refusal> {
+pub(super) fn parse_principal(name: &str) -> Result<PrincipalName, CatalogError> {
     name.parse().map_err(|error: PrincipalError| malformed(error.to_string()))
 }
 
-pub(super) fn bad_name(error: &NameError) -> Refusal {
-    Refusal::new(RefusalCode::BadName, error.to_string())
+pub(super) fn invalid_name(error: &NameError) -> CatalogError {
+    CatalogError::new(CatalogErrorCode::BadName, error.to_string())
 }
 
-pub(super) fn narrow(field: &str, value: u32) -> Result<u16, Refusal> {
+pub(super) fn to_u16(field: &str, value: u32) -> Result<u16, CatalogError> {
     u16::try_from(value).map_err(|_| malformed(format!("{field} {value} is out of range")))
 }
 
-pub(super) fn uuid(field: &str, text: &str) -> Result<Uuid, Refusal> {
+pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, CatalogError> {
     match Uuid::parse_str(text) {
         Ok(uuid) if !uuid.is_nil() => Ok(uuid),
         _ => Err(malformed(format!("{field} {text:?} is not a valid UUID"))),
     }
 }
 
-pub(super) fn cursor(bytes: &[u8]) -> Result<Cursor, Refusal> {
+pub(super) fn parse_cursor(bytes: &[u8]) -> Result<Cursor, CatalogError> {
     Cursor::from_bytes(bytes).map_err(|error| malformed(error.to_string()))
 }

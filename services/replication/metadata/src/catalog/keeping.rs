@@ -16,11 +16,11 @@ use crate::catalog::FeatureLevel;
 
 /// A stream's retention in one region. An event is deleted as soon as any field allows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Keeping {
+pub struct RetentionPolicy {
     /// How long events are retained after they were received. `None` if unlimited.
-    pub age: Option<Duration>,
+    pub max_age: Option<Duration>,
     /// Payload bytes retained per lane. `None` if unlimited.
-    pub bytes: Option<u64>,
+    pub max_bytes: Option<u64>,
     /// Events before this cursor are deleted. It may point past the end of a lane.
     pub trimmed: Option<Cursor>,
     /// Whether the stream is permanently deleted, so that nothing is retained.
@@ -29,8 +29,8 @@ pub struct Keeping {
 
 impl Catalog {
     /// Whether no stream was trimmed since `previous`.
-    pub fn has_trims_of(&self, before: &Self) -> bool {
-        self.trimmed.ptr_eq(&before.trimmed)
+    pub fn has_same_trims(&self, previous: &Self) -> bool {
+        self.trimmed.ptr_eq(&previous.trimmed)
     }
 
     /// Returns the offset that a lane was trimmed to. Retention may have deleted more.
@@ -40,30 +40,30 @@ impl Catalog {
 
     /// Returns a stream's retention in `region`. A stream that this catalog replica does not know yet is retained in
     /// full.
-    pub fn keeping(&self, stream: StreamId, region: RegionId) -> Keeping {
+    pub fn retention_policy(&self, stream: StreamId, region: RegionId) -> RetentionPolicy {
         if !self.has_level(FeatureLevel::Retention) {
-            return Keeping::default();
+            return RetentionPolicy::default();
         }
         if let Some(row) = self.stream(stream) {
             let retention = self.region(region).map(|region| row.settings.retention_in(&region.name));
-            let (ms, bytes) = retention.unwrap_or_default();
+            let (ms, max_bytes) = retention.unwrap_or_default();
             let trimmed = self.trimmed.get(&stream).map(|before| Cursor::clone(before));
-            return Keeping { age: ms.map(Duration::from_millis), bytes, trimmed, deleted: false };
+            return RetentionPolicy { max_age: ms.map(Duration::from_millis), max_bytes, trimmed, deleted: false };
         }
         match self.deletion(stream) {
-            Some(deletion) => Keeping { trimmed: Some(self.before_strays(deletion)), ..Keeping::default() },
-            None => Keeping { deleted: self.is_deleted(stream), ..Keeping::default() },
+            Some(deletion) => RetentionPolicy { trimmed: Some(self.deletable_before(deletion)), ..RetentionPolicy::default() },
+            None => RetentionPolicy { deleted: self.is_deleted(stream), ..RetentionPolicy::default() },
         }
     }
 
     /// Returns the cursor before which a deleted stream has no unresolved stray events.
-    fn before_strays(&self, deletion: &Deletion) -> Cursor {
+    fn deletable_before(&self, deletion: &Deletion) -> Cursor {
         let stream = deletion.stream.id;
         let origins = self.regions().flat_map(|region| region.origins());
         let mut before = Cursor::start(stream);
         for origin in origins {
             for partition in (0..deletion.stream.settings.partitions).map(Partition) {
-                let strays = deletion.strays_from(Lane { stream, partition, origin });
+                let strays = deletion.first_stray_offset(Lane { stream, partition, origin });
                 before.set(origin, partition, strays.unwrap_or(Offset(u64::MAX)));
             }
         }
@@ -75,11 +75,11 @@ impl Catalog {
         self.trim_times.get(&lane.stream)?.lanes.get(&lane).copied()
     }
 
-    pub(super) fn note_trim_times(&mut self, mut times: TrimTimes) -> Reply {
-        let stream = self.known_stream(times.stream)?.id;
-        for (lane, known) in self.trim_times.get(&stream).into_iter().flat_map(|known| &known.lanes) {
-            let hlc = times.lanes.entry(*lane).or_insert(*known);
-            *hlc = (*hlc).max(*known);
+    pub(super) fn record_trim_times(&mut self, mut times: TrimTimes) -> Reply {
+        let stream = self.require_user_stream(times.stream)?.id;
+        for (lane, existing) in self.trim_times.get(&stream).into_iter().flat_map(|existing| &existing.lanes) {
+            let hlc = times.lanes.entry(*lane).or_insert(*existing);
+            *hlc = (*hlc).max(*existing);
         }
         self.trim_times.insert_mut(stream, Arc::new(times));
         Ok(Outcome::StreamTrimmed(stream))
@@ -87,14 +87,14 @@ impl Catalog {
 
     /// Advances a stream's trim cursor. The cursor never moves back.
     pub(super) fn trim_stream(&mut self, before: &Cursor) -> Reply {
-        let stream = self.known_stream(before.stream)?;
+        let stream = self.require_user_stream(before.stream)?;
         let mut trimmed = self
             .trimmed
             .get(&stream.id)
-            .map_or_else(|| Cursor::start(stream.id), |known| Cursor::clone(known));
+            .map_or_else(|| Cursor::start(stream.id), |existing| Cursor::clone(existing));
         for (lane, next) in before.lanes() {
-            let writer = self.region(lane.origin.region);
-            let is_known = writer.is_some_and(|region| region.origins().any(|origin| origin == lane.origin));
+            let origin_region = self.region(lane.origin.region);
+            let is_known = origin_region.is_some_and(|region| region.origins().any(|origin| origin == lane.origin));
             if !is_known || lane.partition.0 >= stream.settings.partitions {
                 return Err(malformed(format!("stream {} has no lane {lane}", stream.name)));
             }

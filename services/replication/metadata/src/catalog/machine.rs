@@ -10,8 +10,8 @@ use super::command::Command;
 use super::convert::{reply_from_wire, reply_to_wire};
 use super::reply::Reply;
 use super::state::Catalog;
-use super::{BILLING_COMMAND_BYTES, MAX_FEATURE_LEVEL};
-use crate::machine::{COMMAND_BYTES, Machine, Unsupported};
+use super::{MAX_BILLING_COMMAND_BYTES, MAX_FEATURE_LEVEL};
+use crate::machine::{MAX_COMMAND_BYTES, StateMachine, UnsupportedError};
 
 impl Command {
     /// Encodes the command for the Raft log.
@@ -21,17 +21,17 @@ impl Command {
 }
 
 /// Decodes a reply of [`StateMachine::apply`].
-pub(crate) fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, Unsupported> {
+pub(crate) fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> {
     let wire = v1::CatalogReply::decode(bytes)
-        .map_err(|e| Unsupported(format!("cannot decode the catalog leader's reply: {e}")))?;
-    reply_from_wire(wire).map_err(|refusal| {
-        Unsupported(format!("this release does not understand the catalog leader's reply: {refusal}"))
+        .map_err(|e| UnsupportedError(format!("cannot decode the catalog leader's reply: {e}")))?;
+    reply_from_wire(wire).map_err(|error| {
+        UnsupportedError(format!("this release does not understand the catalog leader's reply: {error}"))
     })
 }
 
-fn decode(command: &[u8]) -> Result<v1::CatalogCommand, Unsupported> {
+fn decode(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedError> {
     let command = v1::CatalogCommand::decode(command)
-        .map_err(|e| Unsupported(format!("cannot decode a catalog command: {e}; upgrade this node")))?;
+        .map_err(|e| UnsupportedError(format!("cannot decode a catalog command: {e}; upgrade this node")))?;
     let is_known = match &command.change {
         Some(Change::ChangeAccess(access)) => access.change.is_some(),
         Some(Change::Audit(audit)) => audit.change.is_some(),
@@ -40,32 +40,32 @@ fn decode(command: &[u8]) -> Result<v1::CatalogCommand, Unsupported> {
     };
     if !is_known {
         // A command from a newer build decodes as `None`. The feature level allowed it, so this node is too old.
-        return Err(Unsupported("unknown catalog command; upgrade this node".into()));
+        return Err(UnsupportedError("unknown catalog command; upgrade this node".into()));
     }
     Ok(command)
 }
 
-impl Machine for Catalog {
+impl StateMachine for Catalog {
     const GROUP: &'static str = "catalog";
 
-    fn check(command: &[u8]) -> Result<(), Unsupported> {
+    fn check(command: &[u8]) -> Result<(), UnsupportedError> {
         decode(command).map(|_| ())
     }
 
-    fn most_bytes(command: &[u8]) -> usize {
+    fn max_command_bytes(command: &[u8]) -> usize {
         match decode(command).map(|command| command.change) {
-            Ok(Some(Change::Billing(_))) => BILLING_COMMAND_BYTES,
-            _ => COMMAND_BYTES,
+            Ok(Some(Change::Billing(_))) => MAX_BILLING_COMMAND_BYTES,
+            _ => MAX_COMMAND_BYTES,
         }
     }
 
-    fn apply(&mut self, command: &[u8]) -> Result<Bytes, Unsupported> {
+    fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedError> {
         let reply = match Command::try_from(decode(command)?) {
             Ok(command) => Catalog::apply(self, command),
-            Err(refusal) => Err(refusal),
+            Err(error) => Err(error),
         };
         if self.feature_level > MAX_FEATURE_LEVEL {
-            return Err(Unsupported(format!(
+            return Err(UnsupportedError(format!(
                 "the cluster is at feature level {}, but this release supports only level \
                  {MAX_FEATURE_LEVEL}; upgrade this node",
                 self.feature_level
@@ -78,10 +78,10 @@ impl Machine for Catalog {
         self.to_bytes()
     }
 
-    fn restore(snapshot: &[u8]) -> Result<Self, Unsupported> {
+    fn restore(snapshot: &[u8]) -> Result<Self, UnsupportedError> {
         let catalog = Self::from_bytes(snapshot)?;
         if catalog.feature_level > MAX_FEATURE_LEVEL {
-            return Err(Unsupported(format!(
+            return Err(UnsupportedError(format!(
                 "the cluster is at feature level {}, but this release supports only level \
                  {MAX_FEATURE_LEVEL}; upgrade this node",
                 catalog.feature_level
@@ -94,12 +94,12 @@ impl Machine for Catalog {
         Catalog::cluster(self)
     }
 
-    fn founded_at(&self) -> Option<Timestamp> {
-        Catalog::founded_at(self)
+    fn bootstrapped_at(&self) -> Option<Timestamp> {
+        Catalog::bootstrapped_at(self)
     }
 
     fn disk_of(&self, node: NodeId) -> Option<DiskUuid> {
-        self.node(node).map(|row| row.disk).or_else(|| self.removed.get(&node).copied())
+        self.node(node).map(|row| row.disk).or_else(|| self.removed_nodes.get(&node).copied())
     }
 
     fn is_removed(&self, node: NodeId) -> bool {

@@ -40,19 +40,19 @@ pub(crate) use machine::reply_from_bytes;
 
 pub use access::Access;
 pub use billing::{Billing, CardRow, OrganisationRow};
-pub use billing_changes::{CARD_BYTES, invoice_number};
+pub use billing_changes::{MAX_CARD_BYTES, invoice_number};
 pub use command::{
     AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, RequestId,
     RestoreRegion, SettleDeletion, UpdateStream,
 };
 pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use fields::check_name;
-pub use keeping::Keeping;
+pub use keeping::RetentionPolicy;
 pub use metering::HOUR_MS;
 pub use organisations::check_organisation;
-pub use past::Past;
+pub use past::PastIncarnation;
 pub use quotas::QuotaHolder;
-pub use refusal::{Refusal, RefusalCode};
+pub use refusal::{CatalogError, CatalogErrorCode};
 pub use reply::{Outcome, Reply};
 pub use restore::has_recovered;
 pub use rows::{
@@ -63,4 +63,4 @@ pub use state::Catalog;
 pub use trim_times::TrimTimes;
 
 /// Size limit of a billing command. An invoice for thousands of tenants must fit in one command.
-pub const BILLING_COMMAND_BYTES: usize = 4 * 1024 * 1024;
+pub const MAX_BILLING_COMMAND_BYTES: usize = 4 * 1024 * 1024;

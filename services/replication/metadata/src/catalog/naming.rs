@@ -20,16 +20,16 @@ impl Catalog {
 
     /// Replaces the origin and shard ids in `text` with their display names.
     pub fn with_names(&self, text: &str) -> String {
-        let is_between = |letter: char| !letter.is_ascii_alphanumeric() && letter != '.';
-        let mut named = String::with_capacity(text.len());
-        for part in text.split_inclusive(is_between) {
-            let word = part.trim_end_matches(is_between);
+        let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '.';
+        let mut output = String::with_capacity(text.len());
+        for part in text.split_inclusive(is_separator) {
+            let word = part.trim_end_matches(is_separator);
             match word.parse() {
-                Ok(origin) => named += &(self.origin_name(origin) + &part[word.len()..]),
-                Err(_) => named.push_str(part),
+                Ok(origin) => output += &(self.origin_name(origin) + &part[word.len()..]),
+                Err(_) => output.push_str(part),
             }
         }
-        named
+        output
     }
 }
 
@@ -43,16 +43,16 @@ mod tests {
     use crate::catalog::RegionRow;
 
     #[test]
-    fn numbers_become_names_wherever_they_stand() {
+    fn replaces_origin_ids_with_names() {
         let mut catalog = Catalog::default();
         for (id, name, incarnation) in [(1, "us", 2), (2, "eu", 1)] {
             let row = RegionRow::first(RegionId(id), RegionName::new(name).unwrap(), 16);
             let row = RegionRow { incarnation: Incarnation(incarnation), ..row };
             catalog.regions.insert_mut(row.id, Arc::new(row));
         }
-        let said = "shard r1.2/0 of r2.1, not (r1.1/3): lane 7:0@r2.1; r9.1/4 and 1.5 s";
-        let named = "shard us/0 of eu, not (us@1/3): lane 7:0@eu; r9.1/4 and 1.5 s";
-        assert_eq!(catalog.with_names(said), named);
+        let input = "shard r1.2/0 of r2.1, not (r1.1/3): lane 7:0@r2.1; r9.1/4 and 1.5 s";
+        let expected = "shard us/0 of eu, not (us@1/3): lane 7:0@eu; r9.1/4 and 1.5 s";
+        assert_eq!(catalog.with_names(input), expected);
         let shard = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(3) };
         assert_eq!(catalog.shard_name(shard), "us@1/3");
     }

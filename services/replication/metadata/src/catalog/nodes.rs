@@ -4,23 +4,23 @@ use std::sync::Arc;
 
 use meridian_types::NodeId;
 
-use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
+use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
 /// Long enough for a scheme, a DNS name and a port.
-const ADDRESS_BYTES: usize = 300;
+const MAX_ADDRESS_BYTES: usize = 300;
 
 impl Catalog {
     pub(super) fn register_node(&mut self, node: NodeRow) -> Reply {
         check_node(&node)?;
         if self.region(node.region).is_none() {
-            return Err(refuse(Code::RegionNotFound, format!("region {} does not exist", node.region)));
+            return Err(reject(Code::RegionNotFound, format!("region {} does not exist", node.region)));
         }
         if node.max_feature_level < self.feature_level {
-            return Err(refuse(
+            return Err(reject(
                 Code::FeatureLevel,
                 format!(
                     "node {} supports only feature level {}, but the cluster is at level {}; upgrade the node",
@@ -30,19 +30,19 @@ impl Catalog {
         }
         self.check_id_and_disk(&node)?;
         self.check_addresses(&node)?;
-        let (added, known) = match self.node(node.id) {
-            Some(known) => (known.added, known.replaces),
+        let (added_after_genesis, existing) = match self.node(node.id) {
+            Some(existing) => (existing.added_after_genesis, existing.replaces),
             None => (true, None),
         };
-        let replaces = self.check_replaced(&node, known)?;
-        let node = Arc::new(NodeRow { added, replaces, ..node });
+        let replaces = self.check_replaced(&node, existing)?;
+        let node = Arc::new(NodeRow { added_after_genesis, replaces, ..node });
         self.nodes.insert_mut(node.id, Arc::clone(&node));
         Ok(Outcome::NodeRegistered(node))
     }
 
-    fn check_id_and_disk(&self, node: &NodeRow) -> Result<(), Refusal> {
+    fn check_id_and_disk(&self, node: &NodeRow) -> Result<(), CatalogError> {
         if self.is_removed(node.id) {
-            return Err(refuse(
+            return Err(reject(
                 Code::NodeRemoved,
                 format!(
                     "node {} was permanently removed; choose a new node id, and format an empty \
@@ -51,8 +51,8 @@ impl Catalog {
                 ),
             ));
         }
-        if let Some((removed, _)) = self.removed.iter().find(|(_, disk)| **disk == node.disk) {
-            return Err(refuse(
+        if let Some((removed, _)) = self.removed_nodes.iter().find(|(_, disk)| **disk == node.disk) {
+            return Err(reject(
                 Code::NodeRemoved,
                 format!(
                     "disk {} belongs to node {removed}, which was permanently removed; format an empty \
@@ -62,26 +62,26 @@ impl Catalog {
             ));
         }
         if let Some(other) = self.nodes().find(|other| other.disk == node.disk && other.id != node.id) {
-            return Err(refuse(
+            return Err(reject(
                 Code::NodeChanged,
                 format!("disk {} belongs to node {}; start the node with that id", node.disk, other.id),
             ));
         }
         match self.node(node.id) {
-            Some(known) if known.disk != node.disk => Err(refuse(
+            Some(existing) if existing.disk != node.disk => Err(reject(
                 Code::NodeChanged,
                 format!(
                     "node {} is registered with disk {}, not {}: a node that lost its disk must rejoin \
                      as a new node; give it a new id",
-                    node.id, known.disk, node.disk
+                    node.id, existing.disk, node.disk
                 ),
             )),
-            Some(known) if known.region != node.region => Err(refuse(
+            Some(existing) if existing.region != node.region => Err(reject(
                 Code::NodeChanged,
-                format!("node {} is in region {} and cannot move to another region", node.id, known.region),
+                format!("node {} is in region {} and cannot move to another region", node.id, existing.region),
             )),
             Some(_) => Ok(()),
-            None if !self.has_level(FeatureLevel::NodeChanges) => Err(refuse(
+            None if !self.has_level(FeatureLevel::NodeChanges) => Err(reject(
                 Code::FeatureLevel,
                 format!(
                     "adding a node needs feature level 2, but the cluster is at level {}; \
@@ -94,29 +94,29 @@ impl Catalog {
     }
 
     /// Validates and returns the node that `node` replaces. Once recorded, it cannot change.
-    fn check_replaced(&self, node: &NodeRow, known: Option<NodeId>) -> Result<Option<NodeId>, Refusal> {
-        let Some(old) = node.replaces.filter(|old| known != Some(*old)) else { return Ok(known) };
-        if let Some(known) = known {
+    fn check_replaced(&self, node: &NodeRow, existing: Option<NodeId>) -> Result<Option<NodeId>, CatalogError> {
+        let Some(old) = node.replaces.filter(|old| existing != Some(*old)) else { return Ok(existing) };
+        if let Some(existing) = existing {
             let message =
-                format!("node {} already replaces node {known}, so it cannot replace node {old}", node.id);
-            return Err(refuse(Code::NodeChanged, message));
+                format!("node {} already replaces node {existing}, so it cannot replace node {old}", node.id);
+            return Err(reject(Code::NodeChanged, message));
         }
         match self.node(old) {
             Some(row) if old != node.id && row.region == node.region => {}
             _ if self.is_removed(old) => {
                 let message =
                     format!("node {old} was already removed; add node {} without --replaces", node.id);
-                return Err(refuse(Code::NodeRemoved, message));
+                return Err(reject(Code::NodeRemoved, message));
             }
             _ => {
                 let message = format!(
                     "cannot replace node {old}: it is not another node in the same region; see `meridian node list`"
                 );
-                return Err(refuse(Code::NodeNotFound, message));
+                return Err(reject(Code::NodeNotFound, message));
             }
         }
         if let Some(other) = self.nodes().find(|other| other.replaces == Some(old)) {
-            return Err(refuse(
+            return Err(reject(
                 Code::NodeChanged,
                 format!(
                     "node {} already replaces node {old}; add node {} without --replaces",
@@ -129,7 +129,7 @@ impl Catalog {
 
     /// Rejects an address that another node uses, unless that node is being replaced. Two nodes at one address would
     /// receive each other's requests.
-    fn check_addresses(&self, node: &NodeRow) -> Result<(), Refusal> {
+    fn check_addresses(&self, node: &NodeRow) -> Result<(), CatalogError> {
         // Older builds apply commands below this level without the check, and the result must match.
         if !self.has_level(FeatureLevel::NodeChanges) {
             return Ok(());
@@ -145,13 +145,13 @@ impl Catalog {
                 && (node.replaces == Some(id) || self.nodes().any(|row| row.replaces == Some(id)))
         };
         for address in [&node.peer_address, &node.client_address] {
-            let has = |other: &&Arc<NodeRow>| {
+            let uses_address = |other: &&Arc<NodeRow>| {
                 other.id != node.id
                     && [&other.peer_address, &other.client_address].contains(&address)
                     && !is_replaced(other.id)
             };
-            if let Some(other) = self.nodes().find(has) {
-                return Err(refuse(
+            if let Some(other) = self.nodes().find(uses_address) {
+                return Err(reject(
                     Code::AddressTaken,
                     format!(
                         "{address} is the address of node {0}; give node {1} its own address. If node \
@@ -169,39 +169,39 @@ impl Catalog {
             return Ok(Outcome::NodeRemoved(id));
         }
         let Some(node) = self.node(id).cloned() else {
-            return Err(refuse(
+            return Err(reject(
                 Code::NodeNotFound,
                 format!("node {id} does not exist; see `meridian node list`"),
             ));
         };
         if self.nodes().count() == 1 {
-            return Err(refuse(
+            return Err(reject(
                 Code::LastNode,
                 format!("node {id} is the only node in the cluster and cannot be removed"),
             ));
         }
         self.nodes.remove_mut(&id);
-        self.removed.insert_mut(id, node.disk);
+        self.removed_nodes.insert_mut(id, node.disk);
         // Past-incarnation data that only this node held is abandoned, so recovery stops waiting for it.
         if let Some(region) =
-            self.region(node.region).filter(|row| row.past.iter().any(|past| past.held.contains_key(&id)))
+            self.region(node.region).filter(|row| row.past.iter().any(|past| past.node_seqs.contains_key(&id)))
         {
             let mut row = RegionRow::clone(region);
-            row.past.iter_mut().for_each(|past| drop(past.held.remove(&id)));
+            row.past.iter_mut().for_each(|past| drop(past.node_seqs.remove(&id)));
             self.regions.insert_mut(row.id, Arc::new(row));
         }
         Ok(Outcome::NodeRemoved(id))
     }
 }
 
-pub(super) fn check_node(node: &NodeRow) -> Result<(), Refusal> {
+pub(super) fn check_node(node: &NodeRow) -> Result<(), CatalogError> {
     if node.id.0 == 0 || node.disk.0.is_nil() {
         return Err(malformed("a node needs an id of at least 1 and a disk UUID"));
     }
     for address in [&node.peer_address, &node.client_address] {
-        if address.is_empty() || address.len() > ADDRESS_BYTES {
+        if address.is_empty() || address.len() > MAX_ADDRESS_BYTES {
             return Err(malformed(format!(
-                "node {} needs a peer address and a client address of at most {ADDRESS_BYTES} bytes each",
+                "node {} needs a peer address and a client address of at most {MAX_ADDRESS_BYTES} bytes each",
                 node.id
             )));
         }
@@ -215,34 +215,34 @@ mod tests {
 
     use super::*;
     use crate::catalog::{Change, Command, Genesis};
-    use crate::testing::{genesis, row};
+    use crate::testing::{genesis, node_row};
 
     #[test]
-    fn a_replacement_may_take_the_addresses_of_the_node_it_replaces() {
+    fn replacement_may_reuse_addresses() {
         let mut catalog = Catalog::default();
         let mut apply = |change: Change| {
-            catalog.apply(Command::new(Timestamp(1), change)).map(drop).map_err(|refusal| refusal.code)
+            catalog.apply(Command::new(Timestamp(1), change)).map(drop).map_err(|error| error.code)
         };
-        let at_address_of = |id: u32, other: u32, replaces: Option<u32>| {
-            let NodeRow { peer_address, client_address, .. } = row(other, 1);
+        let register_at_address_of = |id: u32, other: u32, replaces: Option<u32>| {
+            let NodeRow { peer_address, client_address, .. } = node_row(other, 1);
             let replaces = replaces.map(NodeId);
-            Change::RegisterNode(NodeRow { peer_address, client_address, replaces, ..row(id, 1) })
+            Change::RegisterNode(NodeRow { peer_address, client_address, replaces, ..node_row(id, 1) })
         };
         apply(Change::Genesis(Genesis { feature_level: FeatureLevel::V0_3.number() - 1, ..genesis(&[1]) }))
             .unwrap();
-        apply(Change::RegisterNode(row(3, 1))).unwrap();
+        apply(Change::RegisterNode(node_row(3, 1))).unwrap();
         assert_eq!(
-            apply(at_address_of(4, 3, Some(3))),
+            apply(register_at_address_of(4, 3, Some(3))),
             Err(Code::AddressTaken),
             "as older releases judge it"
         );
 
         apply(Change::RaiseFeatureLevel(FeatureLevel::V0_3.number())).unwrap();
-        assert_eq!(apply(at_address_of(4, 3, None)), Err(Code::AddressTaken));
-        assert_eq!(apply(at_address_of(4, 1, Some(3))), Err(Code::AddressTaken), "node 1 stays");
-        assert_eq!(apply(at_address_of(4, 3, Some(3))), Ok(()));
-        assert_eq!(apply(at_address_of(4, 3, None)), Ok(()), "admitting it again changes nothing");
-        assert_eq!(apply(at_address_of(5, 3, None)), Err(Code::AddressTaken), "now it is node 4's");
-        assert_eq!(apply(at_address_of(5, 3, Some(4))), Ok(()), "the replacement was lost too");
+        assert_eq!(apply(register_at_address_of(4, 3, None)), Err(Code::AddressTaken));
+        assert_eq!(apply(register_at_address_of(4, 1, Some(3))), Err(Code::AddressTaken), "node 1 stays");
+        assert_eq!(apply(register_at_address_of(4, 3, Some(3))), Ok(()));
+        assert_eq!(apply(register_at_address_of(4, 3, None)), Ok(()), "admitting it again changes nothing");
+        assert_eq!(apply(register_at_address_of(5, 3, None)), Err(Code::AddressTaken), "now it is node 4's");
+        assert_eq!(apply(register_at_address_of(5, 3, Some(4))), Ok(()), "the replacement was lost too");
     }
 }

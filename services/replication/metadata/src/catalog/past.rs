@@ -5,115 +5,115 @@ use std::collections::BTreeMap;
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, Seq};
 use meridian_wire::v1;
 
-use super::fields::narrow;
-use super::refusal::{Refusal, malformed};
+use super::fields::to_u16;
+use super::refusal::{CatalogError, malformed};
 
 /// A node's applied seq for each shard, keyed by origin and shard number.
-pub type Holdings = BTreeMap<(Origin, u32), Seq>;
+pub type ShardPositions = BTreeMap<(Origin, u32), Seq>;
 
 /// The surviving data of a past incarnation of any region, as nodes reported it before a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Past {
+pub struct PastIncarnation {
     pub origin: Origin,
     /// Highest seq held in another region, indexed by shard number.
-    pub elsewhere: Vec<Seq>,
+    pub remote_seqs: Vec<Seq>,
     /// Seqs held by each node of the restored region, indexed by shard number. Nodes removed since then are left out.
-    pub held: BTreeMap<NodeId, Vec<Seq>>,
+    pub node_seqs: BTreeMap<NodeId, Vec<Seq>>,
 }
 
-impl Past {
+impl PastIncarnation {
     /// Builds the record from the nodes' applied seqs; an applied entry is always committed. Each report gives the
     /// node, whether it stays in the restored region, and its shard positions.
-    pub fn of(origin: Origin, shards: u16, said: &[(NodeId, bool, Holdings)]) -> Self {
+    pub fn from_reports(origin: Origin, shards: u16, reports: &[(NodeId, bool, ShardPositions)]) -> Self {
         let mut past =
-            Self { origin, elsewhere: vec![Seq::ZERO; usize::from(shards)], held: BTreeMap::new() };
-        for (node, stays, held) in said {
-            let held: Vec<Seq> = (0..u32::from(shards))
-                .map(|no| held.get(&(origin, no)).copied().unwrap_or_default())
+            Self { origin, remote_seqs: vec![Seq::ZERO; usize::from(shards)], node_seqs: BTreeMap::new() };
+        for (node, is_local, seqs) in reports {
+            let seqs: Vec<Seq> = (0..u32::from(shards))
+                .map(|shard_no| seqs.get(&(origin, shard_no)).copied().unwrap_or_default())
                 .collect();
-            if !stays {
-                past.elsewhere =
-                    past.elsewhere.iter().zip(&held).map(|(longest, seq)| *longest.max(seq)).collect();
-            } else if held.iter().any(|seq| *seq > Seq::ZERO) {
-                past.held.insert(*node, held);
+            if !is_local {
+                past.remote_seqs =
+                    past.remote_seqs.iter().zip(&seqs).map(|(longest, seq)| *longest.max(seq)).collect();
+            } else if seqs.iter().any(|seq| *seq > Seq::ZERO) {
+                past.node_seqs.insert(*node, seqs);
             }
         }
         past
     }
 
     /// Merges in earlier records of the nodes. A node that did not report this time still holds its data.
-    pub(super) fn keep(&mut self, before: &Self) {
-        for (node, held) in &before.held {
-            let now = self.held.entry(*node).or_insert_with(|| held.clone());
-            for (now, before) in now.iter_mut().zip(held) {
-                *now = (*now).max(*before);
+    pub(super) fn merge_node_seqs(&mut self, previous: &Self) {
+        for (node, seqs) in &previous.node_seqs {
+            let current = self.node_seqs.entry(*node).or_insert_with(|| seqs.clone());
+            for (current, previous) in current.iter_mut().zip(seqs) {
+                *current = (*current).max(*previous);
             }
         }
     }
 
     /// Merges another record of the same incarnation, keeping the higher seqs.
-    pub fn add(&mut self, said: &Self) {
-        self.keep(said);
-        let longer = self.elsewhere.len().max(said.elsewhere.len());
-        self.elsewhere.resize(longer, Seq::ZERO);
-        for (here, there) in self.elsewhere.iter_mut().zip(&said.elsewhere) {
-            *here = (*here).max(*there);
+    pub fn merge(&mut self, other: &Self) {
+        self.merge_node_seqs(other);
+        let len = self.remote_seqs.len().max(other.remote_seqs.len());
+        self.remote_seqs.resize(len, Seq::ZERO);
+        for (seq, other_seq) in self.remote_seqs.iter_mut().zip(&other.remote_seqs) {
+            *seq = (*seq).max(*other_seq);
         }
     }
 
     /// Returns the highest seq of a shard in any region. `None` if there is no such shard.
-    pub fn through(&self, shard: u16) -> Option<Seq> {
-        let of = |held: &Vec<Seq>| held.get(usize::from(shard)).copied();
-        of(&self.elsewhere).map(|seq| self.held.values().filter_map(of).fold(seq, Seq::max))
+    pub fn highest_seq(&self, shard: u16) -> Option<Seq> {
+        let seq_of = |seqs: &Vec<Seq>| seqs.get(usize::from(shard)).copied();
+        seq_of(&self.remote_seqs).map(|seq| self.node_seqs.values().filter_map(seq_of).fold(seq, Seq::max))
     }
 }
 
 /// Encodes each seq as its distance from the highest, which is small, because a log entry holds only about 48 KiB.
-impl From<&Past> for v1::PastShards {
-    fn from(past: &Past) -> Self {
-        let through: Vec<u64> = (0..).map_while(|no| past.through(no)).map(|seq| seq.0).collect();
-        let lacks = |held: &[Seq]| -> Vec<u64> {
-            through.iter().zip(held).map(|(through, seq)| through.saturating_sub(seq.0)).collect()
+impl From<&PastIncarnation> for v1::PastShards {
+    fn from(past: &PastIncarnation) -> Self {
+        let through: Vec<u64> = (0..).map_while(|shard_no| past.highest_seq(shard_no)).map(|seq| seq.0).collect();
+        let deficits = |seqs: &[Seq]| -> Vec<u64> {
+            through.iter().zip(seqs).map(|(through, seq)| through.saturating_sub(seq.0)).collect()
         };
         let holders =
-            past.held.iter().map(|(node, held)| v1::PastHolder { node: node.0, lacks: lacks(held) });
-        let elsewhere = lacks(&past.elsewhere);
+            past.node_seqs.iter().map(|(node, seqs)| v1::PastHolder { node: node.0, lacks: deficits(seqs) });
+        let remote_seqs = deficits(&past.remote_seqs);
         Self {
             origin: Some(past.origin.into()),
             holders: holders.collect(),
-            elsewhere_lacks: if elsewhere.iter().all(|lacks| *lacks == 0) { vec![] } else { elsewhere },
+            elsewhere_lacks: if remote_seqs.iter().all(|deficits| *deficits == 0) { vec![] } else { remote_seqs },
             through,
         }
     }
 }
 
-impl TryFrom<v1::PastShards> for Past {
-    type Error = Refusal;
+impl TryFrom<v1::PastShards> for PastIncarnation {
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::PastShards) -> Result<Self, Refusal> {
+    fn try_from(wire: v1::PastShards) -> Result<Self, CatalogError> {
         let origin = wire.origin.ok_or_else(|| malformed("a past incarnation has no origin"))?;
         let origin = Origin {
-            region: RegionId(narrow("region", origin.region)?),
-            incarnation: Incarnation(narrow("incarnation", origin.incarnation)?),
+            region: RegionId(to_u16("region", origin.region)?),
+            incarnation: Incarnation(to_u16("incarnation", origin.incarnation)?),
         };
-        let held = |lacks: Vec<u64>, rest: u64| -> Vec<Seq> {
-            let lacks = lacks.into_iter().chain(std::iter::repeat(rest));
+        let seqs = |deficits: Vec<u64>, default_deficit: u64| -> Vec<Seq> {
+            let deficits = deficits.into_iter().chain(std::iter::repeat(default_deficit));
             wire.through
                 .iter()
-                .zip(lacks)
-                .map(|(through, lacks)| Seq(through.saturating_sub(lacks)))
+                .zip(deficits)
+                .map(|(through, deficits)| Seq(through.saturating_sub(deficits)))
                 .collect()
         };
-        let elsewhere = held(wire.elsewhere_lacks, 0);
+        let remote_seqs = seqs(wire.elsewhere_lacks, 0);
         let holders = wire.holders.into_iter();
-        let held = holders.map(|holder| (NodeId(holder.node), held(holder.lacks, u64::MAX))).collect();
-        Ok(Self { origin, elsewhere, held })
+        let seqs = holders.map(|holder| (NodeId(holder.node), seqs(holder.lacks, u64::MAX))).collect();
+        Ok(Self { origin, remote_seqs, node_seqs: seqs })
     }
 }
 
 /// Converts the legacy `recovered` field, which holds the seqs to recover for the previous incarnation.
-pub(super) fn of_recovered(region: RegionId, over: u16, recovered: Vec<u64>) -> Option<Past> {
-    let origin = Origin { region, incarnation: Incarnation(over) };
-    let elsewhere: Vec<Seq> = recovered.into_iter().map(Seq).collect();
-    (!elsewhere.is_empty() && over > 0).then(|| Past { origin, elsewhere, held: BTreeMap::new() })
+pub(super) fn from_legacy(region: RegionId, ended_incarnation: u16, recovered: Vec<u64>) -> Option<PastIncarnation> {
+    let origin = Origin { region, incarnation: Incarnation(ended_incarnation) };
+    let remote_seqs: Vec<Seq> = recovered.into_iter().map(Seq).collect();
+    (!remote_seqs.is_empty() && ended_incarnation > 0).then(|| PastIncarnation { origin, remote_seqs, node_seqs: BTreeMap::new() })
 }

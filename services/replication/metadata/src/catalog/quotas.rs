@@ -7,10 +7,10 @@ use meridian_types::{TenantId, TenantName, Timestamp};
 use meridian_wire::v1;
 
 use super::billing::Billing;
-use super::fields::{bad_name, principal};
+use super::fields::{invalid_name, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
-use super::organisations::metered_tenant;
-use super::refusal::{Refusal, RefusalCode as Code, malformed, refuse};
+use super::organisations::require_user_tenant;
+use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::state::Catalog;
 
 /// The tenant or principal that a quota applies to.
@@ -25,20 +25,20 @@ impl QuotaHolder {
     ///
     /// # Errors
     /// Fails unless exactly one field is set and holds a valid name.
-    pub fn named(tenant: &str, name: &str) -> Result<Self, Refusal> {
+    pub fn from_fields(tenant: &str, name: &str) -> Result<Self, CatalogError> {
         match (tenant.is_empty(), name.is_empty()) {
-            (false, true) => TenantName::new(tenant).map(Self::Tenant).map_err(|error| bad_name(&error)),
-            (true, false) => principal(name).map(Self::Principal),
+            (false, true) => TenantName::new(tenant).map(Self::Tenant).map_err(|error| invalid_name(&error)),
+            (true, false) => parse_principal(name).map(Self::Principal),
             _ => Err(malformed("a quota must specify exactly one tenant or one principal")),
         }
     }
 }
 
 /// Updates a tenant's total when one of its streams goes from `before` to `after` partitions.
-pub(super) fn count_partitions(catalog: &mut Catalog, tenant: TenantId, before: u32, now: u32) {
-    match (catalog.partition_count(tenant) + u64::from(now)).saturating_sub(before.into()) {
-        0 => drop(catalog.partitions.remove_mut(&tenant)),
-        count => catalog.partitions.insert_mut(tenant, count),
+pub(super) fn update_partition_count(catalog: &mut Catalog, tenant: TenantId, before: u32, after: u32) {
+    match (catalog.partition_count(tenant) + u64::from(after)).saturating_sub(before.into()) {
+        0 => drop(catalog.partition_counts.remove_mut(&tenant)),
+        count => catalog.partition_counts.insert_mut(tenant, count),
     }
 }
 
@@ -48,31 +48,31 @@ pub(super) fn check_quota(
     tenant: TenantId,
     streams: u32,
     partitions: u32,
-) -> Result<(), Refusal> {
+) -> Result<(), CatalogError> {
     let Some(quota) = catalog.billing.tenant_quota(tenant) else { return Ok(()) };
-    for (what, limit, has, more) in [
+    for (resource, limit, used, additional) in [
         ("streams", quota.streams, catalog.stream_count(tenant) as u64, streams),
         ("partitions", quota.partitions, catalog.partition_count(tenant), partitions),
     ] {
-        let wanted = has + u64::from(more);
-        let Some(limit) = limit.filter(|limit| more > 0 && wanted > *limit) else { continue };
-        let (name, excess) = (&quota.tenant, wanted - limit);
+        let total = used + u64::from(additional);
+        let Some(limit) = limit.filter(|limit| additional > 0 && total > *limit) else { continue };
+        let (name, excess) = (&quota.tenant, total - limit);
         let message = format!(
-            "tenant {name} has a quota of {limit} on {what}, and this change would bring the total \
-             to {wanted} ({excess} over); delete a stream, or raise the quota with `meridian quota \
+            "tenant {name} has a quota of {limit} on {resource}, and this change would bring the total \
+             to {total} ({excess} over); delete a stream, or raise the quota with `meridian quota \
              set`"
         );
-        let refusal = refuse(Code::QuotaUsedUp, message).with("subject", format_args!("tenant:{name}"));
-        return Err(refusal.with("quota", what).with("limit", limit).with("excess", excess));
+        let error = reject(Code::QuotaUsedUp, message).with_detail("subject", format_args!("tenant:{name}"));
+        return Err(error.with_detail("quota", resource).with_detail("limit", limit).with_detail("excess", excess));
     }
     Ok(())
 }
 
-pub(super) fn put_quota(catalog: &mut Catalog, quota: v1::Quota, at: Timestamp) -> Result<bool, Refusal> {
+pub(super) fn put_quota(catalog: &mut Catalog, quota: v1::Quota, at: Timestamp) -> Result<bool, CatalogError> {
     let quota = Arc::new(quota);
-    match QuotaHolder::named(&quota.tenant, &quota.principal)? {
+    match QuotaHolder::from_fields(&quota.tenant, &quota.principal)? {
         QuotaHolder::Tenant(name) => {
-            let tenant = metered_tenant(catalog, name.as_str())?;
+            let tenant = require_user_tenant(catalog, name.as_str())?;
             if catalog.billing.tenant_quota(tenant) == Some(&quota) {
                 return Ok(false);
             }
@@ -100,26 +100,26 @@ pub(super) fn put_quota(catalog: &mut Catalog, quota: v1::Quota, at: Timestamp) 
     Ok(true)
 }
 
-pub(super) fn delete_quota(catalog: &mut Catalog, tenant: &str, principal: &str) -> Result<bool, Refusal> {
-    Ok(match QuotaHolder::named(tenant, principal)? {
+pub(super) fn delete_quota(catalog: &mut Catalog, tenant: &str, principal: &str) -> Result<bool, CatalogError> {
+    Ok(match QuotaHolder::from_fields(tenant, principal)? {
         QuotaHolder::Tenant(name) => {
-            let tenant = catalog.tenant_named(&name).map(|row| row.id);
-            tenant.is_some_and(|tenant| catalog.billing.drop_tenant_quota(tenant))
+            let tenant = catalog.tenant_by_name(&name).map(|row| row.id);
+            tenant.is_some_and(|tenant| catalog.billing.remove_tenant_quota(tenant))
         }
-        QuotaHolder::Principal(name) => catalog.billing.drop_principal_quota(&name),
+        QuotaHolder::Principal(name) => catalog.billing.remove_principal_quota(&name),
     })
 }
 
 impl Billing {
-    pub(super) fn drop_tenant_quota(&mut self, tenant: TenantId) -> bool {
-        let was_there = self.tenant_quotas.remove_mut(&tenant);
-        self.quota_version += u64::from(was_there);
-        was_there
+    pub(super) fn remove_tenant_quota(&mut self, tenant: TenantId) -> bool {
+        let existed = self.tenant_quotas.remove_mut(&tenant);
+        self.quota_version += u64::from(existed);
+        existed
     }
 
-    pub(super) fn drop_principal_quota(&mut self, principal: &PrincipalName) -> bool {
-        let was_there = self.principal_quotas.remove_mut(principal);
-        self.quota_version += u64::from(was_there);
-        was_there
+    pub(super) fn remove_principal_quota(&mut self, principal: &PrincipalName) -> bool {
+        let existed = self.principal_quotas.remove_mut(principal);
+        self.quota_version += u64::from(existed);
+        existed
     }
 }

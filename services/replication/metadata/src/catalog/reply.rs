@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use meridian_types::{ClusterUuid, NodeId, StreamId};
 
-use super::refusal::Refusal;
+use super::refusal::CatalogError;
 use super::rows::{NodeRow, RegionRow, StreamRow};
 
 /// The result of a command.
-pub type Reply = Result<Outcome, Refusal>;
+pub type Reply = Result<Outcome, CatalogError>;
 
 /// The effect of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    Founded(ClusterUuid),
+    Bootstrapped(ClusterUuid),
     StreamCreated {
         stream: Arc<StreamRow>,
         /// False if the stream already existed with the same settings.
@@ -34,7 +34,7 @@ pub enum Outcome {
     /// Holds false if the access change was a no-op.
     AccessChanged(bool),
     /// Pending audit events were added or removed.
-    AuditNoted,
+    AuditUpdated,
     /// The settings of a share group were stored or deleted. False if nothing changed.
     ShareGroupStored(bool),
     BillingChanged {

@@ -9,7 +9,7 @@ use meridian_types::{
     StreamId, StreamName, TenantId, TenantName, Timestamp,
 };
 
-use super::past::Past;
+use super::past::PastIncarnation;
 use crate::catalog::FeatureLevel;
 
 /// A region, which is a failure domain.
@@ -24,7 +24,7 @@ pub struct RegionRow {
     /// The nodes that bootstrap this incarnation's placement. Empty if they are the genesis nodes.
     pub founders: Vec<NodeId>,
     /// Surviving data of past incarnations, as of this region's last restore.
-    pub past: Vec<Past>,
+    pub past: Vec<PastIncarnation>,
 }
 
 impl RegionRow {
@@ -47,20 +47,20 @@ impl RegionRow {
 
     /// Returns the same shard of each earlier incarnation, with the seq that this region must recover before it accepts
     /// publishes. Empty if there is nothing to wait for.
-    pub fn held_before(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
+    pub fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
         // This also holds if the region was restored again and the caller does not know yet.
-        let own = self.past.iter().filter(|past| past.origin.is_past(shard.origin));
-        let through =
-            |past: &Past| Some((ShardId { origin: past.origin, ..shard }, past.through(shard.no.0)?));
-        own.filter_map(through).collect()
+        let earlier = self.past.iter().filter(|past| past.origin.is_past(shard.origin));
+        let target =
+            |past: &PastIncarnation| Some((ShardId { origin: past.origin, ..shard }, past.highest_seq(shard.no.0)?));
+        earlier.filter_map(target).collect()
     }
 
     /// Returns, for each past shard, the nodes of this region that held some of it at the restore, and their seqs.
     pub fn holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let mut holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>> = BTreeMap::new();
         for past in &self.past {
-            for (node, held) in &past.held {
-                for (no, seq) in (0..).zip(held).filter(|(_, seq)| **seq > Seq::ZERO) {
+            for (node, seqs) in &past.node_seqs {
+                for (no, seq) in (0..).zip(seqs).filter(|(_, seq)| **seq > Seq::ZERO) {
                     let shard = ShardId { origin: past.origin, no: ShardNo(no) };
                     holders.entry(shard).or_default().insert(*node, *seq);
                 }
@@ -89,7 +89,7 @@ pub struct NodeRow {
     /// The highest feature level that the node's build supports.
     pub max_feature_level: u32,
     /// Set by the state machine. The value in a command is ignored.
-    pub added: bool,
+    pub added_after_genesis: bool,
     /// The node that this one replaces, whose disk is lost or abandoned.
     pub replaces: Option<NodeId>,
 }
@@ -147,54 +147,54 @@ pub struct RegionRetention {
 
 impl StreamSettings {
     /// Whether these settings let any region delete events.
-    pub fn have_retention(&self) -> bool {
+    pub fn has_retention(&self) -> bool {
         self.retention_ms.is_some() || self.retention_bytes.is_some() || !self.region_retention.is_empty()
     }
 
     /// The feature level that these settings need.
-    pub fn level(&self) -> FeatureLevel {
+    pub fn required_level(&self) -> FeatureLevel {
         match self {
             Self { deletion_protection: true, .. } => FeatureLevel::V0_3,
             Self { min_regions: 1.., .. } => FeatureLevel::MinRegions,
-            _ if self.have_retention() => FeatureLevel::Retention,
+            _ if self.has_retention() => FeatureLevel::Retention,
             _ => FeatureLevel::Initial,
         }
     }
 
     /// Returns the retention in `region`, as milliseconds and bytes per lane. `None` means unlimited.
     pub fn retention_in(&self, region: &RegionName) -> (Option<u64>, Option<u64>) {
-        let own = self.region_retention.get(region).copied().unwrap_or_default();
-        let bound = |own: Option<u64>, all: Option<u64>| own.or(all).filter(|bound| *bound < u64::MAX);
-        (bound(own.retention_ms, self.retention_ms), bound(own.retention_bytes, self.retention_bytes))
+        let regional = self.region_retention.get(region).copied().unwrap_or_default();
+        let bound = |regional: Option<u64>, default: Option<u64>| regional.or(default).filter(|bound| *bound < u64::MAX);
+        (bound(regional.retention_ms, self.retention_ms), bound(regional.retention_bytes, self.retention_bytes))
     }
 
     /// Describes how these settings differ from `requested`, such as `partitions 3, not 4`. Empty if they are equal.
-    pub(super) fn unlike(&self, wanted: &Self) -> String {
-        let mut all = Vec::new();
-        let mut compare = |what: &str, own: String, wanted: String| {
-            if own != wanted {
-                all.push(format!("{what} {own}, not {wanted}"));
+    pub(super) fn describe_differences(&self, requested: &Self) -> String {
+        let mut differences = Vec::new();
+        let mut compare = |field: &str, actual: String, requested: String| {
+            if actual != requested {
+                differences.push(format!("{field} {actual}, not {requested}"));
             }
         };
         let bound = |bound: Option<u64>| bound.map_or_else(|| "none".to_owned(), |bound| bound.to_string());
-        compare("partitions", self.partitions.to_string(), wanted.partitions.to_string());
-        compare("retention_ms", bound(self.retention_ms), bound(wanted.retention_ms));
-        compare("retention_bytes", bound(self.retention_bytes), bound(wanted.retention_bytes));
-        compare("labels", format!("{:?}", self.labels), format!("{:?}", wanted.labels));
+        compare("partitions", self.partitions.to_string(), requested.partitions.to_string());
+        compare("retention_ms", bound(self.retention_ms), bound(requested.retention_ms));
+        compare("retention_bytes", bound(self.retention_bytes), bound(requested.retention_bytes));
+        compare("labels", format!("{:?}", self.labels), format!("{:?}", requested.labels));
         let regions = |settings: &Self| {
-            let own = settings.region_retention.iter().map(|(region, own)| {
-                format!("{region}: {} ms, {} bytes", bound(own.retention_ms), bound(own.retention_bytes))
+            let actual = settings.region_retention.iter().map(|(region, actual)| {
+                format!("{region}: {} ms, {} bytes", bound(actual.retention_ms), bound(actual.retention_bytes))
             });
-            own.collect::<Vec<_>>().join("; ")
+            actual.collect::<Vec<_>>().join("; ")
         };
-        compare("min_regions", self.min_regions.to_string(), wanted.min_regions.to_string());
+        compare("min_regions", self.min_regions.to_string(), requested.min_regions.to_string());
         compare(
             "deletion_protection",
             self.deletion_protection.to_string(),
-            wanted.deletion_protection.to_string(),
+            requested.deletion_protection.to_string(),
         );
-        compare("region_retention", format!("{{{}}}", regions(self)), format!("{{{}}}", regions(wanted)));
-        all.join(", ")
+        compare("region_retention", format!("{{{}}}", regions(self)), format!("{{{}}}", regions(requested)));
+        differences.join(", ")
     }
 }
 
@@ -211,7 +211,7 @@ pub struct StreamRow {
     /// Starts at 1 and increases with each update.
     pub version: u64,
     /// The most recent earlier partition counts, in ascending order. Used to find the partition of a retry's original.
-    pub grown_from: Vec<u32>,
+    pub past_partition_counts: Vec<u32>,
 }
 
 /// A deleted stream, and the nodes that may not have seen the deletion.
@@ -222,20 +222,20 @@ pub struct Deletion {
     /// Deletion time, by the proposer's clock.
     pub at: Timestamp,
     /// Nodes that may have accepted events for the stream since its deletion, with their regions.
-    pub unheard: BTreeMap<NodeId, RegionId>,
+    pub pending_nodes: BTreeMap<NodeId, RegionId>,
     /// Start of the unresolved events in the lanes of the pending nodes' regions.
-    pub decided: Cursor,
+    pub resolved_before: Cursor,
 }
 
 impl Deletion {
     /// Returns the offset from which `lane` may hold events published after the deletion. `None` if it holds none.
-    pub fn strays_from(&self, lane: Lane) -> Option<Offset> {
-        let is_of = lane.stream == self.stream.id && self.may_hold(lane.origin.region);
-        is_of.then(|| self.decided.next(lane.origin, lane.partition))
+    pub fn first_stray_offset(&self, lane: Lane) -> Option<Offset> {
+        let is_affected = lane.stream == self.stream.id && self.may_hold_strays(lane.origin.region);
+        is_affected.then(|| self.resolved_before.next(lane.origin, lane.partition))
     }
 
     /// Whether `region` may hold events published after the deletion.
-    pub fn may_hold(&self, region: RegionId) -> bool {
-        self.unheard.values().any(|of| *of == region)
+    pub fn may_hold_strays(&self, region: RegionId) -> bool {
+        self.pending_nodes.values().any(|node_region| *node_region == region)
     }
 }

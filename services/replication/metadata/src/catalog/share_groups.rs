@@ -6,7 +6,7 @@ use meridian_types::TenantId;
 use meridian_wire::v1;
 use rpds::RedBlackTreeMapSync;
 
-use super::refusal::{Refusal, malformed};
+use super::refusal::{CatalogError, malformed};
 
 /// The most share groups with settings in one tenant. All of them fit in one response.
 const MAX_GROUPS: usize = 10_000;
@@ -22,7 +22,7 @@ impl ShareGroups {
     }
 
     /// Replaces the settings of a group, or deletes them if all values are 0. Returns whether anything changed.
-    pub(super) fn put(&mut self, row: v1::CatalogShareGroup) -> Result<bool, Refusal> {
+    pub(super) fn put(&mut self, row: v1::CatalogShareGroup) -> Result<bool, CatalogError> {
         let (tenant, settings) = (TenantId(row.tenant_id), row.settings.unwrap_or_default());
         if !self.0.contains_key(&tenant) {
             self.0.insert_mut(tenant, BTreeMap::new());

@@ -23,18 +23,18 @@ use super::trim_times::TrimTimes;
 
 /// Number of recent replies stored to deduplicate retried commands. A proposer gives up long before this many other
 /// commands are applied.
-pub(crate) const REMEMBERED: usize = 1024;
+pub(crate) const MAX_RECORDED_REPLIES: usize = 1024;
 
 /// The catalog's state. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalog {
-    pub(crate) founded: Option<Founded>,
+    pub(crate) bootstrap_info: Option<BootstrapInfo>,
     pub(crate) feature_level: u32,
     pub(crate) revision: u64,
     pub(crate) regions: RedBlackTreeMapSync<RegionId, Arc<RegionRow>>,
     pub(crate) nodes: RedBlackTreeMapSync<NodeId, Arc<NodeRow>>,
     /// These ids and disks are never accepted again, because a returning node may hold data that its region abandoned.
-    pub(crate) removed: RedBlackTreeMapSync<NodeId, DiskUuid>,
+    pub(crate) removed_nodes: RedBlackTreeMapSync<NodeId, DiskUuid>,
     pub(crate) tenants: RedBlackTreeMapSync<TenantId, Arc<TenantRow>>,
     pub(crate) tenant_names: RedBlackTreeMapSync<TenantName, TenantId>,
     pub(crate) access: Access,
@@ -44,29 +44,29 @@ pub struct Catalog {
     /// be large.
     pub(crate) trimmed: RedBlackTreeMapSync<StreamId, Arc<Cursor>>,
     pub(crate) trim_times: RedBlackTreeMapSync<StreamId, Arc<TrimTimes>>,
-    pub(crate) names: RedBlackTreeMapSync<TenantId, RedBlackTreeMapSync<StreamName, StreamId>>,
+    pub(crate) stream_ids: RedBlackTreeMapSync<TenantId, RedBlackTreeMapSync<StreamName, StreamId>>,
     /// Audit events that no region has published yet, by number.
-    pub(crate) audit_waiting: RedBlackTreeMapSync<u64, Bytes>,
+    pub(crate) pending_audit_events: RedBlackTreeMapSync<u64, Bytes>,
     pub(crate) billing: Billing,
     pub(crate) share_groups: ShareGroups,
     /// Total number of partitions in each tenant's streams.
-    pub(crate) partitions: RedBlackTreeMapSync<TenantId, u64>,
+    pub(crate) partition_counts: RedBlackTreeMapSync<TenantId, u64>,
     pub(crate) next_stream: u64,
     pub(crate) next_tenant: u32,
-    pub(crate) answered: VecDeque<Arc<Answered>>,
+    pub(crate) recent_replies: VecDeque<Arc<RecordedReply>>,
 }
 
 /// The cluster's identity and bootstrap time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Founded {
+pub(crate) struct BootstrapInfo {
     pub cluster: ClusterUuid,
     pub at: Timestamp,
 }
 
 /// The outcome of an applied command, stored to answer retries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answered {
-    pub request: RequestId,
+pub(crate) struct RecordedReply {
+    pub request_id: RequestId,
     pub outcome: Outcome,
 }
 
@@ -78,12 +78,12 @@ impl Catalog {
 
     /// The cluster's UUID. `None` before bootstrap.
     pub fn cluster(&self) -> Option<ClusterUuid> {
-        self.founded.map(|founded| founded.cluster)
+        self.bootstrap_info.map(|info| info.cluster)
     }
 
     /// When the cluster was bootstrapped, by the founder's clock.
-    pub fn founded_at(&self) -> Option<Timestamp> {
-        self.founded.map(|founded| founded.at)
+    pub fn bootstrapped_at(&self) -> Option<Timestamp> {
+        self.bootstrap_info.map(|info| info.at)
     }
 
     /// The current feature level. Commands that need a higher one are rejected.
@@ -105,7 +105,7 @@ impl Catalog {
         self.regions.get(&id)
     }
 
-    pub fn region_named(&self, name: &RegionName) -> Option<&Arc<RegionRow>> {
+    pub fn region_by_name(&self, name: &RegionName) -> Option<&Arc<RegionRow>> {
         self.regions.values().find(|region| region.name == *name)
     }
 
@@ -125,19 +125,19 @@ impl Catalog {
 
     /// Whether the node was permanently removed.
     pub fn is_removed(&self, id: NodeId) -> bool {
-        self.removed.contains_key(&id)
+        self.removed_nodes.contains_key(&id)
     }
 
     /// Whether the disk belonged to a permanently removed node.
     pub fn is_removed_disk(&self, disk: DiskUuid) -> bool {
-        self.removed.values().any(|removed| *removed == disk)
+        self.removed_nodes.values().any(|removed| *removed == disk)
     }
 
     pub fn tenant(&self, id: TenantId) -> Option<&Arc<TenantRow>> {
         self.tenants.get(&id)
     }
 
-    pub fn tenant_named(&self, name: &TenantName) -> Option<&Arc<TenantRow>> {
+    pub fn tenant_by_name(&self, name: &TenantName) -> Option<&Arc<TenantRow>> {
         self.tenant_names.get(name).and_then(|id| self.tenants.get(id))
     }
 
@@ -159,8 +159,8 @@ impl Catalog {
         self.streams.get(&id)
     }
 
-    pub fn stream_named(&self, tenant: TenantId, name: &StreamName) -> Option<&Arc<StreamRow>> {
-        self.names.get(&tenant)?.get(name).and_then(|id| self.streams.get(id))
+    pub fn stream_by_name(&self, tenant: TenantId, name: &StreamName) -> Option<&Arc<StreamRow>> {
+        self.stream_ids.get(&tenant)?.get(name).and_then(|id| self.streams.get(id))
     }
 
     /// Iterates over a tenant's streams in name order, starting after `after` if it is given.
@@ -179,14 +179,14 @@ impl Catalog {
         after: Option<&StreamName>,
     ) -> impl Iterator<Item = (&'a StreamName, StreamId)> + use<'a> {
         let from = after.map_or(Bound::Unbounded, |name| Bound::Excluded(name.clone()));
-        let names = self.names.get(&tenant).into_iter();
+        let names = self.stream_ids.get(&tenant).into_iter();
         let names =
             names.flat_map(move |names| names.range::<StreamName, _>((from.clone(), Bound::Unbounded)));
         names.map(|(name, id)| (name, *id))
     }
 
     pub fn stream_count(&self, tenant: TenantId) -> usize {
-        self.names.get(&tenant).map_or(0, |names| names.size())
+        self.stream_ids.get(&tenant).map_or(0, |names| names.size())
     }
 
     /// Iterates over all streams in id order.
@@ -195,32 +195,32 @@ impl Catalog {
     }
 
     /// Whether `id` was ever assigned to a stream.
-    pub fn is_given(&self, id: StreamId) -> bool {
+    pub fn is_assigned(&self, id: StreamId) -> bool {
         id.0 < self.next_stream && id.0 > 0
     }
 
     /// Whether the stream existed and was deleted. False for an unassigned id, because this catalog replica may be
     /// lagging.
     pub fn is_deleted(&self, id: StreamId) -> bool {
-        self.is_given(id) && !self.streams.contains_key(&id)
+        self.is_assigned(id) && !self.streams.contains_key(&id)
     }
 
     /// Iterates over the deleted streams that had this stream's name, newest first. Finds only deletions among the
     /// recent replies.
-    pub fn deleted_namesakes(&self, stream: &StreamRow) -> impl Iterator<Item = StreamId> {
-        let deleted = self.answered.iter().rev().filter_map(|answered| match &answered.outcome {
+    pub fn deleted_predecessors(&self, stream: &StreamRow) -> impl Iterator<Item = StreamId> {
+        let deleted = self.recent_replies.iter().rev().filter_map(|recorded| match &recorded.outcome {
             Outcome::StreamDeleted(deleted) => Some(deleted),
             _ => None,
         });
-        let is_namesake = |row: &&Arc<StreamRow>| {
+        let is_predecessor = |row: &&Arc<StreamRow>| {
             row.tenant == stream.tenant && row.name == stream.name && row.id < stream.id
         };
-        deleted.filter(is_namesake).map(|row| row.id)
+        deleted.filter(is_predecessor).map(|row| row.id)
     }
 
     /// Total number of partitions in the tenant's streams.
     pub fn partition_count(&self, tenant: TenantId) -> u64 {
-        self.partitions.get(&tenant).copied().unwrap_or(0)
+        self.partition_counts.get(&tenant).copied().unwrap_or(0)
     }
 
     /// Metering, organisations, quotas, budgets and rate cards.
@@ -229,23 +229,23 @@ impl Catalog {
     }
 
     /// Looks up a stream of the system tenant by name.
-    fn own_stream(&self, name: &str) -> Option<&Arc<StreamRow>> {
+    fn system_stream(&self, name: &str) -> Option<&Arc<StreamRow>> {
         self.streams_of(TenantId::SYSTEM, None).find(|stream| stream.name.as_str() == name)
     }
 
     /// The usage stream, if metering has started.
     pub fn usage_stream(&self) -> Option<&Arc<StreamRow>> {
-        self.own_stream(USAGE_STREAM)
+        self.system_stream(USAGE_STREAM)
     }
 
     /// The audit stream, if it has been created.
     pub fn audit_stream(&self) -> Option<&Arc<StreamRow>> {
-        self.own_stream(AUDIT_STREAM)
+        self.system_stream(AUDIT_STREAM)
     }
 
     /// The audit events that no region has published yet, by number, the oldest first.
-    pub fn audit_waiting(&self) -> impl Iterator<Item = (u64, &Bytes)> {
-        self.audit_waiting.iter().map(|(number, event)| (*number, event))
+    pub fn pending_audit_events(&self) -> impl Iterator<Item = (u64, &Bytes)> {
+        self.pending_audit_events.iter().map(|(number, event)| (*number, event))
     }
 
     /// Iterates over the unsettled deletions in stream id order.

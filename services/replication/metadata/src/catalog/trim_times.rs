@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use meridian_types::{Hlc, Lane, StreamId};
 use meridian_wire::v1;
 
-use super::refusal::{Refusal, malformed};
+use super::refusal::{CatalogError, malformed};
 
 /// The HLC of the newest trimmed event, for some lanes of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,9 +25,9 @@ impl From<&TrimTimes> for v1::CatalogTrimTimes {
 }
 
 impl TryFrom<v1::CatalogTrimTimes> for TrimTimes {
-    type Error = Refusal;
+    type Error = CatalogError;
 
-    fn try_from(wire: v1::CatalogTrimTimes) -> Result<Self, Refusal> {
+    fn try_from(wire: v1::CatalogTrimTimes) -> Result<Self, CatalogError> {
         let mut times = Self { stream: StreamId(wire.stream_id), lanes: BTreeMap::new() };
         for time in wire.lanes {
             let lane = Lane::try_from(&time.lane.unwrap_or_default());

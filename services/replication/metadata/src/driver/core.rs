@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::{Boot, Incarnation, LeaderEpoch, NodeId, Origin, Seq, ShardId, Timestamp};
 
-use super::config::{Config, passed};
+use super::config::{Config, has_elapsed};
 use super::effect::Effect;
-use super::election::{Answer, Fitness, Round};
-use super::input::{FenceAnswer, FenceOutcome, Heartbeat, Input};
+use super::election::{Promise, Eligibility, ElectionRound};
+use super::input::{FenceResponse, FenceOutcome, Heartbeat, Input};
 use super::liveness::Liveness;
-use super::rank::{For, rank};
-use super::watch::{At, Plan, Watch};
-use crate::placement::{Change, Placement, ShardRow};
+use super::rank::{Ranking, rank};
+use super::watch::{ShardContext, StepPlan, ShardTracker};
+use crate::placement::{ChangeMembers, Placement, ShardRow};
 
 /// Drives a region's placement while this node leads the placement group. Created on gaining leadership and dropped on
 /// losing it.
@@ -22,11 +22,11 @@ use crate::placement::{Change, Placement, ShardRow};
 pub struct Driver {
     pub(super) config: Config,
     pub(super) liveness: Liveness,
-    watches: BTreeMap<ShardId, Watch>,
-    wanted: BTreeSet<ShardId>,
+    trackers: BTreeMap<ShardId, ShardTracker>,
+    desired_shards: BTreeSet<ShardId>,
     /// Nodes that came back from being dead, or restarted, in this step.
-    pub(super) back: BTreeSet<NodeId>,
-    refused_at: Option<Timestamp>,
+    pub(super) returned_nodes: BTreeSet<NodeId>,
+    proposal_failed_at: Option<Timestamp>,
 }
 
 impl Driver {
@@ -36,17 +36,17 @@ impl Driver {
         Self {
             config,
             liveness,
-            watches: BTreeMap::new(),
-            wanted: BTreeSet::new(),
-            back: BTreeSet::new(),
-            refused_at: None,
+            trackers: BTreeMap::new(),
+            desired_shards: BTreeSet::new(),
+            returned_nodes: BTreeSet::new(),
+            proposal_failed_at: None,
         }
     }
 
     /// Records a heartbeat received before the driver was created, so that a node that died earlier does not get a
     /// second timeout.
-    pub fn heard_before(&mut self, heartbeat: Heartbeat, at: Timestamp) {
-        self.liveness.heard(heartbeat, at);
+    pub fn seed_heartbeat(&mut self, heartbeat: Heartbeat, at: Timestamp) {
+        self.liveness.record_heartbeat(heartbeat, at);
     }
 
     #[cfg(test)]
@@ -57,41 +57,41 @@ impl Driver {
     /// Handles an input and appends the resulting effects to `out`. `state` is the latest state that this node has
     /// applied, and `now` is in milliseconds on a monotonic clock.
     pub fn step(&mut self, state: &Placement, input: Input, now: Timestamp, out: &mut Vec<Effect>) {
-        self.take(state, input, now);
-        let mut plan = self.plan(now);
-        let mut watches = std::mem::take(&mut self.watches);
-        watches.retain(|shard, _| state.shard(*shard).is_some() || self.wanted.contains(shard));
-        for (shard, watch) in &mut watches {
-            watch.land(state.shard(*shard), &self.config, now);
+        self.handle_input(state, input, now);
+        let mut plan = self.new_plan(now);
+        let mut trackers = std::mem::take(&mut self.trackers);
+        trackers.retain(|shard, _| state.shard(*shard).is_some() || self.desired_shards.contains(shard));
+        for (shard, tracker) in &mut trackers {
+            tracker.clear_finished_proposal(state.shard(*shard), &self.config, now);
         }
-        plan.changing = changing(state, &watches);
+        plan.changing_shards = count_changing_shards(state, &trackers);
         for (shard, row) in state.shards() {
-            let watch = watches.entry(shard).or_default();
-            let at = At { state, shard, row, now };
+            let tracker = trackers.entry(shard).or_default();
+            let ctx = ShardContext { state, shard, row, now };
             match row.leader() {
-                None => self.elect(at, watch, &mut plan),
+                None => self.run_election(ctx, tracker, &mut plan),
                 Some(elected) => {
-                    watch.round = None;
-                    self.lead(at, elected, watch, &mut plan);
+                    tracker.round = None;
+                    self.supervise_leader(ctx, elected, tracker, &mut plan);
                 }
             }
         }
-        self.create(state, &mut watches, now, &mut plan);
-        self.watches = watches;
-        self.back.clear();
+        self.create_missing_shards(state, &mut trackers, now, &mut plan);
+        self.trackers = trackers;
+        self.returned_nodes.clear();
         plan.into_effects(out);
     }
 
-    fn take(&mut self, state: &Placement, input: Input, now: Timestamp) {
+    fn handle_input(&mut self, state: &Placement, input: Input, now: Timestamp) {
         match input {
-            Input::Tick | Input::Changed => {}
-            Input::Heard(heartbeat) => {
+            Input::Tick | Input::StateChanged => {}
+            Input::Heartbeat(heartbeat) => {
                 let (node, boot) = (heartbeat.node, heartbeat.boot);
                 if state.node(node).is_some() {
-                    if self.liveness.heard(heartbeat, now) {
-                        self.back.insert(node);
+                    if self.liveness.record_heartbeat(heartbeat, now) {
+                        self.returned_nodes.insert(node);
                     }
-                    self.runs(node, boot);
+                    self.on_boot(node, boot);
                 }
             }
             Input::Suspect { node } => {
@@ -99,104 +99,104 @@ impl Driver {
                     self.liveness.suspect(node, now);
                 }
             }
-            Input::Fenced { node, boot, answers } => {
-                let known = self.liveness.boot(node);
-                if state.node(node).is_some() && self.liveness.saw_boot(node, boot) {
-                    if known != Boot(0) && known < boot {
-                        self.back.insert(node);
+            Input::Fenced { node, boot, responses } => {
+                let known_boot = self.liveness.boot(node);
+                if state.node(node).is_some() && self.liveness.record_boot(node, boot) {
+                    if known_boot != Boot(0) && known_boot < boot {
+                        self.returned_nodes.insert(node);
                     }
-                    self.runs(node, boot);
-                    for answer in answers {
-                        self.fenced(node, boot, answer);
+                    self.on_boot(node, boot);
+                    for response in responses {
+                        self.on_fence_response(node, boot, response);
                     }
                 }
             }
-            Input::Refused => {
-                self.refused_at = Some(now);
-                for watch in self.watches.values_mut() {
-                    watch.flight = None;
+            Input::ProposalFailed => {
+                self.proposal_failed_at = Some(now);
+                for tracker in self.trackers.values_mut() {
+                    tracker.proposal = None;
                 }
             }
-            Input::Wanted(shards) => self.wanted = shards.into_iter().collect(),
+            Input::DesiredShards(shards) => self.desired_shards = shards.into_iter().collect(),
         }
     }
 
-    fn runs(&mut self, node: NodeId, boot: Boot) {
-        for round in self.watches.values_mut().filter_map(|watch| watch.round.as_mut()) {
-            round.runs(node, boot);
+    fn on_boot(&mut self, node: NodeId, boot: Boot) {
+        for round in self.trackers.values_mut().filter_map(|tracker| tracker.round.as_mut()) {
+            round.on_boot(node, boot);
         }
     }
 
     /// Records a fence response. Responses for any epoch but the latest are stale and ignored.
-    fn fenced(&mut self, node: NodeId, boot: Boot, answer: FenceAnswer) {
-        let round = self.watches.get_mut(&answer.shard).and_then(|watch| watch.round.as_mut());
-        let Some(round) = round.filter(|round| round.epoch == answer.epoch) else { return };
-        match answer.outcome {
+    fn on_fence_response(&mut self, node: NodeId, boot: Boot, response: FenceResponse) {
+        let round = self.trackers.get_mut(&response.shard).and_then(|tracker| tracker.round.as_mut());
+        let Some(round) = round.filter(|round| round.epoch == response.epoch) else { return };
+        match response.outcome {
             FenceOutcome::Promised { end, unsure_from } => {
-                round.answer(node, Answer { boot, end, unsure_from });
+                round.record_promise(node, Promise { boot, end, unsure_from });
             }
-            FenceOutcome::Refused { promised } if promised >= round.epoch => {
-                round.above = round.above.max(Some(promised));
+            FenceOutcome::Rejected { promised } if promised >= round.epoch => {
+                round.higher_promise = round.higher_promise.max(Some(promised));
             }
-            FenceOutcome::Refused { .. } => {}
+            FenceOutcome::Rejected { .. } => {}
         }
     }
 
-    fn plan(&mut self, now: Timestamp) -> Plan {
-        self.refused_at = self.refused_at.filter(|at| !passed(*at, now, self.config.propose_pause));
-        Plan::new(self.refused_at.is_some())
+    fn new_plan(&mut self, now: Timestamp) -> StepPlan {
+        self.proposal_failed_at = self.proposal_failed_at.filter(|at| !has_elapsed(*at, now, self.config.propose_backoff));
+        StepPlan::new(self.proposal_failed_at.is_some())
     }
 
     /// Fences the voters and elects a leader once their responses allow it. An epoch started by an earlier driver is
     /// continued, and slow responses never start a new one.
-    fn elect(&mut self, at: At<'_>, watch: &mut Watch, plan: &mut Plan) {
-        let At { state, shard, row, now } = at;
-        watch.told = None;
-        watch.missing_since = None;
-        if row.begun == LeaderEpoch(0) {
+    fn run_election(&mut self, ctx: ShardContext<'_>, tracker: &mut ShardTracker, plan: &mut StepPlan) {
+        let ShardContext { state, shard, row, now } = ctx;
+        tracker.announcement = None;
+        tracker.not_leading_since = None;
+        if row.latest_epoch == LeaderEpoch(0) {
             // Start above every epoch promised in past incarnations, because a replica with such a promise follows no
             // lower epoch.
-            let after = self.config.home.map_or(row.begun, Origin::epochs_after);
-            self.begin(at, after, watch, plan);
+            let after = self.config.home.map_or(row.latest_epoch, Origin::epochs_after);
+            self.begin_epoch(ctx, after, tracker, plan);
             return;
         }
         let mut round =
-            watch.round.take().filter(|round| round.epoch == row.begun).unwrap_or(Round::new(row.begun));
-        if let Some(above) = round.above {
-            self.begin(at, above, watch, plan);
-            watch.round = Some(round);
+            tracker.round.take().filter(|round| round.epoch == row.latest_epoch).unwrap_or(ElectionRound::new(row.latest_epoch));
+        if let Some(promised) = round.higher_promise {
+            self.begin_epoch(ctx, promised, tracker, plan);
+            tracker.round = Some(round);
             return;
         }
         for node in row.voters() {
-            if self.back.contains(&node) {
-                round.ask_again(node);
+            if self.returned_nodes.contains(&node) {
+                round.reset_backoff(node);
             }
-            if round.ask(node, &self.config, now) {
-                plan.fence(node, shard, row.begun);
+            if round.poll_fence(node, &self.config, now) {
+                plan.fence(node, shard, row.latest_epoch);
             }
         }
-        let avoid = watch.avoid.map(|(_, node)| node);
-        let fitness = |node| Fitness {
+        let avoided_node = tracker.failed_leader.map(|(_, node)| node);
+        let fitness = |node| Eligibility {
             live: self.is_live(state, node, now),
-            active: self.may_be_preferred(state, node),
-            avoided: avoid == Some(node),
+            active: self.is_preferred_leader(state, node),
+            avoided: avoided_node == Some(node),
         };
         if let Some((node, boot)) = round.winner(shard, row, fitness, &self.config, now) {
-            plan.propose(watch, Some(row), now, Change::Elect { shard, epoch: row.begun, node, boot });
-        } else if round.is_lost_to_the_set_before(row, |node| self.is_live(state, node, now)) {
+            plan.propose(tracker, Some(row), now, ChangeMembers::Elect { shard, epoch: row.latest_epoch, node, boot });
+        } else if round.needs_revert(row, |node| self.is_live(state, node, now)) {
             // Revert the replica set change, so that a premature change does not leave the shard leaderless
             // permanently.
-            let members = row.previous.clone().unwrap_or_default();
-            plan.propose(watch, Some(row), now, Change::Change { shard, version: row.version, members });
+            let members = row.previous_members.clone().unwrap_or_default();
+            plan.propose(tracker, Some(row), now, ChangeMembers::ChangeMembers { shard, version: row.version, members });
         }
-        watch.round = Some(round);
+        tracker.round = Some(round);
     }
 
     /// Proposes an epoch above both `after` and the shard's latest epoch.
-    pub(super) fn begin(&self, at: At<'_>, after: LeaderEpoch, watch: &mut Watch, plan: &mut Plan) -> bool {
-        let At { shard, row, now, .. } = at;
-        let epoch = LeaderEpoch(after.max(row.begun).0.saturating_add(1));
-        plan.propose(watch, Some(row), now, Change::Begin { shard, epoch })
+    pub(super) fn begin_epoch(&self, ctx: ShardContext<'_>, after: LeaderEpoch, tracker: &mut ShardTracker, plan: &mut StepPlan) -> bool {
+        let ShardContext { shard, row, now, .. } = ctx;
+        let epoch = LeaderEpoch(after.max(row.latest_epoch).0.saturating_add(1));
+        plan.propose(tracker, Some(row), now, ChangeMembers::BeginEpoch { shard, epoch })
     }
 
     /// Whether the node belongs to the region and is sending heartbeats.
@@ -205,42 +205,42 @@ impl Driver {
     }
 
     /// Whether the node is a good choice as leader: it is active and its disk is not full.
-    pub(super) fn may_be_preferred(&self, state: &Placement, node: NodeId) -> bool {
+    pub(super) fn is_preferred_leader(&self, state: &Placement, node: NodeId) -> bool {
         state.is_active(node) && !self.liveness.is_full(node)
     }
 
-    pub(super) fn has_room(&self, state: &Placement, node: NodeId, now: Timestamp) -> bool {
-        state.is_active(node) && self.could_hold(node, now)
+    pub(super) fn can_take_replica(&self, state: &Placement, node: NodeId, now: Timestamp) -> bool {
+        state.is_active(node) && self.has_capacity(node, now)
     }
 
     /// Whether the node is live and has disk space, regardless of whether it is draining.
-    fn could_hold(&self, node: NodeId, now: Timestamp) -> bool {
-        self.liveness.was_heard(node) && self.liveness.is_live(node, now) && !self.liveness.is_full(node)
+    fn has_capacity(&self, node: NodeId, now: Timestamp) -> bool {
+        self.liveness.has_reported(node) && self.liveness.is_live(node, now) && !self.liveness.is_full(node)
     }
 
     /// Creates the desired shards that have no row, once it is known which nodes are live.
-    fn create(
+    fn create_missing_shards(
         &self,
         state: &Placement,
-        watches: &mut BTreeMap<ShardId, Watch>,
+        trackers: &mut BTreeMap<ShardId, ShardTracker>,
         now: Timestamp,
-        plan: &mut Plan,
+        plan: &mut StepPlan,
     ) {
-        let all_heard = state.nodes().all(|(id, _)| self.liveness.was_heard(id));
-        if !all_heard && !self.liveness.has_listened(now) {
+        let all_reported = state.nodes().all(|(id, _)| self.liveness.has_reported(id));
+        if !all_reported && !self.liveness.is_past_startup_grace(now) {
             return;
         }
         let nodes = || state.nodes().map(|(id, _)| id);
-        let mut with_room: Vec<NodeId> = nodes().filter(|id| self.has_room(state, *id, now)).collect();
+        let mut candidates: Vec<NodeId> = nodes().filter(|id| self.can_take_replica(state, *id, now)).collect();
         if nodes().all(|id| !state.is_active(id)) {
             // All nodes are draining, which is allowed while nothing is placed. Use them anyway: a shard on a draining
             // node can move later, but an unplaced shard accepts no events.
-            with_room = nodes().filter(|id| self.could_hold(*id, now)).collect();
+            candidates = nodes().filter(|id| self.has_capacity(*id, now)).collect();
         }
-        for shard in self.wanted.iter().filter(|shard| state.shard(**shard).is_none()) {
-            if let Some(members) = self.first_set(state, *shard, &with_room, now) {
-                let watch = watches.entry(*shard).or_default();
-                plan.propose(watch, None, now, Change::Create { shard: *shard, members });
+        for shard in self.desired_shards.iter().filter(|shard| state.shard(**shard).is_none()) {
+            if let Some(members) = self.initial_replica_set(state, *shard, &candidates, now) {
+                let tracker = trackers.entry(*shard).or_default();
+                plan.propose(tracker, None, now, ChangeMembers::CreateShard { shard: *shard, members });
             }
         }
     }
@@ -248,27 +248,27 @@ impl Driver {
     /// Chooses a shard's first replica set. A past shard prefers the nodes that hold the most of it, since they may
     /// have the only copy. A current shard is placed with the same shard of the previous incarnation, where its leader
     /// looks up earlier producers. `None` if a holder is still awaited or no node can take the shard.
-    fn first_set(
+    fn initial_replica_set(
         &self,
         state: &Placement,
         shard: ShardId,
-        with_room: &[NodeId],
+        candidates: &[NodeId],
         now: Timestamp,
     ) -> Option<Vec<NodeId>> {
-        let is_heard = |node: &NodeId| self.liveness.was_heard(*node) && self.is_live(state, *node, now);
-        let before = self.before(shard).filter(|before| self.wanted.contains(before));
-        let first: Vec<(NodeId, Seq)> = match before {
-            Some(before) => {
-                let members = &state.shard(before)?.members;
-                members.iter().filter(|node| is_heard(node)).map(|node| (*node, Seq::ZERO)).collect()
+        let is_reachable = |node: &NodeId| self.liveness.has_reported(*node) && self.is_live(state, *node, now);
+        let previous = self.previous_incarnation_shard(shard).filter(|previous| self.desired_shards.contains(previous));
+        let preferred: Vec<(NodeId, Seq)> = match previous {
+            Some(previous) => {
+                let members = &state.shard(previous)?.members;
+                members.iter().filter(|node| is_reachable(node)).map(|node| (*node, Seq::ZERO)).collect()
             }
-            None => self.holders_of(state, shard, is_heard, now)?,
+            None => self.live_holders(state, shard, is_reachable, now)?,
         };
-        let held_by = |node: &NodeId| first.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
+        let seq_of = |node: &NodeId| preferred.iter().find(|(holder, _)| holder == node).map(|(_, seq)| *seq);
         // A node with a full disk is still eligible for a shard that it already holds.
         let mut members: Vec<NodeId> =
-            first.iter().map(|(node, _)| *node).chain(with_room.iter().copied()).collect();
-        members.sort_by_key(|node| std::cmp::Reverse((held_by(node), rank(For::Holding, shard, *node))));
+            preferred.iter().map(|(node, _)| *node).chain(candidates.iter().copied()).collect();
+        members.sort_by_key(|node| std::cmp::Reverse((seq_of(node), rank(Ranking::Replica, shard, *node))));
         members.dedup();
         members.truncate(state.replication());
         members.sort_unstable();
@@ -276,7 +276,7 @@ impl Driver {
     }
 
     /// Returns the same shard of the previous incarnation, if `shard` belongs to the region's current one.
-    fn before(&self, shard: ShardId) -> Option<ShardId> {
+    fn previous_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
         let home =
             self.config.home.filter(|home| *home == shard.origin && home.incarnation > Incarnation(1))?;
         let incarnation = Incarnation(home.incarnation.0 - 1);
@@ -285,40 +285,40 @@ impl Driver {
 
     /// Returns the live holders of a past shard, or `None` while another holder is awaited. Removed nodes are not
     /// awaited.
-    fn holders_of(
+    fn live_holders(
         &self,
         state: &Placement,
         shard: ShardId,
-        is_heard: impl Fn(&NodeId) -> bool,
+        is_reachable: impl Fn(&NodeId) -> bool,
         now: Timestamp,
     ) -> Option<Vec<(NodeId, Seq)>> {
-        let held = self.config.holders.get(&shard).into_iter().flatten();
-        let held = held.map(|(node, seq)| (*node, *seq)).filter(|(node, _)| state.node(*node).is_some());
-        let (heard, silent): (Vec<_>, Vec<_>) = held.partition(|(node, _)| is_heard(node));
-        let most = heard.iter().map(|(_, seq)| *seq).max().unwrap_or_default();
-        let is_awaited = !self.liveness.has_listened_for(self.config.holders_wait, now);
-        let waits = silent.iter().any(|(_, seq)| is_awaited || *seq > most);
-        (!waits).then_some(heard)
+        let holders = self.config.holders.get(&shard).into_iter().flatten();
+        let holders = holders.map(|(node, seq)| (*node, *seq)).filter(|(node, _)| state.node(*node).is_some());
+        let (reachable, unreachable): (Vec<_>, Vec<_>) = holders.partition(|(node, _)| is_reachable(node));
+        let max_seq = reachable.iter().map(|(_, seq)| *seq).max().unwrap_or_default();
+        let in_grace_period = !self.liveness.has_run_for(self.config.holders_wait, now);
+        let must_wait = unreachable.iter().any(|(_, seq)| in_grace_period || *seq > max_seq);
+        (!must_wait).then_some(reachable)
     }
 }
 
-impl Watch {
+impl ShardTracker {
     /// Clears the pending proposal once the shard's row has changed or the proposal has timed out.
-    fn land(&mut self, row: Option<&ShardRow>, config: &Config, now: Timestamp) {
-        let open = |flight: &super::watch::Flight| {
-            flight.row.as_ref() == row && !passed(flight.since, now, config.propose_timeout)
+    fn clear_finished_proposal(&mut self, row: Option<&ShardRow>, config: &Config, now: Timestamp) {
+        let is_pending = |proposal: &super::watch::PendingProposal| {
+            proposal.row.as_ref() == row && !has_elapsed(proposal.proposed_at, now, config.propose_timeout)
         };
-        self.flight = self.flight.take().filter(open);
+        self.proposal = self.proposal.take().filter(is_pending);
     }
 }
 
 /// Counts the shards whose replica set is changing, including those with a pending proposal to start a change.
-fn changing(state: &Placement, watches: &BTreeMap<ShardId, Watch>) -> usize {
-    let starting = |shard: &ShardId| {
-        watches.get(shard).and_then(|watch| watch.flight.as_ref()).is_some_and(|flight| flight.starts)
+fn count_changing_shards(state: &Placement, trackers: &BTreeMap<ShardId, ShardTracker>) -> usize {
+    let is_starting_change = |shard: &ShardId| {
+        trackers.get(shard).and_then(|tracker| tracker.proposal.as_ref()).is_some_and(|proposal| proposal.adds_learner)
     };
     state
         .shards()
-        .filter(|(shard, row)| row.learner.is_some() || row.previous.is_some() || starting(shard))
+        .filter(|(shard, row)| row.learner.is_some() || row.previous_members.is_some() || is_starting_change(shard))
         .count()
 }

@@ -2,14 +2,14 @@
 
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
-use crate::placement::{Change, Elected};
+use crate::placement::{ChangeMembers, ElectedLeader};
 
 /// An action for the caller. A step produces at most one proposal, and at most one message of each kind per node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Propose these changes as one command, and report the outcome as [`super::Input::StateChanged`] or
     /// [`super::Input::ProposalFailed`].
-    Propose(Vec<Change>),
+    Propose(Vec<ChangeMembers>),
     /// Ask a node to promise these epochs. Pass its response back as [`super::Input::Fenced`].
     Fence {
         node: NodeId,
@@ -17,7 +17,7 @@ pub enum Effect {
     },
     /// Send election results to a node. No response is expected, because heartbeats show whether the elected node
     /// leads.
-    Tell {
+    Announce {
         node: NodeId,
         elections: Vec<Election>,
     },
@@ -27,7 +27,7 @@ pub enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Election {
     pub shard: ShardId,
-    pub elected: Elected,
+    pub elected: ElectedLeader,
     /// Version of the replica set.
     pub version: SetVersion,
     pub members: Vec<NodeId>,

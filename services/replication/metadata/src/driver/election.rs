@@ -15,43 +15,43 @@ use std::time::Duration;
 
 use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, Seq, ShardId, Timestamp};
 
-use super::config::{Config, passed};
-use super::rank::{For, rank};
+use super::config::{Config, has_elapsed};
+use super::rank::{Ranking, rank};
 use super::rules;
 use crate::placement::{ShardRow, majority};
 
 /// Number of fence requests sent to a replica before exponential backoff starts.
-const QUICK_TRIES: u32 = 4;
+const ATTEMPTS_BEFORE_BACKOFF: u32 = 4;
 
 /// An election in progress.
 #[derive(Clone, Debug)]
-pub(super) struct Round {
+pub(super) struct ElectionRound {
     pub epoch: LeaderEpoch,
-    answers: BTreeMap<NodeId, Answer>,
-    asked: BTreeMap<NodeId, Asked>,
+    promises: BTreeMap<NodeId, Promise>,
+    attempts: BTreeMap<NodeId, FenceAttempts>,
     /// When a candidate first became electable.
-    electable: Option<Timestamp>,
+    electable_since: Option<Timestamp>,
     /// An epoch that a replica promised to another election. If set, this round cannot be won.
-    pub above: Option<LeaderEpoch>,
+    pub higher_promise: Option<LeaderEpoch>,
 }
 
 /// A replica's promise and log end. Valid only for the boot that sent it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Answer {
+pub(super) struct Promise {
     pub boot: Boot,
     pub end: LogEnd,
     pub unsure_from: Option<Seq>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Asked {
-    at: Timestamp,
-    tries: u32,
+struct FenceAttempts {
+    last_sent_at: Timestamp,
+    count: u32,
 }
 
 /// Properties of a member, besides its log, that affect whether it is elected.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Fitness {
+pub(super) struct Eligibility {
     /// Only live nodes are elected.
     pub live: bool,
     /// Whether the node is not draining and has disk space.
@@ -60,44 +60,44 @@ pub(super) struct Fitness {
     pub avoided: bool,
 }
 
-impl Round {
+impl ElectionRound {
     pub fn new(epoch: LeaderEpoch) -> Self {
-        Self { epoch, answers: BTreeMap::new(), asked: BTreeMap::new(), electable: None, above: None }
+        Self { epoch, promises: BTreeMap::new(), attempts: BTreeMap::new(), electable_since: None, higher_promise: None }
     }
 
-    pub fn answer(&mut self, node: NodeId, answer: Answer) {
-        self.answers.insert(node, answer);
+    pub fn record_promise(&mut self, node: NodeId, promise: Promise) {
+        self.promises.insert(node, promise);
     }
 
     /// Discards a promise from an earlier boot of the node, so that it is fenced again immediately.
-    pub fn runs(&mut self, node: NodeId, boot: Boot) {
-        if self.answers.get(&node).is_some_and(|answer| answer.boot < boot) {
-            self.answers.remove(&node);
-            self.asked.remove(&node);
+    pub fn on_boot(&mut self, node: NodeId, boot: Boot) {
+        if self.promises.get(&node).is_some_and(|promise| promise.boot < boot) {
+            self.promises.remove(&node);
+            self.attempts.remove(&node);
         }
     }
 
     /// Makes the next fence request to a returned node due immediately.
-    pub fn ask_again(&mut self, node: NodeId) {
-        self.asked.remove(&node);
+    pub fn reset_backoff(&mut self, node: NodeId) {
+        self.attempts.remove(&node);
     }
 
     /// Whether a fence request to `node` is due. If so, records it as sent.
-    pub fn ask(&mut self, node: NodeId, config: &Config, now: Timestamp) -> bool {
-        let wait = match self.answers.get(&node) {
-            Some(answer) if answer.unsure_from.is_none() => return false,
+    pub fn poll_fence(&mut self, node: NodeId, config: &Config, now: Timestamp) -> bool {
+        let wait = match self.promises.get(&node) {
+            Some(promise) if promise.unsure_from.is_none() => return false,
             // Keep asking, because the damage may be repaired in the meantime.
-            Some(_) => config.fence_retry_max,
-            None => self.asked.get(&node).map_or(Duration::ZERO, |asked| {
-                let doubled = asked.tries.saturating_sub(QUICK_TRIES).min(16);
-                config.fence_retry.saturating_mul(1 << doubled).min(config.fence_retry_max)
+            Some(_) => config.max_fence_retry_interval,
+            None => self.attempts.get(&node).map_or(Duration::ZERO, |attempts| {
+                let exponent = attempts.count.saturating_sub(ATTEMPTS_BEFORE_BACKOFF).min(16);
+                config.fence_retry_interval.saturating_mul(1 << exponent).min(config.max_fence_retry_interval)
             }),
         };
-        if self.asked.get(&node).is_some_and(|asked| !passed(asked.at, now, wait)) {
+        if self.attempts.get(&node).is_some_and(|attempts| !has_elapsed(attempts.last_sent_at, now, wait)) {
             return false;
         }
-        let tries = self.asked.get(&node).map_or(0, |asked| asked.tries);
-        self.asked.insert(node, Asked { at: now, tries: tries.saturating_add(1) });
+        let tries = self.attempts.get(&node).map_or(0, |attempts| attempts.count);
+        self.attempts.insert(node, FenceAttempts { last_sent_at: now, count: tries.saturating_add(1) });
         true
     }
 
@@ -106,94 +106,94 @@ impl Round {
         &mut self,
         shard: ShardId,
         row: &ShardRow,
-        fitness: impl Fn(NodeId) -> Fitness,
+        eligibility: impl Fn(NodeId) -> Eligibility,
         config: &Config,
         now: Timestamp,
     ) -> Option<(NodeId, Boot)> {
-        let is_copy = config.home.is_some_and(|home| home != shard.origin);
-        let is_first = is_copy && row.elected.is_none();
+        let is_mirror = config.home.is_some_and(|home| home != shard.origin);
+        let is_first_election = is_mirror && row.elected.is_none();
         let may_win =
-            |answer: &Answer| self.can_win(row, answer) || (is_copy && self.is_longest_of_all(row, answer));
+            |promise: &Promise| self.can_win(row, promise) || (is_mirror && self.is_longest_of_all(row, promise));
         let best = row
             .members
             .iter()
-            .filter_map(|node| Some((*node, *self.answers.get(node)?)))
-            .filter(|(node, answer)| fitness(*node).live && may_win(answer))
-            .max_by_key(|(node, answer)| {
-                let Fitness { active, avoided, .. } = fitness(*node);
+            .filter_map(|node| Some((*node, *self.promises.get(node)?)))
+            .filter(|(node, promise)| eligibility(*node).live && may_win(promise))
+            .max_by_key(|(node, promise)| {
+                let Eligibility { active, avoided, .. } = eligibility(*node);
                 // A mirror's longest log may hold the only copy of its data, so prefer it even on a draining node.
-                let preferred = if is_copy {
-                    (!avoided, answer.end, active)
+                let preferred = if is_mirror {
+                    (!avoided, promise.end, active)
                 } else {
-                    (active && !avoided, answer.end, true)
+                    (active && !avoided, promise.end, true)
                 };
-                (preferred, rank(For::Leading, shard, *node))
+                (preferred, rank(Ranking::Leader, shard, *node))
             });
-        let Some((node, answer)) = best else {
-            self.electable = None;
+        let Some((node, promise)) = best else {
+            self.electable_since = None;
             return None;
         };
-        let since = *self.electable.get_or_insert(now);
+        let since = *self.electable_since.get_or_insert(now);
         let voters = row.voters();
-        let open = |node: &&NodeId| !self.answers.contains_key(*node);
-        let longer = |node: &&NodeId| self.answers.get(*node).is_some_and(|other| other.end > answer.end);
-        let is_awaited = voters.iter().filter(open).any(|node| fitness(*node).live);
-        let wait = if is_first && is_awaited {
+        let is_pending = |node: &&NodeId| !self.promises.contains_key(*node);
+        let has_longer_log = |node: &&NodeId| self.promises.get(*node).is_some_and(|other| other.end > promise.end);
+        let awaits_live_voter = voters.iter().filter(is_pending).any(|node| eligibility(*node).live);
+        let wait = if is_first_election && awaits_live_voter {
             config.first_leader_wait
-        } else if voters.iter().any(|node| longer(&node)) && voters.iter().any(|node| open(&node)) {
-            config.longer_wait
-        } else if is_awaited && is_copy {
+        } else if voters.iter().any(|node| has_longer_log(&node)) && voters.iter().any(|node| is_pending(&node)) {
+            config.longer_log_wait
+        } else if awaits_live_voter && is_mirror {
             // Only mirroring waits for this leader, and the longest log may be the only usable one.
-            config.longer_wait
-        } else if is_awaited {
-            config.prefer_wait
+            config.longer_log_wait
+        } else if awaits_live_voter {
+            config.preferred_leader_wait
         } else {
             Duration::ZERO
         };
-        passed(since, now, wait).then_some((node, answer.boot))
+        has_elapsed(since, now, wait).then_some((node, promise.boot))
     }
 
     /// Whether all live voters have responded and no member can win, but a member of the previous set could if the
     /// change were reverted.
-    pub fn is_lost_to_the_set_before(&self, row: &ShardRow, is_live: impl Fn(NodeId) -> bool) -> bool {
+    pub fn needs_revert(&self, row: &ShardRow, is_live: impl Fn(NodeId) -> bool) -> bool {
         let can_win = |row: &ShardRow| {
-            let answers = row.members.iter().filter_map(|node| Some((*node, self.answers.get(node)?)));
-            answers.into_iter().any(|(node, answer)| is_live(node) && self.can_win(row, answer))
+            let promises = row.members.iter().filter_map(|node| Some((*node, self.promises.get(node)?)));
+            promises.into_iter().any(|(node, promise)| is_live(node) && self.can_win(row, promise))
         };
-        let Some(before) = row.previous.clone() else { return false };
-        let taken_back = ShardRow { members: before, previous: Some(row.members.clone()), ..row.clone() };
-        let all_answered = row.voters().iter().all(|node| !is_live(*node) || self.answers.contains_key(node));
-        all_answered && !can_win(row) && can_win(&taken_back)
+        let Some(previous) = row.previous_members.clone() else { return false };
+        let reverted = ShardRow { members: previous, previous_members: Some(row.members.clone()), ..row.clone() };
+        let all_responded = row.voters().iter().all(|node| !is_live(*node) || self.promises.contains_key(node));
+        all_responded && !can_win(row) && can_win(&reverted)
     }
 
     /// Whether all voters have responded and none has a longer log than `candidate`.
-    fn is_longest_of_all(&self, row: &ShardRow, candidate: &Answer) -> bool {
-        let shorter =
-            |node: &NodeId| self.answers.get(node).is_some_and(|answer| answer.end <= candidate.end);
-        row.voters().iter().all(shorter)
+    fn is_longest_of_all(&self, row: &ShardRow, candidate: &Promise) -> bool {
+        let is_no_longer =
+            |node: &NodeId| self.promises.get(node).is_some_and(|promise| promise.end <= candidate.end);
+        row.voters().iter().all(is_no_longer)
     }
 
     /// Whether the promises prove that `candidate` has every committed frame.
-    fn can_win(&self, row: &ShardRow, candidate: &Answer) -> bool {
-        let backed = |set: &[NodeId]| {
+    fn can_win(&self, row: &ShardRow, candidate: &Promise) -> bool {
+        let has_support = |set: &[NodeId]| {
             let behind = set.iter().filter(|node| {
-                self.answers.get(node).is_some_and(|answer| is_sure(answer) && is_behind(answer, candidate))
+                self.promises.get(node).is_some_and(|promise| is_intact(promise) && is_behind(promise, candidate))
             });
             // The replicas that might have a frame that the candidate lacks (longer, damaged or unresponsive) must be
             // fewer than a majority. In an even set, support from half is enough. The supporters have promised, so the
             // rest cannot commit in a lower epoch either.
             behind.count() + majority(set) > set.len()
         };
-        is_sure(candidate) && rules::electing_sets(row).all(backed)
+        is_intact(candidate) && rules::electing_sets(row).all(has_support)
     }
 }
 
 /// Whether a replica still has every frame that it reported as flushed.
-fn is_sure(answer: &Answer) -> bool {
-    answer.unsure_from.is_none()
+fn is_intact(promise: &Promise) -> bool {
+    promise.unsure_from.is_none()
 }
 
 /// Whether a replica has nothing that the candidate lacks.
-fn is_behind(answer: &Answer, candidate: &Answer) -> bool {
-    answer.end <= candidate.end
+fn is_behind(promise: &Promise, candidate: &Promise) -> bool {
+    promise.end <= candidate.end
 }

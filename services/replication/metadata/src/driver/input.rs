@@ -7,7 +7,7 @@ use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 pub enum Input {
     /// A timer tick, expected about every 20 ms. A timeout fires on the first tick after it expires.
     Tick,
-    Heard(Heartbeat),
+    Heartbeat(Heartbeat),
     /// A connection to the node was reset or refused. The node is considered dead unless a heartbeat arrives soon.
     Suspect {
         node: NodeId,
@@ -18,14 +18,14 @@ pub enum Input {
         /// The boot of the responding process.
         boot: Boot,
         /// One response per shard.
-        answers: Vec<FenceAnswer>,
+        responses: Vec<FenceResponse>,
     },
     /// The placement state has changed.
-    Changed,
+    StateChanged,
     /// A proposal failed, or its outcome is unknown.
-    Refused,
+    ProposalFailed,
     /// All shards that this region should have. Missing ones are created.
-    Wanted(Vec<ShardId>),
+    DesiredShards(Vec<ShardId>),
 }
 
 /// A node's liveness report, sent about every 100 ms.
@@ -34,13 +34,13 @@ pub struct Heartbeat {
     pub node: NodeId,
     pub boot: Boot,
     /// Whether the disk has reached its reserve, so that the node takes no new replicas.
-    pub full: bool,
-    pub leads: Vec<Led>,
+    pub disk_full: bool,
+    pub led_shards: Vec<LeaderReport>,
 }
 
 /// A leader's status for one shard, sent in its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Led {
+pub struct LeaderReport {
     pub shard: ShardId,
     pub epoch: LeaderEpoch,
     /// Whether the leader has committed a frame in this epoch.
@@ -48,12 +48,12 @@ pub struct Led {
     /// The highest applied seq that a majority of the replica set has.
     pub durable: Seq,
     /// The learner, if it is close to the end of the log.
-    pub caught_up: Option<NodeId>,
+    pub caught_up_learner: Option<NodeId>,
 }
 
 /// A replica's response to a fence request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FenceAnswer {
+pub struct FenceResponse {
     pub shard: ShardId,
     /// The epoch that the replica was asked to promise.
     pub epoch: LeaderEpoch,
@@ -72,7 +72,7 @@ pub enum FenceOutcome {
         unsure_from: Option<Seq>,
     },
     /// The replica has promised this epoch, or a higher one, to another election.
-    Refused {
+    Rejected {
         promised: LeaderEpoch,
     },
 }

@@ -5,63 +5,63 @@ use std::time::Duration;
 
 use meridian_types::{NodeId, Timestamp};
 
-use super::config::passed;
+use super::config::has_elapsed;
 use super::core::Driver;
 use super::effect::Election;
-use super::watch::{At, Plan, Told, Watch};
-use crate::placement::{Change, Elected, Placement, majority};
+use super::watch::{ShardContext, StepPlan, Announcement, ShardTracker};
+use crate::placement::{ChangeMembers, ElectedLeader, Placement, majority};
 
 impl Driver {
     /// Takes the next step for a shard that has a leader, one action at a time.
-    pub(super) fn lead(&self, at: At<'_>, elected: Elected, watch: &mut Watch, plan: &mut Plan) {
-        let At { state, shard, row, now } = at;
-        watch.avoid = watch.avoid.filter(|(epoch, _)| *epoch >= elected.epoch);
-        let led = self
+    pub(super) fn supervise_leader(&self, ctx: ShardContext<'_>, elected: ElectedLeader, tracker: &mut ShardTracker, plan: &mut StepPlan) {
+        let ShardContext { state, shard, row, now } = ctx;
+        tracker.failed_leader = tracker.failed_leader.filter(|(epoch, _)| *epoch >= elected.epoch);
+        let report = self
             .liveness
-            .led(elected.node, shard)
-            .filter(|led| led.epoch == elected.epoch && self.liveness.boot(elected.node) == elected.boot)
+            .leader_report(elected.node, shard)
+            .filter(|report| report.epoch == elected.epoch && self.liveness.boot(elected.node) == elected.boot)
             .copied();
         if !self.is_live(state, elected.node, now) || self.liveness.boot(elected.node) > elected.boot {
-            self.begin(at, elected.epoch, watch, plan);
+            self.begin_epoch(ctx, elected.epoch, tracker, plan);
             return;
         }
-        self.tell(at, elected, led.is_some(), watch, plan);
-        let another = row.members.iter().any(|node| *node != elected.node && self.is_live(state, *node, now));
-        match led {
+        self.announce(ctx, elected, report.is_some(), tracker, plan);
+        let has_alternative = row.members.iter().any(|node| *node != elected.node && self.is_live(state, *node, now));
+        match report {
             Some(_) => {
-                watch.missing_since = None;
-                watch.failures = 0;
+                tracker.not_leading_since = None;
+                tracker.takeover_failures = 0;
             }
             None => {
-                let since = *watch.missing_since.get_or_insert(now);
-                let heard_since = self.liveness.last_heard(elected.node) > since;
-                if another && heard_since && passed(since, now, self.lead_wait(watch.failures)) {
-                    if self.begin(at, elected.epoch, watch, plan) {
-                        watch.failures = watch.failures.saturating_add(1);
-                        watch.avoid = Some((elected.epoch, elected.node));
+                let since = *tracker.not_leading_since.get_or_insert(now);
+                let has_reported_since = self.liveness.last_heartbeat(elected.node) > since;
+                if has_alternative && has_reported_since && has_elapsed(since, now, self.takeover_timeout(tracker.takeover_failures)) {
+                    if self.begin_epoch(ctx, elected.epoch, tracker, plan) {
+                        tracker.takeover_failures = tracker.takeover_failures.saturating_add(1);
+                        tracker.failed_leader = Some((elected.epoch, elected.node));
                     }
                     return;
                 }
             }
         }
-        if self.must_give_way(at, elected, watch) {
-            if self.begin(at, elected.epoch, watch, plan) {
-                watch.transferred = Some(now);
+        if self.must_transfer_leadership(ctx, elected, tracker) {
+            if self.begin_epoch(ctx, elected.epoch, tracker, plan) {
+                tracker.last_transfer_at = Some(now);
             }
             return;
         }
-        let Some(led) = led else { return };
-        if row.previous.is_some() {
-            if led.settled {
-                plan.propose(watch, Some(row), now, Change::Settle { shard, epoch: elected.epoch });
+        let Some(report) = report else { return };
+        if row.previous_members.is_some() {
+            if report.settled {
+                plan.propose(tracker, Some(row), now, ChangeMembers::Settle { shard, epoch: elected.epoch });
             }
             return;
         }
-        self.repair(at, led, watch, plan);
+        self.repair(ctx, report, tracker, plan);
     }
 
     /// Why the driver would replace this leader now, for the log.
-    pub fn election_reason(&self, state: &Placement, leader: Elected, now: Timestamp) -> &'static str {
+    pub fn election_reason(&self, state: &Placement, leader: ElectedLeader, now: Timestamp) -> &'static str {
         if !self.is_live(state, leader.node, now) {
             "the leader is unreachable"
         } else if self.liveness.boot(leader.node) > leader.boot {
@@ -77,8 +77,8 @@ impl Driver {
 
     /// Announces an election: to all replicas when it is new, to a node that has returned, and repeatedly to the
     /// elected node until it leads.
-    fn tell(&self, at: At<'_>, elected: Elected, leads: bool, watch: &mut Watch, plan: &mut Plan) {
-        let At { shard, row, now, .. } = at;
+    fn announce(&self, ctx: ShardContext<'_>, elected: ElectedLeader, is_leading: bool, tracker: &mut ShardTracker, plan: &mut StepPlan) {
+        let ShardContext { shard, row, now, .. } = ctx;
         let election = Election {
             shard,
             elected,
@@ -86,36 +86,36 @@ impl Driver {
             members: row.members.clone(),
             learner: row.learner,
         };
-        let news = watch.told.as_ref().is_none_or(|told| told.election != election);
-        let again = !leads
-            && watch.told.as_ref().is_some_and(|told| {
-                passed(told.at, now, self.config.tell_retry)
-                    && self.liveness.last_heard(elected.node) > told.at
+        let is_new = tracker.announcement.as_ref().is_none_or(|announcement| announcement.election != election);
+        let should_resend = !is_leading
+            && tracker.announcement.as_ref().is_some_and(|announcement| {
+                has_elapsed(announcement.sent_at, now, self.config.announce_retry_interval)
+                    && self.liveness.last_heartbeat(elected.node) > announcement.sent_at
             });
         for node in row.members.iter().chain(row.learner.iter()) {
-            if news || self.back.contains(node) || (again && *node == elected.node) {
-                plan.tell(*node, &election);
+            if is_new || self.returned_nodes.contains(node) || (should_resend && *node == elected.node) {
+                plan.announce(*node, &election);
             }
         }
-        if news || again {
-            watch.told = Some(Told { election, at: now });
+        if is_new || should_resend {
+            tracker.announcement = Some(Announcement { election, sent_at: now });
         }
     }
 
     /// A draining leader steps down if another member can lead. A leader with a full disk steps down only if a majority
     /// has space, because a completely full disk cannot even record a promise.
-    fn must_give_way(&self, at: At<'_>, elected: Elected, watch: &Watch) -> bool {
-        let At { state, row, now, .. } = at;
+    fn must_transfer_leadership(&self, ctx: ShardContext<'_>, elected: ElectedLeader, tracker: &ShardTracker) -> bool {
+        let ShardContext { state, row, now, .. } = ctx;
         let can_lead =
-            |node: &&NodeId| self.may_be_preferred(state, **node) && self.is_live(state, **node, now);
+            |node: &&NodeId| self.is_preferred_leader(state, **node) && self.is_live(state, **node, now);
         let needed = if state.is_active(elected.node) { majority(&row.members) } else { 1 };
-        !self.may_be_preferred(state, elected.node)
+        !self.is_preferred_leader(state, elected.node)
             && row.members.iter().filter(can_lead).count() >= needed
-            && watch.transferred.is_none_or(|at| passed(at, now, self.config.transfer_retry))
+            && tracker.last_transfer_at.is_none_or(|ctx| has_elapsed(ctx, now, self.config.transfer_retry_interval))
     }
 
     /// Doubles with each consecutive failure. Otherwise a shard that no node can lead would use up an epoch per second.
-    fn lead_wait(&self, failures: u32) -> Duration {
-        self.config.lead_wait.saturating_mul(1 << failures.min(16)).min(self.config.lead_wait_max)
+    fn takeover_timeout(&self, failures: u32) -> Duration {
+        self.config.takeover_timeout.saturating_mul(1 << failures.min(16)).min(self.config.max_takeover_timeout)
     }
 }

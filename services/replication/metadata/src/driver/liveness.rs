@@ -5,74 +5,74 @@ use std::time::Duration;
 
 use meridian_types::{Boot, NodeId, ShardId, Timestamp};
 
-use super::config::{Config, passed};
-use super::input::{Heartbeat, Led};
+use super::config::{Config, has_elapsed};
+use super::input::{Heartbeat, LeaderReport};
 
 /// The driver's view of each node. Only heartbeats prove liveness: a node that answers requests but whose heartbeats
 /// are lost would otherwise be elected and replaced in a loop.
 #[derive(Clone, Debug)]
 pub struct Liveness {
-    dead_after: Duration,
-    first_wait: Duration,
-    suspect_after: Duration,
+    heartbeat_timeout: Duration,
+    startup_grace: Duration,
+    suspect_timeout: Duration,
     local_node: Option<NodeId>,
-    started: Timestamp,
-    nodes: BTreeMap<NodeId, Seen>,
+    started_at: Timestamp,
+    nodes: BTreeMap<NodeId, NodeStatus>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct NodeStatus {
     boot: Boot,
-    heard_at: Option<Timestamp>,
-    suspected: Option<Timestamp>,
-    full: bool,
-    leads: BTreeMap<ShardId, Led>,
+    last_heartbeat_at: Option<Timestamp>,
+    suspected_at: Option<Timestamp>,
+    disk_full: bool,
+    led_shards: BTreeMap<ShardId, LeaderReport>,
 }
 
 impl Liveness {
     pub(super) fn new(config: &Config, now: Timestamp) -> Self {
         Self {
-            dead_after: config.dead_after,
-            first_wait: config.first_wait,
-            suspect_after: config.suspect_after,
+            heartbeat_timeout: config.heartbeat_timeout,
+            startup_grace: config.startup_grace,
+            suspect_timeout: config.suspect_timeout,
             local_node: config.local_node,
-            started: now,
+            started_at: now,
             nodes: BTreeMap::new(),
         }
     }
 
     /// Records a heartbeat, ignoring those of an older boot. Returns whether the node was considered dead or has
     /// restarted.
-    pub(super) fn heard(&mut self, heartbeat: Heartbeat, now: Timestamp) -> bool {
+    pub(super) fn record_heartbeat(&mut self, heartbeat: Heartbeat, now: Timestamp) -> bool {
         let was_live = self.is_live(heartbeat.node, now);
-        let seen = self.nodes.entry(heartbeat.node).or_default();
-        if heartbeat.boot < seen.boot {
+        let status = self.nodes.entry(heartbeat.node).or_default();
+        if heartbeat.boot < status.boot {
             return false;
         }
-        let known = seen.boot != Boot(0);
-        let back = !was_live || (known && seen.boot != heartbeat.boot);
-        *seen = Seen {
+        let was_known = status.boot != Boot(0);
+        let has_returned = !was_live || (was_known && status.boot != heartbeat.boot);
+        *status = NodeStatus {
             boot: heartbeat.boot,
-            heard_at: Some(now),
-            suspected: None,
-            full: heartbeat.full,
-            leads: heartbeat.leads.into_iter().map(|led| (led.shard, led)).collect(),
+            last_heartbeat_at: Some(now),
+            suspected_at: None,
+            disk_full: heartbeat.disk_full,
+            led_shards: heartbeat.led_shards.into_iter().map(|report| (report.shard, report)).collect(),
         };
-        back
+        has_returned
     }
 
     /// Records a boot seen in a message other than a heartbeat. Returns false if the message is from an older boot.
-    pub(super) fn saw_boot(&mut self, node: NodeId, boot: Boot) -> bool {
-        let seen = self.nodes.entry(node).or_default();
-        if boot > seen.boot {
-            seen.boot = boot;
-            seen.leads.clear();
+    pub(super) fn record_boot(&mut self, node: NodeId, boot: Boot) -> bool {
+        let status = self.nodes.entry(node).or_default();
+        if boot > status.boot {
+            status.boot = boot;
+            status.led_shards.clear();
         }
-        boot == seen.boot
+        boot == status.boot
     }
 
     pub(super) fn suspect(&mut self, node: NodeId, now: Timestamp) {
-        self.nodes.entry(node).or_default().suspected.get_or_insert(now);
+        self.nodes.entry(node).or_default().suspected_at.get_or_insert(now);
     }
 
     /// Whether the node sent a heartbeat recently. A node that has sent none counts as live during
@@ -81,53 +81,53 @@ impl Liveness {
         if self.local_node == Some(node) {
             return true;
         }
-        let seen = self.nodes.get(&node);
-        let suspected = seen.and_then(|seen| seen.suspected);
-        if suspected.is_some_and(|since| passed(since, now, self.suspect_after)) {
+        let status = self.nodes.get(&node);
+        let suspected = status.and_then(|status| status.suspected_at);
+        if suspected.is_some_and(|since| has_elapsed(since, now, self.suspect_timeout)) {
             return false;
         }
-        match seen.and_then(|seen| seen.heard_at) {
-            Some(at) => !passed(at, now, self.dead_after),
-            None => !passed(self.started, now, self.first_wait),
+        match status.and_then(|status| status.last_heartbeat_at) {
+            Some(at) => !has_elapsed(at, now, self.heartbeat_timeout),
+            None => !has_elapsed(self.started_at, now, self.startup_grace),
         }
     }
 
     /// Whether this driver has received any heartbeat from the node.
-    pub fn was_heard(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|seen| seen.heard_at.is_some())
+    pub fn has_reported(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|status| status.last_heartbeat_at.is_some())
     }
 
     /// Whether the node is dead and has sent no heartbeat for `wait`, counting from the driver's start if it never sent
     /// one.
     pub fn is_dead_for(&self, node: NodeId, wait: Duration, now: Timestamp) -> bool {
-        !self.is_live(node, now) && passed(self.last_heard(node), now, wait)
+        !self.is_live(node, now) && has_elapsed(self.last_heartbeat(node), now, wait)
     }
 
     /// Time of the node's last heartbeat, or the driver's start time if there was none.
-    pub fn last_heard(&self, node: NodeId) -> Timestamp {
-        self.nodes.get(&node).and_then(|seen| seen.heard_at).unwrap_or(self.started)
+    pub fn last_heartbeat(&self, node: NodeId) -> Timestamp {
+        self.nodes.get(&node).and_then(|status| status.last_heartbeat_at).unwrap_or(self.started_at)
     }
 
     /// Whether the node's disk has reached its reserve.
     pub fn is_full(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|seen| seen.full)
+        self.nodes.get(&node).is_some_and(|status| status.disk_full)
     }
 
     /// The node's latest boot, or 0 if unknown.
     pub fn boot(&self, node: NodeId) -> Boot {
-        self.nodes.get(&node).map_or(Boot(0), |seen| seen.boot)
+        self.nodes.get(&node).map_or(Boot(0), |status| status.boot)
     }
 
     /// Returns the report on `shard` from the node's last heartbeat, if the node leads it.
-    pub fn led(&self, node: NodeId, shard: ShardId) -> Option<&Led> {
-        self.nodes.get(&node)?.leads.get(&shard)
+    pub fn leader_report(&self, node: NodeId, shard: ShardId) -> Option<&LeaderReport> {
+        self.nodes.get(&node)?.led_shards.get(&shard)
     }
 
-    pub fn has_listened(&self, now: Timestamp) -> bool {
-        self.has_listened_for(self.first_wait, now)
+    pub fn is_past_startup_grace(&self, now: Timestamp) -> bool {
+        self.has_run_for(self.startup_grace, now)
     }
 
-    pub(super) fn has_listened_for(&self, wait: Duration, now: Timestamp) -> bool {
-        passed(self.started, now, wait)
+    pub(super) fn has_run_for(&self, wait: Duration, now: Timestamp) -> bool {
+        has_elapsed(self.started_at, now, wait)
     }
 }

@@ -23,5 +23,5 @@ mod watch;
 pub use config::Config;
 pub use core::Driver;
 pub use effect::{Effect, Election};
-pub use input::{FenceAnswer, FenceOutcome, Heartbeat, Input, Led};
+pub use input::{FenceResponse, FenceOutcome, Heartbeat, Input, LeaderReport};
 pub use liveness::Liveness;

@@ -6,16 +6,16 @@ use meridian_types::{NodeId, ShardId};
 /// The purpose of a ranking. The two are independent, so a shard's first-choice replica is not always its first-choice
 /// leader.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum For {
-    Holding = 1,
-    Leading = 2,
+pub(super) enum Ranking {
+    Replica = 1,
+    Leader = 2,
 }
 
 /// Returns the shard's preference for `node`; higher is better. Correctness does not depend on it, so other builds may
 /// rank differently.
-pub(super) fn rank(what: For, shard: ShardId, node: NodeId) -> u64 {
+pub(super) fn rank(ranking: Ranking, shard: ShardId, node: NodeId) -> u64 {
     let shard = (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
-    mix(mix(mix(what as u64) ^ shard) ^ u64::from(node.0))
+    mix(mix(mix(ranking as u64) ^ shard) ^ u64::from(node.0))
 }
 
 /// The finalizer of splitmix64 (Steele, Lea, Flood 2014), after its increment.

@@ -6,80 +6,80 @@ use std::collections::BTreeMap;
 use meridian_types::{NodeId, ShardId, Timestamp};
 
 use super::core::Driver;
-use super::input::Led;
-use super::rank::{For, rank};
-use super::watch::{At, Plan, Watch};
-use crate::placement::{Change, Move, Placement, ShardRow, majority};
+use super::input::LeaderReport;
+use super::rank::{Ranking, rank};
+use super::watch::{ShardContext, StepPlan, ShardTracker};
+use crate::placement::{ChangeMembers, Move, Placement, ShardRow, majority};
 
 /// The next change that a replica set needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Goal {
+enum RepairAction {
     Nothing,
     /// Add a replica, on the given node if there is one.
     Add(Option<NodeId>),
     /// Remove this surplus replica.
-    Drop(NodeId),
+    Remove(NodeId),
     /// The operator's move is finished or impossible.
     CancelMove,
 }
 
 impl Driver {
     /// Takes the next repair step. The shard's leader must be leading and its last change must have settled.
-    pub(super) fn repair(&self, at: At<'_>, led: Led, watch: &mut Watch, plan: &mut Plan) {
-        let At { state, shard, row, now } = at;
-        let goal = match row.moving {
+    pub(super) fn repair(&self, ctx: ShardContext<'_>, report: LeaderReport, tracker: &mut ShardTracker, plan: &mut StepPlan) {
+        let ShardContext { state, shard, row, now } = ctx;
+        let action = match row.pending_move {
             // A past shard cannot be moved by hand, because it follows the current shard's replica set.
-            Some(_) if self.present_of(shard).is_some() => Goal::CancelMove,
-            Some(moving) => self.goal_of_move(at, moving, led, plan),
-            None => self.goal(at, led, plan),
+            Some(_) if self.current_shard(shard).is_some() => RepairAction::CancelMove,
+            Some(moving) => self.action_for_move(ctx, moving, report, plan),
+            None => self.next_action(ctx, report, plan),
         };
         if let Some(learner) = row.learner {
-            let named = |to: Option<NodeId>| to.is_none_or(|to| to == learner);
-            let is_wanted = match goal {
-                Goal::Add(to) if named(to) => true,
+            let allows_learner = |to: Option<NodeId>| to.is_none_or(|to| to == learner);
+            let is_needed = match action {
+                RepairAction::Add(to) if allows_learner(to) => true,
                 // A repair in progress continues while an operator's move waits for it.
-                Goal::Add(_) => self.goal(at, led, plan) == Goal::Add(None),
+                RepairAction::Add(_) => self.next_action(ctx, report, plan) == RepairAction::Add(None),
                 _ => false,
             };
-            let given_up = !state.is_active(learner)
+            let is_unusable = !state.is_active(learner)
                 || self.liveness.is_full(learner)
                 || self.liveness.is_dead_for(learner, self.config.learner_grace, now);
-            if !is_wanted || given_up {
+            if !is_needed || is_unusable {
                 plan.propose(
-                    watch,
+                    tracker,
                     Some(row),
                     now,
-                    Change::Learner { shard, version: row.version, node: None },
+                    ChangeMembers::SetLearner { shard, version: row.version, node: None },
                 );
-            } else if led.caught_up == Some(learner) {
+            } else if report.caught_up_learner == Some(learner) {
                 let mut members = row.members.clone();
                 members.push(learner);
                 members.sort_unstable();
-                self.change(at, members, watch, plan);
+                self.propose_members(ctx, members, tracker, plan);
             }
             return;
         }
-        match goal {
-            Goal::Nothing => {}
-            Goal::CancelMove => {
-                plan.propose(watch, Some(row), now, Change::CancelMove { shard });
+        match action {
+            RepairAction::Nothing => {}
+            RepairAction::CancelMove => {
+                plan.propose(tracker, Some(row), now, ChangeMembers::CancelMove { shard });
             }
-            Goal::Drop(node) => {
+            RepairAction::Remove(node) => {
                 let members = row.members.iter().filter(|member| **member != node).copied().collect();
-                self.change(at, members, watch, plan);
+                self.propose_members(ctx, members, tracker, plan);
             }
-            Goal::Add(to) => {
-                if plan.changing >= self.config.changes_at_once {
+            RepairAction::Add(to) => {
+                if plan.changing_shards >= self.config.max_concurrent_changes {
                     return;
                 }
-                let Some(node) = to.or_else(|| self.newcomer(at, plan)) else { return };
-                if !self.has_room(state, node, now) {
+                let Some(node) = to.or_else(|| self.least_loaded_node(ctx, plan)) else { return };
+                if !self.can_take_replica(state, node, now) {
                     return;
                 }
                 let version = row.version;
-                if plan.propose(watch, Some(row), now, Change::Learner { shard, version, node: Some(node) }) {
-                    plan.changing += 1;
-                    *load(state, plan).entry(node).or_default() += 1;
+                if plan.propose(tracker, Some(row), now, ChangeMembers::SetLearner { shard, version, node: Some(node) }) {
+                    plan.changing_shards += 1;
+                    *replica_counts(state, plan).entry(node).or_default() += 1;
                 }
             }
         }
@@ -87,158 +87,158 @@ impl Driver {
 
     /// Proposes a new replica set, unless it or the current set lacks a live majority. The election that follows could
     /// then never finish.
-    fn change(&self, at: At<'_>, members: Vec<NodeId>, watch: &mut Watch, plan: &mut Plan) {
-        let At { state, shard, row, now } = at;
+    fn propose_members(&self, ctx: ShardContext<'_>, members: Vec<NodeId>, tracker: &mut ShardTracker, plan: &mut StepPlan) {
+        let ShardContext { state, shard, row, now } = ctx;
         let can_elect = |set: &[NodeId]| {
             set.iter().filter(|node| self.is_live(state, **node, now)).count() >= majority(set)
         };
         if can_elect(&members) && can_elect(&row.members) {
-            plan.propose(watch, Some(row), now, Change::Change { shard, version: row.version, members });
+            plan.propose(tracker, Some(row), now, ChangeMembers::ChangeMembers { shard, version: row.version, members });
         }
     }
 
-    fn goal_of_move(&self, at: At<'_>, moving: Move, led: Led, plan: &mut Plan) -> Goal {
-        let At { state, row, now, .. } = at;
+    fn action_for_move(&self, ctx: ShardContext<'_>, moving: Move, report: LeaderReport, plan: &mut StepPlan) -> RepairAction {
+        let ShardContext { state, row, now, .. } = ctx;
         let Move { from, to } = moving;
         if !row.members.contains(&from) {
-            return Goal::CancelMove;
+            return RepairAction::CancelMove;
         }
         if row.members.contains(&to) {
-            return Goal::Drop(from);
+            return RepairAction::Remove(from);
         }
         if !state.is_active(to)
             || self.liveness.is_full(to)
             || self.liveness.is_dead_for(to, self.config.learner_grace, now)
         {
-            return Goal::CancelMove;
+            return RepairAction::CancelMove;
         }
-        match self.goal(at, led, plan) {
-            Goal::Drop(node) => Goal::Drop(node),
-            _ => Goal::Add(Some(to)),
+        match self.next_action(ctx, report, plan) {
+            RepairAction::Remove(node) => RepairAction::Remove(node),
+            _ => RepairAction::Add(Some(to)),
         }
     }
 
-    fn goal(&self, at: At<'_>, led: Led, plan: &mut Plan) -> Goal {
-        let At { state, shard, row, .. } = at;
+    fn next_action(&self, ctx: ShardContext<'_>, report: LeaderReport, plan: &mut StepPlan) -> RepairAction {
+        let ShardContext { state, shard, row, .. } = ctx;
         let active = state.nodes().filter(|(id, _)| state.is_active(*id)).count();
         let target = state.replication().min(active).max(1);
-        if let Some(present) = self.present_of(shard) {
-            return self.goal_of_the_past(at, present, led, target);
+        if let Some(current) = self.current_shard(shard) {
+            return self.action_for_past_shard(ctx, current, report, target);
         }
         if row.members.len() > target {
-            return Goal::Drop(self.superfluous(at, led, plan));
+            return RepairAction::Remove(self.member_to_remove(ctx, report, plan));
         }
-        let lacks_one = row.members.len() < target || row.members.iter().any(|node| self.must_go(at, *node));
-        if lacks_one { Goal::Add(None) } else { Goal::Nothing }
+        let needs_replica = row.members.len() < target || row.members.iter().any(|node| self.must_be_replaced(ctx, *node));
+        if needs_replica { RepairAction::Add(None) } else { RepairAction::Nothing }
     }
 
-    fn must_go(&self, at: At<'_>, node: NodeId) -> bool {
-        !at.state.is_active(node) || self.liveness.is_dead_for(node, self.config.grace, at.now)
+    fn must_be_replaced(&self, ctx: ShardContext<'_>, node: NodeId) -> bool {
+        !ctx.state.is_active(node) || self.liveness.is_dead_for(node, self.config.grace, ctx.now)
     }
 
     /// Returns the same shard of the current incarnation, if `shard` belongs to a past one.
-    fn present_of(&self, shard: ShardId) -> Option<ShardId> {
+    fn current_shard(&self, shard: ShardId) -> Option<ShardId> {
         let origin = self.config.home.filter(|home| shard.origin.is_past(*home))?;
         Some(ShardId { origin, ..shard })
     }
 
     /// A past shard's replica set follows that of the current shard, so a leaving node is replaced in the current shard
     /// first.
-    fn goal_of_the_past(&self, at: At<'_>, present: ShardId, led: Led, target: usize) -> Goal {
-        let At { state, row, now, .. } = at;
-        let Some(present) = state.shard(present) else { return Goal::Nothing };
-        if let Some(node) = self.wanted_beside(at, present) {
-            return Goal::Add(Some(node));
+    fn action_for_past_shard(&self, ctx: ShardContext<'_>, current: ShardId, report: LeaderReport, target: usize) -> RepairAction {
+        let ShardContext { state, row, now, .. } = ctx;
+        let Some(current) = state.shard(current) else { return RepairAction::Nothing };
+        if let Some(node) = self.missing_colocated_replica(ctx, current) {
+            return RepairAction::Add(Some(node));
         }
-        let may_go = self.superfluous_of_the_past(at, present, led);
+        let removable = self.removable_past_members(ctx, current, report);
         // Members that should leave but cannot yet are not counted. Otherwise another replica would be added and
         // removed forever.
-        let is_stuck = |node: &&NodeId| self.must_go(at, **node) && !may_go.contains(node);
+        let is_stuck = |node: &&NodeId| self.must_be_replaced(ctx, **node) && !removable.contains(node);
         let stuck = row.members.iter().filter(is_stuck).count();
-        if row.members.len() - stuck > target.max(present.members.len()) {
-            return may_go.first().map_or(Goal::Nothing, |node| Goal::Drop(*node));
+        if row.members.len() - stuck > target.max(current.members.len()) {
+            return removable.first().map_or(RepairAction::Nothing, |node| RepairAction::Remove(*node));
         }
         // If the current shard's nodes are full, place the replica elsewhere until one has space.
-        let is_shut_out = present.members.iter().any(|node| {
+        let is_blocked = current.members.iter().any(|node| {
             !row.members.contains(node) && self.is_live(state, *node, now) && self.liveness.is_full(*node)
         });
-        let sound = row.members.iter().filter(|node| !self.must_go(at, **node)).count();
-        if is_shut_out && sound < target { Goal::Add(None) } else { Goal::Nothing }
+        let healthy = row.members.iter().filter(|node| !self.must_be_replaced(ctx, **node)).count();
+        if is_blocked && healthy < target { RepairAction::Add(None) } else { RepairAction::Nothing }
     }
 
     /// Returns a member of the current shard that lacks the past shard, preferring its leader. The leader looks up
     /// producers in the past shard and accepts no publishes until it can.
-    fn wanted_beside(&self, at: At<'_>, present: &ShardRow) -> Option<NodeId> {
-        let At { state, row, now, .. } = at;
-        let lacks = |node: &NodeId| {
-            present.members.contains(node) && !row.members.contains(node) && self.has_room(state, *node, now)
+    fn missing_colocated_replica(&self, ctx: ShardContext<'_>, current: &ShardRow) -> Option<NodeId> {
+        let ShardContext { state, row, now, .. } = ctx;
+        let lacks_replica = |node: &NodeId| {
+            current.members.contains(node) && !row.members.contains(node) && self.can_take_replica(state, *node, now)
         };
         // Keep a learner that is already suitable.
-        let first = [row.learner, present.elected.map(|elected| elected.node)];
-        let mut all = first.into_iter().flatten().chain(present.members.iter().copied());
-        all.find(lacks)
+        let preferred = [row.learner, current.elected.map(|elected| elected.node)];
+        let mut candidates = preferred.into_iter().flatten().chain(current.members.iter().copied());
+        candidates.find(lacks_replica)
     }
 
     /// Returns the members that may be removed from an oversized past shard, best choice first. Excludes members of the
     /// current shard. Also excludes nodes known to hold more than a majority has now, unless they are draining and long
     /// dead: data committed by the ended incarnation may be on a single node.
-    fn superfluous_of_the_past(&self, at: At<'_>, present: &ShardRow, led: Led) -> Vec<NodeId> {
-        let At { state, shard, row, now } = at;
-        let held = |node: &NodeId| self.config.holders.get(&shard).and_then(|held| held.get(node)).copied();
-        let may_go = |node: &&NodeId| {
+    fn removable_past_members(&self, ctx: ShardContext<'_>, current: &ShardRow, report: LeaderReport) -> Vec<NodeId> {
+        let ShardContext { state, shard, row, now } = ctx;
+        let held_seq = |node: &NodeId| self.config.holders.get(&shard).and_then(|held_seq| held_seq.get(node)).copied();
+        let removable = |node: &&NodeId| {
             let is_dead = self.liveness.is_dead_for(**node, self.config.grace, now);
-            let is_copied = led.settled && held(node).is_none_or(|held| held <= led.durable);
-            let is_given_up = is_dead && !state.is_active(**node);
-            !present.members.contains(node)
-                && (is_given_up || (is_copied && (is_dead || self.is_live(state, **node, now))))
+            let is_replicated = report.settled && held_seq(node).is_none_or(|held_seq| held_seq <= report.durable);
+            let is_abandoned = is_dead && !state.is_active(**node);
+            !current.members.contains(node)
+                && (is_abandoned || (is_replicated && (is_dead || self.is_live(state, **node, now))))
         };
-        let mut may_go: Vec<NodeId> = row.members.iter().filter(may_go).copied().collect();
-        may_go.sort_by_key(|node| {
-            let leads = row.elected.is_some_and(|elected| elected.node == *node);
-            (state.is_active(*node), self.is_live(state, *node, now), leads)
+        let mut removable: Vec<NodeId> = row.members.iter().filter(removable).copied().collect();
+        removable.sort_by_key(|node| {
+            let is_leader = row.elected.is_some_and(|elected| elected.node == *node);
+            (state.is_active(*node), self.is_live(state, *node, now), is_leader)
         });
-        may_go
+        removable
     }
 
     /// Chooses the member to remove from an oversized set: a draining one, else the longest dead, else the most loaded
     /// non-leader.
-    fn superfluous(&self, at: At<'_>, led: Led, plan: &mut Plan) -> NodeId {
-        let At { state, shard, row, now } = at;
-        let load = load(state, plan);
+    fn member_to_remove(&self, ctx: ShardContext<'_>, report: LeaderReport, plan: &mut StepPlan) -> NodeId {
+        let ShardContext { state, shard, row, now } = ctx;
+        let load = replica_counts(state, plan);
         let key = |node: &NodeId| {
             let live = self.is_live(state, *node, now);
-            let leads = self.liveness.led(*node, shard).is_some_and(|other| other.epoch == led.epoch);
-            let moves = row.moving.is_some_and(|moving| moving.from == *node);
+            let is_leader = self.liveness.leader_report(*node, shard).is_some_and(|other| other.epoch == report.epoch);
+            let is_moving = row.pending_move.is_some_and(|moving| moving.from == *node);
             (
                 state.is_active(*node),
                 live,
-                if live { Timestamp(0) } else { self.liveness.last_heard(*node) },
-                leads,
-                moves,
+                if live { Timestamp(0) } else { self.liveness.last_heartbeat(*node) },
+                is_leader,
+                is_moving,
                 std::cmp::Reverse(load.get(node).copied().unwrap_or(0)),
-                rank(For::Holding, shard, *node),
+                rank(Ranking::Replica, shard, *node),
             )
         };
         row.members.iter().copied().min_by_key(key).unwrap_or_default()
     }
 
     /// The node with the fewest replicas among those that can take one.
-    fn newcomer(&self, at: At<'_>, plan: &mut Plan) -> Option<NodeId> {
-        let At { state, shard, row, now } = at;
-        let load = load(state, plan);
+    fn least_loaded_node(&self, ctx: ShardContext<'_>, plan: &mut StepPlan) -> Option<NodeId> {
+        let ShardContext { state, shard, row, now } = ctx;
+        let load = replica_counts(state, plan);
         state
             .nodes()
             .map(|(id, _)| id)
-            .filter(|id| !row.members.contains(id) && self.has_room(state, *id, now))
+            .filter(|id| !row.members.contains(id) && self.can_take_replica(state, *id, now))
             .min_by_key(|id| {
-                (load.get(id).copied().unwrap_or(0), std::cmp::Reverse(rank(For::Holding, shard, *id)))
+                (load.get(id).copied().unwrap_or(0), std::cmp::Reverse(rank(Ranking::Replica, shard, *id)))
             })
     }
 }
 
 /// Returns the number of replicas on each node, including learners.
-fn load<'a>(state: &Placement, plan: &'a mut Plan) -> &'a mut BTreeMap<NodeId, usize> {
-    plan.load.get_or_insert_with(|| {
+fn replica_counts<'a>(state: &Placement, plan: &'a mut StepPlan) -> &'a mut BTreeMap<NodeId, usize> {
+    plan.replica_counts.get_or_insert_with(|| {
         let mut load = BTreeMap::new();
         for (_, row) in state.shards() {
             for node in row.members.iter().chain(row.learner.iter()) {

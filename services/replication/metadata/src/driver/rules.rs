@@ -9,6 +9,6 @@ use crate::placement::ShardRow;
 /// Returns the sets that an election needs a majority of: the current set and, until a change has settled, the previous
 /// one.
 pub(super) fn electing_sets(row: &ShardRow) -> impl Iterator<Item = &[NodeId]> {
-    let before = row.previous.as_deref().filter(|_| !mutant::is(Mutant::OneMajority));
-    std::iter::once(&row.members[..]).chain(before)
+    let previous = row.previous_members.as_deref().filter(|_| !mutant::is(Mutant::OneMajority));
+    std::iter::once(&row.members[..]).chain(previous)
 }

@@ -5,48 +5,48 @@ use std::collections::BTreeMap;
 use meridian_types::{LeaderEpoch, NodeId, ShardId, Timestamp};
 
 use super::effect::{Effect, Election};
-use super::election::Round;
-use crate::placement::{Change, Placement, ShardRow};
+use super::election::ElectionRound;
+use crate::placement::{ChangeMembers, Placement, ShardRow};
 
 /// Limited so that a command fits in one Raft message.
-const BATCH: usize = 500;
+const MAX_BATCH_CHANGES: usize = 500;
 
 /// The driver's state for one shard. Losing it costs time but never safety.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Watch {
-    pub flight: Option<Flight>,
-    pub round: Option<Round>,
-    pub told: Option<Told>,
+pub(super) struct ShardTracker {
+    pub proposal: Option<PendingProposal>,
+    pub round: Option<ElectionRound>,
+    pub announcement: Option<Announcement>,
     /// When the elected node was first seen not leading the shard.
-    pub missing_since: Option<Timestamp>,
+    pub not_leading_since: Option<Timestamp>,
     /// Number of consecutive elected nodes that failed to lead.
-    pub failures: u32,
+    pub takeover_failures: u32,
     /// The node that was elected in this epoch but failed to lead.
-    pub avoid: Option<(LeaderEpoch, NodeId)>,
+    pub failed_leader: Option<(LeaderEpoch, NodeId)>,
     /// When a leadership transfer was last attempted.
-    pub transferred: Option<Timestamp>,
+    pub last_transfer_at: Option<Timestamp>,
 }
 
 /// A proposed change. Nothing else is proposed for the shard until its row changes or the proposal times out.
 #[derive(Clone, Debug)]
-pub(super) struct Flight {
-    pub since: Timestamp,
+pub(super) struct PendingProposal {
+    pub proposed_at: Timestamp,
     /// The shard's row at the time of the proposal.
     pub row: Option<ShardRow>,
     /// Whether the proposal starts a replica set change.
-    pub starts: bool,
+    pub adds_learner: bool,
 }
 
 /// The election result that was last sent to the replicas.
 #[derive(Clone, Debug)]
-pub(super) struct Told {
+pub(super) struct Announcement {
     pub election: Election,
-    pub at: Timestamp,
+    pub sent_at: Timestamp,
 }
 
 /// The shard being evaluated, with the state and time of the current step.
 #[derive(Clone, Copy)]
-pub(super) struct At<'a> {
+pub(super) struct ShardContext<'a> {
     pub state: &'a Placement,
     pub shard: ShardId,
     pub row: &'a ShardRow,
@@ -55,19 +55,19 @@ pub(super) struct At<'a> {
 
 /// The effects collected during one step.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
-    changes: Vec<Change>,
+pub(super) struct StepPlan {
+    changes: Vec<ChangeMembers>,
     fences: BTreeMap<NodeId, Vec<(ShardId, LeaderEpoch)>>,
-    tells: BTreeMap<NodeId, Vec<Election>>,
+    announcements: BTreeMap<NodeId, Vec<Election>>,
     /// Whether proposals are suspended in this step.
     paused: bool,
     /// Number of shards whose replica set is changing.
-    pub changing: usize,
+    pub changing_shards: usize,
     /// Number of replicas on each node, including learners. Computed on first use.
-    pub load: Option<BTreeMap<NodeId, usize>>,
+    pub replica_counts: Option<BTreeMap<NodeId, usize>>,
 }
 
-impl Plan {
+impl StepPlan {
     pub fn new(paused: bool) -> Self {
         Self { paused, ..Self::default() }
     }
@@ -76,16 +76,16 @@ impl Plan {
     /// batch is full.
     pub fn propose(
         &mut self,
-        watch: &mut Watch,
+        tracker: &mut ShardTracker,
         row: Option<&ShardRow>,
         now: Timestamp,
-        change: Change,
+        change: ChangeMembers,
     ) -> bool {
-        if self.paused || watch.flight.is_some() || self.changes.len() >= BATCH {
+        if self.paused || tracker.proposal.is_some() || self.changes.len() >= MAX_BATCH_CHANGES {
             return false;
         }
-        let starts = matches!(change, Change::Learner { node: Some(_), .. });
-        watch.flight = Some(Flight { since: now, row: row.cloned(), starts });
+        let adds_learner = matches!(change, ChangeMembers::SetLearner { node: Some(_), .. });
+        tracker.proposal = Some(PendingProposal { proposed_at: now, row: row.cloned(), adds_learner });
         self.changes.push(change);
         true
     }
@@ -94,8 +94,8 @@ impl Plan {
         self.fences.entry(node).or_default().push((shard, epoch));
     }
 
-    pub fn tell(&mut self, node: NodeId, election: &Election) {
-        self.tells.entry(node).or_default().push(election.clone());
+    pub fn announce(&mut self, node: NodeId, election: &Election) {
+        self.announcements.entry(node).or_default().push(election.clone());
     }
 
     pub fn into_effects(self, out: &mut Vec<Effect>) {
@@ -103,6 +103,6 @@ impl Plan {
             out.push(Effect::Propose(self.changes));
         }
         out.extend(self.fences.into_iter().map(|(node, epochs)| Effect::Fence { node, epochs }));
-        out.extend(self.tells.into_iter().map(|(node, elections)| Effect::Tell { node, elections }));
+        out.extend(self.announcements.into_iter().map(|(node, elections)| Effect::Announce { node, elections }));
     }
 }

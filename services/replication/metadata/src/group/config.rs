@@ -8,15 +8,15 @@ use meridian_types::{DiskUuid, NodeId};
 use openraft::SnapshotPolicy;
 
 use super::StartError;
-use crate::store::Member;
+use crate::store::NodeIdentity;
 
 /// Called with the reason when Raft or its storage fails. Must end the process.
-pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
+pub type FatalHandler = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Returns the production [`FatalHandler`], which aborts the process.
-pub fn abort() -> OnFatal {
-    Arc::new(|what| {
-        tracing::error!(what, "Raft failed; aborting the process");
+pub fn abort() -> FatalHandler {
+    Arc::new(|reason| {
+        tracing::error!(reason, "Raft failed; aborting the process");
         std::process::abort();
     })
 }
@@ -33,13 +33,13 @@ pub struct Config {
     /// Distinguishes groups of the same name, starting at 1. Each incarnation of a region bootstraps a new placement
     /// group, which rejects messages from the previous one.
     pub generation: u16,
-    pub heartbeat: Duration,
-    pub election_min: Duration,
+    pub heartbeat_interval: Duration,
+    pub min_election_timeout: Duration,
     /// Each election timeout is drawn at random between the minimum and this value.
-    pub election_max: Duration,
-    pub snapshot_after: u64,
+    pub max_election_timeout: Duration,
+    pub entries_per_snapshot: u64,
     /// Number of entries retained after a snapshot covers them, so that a node that was briefly down needs no snapshot.
-    pub keep_entries: u64,
+    pub retained_entries: u64,
     /// Worker threads of the Raft runtime, at least 2.
     pub threads: usize,
 }
@@ -52,11 +52,11 @@ impl Config {
             disk,
             dir: dir.into(),
             generation: 1,
-            heartbeat: Duration::from_millis(500),
-            election_min: Duration::from_secs(2),
-            election_max: Duration::from_secs(4),
-            snapshot_after: 10_000,
-            keep_entries: 50_000,
+            heartbeat_interval: Duration::from_millis(500),
+            min_election_timeout: Duration::from_secs(2),
+            max_election_timeout: Duration::from_secs(4),
+            entries_per_snapshot: 10_000,
+            retained_entries: 50_000,
             threads: 2,
         }
     }
@@ -64,29 +64,29 @@ impl Config {
     /// Defaults for a placement group, which stays within a region.
     pub fn placement(node: NodeId, disk: DiskUuid, dir: impl Into<PathBuf>) -> Self {
         Self {
-            heartbeat: Duration::from_millis(100),
-            election_min: Duration::from_millis(400),
-            election_max: Duration::from_millis(800),
+            heartbeat_interval: Duration::from_millis(100),
+            min_election_timeout: Duration::from_millis(400),
+            max_election_timeout: Duration::from_millis(800),
             ..Self::catalog(node, disk, dir)
         }
     }
 
-    pub(super) fn owner(&self) -> Member {
-        Member { node: self.node, disk: self.disk }
+    pub(super) fn owner(&self) -> NodeIdentity {
+        NodeIdentity { node: self.node, disk: self.disk }
     }
 
-    pub(super) fn raft(&self, group: &str) -> Result<openraft::Config, StartError> {
+    pub(super) fn to_openraft(&self, group: &str) -> Result<openraft::Config, StartError> {
         let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
             cluster_name: group.to_owned(),
-            heartbeat_interval: ms(self.heartbeat),
-            election_timeout_min: ms(self.election_min),
-            election_timeout_max: ms(self.election_max),
+            heartbeat_interval: ms(self.heartbeat_interval),
+            election_timeout_min: ms(self.min_election_timeout),
+            election_timeout_max: ms(self.max_election_timeout),
             install_snapshot_timeout: 120_000,
             max_payload_entries: 256,
-            replication_lag_threshold: self.keep_entries.max(2 * self.snapshot_after),
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
-            max_in_snapshot_log_to_keep: self.keep_entries,
+            replication_lag_threshold: self.retained_entries.max(2 * self.entries_per_snapshot),
+            snapshot_policy: SnapshotPolicy::LogsSinceLast(self.entries_per_snapshot),
+            max_in_snapshot_log_to_keep: self.retained_entries,
             // Pre-vote stops a candidate that cannot win from disrupting the current leader.
             enable_pre_vote: Some(true),
             // A follower that was restored from a disk snapshot lacks entries that it acknowledged. Without this setting, the leader

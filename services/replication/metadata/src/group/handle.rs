@@ -15,8 +15,8 @@ use super::StartError;
 use super::propose::{BootstrapError, ProposeError};
 use super::session::Shared;
 use super::stray::StrayMessage;
-use crate::catalog::{self, Catalog, Change, Command, RefusalCode, Reply};
-use crate::machine::Machine;
+use crate::catalog::{self, Catalog, Change, Command, CatalogErrorCode, Reply};
+use crate::machine::StateMachine;
 use crate::placement::{self, Placement};
 
 pub type CatalogHandle = GroupHandle<Catalog>;
@@ -24,9 +24,9 @@ pub type CatalogHandle = GroupHandle<Catalog>;
 pub type PlacementHandle = GroupHandle<Placement>;
 
 /// A handle to a Raft group, usable on any runtime.
-pub struct GroupHandle<M: Machine>(pub(super) Arc<Shared<M>>);
+pub struct GroupHandle<M: StateMachine>(pub(super) Arc<Shared<M>>);
 
-impl<M: Machine> Clone for GroupHandle<M> {
+impl<M: StateMachine> Clone for GroupHandle<M> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
@@ -62,10 +62,10 @@ pub struct Status {
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
     /// Whether a membership change is in progress, so that decisions also need a majority of the old voters.
-    pub is_changing: bool,
+    pub is_joint: bool,
 }
 
-impl<M: Machine> GroupHandle<M> {
+impl<M: StateMachine> GroupHandle<M> {
     pub(super) fn new(shared: Arc<Shared<M>>) -> Self {
         Self(shared)
     }
@@ -76,8 +76,8 @@ impl<M: Machine> GroupHandle<M> {
     }
 
     /// Watches the number of applied log entries, which is updated after the state.
-    pub fn changed(&self) -> watch::Receiver<u64> {
-        self.0.store.published.applied()
+    pub fn watch_applied(&self) -> watch::Receiver<u64> {
+        self.0.store.published.watch_applied()
     }
 
     /// Whether Raft has ever stored anything on this node. If not, the cluster may not be bootstrapped yet.
@@ -99,9 +99,9 @@ impl<M: Machine> GroupHandle<M> {
     ///
     /// # Errors
     /// [`ProposeError`] if no leader responded in time.
-    pub async fn propose_bytes(&self, command: Bytes, within: Duration) -> Result<Bytes, ProposeError> {
+    pub async fn propose_bytes(&self, command: Bytes, timeout: Duration) -> Result<Bytes, ProposeError> {
         let (_, reply) =
-            self.run(move |shared| async move { shared.propose(command, within).await }).await??;
+            self.run(move |shared| async move { shared.propose(command, timeout).await }).await??;
         Ok(reply)
     }
 
@@ -109,17 +109,17 @@ impl<M: Machine> GroupHandle<M> {
     ///
     /// # Errors
     /// [`ProposeError`] if no leader with a majority responded in time.
-    pub async fn barrier(&self, within: Duration) -> Result<(), ProposeError> {
-        self.run(move |shared| async move { shared.barrier(within).await }).await?
+    pub async fn barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
+        self.run(move |shared| async move { shared.barrier(timeout).await }).await?
     }
 
     pub fn status(&self) -> Status {
         let version = self.0.store.published.version();
         let applied_index = version.applied.map(|id| id.index);
-        let narrow = |id: u64| u32::try_from(id).ok().map(NodeId);
-        let voters = version.membership.voter_ids().filter_map(narrow).collect();
-        let learners = version.membership.membership().learner_ids().filter_map(narrow).collect();
-        let is_changing = version.membership.membership().get_joint_config().len() > 1;
+        let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);
+        let voters = version.membership.voter_ids().filter_map(to_node_id).collect();
+        let learners = version.membership.membership().learner_ids().filter_map(to_node_id).collect();
+        let is_joint = version.membership.membership().get_joint_config().len() > 1;
         let Some(raft) = self.0.raft() else {
             return Status {
                 node: self.0.config.node,
@@ -131,7 +131,7 @@ impl<M: Machine> GroupHandle<M> {
                 snapshot_index: None,
                 voters,
                 learners,
-                is_changing,
+                is_joint,
             };
         };
         // Clone immediately, because holding the reference blocks the Raft core.
@@ -152,7 +152,7 @@ impl<M: Machine> GroupHandle<M> {
             snapshot_index: metrics.snapshot.map(|id| id.index),
             voters,
             learners,
-            is_changing,
+            is_joint,
         }
     }
 
@@ -189,8 +189,8 @@ impl GroupHandle<Catalog> {
     /// # Errors
     /// [`ProposeError`] if no leader responded in time. A command that the catalog rejects is reported in the
     /// [`Reply`].
-    pub async fn propose(&self, command: Command, within: Duration) -> Result<Reply, ProposeError> {
-        Ok(self.propose_counted(command, within).await?.0)
+    pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Reply, ProposeError> {
+        Ok(self.propose_with_index(command, timeout).await?.0)
     }
 
     /// Like [`GroupHandle::propose`], and also returns the number of log entries up to and including the command, for
@@ -198,14 +198,14 @@ impl GroupHandle<Catalog> {
     ///
     /// # Errors
     /// As [`GroupHandle::propose`].
-    pub async fn propose_counted(
+    pub async fn propose_with_index(
         &self,
         command: Command,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(Reply, u64), ProposeError> {
         let command = command.to_bytes();
         let (index, reply) =
-            self.run(move |shared| async move { shared.propose(command, within).await }).await??;
+            self.run(move |shared| async move { shared.propose(command, timeout).await }).await??;
         Ok((catalog::reply_from_bytes(&reply)?, index + 1))
     }
 
@@ -215,7 +215,7 @@ impl GroupHandle<Catalog> {
     ///
     /// # Errors
     /// [`BootstrapError`].
-    pub async fn bootstrap(&self, command: Command, within: Duration) -> Result<(), BootstrapError> {
+    pub async fn bootstrap(&self, command: Command, timeout: Duration) -> Result<(), BootstrapError> {
         let Change::Genesis(genesis) = &command.change else {
             return Err(BootstrapError::NotAFounder { node: self.0.config.node });
         };
@@ -223,23 +223,23 @@ impl GroupHandle<Catalog> {
         if self.state().cluster() == Some(cluster) {
             return Ok(());
         }
-        let me = &self.0.config;
-        if !genesis.nodes.iter().any(|node| node.id == me.node && node.disk == me.disk) {
-            return Err(BootstrapError::NotAFounder { node: me.node });
+        let config = &self.0.config;
+        if !genesis.nodes.iter().any(|node| node.id == config.node && node.disk == config.disk) {
+            return Err(BootstrapError::NotAFounder { node: config.node });
         }
         // Validate first, so that an invalid genesis does not initialise the voters.
-        let trial = Command::new(meridian_types::Timestamp(0), Change::Genesis(genesis.clone()));
-        Catalog::default().apply(trial)?;
+        let dry_run = Command::new(meridian_types::Timestamp(0), Change::Genesis(genesis.clone()));
+        Catalog::default().apply(dry_run)?;
         let founders = genesis.nodes.iter().map(|node| (node.id, node.peer_address.clone())).collect();
         self.run(move |shared| async move { initialize(&shared, cluster, founders).await }).await??;
-        match self.propose(command, within).await? {
+        match self.propose(command, timeout).await? {
             Ok(_) => Ok(()),
-            Err(refusal)
-                if refusal.code == RefusalCode::AlreadyFounded && self.state().cluster() == Some(cluster) =>
+            Err(error)
+                if error.code == CatalogErrorCode::AlreadyFounded && self.state().cluster() == Some(cluster) =>
             {
                 Ok(())
             }
-            Err(refusal) => Err(refusal.into()),
+            Err(error) => Err(error.into()),
         }
     }
 }
@@ -250,25 +250,25 @@ impl GroupHandle<Placement> {
     ///
     /// # Errors
     /// [`BootstrapError`].
-    pub async fn bootstrap(&self, found: placement::Found, within: Duration) -> Result<(), BootstrapError> {
-        if self.state().founded().is_some() {
+    pub async fn bootstrap(&self, bootstrap: placement::Bootstrap, timeout: Duration) -> Result<(), BootstrapError> {
+        if self.state().region_info().is_some() {
             return Ok(());
         }
-        let me = &self.0.config;
-        if !found.nodes.iter().any(|node| node.node == me.node && node.disk == me.disk) {
-            return Err(BootstrapError::NotAFounder { node: me.node });
+        let config = &self.0.config;
+        if !bootstrap.nodes.iter().any(|node| node.node == config.node && node.disk == config.disk) {
+            return Err(BootstrapError::NotAFounder { node: config.node });
         }
-        let cluster = found.cluster;
+        let cluster = bootstrap.cluster;
         // Validate first, so that an invalid change does not initialise the voters.
-        Placement::default().change(placement::Change::Found(found.clone()))?;
-        let members = found.nodes.iter().map(|node| (node.node, node.peer_address.clone())).collect();
+        Placement::default().apply_change(placement::ChangeMembers::Bootstrap(bootstrap.clone()))?;
+        let members = bootstrap.nodes.iter().map(|node| (node.node, node.peer_address.clone())).collect();
         self.run(move |shared| async move { initialize(&shared, cluster, members).await }).await??;
-        let command = placement::Command { changes: vec![placement::Change::Found(found)] };
-        let reply = self.propose_bytes(command.to_bytes(), within).await?;
+        let command = placement::Command { changes: vec![placement::ChangeMembers::Bootstrap(bootstrap)] };
+        let reply = self.propose_bytes(command.to_bytes(), timeout).await?;
         let outcomes = placement::reply_from_bytes(&reply).map_err(ProposeError::from)?;
         match outcomes.into_iter().next() {
-            Some(Err(refusal)) if refusal.code != placement::RefusalCode::AlreadyFounded => {
-                Err(refusal.into())
+            Some(Err(error)) if error.code != placement::PlacementErrorCode::AlreadyFounded => {
+                Err(error.into())
             }
             _ => Ok(()),
         }
@@ -276,7 +276,7 @@ impl GroupHandle<Placement> {
 }
 
 /// Initialises Raft with the founders as voters, unless it is already initialised.
-async fn initialize<M: Machine>(
+async fn initialize<M: StateMachine>(
     shared: &Shared<M>,
     cluster: ClusterUuid,
     founders: Vec<(NodeId, String)>,

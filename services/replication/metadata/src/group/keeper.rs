@@ -12,42 +12,42 @@ use tokio::time::timeout;
 
 use super::handle::GroupHandle;
 use super::session::Shared;
-use crate::machine::Machine;
-use crate::members::{Reach, Rule, Seen, Step, Wanted, next};
+use crate::machine::StateMachine;
+use crate::members::{MemberState, VoterPolicy, LeaderView, MembershipStep, DesiredMember, next_step};
 
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A membership change that times out continues in the background, and the next poll sees its progress.
-const CHANGE_WITHIN: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A member that lags by at most this many entries counts as caught up.
-const WITHIN_REACH: u64 = 64;
+const MAX_CAUGHT_UP_LAG: u64 = 64;
 
 /// Returns the nodes that a group should currently have.
-pub type WantedNodes = Arc<dyn Fn() -> BTreeMap<NodeId, Wanted> + Send + Sync>;
+pub type DesiredMembersFn = Arc<dyn Fn() -> BTreeMap<NodeId, DesiredMember> + Send + Sync>;
 
-impl<M: Machine> GroupHandle<M> {
+impl<M: StateMachine> GroupHandle<M> {
     /// Moves the membership towards `desired` whenever this node leads the group. Never returns.
-    pub async fn keep_members(self, rule: Rule, wanted: WantedNodes) {
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    pub async fn reconcile_members(self, rule: VoterPolicy, desired: DesiredMembersFn) {
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            looks.tick().await;
-            let Some(seen) = self.seen() else { continue };
-            let wanted = wanted();
-            let Some(step) = next(rule, &wanted, &seen) else { continue };
+            ticks.tick().await;
+            let Some(view) = self.leader_view() else { continue };
+            let desired = desired();
+            let Some(step) = next_step(rule, &desired, &view) else { continue };
             let address = match &step {
-                Step::Learn(node) => wanted.get(node).map(|row| row.address.clone()).unwrap_or_default(),
+                MembershipStep::AddLearner(node) => desired.get(node).map(|row| row.address.clone()).unwrap_or_default(),
                 _ => String::new(),
             };
             tracing::info!(group = M::GROUP, %step, "changing Raft membership");
-            let done = self.run(move |shared| async move { shared.take(step, address).await }).await;
-            if let Err(why) = done.unwrap_or_else(|stopped| Err(stopped.to_string())) {
-                tracing::warn!(group = M::GROUP, why, "failed to change Raft membership; will retry");
+            let result = self.run(move |shared| async move { shared.apply_step(step, address).await }).await;
+            if let Err(error) = result.unwrap_or_else(|stopped| Err(stopped.to_string())) {
+                tracing::warn!(group = M::GROUP, error, "failed to change Raft membership; will retry");
             }
         }
     }
 
     /// Returns the leader's view of the group. `None` if this node is not the leader or a change is uncommitted.
-    pub fn seen(&self) -> Option<Seen> {
+    pub fn leader_view(&self) -> Option<LeaderView> {
         let shared = &self.0;
         // Clone immediately, because holding the reference blocks the Raft core.
         let metrics = shared.raft()?.metrics().borrow_watched().clone();
@@ -57,46 +57,46 @@ impl<M: Machine> GroupHandle<M> {
             return None;
         }
         let membership = metrics.membership_config.membership();
-        let (matched, heard) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
-        let silent_after = shared.config.election_max * 2;
-        let reach = |id: &u64| {
+        let (matched, heartbeats) = (metrics.replication.as_ref()?, metrics.heartbeat.as_ref()?);
+        let unreachable_after = shared.config.max_election_timeout * 2;
+        let member_state = |id: &u64| {
             if *id == metrics.id {
-                return Reach::There;
+                return MemberState::CaughtUp;
             }
-            let heard = heard.get(id).and_then(Option::as_ref);
-            if heard.is_none_or(|at| at.elapsed() > silent_after) {
-                return Reach::Silent;
+            let heartbeats = heartbeats.get(id).and_then(Option::as_ref);
+            if heartbeats.is_none_or(|at| at.elapsed() > unreachable_after) {
+                return MemberState::Unreachable;
             }
-            let has = matched.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index);
-            let is_there = has + WITHIN_REACH >= metrics.last_log_index.unwrap_or(0) && has > 0;
-            if is_there { Reach::There } else { Reach::Behind }
+            let matched_index = matched.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index);
+            let is_caught_up = matched_index + MAX_CAUGHT_UP_LAG >= metrics.last_log_index.unwrap_or(0) && matched_index > 0;
+            if is_caught_up { MemberState::CaughtUp } else { MemberState::Lagging }
         };
-        let narrow = |id: u64| u32::try_from(id).ok().map(NodeId);
-        Some(Seen {
-            voters: membership.voter_ids().filter_map(narrow).collect(),
-            members: membership.nodes().filter_map(|(id, _)| Some((narrow(*id)?, reach(id)))).collect(),
+        let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);
+        Some(LeaderView {
+            voters: membership.voter_ids().filter_map(to_node_id).collect(),
+            members: membership.nodes().filter_map(|(id, _)| Some((to_node_id(*id)?, member_state(id)))).collect(),
             is_joint: membership.get_joint_config().len() > 1,
         })
     }
 }
 
-impl<M: Machine> Shared<M> {
-    async fn take(&self, step: Step, address: String) -> Result<(), String> {
+impl<M: StateMachine> Shared<M> {
+    async fn apply_step(&self, step: MembershipStep, address: String) -> Result<(), String> {
         let raft = self.raft().ok_or("Raft is stopped")?;
-        let wide = |node: NodeId| u64::from(node.0);
+        let to_raft_id = |node: NodeId| u64::from(node.0);
         let change = match step {
-            Step::Settle => ChangeMembers::AddVoterIds(BTreeSet::new()),
-            Step::Learn(node) => {
-                ChangeMembers::AddNodes(BTreeMap::from([(wide(node), BasicNode { addr: address })]))
+            MembershipStep::FinishJoint => ChangeMembers::AddVoterIds(BTreeSet::new()),
+            MembershipStep::AddLearner(node) => {
+                ChangeMembers::AddNodes(BTreeMap::from([(to_raft_id(node), BasicNode { addr: address })]))
             }
-            Step::Vote(voters) => ChangeMembers::ReplaceAllVoters(voters.into_iter().map(wide).collect()),
-            Step::Forget(node) => ChangeMembers::RemoveNodes(BTreeSet::from([wide(node)])),
+            MembershipStep::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters.into_iter().map(to_raft_id).collect()),
+            MembershipStep::RemoveLearner(node) => ChangeMembers::RemoveNodes(BTreeSet::from([to_raft_id(node)])),
         };
         // `false`: removed voters are not retained as learners.
-        match timeout(CHANGE_WITHIN, raft.change_membership(change, false)).await {
+        match timeout(CHANGE_TIMEOUT, raft.change_membership(change, false)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("timed out after {CHANGE_WITHIN:?}")),
+            Err(_) => Err(format!("timed out after {CHANGE_TIMEOUT:?}")),
         }
     }
 }

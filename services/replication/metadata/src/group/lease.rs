@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::handle::GroupHandle;
 use super::session::Lease;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 
 /// The shortest lease. It is `election_min` where that is longer, as over slow links.
 const MIN_LEASE: Duration = Duration::from_secs(2);
@@ -20,12 +20,12 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Why a node cannot confirm that its state is current.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct NotCurrent(String);
+pub struct StaleStateError(String);
 
-impl<M: Machine> GroupHandle<M> {
+impl<M: StateMachine> GroupHandle<M> {
     /// How long after a commit a node without the change may still consider its state current.
     pub fn lease_duration(&self) -> Duration {
-        self.0.config.election_min.max(MIN_LEASE)
+        self.0.config.min_election_timeout.max(MIN_LEASE)
     }
 
     fn renewal_interval(&self) -> Duration {
@@ -33,14 +33,14 @@ impl<M: Machine> GroupHandle<M> {
     }
 
     /// Renews this node's lease. Never returns.
-    pub async fn keep_lease(self) {
+    pub async fn renew_lease_loop(self) {
         loop {
             if self.leader().is_some() {
-                let (began, term) = (Instant::now(), self.status().term);
+                let (started_at, term) = (Instant::now(), self.status().term);
                 if self.barrier(2 * self.lease_duration()).await.is_ok() {
-                    let expires_at = Some(began + self.lease_duration());
+                    let expires_at = Some(started_at + self.lease_duration());
                     *self.0.lease.lock() = Lease { expires_at, failed_in_term: None };
-                    sleep_until(began + self.renewal_interval()).await;
+                    sleep_until(started_at + self.renewal_interval()).await;
                     continue;
                 }
                 self.0.lease.lock().failed_in_term = Some(term);
@@ -54,7 +54,7 @@ impl<M: Machine> GroupHandle<M> {
     ///
     /// # Errors
     /// As [`GroupHandle::sync`].
-    pub async fn confirm_current(&self) -> Result<(), NotCurrent> {
+    pub async fn confirm_current(&self) -> Result<(), StaleStateError> {
         let has_lease = self.0.lease.lock().expires_at.is_some_and(|at| Instant::now() < at);
         if has_lease { Ok(()) } else { self.sync().await }
     }
@@ -63,12 +63,12 @@ impl<M: Machine> GroupHandle<M> {
     ///
     /// # Errors
     /// Fails immediately if the leader is unreachable or the latest renewal failed, and otherwise if the barrier fails.
-    pub async fn sync(&self) -> Result<(), NotCurrent> {
+    pub async fn sync(&self) -> Result<(), StaleStateError> {
         // A dead leader counts as unreachable by the time its last lease expires.
-        let silence = self.lease_duration() - self.renewal_interval();
+        let leader_timeout = self.lease_duration() - self.renewal_interval();
         let outage = async {
             loop {
-                if self.leader_within(silence).is_none() {
+                if self.leader_within(leader_timeout).is_none() {
                     return "it has no leader";
                 }
                 let failed_in_term = self.0.lease.lock().failed_in_term;
@@ -80,8 +80,8 @@ impl<M: Machine> GroupHandle<M> {
         };
         tokio::select! {
             biased;
-            why = outage => Err(NotCurrent(why.to_owned())),
-            synced = self.barrier(2 * self.lease_duration()) => synced.map_err(|error| NotCurrent(error.to_string())),
+            reason = outage => Err(StaleStateError(reason.to_owned())),
+            synced = self.barrier(2 * self.lease_duration()) => synced.map_err(|error| StaleStateError(error.to_string())),
         }
     }
 }

@@ -24,17 +24,17 @@ use std::time::Duration;
 
 use tokio::runtime::Runtime;
 
-pub use config::{Config, OnFatal, abort};
+pub use config::{Config, FatalHandler, abort};
 pub use handle::{CatalogHandle, GroupHandle, PlacementHandle, Role, Status};
-pub use keeper::WantedNodes;
-pub use lease::NotCurrent;
-pub use peers::{NoChannel, PeerChannels};
+pub use keeper::DesiredMembersFn;
+pub use lease::StaleStateError;
+pub use peers::{ConnectError, PeerChannels};
 pub use propose::{BootstrapError, ProposeError};
-pub use server::{RaftServer, RaftServers};
+pub use server::{RaftServer, RaftRouter};
 pub use stray::StrayMessage;
 
 use crate::catalog::Catalog;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::placement::Placement;
 use crate::store::{Store, StoreError};
 use session::Shared;
@@ -45,7 +45,7 @@ pub type CatalogGroup = Group<Catalog>;
 pub type PlacementGroup = Group<Placement>;
 
 /// How long to wait for the runtime's remaining tasks on close.
-const SHUTDOWN: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error from starting a group.
 #[derive(Debug, thiserror::Error)]
@@ -65,12 +65,12 @@ pub enum StartError {
 }
 
 /// A running Raft group. Dropping it stops Raft abruptly, like a crash; [`Group::close`] stops it gracefully.
-pub struct Group<M: Machine> {
+pub struct Group<M: StateMachine> {
     shared: Arc<Shared<M>>,
     runtime: Option<Runtime>,
 }
 
-impl<M: Machine> Group<M> {
+impl<M: StateMachine> Group<M> {
     /// Opens the store and starts Raft. The state is readable on return, even without a quorum.
     ///
     /// `on_fatal` is called once if Raft or its storage fails. It must end the process, as [`abort`] does, because the
@@ -81,7 +81,7 @@ impl<M: Machine> Group<M> {
     pub async fn start(
         config: Config,
         channels: Arc<dyn PeerChannels>,
-        on_fatal: OnFatal,
+        on_fatal: FatalHandler,
     ) -> Result<Self, StartError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(config.threads.max(2))
@@ -91,8 +91,8 @@ impl<M: Machine> Group<M> {
             .map_err(StartError::Threads)?;
         let handle = runtime.handle().clone();
         // From here on the runtime is dropped with `shutdown_background`, also when opening fails.
-        let mut starting = RuntimeGuard(Some(runtime));
-        let started = handle
+        let mut guard = RuntimeGuard(Some(runtime));
+        let result = handle
             .spawn(async move {
                 let store = Store::<M>::open(&config.dir, config.owner())?;
                 let runtime = tokio::runtime::Handle::current();
@@ -105,7 +105,7 @@ impl<M: Machine> Group<M> {
             })
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
-        Ok(Self { shared: started?, runtime: starting.0.take() })
+        Ok(Self { shared: result?, runtime: guard.0.take() })
     }
 
     /// Returns a handle that is cheap to clone and usable on any runtime.
@@ -123,12 +123,12 @@ impl<M: Machine> Group<M> {
         self.handle().stop().await;
         self.shared.store.disk.close();
         if let Some(runtime) = self.runtime.take() {
-            let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN)).await;
+            let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT)).await;
         }
     }
 }
 
-impl<M: Machine> Drop for Group<M> {
+impl<M: StateMachine> Drop for Group<M> {
     fn drop(&mut self) {
         self.shared.abandon();
         drop(RuntimeGuard(self.runtime.take()));

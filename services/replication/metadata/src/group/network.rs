@@ -18,32 +18,32 @@ use openraft::raft::{
 use tonic::{Code, Response, Status};
 
 use super::peers::Peers;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::raft::{
-    BadMessage, Snapshot, TypeConfig, Vote, entry_to_wire, log_id_from_wire, log_id_to_wire, meta_to_wire,
+    InvalidMessageError, Snapshot, TypeConfig, Vote, entry_to_wire, log_id_from_wire, log_id_to_wire, meta_to_wire,
     vote_from_wire, vote_to_wire,
 };
 
-const PIECE: usize = 512 * 1024;
+const SNAPSHOT_CHUNK_BYTES: usize = 512 * 1024;
 
 /// Creates a [`Peer`] for each node that Raft talks to.
 pub(super) struct Network<M> {
     peers: Arc<Peers<M>>,
-    append_within: Duration,
+    append_timeout: Duration,
 }
 
 impl<M> Network<M> {
     /// `append_timeout` replaces openraft's default of one heartbeat interval, which is too short for a remote region.
-    pub(super) fn new(peers: Arc<Peers<M>>, append_within: Duration) -> Self {
-        Self { peers, append_within }
+    pub(super) fn new(peers: Arc<Peers<M>>, append_timeout: Duration) -> Self {
+        Self { peers, append_timeout }
     }
 }
 
-impl<M: Machine> RaftNetworkFactory<TypeConfig> for Network<M> {
+impl<M: StateMachine> RaftNetworkFactory<TypeConfig> for Network<M> {
     type Network = Peer<M>;
 
     async fn new_client(&mut self, target: u64, _node: &BasicNode) -> Peer<M> {
-        Peer { peers: Arc::clone(&self.peers), target, append_within: self.append_within }
+        Peer { peers: Arc::clone(&self.peers), target, append_timeout: self.append_timeout }
     }
 }
 
@@ -51,15 +51,15 @@ impl<M: Machine> RaftNetworkFactory<TypeConfig> for Network<M> {
 pub(super) struct Peer<M> {
     peers: Arc<Peers<M>>,
     target: u64,
-    append_within: Duration,
+    append_timeout: Duration,
 }
 
-impl<M: Machine> Peer<M> {
+impl<M: StateMachine> Peer<M> {
     fn node(&self) -> Result<NodeId, RPCError<TypeConfig>> {
         u32::try_from(self.target).map(NodeId).map_err(|_| unreachable("the node id exceeds 32 bits"))
     }
 
-    async fn within<T>(
+    async fn call_with_timeout<T>(
         &self,
         action: RPCTypes,
         timeout: Duration,
@@ -70,14 +70,14 @@ impl<M: Machine> Peer<M> {
             Ok(Err(status)) => Err(rpc_error(&status)),
             Err(_) => Err(RPCError::Timeout(Timeout {
                 action,
-                id: u64::from(self.peers.me().0),
+                id: u64::from(self.peers.local_node().0),
                 target: self.target,
                 timeout,
             })),
         }
     }
 
-    async fn ask_for_vote(
+    async fn request_vote(
         &self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
@@ -92,14 +92,14 @@ impl<M: Machine> Peer<M> {
             leadership_transfer: rpc.leadership_transfer,
             pre_vote,
         };
-        let response = self.within(RPCTypes::Vote, option.soft_ttl(), client.vote(request)).await?;
-        let vote = vote_from_wire(response.vote.as_ref()).map_err(bad)?;
+        let response = self.call_with_timeout(RPCTypes::Vote, option.soft_ttl(), client.vote(request)).await?;
+        let vote = vote_from_wire(response.vote.as_ref()).map_err(invalid_response)?;
         let last = response.last_log_id.as_ref().map(log_id_from_wire);
         Ok(VoteResponse::new(vote, last, response.granted))
     }
 }
 
-impl<M: Machine> RaftNetworkV2<TypeConfig> for Peer<M> {
+impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
     type SnapshotData = Bytes;
 
     async fn append_entries(
@@ -116,16 +116,16 @@ impl<M: Machine> RaftNetworkV2<TypeConfig> for Peer<M> {
             entries: rpc.entries.iter().map(entry_to_wire).collect(),
             leader_commit: rpc.leader_commit.as_ref().map(log_id_to_wire),
         };
-        let within = option.soft_ttl().max(self.append_within);
-        let response = self.within(RPCTypes::AppendEntries, within, client.append(request)).await?;
-        match response.result.ok_or_else(|| bad(BadMessage("the response is empty")))? {
+        let timeout = option.soft_ttl().max(self.append_timeout);
+        let response = self.call_with_timeout(RPCTypes::AppendEntries, timeout, client.append(request)).await?;
+        match response.result.ok_or_else(|| invalid_response(InvalidMessageError("the response is empty")))? {
             AppendResult::Success(_) => Ok(AppendEntriesResponse::Success),
             AppendResult::Partial(matched) => {
                 Ok(AppendEntriesResponse::PartialSuccess(matched.log_id.as_ref().map(log_id_from_wire)))
             }
             AppendResult::Conflict(_) => Ok(AppendEntriesResponse::Conflict),
             AppendResult::HigherVote(vote) => {
-                Ok(AppendEntriesResponse::HigherVote(vote_from_wire(Some(&vote)).map_err(bad)?))
+                Ok(AppendEntriesResponse::HigherVote(vote_from_wire(Some(&vote)).map_err(invalid_response)?))
             }
         }
     }
@@ -135,7 +135,7 @@ impl<M: Machine> RaftNetworkV2<TypeConfig> for Peer<M> {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(rpc, option, false).await
+        self.request_vote(rpc, option, false).await
     }
 
     async fn pre_vote(
@@ -143,7 +143,7 @@ impl<M: Machine> RaftNetworkV2<TypeConfig> for Peer<M> {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_for_vote(rpc, option, true).await
+        self.request_vote(rpc, option, true).await
     }
 
     async fn full_snapshot(
@@ -163,13 +163,13 @@ impl<M: Machine> RaftNetworkV2<TypeConfig> for Peer<M> {
             length: data.len() as u64,
             crc32c: crc32c::crc32c(&data),
         };
-        let pieces = (0..data.len())
-            .step_by(PIECE)
-            .map(move |at| Chunk::Data(data.slice(at..data.len().min(at + PIECE))));
+        let data_chunks = (0..data.len())
+            .step_by(SNAPSHOT_CHUNK_BYTES)
+            .map(move |offset| Chunk::Data(data.slice(offset..data.len().min(offset + SNAPSHOT_CHUNK_BYTES))));
         let chunks = std::iter::once(Chunk::Begin(begin))
-            .chain(pieces)
+            .chain(data_chunks)
             .map(|chunk| v1::RaftSnapshotChunk { chunk: Some(chunk) });
-        let send = self.within(
+        let send = self.call_with_timeout(
             RPCTypes::InstallSnapshot,
             option.soft_ttl(),
             client.install_snapshot(futures::stream::iter(chunks)),
@@ -179,7 +179,7 @@ impl<M: Machine> RaftNetworkV2<TypeConfig> for Peer<M> {
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         let vote =
-            vote_from_wire(response.vote.as_ref()).map_err(|error| StreamingError::from(bad(error)))?;
+            vote_from_wire(response.vote.as_ref()).map_err(|error| StreamingError::from(invalid_response(error)))?;
         Ok(SnapshotResponse::new(vote))
     }
 }
@@ -189,7 +189,7 @@ fn unreachable(error: impl ToString) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string(error))
 }
 
-fn bad(error: BadMessage) -> RPCError<TypeConfig> {
+fn invalid_response(error: InvalidMessageError) -> RPCError<TypeConfig> {
     unreachable(error)
 }
 

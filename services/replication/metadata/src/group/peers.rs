@@ -12,11 +12,11 @@ use tonic::transport::Channel;
 use uuid::Uuid;
 
 use super::stray::StrayMessage;
-use crate::machine::Machine;
-use crate::store::{Member, Store};
+use crate::machine::StateMachine;
+use crate::store::{NodeIdentity, Store};
 
 /// Larger than any snapshot chunk and any batch of entries, since commands are bounded.
-pub(super) const MESSAGE_BYTES: usize = 16 * 1024 * 1024;
+pub(super) const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Provides channels to the peer listeners of other nodes. A connection runs on the runtime that created its channel,
 /// and a group requests channels only on its own runtime. So each group needs its own instance.
@@ -25,27 +25,27 @@ pub trait PeerChannels: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ConnectError`] if the node's address is unknown.
-    fn channel(&self, node: NodeId) -> Result<Channel, NoChannel>;
+    fn channel(&self, node: NodeId) -> Result<Channel, ConnectError>;
 
     /// Opens a dedicated connection to exactly `address`, to check that it reaches `node`. The default implementation
     /// fails.
-    fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, NoChannel>> {
-        let why = format!("connecting to the single address {address} is not supported here");
-        Box::pin(std::future::ready(Err(NoChannel { node, why })))
+    fn connect_at(&self, node: NodeId, address: &str) -> BoxFuture<'static, Result<Channel, ConnectError>> {
+        let reason = format!("connecting to the single address {address} is not supported here");
+        Box::pin(std::future::ready(Err(ConnectError { node, reason })))
     }
 }
 
 /// An error from getting a channel to a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot connect to node {node}: {why}")]
-pub struct NoChannel {
+#[error("cannot connect to node {node}: {reason}")]
+pub struct ConnectError {
     pub node: NodeId,
-    pub why: String,
+    pub reason: String,
 }
 
 /// The local node's identity and its channels to the other members.
 pub(super) struct Peers<M> {
-    me: Member,
+    local: NodeIdentity,
     generation: u16,
     channels: Arc<dyn PeerChannels>,
     store: Store<M>,
@@ -53,13 +53,13 @@ pub(super) struct Peers<M> {
     pub(super) stray: watch::Sender<Option<StrayMessage>>,
 }
 
-impl<M: Machine> Peers<M> {
-    pub(super) fn new(me: Member, generation: u16, channels: Arc<dyn PeerChannels>, store: Store<M>) -> Self {
-        Self { me, generation, channels, store, stray: watch::Sender::new(None) }
+impl<M: StateMachine> Peers<M> {
+    pub(super) fn new(local: NodeIdentity, generation: u16, channels: Arc<dyn PeerChannels>, store: Store<M>) -> Self {
+        Self { local, generation, channels, store, stray: watch::Sender::new(None) }
     }
 
-    pub(super) fn me(&self) -> NodeId {
-        self.me.node
+    pub(super) fn local_node(&self) -> NodeId {
+        self.local.node
     }
 
     /// The cluster recorded in the state machine or, before bootstrap, the one that the store is bound to.
@@ -67,11 +67,11 @@ impl<M: Machine> Peers<M> {
         self.store.published.version().machine.cluster().or_else(|| self.store.cluster())
     }
 
-    pub(super) fn client(&self, to: NodeId) -> Result<RaftServiceClient<Channel>, NoChannel> {
+    pub(super) fn client(&self, to: NodeId) -> Result<RaftServiceClient<Channel>, ConnectError> {
         let channel = self.channels.channel(to)?;
         Ok(RaftServiceClient::new(channel)
-            .max_decoding_message_size(MESSAGE_BYTES)
-            .max_encoding_message_size(MESSAGE_BYTES))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
     pub(super) fn header(&self, to: NodeId) -> RaftHeader {
@@ -80,35 +80,35 @@ impl<M: Machine> Peers<M> {
         RaftHeader {
             group: M::GROUP.to_owned(),
             cluster_uuid: self.cluster().map_or_else(String::new, |cluster| cluster.to_string()),
-            from_node: self.me.node.0,
-            from_disk: self.me.disk.to_string(),
+            from_node: self.local.node.0,
+            from_disk: self.local.disk.to_string(),
             to_node: to.0,
             to_disk: to_disk.map_or_else(String::new, |disk| disk.to_string()),
             // Generation 1 is sent as 0, as builds without generations do.
             generation: if self.generation == 1 { 0 } else { u32::from(self.generation) },
-            founded_at_ms: machine.founded_at().map_or(0, |at| at.0),
+            founded_at_ms: machine.bootstrapped_at().map_or(0, |at| at.0),
         }
     }
 
     /// Records a message that was meant for another disk, unless a removed node sent it.
-    fn note_stray(&self, header: &RaftHeader) {
+    fn record_stray(&self, header: &RaftHeader) {
         let from = NodeId(header.from_node);
-        if let Some(cluster) = uuid(&header.cluster_uuid).map(ClusterUuid)
+        if let Some(cluster) = parse_uuid(&header.cluster_uuid).map(ClusterUuid)
             && !self.store.published.version().machine.is_removed(from)
         {
-            let founded_at = (header.founded_at_ms > 0).then_some(Timestamp(header.founded_at_ms));
-            let message = StrayMessage { cluster, founded_at, from, to: NodeId(header.to_node) };
+            let bootstrapped_at = (header.founded_at_ms > 0).then_some(Timestamp(header.founded_at_ms));
+            let message = StrayMessage { cluster, bootstrapped_at, from, to: NodeId(header.to_node) };
             self.stray.send_replace(Some(message));
         }
     }
 
     /// Validates a message header and returns the sender. A fresh node binds itself to the first cluster that contacts
     /// it.
-    pub(super) fn check(&self, header: Option<&RaftHeader>) -> Result<NodeId, ApiError> {
-        let refuse = |message: String| Err(ApiError::new(Reason::PeerRefused, message));
-        let Some(header) = header else { return refuse("the Raft message has no header".into()) };
+    pub(super) fn check_header(&self, header: Option<&RaftHeader>) -> Result<NodeId, ApiError> {
+        let reject = |message: String| Err(ApiError::new(Reason::PeerRefused, message));
+        let Some(header) = header else { return reject("the Raft message has no header".into()) };
         if header.group != M::GROUP {
-            return refuse(format!(
+            return reject(format!(
                 "the message reached Raft group {}, but is addressed to group {:?}",
                 M::GROUP,
                 header.group
@@ -116,27 +116,27 @@ impl<M: Machine> Peers<M> {
         }
         let generation = header.generation.max(1);
         if generation != u32::from(self.generation) {
-            return refuse(format!(
+            return reject(format!(
                 "this node runs generation {} of the group {}, but the message is for generation {generation}",
                 self.generation,
                 M::GROUP
             ));
         }
-        let is_for_other_disk = !header.to_disk.is_empty() && header.to_disk != self.me.disk.to_string();
+        let is_for_other_disk = !header.to_disk.is_empty() && header.to_disk != self.local.disk.to_string();
         if is_for_other_disk {
-            self.note_stray(header);
+            self.record_stray(header);
         }
-        if header.to_node != self.me.node.0 {
-            return refuse(format!(
+        if header.to_node != self.local.node.0 {
+            return reject(format!(
                 "the message reached node {}, but is addressed to node {}; an address points to the wrong node",
-                self.me.node, header.to_node
+                self.local.node, header.to_node
             ));
         }
         if is_for_other_disk {
-            return refuse(format!(
+            return reject(format!(
                 "node {} is registered with disk {}, but this node has disk {}: a node that lost its \
                  disk must rejoin as a new node",
-                self.me.node, header.to_disk, self.me.disk
+                self.local.node, header.to_disk, self.local.disk
             ));
         }
         let from = NodeId(header.from_node);
@@ -148,31 +148,31 @@ impl<M: Machine> Peers<M> {
             let message = format!("node {from} was permanently removed");
             return Err(ApiError::new(Reason::NodeRemoved, message));
         }
-        let disk = uuid(&header.from_disk).map(DiskUuid);
-        let known = self.store.published.version().machine.disk_of(from);
-        if disk.is_none() || known.is_some() && known != disk {
-            return refuse(format!(
+        let disk = parse_uuid(&header.from_disk).map(DiskUuid);
+        let registered_disk = self.store.published.version().machine.disk_of(from);
+        if disk.is_none() || registered_disk.is_some() && registered_disk != disk {
+            return reject(format!(
                 "node {from} has disk {:?}, which is not its registered disk: a node that lost its disk \
                  must rejoin as a new node",
                 header.from_disk
             ));
         }
-        let Some(cluster) = uuid(&header.cluster_uuid).map(ClusterUuid) else {
-            return refuse(format!("node {from} sent no cluster UUID"));
+        let Some(cluster) = parse_uuid(&header.cluster_uuid).map(ClusterUuid) else {
+            return reject(format!("node {from} sent no cluster UUID"));
         };
         match self.cluster() {
-            Some(ours) if ours == cluster => Ok(from),
-            Some(ours) => {
-                refuse(format!("node {from} belongs to cluster {cluster}, but this is cluster {ours}"))
+            Some(local_cluster) if local_cluster == cluster => Ok(from),
+            Some(local_cluster) => {
+                reject(format!("node {from} belongs to cluster {cluster}, but this is cluster {local_cluster}"))
             }
             None => match self.store.bind(cluster) {
                 Ok(()) => Ok(from),
-                Err(error) => refuse(error.to_string()),
+                Err(error) => reject(error.to_string()),
             },
         }
     }
 }
 
-fn uuid(text: &str) -> Option<Uuid> {
+fn parse_uuid(text: &str) -> Option<Uuid> {
     Uuid::parse_str(text).ok().filter(|uuid| !uuid.is_nil())
 }

@@ -14,12 +14,12 @@ use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 use tokio::time::{Instant, timeout_at};
 
 use super::session::{GroupRaft, Shared};
-use crate::catalog::Refusal;
-use crate::machine::{Machine, Unsupported};
+use crate::catalog::CatalogError;
+use crate::machine::{StateMachine, UnsupportedError};
 use crate::raft::CommandBytes;
 use crate::store::StoreError;
 
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// An error from proposing a command or running a barrier.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,32 +31,32 @@ pub enum ProposeError {
     },
     /// No leader accepted the request, so it had no effect.
     #[error(
-        "the {group} group has no reachable leader after {waited:?} ({last}); a majority of its voters \
+        "the {group} group has no reachable leader after {waited:?} ({last_error}); a majority of its voters \
          must be running and able to reach each other. Nothing was changed"
     )]
     NoLeader {
         group: &'static str,
         waited: Duration,
-        last: String,
+        last_error: String,
     },
     /// A leader may have accepted the command, so it may still be applied.
     #[error(
-        "the {group} group did not respond within {waited:?} ({last}); the change may still have been \
+        "the {group} group did not respond within {waited:?} ({last_error}); the change may still have been \
          applied: retry with the same request id, or check the current state"
     )]
-    Unknown {
+    OutcomeUnknown {
         group: &'static str,
         waited: Duration,
-        last: String,
+        last_error: String,
     },
     /// This build does not know the command.
     #[error(transparent)]
-    Unsupported(#[from] Unsupported),
+    Unsupported(#[from] UnsupportedError),
     /// The command is too large for the log.
-    #[error("the command has {bytes} bytes; the maximum is {most}")]
+    #[error("the command has {bytes} bytes; the maximum is {max_bytes}")]
     TooLarge {
         bytes: usize,
-        most: usize,
+        max_bytes: usize,
     },
 }
 
@@ -64,7 +64,7 @@ impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
         let reason = match &error {
             ProposeError::Unsupported(_) | ProposeError::TooLarge { .. } => Reason::InvalidArgument,
-            ProposeError::Stopped { .. } | ProposeError::NoLeader { .. } | ProposeError::Unknown { .. } => {
+            ProposeError::Stopped { .. } | ProposeError::NoLeader { .. } | ProposeError::OutcomeUnknown { .. } => {
                 Reason::CatalogUnavailable
             }
         };
@@ -94,9 +94,9 @@ pub enum BootstrapError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error("the catalog rejected the bootstrap configuration: {0}")]
-    Refused(#[from] Refusal),
+    Catalog(#[from] CatalogError),
     #[error("the placement group refused to bootstrap the region: {0}")]
-    Placement(#[from] crate::placement::Refusal),
+    Placement(#[from] crate::placement::PlacementError),
 }
 
 /// The result of one attempt to reach the leader.
@@ -118,103 +118,103 @@ enum Request {
 }
 
 /// The log index to wait for, and the reply if the request was a command.
-type Answer = (u64, Bytes);
+type LeaderResponse = (u64, Bytes);
 
-impl<M: Machine> Shared<M> {
+impl<M: StateMachine> Shared<M> {
     /// Proposes a command and waits until the local state includes it. Returns the command's log index and the reply.
-    pub(super) async fn propose(&self, command: Bytes, within: Duration) -> Result<Answer, ProposeError> {
+    pub(super) async fn propose(&self, command: Bytes, timeout: Duration) -> Result<LeaderResponse, ProposeError> {
         M::check(&command)?;
-        let most = M::most_bytes(&command);
-        if command.len() > most {
-            return Err(ProposeError::TooLarge { bytes: command.len(), most });
+        let max_bytes = M::max_command_bytes(&command);
+        if command.len() > max_bytes {
+            return Err(ProposeError::TooLarge { bytes: command.len(), max_bytes });
         }
-        let deadline = Instant::now() + within;
-        let (index, reply) = self.ask(Request::Command(command), within, deadline).await?;
+        let deadline = Instant::now() + timeout;
+        let (index, reply) = self.send_to_leader(Request::Command(command), timeout, deadline).await?;
         // The command is committed, so a timeout while waiting for the local replica is not an error.
-        let _ = self.applied(index, deadline).await;
+        let _ = self.wait_for_index(index, deadline).await;
         Ok((index, reply))
     }
 
     /// Waits until the local state includes every change acknowledged before this call.
-    pub(super) async fn barrier(&self, within: Duration) -> Result<(), ProposeError> {
-        let deadline = Instant::now() + within;
-        let (index, _) = self.ask(Request::Barrier, within, deadline).await?;
-        if self.applied(index, deadline).await {
+    pub(super) async fn barrier(&self, timeout: Duration) -> Result<(), ProposeError> {
+        let deadline = Instant::now() + timeout;
+        let (index, _) = self.send_to_leader(Request::Barrier, timeout, deadline).await?;
+        if self.wait_for_index(index, deadline).await {
             return Ok(());
         }
-        let last = format!("this node has not yet applied entry {index}");
-        Err(ProposeError::NoLeader { group: M::GROUP, waited: within, last })
+        let last_error = format!("this node has not yet applied entry {index}");
+        Err(ProposeError::NoLeader { group: M::GROUP, waited: timeout, last_error })
     }
 
-    async fn applied(&self, index: u64, deadline: Instant) -> bool {
-        let mut applied = self.store.published.applied();
+    async fn wait_for_index(&self, index: u64, deadline: Instant) -> bool {
+        let mut applied = self.store.published.watch_applied();
         let reached = applied.wait_for(|count| *count > index);
         matches!(timeout_at(deadline, reached).await, Ok(Ok(_)))
     }
 
-    async fn ask(
+    async fn send_to_leader(
         &self,
         request: Request,
-        within: Duration,
+        timeout: Duration,
         deadline: Instant,
-    ) -> Result<Answer, ProposeError> {
+    ) -> Result<LeaderResponse, ProposeError> {
         let group = M::GROUP;
-        let mut unknown = false;
-        let mut last = String::from("no leader is known");
+        let mut outcome_unknown = false;
+        let mut last_error = String::from("no leader is known");
         let mut hint = None;
         loop {
             let Some(raft) = self.raft() else { return Err(ProposeError::Stopped { group }) };
-            let leader = hint.take().or_else(|| leader_of(&raft));
+            let leader = hint.take().or_else(|| current_leader(&raft));
             let attempt = match leader {
                 None => Attempt::NotLeader(None),
-                Some(leader) if leader == self.peers.me() => {
-                    self.ask_here(&raft, request.clone(), deadline).await
+                Some(leader) if leader == self.peers.local_node() => {
+                    self.handle_locally(&raft, request.clone(), deadline).await
                 }
-                Some(leader) => self.ask_there(leader, request.clone(), deadline).await,
+                Some(leader) => self.forward(leader, request.clone(), deadline).await,
             };
             match attempt {
-                Attempt::Done(answer) => return Ok(answer),
-                Attempt::NotLeader(better) => {
+                Attempt::Done(response) => return Ok(response),
+                Attempt::NotLeader(redirect) => {
                     if let Some(leader) = leader {
-                        last = format!("node {leader} is no longer the leader");
+                        last_error = format!("node {leader} is no longer the leader");
                     }
                     // Follow one redirect only, so that two nodes that name each other cause no loop.
-                    hint = better.filter(|_| leader.is_some() && leader == leader_of(&raft));
+                    hint = redirect.filter(|_| leader.is_some() && leader == current_leader(&raft));
                 }
-                Attempt::Failed(what) => last = what,
-                Attempt::Unknown(what) => {
-                    unknown = true;
-                    last = what;
+                Attempt::Failed(error) => last_error = error,
+                Attempt::Unknown(error) => {
+                    outcome_unknown = true;
+                    last_error = error;
                 }
             }
-            if Instant::now() + PAUSE >= deadline {
-                return Err(match unknown && matches!(request, Request::Command(_)) {
-                    true => ProposeError::Unknown { group, waited: within, last },
-                    false => ProposeError::NoLeader { group, waited: within, last },
+            if Instant::now() + RETRY_INTERVAL >= deadline {
+                return Err(match outcome_unknown && matches!(request, Request::Command(_)) {
+                    true => ProposeError::OutcomeUnknown { group, waited: timeout, last_error },
+                    false => ProposeError::NoLeader { group, waited: timeout, last_error },
                 });
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn ask_here(&self, raft: &GroupRaft<M>, request: Request, deadline: Instant) -> Attempt<Answer> {
+    async fn handle_locally(&self, raft: &GroupRaft<M>, request: Request, deadline: Instant) -> Attempt<LeaderResponse> {
         match request {
-            Request::Command(command) => self.propose_here(raft, command, deadline).await,
-            Request::Barrier => match self.read_index_here(raft, deadline).await {
+            Request::Command(command) => self.propose_locally(raft, command, deadline).await,
+            Request::Barrier => match self.local_read_index(raft, deadline).await {
                 Attempt::Done(index) => Attempt::Done((index, Bytes::new())),
                 Attempt::NotLeader(leader) => Attempt::NotLeader(leader),
-                Attempt::Failed(what) | Attempt::Unknown(what) => Attempt::Failed(what),
+                Attempt::Failed(error) | Attempt::Unknown(error) => Attempt::Failed(error),
             },
         }
     }
 
     /// Proposes to the local Raft instance, which succeeds only on the leader.
-    pub(super) async fn propose_here(
+    pub(super) async fn propose_locally(
         &self,
         raft: &GroupRaft<M>,
         command: Bytes,
         deadline: Instant,
-    ) -> Attempt<Answer> {
+    ) -> Attempt<LeaderResponse> {
         let written = timeout_at(deadline, raft.client_write(CommandBytes(command))).await;
         match written {
             Err(_) => {
@@ -222,7 +222,7 @@ impl<M: Machine> Shared<M> {
             }
             Ok(Ok(written)) => Attempt::Done((written.log_id.index, written.data.0)),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
-                Attempt::NotLeader(to.leader_id.and_then(node))
+                Attempt::NotLeader(to.leader_id.and_then(to_node_id))
             }
             // Another leader's log decides whether the entry stays.
             Ok(Err(error)) => Attempt::Unknown(error.to_string()),
@@ -230,30 +230,30 @@ impl<M: Machine> Shared<M> {
     }
 
     /// Returns the index that a linearizable read must wait for. Succeeds only on the leader.
-    pub(super) async fn read_index_here(&self, raft: &GroupRaft<M>, deadline: Instant) -> Attempt<u64> {
+    pub(super) async fn local_read_index(&self, raft: &GroupRaft<M>, deadline: Instant) -> Attempt<u64> {
         match timeout_at(deadline, raft.get_read_log_id(ReadPolicy::ReadIndex)).await {
             Err(_) => {
                 Attempt::Failed("this node is the leader, but cannot reach a majority of the voters".into())
             }
             Ok(Ok((id, _))) => Attempt::Done(id.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to)))) => {
-                Attempt::NotLeader(to.leader_id.and_then(node))
+                Attempt::NotLeader(to.leader_id.and_then(to_node_id))
             }
             Ok(Err(error)) => Attempt::Failed(error.to_string()),
         }
     }
 
-    async fn ask_there(&self, leader: NodeId, request: Request, deadline: Instant) -> Attempt<Answer> {
+    async fn forward(&self, leader: NodeId, request: Request, deadline: Instant) -> Attempt<LeaderResponse> {
         let mut client = match self.peers.client(leader) {
             Ok(client) => client,
             Err(error) => return Attempt::Failed(error.to_string()),
         };
         // A leader that does not respond within an election timeout has been replaced.
-        let deadline = deadline.min(Instant::now() + self.config.election_max);
-        let left = deadline.saturating_duration_since(Instant::now());
-        let timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+        let deadline = deadline.min(Instant::now() + self.config.max_election_timeout);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let timeout_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
         let header = Some(self.peers.header(leader));
-        let late = || Attempt::Unknown(format!("node {leader}, the last known leader, is unreachable"));
+        let timed_out = || Attempt::Unknown(format!("node {leader}, the last known leader, is unreachable"));
         let failed = |status: tonic::Status| {
             Attempt::Unknown(format!("node {leader}, the last known leader: {}", status.message()))
         };
@@ -261,7 +261,7 @@ impl<M: Machine> Shared<M> {
             Request::Command(command) => {
                 let call = client.propose(v1::RaftProposeRequest { header, command, timeout_ms });
                 match timeout_at(deadline, call).await {
-                    Err(_) => late(),
+                    Err(_) => timed_out(),
                     Ok(Err(status)) => failed(status),
                     Ok(Ok(response)) => match response.into_inner().result {
                         Some(ProposeResult::Proposed(done)) => Attempt::Done((done.index, done.reply)),
@@ -273,7 +273,7 @@ impl<M: Machine> Shared<M> {
             Request::Barrier => {
                 let call = client.barrier(v1::RaftBarrierRequest { header, timeout_ms });
                 match timeout_at(deadline, call).await {
-                    Err(_) => late(),
+                    Err(_) => timed_out(),
                     Ok(Err(status)) => failed(status),
                     Ok(Ok(response)) => match response.into_inner().result {
                         Some(BarrierResult::ReadIndex(index)) => Attempt::Done((index, Bytes::new())),
@@ -286,11 +286,11 @@ impl<M: Machine> Shared<M> {
     }
 }
 
-fn node(id: u64) -> Option<NodeId> {
+fn to_node_id(id: u64) -> Option<NodeId> {
     u32::try_from(id).ok().map(NodeId)
 }
 
 /// The leader that this node's Raft knows of.
-pub(super) fn leader_of<M: Machine>(raft: &GroupRaft<M>) -> Option<NodeId> {
-    raft.metrics().borrow_watched().current_leader.and_then(node)
+pub(super) fn current_leader<M: StateMachine>(raft: &GroupRaft<M>) -> Option<NodeId> {
+    raft.metrics().borrow_watched().current_leader.and_then(to_node_id)
 }

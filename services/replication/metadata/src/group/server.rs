@@ -18,33 +18,33 @@ use tokio::time::Instant;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::handle::GroupHandle;
-use super::peers::MESSAGE_BYTES;
+use super::peers::MAX_MESSAGE_BYTES;
 use super::propose::Attempt;
 use super::session::{GroupRaft, Shared};
-use super::standing::PROBE_WITHIN;
+use super::standing::PROBE_TIMEOUT;
 use crate::catalog::Catalog;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::placement::Placement;
 use crate::raft::{
-    BadMessage, Snapshot, entry_from_wire, log_id_from_wire, log_id_to_wire, meta_from_wire, vote_from_wire,
+    InvalidMessageError, Snapshot, entry_from_wire, log_id_from_wire, log_id_to_wire, meta_from_wire, vote_from_wire,
     vote_to_wire,
 };
 
 /// Limited because an incoming snapshot is buffered in memory until it is complete.
-const SNAPSHOT_BYTES: u64 = 1024 * 1024 * 1024;
+const MAX_SNAPSHOT_BYTES: u64 = 1024 * 1024 * 1024;
 /// Upper bound on the timeout that a caller can request.
-const LONGEST_WAIT: Duration = Duration::from_secs(60);
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Handles the Raft RPCs of one group.
-pub struct RaftServer<M: Machine>(GroupHandle<M>);
+pub struct RaftServer<M: StateMachine>(GroupHandle<M>);
 
-impl<M: Machine> Clone for RaftServer<M> {
+impl<M: StateMachine> Clone for RaftServer<M> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<M: Machine> RaftServer<M> {
+impl<M: StateMachine> RaftServer<M> {
     pub(super) fn new(handle: GroupHandle<M>) -> Self {
         Self(handle)
     }
@@ -55,36 +55,36 @@ impl<M: Machine> RaftServer<M> {
         F: Future<Output = Result<T, Status>> + Send + 'static,
     {
         match self.0.run(work).await {
-            Ok(answer) => answer.map(Response::new),
-            Err(_) => Err(stopped::<M>()),
+            Ok(response) => response.map(Response::new),
+            Err(_) => Err(stopped_error::<M>()),
         }
     }
 }
 
-fn stopped<M: Machine>() -> Status {
+fn stopped_error<M: StateMachine>() -> Status {
     ApiError::new(Reason::NotReady, format!("the {} group is stopped on this node", M::GROUP)).into()
 }
 
-fn bad(error: BadMessage) -> Status {
+fn invalid_argument(error: InvalidMessageError) -> Status {
     ApiError::new(Reason::InvalidArgument, error.0).into()
 }
 
-fn failed(error: impl std::fmt::Display) -> Status {
+fn raft_error(error: impl std::fmt::Display) -> Status {
     ApiError::new(Reason::NotReady, format!("Raft on this node: {error}")).into()
 }
 
 /// Validates the caller's header and returns the running Raft instance.
-fn admit<M: Machine>(shared: &Shared<M>, header: Option<&v1::RaftHeader>) -> Result<GroupRaft<M>, Status> {
-    let raft = shared.raft().ok_or_else(stopped::<M>)?;
-    shared.peers.check(header)?;
+fn admit<M: StateMachine>(shared: &Shared<M>, header: Option<&v1::RaftHeader>) -> Result<GroupRaft<M>, Status> {
+    let raft = shared.raft().ok_or_else(stopped_error::<M>)?;
+    shared.peers.check_header(header)?;
     Ok(raft)
 }
 
 fn deadline(timeout_ms: u64) -> Instant {
-    Instant::now() + Duration::from_millis(timeout_ms).min(LONGEST_WAIT)
+    Instant::now() + Duration::from_millis(timeout_ms).min(MAX_REQUEST_TIMEOUT)
 }
 
-impl<M: Machine> RaftServer<M> {
+impl<M: StateMachine> RaftServer<M> {
     async fn append(
         &self,
         request: Request<v1::RaftAppendRequest>,
@@ -94,21 +94,21 @@ impl<M: Machine> RaftServer<M> {
             let raft = admit(&shared, request.header.as_ref())?;
             let from = NodeId(request.header.as_ref().map_or(0, |header| header.from_node));
             let rpc = AppendEntriesRequest {
-                vote: vote_from_wire(request.vote.as_ref()).map_err(bad)?,
+                vote: vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?,
                 prev_log_id: request.prev_log_id.as_ref().map(log_id_from_wire),
                 entries: request
                     .entries
                     .into_iter()
                     .map(entry_from_wire)
                     .collect::<Result<_, _>>()
-                    .map_err(bad)?,
+                    .map_err(invalid_argument)?,
                 leader_commit: request.leader_commit.as_ref().map(log_id_from_wire),
             };
-            let answer = raft.append_entries(rpc).await.map_err(failed)?;
-            if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
-                *shared.followed.lock() = Some((from, std::time::Instant::now()));
+            let response = raft.append_entries(rpc).await.map_err(raft_error)?;
+            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                *shared.last_leader_contact.lock() = Some((from, std::time::Instant::now()));
             }
-            let result = match answer {
+            let result = match response {
                 AppendEntriesResponse::Success => AppendResult::Success(v1::RaftEmpty {}),
                 AppendEntriesResponse::PartialSuccess(matched) => {
                     AppendResult::Partial(v1::RaftMatched { log_id: matched.as_ref().map(log_id_to_wire) })
@@ -129,7 +129,7 @@ impl<M: Machine> RaftServer<M> {
             let request = request.into_inner();
             let raft = admit(&shared, request.header.as_ref())?;
             let mut rpc = VoteRequest::new(
-                vote_from_wire(request.vote.as_ref()).map_err(bad)?,
+                vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?,
                 request.last_log_id.as_ref().map(log_id_from_wire),
             );
             rpc.leadership_transfer = request.leadership_transfer;
@@ -137,7 +137,7 @@ impl<M: Machine> RaftServer<M> {
                 true => raft.pre_vote(rpc).await,
                 false => raft.vote(rpc).await,
             }
-            .map_err(failed)?;
+            .map_err(raft_error)?;
             Ok(v1::RaftVoteResponse {
                 vote: Some(vote_to_wire(&response.vote)),
                 granted: response.vote_granted,
@@ -154,19 +154,19 @@ impl<M: Machine> RaftServer<M> {
     ) -> Result<Response<v1::RaftSnapshotResponse>, Status> {
         self.run(|shared| async move {
             let raft = admit(&shared, begin.header.as_ref())?;
-            let _one = shared.installing.try_acquire().map_err(|_| {
+            let _permit = shared.install_permit.try_acquire().map_err(|_| {
                 Status::from(
                     ApiError::new(Reason::Overloaded, "another snapshot is being received")
                         .retry_after(Duration::from_secs(1)),
                 )
             })?;
-            let snapshot = receive(&mut chunks, &begin).await?;
+            let snapshot = receive_snapshot(&mut chunks, &begin).await?;
             let meta =
-                meta_from_wire(begin.meta.ok_or(BadMessage("the snapshot has no position")).map_err(bad)?)
-                    .map_err(bad)?;
-            let vote = vote_from_wire(begin.vote.as_ref()).map_err(bad)?;
+                meta_from_wire(begin.meta.ok_or(InvalidMessageError("the snapshot has no position")).map_err(invalid_argument)?)
+                    .map_err(invalid_argument)?;
+            let vote = vote_from_wire(begin.vote.as_ref()).map_err(invalid_argument)?;
             let snapshot = Snapshot { meta, snapshot: snapshot.into() };
-            let response = raft.install_full_snapshot(vote, snapshot).await.map_err(failed)?;
+            let response = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_error)?;
             Ok(v1::RaftSnapshotResponse { vote: Some(vote_to_wire(&response.vote)) })
         })
         .await
@@ -181,13 +181,13 @@ impl<M: Machine> RaftServer<M> {
             let raft = admit(&shared, request.header.as_ref())?;
             M::check(&request.command)
                 .map_err(|error| Status::from(ApiError::new(Reason::VersionUnsupported, error.0)))?;
-            let attempt = shared.propose_here(&raft, request.command, deadline(request.timeout_ms)).await;
+            let attempt = shared.propose_locally(&raft, request.command, deadline(request.timeout_ms)).await;
             let result = match attempt {
                 Attempt::Done((index, reply)) => ProposeResult::Proposed(v1::RaftProposed { index, reply }),
                 Attempt::NotLeader(leader) => {
                     ProposeResult::NotLeader(v1::RaftNotLeader { leader: leader.map(|node| node.0) })
                 }
-                Attempt::Failed(what) | Attempt::Unknown(what) => return Err(failed(what)),
+                Attempt::Failed(reason) | Attempt::Unknown(reason) => return Err(raft_error(reason)),
             };
             Ok(v1::RaftProposeResponse { result: Some(result) })
         })
@@ -201,12 +201,12 @@ impl<M: Machine> RaftServer<M> {
         self.run(|shared| async move {
             let request = request.into_inner();
             let raft = admit(&shared, request.header.as_ref())?;
-            let result = match shared.read_index_here(&raft, deadline(request.timeout_ms)).await {
+            let result = match shared.local_read_index(&raft, deadline(request.timeout_ms)).await {
                 Attempt::Done(index) => BarrierResult::ReadIndex(index),
                 Attempt::NotLeader(leader) => {
                     BarrierResult::NotLeader(v1::RaftNotLeader { leader: leader.map(|node| node.0) })
                 }
-                Attempt::Failed(what) | Attempt::Unknown(what) => return Err(failed(what)),
+                Attempt::Failed(reason) | Attempt::Unknown(reason) => return Err(raft_error(reason)),
             };
             Ok(v1::RaftBarrierResponse { result: Some(result) })
         })
@@ -214,7 +214,7 @@ impl<M: Machine> RaftServer<M> {
     }
 }
 
-impl<M: Machine> RaftServer<M> {
+impl<M: StateMachine> RaftServer<M> {
     async fn standing(
         &self,
         request: Request<v1::RaftStandingRequest>,
@@ -223,15 +223,15 @@ impl<M: Machine> RaftServer<M> {
             let request = request.into_inner();
             let raft = admit(&shared, request.header.as_ref())?;
             let probe: BTreeSet<NodeId> = request.probe.into_iter().map(NodeId).collect();
-            let heard = shared.probe(&probe, PROBE_WITHIN).await;
-            let heard = heard.into_iter().map(|node| node.0).collect();
-            Ok(v1::RaftStandingResponse { heard, ..shared.standing(&raft).to_wire() })
+            let reachable = shared.probe(&probe, PROBE_TIMEOUT).await;
+            let reachable = reachable.into_iter().map(|node| node.0).collect();
+            Ok(v1::RaftStandingResponse { heard: reachable, ..shared.quorum_status(&raft).to_wire() })
         })
         .await
     }
 }
 
-impl<M: Machine> RaftServer<M> {
+impl<M: StateMachine> RaftServer<M> {
     async fn catch_up(
         &self,
         request: Request<v1::RaftCatchUpRequest>,
@@ -239,7 +239,7 @@ impl<M: Machine> RaftServer<M> {
         self.run(|shared| async move {
             let request = request.into_inner();
             admit(&shared, request.header.as_ref())?;
-            let entries = shared.caught_up(request.entries, deadline(request.timeout_ms)).await;
+            let entries = shared.wait_for_applied(request.entries, deadline(request.timeout_ms)).await;
             Ok(v1::RaftCatchUpResponse { entries })
         })
         .await
@@ -248,12 +248,12 @@ impl<M: Machine> RaftServer<M> {
 
 /// Routes each Raft RPC to the group named in its header.
 #[derive(Clone)]
-pub struct RaftServers {
+pub struct RaftRouter {
     catalog: RaftServer<Catalog>,
     placement: Option<RaftServer<Placement>>,
 }
 
-impl RaftServers {
+impl RaftRouter {
     pub fn new(catalog: RaftServer<Catalog>, placement: Option<RaftServer<Placement>>) -> Self {
         Self { catalog, placement }
     }
@@ -276,13 +276,13 @@ impl RaftServers {
     /// Returns the tonic service, with size limits raised for Raft messages.
     pub fn into_service(self) -> RaftServiceServer<Self> {
         RaftServiceServer::new(self)
-            .max_decoding_message_size(MESSAGE_BYTES)
-            .max_encoding_message_size(MESSAGE_BYTES)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 }
 
 #[tonic::async_trait]
-impl RaftService for RaftServers {
+impl RaftService for RaftRouter {
     async fn append(
         &self,
         request: Request<v1::RaftAppendRequest>,
@@ -309,7 +309,7 @@ impl RaftService for RaftServers {
     ) -> Result<Response<v1::RaftSnapshotResponse>, Status> {
         let (_, extensions, mut chunks) = request.into_parts();
         let Some(Chunk::Begin(begin)) = chunks.message().await?.and_then(|message| message.chunk) else {
-            return Err(bad(BadMessage("the snapshot does not start with a header")));
+            return Err(invalid_argument(InvalidMessageError("the snapshot does not start with a header")));
         };
         match self.placement(begin.header.as_ref(), &extensions)? {
             Some(placement) => placement.install_snapshot(begin, chunks).await,
@@ -359,25 +359,25 @@ impl RaftService for RaftServers {
 }
 
 /// Receives a snapshot and verifies its length and checksum against `begin`.
-async fn receive(
+async fn receive_snapshot(
     chunks: &mut Streaming<v1::RaftSnapshotChunk>,
     begin: &v1::RaftSnapshotBegin,
 ) -> Result<Vec<u8>, Status> {
-    if begin.length > SNAPSHOT_BYTES {
-        return Err(bad(BadMessage("the snapshot exceeds 1 GiB")));
+    if begin.length > MAX_SNAPSHOT_BYTES {
+        return Err(invalid_argument(InvalidMessageError("the snapshot exceeds 1 GiB")));
     }
     let mut bytes = Vec::new();
     while let Some(message) = chunks.message().await? {
         let Some(Chunk::Data(data)) = message.chunk else {
-            return Err(bad(BadMessage("a snapshot chunk has no data")));
+            return Err(invalid_argument(InvalidMessageError("a snapshot chunk has no data")));
         };
         if (bytes.len() + data.len()) as u64 > begin.length {
-            return Err(bad(BadMessage("the snapshot is longer than its declared size")));
+            return Err(invalid_argument(InvalidMessageError("the snapshot is longer than its declared size")));
         }
         bytes.extend_from_slice(&data);
     }
     if bytes.len() as u64 != begin.length || crc32c::crc32c(&bytes) != begin.crc32c {
-        return Err(bad(BadMessage("the snapshot was truncated or corrupted in transit")));
+        return Err(invalid_argument(InvalidMessageError("the snapshot was truncated or corrupted in transit")));
     }
     Ok(bytes)
 }

@@ -13,30 +13,30 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore};
 
 use super::StartError;
-use super::config::{Config, OnFatal};
+use super::config::{Config, FatalHandler};
 use super::network::Network;
 use super::peers::{PeerChannels, Peers};
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::raft::TypeConfig;
 use crate::store::{MachineStore, Store};
 
 pub(super) type GroupRaft<M> = Raft<TypeConfig, MachineStore<M>>;
 
 /// State shared by all handles of a group.
-pub(super) struct Shared<M: Machine> {
+pub(super) struct Shared<M: StateMachine> {
     pub config: Config,
     pub store: Store<M>,
     pub peers: Arc<Peers<M>>,
     pub runtime: Handle,
     /// Allows one incoming snapshot at a time, because each is buffered in memory.
-    pub installing: Semaphore,
+    pub install_permit: Semaphore,
     /// The leader whose append was last accepted, and when. Raft's own metrics name a leader until it sees a later
     /// vote, which may never happen.
-    pub followed: parking_lot::Mutex<Option<(NodeId, Instant)>>,
+    pub last_leader_contact: parking_lot::Mutex<Option<(NodeId, Instant)>>,
     pub lease: parking_lot::Mutex<Lease>,
-    on_fatal: OnFatal,
+    on_fatal: FatalHandler,
     session: ArcSwapOption<Session<M>>,
-    switch: Mutex<()>,
+    lifecycle_lock: Mutex<()>,
 }
 
 /// The outcome of the latest renewals of the read lease.
@@ -47,18 +47,18 @@ pub(super) struct Lease {
     pub failed_in_term: Option<u64>,
 }
 
-struct Session<M: Machine> {
+struct Session<M: StateMachine> {
     raft: GroupRaft<M>,
     /// Set before Raft is stopped deliberately.
-    ending: Arc<AtomicBool>,
+    stopping: Arc<AtomicBool>,
 }
 
-impl<M: Machine> Shared<M> {
+impl<M: StateMachine> Shared<M> {
     pub(super) fn new(
         config: Config,
         store: Store<M>,
         channels: Arc<dyn PeerChannels>,
-        on_fatal: OnFatal,
+        on_fatal: FatalHandler,
         runtime: Handle,
     ) -> Arc<Self> {
         let peers = Arc::new(Peers::new(config.owner(), config.generation, channels, store.clone()));
@@ -67,12 +67,12 @@ impl<M: Machine> Shared<M> {
             store,
             peers,
             runtime,
-            installing: Semaphore::new(1),
-            followed: parking_lot::Mutex::new(None),
+            install_permit: Semaphore::new(1),
+            last_leader_contact: parking_lot::Mutex::new(None),
             lease: parking_lot::Mutex::default(),
             on_fatal,
             session: ArcSwapOption::empty(),
-            switch: Mutex::new(()),
+            lifecycle_lock: Mutex::new(()),
         })
     }
 
@@ -83,27 +83,27 @@ impl<M: Machine> Shared<M> {
 
     /// Starts Raft if it is stopped. Must run on the group's runtime.
     pub(super) async fn start(&self) -> Result<(), StartError> {
-        let _switch = self.switch.lock().await;
+        let _guard = self.lifecycle_lock.lock().await;
         if self.session.load().is_some() {
             return Ok(());
         }
-        let config = Arc::new(self.config.raft(M::GROUP)?);
-        let network = Network::new(Arc::clone(&self.peers), self.config.election_min);
+        let config = Arc::new(self.config.to_openraft(M::GROUP)?);
+        let network = Network::new(Arc::clone(&self.peers), self.config.min_election_timeout);
         let id = u64::from(self.config.node.0);
         let raft = Raft::new(id, config, network, self.store.log(), self.store.machine())
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
-        let ending = Arc::new(AtomicBool::new(false));
-        self.runtime.spawn(watch(raft.clone(), Arc::clone(&ending), Arc::clone(&self.on_fatal)));
-        self.session.store(Some(Arc::new(Session { raft, ending })));
+        let stopping = Arc::new(AtomicBool::new(false));
+        self.runtime.spawn(monitor(raft.clone(), Arc::clone(&stopping), Arc::clone(&self.on_fatal)));
+        self.session.store(Some(Arc::new(Session { raft, stopping })));
         Ok(())
     }
 
     /// Stops Raft. Must run on the group's runtime.
     pub(super) async fn stop(&self) {
-        let _switch = self.switch.lock().await;
+        let _guard = self.lifecycle_lock.lock().await;
         if let Some(session) = self.session.swap(None) {
-            session.ending.store(true, Ordering::SeqCst);
+            session.stopping.store(true, Ordering::SeqCst);
             if let Err(error) = session.raft.shutdown().await {
                 tracing::warn!(group = M::GROUP, %error, "Raft did not shut down cleanly");
             }
@@ -113,24 +113,24 @@ impl<M: Machine> Shared<M> {
     /// Marks the session as stopping, so that the imminent runtime shutdown is not reported as a failure.
     pub(super) fn abandon(&self) {
         if let Some(session) = self.session.swap(None) {
-            session.ending.store(true, Ordering::SeqCst);
+            session.stopping.store(true, Ordering::SeqCst);
         }
     }
 }
 
 /// Logs each new leader, and turns a failure of Raft into a failure of the process.
-async fn watch<M: Machine>(raft: GroupRaft<M>, ending: Arc<AtomicBool>, on_fatal: OnFatal) {
+async fn monitor<M: StateMachine>(raft: GroupRaft<M>, stopping: Arc<AtomicBool>, on_fatal: FatalHandler) {
     let mut metrics = raft.metrics();
     drop(raft);
-    let mut logged = None;
-    let what = loop {
+    let mut logged_leader = None;
+    let reason = loop {
         // Clone immediately, because holding the reference blocks the Raft core.
         let (running, leader, term) = {
             let metrics = metrics.borrow_watched();
             (metrics.running_state.clone(), metrics.current_leader, metrics.current_term)
         };
         if let Some(leader) = leader
-            && logged.replace((leader, term)) != Some((leader, term))
+            && logged_leader.replace((leader, term)) != Some((leader, term))
         {
             tracing::info!(group = M::GROUP, leader, term, "Raft leader elected");
         }
@@ -143,7 +143,7 @@ async fn watch<M: Machine>(raft: GroupRaft<M>, ending: Arc<AtomicBool>, on_fatal
             break "its core task has exited".to_owned();
         }
     };
-    if !ending.load(Ordering::SeqCst) {
-        on_fatal(&what);
+    if !stopping.load(Ordering::SeqCst) {
+        on_fatal(&reason);
     }
 }

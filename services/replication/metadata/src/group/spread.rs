@@ -11,91 +11,91 @@ use tonic::{Code, Status};
 
 use super::handle::GroupHandle;
 use super::session::Shared;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of one request to a node. A stalled connection may have been replaced by then.
-const ATTEMPT: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time allowed for the network round trip.
-const ON_THE_WAY: Duration = Duration::from_secs(1);
+const ROUND_TRIP_MARGIN: Duration = Duration::from_secs(1);
 /// A node is unreachable after failing for this long, which is enough for a broken connection to be re-established.
-const OUT_OF_REACH: Duration = Duration::from_secs(1);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Fixed time given to an older build, which lacks the catch-up RPC, to apply a change.
-const UNASKED: Duration = Duration::from_secs(1);
+const LEGACY_NODE_WAIT: Duration = Duration::from_secs(1);
 
-impl<M: Machine> Shared<M> {
+impl<M: StateMachine> Shared<M> {
     /// Whether `node` confirms before `deadline` that it has applied `entries` log entries.
     async fn has_applied(&self, node: NodeId, entries: u64, deadline: Instant) -> bool {
         if node == self.config.node {
-            return self.caught_up(entries, deadline).await >= entries;
+            return self.wait_for_applied(entries, deadline).await >= entries;
         }
-        let mut failing: Option<Instant> = None;
+        let mut failing_since: Option<Instant> = None;
         loop {
             let now = Instant::now();
-            let left = deadline.saturating_duration_since(now);
-            match self.ask_how_far(node, entries, left.min(ATTEMPT)).await {
+            let remaining = deadline.saturating_duration_since(now);
+            match self.query_applied(node, entries, remaining.min(ATTEMPT_TIMEOUT)).await {
                 Ok(applied) if applied >= entries => return true,
-                Ok(_) => failing = None,
+                Ok(_) => failing_since = None,
                 Err(status) if status.code() == Code::Unimplemented => {
-                    sleep(UNASKED.min(left)).await;
+                    sleep(LEGACY_NODE_WAIT.min(remaining)).await;
                     return false;
                 }
                 // The node may only be slow.
                 Err(status) if status.code() == Code::DeadlineExceeded => {}
                 Err(status) => {
-                    let why = status.message();
-                    tracing::debug!(group = M::GROUP, %node, why, "a node did not report its applied index");
-                    if failing.get_or_insert(now).elapsed() >= OUT_OF_REACH {
+                    let error = status.message();
+                    tracing::debug!(group = M::GROUP, %node, error, "a node did not report its applied index");
+                    if failing_since.get_or_insert(now).elapsed() >= UNREACHABLE_TIMEOUT {
                         return false;
                     }
                 }
             }
-            if Instant::now() + PAUSE >= deadline {
+            if Instant::now() + RETRY_INTERVAL >= deadline {
                 return false;
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Waits up to `wait` for `node` to apply `entries` log entries, and returns how many it has applied.
-    async fn ask_how_far(&self, node: NodeId, entries: u64, within: Duration) -> Result<u64, Status> {
+    async fn query_applied(&self, node: NodeId, entries: u64, wait: Duration) -> Result<u64, Status> {
         let mut client = self.peers.client(node).map_err(|error| Status::unavailable(error.to_string()))?;
-        let timeout_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
+        let timeout_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
         let request = v1::RaftCatchUpRequest { header: Some(self.peers.header(node)), entries, timeout_ms };
-        match timeout(within + ON_THE_WAY, client.catch_up(request)).await {
-            Ok(answer) => Ok(answer?.into_inner().entries),
+        match timeout(wait + ROUND_TRIP_MARGIN, client.catch_up(request)).await {
+            Ok(response) => Ok(response?.into_inner().entries),
             Err(_) => Err(Status::deadline_exceeded("timed out")),
         }
     }
 
     /// Waits until this node has applied `entries` log entries or `deadline` passes, and returns how many it has
     /// applied.
-    pub(super) async fn caught_up(&self, entries: u64, deadline: Instant) -> u64 {
-        let mut applied = self.store.published.applied();
+    pub(super) async fn wait_for_applied(&self, entries: u64, deadline: Instant) -> u64 {
+        let mut applied = self.store.published.watch_applied();
         let _ = timeout_at(deadline, applied.wait_for(|count| *count >= entries)).await;
         *applied.borrow()
     }
 }
 
-impl<M: Machine> GroupHandle<M> {
+impl<M: StateMachine> GroupHandle<M> {
     /// Waits until `nodes`, which may include this one, have applied `entries` log entries. Returns those that are unreachable or have
     /// not confirmed by `until`.
-    pub async fn spread(
+    pub async fn wait_for_propagation(
         &self,
         entries: u64,
         nodes: BTreeSet<NodeId>,
         until: std::time::Instant,
     ) -> BTreeSet<NodeId> {
-        let asked = nodes.clone();
-        let spread = self.run(move |shared| async move {
+        let targets = nodes.clone();
+        let unconfirmed = self.run(move |shared| async move {
             let deadline = Instant::from_std(until);
-            let answers = asked.into_iter().map(|node| {
+            let checks = targets.into_iter().map(|node| {
                 let applied = timeout_at(deadline, shared.has_applied(node, entries, deadline));
                 async move { (!applied.await.unwrap_or(false)).then_some(node) }
             });
-            join_all(answers).await.into_iter().flatten().collect()
+            join_all(checks).await.into_iter().flatten().collect()
         });
         // If the local group has stopped, no node has confirmed.
-        spread.await.unwrap_or(nodes)
+        unconfirmed.await.unwrap_or(nodes)
     }
 }

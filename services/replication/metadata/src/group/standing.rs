@@ -12,109 +12,109 @@ use openraft::{Instant as _, ServerState};
 
 use super::handle::{GroupHandle, Role};
 use super::session::{GroupRaft, Shared};
-use crate::machine::Machine;
-use crate::members::Standing;
+use crate::machine::StateMachine;
+use crate::members::QuorumStatus;
 
 /// A leader counts only if it was in contact, or had a quorum, within this time. Raft's own metrics may be stale.
-const LATELY: Duration = Duration::from_secs(3);
+const LEADER_CONTACT_WINDOW: Duration = Duration::from_secs(3);
 /// Timeout for probing nodes on behalf of a caller, which waits slightly longer.
-pub(super) const PROBE_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl<M: Machine> Shared<M> {
+impl<M: StateMachine> Shared<M> {
     /// Returns the local view of the group. A leader is reported only if it recently had a quorum or contacted this
     /// node.
-    pub(super) fn standing(&self, raft: &GroupRaft<M>) -> Standing {
-        self.standing_within(raft, LATELY)
+    pub(super) fn quorum_status(&self, raft: &GroupRaft<M>) -> QuorumStatus {
+        self.quorum_status_within(raft, LEADER_CONTACT_WINDOW)
     }
 
-    fn standing_within(&self, raft: &GroupRaft<M>, window: Duration) -> Standing {
+    fn quorum_status_within(&self, raft: &GroupRaft<M>, window: Duration) -> QuorumStatus {
         let metrics = raft.metrics().borrow_watched().clone();
         let leader = if metrics.state == ServerState::Leader {
-            let answered = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < window);
-            answered.then_some(self.config.node)
+            let has_quorum = metrics.last_quorum_acked.is_some_and(|at| at.elapsed() < window);
+            has_quorum.then_some(self.config.node)
         } else {
-            let followed = *self.followed.lock();
-            followed.filter(|(_, at)| at.elapsed() < window).map(|(leader, _)| leader)
+            let last_contact = *self.last_leader_contact.lock();
+            last_contact.filter(|(_, at)| at.elapsed() < window).map(|(leader, _)| leader)
         };
-        let narrow = |id: &u64| u32::try_from(*id).ok().map(NodeId);
+        let to_node_id = |id: &u64| u32::try_from(*id).ok().map(NodeId);
         let sets = metrics.membership_config.get_joint_config().iter();
-        Standing { configs: sets.map(|ids| ids.iter().filter_map(narrow).collect()).collect(), leader }
+        QuorumStatus { voter_sets: sets.map(|ids| ids.iter().filter_map(to_node_id).collect()).collect(), leader }
     }
 }
 
-impl<M: Machine> Shared<M> {
+impl<M: StateMachine> Shared<M> {
     /// Returns those of `nodes` that respond within `timeout`.
-    pub(super) async fn probe(&self, nodes: &BTreeSet<NodeId>, within: Duration) -> Vec<NodeId> {
-        let asked = nodes.iter().map(|node| async move {
-            let lives =
-                *node == self.config.node || self.ask_standing(*node, Vec::new(), within).await.is_some();
-            lives.then_some(*node)
+    pub(super) async fn probe(&self, nodes: &BTreeSet<NodeId>, timeout: Duration) -> Vec<NodeId> {
+        let probes = nodes.iter().map(|node| async move {
+            let is_reachable =
+                *node == self.config.node || self.request_status(*node, Vec::new(), timeout).await.is_some();
+            is_reachable.then_some(*node)
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
-    async fn ask_standing(
+    async fn request_status(
         &self,
         node: NodeId,
         probe: Vec<u32>,
-        within: Duration,
+        timeout: Duration,
     ) -> Option<v1::RaftStandingResponse> {
         let mut client = self.peers.client(node).ok()?;
         let header = Some(self.peers.header(node));
-        let answer = client.standing(v1::RaftStandingRequest { header, probe });
-        Some(tokio::time::timeout(within, answer).await.ok()?.ok()?.into_inner())
+        let response = client.standing(v1::RaftStandingRequest { header, probe });
+        Some(tokio::time::timeout(timeout, response).await.ok()?.ok()?.into_inner())
     }
 }
 
-impl<M: Machine> GroupHandle<M> {
+impl<M: StateMachine> GroupHandle<M> {
     /// Returns the leader, if it was recently in contact. Never blocks.
     pub fn leader(&self) -> Option<NodeId> {
-        self.leader_within(LATELY)
+        self.leader_within(LEADER_CONTACT_WINDOW)
     }
 
     /// The leader, if it has shown within `window` that it leads.
     pub(super) fn leader_within(&self, window: Duration) -> Option<NodeId> {
-        let heard = self.0.raft().and_then(|raft| self.0.standing_within(&raft, window).leader);
+        let recent_leader = self.0.raft().and_then(|raft| self.0.quorum_status_within(&raft, window).leader);
         // A sole voter needs no acknowledgements.
         let status = self.status();
-        let is_alone = status.role == Role::Leader && status.voters == [status.node];
-        heard.or(is_alone.then_some(status.node))
+        let is_sole_voter = status.role == Role::Leader && status.voters == [status.node];
+        recent_leader.or(is_sole_voter.then_some(status.node))
     }
 
     /// Returns the view of the group from `node`, which may be this node. `None` if it does not respond in time.
-    pub async fn standing_of(&self, node: NodeId, within: Duration) -> Option<Standing> {
-        let asked = self.run(move |shared| async move {
+    pub async fn quorum_status_of(&self, node: NodeId, timeout: Duration) -> Option<QuorumStatus> {
+        let task = self.run(move |shared| async move {
             if node == shared.config.node {
-                return shared.raft().map(|raft| shared.standing(&raft));
+                return shared.raft().map(|raft| shared.quorum_status(&raft));
             }
-            Some(Standing::from_wire(shared.ask_standing(node, Vec::new(), within).await?))
+            Some(QuorumStatus::from_wire(shared.request_status(node, Vec::new(), timeout).await?))
         });
-        asked.await.ok().flatten()
+        task.await.ok().flatten()
     }
 
     /// Probes `suspects` from this node and from each of `witnesses`, and maps each reachable suspect to a node that
     /// reached it. A node counts as dead only if no node reaches it.
-    pub async fn heard(
+    pub async fn find_reachable(
         &self,
         suspects: BTreeSet<NodeId>,
         witnesses: Vec<NodeId>,
-        within: Duration,
+        timeout: Duration,
     ) -> BTreeMap<NodeId, NodeId> {
-        let asked = self.run(move |shared| async move {
-            let me = shared.config.node;
-            let here = async { (me, shared.probe(&suspects, within).await) };
+        let task = self.run(move |shared| async move {
+            let local_node = shared.config.node;
+            let local = async { (local_node, shared.probe(&suspects, timeout).await) };
             let probe: Vec<u32> = suspects.iter().map(|node| node.0).collect();
-            let elsewhere = witnesses.into_iter().filter(|node| *node != me).map(|witness| {
-                let answer = shared.ask_standing(witness, probe.clone(), within);
+            let remote = witnesses.into_iter().filter(|node| *node != local_node).map(|witness| {
+                let response = shared.request_status(witness, probe.clone(), timeout);
                 async move {
-                    let heard = answer.await.map(|answer| answer.heard).unwrap_or_default();
-                    (witness, heard.into_iter().map(NodeId).collect())
+                    let reachable = response.await.map(|response| response.heard).unwrap_or_default();
+                    (witness, reachable.into_iter().map(NodeId).collect())
                 }
             });
-            let (here, elsewhere) = tokio::join!(here, join_all(elsewhere));
-            let all = elsewhere.into_iter().chain([here]);
-            all.flat_map(|(by, heard): (_, Vec<_>)| heard.into_iter().map(move |node| (node, by))).collect()
+            let (local, remote) = tokio::join!(local, join_all(remote));
+            let reports = remote.into_iter().chain([local]);
+            reports.flat_map(|(reporter, reachable): (_, Vec<_>)| reachable.into_iter().map(move |node| (node, reporter))).collect()
         });
-        asked.await.unwrap_or_default()
+        task.await.unwrap_or_default()
     }
 }

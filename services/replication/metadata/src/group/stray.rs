@@ -9,7 +9,7 @@ pub struct StrayMessage {
     /// The sender's cluster.
     pub cluster: ClusterUuid,
     /// When that cluster was bootstrapped. Release 0.2.0 and earlier do not send it.
-    pub founded_at: Option<Timestamp>,
+    pub bootstrapped_at: Option<Timestamp>,
     pub from: NodeId,
     /// The node that the message was meant for.
     pub to: NodeId,
@@ -18,10 +18,10 @@ pub struct StrayMessage {
 impl StrayMessage {
     /// Whether the sender belongs to an earlier bootstrap of `cluster` than the local node's, which was at
     /// `bootstrapped_at`.
-    pub fn is_from_earlier_founding(&self, cluster: ClusterUuid, founded_at: Timestamp, me: NodeId) -> bool {
+    pub fn is_from_earlier_bootstrap(&self, cluster: ClusterUuid, bootstrapped_at: Timestamp, local_node: NodeId) -> bool {
         // A node id never changes its disk within one bootstrap, so a sender that knows this node by another disk is
         // from a different one.
-        self.cluster == cluster && self.founded_at.map_or(self.to == me, |theirs| theirs < founded_at)
+        self.cluster == cluster && self.bootstrapped_at.map_or(self.to == local_node, |sender_time| sender_time < bootstrapped_at)
     }
 }
 
@@ -32,15 +32,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_earlier_founding_of_the_same_cluster_counts() {
-        let is_earlier = |cluster: u128, founded_at: Option<u64>, to: u32| {
+    fn detects_only_earlier_bootstrap_of_same_cluster() {
+        let is_earlier = |cluster: u128, bootstrapped_at: Option<u64>, to: u32| {
             let message = StrayMessage {
                 cluster: ClusterUuid(Uuid::from_u128(cluster)),
-                founded_at: founded_at.map(Timestamp),
+                bootstrapped_at: bootstrapped_at.map(Timestamp),
                 from: NodeId(2),
                 to: NodeId(to),
             };
-            message.is_from_earlier_founding(ClusterUuid(Uuid::from_u128(1)), Timestamp(100), NodeId(1))
+            message.is_from_earlier_bootstrap(ClusterUuid(Uuid::from_u128(1)), Timestamp(100), NodeId(1))
         };
         assert!(is_earlier(1, Some(99), 1) && is_earlier(1, Some(99), 3));
         assert!(is_earlier(1, None, 1), "an older release knows this node by another disk");

@@ -12,11 +12,11 @@ use std::fmt;
 
 use meridian_types::{NodeId, RegionId, listed};
 
-pub use standing::Standing;
+pub use standing::QuorumStatus;
 
 /// Determines how many nodes of a group vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rule {
+pub enum VoterPolicy {
     /// Three voters per region, or one if there are five regions or more. Existing voters keep their vote until they
     /// are removed, so founders can exceed this.
     Catalog,
@@ -24,9 +24,9 @@ pub enum Rule {
     Placement,
 }
 
-impl Rule {
+impl VoterPolicy {
     /// Returns the number of voters per region in a group that spans `regions` regions.
-    fn of_region(self, regions: usize) -> usize {
+    fn voters_per_region(self, regions: usize) -> usize {
         match self {
             Self::Catalog if regions >= 5 => 1,
             Self::Catalog => 3,
@@ -37,7 +37,7 @@ impl Rule {
 
 /// A node that the group should have.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct DesiredMember {
     pub region: RegionId,
     /// The node's peer address.
     pub address: String,
@@ -45,107 +45,107 @@ pub struct Wanted {
 
 /// A member's state, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
-    Silent,
+pub enum MemberState {
+    Unreachable,
     /// Reachable, but far behind on the log.
-    Behind,
+    Lagging,
     /// Reachable, and at or near the end of the log.
-    There,
+    CaughtUp,
 }
 
 /// The group's membership, as seen by the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct LeaderView {
     pub voters: BTreeSet<NodeId>,
     /// All voters and learners, including the leader.
-    pub members: BTreeMap<NodeId, Reach>,
+    pub members: BTreeMap<NodeId, MemberState>,
     /// Whether an interrupted change left the group in joint consensus.
     pub is_joint: bool,
 }
 
-impl Seen {
-    fn is(&self, node: NodeId, reach: Reach) -> bool {
-        self.members.get(&node) == Some(&reach)
+impl LeaderView {
+    fn has_state(&self, node: NodeId, state: MemberState) -> bool {
+        self.members.get(&node) == Some(&state)
     }
 
-    pub fn is_there(&self, node: NodeId) -> bool {
-        self.is(node, Reach::There)
+    pub fn is_caught_up(&self, node: NodeId) -> bool {
+        self.has_state(node, MemberState::CaughtUp)
     }
 }
 
 /// One membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum MembershipStep {
     /// Completes an interrupted change.
-    Settle,
-    Learn(NodeId),
+    FinishJoint,
+    AddLearner(NodeId),
     /// Replaces the voter set.
-    Vote(BTreeSet<NodeId>),
-    Forget(NodeId),
+    SetVoters(BTreeSet<NodeId>),
+    RemoveLearner(NodeId),
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for MembershipStep {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Settle => f.write_str("finish the previous change"),
-            Self::Learn(node) => write!(f, "add node {node} as a learner"),
-            Self::Vote(voters) => write!(f, "voters: {}", listed(voters)),
-            Self::Forget(node) => write!(f, "remove learner {node}"),
+            Self::FinishJoint => f.write_str("finish the previous change"),
+            Self::AddLearner(node) => write!(f, "add node {node} as a learner"),
+            Self::SetVoters(voters) => write!(f, "voters: {}", listed(voters)),
+            Self::RemoveLearner(node) => write!(f, "remove learner {node}"),
         }
     }
 }
 
 /// Returns the next membership change, or `None` if none is needed or possible now.
-pub fn next(rule: Rule, wanted: &BTreeMap<NodeId, Wanted>, seen: &Seen) -> Option<Step> {
+pub fn next_step(policy: VoterPolicy, desired: &BTreeMap<NodeId, DesiredMember>, view: &LeaderView) -> Option<MembershipStep> {
     // The state machine has no nodes yet.
-    if wanted.is_empty() {
+    if desired.is_empty() {
         return None;
     }
-    if seen.is_joint {
-        return Some(Step::Settle);
+    if view.is_joint {
+        return Some(MembershipStep::FinishJoint);
     }
-    if let Some((node, _)) = wanted.iter().find(|(node, _)| !seen.members.contains_key(node)) {
-        return Some(Step::Learn(*node));
+    if let Some((node, _)) = desired.iter().find(|(node, _)| !view.members.contains_key(node)) {
+        return Some(MembershipStep::AddLearner(*node));
     }
-    let voters = voters(rule, wanted, seen);
-    let answer = voters.iter().filter(|node| !seen.is(**node, Reach::Silent)).count();
-    if voters != seen.voters && answer > voters.len() / 2 {
-        return Some(Step::Vote(voters));
+    let voters = desired_voters(policy, desired, view);
+    let reachable = voters.iter().filter(|node| !view.has_state(**node, MemberState::Unreachable)).count();
+    if voters != view.voters && reachable > voters.len() / 2 {
+        return Some(MembershipStep::SetVoters(voters));
     }
-    let gone = |node: &&NodeId| !wanted.contains_key(node) && !seen.voters.contains(node);
-    seen.members.keys().find(gone).map(|node| Step::Forget(*node))
+    let is_obsolete = |node: &&NodeId| !desired.contains_key(node) && !view.voters.contains(node);
+    view.members.keys().find(is_obsolete).map(|node| MembershipStep::RemoveLearner(*node))
 }
 
 /// Returns the current voters that are still desired, plus as many caught-up nodes as the policy allows. Nodes are
 /// added only if the count becomes odd, since an even set tolerates no more failures, and if no region out of three or
 /// more gains half of the votes.
-fn voters(rule: Rule, wanted: &BTreeMap<NodeId, Wanted>, seen: &Seen) -> BTreeSet<NodeId> {
-    let regions: BTreeSet<RegionId> = wanted.values().map(|node| node.region).collect();
-    let most = rule.of_region(regions.len());
-    let stay: BTreeSet<NodeId> =
-        seen.voters.iter().copied().filter(|node| wanted.contains_key(node)).collect();
-    let mut of_region: BTreeMap<RegionId, usize> = BTreeMap::new();
-    for node in stay.iter().filter_map(|node| wanted.get(node)) {
-        *of_region.entry(node.region).or_default() += 1;
+fn desired_voters(policy: VoterPolicy, desired: &BTreeMap<NodeId, DesiredMember>, view: &LeaderView) -> BTreeSet<NodeId> {
+    let regions: BTreeSet<RegionId> = desired.values().map(|node| node.region).collect();
+    let max_per_region = policy.voters_per_region(regions.len());
+    let retained: BTreeSet<NodeId> =
+        view.voters.iter().copied().filter(|node| desired.contains_key(node)).collect();
+    let mut region_counts: BTreeMap<RegionId, usize> = BTreeMap::new();
+    for node in retained.iter().filter_map(|node| desired.get(node)) {
+        *region_counts.entry(node.region).or_default() += 1;
     }
-    let largest_before = of_region.values().copied().max().unwrap_or(0);
-    let mut left: Vec<(NodeId, RegionId)> = wanted
+    let largest_before = region_counts.values().copied().max().unwrap_or(0);
+    let mut candidates: Vec<(NodeId, RegionId)> = desired
         .iter()
-        .filter(|(node, _)| !stay.contains(node) && seen.is_there(**node))
+        .filter(|(node, _)| !retained.contains(node) && view.is_caught_up(**node))
         .map(|(node, row)| (*node, row.region))
         .collect();
-    let (mut set, mut best) = (stay.clone(), stay);
+    let (mut set, mut best) = (retained.clone(), retained);
     // Add from the regions with the fewest voters first.
-    while let Some(place) = (0..left.len())
-        .filter(|place| of_region.get(&left[*place].1).copied().unwrap_or(0) < most)
-        .min_by_key(|place| (of_region.get(&left[*place].1).copied().unwrap_or(0), left[*place].0))
+    while let Some(index) = (0..candidates.len())
+        .filter(|index| region_counts.get(&candidates[*index].1).copied().unwrap_or(0) < max_per_region)
+        .min_by_key(|index| (region_counts.get(&candidates[*index].1).copied().unwrap_or(0), candidates[*index].0))
     {
-        let (node, region) = left.remove(place);
+        let (node, region) = candidates.remove(index);
         set.insert(node);
-        *of_region.entry(region).or_default() += 1;
-        let largest = of_region.values().copied().max().unwrap_or(0);
-        let is_spread = of_region.len() < 3 || largest * 2 < set.len() || largest <= largest_before;
-        if !set.len().is_multiple_of(2) && is_spread {
+        *region_counts.entry(region).or_default() += 1;
+        let largest = region_counts.values().copied().max().unwrap_or(0);
+        let is_balanced = region_counts.len() < 3 || largest * 2 < set.len() || largest <= largest_before;
+        if !set.len().is_multiple_of(2) && is_balanced {
             best.clone_from(&set);
         }
     }

@@ -7,17 +7,17 @@ use meridian_wire::v1;
 
 /// The voters and leader according to one node's log, including uncommitted entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct QuorumStatus {
     /// Two sets during joint consensus, when both must agree. Empty if the node knows of no members.
-    pub configs: Vec<BTreeSet<NodeId>>,
+    pub voter_sets: Vec<BTreeSet<NodeId>>,
     /// The current leader, if known.
     pub leader: Option<NodeId>,
 }
 
-impl Standing {
+impl QuorumStatus {
     /// Whether any voter set has no majority without the `lost` nodes.
-    pub fn is_lost_without(&self, lost: &BTreeSet<NodeId>) -> bool {
-        self.configs.iter().any(|voters| voters.difference(lost).count() <= voters.len() / 2)
+    pub fn loses_quorum_without(&self, lost: &BTreeSet<NodeId>) -> bool {
+        self.voter_sets.iter().any(|voters| voters.difference(lost).count() <= voters.len() / 2)
     }
 
     pub(crate) fn to_wire(&self) -> v1::RaftStandingResponse {
@@ -25,7 +25,7 @@ impl Standing {
             nodes: voters.iter().map(|node| u64::from(node.0)).collect(),
         };
         v1::RaftStandingResponse {
-            configs: self.configs.iter().map(voters).collect(),
+            configs: self.voter_sets.iter().map(voters).collect(),
             leader: self.leader.map(|node| node.0),
             heard: Vec::new(),
         }
@@ -35,7 +35,7 @@ impl Standing {
         let voters =
             |voters: v1::RaftVoters| voters.nodes.into_iter().filter_map(|id| u32::try_from(id).ok());
         Self {
-            configs: wire.configs.into_iter().map(|config| voters(config).map(NodeId).collect()).collect(),
+            voter_sets: wire.configs.into_iter().map(|config| voters(config).map(NodeId).collect()).collect(),
             leader: wire.leader.map(NodeId),
         }
     }
@@ -45,21 +45,21 @@ impl Standing {
 mod tests {
     use super::*;
 
-    fn of(configs: &[&[u32]]) -> Standing {
+    fn status_of(configs: &[&[u32]]) -> QuorumStatus {
         let config = |ids: &&[u32]| ids.iter().map(|id| NodeId(*id)).collect();
-        Standing { configs: configs.iter().map(config).collect(), leader: None }
+        QuorumStatus { voter_sets: configs.iter().map(config).collect(), leader: None }
     }
 
     #[test]
-    fn a_group_is_lost_where_either_set_has_lost_its_majority() {
+    fn loses_quorum_if_either_voter_set_loses_majority() {
         let lost = BTreeSet::from([NodeId(1), NodeId(2)]);
-        assert!(of(&[&[1, 2, 3]]).is_lost_without(&lost));
-        assert!(of(&[&[1, 2, 3, 4]]).is_lost_without(&lost), "half is no majority");
-        assert!(!of(&[&[1, 2, 3, 4, 5]]).is_lost_without(&lost));
-        assert!(of(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).is_lost_without(&lost), "both must agree");
-        assert!(!of(&[&[3, 4, 5]]).is_lost_without(&lost));
-        assert!(!of(&[]).is_lost_without(&lost), "who knows of no members knows nothing");
-        let known = Standing { leader: Some(NodeId(7)), ..of(&[&[1], &[2, 3]]) };
-        assert_eq!(Standing::from_wire(known.to_wire()), known);
+        assert!(status_of(&[&[1, 2, 3]]).loses_quorum_without(&lost));
+        assert!(status_of(&[&[1, 2, 3, 4]]).loses_quorum_without(&lost), "half is no majority");
+        assert!(!status_of(&[&[1, 2, 3, 4, 5]]).loses_quorum_without(&lost));
+        assert!(status_of(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).loses_quorum_without(&lost), "both must agree");
+        assert!(!status_of(&[&[3, 4, 5]]).loses_quorum_without(&lost));
+        assert!(!status_of(&[]).loses_quorum_without(&lost), "who knows of no members knows nothing");
+        let status = QuorumStatus { leader: Some(NodeId(7)), ..status_of(&[&[1], &[2, 3]]) };
+        assert_eq!(QuorumStatus::from_wire(status.to_wire()), status);
     }
 }

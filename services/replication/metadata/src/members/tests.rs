@@ -5,114 +5,114 @@ use proptest::prelude::*;
 use super::*;
 
 /// Builds the desired members from (node, region) pairs. Region 1 is `us`, 2 is `eu`, and so on.
-fn wanted(nodes: &[(u32, u16)]) -> BTreeMap<NodeId, Wanted> {
+fn desired_members(nodes: &[(u32, u16)]) -> BTreeMap<NodeId, DesiredMember> {
     let row = |&(id, region): &(u32, u16)| {
-        (NodeId(id), Wanted { region: RegionId(region), address: format!("n{id}:1") })
+        (NodeId(id), DesiredMember { region: RegionId(region), address: format!("n{id}:1") })
     };
     nodes.iter().map(row).collect()
 }
 
-fn set(nodes: &[u32]) -> BTreeSet<NodeId> {
+fn node_set(nodes: &[u32]) -> BTreeSet<NodeId> {
     nodes.iter().map(|&id| NodeId(id)).collect()
 }
 
-fn seen(voters: &[u32], there: &[u32], behind: &[u32], silent: &[u32]) -> Seen {
-    let of = |nodes: &[u32], reach| nodes.iter().map(move |&id| (NodeId(id), reach)).collect::<Vec<_>>();
-    let members = [of(there, Reach::There), of(behind, Reach::Behind), of(silent, Reach::Silent)];
-    Seen { voters: set(voters), members: members.into_iter().flatten().collect(), is_joint: false }
+fn leader_view(voters: &[u32], caught_up: &[u32], lagging: &[u32], unreachable: &[u32]) -> LeaderView {
+    let with_state = |nodes: &[u32], member_state| nodes.iter().map(move |&id| (NodeId(id), member_state)).collect::<Vec<_>>();
+    let members = [with_state(caught_up, MemberState::CaughtUp), with_state(lagging, MemberState::Lagging), with_state(unreachable, MemberState::Unreachable)];
+    LeaderView { voters: node_set(voters), members: members.into_iter().flatten().collect(), is_joint: false }
 }
 
 const US_OF_THREE: &[(u32, u16)] = &[(1, 1), (2, 1), (3, 1)];
 
-fn with(nodes: &[(u32, u16)], more: &[(u32, u16)]) -> BTreeMap<NodeId, Wanted> {
-    wanted(&[nodes, more].concat())
+fn desired_with(nodes: &[(u32, u16)], extra: &[(u32, u16)]) -> BTreeMap<NodeId, DesiredMember> {
+    desired_members(&[nodes, extra].concat())
 }
 
 #[test]
-fn a_node_that_is_added_learns_and_in_a_set_of_three_it_stays_a_learner() {
-    let four = with(US_OF_THREE, &[(4, 1)]);
-    for rule in [Rule::Catalog, Rule::Placement] {
-        let before = seen(&[1, 2, 3], &[1, 2, 3], &[], &[]);
-        assert_eq!(next(rule, &four, &before), Some(Step::Learn(NodeId(4))));
-        let learning = seen(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
-        assert_eq!(next(rule, &four, &learning), None);
-        let learnt = seen(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
-        assert_eq!(next(rule, &four, &learnt), None, "a fourth voter would let no more of them fail");
+fn fourth_node_stays_learner() {
+    let four = desired_with(US_OF_THREE, &[(4, 1)]);
+    for policy in [VoterPolicy::Catalog, VoterPolicy::Placement] {
+        let before = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
+        assert_eq!(next_step(policy, &four, &before), Some(MembershipStep::AddLearner(NodeId(4))));
+        let learner_lagging = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
+        assert_eq!(next_step(policy, &four, &learner_lagging), None);
+        let learner_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
+        assert_eq!(next_step(policy, &four, &learner_caught_up), None, "a fourth voter would let no more of them fail");
     }
 }
 
 #[test]
-fn a_removed_voter_is_replaced_in_one_step_by_a_learner_that_has_the_log() {
-    let without_one = wanted(&[(2, 1), (3, 1), (4, 1)]);
-    let learnt = seen(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
-    assert_eq!(next(Rule::Placement, &without_one, &learnt), Some(Step::Vote(set(&[2, 3, 4]))));
-    let dead = seen(&[1, 2, 3], &[2, 3, 4], &[], &[1]);
-    assert_eq!(next(Rule::Placement, &without_one, &dead), Some(Step::Vote(set(&[2, 3, 4]))));
+fn replaces_removed_voter_with_caught_up_learner() {
+    let without_one = desired_members(&[(2, 1), (3, 1), (4, 1)]);
+    let learner_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Placement, &without_one, &learner_caught_up), Some(MembershipStep::SetVoters(node_set(&[2, 3, 4]))));
+    let dead = leader_view(&[1, 2, 3], &[2, 3, 4], &[], &[1]);
+    assert_eq!(next_step(VoterPolicy::Placement, &without_one, &dead), Some(MembershipStep::SetVoters(node_set(&[2, 3, 4]))));
     // The change does not wait for a lagging learner.
-    let behind = seen(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
-    assert_eq!(next(Rule::Placement, &without_one, &behind), Some(Step::Vote(set(&[2, 3]))));
-    let done = seen(&[2, 3, 4], &[2, 3, 4], &[], &[]);
-    assert_eq!(next(Rule::Placement, &without_one, &done), None);
+    let lagging = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
+    assert_eq!(next_step(VoterPolicy::Placement, &without_one, &lagging), Some(MembershipStep::SetVoters(node_set(&[2, 3]))));
+    let done = leader_view(&[2, 3, 4], &[2, 3, 4], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Placement, &without_one, &done), None);
 }
 
 #[test]
-fn a_set_is_not_changed_to_one_of_which_no_majority_answers() {
+fn new_voter_set_needs_reachable_majority() {
     // Node 1 is removed and node 2 is dead. One of {2, 3} is no majority, so the change would never commit.
-    let rest = wanted(&[(2, 1), (3, 1)]);
-    let half = seen(&[1, 2, 3], &[1, 3], &[], &[2]);
-    assert_eq!(next(Rule::Placement, &rest, &half), None);
-    let back = seen(&[1, 2, 3], &[1, 3], &[2], &[]);
-    assert_eq!(next(Rule::Placement, &rest, &back), Some(Step::Vote(set(&[2, 3]))));
+    let remaining = desired_members(&[(2, 1), (3, 1)]);
+    let half_reachable = leader_view(&[1, 2, 3], &[1, 3], &[], &[2]);
+    assert_eq!(next_step(VoterPolicy::Placement, &remaining, &half_reachable), None);
+    let returned = leader_view(&[1, 2, 3], &[1, 3], &[2], &[]);
+    assert_eq!(next_step(VoterPolicy::Placement, &remaining, &returned), Some(MembershipStep::SetVoters(node_set(&[2, 3]))));
 }
 
 #[test]
-fn one_voter_becomes_three_and_three_five_and_no_more() {
-    let three = wanted(US_OF_THREE);
-    let one_learnt = seen(&[1], &[1, 2], &[3], &[]);
-    assert_eq!(next(Rule::Placement, &three, &one_learnt), None, "two voters are worse than one");
-    let both = seen(&[1], &[1, 2, 3], &[], &[]);
-    assert_eq!(next(Rule::Placement, &three, &both), Some(Step::Vote(set(&[1, 2, 3]))));
-    let seven = with(US_OF_THREE, &[(4, 1), (5, 1), (6, 1), (7, 1)]);
-    let all = seen(&[1, 2, 3], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
-    assert_eq!(next(Rule::Placement, &seven, &all), Some(Step::Vote(set(&[1, 2, 3, 4, 5]))));
-    assert_eq!(next(Rule::Catalog, &seven, &all), None, "three of a region");
-    let founders = seen(&[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
-    assert_eq!(next(Rule::Placement, &seven, &founders), None, "founders vote until they are removed");
+fn grows_voters_to_three_then_five() {
+    let three = desired_members(US_OF_THREE);
+    let one_caught_up = leader_view(&[1], &[1, 2], &[3], &[]);
+    assert_eq!(next_step(VoterPolicy::Placement, &three, &one_caught_up), None, "two voters are worse than one");
+    let both_caught_up = leader_view(&[1], &[1, 2, 3], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Placement, &three, &both_caught_up), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3]))));
+    let seven = desired_with(US_OF_THREE, &[(4, 1), (5, 1), (6, 1), (7, 1)]);
+    let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Placement, &seven, &all_caught_up), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5]))));
+    assert_eq!(next_step(VoterPolicy::Catalog, &seven, &all_caught_up), None, "three of a region");
+    let founders = leader_view(&[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Placement, &seven, &founders), None, "founders vote until they are removed");
     // Two founders grow to three voters.
-    let two = seen(&[1, 2], &[1, 2, 3], &[], &[]);
-    assert_eq!(next(Rule::Placement, &three, &two), Some(Step::Vote(set(&[1, 2, 3]))));
+    let two = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Placement, &three, &two), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3]))));
 }
 
 #[test]
-fn no_region_of_three_comes_to_have_half_of_the_catalogs_votes() {
-    let world: &[(u32, u16)] = &[(1, 1), (2, 2), (3, 3)];
-    let more_us = with(world, &[(4, 1), (5, 1)]);
-    let all = seen(&[1, 2, 3], &[1, 2, 3, 4, 5], &[], &[]);
-    assert_eq!(next(Rule::Catalog, &more_us, &all), None, "us alone would decide");
-    let more = with(world, &[(4, 1), (5, 2)]);
-    assert_eq!(next(Rule::Catalog, &more, &all), Some(Step::Vote(set(&[1, 2, 3, 4, 5]))));
+fn no_region_gains_half_of_catalog_votes() {
+    let three_regions: &[(u32, u16)] = &[(1, 1), (2, 2), (3, 3)];
+    let more_us = desired_with(three_regions, &[(4, 1), (5, 1)]);
+    let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Catalog, &more_us, &all_caught_up), None, "us alone would decide");
+    let extra = desired_with(three_regions, &[(4, 1), (5, 2)]);
+    assert_eq!(next_step(VoterPolicy::Catalog, &extra, &all_caught_up), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5]))));
     // In a cluster that was bootstrapped unbalanced, a change that makes it no worse is allowed.
-    let crooked = wanted(&[(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)]);
-    let rest = seen(&[1, 2, 3, 4], &[1, 2, 3, 4, 5], &[], &[]);
-    assert_eq!(next(Rule::Catalog, &crooked, &rest), Some(Step::Vote(set(&[1, 2, 3, 4, 5]))));
+    let unbalanced = desired_members(&[(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)]);
+    let remaining = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4, 5], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Catalog, &unbalanced, &remaining), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5]))));
     // With five regions, each has one voter.
-    let five = wanted(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5), (6, 1), (7, 2)]);
-    let learnt = seen(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
-    assert_eq!(next(Rule::Catalog, &five, &learnt), None);
+    let five = desired_members(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5), (6, 1), (7, 2)]);
+    let learner_caught_up = leader_view(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Catalog, &five, &learner_caught_up), None);
     // With two regions the tie is broken, so that the cluster can survive losing one of them.
-    let two = wanted(&[(1, 1), (2, 2), (3, 1)]);
-    let tie = seen(&[1, 2], &[1, 2, 3], &[], &[]);
-    assert_eq!(next(Rule::Catalog, &two, &tie), Some(Step::Vote(set(&[1, 2, 3]))));
+    let two = desired_members(&[(1, 1), (2, 2), (3, 1)]);
+    let tie = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
+    assert_eq!(next_step(VoterPolicy::Catalog, &two, &tie), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3]))));
 }
 
 #[test]
-fn a_change_that_was_cut_short_comes_first_and_learners_that_are_gone_last() {
-    let mut joint = seen(&[1, 2, 3, 4], &[1, 2, 3, 4], &[], &[]);
+fn finishes_joint_change_first_and_removes_learners_last() {
+    let mut joint = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4], &[], &[]);
     joint.is_joint = true;
-    let four = with(US_OF_THREE, &[(4, 1)]);
-    assert_eq!(next(Rule::Placement, &four, &joint), Some(Step::Settle));
-    let gone = seen(&[1, 2, 3], &[1, 2, 3], &[], &[4]);
-    assert_eq!(next(Rule::Placement, &wanted(US_OF_THREE), &gone), Some(Step::Forget(NodeId(4))));
+    let four = desired_with(US_OF_THREE, &[(4, 1)]);
+    assert_eq!(next_step(VoterPolicy::Placement, &four, &joint), Some(MembershipStep::FinishJoint));
+    let obsolete_learner = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[4]);
+    assert_eq!(next_step(VoterPolicy::Placement, &desired_members(US_OF_THREE), &obsolete_learner), Some(MembershipStep::RemoveLearner(NodeId(4))));
 }
 
 /// A random change to the cluster. Each resulting step must be committable by the live nodes.
@@ -120,67 +120,67 @@ fn a_change_that_was_cut_short_comes_first_and_learners_that_are_gone_last() {
 enum Event {
     Add(u32, u16),
     Remove(u32),
-    Die(u32),
-    Live(u32),
+    Crash(u32),
+    Recover(u32),
 }
 
-fn event() -> impl Strategy<Value = Event> {
+fn any_event() -> impl Strategy<Value = Event> {
     prop_oneof![
         3 => (1u32..12, 1u16..5).prop_map(|(id, region)| Event::Add(id, region)),
         2 => (1u32..12).prop_map(Event::Remove),
-        2 => (1u32..12).prop_map(Event::Die),
-        2 => (1u32..12).prop_map(Event::Live),
+        2 => (1u32..12).prop_map(Event::Crash),
+        2 => (1u32..12).prop_map(Event::Recover),
     ]
 }
 
 proptest! {
     #[test]
-    fn it_comes_to_rest_and_a_majority_that_lives_is_never_given_up(events in proptest::collection::vec(event(), 0..40), placement: bool) {
-        let rule = if placement { Rule::Placement } else { Rule::Catalog };
+    fn converges_and_keeps_live_majority(events in proptest::collection::vec(any_event(), 0..40), placement: bool) {
+        let policy = if placement { VoterPolicy::Placement } else { VoterPolicy::Catalog };
         let mut nodes: BTreeMap<u32, u16> = BTreeMap::from([(1, 1), (2, 2), (3, 3)]);
         let mut dead: BTreeSet<u32> = BTreeSet::new();
-        let mut state = seen(&[1, 2, 3], &[1, 2, 3], &[], &[]);
+        let mut state = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[]);
         for event in events {
             match event {
                 Event::Add(id, region) => drop(nodes.entry(id).or_insert(if placement { 1 } else { region })),
                 Event::Remove(id) if nodes.len() > 1 => drop(nodes.remove(&id)),
-                Event::Die(id) => drop(dead.insert(id)),
-                Event::Live(id) => drop(dead.remove(&id)),
+                Event::Crash(id) => drop(dead.insert(id)),
+                Event::Recover(id) => drop(dead.remove(&id)),
                 Event::Remove(_) => {}
             }
             let rows: Vec<(u32, u16)> = nodes.iter().map(|(id, region)| (*id, *region)).collect();
-            let wanted = wanted(&rows);
-            let lives = |set: &BTreeSet<NodeId>| {
+            let desired = desired_members(&rows);
+            let has_live_majority = |set: &BTreeSet<NodeId>| {
                 set.iter().filter(|node| !dead.contains(&node.0)).count() > set.len() / 2
             };
             for node in state.members.clone().keys() {
-                state.members.insert(*node, if dead.contains(&node.0) { Reach::Silent } else { Reach::There });
+                state.members.insert(*node, if dead.contains(&node.0) { MemberState::Unreachable } else { MemberState::CaughtUp });
             }
             // Without a majority there is no leader that could do anything.
             let mut steps = 0;
-            while lives(&state.voters) && let Some(step) = next(rule, &wanted, &state) {
+            while has_live_majority(&state.voters) && let Some(step) = next_step(policy, &desired, &state) {
                 steps += 1;
                 prop_assert!(steps < 40, "it does not come to rest: {step:?}, {state:?}");
                 match step {
-                    Step::Settle => prop_assert!(false, "no change was cut short"),
-                    Step::Learn(node) => {
-                        let reach = if dead.contains(&node.0) { Reach::Silent } else { Reach::There };
-                        prop_assert_eq!(state.members.insert(node, reach), None);
+                    MembershipStep::FinishJoint => prop_assert!(false, "no change was cut short"),
+                    MembershipStep::AddLearner(node) => {
+                        let member_state = if dead.contains(&node.0) { MemberState::Unreachable } else { MemberState::CaughtUp };
+                        prop_assert_eq!(state.members.insert(node, member_state), None);
                     }
-                    Step::Vote(voters) => {
-                        prop_assert!(lives(&voters), "{voters:?} cannot decide anything: {dead:?}");
-                        let come = voters.difference(&state.voters);
-                        for node in come {
-                            prop_assert!(state.is_there(*node) && wanted.contains_key(node));
+                    MembershipStep::SetVoters(voters) => {
+                        prop_assert!(has_live_majority(&voters), "{voters:?} cannot decide anything: {dead:?}");
+                        let added = voters.difference(&state.voters);
+                        for node in added {
+                            prop_assert!(state.is_caught_up(*node) && desired.contains_key(node));
                         }
                         for node in state.voters.difference(&voters) {
-                            prop_assert!(!wanted.contains_key(node), "{node} votes until it is removed");
+                            prop_assert!(!desired.contains_key(node), "{node} votes until it is removed");
                             state.members.remove(node);
                         }
                         state.voters = voters;
                     }
-                    Step::Forget(node) => {
-                        prop_assert!(!state.voters.contains(&node) && !wanted.contains_key(&node));
+                    MembershipStep::RemoveLearner(node) => {
+                        prop_assert!(!state.voters.contains(&node) && !desired.contains_key(&node));
                         state.members.remove(&node);
                     }
                 }

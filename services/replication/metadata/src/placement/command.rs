@@ -8,14 +8,14 @@ use super::rows::Skip;
 /// succeeds again or is rejected as stale.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Command {
-    pub changes: Vec<Change>,
+    pub changes: Vec<ChangeMembers>,
 }
 
 /// A change to a region's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum ChangeMembers {
     /// Bootstraps the region. Valid only as the first change.
-    Found(Found),
+    Bootstrap(Bootstrap),
     /// Adds a node, or updates a known node's addresses.
     Join(Join),
     /// Moves all replicas off a node.
@@ -35,13 +35,13 @@ pub enum Change {
         /// At least 1, and at most the number of active nodes.
         replicas: u8,
     },
-    Create {
+    CreateShard {
         shard: ShardId,
         /// The initial replica set.
         members: Vec<NodeId>,
     },
     /// Starts an election.
-    Begin {
+    BeginEpoch {
         shard: ShardId,
         /// Must be higher than every epoch started before.
         epoch: LeaderEpoch,
@@ -57,7 +57,7 @@ pub enum Change {
         boot: Boot,
     },
     /// Sets or clears the shard's learner.
-    Learner {
+    SetLearner {
         shard: ShardId,
         /// Must match the replica set's current version.
         version: SetVersion,
@@ -65,7 +65,7 @@ pub enum Change {
         node: Option<NodeId>,
     },
     /// Adds or removes one member, and starts the next epoch.
-    Change {
+    ChangeMembers {
         shard: ShardId,
         /// Must match the replica set's current version.
         version: SetVersion,
@@ -86,19 +86,19 @@ pub enum Change {
         /// The node that takes its place.
         to: NodeId,
     },
-    /// Cancels a [`Change::Move`].
+    /// Cancels a [`ChangeMembers::Move`].
     CancelMove {
         shard: ShardId,
     },
     /// Records a skipped transaction, or updates its record.
     PutSkip(Skip),
     /// Removes the record of a skipped transaction.
-    ForgetSkip(Skip),
+    RemoveSkip(Skip),
 }
 
 /// The change that bootstraps a region's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct Bootstrap {
     /// The cluster that the region belongs to.
     pub cluster: ClusterUuid,
     pub region: RegionId,

@@ -4,9 +4,9 @@ use meridian_types::{Boot, DiskUuid, LeaderEpoch, NodeId, SetVersion, ShardId};
 use meridian_wire::v1;
 use meridian_wire::v1::placement_node::State as WireState;
 
-use super::convert::{nodes, numbers, shard, uuid};
-use super::reply::{Refusal, malformed};
-use super::rows::{Elected, Move, NodeRow, NodeState, ShardRow};
+use super::convert::{nodes_from_wire, nodes_to_wire, shard_from_wire_ref, parse_uuid};
+use super::reply::{PlacementError, malformed};
+use super::rows::{ElectedLeader, Move, NodeRow, NodeState, ShardRow};
 
 pub(super) fn node_to_wire(id: NodeId, row: &NodeRow) -> v1::PlacementNode {
     let state = match row.state {
@@ -22,7 +22,7 @@ pub(super) fn node_to_wire(id: NodeId, row: &NodeRow) -> v1::PlacementNode {
     }
 }
 
-pub(super) fn node_from_wire(wire: v1::PlacementNode) -> Result<(NodeId, NodeRow), Refusal> {
+pub(super) fn node_from_wire(wire: v1::PlacementNode) -> Result<(NodeId, NodeRow), PlacementError> {
     let state = match WireState::try_from(wire.state) {
         Ok(WireState::Active) => NodeState::Active,
         Ok(WireState::Draining) => NodeState::Draining,
@@ -34,7 +34,7 @@ pub(super) fn node_from_wire(wire: v1::PlacementNode) -> Result<(NodeId, NodeRow
         }
     };
     let row = NodeRow {
-        disk: DiskUuid(uuid("disk uuid", &wire.disk_uuid)?),
+        disk: DiskUuid(parse_uuid("disk uuid", &wire.disk_uuid)?),
         peer_address: wire.peer_address,
         client_address: wire.client_address,
         state,
@@ -46,24 +46,24 @@ pub(super) fn shard_to_wire(id: ShardId, row: &ShardRow) -> v1::PlacementShard {
     v1::PlacementShard {
         shard: Some(id.into()),
         version: row.version.0,
-        members: numbers(&row.members),
+        members: nodes_to_wire(&row.members),
         learner: row.learner.map(|node| node.0),
-        previous: row.previous.as_deref().map(numbers).unwrap_or_default(),
-        changed_in: row.changed_in.0,
-        begun: row.begun.0,
+        previous: row.previous_members.as_deref().map(nodes_to_wire).unwrap_or_default(),
+        changed_in: row.change_epoch.0,
+        begun: row.latest_epoch.0,
         elected: row.elected.map(|elected| v1::PlacementElected {
             epoch: elected.epoch.0,
             node: elected.node.0,
             boot: elected.boot.0,
         }),
-        moving: row.moving.map(|moving| v1::PlacementMoving { from: moving.from.0, to: moving.to.0 }),
+        moving: row.pending_move.map(|moving| v1::PlacementMoving { from: moving.from.0, to: moving.to.0 }),
     }
 }
 
-pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, ShardRow), Refusal> {
-    let id = shard(wire.shard)?;
+pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, ShardRow), PlacementError> {
+    let id = shard_from_wire_ref(wire.shard)?;
     let set = |wire: Vec<u32>| {
-        let set = nodes(wire);
+        let set = nodes_from_wire(wire);
         if set.is_sorted_by(|a, b| a < b) {
             Ok(set)
         } else {
@@ -79,15 +79,15 @@ pub(super) fn shard_from_wire(wire: v1::PlacementShard) -> Result<(ShardId, Shar
         version: SetVersion(wire.version),
         members,
         learner: wire.learner.map(NodeId),
-        previous: (!previous.is_empty()).then_some(previous),
-        changed_in: LeaderEpoch(wire.changed_in),
-        begun: LeaderEpoch(wire.begun),
-        elected: wire.elected.map(|elected| Elected {
+        previous_members: (!previous.is_empty()).then_some(previous),
+        change_epoch: LeaderEpoch(wire.changed_in),
+        latest_epoch: LeaderEpoch(wire.begun),
+        elected: wire.elected.map(|elected| ElectedLeader {
             epoch: LeaderEpoch(elected.epoch),
             node: NodeId(elected.node),
             boot: Boot(elected.boot),
         }),
-        moving: wire.moving.map(|moving| Move { from: NodeId(moving.from), to: NodeId(moving.to) }),
+        pending_move: wire.moving.map(|moving| Move { from: NodeId(moving.from), to: NodeId(moving.to) }),
     };
     Ok((id, row))
 }

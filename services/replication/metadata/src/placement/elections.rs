@@ -5,23 +5,23 @@
 
 use meridian_types::{Boot, LeaderEpoch, NodeId, SetVersion, ShardId, counted};
 
-use super::apply::no_node;
-use super::reply::{Outcome, RefusalCode as Code, refuse};
-use super::rows::{Elected, ShardRow};
-use super::sets::sorted;
+use super::apply::node_not_found;
+use super::reply::{Outcome, PlacementErrorCode as Code, reject};
+use super::rows::{ElectedLeader, ShardRow};
+use super::sets::sorted_members;
 use super::state::Placement;
 
 impl Placement {
-    pub(super) fn create(&mut self, shard: ShardId, members: Vec<NodeId>) -> Outcome {
+    pub(super) fn create_shard(&mut self, shard: ShardId, members: Vec<NodeId>) -> Outcome {
         if self.shards.contains_key(&shard) {
-            return Err(refuse(
+            return Err(reject(
                 Code::AlreadyThere,
                 format!("shard {shard} is already placed; nothing to do"),
             ));
         }
-        let members = sorted(shard, members)?;
+        let members = sorted_members(shard, members)?;
         if members.len() > self.replication() {
-            return Err(refuse(
+            return Err(reject(
                 Code::BadSet,
                 format!(
                     "shard {shard} can have at most {}, not {}",
@@ -31,54 +31,54 @@ impl Placement {
             ));
         }
         if let Some(unknown) = members.iter().find(|node| !self.nodes.contains_key(node)) {
-            return Err(no_node(*unknown));
+            return Err(node_not_found(*unknown));
         }
         let row = ShardRow {
             version: SetVersion(1),
             members,
             learner: None,
-            previous: None,
-            changed_in: LeaderEpoch(0),
-            begun: LeaderEpoch(0),
+            previous_members: None,
+            change_epoch: LeaderEpoch(0),
+            latest_epoch: LeaderEpoch(0),
             elected: None,
-            moving: None,
+            pending_move: None,
         };
         self.shards.insert(shard, row);
         Ok(())
     }
 
-    pub(super) fn begin(&mut self, shard: ShardId, epoch: LeaderEpoch) -> Outcome {
+    pub(super) fn begin_epoch(&mut self, shard: ShardId, epoch: LeaderEpoch) -> Outcome {
         let row = self.shard_mut(shard)?;
-        if epoch <= row.begun {
-            return Err(refuse(
+        if epoch <= row.latest_epoch {
+            return Err(reject(
                 Code::StaleEpoch,
                 format!(
                     "cannot start epoch {epoch} of shard {shard}: the epoch must be higher than the \
                      current epoch, {}",
-                    row.begun
+                    row.latest_epoch
                 ),
             ));
         }
-        row.begun = epoch;
+        row.latest_epoch = epoch;
         Ok(())
     }
 
     pub(super) fn elect(&mut self, shard: ShardId, epoch: LeaderEpoch, node: NodeId, boot: Boot) -> Outcome {
         let row = self.shard_mut(shard)?;
-        if epoch != row.begun || epoch == LeaderEpoch(0) {
-            return Err(refuse(
+        if epoch != row.latest_epoch || epoch == LeaderEpoch(0) {
+            return Err(reject(
                 Code::StaleEpoch,
                 format!(
                     "cannot elect a leader of shard {shard} in epoch {epoch}: the current epoch is {}",
-                    row.begun
+                    row.latest_epoch
                 ),
             ));
         }
-        let elected = Elected { epoch, node, boot };
+        let elected = ElectedLeader { epoch, node, boot };
         match row.leader() {
             Some(leader) if leader == elected => return Ok(()),
             Some(leader) => {
-                return Err(refuse(
+                return Err(reject(
                     Code::AlreadyElected,
                     format!(
                         "node {} was already elected for shard {shard} in epoch {epoch}; start the next epoch",
@@ -89,7 +89,7 @@ impl Placement {
             None => {}
         }
         if !row.members.contains(&node) {
-            return Err(refuse(
+            return Err(reject(
                 Code::NotMember,
                 format!("node {node} has no replica of shard {shard} and cannot lead it; elect a member"),
             ));
@@ -100,17 +100,17 @@ impl Placement {
 
     pub(super) fn settle(&mut self, shard: ShardId, epoch: LeaderEpoch) -> Outcome {
         let row = self.shard_mut(shard)?;
-        if row.leader().is_none_or(|leader| leader.epoch != epoch) || epoch < row.changed_in {
-            return Err(refuse(
+        if row.leader().is_none_or(|leader| leader.epoch != epoch) || epoch < row.change_epoch {
+            return Err(reject(
                 Code::StaleEpoch,
                 format!(
                     "the leader of epoch {epoch} cannot confirm the replica set of shard {shard}: the \
                      current epoch is {}",
-                    row.begun
+                    row.latest_epoch
                 ),
             ));
         }
-        row.previous = None;
+        row.previous_members = None;
         Ok(())
     }
 }

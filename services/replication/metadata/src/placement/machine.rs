@@ -5,11 +5,11 @@ use meridian_types::{ClusterUuid, DiskUuid, NodeId};
 use meridian_wire::v1;
 use prost::Message as _;
 
-use super::command::{Change, Command};
+use super::command::{ChangeMembers, Command};
 use super::convert::{reply_from_wire, reply_to_wire};
 use super::reply::Reply;
 use super::state::Placement;
-use crate::machine::{Machine, Unsupported};
+use crate::machine::{StateMachine, UnsupportedError};
 
 impl Command {
     /// Encodes the command for the Raft log.
@@ -22,34 +22,34 @@ impl Command {
 ///
 /// # Errors
 /// [`UnsupportedError`] if the bytes are not a reply.
-pub fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, Unsupported> {
+pub fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> {
     let wire = v1::PlacementReply::decode(bytes)
-        .map_err(|e| Unsupported(format!("cannot decode the placement leader's reply: {e}")))?;
+        .map_err(|e| UnsupportedError(format!("cannot decode the placement leader's reply: {e}")))?;
     Ok(reply_from_wire(wire))
 }
 
-fn decode(command: &[u8]) -> Result<v1::PlacementCommand, Unsupported> {
+fn decode(command: &[u8]) -> Result<v1::PlacementCommand, UnsupportedError> {
     let command = v1::PlacementCommand::decode(command)
-        .map_err(|e| Unsupported(format!("cannot decode a placement command: {e}; upgrade this node")))?;
+        .map_err(|e| UnsupportedError(format!("cannot decode a placement command: {e}; upgrade this node")))?;
     if command.changes.iter().any(|change| change.change.is_none()) {
         // A change from a newer build decodes as `None`. Skipping it would make the replicas diverge.
-        return Err(Unsupported("unknown placement change; upgrade this node".into()));
+        return Err(UnsupportedError("unknown placement change; upgrade this node".into()));
     }
     Ok(command)
 }
 
-impl Machine for Placement {
+impl StateMachine for Placement {
     const GROUP: &'static str = "placement";
 
-    fn check(command: &[u8]) -> Result<(), Unsupported> {
+    fn check(command: &[u8]) -> Result<(), UnsupportedError> {
         decode(command).map(|_| ())
     }
 
-    fn apply(&mut self, command: &[u8]) -> Result<Bytes, Unsupported> {
+    fn apply(&mut self, command: &[u8]) -> Result<Bytes, UnsupportedError> {
         let reply: Reply = decode(command)?
             .changes
             .into_iter()
-            .map(|change| Change::try_from(change).and_then(|change| self.change(change)))
+            .map(|change| ChangeMembers::try_from(change).and_then(|change| self.apply_change(change)))
             .collect();
         Ok(reply_to_wire(&reply).encode_to_vec().into())
     }
@@ -58,7 +58,7 @@ impl Machine for Placement {
         self.to_bytes()
     }
 
-    fn restore(snapshot: &[u8]) -> Result<Self, Unsupported> {
+    fn restore(snapshot: &[u8]) -> Result<Self, UnsupportedError> {
         Self::from_bytes(snapshot)
     }
 

@@ -7,7 +7,7 @@ use meridian_types::{
 
 /// The identity and replication factor of a bootstrapped region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Founded {
+pub struct RegionInfo {
     pub cluster: ClusterUuid,
     pub region: RegionId,
     /// Replicas per shard, at least 1.
@@ -36,7 +36,7 @@ pub struct NodeRow {
 
 /// A shard's elected leader. It includes the boot, so a restarted process leads nothing until it is elected again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Elected {
+pub struct ElectedLeader {
     pub epoch: LeaderEpoch,
     pub node: NodeId,
     pub boot: Boot,
@@ -62,27 +62,27 @@ pub struct ShardRow {
     pub learner: Option<NodeId>,
     /// The previous replica set, until an epoch of the current one has committed a frame. Elections need a majority of
     /// both.
-    pub previous: Option<Vec<NodeId>>,
+    pub previous_members: Option<Vec<NodeId>>,
     /// The epoch that the last replica set change started, or 0 if the set never changed.
-    pub changed_in: LeaderEpoch,
+    pub change_epoch: LeaderEpoch,
     /// The highest epoch started, or 0 if there is none.
-    pub begun: LeaderEpoch,
+    pub latest_epoch: LeaderEpoch,
     /// The last elected leader. Superseded if [`ShardRow::latest_epoch`] is higher.
-    pub elected: Option<Elected>,
+    pub elected: Option<ElectedLeader>,
     /// An operator's move that has not finished.
-    pub moving: Option<Move>,
+    pub pending_move: Option<Move>,
 }
 
 impl ShardRow {
     /// Returns the leader elected in the latest epoch, if that election has finished.
-    pub fn leader(&self) -> Option<Elected> {
-        self.elected.filter(|elected| elected.epoch == self.begun)
+    pub fn leader(&self) -> Option<ElectedLeader> {
+        self.elected.filter(|elected| elected.epoch == self.latest_epoch)
     }
 
     /// Whether the node is in the current or the previous replica set.
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.members.contains(&node)
-            || self.previous.as_ref().is_some_and(|previous| previous.contains(&node))
+            || self.previous_members.as_ref().is_some_and(|previous| previous.contains(&node))
     }
 
     /// Whether the node is a voter, the learner or part of a pending move. The previous set counts, because elections
@@ -90,13 +90,13 @@ impl ShardRow {
     pub fn involves(&self, node: NodeId) -> bool {
         self.is_voter(node)
             || self.learner == Some(node)
-            || self.moving.is_some_and(|moving| moving.from == node || moving.to == node)
+            || self.pending_move.is_some_and(|pending| pending.from == node || pending.to == node)
     }
 
     /// Returns the members of the current and previous replica sets, sorted.
     pub fn voters(&self) -> Vec<NodeId> {
         let mut voters = self.members.clone();
-        voters.extend(self.previous.iter().flatten());
+        voters.extend(self.previous_members.iter().flatten());
         voters.sort_unstable();
         voters.dedup();
         voters

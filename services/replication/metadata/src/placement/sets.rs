@@ -2,36 +2,36 @@
 
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
-use super::apply::no_node;
-use super::reply::{Outcome, Refusal, RefusalCode as Code, malformed, refuse};
+use super::apply::node_not_found;
+use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed, reject};
 use super::rows::{Move, NodeState, ShardRow};
 use super::state::Placement;
 
 impl Placement {
-    pub(super) fn learn(&mut self, shard: ShardId, version: SetVersion, node: Option<NodeId>) -> Outcome {
-        let row = self.known_shard(shard)?;
+    pub(super) fn set_learner(&mut self, shard: ShardId, version: SetVersion, node: Option<NodeId>) -> Outcome {
+        let row = self.require_shard(shard)?;
         check_version(shard, row, version)?;
         if let Some(node) = node {
-            self.check_newcomer(shard, row, node)?;
+            self.check_new_member(shard, row, node)?;
         }
         self.shard_mut(shard)?.learner = node;
         Ok(())
     }
 
-    pub(super) fn change_set(
+    pub(super) fn change_members(
         &mut self,
         shard: ShardId,
         version: SetVersion,
         members: Vec<NodeId>,
     ) -> Outcome {
-        let members = sorted(shard, members)?;
-        let row = self.known_shard(shard)?;
+        let members = sorted_members(shard, members)?;
+        let row = self.require_shard(shard)?;
         check_version(shard, row, version)?;
         // Elections need both sets, whichever is current, so a change can safely be reverted. The previous set may
         // have an electable member when the new one has none.
-        let is_taken_back = row.previous.as_ref() == Some(&members) && row.leader().is_none();
-        if row.previous.is_some() && !is_taken_back {
-            return Err(refuse(
+        let is_revert = row.previous_members.as_ref() == Some(&members) && row.leader().is_none();
+        if row.previous_members.is_some() && !is_revert {
+            return Err(reject(
                 Code::Busy,
                 format!(
                     "the previous replica change of shard {shard} is still in progress; wait until the \
@@ -40,77 +40,77 @@ impl Placement {
             ));
         }
         let added: Vec<NodeId> = members.iter().filter(|node| !row.members.contains(node)).copied().collect();
-        let gone: Vec<NodeId> = row.members.iter().filter(|node| !members.contains(node)).copied().collect();
-        if added.len() + gone.len() != 1 {
-            return Err(refuse(
+        let removed: Vec<NodeId> = row.members.iter().filter(|node| !members.contains(node)).copied().collect();
+        if added.len() + removed.len() != 1 {
+            return Err(reject(
                 Code::BadSet,
                 format!(
                     "a change must add or remove exactly one replica; this change to shard {shard} adds \
                      {} and removes {}",
                     added.len(),
-                    gone.len()
+                    removed.len()
                 ),
             ));
         }
         if let Some(added) = added.first() {
-            if row.learner != Some(*added) && !is_taken_back {
-                return Err(refuse(
+            if row.learner != Some(*added) && !is_revert {
+                return Err(reject(
                     Code::BadSet,
                     format!("node {added} is not the learner of shard {shard}; add it as the learner first"),
                 ));
             }
-            if is_taken_back {
-                self.node(*added).ok_or_else(|| no_node(*added))?;
+            if is_revert {
+                self.node(*added).ok_or_else(|| node_not_found(*added))?;
             } else {
-                self.check_newcomer(shard, row, *added)?;
+                self.check_new_member(shard, row, *added)?;
             }
         }
-        if row.begun.0 == u32::MAX || row.version.0 == u32::MAX {
+        if row.latest_epoch.0 == u32::MAX || row.version.0 == u32::MAX {
             return Err(malformed(format!(
                 "shard {shard} has no epochs left; restore the region to start a new incarnation"
             )));
         }
         let row = self.shard_mut(shard)?;
         row.version = row.version.next();
-        row.begun = LeaderEpoch(row.begun.0 + 1);
-        row.changed_in = row.begun;
-        row.previous = Some(std::mem::replace(&mut row.members, members));
+        row.latest_epoch = LeaderEpoch(row.latest_epoch.0 + 1);
+        row.change_epoch = row.latest_epoch;
+        row.previous_members = Some(std::mem::replace(&mut row.members, members));
         row.learner = row.learner.filter(|learner| !added.contains(learner));
-        row.moving = row.moving.filter(|moving| !gone.contains(&moving.from));
+        row.pending_move = row.pending_move.filter(|moving| !removed.contains(&moving.from));
         Ok(())
     }
 
     pub(super) fn begin_move(&mut self, shard: ShardId, from: NodeId, to: NodeId) -> Outcome {
-        let row = self.known_shard(shard)?;
+        let row = self.require_shard(shard)?;
         let moving = Some(Move { from, to });
-        if row.moving == moving {
+        if row.pending_move == moving {
             return Ok(());
         }
         self.check_move(shard, from, to)?;
-        self.shard_mut(shard)?.moving = moving;
+        self.shard_mut(shard)?.pending_move = moving;
         Ok(())
     }
 
     pub(super) fn cancel_move(&mut self, shard: ShardId) -> Outcome {
-        self.shard_mut(shard)?.moving = None;
+        self.shard_mut(shard)?.pending_move = None;
         Ok(())
     }
 
     /// Validates a move against the state. The driver checks that the target is live and has space.
     pub(crate) fn check_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Outcome {
-        let row = self.known_shard(shard)?;
+        let row = self.require_shard(shard)?;
         if !row.members.contains(&from) {
-            return Err(refuse(
+            return Err(reject(
                 Code::NotMember,
                 format!(
                     "node {from} has no replica of shard {shard}; choose a source node from {:?}",
-                    bare(&row.members)
+                    raw_ids(&row.members)
                 ),
             ));
         }
-        self.check_newcomer(shard, row, to)?;
-        if let Some(other) = row.moving {
-            return Err(refuse(
+        self.check_new_member(shard, row, to)?;
+        if let Some(other) = row.pending_move {
+            return Err(reject(
                 Code::Busy,
                 format!(
                     "shard {shard} is already being moved from node {} to {}; wait, or cancel that move",
@@ -118,8 +118,8 @@ impl Placement {
                 ),
             ));
         }
-        if row.previous.is_some() {
-            return Err(refuse(
+        if row.previous_members.is_some() {
+            return Err(reject(
                 Code::Busy,
                 format!(
                     "the previous replica change of shard {shard} is still in progress; try again shortly"
@@ -129,10 +129,10 @@ impl Placement {
         Ok(())
     }
 
-    fn check_newcomer(&self, shard: ShardId, row: &ShardRow, node: NodeId) -> Outcome {
-        let known = self.node(node).ok_or_else(|| no_node(node))?;
-        if known.state != NodeState::Active {
-            return Err(refuse(
+    fn check_new_member(&self, shard: ShardId, row: &ShardRow, node: NodeId) -> Outcome {
+        let node_row = self.node(node).ok_or_else(|| node_not_found(node))?;
+        if node_row.state != NodeState::Active {
+            return Err(reject(
                 Code::Draining,
                 format!(
                     "node {node} is draining and cannot receive a replica of shard {shard}; choose an active node"
@@ -140,7 +140,7 @@ impl Placement {
             ));
         }
         if row.members.contains(&node) {
-            return Err(refuse(
+            return Err(reject(
                 Code::AlreadyMember,
                 format!("node {node} already has a replica of shard {shard}; choose another node"),
             ));
@@ -150,12 +150,12 @@ impl Placement {
 }
 
 /// Sorts a replica set, and rejects it if it is empty or has duplicates.
-pub(super) fn sorted(shard: ShardId, mut members: Vec<NodeId>) -> Result<Vec<NodeId>, Refusal> {
-    let named = members.len();
+pub(super) fn sorted_members(shard: ShardId, mut members: Vec<NodeId>) -> Result<Vec<NodeId>, PlacementError> {
+    let listed_count = members.len();
     members.sort_unstable();
     members.dedup();
-    if members.is_empty() || members.len() != named {
-        return Err(refuse(
+    if members.is_empty() || members.len() != listed_count {
+        return Err(reject(
             Code::BadSet,
             format!(
                 "shard {shard} needs at least one replica, and at most one per node; list each node once"
@@ -169,7 +169,7 @@ fn check_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> Outcome
     if row.version == version {
         return Ok(());
     }
-    Err(refuse(
+    Err(reject(
         Code::VersionConflict,
         format!(
             "the replica set of shard {shard} is at version {}, not {version}; fetch the current replica \
@@ -179,6 +179,6 @@ fn check_version(shard: ShardId, row: &ShardRow, version: SetVersion) -> Outcome
     ))
 }
 
-fn bare(nodes: &[NodeId]) -> Vec<u32> {
+fn raw_ids(nodes: &[NodeId]) -> Vec<u32> {
     nodes.iter().map(|node| node.0).collect()
 }

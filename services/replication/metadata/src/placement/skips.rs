@@ -5,7 +5,7 @@
 use meridian_types::{Lane, Offset, ProducerId, Timestamp};
 use meridian_wire::v1;
 
-use super::reply::{Refusal, malformed};
+use super::reply::{PlacementError, malformed};
 use super::rows::Skip;
 use super::state::Placement;
 use crate::catalog::FeatureLevel;
@@ -34,9 +34,9 @@ impl Placement {
     /// Merges `skip` into any existing record, so that a repeated or late proposal never undoes progress.
     pub(super) fn put_skip(&mut self, skip: Skip) {
         self.has_skipped = true;
-        let known = self.skips.entry((skip.lane, skip.first)).or_insert(skip);
-        known.next = known.next.max(skip.next);
-        known.committed_at = known.committed_at.or(skip.committed_at);
+        let existing = self.skips.entry((skip.lane, skip.first)).or_insert(skip);
+        existing.next = existing.next.max(skip.next);
+        existing.committed_at = existing.committed_at.or(skip.committed_at);
     }
 }
 
@@ -54,9 +54,9 @@ impl From<&Skip> for v1::PlacementSkip {
 }
 
 impl TryFrom<v1::PlacementSkip> for Skip {
-    type Error = Refusal;
+    type Error = PlacementError;
 
-    fn try_from(wire: v1::PlacementSkip) -> Result<Self, Refusal> {
+    fn try_from(wire: v1::PlacementSkip) -> Result<Self, PlacementError> {
         let lane = wire.lane.ok_or_else(|| malformed("a skipped transaction has no lane"))?;
         Ok(Self {
             lane: Lane::try_from(&lane).map_err(|error| malformed(error.to_string()))?,

@@ -5,25 +5,25 @@ use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId};
 use meridian_wire::v1;
 use prost::Message as _;
 
-use super::convert::{narrow, uuid};
+use super::convert::{narrow_int, parse_uuid};
 use super::convert_rows::{node_from_wire, node_to_wire, shard_from_wire, shard_to_wire};
-use super::reply::Refusal;
-use super::rows::{Founded, Skip};
+use super::reply::PlacementError;
+use super::rows::{RegionInfo, Skip};
 use super::state::Placement;
-use crate::machine::Unsupported;
+use crate::machine::UnsupportedError;
 
 /// Version of the [`v1::PlacementState`] layout. Adding a field keeps the version; changing a field's meaning
 /// increments it.
-const VERSION: u32 = 1;
+const LAYOUT_VERSION: u32 = 1;
 
 impl Placement {
     /// Encodes the placement. Equal states produce equal bytes, because lists are sorted by key.
     pub fn to_bytes(&self) -> Bytes {
         let state = v1::PlacementState {
-            version: VERSION,
+            version: LAYOUT_VERSION,
             cluster_uuid: self.cluster().map_or_else(String::new, |cluster| cluster.to_string()),
-            region: self.founded.map_or(0, |founded| u32::from(founded.region.0)),
-            replication: self.founded.map_or(0, |founded| u32::from(founded.replication)),
+            region: self.region_info.map_or(0, |info| u32::from(info.region.0)),
+            replication: self.region_info.map_or(0, |info| u32::from(info.replication)),
             nodes: self.nodes().map(|(id, row)| node_to_wire(id, row)).collect(),
             removed_nodes: self.removed_nodes.iter().map(|node| node.0).collect(),
             removed_disks: self.removed_disks.iter().map(ToString::to_string).collect(),
@@ -38,53 +38,53 @@ impl Placement {
     ///
     /// # Errors
     /// [`UnsupportedError`] if the bytes are damaged or have a newer layout.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, Unsupported> {
-        let bad = |what: &str| {
-            Unsupported(format!(
-                "the placement snapshot is damaged or was written by a newer release: {what}"
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnsupportedError> {
+        let damaged = |reason: &str| {
+            UnsupportedError(format!(
+                "the placement snapshot is damaged or was written by a newer release: {reason}"
             ))
         };
-        let state = v1::PlacementState::decode(bytes).map_err(|e| bad(&e.to_string()))?;
-        if state.version != VERSION {
-            return Err(Unsupported(format!(
-                "the placement snapshot has layout {}, but this release supports layout {VERSION}; run \
+        let state = v1::PlacementState::decode(bytes).map_err(|e| damaged(&e.to_string()))?;
+        if state.version != LAYOUT_VERSION {
+            return Err(UnsupportedError(format!(
+                "the placement snapshot has layout {}, but this release supports layout {LAYOUT_VERSION}; run \
                  the newer release",
                 state.version
             )));
         }
-        let refused = |refusal: Refusal| bad(&refusal.message);
-        let founded = if state.cluster_uuid.is_empty() {
+        let to_unsupported = |error: PlacementError| damaged(&error.message);
+        let info = if state.cluster_uuid.is_empty() {
             None
         } else {
-            Some(Founded {
-                cluster: ClusterUuid(uuid("cluster uuid", &state.cluster_uuid).map_err(refused)?),
-                region: RegionId(narrow("region", state.region).map_err(refused)?),
-                replication: narrow("replication", state.replication).map_err(refused)?,
+            Some(RegionInfo {
+                cluster: ClusterUuid(parse_uuid("cluster uuid", &state.cluster_uuid).map_err(to_unsupported)?),
+                region: RegionId(narrow_int("region", state.region).map_err(to_unsupported)?),
+                replication: narrow_int("replication", state.replication).map_err(to_unsupported)?,
             })
         };
         Ok(Self {
-            founded,
-            nodes: state.nodes.into_iter().map(node_from_wire).collect::<Result<_, _>>().map_err(refused)?,
+            region_info: info,
+            nodes: state.nodes.into_iter().map(node_from_wire).collect::<Result<_, _>>().map_err(to_unsupported)?,
             removed_nodes: state.removed_nodes.into_iter().map(NodeId).collect(),
             removed_disks: state
                 .removed_disks
                 .iter()
-                .map(|disk| uuid("disk uuid", disk).map(DiskUuid))
+                .map(|disk| parse_uuid("disk uuid", disk).map(DiskUuid))
                 .collect::<Result<_, _>>()
-                .map_err(refused)?,
+                .map_err(to_unsupported)?,
             shards: state
                 .shards
                 .into_iter()
                 .map(shard_from_wire)
                 .collect::<Result<_, _>>()
-                .map_err(refused)?,
+                .map_err(to_unsupported)?,
             has_skipped: state.has_skipped || !state.skips.is_empty(),
             skips: state
                 .skips
                 .into_iter()
                 .map(|wire| Skip::try_from(wire).map(|skip| ((skip.lane, skip.first), skip)))
                 .collect::<Result<_, _>>()
-                .map_err(refused)?,
+                .map_err(to_unsupported)?,
         })
     }
 }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::{ClusterUuid, DiskUuid, Lane, NodeId, Offset, ShardId};
 
-use super::rows::{Founded, NodeRow, NodeState, ShardRow, Skip};
+use super::rows::{RegionInfo, NodeRow, NodeState, ShardRow, Skip};
 
 /// The placement of a region. It is small, with one row per node and one per shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
-    pub(crate) founded: Option<Founded>,
+    pub(crate) region_info: Option<RegionInfo>,
     pub(crate) nodes: BTreeMap<NodeId, NodeRow>,
     /// These ids and disks are never accepted again, because a returning node may hold data that the region abandoned.
     pub(crate) removed_nodes: BTreeSet<NodeId>,
@@ -23,18 +23,18 @@ pub struct Placement {
 
 impl Placement {
     /// `None` before the region is bootstrapped.
-    pub fn founded(&self) -> Option<Founded> {
-        self.founded
+    pub fn region_info(&self) -> Option<RegionInfo> {
+        self.region_info
     }
 
     /// The cluster's UUID. `None` before the region is bootstrapped.
     pub fn cluster(&self) -> Option<ClusterUuid> {
-        self.founded.map(|founded| founded.cluster)
+        self.region_info.map(|info| info.cluster)
     }
 
     /// The replication factor, or 0 before the region is bootstrapped.
     pub fn replication(&self) -> usize {
-        self.founded.map_or(0, |founded| usize::from(founded.replication))
+        self.region_info.map_or(0, |info| usize::from(info.replication))
     }
 
     pub fn node(&self, id: NodeId) -> Option<&NodeRow> {

@@ -11,7 +11,7 @@ use super::{CommandBytes, Entry, LeaderId, LogId, Membership, SnapshotMeta, Stor
 /// A Raft message or stored record that is incomplete or invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct BadMessage(pub &'static str);
+pub struct InvalidMessageError(pub &'static str);
 
 pub(crate) fn log_id_to_wire(id: &LogId) -> v1::RaftLogId {
     v1::RaftLogId { term: id.leader_id.term, node: id.leader_id.node_id, index: id.index }
@@ -25,8 +25,8 @@ pub(crate) fn vote_to_wire(vote: &Vote) -> v1::RaftVote {
     v1::RaftVote { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
 }
 
-pub(crate) fn vote_from_wire(vote: Option<&v1::RaftVote>) -> Result<Vote, BadMessage> {
-    let vote = vote.ok_or(BadMessage("the vote is missing"))?;
+pub(crate) fn vote_from_wire(vote: Option<&v1::RaftVote>) -> Result<Vote, InvalidMessageError> {
+    let vote = vote.ok_or(InvalidMessageError("the vote is missing"))?;
     Ok(match vote.committed {
         true => Vote::new_committed(vote.term, vote.node),
         false => Vote::new(vote.term, vote.node),
@@ -47,7 +47,7 @@ fn membership_to_wire(membership: &Membership) -> v1::RaftMembership {
     }
 }
 
-fn membership_from_wire(wire: v1::RaftMembership) -> Result<Membership, BadMessage> {
+fn membership_from_wire(wire: v1::RaftMembership) -> Result<Membership, InvalidMessageError> {
     let configs: Vec<BTreeSet<u64>> =
         wire.configs.into_iter().map(|voters| voters.nodes.into_iter().collect()).collect();
     let nodes: BTreeMap<u64, BasicNode> =
@@ -56,7 +56,7 @@ fn membership_from_wire(wire: v1::RaftMembership) -> Result<Membership, BadMessa
         return Ok(Membership::default());
     }
     Membership::new(configs, nodes)
-        .map_err(|_| BadMessage("the membership has an empty voter set or a voter without a node"))
+        .map_err(|_| InvalidMessageError("the membership has an empty voter set or a voter without a node"))
 }
 
 pub(crate) fn entry_to_wire(entry: &Entry) -> v1::RaftEntry {
@@ -68,9 +68,9 @@ pub(crate) fn entry_to_wire(entry: &Entry) -> v1::RaftEntry {
     v1::RaftEntry { log_id: Some(log_id_to_wire(&entry.log_id)), payload: Some(payload) }
 }
 
-pub(crate) fn entry_from_wire(wire: v1::RaftEntry) -> Result<Entry, BadMessage> {
-    let log_id = log_id_from_wire(&wire.log_id.ok_or(BadMessage("the entry has no log id"))?);
-    let payload = match wire.payload.ok_or(BadMessage("the entry has no payload"))? {
+pub(crate) fn entry_from_wire(wire: v1::RaftEntry) -> Result<Entry, InvalidMessageError> {
+    let log_id = log_id_from_wire(&wire.log_id.ok_or(InvalidMessageError("the entry has no log id"))?);
+    let payload = match wire.payload.ok_or(InvalidMessageError("the entry has no payload"))? {
         Payload::Blank(_) => EntryPayload::Blank,
         Payload::Command(command) => EntryPayload::Normal(CommandBytes(command)),
         Payload::Membership(membership) => EntryPayload::Membership(membership_from_wire(membership)?),
@@ -88,10 +88,10 @@ pub(crate) fn meta_to_wire(meta: &SnapshotMeta) -> v1::RaftSnapshotMeta {
     }
 }
 
-pub(crate) fn meta_from_wire(wire: v1::RaftSnapshotMeta) -> Result<SnapshotMeta, BadMessage> {
-    let stored = wire.membership.ok_or(BadMessage("the snapshot has no membership"))?;
+pub(crate) fn meta_from_wire(wire: v1::RaftSnapshotMeta) -> Result<SnapshotMeta, InvalidMessageError> {
+    let stored = wire.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?;
     let membership =
-        membership_from_wire(stored.membership.ok_or(BadMessage("the snapshot has no membership"))?)?;
+        membership_from_wire(stored.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?)?;
     Ok(SnapshotMeta {
         last_log_id: wire.last_log_id.as_ref().map(log_id_from_wire),
         last_membership: StoredMembership::new(stored.log_id.as_ref().map(log_id_from_wire), membership),

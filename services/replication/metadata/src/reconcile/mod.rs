@@ -5,5 +5,5 @@
 mod nodes;
 mod restore;
 
-pub use nodes::{Due, check_removal, due_changes};
-pub use restore::{due_restore, due_restore_of_shards};
+pub use nodes::{NodeChanges, check_removal, required_node_changes};
+pub use restore::{required_restore, required_shard_restore};

@@ -6,38 +6,38 @@ use std::collections::BTreeMap;
 use meridian_types::{NodeId, Seq, ShardId, counted};
 
 use crate::catalog::Catalog;
-use crate::members::{Reach, Seen};
-use crate::placement::{Change, Join, NodeState, Outcome, Placement, Refusal, RefusalCode};
+use crate::members::{MemberState, LeaderView};
+use crate::placement::{ChangeMembers, Join, NodeState, Outcome, Placement, PlacementError, PlacementErrorCode};
 
 /// The changes needed for the catalog and a placement to agree on nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Due {
+pub struct NodeChanges {
     /// Placement changes for nodes that join or whose addresses changed.
-    pub joins: Vec<Change>,
+    pub joins: Vec<ChangeMembers>,
     /// Placement changes that drain replaced nodes and remove them once they are empty.
-    pub leaves: Vec<Change>,
+    pub leaves: Vec<ChangeMembers>,
     /// Nodes that placement has permanently removed but the catalog still lists.
-    pub gone: Vec<NodeId>,
+    pub removed: Vec<NodeId>,
 }
 
 /// Computes the required changes from the leader's view of the group. A node joins only once it has caught up, so
 /// nothing relies on a node that was added but never started.
-pub fn due_changes(catalog: &Catalog, placement: &Placement, seen: &Seen) -> Due {
-    let Some(founded) = placement.founded() else { return Due::default() };
-    let mut due = Due::default();
-    for node in catalog.nodes().filter(|node| node.region == founded.region) {
+pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &LeaderView) -> NodeChanges {
+    let Some(info) = placement.region_info() else { return NodeChanges::default() };
+    let mut changes = NodeChanges::default();
+    for node in catalog.nodes().filter(|node| node.region == info.region) {
         if placement.is_removed(node.id) {
-            due.gone.push(node.id);
+            changes.removed.push(node.id);
             continue;
         }
-        let joins = match placement.node(node.id) {
-            None => seen.is_there(node.id),
+        let needs_join = match placement.node(node.id) {
+            None => view.is_caught_up(node.id),
             Some(row) => {
                 (&row.peer_address, &row.client_address) != (&node.peer_address, &node.client_address)
             }
         };
-        if joins {
-            due.joins.push(Change::Join(Join {
+        if needs_join {
+            changes.joins.push(ChangeMembers::Join(Join {
                 node: node.id,
                 disk: node.disk,
                 peer_address: node.peer_address.clone(),
@@ -45,15 +45,15 @@ pub fn due_changes(catalog: &Catalog, placement: &Placement, seen: &Seen) -> Due
             }));
         }
     }
-    due.leaves = replaced(catalog, placement).filter_map(|node| leave(placement, node)).collect();
+    changes.leaves = replaced_nodes(catalog, placement).filter_map(|node| next_removal_step(placement, node)).collect();
     // Replacing a node gives up its data only while the node is unreachable.
-    let is_reachable = |node| seen.members.get(&node).is_some_and(|reach| *reach != Reach::Silent);
-    let holders = || catalog.region(founded.region).map(|region| region.holders()).unwrap_or_default();
-    due.leaves.retain(|change| match *change {
-        Change::Remove { node } if is_reachable(node) => check_removal(&holders(), placement, node).is_ok(),
+    let is_reachable = |node| view.members.get(&node).is_some_and(|state| *state != MemberState::Unreachable);
+    let holders = || catalog.region(info.region).map(|region| region.holders()).unwrap_or_default();
+    changes.leaves.retain(|change| match *change {
+        ChangeMembers::Remove { node } if is_reachable(node) => check_removal(&holders(), placement, node).is_ok(),
         _ => true,
     });
-    due
+    changes
 }
 
 /// Checks that a node holds no shard from before a restore that is still unplaced. Placement does not know of such
@@ -69,13 +69,13 @@ pub fn check_removal(
     placement: &Placement,
     node: NodeId,
 ) -> Outcome {
-    let held = holders.iter().filter(|(_, held)| held.contains_key(&node));
-    let unplaced = held.filter(|(shard, _)| placement.shard(**shard).is_none()).count();
+    let held_shards = holders.iter().filter(|(_, held_shards)| held_shards.contains_key(&node));
+    let unplaced = held_shards.filter(|(shard, _)| placement.shard(**shard).is_none()).count();
     if unplaced == 0 || placement.is_removed(node) {
         return Ok(());
     }
-    Err(Refusal::new(
-        RefusalCode::InUse,
+    Err(PlacementError::new(
+        PlacementErrorCode::InUse,
         format!(
             "node {node} still stores {} from before the region was restored. Keep the node running, \
              drain it, and wait until this data is placed on other nodes. If the node is lost, replace \
@@ -86,18 +86,18 @@ pub fn check_removal(
 }
 
 /// Iterates over the nodes whose replacements have joined the placement.
-fn replaced(catalog: &Catalog, placement: &Placement) -> impl Iterator<Item = NodeId> {
+fn replaced_nodes(catalog: &Catalog, placement: &Placement) -> impl Iterator<Item = NodeId> {
     let joined = catalog.nodes().filter(|row| placement.node(row.id).is_some());
     joined.filter_map(|row| row.replaces).filter(|old| placement.node(*old).is_some())
 }
 
 /// Returns the next change that takes `node` out of the region. `None` while its replicas are still moving.
-fn leave(placement: &Placement, node: NodeId) -> Option<Change> {
+fn next_removal_step(placement: &Placement, node: NodeId) -> Option<ChangeMembers> {
     if placement.node(node)?.state != NodeState::Draining {
-        return Some(Change::Drain { node });
+        return Some(ChangeMembers::Drain { node });
     }
     let is_used = placement.shards().any(|(_, row)| row.involves(node));
-    (!is_used).then_some(Change::Remove { node })
+    (!is_used).then_some(ChangeMembers::Remove { node })
 }
 
 #[cfg(test)]
@@ -105,9 +105,9 @@ mod tests {
     use meridian_types::{Incarnation, Origin, RegionId, ShardNo, Timestamp};
 
     use super::*;
-    use crate::catalog::{self, NodeRow, Past, RestoreRegion};
-    use crate::placement::Found;
-    use crate::testing::{CLUSTER, genesis, row};
+    use crate::catalog::{self, NodeRow, PastIncarnation, RestoreRegion};
+    use crate::placement::Bootstrap;
+    use crate::testing::{CLUSTER, genesis, node_row};
 
     fn join(node: &NodeRow) -> Join {
         Join {
@@ -119,98 +119,98 @@ mod tests {
     }
 
     #[test]
-    fn nodes_join_once_they_are_there_move_and_are_told_of_once_they_are_gone() {
+    fn syncs_joins_address_changes_and_removals() {
         let mut catalog = Catalog::default();
         let apply = |catalog: &mut Catalog, change| {
             catalog.apply(catalog::Command::new(Timestamp(1), change)).unwrap();
         };
         apply(&mut catalog, catalog::Change::Genesis(genesis(&[1, 2])));
         let mut placement = Placement::default();
-        let mut seen = Seen::default();
-        assert_eq!(due_changes(&catalog, &placement, &seen), Due::default(), "the region is not founded");
-        let found =
-            Found { cluster: CLUSTER, region: RegionId(1), replication: 3, nodes: vec![join(&row(1, 1))] };
-        placement.change(Change::Found(found)).unwrap();
-        assert_eq!(due_changes(&catalog, &placement, &seen), Due::default(), "node 2 is another region's");
+        let mut view = LeaderView::default();
+        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default(), "the region is not founded");
+        let bootstrap =
+            Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 3, nodes: vec![join(&node_row(1, 1))] };
+        placement.apply_change(ChangeMembers::Bootstrap(bootstrap)).unwrap();
+        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default(), "node 2 is another region's");
 
-        let mut third = row(3, 1);
+        let mut third = node_row(3, 1);
         apply(&mut catalog, catalog::Change::RegisterNode(third.clone()));
-        for reach in [Reach::Silent, Reach::Behind] {
-            seen.members = BTreeMap::from([(NodeId(3), reach)]);
-            assert_eq!(due_changes(&catalog, &placement, &seen), Due::default(), "{reach:?}");
+        for state in [MemberState::Unreachable, MemberState::Lagging] {
+            view.members = BTreeMap::from([(NodeId(3), state)]);
+            assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default(), "{state:?}");
         }
-        seen.members = BTreeMap::from([(NodeId(3), Reach::There)]);
-        let due = due_changes(&catalog, &placement, &seen);
-        assert_eq!(due, Due { joins: vec![Change::Join(join(&third))], ..Due::default() });
-        placement.change(due.joins[0].clone()).unwrap();
-        assert_eq!(due_changes(&catalog, &placement, &seen), Due::default());
+        view.members = BTreeMap::from([(NodeId(3), MemberState::CaughtUp)]);
+        let changes = required_node_changes(&catalog, &placement, &view);
+        assert_eq!(changes, NodeChanges { joins: vec![ChangeMembers::Join(join(&third))], ..NodeChanges::default() });
+        placement.apply_change(changes.joins[0].clone()).unwrap();
+        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
 
-        placement.change(Change::Drain { node: NodeId(3) }).unwrap();
+        placement.apply_change(ChangeMembers::Drain { node: NodeId(3) }).unwrap();
         third.client_address = "http://127.0.0.1:1".to_owned();
         apply(&mut catalog, catalog::Change::RegisterNode(third.clone()));
-        let due = due_changes(&catalog, &placement, &Seen::default());
-        assert_eq!(due.joins, [Change::Join(join(&third))], "where it is counts, also while it is silent");
-        placement.change(due.joins[0].clone()).unwrap();
+        let changes = required_node_changes(&catalog, &placement, &LeaderView::default());
+        assert_eq!(changes.joins, [ChangeMembers::Join(join(&third))], "where it is counts, also while it is silent");
+        placement.apply_change(changes.joins[0].clone()).unwrap();
         assert_eq!(placement.node(NodeId(3)).unwrap().state, NodeState::Draining, "it drains all the same");
 
-        placement.change(Change::Remove { node: NodeId(3) }).unwrap();
-        assert_eq!(due_changes(&catalog, &placement, &seen), Due { gone: vec![NodeId(3)], ..Due::default() });
+        placement.apply_change(ChangeMembers::Remove { node: NodeId(3) }).unwrap();
+        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges { removed: vec![NodeId(3)], ..NodeChanges::default() });
         apply(&mut catalog, catalog::Change::RemoveNode(NodeId(3)));
-        assert_eq!(due_changes(&catalog, &placement, &seen), Due::default());
+        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
     }
 
     #[test]
-    fn a_node_that_was_replaced_is_emptied_once_the_other_is_there_and_then_removed() {
+    fn drains_and_removes_node_after_replacement_joins() {
         let mut catalog = Catalog::default();
         let apply = |catalog: &mut Catalog, change| {
             catalog.apply(catalog::Command::new(Timestamp(1), change)).unwrap();
         };
         apply(&mut catalog, catalog::Change::Genesis(genesis(&[1, 2])));
-        let old = NodeRow { region: RegionId(1), ..row(3, 1) };
-        let new = NodeRow { replaces: Some(NodeId(3)), ..row(4, 1) };
+        let old = NodeRow { region: RegionId(1), ..node_row(3, 1) };
+        let new = NodeRow { replaces: Some(NodeId(3)), ..node_row(4, 1) };
         apply(&mut catalog, catalog::Change::RegisterNode(old.clone()));
         let mut placement = Placement::default();
-        let nodes = [row(1, 1), old].iter().map(join).collect();
-        let found = Found { cluster: CLUSTER, region: RegionId(1), replication: 1, nodes };
-        placement.change(Change::Found(found)).unwrap();
+        let nodes = [node_row(1, 1), old].iter().map(join).collect();
+        let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 1, nodes };
+        placement.apply_change(ChangeMembers::Bootstrap(bootstrap)).unwrap();
         apply(&mut catalog, catalog::Change::RegisterNode(new.clone()));
-        let seen = Seen { members: BTreeMap::from([(NodeId(4), Reach::Behind)]), ..Seen::default() };
+        let view = LeaderView { members: BTreeMap::from([(NodeId(4), MemberState::Lagging)]), ..LeaderView::default() };
         assert_eq!(
-            due_changes(&catalog, &placement, &seen),
-            Due::default(),
+            required_node_changes(&catalog, &placement, &view),
+            NodeChanges::default(),
             "nothing is given up before the new node is there"
         );
 
-        placement.change(Change::Join(join(&new))).unwrap();
-        let due = due_changes(&catalog, &placement, &seen);
-        assert_eq!(due.leaves, [Change::Drain { node: NodeId(3) }]);
-        placement.change(due.leaves[0].clone()).unwrap();
-        let mut holding = placement.clone();
+        placement.apply_change(ChangeMembers::Join(join(&new))).unwrap();
+        let changes = required_node_changes(&catalog, &placement, &view);
+        assert_eq!(changes.leaves, [ChangeMembers::Drain { node: NodeId(3) }]);
+        placement.apply_change(changes.leaves[0].clone()).unwrap();
+        let mut with_replica = placement.clone();
         let origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
         let shard = ShardId { origin, no: ShardNo(0) };
-        holding.change(Change::Undrain { node: NodeId(3) }).unwrap();
-        holding.change(Change::Create { shard, members: vec![NodeId(3)] }).unwrap();
-        holding.change(Change::Drain { node: NodeId(3) }).unwrap();
-        assert_eq!(due_changes(&catalog, &holding, &seen).leaves, [], "its replica is to move first");
-        let due = due_changes(&catalog, &placement, &seen);
-        assert_eq!(due.leaves, [Change::Remove { node: NodeId(3) }], "it holds nothing");
-        placement.change(due.leaves[0].clone()).unwrap();
-        let due = due_changes(&catalog, &placement, &seen);
-        assert_eq!((due.leaves, due.gone), (vec![], vec![NodeId(3)]));
+        with_replica.apply_change(ChangeMembers::Undrain { node: NodeId(3) }).unwrap();
+        with_replica.apply_change(ChangeMembers::CreateShard { shard, members: vec![NodeId(3)] }).unwrap();
+        with_replica.apply_change(ChangeMembers::Drain { node: NodeId(3) }).unwrap();
+        assert_eq!(required_node_changes(&catalog, &with_replica, &view).leaves, [], "its replica is to move first");
+        let changes = required_node_changes(&catalog, &placement, &view);
+        assert_eq!(changes.leaves, [ChangeMembers::Remove { node: NodeId(3) }], "it holds nothing");
+        placement.apply_change(changes.leaves[0].clone()).unwrap();
+        let changes = required_node_changes(&catalog, &placement, &view);
+        assert_eq!((changes.leaves, changes.removed), (vec![], vec![NodeId(3)]));
         apply(&mut catalog, catalog::Change::RemoveNode(NodeId(3)));
-        assert_eq!(due_changes(&catalog, &placement, &seen), Due::default());
+        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
     }
 
     const OLD_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
 
     /// Region 1 right after a restore, with nothing placed. Only node 3 holds [`OLD_SHARD`]. Node 4 replaces it.
-    fn restored() -> (Catalog, Placement) {
-        let mut held = vec![Seq::ZERO; 16];
-        held[0] = Seq(7);
-        let past = Past {
+    fn restored_region() -> (Catalog, Placement) {
+        let mut seqs = vec![Seq::ZERO; 16];
+        seqs[0] = Seq(7);
+        let past = PastIncarnation {
             origin: OLD_SHARD.origin,
-            elsewhere: vec![Seq::ZERO; 16],
-            held: [(NodeId(3), held)].into(),
+            remote_seqs: vec![Seq::ZERO; 16],
+            node_seqs: [(NodeId(3), seqs)].into(),
         };
         let restore = RestoreRegion {
             region: RegionId(1),
@@ -222,46 +222,46 @@ mod tests {
         let mut catalog = Catalog::default();
         for change in [
             catalog::Change::Genesis(genesis(&[1, 2])),
-            catalog::Change::RegisterNode(row(3, 1)),
+            catalog::Change::RegisterNode(node_row(3, 1)),
             catalog::Change::RestoreRegion(restore),
-            catalog::Change::RegisterNode(NodeRow { replaces: Some(NodeId(3)), ..row(4, 1) }),
+            catalog::Change::RegisterNode(NodeRow { replaces: Some(NodeId(3)), ..node_row(4, 1) }),
         ] {
             catalog.apply(catalog::Command::new(Timestamp(1), change)).unwrap();
         }
         let mut placement = Placement::default();
-        let nodes = [row(3, 1), row(4, 1)].iter().map(join).collect();
-        let found = Found { cluster: CLUSTER, region: RegionId(1), replication: 1, nodes };
-        placement.change(Change::Found(found)).unwrap();
-        placement.change(Change::Drain { node: NodeId(3) }).unwrap();
+        let nodes = [node_row(3, 1), node_row(4, 1)].iter().map(join).collect();
+        let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 1, nodes };
+        placement.apply_change(ChangeMembers::Bootstrap(bootstrap)).unwrap();
+        placement.apply_change(ChangeMembers::Drain { node: NodeId(3) }).unwrap();
         (catalog, placement)
     }
 
     #[test]
-    fn a_survivor_of_a_restore_cannot_be_removed_before_its_shards_are_placed() {
-        let (catalog, mut placement) = restored();
+    fn rejects_removing_holder_of_unplaced_shards() {
+        let (catalog, mut placement) = restored_region();
         let holders = catalog.region(RegionId(1)).unwrap().holders();
-        let refusal = check_removal(&holders, &placement, NodeId(3)).unwrap_err();
-        assert!(refusal.message.contains("node 3 stores 1 shard from before"), "{refusal}");
+        let error = check_removal(&holders, &placement, NodeId(3)).unwrap_err();
+        assert!(error.message.contains("node 3 stores 1 shard from before"), "{error}");
         assert_eq!(check_removal(&holders, &placement, NodeId(4)), Ok(()), "node 4 holds nothing");
 
-        let mut given_up = placement.clone();
-        given_up.change(Change::Remove { node: NodeId(3) }).unwrap();
-        assert_eq!(check_removal(&holders, &given_up, NodeId(3)), Ok(()), "a removal can be repeated");
+        let mut after_removal = placement.clone();
+        after_removal.apply_change(ChangeMembers::Remove { node: NodeId(3) }).unwrap();
+        assert_eq!(check_removal(&holders, &after_removal, NodeId(3)), Ok(()), "a removal can be repeated");
 
-        placement.change(Change::Create { shard: OLD_SHARD, members: vec![NodeId(3)] }).unwrap();
+        placement.apply_change(ChangeMembers::CreateShard { shard: OLD_SHARD, members: vec![NodeId(3)] }).unwrap();
         assert_eq!(check_removal(&holders, &placement, NodeId(3)), Ok(()));
-        assert!(placement.change(Change::Remove { node: NodeId(3) }).is_err(), "now placement refuses it");
+        assert!(placement.apply_change(ChangeMembers::Remove { node: NodeId(3) }).is_err(), "now placement refuses it");
     }
 
     #[test]
-    fn a_replaced_survivor_with_unplaced_shards_is_removed_only_while_it_is_unreachable() {
-        let (catalog, placement) = restored();
-        let leaves = |reach| {
-            let seen = Seen { members: BTreeMap::from([(NodeId(3), reach)]), ..Seen::default() };
-            due_changes(&catalog, &placement, &seen).leaves
+    fn removes_replaced_holder_only_while_unreachable() {
+        let (catalog, placement) = restored_region();
+        let leaves = |state| {
+            let view = LeaderView { members: BTreeMap::from([(NodeId(3), state)]), ..LeaderView::default() };
+            required_node_changes(&catalog, &placement, &view).leaves
         };
-        assert_eq!(leaves(Reach::There), []);
-        assert_eq!(leaves(Reach::Behind), []);
-        assert_eq!(leaves(Reach::Silent), [Change::Remove { node: NodeId(3) }]);
+        assert_eq!(leaves(MemberState::CaughtUp), []);
+        assert_eq!(leaves(MemberState::Lagging), []);
+        assert_eq!(leaves(MemberState::Unreachable), [ChangeMembers::Remove { node: NodeId(3) }]);
     }
 }

@@ -31,11 +31,11 @@ use super::error::StoreError;
 
 const MAGIC: &[u8; 8] = b"MRDNANCH";
 const VERSION: u32 = 1;
-const SLOT: usize = 4096;
-const HEAD: usize = 20;
-const CRC: std::ops::Range<usize> = 16..20;
+const SLOT_BYTES: usize = 4096;
+const HEADER_BYTES: usize = 20;
+const CRC_RANGE: std::ops::Range<usize> = 16..20;
 /// The unit that a disk writes atomically.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// The open anchor file and its current contents.
 #[derive(Debug)]
@@ -48,20 +48,20 @@ pub(crate) struct Anchor {
 /// File operations of the anchor. Tests substitute a fake whose cache and disk can differ.
 trait SlotFile: fmt::Debug + Send + Sync {
     fn read(&self) -> io::Result<Vec<u8>>;
-    fn write(&self, bytes: &[u8], at: u64) -> io::Result<()>;
+    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     fn sync(&self) -> io::Result<()>;
 }
 
 impl SlotFile for File {
     fn read(&self) -> io::Result<Vec<u8>> {
         // Read one extra byte to detect an oversized file.
-        let mut bytes = vec![0; self.metadata()?.len().min(2 * SLOT as u64 + 1) as usize];
+        let mut bytes = vec![0; self.metadata()?.len().min(2 * SLOT_BYTES as u64 + 1) as usize];
         self.read_exact_at(&mut bytes, 0)?;
         Ok(bytes)
     }
 
-    fn write(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.write_all_at(bytes, at)
+    fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_all_at(bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -72,9 +72,9 @@ impl SlotFile for File {
 impl Anchor {
     /// Creates and syncs the file atomically.
     pub(crate) fn create(path: &Path, mut state: RaftAnchor) -> Result<Self, StoreError> {
-        let io = || StoreError::io(path);
-        let fresh = path.with_extension("new");
-        let mut bytes = Vec::with_capacity(2 * SLOT);
+        let io_error = || StoreError::io(path);
+        let temp_path = path.with_extension("new");
+        let mut bytes = Vec::with_capacity(2 * SLOT_BYTES);
         for generation in [0, 1] {
             state.generation = generation;
             bytes.extend_from_slice(&encode(path, &state)?);
@@ -84,22 +84,22 @@ impl Anchor {
             .write(true)
             .create(true)
             .truncate(true)
-            .open(&fresh)
-            .map_err(io())?;
-        file.write_all_at(&bytes, 0).map_err(io())?;
-        file.sync_all().map_err(io())?;
-        std::fs::rename(&fresh, path).map_err(io())?;
-        sync_folder(path)?;
+            .open(&temp_path)
+            .map_err(io_error())?;
+        file.write_all_at(&bytes, 0).map_err(io_error())?;
+        file.sync_all().map_err(io_error())?;
+        std::fs::rename(&temp_path, path).map_err(io_error())?;
+        sync_parent_dir(path)?;
         Ok(Self { path: path.to_owned(), file: Box::new(file), state })
     }
 
     /// Opens the file. `None` if it does not exist.
     pub(crate) fn open(path: &Path) -> Result<Option<Self>, StoreError> {
-        let io = || StoreError::io(path);
+        let io_error = || StoreError::io(path);
         let file = match OpenOptions::new().read(true).write(true).open(path) {
             Ok(file) => file,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io()(error)),
+            Err(error) => return Err(io_error()(error)),
         };
         Self::read(path, Box::new(file)).map(Some)
     }
@@ -115,10 +115,10 @@ impl Anchor {
 
     fn read(path: &Path, file: Box<dyn SlotFile>) -> Result<Self, StoreError> {
         let bytes = file.read().map_err(StoreError::io(path))?;
-        if bytes.len() != 2 * SLOT {
-            return Err(StoreError::damaged(path, format!("its size is not {} bytes", 2 * SLOT)));
+        if bytes.len() != 2 * SLOT_BYTES {
+            return Err(StoreError::damaged(path, format!("its size is not {} bytes", 2 * SLOT_BYTES)));
         }
-        let slots = [decode(path, &bytes[..SLOT])?, decode(path, &bytes[SLOT..])?];
+        let slots = [decode(path, &bytes[..SLOT_BYTES])?, decode(path, &bytes[SLOT_BYTES..])?];
         for (slot, state) in slots.iter().enumerate() {
             if state.generation % 2 != slot as u64 {
                 return Err(StoreError::damaged(
@@ -143,19 +143,19 @@ impl Anchor {
 
     /// Rewrites both slots so that what was read is durable; see the module docs. The older slot goes first, so that
     /// the generations on disk never drift further apart.
-    pub(crate) fn write_anew(&self) -> Result<(), StoreError> {
+    pub(crate) fn rewrite_slots(&self) -> Result<(), StoreError> {
         let slots = self.file.read().map_err(StoreError::io(&self.path))?;
         for generation in [self.state.generation + 1, self.state.generation] {
-            let at = (generation % 2) as usize * SLOT;
-            self.put(&slots[at..at + SLOT], at as u64)?;
+            let offset = (generation % 2) as usize * SLOT_BYTES;
+            self.write_slot(&slots[offset..offset + SLOT_BYTES], offset as u64)?;
         }
         // Sync the directory entry too, in case the process was killed before it did.
-        sync_folder(&self.path)
+        sync_parent_dir(&self.path)
     }
 
-    fn put(&self, slot: &[u8], at: u64) -> Result<(), StoreError> {
+    fn write_slot(&self, slot: &[u8], offset: u64) -> Result<(), StoreError> {
         // A write that fails for lack of space can be retried.
-        self.file.write(slot, at).map_err(StoreError::io(&self.path))?;
+        self.file.write(slot, offset).map_err(StoreError::io(&self.path))?;
         // After a failed sync the disk's contents are unknown, whatever the error kind.
         let sync = self.file.sync().map_err(|error| io::Error::other(error.to_string()));
         sync.map_err(StoreError::io(&self.path))
@@ -174,52 +174,52 @@ impl Anchor {
         }
         next.generation = self.state.generation + 1;
         let slot = encode(&self.path, &next)?;
-        self.put(&slot, (next.generation % 2) * SLOT as u64)?;
+        self.write_slot(&slot, (next.generation % 2) * SLOT_BYTES as u64)?;
         self.state = next;
         Ok(())
     }
 }
 
 /// Syncs the parent directory of `path`, which makes renames and new files in it durable.
-pub(crate) fn sync_folder(path: &Path) -> Result<(), StoreError> {
-    let folder = path.parent().unwrap_or(path);
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(StoreError::io(folder))
+pub(crate) fn sync_parent_dir(path: &Path) -> Result<(), StoreError> {
+    let dir = path.parent().unwrap_or(path);
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(StoreError::io(dir))
 }
 
 fn encode(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
     let body = state.encode_to_vec();
-    if HEAD + body.len() > SECTOR {
+    if HEADER_BYTES + body.len() > SECTOR_BYTES {
         return Err(StoreError::Io {
             path: path.to_owned(),
             source: std::io::Error::other("the anchor does not fit in a sector"),
         });
     }
-    let mut slot = vec![0; SLOT];
+    let mut slot = vec![0; SLOT_BYTES];
     slot[..8].copy_from_slice(MAGIC);
     slot[8..12].copy_from_slice(&VERSION.to_le_bytes());
     slot[12..16].copy_from_slice(&(body.len() as u32).to_le_bytes());
-    slot[HEAD..HEAD + body.len()].copy_from_slice(&body);
+    slot[HEADER_BYTES..HEADER_BYTES + body.len()].copy_from_slice(&body);
     let crc = crc32c::crc32c(&slot);
-    slot[CRC].copy_from_slice(&crc.to_le_bytes());
+    slot[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
     Ok(slot)
 }
 
 fn decode(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
-    let number = |at: usize| u32::from_le_bytes([slot[at], slot[at + 1], slot[at + 2], slot[at + 3]]);
-    let damaged = |what: &str| StoreError::damaged(path, what);
+    let read_u32 = |offset: usize| u32::from_le_bytes([slot[offset], slot[offset + 1], slot[offset + 2], slot[offset + 3]]);
+    let damaged = |reason: &str| StoreError::damaged(path, reason);
     let mut zeroed = slot.to_vec();
-    zeroed[CRC].fill(0);
-    if &slot[..8] != MAGIC || crc32c::crc32c(&zeroed) != number(CRC.start) {
+    zeroed[CRC_RANGE].fill(0);
+    if &slot[..8] != MAGIC || crc32c::crc32c(&zeroed) != read_u32(CRC_RANGE.start) {
         return Err(damaged("a slot fails its checksum"));
     }
-    if number(8) != VERSION {
-        return Err(StoreError::Newer {
+    if read_u32(8) != VERSION {
+        return Err(StoreError::NewerVersion {
             path: path.to_owned(),
-            what: format!("anchor version {}", number(8)),
+            detail: format!("anchor version {}", read_u32(8)),
         });
     }
     let body =
-        slot.get(HEAD..HEAD + number(12) as usize).ok_or_else(|| damaged("a slot has an invalid length"))?;
+        slot.get(HEADER_BYTES..HEADER_BYTES + read_u32(12) as usize).ok_or_else(|| damaged("a slot has an invalid length"))?;
     RaftAnchor::decode(body).map_err(|error| damaged(&error.to_string()))
 }
 
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn keeps_the_last_update() {
+    fn persists_last_update() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
         assert!(Anchor::open(&path).unwrap().is_none());
@@ -254,114 +254,114 @@ mod tests {
     /// Models a file behind the page cache. After a failed sync, the cache holds data that the disk lacks but treats it
     /// as clean.
     #[derive(Clone, Debug, Default)]
-    struct Cached(Arc<Mutex<State>>);
+    struct FakeFile(Arc<Mutex<FakeFileState>>);
 
     #[derive(Debug, Default)]
-    struct State {
+    struct FakeFileState {
         cache: Vec<u8>,
         disk: Vec<u8>,
         dirty: BTreeSet<usize>,
-        fails: bool,
+        fail_next_sync: bool,
     }
 
-    impl SlotFile for Cached {
+    impl SlotFile for FakeFile {
         fn read(&self) -> io::Result<Vec<u8>> {
             Ok(self.0.lock().cache.clone())
         }
 
-        fn write(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
             let state = &mut *self.0.lock();
-            let at = at as usize;
-            state.cache[at..at + bytes.len()].copy_from_slice(bytes);
-            state.dirty.extend((at..at + bytes.len()).step_by(SECTOR));
+            let offset = offset as usize;
+            state.cache[offset..offset + bytes.len()].copy_from_slice(bytes);
+            state.dirty.extend((offset..offset + bytes.len()).step_by(SECTOR_BYTES));
             Ok(())
         }
 
         fn sync(&self) -> io::Result<()> {
             let state = &mut *self.0.lock();
             let dirty = std::mem::take(&mut state.dirty);
-            if std::mem::take(&mut state.fails) {
+            if std::mem::take(&mut state.fail_next_sync) {
                 return Err(io::Error::other("EIO"));
             }
-            for at in dirty {
-                state.disk[at..at + SECTOR].copy_from_slice(&state.cache[at..at + SECTOR]);
+            for offset in dirty {
+                state.disk[offset..offset + SECTOR_BYTES].copy_from_slice(&state.cache[offset..offset + SECTOR_BYTES]);
             }
             Ok(())
         }
     }
 
     #[test]
-    fn a_vote_whose_sync_failed_is_answered_from_only_once_the_disk_has_it() {
+    fn rewrite_persists_vote_after_failed_sync() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
         let mut anchor = Anchor::create(&path, RaftAnchor { node: 7, ..RaftAnchor::default() }).unwrap();
         anchor.update(|state| state.vote = vote(1)).unwrap();
-        for failed in 2..4 {
+        for term in 2..4 {
             let bytes = std::fs::read(&path).unwrap();
-            let file = Cached::default();
-            *file.0.lock() = State { cache: bytes.clone(), disk: bytes, ..State::default() };
+            let file = FakeFile::default();
+            *file.0.lock() = FakeFileState { cache: bytes.clone(), disk: bytes, ..FakeFileState::default() };
             let open = || Anchor::read(&path, Box::new(file.clone())).unwrap();
 
-            file.0.lock().fails = true;
-            assert!(open().update(|state| state.vote = vote(failed)).is_err(), "and the process ends");
-            let again = open();
-            assert_eq!(again.state().vote, vote(failed), "the cache has it");
-            again.write_anew().unwrap();
+            file.0.lock().fail_next_sync = true;
+            assert!(open().update(|state| state.vote = vote(term)).is_err(), "and the process ends");
+            let reopened = open();
+            assert_eq!(reopened.state().vote, vote(term), "the cache has it");
+            reopened.rewrite_slots().unwrap();
             // After a power loss only the disk's contents would remain.
             let state = &mut *file.0.lock();
             assert_eq!(state.disk, state.cache);
             // Advance, so that the next iteration tests the other slot.
-            anchor.update(|state| state.vote = vote(failed)).unwrap();
+            anchor.update(|state| state.vote = vote(term)).unwrap();
         }
     }
 
     #[test]
-    fn any_flipped_bit_cut_or_lost_write_is_refused_and_changes_nothing() {
+    fn rejects_bit_flips_truncation_and_lost_writes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
         let mut anchor = Anchor::create(&path, RaftAnchor { node: 7, ..RaftAnchor::default() }).unwrap();
-        let mut past = vec![std::fs::read(&path).unwrap()];
+        let mut versions = vec![std::fs::read(&path).unwrap()];
         for term in 1..5 {
             anchor.update(|state| state.vote = vote(term)).unwrap();
-            past.push(std::fs::read(&path).unwrap());
+            versions.push(std::fs::read(&path).unwrap());
         }
-        let good = past.last().unwrap().clone();
-        let refused = |bytes: &[u8]| {
+        let good = versions.last().unwrap().clone();
+        let assert_damaged = |bytes: &[u8]| {
             std::fs::write(&path, bytes).unwrap();
             assert!(matches!(Anchor::open(&path), Err(StoreError::Damaged { .. })));
             assert_eq!(std::fs::read(&path).unwrap(), bytes);
         };
-        for at in 0..good.len() {
-            let mut bad = good.clone();
-            bad[at] ^= 1 << (at % 8);
-            refused(&bad);
+        for offset in 0..good.len() {
+            let mut corrupted = good.clone();
+            corrupted[offset] ^= 1 << (offset % 8);
+            assert_damaged(&corrupted);
         }
-        for length in [0, 1, SLOT, good.len() - 1] {
-            refused(&good[..length]);
+        for length in [0, 1, SLOT_BYTES, good.len() - 1] {
+            assert_damaged(&good[..length]);
         }
         // Write 4 never reached the disk but write 5 did, so the slots hold writes 2 and 5.
-        let mut lost = good.clone();
-        lost[..SLOT].copy_from_slice(&past[1][..SLOT]);
-        refused(&lost);
-        let mut twins = good.clone();
-        twins.copy_within(..SLOT, SLOT);
-        refused(&twins);
+        let mut lost_write = good.clone();
+        lost_write[..SLOT_BYTES].copy_from_slice(&versions[1][..SLOT_BYTES]);
+        assert_damaged(&lost_write);
+        let mut duplicated = good.clone();
+        duplicated.copy_within(..SLOT_BYTES, SLOT_BYTES);
+        assert_damaged(&duplicated);
     }
 
     #[test]
-    fn a_newer_version_says_so() {
+    fn reports_newer_version() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("anchor");
         Anchor::create(&path, RaftAnchor::default()).unwrap();
         let mut bytes = std::fs::read(&path).unwrap();
-        for slot in bytes.chunks_mut(SLOT) {
+        for slot in bytes.chunks_mut(SLOT_BYTES) {
             slot[8..12].copy_from_slice(&2u32.to_le_bytes());
-            slot[CRC].fill(0);
+            slot[CRC_RANGE].fill(0);
             let crc = crc32c::crc32c(slot);
-            slot[CRC].copy_from_slice(&crc.to_le_bytes());
+            slot[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
         }
         std::fs::write(&path, &bytes).unwrap();
-        assert!(matches!(Anchor::open(&path), Err(StoreError::Newer { .. })));
+        assert!(matches!(Anchor::open(&path), Err(StoreError::NewerVersion { .. })));
         assert_eq!(std::fs::read(&path).unwrap(), bytes);
     }
 }

@@ -16,7 +16,7 @@ use super::error::StoreError;
 use crate::raft::{Entry, LogId, entry_from_wire, entry_to_wire, log_id_from_wire, log_id_to_wire};
 
 /// The key of the last purged log id.
-pub(super) const PURGED: &[u8] = b"p";
+pub(super) const PURGED_KEY: &[u8] = b"p";
 
 pub(super) fn entry_key(index: u64) -> [u8; 9] {
     let mut key = [b'l'; 9];
@@ -28,19 +28,19 @@ pub(super) fn entry_key(index: u64) -> [u8; 9] {
 pub(super) const ENTRIES_END: &[u8] = b"m";
 
 /// Parses the log index from an entry's key.
-pub(super) fn index_of(key: &[u8]) -> Option<u64> {
+pub(super) fn index_from_key(key: &[u8]) -> Option<u64> {
     let index: [u8; 8] = key.strip_prefix(b"l")?.try_into().ok()?;
     Some(u64::from_be_bytes(index))
 }
 
-pub(super) fn entry_value(entry: &Entry) -> Vec<u8> {
-    value(&entry_key(entry.log_id.index), &entry_to_wire(entry))
+pub(super) fn encode_entry(entry: &Entry) -> Vec<u8> {
+    encode_value(&entry_key(entry.log_id.index), &entry_to_wire(entry))
 }
 
-pub(super) fn read_entry(path: &Path, key: &[u8], bytes: &[u8]) -> Result<Entry, StoreError> {
-    let index = index_of(key).ok_or_else(|| StoreError::damaged(path, "invalid entry key"))?;
-    let damaged = |what: &str| StoreError::damaged(path, format!("entry {index}: {what}"));
-    let wire: v1::RaftEntry = body(key, bytes).map_err(|what| damaged(&what))?;
+pub(super) fn decode_entry(path: &Path, key: &[u8], bytes: &[u8]) -> Result<Entry, StoreError> {
+    let index = index_from_key(key).ok_or_else(|| StoreError::damaged(path, "invalid entry key"))?;
+    let damaged = |reason: &str| StoreError::damaged(path, format!("entry {index}: {reason}"));
+    let wire: v1::RaftEntry = decode_value(key, bytes).map_err(|reason| damaged(&reason))?;
     let entry = entry_from_wire(wire).map_err(|error| damaged(error.0))?;
     if entry.log_id.index != index {
         return Err(damaged("contains a different entry"));
@@ -48,17 +48,17 @@ pub(super) fn read_entry(path: &Path, key: &[u8], bytes: &[u8]) -> Result<Entry,
     Ok(entry)
 }
 
-pub(super) fn purged_value(purged: &LogId) -> Vec<u8> {
-    value(PURGED, &log_id_to_wire(purged))
+pub(super) fn encode_purged(purged: &LogId) -> Vec<u8> {
+    encode_value(PURGED_KEY, &log_id_to_wire(purged))
 }
 
-pub(super) fn read_purged(path: &Path, bytes: &[u8]) -> Result<LogId, StoreError> {
+pub(super) fn decode_purged(path: &Path, bytes: &[u8]) -> Result<LogId, StoreError> {
     let wire: v1::RaftLogId =
-        body(PURGED, bytes).map_err(|what| StoreError::damaged(path, format!("the purge mark: {what}")))?;
+        decode_value(PURGED_KEY, bytes).map_err(|reason| StoreError::damaged(path, format!("the purge mark: {reason}")))?;
     Ok(log_id_from_wire(&wire))
 }
 
-fn value(key: &[u8], message: &impl Message) -> Vec<u8> {
+fn encode_value(key: &[u8], message: &impl Message) -> Vec<u8> {
     let mut bytes = vec![0; 4];
     message.encode_raw(&mut bytes);
     let crc = crc32c::crc32c_append(crc32c::crc32c(key), &bytes[4..]);
@@ -66,7 +66,7 @@ fn value(key: &[u8], message: &impl Message) -> Vec<u8> {
     bytes
 }
 
-fn body<T: Message + Default>(key: &[u8], bytes: &[u8]) -> Result<T, String> {
+fn decode_value<T: Message + Default>(key: &[u8], bytes: &[u8]) -> Result<T, String> {
     let (crc, body) = bytes.split_first_chunk::<4>().ok_or("truncated")?;
     if crc32c::crc32c_append(crc32c::crc32c(key), body) != u32::from_le_bytes(*crc) {
         return Err("fails its checksum".into());

@@ -7,7 +7,7 @@ use rocksdb::{DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::anchor::Anchor;
-use super::codec::{ENTRIES_END, entry_key, entry_value, index_of, purged_value, read_entry};
+use super::codec::{ENTRIES_END, entry_key, encode_entry, index_from_key, encode_purged, decode_entry};
 use super::error::StoreError;
 use crate::raft::{Entry, LogId, log_id_to_wire};
 
@@ -71,7 +71,7 @@ impl Disk {
     fn with_db<T>(&self, work: impl FnOnce(&DB) -> Result<T, rocksdb::Error>) -> Result<T, StoreError> {
         let db = self.db()?;
         let db = db.as_ref().ok_or(StoreError::Closed)?;
-        work(db).map_err(|error| rocks(&self.dir, &error))
+        work(db).map_err(|error| rocksdb_error(&self.dir, &error))
     }
 
     fn write(&self, batch: WriteBatch) -> Result<(), StoreError> {
@@ -83,11 +83,11 @@ impl Disk {
     /// Appends consecutive entries. The log and the anchor are synced on return.
     pub(super) fn append(&self, entries: &[Entry]) -> Result<(), StoreError> {
         let Some(last) = entries.last().map(|entry| entry.log_id) else { return Ok(()) };
-        blocking(|| {
+        run_blocking(|| {
             let mut writer = self.writer();
             let mut batch = WriteBatch::default();
             for entry in entries {
-                batch.put(entry_key(entry.log_id.index), entry_value(entry));
+                batch.put(entry_key(entry.log_id.index), encode_entry(entry));
             }
             self.write(batch)?;
             writer.last = Some(last);
@@ -97,7 +97,7 @@ impl Disk {
 
     /// Deletes the entries after `after`, or all entries if it is `None`.
     pub(super) fn truncate(&self, after: Option<LogId>) -> Result<(), StoreError> {
-        blocking(|| {
+        run_blocking(|| {
             let mut writer = self.writer();
             let from = after.map_or(0, |id| id.index + 1);
             if writer.last.is_none_or(|last| last.index < from) {
@@ -116,14 +116,14 @@ impl Disk {
 
     /// Deletes the entries up to and including `upto`.
     pub(super) fn purge(&self, upto: LogId) -> Result<(), StoreError> {
-        blocking(|| {
+        run_blocking(|| {
             let mut writer = self.writer();
             if writer.purged.is_some_and(|purged| purged >= upto) {
                 return Ok(());
             }
             let mut batch = WriteBatch::default();
             batch.delete_range(entry_key(0).as_slice(), entry_key(upto.index + 1).as_slice());
-            batch.put(super::codec::PURGED, purged_value(&upto));
+            batch.put(super::codec::PURGED_KEY, encode_purged(&upto));
             self.write(batch)?;
             writer.purged = Some(upto);
             if writer.last.is_none_or(|last| last.index <= upto.index) {
@@ -136,28 +136,28 @@ impl Disk {
 
     /// Reads the existing entries in `start..end`, up to `max_bytes` if given. The first entry is returned even if it
     /// is larger.
-    pub(super) fn read(&self, start: u64, end: u64, bytes: Option<usize>) -> Result<Vec<Entry>, StoreError> {
+    pub(super) fn read(&self, start: u64, end: u64, max_bytes: Option<usize>) -> Result<Vec<Entry>, StoreError> {
         let db = self.db()?;
         let db = db.as_ref().ok_or(StoreError::Closed)?;
         let path = Self::log_dir(&self.dir);
         let mut entries: Vec<Entry> = Vec::new();
-        let mut taken = 0;
+        let mut total_bytes = 0;
         for item in entries_from(db, start) {
-            let (key, value) = item.map_err(|error| rocks(&self.dir, &error))?;
-            if index_of(&key).is_none_or(|index| index >= end) {
+            let (key, value) = item.map_err(|error| rocksdb_error(&self.dir, &error))?;
+            if index_from_key(&key).is_none_or(|index| index >= end) {
                 break;
             }
-            taken += value.len();
-            if bytes.is_some_and(|most| taken > most) && !entries.is_empty() {
+            total_bytes += value.len();
+            if max_bytes.is_some_and(|max| total_bytes > max) && !entries.is_empty() {
                 break;
             }
-            let entry = read_entry(&path, &key, &value)?;
-            if let Some(before) = entries.last()
-                && entry.log_id.index != before.log_id.index + 1
+            let entry = decode_entry(&path, &key, &value)?;
+            if let Some(previous) = entries.last()
+                && entry.log_id.index != previous.log_id.index + 1
             {
                 return Err(StoreError::damaged(
                     &path,
-                    format!("entry {} is followed by {}", before.log_id.index, entry.log_id.index),
+                    format!("entry {} is followed by {}", previous.log_id.index, entry.log_id.index),
                 ));
             }
             entries.push(entry);
@@ -176,7 +176,7 @@ pub(super) fn entries_from(db: &DB, start: u64) -> impl Iterator<Item = Result<R
     db.iterator_opt(rocksdb::IteratorMode::Start, options)
 }
 
-pub(super) fn rocks(dir: &Path, error: &rocksdb::Error) -> StoreError {
+pub(super) fn rocksdb_error(dir: &Path, error: &rocksdb::Error) -> StoreError {
     let path = Disk::log_dir(dir);
     match error.kind() {
         rocksdb::ErrorKind::Corruption => StoreError::damaged(path, error.to_string()),
@@ -185,7 +185,7 @@ pub(super) fn rocks(dir: &Path, error: &rocksdb::Error) -> StoreError {
 }
 
 /// RocksDB options, used for both validation and normal operation.
-pub(super) fn options(create: bool) -> Options {
+pub(super) fn db_options(create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.set_paranoid_checks(true);
@@ -199,7 +199,7 @@ pub(super) fn options(create: bool) -> Options {
 }
 
 /// Runs blocking disk I/O without stalling the other tasks on this thread.
-pub(super) fn blocking<T>(work: impl FnOnce() -> T) -> T {
+pub(super) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current() {
         Ok(handle) if handle.runtime_flavor() == RuntimeFlavor::MultiThread => {
             tokio::task::block_in_place(work)

@@ -20,17 +20,17 @@ pub enum StoreError {
     },
     /// The data is corrupt or incomplete. The store changed nothing.
     #[error(
-        "{} is damaged: {what}. Nothing was changed. Give this machine a new node id and an empty data \
+        "{} is damaged: {detail}. Nothing was changed. Give this machine a new node id and an empty data \
          directory, and keep the damaged directory for investigation. Never reuse this node id with an \
          empty directory", path.display()
     )]
     Damaged {
         path: PathBuf,
-        what: String,
+        detail: String,
     },
     /// The directory belongs to another node, disk, group or cluster.
     #[error("{} belongs to {found}, not to {expected}; start the node that owns this data, or use another directory", path.display())]
-    Foreign {
+    WrongOwner {
         path: PathBuf,
         /// The owner recorded in the directory.
         found: String,
@@ -38,11 +38,11 @@ pub enum StoreError {
         expected: String,
     },
     /// The data was written by a newer build.
-    #[error("{} was written by a newer release ({what}); run that release. Nothing was changed", path.display())]
-    Newer {
+    #[error("{} was written by a newer release ({detail}); run that release. Nothing was changed", path.display())]
+    NewerVersion {
         path: PathBuf,
         /// The version or content that this build does not support.
-        what: String,
+        detail: String,
     },
     /// The node is shutting down.
     #[error("the store is closed")]
@@ -55,8 +55,8 @@ impl StoreError {
         move |source| Self::Io { path, source }
     }
 
-    pub(crate) fn damaged(path: impl Into<PathBuf>, what: impl Into<String>) -> Self {
-        Self::Damaged { path: path.into(), what: what.into() }
+    pub(crate) fn damaged(path: impl Into<PathBuf>, detail: impl Into<String>) -> Self {
+        Self::Damaged { path: path.into(), detail: detail.into() }
     }
 }
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 
-use super::disk::{Disk, blocking};
+use super::disk::{Disk, run_blocking};
 use crate::raft::{
     Entry, LogId, TypeConfig, Vote, log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire,
 };
 
 /// Size limit of the entries in one message, unless a single entry is larger.
-const SEND_BYTES: usize = 256 * 1024;
+const MAX_BATCH_BYTES: usize = 256 * 1024;
 
 /// Stores the Raft log and the vote.
 #[derive(Clone)]
@@ -42,11 +42,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        Ok(blocking(|| self.disk.read(start, end, None))?)
+        Ok(run_blocking(|| self.disk.read(start, end, None))?)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        Ok(blocking(|| self.disk.read(start, end, Some(SEND_BYTES)))?)
+        Ok(run_blocking(|| self.disk.read(start, end, Some(MAX_BATCH_BYTES)))?)
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -76,12 +76,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = vote_to_wire(vote);
-        Ok(blocking(|| self.disk.writer().anchor.update(|anchor| anchor.vote = Some(vote)))?)
+        Ok(run_blocking(|| self.disk.writer().anchor.update(|anchor| anchor.vote = Some(vote)))?)
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let committed = committed.as_ref().map(log_id_to_wire);
-        Ok(blocking(|| self.disk.writer().anchor.update(|anchor| anchor.committed = committed))?)
+        Ok(run_blocking(|| self.disk.writer().anchor.update(|anchor| anchor.committed = committed))?)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {

@@ -9,29 +9,29 @@ use futures::{Stream, StreamExt as _};
 use openraft::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 
-use super::disk::{Disk, blocking};
-use super::published::{Published, Version};
-use crate::machine::{Machine, Unsupported};
+use super::disk::{Disk, run_blocking};
+use super::published::{PublishedState, StateVersion};
+use crate::machine::{StateMachine, UnsupportedError};
 use crate::raft::{Entry, LogId, ReplyBytes, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Applies entries, publishes the resulting versions and stores snapshots.
 pub(crate) struct MachineStore<M> {
     disk: Arc<Disk>,
-    published: Arc<Published<M>>,
+    published: Arc<PublishedState<M>>,
 }
 
 impl<M> MachineStore<M> {
-    pub(super) fn new(disk: Arc<Disk>, published: Arc<Published<M>>) -> Self {
+    pub(super) fn new(disk: Arc<Disk>, published: Arc<PublishedState<M>>) -> Self {
         Self { disk, published }
     }
 }
 
 /// Applies one entry to a version that is not published yet.
-pub(super) fn apply_entry<M: Machine>(
+pub(super) fn apply_entry<M: StateMachine>(
     machine: &mut M,
     membership: &mut StoredMembership,
     entry: &Entry,
-) -> Result<Bytes, Unsupported> {
+) -> Result<Bytes, UnsupportedError> {
     match &entry.payload {
         EntryPayload::Blank => Ok(Bytes::new()),
         EntryPayload::Normal(command) => machine.apply(&command.0),
@@ -42,9 +42,9 @@ pub(super) fn apply_entry<M: Machine>(
     }
 }
 
-impl<M: Machine> RaftStateMachine<TypeConfig> for MachineStore<M> {
+impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
     type SnapshotData = Bytes;
-    type SnapshotBuilder = Builder<M>;
+    type SnapshotBuilder = SnapshotBuilder<M>;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let version = self.published.version();
@@ -61,11 +61,11 @@ impl<M: Machine> RaftStateMachine<TypeConfig> for MachineStore<M> {
         }
         let mut replies = Vec::new();
         {
-            let _making = self.published.making.lock();
-            let before = self.published.version();
-            let mut machine = M::clone(&before.machine);
-            let mut membership = before.membership.clone();
-            let mut applied = before.applied;
+            let _guard = self.published.update_lock.lock();
+            let previous = self.published.version();
+            let mut machine = M::clone(&previous.machine);
+            let mut membership = previous.membership.clone();
+            let mut applied = previous.applied;
             for (entry, responder) in batch {
                 // A stopped Raft instance may still deliver entries that its successor has already applied.
                 if applied.is_some_and(|applied| applied.index >= entry.log_id.index) {
@@ -75,7 +75,7 @@ impl<M: Machine> RaftStateMachine<TypeConfig> for MachineStore<M> {
                 applied = Some(entry.log_id);
                 replies.extend(responder.map(|responder| (responder, reply)));
             }
-            self.published.publish(Version { machine: Arc::new(machine), applied, membership });
+            self.published.publish(StateVersion { machine: Arc::new(machine), applied, membership });
         }
         // Reply only after publishing, so that the caller sees its change in the state.
         for (responder, reply) in replies {
@@ -84,16 +84,16 @@ impl<M: Machine> RaftStateMachine<TypeConfig> for MachineStore<M> {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder<M> {
-        Builder { disk: Arc::clone(&self.disk), version: self.published.version() }
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder<M> {
+        SnapshotBuilder { disk: Arc::clone(&self.disk), version: self.published.version() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> Result<(), io::Error> {
         let machine = M::restore(&snapshot).map_err(io::Error::other)?;
         self.disk.save_snapshot(meta, snapshot)?;
-        let _making = self.published.making.lock();
+        let _guard = self.published.update_lock.lock();
         if self.published.version().applied < meta.last_log_id {
-            self.published.publish(Version {
+            self.published.publish(StateVersion {
                 machine: Arc::new(machine),
                 applied: meta.last_log_id,
                 membership: meta.last_membership.clone(),
@@ -108,12 +108,12 @@ impl<M: Machine> RaftStateMachine<TypeConfig> for MachineStore<M> {
 }
 
 /// Builds a snapshot of one version while later entries are applied.
-pub(crate) struct Builder<M> {
+pub(crate) struct SnapshotBuilder<M> {
     disk: Arc<Disk>,
-    version: Arc<Version<M>>,
+    version: Arc<StateVersion<M>>,
 }
 
-impl<M: Machine> RaftSnapshotBuilder<TypeConfig> for Builder<M> {
+impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -121,7 +121,7 @@ impl<M: Machine> RaftSnapshotBuilder<TypeConfig> for Builder<M> {
             last_log_id: self.version.applied,
             last_membership: self.version.membership.clone(),
         };
-        let state = blocking(|| self.version.machine.snapshot());
+        let state = run_blocking(|| self.version.machine.snapshot());
         self.disk.save_snapshot(&meta, state.clone())?;
         Ok(Snapshot { meta, snapshot: state })
     }

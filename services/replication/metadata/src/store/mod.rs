@@ -28,5 +28,5 @@ mod tests;
 
 pub use error::StoreError;
 pub(crate) use machine::MachineStore;
-pub(crate) use open::{Member, Store};
+pub(crate) use open::{NodeIdentity, Store};
 pub use stored::StoredGroup;

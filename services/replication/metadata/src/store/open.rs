@@ -4,26 +4,26 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use meridian_files::endless_rocks_log;
+use meridian_files::find_hanging_rocks_log;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId};
 use meridian_wire::v1::RaftAnchor;
 use rocksdb::DB;
 use uuid::Uuid;
 
-use super::anchor::{Anchor, sync_folder};
-use super::codec::{PURGED, read_entry, read_purged};
-use super::disk::{Disk, Writer, blocking, entries_from, options, rocks};
+use super::anchor::{Anchor, sync_parent_dir};
+use super::codec::{PURGED_KEY, decode_entry, decode_purged};
+use super::disk::{Disk, Writer, run_blocking, entries_from, db_options, rocksdb_error};
 use super::error::StoreError;
 use super::log::LogStore;
 use super::machine::{MachineStore, apply_entry};
-use super::published::{Published, Version, count};
-use super::snapshots::read_file;
-use crate::machine::Machine;
+use super::published::{PublishedState, StateVersion, entry_count};
+use super::snapshots::read_snapshot_file;
+use crate::machine::StateMachine;
 use crate::raft::{LogId, StoredMembership, log_id_from_wire, vote_from_wire};
 
 /// A node and its disk. Identifies the owner of a store and the sender of Raft messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Member {
+pub(crate) struct NodeIdentity {
     pub node: NodeId,
     pub disk: DiskUuid,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Member {
 /// One group's storage on one node.
 pub(crate) struct Store<M> {
     pub disk: Arc<Disk>,
-    pub published: Arc<Published<M>>,
+    pub published: Arc<PublishedState<M>>,
 }
 
 impl<M> Clone for Store<M> {
@@ -40,9 +40,9 @@ impl<M> Clone for Store<M> {
     }
 }
 
-impl<M: Machine> Store<M> {
+impl<M: StateMachine> Store<M> {
     /// Opens the store in `dir`, creating it if needed, and recovers the applied state.
-    pub(crate) fn open(dir: &Path, owner: Member) -> Result<Self, StoreError> {
+    pub(crate) fn open(dir: &Path, owner: NodeIdentity) -> Result<Self, StoreError> {
         fs::create_dir_all(Disk::snapshot_dir(dir)).map_err(StoreError::io(dir))?;
         match Anchor::open(&Disk::anchor_path(dir))? {
             Some(anchor) => Self::reopen(dir, owner, anchor),
@@ -50,10 +50,10 @@ impl<M: Machine> Store<M> {
         }
     }
 
-    fn create(dir: &Path, owner: Member) -> Result<Self, StoreError> {
-        refuse_without_anchor::<M>(dir)?;
+    fn create(dir: &Path, owner: NodeIdentity) -> Result<Self, StoreError> {
+        check_log_is_empty::<M>(dir)?;
         let log_dir = Disk::log_dir(dir);
-        let db = DB::open(&options(true), &log_dir).map_err(|e| rocks(dir, &e))?;
+        let db = DB::open(&db_options(true), &log_dir).map_err(|e| rocksdb_error(dir, &e))?;
         let anchor = Anchor::create(
             &Disk::anchor_path(dir),
             RaftAnchor {
@@ -64,29 +64,29 @@ impl<M: Machine> Store<M> {
             },
         )?;
         // The directory itself must be durable, or a vote stored in it could be lost.
-        sync_folder(dir)?;
+        sync_parent_dir(dir)?;
         let writer = Writer { anchor, last: None, purged: None };
-        let version = Version {
+        let version = StateVersion {
             machine: Arc::new(M::default()),
             applied: None,
             membership: StoredMembership::default(),
         };
         Ok(Self {
             disk: Arc::new(Disk::new(dir.to_owned(), db, writer)),
-            published: Arc::new(Published::new(version)),
+            published: Arc::new(PublishedState::new(version)),
         })
     }
 
-    fn reopen(dir: &Path, owner: Member, anchor: Anchor) -> Result<Self, StoreError> {
-        let scanned = read::<M>(dir, owner, anchor.state())?;
+    fn reopen(dir: &Path, owner: NodeIdentity, anchor: Anchor) -> Result<Self, StoreError> {
+        let recovered = read_store::<M>(dir, owner, anchor.state())?;
         // As with the anchor, the log may exist only in the page cache. Opening RocksDB flushes it to a table and
         // writes a new manifest.
-        let db = DB::open(&options(false), Disk::log_dir(dir)).map_err(|e| rocks(dir, &e))?;
-        anchor.write_anew()?;
-        let writer = Writer { anchor, last: scanned.last, purged: scanned.purged };
+        let db = DB::open(&db_options(false), Disk::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
+        anchor.rewrite_slots()?;
+        let writer = Writer { anchor, last: recovered.last, purged: recovered.purged };
         Ok(Self {
             disk: Arc::new(Disk::new(dir.to_owned(), db, writer)),
-            published: Arc::new(Published::new(scanned.version)),
+            published: Arc::new(PublishedState::new(recovered.version)),
         })
     }
 
@@ -105,13 +105,13 @@ impl<M: Machine> Store<M> {
 
     /// Binds the store to a cluster permanently.
     pub(crate) fn bind(&self, cluster: ClusterUuid) -> Result<(), StoreError> {
-        blocking(|| {
+        run_blocking(|| {
             let mut writer = self.disk.writer();
-            let bound = writer.anchor.state().cluster_uuid.clone();
-            if !bound.is_empty() && bound != cluster.to_string() {
-                return Err(StoreError::Foreign {
+            let bound_cluster = writer.anchor.state().cluster_uuid.clone();
+            if !bound_cluster.is_empty() && bound_cluster != cluster.to_string() {
+                return Err(StoreError::WrongOwner {
                     path: self.disk.dir.clone(),
-                    found: format!("cluster {bound}"),
+                    found: format!("cluster {bound_cluster}"),
                     expected: format!("cluster {cluster}"),
                 });
             }
@@ -129,12 +129,12 @@ impl<M: Machine> Store<M> {
 
 /// Checks a directory that has no anchor. A crash during creation leaves an empty log, so a non-empty log means that
 /// the anchor was lost.
-pub(super) fn refuse_without_anchor<M: Machine>(dir: &Path) -> Result<(), StoreError> {
+pub(super) fn check_log_is_empty<M: StateMachine>(dir: &Path) -> Result<(), StoreError> {
     let log_dir = Disk::log_dir(dir);
     if log_dir.join("CURRENT").exists() {
         check_logs(&log_dir)?;
-        let db = DB::open_for_read_only(&options(false), &log_dir, false).map_err(|e| rocks(dir, &e))?;
-        if scan::<M>(dir, &db, &RaftAnchor::default())?.writer_has_anything() {
+        let db = DB::open_for_read_only(&db_options(false), &log_dir, false).map_err(|e| rocksdb_error(dir, &e))?;
+        if scan::<M>(dir, &db, &RaftAnchor::default())?.has_log() {
             return Err(StoreError::damaged(
                 Disk::anchor_path(dir),
                 "it is missing, but the log is not empty",
@@ -145,11 +145,11 @@ pub(super) fn refuse_without_anchor<M: Machine>(dir: &Path) -> Result<(), StoreE
 }
 
 /// Reads and validates the whole store without modifying it.
-pub(super) fn read<M: Machine>(
+pub(super) fn read_store<M: StateMachine>(
     dir: &Path,
-    owner: Member,
+    owner: NodeIdentity,
     anchor: &RaftAnchor,
-) -> Result<Scanned<M>, StoreError> {
+) -> Result<RecoveredState<M>, StoreError> {
     check_owner::<M>(dir, owner, anchor)?;
     let log_dir = Disk::log_dir(dir);
     if !log_dir.join("CURRENT").exists() {
@@ -157,28 +157,28 @@ pub(super) fn read<M: Machine>(
     }
     check_logs(&log_dir)?;
     // Open read-only, because a normal open would discard unreadable data.
-    let db = DB::open_for_read_only(&options(false), &log_dir, false)
+    let db = DB::open_for_read_only(&db_options(false), &log_dir, false)
         .map_err(|error| StoreError::damaged(&log_dir, error.to_string()))?;
     scan::<M>(dir, &db, anchor)
 }
 
 /// Rejects WAL files with a kind of damage that would make RocksDB hang on opening.
 fn check_logs(log_dir: &Path) -> Result<(), StoreError> {
-    match endless_rocks_log(log_dir).map_err(StoreError::io(log_dir))? {
+    match find_hanging_rocks_log(log_dir).map_err(StoreError::io(log_dir))? {
         Some(log) => Err(StoreError::damaged(log, "it contains a record of an unknown type")),
         None => Ok(()),
     }
 }
 
-fn check_owner<M: Machine>(dir: &Path, owner: Member, anchor: &RaftAnchor) -> Result<(), StoreError> {
-    let foreign = |found: String, expected: String| {
-        Err(StoreError::Foreign { path: PathBuf::from(dir), found, expected })
+fn check_owner<M: StateMachine>(dir: &Path, owner: NodeIdentity, anchor: &RaftAnchor) -> Result<(), StoreError> {
+    let wrong_owner = |found: String, expected: String| {
+        Err(StoreError::WrongOwner { path: PathBuf::from(dir), found, expected })
     };
     if anchor.group != M::GROUP {
-        return foreign(format!("the group {}", anchor.group), format!("the group {}", M::GROUP));
+        return wrong_owner(format!("the group {}", anchor.group), format!("the group {}", M::GROUP));
     }
     if anchor.node != owner.node.0 || anchor.disk_uuid != owner.disk.to_string() {
-        return foreign(
+        return wrong_owner(
             format!("node {} on disk {}", anchor.node, anchor.disk_uuid),
             format!("node {} on disk {}", owner.node, owner.disk),
         );
@@ -187,41 +187,41 @@ fn check_owner<M: Machine>(dir: &Path, owner: Member, anchor: &RaftAnchor) -> Re
 }
 
 /// The state recovered from the anchor, snapshot and log.
-pub(super) struct Scanned<M> {
+pub(super) struct RecoveredState<M> {
     pub last: Option<LogId>,
     pub purged: Option<LogId>,
-    pub version: Version<M>,
+    pub version: StateVersion<M>,
 }
 
-impl<M> Scanned<M> {
-    fn writer_has_anything(&self) -> bool {
+impl<M> RecoveredState<M> {
+    fn has_log(&self) -> bool {
         self.last.is_some() || self.purged.is_some()
     }
 }
 
 /// Reads the whole log, checks it against the anchor, and applies what was committed.
-fn scan<M: Machine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<Scanned<M>, StoreError> {
+fn scan<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<RecoveredState<M>, StoreError> {
     let log_dir = Disk::log_dir(dir);
-    let damaged = |what: String| StoreError::damaged(&log_dir, what);
+    let damaged = |detail: String| StoreError::damaged(&log_dir, detail);
     if let Some(vote) = &anchor.vote {
         vote_from_wire(Some(vote)).map_err(|e| StoreError::damaged(Disk::anchor_path(dir), e.0))?;
     }
     let expected = anchor.last_log_id.as_ref().map(log_id_from_wire);
     let committed = anchor.committed.as_ref().map(log_id_from_wire);
     let snapshot_id = anchor.snapshot.as_ref().map(log_id_from_wire);
-    let purged = match db.get(PURGED).map_err(|e| rocks(dir, &e))? {
-        Some(bytes) => Some(read_purged(&log_dir, &bytes)?),
+    let purged = match db.get(PURGED_KEY).map_err(|e| rocksdb_error(dir, &e))? {
+        Some(bytes) => Some(decode_purged(&log_dir, &bytes)?),
         None => None,
     };
     if purged > snapshot_id {
         return Err(damaged(format!("it starts after {purged:?}, but the snapshot ends at {snapshot_id:?}")));
     }
 
-    let newer = |what: crate::machine::Unsupported| StoreError::Newer { path: log_dir.clone(), what: what.0 };
+    let newer_version = |detail: crate::machine::UnsupportedError| StoreError::NewerVersion { path: log_dir.clone(), detail: detail.0 };
     let (mut machine, mut applied, mut membership) = match snapshot_id {
         Some(id) => {
-            let snapshot = read_file(dir, &id)?;
-            let machine = M::restore(&snapshot.snapshot).map_err(newer)?;
+            let snapshot = read_snapshot_file(dir, &id)?;
+            let machine = M::restore(&snapshot.snapshot).map_err(newer_version)?;
             (machine, Some(id), snapshot.meta.last_membership)
         }
         None => (M::default(), None, StoredMembership::default()),
@@ -229,30 +229,30 @@ fn scan<M: Machine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<Scanned<
 
     let mut last = purged;
     for item in entries_from(db, 0) {
-        let (key, value) = item.map_err(|e| rocks(dir, &e))?;
-        let entry = read_entry(&log_dir, &key, &value)?;
+        let (key, value) = item.map_err(|e| rocksdb_error(dir, &e))?;
+        let entry = decode_entry(&log_dir, &key, &value)?;
         let id = entry.log_id;
-        if id.index != count(last.as_ref()) || last.is_some_and(|last| last.leader_id > id.leader_id) {
+        if id.index != entry_count(last.as_ref()) || last.is_some_and(|last| last.leader_id > id.leader_id) {
             return Err(damaged(format!("{id} follows {last:?}: entries are missing")));
         }
-        for promised in [expected, committed].into_iter().flatten() {
-            if promised.index == id.index && promised != id {
-                return Err(damaged(format!("found entry {id} where {promised} was expected")));
+        for recorded in [expected, committed].into_iter().flatten() {
+            if recorded.index == id.index && recorded != id {
+                return Err(damaged(format!("found entry {id} where {recorded} was expected")));
             }
         }
-        if id.index >= count(applied.as_ref()) && id.index < count(committed.as_ref()) {
-            apply_entry(&mut machine, &mut membership, &entry).map_err(newer)?;
+        if id.index >= entry_count(applied.as_ref()) && id.index < entry_count(committed.as_ref()) {
+            apply_entry(&mut machine, &mut membership, &entry).map_err(newer_version)?;
             applied = Some(id);
         }
         last = Some(id);
     }
-    if count(last.as_ref()) < count(expected.as_ref()) {
+    if entry_count(last.as_ref()) < entry_count(expected.as_ref()) {
         return Err(damaged(format!("it ends at {last:?}, but {expected:?} was acknowledged")));
     }
-    if count(applied.as_ref()) < count(committed.as_ref()) {
+    if entry_count(applied.as_ref()) < entry_count(committed.as_ref()) {
         return Err(damaged(format!(
             "it can be replayed only up to {applied:?}, but {committed:?} was committed"
         )));
     }
-    Ok(Scanned { last, purged, version: Version { machine: Arc::new(machine), applied, membership } })
+    Ok(RecoveredState { last, purged, version: StateVersion { machine: Arc::new(machine), applied, membership } })
 }

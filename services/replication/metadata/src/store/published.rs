@@ -9,43 +9,43 @@ use tokio::sync::watch;
 use crate::raft::{LogId, StoredMembership};
 
 /// A version of the state machine and its position in the log.
-pub(crate) struct Version<M> {
+pub(crate) struct StateVersion<M> {
     pub machine: Arc<M>,
     pub applied: Option<LogId>,
     pub membership: StoredMembership,
 }
 
 /// The latest version of the state, and a watch channel for newer ones.
-pub(crate) struct Published<M> {
-    version: ArcSwap<Version<M>>,
+pub(crate) struct PublishedState<M> {
+    version: ArcSwap<StateVersion<M>>,
     /// Number of applied log entries, which is the last applied index plus one.
     applied: watch::Sender<u64>,
     /// Held while the next version is built.
-    pub(super) making: Mutex<()>,
+    pub(super) update_lock: Mutex<()>,
 }
 
-impl<M> Published<M> {
-    pub(super) fn new(version: Version<M>) -> Self {
-        let applied = watch::Sender::new(count(version.applied.as_ref()));
-        Self { version: ArcSwap::from_pointee(version), applied, making: Mutex::new(()) }
+impl<M> PublishedState<M> {
+    pub(super) fn new(version: StateVersion<M>) -> Self {
+        let applied = watch::Sender::new(entry_count(version.applied.as_ref()));
+        Self { version: ArcSwap::from_pointee(version), applied, update_lock: Mutex::new(()) }
     }
 
-    pub(crate) fn version(&self) -> Arc<Version<M>> {
+    pub(crate) fn version(&self) -> Arc<StateVersion<M>> {
         self.version.load_full()
     }
 
-    pub(crate) fn applied(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch_applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
-    pub(super) fn publish(&self, version: Version<M>) {
-        let applied = count(version.applied.as_ref());
+    pub(super) fn publish(&self, version: StateVersion<M>) {
+        let applied = entry_count(version.applied.as_ref());
         self.version.store(Arc::new(version));
         self.applied.send_replace(applied);
     }
 }
 
 /// Returns the number of entries up to and including `id`.
-pub(crate) fn count(id: Option<&LogId>) -> u64 {
+pub(crate) fn entry_count(id: Option<&LogId>) -> u64 {
     id.map_or(0, |id| id.index + 1)
 }

@@ -16,8 +16,8 @@ use bytes::Bytes;
 use meridian_wire::v1::RaftSnapshotFile;
 use prost::Message as _;
 
-use super::anchor::sync_folder;
-use super::disk::{Disk, blocking};
+use super::anchor::sync_parent_dir;
+use super::disk::{Disk, run_blocking};
 use super::error::StoreError;
 use crate::raft::{
     LogId, Snapshot, SnapshotMeta, log_id_from_wire, log_id_to_wire, meta_from_wire, meta_to_wire,
@@ -25,23 +25,23 @@ use crate::raft::{
 
 const MAGIC: &[u8; 8] = b"MRDNSNAP";
 const VERSION: u32 = 1;
-const HEAD: usize = 24;
-const CRC: std::ops::Range<usize> = 12..16;
+const HEADER_BYTES: usize = 24;
+const CRC_RANGE: std::ops::Range<usize> = 12..16;
 
 impl Disk {
     /// Saves a snapshot and deletes the previous one. Ignores a snapshot that is not newer than the stored one.
     pub(super) fn save_snapshot(&self, meta: &SnapshotMeta, state: Bytes) -> Result<(), StoreError> {
         let Some(id) = meta.last_log_id else { return Ok(()) };
-        blocking(|| {
+        run_blocking(|| {
             let mut writer = self.writer();
-            let before = writer.anchor.state().snapshot.as_ref().map(log_id_from_wire);
-            if before.is_some_and(|before| before >= id) {
+            let previous = writer.anchor.state().snapshot.as_ref().map(log_id_from_wire);
+            if previous.is_some_and(|previous| previous >= id) {
                 return Ok(());
             }
-            write_file(&path_of(&self.dir, &id), meta, state)?;
+            write_snapshot_file(&snapshot_path(&self.dir, &id), meta, state)?;
             writer.anchor.update(|anchor| anchor.snapshot = Some(log_id_to_wire(&id)))?;
-            if let Some(before) = before {
-                let path = path_of(&self.dir, &before);
+            if let Some(previous) = previous {
+                let path = snapshot_path(&self.dir, &previous);
                 fs::remove_file(&path).map_err(StoreError::io(path))?;
             }
             Ok(())
@@ -50,42 +50,42 @@ impl Disk {
 
     /// Loads the current snapshot, if there is one.
     pub(super) fn load_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
-        blocking(|| {
+        run_blocking(|| {
             let writer = self.writer();
             let id = writer.anchor.state().snapshot.as_ref().map(log_id_from_wire);
-            id.map(|id| read_file(&self.dir, &id)).transpose()
+            id.map(|id| read_snapshot_file(&self.dir, &id)).transpose()
         })
     }
 }
 
-fn path_of(dir: &Path, id: &LogId) -> PathBuf {
+fn snapshot_path(dir: &Path, id: &LogId) -> PathBuf {
     let name = format!("{:020}-{}-{}.snapshot", id.index, id.leader_id.term, id.leader_id.node_id);
     Disk::snapshot_dir(dir).join(name)
 }
 
-fn write_file(path: &Path, meta: &SnapshotMeta, state: Bytes) -> Result<(), StoreError> {
+fn write_snapshot_file(path: &Path, meta: &SnapshotMeta, state: Bytes) -> Result<(), StoreError> {
     let body = RaftSnapshotFile { meta: Some(meta_to_wire(meta)), state }.encode_to_vec();
-    let mut head = [0; HEAD];
-    head[..8].copy_from_slice(MAGIC);
-    head[8..12].copy_from_slice(&VERSION.to_le_bytes());
-    head[16..].copy_from_slice(&(body.len() as u64).to_le_bytes());
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&head), &body);
-    head[CRC].copy_from_slice(&crc.to_le_bytes());
+    let mut header = [0; HEADER_BYTES];
+    header[..8].copy_from_slice(MAGIC);
+    header[8..12].copy_from_slice(&VERSION.to_le_bytes());
+    header[16..].copy_from_slice(&(body.len() as u64).to_le_bytes());
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &body);
+    header[CRC_RANGE].copy_from_slice(&crc.to_le_bytes());
 
-    let fresh = path.with_extension("new");
-    let mut file = File::create(&fresh).map_err(StoreError::io(&fresh))?;
-    file.write_all(&head)
+    let temp_path = path.with_extension("new");
+    let mut file = File::create(&temp_path).map_err(StoreError::io(&temp_path))?;
+    file.write_all(&header)
         .and_then(|()| file.write_all(&body))
         .and_then(|()| file.sync_all())
-        .map_err(StoreError::io(&fresh))?;
-    fs::rename(&fresh, path).map_err(StoreError::io(path))?;
-    sync_folder(path)
+        .map_err(StoreError::io(&temp_path))?;
+    fs::rename(&temp_path, path).map_err(StoreError::io(path))?;
+    sync_parent_dir(path)
 }
 
 /// Reads the snapshot at `id`. A missing file counts as damage.
-pub(super) fn read_file(dir: &Path, id: &LogId) -> Result<Snapshot, StoreError> {
-    let path = path_of(dir, id);
-    let damaged = |what: &str| StoreError::damaged(&path, what);
+pub(super) fn read_snapshot_file(dir: &Path, id: &LogId) -> Result<Snapshot, StoreError> {
+    let path = snapshot_path(dir, id);
+    let damaged = |reason: &str| StoreError::damaged(&path, reason);
     let bytes = match fs::read(&path) {
         Ok(bytes) => Bytes::from(bytes),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -93,21 +93,21 @@ pub(super) fn read_file(dir: &Path, id: &LogId) -> Result<Snapshot, StoreError> 
         }
         Err(error) => return Err(StoreError::io(&path)(error)),
     };
-    if bytes.len() < HEAD {
+    if bytes.len() < HEADER_BYTES {
         return Err(damaged("it is truncated"));
     }
-    let mut head = [0; HEAD];
-    head.copy_from_slice(&bytes[..HEAD]);
-    let number = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-    let length = u64::from(number(16)) | u64::from(number(20)) << 32;
-    head[CRC].fill(0);
-    let body = bytes.slice(HEAD..);
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&head), &body);
-    if &head[..8] != MAGIC || body.len() as u64 != length || crc != number(CRC.start) {
+    let mut header = [0; HEADER_BYTES];
+    header.copy_from_slice(&bytes[..HEADER_BYTES]);
+    let read_u32 = |offset: usize| u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]);
+    let length = u64::from(read_u32(16)) | u64::from(read_u32(20)) << 32;
+    header[CRC_RANGE].fill(0);
+    let body = bytes.slice(HEADER_BYTES..);
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &body);
+    if &header[..8] != MAGIC || body.len() as u64 != length || crc != read_u32(CRC_RANGE.start) {
         return Err(damaged("it is truncated or fails its checksum"));
     }
-    if number(8) != VERSION {
-        return Err(StoreError::Newer { path, what: format!("snapshot version {}", number(8)) });
+    if read_u32(8) != VERSION {
+        return Err(StoreError::NewerVersion { path, detail: format!("snapshot version {}", read_u32(8)) });
     }
     let file = RaftSnapshotFile::decode(body).map_err(|error| damaged(&error.to_string()))?;
     let meta = file

@@ -11,9 +11,9 @@ use meridian_types::{DiskUuid, NodeId};
 use super::anchor::Anchor;
 use super::disk::Disk;
 use super::error::StoreError;
-use super::open::{Member, read, refuse_without_anchor};
-use super::published::count;
-use crate::machine::Machine;
+use super::open::{NodeIdentity, read_store, check_log_is_empty};
+use super::published::entry_count;
+use crate::machine::StateMachine;
 
 /// The contents of a group's directory.
 #[derive(Clone, Debug)]
@@ -30,23 +30,23 @@ pub struct StoredGroup<M> {
     pub applied: u64,
 }
 
-impl<M: Machine> StoredGroup<M> {
+impl<M: StateMachine> StoredGroup<M> {
     /// Reads a group's directory. `None` if the store has not been created yet.
     ///
     /// # Errors
     /// Fails whenever a start would reject the directory.
     pub fn read(dir: &Path, node: NodeId, disk: DiskUuid) -> Result<Option<Self>, StoreError> {
         let Some(anchor) = Anchor::peek(&Disk::anchor_path(dir))? else {
-            refuse_without_anchor::<M>(dir)?;
+            check_log_is_empty::<M>(dir)?;
             return Ok(None);
         };
-        let scanned = read::<M>(dir, Member { node, disk }, &anchor)?;
+        let recovered = read_store::<M>(dir, NodeIdentity { node, disk }, &anchor)?;
         Ok(Some(Self {
-            machine: scanned.version.machine,
+            machine: recovered.version.machine,
             term: anchor.vote.map_or(0, |vote| vote.term),
-            entries: count(scanned.last.as_ref()),
-            purged: count(scanned.purged.as_ref()),
-            applied: count(scanned.version.applied.as_ref()),
+            entries: entry_count(recovered.last.as_ref()),
+            purged: entry_count(recovered.purged.as_ref()),
+            applied: entry_count(recovered.version.applied.as_ref()),
         }))
     }
 }

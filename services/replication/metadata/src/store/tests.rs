@@ -17,15 +17,15 @@ use uuid::Uuid;
 use super::StoreError;
 use super::log::LogStore;
 use super::machine::MachineStore;
-use super::open::{Member, Store};
+use super::open::{NodeIdentity, Store};
 use crate::catalog::{self, Catalog, Change, Command};
 use crate::raft::{CommandBytes, Entry, LeaderId, LogId, TypeConfig, Vote};
 
-const OWNER: Member = Member { node: NodeId(1), disk: DiskUuid(Uuid::from_u128(0xD1)) };
+const OWNER: NodeIdentity = NodeIdentity { node: NodeId(1), disk: DiskUuid(Uuid::from_u128(0xD1)) };
 
-struct Builder;
+struct TestStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, MachineStore<Catalog>, TempDir> for Builder {
+impl StoreBuilder<TypeConfig, LogStore, MachineStore<Catalog>, TempDir> for TestStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, MachineStore<Catalog>), StorageError<TypeConfig>> {
         let dir = TempDir::new().unwrap();
         let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
@@ -34,28 +34,28 @@ impl StoreBuilder<TypeConfig, LogStore, MachineStore<Catalog>, TempDir> for Buil
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn openrafts_suite() {
-    Suite::test_all(Builder).await.unwrap();
+async fn passes_openraft_suite() {
+    Suite::test_all(TestStoreBuilder).await.unwrap();
 }
 
-fn id(term: u64, index: u64) -> LogId {
+fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: 1 }, index)
 }
 
 fn entry(term: u64, index: u64, change: Change) -> Entry {
     let command = Command {
-        request: catalog::RequestId(Uuid::from_u128(u128::from(index) + 1)),
+        request_id: catalog::RequestId(Uuid::from_u128(u128::from(index) + 1)),
         at: Timestamp(index),
         change,
     };
-    Entry::new(id(term, index), EntryPayload::Normal(CommandBytes(command.to_bytes())))
+    Entry::new(log_id(term, index), EntryPayload::Normal(CommandBytes(command.to_bytes())))
 }
 
 fn genesis() -> Change {
     Change::Genesis(crate::testing::genesis(&[1, 2, 3]))
 }
 
-fn create(name: String) -> Change {
+fn create_stream(name: String) -> Change {
     Change::CreateStream(catalog::CreateStream {
         tenant: TenantId::DEFAULT,
         name: StreamName::new(name).unwrap(),
@@ -65,7 +65,7 @@ fn create(name: String) -> Change {
 
 /// Everything that the store has acknowledged.
 #[derive(Debug, PartialEq)]
-struct Facts {
+struct StoreContents {
     vote: Option<Vote>,
     last: Option<LogId>,
     purged: Option<LogId>,
@@ -75,11 +75,11 @@ struct Facts {
     snapshot: Option<LogId>,
 }
 
-async fn facts(store: &Store<Catalog>) -> Result<Facts, std::io::Error> {
+async fn read_contents(store: &Store<Catalog>) -> Result<StoreContents, std::io::Error> {
     let mut log = store.log();
     let state = log.get_log_state().await?;
     let version = store.published.version();
-    Ok(Facts {
+    Ok(StoreContents {
         vote: log.read_vote().await?,
         last: state.last_log_id,
         purged: state.last_purged_log_id,
@@ -91,63 +91,63 @@ async fn facts(store: &Store<Catalog>) -> Result<Facts, std::io::Error> {
 }
 
 /// Fills a store with a vote, a purged prefix, a snapshot, committed entries after it and an uncommitted tail.
-async fn fill(dir: &Path) -> Facts {
+async fn populate(dir: &Path) -> StoreContents {
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
     let mut log = store.log();
     log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
     let mut entries = vec![entry(1, 0, genesis())];
-    entries.extend((1..40).map(|i| entry(1, i, create(format!("s{i}")))));
+    entries.extend((1..40).map(|i| entry(1, i, create_stream(format!("s{i}")))));
     store.disk.append(&entries[..20]).unwrap();
-    log.save_committed(Some(id(1, 19))).await.unwrap();
+    log.save_committed(Some(log_id(1, 19))).await.unwrap();
     drop(log);
     store.disk.close();
     drop(store);
     // The recovered entries are now in a table file. Later ones go to the write-ahead log.
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
     let mut log = store.log();
-    assert_eq!(store.published.version().applied, Some(id(1, 19)));
+    assert_eq!(store.published.version().applied, Some(log_id(1, 19)));
     store.machine().get_snapshot_builder().await.build_snapshot().await.unwrap();
-    log.purge(id(1, 9)).await.unwrap();
+    log.purge(log_id(1, 9)).await.unwrap();
     store.disk.append(&entries[20..]).unwrap();
     log.save_vote(&Vote::new(2, 3)).await.unwrap();
-    log.save_committed(Some(id(1, 29))).await.unwrap();
+    log.save_committed(Some(log_id(1, 29))).await.unwrap();
     store.disk.close();
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
     // Append more entries to the write-ahead log.
-    store.disk.append(&(40..50).map(|i| entry(1, i, create(format!("s{i}")))).collect::<Vec<_>>()).unwrap();
-    store.log().save_committed(Some(id(1, 44))).await.unwrap();
+    store.disk.append(&(40..50).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>()).unwrap();
+    store.log().save_committed(Some(log_id(1, 44))).await.unwrap();
     store.disk.close();
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
-    let facts = facts(&store).await.unwrap();
+    let contents = read_contents(&store).await.unwrap();
     store.disk.close();
-    facts
+    contents
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_reopened_store_gives_back_all_and_the_state_without_a_quorum() {
+async fn reopen_recovers_log_and_state_without_quorum() {
     let dir = TempDir::new().unwrap();
-    let facts = fill(dir.path()).await;
-    assert_eq!(facts.vote, Some(Vote::new(2, 3)));
-    assert_eq!((facts.purged, facts.last), (Some(id(1, 9)), Some(id(1, 49))));
-    assert_eq!((facts.snapshot, facts.applied), (Some(id(1, 19)), Some(id(1, 44))));
-    assert_eq!(facts.entries, (10..50).map(|i| id(1, i)).collect::<Vec<_>>());
-    assert_eq!(facts.catalog.streams().count(), 44);
-    assert_eq!(facts.catalog.cluster(), Some(crate::testing::CLUSTER));
+    let contents = populate(dir.path()).await;
+    assert_eq!(contents.vote, Some(Vote::new(2, 3)));
+    assert_eq!((contents.purged, contents.last), (Some(log_id(1, 9)), Some(log_id(1, 49))));
+    assert_eq!((contents.snapshot, contents.applied), (Some(log_id(1, 19)), Some(log_id(1, 44))));
+    assert_eq!(contents.entries, (10..50).map(|i| log_id(1, i)).collect::<Vec<_>>());
+    assert_eq!(contents.catalog.streams().count(), 44);
+    assert_eq!(contents.catalog.cluster(), Some(crate::testing::CLUSTER));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn truncated_entries_stay_gone_and_others_take_their_place() {
+async fn truncation_survives_reopen() {
     let dir = TempDir::new().unwrap();
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
-    let entries: Vec<_> = (0..10).map(|i| entry(1, i, create(format!("a{i}")))).collect();
+    let entries: Vec<_> = (0..10).map(|i| entry(1, i, create_stream(format!("a{i}")))).collect();
     store.disk.append(&entries).unwrap();
-    store.log().truncate_after(Some(id(1, 5))).await.unwrap();
-    store.disk.append(&[entry(2, 6, create("b".into()))]).unwrap();
+    store.log().truncate_after(Some(log_id(1, 5))).await.unwrap();
+    store.disk.append(&[entry(2, 6, create_stream("b".into()))]).unwrap();
     store.disk.close();
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
-    let facts = facts(&store).await.unwrap();
-    assert_eq!(facts.last, Some(id(2, 6)));
-    assert_eq!(facts.entries.len(), 7);
+    let contents = read_contents(&store).await.unwrap();
+    assert_eq!(contents.last, Some(log_id(2, 6)));
+    assert_eq!(contents.entries.len(), 7);
     store.log().truncate_after(None).await.unwrap();
     store.disk.close();
     assert!(
@@ -163,32 +163,32 @@ async fn truncated_entries_stay_gone_and_others_take_their_place() {
 }
 
 #[test]
-fn another_nodes_folder_is_refused() {
+fn rejects_directory_of_other_owner() {
     let dir = TempDir::new().unwrap();
     Store::<Catalog>::open(dir.path(), OWNER).unwrap().disk.close();
     for other in
-        [Member { node: NodeId(2), ..OWNER }, Member { disk: DiskUuid(Uuid::from_u128(0xEE)), ..OWNER }]
+        [NodeIdentity { node: NodeId(2), ..OWNER }, NodeIdentity { disk: DiskUuid(Uuid::from_u128(0xEE)), ..OWNER }]
     {
-        assert!(matches!(Store::<Catalog>::open(dir.path(), other), Err(StoreError::Foreign { .. })));
+        assert!(matches!(Store::<Catalog>::open(dir.path(), other), Err(StoreError::WrongOwner { .. })));
     }
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
     store.bind(crate::testing::CLUSTER).unwrap();
     store.bind(crate::testing::CLUSTER).unwrap();
     let other = meridian_types::ClusterUuid(Uuid::from_u128(0xBAD));
-    assert!(matches!(store.bind(other), Err(StoreError::Foreign { .. })));
+    assert!(matches!(store.bind(other), Err(StoreError::WrongOwner { .. })));
 }
 
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
+fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut by_path = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(files(&path));
+            by_path.extend(read_files(&path));
         } else {
-            found.insert(path.clone(), fs::read(&path).unwrap());
+            by_path.insert(path.clone(), fs::read(&path).unwrap());
         }
     }
-    found
+    by_path
 }
 
 /// Excludes RocksDB's info log, lock and option files, which hold no data and change on every open.
@@ -197,9 +197,9 @@ fn is_data(path: &Path) -> bool {
     !name.starts_with("LOG") && name != "LOCK" && !name.starts_with("OPTIONS") && name != "IDENTITY"
 }
 
-fn restore(dir: &Path, good: &BTreeMap<PathBuf, Vec<u8>>) {
+fn restore_files(dir: &Path, intact: &BTreeMap<PathBuf, Vec<u8>>) {
     let _ = fs::remove_dir_all(dir);
-    for (path, bytes) in good {
+    for (path, bytes) in intact {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
     }
@@ -207,16 +207,16 @@ fn restore(dir: &Path, good: &BTreeMap<PathBuf, Vec<u8>>) {
 
 /// Opens a damaged store and returns whether it was rejected. Asserts that a rejected store is unmodified and that an
 /// opened one is complete.
-async fn refused(dir: &Path, facts_before: &Facts, what: &str) -> bool {
-    let before = files(dir);
+async fn is_rejected(dir: &Path, expected: &StoreContents, case: &str) -> bool {
+    let before = read_files(dir);
     match Store::<Catalog>::open(dir, OWNER) {
         Err(error) => {
-            let mut after = files(dir);
+            let mut after = read_files(dir);
             for (path, bytes) in before.iter().filter(|(path, _)| is_data(path)) {
                 assert_eq!(
                     after.remove(path).as_ref(),
                     Some(bytes),
-                    "{what}: {} was changed",
+                    "{case}: {} was changed",
                     path.display()
                 );
             }
@@ -224,45 +224,45 @@ async fn refused(dir: &Path, facts_before: &Facts, what: &str) -> bool {
             true
         }
         Ok(store) => {
-            let facts = facts(&store).await;
+            let contents = read_contents(&store).await;
             store.disk.close();
-            let facts = facts.unwrap_or_else(|error| panic!("{what}: opened, then {error}"));
-            assert_eq!(&facts, facts_before, "{what}: opened with something else");
+            let contents = contents.unwrap_or_else(|error| panic!("{case}: opened, then {error}"));
+            assert_eq!(&contents, expected, "{case}: opened with something else");
             false
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flipped_bits_and_cut_ends_are_refused_and_nothing_is_deleted() {
+async fn rejects_corruption_without_modifying_files() {
     let dir = TempDir::new().unwrap();
     let root = dir.path().join("store");
-    let facts = fill(&root).await;
+    let contents = populate(&root).await;
     // Without a clean close the last entries are in the write-ahead log alone.
     let store = Store::<Catalog>::open(&root, OWNER).unwrap();
-    store.disk.append(&(50..60).map(|i| entry(1, i, create(format!("s{i}")))).collect::<Vec<_>>()).unwrap();
-    let good = files(&root);
+    store.disk.append(&(50..60).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>()).unwrap();
+    let intact = read_files(&root);
     store.disk.close();
-    let facts = {
-        restore(&root, &good);
+    let contents = {
+        restore_files(&root, &intact);
         let store = Store::<Catalog>::open(&root, OWNER).unwrap();
-        let now = self::facts(&store).await.unwrap();
+        let reopened = self::read_contents(&store).await.unwrap();
         store.disk.close();
-        assert_eq!(now.last, Some(id(1, 59)));
-        assert_eq!(now.applied, facts.applied);
-        now
+        assert_eq!(reopened.last, Some(log_id(1, 59)));
+        assert_eq!(reopened.applied, contents.applied);
+        reopened
     };
 
     let seed: u64 = std::env::var("MERIDIAN_SEED").map_or(24, |seed| seed.parse().expect("a number"));
     println!("seed {seed}");
     let mut state = seed;
-    let mut random = move |below: usize| {
+    let mut random = move |bound: usize| {
         // A simple linear congruential generator is enough to pick offsets.
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 33) as usize % below.max(1)
+        (state >> 33) as usize % bound.max(1)
     };
     let mut counts: BTreeMap<&str, (u32, u32)> = BTreeMap::new();
-    for (path, bytes) in good.iter().filter(|(path, bytes)| is_data(path) && !bytes.is_empty()) {
+    for (path, bytes) in intact.iter().filter(|(path, bytes)| is_data(path) && !bytes.is_empty()) {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         let kind = if name == "anchor" {
             "vote"
@@ -276,31 +276,31 @@ async fn flipped_bits_and_cut_ends_are_refused_and_nothing_is_deleted() {
             "manifest"
         };
         for _ in 0..12 {
-            let at = random(bytes.len());
+            let offset = random(bytes.len());
             let bit = random(8);
-            let mut bad = bytes.clone();
-            bad[at] ^= 1 << bit;
-            restore(&root, &good);
-            fs::write(path, &bad).unwrap();
-            let what = format!("seed {seed}: {name} byte {at} bit {bit}");
+            let mut corrupted = bytes.clone();
+            corrupted[offset] ^= 1 << bit;
+            restore_files(&root, &intact);
+            fs::write(path, &corrupted).unwrap();
+            let case = format!("seed {seed}: {name} byte {offset} bit {bit}");
             let counts = counts.entry(kind).or_default();
-            if refused(&root, &facts, &what).await {
+            if is_rejected(&root, &contents, &case).await {
                 counts.0 += 1;
             } else {
                 counts.1 += 1;
             }
         }
-        for keep in [0, bytes.len() / 2, bytes.len() - 1] {
-            restore(&root, &good);
-            fs::write(path, &bytes[..keep]).unwrap();
-            let what = format!("seed {seed}: {name} cut to {keep}");
-            let was = refused(&root, &facts, &what).await;
-            assert!(was || kind == "manifest", "{what} opened");
+        for len in [0, bytes.len() / 2, bytes.len() - 1] {
+            restore_files(&root, &intact);
+            fs::write(path, &bytes[..len]).unwrap();
+            let case = format!("seed {seed}: {name} cut to {len}");
+            let rejected = is_rejected(&root, &contents, &case).await;
+            assert!(rejected || kind == "manifest", "{case} opened");
         }
-        restore(&root, &good);
+        restore_files(&root, &intact);
         fs::remove_file(path).unwrap();
         assert!(
-            refused(&root, &facts, &format!("{name} removed")).await || kind == "manifest",
+            is_rejected(&root, &contents, &format!("{name} removed")).await || kind == "manifest",
             "{name} removed"
         );
     }

@@ -7,11 +7,11 @@ use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{at, disk, never_fatal};
+use crate::common::{command_at, disk, abort_on_fatal};
 use meridian_metadata::catalog::{
     Change, CreateStream, Genesis, NodeRow, Outcome, RegionRow, StreamSettings,
 };
-use meridian_metadata::{CatalogGroup, Config, NoChannel, PeerChannels};
+use meridian_metadata::{CatalogGroup, Config, ConnectError, PeerChannels};
 use meridian_types::{NodeId, RegionId, RegionName, StreamId, StreamName, TenantId};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -19,28 +19,28 @@ use tonic::transport::Channel;
 
 /// Minimum number of kills. A slow machine runs up to ten times as many, until enough commands were acknowledged.
 const ROUNDS: usize = 40;
-const CHILD: &str = "MERIDIAN_KILL_CHILD";
-const WITHIN: Duration = Duration::from_secs(30);
+const CHILD_DIR_ENV: &str = "MERIDIAN_KILL_CHILD";
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-struct Alone;
+struct NoPeers;
 
-impl PeerChannels for Alone {
-    fn channel(&self, node: NodeId) -> Result<Channel, NoChannel> {
-        Err(NoChannel { node, why: "a group of one".into() })
+impl PeerChannels for NoPeers {
+    fn channel(&self, node: NodeId) -> Result<Channel, ConnectError> {
+        Err(ConnectError { node, reason: "a group of one".into() })
     }
 }
 
 /// Starts a group that snapshots and purges often, so that kills hit those paths too.
 async fn start(dir: &Path) -> CatalogGroup {
     let config = Config {
-        heartbeat: Duration::from_millis(50),
-        election_min: Duration::from_millis(150),
-        election_max: Duration::from_millis(300),
-        snapshot_after: 15,
-        keep_entries: 5,
+        heartbeat_interval: Duration::from_millis(50),
+        min_election_timeout: Duration::from_millis(150),
+        max_election_timeout: Duration::from_millis(300),
+        entries_per_snapshot: 15,
+        retained_entries: 5,
         ..Config::catalog(NodeId(1), disk(1), dir)
     };
-    CatalogGroup::start(config, Arc::new(Alone), never_fatal()).await.unwrap()
+    CatalogGroup::start(config, Arc::new(NoPeers), abort_on_fatal()).await.unwrap()
 }
 
 fn genesis() -> Genesis {
@@ -55,13 +55,13 @@ fn genesis() -> Genesis {
             peer_address: "127.0.0.1:1".into(),
             client_address: "http://127.0.0.1:2".into(),
             max_feature_level: 1,
-            added: false,
+            added_after_genesis: false,
             replaces: None,
         }],
     }
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     let mut out = std::io::stdout().lock();
     out.write_all(line.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()).unwrap();
 }
@@ -69,26 +69,26 @@ fn say(line: &str) {
 /// The process that gets killed. Does nothing unless `CHILD_DIR_ENV` is set.
 #[test]
 fn child() {
-    let Ok(dir) = std::env::var(CHILD) else { return };
+    let Ok(dir) = std::env::var(CHILD_DIR_ENV) else { return };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let group = start(Path::new(&dir)).await;
         let handle = group.handle();
-        say("open");
-        handle.bootstrap(at(1, Change::Genesis(genesis())), WITHIN).await.unwrap();
-        say("founded");
+        print_line("open");
+        handle.bootstrap(command_at(1, Change::Genesis(genesis())), TIMEOUT).await.unwrap();
+        print_line("founded");
         // A command logged but not acknowledged before the kill may be applied now, so wait for it before choosing the
         // next name.
-        handle.barrier(WITHIN).await.unwrap();
+        handle.barrier(TIMEOUT).await.unwrap();
         for n in handle.state().streams().last().map_or(1, |stream| stream.id.0 + 1).. {
             let create = CreateStream {
                 tenant: TenantId::DEFAULT,
                 name: StreamName::new(format!("s{n}")).unwrap(),
                 settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
             };
-            match handle.propose(at(n, Change::CreateStream(create)), WITHIN).await.unwrap().unwrap() {
+            match handle.propose(command_at(n, Change::CreateStream(create)), TIMEOUT).await.unwrap().unwrap() {
                 Outcome::StreamCreated { stream, created: true } => {
-                    say(&format!("ack {} {}", stream.id, stream.name))
+                    print_line(&format!("ack {} {}", stream.id, stream.name))
                 }
                 other => panic!("{other:?}"),
             }
@@ -97,47 +97,47 @@ fn child() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_kills_at_any_point() {
+fn acknowledged_commands_survive_sigkill() {
     let seed =
         std::env::var("MERIDIAN_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random);
     println!("MERIDIAN_SEED={seed}");
-    let mut random = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("catalog");
     let mut acked: Vec<(StreamId, String)> = Vec::new();
-    let mut founded = false;
+    let mut bootstrapped = false;
     let mut round = 0;
     while round < ROUNDS || (acked.len() <= ROUNDS && round < 10 * ROUNDS) {
         // Kill during startup, after opening, or while writing.
-        let longest = if round < ROUNDS { 250_000 } else { 2_000_000 };
-        let patience = Duration::from_micros(random.random_range(0..longest));
-        let after = random.random_range(0..4);
+        let max_delay_us = if round < ROUNDS { 250_000 } else { 2_000_000 };
+        let kill_delay = Duration::from_micros(rng.random_range(0..max_delay_us));
+        let lines_to_await = rng.random_range(0..4);
         let mut child = Process::new(std::env::current_exe().unwrap())
             .args(["--exact", "kill::child", "--nocapture"])
-            .env(CHILD, &store)
+            .env(CHILD_DIR_ENV, &store)
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let (told, hear) = std::sync::mpsc::channel();
+        let (line_tx, line_rx) = std::sync::mpsc::channel();
         let out = child.stdout.take().unwrap();
         let reader = std::thread::spawn(move || {
             let mut out = BufReader::new(out);
-            let mut said = Vec::new();
+            let mut lines = Vec::new();
             let mut line = String::new();
             // A line without a newline was cut off by the kill and is ignored.
             while out.read_line(&mut line).unwrap() > 0 && line.ends_with('\n') {
-                let _ = told.send(());
-                said.push(std::mem::take(&mut line).trim_end().to_owned());
+                let _ = line_tx.send(());
+                lines.push(std::mem::take(&mut line).trim_end().to_owned());
             }
-            said
+            lines
         });
-        if after > 0 {
+        if lines_to_await > 0 {
             // Lines from the test harness count too, which only shifts the kill point.
-            for _ in 0..after + 2 {
-                hear.recv_timeout(WITHIN).expect("the child prints a line");
+            for _ in 0..lines_to_await + 2 {
+                line_rx.recv_timeout(TIMEOUT).expect("the child prints a line");
             }
         }
-        std::thread::sleep(patience);
+        std::thread::sleep(kill_delay);
         child.kill().unwrap();
         let status = child.wait().unwrap();
         assert_eq!(
@@ -148,7 +148,7 @@ fn what_was_acknowledged_survives_kills_at_any_point() {
         for line in reader.join().unwrap() {
             match line.split(' ').collect::<Vec<_>>()[..] {
                 ["ack", id, name] => acked.push((StreamId(id.parse().unwrap()), name.to_owned())),
-                ["founded"] => founded = true,
+                ["founded"] => bootstrapped = true,
                 _ => {}
             }
         }
@@ -159,10 +159,10 @@ fn what_was_acknowledged_survives_kills_at_any_point() {
         runtime.block_on(async {
             let group = start(&store).await;
             let state = group.handle().state();
-            assert!(!founded || state.cluster().is_some(), "seed {seed} round {round}: the genesis is gone");
+            assert!(!bootstrapped || state.cluster().is_some(), "seed {seed} round {round}: the genesis is gone");
             for (id, name) in &acked {
-                let found = state.stream(*id).map(|stream| stream.name.as_str());
-                assert_eq!(found, Some(name.as_str()), "seed {seed} round {round}: {id} is gone");
+                let stored_name = state.stream(*id).map(|stream| stream.name.as_str());
+                assert_eq!(stored_name, Some(name.as_str()), "seed {seed} round {round}: {id} is gone");
             }
             group.close().await;
         });

@@ -7,27 +7,27 @@ use std::time::Duration;
 use crate::common::*;
 use meridian_metadata::Role;
 use meridian_metadata::catalog::{Change, MAX_FEATURE_LEVEL, NodeRow};
-use meridian_metadata::members::{Rule, Wanted};
+use meridian_metadata::members::{VoterPolicy, DesiredMember};
 use meridian_types::{NodeId, RegionId};
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::v1::{RaftBarrierRequest, RaftHeader};
 use meridian_wire::{ApiError, Reason};
 
 /// Spawns a task that reconciles the group's membership with the catalog whenever `node` leads.
-fn keep(node: &Node) {
+fn spawn_reconciler(node: &Node) {
     let handle = node.handle();
     let catalog = handle.clone();
-    let wanted = move || -> BTreeMap<NodeId, Wanted> {
+    let desired = move || -> BTreeMap<NodeId, DesiredMember> {
         let state = catalog.state();
         let row = |node: &Arc<NodeRow>| {
-            (node.id, Wanted { region: node.region, address: node.peer_address.clone() })
+            (node.id, DesiredMember { region: node.region, address: node.peer_address.clone() })
         };
         state.nodes().map(row).collect()
     };
-    tokio::spawn(handle.keep_members(Rule::Catalog, Arc::new(wanted)));
+    tokio::spawn(handle.reconcile_members(VoterPolicy::Catalog, Arc::new(desired)));
 }
 
-fn register(net: &Net, id: u32, region: u16) -> Change {
+fn register(net: &TestNetwork, id: u32, region: u16) -> Change {
     Change::RegisterNode(NodeRow {
         id: NodeId(id),
         region: RegionId(region),
@@ -35,133 +35,133 @@ fn register(net: &Net, id: u32, region: u16) -> Change {
         peer_address: net.address(id).to_string(),
         client_address: format!("http://127.0.0.1:{}", 8000 + id),
         max_feature_level: MAX_FEATURE_LEVEL,
-        added: false,
+        added_after_genesis: false,
         replaces: None,
     })
 }
 
-async fn change(node: &Node, change: Change) {
-    node.handle().propose(at(5, change), LONG).await.unwrap().unwrap();
+async fn propose(node: &Node, change: Change) {
+    node.handle().propose(command_at(5, change), TEST_TIMEOUT).await.unwrap().unwrap();
 }
 
 /// Waits until all running nodes, apart from `except`, report these voters and learners.
-async fn members(nodes: &[Node], but: Option<u32>, voters: &[u32], learners: &[u32]) {
+async fn wait_for_members(nodes: &[Node], except: Option<u32>, voters: &[u32], learners: &[u32]) {
     let ids = |ids: &[u32]| ids.iter().map(|&id| NodeId(id)).collect::<Vec<_>>();
-    until(&format!("voters {voters:?}, learners {learners:?}"), || {
-        nodes.iter().filter(|node| node.is_up() && Some(node.id) != but).all(|node| {
+    wait_until(&format!("voters {voters:?}, learners {learners:?}"), || {
+        nodes.iter().filter(|node| node.is_up() && Some(node.id) != except).all(|node| {
             let status = node.handle().status();
-            !status.is_changing && (status.voters, status.learners) == (ids(voters), ids(learners))
+            !status.is_joint && (status.voters, status.learners) == (ids(voters), ids(learners))
         })
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_come_vote_and_go_while_leaders_die() {
-    let (net, mut nodes) = cluster(3, |_| ()).await;
-    nodes.iter().for_each(keep);
-    make(&nodes[0].handle(), "before").await;
+async fn membership_changes_survive_leader_failures() {
+    let (net, mut nodes) = start_cluster(3, |_| ()).await;
+    nodes.iter().for_each(spawn_reconciler);
+    create_stream(&nodes[0].handle(), "before").await;
 
     // The fourth node stays a learner, because four voters tolerate no more failures than three.
     nodes.push(Node::new(4, &net, |_| ()).await);
-    keep(&nodes[3]);
+    spawn_reconciler(&nodes[3]);
     assert!(nodes[3].handle().state().cluster().is_none());
-    change(&nodes[1], register(&net, 4, 1)).await;
-    members(&nodes, None, &[1, 2, 3], &[4]).await;
-    until("it knows itself", || nodes[3].handle().state().node(NodeId(4)).is_some()).await;
+    propose(&nodes[1], register(&net, 4, 1)).await;
+    wait_for_members(&nodes, None, &[1, 2, 3], &[4]).await;
+    wait_until("it knows itself", || nodes[3].handle().state().node(NodeId(4)).is_some()).await;
     assert_eq!(nodes[3].handle().status().role, Role::Learner);
-    make(&nodes[3].handle(), "asked-of-a-learner").await;
+    create_stream(&nodes[3].handle(), "asked-of-a-learner").await;
 
     // With a fifth node both become voters, even though the leader has just died.
-    let dead = leader(&nodes).await;
-    nodes[dead].down().await;
+    let dead = wait_for_leader(&nodes).await;
+    nodes[dead].stop().await;
     nodes.push(Node::new(5, &net, |_| ()).await);
-    keep(&nodes[4]);
+    spawn_reconciler(&nodes[4]);
     let other = (dead + 1) % 3;
-    change(&nodes[other], register(&net, 5, 2)).await;
-    members(&nodes, None, &[1, 2, 3, 4, 5], &[]).await;
-    make(&nodes[4].handle(), "with-four-of-five").await;
-    nodes[dead].up().await;
-    keep(&nodes[dead]);
-    members(&nodes, None, &[1, 2, 3, 4, 5], &[]).await;
+    propose(&nodes[other], register(&net, 5, 2)).await;
+    wait_for_members(&nodes, None, &[1, 2, 3, 4, 5], &[]).await;
+    create_stream(&nodes[4].handle(), "with-four-of-five").await;
+    nodes[dead].restart().await;
+    spawn_reconciler(&nodes[dead]);
+    wait_for_members(&nodes, None, &[1, 2, 3, 4, 5], &[]).await;
 
     // Remove a permanently lost node, and then the leader.
-    nodes[dead].down().await;
+    nodes[dead].stop().await;
     let lost = nodes[dead].id;
-    change(&nodes[other], Change::RemoveNode(NodeId(lost))).await;
-    let rest: Vec<u32> = (1..=5).filter(|id| *id != lost).collect();
-    members(&nodes, None, &rest, &[]).await;
-    let leads = leader(&nodes).await;
-    let leaves = nodes[leads].id;
-    change(&nodes[leads], Change::RemoveNode(NodeId(leaves))).await;
-    let rest: Vec<u32> = rest.into_iter().filter(|id| *id != leaves).collect();
-    members(&nodes, Some(leaves), &rest, &[]).await;
-    nodes[leads].down().await;
+    propose(&nodes[other], Change::RemoveNode(NodeId(lost))).await;
+    let remaining: Vec<u32> = (1..=5).filter(|id| *id != lost).collect();
+    wait_for_members(&nodes, None, &remaining, &[]).await;
+    let leader_index = wait_for_leader(&nodes).await;
+    let removed_id = nodes[leader_index].id;
+    propose(&nodes[leader_index], Change::RemoveNode(NodeId(removed_id))).await;
+    let remaining: Vec<u32> = remaining.into_iter().filter(|id| *id != removed_id).collect();
+    wait_for_members(&nodes, Some(removed_id), &remaining, &[]).await;
+    nodes[leader_index].stop().await;
 
-    let stays = nodes.iter().position(|node| node.id == rest[0]).unwrap();
-    make(&nodes[stays].handle(), "with-three").await;
-    let state = agree(&nodes).await;
-    assert_eq!(state.nodes().map(|node| node.id.0).collect::<Vec<_>>(), rest);
+    let survivor = nodes.iter().position(|node| node.id == remaining[0]).unwrap();
+    create_stream(&nodes[survivor].handle(), "with-three").await;
+    let state = wait_for_convergence(&nodes).await;
+    assert_eq!(state.nodes().map(|node| node.id.0).collect::<Vec<_>>(), remaining);
     assert_eq!(state.streams().count(), 4);
 
     // Messages from a removed node are rejected.
     let header = RaftHeader {
         group: "catalog".into(),
         cluster_uuid: CLUSTER.to_string(),
-        from_node: leaves,
-        from_disk: disk(leaves).to_string(),
-        to_node: rest[0],
-        to_disk: disk(rest[0]).to_string(),
+        from_node: removed_id,
+        from_disk: disk(removed_id).to_string(),
+        to_node: remaining[0],
+        to_disk: disk(remaining[0]).to_string(),
         generation: 0,
         founded_at_ms: 0,
     };
-    let mut client = RaftServiceClient::connect(format!("http://{}", net.address(rest[0]))).await.unwrap();
-    let ask = RaftBarrierRequest { header: Some(header), timeout_ms: 1000 };
-    let status = client.barrier(ask).await.unwrap_err();
+    let mut client = RaftServiceClient::connect(format!("http://{}", net.address(remaining[0]))).await.unwrap();
+    let request = RaftBarrierRequest { header: Some(header), timeout_ms: 1000 };
+    let status = client.barrier(request).await.unwrap_err();
     assert_eq!(ApiError::from_status(&status).unwrap().reason, Reason::NodeRemoved);
 
     // The three remaining voters still tolerate one failure.
-    nodes[stays].down().await;
+    nodes[survivor].stop().await;
     let last = nodes.iter().position(Node::is_up).unwrap();
-    make(&nodes[last].handle(), "with-two-of-three").await;
+    create_stream(&nodes[last].handle(), "with-two-of-three").await;
     for node in &mut nodes {
-        node.down().await;
+        node.stop().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_the_one_that_stays_goes_on_alone() {
-    let (_net, mut nodes) = cluster(2, |_| ()).await;
-    nodes.iter().for_each(keep);
-    let leads = leader(&nodes).await;
-    change(&nodes[leads], Change::RemoveNode(NodeId(nodes[leads].id))).await;
-    let (leaves, stays) = (nodes[leads].id, 1 - leads);
-    members(&nodes, Some(leaves), &[nodes[stays].id], &[]).await;
-    nodes[leads].down().await;
-    make(&nodes[stays].handle(), "alone").await;
-    tokio::time::timeout(Duration::from_secs(30), nodes[stays].handle().barrier(LONG))
+async fn shrinks_from_two_voters_to_one() {
+    let (_net, mut nodes) = start_cluster(2, |_| ()).await;
+    nodes.iter().for_each(spawn_reconciler);
+    let leader_index = wait_for_leader(&nodes).await;
+    propose(&nodes[leader_index], Change::RemoveNode(NodeId(nodes[leader_index].id))).await;
+    let (removed_id, survivor) = (nodes[leader_index].id, 1 - leader_index);
+    wait_for_members(&nodes, Some(removed_id), &[nodes[survivor].id], &[]).await;
+    nodes[leader_index].stop().await;
+    create_stream(&nodes[survivor].handle(), "alone").await;
+    tokio::time::timeout(Duration::from_secs(30), nodes[survivor].handle().barrier(TEST_TIMEOUT))
         .await
         .unwrap()
         .unwrap();
-    nodes[stays].down().await;
+    nodes[survivor].stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_becomes_three() {
-    let (net, mut nodes) = cluster(1, |_| ()).await;
-    keep(&nodes[0]);
+async fn grows_from_one_voter_to_three() {
+    let (net, mut nodes) = start_cluster(1, |_| ()).await;
+    spawn_reconciler(&nodes[0]);
     for id in [2, 3] {
         assert_eq!(nodes[0].handle().status().voters, [NodeId(1)], "two voters are worse than one");
         nodes.push(Node::new(id, &net, |_| ()).await);
-        keep(&nodes[id as usize - 1]);
-        change(&nodes[0], register(&net, id, 1)).await;
-        until("it has the catalog", || nodes[id as usize - 1].handle().state().node(NodeId(id)).is_some())
+        spawn_reconciler(&nodes[id as usize - 1]);
+        propose(&nodes[0], register(&net, id, 1)).await;
+        wait_until("it has the catalog", || nodes[id as usize - 1].handle().state().node(NodeId(id)).is_some())
             .await;
     }
-    members(&nodes, None, &[1, 2, 3], &[]).await;
-    nodes[0].down().await;
-    make(&nodes[2].handle(), "without-the-first").await;
+    wait_for_members(&nodes, None, &[1, 2, 3], &[]).await;
+    nodes[0].stop().await;
+    create_stream(&nodes[2].handle(), "without-the-first").await;
     for node in &mut nodes {
-        node.down().await;
+        node.stop().await;
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::common::*;
-use meridian_metadata::{CatalogGroup, NoChannel, PeerChannels, RaftServers};
+use meridian_metadata::{CatalogGroup, ConnectError, PeerChannels, RaftRouter};
 use meridian_types::NodeId;
 use meridian_wire::v1;
 use meridian_wire::v1::raft_service_server::RaftService as _;
@@ -16,24 +16,24 @@ use tonic::transport::Channel;
 
 /// Fails every channel request and records the name of the requesting thread.
 #[derive(Default)]
-struct NoWays(Mutex<Vec<String>>);
+struct RecordingChannels(Mutex<Vec<String>>);
 
-impl PeerChannels for NoWays {
-    fn channel(&self, node: NodeId) -> Result<Channel, NoChannel> {
+impl PeerChannels for RecordingChannels {
+    fn channel(&self, node: NodeId) -> Result<Channel, ConnectError> {
         let thread = std::thread::current().name().unwrap_or_default().to_owned();
         self.0.lock().unwrap().push(thread);
-        Err(NoChannel { node, why: "a test".into() })
+        Err(ConnectError { node, reason: "a test".into() })
     }
 }
 
 #[test]
-fn a_vote_is_given_though_the_runtime_that_took_the_call_stands_still() {
+fn grants_vote_while_caller_runtime_is_stalled() {
     let main = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let dir = TempDir::new().unwrap();
     let config = config(1, dir.path().join("catalog"));
     let group =
-        main.block_on(CatalogGroup::start(config, Arc::new(NoWays::default()), never_fatal())).unwrap();
-    let servers = RaftServers::new(group.server(), None);
+        main.block_on(CatalogGroup::start(config, Arc::new(RecordingChannels::default()), abort_on_fatal())).unwrap();
+    let servers = RaftRouter::new(group.server(), None);
     let request = v1::RaftVoteRequest {
         header: Some(header()),
         vote: Some(v1::RaftVote { term: 7, node: 2, committed: false }),
@@ -43,37 +43,37 @@ fn a_vote_is_given_though_the_runtime_that_took_the_call_stands_still() {
     };
     let mut call = pin!(servers.vote(Request::new(request)));
     // Poll once and then leave this runtime idle, so that any progress happens on another one.
-    let first = main.block_on(async { futures::poll!(call.as_mut()) });
+    let first_poll = main.block_on(async { futures::poll!(call.as_mut()) });
     let start = std::time::Instant::now();
     while group.handle().status().term != 7 {
-        assert!(start.elapsed() < LONG, "the vote waits for the runtime of whoever took the call");
+        assert!(start.elapsed() < TEST_TIMEOUT, "the vote waits for the runtime of whoever took the call");
         std::thread::sleep(Duration::from_millis(5));
     }
-    let answer = match first {
-        std::task::Poll::Ready(answer) => answer,
+    let response = match first_poll {
+        std::task::Poll::Ready(response) => response,
         std::task::Poll::Pending => main.block_on(call),
     };
-    assert!(answer.unwrap().into_inner().granted);
+    assert!(response.unwrap().into_inner().granted);
     main.block_on(group.close());
 }
 
 #[tokio::test]
-async fn ways_to_others_are_asked_for_on_the_groups_own_threads() {
+async fn requests_channels_only_on_raft_threads() {
     let dir = TempDir::new().unwrap();
-    let ways = Arc::new(NoWays::default());
+    let channels = Arc::new(RecordingChannels::default());
     let config = config(1, dir.path().join("catalog"));
-    let group = CatalogGroup::start(config, ways.clone(), never_fatal()).await.unwrap();
-    let net = Net::default();
+    let group = CatalogGroup::start(config, channels.clone(), abort_on_fatal()).await.unwrap();
+    let net = TestNetwork::default();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for node in 1..=3 {
-        net.place(node, listener.local_addr().unwrap());
+        net.set_address(node, listener.local_addr().unwrap());
     }
     // The bootstrap requests votes from the other two nodes, and the barrier contacts any known leader.
-    let founding = at(1, meridian_metadata::catalog::Change::Genesis(genesis(&net, &[1, 2, 3])));
-    assert!(group.handle().bootstrap(founding, Duration::from_secs(3)).await.is_err(), "alone");
+    let genesis_command = command_at(1, meridian_metadata::catalog::Change::Genesis(genesis(&net, &[1, 2, 3])));
+    assert!(group.handle().bootstrap(genesis_command, Duration::from_secs(3)).await.is_err(), "alone");
     assert!(group.handle().barrier(Duration::from_millis(100)).await.is_err(), "alone");
-    let asked = ways.0.lock().unwrap().clone();
-    assert!(!asked.is_empty());
-    assert!(asked.iter().all(|thread| thread == "raft-catalog"), "{asked:?}");
+    let threads = channels.0.lock().unwrap().clone();
+    assert!(!threads.is_empty());
+    assert!(threads.iter().all(|thread| thread == "raft-catalog"), "{threads:?}");
     group.close().await;
 }

@@ -16,10 +16,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent};
 use meridian_mirror::{
-    ConnectionId, Connections, ConnectionsInput, CopyState, FaultReason, Feed, FeedEffect, FeedInput,
+    ConnectionId, Connections, ConnectionsInput, MirrorState, FaultReason, Feed, FeedEffect, FeedInput,
     LinkConfig, LinkEffect, SourceMark,
 };
-use meridian_shard::{Home, Input, Publish, RequestId};
+use meridian_shard::{ShardKind, Input, Publish, RequestId};
 use meridian_storage::Frame;
 use meridian_types::{
     LeaderEpoch, NodeId, Origin, Partition, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId, Timestamp,
@@ -27,35 +27,35 @@ use meridian_types::{
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
-use laws::Laws;
-use site::{Seen, Shard};
+use laws::Invariants;
+use site::{Observation, SimShard};
 
 pub const SHARDS: usize = 3;
 /// How long faults are injected.
-const CHAOS: u64 = 2_500;
+const CHAOS_MS: u64 = 2_500;
 /// How long the link may take to converge after the faults stop.
-const HEALING: u64 = 600_000;
+const RECOVERY_TIMEOUT_MS: u64 = 600_000;
 /// The clocks' starting value, which leaves room to jump back.
-const EPOCH: u64 = 10_000_000;
+const CLOCK_BASE_MS: u64 = 10_000_000;
 
 /// Counts the situations that the seeds have exercised, so that a test can assert its coverage.
 #[derive(Debug, Default)]
-pub struct Met {
+pub struct Coverage {
     pub mirrored: u64,
     pub source_crashes: u64,
     pub sink_crashes: u64,
     pub cuts: u64,
-    pub silences: u64,
-    pub jumps: u64,
+    pub black_holes: u64,
+    pub clock_jumps: u64,
     pub lost_reads: u64,
     pub stalls: u64,
     pub behind: u64,
-    pub differing: u64,
-    pub shorter: u64,
+    pub chain_differs: u64,
+    pub origin_shorter: u64,
     pub overdrawn: u64,
-    pub dropped: u64,
-    pub opened: u64,
-    pub lost: u64,
+    pub stale_events: u64,
+    pub extra_opened: u64,
+    pub extra_lost: u64,
     pub moves: u64,
     pub nodes_down: u64,
     pub withdrawn: u64,
@@ -83,12 +83,12 @@ enum Event {
     /// A message in flight to the sink.
     Response(u64, Reply),
     /// A disk read of the source.
-    Look(u64, FeedEffect),
+    DiskRead(u64, FeedEffect),
     Advanced(u64, usize, SourceMark),
-    Tell(u64, u64),
+    SendMarks(u64, u64),
     /// The sink's watcher reads a shard's state.
-    Show(u64, usize),
-    Copy(u64, usize, Box<CopyState>),
+    PollMirror(u64, usize),
+    MirrorChanged(u64, usize, Box<MirrorState>),
     Append(u64, usize, LeaderEpoch, Vec<Frame>),
     Tick(u64),
     Connect(u64),
@@ -102,25 +102,25 @@ enum Event {
 /// The source's end of a connection.
 struct Session {
     feed: Feed,
-    followed: BTreeSet<usize>,
-    given: u64,
+    watched: BTreeSet<usize>,
+    granted: u64,
     pushed: u64,
 }
 
 /// The network's view of a connection.
 struct Conn {
-    on: ConnectionId,
+    id: ConnectionId,
     node: NodeId,
     open: bool,
     /// Whether the connection silently drops all messages.
-    swallows: bool,
+    is_black_hole: bool,
     session: Option<Session>,
     /// Credit that the sink has granted and not withdrawn, in bytes.
-    given: u64,
+    granted: u64,
     received: u64,
 }
 
-pub struct World {
+pub struct Simulation {
     pub seed: u64,
     rng: Rng,
     now: u64,
@@ -129,46 +129,46 @@ pub struct World {
     next_event: u64,
     /// The arrival time of each channel's last message, used to preserve order.
     channels: BTreeMap<(&'static str, u64), u64>,
-    source: Vec<Shard>,
-    sink: Vec<Shard>,
+    source: Vec<SimShard>,
+    sink: Vec<SimShard>,
     source_up: bool,
     sink_up: bool,
     boot: u64,
     /// Counts the sink's restarts. Events from an earlier generation are dropped.
-    sink_life: u64,
+    sink_generation: u64,
     link: Connections,
     config: LinkConfig,
     /// The connections that at least one end considers open.
     conns: BTreeMap<u64, Conn>,
     next_conn: u64,
     /// The connections that the sink considers open.
-    believes: BTreeMap<ConnectionId, u64>,
+    sink_conns: BTreeMap<ConnectionId, u64>,
     /// The current attempt number of each connection being opened.
     opening: BTreeMap<NodeId, u64>,
     /// The number of nodes in the source region.
     nodes: u32,
     holders: Vec<BTreeSet<NodeId>>,
-    down: (NodeId, u64),
-    turn: u32,
-    showing: Vec<bool>,
-    flushing: [Vec<bool>; 2],
-    board: BTreeMap<ShardId, Seq>,
-    quiet: bool,
+    node_down_until: (NodeId, u64),
+    dial_cursor: u32,
+    poll_scheduled: Vec<bool>,
+    flush_scheduled: [Vec<bool>; 2],
+    durable_marks: BTreeMap<ShardId, Seq>,
+    faults_stopped: bool,
     rewritten: Option<usize>,
     batches: Vec<(Bytes, u32)>,
-    slow_disk: [u64; 2],
+    disk_delay_ms: [u64; 2],
     /// Whether the source's next disk read never completes.
-    loses_a_read: bool,
-    way: u64,
-    laws: Laws,
+    drop_next_read: bool,
+    latency_ms: u64,
+    invariants: Invariants,
     trace: DefaultHasher,
-    pub met: Met,
+    pub coverage: Coverage,
 }
 
-impl World {
-    pub fn new(seed: u64, met: Met) -> Self {
+impl Simulation {
+    pub fn new(seed: u64, coverage: Coverage) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
-        let id = |no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no as u16) };
+        let id = |index| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(index as u16) };
         let config = LinkConfig {
             credit_bytes: [600, 4_000, 30_000][rng.random_range(0..3)],
             stall_ms: 3_000,
@@ -176,256 +176,256 @@ impl World {
             hosting_incarnation: 1,
         };
         let nodes = rng.random_range(1..=3);
-        let holders = (0..SHARDS).map(|_| some_nodes(&mut rng, nodes)).collect();
+        let holders = (0..SHARDS).map(|_| random_nodes(&mut rng, nodes)).collect();
         let batches =
             [(1, 10), (3, 40), (1, 900), (7, 300)].map(|(events, bytes)| (batch(events, bytes), events));
-        let mut world = Self {
+        let mut sim = Self {
             seed,
             now: 0,
             skew: [0, 0],
             events: BTreeMap::new(),
             next_event: 0,
             channels: BTreeMap::new(),
-            source: (0..SHARDS).map(|no| Shard::new(id(no), Home::Origin)).collect(),
-            sink: (0..SHARDS).map(|no| Shard::new(id(no), Home::Copy)).collect(),
+            source: (0..SHARDS).map(|index| SimShard::new(id(index), ShardKind::Origin)).collect(),
+            sink: (0..SHARDS).map(|index| SimShard::new(id(index), ShardKind::Mirror)).collect(),
             source_up: false,
             sink_up: false,
             boot: 0,
-            sink_life: 0,
+            sink_generation: 0,
             link: Connections::new(config, NodeId(9)),
             config,
             conns: BTreeMap::new(),
             next_conn: 0,
-            believes: BTreeMap::new(),
+            sink_conns: BTreeMap::new(),
             opening: BTreeMap::new(),
             nodes,
             holders,
-            down: (NodeId(0), 0),
-            turn: 0,
-            showing: vec![false; SHARDS],
-            flushing: [vec![false; SHARDS], vec![false; SHARDS]],
-            board: BTreeMap::new(),
-            quiet: false,
+            node_down_until: (NodeId(0), 0),
+            dial_cursor: 0,
+            poll_scheduled: vec![false; SHARDS],
+            flush_scheduled: [vec![false; SHARDS], vec![false; SHARDS]],
+            durable_marks: BTreeMap::new(),
+            faults_stopped: false,
             rewritten: None,
             batches: batches.into(),
-            slow_disk: [0, 0],
-            loses_a_read: false,
-            way: [1, 10, 60][rng.random_range(0..3)],
-            laws: Laws::new(seed),
+            disk_delay_ms: [0, 0],
+            drop_next_read: false,
+            latency_ms: [1, 10, 60][rng.random_range(0..3)],
+            invariants: Invariants::new(seed),
             trace: DefaultHasher::new(),
-            met,
+            coverage,
             rng,
         };
-        world.start(Side::Source);
-        world.start(Side::Sink);
-        world.after(0, Event::Publish);
-        world.after(100, Event::Fault);
-        world.after(50, Event::Checkpoint(Side::Source));
-        world.after(50, Event::Checkpoint(Side::Sink));
-        world
+        sim.start(Side::Source);
+        sim.start(Side::Sink);
+        sim.schedule(0, Event::Publish);
+        sim.schedule(100, Event::Fault);
+        sim.schedule(50, Event::Checkpoint(Side::Source));
+        sim.schedule(50, Event::Checkpoint(Side::Sink));
+        sim
     }
 
     /// Injects faults, stops them and waits for the link to converge. Returns the trace hash and the coverage.
-    pub fn heal(mut self) -> (u64, Met) {
-        self.chaos();
-        self.calm();
-        self.until_well();
-        (self.trace.finish(), self.met)
+    pub fn run_with_recovery(mut self) -> (u64, Coverage) {
+        self.run_chaos();
+        self.stop_faults();
+        self.run_until_converged();
+        (self.trace.finish(), self.coverage)
     }
 
     /// Runs a scenario in which the source restarts with a diverged history of one shard.
-    pub fn rewrite(mut self) -> (u64, Met) {
-        self.chaos();
+    pub fn run_with_divergence(mut self) -> (u64, Coverage) {
+        self.run_chaos();
         // The mirror needs at least one frame to diverge from.
         while self.sink.iter().all(|shard| shard.durable.is_empty()) {
-            self.next();
+            self.step();
         }
-        let no = self.rng.random_range(0..SHARDS);
-        let no = if self.sink[no].durable.is_empty() {
-            self.sink.iter().position(|shard| !shard.durable.is_empty()).unwrap_or(no)
+        let index = self.rng.random_range(0..SHARDS);
+        let index = if self.sink[index].durable.is_empty() {
+            self.sink.iter().position(|shard| !shard.durable.is_empty()).unwrap_or(index)
         } else {
-            no
+            index
         };
         self.crash(Side::Source);
-        let keep = self.rng.random_range(0..self.sink[no].durable.len());
-        let promises_too = self.rng.random_bool(0.5);
-        self.source[no].rewind(keep, promises_too);
-        self.rewritten = Some(no);
-        self.laws.freeze(no);
+        let retained = self.rng.random_range(0..self.sink[index].durable.len());
+        let reset_promise = self.rng.random_bool(0.5);
+        self.source[index].rewind(retained, reset_promise);
+        self.rewritten = Some(index);
+        self.invariants.freeze(index);
         // Extend the new history, so that it is sometimes shorter and sometimes longer than the mirror.
         for _ in 0..self.rng.random_range(0..200) {
-            self.next();
+            self.step();
         }
-        self.calm();
-        self.until_well();
+        self.stop_faults();
+        self.run_until_converged();
         let status = self.link.status(self.time(Side::Sink));
-        let fault = status.faults.iter().find(|fault| fault.shard == self.sink[no].id);
+        let fault = status.faults.iter().find(|fault| fault.shard == self.sink[index].id);
         match fault.map(|fault| fault.reason) {
-            Some(FaultReason::ChainDiffers) => self.met.differing += 1,
-            Some(FaultReason::OriginShorter) => self.met.shorter += 1,
+            Some(FaultReason::ChainDiffers) => self.coverage.chain_differs += 1,
+            Some(FaultReason::OriginShorter) => self.coverage.origin_shorter += 1,
             other => panic!("seed {}: the link should be faulted, but is {other:?}", self.seed),
         }
         assert_eq!(status.faults.len(), 1, "seed {}: {:?}", self.seed, status.faults);
-        (self.trace.finish(), self.met)
+        (self.trace.finish(), self.coverage)
     }
 
-    fn chaos(&mut self) {
-        while self.now < CHAOS {
-            self.next();
+    fn run_chaos(&mut self) {
+        while self.now < CHAOS_MS {
+            self.step();
         }
     }
 
     /// Stops injecting faults. Crashed processes still restart.
-    fn calm(&mut self) {
-        self.quiet = true;
-        self.slow_disk = [0, 0];
+    fn stop_faults(&mut self) {
+        self.faults_stopped = true;
+        self.disk_delay_ms = [0, 0];
     }
 
-    fn until_well(&mut self) {
-        let deadline = self.now + HEALING;
-        while !self.is_well() {
+    fn run_until_converged(&mut self) {
+        let deadline = self.now + RECOVERY_TIMEOUT_MS;
+        while !self.has_converged() {
             assert!(self.now < deadline, "seed {}: it does not get well: {}", self.seed, self.describe());
-            self.next();
+            self.step();
         }
-        for no in (0..SHARDS).filter(|no| Some(*no) != self.rewritten) {
-            self.laws.caught_up(no, &self.sink[no]);
-            self.met.mirrored += self.sink[no].durable.len() as u64;
+        for index in (0..SHARDS).filter(|index| Some(*index) != self.rewritten) {
+            self.invariants.check_caught_up(index, &self.sink[index]);
+            self.coverage.mirrored += self.sink[index].durable.len() as u64;
         }
         let status = self.link.status(self.time(Side::Sink));
         if self.rewritten.is_none() {
-            assert_eq!((status.events, status.bytes), (0, 0), "seed {}", self.seed);
+            assert_eq!((status.lag_events, status.lag_bytes), (0, 0), "seed {}", self.seed);
             assert!(status.faults.is_empty(), "seed {}: {:?}", self.seed, status.faults);
         }
-        self.met.stalls += status.stalls;
+        self.coverage.stalls += status.stalls;
     }
 
     /// Whether all shards are caught up, durable and reported, and all credit is refunded.
-    fn is_well(&self) -> bool {
-        let believed = || self.believes.values().filter_map(|conn| self.conns.get(conn)?.session.as_ref());
-        if believed().count() != self.believes.len() || !self.believes.contains_key(&ConnectionId::Main) {
+    fn has_converged(&self) -> bool {
+        let active = || self.sink_conns.values().filter_map(|conn| self.conns.get(conn)?.session.as_ref());
+        if active().count() != self.sink_conns.len() || !self.sink_conns.contains_key(&ConnectionId::Main) {
             return false;
         }
-        let caught_up = (0..SHARDS).filter(|no| Some(*no) != self.rewritten).all(|no| {
-            let (source, sink) = (&self.source[no], &self.sink[no]);
+        let caught_up = (0..SHARDS).filter(|index| Some(*index) != self.rewritten).all(|index| {
+            let (source, sink) = (&self.source[index], &self.sink[index]);
             let end = source.appended();
             source.is_ready()
                 && source.applied() == end
                 && sink.applied() == end
-                && self.board.get(&sink.id) == Some(&Seq(end))
+                && self.durable_marks.get(&sink.id) == Some(&Seq(end))
         });
-        let faulted = self.rewritten.is_none_or(|no| {
+        let faulted = self.rewritten.is_none_or(|index| {
             let status = self.link.status(self.time(Side::Sink));
-            self.source[no].is_ready() && status.faults.iter().any(|fault| fault.shard == self.sink[no].id)
+            self.source[index].is_ready() && status.faults.iter().any(|fault| fault.shard == self.sink[index].id)
         });
-        let out: i64 = believed().map(|session| session.given as i64 - session.pushed as i64).sum();
-        caught_up && faulted && self.opening.is_empty() && out == self.config.credit_bytes as i64
+        let unused_credit: i64 = active().map(|session| session.granted as i64 - session.pushed as i64).sum();
+        caught_up && faulted && self.opening.is_empty() && unused_credit == self.config.credit_bytes as i64
     }
 
     fn describe(&self) -> String {
         let logs: Vec<String> = (0..SHARDS)
-            .map(|no| {
-                let (source, sink) = (&self.source[no], &self.sink[no]);
+            .map(|index| {
+                let (source, sink) = (&self.source[index], &self.sink[index]);
                 format!("{}/{} → {}/{}", source.applied(), source.appended(), sink.applied(), sink.appended())
             })
             .collect();
-        let session = |conn: &Conn| conn.session.as_ref().map(|session| (session.given, session.pushed));
-        let credit: Vec<_> = self.conns.values().map(|conn| (conn.on, conn.node, session(conn))).collect();
+        let session = |conn: &Conn| conn.session.as_ref().map(|session| (session.granted, session.pushed));
+        let credit: Vec<_> = self.conns.values().map(|conn| (conn.id, conn.node, session(conn))).collect();
         format!(
             "applied/appended {logs:?}, given and pushed {credit:?} of {}, board {:?}, holders {:?}, link {:?}",
-            self.config.credit_bytes, self.board, self.holders, self.link
+            self.config.credit_bytes, self.durable_marks, self.holders, self.link
         )
     }
 
     /// Returns a site's skewed clock.
     fn time(&self, side: Side) -> Timestamp {
-        Timestamp((EPOCH + self.now).saturating_add_signed(self.skew[side as usize]))
+        Timestamp((CLOCK_BASE_MS + self.now).saturating_add_signed(self.skew[side as usize]))
     }
 
-    fn after(&mut self, delay: u64, event: Event) {
+    fn schedule(&mut self, delay: u64, event: Event) {
         self.events.insert((self.now + delay, self.next_event), event);
         self.next_event += 1;
     }
 
     /// Schedules an event no earlier than the previous one on the same channel.
-    fn in_order(&mut self, channel: (&'static str, u64), delay: u64, event: Event) {
+    fn schedule_in_order(&mut self, channel: (&'static str, u64), delay: u64, event: Event) {
         let at = (self.now + delay).max(self.channels.get(&channel).copied().unwrap_or(0));
         self.channels.insert(channel, at);
         self.events.insert((at, self.next_event), event);
         self.next_event += 1;
     }
 
-    fn some(&mut self, most: u64) -> u64 {
-        self.rng.random_range(0..=most)
+    fn random_up_to(&mut self, max: u64) -> u64 {
+        self.rng.random_range(0..=max)
     }
 
-    fn next(&mut self) {
+    fn step(&mut self) {
         let ((at, number), event) = self.events.pop_first().expect("there is always a publish or a tick");
         self.now = at;
         (at, number, std::mem::discriminant(&event)).hash(&mut self.trace);
         match event {
             Event::Publish => self.publish(),
-            Event::Flush(side, no) => self.flush(side, no),
+            Event::Flush(side, index) => self.flush(side, index),
             Event::Checkpoint(side) => {
-                let no = self.rng.random_range(0..SHARDS);
-                self.shards(side)[no].checkpoint();
-                let delay = self.some(300);
-                self.after(delay, Event::Checkpoint(side));
+                let index = self.rng.random_range(0..SHARDS);
+                self.shards(side)[index].checkpoint();
+                let delay = self.random_up_to(300);
+                self.schedule(delay, Event::Checkpoint(side));
             }
             Event::Start(side) if !self.is_up(side) => self.start(side),
-            Event::Request(conn, request) => self.request(conn, request),
-            Event::Response(conn, response) => self.response(conn, response),
-            Event::Look(conn, effect) => self.look(conn, effect),
-            Event::Advanced(conn, no, mark) => {
-                let shard = self.source[no].id;
-                self.feed(conn, FeedInput::Advanced(shard, mark));
+            Event::Request(conn, request) => self.handle_request(conn, request),
+            Event::Response(conn, response) => self.handle_response(conn, response),
+            Event::DiskRead(conn, effect) => self.complete_read(conn, effect),
+            Event::Advanced(conn, index, mark) => {
+                let shard = self.source[index].id;
+                self.step_feed(conn, FeedInput::Advanced(shard, mark));
             }
-            Event::Open(life, node, attempt) if life == self.sink_life => self.open_another(node, attempt),
-            Event::Tell(conn, count) => {
+            Event::Open(generation, node, attempt) if generation == self.sink_generation => self.finish_dial(node, attempt),
+            Event::SendMarks(conn, count) => {
                 if self.has_session(conn) {
-                    self.end_what_has_left(conn);
-                    self.feed(conn, FeedInput::TellMarks { all: count.is_multiple_of(10) });
-                    self.after(100, Event::Tell(conn, count + 1));
+                    self.reject_moved_shards(conn);
+                    self.step_feed(conn, FeedInput::SendMarks { all: count.is_multiple_of(10) });
+                    self.schedule(100, Event::SendMarks(conn, count + 1));
                 }
             }
-            Event::Show(life, no) if life == self.sink_life => {
-                self.showing[no] = false;
-                if let Some(state) = self.sink[no].copy_state() {
-                    let delay = self.some(8);
-                    self.in_order(("copies", life), delay, Event::Copy(life, no, Box::new(state)));
+            Event::PollMirror(generation, index) if generation == self.sink_generation => {
+                self.poll_scheduled[index] = false;
+                if let Some(state) = self.sink[index].mirror_state() {
+                    let delay = self.random_up_to(8);
+                    self.schedule_in_order(("copies", generation), delay, Event::MirrorChanged(generation, index, Box::new(state)));
                 }
             }
-            Event::Copy(life, no, state) if life == self.sink_life => {
-                let shard = self.sink[no].id;
+            Event::MirrorChanged(generation, index, state) if generation == self.sink_generation => {
+                let shard = self.sink[index].id;
                 (shard.no.0, state.appended.0, state.durable.0).hash(&mut self.trace);
-                self.link(ConnectionsInput::Copy(shard, *state));
+                self.step_link(ConnectionsInput::MirrorChanged(shard, *state));
             }
-            Event::Append(life, no, epoch, frames) if life == self.sink_life => {
+            Event::Append(generation, index, epoch, frames) if generation == self.sink_generation => {
                 for frame in frames {
-                    self.on_shard(Side::Sink, no, Input::Copy { epoch, frame });
+                    self.step_shard(Side::Sink, index, Input::Mirror { epoch, frame });
                 }
             }
-            Event::Tick(life) if life == self.sink_life => {
-                self.link(ConnectionsInput::Tick);
-                self.after(100, Event::Tick(life));
+            Event::Tick(generation) if generation == self.sink_generation => {
+                self.step_link(ConnectionsInput::Tick);
+                self.schedule(100, Event::Tick(generation));
             }
-            Event::Connect(life) if life == self.sink_life => self.connect(),
-            Event::Lost(conn) => self.lost(conn),
-            Event::Fault => self.fault(),
-            _ => self.met.dropped += 1,
+            Event::Connect(generation) if generation == self.sink_generation => self.connect(),
+            Event::Lost(conn) => self.on_lost(conn),
+            Event::Fault => self.inject_fault(),
+            _ => self.coverage.stale_events += 1,
         }
-        self.check();
+        self.check_invariants();
     }
 
-    fn check(&mut self) {
-        for no in 0..SHARDS {
-            self.laws.follow(no, &self.source[no]);
+    fn check_invariants(&mut self) {
+        for index in 0..SHARDS {
+            self.invariants.record_committed(index, &self.source[index]);
         }
-        if !self.believes.is_empty() && self.rewritten.is_none() {
-            let believed = self.believes.values().filter_map(|conn| self.conns.get(conn));
-            let may_come: Vec<i64> = believed.map(|conn| conn.given as i64 - conn.received as i64).collect();
+        if !self.sink_conns.is_empty() && self.rewritten.is_none() {
+            let active = self.sink_conns.values().filter_map(|conn| self.conns.get(conn));
+            let unused_credit: Vec<i64> = active.map(|conn| conn.granted as i64 - conn.received as i64).collect();
             // The main connection plus one per node, since its node may already have an extra connection.
-            let most_connections = 1 + u64::from(self.nodes);
-            self.laws.credit(self.config.credit_bytes, &may_come, most_connections, &self.sink);
+            let max_connections = 1 + u64::from(self.nodes);
+            self.invariants.check_credit(self.config.credit_bytes, &unused_credit, max_connections, &self.sink);
         }
     }
 
@@ -436,7 +436,7 @@ impl World {
         }
     }
 
-    fn shards(&mut self, side: Side) -> &mut Vec<Shard> {
+    fn shards(&mut self, side: Side) -> &mut Vec<SimShard> {
         match side {
             Side::Source => &mut self.source,
             Side::Sink => &mut self.sink,
@@ -449,203 +449,203 @@ impl World {
         self.boot += 1;
         let boot = self.boot;
         let now = self.time(side).0;
-        for no in 0..SHARDS {
-            let mut seen = Vec::new();
-            self.shards(side)[no].start(boot, now, &mut seen);
-            self.saw(side, no, seen);
+        for index in 0..SHARDS {
+            let mut observations = Vec::new();
+            self.shards(side)[index].start(boot, now, &mut observations);
+            self.after_replica_step(side, index, observations);
         }
         match side {
             Side::Source => self.source_up = true,
             Side::Sink => {
                 self.sink_up = true;
                 self.link = Connections::new(self.config, NodeId(9));
-                let life = self.sink_life;
-                self.after(0, Event::Tick(life));
-                let delay = self.some(100);
-                self.after(delay, Event::Connect(life));
+                let generation = self.sink_generation;
+                self.schedule(0, Event::Tick(generation));
+                let delay = self.random_up_to(100);
+                self.schedule(delay, Event::Connect(generation));
             }
         }
     }
 
     fn crash(&mut self, side: Side) {
-        for no in 0..SHARDS {
-            let queued = self.shards(side)[no].queued() as u64;
-            let keep = self.some(queued) as usize;
-            self.shards(side)[no].crash(keep);
-            self.flushing[side as usize][no] = false;
+        for index in 0..SHARDS {
+            let queued = self.shards(side)[index].queued_writes() as u64;
+            let retained = self.random_up_to(queued) as usize;
+            self.shards(side)[index].crash(retained);
+            self.flush_scheduled[side as usize][index] = false;
         }
         match side {
             Side::Source => {
                 self.source_up = false;
-                self.board.clear();
+                self.durable_marks.clear();
                 for conn in self.conns.keys().copied().collect::<Vec<_>>() {
-                    self.end_connection(conn);
+                    self.cut_connection(conn);
                 }
             }
             Side::Sink => {
                 self.sink_up = false;
-                self.sink_life += 1;
-                self.believes.clear();
+                self.sink_generation += 1;
+                self.sink_conns.clear();
                 self.opening.clear();
-                self.showing = vec![false; SHARDS];
-                self.laws.hand_over_nothing();
-                self.met.stalls += self.link.status(self.time(Side::Sink)).stalls;
+                self.poll_scheduled = vec![false; SHARDS];
+                self.invariants.clear_buffered();
+                self.coverage.stalls += self.link.status(self.time(Side::Sink)).stalls;
                 self.conns.clear();
             }
         }
-        let delay = self.some(400);
-        self.after(delay, Event::Start(side));
+        let delay = self.random_up_to(400);
+        self.schedule(delay, Event::Start(side));
     }
 
-    fn on_shard(&mut self, side: Side, no: usize, input: Input) {
+    fn step_shard(&mut self, side: Side, index: usize, input: Input) {
         let now = self.time(side).0;
-        let mut seen = Vec::new();
-        self.shards(side)[no].step(input, now, &mut seen);
-        self.saw(side, no, seen);
+        let mut observations = Vec::new();
+        self.shards(side)[index].step(input, now, &mut observations);
+        self.after_replica_step(side, index, observations);
     }
 
     /// Checks a replica's outputs and schedules the resulting flush and notifications.
-    fn saw(&mut self, side: Side, no: usize, seen: Vec<Seen>) {
-        for one in seen {
-            match (side, one) {
-                (Side::Sink, Seen::Appended(frame)) => self.laws.copied(no, &frame),
-                (Side::Source, Seen::Acked(ack)) => self.laws.acked(no, ack, &self.source[no]),
-                (Side::Sink, Seen::Acked(_)) => panic!("seed {}: a copy acknowledges nothing", self.seed),
-                (Side::Source, Seen::Appended(_)) => {}
+    fn after_replica_step(&mut self, side: Side, index: usize, observations: Vec<Observation>) {
+        for observation in observations {
+            match (side, observation) {
+                (Side::Sink, Observation::Appended(frame)) => self.invariants.check_mirrored(index, &frame),
+                (Side::Source, Observation::Acked(ack)) => self.invariants.check_ack(index, ack, &self.source[index]),
+                (Side::Sink, Observation::Acked(_)) => panic!("seed {}: a copy acknowledges nothing", self.seed),
+                (Side::Source, Observation::Appended(_)) => {}
             }
         }
-        if self.shards(side)[no].queued() > 0 && !self.flushing[side as usize][no] {
-            self.flushing[side as usize][no] = true;
-            let slow = self.slow_disk[side as usize];
-            let delay = 1 + self.some(10) + slow;
-            self.after(delay, Event::Flush(side, no));
+        if self.shards(side)[index].queued_writes() > 0 && !self.flush_scheduled[side as usize][index] {
+            self.flush_scheduled[side as usize][index] = true;
+            let slow = self.disk_delay_ms[side as usize];
+            let delay = 1 + self.random_up_to(10) + slow;
+            self.schedule(delay, Event::Flush(side, index));
         }
         match side {
-            Side::Source => self.advanced(no),
-            Side::Sink if !self.showing[no] => {
-                self.showing[no] = true;
-                let delay = self.some(5);
-                let life = self.sink_life;
-                self.after(delay, Event::Show(life, no));
+            Side::Source => self.notify_watchers(index),
+            Side::Sink if !self.poll_scheduled[index] => {
+                self.poll_scheduled[index] = true;
+                let delay = self.random_up_to(5);
+                let generation = self.sink_generation;
+                self.schedule(delay, Event::PollMirror(generation, index));
             }
             Side::Sink => {}
         }
     }
 
     /// Syncs a random prefix of a shard's queued writes.
-    fn flush(&mut self, side: Side, no: usize) {
-        if !self.flushing[side as usize][no] {
+    fn flush(&mut self, side: Side, index: usize) {
+        if !self.flush_scheduled[side as usize][index] {
             return;
         }
-        self.flushing[side as usize][no] = false;
-        let queued = self.shards(side)[no].queued() as u64;
-        let count = 1 + self.some(queued);
+        self.flush_scheduled[side as usize][index] = false;
+        let queued = self.shards(side)[index].queued_writes() as u64;
+        let count = 1 + self.random_up_to(queued);
         let now = self.time(side).0;
-        let mut seen = Vec::new();
+        let mut observations = Vec::new();
         for _ in 0..count {
-            if !self.shards(side)[no].flush_one(now, &mut seen) {
+            if !self.shards(side)[index].flush_one(now, &mut observations) {
                 break;
             }
         }
-        self.saw(side, no, seen);
+        self.after_replica_step(side, index, observations);
     }
 
     fn publish(&mut self) {
-        for _ in 0..=self.some(3) {
-            let no = self.rng.random_range(0..SHARDS);
+        for _ in 0..=self.random_up_to(3) {
+            let index = self.rng.random_range(0..SHARDS);
             let (batch, events) = self.batches[self.rng.random_range(0..self.batches.len())].clone();
             let publish = Publish {
                 request: RequestId(self.next_event),
                 tenant: TenantId(1),
                 stream: StreamId(1),
-                partition: Partition(no as u32),
+                partition: Partition(index as u32),
                 batch,
                 events,
                 producer: None,
-                choice: None,
+                partitioning: None,
             };
             let now = self.time(Side::Source).0;
-            let mut seen = Vec::new();
-            self.source[no].publish(publish, now, &mut seen);
-            self.saw(Side::Source, no, seen);
+            let mut observations = Vec::new();
+            self.source[index].publish(publish, now, &mut observations);
+            self.after_replica_step(Side::Source, index, observations);
         }
-        if !self.quiet {
-            let delay = self.some(60);
-            self.after(delay, Event::Publish);
+        if !self.faults_stopped {
+            let delay = self.random_up_to(60);
+            self.schedule(delay, Event::Publish);
         }
     }
 
     // Faults.
 
-    fn fault(&mut self) {
-        if self.quiet {
+    fn inject_fault(&mut self) {
+        if self.faults_stopped {
             return;
         }
-        let conn = self.some_connection();
+        let conn = self.random_connection();
         match self.rng.random_range(0..15) {
             0 | 1 if self.source_up => {
-                self.met.source_crashes += 1;
+                self.coverage.source_crashes += 1;
                 self.crash(Side::Source);
             }
             2 | 3 if self.sink_up => {
-                self.met.sink_crashes += 1;
+                self.coverage.sink_crashes += 1;
                 self.crash(Side::Sink);
             }
             4..=6 if conn.is_some() => {
-                self.met.cuts += 1;
-                self.end_connection(conn.unwrap_or_default());
+                self.coverage.cuts += 1;
+                self.cut_connection(conn.unwrap_or_default());
             }
             7 if conn.is_some() => {
-                self.met.silences += 1;
+                self.coverage.black_holes += 1;
                 if let Some(conn) = conn.and_then(|conn| self.conns.get_mut(&conn)) {
-                    conn.swallows = true;
+                    conn.is_black_hole = true;
                 }
             }
             8 => {
                 let side = self.rng.random_range(0..2);
-                self.slow_disk[side] = [0, 200, 5_000][self.rng.random_range(0..3)];
+                self.disk_delay_ms[side] = [0, 200, 5_000][self.rng.random_range(0..3)];
             }
             9 => {
-                self.met.jumps += 1;
+                self.coverage.clock_jumps += 1;
                 let side = self.rng.random_range(0..2);
                 self.skew[side] = self.rng.random_range(-600_000..600_000);
             }
-            10 => self.loses_a_read = true,
+            10 => self.drop_next_read = true,
             11 | 12 if self.nodes > 1 => {
-                self.met.moves += 1;
-                let no = self.rng.random_range(0..SHARDS);
-                self.holders[no] = some_nodes(&mut self.rng, self.nodes);
+                self.coverage.moves += 1;
+                let index = self.rng.random_range(0..SHARDS);
+                self.holders[index] = random_nodes(&mut self.rng, self.nodes);
             }
             13 => {
-                self.met.nodes_down += 1;
+                self.coverage.nodes_down += 1;
                 let node = NodeId(self.rng.random_range(1..=self.nodes));
-                self.down = (node, self.now + self.some(600));
-                let of_node = self.conns.iter().filter(|(_, conn)| conn.node == node);
-                for conn in of_node.map(|(id, _)| *id).collect::<Vec<_>>() {
-                    self.end_connection(conn);
+                self.node_down_until = (node, self.now + self.random_up_to(600));
+                let node_conns = self.conns.iter().filter(|(_, conn)| conn.node == node);
+                for conn in node_conns.map(|(id, _)| *id).collect::<Vec<_>>() {
+                    self.cut_connection(conn);
                 }
             }
             _ => {}
         }
-        let delay = 20 + self.some(400);
-        self.after(delay, Event::Fault);
+        let delay = 20 + self.random_up_to(400);
+        self.schedule(delay, Event::Fault);
     }
 
-    fn some_connection(&mut self) -> Option<u64> {
+    fn random_connection(&mut self) -> Option<u64> {
         let open: Vec<u64> = self.conns.iter().filter(|(_, conn)| conn.open).map(|(id, _)| *id).collect();
-        let one = self.rng.random_range(0..open.len().max(1));
-        open.get(one).copied()
+        let pick = self.rng.random_range(0..open.len().max(1));
+        open.get(pick).copied()
     }
 }
 
 /// Returns a random non-empty subset of the nodes.
-fn some_nodes(rng: &mut Rng, nodes: u32) -> BTreeSet<NodeId> {
-    let mut some: BTreeSet<NodeId> = (1..=nodes).map(NodeId).filter(|_| rng.random_bool(0.4)).collect();
-    some.insert(NodeId(rng.random_range(1..=nodes)));
-    some
+fn random_nodes(rng: &mut Rng, nodes: u32) -> BTreeSet<NodeId> {
+    let mut chosen: BTreeSet<NodeId> = (1..=nodes).map(NodeId).filter(|_| rng.random_bool(0.4)).collect();
+    chosen.insert(NodeId(rng.random_range(1..=nodes)));
+    chosen
 }
 
-fn bytes_of(frames: &[Frame]) -> u64 {
+fn total_bytes(frames: &[Frame]) -> u64 {
     frames.iter().map(|frame| frame.encoded_len() as u64).sum()
 }
 

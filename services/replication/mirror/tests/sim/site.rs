@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use meridian_mirror::{CopyState, FaultReason, ShardFault, SourceMark};
+use meridian_mirror::{MirrorState, FaultReason, ShardFault, SourceMark};
 use meridian_shard::{
-    Ack, CopyFault, Effect, Election, Home, Input, Placement, Publish, Recovery, Replica, SoleReplica, Totals,
+    Ack, ReplicationError, Effect, Election, ShardKind, Input, Placement, Publish, Recovery, Replica, SoleReplica, Totals,
 };
 use meridian_storage::{AppliedMark, Chain, Frame, FrameKind};
 use meridian_types::{Boot, Hlc, LeaderEpoch, NodeId, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
@@ -14,14 +14,14 @@ use meridian_types::{Boot, Hlc, LeaderEpoch, NodeId, Offset, Partition, Seq, Sha
 const NODE: NodeId = NodeId(1);
 
 /// An output of a replica that the invariant checks inspect.
-pub enum Seen {
+pub enum Observation {
     /// A frame was appended to the log.
     Appended(Frame),
     /// A publish was acknowledged.
     Acked(Ack),
 }
 
-enum Queued {
+enum QueuedWrite {
     Frame(Frame),
     Promise(LeaderEpoch),
 }
@@ -60,33 +60,33 @@ impl Index {
 }
 
 /// A shard's volatile state, which is lost in a crash.
-struct Life {
+struct Process {
     replica: Replica,
-    queued: VecDeque<Queued>,
+    queued: VecDeque<QueuedWrite>,
     index: Index,
     election: Election,
-    fault: Option<CopyFault>,
+    fault: Option<ReplicationError>,
 }
 
 /// One shard on one node.
-pub struct Shard {
+pub struct SimShard {
     pub id: ShardId,
-    home: Home,
+    home: ShardKind,
     /// The frames on disk. Frame n is at index n − 1.
     pub durable: Vec<Frame>,
     promised: LeaderEpoch,
     checkpoint: Index,
-    life: Option<Life>,
+    process: Option<Process>,
 }
 
-impl Shard {
-    pub fn new(id: ShardId, home: Home) -> Self {
+impl SimShard {
+    pub fn new(id: ShardId, home: ShardKind) -> Self {
         let (durable, promised, checkpoint) = (Vec::new(), LeaderEpoch(0), Index::default());
-        Self { id, home, durable, promised, checkpoint, life: None }
+        Self { id, home, durable, promised, checkpoint, process: None }
     }
 
     /// Opens the shard, replays the frames missing from its index and starts an election.
-    pub fn start(&mut self, boot: u64, now: u64, seen: &mut Vec<Seen>) {
+    pub fn start(&mut self, boot: u64, now: u64, observations: &mut Vec<Observation>) {
         let index = self.checkpoint.clone();
         let recovery =
             Recovery { applied: index.applied, lanes: index.lanes.clone(), promised: self.promised };
@@ -95,143 +95,143 @@ impl Shard {
             replica.replay(frame).expect("the frames on disk are in order");
         }
         let election = SoleReplica { node: NODE, boot: Boot(boot) }
-            .begin(self.id, replica.promised(), replica.end().end())
+            .start_election(self.id, replica.promised(), replica.end().end())
             .expect("the only node elects itself");
         let epoch = election.epoch;
-        self.life = Some(Life { replica, queued: VecDeque::new(), index, election, fault: None });
-        self.step(Input::Fence { epoch }, now, seen);
+        self.process = Some(Process { replica, queued: VecDeque::new(), index, election, fault: None });
+        self.step(Input::Fence { epoch }, now, observations);
     }
 
     /// Crashes the process. The first `retained` queued writes reach the disk without being confirmed.
-    pub fn crash(&mut self, keep: usize) {
-        let Some(life) = self.life.take() else { return };
-        for queued in life.queued.into_iter().take(keep) {
+    pub fn crash(&mut self, retained: usize) {
+        let Some(process) = self.process.take() else { return };
+        for queued in process.queued.into_iter().take(retained) {
             match queued {
-                Queued::Frame(frame) => self.durable.push(frame),
-                Queued::Promise(epoch) => self.promised = epoch,
+                QueuedWrite::Frame(frame) => self.durable.push(frame),
+                QueuedWrite::Promise(epoch) => self.promised = epoch,
             }
         }
     }
 
-    pub fn step(&mut self, input: Input, now: u64, seen: &mut Vec<Seen>) {
-        let Some(life) = &mut self.life else { return };
+    pub fn step(&mut self, input: Input, now: u64, observations: &mut Vec<Observation>) {
+        let Some(process) = &mut self.process else { return };
         let mut effects = Vec::new();
-        life.replica.step(input, Timestamp(now), &mut effects);
+        process.replica.step(input, Timestamp(now), &mut effects);
         for effect in effects {
-            let Some(life) = &mut self.life else { return };
+            let Some(process) = &mut self.process else { return };
             match effect {
                 Effect::Append(frame) => {
-                    seen.push(Seen::Appended(frame.clone()));
-                    life.queued.push_back(Queued::Frame(frame));
+                    observations.push(Observation::Appended(frame.clone()));
+                    process.queued.push_back(QueuedWrite::Frame(frame));
                 }
-                Effect::Promise(promise) => life.queued.push_back(Queued::Promise(promise.epoch)),
+                Effect::Promise(promise) => process.queued.push_back(QueuedWrite::Promise(promise.epoch)),
                 Effect::Apply { through } => {
-                    for frame in &self.durable[life.index.seq().0 as usize..through.0 as usize] {
-                        life.index.apply(frame);
+                    for frame in &self.durable[process.index.seq().0 as usize..through.0 as usize] {
+                        process.index.apply(frame);
                     }
-                    self.step(Input::Applied(through), now, seen);
+                    self.step(Input::Applied(through), now, observations);
                 }
-                Effect::Ack { ack, .. } => seen.push(Seen::Acked(ack)),
-                Effect::Answer(_) => {
-                    let election = life.election.clone();
-                    self.step(Input::Elected(election), now, seen);
+                Effect::Ack { ack, .. } => observations.push(Observation::Acked(ack)),
+                Effect::RespondToFence(_) => {
+                    let election = process.election.clone();
+                    self.step(Input::Elected(election), now, observations);
                 }
-                Effect::Reject { .. } | Effect::Readable { .. } => {}
-                Effect::Doubt { .. }
+                Effect::Reject { .. } | Effect::ReadConfirmed { .. } => {}
+                Effect::WriteDoubt { .. }
                 | Effect::Truncate { .. }
                 | Effect::Send { .. }
                 | Effect::Feed { .. }
                 | Effect::StopFeeding => {
                     panic!("a single-node region has no followers")
                 }
-                Effect::Fault(fault) => life.fault = Some(fault),
+                Effect::Fault(fault) => process.fault = Some(fault),
             }
         }
     }
 
-    pub fn publish(&mut self, publish: Publish, now: u64, seen: &mut Vec<Seen>) {
-        self.step(Input::Publish(publish), now, seen);
+    pub fn publish(&mut self, publish: Publish, now: u64, observations: &mut Vec<Observation>) {
+        self.step(Input::Publish(publish), now, observations);
     }
 
     /// Confirms the oldest queued write. Returns false if there was none.
-    pub fn flush_one(&mut self, now: u64, seen: &mut Vec<Seen>) -> bool {
-        let Some(life) = &mut self.life else { return false };
-        match life.queued.pop_front() {
-            Some(Queued::Frame(frame)) => {
+    pub fn flush_one(&mut self, now: u64, observations: &mut Vec<Observation>) -> bool {
+        let Some(process) = &mut self.process else { return false };
+        match process.queued.pop_front() {
+            Some(QueuedWrite::Frame(frame)) => {
                 let (seq, chain) = (frame.header.seq, frame.header.chain);
                 self.durable.push(frame);
                 assert_eq!(self.durable.len() as u64, seq.0, "a log has no hole and no twin");
-                self.step(Input::Flushed { seq, chain }, now, seen);
+                self.step(Input::Flushed { seq, chain }, now, observations);
                 true
             }
-            Some(Queued::Promise(epoch)) => {
+            Some(QueuedWrite::Promise(epoch)) => {
                 self.promised = epoch;
-                self.step(Input::Promised { epoch }, now, seen);
+                self.step(Input::Promised { epoch }, now, observations);
                 true
             }
             None => false,
         }
     }
 
-    pub fn queued(&self) -> usize {
-        self.life.as_ref().map_or(0, |life| life.queued.len())
+    pub fn queued_writes(&self) -> usize {
+        self.process.as_ref().map_or(0, |process| process.queued.len())
     }
 
     /// Makes the current index durable.
     pub fn checkpoint(&mut self) {
-        if let Some(life) = &self.life {
-            self.checkpoint = life.index.clone();
+        if let Some(process) = &self.process {
+            self.checkpoint = process.index.clone();
         }
     }
 
     pub fn committed(&self) -> u64 {
-        self.life.as_ref().map_or(0, |life| life.replica.marks().committed.0)
+        self.process.as_ref().map_or(0, |process| process.replica.marks().committed.0)
     }
 
     pub fn applied(&self) -> u64 {
-        self.life.as_ref().map_or(0, |life| life.index.seq().0)
+        self.process.as_ref().map_or(0, |process| process.index.seq().0)
     }
 
     /// Returns the number of appended frames, or of frames on disk while the process is down.
     pub fn appended(&self) -> u64 {
-        self.life.as_ref().map_or(self.durable.len() as u64, |life| life.replica.marks().appended.0)
+        self.process.as_ref().map_or(self.durable.len() as u64, |process| process.replica.marks().appended.0)
     }
 
     pub fn is_ready(&self) -> bool {
-        self.life.as_ref().is_some_and(|life| life.replica.is_ready())
+        self.process.as_ref().is_some_and(|process| process.replica.is_ready())
     }
 
     pub fn has_faulted(&self) -> bool {
-        self.life.as_ref().is_some_and(|life| life.fault.is_some())
+        self.process.as_ref().is_some_and(|process| process.fault.is_some())
     }
 
     /// Returns the shard's mark as a link's source.
     pub fn source_mark(&self) -> SourceMark {
-        let index = self.life.as_ref().map(|life| &life.index);
+        let index = self.process.as_ref().map(|process| &process.index);
         SourceMark {
             seq: Seq(self.applied()),
             totals: index.map(|index| index.totals).unwrap_or_default(),
             hlc: index.map(Index::hlc).unwrap_or_default(),
             is_origin_leader: self.is_ready(),
-            is_all: self.is_ready(),
+            is_complete: self.is_ready(),
         }
     }
 
     /// Returns the shard's state as a mirror, or `None` while the process is down.
-    pub fn copy_state(&self) -> Option<CopyState> {
-        let life = self.life.as_ref()?;
-        let marks = life.replica.marks();
-        Some(CopyState {
+    pub fn mirror_state(&self) -> Option<MirrorState> {
+        let process = self.process.as_ref()?;
+        let marks = process.replica.marks();
+        Some(MirrorState {
             appended: marks.appended,
-            chain: life.replica.chain(),
+            chain: process.replica.chain(),
             durable: marks.applied,
             applied: marks.applied,
-            is_past: false,
-            totals: life.index.totals,
-            hlc: life.index.hlc(),
-            leads: life.replica.leads(),
-            follows: false,
-            fault: life.fault.as_ref().map(|fault| ShardFault {
+            is_past_incarnation: false,
+            totals: process.index.totals,
+            hlc: process.index.hlc(),
+            leader_epoch: process.replica.leader_epoch(),
+            is_follower: false,
+            fault: process.fault.as_ref().map(|fault| ShardFault {
                 shard: self.id,
                 seq: marks.appended.next(),
                 reason: FaultReason::ChainDiffers,
@@ -263,11 +263,11 @@ impl Shard {
 
     /// Simulates restoring an old disk: only the first `retained` frames remain, and the promised epoch is optionally
     /// reset.
-    pub fn rewind(&mut self, keep: usize, promises_too: bool) {
-        assert!(self.life.is_none());
-        self.durable.truncate(keep);
+    pub fn rewind(&mut self, retained: usize, reset_promise: bool) {
+        assert!(self.process.is_none());
+        self.durable.truncate(retained);
         self.checkpoint = Index::default();
-        if promises_too {
+        if reset_promise {
             self.promised = LeaderEpoch(0);
         }
     }

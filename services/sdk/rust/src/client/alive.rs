@@ -16,66 +16,66 @@ use tonic::transport::Endpoint;
 use super::{Channel, cluster};
 
 /// Interval of HTTP/2 pings, sent only on a quiet connection with an open call. Servers allow one per five minutes.
-const PING_EVERY: Duration = Duration::from_secs(330);
-const PONG_WITHIN: Duration = Duration::from_secs(20);
+const PING_INTERVAL: Duration = Duration::from_secs(330);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// A node that has sent nothing for this long is probed.
-const QUIET: Duration = Duration::from_secs(5);
+const PROBE_AFTER: Duration = Duration::from_secs(5);
 /// How long a node may take to respond to a probe.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Configures an endpoint's HTTP/2 pings.
 pub(super) fn keep_alive(endpoint: Endpoint) -> Endpoint {
     endpoint
-        .http2_keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(PONG_WITHIN)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(false)
 }
 
 /// Checks that a connection's node is responsive while a response is expected.
-pub(crate) struct Watch {
-    ask: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>,
-    heard: Instant,
+pub(crate) struct LivenessMonitor {
+    send_probe: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>,
+    last_received: Instant,
     /// The probe in flight, which resolves to whether it was answered in time.
-    question: Option<BoxFuture<'static, bool>>,
+    probe: Option<BoxFuture<'static, bool>>,
 }
 
-impl Watch {
+impl LivenessMonitor {
     /// Starts monitoring the node behind `channel`.
     pub(crate) fn new(channel: Channel) -> Self {
-        Self::asking(move || answer(channel.clone()).boxed())
+        Self::with_probe(move || probe_node(channel.clone()).boxed())
     }
 
-    fn asking(ask: impl Fn() -> BoxFuture<'static, ()> + Send + 'static) -> Self {
-        Self { ask: Box::new(ask), heard: Instant::now(), question: None }
+    fn with_probe(send_probe: impl Fn() -> BoxFuture<'static, ()> + Send + 'static) -> Self {
+        Self { send_probe: Box::new(send_probe), last_received: Instant::now(), probe: None }
     }
 
     /// Records that the node sent something.
-    pub(crate) fn hears(&mut self) {
-        (self.heard, self.question) = (Instant::now(), None);
+    pub(crate) fn record_activity(&mut self) {
+        (self.last_received, self.probe) = (Instant::now(), None);
     }
 
     /// Resolves when a probe times out. Cancel-safe.
-    pub(crate) async fn until_silent(&mut self) -> Status {
+    pub(crate) async fn until_unresponsive(&mut self) -> Status {
         loop {
-            if self.question.is_none() {
-                tokio::time::sleep_until(self.heard + QUIET).await;
+            if self.probe.is_none() {
+                tokio::time::sleep_until(self.last_received + PROBE_AFTER).await;
             }
-            let ask = &self.ask;
-            let question = self.question.get_or_insert_with(|| {
-                let answer = tokio::time::timeout(ANSWER_WITHIN, ask());
-                answer.map(|answer| answer.is_ok()).boxed()
+            let send_probe = &self.send_probe;
+            let probe = self.probe.get_or_insert_with(|| {
+                let result = tokio::time::timeout(PROBE_TIMEOUT, send_probe());
+                result.map(|result| result.is_ok()).boxed()
             });
-            if !question.await {
-                self.question = None;
+            if !probe.await {
+                self.probe = None;
                 return Status::unavailable("the node is connected but not responding");
             }
-            self.hears();
+            self.record_activity();
         }
     }
 }
 
 /// Sends a cheap request. Any response, even an error, shows that the node is alive.
-async fn answer(channel: Channel) {
+async fn probe_node(channel: Channel) {
     let _ = cluster(channel).get_topology(v1::GetTopologyRequest {}).await;
 }
 
@@ -91,7 +91,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
     use tonic::codegen::{Service, http};
 
-    use super::super::dial::{Dialed, Obstacle};
+    use super::super::dial::{LazyConnection, ConnectErrorSlot};
     use super::*;
 
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -101,9 +101,9 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     /// A connector that yields a single connection.
-    struct Once(Option<DuplexStream>);
+    struct OneShotConnector(Option<DuplexStream>);
 
-    impl Service<http::Uri> for Once {
+    impl Service<http::Uri> for OneShotConnector {
         type Response = TokioIo<DuplexStream>;
         type Error = std::io::Error;
         type Future = Pin<Box<dyn Future<Output = std::io::Result<Self::Response>> + Send>>;
@@ -119,7 +119,7 @@ mod tests {
     }
 
     /// Acts as a server that answers only pings, and records their times.
-    async fn note_pings(mut stream: DuplexStream, pings: Arc<Mutex<Vec<Instant>>>) {
+    async fn record_pings(mut stream: DuplexStream, pings: Arc<Mutex<Vec<Instant>>>) {
         stream.write_all(&SETTINGS).await.unwrap();
         stream.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
         let mut head = [0; 9];
@@ -138,19 +138,19 @@ mod tests {
     /// gRPC servers allow one ping per five minutes with an open call and one per two hours without. They close the
     /// connection after three excess pings.
     #[tokio::test(start_paused = true)]
-    async fn pings_are_no_more_than_servers_allow() {
-        let (near, far) = tokio::io::duplex(64 * 1024);
+    async fn ping_rate_stays_within_grpc_limits() {
+        let (client_io, server_io) = tokio::io::duplex(64 * 1024);
         let pings = Arc::default();
-        tokio::spawn(note_pings(far, Arc::clone(&pings)));
+        tokio::spawn(record_pings(server_io, Arc::clone(&pings)));
         let endpoint = keep_alive(Endpoint::from_static("http://node"));
-        let channel = endpoint.connect_with_connector_lazy(Once(Some(near)));
-        let dialed = Dialed { transport: channel.clone(), obstacle: Obstacle::default() };
-        let call = tokio::spawn(answer(Channel::new(dialed, None, Default::default())));
+        let channel = endpoint.connect_with_connector_lazy(OneShotConnector(Some(client_io)));
+        let dialed = LazyConnection { transport: channel.clone(), connect_error: ConnectErrorSlot::default() };
+        let call = tokio::spawn(probe_node(Channel::new(dialed, None, Default::default())));
         tokio::time::sleep(HOUR).await;
         assert!(!call.is_finished(), "the connection stays");
-        let open = std::mem::take(&mut *pings.lock());
-        assert!(open.len() > 1, "who is gone is noticed");
-        assert!(open.windows(2).all(|two| two[1] - two[0] >= Duration::from_secs(300)), "{open:?}");
+        let ping_times = std::mem::take(&mut *pings.lock());
+        assert!(ping_times.len() > 1, "who is gone is noticed");
+        assert!(ping_times.windows(2).all(|pair| pair[1] - pair[0] >= Duration::from_secs(300)), "{ping_times:?}");
         call.abort();
         tokio::time::sleep(2 * HOUR).await;
         let idle = pings.lock().len();
@@ -158,29 +158,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_says_nothing_is_asked_and_given_up_if_it_does_not_answer() {
-        let asked = Arc::new(AtomicU32::new(0));
-        let mut watch = Watch::asking({
-            let asked = asked.clone();
-            move || match asked.fetch_add(1, Ordering::Relaxed) {
+    async fn probes_quiet_node_and_fails_without_response() {
+        let probes = Arc::new(AtomicU32::new(0));
+        let mut monitor = LivenessMonitor::with_probe({
+            let probes = probes.clone();
+            move || match probes.fetch_add(1, Ordering::Relaxed) {
                 0..3 => std::future::ready(()).boxed(),
                 _ => std::future::pending().boxed(),
             }
         });
-        let begun = Instant::now();
+        let start = Instant::now();
         // Cancelling and polling again causes no extra probes.
-        while tokio::time::timeout(Duration::from_secs(1), watch.until_silent()).await.is_err() {
-            assert!(begun.elapsed() < 10 * QUIET);
+        while tokio::time::timeout(Duration::from_secs(1), monitor.until_unresponsive()).await.is_err() {
+            assert!(start.elapsed() < 10 * PROBE_AFTER);
         }
-        assert_eq!(asked.load(Ordering::Relaxed), 4);
-        let within = begun.elapsed();
-        assert!((4 * QUIET + ANSWER_WITHIN..5 * QUIET + ANSWER_WITHIN).contains(&within), "{within:?}");
+        assert_eq!(probes.load(Ordering::Relaxed), 4);
+        let elapsed = start.elapsed();
+        assert!((4 * PROBE_AFTER + PROBE_TIMEOUT..5 * PROBE_AFTER + PROBE_TIMEOUT).contains(&elapsed), "{elapsed:?}");
 
-        let mut watch = Watch::asking(|| panic!("an active node must not be probed"));
+        let mut monitor = LivenessMonitor::with_probe(|| panic!("an active node must not be probed"));
         for _ in 0..10 {
-            let quiet = tokio::time::timeout(QUIET - Duration::from_secs(1), watch.until_silent()).await;
-            assert!(quiet.is_err());
-            watch.hears();
+            let result = tokio::time::timeout(PROBE_AFTER - Duration::from_secs(1), monitor.until_unresponsive()).await;
+            assert!(result.is_err());
+            monitor.record_activity();
         }
     }
 }

@@ -8,76 +8,76 @@ use tonic::body::Body;
 use tonic::codegen::{Service, StdError, http};
 use tonic::{Code, Status, transport};
 
-use super::dial::{Dialed, Obstacle, SPEAKS_TLS};
-use super::founding::Founding;
+use super::dial::{LazyConnection, ConnectErrorSlot, TLS_REQUIRED};
+use super::founding::ClusterPin;
 
 /// A transport channel and the credentials sent on it.
 #[derive(Clone)]
 pub(crate) struct Channel {
-    dialed: Dialed,
+    connection: LazyConnection,
     authorization: Option<http::HeaderValue>,
-    founding: Founding,
+    cluster_pin: ClusterPin,
 }
 
 impl Channel {
-    pub(super) fn new(dialed: Dialed, authorization: Option<http::HeaderValue>, founding: Founding) -> Self {
-        Self { dialed, authorization, founding }
+    pub(super) fn new(connection: LazyConnection, authorization: Option<http::HeaderValue>, cluster_pin: ClusterPin) -> Self {
+        Self { connection, authorization, cluster_pin }
     }
 
     /// Returns the `Authorization` header sent on this channel.
-    pub fn shows(&self) -> Option<http::HeaderValue> {
+    pub fn authorization(&self) -> Option<http::HeaderValue> {
         self.authorization.clone()
     }
 }
 
 /// The pending response of a call on a [`Channel`].
-pub(crate) struct Answer {
-    answer: <transport::Channel as Service<http::Request<Body>>>::Future,
-    obstacle: Obstacle,
-    founding: Founding,
+pub(crate) struct ResponseFuture {
+    inner: <transport::Channel as Service<http::Request<Body>>>::Future,
+    connect_error: ConnectErrorSlot,
+    cluster_pin: ClusterPin,
 }
 
-impl Future for Answer {
+impl Future for ResponseFuture {
     type Output = Result<http::Response<Body>, StdError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = ready!(Pin::new(&mut self.answer).poll(context));
-        let answer = answer.map_err(|error| explained(error, &self.obstacle));
-        Poll::Ready(answer.and_then(|response| {
-            self.founding.accept(response.headers())?;
+        let result = ready!(Pin::new(&mut self.inner).poll(context));
+        let result = result.map_err(|error| explain_error(error, &self.connect_error));
+        Poll::Ready(result.and_then(|response| {
+            self.cluster_pin.accept(response.headers())?;
             Ok(response)
         }))
     }
 }
 
 /// Replaces a generic "transport error" with its cause, if known.
-fn explained(error: transport::Error, obstacle: &Obstacle) -> StdError {
+fn explain_error(error: transport::Error, connect_error: &ConnectErrorSlot) -> StdError {
     let status = Status::from_error(error.into());
     // tonic maps HTTP/2's INADEQUATE_SECURITY to this code.
     if status.code() == Code::PermissionDenied {
-        obstacle.note(SPEAKS_TLS);
+        connect_error.record(TLS_REQUIRED);
     }
-    let Some(barred) = obstacle.found() else { return status.into() };
-    let mut status = Status::unavailable(barred.to_string());
-    status.set_source(Arc::new(barred));
+    let Some(cause) = connect_error.get() else { return status.into() };
+    let mut status = Status::unavailable(cause.to_string());
+    status.set_source(Arc::new(cause));
     status.into()
 }
 
 impl Service<http::Request<Body>> for Channel {
     type Response = http::Response<Body>;
     type Error = StdError;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), StdError>> {
-        self.dialed.transport.poll_ready(context).map_err(|error| explained(error, &self.dialed.obstacle))
+        self.connection.transport.poll_ready(context).map_err(|error| explain_error(error, &self.connection.connect_error))
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         if let Some(authorization) = &self.authorization {
             request.headers_mut().insert(http::header::AUTHORIZATION, authorization.clone());
         }
-        self.founding.attach(request.headers_mut());
-        let answer = self.dialed.transport.call(request);
-        Answer { answer, obstacle: self.dialed.obstacle.clone(), founding: self.founding.clone() }
+        self.cluster_pin.attach(request.headers_mut());
+        let result = self.connection.transport.call(request);
+        ResponseFuture { inner: result, connect_error: self.connection.connect_error.clone(), cluster_pin: self.cluster_pin.clone() }
     }
 }

@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use meridian_tls::{ClientTls, MaybeTlsStream, TlsError, TlsFiles, Whom};
+use meridian_tls::{ClientTls, MaybeTlsStream, TlsError, TlsFiles, ServerIdentity};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -21,21 +21,21 @@ use tonic::codegen::http::Uri;
 use tonic::codegen::{Service, StdError};
 use tonic::transport::{self, Endpoint};
 
-use super::inside::Inside;
-use crate::fault::Barred;
+use super::inside::InProcessConnector;
+use crate::fault::ConnectError;
 use crate::tls::{CertificateError, TlsOptions};
 
 /// Idle time before TCP keep-alive starts probing for a lost machine.
-const PROBE_AFTER: Duration = Duration::from_secs(5);
-const PROBE_EVERY: Duration = Duration::from_secs(2);
+const TCP_KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Sent data must be acknowledged within this time.
-const GONE_AFTER: Duration = Duration::from_secs(10);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The client's TLS configuration. The system's root CAs are loaded on first use.
 #[derive(Clone, Default)]
-pub(super) struct Tls(Arc<Mutex<Option<ClientTls>>>);
+pub(super) struct LazyTls(Arc<Mutex<Option<ClientTls>>>);
 
-impl Tls {
+impl LazyTls {
     /// Loads the certificate files named in `options`.
     pub fn new(options: &TlsOptions) -> Result<Self, CertificateError> {
         let tls = ClientTls::read(options.files.clone())?;
@@ -43,26 +43,26 @@ impl Tls {
     }
 
     fn client(&self) -> Result<ClientTls, TlsError> {
-        let mut made = self.0.lock();
-        match &*made {
+        let mut cached = self.0.lock();
+        match &*cached {
             Some(tls) => Ok(tls.clone()),
-            None => Ok(made.insert(ClientTls::read(TlsFiles::default())?).clone()),
+            None => Ok(cached.insert(ClientTls::read(TlsFiles::default())?).clone()),
         }
     }
 }
 
 /// The known cause, if any, of failing connections to a node.
 #[derive(Clone, Default)]
-pub(super) struct Obstacle(Arc<Mutex<Option<Barred>>>);
+pub(super) struct ConnectErrorSlot(Arc<Mutex<Option<ConnectError>>>);
 
-impl Obstacle {
+impl ConnectErrorSlot {
     /// Records a cause, which remains until a connection succeeds or the TCP connect fails.
-    pub fn note(&self, what: impl Into<String>) {
-        *self.0.lock() = Some(Barred { what: what.into(), is_own: false });
+    pub fn record(&self, message: impl Into<String>) {
+        *self.0.lock() = Some(ConnectError { advice: message.into(), is_client_cert: false });
     }
 
-    fn note_error(&self, error: &TlsError) {
-        *self.0.lock() = Some(Barred { what: told(error), is_own: error.is_of_own_certificate() });
+    fn record_tls_error(&self, error: &TlsError) {
+        *self.0.lock() = Some(ConnectError { advice: describe_tls_error(error), is_client_cert: error.is_local_certificate_error() });
     }
 
     fn clear(&self) {
@@ -70,45 +70,45 @@ impl Obstacle {
     }
 
     /// Returns the recorded cause.
-    pub fn found(&self) -> Option<Barred> {
+    pub fn get(&self) -> Option<ConnectError> {
         self.0.lock().clone()
     }
 }
 
 /// A connection that is opened on first use and reopened after it breaks.
 #[derive(Clone)]
-pub(super) struct Dialed {
+pub(super) struct LazyConnection {
     pub transport: transport::Channel,
-    pub obstacle: Obstacle,
+    pub connect_error: ConnectErrorSlot,
 }
 
-impl Dialed {
-    pub fn new(endpoint: &Endpoint, (tls, inside): (&Tls, Option<&Inside>), obstacle: &Obstacle) -> Self {
-        let obstacle = obstacle.clone();
-        if let Some(inside) = inside {
-            return Self { transport: endpoint.connect_with_connector_lazy(inside.clone()), obstacle };
+impl LazyConnection {
+    pub fn new(endpoint: &Endpoint, (tls, in_process): (&LazyTls, Option<&InProcessConnector>), connect_error: &ConnectErrorSlot) -> Self {
+        let connect_error = connect_error.clone();
+        if let Some(in_process) = in_process {
+            return Self { transport: endpoint.connect_with_connector_lazy(in_process.clone()), connect_error };
         }
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(endpoint.get_connect_timeout());
-        tcp.set_keepalive(Some(PROBE_AFTER));
-        tcp.set_keepalive_interval(Some(PROBE_EVERY));
+        tcp.set_keepalive(Some(TCP_KEEPALIVE_IDLE));
+        tcp.set_keepalive_interval(Some(TCP_KEEPALIVE_INTERVAL));
         #[cfg(target_os = "linux")]
-        tcp.set_tcp_user_timeout(Some(GONE_AFTER));
-        let connector = Connector { tcp, tls: tls.clone(), obstacle: obstacle.clone() };
-        Self { transport: endpoint.connect_with_connector_lazy(connector), obstacle }
+        tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+        let connector = Connector { tcp, tls: tls.clone(), connect_error: connect_error.clone() };
+        Self { transport: endpoint.connect_with_connector_lazy(connector), connect_error }
     }
 }
 
 struct Connector {
     tcp: HttpConnector,
-    tls: Tls,
-    obstacle: Obstacle,
+    tls: LazyTls,
+    connect_error: ConnectErrorSlot,
 }
 
 impl Service<Uri> for Connector {
-    type Response = TokioIo<Heard>;
+    type Response = TokioIo<InspectedStream>;
     type Error = StdError;
     type Future = BoxFuture<'static, Result<Self::Response, StdError>>;
 
@@ -119,27 +119,27 @@ impl Service<Uri> for Connector {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
         let is_tls = uri.scheme_str() == Some("https");
-        let (tls, obstacle) = (self.tls.clone(), self.obstacle.clone());
+        let (tls, connect_error) = (self.tls.clone(), self.connect_error.clone());
         let tcp = self.tcp.call(uri);
         let connect = async move {
-            let tcp = tcp.await.inspect_err(|_| obstacle.clear())?.into_inner();
+            let tcp = tcp.await.inspect_err(|_| connect_error.clear())?.into_inner();
             let stream = if is_tls {
-                let secured = async { tls.client()?.connect(tcp, &Whom::Host(host)).await };
-                secured.await.inspect_err(|error| obstacle.note_error(error))?
+                let handshake = async { tls.client()?.connect(tcp, &ServerIdentity::Host(host)).await };
+                handshake.await.inspect_err(|error| connect_error.record_tls_error(error))?
             } else {
                 MaybeTlsStream::plain(tcp)
             };
-            obstacle.clear();
-            Ok(TokioIo::new(Heard { stream, obstacle, anything: false }))
+            connect_error.clear();
+            Ok(TokioIo::new(InspectedStream { stream, connect_error, has_read: false }))
         };
         connect.boxed()
     }
 }
 
 /// Describes a TLS error, with advice for the user where possible.
-fn told(error: &TlsError) -> String {
+fn describe_tls_error(error: &TlsError) -> String {
     match error {
-        TlsError::UnknownAuthority { known, .. } if known.contains("this system") => {
+        TlsError::UnknownAuthority { trusted_cas, .. } if trusted_cas.contains("this system") => {
             "the node's certificate is signed by a CA that this system does not trust; if your cluster \
              has its own CA, pass the CA certificate with --tls-ca FILE, MERIDIAN_TLS_CA or \
              TlsOptions::with_ca"
@@ -150,17 +150,17 @@ fn told(error: &TlsError) -> String {
 }
 
 /// A stream that inspects its first bytes and its errors to diagnose misconfiguration.
-struct Heard {
+struct InspectedStream {
     stream: MaybeTlsStream<TcpStream>,
-    obstacle: Obstacle,
-    anything: bool,
+    connect_error: ConnectErrorSlot,
+    has_read: bool,
 }
 
 /// Explains a server's first bytes if they are not HTTP/2.
-fn meant(first: &[u8]) -> Option<&'static str> {
+fn diagnose_first_bytes(first: &[u8]) -> Option<&'static str> {
     match first {
         // A TLS alert record.
-        [21, 3, ..] => Some(SPEAKS_TLS),
+        [21, 3, ..] => Some(TLS_REQUIRED),
         [b'H', b'T', b'T', b'P', ..] => Some(
             "the server responded with HTTP/1 instead of gRPC; connect to the node's client listener \
              (port 7401 by default)",
@@ -170,43 +170,43 @@ fn meant(first: &[u8]) -> Option<&'static str> {
 }
 
 /// The error for connecting to a TLS port in plaintext.
-pub(super) const SPEAKS_TLS: &str =
+pub(super) const TLS_REQUIRED: &str =
     "this port requires TLS, but the client connected in plaintext; use https://";
 
-impl Heard {
-    fn note_end(&self, ended: &io::Error) {
-        let error = ended.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
+impl InspectedStream {
+    fn record_io_error(&self, io_error: &io::Error) {
+        let error = io_error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>());
         if let Some(error) = error {
-            self.obstacle.note_error(error);
+            self.connect_error.record_tls_error(error);
         }
     }
 }
 
-impl AsyncRead for Heard {
+impl AsyncRead for InspectedStream {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let before = into.filled().len();
-        let read = ready!(Pin::new(&mut this.stream).poll_read(context, into));
-        let read = read.inspect_err(|error| this.note_end(error));
-        if !this.anything && into.filled().len() > before {
-            this.anything = true;
-            if let Some(what) = meant(&into.filled()[before..]) {
-                this.obstacle.note(what);
+        let before = buf.filled().len();
+        let read = ready!(Pin::new(&mut this.stream).poll_read(context, buf));
+        let read = read.inspect_err(|error| this.record_io_error(error));
+        if !this.has_read && buf.filled().len() > before {
+            this.has_read = true;
+            if let Some(message) = diagnose_first_bytes(&buf.filled()[before..]) {
+                this.connect_error.record(message);
             }
         }
         Poll::Ready(read)
     }
 }
 
-impl AsyncWrite for Heard {
+impl AsyncWrite for InspectedStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.stream).poll_write(context, bytes));
-        Poll::Ready(written.inspect_err(|error| this.note_end(error)))
+        Poll::Ready(written.inspect_err(|error| this.record_io_error(error)))
     }
 
     fn poll_write_vectored(
@@ -216,7 +216,7 @@ impl AsyncWrite for Heard {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.stream).poll_write_vectored(context, bytes));
-        Poll::Ready(written.inspect_err(|error| this.note_end(error)))
+        Poll::Ready(written.inspect_err(|error| this.record_io_error(error)))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -226,7 +226,7 @@ impl AsyncWrite for Heard {
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let flushed = ready!(Pin::new(&mut this.stream).poll_flush(context));
-        Poll::Ready(flushed.inspect_err(|error| this.note_end(error)))
+        Poll::Ready(flushed.inspect_err(|error| this.record_io_error(error)))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

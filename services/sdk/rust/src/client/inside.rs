@@ -13,9 +13,9 @@ use tonic::codegen::http::Uri;
 /// Creates an in-memory stream for each connection, ignoring the URI.
 #[derive(Clone)]
 #[cfg_attr(not(feature = "fake"), allow(dead_code))]
-pub(crate) struct Inside(pub Arc<dyn Fn() -> DuplexStream + Send + Sync>);
+pub(crate) struct InProcessConnector(pub Arc<dyn Fn() -> DuplexStream + Send + Sync>);
 
-impl Service<Uri> for Inside {
+impl Service<Uri> for InProcessConnector {
     type Response = TokioIo<DuplexStream>;
     type Error = Infallible;
     type Future = Ready<Result<Self::Response, Infallible>>;
@@ -32,11 +32,11 @@ impl Service<Uri> for Inside {
 #[cfg(feature = "fake")]
 impl super::Client {
     /// Creates a client that connects through `connector`.
-    pub(crate) fn inside(inside: Inside, options: crate::ClientOptions) -> Self {
+    pub(crate) fn in_process(connector: InProcessConnector, options: crate::ClientOptions) -> Self {
         // The fake is the only node, so skip discovery.
         let options = crate::ClientOptions { discover: false, ..options };
         let client = Self::connect(vec!["http://fake:1".to_owned()], options).expect("an endpoint");
-        client.inner.state.lock().inside = Some(inside);
+        client.inner.state.lock().in_process = Some(connector);
         client
     }
 }

@@ -10,12 +10,12 @@ use meridian_types::NodeId;
 use meridian_wire::v1::GetTopologyResponse;
 use tokio::time::Instant;
 
-use crate::backoff::step;
+use crate::backoff::exponential_delay;
 
 /// The minimum and maximum time for which a failed node is avoided while others are available.
-const AVOID: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 /// The maximum backoff for a discovered address, which may never be reachable from here.
-const AVOID_LEARNED: Duration = Duration::from_secs(30);
+const MAX_DISCOVERED_BACKOFF: Duration = Duration::from_secs(30);
 
 /// A node's stable index in the client's node table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -23,34 +23,34 @@ pub(crate) struct NodeIndex(pub(crate) usize);
 
 /// The endpoint and health of one node.
 #[derive(Debug)]
-struct Known {
+struct NodeEntry {
     endpoint: String,
     /// The ID that the node behind the endpoint reports.
     id: Option<NodeId>,
     /// Whether the caller configured this endpoint. Only discovered nodes can be removed.
-    given: bool,
-    gone: bool,
+    is_seed: bool,
+    is_removed: bool,
     /// Whether the endpoint is a seed, or has led to its node since its last failure.
-    reached: bool,
+    is_verified: bool,
     /// Whether a probe of the endpoint is running.
-    trying: bool,
+    is_probing: bool,
     /// Whether the region reports the node as dead.
-    dead: bool,
+    is_dead: bool,
     avoid_until: Option<Instant>,
     failures: u32,
 }
 
-impl Known {
+impl NodeEntry {
     fn new(endpoint: String, id: Option<NodeId>) -> Self {
-        let given = id.is_none();
+        let is_seed = id.is_none();
         Self {
             endpoint,
             id,
-            given,
-            gone: false,
-            reached: given,
-            trying: false,
-            dead: false,
+            is_seed,
+            is_removed: false,
+            is_verified: is_seed,
+            is_probing: false,
+            is_dead: false,
             avoid_until: None,
             failures: 0,
         }
@@ -59,88 +59,88 @@ impl Known {
 
 /// All known nodes, and the one in use.
 #[derive(Debug)]
-pub(crate) struct Nodes {
-    all: Vec<Known>,
+pub(crate) struct NodeTable {
+    entries: Vec<NodeEntry>,
     current: NodeIndex,
     /// The cluster UUID that the seed nodes report.
-    cluster: String,
+    cluster_uuid: String,
 }
 
-impl Nodes {
+impl NodeTable {
     /// Creates a table from the configured endpoints, of which there must be at least one.
     pub(crate) fn new(given: impl IntoIterator<Item = String>) -> Self {
-        let all = given.into_iter().map(|endpoint| Known::new(endpoint, None)).collect();
-        Self { all, current: NodeIndex(0), cluster: String::new() }
+        let entries = given.into_iter().map(|endpoint| NodeEntry::new(endpoint, None)).collect();
+        Self { entries, current: NodeIndex(0), cluster_uuid: String::new() }
     }
 
     /// Returns the nodes that the caller configured.
-    pub(crate) fn given(&self) -> impl Iterator<Item = NodeIndex> {
-        (0..self.all.len()).map(NodeIndex).filter(|node| self.all[node.0].given)
+    pub(crate) fn seeds(&self) -> impl Iterator<Item = NodeIndex> {
+        (0..self.entries.len()).map(NodeIndex).filter(|node| self.entries[node.0].is_seed)
     }
 
     /// Returns the nodes that are believed to be reachable from here.
-    pub(crate) fn in_reach(&self) -> impl Iterator<Item = NodeIndex> {
-        (0..self.all.len()).map(NodeIndex).filter(|node| self.all[node.0].reached && !self.all[node.0].gone)
+    pub(crate) fn reachable(&self) -> impl Iterator<Item = NodeIndex> {
+        (0..self.entries.len()).map(NodeIndex).filter(|node| self.entries[node.0].is_verified && !self.entries[node.0].is_removed)
     }
 
     /// Whether more than one node is known and not removed.
-    pub(crate) fn are_several(&self) -> bool {
-        self.all.iter().filter(|node| !node.gone).count() > 1
+    pub(crate) fn has_several(&self) -> bool {
+        self.entries.iter().filter(|node| !node.is_removed).count() > 1
     }
 
     pub(crate) fn endpoint(&self, node: NodeIndex) -> &str {
-        &self.all[node.0].endpoint
+        &self.entries[node.0].endpoint
     }
 
     /// Finds the node with this ID, preferring a seed entry.
-    pub(crate) fn of(&self, id: NodeId) -> Option<NodeIndex> {
-        let is = |node: &Known| node.id == Some(id) && !node.gone;
-        let given = self.all.iter().position(|node| is(node) && node.given);
-        given.or_else(|| self.all.iter().position(is)).map(NodeIndex)
+    pub(crate) fn index_of(&self, id: NodeId) -> Option<NodeIndex> {
+        let has_id = |node: &NodeEntry| node.id == Some(id) && !node.is_removed;
+        let seed = self.entries.iter().position(|node| has_id(node) && node.is_seed);
+        seed.or_else(|| self.entries.iter().position(has_id)).map(NodeIndex)
     }
 
     /// Whether a node is verified, present and not in backoff.
     pub(crate) fn is_usable(&self, node: NodeIndex, now: Instant) -> bool {
-        let node = &self.all[node.0];
-        node.reached && !node.gone && node.avoid_until.is_none_or(|until| now >= until)
+        let node = &self.entries[node.0];
+        node.is_verified && !node.is_removed && node.avoid_until.is_none_or(|until| now >= until)
     }
 
     /// Returns the end of a node's backoff.
     pub(crate) fn avoided_until(&self, node: NodeIndex) -> Option<Instant> {
-        self.all[node.0].avoid_until
+        self.entries[node.0].avoid_until
     }
 
     /// Marks a probe as running and returns true if one is due. The caller must then run it and report the result.
-    pub(crate) fn begin_try(&mut self, node: NodeIndex, now: Instant) -> bool {
-        let node = &mut self.all[node.0];
-        let is_due = !node.reached && !node.trying && node.avoid_until.is_none_or(|until| now >= until);
-        node.trying |= is_due;
+    pub(crate) fn begin_probe(&mut self, node: NodeIndex, now: Instant) -> bool {
+        let node = &mut self.entries[node.0];
+        let is_due = !node.is_verified && !node.is_probing && node.avoid_until.is_none_or(|until| now >= until);
+        node.is_probing |= is_due;
         is_due
     }
 
     /// Whether this node's address is being probed.
-    pub(crate) fn is_tried(&self, node: NodeIndex) -> bool {
-        self.all[node.0].trying
+    pub(crate) fn is_probing(&self, node: NodeIndex) -> bool {
+        self.entries[node.0].is_probing
     }
 
     /// Whether any address is being probed.
-    pub(crate) fn is_trying(&self) -> bool {
-        self.all.iter().any(|node| node.trying)
+    pub(crate) fn has_active_probe(&self) -> bool {
+        self.entries.iter().any(|node| node.is_probing)
     }
 
     /// Whether a response came from the expected node. A discovered address may lead to another node or even another
     /// cluster.
-    pub(crate) fn is_its(&self, node: NodeIndex, topology: &GetTopologyResponse) -> bool {
-        let node = &self.all[node.0];
-        node.given || (node.id == Some(NodeId(topology.node)) && self.cluster == topology.cluster_uuid)
+    pub(crate) fn matches_identity(&self, node: NodeIndex, topology: &GetTopologyResponse) -> bool {
+        let node = &self.entries[node.0];
+        node.is_seed || (node.id == Some(NodeId(topology.node)) && self.cluster_uuid == topology.cluster_uuid)
     }
 
     /// Returns all nodes that are not removed, with the current one first and unusable ones last.
     pub(crate) fn candidates(&mut self, now: Instant) -> Vec<NodeIndex> {
         let current = self.current(now).0;
-        let mut order: Vec<NodeIndex> = (0..self.all.len())
-            .map(|step| NodeIndex((current + step) % self.all.len()))
-            .filter(|node| !self.all[node.0].gone)
+        let mut order: Vec<NodeIndex> = (0..self.entries.len())
+            .map(|step| NodeIndex((current + step) % self.entries.len()))
+            .filter(|node| !self.entries[node.0].is_removed)
             .collect();
         order.sort_by_key(|node| !self.is_usable(*node, now));
         order
@@ -149,79 +149,79 @@ impl Nodes {
     /// Returns the node for calls that any node can serve. It changes only after a failure.
     pub(crate) fn current(&mut self, now: Instant) -> NodeIndex {
         if !self.is_usable(self.current, now) {
-            self.current = self.after(self.current, now).unwrap_or_else(|| self.least_bad());
+            self.current = self.next_usable(self.current, now).unwrap_or_else(|| self.earliest_retry());
         }
         self.current
     }
 
     /// Returns the next usable node after `node`, preferring those not reported dead.
-    fn after(&self, node: NodeIndex, now: Instant) -> Option<NodeIndex> {
-        let ring = || (1..self.all.len()).map(|step| NodeIndex((node.0 + step) % self.all.len()));
-        let alive = ring().find(|next| self.is_usable(*next, now) && !self.all[next.0].dead);
+    fn next_usable(&self, node: NodeIndex, now: Instant) -> Option<NodeIndex> {
+        let ring = || (1..self.entries.len()).map(|step| NodeIndex((node.0 + step) % self.entries.len()));
+        let alive = ring().find(|next| self.is_usable(*next, now) && !self.entries[next.0].is_dead);
         alive.or_else(|| ring().find(|next| self.is_usable(*next, now)))
     }
 
     /// Returns the node whose backoff ends first, for when all have failed.
-    fn least_bad(&self) -> NodeIndex {
-        let left = (0..self.all.len()).filter(|index| self.all[*index].reached && !self.all[*index].gone);
-        left.min_by_key(|index| self.all[*index].avoid_until).map_or(self.current, NodeIndex)
+    fn earliest_retry(&self) -> NodeIndex {
+        let remaining = (0..self.entries.len()).filter(|index| self.entries[*index].is_verified && !self.entries[*index].is_removed);
+        remaining.min_by_key(|index| self.entries[*index].avoid_until).map_or(self.current, NodeIndex)
     }
 
     /// Records that a node was unreachable or unresponsive.
-    pub(crate) fn failed(&mut self, node: NodeIndex, now: Instant) {
-        let node = &mut self.all[node.0];
-        let most = if node.given { AVOID.1 } else { AVOID_LEARNED };
-        node.avoid_until = Some(now + step(AVOID.0, most, node.failures));
+    pub(crate) fn mark_failed(&mut self, node: NodeIndex, now: Instant) {
+        let node = &mut self.entries[node.0];
+        let max_backoff = if node.is_seed { BACKOFF_RANGE.1 } else { MAX_DISCOVERED_BACKOFF };
+        node.avoid_until = Some(now + exponential_delay(BACKOFF_RANGE.0, max_backoff, node.failures));
         node.failures = node.failures.saturating_add(1);
-        (node.reached, node.trying) = (node.given, false);
+        (node.is_verified, node.is_probing) = (node.is_seed, false);
     }
 
     /// Moves on from a node that responded but could not serve the request, if it is still the current one.
-    pub(crate) fn unhelpful(&mut self, node: NodeIndex, now: Instant) {
+    pub(crate) fn rotate_from(&mut self, node: NodeIndex, now: Instant) {
         if self.current == node {
-            self.current = self.after(node, now).unwrap_or(node);
+            self.current = self.next_usable(node, now).unwrap_or(node);
         }
     }
 
     /// Records that a node responded.
-    pub(crate) fn worked(&mut self, node: NodeIndex) {
-        let node = &mut self.all[node.0];
+    pub(crate) fn mark_healthy(&mut self, node: NodeIndex) {
+        let node = &mut self.entries[node.0];
         (node.avoid_until, node.failures) = (None, 0);
-        (node.reached, node.trying) = (true, false);
+        (node.is_verified, node.is_probing) = (true, false);
     }
 
     /// Applies the topology that `responder` reported. Returns the nodes whose endpoint is new or changed.
-    pub(crate) fn learn(&mut self, asked: NodeIndex, topology: &GetTopologyResponse) -> Vec<NodeIndex> {
-        self.all[asked.0].id = Some(NodeId(topology.node));
-        if self.all[asked.0].given {
-            self.cluster.clone_from(&topology.cluster_uuid);
+    pub(crate) fn apply_topology(&mut self, responder: NodeIndex, topology: &GetTopologyResponse) -> Vec<NodeIndex> {
+        self.entries[responder.0].id = Some(NodeId(topology.node));
+        if self.entries[responder.0].is_seed {
+            self.cluster_uuid.clone_from(&topology.cluster_uuid);
         }
         let rows = || topology.nodes.iter().filter(|row| row.region == topology.region);
         let mut changed = Vec::new();
         for row in rows() {
             let id = NodeId(row.id);
-            let same = |node: &Known| is_same(&node.endpoint, &row.endpoint);
-            let place =
-                self.of(id).or_else(|| self.all.iter().position(|n| n.given && same(n)).map(NodeIndex));
-            let place = place.unwrap_or_else(|| {
-                self.all.push(Known::new(row.endpoint.clone(), Some(id)));
-                changed.push(NodeIndex(self.all.len() - 1));
-                NodeIndex(self.all.len() - 1)
+            let has_endpoint = |node: &NodeEntry| is_same_endpoint(&node.endpoint, &row.endpoint);
+            let index =
+                self.index_of(id).or_else(|| self.entries.iter().position(|n| n.is_seed && has_endpoint(n)).map(NodeIndex));
+            let index = index.unwrap_or_else(|| {
+                self.entries.push(NodeEntry::new(row.endpoint.clone(), Some(id)));
+                changed.push(NodeIndex(self.entries.len() - 1));
+                NodeIndex(self.entries.len() - 1)
             });
-            let node = &mut self.all[place.0];
-            (node.id, node.dead) = (Some(id), row.live == Some(false));
-            if !node.given && !is_same(&node.endpoint, &row.endpoint) {
+            let node = &mut self.entries[index.0];
+            (node.id, node.is_dead) = (Some(id), row.live == Some(false));
+            if !node.is_seed && !is_same_endpoint(&node.endpoint, &row.endpoint) {
                 node.endpoint.clone_from(&row.endpoint);
-                (node.reached, node.avoid_until, node.failures) = (false, None, 0);
-                changed.push(place);
+                (node.is_verified, node.avoid_until, node.failures) = (false, None, 0);
+                changed.push(index);
             }
         }
         // Retain the nodes of every seed's region, so that a queue worker can return to its own region.
-        let is_given = |id: u32| self.all.iter().any(|node| node.given && node.id == Some(NodeId(id)));
-        let named = topology.nodes.iter().filter(|row| is_given(row.id)).map(|row| &row.region);
-        let regions: Vec<&String> = named.chain([&topology.region]).collect();
-        for node in self.all.iter_mut().filter(|node| !node.given) {
-            node.gone = !topology
+        let is_seed = |id: u32| self.entries.iter().any(|node| node.is_seed && node.id == Some(NodeId(id)));
+        let seed_regions = topology.nodes.iter().filter(|row| is_seed(row.id)).map(|row| &row.region);
+        let regions: Vec<&String> = seed_regions.chain([&topology.region]).collect();
+        for node in self.entries.iter_mut().filter(|node| !node.is_seed) {
+            node.is_removed = !topology
                 .nodes
                 .iter()
                 .any(|row| node.id == Some(NodeId(row.id)) && regions.contains(&&row.region));
@@ -230,12 +230,12 @@ impl Nodes {
     }
 }
 
-fn is_same(a: &str, b: &str) -> bool {
-    let bare = |text: &str| {
+fn is_same_endpoint(a: &str, b: &str) -> bool {
+    let normalise = |text: &str| {
         let text = text.split_once("://").map_or(text, |(_, rest)| rest);
         text.trim_end_matches('/').to_ascii_lowercase()
     };
-    bare(a) == bare(b)
+    normalise(a) == normalise(b)
 }
 
 #[cfg(test)]
@@ -256,119 +256,119 @@ mod tests {
     }
 
     #[test]
-    fn learns_the_nodes_of_its_own_region() {
-        let mut nodes = Nodes::new(["a:1".to_owned()]);
+    fn discovers_nodes_of_own_region_only() {
+        let mut nodes = NodeTable::new(["a:1".to_owned()]);
         let us = topology(1, &[(1, "us", "http://A:1/"), (2, "us", "b:1"), (9, "eu", "c:1")]);
-        assert_eq!(nodes.learn(NodeIndex(0), &us), [NodeIndex(1)]);
-        assert_eq!((nodes.of(NodeId(1)), nodes.of(NodeId(2))), (Some(NodeIndex(0)), Some(NodeIndex(1))));
-        assert_eq!(nodes.of(NodeId(9)), None);
-        assert!(nodes.learn(NodeIndex(1), &topology(2, &[(1, "us", "a:1"), (2, "us", "b:1")])).is_empty());
+        assert_eq!(nodes.apply_topology(NodeIndex(0), &us), [NodeIndex(1)]);
+        assert_eq!((nodes.index_of(NodeId(1)), nodes.index_of(NodeId(2))), (Some(NodeIndex(0)), Some(NodeIndex(1))));
+        assert_eq!(nodes.index_of(NodeId(9)), None);
+        assert!(nodes.apply_topology(NodeIndex(1), &topology(2, &[(1, "us", "a:1"), (2, "us", "b:1")])).is_empty());
         // The node moves to another address and is later removed.
-        assert_eq!(nodes.learn(NodeIndex(0), &topology(1, &[(2, "us", "b:2")])), [NodeIndex(1)]);
+        assert_eq!(nodes.apply_topology(NodeIndex(0), &topology(1, &[(2, "us", "b:2")])), [NodeIndex(1)]);
         assert_eq!(nodes.endpoint(NodeIndex(1)), "b:2");
-        nodes.learn(NodeIndex(0), &topology(1, &[(1, "us", "a:1")]));
-        assert_eq!(nodes.of(NodeId(2)), None);
-        assert!(!nodes.are_several());
+        nodes.apply_topology(NodeIndex(0), &topology(1, &[(1, "us", "a:1")]));
+        assert_eq!(nodes.index_of(NodeId(2)), None);
+        assert!(!nodes.has_several());
     }
 
     #[test]
-    fn keeps_the_nodes_of_each_given_region() {
-        let mut nodes = Nodes::new(["a:1", "c:1"].map(str::to_owned));
+    fn retains_nodes_of_each_seed_region() {
+        let mut nodes = NodeTable::new(["a:1", "c:1"].map(str::to_owned));
         let rows = [(1, "us", "a:1"), (2, "us", "b:1"), (9, "eu", "c:1")];
-        nodes.learn(NodeIndex(0), &topology(1, &rows));
-        nodes.learn(NodeIndex(1), &GetTopologyResponse { region: "eu".into(), ..topology(9, &rows) });
-        assert_eq!(nodes.of(NodeId(2)), Some(NodeIndex(2)));
+        nodes.apply_topology(NodeIndex(0), &topology(1, &rows));
+        nodes.apply_topology(NodeIndex(1), &GetTopologyResponse { region: "eu".into(), ..topology(9, &rows) });
+        assert_eq!(nodes.index_of(NodeId(2)), Some(NodeIndex(2)));
     }
 
     #[test]
-    fn a_given_endpoint_is_dialled_as_it_was_given() {
-        let mut nodes = Nodes::new(["proxy:1".to_owned()]);
-        assert!(nodes.learn(NodeIndex(0), &topology(1, &[(1, "us", "inside:1")])).is_empty());
-        assert_eq!(nodes.of(NodeId(1)), Some(NodeIndex(0)));
+    fn seed_endpoint_is_not_replaced_by_advertised_address() {
+        let mut nodes = NodeTable::new(["proxy:1".to_owned()]);
+        assert!(nodes.apply_topology(NodeIndex(0), &topology(1, &[(1, "us", "inside:1")])).is_empty());
+        assert_eq!(nodes.index_of(NodeId(1)), Some(NodeIndex(0)));
         assert_eq!(nodes.endpoint(NodeIndex(0)), "proxy:1");
     }
 
     #[test]
-    fn an_address_that_was_learned_is_used_once_it_has_led_to_its_node() {
-        let mut nodes = Nodes::new(["proxy:1".to_owned()]);
+    fn uses_discovered_address_only_after_successful_probe() {
+        let mut nodes = NodeTable::new(["proxy:1".to_owned()]);
         let us = topology(1, &[(1, "us", "inside:1"), (2, "us", "inside:2")]);
-        nodes.learn(NodeIndex(0), &us);
-        let (mut now, learned) = (Instant::now(), NodeIndex(1));
-        assert!(!nodes.is_usable(learned, now));
-        nodes.failed(NodeIndex(0), now);
+        nodes.apply_topology(NodeIndex(0), &us);
+        let (mut now, discovered) = (Instant::now(), NodeIndex(1));
+        assert!(!nodes.is_usable(discovered, now));
+        nodes.mark_failed(NodeIndex(0), now);
         assert_eq!(nodes.current(now), NodeIndex(0), "better one that failed than one that never worked");
-        assert!(nodes.begin_try(learned, now) && nodes.is_trying());
-        assert!(!nodes.begin_try(learned, now), "once at a time");
+        assert!(nodes.begin_probe(discovered, now) && nodes.has_active_probe());
+        assert!(!nodes.begin_probe(discovered, now), "once at a time");
         // Behind a port mapping, the address may belong to another node.
-        assert!(nodes.is_its(learned, &GetTopologyResponse { node: 2, ..GetTopologyResponse::default() }));
+        assert!(nodes.matches_identity(discovered, &GetTopologyResponse { node: 2, ..GetTopologyResponse::default() }));
         for wrong in [
             GetTopologyResponse { node: 1, ..GetTopologyResponse::default() },
             GetTopologyResponse { node: 2, cluster_uuid: "another".into(), ..GetTopologyResponse::default() },
         ] {
-            assert!(!nodes.is_its(learned, &wrong));
+            assert!(!nodes.matches_identity(discovered, &wrong));
         }
         for _ in 0..20 {
-            nodes.failed(learned, now);
-            assert!(!nodes.begin_try(learned, now), "not at once again");
-            now = nodes.avoided_until(learned).unwrap();
-            assert!(nodes.begin_try(learned, now));
+            nodes.mark_failed(discovered, now);
+            assert!(!nodes.begin_probe(discovered, now), "not at once again");
+            now = nodes.avoided_until(discovered).unwrap();
+            assert!(nodes.begin_probe(discovered, now));
         }
-        nodes.worked(learned);
-        assert!(nodes.is_usable(learned, now) && !nodes.is_trying());
-        nodes.failed(NodeIndex(0), now);
-        assert_eq!(nodes.current(now), learned);
+        nodes.mark_healthy(discovered);
+        assert!(nodes.is_usable(discovered, now) && !nodes.has_active_probe());
+        nodes.mark_failed(NodeIndex(0), now);
+        assert_eq!(nodes.current(now), discovered);
         // After a failure or a move, the address is probed again before use.
-        nodes.failed(learned, now);
-        assert!(!nodes.is_usable(learned, now + AVOID_LEARNED));
-        nodes.worked(learned);
-        nodes.learn(NodeIndex(0), &topology(1, &[(1, "us", "inside:1"), (2, "us", "inside:3")]));
-        assert!(!nodes.is_usable(learned, now) && nodes.begin_try(learned, now));
+        nodes.mark_failed(discovered, now);
+        assert!(!nodes.is_usable(discovered, now + MAX_DISCOVERED_BACKOFF));
+        nodes.mark_healthy(discovered);
+        nodes.apply_topology(NodeIndex(0), &topology(1, &[(1, "us", "inside:1"), (2, "us", "inside:3")]));
+        assert!(!nodes.is_usable(discovered, now) && nodes.begin_probe(discovered, now));
     }
 
     #[test]
-    fn goes_to_the_next_that_did_not_fail_and_stays_there() {
-        let mut nodes = Nodes::new(["a:1", "b:1", "c:1"].map(str::to_owned));
+    fn fails_over_to_next_healthy_node_and_stays() {
+        let mut nodes = NodeTable::new(["a:1", "b:1", "c:1"].map(str::to_owned));
         let mut now = Instant::now();
         assert_eq!(nodes.current(now), NodeIndex(0));
-        nodes.failed(NodeIndex(0), now);
-        nodes.failed(NodeIndex(1), now);
+        nodes.mark_failed(NodeIndex(0), now);
+        nodes.mark_failed(NodeIndex(1), now);
         assert_eq!(nodes.current(now), NodeIndex(2));
-        now += AVOID.1;
+        now += BACKOFF_RANGE.1;
         assert_eq!(nodes.current(now), NodeIndex(2), "it works: no reason to go back");
-        nodes.failed(NodeIndex(2), now);
-        nodes.failed(NodeIndex(0), now);
-        nodes.failed(NodeIndex(1), now);
+        nodes.mark_failed(NodeIndex(2), now);
+        nodes.mark_failed(NodeIndex(0), now);
+        nodes.mark_failed(NodeIndex(1), now);
         assert_eq!(nodes.current(now), NodeIndex(2), "all failed; it failed least often");
-        nodes.worked(NodeIndex(0));
+        nodes.mark_healthy(NodeIndex(0));
         assert_eq!(nodes.current(now), NodeIndex(0));
-        nodes.unhelpful(NodeIndex(1), now);
+        nodes.rotate_from(NodeIndex(1), now);
         assert_eq!(nodes.current(now), NodeIndex(0), "that one was not in use");
-        now += AVOID.1;
-        nodes.unhelpful(NodeIndex(0), now);
+        now += BACKOFF_RANGE.1;
+        nodes.rotate_from(NodeIndex(0), now);
         assert_eq!(nodes.current(now), NodeIndex(1));
     }
 
     #[test]
-    fn one_node_is_asked_again_and_again() {
-        let mut nodes = Nodes::new(["a:1".to_owned()]);
+    fn keeps_using_only_node_after_failure() {
+        let mut nodes = NodeTable::new(["a:1".to_owned()]);
         let now = Instant::now();
-        nodes.failed(NodeIndex(0), now);
-        nodes.unhelpful(NodeIndex(0), now);
+        nodes.mark_failed(NodeIndex(0), now);
+        nodes.rotate_from(NodeIndex(0), now);
         assert_eq!(nodes.current(now), NodeIndex(0));
         assert_eq!(nodes.candidates(now), [NodeIndex(0)]);
     }
 
     #[test]
-    fn who_is_said_to_be_dead_comes_last() {
-        let mut nodes = Nodes::new(["a:1".to_owned()]);
-        let mut said = topology(1, &[(1, "us", "a:1"), (2, "us", "b:1"), (3, "us", "c:1")]);
-        said.nodes[1].live = Some(false);
-        nodes.learn(NodeIndex(0), &said);
-        (1..3).for_each(|learned| nodes.worked(NodeIndex(learned)));
+    fn tries_reportedly_dead_node_last() {
+        let mut nodes = NodeTable::new(["a:1".to_owned()]);
+        let mut response = topology(1, &[(1, "us", "a:1"), (2, "us", "b:1"), (3, "us", "c:1")]);
+        response.nodes[1].live = Some(false);
+        nodes.apply_topology(NodeIndex(0), &response);
+        (1..3).for_each(|discovered| nodes.mark_healthy(NodeIndex(discovered)));
         let now = Instant::now();
-        nodes.failed(NodeIndex(0), now);
+        nodes.mark_failed(NodeIndex(0), now);
         assert_eq!(nodes.current(now), NodeIndex(2));
-        nodes.failed(NodeIndex(2), now);
+        nodes.mark_failed(NodeIndex(2), now);
         assert_eq!(nodes.current(now), NodeIndex(1));
     }
 }

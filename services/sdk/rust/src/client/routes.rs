@@ -18,21 +18,21 @@ pub(crate) struct Routes {
 
 impl Routes {
     /// Applies a node's report. `shards` is `None` if its version does not report leaders.
-    pub(crate) fn learn(&mut self, topology: &GetTopologyResponse, shards: Option<&ListShardsResponse>) {
-        let home = home(topology);
+    pub(crate) fn update(&mut self, topology: &GetTopologyResponse, shards: Option<&ListShardsResponse>) {
+        let home = home_origin(topology);
         if self.home != home {
             *self = Self { home, leaders: HashMap::new() };
         }
         let (Some((origin, _)), Some(shards)) = (home, shards) else { return };
         for row in &shards.shards {
-            let (Some(of), Ok(number)) = (&row.origin, u16::try_from(row.number)) else { continue };
-            if (of.region, of.incarnation) != (u32::from(origin.region.0), u32::from(origin.incarnation.0)) {
+            let (Some(row_origin), Ok(number)) = (&row.origin, u16::try_from(row.number)) else { continue };
+            if (row_origin.region, row_origin.incarnation) != (u32::from(origin.region.0), u32::from(origin.incarnation.0)) {
                 continue;
             }
-            let said = (LeaderEpoch(row.epoch), row.leader.map(NodeId));
-            let known = self.leaders.entry(ShardNo(number)).or_insert(said);
-            if said.0 > known.0 || (said.0 == known.0 && known.1.is_none()) {
-                *known = said;
+            let reported = (LeaderEpoch(row.epoch), row.leader.map(NodeId));
+            let current = self.leaders.entry(ShardNo(number)).or_insert(reported);
+            if reported.0 > current.0 || (reported.0 == current.0 && current.1.is_none()) {
+                *current = reported;
             }
         }
     }
@@ -44,7 +44,7 @@ impl Routes {
     }
 }
 
-fn home(topology: &GetTopologyResponse) -> Option<(Origin, u16)> {
+fn home_origin(topology: &GetTopologyResponse) -> Option<(Origin, u16)> {
     let row = topology.regions.iter().find(|row| row.name == topology.region)?;
     let region = RegionId(u16::try_from(row.id).ok()?);
     let incarnation = Incarnation(u16::try_from(row.incarnation).ok()?);
@@ -65,32 +65,32 @@ mod tests {
         GetTopologyResponse { region: "us".into(), regions: vec![region], ..GetTopologyResponse::default() }
     }
 
-    fn said(region: u32, epoch: u32, leader: Option<u32>) -> ListShardsResponse {
+    fn shard_list(region: u32, epoch: u32, leader: Option<u32>) -> ListShardsResponse {
         let origin = Some(v1::Origin { region, incarnation: 1 });
         let shard = v1::Shard { origin, number: 0, epoch, leader, ..v1::Shard::default() };
         ListShardsResponse { shards: vec![shard], ..ListShardsResponse::default() }
     }
 
     #[test]
-    fn the_highest_epoch_stands() {
+    fn highest_epoch_wins() {
         let mut routes = Routes::default();
         let leader = |routes: &Routes| routes.leader(STREAM, Partition(0)).map(|node| node.0);
         assert_eq!(leader(&routes), None);
-        routes.learn(&topology(1), Some(&said(1, 3, Some(1))));
+        routes.update(&topology(1), Some(&shard_list(1, 3, Some(1))));
         assert_eq!(leader(&routes), Some(1));
-        routes.learn(&topology(1), Some(&said(1, 2, Some(2))));
+        routes.update(&topology(1), Some(&shard_list(1, 2, Some(2))));
         assert_eq!(leader(&routes), Some(1), "that node is behind");
-        routes.learn(&topology(1), Some(&said(1, 4, None)));
+        routes.update(&topology(1), Some(&shard_list(1, 4, None)));
         assert_eq!(leader(&routes), None, "an election is under way");
-        routes.learn(&topology(1), Some(&said(1, 4, Some(3))));
+        routes.update(&topology(1), Some(&shard_list(1, 4, Some(3))));
         assert_eq!(leader(&routes), Some(3));
-        routes.learn(&topology(1), Some(&said(1, 4, None)));
+        routes.update(&topology(1), Some(&shard_list(1, 4, None)));
         assert_eq!(leader(&routes), Some(3), "not every node has heard of it yet");
-        routes.learn(&topology(1), Some(&said(2, 9, Some(2))));
+        routes.update(&topology(1), Some(&shard_list(2, 9, Some(2))));
         assert_eq!(leader(&routes), Some(3), "that is a copy of another region's shard");
-        routes.learn(&topology(1), None);
+        routes.update(&topology(1), None);
         assert_eq!(leader(&routes), Some(3));
-        routes.learn(&topology(2), None);
+        routes.update(&topology(2), None);
         assert_eq!(leader(&routes), None, "a new incarnation begins anew");
     }
 }

@@ -9,11 +9,11 @@ use tonic::codegen::http::HeaderValue;
 use crate::{ApiKey, ApiKeyError, read_api_key};
 
 /// How often the key file is read again.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The current `Authorization` header, and the file it comes from, if any.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shown {
+pub(super) struct Credentials {
     value: Option<HeaderValue>,
     file: Option<KeyFile>,
 }
@@ -21,48 +21,48 @@ pub(super) struct Shown {
 #[derive(Clone, Debug)]
 struct KeyFile {
     path: PathBuf,
-    looked: Instant,
+    last_read: Instant,
     /// Whether the last reload failed, so that the warning is logged only once.
-    is_bad: bool,
+    is_invalid: bool,
 }
 
-impl Shown {
+impl Credentials {
     /// Uses a fixed key.
-    pub fn of_key(key: &ApiKey) -> Self {
-        Self { value: header(key), file: None }
+    pub fn from_key(key: &ApiKey) -> Self {
+        Self { value: bearer_header(key), file: None }
     }
 
     /// Uses the key in a file, and follows changes to it.
-    pub fn of_file(path: &Path) -> Result<Self, ApiKeyError> {
-        let value = header(&read_api_key(path)?);
+    pub fn from_file(path: &Path) -> Result<Self, ApiKeyError> {
+        let value = bearer_header(&read_api_key(path)?);
         Ok(Self {
             value,
-            file: Some(KeyFile { path: path.to_owned(), looked: Instant::now(), is_bad: false }),
+            file: Some(KeyFile { path: path.to_owned(), last_read: Instant::now(), is_invalid: false }),
         })
     }
 
     /// Returns the `Authorization` header, reloading the file if that is due.
     pub fn value(&mut self) -> Option<HeaderValue> {
-        if self.file.as_ref().is_some_and(|file| file.looked.elapsed() >= LOOK_EVERY) {
-            self.look();
+        if self.file.as_ref().is_some_and(|file| file.last_read.elapsed() >= RELOAD_INTERVAL) {
+            self.reload();
         }
         self.value.clone()
     }
 
     /// Reloads the key and returns whether it differs from the rejected one.
-    pub fn is_other_than(&mut self, refused: Option<&HeaderValue>) -> bool {
-        self.look();
-        self.value.is_some() && self.value.as_ref() != refused
+    pub fn differs_from(&mut self, rejected: Option<&HeaderValue>) -> bool {
+        self.reload();
+        self.value.is_some() && self.value.as_ref() != rejected
     }
 
-    fn look(&mut self) {
+    fn reload(&mut self) {
         let Some(file) = &mut self.file else { return };
-        file.looked = Instant::now();
+        file.last_read = Instant::now();
         match read_api_key(&file.path) {
-            Ok(key) => (self.value, file.is_bad) = (header(&key), false),
+            Ok(key) => (self.value, file.is_invalid) = (bearer_header(&key), false),
             // The file may be partly written.
             Err(error) => {
-                if !std::mem::replace(&mut file.is_bad, true) {
+                if !std::mem::replace(&mut file.is_invalid, true) {
                     tracing::warn!(%error, "failed to reload the API key; using the previous key");
                 }
             }
@@ -70,7 +70,7 @@ impl Shown {
     }
 }
 
-fn header(key: &ApiKey) -> Option<HeaderValue> {
+fn bearer_header(key: &ApiKey) -> Option<HeaderValue> {
     let mut value = HeaderValue::try_from(format!("Bearer {}", key.reveal())).ok()?;
     value.set_sensitive(true);
     Some(value)
@@ -97,23 +97,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_key_in_the_file_is_shown_soon_and_a_broken_one_never() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, next) = (folder.path().join("key"), folder.path().join("next"));
+    async fn reloads_rotated_key_and_ignores_invalid_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, next) = (dir.path().join("key"), dir.path().join("next"));
         let [old, new] = [1, 2].map(|id| ApiKey::new(KeyId(id), [9; 32]));
         write(&path, &old.reveal());
-        let mut shown = Shown::of_file(&path).unwrap();
-        assert_eq!(shown.value(), header(&old));
-        assert!(!shown.is_other_than(header(&old).as_ref()));
+        let mut credentials = Credentials::from_file(&path).unwrap();
+        assert_eq!(credentials.value(), bearer_header(&old));
+        assert!(!credentials.differs_from(bearer_header(&old).as_ref()));
 
         write(&path, "half a k");
-        tokio::time::advance(LOOK_EVERY).await;
-        assert_eq!(shown.value(), header(&old));
+        tokio::time::advance(RELOAD_INTERVAL).await;
+        assert_eq!(credentials.value(), bearer_header(&old));
         write(&next, &new.reveal());
         std::fs::rename(&next, &path).unwrap();
-        assert_eq!(shown.value(), header(&old), "not each call looks");
-        assert!(shown.is_other_than(header(&old).as_ref()), "who was refused looks at once");
-        assert_eq!(shown.value(), header(&new));
-        assert!(!Shown::of_key(&old).is_other_than(header(&old).as_ref()));
+        assert_eq!(credentials.value(), bearer_header(&old), "not each call looks");
+        assert!(credentials.differs_from(bearer_header(&old).as_ref()), "who was refused looks at once");
+        assert_eq!(credentials.value(), bearer_header(&new));
+        assert!(!Credentials::from_key(&old).differs_from(bearer_header(&old).as_ref()));
     }
 }

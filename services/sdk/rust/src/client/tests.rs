@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn endpoints_are_checked_before_anything_is_dialled() {
+fn validates_endpoints_before_dialling() {
     let connect = |text: &str| Client::connect(vec![text.to_owned()], ClientOptions::default()).map(|_| ());
     assert_eq!(connect("http://127.0.0.1:7401"), Ok(()));
     assert_eq!(connect("localhost:7401"), Ok(()));
@@ -20,23 +20,23 @@ fn endpoints_are_checked_before_anything_is_dialled() {
 }
 
 #[test]
-fn an_api_key_over_plain_text_is_noticed_where_it_leaves_the_machine() {
+fn detects_api_key_sent_in_plaintext_to_remote_host() {
     let key = ApiKey::new(meridian_access::KeyId(1), [1; 32]);
-    let plain_to = |endpoints: &str| {
+    let insecure_endpoint = |endpoints: &str| {
         let client = Client::connect(vec![endpoints.to_owned()], ClientOptions::default()).unwrap();
         assert_eq!(client.shows_key_in_plain_to(), None, "no key, no harm");
         client.with_api_key(&key).shows_key_in_plain_to()
     };
     for safe in ["http://127.0.0.1:1,http://[::1]:1,localhost:1", "https://a.example:1"] {
-        assert_eq!(plain_to(safe), None, "{safe}");
+        assert_eq!(insecure_endpoint(safe), None, "{safe}");
     }
-    assert_eq!(plain_to("https://a:1,b:2").as_deref(), Some("http://b:2"));
+    assert_eq!(insecure_endpoint("https://a:1,b:2").as_deref(), Some("http://b:2"));
 }
 
 #[test]
-fn learned_addresses_are_dialled_as_the_given_ones() {
-    let learned = |given: &str| {
-        let client = Client::connect(vec![given.to_owned()], ClientOptions::default()).unwrap();
+fn discovered_addresses_use_scheme_of_seeds() {
+    let dialled_uris = |seed: &str| {
+        let client = Client::connect(vec![seed.to_owned()], ClientOptions::default()).unwrap();
         let row = |id: u32, endpoint: &str| v1::Node {
             id,
             region: "us".into(),
@@ -46,9 +46,9 @@ fn learned_addresses_are_dialled_as_the_given_ones() {
         let nodes = vec![row(1, "http://a:1"), row(2, "http://b:1"), row(3, "https://c:1")];
         let topology = v1::GetTopologyResponse { node: 1, region: "us".into(), nodes, ..Default::default() };
         let mut state = client.inner.state.lock();
-        state.learn(NodeIndex(0), topology, None, client.options());
-        state.dials.iter().map(|dial| dial.endpoint.uri().to_string()).collect::<Vec<_>>()
+        state.apply_topology(NodeIndex(0), topology, None, client.options());
+        state.connections.iter().map(|dial| dial.endpoint.uri().to_string()).collect::<Vec<_>>()
     };
-    assert_eq!(learned("https://a:1"), ["https://a:1/", "https://b:1/", "https://c:1/"]);
-    assert_eq!(learned("a:1"), ["http://a:1/", "http://b:1/", "http://c:1/"]);
+    assert_eq!(dialled_uris("https://a:1"), ["https://a:1/", "https://b:1/", "https://c:1/"]);
+    assert_eq!(dialled_uris("a:1"), ["http://a:1/", "http://b:1/", "http://c:1/"]);
 }

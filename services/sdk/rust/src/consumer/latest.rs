@@ -29,16 +29,16 @@ impl Client {
     /// # Errors
     /// [`SdkError`], for example if a shard has no leader until the retries time out.
     pub async fn latest(&self, stream: &str) -> Result<Latest, SdkError> {
-        let answer = self.ask_latest(stream).await?;
+        let response = self.fetch_latest(stream).await?;
         let cursor =
-            Cursor::from_bytes(&answer.cursor).map_err(|error| SdkError::Protocol(error.to_string()))?;
-        if cursor.stream != StreamId(answer.stream_id) {
+            Cursor::from_bytes(&response.cursor).map_err(|error| SdkError::Protocol(error.to_string()))?;
+        if cursor.stream != StreamId(response.stream_id) {
             return Err(SdkError::Protocol(format!(
                 "received a cursor of stream {}, expected stream {}",
-                cursor.stream, answer.stream_id
+                cursor.stream, response.stream_id
             )));
         }
-        let confirmed = meridian_wire::origin(answer.confirmed.as_ref());
+        let confirmed = meridian_wire::parse_origin(response.confirmed.as_ref());
         let confirmed = confirmed.map_err(|error| SdkError::Protocol(error.to_string()))?;
         Ok(Latest { cursor, confirmed })
     }
@@ -50,19 +50,19 @@ impl Client {
     /// See [`Client::latest`].
     pub async fn open_transactions(&self, stream: &str) -> Result<Vec<(Lane, Offset)>, SdkError> {
         let mut open = Vec::new();
-        for first in self.ask_latest(stream).await?.open_transactions {
+        for first in self.fetch_latest(stream).await?.open_transactions {
             let lane = Lane::try_from(&first.lane.unwrap_or_default());
             open.push((lane.map_err(|error| SdkError::Protocol(error.to_string()))?, Offset(first.offset)));
         }
         Ok(open)
     }
 
-    async fn ask_latest(&self, stream: &str) -> Result<v1::LatestResponse, SdkError> {
+    async fn fetch_latest(&self, stream: &str) -> Result<v1::LatestResponse, SdkError> {
         let request = v1::LatestRequest { stream: Some(self.stream_ref(stream).await?) };
-        let ask = |channel| {
+        let call = |channel| {
             let request = request.clone();
             async move { events(channel).latest(request).await }
         };
-        Ok(self.call(self.options().attempt_timeout, ask).await?.value)
+        Ok(self.call(self.options().attempt_timeout, call).await?.value)
     }
 }

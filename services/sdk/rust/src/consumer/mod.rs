@@ -19,16 +19,16 @@ use tonic::Status;
 use tonic::codegen::http::HeaderValue;
 
 pub use self::latest::Latest;
-use self::resume::{Admit, Resume};
+use self::resume::{Admission, ReadPosition};
 use crate::backoff::Backoff;
-use crate::client::{Client, MESSAGE_BYTES, NodeIndex, Watch, events};
+use crate::client::{Client, MAX_MESSAGE_BYTES, NodeIndex, LivenessMonitor, events};
 use crate::fault::{self, Fault};
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::trace::Trace;
 use crate::{ConsumerOptions, SdkError, StartFrom};
 
 /// Maximum queued credit messages. Credit that does not fit is added to the next message.
-const CREDIT_QUEUE: usize = 16;
+const CREDIT_QUEUE_LEN: usize = 16;
 
 /// An error that stops a [`Consumer`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -168,14 +168,14 @@ pub struct Consumer {
     client: Client,
     stream: v1::StreamRef,
     /// The ID of the deleted stream, when reading one.
-    deleted: Option<StreamId>,
+    deleted_stream: Option<StreamId>,
     options: ConsumerOptions,
-    resume: Resume,
+    resume: ReadPosition,
     /// Events with an earlier timestamp are skipped.
     not_before: Option<Timestamp>,
     /// Whether only the latest event of each key is delivered.
     latest_by_key: bool,
-    link: Option<Subscription>,
+    subscription: Option<Subscription>,
     batch: Option<OpenBatch>,
     backoff: Backoff,
     /// The earliest time for the next connection attempt.
@@ -183,22 +183,22 @@ pub struct Consumer {
     /// Since when no response has arrived.
     failing_since: Option<Instant>,
     /// The first and the latest time that a node reported the next data as damaged.
-    damaged: Option<(Instant, Instant)>,
+    damage_reported: Option<(Instant, Instant)>,
     stalls: StallReporter,
 }
 
 struct Subscription {
     node: NodeIndex,
-    answers: Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>,
+    responses: Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>,
     requests: mpsc::Sender<v1::SubscribeRequest>,
-    watch: Watch,
-    opened: Instant,
+    liveness: LivenessMonitor,
+    opened_at: Instant,
     /// The `Authorization` header that the subscription was opened with.
-    shown: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
     /// Whether any response has arrived.
-    answered: bool,
+    has_responded: bool,
     /// Bytes consumed and not yet refunded as credit.
-    owed: u64,
+    consumed_bytes: u64,
 }
 
 struct OpenBatch {
@@ -208,11 +208,11 @@ struct OpenBatch {
     records: Records,
     base: Offset,
     /// The batch as received. Its length is the credit it used.
-    stored: Bytes,
+    encoded: Bytes,
 }
 
 /// The part of a response that is relevant to the caller.
-enum Told {
+enum Received {
     /// A batch is ready in `Consumer::batch`.
     Batch,
     Gap(Gap),
@@ -226,7 +226,7 @@ impl Consumer {
             tenant: String::new(),
             stream: StreamName::new(stream).map_err(SdkError::from)?.into(),
         };
-        let resume = Resume::new(options.from.clone());
+        let resume = ReadPosition::new(options.from.clone());
         let backoff = client.backoff();
         let not_before = match options.from {
             StartFrom::Time(time) => Some(time),
@@ -235,17 +235,17 @@ impl Consumer {
         Ok(Self {
             client,
             stream,
-            deleted: None,
+            deleted_stream: None,
             options,
             resume,
             not_before,
             latest_by_key: false,
-            link: None,
+            subscription: None,
             batch: None,
             backoff,
             retry_at: None,
             failing_since: None,
-            damaged: None,
+            damage_reported: None,
             stalls: StallReporter::default(),
         })
     }
@@ -283,7 +283,7 @@ impl Consumer {
     /// The cursor still includes the other partitions, at their start positions.
     #[must_use]
     pub fn only_partitions(mut self, partitions: impl IntoIterator<Item = Partition>) -> Self {
-        self.resume.want_only(partitions);
+        self.resume.set_partitions(partitions);
         self
     }
 
@@ -297,17 +297,17 @@ impl Consumer {
     }
 
     /// Makes the server stop sending events once the stream has more than `stream_partitions` partitions.
-    pub(crate) fn assigned_among(mut self, stream_partitions: u32) -> Self {
+    pub(crate) fn with_assigned_partition_count(mut self, stream_partitions: u32) -> Self {
         self.resume.assigned_stream_partitions = stream_partitions;
         self
     }
 
-    pub(crate) fn reporting_to(self, stalls: StallReporter) -> Self {
+    pub(crate) fn with_stall_reporter(self, stalls: StallReporter) -> Self {
         Self { stalls, ..self }
     }
 
-    pub(crate) fn of_deleted(self, id: StreamId) -> Self {
-        Self { deleted: Some(id), ..self }
+    pub(crate) fn for_deleted_stream(self, id: StreamId) -> Self {
+        Self { deleted_stream: Some(id), ..self }
     }
 
     /// Returns the position after the last item from [`Consumer::next`]. A consumer in any region can resume from it.
@@ -332,9 +332,9 @@ impl Consumer {
                 return Ok(Item::Event(event));
             }
             match self.next_message().await? {
-                Told::Batch => {}
-                Told::Gap(gap) => return Ok(Item::Gap(gap)),
-                Told::Mark(mark) => return Ok(Item::Mark(mark)),
+                Received::Batch => {}
+                Received::Gap(gap) => return Ok(Item::Gap(gap)),
+                Received::Mark(mark) => return Ok(Item::Mark(mark)),
             }
         }
     }
@@ -348,22 +348,22 @@ impl Consumer {
     pub async fn next_batch(&mut self) -> Result<StoredItem, ConsumeError> {
         loop {
             if let Some(batch) = self.batch.take() {
-                let OpenBatch { lane, hlc, records, base, stored, .. } = batch;
+                let OpenBatch { lane, hlc, records, base, encoded, .. } = batch;
                 let events = records.info().events;
                 self.resume.advance(lane, base.plus(u64::from(events)));
-                self.used(stored.len() as u64);
-                return Ok(StoredItem::Batch(StoredBatch { lane, base, events, hlc, bytes: stored }));
+                self.refund_credit(encoded.len() as u64);
+                return Ok(StoredItem::Batch(StoredBatch { lane, base, events, hlc, bytes: encoded }));
             }
             match self.next_message().await? {
-                Told::Batch => {}
-                Told::Gap(gap) => return Ok(StoredItem::Gap(gap)),
-                Told::Mark(mark) => return Ok(StoredItem::Mark(mark)),
+                Received::Batch => {}
+                Received::Gap(gap) => return Ok(StoredItem::Gap(gap)),
+                Received::Mark(mark) => return Ok(StoredItem::Mark(mark)),
             }
         }
     }
 
     /// Waits for the next batch, gap or mark, reconnecting as needed. A batch is left in `self.batch`.
-    async fn next_message(&mut self) -> Result<Told, ConsumeError> {
+    async fn next_message(&mut self) -> Result<Received, ConsumeError> {
         if self.stream.tenant.is_empty() {
             self.stream.tenant = self.client.tenant().await?.into();
         }
@@ -372,49 +372,49 @@ impl Consumer {
                 tokio::time::sleep_until(at).await;
                 self.retry_at = None;
             }
-            let link = match &mut self.link {
-                Some(link) => link,
-                None => self.link.insert(Subscription::open(
+            let subscription = match &mut self.subscription {
+                Some(subscription) => subscription,
+                None => self.subscription.insert(Subscription::open(
                     &self.client,
-                    (&self.stream, self.deleted),
+                    (&self.stream, self.deleted_stream),
                     &self.resume,
                     (self.not_before, self.latest_by_key),
                     self.options.credit_bytes,
                 )),
             };
-            let answer = if link.answered {
-                link.next().await
+            let response = if subscription.has_responded {
+                subscription.next().await
             } else {
                 // A node may accept the connection and never respond, so the first response has a deadline.
                 let since = *self.failing_since.get_or_insert_with(Instant::now);
-                let attempt = self.client.options().attempt_timeout;
-                let until = (link.opened + attempt).min(since + self.options.timeout);
-                let first = tokio::time::timeout_at(until, link.answers.next()).await;
+                let attempt_timeout = self.client.options().attempt_timeout;
+                let deadline = (subscription.opened_at + attempt_timeout).min(since + self.options.timeout);
+                let first = tokio::time::timeout_at(deadline, subscription.responses.next()).await;
                 first.unwrap_or_else(|_| {
                     // The overall timeout may have cut this attempt short, so prefer an earlier attempt's error.
                     let text = self.client.trouble().unwrap_or_else(|| "request timed out".to_owned());
                     Some(Err(Status::deadline_exceeded(text)))
                 })
             };
-            let fault = match answer {
+            let fault = match response {
                 Some(Ok(message)) => {
-                    if !link.answered {
-                        link.answered = true;
-                        self.client.worked(link.node);
+                    if !subscription.has_responded {
+                        subscription.has_responded = true;
+                        self.client.mark_healthy(subscription.node);
                     }
                     self.failing_since = None;
                     self.backoff.reset();
-                    if let Some(told) = self.take(message)? {
-                        return Ok(told);
+                    if let Some(received) = self.handle_response(message)? {
+                        return Ok(received);
                     }
                     continue;
                 }
                 Some(Err(status)) => {
-                    self.client.unless_key_changed(fault::of_status(&status), link.shown.as_ref())
+                    self.client.retry_if_key_rotated(fault::classify_status(&status), subscription.authorization.as_ref())
                 }
-                None => Fault::broken("the server ended the subscription"),
+                None => Fault::transport("the server ended the subscription"),
             };
-            self.broke_off(fault)?;
+            self.on_failure(fault)?;
         }
     }
 
@@ -437,51 +437,51 @@ impl Consumer {
                 headers: event.headers,
             });
         }
-        let bytes = batch.stored.len() as u64;
+        let bytes = batch.encoded.len() as u64;
         self.batch = None;
-        self.used(bytes);
+        self.refund_credit(bytes);
         None
     }
 
     /// Records consumed bytes, and refunds them once they reach a quarter of the credit.
-    fn used(&mut self, bytes: u64) {
-        let Some(link) = &mut self.link else { return };
-        link.owed += bytes;
-        if link.owed >= self.options.credit_bytes.div_ceil(4) {
-            let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes: link.owed });
-            if link.requests.try_send(v1::SubscribeRequest { request: Some(credit) }).is_ok() {
-                link.owed = 0;
+    fn refund_credit(&mut self, bytes: u64) {
+        let Some(subscription) = &mut self.subscription else { return };
+        subscription.consumed_bytes += bytes;
+        if subscription.consumed_bytes >= self.options.credit_bytes.div_ceil(4) {
+            let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes: subscription.consumed_bytes });
+            if subscription.requests.try_send(v1::SubscribeRequest { request: Some(credit) }).is_ok() {
+                subscription.consumed_bytes = 0;
             }
         }
     }
 
-    fn take(&mut self, message: v1::SubscribeResponse) -> Result<Option<Told>, ConsumeError> {
+    fn handle_response(&mut self, message: v1::SubscribeResponse) -> Result<Option<Received>, ConsumeError> {
         match message.response {
             Some(Response::Started(started)) => {
                 let (cursor, stream) = (cursor(&started.cursor)?, StreamId(started.stream_id));
-                if let Some(deleted) = self.deleted.filter(|deleted| *deleted != stream) {
+                if let Some(deleted) = self.deleted_stream.filter(|deleted| *deleted != stream) {
                     // A node of 0.1.0 does not support deleted streams, and serves the current stream of that name.
-                    let what = format!(
+                    let text = format!(
                         "the subscription is for stream {stream}, expected the deleted stream {deleted}"
                     );
-                    return Err(ConsumeError::Protocol(what));
+                    return Err(ConsumeError::Protocol(text));
                 }
                 if self.latest_by_key && !started.latest_by_key {
-                    let what = "this node runs an older version that cannot deliver only the latest event of each \
+                    let text = "this node runs an older version that cannot deliver only the latest event of each \
                      key; upgrade the node, or read all events";
-                    return Err(SdkError::from(ApiError::new(Reason::VersionUnsupported, what)).into());
+                    return Err(SdkError::from(ApiError::new(Reason::VersionUnsupported, text)).into());
                 }
                 self.resume.on_started(stream, cursor)?;
                 Ok(None)
             }
             Some(Response::Batch(batch)) => {
-                self.take_batch(batch)?;
-                Ok(self.batch.is_some().then_some(Told::Batch))
+                self.handle_batch(batch)?;
+                Ok(self.batch.is_some().then_some(Received::Batch))
             }
             Some(Response::Gap(gap)) => {
                 let lane = lane(gap.lane.as_ref())?;
-                let news = self.resume.on_gap(lane, Offset(gap.first), Offset(gap.next))?;
-                Ok(news.map(|(first, next)| Told::Gap(Gap { lane, first, next, reason: gap.reason })))
+                let new_range = self.resume.on_gap(lane, Offset(gap.first), Offset(gap.next))?;
+                Ok(new_range.map(|(first, next)| Received::Gap(Gap { lane, first, next, reason: gap.reason })))
             }
             Some(Response::Skipped(skipped)) => {
                 let lane = lane(skipped.lane.as_ref())?;
@@ -492,7 +492,7 @@ impl Consumer {
                 self.resume.on_mark(&cursor(&mark.cursor)?)?;
                 self.stalls.report(mark.stalled);
                 let cursor = self.resume.cursor().cloned();
-                Ok(cursor.map(|cursor| Told::Mark(Mark { cursor, caught_up: mark.caught_up })))
+                Ok(cursor.map(|cursor| Received::Mark(Mark { cursor, caught_up: mark.caught_up })))
             }
             Some(Response::Events(_)) => {
                 Err(ConsumeError::Protocol("received events, expected batches".to_owned()))
@@ -502,21 +502,21 @@ impl Consumer {
         }
     }
 
-    fn take_batch(&mut self, batch: v1::Batch) -> Result<(), ConsumeError> {
+    fn handle_batch(&mut self, batch: v1::Batch) -> Result<(), ConsumeError> {
         let lane = lane(batch.lane.as_ref())?;
         let (base, bytes) = (Offset(batch.base_offset), batch.batch.len() as u64);
         match self.resume.admit(lane, base, batch.events, Offset(batch.first_wanted))? {
-            Admit::Nothing => self.used(bytes),
-            Admit::From(first) => {
+            Admission::Skip => self.refund_credit(bytes),
+            Admission::From(first) => {
                 let damaged = |fault| ConsumeError::Damaged { lane, offset: base, fault };
                 let mut records = decode(batch.batch.clone(), &Limits::STORED).map_err(damaged)?;
-                let (events, stored) = (records.info().events, records.clone().next().map(|r| r.offset));
-                if events != batch.events || stored != Some(base) {
+                let (events, first_offset) = (records.info().events, records.clone().next().map(|r| r.offset));
+                if events != batch.events || first_offset != Some(base) {
                     return Err(ConsumeError::Protocol(format!(
                         "the batch does not match its description: expected {} events from offset {base} \
                          in lane {lane}, but received {events} events from offset {}",
                         batch.events,
-                        stored.unwrap_or_default(),
+                        first_offset.unwrap_or_default(),
                     )));
                 }
                 // Skip the events that were already delivered.
@@ -524,23 +524,23 @@ impl Consumer {
                     records.next();
                 }
                 self.batch =
-                    Some(OpenBatch { lane, hlc: Hlc(batch.hlc), first, records, base, stored: batch.batch });
+                    Some(OpenBatch { lane, hlc: Hlc(batch.hlc), first, records, base, encoded: batch.batch });
             }
         }
         Ok(())
     }
 
     /// Drops the subscription and schedules a retry, or returns the error if it is final.
-    fn broke_off(&mut self, fault: Fault) -> Result<(), ConsumeError> {
-        let node = self.link.take().map(|link| link.node);
+    fn on_failure(&mut self, fault: Fault) -> Result<(), ConsumeError> {
+        let node = self.subscription.take().map(|subscription| subscription.node);
         let now = Instant::now();
         let waited = now.saturating_duration_since(*self.failing_since.get_or_insert(now));
-        let fault = self.unless_damaged_everywhere(fault, now);
-        let fault = self.unless_created_again(fault, waited);
+        let fault = self.retry_if_damaged(fault, now);
+        let fault = self.retry_if_recently_deleted(fault, waited);
         match fault {
             Fault::Retry { after, ref text, .. } if waited < self.options.timeout => {
-                if let Some(shut_out) = self.client.shut_out() {
-                    return Err(shut_out.into());
+                if let Some(fatal) = self.client.fatal_connect_error() {
+                    return Err(fatal.into());
                 }
                 tracing::debug!(
                     endpoints = self.client.endpoints(),
@@ -548,27 +548,27 @@ impl Consumer {
                     "subscription interrupted"
                 );
                 if let Some(node) = node {
-                    self.client.broke_off(node, Some(&fault));
+                    self.client.on_call_failed(node, Some(&fault));
                 }
-                let rest = self.options.timeout - waited;
-                let wait = self.backoff.next().max(after.unwrap_or_default()).min(rest.max(MIN_WAIT));
-                self.retry_at = Some(now + wait);
+                let remaining = self.options.timeout - waited;
+                let delay = self.backoff.next().max(after.unwrap_or_default()).min(remaining.max(MIN_RETRY_DELAY));
+                self.retry_at = Some(now + delay);
                 Ok(())
             }
             // `StreamNotFound` occurs if no earlier event has identified the stream.
-            Fault::Refused(error)
+            Fault::Rejected(error)
                 if matches!(error.reason, Reason::StreamRecreated | Reason::StreamNotFound) =>
             {
-                Err(self.other_stream(error))
+                Err(self.recreated_error(error))
             }
-            fault => Err(fault.give_up(self.client.endpoints(), waited).into()),
+            fault => Err(fault.into_error(self.client.endpoints(), waited).into()),
         }
     }
 }
 
 impl Consumer {
     /// Converts a rejection into `OtherStream` if the server names the stream that has the name now.
-    fn other_stream(&self, error: ApiError) -> ConsumeError {
+    fn recreated_error(&self, error: ApiError) -> ConsumeError {
         let found = error.metadata.get("stream_id").and_then(|id| id.parse().ok()).map(StreamId);
         match (self.resume.cursor(), found) {
             (Some(cursor), Some(found)) => ConsumeError::OtherStream { expected: cursor.stream, found },
@@ -577,13 +577,13 @@ impl Consumer {
     }
 
     /// Briefly retries a stream that has disappeared, so that the error can report if it is recreated.
-    fn unless_created_again(&self, fault: Fault, waited: Duration) -> Fault {
+    fn retry_if_recently_deleted(&self, fault: Fault, waited: Duration) -> Fault {
         match fault {
-            Fault::Refused(error)
+            Fault::Rejected(error)
                 if error.reason == Reason::StreamNotFound
                     && !error.metadata.contains_key("stream_id")
                     && self.resume.cursor().is_some()
-                    && waited < GONE.min(self.options.timeout) =>
+                    && waited < RECREATE_GRACE.min(self.options.timeout) =>
             {
                 Fault::Retry { after: None, reason: Some(error.reason), text: error.to_string() }
             }
@@ -593,79 +593,79 @@ impl Consumer {
 
     /// Retries damaged data until the timeout, since it may be repaired or intact on another node. This has its own
     /// timer, because opening a subscription keeps succeeding.
-    fn unless_damaged_everywhere(&mut self, fault: Fault, now: Instant) -> Fault {
-        let Fault::Refused(error) = &fault else { return fault };
+    fn retry_if_damaged(&mut self, fault: Fault, now: Instant) -> Fault {
+        let Fault::Rejected(error) = &fault else { return fault };
         if error.reason != Reason::Damaged {
             return fault;
         }
         let timeout = self.options.timeout;
-        let recent = self.damaged.filter(|(_, last)| now.saturating_duration_since(*last) < timeout);
+        let recent = self.damage_reported.filter(|(_, last)| now.saturating_duration_since(*last) < timeout);
         let first = recent.map_or(now, |(first, _)| first);
-        self.damaged = Some((first, now));
+        self.damage_reported = Some((first, now));
         if now.saturating_duration_since(first) >= timeout {
             return fault;
         }
-        let after = Some(error.retry_after.unwrap_or(DAMAGED_AGAIN_AFTER));
+        let after = Some(error.retry_after.unwrap_or(DAMAGED_RETRY_DELAY));
         Fault::Retry { after, reason: Some(error.reason), text: error.to_string() }
     }
 }
 
 /// How long to wait for a deleted stream to be recreated.
-const GONE: Duration = Duration::from_secs(2);
+const RECREATE_GRACE: Duration = Duration::from_secs(2);
 /// Gives a repair time to finish, since reopening a subscription has a cost.
-const DAMAGED_AGAIN_AFTER: Duration = Duration::from_millis(500);
-const MIN_WAIT: Duration = Duration::from_millis(1);
+const DAMAGED_RETRY_DELAY: Duration = Duration::from_millis(500);
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 impl Subscription {
     fn open(
         client: &Client,
         (stream, deleted): (&v1::StreamRef, Option<StreamId>),
-        resume: &Resume,
+        resume: &ReadPosition,
         (not_before, latest_by_key): (Option<Timestamp>, bool),
         credit_bytes: u64,
     ) -> Self {
-        let node = client.current();
-        let channel = client.dedicated_for(node, credit_bytes);
-        let (watch, shown) = (Watch::new(channel.clone()), channel.shows());
-        let (requests, outgoing) = mpsc::channel(CREDIT_QUEUE);
+        let node = client.current_node();
+        let channel = client.dedicated_channel_with_window(node, credit_bytes);
+        let (liveness, authorization) = (LivenessMonitor::new(channel.clone()), channel.authorization());
+        let (requests, outgoing) = mpsc::channel(CREDIT_QUEUE_LEN);
         let start = v1::SubscribeStart {
             stream: Some(stream.clone()),
-            from: Some(from(resume, not_before)),
+            from: Some(start_position(resume, not_before)),
             credit_bytes,
             not_before_ms: not_before.map(|time| time.0),
             stream_id: resume.cursor().map(|cursor| cursor.stream).or(deleted).map_or(0, |id| id.0),
             deleted: deleted.is_some(),
             latest_by_key,
             // With this limit, batches of any size arrive as stored.
-            max_message_bytes: MESSAGE_BYTES as u64,
-            only_partitions: resume.only().map(|partition| partition.0).collect(),
+            max_message_bytes: MAX_MESSAGE_BYTES as u64,
+            only_partitions: resume.partitions().map(|partition| partition.0).collect(),
             assigned_stream_partitions: resume.assigned_stream_partitions,
             ..v1::SubscribeStart::default()
         };
         let first = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
         let outgoing = futures::stream::once(async { first }).chain(ReceiverStream::new(outgoing));
-        let answers = futures::stream::once(async move {
+        let responses = futures::stream::once(async move {
             events(channel).subscribe(outgoing).await.map(tonic::Response::into_inner)
         })
         .try_flatten();
-        let answers = Box::pin(answers);
-        Self { node, answers, requests, watch, opened: Instant::now(), shown, answered: false, owed: 0 }
+        let responses = Box::pin(responses);
+        Self { node, responses, requests, liveness, opened_at: Instant::now(), authorization, has_responded: false, consumed_bytes: 0 }
     }
 
     /// Returns the next response, or an error if the node is unresponsive. Cancel-safe.
     async fn next(&mut self) -> Option<Result<v1::SubscribeResponse, Status>> {
         tokio::select! {
             biased;
-            answer = self.answers.next() => {
-                self.watch.hears();
-                answer
+            response = self.responses.next() => {
+                self.liveness.record_activity();
+                response
             }
-            silent = self.watch.until_silent() => Some(Err(silent)),
+            status = self.liveness.until_unresponsive() => Some(Err(status)),
         }
     }
 }
 
-fn from(resume: &Resume, not_before: Option<Timestamp>) -> v1::subscribe_start::From {
+fn start_position(resume: &ReadPosition, not_before: Option<Timestamp>) -> v1::subscribe_start::From {
     use v1::subscribe_start::From;
     match (resume.start(), not_before) {
         // Let the server seek to the time.

@@ -11,45 +11,45 @@ use crate::StartFrom;
 
 /// A consumer's position, preserved across connections.
 #[derive(Clone, Debug)]
-pub(crate) struct Resume {
+pub(crate) struct ReadPosition {
     from: StartFrom,
     cursor: Option<Cursor>,
     /// The partitions to read. Empty means all.
-    only: BTreeSet<Partition>,
+    partitions: BTreeSet<Partition>,
     /// The stream's partition count when a group assigned `partitions`, or 0 outside a group.
     pub(crate) assigned_stream_partitions: u32,
 }
 
 /// The part of a batch that is new to the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admit {
+pub(crate) enum Admission {
     /// The batch was already read, or its partition is not selected.
-    Nothing,
+    Skip,
     /// The events from this offset on are new.
     From(Offset),
 }
 
-impl Resume {
+impl ReadPosition {
     pub(crate) fn new(from: StartFrom) -> Self {
         let cursor = match &from {
             StartFrom::Cursor(cursor) => Some(cursor.clone()),
             _ => None,
         };
-        Self { from, cursor, only: BTreeSet::new(), assigned_stream_partitions: 0 }
+        Self { from, cursor, partitions: BTreeSet::new(), assigned_stream_partitions: 0 }
     }
 
     /// Restricts reading to these partitions. The filter is applied here too, because older nodes send all.
-    pub(crate) fn want_only(&mut self, partitions: impl IntoIterator<Item = Partition>) {
-        self.only = partitions.into_iter().collect();
+    pub(crate) fn set_partitions(&mut self, partitions: impl IntoIterator<Item = Partition>) {
+        self.partitions = partitions.into_iter().collect();
     }
 
     /// Returns the selected partitions. Empty means all.
-    pub(crate) fn only(&self) -> impl Iterator<Item = Partition> + '_ {
-        self.only.iter().copied()
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = Partition> + '_ {
+        self.partitions.iter().copied()
     }
 
-    fn wants(&self, lane: Lane) -> bool {
-        self.only.is_empty() || self.only.contains(&lane.partition)
+    fn includes(&self, lane: Lane) -> bool {
+        self.partitions.is_empty() || self.partitions.contains(&lane.partition)
     }
 
     /// Returns the current position, once it is known.
@@ -90,20 +90,20 @@ impl Resume {
         base: Offset,
         events: u32,
         first_wanted: Offset,
-    ) -> Result<Admit, ConsumeError> {
-        if !self.wants(lane) {
-            return Ok(Admit::Nothing);
+    ) -> Result<Admission, ConsumeError> {
+        if !self.includes(lane) {
+            return Ok(Admission::Skip);
         }
-        let next = self.next(lane, first_wanted)?;
+        let next = self.next_offset(lane, first_wanted)?;
         let end = base.plus(u64::from(events));
         if end <= next {
-            return Ok(Admit::Nothing);
+            return Ok(Admission::Skip);
         }
         let first = base.max(first_wanted);
         if first > next {
             return Err(ConsumeError::Hole { lane, expected: next, found: first });
         }
-        Ok(Admit::From(next))
+        Ok(Admission::From(next))
     }
 
     /// Records that a lane was delivered up to `next`.
@@ -120,10 +120,10 @@ impl Resume {
         first: Offset,
         next: Offset,
     ) -> Result<Option<(Offset, Offset)>, ConsumeError> {
-        if !self.wants(lane) {
+        if !self.includes(lane) {
             return Ok(None);
         }
-        let expected = self.next(lane, first)?;
+        let expected = self.next_offset(lane, first)?;
         if next <= expected {
             return Ok(None);
         }
@@ -137,10 +137,10 @@ impl Resume {
     /// Checks that everything before the mark has been received.
     pub(crate) fn on_mark(&mut self, mark: &Cursor) -> Result<(), ConsumeError> {
         for (lane, sent) in mark.lanes() {
-            if !self.wants(lane) {
+            if !self.includes(lane) {
                 continue;
             }
-            let next = self.next(lane, sent)?;
+            let next = self.next_offset(lane, sent)?;
             if sent > next {
                 return Err(ConsumeError::Hole { lane, expected: next, found: sent });
             }
@@ -152,7 +152,7 @@ impl Resume {
 
     /// Returns a lane's next offset. A lane missing from the cursor starts at 0, or at `server_start` if reading began
     /// at a time or at the end.
-    fn next(&self, lane: Lane, begins: Offset) -> Result<Offset, ConsumeError> {
+    fn next_offset(&self, lane: Lane, server_start: Offset) -> Result<Offset, ConsumeError> {
         let Some(cursor) = &self.cursor else {
             return Err(ConsumeError::Protocol("the first message has no start position".into()));
         };
@@ -164,7 +164,7 @@ impl Resume {
         }
         let is_new = !cursor.has(lane.origin, lane.partition);
         Ok(match self.from {
-            StartFrom::End | StartFrom::Time(_) if is_new => begins,
+            StartFrom::End | StartFrom::Time(_) if is_new => server_start,
             _ => cursor.next(lane.origin, lane.partition),
         })
     }
@@ -182,104 +182,104 @@ mod tests {
         Lane { stream: STREAM, partition: Partition(0), origin: Origin::first(RegionId(region)) }
     }
 
-    fn started(from: StartFrom) -> Resume {
-        let mut resume = Resume::new(from);
-        resume.on_started(STREAM, Cursor::start(STREAM)).unwrap();
-        resume
+    fn started(from: StartFrom) -> ReadPosition {
+        let mut position = ReadPosition::new(from);
+        position.on_started(STREAM, Cursor::start(STREAM)).unwrap();
+        position
     }
 
-    fn read(resume: &mut Resume, base: u64, events: u32) -> Vec<u64> {
-        match resume.admit(lane(1), Offset(base), events, Offset(base)).unwrap() {
-            Admit::Nothing => vec![],
-            Admit::From(first) => (first.0..base + u64::from(events))
-                .inspect(|offset| resume.advance(lane(1), Offset(offset + 1)))
+    fn read(position: &mut ReadPosition, base: u64, events: u32) -> Vec<u64> {
+        match position.admit(lane(1), Offset(base), events, Offset(base)).unwrap() {
+            Admission::Skip => vec![],
+            Admission::From(first) => (first.0..base + u64::from(events))
+                .inspect(|offset| position.advance(lane(1), Offset(offset + 1)))
                 .collect(),
         }
     }
 
     #[test]
-    fn a_batch_that_comes_again_is_read_once() {
-        let mut resume = started(StartFrom::Start);
-        assert_eq!(read(&mut resume, 0, 3), [0, 1, 2]);
-        assert_eq!(read(&mut resume, 0, 3), [] as [u64; 0]);
+    fn deduplicates_repeated_batch() {
+        let mut position = started(StartFrom::Start);
+        assert_eq!(read(&mut position, 0, 3), [0, 1, 2]);
+        assert_eq!(read(&mut position, 0, 3), [] as [u64; 0]);
         // This batch overlaps the previous one and extends it.
-        assert_eq!(read(&mut resume, 2, 3), [3, 4]);
+        assert_eq!(read(&mut position, 2, 3), [3, 4]);
     }
 
     #[test]
-    fn a_reconnect_asks_for_what_was_not_given_to_the_caller() {
-        let mut resume = started(StartFrom::Start);
-        resume.advance(lane(1), Offset(2));
-        let StartFrom::Cursor(cursor) = resume.start() else { panic!("the position should be a cursor") };
+    fn resumes_after_last_delivered_event() {
+        let mut position = started(StartFrom::Start);
+        position.advance(lane(1), Offset(2));
+        let StartFrom::Cursor(cursor) = position.start() else { panic!("the position should be a cursor") };
         assert_eq!(cursor.next(lane(1).origin, Partition(0)), Offset(2));
         // The server's start position on the new connection is ignored.
-        resume.on_started(STREAM, Cursor::start(STREAM)).unwrap();
-        assert_eq!(read(&mut resume, 0, 4), [2, 3]);
+        position.on_started(STREAM, Cursor::start(STREAM)).unwrap();
+        assert_eq!(read(&mut position, 0, 4), [2, 3]);
     }
 
     #[test]
-    fn a_hole_is_an_error() {
-        let mut resume = started(StartFrom::Start);
+    fn rejects_missing_offsets() {
+        let mut position = started(StartFrom::Start);
         let hole = ConsumeError::Hole { lane: lane(1), expected: Offset(0), found: Offset(2) };
-        assert_eq!(resume.admit(lane(1), Offset(2), 1, Offset(2)), Err(hole.clone()));
-        assert_eq!(resume.admit(lane(1), Offset(0), 5, Offset(2)), Err(hole.clone()));
+        assert_eq!(position.admit(lane(1), Offset(2), 1, Offset(2)), Err(hole.clone()));
+        assert_eq!(position.admit(lane(1), Offset(0), 5, Offset(2)), Err(hole.clone()));
         let mut mark = Cursor::start(STREAM);
         mark.set(lane(1).origin, Partition(0), Offset(2));
-        assert_eq!(resume.on_mark(&mark), Err(hole));
+        assert_eq!(position.on_mark(&mark), Err(hole));
     }
 
     #[test]
-    fn a_gap_stands_for_what_is_missing() {
-        let mut resume = started(StartFrom::Start);
-        assert_eq!(read(&mut resume, 0, 2), [0, 1]);
-        assert_eq!(resume.on_gap(lane(1), Offset(1), Offset(5)), Ok(Some((Offset(2), Offset(5)))));
-        assert_eq!(resume.on_gap(lane(1), Offset(1), Offset(5)), Ok(None));
-        assert!(matches!(resume.on_gap(lane(1), Offset(7), Offset(8)), Err(ConsumeError::Hole { .. })));
-        assert_eq!(read(&mut resume, 4, 2), [5]);
+    fn gap_accounts_for_missing_offsets() {
+        let mut position = started(StartFrom::Start);
+        assert_eq!(read(&mut position, 0, 2), [0, 1]);
+        assert_eq!(position.on_gap(lane(1), Offset(1), Offset(5)), Ok(Some((Offset(2), Offset(5)))));
+        assert_eq!(position.on_gap(lane(1), Offset(1), Offset(5)), Ok(None));
+        assert!(matches!(position.on_gap(lane(1), Offset(7), Offset(8)), Err(ConsumeError::Hole { .. })));
+        assert_eq!(read(&mut position, 4, 2), [5]);
     }
 
     #[test]
-    fn after_a_start_in_time_a_new_lane_begins_where_the_server_says() {
-        let mut resume = started(StartFrom::Time(Timestamp(1)));
-        assert_eq!(resume.admit(lane(1), Offset(4), 4, Offset(6)), Ok(Admit::From(Offset(6))));
-        resume.advance(lane(1), Offset(8));
+    fn time_start_accepts_server_offset_for_new_lane() {
+        let mut position = started(StartFrom::Time(Timestamp(1)));
+        assert_eq!(position.admit(lane(1), Offset(4), 4, Offset(6)), Ok(Admission::From(Offset(6))));
+        position.advance(lane(1), Offset(8));
         // From then on, the lane is checked for holes as usual.
         assert!(matches!(
-            resume.admit(lane(1), Offset(9), 1, Offset(9)),
+            position.admit(lane(1), Offset(9), 1, Offset(9)),
             Err(ConsumeError::Hole { expected: Offset(8), .. })
         ));
     }
 
     #[test]
-    fn a_mark_adds_lanes_that_were_silent() {
-        let mut resume = started(StartFrom::End);
+    fn mark_adds_lanes_without_events() {
+        let mut position = started(StartFrom::End);
         let mut mark = Cursor::start(STREAM);
         mark.set(lane(3).origin, Partition(0), Offset(7));
-        resume.on_mark(&mark).unwrap();
-        assert_eq!(resume.cursor().map(|c| c.next(lane(3).origin, Partition(0))), Some(Offset(7)));
+        position.on_mark(&mark).unwrap();
+        assert_eq!(position.cursor().map(|c| c.next(lane(3).origin, Partition(0))), Some(Offset(7)));
     }
 
     #[test]
-    fn nothing_comes_of_partitions_that_were_not_asked_for() {
-        let mut resume = started(StartFrom::Start);
-        resume.want_only([Partition(0)]);
+    fn ignores_unselected_partitions() {
+        let mut position = started(StartFrom::Start);
+        position.set_partitions([Partition(0)]);
         let other = Lane { partition: Partition(1), ..lane(1) };
         // These would be holes in a selected partition.
-        assert_eq!(resume.admit(other, Offset(3), 2, Offset(3)), Ok(Admit::Nothing));
-        assert_eq!(resume.on_gap(other, Offset(7), Offset(9)), Ok(None));
+        assert_eq!(position.admit(other, Offset(3), 2, Offset(3)), Ok(Admission::Skip));
+        assert_eq!(position.on_gap(other, Offset(7), Offset(9)), Ok(None));
         let mut mark = Cursor::start(STREAM);
         mark.set(other.origin, other.partition, Offset(12));
-        assert_eq!(resume.on_mark(&mark), Ok(()));
-        assert_eq!(resume.cursor(), Some(&Cursor::start(STREAM)), "its place there stays as it was");
-        assert_eq!(read(&mut resume, 0, 3), [0, 1, 2]);
+        assert_eq!(position.on_mark(&mark), Ok(()));
+        assert_eq!(position.cursor(), Some(&Cursor::start(STREAM)), "its place there stays as it was");
+        assert_eq!(read(&mut position, 0, 3), [0, 1, 2]);
     }
 
     #[test]
-    fn another_stream_under_the_same_name_is_noticed() {
-        let mut resume = started(StartFrom::Start);
+    fn detects_recreated_stream() {
+        let mut position = started(StartFrom::Start);
         let other = StreamId(10);
         assert_eq!(
-            resume.on_started(other, Cursor::start(other)),
+            position.on_started(other, Cursor::start(other)),
             Err(ConsumeError::OtherStream { expected: STREAM, found: other })
         );
     }

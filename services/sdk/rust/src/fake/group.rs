@@ -10,7 +10,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::stream::{REGION, Stream};
 
 /// The session timeout if the member specifies none.
-const SESSION_MS: u64 = 10_000;
+const DEFAULT_SESSION_MS: u64 = 10_000;
 
 #[derive(Debug)]
 pub(super) struct Group {
@@ -22,7 +22,7 @@ pub(super) struct Group {
     /// Members that were replaced by another process with the same instance ID.
     fenced: BTreeSet<String>,
     /// Indexed by partition.
-    shares: Vec<Share>,
+    assignments: Vec<Assignment>,
     pub(super) committed: Cursor,
 }
 
@@ -30,21 +30,21 @@ pub(super) struct Group {
 struct Member {
     instance: String,
     host: String,
-    heard_ms: u64,
+    last_heartbeat_ms: u64,
     session_ms: u64,
 }
 
 /// The ownership of one partition.
 #[derive(Debug, Default)]
-struct Share {
+struct Assignment {
     member: Option<String>,
     epoch: u64,
-    give_up: bool,
+    is_revoked: bool,
     repeated_before: Hlc,
 }
 
-impl Share {
-    fn is_of(&self, member: &str) -> bool {
+impl Assignment {
+    fn is_owned_by(&self, member: &str) -> bool {
         self.member.as_deref() == Some(member)
     }
 }
@@ -59,106 +59,106 @@ impl Group {
             generation: 1,
             members: BTreeMap::new(),
             fenced: BTreeSet::new(),
-            shares: Vec::new(),
+            assignments: Vec::new(),
             committed: start,
         }
     }
 
     /// Handles a member's heartbeat. `latest_hlc` is the time of the last stored event.
-    pub(super) fn hear(
+    pub(super) fn on_heartbeat(
         &mut self,
         request: &v1::HeartbeatRequest,
         partitions: u32,
-        (now, latest): (u64, Hlc),
+        (now, latest_hlc): (u64, Hlc),
     ) -> Result<(), ApiError> {
-        self.bury(now, latest);
+        self.expire_members(now, latest_hlc);
         if self.fenced.contains(&request.member) {
             let message = format!("another process joined with instance id {}", request.instance);
             return Err(ApiError::new(Reason::GroupMemberFenced, message));
         }
-        self.succeed(request, latest);
+        self.replace_instance(request, latest_hlc);
         if request.leaves {
             if self.members.remove(&request.member).is_some() {
-                self.free(|share| share.is_of(&request.member));
+                self.unassign(|assignment| assignment.is_owned_by(&request.member));
             }
         } else {
             let session_ms =
-                if request.session_timeout_ms == 0 { SESSION_MS } else { request.session_timeout_ms };
+                if request.session_timeout_ms == 0 { DEFAULT_SESSION_MS } else { request.session_timeout_ms };
             let member = Member {
                 instance: request.instance.clone(),
                 host: request.host.clone(),
-                heard_ms: now,
+                last_heartbeat_ms: now,
                 session_ms,
             };
             self.members.insert(request.member.clone(), member);
-            let holds: Vec<u32> = request.holds.iter().map(|held| held.partition).collect();
-            for (partition, share) in (0..).zip(&mut self.shares) {
-                if share.give_up && share.is_of(&request.member) && !holds.contains(&partition) {
-                    (share.member, share.give_up) = (None, false);
+            let owned: Vec<u32> = request.holds.iter().map(|claim| claim.partition).collect();
+            for (partition, assignment) in (0..).zip(&mut self.assignments) {
+                if assignment.is_revoked && assignment.is_owned_by(&request.member) && !owned.contains(&partition) {
+                    (assignment.member, assignment.is_revoked) = (None, false);
                 }
             }
         }
-        self.shares.resize_with(partitions as usize, Share::default);
-        self.balance();
+        self.assignments.resize_with(partitions as usize, Assignment::default);
+        self.rebalance();
         Ok(())
     }
 
     /// Removes members whose session has expired. They may have processed more than they committed.
-    fn bury(&mut self, now: u64, latest: Hlc) {
-        let is_dead = |member: &Member| now >= member.heard_ms.saturating_add(member.session_ms);
+    fn expire_members(&mut self, now: u64, latest_hlc: Hlc) {
+        let is_dead = |member: &Member| now >= member.last_heartbeat_ms.saturating_add(member.session_ms);
         let dead = self.members.iter().filter(|(_, member)| is_dead(member));
         let dead: Vec<String> = dead.map(|(name, _)| name.clone()).collect();
         for name in dead {
             self.members.remove(&name);
-            let had = self.shares.iter_mut().filter(|share| share.is_of(&name));
-            had.for_each(|share| share.repeated_before = Hlc(latest.0 + 1));
-            self.free(|share| share.is_of(&name));
+            let owned = self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&name));
+            owned.for_each(|assignment| assignment.repeated_before = Hlc(latest_hlc.0 + 1));
+            self.unassign(|assignment| assignment.is_owned_by(&name));
         }
     }
 
     /// Lets a new process take over from the member with the same instance ID.
-    fn succeed(&mut self, request: &v1::HeartbeatRequest, latest: Hlc) {
-        let is_before = |name: &String, member: &Member| {
+    fn replace_instance(&mut self, request: &v1::HeartbeatRequest, latest_hlc: Hlc) {
+        let is_predecessor = |name: &String, member: &Member| {
             !request.instance.is_empty() && member.instance == request.instance && *name != request.member
         };
-        let before = self.members.iter().find(|(name, member)| is_before(name, member));
-        let Some(before) = before.map(|(name, _)| name.clone()) else { return };
-        self.members.remove(&before);
-        for share in self.shares.iter_mut().filter(|share| share.is_of(&before)) {
-            (share.member, share.give_up) = (Some(request.member.clone()), false);
-            (share.epoch, share.repeated_before) = (share.epoch + 1, Hlc(latest.0 + 1));
+        let predecessor = self.members.iter().find(|(name, member)| is_predecessor(name, member));
+        let Some(predecessor) = predecessor.map(|(name, _)| name.clone()) else { return };
+        self.members.remove(&predecessor);
+        for assignment in self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&predecessor)) {
+            (assignment.member, assignment.is_revoked) = (Some(request.member.clone()), false);
+            (assignment.epoch, assignment.repeated_before) = (assignment.epoch + 1, Hlc(latest_hlc.0 + 1));
         }
-        self.fenced.insert(before);
+        self.fenced.insert(predecessor);
         self.generation += 1;
     }
 
-    fn free(&mut self, which: impl Fn(&Share) -> bool) {
-        for share in self.shares.iter_mut().filter(|share| which(share)) {
-            (share.member, share.give_up) = (None, false);
+    fn unassign(&mut self, predicate: impl Fn(&Assignment) -> bool) {
+        for assignment in self.assignments.iter_mut().filter(|assignment| predicate(assignment)) {
+            (assignment.member, assignment.is_revoked) = (None, false);
         }
         self.generation += 1;
     }
 
     /// Balances partition counts to within one, moving as few partitions as possible.
-    fn balance(&mut self) {
-        let keeps = |member: &String| {
-            let kept = self.shares.iter().filter(|share| share.is_of(member) && !share.give_up);
-            (kept.count(), member.clone())
+    fn rebalance(&mut self) {
+        let with_count = |member: &String| {
+            let retained = self.assignments.iter().filter(|assignment| assignment.is_owned_by(member) && !assignment.is_revoked);
+            (retained.count(), member.clone())
         };
-        let mut members: Vec<(usize, String)> = self.members.keys().map(keeps).collect();
+        let mut members: Vec<(usize, String)> = self.members.keys().map(with_count).collect();
         // The members with the most partitions keep the remainder.
-        members.sort_by_key(|(kept, _)| std::cmp::Reverse(*kept));
-        let (partitions, count) = (self.shares.len(), members.len().max(1));
+        members.sort_by_key(|(retained, _)| std::cmp::Reverse(*retained));
+        let (partitions, count) = (self.assignments.len(), members.len().max(1));
         let mut has_changed = false;
-        for (place, (mut kept, member)) in members.into_iter().enumerate() {
-            let quota = partitions / count + usize::from(place < partitions % count);
-            for share in &mut self.shares {
-                if kept > quota && share.is_of(&member) && !share.give_up {
-                    share.give_up = true;
-                    kept -= 1;
-                } else if kept < quota && share.member.is_none() {
-                    (share.member, share.epoch) = (Some(member.clone()), share.epoch + 1);
-                    kept += 1;
+        for (rank, (mut retained, member)) in members.into_iter().enumerate() {
+            let quota = partitions / count + usize::from(rank < partitions % count);
+            for assignment in &mut self.assignments {
+                if retained > quota && assignment.is_owned_by(&member) && !assignment.is_revoked {
+                    assignment.is_revoked = true;
+                    retained -= 1;
+                } else if retained < quota && assignment.member.is_none() {
+                    (assignment.member, assignment.epoch) = (Some(member.clone()), assignment.epoch + 1);
+                    retained += 1;
                 } else {
                     continue;
                 }
@@ -170,16 +170,16 @@ impl Group {
 
     /// Returns the partitions assigned to a member.
     pub(super) fn assigned(&self, member: &str) -> Vec<v1::AssignedPartition> {
-        let shares = (0..).zip(&self.shares).filter(|(_, share)| share.is_of(member));
-        let row = |(partition, share): (u32, &Share)| v1::AssignedPartition {
+        let assignments = (0..).zip(&self.assignments).filter(|(_, assignment)| assignment.is_owned_by(member));
+        let row = |(partition, assignment): (u32, &Assignment)| v1::AssignedPartition {
             partition,
-            epoch: share.epoch,
-            give_up: share.give_up,
-            repeated_before_hlc: share.repeated_before.0,
+            epoch: assignment.epoch,
+            give_up: assignment.is_revoked,
+            repeated_before_hlc: assignment.repeated_before.0,
             // There is no other region.
             repeated_region: 0,
         };
-        shares.map(row).collect()
+        assignments.map(row).collect()
     }
 
     /// Keeps how far a member has come; the partitions that are not its own any more.
@@ -190,18 +190,18 @@ impl Group {
         request: &v1::CommitRequest,
         cursor: &Cursor,
         fixed: Option<Vec<v1::AssignedPartition>>,
-        (now, latest): (u64, Hlc),
+        (now, latest_hlc): (u64, Hlc),
     ) -> Vec<u32> {
-        self.bury(now, latest);
+        self.expire_members(now, latest_hlc);
         self.committed_ms = now;
         let assigned = fixed.unwrap_or_else(|| self.assigned(&request.member));
         let mut lost = Vec::new();
-        for held in &request.holds {
-            if !assigned.iter().any(|row| (row.partition, row.epoch) == (held.partition, held.epoch)) {
-                lost.push(held.partition);
+        for claim in &request.holds {
+            if !assigned.iter().any(|row| (row.partition, row.epoch) == (claim.partition, claim.epoch)) {
+                lost.push(claim.partition);
                 continue;
             }
-            for (lane, next) in cursor.lanes().filter(|(lane, _)| lane.partition.0 == held.partition) {
+            for (lane, next) in cursor.lanes().filter(|(lane, _)| lane.partition.0 == claim.partition) {
                 self.committed.set(lane.origin, lane.partition, next);
             }
         }
@@ -210,13 +210,13 @@ impl Group {
 
     /// Moves the committed position. Fails if the group has members.
     pub(super) fn reset(&mut self, to: Cursor, now: u64) -> Result<(), ApiError> {
-        self.bury(now, Hlc::ZERO);
-        self.refuse_members()?;
+        self.expire_members(now, Hlc::ZERO);
+        self.ensure_no_members()?;
         self.committed = to;
         Ok(())
     }
 
-    pub(super) fn refuse_members(&self) -> Result<(), ApiError> {
+    pub(super) fn ensure_no_members(&self) -> Result<(), ApiError> {
         if self.members.is_empty() {
             return Ok(());
         }
@@ -229,12 +229,12 @@ impl Group {
             member: name.clone(),
             instance: member.instance.clone(),
             host: member.host.clone(),
-            silent_ms: now.saturating_sub(member.heard_ms),
+            silent_ms: now.saturating_sub(member.last_heartbeat_ms),
             partitions: self.assigned(name).len() as u32,
         });
-        let partitions = (0..).zip(&self.shares).map(|(partition, share)| v1::GroupPartition {
+        let partitions = (0..).zip(&self.assignments).map(|(partition, assignment)| v1::GroupPartition {
             partition,
-            member: share.member.clone().unwrap_or_default(),
+            member: assignment.member.clone().unwrap_or_default(),
             lag: Some(lag(events_between(&self.committed, &stream.end(), Some(partition)))),
         });
         v1::Group {
@@ -258,7 +258,7 @@ pub(super) fn lag(events: u64) -> v1::GroupLag {
 }
 
 /// Counts the events between two cursors, in one partition or in all.
-pub(super) fn events_between(from: &Cursor, to: &Cursor, only: Option<u32>) -> u64 {
-    let lanes = to.lanes().filter(|(lane, _)| only.is_none_or(|only| lane.partition.0 == only));
+pub(super) fn events_between(from: &Cursor, to: &Cursor, partition_filter: Option<u32>) -> u64 {
+    let lanes = to.lanes().filter(|(lane, _)| partition_filter.is_none_or(|partition_filter| lane.partition.0 == partition_filter));
     lanes.map(|(lane, next)| next.0.saturating_sub(from.next(lane.origin, lane.partition).0)).sum()
 }

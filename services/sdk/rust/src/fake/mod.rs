@@ -62,12 +62,12 @@ use tonic::transport::Server;
 #[doc(hidden)]
 pub use self::hooks::Hooks;
 use self::region::Region;
-use self::serve::Face;
-use crate::client::{Inside, MESSAGE_BYTES};
+use self::serve::FakeService;
+use crate::client::{InProcessConnector, MAX_MESSAGE_BYTES};
 use crate::{Client, ClientOptions};
 
 /// The buffer size of an in-memory connection.
-const UNREAD: usize = 1024 * 1024;
+const PIPE_BUFFER_BYTES: usize = 1024 * 1024;
 
 /// An in-memory bus. Clones share the same state.
 #[derive(Clone)]
@@ -94,9 +94,9 @@ impl FakeBus {
     /// If `partitions` is not between 1 and 1,024, or if the stream already exists.
     #[must_use]
     pub fn with_stream(self, name: &str, partitions: u32) -> Self {
-        let of = stream_ref(name);
+        let stream_ref = stream_ref(name);
         let settings = v1::StreamSettings { partitions, ..v1::StreamSettings::default() };
-        let created = self.region.act(|state, now| state.create(Some(&of), settings, now));
+        let created = self.region.with_state(|state, now| state.create(Some(&stream_ref), settings, now));
         assert!(matches!(created, Ok((_, true))), "cannot create stream {name}: {created:?}");
         self
     }
@@ -109,7 +109,7 @@ impl FakeBus {
     /// Returns a client of this bus, with the given options.
     pub fn client_with(&self, options: ClientOptions) -> Client {
         let region = Arc::clone(&self.region);
-        Client::inside(Inside(Arc::new(move || connection(&region))), options)
+        Client::in_process(InProcessConnector(Arc::new(move || open_connection(&region))), options)
     }
 }
 
@@ -119,16 +119,16 @@ fn stream_ref(name: &str) -> v1::StreamRef {
 }
 
 /// Opens an in-memory connection and serves its other end.
-fn connection(region: &Arc<Region>) -> DuplexStream {
-    let face = Face(Arc::clone(region));
-    let (near, far) = tokio::io::duplex(UNREAD);
-    let events = EventServiceServer::new(face.clone()).max_decoding_message_size(MESSAGE_BYTES);
+fn open_connection(region: &Arc<Region>) -> DuplexStream {
+    let service = FakeService(Arc::clone(region));
+    let (client_io, server_io) = tokio::io::duplex(PIPE_BUFFER_BYTES);
+    let events = EventServiceServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let server = Server::builder()
         .add_service(events)
-        .add_service(StreamServiceServer::new(face.clone()))
-        .add_service(GroupServiceServer::new(face.clone()))
-        .add_service(QueueServiceServer::new(face));
+        .add_service(StreamServiceServer::new(service.clone()))
+        .add_service(GroupServiceServer::new(service.clone()))
+        .add_service(QueueServiceServer::new(service));
     // This task ends immediately, and the connection is served by its own.
-    tokio::spawn(server.serve_with_incoming(tokio_stream::once(Ok::<_, Infallible>(far))));
-    near
+    tokio::spawn(server.serve_with_incoming(tokio_stream::once(Ok::<_, Infallible>(server_io))));
+    client_io
 }

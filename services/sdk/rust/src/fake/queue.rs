@@ -13,11 +13,11 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use super::stream::{ORIGIN, Stream, records};
 
-const SECOND: u64 = 1000;
-const LONGEST_LEASE: u64 = 12 * 3600 * SECOND;
-const LONGEST_DELAY: u64 = 15 * 60 * SECOND;
-const MOST_TRIES: u32 = 1000;
-const MOST: usize = 1000;
+const SECOND_MS: u64 = 1000;
+const MAX_LEASE_MS: u64 = 12 * 3600 * SECOND_MS;
+const MAX_DELAY_MS: u64 = 15 * 60 * SECOND_MS;
+const MAX_TRIES: u32 = 1000;
+const MAX_EVENTS_PER_CALL: usize = 1000;
 
 #[derive(Debug)]
 pub(super) struct Queue {
@@ -25,18 +25,18 @@ pub(super) struct Queue {
     pub(super) settings: v1::QueueSettings,
     created_ms: u64,
     /// How far the stream has been read into `events`.
-    next: Cursor,
+    cursor: Cursor,
     /// The unfinished events, in arrival order.
-    events: BTreeMap<u64, Queued>,
-    last: u64,
-    leases: u64,
+    events: BTreeMap<u64, QueuedEvent>,
+    last_event_id: u64,
+    last_lease_id: u64,
     /// Dead letters not yet published to the dead-letter stream.
-    letters: Vec<Letter>,
+    dead_letters: Vec<DeadLetter>,
 }
 
 /// An event that was dead-lettered.
 #[derive(Debug)]
-pub(super) struct Letter {
+pub(super) struct DeadLetter {
     pub(super) lane: Lane,
     pub(super) event: v1::StoredEvent,
     pub(super) tries: u32,
@@ -44,7 +44,7 @@ pub(super) struct Letter {
 }
 
 #[derive(Debug)]
-struct Queued {
+struct QueuedEvent {
     lane: Lane,
     hlc: Hlc,
     event: v1::StoredEvent,
@@ -60,7 +60,7 @@ struct Queued {
 #[derive(Debug)]
 enum State {
     /// Available to workers from `from_ms` on.
-    Waits {
+    Waiting {
         from_ms: u64,
     },
     Leased {
@@ -69,42 +69,42 @@ enum State {
     Dead,
 }
 
-impl Queued {
+impl QueuedEvent {
     fn is_dead(&self) -> bool {
         matches!(self.state, State::Dead)
     }
 }
 
 /// Fills in the defaults and validates the settings.
-pub(super) fn effective(
+pub(super) fn effective_settings(
     settings: v1::QueueSettings,
     stream: &str,
     queue: &str,
 ) -> Result<v1::QueueSettings, ApiError> {
-    let refuse = |what: &str| Err(ApiError::new(Reason::InvalidArgument, what));
-    let or = |set: u64, default: u64| if set == 0 { default } else { set };
+    let invalid = |message: &str| Err(ApiError::new(Reason::InvalidArgument, message));
+    let or_default = |value: u64, default: u64| if value == 0 { default } else { value };
     let dead_letters = match settings.dead_letters.as_str() {
         "" => format!("{stream}.{}.dead", queue.replace('.', "_")),
-        named => named.to_owned(),
+        name => name.to_owned(),
     };
     let settings = v1::QueueSettings {
-        lease_ms: or(settings.lease_ms, 30 * SECOND),
+        lease_ms: or_default(settings.lease_ms, 30 * SECOND_MS),
         max_tries: if settings.max_tries == 0 { 5 } else { settings.max_tries },
         dead_letters,
-        retry_after_ms: or(settings.retry_after_ms, SECOND),
+        retry_after_ms: or_default(settings.retry_after_ms, SECOND_MS),
         ..settings
     };
-    if !(SECOND..=LONGEST_LEASE).contains(&settings.lease_ms) {
-        return refuse("lease_ms must be between 1 s and 12 h");
+    if !(SECOND_MS..=MAX_LEASE_MS).contains(&settings.lease_ms) {
+        return invalid("lease_ms must be between 1 s and 12 h");
     }
-    if settings.max_tries > MOST_TRIES {
-        return refuse("max_tries must be at most 1,000");
+    if settings.max_tries > MAX_TRIES {
+        return invalid("max_tries must be at most 1,000");
     }
-    if settings.delay_ms.max(settings.retry_after_ms) > LONGEST_DELAY {
-        return refuse("delay_ms and retry_after_ms must be at most 15 min");
+    if settings.delay_ms.max(settings.retry_after_ms) > MAX_DELAY_MS {
+        return invalid("delay_ms and retry_after_ms must be at most 15 min");
     }
     if settings.dead_letters == stream {
-        return refuse("dead_letters must not be the queue's own stream: events would loop forever");
+        return invalid("dead_letters must not be the queue's own stream: events would loop forever");
     }
     Ok(settings)
 }
@@ -114,24 +114,24 @@ impl Queue {
         Self {
             settings,
             created_ms: now,
-            next: start,
+            cursor: start,
             events: BTreeMap::new(),
-            last: 0,
-            leases: 0,
-            letters: Vec::new(),
+            last_event_id: 0,
+            last_lease_id: 0,
+            dead_letters: Vec::new(),
         }
     }
 
     /// Reads new events from the stream and expires overdue leases.
-    pub(super) fn look(&mut self, stream: &Stream, now: u64) {
-        while let Some(batch) = stream.next_batch(&mut self.next, &[]) {
+    pub(super) fn sync(&mut self, stream: &Stream, now: u64) {
+        while let Some(batch) = stream.next_batch(&mut self.cursor, &[]) {
             let lane = stream.lane(batch.lane.as_ref().map_or(0, |lane| lane.partition));
             let hlc = Hlc(batch.hlc);
             for record in records(&batch) {
-                self.last += 1;
-                let event = stored(record.event, record.offset);
-                let state = State::Waits { from_ms: hlc.time().0 + self.settings.delay_ms };
-                let queued = Queued {
+                self.last_event_id += 1;
+                let event = event_to_wire(record.event, record.offset);
+                let state = State::Waiting { from_ms: hlc.time().0 + self.settings.delay_ms };
+                let queued = QueuedEvent {
                     lane,
                     hlc,
                     event,
@@ -141,40 +141,40 @@ impl Queue {
                     worker: String::new(),
                     reason: String::new(),
                 };
-                self.events.insert(self.last, queued);
+                self.events.insert(self.last_event_id, queued);
             }
         }
-        let is_over = |queued: &Queued| matches!(queued.state, State::Leased { until_ms } if until_ms <= now);
-        let over = self.events.iter().filter(|(_, queued)| is_over(queued));
-        let over: Vec<u64> = over.map(|(number, _)| *number).collect();
-        for number in over {
-            self.failed(number, "the lease expired".to_owned(), Some(now));
+        let is_expired = |queued: &QueuedEvent| matches!(queued.state, State::Leased { until_ms } if until_ms <= now);
+        let expired = self.events.iter().filter(|(_, queued)| is_expired(queued));
+        let expired: Vec<u64> = expired.map(|(id, _)| *id).collect();
+        for id in expired {
+            self.record_failure(id, "the lease expired".to_owned(), Some(now));
         }
     }
 
     /// Leases ready events to a worker.
     pub(super) fn lease(&mut self, request: &v1::ReceiveRequest, now: u64) -> Vec<v1::LeasedEvent> {
         let lease_ms = if request.lease_ms == 0 { self.settings.lease_ms } else { request.lease_ms };
-        let most = (request.max_events as usize).clamp(1, MOST);
+        let limit = (request.max_events as usize).clamp(1, MAX_EVENTS_PER_CALL);
         let mut keys = HashSet::new();
         let mut leased = Vec::new();
-        let is_asked = |lane: v1::Lane| request.lanes.is_empty() || request.lanes.contains(&lane);
+        let is_requested = |lane: v1::Lane| request.lanes.is_empty() || request.lanes.contains(&lane);
         for queued in
-            self.events.values_mut().filter(|queued| !queued.is_dead() && is_asked(queued.lane.into()))
+            self.events.values_mut().filter(|queued| !queued.is_dead() && is_requested(queued.lane.into()))
         {
-            if leased.len() == most {
+            if leased.len() == limit {
                 break;
             }
             let is_first = match &queued.event.key {
                 Some(key) if self.settings.ordered_by_key => keys.insert(key.clone()),
                 _ => true,
             };
-            let is_ready = matches!(queued.state, State::Waits { from_ms } if from_ms <= now);
+            let is_ready = matches!(queued.state, State::Waiting { from_ms } if from_ms <= now);
             if !is_first || !is_ready {
                 continue;
             }
-            self.leases += 1;
-            let lease = Bytes::copy_from_slice(&self.leases.to_be_bytes());
+            self.last_lease_id += 1;
+            let lease = Bytes::copy_from_slice(&self.last_lease_id.to_be_bytes());
             queued.tries += 1;
             queued.state = State::Leased { until_ms: now + lease_ms };
             (queued.lease, queued.worker) = (lease.clone(), request.worker.clone());
@@ -192,39 +192,39 @@ impl Queue {
 
     /// Applies the outcome of a leased event. Returns false if the lease is no longer valid.
     pub(super) fn settle(&mut self, settlement: v1::Settlement, now: u64) -> bool {
-        let is_it = |queued: &Queued| queued.lease == settlement.lease && !queued.is_dead();
-        let found = self.events.iter_mut().find(|(_, queued)| is_it(queued));
-        let Some((&number, queued)) = found.filter(|_| !settlement.lease.is_empty()) else { return false };
+        let is_match = |queued: &QueuedEvent| queued.lease == settlement.lease && !queued.is_dead();
+        let found = self.events.iter_mut().find(|(_, queued)| is_match(queued));
+        let Some((&id, queued)) = found.filter(|_| !settlement.lease.is_empty()) else { return false };
         let lease = std::mem::take(&mut queued.lease);
         match settlement.outcome {
             Some(Outcome::Done(_)) | None => {
-                self.events.remove(&number);
+                self.events.remove(&id);
             }
             Some(Outcome::ExtendMs(time)) => {
                 (queued.lease, queued.state) = (lease, State::Leased { until_ms: now + time });
             }
-            Some(Outcome::GiveBack(back)) if back.untried => {
+            Some(Outcome::GiveBack(nack)) if nack.untried => {
                 queued.tries -= 1;
-                queued.state = State::Waits { from_ms: now + back.delay_ms.unwrap_or(0) };
+                queued.state = State::Waiting { from_ms: now + nack.delay_ms.unwrap_or(0) };
             }
-            Some(Outcome::GiveBack(back)) => {
+            Some(Outcome::GiveBack(nack)) => {
                 let doubled = self.settings.retry_after_ms.saturating_mul(1 << (queued.tries - 1).min(20));
-                let delay = back.delay_ms.unwrap_or(doubled.min(LONGEST_DELAY));
-                self.failed(number, back.reason, Some(now + delay));
+                let delay = nack.delay_ms.unwrap_or(doubled.min(MAX_DELAY_MS));
+                self.record_failure(id, nack.reason, Some(now + delay));
             }
-            Some(Outcome::Reject(reason)) => self.failed(number, reason, None),
+            Some(Outcome::Reject(reason)) => self.record_failure(id, reason, None),
         }
         true
     }
 
     /// Records a failed try. Schedules a retry at `retry_at_ms` if tries remain, and otherwise dead-letters the event.
-    fn failed(&mut self, number: u64, reason: String, again: Option<u64>) {
-        let Some(queued) = self.events.get_mut(&number) else { return };
+    fn record_failure(&mut self, id: u64, reason: String, retry_at_ms: Option<u64>) {
+        let Some(queued) = self.events.get_mut(&id) else { return };
         queued.reason = reason;
-        queued.state = match again {
-            Some(from_ms) if queued.tries < self.settings.max_tries => State::Waits { from_ms },
+        queued.state = match retry_at_ms {
+            Some(from_ms) if queued.tries < self.settings.max_tries => State::Waiting { from_ms },
             _ => {
-                self.letters.push(Letter {
+                self.dead_letters.push(DeadLetter {
                     lane: queued.lane,
                     event: queued.event.clone(),
                     tries: queued.tries,
@@ -236,14 +236,14 @@ impl Queue {
     }
 
     /// Takes the dead letters that are yet to be published.
-    pub(super) fn take_letters(&mut self) -> Vec<Letter> {
-        std::mem::take(&mut self.letters)
+    pub(super) fn take_dead_letters(&mut self) -> Vec<DeadLetter> {
+        std::mem::take(&mut self.dead_letters)
     }
 
     /// Returns the next time at which a delay or lease ends.
     pub(super) fn next_due(&self, now: u64) -> Option<u64> {
         let due = self.events.values().filter_map(|queued| match queued.state {
-            State::Waits { from_ms } => Some(from_ms),
+            State::Waiting { from_ms } => Some(from_ms),
             State::Leased { until_ms } => Some(until_ms),
             State::Dead => None,
         });
@@ -252,50 +252,50 @@ impl Queue {
 
     /// Reports an event's state in the queue and the reason for it.
     pub(super) fn explain(&self, lane: Lane, offset: Offset, now: u64) -> v1::GetQueuedEventResponse {
-        let is_it = |queued: &Queued| queued.lane == lane && queued.event.offset == offset.0;
-        let Some((number, queued)) = self.events.iter().find(|(_, queued)| is_it(queued)) else {
-            let is_taken = offset < self.next.next(ORIGIN, lane.partition);
-            let place = if is_taken { Place::Done } else { Place::Unspecified };
-            return v1::GetQueuedEventResponse { state: place.into(), ..Default::default() };
+        let is_match = |queued: &QueuedEvent| queued.lane == lane && queued.event.offset == offset.0;
+        let Some((id, queued)) = self.events.iter().find(|(_, queued)| is_match(queued)) else {
+            let is_ingested = offset < self.cursor.next(ORIGIN, lane.partition);
+            let state = if is_ingested { Place::Done } else { Place::Unspecified };
+            return v1::GetQueuedEventResponse { state: state.into(), ..Default::default() };
         };
-        let answer = v1::GetQueuedEventResponse {
+        let response = v1::GetQueuedEventResponse {
             tries: queued.tries,
             reason: queued.reason.clone(),
             ..v1::GetQueuedEventResponse::default()
         };
-        let is_earlier = |before: &Queued| !before.is_dead() && before.event.key == queued.event.key;
+        let is_earlier = |other: &QueuedEvent| !other.is_dead() && other.event.key == queued.event.key;
         let earlier =
-            self.events.range(..*number).map(|(_, before)| before).find(|before| is_earlier(before));
+            self.events.range(..*id).map(|(_, other)| other).find(|other| is_earlier(other));
         let earlier = earlier.filter(|_| self.settings.ordered_by_key && queued.event.key.is_some());
         match &queued.state {
-            State::Dead => v1::GetQueuedEventResponse { state: Place::Dead.into(), ..answer },
+            State::Dead => v1::GetQueuedEventResponse { state: Place::Dead.into(), ..response },
             State::Leased { until_ms } => v1::GetQueuedEventResponse {
                 state: Place::Leased.into(),
                 worker: queued.worker.clone(),
                 until_ms: *until_ms,
-                ..answer
+                ..response
             },
-            State::Waits { from_ms } if *from_ms > now => {
-                v1::GetQueuedEventResponse { state: Place::Delayed.into(), until_ms: *from_ms, ..answer }
+            State::Waiting { from_ms } if *from_ms > now => {
+                v1::GetQueuedEventResponse { state: Place::Delayed.into(), until_ms: *from_ms, ..response }
             }
-            State::Waits { .. } => match earlier {
-                None => v1::GetQueuedEventResponse { state: Place::Waiting.into(), ..answer },
-                Some(before) => v1::GetQueuedEventResponse {
+            State::Waiting { .. } => match earlier {
+                None => v1::GetQueuedEventResponse { state: Place::Waiting.into(), ..response },
+                Some(other) => v1::GetQueuedEventResponse {
                     state: Place::BehindKey.into(),
-                    behind: Some(before.event.offset),
-                    behind_lane: Some(before.lane.into()),
-                    ..answer
+                    behind: Some(other.event.offset),
+                    behind_lane: Some(other.lane.into()),
+                    ..response
                 },
             },
         }
     }
 
     /// Requeues up to `limit` dead events, or all if it is 0. Returns how many.
-    pub(super) fn redrive(&mut self, most: u32, now: u64) -> u32 {
-        let most = if most == 0 { usize::MAX } else { most as usize };
+    pub(super) fn redrive(&mut self, limit: u32, now: u64) -> u32 {
+        let limit = if limit == 0 { usize::MAX } else { limit as usize };
         let mut redriven = 0;
-        for queued in self.events.values_mut().filter(|queued| queued.is_dead()).take(most) {
-            (queued.tries, queued.state) = (0, State::Waits { from_ms: now });
+        for queued in self.events.values_mut().filter(|queued| queued.is_dead()).take(limit) {
+            (queued.tries, queued.state) = (0, State::Waiting { from_ms: now });
             queued.lease = Bytes::new();
             redriven += 1;
         }
@@ -304,14 +304,14 @@ impl Queue {
 
     /// Moves the queue to another position and discards its unfinished events.
     pub(super) fn reset(&mut self, to: Cursor) -> Result<(), ApiError> {
-        self.refuse_workers()?;
-        self.next = to;
+        self.ensure_no_leases()?;
+        self.cursor = to;
         self.events.clear();
         Ok(())
     }
 
-    pub(super) fn refuse_workers(&self) -> Result<(), ApiError> {
-        let is_leased = |queued: &Queued| matches!(queued.state, State::Leased { .. });
+    pub(super) fn ensure_no_leases(&self) -> Result<(), ApiError> {
+        let is_leased = |queued: &QueuedEvent| matches!(queued.state, State::Leased { .. });
         if self.events.values().any(is_leased) {
             return Err(ApiError::new(Reason::GroupInUse, "the queue has events leased to workers"));
         }
@@ -319,8 +319,8 @@ impl Queue {
     }
 
     /// Returns the position after the last event read from the stream.
-    pub(super) fn place(&self) -> &Cursor {
-        &self.next
+    pub(super) fn cursor(&self) -> &Cursor {
+        &self.cursor
     }
 
     pub(super) fn describe(&self, now: u64) -> v1::Group {
@@ -329,13 +329,13 @@ impl Queue {
             match queued.state {
                 State::Dead => counts.dead += 1,
                 State::Leased { .. } => counts.leased += 1,
-                State::Waits { from_ms } => counts.delayed += u64::from(from_ms > now),
+                State::Waiting { from_ms } => counts.delayed += u64::from(from_ms > now),
             }
         }
         let unfinished = self.events.values().filter(|queued| !queued.is_dead()).count();
         v1::Group {
             scope: v1::GroupScope::Region.into(),
-            cursor: self.next.to_bytes().into(),
+            cursor: self.cursor.to_bytes().into(),
             lag: Some(v1::GroupLag { events: unfinished as u64, ..v1::GroupLag::default() }),
             created_ms: self.created_ms,
             queue: Some(self.settings.clone()),
@@ -345,7 +345,7 @@ impl Queue {
     }
 }
 
-fn stored(event: meridian_batch::Event, offset: Offset) -> v1::StoredEvent {
+fn event_to_wire(event: meridian_batch::Event, offset: Offset) -> v1::StoredEvent {
     let headers = event.headers.into_iter().map(|header| v1::Header { key: header.key, value: header.value });
     v1::StoredEvent {
         offset: offset.0,

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::group::Group;
 use super::hooks::Hooks;
-use super::queue::{Letter, Queue, effective};
+use super::queue::{DeadLetter, Queue, effective_settings};
 use super::stream::Stream;
 use crate::StartFrom;
 
@@ -24,67 +24,67 @@ pub(super) struct Region {
     state: Mutex<State>,
     /// Publishes the state's change counter.
     changed: watch::Sender<u64>,
-    begun: (Instant, Timestamp),
+    clock_base: (Instant, Timestamp),
 }
 
 /// A long poll's result, or the time at which to poll again if nothing changes earlier.
-pub(super) enum Asked<T> {
-    Answer(T),
-    Again(u64),
+pub(super) enum PollResult<T> {
+    Ready(T),
+    RetryAt(u64),
 }
 
 impl Region {
     pub(super) fn new(now: Timestamp) -> Self {
         let (state, changed) = (Mutex::new(State::default()), watch::Sender::new(0));
-        Self { state, changed, begun: (Instant::now(), now) }
+        Self { state, changed, clock_base: (Instant::now(), now) }
     }
 
     /// Milliseconds since 1970, by Tokio's clock.
     fn now(&self) -> u64 {
-        let (begun, at) = self.begun;
-        at.0 + begun.elapsed().as_millis() as u64
+        let (base_instant, base_time) = self.clock_base;
+        base_time.0 + base_instant.elapsed().as_millis() as u64
     }
 
     /// Runs `action` on the locked state, and wakes long polls if it changed.
-    pub(super) fn act<T>(&self, act: impl FnOnce(&mut State, u64) -> T) -> T {
+    pub(super) fn with_state<T>(&self, action: impl FnOnce(&mut State, u64) -> T) -> T {
         let now = self.now();
-        let (answer, changes) = {
+        let (result, changes) = {
             let mut state = self.state.lock();
-            (act(&mut state, now), state.changes)
+            (action(&mut state, now), state.changes)
         };
-        self.changed.send_if_modified(|known| std::mem::replace(known, changes) != changes);
-        answer
+        self.changed.send_if_modified(|version| std::mem::replace(version, changes) != changes);
+        result
     }
 
     /// Calls `poll` after every change until it is ready.
-    pub(super) async fn ask<T>(
+    pub(super) async fn poll_until_ready<T>(
         &self,
-        mut ask: impl FnMut(&mut State, u64) -> Result<Asked<T>, ApiError>,
+        mut poll: impl FnMut(&mut State, u64) -> Result<PollResult<T>, ApiError>,
     ) -> Result<T, ApiError> {
-        let mut changed = self.changes();
+        let mut changed = self.subscribe();
         loop {
             changed.mark_unchanged();
-            match self.act(&mut ask)? {
-                Asked::Answer(answer) => return Ok(answer),
-                Asked::Again(at) => {
-                    let wait = Duration::from_millis(at.saturating_sub(self.now()));
+            match self.with_state(&mut poll)? {
+                PollResult::Ready(result) => return Ok(result),
+                PollResult::RetryAt(retry_at) => {
+                    let wait = Duration::from_millis(retry_at.saturating_sub(self.now()));
                     let _ = tokio::time::timeout(wait, changed.changed()).await;
                 }
             }
         }
     }
 
-    pub(super) fn changes(&self) -> watch::Receiver<u64> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 }
 
 /// A tenant and a stream name.
-type Name = (String, String);
+type StreamKey = (String, String);
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    pub(super) streams: BTreeMap<Name, Stream>,
+    pub(super) streams: BTreeMap<StreamKey, Stream>,
     pub(super) groups: BTreeMap<(StreamId, String), Group>,
     queues: BTreeMap<(StreamId, String), Queue>,
     hlc: Hlc,
@@ -95,30 +95,30 @@ pub(super) struct State {
     pub(super) hooks: Option<Hooks>,
 }
 
-fn name(of: Option<&v1::StreamRef>) -> Name {
-    of.map(|of| (of.tenant.clone(), of.stream.clone())).unwrap_or_default()
+fn stream_key(stream_ref: Option<&v1::StreamRef>) -> StreamKey {
+    stream_ref.map(|stream_ref| (stream_ref.tenant.clone(), stream_ref.stream.clone())).unwrap_or_default()
 }
 
-fn find<'a>(streams: &'a BTreeMap<Name, Stream>, of: Option<&v1::StreamRef>) -> Result<&'a Stream, ApiError> {
-    streams.get(&name(of)).ok_or_else(|| no_stream(of))
+fn find_stream<'a>(streams: &'a BTreeMap<StreamKey, Stream>, stream_ref: Option<&v1::StreamRef>) -> Result<&'a Stream, ApiError> {
+    streams.get(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))
 }
 
-fn no_stream(of: Option<&v1::StreamRef>) -> ApiError {
-    ApiError::new(Reason::StreamNotFound, format!("stream {} does not exist; create it first", name(of).1))
+fn stream_not_found(stream_ref: Option<&v1::StreamRef>) -> ApiError {
+    ApiError::new(Reason::StreamNotFound, format!("stream {} does not exist; create it first", stream_key(stream_ref).1))
 }
 
-fn no_group(name: &str) -> ApiError {
+fn group_not_found(name: &str) -> ApiError {
     ApiError::new(Reason::GroupNotFound, format!("group {name} does not exist"))
 }
 
 impl State {
-    pub(super) fn stream(&self, of: Option<&v1::StreamRef>) -> Result<&Stream, ApiError> {
-        find(&self.streams, of)
+    pub(super) fn stream(&self, stream_ref: Option<&v1::StreamRef>) -> Result<&Stream, ApiError> {
+        find_stream(&self.streams, stream_ref)
     }
 
     /// Returns a stream after checking its ID, unless `id` is 0.
-    pub(super) fn stream_meant(&self, of: Option<&v1::StreamRef>, id: u64) -> Result<&Stream, ApiError> {
-        let stream = self.stream(of)?;
+    pub(super) fn stream_with_id(&self, stream_ref: Option<&v1::StreamRef>, id: u64) -> Result<&Stream, ApiError> {
+        let stream = self.stream(stream_ref)?;
         if id != 0 && id != stream.id().0 {
             let message = "the stream was deleted and created again";
             return Err(ApiError::new(Reason::StreamRecreated, message));
@@ -129,7 +129,7 @@ impl State {
     /// Creates a stream. The flag is false if it already existed.
     pub(super) fn create(
         &mut self,
-        of: Option<&v1::StreamRef>,
+        stream_ref: Option<&v1::StreamRef>,
         settings: v1::StreamSettings,
         now: u64,
     ) -> Result<(v1::Stream, bool), ApiError> {
@@ -139,9 +139,9 @@ impl State {
                 "the partition count must be between 1 and 1,024",
             ));
         }
-        if let Ok(there) = self.stream(of) {
-            if there.row.settings.as_ref() == Some(&settings) {
-                return Ok((there.row.clone(), false));
+        if let Ok(existing) = self.stream(stream_ref) {
+            if existing.row.settings.as_ref() == Some(&settings) {
+                return Ok((existing.row.clone(), false));
             }
             return Err(ApiError::new(
                 Reason::StreamExists,
@@ -151,13 +151,13 @@ impl State {
         self.last_stream += 1;
         let row = v1::Stream {
             id: self.last_stream,
-            name: of.cloned(),
+            name: stream_ref.cloned(),
             settings: Some(settings),
             created_at_ms: now,
             version: 1,
             ..v1::Stream::default()
         };
-        self.streams.insert(name(of), Stream::new(row.clone()));
+        self.streams.insert(stream_key(stream_ref), Stream::new(row.clone()));
         Ok((row, true))
     }
 
@@ -167,21 +167,21 @@ impl State {
         if settings.partitions < partitions {
             return Err(ApiError::new(Reason::BadPartitionCount, "the partition count cannot be reduced"));
         }
-        let of = request.stream.as_ref();
-        let stream = self.streams.get_mut(&name(of)).ok_or_else(|| no_stream(of))?;
+        let stream_ref = request.stream.as_ref();
+        let stream = self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
         if request.expected_version != 0 && request.expected_version != stream.row.version {
             return Err(ApiError::new(Reason::VersionConflict, "the stream is not at the expected version"));
         }
         stream.row.settings = Some(settings);
         stream.row.version += 1;
-        stream.grow();
+        stream.resize_partitions();
         self.changes += 1;
         Ok(stream.row.clone())
     }
 
-    pub(super) fn delete(&mut self, of: Option<&v1::StreamRef>) -> Result<(), ApiError> {
-        let id = self.stream(of)?.id();
-        self.streams.remove(&name(of));
+    pub(super) fn delete(&mut self, stream_ref: Option<&v1::StreamRef>) -> Result<(), ApiError> {
+        let id = self.stream(stream_ref)?.id();
+        self.streams.remove(&stream_key(stream_ref));
         self.groups.retain(|(stream, _), _| *stream != id);
         self.queues.retain(|(stream, _), _| *stream != id);
         self.changes += 1;
@@ -199,15 +199,15 @@ impl State {
         now: u64,
     ) -> Result<v1::PublishedBatch, ApiError> {
         let hlc = self.hlc.tick(Timestamp(now));
-        let of = request.stream.as_ref();
-        self.stream_meant(of, request.stream_id)?;
-        if let Some(asked) =
-            request.durability.map(|durability| durability.regions).filter(|asked| *asked > 1)
+        let stream_ref = request.stream.as_ref();
+        self.stream_with_id(stream_ref, request.stream_id)?;
+        if let Some(required) =
+            request.durability.map(|durability| durability.regions).filter(|required| *required > 1)
         {
-            let message = format!("{asked} regions are required, but the fake bus has only one");
+            let message = format!("{required} regions are required, but the fake bus has only one");
             return Err(ApiError::new(Reason::DurabilityUnavailable, message));
         }
-        let stream = self.streams.get_mut(&name(of)).ok_or_else(|| no_stream(of))?;
+        let stream = self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
         let published = stream.publish(request, hlc)?;
         (self.hlc, self.changes) = (hlc, self.changes + 1);
         Ok(published)
@@ -222,7 +222,7 @@ impl State {
         now: u64,
     ) -> Result<(), ApiError> {
         self.hlc = self.hlc.tick(Timestamp(now));
-        self.streams.get_mut(&name(of)).ok_or_else(|| no_stream(of))?.mirror(lane, batch, self.hlc)
+        self.streams.get_mut(&stream_key(of)).ok_or_else(|| stream_not_found(of))?.mirror(lane, batch, self.hlc)
     }
 
     /// Logs a call in the hooks. Returns whether there are hooks.
@@ -244,24 +244,24 @@ impl State {
         request: &v1::HeartbeatRequest,
         now: u64,
     ) -> Result<v1::HeartbeatResponse, ApiError> {
-        let stream = find(&self.streams, request.stream.as_ref())?;
+        let stream = find_stream(&self.streams, request.stream.as_ref())?;
         let key = (stream.id(), request.group.clone());
         if self.queues.contains_key(&key) {
             let message = format!("{} is a work queue, not a consumer group", request.group);
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         let group = match self.groups.entry(key) {
-            Entry::Occupied(there) => there.into_mut(),
-            Entry::Vacant(place) => {
-                let start = stream.begin(&start_of(request.start.as_ref())?)?;
-                place.insert(Group::new(request.scope(), start, now))
+            Entry::Occupied(existing) => existing.into_mut(),
+            Entry::Vacant(slot) => {
+                let start = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
+                slot.insert(Group::new(request.scope(), start, now))
             }
         };
         if request.scope() != v1::GroupScope::Unspecified && request.scope() != group.scope {
             return Err(ApiError::new(Reason::InvalidArgument, "the group exists with a different scope"));
         }
         let before = group.generation;
-        group.hear(request, stream.partitions(), (now, self.hlc))?;
+        group.on_heartbeat(request, stream.partitions(), (now, self.hlc))?;
         let partitions = match &mut self.hooks {
             Some(hooks) => {
                 group.generation += u64::from(hooks.release_revoked(request));
@@ -282,15 +282,15 @@ impl State {
     }
 
     pub(super) fn commit(&mut self, request: &v1::CommitRequest, now: u64) -> Result<Vec<u32>, ApiError> {
-        let latest = self.hlc;
+        let latest_hlc = self.hlc;
         let fixed = self.hooks.as_ref().map(|hooks| hooks.assignment.clone());
         let group = self.group((request.stream.as_ref(), &request.group))?;
-        Ok(group.commit(request, &cursor_of(&request.cursor)?, fixed, (now, latest)))
+        Ok(group.commit(request, &parse_cursor(&request.cursor)?, fixed, (now, latest_hlc)))
     }
 
-    fn group(&mut self, (of, name): (Option<&v1::StreamRef>, &str)) -> Result<&mut Group, ApiError> {
-        let key = (find(&self.streams, of)?.id(), name.to_owned());
-        self.groups.get_mut(&key).ok_or_else(|| no_group(name))
+    fn group(&mut self, (stream_ref, name): (Option<&v1::StreamRef>, &str)) -> Result<&mut Group, ApiError> {
+        let key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
+        self.groups.get_mut(&key).ok_or_else(|| group_not_found(name))
     }
 
     /// Creates a group. The flag is true if it already existed.
@@ -299,54 +299,54 @@ impl State {
         request: &v1::CreateGroupRequest,
         now: u64,
     ) -> Result<(v1::Group, bool), ApiError> {
-        let of = (request.stream.as_ref(), request.group.as_str());
-        if let Ok(there) = self.describe(of, now) {
-            if there.queue.is_some() || ![0, there.scope].contains(&request.scope) {
+        let stream_ref = (request.stream.as_ref(), request.group.as_str());
+        if let Ok(existing) = self.describe(stream_ref, now) {
+            if existing.queue.is_some() || ![0, existing.scope].contains(&request.scope) {
                 return Err(ApiError::new(
                     Reason::GroupExists,
                     "a different group with this name already exists",
                 ));
             }
-            return Ok((there, true));
+            return Ok((existing, true));
         }
-        let stream = find(&self.streams, of.0)?;
-        let start = stream.begin(&start_of(request.start.as_ref())?)?;
+        let stream = find_stream(&self.streams, stream_ref.0)?;
+        let start = stream.start_cursor(&parse_start(request.start.as_ref())?)?;
         let key = (stream.id(), request.group.clone());
         self.groups.insert(key, Group::new(request.scope(), start, now));
-        Ok((self.describe(of, now)?, false))
+        Ok((self.describe(stream_ref, now)?, false))
     }
 
     /// Describes a group or a queue.
     pub(super) fn describe(
         &mut self,
-        (of, name): (Option<&v1::StreamRef>, &str),
+        (stream_ref, name): (Option<&v1::StreamRef>, &str),
         now: u64,
     ) -> Result<v1::Group, ApiError> {
-        let stream = find(&self.streams, of)?;
+        let stream = find_stream(&self.streams, stream_ref)?;
         let key = (stream.id(), name.to_owned());
-        let found = match (self.groups.get(&key), self.queues.get_mut(&key)) {
+        let description = match (self.groups.get(&key), self.queues.get_mut(&key)) {
             (Some(group), _) => group.describe(stream, now),
             (None, Some(queue)) => {
-                queue.look(stream, now);
+                queue.sync(stream, now);
                 queue.describe(now)
             }
-            (None, None) => return Err(no_group(name)),
+            (None, None) => return Err(group_not_found(name)),
         };
-        Ok(v1::Group { stream: of.cloned(), group: name.to_owned(), ..found })
+        Ok(v1::Group { stream: stream_ref.cloned(), group: name.to_owned(), ..description })
     }
 
     /// Lists the groups and queues of one stream, or of all.
-    pub(super) fn list(&mut self, of: Option<&v1::StreamRef>, now: u64) -> Vec<v1::GroupSummary> {
-        let is_meant = |row: &v1::Stream| of.is_none_or(|of| of.stream.is_empty()) || row.name.as_ref() == of;
-        let rows = self.streams.values().map(|stream| &stream.row).filter(|row| is_meant(row));
+    pub(super) fn list(&mut self, stream_ref: Option<&v1::StreamRef>, now: u64) -> Vec<v1::GroupSummary> {
+        let is_selected = |row: &v1::Stream| stream_ref.is_none_or(|stream_ref| stream_ref.stream.is_empty()) || row.name.as_ref() == stream_ref;
+        let rows = self.streams.values().map(|stream| &stream.row).filter(|row| is_selected(row));
         let streams: Vec<(StreamId, Option<v1::StreamRef>)> =
             rows.map(|row| (StreamId(row.id), row.name.clone())).collect();
         let keys: Vec<(StreamId, String)> = self.groups.keys().chain(self.queues.keys()).cloned().collect();
-        let mut found = Vec::new();
+        let mut summaries = Vec::new();
         for (id, stream) in &streams {
-            for (_, name) in keys.iter().filter(|(of, _)| of == id) {
+            for (_, name) in keys.iter().filter(|(stream_ref, _)| stream_ref == id) {
                 let Ok(group) = self.describe((stream.as_ref(), name), now) else { continue };
-                found.push(v1::GroupSummary {
+                summaries.push(v1::GroupSummary {
                     members: group.members.len() as u32,
                     is_queue: group.queue.is_some(),
                     stream: group.stream,
@@ -357,7 +357,7 @@ impl State {
                 });
             }
         }
-        found
+        summaries
     }
 
     /// Resets a group or queue, and returns its positions before and after.
@@ -366,18 +366,18 @@ impl State {
         request: &v1::ResetGroupRequest,
         now: u64,
     ) -> Result<(Cursor, Cursor), ApiError> {
-        let stream = find(&self.streams, request.stream.as_ref())?;
-        let to = stream.begin(&start_of(request.to.as_ref())?)?;
+        let stream = find_stream(&self.streams, request.stream.as_ref())?;
+        let to = stream.start_cursor(&parse_start(request.to.as_ref())?)?;
         let key = (stream.id(), request.group.clone());
         if let Some(queue) = self.queues.get_mut(&key) {
-            let before = queue.place().clone();
+            let before = queue.cursor().clone();
             if !request.dry_run {
                 queue.reset(to.clone())?;
                 self.changes += 1;
             }
             return Ok((before, to));
         }
-        let group = self.groups.get_mut(&key).ok_or_else(|| no_group(&request.group))?;
+        let group = self.groups.get_mut(&key).ok_or_else(|| group_not_found(&request.group))?;
         let before = group.committed.clone();
         if !request.dry_run {
             group.reset(to.clone(), now)?;
@@ -385,12 +385,12 @@ impl State {
         Ok((before, to))
     }
 
-    pub(super) fn delete_group(&mut self, of: Option<&v1::StreamRef>, name: &str) -> Result<(), ApiError> {
-        let key = (find(&self.streams, of)?.id(), name.to_owned());
+    pub(super) fn delete_group(&mut self, stream_ref: Option<&v1::StreamRef>, name: &str) -> Result<(), ApiError> {
+        let key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
         match (self.groups.get(&key), self.queues.get(&key)) {
-            (Some(group), _) => group.refuse_members()?,
-            (None, Some(queue)) => queue.refuse_workers()?,
-            (None, None) => return Err(no_group(name)),
+            (Some(group), _) => group.ensure_no_members()?,
+            (None, Some(queue)) => queue.ensure_no_leases()?,
+            (None, None) => return Err(group_not_found(name)),
         }
         self.groups.remove(&key);
         self.queues.remove(&key);
@@ -400,24 +400,24 @@ impl State {
     /// Creates a queue or changes its settings. The flag is true if it already existed.
     pub(super) fn put_queue(
         &mut self,
-        (of, name): (Option<&v1::StreamRef>, &str),
+        (stream_ref, name): (Option<&v1::StreamRef>, &str),
         settings: v1::QueueSettings,
         start: &StartFrom,
         now: u64,
     ) -> Result<(v1::QueueSettings, bool), ApiError> {
-        let stream = find(&self.streams, of)?;
+        let stream = find_stream(&self.streams, stream_ref)?;
         let key = (stream.id(), name.to_owned());
         if self.groups.contains_key(&key) {
-            return Err(is_no_queue(name));
+            return Err(not_a_queue(name));
         }
-        let settings = effective(settings, of.map_or("", |of| &of.stream), name)?;
+        let settings = effective_settings(settings, stream_ref.map_or("", |stream_ref| &stream_ref.stream), name)?;
         let existed = match self.queues.get_mut(&key) {
             Some(queue) => {
                 queue.settings = settings.clone();
                 true
             }
             None => {
-                let start = stream.begin(start)?;
+                let start = stream.start_cursor(start)?;
                 self.queues.insert(key, Queue::new(settings.clone(), start, now));
                 false
             }
@@ -427,14 +427,14 @@ impl State {
     }
 
     /// Creates a queue with default settings, unless a queue or group has that name.
-    pub(super) fn begin_queue(
+    pub(super) fn ensure_queue(
         &mut self,
-        (of, name): (Option<&v1::StreamRef>, &str),
+        (stream_ref, name): (Option<&v1::StreamRef>, &str),
         now: u64,
     ) -> Result<(), ApiError> {
-        let key = (find(&self.streams, of)?.id(), name.to_owned());
+        let key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
         if !self.groups.contains_key(&key) && !self.queues.contains_key(&key) {
-            self.put_queue((of, name), v1::QueueSettings::default(), &StartFrom::Start, now)?;
+            self.put_queue((stream_ref, name), v1::QueueSettings::default(), &StartFrom::Start, now)?;
         }
         Ok(())
     }
@@ -442,66 +442,66 @@ impl State {
     /// Syncs a queue, runs `action` on it, and publishes the resulting dead letters.
     pub(super) fn with_queue<T>(
         &mut self,
-        (of, name): (Option<&v1::StreamRef>, &str),
+        (stream_ref, name): (Option<&v1::StreamRef>, &str),
         now: u64,
-        act: impl FnOnce(&mut Queue) -> T,
+        action: impl FnOnce(&mut Queue) -> T,
     ) -> Result<T, ApiError> {
-        let stream = find(&self.streams, of)?;
+        let stream = find_stream(&self.streams, stream_ref)?;
         let key = (stream.id(), name.to_owned());
         if self.groups.contains_key(&key) {
-            return Err(is_no_queue(name));
+            return Err(not_a_queue(name));
         }
-        let queue = self.queues.get_mut(&key).ok_or_else(|| no_group(name))?;
+        let queue = self.queues.get_mut(&key).ok_or_else(|| group_not_found(name))?;
         // With hooks, leases never expire, so that a slow test sees no redelivery.
-        queue.look(stream, if self.hooks.is_some() { 0 } else { now });
-        let answer = act(queue);
-        let (letters, to) = (queue.take_letters(), queue.settings.dead_letters.clone());
-        if !letters.is_empty() {
-            let to = v1::StreamRef { stream: to, ..of.cloned().unwrap_or_default() };
-            self.publish_letters((name, to), letters, now)?;
+        queue.sync(stream, if self.hooks.is_some() { 0 } else { now });
+        let result = action(queue);
+        let (dead_letters, target) = (queue.take_dead_letters(), queue.settings.dead_letters.clone());
+        if !dead_letters.is_empty() {
+            let target = v1::StreamRef { stream: target, ..stream_ref.cloned().unwrap_or_default() };
+            self.publish_dead_letters((name, target), dead_letters, now)?;
         }
-        Ok(answer)
+        Ok(result)
     }
 
     /// Wakes the workers that are long-polling.
-    pub(super) fn has_changed(&mut self) {
+    pub(super) fn mark_changed(&mut self) {
         self.changes += 1;
     }
 
-    fn publish_letters(
+    fn publish_dead_letters(
         &mut self,
-        (queue, to): (&str, v1::StreamRef),
-        letters: Vec<Letter>,
+        (queue, target): (&str, v1::StreamRef),
+        dead_letters: Vec<DeadLetter>,
         now: u64,
     ) -> Result<(), ApiError> {
-        if self.stream(Some(&to)).is_err() {
+        if self.stream(Some(&target)).is_err() {
             let settings = v1::StreamSettings { partitions: 1, ..v1::StreamSettings::default() };
-            self.create(Some(&to), settings, now)?;
+            self.create(Some(&target), settings, now)?;
         }
-        for Letter { lane, event, tries, reason } in letters {
+        for DeadLetter { lane, event, tries, reason } in dead_letters {
             let Lane { stream, partition, origin: Origin { region, incarnation } } = lane;
-            let said = [
+            let dead_headers = [
                 ("lane", format!("{stream}/{partition}/{region}/{incarnation}")),
                 ("offset", event.offset.to_string()),
                 ("group", queue.to_owned()),
                 ("tries", tries.to_string()),
                 ("reason", reason),
             ];
-            let said = said.map(|(key, value)| Header {
+            let dead_headers = dead_headers.map(|(key, value)| Header {
                 key: format!("meridian-dead-{key}"),
                 value: Some(value.into()),
             });
-            let own = event.headers.into_iter().map(|header| Header { key: header.key, value: header.value });
+            let original_headers = event.headers.into_iter().map(|header| Header { key: header.key, value: header.value });
             let event = Event {
                 key: event.key,
                 value: event.value,
-                headers: own.chain(said).collect(),
+                headers: original_headers.chain(dead_headers).collect(),
                 timestamp: Timestamp(event.timestamp_ms),
             };
             let mut batch = BatchBuilder::new(Codec::None);
             let batch = batch.push(&event).and_then(|()| batch.build());
             let batch = batch.map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
-            let stream = Some(to.clone());
+            let stream = Some(target.clone());
             let request = v1::PublishBatchesRequest { stream, batch, ..v1::PublishBatchesRequest::default() };
             self.publish(&request, now)?;
         }
@@ -509,21 +509,21 @@ impl State {
     }
 }
 
-fn is_no_queue(name: &str) -> ApiError {
+fn not_a_queue(name: &str) -> ApiError {
     ApiError::new(Reason::InvalidArgument, format!("{name} is a consumer group, not a work queue"))
 }
 
 /// Parses a cursor from a request.
-pub(super) fn cursor_of(bytes: &[u8]) -> Result<Cursor, ApiError> {
+pub(super) fn parse_cursor(bytes: &[u8]) -> Result<Cursor, ApiError> {
     Cursor::from_bytes(bytes).map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))
 }
 
-fn start_of(start: Option<&v1::GroupStart>) -> Result<StartFrom, ApiError> {
+fn parse_start(start: Option<&v1::GroupStart>) -> Result<StartFrom, ApiError> {
     use v1::group_start::From;
     Ok(match start.and_then(|start| start.from.as_ref()) {
         None | Some(From::Earliest(_)) => StartFrom::Start,
         Some(From::Latest(_)) => StartFrom::End,
         Some(From::TimeMs(time)) => StartFrom::Time(Timestamp(*time)),
-        Some(From::Cursor(cursor)) => StartFrom::Cursor(cursor_of(cursor)?),
+        Some(From::Cursor(cursor)) => StartFrom::Cursor(parse_cursor(cursor)?),
     })
 }

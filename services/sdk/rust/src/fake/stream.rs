@@ -17,7 +17,7 @@ pub(super) const REGION: &str = "fake";
 pub(super) const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 
 /// How many recent batches per producer are deduplicated.
-const KNOWN_BATCHES: usize = 5;
+const DEDUP_WINDOW: usize = 5;
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -27,7 +27,7 @@ pub(super) struct Stream {
 
 #[derive(Debug, Default)]
 struct Log {
-    batches: Vec<Stored>,
+    batches: Vec<StoredBatch>,
     end: Offset,
     sessions: HashMap<ProducerId, Session>,
 }
@@ -42,8 +42,8 @@ struct Session {
 
 impl Log {
     fn append(&mut self, batch: Bytes, events: u32, hlc: Hlc) {
-        let stored = Stored { base: self.end, events, hlc, bytes: stamped(batch, self.end, LogEpoch(1)) };
-        self.end = stored.next();
+        let stored = StoredBatch { base: self.end, events, hlc, bytes: stamped(batch, self.end, LogEpoch(1)) };
+        self.end = stored.end();
         self.batches.push(stored);
     }
 
@@ -60,7 +60,7 @@ impl Log {
         }
         session.next = sequence.plus(events);
         session.recent.push_back((sequence, self.end, hlc));
-        if session.recent.len() > KNOWN_BATCHES {
+        if session.recent.len() > DEDUP_WINDOW {
             session.recent.pop_front();
         }
         Ok(())
@@ -68,15 +68,15 @@ impl Log {
 }
 
 #[derive(Debug)]
-struct Stored {
+struct StoredBatch {
     base: Offset,
     events: u32,
     hlc: Hlc,
     bytes: Bytes,
 }
 
-impl Stored {
-    fn next(&self) -> Offset {
+impl StoredBatch {
+    fn end(&self) -> Offset {
         self.base.plus(u64::from(self.events))
     }
 
@@ -95,12 +95,12 @@ impl Stored {
 impl Stream {
     pub(super) fn new(row: v1::Stream) -> Self {
         let mut stream = Self { row, logs: BTreeMap::new() };
-        stream.grow();
+        stream.resize_partitions();
         stream
     }
 
     /// Adds logs to match the partition count in the settings.
-    pub(super) fn grow(&mut self) {
+    pub(super) fn resize_partitions(&mut self) {
         for partition in 0..self.partitions() {
             self.logs.entry((Partition(partition), ORIGIN)).or_default();
         }
@@ -120,10 +120,10 @@ impl Stream {
 
     /// Returns the position after the last event of each partition.
     pub(super) fn end(&self) -> Cursor {
-        self.place(|log| log.end)
+        self.cursor_at(|log| log.end)
     }
 
-    fn place(&self, next: impl Fn(&Log) -> Offset) -> Cursor {
+    fn cursor_at(&self, next: impl Fn(&Log) -> Offset) -> Cursor {
         let mut cursor = Cursor::start(self.id());
         for (&(partition, origin), log) in &self.logs {
             cursor.set(origin, partition, next(log));
@@ -132,16 +132,16 @@ impl Stream {
     }
 
     /// Resolves a start position to a cursor.
-    pub(super) fn begin(&self, from: &StartFrom) -> Result<Cursor, ApiError> {
+    pub(super) fn start_cursor(&self, from: &StartFrom) -> Result<Cursor, ApiError> {
         match from {
             StartFrom::Start => Ok(Cursor::start(self.id())),
             StartFrom::End => Ok(self.end()),
-            StartFrom::Time(time) => Ok(self.place(|log| {
-                let is_late = |stored: &&Stored| {
+            StartFrom::Time(time) => Ok(self.cursor_at(|log| {
+                let reaches_time = |stored: &&StoredBatch| {
                     let view = BatchView::new(&stored.bytes);
                     view.is_ok_and(|view| view.max_timestamp().unsigned_abs() >= time.0)
                 };
-                log.batches.iter().find(is_late).map_or(log.end, |stored| stored.base)
+                log.batches.iter().find(reaches_time).map_or(log.end, |stored| stored.base)
             })),
             StartFrom::Cursor(cursor) if cursor.stream == self.id() => Ok(cursor.clone()),
             StartFrom::Cursor(cursor) => {
@@ -170,16 +170,16 @@ impl Stream {
             );
             ApiError::new(Reason::NoSuchPartition, message)
         })?;
-        let known = info.producer.and_then(|producer| {
+        let duplicate_of = info.producer.and_then(|producer| {
             let mut recent = log.sessions.get(&producer.id)?.recent.iter();
             recent.find(|(first, ..)| *first == producer.sequence).map(|(_, base, hlc)| (*base, *hlc))
         });
-        if known.is_none() && request.partitions > 0 && request.partitions < partitions {
+        if duplicate_of.is_none() && request.partitions > 0 && request.partitions < partitions {
             let error = ApiError::new(Reason::PartitionsChanged, "partitions were added to the stream");
             return Err(error.with("partitions", partitions));
         }
-        let (base, hlc) = known.unwrap_or((log.end, hlc));
-        if known.is_none() {
+        let (base, hlc) = duplicate_of.unwrap_or((log.end, hlc));
+        if duplicate_of.is_none() {
             if let Some(producer) = info.producer {
                 log.advance_session(producer, info.events, hlc)?;
             }
@@ -192,21 +192,21 @@ impl Stream {
             regions: vec![REGION.to_owned()],
             missing_regions: 0,
         };
-        Ok(v1::PublishedBatch { first: Some(first), events: info.events, duplicate: known.is_some() })
+        Ok(v1::PublishedBatch { first: Some(first), events: info.events, duplicate: duplicate_of.is_some() })
     }
 
     /// Returns the earliest stored batch after `next` and advances `next` past it. An empty `partitions` means all.
-    pub(super) fn next_batch(&self, next: &mut Cursor, only: &[u32]) -> Option<v1::Batch> {
+    pub(super) fn next_batch(&self, next: &mut Cursor, partitions: &[u32]) -> Option<v1::Batch> {
         let logs =
-            self.logs.iter().filter(|((partition, _), _)| only.is_empty() || only.contains(&partition.0));
+            self.logs.iter().filter(|((partition, _), _)| partitions.is_empty() || partitions.contains(&partition.0));
         let candidates = logs.filter_map(|(&(partition, origin), log)| {
-            let wanted = next.next(origin, partition);
-            let stored = log.batches.get(log.batches.partition_point(|stored| stored.next() <= wanted))?;
-            Some((Lane { stream: self.id(), partition, origin }, wanted, stored))
+            let next_offset = next.next(origin, partition);
+            let stored = log.batches.get(log.batches.partition_point(|stored| stored.end() <= next_offset))?;
+            Some((Lane { stream: self.id(), partition, origin }, next_offset, stored))
         });
-        let (lane, wanted, stored) = candidates.min_by_key(|(.., stored)| stored.hlc)?;
-        next.set(lane.origin, lane.partition, stored.next());
-        Some(stored.to_batch(lane, wanted))
+        let (lane, next_offset, stored) = candidates.min_by_key(|(.., stored)| stored.hlc)?;
+        next.set(lane.origin, lane.partition, stored.end());
+        Some(stored.to_batch(lane, next_offset))
     }
 
     /// Appends a batch to a lane of any origin, without checking its producer.

@@ -14,7 +14,7 @@ use meridian_wire::v1::stream_service_server::StreamService;
 use meridian_wire::{ApiError, v1};
 
 use super::hooks::Hooks;
-use super::serve::Face;
+use super::serve::FakeService;
 use super::{FakeBus, stream_ref};
 
 /// The stored batches of each lane of a stream.
@@ -24,47 +24,47 @@ type Lanes = BTreeMap<(Partition, Origin), Vec<v1::Batch>>;
 impl FakeBus {
     /// Returns the gRPC services of the bus.
     pub fn service(&self) -> impl EventService + StreamService + GroupService + QueueService + use<> {
-        Face(Arc::clone(&self.region))
+        FakeService(Arc::clone(&self.region))
     }
 
     /// Reads or changes the hooks, and wakes all waiting calls. The first call installs the hooks.
     pub fn hooks<T>(&self, access: impl FnOnce(&mut Hooks) -> T) -> T {
-        self.region.act(|state, _| {
-            state.has_changed();
+        self.region.with_state(|state, _| {
+            state.mark_changed();
             access(state.hooks.get_or_insert_default())
         })
     }
 
     /// Waits until the hooks satisfy `condition`.
     pub async fn until(&self, condition: impl Fn(&Hooks) -> bool) {
-        let mut changes = self.region.changes();
-        while !self.region.act(|state, _| state.is_on(&condition)) {
+        let mut changes = self.region.subscribe();
+        while !self.region.with_state(|state, _| state.is_on(&condition)) {
             let _ = changes.changed().await;
         }
     }
 
     /// Changes the assignment of group members, and starts a new generation of every group.
     pub fn reassign(&self, change: impl FnOnce(&mut Vec<v1::AssignedPartition>)) {
-        self.region.act(|state, _| {
+        self.region.with_state(|state, _| {
             change(&mut state.hooks.get_or_insert_default().assignment);
             state.groups.values_mut().for_each(|group| group.generation += 1);
-            state.has_changed();
+            state.mark_changed();
         });
     }
 
     /// Handles one request of a `PublishBatches` call.
     pub fn publish(&self, request: &v1::PublishBatchesRequest) -> Result<v1::PublishedBatch, ApiError> {
-        self.region.act(|state, now| state.publish(request, now))
+        self.region.with_state(|state, now| state.publish(request, now))
     }
 
     /// Appends a batch of any origin, as a mirror does. Does not wake readers; [`Self::hooks`] does.
     pub fn mirror(&self, stream: &str, lane: (Partition, Origin), batch: Bytes) -> Result<(), ApiError> {
-        self.region.act(|state, now| state.mirror(Some(&stream_ref(stream)), lane, batch, now))
+        self.region.with_state(|state, now| state.mirror(Some(&stream_ref(stream)), lane, batch, now))
     }
 
     /// Returns a stream and all its batches.
     pub fn snapshot(&self, stream: &str) -> Result<(v1::Stream, Lanes), ApiError> {
-        self.region.act(|state, _| {
+        self.region.with_state(|state, _| {
             let stream = state.stream(Some(&stream_ref(stream)))?;
             Ok((stream.row.clone(), stream.batches()))
         })
@@ -72,11 +72,11 @@ impl FakeBus {
 
     /// Flips a bit in each stored batch for whose lane and base offset `filter` returns true.
     pub fn corrupt(&self, filter: impl Fn(Lane, Offset) -> bool) {
-        self.region.act(|state, _| state.streams.values_mut().for_each(|stream| stream.corrupt(&filter)));
+        self.region.with_state(|state, _| state.streams.values_mut().for_each(|stream| stream.corrupt(&filter)));
     }
 
     /// Expires the sessions of all producers.
     pub fn expire_producers(&self) {
-        self.region.act(|state, _| state.streams.values_mut().for_each(|stream| stream.expire_producers()));
+        self.region.with_state(|state, _| state.streams.values_mut().for_each(|stream| stream.expire_producers()));
     }
 }

@@ -8,7 +8,7 @@ use meridian_wire::Reason;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::member::{Given, News, Reading};
+use super::member::{DeliveryInfo, Notification, ReadPlan};
 use super::options::Hook;
 use super::session::{Session, Stopper};
 use super::{GroupError, GroupEvent, GroupItem, GroupOptions};
@@ -17,7 +17,7 @@ use crate::stalls::{StallReporter, StalledTransactions};
 use crate::{ConsumeError, Consumer, ConsumerOptions, Item, SdkError, StartFrom};
 
 /// Delay before retrying a deleted stream, which may have been recreated.
-const STREAM_AGAIN: Duration = Duration::from_millis(500);
+const STREAM_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A member of a consumer group. It receives the events of the partitions assigned to it.
 ///
@@ -50,14 +50,14 @@ pub struct GroupConsumer {
     options: GroupOptions,
     session: Arc<Session>,
     /// The task that sends heartbeats and commits. Aborted when the consumer is dropped.
-    keeper: JoinSet<()>,
+    heartbeat_task: JoinSet<()>,
     reader: Option<Consumer>,
     /// The assignment version that `reader` was opened for. `None` if it must be reopened.
-    reads: Option<u64>,
+    reader_version: Option<u64>,
     /// Partitions to release when the application requests the next item.
     revoking: Vec<Partition>,
     /// Since when the stream has been missing.
-    gone_since: Option<Instant>,
+    missing_since: Option<Instant>,
     stalls: StallReporter,
 }
 
@@ -77,43 +77,43 @@ impl Client {
         options: GroupOptions,
     ) -> Result<GroupConsumer, GroupError> {
         let session = Session::join(self, stream, group, &options).await?;
-        let mut keeper = JoinSet::new();
-        keeper.spawn(Arc::clone(&session).keep());
+        let mut heartbeat_task = JoinSet::new();
+        heartbeat_task.spawn(Arc::clone(&session).run());
         Ok(GroupConsumer {
             client: self.clone(),
             stream: stream.to_owned(),
             options,
             session,
-            keeper,
+            heartbeat_task,
             reader: None,
-            reads: None,
+            reader_version: None,
             revoking: Vec::new(),
-            gone_since: None,
+            missing_since: None,
             stalls: StallReporter::default(),
         })
     }
 }
 
 /// Marks the application as waiting for an event. Dropping it starts the `max_handling` timer.
-struct Asking(Arc<Session>);
+struct PollGuard(Arc<Session>);
 
-impl Asking {
+impl PollGuard {
     fn begin(session: &Arc<Session>, revoked: &[Partition]) -> Self {
-        let is_due = session.member(|member, now| {
-            let joins = member.asks(now);
+        let needs_wake = session.with_member(|member, now| {
+            let rejoins = member.on_poll(now);
             member.finish(revoked);
-            joins || !revoked.is_empty()
+            rejoins || !revoked.is_empty()
         });
-        if is_due {
-            session.look();
+        if needs_wake {
+            session.wake_task();
         }
         Self(Arc::clone(session))
     }
 }
 
-impl Drop for Asking {
+impl Drop for PollGuard {
     fn drop(&mut self) {
-        self.0.member(|member, now| member.went_busy(now));
+        self.0.with_member(|member, now| member.mark_busy(now));
     }
 }
 
@@ -158,41 +158,41 @@ impl GroupConsumer {
     /// See [`GroupConsumer::next`].
     pub async fn next_item(&mut self) -> Result<Option<GroupItem>, GroupError> {
         let session = Arc::clone(&self.session);
-        let _asking = Asking::begin(&session, &std::mem::take(&mut self.revoking));
+        let _guard = PollGuard::begin(&session, &std::mem::take(&mut self.revoking));
         // On a single-threaded runtime, yield so that heartbeats go out even while events are ready.
         tokio::task::coop::consume_budget().await;
         loop {
             if session.is_stopped() {
                 return Ok(None);
             }
-            let (news, changes) = session.member(|member, _| (member.news(), member.changes()));
-            if let Some(news) = news {
-                if let Some(item) = self.tell(news)? {
+            let (notification, version) = session.with_member(|member, _| (member.next_notification(), member.version()));
+            if let Some(notification) = notification {
+                if let Some(item) = self.dispatch(notification)? {
                     return Ok(Some(item));
                 }
                 continue;
             }
-            if self.reads != Some(changes) {
-                self.open()?;
+            if self.reader_version != Some(version) {
+                self.open_reader()?;
             }
             let item = match self.reader.as_mut().and_then(Consumer::try_next) {
                 Some(event) => Ok(Item::Event(event)),
                 None => tokio::select! {
                     biased;
-                    () = session.rung() => continue,
-                    item = read(self.reader.as_mut()) => item,
+                    () = session.notified() => continue,
+                    item = next_from(self.reader.as_mut()) => item,
                 },
             };
             match item {
                 Ok(item) => {
-                    self.gone_since = None;
-                    if let Some(item) = self.give(item) {
+                    self.missing_since = None;
+                    if let Some(item) = self.deliver(item) {
                         return Ok(Some(item));
                     }
                 }
                 Err(error) => {
-                    self.broke_off(error)?;
-                    let _ = tokio::time::timeout(STREAM_AGAIN, session.rung()).await;
+                    self.on_read_error(error)?;
+                    let _ = tokio::time::timeout(STREAM_RETRY_DELAY, session.notified()).await;
                 }
             }
         }
@@ -210,8 +210,8 @@ impl GroupConsumer {
     /// [`GroupError::Lost`] if some partitions were reassigned; the other partitions are committed. Otherwise
     /// [`GroupError::Client`].
     pub async fn commit(&mut self) -> Result<(), GroupError> {
-        self.session.member(|member, _| member.handled_all());
-        self.committed().await
+        self.session.with_member(|member, _| member.mark_all_processed());
+        self.flush_commit().await
     }
 
     /// Commits an event and all earlier events of its lane, and waits until the commit is durable.
@@ -220,15 +220,15 @@ impl GroupConsumer {
     /// See [`GroupConsumer::commit`].
     pub async fn commit_event(&mut self, event: &GroupEvent) -> Result<(), GroupError> {
         let (lane, next) = (event.lane, event.offset.plus(1));
-        if !self.session.member(|member, _| member.handled(lane, event.epoch, next)) {
+        if !self.session.with_member(|member, _| member.mark_processed(lane, event.epoch, next)) {
             return Err(GroupError::Lost { partitions: vec![lane.partition] });
         }
-        self.committed().await
+        self.flush_commit().await
     }
 
     /// Commits and reports lost partitions. Takes `&mut self` because the reader is not `Sync`, so a future borrowing
     /// `&self` would not be `Send`.
-    async fn committed(&mut self) -> Result<(), GroupError> {
+    async fn flush_commit(&mut self) -> Result<(), GroupError> {
         match self.session.commit().await? {
             lost if lost.is_empty() => Ok(()),
             partitions => Err(GroupError::Lost { partitions }),
@@ -239,23 +239,23 @@ impl GroupConsumer {
     ///
     /// Paused partitions stay assigned to this member. If a rebalance reassigns a partition, its pause is cleared.
     pub fn pause(&mut self, partitions: &[Partition]) {
-        self.session.member(|member, _| member.pause(partitions, true));
+        self.session.with_member(|member, _| member.pause(partitions, true));
     }
 
     /// Resumes delivery from paused partitions, at the position where it stopped.
     pub fn resume(&mut self, partitions: &[Partition]) {
-        self.session.member(|member, _| member.pause(partitions, false));
+        self.session.with_member(|member, _| member.pause(partitions, false));
     }
 
     /// Returns the partitions assigned to this member.
     pub fn partitions(&self) -> Vec<Partition> {
-        self.session.member(|member, _| member.partitions())
+        self.session.with_member(|member, _| member.partitions())
     }
 
     /// Returns the active region of a global group if it is another region. In that case this member is on standby and
     /// has no partitions.
     pub fn active_region(&self) -> Option<String> {
-        self.session.member(|member, _| member.active_region().map(str::to_owned))
+        self.session.with_member(|member, _| member.active_region().map(str::to_owned))
     }
 
     /// Returns a handle that stops this consumer from another task or thread.
@@ -271,82 +271,82 @@ impl GroupConsumer {
     /// [`GroupError`] if the commit failed. The member still leaves the group, and the uncommitted events are
     /// redelivered.
     pub async fn close(mut self) -> Result<(), GroupError> {
-        call(self.options.on_revoked.as_ref(), &self.partitions());
+        run_hook(self.options.on_revoked.as_ref(), &self.partitions());
         let committed = self.session.commit().await;
         // Stop the task so that no heartbeat follows the leave request.
-        self.keeper.shutdown().await;
+        self.heartbeat_task.shutdown().await;
         self.session.leave().await;
-        call(self.options.on_lost.as_ref(), &committed?);
+        run_hook(self.options.on_lost.as_ref(), &committed?);
         Ok(())
     }
 
     /// Runs the hook for a notification, and returns an item if the application must see it too.
-    fn tell(&mut self, news: News) -> Result<Option<GroupItem>, GroupError> {
-        match news {
-            News::Assigned(partitions) => call(self.options.on_assigned.as_ref(), &partitions),
-            News::Lost(partitions) => call(self.options.on_lost.as_ref(), &partitions),
-            News::Revoked(partitions) => {
-                call(self.options.on_revoked.as_ref(), &partitions);
+    fn dispatch(&mut self, notification: Notification) -> Result<Option<GroupItem>, GroupError> {
+        match notification {
+            Notification::Assigned(partitions) => run_hook(self.options.on_assigned.as_ref(), &partitions),
+            Notification::Lost(partitions) => run_hook(self.options.on_lost.as_ref(), &partitions),
+            Notification::Revoked(partitions) => {
+                run_hook(self.options.on_revoked.as_ref(), &partitions);
                 self.revoking.clone_from(&partitions);
                 return Ok(Some(GroupItem::Revoking(partitions)));
             }
-            News::Ended(error) => return Err(error),
+            Notification::Ended(error) => return Err(error),
         }
         Ok(None)
     }
 
     /// Opens a reader for the member's current partitions and positions.
-    fn open(&mut self) -> Result<(), GroupError> {
-        let (reading, changes) = self.session.member(|member, _| (member.reading(), member.changes()));
+    fn open_reader(&mut self) -> Result<(), GroupError> {
+        let (plan, version) = self.session.with_member(|member, _| (member.read_plan(), member.version()));
         self.reader = None;
-        if let Some(Reading { from, partitions, stream_partitions }) = reading {
+        if let Some(ReadPlan { from, partitions, stream_partitions }) = plan {
             let options = ConsumerOptions {
                 from: StartFrom::Cursor(from),
                 credit_bytes: self.options.credit_bytes,
                 ..ConsumerOptions::default()
             };
-            let reader = self.client.consumer(&self.stream, options)?.assigned_among(stream_partitions);
-            self.reader = Some(reader.only_partitions(partitions).reporting_to(self.stalls.clone()));
+            let reader = self.client.consumer(&self.stream, options)?.with_assigned_partition_count(stream_partitions);
+            self.reader = Some(reader.only_partitions(partitions).with_stall_reporter(self.stalls.clone()));
         } else {
             self.stalls.report(Vec::new());
         }
-        self.reads = Some(changes);
+        self.reader_version = Some(version);
         Ok(())
     }
 
     /// Converts a reader item for the application. Returns `None` for marks and for items from an outdated assignment.
-    fn give(&self, item: Item) -> Option<GroupItem> {
+    fn deliver(&self, item: Item) -> Option<GroupItem> {
         match item {
             Item::Event(event) => {
-                let Given { epoch, may_be_repeated } =
-                    self.may_give(event.lane, event.offset.plus(1), event.hlc)?;
+                let DeliveryInfo { epoch, may_be_repeated } =
+                    self.try_deliver(event.lane, event.offset.plus(1), event.hlc)?;
                 Some(GroupItem::Event(GroupEvent { event, may_be_repeated, epoch }))
             }
-            Item::Gap(gap) => self.may_give(gap.lane, gap.next, Hlc::ZERO).map(|_| GroupItem::Gap(gap)),
+            Item::Gap(gap) => self.try_deliver(gap.lane, gap.next, Hlc::ZERO).map(|_| GroupItem::Gap(gap)),
             Item::Mark(_) => None,
         }
     }
 
-    fn may_give(&self, lane: Lane, next: Offset, hlc: Hlc) -> Option<Given> {
-        let changes = self.reads?;
-        self.session.member(|member, now| member.give((lane, next, hlc), changes, now))
+    fn try_deliver(&self, lane: Lane, next: Offset, hlc: Hlc) -> Option<DeliveryInfo> {
+        let version = self.reader_version?;
+        self.session.with_member(|member, now| member.deliver((lane, next, hlc), version, now))
     }
 
     /// Drops the reader, so that the next attempt restarts from the member's position.
-    fn broke_off(&mut self, error: ConsumeError) -> Result<(), GroupError> {
-        (self.reader, self.reads) = (None, None);
-        let since = *self.gone_since.get_or_insert_with(Instant::now);
+    fn on_read_error(&mut self, error: ConsumeError) -> Result<(), GroupError> {
+        (self.reader, self.reader_version) = (None, None);
+        let since = *self.missing_since.get_or_insert_with(Instant::now);
         // The group soon reports the stream that has the name now.
-        if is_gone(&error) && since.elapsed() < self.options.session_timeout {
+        if is_stream_deleted(&error) && since.elapsed() < self.options.session_timeout {
             return Ok(());
         }
-        self.gone_since = None;
+        self.missing_since = None;
         Err(error.into())
     }
 }
 
 /// Whether the error means that the stream was deleted.
-fn is_gone(error: &ConsumeError) -> bool {
+fn is_stream_deleted(error: &ConsumeError) -> bool {
     match error {
         ConsumeError::OtherStream { .. } => true,
         ConsumeError::Client(SdkError::Refused(error)) => {
@@ -357,14 +357,14 @@ fn is_gone(error: &ConsumeError) -> bool {
 }
 
 /// Returns the reader's next item, or waits forever if there is no reader.
-async fn read(reader: Option<&mut Consumer>) -> Result<Item, ConsumeError> {
+async fn next_from(reader: Option<&mut Consumer>) -> Result<Item, ConsumeError> {
     match reader {
         Some(reader) => reader.next().await,
         None => std::future::pending().await,
     }
 }
 
-fn call(hook: Option<&Hook>, partitions: &[Partition]) {
+fn run_hook(hook: Option<&Hook>, partitions: &[Partition]) {
     if let Some(hook) = hook
         && !partitions.is_empty()
     {

@@ -41,7 +41,7 @@ pub enum GroupError {
     #[error(
         "cannot commit partitions {}: they were reassigned to other members, which will receive the \
          uncommitted events. Continue with the next event",
-        numbers(partitions)
+        format_partitions(partitions)
     )]
     Lost {
         /// The reassigned partitions.
@@ -49,7 +49,7 @@ pub enum GroupError {
     },
 }
 
-fn numbers(partitions: &[Partition]) -> String {
+fn format_partitions(partitions: &[Partition]) -> String {
     partitions.iter().map(Partition::to_string).collect::<Vec<_>>().join(", ")
 }
 

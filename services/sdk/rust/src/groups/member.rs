@@ -13,68 +13,68 @@ use super::GroupError;
 use crate::SdkError;
 
 /// Minimum time between a response and the next heartbeat, which bounds the cost of a constantly changing group.
-const PAUSE: Duration = Duration::from_millis(100);
+const MIN_HEARTBEAT_GAP: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed heartbeat or commit.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The wake-up interval when nothing is due.
-const IDLE: Duration = Duration::from_secs(3600);
+const IDLE_WAKEUP: Duration = Duration::from_secs(3600);
 
 /// A member's timing settings.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
+pub(super) struct MemberConfig {
     /// How long the group waits for a heartbeat.
-    pub(super) session: Duration,
+    pub(super) session_timeout: Duration,
     /// Maximum time between the application's requests for events.
     pub(super) max_handling: Duration,
     /// Interval of automatic commits. `None` if the application commits manually.
-    pub(super) commit_every: Option<Duration>,
+    pub(super) commit_interval: Option<Duration>,
 }
 
 /// An input to [`Member::step`].
 #[derive(Debug)]
 pub(super) enum Input {
     /// Time passed, or the application did something.
-    Look,
+    Tick,
     /// A heartbeat got a response.
-    Answered {
-        beat: u64,
+    HeartbeatAcked {
+        heartbeat_id: u64,
         /// When the successful attempt was sent.
-        sent: Instant,
-        answer: Assignment,
+        sent_at: Instant,
+        assignment: Assignment,
     },
     /// A heartbeat was rejected or got no response.
-    Failed { beat: u64, error: SdkError },
+    HeartbeatFailed { heartbeat_id: u64, error: SdkError },
     /// The requested commit has finished.
-    CommitEnded(CommitEnd),
+    CommitEnded(CommitOutcome),
 }
 
 /// The result of an automatic commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CommitEnd {
-    Kept,
+pub(super) enum CommitOutcome {
+    Committed,
     /// No node could serve the commit. A retry may succeed.
     Failed,
     /// The commit was rejected, and retrying cannot help.
-    Refused,
+    Rejected,
 }
 
 /// An action that a [`Member`] asks its session to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
     /// Send this heartbeat and abandon the previous one.
-    Heartbeat(Beat),
+    Heartbeat(Heartbeat),
     /// Commit the processed positions.
     Commit,
     /// Wake the application, which has notifications pending.
-    Tell,
+    Notify,
 }
 
 /// The member's part of a heartbeat request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Beat {
-    pub(super) number: u64,
+pub(super) struct Heartbeat {
+    pub(super) id: u64,
     pub(super) generation: u64,
-    pub(super) holds: Vec<(Partition, u64)>,
+    pub(super) owned: Vec<(Partition, u64)>,
     /// How long the server may delay its response while waiting for a change.
     pub(super) wait: Duration,
     pub(super) leaves: bool,
@@ -84,7 +84,7 @@ pub(super) struct Beat {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Assignment {
     pub(super) generation: u64,
-    pub(super) partitions: Vec<Assigned>,
+    pub(super) partitions: Vec<AssignedPartition>,
     /// The committed positions, which also identify the stream.
     pub(super) cursor: Cursor,
     /// The group's active region if that is another one, and otherwise empty.
@@ -94,10 +94,10 @@ pub(super) struct Assignment {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Assigned {
+pub(super) struct AssignedPartition {
     pub(super) partition: Partition,
     pub(super) epoch: u64,
-    pub(super) give_up: bool,
+    pub(super) is_revoked: bool,
     pub(super) repeated_before: Hlc,
     /// Any event published in this region may be a redelivery.
     pub(super) repeated_region: Option<RegionId>,
@@ -105,7 +105,7 @@ pub(super) struct Assigned {
 
 /// A membership change for the application. Notifications are delivered in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum News {
+pub(super) enum Notification {
     Assigned(Vec<Partition>),
     /// The application must confirm these partitions with [`Member::finish`].
     Revoked(Vec<Partition>),
@@ -116,7 +116,7 @@ pub(super) enum News {
 
 /// The partitions to read and their start positions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reading {
+pub(super) struct ReadPlan {
     pub(super) from: Cursor,
     /// Never empty.
     pub(super) partitions: Vec<Partition>,
@@ -126,30 +126,30 @@ pub(super) struct Reading {
 
 /// Details of an event that may be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Given {
+pub(super) struct DeliveryInfo {
     pub(super) epoch: u64,
     pub(super) may_be_repeated: bool,
 }
 
 /// Processed positions that are not committed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Handled {
-    pub(super) holds: Vec<(Partition, u64)>,
+pub(super) struct PendingCommit {
+    pub(super) owned: Vec<(Partition, u64)>,
     pub(super) cursor: Cursor,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Stage {
-    Member,
+enum Membership {
+    Active,
     /// The member rejoins when the application requests an event.
-    Away,
+    Inactive,
     /// The member has left permanently.
-    Over(GroupError),
+    Terminated(GroupError),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    Reads,
+enum PartitionState {
+    Reading,
     /// The partition is being reassigned, and the application has not finished with it.
     Revoked,
     /// The application has finished with the partition, which is released once committed.
@@ -157,301 +157,301 @@ enum State {
 }
 
 #[derive(Debug)]
-struct Held {
+struct OwnedPartition {
     epoch: u64,
     repeated_before: Hlc,
     repeated_region: Option<RegionId>,
-    state: State,
-    places: BTreeMap<Origin, Place>,
+    state: PartitionState,
+    offsets: BTreeMap<Origin, LaneOffsets>,
 }
 
 /// The next offsets of a lane, with `committed` ≤ `processed` ≤ `delivered`.
 #[derive(Clone, Copy, Debug, Default)]
-struct Place {
-    given: Offset,
-    handled: Offset,
+struct LaneOffsets {
+    delivered: Offset,
+    processed: Offset,
     committed: Offset,
 }
 
-impl Held {
+impl OwnedPartition {
     fn is_committed(&self) -> bool {
-        self.places.values().all(|place| place.handled <= place.committed)
+        self.offsets.values().all(|offsets| offsets.processed <= offsets.committed)
     }
 }
 
 /// The state of one group member.
 #[derive(Debug)]
 pub(super) struct Member {
-    rules: Rules,
-    stage: Stage,
+    config: MemberConfig,
+    membership: Membership,
     stream: StreamId,
     stream_partitions: u32,
     generation: u64,
-    held: BTreeMap<Partition, Held>,
+    owned: BTreeMap<Partition, OwnedPartition>,
     paused: BTreeSet<Partition>,
     active_region: String,
     /// When the last successful heartbeat was sent. `None` if the member has not joined.
-    heard: Option<Instant>,
+    session_renewed_at: Option<Instant>,
     /// The ID of the latest heartbeat.
-    beat: u64,
-    is_beating: bool,
-    next_beat: Instant,
+    heartbeat_id: u64,
+    heartbeat_in_flight: bool,
+    next_heartbeat: Instant,
     is_committing: bool,
     next_commit: Instant,
     /// The earliest time to retry after a failed commit.
-    commit_again: Instant,
+    commit_retry_at: Instant,
     /// Since when the application has been busy. `None` while it waits for an event.
     busy_since: Option<Instant>,
-    last_given: Option<Lane>,
-    news: VecDeque<News>,
+    last_delivered: Option<Lane>,
+    notifications: VecDeque<Notification>,
     /// Incremented whenever the read plan changes.
-    changes: u64,
+    version: u64,
 }
 
 impl Member {
-    pub(super) fn new(rules: Rules, now: Instant) -> Self {
+    pub(super) fn new(config: MemberConfig, now: Instant) -> Self {
         Self {
-            rules,
-            stage: Stage::Member,
+            config,
+            membership: Membership::Active,
             stream: StreamId(0),
             stream_partitions: 0,
             generation: 0,
-            held: BTreeMap::new(),
+            owned: BTreeMap::new(),
             paused: BTreeSet::new(),
             active_region: String::new(),
-            heard: None,
-            beat: 0,
-            is_beating: false,
-            next_beat: now,
+            session_renewed_at: None,
+            heartbeat_id: 0,
+            heartbeat_in_flight: false,
+            next_heartbeat: now,
             is_committing: false,
-            next_commit: now + rules.commit_every.unwrap_or(IDLE),
-            commit_again: now,
+            next_commit: now + config.commit_interval.unwrap_or(IDLE_WAKEUP),
+            commit_retry_at: now,
             busy_since: Some(now),
-            last_given: None,
-            news: VecDeque::new(),
-            changes: 0,
+            last_delivered: None,
+            notifications: VecDeque::new(),
+            version: 0,
         }
     }
 
     /// Handles one input and returns the resulting effects.
     pub(super) fn step(&mut self, input: Input, now: Instant) -> Vec<Effect> {
         match input {
-            Input::Look => {}
-            Input::Answered { beat, sent, answer } if self.awaits(beat) => {
-                self.is_beating = false;
-                self.heard = Some(sent);
-                self.next_beat = now + PAUSE;
-                self.take(answer);
+            Input::Tick => {}
+            Input::HeartbeatAcked { heartbeat_id, sent_at, assignment } if self.is_awaiting(heartbeat_id) => {
+                self.heartbeat_in_flight = false;
+                self.session_renewed_at = Some(sent_at);
+                self.next_heartbeat = now + MIN_HEARTBEAT_GAP;
+                self.apply_assignment(assignment);
             }
-            Input::Failed { beat, error } if self.awaits(beat) => self.failed(error, now),
+            Input::HeartbeatFailed { heartbeat_id, error } if self.is_awaiting(heartbeat_id) => self.on_heartbeat_failed(error, now),
             // Ignore late results of a superseded heartbeat or an ended membership.
-            Input::Answered { .. } | Input::Failed { .. } => {}
-            Input::CommitEnded(end) => self.commit_ended(end, now),
+            Input::HeartbeatAcked { .. } | Input::HeartbeatFailed { .. } => {}
+            Input::CommitEnded(outcome) => self.on_commit_ended(outcome, now),
         }
-        self.end_silent_session(now);
+        self.expire_session(now);
         let mut effects = Vec::new();
-        if self.stage == Stage::Member {
-            if self.busy_since.is_some_and(|since| now >= since + self.rules.max_handling) {
+        if self.membership == Membership::Active {
+            if self.busy_since.is_some_and(|since| now >= since + self.config.max_handling) {
                 // Leave without a request, so that the current work stays uncommitted and is redelivered as possibly
                 // repeated.
-                self.go_away(GroupError::HandledTooLong { allowed: self.rules.max_handling });
+                self.deactivate(GroupError::HandledTooLong { allowed: self.config.max_handling });
             } else {
-                self.release(now);
+                self.release_finished(now);
                 if self.is_commit_due(now) {
                     self.is_committing = true;
                     effects.push(Effect::Commit);
                 }
-                if !self.is_beating && now >= self.next_beat {
+                if !self.heartbeat_in_flight && now >= self.next_heartbeat {
                     effects.push(Effect::Heartbeat(self.heartbeat(false)));
                 }
             }
         }
-        if !self.news.is_empty() {
-            effects.push(Effect::Tell);
+        if !self.notifications.is_empty() {
+            effects.push(Effect::Notify);
         }
         effects
     }
 
     /// Returns when `step` must next be called if no input arrives.
-    pub(super) fn look_at(&self, now: Instant) -> Instant {
-        if self.stage != Stage::Member {
-            return now + IDLE;
+    pub(super) fn next_deadline(&self, now: Instant) -> Instant {
+        if self.membership != Membership::Active {
+            return now + IDLE_WAKEUP;
         }
-        let beat = (!self.is_beating).then_some(self.next_beat);
-        let session = self.heard.map(|heard| heard + self.rules.session);
+        let heartbeat = (!self.heartbeat_in_flight).then_some(self.next_heartbeat);
+        let session = self.session_renewed_at.map(|renewed_at| renewed_at + self.config.session_timeout);
         // A waiting application may receive an event immediately.
-        let handling = Some(self.busy_since.unwrap_or(now) + self.rules.max_handling);
-        let commits = self.rules.commit_every.is_some() && !self.is_committing;
-        let commit = commits.then_some(self.next_commit.max(self.commit_again));
-        let finish = (self.has_finished() && !self.is_committing).then_some(self.commit_again);
-        [beat, session, handling, commit, finish].into_iter().flatten().min().unwrap_or(now + IDLE)
+        let handling = Some(self.busy_since.unwrap_or(now) + self.config.max_handling);
+        let auto_commits = self.config.commit_interval.is_some() && !self.is_committing;
+        let commit = auto_commits.then_some(self.next_commit.max(self.commit_retry_at));
+        let finish = (self.has_finished() && !self.is_committing).then_some(self.commit_retry_at);
+        [heartbeat, session, handling, commit, finish].into_iter().flatten().min().unwrap_or(now + IDLE_WAKEUP)
     }
 
-    fn awaits(&self, beat: u64) -> bool {
-        self.stage == Stage::Member && self.is_beating && beat == self.beat
+    fn is_awaiting(&self, heartbeat_id: u64) -> bool {
+        self.membership == Membership::Active && self.heartbeat_in_flight && heartbeat_id == self.heartbeat_id
     }
 
-    fn heartbeat(&mut self, leaves: bool) -> Beat {
-        self.beat += 1;
-        self.is_beating = true;
-        let wait = if self.heard.is_none() { Duration::ZERO } else { self.rules.session / 3 };
-        Beat { number: self.beat, generation: self.generation, holds: self.holds(), wait, leaves }
+    fn heartbeat(&mut self, leaves: bool) -> Heartbeat {
+        self.heartbeat_id += 1;
+        self.heartbeat_in_flight = true;
+        let wait = if self.session_renewed_at.is_none() { Duration::ZERO } else { self.config.session_timeout / 3 };
+        Heartbeat { id: self.heartbeat_id, generation: self.generation, owned: self.owned_epochs(), wait, leaves }
     }
 
-    fn holds(&self) -> Vec<(Partition, u64)> {
-        self.held.iter().map(|(partition, held)| (*partition, held.epoch)).collect()
+    fn owned_epochs(&self) -> Vec<(Partition, u64)> {
+        self.owned.iter().map(|(partition, owned)| (*partition, owned.epoch)).collect()
     }
 
-    fn take(&mut self, answer: Assignment) {
-        if answer.cursor.stream != self.stream {
+    fn apply_assignment(&mut self, assignment: Assignment) {
+        if assignment.cursor.stream != self.stream {
             // The stream was recreated, so the owned partitions no longer exist.
             self.lose_all();
-            self.stream = answer.cursor.stream;
+            self.stream = assignment.cursor.stream;
         }
-        self.generation = answer.generation;
-        self.active_region = answer.active_region;
-        let still: BTreeSet<(Partition, u64)> =
-            answer.partitions.iter().map(|row| (row.partition, row.epoch)).collect();
-        self.lose(|partition, held| !still.contains(&(partition, held.epoch)));
+        self.generation = assignment.generation;
+        self.active_region = assignment.active_region;
+        let still_assigned: BTreeSet<(Partition, u64)> =
+            assignment.partitions.iter().map(|row| (row.partition, row.epoch)).collect();
+        self.lose_where(|partition, owned| !still_assigned.contains(&(partition, owned.epoch)));
         let (mut assigned, mut revoked) = (Vec::new(), Vec::new());
-        for row in answer.partitions {
-            if let Some(held) = self.held.get_mut(&row.partition) {
-                (held.repeated_before, held.repeated_region) = (row.repeated_before, row.repeated_region);
-                if row.give_up && held.state == State::Reads {
-                    held.state = State::Revoked;
+        for row in assignment.partitions {
+            if let Some(owned) = self.owned.get_mut(&row.partition) {
+                (owned.repeated_before, owned.repeated_region) = (row.repeated_before, row.repeated_region);
+                if row.is_revoked && owned.state == PartitionState::Reading {
+                    owned.state = PartitionState::Revoked;
                     revoked.push(row.partition);
                 }
-            } else if !row.give_up {
+            } else if !row.is_revoked {
                 // A revoked partition that is not owned was already released before the group learnt of it.
-                self.held.insert(row.partition, Held::new(&row, &answer.cursor));
+                self.owned.insert(row.partition, OwnedPartition::new(&row, &assignment.cursor));
                 assigned.push(row.partition);
             }
         }
         // After a partition increase, the old subscription gets no more events.
-        let has_grown = self.stream_partitions != answer.stream_partitions;
-        self.stream_partitions = answer.stream_partitions;
-        if has_grown || !assigned.is_empty() || !revoked.is_empty() {
-            self.changes += 1;
+        let count_changed = self.stream_partitions != assignment.stream_partitions;
+        self.stream_partitions = assignment.stream_partitions;
+        if count_changed || !assigned.is_empty() || !revoked.is_empty() {
+            self.version += 1;
         }
         if !revoked.is_empty() {
-            self.news.push_back(News::Revoked(revoked));
+            self.notifications.push_back(Notification::Revoked(revoked));
         }
         if !assigned.is_empty() {
-            self.news.push_back(News::Assigned(assigned));
+            self.notifications.push_back(Notification::Assigned(assigned));
         }
     }
 
-    fn failed(&mut self, error: SdkError, now: Instant) {
-        self.is_beating = false;
-        self.next_beat = now + AGAIN_AFTER.min(self.rules.session / 6);
+    fn on_heartbeat_failed(&mut self, error: SdkError, now: Instant) {
+        self.heartbeat_in_flight = false;
+        self.next_heartbeat = now + RETRY_DELAY.min(self.config.session_timeout / 6);
         match error {
             SdkError::Refused(error) if error.reason == Reason::GroupMemberFenced => {
                 let error = GroupError::Fenced(error);
-                self.go_away(error.clone());
-                self.stage = Stage::Over(error);
+                self.deactivate(error.clone());
+                self.membership = Membership::Terminated(error);
             }
             // Retry until the session expires, since the stream may be recreated or an old node upgraded.
-            error if self.heard.is_some() => {
+            error if self.session_renewed_at.is_some() => {
                 tracing::debug!(%error, "heartbeat failed, retrying");
             }
-            error => self.go_away(error.into()),
+            error => self.deactivate(error.into()),
         }
     }
 
     /// Drops all partitions and rejoins if the session has expired, because other members may own them by now.
-    fn end_silent_session(&mut self, now: Instant) {
-        if self.heard.is_some_and(|heard| now >= heard + self.rules.session) {
+    fn expire_session(&mut self, now: Instant) {
+        if self.session_renewed_at.is_some_and(|renewed_at| now >= renewed_at + self.config.session_timeout) {
             self.lose_all();
-            self.join_anew(now);
+            self.rejoin(now);
         }
     }
 
     /// Rejoins with the last known generation, by which the group distinguishes this member from a new process with its
     /// instance ID.
-    fn join_anew(&mut self, now: Instant) {
-        self.heard = None;
+    fn rejoin(&mut self, now: Instant) {
+        self.session_renewed_at = None;
         // Ignore the response to any heartbeat in flight.
-        (self.is_beating, self.next_beat) = (false, now);
+        (self.heartbeat_in_flight, self.next_heartbeat) = (false, now);
     }
 
-    fn go_away(&mut self, why: GroupError) {
+    fn deactivate(&mut self, error: GroupError) {
         self.lose_all();
-        self.heard = None;
-        self.stage = Stage::Away;
-        self.news.push_back(News::Ended(why));
+        self.session_renewed_at = None;
+        self.membership = Membership::Inactive;
+        self.notifications.push_back(Notification::Ended(error));
     }
 
     fn lose_all(&mut self) {
-        self.lose(|_, _| true);
+        self.lose_where(|_, _| true);
     }
 
     /// Drops the matching partitions together with their uncommitted progress.
-    fn lose(&mut self, is_lost: impl Fn(Partition, &Held) -> bool) {
+    fn lose_where(&mut self, is_lost: impl Fn(Partition, &OwnedPartition) -> bool) {
         let mut lost = Vec::new();
-        self.held.retain(|partition, held| {
-            let goes = is_lost(*partition, held);
-            if goes {
+        self.owned.retain(|partition, owned| {
+            let remove = is_lost(*partition, owned);
+            if remove {
                 lost.push(*partition);
             }
-            !goes
+            !remove
         });
         if !lost.is_empty() {
             self.paused.retain(|partition| !lost.contains(partition));
-            self.changes += 1;
-            self.news.push_back(News::Lost(lost));
+            self.version += 1;
+            self.notifications.push_back(Notification::Lost(lost));
         }
     }
 
     fn has_finished(&self) -> bool {
-        self.held.values().any(|held| held.state == State::Finished)
+        self.owned.values().any(|owned| owned.state == PartitionState::Finished)
     }
 
     /// Releases the finished and committed partitions, and makes a heartbeat due immediately.
-    fn release(&mut self, now: Instant) {
-        let before = self.held.len();
-        self.held.retain(|_, held| held.state != State::Finished || !held.is_committed());
-        if self.held.len() < before {
-            (self.is_beating, self.next_beat) = (false, now);
+    fn release_finished(&mut self, now: Instant) {
+        let before = self.owned.len();
+        self.owned.retain(|_, owned| owned.state != PartitionState::Finished || !owned.is_committed());
+        if self.owned.len() < before {
+            (self.heartbeat_in_flight, self.next_heartbeat) = (false, now);
         }
     }
 
     fn is_commit_due(&mut self, now: Instant) -> bool {
         let mut is_due = self.has_finished();
-        if let Some(every) = self.rules.commit_every
+        if let Some(interval) = self.config.commit_interval
             && now >= self.next_commit
         {
             is_due = true;
-            self.next_commit = now + every;
+            self.next_commit = now + interval;
         }
-        let is_possible = !self.is_committing && now >= self.commit_again;
-        is_due && is_possible && self.held.values().any(|held| !held.is_committed())
+        let is_possible = !self.is_committing && now >= self.commit_retry_at;
+        is_due && is_possible && self.owned.values().any(|owned| !owned.is_committed())
     }
 
-    fn commit_ended(&mut self, end: CommitEnd, now: Instant) {
+    fn on_commit_ended(&mut self, outcome: CommitOutcome, now: Instant) {
         self.is_committing = false;
-        if end != CommitEnd::Kept {
-            self.commit_again = now + AGAIN_AFTER;
+        if outcome != CommitOutcome::Committed {
+            self.commit_retry_at = now + RETRY_DELAY;
         }
-        if end == CommitEnd::Refused {
+        if outcome == CommitOutcome::Rejected {
             // Release the partitions anyway. Their new owners reprocess the uncommitted events.
-            let finished = self.held.values_mut().filter(|held| held.state == State::Finished);
-            finished.flat_map(|held| held.places.values_mut()).for_each(|place| {
-                place.committed = place.handled;
+            let finished = self.owned.values_mut().filter(|owned| owned.state == PartitionState::Finished);
+            finished.flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
+                offsets.committed = offsets.processed;
             });
         }
     }
 }
 
-impl Held {
-    fn new(row: &Assigned, cursor: &Cursor) -> Self {
+impl OwnedPartition {
+    fn new(row: &AssignedPartition, cursor: &Cursor) -> Self {
         let lanes = cursor.lanes().filter(|(lane, _)| lane.partition == row.partition);
-        let place = |next| Place { given: next, handled: next, committed: next };
+        let offsets = |next| LaneOffsets { delivered: next, processed: next, committed: next };
         Self {
             epoch: row.epoch,
             repeated_before: row.repeated_before,
             repeated_region: row.repeated_region,
-            state: State::Reads,
-            places: lanes.map(|(lane, next)| (lane.origin, place(next))).collect(),
+            state: PartitionState::Reading,
+            offsets: lanes.map(|(lane, next)| (lane.origin, offsets(next))).collect(),
         }
     }
 }
@@ -460,60 +460,60 @@ impl Held {
 impl Member {
     /// Records that the application requests an event, and so has processed the previous one. Returns true if the
     /// member must rejoin now.
-    pub(super) fn asks(&mut self, now: Instant) -> bool {
-        self.end_silent_session(now);
+    pub(super) fn on_poll(&mut self, now: Instant) -> bool {
+        self.expire_session(now);
         self.busy_since = None;
-        if self.rules.commit_every.is_some() {
-            self.handled_last();
+        if self.config.commit_interval.is_some() {
+            self.mark_last_processed();
         }
-        let joins = self.stage == Stage::Away && self.news.is_empty();
-        if joins {
-            self.stage = Stage::Member;
-            self.join_anew(now);
+        let rejoins = self.membership == Membership::Inactive && self.notifications.is_empty();
+        if rejoins {
+            self.membership = Membership::Active;
+            self.rejoin(now);
         }
-        joins
+        rejoins
     }
 
     /// Records that the application has stopped waiting for an event.
-    pub(super) fn went_busy(&mut self, now: Instant) {
+    pub(super) fn mark_busy(&mut self, now: Instant) {
         self.busy_since = Some(now);
     }
 
-    fn handled_last(&mut self) {
-        let Some(lane) = self.last_given.take() else { return };
-        let held = self.held.get_mut(&lane.partition);
-        if let Some(place) = held.and_then(|held| held.places.get_mut(&lane.origin)) {
-            place.handled = place.given;
+    fn mark_last_processed(&mut self) {
+        let Some(lane) = self.last_delivered.take() else { return };
+        let owned = self.owned.get_mut(&lane.partition);
+        if let Some(offsets) = owned.and_then(|owned| owned.offsets.get_mut(&lane.origin)) {
+            offsets.processed = offsets.delivered;
         }
     }
 
     /// Takes the next notification. A terminated member keeps returning its error.
-    pub(super) fn news(&mut self) -> Option<News> {
-        let news = self.news.pop_front();
-        match (&self.stage, news) {
-            (Stage::Over(error), None) => Some(News::Ended(error.clone())),
-            (_, news) => news,
+    pub(super) fn next_notification(&mut self) -> Option<Notification> {
+        let notification = self.notifications.pop_front();
+        match (&self.membership, notification) {
+            (Membership::Terminated(error), None) => Some(Notification::Ended(error.clone())),
+            (_, notification) => notification,
         }
     }
 
     /// A counter that increases whenever the read plan changes.
-    pub(super) fn changes(&self) -> u64 {
-        self.changes
+    pub(super) fn version(&self) -> u64 {
+        self.version
     }
 
     /// Returns the partitions to read, or `None` if there are none.
-    pub(super) fn reading(&self) -> Option<Reading> {
+    pub(super) fn read_plan(&self) -> Option<ReadPlan> {
         let mut from = Cursor::start(self.stream);
         let mut partitions = Vec::new();
-        for (&partition, held) in &self.held {
-            if held.state == State::Reads && !self.paused.contains(&partition) {
+        for (&partition, owned) in &self.owned {
+            if owned.state == PartitionState::Reading && !self.paused.contains(&partition) {
                 partitions.push(partition);
-                for (&origin, place) in &held.places {
-                    from.set(origin, partition, place.given);
+                for (&origin, offsets) in &owned.offsets {
+                    from.set(origin, partition, offsets.delivered);
                 }
             }
         }
-        (!partitions.is_empty()).then_some(Reading {
+        (!partitions.is_empty()).then_some(ReadPlan {
             from,
             partitions,
             stream_partitions: self.stream_partitions,
@@ -522,61 +522,61 @@ impl Member {
 
     /// Records the delivery of a lane up to `next`, read under plan `version`. Returns `None` if the plan is outdated
     /// or the partition is not owned.
-    pub(super) fn give(
+    pub(super) fn deliver(
         &mut self,
         (lane, next, hlc): (Lane, Offset, Hlc),
-        changes: u64,
+        version: u64,
         now: Instant,
-    ) -> Option<Given> {
-        self.end_silent_session(now);
-        if changes != self.changes {
+    ) -> Option<DeliveryInfo> {
+        self.expire_session(now);
+        if version != self.version {
             return None;
         }
-        let held = self.held.get_mut(&lane.partition)?;
-        held.places.entry(lane.origin).or_default().given = next;
-        self.last_given = Some(lane);
-        let may_be_repeated = hlc < held.repeated_before || held.repeated_region == Some(lane.origin.region);
-        Some(Given { epoch: held.epoch, may_be_repeated })
+        let owned = self.owned.get_mut(&lane.partition)?;
+        owned.offsets.entry(lane.origin).or_default().delivered = next;
+        self.last_delivered = Some(lane);
+        let may_be_repeated = hlc < owned.repeated_before || owned.repeated_region == Some(lane.origin.region);
+        Some(DeliveryInfo { epoch: owned.epoch, may_be_repeated })
     }
 
     /// Records that the application has finished with revoked partitions.
     pub(super) fn finish(&mut self, partitions: &[Partition]) {
         for partition in partitions {
-            if let Some(held) = self.held.get_mut(partition).filter(|held| held.state == State::Revoked) {
-                held.state = State::Finished;
+            if let Some(owned) = self.owned.get_mut(partition).filter(|owned| owned.state == PartitionState::Revoked) {
+                owned.state = PartitionState::Finished;
             }
         }
     }
 
     /// Marks all delivered events as processed.
-    pub(super) fn handled_all(&mut self) {
-        self.held.values_mut().flat_map(|held| held.places.values_mut()).for_each(|place| {
-            place.handled = place.given;
+    pub(super) fn mark_all_processed(&mut self) {
+        self.owned.values_mut().flat_map(|owned| owned.offsets.values_mut()).for_each(|offsets| {
+            offsets.processed = offsets.delivered;
         });
     }
 
     /// Marks a lane as processed up to `next`. Returns false if its partition is no longer owned in `epoch`.
-    pub(super) fn handled(&mut self, lane: Lane, epoch: u64, next: Offset) -> bool {
-        let held = self.held.get_mut(&lane.partition).filter(|held| held.epoch == epoch);
-        let Some(held) = held.filter(|_| lane.stream == self.stream) else { return false };
-        let place = held.places.entry(lane.origin).or_default();
-        place.handled = place.handled.max(next);
+    pub(super) fn mark_processed(&mut self, lane: Lane, epoch: u64, next: Offset) -> bool {
+        let owned = self.owned.get_mut(&lane.partition).filter(|owned| owned.epoch == epoch);
+        let Some(owned) = owned.filter(|_| lane.stream == self.stream) else { return false };
+        let offsets = owned.offsets.entry(lane.origin).or_default();
+        offsets.processed = offsets.processed.max(next);
         true
     }
 
     /// Pauses or resumes delivery from partitions.
     pub(super) fn pause(&mut self, partitions: &[Partition], is_paused: bool) {
-        for partition in partitions.iter().filter(|partition| self.held.contains_key(*partition)) {
-            let is_new =
+        for partition in partitions.iter().filter(|partition| self.owned.contains_key(*partition)) {
+            let has_changed =
                 if is_paused { self.paused.insert(*partition) } else { self.paused.remove(partition) };
-            self.changes += u64::from(is_new);
+            self.version += u64::from(has_changed);
         }
     }
 
     /// Returns the owned partitions that are not revoked.
     pub(super) fn partitions(&self) -> Vec<Partition> {
-        let reads = self.held.iter().filter(|(_, held)| held.state == State::Reads);
-        reads.map(|(partition, _)| *partition).collect()
+        let active = self.owned.iter().filter(|(_, owned)| owned.state == PartitionState::Reading);
+        active.map(|(partition, _)| *partition).collect()
     }
 
     /// Returns the group's active region if that is another one.
@@ -585,41 +585,41 @@ impl Member {
     }
 
     /// Returns the processed but uncommitted positions, if any.
-    pub(super) fn to_commit(&self) -> Option<Handled> {
+    pub(super) fn pending_commit(&self) -> Option<PendingCommit> {
         let mut cursor = Cursor::start(self.stream);
-        let mut holds = Vec::new();
-        for (&partition, held) in self.held.iter().filter(|(_, held)| !held.is_committed()) {
-            holds.push((partition, held.epoch));
-            for (&origin, place) in held.places.iter().filter(|(_, place)| place.handled > place.committed) {
-                cursor.set(origin, partition, place.handled);
+        let mut epochs = Vec::new();
+        for (&partition, owned) in self.owned.iter().filter(|(_, owned)| !owned.is_committed()) {
+            epochs.push((partition, owned.epoch));
+            for (&origin, offsets) in owned.offsets.iter().filter(|(_, offsets)| offsets.processed > offsets.committed) {
+                cursor.set(origin, partition, offsets.processed);
             }
         }
-        (!holds.is_empty()).then_some(Handled { holds, cursor })
+        (!epochs.is_empty()).then_some(PendingCommit { owned: epochs, cursor })
     }
 
     /// Records a successful commit, and drops the `lost` partitions.
-    pub(super) fn committed(&mut self, commit: &Handled, lost: &[Partition]) {
+    pub(super) fn on_committed(&mut self, commit: &PendingCommit, lost: &[Partition]) {
         if commit.cursor.stream != self.stream {
             return;
         }
-        self.lose(|partition, held| {
-            lost.contains(&partition) && commit.holds.contains(&(partition, held.epoch))
+        self.lose_where(|partition, owned| {
+            lost.contains(&partition) && commit.owned.contains(&(partition, owned.epoch))
         });
         for (lane, next) in commit.cursor.lanes() {
-            let Some(held) = self.held.get_mut(&lane.partition) else { continue };
-            if !commit.holds.contains(&(lane.partition, held.epoch)) {
+            let Some(owned) = self.owned.get_mut(&lane.partition) else { continue };
+            if !commit.owned.contains(&(lane.partition, owned.epoch)) {
                 continue;
             }
-            if let Some(place) = held.places.get_mut(&lane.origin) {
-                place.committed = next;
+            if let Some(offsets) = owned.offsets.get_mut(&lane.origin) {
+                offsets.committed = next;
             }
         }
     }
 
     /// Builds the last heartbeat, or `None` if no longer a member. Without `leaves`, the partitions stay assigned until
     /// the session expires.
-    pub(super) fn last_beat(&mut self, leaves: bool) -> Option<Beat> {
-        let is_member = self.stage == Stage::Member;
-        is_member.then(|| Beat { wait: Duration::ZERO, ..self.heartbeat(leaves) })
+    pub(super) fn final_heartbeat(&mut self, leaves: bool) -> Option<Heartbeat> {
+        let is_member = self.membership == Membership::Active;
+        is_member.then(|| Heartbeat { wait: Duration::ZERO, ..self.heartbeat(leaves) })
     }
 }

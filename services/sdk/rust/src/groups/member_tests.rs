@@ -6,29 +6,29 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, RegionId, Str
 use meridian_wire::{ApiError, Reason};
 
 use super::GroupError;
-use super::member::{Assigned, Assignment, Beat, CommitEnd, Effect, Input, Member, News, Rules};
+use super::member::{AssignedPartition, Assignment, Heartbeat, CommitOutcome, Effect, Input, Member, Notification, MemberConfig};
 use crate::SdkError;
 
 const STREAM: StreamId = StreamId(9);
-const SESSION: Duration = Duration::from_secs(9);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(9);
 const SECOND: Duration = Duration::from_secs(1);
 
 fn lane(partition: u32) -> Lane {
     Lane { stream: STREAM, partition: Partition(partition), origin: Origin::first(RegionId(1)) }
 }
 
-fn has(partition: u32, epoch: u64) -> Assigned {
-    Assigned {
+fn assigned(partition: u32, epoch: u64) -> AssignedPartition {
+    AssignedPartition {
         partition: Partition(partition),
         epoch,
-        give_up: false,
+        is_revoked: false,
         repeated_before: Hlc(5),
         repeated_region: None,
     }
 }
 
-fn gives_up(partition: u32, epoch: u64) -> Assigned {
-    Assigned { give_up: true, ..has(partition, epoch) }
+fn revoked(partition: u32, epoch: u64) -> AssignedPartition {
+    AssignedPartition { is_revoked: true, ..assigned(partition, epoch) }
 }
 
 fn unreachable() -> SdkError {
@@ -36,345 +36,345 @@ fn unreachable() -> SdkError {
 }
 
 /// A member and its clock.
-struct Life {
+struct Fixture {
     member: Member,
     now: Instant,
 }
 
-impl Life {
-    fn new(commit_every: Option<Duration>) -> Self {
+impl Fixture {
+    fn new(commit_interval: Option<Duration>) -> Self {
         let now = Instant::now();
-        let rules = Rules { session: SESSION, max_handling: 6 * SECOND, commit_every };
-        Self { member: Member::new(rules, now), now }
+        let config = MemberConfig { session_timeout: SESSION_TIMEOUT, max_handling: 6 * SECOND, commit_interval };
+        Self { member: Member::new(config, now), now }
     }
 
     /// Creates a member that has joined and owns these partitions, each from offset 10.
-    fn with(partitions: &[u32]) -> Self {
-        let mut life = Self::new(Some(5 * SECOND));
-        let beat = life.beat();
-        assert_eq!((beat.generation, beat.wait), (0, Duration::ZERO), "the first is answered at once");
-        let rows: Vec<Assigned> = partitions.iter().map(|partition| has(*partition, 1)).collect();
-        life.answer(beat.number, 1, &rows);
-        let given = partitions.iter().copied().map(Partition).collect();
-        assert_eq!(life.news(), [News::Assigned(given)]);
-        life.member.asks(life.now);
-        life
+    fn joined(partitions: &[u32]) -> Self {
+        let mut fixture = Self::new(Some(5 * SECOND));
+        let heartbeat = fixture.next_heartbeat();
+        assert_eq!((heartbeat.generation, heartbeat.wait), (0, Duration::ZERO), "the first is answered at once");
+        let rows: Vec<AssignedPartition> = partitions.iter().map(|partition| assigned(*partition, 1)).collect();
+        fixture.respond(heartbeat.id, 1, &rows);
+        let expected = partitions.iter().copied().map(Partition).collect();
+        assert_eq!(fixture.notifications(), [Notification::Assigned(expected)]);
+        fixture.member.on_poll(fixture.now);
+        fixture
     }
 
     fn step(&mut self, input: Input) -> Vec<Effect> {
         let effects = self.member.step(input, self.now);
-        assert!(self.member.look_at(self.now) > self.now, "it would look again and again");
+        assert!(self.member.next_deadline(self.now) > self.now, "it would look again and again");
         effects
     }
 
     /// Returns the heartbeat that is due now.
-    fn beat(&mut self) -> Beat {
-        let effects = self.step(Input::Look);
-        let beat = effects.into_iter().find_map(|effect| match effect {
-            Effect::Heartbeat(beat) => Some(beat),
+    fn next_heartbeat(&mut self) -> Heartbeat {
+        let effects = self.step(Input::Tick);
+        let heartbeat = effects.into_iter().find_map(|effect| match effect {
+            Effect::Heartbeat(heartbeat) => Some(heartbeat),
             _ => None,
         });
-        beat.expect("a heartbeat is due")
+        heartbeat.expect("a heartbeat is due")
     }
 
-    fn passes(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         self.now += time;
     }
 
-    fn answer(&mut self, beat: u64, generation: u64, partitions: &[Assigned]) -> Vec<Effect> {
-        self.answer_of(STREAM, beat, generation, partitions)
+    fn respond(&mut self, heartbeat: u64, generation: u64, partitions: &[AssignedPartition]) -> Vec<Effect> {
+        self.respond_for_stream(STREAM, heartbeat, generation, partitions)
     }
 
-    fn answer_of(&mut self, stream: StreamId, beat: u64, generation: u64, rows: &[Assigned]) -> Vec<Effect> {
+    fn respond_for_stream(&mut self, stream: StreamId, heartbeat: u64, generation: u64, rows: &[AssignedPartition]) -> Vec<Effect> {
         let mut cursor = Cursor::start(stream);
         for row in rows {
             cursor.set(lane(0).origin, row.partition, Offset(10));
         }
         let partitions = rows.to_vec();
-        let answer =
+        let assignment =
             Assignment { generation, partitions, cursor, active_region: String::new(), stream_partitions: 0 };
-        self.step(Input::Answered { beat, sent: self.now, answer })
+        self.step(Input::HeartbeatAcked { heartbeat_id: heartbeat, sent_at: self.now, assignment })
     }
 
-    fn news(&mut self) -> Vec<News> {
-        std::iter::from_fn(|| self.member.news()).collect()
+    fn notifications(&mut self) -> Vec<Notification> {
+        std::iter::from_fn(|| self.member.next_notification()).collect()
     }
 
     /// Tries to deliver the event before `next`, and returns whether that was allowed.
-    fn gives(&mut self, partition: u32, next: u64) -> bool {
-        let changes = self.member.changes();
-        self.member.give((lane(partition), Offset(next), Hlc(7)), changes, self.now).is_some()
+    fn deliver(&mut self, partition: u32, next: u64) -> bool {
+        let version = self.member.version();
+        self.member.deliver((lane(partition), Offset(next), Hlc(7)), version, self.now).is_some()
     }
 
-    fn reads(&self) -> Vec<(u32, u64)> {
-        let Some(reading) = self.member.reading() else { return vec![] };
-        let place = |partition: &Partition| (partition.0, reading.from.next(lane(0).origin, *partition).0);
-        reading.partitions.iter().map(place).collect()
+    fn read_positions(&self) -> Vec<(u32, u64)> {
+        let Some(plan) = self.member.read_plan() else { return vec![] };
+        let position = |partition: &Partition| (partition.0, plan.from.next(lane(0).origin, *partition).0);
+        plan.partitions.iter().map(position).collect()
     }
 
-    fn to_commit(&self) -> Vec<(u32, u64)> {
-        let Some(handled) = self.member.to_commit() else { return vec![] };
-        handled.cursor.lanes().map(|(lane, next)| (lane.partition.0, next.0)).collect()
+    fn pending_commit(&self) -> Vec<(u32, u64)> {
+        let Some(pending) = self.member.pending_commit() else { return vec![] };
+        pending.cursor.lanes().map(|(lane, next)| (lane.partition.0, next.0)).collect()
     }
 
-    fn commits(&mut self, lost: &[Partition]) {
-        let handled = self.member.to_commit().unwrap();
-        self.member.committed(&handled, lost);
+    fn commit(&mut self, lost: &[Partition]) {
+        let pending = self.member.pending_commit().unwrap();
+        self.member.on_committed(&pending, lost);
     }
 }
 
 #[test]
-fn one_heartbeat_follows_the_other_and_says_what_is_held() {
-    let mut life = Life::with(&[0, 2]);
-    assert!(life.step(Input::Look).is_empty(), "not at once, whatever the group does");
-    life.passes(SECOND);
-    let beat = life.beat();
-    assert_eq!((beat.generation, beat.wait, beat.leaves), (1, SESSION / 3, false));
-    assert_eq!(beat.holds, [(Partition(0), 1), (Partition(2), 1)]);
-    life.passes(SECOND);
-    assert!(life.step(Input::Look).is_empty(), "one at a time");
+fn sends_one_heartbeat_at_a_time_with_owned_partitions() {
+    let mut fixture = Fixture::joined(&[0, 2]);
+    assert!(fixture.step(Input::Tick).is_empty(), "not at once, whatever the group does");
+    fixture.advance(SECOND);
+    let heartbeat = fixture.next_heartbeat();
+    assert_eq!((heartbeat.generation, heartbeat.wait, heartbeat.leaves), (1, SESSION_TIMEOUT / 3, false));
+    assert_eq!(heartbeat.owned, [(Partition(0), 1), (Partition(2), 1)]);
+    fixture.advance(SECOND);
+    assert!(fixture.step(Input::Tick).is_empty(), "one at a time");
 }
 
 #[test]
-fn new_partitions_come_from_the_group_and_others_go_on_where_they_are() {
-    let mut life = Life::with(&[0]);
-    assert!(life.gives(0, 14));
-    life.passes(SECOND);
-    let beat = life.beat();
-    let before = life.member.changes();
-    life.answer(beat.number, 2, &[has(0, 1), has(1, 1)]);
-    assert_eq!(life.news(), [News::Assigned(vec![Partition(1)])]);
-    assert_eq!(life.reads(), [(0, 14), (1, 10)]);
-    let late = life.member.give((lane(0), Offset(15), Hlc(7)), before, life.now);
+fn new_assignment_preserves_existing_positions() {
+    let mut fixture = Fixture::joined(&[0]);
+    assert!(fixture.deliver(0, 14));
+    fixture.advance(SECOND);
+    let heartbeat = fixture.next_heartbeat();
+    let old_version = fixture.member.version();
+    fixture.respond(heartbeat.id, 2, &[assigned(0, 1), assigned(1, 1)]);
+    assert_eq!(fixture.notifications(), [Notification::Assigned(vec![Partition(1)])]);
+    assert_eq!(fixture.read_positions(), [(0, 14), (1, 10)]);
+    let late = fixture.member.deliver((lane(0), Offset(15), Hlc(7)), old_version, fixture.now);
     assert_eq!(late, None, "the subscription from before is over: it comes again on the new one");
 }
 
 #[test]
-fn events_from_before_somebody_vanished_may_be_repeated() {
-    let mut life = Life::with(&[0]);
-    let changes = life.member.changes();
+fn marks_events_before_owner_failure_as_repeated() {
+    let mut fixture = Fixture::joined(&[0]);
+    let version = fixture.member.version();
     let is_marked = [3, 4, 5, 6].map(|hlc| {
-        let given = life.member.give((lane(0), Offset(10 + hlc), Hlc(hlc)), changes, life.now);
-        given.unwrap().may_be_repeated
+        let delivery = fixture.member.deliver((lane(0), Offset(10 + hlc), Hlc(hlc)), version, fixture.now);
+        delivery.unwrap().may_be_repeated
     });
     assert_eq!(is_marked, [true, true, false, false]);
 }
 
 #[test]
-fn lost_answers_cost_nothing_while_the_session_lasts() {
-    let mut life = Life::with(&[0]);
+fn tolerates_failed_heartbeats_within_session() {
+    let mut fixture = Fixture::joined(&[0]);
     for _ in 0..3 {
-        life.passes(2 * SECOND);
-        let beat = life.beat();
-        assert_eq!(beat.holds, [(Partition(0), 1)]);
-        life.step(Input::Failed { beat: beat.number, error: unreachable() });
+        fixture.advance(2 * SECOND);
+        let heartbeat = fixture.next_heartbeat();
+        assert_eq!(heartbeat.owned, [(Partition(0), 1)]);
+        fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable() });
     }
-    assert_eq!((life.news(), life.reads()), (vec![], vec![(0, 10)]));
-    life.passes(2 * SECOND);
-    let beat = life.beat();
-    life.answer(beat.number, 1, &[has(0, 1)]);
-    life.passes(SESSION - SECOND);
-    assert!(life.gives(0, 11), "its time begins with the heartbeat that was answered");
+    assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
+    fixture.advance(2 * SECOND);
+    let heartbeat = fixture.next_heartbeat();
+    fixture.respond(heartbeat.id, 1, &[assigned(0, 1)]);
+    fixture.advance(SESSION_TIMEOUT - SECOND);
+    assert!(fixture.deliver(0, 11), "its time begins with the heartbeat that was answered");
 }
 
 #[test]
-fn by_its_own_clock_a_session_ends_and_nothing_more_is_given() {
-    let mut life = Life::with(&[0]);
-    assert!(life.gives(0, 11));
-    life.member.asks(life.now);
-    life.passes(SECOND);
-    let silent = life.beat();
-    life.passes(SESSION - SECOND);
-    assert!(!life.gives(0, 12), "before the task has looked");
-    assert_eq!(life.news(), [News::Lost(vec![Partition(0)])]);
-    assert!(life.to_commit().is_empty(), "others may have it");
-    let beat = life.beat();
-    assert!(beat.generation > 0, "by that it is told from a new process that takes its place");
-    assert!(beat.holds.is_empty() && beat.wait == Duration::ZERO, "it joins anew");
-    life.answer(silent.number, 1, &[has(0, 1)]);
-    assert!(life.reads().is_empty(), "that answer is too late");
-    life.answer(beat.number, 3, &[has(0, 1)]);
-    assert_eq!(life.reads(), [(0, 10)], "from what was committed");
+fn stops_delivery_when_session_expires_locally() {
+    let mut fixture = Fixture::joined(&[0]);
+    assert!(fixture.deliver(0, 11));
+    fixture.member.on_poll(fixture.now);
+    fixture.advance(SECOND);
+    let unanswered = fixture.next_heartbeat();
+    fixture.advance(SESSION_TIMEOUT - SECOND);
+    assert!(!fixture.deliver(0, 12), "before the task has looked");
+    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)])]);
+    assert!(fixture.pending_commit().is_empty(), "others may have it");
+    let heartbeat = fixture.next_heartbeat();
+    assert!(heartbeat.generation > 0, "by that it is told from a new process that takes its place");
+    assert!(heartbeat.owned.is_empty() && heartbeat.wait == Duration::ZERO, "it joins anew");
+    fixture.respond(unanswered.id, 1, &[assigned(0, 1)]);
+    assert!(fixture.read_positions().is_empty(), "that answer is too late");
+    fixture.respond(heartbeat.id, 3, &[assigned(0, 1)]);
+    assert_eq!(fixture.read_positions(), [(0, 10)], "from what was committed");
 }
 
 #[test]
-fn an_answer_to_an_older_heartbeat_changes_nothing() {
-    let mut life = Life::with(&[0, 1]);
-    life.passes(SECOND);
-    let older = life.beat();
-    life.answer(older.number, 2, &[has(0, 1), gives_up(1, 1)]);
-    life.news();
-    life.passes(SECOND);
-    let waiting = life.beat();
-    life.member.finish(&[Partition(1)]);
-    let newer = life.beat();
-    assert_eq!(newer.holds, [(Partition(0), 1)]);
+fn ignores_response_to_older_heartbeat() {
+    let mut fixture = Fixture::joined(&[0, 1]);
+    fixture.advance(SECOND);
+    let older = fixture.next_heartbeat();
+    fixture.respond(older.id, 2, &[assigned(0, 1), revoked(1, 1)]);
+    fixture.notifications();
+    fixture.advance(SECOND);
+    let waiting = fixture.next_heartbeat();
+    fixture.member.finish(&[Partition(1)]);
+    let newer = fixture.next_heartbeat();
+    assert_eq!(newer.owned, [(Partition(0), 1)]);
     for stale in [older, waiting] {
-        life.answer(stale.number, 9, &[has(5, 1)]);
+        fixture.respond(stale.id, 9, &[assigned(5, 1)]);
     }
-    assert_eq!((life.news(), life.reads()), (vec![], vec![(0, 10)]));
+    assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
     // This response predates the group learning of the release.
-    life.answer(newer.number, 2, &[has(0, 1), gives_up(1, 1)]);
-    assert_eq!((life.news(), life.reads()), (vec![], vec![(0, 10)]));
+    fixture.respond(newer.id, 2, &[assigned(0, 1), revoked(1, 1)]);
+    assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
 }
 
 #[test]
-fn what_is_to_go_is_held_until_the_application_is_done_and_that_is_committed() {
-    let mut life = Life::with(&[0, 1]);
-    assert!(life.gives(1, 11));
-    life.passes(SECOND);
-    let beat = life.beat();
-    life.answer(beat.number, 2, &[has(0, 1), gives_up(1, 1)]);
-    assert_eq!(life.news(), [News::Revoked(vec![Partition(1)])]);
-    assert_eq!(life.reads(), [(0, 10)]);
-    life.passes(SECOND);
-    assert_eq!(life.beat().holds.len(), 2, "it is handled still");
+fn retains_revoked_partition_until_finished_and_committed() {
+    let mut fixture = Fixture::joined(&[0, 1]);
+    assert!(fixture.deliver(1, 11));
+    fixture.advance(SECOND);
+    let heartbeat = fixture.next_heartbeat();
+    fixture.respond(heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
+    assert_eq!(fixture.notifications(), [Notification::Revoked(vec![Partition(1)])]);
+    assert_eq!(fixture.read_positions(), [(0, 10)]);
+    fixture.advance(SECOND);
+    assert_eq!(fixture.next_heartbeat().owned.len(), 2, "it is handled still");
     // The application requests the next event.
-    life.member.asks(life.now);
-    life.member.finish(&[Partition(1)]);
-    assert_eq!(life.step(Input::Look), [Effect::Commit]);
-    assert_eq!(life.to_commit(), [(1, 11)]);
-    life.step(Input::CommitEnded(CommitEnd::Failed));
-    life.passes(SECOND);
-    assert_eq!(life.step(Input::Look), [Effect::Commit], "it is tried again, and held all the while");
-    life.commits(&[]);
-    let effects = life.step(Input::CommitEnded(CommitEnd::Kept));
-    let [Effect::Heartbeat(beat)] = effects.as_slice() else { panic!("{effects:?}") };
-    assert_eq!(beat.holds, [(Partition(0), 1)], "the others hear it at once");
+    fixture.member.on_poll(fixture.now);
+    fixture.member.finish(&[Partition(1)]);
+    assert_eq!(fixture.step(Input::Tick), [Effect::Commit]);
+    assert_eq!(fixture.pending_commit(), [(1, 11)]);
+    fixture.step(Input::CommitEnded(CommitOutcome::Failed));
+    fixture.advance(SECOND);
+    assert_eq!(fixture.step(Input::Tick), [Effect::Commit], "it is tried again, and held all the while");
+    fixture.commit(&[]);
+    let effects = fixture.step(Input::CommitEnded(CommitOutcome::Committed));
+    let [Effect::Heartbeat(heartbeat)] = effects.as_slice() else { panic!("{effects:?}") };
+    assert_eq!(heartbeat.owned, [(Partition(0), 1)], "the others hear it at once");
 }
 
 #[test]
-fn what_was_to_go_may_be_lost_before() {
-    let mut life = Life::with(&[0, 1]);
-    assert!(life.gives(1, 11));
-    life.passes(SECOND);
-    let beat = life.beat();
-    life.answer(beat.number, 2, &[has(0, 1), gives_up(1, 1)]);
-    life.passes(SECOND);
-    let beat = life.beat();
-    life.answer(beat.number, 3, &[has(0, 1)]);
-    assert_eq!(life.news(), [News::Revoked(vec![Partition(1)]), News::Lost(vec![Partition(1)])]);
-    life.member.asks(life.now);
-    life.member.finish(&[Partition(1)]);
-    assert_eq!((life.to_commit(), life.step(Input::Look)), (vec![], vec![]));
-    assert!(!life.member.handled(lane(1), 1, Offset(11)));
+fn revoked_partition_can_be_lost_before_release() {
+    let mut fixture = Fixture::joined(&[0, 1]);
+    assert!(fixture.deliver(1, 11));
+    fixture.advance(SECOND);
+    let heartbeat = fixture.next_heartbeat();
+    fixture.respond(heartbeat.id, 2, &[assigned(0, 1), revoked(1, 1)]);
+    fixture.advance(SECOND);
+    let heartbeat = fixture.next_heartbeat();
+    fixture.respond(heartbeat.id, 3, &[assigned(0, 1)]);
+    assert_eq!(fixture.notifications(), [Notification::Revoked(vec![Partition(1)]), Notification::Lost(vec![Partition(1)])]);
+    fixture.member.on_poll(fixture.now);
+    fixture.member.finish(&[Partition(1)]);
+    assert_eq!((fixture.pending_commit(), fixture.step(Input::Tick)), (vec![], vec![]));
+    assert!(!fixture.member.mark_processed(lane(1), 1, Offset(11)));
 }
 
 #[test]
-fn a_partition_that_was_away_is_another() {
-    let mut life = Life::with(&[0]);
-    assert!(life.gives(0, 15));
-    life.passes(SECOND);
-    let beat = life.beat();
-    life.answer(beat.number, 4, &[has(0, 3)]);
-    assert_eq!(life.news(), [News::Lost(vec![Partition(0)]), News::Assigned(vec![Partition(0)])]);
-    assert_eq!(life.reads(), [(0, 10)]);
-    assert!(!life.member.handled(lane(0), 1, Offset(15)), "that event was of the time before");
-    life.member.asks(life.now);
-    assert!(life.to_commit().is_empty());
+fn new_epoch_resets_partition() {
+    let mut fixture = Fixture::joined(&[0]);
+    assert!(fixture.deliver(0, 15));
+    fixture.advance(SECOND);
+    let heartbeat = fixture.next_heartbeat();
+    fixture.respond(heartbeat.id, 4, &[assigned(0, 3)]);
+    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]);
+    assert_eq!(fixture.read_positions(), [(0, 10)]);
+    assert!(!fixture.member.mark_processed(lane(0), 1, Offset(15)), "that event was of the time before");
+    fixture.member.on_poll(fixture.now);
+    assert!(fixture.pending_commit().is_empty());
 }
 
 #[test]
-fn a_stream_that_was_made_again_begins_where_the_group_says() {
-    let mut life = Life::with(&[0]);
-    assert!(life.gives(0, 15));
-    life.passes(SECOND);
-    let beat = life.beat();
-    life.answer_of(StreamId(10), beat.number, 2, &[has(0, 1)]);
-    assert_eq!(life.news(), [News::Lost(vec![Partition(0)]), News::Assigned(vec![Partition(0)])]);
-    assert_eq!(life.reads(), [(0, 10)]);
-    assert_eq!(life.member.reading().unwrap().from.stream, StreamId(10));
-    assert!(!life.member.handled(lane(0), 1, Offset(15)), "an event of the old stream");
+fn recreated_stream_starts_at_group_position() {
+    let mut fixture = Fixture::joined(&[0]);
+    assert!(fixture.deliver(0, 15));
+    fixture.advance(SECOND);
+    let heartbeat = fixture.next_heartbeat();
+    fixture.respond_for_stream(StreamId(10), heartbeat.id, 2, &[assigned(0, 1)]);
+    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]);
+    assert_eq!(fixture.read_positions(), [(0, 10)]);
+    assert_eq!(fixture.member.read_plan().unwrap().from.stream, StreamId(10));
+    assert!(!fixture.member.mark_processed(lane(0), 1, Offset(15)), "an event of the old stream");
 }
 
 #[test]
-fn an_event_is_committed_once_the_next_is_asked_for() {
-    let mut life = Life::with(&[0]);
-    assert!(life.gives(0, 11));
-    life.passes(5 * SECOND);
-    let effects = life.step(Input::Look);
+fn commits_event_only_after_next_is_requested() {
+    let mut fixture = Fixture::joined(&[0]);
+    assert!(fixture.deliver(0, 11));
+    fixture.advance(5 * SECOND);
+    let effects = fixture.step(Input::Tick);
     assert!(!effects.contains(&Effect::Commit), "it is handled just now");
-    life.member.asks(life.now);
-    assert!(life.gives(0, 12));
-    life.member.went_busy(life.now);
-    life.passes(4 * SECOND);
+    fixture.member.on_poll(fixture.now);
+    assert!(fixture.deliver(0, 12));
+    fixture.member.mark_busy(fixture.now);
+    fixture.advance(4 * SECOND);
     // Renew the session, which would otherwise expire.
-    life.answer(2, 1, &[has(0, 1)]);
-    life.passes(SECOND);
-    assert!(life.step(Input::Look).contains(&Effect::Commit));
-    assert_eq!(life.to_commit(), [(0, 11)]);
-    life.commits(&[Partition(0)]);
-    assert_eq!(life.news(), [News::Lost(vec![Partition(0)])], "a commit says so, too");
+    fixture.respond(2, 1, &[assigned(0, 1)]);
+    fixture.advance(SECOND);
+    assert!(fixture.step(Input::Tick).contains(&Effect::Commit));
+    assert_eq!(fixture.pending_commit(), [(0, 11)]);
+    fixture.commit(&[Partition(0)]);
+    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)])], "a commit says so, too");
 }
 
 #[test]
-fn who_commits_by_hand_is_not_helped() {
-    let mut life = Life::new(None);
-    let beat = life.beat();
-    life.answer(beat.number, 1, &[has(0, 1)]);
-    life.news();
-    assert!(life.gives(0, 11) && life.gives(0, 12));
-    life.member.asks(life.now);
-    assert!(life.to_commit().is_empty());
-    assert!(life.member.handled(lane(0), 1, Offset(11)));
-    assert_eq!(life.to_commit(), [(0, 11)]);
-    life.member.handled_all();
-    assert_eq!(life.to_commit(), [(0, 12)]);
-    assert!(life.member.handled(lane(0), 1, Offset(11)));
-    assert_eq!(life.to_commit(), [(0, 12)], "nothing goes back");
+fn manual_mode_commits_only_marked_events() {
+    let mut fixture = Fixture::new(None);
+    let heartbeat = fixture.next_heartbeat();
+    fixture.respond(heartbeat.id, 1, &[assigned(0, 1)]);
+    fixture.notifications();
+    assert!(fixture.deliver(0, 11) && fixture.deliver(0, 12));
+    fixture.member.on_poll(fixture.now);
+    assert!(fixture.pending_commit().is_empty());
+    assert!(fixture.member.mark_processed(lane(0), 1, Offset(11)));
+    assert_eq!(fixture.pending_commit(), [(0, 11)]);
+    fixture.member.mark_all_processed();
+    assert_eq!(fixture.pending_commit(), [(0, 12)]);
+    assert!(fixture.member.mark_processed(lane(0), 1, Offset(11)));
+    assert_eq!(fixture.pending_commit(), [(0, 12)], "nothing goes back");
 }
 
 #[test]
-fn paused_partitions_stay_and_go_on_where_they_were() {
-    let mut life = Life::with(&[0, 1]);
-    assert!(life.gives(0, 13));
-    life.member.pause(&[Partition(0), Partition(7)], true);
-    assert_eq!((life.reads(), life.member.partitions().len()), (vec![(1, 10)], 2));
-    life.member.pause(&[Partition(0)], false);
-    assert_eq!(life.reads(), [(0, 13), (1, 10)]);
+fn paused_partition_stays_assigned_and_resumes() {
+    let mut fixture = Fixture::joined(&[0, 1]);
+    assert!(fixture.deliver(0, 13));
+    fixture.member.pause(&[Partition(0), Partition(7)], true);
+    assert_eq!((fixture.read_positions(), fixture.member.partitions().len()), (vec![(1, 10)], 2));
+    fixture.member.pause(&[Partition(0)], false);
+    assert_eq!(fixture.read_positions(), [(0, 13), (1, 10)]);
 }
 
 #[test]
-fn an_application_that_is_stuck_loses_its_partitions_and_may_come_back() {
-    let mut life = Life::with(&[0]);
-    assert!(life.gives(0, 11));
-    life.member.went_busy(life.now);
-    life.passes(SECOND);
-    let beat = life.beat();
-    life.answer(beat.number, 1, &[has(0, 1)]);
-    life.passes(5 * SECOND);
-    let effects = life.step(Input::Look);
-    assert_eq!(effects, [Effect::Tell], "it goes without a word: what it does now may come again elsewhere");
+fn stuck_application_loses_partitions_and_can_rejoin() {
+    let mut fixture = Fixture::joined(&[0]);
+    assert!(fixture.deliver(0, 11));
+    fixture.member.mark_busy(fixture.now);
+    fixture.advance(SECOND);
+    let heartbeat = fixture.next_heartbeat();
+    fixture.respond(heartbeat.id, 1, &[assigned(0, 1)]);
+    fixture.advance(5 * SECOND);
+    let effects = fixture.step(Input::Tick);
+    assert_eq!(effects, [Effect::Notify], "it goes without a word: what it does now may come again elsewhere");
     let error = GroupError::HandledTooLong { allowed: 6 * SECOND };
-    assert_eq!(life.news(), [News::Lost(vec![Partition(0)]), News::Ended(error)]);
-    life.passes(SECOND);
-    assert!(life.step(Input::Look).is_empty(), "it is away");
-    assert!(life.member.asks(life.now));
-    assert!(life.beat().holds.is_empty());
+    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)]), Notification::Ended(error)]);
+    fixture.advance(SECOND);
+    assert!(fixture.step(Input::Tick).is_empty(), "it is away");
+    assert!(fixture.member.on_poll(fixture.now));
+    assert!(fixture.next_heartbeat().owned.is_empty());
 }
 
 #[test]
-fn a_fenced_member_stays_out() {
-    let mut life = Life::with(&[0]);
-    life.passes(SECOND);
-    let beat = life.beat();
+fn fenced_member_never_rejoins() {
+    let mut fixture = Fixture::joined(&[0]);
+    fixture.advance(SECOND);
+    let heartbeat = fixture.next_heartbeat();
     let fenced = ApiError::new(Reason::GroupMemberFenced, "another one came");
-    life.step(Input::Failed { beat: beat.number, error: fenced.clone().into() });
-    let ended = Some(News::Ended(GroupError::Fenced(fenced)));
-    assert_eq!(life.member.news(), Some(News::Lost(vec![Partition(0)])));
+    fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: fenced.clone().into() });
+    let ended = Some(Notification::Ended(GroupError::Fenced(fenced)));
+    assert_eq!(fixture.member.next_notification(), Some(Notification::Lost(vec![Partition(0)])));
     for _ in 0..3 {
-        assert_eq!(life.member.news(), ended);
-        assert!(!life.member.asks(life.now));
-        assert!(life.step(Input::Look).is_empty());
+        assert_eq!(fixture.member.next_notification(), ended);
+        assert!(!fixture.member.on_poll(fixture.now));
+        assert!(fixture.step(Input::Tick).is_empty());
     }
 }
 
 #[test]
-fn who_cannot_join_says_why_and_tries_again_when_asked() {
-    let mut life = Life::new(None);
-    let beat = life.beat();
-    life.step(Input::Failed { beat: beat.number, error: unreachable() });
-    assert_eq!(life.news(), [News::Ended(GroupError::Client(unreachable()))]);
-    assert!(life.member.asks(life.now));
-    life.beat();
+fn failed_join_reports_error_and_retries_on_poll() {
+    let mut fixture = Fixture::new(None);
+    let heartbeat = fixture.next_heartbeat();
+    fixture.step(Input::HeartbeatFailed { heartbeat_id: heartbeat.id, error: unreachable() });
+    assert_eq!(fixture.notifications(), [Notification::Ended(GroupError::Client(unreachable()))]);
+    assert!(fixture.member.on_poll(fixture.now));
+    fixture.next_heartbeat();
 }

@@ -23,7 +23,7 @@ pub(super) struct RegionPin {
 
 impl RegionPin {
     /// Pins the region of the node that responded to a heartbeat.
-    pub(super) fn answered_by(&self, node: NodeIndex) {
+    pub(super) fn record_response(&self, node: NodeIndex) {
         let region = self.topologies.lock().get(&node).map(|topology| topology.region.clone());
         *self.home.lock() = region;
     }
@@ -47,7 +47,7 @@ impl RegionPin {
         let topology = self.topology(node, channel.clone()).await?;
         let home = self.home.lock().clone();
         let is_first =
-            |row: &v1::Node| row.region == topology.region && address(&row.endpoint) == address(first);
+            |row: &v1::Node| row.region == topology.region && strip_scheme(&row.endpoint) == strip_scheme(first);
         let is_home = match &home {
             Some(home) => *home == topology.region,
             None => node == NodeIndex(0) || topology.nodes.iter().any(is_first),
@@ -55,17 +55,17 @@ impl RegionPin {
         if is_home {
             return Ok(());
         }
-        match (find(channel.clone(), member, "").await?, home) {
+        match (group_scope(channel.clone(), member, "").await?, home) {
             (Some(v1::GroupScope::Global), _) | (Some(_), None) => Ok(()),
-            (_, Some(home)) => Err(belongs_to(&member.group, &home)),
+            (_, Some(home)) => Err(wrong_region_error(&member.group, &home)),
             // The member is starting while its first endpoint is down, and would create the group here.
             (None, None) => {
                 for other in &topology.regions {
-                    let scope = find(channel.clone(), member, &other.name).await?;
+                    let scope = group_scope(channel.clone(), member, &other.name).await?;
                     if other.name != topology.region
                         && scope.is_some_and(|scope| scope != v1::GroupScope::Global)
                     {
-                        return Err(belongs_to(&member.group, &other.name));
+                        return Err(wrong_region_error(&member.group, &other.name));
                     }
                 }
                 Ok(())
@@ -78,8 +78,8 @@ impl RegionPin {
         node: NodeIndex,
         channel: Channel,
     ) -> Result<Arc<v1::GetTopologyResponse>, Status> {
-        let known = self.topologies.lock().get(&node).cloned();
-        if let Some(topology) = known {
+        let cached = self.topologies.lock().get(&node).cloned();
+        if let Some(topology) = cached {
             return Ok(topology);
         }
         let topology = Arc::new(cluster(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner());
@@ -90,7 +90,7 @@ impl RegionPin {
 
 /// Returns the group's scope in a region, or `None` if the region has no such group. An empty region is the node's own. The
 /// node answers from its mirrors, so the region may be down.
-async fn find(
+async fn group_scope(
     channel: Channel,
     member: &v1::HeartbeatRequest,
     region: &str,
@@ -105,11 +105,11 @@ async fn find(
     Ok(listed.iter().find(|row| row.group == member.group && !row.is_queue).map(v1::GroupSummary::scope))
 }
 
-fn address(endpoint: &str) -> &str {
+fn strip_scheme(endpoint: &str) -> &str {
     endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest).trim_end_matches('/')
 }
 
-fn belongs_to(group: &str, region: &str) -> Status {
+fn wrong_region_error(group: &str, region: &str) -> Status {
     let message = format!(
         "group {group} belongs to region {region}, and its members do not fail over. To enable failover, \
          make the group global with `meridian group update --scope global`"

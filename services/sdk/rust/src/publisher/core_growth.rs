@@ -9,14 +9,14 @@ use super::server::Server;
 use super::*;
 
 /// Builds the response of a node that knows of `partitions` partitions.
-fn answer(
+fn response(
     request: &PublishBatchesRequest,
     result: Result<(u64, bool), Reason>,
     partitions: u32,
 ) -> PublishBatchesResponse {
     match result {
         Ok((offset, duplicate)) => {
-            PublishBatchesResponse { partitions, ..published(request, offset, duplicate) }
+            PublishBatchesResponse { partitions, ..ack_response(request, offset, duplicate) }
         }
         Err(reason) => PublishBatchesResponse {
             request_id: request.request_id,
@@ -33,23 +33,23 @@ fn event(number: u64, key: Option<u64>) -> Event {
 }
 
 fn key_that_moves(from: u32, to: u32) -> u64 {
-    let of = |key: u64, among| partition_for_key(format!("key{key}").as_bytes(), among);
-    (0..).find(|key| of(*key, from) != of(*key, to)).expect("some key changes its partition")
+    let partition_of = |key: u64, partition_count| partition_for_key(format!("key{key}").as_bytes(), partition_count);
+    (0..).find(|key| partition_of(*key, from) != partition_of(*key, to)).expect("some key changes its partition")
 }
 
 #[test]
-fn what_was_refused_and_what_waited_goes_where_its_key_belongs_now_and_in_order() {
-    let mut bench = Bench::new(2, 1);
+fn remaps_rejected_and_queued_events_in_order() {
+    let mut fixture = Harness::new(2, 1);
     let mut server = Server::new(2);
-    bench.session();
-    bench.core.on_connected(bench.now, NODE);
+    fixture.start_session();
+    fixture.core.on_connected(fixture.now, NODE);
     let key = key_that_moves(2, 8);
-    let push = |bench: &mut Bench| {
-        bench.core.push(bench.now, &event(bench.next, Some(key)), None, bench.next).unwrap();
-        bench.next += 1;
+    let push = |fixture: &mut Harness| {
+        fixture.core.push(fixture.now, &event(fixture.next_event, Some(key)), None, fixture.next_event).unwrap();
+        fixture.next_event += 1;
     };
-    (0..4).for_each(|_| push(&mut bench));
-    let sent = bench.send();
+    (0..4).for_each(|_| push(&mut fixture));
+    let sent = fixture.send();
     assert!(sent.len() == 4 && sent.iter().all(|request| request.partitions == 2));
     let first = server.append(&sent[0]);
     server.partitions = 8;
@@ -57,111 +57,111 @@ fn what_was_refused_and_what_waited_goes_where_its_key_belongs_now_and_in_order(
     assert_eq!(results, [Err(Reason::PartitionsChanged); 3]);
     // The last batch is rejected before the first is acknowledged.
     for (request, result) in sent[1..].iter().zip(results).rev() {
-        bench.core.on_answer(bench.now, answer(request, result, 8));
-        push(&mut bench);
-        assert!(bench.send().is_empty() && !bench.core.wants_session(), "the first is still under way");
+        fixture.core.on_response(fixture.now, response(request, result, 8));
+        push(&mut fixture);
+        assert!(fixture.send().is_empty() && !fixture.core.needs_session(), "the first is still under way");
     }
-    bench.core.on_answer(bench.now, answer(&sent[0], first, 2));
-    assert_eq!((bench.acked(), bench.core.partitions()), (vec![0], 8));
-    bench.session();
-    let sent = bench.send();
-    let of_key = partition_for_key(format!("key{key}").as_bytes(), 8).0;
-    assert!(sent.iter().all(|request| (request.partition, request.partitions) == (of_key, 8)));
+    fixture.core.on_response(fixture.now, response(&sent[0], first, 2));
+    assert_eq!((fixture.acked(), fixture.core.partitions()), (vec![0], 8));
+    fixture.start_session();
+    let sent = fixture.send();
+    let key_partition = partition_for_key(format!("key{key}").as_bytes(), 8).0;
+    assert!(sent.iter().all(|request| (request.partition, request.partitions) == (key_partition, 8)));
     for request in &sent {
         let result = server.append(request);
-        bench.core.on_answer(bench.now, answer(request, result, 8));
+        fixture.core.on_response(fixture.now, response(request, result, 8));
     }
-    for request in &bench.send() {
+    for request in &fixture.send() {
         let result = server.append(request);
-        bench.core.on_answer(bench.now, answer(request, result, 8));
+        fixture.core.on_response(fixture.now, response(request, result, 8));
     }
-    assert_eq!(bench.acked(), [1, 2, 3, 4, 5, 6]);
+    assert_eq!(fixture.acked(), [1, 2, 3, 4, 5, 6]);
     assert_eq!(server.log.iter().map(|(_, number)| *number).collect::<Vec<_>>(), [0, 1, 2, 3, 4, 5, 6]);
 }
 
 #[test]
-fn a_named_partition_is_kept_and_a_new_one_can_be_named_at_once() {
-    let mut bench = Bench::new(2, 1);
-    bench.session();
-    bench.core.on_connected(bench.now, NODE);
+fn keeps_explicit_partition_and_accepts_new_one() {
+    let mut fixture = Harness::new(2, 1);
+    fixture.start_session();
+    fixture.core.on_connected(fixture.now, NODE);
     let partition = |number| Some(meridian_types::Partition(number));
-    let push = |bench: &mut Bench, place| {
-        let number = bench.next;
-        bench.next += 1;
-        bench.core.push(bench.now, &event(number, Some(number)), partition(place), number).map(drop)
+    let push = |fixture: &mut Harness, index| {
+        let number = fixture.next_event;
+        fixture.next_event += 1;
+        fixture.core.push(fixture.now, &event(number, Some(number)), partition(index), number).map(drop)
     };
-    push(&mut bench, 1).unwrap();
-    let sent = bench.send();
+    push(&mut fixture, 1).unwrap();
+    let sent = fixture.send();
     assert_eq!((sent[0].partition, sent[0].partitions), (1, 0), "it stands, however many there are");
     let missing = PublishError::NoSuchPartition { partition: meridian_types::Partition(5), partitions: 2 };
-    assert_eq!(push(&mut bench, 5), Err(missing));
-    bench.core.on_partitions(bench.now, 8);
-    push(&mut bench, 5).unwrap();
-    push(&mut bench, 1).unwrap();
-    assert!(bench.send().is_empty(), "one is under way");
-    bench.core.on_answer(bench.now, published(&sent[0], 0, false));
-    let sent = bench.send();
-    let places: Vec<_> = sent.iter().map(|request| (request.partition, content(request).2)).collect();
-    assert!(places.contains(&(5, vec![2])) && places.contains(&(1, vec![3])), "{places:?}");
+    assert_eq!(push(&mut fixture, 5), Err(missing));
+    fixture.core.on_partitions(fixture.now, 8);
+    push(&mut fixture, 5).unwrap();
+    push(&mut fixture, 1).unwrap();
+    assert!(fixture.send().is_empty(), "one is under way");
+    fixture.core.on_response(fixture.now, ack_response(&sent[0], 0, false));
+    let sent = fixture.send();
+    let positions: Vec<_> = sent.iter().map(|request| (request.partition, decode_request(request).2)).collect();
+    assert!(positions.contains(&(5, vec![2])) && positions.contains(&(1, vec![3])), "{positions:?}");
     // A lagging node cannot reduce the count.
-    bench.core.on_partitions(bench.now, 4);
-    assert_eq!(bench.core.partitions(), 8);
+    fixture.core.on_partitions(fixture.now, 4);
+    assert_eq!(fixture.core.partitions(), 8);
 }
 
 #[test]
-fn what_is_refused_behind_a_returned_batch_was_never_stored() {
-    let mut bench = Bench::new(1, 1);
-    bench.session();
-    bench.core.on_connected(bench.now, NODE);
-    for named in [None, Some(meridian_types::Partition(0))] {
-        bench.core.push(bench.now, &event(bench.next, Some(1)), named, bench.next).unwrap();
-        bench.next += 1;
+fn resends_batch_rejected_behind_returned_batch() {
+    let mut fixture = Harness::new(1, 1);
+    fixture.start_session();
+    fixture.core.on_connected(fixture.now, NODE);
+    for explicit in [None, Some(meridian_types::Partition(0))] {
+        fixture.core.push(fixture.now, &event(fixture.next_event, Some(1)), explicit, fixture.next_event).unwrap();
+        fixture.next_event += 1;
     }
-    let sent = bench.send();
+    let sent = fixture.send();
     assert_eq!(sent.iter().map(|request| request.partitions).collect::<Vec<_>>(), [1, 0]);
-    bench.core.on_answer(bench.now, answer(&sent[1], Err(Reason::ProducerExpired), 2));
-    bench.core.on_answer(bench.now, answer(&sent[0], Err(Reason::PartitionsChanged), 2));
-    bench.session();
+    fixture.core.on_response(fixture.now, response(&sent[1], Err(Reason::ProducerExpired), 2));
+    fixture.core.on_response(fixture.now, response(&sent[0], Err(Reason::PartitionsChanged), 2));
+    fixture.start_session();
     let numbers = |sent: Vec<PublishBatchesRequest>| {
-        let mut all: Vec<u64> = sent.iter().flat_map(|request| content(request).2).collect();
+        let mut all: Vec<u64> = sent.iter().flat_map(|request| decode_request(request).2).collect();
         all.sort_unstable();
         all
     };
-    assert_eq!(numbers(bench.send()), [0, 1]);
-    assert!(bench.outcomes().is_empty());
+    assert_eq!(numbers(fixture.send()), [0, 1]);
+    assert!(fixture.outcomes().is_empty());
 }
 
 /// Partitions are added at random points, while requests and responses are lost, late or rejected.
 #[test]
-fn over_seeds_a_key_keeps_its_order_while_its_stream_grows_and_nothing_is_lost_or_stored_twice() {
+fn random_partition_increase_preserves_key_order_exactly_once() {
     const KEYS: u64 = 5;
     for seed in 0..3000 {
         let mut rng = StdRng::seed_from_u64(seed);
         let partitions = rng.random_range(1..4);
-        let mut bench = Bench::new(partitions, rng.random_range(1..400));
+        let mut fixture = Harness::new(partitions, rng.random_range(1..400));
         let mut server = Server::new(partitions);
-        let (mut wire, mut ghosts, mut answers) = (VecDeque::new(), VecDeque::new(), Vec::new());
-        let mut places: HashMap<u64, (u32, u64)> = HashMap::new();
+        let (mut wire, mut orphaned, mut responses) = (VecDeque::new(), VecDeque::new(), Vec::new());
+        let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
         // The events that name an explicit partition.
-        let mut named: HashMap<u64, u32> = HashMap::new();
-        let mut stored_among: Vec<u32> = Vec::new();
+        let mut explicit: HashMap<u64, u32> = HashMap::new();
+        let mut count_at_store: Vec<u32> = Vec::new();
         let total = 120;
         let mut connected = false;
         let mut steps = 0;
-        while (places.len() as u64) < total {
+        while (positions.len() as u64) < total {
             steps += 1;
             assert!(steps < 100_000, "seed {seed}: no end");
             match rng.random_range(0..14) {
-                0..3 if bench.next < total => {
-                    let number = bench.next;
-                    let place = rng.random_bool(0.2).then(|| rng.random_range(0..bench.core.partitions()));
-                    named.extend(place.map(|place| (number, place)));
+                0..3 if fixture.next_event < total => {
+                    let number = fixture.next_event;
+                    let position = rng.random_bool(0.2).then(|| rng.random_range(0..fixture.core.partitions()));
+                    explicit.extend(position.map(|position| (number, position)));
                     let event = event(number, Some(number % KEYS));
-                    let place = place.map(meridian_types::Partition);
-                    bench.core.push(bench.now, &event, place, number).unwrap();
-                    bench.next += 1;
+                    let position = position.map(meridian_types::Partition);
+                    fixture.core.push(fixture.now, &event, position, number).unwrap();
+                    fixture.next_event += 1;
                 }
-                3..6 => wire.extend(bench.core.next_request(bench.now, NODE)),
+                3..6 => wire.extend(fixture.core.next_request(fixture.now, NODE)),
                 6..8 => {
                     if let Some(request) = wire.pop_front() {
                         let result = if rng.random_bool(0.1) {
@@ -170,68 +170,68 @@ fn over_seeds_a_key_keeps_its_order_while_its_stream_grows_and_nothing_is_lost_o
                             server.append(&request)
                         };
                         // The responding node may not know of all partitions, but rejections always report them.
-                        let heard = if result == Err(Reason::PartitionsChanged) || rng.random_bool(0.5) {
+                        let reported = if result == Err(Reason::PartitionsChanged) || rng.random_bool(0.5) {
                             server.partitions
                         } else {
                             partitions
                         };
-                        answers.push((request, result, heard));
+                        responses.push((request, result, reported));
                     }
                 }
-                8..10 if !answers.is_empty() => {
-                    let (request, result, heard) = answers.remove(rng.random_range(0..answers.len()));
-                    bench.core.on_answer(bench.now, answer(&request, result, heard));
+                8..10 if !responses.is_empty() => {
+                    let (request, result, reported) = responses.remove(rng.random_range(0..responses.len()));
+                    fixture.core.on_response(fixture.now, response(&request, result, reported));
                 }
                 10 if connected && rng.random_bool(0.3) => {
                     if rng.random_bool(0.5) {
-                        ghosts.append(&mut wire);
+                        orphaned.append(&mut wire);
                     }
                     wire.clear();
-                    answers.clear();
-                    bench.core.on_disconnected(NODE, None);
+                    responses.clear();
+                    fixture.core.on_disconnected(NODE, None);
                     connected = false;
                 }
                 11 if rng.random_bool(0.05) && server.partitions < 12 => {
                     server.partitions += rng.random_range(1..6);
                 }
                 12 => {
-                    if let Some(request) = ghosts.pop_front() {
+                    if let Some(request) = orphaned.pop_front() {
                         let _ = server.append(&request);
                     }
                 }
                 _ => {
                     if !connected {
-                        bench.core.on_connected(bench.now, NODE);
+                        fixture.core.on_connected(fixture.now, NODE);
                         connected = true;
                     }
-                    if bench.core.wants_session() {
-                        bench.session();
+                    if fixture.core.needs_session() {
+                        fixture.start_session();
                     }
-                    bench.pass(Duration::from_millis(rng.random_range(0..300)));
+                    fixture.advance(Duration::from_millis(rng.random_range(0..300)));
                 }
             }
-            stored_among.resize(server.log.len(), server.partitions);
-            for Outcome { waiters, result } in bench.core.take_outcomes() {
-                let place = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            count_at_store.resize(server.log.len(), server.partitions);
+            for Outcome { waiters, result } in fixture.core.take_outcomes() {
+                let position = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (index, waiter) in waiters.into_iter().enumerate() {
-                    let at = (place.lane.partition.0, place.first.0 + index as u64);
-                    assert!(places.insert(waiter, at).is_none(), "seed {seed}: two outcomes");
+                    let location = (position.lane.partition.0, position.first.0 + index as u64);
+                    assert!(positions.insert(waiter, location).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }
-        assert_eq!(bench.core.open(), 0, "seed {seed}");
-        let mut ends: HashMap<u32, u64> = HashMap::new();
+        assert_eq!(fixture.core.pending(), 0, "seed {seed}");
+        let mut log_ends: HashMap<u32, u64> = HashMap::new();
         let mut last: HashMap<(u64, Option<u32>), u64> = HashMap::new();
-        for (&(partition, number), &among) in server.log.iter().zip(&stored_among) {
-            let end = ends.entry(partition).or_default();
-            assert_eq!(places.remove(&number), Some((partition, *end)), "seed {seed}: event {number}");
+        for (&(partition, number), &partition_count) in server.log.iter().zip(&count_at_store) {
+            let end = log_ends.entry(partition).or_default();
+            assert_eq!(positions.remove(&number), Some((partition, *end)), "seed {seed}: event {number}");
             *end += 1;
-            let (key, place) = (number % KEYS, named.get(&number).copied());
-            let belongs = partition_for_key(format!("key{key}").as_bytes(), among).0;
-            assert_eq!(partition, place.unwrap_or(belongs), "seed {seed}: event {number} of {among}");
-            let before = last.insert((key, place), number);
-            assert!(before < Some(number), "seed {seed}: {before:?} is stored before {number}");
+            let (key, position) = (number % KEYS, explicit.get(&number).copied());
+            let expected = partition_for_key(format!("key{key}").as_bytes(), partition_count).0;
+            assert_eq!(partition, position.unwrap_or(expected), "seed {seed}: event {number} of {partition_count}");
+            let previous = last.insert((key, position), number);
+            assert!(previous < Some(number), "seed {seed}: {previous:?} is stored before {number}");
         }
-        assert!(places.is_empty(), "seed {seed}: not stored: {places:?}");
+        assert!(positions.is_empty(), "seed {seed}: not stored: {positions:?}");
     }
 }

@@ -8,41 +8,41 @@ use super::server::Server;
 use super::*;
 
 /// A node's index, a request that it received, and its result.
-type Said = (usize, PublishBatchesRequest, Result<(u64, bool), Reason>);
+type NodeResponse = (usize, PublishBatchesRequest, Result<(u64, bool), Reason>);
 
 /// Runs thousands of schedules in which connections lose requests and responses, the server is overloaded, and
 /// responses are reordered.
 #[test]
-fn over_seeds_every_event_is_stored_once_and_in_order_and_acknowledged_where_it_is() {
+fn stores_each_event_once_in_order_and_acks_its_offset() {
     for seed in 0..3000 {
         let mut rng = StdRng::seed_from_u64(seed);
         let partitions = rng.random_range(1..4);
-        let mut bench = Bench::new(partitions, rng.random_range(1..400));
+        let mut harness = Harness::new(partitions, rng.random_range(1..400));
         let mut server = Server::new(partitions);
-        let (mut wire, mut ghosts, mut answers) = (VecDeque::new(), VecDeque::new(), Vec::new());
-        let mut places: HashMap<u64, (u32, u64)> = HashMap::new();
+        let (mut in_flight, mut late_requests, mut responses) = (VecDeque::new(), VecDeque::new(), Vec::new());
+        let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
         let total = 120;
         let mut sent: Vec<Vec<u64>> = vec![vec![]; partitions as usize];
         let mut connected = false;
         let mut steps = 0;
-        while (places.len() as u64) < total {
+        while (positions.len() as u64) < total {
             steps += 1;
             assert!(steps < 50_000, "seed {seed}: no end");
             match rng.random_range(0..13) {
-                0..3 if bench.next < total => {
+                0..3 if harness.next_event < total => {
                     let partition = rng.random_range(0..partitions);
-                    let number = bench.next;
+                    let number = harness.next_event;
                     let value = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
                     let event = Event { value, timestamp: Timestamp(1), ..Event::default() };
-                    let place = Some(meridian_types::Partition(partition));
-                    bench.core.push(bench.now, &event, place, number).unwrap();
-                    bench.next += 1;
+                    let location = Some(meridian_types::Partition(partition));
+                    harness.core.push(harness.now, &event, location, number).unwrap();
+                    harness.next_event += 1;
                     sent[partition as usize].push(number);
                 }
-                3..6 => wire.extend(bench.core.next_request(bench.now, NODE)),
+                3..6 => in_flight.extend(harness.core.next_request(harness.now, NODE)),
                 6..8 => {
-                    if let Some(request) = wire.pop_front() {
-                        answers.push(if rng.random_bool(0.1) {
+                    if let Some(request) = in_flight.pop_front() {
+                        responses.push(if rng.random_bool(0.1) {
                             (request, Err(Reason::Overloaded))
                         } else {
                             let result = server.append(&request);
@@ -50,46 +50,46 @@ fn over_seeds_every_event_is_stored_once_and_in_order_and_acknowledged_where_it_
                         });
                     }
                 }
-                8..10 if !answers.is_empty() => {
-                    let at = rng.random_range(0..answers.len());
-                    match answers.remove(at) {
+                8..10 if !responses.is_empty() => {
+                    let position = rng.random_range(0..responses.len());
+                    match responses.remove(position) {
                         (request, Ok((offset, duplicate))) => {
-                            bench.core.on_answer(bench.now, published(&request, offset, duplicate));
+                            harness.core.on_response(harness.now, ack_response(&request, offset, duplicate));
                         }
-                        (request, Err(reason)) => bench.refuse(&request, reason),
+                        (request, Err(reason)) => harness.reject(&request, reason),
                     }
                 }
                 12 => {
-                    if let Some(request) = ghosts.pop_front() {
+                    if let Some(request) = late_requests.pop_front() {
                         let _ = server.append(&request);
                     }
                 }
                 10 if connected && rng.random_bool(0.3) => {
                     // In-flight requests may still reach the server, even late, but their responses are always lost.
                     if rng.random_bool(0.5) {
-                        ghosts.append(&mut wire);
+                        late_requests.append(&mut in_flight);
                     }
-                    wire.clear();
-                    answers.clear();
-                    bench.core.on_disconnected(NODE, None);
+                    in_flight.clear();
+                    responses.clear();
+                    harness.core.on_disconnected(NODE, None);
                     connected = false;
                 }
                 _ => {
                     if !connected {
-                        bench.core.on_connected(bench.now, NODE);
+                        harness.core.on_connected(harness.now, NODE);
                         connected = true;
                     }
-                    if bench.core.wants_session() {
-                        bench.session();
+                    if harness.core.needs_session() {
+                        harness.start_session();
                     }
-                    bench.pass(Duration::from_millis(rng.random_range(0..300)));
+                    harness.advance(Duration::from_millis(rng.random_range(0..300)));
                 }
             }
-            for Outcome { waiters, result } in bench.core.take_outcomes() {
-                let place = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            for Outcome { waiters, result } in harness.core.take_outcomes() {
+                let location = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (index, waiter) in waiters.into_iter().enumerate() {
-                    let at = (place.lane.partition.0, place.first.0 + index as u64);
-                    assert!(places.insert(waiter, at).is_none(), "seed {seed}: two outcomes");
+                    let position = (location.lane.partition.0, location.first.0 + index as u64);
+                    assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }
@@ -97,7 +97,7 @@ fn over_seeds_every_event_is_stored_once_and_in_order_and_acknowledged_where_it_
             let log = server.events(partition as u32);
             assert_eq!(&log, sent, "seed {seed}: partition {partition}");
             for (offset, number) in log.iter().enumerate() {
-                assert_eq!(places[number], (partition as u32, offset as u64), "seed {seed}");
+                assert_eq!(positions[number], (partition as u32, offset as u64), "seed {seed}");
             }
         }
     }
@@ -105,42 +105,42 @@ fn over_seeds_every_event_is_stored_once_and_in_order_and_acknowledged_where_it_
 
 /// Runs random schedules on several nodes, with leader changes, hung nodes, and deposed leaders that are unaware of it.
 #[test]
-fn over_seeds_and_nodes_every_event_is_stored_once_and_in_order() {
+fn stores_each_event_once_in_order_across_leader_changes() {
     for seed in 0..2000 {
         let mut rng = StdRng::seed_from_u64(seed);
         let (partitions, nodes) = (rng.random_range(1..4u32), rng.random_range(2..4usize));
-        let mut bench = Bench::new(partitions, rng.random_range(1..400));
+        let mut harness = Harness::new(partitions, rng.random_range(1..400));
         let mut server = Server::new(partitions);
         let mut leaders: Vec<usize> = (0..partitions).map(|_| rng.random_range(0..nodes)).collect();
         let mut targets: Vec<NodeIndex> = vec![NODE; partitions as usize];
-        bench.core.set_targets(bench.now, &targets, true);
-        let mut wires: Vec<VecDeque<PublishBatchesRequest>> = vec![VecDeque::new(); nodes];
-        let mut answers: Vec<Said> = Vec::new();
-        let mut ghosts: VecDeque<PublishBatchesRequest> = VecDeque::new();
+        harness.core.set_targets(harness.now, &targets, true);
+        let mut in_flight: Vec<VecDeque<PublishBatchesRequest>> = vec![VecDeque::new(); nodes];
+        let mut responses: Vec<NodeResponse> = Vec::new();
+        let mut late_requests: VecDeque<PublishBatchesRequest> = VecDeque::new();
         let mut connected = vec![false; nodes];
-        let mut places: HashMap<u64, (u32, u64)> = HashMap::new();
+        let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
         let mut sent: Vec<Vec<u64>> = vec![vec![]; partitions as usize];
         let total = 120;
         let mut steps = 0;
-        while (places.len() as u64) < total {
+        while (positions.len() as u64) < total {
             steps += 1;
             assert!(steps < 100_000, "seed {seed}: no end");
             let node = rng.random_range(0..nodes);
             let index = NodeIndex(node);
             match rng.random_range(0..16) {
-                0..3 if bench.next < total => {
+                0..3 if harness.next_event < total => {
                     let partition = rng.random_range(0..partitions);
-                    let number = bench.next;
+                    let number = harness.next_event;
                     let value = Some(Bytes::copy_from_slice(&number.to_be_bytes()));
                     let event = Event { value, timestamp: Timestamp(1), ..Event::default() };
-                    let place = Some(meridian_types::Partition(partition));
-                    bench.core.push(bench.now, &event, place, number).unwrap();
-                    bench.next += 1;
+                    let location = Some(meridian_types::Partition(partition));
+                    harness.core.push(harness.now, &event, location, number).unwrap();
+                    harness.next_event += 1;
                     sent[partition as usize].push(number);
                 }
-                3..6 => wires[node].extend(bench.core.next_request(bench.now, index)),
+                3..6 => in_flight[node].extend(harness.core.next_request(harness.now, index)),
                 6..9 => {
-                    if let Some(request) = wires[node].pop_front() {
+                    if let Some(request) = in_flight[node].pop_front() {
                         let is_leader = leaders[request.partition as usize] == node;
                         let result = match rng.random_range(0..20) {
                             0 => Err(Reason::Overloaded),
@@ -150,25 +150,25 @@ fn over_seeds_and_nodes_every_event_is_stored_once_and_in_order() {
                             // The leader appends the batch, or the node forwards it to the leader.
                             _ => server.append(&request),
                         };
-                        answers.push((node, request, result));
+                        responses.push((node, request, result));
                     }
                 }
-                9..12 if !answers.is_empty() => {
-                    let at = rng.random_range(0..answers.len());
-                    match answers.remove(at) {
+                9..12 if !responses.is_empty() => {
+                    let position = rng.random_range(0..responses.len());
+                    match responses.remove(position) {
                         (_, request, Ok((offset, duplicate))) => {
-                            bench.core.on_answer(bench.now, published(&request, offset, duplicate));
+                            harness.core.on_response(harness.now, ack_response(&request, offset, duplicate));
                         }
-                        (_, request, Err(reason)) => bench.refuse(&request, reason),
+                        (_, request, Err(reason)) => harness.reject(&request, reason),
                     }
                 }
                 12 if connected[node] && rng.random_bool(0.3) => {
                     if rng.random_bool(0.5) {
-                        ghosts.append(&mut wires[node]);
+                        late_requests.append(&mut in_flight[node]);
                     }
-                    wires[node].clear();
-                    answers.retain(|(of, ..)| *of != node);
-                    bench.core.on_disconnected(index, None);
+                    in_flight[node].clear();
+                    responses.retain(|(sender, ..)| *sender != node);
+                    harness.core.on_disconnected(index, None);
                     connected[node] = false;
                 }
                 13 => {
@@ -178,32 +178,32 @@ fn over_seeds_and_nodes_every_event_is_stored_once_and_in_order() {
                     // The client's view of the leaders is delayed and sometimes wrong.
                     if rng.random_bool(0.5) {
                         let partition = rng.random_range(0..partitions as usize);
-                        let right = rng.random_bool(0.7);
-                        targets[partition] = NodeIndex(if right { leaders[partition] } else { node });
-                        bench.core.set_targets(bench.now, &targets, true);
+                        let is_correct = rng.random_bool(0.7);
+                        targets[partition] = NodeIndex(if is_correct { leaders[partition] } else { node });
+                        harness.core.set_targets(harness.now, &targets, true);
                     }
                 }
                 14 => {
-                    if let Some(request) = ghosts.pop_front() {
+                    if let Some(request) = late_requests.pop_front() {
                         let _ = server.append(&request);
                     }
                 }
                 _ => {
                     if !connected[node] {
-                        bench.core.on_connected(bench.now, index);
+                        harness.core.on_connected(harness.now, index);
                         connected[node] = true;
                     }
-                    if bench.core.wants_session() {
-                        bench.session();
+                    if harness.core.needs_session() {
+                        harness.start_session();
                     }
-                    bench.pass(Duration::from_millis(rng.random_range(0..200)));
+                    harness.advance(Duration::from_millis(rng.random_range(0..200)));
                 }
             }
-            for Outcome { waiters, result } in bench.core.take_outcomes() {
-                let place = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+            for Outcome { waiters, result } in harness.core.take_outcomes() {
+                let location = result.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 for (index, waiter) in waiters.into_iter().enumerate() {
-                    let at = (place.lane.partition.0, place.first.0 + index as u64);
-                    assert!(places.insert(waiter, at).is_none(), "seed {seed}: two outcomes");
+                    let position = (location.lane.partition.0, location.first.0 + index as u64);
+                    assert!(positions.insert(waiter, position).is_none(), "seed {seed}: two outcomes");
                 }
             }
         }
@@ -211,7 +211,7 @@ fn over_seeds_and_nodes_every_event_is_stored_once_and_in_order() {
             let log = server.events(partition as u32);
             assert_eq!(&log, sent, "seed {seed}: partition {partition}");
             for (offset, number) in log.iter().enumerate() {
-                assert_eq!(places[number], (partition as u32, offset as u64), "seed {seed}");
+                assert_eq!(positions[number], (partition as u32, offset as u64), "seed {seed}");
             }
         }
     }

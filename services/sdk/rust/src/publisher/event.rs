@@ -53,7 +53,7 @@ impl Event {
     }
 
     /// Adds the caller's current trace context, if there is one.
-    pub(super) fn in_current_trace(self) -> Self {
+    pub(super) fn with_current_trace(self) -> Self {
         #[cfg(feature = "opentelemetry")]
         if let Some(trace) = Trace::current() {
             return self.with_trace(&trace);

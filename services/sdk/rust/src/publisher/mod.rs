@@ -30,19 +30,19 @@ use self::core::{Core, Settings};
 pub use self::error::{PublishError, Stored};
 pub use self::event::{Ack, Event};
 pub use self::receipt::Delivery;
-use self::receipt::{Promise, Taken};
+use self::receipt::{Promise, AcceptedEvent};
 pub use self::regions::Failover;
-use self::regions::{Found, Regions};
-use self::wake::Wake;
-use self::wanted::Wanted;
+use self::regions::{RegionTarget, Regions};
+use self::wake::Wakers;
+use self::wanted::DurabilityRequirement;
 use crate::client::Client;
 use crate::shell;
 use crate::{PublisherOptions, SdkError};
 
 /// Memory charged per event besides its bytes, for its delivery, its waiter and its share of the batch header.
-const EVENT_OVERHEAD: usize = 128;
+const EVENT_OVERHEAD_BYTES: usize = 128;
 /// Fits an event of 1 MiB and the batch that carries it.
-const LEAST_MEMORY: usize = 4 * 1024 * 1024;
+const MIN_MEMORY_BYTES: usize = 4 * 1024 * 1024;
 
 /// An idempotent producer for one stream. Create one with [`Client::publisher`].
 ///
@@ -84,17 +84,17 @@ pub(super) struct Shared {
     region: watch::Sender<Client>,
     /// One permit per byte that may be unacknowledged.
     memory: Semaphore,
-    wake: Wake,
+    wake: Wakers,
     /// Signals that a producer session may be needed.
-    session: Notify,
+    session_needed: Notify,
     /// Signals that outcomes were delivered.
     settled: Notify,
     /// The first failure since the last flush.
     failure: Mutex<Option<PublishError>>,
     /// Signals that an event names an unknown partition, so the partition count must be refreshed.
-    unknown: Notify,
+    refresh_needed: Notify,
     /// Counts the completed refreshes of the partition count.
-    asked: watch::Sender<u64>,
+    refresh_count: watch::Sender<u64>,
 }
 
 impl Publisher {
@@ -104,49 +104,49 @@ impl Publisher {
         options: PublisherOptions,
     ) -> Result<Self, PublishError> {
         let row = client.admin().get_stream_to("publish", stream).await?;
-        Self::begin(Regions::only(client, stream), Found::new(0, &row), options).await
+        Self::start(Regions::single(client, stream), RegionTarget::new(0, &row), options).await
     }
 
     /// Starts the publisher and its tasks. `stream_info` describes the stream in the initial region.
-    async fn begin(regions: Regions, found: Found, options: PublisherOptions) -> Result<Self, PublishError> {
+    async fn start(regions: Regions, stream_info: RegionTarget, options: PublisherOptions) -> Result<Self, PublishError> {
         let (client, stream) = (regions.client().clone(), regions.stream().to_owned());
         let name = client.stream_ref(&stream).await?;
-        let partitions = found.partitions;
+        let partitions = stream_info.partitions;
         if partitions == 0 || partitions > meridian_types::limits::PARTITIONS {
             return Err(SdkError::Protocol(format!("stream {stream} has {partitions} partitions")).into());
         }
         let settings = Settings {
             stream: name,
-            stream_id: found.stream,
+            stream_id: stream_info.stream,
             partitions,
             codec: options.codec,
             batch_bytes: options.batch_bytes,
-            event_bytes: found.event_bytes,
+            event_bytes: stream_info.event_bytes,
             progress_timeout: options.progress_timeout,
-            answer_timeout: options.answer_timeout,
+            response_timeout: options.answer_timeout,
             session_idle: options.session_idle,
             min_backoff: client.options().min_backoff,
             max_backoff: client.options().max_backoff,
         };
-        client.first_learned(found.stream, partitions).await;
-        let memory = options.memory_bytes.clamp(LEAST_MEMORY, u32::MAX as usize);
+        client.wait_for_discovery(stream_info.stream, partitions).await;
+        let memory = options.memory_bytes.clamp(MIN_MEMORY_BYTES, u32::MAX as usize);
         let rng = StdRng::from_rng(&mut rand::rng());
         let shared = Arc::new(Shared {
             core: Mutex::new(Core::new(settings, shell::now(), rng)),
             region: watch::Sender::new(client),
             memory: Semaphore::new(memory),
-            wake: Wake::default(),
-            session: Notify::new(),
+            wake: Wakers::default(),
+            session_needed: Notify::new(),
             settled: Notify::new(),
             failure: Mutex::new(None),
-            unknown: Notify::new(),
-            asked: watch::Sender::new(0),
+            refresh_needed: Notify::new(),
+            refresh_count: watch::Sender::new(0),
         });
-        let look = move |shared, client| task::look_for_partitions(shared, client, stream.clone());
+        let refresh = move |shared, client| task::refresh_partition_count(shared, client, stream.clone());
         let tasks = vec![
             tokio::spawn(task::send_batches(Arc::clone(&shared), regions)),
-            tokio::spawn(task::in_each_region(Arc::clone(&shared), task::fetch_sessions)),
-            tokio::spawn(task::in_each_region(Arc::clone(&shared), look)),
+            tokio::spawn(task::run_in_current_region(Arc::clone(&shared), task::fetch_sessions)),
+            tokio::spawn(task::run_in_current_region(Arc::clone(&shared), refresh)),
         ];
         Ok(Self { shared, tasks })
     }
@@ -159,8 +159,8 @@ impl Publisher {
     /// To wait longer, call [`Client::await_durable`].
     #[must_use]
     #[doc(alias("min_regions", "acks"))]
-    pub fn in_regions(self, regions: u32, within: Duration) -> Self {
-        self.shared.core.lock().wait_for(Wanted::new(regions, within));
+    pub fn in_regions(self, regions: u32, timeout: Duration) -> Self {
+        self.shared.core.lock().set_durability(DurabilityRequirement::new(regions, timeout));
         self
     }
 
@@ -184,29 +184,29 @@ impl Publisher {
     /// # Errors
     /// [`PublishError`] if the event exceeds a limit or the publisher has stopped.
     pub async fn send(&self, event: Event) -> Result<Delivery, PublishError> {
-        let event = event.in_current_trace();
+        let event = event.with_current_trace();
         // Yield occasionally, so that a caller that never has to wait does not starve other tasks.
         consume_budget().await;
         let partition = event.partition;
-        let event = stamped(event);
-        let cost = cost(event.bytes());
+        let event = with_timestamp(event);
+        let cost = memory_cost(event.bytes());
         let permit = match self.shared.memory.try_acquire_many(cost) {
             Err(TryAcquireError::NoPermits) => self.shared.memory.acquire_many(cost).await.ok(),
             permit => permit.ok(),
         };
-        let permit = permit.ok_or_else(|| self.shared.ended())?;
-        let mut taken = self.take(&event, partition, cost);
-        if let Err(PublishError::NoSuchPartition { .. }) = taken {
+        let permit = permit.ok_or_else(|| self.shared.closed_error())?;
+        let mut result = self.enqueue(&event, partition, cost);
+        if let Err(PublishError::NoSuchPartition { .. }) = result {
             // Partitions may have been added while the publisher was idle.
-            let mut asked = self.shared.asked.subscribe();
-            self.shared.unknown.notify_one();
-            let _ = asked.changed().await;
-            taken = self.take(&event, partition, cost);
+            let mut refreshes = self.shared.refresh_count.subscribe();
+            self.shared.refresh_needed.notify_one();
+            let _ = refreshes.changed().await;
+            result = self.enqueue(&event, partition, cost);
         }
-        if taken.is_ok() {
+        if result.is_ok() {
             permit.forget();
         }
-        taken
+        result
     }
 
     /// Like [`Publisher::send`], but fails instead of waiting if the buffer is full.
@@ -215,36 +215,36 @@ impl Publisher {
     /// [`TrySendError::Full`], with the event, if the buffer is full. [`TrySendError::Failed`] if the event exceeds a
     /// limit or the publisher has stopped.
     pub fn try_send(&self, event: Event) -> Result<Delivery, TrySendError> {
-        let event = event.in_current_trace();
-        let cost = cost(event.bytes());
+        let event = event.with_current_trace();
+        let cost = memory_cost(event.bytes());
         let permit = match self.shared.memory.try_acquire_many(cost) {
             Ok(permit) => permit,
             Err(TryAcquireError::NoPermits) => return Err(TrySendError::Full(Box::new(event))),
-            Err(TryAcquireError::Closed) => return Err(self.shared.ended().into()),
+            Err(TryAcquireError::Closed) => return Err(self.shared.closed_error().into()),
         };
         let partition = event.partition;
-        let taken = self.take(&stamped(event), partition, cost);
-        match &taken {
+        let result = self.enqueue(&with_timestamp(event), partition, cost);
+        match &result {
             Ok(_) => permit.forget(),
             // Refresh the partition count, so that a later call may succeed.
-            Err(PublishError::NoSuchPartition { .. }) => self.shared.unknown.notify_one(),
+            Err(PublishError::NoSuchPartition { .. }) => self.shared.refresh_needed.notify_one(),
             Err(_) => {}
         }
-        Ok(taken?)
+        Ok(result?)
     }
 
     /// Queues an event whose memory is already reserved.
-    fn take(
+    fn enqueue(
         &self,
         event: &meridian_batch::Event,
         partition: Option<meridian_types::Partition>,
         cost: u32,
     ) -> Result<Delivery, PublishError> {
         let now = shell::now();
-        let taken = Taken { at: now, cost: cost as usize };
-        let pushed = self.shared.core.lock().push(now, event, partition, taken)?;
-        if let Some(node) = pushed.news_for {
-            self.shared.wake.one(node, pushed.waits);
+        let waiter = AcceptedEvent { accepted_at: now, cost: cost as usize };
+        let pushed = self.shared.core.lock().push(now, event, partition, waiter)?;
+        if let Some(node) = pushed.wake_node {
+            self.shared.wake.wake_node(node, pushed.is_blocked);
         }
         Ok(pushed.ticket)
     }
@@ -258,7 +258,7 @@ impl Publisher {
             let settled = self.shared.settled.notified();
             tokio::pin!(settled);
             settled.as_mut().enable();
-            if self.shared.core.lock().open() == 0 {
+            if self.shared.core.lock().pending() == 0 {
                 break;
             }
             settled.await;
@@ -270,13 +270,13 @@ impl Publisher {
 
     /// Returns the number of events that are neither acknowledged nor failed yet.
     pub fn unacknowledged(&self) -> u64 {
-        self.shared.core.lock().open()
+        self.shared.core.lock().pending()
     }
 
     /// Returns the transient error that the publisher is currently retrying, if any.
     #[doc(alias = "last_error")]
     pub fn trouble(&self) -> Option<String> {
-        self.shared.core.lock().trouble().map(str::to_owned)
+        self.shared.core.lock().last_error().map(str::to_owned)
     }
 }
 
@@ -295,36 +295,36 @@ impl Shared {
     fn settle(&self, now: Instant) {
         // Hold the lock throughout, so that a flush that sees no pending events also sees all their failures.
         let mut failure = self.failure.lock();
-        let (outcomes, failed) = {
+        let (outcomes, has_failed) = {
             let mut core = self.core.lock();
-            (core.take_outcomes(), core.failed().is_some())
+            (core.take_outcomes(), core.fatal_error().is_some())
         };
-        let any = !outcomes.is_empty();
+        let has_outcomes = !outcomes.is_empty();
         for outcome in outcomes {
             if let Err(error) = &outcome.result {
                 failure.get_or_insert_with(|| error.clone());
             }
             self.memory.add_permits(outcome.waiters.settle(now, outcome.result));
         }
-        if failed {
+        if has_failed {
             self.memory.close();
         }
-        if any || failed {
+        if has_outcomes || has_failed {
             self.settled.notify_waiters();
         }
     }
 
-    fn ended(&self) -> PublishError {
-        self.core.lock().failed().map_or(PublishError::Closed, PublishError::for_another)
+    fn closed_error(&self) -> PublishError {
+        self.core.lock().fatal_error().map_or(PublishError::Closed, PublishError::for_later_event)
     }
 }
 
 /// Returns the memory charged for an event. It is capped, so that a large event never waits for more space than exists.
-fn cost(bytes: usize) -> u32 {
-    (bytes + EVENT_OVERHEAD).min(LEAST_MEMORY) as u32
+fn memory_cost(bytes: usize) -> u32 {
+    (bytes + EVENT_OVERHEAD_BYTES).min(MIN_MEMORY_BYTES) as u32
 }
 
-fn stamped(event: Event) -> meridian_batch::Event {
+fn with_timestamp(event: Event) -> meridian_batch::Event {
     let Event { key, value, headers, timestamp, partition: _ } = event;
     let timestamp = timestamp.unwrap_or_else(|| SystemClock.now());
     meridian_batch::Event { key, value, headers, timestamp }

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use crate::client::Channel;
 use bytes::Bytes;
 use http_body::{Body, Frame};
-use meridian_wire::framed_before;
+use meridian_wire::frame_head;
 use meridian_wire::v1::PublishBatchesRequest;
 use tonic::body::Body as AnyBody;
 use tonic::codegen::{Service, StdError, http};
@@ -20,50 +20,50 @@ use crate::client::NodeIndex;
 use crate::shell;
 
 /// The protobuf field number of `PublishBatchesRequest.batch`.
-const BATCH: u32 = 4;
+const BATCH_FIELD: u32 = 4;
 
 /// The request body of a `PublishBatches` call.
-pub(super) struct Outgoing {
+pub(super) struct RequestBody {
     shared: Arc<Shared>,
-    link: Arc<ConnectionWaker>,
+    connection: Arc<ConnectionWaker>,
     node: NodeIndex,
-    first: Option<PublishBatchesRequest>,
+    first_request: Option<PublishBatchesRequest>,
     /// The batch of the request whose head was just sent. It is the next frame.
-    batch: Option<Bytes>,
+    pending_batch: Option<Bytes>,
 }
 
-impl Outgoing {
+impl RequestBody {
     /// `first` is a request that was already taken from the core for this connection.
     pub(super) fn new(
         shared: Arc<Shared>,
-        link: Arc<ConnectionWaker>,
+        connection: Arc<ConnectionWaker>,
         node: NodeIndex,
-        first: Option<PublishBatchesRequest>,
+        first_request: Option<PublishBatchesRequest>,
     ) -> Self {
-        Self { shared, link, node, first, batch: None }
+        Self { shared, connection, node, first_request, pending_batch: None }
     }
 
     fn next_request(&mut self) -> Option<PublishBatchesRequest> {
-        if let Some(first) = self.first.take() {
+        if let Some(first) = self.first_request.take() {
             return Some(first);
         }
         let (request, failed) = {
             let mut core = self.shared.core.lock();
-            if self.link.is_ended() {
+            if self.connection.is_ended() {
                 return None;
             }
             let request = core.next_request(shell::now(), self.node);
-            (request, core.failed().is_some())
+            (request, core.fatal_error().is_some())
         };
         // Wake the connection task so that it reports failures and starts the response timeout.
-        if failed || request.is_some() && !self.link.is_watched() {
-            self.link.wake_task();
+        if failed || request.is_some() && !self.connection.is_timer_armed() {
+            self.connection.wake_task();
         }
         request
     }
 }
 
-impl Body for Outgoing {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -71,29 +71,29 @@ impl Body for Outgoing {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if let Some(batch) = self.batch.take() {
+        if let Some(batch) = self.pending_batch.take() {
             return Poll::Ready(Some(Ok(Frame::data(batch))));
         }
         // Register the waker before polling the core, so that no wake-up is missed.
-        self.link.outgoing_waits(context.waker());
-        if self.link.is_ended() {
+        self.connection.register_outgoing(context.waker());
+        if self.connection.is_ended() {
             return Poll::Ready(None);
         }
         let Some(mut request) = self.next_request() else { return Poll::Pending };
         let batch = std::mem::take(&mut request.batch);
-        let head = framed_before(&request, BATCH, batch.len());
-        self.batch = Some(batch);
+        let head = frame_head(&request, BATCH_FIELD, batch.len());
+        self.pending_batch = Some(batch);
         Poll::Ready(Some(Ok(Frame::data(head))))
     }
 }
 
 /// A channel that replaces the generated client's request body, which copies each batch, with `body`.
-pub(super) struct WithBody {
+pub(super) struct ChannelWithBody {
     pub(super) channel: Channel,
-    pub(super) body: Option<Outgoing>,
+    pub(super) body: Option<RequestBody>,
 }
 
-impl Service<http::Request<AnyBody>> for WithBody {
+impl Service<http::Request<AnyBody>> for ChannelWithBody {
     type Response = http::Response<AnyBody>;
     type Error = StdError;
     type Future = <Channel as Service<http::Request<AnyBody>>>::Future;

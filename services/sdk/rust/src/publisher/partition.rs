@@ -13,11 +13,11 @@ use meridian_types::{ProducerEpoch, ProducerId};
 
 use super::error::{PublishError, Stored};
 use super::receipt::Waiters;
-use super::spare::Spare;
+use super::spare::BufferPool;
 use crate::client::NodeIndex;
 
 /// The window size in batches. Matches Kafka's `max.in.flight.requests.per.connection` with idempotence.
-pub(super) const WINDOW: usize = 5;
+pub(super) const MAX_IN_FLIGHT: usize = 5;
 /// An upper bound on the bytes of a record's varints, used to decide whether an event fits in a batch.
 const RECORD_OVERHEAD: usize = 40;
 
@@ -32,17 +32,17 @@ pub(super) struct Session {
 }
 
 /// A batch that has no sequence number yet.
-struct Pending<W> {
+struct PendingBatch<W> {
     builder: BatchBuilder,
-    keyed: Keyed,
+    keyed: KeyedRuns,
     waiters: W,
 }
 
 /// The events of a batch that were partitioned by key, stored as the alternating start and end indexes of runs.
 #[derive(Debug, Default)]
-pub(super) struct Keyed(Vec<u32>);
+pub(super) struct KeyedRuns(Vec<u32>);
 
-impl Keyed {
+impl KeyedRuns {
     fn add(&mut self, index: u32, by_key: bool) {
         if by_key != (self.0.len() % 2 == 1) {
             self.0.push(index);
@@ -53,41 +53,41 @@ impl Keyed {
         !self.0.is_empty()
     }
 
-    pub(super) fn has(&self, index: u32) -> bool {
-        self.0.partition_point(|begins| *begins <= index) % 2 == 1
+    pub(super) fn contains(&self, index: u32) -> bool {
+        self.0.partition_point(|boundary| *boundary <= index) % 2 == 1
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum BatchState {
     /// Waiting to be sent or resent.
     Unsent,
     /// Sent on the current connection. `was_oldest` is true if all earlier batches were acknowledged at that time.
-    Sent { alone: bool },
+    Sent { was_oldest: bool },
     /// Acknowledged, while an earlier batch is not.
-    Done,
+    Acked,
     /// The partition count increased. Neither this batch nor later ones are stored, and they never will be under these
     /// sequences.
     Returned,
 }
 
 /// A batch with an assigned sequence number.
-pub(super) struct Numbered<W> {
+pub(super) struct SequencedBatch<W> {
     pub(super) sequence: Sequence,
     pub(super) events: u32,
     pub(super) bytes: Bytes,
-    keyed: Keyed,
+    keyed: KeyedRuns,
     /// `None` once the batch is acknowledged.
     waiters: Option<W>,
-    pub(super) state: State,
+    pub(super) state: BatchState,
     /// The number of times the batch was sent, over all connections.
-    pub(super) tries: u32,
+    pub(super) attempts: u32,
     /// The server's permanent error. The batch fails once all earlier batches are resolved, and no later batch is sent.
-    pub(super) refusal: Option<PublishError>,
+    pub(super) rejection: Option<PublishError>,
 }
 
 /// A batch that is ready to be written to the connection.
-pub(super) struct ToSend {
+pub(super) struct OutgoingBatch {
     pub(super) sequence: Sequence,
     pub(super) bytes: Bytes,
     /// True if some of the batch's events were partitioned by key.
@@ -95,17 +95,17 @@ pub(super) struct ToSend {
 }
 
 /// A batch that is not stored, and whose events may need to be repartitioned.
-pub(super) struct TakenBack<W> {
+pub(super) struct ReclaimedBatch<W> {
     pub(super) batch: Bytes,
-    pub(super) keyed: Keyed,
+    pub(super) keyed: KeyedRuns,
     pub(super) waiters: W,
 }
 
 /// A batch whose events will not be sent again.
-pub(super) struct Dropped<W> {
+pub(super) struct DroppedBatch<W> {
     pub(super) waiters: W,
     pub(super) events: u32,
-    pub(super) tries: u32,
+    pub(super) attempts: u32,
 }
 
 pub(super) struct Partition<W> {
@@ -115,28 +115,28 @@ pub(super) struct Partition<W> {
     session: Option<Session>,
     /// The generation of the last session that this partition used.
     generation: u64,
-    next: Sequence,
-    pub(super) window: VecDeque<Numbered<W>>,
-    closed: VecDeque<Pending<W>>,
-    open: Option<Pending<W>>,
+    next_sequence: Sequence,
+    pub(super) window: VecDeque<SequencedBatch<W>>,
+    closed: VecDeque<PendingBatch<W>>,
+    open: Option<PendingBatch<W>>,
     /// Set while the stream's partitions change. No new batch is sent.
-    held: bool,
+    is_draining: bool,
     /// The number of requests awaiting a response. Until it is 0, nothing is resent or sent to another node.
     pub(super) outstanding: usize,
     /// The node that receives this partition's next batches.
     target: NodeIndex,
     /// The node that has the outstanding requests.
-    at: Option<NodeIndex>,
+    in_flight_node: Option<NodeIndex>,
     /// The time at which `target` began to differ from `in_flight_node`.
     moving_since: Option<Instant>,
     /// The start time and count of consecutive sequence errors that no earlier batch explains.
-    doubted: Option<(Instant, u32)>,
+    sequence_errors: Option<(Instant, u32)>,
     /// Sending resumes after this time, once all outstanding requests have a response.
-    pause: Option<Instant>,
+    paused_until: Option<Instant>,
     /// Set when the stream was deleted. Nothing is sent until all outstanding requests have a response.
-    leaving: bool,
+    is_stream_gone: bool,
     /// The number of rejections since the last acknowledgement, used for the backoff.
-    pub(super) refusals: u32,
+    pub(super) rejections: u32,
     last_used: Instant,
 }
 
@@ -148,19 +148,19 @@ impl<W: Waiters> Partition<W> {
             event_bytes,
             session: None,
             generation: 0,
-            next: Sequence::ZERO,
+            next_sequence: Sequence::ZERO,
             window: VecDeque::new(),
             closed: VecDeque::new(),
             open: None,
-            held: false,
+            is_draining: false,
             outstanding: 0,
             target: NodeIndex(0),
-            at: None,
+            in_flight_node: None,
             moving_since: None,
-            doubted: None,
-            pause: None,
-            leaving: false,
-            refusals: 0,
+            sequence_errors: None,
+            paused_until: None,
+            is_stream_gone: false,
+            rejections: 0,
             last_used: now,
         }
     }
@@ -178,22 +178,22 @@ impl<W: Waiters> Partition<W> {
         &mut self,
         event: &Event,
         by_key: bool,
-        waiter: W::One,
-        spare: &mut Spare,
+        waiter: W::Entry,
+        pool: &mut BufferPool,
     ) -> Result<W::Ticket, BatchError> {
         if self.would_overflow(event) {
             self.close();
         }
         let limits = Limits { event_bytes: self.event_bytes, ..Limits::DEFAULT };
         loop {
-            let open = self.open.get_or_insert_with(|| Pending {
+            let open = self.open.get_or_insert_with(|| PendingBatch {
                 builder: BatchBuilder::new(self.codec).with_limits(limits),
-                keyed: Keyed::default(),
+                keyed: KeyedRuns::default(),
                 waiters: W::default(),
             });
-            let from = spare.from();
-            if open.builder.bytes() < from && open.builder.bytes() + event.bytes() >= from {
-                open.builder.move_into(spare.take());
+            let threshold = pool.threshold();
+            if open.builder.bytes() < threshold && open.builder.bytes() + event.bytes() >= threshold {
+                open.builder.move_into(pool.take());
             }
             match open.builder.push(event) {
                 Ok(()) => {
@@ -212,13 +212,13 @@ impl<W: Waiters> Partition<W> {
     }
 
     /// Returns whether any batch still needs a sequence number.
-    pub(super) fn has_unnumbered(&self) -> bool {
+    pub(super) fn has_unsequenced(&self) -> bool {
         !self.closed.is_empty() || self.open.as_ref().is_some_and(|open| !open.builder.is_empty())
     }
 
     /// Returns whether any batch is queued or unacknowledged.
     pub(super) fn has_work(&self) -> bool {
-        !self.window.is_empty() || self.has_unnumbered()
+        !self.window.is_empty() || self.has_unsequenced()
     }
 
     /// Drops the session if the partition was idle for so long that the server may have forgotten it.
@@ -229,11 +229,11 @@ impl<W: Waiters> Partition<W> {
     }
 
     /// Returns whether a batch is waiting only for a new session.
-    pub(super) fn wants_session(&self, current: Option<&Session>) -> bool {
+    pub(super) fn needs_session(&self, current: Option<&Session>) -> bool {
         self.session.is_none()
-            && !self.held
+            && !self.is_draining
             && self.window.is_empty()
-            && self.has_unnumbered()
+            && self.has_unsequenced()
             && current.is_none_or(|session| session.generation <= self.generation)
     }
 
@@ -242,15 +242,15 @@ impl<W: Waiters> Partition<W> {
     fn first_unsent(&self) -> Option<usize> {
         self.window
             .iter()
-            .position(|batch| batch.state == State::Unsent || batch.refusal.is_some())
-            .filter(|index| self.window[*index].refusal.is_none())
+            .position(|batch| batch.state == BatchState::Unsent || batch.rejection.is_some())
+            .filter(|index| self.window[*index].rejection.is_none())
     }
 
-    fn may_number(&self, current: Option<&Session>) -> bool {
-        self.has_unnumbered()
-            && !self.held
-            && self.window.len() < WINDOW
-            && self.window.iter().all(|batch| batch.refusal.is_none())
+    fn can_sequence_next(&self, current: Option<&Session>) -> bool {
+        self.has_unsequenced()
+            && !self.is_draining
+            && self.window.len() < MAX_IN_FLIGHT
+            && self.window.iter().all(|batch| batch.rejection.is_none())
             && (self.session.is_some() || current.is_some_and(|session| session.generation > self.generation))
     }
 
@@ -262,8 +262,8 @@ impl<W: Waiters> Partition<W> {
     /// Sets the target node. Sending to it starts once no request is outstanding at the previous node.
     pub(super) fn set_target(&mut self, now: Instant, target: NodeIndex) {
         self.target = target;
-        let moves = self.at.is_some_and(|at| at != target);
-        self.moving_since = if moves { self.moving_since.or(Some(now)) } else { None };
+        let is_moving = self.in_flight_node.is_some_and(|at| at != target);
+        self.moving_since = if is_moving { self.moving_since.or(Some(now)) } else { None };
     }
 
     /// Returns when the partition began to wait for responses from its previous target.
@@ -272,52 +272,52 @@ impl<W: Waiters> Partition<W> {
     }
 
     /// Returns whether requests are outstanding at `node`.
-    pub(super) fn is_at(&self, node: NodeIndex) -> bool {
-        self.at == Some(node)
+    pub(super) fn has_in_flight_at(&self, node: NodeIndex) -> bool {
+        self.in_flight_node == Some(node)
     }
 
     /// Records a sequence error that no earlier batch explains. Returns the duration and count of such consecutive
     /// errors.
-    pub(super) fn doubt(&mut self, now: Instant) -> (Duration, u32) {
-        let (since, times) = self.doubted.unwrap_or((now, 0));
-        self.doubted = Some((since, times + 1));
-        (now.saturating_duration_since(since), times + 1)
+    pub(super) fn record_sequence_error(&mut self, now: Instant) -> (Duration, u32) {
+        let (since, count) = self.sequence_errors.unwrap_or((now, 0));
+        self.sequence_errors = Some((since, count + 1));
+        (now.saturating_duration_since(since), count + 1)
     }
 
     /// Resets the run of sequence errors after a different response.
-    pub(super) fn doubts_no_more(&mut self) {
-        self.doubted = None;
+    pub(super) fn clear_sequence_errors(&mut self) {
+        self.sequence_errors = None;
     }
 
     /// Records the response to one outstanding request.
-    pub(super) fn answered(&mut self) {
+    pub(super) fn on_response(&mut self) {
         self.outstanding = self.outstanding.saturating_sub(1);
         if self.outstanding == 0 {
-            (self.at, self.moving_since) = (None, None);
+            (self.in_flight_node, self.moving_since) = (None, None);
         }
     }
 
     /// Returns whether [`Partition::next_to_send`] would return a batch.
     pub(super) fn is_ready(&self, now: Instant, current: Option<&Session>) -> bool {
-        if self.leaving || self.at.is_some_and(|at| at != self.target) {
+        if self.is_stream_gone || self.in_flight_node.is_some_and(|at| at != self.target) {
             return false;
         }
-        if let Some(pause) = self.pause
+        if let Some(pause) = self.paused_until
             && (self.outstanding > 0 || now < pause)
         {
             return false;
         }
-        self.first_unsent().is_some() || self.may_number(current)
+        self.first_unsent().is_some() || self.can_sequence_next(current)
     }
 
     /// Clears the pause if it has elapsed and no request is outstanding.
     pub(super) fn on_time(&mut self, now: Instant) {
-        self.pause = self.pause.filter(|pause| self.outstanding > 0 || now < *pause);
+        self.paused_until = self.paused_until.filter(|pause| self.outstanding > 0 || now < *pause);
     }
 
     /// Returns the end of the pause, if only the pause prevents sending.
     pub(super) fn wakes_at(&self) -> Option<Instant> {
-        self.pause.filter(|_| self.outstanding == 0 && self.has_work())
+        self.paused_until.filter(|_| self.outstanding == 0 && self.has_work())
     }
 
     /// Returns the next batch to send, retries first, or `None` if nothing can be sent now.
@@ -328,31 +328,31 @@ impl<W: Waiters> Partition<W> {
         &mut self,
         now: Instant,
         current: Option<&Session>,
-    ) -> Result<Option<ToSend>, (BatchError, Dropped<W>)> {
+    ) -> Result<Option<OutgoingBatch>, (BatchError, DroppedBatch<W>)> {
         if !self.is_ready(now, current) {
             return Ok(None);
         }
-        self.pause = None;
+        self.paused_until = None;
         if self.first_unsent().is_none() {
-            self.number_next(current)?;
+            self.sequence_next(current)?;
         }
         let Some(index) = self.first_unsent() else { return Ok(None) };
-        let alone = self.window.iter().take(index).all(|batch| batch.state == State::Done);
+        let was_oldest = self.window.iter().take(index).all(|batch| batch.state == BatchState::Acked);
         let batch = &mut self.window[index];
         let by_key = batch.keyed.has_any();
-        batch.state = State::Sent { alone };
-        batch.tries += 1;
+        batch.state = BatchState::Sent { was_oldest };
+        batch.attempts += 1;
         self.outstanding += 1;
-        self.at = Some(self.target);
+        self.in_flight_node = Some(self.target);
         self.last_used = now;
-        Ok(Some(ToSend { sequence: batch.sequence, bytes: batch.bytes.clone(), by_key }))
+        Ok(Some(OutgoingBatch { sequence: batch.sequence, bytes: batch.bytes.clone(), by_key }))
     }
 
-    fn number_next(&mut self, current: Option<&Session>) -> Result<(), (BatchError, Dropped<W>)> {
+    fn sequence_next(&mut self, current: Option<&Session>) -> Result<(), (BatchError, DroppedBatch<W>)> {
         let session = match (self.session, current) {
             (Some(session), _) => session,
             (None, Some(&session)) => {
-                self.begin(session);
+                self.start_session(session);
                 session
             }
             (None, None) => return Ok(()),
@@ -360,50 +360,50 @@ impl<W: Waiters> Partition<W> {
         if self.closed.is_empty() {
             self.close();
         }
-        let Some(Pending { builder, keyed, waiters }) = self.closed.pop_front() else { return Ok(()) };
-        let (events, sequence) = (builder.events(), self.next);
+        let Some(PendingBatch { builder, keyed, waiters }) = self.closed.pop_front() else { return Ok(()) };
+        let (events, sequence) = (builder.events(), self.next_sequence);
         let producer = Producer { id: session.id, epoch: session.epoch, sequence };
         let bytes = match builder.with_producer(producer).build() {
             Ok(bytes) => bytes,
-            Err(error) => return Err((error, Dropped { waiters, events, tries: 0 })),
+            Err(error) => return Err((error, DroppedBatch { waiters, events, attempts: 0 })),
         };
-        self.next = sequence.plus(events);
-        let (state, tries, refusal) = (State::Unsent, 0, None);
+        self.next_sequence = sequence.plus(events);
+        let (state, attempts, rejection) = (BatchState::Unsent, 0, None);
         let waiters = Some(waiters);
-        self.window.push_back(Numbered { sequence, events, bytes, keyed, waiters, state, tries, refusal });
+        self.window.push_back(SequencedBatch { sequence, events, bytes, keyed, waiters, state, attempts, rejection });
         Ok(())
     }
 
-    fn begin(&mut self, session: Session) {
+    fn start_session(&mut self, session: Session) {
         self.session = Some(session);
         self.generation = session.generation;
-        self.next = Sequence::ZERO;
+        self.next_sequence = Sequence::ZERO;
     }
 
     /// Stops sending, because the stream was deleted.
-    pub(super) fn leave(&mut self) {
-        (self.leaving, self.held) = (true, true);
+    pub(super) fn mark_stream_gone(&mut self) {
+        (self.is_stream_gone, self.is_draining) = (true, true);
     }
 
     /// Returns whether the stream was deleted and the partition has not switched to a new one yet.
-    pub(super) fn is_leaving(&self) -> bool {
-        self.leaving
+    pub(super) fn is_stream_gone(&self) -> bool {
+        self.is_stream_gone
     }
 
     /// Returns whether the stream was deleted and no request to it is outstanding.
-    pub(super) fn has_left(&self) -> bool {
-        self.leaving && self.outstanding == 0
+    pub(super) fn is_old_stream_drained(&self) -> bool {
+        self.is_stream_gone && self.outstanding == 0
     }
 
     /// Ends the session and marks unacknowledged batches as not stored. Returns `false` if one of them may be stored in
     /// the deleted stream.
     pub(super) fn return_all(&mut self) -> bool {
         self.session = None;
-        let mut open =
-            self.window.iter_mut().filter(|batch| !matches!(batch.state, State::Done | State::Returned));
-        open.all(|batch| {
-            batch.state = State::Returned;
-            batch.tries == 0 && batch.refusal.is_none()
+        let mut unresolved =
+            self.window.iter_mut().filter(|batch| !matches!(batch.state, BatchState::Acked | BatchState::Returned));
+        unresolved.all(|batch| {
+            batch.state = BatchState::Returned;
+            batch.attempts == 0 && batch.rejection.is_none()
         })
     }
 
@@ -411,121 +411,121 @@ impl<W: Waiters> Partition<W> {
     ///
     /// Batches that no attempt can have stored are marked as `Returned`. So are the others if `republish` is set;
     /// otherwise they are given up and returned to the caller.
-    pub(super) fn leave_region(&mut self, repeats: bool) -> Vec<Dropped<W>> {
-        (self.session, self.pause, self.doubted, self.refusals) = (None, None, None, 0);
-        let mut doubtful = Vec::new();
-        let open = |batch: &&mut Numbered<W>| !matches!(batch.state, State::Done | State::Returned);
-        for batch in self.window.iter_mut().filter(open) {
-            let is_refused = batch.refusal.as_ref().is_some_and(|refusal| refusal.stored() == Stored::No);
-            if repeats || is_refused || batch.tries == 0 {
-                batch.state = State::Returned;
+    pub(super) fn leave_region(&mut self, republish: bool) -> Vec<DroppedBatch<W>> {
+        (self.session, self.paused_until, self.sequence_errors, self.rejections) = (None, None, None, 0);
+        let mut in_doubt = Vec::new();
+        let is_unresolved = |batch: &&mut SequencedBatch<W>| !matches!(batch.state, BatchState::Acked | BatchState::Returned);
+        for batch in self.window.iter_mut().filter(is_unresolved) {
+            let is_rejected = batch.rejection.as_ref().is_some_and(|rejection| rejection.stored() == Stored::No);
+            if republish || is_rejected || batch.attempts == 0 {
+                batch.state = BatchState::Returned;
             } else if let Some(waiters) = batch.waiters.take() {
-                batch.state = State::Done;
-                doubtful.push(Dropped { waiters, events: batch.events, tries: batch.tries });
+                batch.state = BatchState::Acked;
+                in_doubt.push(DroppedBatch { waiters, events: batch.events, attempts: batch.attempts });
             }
         }
-        doubtful
+        in_doubt
     }
 
     /// Schedules unacknowledged batches to be resent in order, after `until` and once all outstanding requests have a
     /// response.
     pub(super) fn rewind(&mut self, until: Instant) {
-        self.pause = Some(self.pause.map_or(until, |pause| pause.max(until)));
+        self.paused_until = Some(self.paused_until.map_or(until, |pause| pause.max(until)));
     }
 
     /// Marks all in-flight batches as unsent, because the connection was lost or abandoned.
-    pub(super) fn disconnected(&mut self) {
+    pub(super) fn on_disconnected(&mut self) {
         self.outstanding = 0;
-        (self.at, self.moving_since) = (None, None);
+        (self.in_flight_node, self.moving_since) = (None, None);
         for batch in &mut self.window {
-            if matches!(batch.state, State::Sent { .. }) {
-                batch.state = State::Unsent;
+            if matches!(batch.state, BatchState::Sent { .. }) {
+                batch.state = BatchState::Unsent;
             }
         }
     }
 
     /// Sends no new batch until the sent ones have a response and the rest are [reclaimed](Partition::reclaim).
-    pub(super) fn hold(&mut self) {
-        self.held = true;
+    pub(super) fn start_draining(&mut self) {
+        self.is_draining = true;
     }
 
     /// Returns whether no request is outstanding and every sent batch is known to be stored or not stored.
     pub(super) fn is_drained(&self) -> bool {
         self.outstanding == 0
-            && self.window.iter().all(|batch| matches!(batch.state, State::Done | State::Returned))
+            && self.window.iter().all(|batch| matches!(batch.state, BatchState::Acked | BatchState::Returned))
     }
 
     /// Marks a batch as not stored after a partition increase. Later batches cannot be stored either, because their
     /// sequences no longer follow.
     pub(super) fn return_from(&mut self, sequence: Sequence) {
         let after = self.window.iter_mut().skip_while(|batch| batch.sequence != sequence);
-        after.for_each(|batch| batch.state = State::Returned);
+        after.for_each(|batch| batch.state = BatchState::Returned);
     }
 
     /// Removes and returns all unstored batches in order, and resumes sending. If any was sequenced, the session ends,
     /// so that its in-flight requests cannot be appended.
-    pub(super) fn take_back(&mut self) -> Vec<TakenBack<W>> {
+    pub(super) fn reclaim(&mut self) -> Vec<ReclaimedBatch<W>> {
         self.close();
-        (self.leaving, self.held) = (false, false);
-        let mut all = Vec::new();
-        for batch in self.window.drain(..).filter(|batch| batch.state == State::Returned) {
+        (self.is_stream_gone, self.is_draining) = (false, false);
+        let mut reclaimed = Vec::new();
+        for batch in self.window.drain(..).filter(|batch| batch.state == BatchState::Returned) {
             self.session = None;
-            let Numbered { bytes, keyed, waiters: Some(waiters), .. } = batch else { continue };
-            all.push(TakenBack { batch: bytes, keyed, waiters });
+            let SequencedBatch { bytes, keyed, waiters: Some(waiters), .. } = batch else { continue };
+            reclaimed.push(ReclaimedBatch { batch: bytes, keyed, waiters });
         }
-        for Pending { builder, keyed, waiters } in self.closed.drain(..) {
+        for PendingBatch { builder, keyed, waiters } in self.closed.drain(..) {
             // Skip compression, because the batch is decoded again immediately.
             match builder.with_codec(Codec::None).build() {
-                Ok(batch) => all.push(TakenBack { batch, keyed, waiters }),
+                Ok(batch) => reclaimed.push(ReclaimedBatch { batch, keyed, waiters }),
                 Err(error) => unreachable!("a closed batch is non-empty and has no producer: {error}"),
             }
         }
-        all
+        reclaimed
     }
 
     /// Marks a batch as permanently rejected.
-    pub(super) fn refuse(&mut self, sequence: Sequence, error: PublishError) {
+    pub(super) fn reject(&mut self, sequence: Sequence, error: PublishError) {
         if let Some(batch) = self.window.iter_mut().find(|batch| batch.sequence == sequence) {
-            batch.refusal = Some(error);
+            batch.rejection = Some(error);
         }
     }
 
     /// Marks a batch as acknowledged and takes its waiters.
-    pub(super) fn done(&mut self, sequence: Sequence, spare: &mut Spare) -> Option<W> {
+    pub(super) fn acknowledge(&mut self, sequence: Sequence, pool: &mut BufferPool) -> Option<W> {
         let mut waiters = None;
         if let Some(batch) = self.window.iter_mut().find(|batch| batch.sequence == sequence) {
-            batch.state = State::Done;
-            spare.give(std::mem::take(&mut batch.bytes));
+            batch.state = BatchState::Acked;
+            pool.recycle(std::mem::take(&mut batch.bytes));
             waiters = batch.waiters.take();
         }
-        while self.window.front().is_some_and(|batch| batch.state == State::Done) {
+        while self.window.front().is_some_and(|batch| batch.state == BatchState::Acked) {
             self.window.pop_front();
         }
-        self.refusals = 0;
-        self.doubted = None;
+        self.rejections = 0;
+        self.sequence_errors = None;
         waiters
     }
 
     /// Removes and returns all batches in order, and ends the session. The next batch starts a new session and waits
     /// for outstanding requests, so that no old batch can be stored after it.
-    pub(super) fn drop_all(&mut self, now: Instant) -> Vec<Dropped<W>> {
+    pub(super) fn drop_all(&mut self, now: Instant) -> Vec<DroppedBatch<W>> {
         self.close();
         self.session = None;
-        self.doubted = None;
+        self.sequence_errors = None;
         self.rewind(now);
         let window = self.window.drain(..).filter_map(|batch| {
-            Some(Dropped { waiters: batch.waiters?, events: batch.events, tries: batch.tries })
+            Some(DroppedBatch { waiters: batch.waiters?, events: batch.events, attempts: batch.attempts })
         });
-        let closed = self.closed.drain(..).map(|batch| Dropped {
+        let closed = self.closed.drain(..).map(|batch| DroppedBatch {
             events: batch.builder.events(),
             waiters: batch.waiters,
-            tries: 0,
+            attempts: 0,
         });
         window.chain(closed).collect()
     }
 }
 
 /// Returns whether an unacknowledged batch may be stored, given how often it was sent.
-pub(super) const fn stored_after(tries: u32) -> Stored {
-    if tries == 0 { Stored::No } else { Stored::Unknown }
+pub(super) const fn stored_after_attempts(attempts: u32) -> Stored {
+    if attempts == 0 { Stored::No } else { Stored::Unknown }
 }

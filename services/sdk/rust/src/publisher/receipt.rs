@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::core::Place;
+use super::core::BatchPosition;
 use super::error::PublishError;
 use super::event::Ack;
 use crate::shell;
@@ -17,51 +17,51 @@ use crate::shell;
 /// The waiters for the events of one batch, in event order.
 pub(super) trait Waiters: Default {
     /// The data tracked for each event.
-    type One;
+    type Entry;
     /// The handle that the caller receives for each event.
     type Ticket;
 
     /// Registers one more event and returns its ticket.
-    fn add(&mut self, one: Self::One) -> Self::Ticket;
+    fn add(&mut self, entry: Self::Entry) -> Self::Ticket;
 
     /// Returns an entry for each event, to register the events with other batches.
-    fn ones(&self, now: Instant) -> Vec<Self::One>;
+    fn entries(&self, now: Instant) -> Vec<Self::Entry>;
 
     /// Redirects each event's waiter to its ticket in the batch that the event moved to.
-    fn moved(self, to: Vec<Self::Ticket>);
+    fn redirect(self, tickets: Vec<Self::Ticket>);
 }
 
 /// An event that the publisher has accepted.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Taken {
-    pub(super) at: Instant,
+pub(super) struct AcceptedEvent {
+    pub(super) accepted_at: Instant,
     /// The event's share of the publisher's memory limit, in bytes.
     pub(super) cost: usize,
 }
 
 #[derive(Debug)]
 struct Outcome {
-    at: Instant,
-    result: Result<Place, PublishError>,
+    settled_at: Instant,
+    result: Result<BatchPosition, PublishError>,
 }
 
 #[derive(Debug)]
-enum Settled {
-    Here(Outcome),
+enum Resolution {
+    Final(Outcome),
     /// The events moved to other batches, whose receipts hold their outcomes.
-    Elsewhere(Vec<Delivery>),
+    Redirected(Vec<Delivery>),
 }
 
 #[derive(Debug, Default)]
 struct Receipt {
-    settled: OnceLock<Settled>,
+    resolution: OnceLock<Resolution>,
     /// One slot for each delivery that was polled.
     wakers: Mutex<Vec<Waker>>,
 }
 
 impl Receipt {
-    fn settle(&self, settled: Settled) {
-        if self.settled.set(settled).is_ok() {
+    fn settle(&self, resolution: Resolution) {
+        if self.resolution.set(resolution).is_ok() {
             // A delivery that locks `wakers` after this point sees the outcome instead of registering.
             let wakers = std::mem::take(&mut *self.wakers.lock());
             wakers.into_iter().for_each(Waker::wake);
@@ -79,40 +79,40 @@ pub(super) struct Promise {
 
 impl Promise {
     /// Sets the outcome of the events, and returns the bytes of memory to release.
-    pub(super) fn settle(self, at: Instant, result: Result<Place, PublishError>) -> usize {
-        self.receipt.settle(Settled::Here(Outcome { at, result }));
+    pub(super) fn settle(self, settled_at: Instant, result: Result<BatchPosition, PublishError>) -> usize {
+        self.receipt.settle(Resolution::Final(Outcome { settled_at, result }));
         self.cost
     }
 }
 
 impl Waiters for Promise {
-    type One = Taken;
+    type Entry = AcceptedEvent;
     type Ticket = Delivery;
 
-    fn add(&mut self, taken: Taken) -> Delivery {
+    fn add(&mut self, event: AcceptedEvent) -> Delivery {
         let index = self.events;
         self.events += 1;
-        self.cost += taken.cost;
-        Delivery { receipt: Arc::clone(&self.receipt), taken: taken.at, index, place: None }
+        self.cost += event.cost;
+        Delivery { receipt: Arc::clone(&self.receipt), accepted_at: event.accepted_at, index, waker_slot: None }
     }
 
-    fn ones(&self, now: Instant) -> Vec<Taken> {
+    fn entries(&self, now: Instant) -> Vec<AcceptedEvent> {
         let events = self.events.max(1) as usize;
         // The first event takes the remainder of the division.
         let cost = |index| self.cost / events + if index == 0 { self.cost % events } else { 0 };
-        (0..self.events).map(|index| Taken { at: now, cost: cost(index) }).collect()
+        (0..self.events).map(|index| AcceptedEvent { accepted_at: now, cost: cost(index) }).collect()
     }
 
-    fn moved(self, to: Vec<Delivery>) {
-        self.receipt.settle(Settled::Elsewhere(to));
+    fn redirect(self, tickets: Vec<Delivery>) {
+        self.receipt.settle(Resolution::Redirected(tickets));
     }
 }
 
 impl Drop for Promise {
     fn drop(&mut self) {
-        if self.receipt.settled.get().is_none() {
-            let outcome = Outcome { at: shell::now(), result: Err(PublishError::Closed) };
-            self.receipt.settle(Settled::Here(outcome));
+        if self.receipt.resolution.get().is_none() {
+            let outcome = Outcome { settled_at: shell::now(), result: Err(PublishError::Closed) };
+            self.receipt.settle(Resolution::Final(outcome));
         }
     }
 }
@@ -121,11 +121,11 @@ impl Drop for Promise {
 #[derive(Debug)]
 pub struct Delivery {
     receipt: Arc<Receipt>,
-    taken: Instant,
+    accepted_at: Instant,
     /// The event's index in its batch.
     index: u32,
     /// The index of this delivery's waker in the receipt, once it has been polled.
-    place: Option<u32>,
+    waker_slot: Option<u32>,
 }
 
 impl Future for Delivery {
@@ -139,13 +139,13 @@ impl Future for Delivery {
             }
             let mut wakers = this.receipt.wakers.lock();
             // Check again under the lock, because a waker registered after settling is never woken.
-            if this.receipt.settled.get().is_some() {
+            if this.receipt.resolution.get().is_some() {
                 continue;
             }
-            match this.place.and_then(|place| wakers.get_mut(place as usize)) {
+            match this.waker_slot.and_then(|place| wakers.get_mut(place as usize)) {
                 Some(waker) => waker.clone_from(context.waker()),
                 None => {
-                    this.place = Some(wakers.len() as u32);
+                    this.waker_slot = Some(wakers.len() as u32);
                     wakers.push(context.waker().clone());
                 }
             }
@@ -169,9 +169,9 @@ impl Delivery {
     /// # }
     /// ```
     pub fn missing_regions(&self) -> u32 {
-        match self.receipt.settled.get() {
-            Some(Settled::Here(outcome)) => outcome.result.as_ref().map_or(0, |place| place.missing_regions),
-            Some(Settled::Elsewhere(to)) => to[self.index as usize].missing_regions(),
+        match self.receipt.resolution.get() {
+            Some(Resolution::Final(outcome)) => outcome.result.as_ref().map_or(0, |position| position.missing_regions),
+            Some(Resolution::Redirected(tickets)) => tickets[self.index as usize].missing_regions(),
             None => 0,
         }
     }
@@ -179,25 +179,25 @@ impl Delivery {
     /// Returns the event's outcome if it is known, following redirects to other batches.
     fn outcome(&mut self) -> Option<Result<Ack, PublishError>> {
         loop {
-            let (receipt, index) = match self.receipt.settled.get()? {
-                Settled::Here(outcome) => return Some(self.ack(outcome)),
-                Settled::Elsewhere(to) => {
-                    let next = &to[self.index as usize];
+            let (receipt, index) = match self.receipt.resolution.get()? {
+                Resolution::Final(outcome) => return Some(self.ack(outcome)),
+                Resolution::Redirected(tickets) => {
+                    let next = &tickets[self.index as usize];
                     (Arc::clone(&next.receipt), next.index)
                 }
             };
-            (self.receipt, self.index, self.place) = (receipt, index, None);
+            (self.receipt, self.index, self.waker_slot) = (receipt, index, None);
         }
     }
 
     fn ack(&self, outcome: &Outcome) -> Result<Ack, PublishError> {
-        outcome.result.as_ref().map_err(PublishError::clone).map(|place| Ack {
-            lane: place.lane,
-            offset: place.first.plus(u64::from(self.index)),
-            hlc: place.hlc,
-            regions: Arc::clone(&place.regions),
-            duplicate: place.duplicate,
-            latency: outcome.at.saturating_duration_since(self.taken),
+        outcome.result.as_ref().map_err(PublishError::clone).map(|position| Ack {
+            lane: position.lane,
+            offset: position.first.plus(u64::from(self.index)),
+            hlc: position.hlc,
+            regions: Arc::clone(&position.regions),
+            duplicate: position.duplicate,
+            latency: outcome.settled_at.saturating_duration_since(self.accepted_at),
         })
     }
 }
@@ -213,96 +213,96 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Count(AtomicUsize);
+    struct WakeCounter(AtomicUsize);
 
-    impl Wake for Count {
+    impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn place() -> Place {
+    fn batch_position() -> BatchPosition {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
         let regions = vec!["us".into()].into();
-        Place { lane, first: Offset(10), hlc: Hlc(1), regions, missing_regions: 1, duplicate: false }
+        BatchPosition { lane, first: Offset(10), hlc: Hlc(1), regions, missing_regions: 1, duplicate: false }
     }
 
-    fn poll(delivery: &mut Delivery, count: &Arc<Count>) -> Poll<Result<Ack, PublishError>> {
-        let waker = Waker::from(Arc::clone(count));
+    fn poll(delivery: &mut Delivery, counter: &Arc<WakeCounter>) -> Poll<Result<Ack, PublishError>> {
+        let waker = Waker::from(Arc::clone(counter));
         Pin::new(delivery).poll(&mut Context::from_waker(&waker))
     }
 
     fn promise(events: usize) -> (Promise, Vec<Delivery>, Instant) {
-        let (mut promise, at) = (Promise::default(), Instant::now());
-        let deliveries = (0..events).map(|_| promise.add(Taken { at, cost: 100 })).collect();
-        (promise, deliveries, at)
+        let (mut promise, accepted_at) = (Promise::default(), Instant::now());
+        let deliveries = (0..events).map(|_| promise.add(AcceptedEvent { accepted_at, cost: 100 })).collect();
+        (promise, deliveries, accepted_at)
     }
 
     #[test]
-    fn each_event_learns_its_place_and_each_that_waits_is_woken_once() {
+    fn acks_each_event_with_its_offset_and_wakes_each_waiter_once() {
         let (promise, mut deliveries, at) = promise(4);
-        let counts: Vec<Arc<Count>> = (0..4).map(|_| Arc::default()).collect();
+        let counters: Vec<Arc<WakeCounter>> = (0..4).map(|_| Arc::default()).collect();
         // The first delivery is polled by two tasks in turn, the second twice, and the third only after settling. The
         // last is dropped.
-        let early = Arc::new(Count::default());
+        let early = Arc::new(WakeCounter::default());
         assert!(poll(&mut deliveries[0], &early).is_pending());
-        assert!(poll(&mut deliveries[0], &counts[0]).is_pending());
-        assert!(poll(&mut deliveries[1], &counts[1]).is_pending());
-        assert!(poll(&mut deliveries[1], &counts[1]).is_pending());
-        assert!(poll(&mut deliveries[3], &counts[3]).is_pending());
+        assert!(poll(&mut deliveries[0], &counters[0]).is_pending());
+        assert!(poll(&mut deliveries[1], &counters[1]).is_pending());
+        assert!(poll(&mut deliveries[1], &counters[1]).is_pending());
+        assert!(poll(&mut deliveries[3], &counters[3]).is_pending());
         deliveries.pop();
-        assert_eq!(promise.settle(at + Duration::from_millis(7), Ok(place())), 400);
-        let woken = |count: &Arc<Count>| count.0.load(Ordering::Relaxed);
-        assert_eq!((woken(&early), woken(&counts[0]), woken(&counts[1])), (0, 1, 1));
+        assert_eq!(promise.settle(at + Duration::from_millis(7), Ok(batch_position())), 400);
+        let woken = |counter: &Arc<WakeCounter>| counter.0.load(Ordering::Relaxed);
+        assert_eq!((woken(&early), woken(&counters[0]), woken(&counters[1])), (0, 1, 1));
         for (index, delivery) in deliveries.iter_mut().enumerate() {
-            let Poll::Ready(Ok(ack)) = poll(delivery, &counts[2]) else { panic!("the delivery should be acknowledged") };
+            let Poll::Ready(Ok(ack)) = poll(delivery, &counters[2]) else { panic!("the delivery should be acknowledged") };
             assert_eq!((ack.offset, ack.latency), (Offset(10 + index as u64), Duration::from_millis(7)));
         }
-        assert_eq!((woken(&counts[2]), deliveries[2].missing_regions()), (0, 1));
+        assert_eq!((woken(&counters[2]), deliveries[2].missing_regions()), (0, 1));
     }
 
     #[test]
-    fn a_failure_reaches_each_and_a_promise_that_is_dropped_is_one() {
+    fn error_or_dropped_promise_fails_every_delivery() {
         let (failing, mut deliveries, at) = promise(2);
         failing.settle(at, Err(PublishError::Protocol("nonsense".into())));
         let (dropped, more, _) = promise(1);
         deliveries.extend(more);
         drop(dropped);
-        let count = Arc::default();
+        let counter = Arc::default();
         let mut errors = Vec::new();
         for delivery in &mut deliveries {
-            let Poll::Ready(Err(error)) = poll(delivery, &count) else { panic!("it failed") };
+            let Poll::Ready(Err(error)) = poll(delivery, &counter) else { panic!("it failed") };
             errors.push(error);
         }
-        let nonsense = PublishError::Protocol("nonsense".into());
-        assert_eq!(errors, [nonsense.clone(), nonsense, PublishError::Closed]);
+        let protocol_error = PublishError::Protocol("nonsense".into());
+        assert_eq!(errors, [protocol_error.clone(), protocol_error, PublishError::Closed]);
     }
 
     #[test]
-    fn events_that_moved_to_other_batches_are_waited_for_there() {
-        let (first, mut deliveries, at) = promise(3);
-        let counts: Vec<Arc<Count>> = (0..3).map(|_| Arc::default()).collect();
-        assert!(poll(&mut deliveries[0], &counts[0]).is_pending());
-        assert!(poll(&mut deliveries[1], &counts[1]).is_pending());
+    fn deliveries_follow_events_to_their_new_batches() {
+        let (first, mut deliveries, accepted_at) = promise(3);
+        let counters: Vec<Arc<WakeCounter>> = (0..3).map(|_| Arc::default()).collect();
+        assert!(poll(&mut deliveries[0], &counters[0]).is_pending());
+        assert!(poll(&mut deliveries[1], &counters[1]).is_pending());
         let (mut one, mut other) = (Promise::default(), Promise::default());
-        one.add(Taken { at, cost: 7 });
-        let parts = first.ones(at + Duration::from_secs(1));
-        let mut to = Vec::new();
+        one.add(AcceptedEvent { accepted_at, cost: 7 });
+        let parts = first.entries(accepted_at + Duration::from_secs(1));
+        let mut tickets = Vec::new();
         for (index, part) in parts.into_iter().enumerate() {
-            to.push(if index == 1 { other.add(part) } else { one.add(part) });
+            tickets.push(if index == 1 { other.add(part) } else { one.add(part) });
         }
-        first.moved(to);
-        let woken = || counts.iter().map(|count| count.0.load(Ordering::Relaxed)).collect::<Vec<_>>();
+        first.redirect(tickets);
+        let woken = || counters.iter().map(|counter| counter.0.load(Ordering::Relaxed)).collect::<Vec<_>>();
         assert_eq!(woken(), [1, 1, 0]);
-        for (delivery, count) in deliveries.iter_mut().zip(&counts) {
-            assert!(poll(delivery, count).is_pending());
+        for (delivery, counter) in deliveries.iter_mut().zip(&counters) {
+            assert!(poll(delivery, counter).is_pending());
         }
-        let late = at + Duration::from_secs(2);
-        let costs = (one.settle(late, Ok(place())), other.settle(late, Err(PublishError::Closed)));
+        let late = accepted_at + Duration::from_secs(2);
+        let costs = (one.settle(late, Ok(batch_position())), other.settle(late, Err(PublishError::Closed)));
         assert_eq!(costs, (207, 100), "the publisher gets back what they took");
         assert_eq!(woken(), [2, 2, 1]);
         assert_eq!((deliveries[0].missing_regions(), deliveries[1].missing_regions()), (1, 0));
-        let mut outcome = |index: usize| match poll(&mut deliveries[index], &counts[index]) {
+        let mut outcome = |index: usize| match poll(&mut deliveries[index], &counters[index]) {
             Poll::Ready(result) => result.map(|ack| (ack.offset, ack.latency)),
             Poll::Pending => panic!("the delivery should be ready"),
         };
@@ -312,13 +312,13 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_that_comes_while_it_is_waited_for_is_never_missed() {
+    fn concurrent_settle_never_loses_a_wakeup() {
         for _ in 0..300 {
             let (promise, mut deliveries, at) = promise(64);
-            let settling = std::thread::spawn(move || promise.settle(at, Ok(place())));
+            let settler = std::thread::spawn(move || promise.settle(at, Ok(batch_position())));
             let acks = futures::executor::block_on(futures::future::join_all(&mut deliveries));
             assert!(acks.iter().all(Result::is_ok));
-            assert_eq!(settling.join().unwrap(), 6400);
+            assert_eq!(settler.join().unwrap(), 6400);
         }
     }
 }

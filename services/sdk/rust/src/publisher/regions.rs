@@ -13,29 +13,29 @@ use crate::client::Client;
 use crate::{PublisherOptions, SdkError};
 
 /// The time that a region has to respond to a probe.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay after a probe that found no reachable region.
-const LOOK_GAP: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options for publisher failover to other regions. See [`Client::failover_publisher`].
 #[derive(Clone)]
 pub struct Failover {
     regions: Vec<Client>,
-    after: Duration,
-    repeats: bool,
+    timeout: Duration,
+    republish: bool,
 }
 
 impl Failover {
     /// Fails over to the first reachable region in `regions`. Pass one client per region, nearest first.
     pub fn to(regions: impl IntoIterator<Item = Client>) -> Self {
-        Self { regions: regions.into_iter().collect(), after: Duration::from_secs(10), repeats: false }
+        Self { regions: regions.into_iter().collect(), timeout: Duration::from_secs(10), republish: false }
     }
 
     /// Sets how long a region can be unreachable, or unable to store events, before the publisher fails over. Default:
     /// 10 s.
     #[must_use]
     pub fn after(mut self, time: Duration) -> Self {
-        self.after = time;
+        self.timeout = time;
         self
     }
 
@@ -46,7 +46,7 @@ impl Failover {
     #[must_use]
     #[doc(alias = "republish")]
     pub fn repeat_elsewhere(mut self) -> Self {
-        self.repeats = true;
+        self.republish = true;
         self
     }
 }
@@ -78,12 +78,12 @@ impl Client {
         options: PublisherOptions,
         failover: Failover,
     ) -> Result<Publisher, PublishError> {
-        let Failover { regions, after, repeats } = failover;
+        let Failover { regions, timeout, republish } = failover;
         let clients = std::iter::once(self.clone()).chain(regions).collect();
-        let mut regions = Regions { stream: stream.to_owned(), clients, at: 0, patience: after, repeats };
-        let found = regions.first().await?;
-        regions.turn_to(found);
-        Publisher::begin(regions, found, options).await
+        let mut regions = Regions { stream: stream.to_owned(), clients, current: 0, failover_timeout: timeout, republish };
+        let target = regions.nearest_reachable().await?;
+        regions.switch_to(target);
+        Publisher::start(regions, target, options).await
     }
 }
 
@@ -92,21 +92,21 @@ pub(super) struct Regions {
     stream: String,
     clients: Vec<Client>,
     /// The index in `clients` of the region in use.
-    at: usize,
-    patience: Duration,
-    repeats: bool,
+    current: usize,
+    failover_timeout: Duration,
+    republish: bool,
 }
 
 /// A reachable region, and the stream's metadata in that region.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Found {
+pub(super) struct RegionTarget {
     region: usize,
     pub(super) stream: StreamId,
     pub(super) partitions: u32,
     pub(super) event_bytes: usize,
 }
 
-impl Found {
+impl RegionTarget {
     /// `region` is the region's index in `Regions::clients`.
     pub(super) fn new(region: usize, row: &v1::Stream) -> Self {
         let partitions = row.settings.as_ref().map_or(0, |settings| settings.partitions);
@@ -116,28 +116,28 @@ impl Found {
 }
 
 /// The result of probing for a region to fail over to.
-pub(super) enum Looked {
+pub(super) enum ProbeResult {
     /// The region in use responded.
-    Here,
-    There(Found),
-    Nowhere,
+    CurrentReachable,
+    OtherReachable(RegionTarget),
+    NoneReachable,
 }
 
 impl Regions {
     /// Creates a set of one region, without failover.
-    pub(super) fn only(client: Client, stream: &str) -> Self {
+    pub(super) fn single(client: Client, stream: &str) -> Self {
         Self {
             stream: stream.to_owned(),
             clients: vec![client],
-            at: 0,
-            patience: Duration::ZERO,
-            repeats: false,
+            current: 0,
+            failover_timeout: Duration::ZERO,
+            republish: false,
         }
     }
 
     /// Returns the client of the region in use.
     pub(super) fn client(&self) -> &Client {
-        &self.clients[self.at]
+        &self.clients[self.current]
     }
 
     pub(super) fn stream(&self) -> &str {
@@ -145,52 +145,52 @@ impl Regions {
     }
 
     /// Returns whether events that the previous region may have stored are republished after a failover.
-    pub(super) fn repeats(&self) -> bool {
-        self.repeats
+    pub(super) fn should_republish(&self) -> bool {
+        self.republish
     }
 
     /// Returns when to fail over from a region that has stored nothing after `since`, or `None` if there is no other
     /// region.
-    pub(super) fn patient_until(&self, since: Instant) -> Option<Instant> {
-        since.checked_add(self.patience).filter(|_| self.clients.len() > 1)
+    pub(super) fn failover_deadline(&self, since: Instant) -> Option<Instant> {
+        since.checked_add(self.failover_timeout).filter(|_| self.clients.len() > 1)
     }
 
     /// Makes `target` the region in use.
-    pub(super) fn turn_to(&mut self, found: Found) {
-        self.at = found.region;
+    pub(super) fn switch_to(&mut self, target: RegionTarget) {
+        self.current = target.region;
     }
 
     /// Probes for another reachable region. If `include_current` is set, the region in use is probed too and takes
     /// precedence.
-    pub(super) fn look(&self, may_be_here: bool) -> BoxFuture<'static, Looked> {
-        let (here, stream) = (self.client().clone(), self.stream.clone());
+    pub(super) fn probe(&self, include_current: bool) -> BoxFuture<'static, ProbeResult> {
+        let (current, stream) = (self.client().clone(), self.stream.clone());
         let others: Vec<(usize, Client)> =
-            self.clients.iter().cloned().enumerate().filter(|(region, _)| *region != self.at).collect();
-        let look = async move {
-            let (is_here, there) = futures::join!(
-                async { may_be_here && in_time(here.admin().topology()).await.is_some() },
-                first_of(&others, &stream)
+            self.clients.iter().cloned().enumerate().filter(|(region, _)| *region != self.current).collect();
+        let probe = async move {
+            let (is_current_reachable, other) = futures::join!(
+                async { include_current && with_probe_timeout(current.admin().topology()).await.is_some() },
+                first_reachable(&others, &stream)
             );
-            match there {
-                _ if is_here => Looked::Here,
-                Some(found) => Looked::There(found),
+            match other {
+                _ if is_current_reachable => ProbeResult::CurrentReachable,
+                Some(target) => ProbeResult::OtherReachable(target),
                 None => {
-                    tokio::time::sleep(LOOK_GAP).await;
-                    Looked::Nowhere
+                    tokio::time::sleep(PROBE_INTERVAL).await;
+                    ProbeResult::NoneReachable
                 }
             }
         };
-        look.boxed()
+        probe.boxed()
     }
 
     /// Returns the nearest reachable region.
-    async fn first(&self) -> Result<Found, SdkError> {
-        let begun = tokio::time::Instant::now();
+    async fn nearest_reachable(&self) -> Result<RegionTarget, SdkError> {
+        let started = tokio::time::Instant::now();
         let mut last = None;
         for (region, client) in self.clients.iter().enumerate() {
-            let ask = client.admin();
-            match tokio::time::timeout(self.patience, ask.get_stream_to("publish", &self.stream)).await {
-                Ok(Ok(row)) => return Ok(Found::new(region, &row)),
+            let admin = client.admin();
+            match tokio::time::timeout(self.failover_timeout, admin.get_stream_to("publish", &self.stream)).await {
+                Ok(Ok(row)) => return Ok(RegionTarget::new(region, &row)),
                 Ok(Err(SdkError::Unreachable { last: text, .. })) => last = Some(text),
                 Ok(Err(error)) => return Err(error),
                 Err(_) => last = client.trouble().or(last),
@@ -198,21 +198,21 @@ impl Regions {
         }
         let names: Vec<&str> = self.clients.iter().map(Client::endpoints).collect();
         let last = last.unwrap_or_else(|| "request timed out".to_owned());
-        Err(SdkError::Unreachable { endpoints: names.join(", "), waited: begun.elapsed(), last })
+        Err(SdkError::Unreachable { endpoints: names.join(", "), waited: started.elapsed(), last })
     }
 }
 
-async fn in_time<T>(answer: impl Future<Output = Result<T, SdkError>>) -> Option<T> {
-    tokio::time::timeout(ANSWER_WITHIN, answer).await.ok()?.ok()
+async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SdkError>>) -> Option<T> {
+    tokio::time::timeout(PROBE_TIMEOUT, request).await.ok()?.ok()
 }
 
 /// Returns the first reachable region in `others`, after its partition leaders are known.
-async fn first_of(others: &[(usize, Client)], stream: &str) -> Option<Found> {
+async fn first_reachable(others: &[(usize, Client)], stream: &str) -> Option<RegionTarget> {
     for (region, client) in others {
-        let Some(row) = in_time(client.admin().get_stream_to("publish", stream)).await else { continue };
-        let found = Found::new(*region, &row);
-        client.first_learned(found.stream, found.partitions).await;
-        return Some(found);
+        let Some(row) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await else { continue };
+        let target = RegionTarget::new(*region, &row);
+        client.wait_for_discovery(target.stream, target.partitions).await;
+        return Some(target);
     }
     None
 }

@@ -12,22 +12,22 @@ use tokio::task::JoinSet;
 use tonic::{Response, Status};
 
 use super::Shared;
-use super::core::PROBE;
+use super::core::LEADER_PROBE_AFTER;
 use super::error::{PublishError, Stored};
-use super::outgoing::{Outgoing, WithBody};
-use super::regions::{Found, Looked, Regions};
+use super::outgoing::{RequestBody, ChannelWithBody};
+use super::regions::{RegionTarget, ProbeResult, Regions};
 use super::timer::Timer;
 use super::wake::{ConnectionWaker, EndOnDrop};
 use crate::backoff::Backoff;
-use crate::client::{Client, NodeIndex, events_over};
+use crate::client::{Client, NodeIndex, events_with_service};
 use crate::fault::{self, Fault};
-use crate::shell::{self, end_of};
+use crate::shell::{self, await_optional};
 
 /// The minimum time between two requests for the partition count.
-const LOOK_GAP: Duration = Duration::from_millis(100);
+const PARTITION_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs `work` with the current region's client, and restarts it after each failover.
-pub(super) async fn in_each_region<F: Future<Output = ()>>(
+pub(super) async fn run_in_current_region<F: Future<Output = ()>>(
     shared: Arc<Shared>,
     work: impl Fn(Arc<Shared>, Client) -> F,
 ) {
@@ -45,8 +45,8 @@ pub(super) async fn in_each_region<F: Future<Output = ()>>(
 pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
     let mut backoff = client.backoff();
     loop {
-        if !shared.core.lock().wants_session() {
-            shared.session.notified().await;
+        if !shared.core.lock().needs_session() {
+            shared.session_needed.notified().await;
             continue;
         }
         let (node, fault) = match client.init_producer_once().await {
@@ -54,70 +54,70 @@ pub(super) async fn fetch_sessions(shared: Arc<Shared>, client: Client) {
                 Ok(epoch) if epoch >= 0 && session.id >= 0 => {
                     backoff.reset();
                     shared.core.lock().on_session(ProducerId(session.id), ProducerEpoch(epoch));
-                    shared.wake.all();
+                    shared.wake.wake_all();
                     continue;
                 }
                 _ => {
                     let text = format!("invalid producer id {} or epoch {}", session.id, session.epoch);
-                    return shared.end(PublishError::Protocol(text));
+                    return shared.fail(PublishError::Protocol(text));
                 }
             },
             Err(failed) => failed,
         };
         match fault {
             Fault::Retry { after, ref text, .. } => {
-                if let Some(shut_out) = client.shut_out() {
-                    return shared.end(shut_out.into());
+                if let Some(auth_error) = client.fatal_connect_error() {
+                    return shared.fail(auth_error.into());
                 }
                 tracing::debug!(
                     endpoints = client.endpoints(),
                     fault = text,
                     "failed to start a producer session, retrying"
                 );
-                shared.core.lock().on_trouble(node, &fault);
+                shared.core.lock().on_transient_error(node, &fault);
                 tokio::time::sleep(backoff.next().max(after.unwrap_or_default())).await;
             }
-            fault => return shared.end(final_error(fault, &client)),
+            fault => return shared.fail(final_error(fault, &client)),
         }
     }
 }
 
 /// Refreshes the stream's partition count whenever an event names an unknown partition.
-pub(super) async fn look_for_partitions(shared: Arc<Shared>, client: Client, stream: String) {
+pub(super) async fn refresh_partition_count(shared: Arc<Shared>, client: Client, stream: String) {
     loop {
-        shared.unknown.notified().await;
+        shared.refresh_needed.notified().await;
         match client.admin().get_stream(&stream).await {
             Ok(row) => {
                 let count = row.settings.map_or(0, |settings| settings.partitions);
                 shared.core.lock().on_stream(shell::now(), StreamId(row.id), count);
-                shared.wake.all();
+                shared.wake.wake_all();
             }
             Err(error) => tracing::debug!(%error, stream, "failed to refresh the partition count"),
         }
-        shared.asked.send_modify(|count| *count += 1);
-        tokio::time::sleep(LOOK_GAP).await;
+        shared.refresh_count.send_modify(|count| *count += 1);
+        tokio::time::sleep(PARTITION_REFRESH_INTERVAL).await;
     }
 }
 
 /// The reason why a connection closed.
-enum End {
+enum CloseReason {
     /// No partition is sent to the node any more.
     Unneeded,
     /// The publisher has stopped.
-    Over,
+    PublisherStopped,
     /// The connection failed. `None` if the server closed it cleanly, as it does at shutdown.
-    Broke(Option<Fault>),
+    Broken(Option<Fault>),
 }
 
 /// The result of a connection task: its node, whether the node ever responded, and why it closed.
-struct Ended {
+struct ClosedConnection {
     node: NodeIndex,
-    answered: bool,
-    end: End,
+    has_responded: bool,
+    reason: CloseReason,
 }
 
 /// The reconnect backoff of a node whose connection failed.
-struct Pause {
+struct ReconnectBackoff {
     backoff: Backoff,
     until: Instant,
 }
@@ -125,12 +125,12 @@ struct Pause {
 /// Sends batches until the publisher stops, failing over between regions as needed.
 pub(super) async fn send_batches(shared: Arc<Shared>, mut regions: Regions) {
     loop {
-        let mut links = JoinSet::new();
-        let Some(found) = send_in_region(&shared, &regions, &mut links).await else { return };
+        let mut connections = JoinSet::new();
+        let Some(target) = send_in_region(&shared, &regions, &mut connections).await else { return };
         // After this, no connection to the previous region takes requests from the core.
-        links.shutdown().await;
-        regions.turn_to(found);
-        shared.turn_to(&regions, found);
+        connections.shutdown().await;
+        regions.switch_to(target);
+        shared.fail_over(&regions, target);
     }
 }
 
@@ -139,23 +139,23 @@ pub(super) async fn send_batches(shared: Arc<Shared>, mut regions: Regions) {
 async fn send_in_region(
     shared: &Arc<Shared>,
     regions: &Regions,
-    links: &mut JoinSet<Ended>,
-) -> Option<Found> {
+    connections: &mut JoinSet<ClosedConnection>,
+) -> Option<RegionTarget> {
     let client = regions.client();
-    let mut pauses: HashMap<NodeIndex, Pause> = HashMap::new();
-    let mut learned = client.learned();
-    let mut looking = None;
+    let mut backoffs: HashMap<NodeIndex, ReconnectBackoff> = HashMap::new();
+    let mut leader_updates = client.discovery_updates();
+    let mut probe = None;
     loop {
         let now = shell::now();
         let (stream, partitions) = {
             let core = shared.core.lock();
             (core.stream(), core.partitions())
         };
-        let targets = client.targets(stream, partitions);
-        let (stale, wanted) = {
+        let targets = client.partition_targets(stream, partitions);
+        let (stale, nodes_to_connect) = {
             let mut core = shared.core.lock();
             core.set_targets(now, &targets.nodes, client.has_several_nodes());
-            (core.take_stale(), core.wants_links(now))
+            (core.take_leaders_stale(), core.nodes_to_connect(now))
         };
         if shared.tick() {
             return None;
@@ -163,125 +163,125 @@ async fn send_in_region(
         if stale {
             client.refresh();
         }
-        let mut look_again = targets.until.map(tokio::time::Instant::into_std);
-        if looking.is_none() {
+        let mut next_check = targets.retry_at.map(tokio::time::Instant::into_std);
+        if probe.is_none() {
             if shared.is_region_lost(regions, now) {
-                let is_out = shared.core.lock().is_out_of_service();
-                looking = Some(regions.look(!is_out));
+                let is_out_of_service = shared.core.lock().is_out_of_service();
+                probe = Some(regions.probe(!is_out_of_service));
             } else {
                 // Set the timer even if nothing is pending, so that sending the next event need not wake this task.
                 let since = shared.core.lock().unserved_since().unwrap_or(now);
-                look_again = look_again.into_iter().chain(regions.patient_until(since)).min();
+                next_check = next_check.into_iter().chain(regions.failover_deadline(since)).min();
             }
         }
-        for node in wanted {
-            match pauses.get(&node) {
-                Some(pause) if pause.until > now => {
-                    look_again = look_again.into_iter().chain([pause.until]).min();
+        for node in nodes_to_connect {
+            match backoffs.get(&node) {
+                Some(reconnect) if reconnect.until > now => {
+                    next_check = next_check.into_iter().chain([reconnect.until]).min();
                 }
                 _ => {
                     shared.core.lock().on_connected(now, node);
-                    let link = shared.wake.begin(node);
-                    links.spawn(one_connection(Arc::clone(shared), client.clone(), node, link));
+                    let connection = shared.wake.register(node);
+                    connections.spawn(run_connection(Arc::clone(shared), client.clone(), node, connection));
                 }
             }
         }
         tokio::select! {
-            Some(ended) = links.join_next() => {
-                let error = match ended {
-                    Ok(ended) => shared.on_ended(client, &mut pauses, ended),
+            Some(closed) = connections.join_next() => {
+                let error = match closed {
+                    Ok(closed) => shared.on_connection_closed(client, &mut backoffs, closed),
                     Err(_) => Some(PublishError::Closed),
                 };
                 if let Some(error) = error {
-                    shared.end(error);
+                    shared.fail(error);
                     return None;
                 }
             }
-            looked = end_of(&mut looking) => match looked {
-                Looked::Here => shared.core.lock().wait_anew(shell::now()),
+            probe_result = await_optional(&mut probe) => match probe_result {
+                ProbeResult::CurrentReachable => shared.core.lock().reset_region_timer(shell::now()),
                 // Fail over only if the current region made no progress during the probe.
-                Looked::There(found) if shared.is_region_lost(regions, shell::now()) => return Some(found),
-                Looked::There(_) | Looked::Nowhere => {}
+                ProbeResult::OtherReachable(target) if shared.is_region_lost(regions, shell::now()) => return Some(target),
+                ProbeResult::OtherReachable(_) | ProbeResult::NoneReachable => {}
             },
-            _ = learned.changed() => {}
-            () = shared.wake.opener() => {}
-            () = shared.until_wake() => {}
-            () = until(look_again) => {}
+            _ = leader_updates.changed() => {}
+            () = shared.wake.connector_woken() => {}
+            () = shared.wait_for_deadline() => {}
+            () = sleep_until_deadline(next_check) => {}
         }
     }
 }
 
 /// Sends requests and applies responses until the connection closes.
-async fn one_connection(
+async fn run_connection(
     shared: Arc<Shared>,
     client: Client,
     node: NodeIndex,
-    link: Arc<ConnectionWaker>,
-) -> Ended {
+    connection: Arc<ConnectionWaker>,
+) -> ClosedConnection {
     // Marks the connection as closed before the core is notified.
-    let _end = EndOnDrop(Arc::clone(&link));
+    let _close_guard = EndOnDrop(Arc::clone(&connection));
     // Take the first request before connecting, so that the response timeout also covers a hung connect.
     let first = shared.core.lock().next_request(shell::now(), node);
-    let body = Some(Outgoing::new(Arc::clone(&shared), Arc::clone(&link), node, first));
-    let channel = client.dedicated(node);
-    let shown = channel.shows();
-    let mut service = events_over(WithBody { channel, body });
-    let answers = futures::stream::once(async move {
+    let body = Some(RequestBody::new(Arc::clone(&shared), Arc::clone(&connection), node, first));
+    let channel = client.dedicated_channel(node);
+    let credentials = channel.authorization();
+    let mut service = events_with_service(ChannelWithBody { channel, body });
+    let responses = futures::stream::once(async move {
         service.publish_batches(futures::stream::empty()).await.map(Response::into_inner)
     })
     .try_flatten();
-    tokio::pin!(answers);
-    let mut answered = false;
+    tokio::pin!(responses);
+    let mut has_responded = false;
     let mut timer = Timer::new();
-    let end = loop {
+    let reason = loop {
         if shared.tick() {
-            break End::Over;
+            break CloseReason::PublisherStopped;
         }
         let now = shell::now();
-        if !timer.is_set_by(now + PROBE) {
+        if !timer.fires_by(now + LEADER_PROBE_AFTER) {
             // Clear the flag before querying the core, so that a concurrent send wakes this task.
-            link.set_watched(false);
+            connection.set_timer_armed(false);
         }
-        let (can_send, silent, look_at, unneeded) = {
+        let (can_send, is_unresponsive, deadline, unneeded) = {
             let core = shared.core.lock();
             (
                 core.can_send(now, node),
-                core.is_silent(now, node),
-                core.silent_at(node).into_iter().chain(core.wakes_at()).min(),
+                core.is_timed_out(now, node),
+                core.response_deadline(node).into_iter().chain(core.next_deadline()).min(),
                 core.is_unneeded(node),
             )
         };
-        if silent {
-            break End::Broke(Some(Fault::broken("the node is connected but not responding")));
+        if is_unresponsive {
+            break CloseReason::Broken(Some(Fault::transport("the node is connected but not responding")));
         }
         if unneeded {
-            break End::Unneeded;
+            break CloseReason::Unneeded;
         }
-        timer.look_at(look_at);
-        link.set_watched(timer.is_set_by(now + PROBE));
+        timer.schedule(deadline);
+        connection.set_timer_armed(timer.fires_by(now + LEADER_PROBE_AFTER));
         if can_send {
-            link.wake_outgoing();
+            connection.wake_outgoing();
         }
         tokio::select! {
-            answer = answers.next() => match take_answers(&shared, answer, answers.as_mut()) {
+            response = responses.next() => match apply_responses(&shared, response, responses.as_mut()) {
                 Ok(()) => {
-                    if !answered {
-                        answered = true;
-                        client.worked(node);
+                    if !has_responded {
+                        has_responded = true;
+                        client.mark_healthy(node);
                     }
                 }
                 Err(fault) => {
-                    break End::Broke(fault.map(|fault| client.unless_key_changed(fault, shown.as_ref())));
+                    break CloseReason::Broken(fault.map(|fault| client.retry_if_key_rotated(fault, credentials.as_ref())));
                 }
             },
-            () = link.woken() => {}
+            () = connection.woken() => {}
             () = timer.fired() => {}
         }
     };
-    Ended { node, answered, end }
+    ClosedConnection { node, has_responded, reason }
 }
 
-async fn until(at: Option<Instant>) {
+async fn sleep_until_deadline(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at.into()).await,
         None => pending().await,
@@ -289,25 +289,25 @@ async fn until(at: Option<Instant>) {
 }
 
 /// Applies `first` and all other responses that have already arrived.
-fn take_answers(
+fn apply_responses(
     shared: &Shared,
     first: Option<Result<PublishBatchesResponse, Status>>,
-    mut more: impl Stream<Item = Result<PublishBatchesResponse, Status>> + Unpin,
+    mut rest: impl Stream<Item = Result<PublishBatchesResponse, Status>> + Unpin,
 ) -> Result<(), Option<Fault>> {
-    let mut answer = Some(first);
-    while let Some(this) = answer {
-        match this {
-            Some(Ok(response)) => shared.core.lock().on_answer(shell::now(), response),
-            Some(Err(status)) => return Err(Some(fault::of_status(&status))),
+    let mut next = Some(first);
+    while let Some(item) = next {
+        match item {
+            Some(Ok(response)) => shared.core.lock().on_response(shell::now(), response),
+            Some(Err(status)) => return Err(Some(fault::classify_status(&status))),
             None => return Err(None),
         }
-        answer = more.next().now_or_never();
+        next = rest.next().now_or_never();
     }
     Ok(())
 }
 
 fn final_error(fault: Fault, client: &Client) -> PublishError {
-    match fault.give_up(client.endpoints(), std::time::Duration::ZERO) {
+    match fault.into_error(client.endpoints(), std::time::Duration::ZERO) {
         crate::SdkError::Refused(error) => PublishError::Refused { error, stored: Stored::Unknown },
         error => PublishError::Client(error),
     }
@@ -315,39 +315,39 @@ fn final_error(fault: Fault, client: &Client) -> PublishError {
 
 impl Shared {
     /// Handles a closed connection. Returns an error if the publisher must stop.
-    fn on_ended(
+    fn on_connection_closed(
         &self,
         client: &Client,
-        pauses: &mut HashMap<NodeIndex, Pause>,
-        ended: Ended,
+        backoffs: &mut HashMap<NodeIndex, ReconnectBackoff>,
+        closed: ClosedConnection,
     ) -> Option<PublishError> {
-        let Ended { node, answered, end } = ended;
-        if !self.wake.end(node) {
-            self.core.lock().never_sent(node);
+        let ClosedConnection { node, has_responded, reason } = closed;
+        if !self.wake.remove(node) {
+            self.core.lock().mark_never_sent(node);
         }
-        let fault = match end {
-            End::Broke(fault) => fault,
-            End::Unneeded | End::Over => {
+        let fault = match reason {
+            CloseReason::Broken(fault) => fault,
+            CloseReason::Unneeded | CloseReason::PublisherStopped => {
                 self.core.lock().on_disconnected(node, None);
                 return None;
             }
         };
         let now = shell::now();
-        let pause = pauses.entry(node).or_insert_with(|| Pause { backoff: client.backoff(), until: now });
-        if answered {
-            pause.backoff.reset();
+        let reconnect = backoffs.entry(node).or_insert_with(|| ReconnectBackoff { backoff: client.backoff(), until: now });
+        if has_responded {
+            reconnect.backoff.reset();
         }
-        client.broke_off(node, fault.as_ref());
+        client.on_call_failed(node, fault.as_ref());
         let after = match fault {
             None => None,
             Some(Fault::Retry { after, .. }) => after,
             Some(fault) => return Some(final_error(fault, client)),
         };
-        if let Some(shut_out) = client.shut_out() {
-            return Some(shut_out.into());
+        if let Some(auth_error) = client.fatal_connect_error() {
+            return Some(auth_error.into());
         }
         tracing::debug!(endpoint = client.endpoint_of(node), ?fault, "publishing interrupted");
-        pause.until = now + pause.backoff.next().max(after.unwrap_or_default());
+        reconnect.until = now + reconnect.backoff.next().max(after.unwrap_or_default());
         self.core.lock().on_disconnected(node, fault.as_ref());
         None
     }
@@ -355,58 +355,58 @@ impl Shared {
     /// Returns whether the failover timeout has expired. Always `false` if there is no other region.
     fn is_region_lost(&self, regions: &Regions, now: Instant) -> bool {
         let since = self.core.lock().unserved_since();
-        since.and_then(|since| regions.patient_until(since)).is_some_and(|until| until <= now)
+        since.and_then(|since| regions.failover_deadline(since)).is_some_and(|until| until <= now)
     }
 
     /// Continues in another region. All connections to the previous region must be closed.
-    fn turn_to(&self, regions: &Regions, found: Found) {
+    fn fail_over(&self, regions: &Regions, target: RegionTarget) {
         let (now, client) = (shell::now(), regions.client());
         tracing::warn!(
             endpoints = client.endpoints(),
             "the previous region is unavailable; failing over to the region at these endpoints"
         );
-        let never_came_up = self.wake.end_all();
+        let never_connected = self.wake.remove_all();
         {
             let mut core = self.core.lock();
-            never_came_up.into_iter().for_each(|node| core.never_sent(node));
-            core.turn_to_region(now, regions.repeats());
-            core.on_stream(now, found.stream, found.partitions);
+            never_connected.into_iter().for_each(|node| core.mark_never_sent(node));
+            core.switch_region(now, regions.should_republish());
+            core.on_stream(now, target.stream, target.partitions);
         }
         self.settle(now);
         self.region.send_replace(client.clone());
         // Callers that wait for the partition count get it from the new region.
-        self.unknown.notify_one();
+        self.refresh_needed.notify_one();
     }
 
     /// Advances the core's clock, delivers outcomes and wakes the affected tasks. Returns `true` if the publisher has
     /// stopped.
     fn tick(&self) -> bool {
         let now = shell::now();
-        let (failed, wants_session, news) = {
+        let (failed, wants_session, has_changes) = {
             let mut core = self.core.lock();
-            core.on_time(now);
-            (core.failed().is_some(), core.wants_session(), core.take_news())
+            core.on_tick(now);
+            (core.fatal_error().is_some(), core.needs_session(), core.take_needs_wake())
         };
         self.settle(now);
         if wants_session {
-            self.session.notify_one();
+            self.session_needed.notify_one();
         }
-        if news {
-            self.wake.all();
+        if has_changes {
+            self.wake.wake_all();
         }
         failed
     }
 
     /// Sleeps until the core's next deadline.
-    async fn until_wake(&self) {
-        let wake = self.core.lock().wakes_at();
-        until(wake).await;
+    async fn wait_for_deadline(&self) {
+        let wake = self.core.lock().next_deadline();
+        sleep_until_deadline(wake).await;
     }
 
-    fn end(&self, error: PublishError) {
+    fn fail(&self, error: PublishError) {
         let now = shell::now();
         self.core.lock().fail_all(now, error);
         self.settle(now);
-        self.wake.all();
+        self.wake.wake_all();
     }
 }

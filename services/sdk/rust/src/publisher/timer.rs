@@ -12,37 +12,37 @@ use crate::shell;
 /// next deadline.
 pub(super) struct Timer {
     sleep: Pin<Box<Sleep>>,
-    at: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl Timer {
     /// Creates a timer with no deadline.
     pub(super) fn new() -> Self {
-        Self { sleep: Box::pin(sleep_until(shell::now().into())), at: None }
+        Self { sleep: Box::pin(sleep_until(shell::now().into())), deadline: None }
     }
 
     /// Returns whether the timer fires at or before `time`.
-    pub(super) fn is_set_by(&self, by: Instant) -> bool {
-        self.at.is_some_and(|at| at <= by)
+    pub(super) fn fires_by(&self, time: Instant) -> bool {
+        self.deadline.is_some_and(|at| at <= time)
     }
 
     /// Schedules the timer for `deadline`, unless it is set to fire earlier.
-    pub(super) fn look_at(&mut self, deadline: Option<Instant>) {
+    pub(super) fn schedule(&mut self, deadline: Option<Instant>) {
         if let Some(deadline) = deadline
-            && self.at.is_none_or(|at| deadline < at)
+            && self.deadline.is_none_or(|at| deadline < at)
         {
             self.sleep.as_mut().reset(deadline.into());
-            self.at = Some(deadline);
+            self.deadline = Some(deadline);
         }
     }
 
     /// Waits until the timer fires.
     pub(super) async fn fired(&mut self) {
-        if self.at.is_none() {
+        if self.deadline.is_none() {
             return pending().await;
         }
         self.sleep.as_mut().await;
-        self.at = None;
+        self.deadline = None;
     }
 }
 
@@ -53,18 +53,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn it_fires_at_the_earliest_deadline_and_then_not_again() {
-        let begun = tokio::time::Instant::now();
-        let after = |ms| Some((begun + Duration::from_millis(ms)).into_std());
+    async fn fires_once_at_earliest_deadline() {
+        let started = tokio::time::Instant::now();
+        let after = |ms| Some((started + Duration::from_millis(ms)).into_std());
         let mut timer = Timer::new();
-        timer.look_at(after(50));
-        timer.look_at(after(900));
-        timer.look_at(after(20));
-        timer.look_at(None);
+        timer.schedule(after(50));
+        timer.schedule(after(900));
+        timer.schedule(after(20));
+        timer.schedule(None);
         timer.fired().await;
-        assert_eq!(begun.elapsed().as_millis(), 20);
-        assert!(!timer.is_set_by(Instant::now() + Duration::from_secs(9)));
-        let again = tokio::time::timeout(Duration::from_secs(5), timer.fired()).await;
-        assert!(again.is_err());
+        assert_eq!(started.elapsed().as_millis(), 20);
+        assert!(!timer.fires_by(Instant::now() + Duration::from_secs(9)));
+        let second_wait = tokio::time::timeout(Duration::from_secs(5), timer.fired()).await;
+        assert!(second_wait.is_err());
     }
 }

@@ -19,9 +19,9 @@ pub(super) struct ConnectionWaker {
     task: Notify,
     outgoing: AtomicWaker,
     /// Set once the outgoing half has started. Until then, the task takes the first request.
-    flows: AtomicBool,
+    is_streaming: AtomicBool,
     /// Set if the task's timer fires early enough to cover a request that is sent now.
-    watched: AtomicBool,
+    timer_armed: AtomicBool,
     ended: AtomicBool,
 }
 
@@ -41,22 +41,22 @@ impl ConnectionWaker {
     }
 
     /// Registers the waker of the outgoing half, and marks that half as started.
-    pub(super) fn outgoing_waits(&self, waker: &Waker) {
+    pub(super) fn register_outgoing(&self, waker: &Waker) {
         self.outgoing.register(waker);
-        self.flows.store(true, Ordering::SeqCst);
+        self.is_streaming.store(true, Ordering::SeqCst);
     }
 
-    pub(super) fn flows(&self) -> bool {
-        self.flows.load(Ordering::SeqCst)
+    pub(super) fn is_streaming(&self) -> bool {
+        self.is_streaming.load(Ordering::SeqCst)
     }
 
     /// Records whether the task's timer covers a request that is sent now.
-    pub(super) fn set_watched(&self, watched: bool) {
-        self.watched.store(watched, Ordering::SeqCst);
+    pub(super) fn set_timer_armed(&self, armed: bool) {
+        self.timer_armed.store(armed, Ordering::SeqCst);
     }
 
-    pub(super) fn is_watched(&self) -> bool {
-        self.watched.load(Ordering::SeqCst)
+    pub(super) fn is_timer_armed(&self) -> bool {
+        self.timer_armed.load(Ordering::SeqCst)
     }
 
     /// Stops the outgoing half from taking requests. Call this before notifying the core of the disconnect, or a
@@ -70,16 +70,16 @@ impl ConnectionWaker {
     fn close(&self) -> bool {
         // The order matters: an outgoing half that starts after this sees that the connection has ended.
         self.end();
-        self.flows()
+        self.is_streaming()
     }
 
     pub(super) fn is_ended(&self) -> bool {
         self.ended.load(Ordering::SeqCst)
     }
 
-    fn wake(&self, waits: bool) {
+    fn wake(&self, is_delayed: bool) {
         self.outgoing.wake();
-        if waits || !self.flows() {
+        if is_delayed || !self.is_streaming() {
             self.task.notify_one();
         }
     }
@@ -97,52 +97,52 @@ impl Drop for EndOnDrop {
 
 /// The wakers of a publisher's tasks.
 #[derive(Default)]
-pub(super) struct Wake {
-    opener: Notify,
-    links: RwLock<HashMap<NodeIndex, Arc<ConnectionWaker>>>,
+pub(super) struct Wakers {
+    connector: Notify,
+    connections: RwLock<HashMap<NodeIndex, Arc<ConnectionWaker>>>,
 }
 
-impl Wake {
+impl Wakers {
     /// Waits until the task that opens connections is woken.
-    pub(super) async fn opener(&self) {
-        self.opener.notified().await;
+    pub(super) async fn connector_woken(&self) {
+        self.connector.notified().await;
     }
 
     /// Registers a new connection to `node`.
-    pub(super) fn begin(&self, node: NodeIndex) -> Arc<ConnectionWaker> {
-        let link = Arc::new(ConnectionWaker::default());
-        self.links.write().insert(node, Arc::clone(&link));
-        link
+    pub(super) fn register(&self, node: NodeIndex) -> Arc<ConnectionWaker> {
+        let connection = Arc::new(ConnectionWaker::default());
+        self.connections.write().insert(node, Arc::clone(&connection));
+        connection
     }
 
     /// Ends and removes the connection to `node`. Returns `false` if it was never established, so nothing was sent on
     /// it.
-    pub(super) fn end(&self, node: NodeIndex) -> bool {
-        let link = self.links.write().remove(&node);
-        link.is_none_or(|link| link.close())
+    pub(super) fn remove(&self, node: NodeIndex) -> bool {
+        let connection = self.connections.write().remove(&node);
+        connection.is_none_or(|connection| connection.close())
     }
 
     /// Ends and removes all connections. Returns the nodes whose connections were never established.
-    pub(super) fn end_all(&self) -> Vec<NodeIndex> {
-        let links = std::mem::take(&mut *self.links.write());
-        links.into_iter().filter(|(_, link)| !link.close()).map(|(node, _)| node).collect()
+    pub(super) fn remove_all(&self) -> Vec<NodeIndex> {
+        let connections = std::mem::take(&mut *self.connections.write());
+        connections.into_iter().filter(|(_, connection)| !connection.close()).map(|(node, _)| node).collect()
     }
 
     /// Signals that there is a batch for `node`. If `is_delayed`, the batch cannot be sent yet, so the connection's
     /// task is woken to schedule it.
-    pub(super) fn one(&self, node: NodeIndex, waits: bool) {
-        match self.links.read().get(&node) {
-            Some(link) => link.wake(waits),
-            None => self.opener.notify_one(),
+    pub(super) fn wake_node(&self, node: NodeIndex, is_delayed: bool) {
+        match self.connections.read().get(&node) {
+            Some(connection) => connection.wake(is_delayed),
+            None => self.connector.notify_one(),
         }
     }
 
     /// Wakes every task.
-    pub(super) fn all(&self) {
-        self.opener.notify_one();
-        for link in self.links.read().values() {
-            link.wake_outgoing();
-            link.wake_task();
+    pub(super) fn wake_all(&self) {
+        self.connector.notify_one();
+        for connection in self.connections.read().values() {
+            connection.wake_outgoing();
+            connection.wake_task();
         }
     }
 }

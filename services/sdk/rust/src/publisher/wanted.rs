@@ -14,15 +14,15 @@ use crate::client::{Client, events};
 
 /// The number of regions that a publisher requires, and how long it waits for them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct DurabilityRequirement {
     /// 0 means only the local region.
     regions: u32,
-    within: Duration,
+    timeout: Duration,
 }
 
-impl Wanted {
-    pub(crate) fn new(regions: u32, within: Duration) -> Self {
-        Self { regions, within: within.min(REGIONS_WITHIN) }
+impl DurabilityRequirement {
+    pub(crate) fn new(regions: u32, timeout: Duration) -> Self {
+        Self { regions, timeout: timeout.min(REGIONS_WITHIN) }
     }
 
     pub(crate) fn durability(self) -> Durability {
@@ -32,12 +32,12 @@ impl Wanted {
 
     /// Returns the request's `deadline_ms` field. 0 selects the node's default.
     pub(crate) fn deadline_ms(self) -> u64 {
-        if self.regions == 0 { 0 } else { millis(self.within) }
+        if self.regions == 0 { 0 } else { millis(self.timeout) }
     }
 }
 
-fn millis(within: Duration) -> u64 {
-    u64::try_from(within.as_millis()).unwrap_or(u64::MAX).max(1)
+fn millis(timeout: Duration) -> u64 {
+    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
 impl Client {
@@ -53,7 +53,7 @@ impl Client {
         stream: &str,
         ack: &Ack,
         regions: u32,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Vec<String>, SdkError> {
         let position = Position { lane: Some(ack.lane.into()), offset: ack.offset.0, ..Position::default() };
         let request = AwaitDurableRequest {
@@ -62,21 +62,21 @@ impl Client {
             regions,
             deadline_ms: 0,
         };
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             // Limit each wait, because the client also times out calls that are only waiting.
-            let wait = within.saturating_sub(begun.elapsed()).min(self.options().retry_for / 2);
-            let is_again = AtomicBool::new(false);
-            let ask = |channel| {
+            let wait = timeout.saturating_sub(started.elapsed()).min(self.options().retry_for / 2);
+            let is_retry = AtomicBool::new(false);
+            let send = |channel| {
                 // After a failure, request an immediate response instead of waiting again.
-                let wait = if is_again.swap(true, Ordering::Relaxed) { Duration::ZERO } else { wait };
+                let wait = if is_retry.swap(true, Ordering::Relaxed) { Duration::ZERO } else { wait };
                 let request = AwaitDurableRequest { deadline_ms: millis(wait), ..request.clone() };
                 async move { events(channel).await_durable(request).await }
             };
-            let answer = self.call(self.options().attempt_timeout + wait, ask).await?.value;
-            let there = answer.position.unwrap_or_default().regions;
-            if there.len() >= regions as usize || begun.elapsed() >= within {
-                return Ok(there);
+            let response = self.call(self.options().attempt_timeout + wait, send).await?.value;
+            let durable_regions = response.position.unwrap_or_default().regions;
+            if durable_regions.len() >= regions as usize || started.elapsed() >= timeout {
+                return Ok(durable_regions);
             }
         }
     }
@@ -87,11 +87,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_asks_for_no_more_than_was_wanted() {
-        let plain = Wanted::default();
-        assert_eq!((plain.durability().level, plain.deadline_ms()), (Level::Region as i32, 0));
-        let two = Wanted::new(2, Duration::from_secs(3600));
-        assert_eq!(two.durability(), Durability { level: Level::Regions.into(), regions: 2 });
-        assert_eq!((two.deadline_ms(), Wanted::new(2, Duration::ZERO).deadline_ms()), (30_000, 1));
+    fn builds_durability_and_clamps_deadline() {
+        let default = DurabilityRequirement::default();
+        assert_eq!((default.durability().level, default.deadline_ms()), (Level::Region as i32, 0));
+        let two_regions = DurabilityRequirement::new(2, Duration::from_secs(3600));
+        assert_eq!(two_regions.durability(), Durability { level: Level::Regions.into(), regions: 2 });
+        assert_eq!((two_regions.deadline_ms(), DurabilityRequirement::new(2, Duration::ZERO).deadline_ms()), (30_000, 1));
     }
 }

@@ -11,22 +11,22 @@ use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::v1::{GiveBack, Settlement};
 
 /// The maximum number of events or settlements in one call.
-const MOST: usize = 1000;
+const MAX_EVENTS_PER_CALL: usize = 1000;
 /// The shortest allowed lease extension. A one-second lease has slightly less than that left when it arrives.
-const SHORTEST_LEASE: Duration = Duration::from_secs(1);
-const LONGEST_LEASE: Duration = Duration::from_secs(12 * 3600);
+const MIN_LEASE: Duration = Duration::from_secs(1);
+const MAX_LEASE: Duration = Duration::from_secs(12 * 3600);
 /// The delay before retrying a call that failed on every node.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// How long to wait after a stop for an in-flight receive, so that its events can be returned to the queue.
-const UNDER_WAY: Duration = Duration::from_millis(500);
+const STOP_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Caps configured durations, so that adding them to an `Instant` cannot overflow.
 const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The sleep time when no deadline is pending.
-const IDLE: Duration = Duration::from_secs(3600);
+const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The limits that a worker observes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
+pub(super) struct WorkerLimits {
     /// The maximum number of concurrent handlers.
     pub(super) concurrency: usize,
     /// The number of events that can be leased in addition to those being handled.
@@ -37,10 +37,10 @@ pub(super) struct Rules {
 
 /// An event with its lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Leased<E> {
+pub(super) struct LeasedEvent<E> {
     pub(super) lease: Bytes,
     /// The duration of the lease.
-    pub(super) time: Duration,
+    pub(super) duration: Duration,
     pub(super) event: E,
 }
 
@@ -48,26 +48,26 @@ pub(super) struct Leased<E> {
 #[derive(Debug)]
 pub(super) enum Input<E> {
     /// Time has passed.
-    Look,
-    Received(Vec<Leased<E>>),
+    Tick,
+    Received(Vec<LeasedEvent<E>>),
     /// The receive call failed on every node.
-    NotReceived,
+    ReceiveFailed,
     /// A handler returned or panicked.
-    Ended {
-        number: u64,
+    HandlerFinished {
+        job_id: u64,
         outcome: Outcome,
     },
     /// A handler moved its deadline to `duration` from now.
-    Longer {
-        number: u64,
-        time: Duration,
+    ExtendDeadline {
+        job_id: u64,
+        duration: Duration,
     },
     /// The settle call succeeded. `lost` has one flag per settlement, set if its lease was lost.
     Settled {
         lost: Vec<bool>,
     },
     /// The settle call failed on every node.
-    NotSettled,
+    SettleFailed,
     /// Starts a graceful shutdown, in which running handlers finish.
     Stop,
 }
@@ -77,36 +77,36 @@ pub(super) enum Input<E> {
 pub(super) enum Effect<E> {
     /// Requests events. At most one receive call is in flight.
     Receive {
-        most: usize,
+        max_events: usize,
     },
-    Begin {
-        number: u64,
+    StartHandler {
+        job_id: u64,
         event: E,
     },
     /// Cancels a handler whose event this worker no longer owns.
-    End {
-        number: u64,
+    CancelHandler {
+        job_id: u64,
     },
     /// Sends settlements. At most one settle call is in flight.
     Settle(Vec<Settlement>),
 }
 
 #[derive(Debug)]
-struct Held<E> {
+struct ActiveLease<E> {
     /// `None` while the event's handler is running.
     event: Option<E>,
     lease: Bytes,
-    time: Duration,
-    until: Instant,
+    duration: Duration,
+    expires_at: Instant,
     is_extending: bool,
     /// The time at which the running handler times out.
-    give_up: Option<Instant>,
+    handler_deadline: Option<Instant>,
 }
 
 /// A result or lease extension to report to the queue.
 #[derive(Debug)]
-struct Word {
-    number: u64,
+struct PendingSettlement {
+    job_id: u64,
     lease_until: Instant,
     settlement: Settlement,
 }
@@ -114,33 +114,33 @@ struct Word {
 /// The state of a worker: its leased events in arrival order, and its pending calls.
 #[derive(Debug)]
 pub(super) struct Core<E> {
-    rules: Rules,
-    held: BTreeMap<u64, Held<E>>,
+    limits: WorkerLimits,
+    leases: BTreeMap<u64, ActiveLease<E>>,
     /// The id assigned to the most recently received event.
-    last: u64,
+    last_job_id: u64,
     is_receiving: bool,
-    receive_again: Instant,
-    to_tell: VecDeque<Word>,
+    next_receive_at: Instant,
+    queued_settlements: VecDeque<PendingSettlement>,
     /// The settlements of the call that was sent at `settle_sent_at`.
-    telling: Vec<Word>,
-    told_at: Instant,
-    tell_again: Instant,
-    stopped: Option<Instant>,
+    in_flight_settlements: Vec<PendingSettlement>,
+    settle_sent_at: Instant,
+    next_settle_at: Instant,
+    stopped_at: Option<Instant>,
 }
 
 impl<E> Core<E> {
-    pub(super) fn new(rules: Rules, now: Instant) -> Self {
+    pub(super) fn new(limits: WorkerLimits, now: Instant) -> Self {
         Self {
-            rules,
-            held: BTreeMap::new(),
-            last: 0,
+            limits,
+            leases: BTreeMap::new(),
+            last_job_id: 0,
             is_receiving: false,
-            receive_again: now,
-            to_tell: VecDeque::new(),
-            telling: Vec::new(),
-            told_at: now,
-            tell_again: now,
-            stopped: None,
+            next_receive_at: now,
+            queued_settlements: VecDeque::new(),
+            in_flight_settlements: Vec::new(),
+            settle_sent_at: now,
+            next_settle_at: now,
+            stopped_at: None,
         }
     }
 
@@ -148,181 +148,181 @@ impl<E> Core<E> {
     pub(super) fn step(&mut self, input: Input<E>, now: Instant) -> Vec<Effect<E>> {
         let mut effects = Vec::new();
         match input {
-            Input::Look => {}
+            Input::Tick => {}
             Input::Received(events) => {
                 self.is_receiving = false;
-                events.into_iter().for_each(|leased| self.take(leased, now));
+                events.into_iter().for_each(|leased| self.add_lease(leased, now));
             }
-            Input::NotReceived => {
+            Input::ReceiveFailed => {
                 self.is_receiving = false;
-                self.receive_again = now + AGAIN_AFTER;
+                self.next_receive_at = now + RETRY_BACKOFF;
             }
-            Input::Ended { number, outcome } => self.settle(number, outcome),
-            Input::Longer { number, time } => {
-                if let Some(held) = self.held.get_mut(&number) {
-                    held.give_up = Some(now + time.min(FOREVER));
+            Input::HandlerFinished { job_id, outcome } => self.settle(job_id, outcome),
+            Input::ExtendDeadline { job_id, duration } => {
+                if let Some(active) = self.leases.get_mut(&job_id) {
+                    active.handler_deadline = Some(now + duration.min(FOREVER));
                 }
             }
-            Input::Settled { lost } => self.told(&lost, &mut effects),
-            Input::NotSettled => self.not_told(now),
-            Input::Stop => self.stopped = self.stopped.or(Some(now)),
+            Input::Settled { lost } => self.on_settled(&lost, &mut effects),
+            Input::SettleFailed => self.on_settle_failed(now),
+            Input::Stop => self.stopped_at = self.stopped_at.or(Some(now)),
         }
-        self.end_stuck(now, &mut effects);
-        if self.stopped.is_some() {
+        self.cancel_timed_out(now, &mut effects);
+        if self.stopped_at.is_some() {
             self.give_back_untried();
         } else {
-            self.begin(now, &mut effects);
+            self.start_handlers(now, &mut effects);
         }
-        self.extend(now);
-        let room = self.room();
-        if room > 0 && !self.is_receiving && now >= self.receive_again {
+        self.extend_leases(now);
+        let capacity = self.free_capacity();
+        if capacity > 0 && !self.is_receiving && now >= self.next_receive_at {
             self.is_receiving = true;
-            effects.push(Effect::Receive { most: room });
+            effects.push(Effect::Receive { max_events: capacity });
         }
-        if self.may_tell() && now >= self.tell_again {
-            let words = self.to_tell.len().min(MOST);
-            self.telling = self.to_tell.drain(..words).collect();
-            self.told_at = now;
-            effects.push(Effect::Settle(self.telling.iter().map(|word| word.settlement.clone()).collect()));
+        if self.can_settle() && now >= self.next_settle_at {
+            let count = self.queued_settlements.len().min(MAX_EVENTS_PER_CALL);
+            self.in_flight_settlements = self.queued_settlements.drain(..count).collect();
+            self.settle_sent_at = now;
+            effects.push(Effect::Settle(self.in_flight_settlements.iter().map(|pending| pending.settlement.clone()).collect()));
         }
         effects
     }
 
     /// Returns the time at which the next `Input::Tick` is due.
-    pub(super) fn look_at(&self, now: Instant) -> Instant {
-        let receive = (self.room() > 0 && !self.is_receiving).then_some(self.receive_again);
-        let tell = self.may_tell().then_some(self.tell_again);
-        let under_way = self.stopped.map(|at| at + UNDER_WAY).filter(|at| *at > now);
-        let held = self.held.values().flat_map(|held| {
-            let extend = (!held.is_extending).then(|| held.extend_at());
-            [extend, held.give_up]
+    pub(super) fn next_deadline(&self, now: Instant) -> Instant {
+        let receive = (self.free_capacity() > 0 && !self.is_receiving).then_some(self.next_receive_at);
+        let settle = self.can_settle().then_some(self.next_settle_at);
+        let grace_end = self.stopped_at.map(|at| at + STOP_GRACE_PERIOD).filter(|at| *at > now);
+        let active = self.leases.values().flat_map(|active| {
+            let extend = (!active.is_extending).then(|| active.extend_at());
+            [extend, active.handler_deadline]
         });
-        let all = held.chain([receive, tell, under_way]).flatten();
-        all.min().unwrap_or(now + IDLE)
+        let deadlines = active.chain([receive, settle, grace_end]).flatten();
+        deadlines.min().unwrap_or(now + IDLE_INTERVAL)
     }
 
     /// Returns whether the worker was stopped and has no work left.
-    pub(super) fn is_over(&self, now: Instant) -> bool {
-        let has_nothing = self.held.is_empty() && self.to_tell.is_empty() && self.telling.is_empty();
-        let comes_nothing = |at| !self.is_receiving || now >= at + UNDER_WAY;
-        has_nothing && self.stopped.is_some_and(comes_nothing)
+    pub(super) fn is_finished(&self, now: Instant) -> bool {
+        let is_drained = self.leases.is_empty() && self.queued_settlements.is_empty() && self.in_flight_settlements.is_empty();
+        let is_receive_done = |at| !self.is_receiving || now >= at + STOP_GRACE_PERIOD;
+        is_drained && self.stopped_at.is_some_and(is_receive_done)
     }
 
     /// Returns how many more events the worker can lease now.
-    fn room(&self) -> usize {
-        let most = self.rules.concurrency.saturating_add(self.rules.prefetch);
-        if self.stopped.is_some() { 0 } else { most.saturating_sub(self.held.len()).min(MOST) }
+    fn free_capacity(&self) -> usize {
+        let limit = self.limits.concurrency.saturating_add(self.limits.prefetch);
+        if self.stopped_at.is_some() { 0 } else { limit.saturating_sub(self.leases.len()).min(MAX_EVENTS_PER_CALL) }
     }
 
-    fn may_tell(&self) -> bool {
-        self.telling.is_empty() && !self.to_tell.is_empty()
+    fn can_settle(&self) -> bool {
+        self.in_flight_settlements.is_empty() && !self.queued_settlements.is_empty()
     }
 
-    fn take(&mut self, leased: Leased<E>, now: Instant) {
-        let time = leased.time.clamp(SHORTEST_LEASE, LONGEST_LEASE);
-        self.last += 1;
-        let held = Held {
+    fn add_lease(&mut self, leased: LeasedEvent<E>, now: Instant) {
+        let duration = leased.duration.clamp(MIN_LEASE, MAX_LEASE);
+        self.last_job_id += 1;
+        let active = ActiveLease {
             event: Some(leased.event),
             lease: leased.lease,
-            time,
-            until: now + time,
+            duration,
+            expires_at: now + duration,
             is_extending: false,
-            give_up: None,
+            handler_deadline: None,
         };
-        self.held.insert(self.last, held);
+        self.leases.insert(self.last_job_id, active);
     }
 
     /// Releases an event and queues its outcome for reporting.
-    fn settle(&mut self, number: u64, outcome: Outcome) {
+    fn settle(&mut self, job_id: u64, outcome: Outcome) {
         // The entry is missing if the lease was lost or the handler timed out.
-        if let Some(Held { lease, until: lease_until, .. }) = self.held.remove(&number) {
+        if let Some(ActiveLease { lease, expires_at: lease_until, .. }) = self.leases.remove(&job_id) {
             let settlement = Settlement { lease, outcome: Some(outcome) };
-            self.to_tell.push_back(Word { number, lease_until, settlement });
+            self.queued_settlements.push_back(PendingSettlement { job_id, lease_until, settlement });
         }
     }
 
-    fn end_stuck(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
-        let is_stuck = |held: &Held<E>| held.give_up.is_some_and(|at| now >= at);
-        let stuck: Vec<u64> =
-            self.held.iter().filter(|(_, held)| is_stuck(held)).map(|(number, _)| *number).collect();
-        for number in stuck {
+    fn cancel_timed_out(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
+        let is_timed_out = |active: &ActiveLease<E>| active.handler_deadline.is_some_and(|at| now >= at);
+        let timed_out: Vec<u64> =
+            self.leases.iter().filter(|(_, active)| is_timed_out(active)).map(|(job_id, _)| *job_id).collect();
+        for job_id in timed_out {
             let reason = "the function took longer than the worker allows (`max_handling`)".to_owned();
             let given_back = GiveBack { delay_ms: None, reason, untried: false };
-            self.settle(number, Outcome::GiveBack(given_back));
-            effects.push(Effect::End { number });
+            self.settle(job_id, Outcome::GiveBack(given_back));
+            effects.push(Effect::CancelHandler { job_id });
         }
     }
 
-    fn begin(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
-        let running = self.held.values().filter(|held| held.event.is_none()).count();
-        let free = self.rules.concurrency.saturating_sub(running);
-        let give_up = now + self.rules.max_handling.min(FOREVER);
-        let waiting = self.held.iter_mut().filter(|(_, held)| held.event.is_some());
-        for (&number, held) in waiting.take(free) {
-            if let Some(event) = held.event.take() {
-                held.give_up = Some(give_up);
-                effects.push(Effect::Begin { number, event });
+    fn start_handlers(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
+        let running = self.leases.values().filter(|active| active.event.is_none()).count();
+        let free = self.limits.concurrency.saturating_sub(running);
+        let handler_deadline = now + self.limits.max_handling.min(FOREVER);
+        let waiting = self.leases.iter_mut().filter(|(_, active)| active.event.is_some());
+        for (&job_id, active) in waiting.take(free) {
+            if let Some(event) = active.event.take() {
+                active.handler_deadline = Some(handler_deadline);
+                effects.push(Effect::StartHandler { job_id, event });
             }
         }
     }
 
     /// Returns unstarted events to the queue, so that other workers can receive them immediately.
     fn give_back_untried(&mut self) {
-        let waiting = self.held.iter().filter(|(_, held)| held.event.is_some());
-        let waiting: Vec<u64> = waiting.map(|(number, _)| *number).collect();
-        for number in waiting {
+        let waiting = self.leases.iter().filter(|(_, active)| active.event.is_some());
+        let waiting: Vec<u64> = waiting.map(|(job_id, _)| *job_id).collect();
+        for job_id in waiting {
             let given_back = GiveBack { delay_ms: Some(0), reason: String::new(), untried: true };
-            self.settle(number, Outcome::GiveBack(given_back));
+            self.settle(job_id, Outcome::GiveBack(given_back));
         }
     }
 
-    fn extend(&mut self, now: Instant) {
-        for (&number, held) in &mut self.held {
-            if held.is_extending || now < held.extend_at() {
+    fn extend_leases(&mut self, now: Instant) {
+        for (&job_id, active) in &mut self.leases {
+            if active.is_extending || now < active.extend_at() {
                 continue;
             }
-            held.is_extending = true;
-            let time = u64::try_from(held.time.as_millis()).unwrap_or(u64::MAX);
-            let settlement = Settlement { lease: held.lease.clone(), outcome: Some(Outcome::ExtendMs(time)) };
-            self.to_tell.push_back(Word { number, lease_until: held.until, settlement });
+            active.is_extending = true;
+            let time = u64::try_from(active.duration.as_millis()).unwrap_or(u64::MAX);
+            let settlement = Settlement { lease: active.lease.clone(), outcome: Some(Outcome::ExtendMs(time)) };
+            self.queued_settlements.push_back(PendingSettlement { job_id, lease_until: active.expires_at, settlement });
         }
     }
 
-    fn told(&mut self, lost: &[bool], effects: &mut Vec<Effect<E>>) {
-        for (word, is_lost) in std::mem::take(&mut self.telling).into_iter().zip(lost) {
+    fn on_settled(&mut self, lost: &[bool], effects: &mut Vec<Effect<E>>) {
+        for (pending, is_lost) in std::mem::take(&mut self.in_flight_settlements).into_iter().zip(lost) {
             // Only extensions have an entry. Other settlements concern events that were already released.
-            let Some(held) = self.held.get_mut(&word.number) else { continue };
+            let Some(active) = self.leases.get_mut(&pending.job_id) else { continue };
             if !is_lost {
-                (held.until, held.is_extending) = (self.told_at + held.time, false);
+                (active.expires_at, active.is_extending) = (self.settle_sent_at + active.duration, false);
                 continue;
             }
-            if held.event.is_none() {
-                effects.push(Effect::End { number: word.number });
+            if active.event.is_none() {
+                effects.push(Effect::CancelHandler { job_id: pending.job_id });
             }
-            self.held.remove(&word.number);
+            self.leases.remove(&pending.job_id);
         }
     }
 
-    fn not_told(&mut self, now: Instant) {
-        self.tell_again = now + AGAIN_AFTER;
-        for word in std::mem::take(&mut self.telling).into_iter().rev() {
-            if let Some(held) = self.held.get_mut(&word.number) {
+    fn on_settle_failed(&mut self, now: Instant) {
+        self.next_settle_at = now + RETRY_BACKOFF;
+        for pending in std::mem::take(&mut self.in_flight_settlements).into_iter().rev() {
+            if let Some(active) = self.leases.get_mut(&pending.job_id) {
                 // This was an extension, which `extend_leases` will request again.
-                held.is_extending = false;
-            } else if now < word.lease_until && !is_extension(&word) {
-                self.to_tell.push_front(word);
+                active.is_extending = false;
+            } else if now < pending.lease_until && !is_extension(&pending) {
+                self.queued_settlements.push_front(pending);
             }
         }
     }
 }
 
-fn is_extension(word: &Word) -> bool {
-    matches!(word.settlement.outcome, Some(Outcome::ExtendMs(_)))
+fn is_extension(pending: &PendingSettlement) -> bool {
+    matches!(pending.settlement.outcome, Some(Outcome::ExtendMs(_)))
 }
 
-impl<E> Held<E> {
+impl<E> ActiveLease<E> {
     /// Returns when to extend the lease. Half of its duration is left for retries.
     fn extend_at(&self) -> Instant {
-        self.until - self.time / 2
+        self.expires_at - self.duration / 2
     }
 }

@@ -6,28 +6,28 @@ use bytes::Bytes;
 use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::v1::{GiveBack, Settlement};
 
-use super::core::{Core, Effect, Input, Leased, Rules};
+use super::core::{Core, Effect, Input, LeasedEvent, WorkerLimits};
 
 const LEASE: Duration = Duration::from_secs(30);
 const MAX_HANDLING: Duration = Duration::from_secs(300);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A worker core with a manual clock.
-struct Worker {
+struct TestWorker {
     core: Core<&'static str>,
     now: Instant,
 }
 
-impl Worker {
+impl TestWorker {
     fn new(concurrency: usize, prefetch: usize) -> Self {
-        let (rules, now) = (Rules { concurrency, prefetch, max_handling: MAX_HANDLING }, Instant::now());
+        let (rules, now) = (WorkerLimits { concurrency, prefetch, max_handling: MAX_HANDLING }, Instant::now());
         Self { core: Core::new(rules, now), now }
     }
 
     /// Creates a worker that has already received `events`.
-    fn with(concurrency: usize, events: &[&'static str]) -> Self {
+    fn with_events(concurrency: usize, events: &[&'static str]) -> Self {
         let mut worker = Self::new(concurrency, events.len() - concurrency);
-        worker.step(Input::Look);
+        worker.step(Input::Tick);
         worker.receive(events);
         worker
     }
@@ -37,20 +37,20 @@ impl Worker {
     }
 
     fn receive(&mut self, events: &[&'static str]) -> Vec<Effect<&'static str>> {
-        let leased = |event: &&'static str| Leased { lease: lease(event), time: LEASE, event: *event };
+        let leased = |event: &&'static str| LeasedEvent { lease: lease(event), duration: LEASE, event: *event };
         self.step(Input::Received(events.iter().map(leased).collect()))
     }
 
-    fn done(&mut self, number: u64) -> Vec<Effect<&'static str>> {
-        self.step(Input::Ended { number, outcome: Outcome::Done(true) })
+    fn complete(&mut self, job_id: u64) -> Vec<Effect<&'static str>> {
+        self.step(Input::HandlerFinished { job_id, outcome: Outcome::Done(true) })
     }
 
     /// Advances the clock to the core's next deadline. Returns the elapsed time and the effects.
     fn sleep(&mut self) -> (Duration, Vec<Effect<&'static str>>) {
-        let (begun, at) = (self.now, self.core.look_at(self.now));
-        assert!(at > self.now, "it would look for ever");
-        self.now = at;
-        (at - begun, self.step(Input::Look))
+        let (started, deadline) = (self.now, self.core.next_deadline(self.now));
+        assert!(deadline > self.now, "it would look for ever");
+        self.now = deadline;
+        (deadline - started, self.step(Input::Tick))
     }
 }
 
@@ -58,12 +58,12 @@ fn lease(event: &str) -> Bytes {
     Bytes::copy_from_slice(event.as_bytes())
 }
 
-fn settle(words: &[(&'static str, Outcome)]) -> Effect<&'static str> {
-    let word = |(event, outcome): &(&'static str, Outcome)| Settlement {
+fn settle(settlements: &[(&'static str, Outcome)]) -> Effect<&'static str> {
+    let to_settlement = |(event, outcome): &(&'static str, Outcome)| Settlement {
         lease: lease(event),
         outcome: Some(outcome.clone()),
     };
-    Effect::Settle(words.iter().map(word).collect())
+    Effect::Settle(settlements.iter().map(to_settlement).collect())
 }
 
 fn untried() -> Outcome {
@@ -71,35 +71,35 @@ fn untried() -> Outcome {
 }
 
 #[test]
-fn it_receives_as_many_as_it_has_room_for_and_handles_as_many_as_it_may() {
-    let mut worker = Worker::new(2, 1);
-    assert_eq!(worker.step(Input::Look), [Effect::Receive { most: 3 }]);
-    assert_eq!(worker.step(Input::Look), [], "one call at a time");
-    let begun = worker.receive(&["a", "b", "c"]);
-    assert_eq!(begun, [Effect::Begin { number: 1, event: "a" }, Effect::Begin { number: 2, event: "b" }]);
+fn respects_concurrency_and_prefetch_limits() {
+    let mut worker = TestWorker::new(2, 1);
+    assert_eq!(worker.step(Input::Tick), [Effect::Receive { max_events: 3 }]);
+    assert_eq!(worker.step(Input::Tick), [], "one call at a time");
+    let started = worker.receive(&["a", "b", "c"]);
+    assert_eq!(started, [Effect::StartHandler { job_id: 1, event: "a" }, Effect::StartHandler { job_id: 2, event: "b" }]);
     let next = [
-        Effect::Begin { number: 3, event: "c" },
-        Effect::Receive { most: 1 },
+        Effect::StartHandler { job_id: 3, event: "c" },
+        Effect::Receive { max_events: 1 },
         settle(&[("b", Outcome::Done(true))]),
     ];
-    assert_eq!(worker.done(2), next);
-    assert_eq!(worker.step(Input::NotReceived), [], "no node answers");
-    assert_eq!(worker.sleep(), (SECOND, vec![Effect::Receive { most: 1 }]));
+    assert_eq!(worker.complete(2), next);
+    assert_eq!(worker.step(Input::ReceiveFailed), [], "no node answers");
+    assert_eq!(worker.sleep(), (SECOND, vec![Effect::Receive { max_events: 1 }]));
 }
 
 #[test]
-fn what_ends_while_a_call_is_under_way_goes_with_the_next_one() {
-    let mut worker = Worker::with(3, &["a", "b", "c"]);
-    assert!(worker.done(1).contains(&settle(&[("a", Outcome::Done(true))])), "at once");
-    assert_eq!(worker.done(3), []);
-    assert_eq!(worker.done(2), []);
+fn batches_results_while_settle_call_is_in_flight() {
+    let mut worker = TestWorker::with_events(3, &["a", "b", "c"]);
+    assert!(worker.complete(1).contains(&settle(&[("a", Outcome::Done(true))])), "at once");
+    assert_eq!(worker.complete(3), []);
+    assert_eq!(worker.complete(2), []);
     let both = settle(&[("c", Outcome::Done(true)), ("b", Outcome::Done(true))]);
     assert_eq!(worker.step(Input::Settled { lost: vec![false] }), [both]);
 }
 
 #[test]
-fn leases_are_extended_while_functions_run_and_a_lost_one_ends_its_function() {
-    let mut worker = Worker::with(1, &["a", "b"]);
+fn extends_leases_and_cancels_handler_on_lost_lease() {
+    let mut worker = TestWorker::with_events(1, &["a", "b"]);
     let extended = settle(&[("a", Outcome::ExtendMs(30_000)), ("b", Outcome::ExtendMs(30_000))]);
     for _ in 0..3 {
         assert_eq!(worker.sleep(), (LEASE / 2, vec![extended.clone()]), "that which waits, too");
@@ -108,82 +108,82 @@ fn leases_are_extended_while_functions_run_and_a_lost_one_ends_its_function() {
     assert_eq!(worker.sleep(), (LEASE / 2, vec![extended]));
     let lost = worker.step(Input::Settled { lost: vec![true, false] });
     let next =
-        [Effect::End { number: 1 }, Effect::Begin { number: 2, event: "b" }, Effect::Receive { most: 1 }];
+        [Effect::CancelHandler { job_id: 1 }, Effect::StartHandler { job_id: 2, event: "b" }, Effect::Receive { max_events: 1 }];
     assert_eq!(lost, next);
-    assert_eq!(worker.done(1), [], "it is another worker's to settle");
+    assert_eq!(worker.complete(1), [], "it is another worker's to settle");
 }
 
 #[test]
-fn a_short_lease_is_extended_by_no_less_than_the_queue_allows() {
-    let mut worker = Worker::new(1, 0);
-    worker.step(Input::Look);
-    let left = Duration::from_millis(997);
-    worker.step(Input::Received(vec![Leased { lease: lease("a"), time: left, event: "a" }]));
+fn extends_short_lease_by_at_least_the_minimum() {
+    let mut worker = TestWorker::new(1, 0);
+    worker.step(Input::Tick);
+    let remaining = Duration::from_millis(997);
+    worker.step(Input::Received(vec![LeasedEvent { lease: lease("a"), duration: remaining, event: "a" }]));
     assert_eq!(worker.sleep(), (SECOND / 2, vec![settle(&[("a", Outcome::ExtendMs(1000))])]));
 }
 
 #[test]
-fn a_function_has_its_time_and_no_more() {
-    let mut worker = Worker::with(2, &["a", "b"]);
-    worker.step(Input::Longer { number: 2, time: 2 * MAX_HANDLING });
-    let begun = worker.now;
-    let mut ended = Vec::new();
-    while worker.now < begun + 3 * MAX_HANDLING && ended.len() < 2 {
+fn cancels_handler_at_its_deadline() {
+    let mut worker = TestWorker::with_events(2, &["a", "b"]);
+    worker.step(Input::ExtendDeadline { job_id: 2, duration: 2 * MAX_HANDLING });
+    let started = worker.now;
+    let mut cancelled = Vec::new();
+    while worker.now < started + 3 * MAX_HANDLING && cancelled.len() < 2 {
         let (_, effects) = worker.sleep();
         for effect in effects {
             match effect {
-                Effect::End { number } => ended.push((number, worker.now - begun)),
-                Effect::Settle(words) => {
-                    worker.step(Input::Settled { lost: vec![false; words.len()] });
+                Effect::CancelHandler { job_id } => cancelled.push((job_id, worker.now - started)),
+                Effect::Settle(settlements) => {
+                    worker.step(Input::Settled { lost: vec![false; settlements.len()] });
                 }
-                Effect::Receive { .. } | Effect::Begin { .. } => {}
+                Effect::Receive { .. } | Effect::StartHandler { .. } => {}
             }
         }
     }
-    assert_eq!(ended, [(1, MAX_HANDLING), (2, 2 * MAX_HANDLING)]);
+    assert_eq!(cancelled, [(1, MAX_HANDLING), (2, 2 * MAX_HANDLING)]);
 }
 
 #[test]
-fn a_stop_gives_back_what_was_not_begun_and_waits_for_the_rest() {
-    let mut worker = Worker::with(1, &["a", "b"]);
+fn stop_returns_unstarted_events_and_waits_for_handlers() {
+    let mut worker = TestWorker::with_events(1, &["a", "b"]);
     assert_eq!(worker.step(Input::Stop), [settle(&[("b", untried())])]);
     assert_eq!(worker.step(Input::Settled { lost: vec![false] }), []);
-    assert!(!worker.core.is_over(worker.now));
-    assert_eq!(worker.done(1), [settle(&[("a", Outcome::Done(true))])]);
-    assert!(!worker.core.is_over(worker.now), "the queue does not know yet");
+    assert!(!worker.core.is_finished(worker.now));
+    assert_eq!(worker.complete(1), [settle(&[("a", Outcome::Done(true))])]);
+    assert!(!worker.core.is_finished(worker.now), "the queue does not know yet");
     worker.step(Input::Settled { lost: vec![false] });
-    assert!(worker.core.is_over(worker.now));
+    assert!(worker.core.is_finished(worker.now));
 }
 
 #[test]
-fn events_that_are_on_their_way_at_a_stop_are_given_back() {
-    let mut worker = Worker::new(2, 0);
-    worker.step(Input::Look);
+fn returns_events_received_after_stop() {
+    let mut worker = TestWorker::new(2, 0);
+    worker.step(Input::Tick);
     assert_eq!(worker.step(Input::Stop), []);
-    assert!(!worker.core.is_over(worker.now));
+    assert!(!worker.core.is_finished(worker.now));
     assert_eq!(worker.receive(&["a"]), [settle(&[("a", untried())])]);
     worker.step(Input::Settled { lost: vec![false] });
-    assert!(worker.core.is_over(worker.now));
+    assert!(worker.core.is_finished(worker.now));
 
-    let mut idle = Worker::new(2, 0);
-    idle.step(Input::Look);
+    let mut idle = TestWorker::new(2, 0);
+    idle.step(Input::Tick);
     idle.step(Input::Stop);
     let (waited, _) = idle.sleep();
-    assert!(idle.core.is_over(idle.now) && waited < SECOND, "nothing is on its way");
+    assert!(idle.core.is_finished(idle.now) && waited < SECOND, "nothing is on its way");
 }
 
 #[test]
-fn what_could_not_be_settled_is_tried_again_until_the_lease_is_over() {
-    let mut worker = Worker::with(1, &["a"]);
+fn retries_failed_settlement_until_lease_expires() {
+    let mut worker = TestWorker::with_events(1, &["a"]);
     let done = settle(&[("a", Outcome::Done(true))]);
-    assert_eq!(worker.done(1), [Effect::Receive { most: 1 }, done.clone()]);
-    let begun = worker.now;
-    while worker.now < begun + LEASE {
-        assert_eq!(worker.step(Input::NotSettled), []);
+    assert_eq!(worker.complete(1), [Effect::Receive { max_events: 1 }, done.clone()]);
+    let started = worker.now;
+    while worker.now < started + LEASE {
+        assert_eq!(worker.step(Input::SettleFailed), []);
         assert_eq!(worker.sleep(), (SECOND, vec![done.clone()]));
     }
-    worker.step(Input::NotSettled);
+    worker.step(Input::SettleFailed);
     worker.step(Input::Stop);
-    worker.step(Input::NotReceived);
-    assert!(worker.core.is_over(worker.now), "it is another worker's now");
+    worker.step(Input::ReceiveFailed);
+    assert!(worker.core.is_finished(worker.now), "it is another worker's now");
 }

@@ -12,9 +12,9 @@ use crate::ConsumedEvent;
 use crate::shell::millis;
 
 /// Failure reasons are for human readers, and are truncated to this length.
-const REASON: usize = 1000;
+const MAX_REASON_CHARS: usize = 1000;
 /// The longest retry delay that a queue accepts.
-const LONGEST_DELAY: Duration = Duration::from_secs(15 * 60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 
 /// An event that is leased exclusively to this worker.
 #[derive(Debug)]
@@ -22,17 +22,17 @@ pub struct Job {
     event: ConsumedEvent,
     /// The number of this delivery attempt, starting at 1.
     pub tries: u32,
-    number: u64,
-    longer: mpsc::UnboundedSender<(u64, Duration)>,
+    job_id: u64,
+    extensions: mpsc::UnboundedSender<(u64, Duration)>,
 }
 
 impl Job {
     pub(super) fn new(
         (event, tries): (ConsumedEvent, u32),
-        number: u64,
-        longer: mpsc::UnboundedSender<(u64, Duration)>,
+        job_id: u64,
+        extensions: mpsc::UnboundedSender<(u64, Duration)>,
     ) -> Self {
-        Self { event, tries, number, longer }
+        Self { event, tries, job_id, extensions }
     }
 
     /// Sets the handler's deadline to `time` from now, overriding the worker's `max_handling`.
@@ -40,7 +40,7 @@ impl Job {
     /// You do not need to extend the lease: the worker renews it while the handler runs.
     pub fn extend(&self, time: Duration) {
         // If the worker is gone, nothing waits for this handler any more.
-        let _ = self.longer.send((self.number, time));
+        let _ = self.extensions.send((self.job_id, time));
     }
 
     /// Returns the underlying event.
@@ -63,12 +63,12 @@ impl Deref for Job {
 // Must not implement `Display`, which would conflict with the blanket `From` implementation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobError {
-    why: String,
-    next: Next,
+    reason: String,
+    disposition: Disposition,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Next {
+enum Disposition {
     Retry(Option<Duration>),
     Reject,
 }
@@ -77,31 +77,31 @@ impl JobError {
     /// Retries the event after the queue's retry delay. After the maximum number of attempts, the event goes to the
     /// dead-letter stream.
     #[doc(alias = "nack")]
-    pub fn retry(why: impl Display) -> Self {
-        Self { why: why.to_string(), next: Next::Retry(None) }
+    pub fn retry(reason: impl Display) -> Self {
+        Self { reason: reason.to_string(), disposition: Disposition::Retry(None) }
     }
 
     /// Sends the event to the dead-letter stream immediately, without retries.
     #[doc(alias("dead_letter", "dlq"))]
-    pub fn reject(why: impl Display) -> Self {
-        Self { why: why.to_string(), next: Next::Reject }
+    pub fn reject(reason: impl Display) -> Self {
+        Self { reason: reason.to_string(), disposition: Disposition::Reject }
     }
 
     /// Sets the delay before the retry, up to 15 min. Has no effect on an error created with [`JobError::reject`].
     #[must_use]
     pub fn after(mut self, time: Duration) -> Self {
-        if let Next::Retry(after) = &mut self.next {
-            *after = Some(time.min(LONGEST_DELAY));
+        if let Disposition::Retry(after) = &mut self.disposition {
+            *after = Some(time.min(MAX_RETRY_DELAY));
         }
         self
     }
 
     /// Converts the error to the outcome that is reported to the queue.
-    pub(super) fn outcome(self) -> Outcome {
-        let reason = self.why.chars().take(REASON).collect();
-        match self.next {
-            Next::Reject => Outcome::Reject(reason),
-            Next::Retry(after) => {
+    pub(super) fn into_outcome(self) -> Outcome {
+        let reason = self.reason.chars().take(MAX_REASON_CHARS).collect();
+        match self.disposition {
+            Disposition::Reject => Outcome::Reject(reason),
+            Disposition::Retry(after) => {
                 Outcome::GiveBack(v1::GiveBack { delay_ms: after.map(millis), reason, untried: false })
             }
         }
@@ -119,18 +119,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_function_says_is_what_the_queue_is_told() {
-        let back = |delay_ms, reason: &str| {
+    fn converts_job_errors_to_queue_outcomes() {
+        let give_back = |delay_ms, reason: &str| {
             Outcome::GiveBack(v1::GiveBack { delay_ms, reason: reason.to_owned(), untried: false })
         };
         let parsed = || -> Result<u32, JobError> { Ok("x".parse::<u32>()?) };
-        assert_eq!(parsed().unwrap_err().outcome(), back(None, "invalid digit found in string"));
-        let later = JobError::retry("busy").after(Duration::from_secs(2));
-        assert_eq!(later.outcome(), back(Some(2000), "busy"));
-        let too_late = JobError::retry("busy").after(Duration::MAX);
-        assert_eq!(too_late.outcome(), back(Some(900_000), "busy"), "a queue refuses more");
+        assert_eq!(parsed().unwrap_err().into_outcome(), give_back(None, "invalid digit found in string"));
+        let delayed = JobError::retry("busy").after(Duration::from_secs(2));
+        assert_eq!(delayed.into_outcome(), give_back(Some(2000), "busy"));
+        let clamped = JobError::retry("busy").after(Duration::MAX);
+        assert_eq!(clamped.into_outcome(), give_back(Some(900_000), "busy"), "a queue refuses more");
         let rejected = JobError::reject("no image").after(Duration::from_secs(2));
-        assert_eq!(rejected.outcome(), Outcome::Reject("no image".to_owned()));
-        assert_eq!(JobError::retry("é".repeat(5000)).outcome(), back(None, &"é".repeat(REASON)));
+        assert_eq!(rejected.into_outcome(), Outcome::Reject("no image".to_owned()));
+        assert_eq!(JobError::retry("é".repeat(5000)).into_outcome(), give_back(None, &"é".repeat(MAX_REASON_CHARS)));
     }
 }

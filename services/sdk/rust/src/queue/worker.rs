@@ -18,23 +18,23 @@ use tokio::task::{AbortHandle, JoinSet};
 use tonic::{Response, Status};
 use uuid::Uuid;
 
-use super::core::{Core, Effect, Input, Leased, Rules};
+use super::core::{Core, Effect, Input, LeasedEvent, WorkerLimits};
 use super::{Job, JobError, WorkerOptions};
 use crate::client::{Channel, Client, NodeIndex, queues};
-use crate::shell::{end_of, host, millis, now};
+use crate::shell::{await_optional, hostname, millis, now};
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::{ConsumedEvent, Header, SdkError, Stopper};
 
 /// How long a receive call waits for the first event.
-const WAIT: Duration = Duration::from_secs(20);
+const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(20);
 
 /// Error reasons that mean that the queue is missing, possibly only temporarily.
-const IS_GONE: [Reason; 3] = [Reason::StreamNotFound, Reason::StreamRecreated, Reason::GroupNotFound];
+const QUEUE_MISSING_REASONS: [Reason; 3] = [Reason::StreamNotFound, Reason::StreamRecreated, Reason::GroupNotFound];
 /// How long a worker waits for a missing queue to reappear.
-const GONE_FOR: Duration = Duration::from_secs(60);
+const QUEUE_MISSING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An event and its delivery attempt number.
-type Tried = (ConsumedEvent, u32);
+type EventAttempt = (ConsumedEvent, u32);
 
 /// A worker for a work queue. It runs a handler on several events concurrently, and reports each result to the queue.
 ///
@@ -114,117 +114,117 @@ impl QueueWorker {
         F: Fn(Job) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), JobError>> + Send + 'static,
     {
-        let calls = Arc::new(Calls {
+        let rpc = Arc::new(QueueRpc {
             client: self.client.clone(),
             stream: self.client.stream_ref(&self.stream).await?,
             queue: self.queue.clone(),
-            worker: host(),
+            worker: hostname(),
             worker_id: Uuid::new_v4().to_string(),
             region: Mutex::default(),
             stalls: self.stalls.clone(),
             lease_ms: millis(self.options.lease),
         });
-        let rules = Rules {
+        let limits = WorkerLimits {
             concurrency: self.options.concurrency,
             prefetch: self.options.prefetch,
             max_handling: self.options.max_handling,
         };
-        let mut core = Core::new(rules, now());
-        let mut functions = Functions::new(work);
+        let mut core = Core::new(limits, now());
+        let mut handlers = Handlers::new(work);
         let (mut receive, mut settle) = (None, None);
-        let (mut has_worked, mut gone_since, mut is_stopping, mut end) = (false, None, false, Ok(()));
-        let mut input = Input::Look;
+        let (mut has_received, mut missing_since, mut is_stopping, mut result) = (false, None, false, Ok(()));
+        let mut input = Input::Tick;
         loop {
             for effect in core.step(input, now()) {
                 match effect {
-                    Effect::Receive { most } => receive = Some(Arc::clone(&calls).receive(most).boxed()),
-                    Effect::Settle(words) => settle = Some(Arc::clone(&calls).settle(words).boxed()),
-                    Effect::Begin { number, event } => functions.begin(number, event),
-                    Effect::End { number } => functions.end(number),
+                    Effect::Receive { max_events } => receive = Some(Arc::clone(&rpc).receive(max_events).boxed()),
+                    Effect::Settle(settlements) => settle = Some(Arc::clone(&rpc).settle(settlements).boxed()),
+                    Effect::StartHandler { job_id, event } => handlers.start(job_id, event),
+                    Effect::CancelHandler { job_id } => handlers.cancel(job_id),
                 }
             }
-            if core.is_over(now()) {
-                return end;
+            if core.is_finished(now()) {
+                return result;
             }
             input = tokio::select! {
-                received = end_of(&mut receive) => match received {
+                received = await_optional(&mut receive) => match received {
                     Ok(events) => {
-                        (has_worked, gone_since) = (true, None);
+                        (has_received, missing_since) = (true, None);
                         Input::Received(events)
                     }
                     Err(error) => {
-                        let is_gone = matches!(&error, SdkError::Refused(error) if IS_GONE.contains(&error.reason));
-                        gone_since = gone_since.filter(|_| is_gone).or_else(|| is_gone.then(now));
+                        let is_missing = matches!(&error, SdkError::Refused(error) if QUEUE_MISSING_REASONS.contains(&error.reason));
+                        missing_since = missing_since.filter(|_| is_missing).or_else(|| is_missing.then(now));
                         // A deleted stream may be recreated soon, and a receive call then recreates the queue.
-                        let may_be_back = gone_since.is_some_and(|since| now().saturating_duration_since(since) < GONE_FOR);
-                        let is_passing =
-                            has_worked && (may_be_back || matches!(error, SdkError::Unreachable { .. }));
-                        if is_passing || is_stopping {
+                        let may_be_recreated = missing_since.is_some_and(|since| now().saturating_duration_since(since) < QUEUE_MISSING_TIMEOUT);
+                        let is_transient =
+                            has_received && (may_be_recreated || matches!(error, SdkError::Unreachable { .. }));
+                        if is_transient || is_stopping {
                             tracing::warn!(queue = self.queue, %error, "failed to receive events");
                         } else {
-                            end = Err(error);
+                            result = Err(error);
                             self.stopper.stop();
                         }
-                        Input::NotReceived
+                        Input::ReceiveFailed
                     }
                 },
-                settled = end_of(&mut settle) => match settled {
+                settled = await_optional(&mut settle) => match settled {
                     Ok(lost) => Input::Settled { lost },
                     Err(error) => {
                         tracing::warn!(queue = self.queue, %error, "failed to report the results of events to the queue");
-                        Input::NotSettled
+                        Input::SettleFailed
                     }
                 },
-                said = functions.next() => said,
+                handler_input = handlers.next() => handler_input,
                 () = self.stopper.stopped(), if !is_stopping => {
                     is_stopping = true;
                     Input::Stop
                 }
-                () = tokio::time::sleep_until(core.look_at(now()).into()) => Input::Look,
+                () = tokio::time::sleep_until(core.next_deadline(now()).into()) => Input::Tick,
             };
         }
     }
 }
 
 /// A job id, and the time from now that its handler needs.
-type Longer = (u64, Duration);
+type DeadlineExtension = (u64, Duration);
 
 /// The running handlers. Dropping this cancels them.
-struct Functions<F> {
-    work: Arc<F>,
+struct Handlers<F> {
+    handler: Arc<F>,
     running: JoinSet<(u64, Result<(), JobError>)>,
     handles: HashMap<u64, AbortHandle>,
     /// The channel on which handlers request more time.
-    longer: (mpsc::UnboundedSender<Longer>, mpsc::UnboundedReceiver<Longer>),
+    extensions: (mpsc::UnboundedSender<DeadlineExtension>, mpsc::UnboundedReceiver<DeadlineExtension>),
 }
 
-impl<F, R> Functions<F>
+impl<F, R> Handlers<F>
 where
     F: Fn(Job) -> R + Send + Sync + 'static,
     R: Future<Output = Result<(), JobError>> + Send + 'static,
 {
     fn new(work: F) -> Self {
         Self {
-            work: Arc::new(work),
+            handler: Arc::new(work),
             running: JoinSet::new(),
             handles: HashMap::new(),
-            longer: mpsc::unbounded_channel(),
+            extensions: mpsc::unbounded_channel(),
         }
     }
 
-    fn begin(&mut self, number: u64, event: Tried) {
-        let job = Job::new(event, number, self.longer.0.clone());
-        let work = Arc::clone(&self.work);
-        let function = async move { work(job).await };
+    fn start(&mut self, job_id: u64, event: EventAttempt) {
+        let job = Job::new(event, job_id, self.extensions.0.clone());
+        let work = Arc::clone(&self.handler);
+        let future = async move { work(job).await };
         let handle = self.running.spawn(async move {
-            let end = AssertUnwindSafe(function).catch_unwind().await;
-            (number, end.unwrap_or_else(|panic| Err(JobError::retry(last_words(&*panic)))))
+            let result = AssertUnwindSafe(future).catch_unwind().await;
+            (job_id, result.unwrap_or_else(|panic| Err(JobError::retry(panic_message(&*panic)))))
         });
-        self.handles.insert(number, handle);
+        self.handles.insert(job_id, handle);
     }
 
-    fn end(&mut self, number: u64) {
-        if let Some(handle) = self.handles.remove(&number) {
+    fn cancel(&mut self, job_id: u64) {
+        if let Some(handle) = self.handles.remove(&job_id) {
             tracing::warn!(
                 "cancelled a handler: the handler timed out, or the worker lost the event's lease"
             );
@@ -233,23 +233,23 @@ where
     }
 
     /// Waits until a handler finishes or requests more time. Cancel safe.
-    async fn next(&mut self) -> Input<Tried> {
+    async fn next(&mut self) -> Input<EventAttempt> {
         loop {
             tokio::select! {
-                Some(ended) = self.running.join_next() => {
+                Some(joined) = self.running.join_next() => {
                     // A join error means that the handler was cancelled.
-                    let Ok((number, end)) = ended else { continue };
-                    self.handles.remove(&number);
-                    let outcome = end.map_or_else(JobError::outcome, |()| Outcome::Done(true));
-                    return Input::Ended { number, outcome };
+                    let Ok((job_id, result)) = joined else { continue };
+                    self.handles.remove(&job_id);
+                    let outcome = result.map_or_else(JobError::into_outcome, |()| Outcome::Done(true));
+                    return Input::HandlerFinished { job_id, outcome };
                 }
-                Some((number, time)) = self.longer.1.recv() => return Input::Longer { number, time },
+                Some((job_id, duration)) = self.extensions.1.recv() => return Input::ExtendDeadline { job_id, duration },
             }
         }
     }
 }
 
-fn last_words(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     format!("the handler panicked: {}", text.unwrap_or("no panic message"))
@@ -257,16 +257,16 @@ fn last_words(panic: &(dyn Any + Send)) -> String {
 
 /// Turns a quota error into an empty response, after waiting for its retry delay or at most `max_wait`. Being over
 /// quota never fails a worker, however long it lasts.
-async fn none_for_now(status: Status, longest: Duration) -> Result<Response<v1::ReceiveResponse>, Status> {
+async fn wait_out_quota(status: Status, max_wait: Duration) -> Result<Response<v1::ReceiveResponse>, Status> {
     let error = ApiError::from_status(&status).filter(|error| error.reason == Reason::QuotaExceeded);
     let Some(error) = error else { return Err(status) };
     tracing::debug!(%error, "failed to receive events");
-    tokio::time::sleep(error.retry_after.unwrap_or(longest).min(longest)).await;
+    tokio::time::sleep(error.retry_after.unwrap_or(max_wait).min(max_wait)).await;
     Ok(Response::new(v1::ReceiveResponse::default()))
 }
 
 /// The receive and settle calls of one worker.
-struct Calls {
+struct QueueRpc {
     client: Client,
     stream: v1::StreamRef,
     queue: String,
@@ -278,20 +278,20 @@ struct Calls {
     lease_ms: u64,
 }
 
-impl Calls {
-    async fn receive(self: Arc<Self>, most: usize) -> Result<Vec<Leased<Tried>>, SdkError> {
+impl QueueRpc {
+    async fn receive(self: Arc<Self>, max_events: usize) -> Result<Vec<LeasedEvent<EventAttempt>>, SdkError> {
         let options = self.client.options();
         // Limit the wait, because the client also times out calls that are only waiting for events.
-        let longest = WAIT.min(options.retry_for / 2);
-        let is_again = AtomicBool::new(false);
-        let ask = |(node, channel): (NodeIndex, Channel)| {
+        let max_wait = MAX_RECEIVE_WAIT.min(options.retry_for / 2);
+        let is_retry = AtomicBool::new(false);
+        let send = |(node, channel): (NodeIndex, Channel)| {
             // After a failure, request an immediate response instead of waiting for events.
-            let wait = if is_again.swap(true, Ordering::Relaxed) { Duration::ZERO } else { longest };
+            let wait = if is_retry.swap(true, Ordering::Relaxed) { Duration::ZERO } else { max_wait };
             let request = v1::ReceiveRequest {
                 stream: Some(self.stream.clone()),
                 group: self.queue.clone(),
                 worker: self.worker.clone(),
-                max_events: u32::try_from(most).unwrap_or(u32::MAX),
+                max_events: u32::try_from(max_events).unwrap_or(u32::MAX),
                 wait_ms: millis(wait),
                 lease_ms: self.lease_ms,
                 lanes: Vec::new(),
@@ -301,17 +301,17 @@ impl Calls {
             };
             async move {
                 match queues(channel).receive(request).await {
-                    Err(status) => none_for_now(status, longest).await,
+                    Err(status) => wait_out_quota(status, max_wait).await,
                     received => received,
                 }
             }
         };
-        let answer = self.client.call_at(longest + options.attempt_timeout, ask).await?.value;
-        if !answer.region.is_empty() {
-            *self.region.lock() = answer.region;
+        let response = self.client.call_with_node(max_wait + options.attempt_timeout, send).await?.value;
+        if !response.region.is_empty() {
+            *self.region.lock() = response.region;
         }
-        self.stalls.report(answer.stalled);
-        answer.events.into_iter().map(leased).collect()
+        self.stalls.report(response.stalled);
+        response.events.into_iter().map(decode_leased_event).collect()
     }
 
     /// Sends settlements, and returns for each whether its lease was lost.
@@ -322,12 +322,12 @@ impl Calls {
             settlements,
             region: self.region.lock().clone(),
         };
-        let ask = |channel| {
+        let send = |channel| {
             let request = request.clone();
             async move { queues(channel).settle(request).await }
         };
-        let answer = self.client.call(self.client.options().attempt_timeout, ask).await?;
-        let lost: Vec<bool> = answer.value.leases.iter().map(|lease| lease.error.is_some()).collect();
+        let response = self.client.call(self.client.options().attempt_timeout, send).await?;
+        let lost: Vec<bool> = response.value.leases.iter().map(|lease| lease.error.is_some()).collect();
         if lost.len() != request.settlements.len() {
             return Err(SdkError::Protocol(format!(
                 "received {} results for {} leases",
@@ -335,11 +335,11 @@ impl Calls {
                 request.settlements.len()
             )));
         }
-        let is_done = |word: &v1::Settlement| matches!(word.outcome, Some(Outcome::Done(_)));
+        let is_done = |settlement: &v1::Settlement| matches!(settlement.outcome, Some(Outcome::Done(_)));
         let late =
-            request.settlements.iter().zip(&lost).filter(|(word, lost)| **lost && is_done(word)).count();
+            request.settlements.iter().zip(&lost).filter(|(settlement, lost)| **lost && is_done(settlement)).count();
         // After a retry, the interrupted attempt may already have settled these leases.
-        if late > 0 && !answer.retried {
+        if late > 0 && !response.retried {
             tracing::warn!(
                 queue = self.queue,
                 late,
@@ -350,7 +350,7 @@ impl Calls {
     }
 }
 
-fn leased(row: v1::LeasedEvent) -> Result<Leased<Tried>, SdkError> {
+fn decode_leased_event(row: v1::LeasedEvent) -> Result<LeasedEvent<EventAttempt>, SdkError> {
     let lane = row.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     let (Some(lane), Some(event)) = (lane, row.event) else {
         return Err(SdkError::Protocol("a lease has no event or no lane".to_owned()));
@@ -365,5 +365,5 @@ fn leased(row: v1::LeasedEvent) -> Result<Leased<Tried>, SdkError> {
         value: event.value,
         headers: headers.collect(),
     };
-    Ok(Leased { lease: row.lease, time: Duration::from_millis(row.lease_ms), event: (event, row.tries) })
+    Ok(LeasedEvent { lease: row.lease, duration: Duration::from_millis(row.lease_ms), event: (event, row.tries) })
 }

@@ -47,7 +47,7 @@ impl ClusterFile {
         let file = Self::parse(&text).map_err(|error| {
             SettingsError::Invalid(format!("{} is not a valid cluster.json: {error}", path.display()))
         })?;
-        let credentials = file.credentials.within(path.parent().unwrap_or(Path::new("")));
+        let credentials = file.credentials.relative_to(path.parent().unwrap_or(Path::new("")));
         Ok(Self { credentials, ..file })
     }
 
@@ -71,7 +71,7 @@ impl ClusterFile {
     }
 
     /// Returns the comma-separated region names, for error messages.
-    pub fn names(&self) -> String {
+    pub fn region_names(&self) -> String {
         self.regions.iter().map(|region| region.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 }
@@ -97,11 +97,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_dev_writes() {
+    fn parses_dev_cluster_file() {
         let text = r#"{"regions":[{"name":"us","nodes":[
             {"id":1,"endpoint":"http://127.0.0.1:7401","pid":4711,"dir":"data/us-1"}]}]}"#;
         let file = ClusterFile::parse(text).unwrap();
-        assert_eq!(file.names(), "us");
+        assert_eq!(file.region_names(), "us");
         assert_eq!(file.regions[0].endpoints(), ["http://127.0.0.1:7401"]);
 
         let text = r#"{"regions":[
@@ -111,7 +111,7 @@ mod tests {
             {"name":"eu","nodes":[
                 {"id":3,"name":"eu-1","endpoint":"http://127.0.0.1:7403","pid":4713,"dir":"data/eu-1"}]}]}"#;
         let file = ClusterFile::parse(text).unwrap();
-        assert_eq!(file.names(), "us, eu");
+        assert_eq!(file.region_names(), "us, eu");
         assert_eq!(file.regions[0].endpoints(), ["http://127.0.0.1:7401", "http://127.0.0.1:7402"]);
         assert_eq!(file.regions[1].endpoints(), ["http://127.0.0.1:7403"]);
         let node = &file.regions[1].nodes[0];
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_names_nobody() {
+    fn rejects_file_without_regions_or_nodes() {
         assert!(ClusterFile::parse("{}").is_err());
         assert!(ClusterFile::parse(r#"{"regions":[]}"#).is_err());
         assert!(ClusterFile::parse(r#"{"regions":[{"name":"us","nodes":[]}]}"#).is_err());

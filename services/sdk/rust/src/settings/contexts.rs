@@ -13,7 +13,7 @@ use super::credentials::CredentialFiles;
 use super::error::SettingsError;
 
 /// The top-level keys of the file.
-const KEYS: [&str; 2] = ["contexts", "current"];
+const TOP_LEVEL_KEYS: [&str; 2] = ["contexts", "current"];
 /// The keys of a context.
 pub const CONTEXT_KEYS: [&str; 8] =
     ["cluster", "endpoints", "region", "tenant", "tls_ca", "tls_cert", "tls_key", "api_key_file"];
@@ -113,15 +113,15 @@ impl Contexts {
 
     /// Looks up a context. The error suggests similar names.
     pub fn get(&self, name: &ContextName) -> Result<&Context, SettingsError> {
-        self.contexts.get(name).ok_or_else(|| self.unknown(name))
+        self.contexts.get(name).ok_or_else(|| self.not_found(name))
     }
 
-    fn unknown(&self, name: &ContextName) -> SettingsError {
-        let known: Vec<&str> = self.contexts.keys().map(|name| name.0.as_str()).collect();
-        let like = did_you_mean(&name.0, known.iter().copied());
-        let there = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    fn not_found(&self, name: &ContextName) -> SettingsError {
+        let names: Vec<&str> = self.contexts.keys().map(|name| name.0.as_str()).collect();
+        let suggestion = did_you_mean(&name.0, names.iter().copied());
+        let available = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         SettingsError::Invalid(format!(
-            "context {name} does not exist{like}; available contexts: {there} (create one with `meridian \
+            "context {name} does not exist{suggestion}; available contexts: {available} (create one with `meridian \
              context add`)"
         ))
     }
@@ -132,9 +132,9 @@ impl Contexts {
         &mut self,
         name: ContextName,
         context: Context,
-        may_replace: bool,
+        replace: bool,
     ) -> Result<(), SettingsError> {
-        if !may_replace && self.contexts.get(&name).is_some_and(|known| *known != context) {
+        if !replace && self.contexts.get(&name).is_some_and(|existing| *existing != context) {
             return Err(SettingsError::Invalid(format!(
                 "context {name} already exists with different settings; choose another name, or add --replace"
             )));
@@ -153,34 +153,34 @@ impl Contexts {
         Ok(())
     }
 
-    pub fn rename(&mut self, name: &ContextName, to: ContextName) -> Result<(), SettingsError> {
+    pub fn rename(&mut self, name: &ContextName, new_name: ContextName) -> Result<(), SettingsError> {
         self.get(name)?;
-        if *name != to && self.contexts.contains_key(&to) {
-            return Err(SettingsError::Invalid(format!("context {to} already exists; choose another name")));
+        if *name != new_name && self.contexts.contains_key(&new_name) {
+            return Err(SettingsError::Invalid(format!("context {new_name} already exists; choose another name")));
         }
         if self.current.as_ref() == Some(name) {
-            self.current = Some(to.clone());
+            self.current = Some(new_name.clone());
         }
         if let Some(context) = self.contexts.remove(name) {
-            self.contexts.insert(to, context);
+            self.contexts.insert(new_name, context);
         }
         Ok(())
     }
 
     /// Deletes a context, but not the files it refers to. Returns whether it was the current context.
     pub fn delete(&mut self, name: &ContextName) -> Result<bool, SettingsError> {
-        self.contexts.remove(name).ok_or_else(|| self.unknown(name))?;
+        self.contexts.remove(name).ok_or_else(|| self.not_found(name))?;
         Ok(self.current.take_if(|current| current == name).is_some())
     }
 }
 
 /// Returns the path of the file in `$XDG_CONFIG_HOME/meridian` or `~/.config/meridian`, or `None` if the user has no
 /// home directory.
-pub fn path(variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
+pub fn path(env_var: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
     // The XDG specification says to ignore relative paths.
-    let folder = |name| variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let folder = folder("XDG_CONFIG_HOME").or_else(|| folder("HOME").map(|home| home.join(".config")))?;
-    Some(folder.join("meridian/contexts.toml"))
+    let dir = |name| env_var(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let dir = dir("XDG_CONFIG_HOME").or_else(|| dir("HOME").map(|home| home.join(".config")))?;
+    Some(dir.join("meridian/contexts.toml"))
 }
 
 /// Returns the parsed contexts and the file's text.
@@ -204,13 +204,13 @@ fn read_private(path: &Path) -> io::Result<String> {
     }
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
-    meridian_files::text(&bytes)
+    meridian_files::decode_text(&bytes)
 }
 
 /// Parses the text of the file, and rejects unknown keys.
 pub fn parse(text: &str) -> Result<Contexts, String> {
     let file: toml::Table = toml::from_str(text).map_err(|error| error.to_string())?;
-    check_keys("this file", &file, &KEYS)?;
+    check_keys("this file", &file, &TOP_LEVEL_KEYS)?;
     for (name, context) in file.get("contexts").and_then(toml::Value::as_table).into_iter().flatten() {
         context
             .as_table()
@@ -221,10 +221,10 @@ pub fn parse(text: &str) -> Result<Contexts, String> {
 }
 
 /// Rejects unknown keys, since a misspelt key would otherwise be ignored silently.
-fn check_keys(whose: &str, table: &toml::Table, known: &[&str]) -> Result<(), String> {
-    let Some(other) = table.keys().find(|key| !known.contains(&key.as_str())) else { return Ok(()) };
-    let like = did_you_mean(other, known.iter().copied());
-    Err(format!("unknown key {other} in {whose}{like}; valid keys: {}", known.join(", ")))
+fn check_keys(location: &str, table: &toml::Table, valid_keys: &[&str]) -> Result<(), String> {
+    let Some(unknown) = table.keys().find(|key| !valid_keys.contains(&key.as_str())) else { return Ok(()) };
+    let suggestion = did_you_mean(unknown, valid_keys.iter().copied());
+    Err(format!("unknown key {unknown} in {location}{suggestion}; valid keys: {}", valid_keys.join(", ")))
 }
 
 /// Loads the current user's contexts.
@@ -245,15 +245,15 @@ mod tests {
     }
 
     #[test]
-    fn the_first_is_in_use_until_another_is_chosen_or_it_is_gone() {
+    fn first_context_is_current_until_changed() {
         let mut contexts = Contexts::default();
         let current = |contexts: &Contexts| contexts.current().unwrap().map(ToString::to_string);
         contexts.add(name("prod"), at("a:1"), false).unwrap();
         contexts.add(name("lab"), at("b:1"), false).unwrap();
         assert_eq!(current(&contexts).as_deref(), Some("prod"));
         contexts.add(name("lab"), at("b:1"), false).unwrap();
-        let refused = contexts.add(name("lab"), at("c:1"), false).unwrap_err().to_string();
-        assert!(refused.contains("--replace"), "{refused}");
+        let message = contexts.add(name("lab"), at("c:1"), false).unwrap_err().to_string();
+        assert!(message.contains("--replace"), "{message}");
         contexts.add(name("lab"), at("c:1"), true).unwrap();
 
         contexts.select(&name("lab")).unwrap();
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_one_word() {
+    fn validates_context_names() {
         for good in ["prod", "eu-1.example", "ada@prod", "läb"] {
             assert_eq!(name(good).to_string(), good);
         }
@@ -279,8 +279,8 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_key_and_a_context_that_is_gone_are_told() {
-        let whole = Context {
+    fn reports_unknown_key_and_missing_context() {
+        let full = Context {
             cluster: Some("c".into()),
             endpoints: vec!["a:1".to_owned()],
             region: Some("us".to_owned()),
@@ -292,21 +292,21 @@ mod tests {
                 api_key_file: Some("api".into()),
             },
         };
-        let all: Vec<String> = toml::Table::try_from(&whole).unwrap().keys().cloned().collect();
-        assert_eq!(all.len(), CONTEXT_KEYS.len());
-        assert!(all.iter().all(|key| CONTEXT_KEYS.contains(&key.as_str())), "{all:?}");
+        let keys: Vec<String> = toml::Table::try_from(&full).unwrap().keys().cloned().collect();
+        assert_eq!(keys.len(), CONTEXT_KEYS.len());
+        assert!(keys.iter().all(|key| CONTEXT_KEYS.contains(&key.as_str())), "{keys:?}");
 
-        let refused = parse("[contexts.prod]\nendpoint = [\"https://a:1\"]").unwrap_err();
+        let message = parse("[contexts.prod]\nendpoint = [\"https://a:1\"]").unwrap_err();
         assert!(
-            refused.starts_with("unknown key endpoint in context prod (did you mean endpoints?)"),
-            "{refused}"
+            message.starts_with("unknown key endpoint in context prod (did you mean endpoints?)"),
+            "{message}"
         );
-        let mut gone = parse("current = \"prd\"\n[contexts.prod]\nendpoints = [\"a:1\"]").unwrap();
-        let refused = gone.current().unwrap_err().to_string();
-        assert!(refused.contains("context prd does not exist (did you mean prod?)"), "{refused}");
-        assert!(refused.contains("`meridian context use`"), "{refused}");
-        gone.select(&name("prod")).unwrap();
-        assert_eq!(gone.current().unwrap(), Some(&name("prod")));
+        let mut dangling = parse("current = \"prd\"\n[contexts.prod]\nendpoints = [\"a:1\"]").unwrap();
+        let message = dangling.current().unwrap_err().to_string();
+        assert!(message.contains("context prd does not exist (did you mean prod?)"), "{message}");
+        assert!(message.contains("`meridian context use`"), "{message}");
+        dangling.select(&name("prod")).unwrap();
+        assert_eq!(dangling.current().unwrap(), Some(&name("prod")));
     }
 
     #[test]

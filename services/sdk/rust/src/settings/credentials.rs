@@ -9,11 +9,11 @@ use crate::api_key::api_key_of_environment;
 use crate::client::Client;
 use crate::tls::TlsOptions;
 
-const TLS_CA: &str = "MERIDIAN_TLS_CA";
-const TLS_CERT: &str = "MERIDIAN_TLS_CERT";
-const TLS_KEY: &str = "MERIDIAN_TLS_KEY";
-const API_KEY: &str = "MERIDIAN_API_KEY";
-const API_KEY_FILE: &str = "MERIDIAN_API_KEY_FILE";
+const TLS_CA_VAR: &str = "MERIDIAN_TLS_CA";
+const TLS_CERT_VAR: &str = "MERIDIAN_TLS_CERT";
+const TLS_KEY_VAR: &str = "MERIDIAN_TLS_KEY";
+const API_KEY_VAR: &str = "MERIDIAN_API_KEY";
+const API_KEY_FILE_VAR: &str = "MERIDIAN_API_KEY_FILE";
 
 /// The paths of the files with which a client verifies the nodes and authenticates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,18 +37,18 @@ pub struct CredentialFiles {
 impl CredentialFiles {
     /// Resolves relative paths against `folder`.
     #[must_use]
-    pub(super) fn within(self, folder: &Path) -> Self {
-        let there = |path: Option<PathBuf>| path.map(|path| folder.join(path));
+    pub(super) fn relative_to(self, dir: &Path) -> Self {
+        let resolve = |path: Option<PathBuf>| path.map(|path| dir.join(path));
         Self {
-            tls_ca: there(self.tls_ca),
-            tls_cert: there(self.tls_cert),
-            tls_key: there(self.tls_key),
-            api_key_file: there(self.api_key_file),
+            tls_ca: resolve(self.tls_ca),
+            tls_cert: resolve(self.tls_cert),
+            tls_key: resolve(self.tls_key),
+            api_key_file: resolve(self.api_key_file),
         }
     }
 
     /// Whether a CA or client certificate is set, which requires TLS.
-    pub fn are_for_tls(&self) -> bool {
+    pub fn requires_tls(&self) -> bool {
         self.tls_ca.is_some() || self.tls_cert.is_some()
     }
 }
@@ -58,36 +58,36 @@ impl CredentialFiles {
 pub struct Credentials {
     pub files: CredentialFiles,
     /// Whether `MERIDIAN_API_KEY` contains the API key itself.
-    key_is_in_environment: bool,
+    has_env_api_key: bool,
 }
 
 impl From<CredentialFiles> for Credentials {
     fn from(files: CredentialFiles) -> Self {
-        Self { files, key_is_in_environment: false }
+        Self { files, has_env_api_key: false }
     }
 }
 
 impl Credentials {
     /// Reads the credentials from the environment variables.
-    pub fn of_environment(variable: &dyn Fn(&str) -> Option<String>) -> Result<Self, SettingsError> {
-        let file = |name| variable(name).map(PathBuf::from);
+    pub fn from_env(env_var: &dyn Fn(&str) -> Option<String>) -> Result<Self, SettingsError> {
+        let file = |name| env_var(name).map(PathBuf::from);
         let files = CredentialFiles {
-            tls_ca: file(TLS_CA),
-            tls_cert: file(TLS_CERT),
-            tls_key: file(TLS_KEY),
-            api_key_file: file(API_KEY_FILE),
+            tls_ca: file(TLS_CA_VAR),
+            tls_cert: file(TLS_CERT_VAR),
+            tls_key: file(TLS_KEY_VAR),
+            api_key_file: file(API_KEY_FILE_VAR),
         };
         if files.tls_cert.is_none() && files.tls_key.is_some() {
             return Err(SettingsError::Invalid(format!(
-                "{TLS_KEY} requires {TLS_CERT}: set both environment variables, or neither"
+                "{TLS_KEY_VAR} requires {TLS_CERT_VAR}: set both environment variables, or neither"
             )));
         }
-        Ok(Self { files, key_is_in_environment: variable(API_KEY).is_some() })
+        Ok(Self { files, has_env_api_key: env_var(API_KEY_VAR).is_some() })
     }
 
     /// Returns whether a client certificate or an API key is set.
-    pub fn name_somebody(&self) -> bool {
-        self.files.tls_cert.is_some() || self.files.api_key_file.is_some() || self.key_is_in_environment
+    pub fn has_identity(&self) -> bool {
+        self.files.tls_cert.is_some() || self.files.api_key_file.is_some() || self.has_env_api_key
     }
 
     /// Fills in unset values from `other`. The identity (certificate and API key) is taken as a whole, so one
@@ -95,13 +95,13 @@ impl Credentials {
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         let tls_ca = self.files.tls_ca.clone().or(other.files.tls_ca.clone());
-        let who = if self.name_somebody() { self } else { other };
-        Self { files: CredentialFiles { tls_ca, ..who.files }, ..who }
+        let identity = if self.has_identity() { self } else { other };
+        Self { files: CredentialFiles { tls_ca, ..identity.files }, ..identity }
     }
 
     /// Configures `client` with these credentials.
     pub fn apply(&self, client: Client) -> Result<Client, SettingsError> {
-        let bad = |error: &dyn std::fmt::Display| SettingsError::Invalid(error.to_string());
+        let input_error = |error: &dyn std::fmt::Display| SettingsError::Invalid(error.to_string());
         let CredentialFiles { tls_ca, tls_cert, tls_key, api_key_file } = &self.files;
         let mut tls = TlsOptions::default();
         if let Some(ca) = tls_ca {
@@ -110,16 +110,16 @@ impl Credentials {
         if let Some(cert) = tls_cert {
             tls = tls.with_certificate(cert, tls_key.as_ref().unwrap_or(cert));
         }
-        let client = match self.files.are_for_tls() {
-            true => client.with_tls(&tls).map_err(|error| bad(&error))?,
+        let client = match self.files.requires_tls() {
+            true => client.with_tls(&tls).map_err(|error| input_error(&error))?,
             false => client,
         };
-        if self.key_is_in_environment {
-            let key = api_key_of_environment().map_err(|error| bad(&error))?;
+        if self.has_env_api_key {
+            let key = api_key_of_environment().map_err(|error| input_error(&error))?;
             return Ok(key.map_or(client.clone(), |key| client.with_api_key(&key)));
         }
         match api_key_file {
-            Some(file) => client.with_api_key_file(file).map_err(|error| bad(&error)),
+            Some(file) => client.with_api_key_file(file).map_err(|error| input_error(&error)),
             None => Ok(client),
         }
     }
@@ -134,11 +134,11 @@ mod tests {
     }
 
     #[test]
-    fn whoever_shows_one_identity_does_not_show_another_too() {
+    fn merge_does_not_mix_identities() {
         let owner = CredentialFiles { api_key_file: Some("owner.key".into()), ..ca("ca.crt") };
         let billing = CredentialFiles { tls_cert: Some("billing.crt".into()), ..CredentialFiles::default() };
-        let found = Credentials::from(billing.clone()).or(owner.clone().into()).files;
-        assert_eq!(found, CredentialFiles { tls_ca: Some("ca.crt".into()), ..billing });
+        let merged = Credentials::from(billing.clone()).or(owner.clone().into()).files;
+        assert_eq!(merged, CredentialFiles { tls_ca: Some("ca.crt".into()), ..billing });
         assert_eq!(
             Credentials::from(ca("other")).or(owner.into()).files.api_key_file,
             Some("owner.key".into())
@@ -146,22 +146,22 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_names_files_or_has_the_key_itself() {
-        let of = |set: &[(&str, &str)]| {
-            let variable =
-                |name: &str| set.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-            Credentials::of_environment(&variable)
+    fn reads_credentials_from_environment() {
+        let from_vars = |vars: &[(&str, &str)]| {
+            let env_var =
+                |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
+            Credentials::from_env(&env_var)
         };
-        assert!(!of(&[]).unwrap().name_somebody());
-        assert_eq!(of(&[(TLS_CA, "ca.crt")]).unwrap(), ca("ca.crt").into());
-        assert_eq!(of(&[(API_KEY_FILE, "k")]).unwrap().files.api_key_file, Some("k".into()));
-        assert!(of(&[(API_KEY, "mk_…")]).unwrap().name_somebody());
-        assert!(of(&[(TLS_KEY, "k")]).unwrap_err().to_string().contains(TLS_CERT));
+        assert!(!from_vars(&[]).unwrap().has_identity());
+        assert_eq!(from_vars(&[(TLS_CA_VAR, "ca.crt")]).unwrap(), ca("ca.crt").into());
+        assert_eq!(from_vars(&[(API_KEY_FILE_VAR, "k")]).unwrap().files.api_key_file, Some("k".into()));
+        assert!(from_vars(&[(API_KEY_VAR, "mk_…")]).unwrap().has_identity());
+        assert!(from_vars(&[(TLS_KEY_VAR, "k")]).unwrap_err().to_string().contains(TLS_CERT_VAR));
     }
 
     #[test]
-    fn paths_are_relative_to_the_file_that_names_them() {
-        assert_eq!(ca("ca.crt").within(Path::new("/w")), ca("/w/ca.crt"));
-        assert_eq!(ca("/a/ca.crt").within(Path::new("/w")), ca("/a/ca.crt"));
+    fn resolves_relative_paths() {
+        assert_eq!(ca("ca.crt").relative_to(Path::new("/w")), ca("/w/ca.crt"));
+        assert_eq!(ca("/a/ca.crt").relative_to(Path::new("/w")), ca("/a/ca.crt"));
     }
 }

@@ -20,9 +20,9 @@ use crate::client::Client;
 use crate::options::ClientOptions;
 
 /// Environment variables that provide defaults for the options of the same name.
-const CLUSTER: &str = "MERIDIAN_CLUSTER";
-const ENDPOINT: &str = "MERIDIAN_ENDPOINT";
-const CONTEXT: &str = "MERIDIAN_CONTEXT";
+const CLUSTER_VAR: &str = "MERIDIAN_CLUSTER";
+const ENDPOINT_VAR: &str = "MERIDIAN_ENDPOINT";
+const CONTEXT_VAR: &str = "MERIDIAN_CONTEXT";
 
 /// The cluster to connect to and the credentials to use.
 ///
@@ -75,25 +75,25 @@ impl Settings {
     /// Reads the environment, the contexts and the cluster file.
     #[doc(hidden)]
     pub fn resolve(&self) -> Result<Resolved, SettingsError> {
-        Resolved::new(self, &variable, &|| contexts::load(&variable))
+        Resolved::new(self, &env_var, &|| contexts::load(&env_var))
     }
 }
 
 /// The nodes that a command connects to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Whom {
+pub enum Destination {
     /// All regions listed in a `cluster.json`.
     Cluster(ClusterFile),
     /// Endpoints of nodes in one region.
     Nodes(Vec<String>),
     /// No cluster was specified.
-    Nobody,
+    Unspecified,
 }
 
 /// The result of merging [`Settings`], the environment, the context and the cluster file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolved {
-    pub whom: Whom,
+    pub whom: Destination,
     /// The selected region of a `cluster.json`.
     pub region: Option<String>,
     /// The tenant, if one was specified.
@@ -106,22 +106,22 @@ pub struct Resolved {
 }
 
 /// A reference to a cluster, before its file is read.
-enum Named {
+enum ClusterSource {
     Cluster(PathBuf),
     Nodes(Vec<String>),
-    Nobody,
+    Unspecified,
 }
 
 impl Resolved {
     /// The endpoints of the one selected region.
     pub fn endpoints(&self) -> Result<Vec<String>, SettingsError> {
         match (&self.whom, &self.region) {
-            (Whom::Nobody, _) => Err(SettingsError::NoCluster),
-            (Whom::Nodes(nodes), _) => Ok(nodes.clone()),
-            (Whom::Cluster(file), Some(name)) => Ok(file.region(name)?.endpoints()),
-            (Whom::Cluster(file), None) => match &file.regions[..] {
+            (Destination::Unspecified, _) => Err(SettingsError::NoCluster),
+            (Destination::Nodes(nodes), _) => Ok(nodes.clone()),
+            (Destination::Cluster(file), Some(name)) => Ok(file.region(name)?.endpoints()),
+            (Destination::Cluster(file), None) => match &file.regions[..] {
                 [only] => Ok(only.endpoints()),
-                _ => Err(SettingsError::NoRegion(file.names())),
+                _ => Err(SettingsError::NoRegion(file.region_names())),
             },
         }
     }
@@ -131,52 +131,52 @@ impl Resolved {
         let options = ClientOptions { tenant: self.tenant.clone().unwrap_or_default(), ..options };
         let client = self.credentials.apply(Client::connect(endpoints, options)?)?;
         // An anonymous client has no grants, so it has no tenant of its own to look up.
-        let uses_own_tenant = self.tenant.is_none() && self.credentials.name_somebody();
+        let uses_own_tenant = self.tenant.is_none() && self.credentials.has_identity();
         Ok(if uses_own_tenant { client.in_own_tenant() } else { client })
     }
 
     fn new(
         options: &Settings,
-        variable: &dyn Fn(&str) -> Option<String>,
+        env: &dyn Fn(&str) -> Option<String>,
         contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
     ) -> Result<Self, SettingsError> {
         let context = options.context.as_ref().map(|name| contexts()?.get(name).cloned()).transpose()?;
-        let by_option = match (&options.cluster, &options.endpoints[..], &context) {
-            (Some(file), _, _) => Some(Named::Cluster(file.clone())),
-            (None, [_, ..], _) => Some(Named::Nodes(options.endpoints.clone())),
-            (None, [], Some(context)) => Some(named_by(context)),
+        let from_options = match (&options.cluster, &options.endpoints[..], &context) {
+            (Some(file), _, _) => Some(ClusterSource::Cluster(file.clone())),
+            (None, [_, ..], _) => Some(ClusterSource::Nodes(options.endpoints.clone())),
+            (None, [], Some(context)) => Some(context_source(context)),
             (None, [], None) => None,
         };
-        let is_by_option = by_option.is_some();
-        let (named, context) = match by_option {
-            Some(named) => (named, context),
-            None => found(variable, contexts)?,
+        let is_from_options = from_options.is_some();
+        let (source, context) = match from_options {
+            Some(source) => (source, context),
+            None => default_source(env, contexts)?,
         };
         let has_context = context.is_some();
         let context = context.unwrap_or_default();
-        let mut belonging = Credentials::from(context.credentials);
-        let whom = match named {
-            Named::Cluster(path) => {
+        let mut cluster_credentials = Credentials::from(context.credentials);
+        let destination = match source {
+            ClusterSource::Cluster(path) => {
                 let file = ClusterFile::read(&path)?;
-                belonging = belonging.or(file.credentials.clone().into());
-                Whom::Cluster(file)
+                cluster_credentials = cluster_credentials.or(file.credentials.clone().into());
+                Destination::Cluster(file)
             }
-            Named::Nodes(nodes) => Whom::Nodes(nodes),
-            Named::Nobody => Whom::Nobody,
+            ClusterSource::Nodes(nodes) => Destination::Nodes(nodes),
+            ClusterSource::Unspecified => Destination::Unspecified,
         };
-        let of_environment = Credentials::of_environment(variable)?;
-        let rest = if is_by_option { belonging.or(of_environment) } else { of_environment.or(belonging) };
-        let credentials = Credentials::from(options.credentials.clone()).or(rest);
+        let env_credentials = Credentials::from_env(env)?;
+        let fallback = if is_from_options { cluster_credentials.or(env_credentials) } else { env_credentials.or(cluster_credentials) };
+        let credentials = Credentials::from(options.credentials.clone()).or(fallback);
         let settings = Self {
             region: options.region.clone().or(context.region.filter(|_| options.cluster.is_none())),
             tenant: options.tenant.clone().or(context.tenant),
-            left_out: if has_context || credentials.name_somebody() {
+            left_out: if has_context || credentials.has_identity() {
                 None
             } else {
-                unused(variable, contexts)
+                find_ignored_context(env, contexts)
             },
             credentials,
-            whom,
+            whom: destination,
         };
         settings.check(options)?;
         Ok(settings)
@@ -185,12 +185,12 @@ impl Resolved {
     /// Rejects settings that would have no effect.
     fn check(&self, options: &Settings) -> Result<(), SettingsError> {
         match &self.whom {
-            Whom::Nodes(nodes) if options.credentials.are_for_tls() => {
+            Destination::Nodes(nodes) if options.credentials.requires_tls() => {
                 let plaintext = nodes.iter().find(|url| url.starts_with("http://"));
                 plaintext.map_or(Ok(()), |url| Err(SettingsError::PlaintextEndpoint(url.clone())))
             }
-            Whom::Nodes(_) if self.region.is_some() => Err(SettingsError::RegionWithEndpoints),
-            Whom::Cluster(file) => match &self.region {
+            Destination::Nodes(_) if self.region.is_some() => Err(SettingsError::RegionWithEndpoints),
+            Destination::Cluster(file) => match &self.region {
                 Some(name) => file.region(name).map(|_| ()),
                 None => Ok(()),
             },
@@ -200,21 +200,21 @@ impl Resolved {
 }
 
 /// Returns an environment variable, treating an empty value as unset.
-pub fn variable(name: &str) -> Option<String> {
+pub fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Returns the variables that are set and override the current context.
-pub fn variables_before_context() -> Vec<&'static str> {
-    [CLUSTER, ENDPOINT, CONTEXT].into_iter().filter(|name| variable(name).is_some()).collect()
+pub fn overriding_env_vars() -> Vec<&'static str> {
+    [CLUSTER_VAR, ENDPOINT_VAR, CONTEXT_VAR].into_iter().filter(|name| env_var(name).is_some()).collect()
 }
 
 /// Returns the name and value of the variable that selects a cluster. Fails if more than one is set.
-fn set_variable(
-    variable: &dyn Fn(&str) -> Option<String>,
+fn cluster_env_var(
+    env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Option<(&'static str, String)>, SettingsError> {
-    let set = [CLUSTER, ENDPOINT, CONTEXT].into_iter().filter_map(|name| Some((name, variable(name)?)));
-    match &set.collect::<Vec<_>>()[..] {
+    let vars = [CLUSTER_VAR, ENDPOINT_VAR, CONTEXT_VAR].into_iter().filter_map(|name| Some((name, env(name)?)));
+    match &vars.collect::<Vec<_>>()[..] {
         [] => Ok(None),
         [one] => Ok(Some(one.clone())),
         [(one, _), (other, _), ..] => Err(SettingsError::ConflictingVariables(one, other)),
@@ -223,16 +223,16 @@ fn set_variable(
 
 /// Returns the context used when no option selects a cluster: the one in `MERIDIAN_CONTEXT`, or else the saved current
 /// context. Returns `None` if there is none or another variable selects the cluster.
-pub fn context_in_use(
-    variable: &dyn Fn(&str) -> Option<String>,
+pub fn current_context(
+    env: &dyn Fn(&str) -> Option<String>,
     contexts: &Contexts,
 ) -> Result<Option<ContextName>, SettingsError> {
-    match set_variable(variable)? {
+    match cluster_env_var(env)? {
         None => Ok(contexts.current()?.cloned()),
-        Some((CONTEXT, name)) => {
-            let of_variable = |why| SettingsError::Invalid(format!("{CONTEXT}: {why}"));
-            let name: ContextName = name.parse().map_err(of_variable)?;
-            contexts.get(&name).map_err(|failure| of_variable(failure.to_string()))?;
+        Some((CONTEXT_VAR, name)) => {
+            let var_error = |reason| SettingsError::Invalid(format!("{CONTEXT_VAR}: {reason}"));
+            let name: ContextName = name.parse().map_err(var_error)?;
+            contexts.get(&name).map_err(|failure| var_error(failure.to_string()))?;
             Ok(Some(name))
         }
         Some(_) => Ok(None),
@@ -240,42 +240,42 @@ pub fn context_in_use(
 }
 
 /// Returns the cluster selected by the environment, or else by the current context.
-fn found(
-    variable: &dyn Fn(&str) -> Option<String>,
+fn default_source(
+    env: &dyn Fn(&str) -> Option<String>,
     contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
-) -> Result<(Named, Option<Context>), SettingsError> {
-    match set_variable(variable)? {
-        Some((CLUSTER, file)) => Ok((Named::Cluster(file.into()), None)),
-        Some((ENDPOINT, urls)) => {
-            Ok((Named::Nodes(urls.split(',').map(|url| url.trim().to_owned()).collect()), None))
+) -> Result<(ClusterSource, Option<Context>), SettingsError> {
+    match cluster_env_var(env)? {
+        Some((CLUSTER_VAR, file)) => Ok((ClusterSource::Cluster(file.into()), None)),
+        Some((ENDPOINT_VAR, urls)) => {
+            Ok((ClusterSource::Nodes(urls.split(',').map(|url| url.trim().to_owned()).collect()), None))
         }
         _ => {
             let contexts = contexts()?;
-            let Some(name) = context_in_use(variable, &contexts)? else { return Ok((Named::Nobody, None)) };
+            let Some(name) = current_context(env, &contexts)? else { return Ok((ClusterSource::Unspecified, None)) };
             let context = contexts.get(&name)?.clone();
-            Ok((named_by(&context), Some(context)))
+            Ok((context_source(&context), Some(context)))
         }
     }
 }
 
 /// Returns the context that would apply by default, if it has credentials. Errors in the contexts file are ignored.
-fn unused(
-    variable: &dyn Fn(&str) -> Option<String>,
+fn find_ignored_context(
+    env: &dyn Fn(&str) -> Option<String>,
     contexts: &dyn Fn() -> Result<Contexts, SettingsError>,
 ) -> Option<ContextName> {
     let contexts = contexts().ok()?;
-    let name = match variable(CONTEXT) {
+    let name = match env(CONTEXT_VAR) {
         Some(name) => name.parse().ok()?,
         None => contexts.current().ok()??.clone(),
     };
-    let says_how = contexts.get(&name).ok()?.credentials != CredentialFiles::default();
-    says_how.then_some(name)
+    let has_credentials = contexts.get(&name).ok()?.credentials != CredentialFiles::default();
+    has_credentials.then_some(name)
 }
 
-fn named_by(context: &Context) -> Named {
+fn context_source(context: &Context) -> ClusterSource {
     match &context.cluster {
-        Some(file) => Named::Cluster(file.clone()),
-        None => Named::Nodes(context.endpoints.clone()),
+        Some(file) => ClusterSource::Cluster(file.clone()),
+        None => ClusterSource::Nodes(context.endpoints.clone()),
     }
 }
 
@@ -283,7 +283,7 @@ fn named_by(context: &Context) -> Named {
 mod tests {
     use super::*;
 
-    const NOTHING: [(&str, &str); 0] = [];
+    const NO_VARS: [(&str, &str); 0] = [];
 
     fn key(file: &str) -> CredentialFiles {
         CredentialFiles { api_key_file: Some(file.into()), ..CredentialFiles::default() }
@@ -301,95 +301,95 @@ mod tests {
         contexts
     }
 
-    fn settings(options: &Settings, set: &[(&str, &str)]) -> Result<Resolved, String> {
-        let variable =
-            |name: &str| set.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-        Resolved::new(options, &variable, &|| Ok(contexts())).map_err(|failure| failure.to_string())
+    fn settings(options: &Settings, vars: &[(&str, &str)]) -> Result<Resolved, String> {
+        let env =
+            |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
+        Resolved::new(options, &env, &|| Ok(contexts())).map_err(|failure| failure.to_string())
     }
 
-    fn nodes(urls: &[&str]) -> Whom {
-        Whom::Nodes(urls.iter().map(|url| (*url).to_owned()).collect())
+    fn nodes(urls: &[&str]) -> Destination {
+        Destination::Nodes(urls.iter().map(|url| (*url).to_owned()).collect())
     }
 
-    fn at(endpoint: &str) -> Settings {
+    fn endpoint_options(endpoint: &str) -> Settings {
         Settings { endpoints: vec![endpoint.to_owned()], ..Settings::default() }
     }
 
     #[test]
-    fn options_go_before_the_environment_and_that_before_the_context_in_use() {
-        let asked = Settings { context: Some("other".parse().unwrap()), ..Settings::default() };
-        let one = settings(&Settings::default(), &NOTHING).unwrap();
+    fn options_override_environment_and_context() {
+        let with_context = Settings { context: Some("other".parse().unwrap()), ..Settings::default() };
+        let one = settings(&Settings::default(), &NO_VARS).unwrap();
         assert_eq!((one.whom, one.tenant), (nodes(&["https://one:1"]), TenantName::new("one").ok()));
-        let set = [(ENDPOINT, "a:1, b:1")];
-        assert_eq!(settings(&Settings::default(), &set).unwrap().whom, nodes(&["a:1", "b:1"]));
-        assert_eq!(settings(&asked, &set).unwrap().whom, nodes(&["https://other:1"]));
-        assert_eq!(settings(&at("c:1"), &set).unwrap().whom, nodes(&["c:1"]));
-        let other = settings(&Settings::default(), &[(CONTEXT, "other")]).unwrap();
+        let vars = [(ENDPOINT_VAR, "a:1, b:1")];
+        assert_eq!(settings(&Settings::default(), &vars).unwrap().whom, nodes(&["a:1", "b:1"]));
+        assert_eq!(settings(&with_context, &vars).unwrap().whom, nodes(&["https://other:1"]));
+        assert_eq!(settings(&endpoint_options("c:1"), &vars).unwrap().whom, nodes(&["c:1"]));
+        let other = settings(&Settings::default(), &[(CONTEXT_VAR, "other")]).unwrap();
         assert_eq!(other.whom, nodes(&["https://other:1"]));
-        let both = settings(&Settings::default(), &[(CONTEXT, "other"), (ENDPOINT, "a:1")]).unwrap_err();
+        let both = settings(&Settings::default(), &[(CONTEXT_VAR, "other"), (ENDPOINT_VAR, "a:1")]).unwrap_err();
         assert!(both.contains("both set"), "{both}");
-        assert_eq!(settings(&at("c:1"), &[(CLUSTER, "x"), (ENDPOINT, "y")]).unwrap().whom, nodes(&["c:1"]));
+        assert_eq!(settings(&endpoint_options("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")]).unwrap().whom, nodes(&["c:1"]));
         assert!(
-            settings(&Settings::default(), &[(CONTEXT, "none")])
+            settings(&Settings::default(), &[(CONTEXT_VAR, "none")])
                 .unwrap_err()
                 .contains("available contexts: one, other")
         );
     }
 
     #[test]
-    fn a_key_is_shown_to_its_own_cluster_alone() {
-        let shown = |options: &Settings, set: &[(&str, &str)]| settings(options, set).unwrap().credentials;
-        let of = |file: &str| Credentials::from(key(file));
-        assert_eq!(shown(&Settings::default(), &NOTHING), of("one"));
+    fn sends_key_only_to_its_own_cluster() {
+        let credentials = |options: &Settings, vars: &[(&str, &str)]| settings(options, vars).unwrap().credentials;
+        let key_credentials = |file: &str| Credentials::from(key(file));
+        assert_eq!(credentials(&Settings::default(), &NO_VARS), key_credentials("one"));
         assert_eq!(
-            shown(&at("c:1"), &NOTHING),
+            credentials(&endpoint_options("c:1"), &NO_VARS),
             Credentials::default(),
             "not to a node that was named elsewhere"
         );
-        assert_eq!(shown(&Settings::default(), &[(ENDPOINT, "a:1")]), Credentials::default());
-        let mut asked = at("c:1");
-        asked.context = Some("other".parse().unwrap());
-        assert_eq!(shown(&asked, &NOTHING), of("other"), "unless that is asked for");
+        assert_eq!(credentials(&Settings::default(), &[(ENDPOINT_VAR, "a:1")]), Credentials::default());
+        let mut with_context = endpoint_options("c:1");
+        with_context.context = Some("other".parse().unwrap());
+        assert_eq!(credentials(&with_context, &NO_VARS), key_credentials("other"), "unless that is asked for");
 
-        let own = [("MERIDIAN_API_KEY_FILE", "own")];
-        assert_eq!(shown(&Settings::default(), &own), of("own"));
+        let env_key = [("MERIDIAN_API_KEY_FILE", "own")];
+        assert_eq!(credentials(&Settings::default(), &env_key), key_credentials("own"));
         assert_eq!(
-            shown(&asked, &own),
-            of("other"),
+            credentials(&with_context, &env_key),
+            key_credentials("other"),
             "an option goes before the environment, and so does what it names"
         );
-        asked.credentials = key("said");
-        assert_eq!(shown(&asked, &own), of("said"));
+        with_context.credentials = key("said");
+        assert_eq!(credentials(&with_context, &env_key), key_credentials("said"));
     }
 
     #[test]
-    fn what_was_left_out_is_known_where_nobody_is_named() {
-        let left_out = |options: &Settings, set: &[(&str, &str)]| {
-            settings(options, set).unwrap().left_out.map(|name| name.to_string())
+    fn records_ignored_context_without_identity() {
+        let ignored = |options: &Settings, vars: &[(&str, &str)]| {
+            settings(options, vars).unwrap().left_out.map(|name| name.to_string())
         };
         let one = Some("one".to_owned());
-        assert_eq!(left_out(&at("c:1"), &NOTHING), one);
-        assert_eq!(left_out(&Settings::default(), &[(ENDPOINT, "a:1")]), one);
-        assert_eq!(left_out(&at("c:1"), &[(CONTEXT, "other")]).as_deref(), Some("other"));
-        assert_eq!(left_out(&Settings::default(), &NOTHING), None);
-        assert_eq!(left_out(&at("c:1"), &[("MERIDIAN_API_KEY_FILE", "own")]), None);
-        let with_context = Settings { context: Some("other".parse().unwrap()), ..at("c:1") };
-        assert_eq!(left_out(&with_context, &NOTHING), None);
+        assert_eq!(ignored(&endpoint_options("c:1"), &NO_VARS), one);
+        assert_eq!(ignored(&Settings::default(), &[(ENDPOINT_VAR, "a:1")]), one);
+        assert_eq!(ignored(&endpoint_options("c:1"), &[(CONTEXT_VAR, "other")]).as_deref(), Some("other"));
+        assert_eq!(ignored(&Settings::default(), &NO_VARS), None);
+        assert_eq!(ignored(&endpoint_options("c:1"), &[("MERIDIAN_API_KEY_FILE", "own")]), None);
+        let with_context = Settings { context: Some("other".parse().unwrap()), ..endpoint_options("c:1") };
+        assert_eq!(ignored(&with_context, &NO_VARS), None);
     }
 
     #[test]
-    fn the_context_in_use_is_the_one_that_commands_mean() {
+    fn current_context_respects_environment() {
         let contexts = contexts();
-        let in_use = |set: &[(&str, &str)]| {
-            let variable =
-                |name: &str| set.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
-            let name = context_in_use(&variable, &contexts).map_err(|failure| failure.to_string())?;
+        let current = |vars: &[(&str, &str)]| {
+            let env =
+                |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
+            let name = current_context(&env, &contexts).map_err(|failure| failure.to_string())?;
             Ok::<_, String>(name.map(|name| name.to_string()))
         };
-        assert_eq!(in_use(&[]), Ok(Some("one".to_owned())));
-        assert_eq!(in_use(&[(CONTEXT, "other")]), Ok(Some("other".to_owned())));
-        assert_eq!(in_use(&[(ENDPOINT, "a:1")]), Ok(None));
-        let unknown = in_use(&[(CONTEXT, "othr")]).unwrap_err();
+        assert_eq!(current(&[]), Ok(Some("one".to_owned())));
+        assert_eq!(current(&[(CONTEXT_VAR, "other")]), Ok(Some("other".to_owned())));
+        assert_eq!(current(&[(ENDPOINT_VAR, "a:1")]), Ok(None));
+        let unknown = current(&[(CONTEXT_VAR, "othr")]).unwrap_err();
         assert!(
             unknown.contains("MERIDIAN_CONTEXT: context othr does not exist (did you mean other?)"),
             "{unknown}"
@@ -397,20 +397,20 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_file_says_how_to_come_in() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("cluster.json");
+    fn uses_credentials_from_cluster_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.json");
         let text = r#"{"regions":[{"name":"us","nodes":[{"endpoint":"https://127.0.0.1:1"}]}],"api_key_file":"owner.key"}"#;
         std::fs::write(&file, text).unwrap();
-        let own = [("MERIDIAN_API_KEY_FILE", "own")];
-        let theirs = Credentials::from(key("owner.key").within(folder.path()));
-        let named = Settings { cluster: Some(file.clone()), ..Settings::default() };
-        assert_eq!(settings(&named, &own).unwrap().credentials, theirs, "the option alone is enough");
-        let set = [(CLUSTER, file.to_str().unwrap()), own[0]];
-        assert_eq!(settings(&Settings::default(), &set).unwrap().credentials, key("own").into());
-        assert_eq!(settings(&Settings::default(), &set[..1]).unwrap().credentials, theirs);
-        let wrong = settings(&Settings { region: Some("mars".into()), ..named }, &NOTHING).unwrap_err();
-        assert!(wrong.contains("available regions: us"), "{wrong}");
+        let env_key = [("MERIDIAN_API_KEY_FILE", "own")];
+        let file_credentials = Credentials::from(key("owner.key").relative_to(dir.path()));
+        let source = Settings { cluster: Some(file.clone()), ..Settings::default() };
+        assert_eq!(settings(&source, &env_key).unwrap().credentials, file_credentials, "the option alone is enough");
+        let vars = [(CLUSTER_VAR, file.to_str().unwrap()), env_key[0]];
+        assert_eq!(settings(&Settings::default(), &vars).unwrap().credentials, key("own").into());
+        assert_eq!(settings(&Settings::default(), &vars[..1]).unwrap().credentials, file_credentials);
+        let error = settings(&Settings { region: Some("mars".into()), ..source }, &NO_VARS).unwrap_err();
+        assert!(error.contains("available regions: us"), "{error}");
     }
 
     #[tokio::test]
@@ -421,10 +421,10 @@ mod tests {
             {"name":"eu","nodes":[{"endpoint":"http://127.0.0.1:2"}]}]}"#;
         std::fs::write(&file, text).unwrap();
         let cluster = Settings { cluster: Some(file), ..Settings::default() };
-        let no_region = settings(&cluster, &NOTHING).unwrap().endpoints();
+        let no_region = settings(&cluster, &NO_VARS).unwrap().endpoints();
         assert_eq!(no_region, Err(SettingsError::NoRegion("us, eu".to_owned())));
 
-        let eu = settings(&Settings { region: Some("eu".into()), ..cluster.clone() }, &NOTHING).unwrap();
+        let eu = settings(&Settings { region: Some("eu".into()), ..cluster.clone() }, &NO_VARS).unwrap();
         let client = eu.connect(eu.endpoints().unwrap(), ClientOptions::default()).unwrap();
         assert!(client.endpoints().contains("127.0.0.1:2"), "{}", client.endpoints());
 
@@ -433,11 +433,11 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_left_undone_is_refused() {
-        let mut plain = at("http://a:1");
+    fn rejects_options_without_effect() {
+        let mut plain = endpoint_options("http://a:1");
         plain.credentials.tls_ca = Some("ca.pem".into());
-        assert!(settings(&plain, &NOTHING).unwrap_err().contains("http://a:1 is a plaintext URL"));
+        assert!(settings(&plain, &NO_VARS).unwrap_err().contains("http://a:1 is a plaintext URL"));
         let region = Settings { region: Some("us".into()), ..Settings::default() };
-        assert!(settings(&region, &[(ENDPOINT, "a:1")]).unwrap_err().contains("requires a cluster.json"));
+        assert!(settings(&region, &[(ENDPOINT_VAR, "a:1")]).unwrap_err().contains("requires a cluster.json"));
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::report::{CopyReport, CopyStatus, LaneReport, RegionReport, RegionStatus, Report};
 use super::{Copies, ReadError};
-use crate::digests::LANES_AT_ONCE;
+use crate::digests::MAX_CONCURRENT_LANES;
 use crate::{Digested, LaneExtent, LaneRange, RangeDigest};
 
 /// The progress of a verification.
@@ -25,11 +25,11 @@ pub struct Progress {
 }
 
 /// How often a lane is reread because retention trimmed it, before it counts as damaged.
-const TRIMS: usize = 3;
+const MAX_RETENTION_RETRIES: usize = 3;
 
 /// A lane and its offset range in each region. An entry is `None` if the region could not be queried.
 #[derive(Clone)]
-struct Found {
+struct LaneExtents {
     lane: Lane,
     origin: String,
     extents: Vec<Option<Extent>>,
@@ -41,95 +41,95 @@ struct Extent {
     end: Offset,
 }
 
-impl Found {
-    fn held(&self) -> impl Iterator<Item = &Extent> {
+impl LaneExtents {
+    fn known_extents(&self) -> impl Iterator<Item = &Extent> {
         self.extents.iter().flatten()
     }
 
     /// Returns the range that all queried regions store.
-    fn common(&self) -> LaneRange {
-        let start = self.held().map(|extent| extent.start).max().unwrap_or_default();
+    fn common_range(&self) -> LaneRange {
+        let start = self.known_extents().map(|extent| extent.start).max().unwrap_or_default();
         // If the ranges do not overlap, the common range is empty.
-        let end = self.held().map(|extent| extent.end).min().unwrap_or_default().max(start);
+        let end = self.known_extents().map(|extent| extent.end).min().unwrap_or_default().max(start);
         LaneRange { lane: self.lane, start, end }
     }
 
     /// Returns the part before the common range, limited to the regions that still store some of it. `None` unless at
     /// least two do.
-    fn earlier(&self) -> Option<Self> {
-        let until = self.common().start;
+    fn earlier_range(&self) -> Option<Self> {
+        let until = self.common_range().start;
         let clipped = |extent: &Option<Extent>| {
             let extent = extent.map(|Extent { start, end }| Extent { start, end: end.min(until) });
             extent.filter(|extent| extent.start < extent.end)
         };
         let earlier = Self { extents: self.extents.iter().map(clipped).collect(), ..self.clone() };
-        (earlier.held().count() > 1).then_some(earlier)
+        (earlier.known_extents().count() > 1).then_some(earlier)
     }
 
     /// Returns the highest end offset that any region reported.
-    fn longest(&self) -> Offset {
-        self.held().map(|extent| extent.end).max().unwrap_or_default()
+    fn max_end(&self) -> Offset {
+        self.known_extents().map(|extent| extent.end).max().unwrap_or_default()
     }
 }
 
 /// The result of reading a range in one region.
-enum Reading {
+enum ReadResult {
     Digest([u8; 32]),
     Damaged { at: Option<Offset>, damage: String, digest: Option<[u8; 32]> },
     Failed(ReadError),
-    NotAsked,
+    NotQueried,
 }
 
 /// Verifies that all regions store identical data for a stream. Lists the lanes in each region, and compares each range
 /// among the regions that store it.
-pub async fn verify<C: Copies>(stream: &str, copies: &[C]) -> Report {
-    verify_telling(stream, copies, &|_| {}).await
+pub async fn verify<C: Copies>(stream: &str, mirrors: &[C]) -> Report {
+    verify_telling(stream, mirrors, &|_| {}).await
 }
 
 /// Like [`verify()`], but calls `on_progress` whenever a region reports progress.
 #[doc(alias = "verify_with_progress")]
 pub async fn verify_telling<C: Copies>(
     stream: &str,
-    copies: &[C],
-    told: &(dyn Fn(Progress) + Sync),
+    mirrors: &[C],
+    on_progress: &(dyn Fn(Progress) + Sync),
 ) -> Report {
-    let answers = join_all(copies.iter().map(Copies::lanes)).await;
-    let regions: Vec<RegionReport> = copies
+    let responses = join_all(mirrors.iter().map(Copies::lanes)).await;
+    let regions: Vec<RegionReport> = mirrors
         .iter()
-        .zip(&answers)
-        .map(|(copy, answer)| RegionReport {
-            region: copy.region().to_owned(),
-            status: match answer {
+        .zip(&responses)
+        .map(|(mirror, response)| RegionReport {
+            region: mirror.region().to_owned(),
+            status: match response {
                 Ok(_) => RegionStatus::Answered,
                 Err(ReadError::Unreachable(error)) => RegionStatus::Unreachable { error: error.clone() },
                 Err(error) => RegionStatus::Refused { error: error.to_string() },
             },
         })
         .collect();
-    let mut found = gather(&answers);
-    ask_those_behind(copies, &mut found).await;
-    let earlier = found.iter().flat_map(|lane| std::iter::successors(lane.earlier(), Found::earlier));
-    let earlier: Vec<Found> = earlier.collect();
-    found.extend(earlier);
-    let mut read = read_all(copies, &found, told).await;
-    for _ in 0..TRIMS {
-        if !begin_later(copies, &mut found, &mut read).await {
+    let mut extents = collect_lanes(&responses);
+    refresh_lagging_regions(mirrors, &mut extents).await;
+    let earlier = extents.iter().flat_map(|lane| std::iter::successors(lane.earlier_range(), LaneExtents::earlier_range));
+    let earlier: Vec<LaneExtents> = earlier.collect();
+    extents.extend(earlier);
+    let mut reads = read_all(mirrors, &extents, on_progress).await;
+    for _ in 0..MAX_RETENTION_RETRIES {
+        if !reread_trimmed_lanes(mirrors, &mut extents, &mut reads).await {
             break;
         }
     }
     let regions: Vec<RegionReport> =
-        regions.into_iter().enumerate().map(|(at, region)| silent_since(region, at, &read)).collect();
-    let names: Vec<Lane> = found.iter().map(|found| found.lane).collect();
-    let checked: Vec<(LaneReport, u64)> = stream::iter(found.into_iter().zip(read))
-        .map(|(found, readings)| check_lane(stream, copies, &regions, found, readings))
-        .buffered(LANES_AT_ONCE)
+        regions.into_iter().enumerate().map(|(at, region)| mark_unreachable(region, at, &reads)).collect();
+    let lane_ids: Vec<Lane> = extents.iter().map(|extents| extents.lane).collect();
+    let checked: Vec<(LaneReport, u64)> = stream::iter(extents.into_iter().zip(reads))
+        .map(|(extents, results)| check_lane(stream, mirrors, &regions, extents, results))
+        .buffered(MAX_CONCURRENT_LANES)
         .collect()
         .await;
     let events = checked.iter().map(|(_, events)| events).sum();
     let mut lanes: BTreeMap<(Partition, Origin), LaneReport> = BTreeMap::new();
-    for (lane, (part, _)) in names.into_iter().zip(checked) {
+    for (lane, (part, _)) in lane_ids.into_iter().zip(checked) {
         let key = (lane.partition, lane.origin);
-        lanes.entry(key).and_modify(|whole| add_faults(whole, &part)).or_insert(part);
+        lanes.entry(key).and_modify(|merged| merge_failures(merged, &part)).or_insert(part);
     }
     let lanes: Vec<LaneReport> = lanes.into_values().collect();
     let all_answered = regions.iter().all(|region| region.status == RegionStatus::Answered);
@@ -138,30 +138,30 @@ pub async fn verify_telling<C: Copies>(
 }
 
 /// Merges the failures found in an earlier range of a lane into the lane's report.
-fn add_faults(whole: &mut LaneReport, earlier: &LaneReport) {
-    let is_sound = |status: &CopyStatus| matches!(status, CopyStatus::Ok | CopyStatus::Behind { .. });
-    for (copy, part) in whole.copies.iter_mut().zip(&earlier.copies) {
-        if part.start.is_some() && !is_sound(&part.status) && is_sound(&copy.status) {
-            copy.status = part.status.clone();
-            whole.agree = false;
+fn merge_failures(merged: &mut LaneReport, earlier: &LaneReport) {
+    let is_intact = |status: &CopyStatus| matches!(status, CopyStatus::Ok | CopyStatus::Behind { .. });
+    for (mirror, part) in merged.copies.iter_mut().zip(&earlier.copies) {
+        if part.start.is_some() && !is_intact(&part.status) && is_intact(&mirror.status) {
+            mirror.status = part.status.clone();
+            merged.agree = false;
         }
     }
 }
 
 /// Collects every lane that any region stores. A region that responded without listing a lane has an empty range for
 /// it.
-fn gather(answers: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<Found> {
-    let nothing = Extent { start: Offset::ZERO, end: Offset::ZERO };
-    let unnamed: Vec<Option<Extent>> = answers.iter().map(|a| a.as_ref().ok().map(|_| nothing)).collect();
-    let mut lanes: BTreeMap<(Partition, Origin), Found> = BTreeMap::new();
-    for (region, extents) in answers.iter().enumerate() {
+fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneExtents> {
+    let empty = Extent { start: Offset::ZERO, end: Offset::ZERO };
+    let defaults: Vec<Option<Extent>> = responses.iter().map(|a| a.as_ref().ok().map(|_| empty)).collect();
+    let mut lanes: BTreeMap<(Partition, Origin), LaneExtents> = BTreeMap::new();
+    for (region, extents) in responses.iter().enumerate() {
         for extent in extents.as_ref().map_or(&[][..], Vec::as_slice) {
-            let found = lanes.entry((extent.lane.partition, extent.lane.origin)).or_insert_with(|| Found {
+            let lane_extents = lanes.entry((extent.lane.partition, extent.lane.origin)).or_insert_with(|| LaneExtents {
                 lane: extent.lane,
                 origin: extent.origin.clone(),
-                extents: unnamed.clone(),
+                extents: defaults.clone(),
             });
-            found.extents[region] = Some(Extent { start: extent.start, end: extent.end });
+            lane_extents.extents[region] = Some(Extent { start: extent.start, end: extent.end });
         }
     }
     lanes.into_values().collect()
@@ -169,18 +169,18 @@ fn gather(answers: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<Found> {
 
 /// Queries the regions that appear to be behind once more. Regions respond at different times while events arrive, so
 /// even the origin may seem to lack some. The comparison stops at the highest end offset of the first query.
-async fn ask_those_behind<C: Copies>(copies: &[C], found: &mut [Found]) {
+async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneExtents]) {
     let is_behind = |region: usize| {
-        found.iter().any(|found| found.extents[region].is_some_and(|extent| extent.end < found.longest()))
+        extents.iter().any(|extents| extents.extents[region].is_some_and(|extent| extent.end < extents.max_end()))
     };
-    let asked = (0..copies.len()).filter(|region| is_behind(*region));
-    let answers = join_all(asked.map(async |region| (region, copies[region].lanes().await))).await;
-    for (region, answer) in answers {
-        for held in answer.unwrap_or_default() {
-            let Some(lane) = found.iter_mut().find(|found| found.lane == held.lane) else { continue };
-            let longest = lane.longest();
+    let lagging = (0..mirrors.len()).filter(|region| is_behind(*region));
+    let responses = join_all(lagging.map(async |region| (region, mirrors[region].lanes().await))).await;
+    for (region, response) in responses {
+        for reported in response.unwrap_or_default() {
+            let Some(lane) = extents.iter_mut().find(|extents| extents.lane == reported.lane) else { continue };
+            let max_end = lane.max_end();
             if let Some(extent) = &mut lane.extents[region] {
-                extent.end = extent.end.max(held.end.min(longest));
+                extent.end = extent.end.max(reported.end.min(max_end));
             }
         }
     }
@@ -188,116 +188,116 @@ async fn ask_those_behind<C: Copies>(copies: &[C], found: &mut [Found]) {
 
 /// Rereads lanes that retention trimmed during the read, which looks like damage, from their new start. Returns whether
 /// there were any.
-async fn begin_later<C: Copies>(copies: &[C], found: &mut [Found], read: &mut [Vec<Reading>]) -> bool {
+async fn reread_trimmed_lanes<C: Copies>(mirrors: &[C], extents: &mut [LaneExtents], reads: &mut [Vec<ReadResult>]) -> bool {
     let is_short =
-        |readings: &Vec<Reading>| readings.iter().any(|copy| matches!(copy, Reading::Damaged { .. }));
-    if !read.iter().any(is_short) {
+        |results: &Vec<ReadResult>| results.iter().any(|mirror| matches!(mirror, ReadResult::Damaged { .. }));
+    if !reads.iter().any(is_short) {
         return false;
     }
-    let before: Vec<Offset> = found.iter().map(|lane| lane.common().start).collect();
-    for (region, answer) in join_all(copies.iter().map(Copies::lanes)).await.into_iter().enumerate() {
-        for held in answer.unwrap_or_default() {
-            let parts = found.iter_mut().filter(|found| found.lane == held.lane);
+    let old_starts: Vec<Offset> = extents.iter().map(|lane| lane.common_range().start).collect();
+    for (region, response) in join_all(mirrors.iter().map(Copies::lanes)).await.into_iter().enumerate() {
+        for reported in response.unwrap_or_default() {
+            let parts = extents.iter_mut().filter(|extents| extents.lane == reported.lane);
             for extent in parts.filter_map(|part| part.extents[region].as_mut()) {
-                extent.start = extent.start.max(held.start.min(extent.end));
+                extent.start = extent.start.max(reported.start.min(extent.end));
             }
         }
     }
-    let later: Vec<usize> = (0..found.len())
-        .filter(|lane| is_short(&read[*lane]) && found[*lane].common().start > before[*lane])
+    let trimmed: Vec<usize> = (0..extents.len())
+        .filter(|lane| is_short(&reads[*lane]) && extents[*lane].common_range().start > old_starts[*lane])
         .collect();
-    let lanes: Vec<Found> = later.iter().map(|lane| found[*lane].clone()).collect();
-    for (lane, readings) in later.iter().zip(read_all(copies, &lanes, &|_| {}).await) {
-        read[*lane] = readings;
+    let lanes: Vec<LaneExtents> = trimmed.iter().map(|lane| extents[*lane].clone()).collect();
+    for (lane, results) in trimmed.iter().zip(read_all(mirrors, &lanes, &|_| {}).await) {
+        reads[*lane] = results;
     }
-    !later.is_empty()
+    !trimmed.is_empty()
 }
 
 /// Reads the common range of every lane in all regions concurrently. The results are indexed by lane, then region.
 async fn read_all<C: Copies>(
-    copies: &[C],
-    found: &[Found],
-    told: &(dyn Fn(Progress) + Sync),
-) -> Vec<Vec<Reading>> {
+    mirrors: &[C],
+    extents: &[LaneExtents],
+    on_progress: &(dyn Fn(Progress) + Sync),
+) -> Vec<Vec<ReadResult>> {
     // Skip regions that could not be queried.
-    let wanted = |region: usize| found.iter().filter(move |found| found.extents[region].is_some());
+    let lanes_in = |region: usize| extents.iter().filter(move |extents| extents.extents[region].is_some());
     let ranges: Vec<Vec<LaneRange>> =
-        (0..copies.len()).map(|region| wanted(region).map(Found::common).collect()).collect();
+        (0..mirrors.len()).map(|region| lanes_in(region).map(LaneExtents::common_range).collect()).collect();
     let of: u64 = ranges.iter().flatten().map(|range| range.end.0 - range.start.0).sum();
-    let read = Mutex::new(vec![Digested::default(); copies.len()]);
-    let tell = |region: usize, digested: Digested| {
-        let mut read = read.lock();
-        read[region] = digested;
-        let (events, bytes) = read.iter().fold((0, 0), |sum, read| (sum.0 + read.events, sum.1 + read.bytes));
-        drop(read);
-        told(Progress { events, of, bytes });
+    let reads = Mutex::new(vec![Digested::default(); mirrors.len()]);
+    let report = |region: usize, digested: Digested| {
+        let mut reads = reads.lock();
+        reads[region] = digested;
+        let (events, bytes) = reads.iter().fold((0, 0), |sum, reads| (sum.0 + reads.events, sum.1 + reads.bytes));
+        drop(reads);
+        on_progress(Progress { events, of, bytes });
     };
-    let digests = join_all(copies.iter().zip(&ranges).enumerate().map(|(region, (copy, ranges))| {
-        let tell = &tell;
+    let digests = join_all(mirrors.iter().zip(&ranges).enumerate().map(|(region, (mirror, ranges))| {
+        let report = &report;
         async move {
-            let told = move |digested| tell(region, digested);
-            let digests = if ranges.is_empty() { Vec::new() } else { copy.digests(ranges, &told).await };
-            ranges.iter().zip(digests).map(|(range, digest)| reading(range, digest)).collect::<Vec<_>>()
+            let on_progress = move |digested| report(region, digested);
+            let digests = if ranges.is_empty() { Vec::new() } else { mirror.digests(ranges, &on_progress).await };
+            ranges.iter().zip(digests).map(|(range, digest)| classify_digest(range, digest)).collect::<Vec<_>>()
         }
     }))
     .await;
     let mut digests: Vec<_> = digests.into_iter().map(Vec::into_iter).collect();
-    let mut reading_of = |found: &Found, region: usize| {
-        found.extents[region].and_then(|_| digests[region].next()).unwrap_or(Reading::NotAsked)
+    let mut result_for = |extents: &LaneExtents, region: usize| {
+        extents.extents[region].and_then(|_| digests[region].next()).unwrap_or(ReadResult::NotQueried)
     };
-    found.iter().map(|found| (0..copies.len()).map(|region| reading_of(found, region)).collect()).collect()
+    extents.iter().map(|extents| (0..mirrors.len()).map(|region| result_for(extents, region)).collect()).collect()
 }
 
 async fn check_lane<C: Copies>(
     stream: &str,
-    copies: &[C],
+    mirrors: &[C],
     regions: &[RegionReport],
-    found: Found,
-    readings: Vec<Reading>,
+    extents: LaneExtents,
+    results: Vec<ReadResult>,
 ) -> (LaneReport, u64) {
-    let LaneRange { start, end, .. } = found.common();
-    let longest = found.longest();
-    let reference = reference(copies, &readings, &found.origin);
-    let mut reports = Vec::with_capacity(copies.len());
-    for (index, reading) in readings.iter().enumerate() {
-        let extent = found.extents[index];
-        let lacks = extent.map_or(0, |extent| longest.0 - extent.end.0);
-        let (digest, status) = match reading {
-            Reading::Digest(digest) => {
+    let LaneRange { start, end, .. } = extents.common_range();
+    let max_end = extents.max_end();
+    let reference = select_reference(mirrors, &results, &extents.origin);
+    let mut reports = Vec::with_capacity(mirrors.len());
+    for (index, result) in results.iter().enumerate() {
+        let extent = extents.extents[index];
+        let missing = extent.map_or(0, |extent| max_end.0 - extent.end.0);
+        let (digest, status) = match result {
+            ReadResult::Digest(digest) => {
                 let status = match reference {
-                    Some((other, wanted)) if wanted != *digest => CopyStatus::Differs {
-                        differs_at: first_difference(&copies[index], &copies[other], found.lane, start, end)
+                    Some((other, expected)) if expected != *digest => CopyStatus::Differs {
+                        differs_at: first_difference(&mirrors[index], &mirrors[other], extents.lane, start, end)
                             .await
                             .0,
-                        from: copies[other].region().to_owned(),
+                        from: mirrors[other].region().to_owned(),
                     },
-                    _ if lacks > 0 => CopyStatus::Behind { behind_by: lacks },
+                    _ if missing > 0 => CopyStatus::Behind { behind_by: missing },
                     _ => CopyStatus::Ok,
                 };
                 (Some(*digest), status)
             }
-            Reading::Damaged { at, damage, digest } => {
+            ReadResult::Damaged { at, damage, digest } => {
                 let damaged_at = at.map(|at| at.0);
                 (*digest, CopyStatus::Damaged { damaged_at, damage: damage.clone() })
             }
-            Reading::Failed(ReadError::Unreachable(_)) => (None, CopyStatus::Unreachable),
-            Reading::Failed(error) => (None, CopyStatus::Refused { error: error.to_string() }),
-            Reading::NotAsked => (None, not_asked(&regions[index].status)),
+            ReadResult::Failed(ReadError::Unreachable(_)) => (None, CopyStatus::Unreachable),
+            ReadResult::Failed(error) => (None, CopyStatus::Refused { error: error.to_string() }),
+            ReadResult::NotQueried => (None, unqueried_status(&regions[index].status)),
         };
         reports.push(CopyReport {
-            region: copies[index].region().to_owned(),
+            region: mirrors[index].region().to_owned(),
             start: extent.map(|extent| extent.start.0),
             end: extent.map(|extent| extent.end.0),
             digest: digest.map(hex),
             status,
         });
     }
-    let agree = reports.iter().all(|copy| copy.status == CopyStatus::Ok);
+    let agree = reports.iter().all(|mirror| mirror.status == CopyStatus::Ok);
     let report = LaneReport {
         stream: stream.to_owned(),
-        partition: found.lane.partition.0,
-        origin: found.origin,
-        incarnation: found.lane.origin.incarnation.0,
+        partition: extents.lane.partition.0,
+        origin: extents.origin,
+        incarnation: extents.lane.origin.incarnation.0,
         agree,
         copies: reports,
     };
@@ -305,34 +305,34 @@ async fn check_lane<C: Copies>(
 }
 
 /// Marks a region as unreachable if it listed its lanes but was unreachable when they were read.
-fn silent_since(region: RegionReport, at: usize, read: &[Vec<Reading>]) -> RegionReport {
-    let why = read.iter().find_map(|lane| match &lane[at] {
-        Reading::Failed(ReadError::Unreachable(error)) => Some(error.clone()),
+fn mark_unreachable(region: RegionReport, region_index: usize, reads: &[Vec<ReadResult>]) -> RegionReport {
+    let read_error = reads.iter().find_map(|lane| match &lane[region_index] {
+        ReadResult::Failed(ReadError::Unreachable(error)) => Some(error.clone()),
         _ => None,
     });
-    let status = match why {
+    let status = match read_error {
         Some(error) if region.status == RegionStatus::Answered => RegionStatus::Unreachable { error },
         _ => region.status,
     };
     RegionReport { region: region.region, status }
 }
 
-fn not_asked(region: &RegionStatus) -> CopyStatus {
+fn unqueried_status(region: &RegionStatus) -> CopyStatus {
     match region {
         RegionStatus::Refused { error } => CopyStatus::Refused { error: error.clone() },
         RegionStatus::Unreachable { .. } | RegionStatus::Answered => CopyStatus::Unreachable,
     }
 }
 
-fn reading(range: &LaneRange, digest: Result<RangeDigest, ReadError>) -> Reading {
+fn classify_digest(range: &LaneRange, digest: Result<RangeDigest, ReadError>) -> ReadResult {
     let LaneRange { start, end, .. } = *range;
     match digest {
         Ok(digest) => match digest.damaged {
-            Some((at, damage)) => Reading::Damaged { at: Some(at), damage, digest: Some(digest.blake3) },
+            Some((at, damage)) => ReadResult::Damaged { at: Some(at), damage, digest: Some(digest.blake3) },
             // A region must have an event at every offset that it reported. It may return more if its last frame
             // extends past the end of the shortest mirror. The framing then differs, which counts as a difference and
             // not as damage.
-            None if digest.events < end.0 - start.0 => Reading::Damaged {
+            None if digest.events < end.0 - start.0 => ReadResult::Damaged {
                 at: None,
                 damage: format!(
                     "received {} events for offsets {start} to {end}, but expected {}",
@@ -341,28 +341,28 @@ fn reading(range: &LaneRange, digest: Result<RangeDigest, ReadError>) -> Reading
                 ),
                 digest: Some(digest.blake3),
             },
-            None => Reading::Digest(digest.blake3),
+            None => ReadResult::Digest(digest.blake3),
         },
-        Err(ReadError::Damaged(damage)) => Reading::Damaged { at: None, damage, digest: None },
-        Err(error) => Reading::Failed(error),
+        Err(ReadError::Damaged(damage)) => ReadResult::Damaged { at: None, damage, digest: None },
+        Err(error) => ReadResult::Failed(error),
     }
 }
 
 /// Selects the reference digest: the origin's if it is intact, otherwise the most common one.
-fn reference<C: Copies>(copies: &[C], readings: &[Reading], origin: &str) -> Option<(usize, [u8; 32])> {
+fn select_reference<C: Copies>(mirrors: &[C], results: &[ReadResult], origin: &str) -> Option<(usize, [u8; 32])> {
     let digests = || {
-        readings.iter().enumerate().filter_map(|(index, reading)| match reading {
-            Reading::Digest(digest) => Some((index, *digest)),
+        results.iter().enumerate().filter_map(|(index, result)| match result {
+            ReadResult::Digest(digest) => Some((index, *digest)),
             _ => None,
         })
     };
-    if let Some(own) = digests().find(|(index, _)| copies[*index].region() == origin) {
-        return Some(own);
+    if let Some(origin_digest) = digests().find(|(index, _)| mirrors[*index].region() == origin) {
+        return Some(origin_digest);
     }
-    let mut alike: HashMap<[u8; 32], usize> = HashMap::new();
-    digests().for_each(|(_, digest)| *alike.entry(digest).or_default() += 1);
-    let most = alike.values().copied().max()?;
-    digests().find(|(_, digest)| alike[digest] == most)
+    let mut counts: HashMap<[u8; 32], usize> = HashMap::new();
+    digests().for_each(|(_, digest)| *counts.entry(digest).or_default() += 1);
+    let max_count = counts.values().copied().max()?;
+    digests().find(|(_, digest)| counts[digest] == max_count)
 }
 
 /// Bisects `[start, end)` for the first offset of the first frame in which two regions differ. Each region reads the

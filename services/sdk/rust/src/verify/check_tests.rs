@@ -13,24 +13,24 @@ type Frame = (u64, u64, u8);
 
 /// A region that stores each lane as a list of frames, with the name of its origin.
 #[derive(Clone)]
-struct Fake {
+struct FakeRegion {
     region: &'static str,
     lanes: Vec<(Lane, &'static str, Vec<Frame>)>,
     /// The offset of a corrupt frame.
     damaged: Option<u64>,
-    down: Option<ReadError>,
+    list_error: Option<ReadError>,
     /// The error returned by `digest`, even though listing the lanes succeeds.
-    unreadable: Option<ReadError>,
+    read_error: Option<ReadError>,
     /// The number of trailing frames that the first listing omits.
-    late: Rc<Cell<usize>>,
+    late_frames: Rc<Cell<usize>>,
     /// The number of leading frames that each lane drops after the first listing.
-    trims: usize,
-    asked: Rc<Cell<bool>>,
+    trimmed_frames: usize,
+    was_listed: Rc<Cell<bool>>,
 }
 
-impl Fake {
-    fn gone(&self) -> usize {
-        if self.asked.get() { self.trims } else { 0 }
+impl FakeRegion {
+    fn dropped_frames(&self) -> usize {
+        if self.was_listed.get() { self.trimmed_frames } else { 0 }
     }
 }
 
@@ -43,43 +43,43 @@ fn frames(frames: u64) -> Vec<Frame> {
     (0..frames).map(|frame| (frame * 3, 3, frame as u8)).collect()
 }
 
-fn region(name: &'static str) -> Fake {
+fn region(name: &'static str) -> FakeRegion {
     let lanes = vec![(lane(1, 0), "us", frames(40)), (lane(2, 0), "eu", frames(20))];
-    let (late, asked) = Default::default();
-    Fake { region: name, lanes, damaged: None, down: None, unreadable: None, late, trims: 0, asked }
+    let (late_frames, was_listed) = Default::default();
+    FakeRegion { region: name, lanes, damaged: None, list_error: None, read_error: None, late_frames, trimmed_frames: 0, was_listed }
 }
 
-impl Copies for Fake {
+impl Copies for FakeRegion {
     fn region(&self) -> &str {
         self.region
     }
 
     async fn lanes(&self) -> Result<Vec<LaneExtent>, ReadError> {
-        if let Some(error) = &self.down {
+        if let Some(error) = &self.list_error {
             return Err(error.clone());
         }
-        let (late, gone) = (self.late.take(), self.gone());
-        self.asked.set(true);
+        let (late_frames, dropped) = (self.late_frames.take(), self.dropped_frames());
+        self.was_listed.set(true);
         let extent = |(lane, origin, frames): &(Lane, &str, Vec<Frame>)| LaneExtent {
             lane: *lane,
             origin: (*origin).to_owned(),
-            start: Offset(frames.get(gone).map_or(0, |frame| frame.0)),
-            end: Offset(frames.iter().rev().nth(late).map_or(0, |frame| frame.0 + frame.1)),
+            start: Offset(frames.get(dropped).map_or(0, |frame| frame.0)),
+            end: Offset(frames.iter().rev().nth(late_frames).map_or(0, |frame| frame.0 + frame.1)),
             bytes: 0,
         };
         Ok(self.lanes.iter().map(extent).collect())
     }
 
     async fn digest(&self, lane: Lane, start: Offset, end: Offset) -> Result<RangeDigest, ReadError> {
-        if let Some(error) = &self.unreadable {
+        if let Some(error) = &self.read_error {
             return Err(error.clone());
         }
         // Stand in for a real digest with a hash that changes if any frame differs.
         let mut digest = RangeDigest { blake3: [0; 32], events: 0, frames: 0, bytes: 0, damaged: None };
         let mut state = 7u64;
-        let held = self.lanes.iter().find(|held| held.0 == lane).map_or(&[][..], |held| &held.2);
+        let stored = self.lanes.iter().find(|stored| stored.0 == lane).map_or(&[][..], |stored| &stored.2);
         for &(first, events, content) in
-            held.iter().skip(self.gone()).filter(|f| (start.0..end.0).contains(&f.0))
+            stored.iter().skip(self.dropped_frames()).filter(|f| (start.0..end.0).contains(&f.0))
         {
             if self.damaged == Some(first) {
                 digest.damaged = Some((Offset(first), "crc".to_owned()));
@@ -96,43 +96,43 @@ impl Copies for Fake {
     }
 }
 
-fn check(copies: &[Fake]) -> Report {
-    futures::executor::block_on(verify("s", copies))
+fn check(regions: &[FakeRegion]) -> Report {
+    futures::executor::block_on(verify("s", regions))
 }
 
 fn statuses(report: &Report, lane: usize) -> Vec<CopyStatus> {
-    report.lanes[lane].copies.iter().map(|copy| copy.status.clone()).collect()
+    report.lanes[lane].copies.iter().map(|mirror| mirror.status.clone()).collect()
 }
 
 #[test]
-fn equal_copies_agree() {
+fn identical_mirrors_agree() {
     let report = check(&[region("us"), region("eu"), region("ap")]);
     assert!(report.agree);
     assert_eq!((report.events, report.lanes.len()), (180, 2));
-    let digests: Vec<_> = report.lanes[0].copies.iter().map(|copy| copy.digest.clone()).collect();
+    let digests: Vec<_> = report.lanes[0].copies.iter().map(|mirror| mirror.digest.clone()).collect();
     assert!(digests[0].as_ref().is_some_and(|digest| digest.len() == 64));
     assert!(digests.iter().all(|digest| *digest == digests[0]));
 }
 
 #[test]
-fn nothing_anywhere_agrees() {
-    let empty = Fake { lanes: vec![], ..region("us") };
-    let report = check(&[empty.clone(), Fake { region: "eu", ..empty }]);
+fn empty_regions_agree() {
+    let empty = FakeRegion { lanes: vec![], ..region("us") };
+    let report = check(&[empty.clone(), FakeRegion { region: "eu", ..empty }]);
     assert!(report.agree);
     assert_eq!(report.events, 0);
 }
 
 #[test]
-fn who_answers_first_while_events_come_is_not_behind() {
+fn region_listed_early_during_writes_is_not_behind() {
     let us = region("us");
-    us.late.set(2);
+    us.late_frames.set(2);
     let report = check(&[us, region("eu"), region("ap")]);
     assert!(report.agree, "{report:?}");
     assert_eq!((report.events, report.lanes[0].copies[0].end), (180, Some(120)), "and all is compared");
 }
 
 #[test]
-fn a_shorter_copy_is_behind_and_no_more_than_that() {
+fn shorter_mirror_is_only_behind() {
     let mut eu = region("eu");
     eu.lanes[0].2.truncate(30);
     let report = check(&[region("us"), eu, region("ap")]);
@@ -143,7 +143,7 @@ fn a_shorter_copy_is_behind_and_no_more_than_that() {
 }
 
 #[test]
-fn a_lane_that_a_region_does_not_name_is_wholly_missing_there() {
+fn unlisted_lane_counts_as_entirely_missing() {
     let mut eu = region("eu");
     eu.lanes.remove(0);
     let report = check(&[region("us"), eu]);
@@ -151,7 +151,7 @@ fn a_lane_that_a_region_does_not_name_is_wholly_missing_there() {
 }
 
 #[test]
-fn any_difference_is_found_at_its_frame() {
+fn locates_difference_in_any_frame() {
     for frame in 0..40 {
         let mut eu = region("eu");
         eu.lanes[0].2[frame].2 ^= 1;
@@ -163,19 +163,19 @@ fn any_difference_is_found_at_its_frame() {
 }
 
 #[test]
-fn without_the_origin_the_larger_group_is_the_measure() {
+fn uses_majority_as_reference_without_origin() {
     let mut eu = region("eu");
     eu.lanes[0].2[5].2 ^= 1;
-    let us = Fake { down: Some(ReadError::Unreachable("refused".into())), ..region("us") };
+    let us = FakeRegion { list_error: Some(ReadError::Unreachable("refused".into())), ..region("us") };
     let report = check(&[us, eu, region("ap"), region("sa")]);
     let differs = CopyStatus::Differs { differs_at: 15, from: "ap".to_owned() };
     assert_eq!(statuses(&report, 0), [CopyStatus::Unreachable, differs, CopyStatus::Ok, CopyStatus::Ok]);
 }
 
 #[test]
-fn a_region_that_does_not_answer_is_told_from_one_that_refuses() {
-    let ap = Fake { down: Some(ReadError::Unreachable("timeout".into())), ..region("ap") };
-    let eu = Fake { down: Some(ReadError::Refused("no such stream".into())), ..region("eu") };
+fn distinguishes_unreachable_from_rejecting_region() {
+    let ap = FakeRegion { list_error: Some(ReadError::Unreachable("timeout".into())), ..region("ap") };
+    let eu = FakeRegion { list_error: Some(ReadError::Refused("no such stream".into())), ..region("eu") };
     let report = check(&[region("us"), eu, ap]);
     assert!(!report.agree);
     assert_eq!(report.silent_regions(), 2);
@@ -187,8 +187,8 @@ fn a_region_that_does_not_answer_is_told_from_one_that_refuses() {
 }
 
 #[test]
-fn a_region_that_cannot_read_what_it_holds_says_why() {
-    let eu = Fake { unreadable: Some(ReadError::Unreachable("its folder was moved".into())), ..region("eu") };
+fn reports_read_error_of_region() {
+    let eu = FakeRegion { read_error: Some(ReadError::Unreachable("its folder was moved".into())), ..region("eu") };
     let report = check(&[region("us"), eu]);
     assert!(!report.agree);
     assert_eq!(report.regions[0].status, RegionStatus::Answered);
@@ -197,8 +197,8 @@ fn a_region_that_cannot_read_what_it_holds_says_why() {
 }
 
 #[test]
-fn damage_is_told_from_difference() {
-    let ap = Fake { damaged: Some(33), ..region("ap") };
+fn distinguishes_damage_from_difference() {
+    let ap = FakeRegion { damaged: Some(33), ..region("ap") };
     let report = check(&[region("us"), region("eu"), ap]);
     assert!(!report.agree);
     let damaged = CopyStatus::Damaged { damaged_at: Some(33), damage: "crc".into() };
@@ -206,23 +206,23 @@ fn damage_is_told_from_difference() {
 }
 
 #[test]
-fn a_copy_that_reads_back_fewer_events_than_it_claims_is_damaged() {
-    let copies: Vec<Fake> = ["us", "eu"]
+fn mirror_with_missing_events_is_damaged() {
+    let regions: Vec<FakeRegion> = ["us", "eu"]
         .into_iter()
         .map(|name| {
-            let mut copy = region(name);
+            let mut mirror = region(name);
             // The same frame is missing everywhere, so the digests match but verification must fail.
-            copy.lanes[0].2.remove(10);
-            copy
+            mirror.lanes[0].2.remove(10);
+            mirror
         })
         .collect();
-    let report = check(&copies);
+    let report = check(&regions);
     assert!(!report.agree);
     assert!(matches!(statuses(&report, 0)[0], CopyStatus::Damaged { damaged_at: None, .. }));
 }
 
 #[test]
-fn another_history_that_is_longer_and_framed_otherwise_differs_and_is_not_damaged() {
+fn different_framing_is_a_difference_not_damage() {
     // Identical up to offset 60, then frames of seven events, one of which straddles the other regions' end offset.
     let mut us = region("us");
     us.lanes[0].2.truncate(20);
@@ -233,7 +233,7 @@ fn another_history_that_is_longer_and_framed_otherwise_differs_and_is_not_damage
 }
 
 #[test]
-fn only_what_all_hold_is_compared() {
+fn compares_only_common_range() {
     let mut us = region("us");
     us.lanes[0].2.drain(..4);
     let report = check(&[us, region("eu")]);
@@ -242,32 +242,32 @@ fn only_what_all_hold_is_compared() {
 }
 
 #[test]
-fn what_one_region_has_dropped_is_compared_among_the_others() {
+fn compares_trimmed_range_among_remaining_regions() {
     let (mut eu, mut ap) = (region("eu"), region("ap"));
     eu.lanes[0].2.drain(..30);
     ap.lanes[0].2.drain(..10);
-    let mut copies = [region("us"), eu, ap, region("sa")];
-    let report = check(&copies);
+    let mut regions = [region("us"), eu, ap, region("sa")];
+    let report = check(&regions);
     assert_eq!((report.agree, report.events, report.lanes.len()), (true, 180, 2), "{report:?}");
 
-    copies[3].lanes[0].2[5].2 ^= 1;
-    let report = check(&copies);
+    regions[3].lanes[0].2[5].2 ^= 1;
+    let report = check(&regions);
     let differs = CopyStatus::Differs { differs_at: 15, from: "us".to_owned() };
     assert_eq!(statuses(&report, 0), [CopyStatus::Ok, CopyStatus::Ok, CopyStatus::Ok, differs]);
     assert!(!report.agree);
 }
 
 #[test]
-fn what_goes_while_it_is_read_is_no_damage() {
+fn concurrent_trim_is_not_damage() {
     let (mut us, eu) = (region("us"), region("eu"));
-    us.trims = 4;
+    us.trimmed_frames = 4;
     let report = check(&[us, eu]);
     assert!(report.agree, "{report:?}");
     assert_eq!(report.events, 120 - 12 + 60 - 12);
 }
 
 #[test]
-fn the_report_is_the_json_that_was_promised() {
+fn report_serialises_to_documented_json() {
     let mut eu = region("eu");
     eu.lanes[0].2.truncate(39);
     let report = check(&[region("us"), eu]);
@@ -279,8 +279,8 @@ fn the_report_is_the_json_that_was_promised() {
         (&lane["stream"], &lane["partition"], &lane["origin"]),
         (&"s".into(), &0.into(), &"us".into())
     );
-    let copy = &lane["copies"][1];
-    assert_eq!((&copy["region"], &copy["start"], &copy["end"]), (&"eu".into(), &0.into(), &117.into()));
-    assert_eq!((&copy["status"], &copy["behind_by"]), (&"behind".into(), &3.into()));
-    assert!(copy["digest"].is_string());
+    let mirror = &lane["copies"][1];
+    assert_eq!((&mirror["region"], &mirror["start"], &mirror["end"]), (&"eu".into(), &0.into(), &117.into()));
+    assert_eq!((&mirror["status"], &mirror["behind_by"]), (&"behind".into(), &3.into()));
+    assert!(mirror["digest"].is_string());
 }

@@ -15,7 +15,7 @@ pub use report::{CopyReport, CopyStatus, LaneReport, RegionReport, RegionStatus,
 
 use meridian_types::{Lane, Offset};
 
-use crate::digests::one_by_one;
+use crate::digests::collect_in_order;
 use crate::{Digested, LaneExtent, LaneRange, RangeDigest};
 
 /// An error reading a stream's data in one region.
@@ -49,8 +49,8 @@ pub trait Copies {
     fn digests(
         &self,
         ranges: &[LaneRange],
-        told: &(dyn Fn(Digested) + Sync),
+        on_progress: &(dyn Fn(Digested) + Sync),
     ) -> impl Future<Output = Vec<Result<RangeDigest, ReadError>>> {
-        one_by_one(ranges.iter().copied().map(|range| self.digest(range.lane, range.start, range.end)), told)
+        collect_in_order(ranges.iter().copied().map(|range| self.digest(range.lane, range.start, range.end)), on_progress)
     }
 }

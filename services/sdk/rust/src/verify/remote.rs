@@ -31,7 +31,7 @@ impl Copies for RemoteCopy {
     }
 
     async fn lanes(&self) -> Result<Vec<LaneExtent>, ReadError> {
-        self.admin.list_lanes(&self.stream).await.map_err(read_error)
+        self.admin.list_lanes(&self.stream).await.map_err(to_read_error)
     }
 
     async fn digest(&self, lane: Lane, start: Offset, end: Offset) -> Result<RangeDigest, ReadError> {
@@ -42,18 +42,18 @@ impl Copies for RemoteCopy {
     async fn digests(
         &self,
         ranges: &[LaneRange],
-        told: &(dyn Fn(Digested) + Sync),
+        on_progress: &(dyn Fn(Digested) + Sync),
     ) -> Vec<Result<RangeDigest, ReadError>> {
-        let digests = self.admin.digests(&self.stream, ranges, told).await;
-        digests.into_iter().map(|digest| digest.map_err(read_error)).collect()
+        let digests = self.admin.digests(&self.stream, ranges, on_progress).await;
+        digests.into_iter().map(|digest| digest.map_err(to_read_error)).collect()
     }
 }
 
-fn read_error(error: SdkError) -> ReadError {
+fn to_read_error(error: SdkError) -> ReadError {
     match error {
         SdkError::Unreachable { .. } => ReadError::Unreachable(error.to_string()),
-        SdkError::Refused(refusal) if refusal.reason == Reason::Damaged => {
-            ReadError::Damaged(refusal.message)
+        SdkError::Refused(api_error) if api_error.reason == Reason::Damaged => {
+            ReadError::Damaged(api_error.message)
         }
         error => ReadError::Refused(error.to_string()),
     }

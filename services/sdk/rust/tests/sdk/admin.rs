@@ -16,15 +16,15 @@ fn settings(partitions: u32) -> StreamSettings {
 }
 
 #[tokio::test]
-async fn streams_come_and_go() {
+async fn creates_lists_updates_and_deletes_streams() {
     let server = FakeServer::start(1, 1);
     let admin = client(&[server.endpoint()]).admin();
     for name in ["a", "b", "c", "d"] {
         assert!(admin.create_stream(name, settings(2)).await.unwrap().1);
     }
     assert!(!admin.create_stream("a", settings(2)).await.unwrap().1);
-    let refused = admin.create_stream("a", settings(3)).await;
-    assert!(matches!(refused, Err(SdkError::Refused(e)) if e.reason == Reason::StreamExists));
+    let conflict = admin.create_stream("a", settings(3)).await;
+    assert!(matches!(conflict, Err(SdkError::Refused(e)) if e.reason == Reason::StreamExists));
     let names: Vec<String> = admin
         .list_streams()
         .await
@@ -38,12 +38,12 @@ async fn streams_come_and_go() {
     let stale = admin.update_stream("a", settings(5), 1).await;
     assert!(matches!(stale, Err(SdkError::Refused(e)) if e.reason == Reason::VersionConflict));
     admin.delete_stream("a").await.unwrap();
-    let gone = admin.delete_stream("a").await;
-    assert!(matches!(gone, Err(SdkError::Refused(e)) if e.reason == Reason::StreamNotFound));
+    let missing = admin.delete_stream("a").await;
+    assert!(matches!(missing, Err(SdkError::Refused(e)) if e.reason == Reason::StreamNotFound));
 }
 
 #[tokio::test]
-async fn what_holds_for_a_region_is_asked_of_it() {
+async fn sends_replication_and_restore_requests() {
     let server = FakeServer::start(6, 1);
     client(std::slice::from_ref(&server.endpoint())).admin().set_replication(5).await.unwrap();
     let restore = meridian_sdk::v1::RestoreRegionRequest {
@@ -55,52 +55,52 @@ async fn what_holds_for_a_region_is_asked_of_it() {
     let incarnation =
         client(std::slice::from_ref(&server.endpoint())).admin().restore_region(restore).await.unwrap();
     assert_eq!(incarnation, 2);
-    let asked = server.control.lock().placement.asked.clone();
-    assert_eq!(asked, ["replicas 5", "restore us 1 without [1, 2]"]);
+    let requests = server.control.lock().placement.admin_requests.clone();
+    assert_eq!(requests, ["replicas 5", "restore us 1 without [1, 2]"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_behind_one_that_passes_nothing_on_is_dialled() {
+async fn dials_target_node_directly_without_forwarding() {
     let mut nodes = FakeServer::region(7, 1, 3);
     let admin = client(&[nodes[0].endpoint()]).admin();
     for id in 1..=3 {
         assert_eq!(admin.at([NodeId(id)]).topology().await.unwrap().node, id);
     }
     // Node 3's address now leads to node 1, which must not be mistaken for it.
-    let elsewhere = nodes[0].endpoint();
-    nodes[0].control.lock().placement.endpoints.insert(3, elsewhere);
-    let short = ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };
-    let short = Client::connect(vec![nodes[0].endpoint()], short).unwrap().admin();
-    let lost = short.at([NodeId(3)]).drain_node(NodeId(2), false).await;
-    let Err(SdkError::Unreachable { last, .. }) = lost else { panic!("{lost:?}") };
+    let wrong_endpoint = nodes[0].endpoint();
+    nodes[0].control.lock().placement.endpoints.insert(3, wrong_endpoint);
+    let impatient = ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };
+    let impatient = Client::connect(vec![nodes[0].endpoint()], impatient).unwrap().admin();
+    let result = impatient.at([NodeId(3)]).drain_node(NodeId(2), false).await;
+    let Err(SdkError::Unreachable { last, .. }) = result else { panic!("{result:?}") };
     assert!(last.contains("belongs to node 1"), "{last}");
-    assert_eq!(nodes[0].control.lock().placement.asked, [""; 0]);
+    assert_eq!(nodes[0].control.lock().placement.admin_requests, [""; 0]);
     // With several candidates, the call falls back to the next node.
     nodes[1].kill();
     assert_eq!(admin.at([2, 1].map(NodeId)).topology().await.unwrap().node, 1);
 }
 
 #[tokio::test]
-async fn a_change_whose_answer_was_lost_is_no_error() {
+async fn change_succeeds_despite_lost_response() {
     for seed in 0..40 {
         let server = FakeServer::start(seed, 1);
         let proxy = CutProxy::start(server.address, seed, 600).await;
-        let through = client(std::slice::from_ref(&proxy.endpoint)).admin();
+        let proxied = client(std::slice::from_ref(&proxy.endpoint)).admin();
         // Heal the proxy after a moment, or every connection would be cut before a response.
         tokio::spawn(async move {
             tokio::time::sleep(std::time::Duration::from_millis(30)).await;
             proxy.heal();
             tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         });
-        through.create_stream("x", settings(1)).await.unwrap();
-        let updated = through.update_stream("x", settings(2), 1).await;
+        proxied.create_stream("x", settings(1)).await.unwrap();
+        let updated = proxied.update_stream("x", settings(2), 1).await;
         assert_eq!(updated.unwrap_or_else(|error| panic!("seed {seed}: {error}")).version, 2);
-        through.delete_stream("x").await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        proxied.delete_stream("x").await.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
 #[tokio::test]
-async fn regions_are_compared_over_the_network() {
+async fn verifies_regions_over_the_network() {
     let (us, eu) = (FakeServer::start(1, 1), FakeServer::start(2, 1));
     for number in 0..50 {
         for server in [&us, &eu] {
@@ -111,24 +111,24 @@ async fn regions_are_compared_over_the_network() {
             server.mirror(1, 0, builder.build().unwrap());
         }
     }
-    let copies = [
+    let mirrors = [
         RemoteCopy::new("us", "s", &client(&[us.endpoint()])),
         RemoteCopy::new("eu", "s", &client(&[eu.endpoint()])),
     ];
-    let report = verify("s", &copies).await;
+    let report = verify("s", &mirrors).await;
     assert!(report.agree, "{report:?}");
     assert_eq!(report.events, 50);
     eu.bus.corrupt(|_, base| base.0 == 33);
-    let report = verify("s", &copies).await;
+    let report = verify("s", &mirrors).await;
     assert!(!report.agree);
     let differs = CopyStatus::Differs { differs_at: 33, from: "us".to_owned() };
     assert_eq!(report.lanes[0].copies[1].status, differs);
 
     // An older node that digests one lane at a time gives the same report, and progress is still reported.
-    eu.control.lock().placement.is_old = true;
-    let reached = Mutex::new(Progress::default());
-    let again = verify_telling("s", &copies, &|progress| *reached.lock() = progress).await;
-    assert_eq!(again, report);
-    let reached = reached.into_inner();
-    assert_eq!((reached.events, reached.of), (100, 100));
+    eu.control.lock().placement.is_old_version = true;
+    let last_progress = Mutex::new(Progress::default());
+    let second_report = verify_telling("s", &mirrors, &|progress| *last_progress.lock() = progress).await;
+    assert_eq!(second_report, report);
+    let last_progress = last_progress.into_inner();
+    assert_eq!((last_progress.events, last_progress.of), (100, 100));
 }

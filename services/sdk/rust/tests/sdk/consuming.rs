@@ -36,12 +36,12 @@ fn fill(server: &FakeServer, batches: u64, from: u64) -> BTreeMap<(u32, u16), Ve
 /// Reads until caught up, and returns the event numbers of each lane.
 async fn read(consumer: &mut Consumer) -> BTreeMap<(u32, u16), Vec<u64>> {
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
-    let mut tries = false;
+    let mut use_try_next = false;
     loop {
         // On every other iteration, try to take a buffered event without waiting.
-        tries = !tries;
-        let at_hand = if tries { consumer.try_next().map(Item::Event) } else { None };
-        let item = match at_hand {
+        use_try_next = !use_try_next;
+        let buffered = if use_try_next { consumer.try_next().map(Item::Event) } else { None };
+        let item = match buffered {
             Some(item) => item,
             None => consumer.next().await.unwrap(),
         };
@@ -63,7 +63,7 @@ fn options(from: StartFrom, credit_bytes: u64) -> ConsumerOptions {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_cut_anywhere_skip_nothing_and_repeat_nothing() {
+async fn cut_connections_cause_no_gaps_or_duplicates() {
     let mut cuts = 0;
     for seed in 0..12 {
         let server = FakeServer::start(seed, PARTITIONS);
@@ -80,7 +80,7 @@ async fn connections_cut_anywhere_skip_nothing_and_repeat_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_come_whole_and_as_they_are_stored_whatever_breaks_off() {
+async fn delivers_intact_batches_despite_cut_connections() {
     let server = FakeServer::start(3, PARTITIONS);
     let expected = fill(&server, 600, 0);
     let proxy = CutProxy::start(server.address, 3, 30_000).await;
@@ -109,7 +109,7 @@ async fn batches_come_whole_and_as_they_are_stored_whatever_breaks_off() {
 }
 
 #[tokio::test]
-async fn a_reader_of_some_partitions_gets_no_others_from_a_node_that_gives_all() {
+async fn filters_partitions_when_node_sends_all() {
     let server = FakeServer::start(7, PARTITIONS);
     server.bus.hooks(|hooks| hooks.ignores_filters = true);
     let mut expected = fill(&server, 60, 0);
@@ -122,20 +122,20 @@ async fn a_reader_of_some_partitions_gets_no_others_from_a_node_that_gives_all()
 }
 
 /// Stores batches with unordered timestamps. Returns each lane's events at or after `time`.
-fn fill_in_disorder(server: &FakeServer, seed: u64, from: u64, time: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
+fn fill_out_of_order(server: &FakeServer, seed: u64, from: u64, time: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
     let mut rng = StdRng::seed_from_u64(seed ^ from);
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
     let mut number = from;
     for batch in 0..400 {
         let (partition, region) = ((batch % 2) as u32, 1 + (batch % 3) as u16);
         let mut builder = BatchBuilder::new(Codec::Lz4);
-        let around = rng.random_range(0..2 * time);
+        let base_time = rng.random_range(0..2 * time);
         for _ in 0..rng.random_range(1..10) {
-            let happened = around + rng.random_range(0..time / 10);
+            let event_time = base_time + rng.random_range(0..time / 10);
             let value = Some(Bytes::from(format!("{number:0100}")));
-            let event = meridian_batch::Event { value, timestamp: Timestamp(happened), ..Default::default() };
+            let event = meridian_batch::Event { value, timestamp: Timestamp(event_time), ..Default::default() };
             builder.push(&event).unwrap();
-            if happened >= time {
+            if event_time >= time {
                 lanes.entry((partition, region)).or_default().push(number);
             }
             number += 1;
@@ -147,7 +147,7 @@ fn fill_in_disorder(server: &FakeServer, seed: u64, from: u64, time: u64) -> BTr
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_a_time_on_nothing_older_comes_whatever_breaks_off_and_whatever_arrives_later() {
+async fn not_before_excludes_older_events_across_reconnects() {
     const TIME: u64 = 1_000;
     let mut cuts = 0;
     for seed in 0..8 {
@@ -157,15 +157,15 @@ async fn from_a_time_on_nothing_older_comes_whatever_breaks_off_and_whatever_arr
         let client = client(std::slice::from_ref(&proxy.endpoint));
         let from = if seed % 2 == 0 { StartFrom::Time(Timestamp(TIME)) } else { StartFrom::Start };
         let mut consumer = client.consumer("s", options(from, 4_000)).unwrap().not_before(Timestamp(TIME));
-        let first = fill_in_disorder(&server, seed, 0, TIME);
+        let first = fill_out_of_order(&server, seed, 0, TIME);
         assert_eq!(read(&mut consumer).await, first, "seed {seed}");
-        let second = fill_in_disorder(&server, seed, 100_000, TIME);
-        let mut came = BTreeMap::new();
-        while came != second {
+        let second = fill_out_of_order(&server, seed, 100_000, TIME);
+        let mut received = BTreeMap::new();
+        while received != second {
             for (lane, numbers) in read(&mut consumer).await {
-                came.entry(lane).or_insert_with(Vec::new).extend(numbers);
+                received.entry(lane).or_insert_with(Vec::new).extend(numbers);
             }
-            assert!(came.iter().all(|(lane, numbers)| second[lane].starts_with(numbers)), "seed {seed}");
+            assert!(received.iter().all(|(lane, numbers)| second[lane].starts_with(numbers)), "seed {seed}");
         }
         cuts += proxy.cuts();
     }
@@ -173,7 +173,7 @@ async fn from_a_time_on_nothing_older_comes_whatever_breaks_off_and_whatever_arr
 }
 
 #[tokio::test]
-async fn the_latest_position_is_reached_with_the_last_event_before_it() {
+async fn reaches_latest_position_after_all_earlier_events() {
     let server = FakeServer::start(1, PARTITIONS);
     let client = client(&[server.endpoint()]);
     let empty = client.latest("s").await.unwrap();
@@ -183,42 +183,42 @@ async fn the_latest_position_is_reached_with_the_last_event_before_it() {
     let latest = client.latest("s").await.unwrap();
     fill(&server, 60, 100_000);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
-    let mut seen: BTreeMap<(u32, u16), u64> = BTreeMap::new();
+    let mut received: BTreeMap<(u32, u16), u64> = BTreeMap::new();
     while !consumer.cursor().is_some_and(|cursor| cursor.has_reached(&latest.cursor)) {
         if let Item::Event(event) = consumer.next().await.unwrap() {
-            *seen.entry((event.lane.partition.0, event.lane.origin.region.0)).or_default() += 1;
+            *received.entry((event.lane.partition.0, event.lane.origin.region.0)).or_default() += 1;
         }
     }
     for (lane, values) in expected {
-        assert!(seen[&lane] >= values.len() as u64, "{lane:?}: {} of {}", seen[&lane], values.len());
+        assert!(received[&lane] >= values.len() as u64, "{lane:?}: {} of {}", received[&lane], values.len());
     }
     let absent = client.latest("absent").await.unwrap_err();
-    let SdkError::Refused(refused) = &absent else { panic!("{absent}") };
-    assert_eq!(refused.reason, Reason::StreamNotFound);
+    let SdkError::Refused(rejection) = &absent else { panic!("{absent}") };
+    assert_eq!(rejection.reason, Reason::StreamNotFound);
 }
 
 #[tokio::test]
-async fn a_node_that_gives_every_event_is_not_taken_for_one_that_gives_the_latest_by_key() {
+async fn latest_by_key_fails_on_node_without_support() {
     let server = FakeServer::start(1, PARTITIONS);
     fill(&server, 3, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap().latest_by_key();
     let error = consumer.next().await.unwrap_err();
-    let ConsumeError::Client(SdkError::Refused(refused)) = &error else { panic!("{error}") };
-    assert_eq!(refused.reason, Reason::VersionUnsupported);
+    let ConsumeError::Client(SdkError::Refused(rejection)) = &error else { panic!("{error}") };
+    assert_eq!(rejection.reason, Reason::VersionUnsupported);
 }
 
 #[tokio::test]
-async fn what_is_damaged_is_asked_for_again_until_the_time_is_over() {
+async fn retries_damaged_data_until_timeout() {
     let server = FakeServer::start(1, PARTITIONS);
     let expected = fill(&server, 60, 0);
     let client = client(&[server.endpoint()]);
-    server.faults(Faults { damaged: 2, ..Faults::default() });
+    server.set_faults(Faults { damaged_subscriptions: 2, ..Faults::default() });
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
     assert_eq!(read(&mut consumer).await, expected, "repaired meanwhile");
 
-    server.faults(Faults { damaged: u32::MAX, ..Faults::default() });
-    let begun = std::time::Instant::now();
+    server.set_faults(Faults { damaged_subscriptions: u32::MAX, ..Faults::default() });
+    let started = std::time::Instant::now();
     let timeout = Duration::from_secs(1);
     let mut consumer =
         client.consumer("s", ConsumerOptions { timeout, ..options(StartFrom::Start, 1 << 20) }).unwrap();
@@ -227,20 +227,20 @@ async fn what_is_damaged_is_asked_for_again_until_the_time_is_over() {
             break error;
         }
     };
-    let ConsumeError::Client(SdkError::Refused(refused)) = &error else { panic!("{error}") };
-    assert_eq!(refused.reason, Reason::Damaged);
-    assert!(begun.elapsed() >= timeout);
+    let ConsumeError::Client(SdkError::Refused(rejection)) = &error else { panic!("{error}") };
+    assert_eq!(rejection.reason, Reason::Damaged);
+    assert!(started.elapsed() >= timeout);
 }
 
 #[tokio::test]
-async fn a_cursor_goes_on_where_it_was_taken() {
+async fn resumes_from_saved_cursor() {
     let server = FakeServer::start(1, PARTITIONS);
     let mut expected = fill(&server, 100, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
-    let mut seen: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
+    let mut received: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
     let mut add = |lanes: BTreeMap<(u32, u16), Vec<u64>>| {
-        lanes.into_iter().for_each(|(lane, numbers)| seen.entry(lane).or_default().extend(numbers));
+        lanes.into_iter().for_each(|(lane, numbers)| received.entry(lane).or_default().extend(numbers));
     };
     for _ in 0..137 {
         let Item::Event(event) = consumer.next().await.unwrap() else { continue };
@@ -256,12 +256,12 @@ async fn a_cursor_goes_on_where_it_was_taken() {
         expected.entry(lane).or_default().extend(numbers);
     }
     add(read(&mut consumer).await);
-    assert_eq!(seen, expected);
+    assert_eq!(received, expected);
 }
 
 /// Nodes of the first release do not support reading deleted streams.
 #[tokio::test]
-async fn a_namesake_is_not_taken_for_the_deleted_stream() {
+async fn does_not_mistake_same_named_stream_for_deleted_one() {
     let server = FakeServer::start(1, PARTITIONS);
     server.bus.hooks(|hooks| hooks.ignores_filters = true);
     fill(&server, 10, 0);
@@ -269,11 +269,11 @@ async fn a_namesake_is_not_taken_for_the_deleted_stream() {
     let mut consumer =
         client.consumer_of_deleted("s", StreamId(99), options(StartFrom::Start, 1 << 20)).unwrap();
     let error = consumer.next().await.unwrap_err();
-    assert!(matches!(&error, ConsumeError::Protocol(why) if why.contains("stream 99")), "{error}");
+    assert!(matches!(&error, ConsumeError::Protocol(message) if message.contains("stream 99")), "{error}");
 }
 
 #[tokio::test]
-async fn the_end_is_what_comes_from_now_on() {
+async fn start_from_end_delivers_only_new_events() {
     let server = FakeServer::start(2, PARTITIONS);
     fill(&server, 30, 0);
     let client = client(&[server.endpoint()]);
@@ -284,55 +284,55 @@ async fn the_end_is_what_comes_from_now_on() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_killed_and_comes_back_is_read_on() {
+async fn resumes_after_node_restart() {
     let mut server = FakeServer::start(3, PARTITIONS);
     let mut expected = fill(&server, 60, 0);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap();
-    let mut seen = read(&mut consumer).await;
+    let mut received = read(&mut consumer).await;
     server.kill();
     for (lane, numbers) in fill(&server, 60, 1000) {
         expected.entry(lane).or_default().extend(numbers);
     }
     server.restart();
     for (lane, numbers) in read(&mut consumer).await {
-        seen.entry(lane).or_default().extend(numbers);
+        received.entry(lane).or_default().extend(numbers);
     }
-    assert_eq!(seen, expected);
+    assert_eq!(received, expected);
 }
 
 #[tokio::test]
-async fn refusals_and_silence_are_told_apart() {
+async fn distinguishes_rejection_from_unreachable_node() {
     let mut server = FakeServer::start(4, PARTITIONS);
     let client = client(&[server.endpoint()]);
     let mut consumer = client.consumer("nope", options(StartFrom::Start, 1 << 20)).unwrap();
-    let refused = consumer.next().await;
+    let rejection = consumer.next().await;
     assert!(
-        matches!(&refused, Err(ConsumeError::Client(SdkError::Refused(e))) if e.reason == Reason::StreamNotFound),
-        "{refused:?}"
+        matches!(&rejection, Err(ConsumeError::Client(SdkError::Refused(e))) if e.reason == Reason::StreamNotFound),
+        "{rejection:?}"
     );
     server.kill();
-    let patience = ConsumerOptions { timeout: Duration::from_millis(200), ..ConsumerOptions::default() };
-    let mut consumer = client.consumer("s", patience).unwrap();
-    let silent = consumer.next().await;
-    assert!(matches!(silent, Err(ConsumeError::Client(SdkError::Unreachable { .. }))), "{silent:?}");
+    let short_timeout = ConsumerOptions { timeout: Duration::from_millis(200), ..ConsumerOptions::default() };
+    let mut consumer = client.consumer("s", short_timeout).unwrap();
+    let result = consumer.next().await;
+    assert!(matches!(result, Err(ConsumeError::Client(SdkError::Unreachable { .. }))), "{result:?}");
 }
 
 #[tokio::test]
-async fn a_node_that_listens_and_takes_nobody_in_is_silent() {
+async fn node_that_never_accepts_is_unreachable() {
     // Connections complete in the listen backlog, but never get a response.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let client = client(&[listener.local_addr().unwrap().to_string()]);
-    let patience = ConsumerOptions { timeout: Duration::from_millis(300), ..ConsumerOptions::default() };
-    let mut consumer = client.consumer("s", patience).unwrap();
-    let begun = std::time::Instant::now();
-    let silent = consumer.next().await;
-    assert!(matches!(silent, Err(ConsumeError::Client(SdkError::Unreachable { .. }))), "{silent:?}");
-    assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+    let short_timeout = ConsumerOptions { timeout: Duration::from_millis(300), ..ConsumerOptions::default() };
+    let mut consumer = client.consumer("s", short_timeout).unwrap();
+    let started = std::time::Instant::now();
+    let result = consumer.next().await;
+    assert!(matches!(result, Err(ConsumeError::Client(SdkError::Unreachable { .. }))), "{result:?}");
+    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
 }
 
 #[tokio::test]
-async fn a_damaged_batch_is_an_error_and_not_skipped() {
+async fn damaged_batch_fails_instead_of_being_skipped() {
     let server = FakeServer::start(5, PARTITIONS);
     fill(&server, 10, 0);
     server.bus.corrupt(|_, _| true);

@@ -8,7 +8,7 @@ use crate::support::{FakeServer, client, small_batches};
 use meridian_sdk::{Client, Delivery, Event, Failover, PublishError, Publisher, SdkError, Stored};
 use serde::Deserialize;
 
-const PATIENCE: Duration = Duration::from_secs(1);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts two regions, each with its own client.
 fn regions() -> ([FakeServer; 2], [Client; 2]) {
@@ -36,7 +36,7 @@ struct Scenario {
     #[serde(default)]
     repeat_elsewhere: bool,
     steps: Vec<Step>,
-    expect: Expect,
+    expect: Expectation,
 }
 
 #[derive(Deserialize)]
@@ -50,7 +50,7 @@ enum Step {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Expect {
+struct Expectation {
     us: Vec<usize>,
     eu: Vec<usize>,
     #[serde(default)]
@@ -58,26 +58,26 @@ struct Expect {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publisher_that_loses_its_region_keeps_the_contract() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios/publishing");
-    let mut played = 0;
-    for file in std::fs::read_dir(folder).unwrap() {
+async fn passes_shared_failover_scenarios() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios/publishing");
+    let mut scenario_count = 0;
+    for file in std::fs::read_dir(dir).unwrap() {
         let text = std::fs::read(file.unwrap().path()).unwrap();
-        play(serde_json::from_slice(&text).unwrap()).await;
-        played += 1;
+        run_scenario(serde_json::from_slice(&text).unwrap()).await;
+        scenario_count += 1;
     }
-    assert!(played > 0, "there are no scenarios");
+    assert!(scenario_count > 0, "there are no scenarios");
 }
 
-async fn play(scenario: Scenario) {
+async fn run_scenario(scenario: Scenario) {
     println!("{}", scenario.says);
-    let (servers, [here, there]) = regions();
+    let (servers, [us_client, eu_client]) = regions();
     let mut servers: BTreeMap<&str, FakeServer> = ["us", "eu"].into_iter().zip(servers).collect();
-    let failover = Failover::to([there]).after(PATIENCE);
+    let failover = Failover::to([eu_client]).after(FAILOVER_TIMEOUT);
     let failover = if scenario.repeat_elsewhere { failover.repeat_elsewhere() } else { failover };
-    let publisher = here.failover_publisher("s", small_batches(), failover).await.unwrap();
+    let publisher = us_client.failover_publisher("s", small_batches(), failover).await.unwrap();
     let (mut deliveries, mut outcomes) = (Vec::new(), BTreeMap::new());
-    let (mut sent, mut silent) = (0, None);
+    let (mut sent, mut silenced_region) = (0, None);
     for step in scenario.steps {
         match step {
             Step::Publish(count) => {
@@ -88,21 +88,21 @@ async fn play(scenario: Scenario) {
                 }
             }
             Step::Silence(region) => {
-                servers[region.as_str()].control.lock().placement.silent.insert(1);
-                silent = Some(region);
+                servers[region.as_str()].control.lock().placement.unresponsive.insert(1);
+                silenced_region = Some(region);
             }
             Step::Send(count) => {
                 for _ in 0..count {
                     deliveries.push((sent, send(&publisher, sent).await));
                     sent += 1;
                 }
-                if let Some(region) = &silent {
+                if let Some(region) = &silenced_region {
                     let server = &servers[region.as_str()];
-                    server.until(|_| server.read(0).len() == sent).await;
+                    server.wait_until(|_| server.read(0).len() == sent).await;
                 }
             }
             Step::Lose(region) => {
-                silent = None;
+                silenced_region = None;
                 servers.get_mut(region.as_str()).unwrap().kill();
                 while publisher.trouble().is_none() {
                     tokio::time::sleep(Duration::from_millis(1)).await;
@@ -127,29 +127,29 @@ async fn play(scenario: Scenario) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_without_leaders_is_left_and_one_that_waits_for_others_is_not() {
-    let ([us, eu], [here, there]) = regions();
+async fn fails_over_when_leaderless_but_not_while_awaiting_mirrors() {
+    let ([us, eu], [us_client, eu_client]) = regions();
     let publisher =
-        here.failover_publisher("s", small_batches(), Failover::to([there]).after(PATIENCE)).await;
-    let publisher = publisher.unwrap().in_regions(2, 4 * PATIENCE);
-    let mut late = send(&publisher, 0).await;
-    (&mut late).await.unwrap();
-    assert_eq!((late.missing_regions(), values(&us), values(&eu)), (1, vec![0], vec![]));
+        us_client.failover_publisher("s", small_batches(), Failover::to([eu_client]).after(FAILOVER_TIMEOUT)).await;
+    let publisher = publisher.unwrap().in_regions(2, 4 * FAILOVER_TIMEOUT);
+    let mut delivery = send(&publisher, 0).await;
+    (&mut delivery).await.unwrap();
+    assert_eq!((delivery.missing_regions(), values(&us), values(&eu)), (1, vec![0], vec![]));
 
-    let publisher = publisher.in_regions(1, PATIENCE);
-    us.control.lock().placement.lead(|_| None);
-    let refused = send(&publisher, 1).await.await;
-    assert!(matches!(refused, Err(PublishError::Stalled { stored: Stored::Unknown, .. })), "{refused:?}");
+    let publisher = publisher.in_regions(1, FAILOVER_TIMEOUT);
+    us.control.lock().placement.set_leaders(|_| None);
+    let result = send(&publisher, 1).await.await;
+    assert!(matches!(result, Err(PublishError::Stalled { stored: Stored::Unknown, .. })), "{result:?}");
     send(&publisher, 2).await.await.unwrap();
     assert_eq!((values(&us), values(&eu)), (vec![0], vec![2]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publisher_begins_in_the_first_region_that_answers() {
-    let ([mut us, mut eu], [here, there]) = regions();
+async fn starts_in_first_reachable_region() {
+    let ([mut us, mut eu], [us_client, eu_client]) = regions();
     us.kill();
     let open =
-        || here.failover_publisher("s", small_batches(), Failover::to([there.clone()]).after(PATIENCE));
+        || us_client.failover_publisher("s", small_batches(), Failover::to([eu_client.clone()]).after(FAILOVER_TIMEOUT));
     let publisher = open().await.unwrap();
     send(&publisher, 7).await.await.unwrap();
     assert_eq!(values(&eu), [7]);

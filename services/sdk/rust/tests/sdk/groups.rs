@@ -55,7 +55,7 @@ async fn read(consumer: &mut GroupConsumer, events: usize) -> BTreeMap<u32, usiz
 }
 
 #[tokio::test]
-async fn a_member_handles_its_partitions_and_leaves_its_place_to_the_next() {
+async fn next_member_resumes_from_offsets_committed_on_close() {
     let server = region(4, &[0, 2]);
     let options = GroupOptions::default().commit_every(Duration::from_secs(3600));
     let mut consumer = join(&server, options.clone()).await;
@@ -63,10 +63,10 @@ async fn a_member_handles_its_partitions_and_leaves_its_place_to_the_next() {
     assert_eq!(consumer.partitions(), [Partition(0), Partition(2)]);
     let stopper = consumer.stopper();
     // Run the consumer in its own task, as services do.
-    let waits = tokio::spawn(async move { (consumer.next().await, consumer) });
+    let next_task = tokio::spawn(async move { (consumer.next().await, consumer) });
     stopper.stop();
-    let (end, consumer) = waits.await.unwrap();
-    assert_eq!(end, Ok(None));
+    let (result, consumer) = next_task.await.unwrap();
+    assert_eq!(result, Ok(None));
     consumer.close().await.unwrap();
     let last = server.last_heartbeat();
     assert!(last.leaves, "{last:?}");
@@ -77,7 +77,7 @@ async fn a_member_handles_its_partitions_and_leaves_its_place_to_the_next() {
 }
 
 #[tokio::test]
-async fn who_gives_up_joining_leaves() {
+async fn cancelled_join_leaves_group() {
     let server = region(1, &[0]);
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = true);
     let client = client(&[server.endpoint()]);
@@ -87,12 +87,12 @@ async fn who_gives_up_joining_leaves() {
     }
     server.bus.until(|hooks| hooks.heartbeats.last().unwrap().leaves).await;
     let heartbeats = server.bus.hooks(|hooks| hooks.heartbeats.clone());
-    let [joins, .., leaves] = &heartbeats[..] else { panic!("{heartbeats:?}") };
-    assert_eq!((joins.leaves, &joins.member), (false, &leaves.member));
+    let [join_request, .., leave_request] = &heartbeats[..] else { panic!("{heartbeats:?}") };
+    assert_eq!((join_request.leaves, &join_request.member), (false, &leave_request.member));
 }
 
 #[tokio::test]
-async fn new_partitions_join_those_that_are_read() {
+async fn adds_newly_assigned_partitions() {
     let server = region(4, &[0]);
     let assigned = Arc::new(Mutex::new(Vec::new()));
     let options = GroupOptions::default().on_assigned({
@@ -108,7 +108,7 @@ async fn new_partitions_join_those_that_are_read() {
 }
 
 #[tokio::test]
-async fn a_partition_goes_once_its_events_are_handled_and_committed() {
+async fn releases_revoked_partition_after_commit() {
     let server = region(4, &[1]);
     let options = GroupOptions::default().commit_every(Duration::from_secs(3600));
     let mut consumer = join(&server, options).await;
@@ -121,15 +121,15 @@ async fn a_partition_goes_once_its_events_are_handled_and_committed() {
     let item = consumer.next_item().await;
     assert_eq!(item, Ok(Some(GroupItem::Revoking(vec![Partition(1)]))));
     let stopper = consumer.stopper();
-    let waits = tokio::spawn(async move { consumer.next().await });
+    let next_task = tokio::spawn(async move { consumer.next().await });
     server.bus.until(|hooks| hooks.assignment.is_empty()).await;
     assert_eq!(server.committed("billing", 1), 5);
     stopper.stop();
-    assert_eq!(waits.await.unwrap(), Ok(None));
+    assert_eq!(next_task.await.unwrap(), Ok(None));
 }
 
 #[tokio::test]
-async fn what_is_lost_is_not_committed() {
+async fn does_not_commit_lost_partitions() {
     let server = region(4, &[0, 1]);
     let lost = Arc::new(Mutex::new(Vec::new()));
     let options = GroupOptions::default().manual_commit().on_lost({
@@ -158,7 +158,7 @@ async fn what_is_lost_is_not_committed() {
 }
 
 #[tokio::test]
-async fn a_group_that_is_silent_for_too_long_has_given_the_partitions_to_others() {
+async fn loses_partitions_after_session_timeout() {
     let server = region(1, &[0]);
     let lost = Arc::new(tokio::sync::Notify::new());
     let options = GroupOptions::default().session_timeout(Duration::from_secs(3)).manual_commit().on_lost({
@@ -168,22 +168,22 @@ async fn a_group_that_is_silent_for_too_long_has_given_the_partitions_to_others(
     let mut consumer = join(&server, options).await;
     read(&mut consumer, 3).await;
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = true);
-    let waits = tokio::spawn(async move { consumer.next().await });
+    let next_task = tokio::spawn(async move { consumer.next().await });
     lost.notified().await;
     server.assign(&[0]);
     server.bus.hooks(|hooks| hooks.mutes_heartbeats = false);
-    let event = waits.await.unwrap().unwrap().unwrap();
+    let event = next_task.await.unwrap().unwrap().unwrap();
     assert_eq!(text(&event), "0/0/0", "nothing was committed");
     let heartbeats = server.bus.hooks(|hooks| hooks.heartbeats.clone());
-    assert!(heartbeats.iter().skip(1).any(|beat| beat.wait_ms == 0 && beat.holds.is_empty()));
+    assert!(heartbeats.iter().skip(1).any(|heartbeat| heartbeat.wait_ms == 0 && heartbeat.holds.is_empty()));
 }
 
 #[tokio::test]
-async fn refusals_say_what_is_wrong() {
+async fn reports_missing_stream_and_fencing() {
     let server = region(1, &[0]);
     let client = client(&[server.endpoint()]);
-    let nowhere = client.group_consumer("nowhere", "billing", GroupOptions::default()).await;
-    let error = nowhere.err().unwrap();
+    let missing_stream = client.group_consumer("nowhere", "billing", GroupOptions::default()).await;
+    let error = missing_stream.err().unwrap();
     assert!(
         matches!(&error, GroupError::Client(SdkError::Refused(error)) if error.reason == Reason::StreamNotFound),
         "{error}"

@@ -15,13 +15,13 @@ async fn server() -> (FakeServer, Publisher) {
 }
 
 /// Flushes the publisher and returns the trace of each stored event.
-async fn stored(server: &FakeServer, publisher: &Publisher) -> Vec<Option<Trace>> {
+async fn stored_traces(server: &FakeServer, publisher: &Publisher) -> Vec<Option<Trace>> {
     publisher.flush().await.unwrap();
     server.read(0).into_iter().map(|record| Trace::of(&record.event.headers)).collect()
 }
 
 #[tokio::test]
-async fn an_event_belongs_to_the_trace_in_which_it_was_sent() {
+async fn event_carries_current_trace_context() {
     let (server, publisher) = server().await;
     let tracer = SdkTracerProvider::builder().build().tracer("service");
     let context = Context::new().with_span(tracer.start("request"));
@@ -32,24 +32,24 @@ async fn an_event_belongs_to_the_trace_in_which_it_was_sent() {
         let _guard = context.attach();
         publisher.try_send(Event::new("at once")).unwrap();
     }
-    let traces = stored(&server, &publisher).await;
+    let traces = stored_traces(&server, &publisher).await;
     assert_eq!((traces.len(), &traces[0]), (3, &None));
     for trace in &traces[1..] {
-        let back = trace.as_ref().expect("a trace").to_context();
-        let read = back.span().span_context().clone();
-        assert_eq!((read.trace_id(), read.span_id()), (span.trace_id(), span.span_id()));
-        assert!(read.is_sampled() && read.is_remote());
+        let restored = trace.as_ref().expect("a trace").to_context();
+        let restored_span = restored.span().span_context().clone();
+        assert_eq!((restored_span.trace_id(), restored_span.span_id()), (span.trace_id(), span.span_id()));
+        assert!(restored_span.is_sampled() && restored_span.is_remote());
     }
 }
 
 #[tokio::test]
-async fn spans_of_tracing_count_too() {
+async fn propagates_tracing_crate_spans() {
     let (server, publisher) = server().await;
     let provider = SdkTracerProvider::builder().build();
     global::set_tracer_provider(provider.clone());
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("service"));
     let _guard = tracing_subscriber::registry().with(layer).set_default();
     publisher.send(Event::new("x")).instrument(tracing::info_span!("request")).await.unwrap();
-    let traces = stored(&server, &publisher).await;
+    let traces = stored_traces(&server, &publisher).await;
     assert!(traces[0].as_ref().is_some_and(|trace| trace.parent().is_sampled()), "{traces:?}");
 }

@@ -53,7 +53,7 @@ fn assert_stored(server: &FakeServer, acks: &[meridian_sdk::Ack]) {
 }
 
 #[tokio::test]
-async fn every_codec_arrives() {
+async fn publishes_with_every_codec() {
     for codec in Codec::ALL {
         let server = FakeServer::start(1, PARTITIONS);
         let options = PublisherOptions { codec, ..small_batches() };
@@ -65,7 +65,7 @@ async fn every_codec_arrives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_cut_anywhere_lose_nothing_and_double_nothing() {
+async fn cut_connections_cause_no_loss_or_duplicates() {
     let (mut cuts, mut duplicates) = (0, 0);
     // How often a response is cut off depends on the machine, so run at least 12 seeds and continue until there were
     // enough.
@@ -74,7 +74,7 @@ async fn connections_cut_anywhere_lose_nothing_and_double_nothing() {
             break;
         }
         let server = FakeServer::start(seed, PARTITIONS);
-        server.faults(Faults { overloaded: 0.03, late: 0.2, ..Faults::default() });
+        server.set_faults(Faults { overload_probability: 0.03, reorder_probability: 0.2, ..Faults::default() });
         let proxy = CutProxy::start(server.address, seed, 40_000).await;
         let publisher = client(std::slice::from_ref(&proxy.endpoint)).publisher("s", small_batches()).await;
         let publisher = publisher.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -89,16 +89,16 @@ async fn connections_cut_anywhere_lose_nothing_and_double_nothing() {
 }
 
 #[tokio::test]
-async fn a_publisher_follows_its_stream_when_that_grows() {
+async fn follows_partition_increase() {
     let server = FakeServer::start(5, 1);
     let client = client(&[server.endpoint()]);
     let publisher = client.publisher("s", small_batches()).await.unwrap();
     let before = publish(&publisher, 100).await;
-    let grow = async |partitions| {
+    let add_partitions = async |partitions| {
         let settings = StreamSettings { partitions, ..StreamSettings::default() };
         client.admin().update_stream("s", settings, 0).await.unwrap();
     };
-    grow(PARTITIONS).await;
+    add_partitions(PARTITIONS).await;
     let after = publish(&publisher, 100).await;
     assert!(before.iter().all(|ack| ack.lane.partition == Partition(0)));
     for (event, ack) in events(100).zip(&after) {
@@ -107,7 +107,7 @@ async fn a_publisher_follows_its_stream_when_that_grows() {
     let stored = (0..PARTITIONS).map(|partition| server.read(partition).len());
     assert_eq!((stored.sum::<usize>(), publisher.partitions()), (200, PARTITIONS));
     // The publisher sends nothing between this increase and the next event, so its partition count is stale.
-    grow(9).await;
+    add_partitions(9).await;
     let ack = publisher.send(Event::new("new").to_partition(Partition(8))).await.unwrap().await.unwrap();
     assert_eq!((ack.lane.partition, publisher.partitions()), (Partition(8), 9));
     let missing = publisher.send(Event::new("none").to_partition(Partition(9))).await.map(drop);
@@ -115,9 +115,9 @@ async fn a_publisher_follows_its_stream_when_that_grows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_killed_and_comes_back_gets_the_rest() {
+async fn resumes_after_node_restart() {
     let mut server = FakeServer::start(3, PARTITIONS);
-    server.faults(Faults { delay: Duration::from_millis(1), ..Faults::default() });
+    server.set_faults(Faults { delay: Duration::from_millis(1), ..Faults::default() });
     let publisher = client(&[server.endpoint()]).publisher("s", small_batches()).await.unwrap();
     let mut deliveries = Vec::new();
     for (n, event) in events(3000).enumerate() {
@@ -137,7 +137,7 @@ async fn a_node_that_is_killed_and_comes_back_gets_the_rest() {
 }
 
 #[tokio::test]
-async fn the_next_node_is_asked_when_one_is_dead() {
+async fn skips_dead_endpoint() {
     let server = FakeServer::start(4, PARTITIONS);
     let dead = "http://127.0.0.1:9".to_owned();
     let publisher = client(&[dead, server.endpoint()]).publisher("s", small_batches()).await.unwrap();
@@ -146,17 +146,17 @@ async fn the_next_node_is_asked_when_one_is_dead() {
 }
 
 #[tokio::test]
-async fn an_unknown_stream_is_refused_at_once() {
+async fn rejects_unknown_stream_immediately() {
     let server = FakeServer::start(5, PARTITIONS);
-    let refused = client(&[server.endpoint()]).publisher("nope", small_batches()).await.err();
-    let Some(PublishError::Client(SdkError::Refused(error))) = refused else { panic!("{refused:?}") };
+    let rejection = client(&[server.endpoint()]).publisher("nope", small_batches()).await.err();
+    let Some(PublishError::Client(SdkError::Refused(error))) = rejection else { panic!("{rejection:?}") };
     assert_eq!(error.reason, Reason::StreamNotFound);
-    let bad = client(&[server.endpoint()]).publisher("a/b", small_batches()).await.err();
-    assert!(matches!(bad, Some(PublishError::Client(SdkError::Name(_)))), "{bad:?}");
+    let invalid_name = client(&[server.endpoint()]).publisher("a/b", small_batches()).await.err();
+    assert!(matches!(invalid_name, Some(PublishError::Client(SdkError::Name(_)))), "{invalid_name:?}");
 }
 
 #[tokio::test]
-async fn what_cannot_be_stored_says_so_and_what_follows_can() {
+async fn reports_expired_session_and_recovers() {
     let server = FakeServer::start(6, 1);
     let publisher = client(&[server.endpoint()]).publisher("s", small_batches()).await.unwrap();
     publisher.send(Event::new("1")).await.unwrap().await.unwrap();
@@ -174,39 +174,39 @@ async fn what_cannot_be_stored_says_so_and_what_follows_can() {
 }
 
 #[tokio::test]
-async fn what_is_tried_is_taken_while_there_is_room_and_given_back_where_there_is_none() {
+async fn try_send_returns_event_when_memory_is_full() {
     let server = FakeServer::start(7, PARTITIONS);
-    server.faults(Faults { mute: true, ..Faults::default() });
+    server.set_faults(Faults { drop_requests: true, ..Faults::default() });
     let memory = 4 * 1024 * 1024;
     let answer_timeout = Duration::from_millis(500);
     let options = PublisherOptions { memory_bytes: memory, answer_timeout, ..PublisherOptions::default() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
     let event = |n: usize| Event::new(vec![n as u8; 10_000]).with_key(n.to_string());
     let mut deliveries = Vec::new();
-    let back = loop {
+    let returned = loop {
         match publisher.try_send(event(deliveries.len())) {
             Ok(delivery) => deliveries.push(delivery),
             Err(TrySendError::Full(event)) => break *event,
             Err(TrySendError::Failed(error)) => panic!("{error}"),
         }
     };
-    assert_eq!(back, event(deliveries.len()), "nothing of it is lost");
+    assert_eq!(returned, event(deliveries.len()), "nothing of it is lost");
     assert!((350..=memory / 10_000).contains(&deliveries.len()), "{}", deliveries.len());
-    server.faults(Faults::default());
+    server.set_faults(Faults::default());
     drop(deliveries.split_off(300));
     for delivery in deliveries {
         delivery.await.unwrap();
     }
     publisher.flush().await.unwrap();
-    publisher.try_send(back).unwrap().await.unwrap();
+    publisher.try_send(returned).unwrap().await.unwrap();
     let missing = publisher.try_send(event(0).to_partition(Partition(PARTITIONS)));
     assert!(matches!(missing, Err(TrySendError::Failed(PublishError::NoSuchPartition { .. }))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn memory_is_bounded_and_time_without_progress_ends_it() {
+async fn bounds_memory_and_stops_after_progress_timeout() {
     let server = FakeServer::start(7, PARTITIONS);
-    server.faults(Faults { mute: true, ..Faults::default() });
+    server.set_faults(Faults { drop_requests: true, ..Faults::default() });
     let memory = 4 * 1024 * 1024;
     let options = PublisherOptions {
         memory_bytes: memory,
@@ -216,7 +216,7 @@ async fn memory_is_bounded_and_time_without_progress_ends_it() {
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
     let value = vec![b'x'; 10_000];
     let mut deliveries = Vec::new();
-    let begun = Instant::now();
+    let started = Instant::now();
     let error = loop {
         match publisher.send(Event::new(value.clone())).await {
             Ok(delivery) => deliveries.push(delivery),
@@ -224,7 +224,7 @@ async fn memory_is_bounded_and_time_without_progress_ends_it() {
         }
         assert!(deliveries.len() * value.len() <= memory, "send must wait");
     };
-    assert!(begun.elapsed() >= Duration::from_secs(5));
+    assert!(started.elapsed() >= Duration::from_secs(5));
     let count = deliveries.len() as u64;
     assert!(count > 350, "{count}: almost all of the memory is of use");
     let PublishError::Stalled { events, sent, .. } = &error else { panic!("{error:?}") };
@@ -235,15 +235,15 @@ async fn memory_is_bounded_and_time_without_progress_ends_it() {
 }
 
 #[tokio::test]
-async fn nobody_there_is_an_error_that_names_them() {
+async fn unreachable_error_names_endpoints() {
     let options = meridian_sdk::ClientOptions {
         retry_for: Duration::from_millis(300),
         ..meridian_sdk::ClientOptions::default()
     };
     let client = meridian_sdk::Client::connect(vec!["http://127.0.0.1:9".into()], options).unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     let error = client.publisher("s", small_batches()).await.err();
-    assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
     let Some(PublishError::Client(SdkError::Unreachable { endpoints, last, .. })) = error else {
         panic!("{error:?}")
     };
@@ -252,9 +252,9 @@ async fn nobody_there_is_an_error_that_names_them() {
 }
 
 #[tokio::test]
-async fn dropping_a_publisher_settles_what_is_open() {
+async fn dropping_publisher_fails_pending_deliveries() {
     let server = FakeServer::start(8, PARTITIONS);
-    server.faults(Faults { mute: true, ..Faults::default() });
+    server.set_faults(Faults { drop_requests: true, ..Faults::default() });
     let publisher = client(&[server.endpoint()]).publisher("s", small_batches()).await.unwrap();
     let delivery = publisher.send(Event::new("1")).await.unwrap();
     drop(publisher);

@@ -28,7 +28,7 @@ fn text(event: &ConsumedEvent) -> String {
 }
 
 #[tokio::test]
-async fn the_queue_hears_what_became_of_each_event() {
+async fn reports_outcome_of_each_event() {
     let server = region(&["good", "7", "seven", "never", "later", "broken"]);
     let worker = worker(&server, WorkerOptions::default().concurrency(3));
     let stopper = worker.stopper();
@@ -44,70 +44,70 @@ async fn the_queue_hears_what_became_of_each_event() {
         }
         Ok(())
     });
-    let watch = async {
+    let driver = async {
         server.bus.until(|hooks| hooks.settlements.len() == 6).await;
         stopper.stop();
     };
-    let (end, ()) = tokio::join!(run, watch);
-    assert_eq!(end, Ok(()));
-    let back = |delay_ms, reason: &str| {
+    let (result, ()) = tokio::join!(run, driver);
+    assert_eq!(result, Ok(()));
+    let give_back = |delay_ms, reason: &str| {
         Outcome::GiveBack(v1::GiveBack { delay_ms, reason: reason.into(), untried: false })
     };
-    let said = ["good", "7", "seven", "never", "later", "broken"].map(|event| server.outcome(event));
+    let outcomes = ["good", "7", "seven", "never", "later", "broken"].map(|event| server.outcome(event));
     let expected = [
         Outcome::Done(true),
         Outcome::Done(true),
-        back(None, "invalid digit found in string"),
+        give_back(None, "invalid digit found in string"),
         Outcome::Reject("it is no job".into()),
-        back(Some(7000), "busy"),
-        back(None, "the handler panicked: a bug"),
+        give_back(Some(7000), "busy"),
+        give_back(None, "the handler panicked: a bug"),
     ];
-    assert_eq!(said, expected.map(Some));
+    assert_eq!(outcomes, expected.map(Some));
     let receives = server.bus.hooks(|hooks| hooks.receives.clone());
     assert!(receives.iter().all(|request| (1..=3).contains(&request.max_events)));
 }
 
 #[tokio::test]
-async fn a_stop_finishes_what_was_begun_and_gives_back_the_rest() {
+async fn stop_finishes_running_jobs_and_returns_the_rest() {
     let server = region(&["a", "b", "c"]);
     let worker = worker(&server, WorkerOptions::default().concurrency(1).prefetch(2));
-    let (begun, may_end) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
+    let (started, finish_permits) = (Arc::new(Notify::new()), Arc::new(Semaphore::new(0)));
     let run = worker.run({
-        let (begun, may_end) = (Arc::clone(&begun), Arc::clone(&may_end));
+        let (started, finish_permits) = (Arc::clone(&started), Arc::clone(&finish_permits));
         move |_| {
-            let (begun, may_end) = (Arc::clone(&begun), Arc::clone(&may_end));
+            let (started, finish_permits) = (Arc::clone(&started), Arc::clone(&finish_permits));
             async move {
-                begun.notify_one();
-                may_end.acquire().await?.forget();
+                started.notify_one();
+                finish_permits.acquire().await?.forget();
                 Ok(())
             }
         }
     });
-    let watch = async {
-        begun.notified().await;
+    let driver = async {
+        started.notified().await;
         worker.stopper().stop();
         server.bus.until(|hooks| hooks.settlements.len() == 2).await;
-        may_end.add_permits(1);
+        finish_permits.add_permits(1);
     };
-    let (end, ()) = tokio::join!(run, watch);
-    assert_eq!(end, Ok(()));
+    let (result, ()) = tokio::join!(run, driver);
+    assert_eq!(result, Ok(()));
     assert_eq!(server.outcome("a"), Some(Outcome::Done(true)));
     for event in ["b", "c"] {
         let outcome = server.outcome(event);
-        assert!(matches!(&outcome, Some(Outcome::GiveBack(back)) if back.untried), "{event}: {outcome:?}");
+        assert!(matches!(&outcome, Some(Outcome::GiveBack(give_back)) if give_back.untried), "{event}: {outcome:?}");
     }
 }
 
-struct Dropped(Arc<Notify>);
+struct NotifyOnDrop(Arc<Notify>);
 
-impl Drop for Dropped {
+impl Drop for NotifyOnDrop {
     fn drop(&mut self) {
         self.0.notify_one();
     }
 }
 
 #[tokio::test]
-async fn a_function_whose_event_is_anothers_is_dropped() {
+async fn cancels_handler_when_lease_is_lost() {
     let server = FakeServer::start(1, 1);
     server.fill_queue("thumbnails", Duration::from_secs(1), ["a"]);
     let worker = worker(&server, WorkerOptions::default());
@@ -115,38 +115,38 @@ async fn a_function_whose_event_is_anothers_is_dropped() {
     let run = worker.run({
         let dropped = Arc::clone(&dropped);
         move |_| {
-            let guard = Dropped(Arc::clone(&dropped));
+            let guard = NotifyOnDrop(Arc::clone(&dropped));
             async move {
                 let _guard = guard;
                 std::future::pending().await
             }
         }
     });
-    let watch = async {
+    let driver = async {
         // Wait for two lease extensions before the lease is lost.
         server.bus.until(|hooks| hooks.settlements.len() == 2).await;
         server.bus.hooks(|hooks| hooks.loses_leases = true);
         dropped.notified().await;
         worker.stopper().stop();
     };
-    let (end, ()) = tokio::join!(run, watch);
-    assert_eq!(end, Ok(()));
+    let (result, ()) = tokio::join!(run, driver);
+    assert_eq!(result, Ok(()));
     let outcomes = server.outcomes();
     assert!(outcomes.iter().all(|outcome| *outcome == Outcome::ExtendMs(1000)), "{outcomes:?}");
 }
 
 #[tokio::test]
-async fn a_refusal_ends_the_worker_and_says_what_is_wrong() {
+async fn rejection_stops_worker_with_error() {
     let server = FakeServer::start(1, 1);
     let client = client(&[server.endpoint()]);
     client.admin().create_group("s", "thumbnails", StartFrom::Start, None).await.unwrap();
-    let refusal = ApiError::new(Reason::InvalidArgument, "thumbnails is a consumer group, not a work queue");
-    let end = worker(&server, WorkerOptions::default()).run(|_| async { Ok(()) }).await;
-    assert_eq!(end, Err(SdkError::Refused(refusal)));
-    let nowhere = client.queue_worker("nowhere", "thumbnails", WorkerOptions::default());
-    let end = nowhere.run(|_| async { Ok(()) }).await;
+    let rejection = ApiError::new(Reason::InvalidArgument, "thumbnails is a consumer group, not a work queue");
+    let result = worker(&server, WorkerOptions::default()).run(|_| async { Ok(()) }).await;
+    assert_eq!(result, Err(SdkError::Refused(rejection)));
+    let missing_stream = client.queue_worker("nowhere", "thumbnails", WorkerOptions::default());
+    let result = missing_stream.run(|_| async { Ok(()) }).await;
     assert!(
-        matches!(&end, Err(SdkError::Refused(error)) if error.reason == Reason::StreamNotFound),
-        "{end:?}"
+        matches!(&result, Err(SdkError::Refused(error)) if error.reason == Reason::StreamNotFound),
+        "{result:?}"
     );
 }

@@ -75,7 +75,7 @@ fn event() -> Event {
     }
 }
 
-fn from(from: &StartFrom) -> String {
+fn describe_start(from: &StartFrom) -> String {
     match from {
         StartFrom::Start => "start".to_owned(),
         StartFrom::End => "end".to_owned(),
@@ -85,7 +85,7 @@ fn from(from: &StartFrom) -> String {
 }
 
 /// Returns the offset that follows an item.
-fn item(item: Item) -> Offset {
+fn next_offset(item: Item) -> Offset {
     match item {
         Item::Event(ConsumedEvent {
             lane: _,
@@ -102,7 +102,7 @@ fn item(item: Item) -> Offset {
 }
 
 /// Returns whether a retry may succeed.
-fn sdk_error(error: &SdkError) -> bool {
+fn is_retryable(error: &SdkError) -> bool {
     match error {
         SdkError::NoEndpoints | SdkError::Endpoint { endpoint: _, reason: _ } => false,
         SdkError::Name(name) => match name {
@@ -120,12 +120,12 @@ fn sdk_error(error: &SdkError) -> bool {
 }
 
 /// Returns whether the event may have been stored, if the error says so.
-fn publish_error(error: &PublishError) -> Option<Stored> {
+fn stored_state(error: &PublishError) -> Option<Stored> {
     match error {
-        PublishError::Client(error) if sdk_error(error) => None,
+        PublishError::Client(error) if is_retryable(error) => None,
         PublishError::Client(_) => Some(Stored::No),
         PublishError::Event(error) => {
-            batch_error(error);
+            is_batch_full(error);
             Some(Stored::No)
         }
         PublishError::NoSuchPartition { partition: _, partitions: _ } => None,
@@ -143,7 +143,7 @@ fn publish_error(error: &PublishError) -> Option<Stored> {
     }
 }
 
-fn batch_error(error: &BatchError) -> bool {
+fn is_batch_full(error: &BatchError) -> bool {
     match error {
         BatchError::CutShort { bytes: _ }
         | BatchError::Length { declared: _, actual: _ }
@@ -173,9 +173,9 @@ fn batch_error(error: &BatchError) -> bool {
     }
 }
 
-fn consume_error(error: &ConsumeError) -> &'static str {
+fn classify_consume_error(error: &ConsumeError) -> &'static str {
     match error {
-        ConsumeError::Client(error) if sdk_error(error) => "later",
+        ConsumeError::Client(error) if is_retryable(error) => "later",
         ConsumeError::Client(_) => "never",
         ConsumeError::Hole { lane: _, expected: _, found: _ } => "hole",
         ConsumeError::Damaged { lane: _, offset: _, fault: _ } => "damaged",
@@ -219,11 +219,11 @@ fn region_status(status: &RegionStatus) -> &str {
 }
 
 /// An application's own implementation of `Copies`.
-struct Made {
+struct CustomRegion {
     damaged: Option<ReadError>,
 }
 
-impl Copies for Made {
+impl Copies for CustomRegion {
     fn region(&self) -> &str {
         "us"
     }
@@ -242,15 +242,15 @@ impl Copies for Made {
                 bytes: 30,
                 damaged: None,
             }),
-            Some(ReadError::Unreachable(why) | ReadError::Refused(why) | ReadError::Damaged(why)) => {
-                Err(ReadError::Damaged(why.clone()))
+            Some(ReadError::Unreachable(message) | ReadError::Refused(message) | ReadError::Damaged(message)) => {
+                Err(ReadError::Damaged(message.clone()))
             }
         }
     }
 }
 
 /// Calls every method with explicit argument and result types. Only its compilation matters.
-async fn calls(client: &Client, cursor: Cursor) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+async fn call_every_method(client: &Client, cursor: Cursor) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let _: &str = client.endpoints();
     let Latest { cursor: _, confirmed: Origin { .. } } = client.latest("orders").await?;
 
@@ -297,69 +297,69 @@ async fn calls(client: &Client, cursor: Cursor) -> Result<(), Box<dyn std::error
 }
 
 /// Asserts the traits that applications rely on to store, hash, print and send these types.
-fn can_be_kept() {
-    fn value<T: Clone + Debug + PartialEq + Eq + Send + Sync + 'static>() {}
-    fn key<T: Copy + Default + Hash + Ord>() {}
-    fn printed<T: Display>() {}
-    fn error<T: std::error::Error + Clone + PartialEq + Eq + Send + Sync + 'static>() {}
-    fn setting<T: Clone + Debug + Send + Sync + 'static>() {}
-    fn shared<T: Send + Sync + 'static>() {}
-    fn moved<T: Send + 'static>() {}
+fn assert_trait_bounds() {
+    fn assert_value<T: Clone + Debug + PartialEq + Eq + Send + Sync + 'static>() {}
+    fn assert_key<T: Copy + Default + Hash + Ord>() {}
+    fn assert_display<T: Display>() {}
+    fn assert_error<T: std::error::Error + Clone + PartialEq + Eq + Send + Sync + 'static>() {}
+    fn assert_options<T: Clone + Debug + Send + Sync + 'static>() {}
+    fn assert_send_sync<T: Send + Sync + 'static>() {}
+    fn assert_send<T: Send + 'static>() {}
 
-    value::<(Event, Header, ConsumedEvent, Item, Gap, Mark, Latest, Ack, StartFrom, Cursor)>();
-    value::<(LaneExtent, RangeDigest, Report, RegionReport, LaneReport, CopyReport, Principal)>();
-    value::<(StreamName, TenantName, RegionName, Stored, Codec, Reason, CopyStatus, RegionStatus)>();
-    key::<(RegionId, Incarnation, NodeId, TenantId, StreamId, Partition, ShardNo, Offset, Seq, Timestamp, Hlc)>(
+    assert_value::<(Event, Header, ConsumedEvent, Item, Gap, Mark, Latest, Ack, StartFrom, Cursor)>();
+    assert_value::<(LaneExtent, RangeDigest, Report, RegionReport, LaneReport, CopyReport, Principal)>();
+    assert_value::<(StreamName, TenantName, RegionName, Stored, Codec, Reason, CopyStatus, RegionStatus)>();
+    assert_key::<(RegionId, Incarnation, NodeId, TenantId, StreamId, Partition, ShardNo, Offset, Seq, Timestamp, Hlc)>(
     );
-    key::<(LogEpoch, LeaderEpoch, SetVersion, Boot, ProducerId, ProducerEpoch, Origin, ShardId, Lane, LogEnd)>(
+    assert_key::<(LogEpoch, LeaderEpoch, SetVersion, Boot, ProducerId, ProducerEpoch, Origin, ShardId, Lane, LogEnd)>(
     );
-    key::<(ClusterUuid, DiskUuid)>();
-    printed::<Lane>();
-    printed::<Offset>();
-    printed::<Cursor>();
-    printed::<StreamName>();
-    printed::<Reason>();
-    error::<SdkError>();
-    error::<PublishError>();
-    error::<TrySendError>();
-    error::<ConsumeError>();
-    error::<ReadError>();
-    error::<BatchError>();
-    error::<CursorError>();
-    error::<NameError>();
-    error::<ApiError>();
-    setting::<(ClientOptions, PublisherOptions, ConsumerOptions)>();
-    shared::<(Client, Admin, Publisher, Delivery, RemoteCopy)>();
-    moved::<Consumer>();
+    assert_key::<(ClusterUuid, DiskUuid)>();
+    assert_display::<Lane>();
+    assert_display::<Offset>();
+    assert_display::<Cursor>();
+    assert_display::<StreamName>();
+    assert_display::<Reason>();
+    assert_error::<SdkError>();
+    assert_error::<PublishError>();
+    assert_error::<TrySendError>();
+    assert_error::<ConsumeError>();
+    assert_error::<ReadError>();
+    assert_error::<BatchError>();
+    assert_error::<CursorError>();
+    assert_error::<NameError>();
+    assert_error::<ApiError>();
+    assert_options::<(ClientOptions, PublisherOptions, ConsumerOptions)>();
+    assert_send_sync::<(Client, Admin, Publisher, Delivery, RemoteCopy)>();
+    assert_send::<Consumer>();
 }
 
-fn spawned(client: Client, cursor: Cursor) -> tokio::task::JoinHandle<bool> {
-    tokio::spawn(async move { calls(&client, cursor).await.is_ok() })
+fn spawn_calls(client: Client, cursor: Cursor) -> tokio::task::JoinHandle<bool> {
+    tokio::spawn(async move { call_every_method(&client, cursor).await.is_ok() })
 }
 
 #[test]
-fn what_a_program_keeps_comes_back_to_it() {
-    can_be_kept();
+fn cursor_text_and_item_types_are_unchanged() {
+    assert_trait_bounds();
     let mut cursor = Cursor::start(LANE.stream);
     cursor.set(LANE.origin, LANE.partition, Offset(4));
-    let kept = cursor.to_string();
+    let saved = cursor.to_string();
     // The text that release 0.1.0 printed for this cursor.
-    assert_eq!(kept, "AQcAAAAAAAAAAQAAAAEAAgABAAAABAAAAAAAAABgp02k_ynIrg");
-    assert_eq!(kept.parse(), Ok(cursor.clone()));
+    assert_eq!(saved, "AQcAAAAAAAAAAQAAAAEAAgABAAAABAAAAAAAAABgp02k_ynIrg");
+    assert_eq!(saved.parse(), Ok(cursor.clone()));
     assert_eq!(cursor_error(&Cursor::from_bytes(&[9; 40]).unwrap_err()), 9);
-    assert_eq!(from(&consumer_options(StartFrom::Cursor(cursor.clone())).from), kept);
-    assert_eq!(item(Item::Mark(Mark { cursor, caught_up: true })), Offset(4));
+    assert_eq!(describe_start(&consumer_options(StartFrom::Cursor(cursor.clone())).from), saved);
+    assert_eq!(next_offset(Item::Mark(Mark { cursor, caught_up: true })), Offset(4));
     let (hlc, timestamp) = (Hlc::at(Timestamp(5)), Timestamp(5));
     let (key, value, headers) = (None, None, vec![header()]);
     let read = ConsumedEvent { lane: LANE, offset: Offset(8), hlc, timestamp, key, value, headers };
-    assert_eq!(item(Item::Event(read)), Offset(9));
+    assert_eq!(next_offset(Item::Event(read)), Offset(9));
     let gap = Gap { lane: LANE, first: Offset(1), next: Offset(3), reason: "lost".to_owned() };
-    assert_eq!(item(Item::Gap(gap)), Offset(3));
+    assert_eq!(next_offset(Item::Gap(gap)), Offset(3));
 }
 
 /// Applications that choose partitions themselves must get the same results as before.
 #[test]
-fn keys_stay_in_their_partitions() {
+fn key_partitioning_is_unchanged() {
     assert_eq!(murmur2(b"ada"), 2_460_771_469);
     assert_eq!(partition_for_key(b"ada", 16), Partition(13));
     assert_eq!(shard_of(StreamId(7), Partition(1), limits::DEFAULT_SHARDS), ShardNo(3));
@@ -367,36 +367,36 @@ fn keys_stay_in_their_partitions() {
 }
 
 #[tokio::test]
-async fn errors_are_told_apart_as_before() {
+async fn error_classification_is_unchanged() {
     // The listener is dropped immediately, so nothing listens on this port.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let client = Client::connect(vec![format!("http://127.0.0.1:{port}")], client_options()).unwrap();
     let Err(error) = client.publisher("orders", publisher_options()).await else { panic!("expected the node to be unreachable") };
-    assert_eq!(publish_error(&error), None, "{error}");
+    assert_eq!(stored_state(&error), None, "{error}");
     let mut consumer = client.consumer("orders", consumer_options(StartFrom::Start)).unwrap();
-    assert_eq!(consume_error(&consumer.next().await.unwrap_err()), "later");
-    assert!(!spawned(client, Cursor::start(StreamId(1))).await.unwrap());
+    assert_eq!(classify_consume_error(&consumer.next().await.unwrap_err()), "later");
+    assert!(!spawn_calls(client, Cursor::start(StreamId(1))).await.unwrap());
 
-    let refused = ApiError {
+    let rejection = ApiError {
         reason: Reason::StreamNotFound,
         message: "there is none".to_owned(),
         retry_after: None,
         metadata: BTreeMap::new(),
     };
-    assert!(!sdk_error(&SdkError::Refused(refused)));
-    assert!(batch_error(&BatchError::TooLarge { bytes: 9, limit: 8 }));
+    assert!(!is_retryable(&SdkError::Refused(rejection)));
+    assert!(is_batch_full(&BatchError::TooLarge { bytes: 9, limit: 8 }));
     assert_eq!(ManualClock::new(Timestamp(3)).now(), Timestamp(3));
     assert!(SystemClock.now() > Timestamp(3));
 }
 
 #[tokio::test]
-async fn copies_that_a_program_made_are_verified() {
-    let report = verify("orders", &[Made { damaged: None }, Made { damaged: None }]).await;
+async fn verifies_custom_copies_implementation() {
+    let report = verify("orders", &[CustomRegion { damaged: None }, CustomRegion { damaged: None }]).await;
     let Report { agree, events, stream, regions, lanes } = report;
     assert!(agree && events == 3 && stream == "orders");
-    let said: Vec<&str> =
+    let errors: Vec<&str> =
         regions.iter().map(|RegionReport { region: _, status }| region_status(status)).collect();
-    assert_eq!(said, ["", ""]);
+    assert_eq!(errors, ["", ""]);
     for LaneReport { stream: _, partition, origin: _, incarnation: _, agree, copies } in lanes {
         assert!(agree && partition == 1);
         for CopyReport { region: _, start, end, digest, status } in copies {
@@ -404,6 +404,6 @@ async fn copies_that_a_program_made_are_verified() {
             assert_eq!(digest, Some("07".repeat(32)));
         }
     }
-    let damaged = Made { damaged: Some(ReadError::Refused("torn".to_owned())) };
-    assert!(!verify("orders", &[Made { damaged: None }, damaged]).await.agree);
+    let damaged = CustomRegion { damaged: Some(ReadError::Refused("torn".to_owned())) };
+    assert!(!verify("orders", &[CustomRegion { damaged: None }, damaged]).await.agree);
 }

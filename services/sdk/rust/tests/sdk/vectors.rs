@@ -12,11 +12,11 @@ use meridian_sdk::types::{
 };
 use serde_json::{Value, json};
 
-fn file(name: &str) -> PathBuf {
+fn vector_path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../vectors").join(name)
 }
 
-fn read(path: &Path) -> Value {
+fn read_json(path: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap()
 }
 
@@ -27,27 +27,27 @@ fn hex(bytes: &[u8]) -> String {
     })
 }
 
-fn bytes(hex: &Value) -> Option<Bytes> {
+fn decode_hex(hex: &Value) -> Option<Bytes> {
     let digits = hex.as_str()?;
-    let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
+    let byte = |index| u8::from_str_radix(&digits[index..index + 2], 16).unwrap();
     Some((0..digits.len()).step_by(2).map(byte).collect())
 }
 
 fn events() -> Vec<Event> {
-    let header = |pair: &Value| Header { key: pair[0].as_str().unwrap().to_owned(), value: bytes(&pair[1]) };
+    let header = |pair: &Value| Header { key: pair[0].as_str().unwrap().to_owned(), value: decode_hex(&pair[1]) };
     let event = |row: &Value| Event {
-        key: bytes(&row["key"]),
-        value: bytes(&row["value"]),
+        key: decode_hex(&row["key"]),
+        value: decode_hex(&row["value"]),
         headers: row["headers"].as_array().unwrap().iter().map(header).collect(),
         timestamp: Timestamp(row["timestamp_ms"].as_u64().unwrap()),
     };
-    read(&file("events.json")).as_array().unwrap().iter().map(event).collect()
+    read_json(&vector_path("events.json")).as_array().unwrap().iter().map(event).collect()
 }
 
 fn cursor(lanes: &Value) -> Cursor {
     let mut cursor = Cursor::start(StreamId(lanes["stream"].as_u64().unwrap()));
     for lane in lanes["lanes"].as_array().unwrap() {
-        let number = |at: usize| lane[at].as_u64().unwrap();
+        let number = |index: usize| lane[index].as_u64().unwrap();
         let region = RegionId(u16::try_from(number(0)).unwrap());
         let incarnation = Incarnation(u16::try_from(number(1)).unwrap());
         let partition = Partition(u32::try_from(number(2)).unwrap());
@@ -57,7 +57,7 @@ fn cursor(lanes: &Value) -> Cursor {
 }
 
 /// Builds this client's test vectors from `events`.
-fn made(events: &[Event]) -> Value {
+fn build_vectors(events: &[Event]) -> Value {
     let batch = |codec: Codec| {
         let mut builder = BatchBuilder::new(codec);
         events.iter().for_each(|event| builder.push(event).unwrap());
@@ -66,38 +66,38 @@ fn made(events: &[Event]) -> Value {
     let mut keys: Vec<&Bytes> = events.iter().filter_map(|event| event.key.as_ref()).collect();
     keys.sort();
     keys.dedup();
-    let belongs = |key: &&Bytes| {
-        let of = [1, 4, 7, 1024].map(|count| json!([count, partition_for_key(key, count).0]));
-        json!({ "key": hex(key), "among": of })
+    let partition_row = |key: &&Bytes| {
+        let partitions = [1, 4, 7, 1024].map(|count| json!([count, partition_for_key(key, count).0]));
+        json!({ "key": hex(key), "among": partitions })
     };
     let lanes = json!({ "stream": 7, "lanes": [[1, 1, 0, 5], [1, 1, 3, 4_294_967_296_u64], [2, 3, 1, 9]] });
     json!({
         "batches": Codec::ALL.map(batch).into_iter().collect::<BTreeMap<_, _>>(),
-        "partitions": keys.iter().map(belongs).collect::<Vec<_>>(),
+        "partitions": keys.iter().map(partition_row).collect::<Vec<_>>(),
         "cursors": [{ "text": cursor(&lanes).to_string(), "is": lanes }],
     })
 }
 
 #[test]
-fn clients_read_each_other() {
+fn clients_agree_on_shared_vectors() {
     let events = events();
     if std::env::var_os("MERIDIAN_WRITE_VECTORS").is_some() {
-        let text = serde_json::to_string_pretty(&made(&events)).unwrap() + "\n";
-        std::fs::write(file("rust.json"), text).unwrap();
+        let text = serde_json::to_string_pretty(&build_vectors(&events)).unwrap() + "\n";
+        std::fs::write(vector_path("rust.json"), text).unwrap();
     }
     for client in ["rust.json", "go.json"] {
-        let vectors = read(&file(client));
+        let vectors = read_json(&vector_path(client));
         let batches = vectors["batches"].as_object().unwrap();
         assert_eq!(batches.len(), Codec::ALL.len(), "{client}");
         for (codec, batch) in batches {
-            let records = decode(bytes(batch).unwrap(), &Limits::DEFAULT).unwrap();
-            let read: Vec<Event> = records.map(|record| record.event).collect();
-            assert_eq!(read, events, "{codec} of {client}");
+            let records = decode(decode_hex(batch).unwrap(), &Limits::DEFAULT).unwrap();
+            let decoded: Vec<Event> = records.map(|record| record.event).collect();
+            assert_eq!(decoded, events, "{codec} of {client}");
         }
         for row in vectors["partitions"].as_array().unwrap() {
             for pair in row["among"].as_array().unwrap() {
                 let count = u32::try_from(pair[0].as_u64().unwrap()).unwrap();
-                let partition = partition_for_key(&bytes(&row["key"]).unwrap(), count);
+                let partition = partition_for_key(&decode_hex(&row["key"]).unwrap(), count);
                 assert_eq!(u64::from(partition.0), pair[1].as_u64().unwrap(), "{row} of {client}");
             }
         }

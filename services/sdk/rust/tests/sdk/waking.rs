@@ -9,10 +9,10 @@ use meridian_sdk::{Event, PublishError, PublisherOptions};
 use tokio::time::{sleep, timeout};
 
 /// Longer than any step takes, but shorter than the timers that would mask a missed wake-up.
-const SOON: Duration = Duration::from_secs(5);
+const WAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_after_its_session_was_forgotten_gets_another() {
+async fn starts_new_session_after_server_forgets_producer() {
     let server = FakeServer::start(6, 1);
     let options = PublisherOptions { progress_timeout: Duration::from_secs(1), ..small_batches() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
@@ -24,11 +24,11 @@ async fn an_event_after_its_session_was_forgotten_gets_another() {
     // Wait until every pending timer has fired.
     sleep(Duration::from_secs(3)).await;
     let delivery = publisher.send(Event::new("2")).await.unwrap();
-    timeout(SOON, delivery).await.unwrap().unwrap();
+    timeout(WAKE_TIMEOUT, delivery).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_after_a_long_pause_gets_a_session() {
+async fn starts_new_session_after_long_idle() {
     let server = FakeServer::start(6, 1);
     let second = Duration::from_secs(1);
     let options = PublisherOptions { progress_timeout: second, session_idle: second, ..small_batches() };
@@ -36,29 +36,29 @@ async fn an_event_after_a_long_pause_gets_a_session() {
     publisher.send(Event::new("1")).await.unwrap().await.unwrap();
     sleep(3 * second).await;
     let delivery = publisher.send(Event::new("2")).await.unwrap();
-    timeout(SOON, delivery).await.unwrap().unwrap();
+    timeout(WAKE_TIMEOUT, delivery).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silence_is_noticed_while_another_partition_pauses() {
+async fn detects_unresponsive_node_while_other_partition_backs_off() {
     let server = FakeServer::start(6, 2);
     let options = PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batches() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();
-    let to = |partition| Event::new("x").to_partition(Partition(partition));
-    publisher.send(to(0)).await.unwrap().await.unwrap();
-    publisher.send(to(1)).await.unwrap().await.unwrap();
-    let refuse_first = Some(Duration::from_secs(30));
-    server.faults(Faults { refuse_first, mute: true, ..Faults::default() });
-    let _paused = publisher.send(to(0)).await.unwrap();
+    let event_for = |partition| Event::new("x").to_partition(Partition(partition));
+    publisher.send(event_for(0)).await.unwrap().await.unwrap();
+    publisher.send(event_for(1)).await.unwrap().await.unwrap();
+    let reject_partition_zero = Some(Duration::from_secs(30));
+    server.set_faults(Faults { reject_partition_zero, drop_requests: true, ..Faults::default() });
+    let _paused = publisher.send(event_for(0)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
-    let silent = publisher.send(to(1)).await.unwrap();
+    let unanswered = publisher.send(event_for(1)).await.unwrap();
     sleep(Duration::from_secs(1)).await;
-    server.faults(Faults { refuse_first, ..Faults::default() });
-    timeout(SOON, silent).await.unwrap().unwrap();
+    server.set_faults(Faults { reject_partition_zero, ..Faults::default() });
+    timeout(WAKE_TIMEOUT, unanswered).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silence_is_noticed_after_a_new_session() {
+async fn detects_unresponsive_node_after_new_session() {
     for seed in 0..8 {
         let server = FakeServer::start(seed, 1);
         let options = PublisherOptions { answer_timeout: Duration::from_millis(500), ..small_batches() };
@@ -66,11 +66,11 @@ async fn silence_is_noticed_after_a_new_session() {
         publisher.send(Event::new("1")).await.unwrap().await.unwrap();
         server.bus.expire_producers();
         publisher.send(Event::new("2")).await.unwrap().await.unwrap_err();
-        server.faults(Faults { mute: true, ..Faults::default() });
+        server.set_faults(Faults { drop_requests: true, ..Faults::default() });
         let delivery = publisher.send(Event::new("2")).await.unwrap();
         sleep(Duration::from_millis(700)).await;
-        server.faults(Faults::default());
-        timeout(SOON, delivery).await.unwrap_or_else(|_| panic!("seed {seed}: the unresponsive node was not detected")).unwrap();
+        server.set_faults(Faults::default());
+        timeout(WAKE_TIMEOUT, delivery).await.unwrap_or_else(|_| panic!("seed {seed}: the unresponsive node was not detected")).unwrap();
     }
 }
 
@@ -82,27 +82,27 @@ async fn dropped_publishers_leave_no_connection() {
         let publisher = client.publisher("s", small_batches()).await.unwrap();
         publisher.send(Event::new("1")).await.unwrap().await.unwrap();
     }
-    let left = async {
-        while established(server.address.port()) > 1 {
+    let all_closed = async {
+        while established_connections(server.address.port()) > 1 {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(SOON, left).await.expect("only the client's own connection should remain");
+    timeout(WAKE_TIMEOUT, all_closed).await.expect("only the client's own connection should remain");
 }
 
 /// Counts the established TCP connections to a loopback port.
-fn established(port: u16) -> usize {
+fn established_connections(port: u16) -> usize {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
-    let to = format!("0100007F:{port:04X}");
-    let is_to = |line: &&str| {
+    let remote_address = format!("0100007F:{port:04X}");
+    let is_match = |line: &&str| {
         let mut columns = line.split_whitespace().skip(2);
-        columns.next() == Some(&to) && columns.next() == Some("01")
+        columns.next() == Some(&remote_address) && columns.next() == Some("01")
     };
-    table.lines().filter(is_to).count()
+    table.lines().filter(is_match).count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_may_be_as_large_as_they_like() {
+async fn accepts_unlimited_batch_size_option() {
     let server = FakeServer::start(6, 1);
     let options = PublisherOptions { batch_bytes: usize::MAX, ..small_batches() };
     let publisher = client(&[server.endpoint()]).publisher("s", options).await.unwrap();

@@ -10,14 +10,14 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 
 use super::{page, which};
-use crate::asking::{Name, about};
+use crate::asking::{ResourceName, with_suggestions};
 
 /// Output options for an invoice.
 #[derive(Debug, clap::Args)]
-pub struct Form {
+pub struct OutputArgs {
     /// Output format. `focus` is CSV that follows the FinOps Open Cost and Usage Specification (FOCUS).
     #[arg(long, value_name = "FORMAT")]
-    format: Option<Kind>,
+    format: Option<FileFormat>,
     /// Write to this file. Without --format, the extension selects the format: .html, .pdf, .csv or .focus.csv.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -27,19 +27,19 @@ pub struct Form {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Kind {
+enum FileFormat {
     Html,
     Pdf,
     Csv,
     Focus,
 }
 
-impl Kind {
-    fn of_name(file: &Path) -> Result<Self, Failure> {
+impl FileFormat {
+    fn from_extension(file: &Path) -> Result<Self, Failure> {
         let name = file.to_string_lossy().to_lowercase();
-        let ends =
+        let extensions =
             [(".html", Self::Html), (".pdf", Self::Pdf), (".focus.csv", Self::Focus), (".csv", Self::Csv)];
-        let kind = ends.into_iter().find_map(|(end, kind)| name.ends_with(end).then_some(kind));
+        let kind = extensions.into_iter().find_map(|(extension, kind)| name.ends_with(extension).then_some(kind));
         kind.ok_or_else(|| {
             Failure::input(format!(
                 "cannot infer the format from the file name {}; add --format html, pdf, csv or focus",
@@ -49,7 +49,7 @@ impl Kind {
     }
 }
 
-impl Form {
+impl OutputArgs {
     fn file(&self) -> Option<&Path> {
         self.out.as_deref().filter(|out| *out != Path::new("-"))
     }
@@ -57,38 +57,38 @@ impl Form {
     fn format(&self, is_terminal: bool) -> Result<Format, Failure> {
         let kind = match (self.format, &self.out) {
             (Some(kind), _) => kind,
-            (None, Some(out)) => Kind::of_name(out)?,
+            (None, Some(out)) => FileFormat::from_extension(out)?,
             (None, None) => return Ok(Format::Unspecified),
         };
         match kind {
-            Kind::Pdf if is_terminal && self.file().is_none() => Err(Failure::input(
+            FileFormat::Pdf if is_terminal && self.file().is_none() => Err(Failure::input(
                 "cannot write a PDF to a terminal: add --out FILE, or redirect the output",
             )),
-            Kind::Pdf => Ok(Format::Pdf),
-            Kind::Html => Ok(Format::Html),
-            Kind::Csv => Ok(Format::Csv),
-            Kind::Focus => Ok(Format::Focus),
+            FileFormat::Pdf => Ok(Format::Pdf),
+            FileFormat::Html => Ok(Format::Html),
+            FileFormat::Csv => Ok(Format::Csv),
+            FileFormat::Focus => Ok(Format::Focus),
         }
     }
 
     /// Fetches an invoice and writes it in the selected format.
-    pub async fn hand_out(&self, admin: &Admin, named: &v1::InvoiceRef) -> Outcome {
+    pub async fn fetch_and_write(&self, admin: &Admin, invoice_ref: &v1::InvoiceRef) -> Outcome {
         let format = self.format(stdout().is_terminal())?;
         let v1::GetInvoiceResponse { invoice, credit_notes, file, .. } =
-            which::fetch(admin, named, format).await?;
+            which::fetch(admin, invoice_ref, format).await?;
         self.write(format, &invoice.unwrap_or_default(), &credit_notes, &file)
     }
 
     /// Fetches and writes the draft of a final invoice, or the month's invoice if it is already sealed.
-    pub async fn preview_final(&self, admin: &Admin, named: &v1::InvoiceRef) -> Outcome {
+    pub async fn preview_final(&self, admin: &Admin, invoice_ref: &v1::InvoiceRef) -> Outcome {
         let format = self.format(stdout().is_terminal())?;
-        let answer = admin.preview_final_invoice(named.clone(), format).await;
+        let response = admin.preview_final_invoice(invoice_ref.clone(), format).await;
         let v1::GetInvoiceResponse { invoice, credit_notes, file, .. } =
-            about(admin, [Name::Organisation(&named.organisation)], answer).await?;
+            with_suggestions(admin, [ResourceName::Organisation(&invoice_ref.organisation)], response).await?;
         let invoice = invoice.unwrap_or_default();
         if invoice.number.is_empty() && !invoice.is_final {
             let message = "this node cannot preview a final invoice: upgrade the cluster".to_owned();
-            return Err(Failure { exit: Exit::Refused, message });
+            return Err(Failure { exit: Exit::Rejected, message });
         }
         self.write(format, &invoice, &credit_notes, &file)
     }
@@ -109,13 +109,13 @@ impl Form {
     ) -> Outcome {
         match self.file() {
             Some(out) => {
-                let failed = |error| Failure::input(format!("cannot write {}: {error}", out.display()));
-                std::fs::write(out, file).map_err(failed)?;
+                let write_error = |error| Failure::input(format!("cannot write {}: {error}", out.display()));
+                std::fs::write(out, file).map_err(write_error)?;
                 eprintln!("{}: {}", out.display(), page::title(invoice));
             }
             None if format != Format::Unspecified => output::file(file)?,
-            None if self.json => output::json(&page::whole_json(invoice, credit_notes))?,
-            None => output::text(page::whole(invoice, credit_notes).text())?,
+            None if self.json => output::json(&page::detail_json(invoice, credit_notes))?,
+            None => output::text(page::detail_page(invoice, credit_notes).text())?,
         }
         Ok(Exit::Ok)
     }
@@ -125,25 +125,25 @@ impl Form {
 mod tests {
     use super::*;
 
-    fn format(format: Option<Kind>, out: Option<&str>, is_terminal: bool) -> Option<Format> {
-        Form { format, out: out.map(PathBuf::from), json: false }.format(is_terminal).ok()
+    fn format(format: Option<FileFormat>, out: Option<&str>, is_terminal: bool) -> Option<Format> {
+        OutputArgs { format, out: out.map(PathBuf::from), json: false }.format(is_terminal).ok()
     }
 
     #[test]
-    fn no_pdf_goes_onto_a_terminal() {
-        let pdf = Some(Kind::Pdf);
+    fn rejects_pdf_output_to_terminal() {
+        let pdf = Some(FileFormat::Pdf);
         assert_eq!([format(pdf, None, true), format(pdf, Some("-"), true)], [None, None]);
         assert_eq!([format(pdf, None, false), format(pdf, Some("a"), true)], [Some(Format::Pdf); 2]);
-        assert_eq!(format(Some(Kind::Csv), None, true), Some(Format::Csv));
+        assert_eq!(format(Some(FileFormat::Csv), None, true), Some(Format::Csv));
     }
 
     #[test]
-    fn a_name_says_what_a_file_is_to_be_unless_that_is_said() {
-        let of = |name| format(None, Some(name), true);
+    fn infers_format_from_extension_unless_given() {
+        let format_for = |name| format(None, Some(name), true);
         assert_eq!(
-            [of("March.PDF"), of("a.csv"), of("a.focus.csv"), of("a.txt")],
+            [format_for("March.PDF"), format_for("a.csv"), format_for("a.focus.csv"), format_for("a.txt")],
             [Some(Format::Pdf), Some(Format::Csv), Some(Format::Focus), None]
         );
-        assert_eq!(format(Some(Kind::Focus), Some("a.csv"), true), Some(Format::Focus));
+        assert_eq!(format(Some(FileFormat::Focus), Some("a.csv"), true), Some(Format::Focus));
     }
 }

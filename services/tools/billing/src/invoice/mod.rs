@@ -13,9 +13,9 @@ use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
-use self::form::Form;
-use self::which::Which;
-use super::asking::{Asked, Name, Sure, about, check_listed, failure};
+use self::form::OutputArgs;
+use self::which::InvoiceSelector;
+use super::asking::{ConnectionArgs, ResourceName, ConfirmArgs, with_suggestions, check_empty_list, to_failure};
 use super::words;
 
 /// Subcommands of `meridian invoice`.
@@ -57,9 +57,9 @@ pub struct Preview {
     #[arg(long = "final")]
     is_final: bool,
     #[command(flatten)]
-    form: Form,
+    form: OutputArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `invoice seal`.
@@ -83,9 +83,9 @@ pub struct Seal {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    sure: Sure,
+    sure: ConfirmArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `invoice list`.
@@ -100,25 +100,25 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `invoice show`.
 #[derive(Debug, Args)]
 pub struct Show {
     #[command(flatten)]
-    which: Which,
+    which: InvoiceSelector,
     #[command(flatten)]
-    form: Form,
+    form: OutputArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `invoice credit`.
 #[derive(Debug, Args)]
 pub struct Credit {
     #[command(flatten)]
-    which: Which,
+    which: InvoiceSelector,
     /// Reason for the credit, printed on the credit note.
     #[arg(long, value_name = "TEXT")]
     reason: String,
@@ -132,27 +132,27 @@ pub struct Credit {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    sure: Sure,
+    sure: ConfirmArgs,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Preview(Preview { organisation, month, is_final, form, asked }) => {
-            let (admin, named) = (asked.admin()?, which::of_month(&organisation, month));
+            let (admin, invoice_ref) = (asked.admin()?, which::ref_for_month(&organisation, month));
             let exit = if is_final {
-                Box::pin(form.preview_final(&admin, &named)).await?
+                Box::pin(form.preview_final(&admin, &invoice_ref)).await?
             } else {
-                form.hand_out(&admin, &named).await?
+                form.fetch_and_write(&admin, &invoice_ref).await?
             };
             // A sealed invoice excludes usage that was recorded later. The cost API reports how much that is.
-            let request = v1::GetCostRequest { organisation, month: named.month, ..Default::default() };
+            let request = v1::GetCostRequest { organisation, month: invoice_ref.month, ..Default::default() };
             let left_out = admin.cost(request).await.map(|cost| cost.left_out).unwrap_or_default();
-            left_out.iter().for_each(|why| eprintln!("not included: {}", human::plain(why)));
+            left_out.iter().for_each(|reason| eprintln!("not included: {}", human::escape(reason)));
             Ok(exit)
         }
-        Command::Show(Show { which, form, asked }) => form.hand_out(&asked.admin()?, &which.named()).await,
+        Command::Show(Show { which, form, asked }) => form.fetch_and_write(&asked.admin()?, &which.to_ref()).await,
         Command::Seal(args) => seal(args).await,
         Command::List(args) => list(args).await,
         Command::Credit(args) => credit(args).await,
@@ -163,11 +163,11 @@ pub async fn run(command: Command) -> Outcome {
 
 async fn seal(Seal { organisation, month, early, is_final, json, sure, asked }: Seal) -> Outcome {
     let admin = asked.admin()?;
-    let whose = organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
+    let description = organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
         format!("the {}invoice of {name}", if is_final { "final " } else { "" })
     });
-    sure.ask(&format!(
-        "seal {whose} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
+    sure.confirm(&format!(
+        "seal {description} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
     ))?;
     let organisation = organisation.unwrap_or_default();
     let mut request =
@@ -176,66 +176,66 @@ async fn seal(Seal { organisation, month, early, is_final, json, sure, asked }: 
         true => request.final_month = month.to_string(),
         false => request.month = month.to_string(),
     }
-    let done = about(&admin, [Name::Organisation(&organisation)], admin.seal_invoices(request).await).await?;
+    let response = with_suggestions(&admin, [ResourceName::Organisation(&organisation)], admin.seal_invoices(request).await).await?;
     if json {
-        let sealed: Value = done.sealed.iter().map(page::summary_json).collect();
+        let sealed: Value = response.sealed.iter().map(page::summary_json).collect();
         output::json(
-            &json!({ "sealed": sealed, "sealed_before": done.sealed_before, "left_out": done.left_out }),
+            &json!({ "sealed": sealed, "sealed_before": response.sealed_before, "left_out": response.left_out }),
         )?;
-    } else if !done.sealed.is_empty() {
-        output::text(page::listed(&done.sealed).text())?;
+    } else if !response.sealed.is_empty() {
+        output::text(page::list_page(&response.sealed).text())?;
     }
-    if !done.sealed_before.is_empty() {
-        eprintln!("already sealed: {}", done.sealed_before.join(", "));
-    } else if done.sealed.is_empty() && done.left_out.is_empty() {
+    if !response.sealed_before.is_empty() {
+        eprintln!("already sealed: {}", response.sealed_before.join(", "));
+    } else if response.sealed.is_empty() && response.left_out.is_empty() {
         eprintln!("no organisation needs an invoice for {month}");
     }
-    done.left_out.iter().for_each(|why| eprintln!("meridian: skipped: {}", human::plain(why)));
-    Ok(if done.left_out.is_empty() { Exit::Ok } else { Exit::NotSo })
+    response.left_out.iter().for_each(|reason| eprintln!("meridian: skipped: {}", human::escape(reason)));
+    Ok(if response.left_out.is_empty() { Exit::Ok } else { Exit::CheckFailed })
 }
 
 async fn list(List { organisation, month, json, asked }: List) -> Outcome {
     let (admin, organisation) = (asked.admin()?, organisation.unwrap_or_default());
     let request = v1::ListInvoicesRequest {
         organisation: organisation.clone(),
-        month: words::month_asked(month),
+        month: words::month_param(month),
         ..Default::default()
     };
-    let all = admin.list_invoices(request).await.map_err(failure)?;
+    let invoices = admin.list_invoices(request).await.map_err(to_failure)?;
     if month.is_none() {
-        check_listed(&admin, &organisation, &all).await?;
+        check_empty_list(&admin, &organisation, &invoices).await?;
     }
     match json {
-        true => all.iter().try_for_each(|invoice| output::json(&page::summary_json(invoice)))?,
-        false => output::text(page::listed(&all).text())?,
+        true => invoices.iter().try_for_each(|invoice| output::json(&page::summary_json(invoice)))?,
+        false => output::text(page::list_page(&invoices).text())?,
     }
     Ok(Exit::Ok)
 }
 
 async fn credit(Credit { which, reason, line, amount, json, sure, asked }: Credit) -> Outcome {
     let admin = asked.admin()?;
-    let invoice = which::sealed(&admin, &which.named()).await?;
-    let how_much = amount
+    let invoice = which::fetch_sealed(&admin, &which.to_ref()).await?;
+    let amount_text = amount
         .as_ref()
         .map_or("the remaining amount".to_owned(), |amount| format!("{amount} {}", invoice.currency));
-    let of_line = line.map(|line| format!("line {line} of ")).unwrap_or_default();
-    sure.ask(&format!(
-        "credit {how_much} of {of_line}{}? A credit note cannot be undone.",
+    let line_text = line.map(|line| format!("line {line} of ")).unwrap_or_default();
+    sure.confirm(&format!(
+        "credit {amount_text} of {line_text}{}? A credit note cannot be undone.",
         page::title(&invoice)
     ))?;
-    let is_rest = amount.is_none();
+    let is_remainder = amount.is_none();
     let (amount, line) = (amount.unwrap_or_default(), line.unwrap_or(0));
     let request = v1::CreateCreditNoteRequest { invoice: invoice.number, amount, line, reason };
-    let made = admin.create_credit_note(request).await.map_err(failure)?;
-    let note = made.credit_note.unwrap_or_default();
-    if !made.created {
+    let response = admin.create_credit_note(request).await.map_err(to_failure)?;
+    let note = response.credit_note.unwrap_or_default();
+    if !response.created {
         eprintln!("{} already exists", page::title(&note));
-    } else if line != 0 && is_rest {
+    } else if line != 0 && is_remainder {
         eprintln!(
             "credited the remaining amount of line {line} (after earlier credit notes, and at most the \
              invoice's remaining amount)"
         );
     }
-    if json { output::json(&page::summary_json(&note)) } else { output::text(page::listed(&[note]).text()) }?;
+    if json { output::json(&page::summary_json(&note)) } else { output::text(page::list_page(&[note]).text()) }?;
     Ok(Exit::Ok)
 }

@@ -11,7 +11,7 @@ use crate::words;
 /// Returns a title with the invoice's number (or "draft"), organisation and month.
 pub fn title(invoice: &v1::Invoice) -> String {
     let v1::Invoice { number, organisation, month, .. } = invoice;
-    let what = match invoice.kind() {
+    let label = match invoice.kind() {
         _ if number.is_empty() && invoice.is_final => "draft final invoice".to_owned(),
         _ if number.is_empty() => "draft invoice".to_owned(),
         invoice::Kind::CreditNote => format!("credit note {number}"),
@@ -19,17 +19,17 @@ pub fn title(invoice: &v1::Invoice) -> String {
         _ => format!("invoice {number}"),
     };
     if number.is_empty() {
-        return human::plain(&format!("{what} for {organisation}, {month}"));
+        return human::escape(&format!("{label} for {organisation}, {month}"));
     }
-    human::plain(&format!("{what} of {organisation} for {month}"))
+    human::escape(&format!("{label} of {organisation} for {month}"))
 }
 
 /// Formats a full invoice with its credit notes.
-pub fn whole(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
+pub fn detail_page(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
     let mut page = Page::default();
     page.line(title(invoice));
     let early = if invoice.early { ", before the end of the month" } else { "" };
-    let sealed = (invoice.sealed_at_ms > 0).then(|| format!("{}{early}", moment::text(invoice.sealed_at_ms)));
+    let sealed = (invoice.sealed_at_ms > 0).then(|| format!("{}{early}", moment::format_utc(invoice.sealed_at_ms)));
     let card = (!invoice.rate_card.is_empty())
         .then(|| format!("{}, version {}", invoice.rate_card, invoice.rate_card_version));
     for (name, value) in [
@@ -42,31 +42,31 @@ pub fn whole(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page {
         ("digest:", &invoice.digest),
     ] {
         if !value.is_empty() {
-            page.line(format_args!("{name:<10} {}", human::plain(value)));
+            page.line(format_args!("{name:<10} {}", human::escape(value)));
         }
     }
     page.line("");
-    lines(&mut page, &invoice.lines, &invoice.currency);
-    page.line(human::plain(&format!("total: {} {}", invoice.total, invoice.currency)));
+    add_lines_table(&mut page, &invoice.lines, &invoice.currency);
+    page.line(human::escape(&format!("total: {} {}", invoice.total, invoice.currency)));
     if !invoice.tenants.is_empty() {
         page.line("");
         let rows = invoice
             .tenants
             .iter()
-            .map(|row| vec![row.name.clone(), row.amount.clone(), words::labels(&row.labels)]);
-        table::add(&mut page, &[Text("tenant"), Number(&invoice.currency), Text("labels")], rows);
+            .map(|row| vec![row.name.clone(), row.amount.clone(), words::format_labels(&row.labels)]);
+        table::append(&mut page, &[Text("tenant"), Number(&invoice.currency), Text("labels")], rows);
     }
     if !credit_notes.is_empty() {
         page.line("");
         let rows = credit_notes
             .iter()
             .map(|note| vec![note.number.clone(), note.total.clone(), note.reason.clone()]);
-        table::add(&mut page, &[Text("credit note"), Number(&invoice.currency), Text("reason")], rows);
+        table::append(&mut page, &[Text("credit note"), Number(&invoice.currency), Text("reason")], rows);
     }
     page
 }
 
-pub fn lines(page: &mut Page, lines: &[v1::InvoiceLine], currency: &str) {
+pub fn add_lines_table(page: &mut Page, lines: &[v1::InvoiceLine], currency: &str) {
     let rows = lines.iter().cloned().map(|line| {
         vec![
             line.number.to_string(),
@@ -87,13 +87,13 @@ pub fn lines(page: &mut Page, lines: &[v1::InvoiceLine], currency: &str) {
         Text("unit"),
         Number(currency),
     ];
-    table::add(page, &columns, rows);
+    table::append(page, &columns, rows);
 }
 
 /// Formats a table with one row per invoice.
-pub fn listed(invoices: &[v1::Invoice]) -> Page {
+pub fn list_page(invoices: &[v1::Invoice]) -> Page {
     let rows = invoices.iter().cloned().map(|row| {
-        let sealed = moment::text(row.sealed_at_ms);
+        let sealed = moment::format_utc(row.sealed_at_ms);
         vec![row.number, row.organisation, row.month, row.total, row.currency, sealed, row.corrects]
     });
     let columns = [
@@ -109,14 +109,14 @@ pub fn listed(invoices: &[v1::Invoice]) -> Page {
 }
 
 /// Converts a protobuf enum name such as `KIND_CREDIT_NOTE` to `credit_note`.
-fn kind(name: &str) -> String {
+fn kind_name(name: &str) -> String {
     name.trim_start_matches("KIND_").to_lowercase()
 }
 
 /// Returns the invoice fields that appear in a list, as JSON.
 pub fn summary_json(invoice: &v1::Invoice) -> Value {
     json!({
-        "number": invoice.number, "kind": kind(invoice.kind().as_str_name()), "organisation": invoice.organisation,
+        "number": invoice.number, "kind": kind_name(invoice.kind().as_str_name()), "organisation": invoice.organisation,
         "display_name": invoice.display_name, "issuer": invoice.issuer, "month": invoice.month, "currency": invoice.currency, "total": invoice.total,
         "rate_card": invoice.rate_card, "rate_card_version": invoice.rate_card_version, "sealed_at_ms": invoice.sealed_at_ms,
         "early": invoice.early, "final": invoice.is_final, "corrects": invoice.corrects, "reason": invoice.reason, "digest": invoice.digest,
@@ -124,15 +124,15 @@ pub fn summary_json(invoice: &v1::Invoice) -> Value {
 }
 
 /// Returns a full invoice with its credit notes as JSON.
-pub fn whole_json(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Value {
+pub fn detail_json(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Value {
     let tenant = |row: &v1::InvoiceTenant| json!({ "id": row.id, "name": row.name, "labels": row.labels, "amount": row.amount });
     let lane = |lane: &v1::UsageCutLane| json!({ "origin": lane.origin.map(origin_json), "end": lane.end });
-    let mut whole = summary_json(invoice);
-    whole["lines"] = invoice.lines.iter().map(line_json).collect();
-    whole["tenants"] = invoice.tenants.iter().map(tenant).collect();
-    whole["cut"] = invoice.cut.iter().flat_map(|cut| &cut.lanes).map(lane).collect();
-    whole["credit_notes"] = credit_notes.iter().map(summary_json).collect();
-    whole
+    let mut value = summary_json(invoice);
+    value["lines"] = invoice.lines.iter().map(line_json).collect();
+    value["tenants"] = invoice.tenants.iter().map(tenant).collect();
+    value["cut"] = invoice.cut.iter().flat_map(|cut| &cut.lanes).map(lane).collect();
+    value["credit_notes"] = credit_notes.iter().map(summary_json).collect();
+    value
 }
 
 /// Returns the origin of a `system/usage` lane as JSON.
@@ -145,7 +145,7 @@ pub fn line_json(line: &v1::InvoiceLine) -> Value {
         |share| json!({ "tenant_id": share.tenant_id, "counted": share.counted, "amount": share.amount }),
     );
     json!({
-        "number": line.number, "kind": kind(line.kind().as_str_name()), "description": line.description, "meter": line.meter,
+        "number": line.number, "kind": kind_name(line.kind().as_str_name()), "description": line.description, "meter": line.meter,
         "region": line.region, "first_day": line.first_day, "last_day": line.last_day, "quantity": line.quantity, "unit": line.unit,
         "counted": line.counted, "amount": line.amount,"name": line.name,  "steps": line.steps, "shares": shares.collect::<Value>(),
     })
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_final_invoice_says_so() {
+    fn title_marks_final_invoice() {
         let invoice = v1::Invoice { number: "INV-000001".into(), is_final: true, ..draft() };
         assert!(title(&invoice).starts_with("final invoice INV-000001 "), "{}", title(&invoice));
         let preview = v1::Invoice { is_final: true, ..draft() };
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_draft_is_not_taken_for_an_invoice() {
+    fn draft_is_labelled_as_draft() {
         let expected = r"draft invoice for acme, 2024-03
 to:        Acme\u{1b}[31m
 rate card: list, version 2
@@ -199,11 +199,11 @@ LINE  ITEM     FROM        THROUGH     QUANTITY  UNIT   EUR
    1  Ingress  2024-03-01  2024-03-31       1.5  GiB   0.15
 total: 0.15 EUR
 ";
-        assert_eq!(whole(&draft(), &[]).text(), expected);
+        assert_eq!(detail_page(&draft(), &[]).text(), expected);
     }
 
     #[test]
-    fn a_sealed_one_has_its_number_and_its_credit_notes() {
+    fn sealed_invoice_shows_number_and_credit_notes() {
         let sealed = v1::Invoice {
             number: "INV-000001".into(),
             sealed_at_ms: 1_709_553_600_000,
@@ -218,7 +218,7 @@ total: 0.15 EUR
             reason: "a\nb".into(),
             ..draft()
         }];
-        let page = whole(&sealed, &notes);
+        let page = detail_page(&sealed, &notes);
         for part in [
             "invoice INV-000001 of acme",
             "12:00:00Z, before the end of the month",
@@ -226,7 +226,7 @@ total: 0.15 EUR
         ] {
             assert!(page.text().contains(part), "{part}: {}", page.text());
         }
-        let json = whole_json(&sealed, &notes);
+        let json = detail_json(&sealed, &notes);
         assert_eq!(
             [&json["kind"], &json["lines"][0]["kind"], &json["credit_notes"][0]["kind"]],
             ["invoice", "usage", "credit_note"]

@@ -3,8 +3,8 @@
 
 use clap::Args;
 use meridian_access::Permission;
-use meridian_invoice::Explanation;
-use meridian_ledger::{Booked, Books, USAGE_STREAM};
+use meridian_invoice::LineExplainer;
+use meridian_ledger::{LedgerEvent, Ledger, USAGE_STREAM};
 use meridian_sdk::v1::get_invoice_request::Format;
 use meridian_sdk::{Client, v1};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -15,12 +15,12 @@ use meridian_types::TenantName;
 use serde_json::{Value, json};
 
 use super::page;
-use super::which::{self, Which};
-use crate::asking::{Asked, failure};
+use super::which::{self, InvoiceSelector};
+use crate::asking::{ConnectionArgs, to_failure};
 
 /// Options shared by `invoice replay` and `invoice explain`.
 #[derive(Debug, Args)]
-struct How {
+struct AuditArgs {
     /// Recompute the invoice on a node instead of locally. Use this if you cannot read system/usage, for example as an organisation
     /// owner.
     #[arg(long, visible_alias = "server-side")]
@@ -32,23 +32,23 @@ struct How {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Arguments for `invoice replay`.
 #[derive(Debug, Args)]
 pub struct Replay {
     #[command(flatten)]
-    which: Which,
+    which: InvoiceSelector,
     #[command(flatten)]
-    how: How,
+    how: AuditArgs,
 }
 
 /// Arguments for `invoice explain`.
 #[derive(Debug, Args)]
 pub struct Explain {
     #[command(flatten)]
-    which: Which,
+    which: InvoiceSelector,
     /// Invoice line number.
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     line: u32,
@@ -59,18 +59,18 @@ pub struct Explain {
     #[arg(long, value_name = "TOKEN", visible_alias = "page-token")]
     after: Option<String>,
     #[command(flatten)]
-    how: How,
+    how: AuditArgs,
 }
 
 /// Checks that the caller can read the usage stream. Access to an invoice does not imply access to the usage of all
 /// tenants.
-async fn check_may_read(client: &Client) -> Result<(), Failure> {
+async fn check_usage_access(client: &Client) -> Result<(), Failure> {
     let stream = format!("{}/{USAGE_STREAM}", TenantName::system());
     if client
         .admin()
         .check_access(None, Permission::Consume.as_str(), &stream)
         .await
-        .map_err(failure)?
+        .map_err(to_failure)?
         .allowed
     {
         return Ok(());
@@ -79,55 +79,55 @@ async fn check_may_read(client: &Client) -> Result<(), Failure> {
         "cannot read stream {stream} (the usage of all tenants): permission denied; add --at-node to run \
          the computation on a node"
     );
-    Err(Failure { exit: Exit::Refused, message })
+    Err(Failure { exit: Exit::Rejected, message })
 }
 
 /// Rebuilds the ledger as it was when the invoice was drafted.
-async fn books(
+async fn load_ledger(
     client: &Client,
     invoice: &v1::Invoice,
-    watch: &mut dyn FnMut(Booked),
-) -> Result<Books, Failure> {
+    on_entry: &mut dyn FnMut(LedgerEvent),
+) -> Result<Ledger, Failure> {
     let cut = invoice.cut.clone().unwrap_or_default();
-    meridian_sinks::fold(client, Some(&cut), watch).await.map_err(crate::sink::to_failure)
+    meridian_sinks::build_ledger(client, Some(&cut), on_entry).await.map_err(crate::sink::to_failure)
 }
 
 /// Runs `invoice replay`.
 pub async fn replay(Replay { which, how }: Replay) -> Outcome {
     let client = how.asked.client_in(how.region.clone())?;
     let admin = client.admin();
-    let sealed = which::sealed(&admin, &which.named()).await?;
-    let checked = if how.at_node {
-        let named = v1::InvoiceRef { number: sealed.number.clone(), ..Default::default() };
-        admin.check_invoice(named).await.map_err(failure)?
+    let sealed = which::fetch_sealed(&admin, &which.to_ref()).await?;
+    let report = if how.at_node {
+        let invoice_ref = v1::InvoiceRef { number: sealed.number.clone(), ..Default::default() };
+        admin.check_invoice(invoice_ref).await.map_err(to_failure)?
     } else {
-        check_may_read(&client).await?;
-        meridian_invoice::replay(&books(&client, &sealed, &mut |_| {}).await?, &sealed)
+        check_usage_access(&client).await?;
+        meridian_invoice::replay(&load_ledger(&client, &sealed, &mut |_| {}).await?, &sealed)
     };
-    let is_same = checked.differences.is_empty();
+    let is_same = report.differences.is_empty();
     if how.json {
         output::json(&json!({
-            "number": checked.number, "same": is_same, "at_node": how.at_node, "frames": checked.frames,
-            "sealed_digest": checked.sealed_digest, "replayed_digest": checked.replayed_digest, "differences": checked.differences,
+            "number": report.number, "same": is_same, "at_node": how.at_node, "frames": report.frames,
+            "sealed_digest": report.sealed_digest, "replayed_digest": report.replayed_digest, "differences": report.differences,
         }))?;
     } else {
-        output::text(replayed(&sealed, &checked, how.at_node).text())?;
+        output::text(replay_page(&sealed, &report, how.at_node).text())?;
     }
-    Ok(if is_same { Exit::Ok } else { Exit::NotSo })
+    Ok(if is_same { Exit::Ok } else { Exit::CheckFailed })
 }
 
-fn replayed(sealed: &v1::Invoice, checked: &v1::CheckInvoiceResponse, at_node: bool) -> Page {
+fn replay_page(sealed: &v1::Invoice, report: &v1::CheckInvoiceResponse, at_node: bool) -> Page {
     let mut page = Page::default();
-    let (by, frames) =
-        (if at_node { "on a node" } else { "locally" }, human::counted(checked.frames, "usage frame"));
-    page.line(format_args!("{}, recomputed {by} from {frames}", page::title(sealed)));
-    page.line(format_args!("sealed:   {}", human::plain(&checked.sealed_digest)));
-    page.line(format_args!("replayed: {}", human::plain(&checked.replayed_digest)));
-    for difference in &checked.differences {
-        page.line(format_args!("DIFFERS: {}", human::plain(difference)));
+    let (location, frames) =
+        (if at_node { "on a node" } else { "locally" }, human::pluralise(report.frames, "usage frame"));
+    page.line(format_args!("{}, recomputed {location} from {frames}", page::title(sealed)));
+    page.line(format_args!("sealed:   {}", human::escape(&report.sealed_digest)));
+    page.line(format_args!("replayed: {}", human::escape(&report.replayed_digest)));
+    for difference in &report.differences {
+        page.line(format_args!("DIFFERS: {}", human::escape(difference)));
     }
-    if checked.differences.is_empty() {
-        page.line(human::plain(&format!("identical: {} {}", sealed.total, sealed.currency)));
+    if report.differences.is_empty() {
+        page.line(human::escape(&format!("identical: {} {}", sealed.total, sealed.currency)));
     }
     page
 }
@@ -135,62 +135,62 @@ fn replayed(sealed: &v1::Invoice, checked: &v1::CheckInvoiceResponse, at_node: b
 /// Runs `invoice explain`.
 pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Outcome {
     let client = how.asked.client_in(how.region.clone())?;
-    let (admin, named) = (client.admin(), which.named());
-    let invoice = which::fetch(&admin, &named, Format::Unspecified).await?.invoice.unwrap_or_default();
+    let (admin, invoice_ref) = (client.admin(), which.to_ref());
+    let invoice = which::fetch(&admin, &invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
     let request = v1::ListLineFramesRequest {
-        invoice: Some(named),
+        invoice: Some(invoice_ref),
         line,
         page_size: limit,
         page_token: after.unwrap_or_default(),
     };
-    let found = if how.at_node {
-        admin.line_frames(request).await.map_err(failure)?
+    let response = if how.at_node {
+        admin.line_frames(request).await.map_err(to_failure)?
     } else {
-        check_may_read(&client).await?;
+        check_usage_access(&client).await?;
         // Only the complete ledger shows which organisation a frame belongs to. Read the stream twice instead of
         // keeping all frames in memory.
-        let whole = books(&client, &invoice, &mut |_| {}).await?;
+        let ledger = load_ledger(&client, &invoice, &mut |_| {}).await?;
         let mut explanation =
-            Explanation::new(&whole, &invoice, &request).map_err(|error| failure(error.into()))?;
-        drop(whole);
-        let again = books(&client, &invoice, &mut |booked| explanation.note(booked)).await?;
-        explanation.finish(&again)
+            LineExplainer::new(&ledger, &invoice, &request).map_err(|error| to_failure(error.into()))?;
+        drop(ledger);
+        let second_pass = load_ledger(&client, &invoice, &mut |entry| explanation.on_ledger_entry(entry)).await?;
+        explanation.finish(&second_pass)
     };
-    if how.json { output::json(&as_json(&found)) } else { output::text(explained(&invoice, &found).text()) }?;
-    if !how.json && !found.next_page_token.is_empty() {
-        eprintln!("to see more frames, add --after {}", human::plain(&found.next_page_token));
+    if how.json { output::json(&to_json(&response)) } else { output::text(explain_page(&invoice, &response).text()) }?;
+    if !how.json && !response.next_page_token.is_empty() {
+        eprintln!("to see more frames, add --after {}", human::escape(&response.next_page_token));
     }
-    Ok(if sums_up(&found) { Exit::Ok } else { Exit::NotSo })
+    Ok(if frames_match_line(&response) { Exit::Ok } else { Exit::CheckFailed })
 }
 
 /// Returns whether the frames sum to the line's quantity. A line without a meter, such as a credit, has no frames.
-fn sums_up(found: &v1::ListLineFramesResponse) -> bool {
-    let is_none = |counted: &str| ["", "0"].contains(&counted);
-    found.line.as_ref().is_some_and(|line| {
-        line.counted == found.counted || (is_none(&line.counted) && is_none(&found.counted))
+fn frames_match_line(response: &v1::ListLineFramesResponse) -> bool {
+    let is_zero = |quantity: &str| ["", "0"].contains(&quantity);
+    response.line.as_ref().is_some_and(|line| {
+        line.counted == response.counted || (is_zero(&line.counted) && is_zero(&response.counted))
     })
 }
 
-fn explained(invoice: &v1::Invoice, found: &v1::ListLineFramesResponse) -> Page {
-    let (mut page, line) = (Page::default(), found.line.clone().unwrap_or_default());
+fn explain_page(invoice: &v1::Invoice, response: &v1::ListLineFramesResponse) -> Page {
+    let (mut page, line) = (Page::default(), response.line.clone().unwrap_or_default());
     page.line(format_args!("{}\n", page::title(invoice)));
-    page::lines(&mut page, std::slice::from_ref(&line), &invoice.currency);
-    line.steps.iter().for_each(|step| page.line(format_args!("      {}", human::plain(step))));
+    page::add_lines_table(&mut page, std::slice::from_ref(&line), &invoice.currency);
+    line.steps.iter().for_each(|step| page.line(format_args!("      {}", human::escape(step))));
     page.line("");
-    if found.count == 0 && sums_up(found) {
+    if response.count == 0 && frames_match_line(response) {
         page.line("no usage frames contribute to this line");
         return page;
     }
     let unit = line.meter.parse::<meridian_rating::Meter>().map_or("counted", |meter| meter.unit());
-    let rows = found.frames.iter().cloned().map(|frame| {
+    let rows = response.frames.iter().cloned().map(|frame| {
         // A row that no frame contributed, such as a day moved to another organisation, has no stream position.
-        let place = frame.origin.map(|origin| {
-            let past =
+        let position = frame.origin.map(|origin| {
+            let incarnation_suffix =
                 if origin.incarnation > 1 { format!("@{}", origin.incarnation) } else { String::new() };
-            [format!("{}{past}", frame.region), frame.offset.to_string(), moment::text(frame.window_ms)]
+            [format!("{}{incarnation_suffix}", frame.region), frame.offset.to_string(), moment::format_utc(frame.window_ms)]
         });
-        let what = [frame.tenant, frame.stream, frame.counted, frame.source];
-        place.unwrap_or_default().into_iter().chain(what).collect()
+        let details = [frame.tenant, frame.stream, frame.counted, frame.source];
+        position.unwrap_or_default().into_iter().chain(details).collect()
     });
     let columns = [
         Text("region"),
@@ -201,30 +201,30 @@ fn explained(invoice: &v1::Invoice, found: &v1::ListLineFramesResponse) -> Page 
         Number(unit),
         Text("source"),
     ];
-    table::add(&mut page, &columns, rows);
-    let verdict = if sums_up(found) {
+    table::append(&mut page, &columns, rows);
+    let verdict = if frames_match_line(response) {
         "which matches the line".to_owned()
     } else {
         format!("MISMATCH: the line has {}", line.counted)
     };
-    page.line(human::plain(&format!(
+    page.line(human::escape(&format!(
         "sum of {}: {} {unit}, {verdict}",
-        human::counted(found.count, "row"),
-        found.counted
+        human::pluralise(response.count, "row"),
+        response.counted
     )));
     page
 }
 
-fn as_json(found: &v1::ListLineFramesResponse) -> Value {
-    let frames = found.frames.iter().map(|frame| {
+fn to_json(response: &v1::ListLineFramesResponse) -> Value {
+    let frames = response.frames.iter().map(|frame| {
         json!({
             "origin": frame.origin.map(page::origin_json), "offset": frame.offset, "region": frame.region, "window_ms": frame.window_ms,
             "tenant": frame.tenant, "stream": frame.stream, "counted": frame.counted, "source": frame.source,
         })
     });
     json!({
-        "line": found.line.as_ref().map(page::line_json), "frames": frames.collect::<Value>(), "count": found.count, "counted": found.counted,
-        "sums_up": sums_up(found), "after": found.next_page_token,
+        "line": response.line.as_ref().map(page::line_json), "frames": frames.collect::<Value>(), "count": response.count, "counted": response.counted,
+        "sums_up": frames_match_line(response), "after": response.next_page_token,
     })
 }
 
@@ -233,28 +233,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replay_that_differs_never_says_that_it_is_the_same() {
+    fn differing_replay_is_not_reported_as_identical() {
         let sealed = v1::Invoice {
             number: "INV-000001".into(),
             total: "1.50".into(),
             currency: "EUR".into(),
             ..Default::default()
         };
-        let mut checked = v1::CheckInvoiceResponse { frames: 1200, ..Default::default() };
-        let page = replayed(&sealed, &checked, false);
+        let mut report = v1::CheckInvoiceResponse { frames: 1200, ..Default::default() };
+        let page = replay_page(&sealed, &report, false);
         assert!(
             page.text().contains("locally from 1,200 usage frames")
                 && page.text().ends_with("identical: 1.50 EUR\n")
         );
-        checked.differences.push("line 2: 1.40 and 1.50".into());
-        let page = replayed(&sealed, &checked, true);
+        report.differences.push("line 2: 1.40 and 1.50".into());
+        let page = replay_page(&sealed, &report, true);
         assert!(
             page.text().contains("on a node") && page.text().ends_with("DIFFERS: line 2: 1.40 and 1.50\n")
         );
     }
 
     #[test]
-    fn frames_that_do_not_sum_to_their_line_are_told() {
+    fn reports_mismatch_between_frames_and_line() {
         let line = v1::InvoiceLine {
             meter: "ingress".into(),
             counted: "70".into(),
@@ -263,7 +263,7 @@ mod tests {
         };
         let frame =
             v1::LineFrame { region: "us".into(), offset: 4, counted: "70".into(), ..Default::default() };
-        let mut found = v1::ListLineFramesResponse {
+        let mut response = v1::ListLineFramesResponse {
             line: Some(line),
             frames: vec![frame],
             count: 1,
@@ -271,18 +271,18 @@ mod tests {
             ..Default::default()
         };
         let text =
-            |found: &v1::ListLineFramesResponse| explained(&v1::Invoice::default(), found).text().to_owned();
+            |response: &v1::ListLineFramesResponse| explain_page(&v1::Invoice::default(), response).text().to_owned();
         assert!(
-            text(&found).contains("      10 free\n")
-                && text(&found).ends_with("sum of 1 row: 70 bytes, which matches the line\n")
+            text(&response).contains("      10 free\n")
+                && text(&response).ends_with("sum of 1 row: 70 bytes, which matches the line\n")
         );
-        found.counted = "69".into();
-        assert!(!sums_up(&found) && text(&found).ends_with("69 bytes, MISMATCH: the line has 70\n"));
+        response.counted = "69".into();
+        assert!(!frames_match_line(&response) && text(&response).ends_with("69 bytes, MISMATCH: the line has 70\n"));
         let credit = v1::ListLineFramesResponse {
             line: Some(v1::InvoiceLine::default()),
             counted: "0".into(),
             ..Default::default()
         };
-        assert!(sums_up(&credit) && text(&credit).ends_with("no usage frames contribute to this line\n"));
+        assert!(frames_match_line(&credit) && text(&credit).ends_with("no usage frames contribute to this line\n"));
     }
 }

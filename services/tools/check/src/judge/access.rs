@@ -6,122 +6,122 @@ use meridian_node::config::{NodeConfig, PeerMode};
 use meridian_sdk::v1::CertificateEnd;
 use meridian_terminal::{human, moment};
 
-use super::super::facts::{Facts, NodeFacts};
+use super::super::facts::{ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
 /// Remaining certificate lifetime below which the check warns. Matches the alert rule.
-const GOOD: Duration = Duration::from_secs(7 * 24 * 3600);
-const ENDS: Duration = Duration::from_secs(24 * 3600);
+const EXPIRY_WARNING: Duration = Duration::from_secs(7 * 24 * 3600);
+const EXPIRY_PROBLEM: Duration = Duration::from_secs(24 * 3600);
 
-pub fn judge_certificates(facts: &Facts) -> Vec<Finding> {
-    let judge = |node: &NodeFacts| {
+pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
+    let check_node = |node: &NodeFacts| {
         let condition = node.condition()?;
         // Use the node's own clock, since the node validates certificates against it.
         let now = condition.answered_at_ms;
         // An expired certificate is refused too, and has its own finding.
-        let is_refused = |end: &&CertificateEnd| !end.refusal.is_empty() && end.expires_at_ms > now;
-        if let Some(CertificateEnd { listener, refusal, .. }) = condition.certificates.iter().find(is_refused)
+        let is_rejected = |certificate: &&CertificateEnd| !certificate.refusal.is_empty() && certificate.expires_at_ms > now;
+        if let Some(CertificateEnd { listener, refusal, .. }) = condition.certificates.iter().find(is_rejected)
         {
-            let found = format!("the certificate of the {listener} listener is rejected: {refusal}");
+            let message = format!("the certificate of the {listener} listener is rejected: {refusal}");
             let finding =
-                Finding::new(Check::Certificates, Verdict::Problem, found).at(&node.row.region, node.row.id);
-            return Some(finding.advise(
+                Finding::new(Check::Certificates, Verdict::Problem, message).at_node(&node.info.region, node.info.id);
+            return Some(finding.with_advice(
                 "Replace the certificate files; the node reloads them automatically",
                 "docs/operate/tls.md#rotate-certificates",
             ));
         }
-        let first = condition.certificates.iter().min_by_key(|end| end.expires_at_ms)?;
-        Some(certificate(node, first, now))
+        let earliest = condition.certificates.iter().min_by_key(|certificate| certificate.expires_at_ms)?;
+        Some(check_expiry(node, earliest, now))
     };
-    facts.nodes.iter().filter_map(judge).collect()
+    facts.nodes.iter().filter_map(check_node).collect()
 }
 
-fn certificate(node: &NodeFacts, end: &CertificateEnd, now: u64) -> Finding {
-    let left = Duration::from_millis(end.expires_at_ms.saturating_sub(now));
-    let verdict = match left {
-        left if left < ENDS => Verdict::Problem,
-        left if left < GOOD => Verdict::Warning,
+fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, now: u64) -> Finding {
+    let remaining = Duration::from_millis(certificate.expires_at_ms.saturating_sub(now));
+    let verdict = match remaining {
+        remaining if remaining < EXPIRY_PROBLEM => Verdict::Problem,
+        remaining if remaining < EXPIRY_WARNING => Verdict::Warning,
         _ => Verdict::Ok,
     };
-    let whose = if end.is_ca { "CA" } else { "certificate" };
-    let (listener, at) = (&end.listener, moment::text(end.expires_at_ms));
-    let found = if left.is_zero() {
-        format!("the {whose} of the {listener} listener expired at {at}")
+    let kind = if certificate.is_ca { "CA" } else { "certificate" };
+    let (listener, expires_at) = (&certificate.listener, moment::format_utc(certificate.expires_at_ms));
+    let message = if remaining.is_zero() {
+        format!("the {kind} of the {listener} listener expired at {expires_at}")
     } else {
-        format!("the {whose} of the {listener} listener expires in {}, at {at}", human::about(left))
+        format!("the {kind} of the {listener} listener expires in {}, at {expires_at}", human::approx_time(remaining))
     };
-    Finding::new(Check::Certificates, verdict, found)
-        .at(&node.row.region, node.row.id)
-        .measured(left.as_secs_f64(), GOOD.as_secs_f64(), "seconds")
-        .advise(
+    Finding::new(Check::Certificates, verdict, message)
+        .at_node(&node.info.region, node.info.id)
+        .with_measurement(remaining.as_secs_f64(), EXPIRY_WARNING.as_secs_f64(), "seconds")
+        .with_advice(
             "Replace the certificate files; the node reloads them automatically",
             "docs/operate/tls.md#rotate-certificates",
         )
 }
 
-pub fn judge_listeners(facts: &Facts) -> Vec<Finding> {
-    let judge = |node: &NodeFacts| {
-        let found = match node.settings() {
-            Some(settings) => open(settings),
-            None if node.told().is_some() => {
-                let found = "cannot check the node's settings: this version of the CLI does not recognise some of them";
+pub fn check_listeners(facts: &ClusterFacts) -> Vec<Finding> {
+    let check_node = |node: &NodeFacts| {
+        let details = match node.settings() {
+            Some(settings) => find_exposures(settings),
+            None if node.report().is_some() => {
+                let details = "cannot check the node's settings: this version of the CLI does not recognise some of them";
                 vec![(
                     Verdict::Warning,
-                    found.to_owned(),
+                    details.to_owned(),
                     "Use the latest version of the CLI",
                     "docs/operate/upgrading.md#upgrading",
                 )]
             }
             None => return Vec::new(),
         };
-        let finding = |(verdict, found, advice, manual)| {
-            Finding::new(Check::Access, verdict, found)
-                .at(&node.row.region, node.row.id)
-                .advise(advice, manual)
+        let finding = |(verdict, details, advice, manual)| {
+            Finding::new(Check::Access, verdict, details)
+                .at_node(&node.info.region, node.info.id)
+                .with_advice(advice, manual)
         };
-        let findings: Vec<Finding> = found.into_iter().map(finding).collect();
+        let findings: Vec<Finding> = details.into_iter().map(finding).collect();
         if findings.is_empty() {
-            let found = "all non-loopback listeners use TLS, and clients must authenticate";
-            return vec![Finding::new(Check::Access, Verdict::Ok, found).at(&node.row.region, node.row.id)];
+            let details = "all non-loopback listeners use TLS, and clients must authenticate";
+            return vec![Finding::new(Check::Access, Verdict::Ok, details).at_node(&node.info.region, node.info.id)];
         }
         findings
     };
-    facts.nodes.iter().flat_map(judge).collect()
+    facts.nodes.iter().flat_map(check_node).collect()
 }
 
 /// Returns the verdict, message, advice and manual link for each insecure setting.
-fn open(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, &'static str)> {
+fn find_exposures(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, &'static str)> {
     let NodeConfig { listen, tls, auth, raft, .. } = settings;
-    let is_reached = |listener: &str| {
-        let mut all = listen.all().into_iter();
-        all.any(|(name, address)| name == listener && !address.ip().is_loopback())
+    let is_exposed = |listener: &str| {
+        let mut listeners = listen.all().into_iter();
+        listeners.any(|(name, address)| name == listener && !address.ip().is_loopback())
     };
-    let for_clients = ["client", "kafka"].into_iter().find(|listener| is_reached(listener));
-    let mut open = Vec::new();
-    if let Some(listener) = for_clients.filter(|_| !auth.required) {
+    let client_listener = ["client", "kafka"].into_iter().find(|listener| is_exposed(listener));
+    let mut exposures = Vec::new();
+    if let Some(listener) = client_listener.filter(|_| !auth.required) {
         let address = listen.kafka.filter(|_| listener == "kafka").unwrap_or(listen.client);
-        open.push((
+        exposures.push((
             Verdict::Problem,
             format!("authentication is disabled: anyone who can reach {address} can read, publish and delete everything"),
             "Enable authentication: set auth.required = true",
             "docs/operate/security.md#enable-authentication-on-a-running-cluster",
         ));
     }
-    if for_clients.is_some() && !tls.encrypts("client") {
-        let found = match tls.clients() {
+    if client_listener.is_some() && !tls.requires_tls("client") {
+        let message = match tls.effective_client_mode() {
             Some(_) => "the client listener also accepts plaintext connections",
             None => "the client listener has no certificate: events and API keys are sent unencrypted",
         };
-        open.push((
+        exposures.push((
             Verdict::Warning,
-            found.to_owned(),
+            message.to_owned(),
             "Enable TLS on the listener",
             "docs/operate/tls.md#enable-tls-for-clients",
         ));
     }
-    if is_reached("peer") && !tls.encrypts("peer") {
+    if is_exposed("peer") && !tls.requires_tls("peer") {
         // A node that is migrating to TLS still accepts plaintext connections.
-        let (verdict, found) = match tls.peers() {
+        let (verdict, message) = match tls.effective_peer_mode() {
             Some(PeerMode::Allow | PeerMode::Prefer) => {
                 (Verdict::Warning, "the peer listener also accepts plaintext connections")
             }
@@ -131,30 +131,30 @@ fn open(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, &'static s
             ),
         };
         let advice = "Enable mutual TLS (mTLS) between nodes, or restrict that network to the nodes";
-        open.push((
+        exposures.push((
             verdict,
-            found.to_owned(),
+            message.to_owned(),
             advice,
             "docs/operate/tls.md#enable-mtls-on-a-running-cluster",
         ));
     }
-    if is_reached("admin") && !tls.encrypts("admin") {
-        let found = "the admin listener has no certificate: logins and metrics are sent unencrypted";
-        open.push((
+    if is_exposed("admin") && !tls.requires_tls("admin") {
+        let message = "the admin listener has no certificate: logins and metrics are sent unencrypted";
+        exposures.push((
             Verdict::Warning,
-            found.to_owned(),
+            message.to_owned(),
             "Enable TLS on the listener",
             "docs/operate/security.md#ports-and-firewall-rules",
         ));
     }
     if raft.test_switch {
-        let found = "raft.test_switch is enabled: anyone who can reach the admin listener can stop the node's Raft group";
-        open.push((
+        let message = "raft.test_switch is enabled: anyone who can reach the admin listener can stop the node's Raft group";
+        exposures.push((
             Verdict::Problem,
-            found.to_owned(),
+            message.to_owned(),
             "Remove the setting; it is only for tests",
             "docs/operate/security.md#other-security-settings",
         ));
     }
-    open
+    exposures
 }

@@ -4,48 +4,48 @@ use std::time::Duration;
 
 use meridian_terminal::human;
 
-use super::super::facts::{ClockReading, Facts, NodeFacts};
-use super::super::finding::{Check, Finding, above};
+use super::super::facts::{ClockReading, ClusterFacts, NodeFacts};
+use super::super::finding::{Check, Finding, threshold_verdict};
 
 /// Skew at which the check warns. Event timestamps and ages are wrong by this much.
-const APART: Duration = Duration::from_secs(1);
+const SKEW_WARNING: Duration = Duration::from_secs(1);
 /// Skew that also affects when certificates and API keys become valid and expire.
-const FAR_APART: Duration = Duration::from_secs(60);
+const SKEW_PROBLEM: Duration = Duration::from_secs(60);
 
-pub fn judge(facts: &Facts) -> Vec<Finding> {
+pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let mut clocks: Vec<(&NodeFacts, ClockReading)> =
-        facts.nodes.iter().filter_map(|node| Some((node, node.told()?.clock?))).collect();
-    clocks.sort_by_key(|(node, clock)| (clock.ahead_ms, node.row.id));
-    let Some((middle, standard)) = clocks.get(clocks.len().saturating_sub(1) / 2).copied() else {
+        facts.nodes.iter().filter_map(|node| Some((node, node.report()?.clock?))).collect();
+    clocks.sort_by_key(|(node, clock)| (clock.ahead_ms, node.info.id));
+    let Some((median_node, median_clock)) = clocks.get(clocks.len().saturating_sub(1) / 2).copied() else {
         return Vec::new();
     };
-    let others = clocks.iter().filter(|(node, _)| node.row.id != middle.row.id);
-    others.map(|(node, clock)| compare(facts, node, *clock, middle, standard)).collect()
+    let others = clocks.iter().filter(|(node, _)| node.info.id != median_node.info.id);
+    others.map(|(node, clock)| compare(facts, node, *clock, median_node, median_clock)).collect()
 }
 
 fn compare(
-    facts: &Facts,
+    facts: &ClusterFacts,
     node: &NodeFacts,
     clock: ClockReading,
-    middle: &NodeFacts,
-    standard: ClockReading,
+    median_node: &NodeFacts,
+    median_clock: ClockReading,
 ) -> Finding {
-    let ahead = clock.ahead_ms.saturating_sub(standard.ahead_ms);
-    let unsure = clock.unsure_ms.saturating_add(standard.unsure_ms);
-    let apart = Duration::from_millis(ahead.unsigned_abs());
+    let offset_ms = clock.ahead_ms.saturating_sub(median_clock.ahead_ms);
+    let uncertainty_ms = clock.uncertainty_ms.saturating_add(median_clock.uncertainty_ms);
+    let skew = Duration::from_millis(offset_ms.unsigned_abs());
     // Do not count skew that network delay could explain.
-    let at_least = apart.saturating_sub(Duration::from_millis(unsure));
-    let found = format!(
+    let min_skew = skew.saturating_sub(Duration::from_millis(uncertainty_ms));
+    let message = format!(
         "clock is {} {} node {} (uncertainty {})",
-        human::time(apart),
-        if ahead < 0 { "behind" } else { "ahead of" },
-        facts.names.both(middle.row.id),
-        human::time(Duration::from_millis(unsure)),
+        human::time(skew),
+        if offset_ms < 0 { "behind" } else { "ahead of" },
+        facts.names.label(median_node.info.id),
+        human::time(Duration::from_millis(uncertainty_ms)),
     );
-    Finding::new(Check::Clocks, above(at_least, APART, FAR_APART), found)
-        .at(&node.row.region, node.row.id)
-        .measured(at_least.as_secs_f64(), APART.as_secs_f64(), "seconds")
-        .advise(
+    Finding::new(Check::Clocks, threshold_verdict(min_skew, SKEW_WARNING, SKEW_PROBLEM), message)
+        .at_node(&node.info.region, node.info.id)
+        .with_measurement(min_skew.as_secs_f64(), SKEW_WARNING.as_secs_f64(), "seconds")
+        .with_advice(
             "Synchronise the clocks of all machines with chrony or systemd-timesyncd",
             "docs/operate/monitoring.md#production-readiness",
         )

@@ -4,86 +4,86 @@ use std::time::Duration;
 
 use meridian_terminal::human;
 
-use super::super::facts::{Facts, NodeFacts};
-use super::super::finding::{Check, Finding, Verdict, above};
+use super::super::facts::{ClusterFacts, NodeFacts};
+use super::super::finding::{Check, Finding, Verdict, threshold_verdict};
 
 /// The p99 sync latency at which the check warns. Every publish waits for a sync.
-const SYNC: Duration = Duration::from_millis(10);
-const SLOW_SYNC: Duration = Duration::from_millis(100);
+const SYNC_WARNING: Duration = Duration::from_millis(10);
+const SYNC_PROBLEM: Duration = Duration::from_millis(100);
 /// Disk usage at which the check warns.
-const USED: u64 = 80;
-const FULL: u64 = 95;
+const USED_WARNING_PERCENT: u64 = 80;
+const USED_PROBLEM_PERCENT: u64 = 95;
 /// The check warns if a disk is estimated to be full within this time.
-const SOON: Duration = Duration::from_secs(3 * 24 * 3600);
-const AT_ONCE: Duration = Duration::from_secs(4 * 3600);
+const TIME_TO_FULL_WARNING: Duration = Duration::from_secs(3 * 24 * 3600);
+const TIME_TO_FULL_PROBLEM: Duration = Duration::from_secs(4 * 3600);
 
-pub fn judge_syncs(facts: &Facts) -> Vec<Finding> {
-    facts.nodes.iter().filter_map(syncs).collect()
+pub fn check_sync_latency(facts: &ClusterFacts) -> Vec<Finding> {
+    facts.nodes.iter().filter_map(node_sync_latency).collect()
 }
 
-fn syncs(node: &NodeFacts) -> Option<Finding> {
+fn node_sync_latency(node: &NodeFacts) -> Option<Finding> {
     let condition = node.condition()?;
-    let finding = |verdict, found| {
-        let finding = Finding::new(Check::DiskSync, verdict, found).at(&node.row.region, node.row.id);
-        finding.advise("Use a dedicated local SSD", "docs/operate/configuration.md#recommended-settings")
+    let finding = |verdict, message| {
+        let finding = Finding::new(Check::DiskSync, verdict, message).at_node(&node.info.region, node.info.id);
+        finding.with_advice("Use a dedicated local SSD", "docs/operate/configuration.md#recommended-settings")
     };
     let Some(syncs) = &condition.disk_syncs else {
         return Some(finding(Verdict::Warning, "disk sync latency could not be measured".to_owned()));
     };
-    let [median, slow] = [syncs.median_us, syncs.p99_us].map(Duration::from_micros);
-    let found = format!(
+    let [median, p99] = [syncs.median_us, syncs.p99_us].map(Duration::from_micros);
+    let message = format!(
         "disk sync latency is {} at the median and {} at p99; p99 should be below {}",
         human::time(median),
-        human::time(slow),
-        human::time(SYNC),
+        human::time(p99),
+        human::time(SYNC_WARNING),
     );
-    let finding = finding(above(slow, SYNC, SLOW_SYNC), found);
-    Some(finding.measured(slow.as_secs_f64(), SYNC.as_secs_f64(), "seconds"))
+    let finding = finding(threshold_verdict(p99, SYNC_WARNING, SYNC_PROBLEM), message);
+    Some(finding.with_measurement(p99.as_secs_f64(), SYNC_WARNING.as_secs_f64(), "seconds"))
 }
 
-pub fn judge_space(facts: &Facts) -> Vec<Finding> {
-    facts.nodes.iter().filter_map(space).collect()
+pub fn check_space(facts: &ClusterFacts) -> Vec<Finding> {
+    facts.nodes.iter().filter_map(node_space).collect()
 }
 
-fn space(node: &NodeFacts) -> Option<Finding> {
-    let usage = node.told()?.answer.usage.as_ref().filter(|usage| usage.disk_bytes > 0)?;
-    let used = 100 - usage.disk_free_bytes.saturating_mul(100) / usage.disk_bytes;
+fn node_space(node: &NodeFacts) -> Option<Finding> {
+    let usage = node.report()?.response.usage.as_ref().filter(|usage| usage.disk_bytes > 0)?;
+    let used_percent = 100 - usage.disk_free_bytes.saturating_mul(100) / usage.disk_bytes;
     let full_in = usage.full_in_ms.map(Duration::from_millis);
-    let soon = match full_in {
-        Some(left) if left < AT_ONCE => Verdict::Problem,
-        Some(left) if left < SOON => Verdict::Warning,
+    let forecast_verdict = match full_in {
+        Some(remaining) if remaining < TIME_TO_FULL_PROBLEM => Verdict::Problem,
+        Some(remaining) if remaining < TIME_TO_FULL_WARNING => Verdict::Warning,
         _ => Verdict::Ok,
     };
-    let mut found = format!("disk is {used}% full (capacity {})", human::bytes(usage.disk_bytes));
-    if let Some(left) = full_in {
-        found += &format!("; at the current rate it will be full in {}", human::about(left));
+    let mut message = format!("disk is {used_percent}% full (capacity {})", human::bytes(usage.disk_bytes));
+    if let Some(remaining) = full_in {
+        message += &format!("; at the current rate it will be full in {}", human::approx_time(remaining));
     }
-    let finding = Finding::new(Check::DiskSpace, above(used, USED, FULL).max(soon), found);
-    let finding = finding.at(&node.row.region, node.row.id).measured(used as f64, USED as f64, "percent");
+    let finding = Finding::new(Check::DiskSpace, threshold_verdict(used_percent, USED_WARNING_PERCENT, USED_PROBLEM_PERCENT).max(forecast_verdict), message);
+    let finding = finding.at_node(&node.info.region, node.info.id).with_measurement(used_percent as f64, USED_WARNING_PERCENT as f64, "percent");
     Some(
-        finding.advise(
+        finding.with_advice(
             "Enlarge the disk; stored data is not affected",
             "docs/operate/failures.md#a-disk-is-full",
         ),
     )
 }
 
-pub fn judge_data(facts: &Facts) -> Vec<Finding> {
-    let judge = |node: &NodeFacts| {
+pub fn check_data(facts: &ClusterFacts) -> Vec<Finding> {
+    let check_node = |node: &NodeFacts| {
         let damaged = node.condition()?.quarantined_frames;
-        let (verdict, found) = match damaged {
+        let (verdict, message) = match damaged {
             0 => (Verdict::Ok, "no known damage to stored data".to_owned()),
             _ => (
                 Verdict::Problem,
-                format!("{} damaged and not yet repaired", human::counted(damaged, "frame")),
+                format!("{} damaged and not yet repaired", human::pluralise(damaged, "frame")),
             ),
         };
-        let finding = Finding::new(Check::Data, verdict, found).at(&node.row.region, node.row.id);
-        let finding = finding.measured(damaged as f64, 1.0, "frames");
-        Some(finding.advise(
+        let finding = Finding::new(Check::Data, verdict, message).at_node(&node.info.region, node.info.id);
+        let finding = finding.with_measurement(damaged as f64, 1.0, "frames");
+        Some(finding.with_advice(
             "Start any nodes that are down; they may have intact replicas",
             "docs/operate/failures.md#data-is-damaged",
         ))
     };
-    facts.nodes.iter().filter_map(judge).collect()
+    facts.nodes.iter().filter_map(check_node).collect()
 }

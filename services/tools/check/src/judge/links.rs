@@ -6,105 +6,105 @@ use meridian_sdk::v1::WorldLink;
 use meridian_sdk::v1::world_link::State;
 use meridian_terminal::human;
 
-use super::super::facts::Facts;
+use super::super::facts::ClusterFacts;
 use super::super::finding::{Check, Finding, Verdict};
 
 /// A mirror that lags by this much and is not catching up is a problem.
-const BEHIND: Duration = Duration::from_secs(60);
+const MAX_LAG: Duration = Duration::from_secs(60);
 /// Fraction of a link's capacity at which the check warns.
-const NEEDED: f64 = 0.7;
+const MAX_UTILISATION: f64 = 0.7;
 
-pub fn judge(facts: &Facts) -> Vec<Finding> {
-    let links = facts.world.links.iter();
+pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
+    let links = facts.overview.links.iter();
     // Links of an unreachable region are covered by that region's own finding.
-    let known = links.filter(|link| facts.speaks(&link.origin) && facts.speaks(&link.region));
-    known.filter_map(|link| judge_link(facts, link)).collect()
+    let reachable = links.filter(|link| facts.is_reachable(&link.origin) && facts.is_reachable(&link.region));
+    reachable.filter_map(|link| check_link(facts, link)).collect()
 }
 
-fn judge_link(facts: &Facts, link: &WorldLink) -> Option<Finding> {
-    let told = link.link.as_ref()?;
+fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
+    let status = link.link.as_ref()?;
     let origin = &link.origin;
-    let behind = Duration::from_millis(told.backlog.unwrap_or_default().oldest_ms);
-    let finding = |verdict, found: String| Finding::new(Check::Links, verdict, found).in_region(&link.region);
-    let network = "docs/operate/failures.md#a-link-between-regions-fails";
+    let lag = Duration::from_millis(status.backlog.unwrap_or_default().oldest_ms);
+    let finding = |verdict, message: String| Finding::new(Check::Links, verdict, message).in_region(&link.region);
+    let network_manual = "docs/operate/failures.md#a-link-between-regions-fails";
     Some(match link.state() {
         State::Unspecified => return None,
         State::Faulted => {
-            let why = told.faults.first().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
-            finding(Verdict::Problem, format!("mirroring from {origin} has stopped with a fault{why}"))
-                .advise(
+            let reason = status.faults.first().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
+            finding(Verdict::Problem, format!("mirroring from {origin} has stopped with a fault{reason}"))
+                .with_advice(
                     "Preserve the data in both regions; do not delete anything",
                     "docs/operate/failures.md#a-mirror-diverges-from-its-origin",
                 )
         }
         State::Stalled | State::Connecting | State::Unreachable => {
             finding(Verdict::Problem, format!("no events are arriving from {origin}"))
-                .advise("Check the network between the two regions", network)
+                .with_advice("Check the network between the two regions", network_manual)
         }
         State::Relayed => {
-            finding(Verdict::Warning, format!("events from {origin} are relayed through {}", told.relay))
-                .advise("Check the direct network link between the two regions", network)
+            finding(Verdict::Warning, format!("events from {origin} are relayed through {}", status.relay))
+                .with_advice("Check the direct network link between the two regions", network_manual)
         }
-        State::CatchingUp if link.caught_up_in_ms.is_none() && behind >= BEHIND => {
-            let behind_by = human::about(behind);
+        State::CatchingUp if link.caught_up_in_ms.is_none() && lag >= MAX_LAG => {
+            let lag_text = human::approx_time(lag);
             finding(
                 Verdict::Problem,
-                format!("the mirror of {origin} is {behind_by} behind and is not catching up"),
+                format!("the mirror of {origin} is {lag_text} behind and is not catching up"),
             )
-            .measured(behind.as_secs_f64(), BEHIND.as_secs_f64(), "seconds")
-            .advise(
+            .with_measurement(lag.as_secs_f64(), MAX_LAG.as_secs_f64(), "seconds")
+            .with_advice(
                 "The publish rate exceeds the throughput of the link",
                 "docs/operate/configuration.md#high-latency-links-between-regions",
             )
         }
-        State::CatchingUp | State::Live => match Load::of(facts, link) {
-            Some(load) => load.judge(link),
+        State::CatchingUp | State::Live => match LinkLoad::estimate(facts, link) {
+            Some(load) => load.check(link),
             None => finding(Verdict::Ok, format!("the mirror of {origin} is keeping up")),
         },
     })
 }
 
 /// The peak publish rate and the estimated capacity of a link, in bytes per second.
-struct Load {
-    needed: f64,
-    carried: f64,
+struct LinkLoad {
+    peak_rate: f64,
+    capacity: f64,
     round_trip: Duration,
 }
 
-impl Load {
-    fn of(facts: &Facts, link: &WorldLink) -> Option<Self> {
-        let origin = facts.world.regions.iter().find(|region| region.name == link.origin)?;
+impl LinkLoad {
+    fn estimate(facts: &ClusterFacts, link: &WorldLink) -> Option<Self> {
+        let origin = facts.overview.regions.iter().find(|region| region.name == link.origin)?;
         let samples = origin.history.iter().map(|sample| &sample.published).chain([&origin.published]);
-        let needed = samples.flatten().map(|rate| rate.bytes).fold(0.0, f64::max);
+        let peak_rate = samples.flatten().map(|rate| rate.bytes).fold(0.0, f64::max);
         let round_trip = Duration::from_micros(link.link.as_ref()?.round_trip_us?);
-        let nodes = facts.in_use(&link.region).filter_map(|node| node.settings());
+        let nodes = facts.nodes_in_service(&link.region).filter_map(|node| node.settings());
         // Each node has its own connection for the shards it leads. With packet loss, half of the credit is in flight.
         let credit: f64 = nodes.map(|settings| settings.limits.link_credit_bytes.0 as f64 / 2.0).sum();
-        let carried = credit / round_trip.max(Duration::from_micros(1)).as_secs_f64();
-        (credit > 0.0).then_some(Self { needed, carried, round_trip })
+        let capacity = credit / round_trip.max(Duration::from_micros(1)).as_secs_f64();
+        (credit > 0.0).then_some(Self { peak_rate, capacity, round_trip })
     }
 
-    fn judge(&self, link: &WorldLink) -> Finding {
-        let Self { needed, carried, round_trip } = *self;
+    fn check(&self, link: &WorldLink) -> Finding {
+        let Self { peak_rate, capacity, round_trip } = *self;
         let origin = &link.origin;
-        let (needs, over) = (human::bytes(needed as u64), human::time(round_trip));
-        let busiest = format!(
-            "the mirror of {origin} is keeping up (round trip {over}, peak publish rate {needs}/s in the \
+        let (peak_text, round_trip_text) = (human::bytes(peak_rate as u64), human::time(round_trip));
+        let summary = format!(
+            "the mirror of {origin} is keeping up (round trip {round_trip_text}, peak publish rate {peak_text}/s in the \
              last hour)"
         );
-        let (verdict, found) = if needed >= carried * NEEDED {
-            let carries = human::bytes(carried as u64);
+        let (verdict, message) = if peak_rate >= capacity * MAX_UTILISATION {
+            let capacity_text = human::bytes(capacity as u64);
             (
                 Verdict::Warning,
-                format!("{busiest}, but at this latency the link is limited to about {carries}/s"),
+                format!("{summary}, but at this latency the link is limited to about {capacity_text}/s"),
             )
         } else {
-            (Verdict::Ok, busiest)
+            (Verdict::Ok, summary)
         };
-        Finding::new(Check::Links, verdict, found)
+        Finding::new(Check::Links, verdict, message)
             .in_region(&link.region)
-            .measured(needed, carried * NEEDED, "bytes/second")
-            .advise(
+            .with_measurement(peak_rate, capacity * MAX_UTILISATION, "bytes/second")
+            .with_advice(
                 "Increase limits.link_credit_bytes in the receiving region",
                 "docs/operate/configuration.md#high-latency-links-between-regions",
             )

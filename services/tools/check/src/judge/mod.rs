@@ -16,47 +16,47 @@ mod tests;
 
 use meridian_connect::names::is_local;
 
-use super::facts::Facts;
+use super::facts::ClusterFacts;
 use super::finding::{Check, Finding, Verdict};
 
 /// Runs all checks in order, and omits the findings of those in `skip`.
-pub fn judge(facts: &Facts, skip: &[Check]) -> Vec<Finding> {
-    let works = [nodes::judge, shards::judge, links::judge, disks::judge_data];
-    let lasts = [
-        quorum::judge,
-        disks::judge_syncs,
-        disks::judge_space,
-        clocks::judge,
-        processes::judge_files,
-        processes::judge_memory,
-        access::judge_certificates,
-        access::judge_listeners,
-        settings::judge_versions,
-        settings::judge,
+pub fn evaluate(facts: &ClusterFacts, skip: &[Check]) -> Vec<Finding> {
+    let health_checks = [nodes::check, shards::check, links::check, disks::check_data];
+    let readiness_checks = [
+        quorum::check,
+        disks::check_sync_latency,
+        disks::check_space,
+        clocks::check,
+        processes::check_open_files,
+        processes::check_memory,
+        access::check_certificates,
+        access::check_listeners,
+        settings::check_versions,
+        settings::check,
     ];
-    let of = |checks: &[fn(&Facts) -> Vec<Finding>]| {
+    let run_checks = |checks: &[fn(&ClusterFacts) -> Vec<Finding>]| {
         checks.iter().flat_map(|check| check(facts)).collect::<Vec<_>>()
     };
-    let mut findings = of(&works);
-    if is_for_development(facts) && !skip.contains(&Check::Development) {
+    let mut findings = run_checks(&health_checks);
+    if is_dev_cluster(facts) && !skip.contains(&Check::Development) {
         // All other readiness findings would only be consequences of this one.
-        findings.insert(0, development());
+        findings.insert(0, dev_cluster_finding());
     } else {
-        findings.extend(of(&lasts));
+        findings.extend(run_checks(&readiness_checks));
     }
     findings.retain(|finding| !skip.contains(&finding.check));
     findings
 }
 
 /// Returns whether all nodes advertise local-only addresses, as those of `meridian dev` do.
-fn is_for_development(facts: &Facts) -> bool {
-    !facts.nodes.is_empty() && facts.nodes.iter().all(|node| is_local(&node.row.endpoint))
+fn is_dev_cluster(facts: &ClusterFacts) -> bool {
+    !facts.nodes.is_empty() && facts.nodes.iter().all(|node| is_local(&node.info.endpoint))
 }
 
-fn development() -> Finding {
-    let found =
+fn dev_cluster_finding() -> Finding {
+    let message =
         "this is a development cluster: all nodes run on one machine, which is a single point of failure";
-    Finding::new(Check::Development, Verdict::Problem, found).advise(
+    Finding::new(Check::Development, Verdict::Problem, message).with_advice(
         "In production, run each node on its own machine",
         "docs/get-started/install.md#three-nodes-on-three-hosts",
     )

@@ -1,56 +1,56 @@
 //! Checks that regions and nodes are reachable and in service.
 
-use super::super::facts::{Facts, NodeFacts, Silence};
+use super::super::facts::{ClusterFacts, NodeFacts, NoReport};
 use super::super::finding::{Check, Finding, Verdict};
 
-pub fn judge(facts: &Facts) -> Vec<Finding> {
-    let silent = facts.world.regions.iter().filter(|region| !region.unreachable.is_empty());
-    let regions = silent.map(|region| {
+pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
+    let unreachable = facts.overview.regions.iter().filter(|region| !region.unreachable.is_empty());
+    let regions = unreachable.map(|region| {
         Finding::new(Check::Nodes, Verdict::Problem, format!("unreachable: {}", region.unreachable))
             .in_region(&region.name)
-            .advise(
+            .with_advice(
                 "Check that the region's nodes are running and that the network is up",
                 "docs/operate/failures.md#a-region-fails",
             )
     });
-    regions.chain(facts.nodes.iter().filter_map(node)).collect()
+    regions.chain(facts.nodes.iter().filter_map(check_node)).collect()
 }
 
-fn node(node: &NodeFacts) -> Option<Finding> {
+fn check_node(node: &NodeFacts) -> Option<Finding> {
     use Verdict::{Ok, Problem, Warning};
-    let (verdict, found, advice, manual) = match &node.told {
+    let (verdict, message, advice, manual) = match &node.report {
         // An unreachable region has its own finding.
-        Err(Silence::OfRegion) => return None,
-        Err(silence @ (Silence::Dead | Silence::Because(_))) => (
+        Err(NoReport::RegionUnreachable) => return None,
+        Err(reason @ (NoReport::Dead | NoReport::RequestFailed(_))) => (
             Problem,
-            silence.to_string(),
+            reason.to_string(),
             "Restart or replace the node",
             "docs/operate/failures.md#a-node-fails",
         ),
-        Err(silence @ Silence::NotJoined) => {
-            (Warning, silence.to_string(), "Start or remove the node", "docs/operate/nodes.md#add-a-node")
+        Err(reason @ NoReport::NotJoined) => {
+            (Warning, reason.to_string(), "Start or remove the node", "docs/operate/nodes.md#add-a-node")
         }
-        Err(silence @ Silence::Older) => (
+        Err(reason @ NoReport::OldVersion) => (
             Warning,
-            silence.to_string(),
+            reason.to_string(),
             "Upgrade the node so that it can be checked",
             "docs/operate/upgrading.md#upgrading",
         ),
         // Only the node itself knows that it is cut off.
-        Result::Ok(told) if told.answer.node.as_ref().is_some_and(|own| own.cut_off) => (
+        Result::Ok(report) if report.response.node.as_ref().is_some_and(|info| info.cut_off) => (
             Problem,
             "running, but cannot reach a cluster leader".to_owned(),
             "Check the network, the node's certificate, and that a majority of the other nodes is running",
             "docs/operate/tls.md#troubleshoot-tls-errors",
         ),
-        Result::Ok(_) => match node.row.unreached.first() {
+        Result::Ok(_) => match node.info.unreached.first() {
             Some(unreached) => (
                 Problem,
                 format!("unreachable at its advertised address {}: {}", unreached.address, unreached.why),
                 "Correct the advertised address",
                 "docs/operate/nodes.md#change-a-nodes-addresses",
             ),
-            None if node.row.draining == Some(true) => (
+            None if node.info.draining == Some(true) => (
                 Warning,
                 "draining: its replicas are being moved to other nodes".to_owned(),
                 "Remove the node when it is empty, or cancel the drain with `meridian node drain --undo`",
@@ -59,6 +59,6 @@ fn node(node: &NodeFacts) -> Option<Finding> {
             None => (Ok, "running".to_owned(), "", "docs/operate/nodes.md"),
         },
     };
-    let finding = Finding::new(Check::Nodes, verdict, found).at(&node.row.region, node.row.id);
-    Some(finding.advise(advice, manual))
+    let finding = Finding::new(Check::Nodes, verdict, message).at_node(&node.info.region, node.info.id);
+    Some(finding.with_advice(advice, manual))
 }

@@ -6,107 +6,107 @@ use std::time::Duration;
 
 use meridian_node::config::{RaftSection, Span};
 
-use super::super::facts::{Facts, NodeFacts};
+use super::super::facts::{ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
-pub fn judge_versions(facts: &Facts) -> Vec<Finding> {
+pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
     let mut versions: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
     for node in &facts.nodes {
-        if let Some(usage) = node.told().and_then(|told| told.answer.usage.as_ref()) {
-            versions.entry(&usage.version).or_default().push(node.row.id);
+        if let Some(usage) = node.report().and_then(|report| report.response.usage.as_ref()) {
+            versions.entry(&usage.version).or_default().push(node.info.id);
         }
     }
-    let (verdict, found) = match versions.keys().next() {
+    let (verdict, message) = match versions.keys().next() {
         None => return Vec::new(),
         Some(only) if versions.len() == 1 => (Verdict::Ok, format!("all nodes run version {only}")),
         Some(_) => {
-            let each =
-                versions.iter().map(|(version, nodes)| format!("{version} on {}", facts.names.list(nodes)));
-            (Verdict::Warning, format!("versions differ: {}", each.collect::<Vec<_>>().join("; ")))
+            let entries =
+                versions.iter().map(|(version, nodes)| format!("{version} on {}", facts.names.labels(nodes)));
+            (Verdict::Warning, format!("versions differ: {}", entries.collect::<Vec<_>>().join("; ")))
         }
     };
-    let finding = Finding::new(Check::Versions, verdict, found);
+    let finding = Finding::new(Check::Versions, verdict, message);
     let mut findings =
-        vec![finding.advise("Upgrade the remaining nodes", "docs/operate/upgrading.md#upgrading")];
-    findings.extend(held_back(facts));
+        vec![finding.with_advice("Upgrade the remaining nodes", "docs/operate/upgrading.md#upgrading")];
+    findings.extend(check_feature_level(facts));
     findings
 }
 
 /// Reports the nodes that hold the cluster at a lower feature level than the others support.
-fn held_back(facts: &Facts) -> Option<Finding> {
+fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
     let levels =
-        || facts.nodes.iter().filter_map(|node| Some((node.row.id, node.condition()?.max_feature_level)));
+        || facts.nodes.iter().filter_map(|node| Some((node.info.id, node.condition()?.max_feature_level)));
     let highest = levels().map(|(_, level)| level).max()?;
     let behind: Vec<u32> = levels().filter(|(_, level)| *level < highest).map(|(node, _)| node).collect();
     if behind.is_empty() {
         return None;
     }
-    let found = format!(
+    let message = format!(
         "the cluster stays at feature level {} until you upgrade {}; the other nodes already support \
          level {highest}",
-        facts.world.feature_level,
-        facts.names.list(&behind)
+        facts.overview.feature_level,
+        facts.names.labels(&behind)
     );
-    let finding = Finding::new(Check::Versions, Verdict::Warning, found);
-    let finding = finding.measured(facts.world.feature_level.into(), highest.into(), "feature level");
-    Some(finding.advise("Upgrade the listed nodes", "docs/operate/upgrading.md#feature-levels"))
+    let finding = Finding::new(Check::Versions, Verdict::Warning, message);
+    let finding = finding.with_measurement(facts.overview.feature_level.into(), highest.into(), "feature level");
+    Some(finding.with_advice("Upgrade the listed nodes", "docs/operate/upgrading.md#feature-levels"))
 }
 
-pub fn judge(facts: &Facts) -> Vec<Finding> {
-    let regions = facts.world.regions.iter().filter_map(|region| placement(facts, &region.name));
-    let mut findings: Vec<Finding> = regions.chain(facts.nodes.iter().filter_map(simulated)).collect();
-    findings.extend(facts.nodes.iter().filter_map(|node| elections(facts, node)));
+pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
+    let regions = facts.overview.regions.iter().filter_map(|region| check_placement(facts, &region.name));
+    let mut findings: Vec<Finding> = regions.chain(facts.nodes.iter().filter_map(check_simulated_wan)).collect();
+    findings.extend(facts.nodes.iter().filter_map(|node| check_election_timeout(facts, node)));
     findings
 }
 
 /// Checks that all nodes of a region have the same `[placement]` settings.
-fn placement(facts: &Facts, region: &str) -> Option<Finding> {
-    let mut nodes = facts.in_use(region).filter_map(|node| Some((node.row.id, &node.settings()?.placement)));
+fn check_placement(facts: &ClusterFacts, region: &str) -> Option<Finding> {
+    let mut nodes = facts.nodes_in_service(region).filter_map(|node| Some((node.info.id, &node.settings()?.placement)));
     let (first, placement) = nodes.next()?;
     let other = nodes.find(|(_, other)| *other != placement);
-    let (verdict, found) = match other {
+    let (verdict, message) = match other {
         None => (Verdict::Ok, "all nodes have the same [placement] settings".to_owned()),
         Some((other, _)) => {
-            let nodes = facts.names.list(&[first, other]);
+            let nodes = facts.names.labels(&[first, other]);
             (Verdict::Warning, format!("[placement] differs between nodes {nodes}"))
         }
     };
-    let finding = Finding::new(Check::Settings, verdict, found).in_region(region);
-    Some(finding.advise(
+    let finding = Finding::new(Check::Settings, verdict, message).in_region(region);
+    Some(finding.with_advice(
         "Use the same [placement] settings on all nodes of the region",
         "docs/operate/configuration.md#recommended-settings",
     ))
 }
 
-fn simulated(node: &NodeFacts) -> Option<Finding> {
-    let longest = node.settings()?.wan.longest();
+fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
+    let max_round_trip = node.settings()?.wan.max_round_trip();
     let finding = || {
-        let found = "the [wan] section adds simulated latency between regions";
+        let message = "the [wan] section adds simulated latency between regions";
         let finding =
-            Finding::new(Check::Settings, Verdict::Problem, found).at(&node.row.region, node.row.id);
-        finding.advise("Remove the section; it is only for local clusters", "docs/reference/configuration.md")
+            Finding::new(Check::Settings, Verdict::Problem, message).at_node(&node.info.region, node.info.id);
+        finding.with_advice("Remove the section; it is only for local clusters", "docs/reference/configuration.md")
     };
-    (longest > Duration::ZERO).then(finding)
+    (max_round_trip > Duration::ZERO).then(finding)
 }
 
 /// Checks that the node's election timeout is long enough for the slowest link between regions.
-fn elections(facts: &Facts, node: &NodeFacts) -> Option<Finding> {
-    let set = node.settings()?.raft.election_min;
-    let links = facts.world.links.iter().filter_map(|link| link.link.as_ref()?.round_trip_us);
-    let longest = Duration::from_micros(links.max()?);
-    let least: Span = RaftSection::least_election(longest);
+fn check_election_timeout(facts: &ClusterFacts, node: &NodeFacts) -> Option<Finding> {
+    let configured = node.settings()?.raft.election_min;
+    let links = facts.overview.links.iter().filter_map(|link| link.link.as_ref()?.round_trip_us);
+    let max_round_trip = Duration::from_micros(links.max()?);
+    let required: Span = RaftSection::min_election_timeout(max_round_trip);
     let seconds = |span: Span| Duration::from(span).as_secs_f64();
-    let (verdict, found) = if set < least {
+    let (verdict, message) = if configured < required {
         (
             Verdict::Problem,
-            format!("raft.election_min is {set}, but the latency between regions requires at least {least}"),
+            format!("raft.election_min is {configured}, but the latency between regions requires at least {required}"),
         )
     } else {
-        (Verdict::Ok, format!("raft.election_min is {set}; at least {least} is required"))
+        (Verdict::Ok, format!("raft.election_min is {configured}; at least {required} is required"))
     };
-    let finding = Finding::new(Check::Settings, verdict, found).at(&node.row.region, node.row.id);
-    let finding = finding.measured(seconds(set), seconds(least), "seconds");
-    Some(finding.advise(
+    let finding = Finding::new(Check::Settings, verdict, message).at_node(&node.info.region, node.info.id);
+    let finding = finding.with_measurement(seconds(configured), seconds(required), "seconds");
+    Some(finding.with_advice(
         "Increase raft.election_min on all nodes",
         "docs/operate/configuration.md#high-latency-links-between-regions",
     ))

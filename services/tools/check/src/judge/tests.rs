@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use meridian_connect::names::Names;
+use meridian_connect::names::NodeNames;
 use meridian_node::config::{ClientMode, NodeConfig, PeerMode, Span};
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{
@@ -11,10 +11,10 @@ use meridian_sdk::v1::{
     WorldLink, WorldRegion,
 };
 
-use super::super::facts::{ClockReading, Facts, NodeFacts, RegionFacts, Silence, Told};
+use super::super::facts::{ClockReading, ClusterFacts, NodeFacts, RegionFacts, NoReport, NodeReport};
 use super::super::finding::Verdict::{Ok as Fine, Problem, Warning};
 use super::super::finding::{Check, Finding, Verdict};
-use super::judge;
+use super::evaluate;
 
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const NOW: u64 = 1_800_000_000_000;
@@ -39,7 +39,7 @@ fn settings(id: u32, region: &str) -> NodeConfig {
 
 fn node(id: u32, region: &str) -> NodeFacts {
     let endpoint = format!("https://{region}-{id}.example:7401");
-    let row = Node { id, region: region.into(), endpoint, live: Some(true), ..Node::default() };
+    let info = Node { id, region: region.into(), endpoint, live: Some(true), ..Node::default() };
     let usage = NodeUsage {
         version: "1.2.3".into(),
         started_at_ms: NOW - DAY,
@@ -48,7 +48,7 @@ fn node(id: u32, region: &str) -> NodeFacts {
         stored_bytes: 40 << 30,
         full_in_ms: None,
     };
-    let end = |is_ca, days| CertificateEnd {
+    let certificate = |is_ca, days| CertificateEnd {
         listener: "client".into(),
         is_ca,
         expires_at_ms: NOW + days * DAY,
@@ -62,25 +62,25 @@ fn node(id: u32, region: &str) -> NodeFacts {
         most_open_files: Some(65_536),
         memory_bound_bytes: Some(5 << 30),
         memory_bytes: Some(16 << 30),
-        certificates: vec![end(false, 90), end(true, 900)],
+        certificates: vec![certificate(false, 90), certificate(true, 900)],
         max_feature_level: 5,
         quarantined_frames: 0,
     };
-    let answer = GetNodeResponse {
-        node: Some(row.clone()),
+    let response = GetNodeResponse {
+        node: Some(info.clone()),
         usage: Some(usage),
         condition: Some(condition),
         ..GetNodeResponse::default()
     };
-    let clock = Some(ClockReading { ahead_ms: 700, unsure_ms: 40 });
-    NodeFacts { row, told: Ok(Told { answer, settings: Some(settings(id, region)), clock }) }
+    let clock = Some(ClockReading { ahead_ms: 700, uncertainty_ms: 40 });
+    NodeFacts { info, report: Ok(NodeReport { response, settings: Some(settings(id, region)), clock }) }
 }
 
 /// Returns the facts of three regions with three nodes each, which pass all checks.
-fn sound() -> Facts {
+fn healthy_cluster() -> ClusterFacts {
     let nodes: Vec<NodeFacts> =
         (1..=9).zip(REGIONS.iter().cycle()).map(|(id, region)| node(id, region)).collect();
-    let rows: Vec<Node> = nodes.iter().map(|node| node.row.clone()).collect();
+    let rows: Vec<Node> = nodes.iter().map(|node| node.info.clone()).collect();
     let rate = Some(Rate { events: 1_000.0, bytes: 1e6 });
     let region = |name: &&str| WorldRegion {
         name: (*name).into(),
@@ -99,95 +99,95 @@ fn sound() -> Facts {
     let pairs = REGIONS.iter().flat_map(|origin| REGIONS.iter().map(move |region| (origin, region)));
     let links =
         pairs.filter(|(origin, region)| origin != region).map(|(origin, region)| link(origin, region));
-    let of_region = |name: &&str| {
-        let own: Vec<u32> = rows.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
-        let shard = Shard { leader: own.first().copied(), members: own, ..Shard::default() };
+    let region_facts = |name: &&str| {
+        let members: Vec<u32> = rows.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
+        let shard = Shard { leader: members.first().copied(),  members, ..Shard::default() };
         RegionFacts {
             name: (*name).into(),
             topology: GetTopologyResponse { replication: 3, ..GetTopologyResponse::default() },
             shards: ListShardsResponse { shards: vec![shard; 48], ..ListShardsResponse::default() },
         }
     };
-    Facts {
-        world: GetWorldResponse {
+    ClusterFacts {
+        overview: GetWorldResponse {
             regions: REGIONS.iter().map(region).collect(),
             links: links.collect(),
             feature_level: 5,
             catalog_voters: (1..=9).collect(),
             ..GetWorldResponse::default()
         },
-        regions: REGIONS.iter().map(of_region).collect(),
-        names: Names::new(None, &rows),
+        regions: REGIONS.iter().map(region_facts).collect(),
+        names: NodeNames::new(None, &rows),
         nodes,
     }
 }
 
 /// A finding as (check, verdict, node or region, message).
-type Found = (Check, Verdict, String, String);
+type Actual = (Check, Verdict, String, String);
 /// Like `Actual`, but with a substring of the message.
 type Expected = (Check, Verdict, &'static str, &'static str);
 /// A change to a healthy cluster, and all findings that it must produce.
-type Case = (fn(&mut Facts), &'static [Expected]);
+type Case = (fn(&mut ClusterFacts), &'static [Expected]);
 
 /// Returns the warnings and problems for `facts`.
-fn found(facts: &Facts) -> Vec<Found> {
-    let place = |finding: &Finding| match (finding.node, &finding.region) {
+fn failed_findings(facts: &ClusterFacts) -> Vec<Actual> {
+    let location = |finding: &Finding| match (finding.node, &finding.region) {
         (Some(node), _) => node.to_string(),
         (None, region) => region.clone().unwrap_or_default(),
     };
-    let bad = judge(facts, &[]).into_iter().filter(|finding| finding.verdict != Fine);
-    bad.map(|finding| (finding.check, finding.verdict, place(&finding), finding.found)).collect()
+    let failed = evaluate(facts, &[]).into_iter().filter(|finding| finding.verdict != Fine);
+    failed.map(|finding| (finding.check, finding.verdict, location(&finding), finding.found)).collect()
 }
 
-fn told(facts: &mut Facts, node: usize) -> &mut Told {
-    facts.nodes[node].told.as_mut().unwrap_or_else(|silence| panic!("{silence}"))
+fn report_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeReport {
+    facts.nodes[node].report.as_mut().unwrap_or_else(|reason| panic!("{reason}"))
 }
 
-fn condition(facts: &mut Facts, node: usize) -> &mut NodeCondition {
-    told(facts, node).answer.condition.as_mut().unwrap()
+fn condition_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeCondition {
+    report_mut(facts, node).response.condition.as_mut().unwrap()
 }
 
-fn usage(facts: &mut Facts, node: usize) -> &mut NodeUsage {
-    told(facts, node).answer.usage.as_mut().unwrap()
+fn usage_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeUsage {
+    report_mut(facts, node).response.usage.as_mut().unwrap()
 }
 
-fn set(facts: &mut Facts, node: usize) -> &mut NodeConfig {
-    told(facts, node).settings.as_mut().unwrap()
+fn settings_mut(facts: &mut ClusterFacts, node: usize) -> &mut NodeConfig {
+    report_mut(facts, node).settings.as_mut().unwrap()
 }
 
 /// Reduces a region to `size` nodes.
-fn shrink(facts: &mut Facts, region: &str, to: usize) {
-    let mut left = to;
+fn shrink(facts: &mut ClusterFacts, region: &str, size: usize) {
+    let mut remaining = size;
     facts.nodes.retain(|node| {
-        let stays = node.row.region != region || left > 0;
-        left -= usize::from(node.row.region == region && left > 0);
-        stays
+        let keep = node.info.region != region || remaining > 0;
+        remaining -= usize::from(node.info.region == region && remaining > 0);
+        keep
     });
-    let members: Vec<u32> = facts.in_use(region).map(|node| node.row.id).collect();
-    let own = facts.regions.iter_mut().filter(|own| own.name == region);
-    own.flat_map(|own| &mut own.shards.shards).for_each(|shard| shard.members.clone_from(&members));
-    facts.world.catalog_voters = facts.nodes.iter().map(|node| node.row.id).collect();
+    let members: Vec<u32> = facts.nodes_in_service(region).map(|node| node.info.id).collect();
+    let region_facts = facts.regions.iter_mut().filter(|region_facts| region_facts.name == region);
+    region_facts.flat_map(|region_facts| &mut region_facts.shards.shards).for_each(|shard| shard.members.clone_from(&members));
+    facts.overview.catalog_voters = facts.nodes.iter().map(|node| node.info.id).collect();
 }
 
 const CASES: &[Case] = &[
     (|_| {}, &[]),
     (
-        |facts| facts.nodes[1].told = Err(Silence::Dead),
+        |facts| facts.nodes[1].report = Err(NoReport::Dead),
         &[(Check::Nodes, Problem, "2", "the node sends no heartbeats to its region")],
     ),
     (
-        |facts| facts.nodes[1].told = Err(Silence::Because("refused".into())),
+        |facts| facts.nodes[1].report = Err(NoReport::RequestFailed("refused".into())),
         &[(Check::Nodes, Problem, "2", "refused")],
     ),
-    (|facts| facts.nodes[1].told = Err(Silence::Older), &[(Check::Nodes, Warning, "2", "version 0.1.0")]),
+    (|facts| facts.nodes[1].report = Err(NoReport::OldVersion), &[(Check::Nodes, Warning, "2", "version 0.1.0")]),
     (
         |facts| {
-            facts.world.regions[1].unreachable = "no answer".into();
+            facts.overview.regions[1].unreachable = "no answer".into();
             facts.regions.remove(1);
-            let eu = facts.nodes.iter_mut().filter(|node| node.row.region == "eu");
-            eu.for_each(|node| node.told = Err(Silence::OfRegion));
-            facts.world.links.iter_mut().for_each(|link| link.state = State::Unreachable.into());
-            facts.world.links.retain(|link| link.origin == "eu" || link.region == "eu");
+            let eu = facts.nodes.iter_mut().filter(|node| node.info.region == "eu");
+            eu.for_each(|node| node.report = Err(NoReport::RegionUnreachable));
+            facts.overview.links.iter_mut().for_each(|link| link.state = State::Unreachable.into());
+            facts.overview.links.retain(|link| link.origin == "eu" || link.region == "eu");
         },
         &[(Check::Nodes, Problem, "eu", "no answer")],
     ),
@@ -198,12 +198,12 @@ const CASES: &[Case] = &[
                 why: "refused".into(),
                 ..UnreachedAddress::default()
             };
-            facts.nodes[0].row.unreached.push(unreached);
+            facts.nodes[0].info.unreached.push(unreached);
         },
         &[(Check::Nodes, Problem, "1", "unreachable at its advertised address https://x:1")],
     ),
     (
-        |facts| told(facts, 1).answer.node.as_mut().unwrap().cut_off = true,
+        |facts| report_mut(facts, 1).response.node.as_mut().unwrap().cut_off = true,
         &[(Check::Nodes, Problem, "2", "cannot reach a cluster leader")],
     ),
     (
@@ -215,27 +215,27 @@ const CASES: &[Case] = &[
         &[(Check::Shards, Warning, "us", "1 shard with fewer than 3 replicas")],
     ),
     (
-        |facts| facts.world.links[0].state = State::Stalled.into(),
+        |facts| facts.overview.links[0].state = State::Stalled.into(),
         &[(Check::Links, Problem, "eu", "no events are arriving from us")],
     ),
     (
-        |facts| facts.world.links[0].state = State::Relayed.into(),
+        |facts| facts.overview.links[0].state = State::Relayed.into(),
         &[(Check::Links, Warning, "eu", "events from us are relayed through")],
     ),
     (
         |facts| {
-            facts.world.links[0].state = State::CatchingUp.into();
+            facts.overview.links[0].state = State::CatchingUp.into();
             let backlog = Backlog { events: 9, oldest_ms: 300_000, ..Backlog::default() };
-            facts.world.links[0].link.as_mut().unwrap().backlog = Some(backlog);
+            facts.overview.links[0].link.as_mut().unwrap().backlog = Some(backlog);
             // This link is catching up, so it produces no finding.
-            facts.world.links[1] =
-                WorldLink { caught_up_in_ms: Some(9), region: "ap".into(), ..facts.world.links[0].clone() };
+            facts.overview.links[1] =
+                WorldLink { caught_up_in_ms: Some(9), region: "ap".into(), ..facts.overview.links[0].clone() };
         },
         &[(Check::Links, Problem, "eu", "the mirror of us is 5 min behind and is not catching up")],
     ),
     (
         // Each of the three nodes can transfer 32 MiB per round trip.
-        |facts| facts.world.regions[0].history[0].published = Some(Rate { events: 1.0, bytes: 1e9 }),
+        |facts| facts.overview.regions[0].history[0].published = Some(Rate { events: 1.0, bytes: 1e9 }),
         &[
             (
                 Check::Links,
@@ -247,7 +247,7 @@ const CASES: &[Case] = &[
         ],
     ),
     (
-        |facts| condition(facts, 2).quarantined_frames = 3,
+        |facts| condition_mut(facts, 2).quarantined_frames = 3,
         &[(Check::Data, Problem, "3", "3 frames damaged and not yet repaired")],
     ),
     (|facts| shrink(facts, "us", 2), &[(Check::Quorum, Warning, "us", "two nodes: a majority needs both")]),
@@ -257,9 +257,9 @@ const CASES: &[Case] = &[
             shrink(facts, "eu", 0);
             shrink(facts, "ap", 0);
             shrink(facts, "us", 1);
-            facts.world.regions.truncate(1);
+            facts.overview.regions.truncate(1);
             facts.regions.truncate(1);
-            facts.world.links.clear();
+            facts.overview.links.clear();
         },
         &[
             (Check::Quorum, Problem, "us", "the only replica of all data"),
@@ -269,9 +269,9 @@ const CASES: &[Case] = &[
     (
         |facts| {
             shrink(facts, "ap", 0);
-            facts.world.regions.truncate(2);
+            facts.overview.regions.truncate(2);
             facts.regions.truncate(2);
-            facts.world.links.retain(|link| link.origin != "ap" && link.region != "ap");
+            facts.overview.links.retain(|link| link.origin != "ap" && link.region != "ap");
         },
         &[(Check::Quorum, Warning, "", "while us or eu is down, no stream can be created")],
     ),
@@ -294,14 +294,14 @@ const CASES: &[Case] = &[
         &[(Check::Quorum, Warning, "us", "4 replicas per shard tolerate no more failures than 3")],
     ),
     (
-        |facts| facts.nodes[3].row.endpoint = "https://us-1.example:9000".into(),
+        |facts| facts.nodes[3].info.endpoint = "https://us-1.example:9000".into(),
         &[(Check::Quorum, Warning, "us", "share the host us-1.example")],
     ),
     (
         |facts| {
-            condition(facts, 0).disk_syncs.as_mut().unwrap().p99_us = 30_000;
-            condition(facts, 1).disk_syncs.as_mut().unwrap().p99_us = 300_000;
-            condition(facts, 2).disk_syncs = None;
+            condition_mut(facts, 0).disk_syncs.as_mut().unwrap().p99_us = 30_000;
+            condition_mut(facts, 1).disk_syncs.as_mut().unwrap().p99_us = 300_000;
+            condition_mut(facts, 2).disk_syncs = None;
         },
         &[
             (Check::DiskSync, Warning, "1", "30.0 ms at p99; p99 should be below 10.0 ms"),
@@ -311,11 +311,11 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            usage(facts, 0).disk_free_bytes = 15 << 30;
-            usage(facts, 1).disk_free_bytes = 2 << 30;
-            usage(facts, 2).full_in_ms = Some(2 * DAY);
-            usage(facts, 3).full_in_ms = Some(3_600_000);
-            usage(facts, 4).full_in_ms = Some(30 * DAY);
+            usage_mut(facts, 0).disk_free_bytes = 15 << 30;
+            usage_mut(facts, 1).disk_free_bytes = 2 << 30;
+            usage_mut(facts, 2).full_in_ms = Some(2 * DAY);
+            usage_mut(facts, 3).full_in_ms = Some(3_600_000);
+            usage_mut(facts, 4).full_in_ms = Some(30 * DAY);
         },
         &[
             (Check::DiskSpace, Warning, "1", "85% full (capacity 100.0 GiB)"),
@@ -326,10 +326,10 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            told(facts, 0).clock = Some(ClockReading { ahead_ms: 5_700, unsure_ms: 10 });
-            told(facts, 1).clock = Some(ClockReading { ahead_ms: -100_000, unsure_ms: 10 });
+            report_mut(facts, 0).clock = Some(ClockReading { ahead_ms: 5_700, uncertainty_ms: 10 });
+            report_mut(facts, 1).clock = Some(ClockReading { ahead_ms: -100_000, uncertainty_ms: 10 });
             // Network delay could explain this offset.
-            told(facts, 2).clock = Some(ClockReading { ahead_ms: 2_000, unsure_ms: 600 });
+            report_mut(facts, 2).clock = Some(ClockReading { ahead_ms: 2_000, uncertainty_ms: 600 });
         },
         &[
             (Check::Clocks, Problem, "2", "behind node"),
@@ -338,9 +338,9 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            condition(facts, 0).open_files = Some(60_000);
-            condition(facts, 1).open_files = Some(65_000);
-            condition(facts, 2).memory_bytes = Some(2 << 30);
+            condition_mut(facts, 0).open_files = Some(60_000);
+            condition_mut(facts, 1).open_files = Some(65_000);
+            condition_mut(facts, 2).memory_bytes = Some(2 << 30);
         },
         &[
             (Check::OpenFiles, Warning, "1", "60,000 of 65,536 allowed files are open"),
@@ -350,9 +350,9 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            condition(facts, 0).certificates[0].expires_at_ms = NOW + 3 * DAY;
-            condition(facts, 1).certificates[1].expires_at_ms = NOW + 3_600_000;
-            condition(facts, 2).certificates[0].expires_at_ms = NOW - DAY;
+            condition_mut(facts, 0).certificates[0].expires_at_ms = NOW + 3 * DAY;
+            condition_mut(facts, 1).certificates[1].expires_at_ms = NOW + 3_600_000;
+            condition_mut(facts, 2).certificates[0].expires_at_ms = NOW - DAY;
         },
         &[
             (Check::Certificates, Warning, "1", "the certificate of the client listener expires in 3 d"),
@@ -361,18 +361,18 @@ const CASES: &[Case] = &[
         ],
     ),
     (
-        |facts| condition(facts, 0).certificates[0].refusal = "it is revoked".into(),
+        |facts| condition_mut(facts, 0).certificates[0].refusal = "it is revoked".into(),
         &[(Check::Certificates, Problem, "1", "the client listener is rejected: it is revoked")],
     ),
     (
         |facts| {
-            set(facts, 0).auth.required = false;
-            set(facts, 1).tls.client_mode = Some(ClientMode::Allow);
-            set(facts, 2).tls.peer_mode = Some(PeerMode::Prefer);
-            (set(facts, 3).tls.client_cert, set(facts, 3).tls.peer_cert) = (None, None);
-            set(facts, 4).listen.admin = ([0, 0, 0, 0], 7601).into();
-            set(facts, 5).raft.test_switch = true;
-            told(facts, 6).settings = None;
+            settings_mut(facts, 0).auth.required = false;
+            settings_mut(facts, 1).tls.client_mode = Some(ClientMode::Allow);
+            settings_mut(facts, 2).tls.peer_mode = Some(PeerMode::Prefer);
+            (settings_mut(facts, 3).tls.client_cert, settings_mut(facts, 3).tls.peer_cert) = (None, None);
+            settings_mut(facts, 4).listen.admin = ([0, 0, 0, 0], 7601).into();
+            settings_mut(facts, 5).raft.test_switch = true;
+            report_mut(facts, 6).settings = None;
         },
         &[
             (Check::Access, Problem, "1", "can read, publish and delete everything"),
@@ -387,9 +387,9 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            usage(facts, 0).version = "1.2.2".into();
-            condition(facts, 0).max_feature_level = 4;
-            facts.world.feature_level = 4;
+            usage_mut(facts, 0).version = "1.2.2".into();
+            condition_mut(facts, 0).max_feature_level = 4;
+            facts.overview.feature_level = 4;
         },
         &[
             (Check::Versions, Warning, "", "versions differ: 1.2.2 on us-1 (1); 1.2.3 on "),
@@ -403,10 +403,10 @@ const CASES: &[Case] = &[
     ),
     (
         |facts| {
-            set(facts, 0).placement.replication = 5;
-            set(facts, 1).wan =
+            settings_mut(facts, 0).placement.replication = 5;
+            settings_mut(facts, 1).wan =
                 "[wan]\nus-eu = \"80ms\"".parse::<toml::Table>().unwrap()["wan"].clone().try_into().unwrap();
-            set(facts, 2).raft.election_min = Span::millis(100);
+            settings_mut(facts, 2).raft.election_min = Span::millis(100);
         },
         &[
             (Check::Settings, Warning, "us", "[placement] differs between nodes us-1 (1), us-4 (4)"),
@@ -422,10 +422,10 @@ const CASES: &[Case] = &[
     (
         // A development cluster suppresses the readiness findings, but not the health findings.
         |facts| {
-            facts.nodes.iter_mut().for_each(|node| node.row.endpoint = "http://127.0.0.1:7401".into());
-            set(facts, 0).auth.required = false;
-            condition(facts, 1).disk_syncs = None;
-            facts.nodes[2].told = Err(Silence::Dead);
+            facts.nodes.iter_mut().for_each(|node| node.info.endpoint = "http://127.0.0.1:7401".into());
+            settings_mut(facts, 0).auth.required = false;
+            condition_mut(facts, 1).disk_syncs = None;
+            facts.nodes[2].report = Err(NoReport::Dead);
         },
         &[
             (Check::Development, Problem, "", "a development cluster"),
@@ -435,38 +435,38 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn who_skips_that_it_is_for_development_is_told_of_all_else() {
-    let mut facts = sound();
-    facts.nodes.iter_mut().for_each(|node| node.row.endpoint = "http://127.0.0.1:7401".into());
-    let checks = |skip: &[Check]| judge(&facts, skip).iter().map(|one| one.check).collect::<Vec<_>>();
+fn skipping_development_check_runs_readiness_checks() {
+    let mut facts = healthy_cluster();
+    facts.nodes.iter_mut().for_each(|node| node.info.endpoint = "http://127.0.0.1:7401".into());
+    let checks = |skip: &[Check]| evaluate(&facts, skip).iter().map(|finding| finding.check).collect::<Vec<_>>();
     assert!(!checks(&[]).contains(&Check::Clocks), "it follows from the first");
     let checked = checks(&[Check::Development]);
     assert!(checked.contains(&Check::Clocks) && !checked.contains(&Check::Development), "{checked:?}");
 }
 
 #[test]
-fn each_change_is_found_and_nothing_else() {
+fn each_change_produces_exactly_its_findings() {
     for (number, (change, expected)) in CASES.iter().enumerate() {
-        let mut facts = sound();
+        let mut facts = healthy_cluster();
         change(&mut facts);
-        let found = found(&facts);
-        let is_it = |(found, expected): (&Found, &Expected)| {
-            (found.0, found.1, found.2.as_str()) == (expected.0, expected.1, expected.2)
-                && found.3.contains(expected.3)
+        let actual = failed_findings(&facts);
+        let is_match = |(actual, expected): (&Actual, &Expected)| {
+            (actual.0, actual.1, actual.2.as_str()) == (expected.0, expected.1, expected.2)
+                && actual.3.contains(expected.3)
         };
-        let is_all = found.len() == expected.len() && found.iter().zip(*expected).all(is_it);
-        assert!(is_all, "case {number}: found {found:#?}\nand not {expected:#?}");
+        let all_match = actual.len() == expected.len() && actual.iter().zip(*expected).all(is_match);
+        assert!(all_match, "case {number}: found {actual:#?}\nand not {expected:#?}");
     }
 }
 
 #[test]
-fn the_manual_has_what_findings_refer_to() {
+fn manual_links_resolve() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
-    let mut referred = 0;
+    let mut link_count = 0;
     for (change, _) in CASES {
-        let mut facts = sound();
+        let mut facts = healthy_cluster();
         change(&mut facts);
-        for finding in judge(&facts, &[]).into_iter().filter(|finding| finding.verdict != Fine) {
+        for finding in evaluate(&facts, &[]).into_iter().filter(|finding| finding.verdict != Fine) {
             assert!(!finding.advice.is_empty() && !finding.advice.ends_with('.'), "{finding:?}");
             let manual = finding.manual.unwrap();
             let (file, heading) = manual.split_once('#').unwrap_or((manual, ""));
@@ -479,9 +479,9 @@ fn the_manual_has_what_findings_refer_to() {
                 text.replace(' ', "-")
             };
             let headings = text.lines().filter(|line| line.starts_with('#'));
-            assert!(heading.is_empty() || headings.map(anchor).any(|there| there == heading), "{manual}");
-            referred += 1;
+            assert!(heading.is_empty() || headings.map(anchor).any(|candidate| candidate == heading), "{manual}");
+            link_count += 1;
         }
     }
-    assert!(referred > CASES.len());
+    assert!(link_count > CASES.len());
 }

@@ -14,13 +14,13 @@ pub(super) fn edit(text: &str, before: &Contexts, after: &Contexts) -> Result<St
     let mut file: DocumentMut = text.parse()?;
     if before.current != after.current {
         match &after.current {
-            Some(name) => set(file.as_table_mut(), CURRENT, Value::from(name.as_str())),
+            Some(name) => set_value(file.as_table_mut(), CURRENT, Value::from(name.as_str())),
             None => remove_current(&mut file),
         }
     }
     let is_new = |name: &&ContextName| !before.contexts.contains_key(*name);
-    let gone = before.contexts.iter().filter(|(name, _)| !after.contexts.contains_key(*name));
-    for (name, context) in gone {
+    let removed = before.contexts.iter().filter(|(name, _)| !after.contexts.contains_key(*name));
+    for (name, context) in removed {
         let renamed = after.contexts.keys().filter(is_new).find(|new| after.contexts[*new] == *context);
         match renamed {
             Some(new) => rename(&mut file, name.as_str(), new.as_str()),
@@ -29,96 +29,96 @@ pub(super) fn edit(text: &str, before: &Contexts, after: &Contexts) -> Result<St
     }
     for (name, context) in &after.contexts {
         if before.contexts.get(name) != Some(context) {
-            write(&mut file, name.as_str(), context)?;
+            write_context(&mut file, name.as_str(), context)?;
         }
     }
     Ok(file.to_string())
 }
 
 /// Returns the `contexts` table, whether standard or inline, and creates it if it is missing.
-fn contexts(file: &mut DocumentMut) -> Option<&mut dyn TableLike> {
-    let mut none = Table::new();
+fn contexts_table(file: &mut DocumentMut) -> Option<&mut dyn TableLike> {
+    let mut empty = Table::new();
     // An implicit table has no `[contexts]` header.
-    none.set_implicit(true);
-    file.entry(CONTEXTS).or_insert(Item::Table(none)).as_table_like_mut()
+    empty.set_implicit(true);
+    file.entry(CONTEXTS).or_insert(Item::Table(empty)).as_table_like_mut()
 }
 
-fn write(file: &mut DocumentMut, name: &str, context: &Context) -> Result<(), TomlError> {
+fn write_context(file: &mut DocumentMut, name: &str, context: &Context) -> Result<(), TomlError> {
     // A context is always representable in TOML. The caller would detect a failure when it parses the result.
-    let said = toml::Table::try_from(context).unwrap_or_default();
-    let Some(contexts) = contexts(file) else { return Ok(()) };
-    if contexts.get(name).is_none_or(|known| !known.is_table_like()) {
+    let fields = toml::Table::try_from(context).unwrap_or_default();
+    let Some(contexts) = contexts_table(file) else { return Ok(()) };
+    if contexts.get(name).is_none_or(|existing| !existing.is_table_like()) {
         contexts.insert(name, Item::Table(Table::new()));
     }
-    let Some(own) = contexts.get_mut(name).and_then(Item::as_table_like_mut) else { return Ok(()) };
-    for key in CONTEXT_KEYS.into_iter().filter(|key| !said.contains_key(*key)) {
-        own.remove(key);
+    let Some(table) = contexts.get_mut(name).and_then(Item::as_table_like_mut) else { return Ok(()) };
+    for key in CONTEXT_KEYS.into_iter().filter(|key| !fields.contains_key(*key)) {
+        table.remove(key);
     }
-    for (key, value) in &said {
-        set(own, key, value.to_string().parse()?);
+    for (key, value) in &fields {
+        set_value(table, key, value.to_string().parse()?);
     }
     Ok(())
 }
 
 /// Sets a key unless it already has that value, and preserves the surrounding comments and whitespace.
-fn set(table: &mut dyn TableLike, key: &str, mut value: Value) {
-    let says = |value: &Value| format!("x = {value}").parse::<toml::Table>().ok();
+fn set_value(table: &mut dyn TableLike, key: &str, mut value: Value) {
+    let normalise = |value: &Value| format!("x = {value}").parse::<toml::Table>().ok();
     value.decor_mut().clear();
     match table.get_mut(key).and_then(Item::as_value_mut) {
-        Some(known) if says(known) == says(&value) => {}
-        Some(known) => {
-            *value.decor_mut() = known.decor().clone();
-            *known = value;
+        Some(existing) if normalise(existing) == normalise(&value) => {}
+        Some(existing) => {
+            *value.decor_mut() = existing.decor().clone();
+            *existing = value;
         }
         None => _ = table.insert(key, Item::Value(value)),
     }
 }
 
-fn rename(file: &mut DocumentMut, name: &str, to: &str) {
-    if let Some(contexts) = contexts(file)
+fn rename(file: &mut DocumentMut, name: &str, new_name: &str) {
+    if let Some(contexts) = contexts_table(file)
         && let Some(context) = contexts.remove(name)
     {
         // The table retains its position in the file.
-        contexts.insert(to, context);
+        contexts.insert(new_name, context);
     }
 }
 
 fn remove(file: &mut DocumentMut, name: &str) {
-    let removed = contexts(file).and_then(|contexts| contexts.remove(name));
+    let removed = contexts_table(file).and_then(|contexts| contexts.remove(name));
     if let Some(Item::Table(table)) = removed {
-        let above = table.decor().prefix().and_then(|above| above.as_str()).unwrap_or_default().to_owned();
-        leave(file, &above, table.position().unwrap_or(isize::MAX));
+        let prefix = table.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
+        keep_detached_comments(file, &prefix, table.position().unwrap_or(isize::MAX));
     }
 }
 
 fn remove_current(file: &mut DocumentMut) {
     if let Some((key, _)) = file.as_table_mut().remove_entry(CURRENT) {
-        let above = key.leaf_decor().prefix().and_then(|above| above.as_str()).unwrap_or_default().to_owned();
-        leave(file, &above, isize::MIN);
+        let prefix = key.leaf_decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
+        keep_detached_comments(file, &prefix, isize::MIN);
     }
 }
 
 /// Preserves the comments above a removed item that a blank line separates from it. They move above the next table, or
 /// to the end of the file.
-fn leave(file: &mut DocumentMut, above: &str, position: isize) {
-    let Some((stays, _)) = above.rsplit_once("\n\n").filter(|(stays, _)| !stays.trim().is_empty()) else {
+fn keep_detached_comments(file: &mut DocumentMut, prefix: &str, position: isize) {
+    let Some((detached, _)) = prefix.rsplit_once("\n\n").filter(|(detached, _)| !detached.trim().is_empty()) else {
         return;
     };
-    let stays = format!("{stays}\n");
-    let tables = contexts(file).into_iter().flat_map(|contexts| contexts.iter_mut());
+    let detached = format!("{detached}\n");
+    let tables = contexts_table(file).into_iter().flat_map(|contexts| contexts.iter_mut());
     let tables = tables.filter_map(|(_, item)| item.as_table_mut());
     let next = tables
-        .filter(|table| table.position().is_some_and(|at| at > position))
+        .filter(|table| table.position().is_some_and(|table_position| table_position > position))
         .min_by_key(|table| table.position());
     match next {
         Some(next) => {
-            let above = next.decor().prefix().and_then(|above| above.as_str()).unwrap_or_default();
-            let above = format!("{stays}{above}");
-            next.decor_mut().set_prefix(above);
+            let prefix = next.decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default();
+            let prefix = format!("{detached}{prefix}");
+            next.decor_mut().set_prefix(prefix);
         }
         None => {
             let end = file.trailing().as_str().unwrap_or_default();
-            let end = format!("{stays}{end}");
+            let end = format!("{detached}{end}");
             file.set_trailing(end);
         }
     }
@@ -150,7 +150,7 @@ endpoints = ["http://127.0.0.1:7401"]
     }
 
     /// Applies `change`, checks that the edited text parses to the changed contexts, and returns the text.
-    fn after(text: &str, change: impl FnOnce(&mut Contexts)) -> String {
+    fn apply_edit(text: &str, change: impl FnOnce(&mut Contexts)) -> String {
         let before = parse(text).unwrap();
         let mut contexts = before.clone();
         change(&mut contexts);
@@ -160,16 +160,16 @@ endpoints = ["http://127.0.0.1:7401"]
     }
 
     #[test]
-    fn what_a_user_wrote_stays() {
-        assert_eq!(after(FILE, |_| {}), FILE);
-        let used = after(FILE, |contexts| contexts.select(&name("lab")).unwrap());
-        assert_eq!(used, FILE.replace("\"prod\" # not lab", "\"lab\" # not lab"));
-        let renamed = after(FILE, |contexts| contexts.rename(&name("prod"), name("shop")).unwrap());
+    fn preserves_comments_and_formatting() {
+        assert_eq!(apply_edit(FILE, |_| {}), FILE);
+        let selected = apply_edit(FILE, |contexts| contexts.select(&name("lab")).unwrap());
+        assert_eq!(selected, FILE.replace("\"prod\" # not lab", "\"lab\" # not lab"));
+        let renamed = apply_edit(FILE, |contexts| contexts.rename(&name("prod"), name("shop")).unwrap());
         assert_eq!(
             renamed,
             FILE.replace("\"prod\" #", "\"shop\" #").replace("contexts.prod", "contexts.shop")
         );
-        let changed = after(FILE, |contexts| {
+        let changed = apply_edit(FILE, |contexts| {
             let mut prod = contexts.get(&name("prod")).unwrap().clone();
             prod.endpoints = vec!["https://b:7401".to_owned()];
             prod.credentials.tls_ca = Some("/ca.crt".into());
@@ -181,7 +181,7 @@ endpoints = ["http://127.0.0.1:7401"]
             FILE.replace("[ \"https://a:7401\" ]", "[\"https://b:7401\"]")
                 .replace("api_key_file = '/home/ada/prod.key'", "tls_ca = \"/ca.crt\"")
         );
-        let added = after(FILE, |contexts| {
+        let added = apply_edit(FILE, |contexts| {
             let new = Context { region: Some("us".into()), ..Context::default() };
             contexts.add(name("ada@new"), new, false).unwrap();
         });
@@ -190,28 +190,28 @@ endpoints = ["http://127.0.0.1:7401"]
     }
 
     #[test]
-    fn only_what_stands_directly_above_goes_too() {
-        let gone = after(FILE, |contexts| _ = contexts.delete(&name("prod")).unwrap());
+    fn removes_only_attached_comments() {
+        let without_prod = apply_edit(FILE, |contexts| _ = contexts.delete(&name("prod")).unwrap());
         assert!(
-            gone.contains("# Clusters of the shop.\n") && gone.contains("# Mine.\n[contexts.lab]"),
-            "{gone}"
+            without_prod.contains("# Clusters of the shop.\n") && without_prod.contains("# Mine.\n[contexts.lab]"),
+            "{without_prod}"
         );
-        assert!(!gone.contains("most of the time") && !gone.contains("Ask ops"), "{gone}");
-        let none = after(&gone, |contexts| _ = contexts.delete(&name("lab")).unwrap());
-        assert!(none.contains("# Clusters of the shop.\n") && none.contains("# The end."), "{none}");
+        assert!(!without_prod.contains("most of the time") && !without_prod.contains("Ask ops"), "{without_prod}");
+        let without_both = apply_edit(&without_prod, |contexts| _ = contexts.delete(&name("lab")).unwrap());
+        assert!(without_both.contains("# Clusters of the shop.\n") && without_both.contains("# The end."), "{without_both}");
     }
 
     #[test]
-    fn a_file_is_begun_and_other_ways_to_write_it_are_kept() {
-        let begun = after("", |contexts| contexts.add(name("prod"), Context::default(), false).unwrap());
-        assert_eq!(begun, "current = \"prod\"\n\n[contexts.prod]\n");
+    fn creates_file_and_preserves_inline_tables() {
+        let created = apply_edit("", |contexts| contexts.add(name("prod"), Context::default(), false).unwrap());
+        assert_eq!(created, "current = \"prod\"\n\n[contexts.prod]\n");
         let inline = "contexts = { prod = { region = \"us\" }, lab = { region = \"eu\" } }\n";
-        let moved = after(inline, |contexts| {
+        let moved = apply_edit(inline, |contexts| {
             let ap = Context { region: Some("ap".into()), ..Context::default() };
             contexts.add(name("prod"), ap, true).unwrap();
         });
         assert_eq!(moved, inline.replace("us", "ap"));
-        after(inline, |contexts| _ = contexts.delete(&name("lab")).unwrap());
-        after(inline, |contexts| contexts.add(name("new"), Context::default(), false).unwrap());
+        apply_edit(inline, |contexts| _ = contexts.delete(&name("lab")).unwrap());
+        apply_edit(inline, |contexts| contexts.add(name("new"), Context::default(), false).unwrap());
     }
 }

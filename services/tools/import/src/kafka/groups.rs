@@ -6,14 +6,14 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::{BrokerId, DescribeGroupsRequest, ListGroupsRequest, OffsetFetchRequest};
 
-use super::{Kafka, Place, check};
+use super::{KafkaClient, TopicPartition, check_error_code};
 use crate::ImportError;
 use crate::offset_map::KafkaOffset;
 
 /// The number of groups queried concurrently, each over its own connection.
-const AT_ONCE: usize = 4;
+const CONCURRENT_GROUPS: usize = 4;
 /// The protocol type of share groups. They have no positions to copy, but are reported to the user.
-const SHARE: &str = "share";
+const SHARE_PROTOCOL: &str = "share";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
@@ -21,47 +21,47 @@ pub(crate) struct Group {
     pub is_share: bool,
     /// Read before the positions, so that the positions of a group without members are final.
     pub has_members: bool,
-    pub positions: BTreeMap<Place, Committed>,
+    pub positions: BTreeMap<TopicPartition, CommittedOffset>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Committed {
+pub(crate) struct CommittedOffset {
     pub next: KafkaOffset,
     /// The metadata that the consumer committed with the offset.
-    pub note: String,
+    pub metadata: String,
 }
 
-impl Kafka {
+impl KafkaClient {
     /// Returns the selected groups. Each broker lists the groups that it coordinates.
-    pub async fn groups(&self, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Group>, ImportError> {
+    pub async fn groups(&self, is_selected: impl Fn(&str) -> bool) -> Result<Vec<Group>, ImportError> {
         let brokers: Vec<BrokerId> = self.brokers.lock().keys().copied().collect();
         let mut listed = BTreeMap::new();
         for broker in brokers {
-            let answer = self.ask(broker, 0..=4, |_| ListGroupsRequest::default()).await?;
-            check(answer.error_code, || "the list of groups".to_owned())?;
+            let response = self.call(broker, 0..=4, |_| ListGroupsRequest::default()).await?;
+            check_error_code(response.error_code, || "the list of groups".to_owned())?;
             // Skip Kafka Connect workers, which do not consume topics as a group.
-            let reads = |group: &ListedGroup| matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE);
-            let wanted = answer.groups.into_iter().filter(|group| reads(group) && is_wanted(&group.group_id));
-            listed.extend(wanted.map(|group| (group.group_id.to_string(), (broker, group))));
+            let is_consumer = |group: &ListedGroup| matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE_PROTOCOL);
+            let selected = response.groups.into_iter().filter(|group| is_consumer(group) && is_selected(&group.group_id));
+            listed.extend(selected.map(|group| (group.group_id.to_string(), (broker, group))));
         }
-        let asked: Vec<_> = listed.into_values().map(|(broker, group)| self.group(broker, group)).collect();
-        stream::iter(asked).buffered(AT_ONCE).try_collect().await
+        let requests: Vec<_> = listed.into_values().map(|(broker, group)| self.describe_group(broker, group)).collect();
+        stream::iter(requests).buffered(CONCURRENT_GROUPS).try_collect().await
     }
 
-    async fn group(&self, broker: BrokerId, listed: ListedGroup) -> Result<Group, ImportError> {
+    async fn describe_group(&self, broker: BrokerId, listed: ListedGroup) -> Result<Group, ImportError> {
         let id = listed.group_id;
-        let what = || format!("group {}", id.as_str());
+        let subject = || format!("group {}", id.as_str());
         let has_members = match listed.group_state.as_str() {
             // Before Kafka 2.6, the list has no group state.
             "" => {
                 let request = |_| DescribeGroupsRequest::default().with_groups(vec![id.clone()]);
-                let described = self.ask(broker, 0..=5, request).await?.groups;
-                described.iter().try_for_each(|group| check(group.error_code, what))?;
+                let described = self.call(broker, 0..=5, request).await?.groups;
+                described.iter().try_for_each(|group| check_error_code(group.error_code, subject))?;
                 described.iter().any(|group| !group.members.is_empty())
             }
             state => !matches!(state, "Empty" | "Dead"),
         };
-        if listed.protocol_type.as_str() == SHARE {
+        if listed.protocol_type.as_str() == SHARE_PROTOCOL {
             return Ok(Group {
                 name: id.to_string(),
                 is_share: true,
@@ -70,14 +70,14 @@ impl Kafka {
             });
         }
         let request = |_| OffsetFetchRequest::default().with_group_id(id.clone()).with_topics(None);
-        let answer = self.ask(broker, 2..=7, request).await?;
-        check(answer.error_code, what)?;
+        let response = self.call(broker, 2..=7, request).await?;
+        check_error_code(response.error_code, subject)?;
         let mut positions = BTreeMap::new();
-        for topic in answer.topics {
+        for topic in response.topics {
             for partition in topic.partitions {
-                let Some(next) = KafkaOffset::of(partition.committed_offset) else { continue };
-                let note = partition.metadata.unwrap_or_default().to_string();
-                positions.insert(Place::of(&topic.name, partition.partition_index), Committed { next, note });
+                let Some(next) = KafkaOffset::from_wire(partition.committed_offset) else { continue };
+                let metadata = partition.metadata.unwrap_or_default().to_string();
+                positions.insert(TopicPartition::new(&topic.name, partition.partition_index), CommittedOffset { next, metadata });
             }
         }
         Ok(Group { name: id.to_string(), is_share: false, has_members, positions })
@@ -96,14 +96,14 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::Settings;
+    use crate::KafkaSettings;
 
     /// The mock's groups as (id, protocol type, state).
     const GROUPS: [(&str, &str, &str); 4] = [
         ("billing", "consumer", "Stable"),
         ("connect", "connect", "Stable"),
-        ("idle", SHARE, "Empty"),
-        ("workers", SHARE, "Stable"),
+        ("idle", SHARE_PROTOCOL, "Empty"),
+        ("workers", SHARE_PROTOCOL, "Stable"),
     ];
 
     /// Serves a mock broker that has `GROUPS` and no committed offsets.
@@ -115,35 +115,35 @@ mod tests {
             let header = decode_request_header_from_buffer(&mut request).unwrap();
             let (key, version) =
                 (ApiKey::try_from(header.request_api_key).unwrap(), header.request_api_version);
-            let mut answer = BytesMut::new();
+            let mut response = BytesMut::new();
             let head = ResponseHeader::default().with_correlation_id(header.correlation_id);
-            head.encode(&mut answer, key.response_header_version(version)).unwrap();
+            head.encode(&mut response, key.response_header_version(version)).unwrap();
             let encoded = match key {
                 ApiKey::ApiVersions => {
                     let offer = |key| ApiVersion::default().with_api_key(key as i16).with_max_version(7);
                     let offered = [ApiKey::ListGroups, ApiKey::OffsetFetch].map(offer);
-                    ApiVersionsResponse::default().with_api_keys(offered.into()).encode(&mut answer, version)
+                    ApiVersionsResponse::default().with_api_keys(offered.into()).encode(&mut response, version)
                 }
                 ApiKey::ListGroups => {
                     let groups = GROUPS.map(|(id, kind, state)| {
                         let group = ListedGroup::default().with_group_id(GroupId(id.into()));
                         group.with_protocol_type(kind.into()).with_group_state(state.into())
                     });
-                    ListGroupsResponse::default().with_groups(groups.into()).encode(&mut answer, version)
+                    ListGroupsResponse::default().with_groups(groups.into()).encode(&mut response, version)
                 }
                 _ => {
                     assert!(request.windows(7).any(|id| id == b"billing"), "only it can have positions");
-                    OffsetFetchResponse::default().encode(&mut answer, version)
+                    OffsetFetchResponse::default().encode(&mut response, version)
                 }
             };
             encoded.unwrap();
-            stream.write_u32(answer.len().try_into().unwrap()).await.unwrap();
-            stream.write_all(&answer).await.unwrap();
+            stream.write_u32(response.len().try_into().unwrap()).await.unwrap();
+            stream.write_all(&response).await.unwrap();
         }
     }
 
     #[tokio::test]
-    async fn share_groups_are_listed_and_not_asked_for_positions() {
+    async fn lists_share_groups_without_fetching_offsets() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
@@ -151,11 +151,11 @@ mod tests {
                 tokio::spawn(serve(stream));
             }
         });
-        let kafka = Kafka::new(Settings::read(Some(&address), None).unwrap());
+        let kafka = KafkaClient::new(KafkaSettings::read(Some(&address), None).unwrap());
         kafka.brokers.lock().insert(BrokerId(1), kafka.settings.servers[0].clone());
         let groups = kafka.groups(|_| true).await.unwrap();
         let groups: Vec<_> =
-            groups.iter().map(|of| (of.name.as_str(), of.is_share, of.has_members)).collect();
+            groups.iter().map(|group| (group.name.as_str(), group.is_share, group.has_members)).collect();
         assert_eq!(groups, [("billing", false, true), ("idle", true, false), ("workers", true, true)]);
     }
 }

@@ -16,42 +16,42 @@ use kafka_protocol::protocol::Request;
 use parking_lot::Mutex;
 
 use self::connection::Connection;
-pub(crate) use self::groups::{Committed, Group};
-pub(crate) use self::log::{Edge, Place, Read};
-pub(crate) use self::topics::{Configs, Topic};
+pub(crate) use self::groups::{CommittedOffset, Group};
+pub(crate) use self::log::{OffsetSpec, TopicPartition, FetchResult};
+pub(crate) use self::topics::{TopicConfig, Topic};
 use crate::ImportError;
-use crate::settings::{Address, Settings};
+use crate::settings::{Address, KafkaSettings};
 
 /// A client of one Kafka cluster.
-pub(crate) struct Kafka {
-    settings: Settings,
+pub(crate) struct KafkaClient {
+    settings: KafkaSettings,
     /// The broker addresses from the last metadata response.
     brokers: Mutex<BTreeMap<BrokerId, Address>>,
     /// The address that last responded to `call_any`.
-    answered: Mutex<Option<Address>>,
+    last_responder: Mutex<Option<Address>>,
     idle: Mutex<HashMap<Address, Vec<Connection>>>,
 }
 
-impl Kafka {
+impl KafkaClient {
     /// Creates a client without connecting.
-    pub fn new(settings: Settings) -> Self {
-        Self { settings, brokers: Mutex::default(), answered: Mutex::default(), idle: Mutex::default() }
+    pub fn new(settings: KafkaSettings) -> Self {
+        Self { settings, brokers: Mutex::default(), last_responder: Mutex::default(), idle: Mutex::default() }
     }
 
     /// Sends a request to a broker, in the highest of `versions` that it supports.
-    async fn ask<R: Request>(
+    async fn call<R: Request>(
         &self,
         broker: BrokerId,
-        spoken: RangeInclusive<i16>,
+        versions: RangeInclusive<i16>,
         request: impl Fn(i16) -> R,
     ) -> Result<R::Response, ImportError> {
         let address = self.brokers.lock().get(&broker).cloned();
         let address =
             address.ok_or_else(|| ImportError::Unreachable(format!("broker {} is unavailable", broker.0)))?;
-        self.ask_at(&address, spoken, request).await.map_err(|error| match error {
-            ImportError::Unreachable(why) if !self.settings.servers.contains(&address) => {
+        self.call_address(&address, versions, request).await.map_err(|error| match error {
+            ImportError::Unreachable(reason) if !self.settings.servers.contains(&address) => {
                 ImportError::Unreachable(format!(
-                    "{why} (broker {} advertises this address in advertised.listeners)",
+                    "{reason} (broker {} advertises this address in advertised.listeners)",
                     broker.0
                 ))
             }
@@ -60,34 +60,34 @@ impl Kafka {
     }
 
     /// Sends a request to the first known address that responds.
-    async fn ask_any<R: Request>(
+    async fn call_any<R: Request>(
         &self,
-        spoken: RangeInclusive<i16>,
+        versions: RangeInclusive<i16>,
         request: impl Fn(i16) -> R,
     ) -> Result<R::Response, ImportError> {
-        let mut addresses: Vec<Address> = self.answered.lock().iter().cloned().collect();
+        let mut addresses: Vec<Address> = self.last_responder.lock().iter().cloned().collect();
         for address in self.settings.servers.iter().chain(self.brokers.lock().values()) {
             if !addresses.contains(address) {
                 addresses.push(address.clone());
             }
         }
-        let mut troubles = Vec::new();
+        let mut errors = Vec::new();
         for address in addresses {
-            match self.ask_at(&address, spoken.clone(), &request).await {
-                Err(ImportError::Unreachable(why)) => troubles.push(why),
-                answer => {
-                    *self.answered.lock() = Some(address);
-                    return answer;
+            match self.call_address(&address, versions.clone(), &request).await {
+                Err(ImportError::Unreachable(reason)) => errors.push(reason),
+                response => {
+                    *self.last_responder.lock() = Some(address);
+                    return response;
                 }
             }
         }
-        Err(ImportError::Unreachable(troubles.join("; ")))
+        Err(ImportError::Unreachable(errors.join("; ")))
     }
 
-    async fn ask_at<R: Request>(
+    async fn call_address<R: Request>(
         &self,
         address: &Address,
-        spoken: RangeInclusive<i16>,
+        versions: RangeInclusive<i16>,
         request: impl Fn(i16) -> R,
     ) -> Result<R::Response, ImportError> {
         let mut idle = self.idle.lock().get_mut(address).and_then(Vec::pop);
@@ -97,17 +97,17 @@ impl Kafka {
                 Some(connection) => connection,
                 None => Box::pin(Connection::open(address, &self.settings)).await?,
             };
-            let version = connection.version::<R>(spoken.clone())?;
-            match connection.ask(&request(version), version).await {
-                Ok(answer) => {
+            let version = connection.version::<R>(versions.clone())?;
+            match connection.call(&request(version), version).await {
+                Ok(response) => {
                     self.idle.lock().entry(address.clone()).or_default().push(connection);
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 // Retry on a new connection, because brokers close those that are idle or whose authentication has
                 // expired.
                 Err(_) if !is_new => {}
                 // Brokers close unauthenticated connections without an error message.
-                Err(error) if self.settings.login.is_none() && self.answered.lock().is_none() => {
+                Err(error) if self.settings.credentials.is_none() && self.last_responder.lock().is_none() => {
                     return Err(ImportError::Unreachable(format!(
                         "{error}; if the broker requires authentication, set security.protocol=SASL_… in \
                          a --command-config file"
@@ -120,22 +120,22 @@ impl Kafka {
 }
 
 /// Converts a broker's error code into an error about `subject`.
-fn check(code: i16, what: impl Fn() -> String) -> Result<(), ImportError> {
+fn check_error_code(code: i16, subject: impl Fn() -> String) -> Result<(), ImportError> {
     use ResponseError::{ClusterAuthorizationFailed, GroupAuthorizationFailed, TopicAuthorizationFailed};
     match ResponseError::try_from_code(code) {
         None => Ok(()),
         Some(TopicAuthorizationFailed | GroupAuthorizationFailed | ClusterAuthorizationFailed) => {
-            Err(ImportError::Refused(format!(
+            Err(ImportError::Rejected(format!(
                 "this Kafka user is not authorized to read {}: grant Read and DescribeConfigs on topics, \
                  and Describe on groups",
-                what()
+                subject()
             )))
         }
         Some(error) if error.is_retriable() || error == ResponseError::UnknownServerError => Err(
-            ImportError::Unreachable(format!("Kafka is temporarily unable to return {} ({error})", what())),
+            ImportError::Unreachable(format!("Kafka is temporarily unable to return {} ({error})", subject())),
         ),
         Some(error) => {
-            Err(ImportError::Refused(format!("Kafka rejected the request for {}: {error}", what())))
+            Err(ImportError::Rejected(format!("Kafka rejected the request for {}: {error}", subject())))
         }
     }
 }

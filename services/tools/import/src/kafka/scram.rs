@@ -6,7 +6,7 @@ use aws_lc_rs::{constant_time, digest, hmac, pbkdf2};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::settings::{Login, Mechanism};
+use crate::settings::{SaslCredentials, SaslMechanism};
 
 /// The accepted iteration counts, from Kafka's minimum to far above its maximum. Fewer would make the password cheap to
 /// crack, and more would take minutes.
@@ -14,29 +14,29 @@ const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
 
 /// The state of one SCRAM exchange.
 pub(super) struct Scram<'a> {
-    login: &'a Login,
+    credentials: &'a SaslCredentials,
     nonce: &'a str,
 }
 
 impl<'a> Scram<'a> {
-    pub fn new(login: &'a Login, nonce: &'a str) -> Self {
-        Self { login, nonce }
+    pub fn new(credentials: &'a SaslCredentials, nonce: &'a str) -> Self {
+        Self { credentials, nonce }
     }
 
     /// Returns the client-first message.
-    pub fn first(&self) -> String {
-        format!("n,,{}", self.bare())
+    pub fn client_first(&self) -> String {
+        format!("n,,{}", self.client_first_bare())
     }
 
     /// Returns the client-final message and the expected server signature, or `None` if the server-first message is
     /// invalid.
-    pub fn second(&self, server: &str) -> Option<(String, hmac::Tag)> {
+    pub fn client_final(&self, server: &str) -> Option<(String, hmac::Tag)> {
         let nonce = attribute(server, "r=").filter(|nonce| nonce.starts_with(self.nonce))?;
         let salt = STANDARD.decode(attribute(server, "s=")?).ok()?;
         let iterations =
-            attribute(server, "i=")?.parse().ok().filter(|so_many| ITERATIONS.contains(so_many))?;
-        let (derive, mac) = match self.login.mechanism {
-            Mechanism::ScramSha512 => (pbkdf2::PBKDF2_HMAC_SHA512, hmac::HMAC_SHA512),
+            attribute(server, "i=")?.parse().ok().filter(|count| ITERATIONS.contains(count))?;
+        let (derive, mac) = match self.credentials.mechanism {
+            SaslMechanism::ScramSha512 => (pbkdf2::PBKDF2_HMAC_SHA512, hmac::HMAC_SHA512),
             _ => (pbkdf2::PBKDF2_HMAC_SHA256, hmac::HMAC_SHA256),
         };
         let sign = |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(mac, key), text.as_bytes());
@@ -45,27 +45,27 @@ impl<'a> Scram<'a> {
             derive,
             NonZeroU32::new(iterations)?,
             &salt,
-            self.login.password.as_bytes(),
+            self.credentials.password.as_bytes(),
             &mut salted,
         );
-        let unproven = format!("c=biws,r={nonce}");
-        let said = format!("{},{server},{unproven}", self.bare());
+        let without_proof = format!("c=biws,r={nonce}");
+        let auth_message = format!("{},{server},{without_proof}", self.client_first_bare());
         let key = sign(&salted, "Client Key");
-        let signature = sign(digest::digest(mac.digest_algorithm(), key.as_ref()).as_ref(), &said);
+        let signature = sign(digest::digest(mac.digest_algorithm(), key.as_ref()).as_ref(), &auth_message);
         let proof: Vec<u8> = key.as_ref().iter().zip(signature.as_ref()).map(|(a, b)| a ^ b).collect();
-        let expected = sign(sign(&salted, "Server Key").as_ref(), &said);
-        Some((format!("{unproven},p={}", STANDARD.encode(proof)), expected))
+        let expected = sign(sign(&salted, "Server Key").as_ref(), &auth_message);
+        Some((format!("{without_proof},p={}", STANDARD.encode(proof)), expected))
     }
 
-    fn bare(&self) -> String {
-        format!("n={},r={}", self.login.user.replace('=', "=3D").replace(',', "=2C"), self.nonce)
+    fn client_first_bare(&self) -> String {
+        format!("n={},r={}", self.credentials.user.replace('=', "=3D").replace(',', "=2C"), self.nonce)
     }
 }
 
 /// Returns whether the server-final message proves that the server knows the password.
-pub(super) fn is_proven(server: &str, expected: &hmac::Tag) -> bool {
-    let shown = attribute(server, "v=").and_then(|shown| STANDARD.decode(shown).ok());
-    shown.is_some_and(|shown| constant_time::verify_slices_are_equal(&shown, expected.as_ref()).is_ok())
+pub(super) fn verify_server_signature(server: &str, expected: &hmac::Tag) -> bool {
+    let signature = attribute(server, "v=").and_then(|signature| STANDARD.decode(signature).ok());
+    signature.is_some_and(|signature| constant_time::verify_slices_are_equal(&signature, expected.as_ref()).is_ok())
 }
 
 fn attribute<'a>(message: &'a str, name: &str) -> Option<&'a str> {
@@ -77,19 +77,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_of_rfc_7677() {
-        let login =
-            Login { mechanism: Mechanism::ScramSha256, user: "user".into(), password: "pencil".into() };
-        let scram = Scram::new(&login, "rOprNGfwEbeRWgbNEkqO");
-        assert_eq!(scram.first(), "n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
+    fn matches_rfc_7677_example() {
+        let credentials =
+            SaslCredentials { mechanism: SaslMechanism::ScramSha256, user: "user".into(), password: "pencil".into() };
+        let scram = Scram::new(&credentials, "rOprNGfwEbeRWgbNEkqO");
+        assert_eq!(scram.client_first(), "n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
         let server = format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096");
-        let (second, expected) = scram.second(&server).unwrap();
-        assert_eq!(second, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
-        assert!(is_proven("v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=", &expected));
-        assert!(!is_proven("v=", &expected) && !is_proven("e=other-error", &expected));
+        let (client_final, expected) = scram.client_final(&server).unwrap();
+        assert_eq!(client_final, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
+        assert!(verify_server_signature("v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=", &expected));
+        assert!(!verify_server_signature("v=", &expected) && !verify_server_signature("e=other-error", &expected));
         for bad in [server.replace("rOpr", "xxxx"), server.replace("4096", "1"), String::new()] {
-            assert!(scram.second(&bad).is_none(), "{bad}");
+            assert!(scram.client_final(&bad).is_none(), "{bad}");
         }
     }
 }

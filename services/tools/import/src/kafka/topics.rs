@@ -5,29 +5,29 @@ use std::collections::BTreeMap;
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::{BrokerId, DescribeConfigsRequest, MetadataRequest};
 
-use super::{Kafka, check};
+use super::{KafkaClient, check_error_code};
 use crate::ImportError;
-use crate::notes::Source;
+use crate::notes::SourceTopic;
 use crate::settings::Address;
 
-const TOPIC: i8 = 2;
+const TOPIC_RESOURCE_TYPE: i8 = 2;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Topic {
-    pub source: Source,
+    pub source: SourceTopic,
     pub is_internal: bool,
     /// The leader of each partition, or `None` if it currently has none.
     pub leaders: Vec<Option<BrokerId>>,
 }
 
 /// A topic's configuration, including the brokers' defaults.
-pub(crate) type Configs = BTreeMap<String, String>;
+pub(crate) type TopicConfig = BTreeMap<String, String>;
 
-impl Kafka {
+impl KafkaClient {
     /// Returns all topics that this user may see, by name. Requesting all topics never auto-creates one.
     pub async fn topics(&self) -> Result<BTreeMap<String, Topic>, ImportError> {
-        let answer = self.ask_any(4..=12, |_| MetadataRequest::default().with_topics(None)).await?;
-        let brokers = answer.brokers.iter().filter_map(|broker| {
+        let response = self.call_any(4..=12, |_| MetadataRequest::default().with_topics(None)).await?;
+        let brokers = response.brokers.iter().filter_map(|broker| {
             Some((
                 broker.node_id,
                 Address { host: broker.host.to_string(), port: broker.port.try_into().ok()? },
@@ -40,29 +40,29 @@ impl Kafka {
             ));
         }
         *self.brokers.lock() = brokers;
-        let cluster = answer.cluster_id.unwrap_or_default().to_string();
-        let topics = answer.topics.into_iter().filter_map(|mut topic| {
+        let cluster = response.cluster_id.unwrap_or_default().to_string();
+        let topics = response.topics.into_iter().filter_map(|mut topic| {
             let name = topic.name?.to_string();
             topic.partitions.sort_by_key(|partition| partition.partition_index);
             let leaders =
-                topic.partitions.iter().map(|of| Some(of.leader_id).filter(|id| id.0 >= 0)).collect();
-            let source = Source { cluster: cluster.clone(), topic: name.clone(), id: topic.topic_id };
+                topic.partitions.iter().map(|metadata| Some(metadata.leader_id).filter(|id| id.0 >= 0)).collect();
+            let source = SourceTopic { cluster: cluster.clone(), topic: name.clone(), id: topic.topic_id };
             Some((name, Topic { source, is_internal: topic.is_internal, leaders }))
         });
         Ok(topics.collect())
     }
 
-    pub async fn configs(&self, topic: &str) -> Result<Configs, ImportError> {
+    pub async fn configs(&self, topic: &str) -> Result<TopicConfig, ImportError> {
         let resource = DescribeConfigsResource::default()
-            .with_resource_type(TOPIC)
+            .with_resource_type(TOPIC_RESOURCE_TYPE)
             .with_resource_name(topic.to_owned().into())
             .with_configuration_keys(None);
         let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
-        let mut configs = Configs::new();
-        for result in self.ask_any(1..=4, request).await?.results {
-            check(result.error_code, || format!("the configuration of topic {topic}"))?;
-            let set = result.configs.into_iter();
-            configs.extend(set.filter_map(|one| Some((one.name.to_string(), one.value?.to_string()))));
+        let mut configs = TopicConfig::new();
+        for result in self.call_any(1..=4, request).await?.results {
+            check_error_code(result.error_code, || format!("the configuration of topic {topic}"))?;
+            let entries = result.configs.into_iter();
+            configs.extend(entries.filter_map(|entry| Some((entry.name.to_string(), entry.value?.to_string()))));
         }
         Ok(configs)
     }

@@ -10,7 +10,7 @@ use meridian_sdk::v1::Grant;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, moment, near, output, private_file};
 
-use super::{Asked, IfThere, List, gone};
+use super::{ConnectionArgs, DeleteArgs, List, report_deletion};
 
 /// API key commands.
 #[derive(Debug, Subcommand)]
@@ -20,7 +20,7 @@ pub enum Command {
     /// List all API keys, without their secrets.
     List(List),
     /// Revoke an API key. Open gRPC streams that use the key are closed within seconds.
-    Revoke(IfThere<Revoke>),
+    Revoke(DeleteArgs<Revoke>),
 }
 
 /// `api-key create`.
@@ -29,13 +29,13 @@ pub struct Create {
     /// Principal that the key authenticates: user:NAME@example.com, or service:NAME for an existing service account.
     principal: String,
     /// Lifetime of the key, such as 90d. By default the key never expires.
-    #[arg(long, value_name = "TIME", value_parser = life)]
+    #[arg(long, value_name = "TIME", value_parser = parse_lifetime)]
     expires_in: Option<Duration>,
     /// Write the key to a new file, readable only by you, instead of stdout.
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// `api-key revoke`.
@@ -44,10 +44,10 @@ pub struct Revoke {
     /// Key ID from `api-key list`. The full key is also accepted, for example if it has leaked.
     id: String,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
-fn life(text: &str) -> Result<Duration, String> {
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
     match human::parse_time(text)? {
         Duration::ZERO => Err("the lifetime must be greater than zero; use a duration such as 90d, or omit the flag for no expiry".to_owned()),
         time => Ok(time),
@@ -55,7 +55,7 @@ fn life(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a key id, or extracts it from a full key so that the secret is never sent.
-fn id_of(text: &str) -> Result<KeyId, Failure> {
+fn parse_key_id(text: &str) -> Result<KeyId, Failure> {
     let id = text.parse::<ApiKey>().map_or_else(|_| text.parse::<KeyId>(), |key| Ok(key.id()));
     id.map_err(|error| Failure::input(error.to_string()))
 }
@@ -64,17 +64,17 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
         Command::List(args) => list(args).await,
-        Command::Revoke(IfThere { what: Revoke { id, asked }, ignore_not_found }) => {
-            let id = id_of(&id)?;
-            let revoked = asked.admin()?.revoke_api_key(&id.to_string()).await?;
-            gone(revoked, ignore_not_found, "revoked", format_args!("API key {id}"))
+        Command::Revoke(DeleteArgs { what: Revoke { id, asked: connection }, ignore_not_found }) => {
+            let id = parse_key_id(&id)?;
+            let revoked = connection.admin()?.revoke_api_key(&id.to_string()).await?;
+            report_deletion(revoked, ignore_not_found, "revoked", format_args!("API key {id}"))
         }
     }
 }
 
 async fn create(args: Create) -> Outcome {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let end = args.expires_in.map_or(0, |time| u64::try_from((now + time).as_millis()).unwrap_or(u64::MAX));
+    let expires_at_ms = args.expires_in.map_or(0, |time| u64::try_from((now + time).as_millis()).unwrap_or(u64::MAX));
     let admin = args.asked.admin()?;
     if let Some(path) = args.file.as_ref().filter(|path| path.exists()) {
         return Err(Failure::input(format!(
@@ -85,18 +85,18 @@ async fn create(args: Create) -> Outcome {
     }
     // Create the file first, so that no key is issued that cannot be saved.
     let file = args.file.as_deref().map(private_file::create).transpose()?;
-    let made = admin.create_api_key(&args.principal, end).await;
-    let made = made.inspect_err(|_| {
+    let created = admin.create_api_key(&args.principal, expires_at_ms).await;
+    let created = created.inspect_err(|_| {
         if let Some(path) = &args.file {
             let _ = std::fs::remove_file(path);
         }
     });
-    let whose = Grant { principal: args.principal.clone(), ..Grant::default() };
-    let made = near::grant(&admin, &whose, made).await?;
-    let id = made.key.map(|key| key.id).unwrap_or_default();
+    let grant = Grant { principal: args.principal.clone(), ..Grant::default() };
+    let created = near::for_grant(&admin, &grant, created).await?;
+    let id = created.key.map(|key| key.id).unwrap_or_default();
     match (file, &args.file) {
         (Some(mut file), Some(path)) => {
-            let written = writeln!(file, "{}", made.secret).and_then(|()| file.sync_all());
+            let written = writeln!(file, "{}", created.secret).and_then(|()| file.sync_all());
             written.map_err(|error| {
                 Failure::input(format!(
                     "cannot write {}: {error}; revoke API key {id} and try again",
@@ -106,7 +106,7 @@ async fn create(args: Create) -> Outcome {
             eprintln!("created API key {id} for {} and wrote it to {}", args.principal, path.display());
         }
         _ => {
-            output::line(&made.secret)?;
+            output::line(&created.secret)?;
             eprintln!(
                 "created API key {id} for {}; store it now, because it cannot be shown again",
                 args.principal
@@ -118,7 +118,7 @@ async fn create(args: Create) -> Outcome {
 
 async fn list(args: List) -> Outcome {
     let time = |ms: u64, label: &str, never: &str| {
-        if ms == 0 { never.to_owned() } else { format!("{label} {}", moment::text(ms)) }
+        if ms == 0 { never.to_owned() } else { format!("{label} {}", moment::format_utc(ms)) }
     };
     for key in args.asked.admin()?.list_api_keys().await? {
         if args.json {
@@ -135,7 +135,7 @@ async fn list(args: List) -> Outcome {
             "{}  {:<32} created {}, {}, {}",
             key.id,
             key.principal,
-            moment::text(key.created_at_ms),
+            moment::format_utc(key.created_at_ms),
             time(key.expires_at_ms, "expires", "does not expire"),
             time(key.last_used_ms, "last used", "never used"),
         ))?;
@@ -148,19 +148,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_revoked_by_its_id_or_by_itself() {
+    fn accepts_key_id_or_full_key() {
         let key = ApiKey::new(KeyId(7), [1; 32]);
         for text in [key.reveal(), key.id().to_string()] {
-            assert_eq!(id_of(&text).unwrap(), KeyId(7));
+            assert_eq!(parse_key_id(&text).unwrap(), KeyId(7));
         }
-        let refused = id_of(&key.reveal()[1..]).unwrap_err().message;
-        assert!(refused.contains("`meridian api-key list`") && !refused.contains("0101"), "{refused}");
+        let message = parse_key_id(&key.reveal()[1..]).unwrap_err().message;
+        assert!(message.contains("`meridian api-key list`") && !message.contains("0101"), "{message}");
     }
 
     #[test]
-    fn a_key_lives_for_a_while() {
-        assert_eq!(life("90d"), Ok(Duration::from_secs(90 * 86_400)));
-        assert!(life("0s").unwrap_err().contains("omit the flag"));
-        assert!(life("90").unwrap_err().contains("7d"));
+    fn lifetime_must_be_positive_with_unit() {
+        assert_eq!(parse_lifetime("90d"), Ok(Duration::from_secs(90 * 86_400)));
+        assert!(parse_lifetime("0s").unwrap_err().contains("omit the flag"));
+        assert!(parse_lifetime("90").unwrap_err().contains("7d"));
     }
 }

@@ -10,7 +10,7 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, moment, output};
 use serde::Serialize;
 
-use super::Asked;
+use super::ConnectionArgs;
 
 /// Authentication and authorization commands.
 #[derive(Debug, Subcommand)]
@@ -34,7 +34,7 @@ pub struct WhoAmI {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// `auth can`.
@@ -48,7 +48,7 @@ pub struct Can {
     #[arg(long = "as", value_name = "PRINCIPAL")]
     principal: Option<String>,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// `auth new-owner`.
@@ -60,7 +60,7 @@ pub struct NewOwner {
 }
 
 #[derive(Serialize)]
-struct Row {
+struct IdentityRow {
     principal: Option<String>,
     api_key: Option<String>,
     expires_at_ms: Option<u64>,
@@ -79,16 +79,16 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn who_am_i(args: WhoAmI) -> Outcome {
-    let who = args.asked.admin()?.who_am_i().await?;
-    let given = |text: String| (!text.is_empty()).then_some(text);
+    let identity = args.asked.admin()?.who_am_i().await?;
+    let non_empty = |text: String| (!text.is_empty()).then_some(text);
     let time = |ms: u64| (ms > 0).then_some(ms);
-    let row = Row {
-        principal: given(who.principal),
-        api_key: given(who.api_key_id),
-        expires_at_ms: time(who.api_key_expires_at_ms),
-        certificate_expires_at_ms: time(who.certificate_expires_at_ms),
-        grants: who.grants.into_iter().map(Into::into).collect(),
-        tenant: given(who.tenant),
+    let row = IdentityRow {
+        principal: non_empty(identity.principal),
+        api_key: non_empty(identity.api_key_id),
+        expires_at_ms: time(identity.api_key_expires_at_ms),
+        certificate_expires_at_ms: time(identity.certificate_expires_at_ms),
+        grants: identity.grants.into_iter().map(Into::into).collect(),
+        tenant: non_empty(identity.tenant),
     };
     if args.json {
         output::json(&row)?;
@@ -100,13 +100,13 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
     };
     output::line(&principal)?;
     if let Some(key) = row.api_key {
-        let end = row
+        let expiry = row
             .expires_at_ms
-            .map_or("does not expire".to_owned(), |end| format!("expires {}", moment::text(end)));
-        output::line(format_args!("API key {key}, {end}"))?;
+            .map_or("does not expire".to_owned(), |expiry| format!("expires {}", moment::format_utc(expiry)));
+        output::line(format_args!("API key {key}, {expiry}"))?;
     }
-    if let Some(end) = row.certificate_expires_at_ms {
-        output::line(format_args!("certificate, expires {}", moment::text(end)))?;
+    if let Some(expiry) = row.certificate_expires_at_ms {
+        output::line(format_args!("certificate, expires {}", moment::format_utc(expiry)))?;
     }
     for grant in &row.grants {
         output::line(format_args!("{} on {}", grant.role, grant.resource))?;
@@ -124,18 +124,18 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
 
 async fn can(args: Can) -> Outcome {
     let (admin, resource) = (args.asked.admin()?, args.asked.resource(&args.resource).await?);
-    let answer = admin.check_access(args.principal.as_deref(), args.permission.as_str(), &resource).await?;
-    if answer.allowed {
+    let response = admin.check_access(args.principal.as_deref(), args.permission.as_str(), &resource).await?;
+    if response.allowed {
         output::line("yes")?;
         return Ok(Exit::Ok);
     }
-    output::line(format_args!("no: {}", answer.why))?;
-    Ok(Exit::NotSo)
+    output::line(format_args!("no: {}", response.why))?;
+    Ok(Exit::CheckFailed)
 }
 
 fn new_owner(args: &NewOwner) -> Outcome {
     let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
-    folder::identity(&config).map_err(|error| Failure::input(error.to_string()))?;
+    folder::read_identity(&config).map_err(|error| Failure::input(error.to_string()))?;
     if !config.is_founder() {
         return Err(Failure::input(format!(
             "node {} is not a founder; run this command on a node that is listed in cluster.founders",
@@ -149,7 +149,7 @@ fn new_owner(args: &NewOwner) -> Outcome {
             path.display()
         )));
     }
-    owner_key::make(&config)
+    owner_key::create(&config)
         .map_err(|error| Failure::input(format!("cannot create {}: {error}", path.display())))?;
     output::line(format_args!(
         "wrote an API key with the owner role to {} (only you can read the file). A running node accepts \

@@ -7,7 +7,7 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, near, output};
 use serde::Serialize;
 
-use super::{Asked, IfThere, List};
+use super::{ConnectionArgs, DeleteArgs, List};
 
 /// Grant commands.
 #[derive(Debug, Subcommand)]
@@ -18,7 +18,7 @@ pub enum Command {
     List(List),
     /// Revoke a role from a user or service account. Open gRPC streams that depend on the role are closed within
     /// seconds.
-    Delete(IfThere<Grant>),
+    Delete(DeleteArgs<Grant>),
 }
 
 /// One grant.
@@ -32,11 +32,11 @@ pub struct Grant {
     /// does not have to exist yet. For the billing role, the resource must be `cluster`.
     resource: String,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 impl Grant {
-    async fn message(&self) -> Result<v1::Grant, Failure> {
+    async fn to_wire(&self) -> Result<v1::Grant, Failure> {
         let resource = self.asked.resource(&self.resource).await?;
         Ok(v1::Grant { principal: self.principal.clone(), role: self.role.to_string(), resource })
     }
@@ -62,20 +62,20 @@ impl From<v1::Grant> for Row {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(grant) => {
-            let message = grant.message().await?;
+            let message = grant.to_wire().await?;
             let admin = grant.asked.admin()?;
             let created = admin.create_grant(message.clone()).await;
-            let created = near::grant(&admin, &message, created).await?;
-            say(if created { "now has role" } else { "already has role" }, &message);
+            let created = near::for_grant(&admin, &message, created).await?;
+            print_result(if created { "now has role" } else { "already has role" }, &message);
         }
-        Command::Delete(IfThere { what: grant, ignore_not_found }) => {
-            let message = grant.message().await?;
+        Command::Delete(DeleteArgs { what: grant, ignore_not_found }) => {
+            let message = grant.to_wire().await?;
             let deleted = grant.asked.admin()?.delete_grant(message.clone()).await?;
-            say(if deleted { "no longer has role" } else { "does not have role" }, &message);
-            return Ok(if deleted || ignore_not_found { Exit::Ok } else { Exit::Refused });
+            print_result(if deleted { "no longer has role" } else { "does not have role" }, &message);
+            return Ok(if deleted || ignore_not_found { Exit::Ok } else { Exit::Rejected });
         }
-        Command::List(List { json, asked }) => {
-            for row in asked.admin()?.list_grants().await?.into_iter().map(Row::from) {
+        Command::List(List { json, asked: connection }) => {
+            for row in connection.admin()?.list_grants().await?.into_iter().map(Row::from) {
                 match json {
                     true => output::json(&row)?,
                     false => {
@@ -88,6 +88,6 @@ pub async fn run(command: Command) -> Outcome {
     Ok(Exit::Ok)
 }
 
-fn say(what: &str, grant: &v1::Grant) {
-    eprintln!("{} {what} {} on {}", grant.principal, grant.role, grant.resource);
+fn print_result(status: &str, grant: &v1::Grant) {
+    eprintln!("{} {status} {} on {}", grant.principal, grant.role, grant.resource);
 }

@@ -5,7 +5,7 @@ use meridian_sdk::v1::HomeTenant;
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::output;
 
-use super::{Asked, List, service};
+use super::{ConnectionArgs, List, service_principal};
 
 /// Subcommands that manage home tenants.
 #[derive(Debug, Subcommand)]
@@ -28,7 +28,7 @@ pub struct Set {
     #[arg(value_name = "TENANT")]
     home: meridian_types::TenantName,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// `tenant home clear`.
@@ -37,26 +37,26 @@ pub struct Clear {
     /// Principal: service:NAME or user:NAME.
     principal: String,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Set(Set { principal, home, asked }) => {
-            let principal = service(&principal);
-            let wanted =
+        Command::Set(Set { principal, home, asked: connection }) => {
+            let principal = service_principal(&principal);
+            let request =
                 HomeTenant { principal: principal.clone(), tenant: home.to_string(), automatic: false };
-            asked.admin()?.set_home_tenant(wanted).await?;
+            connection.admin()?.set_home_tenant(request).await?;
             eprintln!("the home tenant of {principal} is {home}");
         }
-        Command::Clear(Clear { principal, asked }) => {
-            let principal = service(&principal);
-            let wanted = HomeTenant { principal: principal.clone(), ..HomeTenant::default() };
-            asked.admin()?.set_home_tenant(wanted).await?;
+        Command::Clear(Clear { principal, asked: connection }) => {
+            let principal = service_principal(&principal);
+            let request = HomeTenant { principal: principal.clone(), ..HomeTenant::default() };
+            connection.admin()?.set_home_tenant(request).await?;
             eprintln!("{principal} has no home tenant");
         }
-        Command::List(List { json, asked }) => {
-            for HomeTenant { principal, tenant, automatic } in asked.admin()?.list_home_tenants().await? {
+        Command::List(List { json, asked: connection }) => {
+            for HomeTenant { principal, tenant, automatic } in connection.admin()?.list_home_tenants().await? {
                 if json {
                     output::json(
                         &serde_json::json!({ "principal": principal, "tenant": tenant, "automatic": automatic }),

@@ -17,11 +17,11 @@ use meridian_terminal::{human, near};
 use meridian_types::TenantName;
 
 /// The resource name for the whole cluster.
-const CLUSTER: &str = "cluster";
+const CLUSTER_RESOURCE: &str = "cluster";
 
 /// The cluster to connect to, and the timeout.
 #[derive(Debug, Args)]
-pub struct Asked {
+pub struct ConnectionArgs {
     /// How long to wait for a node to respond.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
     timeout: Duration,
@@ -36,12 +36,12 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// Adds `--ignore-not-found` to the arguments of a delete command.
 #[derive(Debug, Args)]
-pub struct IfThere<T: Args> {
+pub struct DeleteArgs<T: Args> {
     #[command(flatten)]
     what: T,
     /// Succeed even if the object does not exist.
@@ -49,47 +49,47 @@ pub struct IfThere<T: Args> {
     ignore_not_found: bool,
 }
 
-impl Asked {
+impl ConnectionArgs {
     fn admin(&self) -> Result<Admin, Failure> {
-        Ok(self.target.any(self.timeout)?.admin())
+        Ok(self.target.any_region(self.timeout)?.admin())
     }
 
     /// Qualifies a stream, group or prefix with the current tenant. `cluster` and `TENANT/…` are returned unchanged.
     async fn resource(&self, text: &str) -> Result<String, Failure> {
-        resource_of(&self.target.any(self.timeout)?.tenant().await?, text)
+        qualify_resource(&self.target.any_region(self.timeout)?.tenant().await?, text)
     }
 }
 
 /// Rejects likely typos of `cluster`. A stream need not exist yet, so the typo would silently be taken as a stream
 /// name.
-fn resource_of(tenant: &TenantName, text: &str) -> Result<String, Failure> {
-    if text == CLUSTER || text.contains('/') {
+fn qualify_resource(tenant: &TenantName, text: &str) -> Result<String, Failure> {
+    if text == CLUSTER_RESOURCE || text.contains('/') {
         return Ok(text.to_owned());
     }
-    let whole = format!("{tenant}/{text}");
-    if near::is_slip(text, CLUSTER) {
+    let qualified = format!("{tenant}/{text}");
+    if near::is_typo(text, CLUSTER_RESOURCE) {
         return Err(Failure::input(format!(
-            "did you mean {CLUSTER}? That resource means the whole cluster. For a stream named {text}, \
-             write {whole}"
+            "did you mean {CLUSTER_RESOURCE}? That resource means the whole cluster. For a stream named {text}, \
+             write {qualified}"
         )));
     }
-    Ok(whole)
+    Ok(qualified)
 }
 
 /// Adds the `service:` prefix to a name that has no kind.
-fn service(name: &str) -> String {
+fn service_principal(name: &str) -> String {
     if name.contains(':') { name.to_owned() } else { format!("service:{name}") }
 }
 
 /// Reports the result of a deletion. A missing object may be a typo, so it is an error unless `ignore_not_found` is
 /// set.
-fn gone(is_done: bool, ignore_not_found: bool, done: &str, what: impl std::fmt::Display) -> Outcome {
-    match is_done {
-        true => eprintln!("{done} {what}"),
-        false if ignore_not_found => eprintln!("{what} does not exist"),
+fn report_deletion(was_deleted: bool, ignore_not_found: bool, verb: &str, object: impl std::fmt::Display) -> Outcome {
+    match was_deleted {
+        true => eprintln!("{verb} {object}"),
+        false if ignore_not_found => eprintln!("{object} does not exist"),
         false => {
-            let message = format!("{what} does not exist; check the name with the `list` subcommand");
-            return Err(Failure { exit: Exit::Refused, message });
+            let message = format!("{object} does not exist; check the name with the `list` subcommand");
+            return Err(Failure { exit: Exit::Rejected, message });
         }
     }
     Ok(Exit::Ok)
@@ -100,9 +100,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_names_are_made_whole() {
+    fn qualifies_short_names() {
         let tenant = TenantName::default();
-        for (text, whole) in [
+        for (text, qualified) in [
             ("orders", "default/orders"),
             ("orders.*", "default/orders.*"),
             ("orders@billing", "default/orders@billing"),
@@ -110,23 +110,23 @@ mod tests {
             ("shop/orders", "shop/orders"),
             ("cluster", "cluster"),
         ] {
-            assert_eq!(resource_of(&tenant, text).unwrap(), whole);
+            assert_eq!(qualify_resource(&tenant, text).unwrap(), qualified);
         }
-        let refused = resource_of(&tenant, "clustr").unwrap_err().message;
-        assert!(refused.contains("mean cluster?") && refused.contains("default/clustr"), "{refused}");
-        assert_eq!(resource_of(&tenant, "default/clustr").unwrap(), "default/clustr");
+        let message = qualify_resource(&tenant, "clustr").unwrap_err().message;
+        assert!(message.contains("mean cluster?") && message.contains("default/clustr"), "{message}");
+        assert_eq!(qualify_resource(&tenant, "default/clustr").unwrap(), "default/clustr");
         assert_eq!(
-            (service("billing"), service("service:x")),
+            (service_principal("billing"), service_principal("service:x")),
             ("service:billing".into(), "service:x".into())
         );
     }
 
     #[test]
-    fn deleting_what_is_not_there_is_no_success() {
-        assert!(matches!(gone(true, false, "deleted", "tenant shop"), Ok(Exit::Ok)));
-        assert!(matches!(gone(false, true, "deleted", "tenant shpo"), Ok(Exit::Ok)));
-        let Err(failure) = gone(false, false, "deleted", "tenant shpo") else { panic!("deleting a missing object should fail") };
-        assert_eq!(failure.exit, Exit::Refused);
+    fn deleting_missing_object_fails() {
+        assert!(matches!(report_deletion(true, false, "deleted", "tenant shop"), Ok(Exit::Ok)));
+        assert!(matches!(report_deletion(false, true, "deleted", "tenant shpo"), Ok(Exit::Ok)));
+        let Err(failure) = report_deletion(false, false, "deleted", "tenant shpo") else { panic!("deleting a missing object should fail") };
+        assert_eq!(failure.exit, Exit::Rejected);
         assert!(failure.message.contains("tenant shpo does not exist"), "{}", failure.message);
     }
 }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::output;
 
-use super::{Asked, IfThere, List, gone, service};
+use super::{ConnectionArgs, DeleteArgs, List, report_deletion, service_principal};
 
 /// Service account commands.
 #[derive(Debug, Subcommand)]
@@ -15,7 +15,7 @@ pub enum Command {
     List(List),
     /// Delete a service account with its API keys, grants and quota. The account's open gRPC streams are closed within
     /// seconds.
-    Delete(IfThere<Delete>),
+    Delete(DeleteArgs<Delete>),
 }
 
 /// `service-account create`.
@@ -27,7 +27,7 @@ pub struct Create {
     #[arg(long, value_name = "TEXT", default_value = "")]
     description: String,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 /// `service-account delete`.
@@ -36,27 +36,27 @@ pub struct Delete {
     /// Name of the service account: NAME or service:NAME.
     name: String,
     #[command(flatten)]
-    asked: Asked,
+    asked: ConnectionArgs,
 }
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Create(Create { name, description, asked }) => {
-            let name = service(&name);
-            let changed = asked.admin()?.create_service_account(&name, &description).await?;
+        Command::Create(Create { name, description, asked: connection }) => {
+            let name = service_principal(&name);
+            let changed = connection.admin()?.create_service_account(&name, &description).await?;
             if changed {
                 eprintln!("created {name}");
             } else {
                 eprintln!("{name} already exists");
             }
         }
-        Command::Delete(IfThere { what: Delete { name, asked }, ignore_not_found }) => {
-            let name = service(&name);
-            let deleted = asked.admin()?.delete_service_account(&name).await?;
-            return gone(deleted, ignore_not_found, "deleted", name);
+        Command::Delete(DeleteArgs { what: Delete { name, asked: connection }, ignore_not_found }) => {
+            let name = service_principal(&name);
+            let deleted = connection.admin()?.delete_service_account(&name).await?;
+            return report_deletion(deleted, ignore_not_found, "deleted", name);
         }
-        Command::List(List { json, asked }) => {
-            for row in asked.admin()?.list_service_accounts().await? {
+        Command::List(List { json, asked: connection }) => {
+            for row in connection.admin()?.list_service_accounts().await? {
                 let (name, description, created_at_ms) = (row.name, row.description, row.created_at_ms);
                 match json {
                     true => output::json(&serde_json::json!({

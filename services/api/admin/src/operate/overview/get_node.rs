@@ -10,26 +10,26 @@ use meridian_reads::node_word::usage;
 ///
 /// # Errors
 /// NOT_READY if the node is not in its catalog yet.
-pub(crate) async fn node_sheet(
+pub(crate) async fn describe_node(
     admin: &Admin,
     request: &v1::GetNodeRequest,
 ) -> Result<v1::GetNodeResponse, ApiError> {
     let asked_at_ms = admin.clock().now().0;
-    let me = admin.me().node;
-    let node = admin.node_rows().into_iter().find(|row| row.id == me.0);
+    let node_id = admin.local_node().node;
+    let node = admin.node_rows().into_iter().find(|row| row.id == node_id.0);
     let node = node.ok_or_else(|| {
-        ApiError::new(Reason::NotReady, format!("node {me} is not in the catalog yet; try again"))
+        ApiError::new(Reason::NotReady, format!("node {node_id} is not in the catalog yet; try again"))
     })?;
-    let surroundings = admin.surroundings();
-    let condition = surroundings.condition(request.measure).await;
-    let quarantined: u64 = admin.host().all().iter().map(|shard| shard.quarantined().0).sum();
-    let metrics = surroundings.metrics().await;
+    let node_info = admin.node_info();
+    let condition = node_info.condition(request.measure).await;
+    let quarantined: u64 = admin.host().all().iter().map(|shard| shard.quarantine_counts().0).sum();
+    let metrics = node_info.metrics().await;
     Ok(v1::GetNodeResponse {
         node: Some(node),
         usage: usage(admin.reads()),
-        configuration: surroundings.configuration(),
+        configuration: node_info.configuration(),
         metrics,
-        log: surroundings.last_trouble(usize::try_from(request.log_lines).unwrap_or(usize::MAX)),
+        log: node_info.recent_warnings(usize::try_from(request.log_lines).unwrap_or(usize::MAX)),
         condition: Some(v1::NodeCondition {
             asked_at_ms,
             max_feature_level: MAX_FEATURE_LEVEL,

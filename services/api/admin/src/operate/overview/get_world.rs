@@ -5,44 +5,44 @@ use meridian_types::RegionId;
 use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
-use crate::operate::overview::far_regions::ask_region;
-use meridian_overview::{Heard, STORED_MS, view};
+use crate::operate::overview::far_regions::query_region;
+use meridian_overview::{RegionReport, HISTORY_RETENTION_MS, view};
 
 /// Returns the status of all regions and the links between them.
 ///
 /// # Errors
 /// NOT_READY if the node is stopping or has just started.
-pub(crate) async fn world(
+pub(crate) async fn cluster_overview(
     admin: &Admin,
     request: &v1::GetWorldRequest,
 ) -> Result<v1::GetWorldResponse, ApiError> {
     admin.check_readable()?;
     let rows = admin.region_rows();
     let id = |row: &v1::Region| RegionId(u16::try_from(row.id).unwrap_or_default());
-    join_all(rows.iter().map(|row| listen_to(admin, id(row)))).await;
+    join_all(rows.iter().map(|row| refresh_region(admin, id(row)))).await;
     let at_ms = admin.clock().now().0;
     let after_ms = match request.history_ms {
         0 => u64::MAX,
-        history => at_ms.saturating_sub(history.min(STORED_MS)),
+        history => at_ms.saturating_sub(history.min(HISTORY_RETENTION_MS)),
     };
     let nodes = admin.node_rows();
-    let heard = rows.into_iter().map(|row| {
-        let (word, silent) = admin.reads().world_notes().told(id(&row), after_ms);
+    let reports = rows.into_iter().map(|row| {
+        let (status, error) = admin.reads().overview_state().cached_status(id(&row), after_ms);
         let nodes = nodes.iter().filter(|node| node.region == row.name);
         let nodes = nodes.map(|node| v1::WorldNode { node: Some(node.clone()), usage: None }).collect();
         let v1::Region { id, name, incarnation, shards } = row;
         let row = v1::WorldRegion { id, name, incarnation, shards, nodes, ..v1::WorldRegion::default() };
-        Heard { row, word, silent }
+        RegionReport { row, status, error }
     });
-    let (regions, links) = view(&heard.collect::<Vec<_>>());
+    let (regions, links) = build_overview(&reports.collect::<Vec<_>>());
     Ok(v1::GetWorldResponse {
-        cluster_uuid: admin.me().cluster.to_string(),
+        cluster_uuid: admin.local_node().cluster.to_string(),
         environment: admin.gateway().config().environment.as_ref().map(|environment| v1::Environment {
             name: environment.name.clone(),
             colour: environment.colour.clone(),
         }),
-        node: admin.me().node.0,
-        region: admin.me().region.to_string(),
+        node: admin.local_node().node.0,
+        region: admin.local_node().region.to_string(),
         at_ms,
         regions,
         links,
@@ -52,16 +52,16 @@ pub(crate) async fn world(
 }
 
 /// Queries a region if its report is due, and waits for the result. The query continues if the caller is cancelled.
-async fn listen_to(admin: &Admin, region: RegionId) {
-    if let Some(question) = admin.reads().world_notes().ask(region) {
+async fn refresh_region(admin: &Admin, region: RegionId) {
+    if let Some(query) = admin.reads().overview_state().begin_query(region) {
         let admin = admin.with_gateway(admin.gateway().as_node());
         tokio::spawn(async move {
-            let answer = tokio::select! {
-                answer = ask_region(&admin, region, question) => answer,
+            let result = tokio::select! {
+                result = query_region(&admin, region, query) => result,
                 () = admin.until_draining() => Err("this node is stopping".to_owned()),
             };
-            admin.reads().world_notes().hear(region, answer);
+            admin.reads().overview_state().record_response(region, result);
         });
     }
-    admin.reads().world_notes().until_heard(region).await;
+    admin.reads().overview_state().until_response(region).await;
 }

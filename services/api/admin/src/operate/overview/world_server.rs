@@ -2,24 +2,24 @@
 
 use std::sync::{Arc, OnceLock};
 
-use meridian_mirror::{PeerHello, Vetting};
+use meridian_mirror::{PeerHello, PeerValidator};
 use meridian_wire::v1::world_service_server::{WorldService, WorldServiceServer};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
 use crate::admin::Admin;
-use crate::operate::overview::own_region::region_word;
+use crate::operate::overview::own_region::region_report;
 
 /// Serves status reports to the cluster's nodes. Rejects calls until the gateway is set.
 #[derive(Clone)]
-pub struct WorldServer {
+pub struct OverviewServer {
     admin: Arc<OnceLock<Admin>>,
-    vetting: Vetting,
+    vetting: PeerValidator,
 }
 
-impl WorldServer {
+impl OverviewServer {
     /// Creates a server for the nodes that pass `vetting`.
-    pub fn new(admin: Arc<OnceLock<Admin>>, vetting: Vetting) -> Self {
+    pub fn new(admin: Arc<OnceLock<Admin>>, vetting: PeerValidator) -> Self {
         Self { admin, vetting }
     }
 
@@ -30,7 +30,7 @@ impl WorldServer {
 }
 
 #[tonic::async_trait]
-impl WorldService for WorldServer {
+impl WorldService for OverviewServer {
     async fn tell_region(
         &self,
         request: Request<v1::TellRegionRequest>,
@@ -44,14 +44,14 @@ impl WorldService for WorldServer {
                 "the request does not identify the sending node (no Hello message)",
             )
         })?;
-        let peer = PeerHello::received(hello, &extensions)?;
-        peer.check(admin.me())?;
+        let peer = PeerHello::from_inbound(hello, &extensions)?;
+        peer.check(admin.local_node())?;
         (self.vetting)(&peer)?;
-        let me = admin.me().node;
-        if request.to_node != me.0 {
-            let message = format!("this is node {me}, not node {}", request.to_node);
+        let node_id = admin.local_node().node;
+        if request.to_node != node_id.0 {
+            let message = format!("this is node {node_id}, not node {}", request.to_node);
             return Err(ApiError::new(Reason::PeerRefused, message).into());
         }
-        Ok(Response::new(region_word(admin, request.since_ms).await?))
+        Ok(Response::new(region_report(admin, request.since_ms).await?))
     }
 }

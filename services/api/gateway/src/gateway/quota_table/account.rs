@@ -4,26 +4,26 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_quota::{Mark, Over};
+use meridian_quota::{UsageMark, RateExceeded};
 use meridian_wire::{ApiError, v1};
 use tokio::time::Instant;
 
 use super::allowance::Allowance;
-use super::limit::Limit;
+use super::limit::LimitKind;
 use crate::gateway::budgets::Budgets;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::connections::Connection;
 
 /// The readers under one egress quota together use at most 1/N of the node's budgets, however slow they are.
-const PARTS: u64 = 8;
+const READER_BUDGET_DIVISOR: u64 = 8;
 /// Interval at which a throttled caller checks whether its limit or the node's share has changed.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sub-budgets of [`Budgets::delivery`] and [`Budgets::unpacked`].
 #[derive(Clone)]
 pub struct ReaderBudgets {
     pub delivery: Arc<ByteBudget>,
-    pub opened: Arc<ByteBudget>,
+    pub unpacked: Arc<ByteBudget>,
 }
 
 /// A tenant's or a principal's quota.
@@ -31,27 +31,27 @@ pub struct Account {
     /// The quota's holder: `tenant:NAME`, or a principal name.
     pub subject: String,
     allowances: Vec<Arc<Allowance>>,
-    readers: Option<ReaderBudgets>,
+    reader_budgets: Option<ReaderBudgets>,
 }
 
 impl Account {
     /// Builds the account for `quota`. Limits that are unchanged from `previous` keep their state.
-    pub fn new(subject: &str, quota: &v1::Quota, before: Option<&Self>, of: &Budgets, now: Duration) -> Self {
-        let allowance = |which: Limit| {
-            let (limit, before) = (which.of(quota)?, before.and_then(|before| before.allowance(which)));
-            Some(match before {
-                Some(before) if before.limit == limit => before.clone(),
-                _ => Arc::new(Allowance::new(subject, which, limit, before.map(Arc::as_ref), now)),
+    pub fn new(subject: &str, quota: &v1::Quota, previous: Option<&Self>, node_budgets: &Budgets, now: Duration) -> Self {
+        let allowance = |kind: LimitKind| {
+            let (limit, previous) = (kind.value_in(quota)?, previous.and_then(|previous| previous.allowance(kind)));
+            Some(match previous {
+                Some(previous) if previous.limit == limit => previous.clone(),
+                _ => Arc::new(Allowance::new(subject, kind, limit, previous.map(Arc::as_ref), now)),
             })
         };
-        let part = |whole: &ByteBudget| whole.part(whole.capacity() / PARTS);
-        let new = || ReaderBudgets { delivery: part(&of.delivery), opened: part(&of.opened) };
-        let readers = || before.and_then(|before| before.readers.clone()).unwrap_or_else(new);
-        let readers = quota.egress_bytes_per_second.map(|_| readers());
+        let sub_budget = |budget: &ByteBudget| budget.sub_budget(budget.capacity() / READER_BUDGET_DIVISOR);
+        let new_budgets = || ReaderBudgets { delivery: sub_budget(&node_budgets.delivery), unpacked: sub_budget(&node_budgets.unpacked) };
+        let reader_budgets = || previous.and_then(|previous| previous.reader_budgets.clone()).unwrap_or_else(new_budgets);
+        let reader_budgets = quota.egress_bytes_per_second.map(|_| reader_budgets());
         Self {
             subject: subject.to_owned(),
-            allowances: Limit::ALL.into_iter().filter_map(allowance).collect(),
-            readers,
+            allowances: LimitKind::ALL.into_iter().filter_map(allowance).collect(),
+            reader_budgets,
         }
     }
 
@@ -59,129 +59,129 @@ impl Account {
         self.allowances.iter()
     }
 
-    pub fn allowance(&self, which: Limit) -> Option<&Arc<Allowance>> {
-        self.allowances.iter().find(|allowance| allowance.which == which)
+    pub fn allowance(&self, kind: LimitKind) -> Option<&Arc<Allowance>> {
+        self.allowances.iter().find(|allowance| allowance.kind == kind)
     }
 }
 
 /// The quotas that apply to a caller: its tenant's and its own. Usually there are none, and then the clock is never
 /// read.
-pub struct Payer {
+pub struct CallerQuotas {
     accounts: [Option<Arc<Account>>; 2],
-    began: Instant,
+    started_at: Instant,
 }
 
-impl Payer {
+impl CallerQuotas {
     /// `started_at` is the time origin of the rate limiters.
-    pub fn new(accounts: [Option<Arc<Account>>; 2], began: Instant) -> Self {
-        Self { accounts, began }
+    pub fn new(accounts: [Option<Arc<Account>>; 2], started_at: Instant) -> Self {
+        Self { accounts, started_at }
     }
 
-    fn allowances<'a>(&'a self, which: &'a [Limit]) -> impl Iterator<Item = &'a Arc<Allowance>> {
-        let all = self.accounts.iter().flatten().flat_map(|account| account.allowances());
-        all.filter(|allowance| which.contains(&allowance.which))
+    fn allowances<'a>(&'a self, kind: &'a [LimitKind]) -> impl Iterator<Item = &'a Arc<Allowance>> {
+        let allowances = self.accounts.iter().flatten().flat_map(|account| account.allowances());
+        allowances.filter(|allowance| kind.contains(&allowance.kind))
     }
 
     /// Returns the lowest limit of the given kind.
-    pub fn limit(&self, which: Limit) -> Option<u64> {
-        self.allowances(&[which]).map(|allowance| allowance.limit).min()
+    pub fn limit(&self, kind: LimitKind) -> Option<u64> {
+        self.allowances(&[kind]).map(|allowance| allowance.limit).min()
     }
 
     /// Returns the reader sub-budgets, or `None` if the node-wide budgets apply.
     pub fn reader_budgets(&self) -> Option<&ReaderBudgets> {
-        self.accounts.iter().flatten().find_map(|account| account.readers.as_ref())
+        self.accounts.iter().flatten().find_map(|account| account.reader_budgets.as_ref())
     }
 
     /// Charges `amount` to the rate limits of this kind, even if they are already in debt.
-    pub fn take(&self, which: Limit, amount: u64) {
+    pub fn consume(&self, kind: LimitKind, amount: u64) {
         if amount > 0 {
-            self.allowances(&[which]).for_each(|allowance| allowance.take(amount, self.began.elapsed()));
+            self.allowances(&[kind]).for_each(|allowance| allowance.consume(amount, self.started_at.elapsed()));
         }
     }
 
     /// Returns the rate limit that requires the longest wait, if any is exceeded.
-    fn worst<'a>(&'a self, rates: &'a [Limit]) -> Option<(&'a Arc<Allowance>, Mark, Over)> {
-        let over = |allowance: &'a Arc<Allowance>| {
+    fn most_exceeded<'a>(&'a self, rates: &'a [LimitKind]) -> Option<(&'a Arc<Allowance>, UsageMark, RateExceeded)> {
+        let overage = |allowance: &'a Arc<Allowance>| {
             let mark = allowance.mark();
-            Some((allowance, mark, allowance.over(mark, self.began.elapsed())?))
+            Some((allowance, mark, allowance.overage(mark, self.started_at.elapsed())?))
         };
-        self.allowances(rates).filter_map(over).max_by_key(|(.., over)| over.wait)
+        self.allowances(rates).filter_map(overage).max_by_key(|(.., overage)| overage.wait)
     }
 
     /// Returns how long the caller would have to wait for these rate limits.
-    pub fn wait(&self, rates: &[Limit]) -> Duration {
-        self.worst(rates).map_or(Duration::ZERO, |(.., over)| over.wait)
+    pub fn wait_time(&self, rates: &[LimitKind]) -> Duration {
+        self.most_exceeded(rates).map_or(Duration::ZERO, |(.., overage)| overage.wait)
     }
 
     /// Admits the caller immediately if its wait would be at most `grace`.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
-    pub fn check(&self, rates: &[Limit], grace: Duration) -> Result<(), ApiError> {
-        match self.worst(rates) {
-            Some((allowance, _, over)) if over.wait > grace => Err(allowance.refuse_over(over)),
+    pub fn check(&self, rates: &[LimitKind], grace: Duration) -> Result<(), ApiError> {
+        match self.most_exceeded(rates) {
+            Some((allowance, _, overage)) if overage.wait > grace => Err(allowance.rate_exceeded_error(overage)),
             _ => Ok(()),
         }
     }
 
     /// Starts a wait for the current debt of these rate limits to be paid off. Returns `None` if no wait is needed.
-    pub fn turn(&self, rates: &[Limit]) -> Option<Turn> {
-        let (allowance, mark, _) = self.worst(rates)?;
-        allowance.note_limited();
-        Some(Turn { allowance: allowance.clone(), mark, began: self.began, noted_at: Instant::now() })
+    pub fn throttle(&self, rates: &[LimitKind]) -> Option<Throttle> {
+        let (allowance, mark, _) = self.most_exceeded(rates)?;
+        allowance.record_limited();
+        Some(Throttle { allowance: allowance.clone(), mark, started_at: self.started_at, last_polled_at: Instant::now() })
     }
 
     /// Checks that the stored-bytes and mirrored-bytes limits allow publishing.
     ///
     /// # Errors
     /// QUOTA_USED_UP.
-    pub fn check_booked(&self) -> Result<(), ApiError> {
-        self.allowances(&[Limit::Stored, Limit::Mirrored]).try_for_each(|allowance| allowance.check_booked())
+    pub fn check_ledger_limits(&self) -> Result<(), ApiError> {
+        self.allowances(&[LimitKind::Stored, LimitKind::Mirrored]).try_for_each(|allowance| allowance.check_ledger_usage())
     }
 
     /// Counts the connection against the connection limits, unless it is already counted.
     ///
     /// # Errors
     /// QUOTA_EXCEEDED.
-    pub fn seat(&self, connection: Option<&Connection>) -> Result<(), ApiError> {
+    pub fn admit_connection(&self, connection: Option<&Connection>) -> Result<(), ApiError> {
         let Some(connection) = connection else { return Ok(()) };
-        let mut limits = self.allowances(&[Limit::Connections]);
-        match limits.find(|allowance| !connection.seat(allowance.places())) {
-            Some(allowance) => Err(allowance.refuse_connection()),
+        let mut limits = self.allowances(&[LimitKind::Connections]);
+        match limits.find(|allowance| !connection.acquire_quota_slot(allowance.connection_slots())) {
+            Some(allowance) => Err(allowance.connection_limit_error()),
             None => Ok(()),
         }
     }
 }
 
 /// A wait until earlier usage of a rate limit is paid off. The waiter has consumed nothing, so cancelling is free.
-pub struct Turn {
+pub struct Throttle {
     allowance: Arc<Allowance>,
-    mark: Mark,
-    began: Instant,
-    noted_at: Instant,
+    mark: UsageMark,
+    started_at: Instant,
+    last_polled_at: Instant,
 }
 
 /// The result of polling a [`Throttle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TurnIs {
+pub enum ThrottleStatus {
     /// The caller may proceed.
-    Come,
+    Ready,
     /// The limit has changed, so the caller must start a new wait.
-    Void,
+    LimitChanged,
     /// Poll again at this time.
-    Ahead(Instant),
+    WaitUntil(Instant),
 }
 
-impl Turn {
+impl Throttle {
     /// Records the time waited so far, and checks whether the wait is over.
-    pub fn look(&mut self) -> TurnIs {
+    pub fn poll(&mut self) -> ThrottleStatus {
         let now = Instant::now();
-        self.allowance.note_waited(now - std::mem::replace(&mut self.noted_at, now));
+        self.allowance.record_wait(now - std::mem::replace(&mut self.last_polled_at, now));
         if self.allowance.is_retired() {
-            return TurnIs::Void;
+            return ThrottleStatus::LimitChanged;
         }
-        let over = self.allowance.over(self.mark, now - self.began);
-        over.map_or(TurnIs::Come, |over| TurnIs::Ahead(now + over.wait.min(LOOK_EVERY)))
+        let overage = self.allowance.overage(self.mark, now - self.started_at);
+        overage.map_or(ThrottleStatus::Ready, |overage| ThrottleStatus::WaitUntil(now + overage.wait.min(RECHECK_INTERVAL)))
     }
 }
 
@@ -189,12 +189,12 @@ impl Turn {
 mod tests {
     use meridian_wire::Reason;
 
-    use super::super::allowance::Around;
-    use super::super::limit::PUBLISHING;
+    use super::super::allowance::PeerDemands;
+    use super::super::limit::PUBLISH_LIMITS;
     use super::*;
 
-    fn account(subject: &str, quota: v1::Quota, before: Option<&Account>) -> Arc<Account> {
-        Arc::new(Account::new(subject, &quota, before, &Budgets::new(800, 800, 800), Duration::ZERO))
+    fn account(subject: &str, quota: v1::Quota, previous: Option<&Account>) -> Arc<Account> {
+        Arc::new(Account::new(subject, &quota, previous, &Budgets::new(800, 800, 800), Duration::ZERO))
     }
 
     fn ingress(limit: u64) -> v1::Quota {
@@ -202,53 +202,53 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_stricter_of_two_quotas_decides_and_is_named() {
+    async fn applies_and_reports_stricter_quota() {
         let accounts = [("tenant:shop", 2000), ("user:ada", 1000)];
         let accounts = accounts.map(|(subject, limit)| Some(account(subject, ingress(limit), None)));
-        let payer = Payer::new(accounts, Instant::now());
-        assert!(payer.turn(PUBLISHING).is_none());
-        payer.take(Limit::Ingress, 4000);
-        let error = payer.check(PUBLISHING, Duration::ZERO).unwrap_err();
-        let facts = ["subject", "quota", "limit", "excess"].map(|key| error.metadata[key].as_str());
-        assert_eq!(facts, ["user:ada", "ingress_bytes_per_second", "1000", "3000"]);
+        let quotas = CallerQuotas::new(accounts, Instant::now());
+        assert!(quotas.throttle(PUBLISH_LIMITS).is_none());
+        quotas.consume(LimitKind::Ingress, 4000);
+        let error = quotas.check(PUBLISH_LIMITS, Duration::ZERO).unwrap_err();
+        let metadata = ["subject", "quota", "limit", "excess"].map(|key| error.metadata[key].as_str());
+        assert_eq!(metadata, ["user:ada", "ingress_bytes_per_second", "1000", "3000"]);
         assert!(error.message.contains("is 2.9 KiB over its quota of 1000 B (ingress_"), "{error}");
         assert_eq!((error.reason, error.retry_after), (Reason::QuotaExceeded, Some(Duration::from_secs(3))));
-        assert!(payer.check(&[Limit::Egress], Duration::ZERO).is_ok(), "reading goes on");
+        assert!(quotas.check(&[LimitKind::Egress], Duration::ZERO).is_ok(), "reading goes on");
 
-        let (mut turn, begun) = (payer.turn(PUBLISHING).unwrap(), Instant::now());
-        while let TurnIs::Ahead(at) = turn.look() {
+        let (mut throttle, start) = (quotas.throttle(PUBLISH_LIMITS).unwrap(), Instant::now());
+        while let ThrottleStatus::WaitUntil(at) = throttle.poll() {
             tokio::time::sleep_until(at).await;
         }
-        assert_eq!(begun.elapsed().as_secs(), 3);
+        assert_eq!(start.elapsed().as_secs(), 3);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn debt_outlasts_a_change_of_other_limits_and_not_of_its_own() {
-        let (first, began) = (account("tenant:shop", ingress(1000), None), Instant::now());
-        let payer = |account: &Arc<Account>| Payer::new([Some(account.clone()), None], began);
-        payer(&first).take(Limit::Ingress, 9000);
+    async fn debt_resets_only_when_its_own_limit_changes() {
+        let (first, started_at) = (account("tenant:shop", ingress(1000), None), Instant::now());
+        let quotas = |account: &Arc<Account>| CallerQuotas::new([Some(account.clone()), None], started_at);
+        quotas(&first).consume(LimitKind::Ingress, 9000);
         let second =
             account("tenant:shop", v1::Quota { connections: Some(1), ..ingress(1000) }, Some(&first));
-        assert_eq!(payer(&second).wait(PUBLISHING), Duration::from_secs(8));
-        let mut turn = payer(&second).turn(PUBLISHING).unwrap();
+        assert_eq!(quotas(&second).wait_time(PUBLISH_LIMITS), Duration::from_secs(8));
+        let mut throttle = quotas(&second).throttle(PUBLISH_LIMITS).unwrap();
         let third = account("tenant:shop", ingress(1001), Some(&second));
         second.allowances().for_each(|allowance| allowance.retire());
-        assert_eq!((turn.look(), payer(&third).wait(PUBLISHING)), (TurnIs::Void, Duration::ZERO));
+        assert_eq!((throttle.poll(), quotas(&third).wait_time(PUBLISH_LIMITS)), (ThrottleStatus::LimitChanged, Duration::ZERO));
     }
 
     #[tokio::test]
-    async fn connections_at_other_nodes_count() {
+    async fn counts_connections_on_other_nodes() {
         let shop = account("tenant:shop", v1::Quota { connections: Some(3), ..v1::Quota::default() }, None);
-        let (allowance, there) = (&shop.allowances[0], v1::QuotaDemand { used: 2, ..Default::default() });
-        let around = Around { others: &[&there], before: 1, nodes: 2 };
-        let look = || allowance.look(&around, Duration::ZERO, Duration::ZERO).demand;
-        assert_eq!(look(), None);
-        let payer = Payer::new([Some(shop.clone()), None], Instant::now());
+        let (allowance, peer_demand) = (&shop.allowances[0], v1::QuotaDemand { used: 2, ..Default::default() });
+        let peers = PeerDemands { demands: &[&peer_demand], local_index: 1, node_count: 2 };
+        let refresh = || allowance.refresh(&peers, Duration::ZERO, Duration::ZERO).demand;
+        assert_eq!(refresh(), None);
+        let quotas = CallerQuotas::new([Some(shop.clone()), None], Instant::now());
         let (first, second) = (Connection::default(), Connection::default());
-        assert!(payer.seat(Some(&first)).is_ok() && payer.seat(Some(&second)).is_err());
-        assert_eq!(look().map(|demand| (demand.used, demand.reached)), Some((1, true)));
-        assert_eq!(allowance.standing().used, Some(3));
+        assert!(quotas.admit_connection(Some(&first)).is_ok() && quotas.admit_connection(Some(&second)).is_err());
+        assert_eq!(refresh().map(|demand| (demand.used, demand.reached)), Some((1, true)));
+        assert_eq!(allowance.status().used, Some(3));
         drop(first);
-        assert!(payer.seat(Some(&second)).is_ok());
+        assert!(quotas.admit_connection(Some(&second)).is_ok());
     }
 }

@@ -7,66 +7,66 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use meridian_quota::{Mark, Over, Pace, Places, Rate, Share, places_of};
+use meridian_quota::{UsageMark, RateExceeded, RefillClock, ConnectionLimiter, RateCounter, RateShare, node_connection_limit};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 
-use super::limit::Limit;
+use super::limit::LimitKind;
 
 /// A limit is reported as reached for this long after it last throttled a caller.
-const REACHED_FOR: Duration = Duration::from_secs(10);
+const REACHED_HOLD_TIME: Duration = Duration::from_secs(10);
 /// Time constant of the moving average of the reported rate.
-const SMOOTHED_OVER: Duration = Duration::from_secs(2);
+const SMOOTHING_TIME_CONSTANT: Duration = Duration::from_secs(2);
 /// Upper bound on the suggested retry delay, because the quota may be raised in the meantime.
-const RETRY_AT_MOST: Duration = Duration::from_secs(5);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Retry delay suggested for a rejected connection.
-const CONNECT_AGAIN: Duration = Duration::from_secs(1);
+const CONNECT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Usage state that survives a change of the limit's value.
 #[derive(Default)]
-struct Notes {
-    places: Arc<Places>,
+struct LimitUsage {
+    connection_slots: Arc<ConnectionLimiter>,
     /// This and the next two counters are reset at each refresh.
-    taken: AtomicU64,
-    limited: AtomicU64,
+    consumed: AtomicU64,
+    limited_count: AtomicU64,
     waited_micros: AtomicU64,
     /// Usage according to the ledger, for the stored-bytes and mirrored-bytes limits.
-    booked: AtomicU64,
-    seen: Mutex<Seen>,
+    ledger_usage: AtomicU64,
+    observed: Mutex<ObservedUsage>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct ObservedUsage {
     /// This node's consumption per second.
-    taken: f64,
+    smoothed_rate: f64,
     /// When the limit last throttled or rejected a caller.
     reached_at: Option<Duration>,
-    standing: Standing,
+    status: LimitStatus,
 }
 
 /// The region-wide status of a limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct LimitStatus {
     /// `None` if the usage is unknown.
     pub used: Option<u64>,
     pub is_reached: bool,
 }
 
 /// The state of the region's other nodes, as input to a refresh.
-pub struct Around<'a> {
+pub struct PeerDemands<'a> {
     /// The demand that other nodes reported for this limit, in node id order.
-    pub others: &'a [&'a v1::QuotaDemand],
+    pub demands: &'a [&'a v1::QuotaDemand],
     /// Number of entries in `demands` from nodes with a lower id than this node's.
-    pub before: usize,
+    pub local_index: usize,
     /// Number of nodes that share the limit, including this one.
-    pub nodes: usize,
+    pub node_count: usize,
 }
 
 /// The output of [`Allowance::refresh`].
-pub struct Looked {
+pub struct RefreshResult {
     /// The demand to report to other nodes, or `None` if this node uses nothing.
     pub demand: Option<v1::QuotaDemand>,
-    pub limited: u64,
+    pub limited_count: u64,
     pub waited: Duration,
 }
 
@@ -74,24 +74,24 @@ pub struct Looked {
 pub struct Allowance {
     /// The quota's holder: `tenant:NAME`, or a principal name.
     pub subject: String,
-    pub which: Limit,
+    pub kind: LimitKind,
     pub limit: u64,
-    rate: Rate,
-    pace: ArcSwap<Pace>,
-    notes: Arc<Notes>,
+    rate: RateCounter,
+    pace: ArcSwap<RefillClock>,
+    usage: Arc<LimitUsage>,
     is_retired: AtomicBool,
 }
 
 impl Allowance {
     /// Creates a limit that replaces `previous`, whose debt is forgiven.
-    pub fn new(subject: &str, which: Limit, limit: u64, before: Option<&Self>, now: Duration) -> Self {
-        let notes = before.map_or_else(Arc::default, |before| before.notes.clone());
-        if before.is_none() {
-            notes.places.allow(limit);
+    pub fn new(subject: &str, kind: LimitKind, limit: u64, previous: Option<&Self>, now: Duration) -> Self {
+        let usage = previous.map_or_else(Arc::default, |previous| previous.usage.clone());
+        if previous.is_none() {
+            usage.connection_slots.set_limit(limit);
         }
-        let pace = ArcSwap::from_pointee(Pace::new(Share::of(limit, 0.0, &[], 1), now));
-        let (subject, rate, is_retired) = (subject.to_owned(), Rate::default(), AtomicBool::new(false));
-        Self { subject, which, limit, rate, pace, notes, is_retired }
+        let pace = ArcSwap::from_pointee(RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), now));
+        let (subject, rate, is_retired) = (subject.to_owned(), RateCounter::default(), AtomicBool::new(false));
+        Self { subject, kind, limit, rate, pace, usage, is_retired }
     }
 
     /// Marks this limit as replaced or removed.
@@ -104,74 +104,74 @@ impl Allowance {
     }
 
     /// Charges `amount` to the rate limit.
-    pub fn take(&self, amount: u64, now: Duration) {
-        self.rate.take(&self.pace.load(), now, amount);
-        self.notes.taken.fetch_add(amount, Relaxed);
+    pub fn consume(&self, amount: u64, now: Duration) {
+        self.rate.consume(&self.pace.load(), now, amount);
+        self.usage.consumed.fetch_add(amount, Relaxed);
     }
 
     /// Returns a mark for the total consumed so far.
-    pub fn mark(&self) -> Mark {
+    pub fn mark(&self) -> UsageMark {
         self.rate.mark()
     }
 
     /// Returns the excess and wait time for a caller that arrived at `mark`, or `None` if it may proceed.
-    pub fn over(&self, mark: Mark, now: Duration) -> Option<Over> {
-        self.pace.load().over(mark, now)
+    pub fn overage(&self, mark: UsageMark, now: Duration) -> Option<RateExceeded> {
+        self.pace.load().throttle(mark, now)
     }
 
     /// Returns the slots of a connection limit.
-    pub fn places(&self) -> &Arc<Places> {
-        &self.notes.places
+    pub fn connection_slots(&self) -> &Arc<ConnectionLimiter> {
+        &self.usage.connection_slots
     }
 
     /// Counts a throttled or rejected request.
-    pub fn note_limited(&self) {
-        self.notes.limited.fetch_add(1, Relaxed);
+    pub fn record_limited(&self) {
+        self.usage.limited_count.fetch_add(1, Relaxed);
     }
 
     /// Adds to the total time that callers were throttled.
-    pub fn note_waited(&self, waited: Duration) {
-        self.notes.waited_micros.fetch_add(u64::try_from(waited.as_micros()).unwrap_or(0), Relaxed);
+    pub fn record_wait(&self, waited: Duration) {
+        self.usage.waited_micros.fetch_add(u64::try_from(waited.as_micros()).unwrap_or(0), Relaxed);
     }
 
-    pub fn book(&self, used: u64) {
-        self.notes.booked.store(used, Relaxed);
-        self.notes.seen.lock().standing.used = Some(used);
+    pub fn set_ledger_usage(&self, used: u64) {
+        self.usage.ledger_usage.store(used, Relaxed);
+        self.usage.observed.lock().status.used = Some(used);
     }
 
     /// Checks that the usage in the ledger is below the limit.
     ///
     /// # Errors
     /// QUOTA_USED_UP.
-    pub fn check_booked(&self) -> Result<(), ApiError> {
-        let Some(excess) = self.notes.booked.load(Relaxed).checked_sub(self.limit) else { return Ok(()) };
-        let advice = match self.which {
-            Limit::Mirrored => "wait for the next month",
+    pub fn check_ledger_usage(&self) -> Result<(), ApiError> {
+        let Some(excess) = self.usage.ledger_usage.load(Relaxed).checked_sub(self.limit) else { return Ok(()) };
+        let advice = match self.kind {
+            LimitKind::Mirrored => "wait for the next month",
             _ => "trim or delete streams",
         };
-        Err(self.refuse(Reason::QuotaUsedUp, excess, &format!("publishing is blocked; {advice}")))
+        Err(self.reject(Reason::QuotaUsedUp, excess, &format!("publishing is blocked; {advice}")))
     }
 
     /// Counts a rejection by a rate limit and returns its error.
-    pub fn refuse_over(&self, over: Over) -> ApiError {
-        let wait = over.wait.min(RETRY_AT_MOST);
+    pub fn rate_exceeded_error(&self, overage: RateExceeded) -> ApiError {
+        let wait = overage.wait.min(MAX_RETRY_AFTER);
         let advice = format!("try again in {} ms", wait.as_millis());
-        self.refuse(Reason::QuotaExceeded, over.excess, &advice).retry_after(wait)
+        self.reject(Reason::QuotaExceeded, overage.excess, &advice).retry_after(wait)
     }
 
     /// Counts a rejected connection and returns its error.
-    pub fn refuse_connection(&self) -> ApiError {
-        self.refuse(Reason::QuotaExceeded, 1, "close another connection").retry_after(CONNECT_AGAIN)
+    pub fn connection_limit_error(&self) -> ApiError {
+        self.reject(Reason::QuotaExceeded, 1, "close another connection").retry_after(CONNECT_RETRY_AFTER)
     }
 
-    fn refuse(&self, reason: Reason, excess: u64, advice: &str) -> ApiError {
-        self.note_limited();
-        let (subject, name, limit) = (&self.subject, self.which.name(), self.limit);
-        let raise = "raise the quota with `meridian quota set`";
-        let message = match [excess, limit].map(|amount| self.which.human(amount)) {
-            _ if limit == 0 => format!("{subject} has a quota of 0 ({name}), which blocks all use: {raise}"),
+    fn reject(&self, reason: Reason, excess: u64, advice: &str) -> ApiError {
+        self.record_limited();
+        let (subject, name, limit) = (&self.subject, self.kind.name(), self.limit);
+        let raise_hint = "raise the quota with `meridian quota set`";
+        let message = match [excess, limit].map(|amount| self.kind.format_amount(amount)) {
+            _ if limit == 0 => format!("{subject} has a quota of 0 ({name}), which blocks all use: {raise_hint}"),
             [excess, limit] => {
-                format!("{subject} is {excess} over its quota of {limit} ({name}): {advice}, or {raise}")
+                format!("{subject} is {excess} over its quota of {limit} ({name}): {advice}, or {raise_hint}")
             }
         };
         let error = ApiError::new(reason, message).with("subject", subject).with("quota", name);
@@ -179,52 +179,52 @@ impl Allowance {
     }
 
     /// Returns the status as of the last refresh.
-    pub fn standing(&self) -> Standing {
-        self.notes.seen.lock().standing
+    pub fn status(&self) -> LimitStatus {
+        self.usage.observed.lock().status
     }
 
     /// Recomputes this node's share of the limit. `elapsed` is the time since the last refresh.
-    pub fn look(&self, around: &Around<'_>, now: Duration, passed: Duration) -> Looked {
-        let Notes { taken, limited, waited_micros, places, seen, .. } = &*self.notes;
-        let (limited, waited) = (limited.swap(0, Relaxed), waited_micros.swap(0, Relaxed));
-        let mut seen = seen.lock();
-        if limited > 0 || waited > 0 {
-            seen.reached_at = Some(now);
+    pub fn refresh(&self, peers: &PeerDemands<'_>, now: Duration, elapsed: Duration) -> RefreshResult {
+        let LimitUsage { consumed, limited_count, waited_micros, connection_slots, observed, .. } = &*self.usage;
+        let (limited_count, waited) = (limited_count.swap(0, Relaxed), waited_micros.swap(0, Relaxed));
+        let mut observed = observed.lock();
+        if limited_count > 0 || waited > 0 {
+            observed.reached_at = Some(now);
         }
-        let (owed, used) = match self.which {
-            Limit::Stored | Limit::Mirrored => (0.0, None),
-            Limit::Connections => {
-                let mut open: Vec<u64> = around.others.iter().map(|other| other.used).collect();
-                open.insert(around.before, places.open());
-                places.allow(places_of(self.limit, &open, around.before));
-                (0.0, Some(open[around.before]))
+        let (owed, used) = match self.kind {
+            LimitKind::Stored | LimitKind::Mirrored => (0.0, None),
+            LimitKind::Connections => {
+                let mut open: Vec<u64> = peers.demands.iter().map(|peer| peer.used).collect();
+                open.insert(peers.local_index, connection_slots.open());
+                connection_slots.set_limit(node_connection_limit(self.limit, &open, peers.local_index));
+                (0.0, Some(open[peers.local_index]))
             }
-            Limit::Ingress | Limit::Egress | Limit::Requests => {
-                let (before, over) = (SMOOTHED_OVER.as_secs_f64(), (SMOOTHED_OVER + passed).as_secs_f64());
-                seen.taken = (seen.taken * before + taken.swap(0, Relaxed) as f64) / over;
-                (self.share_rate(around, now), Some(seen.taken.round() as u64))
+            LimitKind::Ingress | LimitKind::Egress | LimitKind::Requests => {
+                let (old_weight, total_weight) = (SMOOTHING_TIME_CONSTANT.as_secs_f64(), (SMOOTHING_TIME_CONSTANT + elapsed).as_secs_f64());
+                observed.smoothed_rate = (observed.smoothed_rate * old_weight + consumed.swap(0, Relaxed) as f64) / total_weight;
+                (self.update_rate_share(peers, now), Some(observed.smoothed_rate.round() as u64))
             }
         };
-        let reached = seen.reached_at.is_some_and(|at| now.saturating_sub(at) < REACHED_FOR);
-        seen.standing.is_reached = reached || around.others.iter().any(|other| other.reached);
-        if let Some(own) = used {
-            let all = around.others.iter().fold(own, |all, other| all.saturating_add(other.used));
-            seen.standing.used = Some(all);
+        let reached = observed.reached_at.is_some_and(|at| now.saturating_sub(at) < REACHED_HOLD_TIME);
+        observed.status.is_reached = reached || peers.demands.iter().any(|peer| peer.reached);
+        if let Some(local_used) = used {
+            let total = peers.demands.iter().fold(local_used, |total, peer| total.saturating_add(peer.used));
+            observed.status.used = Some(total);
         }
-        let (used, limit) = (used.unwrap_or(0), self.which as u32);
+        let (used, limit) = (used.unwrap_or(0), self.kind as u32);
         let demand = || v1::QuotaDemand { subject: self.subject.clone(), limit, owed, used, reached };
         let demand = (owed > 0.0 || used > 0 || reached).then(demand);
-        Looked { demand, limited, waited: Duration::from_micros(waited) }
+        RefreshResult { demand, limited_count, waited: Duration::from_micros(waited) }
     }
 
     /// Recomputes this node's share of the rate, and returns the node's current debt.
-    fn share_rate(&self, around: &Around<'_>, now: Duration) -> f64 {
+    fn update_rate_share(&self, peers: &PeerDemands<'_>, now: Duration) -> f64 {
         let pace = self.pace.load();
-        let owed = pace.owed(self.rate.mark(), now);
-        let others: Vec<f64> = around.others.iter().map(|other| other.owed).collect();
-        let share = Share::of(self.limit, owed, &others, around.nodes);
+        let owed = pace.debt(self.rate.mark(), now);
+        let peer_debts: Vec<f64> = peers.demands.iter().map(|peer| peer.owed).collect();
+        let share = RateShare::compute(self.limit, owed, &peer_debts, peers.node_count);
         if share != pace.share() {
-            self.pace.store(Arc::new(pace.changed(share, now)));
+            self.pace.store(Arc::new(pace.with_share(share, now)));
         }
         owed
     }

@@ -4,7 +4,7 @@ use meridian_wire::v1;
 
 /// A kind of quota limit. The discriminant is its field number in [`v1::Quota`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Limit {
+pub enum LimitKind {
     Ingress = 3,
     Egress = 4,
     Requests = 5,
@@ -14,11 +14,11 @@ pub enum Limit {
 }
 
 /// The rate limits that throttle a publish.
-pub const PUBLISHING: &[Limit] = &[Limit::Ingress, Limit::Requests];
+pub const PUBLISH_LIMITS: &[LimitKind] = &[LimitKind::Ingress, LimitKind::Requests];
 /// The rate limits that throttle a fetch.
-pub const FETCHING: &[Limit] = &[Limit::Egress, Limit::Requests];
+pub const FETCH_LIMITS: &[LimitKind] = &[LimitKind::Egress, LimitKind::Requests];
 
-impl Limit {
+impl LimitKind {
     pub const ALL: [Self; 6] =
         [Self::Ingress, Self::Egress, Self::Requests, Self::Connections, Self::Stored, Self::Mirrored];
 
@@ -35,15 +35,15 @@ impl Limit {
     }
 
     /// Formats an amount in this limit's unit for display.
-    pub fn human(self, amount: u64) -> String {
+    pub fn format_amount(self, amount: u64) -> String {
         match self {
             Self::Requests | Self::Connections => amount.to_string(),
-            _ => meridian_rating::Meter::Ingress.human(amount.into()),
+            _ => meridian_rating::Meter::Ingress.format_human(amount.into()),
         }
     }
 
     /// Returns this limit's value in `quota`, if it is set.
-    pub const fn of(self, quota: &v1::Quota) -> Option<u64> {
+    pub const fn value_in(self, quota: &v1::Quota) -> Option<u64> {
         match self {
             Self::Ingress => quota.ingress_bytes_per_second,
             Self::Egress => quota.egress_bytes_per_second,
@@ -55,7 +55,7 @@ impl Limit {
     }
 
     /// Returns this limit's field in `quota`.
-    pub const fn in_quota(self, quota: &mut v1::Quota) -> &mut Option<u64> {
+    pub const fn field_mut(self, quota: &mut v1::Quota) -> &mut Option<u64> {
         match self {
             Self::Ingress => &mut quota.ingress_bytes_per_second,
             Self::Egress => &mut quota.egress_bytes_per_second,

@@ -4,24 +4,24 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_storage::index::Fate;
+use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc::Permit;
 use tokio::time::Instant;
 use v1::subscribe_response::Response as Out;
 
-use super::learn::KnownKeys;
-use super::{End, Subscription, signed};
-use crate::gateway::quota_table::limit::Limit;
-use crate::quotas::counting::count_read;
-use crate::subscribe::delivered::{Delivered, count_delivered};
-use crate::subscribe::delivery_format::{self, ANSWER_OVERHEAD, Parts};
-use crate::subscribe::packing::Answers;
+use super::learn::KeyIndex;
+use super::{CloseReason, Subscription, saturating_i64};
+use crate::gateway::quota_table::limit::LimitKind;
+use crate::quotas::counting::meter_read;
+use crate::subscribe::delivered::{DeliveryTracker, count_delivered};
+use crate::subscribe::delivery_format::{self, RESPONSE_OVERHEAD_BYTES, BatchSplitter};
+use crate::subscribe::packing::ResponseChunk;
 use crate::subscribe::read_plan::{DueRead, Gap, NewBatches};
-use crate::subscribe::time_filter::Selected;
+use crate::subscribe::time_filter::Selection;
 use meridian_reads::gap_search::ReadMode;
-use meridian_reads::lane_read::{LaneBatch, LaneRead, committed, damaged};
+use meridian_reads::lane_read::{LaneBatch, LaneRead, committed_view, damaged};
 use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
@@ -29,42 +29,42 @@ use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
 /// The gap reason for events that are no longer retained.
-const NOT_KEPT: &str = "no reachable node has these events any more, because of retention, trimming, a full disk or a long outage";
+const NOT_RETAINED_REASON: &str = "no reachable node has these events any more, because of retention, trimming, a full disk or a long outage";
 /// The gap reason for events of a transaction whose outcome is unknown.
-const UNDECIDED: &str = "this region does not know whether the transaction of these events was committed. Either the transaction \
+const UNKNOWN_OUTCOME_REASON: &str = "this region does not know whether the transaction of these events was committed. Either the transaction \
  was skipped while its origin was unreachable, or its end marker was lost. If the transaction turns out \
  to be committed, these offsets can be read again";
 /// How often a reader of individual events is sent a cursor, since it cannot derive one itself.
-const PLACE_EVERY: Duration = Duration::from_secs(1);
+const CURSOR_INTERVAL: Duration = Duration::from_secs(1);
 /// How often an idle subscription sends a mark. Many proxies close streams that are idle for a minute.
-const QUIET_AT_MOST: Duration = Duration::from_secs(25);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// Limits the lanes per send, so that the subscription stays responsive to its other inputs.
-const LANES_TOGETHER: usize = 16;
+const MAX_LANES_PER_SEND: usize = 16;
 /// A read larger than this is sent without waiting for other lanes.
-const LITTLE: u64 = 32 * 1024;
+const SMALL_READ_BYTES: u64 = 32 * 1024;
 /// Uncompressed batches up to this size are split on the async thread.
-const OPENED_HERE: usize = 64 * 1024;
+const MAX_INLINE_SPLIT_BYTES: usize = 64 * 1024;
 
 impl Subscription {
     /// Reads and sends the due lanes. Small reads are sent together, because each send wakes two more tasks and the
     /// reader.
-    pub(super) async fn send_due(&mut self, out: &ResponseStream<Answers>) -> Result<(), End> {
-        self.hear_all();
-        for _ in 0..self.plan.due().min(LANES_TOGETHER) {
-            match self.give_next(out).await {
-                Ok(true) if self.credit > 0 && self.payer().wait(&[Limit::Egress]).is_zero() => {}
+    pub(super) async fn send_due(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
+        self.drain_local_appends();
+        for _ in 0..self.plan.due_count().min(MAX_LANES_PER_SEND) {
+            match self.deliver_next_lane(out).await {
+                Ok(true) if self.credit > 0 && self.payer().wait_time(&[LimitKind::Egress]).is_zero() => {}
                 Ok(_) => break,
-                Err(End::Error(error)) => {
+                Err(CloseReason::Error(error)) => {
                     // Deliver the events read before the error.
                     self.flush(out).await?;
                     return Err(error.into());
                 }
-                Err(end) => return Err(end),
+                Err(reason) => return Err(reason),
             }
         }
         self.flush(out).await?;
-        if self.format.is_events() && self.placed_at.elapsed() >= PLACE_EVERY {
-            let mark = self.mark();
+        if self.format.is_events() && self.last_mark_at.elapsed() >= CURSOR_INTERVAL {
+            let mark = self.build_mark();
             self.send(out, mark).await?;
         }
         Ok(())
@@ -74,14 +74,14 @@ impl Subscription {
     /// with another member.
     fn is_assignment_stale(&self) -> bool {
         let assigned = self.assigned_stream_partitions;
-        let row = || self.gateway.row_to_read(self.stream, self.is_deleted);
+        let row = || self.gateway.readable_stream(self.stream, self.is_deleted);
         assigned > 0 && row().is_some_and(|row| row.settings.partitions > assigned)
     }
 
     /// Reads the next due lane and packs its new events. Returns whether another lane may be added before flushing.
-    async fn give_next(&mut self, out: &ResponseStream<Answers>) -> Result<bool, End> {
+    async fn deliver_next_lane(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<bool, CloseReason> {
         let Some(due) = self.plan.next() else { return Ok(false) };
-        if self.repairs.waits(due.lane) {
+        if self.repairs.is_waiting(due.lane) {
             return Ok(false);
         }
         if self.must_wait(due.lane) {
@@ -91,99 +91,99 @@ impl Subscription {
         let is_fresh = buffered.is_none();
         let read = match buffered {
             Some((batches, end)) => {
-                let (budget, _) = self.read_at_once();
+                let (budget, _) = self.read_budget();
                 let bytes: usize = batches.iter().map(|batch| batch.batch.len()).sum();
-                let room = self.while_alive(out, budget.acquire(bytes as u64)).await?;
-                Some((batches, end, room.unwrap_or_default()))
+                let permit = self.with_keepalive(out, budget.acquire(bytes as u64)).await?;
+                Some((batches, end, permit.unwrap_or_default()))
             }
             None => self.read(due, out).await?,
         };
-        let Some((mut batches, end, room)) = read else { return Ok(false) };
+        let Some((mut batches, end, permit)) = read else { return Ok(false) };
         // Checked after the read, which may have returned events stored after a partition increase.
         if self.is_assignment_stale() {
-            self.plan.unreadable(due.lane);
+            self.plan.mark_behind(due.lane);
             return Ok(false);
         }
-        if self.keys.as_mut().is_some_and(|keys| keys.must_learn_before(&batches)) {
+        if self.keys.as_mut().is_some_and(|keys| keys.needs_scan_before(&batches)) {
             // Drop these batches and read them again later, because indexing needs their memory.
-            self.plan.again(due.lane);
+            self.plan.requeue(due.lane);
             return Ok(false);
         }
         if is_fresh && !self.hold_back(due.lane, &mut batches, end).await {
             return Ok(false);
         }
-        let is_little = room.bytes() <= LITTLE;
+        let is_small = permit.bytes() <= SMALL_READ_BYTES;
         let first_new = batches.iter().find(|batch| batch.next() > due.from);
         let reason =
-            if first_new.is_some_and(|batch| batch.fate == Fate::Unknown) { UNDECIDED } else { NOT_KEPT };
-        let NewBatches { batches, gap } = self.plan.take(due.lane, batches, end);
+            if first_new.is_some_and(|batch| batch.fate == TransactionStatus::Unknown) { UNKNOWN_OUTCOME_REASON } else { NOT_RETAINED_REASON };
+        let NewBatches { batches, gap } = self.plan.apply_read(due.lane, batches, end);
         if self.gaps.contains_key(&due.lane) {
             // The lane may have grown since the gap was found.
-            self.plan.again(due.lane);
+            self.plan.requeue(due.lane);
         }
         self.advance_merge(due.lane);
-        if let Some(Gap { at, next }) = gap {
-            self.marked = false;
+        if let Some(Gap { first, next }) = gap {
+            self.caught_up_sent = false;
             let (lane, reason) = (Some(due.lane.into()), reason.to_owned());
-            self.send(out, Out::Gap(v1::Gap { lane, first: at.0, next: next.0, reason })).await?;
+            self.send(out, Out::Gap(v1::Gap { lane, first: first.0, next: next.0, reason })).await?;
         }
         let selected = self.format.time_filter().select(batches);
-        let size = |selected: &Selected| match selected {
-            Selected::Sent(batch, _) => batch.batch.len(),
-            Selected::Skipped { .. } => 0,
+        let size = |selected: &Selection| match selected {
+            Selection::Deliver(batch, _) => batch.batch.len(),
+            Selection::Skipped { .. } => 0,
         };
-        let bytes = selected.iter().map(|selected| size(selected) + ANSWER_OVERHEAD).sum();
-        self.packing.begin(room, bytes);
-        self.give(due.lane, selected, out).await?;
-        self.packing.end();
-        Ok(is_little)
+        let bytes = selected.iter().map(|selected| size(selected) + RESPONSE_OVERHEAD_BYTES).sum();
+        self.packer.start_lane(permit, bytes);
+        self.pack_batches(due.lane, selected, out).await?;
+        self.packer.finish_lane();
+        Ok(is_small)
     }
 
     /// Packs a lane's batches in the reader's format.
-    async fn give(
+    async fn pack_batches(
         &mut self,
         lane: Lane,
-        selected: Vec<Selected>,
-        out: &ResponseStream<Answers>,
-    ) -> Result<(), End> {
-        let mut delivered = Delivered::new(lane, self.format.earliest(), self.gateway.traces());
-        let shares = self.keys.is_none() && self.audience.shares();
-        let form = self.format.form().filter(|_| shares).map(|form| (lane, form));
+        selected: Vec<Selection>,
+        out: &ResponseStream<ResponseChunk>,
+    ) -> Result<(), CloseReason> {
+        let mut tracker = DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.traces());
+        let is_shared = self.keys.is_none() && self.audience.should_share();
+        let form = self.format.shared_form().filter(|_| is_shared).map(|form| (lane, form));
         let mut selected = selected.into_iter();
         loop {
             if let Some(form) = form {
-                let copied = self.packing.add_shared(&self.audience, form, selected.as_slice());
+                let copied = self.packer.add_shared(&self.audience, form, selected.as_slice());
                 if copied.batches > 0 {
-                    self.credit = self.credit.saturating_sub(signed(copied.credit));
-                    self.have_copied(lane, selected.by_ref().take(copied.batches), &mut delivered);
+                    self.credit = self.credit.saturating_sub(saturating_i64(copied.credit));
+                    self.record_copied(lane, selected.by_ref().take(copied.batches), &mut tracker);
                 }
             }
             let Some(next) = selected.next() else { break };
-            self.marked = false;
+            self.caught_up_sent = false;
             let (batch, first) = match next {
-                Selected::Sent(batch, first) => (batch, first),
-                Selected::Skipped { first, next } => {
+                Selection::Deliver(batch, first) => (batch, first),
+                Selection::Skipped { first, next } => {
                     if !self.format.is_events() {
-                        self.pack(out, delivery_format::skipped(lane, first, next)).await?;
+                        self.pack(out, delivery_format::skipped_response(lane, first, next)).await?;
                     }
                     continue;
                 }
             };
             let bytes = batch.batch.len() as u64;
-            let opened = self.open(out, lane, &batch, first).await?;
-            let all = batch.next().0 - first.0;
-            let events = opened.as_ref().map_or(all, |(parts, _)| parts.given());
+            let split = self.split_batch(out, lane, &batch, first).await?;
+            let total_events = batch.next().0 - first.0;
+            let events = split.as_ref().map_or(total_events, |(parts, _)| parts.delivered_count());
             if events > 0 {
-                self.count(lane, events, bytes * events / all);
-                delivered.add(&batch, first);
+                self.record_delivery(lane, events, bytes * events / total_events);
+                tracker.add(&batch, first);
             }
             let shared = form.filter(|_| first == batch.base).map(|form| (form, (first, batch.next())));
             if shared.is_some() {
-                self.packing.begin_to_share();
+                self.packer.start_sharing();
             }
-            match opened {
-                None => self.pack(out, delivery_format::whole(lane, batch, first)).await?,
-                Some((parts, _room)) => {
+            match split {
+                None => self.pack(out, delivery_format::batch_response(lane, batch, first)).await?,
+                Some((parts, _permit)) => {
                     for part in parts {
                         let part = part.map_err(|error| damaged(lane, first, &error))?;
                         self.pack(out, part).await?;
@@ -191,106 +191,106 @@ impl Subscription {
                 }
             }
             if let Some((form, batch)) = shared {
-                self.packing.share(&self.audience, form, batch);
+                self.packer.finish_sharing(&self.audience, form, batch);
             }
-            self.packing.is_done_with(bytes);
+            self.packer.mark_packed(bytes);
         }
-        self.delivered.push(delivered);
+        self.deliveries.push(tracker);
         Ok(())
     }
 
     /// Accounts for whole batches whose responses were copied from another reader.
-    fn have_copied(
+    fn record_copied(
         &mut self,
         lane: Lane,
-        batches: impl Iterator<Item = Selected>,
-        delivered: &mut Delivered,
+        batches: impl Iterator<Item = Selection>,
+        tracker: &mut DeliveryTracker,
     ) {
         let (mut events, mut bytes) = (0, 0);
         for selected in batches {
-            if let Selected::Sent(batch, first) = selected {
+            if let Selection::Deliver(batch, first) = selected {
                 events += u64::from(batch.events);
                 bytes += batch.batch.len() as u64;
-                delivered.add(&batch, first);
+                tracker.add(&batch, first);
             }
         }
-        self.marked = false;
-        self.count(lane, events, bytes);
-        self.packing.is_done_with(bytes);
+        self.caught_up_sent = false;
+        self.record_delivery(lane, events, bytes);
+        self.packer.mark_packed(bytes);
     }
 
-    fn count(&self, lane: Lane, events: u64, bytes: u64) {
+    fn record_delivery(&self, lane: Lane, events: u64, bytes: u64) {
         count_delivered(&self.gateway, lane.stream, events, bytes);
-        count_read(&self.gateway, (self.row.tenant, lane.stream), bytes, 0);
+        meter_read(&self.gateway, (self.row.tenant, lane.stream), bytes, 0);
     }
 
-    async fn pack(&mut self, out: &ResponseStream<Answers>, part: delivery_format::Part) -> Result<(), End> {
-        self.credit = self.credit.saturating_sub(signed(part.credit));
+    async fn pack(&mut self, out: &ResponseStream<ResponseChunk>, part: delivery_format::ResponsePart) -> Result<(), CloseReason> {
+        self.credit = self.credit.saturating_sub(saturating_i64(part.credit));
         let bytes = usize::try_from(part.credit).unwrap_or(usize::MAX);
-        match self.packing.add(part.response, bytes) {
-            Some(before) => self.hand_over(out, before).await,
+        match self.packer.add(part.response, bytes) {
+            Some(chunk) => self.enqueue(out, chunk).await,
             None => Ok(()),
         }
     }
 
     /// Sends the packed responses.
-    async fn flush(&mut self, out: &ResponseStream<Answers>) -> Result<(), End> {
-        if let Some(answers) = self.packing.take() {
-            self.hand_over(out, answers).await?;
+    async fn flush(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
+        if let Some(chunk) = self.packer.take() {
+            self.enqueue(out, chunk).await?;
         }
-        for delivered in self.delivered.drain(..) {
-            delivered.sent(self.came, self.gateway.clock(), self.gateway.metrics());
+        for tracker in self.deliveries.drain(..) {
+            tracker.record_sent(self.started_at, self.gateway.clock(), self.gateway.metrics());
         }
         Ok(())
     }
 
     /// Prepares a batch for splitting and returns the permit for the extra memory, or `None` if the batch is sent
     /// unchanged. Holders of this permit never wait for a delivery permit, so there is no deadlock.
-    async fn open(
+    async fn split_batch(
         &self,
-        out: &ResponseStream<Answers>,
+        out: &ResponseStream<ResponseChunk>,
         lane: Lane,
         batch: &LaneBatch,
         first: Offset,
-    ) -> Result<Option<(Parts, BytePermit)>, End> {
-        let takes_whole = self.format.takes_whole(batch);
-        if takes_whole && self.keys.is_none() {
+    ) -> Result<Option<(BatchSplitter, BytePermit)>, CloseReason> {
+        let sends_whole = self.format.sends_whole(batch);
+        if sends_whole && self.keys.is_none() {
             return Ok(None);
         }
-        let (format, most, bytes) = (self.format, self.format.room_for_parts(batch), batch.batch.len());
-        let budget = self.opened_budget();
-        let mut room = tokio::select! {
-            () = out.answers.closed() => return Err(End::Gone),
-            room = budget.acquire(most) => room.unwrap_or_default(),
+        let (format, max_bytes, bytes) = (self.format, self.format.split_memory_bound(batch), batch.batch.len());
+        let budget = self.split_budget();
+        let mut permit = tokio::select! {
+            () = out.sender.closed() => return Err(CloseReason::Disconnected),
+            permit = budget.acquire(max_bytes) => permit.unwrap_or_default(),
         };
-        let (batch, newest) = (batch.clone(), self.keys.as_ref().map(KnownKeys::newest));
-        let open = move || -> Result<Parts, ApiError> {
-            let mut parts = format.parts(lane, batch, first).map_err(|error| damaged(lane, first, &error))?;
+        let (batch, newest) = (batch.clone(), self.keys.as_ref().map(KeyIndex::newest));
+        let run_split = move || -> Result<BatchSplitter, ApiError> {
+            let mut parts = format.split(lane, batch, first).map_err(|error| damaged(lane, first, &error))?;
             if let Some(newest) = newest {
-                parts.sift(&mut newest.lock())?;
+                parts.filter_superseded(&mut newest.lock())?;
             }
             Ok(parts)
         };
-        let parts = if most == 0 && bytes <= OPENED_HERE {
-            open()?
+        let parts = if max_bytes == 0 && bytes <= MAX_INLINE_SPLIT_BYTES {
+            run_split()?
         } else {
             // Decompress on a blocking thread.
-            let opened = tokio::task::spawn_blocking(open).await;
-            opened.map_err(|_| End::Error(self.gateway.not_ready()))??
+            let split = tokio::task::spawn_blocking(run_split).await;
+            split.map_err(|_| CloseReason::Error(self.gateway.not_ready()))??
         };
-        if takes_whole && parts.are_all_given() {
+        if sends_whole && parts.delivers_all() {
             return Ok(None);
         }
         // Release the unused part of the permit.
-        drop(room.split(most.saturating_sub(parts.bytes())));
-        Ok(Some((parts, room)))
+        drop(permit.split(max_bytes.saturating_sub(parts.memory_bytes())));
+        Ok(Some((parts, permit)))
     }
 
     /// Reads the next batches of a lane, with their permit. Returns `None` if the lane must be read later or from
     /// another source.
-    async fn read(&mut self, due: DueRead, out: &ResponseStream<Answers>) -> Result<Option<LaneRead>, End> {
+    async fn read(&mut self, due: DueRead, out: &ResponseStream<ResponseChunk>) -> Result<Option<LaneRead>, CloseReason> {
         let (gateway, holdings) = (self.gateway.clone(), self.holdings.clone());
-        let (budget, limit) = self.read_at_once();
+        let (budget, limit) = self.read_budget();
         let DueRead { lane, shard, from, source } = due;
         let reader = LaneReader {
             reads: gateway.reads(),
@@ -299,55 +299,55 @@ impl Subscription {
             limit: self.merge_read_limit(lane, limit),
             mode: ReadMode::Subscription,
             source,
-            holdings: (self.may_read_elsewhere() && self.plan.is_begun(lane)).then_some(&*holdings),
+            holdings: (self.can_read_remote() && self.plan.has_known_start(lane)).then_some(&*holdings),
             budget: &budget,
             holds_memory: false,
         };
         let mut gap = self.gaps.remove(&lane);
-        let read = self.while_alive(out, reader.read(&mut gap)).await?;
+        let read = self.with_keepalive(out, reader.read(&mut gap)).await?;
         self.gaps.extend(gap.map(|gap| (lane, gap)));
         match (read, source) {
             (Ok(None), _) => {
-                self.plan.again(lane);
+                self.plan.requeue(lane);
                 Ok(None)
             }
-            (Ok(Some((stored, end, room))), _) => {
-                self.repairs.whole(lane);
-                self.plan.note_open(lane, &stored);
-                let (batches, end) = committed((stored, end));
-                Ok(Some((batches, end, room)))
+            (Ok(Some((stored, end, permit))), _) => {
+                self.repairs.clear(lane);
+                self.plan.update_blocked(lane, &stored);
+                let (batches, end) = committed_view((stored, end));
+                Ok(Some((batches, end, permit)))
             }
-            (Err(PeerError::Refused(error)), _) if error.reason == Reason::Damaged => {
-                if !self.repairs.met(lane, Instant::now()) {
+            (Err(PeerError::Rejected(error)), _) if error.reason == Reason::Damaged => {
+                if !self.repairs.record_damage(lane, Instant::now()) {
                     return Err(error.into());
                 }
                 tracing::debug!(%lane, %error, "a subscription is waiting for a repair");
-                self.plan.unreadable(lane);
+                self.plan.mark_behind(lane);
                 Ok(None)
             }
-            (Err(PeerError::Refused(error)), _) => Err(error.into()),
-            (Err(PeerError::Unreachable(why)), source) => {
-                tracing::debug!(%shard, why, "the node is unreachable; reading the lane from another node");
-                if let ReadSource::At(node) = source {
-                    if let Some(upstream) = self.upstreams.get(&node) {
-                        upstream.leave(shard);
+            (Err(PeerError::Rejected(error)), _) => Err(error.into()),
+            (Err(PeerError::Unreachable(reason)), source) => {
+                tracing::debug!(%shard, reason, "the node is unreachable; reading the lane from another node");
+                if let ReadSource::Peer(node) = source {
+                    if let Some(watch) = self.peer_watches.get(&node) {
+                        watch.remove_shard(shard);
                     }
-                    self.plan.left(shard, node);
+                    self.plan.on_not_served(shard, node);
                 }
-                self.look();
+                self.update_sources();
                 Ok(None)
             }
         }
     }
 
     /// Awaits `future`, which may wait a long time for memory, and sends keepalive marks meanwhile.
-    async fn while_alive<T>(
+    async fn with_keepalive<T>(
         &mut self,
-        out: &ResponseStream<Answers>,
-        reading: impl Future<Output = T>,
-    ) -> Result<T, End> {
-        tokio::pin!(reading);
-        if let Poll::Ready(read) = futures::poll!(reading.as_mut()) {
+        out: &ResponseStream<ResponseChunk>,
+        future: impl Future<Output = T>,
+    ) -> Result<T, CloseReason> {
+        tokio::pin!(future);
+        if let Poll::Ready(read) = futures::poll!(future.as_mut()) {
             return Ok(read);
         }
         // Send the packed responses instead of delaying them behind a slow read.
@@ -355,69 +355,69 @@ impl Subscription {
         loop {
             tokio::select! {
                 biased;
-                read = &mut reading => return Ok(read),
-                () = out.answers.closed() => return Err(End::Gone),
-                () = tokio::time::sleep_until(self.quiet_until()) => {
+                read = &mut future => return Ok(read),
+                () = out.sender.closed() => return Err(CloseReason::Disconnected),
+                () = tokio::time::sleep_until(self.next_keepalive_at()) => {
                     let cursor = self.plan.cursor().to_bytes().into();
                     let mark = v1::Mark { cursor, caught_up: false, stalled: self.stalled.clone() };
-                    self.give_sign_of_life(out, Out::Mark(mark));
+                    self.send_keepalive(out, Out::Mark(mark));
                 }
             }
         }
     }
 
     /// Deleted streams and latest-by-key reads use only the events stored in this region.
-    fn may_read_elsewhere(&self) -> bool {
+    fn can_read_remote(&self) -> bool {
         !self.is_deleted && self.keys.is_none()
     }
 
     /// Builds a mark with the cursor and whether the reader has caught up.
-    pub(super) fn mark(&mut self) -> Out {
-        self.placed_at = Instant::now();
-        let caught_up = self.marked && self.plan.has_caught_up() && self.gateway.is_ready();
-        self.stalled = self.stalled_now();
+    pub(super) fn build_mark(&mut self) -> Out {
+        self.last_mark_at = Instant::now();
+        let caught_up = self.caught_up_sent && self.plan.has_caught_up() && self.gateway.is_ready();
+        self.stalled = self.stalled_transactions();
         let cursor = self.plan.cursor().to_bytes().into();
         Out::Mark(v1::Mark { cursor, caught_up, stalled: self.stalled.clone() })
     }
 
     /// When an idle subscription's next mark is due.
-    pub(super) fn quiet_until(&self) -> Instant {
-        self.said_at + QUIET_AT_MOST
+    pub(super) fn next_keepalive_at(&self) -> Instant {
+        self.last_sent_at + KEEPALIVE_INTERVAL
     }
 
     /// Sends a mark only if the queue is empty. A reader with pending responses needs no keepalive.
-    pub(super) fn give_sign_of_life(&mut self, out: &ResponseStream<Answers>, mark: Out) {
-        let _ = out.answers.try_send((framed(mark), BytePermit::default()));
-        self.said_at = Instant::now();
+    pub(super) fn send_keepalive(&mut self, out: &ResponseStream<ResponseChunk>, mark: Out) {
+        let _ = out.sender.try_send((encode_response(mark), BytePermit::default()));
+        self.last_sent_at = Instant::now();
     }
 
     /// Flushes the packed responses, then sends `response`.
-    pub(super) async fn send(&mut self, out: &ResponseStream<Answers>, response: Out) -> Result<(), End> {
+    pub(super) async fn send(&mut self, out: &ResponseStream<ResponseChunk>, response: Out) -> Result<(), CloseReason> {
         self.flush(out).await?;
-        self.hand_over(out, (framed(response), BytePermit::default())).await
+        self.enqueue(out, (encode_response(response), BytePermit::default())).await
     }
 
     /// Queues a chunk of responses. A reader that consumes nothing for `slow_reader` is disconnected.
-    async fn hand_over(&mut self, out: &ResponseStream<Answers>, answers: Answers) -> Result<(), End> {
-        self.said_at = Instant::now();
-        self.queue_room(out).await?.send(answers);
+    async fn enqueue(&mut self, out: &ResponseStream<ResponseChunk>, chunk: ResponseChunk) -> Result<(), CloseReason> {
+        self.last_sent_at = Instant::now();
+        self.reserve_slot(out).await?.send(chunk);
         Ok(())
     }
 
     /// Waits until the reader's connection has taken what is queued.
-    pub(super) async fn until_taken(&self, out: &ResponseStream<Answers>) -> Result<(), End> {
-        self.queue_room(out).await.map(drop)
+    pub(super) async fn wait_for_drain(&self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
+        self.reserve_slot(out).await.map(drop)
     }
 
-    async fn queue_room<'a>(&self, out: &'a ResponseStream<Answers>) -> Result<Permit<'a, Answers>, End> {
-        match tokio::time::timeout(self.gateway.config().slow_reader, out.answers.reserve()).await {
-            Ok(Ok(room)) => Ok(room),
-            Ok(Err(_)) => Err(End::Gone),
-            Err(_) => Err(End::Slow),
+    async fn reserve_slot<'a>(&self, out: &'a ResponseStream<ResponseChunk>) -> Result<Permit<'a, ResponseChunk>, CloseReason> {
+        match tokio::time::timeout(self.gateway.config().slow_reader_timeout, out.sender.reserve()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            Ok(Err(_)) => Err(CloseReason::Disconnected),
+            Err(_) => Err(CloseReason::SlowReader),
         }
     }
 }
 
-fn framed(response: Out) -> Bytes {
+fn encode_response(response: Out) -> Bytes {
     meridian_wire::framed(&v1::SubscribeResponse { response: Some(response) })
 }

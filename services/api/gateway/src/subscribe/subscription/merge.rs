@@ -12,12 +12,12 @@ use meridian_types::{Hlc, Lane, Offset, Origin, Partition};
 use meridian_wire::v1;
 use tokio::time::Instant;
 
-use super::{Order, Subscription};
+use super::{DeliveryOrder, Subscription};
 use crate::gateway::Gateway;
 use crate::subscribe::lane_merge::LaneMerge;
 use crate::subscribe::read_plan::{DueRead, ReadPlan};
 use meridian_reads::lane_read::LaneBatch;
-use meridian_reads::lane_watch::GrowthWatch;
+use meridian_reads::lane_watch::LaneWatch;
 use meridian_reads::origin_ends_cache::{OriginEnds, SharedEnds};
 use meridian_transport::byte_budget::BytePermit;
 
@@ -27,39 +27,39 @@ const MIN_READ_BYTES: usize = 4 * 1024;
 /// Maximum bytes buffered for one lane. Larger reads are discarded and read again.
 const MAX_BUFFER_BYTES: usize = 128 * 1024;
 /// How often to look up the time of a partition increase while it is unknown.
-const DATE_INTERVAL: Duration = Duration::from_secs(60);
+const HORIZON_LOOKUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The lane merge and its buffers for one subscription.
-pub(super) struct Merge {
+pub(super) struct MergeState {
     lanes: LaneMerge,
-    buffers: BTreeMap<Lane, Buffer>,
+    buffers: BTreeMap<Lane, HeldBackBatches>,
     /// When the time of the partition increase was last looked up for each origin.
-    dated: BTreeMap<Origin, Instant>,
-    bounds: Bounds,
+    horizon_checked_at: BTreeMap<Origin, Instant>,
+    bounds: UnreadBounds,
 }
 
-impl Merge {
-    pub fn new(order: Order) -> Self {
-        let bounds = Bounds { order, mirrors: BTreeMap::new() };
-        Self { lanes: LaneMerge::default(), buffers: BTreeMap::new(), dated: BTreeMap::new(), bounds }
+impl MergeState {
+    pub fn new(order: DeliveryOrder) -> Self {
+        let bounds = UnreadBounds { order, mirrors: BTreeMap::new() };
+        Self { lanes: LaneMerge::default(), buffers: BTreeMap::new(), horizon_checked_at: BTreeMap::new(), bounds }
     }
 }
 
 /// Bounds the HLC of the batches that lanes have still to deliver.
-struct Bounds {
-    order: Order,
+struct UnreadBounds {
+    order: DeliveryOrder,
     /// The other regions that write to the stream. Empty if no partitions were ever added.
-    mirrors: BTreeMap<Origin, Mirror>,
+    mirrors: BTreeMap<Origin, MirrorEnds>,
 }
 
-struct Mirror {
+struct MirrorEnds {
     shared: Arc<SharedEnds>,
     /// The snapshot of the origin's end offsets that the merge currently uses.
     ends: Arc<OriginEnds>,
 }
 
 /// Consecutive batches that were held back, and the lane's end when they were read.
-struct Buffer {
+struct HeldBackBatches {
     batches: Vec<LaneBatch>,
     end: Offset,
     _permit: BytePermit,
@@ -67,26 +67,26 @@ struct Buffer {
 
 impl Subscription {
     /// Adds new lanes to the merge, and retries those that are held back: a transaction may have been reported as stalled.
-    pub(super) fn follow_merge(&mut self, row: &StreamRow, origins: &[Origin]) {
+    pub(super) fn update_merge(&mut self, row: &StreamRow, origins: &[Origin]) {
         let Some(merge) = &mut self.merge else { return };
-        let (gateway, home) = (&self.gateway, self.gateway.host().home().region);
-        let is_mirrored = |origin: &Origin| origin.region != home && !row.grown_from.is_empty();
+        let (gateway, home) = (&self.gateway, self.gateway.host().local_origin().region);
+        let is_mirrored = |origin: &Origin| origin.region != home && !row.past_partition_counts.is_empty();
         let mirrored: Vec<Origin> = origins.iter().copied().filter(is_mirrored).collect();
-        let merged = if merge.bounds.order == Order::ByKey { origins } else { mirrored.as_slice() };
-        merge.lanes.follow(row.id, merged, row.settings.partitions, &row.grown_from);
+        let merged = if merge.bounds.order == DeliveryOrder::ByKey { origins } else { mirrored.as_slice() };
+        merge.lanes.update_lanes(row.id, merged, row.settings.partitions, &row.past_partition_counts);
         for origin in mirrored {
-            if self.is_deleted || !gateway.reads().is_written(Lane { origin, ..Lane::default() }) {
+            if self.is_deleted || !gateway.reads().has_live_origin(Lane { origin, ..Lane::default() }) {
                 merge.bounds.mirrors.remove(&origin);
                 continue;
             }
             let shared = gateway.reads().origin_ends().get(row.id, origin);
-            merge.bounds.mirrors.insert(origin, Mirror { ends: shared.latest(), shared });
+            merge.bounds.mirrors.insert(origin, MirrorEnds { ends: shared.latest(), shared });
         }
-        self.retry_held();
+        self.retry_held_back();
     }
 
     /// Applies the end offsets that origins have reported.
-    pub(super) fn hear_origins(&mut self) {
+    pub(super) fn refresh_origin_ends(&mut self) {
         let Some(merge) = &mut self.merge else { return };
         let mut has_changed = false;
         for mirror in merge.bounds.mirrors.values_mut() {
@@ -95,24 +95,24 @@ impl Subscription {
             mirror.ends = latest;
         }
         if has_changed {
-            self.retry_held();
+            self.retry_held_back();
         }
     }
 
-    fn retry_held(&mut self) {
+    fn retry_held_back(&mut self) {
         let Some(merge) = &self.merge else { return };
-        for lane in merge.lanes.held() {
-            self.plan.again(lane);
-            self.ask_origin(lane);
+        for lane in merge.lanes.held_back_lanes() {
+            self.plan.requeue(lane);
+            self.request_origin_ends(lane);
         }
     }
 
     /// Requests the origin's ends for a mirrored lane that is held back.
-    fn ask_origin(&self, lane: Lane) {
+    fn request_origin_ends(&self, lane: Lane) {
         if let Some(merge) = &self.merge
-            && let Some(Mirror { shared, ends }) = merge.bounds.mirrors.get(&lane.origin)
-            && let Some(held) = merge.lanes.held_at(lane)
-            && shared.request(ends, held, &self.woken, Instant::now())
+            && let Some(MirrorEnds { shared, ends }) = merge.bounds.mirrors.get(&lane.origin)
+            && let Some(hlc) = merge.lanes.held_back_hlc(lane)
+            && shared.request(ends, hlc, &self.notify, Instant::now())
         {
             self.gateway.reads().spawn_origin_lookups(lane.stream, lane.origin, shared.clone());
         }
@@ -121,7 +121,7 @@ impl Subscription {
     /// Whether a lane's next batch is known, and waits for another lane.
     pub(super) fn must_wait(&self, lane: Lane) -> bool {
         self.merge.as_ref().is_some_and(|merge| {
-            merge.lanes.must_wait(lane, merge.bounds.unread(&self.plan, &self.growth, &self.stalled))
+            merge.lanes.must_wait(lane, merge.bounds.unread(&self.plan, &self.appends, &self.stalled))
         })
     }
 
@@ -129,7 +129,7 @@ impl Subscription {
     pub(super) fn merge_read_limit(&self, lane: Lane, limit: usize) -> usize {
         let Some(merge) = &self.merge else { return limit };
         let lanes = &merge.lanes;
-        match lanes.barrier(lane, merge.bounds.unread(&self.plan, &self.growth, &self.stalled)) {
+        match lanes.barrier(lane, merge.bounds.unread(&self.plan, &self.appends, &self.stalled)) {
             Some(_) => limit.min((FAMILY_READ_BYTES / lanes.family_size(lane)).max(MIN_READ_BYTES)),
             None => limit,
         }
@@ -143,18 +143,18 @@ impl Subscription {
             // A gap is reported from a fresh read, after other regions were asked for its events.
             return None;
         }
-        let (limit, end) = (self.read_at_once().1, buffer.end);
+        let (limit, end) = (self.read_budget().1, buffer.end);
         let merge = self.merge.as_mut()?;
         let released = merge.lanes.release(
             due.lane,
             &buffer.batches,
             limit,
-            merge.bounds.unread(&self.plan, &self.growth, &self.stalled),
+            merge.bounds.unread(&self.plan, &self.appends, &self.stalled),
         );
         let batches = buffer.batches.drain(..released).collect();
         if buffer.batches.is_empty() {
             // The lane may have received new events since it was read.
-            self.plan.again(due.lane);
+            self.plan.requeue(due.lane);
         } else {
             merge.buffers.insert(due.lane, buffer);
         }
@@ -166,22 +166,22 @@ impl Subscription {
     pub(super) async fn hold_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) -> bool {
         let Some(partitions) = self.merge.as_ref().map(|merge| merge.lanes.partitions()) else { return true };
         // Both checks follow the read, so that they cover everything that was stored before its batches.
-        let row = self.gateway.row_to_read(self.stream, self.is_deleted);
+        let row = self.gateway.readable_stream(self.stream, self.is_deleted);
         if let Some(row) = row.filter(|row| row.settings.partitions > partitions) {
-            self.follow_lanes(&row);
+            self.update_lanes(&row);
         }
         if self.merge.as_ref().is_some_and(|merge| merge.lanes.family_size(lane) > 0) {
             if !batches.is_empty() {
-                self.date_growth(lane).await;
+                self.look_up_horizon(lane).await;
             }
-            self.hear_all();
-            self.hear_upstreams();
-            self.split(lane, batches, end);
+            self.drain_local_appends();
+            self.drain_peer_updates();
+            self.buffer_held_back(lane, batches, end);
         }
         self.plan.is_served(lane)
     }
 
-    fn split(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) {
+    fn buffer_held_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) {
         let Some(merge) = &mut self.merge else { return };
         if !self.plan.is_served(lane) {
             return;
@@ -190,51 +190,51 @@ impl Subscription {
             lane,
             batches,
             usize::MAX,
-            merge.bounds.unread(&self.plan, &self.growth, &self.stalled),
+            merge.bounds.unread(&self.plan, &self.appends, &self.stalled),
         );
-        let held = batches.split_off(released);
-        let bytes: usize = held.iter().map(|batch| batch.batch.len()).sum();
+        let held_back = batches.split_off(released);
+        let bytes: usize = held_back.iter().map(|batch| batch.batch.len()).sum();
         // Avoid the delivery budget: lanes that hold part of it while waiting for other lanes' reads could deadlock.
         let budget = &self.gateway.budgets().cursors;
         if (1..=MAX_BUFFER_BYTES).contains(&bytes)
-            && budget.taken() < budget.capacity() / 2
-            && let Some(permit) = budget.take(bytes as u64)
+            && budget.used() < budget.capacity() / 2
+            && let Some(permit) = budget.try_acquire(bytes as u64)
         {
-            merge.buffers.insert(lane, Buffer { batches: held, end, _permit: permit });
+            merge.buffers.insert(lane, HeldBackBatches { batches: held_back, end, _permit: permit });
         }
     }
 
     /// Queues the lane that can proceed after a read of `lane` was applied.
     pub(super) fn advance_merge(&mut self, lane: Lane) {
         let Some(merge) = &self.merge else { return };
-        if merge.lanes.held_at(lane).is_some() {
-            self.plan.unreadable(lane);
-            self.ask_origin(lane);
+        if merge.lanes.held_back_hlc(lane).is_some() {
+            self.plan.mark_behind(lane);
+            self.request_origin_ends(lane);
         }
-        if let Some(first) = merge.lanes.first_held(lane) {
-            self.plan.again(first);
+        if let Some(first) = merge.lanes.first_held_back(lane) {
+            self.plan.requeue(first);
         }
     }
 
     /// Looks up when an origin first wrote to the last partition. A reader that starts long after that has nothing to
     /// merge.
-    async fn date_growth(&mut self, lane: Lane) {
+    async fn look_up_horizon(&mut self, lane: Lane) {
         let Some(merge) = &mut self.merge else { return };
         let last = Lane { partition: Partition(merge.lanes.partitions().saturating_sub(1)), ..lane };
         let is_outdated =
-            |at: &Instant| !merge.lanes.has_horizon(lane.origin) && at.elapsed() >= DATE_INTERVAL;
-        if !merge.lanes.is_added(last) || !merge.dated.get(&lane.origin).is_none_or(is_outdated) {
+            |at: &Instant| !merge.lanes.has_horizon(lane.origin) && at.elapsed() >= HORIZON_LOOKUP_INTERVAL;
+        if !merge.lanes.is_added(last) || !merge.horizon_checked_at.get(&lane.origin).is_none_or(is_outdated) {
             return;
         }
-        merge.dated.insert(lane.origin, Instant::now());
-        if let Some(hlc) = Box::pin(first_stored(&self.gateway, last)).await {
-            merge.lanes.note_stored(last, hlc);
+        merge.horizon_checked_at.insert(lane.origin, Instant::now());
+        if let Some(hlc) = Box::pin(first_batch_hlc(&self.gateway, last)).await {
+            merge.lanes.record_batch(last, hlc);
         }
     }
 }
 
 /// Returns the HLC of a lane's first retained batch, or `None` if the lane is empty or unreachable.
-async fn first_stored(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
+async fn first_batch_hlc(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
     let shard = gateway.reads().shard_of(lane)?;
     let extents = gateway.reads().extents(lane.stream, [shard], None).await.ok()?;
     let start = extents.iter().find(|extent| extent.lane == lane)?.start;
@@ -242,13 +242,13 @@ async fn first_stored(gateway: &Gateway, lane: Lane) -> Option<Hlc> {
     Some(hlc)
 }
 
-impl Bounds {
+impl UnreadBounds {
     /// Returns the `unread` callback for [`LaneMerge`]. The merge does not wait for transactions of an origin that was
     /// reported to the reader as stalled.
     fn unread(
         &self,
         plan: &ReadPlan,
-        growth: &GrowthWatch,
+        appends: &LaneWatch,
         stalled: &[v1::StalledTransaction],
     ) -> impl Fn(Lane) -> Option<Hlc> {
         move |lane: Lane| {
@@ -258,10 +258,10 @@ impl Bounds {
             let mut lanes = stalled.iter().filter_map(|row| Lane::try_from(row.lane.as_ref()?).ok());
             let open = plan
                 .blocked_since(lane)
-                .filter(|_| self.order == Order::ByKey && !lanes.any(|other| other.origin == lane.origin));
+                .filter(|_| self.order == DeliveryOrder::ByKey && !lanes.any(|other| other.origin == lane.origin));
             let unmirrored = self.mirrors.get(&lane.origin).and_then(|mirror| {
                 // HLCs rise within a shard, so its other lanes' frames bound this lane too.
-                let in_shard = growth.next_hlc(plan.shard(lane)?);
+                let in_shard = appends.next_hlc(plan.shard(lane)?);
                 let open_event = u64::from(plan.blocked_since(lane).is_some());
                 let next = plan.cursor().next(lane.origin, lane.partition).plus(open_event);
                 Some(mirror.ends.lower_bound(lane, next).max(in_shard))

@@ -10,24 +10,24 @@ use meridian_metadata::placement::Skip;
 use meridian_overview::STALLED_AFTER;
 use meridian_types::Offset;
 
-const MARK_LIMIT: usize = 100;
+const MAX_STALLED_PER_MARK: usize = 100;
 
 impl Subscription {
     /// The transactions that block this reader and whose origin is unreachable.
-    pub(super) fn stalled_now(&self) -> Vec<v1::StalledTransaction> {
-        let (gateway, notes) = (&self.gateway, self.gateway.reads().world_notes());
+    pub(super) fn stalled_transactions(&self) -> Vec<v1::StalledTransaction> {
+        let (gateway, tracker) = (&self.gateway, self.gateway.reads().overview_state());
         let stalled = self.plan.blocked().filter(|(lane, offset, hlc)| {
             // Recent transactions may still complete through a relay. The origin's clock may be ahead, hence
             // `abs_diff`.
             let age_ms = gateway.clock().now().0.abs_diff(hlc.time().0);
-            let is_unreachable = notes.stalls.lock().is_unreachable(lane.origin.region, notes.now());
+            let is_unreachable = tracker.stalls.lock().is_unreachable(lane.origin.region, tracker.now());
             is_unreachable
                 && u128::from(age_ms) >= STALLED_AFTER.as_millis()
                 && *offset >= gateway.reads().skipped_before(*lane)
         });
         let rows =
             stalled.map(|(lane, offset, _)| describe_transaction(gateway, lane, offset, State::Stalled));
-        rows.take(MARK_LIMIT).collect()
+        rows.take(MAX_STALLED_PER_MARK).collect()
     }
 
     /// Requeues lanes whose blocking transaction was skipped. A skip appends nothing, so nothing else wakes their
@@ -39,7 +39,7 @@ impl Subscription {
             .filter(|(lane, offset, _)| *offset < self.gateway.reads().skipped_before(*lane));
         let lanes: Vec<Lane> = skipped.map(|(lane, ..)| lane).collect();
         for lane in lanes {
-            self.plan.again(lane);
+            self.plan.requeue(lane);
         }
     }
 }
@@ -57,8 +57,8 @@ pub fn describe_transaction(
         let tenant = catalog.tenant(row.tenant)?.name.to_string();
         Some(v1::StreamRef { tenant, stream: row.name.to_string() })
     });
-    let (name, home) = (stream.as_ref().map_or("?", |named| named.stream.as_str()), &gateway.me().region);
-    let tenant = stream.as_ref().map_or("?", |named| named.tenant.as_str());
+    let (name, home) = (stream.as_ref().map_or("?", |stream_ref| stream_ref.stream.as_str()), &gateway.local_node().region);
+    let tenant = stream.as_ref().map_or("?", |stream_ref| stream_ref.tenant.as_str());
     let effect = match state {
         State::Stalled | State::Unspecified => format!(
             "is open and region {origin} is unreachable. Readers cannot receive the partition's \

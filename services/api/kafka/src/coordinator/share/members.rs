@@ -8,70 +8,70 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::{MEMBER_BYTES, MEMBERS};
+use meridian_coordination::kafka::{MEMBER_OVERHEAD_BYTES, MAX_MEMBERS};
 use uuid::Uuid;
 
-use super::room::{Room, Taken};
+use super::room::{MemoryBudget, Reservation};
 use crate::coordinator::GroupName;
 
 /// A member is removed after this long without a heartbeat, as in Kafka.
-const SILENT: Duration = Duration::from_secs(45);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 /// Minimum time between scans for expired members.
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Memory charged per subscribed topic, in addition to its name.
 const TOPIC_BYTES: usize = 100;
 
 /// A member's client details, subscription and assignment.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Profile {
+pub(crate) struct MemberProfile {
     pub client: Arc<str>,
     pub host: Arc<str>,
     pub rack: Option<Arc<str>>,
     /// Topics that the member subscribes to.
-    pub names: Vec<Arc<str>>,
+    pub topic_names: Vec<Arc<str>>,
     /// Partition count of each assigned topic.
-    pub has: BTreeMap<Uuid, i32>,
+    pub assignment: BTreeMap<Uuid, i32>,
 }
 
-impl Profile {
+impl MemberProfile {
     fn bytes(&self) -> usize {
-        let texts = [&self.client, &self.host].into_iter().chain(&self.rack).chain(&self.names);
-        MEMBER_BYTES + texts.map(|text| text.len() + TOPIC_BYTES).sum::<usize>()
+        let strings = [&self.client, &self.host].into_iter().chain(&self.rack).chain(&self.topic_names);
+        MEMBER_OVERHEAD_BYTES + strings.map(|text| text.len() + TOPIC_BYTES).sum::<usize>()
     }
 }
 
 #[derive(Debug)]
 pub(crate) struct Member {
-    pub profile: Profile,
+    pub profile: MemberProfile,
     /// Incremented when the assignment changes.
     pub epoch: i32,
-    heard: Instant,
-    taken: Taken,
+    last_heartbeat: Instant,
+    reservation: Reservation,
 }
 
 /// The members of one group, keyed by id.
-pub(crate) type Roster = BTreeMap<Arc<str>, Member>;
+pub(crate) type GroupMembers = BTreeMap<Arc<str>, Member>;
 
 /// The members of all share groups that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct Members {
-    room: Room,
+    budget: MemoryBudget,
     /// Empty groups are removed.
-    groups: HashMap<GroupName, Roster>,
-    swept: Option<Instant>,
+    groups: HashMap<GroupName, GroupMembers>,
+    swept_at: Option<Instant>,
 }
 
 impl Members {
-    pub fn new(room: Room) -> Self {
-        Self { room, groups: HashMap::new(), swept: None }
+    pub fn new(budget: MemoryBudget) -> Self {
+        Self { budget, groups: HashMap::new(), swept_at: None }
     }
 
     /// Removes expired members and returns the remaining groups.
-    pub fn at(&mut self, now: Instant) -> &HashMap<GroupName, Roster> {
-        if self.swept.is_none_or(|swept| swept + SWEEP_EVERY <= now) {
-            self.swept = Some(now);
+    pub fn live_groups(&mut self, now: Instant) -> &HashMap<GroupName, GroupMembers> {
+        if self.swept_at.is_none_or(|swept_at| swept_at + SWEEP_INTERVAL <= now) {
+            self.swept_at = Some(now);
             self.groups.retain(|_, members| {
-                members.retain(|_, member| now < member.heard + SILENT);
+                members.retain(|_, member| now < member.last_heartbeat + SESSION_TIMEOUT);
                 !members.is_empty()
             });
         }
@@ -82,34 +82,34 @@ impl Members {
     ///
     /// # Errors
     /// The member must rejoin, or the group or the memory budget is full.
-    pub fn hear(
+    pub fn handle_heartbeat(
         &mut self,
         group: &GroupName,
-        (id, knows): (&str, i32),
-        profile: Profile,
+        (id, known_epoch): (&str, i32),
+        profile: MemberProfile,
         now: Instant,
     ) -> Result<i32, ResponseError> {
-        let count = self.at(now).get(group).map_or(0, Roster::len);
+        let count = self.live_groups(now).get(group).map_or(0, GroupMembers::len);
         let bytes = profile.bytes() + id.len();
         let Some(member) = self.groups.get_mut(group).and_then(|members| members.get_mut(id)) else {
-            if knows != 0 {
+            if known_epoch != 0 {
                 return Err(ResponseError::UnknownMemberId);
             }
-            let taken = self.room.take(bytes).filter(|_| count < MEMBERS);
-            let taken = taken.ok_or(ResponseError::GroupMaxSizeReached)?;
-            let member = Member { profile, epoch: 1, heard: now, taken };
+            let reservation = self.budget.reserve(bytes).filter(|_| count < MAX_MEMBERS);
+            let reservation = reservation.ok_or(ResponseError::GroupMaxSizeReached)?;
+            let member = Member { profile, epoch: 1, last_heartbeat: now, reservation };
             self.groups.entry(group.clone()).or_default().insert(id.into(), member);
             return Ok(1);
         };
         // A lower epoch is accepted, because the member may have missed a response.
-        if knows > member.epoch {
+        if known_epoch > member.epoch {
             return Err(ResponseError::FencedMemberEpoch);
         }
-        if !member.taken.resize(bytes) {
+        if !member.reservation.resize(bytes) {
             return Err(ResponseError::GroupMaxSizeReached);
         }
-        member.epoch = member.epoch.saturating_add(i32::from(profile.has != member.profile.has));
-        (member.profile, member.heard) = (profile, now);
+        member.epoch = member.epoch.saturating_add(i32::from(profile.assignment != member.profile.assignment));
+        (member.profile, member.last_heartbeat) = (profile, now);
         Ok(member.epoch)
     }
 
@@ -128,30 +128,30 @@ mod tests {
 
     use super::*;
 
-    fn mails() -> GroupName {
+    fn test_group() -> GroupName {
         GroupName { tenant: TenantName::default(), name: StreamName::new("mails").unwrap() }
     }
 
-    fn reading(partitions: i32) -> Profile {
-        Profile { has: [(Uuid::max(), partitions)].into(), ..Profile::default() }
+    fn profile_with(partitions: i32) -> MemberProfile {
+        MemberProfile { assignment: [(Uuid::max(), partitions)].into(), ..MemberProfile::default() }
     }
 
     #[test]
-    fn an_epoch_rises_with_what_a_member_has() {
-        let (mut members, now) = (Members::new(Room::new(Arc::default(), 1 << 20)), Instant::now());
-        let mut hear = |knows, partitions| members.hear(&mails(), ("a", knows), reading(partitions), now);
-        assert_eq!(hear(1, 2), Err(ResponseError::UnknownMemberId));
-        assert_eq!([hear(0, 2), hear(1, 2), hear(1, 3), hear(1, 3)], [Ok(1), Ok(1), Ok(2), Ok(2)]);
-        assert_eq!(hear(3, 3), Err(ResponseError::FencedMemberEpoch));
+    fn epoch_increases_when_assignment_changes() {
+        let (mut members, now) = (Members::new(MemoryBudget::new(Arc::default(), 1 << 20)), Instant::now());
+        let mut heartbeat = |known_epoch, partitions| members.handle_heartbeat(&test_group(), ("a", known_epoch), profile_with(partitions), now);
+        assert_eq!(heartbeat(1, 2), Err(ResponseError::UnknownMemberId));
+        assert_eq!([heartbeat(0, 2), heartbeat(1, 2), heartbeat(1, 3), heartbeat(1, 3)], [Ok(1), Ok(1), Ok(2), Ok(2)]);
+        assert_eq!(heartbeat(3, 3), Err(ResponseError::FencedMemberEpoch));
     }
 
     #[test]
-    fn who_is_silent_makes_room() {
-        let (mut members, now) = (Members::new(Room::new(Arc::default(), 2 * MEMBER_BYTES)), Instant::now());
-        let mut join = |id, now| members.hear(&mails(), (id, 0), reading(1), now);
+    fn expired_member_frees_memory() {
+        let (mut members, now) = (Members::new(MemoryBudget::new(Arc::default(), 2 * MEMBER_OVERHEAD_BYTES)), Instant::now());
+        let mut join = |id, now| members.handle_heartbeat(&test_group(), (id, 0), profile_with(1), now);
         assert_eq!([join("a", now), join("b", now)], [Ok(1), Err(ResponseError::GroupMaxSizeReached)]);
-        assert_eq!(join("b", now + SILENT), Ok(1));
-        members.leave(&mails(), "b");
-        assert!(members.at(now + SILENT).is_empty());
+        assert_eq!(join("b", now + SESSION_TIMEOUT), Ok(1));
+        members.leave(&test_group(), "b");
+        assert!(members.live_groups(now + SESSION_TIMEOUT).is_empty());
     }
 }

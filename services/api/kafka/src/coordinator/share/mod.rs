@@ -17,65 +17,65 @@ use parking_lot::Mutex;
 
 use crate::bus::Caller;
 use members::Members;
-use room::Room;
-use sharing::{Sharer, Sharing};
+use room::MemoryBudget;
+use sharing::{ShareMemberId, ShareSession};
 
 /// The share group members and share sessions on this node.
-pub(crate) struct Shares<C: Caller> {
-    pub room: Room,
+pub(crate) struct ShareGroups<C: Caller> {
+    pub budget: MemoryBudget,
     pub members: Mutex<Members>,
     /// Stored per node, because some clients fetch on one connection and acknowledge on another.
-    sessions: Mutex<HashMap<Sharer, Arc<Sharing<C>>>>,
+    sessions: Mutex<HashMap<ShareMemberId, Arc<ShareSession<C>>>>,
 }
 
-impl<C: Caller> Shares<C> {
-    pub fn new(room: Room) -> Self {
-        Self { members: Mutex::new(Members::new(room.clone())), room, sessions: Mutex::default() }
+impl<C: Caller> ShareGroups<C> {
+    pub fn new(budget: MemoryBudget) -> Self {
+        Self { members: Mutex::new(Members::new(budget.clone())), budget, sessions: Mutex::default() }
     }
 
     /// Returns a member's session.
-    pub fn find(&self, who: &Sharer) -> Option<Arc<Sharing<C>>> {
-        self.sessions.lock().get(who).cloned()
+    pub fn find(&self, member: &ShareMemberId) -> Option<Arc<ShareSession<C>>> {
+        self.sessions.lock().get(member).cloned()
     }
 
     /// Closes a session, unless a newer one has replaced it.
-    pub fn close(&self, sharing: &Arc<Sharing<C>>) {
+    pub fn close(&self, session: &Arc<ShareSession<C>>) {
         let mut sessions = self.sessions.lock();
-        if sessions.get(&sharing.who).is_some_and(|known| Arc::ptr_eq(known, sharing)) {
-            sessions.remove(&sharing.who);
+        if sessions.get(&session.member).is_some_and(|existing| Arc::ptr_eq(existing, session)) {
+            sessions.remove(&session.member);
         }
     }
 }
 
 /// The share sessions opened on one connection. Dropping this closes them.
-pub(crate) struct Opened<C: Caller> {
-    shares: Arc<Shares<C>>,
-    sessions: Mutex<Vec<Weak<Sharing<C>>>>,
+pub(crate) struct ConnectionSessions<C: Caller> {
+    share_groups: Arc<ShareGroups<C>>,
+    sessions: Mutex<Vec<Weak<ShareSession<C>>>>,
 }
 
-impl<C: Caller> Opened<C> {
-    pub fn new(shares: Arc<Shares<C>>) -> Self {
-        Self { shares, sessions: Mutex::default() }
+impl<C: Caller> ConnectionSessions<C> {
+    pub fn new(share_groups: Arc<ShareGroups<C>>) -> Self {
+        Self { share_groups, sessions: Mutex::default() }
     }
 
     /// Opens a session for a member, replacing any existing one.
     ///
     /// # Errors
     /// The node's memory budget is exhausted.
-    pub fn open(&self, caller: C, who: Sharer) -> Result<Arc<Sharing<C>>, ResponseError> {
-        let sharing = Arc::new(Sharing::new(caller, who.clone(), &self.shares.room)?);
-        self.shares.sessions.lock().insert(who, sharing.clone());
-        let mut own = self.sessions.lock();
-        own.retain(|known| known.strong_count() > 0);
-        own.push(Arc::downgrade(&sharing));
-        Ok(sharing)
+    pub fn open(&self, caller: C, member: ShareMemberId) -> Result<Arc<ShareSession<C>>, ResponseError> {
+        let session = Arc::new(ShareSession::new(caller, member.clone(), &self.share_groups.budget)?);
+        self.share_groups.sessions.lock().insert(member, session.clone());
+        let mut opened = self.sessions.lock();
+        opened.retain(|existing| existing.strong_count() > 0);
+        opened.push(Arc::downgrade(&session));
+        Ok(session)
     }
 }
 
-impl<C: Caller> Drop for Opened<C> {
+impl<C: Caller> Drop for ConnectionSessions<C> {
     fn drop(&mut self) {
-        for sharing in self.sessions.get_mut().iter().filter_map(Weak::upgrade) {
-            self.shares.close(&sharing);
+        for session in self.sessions.get_mut().iter().filter_map(Weak::upgrade) {
+            self.share_groups.close(&session);
         }
     }
 }

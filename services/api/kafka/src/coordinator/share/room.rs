@@ -7,38 +7,38 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// A memory limit in bytes. Clones share one counter.
 #[derive(Clone, Debug)]
-pub(crate) struct Room {
-    taken: Arc<AtomicUsize>,
-    most: usize,
+pub(crate) struct MemoryBudget {
+    used: Arc<AtomicUsize>,
+    limit: usize,
 }
 
-impl Room {
+impl MemoryBudget {
     /// Creates a budget that rejects reservations that would raise the shared `used` counter above `limit`.
-    pub fn new(taken: Arc<AtomicUsize>, most: usize) -> Self {
-        Self { taken, most }
+    pub fn new(used: Arc<AtomicUsize>, limit: usize) -> Self {
+        Self { used, limit }
     }
 
     /// Returns `None` if `bytes` would exceed the limit.
-    pub fn take(&self, bytes: usize) -> Option<Taken> {
-        let mut taken = Taken { room: self.clone(), bytes: 0 };
-        taken.resize(bytes).then_some(taken)
+    pub fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        let mut reservation = Reservation { budget: self.clone(), bytes: 0 };
+        reservation.resize(bytes).then_some(reservation)
     }
 }
 
 /// Bytes reserved from a [`MemoryBudget`], released on drop.
 #[derive(Debug)]
-pub(crate) struct Taken {
-    room: Room,
+pub(crate) struct Reservation {
+    budget: MemoryBudget,
     bytes: usize,
 }
 
-impl Taken {
+impl Reservation {
     /// Changes the reserved size. Returns `false` and changes nothing if that would exceed the limit.
     pub fn resize(&mut self, bytes: usize) -> bool {
-        let resized = |all: usize| {
-            Some(all - self.bytes + bytes).filter(|all| bytes <= self.bytes || *all <= self.room.most)
+        let resized = |total: usize| {
+            Some(total - self.bytes + bytes).filter(|total| bytes <= self.bytes || *total <= self.budget.limit)
         };
-        let fits = self.room.taken.fetch_update(Relaxed, Relaxed, resized).is_ok();
+        let fits = self.budget.used.fetch_update(Relaxed, Relaxed, resized).is_ok();
         if fits {
             self.bytes = bytes;
         }
@@ -46,7 +46,7 @@ impl Taken {
     }
 }
 
-impl Drop for Taken {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.resize(0);
     }

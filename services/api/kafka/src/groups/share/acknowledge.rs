@@ -15,142 +15,142 @@ use meridian_coordination::kafka::assignors::TopicPartition;
 use meridian_wire::v1;
 use meridian_wire::v1::settlement::Outcome;
 
-use super::{Refused, told};
+use super::{ShareError, error_fields};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::share::holding::{Said, Verdict};
-use crate::coordinator::share::sharing::{Sharer, Sharing, settle};
-use crate::groups::{kept, per_topic};
+use crate::coordinator::share::holding::{AckBatch, AckType};
+use crate::coordinator::share::sharing::{ShareMemberId, ShareSession, settle};
+use crate::groups::{owned_str, group_by_topic};
 use crate::session::Session;
 use crate::topic::find;
 
 /// Session epochs that open and close a share session.
-pub(super) const OPENS: i32 = 0;
-pub(super) const CLOSES: i32 = -1;
+pub(super) const INITIAL_EPOCH: i32 = 0;
+pub(super) const FINAL_EPOCH: i32 = -1;
 /// Kafka clients use ids of 22 or 36 bytes.
-const MEMBER_BYTES: usize = 255;
+const MAX_MEMBER_ID_BYTES: usize = 255;
 
 /// Acknowledgement batches by partition.
-pub(super) type Acknowledgements = BTreeMap<TopicPartition, Vec<Said>>;
+pub(super) type Acknowledgements = BTreeMap<TopicPartition, Vec<AckBatch>>;
 /// Result of the acknowledgements for each partition.
-pub(super) type Results = BTreeMap<TopicPartition, Result<(), Refused>>;
+pub(super) type AckResults = BTreeMap<TopicPartition, Result<(), ShareError>>;
 
 /// Collects a request's partitions and their acknowledgements. This is a macro because the two requests have the same
 /// fields in different types.
-macro_rules! said_of {
+macro_rules! collect_acks {
     ($topics:expr) => {{
         let mut all = Acknowledgements::new();
         for topic in $topics {
             for one in topic.partitions {
-                let said = one.acknowledgement_batches.into_iter().map(|batch| Said {
+                let said = one.acknowledgement_batches.into_iter().map(|batch| AckBatch {
                     first: batch.first_offset,
                     last: batch.last_offset,
-                    verdicts: batch.acknowledge_types,
+                    ack_types: batch.acknowledge_types,
                 });
                 let partition = TopicPartition { topic: topic.topic_id, partition: one.partition_index };
-                all.entry(partition).or_default().extend(said);
+                all.config_result(partition).or_default().extend(said);
             }
         }
         all
     }};
 }
-pub(super) use said_of;
+pub(super) use collect_acks;
 
 /// Returns the key of a request's session. Any node can hold a session, not only the group's coordinator.
-pub(super) fn sharer<C: Caller>(
+pub(super) fn share_member_id<C: Caller>(
     caller: &C,
     group: Option<&GroupId>,
     member: Option<&StrBytes>,
-) -> Result<Sharer, Refused> {
+) -> Result<ShareMemberId, ShareError> {
     let name =
         group.and_then(|group| crate::group_ids::name_of(group).ok()).ok_or(ResponseError::InvalidGroupId)?;
-    let member = member.filter(|member| (1..=MEMBER_BYTES).contains(&member.len()));
-    let nameless = || Refused::new(ResponseError::InvalidRequest, "the request has no valid member id");
-    Ok(Sharer {
+    let member = member.filter(|member| (1..=MAX_MEMBER_ID_BYTES).contains(&member.len()));
+    let invalid_id = || ShareError::new(ResponseError::InvalidRequest, "the request has no valid member id");
+    Ok(ShareMemberId {
         group: GroupName { tenant: caller.tenant()?, name },
-        member: kept(member.ok_or_else(nameless)?),
+        member: owned_str(member.ok_or_else(invalid_id)?),
     })
 }
 
 /// Returns the session that a request continues or closes, after checking its epoch.
-pub(super) fn resume<C: Caller>(
+pub(super) fn resume_session<C: Caller>(
     session: &Session<C>,
-    who: &Sharer,
+    member_id: &ShareMemberId,
     epoch: i32,
-) -> Result<Arc<Sharing<C>>, Refused> {
-    let sharing = session.groups().shares.find(who).ok_or(ResponseError::ShareSessionNotFound)?;
-    if epoch != CLOSES && !sharing.holding.lock().step(epoch) {
+) -> Result<Arc<ShareSession<C>>, ShareError> {
+    let share_session = session.groups().shares.find(member_id).ok_or(ResponseError::ShareSessionNotFound)?;
+    if epoch != FINAL_EPOCH && !share_session.state.lock().advance_epoch(epoch) {
         return Err(ResponseError::InvalidShareSessionEpoch.into());
     }
-    Ok(sharing)
+    Ok(share_session)
 }
 
 /// Closes a session. Its events are available to other members by the time the client gets the response.
-pub(super) async fn close<C: Caller>(session: &Session<C>, sharing: &Arc<Sharing<C>>) {
-    session.groups().shares.close(sharing);
-    sharing.give_up().await;
+pub(super) async fn close_session<C: Caller>(session: &Session<C>, share_session: &Arc<ShareSession<C>>) {
+    session.groups().shares.close(share_session);
+    share_session.release_all().await;
 }
 
 /// Settles acknowledged events with their queues. A partition that returns an error may still be partly settled.
 pub(super) async fn acknowledge<C: Caller>(
     caller: &C,
-    sharing: &Sharing<C>,
-    all: &Acknowledgements,
-) -> Results {
-    let lost = |partition: TopicPartition| -> Result<(), Refused> {
+    share_session: &ShareSession<C>,
+    acks: &Acknowledgements,
+) -> AckResults {
+    let lease_lost = |partition: TopicPartition| -> Result<(), ShareError> {
         find::by_id(caller, partition.topic).ok_or(ResponseError::UnknownTopicId)?;
         let message = "this member's lease on an event has expired; consider a longer lease for the queue";
-        Err(Refused::new(ResponseError::InvalidRecordState, message))
+        Err(ShareError::new(ResponseError::InvalidRecordState, message))
     };
-    let (mut results, mut places, mut outcomes) = (BTreeMap::new(), Vec::new(), Vec::new());
-    for (partition, said) in all {
-        let judged = sharing.holding.lock().judge(*partition, said).map_err(Refused::from);
-        let result = judged.and_then(|judged| {
-            for (place, lease, verdict) in judged.leases {
-                places.push(place);
-                let outcome = outcome(verdict, lease.lasts);
+    let (mut results, mut positions, mut outcomes) = (BTreeMap::new(), Vec::new(), Vec::new());
+    for (partition, batches) in acks {
+        let resolved = share_session.state.lock().resolve_acks(*partition, batches).map_err(ShareError::from);
+        let result = resolved.and_then(|resolved| {
+            for (position, lease, ack_type) in resolved.leases {
+                positions.push(position);
+                let outcome = to_outcome(ack_type, lease.duration);
                 outcomes.push((lease, outcome));
             }
-            if judged.has_strangers { lost(*partition) } else { Ok(()) }
+            if resolved.has_unknown_offsets { lease_lost(*partition) } else { Ok(()) }
         });
         results.insert(*partition, result);
     }
-    let settled = settle(caller, &sharing.who.group, &outcomes).await;
+    let settled = settle(caller, &share_session.member.group, &outcomes).await;
     let renewed = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::ExtendMs(_)));
-    if let Some(shortest) = renewed.map(|(lease, _)| lease.lasts).min() {
-        sharing.tell_lease(shortest);
+    if let Some(shortest) = renewed.map(|(lease, _)| lease.duration).min() {
+        share_session.set_lease_duration(shortest);
     }
-    let (mut holding, now) = (sharing.holding.lock(), Instant::now());
-    for ((place, (lease, outcome)), settled) in places.iter().zip(&outcomes).zip(settled) {
+    let (mut state, now) = (share_session.state.lock(), Instant::now());
+    for ((position, (lease, outcome)), settled) in positions.iter().zip(&outcomes).zip(settled) {
         if matches!((&settled, outcome), (Ok(true), Outcome::ExtendMs(_))) {
-            holding.renewed(place, lease, now);
+            state.on_renewed(position, lease, now);
         } else if settled.is_ok() {
-            holding.settled(place, lease);
+            state.on_settled(position, lease);
         }
-        let refused = match settled {
+        let failure = match settled {
             Ok(true) => continue,
-            Ok(false) => lost(place.0),
+            Ok(false) => lease_lost(position.0),
             // Clients retry the acknowledgement after REQUEST_TIMED_OUT, but give up after a leader error.
             Err(error) if error.reason.is_passing() => {
-                Err(Refused::new(ResponseError::RequestTimedOut, &error.message))
+                Err(ShareError::new(ResponseError::RequestTimedOut, &error.message))
             }
-            Err(error) => Err(Refused::of_partition(&error)),
+            Err(error) => Err(ShareError::for_partition(&error)),
         };
-        results.insert(place.0, refused);
+        results.insert(position.0, failure);
     }
     results
 }
 
-fn outcome(verdict: Verdict, lasts: Duration) -> Outcome {
-    let again =
+fn to_outcome(ack_type: AckType, duration: Duration) -> Outcome {
+    let release =
         |reason: &str| Outcome::GiveBack(v1::GiveBack { reason: reason.to_owned(), ..Default::default() });
-    match verdict {
-        Verdict::Accept => Outcome::Done(true),
-        Verdict::Release => again("released by the Kafka client"),
-        Verdict::Reject => Outcome::Reject("rejected by the Kafka client".to_owned()),
-        Verdict::Renew => Outcome::ExtendMs(lasts.as_millis() as u64),
+    match ack_type {
+        AckType::Accept => Outcome::Done(true),
+        AckType::Release => release("released by the Kafka client"),
+        AckType::Reject => Outcome::Reject("rejected by the Kafka client".to_owned()),
+        AckType::Renew => Outcome::ExtendMs(duration.as_millis() as u64),
         // Every delivered offset has an event, so the client has not processed this one.
-        Verdict::Gap => again("the Kafka client did not find the event in the fetch response"),
+        AckType::Gap => release("the Kafka client did not find the event in the fetch response"),
     }
 }
 
@@ -159,11 +159,11 @@ pub(crate) async fn share_acknowledge<C: Caller>(
     session: &Session<C>,
     request: ShareAcknowledgeRequest,
 ) -> (ShareAcknowledgeResponse, i32) {
-    let heard = hear(session, request).await;
-    let (error, message) = told(&heard);
-    let (results, lease_ms) = heard.unwrap_or_default();
+    let handled = handle_acknowledge(session, request).await;
+    let (error, message) = error_fields(&handled);
+    let (results, lease_ms) = handled.unwrap_or_default();
     let partitions = results.into_iter().map(|(partition, result)| {
-        let (error, message) = told(&result);
+        let (error, message) = error_fields(&result);
         let data = PartitionData::default()
             .with_partition_index(partition.partition)
             .with_error_code(error)
@@ -171,23 +171,23 @@ pub(crate) async fn share_acknowledge<C: Caller>(
             .with_current_leader(LeaderIdAndEpoch::default().with_leader_id(-1).with_leader_epoch(-1));
         (partition, data)
     });
-    let topics = per_topic(partitions).into_iter().map(|(id, partitions)| {
+    let topics = group_by_topic(partitions).into_iter().map(|(id, partitions)| {
         ShareAcknowledgeTopicResponse::default().with_topic_id(id).with_partitions(partitions)
     });
     let response = ShareAcknowledgeResponse::default().with_error_code(error).with_error_message(message);
     (response.with_responses(topics.collect()), lease_ms)
 }
 
-async fn hear<C: Caller>(
+async fn handle_acknowledge<C: Caller>(
     session: &Session<C>,
     request: ShareAcknowledgeRequest,
-) -> Result<(Results, i32), Refused> {
-    let who = sharer(session.caller(), request.group_id.as_ref(), request.member_id.as_ref())?;
-    let sharing = resume(session, &who, request.share_session_epoch)?;
-    let all = said_of!(request.topics);
-    let results = acknowledge(session.caller(), &sharing, &all).await;
-    if request.share_session_epoch == CLOSES {
-        close(session, &sharing).await;
+) -> Result<(AckResults, i32), ShareError> {
+    let member_id = share_member_id(session.caller(), request.group_id.as_ref(), request.member_id.as_ref())?;
+    let share_session = resume_session(session, &member_id, request.share_session_epoch)?;
+    let acks = collect_acks!(request.topics);
+    let results = acknowledge(session.caller(), &share_session, &acks).await;
+    if request.share_session_epoch == FINAL_EPOCH {
+        close_session(session, &share_session).await;
     }
-    Ok((results, sharing.lease_ms.load(Relaxed)))
+    Ok((results, share_session.lease_ms.load(Relaxed)))
 }

@@ -13,31 +13,31 @@ use kafka_protocol::messages::{
 use meridian_types::StreamName;
 use uuid::Uuid;
 
-use super::settings::{change_queues, preset};
-use super::{Refused, told};
+use super::settings::{put_queue_settings, preset_settings};
+use super::{ShareError, error_fields};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::share::members::{Member, Profile};
-use crate::groups::bus_groups::{either, queues};
-use crate::groups::{kept, rights, text};
+use crate::coordinator::share::members::{Member, MemberProfile};
+use crate::groups::bus_groups::{get_any, list_queues};
+use crate::groups::{owned_str, rights, str_bytes};
 use crate::session::Session;
 use crate::topic::{find, names};
 
 /// The epoch that a member sends to leave the group.
-const LEAVES: i32 = -1;
+const LEAVE_EPOCH: i32 = -1;
 /// Bounds how long a member takes to discover new topics and partitions.
-const NEXT_MS: i32 = 3_000;
+const HEARTBEAT_INTERVAL_MS: i32 = 3_000;
 
 /// Whether a client may see a member. One whose topics are all hidden belongs to another team that uses the same group id.
 fn is_visible<C: Caller>(caller: &C, member: &Member) -> bool {
-    let topics = &member.profile.has;
+    let topics = &member.profile.assignment;
     topics.is_empty() || topics.keys().any(|id| find::by_id(caller, *id).is_some())
 }
 
 /// Whether a share group has Kafka members that the client may see.
 pub(in crate::groups) fn has_members<C: Caller>(session: &Session<C>, name: &GroupName) -> bool {
-    let mut all = session.groups().shares.members.lock();
-    let mut members = all.at(Instant::now()).get(name).into_iter().flatten();
+    let mut groups = session.groups().shares.members.lock();
+    let mut members = groups.live_groups(Instant::now()).get(name).into_iter().flatten();
     members.any(|(_, member)| is_visible(session.caller(), member))
 }
 
@@ -47,68 +47,68 @@ pub(crate) async fn share_group_heartbeat<C: Caller>(
     _version: i16,
     request: ShareGroupHeartbeatRequest,
 ) -> ShareGroupHeartbeatResponse {
-    let heard = hear(session, &request).await;
-    let (error, message) = told(&heard);
+    let result = handle_heartbeat(session, &request).await;
+    let (error, message) = error_fields(&result);
     let response = ShareGroupHeartbeatResponse::default().with_error_code(error).with_error_message(message);
-    let Ok((epoch, has)) = heard else { return response.with_assignment(None) };
-    let assignment = has.map(|has| {
-        let all =
+    let Ok((epoch, assigned)) = result else { return response.with_assignment(None) };
+    let assignment = assigned.map(|assigned| {
+        let all_partitions =
             |(id, count)| TopicPartitions::default().with_topic_id(id).with_partitions((0..count).collect());
-        Assignment::default().with_topic_partitions(has.into_iter().map(all).collect())
+        Assignment::default().with_topic_partitions(assigned.into_iter().map(all_partitions).collect())
     });
     response
         .with_member_id(Some(request.member_id))
         .with_member_epoch(epoch)
-        .with_heartbeat_interval_ms(NEXT_MS)
+        .with_heartbeat_interval_ms(HEARTBEAT_INTERVAL_MS)
         .with_assignment(assignment)
 }
 
 /// Returns the member's epoch, and its assignment unless the member already has it.
-async fn hear<C: Caller>(
+async fn handle_heartbeat<C: Caller>(
     session: &Session<C>,
     request: &ShareGroupHeartbeatRequest,
-) -> Result<(i32, Option<BTreeMap<Uuid, i32>>), Refused> {
+) -> Result<(i32, Option<BTreeMap<Uuid, i32>>), ShareError> {
     let (caller, members) = (session.caller(), &session.groups().shares.members);
-    let name = GroupName::of(caller, &request.group_id)?;
-    let (id, knows) = (request.member_id.as_str(), request.member_epoch);
-    if id.is_empty() || knows < LEAVES || knows == 0 && request.subscribed_topic_names.is_none() {
+    let name = GroupName::resolve(caller, &request.group_id)?;
+    let (id, known_epoch) = (request.member_id.as_str(), request.member_epoch);
+    if id.is_empty() || known_epoch < LEAVE_EPOCH || known_epoch == 0 && request.subscribed_topic_names.is_none() {
         let message = "invalid heartbeat: a member must send a client-generated id, and must join with epoch 0 and its \
          subscribed topics";
-        return Err(Refused::new(ResponseError::InvalidRequest, message));
+        return Err(ShareError::new(ResponseError::InvalidRequest, message));
     }
-    if knows == LEAVES {
+    if known_epoch == LEAVE_EPOCH {
         members.lock().leave(&name, id);
-        return Ok((LEAVES, None));
+        return Ok((LEAVE_EPOCH, None));
     }
-    let known =
-        members.lock().at(Instant::now()).get(&name).and_then(|all| Some(all.get(id)?.profile.clone()));
-    let before =
-        known.or_else(|| (knows == 0).then(Profile::default)).ok_or(ResponseError::UnknownMemberId)?;
-    let said = request.subscribed_topic_names.as_ref();
-    let wanted = said.map_or(before.names, |said| said.iter().map(|name| kept(name)).collect());
-    let words: Vec<&str> = wanted.iter().map(|name| &**name).collect();
-    let guest = rights::guest(session, &name, id, &words).await?;
-    let mut has = BTreeMap::new();
-    for word in words {
-        let topic = names::meant(word, |stream| caller.known(stream));
-        let Some(topic) = topic.filter(|topic| guest.streams.contains_key(&topic.stream().id)) else {
+    let existing =
+        members.lock().live_groups(Instant::now()).get(&name).and_then(|groups| Some(groups.get(id)?.profile.clone()));
+    let previous =
+        existing.or_else(|| (known_epoch == 0).then(MemberProfile::default)).ok_or(ResponseError::UnknownMemberId)?;
+    let requested = request.subscribed_topic_names.as_ref();
+    let subscription = requested.map_or(previous.topic_names, |requested| requested.iter().map(|name| owned_str(name)).collect());
+    let topic_names: Vec<&str> = subscription.iter().map(|name| &**name).collect();
+    let context = rights::authorize_member(session, &name, id, &topic_names).await?;
+    let mut assigned = BTreeMap::new();
+    for topic_name in topic_names {
+        let topic = names::resolve(topic_name, |stream| caller.cached_stream(stream));
+        let Some(topic) = topic.filter(|topic| context.streams.contains_key(&topic.stream().id)) else {
             continue;
         };
-        let is_new = has.insert(topic.id(), topic.stream().partitions.cast_signed()).is_none();
-        if is_new && !before.has.contains_key(&topic.id()) {
+        let is_new = assigned.insert(topic.id(), topic.stream().partitions.cast_signed()).is_none();
+        if is_new && !previous.assignment.contains_key(&topic.id()) {
             prepare_queue(caller, &topic.stream().name, &name).await?;
         }
     }
-    let rack = request.rack_id.as_deref().map(kept).or(before.rack);
-    let profile = Profile {
-        client: kept(session.client_id()),
-        host: guest.host,
+    let rack = request.rack_id.as_deref().map(owned_str).or(previous.rack);
+    let profile = MemberProfile {
+        client: owned_str(session.client_id()),
+        host: context.host,
         rack,
-        names: wanted,
-        has: has.clone(),
+        topic_names: subscription,
+        assignment: assigned.clone(),
     };
-    let epoch = members.lock().hear(&name, (id, knows), profile, Instant::now())?;
-    Ok((epoch, (epoch != knows || said.is_some()).then_some(has)))
+    let epoch = members.lock().handle_heartbeat(&name, (id, known_epoch), profile, Instant::now())?;
+    Ok((epoch, (epoch != known_epoch || requested.is_some()).then_some(assigned)))
 }
 
 /// Creates a stream's queue if the group has preset settings, because the first fetch would create it with the
@@ -116,10 +116,10 @@ async fn hear<C: Caller>(
 ///
 /// Also rejects the name of a consumer group. Clients show the error message of a heartbeat, but only the code of a
 /// failed fetch.
-async fn prepare_queue<C: Caller>(caller: &C, stream: &StreamName, name: &GroupName) -> Result<(), Refused> {
-    let Some(group) = either(caller, stream.as_str(), &name.name).await? else {
-        if let Some(settings) = preset(caller, &name.name).await? {
-            change_queues(caller, name.name.as_str(), vec![(stream.to_string(), settings)]).await?;
+async fn prepare_queue<C: Caller>(caller: &C, stream: &StreamName, name: &GroupName) -> Result<(), ShareError> {
+    let Some(group) = get_any(caller, stream.as_str(), &name.name).await? else {
+        if let Some(settings) = preset_settings(caller, &name.name).await? {
+            put_queue_settings(caller, name.name.as_str(), vec![(stream.to_string(), settings)]).await?;
         }
         return Ok(());
     };
@@ -129,7 +129,7 @@ async fn prepare_queue<C: Caller>(caller: &C, stream: &StreamName, name: &GroupN
     let message =
         format!("{} is a consumer group on stream {stream}: give the share group another name", name.name);
     // Kafka returns GROUP_ID_NOT_FOUND here, but that makes franz-go rejoin in an endless loop.
-    Err(Refused::new(ResponseError::InconsistentGroupProtocol, message))
+    Err(ShareError::new(ResponseError::InconsistentGroupProtocol, message))
 }
 
 /// Handles ShareGroupDescribe.
@@ -141,7 +141,7 @@ pub(crate) async fn share_group_describe<C: Caller>(
     let mut groups = Vec::with_capacity(request.group_ids.len());
     for id in request.group_ids {
         let described = describe(session, &id).await;
-        let (error, message) = told(&described);
+        let (error, message) = error_fields(&described);
         groups.push(
             described
                 .unwrap_or_default()
@@ -153,45 +153,45 @@ pub(crate) async fn share_group_describe<C: Caller>(
     ShareGroupDescribeResponse::default().with_groups(groups)
 }
 
-async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, Refused> {
+async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ShareError> {
     let caller = session.caller();
-    let name = GroupName::of(caller, id)?;
+    let name = GroupName::resolve(caller, id)?;
     // A client that can see one of the group's queues can see the group.
-    if queues(caller, name.name.as_str()).await?.is_empty() {
+    if list_queues(caller, name.name.as_str()).await?.is_empty() {
         if !has_members(session, &name) {
-            return Err(Refused::new(
+            return Err(ShareError::new(
                 ResponseError::GroupIdNotFound,
                 format!("share group {id} does not exist"),
             ));
         }
         rights::check_view(caller, &name, &[]).await?;
     }
-    let mut all = session.groups().shares.members.lock();
-    let members = all.at(Instant::now()).get(&name).into_iter().flatten();
+    let mut groups = session.groups().shares.members.lock();
+    let members = groups.live_groups(Instant::now()).get(&name).into_iter().flatten();
     let members = members.filter(|(_, member)| is_visible(caller, member));
-    let members: Vec<_> = members.map(|(id, member)| shown(caller, id, member)).collect();
+    let members: Vec<_> = members.map(|(id, member)| describe_member(caller, id, member)).collect();
     let epoch = members.iter().map(|member| member.member_epoch).max().unwrap_or(0);
     Ok(DescribedGroup::default()
-        .with_group_state(text(if members.is_empty() { "Empty" } else { "Stable" }))
+        .with_group_state(str_bytes(if members.is_empty() { "Empty" } else { "Stable" }))
         .with_group_epoch(epoch)
         .with_assignment_epoch(epoch)
-        .with_assignor_name(text("simple"))
+        .with_assignor_name(str_bytes("simple"))
         .with_members(members))
 }
 
-fn shown<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::Member {
+fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::Member {
     let profile = &member.profile;
-    let has = profile.has.iter().filter_map(|(id, count)| {
-        let name = TopicName(text(find::by_id(caller, *id)?.name()));
+    let assigned = profile.assignment.iter().filter_map(|(id, count)| {
+        let name = TopicName(str_bytes(find::by_id(caller, *id)?.name()));
         let topic = shown::TopicPartitions::default().with_topic_id(*id).with_topic_name(name);
         Some(topic.with_partitions((0..*count).collect()))
     });
     shown::Member::default()
-        .with_member_id(text(id))
-        .with_rack_id(profile.rack.as_ref().map(text))
+        .with_member_id(str_bytes(id))
+        .with_rack_id(profile.rack.as_ref().map(str_bytes))
         .with_member_epoch(member.epoch)
-        .with_client_id(text(&profile.client))
-        .with_client_host(text(&profile.host))
-        .with_subscribed_topic_names(profile.names.iter().map(|name| TopicName(text(name))).collect())
-        .with_assignment(shown::Assignment::default().with_topic_partitions(has.collect()))
+        .with_client_id(str_bytes(&profile.client))
+        .with_client_host(str_bytes(&profile.host))
+        .with_subscribed_topic_names(profile.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect())
+        .with_assignment(shown::Assignment::default().with_topic_partitions(assigned.collect()))
 }

@@ -19,47 +19,47 @@ pub(crate) use membership::{share_group_describe, share_group_heartbeat};
 pub(crate) use offsets::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
-pub(crate) use settings::{change_queues, first_queue, settings_of_queues, store_preset, stored_preset};
+pub(crate) use settings::{put_queue_settings, preset_queue, list_queue_settings, store_preset, stored_preset};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;
 use meridian_wire::ApiError;
 
-use super::text;
+use super::str_bytes;
 use crate::refusals;
 
 /// A Kafka error code, with a message if the code alone is unclear.
 #[derive(Clone, Debug)]
-struct Refused {
+struct ShareError {
     error: ResponseError,
     message: Option<StrBytes>,
 }
 
-impl Refused {
+impl ShareError {
     fn new(error: ResponseError, message: impl ToString) -> Self {
-        Self { error, message: Some(text(message)) }
+        Self { error, message: Some(str_bytes(message)) }
     }
 
     /// Converts a backend error to a partition-level error.
-    fn of_partition(error: &ApiError) -> Self {
+    fn for_partition(error: &ApiError) -> Self {
         Self::new(refusals::error(error), &error.message)
     }
 }
 
-impl From<ResponseError> for Refused {
+impl From<ResponseError> for ShareError {
     fn from(error: ResponseError) -> Self {
         Self { error, message: None }
     }
 }
 
 /// Converts a backend error to a group-level error.
-impl From<ApiError> for Refused {
+impl From<ApiError> for ShareError {
     fn from(error: ApiError) -> Self {
-        Self::new(refusals::of_group(&error), error.message)
+        Self::new(refusals::group_error(&error), error.message)
     }
 }
 
 /// Returns the error code and message fields of a response.
-fn told<T>(result: &Result<T, Refused>) -> (i16, Option<StrBytes>) {
-    result.as_ref().err().map_or((0, None), |refused| (refused.error.code(), refused.message.clone()))
+fn error_fields<T>(result: &Result<T, ShareError>) -> (i16, Option<StrBytes>) {
+    result.as_ref().err().map_or((0, None), |failure| (failure.error.code(), failure.message.clone()))
 }

@@ -25,35 +25,35 @@ use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 use uuid::Uuid;
 
-use super::settings::preset;
-use super::{Refused, has_members, told};
+use super::settings::preset_settings;
+use super::{ShareError, has_members, error_fields};
 use crate::coordinator::GroupName;
-use crate::groups::bus_groups::{delete_on, queue, queues, stream_of, stream_ref};
-use crate::groups::text;
+use crate::groups::bus_groups::{delete_group, get_queue, list_queues, stream_name, stream_ref};
+use crate::groups::str_bytes;
 use crate::session::Session;
 use crate::topic::find;
 use crate::topic::names::{self, Topic};
 use crate::{Caller, StreamView};
 
 /// Start offset of a partition that the group does not read.
-const NONE: i64 = -1;
+const NO_OFFSET: i64 = -1;
 
 /// Returns the cursor of a stream's queue, or `None` if the queue does not exist.
-async fn start<C: Caller>(
+async fn queue_cursor<C: Caller>(
     caller: &C,
     stream: &StreamView,
     name: &GroupName,
 ) -> Result<Option<Cursor>, ApiError> {
-    let queue = queue(caller, stream.name.as_str(), &name.name).await?;
+    let queue = get_queue(caller, stream.name.as_str(), &name.name).await?;
     let cursor = queue.map(|queue| Cursor::from_bytes(&queue.cursor)).transpose();
     cursor.map_err(|error| ApiError::new(Reason::Internal, error.to_string()))
 }
 
-async fn topic<C: Caller>(caller: &C, name: &str) -> Result<Topic, Refused> {
-    find::by_name(caller, name).await.map_err(|error| Refused::of_partition(&error))
+async fn find_topic<C: Caller>(caller: &C, name: &str) -> Result<Topic, ShareError> {
+    find::by_name(caller, name).await.map_err(|error| ShareError::for_partition(&error))
 }
 
-fn id_of(topic: &Result<Topic, Refused>) -> Uuid {
+fn topic_id(topic: &Result<Topic, ShareError>) -> Uuid {
     topic.as_ref().map_or(Uuid::nil(), Topic::id)
 }
 
@@ -68,10 +68,10 @@ pub(crate) async fn describe_share_group_offsets<C: Caller>(
     request: DescribeShareGroupOffsetsRequest,
 ) -> DescribeShareGroupOffsetsResponse {
     let mut groups = Vec::with_capacity(request.groups.len());
-    for asked in request.groups {
-        let group = DescribeShareGroupOffsetsResponseGroup::default().with_group_id(asked.group_id.clone());
-        let topics = describe(session.caller(), asked).await;
-        let (error, message) = told(&topics);
+    for requested in request.groups {
+        let group = DescribeShareGroupOffsetsResponseGroup::default().with_group_id(requested.group_id.clone());
+        let topics = describe(session.caller(), requested).await;
+        let (error, message) = error_fields(&topics);
         groups.push(
             group.with_error_code(error).with_error_message(message).with_topics(topics.unwrap_or_default()),
         );
@@ -81,24 +81,24 @@ pub(crate) async fn describe_share_group_offsets<C: Caller>(
 
 async fn describe<C: Caller>(
     caller: &C,
-    asked: DescribeShareGroupOffsetsRequestGroup,
-) -> Result<Vec<DescribeShareGroupOffsetsResponseTopic>, Refused> {
-    let name = GroupName::of(caller, &asked.group_id)?;
-    let wanted: Vec<(TopicName, Vec<i32>)> = match asked.topics {
+    requested: DescribeShareGroupOffsetsRequestGroup,
+) -> Result<Vec<DescribeShareGroupOffsetsResponseTopic>, ShareError> {
+    let name = GroupName::resolve(caller, &requested.group_id)?;
+    let requested_topics: Vec<(TopicName, Vec<i32>)> = match requested.topics {
         Some(topics) => topics.into_iter().map(|topic| (topic.topic_name, topic.partitions)).collect(),
         // Include other regions' topics even if no member reads them, because their events wait in the queue.
         None => {
-            let queues = queues(caller, name.name.as_str()).await?;
-            let streams: Vec<_> = queues.iter().filter_map(|queue| caller.known(stream_of(queue))).collect();
+            let queues = list_queues(caller, name.name.as_str()).await?;
+            let streams: Vec<_> = queues.iter().filter_map(|queue| caller.cached_stream(stream_name(queue))).collect();
             let all = names::all(&streams).into_iter().filter(|(_, topic)| !topic.is_hidden());
-            all.map(|(name, topic)| (TopicName(text(name)), partitions_of(&topic).collect())).collect()
+            all.map(|(name, topic)| (TopicName(str_bytes(name)), partitions_of(&topic).collect())).collect()
         }
     };
-    let mut topics = Vec::with_capacity(wanted.len());
-    for (called, partitions) in wanted {
-        let topic = names::meant(&called, |stream| caller.known(stream));
+    let mut topics = Vec::with_capacity(requested_topics.len());
+    for (topic_name, partitions) in requested_topics {
+        let topic = names::resolve(&topic_name, |stream| caller.cached_stream(stream));
         let cursor = match &topic {
-            Some(topic) if !topic.is_internal() => start(caller, topic.stream(), &name).await?,
+            Some(topic) if !topic.is_internal() => queue_cursor(caller, topic.stream(), &name).await?,
             _ => None,
         };
         let partitions = partitions.into_iter().map(|partition| {
@@ -107,22 +107,22 @@ async fn describe<C: Caller>(
                 cursor.as_ref().zip(lane).map(|(cursor, lane)| cursor.next(lane.origin, lane.partition));
             DescribeShareGroupOffsetsResponsePartition::default()
                 .with_partition_index(partition)
-                .with_start_offset(next.map_or(NONE, |next| next.0.cast_signed()))
+                .with_start_offset(next.map_or(NO_OFFSET, |next| next.0.cast_signed()))
                 .with_leader_epoch(topic.as_ref().map_or(-1, Topic::epoch))
         });
         let id = topic.as_ref().map_or(Uuid::nil(), Topic::id);
-        let shown =
-            DescribeShareGroupOffsetsResponseTopic::default().with_topic_name(called).with_topic_id(id);
-        topics.push(shown.with_partitions(partitions.collect()));
+        let described =
+            DescribeShareGroupOffsetsResponseTopic::default().with_topic_name(topic_name).with_topic_id(id);
+        topics.push(described.with_partitions(partitions.collect()));
     }
     Ok(topics)
 }
 
 /// Resolves a group id, and checks that the group has no members.
-fn unused<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, Refused> {
-    let name = GroupName::of(session.caller(), id)?;
+fn require_empty_group<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ShareError> {
+    let name = GroupName::resolve(session.caller(), id)?;
     if has_members(session, &name) {
-        return Err(Refused::new(
+        return Err(ShareError::new(
             ResponseError::NonEmptyGroup,
             "the share group has active members: stop them first",
         ));
@@ -131,19 +131,19 @@ fn unused<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, Refuse
 }
 
 /// Sets a queue's start offsets in the given lanes. Creates the queue if necessary.
-async fn begin_at<C: Caller>(
+async fn set_start_offsets<C: Caller>(
     caller: &C,
     name: &GroupName,
     stream: &StreamView,
     lanes: impl Iterator<Item = (Lane, Offset)>,
 ) -> Result<(), ApiError> {
-    let before = start(caller, stream, name).await?;
-    let mut cursor = before.clone().unwrap_or_else(|| Cursor::start(stream.id));
+    let current = queue_cursor(caller, stream, name).await?;
+    let mut cursor = current.clone().unwrap_or_else(|| Cursor::start(stream.id));
     lanes.for_each(|(lane, next)| cursor.set(lane.origin, lane.partition, next));
     let (stream, group) = (Some(stream_ref(stream.name.as_str())), name.name.to_string());
     let cursor = cursor.to_bytes().into();
-    if before.is_none() {
-        let settings = preset(caller, &name.name).await?;
+    if current.is_none() {
+        let settings = preset_settings(caller, &name.name).await?;
         let request =
             v1::PutQueueRequest { stream, group, settings, start_cursor: Some(cursor), ..Default::default() };
         caller.call(request).await?;
@@ -162,7 +162,7 @@ pub(crate) async fn alter_share_group_offsets<C: Caller>(
     request: AlterShareGroupOffsetsRequest,
 ) -> AlterShareGroupOffsetsResponse {
     let topics = alter(session, request).await;
-    let (error, message) = told(&topics);
+    let (error, message) = error_fields(&topics);
     let response =
         AlterShareGroupOffsetsResponse::default().with_error_code(error).with_error_message(message);
     response.with_responses(topics.unwrap_or_default())
@@ -171,29 +171,29 @@ pub(crate) async fn alter_share_group_offsets<C: Caller>(
 async fn alter<C: Caller>(
     session: &Session<C>,
     request: AlterShareGroupOffsetsRequest,
-) -> Result<Vec<AlterShareGroupOffsetsResponseTopic>, Refused> {
-    let (caller, name) = (session.caller(), unused(session, &request.group_id)?);
+) -> Result<Vec<AlterShareGroupOffsetsResponseTopic>, ShareError> {
+    let (caller, name) = (session.caller(), require_empty_group(session, &request.group_id)?);
     let mut topics = Vec::with_capacity(request.topics.len());
-    for asked in request.topics {
+    for requested in request.topics {
         let (topic, mut lanes, mut partitions) =
-            (topic(caller, &asked.topic_name).await, Vec::new(), Vec::new());
-        for one in asked.partitions {
-            let moved = topic.clone().and_then(|topic| {
-                let lane = topic.lane(one.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
-                let next = u64::try_from(one.start_offset).map_err(|_| ResponseError::InvalidRequest)?;
+            (find_topic(caller, &requested.topic_name).await, Vec::new(), Vec::new());
+        for partition in requested.partitions {
+            let target = topic.clone().and_then(|topic| {
+                let lane = topic.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
+                let next = u64::try_from(partition.start_offset).map_err(|_| ResponseError::InvalidRequest)?;
                 Ok((lane, Offset(next)))
             });
-            let (error, message) = told(&moved);
-            let answer =
-                AlterShareGroupOffsetsResponsePartition::default().with_partition_index(one.partition_index);
-            partitions.push(answer.with_error_code(error).with_error_message(message));
-            lanes.extend(moved);
+            let (error, message) = error_fields(&target);
+            let response =
+                AlterShareGroupOffsetsResponsePartition::default().with_partition_index(partition.partition_index);
+            partitions.push(response.with_error_code(error).with_error_message(message));
+            lanes.extend(target);
         }
         if let Some(topic) = topic.as_ref().ok().filter(|_| !lanes.is_empty()) {
-            begin_at(caller, &name, topic.stream(), lanes.into_iter()).await?;
+            set_start_offsets(caller, &name, topic.stream(), lanes.into_iter()).await?;
         }
-        let answer = AlterShareGroupOffsetsResponseTopic::default().with_topic_name(asked.topic_name);
-        topics.push(answer.with_topic_id(id_of(&topic)).with_partitions(partitions));
+        let response = AlterShareGroupOffsetsResponseTopic::default().with_topic_name(requested.topic_name);
+        topics.push(response.with_topic_id(topic_id(&topic)).with_partitions(partitions));
     }
     Ok(topics)
 }
@@ -205,7 +205,7 @@ pub(crate) async fn delete_share_group_offsets<C: Caller>(
     request: DeleteShareGroupOffsetsRequest,
 ) -> DeleteShareGroupOffsetsResponse {
     let topics = delete(session, request).await;
-    let (error, message) = told(&topics);
+    let (error, message) = error_fields(&topics);
     let response =
         DeleteShareGroupOffsetsResponse::default().with_error_code(error).with_error_message(message);
     response.with_responses(topics.unwrap_or_default())
@@ -214,43 +214,43 @@ pub(crate) async fn delete_share_group_offsets<C: Caller>(
 async fn delete<C: Caller>(
     session: &Session<C>,
     request: DeleteShareGroupOffsetsRequest,
-) -> Result<Vec<DeleteShareGroupOffsetsResponseTopic>, Refused> {
-    let (caller, name) = (session.caller(), unused(session, &request.group_id)?);
-    let queues = queues(caller, name.name.as_str()).await?;
+) -> Result<Vec<DeleteShareGroupOffsetsResponseTopic>, ShareError> {
+    let (caller, name) = (session.caller(), require_empty_group(session, &request.group_id)?);
+    let queues = list_queues(caller, name.name.as_str()).await?;
     if queues.is_empty() {
         return Err(ResponseError::GroupIdNotFound.into());
     }
-    let is_read = |topic: &Topic| queues.iter().any(|queue| stream_of(queue) == topic.stream().name.as_str());
+    let is_consumed = |topic: &Topic| queues.iter().any(|queue| stream_name(queue) == topic.stream().name.as_str());
     let mut streams: BTreeMap<_, (Arc<StreamView>, BTreeMap<Uuid, Topic>)> = BTreeMap::new();
     let mut topics = Vec::with_capacity(request.topics.len());
-    for asked in request.topics {
-        let unread =
-            || Refused::new(ResponseError::UnknownTopicOrPartition, "the group does not consume this topic");
-        let topic = topic(caller, &asked.topic_name)
+    for requested in request.topics {
+        let not_consumed =
+            || ShareError::new(ResponseError::UnknownTopicOrPartition, "the group does not consume this topic");
+        let topic = find_topic(caller, &requested.topic_name)
             .await
-            .and_then(|topic| Some(topic).filter(is_read).ok_or_else(unread));
-        let (error, message) = told(&topic);
-        let answer = DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(asked.topic_name);
-        topics.push(answer.with_topic_id(id_of(&topic)).with_error_code(error).with_error_message(message));
+            .and_then(|topic| Some(topic).filter(is_consumed).ok_or_else(not_consumed));
+        let (error, message) = error_fields(&topic);
+        let response = DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(requested.topic_name);
+        topics.push(response.with_topic_id(topic_id(&topic)).with_error_code(error).with_error_message(message));
         if let Ok(topic) = topic {
-            let of_stream =
+            let entry =
                 streams.entry(topic.stream().id).or_insert((topic.stream().clone(), BTreeMap::new()));
-            of_stream.1.insert(topic.id(), topic);
+            entry.1.insert(topic.id(), topic);
         }
     }
-    for (stream, named) in streams.into_values() {
-        if named.len() == stream.writers.len() {
-            delete_on(caller, stream.name.as_str(), &name.name).await?;
+    for (stream, stream_topics) in streams.into_values() {
+        if stream_topics.len() == stream.writers.len() {
+            delete_group(caller, stream.name.as_str(), &name.name).await?;
             continue;
         }
         // Keep the queue for the other regions' topics, and reset the named ones to the start.
         let mut lanes = Vec::new();
-        for topic in named.values() {
+        for topic in stream_topics.values() {
             lanes.extend(
                 partitions_of(topic).filter_map(|partition| Some((topic.lane(partition)?, Offset::ZERO))),
             );
         }
-        begin_at(caller, &name, &stream, lanes.into_iter()).await?;
+        set_start_offsets(caller, &name, &stream, lanes.into_iter()).await?;
     }
     Ok(topics)
 }

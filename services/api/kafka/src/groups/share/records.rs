@@ -10,28 +10,28 @@ use meridian_types::{LogEpoch, Offset, Timestamp};
 use meridian_wire::v1;
 
 /// Maximum encoding overhead per event and per header: lengths, and deltas from the first event of the batch.
-const AROUND_EVENT: usize = 36;
-const AROUND_HEADER: usize = 10;
+const EVENT_OVERHEAD_BYTES: usize = 36;
+const HEADER_OVERHEAD_BYTES: usize = 10;
 
 /// A leased event with its offset and delivery count.
 #[derive(Debug)]
 pub(super) struct Record {
     pub offset: i64,
-    pub tries: i16,
+    pub delivery_count: i16,
     pub event: Event,
 }
 
 impl Record {
-    pub fn new(stored: v1::StoredEvent, tries: u32) -> Self {
+    pub fn new(stored: v1::StoredEvent, attempts: u32) -> Self {
         let v1::StoredEvent { offset, timestamp_ms, key, value, headers } = stored;
         let headers = headers.into_iter().map(|header| Header { key: header.key, value: header.value });
         let event = Event { key, value, headers: headers.collect(), timestamp: Timestamp(timestamp_ms) };
-        Self { offset: offset.cast_signed(), tries: i16::try_from(tries).unwrap_or(i16::MAX), event }
+        Self { offset: offset.cast_signed(), delivery_count: i16::try_from(attempts).unwrap_or(i16::MAX), event }
     }
 
     /// Returns an upper bound on the encoded size, assuming that the event needs its own batch.
-    pub fn most_bytes(&self) -> usize {
-        HEADER_BYTES + AROUND_EVENT + self.event.bytes() + AROUND_HEADER * self.event.headers.len()
+    pub fn max_bytes(&self) -> usize {
+        HEADER_BYTES + EVENT_OVERHEAD_BYTES + self.event.bytes() + HEADER_OVERHEAD_BYTES * self.event.headers.len()
     }
 }
 
@@ -39,17 +39,17 @@ impl Record {
 ///
 /// # Errors
 /// An event exceeds the limits that it was published under.
-pub(super) fn batches(mut all: Vec<Record>, epoch: i32) -> Result<(Bytes, Vec<AcquiredRecords>), BatchError> {
-    all.sort_unstable_by_key(|record| record.offset);
+pub(super) fn encode_batches(mut records: Vec<Record>, epoch: i32) -> Result<(Bytes, Vec<AcquiredRecords>), BatchError> {
+    records.sort_unstable_by_key(|record| record.offset);
     let (mut bytes, mut acquired) = (BytesMut::new(), Vec::new());
-    for run in all.chunk_by(|one, next| one.offset + 1 == next.offset && one.tries == next.tries) {
+    for run in records.chunk_by(|previous, next| previous.offset + 1 == next.offset && previous.delivery_count == next.delivery_count) {
         let mut batch = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
         run.iter().try_for_each(|record| batch.push(&record.event))?;
         let (first, last) = (&run[0], &run[run.len() - 1]);
         let (offset, epoch) = (Offset(first.offset.cast_unsigned()), LogEpoch(epoch.cast_unsigned()));
         bytes.extend_from_slice(&stamped(batch.build()?, offset, epoch));
         let range = AcquiredRecords::default().with_first_offset(first.offset).with_last_offset(last.offset);
-        acquired.push(range.with_delivery_count(first.tries));
+        acquired.push(range.with_delivery_count(first.delivery_count));
     }
     Ok((bytes.freeze(), acquired))
 }
@@ -61,10 +61,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_event_is_given() {
+    fn encodes_large_event() {
         let event = Event { value: Some(vec![7; 5 << 20].into()), ..Event::default() };
-        let (batch, _) = batches(vec![Record { offset: 3, tries: 1, event: event.clone() }], 0).unwrap();
-        let given = decode(batch, &Limits::STORED).unwrap().next().unwrap();
-        assert!(given.offset == Offset(3) && given.event == event);
+        let (batch, _) = encode_batches(vec![Record { offset: 3, delivery_count: 1, event: event.clone() }], 0).unwrap();
+        let decoded = decode(batch, &Limits::STORED).unwrap().next().unwrap();
+        assert!(decoded.offset == Offset(3) && decoded.event == event);
     }
 }

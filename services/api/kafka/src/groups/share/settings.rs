@@ -8,40 +8,40 @@ use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::Caller;
-use crate::groups::bus_groups::{queue, queues, stream_of, stream_ref};
-use crate::topic::internal::PRESETS;
+use crate::groups::bus_groups::{get_queue, list_queues, stream_name, stream_ref};
+use crate::topic::internal::SHARE_STATE_STREAM;
 
 /// How long to wait for all nodes to learn of the presets stream.
-const PATIENCE_MS: u64 = 2000;
+const CREATE_TIMEOUT_MS: u64 = 2000;
 
 /// Returns the stream and settings of each visible queue with this name.
 ///
 /// # Errors
 /// The name is invalid, or a backend call fails.
-pub(crate) async fn settings_of_queues<C: Caller>(
+pub(crate) async fn list_queue_settings<C: Caller>(
     caller: &C,
     name: &str,
 ) -> Result<Vec<(String, v1::QueueSettings)>, ApiError> {
     let name =
         StreamName::new(name).map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
-    let mut all = Vec::new();
-    for listed in queues(caller, name.as_str()).await? {
-        let settings = queue(caller, stream_of(&listed), &name).await?.and_then(|queue| queue.queue);
-        all.extend(settings.map(|settings| (stream_of(&listed).to_owned(), settings)));
+    let mut entries = Vec::new();
+    for listed in list_queues(caller, name.as_str()).await? {
+        let settings = get_queue(caller, stream_name(&listed), &name).await?.and_then(|queue| queue.queue);
+        entries.extend(settings.map(|settings| (stream_name(&listed).to_owned(), settings)));
     }
-    Ok(all)
+    Ok(entries)
 }
 
 /// Sets the settings of the queue `name` on each of the given streams.
 ///
 /// # Errors
 /// The error of the first call that fails.
-pub(crate) async fn change_queues<C: Caller>(
+pub(crate) async fn put_queue_settings<C: Caller>(
     caller: &C,
     name: &str,
-    all: Vec<(String, v1::QueueSettings)>,
+    entries: Vec<(String, v1::QueueSettings)>,
 ) -> Result<(), ApiError> {
-    for (stream, settings) in all {
+    for (stream, settings) in entries {
         let (stream, group, settings) = (Some(stream_ref(&stream)), name.to_owned(), Some(settings));
         let request = v1::PutQueueRequest { stream, group, settings, ..Default::default() };
         caller.call(request).await?;
@@ -85,29 +85,29 @@ pub(crate) async fn store_preset<C: Caller>(
 ///
 /// # Errors
 /// `CreateStream` fails.
-pub(crate) async fn first_queue<C: Caller>(caller: &C) -> Result<(String, v1::QueueSettings), ApiError> {
-    if caller.known(PRESETS).is_none() {
+pub(crate) async fn preset_queue<C: Caller>(caller: &C) -> Result<(String, v1::QueueSettings), ApiError> {
+    if caller.cached_stream(SHARE_STATE_STREAM).is_none() {
         let settings = Some(v1::StreamSettings { partitions: 1, ..Default::default() });
         let request =
-            v1::CreateStreamRequest { stream: Some(stream_ref(PRESETS)), settings, timeout_ms: PATIENCE_MS };
+            v1::CreateStreamRequest { stream: Some(stream_ref(SHARE_STATE_STREAM)), settings, timeout_ms: CREATE_TIMEOUT_MS };
         caller.call(request).await?;
     }
-    Ok((PRESETS.to_owned(), v1::QueueSettings::default()))
+    Ok((SHARE_STATE_STREAM.to_owned(), v1::QueueSettings::default()))
 }
 
 /// Returns the initial settings of a group's new queues, or `None` if the client can see no preset.
 ///
 /// # Errors
 /// The backend is temporarily unavailable.
-pub(super) async fn preset<C: Caller>(
+pub(super) async fn preset_settings<C: Caller>(
     caller: &C,
     name: &StreamName,
 ) -> Result<Option<v1::QueueSettings>, ApiError> {
     let stored = stored_preset(caller, name).await?;
-    if stored.is_some() || caller.known(PRESETS).is_none() {
+    if stored.is_some() || caller.cached_stream(SHARE_STATE_STREAM).is_none() {
         return Ok(stored);
     }
-    let kept = match queue(caller, PRESETS, name).await {
+    let kept = match get_queue(caller, SHARE_STATE_STREAM, name).await {
         Ok(kept) => kept.and_then(|kept| kept.queue),
         Err(error) if error.reason.is_passing() => return Err(error),
         Err(_) => None,

@@ -16,7 +16,7 @@ fn some_bytes() -> impl Strategy<Value = Bytes> {
     // Repeat bytes so that every codec can compress them. The sizes straddle the one-byte varint limit and the codecs'
     // block sizes.
     (vec(any::<u8>(), 0..40), prop_oneof![8 => 0..8usize, 1 => 1000..3000usize])
-        .prop_map(|(unit, times)| Bytes::from(unit.repeat(times)))
+        .prop_map(|(unit, repeats)| Bytes::from(unit.repeat(repeats)))
 }
 
 fn header() -> impl Strategy<Value = Header> {
@@ -66,7 +66,7 @@ pub fn sample_events() -> Vec<Event> {
 }
 
 /// Builds a batch of [`sample_events`] and asserts that `codec` was actually used.
-pub fn sample(codec: Codec) -> Bytes {
+pub fn sample_batch(codec: Codec) -> Bytes {
     let batch = build(codec, None, &sample_events());
     assert_eq!(batch[ATTRIBUTES + 1], codec.id());
     batch
@@ -94,7 +94,7 @@ fn crc32c(bytes: &[u8]) -> u32 {
 }
 
 /// Builds a batch with a valid CRC around arbitrary `records`, declaring `count` events at time 0.
-pub fn raw(attributes: i16, count: i32, records: &[u8]) -> Vec<u8> {
+pub fn raw_batch(attributes: i16, count: i32, records: &[u8]) -> Vec<u8> {
     let mut batch = Vec::with_capacity(HEADER_BYTES + records.len());
     batch.put_bytes(0, ATTRIBUTES);
     batch.put_i16(attributes);
@@ -111,4 +111,4 @@ pub fn raw(attributes: i16, count: i32, records: &[u8]) -> Vec<u8> {
 }
 
 /// The shortest valid record: no key, value or headers.
-pub const TINY: [u8; 7] = [12, 0, 0, 0, 1, 1, 0];
+pub const MINIMAL_RECORD: [u8; 7] = [12, 0, 0, 0, 1, 1, 0];

@@ -20,13 +20,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub const STREAM: StreamId = StreamId(1);
-pub const HOME: Origin = Origin::first(RegionId(1));
+pub const LOCAL_ORIGIN: Origin = Origin::first(RegionId(1));
 /// A shard of another region, which this node mirrors.
-pub const COPY: ShardId = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(5) };
+pub const MIRROR_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(5) };
 pub const SHARDS: u16 = 2;
-const ME: NodeId = NodeId(1);
+const LOCAL_NODE: NodeId = NodeId(1);
 const CONFIG: VolumeConfig =
-    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 16 << 10, stock: 1, reserve_bytes: 0 };
+    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 16 << 10, spare_files: 1, reserve_bytes: 0 };
 
 /// The simulated node's disk, index store and settings, which survive a restart.
 pub struct Machine {
@@ -34,13 +34,13 @@ pub struct Machine {
     pub kv: Arc<MemoryKeyValue>,
     pub boot: u64,
     /// The origin that the node's region writes as.
-    pub home: Origin,
+    pub local_origin: Origin,
     /// Creates the placement for each new process.
     pub placement: fn(SoleReplica) -> Arc<dyn Placement>,
     /// Idle time after which the applied mark is written to the volume.
-    pub mark_after: Duration,
+    pub mark_delay: Duration,
     /// Idle time after which the writer adds an empty round, which proves that the last one was synced.
-    pub idle: Duration,
+    pub writer_idle: Duration,
     /// Disk space that the volume keeps free.
     pub reserve_bytes: u64,
 }
@@ -55,22 +55,22 @@ pub struct Process {
     /// Becomes true when the disk has failed.
     pub failed: watch::Receiver<bool>,
     /// Fatal errors other than a disk failure. They would have ended a real process.
-    fatal: Arc<Mutex<Vec<String>>>,
+    fatal_errors: Arc<Mutex<Vec<String>>>,
 }
 
 impl Machine {
     pub fn new(seed: u64) -> Self {
         let disk = SimDisk::new(seed);
-        DiskIdentity::format_as(&disk, ClusterUuid::default(), ME, DiskUuid::default(), [7; 16])
+        DiskIdentity::format_with(&disk, ClusterUuid::default(), LOCAL_NODE, DiskUuid::default(), [7; 16])
             .expect("an empty disk should be formattable");
         Self {
             disk,
             kv: Arc::new(MemoryKeyValue::new()),
             boot: 0,
-            home: HOME,
-            placement: |alone| Arc::new(alone),
-            mark_after: Duration::from_secs(3600),
-            idle: Duration::from_millis(1),
+            local_origin: LOCAL_ORIGIN,
+            placement: |sole_replica| Arc::new(sole_replica),
+            mark_delay: Duration::from_secs(3600),
+            writer_idle: Duration::from_millis(1),
             reserve_bytes: CONFIG.reserve_bytes,
         }
     }
@@ -87,34 +87,34 @@ impl Machine {
             Err(error) => panic!("{error}"),
         };
         let reader = volume.reader();
-        let (failing, failed) = watch::channel(false);
-        let config = WriterConfig { idle: self.idle, ..WriterConfig::default() };
+        let (failed_tx, failed) = watch::channel(false);
+        let config = WriterConfig { idle_delay: self.writer_idle, ..WriterConfig::default() };
         let on_fatal = Box::new(move |_| {
-            failing.send_replace(true);
+            failed_tx.send_replace(true);
         });
         let (writer, thread) = VolumeWriter::spawn(volume, config, on_fatal).expect("two threads");
-        let fatal = Arc::new(Mutex::new(Vec::new()));
-        let said = fatal.clone();
+        let fatal_errors = Arc::new(Mutex::new(Vec::new()));
+        let error_sink = fatal_errors.clone();
         let opened = ShardHost::open(
             HostConfig {
-                me: ME,
+                local_node: LOCAL_NODE,
                 boot: Boot(self.boot),
-                home: self.home,
+                local_origin: self.local_origin,
                 shards: SHARDS,
                 tail_bytes: 2_000,
-                producers: 4,
-                flush_every: Duration::from_secs(3600),
-                mark_after: self.mark_after,
+                producer_cache_size: 4,
+                flush_interval: Duration::from_secs(3600),
+                mark_delay: self.mark_delay,
             },
             index.clone(),
             reader,
             writer.clone(),
             Arc::new(SystemClock),
-            (self.placement)(SoleReplica { node: ME, boot: Boot(self.boot) }),
+            (self.placement)(SoleReplica { node: LOCAL_NODE, boot: Boot(self.boot) }),
             Arc::new(NoPeers),
             Arc::new(|_| 0),
             recovered.clone(),
-            Arc::new(move |what| said.lock().push(what)),
+            Arc::new(move |message| error_sink.lock().push(message)),
             None,
         );
         let Ok(host) = opened else {
@@ -123,17 +123,17 @@ impl Machine {
             thread.join().expect("the writer");
             return None;
         };
-        Some(Process { host: Arc::new(host), index, recovered, writer, thread, failed, fatal })
+        Some(Process { host: Arc::new(host), index, recovered, writer, thread, failed, fatal_errors })
     }
 
     /// Shuts a process down cleanly: the writer adds an empty round, which proves that the last one was synced. The
     /// index reverts to its last flush. The process's runtime must already be dropped.
-    pub fn end(&mut self, process: Process) {
-        let Process { host, writer, thread, fatal, index, .. } = process;
+    pub fn shut_down(&mut self, process: Process) {
+        let Process { host, writer, thread, fatal_errors, index, .. } = process;
         drop((host, index));
         writer.shutdown();
         thread.join().expect("the writer");
-        assert!(fatal.lock().is_empty(), "{:?}", fatal.lock());
+        assert!(fatal_errors.lock().is_empty(), "{:?}", fatal_errors.lock());
         self.kv.crash();
     }
 
@@ -143,19 +143,19 @@ impl Machine {
         if !self.disk.crashed() {
             self.disk.crash_at(self.disk.ops() + 1);
         }
-        self.end(process);
+        self.shut_down(process);
     }
 }
 
 impl Process {
     /// Waits until every shard is ready or damaged. Returns `false` if the disk failed first.
-    pub async fn settled(&self) -> bool {
+    pub async fn wait_ready(&self) -> bool {
         for shard in self.host.all() {
             let mut watch = shard.watch();
             let mut failed = self.failed.clone();
             tokio::select! {
-                settled = watch.wait_for(|p| p.ready || p.damaged) => {
-                    settled.expect("a task");
+                result = watch.wait_for(|p| p.ready || p.damaged) => {
+                    result.expect("a task");
                 }
                 _ = failed.wait_for(|failed| *failed) => return false,
             }
@@ -164,10 +164,10 @@ impl Process {
     }
 
     /// Awaits `future`, or returns `None` if the disk fails first.
-    pub async fn unless_failed<T>(&self, wait: impl Future<Output = T>) -> Option<T> {
+    pub async fn unless_failed<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let mut failed = self.failed.clone();
         tokio::select! {
-            done = wait => Some(done),
+            output = future => Some(output),
             _ = failed.wait_for(|failed| *failed) => None,
         }
     }
@@ -179,12 +179,12 @@ pub fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// Returns a partition that maps to the local shard `shard_no`.
-pub fn partition_in(no: u16) -> Partition {
-    (0..).map(Partition).find(|&partition| shard_of(STREAM, partition, SHARDS) == ShardNo(no)).expect("one")
+pub fn partition_in(shard_no: u16) -> Partition {
+    (0..).map(Partition).find(|&partition| shard_of(STREAM, partition, SHARDS) == ShardNo(shard_no)).expect("one")
 }
 
-pub fn home(no: u16) -> ShardId {
-    ShardId { origin: HOME, no: ShardNo(no) }
+pub fn local_shard(shard_no: u16) -> ShardId {
+    ShardId { origin: LOCAL_ORIGIN, no: ShardNo(shard_no) }
 }
 
 /// Returns a publish from the partition's producer. Its content is derived from the partition and first sequence.
@@ -208,18 +208,18 @@ pub fn publish(partition: Partition, sequence: i32, events: u32, bytes: usize) -
         batch: builder.build().expect("a small batch"),
         events,
         producer: Some(producer),
-        choice: None,
+        partitioning: None,
     }
 }
 
 /// Returns the log of [`MIRROR_SHARD`], as its origin committed it.
-pub fn mirrored(count: u64) -> Vec<Frame> {
+pub fn origin_frames(count: u64) -> Vec<Frame> {
     let mut frames: Vec<Frame> = Vec::new();
     for seq in 1..=count {
         let fields = FrameHeader {
             kind: FrameKind::Tick,
-            origin: COPY.origin,
-            shard: COPY.no,
+            origin: MIRROR_SHARD.origin,
+            shard: MIRROR_SHARD.no,
             seq: Seq(seq),
             log_epoch: LogEpoch(1),
             hlc: Hlc(seq),
@@ -232,8 +232,8 @@ pub fn mirrored(count: u64) -> Vec<Frame> {
             payload_crc: 0,
             chain: Chain::GENESIS,
         };
-        let before = frames.last().map_or(Chain::GENESIS, |frame| frame.header.chain);
-        frames.push(Frame::build(fields, before, Bytes::from(vec![seq as u8; 200])));
+        let previous_chain = frames.last().map_or(Chain::GENESIS, |frame| frame.header.chain);
+        frames.push(Frame::build(fields, previous_chain, Bytes::from(vec![seq as u8; 200])));
     }
     frames
 }

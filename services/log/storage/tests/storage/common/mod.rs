@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_storage::{
-    Chain, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, Place, Promise, Recovered, SimDisk,
+    Chain, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Promise, Recovered, SimDisk,
     VolumeReader,
 };
 use meridian_types::{
@@ -20,14 +20,14 @@ pub const SECRET: [u8; 16] = *b"0123456789abcdef";
 
 /// Returns the seeds to run: `base` of them, multiplied by `MERIDIAN_SEEDS`.
 pub fn seeds(base: u64) -> std::ops::Range<u64> {
-    let times = std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("MERIDIAN_SEEDS is a number"));
+    let multiplier = std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("MERIDIAN_SEEDS is a number"));
     // `MERIDIAN_SEED=n` reruns a single seed.
     match std::env::var("MERIDIAN_SEED") {
-        Ok(one) => {
-            let one = one.parse().expect("MERIDIAN_SEED is a number");
-            one..one + 1
+        Ok(seed) => {
+            let seed = seed.parse().expect("MERIDIAN_SEED is a number");
+            seed..seed + 1
         }
-        Err(_) => 0..base * times,
+        Err(_) => 0..base * multiplier,
     }
 }
 
@@ -35,9 +35,9 @@ pub fn shard(no: u16) -> ShardId {
     ShardId { origin: Origin::first(RegionId(1 + no % 2)), no: ShardNo(no) }
 }
 
-pub fn formatted(seed: u64) -> Arc<SimDisk> {
+pub fn formatted_disk(seed: u64) -> Arc<SimDisk> {
     let disk = SimDisk::new(seed);
-    DiskIdentity::format_as(
+    DiskIdentity::format_with(
         &disk,
         ClusterUuid(Uuid::from_u128(1)),
         NodeId(1),
@@ -48,7 +48,7 @@ pub fn formatted(seed: u64) -> Arc<SimDisk> {
     Arc::new(disk)
 }
 
-pub fn fields(shard: ShardId, seq: Seq, epoch: LogEpoch) -> FrameHeader {
+pub fn header_fields(shard: ShardId, seq: Seq, epoch: LogEpoch) -> FrameHeader {
     FrameHeader {
         kind: FrameKind::Events,
         origin: shard.origin,
@@ -68,43 +68,43 @@ pub fn fields(shard: ShardId, seq: Seq, epoch: LogEpoch) -> FrameHeader {
 }
 
 pub fn frame(shard: ShardId, seq: Seq, epoch: LogEpoch, prev: Chain, payload: Vec<u8>) -> Frame {
-    Frame::build(fields(shard, seq, epoch), prev, Bytes::from(payload))
+    Frame::build(header_fields(shard, seq, epoch), prev, Bytes::from(payload))
 }
 
 /// Copies a simulated disk's files into a real directory.
-pub fn lay_out(disk: &SimDisk, folder: &Path) {
+pub fn export_files(disk: &SimDisk, dir: &Path) {
     for name in disk.list().expect("list simulated disk") {
         let bytes = disk.contents(&name).expect("read simulated file");
-        std::fs::write(folder.join(&name), bytes).expect("write file");
+        std::fs::write(dir.join(&name), bytes).expect("write file");
     }
 }
 
 /// Captures a directory's file names, contents and change times, to check that inspection modifies nothing.
-pub fn as_it_is(folder: &Path) -> BTreeMap<PathBuf, (Vec<u8>, [i64; 4])> {
+pub fn snapshot_dir(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, [i64; 4])> {
     let state = |path: PathBuf| {
-        let found = path.metadata().expect("read metadata");
-        let bytes = if found.is_dir() { Vec::new() } else { std::fs::read(&path).expect("read file") };
-        (path, (bytes, [found.mtime(), found.mtime_nsec(), found.ctime(), found.ctime_nsec()]))
+        let metadata = path.metadata().expect("read metadata");
+        let bytes = if metadata.is_dir() { Vec::new() } else { std::fs::read(&path).expect("read file") };
+        (path, (bytes, [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()]))
     };
-    let files = std::fs::read_dir(folder).expect("read directory").map(|file| file.expect("a file").path());
-    files.chain([folder.to_owned()]).map(state).collect()
+    let files = std::fs::read_dir(dir).expect("read directory").map(|file| file.expect("a file").path());
+    files.chain([dir.to_owned()]).map(state).collect()
 }
 
 /// The expected logs and promises of a volume, with the locations of acknowledged frames.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Model {
-    pub shards: BTreeMap<ShardId, Vec<(Frame, Option<Place>)>>,
+pub struct VolumeModel {
+    pub shards: BTreeMap<ShardId, Vec<(Frame, Option<FrameLocation>)>>,
     pub promises: BTreeMap<ShardId, Promise>,
 }
 
-impl Model {
-    pub fn apply(&mut self, entries: &[Entry], places: Option<&[Option<Place>]>) {
+impl VolumeModel {
+    pub fn apply(&mut self, entries: &[Entry], locations: Option<&[Option<FrameLocation>]>) {
         for (i, entry) in entries.iter().enumerate() {
             match entry {
                 Entry::Frame(frame) => {
                     let log = self.shards.entry(frame.header.shard_id()).or_default();
                     assert_eq!(frame.header.seq.0, log.len() as u64 + 1, "the test itself is wrong");
-                    log.push((frame.clone(), places.and_then(|places| places[i])));
+                    log.push((frame.clone(), locations.and_then(|locations| locations[i])));
                 }
                 Entry::Promise(promise) => {
                     self.promises.insert(promise.shard, *promise);
@@ -119,7 +119,7 @@ impl Model {
     }
 
     /// Builds the shard's next frame.
-    pub fn next(&self, shard: ShardId, epoch: LogEpoch, payload: Vec<u8>) -> Frame {
+    pub fn next_frame(&self, shard: ShardId, epoch: LogEpoch, payload: Vec<u8>) -> Frame {
         let last = self.shards.get(&shard).and_then(|log| log.last());
         let (seq, chain) =
             last.map_or((Seq(1), Chain::GENESIS), |(f, _)| (f.header.seq.next(), f.header.chain));
@@ -127,13 +127,13 @@ impl Model {
     }
 
     /// Returns the first difference from the recovered volume, or `None` if it matches and is undamaged.
-    pub fn differs(
+    pub fn first_difference(
         &self,
         recovered: &Recovered,
         reader: &VolumeReader,
         applied: &dyn Fn(ShardId) -> Seq,
     ) -> Option<String> {
-        if recovered.hidden || !recovered.damage.is_empty() {
+        if recovered.has_hidden_entries || !recovered.damage.is_empty() {
             return Some(format!("damage: {:?}", recovered.damage));
         }
         if recovered.promises != self.promises {
@@ -143,33 +143,33 @@ impl Model {
             return Some(format!("shard {unknown} is none of ours"));
         }
         for (id, log) in &self.shards {
-            let found = recovered.shards.get(id).cloned().unwrap_or_default();
-            if !found.missing.is_empty() || found.unsure_from.is_some() {
-                return Some(format!("{id}: missing {:?}, unsure {:?}", found.missing, found.unsure_from));
+            let actual = recovered.shards.get(id).cloned().unwrap_or_default();
+            if !actual.missing.is_empty() || actual.unsure_from.is_some() {
+                return Some(format!("{id}: missing {:?}, unsure {:?}", actual.missing, actual.unsure_from));
             }
-            if found.last != log.last().map(|(frame, _)| frame.header) {
-                return Some(format!("{id}: last {:?}, wanted {} frames", found.last, log.len()));
+            if actual.last != log.last().map(|(frame, _)| frame.header) {
+                return Some(format!("{id}: last {:?}, wanted {} frames", actual.last, log.len()));
             }
-            let wanted = &log[log.len().min(applied(*id).0 as usize)..];
-            if found.frames.len() != wanted.len() {
-                return Some(format!("{id}: {} frames, wanted {}", found.frames.len(), wanted.len()));
+            let expected = &log[log.len().min(applied(*id).0 as usize)..];
+            if actual.frames.len() != expected.len() {
+                return Some(format!("{id}: {} frames, wanted {}", actual.frames.len(), expected.len()));
             }
-            for ((seq, place), (frame, acknowledged)) in found.frames.iter().zip(wanted) {
-                let read = reader.read_expecting(*place, *id, *seq);
+            for ((seq, location), (frame, acknowledged)) in actual.frames.iter().zip(expected) {
+                let read = reader.read_expecting(*location, *id, *seq);
                 if read.as_ref().ok() != Some(frame) || *seq != frame.header.seq {
                     return Some(format!("{id}:{seq} reads {read:?}"));
                 }
-                if acknowledged.is_some_and(|acknowledged| acknowledged != *place) {
-                    return Some(format!("{id}:{seq} has moved from {acknowledged:?} to {place:?}"));
+                if acknowledged.is_some_and(|acknowledged| acknowledged != *location) {
+                    return Some(format!("{id}:{seq} has moved from {acknowledged:?} to {location:?}"));
                 }
             }
             // Invariant: every location that was handed out stays readable.
-            for (frame, place) in log {
-                if let Some(place) = place
-                    && reader.read_expecting_uncached(*place, *id, frame.header.seq).ok().as_ref()
+            for (frame, location) in log {
+                if let Some(location) = location
+                    && reader.read_expecting_uncached(*location, *id, frame.header.seq).ok().as_ref()
                         != Some(frame)
                 {
-                    return Some(format!("{id}:{} cannot be read at {place:?}", frame.header.seq));
+                    return Some(format!("{id}:{} cannot be read at {location:?}", frame.header.seq));
                 }
             }
         }

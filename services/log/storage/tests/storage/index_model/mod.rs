@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use meridian_storage::index::{
-    AppliedMark, FrameEffects, Index, LaneState, Located, PRODUCER_BATCHES, ProducerBatch, ProducerState,
-    RememberedBatch, Usage,
+    AppliedMark, FrameEffects, Index, LaneState, IndexedFrame, MAX_RECENT_BATCHES, ProducerBatch, ProducerState,
+    RecentBatch, Usage,
 };
-use meridian_storage::{Chain, Frame, FrameHeader, FrameKind, Place};
+use meridian_storage::{Chain, Frame, FrameHeader, FrameKind, FrameLocation};
 use meridian_types::{
     Hlc, Lane, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardId,
     ShardNo, StreamId, TenantId, Timestamp, shard_of,
@@ -20,7 +20,7 @@ pub const SHARDS: u16 = 3;
 pub const STREAMS: u64 = 3;
 pub const PARTITIONS: u32 = 4;
 const TENANT: TenantId = TenantId::DEFAULT;
-const FIRST_MILLISECOND: u64 = 1_700_000_000_000;
+const START_TIME_MS: u64 = 1_700_000_000_000;
 
 /// All shards of the workload.
 pub fn shards() -> Vec<ShardId> {
@@ -41,37 +41,37 @@ pub fn lanes_in(shard: ShardId) -> Vec<Lane> {
 }
 
 /// Generates a shard's log frame by frame.
-pub struct Log {
+pub struct LogGenerator {
     shard: ShardId,
     lanes: Vec<Lane>,
     rng: StdRng,
     last: AppliedMark,
     ends: BTreeMap<Lane, Offset>,
     sequences: BTreeMap<(Lane, ProducerId, ProducerEpoch), i32>,
-    place: Place,
+    location: FrameLocation,
 }
 
-impl Log {
+impl LogGenerator {
     /// Creates the generator for a shard and seed, starting at seq 1.
     pub fn new(seed: u64, shard: ShardId) -> Self {
-        let own = (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
+        let shard_salt = (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
         Self {
             shard,
             lanes: lanes_in(shard),
-            rng: StdRng::seed_from_u64(seed ^ own.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
+            rng: StdRng::seed_from_u64(seed ^ shard_salt.wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             last: AppliedMark {
                 seq: Seq::ZERO,
                 log_epoch: LogEpoch(1),
-                hlc: Hlc::at(Timestamp(FIRST_MILLISECOND)),
+                hlc: Hlc::at(Timestamp(START_TIME_MS)),
                 chain: Chain::GENESIS,
             },
             ends: BTreeMap::new(),
             sequences: BTreeMap::new(),
-            place: Place { file: 1, at: 4096, len: 0 },
+            location: FrameLocation { file: 1, offset: 4096, len: 0 },
         }
     }
 
-    pub fn frame(&mut self) -> FrameEffects {
+    pub fn next_frame(&mut self) -> FrameEffects {
         let kind = match self.rng.random_range(0..20) {
             _ if self.lanes.is_empty() || self.last.seq == Seq::ZERO => FrameKind::EpochStart,
             0 => FrameKind::EpochStart,
@@ -109,18 +109,18 @@ impl Log {
         let frame = Frame::build(fields, self.last.chain, Bytes::from(payload));
         let header = frame.header;
         self.last = AppliedMark { seq: header.seq, log_epoch, hlc, chain: header.chain };
-        self.place.at += u64::from(self.place.len) + 4096 * self.rng.random_range(0..2);
-        self.place.len = u32::try_from(frame.encoded_len()).expect("a small frame");
-        if self.place.at > 1 << 20 {
-            self.place = Place { file: self.place.file + 1, at: 4096, ..self.place };
+        self.location.offset += u64::from(self.location.len) + 4096 * self.rng.random_range(0..2);
+        self.location.len = u32::try_from(frame.encoded_len()).expect("a small frame");
+        if self.location.offset > 1 << 20 {
+            self.location = FrameLocation { file: self.location.file + 1, offset: 4096, ..self.location };
         }
         // Client timestamps arrive out of order.
         let max_timestamp = Timestamp(hlc.time().0.saturating_sub(self.rng.random_range(0..2_000)));
-        let producer = self.rng.random_bool(0.7).then(|| self.producer(lane, events)).filter(|_| events > 0);
-        FrameEffects { transaction: None, header, place: self.place, producer, max_timestamp, kept: None }
+        let producer = self.rng.random_bool(0.7).then(|| self.next_producer_batch(lane, events)).filter(|_| events > 0);
+        FrameEffects { transaction: None, header, location: self.location, producer, max_timestamp, state_rows: None }
     }
 
-    fn producer(&mut self, lane: Lane, events: u32) -> ProducerBatch {
+    fn next_producer_batch(&mut self, lane: Lane, events: u32) -> ProducerBatch {
         let id = ProducerId(self.rng.random_range(0..4));
         // Epochs increase over time, but an old epoch occasionally writes again.
         let epoch = ProducerEpoch((self.last.seq.0 / 40) as i16 - i16::from(self.rng.random_bool(0.1)));
@@ -132,14 +132,14 @@ impl Log {
 }
 
 /// The logs of all shards, generated on demand.
-pub struct World {
+pub struct Workload {
     seed: u64,
-    logs: BTreeMap<ShardId, (Log, Vec<FrameEffects>)>,
+    logs: BTreeMap<ShardId, (LogGenerator, Vec<FrameEffects>)>,
 }
 
-impl World {
+impl Workload {
     pub fn new(seed: u64) -> Self {
-        let logs = shards().into_iter().map(|shard| (shard, (Log::new(seed, shard), Vec::new()))).collect();
+        let logs = shards().into_iter().map(|shard| (shard, (LogGenerator::new(seed, shard), Vec::new()))).collect();
         Self { seed, logs }
     }
 
@@ -148,7 +148,7 @@ impl World {
         let (log, frames) = self.logs.get_mut(&shard).expect("a shard of the workload");
         let from = usize::try_from(from.0 - 1).expect("a short log");
         while frames.len() < from + count {
-            frames.push(log.frame());
+            frames.push(log.next_frame());
         }
         &frames[from..from + count]
     }
@@ -163,14 +163,14 @@ impl World {
             let count = marks.get(&shard).map_or(0, |mark| mark.seq.0 as usize);
             let frames = self.frames(shard, Seq(1), count).to_vec();
             let context = format!("seed {seed}, shard {shard}, {count} frames");
-            assert_eq!(index.applied(shard).expect("a mark"), frames.last().map(mark), "{context}");
-            let places: Vec<_> = frames.iter().map(|frame| (frame.header.seq, frame.place)).collect();
-            assert!(index.places(shard, Seq(0), usize::MAX).expect("places") == places, "{context}");
+            assert_eq!(index.applied(shard).expect("a mark"), frames.last().map(mark_of), "{context}");
+            let locations: Vec<_> = frames.iter().map(|frame| (frame.header.seq, frame.location)).collect();
+            assert!(index.locations(shard, Seq(0), usize::MAX).expect("places") == locations, "{context}");
             for lane in lanes_in(shard) {
-                let of_lane = |frame: &&FrameEffects| {
+                let is_in_lane = |frame: &&FrameEffects| {
                     frame.header.kind == FrameKind::Events && frame.header.lane() == lane
                 };
-                let frames: Vec<FrameEffects> = frames.iter().filter(of_lane).cloned().collect();
+                let frames: Vec<FrameEffects> = frames.iter().filter(is_in_lane).cloned().collect();
                 let state = check_lane(index, lane, &frames, &format!("{context}, lane {lane}"));
                 if let Some(state) = state {
                     let usage = usage.entry(lane.stream).or_default();
@@ -183,8 +183,8 @@ impl World {
         lanes.sort_by_key(|(lane, _)| *lane);
         assert_eq!(index.all_lanes().expect("lanes"), lanes, "seed {seed}");
         for stream in (1..=STREAMS).map(StreamId) {
-            let of_stream: Vec<_> = lanes.iter().filter(|(lane, _)| lane.stream == stream).copied().collect();
-            assert_eq!(index.lanes_of(stream).expect("lanes"), of_stream, "seed {seed}");
+            let stream_lanes: Vec<_> = lanes.iter().filter(|(lane, _)| lane.stream == stream).copied().collect();
+            assert_eq!(index.lanes_of(stream).expect("lanes"), stream_lanes, "seed {seed}");
             let expected = usage.get(&stream).copied().unwrap_or_default();
             assert_eq!(index.usage(TENANT, stream).expect("usage"), expected, "seed {seed}, stream {stream}");
         }
@@ -192,18 +192,18 @@ impl World {
 }
 
 /// Returns the applied mark after `frame`.
-pub fn mark(frame: &FrameEffects) -> AppliedMark {
+pub fn mark_of(frame: &FrameEffects) -> AppliedMark {
     let FrameHeader { seq, log_epoch, hlc, chain, .. } = frame.header;
     AppliedMark { seq, log_epoch, hlc, chain }
 }
 
-fn located(frame: &FrameEffects) -> Located {
-    Located {
+fn indexed_frame(frame: &FrameEffects) -> IndexedFrame {
+    IndexedFrame {
         base_offset: frame.header.base_offset,
         events: frame.header.events,
         shard: frame.header.shard_id(),
         seq: frame.header.seq,
-        place: frame.place,
+        location: frame.location,
     }
 }
 
@@ -221,17 +221,17 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
         dropped_bytes: 0,
     });
     assert_eq!(index.lane(lane).expect("a lane"), state, "{context}");
-    let all: Vec<Located> = frames.iter().map(located).collect();
-    assert!(index.read_lane(lane, Offset::ZERO, usize::MAX).expect("frames") == all, "{context}");
+    let indexed: Vec<IndexedFrame> = frames.iter().map(indexed_frame).collect();
+    assert!(index.read_lane(lane, Offset::ZERO, usize::MAX).expect("frames") == indexed, "{context}");
 
     let end = state.map_or(0, |state| state.end.0);
     for offset in (0..end + 2).step_by(1 + end as usize / 40).map(Offset) {
-        let holds = |one: &&Located| one.base_offset <= offset && offset < one.next_offset();
-        let expected = all.iter().find(holds).copied();
+        let contains_offset = |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
+        let expected = indexed.iter().find(contains_offset).copied();
         assert_eq!(index.locate(lane, offset).expect("a frame"), expected, "{context}, offset {offset}");
-        let onwards: Vec<Located> =
-            all.iter().filter(|one| one.next_offset() > offset).take(3).copied().collect();
-        assert_eq!(index.read_lane(lane, offset, 3).expect("frames"), onwards, "{context}, offset {offset}");
+        let following: Vec<IndexedFrame> =
+            indexed.iter().filter(|candidate| candidate.next_offset() > offset).take(3).copied().collect();
+        assert_eq!(index.read_lane(lane, offset, 3).expect("frames"), following, "{context}, offset {offset}");
     }
 
     let times: BTreeSet<u64> = frames
@@ -247,7 +247,7 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
     }
 
     let producers = index.producers_of(lane, ProducerId(0), usize::MAX).expect("producers");
-    assert_eq!(producers, producers_after(frames), "{context}");
+    assert_eq!(producers, expected_producers(frames), "{context}");
     for (id, state) in producers {
         assert_eq!(index.producer(lane, id).expect("a producer"), Some(state), "{context}, producer {id}");
     }
@@ -255,14 +255,14 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
 }
 
 /// Computes each producer's most recent batches in its highest epoch.
-fn producers_after(frames: &[FrameEffects]) -> Vec<(ProducerId, ProducerState)> {
+fn expected_producers(frames: &[FrameEffects]) -> Vec<(ProducerId, ProducerState)> {
     let batches = || frames.iter().filter_map(|frame| Some((frame, frame.producer?)));
     let ids: BTreeSet<ProducerId> = batches().map(|(_, batch)| batch.id).collect();
     let state = |id| {
         let epoch = batches().filter(|(_, batch)| batch.id == id).map(|(_, batch)| batch.epoch).max()?;
-        let mut batches: Vec<RememberedBatch> = batches()
+        let mut batches: Vec<RecentBatch> = batches()
             .filter(|(_, batch)| batch.id == id && batch.epoch == epoch)
-            .map(|(frame, batch)| RememberedBatch {
+            .map(|(frame, batch)| RecentBatch {
                 first_sequence: batch.first_sequence,
                 last_sequence: batch.last_sequence,
                 base_offset: frame.header.base_offset,
@@ -270,7 +270,7 @@ fn producers_after(frames: &[FrameEffects]) -> Vec<(ProducerId, ProducerState)> 
                 hlc: frame.header.hlc,
             })
             .collect();
-        batches.drain(..batches.len().saturating_sub(PRODUCER_BATCHES));
+        batches.drain(..batches.len().saturating_sub(MAX_RECENT_BATCHES));
         Some((id, ProducerState { epoch, batches }))
     };
     ids.into_iter().filter_map(state).collect()

@@ -14,7 +14,7 @@ use meridian_types::{
 };
 
 use super::*;
-use crate::placement::{Change, Elected, Found, Join, Placement, ShardRow};
+use crate::placement::{ChangeMembers, ElectedLeader, Bootstrap, Join, Placement, ShardRow};
 use crate::testing::{CLUSTER, disk};
 
 pub(super) fn shard(no: u16) -> ShardId {
@@ -31,88 +31,88 @@ pub(super) fn join(node: u32) -> Join {
 }
 
 /// Returns a bootstrapped region with `nodes` nodes and replication factor 3.
-pub(super) fn founded(nodes: u32) -> Placement {
+pub(super) fn bootstrapped_region(nodes: u32) -> Placement {
     let mut state = Placement::default();
     let nodes = (1..=nodes).map(join).collect();
     state
-        .change(Change::Found(Found { cluster: CLUSTER, region: RegionId(1), replication: 3, nodes }))
+        .apply_change(ChangeMembers::Bootstrap(Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 3, nodes }))
         .unwrap();
     state
 }
 
-pub(super) fn end(epoch: u32, seq: u64) -> LogEnd {
+pub(super) fn log_end(epoch: u32, seq: u64) -> LogEnd {
     LogEnd { epoch: LogEpoch(epoch), seq: Seq(seq) }
 }
 
 /// A driver and its placement state. Proposals are applied immediately unless `hold_proposals` is set.
-pub(super) struct Bench {
+pub(super) struct Harness {
     pub driver: Driver,
     pub state: Placement,
     pub now: u64,
-    pub hold: bool,
+    pub hold_proposals: bool,
     /// All changes proposed so far.
-    pub proposed: Vec<Change>,
-    pub fenced: Vec<(NodeId, ShardId, LeaderEpoch)>,
-    pub told: Vec<(NodeId, Election)>,
-    pub full: Vec<u32>,
+    pub proposed: Vec<ChangeMembers>,
+    pub fence_requests: Vec<(NodeId, ShardId, LeaderEpoch)>,
+    pub announcements: Vec<(NodeId, Election)>,
+    pub full_nodes: Vec<u32>,
     /// `settled`, `durable` and `caught_up` are the values that leaders report in their heartbeats.
     pub settled: bool,
     pub durable: u64,
     pub caught_up: Option<u32>,
     /// Nodes whose heartbeats do not show that they lead.
-    pub idle: Vec<u32>,
+    pub non_leading_nodes: Vec<u32>,
     pub boots: std::collections::BTreeMap<u32, u64>,
 }
 
-impl Bench {
+impl Harness {
     pub fn new(nodes: u32) -> Self {
         Self {
             driver: Driver::new(Config::default(), Timestamp(0)),
-            state: founded(nodes),
+            state: bootstrapped_region(nodes),
             now: 0,
-            hold: false,
+            hold_proposals: false,
             proposed: Vec::new(),
-            fenced: Vec::new(),
-            told: Vec::new(),
-            full: Vec::new(),
+            fence_requests: Vec::new(),
+            announcements: Vec::new(),
+            full_nodes: Vec::new(),
             settled: true,
             durable: 0,
             caught_up: None,
-            idle: Vec::new(),
+            non_leading_nodes: Vec::new(),
             boots: (1..=nodes).map(|node| (node, 1)).collect(),
         }
     }
 
     /// Creates a harness with a row for shard 0.
-    pub fn with(nodes: u32, members: &[u32]) -> Self {
-        let mut bench = Self::new(nodes);
-        bench.change(Change::Create { shard: shard(0), members: ids(members) });
-        bench
+    pub fn with_shard(nodes: u32, members: &[u32]) -> Self {
+        let mut harness = Self::new(nodes);
+        harness.apply(ChangeMembers::CreateShard { shard: shard(0), members: ids(members) });
+        harness
     }
 
     /// Creates a harness in which `leader` leads shard 0 in epoch 1.
-    pub fn led(nodes: u32, members: &[u32], leader: u32) -> Self {
-        let mut bench = Self::with(nodes, members);
-        bench.change(Change::Begin { shard: shard(0), epoch: LeaderEpoch(1) });
+    pub fn with_leader(nodes: u32, members: &[u32], leader: u32) -> Self {
+        let mut harness = Self::with_shard(nodes, members);
+        harness.apply(ChangeMembers::BeginEpoch { shard: shard(0), epoch: LeaderEpoch(1) });
         let node = NodeId(leader);
-        bench.change(Change::Elect { shard: shard(0), epoch: LeaderEpoch(1), node, boot: Boot(1) });
-        bench.beat_all();
-        bench
+        harness.apply(ChangeMembers::Elect { shard: shard(0), epoch: LeaderEpoch(1), node, boot: Boot(1) });
+        harness.heartbeat_all();
+        harness
     }
 
-    pub fn change(&mut self, change: Change) {
-        self.state.change(change).unwrap();
+    pub fn apply(&mut self, change: ChangeMembers) {
+        self.state.apply_change(change).unwrap();
     }
 
     pub fn row(&self) -> &ShardRow {
         self.state.shard(shard(0)).unwrap()
     }
 
-    pub fn leader(&self) -> Option<Elected> {
+    pub fn leader(&self) -> Option<ElectedLeader> {
         self.row().leader()
     }
 
-    pub fn input(&mut self, input: Input) {
+    pub fn step(&mut self, input: Input) {
         let mut out = Vec::new();
         self.driver.step(&self.state, input, Timestamp(self.now), &mut out);
         let mut proposals = 0;
@@ -122,100 +122,100 @@ impl Bench {
                     proposals += 1;
                     assert_eq!(proposals, 1, "one proposal a step");
                     self.proposed.extend(changes.clone());
-                    if !self.hold {
+                    if !self.hold_proposals {
                         for change in changes {
-                            self.state.change(change).unwrap();
+                            self.state.apply_change(change).unwrap();
                         }
-                        self.input(Input::Changed);
+                        self.step(Input::StateChanged);
                     }
                 }
                 Effect::Fence { node, epochs } => {
-                    self.fenced.extend(epochs.into_iter().map(|(shard, epoch)| (node, shard, epoch)));
+                    self.fence_requests.extend(epochs.into_iter().map(|(shard, epoch)| (node, shard, epoch)));
                 }
-                Effect::Tell { node, elections } => {
-                    self.told.extend(elections.into_iter().map(|election| (node, election)));
+                Effect::Announce { node, elections } => {
+                    self.announcements.extend(elections.into_iter().map(|election| (node, election)));
                 }
             }
         }
     }
 
-    pub fn beat(&mut self, node: u32) {
+    pub fn heartbeat(&mut self, node: u32) {
         let boot = Boot(self.boots[&node]);
-        let leads = self
+        let led_shards = self
             .state
             .shards()
             .filter_map(|(shard, row)| Some((shard, row.leader()?)))
-            .filter(|(_, leader)| *leader == Elected { node: NodeId(node), boot, ..*leader })
-            .filter(|_| !self.idle.contains(&node))
-            .map(|(shard, leader)| Led {
+            .filter(|(_, leader)| *leader == ElectedLeader { node: NodeId(node), boot, ..*leader })
+            .filter(|_| !self.non_leading_nodes.contains(&node))
+            .map(|(shard, leader)| LeaderReport {
                 shard,
                 epoch: leader.epoch,
                 settled: self.settled,
                 durable: Seq(self.durable),
-                caught_up: self.caught_up.map(NodeId),
+                caught_up_learner: self.caught_up.map(NodeId),
             })
             .collect();
-        let full = self.full.contains(&node);
-        self.input(Input::Heard(Heartbeat { node: NodeId(node), boot, full, leads }));
+        let disk_full = self.full_nodes.contains(&node);
+        self.step(Input::Heartbeat(Heartbeat { node: NodeId(node), boot, disk_full, led_shards }));
     }
 
-    pub fn beat_all(&mut self) {
+    pub fn heartbeat_all(&mut self) {
         for node in self.boots.keys().copied().collect::<Vec<_>>() {
-            self.beat(node);
+            self.heartbeat(node);
         }
     }
 
     /// Advances time by `ms`, with a tick every 10 ms and heartbeats from `live_nodes` every 100 ms.
-    pub fn run(&mut self, ms: u64, beating: &[u32]) {
+    pub fn run(&mut self, ms: u64, live_nodes: &[u32]) {
         for _ in 0..ms / 10 {
             self.now += 10;
             if self.now.is_multiple_of(100) {
-                for node in beating {
-                    self.beat(*node);
+                for node in live_nodes {
+                    self.heartbeat(*node);
                 }
             }
-            self.input(Input::Tick);
+            self.step(Input::Tick);
         }
     }
 
     /// Has `node` promise the latest epoch of shard 0 with an undamaged log.
-    pub fn answer(&mut self, node: u32, end: LogEnd) {
+    pub fn promise_intact(&mut self, node: u32, end: LogEnd) {
         self.promise(node, end, None);
     }
 
     pub fn promise(&mut self, node: u32, end: LogEnd, unsure_from: Option<u64>) {
         let outcome = FenceOutcome::Promised { end, unsure_from: unsure_from.map(Seq) };
-        self.outcome(node, outcome);
+        self.respond_to_fence(node, outcome);
     }
 
-    pub fn outcome(&mut self, node: u32, outcome: FenceOutcome) {
-        let answer = FenceAnswer { shard: shard(0), epoch: self.row().begun, outcome };
+    pub fn respond_to_fence(&mut self, node: u32, outcome: FenceOutcome) {
+        let response = FenceResponse { shard: shard(0), epoch: self.row().latest_epoch, outcome };
         let boot = Boot(self.boots[&node]);
-        self.input(Input::Fenced { node: NodeId(node), boot, answers: vec![answer] });
+        self.step(Input::Fenced { node: NodeId(node), boot, responses: vec![response] });
     }
 
-    pub fn begins(&self) -> usize {
-        self.proposed.iter().filter(|change| matches!(change, Change::Begin { .. })).count()
+    pub fn epochs_begun(&self) -> usize {
+        self.proposed.iter().filter(|change| matches!(change, ChangeMembers::BeginEpoch { .. })).count()
     }
 
-    pub fn fences_of(&self, node: u32) -> usize {
-        self.fenced.iter().filter(|(to, _, _)| *to == NodeId(node)).count()
+    pub fn fence_count(&self, node: u32) -> usize {
+        self.fence_requests.iter().filter(|(to, _, _)| *to == NodeId(node)).count()
     }
 }
 
 #[test]
 fn ranks_spread_evenly() {
-    let mut first = [0usize; 5];
+    let mut first_choices = [0usize; 5];
     for no in 0..320 {
-        let best = (0..5u32).max_by_key(|node| rank::rank(rank::For::Leading, shard(no), NodeId(node + 1)));
-        first[best.unwrap() as usize] += 1;
+        let best = (0..5u32).max_by_key(|node| rank::rank(rank::Ranking::Leader, shard(no), NodeId(node + 1)));
+        first_choices[best.unwrap() as usize] += 1;
     }
-    assert!(first.iter().all(|count| (40..90).contains(count)), "{first:?}");
+    assert!(first_choices.iter().all(|count| (40..90).contains(count)), "{first_choices:?}");
 }
 
 #[test]
-fn waits_are_ordered() {
+fn default_timeouts_are_consistent() {
     let config = Config::default();
-    assert!(config.suspect_after < config.dead_after && config.first_wait < config.dead_after);
-    assert!(config.fence_retry < config.fence_retry_max && config.prefer_wait < Duration::from_millis(100));
+    assert!(config.suspect_timeout < config.heartbeat_timeout && config.startup_grace < config.heartbeat_timeout);
+    assert!(config.fence_retry_interval < config.max_fence_retry_interval && config.preferred_leader_wait < Duration::from_millis(100));
 }

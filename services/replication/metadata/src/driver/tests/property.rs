@@ -3,95 +3,95 @@
 
 use rand::RngExt as _;
 
-use super::world::{STEP, World};
+use super::world::{STEP_MS, SimCluster};
 use super::*;
 
 const SEEDS: u64 = 400;
 
 /// Injects one random fault or operator action. Called about every 100 ms.
-fn disturb(world: &mut World) {
-    let nodes = world.nodes.len() as u32;
-    let node = NodeId(world.rng.random_range(1..=nodes));
-    let other = NodeId(world.rng.random_range(1..=nodes));
-    match world.rng.random_range(0..17) {
-        0 | 1 => world.crash(node),
+fn inject_fault(cluster: &mut SimCluster) {
+    let nodes = cluster.nodes.len() as u32;
+    let node = NodeId(cluster.rng.random_range(1..=nodes));
+    let other = NodeId(cluster.rng.random_range(1..=nodes));
+    match cluster.rng.random_range(0..17) {
+        0 | 1 => cluster.crash(node),
         2..=5 => {
-            let hurt = world.rng.random_ratio(1, 4);
-            world.restart(node, hurt);
+            let damage_logs = cluster.rng.random_ratio(1, 4);
+            cluster.restart(node, damage_logs);
         }
         6 => {
-            world.cut.insert((node, other));
+            cluster.cut_links.insert((node, other));
         }
-        7 | 8 => world.cut.clear(),
+        7 | 8 => cluster.cut_links.clear(),
         9 => {
-            let keep = world.rng.random();
-            world.depose(keep);
+            let keep_old_driver = cluster.rng.random();
+            cluster.depose(keep_old_driver);
         }
-        10 => world.delay = world.rng.random_range(0..150),
-        11 => world.loss = world.rng.random_range(0..15),
+        10 => cluster.max_delay_ms = cluster.rng.random_range(0..150),
+        11 => cluster.loss_percent = cluster.rng.random_range(0..15),
         12 => {
-            let _ = world.state.change(Change::Drain { node });
+            let _ = cluster.state.apply_change(ChangeMembers::Drain { node });
         }
         13 => {
-            let _ = world.state.change(Change::Undrain { node });
+            let _ = cluster.state.apply_change(ChangeMembers::Undrain { node });
         }
         14 => {
-            let shards = world.state.shards().count() as u16;
-            let shard = shard(world.rng.random_range(0..shards));
-            let _ = world.state.change(Change::Move { shard, from: node, to: other });
+            let shards = cluster.state.shards().count() as u16;
+            let shard = shard(cluster.rng.random_range(0..shards));
+            let _ = cluster.state.apply_change(ChangeMembers::Move { shard, from: node, to: other });
         }
         15 => {
-            let replicas = world.rng.random_range(1..=3);
-            let _ = world.state.change(Change::SetReplication { replicas });
+            let replicas = cluster.rng.random_range(1..=3);
+            let _ = cluster.state.apply_change(ChangeMembers::SetReplication { replicas });
         }
-        _ => world.mend(),
+        _ => cluster.repair_logs(),
     }
-    if world.leaderships.is_empty() {
-        world.depose(false);
+    if cluster.drivers.is_empty() {
+        cluster.depose(false);
     }
 }
 
-fn heal(world: &mut World) {
-    world.cut.clear();
-    (world.loss, world.delay) = (0, 10);
-    world.mend();
-    for node in world.nodes.keys().copied().collect::<Vec<_>>() {
-        world.restart(node, false);
+fn heal(cluster: &mut SimCluster) {
+    cluster.cut_links.clear();
+    (cluster.loss_percent, cluster.max_delay_ms) = (0, 10);
+    cluster.repair_logs();
+    for node in cluster.nodes.keys().copied().collect::<Vec<_>>() {
+        cluster.restart(node, false);
     }
-    world.depose(false);
+    cluster.depose(false);
 }
 
 /// Runs one seed and returns the number of elections and of replica set changes.
-fn live_through(seed: u64) -> (usize, usize) {
+fn run_seed(seed: u64) -> (usize, usize) {
     let nodes = 3 + (seed % 3) as u32;
-    let mut world = World::new(seed, nodes, 2);
-    world.depose(false);
-    for _ in 0..8_000 / STEP {
-        if world.rng.random_ratio(1, 10) {
-            disturb(&mut world);
+    let mut cluster = SimCluster::new(seed, nodes, 2);
+    cluster.depose(false);
+    for _ in 0..8_000 / STEP_MS {
+        if cluster.rng.random_ratio(1, 10) {
+            inject_fault(&mut cluster);
         }
-        world.step();
+        cluster.step();
     }
-    heal(&mut world);
-    for _ in 0..10_000 / STEP {
-        world.step();
+    heal(&mut cluster);
+    for _ in 0..10_000 / STEP_MS {
+        cluster.step();
     }
-    if let Err(why) = world.is_led() {
-        panic!("seed {seed}: {why}");
+    if let Err(reason) = cluster.check_leaders() {
+        panic!("seed {seed}: {reason}");
     }
-    let begins = world.begins;
-    for _ in 0..3_000 / STEP {
-        world.step();
+    let epochs_begun = cluster.epochs_begun;
+    for _ in 0..3_000 / STEP_MS {
+        cluster.step();
     }
-    assert_eq!(world.begins, begins, "seed {seed}: epochs begin although nothing happens");
-    (world.elections, world.changes)
+    assert_eq!(cluster.epochs_begun, epochs_begun, "seed {seed}: epochs begin although nothing happens");
+    (cluster.elections, cluster.set_changes)
 }
 
 #[test]
-fn one_leader_an_epoch_with_all_that_was_committed_and_always_one_in_the_end() {
+fn elections_are_safe_and_live_under_faults() {
     let mut total = (0, 0);
     for seed in 0..SEEDS {
-        let run = std::panic::catch_unwind(|| live_through(seed));
+        let run = std::panic::catch_unwind(|| run_seed(seed));
         let (elections, changes) = run.unwrap_or_else(|_| panic!("seed {seed} fails"));
         total = (total.0 + elections, total.1 + changes);
     }
@@ -101,25 +101,25 @@ fn one_leader_an_epoch_with_all_that_was_committed_and_always_one_in_the_end() {
 /// Node 1's outgoing links are cut, so it receives messages but its heartbeats are lost. It must not be elected
 /// repeatedly.
 #[test]
-fn a_link_cut_in_one_direction_makes_no_storm_of_epochs() {
+fn one_way_partition_causes_few_elections() {
     for seed in 0..20 {
-        let mut world = World::new(seed, 3, 2);
-        world.depose(false);
-        for _ in 0..2_000 / STEP {
-            world.step();
+        let mut cluster = SimCluster::new(seed, 3, 2);
+        cluster.depose(false);
+        for _ in 0..2_000 / STEP_MS {
+            cluster.step();
         }
-        let before = world.begins;
+        let before = cluster.epochs_begun;
         for other in [2, 3] {
-            world.cut.insert((NodeId(1), NodeId(other)));
+            cluster.cut_links.insert((NodeId(1), NodeId(other)));
         }
-        for _ in 0..30_000 / STEP {
-            world.step();
+        for _ in 0..30_000 / STEP_MS {
+            cluster.step();
         }
-        assert!(world.begins - before <= 4, "seed {seed}: {} epochs in 30 s", world.begins - before);
+        assert!(cluster.epochs_begun - before <= 4, "seed {seed}: {} epochs in 30 s", cluster.epochs_begun - before);
     }
 }
 
 #[test]
-fn the_same_seed_gives_the_same_run() {
-    assert_eq!(live_through(7), live_through(7));
+fn same_seed_gives_same_run() {
+    assert_eq!(run_seed(7), run_seed(7));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rand::RngExt as _;
 
-use super::world::World;
+use super::world::SimCluster;
 use super::*;
 
 /// A log holds the epoch of each frame. Epoch and position together identify a frame.
@@ -15,7 +15,7 @@ pub(super) struct Replica {
     pub promised: u32,
     pub log: Log,
     /// The epoch in which this replica leads. Cleared by a crash.
-    pub leads: Option<u32>,
+    pub leader_epoch: Option<u32>,
     pub members: Vec<NodeId>,
     pub learner: Option<NodeId>,
     /// Length of this leader's log that each node has acknowledged.
@@ -24,50 +24,50 @@ pub(super) struct Replica {
     pub matched: (u32, usize),
     pub committed: usize,
     /// The log before damage cut off its end. If set, the replica does not know what follows its log.
-    pub hidden: Option<Log>,
+    pub undamaged_log: Option<Log>,
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Message {
     ToDriver(usize, Input),
     Fence(usize, Vec<(ShardId, LeaderEpoch)>),
-    Tell(Vec<Election>),
+    Announce(Vec<Election>),
     Append { shard: ShardId, epoch: u32, log: Log },
     Ack { shard: ShardId, epoch: u32, len: usize },
-    Propose(usize, Vec<Change>),
+    Propose(usize, Vec<ChangeMembers>),
 }
 
-impl World {
-    pub(super) fn beat(&mut self, id: NodeId) {
+impl SimCluster {
+    pub(super) fn send_heartbeat(&mut self, id: NodeId) {
         let node = &self.nodes[&id];
-        let leads = node
+        let led_shards = node
             .replicas
             .iter()
             .filter_map(|(shard, replica)| {
-                let epoch = replica.leads?;
+                let epoch = replica.leader_epoch?;
                 let settled = replica.committed > 0 && replica.log[replica.committed - 1] == epoch;
-                let caught_up = replica
+                let caught_up_learner = replica
                     .learner
                     .filter(|node| replica.acked.get(node).is_some_and(|len| len + 2 >= replica.log.len()));
-                Some(Led { shard: *shard, epoch: LeaderEpoch(epoch), settled, durable: Seq::ZERO, caught_up })
+                Some(LeaderReport { shard: *shard, epoch: LeaderEpoch(epoch), settled, durable: Seq::ZERO, caught_up_learner })
             })
             .collect();
-        let heartbeat = Heartbeat { node: id, boot: Boot(node.boot), full: false, leads };
-        for (leadership, at) in
-            self.leaderships.iter().map(|(leadership, at)| (*leadership, at.at)).collect::<Vec<_>>()
+        let heartbeat = Heartbeat { node: id, boot: Boot(node.boot), disk_full: false, led_shards };
+        for (driver_id, driver_node) in
+            self.drivers.iter().map(|(driver_id, driver_node)| (*driver_id, driver_node.node)).collect::<Vec<_>>()
         {
-            self.send(id, at, Message::ToDriver(leadership, Input::Heard(heartbeat.clone())));
+            self.send(id, driver_node, Message::ToDriver(driver_id, Input::Heartbeat(heartbeat.clone())));
         }
     }
 
     /// Has each leader on the node occasionally append a frame and then send its whole log to the other replicas.
     pub(super) fn replicate(&mut self, id: NodeId) {
-        let grows = self.rng.random_ratio(1, 3);
+        let appends_frame = self.rng.random_ratio(1, 3);
         let node = self.nodes.get_mut(&id).unwrap();
         let mut out = Vec::new();
         for (shard, replica) in &mut node.replicas {
-            let Some(epoch) = replica.leads else { continue };
-            if grows && replica.log.len() < 120 {
+            let Some(epoch) = replica.leader_epoch else { continue };
+            if appends_frame && replica.log.len() < 120 {
                 replica.log.push(epoch);
             }
             replica.acked.insert(id, replica.log.len());
@@ -84,8 +84,8 @@ impl World {
 
     pub(super) fn deliver(&mut self, from: NodeId, to: NodeId, message: Message) {
         match message {
-            Message::Propose(leadership, changes) => return self.order(leadership, changes),
-            Message::ToDriver(leadership, input) => return self.drive(leadership, input),
+            Message::Propose(driver_id, changes) => return self.apply_proposal(driver_id, changes),
+            Message::ToDriver(driver_id, input) => return self.step_driver(driver_id, input),
             _ => {}
         }
         let node = self.nodes.get_mut(&to).unwrap();
@@ -94,30 +94,30 @@ impl World {
         }
         let boot = node.boot;
         match message {
-            Message::Fence(leadership, epochs) => {
-                let mut answers = Vec::new();
+            Message::Fence(driver_id, epochs) => {
+                let mut responses = Vec::new();
                 for (shard, epoch) in epochs {
                     let replica = node.replicas.entry(shard).or_default();
                     let outcome = if epoch.0 < replica.promised {
-                        FenceOutcome::Refused { promised: LeaderEpoch(replica.promised) }
+                        FenceOutcome::Rejected { promised: LeaderEpoch(replica.promised) }
                     } else {
                         if epoch.0 > replica.promised {
-                            replica.leads = None;
+                            replica.leader_epoch = None;
                         }
                         replica.promised = epoch.0;
-                        let end = end(replica.log.last().copied().unwrap_or(0), replica.log.len() as u64);
-                        let unsure_from = replica.hidden.as_ref().map(|_| Seq(replica.log.len() as u64 + 1));
+                        let end = log_end(replica.log.last().copied().unwrap_or(0), replica.log.len() as u64);
+                        let unsure_from = replica.undamaged_log.as_ref().map(|_| Seq(replica.log.len() as u64 + 1));
                         FenceOutcome::Promised { end, unsure_from }
                     };
-                    answers.push(FenceAnswer { shard, epoch, outcome });
+                    responses.push(FenceResponse { shard, epoch, outcome });
                 }
                 self.send(
                     to,
                     from,
-                    Message::ToDriver(leadership, Input::Fenced { node: to, boot: Boot(boot), answers }),
+                    Message::ToDriver(driver_id, Input::Fenced { node: to, boot: Boot(boot), responses }),
                 );
             }
-            Message::Tell(elections) => {
+            Message::Announce(elections) => {
                 for election in elections {
                     let replica = node.replicas.entry(election.shard).or_default();
                     let epoch = election.elected.epoch.0;
@@ -127,9 +127,9 @@ impl World {
                     {
                         continue;
                     }
-                    if replica.leads != Some(epoch) {
+                    if replica.leader_epoch != Some(epoch) {
                         replica.promised = epoch;
-                        replica.leads = Some(epoch);
+                        replica.leader_epoch = Some(epoch);
                         replica.acked.clear();
                         replica.members = election.members.clone();
                         replica.log.push(epoch);
@@ -139,22 +139,22 @@ impl World {
             }
             Message::Append { shard, epoch, log } => {
                 let replica = node.replicas.entry(shard).or_default();
-                if epoch < replica.promised || replica.leads == Some(epoch) {
+                if epoch < replica.promised || replica.leader_epoch == Some(epoch) {
                     return;
                 }
                 replica.promised = epoch;
-                replica.leads = None;
+                replica.leader_epoch = None;
                 if replica.matched.0 != epoch || replica.matched.1 < log.len() {
                     replica.matched = (epoch, log.len());
                     replica.log = log;
-                    replica.hidden = None;
+                    replica.undamaged_log = None;
                 }
                 let len = replica.matched.1;
                 self.send(to, from, Message::Ack { shard, epoch, len });
             }
             Message::Ack { shard, epoch, len } => {
                 let replica = node.replicas.entry(shard).or_default();
-                if replica.leads == Some(epoch) {
+                if replica.leader_epoch == Some(epoch) {
                     let acked = replica.acked.entry(from).or_default();
                     *acked = len.max(*acked);
                     self.commit(to, shard);
@@ -169,21 +169,21 @@ impl World {
         let Some(replica) = self.nodes.get_mut(&id).and_then(|node| node.replicas.get_mut(&shard)) else {
             return;
         };
-        let Some(epoch) = replica.leads else { return };
+        let Some(epoch) = replica.leader_epoch else { return };
         let mut ends: Vec<usize> =
             replica.members.iter().map(|node| replica.acked.get(node).copied().unwrap_or(0)).collect();
         ends.sort_unstable_by(|a, b| b.cmp(a));
-        let everywhere = ends[replica.members.len() / 2];
-        if everywhere <= replica.committed || replica.log[everywhere - 1] != epoch {
+        let majority_len = ends[replica.members.len() / 2];
+        if majority_len <= replica.committed || replica.log[majority_len - 1] != epoch {
             return;
         }
-        replica.committed = everywhere;
-        let known = self.committed.entry(shard).or_default();
-        let new = &replica.log[..everywhere];
-        let both = known.len().min(new.len());
-        assert_eq!(known[..both], new[..both], "two histories of {shard} at {}", self.now);
-        if new.len() > known.len() {
-            *known = new.to_vec();
+        replica.committed = majority_len;
+        let history = self.committed.entry(shard).or_default();
+        let prefix = &replica.log[..majority_len];
+        let common_len = history.len().min(prefix.len());
+        assert_eq!(history[..common_len], prefix[..common_len], "two histories of {shard} at {}", self.now);
+        if prefix.len() > history.len() {
+            *history = prefix.to_vec();
         }
     }
 }

@@ -11,7 +11,7 @@ use meridian_metadata::catalog::{
     StreamRow, StreamSettings,
 };
 use meridian_metadata::{
-    CatalogGroup, CatalogHandle, Config, NoChannel, OnFatal, PeerChannels, RaftServers, Role,
+    CatalogGroup, CatalogHandle, Config, ConnectError, FatalHandler, PeerChannels, RaftRouter, Role,
 };
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName, StreamName, TenantId, Timestamp};
 use meridian_wire::v1::RaftHeader;
@@ -24,7 +24,7 @@ use uuid::Uuid;
 
 pub const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(0xC1));
 /// Generous, so that tests pass on a loaded machine.
-pub const LONG: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a valid header for a message from node 2 to node 1.
 pub fn header() -> RaftHeader {
@@ -44,12 +44,12 @@ pub fn disk(node: u32) -> DiskUuid {
     DiskUuid(Uuid::from_u128(0xD0 + u128::from(node)))
 }
 
-pub fn at(ms: u64, change: Change) -> Command {
-    Command::new(Timestamp(ms), change)
+pub fn command_at(ms: u64, catalog_change: Change) -> Command {
+    Command::new(Timestamp(ms), catalog_change)
 }
 
-pub fn create(name: &str) -> Command {
-    at(
+pub fn create_stream_command(name: &str) -> Command {
+    command_at(
         7,
         Change::CreateStream(CreateStream {
             tenant: TenantId::DEFAULT,
@@ -59,8 +59,8 @@ pub fn create(name: &str) -> Command {
     )
 }
 
-pub async fn make(handle: &CatalogHandle, name: &str) -> Arc<StreamRow> {
-    match handle.propose(create(name), LONG).await {
+pub async fn create_stream(handle: &CatalogHandle, name: &str) -> Arc<StreamRow> {
+    match handle.propose(create_stream_command(name), TEST_TIMEOUT).await {
         Ok(Ok(Outcome::StreamCreated { stream, .. })) => stream,
         other => panic!("{name}: {other:?}"),
     }
@@ -68,32 +68,32 @@ pub async fn make(handle: &CatalogHandle, name: &str) -> Arc<StreamRow> {
 
 pub fn config(node: u32, dir: impl Into<PathBuf>) -> Config {
     Config {
-        heartbeat: Duration::from_millis(200),
-        election_min: Duration::from_millis(1000),
-        election_max: Duration::from_millis(2000),
+        heartbeat_interval: Duration::from_millis(200),
+        min_election_timeout: Duration::from_millis(1000),
+        max_election_timeout: Duration::from_millis(2000),
         ..Config::catalog(NodeId(node), disk(node), dir)
     }
 }
 
 /// The nodes' addresses and the links that are cut.
 #[derive(Default)]
-pub struct Net {
+pub struct TestNetwork {
     addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
-    cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
+    cut_links: Mutex<BTreeSet<(NodeId, NodeId)>>,
 }
 
-impl Net {
-    pub fn cut(&self, a: u32, b: u32) {
-        let mut cut = self.cut.lock().unwrap();
+impl TestNetwork {
+    pub fn cut_links(&self, a: u32, b: u32) {
+        let mut cut = self.cut_links.lock().unwrap();
         cut.insert((NodeId(a), NodeId(b)));
         cut.insert((NodeId(b), NodeId(a)));
     }
 
     pub fn heal(&self) {
-        self.cut.lock().unwrap().clear();
+        self.cut_links.lock().unwrap().clear();
     }
 
-    pub fn place(&self, node: u32, address: SocketAddr) {
+    pub fn set_address(&self, node: u32, address: SocketAddr) {
         self.addresses.lock().unwrap().insert(NodeId(node), address);
     }
 
@@ -104,19 +104,19 @@ impl Net {
 
 pub struct NodeChannels {
     from: NodeId,
-    net: Arc<Net>,
-    made: Mutex<BTreeMap<NodeId, Channel>>,
+    net: Arc<TestNetwork>,
+    cache: Mutex<BTreeMap<NodeId, Channel>>,
 }
 
 impl PeerChannels for NodeChannels {
-    fn channel(&self, node: NodeId) -> Result<Channel, NoChannel> {
-        let no = |why: &str| NoChannel { node, why: why.into() };
-        if self.net.cut.lock().unwrap().contains(&(self.from, node)) {
-            return Err(no("cut"));
+    fn channel(&self, node: NodeId) -> Result<Channel, ConnectError> {
+        let connect_error = |reason: &str| ConnectError { node, reason: reason.into() };
+        if self.net.cut_links.lock().unwrap().contains(&(self.from, node)) {
+            return Err(connect_error("cut"));
         }
-        let address = *self.net.addresses.lock().unwrap().get(&node).ok_or_else(|| no("unknown"))?;
+        let address = *self.net.addresses.lock().unwrap().get(&node).ok_or_else(|| connect_error("unknown"))?;
         Ok(self
-            .made
+            .cache
             .lock()
             .unwrap()
             .entry(node)
@@ -134,7 +134,7 @@ impl PeerChannels for NodeChannels {
 pub struct Node {
     pub id: u32,
     pub config: Config,
-    net: Arc<Net>,
+    net: Arc<TestNetwork>,
     _dir: TempDir,
     /// Bound but not listening, so that no other socket is assigned the port while the node is down.
     _port: TcpSocket,
@@ -147,19 +147,19 @@ struct Running {
     server: Runtime,
 }
 
-pub fn never_fatal() -> OnFatal {
-    Arc::new(|what| {
+pub fn abort_on_fatal() -> FatalHandler {
+    Arc::new(|description| {
         // A panic would end only one task of the Raft runtime, and the test would continue.
-        eprintln!("Raft failed: {what}");
+        eprintln!("Raft failed: {description}");
         std::process::abort();
     })
 }
 
 impl Node {
-    pub async fn new(id: u32, net: &Arc<Net>, change: impl Fn(&mut Config)) -> Self {
+    pub async fn new(id: u32, net: &Arc<TestNetwork>, configure: impl Fn(&mut Config)) -> Self {
         let dir = TempDir::new().unwrap();
         let mut config = config(id, dir.path().join("catalog"));
-        change(&mut config);
+        configure(&mut config);
         let port = TcpSocket::new_v4().unwrap();
         port.set_reuseaddr(true).unwrap();
         port.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -171,9 +171,9 @@ impl Node {
     }
 
     async fn run(&mut self, listener: TcpListener) {
-        let way = NodeChannels { from: NodeId(self.id), net: Arc::clone(&self.net), made: Mutex::default() };
-        let group = CatalogGroup::start(self.config.clone(), Arc::new(way), never_fatal()).await.unwrap();
-        let service = RaftServers::new(group.server(), None).into_service();
+        let channels = NodeChannels { from: NodeId(self.id), net: Arc::clone(&self.net), cache: Mutex::default() };
+        let group = CatalogGroup::start(self.config.clone(), Arc::new(channels), abort_on_fatal()).await.unwrap();
+        let service = RaftRouter::new(group.server(), None).into_service();
         let server = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         server.spawn(async move {
             listener.set_nonblocking(true).unwrap();
@@ -188,20 +188,20 @@ impl Node {
     }
 
     /// Stops the node without notifying the others.
-    pub async fn down(&mut self) {
+    pub async fn stop(&mut self) {
         if let Some(running) = self.running.take() {
             running.server.shutdown_background();
             running.group.close().await;
         }
     }
 
-    pub async fn up(&mut self) {
+    pub async fn restart(&mut self) {
         let address = self.net.address(self.id);
         let start = Instant::now();
         let listener = loop {
             match TcpListener::bind(address) {
                 Ok(listener) => break listener,
-                Err(error) => assert!(start.elapsed() < LONG, "no way back to {address}: {error}"),
+                Err(error) => assert!(start.elapsed() < TEST_TIMEOUT, "no way back to {address}: {error}"),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
@@ -213,7 +213,7 @@ impl Node {
     }
 }
 
-pub fn genesis(net: &Net, nodes: &[u32]) -> Genesis {
+pub fn genesis(net: &TestNetwork, nodes: &[u32]) -> Genesis {
     Genesis {
         cluster: CLUSTER,
         feature_level: MAX_FEATURE_LEVEL,
@@ -230,67 +230,67 @@ pub fn genesis(net: &Net, nodes: &[u32]) -> Genesis {
                 peer_address: net.address(id).to_string(),
                 client_address: format!("http://127.0.0.1:{}", 8000 + id),
                 max_feature_level: MAX_FEATURE_LEVEL,
-                added: false,
+                added_after_genesis: false,
                 replaces: None,
             })
             .collect(),
     }
 }
 
-pub async fn nodes(count: u32, change: impl Fn(&mut Config)) -> (Arc<Net>, Vec<Node>) {
+pub async fn start_nodes(count: u32, configure: impl Fn(&mut Config)) -> (Arc<TestNetwork>, Vec<Node>) {
     // RUST_LOG=openraft=debug shows what Raft does.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
         .with_test_writer()
         .try_init();
-    let net = Arc::new(Net::default());
+    let net = Arc::new(TestNetwork::default());
     let mut nodes = Vec::new();
     for id in 1..=count {
-        nodes.push(Node::new(id, &net, &change).await);
+        nodes.push(Node::new(id, &net, &configure).await);
     }
     (net, nodes)
 }
 
-pub async fn found(net: &Net, nodes: &[Node]) {
+pub async fn bootstrap(net: &TestNetwork, nodes: &[Node]) {
     let ids: Vec<u32> = nodes.iter().map(|node| node.id).collect();
-    let command = at(1, Change::Genesis(genesis(net, &ids)));
-    nodes[0].handle().bootstrap(command, LONG).await.unwrap();
+    let command = command_at(1, Change::Genesis(genesis(net, &ids)));
+    nodes[0].handle().bootstrap(command, TEST_TIMEOUT).await.unwrap();
 }
 
-pub async fn cluster(count: u32, change: impl Fn(&mut Config)) -> (Arc<Net>, Vec<Node>) {
-    let (net, nodes) = nodes(count, change).await;
-    found(&net, &nodes).await;
+pub async fn start_cluster(count: u32, configure: impl Fn(&mut Config)) -> (Arc<TestNetwork>, Vec<Node>) {
+    let (net, nodes) = start_nodes(count, configure).await;
+    bootstrap(&net, &nodes).await;
     (net, nodes)
 }
 
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < LONG, "not within {LONG:?}: {what}");
+    while !condition() {
+        assert!(start.elapsed() < TEST_TIMEOUT, "not within {TEST_TIMEOUT:?}: {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Waits for a leader and returns its index in `nodes`.
-pub async fn leader(nodes: &[Node]) -> usize {
-    let mut found = None;
-    until("a leader", || {
+pub async fn wait_for_leader(nodes: &[Node]) -> usize {
+    let mut leader_index = None;
+    wait_until("a leader", || {
         // A restarted node may still consider itself leader in an older term.
-        found = (0..nodes.len())
+        leader_index = (0..nodes.len())
             .filter(|&i| nodes[i].is_up() && nodes[i].handle().status().role == Role::Leader)
             .max_by_key(|&i| nodes[i].handle().status().term);
-        found.is_some()
+        leader_index.is_some()
     })
     .await;
-    found.unwrap()
+    leader_index.unwrap()
 }
 
 /// Waits until all running nodes have the same state, and returns it.
-pub async fn agree(nodes: &[Node]) -> Arc<Catalog> {
+pub async fn wait_for_convergence(nodes: &[Node]) -> Arc<Catalog> {
     let states = || -> Vec<Arc<Catalog>> {
         nodes.iter().filter(|node| node.is_up()).map(|node| node.handle().state()).collect()
     };
-    until("all have the same state", || {
+    wait_until("all have the same state", || {
         let states = states();
         states.windows(2).all(|pair| pair[0].to_bytes() == pair[1].to_bytes())
     })

@@ -7,7 +7,7 @@ use meridian_batch::BatchView;
 use meridian_types::{Cursor, Timestamp};
 use meridian_wire::v1::event_service_server::EventService;
 use meridian_wire::v1::publish_batches_response::Result as Outcome;
-use meridian_wire::v1::subscribe_request::Request as Asked;
+use meridian_wire::v1::subscribe_request::Request as PollResult;
 use meridian_wire::v1::subscribe_response::Response as Message;
 use meridian_wire::v1::subscribe_start::From;
 use meridian_wire::{ApiError, Reason, v1};
@@ -15,23 +15,23 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::super::region::cursor_of;
+use super::super::region::parse_cursor;
 use super::super::stream::ORIGIN;
-use super::{Face, not_here};
+use super::{FakeService, unsupported};
 use crate::StartFrom;
 
-const UNDER_WAY: usize = 16;
+const RESPONSE_QUEUE_LEN: usize = 16;
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl EventService for Face {
-    type PublishBatchesStream = Answers<v1::PublishBatchesResponse>;
-    type ReadStream = Answers<v1::SubscribeResponse>;
-    type SubscribeStream = Answers<v1::SubscribeResponse>;
+impl EventService for FakeService {
+    type PublishBatchesStream = ResponseStream<v1::PublishBatchesResponse>;
+    type ReadStream = ResponseStream<v1::SubscribeResponse>;
+    type SubscribeStream = ResponseStream<v1::SubscribeResponse>;
 
     async fn publish(&self, _: Request<v1::PublishRequest>) -> Result<Response<v1::PublishResponse>, Status> {
-        not_here("encode batches; use a Publisher")
+        unsupported("encode batches; use a Publisher")
     }
 
     async fn publish_batches(
@@ -39,9 +39,9 @@ impl EventService for Face {
         request: Request<Streaming<v1::PublishBatchesRequest>>,
     ) -> Result<Response<Self::PublishBatchesStream>, Status> {
         let region = self.0.clone();
-        let answers = request.into_inner().map(move |request| {
+        let responses = request.into_inner().map(move |request| {
             let request = request?;
-            let (result, partitions) = region.act(|state, now| {
+            let (result, partitions) = region.with_state(|state, now| {
                 let result = state.publish(&request, now);
                 let stream = state.stream(request.stream.as_ref());
                 (result, stream.map_or(0, |stream| stream.partitions()))
@@ -49,14 +49,14 @@ impl EventService for Face {
             let result = Some(result.map_or_else(|error| Outcome::Error(error.into()), Outcome::Published));
             Ok::<_, Status>(v1::PublishBatchesResponse { request_id: request.request_id, result, partitions })
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn init_producer(
         &self,
         _: Request<v1::InitProducerRequest>,
     ) -> Result<Response<v1::InitProducerResponse>, Status> {
-        let id = self.0.act(|state, _| state.new_producer());
+        let id = self.0.with_state(|state, _| state.new_producer());
         Ok(Response::new(v1::InitProducerResponse { id, epoch: 0 }))
     }
 
@@ -74,18 +74,18 @@ impl EventService for Face {
             )
             .into());
         };
-        if self.0.act(|state, _| state.is_on(|hooks| hooks.ignores_filters)) {
+        if self.0.with_state(|state, _| state.is_on(|hooks| hooks.ignores_filters)) {
             (start.stream_id, start.only_partitions, start.not_before_ms) = (0, Vec::new(), None);
         }
         let from = match &start.from {
             None | Some(From::Earliest(_)) => StartFrom::Start,
             Some(From::Latest(_)) => StartFrom::End,
             Some(From::TimeMs(time)) => StartFrom::Time(Timestamp(*time)),
-            Some(From::Cursor(cursor)) => StartFrom::Cursor(cursor_of(cursor)?),
+            Some(From::Cursor(cursor)) => StartFrom::Cursor(parse_cursor(cursor)?),
         };
-        let (next, partitions) = self.0.act(|state, _| {
-            let stream = state.stream_meant(start.stream.as_ref(), start.stream_id)?;
-            Ok::<_, ApiError>((stream.begin(&from)?, stream.partitions()))
+        let (next, partitions) = self.0.with_state(|state, _| {
+            let stream = state.stream_with_id(start.stream.as_ref(), start.stream_id)?;
+            Ok::<_, ApiError>((stream.start_cursor(&from)?, stream.partitions()))
         })?;
         let started = v1::SubscribeStarted {
             stream_id: next.stream.0,
@@ -93,22 +93,22 @@ impl EventService for Face {
             cursor: next.to_bytes().into(),
             latest_by_key: false,
         };
-        let (messages, receiver) = mpsc::channel(UNDER_WAY);
-        tokio::spawn(feed(self.clone(), (start, started), next, requests, messages));
+        let (messages, receiver) = mpsc::channel(RESPONSE_QUEUE_LEN);
+        tokio::spawn(serve_subscription(self.clone(), (start, started), next, requests, messages));
         Ok(Response::new(ReceiverStream::new(receiver).boxed()))
     }
 
     async fn read(&self, _: Request<v1::SubscribeStart>) -> Result<Response<Self::ReadStream>, Status> {
-        not_here("support reads without flow control; use a Consumer")
+        unsupported("support reads without flow control; use a Consumer")
     }
 
     async fn latest(
         &self,
         request: Request<v1::LatestRequest>,
     ) -> Result<Response<v1::LatestResponse>, Status> {
-        let of = request.into_inner().stream;
-        let (end, partitions) = self.0.act(|state, _| {
-            let stream = state.stream(of.as_ref())?;
+        let stream_ref = request.into_inner().stream;
+        let (end, partitions) = self.0.with_state(|state, _| {
+            let stream = state.stream(stream_ref.as_ref())?;
             Ok::<_, ApiError>((stream.end(), stream.partitions()))
         })?;
         Ok(Response::new(v1::LatestResponse {
@@ -124,7 +124,7 @@ impl EventService for Face {
         &self,
         _: Request<v1::AwaitDurableRequest>,
     ) -> Result<Response<v1::AwaitDurableResponse>, Status> {
-        not_here("support multiple regions")
+        unsupported("support multiple regions")
     }
 }
 
@@ -134,8 +134,8 @@ fn is_before(batch: &v1::Batch, time_ms: u64) -> bool {
 }
 
 /// Sends batches within the reader's credit, until the reader or the stream is gone.
-async fn feed(
-    face: Face,
+async fn serve_subscription(
+    service: FakeService,
     (start, started): (v1::SubscribeStart, v1::SubscribeStarted),
     mut next: Cursor,
     mut requests: Streaming<v1::SubscribeRequest>,
@@ -143,14 +143,14 @@ async fn feed(
 ) -> Option<()> {
     let send =
         async |message| messages.send(Ok(v1::SubscribeResponse { response: Some(message) })).await.ok();
-    let mut changed = face.0.changes();
+    let mut changed = service.0.subscribe();
     let mut credit = start.credit_bytes as i64;
-    let mut marked: Option<Cursor> = None;
+    let mut last_mark: Option<Cursor> = None;
     send(Message::Started(started)).await?;
     loop {
         changed.mark_unchanged();
         while credit > 0 {
-            let batch = face.0.act(|state, _| {
+            let batch = service.0.with_state(|state, _| {
                 // If the stream was deleted, the reader finds out when it resubscribes.
                 let stream = state.stream(start.stream.as_ref()).ok()?;
                 (stream.id() == next.stream).then(|| stream.next_batch(&mut next, &start.only_partitions))
@@ -164,18 +164,18 @@ async fn feed(
             credit -= batch.batch.len() as i64;
             send(Message::Batch(batch)).await?;
         }
-        if credit > 0 && marked.as_ref() != Some(&next) {
+        if credit > 0 && last_mark.as_ref() != Some(&next) {
             send(Message::Mark(v1::Mark {
                 cursor: next.to_bytes().into(),
                 caught_up: true,
                 stalled: vec![],
             }))
             .await?;
-            marked = Some(next.clone());
+            last_mark = Some(next.clone());
         }
         tokio::select! {
             request = requests.next() => match request?.ok()?.request? {
-                Asked::Credit(more) => credit = credit.saturating_add_unsigned(more.bytes),
+                Asked::Credit(grant) => credit = credit.saturating_add_unsigned(grant.bytes),
                 Asked::Start(_) => return None,
             },
             changed = changed.changed() => changed.ok()?,

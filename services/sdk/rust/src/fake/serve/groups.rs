@@ -5,28 +5,28 @@ use meridian_wire::v1::group_service_server::GroupService;
 use tonic::{Request, Response, Status};
 
 use super::super::group::events_between;
-use super::super::region::Asked;
-use super::Face;
+use super::super::region::PollResult;
+use super::FakeService;
 
 #[tonic::async_trait]
-impl GroupService for Face {
+impl GroupService for FakeService {
     async fn heartbeat(
         &self,
         request: Request<v1::HeartbeatRequest>,
     ) -> Result<Response<v1::HeartbeatResponse>, Status> {
         let request = request.into_inner();
-        self.0.act(|state, _| state.record(|hooks| hooks.heartbeats.push(request.clone())));
-        let mut until = None;
-        let answer = self.0.ask(|state, now| {
-            let until = *until.get_or_insert(now + request.wait_ms);
+        self.0.with_state(|state, _| state.record(|hooks| hooks.heartbeats.push(request.clone())));
+        let mut deadline = None;
+        let response = self.0.poll_until_ready(|state, now| {
+            let deadline = *deadline.get_or_insert(now + request.wait_ms);
             if state.is_on(|hooks| hooks.mutes_heartbeats) {
-                return Ok(Asked::Again(u64::MAX));
+                return Ok(PollResult::RetryAt(u64::MAX));
             }
-            let answer = state.heartbeat(&request, now)?;
-            let has_news = answer.generation != request.generation || request.leaves;
-            Ok(if has_news || now >= until { Asked::Answer(answer) } else { Asked::Again(until) })
+            let response = state.heartbeat(&request, now)?;
+            let has_changed = response.generation != request.generation || request.leaves;
+            Ok(if has_changed || now >= deadline { PollResult::Ready(response) } else { PollResult::RetryAt(deadline) })
         });
-        Ok(Response::new(answer.await?))
+        Ok(Response::new(response.await?))
     }
 
     async fn commit(
@@ -34,7 +34,7 @@ impl GroupService for Face {
         request: Request<v1::CommitRequest>,
     ) -> Result<Response<v1::CommitResponse>, Status> {
         let request = request.into_inner();
-        let lost = self.0.act(|state, now| state.commit(&request, now))?;
+        let lost = self.0.with_state(|state, now| state.commit(&request, now))?;
         Ok(Response::new(v1::CommitResponse { lost }))
     }
 
@@ -43,7 +43,7 @@ impl GroupService for Face {
         request: Request<v1::CreateGroupRequest>,
     ) -> Result<Response<v1::CreateGroupResponse>, Status> {
         let request = request.into_inner();
-        let (group, existed) = self.0.act(|state, now| state.create_group(&request, now))?;
+        let (group, existed) = self.0.with_state(|state, now| state.create_group(&request, now))?;
         Ok(Response::new(v1::CreateGroupResponse { group: Some(group), existed }))
     }
 
@@ -59,7 +59,7 @@ impl GroupService for Face {
         request: Request<v1::GetGroupRequest>,
     ) -> Result<Response<v1::GetGroupResponse>, Status> {
         let v1::GetGroupRequest { stream, group } = request.into_inner();
-        let group = self.0.act(|state, now| state.describe((stream.as_ref(), &group), now))?;
+        let group = self.0.with_state(|state, now| state.describe((stream.as_ref(), &group), now))?;
         Ok(Response::new(v1::GetGroupResponse { group: Some(group) }))
     }
 
@@ -68,7 +68,7 @@ impl GroupService for Face {
         request: Request<v1::ListGroupsRequest>,
     ) -> Result<Response<v1::ListGroupsResponse>, Status> {
         let v1::ListGroupsRequest { stream, group, .. } = request.into_inner();
-        let mut groups = self.0.act(|state, now| state.list(stream.as_ref(), now));
+        let mut groups = self.0.with_state(|state, now| state.list(stream.as_ref(), now));
         groups.retain(|row| group.is_empty() || row.group == group);
         Ok(Response::new(v1::ListGroupsResponse { groups, next_page_token: String::new() }))
     }
@@ -78,7 +78,7 @@ impl GroupService for Face {
         request: Request<v1::ResetGroupRequest>,
     ) -> Result<Response<v1::ResetGroupResponse>, Status> {
         let request = request.into_inner();
-        let (before, after) = self.0.act(|state, now| state.reset(&request, now))?;
+        let (before, after) = self.0.with_state(|state, now| state.reset(&request, now))?;
         Ok(Response::new(v1::ResetGroupResponse {
             again: events_between(&after, &before, None),
             skipped: events_between(&before, &after, None),
@@ -92,7 +92,7 @@ impl GroupService for Face {
         request: Request<v1::DeleteGroupRequest>,
     ) -> Result<Response<v1::DeleteGroupResponse>, Status> {
         let v1::DeleteGroupRequest { stream, group } = request.into_inner();
-        self.0.act(|state, _| state.delete_group(stream.as_ref(), &group))?;
+        self.0.with_state(|state, _| state.delete_group(stream.as_ref(), &group))?;
         Ok(Response::new(v1::DeleteGroupResponse {}))
     }
 }

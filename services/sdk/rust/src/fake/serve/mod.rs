@@ -13,8 +13,8 @@ use super::region::Region;
 
 /// Implements the gRPC services on a fake region.
 #[derive(Clone)]
-pub(super) struct Face(pub(super) Arc<Region>);
+pub(super) struct FakeService(pub(super) Arc<Region>);
 
-fn not_here<T>(what: &str) -> Result<T, Status> {
-    Err(Status::unimplemented(format!("the fake bus does not {what}")))
+fn unsupported<T>(action: &str) -> Result<T, Status> {
+    Err(Status::unimplemented(format!("the fake bus does not {action}")))
 }

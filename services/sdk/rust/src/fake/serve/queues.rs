@@ -5,12 +5,12 @@ use meridian_wire::v1::queue_service_server::QueueService;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
 
-use super::super::region::{Asked, cursor_of};
-use super::Face;
+use super::super::region::{PollResult, parse_cursor};
+use super::FakeService;
 use crate::StartFrom;
 
 #[tonic::async_trait]
-impl QueueService for Face {
+impl QueueService for FakeService {
     async fn put_queue(
         &self,
         request: Request<v1::PutQueueRequest>,
@@ -18,13 +18,13 @@ impl QueueService for Face {
         let v1::PutQueueRequest { stream, group, settings, start_cursor, start_latest } =
             request.into_inner();
         let start = match start_cursor {
-            Some(cursor) => StartFrom::Cursor(cursor_of(&cursor)?),
+            Some(cursor) => StartFrom::Cursor(parse_cursor(&cursor)?),
             None if start_latest => StartFrom::End,
             None => StartFrom::Start,
         };
         let settings = settings.unwrap_or_default();
         let (settings, existed) =
-            self.0.act(|state, now| state.put_queue((stream.as_ref(), &group), settings, &start, now))?;
+            self.0.with_state(|state, now| state.put_queue((stream.as_ref(), &group), settings, &start, now))?;
         Ok(Response::new(v1::PutQueueResponse { settings: Some(settings), existed }))
     }
 
@@ -33,19 +33,19 @@ impl QueueService for Face {
         request: Request<v1::ReceiveRequest>,
     ) -> Result<Response<v1::ReceiveResponse>, Status> {
         let request = request.into_inner();
-        let of = (request.stream.as_ref(), request.group.as_str());
-        self.0.act(|state, _| state.record(|hooks| hooks.receives.push(request.clone())));
-        let mut until = None;
-        let events = self.0.ask(|state, now| {
-            let until = *until.get_or_insert(now + request.wait_ms);
-            state.begin_queue(of, now)?;
+        let queue_ref = (request.stream.as_ref(), request.group.as_str());
+        self.0.with_state(|state, _| state.record(|hooks| hooks.receives.push(request.clone())));
+        let mut deadline = None;
+        let events = self.0.poll_until_ready(|state, now| {
+            let deadline = *deadline.get_or_insert(now + request.wait_ms);
+            state.ensure_queue(queue_ref, now)?;
             let (events, due) =
-                state.with_queue(of, now, |queue| (queue.lease(&request, now), queue.next_due(now)))?;
-            let again = due.map_or(until, |due| due.min(until));
-            Ok(if events.is_empty() && now < until { Asked::Again(again) } else { Asked::Answer(events) })
+                state.with_queue(queue_ref, now, |queue| (queue.lease(&request, now), queue.next_due(now)))?;
+            let retry_at = due.map_or(deadline, |due| due.min(deadline));
+            Ok(if events.is_empty() && now < deadline { PollResult::RetryAt(retry_at) } else { PollResult::Ready(events) })
         });
         let events = events.await?;
-        self.0.act(|state, _| state.record(|hooks| hooks.leases.extend_from_slice(&events)));
+        self.0.with_state(|state, _| state.record(|hooks| hooks.leases.extend_from_slice(&events)));
         Ok(Response::new(v1::ReceiveResponse { events, ..Default::default() }))
     }
 
@@ -54,17 +54,17 @@ impl QueueService for Face {
         request: Request<v1::SettleRequest>,
     ) -> Result<Response<v1::SettleResponse>, Status> {
         let v1::SettleRequest { stream, group, settlements, .. } = request.into_inner();
-        let leases = self.0.act(|state, now| {
+        let leases = self.0.with_state(|state, now| {
             state.record(|hooks| hooks.settlements.extend_from_slice(&settlements));
             let is_lost = state.is_on(|hooks| hooks.loses_leases);
-            state.has_changed();
+            state.mark_changed();
             state.with_queue((stream.as_ref(), &group), now, |queue| {
                 let settled =
                     settlements.into_iter().map(|settlement| !is_lost && queue.settle(settlement, now));
-                let lost = || {
+                let lease_lost = || {
                     ApiError::new(Reason::LeaseLost, "the lease has expired or was already settled").into()
                 };
-                settled.map(|kept| v1::SettledLease { error: (!kept).then(lost) }).collect::<Vec<_>>()
+                settled.map(|is_valid| v1::SettledLease { error: (!is_valid).then(lease_lost) }).collect::<Vec<_>>()
             })
         })?;
         Ok(Response::new(v1::SettleResponse { leases }))
@@ -93,11 +93,11 @@ impl QueueService for Face {
         let lane = lane.ok_or_else(|| {
             ApiError::new(Reason::InvalidArgument, "the request must specify the event's lane")
         })?;
-        let answer = self.0.act(|state, now| {
-            let of = (stream.as_ref(), group.as_str());
-            state.with_queue(of, now, |queue| queue.explain(lane, Offset(offset), now))
+        let response = self.0.with_state(|state, now| {
+            let queue_ref = (stream.as_ref(), group.as_str());
+            state.with_queue(queue_ref, now, |queue| queue.explain(lane, Offset(offset), now))
         })?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn redrive(
@@ -105,8 +105,8 @@ impl QueueService for Face {
         request: Request<v1::RedriveRequest>,
     ) -> Result<Response<v1::RedriveResponse>, Status> {
         let v1::RedriveRequest { stream, group, max_events, .. } = request.into_inner();
-        let redriven = self.0.act(|state, now| {
-            state.has_changed();
+        let redriven = self.0.with_state(|state, now| {
+            state.mark_changed();
             state.with_queue((stream.as_ref(), &group), now, |queue| queue.redrive(max_events, now))
         })?;
         Ok(Response::new(v1::RedriveResponse { redriven, gone: 0 }))

@@ -4,20 +4,20 @@ use meridian_wire::v1;
 use meridian_wire::v1::stream_service_server::StreamService;
 use tonic::{Request, Response, Status};
 
-use super::{Face, not_here};
+use super::{FakeService, unsupported};
 
 /// The page size of a bus with hooks: small, so that tests exercise paging.
 const TEST_PAGE_SIZE: usize = 2;
 
 #[tonic::async_trait]
-impl StreamService for Face {
+impl StreamService for FakeService {
     async fn create_stream(
         &self,
         request: Request<v1::CreateStreamRequest>,
     ) -> Result<Response<v1::CreateStreamResponse>, Status> {
         let v1::CreateStreamRequest { stream, settings, .. } = request.into_inner();
         let settings = settings.unwrap_or_default();
-        let (stream, created) = self.0.act(|state, now| state.create(stream.as_ref(), settings, now))?;
+        let (stream, created) = self.0.with_state(|state, now| state.create(stream.as_ref(), settings, now))?;
         Ok(Response::new(v1::CreateStreamResponse { stream: Some(stream), created, unheard: vec![] }))
     }
 
@@ -25,8 +25,8 @@ impl StreamService for Face {
         &self,
         request: Request<v1::GetStreamRequest>,
     ) -> Result<Response<v1::GetStreamResponse>, Status> {
-        let of = request.into_inner().stream;
-        let stream = self.0.act(|state, _| state.stream(of.as_ref()).map(|stream| stream.row.clone()))?;
+        let stream_ref = request.into_inner().stream;
+        let stream = self.0.with_state(|state, _| state.stream(stream_ref.as_ref()).map(|stream| stream.row.clone()))?;
         Ok(Response::new(v1::GetStreamResponse { stream: Some(stream) }))
     }
 
@@ -35,15 +35,15 @@ impl StreamService for Face {
         request: Request<v1::ListStreamsRequest>,
     ) -> Result<Response<v1::ListStreamsResponse>, Status> {
         let v1::ListStreamsRequest { tenant, name_contains, page_token, .. } = request.into_inner();
-        let is_meant = |row: &v1::Stream| {
+        let is_selected = |row: &v1::Stream| {
             let name = row.name.as_ref();
             name.is_some_and(|name| name.tenant == tenant && name.stream.contains(&name_contains))
         };
-        let streams: Vec<v1::Stream> = self.0.act(|state, _| {
-            state.streams.values().map(|stream| stream.row.clone()).filter(is_meant).collect()
+        let streams: Vec<v1::Stream> = self.0.with_state(|state, _| {
+            state.streams.values().map(|stream| stream.row.clone()).filter(is_selected).collect()
         });
         let total = streams.len();
-        let page_size = if self.0.act(|state, _| state.hooks.is_some()) { TEST_PAGE_SIZE } else { total };
+        let page_size = if self.0.with_state(|state, _| state.hooks.is_some()) { TEST_PAGE_SIZE } else { total };
         let first: usize = page_token.parse().unwrap_or(0);
         let next = first + page_size;
         let next_page_token = if next < total { next.to_string() } else { String::new() };
@@ -56,7 +56,7 @@ impl StreamService for Face {
         request: Request<v1::UpdateStreamRequest>,
     ) -> Result<Response<v1::UpdateStreamResponse>, Status> {
         let request = request.into_inner();
-        let stream = self.0.act(|state, _| state.update(request))?;
+        let stream = self.0.with_state(|state, _| state.update(request))?;
         Ok(Response::new(v1::UpdateStreamResponse { stream: Some(stream) }))
     }
 
@@ -64,8 +64,8 @@ impl StreamService for Face {
         &self,
         request: Request<v1::DeleteStreamRequest>,
     ) -> Result<Response<v1::DeleteStreamResponse>, Status> {
-        let of = request.into_inner().stream;
-        self.0.act(|state, _| state.delete(of.as_ref()))?;
+        let stream_ref = request.into_inner().stream;
+        self.0.with_state(|state, _| state.delete(stream_ref.as_ref()))?;
         Ok(Response::new(v1::DeleteStreamResponse::default()))
     }
 
@@ -73,21 +73,21 @@ impl StreamService for Face {
         &self,
         request: Request<v1::TrimStreamRequest>,
     ) -> Result<Response<v1::TrimStreamResponse>, Status> {
-        let is_logged = self.0.act(|state, _| state.record(|hooks| hooks.trims.push(request.into_inner())));
-        if is_logged { Ok(Response::new(v1::TrimStreamResponse {})) } else { not_here("trim streams") }
+        let is_logged = self.0.with_state(|state, _| state.record(|hooks| hooks.trims.push(request.into_inner())));
+        if is_logged { Ok(Response::new(v1::TrimStreamResponse {})) } else { unsupported("trim streams") }
     }
 
     async fn list_deletions(
         &self,
         _: Request<v1::ListDeletionsRequest>,
     ) -> Result<Response<v1::ListDeletionsResponse>, Status> {
-        not_here("track stream deletions")
+        unsupported("track stream deletions")
     }
 
     async fn settle_deletion(
         &self,
         _: Request<v1::SettleDeletionRequest>,
     ) -> Result<Response<v1::SettleDeletionResponse>, Status> {
-        not_here("track stream deletions")
+        unsupported("track stream deletions")
     }
 }

@@ -10,7 +10,7 @@ use meridian_wire::v1::PublishBatchesResponse;
 use meridian_wire::v1::publish_batches_response::Result as Answer;
 
 use super::super::error::{PublishError, Stored};
-use super::super::partition::{Dropped, Partition};
+use super::super::partition::{DroppedBatch, Partition};
 use super::super::receipt::Waiters;
 use super::Core;
 
@@ -20,26 +20,26 @@ const OUT_OF_SERVICE: [Reason; 4] =
 
 /// Tracks whether the current region is processing batches.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Service {
+pub(super) struct RegionHealth {
     /// When the region last processed a batch, or an event was queued while none was pending.
-    at: Instant,
+    last_served: Instant,
     /// Whether the region has since reported that it cannot process batches.
-    is_out: bool,
+    is_out_of_service: bool,
 }
 
-impl Service {
-    pub(super) fn since(at: Instant) -> Self {
-        Self { at, is_out: false }
+impl RegionHealth {
+    pub(super) fn since(last_served: Instant) -> Self {
+        Self { last_served, is_out_of_service: false }
     }
 
     /// Updates the health from a response.
-    pub(super) fn heard(&mut self, now: Instant, response: &PublishBatchesResponse) {
-        let is_out = match &response.result {
+    pub(super) fn on_response(&mut self, now: Instant, response: &PublishBatchesResponse) {
+        let is_out_of_service = match &response.result {
             Some(Answer::Error(error)) => OUT_OF_SERVICE.iter().any(|reason| error.reason == reason.as_str()),
             _ => false,
         };
-        if is_out {
-            self.is_out = true;
+        if is_out_of_service {
+            self.is_out_of_service = true;
         } else {
             *self = Self::since(now);
         }
@@ -49,47 +49,47 @@ impl Service {
 impl<W: Waiters> Core<W> {
     /// Returns since when the region has processed nothing, if events are pending.
     pub(crate) fn unserved_since(&self) -> Option<Instant> {
-        (self.open > 0 && self.failed.is_none()).then_some(self.service.at)
+        (self.pending > 0 && self.fatal_error.is_none()).then_some(self.region_health.last_served)
     }
 
     /// Whether the region reports that it cannot process batches. One that is merely quiet may be waiting for other
     /// regions to store an event.
     pub(crate) fn is_out_of_service(&self) -> bool {
-        self.service.is_out
+        self.region_health.is_out_of_service
     }
 
     /// Restarts the failover timer, because the region has proved to be up.
-    pub(crate) fn wait_anew(&mut self, now: Instant) {
-        self.service = Service::since(now);
+    pub(crate) fn reset_region_timer(&mut self, now: Instant) {
+        self.region_health = RegionHealth::since(now);
     }
 
     /// Continues in another region, without connections. With `allow_duplicates`, batches that may be stored in the old
     /// region are resent too.
-    pub(crate) fn turn_to_region(&mut self, now: Instant, repeats: bool) {
-        self.links.clear();
+    pub(crate) fn switch_region(&mut self, now: Instant, allow_duplicates: bool) {
+        self.connections.clear();
         self.attempts.clear();
-        self.partitions.iter_mut().for_each(Partition::disconnected);
+        self.partitions.iter_mut().for_each(Partition::on_disconnected);
         // Finish any pending switch to a recreated stream, whose awaited responses will never come.
-        self.regroup(now);
-        if self.failed.is_some() {
+        self.rebatch(now);
+        if self.fatal_error.is_some() {
             return;
         }
-        let leave = |partition: &mut Partition<W>| partition.leave_region(repeats);
-        let doubtful: Vec<Dropped<W>> = self.partitions.iter_mut().flat_map(leave).collect();
+        let leave = |partition: &mut Partition<W>| partition.leave_region(allow_duplicates);
+        let in_doubt: Vec<DroppedBatch<W>> = self.partitions.iter_mut().flat_map(leave).collect();
         let error = PublishError::Stalled {
-            waited: now.saturating_duration_since(self.service.at),
-            events: self.open,
-            sent: doubtful.iter().map(|batch| u64::from(batch.events)).sum(),
-            last: self.troubles.text().unwrap_or("no response").to_owned(),
+            waited: now.saturating_duration_since(self.region_health.last_served),
+            events: self.pending,
+            sent: in_doubt.iter().map(|batch| u64::from(batch.events)).sum(),
+            last: self.errors.best_message().unwrap_or("no response").to_owned(),
             stored: Stored::Unknown,
         };
-        for Dropped { waiters, events, .. } in doubtful {
+        for DroppedBatch { waiters, events, .. } in in_doubt {
             self.resolve(waiters, events, Err(error.clone()));
         }
         // Rebatch all other events under a new session, as after a partition increase.
-        (self.session, self.grows, self.gone_since) = (None, true, None);
-        self.regroup(now);
-        self.troubles.clear();
-        self.wait_anew(now);
+        (self.session, self.is_repartitioning, self.missing_since) = (None, true, None);
+        self.rebatch(now);
+        self.errors.clear();
+        self.reset_region_timer(now);
     }
 }

@@ -13,7 +13,7 @@ use meridian_wire::v1::PublishBatchesResponse;
 use meridian_wire::v1::publish_batches_response::Result as Answer;
 
 use super::Core;
-use crate::publisher::partition::{Partition, TakenBack};
+use crate::publisher::partition::{Partition, ReclaimedBatch};
 use crate::publisher::receipt::Waiters;
 
 impl<W: Waiters> Core<W> {
@@ -31,84 +31,84 @@ impl<W: Waiters> Core<W> {
     pub(crate) fn on_partitions(&mut self, now: Instant, count: u32) {
         if count <= self.partitions()
             || count > PARTITIONS
-            || self.failed.is_some()
+            || self.fatal_error.is_some()
             || self.recreated.is_some()
         {
             return;
         }
         self.add_partitions(now, count);
-        self.partitions.iter_mut().for_each(Partition::hold);
-        self.grows = true;
+        self.partitions.iter_mut().for_each(Partition::start_draining);
+        self.is_repartitioning = true;
         // The new partitions need target nodes.
-        self.news = true;
-        self.regroup(now);
+        self.needs_wake = true;
+        self.rebatch(now);
     }
 
     pub(super) fn add_partitions(&mut self, now: Instant, count: u32) {
         let settings = &self.settings;
-        let new = || Partition::new(settings.codec, settings.batch_bytes, settings.event_bytes, now);
+        let new_partition = || Partition::new(settings.codec, settings.batch_bytes, settings.event_bytes, now);
         let count = self.partitions.len().max(count as usize);
-        self.partitions.resize_with(count, new);
+        self.partitions.resize_with(count, new_partition);
     }
 
     /// Moves all unsent events to their new partitions, once no request is in flight.
-    pub(super) fn regroup(&mut self, now: Instant) {
-        let is_over = match &self.recreated {
-            Some(_) => self.partitions.iter().all(Partition::has_left),
-            None => self.grows && self.partitions.iter().all(Partition::is_drained),
+    pub(super) fn rebatch(&mut self, now: Instant) {
+        let is_drained = match &self.recreated {
+            Some(_) => self.partitions.iter().all(Partition::is_old_stream_drained),
+            None => self.is_repartitioning && self.partitions.iter().all(Partition::is_drained),
         };
-        if !is_over || self.failed.is_some() {
+        if !is_drained || self.fatal_error.is_some() {
             return;
         }
-        self.grows = false;
+        self.is_repartitioning = false;
         let recreated = self.recreated.take();
         if let Some(recreated) = &recreated {
-            self.leave_old_stream(now, recreated);
+            self.fail_in_doubt(now, recreated);
         }
         self.settings.partitions = recreated.as_ref().map_or(self.partitions(), |new| new.partitions);
         let count = self.settings.partitions as usize;
         let take_back = |(index, partition): (usize, &mut Partition<W>)| {
-            partition.take_back().into_iter().map(move |batch| (index, batch)).collect::<Vec<_>>()
+            partition.reclaim().into_iter().map(move |batch| (index, batch)).collect::<Vec<_>>()
         };
-        let all: Vec<_> = self.partitions.iter_mut().enumerate().flat_map(take_back).collect();
+        let batches: Vec<_> = self.partitions.iter_mut().enumerate().flat_map(take_back).collect();
         self.partitions.truncate(count);
-        self.sticky %= count;
-        for (index, TakenBack { batch, keyed, waiters }) in all {
+        self.sticky_partition %= count;
+        for (index, ReclaimedBatch { batch, keyed, waiters }) in batches {
             let events = match decode(batch, &Limits::STORED) {
                 Ok(events) => events,
                 // The batch was built locally within these limits.
                 Err(error) => unreachable!("a locally built batch must decode: {error}"),
             };
             let mut tickets = Vec::with_capacity(events.len());
-            for (place, (Record { event, .. }, one)) in (0..).zip(events.zip(waiters.ones(now))) {
-                let by_key = keyed.has(place);
-                let to = match &event.key {
+            for (position, (Record { event, .. }, waiter)) in (0..).zip(events.zip(waiters.entries(now))) {
+                let by_key = keyed.contains(position);
+                let target = match &event.key {
                     Some(key) if by_key => partition_for_key(key, self.settings.partitions).0 as usize,
                     _ => index,
                 };
-                let Some(partition) = self.partitions.get_mut(to) else {
-                    tickets.push(self.fail_one(one, recreated.as_ref()));
+                let Some(partition) = self.partitions.get_mut(target) else {
+                    tickets.push(self.fail_event(waiter, recreated.as_ref()));
                     continue;
                 };
-                match partition.push(&event, by_key, one, &mut self.spare) {
+                match partition.push(&event, by_key, waiter, &mut self.spare) {
                     Ok(ticket) => tickets.push(ticket),
                     Err(error) => unreachable!("an event from a valid batch must fit a new one: {error}"),
                 }
             }
-            waiters.moved(tickets);
+            waiters.redirect(tickets);
         }
-        self.news = true;
+        self.needs_wake = true;
     }
 }
 
 /// Returns the partition count that a response reports, or 0 if it reports none.
-pub(super) fn partitions_of(response: &PublishBatchesResponse) -> u32 {
-    let refused = match &response.result {
+pub(super) fn reported_partitions(response: &PublishBatchesResponse) -> u32 {
+    let from_error = match &response.result {
         // The partition's leader may know of more partitions than the responding node.
         Some(Answer::Error(error)) if error.reason == Reason::PartitionsChanged.as_str() => {
             error.metadata.get("partitions").and_then(|count| count.parse().ok())
         }
         _ => None,
     };
-    response.partitions.max(refused.unwrap_or(0))
+    response.partitions.max(from_error.unwrap_or(0))
 }

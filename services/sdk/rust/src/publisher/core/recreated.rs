@@ -11,13 +11,13 @@ use meridian_types::limits::PARTITIONS;
 use meridian_wire::{ApiError, Reason};
 
 use super::super::error::{PublishError, Stored};
-use super::super::partition::{Dropped, Partition, stored_after};
+use super::super::partition::{DroppedBatch, Partition, stored_after_attempts};
 use super::super::receipt::Waiters;
 use super::Core;
 
 /// The new stream that has taken over the name.
 #[derive(Debug)]
-pub(super) struct Recreated {
+pub(super) struct RecreatedStream {
     pub(super) partitions: u32,
     /// The error with which a node reported the recreation.
     error: ApiError,
@@ -35,17 +35,17 @@ impl<W: Waiters> Core<W> {
             self.on_partitions(now, partitions);
         } else if id > self.settings.stream_id && (1..=PARTITIONS).contains(&partitions) {
             let error = ApiError::new(Reason::StreamRecreated, "the stream was deleted and created again");
-            self.turn_to(now, id, Recreated { partitions, error });
-            self.regroup(now);
+            self.switch_stream(now, id, RecreatedStream { partitions, error });
+            self.rebatch(now);
         }
     }
 
     /// Handles a node's report that the name belongs to a different stream.
     pub(super) fn on_recreated(&mut self, now: Instant, index: usize, error: ApiError) {
-        let told = |fact: &str| error.metadata.get(fact).and_then(|text| text.parse::<u64>().ok());
-        let partitions = told("partitions").and_then(|count| u32::try_from(count).ok());
+        let metadata_number = |key: &str| error.metadata.get(key).and_then(|text| text.parse::<u64>().ok());
+        let partitions = metadata_number("partitions").and_then(|count| u32::try_from(count).ok());
         let partitions = partitions.filter(|count| (1..=PARTITIONS).contains(count));
-        let (Some(id), Some(partitions)) = (told("stream_id"), partitions) else {
+        let (Some(id), Some(partitions)) = (metadata_number("stream_id"), partitions) else {
             return self.fail_all(
                 now,
                 PublishError::Protocol(format!(
@@ -54,38 +54,38 @@ impl<W: Waiters> Core<W> {
             );
         };
         if id > self.settings.stream_id.0 {
-            self.turn_to(now, StreamId(id), Recreated { partitions, error });
-        } else if !self.partitions[index].is_leaving() {
+            self.switch_stream(now, StreamId(id), RecreatedStream { partitions, error });
+        } else if !self.partitions[index].is_stream_gone() {
             // The node lags and reports an older stream.
-            self.try_again(now, index, error.retry_after, error.to_string());
+            self.schedule_retry(now, index, error.retry_after, error.to_string());
         }
     }
 
-    fn turn_to(&mut self, now: Instant, id: StreamId, recreated: Recreated) {
-        if self.failed.is_some() {
+    fn switch_stream(&mut self, now: Instant, id: StreamId, recreated: RecreatedStream) {
+        if self.fatal_error.is_some() {
             return;
         }
-        (self.settings.stream_id, self.gone_since) = (id, None);
+        (self.settings.stream_id, self.missing_since) = (id, None);
         self.add_partitions(now, recreated.partitions);
-        self.partitions.iter_mut().for_each(Partition::leave);
+        self.partitions.iter_mut().for_each(Partition::mark_stream_gone);
         self.recreated = Some(recreated);
         // The new stream's shards may have other leaders.
-        self.news = true;
+        self.needs_wake = true;
     }
 
     /// Fails the batches that may be in the deleted stream, and the later ones of their partitions.
-    pub(super) fn leave_old_stream(&mut self, now: Instant, recreated: &Recreated) {
+    pub(super) fn fail_in_doubt(&mut self, now: Instant, recreated: &RecreatedStream) {
         for index in 0..self.partitions.len() {
             if self.partitions[index].return_all() {
                 continue;
             }
-            let refused = |stored| PublishError::Refused { error: recreated.error.clone(), stored };
-            let earlier = Arc::new(refused(Stored::Unknown));
+            let rejection = |stored| PublishError::Refused { error: recreated.error.clone(), stored };
+            let earlier = Arc::new(rejection(Stored::Unknown));
             let dropped = self.partitions[index].drop_all(now);
-            for (place, Dropped { waiters, events, tries }) in dropped.into_iter().enumerate() {
-                let stored = stored_after(tries);
-                let error = match place {
-                    0 => refused(stored),
+            for (position, DroppedBatch { waiters, events, attempts }) in dropped.into_iter().enumerate() {
+                let stored = stored_after_attempts(attempts);
+                let error = match position {
+                    0 => rejection(stored),
                     _ => PublishError::Abandoned { earlier: Arc::clone(&earlier), stored },
                 };
                 self.resolve(waiters, events, Err(error));
@@ -94,19 +94,19 @@ impl<W: Waiters> Core<W> {
     }
 
     /// Fails all pending events because the stream does not exist. Later events may still succeed.
-    pub(super) fn fail_open(&mut self, now: Instant, error: &ApiError) {
+    pub(super) fn fail_pending(&mut self, now: Instant, error: &ApiError) {
         for index in 0..self.partitions.len() {
-            for Dropped { waiters, events, tries } in self.partitions[index].drop_all(now) {
-                let error = PublishError::Refused { error: error.clone(), stored: stored_after(tries) };
+            for DroppedBatch { waiters, events, attempts } in self.partitions[index].drop_all(now) {
+                let error = PublishError::Refused { error: error.clone(), stored: stored_after_attempts(attempts) };
                 self.resolve(waiters, events, Err(error));
             }
         }
     }
 
     /// Fails an event whose partition the new stream lacks.
-    pub(super) fn fail_one(&mut self, one: W::One, recreated: Option<&Recreated>) -> W::Ticket {
+    pub(super) fn fail_event(&mut self, waiter: W::Entry, recreated: Option<&RecreatedStream>) -> W::Ticket {
         let mut waiters = W::default();
-        let ticket = waiters.add(one);
+        let ticket = waiters.add(waiter);
         let error = recreated.map_or(PublishError::Closed, |recreated| PublishError::Refused {
             error: recreated.error.clone(),
             stored: Stored::No,

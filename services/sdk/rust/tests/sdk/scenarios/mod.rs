@@ -10,7 +10,7 @@ use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use history::{Held, History, What};
+use history::{DeliveredEvent, History, Action};
 use meridian_sdk::fake::FakeBus;
 use meridian_sdk::types::Partition;
 use meridian_sdk::{
@@ -20,48 +20,48 @@ use meridian_sdk::{
 use scenario::{Scenario, Step};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use world::World;
+use world::TestCluster;
 
-const WITHIN: Duration = Duration::from_secs(60);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
 /// The name of the group or queue.
-const NAME: &str = "work";
+const GROUP_NAME: &str = "work";
 /// More permits than any scenario has events.
-const ALL: usize = 1_000_000;
+const UNLIMITED_PERMITS: usize = 1_000_000;
 
 /// The fake bus uses Tokio's paused clock, so waits finish immediately.
 #[tokio::test(start_paused = true)]
-async fn the_fake_bus_keeps_the_contract() {
-    for (name, scenario) in scenario::all() {
+async fn fake_bus_passes_scenarios() {
+    for (name, scenario) in scenario::load_all() {
         let client = FakeBus::new().client();
         run(&client, &name, scenario).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_real_bus_keeps_the_contract() {
-    let Ok(program) = std::env::var("MERIDIAN_BIN") else {
+async fn real_cluster_passes_scenarios() {
+    let Ok(binary) = std::env::var("MERIDIAN_BIN") else {
         // Write directly to stderr to bypass output capture, so that skipped tests can be counted.
         let _ =
             writeln!(std::io::stderr(), "SKIPPED: the scenarios against a real bus: MERIDIAN_BIN is not set");
         return;
     };
-    let world = World::start(&program);
-    for (name, scenario) in scenario::all() {
-        run(&world.client(), &name, scenario).await;
+    let cluster = TestCluster::start(&binary);
+    for (name, scenario) in scenario::load_all() {
+        run(&cluster.client(), &name, scenario).await;
     }
 }
 
 async fn run(client: &Client, name: &str, scenario: Scenario) {
     println!("{name}: {}", scenario.says);
-    let mut play = Play::begin(client, name, scenario).await;
-    let history = Arc::clone(&play.history);
-    if tokio::time::timeout(WITHIN, play.play()).await.is_err() {
+    let mut runner = ScenarioRunner::start(client, name, scenario).await;
+    let history = Arc::clone(&runner.history);
+    if tokio::time::timeout(SCENARIO_TIMEOUT, runner.run_steps()).await.is_err() {
         panic!("{name} timed out; handled so far: {:?}", history.handled());
     }
 }
 
 /// The state of a running scenario.
-struct Play {
+struct ScenarioRunner {
     client: Client,
     stream: String,
     scenario: Arc<Scenario>,
@@ -75,13 +75,13 @@ struct Play {
 
 struct Member {
     /// One permit for each event that the member may finish.
-    allowance: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     stopper: Stopper,
     task: JoinHandle<()>,
 }
 
-impl Play {
-    async fn begin(client: &Client, name: &str, scenario: Scenario) -> Self {
+impl ScenarioRunner {
+    async fn start(client: &Client, name: &str, scenario: Scenario) -> Self {
         let settings =
             v1::StreamSettings { partitions: scenario.partitions, ..v1::StreamSettings::default() };
         client.admin().create_stream(name, settings).await.unwrap();
@@ -94,8 +94,8 @@ impl Play {
                 retry_after_ms: queue.retry_after_ms,
                 delay_ms: queue.delay_ms,
             };
-            let made = client.admin().put_queue(name, NAME, settings, StartFrom::Start).await;
-            assert!(made.unwrap().1, "it is new");
+            let created = client.admin().put_queue(name, GROUP_NAME, settings, StartFrom::Start).await;
+            assert!(created.unwrap().1, "it is new");
         }
         Self {
             client: client.clone(),
@@ -109,22 +109,22 @@ impl Play {
         }
     }
 
-    async fn play(&mut self) {
+    async fn run_steps(&mut self) {
         let scenario = Arc::clone(&self.scenario);
         for step in &scenario.steps {
             match step {
                 Step::Publish { publish, keys } => self.publish(*publish, *keys).await,
                 Step::Join { join, concurrency } => {
                     let member = match &scenario.queue {
-                        Some(_) => self.work(join, concurrency.unwrap_or(1)),
+                        Some(_) => self.start_worker(join, concurrency.unwrap_or(1)),
                         None => self.join(join).await,
                     };
                     assert!(self.members.insert(join.clone(), member).is_none(), "{join} is there");
                 }
                 Step::Handle { handle, by } => {
                     let count = self.history.finished(by) + handle;
-                    self.members[by].allowance.add_permits(*handle);
-                    self.history.until(|history| history.finished(by) >= count).await;
+                    self.members[by].permits.add_permits(*handle);
+                    self.history.wait_until(|history| history.finished(by) >= count).await;
                 }
                 Step::Leave { leave } => {
                     let member = self.members.remove(leave).expect("the member has joined");
@@ -132,23 +132,23 @@ impl Play {
                 }
                 Step::Kill { kill } => {
                     let member = self.members.remove(kill).expect("the member has joined");
-                    self.history.killed(kill);
+                    self.history.record_kill(kill);
                     member.task.abort();
                     let _ = member.task.await;
                 }
             }
         }
         let dead = &scenario.expect.dead;
-        self.members.values().for_each(|member| member.allowance.add_permits(ALL));
-        let all: BTreeSet<u64> = (0..self.published).filter(|event| !dead.contains(event)).collect();
-        self.history.until(|history| history.handled().is_superset(&all)).await;
+        self.members.values().for_each(|member| member.permits.add_permits(UNLIMITED_PERMITS));
+        let expected: BTreeSet<u64> = (0..self.published).filter(|event| !dead.contains(event)).collect();
+        self.history.wait_until(|history| history.handled().is_superset(&expected)).await;
         if scenario.queue.is_some() {
             self.check_dead_letters(dead).await;
         }
         for (_, member) in std::mem::take(&mut self.members) {
             member.leave().await;
         }
-        assert_eq!(self.history.handled(), all);
+        assert_eq!(self.history.handled(), expected);
         match &scenario.queue {
             Some(_) => self.history.check_queue(&scenario, &self.next_of_key),
             None => self.history.check_group(&scenario),
@@ -186,40 +186,40 @@ impl Play {
         if let Some(time) = self.scenario.group.as_ref().and_then(|group| group.session_ms) {
             options = options.session_timeout(Duration::from_millis(time));
         }
-        let mut consumer = self.client.group_consumer(&self.stream, NAME, options).await.unwrap();
-        let (allowance, stopper) = (Arc::new(Semaphore::new(0)), consumer.stopper());
-        let (history, may, name) = (Arc::clone(&self.history), Arc::clone(&allowance), name.to_owned());
+        let mut consumer = self.client.group_consumer(&self.stream, GROUP_NAME, options).await.unwrap();
+        let (permits, stopper) = (Arc::new(Semaphore::new(0)), consumer.stopper());
+        let (history, task_permits, name) = (Arc::clone(&self.history), Arc::clone(&permits), name.to_owned());
         let task = tokio::spawn(async move {
             while let Some(event) = consumer.next().await.unwrap() {
-                let held = Held::from(&event);
-                history.note(&name, What::Tried, &held);
-                may.acquire().await.unwrap().forget();
-                history.note(&name, What::Handled, &held);
+                let delivered = DeliveredEvent::from(&event);
+                history.record(&name, Action::Started, &delivered);
+                task_permits.acquire().await.unwrap().forget();
+                history.record(&name, Action::Handled, &delivered);
             }
             consumer.close().await.unwrap();
         });
-        Member { allowance, stopper, task }
+        Member { permits, stopper, task }
     }
 
-    fn work(&self, name: &str, concurrency: usize) -> Member {
+    fn start_worker(&self, name: &str, concurrency: usize) -> Member {
         let options = WorkerOptions::default().concurrency(concurrency);
-        let worker = self.client.queue_worker(&self.stream, NAME, options);
-        let (allowance, stopper) = (Arc::new(Semaphore::new(0)), worker.stopper());
-        let hands = Arc::new(Hands {
+        let worker = self.client.queue_worker(&self.stream, GROUP_NAME, options);
+        let (permits, stopper) = (Arc::new(Semaphore::new(0)), worker.stopper());
+        let handler = Arc::new(JobHandler {
             name: name.to_owned(),
             scenario: Arc::clone(&self.scenario),
             history: Arc::clone(&self.history),
-            may: Arc::clone(&allowance),
+            permits: Arc::clone(&permits),
         });
         let task = tokio::spawn(async move {
-            worker.run(move |job| Arc::clone(&hands).handle(job)).await.unwrap();
+            worker.run(move |job| Arc::clone(&handler).handle(job)).await.unwrap();
         });
-        Member { allowance, stopper, task }
+        Member { permits, stopper, task }
     }
 
     /// Waits for the expected dead letters, and asserts that there are no others.
     async fn check_dead_letters(&self, expected: &BTreeSet<u64>) {
-        let stream = format!("{}.{NAME}.dead", self.stream);
+        let stream = format!("{}.{GROUP_NAME}.dead", self.stream);
         loop {
             match self.client.admin().get_stream(&stream).await {
                 Ok(_) => break,
@@ -254,28 +254,28 @@ impl Member {
     /// Stops the member after it finishes its current events.
     async fn leave(self) {
         self.stopper.stop();
-        self.allowance.add_permits(ALL);
+        self.permits.add_permits(UNLIMITED_PERMITS);
         self.task.await.unwrap();
     }
 }
 
 /// A queue handler that fails or succeeds as the scenario specifies.
-struct Hands {
+struct JobHandler {
     name: String,
     scenario: Arc<Scenario>,
     history: Arc<History>,
-    may: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
-impl Hands {
+impl JobHandler {
     async fn handle(self: Arc<Self>, job: Job) -> Result<(), JobError> {
-        let held = Held::from(&job);
-        self.history.note(&self.name, What::Tried, &held);
-        self.may.acquire().await?.forget();
-        let fails = self.scenario.fails.get(&held.number).is_some_and(|tries| job.tries <= *tries);
-        let rejects = self.scenario.rejects.contains(&held.number);
-        let what = if fails || rejects { What::Failed } else { What::Handled };
-        self.history.note(&self.name, what, &held);
+        let delivered = DeliveredEvent::from(&job);
+        self.history.record(&self.name, Action::Started, &delivered);
+        self.permits.acquire().await?.forget();
+        let fails = self.scenario.fails.get(&delivered.number).is_some_and(|tries| job.tries <= *tries);
+        let rejects = self.scenario.rejects.contains(&delivered.number);
+        let action = if fails || rejects { Action::Failed } else { Action::Handled };
+        self.history.record(&self.name, action, &delivered);
         match (rejects, fails) {
             (true, _) => Err(JobError::reject("it can never be handled")),
             (_, true) => Err(JobError::retry("not this time")),

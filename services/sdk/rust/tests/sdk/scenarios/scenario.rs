@@ -18,7 +18,7 @@ pub struct Scenario {
     pub rejects: BTreeSet<u64>,
     pub steps: Vec<Step>,
     #[serde(default)]
-    pub expect: Expect,
+    pub expect: Expectation,
 }
 
 #[derive(Deserialize)]
@@ -50,22 +50,22 @@ pub enum Step {
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct Expect {
+pub struct Expectation {
     pub repeats: Option<bool>,
     pub dead: BTreeSet<u64>,
 }
 
 /// Loads every scenario, keyed by file stem.
-pub fn all() -> BTreeMap<String, Scenario> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios");
-    let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+pub fn load_all() -> BTreeMap<String, Scenario> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scenarios");
+    let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let read = |file: std::path::PathBuf| {
         let name = file.file_stem()?.to_str()?.to_owned();
         let scenario = serde_json::from_slice(&std::fs::read(&file).unwrap());
         Some((name, scenario.unwrap_or_else(|error| panic!("{}: {error}", file.display()))))
     };
-    let all: BTreeMap<String, Scenario> =
-        files.filter(|file| file.extension().is_some_and(|end| end == "json")).filter_map(read).collect();
-    assert!(!all.is_empty(), "there are no scenarios");
-    all
+    let scenarios: BTreeMap<String, Scenario> =
+        files.filter(|file| file.extension().is_some_and(|extension| extension == "json")).filter_map(read).collect();
+    assert!(!scenarios.is_empty(), "there are no scenarios");
+    scenarios
 }

@@ -8,11 +8,11 @@ use meridian_sdk::{Client, ClientOptions};
 use serde::Deserialize;
 use tempfile::TempDir;
 
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub struct World {
+pub struct TestCluster {
     dev: Child,
-    folder: TempDir,
+    dir: TempDir,
     endpoint: String,
 }
 
@@ -31,35 +31,35 @@ struct Node {
     endpoint: String,
 }
 
-impl World {
+impl TestCluster {
     /// Starts the cluster and waits until it is ready.
-    pub fn start(program: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let log = File::create(folder.path().join("dev.log")).unwrap();
-        let mut dev = Command::new(program);
+    pub fn start(binary: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let log = File::create(dir.path().join("dev.log")).unwrap();
+        let mut dev = Command::new(binary);
         dev.args(["dev", "--processes", "--regions", "us", "--nodes", "1", "--until-stdin-ends", "--data"])
-            .arg(folder.path())
+            .arg(dir.path())
             .stdin(Stdio::piped())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
         if let Ok(port) = std::env::var("MERIDIAN_PORTS") {
             dev.args(["--base-port", &port]);
         }
-        let mut world = Self { dev: dev.spawn().unwrap(), folder, endpoint: String::new() };
-        let deadline = Instant::now() + READY_WITHIN;
-        while world.endpoint.is_empty() {
-            if let Ok(text) = std::fs::read(world.folder.path().join("cluster.json")) {
+        let mut cluster = Self { dev: dev.spawn().unwrap(), dir, endpoint: String::new() };
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while cluster.endpoint.is_empty() {
+            if let Ok(text) = std::fs::read(cluster.dir.path().join("cluster.json")) {
                 let mut file: ClusterFile = serde_json::from_slice(&text).unwrap();
-                world.endpoint = file.regions.remove(0).nodes.remove(0).endpoint;
+                cluster.endpoint = file.regions.remove(0).nodes.remove(0).endpoint;
             }
-            let ended = world.dev.try_wait().unwrap();
-            if ended.is_some() || Instant::now() > deadline {
-                let said = std::fs::read_to_string(world.folder.path().join("dev.log"));
-                panic!("the cluster did not start ({ended:?}):\n{}", said.unwrap_or_default());
+            let exit_status = cluster.dev.try_wait().unwrap();
+            if exit_status.is_some() || Instant::now() > deadline {
+                let output = std::fs::read_to_string(cluster.dir.path().join("dev.log"));
+                panic!("the cluster did not start ({exit_status:?}):\n{}", output.unwrap_or_default());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        world
+        cluster
     }
 
     pub fn client(&self) -> Client {
@@ -67,7 +67,7 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for TestCluster {
     fn drop(&mut self) {
         // Closing stdin stops the nodes.
         drop(self.dev.stdin.take());

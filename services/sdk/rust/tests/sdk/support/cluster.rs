@@ -43,11 +43,11 @@ impl ClusterService for Node {
     ) -> Result<Response<v1::ListShardsResponse>, Status> {
         use v1::shard::Role;
         let control = self.control.lock();
-        if control.placement.is_old {
+        if control.placement.is_old_version {
             return Err(Status::unimplemented(""));
         }
-        let everybody = control.placement.endpoints.keys().copied().collect();
-        let members = |shard: u16| control.placement.members.get(&shard).unwrap_or(&everybody);
+        let all_nodes = control.placement.endpoints.keys().copied().collect();
+        let members = |shard: u16| control.placement.members.get(&shard).unwrap_or(&all_nodes);
         let shards = control.placement.leaders.iter().map(|(&number, &(epoch, leader))| v1::Shard {
             origin: Some(v1::Origin { region: 1, incarnation: 1 }),
             number: number.into(),
@@ -72,7 +72,7 @@ impl ClusterService for Node {
         let v1::AddNodeRequest { node, region, disk_uuid, peer, client, .. } = request.into_inner();
         let mut control = self.control.lock();
         let added = !control.placement.endpoints.contains_key(&node);
-        control.placement.asked.push(format!("add {node} in {region} with {disk_uuid} at {peer} {client}"));
+        control.placement.admin_requests.push(format!("add {node} in {region} with {disk_uuid} at {peer} {client}"));
         Ok(Response::new(v1::AddNodeResponse { added }))
     }
 
@@ -82,7 +82,7 @@ impl ClusterService for Node {
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let v1::DrainNodeRequest { node, undo } = request.into_inner();
         let mut control = self.control.lock();
-        control.placement.asked.push(format!("drain {node} undo {undo}"));
+        control.placement.admin_requests.push(format!("drain {node} undo {undo}"));
         for members in control.placement.members.values_mut() {
             members.remove(&node);
         }
@@ -98,7 +98,7 @@ impl ClusterService for Node {
         if !control.placement.endpoints.contains_key(&node) {
             return Err(ApiError::new(Reason::InvalidArgument, format!("there is no node {node}")).into());
         }
-        control.placement.asked.push(format!("remove {node}"));
+        control.placement.admin_requests.push(format!("remove {node}"));
         Ok(Response::new(v1::RemoveNodeResponse {}))
     }
 
@@ -118,7 +118,7 @@ impl ClusterService for Node {
             }
             members.insert(to);
         }
-        placement.asked.push(text);
+        placement.admin_requests.push(text);
         Ok(Response::new(v1::MoveShardResponse {}))
     }
 
@@ -127,7 +127,7 @@ impl ClusterService for Node {
         request: Request<v1::SetReplicationRequest>,
     ) -> Result<Response<v1::SetReplicationResponse>, Status> {
         let replicas = request.into_inner().replicas;
-        self.control.lock().placement.asked.push(format!("replicas {replicas}"));
+        self.control.lock().placement.admin_requests.push(format!("replicas {replicas}"));
         Ok(Response::new(v1::SetReplicationResponse {}))
     }
 
@@ -136,7 +136,7 @@ impl ClusterService for Node {
         request: Request<v1::RestoreRegionRequest>,
     ) -> Result<Response<v1::RestoreRegionResponse>, Status> {
         let v1::RestoreRegionRequest { region, incarnation, lost, .. } = request.into_inner();
-        self.control.lock().placement.asked.push(format!("restore {region} {incarnation} without {lost:?}"));
+        self.control.lock().placement.admin_requests.push(format!("restore {region} {incarnation} without {lost:?}"));
         Ok(Response::new(v1::RestoreRegionResponse { incarnation: incarnation + 1 }))
     }
 
@@ -150,7 +150,7 @@ impl ClusterService for Node {
     ) -> Result<Response<v1::GetWorldResponse>, Status> {
         let nodes = self.get_topology(Request::new(v1::GetTopologyRequest {})).await?.into_inner().nodes;
         let control = self.control.lock();
-        if control.placement.is_old {
+        if control.placement.is_old_version {
             return Err(Status::unimplemented(""));
         }
         let nodes = nodes.into_iter().map(|node| v1::WorldNode { node: Some(node), usage: Some(usage()) });
@@ -175,7 +175,7 @@ impl ClusterService for Node {
         _: Request<v1::GetNodeRequest>,
     ) -> Result<Response<v1::GetNodeResponse>, Status> {
         let nodes = self.get_topology(Request::new(v1::GetTopologyRequest {})).await?.into_inner().nodes;
-        if self.control.lock().placement.is_old {
+        if self.control.lock().placement.is_old_version {
             return Err(Status::unimplemented(""));
         }
         Ok(Response::new(v1::GetNodeResponse {
@@ -221,14 +221,14 @@ impl ClusterService for Node {
         let trimmed = trim.map(|trim| Cursor::from_bytes(&trim.before).unwrap());
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
         let settings = row.settings.clone().unwrap_or_default();
-        let is_over = |settings: &v1::StreamSettings| settings.retention_ms.is_some_and(|ms| ms <= HOUR);
+        let has_expired = |settings: &v1::StreamSettings| settings.retention_ms.is_some_and(|ms| ms <= HOUR);
         let lanes = lanes.iter().filter(|(_, batches)| !batches.is_empty());
         let lanes = lanes.map(|(&(partition, origin), batches)| {
             let end = end_offset(batches);
             let all_or_none = |all: bool| if all { end } else { 0 };
             let kept_from = match &what_if {
-                None => all_or_none(is_over(&settings)),
-                Some(WhatIf::Settings(settings)) => all_or_none(is_over(settings)),
+                None => all_or_none(has_expired(&settings)),
+                Some(WhatIf::Settings(settings)) => all_or_none(has_expired(settings)),
                 Some(WhatIf::ReceivedBeforeMs(time)) => all_or_none(*time > now - HOUR),
                 Some(WhatIf::TrimmedBefore(before)) => {
                     Cursor::from_bytes(before).unwrap().next(origin, partition).0
@@ -247,8 +247,8 @@ impl ClusterService for Node {
                 is_held: false,
             }
         });
-        let kept_for = match &what_if {
-            Some(WhatIf::Settings(asked)) => asked.retention_ms,
+        let retention = match &what_if {
+            Some(WhatIf::Settings(proposed)) => proposed.retention_ms,
             _ => settings.retention_ms,
         };
         Ok(Response::new(v1::GetRetentionResponse {
@@ -258,7 +258,7 @@ impl ClusterService for Node {
             retention_bytes: settings.retention_bytes,
             lanes: lanes.collect(),
             now_ms: now,
-            disk_full_at_ms: kept_for.filter(|ms| *ms > 720 * HOUR).map(|_| now + 720 * HOUR),
+            disk_full_at_ms: retention.filter(|ms| *ms > 720 * HOUR).map(|_| now + 720 * HOUR),
         }))
     }
 
@@ -290,21 +290,21 @@ impl ClusterService for Node {
         request: Request<v1::DigestLanesRequest>,
     ) -> Result<Response<Self::DigestLanesStream>, Status> {
         let v1::DigestLanesRequest { stream, ranges } = request.into_inner();
-        if self.control.lock().placement.is_old {
+        if self.control.lock().placement.is_old_version {
             return Err(Status::unimplemented(""));
         }
-        let (mut answers, mut digests) = (Vec::new(), Vec::new());
+        let (mut responses, mut digests) = (Vec::new(), Vec::new());
         let (mut events, mut bytes) = (0, 0);
         for (range, number) in ranges.iter().zip(0..) {
             let digest = digest(&self.bus, stream.as_ref(), range)?;
             events += digest.events;
             bytes += digest.bytes;
-            answers.push(Ok(v1::DigestLanesResponse { events, bytes, digests: vec![] }));
+            responses.push(Ok(v1::DigestLanesResponse { events, bytes, digests: vec![] }));
             let outcome = Some(v1::range_digest::Outcome::Digest(digest));
             digests.push(v1::RangeDigest { range: number, outcome });
         }
-        answers.push(Ok(v1::DigestLanesResponse { events, bytes, digests }));
-        Ok(Response::new(futures::stream::iter(answers).boxed()))
+        responses.push(Ok(v1::DigestLanesResponse { events, bytes, digests }));
+        Ok(Response::new(futures::stream::iter(responses).boxed()))
     }
 }
 
@@ -339,16 +339,16 @@ fn digest(
     let (_, lanes) = bus.snapshot(stream_name(stream))?;
     let lane = range.lane.as_ref().and_then(|lane| Lane::try_from(lane).ok());
     let lane = lane.ok_or_else(|| ApiError::new(Reason::InvalidArgument, "no lane"))?;
-    let mut answer = v1::DigestLaneResponse::default();
+    let mut response = v1::DigestLaneResponse::default();
     let mut hasher = blake3::Hasher::new();
     for batch in lanes.get(&(lane.partition, lane.origin)).into_iter().flatten() {
         if (range.start..range.end).contains(&batch.base_offset) {
             hasher.update(&batch.batch);
-            answer.events += u64::from(batch.events);
-            answer.frames += 1;
-            answer.bytes += batch.batch.len() as u64;
+            response.events += u64::from(batch.events);
+            response.frames += 1;
+            response.bytes += batch.batch.len() as u64;
         }
     }
-    answer.blake3 = hasher.finalize().as_bytes().to_vec().into();
-    Ok(answer)
+    response.blake3 = hasher.finalize().as_bytes().to_vec().into();
+    Ok(response)
 }

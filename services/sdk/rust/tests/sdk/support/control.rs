@@ -22,19 +22,19 @@ pub const SHARDS: u16 = 16;
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     /// The probability that a batch is rejected as overloaded.
-    pub overloaded: f64,
+    pub overload_probability: f64,
     /// The probability that a response is sent after later ones.
-    pub late: f64,
+    pub reorder_probability: f64,
     /// If set, batches are neither stored nor acknowledged.
-    pub mute: bool,
+    pub drop_requests: bool,
     /// The delay before each publish response.
     pub delay: Duration,
     /// If set, batches for partition 0 are rejected with this retry delay.
-    pub refuse_first: Option<Duration>,
+    pub reject_partition_zero: Option<Duration>,
     /// If set, marks never report `caught_up`, as on an isolated node.
-    pub alone: bool,
+    pub never_caught_up: bool,
     /// The number of subscriptions that fail with a damage error after their first batches.
-    pub damaged: u32,
+    pub damaged_subscriptions: u32,
 }
 
 /// The region's nodes and shard leaders. If there are no leaders, any node accepts any batch.
@@ -47,26 +47,26 @@ pub struct Placement {
     /// The replicas of each shard that is not on every node.
     pub members: BTreeMap<u16, BTreeSet<u32>>,
     /// Whether the nodes lack the cluster calls that were added after the first release.
-    pub is_old: bool,
+    pub is_old_version: bool,
     /// Nodes that store batches but never respond.
-    pub silent: BTreeSet<u32>,
+    pub unresponsive: BTreeSet<u32>,
     /// Nodes that are not running.
     pub down: BTreeSet<u32>,
     /// The number of batches that each node received, by node id.
-    pub taken: BTreeMap<u32, u64>,
+    pub batches_received: BTreeMap<u32, u64>,
     /// The number of batches that a follower forwarded to the leader.
-    pub passed_on: u64,
+    pub forwarded: u64,
     /// The number of batches rejected because there was no leader.
     pub leaderless: u64,
     /// A log of the administrative requests received.
-    pub asked: Vec<String>,
+    pub admin_requests: Vec<String>,
 }
 
 impl Placement {
     /// Sets the leader of every shard and increments its epoch.
-    pub fn lead(&mut self, leader: impl Fn(u16) -> Option<u32>) {
+    pub fn set_leaders(&mut self, leader: impl Fn(u16) -> Option<u32>) {
         for shard in 0..SHARDS {
-            let epoch = self.leaders.get(&shard).map_or(0, |known| known.0);
+            let epoch = self.leaders.get(&shard).map_or(0, |current| current.0);
             self.leaders.insert(shard, (epoch + 1, leader(shard)));
         }
     }

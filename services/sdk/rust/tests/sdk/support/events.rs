@@ -39,12 +39,12 @@ impl Node {
     /// Counts a batch, and rejects it unless its shard has a running leader.
     fn route(&self, stream: StreamId, partition: Partition) -> Result<(), ApiError> {
         let placement = &mut self.control.lock().placement;
-        *placement.taken.entry(self.id).or_default() += 1;
+        *placement.batches_received.entry(self.id).or_default() += 1;
         let ShardNo(shard) = shard_of(stream, partition, SHARDS);
         let Some(&(_, leader)) = placement.leaders.get(&shard) else { return Ok(()) };
         match leader {
             Some(leader) if leader == self.id => {}
-            Some(leader) if !placement.down.contains(&leader) => placement.passed_on += 1,
+            Some(leader) if !placement.down.contains(&leader) => placement.forwarded += 1,
             _ => {
                 placement.leaderless += 1;
                 let error = ApiError::new(Reason::NotLeader, "an election is under way");
@@ -96,22 +96,22 @@ impl Node {
                 Ok(Some(Ok(request))) => {
                     let (request_id, stream) = (request.request_id, request.stream.clone());
                     let faults = self.control.lock().faults.clone();
-                    if let Some(retry_after) = faults.refuse_first.filter(|_| request.partition == 0) {
+                    if let Some(retry_after) = faults.reject_partition_zero.filter(|_| request.partition == 0) {
                         let result = Some(Outcome::Error(overloaded(retry_after).into()));
                         let response = v1::PublishBatchesResponse { request_id, result, partitions: 0 };
                         let _ = responses.send(Ok(response)).await;
                         continue;
                     }
-                    if faults.mute {
+                    if faults.drop_requests {
                         self.control.lock().unanswered += 1;
                         continue;
                     }
-                    let result = if rng.random_bool(faults.overloaded) {
+                    let result = if rng.random_bool(faults.overload_probability) {
                         Err(overloaded(Duration::from_millis(2)))
                     } else {
                         self.append(request).await
                     };
-                    let is_silent = self.control.lock().placement.silent.contains(&self.id);
+                    let is_silent = self.control.lock().placement.unresponsive.contains(&self.id);
                     self.control.lock().unanswered += u64::from(is_silent);
                     self.changed.send_replace(());
                     if is_silent {
@@ -122,7 +122,7 @@ impl Node {
                     let result =
                         Some(result.map_or_else(|error| Outcome::Error(error.into()), Outcome::Published));
                     delayed.push(v1::PublishBatchesResponse { request_id, result, partitions });
-                    if rng.random_bool(faults.late) && delayed.len() < 4 {
+                    if rng.random_bool(faults.reorder_probability) && delayed.len() < 4 {
                         continue;
                     }
                 }
@@ -205,11 +205,11 @@ impl EventService for Node {
             let faults = &mut control.lock().faults;
             let mut damage = None;
             match response.as_mut().ok().and_then(|response| response.response.as_mut()) {
-                Some(Message::Mark(mark)) => mark.caught_up &= !faults.alone,
+                Some(Message::Mark(mark)) => mark.caught_up &= !faults.never_caught_up,
                 Some(Message::Batch(_)) => {
                     batches += 1;
-                    if batches == BATCHES_BEFORE_DAMAGE && faults.damaged > 0 {
-                        faults.damaged -= 1;
+                    if batches == BATCHES_BEFORE_DAMAGE && faults.damaged_subscriptions > 0 {
+                        faults.damaged_subscriptions -= 1;
                         let error = ApiError::new(Reason::Damaged, "the next batch is damaged");
                         damage = Some(Err(Status::from(error)));
                     }

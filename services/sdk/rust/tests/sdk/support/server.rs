@@ -27,7 +27,7 @@ use super::control::{Control, Faults, Node};
 /// The stream that every test region starts with.
 const STREAM: &str = "s";
 /// How long to wait for a killed server's port to become free.
-const REBIND_WITHIN: Duration = Duration::from_secs(60);
+const REBIND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server on a runtime of its own, so that killing it kills its connections too.
 pub struct FakeServer {
@@ -73,7 +73,7 @@ impl FakeServer {
     }
 
     /// Waits until `condition` holds. It is checked again whenever a node has handled a batch.
-    pub async fn until(&self, condition: impl Fn(&Control) -> bool) {
+    pub async fn wait_until(&self, condition: impl Fn(&Control) -> bool) {
         let mut changes = self.changed.subscribe();
         while !condition(&self.control.lock()) {
             changes.changed().await.unwrap();
@@ -84,7 +84,7 @@ impl FakeServer {
         format!("http://{}", self.address)
     }
 
-    pub fn faults(&self, faults: Faults) {
+    pub fn set_faults(&self, faults: Faults) {
         self.control.lock().faults = faults;
     }
 
@@ -189,11 +189,11 @@ impl FakeServer {
     /// On the same port, with the same bus.
     pub fn restart(&mut self) {
         self.kill();
-        let give_up = Instant::now() + REBIND_WITHIN;
+        let deadline = Instant::now() + REBIND_TIMEOUT;
         let listener = loop {
             match TcpListener::bind(self.address) {
                 Ok(listener) => break listener,
-                Err(error) => assert!(Instant::now() < give_up, "no way back to {}: {error}", self.address),
+                Err(error) => assert!(Instant::now() < deadline, "no way back to {}: {error}", self.address),
             }
             std::thread::sleep(Duration::from_millis(5));
         };
@@ -214,20 +214,20 @@ impl FakeServer {
         listener.set_nonblocking(true).unwrap();
         runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-            const MESSAGE: usize = 16 * 1024 * 1024;
-            let events = EventServiceServer::new(node.clone()).max_decoding_message_size(MESSAGE);
+            const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
+            let events = EventServiceServer::new(node.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
             let control = Arc::clone(&node.control);
-            let admit = move |request: Request<()>| {
-                let shown = request.metadata().get("authorization").and_then(|shown| shown.to_str().ok());
+            let authenticate = move |request: Request<()>| {
+                let credentials = request.metadata().get("authorization").and_then(|credentials| credentials.to_str().ok());
                 match &control.lock().authorization {
-                    Some(key) if shown != Some(key.as_str()) => {
+                    Some(key) if credentials != Some(key.as_str()) => {
                         Err(ApiError::new(Reason::Unauthenticated, "another key").into())
                     }
                     _ => Ok(request),
                 }
             };
             tonic::transport::Server::builder()
-                .layer(tonic::service::InterceptorLayer::new(admit))
+                .layer(tonic::service::InterceptorLayer::new(authenticate))
                 .add_service(events)
                 .add_service(GroupServiceServer::new(node.bus.service()))
                 .add_service(QueueServiceServer::new(node.bus.service()))
